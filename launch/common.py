@@ -17,7 +17,7 @@ from ddiloco.config import (
   with_threads,
 )
 from ddiloco.engine.sealing import RunKey, SealedExchange
-from ddiloco.live import compiled, warm
+from ddiloco.live import compiled, memory, warm
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.lm import weights
 
@@ -90,6 +90,7 @@ def prepare_simulation(config: Config, cache: pathlib.Path) -> Config:
 
   Returns the config with a number of threads that is the same on any machine.
   """
+  memory.keep()
   config = with_threads(config, 2)
   devices = max(config.learners.devices) + 1
   prepare_jax(devices, config.learners.threads, cache)

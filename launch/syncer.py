@@ -8,6 +8,7 @@ another, and goes on from the newest commit. Where the syncer has several shards
 from absl import flags
 
 from ddiloco.config import ConfigError
+from ddiloco.live import memory
 from launch import command, common
 
 STANDBY = flags.DEFINE_bool("standby", False, "Wait for the lease.")
@@ -27,9 +28,7 @@ def main() -> int:
       f"to {config.syncer.shards - 1}."
     )
   common.prepare_role(config, workdir)
-  from ddiloco.live.driver import keep_memory  # imports JAX
-
-  keep_memory()
+  memory.keep()
   setup = common.open_setup(config, workdir)
   from ddiloco.live.roles import run_syncer
 

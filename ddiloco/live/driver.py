@@ -10,8 +10,6 @@ its job says what then. One that refuses, or has lost the run, ends the life.
 """
 
 import collections
-import contextlib
-import ctypes
 import dataclasses
 import queue
 import statistics
@@ -40,6 +38,7 @@ from ddiloco.engine.ports import (
   drive,
 )
 from ddiloco.engine.sealing import SealedExchange
+from ddiloco.live import memory
 from ddiloco.live.log import logger
 from ddiloco.protocol import keys
 from ddiloco.protocol.rules import StopRequested, Tick
@@ -48,8 +47,6 @@ from ddiloco.types import SECOND_NS
 _PARALLEL_THREADS = 32  # they wait for the store, from far away for long
 _PAUSE_S = 0.2  # before a vital request is tried again; it has backed off
 _WATCH_EVERY_NS = 5 * SECOND_NS
-_INT_MAX = 2**31 - 1
-_OLD_MAX = 2**25  # what glibc takes before 2.35
 _Perform = Callable[[Call], Any]
 Observe = Callable[[Actor, Any, int], None]  # (actor, event, busy_ns)
 
@@ -146,7 +143,7 @@ class Driver:
     try:
       drive(life.begin(), self._answer_beginner)
       self._begun()
-      _release_memory()
+      memory.release()
       if life.actor is None:
         return None
       self._beside_job(self._watch())
@@ -247,7 +244,7 @@ class Driver:
     try:
       event = run_job(work.job, self._perform, self.stopped)
       if work.lane is Lane.CHECKPOINT:
-        _release_memory()
+        memory.release()
       if work.lane is Lane.COMPUTE and self._slowdown > 1:
         elapsed_s = time.monotonic() - begin
         self.stopped.wait((self._slowdown - 1) * elapsed_s)
@@ -339,27 +336,6 @@ class Driver:
     self._lanes[Lane.COMPUTE].shutdown(wait=False, cancel_futures=True)
     for thread in self._threads:  # none of them writes after the farewell
       thread.join()
-
-
-def _release_memory() -> None:
-  """Gives the system what was freed, which glibc would keep."""
-  with contextlib.suppress(OSError, AttributeError):
-    ctypes.CDLL(None).malloc_trim(0)
-
-
-def keep_memory() -> None:
-  """Has glibc keep what this process frees, for whoever needs large arrays.
-
-  Else each of a merge is made of new pages, which takes longer than to fill it.
-  To be called before there are threads: they keep the heaps they have.
-  """
-  threshold_of_maps, threshold_of_trims, heaps = -3, -1, -8
-  with contextlib.suppress(OSError, AttributeError):
-    set_option = ctypes.CDLL(None).mallopt
-    if not set_option(threshold_of_maps, _INT_MAX):
-      set_option(threshold_of_maps, _OLD_MAX)
-    set_option(threshold_of_trims, _INT_MAX)
-    set_option(heaps, 1)  # those of other threads are always maps
 
 
 class Pace:

@@ -27,7 +27,7 @@ from absl import app, flags
 
 from ddiloco.algo import codecs, merge
 from ddiloco.config import CodecConfig, from_dict
-from ddiloco.live.driver import keep_memory
+from ddiloco.live.memory import keep as keep_memory
 from ddiloco.protocol import keys
 from ddiloco.sim.compute import NullCompute
 from ddiloco.sim.world import World
