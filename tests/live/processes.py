@@ -41,7 +41,8 @@ def text() -> str:
 def environment(**changes: str) -> dict[str, str]:
   """A user's environment, not that of the tests; compiled programs stay."""
   kept = dict(os.environ)
-  for name in ("XLA_FLAGS", "PJRT_NPROC", "JAX_NUMPY_RANK_PROMOTION"):
+  kept["XLA_FLAGS"] = kept["XLA_FLAGS"].partition(" ")[2]  # all but the devices
+  for name in ("PJRT_NPROC", "JAX_NUMPY_RANK_PROMOTION"):
     kept.pop(name, None)
   return kept | changes
 
