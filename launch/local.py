@@ -7,8 +7,12 @@ r"""Runs a whole run on this machine: a syncer, M learners, an evaluator.
 Run again on the same workdir, it resumes; a run that is over stays as it is.
 """
 
+import dataclasses
 import pathlib
+import re
 from typing import Any
+
+from absl import flags
 
 from ddiloco.config import Config, ConfigError
 from ddiloco.engine.sealing import SealedExchange
@@ -16,6 +20,12 @@ from ddiloco.protocol.faults import Fault
 from ddiloco.types import Exit, Status
 from launch import command, common, faults
 
+PROFILE = flags.DEFINE_string(
+  "profile",
+  None,
+  "STEP:COUNT: learners trace so many steps after that one, for XProf or "
+  "TensorBoard (live.profile).",
+)
 _LOOK_S = 2.0
 
 
@@ -29,6 +39,12 @@ def main() -> int:
       "return are simulated only: use launch.simulate, or "
       "--config.elastic.slices=1."
     )
+  if PROFILE.value is not None:
+    if not re.fullmatch(r"[1-9]\d*:[1-9]\d*", PROFILE.value):
+      raise ConfigError(f"--profile={PROFILE.value}: write STEP:COUNT, as 9:5.")
+    steps = tuple(map(int, PROFILE.value.split(":")))
+    live = dataclasses.replace(config.live, profile=steps)
+    config = dataclasses.replace(config, live=live)
   script = faults.script(config, live=True)
   return train(workdir, config, script, common.open_exchange(workdir))
 
