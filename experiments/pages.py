@@ -95,14 +95,17 @@ def by_point(results: Results, what: str) -> dict[Point, dict[int, float]]:
 
 
 def _lowest(results: Results, what: str, labels: Labels) -> dict[int, float]:
-  """The values of the best of the points that have these labels."""
+  """The values of the best of the points that have these labels.
+
+  Of a tuned axis that is the one which all seeds have taken.
+  """
   return min(
     (
       values
       for point, values in by_point(results, what).items()
       if labels.items() <= dict(point).items()
     ),
-    key=lambda values: statistics.fmean(values.values()),
+    key=lambda values: (-len(values), statistics.fmean(values.values())),
     default={},
   )
 
@@ -160,8 +163,9 @@ def numbers(study: Study, results: Results) -> str:
       row.append(_COLUMNS[what][1](statistics.fmean(known)) if known else "")
     if study.baseline:
       ours = values["loss"][point]
-      theirs = values["loss"].get(tuple((dict(point) | study.baseline).items()))
-      compared = theirs not in (ours, None)
+      others = {axis: x for axis, x in point if axis != study.tuned}
+      theirs = _lowest(results, "loss", others | study.baseline)
+      compared = theirs != ours and theirs.keys() & ours.keys()
       row.append(gap_percent(ours, theirs) if compared else "")
     rows.append(row)
   if study.baseline:
@@ -174,6 +178,9 @@ def page(name: str, results: Results) -> str:
   study, docstring = load(name)
   title, _, text = docstring.strip().partition("\n")
   seeds = len({run["seed"] for run in results["runs"]})
+  tuned = study.tuned and (
+    f"Of `{study.tuned}`, later seeds take only the first seed's best value.\n"
+  )
   rows = [(x.text, bound(x), *judge(results, x)) for x in study.claims]
   loss = (
     "Loss: held-out nats per byte at the end.\n\n"
@@ -183,7 +190,7 @@ def page(name: str, results: Results) -> str:
     f"# {title}\n\n*{study.paper}*\n{text}\n\n    {results['command']}\n\n"
     f"{table(['claim', 'expected', 'measured', ''], rows)}\n"
     f"{f'Means of {seeds} seeds' if seeds > 1 else 'One seed'}, with 95% "
-    f"intervals ([numbers]({name}.json)).\n"
+    f"intervals ([numbers]({name}.json)).\n{tuned}"
     f"{loss if by_point(results, 'loss') else ''}\n{numbers(study, results)}"
   )
 

@@ -12,13 +12,13 @@ for example.
 """
 
 import json
-import os
 import pathlib
 import shlex
 import sys
 
 from absl import app, flags
 
+from ddiloco.live.workdir import cores
 from experiments import pages, study
 
 LIST = flags.DEFINE_bool("list", False, "Show all studies and their claims.")
@@ -55,7 +55,7 @@ def run(name: str) -> None:
   wanted = study.runs(of, tokens, SEEDS.value or of.seeds)
   folder = pathlib.Path(OUTPUT.value)
   folder.mkdir(parents=True, exist_ok=True)
-  jobs = JOBS.value or len(os.sched_getaffinity(0))
+  jobs = JOBS.value or cores()
   command = ["python", "-m", "experiments.run", name, f"--output=runs/{name}"]
   command += [f"--seeds={SEEDS.value}"] if SEEDS.value else []
   command += [f"--tokens={','.join(TOKENS.value)}"] if TOKENS.value else []
@@ -66,7 +66,6 @@ def run(name: str) -> None:
     if results
     for run in results["runs"]
   }
-  missing = [run for run in wanted if (run.told, run.seed) not in measured]
   head = json.dumps({"command": shlex.join(command)})[:-1]
 
   def conclude() -> None:
@@ -80,11 +79,19 @@ def run(name: str) -> None:
       (place / f"{name}.json").write_text(text, "utf-8")
       pages.write(name, json.loads(text), place)
 
-  for done in study.execute(folder, missing, jobs):
-    measured[done["told"], done["seed"]] = done
-    conclude()
-  if not missing:
-    conclude()
+  def make(some: list[study.Run]) -> None:
+    distinct = {(run.told, run.seed): run for run in some}
+    missing = [run for key, run in distinct.items() if key not in measured]
+    for done in study.execute(folder, missing, jobs):
+      measured[done["told"], done["seed"]] = done
+      conclude()
+
+  if of.tuned:
+    make([run for run in wanted if not run.seed])
+    losses = {run.told: measured[run.told, 0]["loss"] for run in wanted}
+    wanted = study.best(wanted, of.tuned, losses)
+  make(wanted)
+  conclude()
   print((folder / f"{name}.md").read_text("utf-8"))
 
 
@@ -105,6 +112,8 @@ def main(argv: list[str]) -> None:
       run(name)
   except (RuntimeError, ValueError) as error:
     sys.exit(f"error: {error}")
+  except KeyboardInterrupt:
+    sys.exit("Stopped. The same command goes on from here.")
   if PUBLISH.value:
     for name in known:
       if results := pages.published(name):

@@ -1,8 +1,8 @@
 """Studies: grids of simulated runs, paired by seed, and what they claim.
 
 A study is data: `experiments/studies/NAME.py` says what varies and what should
-come of it, `python -m experiments.run NAME` does the rest. Each run is
-`launch.simulate` in a process of its own, so that a study can be interrupted
+come of it, `python -m experiments.run NAME` does the rest. Each run is one
+of `launch.simulate`, whose command begins its log. A study can be interrupted
 and taken up again: a finished run stands in `runs/<name>/summary.json` and is
 not repeated, one that was cut short is. Two runs of a seed differ in what the
 study varies alone: data order, initial parameters and the virtual schedule come
@@ -10,12 +10,16 @@ from the seed.
 """
 
 import concurrent.futures
+import contextlib
+import functools
 import hashlib
 import itertools
 import json
 import math
+import multiprocessing
 import os
 import pathlib
+import shlex
 import shutil
 import subprocess
 import sys
@@ -23,6 +27,15 @@ import time
 import types
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
+
+from absl import flags
+from ml_collections import config_flags
+
+from ddiloco.config import Config, from_dict
+from ddiloco.config.schema import flatten
+from ddiloco.live import children
+from ddiloco.lm import weights
+from ddiloco.types import Exit
 
 GLOBAL_BATCH = 32  # sequences, of all learners together
 Labels = Mapping[str, str]  # by axis, of some runs
@@ -73,8 +86,9 @@ class Study(NamedTuple):
 
   The values of an axis are those of the config key it is named after, or each
   has a name and gives several keys. Beside keys there are `variant`, what
-  follows the colon of the config file's name, and flags of `launch.simulate`
-  (`--compute`).
+  follows the colon of the config file's name; `more_tokens`, a share of the
+  budget; and flags of `launch.simulate` (`--compute`). With `then`, a run's
+  last parameters start a second run of these keys, and that one is measured.
   """
 
   paper: str  # the items of it that are studied
@@ -85,6 +99,8 @@ class Study(NamedTuple):
   config: str = "experiments/parity/config.py"
   tokens: Sequence[int] = (1_000_000,)  # budgets, each with its own schedule
   seeds: int = 3
+  tuned: str = ""  # an axis of which later seeds take the first seed's best
+  then: Mapping[str, Any] = {}
 
 
 class Run(NamedTuple):
@@ -93,6 +109,7 @@ class Run(NamedTuple):
   labels: Labels
   seed: int
   arguments: tuple[str, ...]  # of launch.simulate, workdir and seed apart
+  then: tuple[str, ...] = ()  # those of the run that goes on from it
 
   @property
   def name(self) -> str:
@@ -102,8 +119,30 @@ class Run(NamedTuple):
 
   @property
   def told(self) -> str:
-    """A hash of its arguments: runs of the same one are the same."""
-    return hashlib.sha256(" ".join(self.arguments).encode()).hexdigest()[:12]
+    """A hash of all that is not as by default: runs of one are the same."""
+    return _hashed(self.arguments, self.then)
+
+
+@functools.cache
+def _hashed(*stages: tuple[str, ...]) -> str:
+  defaults, changes = flatten(Config().to_dict()), []
+  for arguments in filter(None, stages):
+    keys = flatten(config_of(arguments).to_dict())
+    changes += sorted(x for x in keys.items() if x[1] != defaults.get(x[0]))
+    changes += _other_flags(arguments)
+  return hashlib.sha256(json.dumps(changes).encode()).hexdigest()[:12]
+
+
+def config_of(arguments: Sequence[str]) -> Config:
+  """The config that a command reads from these flags; `ConfigError`."""
+  argv, values = ["command", *arguments], flags.FlagValues()
+  config_flags.DEFINE_config_file("config", flag_values=values, sys_argv=argv)
+  values(argv, known_only=True)
+  return from_dict(values.config.to_dict())
+
+
+def _other_flags(arguments: Sequence[str]) -> list[str]:
+  return [flag for flag in arguments if not flag.startswith("--config")]
 
 
 # --- What runs are told -------------------------------------------------------
@@ -125,13 +164,30 @@ def runs(study: Study, tokens: Sequence[int], seeds: int) -> list[Run]:
     axes["tokens"] = {str(budget): {"tokens": budget} for budget in tokens}
   else:
     always["tokens"] = tokens[0]
-  found = []
+  planned = []
+  then = _told(study.config, dict(study.then)) if study.then else ()
   for seed, *point in itertools.product(range(seeds), *axes.values()):
     labels, keys = dict(zip(axes, point, strict=True)), {}
     for axis, label in labels.items():
       keys |= axes[axis][label]
-    found.append(Run(labels, seed, _told(study.config, keys | always)))
-  return found
+    planned.append(Run(labels, seed, _told(study.config, keys | always), then))
+  return planned
+
+
+def best(
+  planned: Sequence[Run], axis: str, losses: Mapping[str, float]
+) -> list[Run]:
+  """The first seed's runs, and the others where an axis has its best value.
+
+  `losses` are those of the first seed, by `Run.told`.
+  """
+
+  def lowest(run: Run) -> float:
+    rest = {**run.labels, axis: ""}
+    rivals = (x for x in planned if {**x.labels, axis: ""} == rest)
+    return min(losses[rival.told] for rival in rivals)
+
+  return [x for x in planned if not x.seed or losses[x.told] == lowest(x)]
 
 
 def _told(config: str, keys: dict[str, Any]) -> tuple[str, ...]:
@@ -144,7 +200,8 @@ def _told(config: str, keys: dict[str, Any]) -> tuple[str, ...]:
       "data.shards": count,
     }
     keys = {"learners.count": count} | shares | keys
-  if tokens := keys.pop("tokens", 0):
+  more = keys.pop("more_tokens", 0)
+  if tokens := round(keys.pop("tokens", 0) * (1 + more)):
     keys |= {"stop.tokens": tokens, "inner.decay": tokens}
   return f"--config={config}", *(
     f"{key if key.startswith('--') else f'--config.{key}'}={value}"
@@ -160,8 +217,8 @@ def execute(
 ) -> Iterator[dict[str, Any]]:
   """Runs what has not been run; what is kept of each, as soon as it has ended.
 
-  The CPUs are dealt among the jobs: two runs on a core each are done sooner
-  than one after the other on both.
+  Each job is a process with one thread and a core of its own, which makes one
+  run after the other: to import and trace takes a fifth of a short run.
 
   Raises `RuntimeError` with the end of a run's log if one fails; what runs
   beside it is finished first. `ValueError` where the folder has a run of that
@@ -173,19 +230,16 @@ def execute(
       yield kept
     else:
       missing.append(run)
+  if not missing:
+    return
   print(f"{len(missing)} of {len(wanted)} runs to do", file=sys.stderr)
-  cpus, threads = sorted(os.sched_getaffinity(0)), itertools.count()
-
-  def take_cpus() -> None:
-    """Those of a thread are also those of the processes that it starts."""
-    job = next(threads)
-    os.sched_setaffinity(0, cpus[job::jobs] or [cpus[job % len(cpus)]])
-
-  begun_s = time.monotonic()
-  with concurrent.futures.ThreadPoolExecutor(
-    jobs, initializer=take_cpus
+  configs = [config_of(_command(folder, x, x.arguments)) for x in missing]
+  largest = max(configs, key=lambda config: max(config.learners.devices))
+  context, begun_s = multiprocessing.get_context("spawn"), time.monotonic()
+  with concurrent.futures.ProcessPoolExecutor(
+    jobs, context, _prepare, (largest, folder, context.Value("i"), jobs)
   ) as pool:
-    ends = pool.map(lambda run: _simulate(folder, run), missing)
+    ends = pool.map(functools.partial(_measure, folder), missing)
     for done, (run, kept) in enumerate(zip(missing, ends, strict=True), 1):
       left_s = (time.monotonic() - begun_s) / done * (len(missing) - done)
       left = f"{done} of {len(missing)}: {run.name}, {left_s / 60:.0f} min left"
@@ -193,30 +247,70 @@ def execute(
       yield kept
 
 
-def _simulate(folder: pathlib.Path, run: Run) -> dict[str, Any]:
-  workdir = folder / "runs" / run.name
+def _prepare(
+  largest: Config, folder: pathlib.Path, begun: Any, jobs: int
+) -> None:
+  """Readies a job's process, which ends with the study's."""
+  from launch import common  # defines flags
+
+  os.environ[children.PARENT_VARIABLE] = str(os.getppid())
+  children.die_with_parent()
+  with begun.get_lock():
+    job, begun.value = begun.value, begun.value + 1
+  if hasattr(os, "sched_setaffinity"):
+    cpus = sorted(os.sched_getaffinity(0))
+    os.sched_setaffinity(0, cpus[job::jobs] or cpus)
+  common.prepare_simulation(largest, folder)
+
+
+def _command(
+  workdir: pathlib.Path, run: Run, arguments: Sequence[str]
+) -> list[str]:
+  """All flags of `launch.simulate`."""
+  seeds = f"--config.seed={run.seed}", f"--seed={run.seed}"
+  where = "--config.learners.threads=1", f"--workdir={workdir}"
+  return [*arguments, *seeds, *where]
+
+
+def _measure(folder: pathlib.Path, run: Run) -> dict[str, Any]:
+  workdir = (folder / "runs" / run.name).absolute()
   shutil.rmtree(workdir, ignore_errors=True)
-  workdir.mkdir(parents=True)
-  command = [
-    *(sys.executable, "-m", "launch.simulate", *run.arguments),
-    *(f"--config.seed={run.seed}", f"--seed={run.seed}"),
-    f"--workdir={workdir}",
-  ]
-  log = workdir / "log.txt"
-  with log.open("w") as file:
-    print(" ".join(command), file=file, flush=True)
-    process = subprocess.Popen(command, stdout=file, stderr=file)
-    _, status, usage = os.wait4(process.pid, 0)
-    process.returncode = os.waitstatus_to_exitcode(status)
-  (workdir / "cpu_s").write_text(f"{usage.ru_utime + usage.ru_stime:.0f}\n")
-  kept = _finished(folder, run)
-  if process.returncode or kept is None:
+  begun_s, arguments = time.process_time(), run.arguments
+  if run.then:
+    first, start = workdir / "before", workdir / "start"
+    _simulate(first, run, arguments)
+    export = [sys.executable, "-m", "launch.export", "--format=orbax"]
+    export += [f"--workdir={first}", f"--output={start}"]
+    subprocess.run(export, check=True, stdout=subprocess.DEVNULL)
+    arguments = (*run.then, f"--config.init.path={start}")
+  _simulate(workdir, run, arguments)
+  facts = {"told": run.told, "cpu_s": round(time.process_time() - begun_s, 1)}
+  (workdir / "study.json").write_text(json.dumps(facts))
+  return _finished(folder, run)
+
+
+def _simulate(
+  workdir: pathlib.Path, run: Run, arguments: Sequence[str]
+) -> None:
+  from launch import simulate
+
+  workdir.mkdir(parents=True, exist_ok=True)
+  command, log = _command(workdir, run, arguments), workdir / "log.txt"
+  flags.FLAGS(["simulate", "--compute=jax", *_other_flags(command)])
+  with (
+    log.open("w", buffering=1) as file,
+    contextlib.redirect_stdout(file),
+    contextlib.redirect_stderr(file),
+  ):
+    print("python -m launch.simulate", shlex.join(command))
+    code = simulate.simulate(workdir, weights.pinned(config_of(command)))
+  if code == Exit.STOPPED:
+    os._exit(code)  # else this job would begin its next run
+  if code:
     tail = "\n".join(log.read_text().splitlines()[-8:])
-    code = process.returncode
     raise RuntimeError(f"run {run.name} ended with {code}; {log}:\n{tail}")
   # As many tokens as the text has, which any run makes again.
   shutil.rmtree(workdir / "cache", ignore_errors=True)
-  return kept
 
 
 def _finished(folder: pathlib.Path, run: Run) -> dict[str, Any] | None:
@@ -224,21 +318,16 @@ def _finished(folder: pathlib.Path, run: Run) -> dict[str, Any] | None:
   workdir = folder / "runs" / run.name
   try:
     summary = json.loads((workdir / "summary.json").read_text())
+    facts = json.loads((workdir / "study.json").read_text())
   except (OSError, ValueError):
     return None
-  if summary["status"] != "completed":
-    return None
-  line = (workdir / "log.txt").read_text().partition("\n")[0]
-  if f" {' '.join(run.arguments)} --config.seed=" not in line:
+  if facts["told"] != run.told:
+    line = (workdir / "log.txt").read_text().partition("\n")[0]
     raise ValueError(
       f"{workdir} was made by\n  {line}\nnot with\n  "
       f"{' '.join(run.arguments)}\nGive this study another output folder, or "
       "delete that run."
     )
-  try:
-    cpu_s = int((workdir / "cpu_s").read_text())
-  except (OSError, ValueError):
-    cpu_s = None
   steps = [learner["steps"] for learner in summary["learners"].values()]
   traffic = summary["bytes"] or {"up": None, "down": None}
   return {
@@ -256,5 +345,5 @@ def _finished(folder: pathlib.Path, run: Run) -> dict[str, Any] | None:
     "down_bytes": traffic["down"],
     "virtual_s": summary["wall_s"],
     "goodput": summary["goodput"],
-    "cpu_s": cpu_s,
+    "cpu_s": facts["cpu_s"],
   }

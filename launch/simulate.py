@@ -8,9 +8,12 @@ virtual. With --compute=none it leaves the history alone, within seconds: who
 stepped, was counted or died, as in the training of the same seed and script.
 """
 
+import pathlib
+
 from absl import flags
 
-from ddiloco.config import ConfigError
+from ddiloco.config import Config, ConfigError
+from ddiloco.live import workdir as workdir_lib
 from launch import command, common, faults
 
 COMPUTE = flags.DEFINE_enum(
@@ -21,12 +24,14 @@ SEED = flags.DEFINE_integer("seed", 0, "Of every chance.", lower_bound=0)
 
 def main() -> int:
   """Trains in virtual time, or runs the protocol alone."""
-  from ddiloco.live import workdir as workdir_lib
-
   workdir = common.workdir()
-  config = common.config(workdir)
+  config = common.prepare_simulation(common.config(workdir), workdir / "cache")
+  return simulate(workdir, config)
+
+
+def simulate(workdir: pathlib.Path, config: Config) -> int:
+  """Makes one run as the flags say, in a process that is prepared for it."""
   script = faults.script(config, live=False)
-  config = common.prepare_simulation(config, workdir / "cache")
   from ddiloco.sim import train  # imports JAX
 
   with workdir_lib.lock(workdir):

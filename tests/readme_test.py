@@ -12,14 +12,12 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from absl import flags
-from ml_collections import config_flags
 
-from ddiloco.config import from_dict
 from ddiloco.planning.assumptions import Assumptions
 from ddiloco.planning.bandwidth import Link
 from ddiloco.planning.goodput import Cluster
 from ddiloco.protocol import faults
+from experiments import study
 from tests.engine.regression import free_config, make_world
 
 ROOT = pathlib.Path(__file__).parents[1]
@@ -107,10 +105,7 @@ def config_of(words: list[str]):
   given = [x for x in words if re.match(r"--config(=.*\.py(:\w+)?$|\.)", x)]
   if not any(word.startswith("--config=") for word in given):
     given.insert(0, "--config=experiments/quickstart/config.py")
-  argv, values = ["command", *given], flags.FlagValues()
-  config_flags.DEFINE_config_file("config", flag_values=values, sys_argv=argv)
-  values(argv)
-  return from_dict(values.config.to_dict())
+  return study.config_of(given)
 
 
 @pytest.mark.parametrize("page", PAGES)
@@ -122,8 +117,6 @@ def test_commands_have_the_flags_that_they_are_shown_with(page):
       assert shown <= known_flags(module), words
 
 
-# It is how ml_collections loads a config file.
-@pytest.mark.filterwarnings("ignore:the load_module:DeprecationWarning")
 @pytest.mark.parametrize("page", PAGES)
 def test_configs_and_fault_scripts_are_legal(page, monkeypatch):
   monkeypatch.chdir(ROOT)

@@ -11,7 +11,6 @@ from ddiloco.config import from_dict
 from experiments import pages, study
 from experiments.parity import config as parity_config
 from experiments.study import Claim
-from tests.readme_test import config_of
 
 STUDIES = pages.names()
 
@@ -77,6 +76,15 @@ def test_a_claim_holds_if_its_whole_interval_does(below, above, state):
   assert pages.judge(measured, claim) == ("1.07% (0.78 to 1.35)", state)
 
 
+def test_later_seeds_take_the_first_ones_best_of_a_tuned_axis():
+  grid = {"learners.count": (2, 4), "outer.learning_rate": (0.1, 0.2)}
+  runs = study.runs(study.Study("", grid, []), [100_000], 2)
+  losses = {run.told: x for run, x in zip(runs[:4], (1, 2, 4, 3), strict=True)}
+  kept = study.best(runs, "outer.learning_rate", losses)
+  assert kept[:4] == runs[:4]
+  assert [run.name for run in kept[4:]] == ["2-0.1.1", "4-0.2.1"]
+
+
 def test_a_claim_about_runs_that_were_not_made_says_so():
   measured = results({("x", "1"): (1.0,)})
   for runs in (None, measured):
@@ -91,16 +99,13 @@ def test_variants_of_parity_are_legal_and_train_on_the_same_batch(variant):
   assert sum(sizes) == study.GLOBAL_BATCH
 
 
-# It is how ml_collections loads a config file.
-@pytest.mark.filterwarnings("ignore:the load_module:DeprecationWarning")
 @pytest.mark.parametrize("name", STUDIES)
 def test_runs_of_a_study_are_legal_and_its_claims_are_about_them(name):
   of, _ = pages.load(name)
   runs = study.runs(of, of.tokens, of.seeds)
   assert len({run.name for run in runs}) == len(runs)
   for run in runs[: len(runs) // of.seeds]:
-    told = [x for x in run.arguments if not x.startswith("--compute")]
-    config = config_of(told)
+    config = study.config_of(run.arguments)
     sizes = config.learners.batch_size
     batch = sum(sizes * (config.learners.count // len(sizes)))
     # Three learners share 30, or 48 questions about images. Some studies are of
@@ -157,7 +162,7 @@ def test_a_study_is_taken_up_where_it_was_and_says_what_failed(tmp_path):
     for name, change in (
       ("one", "stop.rounds=3"),
       ("two", "stop.rounds=4"),
-      ("bad", "seed=x"),
+      ("bad", "faults=at round 1 stop syncer"),
     )
   )
   (first,) = study.execute(tmp_path, [one], jobs=1)
@@ -169,7 +174,7 @@ def test_a_study_is_taken_up_where_it_was_and_says_what_failed(tmp_path):
   (begun / "summary.json").write_text(json.dumps({"status": "stopped"}))
   before = kept.stat().st_mtime_ns
   measured = []
-  with pytest.raises(RuntimeError, match="bad.1 ended with 2"):
+  with pytest.raises(RuntimeError, match="bad.1 ended with 1"):
     for run in study.execute(tmp_path, [one, two, bad], jobs=2):
       measured.append(run)
   assert measured[0] == first
