@@ -1,9 +1,9 @@
 """Does momentum survive learners that are merged one at a time?
 
-Each of the four adds its outer gradient from whatever it last saw. Nesterov's
-momentum then pushes four times where one synchronous learner's would push once;
-delayed, it is refreshed with every fourth merge. Each has the best of three
-outer rates.
+Each of the eight adds its outer gradient from whatever it last saw. Nesterov's
+momentum then pushes eight times where one synchronous learner's would push
+once; delayed, it is refreshed with every eighth merge. HeLoCo turns stale outer
+gradients towards the momentum. Each has the best of three outer rates.
 """
 
 from experiments.studies import TINY
@@ -11,7 +11,7 @@ from experiments.study import Study, loss_over
 
 _ASYNC = {"variant": "async_local_sgd"}
 _NESTEROV = {"outer.momentum": 0.9}
-_DELAYED = {"outer.name": "delayed_nesterov", "outer.momentum_delay": 4}
+_DELAYED = {"outer.name": "delayed_nesterov", "outer.momentum_delay": 8}
 
 STUDY = Study(
   paper="Asynchronous Local-SGD (2401.09135)",
@@ -22,14 +22,17 @@ STUDY = Study(
       "no momentum": _ASYNC,
       "momentum": _ASYNC | _NESTEROV,
       "delayed momentum": _ASYNC | _NESTEROV | _DELAYED,
+      "HeLoCo": _ASYNC | _NESTEROV | {"outer.name": "experiments.heloco:make"},
     },
-    "outer.learning_rate": (0.05, 0.2, 0.7),
+    "outer.learning_rate": (0.03, 0.15, 0.7),
   },
-  keys=TINY | {"learners.count": 4, "sync.interval_steps": 12},
+  tuned="outer.learning_rate",
+  keys=TINY | {"learners.count": 8, "sync.interval_steps": 12},
   baseline={"outer": "synchronous, momentum"},
   claims=[
     loss_over("outer", "momentum", "synchronous, momentum", above=0),
     loss_over("outer", "delayed momentum", "momentum", below=0),
     loss_over("outer", "delayed momentum", "no momentum", below=0),
+    loss_over("outer", "HeLoCo", "delayed momentum", below=0),
   ],
 )

@@ -11,6 +11,7 @@ from experiments.study import Study, loss_over
 _BARE = {"codec.error_feedback": False}
 _CODECS = {
   "f32": {"codec.up": "f32", **_BARE},
+  "bf16": {"codec.up": "bf16", **_BARE},
   **{
     f"{name}{', no feedback' if keys else ''}": {"codec.up": name, **keys}
     for name in ("int8", "int4", "e3m0", "int2", "sign1")

@@ -1,8 +1,9 @@
 """Does it cost quality when machines keep failing?
 
 Eight learners of four slices each lose slices as `launch.goodput` draws it for
-clusters ever larger, and go on with smaller batches until they are back. The
-goodput of months, of data-parallel training too, is in Table 1's comparison.
+clusters ever larger, and go on with smaller batches until they are back; so
+does one elastic data-parallel program of all 32. The goodput of months is
+in Table 1's comparison.
 """
 
 from ddiloco.planning import goodput
@@ -10,35 +11,36 @@ from ddiloco.protocol.faults import to_text
 from experiments.studies import DECOUPLED, TINY
 from experiments.study import Study, loss_over
 
-_NONE, _CHIPS = "none", (150_000, 1_200_000, 2_400_000)
-_SLICES = 4  # of a learner: one for each of its sequences
+_CHIPS = 0, 150_000, 1_200_000, 2_400_000
+_ELASTIC = {"variant": "data_parallel", "algorithm": "elastic_data_parallel"}
+_KINDS = {"decoupled": DECOUPLED | {"learners.count": 8}, "elastic": _ELASTIC}
 _HOURS = 0.13  # 468 steps of a second: the last ones see no new failure
 
 
-def _script(chips: int) -> str:
-  cluster = goodput.Cluster(chips=chips, slices=8 * _SLICES)
+def failing(kind: str, chips: int) -> dict[str, object]:
+  """The keys of a run on so many chips; of 0, none fails."""
+  count = _KINDS[kind].get("learners.count", 1)
+  cluster = goodput.Cluster(chips=chips or 32, learners=count, slices=32)
   outcome = goodput.simulate(cluster, hours=_HOURS, seeds=(0,))
-  return to_text(goodput.fault_script(outcome))
+  return _KINDS[kind] | {
+    "faults": to_text(goodput.fault_script(outcome)),
+    "elastic.slices": cluster.learner_slices,
+    "elastic.down_s": cluster.downscale_s,
+    "elastic.up_s": cluster.upscale_s,
+    "sim.step_s": cluster.step_s,
+  }
 
+
+_RUNS = {f"{x}, {n:,} chips": failing(x, n) for x in _KINDS for n in _CHIPS}
 
 STUDY = Study(
   paper="Table 2, Figure 5",
-  grid={
-    "failures of chips": {_NONE: {}}
-    | {f"{chips:,}": {"faults": _script(chips)} for chips in _CHIPS}
-  },
-  keys=TINY
-  | DECOUPLED
-  | {
-    "learners.count": 8,
-    "elastic.slices": _SLICES,
-    "elastic.down_s": goodput.Cluster.downscale_s,
-    "elastic.up_s": goodput.Cluster.upscale_s,
-    "sim.step_s": goodput.Cluster.step_s,
-  },
-  baseline={"failures of chips": _NONE},
+  grid={"run": _RUNS},
+  keys=TINY,
+  baseline={"run": "decoupled, 0 chips"},
   claims=[
-    loss_over("failures of chips", f"{chips:,}", _NONE, below=1)
-    for chips in _CHIPS
+    loss_over("run", f"{kind}, {chips:,} chips", f"{kind}, 0 chips", below=1)
+    for kind in _KINDS
+    for chips in _CHIPS[1:]
   ],
 )

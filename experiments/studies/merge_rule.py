@@ -3,7 +3,7 @@
 A plain average of outer gradients that are nearly orthogonal is short, the more
 so the more learners there are; RDA keeps their length. So the best outer rate
 should depend on M with the plain average, and not with RDA. Each rule has the
-best of three rates.
+best of four rates.
 """
 
 from experiments.studies import TINY
@@ -24,8 +24,9 @@ STUDY = Study(
       name: {"merge.rule": rule, "merge.embedding_rule": of_embeddings}
       for name, (rule, of_embeddings) in _RULES.items()
     },
-    "outer.learning_rate": (0.4, 0.7, 1.0),
+    "outer.learning_rate": (0.4, 0.7, 1.0, 1.4),
   },
+  tuned="outer.learning_rate",
   keys=TINY,
   claims=[
     loss_over("rule", rule, "average", {"learners.count": count}, below=0)

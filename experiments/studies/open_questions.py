@@ -1,7 +1,7 @@
 """Does what the paper leaves open help eight learners?
 
 Each is one key away from the run as it is. Muon is compared with data-parallel
-training that has it, too, each at the better of two inner rates.
+training that has it, too.
 """
 
 from experiments.studies import DECOUPLED, TINY
@@ -23,7 +23,6 @@ STUDY = Study(
       "Muon, data-parallel": _MUON | {"variant": "data_parallel"},
       "data-parallel": {"variant": "data_parallel"},
     },
-    "inner.learning_rate": (2e-3, 4e-3),
   },
   keys=TINY,
   baseline={"what": _AS_IT_IS},

@@ -1,9 +1,9 @@
 """What do learners bring that are there for a part of the run alone?
 
 Four learners train; others join for what would be the middle half of the run,
-and leave again. All runs train on as many tokens: those with more learners are
-over sooner. They make fewer steps, too, which alone costs so small a model some
-quality.
+and leave again. At equal tokens those with more learners are over sooner. They
+make fewer steps, too, which alone costs so small a model some quality. At equal
+steps they train on more tokens.
 """
 
 from experiments.studies import DECOUPLED, TINY
@@ -12,19 +12,33 @@ from experiments.study import Study, loss_over
 _ROUNDS = 488  # of four learners, for a million tokens
 
 
-def _joined_by(others: int) -> dict[str, object]:
-  begin, end = _ROUNDS // 4, _ROUNDS // 4 + _ROUNDS * 2 // (4 + others)
-  script = "; ".join(
-    f"at round {begin} start learner {i}; at round {end} stop learner {i}"
-    for i in range(4, 4 + others)
-  )
-  return {"learners.count": 4 + others, "faults": script}
+def _grown(count: int, equal: str) -> dict[str, object]:
+  begin = _ROUNDS // 4
+  end = begin + _ROUNDS * 2 // (count if equal == "tokens" else 4)
+  return {
+    "learners.count": count,
+    "data.shards": max(count, 8),
+    "more_tokens": 0 if equal == "tokens" else (count - 4) / 8,
+    "faults": "; ".join(
+      f"at round {begin} start learner {i}; at round {end} stop learner {i}"
+      for i in range(4, count)
+    ),
+  }
 
+
+_RUNS = {
+  f"{count}, equal {equal}": _grown(count, equal)
+  for equal in ("tokens", "steps")
+  for count in (5, 6, 8, 16)
+}
 
 STUDY = Study(
   paper="Tables 4 and 15",
-  grid={"others": {str(others): _joined_by(others) for others in (0, 1, 2, 4)}},
-  keys=TINY | DECOUPLED | {"learners.batch_size": (8,), "data.shards": 8},
-  baseline={"others": "0"},
-  claims=[loss_over("others", others, 0, below=1) for others in (1, 2, 4)],
+  grid={"learners": {"4": _grown(4, "tokens")} | _RUNS},
+  keys=TINY | DECOUPLED | {"learners.batch_size": (8,)},
+  baseline={"learners": "4"},
+  claims=[
+    loss_over("learners", name, 4, below=1 if "tokens" in name else 0)
+    for name in _RUNS
+  ],
 )

@@ -36,6 +36,7 @@ def get_config(
   config.learners.batch_size = (16,)
   if config.learners.count == 1:  # the same global batch
     config.learners.batch_size = (48,)
+    config.data.shards = 1
 
   config.model.layers = 3
   config.model.hidden = 192
