@@ -12,7 +12,7 @@ Text is tokenised once, into a directory of its own:
 
 Files are mapped, not read into memory: whoever needs some tokens looks at that
 part, whose checksums are compared when it is first read. The directory is made
-in a run's cache, or written anywhere by `launch.tokenize` and named by
+in a run's cache, or written anywhere by `launch.prepare` and named by
 `data.source = "tokens"`. From a bucket it is copied into the cache first.
 """
 
@@ -40,6 +40,7 @@ from ddiloco.lm.tokenizer import (
 from ddiloco.lm.writing import (
   BLOCK_BYTES,
   MANIFEST,
+  PIECE_BYTES,
   TOKENIZER,
   digest,
   new_tokens,
@@ -47,9 +48,6 @@ from ddiloco.lm.writing import (
   text_key,
   write_tokens,
 )
-
-_COPY_BYTES = 1 << 26  # read from a bucket at once
-
 
 # --- Samples ------------------------------------------------------------------
 
@@ -255,7 +253,7 @@ def _read_manifest(folder: pathlib.Path) -> dict[str, Any]:
   except OSError as error:
     raise ConfigError(
       f"{folder} holds no tokens: {path} cannot be read ({error.strerror}). "
-      "Name a directory that launch.tokenize wrote."
+      "Name a directory that launch.prepare wrote."
     ) from error
   except (ValueError, KeyError, TypeError):
     pass
@@ -267,7 +265,9 @@ def _check_options(
 ) -> None:
   for key, ours in options(data).items():
     theirs = about["options"].get(key)
-    if ours != theirs:
+    # A released embedding has more rows than its tokenizer has ids.
+    roomy = key == "vocab_size" and data.tokenizer == "file" and ours > theirs
+    if ours != theirs and not roomy:
       raise ConfigError(
         f"data.{key} = {ours!r}, but {folder} was tokenised with "
         f"{theirs!r}. Set it to that, or tokenise the text again."
@@ -284,7 +284,7 @@ def _check_options(
 def _damaged(path: pathlib.Path, what: str) -> ConfigError:
   return ConfigError(
     f"{path} is damaged: {what}. Remove {path.parent}: tokens of a run's cache "
-    "are made anew; others must be written again by launch.tokenize."
+    "are made anew; others must be written again by launch.prepare."
   )
 
 
@@ -308,13 +308,15 @@ def _fetched(url: str, cache: pathlib.Path) -> pathlib.Path:
     raise
   except ValueError as error:  # whatever TensorStore has to say
     raise ConfigError(
-      f"data.path = {url!r} cannot be read: {error}. Name a directory that "
-      "launch.tokenize wrote, copied to the bucket as it is."
+      f"data.path = {url!r} cannot be read: {error}. Name a folder that "
+      "launch.prepare wrote."
     ) from error
 
 
 def _copy(store: Any, path: pathlib.Path, size: int) -> None:
+  """Fetches a file that lies there in pieces, or that was copied whole."""
   with open(path, "wb") as file:
-    for start in range(0, size, _COPY_BYTES):
-      part = slice(start, min(start + _COPY_BYTES, size))
-      file.write(store.read(path.name, byte_range=part).result().value)
+    for start in range(0, size, PIECE_BYTES):
+      part = slice(start, min(start + PIECE_BYTES, size))
+      piece = store.read(f"{path.name}.{start}").result().value
+      file.write(piece or store.read(path.name, byte_range=part).result().value)

@@ -11,6 +11,7 @@ than the memory.
 
 import collections
 import csv
+import glob
 import importlib.util
 import inspect
 import json
@@ -22,12 +23,13 @@ from typing import Any, NamedTuple
 from ddiloco.config import Config, ConfigError, DataConfig
 from ddiloco.engine.loading import load_function
 
-# How names start that tell a time: a year, a month or a day.
+LIBRARIES = "hf:", "tfds:"  # in front of the names of their data sets
 _PATTERNS = {
   "text": ("*.txt",),
   "rows": ("*.jsonl", "*.parquet"),
   "array_record": ("*.array_record",),
 }
+# How names start that tell a time: a year, a month or a day.
 _DATE = re.compile(r"\d{4}(-\d\d){0,2}(?!\d)")
 
 
@@ -150,6 +152,16 @@ def _where(data: DataConfig) -> str:
   return f"the text of data.source = {data.source!r}"
 
 
+def source_of(path: str) -> str:
+  """The `data.source` that reads what a folder or a pattern holds."""
+  for depth in ("", "/*", "/*/*"):
+    for name in sorted(glob.glob(path + depth, recursive=True)):
+      for source, patterns in _PATTERNS.items():
+        if any(map(pathlib.Path(name).match, patterns)):
+          return source
+  return "rows"
+
+
 def files(data: DataConfig) -> list[pathlib.Path]:
   """The files with the documents, in their order; raises `ConfigError`.
 
@@ -161,6 +173,12 @@ def files(data: DataConfig) -> list[pathlib.Path]:
   if data.source == "sotu":
     return _files(_sotu_folder() / "speeches", "*.txt")
   folder, patterns = pathlib.Path(data.path), _PATTERNS[data.source]
+  if data.source == "rows" and data.path.startswith(LIBRARIES):
+    return []
+  if not folder.is_dir():
+    named = sorted(map(pathlib.Path, glob.glob(data.path, recursive=True)))
+    if paths := [path for path in named if any(map(path.match, patterns))]:
+      return paths
   groups = sorted({x.parent for p in patterns for x in folder.glob(f"*/{p}")})
   if not groups or any(list(folder.glob(p)) for p in patterns):
     return _files(folder, *patterns)
@@ -192,25 +210,27 @@ def _texts(data: DataConfig) -> Iterator[Document]:
 
 def _folder(path: pathlib.Path, data: DataConfig) -> tuple[str, dict[str, str]]:
   """The sub-directory that a file lies in, and the labels it gives."""
-  if path.parent == pathlib.Path(data.path):
+  if path.parent.parent != pathlib.Path(data.path) or not path.parent.name:
     return "", _dated(path)
   group = path.parent.name
   return group, {"domain": group, "language": group, **_dated(path)}
 
 
 def _rows(data: DataConfig) -> Iterator[Document]:
-  """Rows of files with JSON lines or of Parquet files."""
-  for path in files(data):
-    is_parquet = path.suffix == ".parquet"
-    rows = _parquet_rows(path, data.fields) if is_parquet else _json_rows(path)
+  """Rows of JSON lines, of Parquet files, or of a library's data set."""
+  for path in files(data) or [pathlib.Path(data.path)]:
+    if data.path.startswith(LIBRARIES):
+      rows = _library_rows(*data.path.split(":", 1))
+    elif path.suffix == ".parquet":
+      rows = _parquet_rows(path, data.fields)
+    else:
+      rows = _json_rows(path)
+    labelled = _folder(path, data)
     try:
       for number, row in enumerate(rows):
-        values = [row[name] for name in data.fields]
-        *prompt, text = ("" if x is None else str(x) for x in values)
+        *prompt, text = (_utf8(row[name]) for name in data.fields)
         name = f"row {number} of {path}"
-        labelled = _folder(path, data)
-        before = "".join(prompt).encode()
-        yield Document(name, text.encode(), *labelled, prompt=before)
+        yield Document(name, text, *labelled, prompt=b"".join(prompt))
     except (KeyError, TypeError) as error:
       known = ", ".join(row) if isinstance(row, dict) else "no names"
       raise ConfigError(
@@ -219,6 +239,29 @@ def _rows(data: DataConfig) -> Iterator[Document]:
       ) from error
     except (ValueError, OSError) as error:
       raise ConfigError(f"{path} cannot be read: {error}") from error
+
+
+def _utf8(value: Any) -> bytes:
+  if isinstance(value, bytes):
+    return value
+  return b"" if value is None else str(value).encode()
+
+
+def _library_rows(library: str, name: str) -> Iterator[Any]:
+  """The split "train" of a data set of Hugging Face or of TFDS."""
+  try:
+    if library == "hf":
+      from datasets import load_dataset
+
+      yield from load_dataset(*name.split(":"), split="train", streaming=True)
+    else:
+      from tensorflow_datasets import data_source
+
+      yield from data_source(name, split="train")
+  except ModuleNotFoundError as error:
+    raise ValueError(f"{error}. Run: pip install {error.name}") from error
+  except Exception as error:  # they have many kinds of their own
+    raise ValueError(str(error).partition("\n")[0]) from error
 
 
 def _json_rows(path: pathlib.Path) -> Iterator[Any]:

@@ -110,16 +110,21 @@ def tokenizer_file(config: Config) -> pathlib.Path:
   return pathlib.Path(named or f"{config.init.path}/{TOKENIZER}")
 
 
-def read_tokenizer(config: Config) -> TrainedTokenizer:
-  """What is in that file; `ConfigError` if it does not fit."""
-  path, known = tokenizer_file(config), config.data.vocab_size
+def from_file(path: pathlib.Path) -> TrainedTokenizer:
+  """The tokenizer of a tokenizer.json; `ConfigError` if it is none."""
   try:
-    tokenizer = TrainedTokenizer(path.read_text(encoding="utf-8"))
+    return TrainedTokenizer(path.read_text(encoding="utf-8"))
   except (OSError, ValueError) as error:
     raise ConfigError(
-      f"the tokenizer {path} cannot be read: {error}. Name a tokenizer.json in "
-      "data.tokenizer_path."
+      f"the tokenizer {path} cannot be read: {error}. Name a tokenizer.json "
+      "(data.tokenizer_path)."
     ) from error
+
+
+def read_tokenizer(config: Config) -> TrainedTokenizer:
+  """The tokenizer of a config's file; `ConfigError` if it does not fit."""
+  path, known = tokenizer_file(config), config.data.vocab_size
+  tokenizer = from_file(path)
   if (size := len(tokenizer.token_bytes)) > known:
     raise ConfigError(
       f"data.vocab_size = {known}, but the tokenizer {path} has {size} ids. "

@@ -1,6 +1,6 @@
 """Tokenises text into files that `corpus` maps.
 
-What an interrupted `launch.tokenize` has written is gone on with.
+What an interrupted `launch.prepare` has written is gone on with.
 """
 
 import contextlib
@@ -11,6 +11,7 @@ import itertools
 import json
 import os
 import pathlib
+import shutil
 import tempfile
 import zlib
 from collections.abc import Iterator, Sequence
@@ -33,6 +34,7 @@ from ddiloco.lm.tokenizer import (
 MANIFEST, TOKENIZER = "manifest.json", "tokenizer.json"
 _MADE_OF = "made_of"  # the key of the text, while files are written
 BLOCK_BYTES = 1 << 20  # that share a checksum
+PIECE_BYTES = 1 << 26  # that go to a bucket, or come from it, at once
 _TEXT_BYTES = 1 << 20  # encoded at once, if no document is larger
 _BPE_TEXT_BYTES = 1 << 30  # that a BPE learns from, at most
 
@@ -44,6 +46,8 @@ def text_key(config: Config) -> str:
   for path in [*documents.files(data), *named]:
     stat = path.stat()
     files.append([str(path.absolute()), stat.st_size, stat.st_ctime_ns])
+  if data.path.startswith(documents.LIBRARIES):  # known by its name
+    files.append(data.path)
   # Options are for functions that bring documents.
   facts = [data.source, options(data), documents.label_kind(data), files]
   text = json.dumps([*facts, config.to_dict()["options"]])
@@ -108,6 +112,44 @@ def _kept_directory(path: pathlib.Path) -> Iterator[pathlib.Path]:
     ) from error
   finally:
     os.close(lock)
+
+
+class Bucket:
+  """A folder of a bucket that is to have tokens; raises `ConfigError`."""
+
+  def __init__(self, url: str):
+    """Tries, before the work, whether it is new and can be written."""
+    import tensorstore as ts
+
+    self._url = url
+    with self._explained():
+      self._store = ts.KvStore.open(url.rstrip("/") + "/").result()
+      if self._store.read(MANIFEST).result().value:
+        raise ValueError("it has tokens already")
+      self._store[_MADE_OF] = b"trial"
+      del self._store[_MADE_OF]
+
+  def take(self, folder: pathlib.Path) -> None:
+    """Moves tokens there, in pieces; nobody reads them without the manifest."""
+    manifest = (folder / MANIFEST).read_bytes()
+    with self._explained():
+      for name, facts in json.loads(manifest)["about"]["files"].items():
+        with open(folder / name, "rb") as file:
+          for start in range(0, facts["bytes"], PIECE_BYTES):
+            self._store[f"{name}.{start}"] = file.read(PIECE_BYTES)
+      self._store[MANIFEST] = manifest
+    shutil.rmtree(folder)
+
+  @contextlib.contextmanager
+  def _explained(self) -> Iterator[None]:
+    try:
+      yield
+    except ValueError as error:  # whatever TensorStore has to say
+      cause = str(error).partition(" [")[0]
+      raise ConfigError(
+        f"--output={self._url} cannot be written: {cause}. Check the bucket "
+        "and your rights, or name another folder."
+      ) from error
 
 
 # --- Writing ------------------------------------------------------------------

@@ -9,7 +9,7 @@ tensor). Widths must divide by fsdp, and key-value heads by tensor.
 
 Text is read from data.path (*.array_record files); a vocabulary of 262,144
 entries, as the presets' parameter counts assume, is trained on it. So much text
-is tokenised once, by launch.tokenize, and not by every island.
+is tokenised once, by launch.prepare, and not by every island.
 Nothing here has run on a TPU yet.
 """
 

@@ -1,17 +1,21 @@
 """From a run to an export to a run that starts from it; and what data is."""
 
 import json
+import shlex
 import shutil
 
 import pytest
 
 from ddiloco.config import Config, DataConfig
 from ddiloco.live.exchange import TensorStoreExchange
-from ddiloco.lm.corpus import open_data
+from ddiloco.lm.corpus import load_corpus, open_data
+from ddiloco.lm.tokenizer import train_bpe
 from ddiloco.protocol import keys, messages
 from ddiloco.protocol.messages import Commit
 from ddiloco.types import Exit
+from experiments.study import config_of
 from tests.launch.commands import assert_user_error, done, launch
+from tests.live import stores
 from tests.lm.tiny import write_text
 from tests.sim import runs
 
@@ -127,10 +131,34 @@ def test_shards_and_how_unlike_they_are(folder, tmp_path):
 def test_text_is_written_as_tokens(tmp_path):
   text = f"--config.data.path={write_text(tmp_path / 'text')}"
   output = tmp_path / "tokens"
-  result = done("tokenize", CONFIG, text, f"--output={output}")
+  result = done("prepare", CONFIG, text, f"--output={output}")
   data = DataConfig(source="tokens", path=str(output), heldout_documents=2)
   samples = len(open_data(Config(data=data), None).train)
   tokens = int(result.out.split()[0].replace(",", ""))
   assert samples == (tokens - 1) // data.sequence_length > 50
-  result = launch("tokenize", CONFIG, text, f"--output={output}")
+  result = launch("prepare", CONFIG, text, f"--output={output}")
   assert_user_error(result, str(output), "exists already")
+
+
+def test_rows_go_into_a_bucket_and_are_read_as_the_command_says(tmp_path):
+  for name in ("a1", "a2", "b"):
+    rows = (json.dumps({"body": f"{name} says {i}. "}) for i in range(30))
+    (tmp_path / f"{name}.jsonl").write_text("\n".join(rows))
+  (tmp_path / "bpe.json").write_text(train_bpe([b"a1 says"], 260))
+  given = [f"--input={tmp_path}/a*", f"--tokenizer={tmp_path}/bpe.json"]
+  given += [f"--output={stores.new_gs_url()}", f"--workdir={tmp_path}/work"]
+  assert "has no 'text': it has body" in launch("prepare", *given).err
+  flags = shlex.split(
+    done("prepare", *given, "--fields=body").out.split("\n")[1]
+  )
+  flags += ["--config.data.vocab_size=288"]  # an embedding may be larger
+  corpus = load_corpus(
+    config_of(["--config=experiments/quickstart/config.py", *flags])
+  )
+  text = corpus.tokenizer.decode(
+    [*corpus.train[:], *corpus.heldout[:]]
+  ).decode()
+  assert text == "".join(f"a{n} says {i}. " for n in "12" for i in range(30))
+  assert not list((tmp_path / "work").iterdir())
+  again = launch("prepare", *given)  # TensorStore also misses credentials
+  assert again.code == Exit.USER_ERROR and "has tokens already" in again.err

@@ -31,10 +31,3 @@ def signals():
   yield
   for number, handler in handlers.items():
     signal.signal(number, handler)
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _servers():
-  """Those that the tests have started end with them."""
-  yield
-  stores.stop_servers()

@@ -1,5 +1,6 @@
 """Real object stores for tests."""
 
+import atexit
 import functools
 import itertools
 import json
@@ -54,6 +55,7 @@ server.stop()
 _SERVERS: list[subprocess.Popen] = []
 
 
+@atexit.register
 def stop_servers() -> None:
   """Ends what this process has started; a killed one ends it, too."""
   while _SERVERS:

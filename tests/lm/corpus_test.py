@@ -18,7 +18,6 @@ from ddiloco.lm import tokenizer as tokenizer_lib
 from ddiloco.lm.documents import Document, read_documents
 from tests.launch.commands import flip
 from tests.live import stores
-from tests.live.conftest import _servers  # noqa: F401 - a fixture here, too
 from tests.lm.tiny import write_text
 
 
@@ -320,7 +319,7 @@ def test_memory_does_not_grow_with_the_corpus(tmp_path):
     assert peak_bytes < 16e6
 
 
-# --- Written by launch.tokenize -----------------------------------------------
+# --- Written by launch.prepare -----------------------------------------------
 
 
 @pytest.fixture(name="tokens", scope="module")
@@ -342,7 +341,7 @@ def read_tokens(path, config: Config, cache=None, **keys) -> lib.Corpus:
   return lib.load_corpus(dataclasses.replace(config, data=data), cache)
 
 
-@pytest.mark.parametrize("kind", ["directory", "gs"])
+@pytest.mark.parametrize("kind", ["directory", "gs", "pieces"])
 def test_tokens_are_read_from_a_directory_or_a_bucket(
   tokens, kind, tmp_path, monkeypatch
 ):
@@ -353,7 +352,11 @@ def test_tokens_are_read_from_a_directory_or_a_bucket(
     bucket = ts.KvStore.open(f"{where}/").result()
     for path in folder.iterdir():
       bucket.write(path.name, path.read_bytes()).result()
-  monkeypatch.setattr(lib, "_COPY_BYTES", 1_000_000)  # in several parts
+  for module in (lib, writing):
+    monkeypatch.setattr(module, "PIECE_BYTES", 1_000_000)  # there are several
+  if kind == "pieces":
+    where = stores.new_gs_url()
+    writing.Bucket(where).take(shutil.copytree(folder, tmp_path / "copy"))
   for _ in range(2):
     found = read_tokens(where, config, str(tmp_path))
     np.testing.assert_array_equal(found.train[:], expected.train[:])
@@ -420,5 +423,5 @@ def test_tokens_of_another_tokenizer_are_refused(tmp_path):
 
 @pytest.mark.parametrize("url", ["{}", "file://{}", "nothing://{}"])
 def test_where_no_tokens_are_is_said(tokens, tmp_path, url):
-  with pytest.raises(ConfigError, match=f"{tmp_path}.*launch.tokenize"):
+  with pytest.raises(ConfigError, match=f"{tmp_path}.*launch.prepare"):
     read_tokens(url.format(tmp_path), tokens[0])

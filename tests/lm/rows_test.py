@@ -10,7 +10,7 @@ from pyarrow import parquet
 from ddiloco.config import ConfigError
 from ddiloco.lm import partition
 from ddiloco.lm.corpus import open_data
-from ddiloco.lm.documents import Document
+from ddiloco.lm.documents import Document, read_documents
 from ddiloco.lm.program import build
 from ddiloco.lm.train_step import make_trainer
 from tests.configs import override
@@ -50,6 +50,14 @@ def test_prompts_are_read_and_not_trained_on(tmp_path, suffix, tokenizer):
   answers = "".join(row["say"] for row in PAIRS)
   assert len(read) > 200 and whole.startswith(read.decode())
   assert len(trained) > 50 and answers.startswith(trained.decode())
+
+
+def test_a_data_set_of_hugging_face_is_read_as_its_rows_are(tmp_path):
+  pytest.importorskip("datasets")
+  write(tmp_path, PAIRS, "parquet")
+  config = config_of(f"hf:{tmp_path}", fields=("ask", "say"))
+  read = [(x.prompt.decode(), x.text.decode()) for x in read_documents(config)]
+  assert read == [tuple(pair.values()) for pair in PAIRS]
 
 
 def test_a_model_learns_answers_it_is_trained_on(tmp_path):
