@@ -145,6 +145,7 @@ def unpack(specs: Any, data: bytes | memoryview) -> Any:
   return treedef.unflatten(arrays)
 
 
+@functools.cache
 def f32_specs(shapes: Shapes) -> Specs:
   """What `unpack` reads a fragment's tensors by."""
   return tuple(jax.ShapeDtypeStruct(shape, np.float32) for shape in shapes)
@@ -255,6 +256,7 @@ def _fragment_codec(
 ) -> Codec:
   """Applies a coder to every tensor of a fragment, with error feedback."""
 
+  @functools.cache
   def payload_spec(shapes: Shapes) -> tuple[Specs, ...]:
     return tuple(map(coder.spec, shapes))
 

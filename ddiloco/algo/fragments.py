@@ -10,6 +10,7 @@ sees a fragment as a tuple of arrays, one for each piece.
 """
 
 import dataclasses
+import functools
 import hashlib
 import json
 import math
@@ -66,7 +67,7 @@ class Piece(NamedTuple):
     return (slice(None),) * self.axis + (slice(self.start, self.stop),)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True)
 class Layout:
   """An exact cover of the exchanged tensors by non-empty fragments.
 
@@ -91,7 +92,7 @@ class Layout:
         _check_exchanged(spec)
       if isinstance(entry, Cuts):
         _check_cover(spec, entry)
-    used = {p for p, _ in self._dealt()}
+    used = set(self._dealt)
     if used != set(range(self.num_fragments)):
       raise ValueError(
         f"fragments {sorted(used)} are in use, but they must be 0 to "
@@ -100,15 +101,16 @@ class Layout:
 
   def pieces(self, p: int) -> tuple[Piece, ...]:
     """The pieces of fragment p, in the order of their tensors."""
-    return tuple(piece for q, piece in self._dealt() if q == p)
+    return self._dealt[p]
 
-  def _dealt(self) -> list[tuple[int, Piece]]:
-    """The fragment of each piece, and the piece."""
-    return [
-      pair
-      for i, entry in enumerate(self.assignment)
-      for pair in _pieces_of(i, entry)
-    ]
+  @functools.cached_property
+  def _dealt(self) -> dict[int, tuple[Piece, ...]]:
+    """The pieces of every fragment."""
+    dealt = {}
+    for i, entry in enumerate(self.assignment):
+      for p, piece in _pieces_of(i, entry):
+        dealt[p] = (*dealt.get(p, ()), piece)
+    return dealt
 
   def shapes(self, p: int) -> tuple[tuple[int, ...], ...]:
     """The shape of each piece of fragment p."""

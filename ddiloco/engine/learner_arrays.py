@@ -262,8 +262,6 @@ class LearnerArrays:
         p, leaves, t, attempt
       )
       norms.append(lengths)
-    for array in jax.tree.leaves((payloads, norms)):
-      array.copy_to_host_async()
     if self._outer is not None:
       self._step_eagerly(t, payloads, leaves)
     encoded = Encoded(command.contributions, payloads, norms, residuals)
@@ -277,7 +275,7 @@ class LearnerArrays:
 
   def part(self, encoded: Encoded) -> bytes:
     """The bytes of computed encodings, as an answer has them."""
-    return codecs.to_bytes(encoded.payloads)
+    return codecs.to_bytes(jax.device_get(encoded.payloads))
 
   def settle(self, command: Settle) -> None:
     """The residual of the attempt that was counted holds from here on."""

@@ -16,7 +16,7 @@ import statistics
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any
 
 import jax
@@ -47,6 +47,8 @@ from ddiloco.types import SECOND_NS
 _PARALLEL_THREADS = 32  # they wait for the store, from far away for long
 _PAUSE_S = 0.2  # before a vital request is tried again; it has backed off
 _WATCH_EVERY_NS = 5 * SECOND_NS
+# As many threads as were ever needed at once: each may wait for long.
+_TOGETHER = ThreadPoolExecutor(1 << 16, "together")
 _Perform = Callable[[Call], Any]
 Observe = Callable[[Actor, Any, int], None]  # (actor, event, busy_ns)
 
@@ -63,13 +65,12 @@ def _answer(request: Any, perform: _Perform, interrupt: threading.Event) -> Any:
   match request:
     case Call():
       return perform(request)
-    case Together((call,)):
-      return (perform(call),)
-    case Together(calls):
-      # Threads of its own: a shared pool might be full of what waits.
-      with ThreadPoolExecutor(len(calls), "together") as pool:
-        futures = [pool.submit(perform, call) for call in calls]
-      return tuple(future.result() for future in futures)
+    case Together((first, *others)):
+      futures = [_TOGETHER.submit(perform, call) for call in others]
+      try:
+        return (perform(first), *(future.result() for future in futures))
+      finally:
+        wait(futures)  # nothing is written behind the job's back
     case Ready():
       return jax.block_until_ready(request.arrays)
     case Pause():

@@ -96,7 +96,10 @@ class TensorStoreExchange:
 
   def get(self, key: str) -> Item | None:
     """See `Exchange`."""
-    return self._on("get", key).read()
+    operation = self._on("get", key)
+    if self._stores and self._place and self._place.lacks(key):
+      return None  # most looks end here, without waking TensorStore's threads
+    return operation.read()
 
   def list(self, prefix: str) -> list[str]:
     """See `Exchange`. Leaves out other programs' files, if they are no keys."""

@@ -156,6 +156,7 @@ class Island:
     self._structure = jax.tree.structure(params)
     self._tensors = _tensors(params)
     self._names = list(self._tensors)  # as `params` has them
+    self._types = [tensor.aval for tensor in self._tensors.values()]
     self._syncer: OwnSyncer | None = None
     self._life: LearnerLife | None = None
     self._driver: Driver | None = None
@@ -206,6 +207,10 @@ class Island:
 
   def _checked(self, params: Any) -> Tensors:
     """By their paths; `ValueError` if they are not the run's."""
+    leaves, structure = jax.tree.flatten(params)
+    types = [getattr(leaf, "aval", None) for leaf in leaves]
+    if (structure, types) == (self._structure, self._types):  # in every step
+      return dict(zip(self._names, leaves, strict=True))
     tensors = _tensors(params)
     for name in sorted(tensors.keys() | self._shapes.keys()):
       leaf, known = tensors.get(name), self._shapes.get(name)

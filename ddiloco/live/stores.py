@@ -201,6 +201,14 @@ class Place:
       return ""  # the store is away, as its operations will find
     return "" if same else f"{self._directory} is not the directory it was"
 
+  def lacks(self, key: str) -> bool:
+    """Whether it is sound, and certainly has no such object."""
+    try:
+      os.stat(f"{self._directory}/{key}")
+    except OSError as error:
+      return isinstance(error, FileNotFoundError) and not self.fault()
+    return False
+
   def hold(self) -> bool:
     """Whether it has been there; from its first moment on it is held."""
     if self._file is None:
