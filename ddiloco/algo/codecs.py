@@ -145,7 +145,6 @@ def unpack(specs: Any, data: bytes | memoryview) -> Any:
   return treedef.unflatten(arrays)
 
 
-@functools.cache
 def f32_specs(shapes: Shapes) -> Specs:
   """What `unpack` reads a fragment's tensors by."""
   return tuple(jax.ShapeDtypeStruct(shape, np.float32) for shape in shapes)
@@ -194,6 +193,7 @@ def sized(x: jax.Array, axis: int | None = None) -> tuple[jax.Array, jax.Array]:
   return scale, jnp.sqrt(jnp.sum(squares, axis, keepdims=keep))
 
 
+@functools.partial(jax.jit, inline=True)
 def length(x: jax.Array) -> jax.Array:
   """The L2 norm of x, however large or small its values are."""
   scale, norm = sized(x)
@@ -255,10 +255,13 @@ def _fragment_codec(
   name: str, coder: Coder, feedback: bool, stochastic: bool
 ) -> Codec:
   """Applies a coder to every tensor of a fragment, with error feedback."""
+  spec_of = functools.cache(coder.spec)
+  # Traced once for each shape, not once for each tensor of every fragment.
+  encode_one = jax.jit(coder.encode, inline=True)
+  decode_one = jax.jit(coder.decode, static_argnums=1, inline=True)
 
-  @functools.cache
   def payload_spec(shapes: Shapes) -> tuple[Specs, ...]:
-    return tuple(map(coder.spec, shapes))
+    return tuple(map(spec_of, shapes))
 
   def init(shapes: Shapes) -> Residual:
     return tuple(jnp.zeros(s, jnp.float32) for s in shapes) if feedback else ()
@@ -274,17 +277,17 @@ def _fragment_codec(
       pairs = zip(residual, tensors, strict=True)
       tensors = tuple(jnp.asarray(r) + x for r, x in pairs)
     noise = _keys(words, len(tensors)) if stochastic else [None] * len(tensors)
-    payload = tuple(map(coder.encode, tensors, noise))
+    payload = tuple(map(encode_one, tensors, noise))
     if not feedback:
       return payload, ()
     pairs = zip(payload, tensors, strict=True)
-    errors = [x - coder.decode(part, x.shape) for part, x in pairs]
+    errors = [x - decode_one(part, x.shape) for part, x in pairs]
     # 0 where x was not finite, or the residual would stay so.
     return payload, tuple(jnp.where(jnp.isfinite(e), e, 0.0) for e in errors)
 
   def decode(payload: Payload, shapes: Shapes) -> tuple[jax.Array, ...]:
     pairs = zip(jax.tree.map(jnp.asarray, payload), shapes, strict=True)
-    return tuple(coder.decode(part, shape) for part, shape in pairs)
+    return tuple(decode_one(part, shape) for part, shape in pairs)
 
   return Codec(name, init, encode, decode, payload_spec, coder)
 

@@ -113,7 +113,7 @@ class Merger:
     factors, radii, sizes = self._vectors(norms, weights)
     sums = []
     for i, kernel in enumerate(self._kernels):
-      total = np.zeros(kernel.values, np.float32)
+      total = kernel.zeros()
       radius = np.full(kernel.radii, radii[i], np.float32)
       parts = [(own[i], factors[m, i]) for m, own in enumerate(payloads)]
       while parts:
@@ -159,14 +159,14 @@ class Merger:
 
 
 class _Kernels(NamedTuple):
-  """The jitted functions of one tensor; the shapes of its sum and rows' norms.
+  """The jitted functions of one tensor; the shape of its rows' norms.
 
   `joint` is the length of the sum that a tensor is a part of, with the scope
   "fragment"; nobody else reads it.
   """
 
-  values: tuple[int, ...]
   radii: tuple[int, ...]
+  zeros: Callable[[], jax.Array]
   decode: Callable[..., jax.Array]
   length: Callable[..., jax.Array]
   add: Callable[..., tuple[jax.Array, jax.Array]]
@@ -205,7 +205,10 @@ def _kernels(
     total = coders.joined(total, shape)
     if scope == "average":
       return total
-    scale, norm = codecs.sized(total, -1 if radii else None)
+    # A mean of vectors of that size: no pass has to look for the largest value.
+    scale = jnp.clip(1 / size, coders.F32_TINY, 1 / coders.F32_TINY)
+    squares = jnp.square(total * scale)
+    norm = jnp.sqrt(squares.sum(-1, keepdims=True) if radii else squares.sum())
     if scope == "fragment":
       norm = joint * scale
     cancelled = norm / scale / size < _CANCELLED
@@ -218,8 +221,8 @@ def _kernels(
   values = jax.eval_shape(value, part).shape
   fits = math.prod(values) == math.prod(shape)
   return _Kernels(
-    values,
     radii,
+    jax.jit(lambda: jnp.zeros(values, jnp.float32)),
     jax.jit(decode),
     jax.jit(lambda x: codecs.length(coders.joined(x, shape))),
     jax.jit(add, donate_argnums=(0, 1)),

@@ -116,8 +116,9 @@ def _spec(leaf: Any) -> jax.ShapeDtypeStruct:
   if isinstance(leaf, _NUMBERS):
     return _NUMBER
   if isinstance(leaf, jax.Array):
-    return jax.eval_shape(_raw, leaf)
-  array = np.asarray(leaf)
+    array = jax.eval_shape(_raw, leaf) if _is_key(leaf) else leaf
+  else:
+    array = np.asarray(leaf)
   return jax.ShapeDtypeStruct(array.shape, array.dtype)
 
 

@@ -7,6 +7,7 @@ neither a device nor a store, whose threads would be missing in a fork.
 
 import contextlib
 import ctypes
+import gc
 import importlib
 import json
 import os
@@ -171,8 +172,11 @@ def _main() -> None:
   before = dict(os.environ)
   with open(os.dup(1), "w") as answers:
     os.dup2(2, 1)  # what imports print is no answer
+    gc.disable()  # what is imported stays: nobody need look through it
     for name in sys.argv[1:-1]:
       importlib.import_module(name)
+    gc.freeze()
+    gc.enable()
     code_version()  # of what was imported, whatever becomes of the files
     role = _serve(answers)
   _become(*role, before)
