@@ -1,5 +1,6 @@
 """The environment that every test, and every process of a test, runs in."""
 
+import gc
 import os
 import pathlib
 import sys
@@ -34,3 +35,9 @@ hypothesis.settings.register_profile(
   max_examples=50,
 )
 hypothesis.settings.load_profile("ddiloco")
+
+
+def pytest_collection_finish():
+  """Spares the collector what is imported, and most looks at what JAX keeps."""
+  gc.freeze()
+  gc.set_threshold(20_000)

@@ -4,9 +4,10 @@
 a line (`[{}, "local", "--workdir=..."]` is `python -m launch.local
 --workdir=...` in an empty environment), and answers each with a line of JSON:
 exit code, stdout and stderr. A fork costs milliseconds where a start would cost
-a second. Only the forks import JAX, which must not be forked.
+three seconds. JAX is imported, but only the forks use a device.
 """
 
+import gc
 import json
 import os
 import pathlib
@@ -55,13 +56,18 @@ def _command(name: str, *argv: str) -> int:
 def main() -> None:
   """Serves until standard input ends."""
   sys.path.insert(0, str(ROOT))
+  before = dict(os.environ)
+  import ddiloco.live.roles  # noqa: F401
   import ddiloco.live.supervisor  # noqa: F401 - warm for all forks
+  import ddiloco.lm.program  # noqa: F401
   import ddiloco.report.summary  # noqa: F401
   import launch.common  # noqa: F401
 
-  assert "jax" not in sys.modules, "JAX's threads do not survive a fork"
+  gc.freeze()
+  added = dict(os.environ.items() - before.items())  # by the imports
   for line in sys.stdin:
-    print(json.dumps(run(*json.loads(line))), flush=True)
+    environment, *argv = json.loads(line)
+    print(json.dumps(run(added | environment, *argv)), flush=True)
 
 
 if __name__ == "__main__":

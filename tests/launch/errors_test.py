@@ -154,7 +154,7 @@ REFUSED = (
   ),
   ("status", "--exchange is missing"),
   ("status --exchange={old}", "there is no run"),
-  ("tokenize {tiny}", "--output"),
+  ("prepare {tiny}", "--output"),
 )
 
 
