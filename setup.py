@@ -62,6 +62,16 @@ setuptools.setup(
     # (No underscore in the name: pip 23 would not find it.)
     "lm-eval": ["lm_eval>=0.4.13"],
     "parquet": ["pyarrow>=25.0.0"],
+    # What experiments.perf.peers compares with; needs Python 3.12.
+    "peers": [
+      "drjax>=0.2.1",
+      "gradientmail[s3,torch]",
+      "opentelemetry-sdk<1.40",  # torchft imports its LoggingHandler
+      "torchft-nightly",
+      "flask",
+      "flask-cors",
+      "moto[s3]",
+    ],
     "ray": ["ray>=2.61.0"],
     "safetensors": ["safetensors>=0.8.0"],
     # The compiler of launch.compile, and what runs on TPUs (0.7 GB).

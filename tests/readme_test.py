@@ -97,6 +97,8 @@ def known_flags(module: str) -> frozenset[str]:
     if (ROOT / package.replace(".", "/")).is_dir():
       for name in imported.partition(" as ")[0].split(", "):
         names += known_flags(f"{package}.{name}")
+    else:
+      names += known_flags(package)
   return frozenset(names)
 
 

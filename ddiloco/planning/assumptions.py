@@ -46,7 +46,7 @@ class Assumptions(Checked):
   )
   syncer_cores: float = key(
     64.0,
-    "cores of the syncer, which merge 200 M values a second each",
+    "cores of the syncer, each as fast as in experiments.perf.scale",
     "1e-9 < x < inf",
   )
   mtbi_years: float = key(

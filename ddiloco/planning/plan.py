@@ -30,8 +30,9 @@ _BITS = 8
 _BF16_BITS = 16  # of a gradient's number between data-parallel sites
 _HOURS = 24 * 90  # of failures: an island of 64 chips fails every few days
 _SEEDS = range(10)
-# Values of answers that a core of a Xeon merges a second, by RDA.
-MERGED_PER_CORE_S = 2e8
+# What a core takes for each value of an answer, and for each parameter of the
+# outer step: python -m experiments.perf.scale.
+VALUE_NS, STEP_NS = 0.6, 8.0
 # One-way delays of a round, one after the other (docs/protocol.md, "Distance"),
 # and of the syncer's between two commits, as simulated.
 _ISLAND_LATENCIES = 8
@@ -117,13 +118,12 @@ class Setting:
     up, down = loading.traffic_bytes(self.config, layout)
     schedule = make_schedule(sync)
     rate = assumed.wan_gbps * 1e9 / _BITS
-    rate_merged = assumed.syncer_cores * MERGED_PER_CORE_S
     rounds = []
     for t in range(schedule.interval, 2 * schedule.interval):
       if due := schedule.fragments(t):
         values = sum(layout.fragment_bytes(p) for p in due) / 4
         sent, fetched = sum(up[p] for p in due), sum(down[p] for p in due)
-        merge_s = len(self.islands) * values / rate_merged
+        merge_s = merging_s(values, len(self.islands), assumed.syncer_cores)
         total_s = sent / rate + merge_s + fetched / rate
         rounds.append((total_s, sent, fetched, merge_s))
     latency_s = _ISLAND_LATENCIES * assumed.latency_s
@@ -149,6 +149,11 @@ class Setting:
       grace_s=grace_s if sync.grace else 0.0,
       round_s=round_s,
     )
+
+
+def merging_s(parameters: float, answers: int, cores: float) -> float:
+  """How long a syncer computes for a round, if all cores share the work."""
+  return parameters * (answers * VALUE_NS + STEP_NS) / 1e9 / cores
 
 
 def model_of(config: Config) -> Model:

@@ -91,7 +91,7 @@ def test_a_round_is_what_its_fragments_take(fragments, interval):
   ]
   seconds = [
     sum(up[p] + down[p] for p in now) / 1e9
-    + 4 * sum(down[p] for p in now) / 4 / (2 * plan.MERGED_PER_CORE_S)
+    + sum(down[p] for p in now) / 4 * (4 * plan.VALUE_NS + plan.STEP_NS) / 2e9
     + (8 * 0.5 + 10 * 0.1)
     for now in due
     if now

@@ -1,0 +1,93 @@
+"""Times what happens to the arrays of a round, beside a plain copy of them.
+
+  python -m experiments.perf.arrays [--output=arrays.json]
+
+A fragment of 17 M parameters, int4 answers, RDA, and memory that is kept as the
+syncer keeps it.
+"""
+
+import pathlib
+from collections.abc import Iterator
+
+import jax
+import numpy as np
+
+from ddiloco.algo import codecs
+from ddiloco.config import from_dict
+from ddiloco.engine import loading
+from ddiloco.engine.syncer_arrays import SyncerArrays
+from ddiloco.live import memory
+from ddiloco.live.exchange import TensorStoreExchange
+from ddiloco.protocol import wire
+from ddiloco.protocol.keys import AnswerId
+from ddiloco.protocol.messages import Contribution, Counted
+from experiments.perf.targets import Target, command, median_s
+
+_WIDTH = 4096
+
+
+class Round:
+  """A syncer's arrays, and answers for a fragment of so many Mi parameters."""
+
+  def __init__(self, mebi: int, answers: int, down: str):
+    keys = {"sync": {"num_fragments": 1}, "codec": {"down": down}}
+    config = from_dict(keys | {"stop": {"rounds": 1}})
+    self.codec = loading.make_codec(config)
+    shape = min(mebi, 16) * 2**20 // _WIDTH, _WIDTH
+    self.tensor = jax.random.uniform(jax.random.key(0), shape, minval=-1)
+    tensors = [self.tensor] * max(mebi // 16, 1)
+    self.size = len(tensors) * self.tensor.size
+    layout = loading.lay_out(config, tensors)
+    self._arrays = SyncerArrays(config, layout, self.codec)
+    self._arrays.initialise(tensors)
+    payload, _ = jax.jit(self.codec.encode)(tensors[:1], tensors[:1])
+    data = codecs.to_bytes(payload) * len(tensors)
+    self._answers = [bytearray(data) for _ in range(answers)]
+    self.check()
+    self.merge()
+    self._arrays.close(1, True)  # parameters now lie as in all later rounds
+
+  def check(self) -> None:
+    """Inspects every answer."""
+    for m, data in enumerate(self._answers):
+      self._arrays.inspect(AnswerId(1, m, 1, 1), [0], data)
+
+  def merge(self) -> None:
+    """Merges the inspected answers, and takes the outer step."""
+    offer = (Contribution(0, 0, 1, 1),)
+    counted = [Counted(m, 1, 1, offer) for m in range(len(self._answers))]
+    jax.block_until_ready(self._arrays.merge(1, 0, 0, counted))
+
+
+def measure(folder: pathlib.Path) -> Iterator[Target]:
+  """The speeds of merging, checking, encoding, reading and checksums."""
+  memory.keep()
+  eight, both_ways = Round(16, 8, "none"), Round(16, 8, "int4")
+  millions, tensors = eight.size / 1e6, (eight.tensor,)
+  checked = 8 * millions / median_s(eight.check)
+  yield Target("check of answers, M values/s", checked, 2500, before=438)
+  name = "merge of 8 answers and outer step, M parameters/s"
+  yield Target(name, millions / median_s(eight.merge), 300, before=32)
+  both_ways.check()
+  name = "the same, and the step encoded for the way down"
+  yield Target(name, millions / median_s(both_ways.merge))
+  encode = jax.jit(eight.codec.encode)
+  residual = eight.codec.init((eight.tensor.shape,))
+  seconds = median_s(lambda: jax.block_until_ready(encode(residual, tensors)))
+  name = "encoding with error feedback, M values/s"
+  yield Target(name, millions / seconds, 350, before=168)
+
+  data, store = codecs.to_bytes(tensors), TensorStoreExchange(str(folder))
+  store.put("object", data)
+  for name, job, at_least, before in (
+    ("read of 64 MiB from a file store", lambda: store.get("object"), 2, 0.69),
+    ("a plain read of that file", (folder / "object").read_bytes, None, 5.4),
+    ("checksum", lambda: wire.checksum(data), None, 1.15),
+    ("a plain copy", np.asarray(eight.tensor).copy, None, 11),
+  ):
+    rate = len(data) / 1e9 / median_s(job)
+    yield Target(f"{name}, GB/s", rate, at_least, before=before)
+
+
+if __name__ == "__main__":
+  command("arrays", measure)

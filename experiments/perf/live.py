@@ -1,0 +1,88 @@
+"""Watches live runs of the quickstart: their start, their bytes, their memory.
+
+  python -m experiments.perf.live [--output=live.json]
+
+The start is of a second run, which finds its programs compiled. Bits and copies
+are of one learner with 48 M parameters: what it holds between steps, beyond
+what the quickstart's does, and what travels after it has joined.
+"""
+
+import collections
+import contextlib
+import json
+import pathlib
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+
+import numpy as np
+
+from ddiloco.live.children import Journal
+from experiments.perf.targets import Target, command
+
+_LARGE = {"width": 768, "layers": 6, "hidden": 3072, "head_width": 96}
+_INTERVALS = 2  # of 24 rounds, of the large model
+
+
+def run(
+  workdir: pathlib.Path, rounds: int, *keys: str
+) -> dict[str, np.ndarray]:
+  """Makes a run; returns each role's rounds and resident bytes, [2, looks].
+
+  The first third of the run is left out.
+  """
+  keys = ("stop.tokens=0", f"stop.rounds={rounds}", *keys)
+  launcher = subprocess.Popen(
+    [sys.executable, "-m", "launch.local", f"--workdir={workdir}"]
+    + ["--config=experiments/quickstart/config.py"]
+    + [f"--config.{key}" for key in keys],
+    stdout=subprocess.DEVNULL,
+  )
+  looks = collections.defaultdict(list)
+  while launcher.poll() is None:
+    time.sleep(0.1)
+    commits = (workdir / "exchange/commit").glob("*")
+    t = max((int(p.name) for p in commits if p.name.isdigit()), default=0)
+    for line in Journal(workdir).lines("start") * (rounds / 3 < t < rounds):
+      with contextlib.suppress(OSError, IndexError):  # it is gone
+        status = pathlib.Path(f"/proc/{line['pid']}/status").read_text()
+        kibibytes = int(status.split("VmRSS:")[1].split()[0])
+        looks[line["who"]].append((t, 1024 * kibibytes))
+  if launcher.returncode:
+    sys.exit(f"the run has failed with exit code {launcher.returncode}")
+  return {who: np.transpose(points) for who, points in looks.items()}
+
+
+def measure(folder: pathlib.Path) -> Iterator[Target]:
+  """What three runs show."""
+  small = run(folder / "first", 1500)
+  for who in ("syncer", "learner 0"):
+    slope, _ = np.polyfit(*small[who], 1)
+    yield Target(f"{who} grows in 500 rounds, MB", slope / 2e3, at_most=20)
+
+  begun_ns = time.time_ns()
+  run(folder / "second", 10)
+  ready_ns = Journal(folder / "second").lines("ready")[0]["unix_ns"]
+  name = "from the command to the end of the first step, s"
+  yield Target(name, (ready_ns - begun_ns) / 1e9, at_most=7, before=13)
+
+  workdir = folder / "large"
+  keys = [f"model.{key}={value}" for key, value in _LARGE.items()]
+  keys += ["learners.count=1", "learners.batch_size=(1,)", "eval.prompt="]
+  keys += ["eval.sequences=1", "eval.batch_size=1"]
+  large = run(workdir, 24 * _INTERVALS, *keys)
+  summary = json.loads((workdir / "summary.json").read_text())
+  first = (workdir / "exchange/state").glob("000000000.*.params")
+  size = sum(path.stat().st_size for path in first)
+  held = min(large["learner 0"][1]) - min(small["learner 0"][1])
+  name = "copies of the model in a learner"
+  yield Target(name, held / size, at_most=5.7, before=10.6)
+  for way, joining, before in ("up", 0, 4.3), ("down", size, 32):
+    bits = 32 * (summary["bytes"][way] - joining) / size / _INTERVALS
+    name = f"bits {way}, a parameter and interval"
+    yield Target(name, bits, at_most=4.3, before=before)
+
+
+if __name__ == "__main__":
+  command("live", measure)

@@ -1,0 +1,85 @@
+"""Finds where a syncer stops keeping up, and how many shards it then needs.
+
+  python -m experiments.perf.scale [--output=scale.json]
+
+First the arrays of a round are timed on one core: checks, merge, outer step and
+its encoding, int4 both ways. Then the protocol is simulated with the planner's
+costs: steps of 1 s, P = H = 24, and shards of 64 cores. That these are 64 times
+as fast as one is assumed, and links are left out: `launch.plan` has them. A
+syncer keeps up with 0.9 rounds a step; tau is as long as a round needs.
+"""
+
+import math
+import os
+import pathlib
+from collections.abc import Iterator
+
+import numpy as np
+
+from ddiloco.config import from_dict
+from ddiloco.live import memory
+from ddiloco.planning import plan
+from experiments.perf.arrays import Round
+from experiments.perf.simulator import calm_world
+from experiments.perf.targets import Table, Target, command, median_s
+
+_LEARNERS = 1, 4, 16, 64
+_MEBI = 1, 16, 96, 384  # parameters of a fragment
+_ANSWERS_MEBI_MAX = 8192  # values: 4.6 GB
+_SHARDS = 1, 2, 3, 4, 6, 8, 12, 24
+_CORES, _FRAGMENTS, _ROUNDS = 64, 24, 24
+
+
+def round_s(mebi: int, learners: int) -> float | None:
+  """How long a round's arrays take; None where they would fill the memory."""
+  if mebi * learners > _ANSWERS_MEBI_MAX:
+    return None
+  arrays = Round(mebi, learners, "int4")
+  times = 5 if mebi <= 16 else 1
+  return median_s(arrays.check, times) + median_s(arrays.merge, times)
+
+
+def rounds_a_step(merge_s: float, learners: int, shards: int) -> float:
+  """The pace of a simulated run with steps of a second, once under way."""
+  keys = {
+    "stop": {"rounds": 10**9},
+    "learners": {"count": learners},
+    "data": {"shards": learners},
+    "sync": {"overlap_steps": min(math.ceil(1.5 * merge_s) + 2, 23)},
+    "syncer": {"shards": shards},
+    "sim": {"step_s": 1.0, "merge_s": merge_s},
+  }
+  world, marks_s = calm_world(from_dict(keys)), []
+  for goal in (_ROUNDS, 2 * _ROUNDS):
+    world.run(lambda goal=goal: world.committed >= goal, events_max=10**9)
+    marks_s.append(world.heap.now_ns / 1e9)
+  return _ROUNDS / (marks_s[1] - marks_s[0])
+
+
+def measure(folder: pathlib.Path) -> Iterator[Target | Table]:
+  """Times of rounds, the costs that fit them, and what follows from those."""
+  memory.keep()
+  os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
+  rows = [[n * 2**20, *(round_s(n, m) for m in _LEARNERS)] for n in _MEBI]
+  yield [["parameters", *(f"M = {m}, s" for m in _LEARNERS)], *rows]
+  size, *seconds = rows[2]
+  fitted_ns = np.polyfit(_LEARNERS, np.array(seconds) / size * 1e9, 1)
+  planned = {"an answer's value": plan.VALUE_NS, "a parameter": plan.STEP_NS}
+  for (what, cost_ns), fit_ns in zip(planned.items(), fitted_ns, strict=True):
+    yield Target(f"ns for {what} (the planner takes {cost_ns})", fit_ns)
+  rows = [["model", "learners", "merge, s", "rounds a step, by shards"]]
+  for billions in (12, 30, 100):
+    for learners in _LEARNERS[1:]:
+      merge_s = plan.merging_s(billions * 1e9 / _FRAGMENTS, learners, _CORES)
+      paces = []
+      for shards in _SHARDS:
+        pace = rounds_a_step(merge_s, learners, shards)
+        paces.append(f"{shards}: {pace:.2f}")
+        if pace >= 0.9:
+          break
+      rows.append([f"{billions} B", learners, merge_s, "; ".join(paces)])
+  yield rows
+
+
+if __name__ == "__main__":
+  command("scale", measure)

@@ -1,0 +1,111 @@
+"""What all benchmarks share: their command, their results and their page."""
+
+import ast
+import json
+import pathlib
+import statistics
+import tempfile
+import time
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
+
+from absl import app, flags
+
+from ddiloco.engine.version import code_version
+from experiments.pages import table
+
+OUTPUT = flags.DEFINE_string("output", "", "Where the JSON goes.")
+PUBLISH = flags.DEFINE_bool(
+  "publish", False, "Keep it, and make the page anew."
+)
+HERE = pathlib.Path(__file__).parent
+
+
+class Target(NamedTuple):
+  """A measured value, its bound, and what it was at commit 3508e21."""
+
+  name: str
+  value: float
+  at_least: float | None = None
+  at_most: float | None = None
+  before: float | None = None
+
+  def row(self) -> tuple[str, ...]:
+    """Its line of a table."""
+    bound, met = "", None
+    if self.at_least is not None:
+      bound, met = f"≥ {shown(self.at_least)}", self.value >= self.at_least
+    if self.at_most is not None:
+      bound, met = f"≤ {shown(self.at_most)}", self.value <= self.at_most
+    verdict = {True: "met", False: "**missed**", None: ""}[met]
+    return self.name, shown(self.before), shown(self.value), bound, verdict
+
+
+Table = list[list[Any]]  # the first row is its head
+Measure = Callable[[pathlib.Path], Iterable[Target | Table]]
+
+
+def shown(value: Any) -> str:
+  """A number in as few digits as tell something."""
+  if value is None or isinstance(value, str):
+    return value or ""
+  digits = 4 if 1 < value < 1.1 else 3
+  return f"{value:,.0f}" if value >= 100 else f"{value:.{digits}g}"
+
+
+def median_s(job: Callable[[], Any], times: int = 7) -> float:
+  """How long a job takes, its first time left out."""
+  seconds = []
+  for _ in range(times + 1):
+    begun_s = time.perf_counter()
+    job()
+    seconds.append(time.perf_counter() - begun_s)
+  return statistics.median(seconds[1:])
+
+
+def text(results: dict[str, Any]) -> str:
+  """The tables of a benchmark's results."""
+  tables = list(results["tables"])
+  if rows := [Target(**target).row() for target in results["targets"]]:
+    tables.insert(0, [("", "before", "now", "target", ""), *rows])
+  shown_tables = ([list(map(shown, row)) for row in x] for x in tables)
+  return "\n".join(table(head, rows) for head, *rows in shown_tables)
+
+
+def page() -> str:
+  """The page of all published results, each below its module's docstring."""
+  parts = [
+    "# Speed\n\nMeasured on two cores of an AMD EPYC, without an accelerator. "
+    '"Before" is\ncommit 3508e21 on two of a Xeon, by scripts of its own: an '
+    "order of magnitude,\nno ratio.\n"
+  ]
+  for path in sorted(HERE.glob("results/*.json")):
+    source = (HERE / f"{path.stem}.py").read_text("utf-8")
+    about = ast.get_docstring(ast.parse(source)).replace("\n  ", "\n    ")
+    results = json.loads(path.read_text("utf-8"))
+    parts.append(f"## {path.stem}\n\n{about}\n\n{text(results)}")
+  return "\n".join(parts)
+
+
+def command(name: str, measure: Measure) -> None:
+  """Runs a benchmark in a folder of its own; prints, and asserts nothing."""
+
+  def main(argv: list[str]) -> None:
+    if argv[1:] or not pathlib.Path(OUTPUT.value).parent.is_dir():
+      raise app.UsageError("give --output=FILE, in a folder that is there")
+    with tempfile.TemporaryDirectory() as folder:
+      measured = list(measure(pathlib.Path(folder)))
+    results = {
+      "code_version": code_version(),
+      "targets": [x._asdict() for x in measured if isinstance(x, Target)],
+      "tables": [x for x in measured if not isinstance(x, Target)],
+    }
+    print(text(results))
+    written = json.dumps(results, indent=1) + "\n"
+    if OUTPUT.value:
+      pathlib.Path(OUTPUT.value).write_text(written, "utf-8")
+    if PUBLISH.value:
+      (HERE / "results" / f"{name}.json").write_text(written, "utf-8")
+      (HERE / "README.md").write_text(page(), "utf-8")
+
+  app.run(main)
