@@ -153,8 +153,13 @@ REFUSED = [
   ("recovery.params", "peer", "sync.wait = 'exact'", EAGER),
   # What nothing reads: a sweep over it would compare equal runs.
   ("sync.grace_margin", 0.5, "sync.grace = False", {"sync.grace": False}),
-  ("codec.scale", "f32", "int8", {"codec.up": "bf16"}),
-  ("codec.rounding", "stochastic", "bf16", {"codec.up": "f32"}),
+  ("codec.scale", "f32", "int8", {"codec.up": "bf16", "codec.down": "none"}),
+  (
+    "codec.rounding",
+    "stochastic",
+    "bf16",
+    {"codec.up": "f32", "codec.down": "none"},
+  ),
   ("merge.rda_scope", "row", "rda", {"merge.rule": "average"}),
   ("outer.nesterov", False, "outer.name = 'delayed_nesterov'", DELAYED),
   ("outer.clock", "round", "outer.warmup > 0"),

@@ -42,6 +42,11 @@ _ALL_AT_ONCE: Keys = {
 }
 # Of one answer, every rule makes the same.
 _ONE_ANSWER: Keys = {"merge.rule": "average", "merge.embedding_rule": "average"}
+_AS_IT_IS: Keys = {
+  "codec.up": "f32",
+  "codec.down": "none",
+  "codec.error_feedback": False,
+}
 _ONE_STEP: Keys = {
   **_ALL_AT_ONCE,
   **_ONE_ANSWER,
@@ -73,7 +78,7 @@ ALGORITHMS: Mapping[str, Algorithm] = {
   "diloco": Algorithm(
     "all parameters at once every H steps; everybody waits (2311.08105)",
     _ALL_AT_ONCE,
-    {"merge.rule": "average", "codec.up": "f32", "codec.error_feedback": False},
+    {"merge.rule": "average", **_AS_IT_IS},
     all_learners=True,
   ),
   "streaming_diloco": Algorithm(
@@ -94,7 +99,7 @@ ALGORITHMS: Mapping[str, Algorithm] = {
       "sync.anchor": "any",
       "sync.apply": "own",
     },
-    {"codec.up": "f32", "codec.error_feedback": False},
+    _AS_IT_IS,
   ),
   # Its policies include those of all the others, so it fixes nothing.
   "decoupled_diloco": Algorithm(

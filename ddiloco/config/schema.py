@@ -164,7 +164,7 @@ class CodecConfig:
 
   up: Literal[NAMES] = key("int4", "codec of outer gradients")
   down: Literal[NONE, *NAMES] = key(
-    NONE, "codec of outer steps; none: parameters travel instead, in f32"
+    "int4", "codec of outer steps; none: parameters travel instead, in f32"
   )
   block_size: int = key(
     64,

@@ -103,7 +103,7 @@ def _config(rng: random.Random) -> dict[str, Any]:
 def _codec(rng: random.Random) -> dict[str, Any]:
   """Without arrays, any codec of the way down stands for all of them."""
   down = {"down": "int4", "down_full_every": rng.randint(1, 4)}
-  return down if _exists(rng) else {}
+  return down if _exists(rng) else {"down": "none"}
 
 
 def _sync(rng: random.Random, count: int) -> dict[str, Any]:

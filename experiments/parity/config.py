@@ -20,8 +20,8 @@ TOKENS = 6_000_000
 LEARNERS = 4
 BATCH = 8  # of each
 _CODECS = {
-  "decoupled": {"codec.up": "f32"},
-  "int4_up": {"codec.up": "int4"},
+  "decoupled": {"codec.up": "f32", "codec.down": "none"},
+  "int4_up": {"codec.up": "int4", "codec.down": "none"},
   "int4_both": {"codec.up": "int4", "codec.down": "int4"},
 }
 VARIANTS = ("data_parallel", *_CODECS)

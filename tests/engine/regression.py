@@ -33,7 +33,7 @@ def make_config(
       "quorum_min": learners,
       "wait": "exact",
     },
-    "codec": {"up": "f32"},
+    "codec": {"up": "f32", "down": "none"},
     "merge": {"rule": "average"},
     "outer": {"learning_rate": 1.0, "momentum": 0.0},
     "stop": {"rounds": 30},

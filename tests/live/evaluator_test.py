@@ -146,7 +146,7 @@ def test_parameters_that_are_gone_or_damaged_end_it(world, damage, tmp_path):
   copy = tmp_path / "copy"
   shutil.copytree(workdir, copy)
   (copy / EVALUATIONS).unlink()
-  (object_,) = (copy / "exchange" / "state").glob("000000006.*params")
+  (object_,) = (copy / "exchange" / "state").glob("000000006.*step")
   if damage == "delete":
     object_.unlink()
   else:

@@ -11,8 +11,12 @@ import socket
 
 import pytest
 
+from ddiloco.algo.fragments import Layout
+from ddiloco.engine.loading import make_downlink
+from ddiloco.engine.ports import run_calls
+from ddiloco.engine.records import read_params
 from ddiloco.live.exchange import TensorStoreExchange
-from ddiloco.protocol import keys, learner_types
+from ddiloco.protocol import learner_types
 from ddiloco.replay import history as history_lib
 from tests.launch.commands import replayed
 from tests.live import processes
@@ -35,9 +39,10 @@ class Evidence:
     self.lives = collections.defaultdict(list)
     for life in history.lives:
       self.lives[life.header.actor].append(life)
-    digest = hashlib.sha256()
+    layout = Layout.from_json(json.loads(history.first.genesis.layout))
+    digest, downlink = hashlib.sha256(), make_downlink(history.config, layout)
     for p, ref in enumerate(history.newest.fragments):
-      digest.update(exchange.get(keys.params(ref.version, p, ref.epoch)).value)
+      digest.update(run_calls(read_params(p, ref, downlink), exchange))
     self.params_digest = digest.hexdigest()
     self.summary = json.loads((workdir / "summary.json").read_text())
 
@@ -102,8 +107,10 @@ def test_a_run_completes_and_resumes(tmp_path):
   workdir = tmp_path / "run"
   with processes.commands_in(tmp_path) as commands:
     flags = processes.run_flags(workdir, stop_rounds=ROUNDS, learners_threads=0)
+    flags.append("--profile=2:1")
     run = commands.start("local", *flags, workdir=workdir)
     assert run.finish() == 0, run.explain()
+    assert list(workdir.glob("profile/learner-0/**/*.xplane.pb"))
     first = Evidence(workdir)
     first.check(ROUNDS)
     assert "Completed" in run.stdout

@@ -16,6 +16,7 @@ def make_world(rounds, count, interval, seed=3, **sim):
     "stop": {"rounds": rounds},
     "learners": {"count": count},
     "sync": sync | {"quorum_min": 2 if count == ALL else 1},
+    "codec": {"down": "none"},
     "sim": sim,
   }
   return worlds.make_world(from_dict(groups), seed)

@@ -27,6 +27,7 @@ def get_config() -> ml_collections.ConfigDict:
   config.sync.num_fragments = 3
   config.sync.interval_steps = 3
   config.sync.quorum_min = 1
+  config.codec.down = "none"  # tests of steps down ask for them
   config.eval.every_rounds = 20
   config.stop.rounds = 60
   config.live.checkpoint_every_steps = 10

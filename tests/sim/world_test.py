@@ -79,7 +79,7 @@ def test_the_world_notices_a_second_commit():
 
 def test_only_what_is_needed_stays():
   """A long run keeps what retention keeps."""
-  world = make_world(rounds=120, learners=2)
+  world = make_world(rounds=120, learners=2, codec={"down": "none"})
   finish(world)
   held = [
     name
