@@ -110,9 +110,12 @@ class LearnerArrays:
     # A tape is JSON: a loss that is not finite is recorded as a huge one.
     return loss if np.isfinite(loss) else float(np.finfo(np.float32).max)
 
-  def copy_state(self) -> Any:
-    """A copy that survives the next step, which donates the state."""
-    return copied(self._state)
+  def copy_state(self, last: bool = False) -> Any:
+    """A state that survives the next step, which donates it.
+
+    No step follows the `last` one, so that needs no memory for a copy.
+    """
+    return self._state if last else copied(self._state)
 
   def is_finite(self, state: Any) -> bool:
     """Whether all numbers of a copied state are; waits for it."""

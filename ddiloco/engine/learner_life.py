@@ -91,6 +91,7 @@ class LearnerLife:
       tape=writer,
       now_ns=place.now_ns,
       save_checkpoint=place.compute.saver(self.learner),
+      ended=lambda: self.actor.state.done,
     )
     first = event.state if isinstance(event, Resumed) else event
     arrays.warm_up(first.next_sample)

@@ -66,18 +66,19 @@ class LearnerPlane:
     tape: TapeWriter,
     now_ns: Callable[[], int],
     save_checkpoint: SaveCheckpoint | None,
+    ended: Callable[[], bool] = lambda: False,
   ):
     """Takes a `LearnerArrays` or a `NullLearnerArrays` of a life that starts.
 
     `newest` is the digest and the record of the commit joined at, and `now_ns`
     the clock that own-thread time is measured by. Without `save_checkpoint`
-    there are no checkpoints.
+    there are no checkpoints. `ended` says whether the last step has been made.
     """
     self.arrays = arrays
     self._rules = rules
     self._learner, self._incarnation = learner, incarnation
     self._tape, self._now_ns = tape, now_ns
-    self._save_checkpoint = save_checkpoint
+    self._save_checkpoint, self._ended = save_checkpoint, ended
     self._previous, commit = newest
     self._refs = {p: {s.version: s} for p, s in enumerate(commit.fragments)}
     self._fetched = dict.fromkeys(self._refs, 0)  # or asked for
@@ -117,7 +118,8 @@ class LearnerPlane:
       case Settle():
         self.arrays.settle(command)
       case Checkpoint() if self._save_checkpoint is not None:
-        self._unsaved.append((command, self.arrays.copy_state()))
+        state = self.arrays.copy_state(self._ended())
+        self._unsaved.append((command, state))
         if not self._saving:  # else jobs pile up where the store is slow
           self._saving = True
           work = Work(Lane.ORDERED, self._record_checkpoint())

@@ -204,7 +204,7 @@ class _LedArrays:
 
   # --- Copies -----------------------------------------------------------------
 
-  def copy_state(self) -> Copy:
+  def copy_state(self, last: bool = False) -> Copy:
     return self._keep(whole=False).state
 
   def capture(self) -> Captured:

@@ -8,22 +8,31 @@ train step on a CPU, and half of a merge.
 import contextlib
 import ctypes
 
+_MAPS_FROM, _TRIMS_FROM, _HEAPS = -3, -1, -8  # options of mallopt
 _INT_MAX = 2**31 - 1
 _OLD_MAX = 2**25  # what glibc takes before 2.35
 
 
-def keep(bytes_max: int = _INT_MAX) -> None:
-  """Keeps the memory of freed arrays up to this size for the next ones.
+def keep() -> None:
+  """Keeps the memory of freed arrays for the next ones.
 
   To be called before there are threads: they keep the heaps they have.
   """
-  threshold_of_maps, threshold_of_trims, heaps = -3, -1, -8
   with contextlib.suppress(OSError, AttributeError):
     set_option = ctypes.CDLL(None).mallopt
-    if not set_option(threshold_of_maps, bytes_max):
-      set_option(threshold_of_maps, _OLD_MAX)
-    set_option(threshold_of_trims, min(2 * bytes_max, _INT_MAX))
-    set_option(heaps, 1)  # those of other threads are always maps
+    if not set_option(_MAPS_FROM, _INT_MAX):
+      set_option(_MAPS_FROM, _OLD_MAX)
+    set_option(_TRIMS_FROM, _INT_MAX)
+    set_option(_HEAPS, 1)  # those of other threads are always maps
+
+
+def spare() -> None:
+  """Gives back every freed array of 1 MiB and more, for who is short of memory.
+
+  Else those of up to 32 MiB leave holes in the heaps: three copies of a model.
+  """
+  with contextlib.suppress(OSError, AttributeError):
+    ctypes.CDLL(None).mallopt(_MAPS_FROM, 2**20)
 
 
 def release() -> None:

@@ -13,6 +13,7 @@ from ddiloco.engine.actor import Actor
 from ddiloco.engine.learner_life import LearnerLife
 from ddiloco.engine.syncer_life import LeaseTaken, SyncerLife
 from ddiloco.engine.telemetry import LearnerTelemetry, SyncerTelemetry
+from ddiloco.live import memory
 from ddiloco.live.children import on_signals
 from ddiloco.live.island import Island, describe
 from ddiloco.live.led import Follower, LedCompute
@@ -29,6 +30,8 @@ from ddiloco.protocol.schedule import make_schedule
 from ddiloco.protocol.syncer import ANOTHER_CHAIN, LEASE_LOST, OVERTAKEN
 from ddiloco.protocol.syncer_types import SyncerState
 from ddiloco.types import Exit
+
+_LARGE_BYTES = 1 << 27  # of a model whose memory counts for more than new pages
 
 
 def _exit_code(who: str, reason: str) -> Exit:
@@ -63,6 +66,11 @@ def run_learner(
 
   `island` has the links to others, if it is of several processes.
   """
+  layout = setup.model.layout
+  if (
+    sum(map(layout.fragment_bytes, range(layout.num_fragments))) > _LARGE_BYTES
+  ):
+    memory.spare()
   if island is None:
     return _live_learner(setup, learner, claimed)
   program = setup.compute.model.program

@@ -34,6 +34,9 @@ def small_steps(config: ml_collections.ConfigDict) -> ml_collections.ConfigDict:
   config.data.sequence_length = 512
   # An embedding of 262,144 tokens, in one piece, takes more than all the rest.
   config.sync.fragmentation = "balanced_sub_tensor"
+  # Each saves a copy of the model, of a learner and of the syncer.
+  config.codec.error_feedback = False
+  config.codec.down = "none"
   config.learners.count = 2
   config.learners.batch_size = (4,)
   config.inner.learning_rate = 2e-5
