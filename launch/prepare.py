@@ -57,7 +57,8 @@ def main() -> None:
   tokens = corpus.open_tokens(folder, config.data)
   if bucket is not None:
     bucket.take(folder)
-  keys = {"source": "tokens", "path": OUTPUT.value} | {
+  path = OUTPUT.value if bucket else folder
+  keys = {"source": "tokens", "path": path, "tokenizer": "byte"} | {
     key: value
     for key in writing.options(config.data)
     if (value := getattr(config.data, key)) != getattr(Config().data, key)

@@ -153,13 +153,13 @@ def _where(data: DataConfig) -> str:
 
 
 def source_of(path: str) -> str:
-  """The `data.source` that reads what a folder or a pattern holds."""
+  """The `data.source` that reads most bytes of a folder or a pattern."""
+  sizes = collections.Counter(rows=0)
   for depth in ("", "/*", "/*/*"):
-    for name in sorted(glob.glob(path + depth, recursive=True)):
+    for file in map(pathlib.Path, glob.glob(path + depth, recursive=True)):
       for source, patterns in _PATTERNS.items():
-        if any(map(pathlib.Path(name).match, patterns)):
-          return source
-  return "rows"
+        sizes[source] += file.stat().st_size * any(map(file.match, patterns))
+  return max(sizes, key=sizes.get)
 
 
 def files(data: DataConfig) -> list[pathlib.Path]:
@@ -210,9 +210,12 @@ def _texts(data: DataConfig) -> Iterator[Document]:
 
 def _folder(path: pathlib.Path, data: DataConfig) -> tuple[str, dict[str, str]]:
   """The sub-directory that a file lies in, and the labels it gives."""
-  if path.parent.parent != pathlib.Path(data.path) or not path.parent.name:
+  root = re.sub(r"[^/]*[*?[].*", "", data.path)  # of a pattern, what is plain
+  if pathlib.Path(data.path).is_dir():
+    root = data.path
+  if pathlib.Path(root) not in path.parent.parents:
     return "", _dated(path)
-  group = path.parent.name
+  group = path.relative_to(root).parts[0]
   return group, {"domain": group, "language": group, **_dated(path)}
 
 

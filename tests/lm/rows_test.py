@@ -10,7 +10,7 @@ from pyarrow import parquet
 from ddiloco.config import ConfigError
 from ddiloco.lm import partition
 from ddiloco.lm.corpus import open_data
-from ddiloco.lm.documents import Document, read_documents
+from ddiloco.lm.documents import Document, read_documents, source_of
 from ddiloco.lm.program import build
 from ddiloco.lm.train_step import make_trainer
 from tests.configs import override
@@ -58,6 +58,16 @@ def test_a_data_set_of_hugging_face_is_read_as_its_rows_are(tmp_path):
   config = config_of(f"hf:{tmp_path}", fields=("ask", "say"))
   read = [(x.prompt.decode(), x.text.decode()) for x in read_documents(config)]
   assert read == [tuple(pair.values()) for pair in PAIRS]
+
+
+def test_a_pattern_keeps_the_labels_of_folders(tmp_path):
+  for name in ("code", "web"):
+    write(tmp_path / name, [{"text": name}])
+  (tmp_path / "README.txt").write_text("rows")
+  assert source_of(str(tmp_path)) == "rows"
+  for path, groups in (("*/*.jsonl", ["code", "web"]), ("web/a.jsonl", [""])):
+    documents = read_documents(config_of(tmp_path / path))
+    assert [document.group for document in documents] == groups
 
 
 def test_a_model_learns_answers_it_is_trained_on(tmp_path):
