@@ -15,6 +15,7 @@ import json
 import pathlib
 import shlex
 import sys
+from concurrent.futures import BrokenExecutor
 
 from absl import app, flags
 
@@ -110,6 +111,8 @@ def main(argv: list[str]) -> None:
   try:
     for name in argv[1:]:
       run(name)
+  except BrokenExecutor:
+    sys.exit("error: a job was killed (no memory? lower --jobs). Start again.")
   except (RuntimeError, ValueError) as error:
     sys.exit(f"error: {error}")
   except KeyboardInterrupt:

@@ -21,9 +21,11 @@ import os
 import pathlib
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 import time
+import traceback
 import types
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -119,7 +121,10 @@ class Run(NamedTuple):
 
   @property
   def told(self) -> str:
-    """A hash of all that is not as by default: runs of one are the same."""
+    """A hash of all that is not as by default: runs of one are the same.
+
+    As long as code and defaults are: results also keep their `code_version`.
+    """
     return _hashed(self.arguments, self.then)
 
 
@@ -182,12 +187,16 @@ def best(
   `losses` are those of the first seed, by `Run.told`.
   """
 
-  def lowest(run: Run) -> float:
+  def loss(run: Run) -> float:
+    value = losses[run.told]  # of a run that has diverged, no number
+    return value if value is not None and value < math.inf else math.inf
+
+  def is_best(run: Run) -> bool:
     rest = {**run.labels, axis: ""}
     rivals = (x for x in planned if {**x.labels, axis: ""} == rest)
-    return min(losses[rival.told] for rival in rivals)
+    return min(rivals, key=loss).labels == run.labels
 
-  return [x for x in planned if not x.seed or losses[x.told] == lowest(x)]
+  return [run for run in planned if not run.seed or is_best(run)]
 
 
 def _told(config: str, keys: dict[str, Any]) -> tuple[str, ...]:
@@ -220,8 +229,9 @@ def execute(
   Each job is a process with one thread and a core of its own, which makes one
   run after the other: to import and trace takes a fifth of a short run.
 
-  Raises `RuntimeError` with the end of a run's log if one fails; what runs
-  beside it is finished first. `ValueError` where the folder has a run of that
+  Raises `RuntimeError` with the end of a run's log if one fails (what runs
+  beside it is finished first), or if a job is killed.
+  `ValueError` where the folder has a run of that
   name that was told otherwise (fewer tokens, say).
   """
   missing = []
@@ -253,6 +263,7 @@ def _prepare(
   """Readies a job's process, which ends with the study's."""
   from launch import common  # defines flags
 
+  signal.signal(signal.SIGINT, signal.SIG_DFL)  # else it would take another run
   os.environ[children.PARENT_VARIABLE] = str(os.getppid())
   children.die_with_parent()
   with begun.get_lock():
@@ -281,7 +292,8 @@ def _measure(folder: pathlib.Path, run: Run) -> dict[str, Any]:
     _simulate(first, run, arguments)
     export = [sys.executable, "-m", "launch.export", "--format=orbax"]
     export += [f"--workdir={first}", f"--output={start}"]
-    subprocess.run(export, check=True, stdout=subprocess.DEVNULL)
+    if subprocess.call(export, stdout=subprocess.DEVNULL):
+      raise RuntimeError(f"{first} could not be exported; see above")
     arguments = (*run.then, f"--config.init.path={start}")
   _simulate(workdir, run, arguments)
   facts = {"told": run.told, "cpu_s": round(time.process_time() - begun_s, 1)}
@@ -303,7 +315,11 @@ def _simulate(
     contextlib.redirect_stderr(file),
   ):
     print("python -m launch.simulate", shlex.join(command))
-    code = simulate.simulate(workdir, weights.pinned(config_of(command)))
+    try:
+      code = simulate.simulate(workdir, weights.pinned(config_of(command)))
+    except Exception:  # the log tells of it, as a command's would
+      traceback.print_exc()
+      code = Exit.FAILED
   if code == Exit.STOPPED:
     os._exit(code)  # else this job would begin its next run
   if code:
