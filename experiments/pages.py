@@ -189,8 +189,8 @@ def page(name: str, results: Results) -> str:
   return (
     f"# {title}\n\n*{study.paper}*\n{text}\n\n    {results['command']}\n\n"
     f"{table(['claim', 'expected', 'measured', ''], rows)}\n"
-    f"{f'Means of {seeds} seeds' if seeds > 1 else 'One seed'}, with 95% "
-    f"intervals ([numbers]({name}.json)).\n{tuned}"
+    f"{f'Means of {seeds} seeds, 95% intervals' if seeds > 1 else 'One seed'} "
+    f"([numbers]({name}.json)).\n{tuned}"
     f"{loss if by_point(results, 'loss') else ''}\n{numbers(study, results)}"
   )
 

@@ -2,8 +2,9 @@
 
 Eight learners of four slices each lose slices as `launch.goodput` draws it for
 clusters ever larger, and go on with smaller batches until they are back; so
-does one elastic data-parallel program of all 32. The goodput of months is
-in Table 1's comparison.
+does one elastic data-parallel program of all 32. Slices fail in the first 468 s
+alone, which spares the slower runs. The goodput of months is in
+Table 1's comparison.
 """
 
 from ddiloco.planning import goodput

@@ -1,0 +1,42 @@
+"""Why are four learners behind data-parallel training?
+
+Each run changes one suspect: the outer optimizer, the steps that commits
+overwrite, H, or the inner optimizer, which data-parallel training then has too.
+Adam's momentum matters most; inner_momentum takes that to parity's size.
+"""
+
+from experiments.studies import DECOUPLED, TINY
+from experiments.study import Study, loss_over
+
+_ALONE = {"variant": "data_parallel"}
+_WAITING = {"sync.wait": "exact", "sync.quorum_min": 0, "sync.overlap_steps": 0}
+_HEAVY = {"outer.momentum": 0.8}
+_OFTEN = _HEAVY | {"sync.interval_steps": 6, "sync.num_fragments": 6}
+_OFTEN |= {"outer.learning_rate": 0.3}
+_RUNS = {
+  "data-parallel": _ALONE,
+  "as it is": DECOUPLED,
+  "outer momentum 0.8": _HEAVY,
+  "… and average": DECOUPLED | _HEAVY | {"merge.rule": "average"},
+  "… and H = 6": _OFTEN,
+  "… and H = 6, no step lost": _OFTEN | _WAITING,
+  "no step lost": DECOUPLED | _WAITING,
+  "b1 = 0.3": DECOUPLED | {"inner.b1": 0.3},
+  "b1 = 0.6": DECOUPLED | {"inner.b1": 0.6},
+  "b1 = 0.6, data-parallel": _ALONE | {"inner.b1": 0.6},
+  "Muon": DECOUPLED | {"inner.name": "muon"},
+  "Muon, data-parallel": _ALONE | {"inner.name": "muon"},
+}
+
+STUDY = Study(
+  paper="Table 14",
+  grid={"what": _RUNS},
+  keys=TINY,
+  baseline={"what": "data-parallel"},
+  claims=[
+    loss_over("what", what, f"{what}, data-parallel", below=1)
+    for what in ("b1 = 0.6", "Muon")
+  ],
+  tokens=(2_000_000,),
+  seeds=1,
+)
