@@ -21,6 +21,7 @@ nav:
   - Chaos: docs/chaos.md
   - Studies:
       - Every claim: experiments/results/README.md
+      - Speed: experiments/perf/README.md
       - Goodput: experiments/goodput/README.md
       - Bandwidth: experiments/bandwidth/README.md
       - TPU slices: experiments/tpu/README.md

@@ -84,7 +84,7 @@ ALGORITHMS: Mapping[str, Algorithm] = {
   "streaming_diloco": Algorithm(
     "staggered fragments, overlapped by tau steps (2501.18512)",
     _SYNCHRONOUS | {"sync.apply": "at_overlap"},
-    {"merge.rule": "average", "sync.blend": 0.5},
+    {"merge.rule": "average", "sync.blend": 0.5, "codec.down": "none"},
     all_learners=True,
   ),
   "async_local_sgd": Algorithm(

@@ -85,7 +85,7 @@ def unheard(state: LearnerState, rules: Rules) -> str:
   if state.fetch_ns > interval * pace_ns // 2:
     return (
       f"slow reads: a fragment takes {_milliseconds(state.fetch_ns)}, a step "
-      f"{step}. Set codec.down, or a larger sync.interval_steps"
+      f"{step}. Use a lighter codec.down, or a larger sync.interval_steps"
     )
   if state.trip_ns > interval * pace_ns // 2:
     return (

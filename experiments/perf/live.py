@@ -56,7 +56,7 @@ def run(
 
 def measure(folder: pathlib.Path) -> Iterator[Target]:
   """What three runs show."""
-  small = run(folder / "first", 1500)
+  small = run(folder / "first", 900)
   for who in ("syncer", "learner 0"):
     slope, _ = np.polyfit(*small[who], 1)
     yield Target(f"{who} grows in 500 rounds, MB", slope / 2e3, at_most=20)

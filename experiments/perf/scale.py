@@ -35,7 +35,7 @@ def round_s(mebi: int, learners: int) -> float | None:
   if mebi * learners > _ANSWERS_MEBI_MAX:
     return None
   arrays = Round(mebi, learners, "int4")
-  times = 5 if mebi <= 16 else 1
+  times = 5 if mebi < _MEBI[-1] else 2
   return median_s(arrays.check, times) + median_s(arrays.merge, times)
 
 

@@ -1,7 +1,7 @@
 """Quickstart: three learners and a syncer train a small byte model on speeches.
 
 A decoder of 0.26 M parameters on the State of the Union addresses, the last 20
-held out; P = H = 24 balanced tensors, tau = 2, int4 answers, RDA.
+held out; P = H = 24 balanced tensors, tau = 2, int4 both ways, RDA.
 
   python -m launch.local --config=experiments/quickstart/config.py \
     --workdir=runs/quickstart

@@ -1,0 +1,21 @@
+"""Benchmarks: their page, and what they time. Nothing is timed here."""
+
+import subprocess
+import sys
+
+from tests.live.processes import ROOT
+
+# Their flags have the names of other commands'.
+PROGRAM = """
+from experiments.perf import live, loop, peers, scale, targets
+assert targets.page() == (targets.HERE / "README.md").read_text("utf-8")
+assert "missed" in targets.Target("", 2, at_most=1).row()[-1]
+assert scale.round_s(1, 2) > 0
+print(*(scale.rounds_a_step(1.5, 2, shards) for shards in (1, 2)))
+"""
+
+
+def test_the_page_is_of_the_results_and_a_second_shard_keeps_up():
+  said = subprocess.check_output([sys.executable, "-c", PROGRAM], cwd=ROOT)
+  one, two = map(float, said.split())
+  assert one < 0.8 and two > 0.9
