@@ -159,13 +159,13 @@ class Replay:
   def _comes(self, key: str) -> bool:
     """Whether a missing object will be written.
 
-    The commit that all begins with is, once all that it names is there.
+    The commit that all begins with is, once all that it names is there. No
+    state is: its reader has seen its commit, so it was swept, as in the run.
     """
-    begun = self._history.start.round
-    if state := keys.state_parts(key):
-      return state[0] > begun
+    if keys.state_parts(key):
+      return False
     t = keys.commit_round(key)
-    return t is None or t >= begun
+    return t is None or t >= self._history.start.round
 
   def _seen(self, script: Script, t: int) -> None:
     """A life reads nothing again that commit t has made deletable."""

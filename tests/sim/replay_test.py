@@ -254,3 +254,11 @@ def test_a_resumed_run_may_have_changed_its_config(store):
   change_config(store, sync={"quorum_min": 2})
   # A learner's decisions do not depend on K.
   assert runs.replay(store, decisions_only=True)["matched"] == 60
+
+
+def test_who_has_slept_does_not_wait_for_a_step_that_was_swept(tmp_path):
+  """It takes that version in full, as it did in the run."""
+  config = make_config(codec={"down": "int4"}, stop={"rounds": 50})
+  faults = "at round 21 pause learner 1 for 1.3s"
+  result = runs.replay(runs.train(tmp_path, config, faults=faults, seed=0))
+  assert result["matched"] == result["commits"] == 50
