@@ -71,6 +71,7 @@ SETTINGS = {
   "sync_interval_steps": 4,
   "sync_quorum_min": 1,
   "codec_up": "f32",
+  "codec_down": "none",
   "merge_rule": "average",
   "merge_embedding_rule": "average",
   "learners_devices": "(2,1,1)",

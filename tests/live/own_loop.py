@@ -11,7 +11,7 @@ import ddiloco
 
 SETTINGS = {
   "sync": {"num_fragments": 2, "interval_steps": 4},
-  "codec": {"up": "f32"},  # quick to compile
+  "codec": {"up": "f32", "down": "none"},  # quick to compile
   "merge": {"rule": "average", "embedding_rule": "average"},
 }
 
