@@ -6,7 +6,8 @@ First the arrays of a round are timed on one core: checks, merge, outer step and
 its encoding, int4 both ways. Then the protocol is simulated with the planner's
 costs: steps of 1 s, P = H = 24, and shards of 64 cores. That these are 64 times
 as fast as one is assumed, and links are left out: `launch.plan` has them. A
-syncer keeps up with 0.9 rounds a step; tau is as long as a round needs.
+syncer keeps up with 0.9 rounds a step; tau is as long as a round needs. The
+two largest fragments are timed once, so new pages of memory may show.
 """
 
 import math
@@ -35,7 +36,7 @@ def round_s(mebi: int, learners: int) -> float | None:
   if mebi * learners > _ANSWERS_MEBI_MAX:
     return None
   arrays = Round(mebi, learners, "int4")
-  times = 5 if mebi < _MEBI[-1] else 2
+  times = 5 if mebi <= 16 else 1
   return median_s(arrays.check, times) + median_s(arrays.merge, times)
 
 

@@ -77,7 +77,8 @@ def page() -> str:
   parts = [
     "# Speed\n\nMeasured on two cores of an AMD EPYC, without an accelerator. "
     '"Before" is\ncommit 3508e21 on two of a Xeon, by scripts of its own: an '
-    "order of magnitude,\nno ratio.\n"
+    "order of magnitude,\nno ratio. The machine is shared: times differ "
+    "by a quarter between runs.\n"
   ]
   for path in sorted(HERE.glob("results/*.json")):
     source = (HERE / f"{path.stem}.py").read_text("utf-8")

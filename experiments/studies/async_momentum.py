@@ -3,7 +3,8 @@
 Each of the eight adds its outer gradient from whatever it last saw. Nesterov's
 momentum then pushes eight times where one synchronous learner's would push
 once; delayed, it is refreshed with every eighth merge. HeLoCo turns stale outer
-gradients towards the momentum. Each has the best of three outer rates.
+gradients towards the momentum. Each has the best of three outer rates; for
+plain momentum and HeLoCo that is the lowest tried, so they may do better yet.
 """
 
 from experiments.studies import TINY

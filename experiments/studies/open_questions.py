@@ -1,7 +1,7 @@
 """Does what the paper leaves open help eight learners?
 
 Each is one key away from the run as it is. Muon is compared with data-parallel
-training that has it, too.
+training that has it, too; its rate is AdamW's, and was not tuned.
 """
 
 from experiments.studies import DECOUPLED, TINY

@@ -3,7 +3,8 @@
 Four learners train; others join for what would be the middle half of the run,
 and leave again. At equal tokens those with more learners are over sooner. They
 make fewer steps, too, which alone costs so small a model some quality. At equal
-steps they train on more tokens.
+steps they train on more tokens; the others need a while to join, so these
+runs make somewhat more steps, too (see rounds), which flatters them.
 """
 
 from experiments.studies import DECOUPLED, TINY
