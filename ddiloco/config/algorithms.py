@@ -42,7 +42,7 @@ _ALL_AT_ONCE: Keys = {
 }
 # Of one answer, every rule makes the same.
 _ONE_ANSWER: Keys = {"merge.rule": "average", "merge.embedding_rule": "average"}
-_AS_IT_IS: Keys = {
+_UNCOMPRESSED: Keys = {
   "codec.up": "f32",
   "codec.down": "none",
   "codec.error_feedback": False,
@@ -78,7 +78,7 @@ ALGORITHMS: Mapping[str, Algorithm] = {
   "diloco": Algorithm(
     "all parameters at once every H steps; everybody waits (2311.08105)",
     _ALL_AT_ONCE,
-    {"merge.rule": "average", **_AS_IT_IS},
+    {"merge.rule": "average", **_UNCOMPRESSED},
     all_learners=True,
   ),
   "streaming_diloco": Algorithm(
@@ -99,7 +99,7 @@ ALGORITHMS: Mapping[str, Algorithm] = {
       "sync.anchor": "any",
       "sync.apply": "own",
     },
-    _AS_IT_IS,
+    _UNCOMPRESSED,
   ),
   # Its policies include those of all the others, so it fixes nothing.
   "decoupled_diloco": Algorithm(

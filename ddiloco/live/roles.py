@@ -67,9 +67,8 @@ def run_learner(
   `island` has the links to others, if it is of several processes.
   """
   layout = setup.model.layout
-  if (
-    sum(map(layout.fragment_bytes, range(layout.num_fragments))) > _LARGE_BYTES
-  ):
+  model_bytes = sum(map(layout.fragment_bytes, range(layout.num_fragments)))
+  if model_bytes > _LARGE_BYTES:
     memory.spare()
   if island is None:
     return _live_learner(setup, learner, claimed)

@@ -28,7 +28,6 @@ def get_config(variant: str = "real") -> ml_collections.ConfigDict:
   config.sync.interval_steps = 96
   config.sync.overlap_steps = 2
   config.sync.fragmentation = "balanced_sub_tensor"
-  config.codec.down = "int4"
   config.sim.step_s = STEP_S
   config.sim.delay_s = ROUND_S / _DELAYS
   if emulated:

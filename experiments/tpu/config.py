@@ -34,7 +34,6 @@ def get_config(preset: str = "dense_2b") -> ml_collections.ConfigDict:
   config.learners.devices = (64,)
   config.learners.mesh = (1, -1, 1)
   config.learners.batch_size = (128,)
-  config.codec.down = "int4"
 
   config.inner.learning_rate = 3e-4
   config.inner.warmup = 1_000_000_000  # tokens
