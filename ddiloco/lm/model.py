@@ -56,6 +56,17 @@ def is_variable(leaf: Any) -> bool:
   return isinstance(leaf, nnx.Variable)
 
 
+def linear(x: jax.Array, weights: nnx.Param, axes: int = 1) -> jax.Array:
+  """The product of the last `axes` of x [B, L, ...] with the weights' first.
+
+  It is written as one of two matrices: else a CPU transposes all activations
+  for the gradient, which takes as long as the products.
+  """
+  rows = x.reshape(math.prod(x.shape[:2]), -1)
+  product = rows @ weights[...].astype(x.dtype).reshape(rows.shape[1], -1)
+  return product.reshape(*x.shape[:2], *weights.shape[axes:])
+
+
 def normalised(x: jax.Array, epsilon: float) -> jax.Array:
   """Divides by the root mean square of the last axis, in f32."""
   y = x.astype(jnp.float32)
@@ -132,20 +143,14 @@ class Attention(nnx.Module):
     rotation: Rotation,
   ) -> jax.Array:
     """[B, L, D] to [B, L, D]."""
-    dtype = x_BxLxD.dtype
-
-    def project(w):
-      return jnp.einsum("bld,dnh->blnh", x_BxLxD, w[...].astype(dtype))
-
-    query, key = project(self.query), project(self.key)
-    value = project(self.value) if hasattr(self, "value") else key
+    query, key = linear(x_BxLxD, self.query), linear(x_BxLxD, self.key)
+    value = linear(x_BxLxD, self.value) if hasattr(self, "value") else key
     if self.value_epsilon is not None:
-      value = normalised(value, self.value_epsilon).astype(dtype)
+      value = normalised(value, self.value_epsilon).astype(value.dtype)
     if hasattr(self, "query_norm"):
       query, key = self.query_norm(query), self.key_norm(key)
     query, key = rotate(query, rotation), rotate(key, rotation)
-    mixed = attend(query, key, value)
-    return jnp.einsum("blnh,nhd->bld", mixed, self.out[...].astype(dtype))
+    return linear(attend(query, key, value), self.out, 2)
 
 
 def activate(kind: str, gate: jax.Array, up: jax.Array) -> jax.Array:
@@ -164,10 +169,8 @@ class FeedForward(nnx.Module):
 
   def __call__(self, x_BxLxD: jax.Array) -> jax.Array:
     """[B, L, D] to [B, L, D]."""
-    gate, up, down = (
-      w[...].astype(x_BxLxD.dtype) for w in (self.gate, self.up, self.down)
-    )
-    return activate(self.activation, x_BxLxD @ gate, x_BxLxD @ up) @ down
+    gate, up = linear(x_BxLxD, self.gate), linear(x_BxLxD, self.up)
+    return linear(activate(self.activation, gate, up), self.down)
 
 
 class Experts(nnx.Module):
