@@ -181,13 +181,16 @@ def page(name: str, results: Results) -> str:
   tuned = study.tuned and (
     f"Of `{study.tuned}`, later seeds take only the first seed's best value.\n"
   )
+  command = results["command"]
+  if study.commit:
+    command = f"git checkout {study.commit}\n    {command}"
   rows = [(x.text, bound(x), *judge(results, x)) for x in study.claims]
   loss = (
     "Loss: held-out nats per byte at the end.\n\n"
     f"![Losses of every run]({name}.svg)\n"
   )
   return (
-    f"# {title}\n\n*{study.paper}*\n{text}\n\n    {results['command']}\n\n"
+    f"# {title}\n\n*{study.paper}*\n{text}\n\n    {command}\n\n"
     f"{table(['claim', 'expected', 'measured', ''], rows)}\n"
     f"{f'Means of {seeds} seeds, 95% intervals' if seeds > 1 else 'One seed'} "
     f"([numbers]({name}.json)).\n{tuned}"

@@ -52,6 +52,11 @@ def overview() -> str:
 def run(name: str) -> None:
   """Runs what is missing of a study; concludes from what there is so far."""
   of, _ = pages.load(name)
+  if of.commit:
+    raise ValueError(
+      f"what {name} tries did not help, and was deleted. To run it all the "
+      f"same: git checkout {of.commit}"
+    )
   tokens = [int(budget) for budget in TOKENS.value] or of.tokens
   wanted = study.runs(of, tokens, SEEDS.value or of.seeds)
   folder = pathlib.Path(OUTPUT.value)
@@ -87,10 +92,13 @@ def run(name: str) -> None:
       measured[done["told"], done["seed"]] = done
       conclude()
 
+  def losses() -> dict[str, float]:
+    return {told: x["loss"] for (told, seed), x in measured.items() if not seed}
+
   if of.tuned:
-    make([run for run in wanted if not run.seed])
-    losses = {run.told: measured[run.told, 0]["loss"] for run in wanted}
-    wanted = study.best(wanted, of.tuned, losses)
+    while needed := study.sweep(wanted, of.tuned, losses()):
+      make(needed)
+    wanted = study.best(wanted, of.tuned, losses())
   make(wanted)
   conclude()
   print((folder / f"{name}.md").read_text("utf-8"))

@@ -101,8 +101,9 @@ class Study(NamedTuple):
   config: str = "experiments/parity/config.py"
   tokens: Sequence[int] = (1_000_000,)  # budgets, each with its own schedule
   seeds: int = 3
-  tuned: str = ""  # an axis of which later seeds take the first seed's best
+  tuned: str = ""  # an axis of ascending values: see `sweep` and `best`
   then: Mapping[str, Any] = {}
+  commit: str = ""  # where it can be run, if what it tries was deleted since
 
 
 class Run(NamedTuple):
@@ -179,24 +180,40 @@ def runs(study: Study, tokens: Sequence[int], seeds: int) -> list[Run]:
   return planned
 
 
+def sweep(
+  planned: Sequence[Run], axis: str, losses: Mapping[str, float]
+) -> list[Run]:
+  """The first seed's runs that are still needed to find an axis's best value.
+
+  It begins in the middle, and ends when the best run has both its neighbours.
+  `losses` are those of the first seed so far, by `Run.told`.
+  """
+  needed = []
+  for rivals, i in _sweeps(planned, axis, losses):
+    needed += rivals[max(i - 1, 0) : i + 2]
+  return [run for run in needed if run.told not in losses]
+
+
 def best(
   planned: Sequence[Run], axis: str, losses: Mapping[str, float]
 ) -> list[Run]:
-  """The first seed's runs, and the others where an axis has its best value.
+  """The runs of a finished `sweep`, and later seeds' at its best values."""
+  winners = {rivals[i].told for rivals, i in _sweeps(planned, axis, losses)}
+  return [x for x in planned if x.told in (winners if x.seed else losses)]
 
-  `losses` are those of the first seed, by `Run.told`.
-  """
 
-  def loss(run: Run) -> float:
-    value = losses[run.told]  # of a run that has diverged, no number
-    return value if value is not None and value < math.inf else math.inf
-
-  def is_best(run: Run) -> bool:
-    rest = {**run.labels, axis: ""}
-    rivals = (x for x in planned if {**x.labels, axis: ""} == rest)
-    return min(rivals, key=loss).labels == run.labels
-
-  return [run for run in planned if not run.seed or is_best(run)]
+def _sweeps(
+  planned: Sequence[Run], axis: str, losses: Mapping[str, float]
+) -> Iterator[tuple[list[Run], int]]:
+  """The first seed's runs that differ in that axis alone, and the best one."""
+  groups: dict[tuple[str, ...], list[Run]] = {}
+  for run in (run for run in planned if not run.seed):
+    groups.setdefault(tuple({**run.labels, axis: ""}.values()), []).append(run)
+  for rivals in groups.values():
+    # A run that has diverged has None or NaN.
+    known = [(losses.get(x.told) or math.inf, i) for i, x in enumerate(rivals)]
+    finite = [pair for pair in known if pair[0] < math.inf]
+    yield rivals, min(finite)[1] if finite else len(rivals) // 2
 
 
 def _told(config: str, keys: dict[str, Any]) -> tuple[str, ...]:

@@ -5,21 +5,29 @@ where there are two and syncs take long.
 """
 
 from experiments.studies import DECOUPLED, TINY
+from experiments.studies.overlap import LATE
 from experiments.study import Study, loss_over
+
+_RUNS = {
+  f"M = {count}, tau = {tau}, alpha = {alpha}": {
+    "learners.count": count,
+    "sync.overlap_steps": tau,
+    "sync.blend": alpha,
+  }
+  for count, tau in ((2, 10), (8, 10), (8, 2))
+  for alpha in ((0, 0.25, 0.5) if tau == 10 else (0, 0.5))
+}
 
 STUDY = Study(
   paper="Appendix D.1",
-  grid={"learners.count": (2, 8), "sync.blend": (0.0, 0.25, 0.5)},
-  keys=TINY
-  | DECOUPLED
-  | {
-    "sync.overlap_steps": 10,
-    "sync.apply": "at_overlap",
-    "sync.wait": "exact",
-    "sync.quorum_min": 0,
-  },
+  grid={"run": _RUNS},
+  keys=TINY | DECOUPLED | LATE,
   claims=[
-    loss_over("sync.blend", 0.5, 0.0, {"learners.count": "2"}, below=0),
-    loss_over("sync.blend", 0.5, 0.0, {"learners.count": "8"}, above=0),
+    loss_over("run", f"{run}, alpha = 0.5", f"{run}, alpha = 0", **{side: 0})
+    for run, side in (
+      ("M = 2, tau = 10", "below"),
+      ("M = 8, tau = 10", "above"),
+      ("M = 8, tau = 2", "above"),
+    )
   ],
 )

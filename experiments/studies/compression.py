@@ -17,6 +17,8 @@ _CODECS = {
     for name in ("int8", "int4", "e3m0", "int2", "sign1")
     for keys in ({}, _BARE)
   },
+  "int2, no feedback, one scale": _BARE
+  | {"codec.up": "int2", "codec.block_size": 16384},  # more than a tensor has
   "topk": {"codec.up": "topk", "codec.block_size": 4096},
   "int4 both ways": {"codec.up": "int4", "codec.down": "int4"},
 }
@@ -32,6 +34,7 @@ STUDY = Study(
     loss_over("codec", "int4", "f32", below=0.3),
     loss_over("codec", "int4 both ways", "f32", below=0.5),
     loss_over("codec", "int2, no feedback", "f32", above=1),
+    loss_over("codec", "int2, no feedback, one scale", "f32", above=1),
     loss_over("codec", "sign1, no feedback", "f32", above=1),
     loss_over("codec", "int2", "f32", below=1),
   ],

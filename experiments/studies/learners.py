@@ -8,6 +8,7 @@ from experiments.studies import DECOUPLED, TINY
 from experiments.study import Study, loss_over
 
 _COUNTS = (1, 2, 4, 8, 16)
+_OWN = DECOUPLED | {"learners.batch_size": (8,)}
 _ALONE = "data-parallel"
 
 STUDY = Study(
@@ -15,6 +16,7 @@ STUDY = Study(
   grid={
     "learners": {_ALONE: {"variant": "data_parallel"}}
     | {str(count): DECOUPLED | {"learners.count": count} for count in _COUNTS}
+    | {f"{n}, own batches": _OWN | {"learners.count": n} for n in _COUNTS}
   },
   keys=TINY,
   baseline={"learners": _ALONE},

@@ -2,8 +2,8 @@
 
 A plain average of outer gradients that are nearly orthogonal is short, the more
 so the more learners there are; RDA keeps their length. So the best outer rate
-should depend on M with the plain average, and not with RDA. Each rule has the
-best of three rates; that of the plain average of eight is the highest tried.
+should depend on M with the plain average, and not with RDA. Each rule has its
+own best rate.
 """
 
 from experiments.studies import TINY
@@ -24,7 +24,7 @@ STUDY = Study(
       name: {"merge.rule": rule, "merge.embedding_rule": of_embeddings}
       for name, (rule, of_embeddings) in _RULES.items()
     },
-    "outer.learning_rate": (0.4, 0.7, 1.0),
+    "outer.learning_rate": (0.2, 0.4, 0.7, 1.0, 1.4),
   },
   tuned="outer.learning_rate",
   keys=TINY,

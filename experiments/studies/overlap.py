@@ -7,7 +7,7 @@ were measured, however soon it is there.
 from experiments.studies import DECOUPLED, TINY
 from experiments.study import Study, loss_over
 
-_LATE = {
+LATE = {
   "sync.apply": "at_overlap",
   "sync.wait": "exact",
   "sync.quorum_min": 0,  # all of them, for they wait for each other
@@ -16,7 +16,7 @@ _LATE = {
 STUDY = Study(
   paper="Section 3.1; Streaming DiLoCo, Figure 6",
   grid={"sync.overlap_steps": (1, 2, 5, 10, 20)},
-  keys=TINY | DECOUPLED | _LATE,
+  keys=TINY | DECOUPLED | LATE,
   baseline={"sync.overlap_steps": "1"},
   claims=[
     loss_over("sync.overlap_steps", 5, 1, below=1),

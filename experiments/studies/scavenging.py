@@ -13,9 +13,10 @@ from experiments.study import Study, loss_over
 _ROUNDS = 488  # of four learners, for a million tokens
 
 
-def _grown(count: int, equal: str) -> dict[str, object]:
-  begin = _ROUNDS // 4
-  end = begin + _ROUNDS * 2 // (count if equal == "tokens" else 4)
+def grown(count: int, equal: str, millions: int = 1) -> dict[str, object]:
+  """The keys of a run of so many tokens, with `count` learners at most."""
+  begin = millions * _ROUNDS // 4
+  end = begin + millions * _ROUNDS * 2 // (count if equal == "tokens" else 4)
   return {
     "learners.count": count,
     "data.shards": max(count, 8),
@@ -28,14 +29,14 @@ def _grown(count: int, equal: str) -> dict[str, object]:
 
 
 _RUNS = {
-  f"{count}, equal {equal}": _grown(count, equal)
+  f"{count}, equal {equal}": grown(count, equal)
   for equal in ("tokens", "steps")
   for count in (5, 6, 8, 16)
 }
 
 STUDY = Study(
   paper="Tables 4 and 15",
-  grid={"learners": {"4": _grown(4, "tokens")} | _RUNS},
+  grid={"learners": {"4": grown(4, "tokens")} | _RUNS},
   keys=TINY | DECOUPLED | {"learners.batch_size": (8,)},
   baseline={"learners": "4"},
   claims=[

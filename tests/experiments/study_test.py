@@ -76,13 +76,15 @@ def test_a_claim_holds_if_its_whole_interval_does(below, above, state):
   assert pages.judge(measured, claim) == ("1.07% (0.78 to 1.35)", state)
 
 
-def test_later_seeds_take_the_first_ones_best_of_a_tuned_axis():
-  grid = {"learners.count": (2, 4), "outer.learning_rate": (0.1, 0.2)}
+def test_a_sweep_goes_past_its_best_value_which_later_seeds_take():
+  axis, losses = "outer.learning_rate", {}
+  grid = {"learners.count": (2, 4), axis: (1, 2, 3, 4, 5)}
   runs = study.runs(study.Study("", grid, []), [100_000], 2)
-  losses = {run.told: x for run, x in zip(runs[:4], (1, 2, 4, 3), strict=True)}
-  kept = study.best(runs, "outer.learning_rate", losses)
-  assert kept[:4] == runs[:4]
-  assert [run.name for run in kept[4:]] == ["2-0.1.1", "4-0.2.1"]
+  truth = (9, np.nan, 1, None, 9) + (9, 4, 3, 2, 1)
+  while needed := study.sweep(runs, axis, losses):
+    losses |= {run.told: truth[runs.index(run)] for run in needed}
+  kept = " ".join(run.name for run in study.best(runs, axis, losses))
+  assert kept == "2-2.0 2-3.0 2-4.0 4-2.0 4-3.0 4-4.0 4-5.0 2-3.1 4-5.1"
 
 
 def test_a_claim_about_runs_that_were_not_made_says_so():
@@ -104,13 +106,13 @@ def test_runs_of_a_study_are_legal_and_its_claims_are_about_them(name):
   of, _ = pages.load(name)
   runs = study.runs(of, of.tokens, of.seeds)
   assert len({run.name for run in runs}) == len(runs)
-  for run in runs[: len(runs) // of.seeds]:
+  for run in () if of.commit else runs[: len(runs) // of.seeds]:
     config = study.config_of(run.arguments)
     sizes = config.learners.batch_size
     batch = sum(sizes * (config.learners.count // len(sizes)))
-    # Three learners share 30, or 48 questions about images. Some studies are of
-    # learners that come and go.
-    assert batch in (study.GLOBAL_BATCH, 30, 48) or "start" in config.faults
+    # Three learners share 30, or 48 questions about images. In some studies
+    # each brings a batch of its own.
+    assert batch in (study.GLOBAL_BATCH, 30, 48) or sizes == (8,)
   for claim in of.claims:
     for labels in (claim.of, claim.over or claim.of, of.baseline):
       assert any(labels.items() <= run.labels.items() for run in runs), claim

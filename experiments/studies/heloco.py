@@ -1,0 +1,19 @@
+"""Do stale outer gradients do better if they are turned towards the momentum?
+
+After HeLoCo (arXiv 2606.00271), without its look-ahead start and with constants
+of our own, where outer gradients are stale: in the runs of async_momentum.
+"""
+
+from experiments.studies import async_momentum
+from experiments.study import loss_over
+
+_GRID = async_momentum.STUDY.grid
+_PLAIN = _GRID["outer"]["momentum"]
+_TURNED = _PLAIN | {"outer.name": "experiments.heloco:make"}
+
+STUDY = async_momentum.STUDY._replace(
+  paper="Left open",
+  grid=_GRID | {"outer": {"momentum": _PLAIN, "HeLoCo": _TURNED}},
+  baseline={"outer": "momentum"},
+  claims=[loss_over("outer", "HeLoCo", "momentum", below=-1)],
+)
