@@ -153,6 +153,9 @@ class SyncConfig:
   dynamic_steps: bool = key(
     False, "DyLU: H in proportion to speed", when="sync.apply == 'own'"
   )
+  trial: Literal["", "median", "progress", "controller"] = key(
+    "", "what experiments/studies/trials.py tries"
+  )
   outlier_factor: float = key(
     20.0, "norm, in running medians; 0: any", "x >= 0", resumable=True
   )

@@ -59,6 +59,8 @@ class LearnerArrays:
     # By round and attempt, until the round is decided.
     self._encoded: dict[tuple[int, int], Encoded] = {}
     self._fetched: dict[tuple[int, int], tuple[Leaves, Leaves]] = {}
+    self._offered: dict[tuple[int, int], dict[int, Leaves]] = {}
+    self._counted: dict[tuple[int, int], Leaves] = {}  # by round and fragment
     self.downlink = make_downlink(config, layout)
     self._held: dict[int, Held] = {}  # the newest anchors; where steps come
     self._samples = program.samples_per_step  # of the last step
@@ -226,6 +228,9 @@ class LearnerArrays:
       blend = blender(self._config.sync.blend, self._pieces.shardings[p])
       if blend is not None:
         params = blend(self._pieces.take(p, leaves), params)
+      if then := self._counted.pop((command.round, p), None):
+        triples = zip(params, self._pieces.take(p, leaves), then, strict=True)
+        params = tuple(new + (own - old) for new, own, old in triples)
       self._pieces.put(p, leaves, params)
     for round_, p in list(self._fetched):
       if p in command.fragments and round_ < command.round:
@@ -265,6 +270,9 @@ class LearnerArrays:
         p, leaves, t, attempt
       )
       norms.append(lengths)
+    if self._config.sync.trial == "progress":
+      own = {p: self._pieces.copy(p, leaves) for p in payloads}
+      self._offered[t, attempt] = own
     if self._outer is not None:
       self._step_eagerly(t, payloads, leaves)
     encoded = Encoded(command.contributions, payloads, norms, residuals)
@@ -284,7 +292,9 @@ class LearnerArrays:
     """The residual of the attempt that was counted holds from here on."""
     for key in [k for k in self._encoded if k[0] == command.round]:
       encoded = self._encoded.pop(key)
+      offered = self._offered.pop(key, {})
       if key[1] == command.attempt:
+        self._counted |= {(key[0], p): own for p, own in offered.items()}
         for p, residual in encoded.residuals.items():
           self._residuals[p] = residual
 

@@ -60,6 +60,7 @@ class Rules:
   snapshot_every: int = 0  # global steps between snapshots; 0: none
   shards: int = 1  # of the syncer, each with its own offsets t_p
   everybody: bool = False  # a round waits for all who are alive
+  controlled: bool = False  # see `syncer._control`
 
   @property
   def paced(self) -> bool:
@@ -138,6 +139,7 @@ def make_rules(
     snapshot_every=config.snapshot.every_rounds,
     shards=config.syncer.shards,
     everybody=sync.quorum_min < 0,
+    controlled=sync.trial == "controller",
   )
 
 
