@@ -35,9 +35,9 @@ def check_learner(
       f"{after.step}: {promise}. On {event} it decided {commands}."
     )
 
-  for p, (old, new) in enumerate(
-    zip(before.fragments, after.fragments, strict=True)
-  ):
+  pairs = zip(before.fragments, after.fragments, strict=True)
+  same = before.fragments is after.fragments
+  for p, (old, new) in () if same else enumerate(pairs):
     if new.anchor < old.anchor:
       raise broken(f"fragment {p}'s anchor only grows")
     if new.seen < old.seen:
@@ -100,7 +100,8 @@ def check_syncer(
   following = schedule.next_round(before.committed)
   if after.committed not in (before.committed, following):
     raise broken("commits are in order")
-  for p, state in enumerate(after.fragments):
+  same = before.fragments is after.fragments and after.committed != following
+  for p, state in () if same else enumerate(after.fragments):
     due = schedule.version_before(p, after.committed + 1)
     if state.version != due:
       raise broken(f"fragment {p} is at version {due}")
@@ -142,12 +143,12 @@ def _broken_by_closing(
   before: SyncerState, after: SyncerState, now_ns: int, rules: Rules
 ) -> str | None:
   """Rounds close in order, at their pace, and not within their grace."""
-  step_ns = after.step_ns(now_ns, rules)
   closed = {view.round for view in before.rounds if view.closed_ns}
   last_ns, paced_ns = before.last_closed_ns, before.paced_ns
   for view in after.rounds:
     if not view.closed_ns or view.round in closed:
       continue
+    step_ns = after.step_ns(now_ns, rules)
     valid = {answer.id.learner for answer in view.answers if answer.checked_ns}
     everybody = valid.issuperset(after.live(now_ns, rules))
     previous = rules.schedule.previous_owned(view.round, rules.shards)

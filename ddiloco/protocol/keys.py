@@ -4,6 +4,7 @@ Names are flat: on a file system, deleting a round's answers then leaves no
 empty directory behind. Everything is write-once but `members/` and `lease/`.
 """
 
+import functools
 import re
 from collections.abc import Iterable
 from typing import Any, NamedTuple
@@ -42,7 +43,7 @@ def commit(t: int) -> str:
 
 def commit_round(key: str) -> int | None:
   """The round of a commit's key; None if it is none."""
-  match = re.fullmatch(r"commit/([0-9]{9})", key)
+  match = key.startswith(COMMITS) and re.fullmatch(r"commit/([0-9]{9})", key)
   return int(match[1]) if match else None
 
 
@@ -62,6 +63,7 @@ def answer_header(t: int, learner: int, incarnation: int, attempt: int) -> str:
   return f"{answers(t)}{learner}.{incarnation}.{attempt}.header"
 
 
+@functools.lru_cache(maxsize=4096)  # each listing has them all again
 def answer_of_header(key: str) -> AnswerId | None:
   """The answer whose header has this key; None if it is none's."""
   match = re.fullmatch(r"answer/(\d+)\.(\d+)\.(\d+)\.(\d+)\.header", key)

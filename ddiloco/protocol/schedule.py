@@ -66,6 +66,8 @@ class Schedule:
   def previous_owned(self, t: int, shards: int) -> int:
     """The largest round before t that has t's owner, or 0."""
     before = self.previous_round(t)
+    if shards == 1:
+      return before
     while before and self.shard(before, shards) != self.shard(t, shards):
       before = self.previous_round(before)
     return before

@@ -20,15 +20,15 @@ class Heap:
     self._sequence = 0
     self._actions: list[tuple[int, int, Action]] = []
 
-  def at(self, time_ns: int, action: Action) -> None:
-    """Schedules an action; one in the past runs next."""
-    self._sequence += 1
-    entry = (max(time_ns, self.now_ns), self._sequence, action)
-    heapq.heappush(self._actions, entry)
-
   def after(self, delay_ns: int, action: Action) -> None:
     """Schedules an action from now."""
-    self.at(self.now_ns + delay_ns, action)
+    self._sequence += 1
+    entry = self.now_ns + delay_ns, self._sequence, action
+    heapq.heappush(self._actions, entry)
+
+  def at(self, time_ns: int, action: Action) -> None:
+    """Schedules an action; one in the past runs next."""
+    self.after(max(time_ns - self.now_ns, 0), action)
 
   def step(self) -> bool:
     """Runs the next action; False if there is none."""

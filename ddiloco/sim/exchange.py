@@ -9,6 +9,7 @@ one promises: creates are atomic, and what was acknowledged stays.
 
 import collections
 import dataclasses
+import functools
 import random
 from collections.abc import Callable
 from typing import Any
@@ -26,6 +27,7 @@ _BACKOFF_MAX_NS = 2 * SECOND_NS
 _WRITES = ("put", "put_if_absent", "compare_and_swap")
 _CHANGES = (*_WRITES, "delete", "delete_prefix")
 _ALL = ("get", "list", *_CHANGES)
+_CUTS = ("outage", "partition")
 # Which operations each trouble of the weather befalls.
 TROUBLES = {
   "lost": _ALL,
@@ -38,7 +40,7 @@ TROUBLES = {
 }
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True)
 class Weather:
   """Chances of each trouble per operation; times in ns."""
 
@@ -54,6 +56,11 @@ class Weather:
   lagging: float = 0.0  # a listing lacks what is newer than the lag
   lag_ns: int = 1_000_000_000
   timeout_ns: int = 1_000_000_000
+
+  @functools.cached_property
+  def troubles(self) -> list[tuple[str, float]]:
+    """Those that have a chance, with it."""
+    return [(name, x) for name in TROUBLES if (x := getattr(self, name))]
 
 
 @dataclasses.dataclass(slots=True)
@@ -134,11 +141,11 @@ class SimExchange:
     if not operation.wanted():
       return
     operation.tries += 1
-    if self._hit("clog", actor):
+    if self._faults and self._hit("clog", actor):
       self._held[actor].append(operation)
       return
     trouble = self._draw(call)
-    if self._hit("outage", actor) or self._hit("partition", actor):
+    if self._faults and any(self._hit(x, actor) for x in _CUTS):
       trouble = "lost"
     elif trouble:
       self.effects[trouble] += 1
@@ -322,9 +329,8 @@ class SimExchange:
   def _draw(self, call: Call) -> str:
     """The trouble this operation meets; mostly none."""
     chance = self._rng.random()
-    for name, methods in TROUBLES.items():
-      if call.method in methods:
-        share = getattr(self.weather, name)
+    for name, share in self.weather.troubles:
+      if call.method in TROUBLES[name]:
         if chance < share:
           return name
         chance -= share

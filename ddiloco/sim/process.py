@@ -38,6 +38,7 @@ class _Task:
     self.lane, self.job, self.done = lane, job, done
     self.looked = 0  # the exchange's newest write then
     self.found_ns = 0
+    self.woken, self.wake = 0, None  # how often, and what does it next
 
 
 class Process:
@@ -67,7 +68,6 @@ class Process:
       lane: collections.deque() for lane in Lane
     }
     self._busy: set[Lane] = set()
-    self._waits: dict[_Task, Callable[[], None]] = {}  # what wakes each
     self._next_turn: list[Callable[[], None]] = []
     self._timer_ns: int | None = None
     self._flushing = False
@@ -97,19 +97,16 @@ class Process:
     else:
       self.deliver(StopRequested(reason))
 
-  def guard(self, action: Callable[[], None]) -> Callable[[], None]:
+  def guard(self, action: Callable[..., None], *given: Any) -> Callable:
     """An action of this life: dropped once it is dead, late if it is paused."""
+    return functools.partial(self._guarded, action, *given)
 
-    def guarded() -> None:
-      if not self.alive:
-        return
-      if self.paused:
-        self.held += 1
-        self._deferred.append(guarded)
-      else:
-        action()
-
-    return guarded
+  def _guarded(self, action: Callable[..., None], *given: Any) -> None:
+    if self.alive and self.paused:
+      self.held += 1
+      self._deferred.append(self.guard(action, *given))
+    elif self.alive:
+      action(*given)
 
   def end(self, reason: str) -> None:
     """Dies, or leaves."""
@@ -150,7 +147,7 @@ class Process:
   def _advance(self, task: _Task, answer: Any) -> None:
     """Goes on with a job up to its next request that takes time."""
     request = self._next_request(task, answer)
-    while isinstance(request, Tell | Beside):
+    while isinstance(request, (Tell, Beside)):
       if isinstance(request, Tell):
         task.found_ns = self.heap.now_ns
         self.deliver(request.event)
@@ -181,40 +178,35 @@ class Process:
 
   def _ask(self, task: _Task, request: Any) -> None:
     match request:
-      case Call() | Together():
-        self._call(task, request)
+      case Call():
+        self._submit(request, self.guard(self._advance, task))
+      case Together():
+        self._call_together(task, request.calls)
       case Ready():
         computes = task.lane is Lane.COMPUTE
         wait_ns = self._world.compute_ns(self) if computes else 0
-        go_on = self.guard(lambda: self._advance(task, None))
-        self.heap.after(wait_ns, go_on)
+        self.heap.after(wait_ns, self.guard(self._advance, task, None))
       case Pause():
-        go_on = self.guard(lambda: self._go_on(task))
-        self.heap.after(request.wait_ns, go_on)
+        self.heap.after(request.wait_ns, self.guard(self._go_on, task))
       case Await():
         self._await(task, request)
 
-  def _call(self, task: _Task, request: Call | Together) -> None:
-    """Goes on with the job once the exchange has answered all it asks."""
-    several = isinstance(request, Together)
-    calls = request.calls if several else (request,)
-    results: dict[int, Any] = {}
+  def _submit(self, call: Call, reply: Callable[[Any], None]) -> None:
+    self.exchange.submit(self.who, call, reply, lambda: self.alive)
 
-    def go_on() -> None:
-      found = tuple(results[i] for i in range(len(calls)))
-      errors = [x for x in found if isinstance(x, ExchangeError)]
-      answer = found if several else found[0]
-      self._advance(task, errors[0] if errors else answer)
+  def _call_together(self, task: _Task, calls: tuple[Call, ...]) -> None:
+    """Goes on with the job once the exchange has answered all it asks."""
+    results: dict[int, Any] = {}
 
     def reply(i: int, result: Any) -> None:
       results[i] = result
       if len(results) == len(calls):
-        self.guard(go_on)()
+        answers = tuple([results[j] for j in range(len(calls))])
+        errors = [x for x in answers if isinstance(x, ExchangeError)]
+        self._guarded(self._advance, task, errors[0] if errors else answers)
 
     for i, call in enumerate(calls):
-      self.exchange.submit(
-        self.who, call, functools.partial(reply, i), wanted=lambda: self.alive
-      )
+      self._submit(call, functools.partial(reply, i))
 
   def _go_on(self, task: _Task) -> None:
     """Answers what has waited; once the machine is done, nothing goes on."""
@@ -223,17 +215,7 @@ class Process:
 
   def _await(self, task: _Task, request: Await) -> None:
     """Until the key is written, if it is not there; else at a live pace."""
-
-    def go_on() -> None:
-      if self._waits.get(task) is not wake:
-        return  # it has gone on since
-      del self._waits[task]
-      if request.key is not None:
-        self.exchange.forget(request.key, wake)
-      task.looked = self.exchange.newest()
-      self._go_on(task)
-
-    wake = self._waits[task] = self.guard(go_on)
+    wake = task.wake = self.guard(self._wake, task, task.woken, request.key)
     wait_ns, key = request.wait_ns, request.key
     if key is None:
       self._next_turn.append(wake)
@@ -247,6 +229,13 @@ class Process:
     else:
       self.exchange.when(key, wake)
     self.heap.after(wait_ns, wake)
+
+  def _wake(self, task: _Task, woken: int, key: str | None) -> None:
+    if task.woken == woken:  # else it has gone on since
+      task.woken += 1
+      self.exchange.forget(key, task.wake)
+      task.looked = self.exchange.newest()
+      self._go_on(task)
 
   # --- Events ---------------------------------------------------------------
 
