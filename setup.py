@@ -39,6 +39,7 @@ setuptools.setup(
     # JAX's. Importing 0.7.0 takes each process 0.5 s of CPU and more; 0.6.0
     # takes 0.01 s (python -X importtime -c "import ml_dtypes").
     "ml_dtypes!=0.7.0",
+    "msgspec>=0.23.0",
     "numpy>=2.4.6",
     "optax>=0.2.8",
     "orbax-checkpoint>=0.12.8",

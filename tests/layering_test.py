@@ -40,7 +40,7 @@ PURE = {
   "ddiloco": frozenset(),  # Every import of any layer runs it.
   "types": PURE_STDLIB,
   "config": PURE_STDLIB,
-  "protocol": PURE_STDLIB | {"xxhash"},  # a hash, as pure as those of hashlib
+  "protocol": PURE_STDLIB | {"msgspec", "xxhash"},  # as pure as json, hashlib
   "algo": PURE_STDLIB | ARRAYS,
 }
 # How roles live is told once, by `engine`: joining a run, what to look for and

@@ -3,6 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
+from msgspec.structs import replace
+
 from ddiloco.engine import recovery, startup
 from ddiloco.engine.actor import SELDOM_NS, Actor, Place
 from ddiloco.engine.learner_plane import LearnerPlane
@@ -18,7 +20,6 @@ from ddiloco.engine.ports import (
 from ddiloco.engine.records import read_params
 from ddiloco.engine.startup import Newest
 from ddiloco.protocol import invariants, keys, messages, status, tape
-from ddiloco.protocol.fields import replace
 from ddiloco.protocol.learner import SUPERSEDED
 from ddiloco.protocol.learner_options import Resumed
 from ddiloco.protocol.learner_types import Joined

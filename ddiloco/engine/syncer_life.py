@@ -2,6 +2,8 @@
 
 from collections.abc import Callable, Collection
 
+from msgspec.structs import replace
+
 from ddiloco.config import ConfigError
 from ddiloco.engine import startup
 from ddiloco.engine.actor import SELDOM_NS, Actor, Place
@@ -19,7 +21,6 @@ from ddiloco.engine.records import read_record
 from ddiloco.engine.startup import Newest
 from ddiloco.engine.syncer_plane import SyncerPlane
 from ddiloco.protocol import invariants, keys, messages, status, tape
-from ddiloco.protocol.fields import replace
 from ddiloco.protocol.messages import Lease
 from ddiloco.protocol.rules import StopRequested
 from ddiloco.protocol.schedule import make_schedule

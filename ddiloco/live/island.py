@@ -67,9 +67,8 @@ class Link:
     """The next line; `OSError`, `WireError`."""
     while True:
       (size,) = _SIZE.unpack(self._take(_SIZE.size))
-      head = wire.unframe(_KIND, bytes(self._take(size)))
       hint = tuple[str, tuple[Any, ...], tuple[int, ...]]
-      what, values, sizes = wire.from_plain(hint, head)
+      what, values, sizes = wire.unframe(_KIND, bytes(self._take(size)), hint)
       line = Line(what, values, [self._take(size) for size in sizes])
       if what != _BEAT:
         return line

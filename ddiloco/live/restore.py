@@ -13,6 +13,8 @@ import uuid
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError
 from ddiloco.engine import snapshots
@@ -27,7 +29,6 @@ from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live.log import logger
 from ddiloco.live.workdir import config_of_run, exchange_url, read_start
 from ddiloco.protocol import keys, messages, wire
-from ddiloco.protocol.fields import replace
 from ddiloco.protocol.messages import Commit, FragmentState, Member, Origin
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.snapshots import Manifest, restored

@@ -7,8 +7,9 @@ ends an inner step starts the next one. What waits, and what a run may ask for
 besides, is in `learner_options`.
 """
 
+from msgspec.structs import replace
+
 from ddiloco.protocol import learner_options as options
-from ddiloco.protocol.fields import replace
 from ddiloco.protocol.learner_types import (
   AnswerFailed,
   AnswerWritten,

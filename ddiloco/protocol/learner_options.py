@@ -4,18 +4,19 @@ Waiting for commits (`sync.wait`, `sync.apply`), fewer steps on slower islands,
 its state for a peer that starts, snapshots, and going on after a long stall.
 """
 
+from msgspec.structs import replace
+
 from ddiloco.protocol import learner_types
-from ddiloco.protocol.fields import record, replace
 from ddiloco.protocol.learner_types import FragmentView, LearnerState, Settle
 from ddiloco.protocol.rules import COMPLETED, Rules, Turn
+from ddiloco.protocol.wire import Frozen
 
 LEFT = "left for good"
 
 # --- Events and commands ----------------------------------------------------
 
 
-@record
-class Resumed:
+class Resumed(Frozen):
   """A life starts in a restored run, as its learner's snapshot has it."""
 
   incarnation: int
@@ -29,8 +30,7 @@ class Resumed:
     return self.state.learner
 
 
-@record
-class CaughtUp:
+class CaughtUp(Frozen):
   """The next commits are gone already: go on from the newest one.
 
   After a stall longer than retention. Which of the answers since were
@@ -42,15 +42,13 @@ class CaughtUp:
   run_tokens: int
 
 
-@record
-class Resized:
+class Resized(Frozen):
   """The island has other devices at work now."""
 
   samples: int  # that it takes per inner step at most; 0: all
 
 
-@record
-class LoopLeft:
+class LoopLeft(Frozen):
   """The loop that steps by itself has left, its last step done and handed in.
 
   With `LEFT` as the reason, what it has trained is still to be offered.
@@ -59,8 +57,7 @@ class LoopLeft:
   reason: str
 
 
-@record
-class TransferAsked:
+class TransferAsked(Frozen):
   """A learner that starts asks for this one's state."""
 
   recipient: int
@@ -68,15 +65,13 @@ class TransferAsked:
   seen: int  # the commit that the state must have seen
 
 
-@record
-class TransferEnded:
+class TransferEnded(Frozen):
   """It is in the exchange, or could not be written."""
 
   nonce: str
 
 
-@record
-class Give:
+class Give(Frozen):
   """Copy the program's state as it is now, and publish it for a peer."""
 
   recipient: int
@@ -85,8 +80,7 @@ class Give:
   seen: int
 
 
-@record
-class Snapshot:
+class Snapshot(Frozen):
   """Record the learner as it is now, for the snapshot of a round."""
 
   round: int

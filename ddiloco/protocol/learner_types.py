@@ -3,17 +3,19 @@
 Times are of the learner's own monotonic clock.
 """
 
+import math
 from collections.abc import Iterable
 from typing import Any
 
-from ddiloco.protocol.fields import record, replace
+from msgspec.structs import replace
+
 from ddiloco.protocol.messages import Contribution
 from ddiloco.protocol.rules import Rules, Stop, StopRequested, Tick
+from ddiloco.protocol.wire import Frozen
 from ddiloco.types import Anchor, Refusal
 
 
-@record
-class FragmentView:
+class FragmentView(Frozen):
   """One fragment as this learner has it."""
 
   anchor: int  # the version last applied
@@ -27,8 +29,7 @@ class FragmentView:
   borrowed: bool = False
 
 
-@record
-class OpenAnswer:
+class OpenAnswer(Frozen):
   """An answer whose round is not committed yet."""
 
   round: int
@@ -37,8 +38,7 @@ class OpenAnswer:
   contributions: tuple[Contribution, ...]  # of the newest attempt
 
 
-@record
-class LearnerState:
+class LearnerState(Frozen):
   """Everything the learner's decisions depend on."""
 
   learner: int
@@ -108,8 +108,7 @@ class LearnerState:
 # --- Events -----------------------------------------------------------------
 
 
-@record
-class Joined:
+class Joined(Frozen):
   """A life starts: parameters and anchors come from the newest commits."""
 
   learner: int
@@ -122,8 +121,7 @@ class Joined:
   borrowed: bool = False  # parameters are a peer's own, not the commit's
 
 
-@record
-class StepDone:
+class StepDone(Frozen):
   """The inner step is computed."""
 
   step: int
@@ -132,9 +130,12 @@ class StepDone:
   loss: float  # nats per token; for the record, decides nothing
   exchange_ns: int  # own-thread time for applies and encodes before the step
 
+  def __post_init__(self):
+    if not math.isfinite(self.loss):
+      raise ValueError(f"a tape is JSON, which has no loss of {self.loss}")
 
-@record
-class CommitSeen:
+
+class CommitSeen(Frozen):
   """The commit of the next round is there."""
 
   round: int
@@ -146,24 +147,21 @@ class CommitSeen:
   waited_ns: int = 0  # how long the counted answer had lain there then
 
 
-@record
-class Fetched:
+class Fetched(Frozen):
   """A round's fragments are on the island, verified."""
 
   round: int
   bytes: int = 0  # that were read
 
 
-@record
-class FetchFailed:
+class FetchFailed(Frozen):
   """They are not: gone, damaged, or the store did not answer."""
 
   round: int
   reason: str
 
 
-@record
-class AnswerWritten:
+class AnswerWritten(Frozen):
   """The answer's header is in the exchange."""
 
   round: int
@@ -171,8 +169,7 @@ class AnswerWritten:
   bytes: int = 0  # that were written
 
 
-@record
-class AnswerFailed:
+class AnswerFailed(Frozen):
   """It is not: the store did not answer, or the learner's own guard did.
 
   `refusal` says what its outer gradient would have been refused for.
@@ -199,8 +196,7 @@ Event = (
 # --- Commands ---------------------------------------------------------------
 
 
-@record
-class Step:
+class Step(Frozen):
   """Dispatch the next inner step."""
 
   step: int
@@ -210,8 +206,7 @@ class Step:
   samples: int = 0  # to take; 0: as many as the program does
 
 
-@record
-class Fetch:
+class Fetch(Frozen):
   """Bring a round's fragments (those it last committed) to the island."""
 
   round: int
@@ -219,16 +214,14 @@ class Fetch:
   fragments: tuple[int, ...]
 
 
-@record
-class ApplyFragments:
+class ApplyFragments(Frozen):
   """Overwrite parameters and anchors with a fetched round's fragments."""
 
   round: int
   fragments: tuple[int, ...]
 
 
-@record
-class Encode:
+class Encode(Frozen):
   """Encode the outer gradients of a round and publish the answer."""
 
   round: int
@@ -240,16 +233,14 @@ class Encode:
   life_tokens: int
 
 
-@record
-class Settle:
+class Settle(Frozen):
   """A round is decided: the residual of that attempt (0: none) holds."""
 
   round: int
   attempt: int
 
 
-@record
-class Checkpoint:
+class Checkpoint(Frozen):
   """Save the program's state and the position in the data."""
 
   step: int

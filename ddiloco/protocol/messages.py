@@ -8,22 +8,20 @@ import functools
 from typing import Any, TypeVar
 
 from ddiloco.protocol import wire
-from ddiloco.protocol.fields import record
+from ddiloco.protocol.wire import Frozen
 from ddiloco.types import Refusal
 
 NO_LAYOUT = "{}"
 
 
-@record
-class PartRef:
+class PartRef(Frozen):
   """One part of an answer: what must be found under its key."""
 
   bytes: int
   checksum: str
 
 
-@record
-class Contribution:
+class Contribution(Frozen):
   """What an answer offers for one fragment, since its anchor was applied."""
 
   fragment: int
@@ -32,8 +30,7 @@ class Contribution:
   tokens: int  # c_tokens
 
 
-@record
-class AnswerHeader:
+class AnswerHeader(Frozen):
   """What one learner offers for one round; written after its parts."""
 
   KIND = "answer"
@@ -52,8 +49,7 @@ class AnswerHeader:
   life_tokens: int
 
 
-@record
-class Counted:
+class Counted(Frozen):
   """An answer that was merged; its weight is c_tokens^2 / c_steps."""
 
   learner: int
@@ -63,8 +59,7 @@ class Counted:
   waited_ns: int = 0  # from when it was found valid until its round closed
 
 
-@record
-class Refused:
+class Refused(Frozen):
   """An answer that was left out, and why."""
 
   learner: int
@@ -73,8 +68,7 @@ class Refused:
   reason: Refusal
 
 
-@record
-class StepRef:
+class StepRef(Frozen):
   """The encoded step to a version: what must be found under its key."""
 
   bytes: int
@@ -82,8 +76,7 @@ class StepRef:
   full: bool  # whether the version's parameters are stored too
 
 
-@record
-class FragmentState:
+class FragmentState(Frozen):
   """Where a fragment's newest version is stored, and its checksums.
 
   Those of its parameters hold whether they are stored or come of steps.
@@ -98,8 +91,7 @@ class FragmentState:
   step: StepRef | None = None  # None: only the parameters are stored
 
 
-@record
-class StepLink:
+class StepLink(Frozen):
   """Follows an encoded step in its object: the version it starts from."""
 
   KIND = "step"
@@ -108,8 +100,7 @@ class StepLink:
   previous: FragmentState
 
 
-@record
-class Progress:
+class Progress(Frozen):
   """What the syncer knows of a learner's processed work."""
 
   learner: int
@@ -119,8 +110,7 @@ class Progress:
   earlier_tokens: int  # of the lives before it
 
 
-@record
-class Origin:
+class Origin(Frozen):
   """The snapshot that a restored run goes on from."""
 
   run_id: str
@@ -128,8 +118,7 @@ class Origin:
   commit: str  # digest of the marker's record
 
 
-@record
-class Genesis:
+class Genesis(Frozen):
   """What commit 0 adds: everything a run is."""
 
   config: str  # canonical JSON
@@ -144,8 +133,7 @@ class Genesis:
     return self.layout != NO_LAYOUT
 
 
-@record
-class Commit:
+class Commit(Frozen):
   """Round t is closed: the only thing that changes global state."""
 
   KIND = "commit"
@@ -185,8 +173,7 @@ class Commit:
     return item.attempt if item else 0
 
 
-@record
-class Member:
+class Member(Frozen):
   """One life of a learner; `beat` grows with every rewrite."""
 
   KIND = "member"
@@ -207,8 +194,7 @@ class Member:
   least_sample_ns: int = 0  # of its chips at their peak; 0: unknown
 
 
-@record
-class TransferRequest:
+class TransferRequest(Frozen):
   """A learner that starts asks a peer for its state."""
 
   KIND = "transfer-request"
@@ -216,8 +202,7 @@ class TransferRequest:
   seen: int  # the newest commit it knows of; older states are of no use
 
 
-@record
-class TransferHeader:
+class TransferHeader(Frozen):
   """A peer's state at a step boundary; written after its parts."""
 
   KIND = "transfer"
@@ -230,8 +215,7 @@ class TransferHeader:
   parts: tuple[PartRef, ...]
 
 
-@record
-class Lease:
+class Lease(Frozen):
   """Who merges: saves work, decides nothing (safety is the commit's)."""
 
   KIND = "lease"
@@ -270,7 +254,7 @@ def decode_answer(data: bytes) -> tuple[AnswerHeader, bytes]:
 
 
 def _decode(cls: type, data: bytes) -> Any:
-  return wire.from_plain(cls, wire.unframe(cls.KIND, data))
+  return wire.unframe(cls.KIND, data, cls)
 
 
 _decode_cached = functools.lru_cache(maxsize=32)(_decode)

@@ -9,11 +9,11 @@ its reason.
 import enum
 from collections.abc import Sequence
 
-from ddiloco.protocol.fields import record
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import AnswerHeader, FragmentState
 from ddiloco.protocol.rules import PERMILLE, Rules
 from ddiloco.protocol.syncer_types import RoundView, SyncerState
+from ddiloco.protocol.wire import Frozen
 from ddiloco.types import Anchor, Refusal
 
 PARTS_MAX = 256  # of an answer; each is a read
@@ -105,8 +105,7 @@ class Why(enum.StrEnum):
   SOMEBODY_MISSING = "somebody_missing"
 
 
-@record
-class Verdict:
+class Verdict(Frozen):
   """Whether to close, why, and when to ask again (None: on an event)."""
 
   close: bool

@@ -4,29 +4,26 @@ import dataclasses
 from typing import Any, NamedTuple
 
 from ddiloco.config import CodecConfig, Config, codecs, seconds_to_ns
-from ddiloco.protocol.fields import record
 from ddiloco.protocol.schedule import Schedule, make_schedule
 from ddiloco.protocol.shares import Share, make_shares
+from ddiloco.protocol.wire import Frozen
 from ddiloco.types import Anchor, Apply, Wait
 
 PERMILLE = 1000
 COMPLETED = "completed"  # the reason to stop at the end of a run
 
 
-@record
-class Tick:
+class Tick(Frozen):
   """An event: the time that the machine asked to be woken at."""
 
 
-@record
-class StopRequested:
+class StopRequested(Frozen):
   """An event: somebody wants this life to end."""
 
   reason: str  # a signal, a newer life, a lost lease
 
 
-@record
-class Stop:
+class Stop(Frozen):
   """A command: this life is over."""
 
   reason: str
@@ -73,7 +70,8 @@ class Rules:
 
   def owns(self, epoch: int, t: int) -> bool:
     """Whether round t is for a life of the syncer to commit."""
-    return self.schedule.shard(t, self.shards) == self.shard_of(epoch)
+    shards = self.shards
+    return shards == 1 or self.schedule.shard(t, shards) == self.shard_of(epoch)
 
   def owned(self, epoch: int) -> tuple[int, ...]:
     """The fragments whose rounds a life owns, ascending."""

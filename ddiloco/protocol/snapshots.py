@@ -6,13 +6,14 @@ after it; and the answers on their way then, which their learners keep until
 they are decided. A snapshot is complete once its manifest is there.
 """
 
-from ddiloco.protocol.fields import record, replace
+from msgspec.structs import replace
+
 from ddiloco.protocol.learner_types import LearnerState
 from ddiloco.protocol.messages import Commit, Contribution, Member, PartRef
+from ddiloco.protocol.wire import Frozen
 
 
-@record
-class Attempt:
+class Attempt(Frozen):
   """An answer that was not decided yet; its bytes are in the parts."""
 
   round: int
@@ -20,8 +21,7 @@ class Attempt:
   contributions: tuple[Contribution, ...]
 
 
-@record
-class LearnerSnapshot:
+class LearnerSnapshot(Frozen):
   """One learner at a step boundary; written after its parts."""
 
   KIND = "learner-snapshot"
@@ -33,8 +33,7 @@ class LearnerSnapshot:
   parts: tuple[PartRef, ...]
 
 
-@record
-class Manifest:
+class Manifest(Frozen):
   """What a complete snapshot is; written last."""
 
   KIND = "snapshot"

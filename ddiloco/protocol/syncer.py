@@ -6,11 +6,11 @@ collected and merged in parallel; commits are created in order. One of several
 shards does this for the rounds it owns, and follows the others' commits.
 """
 
-import dataclasses
 import operator
 
+from msgspec.structs import asdict, replace
+
 from ddiloco.protocol import quorum
-from ddiloco.protocol.fields import replace
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import (
   Commit,
@@ -71,8 +71,7 @@ def start(
     tokens=commit.tokens,
     fragments=commit.fragments,
     learners=tuple(
-      LearnerView(changed_ns=now_ns, **dataclasses.asdict(item))
-      for item in commit.progress
+      LearnerView(changed_ns=now_ns, **asdict(item)) for item in commit.progress
     ),
     norms=((),) * rules.schedule.num_fragments,
   )

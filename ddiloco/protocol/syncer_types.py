@@ -7,7 +7,8 @@ that no float decides control flow.
 import operator
 from typing import Any
 
-from ddiloco.protocol.fields import record, replace
+from msgspec.structs import replace
+
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import (
   AnswerHeader,
@@ -18,11 +19,11 @@ from ddiloco.protocol.messages import (
   Refused,
 )
 from ddiloco.protocol.rules import Rules, Stop, StopRequested, Tick
+from ddiloco.protocol.wire import Frozen
 from ddiloco.types import Refusal
 
 
-@record
-class LearnerView:
+class LearnerView(Frozen):
   """One learner as the syncer knows it; of its newest life."""
 
   learner: int
@@ -37,8 +38,7 @@ class LearnerView:
   earlier_tokens: int = 0
 
 
-@record
-class Answer:
+class Answer(Frozen):
   """One attempt of a learner at an open round."""
 
   id: AnswerId
@@ -49,8 +49,7 @@ class Answer:
   checked_ns: int = 0
 
 
-@record
-class RoundView:
+class RoundView(Frozen):
   """An uncommitted round that has an answer. A time of 0 means: not yet."""
 
   round: int
@@ -66,8 +65,7 @@ class RoundView:
   writing_ns: int = 0  # since when its commit is written
 
 
-@record
-class SyncerState:
+class SyncerState(Frozen):
   """Everything the syncer's decisions depend on."""
 
   epoch: int
@@ -142,8 +140,7 @@ class SyncerState:
 # --- Events -----------------------------------------------------------------
 
 
-@record
-class Opened:
+class Opened(Frozen):
   """A life starts from the newest commit."""
 
   epoch: int
@@ -151,24 +148,21 @@ class Opened:
   digest: str
 
 
-@record
-class AnswerSeen:
+class AnswerSeen(Frozen):
   """An answer's header is there and is a well-formed record."""
 
   key: AnswerId  # where it lay
   header: AnswerHeader
 
 
-@record
-class AnswerGarbled:
+class AnswerGarbled(Frozen):
   """An object lies where a header should, and is none."""
 
   key: AnswerId
   reason: Refusal
 
 
-@record
-class AnswerChecked:
+class AnswerChecked(Frozen):
   """An answer's parts were fetched and inspected; `reason` None: valid."""
 
   key: AnswerId
@@ -176,8 +170,7 @@ class AnswerChecked:
   norms: tuple[int, ...]  # per fragment of the round, in 1e-9
 
 
-@record
-class MemberSeen:
+class MemberSeen(Frozen):
   """A member's record is new or has changed."""
 
   learner: int
@@ -186,16 +179,14 @@ class MemberSeen:
   left: bool
 
 
-@record
-class Merged:
+class Merged(Frozen):
   """A round's new fragments are in the exchange."""
 
   round: int
   fragments: tuple[FragmentState, ...]
 
 
-@record
-class Committed:
+class Committed(Frozen):
   """The create of a commit has an outcome."""
 
   round: int
@@ -203,8 +194,7 @@ class Committed:
   digest: str
 
 
-@record
-class Followed:
+class Followed(Frozen):
   """Another shard has committed the round after the newest one."""
 
   commit: Commit
@@ -227,37 +217,32 @@ Event = (
 # --- Commands ---------------------------------------------------------------
 
 
-@record
-class Check:
+class Check(Frozen):
   """Fetch an answer's parts, verify and inspect them."""
 
   key: AnswerId
 
 
-@record
-class Merge:
+class Merge(Frozen):
   """Merge these answers, take the outer step, store the new fragments."""
 
   round: int
   counted: tuple[Counted, ...]
 
 
-@record
-class Drop:
+class Drop(Frozen):
   """An answer held for merging is not wanted any more."""
 
   key: AnswerId
 
 
-@record
-class WriteCommit:
+class WriteCommit(Frozen):
   """Create the commit of a round."""
 
   commit: Commit
 
 
-@record
-class Sweep:
+class Sweep(Frozen):
   """Delete what retention no longer keeps."""
 
   commits: tuple[int, ...]
@@ -265,8 +250,7 @@ class Sweep:
   answers: tuple[int, ...]  # rounds
 
 
-@record
-class Snapshot:
+class Snapshot(Frozen):
   """Record the run as of the commit of a round."""
 
   round: int

@@ -11,8 +11,9 @@ by its digest and refusals, the rest being in the records before. Records are in
 the exchange no later than any answer or commit that depends on them.
 """
 
-import dataclasses
 from typing import Any, NamedTuple
+
+from msgspec.structs import replace
 
 from ddiloco.protocol import learner_options, messages, syncer_types, wire
 from ddiloco.protocol.syncer_types import WriteCommit
@@ -25,8 +26,7 @@ def learner_actor(learner: int) -> str:
   return f"learner-{learner}"
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Header:
+class Header(wire.Frozen):
   """What replaying the tape bit for bit depends on."""
 
   run_id: str
@@ -52,8 +52,7 @@ class Header:
   least_sample_ns: int = 0  # of a learner: see `engine.peaks`
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class CommitDigest:
+class CommitDigest(wire.Frozen):
   """`WriteCommit`, as the tape keeps it."""
 
   round: int
@@ -78,8 +77,7 @@ class Record(NamedTuple):
   commands: tuple[Any, ...]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Segment:
+class Segment(wire.Frozen):
   """A piece of a tape."""
 
   actor: str
@@ -91,19 +89,16 @@ class Segment:
 
 def encode_segment(segment: Segment) -> bytes:
   """The bytes of a segment."""
-  packed = tuple(
-    record._replace(
-      event=wire.pack(record.event),
-      commands=tuple(wire.pack(recorded(c)) for c in record.commands),
-    )
-    for record in segment.records
-  )
-  return wire.frame("tape", dataclasses.replace(segment, records=packed))
+  packed = [
+    (index, now_ns, wire.pack(event), [wire.pack(recorded(c)) for c in given])
+    for index, now_ns, event, given in segment.records
+  ]
+  return wire.frame("tape", replace(segment, records=packed))
 
 
 def decode_segment(data: bytes) -> Segment:
   """A segment from its bytes; `WireError` says what is wrong with them."""
-  plain = wire.from_plain(Segment, wire.unframe("tape", data))
+  plain = wire.unframe("tape", data, Segment)
   events, commands = _SYNCER if plain.actor == SYNCER else _LEARNER
   records = tuple(
     record._replace(
@@ -112,7 +107,7 @@ def decode_segment(data: bytes) -> Segment:
     )
     for record in plain.records
   )
-  return dataclasses.replace(plain, records=records)
+  return replace(plain, records=records)
 
 
 def _by_name(union: Any) -> dict[str, type]:

@@ -9,11 +9,12 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from ddiloco.engine.ports import Call
 from ddiloco.engine.records import part_ref
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol.faults import Fault, absent_at_first
-from ddiloco.protocol.fields import replace
 from ddiloco.protocol.messages import AnswerHeader
 from ddiloco.sim.world import RESTART_NS, RIVAL, SYNCER, World
 from ddiloco.types import MILLISECOND_NS, Anchor

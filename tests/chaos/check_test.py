@@ -3,6 +3,7 @@
 import dataclasses
 
 import pytest
+from msgspec.structs import replace
 
 from ddiloco.chaos import check as check_lib
 from ddiloco.chaos.check import Seen
@@ -100,9 +101,7 @@ def test_two_syncers_that_both_believe_in_a_round(history):
 def test_a_seen_commit_that_is_gone_or_another(store, history, commits, check):
   seen = {c.round: c for c in (history.first, *commits)}
   assert check_lib.lost(history, commits, Seen(seen)) == []
-  another, gone = (
-    dataclasses.replace(c, tokens=c.tokens + 1) for c in (seen[9], seen[1])
-  )
+  another, gone = (replace(c, tokens=c.tokens + 1) for c in (seen[9], seen[1]))
   bad = Seen(seen | {9: another, ROUNDS + 1: gone})
   assert check_lib.lost(history, commits, bad) == [9, ROUNDS + 1]
   found = check(store, bad).violations
@@ -114,11 +113,10 @@ def test_tokens_that_learners_and_commits_differ_on(store, history, commits):
   commit = commits[10]
   item = commit.counted[0]
   parts = tuple(
-    dataclasses.replace(part, tokens=part.tokens + 1)
-    for part in item.contributions
+    replace(part, tokens=part.tokens + 1) for part in item.contributions
   )
-  counted = (dataclasses.replace(item, contributions=parts),)
-  odd = dataclasses.replace(commit, counted=(*counted, *commit.counted[1:]))
+  counted = (replace(item, contributions=parts),)
+  odd = replace(commit, counted=(*counted, *commit.counted[1:]))
   told = [*commits[:10], odd, *commits[11:]]
   found = check_lib.check_history(store, history, told)
   who = f"learner-{item.learner}, life {item.incarnation}"
@@ -132,7 +130,7 @@ def test_tokens_that_do_not_balance(store, history, commits):
   index = next(i for i, x in enumerate(history.lives) if x.learner == 0)
   life = history.lives[index]
   records = [
-    record._replace(event=dataclasses.replace(record.event, tokens=-5))
+    record._replace(event=replace(record.event, tokens=-5))
     if isinstance(record.event, StepDone)
     else record
     for record in life.records
@@ -160,7 +158,7 @@ def test_other_decisions(store, check):
   key = store.list("tape/learner-1.1/")[1]
   segment = tape.decode_segment(store.objects[key])
   records = tuple(record._replace(commands=()) for record in segment.records)
-  segment = dataclasses.replace(segment, header=None, records=tuple(records))
+  segment = replace(segment, header=None, records=tuple(records))
   store.objects[key] = tape.encode_segment(segment)
   (found,) = check(store).violations
   assert "decided differently" in found["what"]
@@ -178,7 +176,7 @@ def test_a_tape_that_is_damaged(store, check):
 def test_a_commit_that_no_tape_tells(store, check):
   name = keys.commit(ROUNDS)
   commit = messages.decode(messages.Commit, store.objects[name])
-  odd = dataclasses.replace(commit, tokens=10**9)
+  odd = replace(commit, tokens=10**9)
   store.objects[name] = messages.encode(odd)
   (violation,) = check(store).violations
   assert f"commit {ROUNDS}" in violation["what"]

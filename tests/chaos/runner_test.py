@@ -9,6 +9,7 @@ import time
 import types
 
 import pytest
+from msgspec.structs import replace
 
 from ddiloco.chaos import garbage, processes
 from ddiloco.chaos.kinds import Plan
@@ -18,7 +19,6 @@ from ddiloco.live.children import is_stopped
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.live.monitor import View
 from ddiloco.protocol import keys, messages
-from ddiloco.protocol.fields import replace
 from ddiloco.protocol.messages import Lease, Member
 from tests.live.processes import wait_for
 from tests.live.sleepers import Sleepers

@@ -3,6 +3,7 @@
 import dataclasses
 
 import pytest
+from msgspec.structs import replace
 
 from ddiloco.config import ConfigError
 from ddiloco.engine import startup
@@ -21,7 +22,7 @@ def world():
 
 
 def tampered(world, t, **fields):
-  return messages.encode(dataclasses.replace(world.commit(t), **fields))
+  return messages.encode(replace(world.commit(t), **fields))
 
 
 # --- Commits ----------------------------------------------------------------

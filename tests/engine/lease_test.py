@@ -1,9 +1,9 @@
 """The lease is kept from the claim on, given back, and lost aloud."""
 
-import dataclasses
 import logging
 
 import pytest
+from msgspec.structs import replace
 
 from ddiloco.config import Config, ConfigError, LiveConfig, SyncerConfig
 from ddiloco.engine.actor import Place
@@ -78,7 +78,7 @@ class World:
   def plant(self, **changes):
     """A holder on another machine, which nobody can ask whether it lives."""
     lease = Lease(epoch=7, nonce="x", host="elsewhere", pid=1, beat=0)
-    lease = dataclasses.replace(lease, **changes)
+    lease = replace(lease, **changes)
     self.exchange.plant(keys.lease(0), messages.encode(lease))
 
 

@@ -1,10 +1,10 @@
 """Whatever is written where an answer is looked for: refused by reason."""
 
-import dataclasses
 import math
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 from ddiloco.engine import records, startup
 from ddiloco.protocol import keys, messages, wire
@@ -67,7 +67,7 @@ class Forgery:
     )
 
   def change(self, **fields):
-    self.header = dataclasses.replace(self.header, **fields)
+    self.header = replace(self.header, **fields)
 
   def carry(self, values):
     """Other values, with everything about them in order."""

@@ -1,10 +1,9 @@
 """With a run key, what others put into the exchange is refused by reason."""
 
-import dataclasses
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from ddiloco.config import ConfigError
 from ddiloco.engine import startup
@@ -282,7 +281,7 @@ def test_a_life_without_the_key_takes_nobodys_place(world):
   claim = startup.claim_member(RUN_ID, 9, "nonce", "host", 1)
   first = world.run_job(claim)
   assert (first.incarnation, newer()) == (1, None)
-  forged = dataclasses.replace(first, incarnation=2, host="forger")
+  forged = replace(first, incarnation=2, host="forger")
   world.exchange.plant(keys.member(9, 2), messages.encode(forged))
   assert newer() is None
   third = world.run_job(startup.claim_member(RUN_ID, 9, "again", "there", 2))
@@ -299,7 +298,7 @@ def alone():
 
 def test_a_commit_without_the_key_ends_the_life_that_meets_it(alone):
   alone.syncers[0].kill()
-  forged = dataclasses.replace(alone.commit(6), round=7)
+  forged = replace(alone.commit(6), round=7)
   alone.exchange.plant(keys.commit(7), messages.encode(forged))
   with pytest.raises(DamagedRun, match="000000007 is not authentic.*not seal"):
     alone.settle()

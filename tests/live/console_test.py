@@ -6,6 +6,7 @@ import time
 
 import pytest
 import rich.console
+from msgspec.structs import replace
 
 from ddiloco.config import SyncerConfig
 from ddiloco.live import console as console_lib
@@ -177,7 +178,7 @@ def test_a_learner_elsewhere_can_take_a_place(clock, children, quiet):
   view = at_work(clock, 0, 5)
   assert quiet(30, **view) == ""
   view = at_work(clock, 0, 5)
-  view["members"][5] = dataclasses.replace(view["members"][5], steps=0)
+  view["members"][5] = replace(view["members"][5], steps=0)
   assert "waits for learner 1" in quiet(30, **view)
   children["learner 1"].over, view = True, at_work(clock, 0, 1)
   assert quiet(30, **view) == ""

@@ -1,10 +1,10 @@
 """What launch.doctor finds, on machines and stores that are well or not."""
 
-import dataclasses
 import importlib.metadata
 import time
 
 import pytest
+from msgspec.structs import replace
 
 from ddiloco.engine.version import code_version
 from ddiloco.live import accelerators, doctor
@@ -57,7 +57,7 @@ def test_what_is_wrong_and_what_to_do(tmp_path, monkeypatch):
 def test_versions_are_compared(tmp_path, changes, says):
   jax = ("jax", importlib.metadata.version("jax"))
   values = {"code_version": code_version(), "libraries": (jax,)} | changes
-  header = dataclasses.replace(HEADER, actor="learner-1", **values)
+  header = replace(HEADER, actor="learner-1", **values)
   where = "learner-1", 2, 0
   segment = tape.encode_segment(tape.Segment(*where, header, ()))
   open_exchange(str(tmp_path)).put(keys.tape(*where), segment)

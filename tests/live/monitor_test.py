@@ -3,13 +3,13 @@
 import socket
 
 import pytest
+from msgspec.structs import replace
 
 from ddiloco.config import LiveConfig
 from ddiloco.engine.ports import ExchangeError, Item
 from ddiloco.live import monitor as monitor_lib
 from ddiloco.live.monitor import Monitor
 from ddiloco.protocol import keys, messages
-from ddiloco.protocol.fields import replace
 from ddiloco.protocol.messages import Commit, Lease, Member
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.wire import Unauthentic

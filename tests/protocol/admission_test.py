@@ -5,6 +5,7 @@ import dataclasses
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from ddiloco.protocol import quorum
 from ddiloco.protocol.messages import Contribution, PartRef
@@ -22,7 +23,6 @@ HEADER = SYNCER.header(1, learner=2)  # fragments 2 and 3
 KEY = (1, 2, 1, 1)
 FRAGMENTS = SYNCER.state.fragments
 FIRST, SECOND = HEADER.contributions
-change = dataclasses.replace
 
 
 def reason(header, *, key=KEY, rules=RULES, fragments=FRAGMENTS):
@@ -30,7 +30,7 @@ def reason(header, *, key=KEY, rules=RULES, fragments=FRAGMENTS):
 
 
 def with_first(**changes):
-  return change(HEADER, contributions=(change(FIRST, **changes), SECOND))
+  return replace(HEADER, contributions=(replace(FIRST, **changes), SECOND))
 
 
 def test_a_sound_answer_is_admitted():
@@ -40,25 +40,25 @@ def test_a_sound_answer_is_admitted():
 @pytest.mark.parametrize(
   "header, expected",
   [
-    (change(HEADER, run_id="other"), Refusal.FOREIGN_RUN),
-    (change(HEADER, round=4), Refusal.MALFORMED),
-    (change(HEADER, learner=1), Refusal.MALFORMED),
-    (change(HEADER, incarnation=2), Refusal.MALFORMED),
-    (change(HEADER, attempt=2), Refusal.MALFORMED),
-    (change(HEADER, step_ns=-1), Refusal.MALFORMED),
-    (change(HEADER, fetch_ns=-1), Refusal.MALFORMED),
-    (change(HEADER, layout="other"), Refusal.LAYOUT),
-    (change(HEADER, codec="other"), Refusal.CODEC),
-    (change(HEADER, contributions=()), Refusal.LAYOUT),
-    (change(HEADER, contributions=(FIRST,)), Refusal.LAYOUT),
-    (change(HEADER, contributions=(SECOND, FIRST)), Refusal.LAYOUT),
-    (change(HEADER, contributions=(FIRST, FIRST)), Refusal.LAYOUT),
+    (replace(HEADER, run_id="other"), Refusal.FOREIGN_RUN),
+    (replace(HEADER, round=4), Refusal.MALFORMED),
+    (replace(HEADER, learner=1), Refusal.MALFORMED),
+    (replace(HEADER, incarnation=2), Refusal.MALFORMED),
+    (replace(HEADER, attempt=2), Refusal.MALFORMED),
+    (replace(HEADER, step_ns=-1), Refusal.MALFORMED),
+    (replace(HEADER, fetch_ns=-1), Refusal.MALFORMED),
+    (replace(HEADER, layout="other"), Refusal.LAYOUT),
+    (replace(HEADER, codec="other"), Refusal.CODEC),
+    (replace(HEADER, contributions=()), Refusal.LAYOUT),
+    (replace(HEADER, contributions=(FIRST,)), Refusal.LAYOUT),
+    (replace(HEADER, contributions=(SECOND, FIRST)), Refusal.LAYOUT),
+    (replace(HEADER, contributions=(FIRST, FIRST)), Refusal.LAYOUT),
     (with_first(fragment=1), Refusal.LAYOUT),
     (with_first(fragment=-4), Refusal.LAYOUT),
-    (change(HEADER, parts=()), Refusal.SIZE),
-    (change(HEADER, parts=(PartRef(ANSWER_BYTES, ""),)), Refusal.SIZE),
+    (replace(HEADER, parts=()), Refusal.SIZE),
+    (replace(HEADER, parts=(PartRef(ANSWER_BYTES, ""),)), Refusal.SIZE),
     (
-      change(HEADER, parts=(PartRef(99, ""), PartRef(-99 + 16, ""))),
+      replace(HEADER, parts=(PartRef(99, ""), PartRef(-99 + 16, ""))),
       Refusal.SIZE,
     ),
     (with_first(steps=0), Refusal.COUNTERS),
@@ -67,8 +67,8 @@ def test_a_sound_answer_is_admitted():
     (with_first(anchor=-1), Refusal.COUNTERS),
     (with_first(steps=9), Refusal.COUNTERS),
     (with_first(tokens=81), Refusal.COUNTERS),
-    (change(HEADER, life_steps=3), Refusal.COUNTERS),
-    (change(HEADER, life_tokens=39), Refusal.COUNTERS),
+    (replace(HEADER, life_steps=3), Refusal.COUNTERS),
+    (replace(HEADER, life_tokens=39), Refusal.COUNTERS),
     (with_first(anchor=2), Refusal.STALE_ANCHOR),
   ],
 )
@@ -78,10 +78,12 @@ def test_one_defect_one_reason(header, expected):
 
 def test_parts_may_be_several():
   parts = (PartRef(0, "a"), PartRef(ANSWER_BYTES, "b"))
-  assert reason(change(HEADER, parts=(*parts, parts[1]))) is None
+  assert reason(replace(HEADER, parts=(*parts, parts[1]))) is None
   many = (PartRef(0, "a"),) * (quorum.PARTS_MAX - 2)
-  assert reason(change(HEADER, parts=(*parts, parts[1], *many[1:]))) is None
-  assert reason(change(HEADER, parts=(*parts, parts[1], *many))) is Refusal.SIZE
+  assert reason(replace(HEADER, parts=(*parts, parts[1], *many[1:]))) is None
+  assert (
+    reason(replace(HEADER, parts=(*parts, parts[1], *many))) is Refusal.SIZE
+  )
 
 
 def test_no_parts_where_nothing_is_due_to_travel():
@@ -104,10 +106,10 @@ def test_no_parts_where_nothing_is_due_to_travel():
 )
 def test_anchors(anchor, policy, expected):
   fragments = (fragment_state(4),) * 6
-  header = change(
+  header = replace(
     HEADER, contributions=tuple(Contribution(p, anchor, 1, 1) for p in (2, 3))
   )
-  rules = change(RULES, anchor=policy)
+  rules = dataclasses.replace(RULES, anchor=policy)
   assert reason(header, rules=rules, fragments=fragments) is expected
 
 
@@ -136,7 +138,7 @@ def test_norms_of_zero_tell_no_scale():
 
 
 def test_outliers_can_be_switched_off():
-  rules = change(RULES, outlier_permille=0)
+  rules = dataclasses.replace(RULES, outlier_permille=0)
   assert not is_outlier(10**9, (1,) * 9, rules)
 
 

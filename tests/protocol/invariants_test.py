@@ -4,6 +4,7 @@ import dataclasses
 import re
 
 import pytest
+from msgspec.structs import replace
 
 from ddiloco.protocol import invariants
 from ddiloco.protocol.learner_types import Encode
@@ -18,7 +19,6 @@ from tests.protocol.scenario import (
   make_rules,
 )
 
-change = dataclasses.replace
 TICK = 0, Tick()
 
 
@@ -37,8 +37,8 @@ BEFORE = learner_state()
 
 def with_fragment(state, p, **changes):
   fragments = list(state.fragments)
-  fragments[p] = change(fragments[p], **changes)
-  return change(state, fragments=tuple(fragments))
+  fragments[p] = replace(fragments[p], **changes)
+  return replace(state, fragments=tuple(fragments))
 
 
 def encode(t, *contributions):
@@ -52,7 +52,7 @@ def encode(t, *contributions):
     (with_fragment(BEFORE, 2, seen=0), [], "version only grows"),
     (with_fragment(BEFORE, 2, anchor=2), [], "resets its counters"),
     (with_fragment(BEFORE, 3, anchor=2, steps=0), [], "its own rounds"),
-    (change(BEFORE, stepping=False), [], "ever held"),
+    (replace(BEFORE, stepping=False), [], "ever held"),
     (BEFORE, [encode(2)], "only open rounds"),
     (BEFORE, [encode(7)], "within an interval"),
     (BEFORE, [encode(3, Contribution(3, 0, 0, 0))], "at least one step"),
@@ -96,20 +96,20 @@ def check_syncer(after, commands=(), rules=SYNCER.rules):
 
 def with_round(state, **changes):
   first, *rest = state.rounds
-  return change(state, rounds=(change(first, **changes), *rest))
+  return replace(state, rounds=(replace(first, **changes), *rest))
 
 
 @pytest.mark.parametrize(
   "after, promise",
   [
-    (change(SYNCER.state, committed=2), "in order"),
-    (change(SYNCER.state, fragments=(fragment_state(1),) * 4), "at version 0"),
-    (change(SYNCER.state, committed=1), "is at version 1"),
+    (replace(SYNCER.state, committed=2), "in order"),
+    (replace(SYNCER.state, fragments=(fragment_state(1),) * 4), "at version 0"),
+    (replace(SYNCER.state, committed=1), "is at version 1"),
     (with_round(SYNCER.state, grace_ns=-1), "0 <= grace"),
     (with_round(SYNCER.state, grace_ns=2 * STEP_NS), "0 <= grace"),
     (
       # Within the slack, but not within gamma times the slack.
-      change(
+      replace(
         with_round(SYNCER.state, grace_ns=95), xi_quorum_ns=2 * STEP_NS - 100
       ),
       "0 <= grace",
@@ -125,7 +125,11 @@ def test_each_promise_of_the_syncer_can_be_broken(after, promise):
   "merge, rules, promise",
   [
     (counted(), SYNCER.rules, "at least K = 1"),
-    (counted(0), change(SYNCER.rules, quorum_min=2), "at least K = 2"),
+    (
+      counted(0),
+      dataclasses.replace(SYNCER.rules, quorum_min=2),
+      "at least K = 2",
+    ),
     (counted(0, 0), SYNCER.rules, "at most once"),
     (counted(1, 0), SYNCER.rules, "at most once"),
     (counted(0, anchor=1), SYNCER.rules, "current version"),

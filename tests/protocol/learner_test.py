@@ -1,8 +1,7 @@
 """The learner by script, under the default policy: it never waits."""
 
-import dataclasses
-
 import pytest
+from msgspec.structs import replace
 
 from ddiloco.protocol import learner as machine
 from ddiloco.protocol.learner_options import CaughtUp
@@ -115,7 +114,7 @@ def paced(*, step, trip=0.01, **state):
   learner.step()
   learner.now_ns += STEP_NS
   learner.gets(24)
-  learner.state = dataclasses.replace(
+  learner.state = replace(
     learner.state,
     step_ns=round(step * STEP_NS),
     fastest_ns=STEP_NS,
@@ -171,8 +170,8 @@ def test_an_uplink_that_got_slower_is_known_anew():
 def test_behind_a_slow_uplink_the_fragments_take_turns():
   learner = paced(step=4, at_once=1)
   fragments = list(learner.state.fragments)
-  fragments[1] = dataclasses.replace(fragments[1], answered_step=1)
-  learner.state = dataclasses.replace(learner.state, fragments=tuple(fragments))
+  fragments[1] = replace(fragments[1], answered_step=1)
+  learner.state = replace(learner.state, fragments=tuple(fragments))
   assert learner.step(0).answers == [(26, 1)]  # not 25, fragment 1's
 
 

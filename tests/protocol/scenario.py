@@ -8,6 +8,8 @@ after every transition.
 import dataclasses
 from typing import Any
 
+from msgspec.structs import replace
+
 from ddiloco.config import Config
 from ddiloco.protocol import (
   invariants,
@@ -211,7 +213,7 @@ class Learner:
 def near(rules: Rules, **options: Any) -> Learner:
   """A learner whose answers are in the next commit that anybody sees."""
   learner = Learner(rules, **options)
-  learner.state = dataclasses.replace(learner.state, trip_ns=1, at_once=8)
+  learner.state = replace(learner.state, trip_ns=1, at_once=8)
   return learner
 
 
@@ -274,7 +276,7 @@ class Syncer:
       life_steps=life_steps,
       life_tokens=life_steps * STEP_TOKENS,
     )
-    return dataclasses.replace(header, **changes)
+    return replace(header, **changes)
 
   def offers(self, t: int, learner: int = 0, **header: Any) -> Commands:
     """An answer's header is found where it belongs."""

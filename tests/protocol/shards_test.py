@@ -5,6 +5,7 @@ import dataclasses
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from ddiloco.protocol import status
 from ddiloco.protocol import syncer as machine
@@ -29,7 +30,7 @@ def rules(shards=2, **options):
 def others_commit(syncer, t, **changes):
   """What another shard commits for round t, after the newest one known."""
   due = syncer.rules.schedule.fragments(t)
-  commit = dataclasses.replace(
+  commit = replace(
     first_commit(syncer.rules),
     round=t,
     epoch=2,
@@ -40,7 +41,7 @@ def others_commit(syncer, t, **changes):
     ),
     genesis=None,
   )
-  return dataclasses.replace(commit, **changes)
+  return replace(commit, **changes)
 
 
 def follow(syncer, t, **changes):
@@ -185,7 +186,7 @@ def test_a_life_that_begins_at_a_marker_takes_the_snapshot():
   """The one before may have died of it; a restored run begins with its own."""
   marked = dataclasses.replace(rules(), snapshot_every=1)
   for epoch, taken in ((2, [1]), (0, [])):
-    commit = dataclasses.replace(
+    commit = replace(
       first_commit(marked),
       round=1,
       epoch=epoch,
@@ -215,7 +216,7 @@ def test_a_commit_of_anothers_round_is_a_broken_promise():
   given = syncer.now_ns, event
   after, commands = machine.step(before, *given, syncer.rules)
   (command,) = [c for c in commands if isinstance(c, WriteCommit)]
-  wrong = WriteCommit(dataclasses.replace(command.commit, round=3))
+  wrong = WriteCommit(replace(command.commit, round=3))
   with pytest.raises(InvariantError, match="commits the rounds that it owns"):
     check_syncer(before, *given, after, [wrong], syncer.rules)
 

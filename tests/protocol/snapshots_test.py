@@ -3,6 +3,7 @@
 import dataclasses
 
 import pytest
+from msgspec.structs import replace
 
 from ddiloco.protocol import keys, snapshots
 from ddiloco.protocol import learner as machine
@@ -196,7 +197,7 @@ def make_manifest():
     parts=(PartRef(3, "sha"),),
   )
   rules = make_rules()
-  commit = dataclasses.replace(
+  commit = replace(
     first_commit(rules),
     round=2,
     genesis=None,

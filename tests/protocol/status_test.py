@@ -1,8 +1,7 @@
 """The message for the person on call names the round and everybody."""
 
-import dataclasses
-
 import pytest
+from msgspec.structs import replace
 
 from ddiloco.protocol import status
 from ddiloco.types import Refusal
@@ -81,9 +80,9 @@ def test_a_round_that_closes_says_what_it_is_doing():
 def test_why_a_learner_trains_in_vain(changes, words):
   learner = Learner(make_rules(24, 24, 2))
   times = {"step_ns": STEP_NS, "fastest_ns": STEP_NS}
-  state = dataclasses.replace(learner.state, **times | changes)
+  state = replace(learner.state, **times | changes)
   assert status.unheard(state, learner.rules) == ""
   for t in range(1, 12):  # no commit counts it
     learner.sees(t)
-  state = dataclasses.replace(learner.state, **times | changes)
+  state = replace(learner.state, **times | changes)
   assert words in status.unheard(state, learner.rules)

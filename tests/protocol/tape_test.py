@@ -1,11 +1,9 @@
 """Tapes: what is recorded is what is read, or it is refused."""
 
-import dataclasses
-
 import pytest
+from msgspec.structs import replace
 
 from ddiloco.protocol import messages, tape, wire
-from ddiloco.protocol.fields import replace
 from ddiloco.protocol.syncer_types import WriteCommit
 from ddiloco.protocol.tape import CommitDigest, Header
 from ddiloco.types import Refusal
@@ -44,7 +42,7 @@ def segments(actor, records, size=5):
         actor,
         1,
         number,
-        dataclasses.replace(HEADER, actor=actor) if number == 0 else None,
+        replace(HEADER, actor=actor) if number == 0 else None,
         records[first : first + size],
       )
     )
@@ -56,7 +54,7 @@ def segments(actor, records, size=5):
 def test_a_life_is_read_back(actor):
   records = life(actor)
   read = [tape.decode_segment(data) for data in segments(actor, records)]
-  assert read[0].header == dataclasses.replace(HEADER, actor=actor)
+  assert read[0].header == replace(HEADER, actor=actor)
   assert len(read) > 2
   assert [record for segment in read for record in segment.records] == [
     r._replace(commands=tuple(map(tape.recorded, r.commands))) for r in records

@@ -1,6 +1,5 @@
 """Bytes from anywhere: the record that was written, or a `WireError`."""
 
-import dataclasses
 import enum
 import json
 import types
@@ -10,8 +9,10 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from ddiloco.protocol import messages, wire
+from ddiloco.protocol.learner_types import StepDone
 from ddiloco.protocol.messages import (
   AnswerHeader,
   Commit,
@@ -42,7 +43,7 @@ JSON_VALUES = st.recursive(
 def values(hint: Any) -> st.SearchStrategy:
   """Any value of a type that a record's field may have."""
   origin, args = typing.get_origin(hint), typing.get_args(hint)
-  if dataclasses.is_dataclass(hint):
+  if hasattr(hint, "__struct_fields__"):
     fields = typing.get_type_hints(hint)
     return st.builds(hint, **{name: values(x) for name, x in fields.items()})
   if origin is tuple and args[-1] is Ellipsis:
@@ -61,14 +62,12 @@ def values(hint: Any) -> st.SearchStrategy:
   }[hint]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Inner:
+class Inner(wire.Frozen):
   name: str
   value: float
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Outer:
+class Outer(wire.Frozen):
   number: int
   flag: bool
   reason: Refusal
@@ -88,6 +87,10 @@ def forged(body: bytes, kind: str = "thing") -> bytes:
   """A frame whose head fits its body, whatever that is."""
   head = f" {WIRE_FORMAT} {kind} {len(body)} {wire.sha256(body)}\n".encode()
   return wire.MAGIC + head + body
+
+
+def read(hint: Any, plain: Any) -> Any:
+  return wire.unframe("thing", forged(json.dumps(plain).encode()), hint)
 
 
 def reason_of(data: bytes, kind: str = "thing") -> Refusal:
@@ -159,7 +162,7 @@ def test_large_records_are_refused_unread(monkeypatch):
 def test_what_many_write_has_a_smaller_limit(monkeypatch, kind, size):
   sound = wire.frame(kind, "x" * (size - 200))
   assert wire.unframe(kind, sound) == "x" * (size - 200)
-  monkeypatch.setattr(wire.json, "loads", None)  # what is too large is not read
+  monkeypatch.setattr(wire.msgspec.json, "decode", None)  # it is not read
   with pytest.raises(wire.WireError) as caught:
     wire.unframe(kind, wire.frame(kind, "x" * size))
   assert caught.value.reason is Refusal.SIZE
@@ -168,23 +171,24 @@ def test_what_many_write_has_a_smaller_limit(monkeypatch, kind, size):
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
 def test_numbers_that_json_lacks_are_not_written(value):
   with pytest.raises(ValueError):
-    wire.frame("thing", value)
+    StepDone(1, 1, 1, value, 0)  # the only float of any record
+  with pytest.raises(ValueError):
+    wire.canonical_json(value)
 
 
 @given(OUTERS)
-def test_dataclasses_round_trip(value):
-  text = wire.canonical_json(wire.to_plain(value))
-  assert wire.from_plain(Outer, json.loads(text)) == value
+def test_nested_records_round_trip(value):
+  assert read(Outer, wire.to_plain(value)) == value
 
 
 def test_a_whole_number_is_a_float_where_one_is_declared():
-  value = wire.from_plain(Inner, {"name": "", "value": 2})
+  value = read(Inner, {"name": "", "value": 2})
   assert type(value.value) is float and value.value == 2.0
 
 
 def refuses(hint, plain):
   with pytest.raises(wire.WireError) as caught:
-    wire.from_plain(hint, plain)
+    read(hint, plain)
   assert caught.value.reason is Refusal.MALFORMED
 
 
@@ -236,7 +240,7 @@ def test_a_field_of_another_type_is_refused(key, value):
 def test_any_json_value_is_a_record_or_refused(plain):
   for hint in (Outer, Inner, Refusal, tuple[Inner, ...], Inner | None, float):
     try:
-      wire.from_plain(hint, plain)
+      read(hint, plain)
     except wire.WireError:
       pass
 
@@ -248,7 +252,7 @@ def test_deep_nesting_is_refused_at_any_depth():
   for depth in range(600, 1000):
     body = before + b"[" * depth + b"]" * depth + after
     with pytest.raises(wire.WireError):
-      wire.from_plain(Outer, wire.unframe("thing", forged(body)))
+      wire.unframe("thing", forged(body), Outer)
 
 
 # --- The records themselves ---------------------------------------------------
@@ -265,7 +269,7 @@ def test_records_round_trip(record):
 
 
 def test_the_counted_attempt_of_a_life():
-  commit = dataclasses.replace(
+  commit = replace(
     first_commit(make_rules()),
     counted=(Counted(0, 2, 3, ()), Counted(4, 1, 1, ())),
   )

@@ -1,7 +1,8 @@
 """Hand-made tapes in an exchange in memory."""
 
-import dataclasses
 import json
+
+from msgspec.structs import replace
 
 from ddiloco.config import Config, LiveConfig, StopConfig, SyncConfig
 from ddiloco.protocol import keys, messages, tape, wire
@@ -96,7 +97,7 @@ class _Tape:
       "started_unix_ns": UNIX_NS + s(at),
       "started_ns": s(1000),
     }
-    self.header = dataclasses.replace(HEADER, **usual | header)
+    self.header = replace(HEADER, **usual | header)
 
   def record(self, at, event, *commands):
     """An event at a time of the history, and what was decided on it."""

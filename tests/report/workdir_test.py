@@ -1,9 +1,9 @@
 """The launcher's and the evaluator's lines, whole or torn."""
 
-import dataclasses
 import json
 
 import pytest
+from msgspec.structs import replace
 
 from ddiloco.report import workdir
 from tests.protocol.tape_test import HEADER
@@ -24,7 +24,7 @@ def test_sessions_processes_and_faults(tmp_path):
   exits = [(p.exited_ns - UNIX_NS, p.code) for p in lives]
   assert exits == [(s(6), -9), (s(10.1), 0)]
   for at, began in ((0, []), (8, [lives[1]])):
-    header = dataclasses.replace(HEADER, started_unix_ns=UNIX_NS + s(at))
+    header = replace(HEADER, started_unix_ns=UNIX_NS + s(at))
     assert [p for p in lives if p.began_ns("learner 1", header)] == began
   (fault,) = session.faults
   assert session.fault_ns(fault, {}) == UNIX_NS + s(6)

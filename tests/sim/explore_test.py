@@ -1,9 +1,9 @@
 """All histories of a small world keep every promise; wrong machines do not."""
 
 import pytest
+from msgspec.structs import replace
 
 from ddiloco.protocol import learner, syncer
-from ddiloco.protocol.fields import replace
 from ddiloco.protocol.invariants import InvariantError
 from ddiloco.protocol.learner_types import StepDone
 from ddiloco.protocol.syncer_types import Committed

@@ -11,6 +11,8 @@ import itertools
 from collections.abc import Callable
 from typing import Any
 
+from msgspec.structs import replace
+
 from ddiloco.engine.actor import TapeWriter
 from ddiloco.engine.learner_plane import LearnerPlane
 from ddiloco.engine.null_arrays import NORM, NullSyncerArrays
@@ -22,7 +24,6 @@ from ddiloco.protocol.schedule import Schedule
 from ddiloco.protocol.syncer_types import SyncerState
 from ddiloco.types import Refusal
 
-replace = dataclasses.replace
 Mutant = Callable[[Any], None]  # of `monkeypatch`
 
 
@@ -42,7 +43,7 @@ def instead_of(owner: Any, name: str) -> Callable[[Callable], Mutant]:
 
 @instead_of(syncer, "step")
 def quorum_of_one_less(real, state, now_ns, event, rules):
-  lower = replace(rules, quorum_min=max(rules.quorum_min - 1, 1))
+  lower = dataclasses.replace(rules, quorum_min=max(rules.quorum_min - 1, 1))
   return real(state, now_ns, event, lower)
 
 

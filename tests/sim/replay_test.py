@@ -1,10 +1,10 @@
 """A run computed again from its tapes: the same bits, or the first other."""
 
-import dataclasses
 import json
 import multiprocessing
 
 import pytest
+from msgspec.structs import replace
 
 from ddiloco.protocol import keys, tape, wire
 from ddiloco.protocol.learner_types import Encode, Step
@@ -33,7 +33,7 @@ def segments(store, actor="learner-1", life=1):
 def rewrite(store, key, **changes):
   """Changes fields of a segment, with a checksum that is right again."""
   segment = tape.decode_segment(store.objects[key])
-  segment = dataclasses.replace(segment, **changes)
+  segment = replace(segment, **changes)
   store.objects[key] = tape.encode_segment(segment)
 
 
@@ -41,7 +41,7 @@ def change_headers(store, prefix="tape/", **changes):
   for key in store.list(prefix):
     header = tape.decode_segment(store.objects[key]).header
     if header is not None:
-      rewrite(store, key, header=dataclasses.replace(header, **changes))
+      rewrite(store, key, header=replace(header, **changes))
 
 
 def test_every_commit_comes_out_with_the_same_bits(store):
@@ -84,7 +84,7 @@ def test_other_bits_are_found_at_the_first_round_they_reach(store, monkeypatch):
 def test_another_decision_is_named(store, actor, kind):
   def spoil(record):
     commands = [
-      dataclasses.replace(c, **{dataclasses.fields(kind)[0].name: 99})
+      replace(c, **{kind.__struct_fields__[0]: 99})
       if isinstance(c, kind)
       else c
       for c in record.commands

@@ -1,8 +1,7 @@
 """Runs whose syncer has shards: the same commits, whoever makes them."""
 
-import dataclasses
-
 import pytest
+from msgspec.structs import replace
 
 from ddiloco.engine.snapshots import complete_rounds
 from ddiloco.protocol import keys
@@ -26,7 +25,7 @@ def run(workdir, *, shards=SHARDS, faults="", arrays=True, **groups):
 
 def answers(commit):
   """What a commit counts; not how long that had waited."""
-  return [dataclasses.replace(item, waited_ns=0) for item in commit.counted]
+  return [replace(item, waited_ns=0) for item in commit.counted]
 
 
 def test_shards_compute_what_one_syncer_does(tmp_path):

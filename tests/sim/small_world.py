@@ -12,10 +12,11 @@ come can tell them apart. Kept out of them, or at one fixed value, are
 import dataclasses
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from ddiloco.protocol import invariants
 from ddiloco.protocol import learner as learner_machine
 from ddiloco.protocol import syncer as syncer_machine
-from ddiloco.protocol.fields import replace
 from ddiloco.protocol.learner_types import Encode, Fetch, Joined, LearnerState
 from ddiloco.protocol.messages import AnswerHeader, Commit, PartRef
 from ddiloco.protocol.rules import PERMILLE, Rules

@@ -5,6 +5,7 @@ import dataclasses
 import jax
 import jax.numpy as jnp
 import pytest
+from msgspec.structs import replace
 
 from ddiloco.config import ConfigError
 from ddiloco.engine.compute import JaxCompute
@@ -137,8 +138,8 @@ def test_a_torn_manifest_takes_no_whole_ones_place(store):
   """Of 34, 51 and a later one two are kept, and 51 is none."""
   key = keys.manifest(keys.snapshot(51))
   store.objects[key] = store.objects[key][:-9]
-  commit = dataclasses.replace(manifest(store, 34).commit, round=60)
-  later = dataclasses.replace(manifest(store, 34), commit=commit)
+  commit = replace(manifest(store, 34).commit, round=60)
+  later = replace(manifest(store, 34), commit=commit)
   run_calls(finish(later, keep=2), store)
   rounds = {keys.snapshot_round(name)[0] for name in store.list("snapshot/")}
   assert rounds == {34, 60}
@@ -286,7 +287,7 @@ def test_a_life_after_the_restored_one_starts_as_any_does(history):
 
 def rewrite(store, t, **changes):
   """Changes fields of a snapshot's manifest."""
-  changed = dataclasses.replace(manifest(store, t), **changes)
+  changed = replace(manifest(store, t), **changes)
   store.objects[keys.manifest(keys.snapshot(t))] = messages.encode(changed)
 
 
@@ -323,10 +324,10 @@ def test_a_record_that_cannot_be_this_runs_is_refused(history, what):
   fewer = first.state.fragments[1:]
   changes = {
     "fragment": {"attempts": (odd,)},
-    "fragments": {"state": dataclasses.replace(first.state, fragments=fewer)},
+    "fragments": {"state": replace(first.state, fragments=fewer)},
     "shapes": {"shapes": "others"},
   }
-  changed = dataclasses.replace(first, **changes[what])
+  changed = replace(first, **changes[what])
   rewrite(history, 34, learners=(changed, *rest))
   world, _ = go_on(history, 34, snapped())
   assert_starts_anew(world, first)
@@ -353,7 +354,7 @@ def test_restore_refuses_a_damaged_one_and_leaves_no_run(store):
 
 def test_restore_refuses_another_runs_snapshot(store):
   commit = manifest(store, 34).commit
-  rewrite(store, 34, commit=dataclasses.replace(commit, run_id="another"))
+  rewrite(store, 34, commit=replace(commit, run_id="another"))
   with pytest.raises(ConfigError, match="of run another, not of this run"):
     restored_into(MemoryStore(), store, 34, snapped())
 
