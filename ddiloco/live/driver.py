@@ -101,26 +101,29 @@ class Driver:
     slowdown: float = 1.0,
     observe: Observe = lambda actor, event, busy_ns: None,
     begun: Callable[[], None] = lambda: None,
+    compute: Callable[[Work], None] | None = None,
   ):
     """Takes where and how a life is lived.
 
     Whoever asks a life to end that has not begun sets `interrupt`. Compute jobs
     take `slowdown` times as long (emulation). `observe` is called after every
     transition, `begun` once what the life begins with is no longer needed.
+    `compute` gets the work of that lane, if it is to be `run_here` instead.
     """
     self.stopped = threading.Event()
     self._exchange = exchange
     self._lost: ExchangeRefused | None = None  # the run, by the exchange
     self._live, self._slowdown = live, slowdown
     self._interrupt = interrupt or threading.Event()
-    self._observe, self._begun = observe, begun
+    self._observe, self._begun, self._compute = observe, begun, compute
     self._life: Life | None = None
     self._events: queue.SimpleQueue[_Told] = queue.SimpleQueue()
     threads = dict.fromkeys(Lane, 1) | {Lane.PARALLEL: _PARALLEL_THREADS}
     self._lanes = {x: ThreadPoolExecutor(n, x) for x, n in threads.items()}
     self._threads: list[threading.Thread] = []
     self._flushing = False  # a flush is on its way, or waits for its turn
-    self._turned = threading.Condition()  # told of every transition
+    self._turned = threading.Condition()  # held for a transition, then told
+    self._broken: BaseException | None = None  # what has cut one short
 
   def post(self, event: Any) -> _Told:
     """Queues an event (or an exception to raise), stamped with the time."""
@@ -131,6 +134,23 @@ class Driver:
   def request_stop(self, reason: str) -> None:
     """Asks the machine to end this life. Safe in a signal handler."""
     self.post(StopRequested(reason))
+
+  def run_here(self, work: Work) -> None:
+    """Runs a job, and the transition that follows, in the caller's thread.
+
+    To wake another thread and be woken by it takes longer than both. What the
+    transition raises, be it a `KeyboardInterrupt`, ends the life.
+    """
+    event = run_job(work.job, self._perform, self.stopped)
+    actor, now_ns = self._life.actor, time.monotonic_ns()
+    with self._turned:
+      try:
+        if not self.stopped.is_set():
+          self._handle(_Told(now_ns, event))
+      except BaseException as error:  # noqa: BLE001 - raised by the main thread
+        self._broken = error
+      if self._broken or actor.state.done or actor.wake_ns(now_ns) is not None:
+        self.post(None)  # the main thread sleeps, and has set no timer
 
   # --- The main thread ------------------------------------------------------
 
@@ -151,8 +171,8 @@ class Driver:
       self._beside_job(self._flush_often(life.actor))
       self._handle_events(life.actor)
     finally:
-      self.stopped.set()
       with self._turned:
+        self.stopped.set()
         self._turned.notify_all()
       self._drain(life.actor)
     run_job(life.leave(), self._perform, self._interrupt)
@@ -185,17 +205,20 @@ class Driver:
 
   def _handle(self, told: _Told) -> None:
     actor, event = self._life.actor, told.event
-    # Threads stamp their events before they queue them; the machine's clock
-    # must not run backwards all the same.
-    now_ns = max(actor.now_ns, told.stamp_ns)
-    begin_ns = time.monotonic_ns()
-    for work in actor.handle(now_ns, event):
-      self._submit(work)
-    busy_ns = time.monotonic_ns() - begin_ns
     with self._turned:
+      if self._broken is not None:
+        raise self._broken
+      if event is None or (actor.state is not None and actor.state.done):
+        return
+      # Threads stamp their events before they queue them; the machine's clock
+      # must not run backwards all the same.
+      now_ns = max(actor.now_ns, told.stamp_ns)
+      begin_ns = time.monotonic_ns()
+      for work in actor.handle(now_ns, event):
+        self._submit(work)
+      self._observe(actor, event, time.monotonic_ns() - begin_ns)
       told.handled = True
       self._turned.notify_all()
-    self._observe(actor, event, busy_ns)
 
   # --- Other threads --------------------------------------------------------
 
@@ -238,7 +261,10 @@ class Driver:
 
   def _submit(self, work: Work) -> None:
     """Gives a job to its lane. Safe in any thread."""
-    self._lanes[work.lane].submit(self._run, work)
+    if work.lane is Lane.COMPUTE and self._compute:
+      self._compute(work)
+    else:
+      self._lanes[work.lane].submit(self._run, work)
 
   def _run(self, work: Work) -> None:
     begin = time.monotonic()

@@ -14,6 +14,7 @@ import jax.numpy as jnp
 from ddiloco import config as config_lib
 from ddiloco.algo.fragments import named_leaves
 from ddiloco.config import Config, ConfigError
+from ddiloco.engine.actor import Work
 from ddiloco.engine.learner_life import LearnerLife
 from ddiloco.engine.telemetry import LearnerTelemetry
 from ddiloco.live import free_number, own_loop
@@ -160,6 +161,8 @@ class Island:
     self._syncer: OwnSyncer | None = None
     self._life: LearnerLife | None = None
     self._driver: Driver | None = None
+    self._turns: queue.SimpleQueue[Work | _Over] = queue.SimpleQueue()
+    self._step: Work | None = None  # tells the machine of the loop's step
     self._foreign = False  # the loop may begin with other parameters
     self.over, self.tokens = "", 0
 
@@ -200,8 +203,10 @@ class Island:
         self._learner,
       )
       return self.params
-    metrics = {} if loss is None else {"loss": loss}
-    self._setup.compute.to_life.put((tensors, int(tokens), metrics))
+    turn = self._life.actor.plane.arrays.turn
+    turn.tensors, turn.tokens = tensors, int(tokens)
+    turn.metrics = {} if loss is None else {"loss": loss}
+    self._driver.run_here(self._step)
     self._await_turn()
     return params if self.over else self.params
 
@@ -261,7 +266,11 @@ class Island:
     observe = self._telemetry.observe
     self._life = LearnerLife(place, self._learner, claimed=claimed)
     self._driver = Driver(
-      setup.exchange, live, setup.interrupt, observe=observe
+      setup.exchange,
+      live,
+      setup.interrupt,
+      observe=observe,
+      compute=self._turns.put,
     )
     self._thread_id = threading.get_ident()
     threading.Thread(target=self._live, daemon=True).start()
@@ -274,13 +283,13 @@ class Island:
       end = _Over(self._driver.run(self._life).stopping)
     except BaseException as error:  # noqa: BLE001 - raised again by the loop
       end = _Over(f"{type(error).__name__}: {error}", error)
-    self._setup.compute.to_loop.put(end)
+    self._turns.put(end)
 
   def _await_turn(self) -> None:
     """Takes the parameters for the loop's next step, or learns of the end."""
     while True:
       try:
-        turn = self._setup.compute.to_loop.get(timeout=_LOOK_S)
+        turn = self._turns.get(timeout=_LOOK_S)
         break
       except queue.Empty:
         if self._life.actor is None and self._syncer and self._syncer.error:
@@ -290,7 +299,8 @@ class Island:
       if turn.error is not None:
         raise self._explained(turn.error) from turn.error
     else:
-      self._tensors, self.tokens = turn
+      self._step, given = turn, self._life.actor.plane.arrays.turn
+      self._tensors, self.tokens = given.tensors, given.run_tokens
 
   def _explained(self, error: BaseException) -> BaseException:
     """The error itself, or what to do where a device has no memory left."""
@@ -321,7 +331,6 @@ class Island:
     if any(tensor.is_deleted() for tensor in self._tensors.values()):
       reason = "its loop has left within a step"
     self._driver.post(LoopLeft(reason))
-    self._setup.compute.to_life.put(None)
     while not self.over:
       self._await_turn()
 

@@ -7,7 +7,6 @@ step later. Life and loop run in threads of one process; see `join`.
 
 import os
 import pathlib
-import queue
 import types
 from typing import Any
 
@@ -91,35 +90,26 @@ def save(tensors: Tensors, cache_dir: pathlib.Path) -> None:
 class _Arrays(LearnerArrays):
   """A learner's arrays, with the steps of a loop elsewhere."""
 
-  def __init__(self, compute: "OwnCompute", *given: Any):
-    super().__init__(*given)
-    self._compute = compute
-
   def step(self, command: Step) -> Any:
-    """Gives the loop its turn; what the step was is known at its end."""
-    self._compute.to_loop.put((self._state, command.run_tokens))
-    return types.SimpleNamespace(metrics={}, tokens=0, samples=1)
+    """Readies the loop's `turn`: at its end, the loop writes what it was."""
+    self.turn = types.SimpleNamespace(
+      tensors=self._state, run_tokens=command.run_tokens, samples=1
+    )
+    return self.turn
 
   def prefetch(self, first_sample: int) -> None:
     """The data are the loop's."""
 
   def finish(self, result: Any) -> float:
-    """Waits until the loop has made its step, and it is computed."""
-    handed = self._compute.to_life.get()
-    if handed is None:
-      raise KeyboardInterrupt  # the loop has left
-    tensors, result.tokens, result.metrics = handed
-    self._state = jax.block_until_ready(tensors)
+    """Takes the step that the loop has made, once it is computed."""
+    self._state = result.tensors
+    for tensor in self._state.values():
+      tensor.block_until_ready()
     return super().finish(result)
 
 
 class OwnCompute(JaxCompute):
-  """The arrays of a process that brings its own parameters.
-
-  Through `to_loop` the learner's life gives the loop (parameters, tokens of
-  the run), and at its end what `join` makes of that. Through `to_life` come
-  (parameters, tokens of the step, metrics); None: the loop has left.
-  """
+  """The arrays of a process that brings its own parameters."""
 
   def __init__(self, config: Config, learner: int, tensors: Tensors):
     """Raises `ConfigError` where the parameters cannot be exchanged."""
@@ -130,11 +120,10 @@ class OwnCompute(JaxCompute):
 
     super().__init__(config, "", learner, load=load)
     self.facts |= {"processes": 0}  # a replay has none for it
-    self.to_loop, self.to_life = queue.SimpleQueue(), queue.SimpleQueue()
 
   def learner_arrays(self, learner: int, state: Any) -> LearnerArrays:
     """Those of the only life in this process."""
-    return _Arrays(self, self._config, self._learner(learner), state)
+    return _Arrays(self._config, self._learner(learner), state)
 
   def saver(self, learner: int) -> None:
     """Checkpoints are the loop's affair."""

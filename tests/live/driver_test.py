@@ -4,6 +4,7 @@ import dataclasses
 import threading
 import time
 import types
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -293,6 +294,32 @@ def test_who_tells_an_event_goes_on_once_it_is_taken_in():
   driver._loops.append(tell())
   driver.go()
   assert seen == list(map(str, range(10)))
+
+
+@pytest.mark.parametrize("interrupted", [False, True])
+def test_a_transition_in_another_thread_can_end_the_life(interrupted):
+  threads, lent = {}, []
+
+  def job():
+    yield from ()
+    return Note("stepped")
+
+  def observe(actor, event, busy_ns):
+    threads[event.what] = threading.get_ident()
+    if interrupted and event.what == "stepped":
+      raise KeyboardInterrupt
+
+  driver = make_driver(
+    Work(Lane.COMPUTE, job()),
+    until=() if interrupted else {"stepped"},
+    observe=observe,
+    compute=lent.append,
+  )
+  driver.background(lambda: (driver.run_here(*lent), driver.post(Note("late"))))
+  with pytest.raises(KeyboardInterrupt) if interrupted else nullcontext():
+    driver.go()
+  assert driver.actor.tape.written == ["go", "stepped"]
+  assert threads["go"] != threads["stepped"]
 
 
 def test_who_awaits_an_event_sees_every_one():
