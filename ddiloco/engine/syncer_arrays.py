@@ -118,6 +118,7 @@ class SyncerArrays:
     answer, norms = {}, []
     for p, payload in zip(due, codecs.unpack(specs, data), strict=True):
       with jax.default_device(self._device):
+        payload = jax.device_put(payload)  # else the merge copies it again
         lengths = codecs.norms(self._codec, self._shapes[p], payload)
       norms.append(codecs.fragment_norm(lengths))
       if norms[-1] is None:
