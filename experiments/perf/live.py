@@ -2,9 +2,9 @@
 
   python -m experiments.perf.live [--output=live.json]
 
-The start is of a second run, which finds its programs compiled. Bits and copies
-are of one learner with 48 M parameters: what it holds between steps, beyond
-what the quickstart's does, and what travels after it has joined.
+The start is the median of three runs that find their programs compiled. Bits
+and copies are of one learner with 48 M parameters: what it holds between steps,
+beyond what the quickstart's does, and what travels after it has joined.
 """
 
 import collections
@@ -54,18 +54,23 @@ def run(
   return {who: np.transpose(points) for who, points in looks.items()}
 
 
+def start_s(workdir: pathlib.Path) -> float:
+  """How long it takes until the launcher has heard of a first step."""
+  begun_ns = time.time_ns()
+  run(workdir, 10)
+  return (Journal(workdir).lines("ready")[0]["unix_ns"] - begun_ns) / 1e9
+
+
 def measure(folder: pathlib.Path) -> Iterator[Target]:
-  """What three runs show."""
+  """What these runs show."""
   small = run(folder / "first", 900)
   for who in ("syncer", "learner 0"):
     slope, _ = np.polyfit(*small[who], 1)
     yield Target(f"{who} grows in 500 rounds, MB", slope / 2e3, at_most=20)
 
-  begun_ns = time.time_ns()
-  run(folder / "second", 10)
-  ready_ns = Journal(folder / "second").lines("ready")[0]["unix_ns"]
+  seconds = np.median([start_s(folder / f"again-{i}") for i in range(3)])
   name = "from the command to the end of the first step, s"
-  yield Target(name, (ready_ns - begun_ns) / 1e9, at_most=7, before=13)
+  yield Target(name, seconds, at_most=7, before=13)
 
   workdir = folder / "large"
   keys = [f"model.{key}={value}" for key, value in _LARGE.items()]

@@ -7,12 +7,15 @@ its encoding, int4 both ways. Then the protocol is simulated with the planner's
 costs: steps of 1 s, P = H = 24, and shards of 64 cores. That these are 64 times
 as fast as one is assumed, and links are left out: `launch.plan` has them. A
 syncer keeps up with 0.9 rounds a step; tau is as long as a round needs. The
-two largest fragments are timed once, so new pages of memory may show.
+two largest fragments are timed once, so new pages of memory may show: costs
+are fitted to that of 17 M parameters.
 """
 
 import math
+import multiprocessing
 import os
 import pathlib
+import threading
 from collections.abc import Iterator
 
 import numpy as np
@@ -40,6 +43,27 @@ def round_s(mebi: int, learners: int) -> float | None:
   return median_s(arrays.check, times) + median_s(arrays.merge, times)
 
 
+def shard_rate(core: int, ready: threading.Barrier) -> float:
+  """The rounds a second of a shard on that core, while others merge too."""
+  memory.keep()
+  os.sched_setaffinity(0, {core})
+  arrays = Round(16, 16, "int4")
+  ready.wait()
+  return 1 / median_s(lambda: (arrays.check(), arrays.merge()))
+
+
+def shard_rates() -> Table:
+  """What shards get done together, each a process with a core of its own."""
+  cores, rows = sorted(os.sched_getaffinity(0)), []
+  context = multiprocessing.get_context("spawn")
+  for shards in (n for n in _SHARDS if n <= len(cores)):
+    with context.Manager() as manager, context.Pool(shards) as pool:
+      ready = manager.Barrier(shards)
+      rates = pool.starmap(shard_rate, [(x, ready) for x in cores[:shards]])
+    rows.append([shards, sum(rates)])
+  return [["shards", "rounds/s of 17 M parameters, M = 16"], *rows]
+
+
 def rounds_a_step(merge_s: float, learners: int, shards: int) -> float:
   """The pace of a simulated run with steps of a second, once under way."""
   keys = {
@@ -59,11 +83,12 @@ def rounds_a_step(merge_s: float, learners: int, shards: int) -> float:
 
 def measure(folder: pathlib.Path) -> Iterator[Target | Table]:
   """Times of rounds, the costs that fit them, and what follows from those."""
+  yield shard_rates()
   memory.keep()
   os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
   rows = [[n * 2**20, *(round_s(n, m) for m in _LEARNERS)] for n in _MEBI]
   yield [["parameters", *(f"M = {m}, s" for m in _LEARNERS)], *rows]
-  size, *seconds = rows[2]
+  size, *seconds = rows[1]
   fitted_ns = np.polyfit(_LEARNERS, np.array(seconds) / size * 1e9, 1)
   planned = {"an answer's value": plan.VALUE_NS, "a parameter": plan.STEP_NS}
   for (what, cost_ns), fit_ns in zip(planned.items(), fitted_ns, strict=True):
