@@ -31,6 +31,7 @@ from ddiloco.types import Exit, Status
 
 _TICK_S = 0.02
 _EVALUATOR_S = 300.0  # for the last evaluation
+_SAVED_BYTES_PER_S = 20e6  # by a slow disk, or one that learners share
 _HEALTHY_S = 60.0  # alive this long, earlier restarts are forgiven
 
 
@@ -85,10 +86,16 @@ class Supervisor:
   def _syncers(self) -> list[Child]:
     return [c for c in self.children.values() if c.merges]
 
+  @property
+  def _save_s(self) -> float:
+    """How long a last checkpoint may take: parameters and two moments."""
+    fragments = self.view.commit.fragments if self.view.commit else ()
+    return 3 * sum(ref.params_bytes for ref in fragments) / _SAVED_BYTES_PER_S
+
   def run(self, faults: Runner, *, stop_s: float = STOP_S) -> Status:
     """Runs the session to its end; leaves no process behind.
 
-    Processes have `stop_s` for a graceful end.
+    Processes have `stop_s` for a graceful end, and more for a large model.
     """
     self._faults = faults
     on_signals(lambda number: self.stop(f"{number.name} received"))
@@ -106,7 +113,7 @@ class Supervisor:
       try:
         idle = faults.finish()
       finally:
-        end_all(self.children.values(), self.journal, stop_s)
+        end_all(self.children.values(), self.journal, stop_s + self._save_s)
         self._warm.close()
       self.journal.write("end", status=status, reason=self.reason)
     if idle and status is Status.COMPLETED:
@@ -300,7 +307,7 @@ class Supervisor:
     if not evaluator.running and not evaluator.over:
       evaluator.start(self.journal)
     stop_s = time.monotonic() + STOP_S
-    kill_s = stop_s + STOP_S
+    kill_s = stop_s + STOP_S + self._save_s
     give_up_s = time.monotonic() + _EVALUATOR_S
     while not self._stop.is_set():
       for child in self.children.values():
@@ -313,8 +320,10 @@ class Supervisor:
         return
       for child in running:  # still starting, perhaps
         if child is not evaluator and time.monotonic() > stop_s:
-          late = time.monotonic() > kill_s
-          child.stop(signal.SIGKILL if late else signal.SIGTERM)
+          if time.monotonic() > kill_s:
+            child.stop(signal.SIGKILL)
+          elif not child.stopping:
+            child.stop()
       self._stop.wait(_TICK_S)
 
 

@@ -383,6 +383,21 @@ def test_restarts_are_forgiven_after_a_healthy_while(world, monkeypatch):
   assert world.lines("give_up") == []
 
 
+def test_a_large_model_has_time_for_its_last_checkpoint(world):
+  world = world()
+  saves = "lambda *_: (time.sleep(2), sys.exit(4))); print('stepping', flush=1)"
+  world.scripts["learner 0"] = POLITE.replace("lambda *_: sys.exit(4))", saves)
+
+  def complete():
+    large = messages.FragmentState(0, 1, 10**9, "", 0, "")
+    world.supervisor.view.commit = messages.Commit("run", 0, 1, "", (large,))
+    world.complete()
+
+  world.when(lambda: world.child("learner 0").last_words(1), complete)
+  world.run()
+  assert world.child("learner 0").code == Exit.STOPPED
+
+
 def test_a_scripted_kill_costs_no_restart_and_comes_back_in_time(world, capsys):
   world = world(faults="at 0s kill learner 1 for 0.3s", restart_limit=0)
   world.when(lambda: world.lines("fault"), world.complete)
