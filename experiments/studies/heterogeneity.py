@@ -6,7 +6,9 @@ of the others; grace waits as long as nobody has to stand still for it.
 
 The paper's quality falls with K = 1 and no grace. Here rounds are due a step
 apart and learners answer as late as they can, so that nearly all answers are
-there when a round closes.
+there when a round closes. Three seconds of the timelines in seed 1's reports:
+
+![The faster learners are held with K = 8 alone](heterogeneity.png)
 """
 
 from experiments.studies import DECOUPLED, TINY
