@@ -26,6 +26,7 @@ class Recipe(NamedTuple):
   scope: str = "tensor"  # of rda: tensor | row | fragment
   blend: float = 0.0  # alpha: what learners keep of their own parameters
   eager: bool = False  # they go on from the outer step of their own gradient
+  keep_progress: bool = False
 
 
 class History(NamedTuple):
@@ -85,7 +86,7 @@ class _Learner:
     self._anchor = _host(program.params(self._state))
     self._steps = [0] * len(recipe.fragments)
     self._tokens = [0] * len(recipe.fragments)
-    self._next_sample = 0
+    self._next_sample, self._answered = 0, {}
 
   def step(self) -> None:
     program = self._program
@@ -102,6 +103,7 @@ class _Learner:
 
   def outer_gradient(self, i: int) -> np.ndarray:
     params = _host(self._program.params(self._state))
+    self._answered[i] = params[i]
     return self._anchor[i] - params[i]
 
   def step_eagerly(self, due: Sequence[int]) -> None:
@@ -123,6 +125,8 @@ class _Learner:
     for i in self._recipe.fragments[p]:
       self._anchor[i] = params[i]
       new = keep * np.array(leaves[i], np.float64) + (1 - keep) * params[i]
+      if self._recipe.keep_progress:
+        new += np.array(leaves[i]) - self._answered[i]
       leaves[i] = jax.device_put(new.astype(np.float32), may_alias=False)
     self._steps[p] = self._tokens[p] = 0
     self._state = self._program.with_params(

@@ -80,8 +80,6 @@ class Merger:
   bits gives them in the same order.
   """
 
-  to_median = False  # every answer's tensor is first scaled to the median norm
-
   def __init__(
     self,
     codec: codecs.Codec,
@@ -157,11 +155,6 @@ class Merger:
         ends = np.log2([norm[norm > 0].min(), norm.max()])
         sizes[i] = np.exp2(np.round(np.mean(ends)))
       shares[norm > 0] *= sizes[i] / norm[norm > 0]
-    for i, norm in enumerate(norms.T if self.to_median else ()):
-      if i in self._known:
-        radii[i] = np.median(norm)
-      else:
-        factors[norm > 0, i] *= np.median(norm) / norm[norm > 0]
     return tuple(x.astype(np.float32) for x in (factors, radii, sizes))
 
 

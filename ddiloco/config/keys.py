@@ -89,6 +89,9 @@ CONDITIONS: Mapping[str, str] = {
   " or (outer.schedule == 'constant' and outer.warmup == 0)": (
     "eager learners do not count merges. Set outer.clock='round'."
   ),
+  "not sync.keep_progress or snapshot.every_rounds == 0": (
+    "a snapshot lacks what that progress is measured from. Do without one."
+  ),
   "inner.schedule == 'constant' or inner.decay > inner.warmup": (
     "the rate falls between them, and both count from 0. Raise inner.decay."
   ),

@@ -145,6 +145,11 @@ class SyncConfig:
   anchor: Anchor = key(Anchor.CURRENT, "what an answer may be measured from")
   apply: Apply = key(Apply.WHEN_SEEN, "when a learner applies a commit")
   blend: float = key(0.0, "alpha, share of its own that stays", "0 <= x < 1")
+  keep_progress: bool = key(
+    False,
+    "steps since an answer stay, on top of the commit that counts it",
+    when="sync.anchor == 'current' and sync.blend == 0 and not sync.eager",
+  )
   eager: bool = key(
     False,
     "whether learners step with their own outer gradient until the commit",
@@ -152,9 +157,6 @@ class SyncConfig:
   )
   dynamic_steps: bool = key(
     False, "DyLU: H in proportion to speed", when="sync.apply == 'own'"
-  )
-  trial: Literal["", "median", "progress", "controller"] = key(
-    "", "what experiments/studies/trials.py tries"
   )
   outlier_factor: float = key(
     20.0, "norm, in running medians; 0: any", "x >= 0", resumable=True

@@ -59,8 +59,8 @@ class LearnerArrays:
     # By round and attempt, until the round is decided.
     self._encoded: dict[tuple[int, int], Encoded] = {}
     self._fetched: dict[tuple[int, int], tuple[Leaves, Leaves]] = {}
-    self._offered: dict[tuple[int, int], dict[int, Leaves]] = {}
-    self._counted: dict[tuple[int, int], Leaves] = {}  # by round and fragment
+    # By fragment: the round that has counted it last, and what it was then.
+    self._counted: dict[int, tuple[int, Leaves]] = {}
     self.downlink = make_downlink(config, layout)
     self._held: dict[int, Held] = {}  # the newest anchors; where steps come
     self._samples = program.samples_per_step  # of the last step
@@ -228,9 +228,10 @@ class LearnerArrays:
       blend = blender(self._config.sync.blend, self._pieces.shardings[p])
       if blend is not None:
         params = blend(self._pieces.take(p, leaves), params)
-      if then := self._counted.pop((command.round, p), None):
-        triples = zip(params, self._pieces.take(p, leaves), then, strict=True)
-        params = tuple(new + (own - old) for new, own, old in triples)
+      t, answered = self._counted.pop(p, (None, None))
+      if t == command.round:
+        add = _progress_adder(self._pieces.shardings[p])
+        params = add(params, self._pieces.take(p, leaves), answered)
       self._pieces.put(p, leaves, params)
     for round_, p in list(self._fetched):
       if p in command.fragments and round_ < command.round:
@@ -270,12 +271,12 @@ class LearnerArrays:
         p, leaves, t, attempt
       )
       norms.append(lengths)
-    if self._config.sync.trial == "progress":
-      own = {p: self._pieces.copy(p, leaves) for p in payloads}
-      self._offered[t, attempt] = own
     if self._outer is not None:
       self._step_eagerly(t, payloads, leaves)
     encoded = Encoded(command.contributions, payloads, norms, residuals)
+    if self._config.sync.keep_progress:
+      params = {p: self._pieces.copy(p, leaves) for p in payloads}
+      encoded = encoded._replace(params=params)
     self._encoded[t, attempt] = encoded
     return encoded
 
@@ -292,11 +293,11 @@ class LearnerArrays:
     """The residual of the attempt that was counted holds from here on."""
     for key in [k for k in self._encoded if k[0] == command.round]:
       encoded = self._encoded.pop(key)
-      offered = self._offered.pop(key, {})
       if key[1] == command.attempt:
-        self._counted |= {(key[0], p): own for p, own in offered.items()}
         for p, residual in encoded.residuals.items():
           self._residuals[p] = residual
+          if encoded.params:
+            self._counted[p] = command.round, encoded.params[p]
 
   def _step_eagerly(
     self, t: int, due: Iterable[int], leaves: list[jax.Array]
@@ -357,6 +358,17 @@ def blender(
     return tuple(alpha * x + (1.0 - alpha) * y for x, y in pairs)
 
   return blend
+
+
+@functools.cache
+def _progress_adder(shardings: tuple[Any, ...]) -> Callable[..., Leaves]:
+  """Jitted: (global, own, own when it answered) -> global + the steps since."""
+
+  @functools.partial(jax.jit, out_shardings=shardings, donate_argnums=0)
+  def add(*three):
+    return jax.tree.map(lambda new, own, old: new + (own - old), *three)
+
+  return add
 
 
 @functools.cache

@@ -159,6 +159,7 @@ class Encoded(NamedTuple):
   payloads: dict[int, codecs.Payload]
   norms: list[Any]  # f32[tensors of the fragment], by contribution
   residuals: dict[int, codecs.Residual]  # those that hold if it is counted
+  params: dict[int, Any] | None = None  # as they were; for sync.keep_progress
 
 
 class Captured(NamedTuple):

@@ -50,7 +50,6 @@ class SyncerArrays:
       rules = [merge.merge_rule(config.merge, path) for path in paths]
       scope = config.merge.rda_scope
       self._mergers.append(merge.Merger(codec, shapes, rules, scope))
-      self._mergers[p].to_median = config.sync.trial == "median"
       self._outer.append(_outer_step(make_outer(config.outer), shapes))
     self._fragments: dict[int, Fragment] = {}
     self._candidates: dict[int, dict[int, Fragment]] = {}

@@ -164,7 +164,7 @@ def decide(
     return Verdict(False, Why.PACED, at_ns)
   if answered.issuperset(state.live(now_ns, rules)):
     return Verdict(True, Why.EVERYBODY_ANSWERED)
-  if rules.everybody or len(answered) < state.quorum:
+  if rules.everybody:
     return Verdict(False, Why.SOMEBODY_MISSING)
   # A window that runs beside the round before is used up when that one
   # closes, and everybody else is late.

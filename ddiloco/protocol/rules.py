@@ -57,7 +57,6 @@ class Rules:
   snapshot_every: int = 0  # global steps between snapshots; 0: none
   shards: int = 1  # of the syncer, each with its own offsets t_p
   everybody: bool = False  # a round waits for all who are alive
-  controlled: bool = False  # see `syncer._control`
 
   @property
   def paced(self) -> bool:
@@ -130,14 +129,13 @@ def make_rules(
     full_every=(
       0 if config.codec.down == codecs.NONE else config.codec.down_full_every
     ),
-    blended=sync.blend > 0,
+    blended=sync.blend > 0 or sync.keep_progress,
     global_batch=config.learners.global_batch,
     shares=make_shares(config),
     transfers_max=config.recovery.transfers_max,
     snapshot_every=config.snapshot.every_rounds,
     shards=config.syncer.shards,
     everybody=sync.quorum_min < 0,
-    controlled=sync.trial == "controller",
   )
 
 

@@ -342,17 +342,7 @@ def _committed(state: SyncerState, event: Committed, turn: Turn) -> SyncerState:
     xi_sync_ns=average(state.xi_sync_ns, turn.now_ns - begun_ns),
     commit_ns=average(state.commit_ns, turn.now_ns - view.writing_ns),
   )
-  if turn.rules.controlled:
-    state = _control(state, len(_counted(view)), turn)
   return _go_on(state, turn)
-
-
-def _control(state: SyncerState, counted: int, turn: Turn) -> SyncerState:
-  """Rounds come sooner while everybody keeps up, and later if not."""
-  missing = len(state.live(turn.now_ns, turn.rules)) - counted
-  stretch = state.stretch_permille + (10 * missing if missing > 0 else -10)
-  stretch = min(max(stretch, 500), 2000)
-  return replace(state, stretch_permille=stretch, quorum=counted - 1)
 
 
 def _go_on(state: SyncerState, turn: Turn) -> SyncerState:

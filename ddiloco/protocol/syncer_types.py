@@ -82,8 +82,6 @@ class SyncerState(Frozen):
   xi_sync_ns: int = 0
   commit_ns: int = 0  # what writing a commit takes, on average
   followed_ns: int = 0  # when another shard's commit was last seen
-  stretch_permille: int = 1000  # of a global step, and so of H and of grace
-  quorum: int = 0
   stopping: str = ""
   done: bool = False
 
@@ -99,8 +97,7 @@ class SyncerState(Frozen):
   def step_ns(self, now_ns: int, rules: Rules) -> int:
     """xi_step: the fastest live learner's step time; 0 if unknown."""
     alive = self.live_views(now_ns, rules)
-    least_ns = min([view.step_ns for view in alive if view.step_ns], default=0)
-    return least_ns * self.stretch_permille // 1000
+    return min([view.step_ns for view in alive if view.step_ns], default=0)
 
   def round_view(self, t: int) -> RoundView | None:
     """The uncommitted round t, if it has an answer."""

@@ -82,7 +82,8 @@ class LearnerLife(Life):
       self.source = "from its checkpoint"
     self.joined_ns = self.joined_round = 0
     sync = json.loads(reader.header.config)["sync"]
-    fragments, blended = sync["num_fragments"], bool(sync.get("blend"))
+    fragments = sync["num_fragments"]
+    blended = bool(sync.get("blend") or sync.get("keep_progress"))
     self.ledger = ledger.LifeTape(
       self.learner, self.incarnation, fragments, blended=blended
     )

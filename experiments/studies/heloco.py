@@ -2,6 +2,9 @@
 
 After HeLoCo (arXiv 2606.00271), without its look-ahead start and with constants
 of our own, where outer gradients are stale: in the runs of async_momentum.
+
+It makes rates that are too high less bad, and changes nothing at the best one.
+So it is deleted.
 """
 
 from experiments.studies import async_momentum
@@ -16,4 +19,5 @@ STUDY = async_momentum.STUDY._replace(
   grid=_GRID | {"outer": {"momentum": _PLAIN, "HeLoCo": _TURNED}},
   baseline={"outer": "momentum"},
   claims=[loss_over("outer", "HeLoCo", "momentum", below=-1)],
+  commit="5434414",
 )

@@ -9,6 +9,9 @@ two answers in three steps.
 - *controller*: K is one less than the last round has counted. The time between
   rounds, and with it H and grace, grows by 1% for each learner that was missing
   and falls by 1% if none was, between half and twice what it is otherwise.
+
+Progress helps, and has become `sync.keep_progress`. The controller merges more,
+but by a longer H, which costs more than that brings. It and median are deleted.
 """
 
 from experiments.studies import DECOUPLED, TINY
@@ -27,4 +30,5 @@ STUDY = Study(
   keys=TINY | DECOUPLED | _CLUSTER,
   baseline={"trial": "none"},
   claims=[loss_over("trial", name, "none", below=0) for name in _TRIALS],
+  commit="5434414",
 )

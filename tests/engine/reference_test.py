@@ -63,6 +63,7 @@ def synchronous(world, delay):
     momentum=config.outer.momentum,
     blend=config.sync.blend,
     eager=config.sync.eager,
+    keep_progress=config.sync.keep_progress,
     scope=config.merge.rda_scope,
   )
   return reference.train(programs(), recipe, world.committed)
@@ -93,7 +94,13 @@ def plain():
 
 
 @pytest.mark.parametrize(
-  "option", [{"blend": 0.5}, {"eager": True}, {"blend": 0.3, "eager": True}]
+  "option",
+  [
+    {"blend": 0.5},
+    {"eager": True},
+    {"blend": 0.3, "eager": True},
+    {"keep_progress": True},
+  ],
 )
 def test_streaming_options_follow_them(option, plain):
   world = run(3, 3, 2, sync={"apply": "at_overlap"} | option)
