@@ -260,7 +260,8 @@ def index() -> str:
       ["study", "paper", "claim", "measured", "", "minutes of a core"], rows
     )
     + "\nTable 1 is compared by [goodput](../goodput/README.md), Table 13 by "
-    "[bandwidth](../bandwidth/README.md).\nWhat needs models of billions of "
+    "[bandwidth](../bandwidth/README.md), Figures 14 and 15 by "
+    "[geo](../flagship/README.md).\nWhat needs models of billions of "
     "parameters, the paper's benchmarks of text and\nvision, cannot be tested "
     "here.\n"
   )

@@ -2,9 +2,12 @@
 
 Each of the eight adds its outer gradient from whatever it last saw. Nesterov's
 momentum then pushes eight times where one synchronous learner's would push
-once; delayed, it is refreshed with every eighth merge. HeLoCo turns stale outer
-gradients towards the momentum. Each has the best of three outer rates; for
-plain momentum and HeLoCo that is the lowest tried, so they may do better yet.
+once; delayed, it is refreshed with every eighth merge. Each has its best rate.
+
+Plain momentum does break: at the synchronous rate it diverges, and it needs one
+70 times smaller. Delayed, it bears more, but unlike in that paper it repairs no
+quality. There is little to repair: in 41 intervals even synchronous momentum is
+no better than none without waiting. Longer runs were not tried.
 """
 
 from experiments.studies import TINY

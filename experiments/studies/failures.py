@@ -5,6 +5,8 @@ clusters ever larger, and go on with smaller batches until they are back; so
 does one elastic data-parallel program of all 32. Slices fail in the first 468 s
 alone, which spares the slower runs. The goodput of months is in
 Table 1's comparison.
+
+Failures even lower the loss: at equal tokens, smaller batches mean more steps.
 """
 
 from ddiloco.planning import goodput

@@ -3,7 +3,7 @@
 Each is then trained in the same way, data-parallel, to finish sentences of the
 newest speeches, from prompts that are not trained on. The loss is that of
 held-out replies. What is behind after a million tokens (learners) stays behind;
-the paper's models begin level.
+the paper's models begin level, and ours nearer with more (token_budget).
 """
 
 from experiments.studies import KINDS, TINY

@@ -2,7 +2,7 @@
 
 Each run changes one suspect: the outer optimizer, the steps that commits
 overwrite, H, or the inner optimizer, which data-parallel training then has too.
-Adam's momentum matters most at this size, but not at parity's (inner_momentum).
+Adam's momentum matters most at this size, but not at parity's (tuning).
 """
 
 from experiments.studies import DECOUPLED, TINY

@@ -1,6 +1,8 @@
 """How seldom may four learners sync?
 
 Every parameter is synced once in H steps: traffic falls in proportion to it.
+
+What this costs is less than half with four times the tokens (longer).
 """
 
 from experiments.studies import DECOUPLED, TINY

@@ -1,7 +1,9 @@
 """What does it cost to split one batch among more learners?
 
-Equal tokens and one global batch, so that nobody is faster: what falls is what
-one failure takes away, what rises is traffic.
+All at equal tokens. Where they share a batch nobody is faster: what falls is
+what one failure takes away, what rises is traffic. With batches of their own,
+16 are 14 times as fast as one (see time), but make 127 steps instead of 1,954,
+which is far too few.
 """
 
 from experiments.studies import DECOUPLED, TINY

@@ -1,4 +1,9 @@
-"""Do the costs that short runs show fall in longer ones?"""
+"""Do the costs that short runs show fall in longer ones?
+
+In interval, overlap and scavenging, runs of 1 M tokens pay for what the paper
+gets for free: they end while every step still lowers the loss much. If that is
+the reason, four times the tokens should halve each cost at least.
+"""
 
 from experiments.studies import DECOUPLED, TINY
 from experiments.studies.overlap import LATE

@@ -2,6 +2,8 @@
 
 Four learners apply what came of their outer gradients tau steps after they
 were measured, however soon it is there.
+
+What this costs is less than half with four times the tokens (longer).
 """
 
 from experiments.studies import DECOUPLED, TINY

@@ -1,6 +1,10 @@
 """Does the distance to data-parallel training shrink with larger models?
 
 A million tokens for each: far too few for the largest, as for all of its kind.
+
+At equal tokens it does not: the larger a model, the earlier in its training it
+is stopped. With six times as many, the largest is at 1.8% (parity). The paper's
+own sizes, 2 to 9 B parameters, cannot be tested here.
 """
 
 from experiments.studies import KINDS

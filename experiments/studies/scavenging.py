@@ -5,6 +5,8 @@ and leave again. At equal tokens those with more learners are over sooner. They
 make fewer steps, too, which alone costs so small a model some quality. At equal
 steps they train on more tokens; the others need a while to join, so these
 runs make somewhat more steps, too (see rounds), which flatters them.
+
+What this costs is less than half with four times the tokens (longer).
 """
 
 from experiments.studies import DECOUPLED, TINY

@@ -17,8 +17,10 @@ STUDY = Study(
     "what": {
       "data-parallel": _ALONE,
       "data-parallel, b1 = 0.6": _ALONE | {"inner.b1": 0.6},
+      "data-parallel, other means": _ALONE | _MEANS,
       "as in parity": {},
       "b1 = 0.6": {"inner.b1": 0.6},
+      "other means": _MEANS,
       "short steps": _SHORT,
     }
   },

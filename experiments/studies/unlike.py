@@ -1,6 +1,6 @@
 """What do learners reach that are not few, equal and near?
 
-The model of parity, trained on the clusters of participation. Tokens a round
+The model of parity, trained on eight clusters of participation. Tokens a round
 differ between them, so that not all losses can be compared.
 
 Until learners answered as late as they can and rounds waited for them, 12 to
@@ -13,7 +13,11 @@ from experiments.study import Study, loss_over
 
 STUDY = Study(
   paper="Section 3.2",
-  grid={"learners": {name: keys for name, (keys, _) in ROWS.items()}},
+  grid={
+    "learners": {
+      name: keys for name, (keys, _) in ROWS.items() if "one" not in name
+    }
+  },
   claims=[
     loss_over("learners", f"4, {name}", "4, tau = 4", below=1)
     for name in ("tau = 8", "far", "far, tau = 8")
