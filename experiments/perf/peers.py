@@ -11,7 +11,8 @@ stretch a learner is killed, then whoever merges.
 What cannot be compared: torchft has no syncer, and its bytes are all that
 crosses the loopback, the others' the bodies of learners' requests. With drjax
 all learners are one process, which sends nothing and dies as a whole. Counts of
-steps are good to one more or less.
+steps are good to one more or less. The published run is from before a loop's
+step ended in its own thread, which holds it for less time.
 """
 
 import collections

@@ -3,7 +3,8 @@
 Parity's model and 6 M tokens. Adam's means (b1 = 0.8, b2 = 0.99) help both
 kinds alike. Half of the gap comes from how a step is divided: with a low inner
 rate, made up for by the outer rate and momentum, that goes. (That run also has
-RDA by row, worth 0.25% in open_questions.) Overwritten steps are no cause here.
+RDA by row, worth 0.25% in open_questions.) Overwritten steps are no cause here,
+and still shorter steps with half the interval bring nothing more.
 
 Data-parallel training has the best and lowest of three rates (inner_rate). Each
 run was chosen after those before it, by the loss that is shown here.
