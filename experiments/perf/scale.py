@@ -7,8 +7,8 @@ its encoding, int4 both ways. Then the protocol is simulated with the planner's
 costs: steps of 1 s, P = H = 24, and shards of 64 cores. That these are 64 times
 as fast as one is assumed, and links are left out: `launch.plan` has them. A
 syncer keeps up with 0.9 rounds a step; tau is as long as a round needs. The
-two largest fragments are timed once, so new pages of memory may show: costs
-are fitted to that of 17 M parameters.
+two largest fragments are timed once, so new pages of memory may show. Shards
+are also timed side by side, which the published run did not do yet.
 """
 
 import math
@@ -88,7 +88,7 @@ def measure(folder: pathlib.Path) -> Iterator[Target | Table]:
   os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
   rows = [[n * 2**20, *(round_s(n, m) for m in _LEARNERS)] for n in _MEBI]
   yield [["parameters", *(f"M = {m}, s" for m in _LEARNERS)], *rows]
-  size, *seconds = rows[1]
+  size, *seconds = rows[2]
   fitted_ns = np.polyfit(_LEARNERS, np.array(seconds) / size * 1e9, 1)
   planned = {"an answer's value": plan.VALUE_NS, "a parameter": plan.STEP_NS}
   for (what, cost_ns), fit_ns in zip(planned.items(), fitted_ns, strict=True):
