@@ -29,6 +29,12 @@ signal.signal(signal.SIGTERM, signal.SIG_IGN)
 print("deaf", flush=True)
 time.sleep(600)
 """
+SAVING = """
+import signal, sys, time
+signal.signal(signal.SIGTERM, lambda *_: (time.sleep(2), sys.exit(4)))
+print("stepping", flush=True)
+time.sleep(600)
+"""
 DONE = ""
 # A syncer whose run is complete once the test says so.
 UNTIL_TOLD = """
@@ -385,8 +391,7 @@ def test_restarts_are_forgiven_after_a_healthy_while(world, monkeypatch):
 
 def test_a_large_model_has_time_for_its_last_checkpoint(world):
   world = world()
-  saves = "lambda *_: (time.sleep(2), sys.exit(4))); print('stepping', flush=1)"
-  world.scripts["learner 0"] = POLITE.replace("lambda *_: sys.exit(4))", saves)
+  world.scripts["learner 0"] = SAVING
 
   def complete():
     large = messages.FragmentState(0, 1, 10**9, "", 0, "")
