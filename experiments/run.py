@@ -54,7 +54,7 @@ def run(name: str) -> None:
   of, _ = pages.load(name)
   if of.commit:
     raise ValueError(
-      f"what {name} tries did not help, and was deleted. To run it all the "
+      f"{name} needs code that was deleted since. To run it all the "
       f"same: git checkout {of.commit}"
     )
   tokens = [int(budget) for budget in TOKENS.value] or of.tokens
