@@ -12,6 +12,8 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import Any, Literal
 
+import msgspec
+
 from ddiloco.config.codecs import NAMES, NONE, USERS
 from ddiloco.types import SECOND_NS, Anchor, Apply, Wait
 
@@ -549,7 +551,7 @@ class SimConfig:
   """How long things take in a simulated run."""
 
   step_s: float = key(0.1, "an inner step where slowdown is 1", "x >= 1e-6")
-  jitter: float = key(0.05, "without it exact ratios are a trap", "x >= 0")
+  jitter: float = key(0.05, "without it exact ratios are a trap", "0 <= x <= 1")
   spell_chance: float = key(0.0, "chance of a step to be much slower", "x >= 0")
   spell_factor: float = key(4.0, "how much slower", "x >= 1")
   merge_s: float = key(0.01, "a merge", "x >= 0")
@@ -608,7 +610,7 @@ class Config:
 
   def to_dict(self) -> dict[str, Any]:
     """Plain JSON values, the inverse of `from_dict`."""
-    return json.loads(json.dumps(dataclasses.asdict(self)))
+    return json.loads(json.dumps(msgspec.to_builtins(self)))
 
   @property
   def quorum(self) -> int:

@@ -10,7 +10,7 @@ import dataclasses
 import enum
 import logging
 from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 from ddiloco.config import Config, ConfigError, LiveConfig, seconds_to_ns
 from ddiloco.engine.ports import Call, ExchangeError, Job
@@ -35,7 +35,7 @@ class Lane(enum.StrEnum):
   CHECKPOINT = "checkpoint"
 
 
-class Work(NamedTuple):
+class Work(wire.Frozen):
   """A job and the lane it belongs to."""
 
   lane: Lane
@@ -126,17 +126,15 @@ class Actor:
 
   def handle(self, now_ns: int, event: Any) -> list[Work]:
     """One transition: decide, record, perform, in this order."""
-    before, self.now_ns = self.state, now_ns
+    before, rules, self.now_ns = self.state, self.rules, now_ns
     if before is None:
-      self.state, commands = self._machine.start(now_ns, event, self.rules)
+      self.state, commands = self._machine.start(now_ns, event, rules)
     else:
-      given = now_ns, event
-      self.state, commands = self._machine.step(before, *given, self.rules)
-      self._check(before, *given, self.state, commands, self.rules)
+      self.state, commands = self._machine.step(before, now_ns, event, rules)
+      self._check(before, now_ns, event, self.state, commands, rules)
     # Recorded before it is performed: a job may publish what depends on it.
     self.tape.record(now_ns, event, tuple(commands))
-    work = [self.plane.perform(command) for command in commands]
-    return [item for item in work if item is not None]
+    return list(filter(None, map(self.plane.perform, commands)))
 
   def wake_ns(self, now_ns: int) -> int | None:
     """When the machine wants a tick, if it does."""

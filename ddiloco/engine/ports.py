@@ -13,6 +13,8 @@ a role is a job too (`actor`), and also yields `Await`, `Tell` and `Beside`.
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, NamedTuple, Protocol
 
+from ddiloco.protocol.wire import Frozen
+
 State = Any  # The program's whole training state, any pytree.
 Params = Any  # A pytree of f32 device arrays.
 Batch = Any
@@ -81,7 +83,7 @@ class Exchange(Protocol):
     """Deletes every object whose key starts with `prefix`."""
 
 
-class Call(NamedTuple):
+class Call(Frozen):
   """A request of a job: one operation of the exchange.
 
   The driver sends back the method's result, or throws `ExchangeError`. The
@@ -100,7 +102,7 @@ class Call(NamedTuple):
     return getattr(exchange, self.method)(*self.args, **options)
 
 
-class Together(NamedTuple):
+class Together(Frozen):
   """A request of a job: operations side by side, in the time of one.
 
   The answer is the tuple of their results. If one fails, its `ExchangeError`
@@ -114,19 +116,19 @@ class Together(NamedTuple):
     return tuple(call.on(exchange) for call in self.calls)
 
 
-class Ready(NamedTuple):
+class Ready(Frozen):
   """A request of a job: wait until these device arrays are computed."""
 
   arrays: Any
 
 
-class Pause(NamedTuple):
+class Pause(Frozen):
   """A request of a job: go on after so long. The answer is the clock's ns."""
 
   wait_ns: int
 
 
-class Await(NamedTuple):
+class Await(Frozen):
   """A request of a life: go on when it is worth looking again.
 
   That is when `key` is written (of a folder, which ends with a slash: anything
@@ -138,7 +140,7 @@ class Await(NamedTuple):
   wait_ns: int
 
 
-class Tell(NamedTuple):
+class Tell(Frozen):
   """A request of a life: go on once the machine has taken in this event.
 
   Of `Work` for a lane: once it stands in line there.
@@ -147,13 +149,13 @@ class Tell(NamedTuple):
   event: Any
 
 
-class Beside(NamedTuple):
+class Beside(Frozen):
   """A request of a life: run another job beside this one, while it lasts."""
 
   job: "Job"
 
 
-class StepResult(NamedTuple):
+class StepResult(Frozen):
   """A dispatched inner step."""
 
   metrics: dict[str, Any]  # device scalars

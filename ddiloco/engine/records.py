@@ -61,6 +61,9 @@ def read_ahead(t: int, count: int, schedule: Schedule) -> Job:
   Side by side: one at a time, who is far from the store would fall behind for
   ever. Returns their objects by round.
   """
+  if count == 1:  # as a rule
+    item = yield Call("get", (keys.commit(t),))
+    return {t: item} if item else {}
   rounds = [t]
   while len(rounds) < count:
     rounds.append(schedule.next_round(rounds[-1]))

@@ -35,9 +35,9 @@ def check_learner(
       f"{after.step}: {promise}. On {event} it decided {commands}."
     )
 
-  pairs = zip(before.fragments, after.fragments, strict=True)
-  same = before.fragments is after.fragments
-  for p, (old, new) in () if same else enumerate(pairs):
+  for p, old in enumerate(before.fragments):
+    if (new := after.fragments[p]) is old:
+      continue
     if new.anchor < old.anchor:
       raise broken(f"fragment {p}'s anchor only grows")
     if new.seen < old.seen:
@@ -105,10 +105,10 @@ def check_syncer(
     due = schedule.version_before(p, after.committed + 1)
     if state.version != due:
       raise broken(f"fragment {p} is at version {due}")
-  quorate = {view.round for view in before.rounds if view.quorum_ns}
   for view in after.rounds:
     # Judged once: later events change what the slack is made of.
-    if not view.quorum_ns or view.round in quorate:
+    old = before.round_view(view.round)
+    if not view.quorum_ns or (old and old.quorum_ns):
       continue
     xi_ns = after.step_ns(now_ns, rules)
     slack = slack_ns(rules, xi_ns, after.xi_quorum_ns, after.xi_sync_ns)

@@ -88,7 +88,10 @@ class LearnerState(Frozen):
 
   def answered(self, t: int) -> OpenAnswer | None:
     """The answer to round t, if there is one and it is not decided yet."""
-    return next((answer for answer in self.answers if answer.round == t), None)
+    for answer in self.answers:
+      if answer.round == t:
+        return answer
+    return None
 
   def change(self, due: Iterable[int], **changes: Any) -> "LearnerState":
     """The state with some fragments changed."""

@@ -1,7 +1,8 @@
 """What both machines are told: the run's rules, the time, and to stop."""
 
 import dataclasses
-from typing import Any, NamedTuple
+import functools
+from typing import Any
 
 from ddiloco.config import CodecConfig, Config, codecs, seconds_to_ns
 from ddiloco.protocol.schedule import Schedule, make_schedule
@@ -29,7 +30,7 @@ class Stop(Frozen):
   reason: str
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True)
 class Rules:
   """The configuration of the machines; times in ns, factors in 1/1000."""
 
@@ -58,7 +59,7 @@ class Rules:
   shards: int = 1  # of the syncer, each with its own offsets t_p
   everybody: bool = False  # a round waits for all who are alive
 
-  @property
+  @functools.cached_property
   def paced(self) -> bool:
     """Whether rounds are a step apart; else learners wait, and set the pace."""
     return self.wait is Wait.NEVER and self.apply is not Apply.OWN
@@ -91,7 +92,7 @@ class Rules:
     return (0 < self.stop_rounds <= t) or (0 < self.stop_tokens <= tokens)
 
 
-class Turn(NamedTuple):
+class Turn(Frozen):
   """What a machine's transition is made with, beside its state."""
 
   now_ns: int  # on the actor's own clock

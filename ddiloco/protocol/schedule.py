@@ -57,7 +57,7 @@ class Schedule:
     t -= 1
     while t > 0 and not self._due[t % self.interval]:
       t -= 1
-    return max(t, 0)
+    return t if t > 0 else 0
 
   def shard(self, t: int, shards: int) -> int:
     """Which of the syncer's shards owns round t: offsets are dealt in turn."""
@@ -80,7 +80,7 @@ class Schedule:
 
   def opens_after(self, t: int) -> int:
     """The commit a learner must have seen for round t to be open to it."""
-    return self.previous_round(t - max(self.overlap, 1) + 1)
+    return self.previous_round(t - (self.overlap or 1) + 1)
 
 
 def make_schedule(sync: SyncConfig) -> Schedule:

@@ -122,13 +122,11 @@ def wake_ns(state: SyncerState, now_ns: int, rules: Rules) -> int | None:
 
   That is now where one has ended since the last event.
   """
-  verdicts = [
-    quorum.decide(state, view, now_ns, rules)
-    for view in state.rounds
-    if view.quorum_ns and not view.closed_ns  # before it, only events count
-  ]
-  times = [now_ns if verdict.close else verdict.at_ns for verdict in verdicts]
-  return min(filter(None, times), default=None)
+  for view in state.rounds:
+    if view.quorum_ns and not view.closed_ns:  # later ones wait for this one
+      verdict = quorum.decide(state, view, now_ns, rules)
+      return now_ns if verdict.close else verdict.at_ns
+  return None
 
 
 def awaited(state: SyncerState, rules: Rules) -> int | None:
@@ -284,7 +282,7 @@ def _close(state: SyncerState, turn: Turn) -> SyncerState:
     if view.closed_ns or not view.quorum_ns:
       continue
     if not quorum.decide(state, view, now_ns, rules).close:
-      continue
+      break  # rounds close in order
     t, closed_ns = view.round, max(now_ns, 1)
     late_max_ns = LATE_STEPS_MAX * state.step_ns(now_ns, rules)
     paced_ns = quorum.due_ns(state, view, now_ns, rules) or closed_ns

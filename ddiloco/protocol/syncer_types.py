@@ -4,6 +4,7 @@ Times are of the syncer's own monotonic clock. Norms are integers of 1e-9 so
 that no float decides control flow.
 """
 
+import bisect
 import operator
 from typing import Any
 
@@ -65,6 +66,9 @@ class RoundView(Frozen):
   writing_ns: int = 0  # since when its commit is written
 
 
+_round = operator.attrgetter("round")
+
+
 class SyncerState(Frozen):
   """Everything the syncer's decisions depend on."""
 
@@ -96,23 +100,35 @@ class SyncerState(Frozen):
 
   def step_ns(self, now_ns: int, rules: Rules) -> int:
     """xi_step: the fastest live learner's step time; 0 if unknown."""
-    alive = self.live_views(now_ns, rules)
-    return min([view.step_ns for view in alive if view.step_ns], default=0)
+    least_ns = 0
+    for view in self.live_views(now_ns, rules):
+      if 0 < view.step_ns < least_ns or not least_ns:
+        least_ns = view.step_ns
+    return least_ns
 
   def round_view(self, t: int) -> RoundView | None:
     """The uncommitted round t, if it has an answer."""
-    return next((view for view in self.rounds if view.round == t), None)
+    for view in self.rounds:
+      if view.round == t:
+        return view
+    return None
 
   def learner_view(self, learner: int) -> LearnerView | None:
     """A learner, if it was ever heard of."""
-    return next((v for v in self.learners if v.learner == learner), None)
+    for view in self.learners:
+      if view.learner == learner:
+        return view
+    return None
 
   def change_round(self, t: int, **changes: Any) -> "SyncerState":
     """The state with one round changed, or begun."""
-    changed = replace(self.round_view(t) or RoundView(t), **changes)
-    before = [view for view in self.rounds if view.round < t]
-    after = [view for view in self.rounds if view.round > t]
-    return replace(self, rounds=(*before, changed, *after))
+    i, known = (
+      bisect.bisect_left(self.rounds, t, key=_round),
+      self.round_view(t),
+    )
+    changed = replace(known or RoundView(t), **changes)
+    after = self.rounds[i + 1 if known else i :]
+    return replace(self, rounds=(*self.rounds[:i], changed, *after))
 
   def with_learner(self, view: LearnerView) -> "SyncerState":
     """The state with one learner known as this."""

@@ -16,6 +16,7 @@ from ddiloco.types import WIRE_FORMAT, Refusal
 MAGIC = b"ddiloco"
 MAX_RECORD_BYTES = 64 * 1024 * 1024
 _HEAD_BYTES_MAX = 256
+_json = msgspec.json.Encoder(order="sorted").encode
 # Of the records that many write and anybody may have to read: a wrong one must
 # not cost what a commit or a tape may.
 _MAX_BYTES = {
@@ -74,7 +75,7 @@ def canonical_json(value: Any) -> bytes:
 
 def frame(kind: str, value: Any) -> bytes:
   """One line `ddiloco <format> <kind> <bytes> <sha256>`, then the JSON."""
-  body = msgspec.json.encode(value, order="sorted")
+  body = _json(value)
   head = f" {WIRE_FORMAT} {kind} {len(body)} {sha256(body)}\n".encode()
   return MAGIC + head + body
 
@@ -100,12 +101,10 @@ def unframe(kind: str, data: bytes, hint: Any = Any) -> Any:
   if len(data) > limit:
     raise WireError(Refusal.SIZE, f"{kind}: {len(data)} bytes, over {limit}")
   head, newline, body = data.partition(b"\n")
-  fields = head.split(b" ")
-  if not newline or len(fields) != 5 or fields[0] != MAGIC:
+  fields = head.decode("latin-1").split(" ")
+  if not newline or len(fields) != 5 or fields[0] != MAGIC.decode():
     raise WireError(Refusal.MALFORMED, f"{kind}: not a ddiloco record")
-  _, version, found, length, digest = (
-    field.decode("latin-1") for field in fields
-  )
+  _, version, found, length, digest = fields
   if version != str(WIRE_FORMAT):
     raise WireError(
       Refusal.MALFORMED,
@@ -128,7 +127,7 @@ def unframe(kind: str, data: bytes, hint: Any = Any) -> Any:
 
 def to_plain(value: Any) -> Any:
   """A record as JSON has it."""
-  return msgspec.json.decode(msgspec.json.encode(value, order="sorted"))
+  return msgspec.json.decode(_json(value))
 
 
 def pack(value: Frozen) -> list[Any]:

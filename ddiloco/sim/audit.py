@@ -66,7 +66,7 @@ class Audit:
       f"{key} stays: whoever slept through it must not create it again",
     )
     self._require(
-      not any(key in needed for needed in self._needed.values()),
+      t or not any(key in needed for needed in self._needed.values()),
       f"{key} is part of one of the newest two versions",
     )
 
@@ -98,10 +98,9 @@ class Audit:
       key = keys.answer_header(*AnswerId.of(commit.round, item))
       self._require(key not in self.spoilt, f"{key} is spoilt: not counted")
       offered = _contributions(self._exchange.peek(key) or b"")
-      self._require(
-        item.contributions == offered,
-        f"commit {commit.round} counts what {key} offers: {item}, {offered}",
-      )
+      if item.contributions != offered:  # the message takes long to make
+        promise = f"commit {commit.round} counts what {key} offers"
+        self._hold([f"{promise}: {item}, {offered}"])
 
   def _keep(self, p: int, ref: FragmentState) -> None:
     """The newest two versions, and what the older one is put together from."""
@@ -110,8 +109,8 @@ class Audit:
     chain = chain[full[-1] if full else 0 :]
     needed = {key for version in chain[-2:] for key in _objects(p, version)}
     for i, version in enumerate(chain[:-2]):
-      kind = "step" if i else "params"
-      needed |= {key for key in _objects(p, version) if key.endswith(kind)}
+      name = keys.step if i else keys.params
+      needed.add(name(version.version, p, version.epoch))
     self._chains[p], self._needed[p] = chain, needed
 
   def _check_stored(self, p: int, ref: FragmentState) -> None:

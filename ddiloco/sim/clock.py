@@ -3,12 +3,13 @@
 import heapq
 import random
 from collections.abc import Callable
+from typing import Any
 
 from ddiloco.types import SECOND_NS
 
 EPOCH_NS = 946_684_800 * SECOND_NS  # the world begins on 2000-01-01, UTC
 
-Action = Callable[[], None]
+Action = Callable[..., None]
 
 
 class Heap:
@@ -18,12 +19,12 @@ class Heap:
     self.now_ns = 0
     self.count = 0
     self._sequence = 0
-    self._actions: list[tuple[int, int, Action]] = []
+    self._actions: list[tuple[int, int, Action, tuple[Any, ...]]] = []
 
-  def after(self, delay_ns: int, action: Action) -> None:
-    """Schedules an action from now."""
+  def after(self, delay_ns: int, action: Action, *given: Any) -> None:
+    """Schedules an action from now, with its arguments."""
     self._sequence += 1
-    entry = self.now_ns + delay_ns, self._sequence, action
+    entry = self.now_ns + delay_ns, self._sequence, action, given
     heapq.heappush(self._actions, entry)
 
   def at(self, time_ns: int, action: Action) -> None:
@@ -34,9 +35,9 @@ class Heap:
     """Runs the next action; False if there is none."""
     if not self._actions:
       return False
-    self.now_ns, _, action = heapq.heappop(self._actions)
+    self.now_ns, _, action, given = heapq.heappop(self._actions)
     self.count += 1
-    action()
+    action(*given)
     return True
 
 
@@ -73,5 +74,5 @@ def stream(seed: int, name: str) -> random.Random:
 
 
 def spread(rng: random.Random, mean_ns: int, fraction: float) -> int:
-  """A duration within +- `fraction` of its mean, at least 1 ns."""
-  return max(round(mean_ns * (1 + fraction * (2 * rng.random() - 1))), 1)
+  """A duration within +- `fraction` <= 1 of its mean, at least 1 ns."""
+  return round(mean_ns * (1.0 + fraction * (2.0 * rng.random() - 1.0))) or 1

@@ -14,6 +14,8 @@ import random
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
+
 from ddiloco.engine.ports import Call, ExchangeError, Item
 from ddiloco.protocol import keys
 from ddiloco.sim.clock import Heap, spread
@@ -71,23 +73,21 @@ class Link:
   answer_ns: int = 0  # that an answer keeps it busy
   free_ns: int = 0  # when all that was sent is through
 
-  def there_ns(self, now_ns: int, call: Call) -> int:
-    """How long a request takes that is sent now."""
-    if not call.args[0].startswith(keys.ANSWERS) or call.method not in _WRITES:
-      return self.distance_ns
+  def busy_ns(self, now_ns: int, call: Call) -> int:
+    """How long a request that is sent now waits for the link, and uses it."""
+    if call.method not in _WRITES or not call.args[0].startswith(keys.ANSWERS):
+      return 0
     self.free_ns = max(self.free_ns, now_ns) + self.answer_ns
-    return self.free_ns - now_ns + self.distance_ns
+    return self.free_ns - now_ns
 
 
-@dataclasses.dataclass(slots=True)
-class _Object:
+class _Object(msgspec.Struct):
   item: Item
   since_ns: int
   before: Item | None
 
 
-@dataclasses.dataclass(slots=True)
-class _Operation:
+class _Operation(msgspec.Struct):
   """One request on its way: whose, until when, and how often it was tried."""
 
   actor: str
@@ -104,9 +104,9 @@ class SimExchange:
   def __init__(self, heap: Heap, rng: random.Random):
     self._heap, self._rng = heap, rng
     self._objects: dict[str, _Object] = {}
-    self._rooms = collections.defaultdict(set)  # keys, by their folder
+    self._rooms = collections.defaultdict(set)  # keys, by `_top`
     # The number of the last write in each folder; of all, under "".
-    self._folders = collections.Counter()
+    self._folders = collections.defaultdict(int)
     self._waiting = collections.defaultdict(list)  # actions, by key
     self._held = collections.defaultdict(list)  # what a clog holds, by actor
     self.weather = Weather()
@@ -151,33 +151,36 @@ class SimExchange:
       self.effects[trouble] += 1
     if trouble == "lost":
       error = ExchangeError(f"{call.method} {call.args[0]}: no answer")
-      heap.after(weather.timeout_ns, lambda: self._end(operation, error))
+      heap.after(weather.timeout_ns, self._fail, operation, error)
       return
     link = self.links[actor]
-    there_ns = self._delay_ns() + link.there_ns(heap.now_ns, call)
+    there_ns = self._delay_ns() + link.distance_ns
     back_ns = self._delay_ns() + link.distance_ns
+    if link.answer_ns:
+      there_ns += link.busy_ns(heap.now_ns, call)
     if trouble == "late":
       there_ns *= self._rng.randint(2, 50)
-
-    def arrive() -> None:
-      result = self._arrive(operation, trouble)
-      heap.after(back_ns, lambda: self._end(operation, result))
-
-    heap.after(there_ns, arrive)
+    heap.after(there_ns, self._answer, operation, trouble, back_ns)
     if trouble == "doubled":
       again_ns = there_ns * self._rng.randint(1, 20)
-      heap.after(again_ns, lambda: self._arrive(operation, ""))
+      heap.after(again_ns, self._arrive, operation, "")
 
-  def _end(self, operation: _Operation, result: Any) -> None:
-    """The result is back: hand it over, or try again after an error."""
+  def _answer(self, operation: _Operation, trouble: str, back_ns: int) -> None:
+    result = self._arrive(operation, trouble)
     if isinstance(result, ExchangeError):
-      wait_ns = min(_BACKOFF_MIN_NS << min(operation.tries, 9), _BACKOFF_MAX_NS)
-      wait_ns = spread(self._rng, wait_ns, 0.5)
-      in_time = self._heap.now_ns + wait_ns < operation.deadline_ns
-      if operation.call.vital or in_time:
-        self._heap.after(wait_ns, lambda: self._try(operation))
-        return
-    operation.reply(result)
+      self._heap.after(back_ns, self._fail, operation, result)
+    else:
+      self._heap.after(back_ns, operation.reply, result)
+
+  def _fail(self, operation: _Operation, error: ExchangeError) -> None:
+    """An error is back: try again, or hand it over."""
+    wait_ns = min(_BACKOFF_MIN_NS << min(operation.tries, 9), _BACKOFF_MAX_NS)
+    wait_ns = spread(self._rng, wait_ns, 0.5)
+    in_time = self._heap.now_ns + wait_ns < operation.deadline_ns
+    if operation.call.vital or in_time:
+      self._heap.after(wait_ns, self._try, operation)
+    else:
+      operation.reply(error)
 
   def newest(self, key: str = "") -> int:
     """The number of the last write there was: of any key, or of this one.
@@ -209,7 +212,7 @@ class SimExchange:
     """
     for operation in self._held.pop(who, ()) if what == "clog" else ():
       operation.tries -= 1
-      self._heap.after(0, lambda operation=operation: self._try(operation))
+      self._heap.after(0, self._try, operation)
     return self._faults.pop((what, who), 0)
 
   def _hit(self, what: str, actor: str) -> bool:
@@ -230,7 +233,9 @@ class SimExchange:
   def _arrive(self, operation: _Operation, trouble: str) -> Any:
     call, tries = operation.call, operation.tries
     method, key = call.method, call.args[0]
-    full = method in _WRITES and self._hit("full", operation.actor)
+    full = (
+      self._faults and method in _WRITES and self._hit("full", operation.actor)
+    )
     if full or trouble == "refused":
       if method == "put" and self._rng.random() < self.weather.torn:
         self._tear(*call.args)
@@ -266,11 +271,11 @@ class SimExchange:
     for told in self.on_write:
       told(key, value)
     found, folder = self._objects.get(key), _folder(key)
-    number = self._folders[""] = self._folders[folder] = self.newest() + 1
+    number = self._folders[""] = self._folders[folder] = self._folders[""] + 1
     item = Item(value, b"%d" % number)
     if found is None:
       self._objects[key] = _Object(item, self._heap.now_ns, None)
-      self._rooms[folder].add(key)
+      self._rooms[_top(key)].add(key)
     else:
       found.item, found.before = item, found.item
     for name in (key, folder):
@@ -299,7 +304,7 @@ class SimExchange:
     if key in self._objects:
       self.on_delete(key)
       del self._objects[key]
-      self._rooms[_folder(key)].remove(key)
+      self._rooms[_top(key)].remove(key)
 
   def delete_prefix(self, prefix: str) -> None:
     """Deletes every object whose key starts with `prefix`."""
@@ -318,11 +323,8 @@ class SimExchange:
 
   def list(self, prefix: str) -> list[str]:
     """The keys that start with `prefix`, sorted."""
-    found = []
-    for folder, room in self._rooms.items():
-      if prefix.startswith(folder) or folder.startswith(prefix):
-        found += [key for key in room if key.startswith(prefix)]
-    return sorted(found)
+    room = self._rooms[_top(prefix)] if "/" in prefix else self._objects
+    return sorted([key for key in room if key.startswith(prefix)])
 
   # --- Chance ---------------------------------------------------------------
 
@@ -338,6 +340,11 @@ class SimExchange:
 
   def _delay_ns(self) -> int:
     return spread(self._rng, self.weather.delay_ns, self.weather.spread)
+
+
+def _top(key: str) -> str:
+  """The outermost folder of an object."""
+  return key.partition("/")[0]
 
 
 def _folder(key: str) -> str:

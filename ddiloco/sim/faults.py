@@ -214,7 +214,7 @@ class FaultRunner:
     if spoilt != header:  # before a fragment's first version there is none
       self._spoilt[key] = item
     value = messages.encode_answer(spoilt, part)
-    return call._replace(args=(key, value))
+    return replace(call, args=(key, value))
 
   def _spoil(
     self, fault: Fault, header: AnswerHeader, part: bytes

@@ -12,6 +12,8 @@ import random
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
+
 from ddiloco.config import ConfigError, seconds_to_ns
 from ddiloco.engine.actor import Actor, Lane, Life, Work
 from ddiloco.engine.ports import (
@@ -31,14 +33,16 @@ from ddiloco.protocol.rules import StopRequested, Tick
 from ddiloco.sim.clock import Clock
 
 
-class _Task:
+class _Task(msgspec.Struct, eq=False):
   """A job that is under way, and when it last found something."""
 
-  def __init__(self, lane: Lane, job: Job, done: Callable[[Any], None]):
-    self.lane, self.job, self.done = lane, job, done
-    self.looked = 0  # the exchange's newest write then
-    self.found_ns = 0
-    self.woken, self.wake = 0, None  # how often, and what does it next
+  job: Job
+  done: Callable[[Any], None]
+  lane: Lane
+  looked: int = 0  # the exchange's newest write then
+  found_ns: int = 0
+  woken: int = 0  # how often
+  wake: Callable[[], None] | None = None  # what does it next
 
 
 class Process:
@@ -64,10 +68,10 @@ class Process:
     self._poll_min_ns = seconds_to_ns(live.poll_min_s)
     self._poll_max_ns = seconds_to_ns(live.poll_max_s)
     self._deferred: list[Callable[[], None]] = []
-    self._lanes: dict[Lane, collections.deque[_Task]] = {
-      lane: collections.deque() for lane in Lane
+    # The first task of a queue is under way.
+    self._queues: dict[Lane, collections.deque[_Task]] = {
+      lane: collections.deque() for lane in Lane if lane is not Lane.PARALLEL
     }
-    self._busy: set[Lane] = set()
     self._next_turn: list[Callable[[], None]] = []
     self._timer_ns: int | None = None
     self._flushing = False
@@ -135,57 +139,55 @@ class Process:
     done: Callable[[Any], None] = lambda result: None,
     lane: Lane = Lane.PARALLEL,
   ) -> None:
-    self._lanes[lane].append(_Task(lane, job, done))
-    self._start(lane)
+    task, queue = _Task(job, done, lane), self._queues.get(lane)
+    if queue is not None:
+      queue.append(task)
+    if queue is None or len(queue) == 1:
+      self._advance(task, None)
 
-  def _start(self, lane: Lane) -> None:
-    queue = self._lanes[lane]
-    while queue and (lane is Lane.PARALLEL or lane not in self._busy):
-      self._busy.add(lane)
-      self._advance(queue.popleft(), None)
+  def _finish(self, task: _Task, result: Any) -> None:
+    if queue := self._queues.get(task.lane):
+      queue.popleft()
+    following = queue[0] if queue else None
+    task.done(result)
+    if following is not None:
+      self._advance(following, None)
 
   def _advance(self, task: _Task, answer: Any) -> None:
     """Goes on with a job up to its next request that takes time."""
-    request = self._next_request(task, answer)
-    while isinstance(request, (Tell, Beside)):
-      if isinstance(request, Tell):
+    if self.paused:
+      return self._guarded(self._advance, task, answer)
+    while self.alive:
+      try:
+        if isinstance(answer, ExchangeError):
+          request = task.job.throw(answer)
+        else:
+          request = task.job.send(answer)
+      except StopIteration as stop:
+        return self._finish(task, stop.value)
+      except (ConfigError, ExchangeError, DamagedRun) as error:
+        self.failure = error
+        return self.end(f"{type(error).__name__}: {error}")
+      kind, answer = type(request), None
+      if kind is Call:
+        return self._submit(request, functools.partial(self._advance, task))
+      if kind is Tell:
         task.found_ns = self.heap.now_ns
         self.deliver(request.event)
-      else:
+      elif kind is Beside:
         self._run(request.job)
-      if not self.alive:
-        return
-      request = self._next_request(task, None)
-    if request is not None:
-      self._ask(task, request)
-
-  def _next_request(self, task: _Task, answer: Any) -> Any:
-    """The job's next request; None if it has ended, or the life with it."""
-    try:
-      if isinstance(answer, ExchangeError):
-        return task.job.throw(answer)
-      return task.job.send(answer)
-    except StopIteration as stop:
-      self._busy.discard(task.lane)
-      task.done(stop.value)
-      if self.alive:
-        self._start(task.lane)
-    except (ConfigError, ExchangeError, DamagedRun) as error:
-      self._busy.discard(task.lane)
-      self.failure = error
-      self.end(f"{type(error).__name__}: {error}")
+      else:
+        return self._ask(task, request)
     return None
 
   def _ask(self, task: _Task, request: Any) -> None:
     match request:
-      case Call():
-        self._submit(request, self.guard(self._advance, task))
       case Together():
         self._call_together(task, request.calls)
       case Ready():
         computes = task.lane is Lane.COMPUTE
         wait_ns = self._world.compute_ns(self) if computes else 0
-        self.heap.after(wait_ns, self.guard(self._advance, task, None))
+        self.heap.after(wait_ns, self._advance, task, None)
       case Pause():
         self.heap.after(request.wait_ns, self.guard(self._go_on, task))
       case Await():
@@ -203,14 +205,14 @@ class Process:
       if len(results) == len(calls):
         answers = tuple([results[j] for j in range(len(calls))])
         errors = [x for x in answers if isinstance(x, ExchangeError)]
-        self._guarded(self._advance, task, errors[0] if errors else answers)
+        self._advance(task, errors[0] if errors else answers)
 
     for i, call in enumerate(calls):
       self._submit(call, functools.partial(reply, i))
 
   def _go_on(self, task: _Task) -> None:
     """Answers what has waited; once the machine is done, nothing goes on."""
-    if self.actor is None or not self.actor.state.done:
+    if (actor := self.actor) is None or not actor.state.done:
       self._advance(task, self.clock.now_ns())
 
   def _await(self, task: _Task, request: Await) -> None:
@@ -219,9 +221,9 @@ class Process:
     wait_ns, key = request.wait_ns, request.key
     if key is None:
       self._next_turn.append(wake)
-    elif self.exchange.newest(key) > task.looked:
+    elif (newest := self.exchange.newest(key)) > task.looked:
       wait_ns = 0
-    elif self.exchange.newest(key) and not key.endswith("/"):
+    elif newest and not key.endswith("/"):
       # A stale read; or what is there says nothing, or was there before.
       waited_ns = self.heap.now_ns - task.found_ns
       wait_ns = max(waited_ns // 10, self._poll_min_ns)
@@ -249,17 +251,17 @@ class Process:
     actor = self.life.actor
     if actor.state is not None and actor.state.done:
       return  # it came too late
-    for work in actor.handle(self.clock.now_ns(), event):
+    now_ns = self.clock.now_ns()
+    for work in actor.handle(now_ns, event):
       self._run(work.job, self.deliver, work.lane)
     self._world.turned(self, event)
     if actor.state.done:
       reason = actor.state.stopping
       self._run(self._leave(), lambda _: self.end(reason), Lane.ORDERED)
       return
-    self._set_timer()
-    waiting, self._next_turn = self._next_turn, []
-    for wake in waiting:
-      self.heap.after(0, wake)
+    self._set_timer(now_ns)
+    while self._next_turn:
+      self.heap.after(0, self._next_turn.pop(0))
 
   def _leave(self) -> Job:
     yield from self._flush()
@@ -287,21 +289,19 @@ class Process:
     """Timers on the life's own clock may be due now."""
     if self.actor is not None and self.alive:
       self._timer_ns = None
-      self._set_timer()
+      self._set_timer(self.clock.now_ns())
 
-  def _set_timer(self) -> None:
-    wake_ns = self.actor.wake_ns(self.clock.now_ns())
-    if wake_ns is None or wake_ns == self._timer_ns:
-      return
-    self._timer_ns = wake_ns
+  def _set_timer(self, now_ns: int) -> None:
+    wake_ns = self.life.actor.wake_ns(now_ns)
+    if wake_ns is not None and wake_ns != self._timer_ns:
+      self._timer_ns = wake_ns
+      self.heap.at(self.clock.true_ns(wake_ns), self.guard(self._ring, wake_ns))
 
-    def ring() -> None:
-      if self._timer_ns != wake_ns:
-        return  # set to another time since
-      self._timer_ns = None
-      if self.clock.now_ns() < wake_ns:
-        self._set_timer()
-      else:
-        self.deliver(Tick())
-
-    self.heap.at(self.clock.true_ns(wake_ns), self.guard(ring))
+  def _ring(self, wake_ns: int) -> None:
+    if self._timer_ns != wake_ns:
+      return  # set to another time since
+    self._timer_ns, now_ns = None, self.clock.now_ns()
+    if now_ns < wake_ns:
+      self._set_timer(now_ns)
+    else:
+      self.deliver(Tick())

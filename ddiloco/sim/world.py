@@ -37,6 +37,7 @@ SYNCER = "syncer"
 RIVAL = "rival"  # a second syncer; it does not come back
 KILLED = "killed"
 RESTART_NS = SECOND_NS  # from a death to the next start, unless told
+_ACTIONS_MAX = 100  # to an event, on average; else nobody gets anywhere
 _TOLD_EVENTS = 8  # the last ones of every life
 _TOLD_LETTERS = 400  # of one of them
 _SILENT = logging.getLogger("ddiloco.sim.lives")  # what lives say is for users
@@ -116,16 +117,13 @@ class World:
 
   def run(self, until: Callable[[], bool], *, events_max: int) -> bool:
     """Runs until `until()`; False if the events were spent before."""
-    limit = self.events + events_max
-    idle = 0
-    while not until():
-      count = self.events
-      if not self.heap.step():
-        return False
-      idle = 0 if self.events > count else idle + 1
-      if self.events >= limit or idle > 100 * events_max:
-        return False
-    return True
+    limit, step = self.events + events_max, self.heap.step
+    for _ in range(_ACTIONS_MAX * events_max):
+      if until():
+        return True
+      if not step() or self.events >= limit:
+        break
+    return False
 
   @property
   def commits(self) -> dict[int, Commit]:
@@ -317,8 +315,7 @@ class World:
   def turned(self, process: Process, event: Any) -> None:
     """A life has taken in an event."""
     self.events += 1
-    now = self.events, self.heap.now_ns
-    self._recent[process.name].append((*now, event))
+    self._recent[process.name].append((self.events, self.heap.now_ns, event))
     self.on_event(process, event)
 
   def _writer(self, process: Process) -> type[TapeWriter]:
@@ -327,8 +324,8 @@ class World:
 
     class TellingTape(TapeWriter):
       def record(self, now_ns: int, event: Any, commands: Any) -> None:
-        super().record(now_ns, event, commands)
-        world.audit.told(process.actor.state, event)
+        TapeWriter.record(self, now_ns, event, commands)
+        world.audit.told(process.life.actor.state, event)
         if world._logs:
           record = tape.Record(len(process.log), now_ns, event, commands)
           process.log.append(record)
