@@ -5,6 +5,7 @@ whatever reads parameters is dispatched before the next step is.
 """
 
 import functools
+import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -79,6 +80,9 @@ class LearnerArrays:
     for p in range(self._layout.num_fragments):
       jax.block_until_ready(self._encode_fragment(p, leaves, 0, 0))
       self._pieces.put(p, leaves, self._pieces.take(p, leaves))
+      if self._config.sync.keep_progress:
+        copies = [self._pieces.copy(p, leaves) for _ in range(3)]
+        _progress_adder(self.shardings(p))(*copies)
       if self.downlink is not None:
         nothing = bytes(self.downlink.payload_bytes(p))
         jax.block_until_ready(copied(self._added(p, self._anchors[p], nothing)))
@@ -110,7 +114,7 @@ class LearnerArrays:
     self.last_metrics = {name: float(v) for name, v in result.metrics.items()}
     loss = self.last_metrics.get("loss", 0.0)
     # A tape is JSON: a loss that is not finite is recorded as a huge one.
-    return loss if np.isfinite(loss) else float(np.finfo(np.float32).max)
+    return loss if math.isfinite(loss) else float(np.finfo(np.float32).max)
 
   def copy_state(self, last: bool = False) -> Any:
     """A state that survives the next step, which donates it.
@@ -225,8 +229,8 @@ class LearnerArrays:
     leaves = jax.tree.leaves(self._program.params(self._state))
     for p in command.fragments:
       params, self._anchors[p] = self._fetched.pop((command.round, p))
-      blend = blender(self._config.sync.blend, self._pieces.shardings[p])
-      if blend is not None:
+      if alpha := self._config.sync.blend:
+        blend = blender(alpha, self.shardings(p))
         params = blend(self._pieces.take(p, leaves), params)
       t, answered = self._counted.pop(p, (None, None))
       if t == command.round:
@@ -246,9 +250,8 @@ class LearnerArrays:
       self._state = self._program.overwritten(self._state, pieces)
 
   def _take(self, leaves: Sequence[jax.Array]) -> None:
-    self._state = self._program.with_params(
-      self._state, jax.tree.unflatten(self._treedef, leaves)
-    )
+    params = self._treedef.unflatten(leaves)
+    self._state = self._program.with_params(self._state, params)
 
   # --- Answers --------------------------------------------------------------
 
@@ -347,10 +350,8 @@ def encoder(
 @functools.cache
 def blender(
   alpha: float, shardings: tuple[Any, ...]
-) -> Callable[[Leaves, Leaves], Leaves] | None:
-  """Jitted: alpha own + (1 - alpha) global; None where alpha is 0."""
-  if not alpha:
-    return None
+) -> Callable[[Leaves, Leaves], Leaves]:
+  """Jitted: alpha own + (1 - alpha) global."""
 
   @functools.partial(jax.jit, out_shardings=shardings, donate_argnums=1)
   def blend(own, placed):

@@ -35,7 +35,6 @@ def lower_exchange(
   anchors = structs(f32_specs(shapes))
   residual = structs(jax.eval_shape(lambda: codec.init(shapes)))
   payload = down and down.payload_spec(shapes)
-  mixed = blender(config.sync.blend, where)
 
   def encode(residual, anchors, leaves, words):
     own = pieces.take(p, leaves)
@@ -45,8 +44,8 @@ def lower_exchange(
   def apply(leaves, arrived, payload):
     if down is not None:
       arrived = step_adder(down, where)(arrived, payload)
-    if mixed is not None:
-      arrived = mixed(pieces.take(p, leaves), arrived)
+    if alpha := config.sync.blend:
+      arrived = blender(alpha, where)(pieces.take(p, leaves), arrived)
     leaves = list(leaves)
     pieces.put(p, leaves, arrived)
     return leaves

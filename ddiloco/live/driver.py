@@ -72,6 +72,8 @@ def _answer(request: Any, perform: _Perform, interrupt: threading.Event) -> Any:
       finally:
         wait(futures)  # nothing is written behind the job's back
     case Ready():
+      if isinstance(request.arrays, dict) and not request.arrays:
+        return None  # a step without metrics; JAX takes long to find none
       return jax.block_until_ready(request.arrays)
     case Pause():
       if interrupt.wait(request.wait_ns / SECOND_NS):
@@ -138,10 +140,14 @@ class Driver:
   def run_here(self, work: Work) -> None:
     """Runs a job, and the transition that follows, in the caller's thread.
 
-    To wake another thread and be woken by it takes longer than both. What the
-    transition raises, be it a `KeyboardInterrupt`, ends the life.
+    To wake another thread and be woken by it takes longer than both. An error
+    of either ends the life, as does a `KeyboardInterrupt` in the transition.
     """
-    event = run_job(work.job, self._perform, self.stopped)
+    try:
+      event = run_job(work.job, self._perform, self.stopped)
+    except Exception as error:  # noqa: BLE001 - raised by the main thread
+      self.post(error)
+      return
     actor, now_ns = self._life.actor, time.monotonic_ns()
     with self._turned:
       try:

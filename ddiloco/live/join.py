@@ -171,7 +171,7 @@ class Island:
     """The run's parameters: to go on from, and after the block to keep."""
     self._foreign = False
     tensors = [self._tensors[name] for name in self._names]
-    return jax.tree.unflatten(self._structure, tensors)
+    return self._structure.unflatten(tensors)
 
   def step(self, params: Any, tokens: int, loss: Any = None) -> Any:
     """Hands in an inner step; returns the parameters for the next one.
@@ -203,18 +203,19 @@ class Island:
         self._learner,
       )
       return self.params
-    turn = self._life.actor.plane.arrays.turn
+    turn = self._setup.compute.turn
     turn.tensors, turn.tokens = tensors, int(tokens)
     turn.metrics = {} if loss is None else {"loss": loss}
     self._driver.run_here(self._step)
     self._await_turn()
-    return params if self.over else self.params
+    return params if self.over or self._tensors is tensors else self.params
 
   def _checked(self, params: Any) -> Tensors:
     """By their paths; `ValueError` if they are not the run's."""
     leaves, structure = jax.tree.flatten(params)
     types = [getattr(leaf, "aval", None) for leaf in leaves]
     if (structure, types) == (self._structure, self._types):  # in every step
+      self._types = types  # the next step's are the very same objects
       return dict(zip(self._names, leaves, strict=True))
     tensors = _tensors(params)
     for name in sorted(tensors.keys() | self._shapes.keys()):
@@ -299,7 +300,7 @@ class Island:
       if turn.error is not None:
         raise self._explained(turn.error) from turn.error
     else:
-      self._step, given = turn, self._life.actor.plane.arrays.turn
+      self._step, given = turn, self._setup.compute.turn
       self._tensors, self.tokens = given.tensors, given.run_tokens
 
   def _explained(self, error: BaseException) -> BaseException:

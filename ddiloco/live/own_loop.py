@@ -5,9 +5,9 @@ step is not: `Step` hands the parameters to the loop, which gives them back a
 step later. Life and loop run in threads of one process; see `join`.
 """
 
+import dataclasses
 import os
 import pathlib
-import types
 from typing import Any
 
 import jax
@@ -87,24 +87,36 @@ def save(tensors: Tensors, cache_dir: pathlib.Path) -> None:
   path.replace(cache_dir / _PARAMS)
 
 
+@dataclasses.dataclass(slots=True)
+class Turn:
+  """What a loop begins its step with, and then what it has made of it."""
+
+  tensors: Tensors | None = None
+  run_tokens: int = 0
+  tokens: int = 0
+  metrics: dict[str, Any] | None = None
+  samples: int = 1
+
+
 class _Arrays(LearnerArrays):
   """A learner's arrays, with the steps of a loop elsewhere."""
 
-  def step(self, command: Step) -> Any:
-    """Readies the loop's `turn`: at its end, the loop writes what it was."""
-    self.turn = types.SimpleNamespace(
-      tensors=self._state, run_tokens=command.run_tokens, samples=1
-    )
+  turn: Turn
+
+  def step(self, command: Step) -> Turn:
+    """Readies the loop's turn."""
+    self.turn.tensors, self.turn.run_tokens = self._state, command.run_tokens
     return self.turn
 
   def prefetch(self, first_sample: int) -> None:
     """The data are the loop's."""
 
-  def finish(self, result: Any) -> float:
+  def finish(self, result: Turn) -> float:
     """Takes the step that the loop has made, once it is computed."""
     self._state = result.tensors
     for tensor in self._state.values():
-      tensor.block_until_ready()
+      if not tensor.is_ready():  # to wait would let other threads go first
+        tensor.block_until_ready()
     return super().finish(result)
 
 
@@ -120,10 +132,13 @@ class OwnCompute(JaxCompute):
 
     super().__init__(config, "", learner, load=load)
     self.facts |= {"processes": 0}  # a replay has none for it
+    self.turn = Turn()
 
   def learner_arrays(self, learner: int, state: Any) -> LearnerArrays:
     """Those of the only life in this process."""
-    return _Arrays(self._config, self._learner(learner), state)
+    arrays = _Arrays(self._config, self._learner(learner), state)
+    arrays.turn = self.turn
+    return arrays
 
   def saver(self, learner: int) -> None:
     """Checkpoints are the loop's affair."""

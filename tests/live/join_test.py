@@ -101,9 +101,10 @@ def test_a_late_one_begins_with_what_the_run_has(trained, caplog):
   assert processes.processes_of(workdir) == {}
 
 
-def test_a_device_without_memory_is_told(trained, monkeypatch):
+@pytest.mark.parametrize("work", ["encode", "finish"])
+def test_a_device_without_memory_is_told(trained, monkeypatch, work):
   workdir, _ = trained
-  monkeypatch.setattr(LearnerArrays, "encode", lambda *_: jnp.zeros(2**45))
+  monkeypatch.setattr(LearnerArrays, work, lambda *_: jnp.zeros(2**45))
   with (
     pytest.raises(MemoryError, match="Use smaller batches, or shard"),
     ddiloco.join(workdir, params(1.0), **SETTINGS) as island,
