@@ -21,6 +21,7 @@ from ddiloco.types import Exit
 PARENT_VARIABLE = "DDILOCO_PARENT_PID"
 STOP_S = 8.0  # for a graceful end; then SIGKILL
 _LOOK_S = 0.05
+_KEEP_S = 0.5  # between looks that take time from a learner
 _FINAL = (Exit.OK, Exit.USER_ERROR, Exit.DAMAGED)  # the next would end alike
 
 
@@ -191,7 +192,7 @@ class OwnSyncer:
     while not self._stop.wait(delay_s):
       child.start(self._journal)
       while (code := child.poll(self._journal)) is None:
-        if self._stop.wait(_LOOK_S):
+        if self._stop.wait(_KEEP_S):
           end_all([child], self._journal, STOP_S)
           return
       if code in _FINAL or child.restarts >= live.restart_limit:

@@ -43,6 +43,7 @@ from ddiloco.types import SECOND_NS, Apply, Refusal, Wait
 DIVERGED = "its parameters are not finite"
 SUPERSEDED = "superseded"  # and by whom
 _DIVERGED_MAX = 3  # answers in a row: one may be a fragment's own trouble
+_COMPILING_MAX = 4  # first steps of a life
 _AT_ONCE_MAX = 32  # answers on their way
 _GAP_MAX = 32  # steps between two attempts, where H is shorter
 
@@ -150,6 +151,8 @@ def _stepped(state: LearnerState, event: StepDone, now_ns: int) -> LearnerState:
   elapsed_ns = now_ns - state.step_started_ns
   # A life's first step compiles; it says nothing about the island's speed.
   step_ns = 0 if state.step == 0 else average(state.step_ns, elapsed_ns)
+  if state.step <= _COMPILING_MAX and 2 * elapsed_ns < step_ns:
+    step_ns = elapsed_ns  # so did the next: rounds would be slow for long
   fragments = [
     replace(view, steps=view.steps + 1, tokens=view.tokens + event.tokens)
     for view in state.fragments

@@ -59,6 +59,13 @@ def test_an_answer_carries_what_the_syncer_must_know():
   assert step == Step(2, STEP_SAMPLES, 0, 0)
 
 
+def test_a_second_step_that_compiles_is_soon_forgotten():
+  learner = Learner(make_rules())
+  for elapsed_ns in (50 * STEP_NS, 50 * STEP_NS, STEP_NS):
+    learner.step(elapsed_ns)
+  assert learner.state.step_ns == STEP_NS
+
+
 def test_a_counted_answer_is_settled_fetched_and_applied():
   learner = near(make_rules())
   learner.step()
