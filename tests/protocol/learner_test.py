@@ -123,6 +123,7 @@ def paced(*, step, trip=0.01, **state):
   learner.gets(24)
   learner.state = replace(
     learner.state,
+    step=9,  # beyond those that may compile
     step_ns=round(step * STEP_NS),
     fastest_ns=STEP_NS,
     trip_ns=round(trip * STEP_NS),

@@ -98,4 +98,5 @@ def test_nothing_piles_up_where_the_store_is_slower_than_every_interval():
   found = {process.name for process in world.processes.values()}
   assert found == {"syncer/1", "learner-0/1", "learner-1/1"}
   for process in world.processes.values():
-    assert sum(map(len, process._lanes.values())) <= 3
+    waiting = [len(queue) - 1 for queue in process._queues.values() if queue]
+    assert sum(waiting) <= 3
