@@ -18,6 +18,8 @@ WORKDIR ?= runs/quickstart
 ARGS ?=
 
 BIN := $(VENV)/bin
+# Three on two cores: tests of live runs wait much of their time.
+PYTEST := "$(BIN)/python" -m pytest -n 3
 # Made last, so an interrupted install leaves none and is taken up again.
 STAMP := $(VENV)/.installed
 
@@ -39,10 +41,13 @@ $(STAMP): setup.py pyproject.toml
 	@echo "Installing into $(VENV): a minute or two, about 1 GB."
 	@"$(PYTHON)" -m venv "$(VENV)"
 	@set -o pipefail; "$(BIN)/python" -m pip install --progress-bar off \
-	  --disable-pip-version-check --editable '.[test]' | \
+	  --disable-pip-version-check --no-compile --editable '.[test]' | \
 	  sed -n -E 's/^(Collecting [^ ]+|Installing collected).*/  \1/p' || { \
 	  echo "The install failed (see above). make takes it up again." >&2; \
 	  exit 1; }
+	@# Compiles what is imported, a small part of what was installed.
+	@PYTHONDONTWRITEBYTECODE= "$(BIN)/python" -c \
+	  'import ddiloco.live.roles, ddiloco.lm.program, launch.local'
 	@touch "$@"
 
 quickstart: $(STAMP)
@@ -54,15 +59,11 @@ quickstart: $(STAMP)
 test soak: export JAX_PLATFORMS := cpu
 test soak: export PJRT_NPROC := 2
 test: $(STAMP)
-	@# 5: of what ARGS selects, none is of this kind.
-	"$(BIN)/python" -m pytest -n 2 --dist loadfile \
-	  -m "not live and not soak$(if $(FAST), and not slow)" $(ARGS) || [ $$? -eq 5 ]
-	$(if $(FAST),@true,"$(BIN)/python" -m pytest -n 2 --dist load \
-	  -m "live and not soak" $(ARGS) || [ $$? -eq 5 ])
+	$(PYTEST) --dist loadfile --no-loadscope-reorder \
+	  -m "not soak$(if $(FAST), and not live and not slow)" $(ARGS)
 
 soak: $(STAMP)
-	"$(BIN)/python" -m pytest -n 2 --dist load -m "soak and not live" $(ARGS)
-	"$(BIN)/python" -m pytest -n 2 --dist load -m "soak and live" $(ARGS)
+	$(PYTEST) --dist worksteal -m soak $(ARGS)
 
 $(VENV)/.docs: $(STAMP)
 	"$(BIN)/python" -m pip install --quiet --disable-pip-version-check \

@@ -9,7 +9,7 @@ from etils import epath
 
 from ddiloco.algo.coders import CODERS
 from ddiloco.engine.learner_arrays import LearnerArrays
-from ddiloco.engine.loading import load_model
+from ddiloco.engine.loading import load_model, make_codec
 from ddiloco.live import island
 from ddiloco.live.checkpoint import Checkpoints, checksums
 from ddiloco.protocol import wire
@@ -18,21 +18,19 @@ from ddiloco.protocol.messages import Contribution
 from tests.lm.tiny import tiny_config
 
 
-def load(path, codec):
-  """A config, and its model on all four devices."""
-  config = tiny_config(
+def config_of(path, codec):
+  """The config of a model on all four devices."""
+  return tiny_config(
     path,
     learners={"devices": (4,), "mesh": (1, 4, 1)},
     codec={"up": codec},
     model={"width": 16, "layers": 1, "hidden": 32},
     sync={"num_fragments": 1, "interval_steps": 4, "blend": 0.5},
   )
-  return config, load_model(config, 0, "")
 
 
-def checkpoint(path, bucket, *, write):
+def checkpoint(state, bucket, *, write):
   """The digest of one in a bucket, to which each process writes its part."""
-  state = load(path, "f32")[1].state
   checkpoints = Checkpoints(epath.Path(bucket))
   if write:
     checkpoints.save(state, {"next_sample": 7}, checksums(state))
@@ -40,9 +38,9 @@ def checkpoint(path, bucket, *, write):
   return wire.sha256(np.asarray(sums).tobytes())
 
 
-def digests(path, codec):
+def digests(config, model):
   """Of two answers in a row, the second with what the first left out."""
-  config, model = load(path, codec)
+  model = model._replace(codec=make_codec(config))
   arrays = LearnerArrays(config, model, model.state)
   fragments = tuple(range(model.layout.num_fragments))
   due = tuple(Contribution(p, 0, 1, 8) for p in fragments)
@@ -66,8 +64,9 @@ if __name__ == "__main__":
   if where:
     joined = island.join(where, int(processes), int(process), 4, 60.0)
   assert jax.device_count() == 4
-  found = {codec: digests(text, codec) for codec in CODERS}
-  found["checkpoint"] = [checkpoint(text, bucket, write=bool(where))]
+  model = load_model(config_of(text, "f32"), 0, "")
+  found = {codec: digests(config_of(text, codec), model) for codec in CODERS}
+  found["checkpoint"] = [checkpoint(model.state, bucket, write=bool(where))]
   print(json.dumps(found))
   if where:
     joined.leave(0)

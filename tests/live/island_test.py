@@ -29,10 +29,8 @@ def free_port():
 def answers(count, bucket):
   """What each of so many processes prints, which have four devices together."""
   where = f"127.0.0.1:{free_port()}" if count > 1 else ""
-  flags = (
-    f"--xla_force_host_platform_device_count={4 // count} "
-    "--xla_backend_optimization_level=0"
-  )
+  flags = environment()["XLA_FLAGS"]
+  flags += f" --xla_force_host_platform_device_count={4 // count}"
   started = [
     subprocess.Popen(
       [sys.executable, "-m", "tests.live.island_bytes"]

@@ -4,12 +4,14 @@ Ray forks to start a node, and the tests' process has threads of JAX. Each line
 of input starts a node (`add`) or kills the one started last (`kill`).
 """
 
+import os
 import sys
 
 from ray.cluster_utils import Cluster
 
 
 def main() -> None:
+  os.environ["RAY_worker_niceness"] = "0"  # else other tests get the cores
   head = {"num_cpus": 4, "include_dashboard": False}
   cluster = Cluster(initialize_head=True, head_node_args=head)
   print(cluster.address, flush=True)

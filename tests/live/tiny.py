@@ -39,6 +39,7 @@ def get_config() -> ml_collections.ConfigDict:
   config.inner.warmup = 100
   config.inner.decay = 10_000
   config.stop.rounds = 30
+  config.live.poll_min_s = 0.01  # Processes that start need the cores.
   config.live.heartbeat_s = 0.2
   config.live.dead_after_s = 5.0
   config.live.restart_backoff_s = 0.1
