@@ -1,16 +1,15 @@
 """Sizes, widths and habits that a reader, or a replay, depends on."""
 
 import ast
-import re
+import subprocess
+import sys
 
 import pytest
 
 from tests.layering_test import ROOT, modules
 
-COLUMNS_MAX = 80
 FUNCTION_LINES_MAX = 70
 PURE = ("ddiloco/types", "ddiloco/config", "ddiloco/algo", "ddiloco/protocol")
-LEFT_OVER = re.compile(r"\b(TODO|FIXME|XXX)\b")
 # Calls that keep the order of what they are given.
 ORDERED = frozenset(["enumerate", "iter", "join", "list", "tuple"])
 
@@ -31,20 +30,9 @@ def is_set(node: ast.AST) -> bool:
   return call_name(node) in ("set", "frozenset")
 
 
-def text_violations(source: str) -> list[str]:
-  """What is wrong with the lines of a file, as `line: why`."""
-  found = []
-  for number, line in enumerate(source.splitlines(), 1):
-    if len(line) > COLUMNS_MAX:
-      found.append(f"{number}: {len(line)} columns, more than {COLUMNS_MAX}")
-    if match := LEFT_OVER.search(line):
-      found.append(f"{number}: {match[0]} is left over")
-  return found
-
-
 def shape_violations(tree: ast.Module) -> list[str]:
-  """Missing module docstring and functions that do not fit a screen."""
-  found = [] if ast.get_docstring(tree) else ["1: no module docstring"]
+  """Functions that do not fit a screen."""
+  found = []
   for node in ast.walk(tree):
     if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
       lines = node.end_lineno - node.lineno + 1
@@ -75,7 +63,7 @@ def order_violations(tree: ast.Module) -> list[str]:
 def violations(path: str, source: str) -> list[str]:
   """Everything untidy in a file, as `line: why`."""
   tree = ast.parse(source)
-  found = text_violations(source) + shape_violations(tree)
+  found = shape_violations(tree)
   if path.startswith(PURE):
     found += order_violations(tree)
   return found
@@ -110,8 +98,6 @@ def test_accepts(path, body):
   "path, body, why",
   [
     ("ddiloco/live/process.py", function(71), "f has 71 lines"),
-    ("ddiloco/live/process.py", "#" * 81, "81 columns"),
-    ("experiments/perf/plot.py", "x = 1  # TODO: y", "TODO is left over"),
     ("ddiloco/algo/merge.py", "for x in set(y):\n  pass", "set"),
     ("ddiloco/config.py", "x = [z for z in frozenset(y)]", "set"),
     ("ddiloco/types.py", "x = list({1, 2})", "set"),
@@ -125,5 +111,8 @@ def test_refuses(path, body, why):
   assert len(found) == 1 and why in found[0]
 
 
-def test_refuses_a_module_without_docstring():
-  assert violations("launch/local.py", "x = 1") == ["1: no module docstring"]
+def test_ruff_finds_nothing():
+  """No long line, no module without a docstring, no note left over."""
+  folders = "ddiloco", "launch", "experiments"
+  check = [sys.executable, "-m", "ruff", "check", "--select=E501,D100,D104,FIX"]
+  assert subprocess.call([*check, *folders], cwd=ROOT) == 0

@@ -22,13 +22,10 @@ from tests.protocol.scenario import (
 GOLDEN = pathlib.Path(__file__).parents[1] / "golden"
 REWRITE = "DDILOCO_REWRITE_GOLDEN"
 ADVICE = f"""
-The {{name}} script is decided differently from {{path}}.
 Old tapes of such runs no longer replay to the same decisions. If that is
-intended, run `{REWRITE}=1 pytest {{test}}`, read the difference with
+intended, run `{REWRITE}=1 pytest {__file__}`, read the difference with
 `git diff`, and say in the change log what is decided differently. If it is
-not, the machine has a fault: the first record that differs is {{index}}:
-  was {{was}}
-  is  {{found}}"""
+not, the machine has a fault."""
 
 
 def learner():
@@ -111,20 +108,4 @@ def test_history_is_the_golden_one(scenario):
     lines = ",\n".join(json.dumps(record) for record in found)
     path.write_text(f"[\n{lines}\n]\n", encoding="utf-8")
   golden = json.loads(path.read_text(encoding="utf-8"))
-  if found == golden:
-    return
-  index = next(
-    (i for i, (a, b) in enumerate(zip(golden, found, strict=False)) if a != b),
-    min(len(golden), len(found)),
-  )
-  pytest.fail(
-    ADVICE.format(
-      name=scenario.__name__,
-      path=path.name,
-      test="tests/protocol/golden_test.py",
-      index=index,
-      was=json.dumps(golden[index : index + 1]),
-      found=json.dumps(found[index : index + 1]),
-    ),
-    pytrace=False,
-  )
+  assert found == golden, ADVICE

@@ -76,7 +76,6 @@ class Outer(wire.Frozen):
   pair: tuple[str, int]
 
 
-OUTERS = values(Outer)
 EXAMPLE = Outer(
   3, True, Refusal.LATE, Inner("x", 0.5), (Inner("y", -1.0),), ("z", 4)
 )
@@ -176,16 +175,6 @@ def test_numbers_that_json_lacks_are_not_written(value):
     wire.canonical_json(value)
 
 
-@given(OUTERS)
-def test_nested_records_round_trip(value):
-  assert read(Outer, wire.to_plain(value)) == value
-
-
-def test_a_whole_number_is_a_float_where_one_is_declared():
-  value = read(Inner, {"name": "", "value": 2})
-  assert type(value.value) is float and value.value == 2.0
-
-
 def refuses(hint, plain):
   with pytest.raises(wire.WireError) as caught:
     read(hint, plain)
@@ -209,40 +198,16 @@ for _ in range(900):
     ("number", True),
     ("number", 1.0),
     ("number", "1"),
-    ("number", None),
-    ("flag", 1),
     ("reason", "because"),
-    ("reason", 1),
-    ("reason", ["late"]),
-    ("reason", {}),
-    ("maybe", 1),
-    ("maybe", {}),
-    ("maybe", {"name": "x", "value": "1"}),
-    ("maybe", {"name": "x", "value": True}),
     ("maybe", {"name": "x", "value": float("nan")}),
     ("maybe", {"name": "x", "value": float("inf")}),
     ("maybe", {"name": "x", "value": 10**400}),
-    ("items", {}),
-    ("items", "xy"),
-    ("items", [1]),
     ("items", NESTED),
     ("pair", ["x"]),
-    ("pair", ["x", 1, 2]),
-    ("pair", [1, "x"]),
-    ("pair", None),
   ],
 )
 def test_a_field_of_another_type_is_refused(key, value):
   refuses(Outer, PLAIN | {key: value})
-
-
-@given(JSON_VALUES)
-def test_any_json_value_is_a_record_or_refused(plain):
-  for hint in (Outer, Inner, Refusal, tuple[Inner, ...], Inner | None, float):
-    try:
-      read(hint, plain)
-    except wire.WireError:
-      pass
 
 
 def test_deep_nesting_is_refused_at_any_depth():

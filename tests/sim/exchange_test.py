@@ -7,8 +7,6 @@ from ddiloco.sim.clock import Heap, stream
 from ddiloco.sim.exchange import ALL, SimExchange, Weather
 from ddiloco.types import SECOND_NS
 
-MS = 1_000_000
-
 
 class Store:
   """An exchange, and a way to ask it something and wait."""
