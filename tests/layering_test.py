@@ -39,7 +39,7 @@ ARRAYS = frozenset(["jax", "numpy", "optax"])
 PURE = {
   "ddiloco": frozenset(),  # Every import of any layer runs it.
   "types": PURE_STDLIB,
-  "config": PURE_STDLIB | {"msgspec"},
+  "config": PURE_STDLIB,
   "protocol": PURE_STDLIB | {"msgspec", "xxhash"},  # as pure as json, hashlib
   "algo": PURE_STDLIB | ARRAYS,
 }

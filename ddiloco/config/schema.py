@@ -12,8 +12,6 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import Any, Literal
 
-import msgspec
-
 from ddiloco.config.codecs import NAMES, NONE, USERS
 from ddiloco.types import SECOND_NS, Anchor, Apply, Wait
 
@@ -610,7 +608,7 @@ class Config:
 
   def to_dict(self) -> dict[str, Any]:
     """Plain JSON values, the inverse of `from_dict`."""
-    return json.loads(json.dumps(msgspec.to_builtins(self)))
+    return json.loads(json.dumps(self, default=_by_name))
 
   @property
   def quorum(self) -> int:
@@ -622,6 +620,10 @@ class Config:
     """SHA-256 of the canonical JSON of this config."""
     text = json.dumps(self.to_dict(), sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()
+
+
+def _by_name(group: Any) -> dict[str, Any]:
+  return {x.name: getattr(group, x.name) for x in dataclasses.fields(group)}
 
 
 def with_threads(config: Config, threads: int) -> Config:

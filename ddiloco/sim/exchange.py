@@ -233,9 +233,7 @@ class SimExchange:
   def _arrive(self, operation: _Operation, trouble: str) -> Any:
     call, tries = operation.call, operation.tries
     method, key = call.method, call.args[0]
-    full = (
-      self._faults and method in _WRITES and self._hit("full", operation.actor)
-    )
+    full = method in _WRITES and self._hit("full", operation.actor)
     if full or trouble == "refused":
       if method == "put" and self._rng.random() < self.weather.torn:
         self._tear(*call.args)

@@ -324,7 +324,7 @@ class World:
 
     class TellingTape(TapeWriter):
       def record(self, now_ns: int, event: Any, commands: Any) -> None:
-        TapeWriter.record(self, now_ns, event, commands)
+        super().record(now_ns, event, commands)
         world.audit.told(process.life.actor.state, event)
         if world._logs:
           record = tape.Record(len(process.log), now_ns, event, commands)
