@@ -37,7 +37,6 @@ SYNCER = "syncer"
 RIVAL = "rival"  # a second syncer; it does not come back
 KILLED = "killed"
 RESTART_NS = SECOND_NS  # from a death to the next start, unless told
-_ACTIONS_MAX = 100  # to an event, on average; else nobody gets anywhere
 _TOLD_EVENTS = 8  # the last ones of every life
 _TOLD_LETTERS = 400  # of one of them
 _SILENT = logging.getLogger("ddiloco.sim.lives")  # what lives say is for users
@@ -117,13 +116,16 @@ class World:
 
   def run(self, until: Callable[[], bool], *, events_max: int) -> bool:
     """Runs until `until()`; False if the events were spent before."""
-    limit, step = self.events + events_max, self.heap.step
-    for _ in range(_ACTIONS_MAX * events_max):
-      if until():
-        return True
-      if not step() or self.events >= limit:
-        break
-    return False
+    limit = self.events + events_max
+    idle = 0
+    while not until():
+      count = self.events
+      if not self.heap.step():
+        return False
+      idle = 0 if self.events > count else idle + 1
+      if self.events >= limit or idle > 100 * events_max:
+        return False
+    return True
 
   @property
   def commits(self) -> dict[int, Commit]:
