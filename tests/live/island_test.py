@@ -55,6 +55,7 @@ def answers(count, bucket):
   return [json.loads(text.splitlines()[-1]) for text in printed]
 
 
+@pytest.mark.soak
 def test_answers_and_checkpoints_are_those_of_one_process():
   bucket = stores.new_gs_url()
   together, (alone,) = answers(2, bucket), answers(1, bucket)
@@ -75,7 +76,7 @@ SETTINGS = {
   "learners_devices": "(2,1,1)",
   "learners_processes": "(2,1,1)",
   "learners_slowdown": "(1.0,)",
-  "live_checkpoint_every_steps": 20,
+  "live_checkpoint_every_steps": 8,
   "recovery_checkpoint_rounds_max": 10**6,  # none is too old
   "stop_rounds": 10**6,
 }

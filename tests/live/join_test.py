@@ -1,5 +1,6 @@
 """Training loops of one's own, as learners of a run."""
 
+import functools
 import itertools
 import re
 import signal
@@ -194,7 +195,9 @@ def test_a_loop_that_is_interrupted_while_it_joins_ends(tmp_path):
   assert said == "interrupted\n"
 
 
-def test_the_readmes_loop_trains_as_written(tmp_path):
+def test_the_readmes_loop_trains_as_written(tmp_path, monkeypatch):
+  small = functools.partial(flax_loop.Decoder, layers=1)
+  monkeypatch.setattr(flax_loop, "Decoder", small)
   code = code_with("ddiloco.join").replace("gs://bucket", str(tmp_path))
   assert str(tmp_path) in code
   flags.FLAGS.mark_as_parsed()

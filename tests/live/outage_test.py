@@ -67,7 +67,7 @@ def test_an_outage_far_beyond_the_deadline_costs_no_process(tmp_path):
   lives = {actor: len(lives) for actor, lives in evidence.lives.items()}
   assert lives == {"syncer": 1, "learner-0": 1, "learner-1": 1}
   for actor in ("learner-0", "learner-1"):
-    # Some 20 ms a step; the machine may be busy.
+    # Some 50 ms a step; the machine may be busy.
     assert evidence.steps_between(actor, begin_ns, end_ns) > 20
   # Answers of before, and of during, the outage were not in vain.
   ledger = evidence.summary["ledger"]["total"]

@@ -1,4 +1,4 @@
-"""What learners of live tests train: steps of some 10 ms, mostly of sleep.
+"""What learners of live tests train: steps of some 50 ms, mostly of sleep.
 
 Processes that start need the cores, and importing a language model takes longer
 than all that these tests ask of one.
@@ -26,10 +26,10 @@ class Moment:
 
 
 class Sleepy(Evaluated):
-  """A step is computed once 10 ms have passed."""
+  """A step is computed once 50 ms have passed."""
 
   def step(self, state: Any, batch: Any, clock: int) -> tuple[Any, dict]:
-    moment = Moment(time.monotonic() + 0.01)
+    moment = Moment(time.monotonic() + 0.05)
     state, metrics = super().step(state, batch, clock)
     return state, {**metrics, "pace": moment}
 

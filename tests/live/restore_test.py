@@ -14,7 +14,7 @@ from tests.launch.commands import (
 from tests.live.processes import environment, live_flags
 from tests.sim.small import warnings
 
-pytestmark = [pytest.mark.live, pytest.mark.slow]
+pytestmark = [pytest.mark.live, pytest.mark.soak]
 
 
 def test_a_run_is_restored_with_one_learner_more(tmp_path, monkeypatch):

@@ -52,7 +52,7 @@ class Sharded:
 
   def step(self, state: Any, batch: np.ndarray, clock: int) -> tuple[Any, dict]:
     del batch, clock
-    time.sleep(0.02)  # as if it had much to do
+    time.sleep(0.05)  # as if it had much to do
     return self._shrink(state), {}
 
 

@@ -17,7 +17,7 @@ def get_config() -> ml_collections.ConfigDict:
     "processes": (1,),
     "mesh": (-1, 1, 1),
     "batch_size": (2,),
-    "slowdown": (4.0,),  # A round takes some 10 ms then, not 2.
+    "slowdown": (10.0,),  # A round takes some 25 ms then, not 2.
     "threads": 1,
     "global_batch": 0,
   }

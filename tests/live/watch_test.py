@@ -21,7 +21,6 @@ def test_a_run_that_loses_a_learner_and_ends(tmp_path):
       stop_rounds=100_000,
       sync_quorum_min=1,
       live_dead_after_s=2.0,
-      learners_slowdown="(5.0,)",  # steps take longer than the store
     )
     run = commands.start("local", *flags, workdir=workdir)
     status = "status", f"--exchange={workdir / 'exchange'}"
