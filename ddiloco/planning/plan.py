@@ -31,8 +31,8 @@ _BF16_BITS = 16  # of a gradient's number between data-parallel sites
 _HOURS = 24 * 90  # of failures: an island of 64 chips fails every few days
 _SEEDS = range(10)
 # What a core takes for each value of an answer, and for each parameter of the
-# outer step: estimates, which experiments.perf.scale compares with its fit.
-VALUE_NS, STEP_NS = 0.6, 8.0
+# outer step: as experiments.perf.scale has fitted them, rounded.
+VALUE_NS, STEP_NS = 0.7, 6.0
 # One-way delays of a round, one after the other (docs/protocol.md, "Distance"),
 # and of the syncer's between two commits, as simulated.
 _ISLAND_LATENCIES = 8
