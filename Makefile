@@ -1,6 +1,6 @@
 # make quickstart   set up .venv, then train three learners and kill one of them
 # make test         set up .venv, then run the tests
-# make soak         and those that look for what seldom happens
+# make soak         and those that take minutes, or look for what seldom happens
 # make docs         build the site, site/index.html, and check its links
 # make lint         check style and formatting
 # make clean        remove .venv and caches, never runs/
@@ -41,13 +41,10 @@ $(STAMP): setup.py pyproject.toml
 	@echo "Installing into $(VENV): a minute or two, about 1 GB."
 	@"$(PYTHON)" -m venv "$(VENV)"
 	@set -o pipefail; "$(BIN)/python" -m pip install --progress-bar off \
-	  --disable-pip-version-check --no-compile --editable '.[test]' | \
+	  --disable-pip-version-check --editable '.[test]' | \
 	  sed -n -E 's/^(Collecting [^ ]+|Installing collected).*/  \1/p' || { \
 	  echo "The install failed (see above). make takes it up again." >&2; \
 	  exit 1; }
-	@# Compiles what is imported, a small part of what was installed.
-	@PYTHONDONTWRITEBYTECODE= "$(BIN)/python" -c \
-	  'import ddiloco.live.roles, ddiloco.lm.program, launch.local'
 	@touch "$@"
 
 quickstart: $(STAMP)
