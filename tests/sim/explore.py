@@ -21,6 +21,8 @@ same: see `small_world`.
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from ddiloco.protocol import learner, syncer
 from ddiloco.protocol.invariants import InvariantError
 from ddiloco.protocol.keys import AnswerId
@@ -67,14 +69,16 @@ def explore(
     following = []
     for world in level:
       ended += explorer.ended(world)
-      for index, choice in enumerate(explorer.choices(world)):
+      for index, (happen, *about) in enumerate(explorer.choices(world)):
         try:
-          after = explorer.after(choice)
+          after = happen(*about)
         except AssertionError as error:
           way = explorer.way(came_from, world, index)
           raise InvariantError(f"{error}\nThe way there:\n{way}") from error
         transitions += 1
-        if after not in came_from:
+        if after in came_from:
+          continue  # as most are, with nothing to forget
+        if (after := explorer.happen.forget(after)) not in came_from:
           came_from[after] = world, index
           following.append(after)
     level = following
@@ -96,11 +100,6 @@ class _Explorer:
     commit = self.happen.newest(world)
     return self._rules.ended(commit.round, commit.tokens)
 
-  def after(self, choice: _Choice) -> World:
-    """The world after one of its choices."""
-    happen, *args = choice
-    return self.happen.forget(happen(*args))
-
   def way(self, came_from: _Origins, world: World, index: int) -> str:
     """What has happened from the first world to this choice, line by line."""
     lines: list[str] = []
@@ -121,7 +120,7 @@ class _Explorer:
       yield from self._learner_choices(world, m)
     for number in sorted(world.pending):
       kind, *about = self._values[number]
-      rest = world._replace(pending=world.pending - {number})
+      rest = replace(world, pending=world.pending - {number})
       yield getattr(self.happen, kind), rest, *about
 
   def _learner_choices(self, world: World, m: int) -> Iterator[_Choice]:
@@ -156,7 +155,7 @@ class _Explorer:
     if syncer.wake_ns(state, NOW_NS, self._rules) is not None:
       yield happen.tell_syncer, world, Tick(), LATER_NS
       first = self._numbers.of(small_world.only_first_timer(state))
-      yield happen.tell_syncer, world._replace(syncer=first), Tick(), LATER_NS
+      yield happen.tell_syncer, replace(world, syncer=first), Tick(), LATER_NS
     if world.crashes:
       yield happen.crash_syncer, world
 

@@ -6,8 +6,11 @@ under way until they arrive, checks take their time, merges and sweeps happen
 at once.
 """
 
-from collections.abc import Iterable
-from typing import Any, NamedTuple
+import functools
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
 
 from ddiloco.protocol.invariants import InvariantError
 from ddiloco.protocol.keys import AnswerId
@@ -39,7 +42,7 @@ from tests.sim.small_world import LATER_NS, NOW_NS, STEP_NS
 _RESTING = "resting"  # a learner in a step that takes for ever
 
 
-class World(NamedTuple):
+class World(msgspec.Struct, frozen=True, gc=False):
   """One state; actors, headers, commits and operations are numbers."""
 
   syncer: int
@@ -63,7 +66,9 @@ class Happenings:
     self._rules, self._values = rules, numbers.values
     self.actors = small_world.Actors(rules, numbers)
     self._number = numbers.of
-    self._sets: dict[frozenset[Any], frozenset[Any]] = {}
+    # One object for all equal sets: there are few of them, in many worlds.
+    self._shared = functools.cache(lambda items: items)
+    self._after = functools.cache(self._after)
     self._down, self._resting = numbers.of(None), numbers.of(_RESTING)
 
   def first(self, learners: int, crashes: int, steps_max: int) -> World:
@@ -103,7 +108,7 @@ class Happenings:
       versions=commit.versions,
       next_sample=0,
     )
-    world = world._replace(lives=_changed(world.lives, m, n))
+    world = replace(world, lives=_changed(world.lives, m, n))
     return self.tell_learner(world, m, event)
 
   def step_learner(self, world: World, m: int) -> World:
@@ -114,11 +119,12 @@ class Happenings:
     gap = self._rules.schedule.next_round(state.seen) - state.seen
     now_ns = LATER_NS if late else NOW_NS + gap * STEP_NS
     event = StepDone(state.step + 1, 1, 0, 0.0, 0)
-    return self.tell_learner(world._replace(steps_left=left), m, event, now_ns)
+    return self.tell_learner(replace(world, steps_left=left), m, event, now_ns)
 
   def crash_learner(self, world: World, m: int) -> World:
     """A life ends; what it was writing may still arrive."""
-    return world._replace(
+    return replace(
+      world,
       learners=_changed(world.learners, m, self._down),
       crashes=world.crashes - 1,
     )
@@ -130,7 +136,8 @@ class Happenings:
     for p, ref in enumerate(commit.fragments):
       before = self._rules.schedule.version_before(p, ref.version)
       keep |= {(ref.version, p), (before, p)}
-    world = self._without_syncer(world)._replace(
+    world = replace(
+      self._without_syncer(world),
       # As the plane's `sweep_all` does.
       objects=frozenset(
         (version, p, n)
@@ -144,10 +151,11 @@ class Happenings:
 
   def crash_syncer(self, world: World) -> World:
     """A life ends; the commit it was creating may still arrive."""
-    return self._without_syncer(world)._replace(crashes=world.crashes - 1)
+    return replace(self._without_syncer(world), crashes=world.crashes - 1)
 
   def _without_syncer(self, world: World) -> World:
-    return world._replace(
+    return replace(
+      world,
       syncer=self._down,
       held=frozenset(),
       pending=frozenset(
@@ -160,7 +168,7 @@ class Happenings:
   def publish(self, world: World, number: int) -> World:
     """An answer becomes visible, and its writer knows."""
     header = self._values[number]
-    world = world._replace(headers=world.headers | {number})
+    world = replace(world, headers=world.headers | {number})
     if not self._writes(world, header):
       return world
     event = AnswerWritten(header.round, header.attempt)
@@ -177,7 +185,7 @@ class Happenings:
   def check(self, world: World, *key: int) -> World:
     """An answer is found to be sound."""
     norms = (1,) * len(self._rules.schedule.fragments(key[0]))
-    world = world._replace(held=world.held | {key})
+    world = replace(world, held=world.held | {key})
     return self.tell_syncer(world, AnswerChecked(AnswerId(*key), None, norms))
 
   def _merge(self, world: World, command: Merge) -> World:
@@ -186,7 +194,7 @@ class Happenings:
       _require(AnswerId.of(t, item) in world.held, f"{item} of {t} is held")
     due = self._rules.schedule.fragments(t)
     stored = {(t, p, epoch) for p in due}
-    world = world._replace(objects=world.objects | stored)
+    world = replace(world, objects=world.objects | stored)
     state = fragment_state(t, epoch)
     return self.tell_syncer(world, Merged(t, (state,) * len(due)))
 
@@ -196,7 +204,7 @@ class Happenings:
     won = commit.round > self.newest(world).round
     if won:
       self._check_commit(world, commit)
-      world = world._replace(commits=(*world.commits, number))
+      world = replace(world, commits=(*world.commits, number))
     if not self._writes(world, commit):
       return world
     digest = small_world.digest(commit)
@@ -217,7 +225,8 @@ class Happenings:
           f"learner {m} settles what commit {event.round} counts: {command}",
         )
     actor = done.actor if world.steps_left[m] else self._resting
-    return world._replace(
+    return replace(
+      world,
       learners=_changed(world.learners, m, actor),
       pending=world.pending | done.operations,
     )
@@ -227,18 +236,18 @@ class Happenings:
   ) -> World:
     """The machine's transition, and what it asks for."""
     done = self.actors.step(world.syncer, now_ns, event)
-    world = world._replace(
-      syncer=done.actor, pending=world.pending | done.operations
+    world = replace(
+      world, syncer=done.actor, pending=world.pending | done.operations
     )
     for command in done.commands:
       match command:
         case Drop():
-          world = world._replace(held=world.held - {command.key})
+          world = replace(world, held=world.held - {command.key})
         case Merge():
           world = self._merge(world, command)
         case Sweep():
           objects = [o for o in world.objects if o[:2] not in command.states]
-          world = world._replace(objects=frozenset(objects))
+          world = replace(world, objects=frozenset(objects))
     return world
 
   # --- What must hold for the whole -----------------------------------------
@@ -290,22 +299,20 @@ class Happenings:
     for number in world.learners:
       if steps(values[number]):
         oldest = min(oldest, values[number].seen)
-    commits = [x for x in world.commits if values[x].round > oldest]
-    headers = [x for x in world.headers if values[x].round > closed]
     pending = [x for x in world.pending if self._matters(world, x, newest)]
     held = [key for key in world.held if key[0] > closed]
-    return world._replace(
-      held=self._shared(held),
-      commits=tuple(commits) or world.commits[-1:],
-      headers=self._shared(headers),
+    return replace(
+      world,
+      held=self._shared(frozenset(held)),
+      commits=self._after(world.commits, oldest) or world.commits[-1:],
+      headers=self._after(world.headers, closed),
       objects=self._shared(world.objects),
-      pending=self._shared(pending),
+      pending=self._shared(frozenset(pending)),
     )
 
-  def _shared(self, items: Iterable[Any]) -> frozenset[Any]:
-    """One object for all equal sets: there are few of them, in many worlds."""
-    items = frozenset(items)
-    return self._sets.setdefault(items, items)
+  def _after(self, numbers: Any, t: int) -> Any:
+    """Those records of a tuple or set that are of later rounds than t."""
+    return type(numbers)(x for x in numbers if self._values[x].round > t)
 
   def _matters(self, world: World, operation: int, newest: int) -> bool:
     """Whether an operation still changes anything."""

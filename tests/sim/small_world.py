@@ -10,6 +10,7 @@ come can tell them apart. Kept out of them, or at one fixed value, are
 """
 
 import dataclasses
+import functools
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -177,16 +178,10 @@ class Actors:
   def __init__(self, rules: Rules, numbers: Numbers):
     """Takes the run's rules, and the numbers of all values."""
     self._rules, self._numbers = rules, numbers
-    self._known: dict[tuple[int, int, Any], Transition] = {}
+    self.step = functools.cache(self.step)
 
   def step(self, actor: int, now_ns: int, event: Any) -> Transition:
     """What an actor makes of an event; that of `None` is a start."""
-    given = actor, now_ns, event
-    if given not in self._known:
-      self._known[given] = self._make(*given)
-    return self._known[given]
-
-  def _make(self, actor: int, now_ns: int, event: Any) -> Transition:
     before, rules = self._numbers.values[actor], self._rules
     learner = isinstance(event, Joined) or isinstance(before, LearnerState)
     machine = learner_machine if learner else syncer_machine
