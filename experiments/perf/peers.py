@@ -11,8 +11,11 @@ stretch a learner is killed, then whoever merges.
 What cannot be compared: torchft has no syncer, and its bytes are all that
 crosses the loopback, the others' the bodies of learners' requests. With drjax
 all learners are one process, which sends nothing and dies as a whole. Counts of
-steps are good to one more or less. The published run is from before a loop's
-step ended in its own thread, which holds it for less time.
+steps are good to one more or less. Two of three of our steps answer or apply;
+gradientmail syncs less often, so more of its steps have nothing to do. The
+published run had other work beside it, at the lowest priority. In an earlier
+one gradientmail was ahead in its 99th percentile and for each sync (2.1 and 2.4
+ms), and after the syncer's death.
 """
 
 import collections
