@@ -198,6 +198,7 @@ def test_a_loop_that_is_interrupted_while_it_joins_ends(tmp_path):
 def test_the_readmes_loop_trains_as_written(tmp_path, monkeypatch):
   small = functools.partial(flax_loop.Decoder, layers=1)
   monkeypatch.setattr(flax_loop, "Decoder", small)
+  monkeypatch.setattr(flax_loop, "LENGTH", 16)
   code = code_with("ddiloco.join").replace("gs://bucket", str(tmp_path))
   assert str(tmp_path) in code
   flags.FLAGS.mark_as_parsed()
