@@ -34,8 +34,8 @@ STUDY = Study(
   },
   baseline={"quorum": _ALL},
   claims=[
-    Claim("goodput", {"quorum": _ALL}, what="goodput", below=0.9),
-    Claim("goodput", {"quorum": _GRACE}, what="goodput", above=0.95),
+    Claim(f"{_ALL}: goodput", {"quorum": _ALL}, what="goodput", below=0.9),
+    Claim(f"{_GRACE}: goodput", {"quorum": _GRACE}, what="goodput", above=0.95),
     loss_over("quorum", _ONE, _ALL, above=1),
     loss_over("quorum", _GRACE, _ALL, below=1),
   ],

@@ -4,10 +4,14 @@ Parity's model and 6 M tokens. Adam's means (b1 = 0.8, b2 = 0.99) help both
 kinds alike. Half of the gap comes from how a step is divided: with a low inner
 rate, made up for by the outer rate and momentum, that goes. (That run also has
 RDA by row, worth 0.25% in open_questions.) Overwritten steps are no cause here,
-and still shorter steps with half the interval bring nothing more.
+and still shorter steps with half the interval bring nothing more. A long
+warm-up, to a higher peak and with a higher end, helps the learners alone; tuned
+has three seeds of it.
 
-Data-parallel training has the best and lowest of three rates (inner_rate). Each
-run was chosen after those before it, by the loss that is shown here.
+Data-parallel training is better at 2e-3 than at 1.2e-3, and than at 4e-3 with
+the usual means (inner_rate); 3e-3 was not tried. Each run was chosen after
+those before it, by the loss that is shown here. Six more, none of them the
+best, were not kept: four of learners, two data-parallel.
 """
 
 from experiments.study import Study, loss_over
@@ -21,8 +25,11 @@ _SHORT = _MEANS | {
   "merge.rda_scope": "row",
 }
 _KEPT = _SHORT | {"sync.keep_progress": True}
+_SLOW = {"inner.learning_rate": 1.2e-3}
 _OFTEN = {"sync.interval_steps": 12, "sync.num_fragments": 12}
-_OFTEN |= {"inner.learning_rate": 1.2e-3, "outer.momentum": 0.8}
+_OFTEN |= _SLOW | {"outer.momentum": 0.8}
+_WARM = {"inner.warmup": 1_000_000, "inner.final_fraction": 0.15}
+_WARM |= {"inner.learning_rate": 2e-3}
 _BEST = "data-parallel, other means"
 
 STUDY = Study(
@@ -32,18 +39,21 @@ STUDY = Study(
       "data-parallel": _ALONE,
       "data-parallel, b1 = 0.6": _ALONE | {"inner.b1": 0.6},
       _BEST: _ALONE | _MEANS,
+      "data-parallel, short steps": _ALONE | _MEANS | _SLOW,
+      "data-parallel, long warm-up": _ALONE | _MEANS | _WARM,
       "as in parity": {},
       "b1 = 0.6": {"inner.b1": 0.6},
       "other means": _MEANS,
       "short steps": _SHORT,
       "short steps, all kept": _KEPT,
       "shorter, H = 12": _KEPT | _OFTEN,
+      "long warm-up": _SHORT | _WARM,
     }
   },
   baseline={"what": _BEST},
   claims=[
     loss_over("what", what, _BEST, below=1)
-    for what in ("short steps", "shorter, H = 12")
+    for what in ("short steps", "shorter, H = 12", "long warm-up")
   ],
   tokens=(6_000_000,),
   seeds=1,
