@@ -255,7 +255,8 @@ def index() -> str:
     "# Every claim that was tested\n\n"
     f"Of {len(states)}: {', '.join(counts)}. A claim is within noise where its "
     "95% interval has\nthe bound inside it. `python -m experiments.run --list` "
-    "shows the same.\n\n"
+    "shows the same.\nWith one seed there is none, and a verdict may be noise."
+    "\n\n"
     + table(
       ["study", "paper", "claim", "measured", "", "minutes of a core"], rows
     )

@@ -1,8 +1,9 @@
 """Why are four learners behind data-parallel training?
 
-Each run changes one suspect: the outer optimizer, the steps that commits
+The runs try these suspects: the outer optimizer, the steps that commits
 overwrite, H, or the inner optimizer, which data-parallel training then has too.
 Adam's momentum matters most at this size, but not at parity's (tuning).
+With momentum 0.8 the outer rate is 0.4; 0.7 with the average, 0.3 with H = 6.
 """
 
 from experiments.studies import DECOUPLED, TINY

@@ -2,7 +2,7 @@
 
 Every parameter is synced once in H steps: traffic falls in proportion to it.
 
-What this costs is less than half with four times the tokens (longer).
+With four times the tokens H = 48 costs 0.7%, not 1.5% (longer; one seed).
 """
 
 from experiments.studies import DECOUPLED, TINY

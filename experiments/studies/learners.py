@@ -4,6 +4,10 @@ All at equal tokens. Where they share a batch nobody is faster: what falls is
 what one failure takes away, what rises is traffic. With batches of their own,
 16 are 14 times as fast as one (see time), but make 127 steps instead of 1,954,
 which is far too few.
+
+Unlike in the paper, the loss rises with every doubling. That longer runs lessen
+this was shown for four alone (token_budget). The inner rate is parity's, and
+was not tuned for this model.
 """
 
 from experiments.studies import DECOUPLED, TINY

@@ -2,6 +2,9 @@
 
 Each is one key away from the run as it is. Muon is compared with data-parallel
 training that has it, too; its rate is AdamW's, and was not tuned.
+
+Longer mean squares (`inner.b2`) and RDA by row help, and are options. Whether
+b2 should follow the number of learners is open: only eight were tried here.
 """
 
 from experiments.studies import DECOUPLED, TINY

@@ -3,7 +3,7 @@
 Four learners apply what came of their outer gradients tau steps after they
 were measured, however soon it is there.
 
-What this costs is less than half with four times the tokens (longer).
+With four times the tokens tau = 5 costs 0.8%, not 2.0% (longer; one seed).
 """
 
 from experiments.studies import DECOUPLED, TINY

@@ -6,7 +6,7 @@ make fewer steps, too, which alone costs so small a model some quality. At equal
 steps they train on more tokens; the others need a while to join, so these
 runs make somewhat more steps, too (see rounds), which flatters them.
 
-What this costs is less than half with four times the tokens (longer).
+With four times the tokens growing to 8 costs 2.2%, not 4.7% (longer; one seed).
 """
 
 from experiments.studies import DECOUPLED, TINY

@@ -1,6 +1,7 @@
 """Does the distance to data-parallel training shrink in longer runs?
 
-A model of 0.1 M parameters, for 2.5 to 40 tokens a parameter.
+A model of 0.1 M parameters, for 2.5 to 40 tokens a parameter. The gap is 3.3,
+4.7 and 1.4%, the last within noise of 0. Longer runs were not tried.
 """
 
 from experiments.studies import KINDS, TINY

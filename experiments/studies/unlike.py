@@ -4,8 +4,8 @@ The model of parity, trained on eight clusters of participation. Tokens a round
 differ between them, so that not all losses can be compared.
 
 Until learners answered as late as they can and rounds waited for them, 12 to
-65% of the work was lost, and losses were higher by 0.0 to 3.1%, the more so the
-more was lost ([numbers](unlike_before.json)).
+65% of the work was lost, and losses were higher by 0.0 to 3.1%, most where
+most was lost ([numbers](unlike_before.json)).
 """
 
 from experiments.studies.participation import ROWS
