@@ -13,9 +13,8 @@ from ddiloco.live import console as console_lib
 from ddiloco.live.children import Child
 from ddiloco.live.console import Progress
 from ddiloco.live.monitor import View
-from ddiloco.protocol import messages
 from ddiloco.protocol.messages import Member
-from tests.live.monitor_test import Store
+from tests.live.monitor_test import make_commit
 from tests.live.processes import fill, small_disk
 from tests.lm.tiny import tiny_config
 
@@ -45,13 +44,6 @@ def config(**stop):
   return tiny_config("x", stop=stop, sync={"quorum_min": 2})
 
 
-def view_of(t, **fields):
-  store = Store()
-  store.commit(t)
-  (data,) = store.values()
-  return View(commit=messages.decode(messages.Commit, data), **fields)
-
-
 def running(child, ready=True):
   child.process = object()
   child.ready = ready
@@ -62,7 +54,7 @@ def quiet(clock, progress, capsys):
   """Tells what is said of rounds that have not closed for so long."""
 
   def quiet(seconds, **view):
-    view = view_of(7, commit_s=clock[0], **view)
+    view = View(commit=make_commit(7), commit_s=clock[0], **view)
     clock[0] += seconds
     progress.update(view)
     _, _, told = capsys.readouterr().err.partition("learners merged")
@@ -75,7 +67,7 @@ def test_plain_lines_come_every_few_seconds(clock, progress, capsys):
   with progress:
     for _ in range(100):
       clock[0] += 0.5
-      progress.update(view_of(7, commit_s=clock[0]))
+      progress.update(View(commit=make_commit(7), commit_s=clock[0]))
     progress.say("learner 1 [bold]failed[/bold] in /tmp/[x]")
   *lines, said = capsys.readouterr().err.splitlines()
   assert len(lines) == 10
@@ -208,7 +200,7 @@ def test_a_full_disk_is_named(clock, children, progress, capsys, tmp_path):
   tmp_path.rmdir()
   with small_disk(tmp_path, "2m"):
     fill(tmp_path / "filler")
-    view = view_of(7, commit_s=clock[0])
+    view = View(commit=make_commit(7), commit_s=clock[0])
     clock[0] += 30
     progress.update(view)
   assert capsys.readouterr().err.endswith(
@@ -243,7 +235,9 @@ def test_a_terminal_has_a_table_and_keeps_messages(children, screen, tmp_path):
     for i in (0, 5, 6, 7)
   }
   beat_s = {0: now_s, 5: now_s, 6: now_s - 1000, 7: now_s}
-  view = view_of(7, commit_s=now_s, members=members, beat_s=beat_s)
+  view = View(
+    commit=make_commit(7), commit_s=now_s, members=members, beat_s=beat_s
+  )
   with pytest.raises(ZeroDivisionError):
     with Progress(config(), children, tmp_path) as progress:
       progress.update(view)

@@ -9,7 +9,7 @@ from ddiloco.live import free_number
 from ddiloco.live.workdir import open_exchange
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol.messages import Genesis, Member
-from tests.live.monitor_test import Store
+from tests.live.monitor_test import make_commit, make_member
 from tests.lm.tiny import tiny_config
 
 CONFIG = tiny_config("x")  # two learners are planned, and there are four shards
@@ -24,10 +24,9 @@ def url(tmp_path):
     layout="",
     code_version="",
   )
-  store = Store()
-  store.commit(0, genesis=genesis)
+  first = make_commit(0, genesis=genesis)
   url = str(tmp_path / "exchange")
-  open_exchange(url).put(keys.commit(0), store[keys.commit(0)])
+  open_exchange(url).put(keys.commit(0), messages.encode(first))
   return url
 
 
@@ -40,10 +39,8 @@ def claim(url, config=CONFIG):
 
 
 def life(exchange, learner, incarnation, left=False):
-  store = Store()
-  store.member(learner, incarnation, left=left)
-  ((key, data),) = store.items()
-  exchange.put(key, data)
+  member = make_member(learner, incarnation, left=left)
+  exchange.put(keys.member(learner, incarnation), messages.encode(member))
 
 
 def test_it_takes_the_smallest_that_nobody_has_had_or_is_planned_for(url):

@@ -1,12 +1,13 @@
 """The onlooker's view of a run, whatever has happened to the run's objects."""
 
 import socket
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
 
 from ddiloco.config import LiveConfig
-from ddiloco.engine.ports import ExchangeError, Item
+from ddiloco.engine.ports import ExchangeError
 from ddiloco.live import monitor as monitor_lib
 from ddiloco.live.monitor import Monitor
 from ddiloco.protocol import keys, messages
@@ -14,36 +15,31 @@ from ddiloco.protocol.messages import Commit, Lease, Member
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.wire import Unauthentic
 from tests.lm.tiny import tiny_config
+from tests.sim.small import MemoryStore
 
 SYNC = {"num_fragments": 2, "interval_steps": 4, "overlap_steps": 2}
 CONFIG = tiny_config("x", sync=SYNC)  # rounds 2, 4, 6 …
 
 
-class Store(dict):
-  """As much of an exchange as a reader needs; `away` makes it fail."""
+def make_commit(t, **fields):
+  return Commit("run", t, 1, "", fragments=(), tokens=100 * t, **fields)
 
-  away = False
 
-  def get(self, key):
-    if self.away:
-      raise ExchangeError("away")
-    return Item(self[key], b"1") if key in self else None
+def make_member(learner, incarnation, beat=1, left=False, steps=9, **fields):
+  member = Member(
+    "run", learner, incarnation, "n", "host", 7, beat, 0, steps, 0, 0, left
+  )
+  return replace(member, **fields)
 
-  def list(self, prefix):
-    if self.away:
-      raise ExchangeError("away")
-    return sorted(key for key in self if key.startswith(prefix))
 
-  def commit(self, t, **fields):
-    commit = Commit("run", t, 1, "", fragments=(), tokens=100 * t)
-    self[keys.commit(t)] = messages.encode(replace(commit, **fields))
+class Store(MemoryStore):
+  """An exchange that a test writes records into."""
 
-  def member(self, learner, incarnation, beat=1, left=False, steps=9, **fields):
-    member = Member(
-      "run", learner, incarnation, "n", "host", 7, beat, 0, steps, 0, 0, left
-    )
-    member = replace(member, **fields)
-    self[keys.member(learner, incarnation)] = messages.encode(member)
+  def commit(self, t):
+    self.put(keys.commit(t), messages.encode(make_commit(t)))
+
+  def member(self, *life, **fields):
+    self.put(keys.member(*life), messages.encode(make_member(*life, **fields)))
 
 
 @pytest.fixture
@@ -79,7 +75,7 @@ def test_commits_are_followed_in_the_order_of_the_schedule(monitor, store):
 
 def test_a_monitor_that_comes_late_skips_what_retention_took(monitor, store):
   for t in range(2, 20, 2):
-    store[keys.commit(t)] = SWEPT
+    store.objects[keys.commit(t)] = SWEPT
   for t in (0, 20, 22, 24):
     store.commit(t)
   monitor.poll()
@@ -92,7 +88,7 @@ def test_a_monitor_that_comes_late_skips_what_retention_took(monitor, store):
 def test_a_monitor_that_was_away_skips_it_too(monitor, store):
   store.commit(0)
   monitor.poll()
-  store[keys.commit(2)] = SWEPT
+  store.objects[keys.commit(2)] = SWEPT
   store.commit(4)
   monitor.poll()
   assert monitor.view.round == 0, "it does not list at every look"
@@ -105,12 +101,12 @@ def test_a_store_that_is_away_changes_nothing(monitor, store):
   store.commit(0)
   store.member(1, 1)
   monitor.poll()
-  store.away = True
   store.commit(2)
-  monitor.poll()
+  away = mock.Mock(side_effect=ExchangeError("away"))
+  with mock.patch.multiple(store, get=away, list=away):
+    monitor.poll()
   assert monitor.view.round == 0 and set(monitor.view.members) == {1}
   assert monitor.view.away
-  store.away = False
   monitor.poll()
   assert monitor.view.round == 2
   assert not monitor.view.away
@@ -120,7 +116,7 @@ def test_a_store_that_is_away_changes_nothing(monitor, store):
 def test_garbage_is_not_believed(monitor, store, key):
   store.commit(0)
   monitor.poll()
-  store[key] = b"garbage"
+  store.objects[key] = b"garbage"
   monitor.poll()
   assert monitor.view.round == 0 and monitor.view.members == {}
 
@@ -130,7 +126,7 @@ def test_garbage_hides_nobody_else(monitor, store, garbage):
   store.commit(0)
   for learner in range(3):
     store.member(learner, 1)
-  store[keys.member(1, 1)] = store[keys.lease(0)] = garbage
+  store.objects[keys.member(1, 1)] = store.objects[keys.lease(0)] = garbage
   monitor.poll()
   assert set(monitor.view.members) == {0, 2}
 
@@ -159,7 +155,7 @@ def test_the_newest_life_of_every_learner_is_shown(monitor, store):
   store.member(0, 1)
   for incarnation in (1, 2, 10):
     store.member(3, incarnation)
-  store["members/not-a-life"] = b""
+  store.objects["members/not-a-life"] = b""
   monitor.poll()
   lives = {i: m.incarnation for i, m in monitor.view.members.items()}
   assert lives == {0: 1, 3: 10}
@@ -174,7 +170,7 @@ def test_who_merges_is_known_by_the_lease(monitor, store):
     (socket.gethostname(), 8, 8),
     ("elsewhere", 9, 0),  # its numbers mean nothing here
   ):
-    store[keys.lease(0)] = messages.encode(Lease(1, "n", host, pid, 0))
+    store.objects[keys.lease(0)] = messages.encode(Lease(1, "n", host, pid, 0))
     monitor._members_s = 0.0
     monitor.poll()
     assert monitor.view.syncer_pids.get(0, 0) == known
