@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from ddiloco.algo import codecs, merge
 from ddiloco.config import MergeConfig
 from tests import reference
-from tests.algo.arrays import draw, make_codec
+from tests.algo.arrays import bits, draw, make_codec
 
 _SHAPES = ((), (1,), (7, 5), (7, 5), (2, 3, 4))
 _RULES = ("rda", "rda", "rda", "average", "rda")
@@ -23,20 +23,17 @@ def _merger(name="f32", shapes=_SHAPES, rules=_RULES, scope="tensor"):
   return merge.Merger(make_codec(name), shapes, rules, scope)
 
 
-def _answer(merger):
-  def answer(payload):
-    if not isinstance(payload[0], tuple):  # f32 tensors
-      payload = tuple((x,) for x in payload)
-    pairs = zip(merger._kernels, payload, strict=True)
-    tensors = [np.asarray(k.decode(x), np.float64) for k, x in pairs]
-    return merge.Answer(payload, np.float32(list(map(np.linalg.norm, tensors))))
-
-  return answer
+def _answer(merger, payload):
+  if not isinstance(payload[0], tuple):  # f32 tensors
+    payload = tuple((x,) for x in payload)
+  pairs = zip(merger._kernels, payload, strict=True)
+  tensors = [np.asarray(k.decode(x), np.float64) for k, x in pairs]
+  return merge.Answer(payload, np.float32(list(map(np.linalg.norm, tensors))))
 
 
 def _merge(merger, payloads, weights):
   """With the norms that the syncer has of the answers."""
-  return merger.merge(list(map(_answer(merger), payloads)), weights)
+  return merger.merge([_answer(merger, x) for x in payloads], weights)
 
 
 def _random(num_answers, shapes=_SHAPES, seed=0, scale=1.0):
@@ -97,8 +94,7 @@ def test_one_answer_is_its_own_merge(name, scope):
   codec = make_codec(name)
   payload, _ = codec.encode((), _random(1)[0])
   merged = _merge(_merger(name, scope=scope), [payload], [1.0])
-  for a, e in zip(merged, codec.decode(payload, _SHAPES), strict=True):
-    assert np.asarray(a).tobytes() == np.asarray(e).tobytes()
+  assert bits(merged) == bits(codec.decode(payload, _SHAPES))
 
 
 @pytest.mark.parametrize("scope", _SCOPES)
@@ -173,7 +169,7 @@ def test_answers_and_their_number_never_recompile(scope):
   codec_ = codec._replace(coder=codec.coder._replace(values=values))
   merger = merge.Merger(codec_, _SHAPES, _RULES, scope)
   specs = codec.payload_spec(_SHAPES)
-  answer = _answer(merge.Merger(codec, _SHAPES, _RULES, scope))
+  answer = functools.partial(_answer, _merger("int4", scope=scope))
   for num_answers in (1, 5, 3, 2, 1, 9, 4):
     answers = [
       answer(codecs.unpack(specs, codecs.to_bytes(codec.encode((), a)[0])))

@@ -25,10 +25,6 @@ _CONFIGS = {
 }
 
 
-def _step(**options):
-  return outer.OuterStep(outer.make_outer(OuterConfig(**options)), _SHAPES)
-
-
 def _round(n):
   """Of a fragment's n-th merge: rounds and merges are different clocks."""
   return 3 + 5 * n

@@ -1,12 +1,13 @@
 """Programs that cannot be used are refused before anything is written."""
 
+import dataclasses
 import functools
 import types
 
 import numpy as np
 import pytest
 
-from ddiloco.config import ConfigError, from_dict
+from ddiloco.config import ConfigError
 from ddiloco.engine import loading
 from tests.sim import small
 from tests.sim.program import build as sound
@@ -28,10 +29,6 @@ def of_numpy(config, learner, *, cache_dir):
   return program
 
 
-def make_config(**changes):
-  return from_dict({**small.make_config().to_dict(), **changes})
-
-
 @pytest.mark.parametrize(
   "program, words",
   [
@@ -44,12 +41,12 @@ def make_config(**changes):
 )
 def test_programs_that_are_none_are_refused(program, words, tmp_path):
   load = functools.partial(loading.load_model, learner=0, cache_dir=tmp_path)
-  load(make_config())
+  load(small.make_config())
   with pytest.raises(ConfigError, match=words):
-    load(make_config(program=program))
+    load(dataclasses.replace(small.make_config(), program=program))
 
 
 def test_a_program_that_does_not_start_from_a_checkpoint_is_refused(tmp_path):
-  config = make_config(init={"path": "x", "sha256": "0"})
+  config = small.make_config(init={"path": "x", "sha256": "0"})
   with pytest.raises(ConfigError, match="init.path = 'x'.*reads_init = True"):
     loading.load_program(config, 0, str(tmp_path))

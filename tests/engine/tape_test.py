@@ -7,18 +7,9 @@ import pytest
 from ddiloco.engine.actor import TapeWriter
 from ddiloco.engine.ports import ExchangeError
 from ddiloco.protocol.rules import Stop, Tick
-from ddiloco.report.tapes import TapeReader, find_lives
 from tests.engine.memory import MemoryExchange, run_job
 from tests.protocol.tape_test import HEADER
-
-
-def read(exchange):
-  """The header and the records of the tape that lies in the exchange."""
-  warnings, (life,) = [], find_lives(exchange)
-  reader = TapeReader(exchange, life, warnings)
-  records = list(reader.records())
-  assert warnings == []
-  return reader.header, records
+from tests.report.tapes_test import read
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
@@ -41,8 +32,8 @@ def test_nothing_is_lost_or_doubled_however_long_the_store_is_down(when):
       with pytest.raises(ExchangeError) if away else nullcontext():
         run_job(writer.flush(), exchange)
       assert writer.empty != away
-  header, records = read(exchange)
-  assert header == HEADER
+  header, records, warnings = read(exchange)
+  assert header == HEADER and warnings == []
   assert [r.index for r in records] == list(range(60))
   assert [r.now_ns for r in records] == list(range(60))
   assert [int(r.commands[0].reason) for r in records] == list(range(60))

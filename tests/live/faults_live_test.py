@@ -6,14 +6,7 @@ from ddiloco.live.children import is_stopped
 from ddiloco.live.faults import PERFORM, FaultRunner
 from ddiloco.protocol.faults import KINDS, parse, to_json
 from tests.live.processes import wait_for
-from tests.live.sleepers import IDLE, Sleepers
-
-POLITE = """
-import signal, sys, time
-signal.signal(signal.SIGTERM, lambda *_: sys.exit(4))
-print("ready", flush=True)
-time.sleep(600)
-"""
+from tests.live.sleepers import IDLE, POLITE, Sleepers
 
 
 class Stage(Sleepers):

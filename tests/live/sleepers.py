@@ -4,6 +4,13 @@ from ddiloco.live.children import Child, Journal
 from tests.live.processes import wait_for
 
 IDLE = "import time; time.sleep(600)"
+# Says when it can be told to end, and ends as a role does then.
+POLITE = """
+import signal, sys, time
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(4))
+print("ready", flush=True)
+time.sleep(600)
+"""
 
 
 class Sleepers:

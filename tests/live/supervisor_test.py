@@ -14,15 +14,9 @@ from ddiloco.protocol import keys, messages
 from ddiloco.protocol.faults import parse
 from ddiloco.protocol.messages import Member
 from ddiloco.types import Exit, Status
+from tests.live.sleepers import IDLE, POLITE
 from tests.lm.tiny import tiny_config
 
-IDLE = "import time; time.sleep(600)"
-# Says when it is told to end, and ends as a role does then.
-POLITE = """
-import signal, sys, time
-signal.signal(signal.SIGTERM, lambda *_: sys.exit(4))
-time.sleep(600)
-"""
 STUBBORN = """
 import signal, time
 signal.signal(signal.SIGTERM, signal.SIG_IGN)

@@ -8,6 +8,7 @@ import pytest
 
 from ddiloco.live.children import Child, Journal
 from ddiloco.live.warm import Warm
+from tests.live.children_test import ended
 from tests.live.processes import wait_for
 
 WAIT = "time.sleep(600)"
@@ -35,11 +36,6 @@ def start(tmp_path):
   warm.close()
 
 
-def ended(child, start):
-  wait_for("end", lambda: child.poll(start.journal) is not None)
-  return child.code
-
-
 def test_its_environment_log_exit_code_and_command_line_are_its_own(start):
   say = "print(os.environ['WHO'], os.nice(0), 'json' in sys.modules)"
   read = "print(open('/proc/self/cmdline').read().split(chr(0))[1:4])"
@@ -48,7 +44,7 @@ def test_its_environment_log_exit_code_and_command_line_are_its_own(start):
     environment={"WHO": "me"},
     niceness=3,
   )
-  assert ended(child, start) == 5
+  assert ended(child, start.journal) == 5
   niceness = min(os.nice(0) + 3, 19)
   first, second = child.last_words().splitlines()
   assert (first, second) == (f"me {niceness} True", "['-m', 'timeit', '-n1']")
@@ -57,7 +53,7 @@ def test_its_environment_log_exit_code_and_command_line_are_its_own(start):
 def test_signals_reach_it(start):
   child = start(WAIT)
   child.send(signal.SIGKILL)
-  assert ended(child, start) == -signal.SIGKILL
+  assert ended(child, start.journal) == -signal.SIGKILL
   child.send(signal.SIGTERM)  # is no error
 
 
@@ -68,9 +64,11 @@ def test_the_end_of_the_warm_process_ends_all_and_the_next_has_another(start):
   stat = pathlib.Path(f"/proc/{child.process.pid}/stat").read_text()
   survivor = start(WAIT)  # does not watch
   os.kill(int(stat.rpartition(")")[2].split()[1]), signal.SIGKILL)
-  assert ended(child, start) == -signal.SIGTERM
+  assert ended(child, start.journal) == -signal.SIGTERM
   newer = start(f"{watch}; {WAIT}")
   survivor.send(signal.SIGKILL)
-  assert ended(survivor, start) == -signal.SIGTERM, "nobody else can tell"
+  assert ended(survivor, start.journal) == -signal.SIGTERM, (
+    "nobody else can tell"
+  )
   newer.send(signal.SIGKILL)
-  assert ended(newer, start) == -signal.SIGKILL
+  assert ended(newer, start.journal) == -signal.SIGKILL

@@ -8,6 +8,7 @@ import pytest
 from ddiloco.config import ConfigError
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.protocol import keys
+from tests.launch.commands import contents
 from tests.live.monitor_test import Store
 from tests.live.processes import run_python
 from tests.lm.tiny import tiny_config
@@ -21,17 +22,13 @@ def test_one_launcher_at_a_time(tmp_path):
     pass
 
 
-def files(folder):
-  return {p: p.read_bytes() for p in folder.rglob("*") if p.is_file()}
-
-
 def test_the_resolved_config_is_kept_and_read_back(tmp_path):
   config = tiny_config("x", learners={"threads": 3})
   assert workdir_lib.settle_config(tmp_path, config, started=False) == config
   assert workdir_lib.read_config(tmp_path) == config
   stored = json.loads((tmp_path / "config.json").read_text())
   assert stored["sha256"] == config.digest
-  assert list(files(tmp_path)) == [tmp_path / "config.json"]
+  assert list(map(str, contents(tmp_path))) == ["config.json"]
 
 
 def test_learners_share_the_cores_that_a_run_started_on(tmp_path, monkeypatch):
@@ -65,12 +62,12 @@ print(config.learners.threads, os.environ["PJRT_NPROC"])
 
 def test_another_runs_config_is_refused_and_nothing_changes(tmp_path):
   workdir_lib.settle_config(tmp_path, tiny_config("x"), started=False)
-  before = files(tmp_path)
+  before = contents(tmp_path)
   other = tiny_config("x", model={"width": 64})
   with pytest.raises(ConfigError, match="model.width = 64") as caught:
     workdir_lib.settle_config(tmp_path, other, started=True)
   assert "cannot change on resume" in str(caught.value)
-  assert files(tmp_path) == before
+  assert contents(tmp_path) == before
 
 
 def test_a_run_that_never_started_binds_nobody(tmp_path):

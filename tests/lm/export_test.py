@@ -13,7 +13,7 @@ from ddiloco.lm import export, weights
 from ddiloco.lm.program import build
 from tests.configs import override
 from tests.launch.commands import contents
-from tests.lm.tiny import assert_same, flat, on_mesh, tiny_config, write_text
+from tests.lm.tiny import assert_same, on_mesh, tiny_config, write_text
 
 OWN = ("orbax", "safetensors")  # formats
 
@@ -244,8 +244,4 @@ def test_safetensors_are_readable_by_others(tmp_path, trained):
   write(tmp_path / "x", trained)
   file = tmp_path / "x" / "params.safetensors"
   assert file.stat().st_mode == (tmp_path / "x/export.json").stat().st_mode
-  found = load_file(file)
-  expected = flat(trained[2])
-  assert found.keys() == expected.keys()
-  for name in found:
-    np.testing.assert_array_equal(found[name], expected[name])
+  assert_same(load_file(file), trained[2])

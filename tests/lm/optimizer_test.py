@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from optax.contrib import MuonDimensionNumbers
 
-from ddiloco.algo.fragments import Piece
+from ddiloco.algo.fragments import Piece, named_leaves
 from ddiloco.live.checkpoint import Checkpoints
 from ddiloco.lm import optimizer
 from ddiloco.lm.program import build
@@ -191,11 +191,7 @@ def test_moments_lie_where_their_parameters_lie(name):
   config = tiny_config("x", inner={"name": name}, learners=on_mesh(2, 2, 2))
   state = build(config, 0).init()
   params, split = flat(state.params), 0
-  leaves, _ = jax.tree_util.tree_flatten_with_path(state)
-  where = {
-    jax.tree_util.keystr(path, simple=True, separator="/"): leaf.sharding
-    for path, leaf in leaves
-  }
+  where = {name: leaf.sharding for name, leaf in named_leaves(state)}
   moments = [key for key in where if key.startswith("inner")]
   for key in moments:
     owner = next((p for p in params if key.endswith("/" + p)), None)

@@ -6,6 +6,7 @@ import re
 import jax
 import pytest
 
+from ddiloco.algo.fragments import named_leaves
 from ddiloco.config import Config, ConfigError, from_dict
 from ddiloco.config.presets import PRESETS
 from ddiloco.lm.program import build
@@ -32,12 +33,8 @@ def preset_config(name: str, learners: dict | None = None, **model) -> Config:
 
 def count(tree, path: str = "") -> int:
   """Elements of the tensors whose path matches."""
-  leaves = jax.tree_util.tree_flatten_with_path(tree)[0]
-  return sum(
-    math.prod(leaf.shape)
-    for keys, leaf in leaves
-    if re.search(path, jax.tree_util.keystr(keys, simple=True, separator="/"))
-  )
+  leaves = named_leaves(tree)
+  return sum(math.prod(x.shape) for name, x in leaves if re.search(path, name))
 
 
 SIZES = {  # parameters, and how many of them are active

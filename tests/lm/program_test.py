@@ -8,14 +8,7 @@ import pytest
 
 from ddiloco.config import ConfigError
 from ddiloco.lm.program import build
-from tests.lm.tiny import (
-  assert_same,
-  flat,
-  on_mesh,
-  run,
-  tiny_config,
-  write_text,
-)
+from tests.lm.tiny import assert_same, on_mesh, run, tiny_config, write_text
 
 
 def island(*mesh: int):
@@ -71,8 +64,7 @@ def test_with_params_keeps_the_rest():
   host = jax.tree.map(lambda x: np.array(x) + 1.0, program.params(state))
   changed = program.with_params(state, host)
   assert changed.inner is state.inner
-  for name, leaf in flat(program.params(changed)).items():
-    np.testing.assert_array_equal(leaf, flat(host)[name])
+  assert_same(program.params(changed), host)
   assert jax.tree.map(lambda x: x.sharding, changed.params) == jax.tree.map(
     lambda x: x.sharding, state.params
   )

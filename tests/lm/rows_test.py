@@ -29,9 +29,7 @@ def write(folder, rows, suffix="jsonl"):
 
 
 def config_of(folder, **data):
-  return override(
-    tiny_config(str(folder)).to_dict(), {"data": {"source": "rows"} | data}
-  )
+  return tiny_config(str(folder), data={"source": "rows"} | data)
 
 
 @pytest.mark.parametrize("suffix", ["jsonl", "parquet"])

@@ -54,8 +54,7 @@ def test_a_queue_that_is_too_slow_for_ever_sets_the_pace():
 # --- Laws --------------------------------------------------------------------
 
 
-TRAFFIC = st.builds(
-  lambda sizes, interval, overlap: (sizes, interval, overlap),
+TRAFFIC = st.tuples(  # sizes, interval, overlap
   st.lists(st.floats(1e7, 1e11), min_size=1, max_size=6),
   st.integers(1, 40),
   st.integers(0, 3),

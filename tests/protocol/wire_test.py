@@ -88,13 +88,9 @@ def forged(body: bytes, kind: str = "thing") -> bytes:
   return wire.MAGIC + head + body
 
 
-def read(hint: Any, plain: Any) -> Any:
-  return wire.unframe("thing", forged(json.dumps(plain).encode()), hint)
-
-
-def reason_of(data: bytes, kind: str = "thing") -> Refusal:
+def reason_of(data: bytes, kind: str = "thing", hint: Any = Any) -> Refusal:
   with pytest.raises(wire.WireError) as caught:
-    wire.unframe(kind, data)
+    wire.unframe(kind, data, hint)
   return caught.value.reason
 
 
@@ -162,9 +158,7 @@ def test_what_many_write_has_a_smaller_limit(monkeypatch, kind, size):
   sound = wire.frame(kind, "x" * (size - 200))
   assert wire.unframe(kind, sound) == "x" * (size - 200)
   monkeypatch.setattr(wire.msgspec.json, "decode", None)  # it is not read
-  with pytest.raises(wire.WireError) as caught:
-    wire.unframe(kind, wire.frame(kind, "x" * size))
-  assert caught.value.reason is Refusal.SIZE
+  assert reason_of(wire.frame(kind, "x" * size), kind) is Refusal.SIZE
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
@@ -176,9 +170,8 @@ def test_numbers_that_json_lacks_are_not_written(value):
 
 
 def refuses(hint, plain):
-  with pytest.raises(wire.WireError) as caught:
-    read(hint, plain)
-  assert caught.value.reason is Refusal.MALFORMED
+  data = forged(json.dumps(plain).encode())
+  assert reason_of(data, hint=hint) is Refusal.MALFORMED
 
 
 @pytest.mark.parametrize("key", PLAIN)

@@ -18,17 +18,17 @@ def make():
 
 
 def read(history):
+  """The header, the records and the warnings of the only tape there is."""
   warnings = []
   (life,) = find_lives(history)
   reader = TapeReader(history, life, warnings)
-  if reader.header is None:
-    return None, warnings
-  return list(reader.records()), warnings
+  records = None if reader.header is None else list(reader.records())
+  return reader.header, records, warnings
 
 
 def test_reads_a_whole_tape():
   history, tape_ = make()
-  records, warnings = read(history)
+  _, records, warnings = read(history)
   assert records == tape_.records and not warnings
 
 
@@ -81,6 +81,6 @@ def test_reads_up_to_the_damage(break_it, why, number):
     del history.objects[key]
   else:
     history.objects[key] = broken
-  records, (warning,) = read(history)
+  _, records, (warning,) = read(history)
   assert records == (tape_.records[: 2 * number] if number else None)
   assert re.match(f"tape of learner-1, life 2: segment {number} {why}", warning)

@@ -2,7 +2,6 @@
 
 import numpy as np
 
-from ddiloco.config import from_dict
 from ddiloco.protocol import keys
 from ddiloco.protocol import learner as machine
 from ddiloco.protocol.learner_types import AnswerFailed, StepDone
@@ -16,8 +15,7 @@ from tests.sim.small import make_config
 def train(tmp_path, **options):
   """A run of two learners to its end: the lives of learner 1, the summary."""
   groups = {"learners": {"slowdown": (1.0,)}, "stop": {"rounds": 80}}
-  values = make_config(**groups).to_dict()
-  config = from_dict(values | {"options": options})
+  config = make_config(**groups, options=options)
   store = runs.train(tmp_path, config, seed=2)
   for key in store.list(keys.STATES):
     if key.endswith(".params"):

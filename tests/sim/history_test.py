@@ -6,7 +6,6 @@ import pytest
 
 from ddiloco.config import Config
 from ddiloco.replay import history as history_lib
-from ddiloco.replay import shapes
 from ddiloco.replay.history import BadTape
 from ddiloco.sim.compute import intakes
 from tests.sim import program, runs
@@ -84,10 +83,9 @@ def test_any_other_program_is_asked_batch_by_batch(monkeypatch):
 
 
 def test_its_decisions_can_be_replayed_and_nothing_else(history):
-  loaded = history_lib.load(history)
   with pytest.raises(BadTape, match="--decisions_only"):
-    shapes.replay(loaded, cache_dir="", decisions_only=False, say=str)
-  result = shapes.replay(loaded, cache_dir="", decisions_only=True, say=str)
+    runs.replay(history)
+  result = runs.replay(history, decisions_only=True)
   assert (result["matched"], result["first_mismatch"]) == (60, None)
 
 
