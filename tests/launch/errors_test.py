@@ -154,6 +154,7 @@ REFUSED = (
   ),
   ("status", "--exchange is missing"),
   ("status --exchange={old}", "there is no run"),
+  ("swarm --seeds=1 --output={new}/such.json", "cannot be written"),
   ("prepare {tiny}", "--output"),
 )
 

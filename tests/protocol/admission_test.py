@@ -33,13 +33,10 @@ def with_first(**changes):
   return replace(HEADER, contributions=(replace(FIRST, **changes), SECOND))
 
 
-def test_a_sound_answer_is_admitted():
-  assert reason(HEADER) is None
-
-
 @pytest.mark.parametrize(
   "header, expected",
   [
+    (HEADER, None),  # a sound one is admitted
     (replace(HEADER, run_id="other"), Refusal.FOREIGN_RUN),
     (replace(HEADER, round=4), Refusal.MALFORMED),
     (replace(HEADER, learner=1), Refusal.MALFORMED),

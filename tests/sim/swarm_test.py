@@ -113,12 +113,6 @@ def test_the_command_counts_and_says_so(tmp_path):
   assert sum(told["faults"].values()) > 10
 
 
-def test_the_command_refuses_an_output_it_cannot_write(tmp_path):
-  flags = ("--seeds=1", f"--output={tmp_path}/no/such.json")
-  refused = commands.launch("swarm", *flags)
-  commands.assert_user_error(refused, "cannot be written")
-
-
 def test_an_interrupted_swarm_tells_what_it_found(monkeypatch, capsys):
   results = iter([swarm.run_seed(1), swarm.run_seed(2)])
 
