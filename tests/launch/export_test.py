@@ -30,21 +30,11 @@ def folder_fixture(tmp_path_factory):
   folder = tmp_path_factory.mktemp("export")
   text = write_text(folder / "text")
   common = (CONFIG, f"--config.data.path={text}", "--config.stop.rounds=6")
-  for command, *arguments in (
-    ("simulate", *common, f"--workdir={folder / 'first'}"),
-    (
-      "export",
-      f"--workdir={folder / 'first'}",
-      f"--output={folder / 'export'}",
-    ),
-    (
-      "simulate",
-      *common,
-      f"--workdir={folder / 'second'}",
-      f"--config.init.path={folder / 'export'}",
-    ),
-  ):
-    done(command, *arguments)
+  first, second, export = (folder / x for x in ("first", "second", "export"))
+  done("simulate", *common, f"--workdir={first}")
+  done("export", f"--workdir={first}", f"--output={export}")
+  start = f"--config.init.path={export}"
+  done("simulate", *common, f"--workdir={second}", start)
   return folder
 
 

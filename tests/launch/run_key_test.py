@@ -55,17 +55,11 @@ def test_a_key_of_any_bytes_is_taken_whole(tmp_path):
   assert len(digests) == 3
 
 
-@pytest.fixture
-def run(tmp_path):
+def start(workdir, key):
   """Starts a run with or without a key, as far as its first commit."""
-
-  def start(key):
-    url = str(tmp_path / "run/exchange")
-    exchange = open_exchange(url, key and read_key(str(key)))
-    exchange.put_if_absent(keys.commit(0), b"genesis")
-    return tmp_path / "run"
-
-  return start
+  url = str(workdir / "exchange")
+  exchange = open_exchange(url, key and read_key(str(key)))
+  exchange.put_if_absent(keys.commit(0), b"genesis")
 
 
 NONE_GIVEN = "a", None, ["is sealed by a run key", "Give --run_key_file"]
@@ -85,11 +79,10 @@ OTHER = "a", "b", ["another run key than", "that the run was started with"]
     ("simulate", *OTHER),
   ],
 )
-def test_only_its_own_key_opens_a_run(
-  tmp_path, run, module, theirs, ours, words
-):
+def test_only_its_own_key_opens_a_run(tmp_path, module, theirs, ours, words):
   made = {name: make_key(tmp_path / name, name.encode() * 32) for name in "ab"}
-  workdir = run(made.get(theirs))
+  workdir = tmp_path / "run"
+  start(workdir, made.get(theirs))
   before = contents(workdir)
   flags = (
     run_flags(workdir)
