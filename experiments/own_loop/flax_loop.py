@@ -71,7 +71,7 @@ def batches(seed):
 def start():
   """The initial state, and the batches."""
   model, data = Decoder(WIDTH.value), batches(SEED.value)
-  params = jax.jit(model.init)(jax.random.key(0), next(data)[:, :-1])
+  params = model.init(jax.random.key(0), next(data)[:, :-1])
   optimizer = optax.adamw(1e-3)
   return TrainState.create(
     apply_fn=model.apply, params=params, tx=optimizer
