@@ -254,8 +254,8 @@ def index() -> str:
   return (
     "# Every claim that was tested\n\n"
     f"Of {len(states)}: {', '.join(counts)}. A claim is within noise where its "
-    "95% interval has\nthe bound inside it. `python -m experiments.run --list` "
-    "shows the same.\nWith one seed there is none, and a verdict may be noise."
+    "95% interval has\nthe bound inside it. One seed gives no interval: its "
+    "verdict may be noise.\n`python -m experiments.run --list` shows the same."
     "\n\n"
     + table(
       ["study", "paper", "claim", "measured", "", "minutes of a core"], rows

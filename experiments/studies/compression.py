@@ -1,8 +1,8 @@
 """How few bits do outer gradients need, up and down?
 
 The paper finds 4 bits free, and 2 and 1 ruinous, and mentions no error
-feedback. With it, an answer makes up for what earlier ones lost. Two bits are
-within noise of f32. Top-k costs 27% of loss, and why is not known.
+feedback. With it, an answer makes up for what earlier ones lost. Top-k raises
+the loss by 27%, and why is not known.
 
 Two bits are not ruinous here, even with one scale for a whole tensor. Ours are
 -3, -1, 1 and 3, so that no small value becomes 0. The paper does not say what

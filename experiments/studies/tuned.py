@@ -1,7 +1,10 @@
 """How far are four learners behind data-parallel training, each at its best?
 
-The best run of each kind in tuning, with two more seeds. Seed 0 is the one that
-they were chosen by.
+The best run of each kind in [tuning](tuning.md), where seed 0 chose them: 0.8 M
+parameters, 6 M tokens, AdamW at 2e-3 with b1 = 0.8 and b2 = 0.99. The learners
+also warm up for 1 M tokens, end at 0.15 of that rate, and have RDA by row and
+an outer rate of 0.6 with momentum 0.75. A rate of 3e-3, which was not tried,
+might be better for data-parallel training.
 """
 
 from experiments.studies import tuning
