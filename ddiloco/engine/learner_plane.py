@@ -86,7 +86,9 @@ class LearnerPlane:
     self._at_once = 1  # commits to read together next time
     self._exchange_ns = 0
     self._norms: dict[int, tuple[int, ...]] = {}  # recent ones, by fragment
-    # At most one copy waits for the tape: a newer one takes its place.
+    # At most one copy waits for the tape, and one for the disk: a newer one
+    # takes its place. Else a slow disk fills the memory, and delays the end.
+    self._unrecorded: collections.deque = collections.deque(maxlen=1)
     self._unsaved: collections.deque = collections.deque(maxlen=1)
     self._saving = False  # a job that will take it is on its way
     self._snapshotting = False  # one is on its way
@@ -119,7 +121,7 @@ class LearnerPlane:
         self.arrays.settle(command)
       case Checkpoint() if self._save_checkpoint is not None:
         state = self.arrays.copy_state(self._ended())
-        self._unsaved.append((command, state))
+        self._unrecorded.append((command, state))
         if not self._saving:  # else jobs pile up where the store is slow
           self._saving = True
           work = Work(Lane.ORDERED, self._record_checkpoint())
@@ -165,13 +167,17 @@ class LearnerPlane:
     """The tape goes first: a replay must know what a later life restores."""
     self._saving = False  # before it looks: what comes next needs a job
     try:
-      command, copy = self._unsaved.popleft()
+      waiting = self._unrecorded.popleft()
       yield from self._tape.flush()
     except (IndexError, ExchangeError):
       return None  # replaced by a newer one, or the next one will do
-    return Work(Lane.CHECKPOINT, self._checkpoint(command, copy))
+    self._unsaved.append(waiting)
+    return Work(Lane.CHECKPOINT, self._checkpoint())
 
-  def _checkpoint(self, command: Checkpoint, copy: Any) -> Job:
+  def _checkpoint(self) -> Job:
+    if not self._unsaved:
+      return  # an earlier job has saved it
+    command, copy = self._unsaved.popleft()
     yield Ready(copy)
     if self.arrays.is_finite(copy):  # else the one before is worth more
       position = {

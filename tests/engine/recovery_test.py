@@ -277,3 +277,15 @@ def test_a_donation_outlives_a_failed_clean_up():
   assert fault.happened
   assert source.came_from["donor"][:2] == (0, 1)
   assert exchange.names(keys.TRANSFERS)  # the next life deletes them
+
+
+def test_of_checkpoints_that_wait_for_a_slow_disk_the_newest_is_saved():
+  world = make_world(free_config(live={"checkpoint_every_steps": 1})).start()
+  node, saved = world.learners[0], []
+  node.plane._save_checkpoint = lambda state, at: saved.append(at["step"])
+  node.hold = frozenset({"_checkpoint"})
+  world.run_until(lambda: node.state.step == 5)
+  assert not saved
+  node.hold = frozenset()
+  world.settle()
+  assert saved == [5]
