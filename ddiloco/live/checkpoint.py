@@ -27,11 +27,15 @@ class Checkpoints:
   never listed.
   """
 
-  def __init__(self, directory: Any):
-    """Takes an absolute path, or one of `etils.epath`; `ConfigError`."""
+  def __init__(self, directory: Any, *, writes: bool = True):
+    """Takes an absolute path, or one of `etils.epath`; `ConfigError`.
+
+    Who `writes` deletes the checkpoints that kills have cut short.
+    """
     options = ocp.CheckpointManagerOptions(
       max_to_keep=_KEEP,
       enable_async_checkpointing=False,
+      cleanup_tmp_directories=writes,
       # Named, they meet at barriers of the hosts; all of them would meet in a
       # collective, which must not come from a thread.
       multiprocessing_options=ocp.options.MultiprocessingOptions(

@@ -169,7 +169,7 @@ class _Evaluator:
   def _checkpoint(self, learner: int) -> Restored | None:
     folder = self._folder(learner)
     for _ in range(_TRIES if folder.is_dir() else 0):
-      with contextlib.closing(Checkpoints(folder)) as checkpoints:
+      with contextlib.closing(Checkpoints(folder, writes=False)) as checkpoints:
         if restored := checkpoints.restore(self._state):
           return restored
     return None

@@ -191,9 +191,13 @@ def test_a_kill_in_a_save_leaves_the_last_whole_one(open_checkpoints, tmp_path):
   for leaf in jax.tree.leaves(restored.state):
     np.testing.assert_array_equal(leaf, np.full((64, 1024), float(number)))
   # And the next life goes on saving where the killed one was.
+  (directory / "1000.orbax-checkpoint-tmp").mkdir()  # of any kill before
+  Checkpoints(directory, writes=False).close()
+  assert half_written(directory)
   again = open_checkpoints()
   again.save(like, {"next_sample": number + 1})
   assert again.restore(like).position == {"next_sample": number + 1}
+  assert not half_written(directory)
 
 
 def half_written(directory):
