@@ -1,6 +1,8 @@
 """How every command starts and ends: messages and exit codes."""
 
+import atexit
 import dataclasses
+import gc
 import json
 import os
 import re
@@ -50,6 +52,7 @@ def run(main: Callable[[], int | None]) -> None:
       return Exit.FAILED
 
   children.die_with_parent()
+  atexit.register(gc.freeze)  # to collect all of JAX at the end takes 0.6 s
   for module, own in flags.FLAGS.flags_by_module_dict().items():
     for flag in own if module.startswith("launch.") else ():
       # --help shows the flags that commands share, not only the command's.
