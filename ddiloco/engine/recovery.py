@@ -82,8 +82,21 @@ def _refused(place: Place, peer: int, why: object) -> None:
   place.log.warning("no state from learner %d: %s", peer, why)
 
 
+def in_turn(peers: list[Member], learner: int, interval: int) -> list[Member]:
+  """Peers in the order that a learner asks them: who lags behind comes last.
+
+  Learners that join together begin with different ones, for a peer gives to one
+  after the other.
+  """
+  peers = sorted(peers, key=lambda member: (-member.seen, member.learner))
+  count = sum(peers[0].seen - member.seen <= interval for member in peers)
+  ahead = sorted(peers[:count], key=lambda member: member.learner)
+  first = learner % max(count, 1)
+  return ahead[first:] + ahead[:first] + peers[count:]
+
+
 def _ask_peers(place: Place, learner: int, commit: Commit) -> Job:
-  """Asks one after the other, those that have seen most first.
+  """Asks one peer after the other.
 
   Returns ((learner, life, step) of who gave its state, the commit that it had
   seen, the state); None if nobody did.
@@ -93,7 +106,7 @@ def _ask_peers(place: Place, learner: int, commit: Commit) -> Job:
     for member in (yield from records.read_members(commit.run_id))
     if member.learner != learner and member.steps and not member.left
   ]
-  peers.sort(key=lambda member: (-member.seen, member.learner))
+  peers = in_turn(peers, learner, place.config.sync.interval_steps)
   for member in peers[: place.config.recovery.donors_max]:
     ends, given = (member.learner, learner, place.nonce), None
     try:

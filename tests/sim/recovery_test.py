@@ -1,6 +1,7 @@
 """Learners that come back, or join late, and what they go on from."""
 
 import dataclasses
+import types
 
 import jax
 import numpy as np
@@ -9,6 +10,7 @@ import pytest
 from ddiloco.algo import codecs
 from ddiloco.algo.fragments import take
 from ddiloco.engine.loading import lay_out
+from ddiloco.engine.recovery import in_turn
 from ddiloco.protocol import keys, wire
 from ddiloco.protocol.learner_options import Give
 from ddiloco.protocol.learner_types import ApplyFragments, Encode, Joined, Step
@@ -101,14 +103,14 @@ def test_a_learner_without_a_checkpoint_goes_on_from_a_peer(tmp_path):
     ),
     ({"donors_max": 0}, False, None),
     ({"faults": f"{KILL}; at round 20 kill learner 0 for 1s"}, False, None),
-    (  # learner 0 has seen most and is asked first; it never answers
+    (  # learner 2 is asked first; it never answers
       {
-        "faults": f"{KILL}; at round 22 pause learner 0 for 60s",
+        "faults": f"{KILL}; at round 22 pause learner 2 for 60s",
         "count": 3,
         "live": {"heartbeat_s": 0.2, "dead_after_s": 3.0},
       },
       False,
-      2,
+      0,
     ),
   ],
   ids=["its own", "one too old", "nobody asked", "nobody there", "next donor"],
@@ -119,6 +121,14 @@ def test_what_a_life_goes_on_from(tmp_path, options, restored, donor):
   assert (life.header.restored is not None) == restored
   assert (life.header.donor and life.header.donor[0]) == donor
   assert joined(life).next_sample > 0
+
+
+def test_learners_that_join_together_begin_with_different_peers():
+  """Learner 1 lags by more than an interval."""
+  seen = enumerate((40, 20, 44, 41))
+  peers = [types.SimpleNamespace(learner=m, seen=t) for m, t in seen]
+  orders = [[x.learner for x in in_turn(peers, m, 4)] for m in (6, 7, 8)]
+  assert orders == [[0, 2, 3, 1], [2, 3, 0, 1], [3, 0, 2, 1]]
 
 
 # --- What the first steps are made of ---------------------------------------
