@@ -32,6 +32,7 @@ setuptools.setup(
   python_requires=">=3.11",
   install_requires=[
     "absl-py>=2.5.1",
+    "blake3>=1.0.12",
     "flax>=0.12.8",
     "grain>=0.2.18",
     "jax>=0.10.2",

@@ -2,9 +2,9 @@
 
 Every object of a run that has a key begins with one line,
 
-  ddiloco-sealed 1 <fingerprint of the key> <run> <MAC> <name>
+  ddiloco-sealed 2 <fingerprint of the key> <run> <MAC> <name>
 
-whose MAC, HMAC-SHA256, covers the other fields and all the bytes that follow.
+whose MAC, HMAC-SHA256, covers the other fields and the BLAKE3 of what follows.
 `name` is where the object belongs, so none can be moved; `run` is a number
 that the line of commit 0 draws for its run, so none can be brought from a
 run with the same key. (The lease is there before commit 0, and is anybody's.)
@@ -13,9 +13,10 @@ What does not open is read as `Unauthentic`: a record that cannot be decoded,
 bytes that have no such digest. So all readers treat it as they treat garbage.
 """
 
-import hashlib
 import hmac
 import secrets
+
+import blake3
 
 from ddiloco.config import ConfigError
 from ddiloco.engine.ports import Exchange, Item
@@ -26,7 +27,7 @@ KEY_BYTES_MIN = 32
 KEY_BYTES_MAX = 4096
 
 _MAGIC = b"ddiloco-sealed "
-_FORMAT = b"1"
+_FORMAT = b"2"
 _LINE_BYTES_MAX = 1024  # a name has at most 512
 _NO_RUN = "0" * 32
 _FIRST = keys.commit(0)
@@ -49,10 +50,12 @@ class RunKey:
     return f"RunKey({self.source})"
 
   def mac(self, line: bytes, value: bytes | memoryview) -> str:
-    """HMAC-SHA256 of a line and what follows it, in hexadecimal."""
-    found = hmac.new(self._secret, line + b"\n", hashlib.sha256)
-    found.update(value)
-    return found.hexdigest()
+    """The MAC of a line and of the digest of what follows, in hexadecimal.
+
+    Not of its XXH3: whoever may write can make other bytes with the same one.
+    """
+    covered = line + b"\n" + blake3.blake3(value).digest()
+    return hmac.digest(self._secret, covered, "sha256").hex()
 
 
 class SealedExchange:

@@ -104,10 +104,10 @@ def test_it_cannot_be_altered_cut_or_lengthened(value, data):
   "forge, why",
   [
     (lambda run, name: b"junk", "it is not sealed by a run key"),
-    (lambda run, name: b"ddiloco-sealed 1 no line", "not sealed by a run key"),
+    (lambda run, name: b"ddiloco-sealed 2 no line", "not sealed by a run key"),
     (lambda run, name: run.sealed(name, b"x")[17:], "not sealed by a run key"),
-    (lambda run, name: b"ddiloco-sealed 2 a b c d\n", "not of format 1"),
-    (lambda run, name: b"ddiloco-sealed 1 a b\n", "not of format 1"),
+    (lambda run, name: b"ddiloco-sealed 1 a b c d\n", "not of format 2"),
+    (lambda run, name: b"ddiloco-sealed 2 a b\n", "not of format 2"),
     (
       lambda run, name: run.sealed(name, b"x", by=OTHER),
       "another run key than /keys/run",

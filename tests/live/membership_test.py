@@ -156,7 +156,7 @@ def check_what_is_left(run):
   rooms = {name.split("/")[0] for name in names}
   assert rooms >= {"commit", "lease", "members", "state", "tape"}
   for name in names:
-    assert raw.get(name).value.startswith(b"ddiloco-sealed 1 "), name
+    assert raw.get(name).value.startswith(b"ddiloco-sealed 2 "), name
   for path in run.workdir.parent.rglob("*"):
     if path.is_file() and path != run.key:
       data = path.read_bytes()
