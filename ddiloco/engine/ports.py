@@ -249,4 +249,7 @@ class Program(Protocol):
   def step(
     self, state: State, batch: Batch, clock: int
   ) -> tuple[State, dict[str, Any]]:
-    """One inner step; `clock` is what the schedule reads (see config)."""
+    """One inner step; `clock` is what the schedule reads (see config).
+
+    It counts as done when its metrics are computed: return the loss at least.
+    """

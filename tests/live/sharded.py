@@ -13,6 +13,12 @@ from ddiloco.config import Config, learner_value
 from tests.live import own_loop
 
 
+def _step(state: Any) -> tuple[Any, dict]:
+  # A loss of all processes keeps them in step, as that of any model does.
+  loss = jax.tree.leaves(state)[0].sum()
+  return jax.tree.map(lambda x: 0.99 * x, state), {"loss": loss}
+
+
 class Sharded:
   """Each step makes every number smaller."""
 
@@ -30,11 +36,8 @@ class Sharded:
     self.init = jax.jit(
       lambda: dict(named_leaves(own_loop.params(1.0))), out_shardings=rows
     )
-    self._shrink = jax.jit(
-      lambda state: jax.tree.map(lambda x: 0.99 * x, state),
-      out_shardings=rows,
-      donate_argnums=0,
-    )
+    whole = NamedSharding(mesh, PartitionSpec())
+    self._step = jax.jit(_step, out_shardings=(rows, whole), donate_argnums=0)
 
   def params(self, state: Any) -> Any:
     return state
@@ -53,7 +56,7 @@ class Sharded:
   def step(self, state: Any, batch: np.ndarray, clock: int) -> tuple[Any, dict]:
     del batch, clock
     time.sleep(0.05)  # as if it had much to do
-    return self._shrink(state), {}
+    return self._step(state)
 
 
 def build(config: Config, learner: int | None, *, cache_dir: str) -> Sharded:
