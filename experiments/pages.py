@@ -15,6 +15,12 @@ from experiments.study import Claim, Labels, Study
 _HERE = pathlib.Path(__file__).parent
 RESULTS = _HERE / "results"
 HOLDS, FAILS, NOISE, MISSING = "holds", "does not", "within noise", "not run"
+CANNOT = "cannot be tested here"
+UNTESTED = {  # claims that need billions of parameters, by paper item
+  "Tables 2 to 12": "benchmarks of text and vision are those of data-parallel",
+  "Table 12": "learners are ahead after 130 and 650 tokens a parameter",
+  "Table 14, Figure 7": "there is no gap at 5 and 9 B parameters",
+}
 Results = Mapping[str, Any]  # what `experiments.run` writes
 Point = tuple[tuple[str, str], ...]  # labels by axis
 _COLUMNS: dict[str, tuple[str, Callable[[float], str]]] = {
@@ -25,6 +31,9 @@ _COLUMNS: dict[str, tuple[str, Callable[[float], str]]] = {
   "rounds_per_step": ("rounds a step", "{:.2f}".format),
   "up_bytes": ("up, MB", lambda value: f"{value / 1e6:.0f}"),
   "down_bytes": ("down, MB", lambda value: f"{value / 1e6:.0f}"),
+  "peak_bytes": ("largest round up, kB", lambda value: f"{value / 1e3:.0f}"),
+  "sequences_per_s": ("sequences a second", "{:.3g}".format),
+  "mbps": ("link, Mbit/s", "{:.4g}".format),
   "virtual_s": ("time, s", "{:.0f}".format),
   "goodput": ("goodput", "{:.1%}".format),
 }
@@ -88,7 +97,7 @@ def by_point(results: Results, what: str) -> dict[Point, dict[int, float]]:
   """A measured value of every point, by seed, in the order of the grid."""
   points: dict[Point, dict[int, float]] = {}
   for run in results["runs"]:
-    if run[what] is not None:
+    if run.get(what) is not None:
       point = tuple(run["labels"].items())
       points.setdefault(point, {})[run["seed"]] = run[what]
   return points
@@ -152,12 +161,14 @@ def table(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> str:
 def numbers(study: Study, results: Results) -> str:
   """The table of a study's points: means over the seeds."""
   values = {what: by_point(results, what) for what in _COLUMNS}
+  if not any(claim.what == "peak_bytes" for claim in study.claims):
+    del values["peak_bytes"]  # not all runs have it
   shown = [what for what, points in values.items() if points]
-  points = [tuple(run["labels"].items()) for run in results["runs"]]
-  head = [*dict(points[0]), *(_COLUMNS[what][0] for what in shown)]
+  seeds = by_point(results, "seed")
+  head = [*dict(next(iter(seeds))), "seeds", *(_COLUMNS[x][0] for x in shown)]
   rows = []
-  for point in dict.fromkeys(points):
-    row: list[Any] = [label for _, label in point]
+  for point in seeds:
+    row: list[Any] = [*(label for _, label in point), len(seeds[point])]
     for what in shown:
       known = values[what].get(point, {}).values()
       row.append(_COLUMNS[what][1](statistics.fmean(known)) if known else "")
@@ -192,7 +203,7 @@ def page(name: str, results: Results) -> str:
   return (
     f"# {title}\n\n*{study.paper}*\n{text}\n\n    {command}\n\n"
     f"{table(['claim', 'expected', 'measured', ''], rows)}\n"
-    f"{f'Means of {seeds} seeds, 95% intervals' if seeds > 1 else 'One seed'} "
+    f"{'Means over seeds, 95% intervals' if seeds > 1 else 'One seed'} "
     f"([numbers]({name}.json)).\n{tuned}"
     f"{loss if by_point(results, 'loss') else ''}\n{numbers(study, results)}"
   )
@@ -250,6 +261,9 @@ def index() -> str:
       first = (link, study.paper, cost(results)) if not i else ("", "", "")
       told = f"{claim.text}: {bound(claim)}"
       rows.append((*first[:2], told, measured, state, first[2]))
+  for item, what in UNTESTED.items():
+    states.append(CANNOT)
+    rows.append(("", item, what, "", CANNOT, ""))
   counts = (f"{states.count(state)} {state}" for state in dict.fromkeys(states))
   return (
     "# Every claim that was tested\n\n"
@@ -261,18 +275,16 @@ def index() -> str:
       ["study", "paper", "claim", "measured", "", "minutes of a core"], rows
     )
     + "\nTable 1 is compared by [goodput](../goodput/README.md), Table 13 by "
-    "[bandwidth](../bandwidth/README.md), Figures 14 and 15 by "
-    "[geo](../flagship/README.md).\nWhat needs models of billions of "
-    "parameters, the paper's benchmarks of text and\nvision, cannot be tested "
-    "here.\n"
+    "[bandwidth](../bandwidth/README.md).\nA run whose `code_version` is "
+    "null is older than that field; `git log` of its file has its date.\n"
   )
 
 
 def cost(results: Results | None) -> str:
-  """Minutes of a core that a study's runs took, where they are known."""
-  if not results or None in (times := [r["cpu_s"] for r in results["runs"]]):
-    return ""
-  return f"{sum(times) / 60:.0f}"
+  """Minutes of a core that a study's runs took, as far as they are known."""
+  times = [run.get("cpu_s") for run in results["runs"]] if results else []
+  minutes = sum(filter(None, times)) / 60
+  return f"{'over ' * (None in times)}{minutes:.0f}" if minutes else ""
 
 
 def write(name: str, results: Results, folder: pathlib.Path) -> None:

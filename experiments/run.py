@@ -11,11 +11,14 @@ that. `--extend` makes the runs alone that no published study has: more seeds,
 for example.
 """
 
+import importlib
 import json
 import pathlib
 import shlex
 import sys
+from collections.abc import Iterator
 from concurrent.futures import BrokenExecutor
+from typing import Any
 
 from absl import app, flags
 
@@ -29,6 +32,7 @@ TOKENS = flags.DEFINE_list("tokens", [], "Budget of each run, or several.")
 JOBS = flags.DEFINE_integer("jobs", 0, "At once; 0: a core each.", 0)
 EXTEND = flags.DEFINE_bool("extend", False, "Repeat no published run.")
 PUBLISH = flags.DEFINE_bool("publish", False, "Keep the results here.")
+Kept = dict[str, Any]  # of a run
 
 
 def overview() -> str:
@@ -57,51 +61,69 @@ def run(name: str) -> None:
       f"{name} needs code that was deleted since. To run it all the "
       f"same: git checkout {of.commit}"
     )
-  tokens = [int(budget) for budget in TOKENS.value] or of.tokens
-  wanted = study.runs(of, tokens, SEEDS.value or of.seeds)
+  if of.live and (TOKENS.value or EXTEND.value):
+    raise ValueError(f"{name} times processes: leave out --tokens and --extend")
   folder = pathlib.Path(OUTPUT.value)
   folder.mkdir(parents=True, exist_ok=True)
-  jobs = JOBS.value or cores()
   command = ["python", "-m", "experiments.run", name, f"--output=runs/{name}"]
   command += [f"--seeds={SEEDS.value}"] if SEEDS.value else []
   command += [f"--tokens={','.join(TOKENS.value)}"] if TOKENS.value else []
-  kept = map(pages.published, pages.names()) if EXTEND.value else ()
-  measured = {
-    (run["told"], run["seed"]): run
-    for results in kept
-    if results
-    for run in results["runs"]
-  }
   head = json.dumps({"command": shlex.join(command)})[:-1]
-
-  def conclude() -> None:
-    lines = ",\n".join(
-      json.dumps(measured[run.told, run.seed] | {"labels": run.labels})
-      for run in wanted
-      if (run.told, run.seed) in measured
-    )
+  for runs in (_time if of.live else _simulate)(of, folder):
+    lines = ",\n".join(map(json.dumps, runs))
     text = f'{head}, "runs": [\n{lines}\n]}}\n'
     for place in (folder, *([pages.RESULTS] if PUBLISH.value else [])):
       (place / f"{name}.json").write_text(text, "utf-8")
       pages.write(name, json.loads(text), place)
+  print((folder / f"{name}.md").read_text("utf-8"))
 
-  def make(some: list[study.Run]) -> None:
+
+def _time(of: study.Study, folder: pathlib.Path) -> Iterator[list[Kept]]:
+  """All runs so far, after each. A seed is a repetition."""
+  measure, runs = importlib.import_module(of.live).measure, []
+  for seed in range(SEEDS.value or of.seeds):
+    for done in measure(folder.absolute() / "runs" / str(seed)):
+      print(", ".join(done["labels"].values()), "is done", file=sys.stderr)
+      runs.append(done | {"seed": seed})
+      yield runs
+
+
+def _simulate(of: study.Study, folder: pathlib.Path) -> Iterator[list[Kept]]:
+  """All runs so far, after each and at the end."""
+  tokens = [int(budget) for budget in TOKENS.value] or of.tokens
+  wanted = study.runs(of, tokens, SEEDS.value or of.seeds)
+  published = map(pages.published, pages.names()) if EXTEND.value else ()
+  measured = {
+    (run.get("told"), run["seed"]): run
+    for results in filter(None, published)
+    for run in results["runs"]
+  }
+
+  def so_far() -> list[Kept]:
+    return [
+      measured[run.told, run.seed] | {"labels": run.labels}
+      for run in wanted
+      if (run.told, run.seed) in measured
+    ]
+
+  def make(some: list[study.Run]) -> Iterator[list[Kept]]:
     distinct = {(run.told, run.seed): run for run in some}
     missing = [run for key, run in distinct.items() if key not in measured]
-    for done in study.execute(folder, missing, jobs):
+    for done in study.execute(folder, missing, JOBS.value or cores()):
       measured[done["told"], done["seed"]] = done
-      conclude()
+      yield so_far()
 
   def losses() -> dict[str, float]:
-    return {told: x["loss"] for (told, seed), x in measured.items() if not seed}
+    return {
+      told: x.get("loss") for (told, seed), x in measured.items() if not seed
+    }
 
   if of.tuned:
     while needed := study.sweep(wanted, of.tuned, losses()):
-      make(needed)
+      yield from make(needed)
     wanted = study.best(wanted, of.tuned, losses())
-  make(wanted)
-  conclude()
-  print((folder / f"{name}.md").read_text("utf-8"))
+  yield from make(wanted)
+  yield so_far()
 
 
 def main(argv: list[str]) -> None:

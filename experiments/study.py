@@ -103,6 +103,9 @@ class Study(NamedTuple):
   seeds: int = 3
   tuned: str = ""  # an axis of ascending values: see `sweep` and `best`
   then: Mapping[str, Any] = {}
+  live: str = (
+    ""  # a module whose `measure(folder)` makes runs of real processes
+  )
   commit: str = ""  # where it can be run, if what it tries was deleted since
 
 
@@ -362,7 +365,7 @@ def _finished(folder: pathlib.Path, run: Run) -> dict[str, Any] | None:
       "delete that run."
     )
   steps = [learner["steps"] for learner in summary["learners"].values()]
-  traffic = summary["bytes"] or {"up": None, "down": None}
+  traffic = summary["bytes"] or {}
   return {
     "labels": run.labels,
     "seed": run.seed,
@@ -374,8 +377,9 @@ def _finished(folder: pathlib.Path, run: Run) -> dict[str, Any] | None:
     "participants": summary["participants_mean"],
     "rounds": summary["rounds"],
     "rounds_per_step": summary["rounds"] / max(steps),
-    "up_bytes": traffic["up"],
-    "down_bytes": traffic["down"],
+    "up_bytes": traffic.get("up"),
+    "down_bytes": traffic.get("down"),
+    "peak_bytes": traffic.get("up_round_max"),
     "virtual_s": summary["wall_s"],
     "goodput": summary["goodput"],
     "cpu_s": facts["cpu_s"],

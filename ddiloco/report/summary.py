@@ -70,6 +70,8 @@ def summarise(
   fragments = run.config.sync.num_fragments
   head = ledger.headline(total, fragments)
   up, down = run.traffic()
+  traffic = {"up": up.total(), "down": down.total()}
+  traffic["up_round_max"] = max(up.values(), default=0)
   started = datetime.datetime.fromtimestamp(
     accounting.origin_ns / SECOND_NS, datetime.UTC
   )
@@ -102,9 +104,7 @@ def summarise(
     "goodput": accounting.goodput,
     "uptime": accounting.uptime,
     "badput": accounting.badput,
-    "bytes": {"up": up.total(), "down": down.total()}
-    if run.first.genesis.has_arrays
-    else None,
+    "bytes": traffic if run.first.genesis.has_arrays else None,
     "ledger": {
       "fragments": fragments,
       "total": _plain(total),

@@ -5,7 +5,7 @@
 
 With `:emulated` after the name of the file, a model of 0.26 M parameters:
 islands as fast, and rounds as long, measured in steps. `:sites` is for
-`experiments.flagship.geo`: 2.7 M parameters on links of a few Mbit/s.
+the study `geo`: 2.7 M parameters on links of a few Mbit/s.
 """
 
 import ml_collections

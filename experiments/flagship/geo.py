@@ -1,19 +1,9 @@
-"""Four sites behind slow links: decoupled learners beside one program for all.
+"""Real processes on four network hosts of this machine, behind slow links.
 
-  sudo .venv/bin/python -m experiments.flagship.geo --output=runs/geo
-
-Each site is a network host of this machine with a link of its own to an S3
-server and the syncer; real processes train on all of them. Once as four
-learners, once as the four processes of one data-parallel program, which sums
-its gradients over the same links at every step. Links are as slow as 5 and 2
-Gbit/s are for 12 B parameters and steps of 0.84 s: a copy of the parameters
-takes as many steps.
-
-Hardware: Linux, root (for the hosts), 2 CPU cores. Time: 10 minutes.
+The study `geo` measures them: `experiments/studies/geo.py`.
 """
 
 import contextlib
-import json
 import os
 import pathlib
 import shutil
@@ -22,22 +12,21 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import Any
-
-from absl import app, flags
 
 from ddiloco.chaos import s3
 from ddiloco.config import ConfigError
+from ddiloco.engine.version import code_version
 from ddiloco.live.monitor import Monitor
 from ddiloco.live.workdir import open_exchange, read_start
 from ddiloco.planning.plan import model_of
 from experiments.flagship import config as flagship
 
-OUTPUT = flags.DEFINE_string("output", "runs/geo", "Folder of runs, results.")
-
 SITES = 4
 GBPS = (5.0, 2.0)  # of the links between regions, as the paper has them
+WAYS = "decoupled", "data-parallel"
+LINKS = "no limit", *(f"as {gbps:g} Gbit/s" for gbps in GBPS)
 PARAMETERS = 12e9  # of the model whose exchange is imitated
 MEASURE_S, SETTLE_S = 30.0, 15.0
 _BRIDGE, _NET = "ddiloco0", "10.77.0"
@@ -182,46 +171,43 @@ class Onlooker:
     counted, seconds = self._counted, end_s - begin_s
     return {
       "sequences_per_s": (last - first) / seconds,
-      "rounds_per_s": len(counted) / seconds,
-      "learners_a_round": sum(counted) / max(len(counted), 1),
+      "participants": sum(counted) / max(len(counted), 1),
     }
 
 
-def measure(folder: pathlib.Path, server: s3.Server) -> list[dict[str, Any]]:
-  """Both ways, without limits and with each."""
-  rows, limits = [], [_FREE_MBPS]
-  for way in ("decoupled", "data-parallel"):
-    url, together = server.url(server.new_bucket()), way == "data-parallel"
-    limit(_FREE_MBPS)
-    with processes(folder / way, url, together):
-      onlooker = Onlooker(url, 1 if together else SITES)
-      for mbps in limits:  # grows below
-        limit(mbps)
-        found = onlooker.measure()
-        if len(limits) == 1:
-          # A copy of all parameters takes as many steps as the real one.
-          share = model_of(onlooker.config).parameters / PARAMETERS
-          step_s = SITES / found["sequences_per_s"]
-          limits += [1e3 * x * share * flagship.STEP_S / step_s for x in GBPS]
-        if together:  # a step of it has everybody's sequences
-          found["sequences_per_s"] *= SITES
-        numbers = {"mbps": mbps} | found
-        rows.append({"way": way} | {k: round(x, 3) for k, x in numbers.items()})
-        print(rows[-1], flush=True)
-  return rows
+def _train(
+  way: str, folder: pathlib.Path, url: str, limits: list[float]
+) -> Iterator[dict[str, Any]]:
+  """Measures one way on each link. The first run finds the further `limits`."""
+  together = way == "data-parallel"
+  limit(_FREE_MBPS)
+  with processes(folder / way, url, together):
+    onlooker = Onlooker(url, 1 if together else SITES)
+    for link, mbps in zip(LINKS, limits, strict=True):
+      limit(mbps)
+      speeds = onlooker.measure()
+      if len(limits) == 1:
+        # A copy of all parameters takes as many steps as the real one.
+        share = model_of(onlooker.config).parameters / PARAMETERS
+        step_s = SITES / speeds["sequences_per_s"]
+        limits += [1e3 * x * share * flagship.STEP_S / step_s for x in GBPS]
+      if together:  # a step of it has everybody's sequences, and no round
+        speeds = {"sequences_per_s": SITES * speeds["sequences_per_s"]}
+      yield speeds | {
+        "labels": {"way": way, "link": link},
+        "mbps": mbps,
+        "config_hash": onlooker.config.digest,
+        "code_version": code_version(),
+      }
 
 
-def main(argv: Sequence[str]) -> None:
-  """Measures both ways; a line for each link, and geo.json."""
-  del argv
+def measure(folder: pathlib.Path) -> Iterator[dict[str, Any]]:
+  """What is kept of both ways on each link; `RuntimeError` without root."""
   if os.geteuid() or not shutil.which("tc"):
-    sys.exit("error: network hosts take root, and ip and tc of iproute2")
+    raise RuntimeError("network hosts take root, and ip and tc of iproute2")
   signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # leaves no host
-  folder = pathlib.Path(OUTPUT.value).absolute()
+  shutil.rmtree(folder, ignore_errors=True)  # checkpoints of another run
+  limits = [_FREE_MBPS]
   with sites(), contextlib.closing(s3.Server(_HERE)) as server:
-    measured = measure(folder, server)
-  (folder / "geo.json").write_text(json.dumps(measured, indent=2) + "\n")
-
-
-if __name__ == "__main__":
-  app.run(main)
+    for way in WAYS:
+      yield from _train(way, folder, server.url(server.new_bucket()), limits)

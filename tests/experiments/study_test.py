@@ -106,7 +106,7 @@ def test_runs_of_a_study_are_legal_and_its_claims_are_about_them(name):
   of, _ = pages.load(name)
   runs = study.runs(of, of.tokens, of.seeds)
   assert len({run.name for run in runs}) == len(runs)
-  for run in () if of.commit else runs[: len(runs) // of.seeds]:
+  for run in () if of.commit or of.live else runs[: len(runs) // of.seeds]:
     config = study.config_of(run.arguments)
     sizes = config.learners.batch_size
     batch = sum(sizes * (config.learners.count // len(sizes)))
