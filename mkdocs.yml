@@ -20,6 +20,7 @@ nav:
   - Protocol: docs/protocol.md
   - Chaos: docs/chaos.md
   - Studies:
+      - Running and writing them: docs/studies.md
       - Every claim: experiments/results/README.md
       - Speed: experiments/perf/README.md
       - Goodput: experiments/goodput/README.md
