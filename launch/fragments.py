@@ -29,17 +29,16 @@ def main() -> None:
   from ddiloco.report import fragments
 
   params = loading.abstract_params(loading.load_program(config, None, ""))
-  sync = config.sync
-  schedule = make_schedule(sync)
+  schedule = make_schedule(config.sync)
 
   def describe(strategy: str) -> fragments.Fragmentation:
-    chosen = dataclasses.replace(sync, fragmentation=strategy)
-    layout = loading.lay_out(dataclasses.replace(config, sync=chosen), params)
+    chosen = config.with_keys("sync", fragmentation=strategy)
+    layout = loading.lay_out(chosen, params)
     up, down = loading.traffic_bytes(config, layout)
     return fragments.describe(layout, schedule, up=up, down=down)
 
   if not ALL.value:
-    made = describe(sync.fragmentation)
+    made = describe(config.sync.fragmentation)
     print(fragments.text(made))
     OUTPUT.write(dataclasses.asdict(made))
     return

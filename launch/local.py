@@ -7,7 +7,6 @@ r"""Runs a whole run on this machine: a syncer, M learners, an evaluator.
 Run again on the same workdir, it resumes; a run that is over stays as it is.
 """
 
-import dataclasses
 import pathlib
 import re
 from typing import Any
@@ -43,8 +42,7 @@ def main() -> int:
     if not re.fullmatch(r"[1-9]\d*:[1-9]\d*", PROFILE.value):
       raise ConfigError(f"--profile={PROFILE.value}: write STEP:COUNT, as 9:5.")
     steps = tuple(map(int, PROFILE.value.split(":")))
-    live = dataclasses.replace(config.live, profile=steps)
-    config = dataclasses.replace(config, live=live)
+    config = config.with_keys("live", profile=steps)
   script = faults.script(config, live=True)
   return train(workdir, config, script, common.open_exchange(workdir))
 

@@ -37,8 +37,7 @@ def main() -> None:
   command.need("islands", "wan_gbps")
   config = common.any_config()
   if TOKENS.value is not None:
-    stop = dataclasses.replace(config.stop, tokens=TOKENS.value)
-    config = dataclasses.replace(config, stop=stop)
+    config = config.with_keys("stop", tokens=TOKENS.value)
   from ddiloco.engine import loading
   from ddiloco.planning import aot, pages, planner  # imports JAX
 

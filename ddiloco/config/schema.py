@@ -610,6 +610,11 @@ class Config:
     """Plain JSON values, the inverse of `from_dict`."""
     return json.loads(json.dumps(self, default=_by_name))
 
+  def with_keys(self, group: str, **values: Any) -> "Config":
+    """A copy with these keys of one group changed; nothing is checked."""
+    changed = dataclasses.replace(getattr(self, group), **values)
+    return dataclasses.replace(self, **{group: changed})
+
   @property
   def quorum(self) -> int:
     """K, the learners that a round needs."""
@@ -628,11 +633,9 @@ def _by_name(group: Any) -> dict[str, Any]:
 
 def with_threads(config: Config, threads: int) -> Config:
   """The config with that many threads, if it leaves their number open."""
-  learners = config.learners
-  if learners.threads:
+  if config.learners.threads:
     return config
-  learners = dataclasses.replace(learners, threads=threads)
-  return dataclasses.replace(config, learners=learners)
+  return config.with_keys("learners", threads=threads)
 
 
 def learner_value(values: tuple, learner: int) -> Any:

@@ -5,7 +5,6 @@ everybody starts from the same bits. Nothing here needs JAX, so that launchers
 start fast.
 """
 
-import dataclasses
 import hashlib
 import json
 import pathlib
@@ -32,12 +31,10 @@ _BESIDE = (
 
 def pinned(config: Config) -> Config:
   """The config with the digest of what it starts from, if it has none yet."""
-  init = config.init
-  if not init.path or init.sha256:
+  if not config.init.path or config.init.sha256:
     return config
-  path = pathlib.Path(init.path).absolute()
-  init = dataclasses.replace(init, path=str(path), sha256=digest(path))
-  return dataclasses.replace(config, init=init)
+  path = pathlib.Path(config.init.path).absolute()
+  return config.with_keys("init", path=str(path), sha256=digest(path))
 
 
 def digest(path: pathlib.Path) -> str:

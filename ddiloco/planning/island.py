@@ -88,8 +88,7 @@ def on_slice(config: Config, of: Slice, batch: int) -> Config:
 
 def batch_unit(config: Config, of: Slice) -> int:
   """What batches of an island are multiples of."""
-  learners = dataclasses.replace(config.learners, devices=(of.chips,))
-  mesh = island_mesh(dataclasses.replace(config, learners=learners), 0)
+  mesh = island_mesh(config.with_keys("learners", devices=(of.chips,)), 0)
   data, fsdp, _, *expert = mesh
   ways = math.prod((data, fsdp, *expert))
   return ways * -(-config.elastic.slices // ways)  # each slice needs a sample

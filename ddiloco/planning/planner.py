@@ -191,9 +191,7 @@ class _Draft:
     group, name = key.split(".")
     before = getattr(getattr(self.asked.config, group), name)
     self.suggestions[key] = Suggestion(key, before, value, why)
-    config = self.now.config
-    part = dataclasses.replace(getattr(config, group), **{name: value})
-    config = dataclasses.replace(config, **{group: part})
+    config = self.now.config.with_keys(group, **{name: value})
     self.now = dataclasses.replace(self.now, config=config)
 
   def cut(self, fragments: int) -> Exchange:
@@ -421,8 +419,7 @@ def _curves(asked: Setting) -> Curves:
   gbps = [asked.assumed.wan_gbps * 10 ** (k / 4) for k in range(-6, 7)]
   links = [dataclasses.replace(asked.assumed, wan_gbps=x) for x in gbps]
   for up, down in (("f32", "none"), ("int4", "none"), ("int4", "int4")):
-    codec = dataclasses.replace(config.codec, up=up, down=down)
-    other = dataclasses.replace(config, codec=codec)
+    other = config.with_keys("codec", up=up, down=down)
     rounds[f"{up} up, {'f32' if down == 'none' else down} down"] = [
       dataclasses.replace(asked, config=other, assumed=link).exchange.round_s
       for link in links
