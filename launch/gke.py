@@ -124,8 +124,7 @@ def _machine(each: chips.Slice) -> list[str]:
 
 
 def _shown(job: list[str]) -> str:
-  head, *rest = " ".join(job[:3]), *map(shlex.quote, job[3:])
-  return " \\\n  ".join([head, *rest])
+  return " \\\n  ".join([" ".join(job[:3]), *map(shlex.quote, job[3:])])
 
 
 if __name__ == "__main__":

@@ -37,11 +37,11 @@ from ddiloco.lm.tokenizer import (
   token_dtype,
   vocab_size,
 )
+from ddiloco.lm.weights import TOKENIZER
 from ddiloco.lm.writing import (
   BLOCK_BYTES,
   MANIFEST,
   PIECE_BYTES,
-  TOKENIZER,
   digest,
   new_tokens,
   options,

@@ -203,7 +203,7 @@ def _check_tensor(
 def _check_model(
   path: pathlib.Path, exported: Mapping[str, Any], model: ModelConfig
 ) -> None:
-  defaults = dataclasses.asdict(type(model)())
+  defaults = dataclasses.asdict(ModelConfig())
   for key, ours in dataclasses.asdict(model).items():
     theirs = exported.get(key, defaults[key])  # it may be older than the key
     if key not in _FREE and theirs != ours:

@@ -30,8 +30,9 @@ from ddiloco.lm.tokenizer import (
   tokenizer_file,
   train_bpe,
 )
+from ddiloco.lm.weights import TOKENIZER
 
-MANIFEST, TOKENIZER = "manifest.json", "tokenizer.json"
+MANIFEST = "manifest.json"
 _MADE_OF = "made_of"  # the key of the text, while files are written
 BLOCK_BYTES = 1 << 20  # that share a checksum
 PIECE_BYTES = 1 << 26  # that go to a bucket, or come from it, at once

@@ -226,8 +226,8 @@ def _draws(seed: int, learners: int) -> list[Iterator[list[float]]]:
   return list(map(of, range(learners), itertools.tee(blocks, learners)))
 
 
-def fault_script(outcome: Outcome, index: int = 0) -> tuple[Fault, ...]:
-  """Every lost slice of one seed: its learner's batch shrinks for as long.
+def fault_script(outcome: Outcome) -> tuple[Fault, ...]:
+  """The first seed's lost slices, as faults that shrink a learner's batch.
 
   For `launch.simulate`, with `elastic.slices`, `elastic.down_s`, `elastic.up_s`
   and `sim.step_s` as those of the cluster.
@@ -241,7 +241,7 @@ def fault_script(outcome: Outcome, index: int = 0) -> tuple[Fault, ...]:
       what="shrink",
       for_ns=max(round((back_s - lost_s) * SECOND_NS), 1),
     )
-    for learner, life in enumerate(outcome.lives[index])
+    for learner, life in enumerate(outcome.lives[0])
     for lost_s, back_s in life.outages
   ]
   return tuple(sorted(script, key=lambda fault: (fault.at_ns, fault.learner)))
@@ -373,15 +373,10 @@ class Row:
 
   @property
   def kind(self) -> str:
-    """Of run, in words."""
-    return kind(self.learners, self.elastic)
-
-
-def kind(learners: int, elastic: bool) -> str:
-  """What runs of so many learners are called."""
-  if learners > 1:
-    return f"{learners} decoupled learners"
-  return f"data-parallel, {'' if elastic else 'not '}elastic"
+    """What such a run is called."""
+    if self.learners > 1:
+      return f"{self.learners} decoupled learners"
+    return f"data-parallel, {'' if self.elastic else 'not '}elastic"
 
 
 def describe(outcome: Outcome) -> Row:

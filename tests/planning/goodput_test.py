@@ -242,8 +242,8 @@ def test_training_meets_the_failures_that_were_simulated(tmp_path):
     SMALL, step_s=0.1, downscale_s=0.5, upscale_s=0.5
   )
   log = [Outage(2, 2.0, 4.0, 1, 0), Outage(3, 3.0, 3.5, 2, 1)]
-  outcome = simulate(cluster, hours=0.01, seeds=[0, 1], log=log)
-  script = faults.to_text(fault_script(outcome, 1))
+  outcome = simulate(cluster, hours=0.01, seeds=[1], log=log)
+  script = faults.to_text(fault_script(outcome))
   assert script == (
     "at 2s shrink learner 0 for 2s; at 3s shrink learner 1 for 0.5s; at 3s "
     "shrink learner 1 for 0.5s"
