@@ -147,6 +147,13 @@ def workdir() -> pathlib.Path:
   return path
 
 
+def optional_workdir() -> pathlib.Path:
+  """--workdir, or the current directory, where --exchange alone will do."""
+  if not (EXCHANGE.value or WORKDIR.value):
+    raise ConfigError("--exchange is missing: name the URL of a run's.")
+  return pathlib.Path(WORKDIR.value or "")
+
+
 def any_config() -> Config:
   """The config of --config, else of the run in --workdir.
 

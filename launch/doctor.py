@@ -6,9 +6,6 @@ Devices, disk, the store's promises, clock and versions, a line each. Exit code
 0: all is well; 1: something must be done.
 """
 
-import pathlib
-
-from ddiloco.config import ConfigError
 from ddiloco.types import Exit
 from launch import command, common
 
@@ -17,9 +14,7 @@ def main() -> int:
   """Examines; what it writes to the exchange, it deletes."""
   from ddiloco.live import doctor
 
-  if not (common.EXCHANGE.value or common.WORKDIR.value):
-    raise ConfigError("--exchange is missing: name the URL of a run's.")
-  folder = pathlib.Path(common.WORKDIR.value or "").absolute()
+  folder = common.optional_workdir().absolute()
   handles = [common.open_exchange(folder, deadline_s=10.0) for _ in range(2)]
   well = True
   for finding in doctor.examine(*handles, folder):

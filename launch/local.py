@@ -15,6 +15,7 @@ from absl import flags
 
 from ddiloco.config import Config, ConfigError
 from ddiloco.engine.sealing import SealedExchange
+from ddiloco.live import workdir as workdir_lib
 from ddiloco.protocol.faults import Fault
 from ddiloco.types import Exit, Status
 from launch import command, common, faults
@@ -58,7 +59,6 @@ def train(
 
   Processes are started on this machine, or on the nodes of a cluster.
   """
-  from ddiloco.live import workdir as workdir_lib
   from ddiloco.live.faults import FaultRunner
   from ddiloco.live.supervisor import Supervisor
   from ddiloco.report import summary as report

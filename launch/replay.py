@@ -13,6 +13,7 @@ from absl import flags
 
 from ddiloco import config as config_lib
 from ddiloco.live import log
+from ddiloco.live import workdir as workdir_lib
 from ddiloco.types import Exit
 from launch import command, common
 
@@ -29,7 +30,6 @@ DECISIONS_ONLY = flags.DEFINE_boolean(
 
 def main() -> int:
   """Replays the run in --workdir; reads only, apart from --output."""
-  from ddiloco.live import workdir as workdir_lib
   from ddiloco.replay import history as history_lib
   from ddiloco.replay import shapes
 

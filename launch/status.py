@@ -5,11 +5,8 @@
 Exit code 0: it is healthy, or finished; 1: it is not, and what helps is said.
 """
 
-import pathlib
-
 from absl import flags
 
-from ddiloco.config import ConfigError
 from ddiloco.types import Exit
 from launch import command, common
 
@@ -22,9 +19,7 @@ def main() -> int:
   from ddiloco.report import accounting, run
   from ddiloco.report.formats import percent
 
-  if not (common.EXCHANGE.value or common.WORKDIR.value):
-    raise ConfigError("--exchange is missing: name the URL of a run's.")
-  workdir = pathlib.Path(common.WORKDIR.value or "")
+  workdir = common.optional_workdir()
   exchange = common.open_exchange(workdir, deadline_s=10.0)
   watch = Watch(exchange)
   print(watch.look(), flush=True)
