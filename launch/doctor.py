@@ -18,9 +18,8 @@ def main() -> int:
   handles = [common.open_exchange(folder, deadline_s=10.0) for _ in range(2)]
   well = True
   for finding in doctor.examine(*handles, folder):
-    print(
-      f"{'ok  ' if finding.well else 'MEND'} {finding.what}: {finding.text}"
-    )
+    mark = "ok  " if finding.well else "MEND"
+    print(f"{mark} {finding.what}: {finding.text}")
     well = well and finding.well
   return Exit.OK if well else Exit.FAILED
 

@@ -37,9 +37,8 @@ def main() -> int:
   history = history_lib.load(common.open_exchange(workdir), FROM_ROUND.value)
   if common.CONFIG.value or (workdir / workdir_lib.RESOLVED).exists():
     config_lib.check_resumable(history.config, common.config(workdir))
-  if history.genesis.has_arrays:
-    for shape in history.shapes[:1]:
-      shapes.set_environment(shape)
+  if history.genesis.has_arrays and history.shapes:
+    shapes.set_environment(history.shapes[0])
   common.prepare_jax(1, 1, workdir / "cache")
   result = shapes.replay(
     history,

@@ -167,11 +167,12 @@ def scale_moments(
   take the history for shorter than it is and its updates for larger.
   """
   leaves, treedef = jax.tree.flatten(inner)
-  of = jax.tree.leaves(owner_of)
+  tensors = jax.tree.leaves(owner_of)
   for piece in pieces:
-    for i in (i for i, tensor in enumerate(of) if tensor == piece.tensor):
-      where = leaves[i].sharding
-      leaves[i] = _scaler(piece._replace(tensor=0), scale, where)(leaves[i])
+    for i, tensor in enumerate(tensors):
+      if tensor == piece.tensor:
+        where = leaves[i].sharding
+        leaves[i] = _scaler(piece._replace(tensor=0), scale, where)(leaves[i])
   return jax.tree.unflatten(treedef, leaves)
 
 

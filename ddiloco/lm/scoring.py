@@ -4,6 +4,7 @@ The model sees at most `sequence_length` tokens, those before the target. Every
 sequence starts with the separator, as every document does in training.
 """
 
+import itertools
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -83,12 +84,8 @@ class Score(NamedTuple):
 
 def windows(first: int, end: int, length: int, most: int) -> list[Window]:
   """Every target once, `most` in a window, with all the context that fits."""
-  found = []
-  while first < end:
-    last = min(first + most, end)
-    found.append(Window(max(0, last - 1 - length), first, last))
-    first = last
-  return found
+  bounds = itertools.pairwise([*range(first, end, most), end])
+  return [Window(max(0, b - 1 - length), a, b) for a, b in bounds]
 
 
 class Scorer:
@@ -213,8 +210,7 @@ class Scorer:
           sequences[i].append(int(chosen[i - begin]))
           more = sequences[i][len(contexts[i]) :]
           texts[i] = self.decode(more)  # which leaves separators out
-          if more[-1] == self.tokenizer.separator or done(
-            i, texts[i], len(more)
-          ):
+          ended = more[-1] == self.tokenizer.separator
+          if ended or done(i, texts[i], len(more)):
             going.remove(i)
     return texts

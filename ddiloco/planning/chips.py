@@ -145,7 +145,7 @@ def parse_slice(text: str) -> Slice:
 
 def _of_cloud(name: str, size: int) -> Slice | None:
   """The slice that Google Cloud means, the one with the shortest sides."""
-  generation = GENERATIONS[{"v5litepod": "v5e"}.get(name, name)]
+  generation = GENERATIONS["v5e" if name == "v5litepod" else name]
   chips = size // 2 if name == "v5p" else size
   shapes = [s for s in generation.topologies if math.prod(s) == chips]
   return Slice(generation, min(shapes, key=max)) if shapes else None

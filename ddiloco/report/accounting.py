@@ -167,9 +167,8 @@ def _account_session(
   end_ns = max(end_ns, begin_ns)
   time.allocated_ns += end_ns - begin_ns
   cause, at_ns = PROGRAM_STARTUP, begin_ns
-  for (life, kept), after in itertools.zip_longest(
-    stepped, [life for life, _ in stepped[1:]]
-  ):
+  successors = [life for life, _ in stepped[1:]]
+  for (life, kept), after in itertools.zip_longest(stepped, successors):
     _account_life(time, life, kept, cause, at_ns)
     at_ns, cause = int(life.end_ns[kept - 1]), RECOVERY
     if after and _left(life, after):  # it had no part until it came back

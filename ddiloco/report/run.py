@@ -116,8 +116,8 @@ def load(exchange: Exchange, workdir: pathlib.Path) -> Run:
     begun = sum(session.started_ns <= life.started_ns for session in sessions)
     life.session = max(begun - 1, 0)
   status, reason = _status(sessions, syncer)
-  for session in sessions[-1:]:
-    session.status = status
+  if sessions:
+    sessions[-1].status = status
   try:
     newest = workdir_lib.read_config(workdir)
   except (ConfigError, OSError):  # roles may have been started by hand

@@ -5,7 +5,9 @@ As a chart, and as a trace for Perfetto or chrome://tracing.
 
 import dataclasses
 import html
+import itertools
 import json
+import math
 from collections.abc import Iterable
 from typing import Any
 
@@ -112,7 +114,7 @@ def thin(spans: Iterable[Span], kind: str) -> list[Span]:
   if kind == "held":  # what is left out belongs to the steps around it
     by_length = sorted(some, key=lambda s: s.begin_ns - s.end_ns)
     return sorted(by_length[:_SPANS_MAX], key=lambda s: s.begin_ns)
-  gaps = [b.begin_ns - a.end_ns for a, b in zip(some, some[1:], strict=False)]
+  gaps = [b.begin_ns - a.end_ns for a, b in itertools.pairwise(some)]
   limit_ns = sorted(gaps, reverse=True)[_SPANS_MAX - 1]
   return _join(some, limit_ns)
 
@@ -187,10 +189,10 @@ def trace(run: Run, accounting: Accounting) -> str:
     """Takes the beginning, and of complete events the end, in Unix ns."""
     row = rows.get(who, rows[SYNCER])
     event = {"name": name, "ph": phase, "pid": 1, "tid": row, **more}
-    for begin_ns in times_ns[:1]:
-      event["ts"] = (begin_ns - accounting.origin_ns) / 1e3
-    for end_ns in times_ns[1:]:
-      event["dur"] = max(end_ns - times_ns[0], 0) / 1e3
+    if times_ns:
+      event["ts"] = (times_ns[0] - accounting.origin_ns) / 1e3
+    if phase == "X":
+      event["dur"] = max(times_ns[1] - times_ns[0], 0) / 1e3
     events.append(event)
 
   add("M", "process_name", SYNCER, args={"name": f"run {run.first.run_id}"})
@@ -204,7 +206,7 @@ def trace(run: Run, accounting: Accounting) -> str:
       steps = zip(*(column.tolist() for column in columns), strict=True)
       for number, (begin_ns, end_ns, tokens, loss) in enumerate(steps, 1):
         args = {"step": number, "life": life.incarnation, "tokens": tokens}
-        args["loss"] = loss if loss == loss else None  # JSON has no NaN
+        args["loss"] = None if math.isnan(loss) else loss  # JSON has no NaN
         add("X", "step", who, begin_ns, end_ns, args=args)
     for span in time.spans:
       if span.kind != "step":  # those are shown one by one
