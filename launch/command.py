@@ -53,8 +53,8 @@ def run(main: Callable[[], int | None]) -> None:
 
   children.die_with_parent()
   atexit.register(gc.freeze)  # to collect all of JAX at the end takes 0.6 s
-  for module, own in flags.FLAGS.flags_by_module_dict().items():
-    for flag in own if module.startswith("launch.") else ():
+  for module, module_flags in flags.FLAGS.flags_by_module_dict().items():
+    for flag in module_flags if module.startswith("launch.") else ():
       # --help shows the flags that commands share, not only the command's.
       flags.FLAGS.register_key_flag_for_module(sys.argv[0], flag)
   app.run(guarded, flags_parser=_parse)

@@ -171,7 +171,7 @@ def config(workdir: pathlib.Path) -> Config:
   if CONFIG.value is None:
     return workdir_lib.read_config(workdir)
   try:
-    given = CONFIG.value.to_dict()
+    values = CONFIG.value.to_dict()
   except AttributeError as error:
     raise ConfigError(
       f"--config: get_config() returned {CONFIG.value!r}; it must return an "
@@ -180,4 +180,4 @@ def config(workdir: pathlib.Path) -> Config:
   except OSError as error:  # ml_collections reports a missing file on use
     reason = str(error.__cause__ or error).splitlines()[-1].strip()
     raise ConfigError(f"--config cannot be read: {reason}") from error
-  return weights.pinned(from_dict(given))
+  return weights.pinned(from_dict(values))

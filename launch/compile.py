@@ -29,13 +29,13 @@ OUTPUT = command.Output("output", "JSON.")
 def main() -> int:
   """Compiles for the config of --config, or of the run in --workdir."""
   command.need("topology")
-  of = chips.parse_slice(TOPOLOGY.value)
+  tpu = chips.parse_slice(TOPOLOGY.value)
   config = common.any_config()
   from ddiloco.planning import island  # imports JAX
 
   batch = learner_value(config.learners.batch_size, LEARNER.value)
-  config = island.on_slice(config, of, batch)
-  study = island.study(config, of, search=LARGEST.value)
+  config = island.on_slice(config, tpu, batch)
+  study = island.study(config, tpu, search=LARGEST.value)
   remedies = island.remedies(study, config)
   print(island.text(study, remedies))
   OUTPUT.write(dataclasses.asdict(study) | {"remedies": remedies})

@@ -38,9 +38,9 @@ def main() -> None:
     return fragments.describe(layout, schedule, up=up, down=down)
 
   if not ALL.value:
-    made = describe(config.sync.fragmentation)
-    print(fragments.text(made))
-    OUTPUT.write(dataclasses.asdict(made))
+    split = describe(config.sync.fragmentation)
+    print(fragments.text(split))
+    OUTPUT.write(dataclasses.asdict(split))
     return
   possible, impossible = [], {}
   for strategy in STRATEGIES:

@@ -81,8 +81,8 @@ def commands(slices: list[chips.Slice]) -> list[list[str]]:
   config = command.config_flags()
   per_island = {
     "count": len(slices),
-    "devices": tuple(each.chips for each in slices),
-    "processes": tuple(each.hosts for each in slices),
+    "devices": tuple(slice_.chips for slice_ in slices),
+    "processes": tuple(slice_.hosts for slice_ in slices),
   }
   config += [f"--config.learners.{k}={v}" for k, v in per_island.items()]
   common.CONFIG.value.learners.update(per_island)
@@ -106,20 +106,20 @@ def commands(slices: list[chips.Slice]) -> list[list[str]]:
 
   machines = [f"--compute-type={SYNCERS.value}", "--num-nodes=2"]
   jobs = [job("syncers", machines, "launch.syncer", "--standby")]
-  for i, each in enumerate(slices):
-    more = [f"--learner={i}"] + ["--process=auto"] * (each.hosts > 1)
-    jobs.append(job(f"learner-{i}", _machine(each), "launch.learner", *more))
+  for i, slice_ in enumerate(slices):
+    more = [f"--learner={i}"] + ["--process=auto"] * (slice_.hosts > 1)
+    jobs.append(job(f"learner-{i}", _machine(slice_), "launch.learner", *more))
   return jobs
 
 
-def _machine(each: chips.Slice) -> list[str]:
-  name = each.generation.name
+def _machine(slice_: chips.Slice) -> list[str]:
+  name = slice_.generation.name
   if name not in _MACHINES:
     raise ConfigError(f"--islands: Google Cloud has no {name}.")
-  kind = _MACHINES[name].format(each.chips // each.hosts)
+  kind = _MACHINES[name].format(slice_.chips // slice_.hosts)
   machine = [f"--compute-type={kind}"]
-  if each.generation.is_tpu:
-    machine.append(f"--topology={'x'.join(map(str, each.shape))}")
+  if slice_.generation.is_tpu:
+    machine.append(f"--topology={'x'.join(map(str, slice_.shape))}")
   return machine + ["--gke-nap-provisioning=spot"] * SPOT.value
 
 

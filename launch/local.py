@@ -81,10 +81,10 @@ def train(
       cluster=cluster,
     )
     status = supervisor.run(FaultRunner(script, supervisor))
-    nothing = (
+    no_report = (
       supervisor.exit in (Exit.USER_ERROR, Exit.DAMAGED) or supervisor.lost
     )
-    if nothing or not workdir_lib.has_run(exchange):
+    if no_report or not workdir_lib.has_run(exchange):
       return supervisor.exit
     print(report.text(report.write(exchange, workdir)))
     if status is Status.STOPPED:

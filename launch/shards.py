@@ -18,8 +18,8 @@ def main() -> None:
   """Prints the labels of every data shard."""
   with tempfile.TemporaryDirectory() as scratch:
     config = common.any_config()
-    given = common.WORKDIR.value
-    workdir = common.workdir() if given else pathlib.Path(scratch)
+    has_workdir = bool(common.WORKDIR.value)
+    workdir = common.workdir() if has_workdir else pathlib.Path(scratch)
     common.prepare_role(config, workdir)
     from ddiloco.engine import loading  # imports JAX
 

@@ -160,8 +160,8 @@ def norms(codec: Codec, shapes: Shapes, payload: Payload) -> np.ndarray:
   f32: they could not be merged either. No decoded copy outlives the call.
   """
   pairs = zip(shapes, payload, strict=True)
-  found = [_norm(codec, shape)(part) for shape, part in pairs]
-  return np.array([float(norm) for norm in found], np.float32)
+  lengths = [_norm(codec, shape)(part) for shape, part in pairs]
+  return np.array([float(norm) for norm in lengths], np.float32)
 
 
 def fragment_norm(lengths: np.ndarray) -> int | None:

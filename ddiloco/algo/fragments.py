@@ -256,14 +256,14 @@ def frozen_paths(paths: Sequence[str], frozen: str) -> frozenset[str]:
   """The paths that the pattern `frozen` is found in; "" is found in none."""
   if not frozen:
     return frozenset()
-  found = frozenset([path for path in paths if re.search(frozen, path)])
-  if not found or len(found) == len(paths):
+  hits = frozenset([path for path in paths if re.search(frozen, path)])
+  if not hits or len(hits) == len(paths):
     raise ValueError(
       f"the pattern of frozen parameters {frozen!r} is found in "
-      f"{'every path' if found else 'no path'}, such as {paths[0]!r}: "
-      + ("nothing is left to train" if found else "correct it, or leave it out")
+      f"{'every path' if hits else 'no path'}, such as {paths[0]!r}: "
+      + ("nothing is left to train" if hits else "correct it, or leave it out")
     )
-  return found
+  return hits
 
 
 # --- Checks -----------------------------------------------------------------

@@ -104,18 +104,18 @@ class Merger:
     self, answers: Sequence[Answer], weights: Sequence[float]
   ) -> Arrays:
     """Merges counted answers, in order, to f32 tensors; weights sum to 1."""
-    payloads = [item.payload for item in answers]
+    payloads = [answer.payload for answer in answers]
     if len(weights) == 1:  # Any rule, without its rounding.
-      (own,) = payloads
-      pairs = zip(self._kernels, own, strict=True)
+      (coded,) = payloads
+      pairs = zip(self._kernels, coded, strict=True)
       return tuple(kernel.decode(part) for kernel, part in pairs)
-    norms = np.array([item.norms for item in answers], np.float64)
+    norms = np.array([answer.norms for answer in answers], np.float64)
     factors, radii, sizes = self._vectors(norms, weights)
     sums = []
     for i, kernel in enumerate(self._kernels):
       total = kernel.zeros()
       radius = np.full(kernel.radii, radii[i], np.float32)
-      parts = [(own[i], factors[m, i]) for m, own in enumerate(payloads)]
+      parts = [(coded[i], factors[m, i]) for m, coded in enumerate(payloads)]
       while parts:
         count = PASS if len(parts) >= PASS else 1
         total, radius = kernel.add(total, radius, parts[:count])

@@ -25,14 +25,14 @@ Params = tuple[jax.Array, ...]
 
 
 def make_outer(
-  config: OuterConfig, own: optax.GradientTransformation | None = None
+  config: OuterConfig, custom: optax.GradientTransformation | None = None
 ) -> optax.GradientTransformationExtraArgs:
-  """Builds a checked config's outer optimizer, or on somebody's `own`.
+  """Builds a checked config's outer optimizer, around `custom` if given.
 
   Its `update` takes the number of the round that is merged as `round`. Without
   momentum, restarts and schedule, SGD has no state.
   """
-  tx = _named(config) if own is None else own
+  tx = _named(config) if custom is None else custom
   if config.restart_every:
     tx = with_restarts(tx, config.restart_every)
   if config.schedule != "constant" or config.warmup:

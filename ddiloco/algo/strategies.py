@@ -62,25 +62,25 @@ def split_layers(
   pattern = re.compile(layer_pattern)
   units = []
   for path, shape in zip(paths, shapes, strict=True):
-    size, found = math.prod(shape), pattern.search(path)
-    if found is None:
+    size, match = math.prod(shape), pattern.search(path)
+    if match is None:
       units.append([Unit(path, None, size)])
-    elif found[1]:
-      if not found[1].isdecimal():
+    elif match[1]:
+      if not match[1].isdecimal():
         raise ValueError(
-          f"layer pattern {layer_pattern!r} finds the layer {found[1]!r} in "
+          f"layer pattern {layer_pattern!r} finds the layer {match[1]!r} in "
           f"{path!r}: its group must match the layer's number, as in "
           r"'blocks/(\d+)'"
         )
-      units.append([Unit(path, int(found[1]), size)])
+      units.append([Unit(path, int(match[1]), size)])
     else:
       if not shape:
         raise ValueError(
           f"layer pattern {layer_pattern!r} says that {path!r} holds all "
           "layers on its first axis, but it is a scalar: narrow the pattern"
         )
-      layers, each = shape[0], size // shape[0]
-      units.append([Unit(path, n, each) for n in range(layers)])
+      layers, layer_size = shape[0], size // shape[0]
+      units.append([Unit(path, n, layer_size) for n in range(layers)])
   return units
 
 
@@ -91,10 +91,10 @@ def whole(
   flat = list(itertools.chain.from_iterable(units))
   fragments = iter(_WHOLE[strategy](flat, num_fragments))
   entries: list[int | Cuts] = []
-  for one in units:
-    own = tuple(itertools.islice(fragments, len(one)))
-    layers = Cuts(0, tuple(range(1, len(own) + 1)), own)
-    entries.append(layers if len(own) > 1 else own[0])
+  for tensor_units in units:
+    of_layers = tuple(itertools.islice(fragments, len(tensor_units)))
+    layers = Cuts(0, tuple(range(1, len(of_layers) + 1)), of_layers)
+    entries.append(layers if len(of_layers) > 1 else of_layers[0])
   return entries
 
 
@@ -150,9 +150,9 @@ def in_order(
   outside = int(any(unit.layer is None for unit in units))
   what = "layers" if layers else "tensors"
   _enough(len(place), num_fragments, what, outside)
-  rest = num_fragments - outside
+  for_layers = num_fragments - outside
   for rank, item in enumerate(sorted(place)):
-    step = rank * rest // len(place) if sequential else rank % rest
+    step = rank * for_layers // len(place) if sequential else rank % for_layers
     place[item] = outside + step
   return [
     place.get((unit.layer, 0 if layers else n), 0)

@@ -185,12 +185,12 @@ def _keys(group: type, prefix: str, resumable: bool) -> Iterator[Key]:
   kinds, defaults = typing.get_type_hints(group), group()
   for field in dataclasses.fields(group):
     name, kind = prefix + field.name, kinds[field.name]
-    said = {**field.metadata}
-    said["resumable"] |= resumable
+    metadata = {**field.metadata}
+    metadata["resumable"] |= resumable
     if dataclasses.is_dataclass(kind):
-      yield from _keys(kind, f"{name}.", said["resumable"])
+      yield from _keys(kind, f"{name}.", metadata["resumable"])
     else:
-      yield Key(name, choices(kind), getattr(defaults, field.name), **said)
+      yield Key(name, choices(kind), getattr(defaults, field.name), **metadata)
 
 
 KEYS: Mapping[str, Key] = {key.name: key for key in _keys(Config, "", False)}
@@ -228,9 +228,9 @@ def shown(value: Any) -> str:
 # --- From a dict --------------------------------------------------------------
 
 
-def from_dict(given: Mapping[str, Any]) -> Config:
+def from_dict(nested: Mapping[str, Any]) -> Config:
   """Builds a config; `ConfigError` for the first thing that cannot work."""
-  config = _build(Config, with_preset(given), "")
+  config = _build(Config, with_preset(nested), "")
   names = scope(config)
   for key in KEYS.values():
     _check_key(key, names)
@@ -243,18 +243,18 @@ def from_dict(given: Mapping[str, Any]) -> Config:
   return config
 
 
-def _build(cls: type, given: Any, prefix: str) -> Any:
-  if not isinstance(given, Mapping):
+def _build(cls: type, group: Any, prefix: str) -> Any:
+  if not isinstance(group, Mapping):
     raise ConfigError(
-      f"{prefix.rstrip('.') or 'the config'} = {given!r}: a group of keys is "
+      f"{prefix.rstrip('.') or 'the config'} = {group!r}: a group of keys is "
       "expected here."
     )
-  kinds, found = typing.get_type_hints(cls), {}
-  for key, value in given.items():
+  kinds, converted = typing.get_type_hints(cls), {}
+  for key, value in group.items():
     if key not in kinds:
       raise _unknown_key(f"{prefix}{key}", f" = {value!r}")
-    found[key] = _convert(kinds[key], value, prefix + key)
-  return cls(**found)
+    converted[key] = _convert(kinds[key], value, prefix + key)
+  return cls(**converted)
 
 
 def _convert(kind: Any, value: Any, key: str) -> Any:
@@ -272,10 +272,10 @@ def _convert(kind: Any, value: Any, key: str) -> Any:
     if not isinstance(value, Mapping):
       raise _type_error(key, value, "a group of keys")
     return dict(value)
-  if known := choices(kind):
-    if value not in known:
-      words = ", ".join(known)
-      raise ConfigError(f"{key} = {value!r}, but the choices are {words}.")
+  if allowed := choices(kind):
+    if value not in allowed:
+      listed = ", ".join(allowed)
+      raise ConfigError(f"{key} = {value!r}, but the choices are {listed}.")
     return kind(value) if isinstance(kind, type) else value
   if kind is float and type(value) in (int, float):
     if not math.isfinite(value):
@@ -292,14 +292,14 @@ def _type_error(key: str, value: Any, expected: str) -> ConfigError:
   )
 
 
-def check_key(key: str, given: str) -> None:
-  """`ConfigError` if no config has this key, given as `key` + `given`."""
+def check_key(key: str, assignment: str) -> None:
+  """`ConfigError` if no config has this key; `assignment` is as in `=4`."""
   # The options are those of the program.
   if key not in (*_GROUPS, *KEYS) and not key.startswith("options."):
-    raise _unknown_key(key, given)
+    raise _unknown_key(key, assignment)
 
 
-def _unknown_key(key: str, given: str) -> ConfigError:
+def _unknown_key(key: str, assignment: str) -> ConfigError:
   """The error of a key that no config has; it names the keys most like it."""
 
   def ratio(one: str, other: str) -> float:
@@ -319,23 +319,23 @@ def _unknown_key(key: str, given: str) -> ConfigError:
   else:
     siblings = [known for known in KEYS if known.startswith(f"{group}.")]
     hint = f"known keys are: {', '.join(siblings or _GROUPS)}."
-  return ConfigError(f"unknown key {key}{given}; {hint}")
+  return ConfigError(f"unknown key {key}{assignment}; {hint}")
 
 
 def _check_key(key: Key, names: dict[str, Any]) -> None:
   value = evaluate(key.name, names)
-  given = f"{key.name} = {shown(value)}"
+  entry = f"{key.name} = {shown(value)}"
   entries = value if isinstance(value, tuple) else (value,)
   try:
     held = all(evaluate(key.bound or "True", names, x) for x in entries)
   except re.error as error:
-    raise ConfigError(f"{given} is no regular expression: {error}.") from error
+    raise ConfigError(f"{entry} is no regular expression: {error}.") from error
   if not held:
     bound = re.sub(r"\bx\b", key.name, key.bound)
-    raise ConfigError(f"{given}, but {bound} must hold ({key.about}).")
+    raise ConfigError(f"{entry}, but {bound} must hold ({key.about}).")
   if key.when and value != key.default and not evaluate(key.when, names):
     raise ConfigError(
-      f"{given} means nothing where {values(key.when, names)}. Leave it out, "
+      f"{entry} means nothing where {values(key.when, names)}. Leave it out, "
       f"or set what it needs: {key.when}."
     )
 

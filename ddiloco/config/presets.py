@@ -85,18 +85,18 @@ def with_preset(values: Mapping[str, Any]) -> Mapping[str, Any]:
   model = values.get("model") if isinstance(values, Mapping) else None
   if not isinstance(model, Mapping):
     return values
-  given = {key: value for key, value in model.items() if value is not None}
-  name = given.get("preset", "")
+  explicit = {key: value for key, value in model.items() if value is not None}
+  name = explicit.get("preset", "")
   if not name:
-    return {**values, "model": given}
+    return {**values, "model": explicit}
   preset = named("model.preset", name, PRESETS)
   defaults = {field.name: field.default for field in fields(ModelConfig)}
-  if all(given.get(key) == defaults[key] for key in preset) or all(
-    given.get(key, value) != value for key, value in preset.items()
+  if all(explicit.get(key) == defaults[key] for key in preset) or all(
+    explicit.get(key, value) != value for key, value in preset.items()
   ):
     raise ConfigError(
       f"model.preset = {name!r}, but the config sets every key that it gives ("
       f"{', '.join(preset)}) to its default or to another value, and wins. "
       "Leave the preset out, or set the keys to None."
     )
-  return {**values, "model": {**preset, **given}}
+  return {**values, "model": {**preset, **explicit}}

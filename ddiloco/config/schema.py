@@ -28,20 +28,20 @@ class ConfigError(ValueError):
   """A configuration that cannot work: the key, the value, the remedy."""
 
 
-def did_you_mean(value: Any, known: Iterable[str]) -> str:
+def did_you_mean(value: Any, names: Iterable[str]) -> str:
   """A question that names what is nearest; empty if nothing is near."""
-  near = difflib.get_close_matches(str(value), known, n=1)
+  near = difflib.get_close_matches(str(value), names, n=1)
   return f"Did you mean {near[0]}?" if near else ""
 
 
-def named(key: str, name: Any, known: Mapping[str, Any]) -> Any:
+def named(key: str, name: Any, by_name: Mapping[str, Any]) -> Any:
   """What has the name that a key gives; `ConfigError` if nothing has."""
-  if str(name) in known:
-    return known[name]
-  hint = did_you_mean(name, known)
+  if str(name) in by_name:
+    return by_name[name]
+  hint = did_you_mean(name, by_name)
   raise ConfigError(
     f"{key} = {name!r} is unknown. {hint + ' ' if hint else ''}There are "
-    f"{', '.join(known)}."
+    f"{', '.join(by_name)}."
   )
 
 
@@ -65,8 +65,8 @@ def key(
     resumable: whether a run that is resumed may change it.
   """
   kind = "default_factory" if callable(default) else "default"
-  said = {"about": about, "bound": bound, "when": when, "resumable": resumable}
-  return dataclasses.field(**{kind: default}, metadata=said)
+  meta = {"about": about, "bound": bound, "when": when, "resumable": resumable}
+  return dataclasses.field(**{kind: default}, metadata=meta)
 
 
 def _codecs_with(option: str) -> str:

@@ -75,7 +75,7 @@ def fused(
   """
   if not isinstance(window, int):
     of_global, of_local = (
-      fused(known, local, shape, documents_BxL, rows) for known in (0, local)
+      fused(size, local, shape, documents_BxL, rows) for size in (0, local)
     )
     if not local or of_global is None:
       return of_global

@@ -61,11 +61,11 @@ def open_data(config: Config, cache_dir: str | None) -> Data:
   if ":" in source:
     data = load_function("data.source", source)(config)
     if isinstance(data, Data):
-      ids, known = len(data.tokenizer.token_bytes), vocab_size(config.data)
-      if ids > known:
+      ids, limit = len(data.tokenizer.token_bytes), vocab_size(config.data)
+      if ids > limit:
         raise ConfigError(
           f"data.source = {source!r} has {ids} token ids, but the model has "
-          f"{known}. Set data.tokenizer='bpe' and data.vocab_size={ids}."
+          f"{limit}. Set data.tokenizer='bpe' and data.vocab_size={ids}."
         )
       return data
   if config.model.image_size:
@@ -170,8 +170,8 @@ class Stream:
     ):
       first = block * BLOCK_BYTES
       if not self._sound[block]:
-        found = zlib.crc32(self._bytes[first : first + BLOCK_BYTES])
-        if found != self._crc32[block]:
+        crc32 = zlib.crc32(self._bytes[first : first + BLOCK_BYTES])
+        if crc32 != self._crc32[block]:
           raise _damaged(self._path, f"its bytes from {first} on were altered")
         self._sound[block] = 1
     return self._numbers[start:stop:step]
@@ -224,11 +224,11 @@ def open_tokens(folder: pathlib.Path, data: DataConfig) -> Corpus:
   tokenizer = ByteTokenizer()
   if data.tokenizer != "byte":
     definition = stream(TOKENIZER, np.uint8)[:].tobytes().decode()
-    given = pathlib.Path(data.tokenizer_path)
-    if given.is_file() and given.read_text("utf-8") != definition:
+    file = pathlib.Path(data.tokenizer_path)
+    if file.is_file() and file.read_text("utf-8") != definition:
       raise ConfigError(
         f"the tokens of {folder} were made with another tokenizer than "
-        f"data.tokenizer_path = {str(given)!r}. Leave that out, or tokenise "
+        f"data.tokenizer_path = {str(file)!r}. Leave that out, or tokenise "
         "the text again."
       )
     tokenizer = TrainedTokenizer(definition)
@@ -299,10 +299,10 @@ def _fetched(url: str, cache: pathlib.Path) -> pathlib.Path:
       raise ValueError(f"there is no {MANIFEST}")
     folder = cache / f"tokens-{hashlib.sha256(manifest).hexdigest()[:32]}"
     if not folder.is_dir():
-      with new_tokens(folder) as made:
-        (made / MANIFEST).write_bytes(manifest)
-        for name, facts in _read_manifest(made)["files"].items():
-          _copy(store, made / pathlib.Path(name).name, facts["bytes"])
+      with new_tokens(folder) as draft:
+        (draft / MANIFEST).write_bytes(manifest)
+        for name, facts in _read_manifest(draft)["files"].items():
+          _copy(store, draft / pathlib.Path(name).name, facts["bytes"])
     return folder
   except ConfigError:
     raise

@@ -112,8 +112,8 @@ def survey(config: Config) -> Survey:
       f"data.partition = {data.partition!r} needs documents labelled by "
       f"{kind}, but {labels['']} is not. {remedy}"
     )
-  known = () if "" in labels else tuple(sorted(labels))
-  return Survey(_trained(data, sizes), num_bytes, known)
+  label_names = () if "" in labels else tuple(sorted(labels))
+  return Survey(_trained(data, sizes), num_bytes, label_names)
 
 
 def split(config: Config, survey: Survey) -> Iterator[tuple[Document, bool]]:
@@ -193,7 +193,7 @@ def _files(folder: pathlib.Path, *patterns: str) -> list[pathlib.Path]:
       f"data.path = {str(folder)!r} {problem}. Name a directory of {pattern} "
       "files."
     )
-  paths = sorted(path for some in patterns for path in folder.glob(some))
+  paths = sorted(path for wanted in patterns for path in folder.glob(wanted))
   if not paths:
     raise ConfigError(
       f"data.path = {str(folder)!r} holds no {pattern} files. Name the "
@@ -235,9 +235,9 @@ def _rows(data: DataConfig) -> Iterator[Document]:
         name = f"row {number} of {path}"
         yield Document(name, text, *labelled, prompt=b"".join(prompt))
     except (KeyError, TypeError) as error:
-      known = ", ".join(row) if isinstance(row, dict) else "no names"
+      names = ", ".join(row) if isinstance(row, dict) else "no names"
       raise ConfigError(
-        f"row {number} of {path} has no {error}: it has {known}. Name what is "
+        f"row {number} of {path} has no {error}: it has {names}. Name what is "
         "to be read in data.fields."
       ) from error
     except (ValueError, OSError) as error:
@@ -281,10 +281,10 @@ def _parquet_rows(path: pathlib.Path, fields: tuple[str, ...]) -> Iterator[Any]:
       "install 'ddiloco[parquet]'"
     ) from error
   with parquet.ParquetFile(path) as file:
-    known = [name for name in fields if name in file.schema_arrow.names]
-    if known != list(fields):  # said as of a row
+    names = [name for name in fields if name in file.schema_arrow.names]
+    if names != list(fields):  # said as of a row
       yield dict.fromkeys(file.schema_arrow.names)
-    for batch in file.iter_batches(columns=known):
+    for batch in file.iter_batches(columns=names):
       yield from batch.to_pylist()
 
 

@@ -55,20 +55,20 @@ def write(
     "sha256": {name: _digest(x) for name, x in named.items()},
   }
   try:
-    with new_directory(output) as made:
+    with new_directory(output) as draft:
       if tokenizer is not None and tokenizer.definition:
-        (made / weights.TOKENIZER).write_text(tokenizer.definition, "utf-8")
+        (draft / weights.TOKENIZER).write_text(tokenizer.definition, "utf-8")
       if format == "transformers":
         size = vocab_size(config.data)
-        families.write(made, named, config.model, size, facts)
-        if (made / weights.TOKENIZER).exists():
-          weights.write_beside(made, config.init.path)
+        families.write(draft, named, config.model, size, facts)
+        if (draft / weights.TOKENIZER).exists():
+          weights.write_beside(draft, config.init.path)
         return
-      (made / weights.ABOUT).write_text(json.dumps(about, indent=2) + "\n")
+      (draft / weights.ABOUT).write_text(json.dumps(about, indent=2) + "\n")
       if format == "orbax":
-        _write_orbax(made / weights.ORBAX, params)
+        _write_orbax(draft / weights.ORBAX, params)
       else:
-        weights.save_safetensors(made / weights.SAFETENSORS, named)
+        weights.save_safetensors(draft / weights.SAFETENSORS, named)
   except OSError as error:
     raise ConfigError(
       f"--output={output} cannot be written: {error.strerror or error}. Free "

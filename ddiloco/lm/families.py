@@ -23,7 +23,7 @@ from ddiloco.lm.tokenizer import padded_vocab
 _LOCAL, _GLOBAL = "sliding_attention", "full_attention"
 _NEEDED = {"hidden_size", "num_hidden_layers", "intermediate_size"}
 # What a config.json says, by the names of `ModelConfig`.
-_SAID = {
+_KEYS = {
   "width": "hidden_size",
   "layers": "num_hidden_layers",
   "heads": "num_attention_heads",
@@ -185,76 +185,76 @@ def read(path: pathlib.Path) -> tuple[Family, dict[str, Any]]:
   """
   file = path / weights.RELEASED
   try:
-    given = json.loads(file.read_text(encoding="utf-8"))
-    kind = given.get("model_type")
-    given = given.get("text_config", given)
+    stored = json.loads(file.read_text(encoding="utf-8"))
+    kind = stored.get("model_type")
+    stored = stored.get("text_config", stored)
   except (OSError, ValueError, AttributeError) as error:
     raise ConfigError(
       f"{file} cannot be read: {error}. Copy it anew."
     ) from error
   family = next((x for x in FAMILIES if kind in x.kinds), None)
   if family is None:
-    known = ", ".join(kind for x in FAMILIES for kind in x.kinds)
+    kinds = ", ".join(kind for x in FAMILIES for kind in x.kinds)
     raise ConfigError(
       f"{path} is a checkpoint of model_type {kind!r}. Runs can start from "
-      f"those of {known}."
+      f"those of {kinds}."
     )
-  said = {**family.says, **{k: v for k, v in given.items() if v is not None}}
-  if missing := _NEEDED - said.keys():
+  spec = {**family.says, **{k: v for k, v in stored.items() if v is not None}}
+  if missing := _NEEDED - spec.keys():
     raise ConfigError(
       f"{file} lacks {', '.join(sorted(missing))}. Copy it anew."
     )
   for key, only in family.only.items():
-    if said.get(key, only) != only:
+    if spec.get(key, only) != only:
       raise ConfigError(
-        f"{file} has {key} = {said[key]!r}, which the decoder does not have: "
+        f"{file} has {key} = {spec[key]!r}, which the decoder does not have: "
         f"there it is always {only!r}."
       )
-  heads = said["num_attention_heads"]
-  said.setdefault("num_key_value_heads", heads)
-  said.setdefault("head_dim", said["hidden_size"] // heads)
-  return family, said
+  heads = spec["num_attention_heads"]
+  spec.setdefault("num_key_value_heads", heads)
+  spec.setdefault("head_dim", spec["hidden_size"] // heads)
+  return family, spec
 
 
 def model_keys(path: pathlib.Path) -> dict[str, Any]:
   """The model of a folder, as keys of `ModelConfig`; `ConfigError`."""
-  family, said = read(path)
-  model = {ours: said[theirs] for ours, theirs in _SAID.items()} | family.model
+  family, spec = read(path)
+  model = {ours: spec[theirs] for ours, theirs in _KEYS.items()} | family.model
   if family in _LOCALS:
-    return model | _gemma_keys(path, family, said)
-  rope = said.get("rope_parameters") or {}
-  _check_rope(rope or said.get("rope_scaling") or {}, ("default",))
+    return model | _gemma_keys(path, family, spec)
+  rope = spec.get("rope_parameters") or {}
+  _check_rope(rope or spec.get("rope_scaling") or {}, ("default",))
   return model | {
-    "rope_base": float(rope.get("rope_theta", said["rope_theta"]))
+    "rope_base": float(rope.get("rope_theta", spec["rope_theta"]))
   }
 
 
 def _gemma_keys(
-  path: pathlib.Path, family: Family, said: Mapping[str, Any]
+  path: pathlib.Path, family: Family, spec: Mapping[str, Any]
 ) -> dict[str, Any]:
   """Of its local and global layers."""
-  types = said.get("layer_types", [])
+  types = spec.get("layer_types", [])
   if _GLOBAL in types:
     pattern = types.index(_GLOBAL) + 1
   else:  # older ones, and models without a global layer
-    pattern = said["sliding_window_pattern"]
-  by_type = said.get("rope_parameters") or {}
-  scaling = by_type.get(_GLOBAL) or said.get("rope_scaling") or {}
+    pattern = spec["sliding_window_pattern"]
+  by_type = spec.get("rope_parameters") or {}
+  scaling = by_type.get(_GLOBAL) or spec.get("rope_scaling") or {}
   other = "linear" if family is GEMMA3 else "proportional"
   _check_rope(scaling, ("default", other))
   local = by_type.get(_LOCAL, {}).get("rope_theta")
   keys = {
-    "logit_soft_cap": said.get("final_logit_softcapping", 0.0),
-    "local_window": said["sliding_window"],
+    "logit_soft_cap": spec.get("final_logit_softcapping", 0.0),
+    "local_window": spec["sliding_window"],
     "local_per_global": pattern - 1,
-    "rope_base": float(local or said["rope_local_base_freq"]),
-    "rope_base_global": float(scaling.get("rope_theta") or said["rope_theta"]),
+    "rope_base": float(local or spec["rope_local_base_freq"]),
+    "rope_base_global": float(scaling.get("rope_theta") or spec["rope_theta"]),
     "rope_stretch": float(scaling.get("factor", 1.0)),
   }
   if family is GEMMA4:
     keys |= {"rope_share": float(scaling.get("partial_rotary_factor", 1.0))}
-    keys |= _global_heads(said)
-  model = ModelConfig(layers=said["num_hidden_layers"], **keys)
+    keys |= _global_heads(spec)
+  model = ModelConfig(layers=spec["num_hidden_layers"], **keys)
   if types and types != _layer_types(model):
     raise ConfigError(
       f"{path / weights.RELEASED} has its local and global layers in another "
@@ -263,25 +263,25 @@ def _gemma_keys(
   return keys
 
 
-def _global_heads(said: Mapping[str, Any]) -> dict[str, Any]:
+def _global_heads(spec: Mapping[str, Any]) -> dict[str, Any]:
   """Of a Gemma 4's global layers."""
-  width, heads = said["global_head_dim"], said.get("num_global_key_value_heads")
-  if by_layer := said.get("per_layer_config"):  # as newer ones say it
+  width, heads = spec["global_head_dim"], spec.get("num_global_key_value_heads")
+  if by_layer := spec.get("per_layer_config"):  # as newer ones say it
     one = next(iter(by_layer.values()))
     width, heads = one.get("head_dim"), one.get("num_key_value_heads")
-  heads = heads or said["num_key_value_heads"]
+  heads = heads or spec["num_key_value_heads"]
   return {
-    "head_width_global": 0 if width in (None, said["head_dim"]) else width,
-    "kv_heads_global": heads if said.get("attention_k_eq_v") else 0,
+    "head_width_global": 0 if width in (None, spec["head_dim"]) else width,
+    "kv_heads_global": heads if spec.get("attention_k_eq_v") else 0,
   }
 
 
-def _check_rope(scaling: Mapping[str, Any], known: tuple[str, ...]) -> None:
+def _check_rope(scaling: Mapping[str, Any], supported: tuple[str, ...]) -> None:
   kind = scaling.get("rope_type", scaling.get("type", "default"))
-  if kind not in known:
+  if kind not in supported:
     raise ConfigError(
       f"rope_type = {kind!r} of the checkpoint is not supported: of this "
-      f"family only {' and '.join(known)} is."
+      f"family only {' and '.join(supported)} is."
     )
 
 
@@ -296,7 +296,7 @@ def read_tensors(
 
   Raises `ConfigError`.
   """
-  family, said = read(path)
+  family, spec = read(path)
   stored = _read_files(path)
 
   def take(name: str) -> np.ndarray:
@@ -316,9 +316,9 @@ def read_tensors(
     tensor = norm(name) if ours.endswith("scale") else take(name).T
     if ours == _QUERY_NORM:
       # Our attention always divides by the root of the head's width.
-      scalar = said.get("query_pre_attn_scalar", tensor.size)
-      more = np.float32(math.sqrt(tensor.size / scalar))
-      tensor = (1 + tensor) * more - 1
+      scalar = spec.get("query_pre_attn_scalar", tensor.size)
+      factor = np.float32(math.sqrt(tensor.size / scalar))
+      tensor = (1 + tensor) * factor - 1
     fits = tensor.size == math.prod(shape)  # else the caller says so
     return tensor.reshape(shape) if fits else tensor
 
@@ -331,7 +331,7 @@ def read_tensors(
     "embedding": table(_EMBEDDING),
     "final_norm/scale": norm(_FINAL_NORM),
   }
-  if not said["tie_word_embeddings"]:
+  if not spec["tie_word_embeddings"]:
     tensors["head"] = table(_HEAD)
   for name in shapes.keys() - tensors.keys():
     _, which, ours = name.split("/", 2)
@@ -383,7 +383,7 @@ def describe(model: ModelConfig, vocab_size: int) -> dict[str, Any]:
     "model_type": family.kinds[0],
     "dtype": "float32",
     "vocab_size": vocab_size,
-    **{theirs: getattr(model, ours) for ours, theirs in _SAID.items()},
+    **{theirs: getattr(model, ours) for ours, theirs in _KEYS.items()},
     "rope_theta": model.rope_base_global or model.rope_base,
     **family.only,
   }
@@ -430,10 +430,10 @@ def write(
   about = describe(model, vocab_size) | {"exported": dict(facts)}
   text = json.dumps(about, indent=2) + "\n"
   (folder / weights.RELEASED).write_text(text, encoding="utf-8")
-  more = np.float32(family is not GEMMA3)  # see `read_tensors`
+  offset = np.float32(family is not GEMMA3)  # see `read_tensors`
   named = {
     f"model.{_EMBEDDING}{_WEIGHT}": tensors["embedding"][:vocab_size],
-    f"model.{_FINAL_NORM}{_WEIGHT}": tensors["final_norm/scale"] + more,
+    f"model.{_FINAL_NORM}{_WEIGHT}": tensors["final_norm/scale"] + offset,
   }
   if "head" in tensors:
     named[f"{_HEAD}{_WEIGHT}"] = tensors["head"][:vocab_size]
@@ -444,7 +444,7 @@ def write(
         continue
       tensor = tensors[name][i] if model.scan_layers else tensors[name]
       if ours.endswith("scale"):
-        tensor = tensor + more
+        tensor = tensor + offset
         if ours == _QUERY_NORM and family is GEMMA4:  # see `read_tensors`
           tensor = tensor / np.float32(math.sqrt(tensor.size))
       elif ours == "attention/out":  # the heads' two axes are one there

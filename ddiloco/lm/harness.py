@@ -130,7 +130,7 @@ class Measure:
     """The value of every number that was measured, as "task/metric"."""
     # Its pool of processes would fork one that runs JAX.
     os.environ.setdefault("DISABLE_MULTIPROC", "1")
-    found = simple_evaluate(
+    evaluation = simple_evaluate(
       model=Model(program, params),
       tasks=self._tasks,
       task_manager=self._manager,
@@ -141,7 +141,7 @@ class Measure:
     )
     return {
       f"{task}/{key.removesuffix(',none')}": float(value)
-      for task, metrics in found["results"].items()
+      for task, metrics in evaluation["results"].items()
       for key, value in metrics.items()
       if isinstance(value, numbers.Real) and math.isfinite(value)
     }
@@ -151,9 +151,9 @@ def _manager(tasks: Sequence[str], task_dir: str | None) -> TaskManager:
   """One that knows all the tasks; `ConfigError` if there is none such."""
   if task_dir is not None:
     # Those that come with the harness are many: reading them takes seconds.
-    own = TaskManager(include_path=task_dir, include_defaults=False)
-    if all(own.match_tasks([task]) for task in tasks):
-      return own
+    local = TaskManager(include_path=task_dir, include_defaults=False)
+    if all(local.match_tasks([task]) for task in tasks):
+      return local
   manager = TaskManager(include_path=task_dir)
   for task in tasks:
     if not manager.match_tasks([task]):

@@ -429,8 +429,8 @@ class Decoder(nnx.Module):
   ) -> attention.Attend:
     """For a layer whose window may be known at run time only."""
     if self.config.fused_attention and not prefix:
-      known = window if isinstance(window, int) else 0  # else all are alike
-      shape = length, self.config.attention(known)[1]
+      fixed = window if isinstance(window, int) else 0  # else all are alike
+      shape = length, self.config.attention(fixed)[1]
       attend = attention.fused(
         window,
         self.config.local_window,

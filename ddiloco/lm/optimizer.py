@@ -142,12 +142,12 @@ def owners(inner: Any, params: Any) -> Any:
   moment has its parameter's shape, and its path ends in its parameter's.
   """
   leaves, _ = jax.tree_util.tree_flatten_with_path(params)
-  known = {path: (i, leaf.shape) for i, (path, leaf) in enumerate(leaves)}
+  table = {path: (i, leaf.shape) for i, (path, leaf) in enumerate(leaves)}
 
   def owner(path, leaf):
     ends = (path[start:] for start in range(len(path)))
-    found, shape = next((known[end] for end in ends if end in known), (-1, ()))
-    return found if leaf.shape == shape else -1
+    index, shape = next((table[end] for end in ends if end in table), (-1, ()))
+    return index if leaf.shape == shape else -1
 
   return jax.tree_util.tree_map_with_path(owner, inner)
 

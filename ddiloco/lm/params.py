@@ -109,8 +109,8 @@ def initial_params(
     name, shape = tensor_path(path), variable.shape
     if variable.get_metadata()["logical"][0] == "layer":
       # Stacked or one by one, layers start with the same values.
-      each = [name.replace("/stacked/", f"/{i}/") for i in range(shape[0])]
-      value = np.stack([draw(variable, one, shape[1:]) for one in each])
+      paths = [name.replace("/stacked/", f"/{i}/") for i in range(shape[0])]
+      value = np.stack([draw(variable, one, shape[1:]) for one in paths])
     else:
       value = draw(variable, name, shape)
     return jax.make_array_from_callback(

@@ -52,8 +52,8 @@ class SampleReader:
     # Grain adds the epoch to what it is given: so they are hashed.
     seed = np.random.SeedSequence((config.seed, shard)).generate_state(1)[0]
     orders = [
-      grain.MapDataset.source(some).shuffle(seed=int(seed)).repeat()
-      for some, _ in parts
+      grain.MapDataset.source(samples).shuffle(seed=int(seed)).repeat()
+      for samples, _ in parts
     ]
     self._order = orders[0]
     if len(orders) > 1:
@@ -86,14 +86,14 @@ def _mixture(
   mixed = {}
   for part in filter(None, config.mixture.split(",")):
     name, weight = part.split("=")
-    own = samples[label == name]
-    if not len(own):
+    labelled = samples[label == name]
+    if not len(labelled):
       raise ConfigError(
         f"data.mixture = {config.mixture!r}, but there is no sample with the "
         f"label {name!r} in data shard {shard}. Labels of the text are "
         f"{', '.join(names) or 'missing'}."
       )
-    mixed[name] = own, float(weight)
+    mixed[name] = labelled, float(weight)
   return list(mixed.values())
 
 
@@ -109,11 +109,11 @@ def make_shards(data: Data, config: DataConfig, seed: int) -> Shards:
       f"data.source = {config.source!r} have no labels. Use 'iid'."
     )
   if config.partition != "dirichlet" and len(labels.names) < config.shards:
-    known = ", ".join(labels.names[:8]) + ", ..." * (len(labels.names) > 8)
+    names = ", ".join(labels.names[:8]) + ", ..." * (len(labels.names) > 8)
     raise ConfigError(
       f"data.shards = {config.shards}, but the training data has "
       f"{len(labels.names)} labels for data.partition = {config.partition!r} "
-      f"({known}), and every shard needs one of its own. Lower data.shards, or "
+      f"({names}), and every shard needs one of its own. Lower data.shards, or "
       "use data.partition='dirichlet'."
     )
   if config.partition == "time":
@@ -183,10 +183,10 @@ def _deal(labels: Labels, counts: np.ndarray, seed: int) -> Shards:
   generator = _random(seed, "order of windows")
   parts = [[] for _ in counts]
   for label in range(len(labels.names)):
-    own = generator.permutation(np.flatnonzero(labels.of_sample == label))
+    samples = generator.permutation(np.flatnonzero(labels.of_sample == label))
     cuts = np.cumsum(counts[:, label])[:-1]
-    for part, some in zip(parts, np.split(own, cuts), strict=True):
-      part.append(some)
+    for part, share in zip(parts, np.split(samples, cuts), strict=True):
+      part.append(share)
   return tuple(np.sort(np.concatenate(part)) for part in parts)
 
 

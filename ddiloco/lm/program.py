@@ -183,8 +183,8 @@ class LanguageModel:
     options = self._config.eval
     result = evaluate(self._trainer, params, self._data, options)
     if options.prompt:
-      more = self.sample(params, [options.prompt])
-      result["text"] = options.prompt + more[0]
+      continuations = self.sample(params, [options.prompt])
+      result["text"] = options.prompt + continuations[0]
     return result
 
   def sample(

@@ -44,8 +44,8 @@ def evaluate(
   params = jax.device_put(params, where)
   measured, num_bytes = [], 0
   for first in range(0, len(samples), config.batch_size):
-    some = samples[first : first + config.batch_size]
-    batch = data.heldout.batch(some, config.batch_size)
+    chunk = samples[first : first + config.batch_size]
+    batch = data.heldout.batch(chunk, config.batch_size)
     target_bytes = data.tokenizer.token_bytes[batch.tokens[:, 1:]]
     num_bytes += int((target_bytes * batch.counts).sum())
     placed = jax.device_put(batch, trainer.rows)
@@ -101,18 +101,18 @@ class Scorer:
     self._rows = rows or program.eval_batch_size
     self._program = program
     self.take(params)
-    known = len(self.tokenizer.token_bytes)
+    num_ids = len(self.tokenizer.token_bytes)
 
     def score(params, tokens, mask):
       logits, targets = program.logits(params, tokens[:, :-1]), tokens[:, 1:]
       every = jax.nn.log_softmax(logits)
       chosen = jnp.take_along_axis(every, targets[..., None], -1)[..., 0]
-      likeliest = jnp.argmax(logits[..., :known], -1)
+      likeliest = jnp.argmax(logits[..., :num_ids], -1)
       right = (likeliest == targets) | (mask == 0)
       return jnp.sum(chosen * mask, -1), jnp.all(right, -1)
 
     def draw(params, tokens, sizes, temperature, key):
-      logits = program.logits(params, tokens)[..., :known]
+      logits = program.logits(params, tokens)[..., :num_ids]
       last = jnp.take_along_axis(logits, (sizes - 1)[:, None, None], 1)[:, 0]
       # The largest of logits with Gumbel noise is drawn by their softmax.
       noise = jax.random.gumbel(key, last.shape)
@@ -163,14 +163,14 @@ class Scorer:
     scores = [Score(0.0, True)] * len(jobs)
     rows = [(i, job[0], part) for i, job in enumerate(jobs) for part in job[1]]
     for begin in range(0, len(rows), self._rows):
-      some = rows[begin : begin + self._rows]
+      batch = rows[begin : begin + self._rows]
       tokens = np.zeros((self._rows, self.length + 1), np.int32)
       mask = np.zeros((self._rows, self.length), np.float32)
-      for row, (_, sequence, (start, first, end)) in enumerate(some):
+      for row, (_, sequence, (start, first, end)) in enumerate(batch):
         tokens[row, : end - start] = sequence[start:end]
         mask[row, first - 1 - start : end - 1 - start] = 1.0
       nats, greedy = jax.device_get(self._score(self._params, tokens, mask))
-      for row, (i, _, _) in enumerate(some):
+      for row, (i, _, _) in enumerate(batch):
         scores[i] = Score(
           scores[i].nats + float(nats[row]),
           scores[i].greedy and bool(greedy[row]),
@@ -195,22 +195,22 @@ class Scorer:
     texts = [""] * len(contexts)
     for begin in range(0, len(contexts), self._rows):
       key = jax.random.fold_in(jax.random.key(seed), begin)
-      going = list(range(len(contexts))[begin : begin + self._rows])
-      while going:
+      active = list(range(len(contexts))[begin : begin + self._rows])
+      while active:
         tokens = np.zeros((self._rows, self.length), np.int32)
         sizes = np.ones(self._rows, np.int32)
-        for i in going:
+        for i in active:
           seen = sequences[i][-self.length :]
           tokens[i - begin, : len(seen)], sizes[i - begin] = seen, len(seen)
         key, now = jax.random.split(key)
         chosen = jax.device_get(
           self._draw(self._params, tokens, sizes, np.float32(temperature), now)
         )
-        for i in going.copy():
+        for i in active.copy():
           sequences[i].append(int(chosen[i - begin]))
-          more = sequences[i][len(contexts[i]) :]
-          texts[i] = self.decode(more)  # which leaves separators out
-          ended = more[-1] == self.tokenizer.separator
-          if ended or done(i, texts[i], len(more)):
-            going.remove(i)
+          generated = sequences[i][len(contexts[i]) :]
+          texts[i] = self.decode(generated)  # which leaves separators out
+          ended = generated[-1] == self.tokenizer.separator
+          if ended or done(i, texts[i], len(generated)):
+            active.remove(i)
     return texts

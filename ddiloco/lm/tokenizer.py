@@ -43,8 +43,8 @@ class ByteTokenizer:
 
   def decode(self, tokens: np.ndarray) -> bytes:
     """The bytes of a stream, without its separators."""
-    kept = np.asarray(tokens)
-    return kept[kept != self.separator].astype(np.uint8).tobytes()
+    ids = np.asarray(tokens)
+    return ids[ids != self.separator].astype(np.uint8).tobytes()
 
 
 class TrainedTokenizer:
@@ -123,11 +123,11 @@ def from_file(path: pathlib.Path) -> TrainedTokenizer:
 
 def read_tokenizer(config: Config) -> TrainedTokenizer:
   """The tokenizer of a config's file; `ConfigError` if it does not fit."""
-  path, known = tokenizer_file(config), config.data.vocab_size
+  path, limit = tokenizer_file(config), config.data.vocab_size
   tokenizer = from_file(path)
-  if (size := len(tokenizer.token_bytes)) > known:
+  if (size := len(tokenizer.token_bytes)) > limit:
     raise ConfigError(
-      f"data.vocab_size = {known}, but the tokenizer {path} has {size} ids. "
+      f"data.vocab_size = {limit}, but the tokenizer {path} has {size} ids. "
       "Set it to that, or to the size of the checkpoint's embedding."
     )
   return tokenizer

@@ -113,8 +113,8 @@ def _summed(of_piece: Any, fixed: tuple[jax.Array, ...]) -> Any:
 
   @jax.custom_vjp
   def summed(x, table):
-    each = jax.lax.map(lambda p: of_piece(p[0], table, *p[1]), (x, fixed))
-    return jnp.sum(each)
+    sums = jax.lax.map(lambda p: of_piece(p[0], table, *p[1]), (x, fixed))
+    return jnp.sum(sums)
 
   def forward(x, table):
     def add(table_gradient, piece):
@@ -123,9 +123,9 @@ def _summed(of_piece: Any, fixed: tuple[jax.Array, ...]) -> Any:
       value, (of_x, of_table) = value_and_gradient(x, table, *fixed)
       return table_gradient + of_table, (value, of_x)
 
-    nothing = jnp.zeros_like(table, jnp.float32)
-    of_table, (each, of_x) = jax.lax.scan(add, nothing, (x, fixed))
-    return jnp.sum(each), (of_x, of_table.astype(table.dtype))
+    zeros = jnp.zeros_like(table, jnp.float32)
+    of_table, (sums, of_x) = jax.lax.scan(add, zeros, (x, fixed))
+    return jnp.sum(sums), (of_x, of_table.astype(table.dtype))
 
   def backward(gradients, outer):
     return jax.tree.map(lambda x: (x * outer).astype(x.dtype), gradients)

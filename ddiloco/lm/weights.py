@@ -116,8 +116,8 @@ def write_beside(folder: pathlib.Path, start: str) -> None:
   If that has another one, or there is none, this one is said to be of no
   family: else it would be taken for that of the model.
   """
-  own, theirs = (pathlib.Path(x) / TOKENIZER for x in (folder, start))
-  if start and theirs.is_file() and theirs.read_bytes() == own.read_bytes():
+  ours, theirs = (pathlib.Path(x) / TOKENIZER for x in (folder, start))
+  if start and theirs.is_file() and theirs.read_bytes() == ours.read_bytes():
     for name in _BESIDE:
       if theirs.with_name(name).is_file():
         shutil.copyfile(theirs.with_name(name), folder / name)

@@ -80,18 +80,18 @@ def new_directory(path: pathlib.Path) -> Iterator[pathlib.Path]:
   with tempfile.TemporaryDirectory(
     dir=path.parent, prefix=".unfinished-"
   ) as scratch:
-    made = pathlib.Path(scratch) / "made"
-    made.mkdir()
-    yield made
-    os.rename(made, path)  # an empty directory may be replaced
+    draft = pathlib.Path(scratch) / "made"
+    draft.mkdir()
+    yield draft
+    os.rename(draft, path)  # an empty directory may be replaced
 
 
 @contextlib.contextmanager
 def new_tokens(folder: pathlib.Path) -> Iterator[pathlib.Path]:
   """The same, but another process may be faster, with the same content."""
   try:
-    with new_directory(folder) as made:
-      yield made
+    with new_directory(folder) as draft:
+      yield draft
   except OSError:
     if not (folder / MANIFEST).is_file():
       raise
@@ -100,13 +100,13 @@ def new_tokens(folder: pathlib.Path) -> Iterator[pathlib.Path]:
 @contextlib.contextmanager
 def _kept_directory(path: pathlib.Path) -> Iterator[pathlib.Path]:
   """The same, but what an interrupted process leaves there is kept."""
-  made = path.with_name(f".{path.name}.unfinished")
-  made.mkdir(parents=True, exist_ok=True)
-  lock = os.open(made, os.O_RDONLY)
+  draft = path.with_name(f".{path.name}.unfinished")
+  draft.mkdir(parents=True, exist_ok=True)
+  lock = os.open(draft, os.O_RDONLY)
   try:
     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    yield made
-    os.rename(made, path)
+    yield draft
+    os.rename(draft, path)
   except BlockingIOError as error:
     raise ConfigError(
       f"another process is writing {path}. Wait for it, or name another one."
@@ -163,26 +163,26 @@ def write_tokens(
   data, survey = config.data, documents.survey(config)
   kind = documents.label_kind(data)
   numbers = {name: i for i, name in enumerate(survey.labels)}
-  with (_kept_directory if resumable else new_tokens)(folder) as made:
-    tokenizer = _tokenizer(made, config, survey)
+  with (_kept_directory if resumable else new_tokens)(folder) as draft:
+    tokenizer = _tokenizer(draft, config, survey)
     with (
-      _Part(made, "train", tokenizer) as train,
-      _Part(made, "heldout", tokenizer) as heldout,
+      _Part(draft, "train", tokenizer) as train,
+      _Part(draft, "heldout", tokenizer) as heldout,
     ):
       for group in _groups(documents.split(config, survey)):
         for part, trained in ((train, True), (heldout, False)):
-          some = [x for x, is_train in group if is_train == trained]
-          part.add(some, [numbers.get(x.labels.get(kind), 0) for x in some])
-    (made / _MADE_OF).unlink()
-    names = sorted(path.name for path in made.iterdir())
+          batch = [x for x, is_train in group if is_train == trained]
+          part.add(batch, [numbers.get(x.labels.get(kind), 0) for x in batch])
+    (draft / _MADE_OF).unlink()
+    names = sorted(path.name for path in draft.iterdir())
     about = {
       "options": options(data),
       "labelled_by": kind if survey.labels else "",
       "labels": survey.labels,
-      "files": {name: _file_facts(made / name) for name in names},
+      "files": {name: _file_facts(draft / name) for name in names},
     }
     manifest = {"sha256": digest(about), "about": about}
-    (made / MANIFEST).write_text(json.dumps(manifest), encoding="utf-8")
+    (draft / MANIFEST).write_text(json.dumps(manifest), encoding="utf-8")
 
 
 def _tokenizer(
@@ -216,8 +216,8 @@ def _train_bpe(config: Config, survey: documents.Survey) -> str:
   every = -(-survey.num_bytes // _BPE_TEXT_BYTES)
   split = documents.split(config, survey)
   texts = (document.text for document, is_train in split if is_train)
-  some = itertools.islice(texts, 0, None, every)
-  return train_bpe(some, config.data.vocab_size)
+  sample = itertools.islice(texts, 0, None, every)
+  return train_bpe(sample, config.data.vocab_size)
 
 
 class _Part(contextlib.ExitStack):
@@ -238,18 +238,18 @@ class _Part(contextlib.ExitStack):
     self._table.truncate(self._done * 3 * 8)
     self._tokens.truncate(self._written * itemsize)
 
-  def add(self, some: Sequence[documents.Document], labels: list[int]) -> None:
+  def add(self, batch: Sequence[documents.Document], labels: list[int]) -> None:
     """Appends documents, but for those that an interrupted process wrote."""
-    done = min(self._done, len(some))
+    done = min(self._done, len(batch))
     self._done -= done
-    some, labels = some[done:], labels[done:]
-    parts = [part for x in some for part in (x.prompt, x.text)]
+    batch, labels = batch[done:], labels[done:]
+    parts = [part for x in batch for part in (x.prompt, x.text)]
     tokens = self._tokenizer.encode(parts)
     begins = np.flatnonzero(tokens == self._tokenizer.separator)
     starts, texts = begins[::2], begins[1::2]
     prompts = texts - starts - 1
     tokens = np.delete(tokens, texts)  # one separator is enough
-    starts = starts - np.arange(len(some))
+    starts = starts - np.arange(len(batch))
     table = np.stack([starts + self._written, prompts, labels], axis=1)
     self._written += len(tokens)
     # The table names no tokens that are not there.

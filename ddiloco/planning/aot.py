@@ -52,10 +52,10 @@ def available() -> bool:
   return importlib.util.find_spec("libtpu") is not None
 
 
-def devices(of: Slice) -> Sequence[jax.Device]:
+def devices(tpu: Slice) -> Sequence[jax.Device]:
   """The chips of a slice, to compile for; `ConfigError` without a compiler."""
-  if not of.generation.is_tpu:
-    raise ConfigError(f"{of} is no TPU slice: only for these is compiled.")
+  if not tpu.generation.is_tpu:
+    raise ConfigError(f"{tpu} is no TPU slice: only for these is compiled.")
   if not available():
     raise ConfigError(
       "compiling for a TPU slice needs libtpu, which is not installed. "
@@ -63,21 +63,21 @@ def devices(of: Slice) -> Sequence[jax.Device]:
     )
   for name, value in _ENVIRONMENT.items():
     os.environ.setdefault(name, value)
-  options = {"chips_per_host_bounds": (1, 1, 1)} if of.chips == 1 else {}
+  options = {"chips_per_host_bounds": (1, 1, 1)} if tpu.chips == 1 else {}
   try:
     return topologies.get_topology_desc(
-      platform="tpu", topology_name=str(of), **options
+      platform="tpu", topology_name=str(tpu), **options
     ).devices
   except (RuntimeError, ValueError) as error:  # XLA's errors are the former
     raise ConfigError(
-      f"libtpu cannot describe {of}: {str(error).splitlines()[0]}. It must fit "
-      f"jax {jax.__version__}: {INSTALL} brings the one that does."
+      f"libtpu cannot describe {tpu}: {str(error).splitlines()[0]}. It must "
+      f"fit jax {jax.__version__}: {INSTALL} brings the one that does."
     ) from error
 
 
 def compile_lowered(
   lowered: jax.stages.Lowered,
-  of: Slice,
+  tpu: Slice,
   *,
   kept: int = 0,
   quickly: bool = False,
@@ -87,14 +87,14 @@ def compile_lowered(
   Of each chip `kept` bytes are taken already. What is compiled `quickly`, to
   see whether it fits, is slower.
   """
-  usable = of.generation.usable_bytes
+  usable = tpu.generation.usable_bytes
   try:
     program = lowered.compile(_LESS_EFFORT if quickly else None)
   except jax.errors.JaxRuntimeError as error:
     if _TOO_MUCH not in str(error) or "hbm" not in str(error).lower():
       raise
-    needed, told = _sizes(str(error))
-    return Memory(False, told or usable, kept, needed and needed + kept), None
+    needed, room = _sizes(str(error))
+    return Memory(False, room or usable, kept, needed and needed + kept), None
   memory = program.memory_analysis()
   needed = memory.peak_memory_in_bytes + kept
   return Memory(

@@ -162,10 +162,10 @@ def needed_gbps(
   low, high = _LIMITS_GBPS
   for _ in range(_HALVINGS_MAX):
     gbps = (low + high) / 2
-    there = utilisation(traffic, gbps, step_s=step_s, link=link)
-    if abs(there - target) <= tolerance:
+    reached = utilisation(traffic, gbps, step_s=step_s, link=link)
+    if abs(reached - target) <= tolerance:
       return gbps
-    low, high = (gbps, high) if there < target else (low, gbps)
+    low, high = (gbps, high) if reached < target else (low, gbps)
   best = utilisation(traffic, _LIMITS_GBPS[1], step_s=step_s, link=link)
   if best < target:
     raise ConfigError(

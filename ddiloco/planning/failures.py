@@ -65,8 +65,8 @@ def _outage(line: int, row: dict[str | None, str | None]) -> Outage:
   if end_s <= start_s:
     raise ConfigError(f"it ends at {row['end']}, not after {row['start']}")
   chips = _whole("chips", row, 1)
-  known = row.get("learner", "").strip()
-  learner = _whole("learner", row, 0) if known else None
+  learner_text = row.get("learner", "").strip()
+  learner = _whole("learner", row, 0) if learner_text else None
   return Outage(line, start_s, end_s, chips, learner)
 
 

@@ -131,8 +131,8 @@ def simulate(
   goodput, uptime, runs = [], [], []
   for seed in seeds:
     lives = [
-      _live(cluster, horizon_s, *each)
-      for each in zip(
+      _live(cluster, horizon_s, *of_learner)
+      for of_learner in zip(
         _failures(cluster, seed, log),
         _steps_s(cluster, seed),
         _draws(seed, cluster.learners),

@@ -180,14 +180,14 @@ def _collective(
   # A fused all-reduce of which each chip keeps a part.
   scatters = "all-reduce-scatter" in fusion
   kind = "reduce-scatter" if scatters else instruction.kind
-  own = sum(_bytes(operand.shape) for operand in instruction.operands)
+  size = sum(_bytes(operand.shape) for operand in instruction.operands)
   group = _group(instruction.rest, everybody)
   share = {
     "all-reduce": 2 * (group - 1) / group,
     "all-gather": group - 1,
     "collective-permute": 1,
   }.get(kind, (group - 1) / group)
-  return kind, group, own * share
+  return kind, group, size * share
 
 
 def _group(rest: str, everybody: int) -> int:

@@ -79,23 +79,23 @@ class Study:
   largest_batch: Found | None = None  # None: nobody has looked
 
 
-def on_slice(config: Config, of: Slice, batch: int) -> Config:
+def on_slice(config: Config, tpu: Slice, batch: int) -> Config:
   """The config with such islands alone; `ConfigError` if that cannot be."""
   values = config.to_dict()
-  values["learners"] |= {"devices": [of.chips], "batch_size": [batch]}
+  values["learners"] |= {"devices": [tpu.chips], "batch_size": [batch]}
   return config_lib.from_dict(values)
 
 
-def batch_unit(config: Config, of: Slice) -> int:
+def batch_unit(config: Config, tpu: Slice) -> int:
   """What batches of an island are multiples of."""
-  mesh = island_mesh(config.with_keys("learners", devices=(of.chips,)), 0)
+  mesh = island_mesh(config.with_keys("learners", devices=(tpu.chips,)), 0)
   data, fsdp, _, *expert = mesh
   ways = math.prod((data, fsdp, *expert))
   return ways * -(-config.elastic.slices // ways)  # each slice needs a sample
 
 
 def study(
-  config: Config, of: Slice, *, exchange: bool = True, search: bool = True
+  config: Config, tpu: Slice, *, exchange: bool = True, search: bool = True
 ) -> Study:
   """Compiles the step of a config that is `on_slice`.
 
@@ -103,16 +103,16 @@ def study(
   largest batch that fits.
   """
   batch = config.learners.batch_size[0]
-  program = _program(config, of)
+  program = _program(config, tpu)
   kept = kept_bytes(config, program)
-  _LOGGER.info("compiling the train step, %d samples, for %s", batch, of)
-  memory, moved = aot.compile_lowered(program.lower(), of, kept=kept)
+  _LOGGER.info("compiling the train step, %d samples, for %s", batch, tpu)
+  memory, moved = aot.compile_lowered(program.lower(), tpu, kept=kept)
   step, speed, works, share = memory, None, (), None
   if memory.fits:
-    speed = _speed(program, batch, of, moved)
+    speed = _speed(program, batch, tpu, moved)
     if exchange:
       _LOGGER.info("compiling what the exchange does on the chips")
-      works, refused = _exchange(config, of, program)
+      works, refused = _exchange(config, tpu, program)
       if refused:
         memory = dataclasses.replace(refused, kept=kept, what=_EXCHANGE)
       else:
@@ -120,8 +120,8 @@ def study(
         share = total_s / config.sync.interval_steps / speed.least.step_s
   params = program.abstract_params()
   return Study(
-    topology=str(of),
-    chips=of.chips,
+    topology=str(tpu),
+    chips=tpu.chips,
     mesh=island_mesh(config, 0),
     parameters=sum(leaf.size for leaf in jax.tree.leaves(params)),
     state_bytes=state_bytes(program),
@@ -131,12 +131,12 @@ def study(
     speed=speed,
     exchange=works,
     exchange_share=share,
-    largest_batch=_largest(config, of, program, step) if search else None,
+    largest_batch=_largest(config, tpu, program, step) if search else None,
   )
 
 
-def _program(config: Config, of: Slice) -> Any:
-  devices, program = aot.devices(of), None
+def _program(config: Config, tpu: Slice) -> Any:
+  devices, program = aot.devices(tpu), None
   if loading.takes(config, "devices"):
     program = loading.load_program(config, 0, "", devices=devices)
   for name in ("lower", "flops_per_sample", "abstract_params"):
@@ -150,10 +150,10 @@ def _program(config: Config, of: Slice) -> Any:
   return program
 
 
-def _speed(program: Any, batch: int, of: Slice, moved: Traffic) -> Speed:
+def _speed(program: Any, batch: int, tpu: Slice, moved: Traffic) -> Speed:
   flops = program.flops_per_sample()
-  least = of.generation.least_time(moved, flops=batch * flops.all / of.chips)
-  peak = of.chips * of.generation.flops
+  least = tpu.generation.least_time(moved, flops=batch * flops.all / tpu.chips)
+  peak = tpu.chips * tpu.generation.flops
   return Speed(
     batch * flops.model,
     batch * flops.recomputed,
@@ -164,7 +164,7 @@ def _speed(program: Any, batch: int, of: Slice, moved: Traffic) -> Speed:
 
 
 def _exchange(
-  config: Config, of: Slice, program: Any
+  config: Config, tpu: Slice, program: Any
 ) -> tuple[tuple[Work, ...], Memory | None]:
   """The work of all fragments, from the largest's and a middling one's.
 
@@ -183,21 +183,21 @@ def _exchange(
   for p, times in stands_for.items():
     for name, lowered in lower_exchange(config, layout, params, p).items():
       # With little effort, as the work is little: a third of the time.
-      memory, moved = aot.compile_lowered(lowered, of, quickly=True)
+      memory, moved = aot.compile_lowered(lowered, tpu, quickly=True)
       if not memory.fits:
         return (), memory
-      least_s = of.generation.least_time(moved).step_s
+      least_s = tpu.generation.least_time(moved).step_s
       works.append(Work(name, p, sizes[p], times, memory.needed, least_s))
   return tuple(works), None
 
 
-def _largest(config: Config, of: Slice, program: Any, first: Memory) -> Found:
+def _largest(config: Config, tpu: Slice, program: Any, first: Memory) -> Found:
   """Tries batches, compiled with little effort: only memory is asked for."""
 
   def attempt(samples: int) -> Memory:
-    other = _program(on_slice(config, of, samples), of)
+    other = _program(on_slice(config, tpu, samples), tpu)
     memory, _ = aot.compile_lowered(
-      other.lower(), of, kept=first.kept, quickly=True
+      other.lower(), tpu, kept=first.kept, quickly=True
     )
     fits = "fits" if memory.fits else "does not fit"
     _LOGGER.info("a batch of %d %s", samples, fits)
@@ -205,7 +205,7 @@ def _largest(config: Config, of: Slice, program: Any, first: Memory) -> Found:
 
   return largest_batch(
     attempt,
-    unit=batch_unit(config, of),
+    unit=batch_unit(config, tpu),
     batch=config.learners.batch_size[0],
     first=first,
     fixed_bytes=state_bytes(program) + first.kept,
@@ -263,7 +263,7 @@ def kept_bytes(config: Config, program: Any) -> int:
   params = program.abstract_params()
   fragments = loading.lay_out(config, params).assignment
   leaves = zip(jax.tree.leaves(params), fragments, strict=True)
-  return copies * sum(_share_bytes(x) for x, of in leaves if of is not None)
+  return copies * sum(_share_bytes(x) for x, p in leaves if p is not None)
 
 
 def _share_bytes(leaf: jax.ShapeDtypeStruct) -> int:
@@ -311,28 +311,28 @@ def text(study: Study, remedies: list[str]) -> str:
     f"chips, mesh {mesh}), {study.batch} sequences, "
     f"{count(study.tokens_per_step)} tokens a step"
   )
-  told = {"memory of a chip": "\n".join([_of_memory(study.memory), *remedies])}
+  rows = {"memory of a chip": "\n".join([_of_memory(study.memory), *remedies])}
   if largest := study.largest_batch:
     fits = f"none found: even {largest.refused} sequences do not fit"
     if largest.batch:
       more = f"{largest.refused} do not" if largest.refused else "and more may"
       fits = f"{largest.batch} sequences fit, {more} (compiled to see)"
-    told["largest batch"] = fits
+    rows["largest batch"] = fits
   if study.speed:
-    told |= _of_speed(study.speed, study.chips)
+    rows |= _of_speed(study.speed, study.chips)
   if study.exchange_share is not None:
-    told["exchange"] = (
+    rows["exchange"] = (
       f"{percent(study.exchange_share)} of a step's time, at the same peaks, "
       "to encode answers and apply commits"
     )
   for work in study.exchange:
-    told["exchange"] += (
+    rows["exchange"] += (
       f"\n{work.work} fragment {work.fragment} ({size(work.fragment_bytes)}): "
       f"{_s(work.least_s)}, {gib(work.peak_bytes)} at its peak; stands for "
       f"{work.stands_for}"
     )
   lines = [head, ""]
-  for about, text in told.items():
+  for about, text in rows.items():
     lines.append(about.ljust(_WIDTH) + text.replace("\n", "\n" + " " * _WIDTH))
   return "\n".join(lines)
 
@@ -347,8 +347,8 @@ def _of_memory(memory: Memory) -> str:
     )
   needs = f"more than the {gib(memory.usable)} that a program can use"
   if memory.needed is not None:
-    more = gib(memory.needed - memory.usable)
-    needs = f"{gib(memory.needed)}, {more} {needs}"
+    excess = gib(memory.needed - memory.usable)
+    needs = f"{gib(memory.needed)}, {excess} {needs}"
   return f"DOES NOT FIT: {memory.what} needs {needs}"
 
 

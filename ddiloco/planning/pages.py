@@ -48,15 +48,15 @@ def _by_chips(rows: Sequence[Row], what: str) -> Figure:
   """One line for each kind of row, with its 95% intervals."""
   traces = []
   for i, kind in enumerate(dict.fromkeys(row.kind for row in rows)):
-    own = sorted((r for r in rows if r.kind == kind), key=lambda r: r.chips)
-    widths = [100 * (getattr(row, f"{what}_ci95") or 0) for row in own]
+    points = sorted((r for r in rows if r.kind == kind), key=lambda r: r.chips)
+    widths = [100 * (getattr(row, f"{what}_ci95") or 0) for row in points]
     traces.append(
       charts.line(
         kind,
-        [row.chips for row in own],
-        [round(100 * getattr(row, what), 2) for row in own],
+        [row.chips for row in points],
+        [round(100 * getattr(row, what), 2) for row in points],
         learner_colour(i),
-        dash="solid" if own[0].elastic else "dot",
+        dash="solid" if points[0].elastic else "dot",
         mode="lines+markers",
         error_y={"array": widths, "thickness": 1},
       )
@@ -79,8 +79,8 @@ def bandwidth(
   gbps = [float(f"{x:.4g}") for x in most * np.logspace(*_DECADES, _POINTS)]
   options = {"step_s": step_s, "link": link, "steps": _STEPS}
   shares = {
-    name: [round(100 * utilisation(of, x, **options), 2) for x in gbps]
-    for name, of in sent.items()
+    name: [round(100 * utilisation(traffic, x, **options), 2) for x in gbps]
+    for name, traffic in sent.items()
   }
   figure = charts.figure(
     charts.curves(gbps, shares),
@@ -146,11 +146,11 @@ def plan(plan: "Plan", text: str) -> str:
 def _islands(islands: Sequence[dict[str, Any]]) -> Figure:
   speeds: dict[str, dict[str, int]] = {}  # by slice and island
   for i, island in enumerate(islands):
-    own = speeds.setdefault(island["slice"], {})
-    own[f"island {i}"] = round(island["tokens_per_s"])
+    by_island = speeds.setdefault(island["slice"], {})
+    by_island[f"island {i}"] = round(island["tokens_per_s"])
   traces = [
-    charts.bars(kind, own, own.values(), learner_colour(k))
-    for k, (kind, own) in enumerate(speeds.items())
+    charts.bars(kind, by_island, by_island.values(), learner_colour(k))
+    for k, (kind, by_island) in enumerate(speeds.items())
   ]
   return charts.figure(traces, "", "tokens a second")
 

@@ -186,12 +186,14 @@ def balance(
   `floors_s` are least seconds per sample by slice, where it was compiled.
   """
   islands = []  # each with a batch of one, to begin with
-  for of in slices:
-    peak = of.chips * of.generation.flops * assumed.mfu
-    step_s = max(model.flops_per_sample / peak, floors_s.get(str(of), 0.0))
-    unit = batch_unit(config, of)
-    state = _state_bytes(on_slice(config, of, unit), model)
-    islands.append(Island(of, 1, unit, step_s, state, str(of) in floors_s))
+  for where in slices:
+    peak = where.chips * where.generation.flops * assumed.mfu
+    step_s = max(model.flops_per_sample / peak, floors_s.get(str(where), 0.0))
+    unit = batch_unit(config, where)
+    state = _state_bytes(on_slice(config, where, unit), model)
+    islands.append(
+      Island(where, 1, unit, step_s, state, str(where) in floors_s)
+    )
   total = config.learners.global_batch
   batches = _batches(
     total or sum(_own_batches(config, len(slices))),
@@ -216,22 +218,22 @@ def _batches(
         max(round(step_s / s / u), 1) * u
         for u, s in zip(units, sample_s, strict=True)
       ]
-      times = [b * s for b, s in zip(batches, sample_s, strict=True)]
-      spread = round(max(times) / min(times), 2)
+      steps_s = [b * s for b, s in zip(batches, sample_s, strict=True)]
+      spread = round(max(steps_s) / min(steps_s), 2)
       off = abs(math.log(sum(batches) / total))
       best = min(best or (math.inf,), (spread, off, batches))
   return best[-1]
 
 
-def _state_bytes(on: Config, model: Model) -> int:
+def _state_bytes(config: Config, model: Model) -> int:
   """What a chip holds between steps, of a config that is on its slice.
 
   Raises `ConfigError` where the mesh does not fit the model.
   """
-  if loading.takes(on, "abstract"):
-    program = loading.load_program(on, 0, "", abstract=True)
-    return state_bytes(program) + kept_bytes(on, program)
-  _, *ways = island_mesh(on, 0)
+  if loading.takes(config, "abstract"):
+    program = loading.load_program(config, 0, "", abstract=True)
+    return state_bytes(program) + kept_bytes(config, program)
+  _, *ways = island_mesh(config, 0)
   return math.ceil(_ADAMW_BYTES * model.parameters / math.prod(ways))
 
 

@@ -85,14 +85,14 @@ def warnings(setting: Setting, share_up: float) -> list[str]:
 def _of_learners(setting: Setting, share_up: float) -> Iterator[str]:
   config, count = setting.config, len(setting.islands)
   quorum = config.quorum
-  there = plan.quorum_up(count, quorum, share_up)
+  share = plan.quorum_up(count, quorum, share_up)
   if config.learners.count != count:
     yield f"learners.count = {config.learners.count}, of {count} islands"
   if quorum > count:
     yield f"no round would ever close: the quorum is {quorum} of {count}"
-  elif quorum > 1 and there < 0.99:
+  elif quorum > 1 and share < 0.99:
     yield (
-      f"a quorum of {quorum} of {count} islands is there {100 * there:.3g}% of "
+      f"a quorum of {quorum} of {count} islands is there {100 * share:.3g}% of "
       "the time; no round closes in the rest. Lower sync.quorum_min"
     )
   if count == 1:
@@ -101,15 +101,15 @@ def _of_learners(setting: Setting, share_up: float) -> Iterator[str]:
 
 def _of_steps(asked: Setting) -> Iterator[str]:
   config, sync = asked.config, asked.config.sync
-  times = [island.step_s for island in asked.islands]
-  ratio = max(times) / min(times)
+  steps_s = [island.step_s for island in asked.islands]
+  ratio = max(steps_s) / min(steps_s)
   if ratio > _UNLIKE:
     what = "the suggested batches end together"
     if sync.anchor is not Anchor.ANY and ratio >= sync.interval_steps:
       what = f"the slowest has nothing to offer in H = {sync.interval_steps}"
     yield (
       f"with learners.batch_size = {config.learners.batch_size} steps take "
-      f"{min(times):.3g} to {max(times):.3g} s; {what}"
+      f"{min(steps_s):.3g} to {max(steps_s):.3g} s; {what}"
     )
   samples = sum(island.batch for island in asked.islands)
   tokens = samples * config.data.sequence_length
@@ -173,8 +173,8 @@ def advise(asked: Setting) -> tuple[Setting, list[Suggestion]]:
     _begin(draft)
     healed = True
     while healed:  # after each change everything is looked at again
-      found = findings(draft.now, _BUSY)
-      healed = any(_heal(draft, key, what) for key, what, _ in found)
+      problems = findings(draft.now, _BUSY)
+      healed = any(_heal(draft, key, what) for key, what, _ in problems)
   shares.make_shares(config_lib.from_dict(draft.now.config.to_dict()))
   return draft.now, list(draft.suggestions.values())
 
@@ -220,9 +220,9 @@ def _share_out(draft: _Draft) -> None:
   if config.learners.global_batch:
     why = "the sum of the islands' batches"
     draft.choose("learners.global_batch", sum(batches), why)
-  for key, of in (("devices", "chips"), ("processes", "hosts")):
-    values = tuple(getattr(island.slice, of) for island in islands)
-    draft.choose(f"learners.{key}", values, f"the slices' {of}")
+  for key, unit in (("devices", "chips"), ("processes", "hosts")):
+    values = tuple(getattr(island.slice, unit) for island in islands)
+    draft.choose(f"learners.{key}", values, f"the slices' {unit}")
   draft.choose(
     "learners.batch_size",
     batches,
@@ -339,8 +339,8 @@ def make_plan(
   setting, misfits = place({}), []
   if compiling:
     advise(setting)  # what cannot be is refused before minutes pass
-    floors, misfits = _compiled(config, setting.islands)
-    setting = place(floors)
+    floors_s, misfits = _compiled(config, setting.islands)
+    setting = place(floors_s)
   suggested, suggestions = advise(setting)
   decoupled, data_parallel = plan.failures(setting)
   up = decoupled.goodput
@@ -367,13 +367,13 @@ def _compiled(
   config: Config, islands: Sequence[Island]
 ) -> tuple[dict[str, float], list[str]]:
   """Least seconds of a sample by slice, and what does not fit."""
-  floors, misfits = {}, []
+  floors_s, misfits = {}, []
   slices = {str(x.slice): x for x in islands if x.slice.generation.is_tpu}
   for each in slices.values():
-    on = island.on_slice(config, each.slice, each.batch)
-    study = island.study(on, each.slice, exchange=False, search=False)
+    placed = island.on_slice(config, each.slice, each.batch)
+    study = island.study(placed, each.slice, exchange=False, search=False)
     if study.speed:
-      floors[str(each.slice)] = study.speed.least.step_s / each.batch
+      floors_s[str(each.slice)] = study.speed.least.step_s / each.batch
     if not study.memory.fits:
       needed = study.memory.needed
       size = f" ({gib(needed)} needed)" if needed else ""
@@ -381,7 +381,7 @@ def _compiled(
         f"{each.slice} has no room for {each.batch} sequences{size}. "
         f"launch.compile --topology={each.slice} tells what would fit"
       )
-  return floors, misfits
+  return floors_s, misfits
 
 
 def _placed(setting: Setting) -> list[dict[str, Any]]:

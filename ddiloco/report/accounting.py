@@ -117,8 +117,8 @@ def account(run: Run) -> Accounting:
 def _learners(run: Run) -> list[int]:
   """Everybody with a tape or a process."""
   processes = itertools.chain(*(session.processes for session in run.sessions))
-  found = (re.fullmatch(r"learner (\d{1,6})", p.who) for p in processes)
-  return sorted({*run.learners, *(int(match[1]) for match in found if match)})
+  hits = (re.fullmatch(r"learner (\d{1,6})", p.who) for p in processes)
+  return sorted({*run.learners, *(int(match[1]) for match in hits if match)})
 
 
 def _lives(run: Run, i: int) -> list[LearnerLife]:
@@ -265,16 +265,16 @@ def _step_spans(
 ) -> Iterator[Span]:
   """Steps in unbroken rows, and what lies between them."""
   begin, end = life.begin_ns[:kept], life.end_ns[:kept]
-  held = life.gap_ns[:kept]
-  gap_min = np.maximum((end - begin) // 20, 1)
-  breaks = held > gap_min
+  held_ns = life.gap_ns[:kept]
+  gap_min_ns = np.maximum((end - begin) // 20, 1)
+  breaks = held_ns > gap_min_ns
   breaks[1:] |= excess_ns[1:] > 0
   breaks[0] = True
   first = np.flatnonzero(breaks).tolist()
   for a, b in itertools.pairwise([*first, kept]):
     begin_ns, cut_ns = int(begin[a]), int(begin[a] + excess_ns[a])
-    if held[a] > gap_min[a]:
-      yield Span("held", begin_ns - int(held[a]), begin_ns)
+    if held_ns[a] > gap_min_ns[a]:
+      yield Span("held", begin_ns - int(held_ns[a]), begin_ns)
     if excess_ns[a]:
       yield Span("stall" if a else "start", begin_ns, cut_ns)
     yield Span("step", cut_ns, int(end[b - 1]), b - a)

@@ -146,8 +146,8 @@ def binned(values: Sequence[float], bins: int) -> list[float | None]:
   """Means of at most `bins` stretches; None where one has no number."""
   length = -(-len(values) // max(bins, 1)) or 1
   # The last one may be shorter.
-  rest = np.full(-len(values) % length, np.nan)
-  stretches = np.append(values, rest).reshape(-1, length)
+  padding = np.full(-len(values) % length, np.nan)
+  stretches = np.append(values, padding).reshape(-1, length)
   means = np.ma.masked_invalid(stretches).mean(axis=1).tolist()
   return [None if x is None else float(f"{x:.6g}") for x in means]
 
@@ -213,16 +213,16 @@ def participation(run: Run) -> Figure:
   bins = min(len(rounds), _POINTS_MAX)
   x = binned(list(rounds), bins)
   width = x[1] - x[0] if len(x) > 1 else 1  # the last stretch is shorter
-  known = set(run.learners).union(*learners)
+  everybody = set(run.learners).union(*learners)
   data = [
     bars(
       f"learner {learner}",
       x,
-      binned([float(learner in some) for some in learners], bins),
+      binned([float(learner in merged) for merged in learners], bins),
       learner_colour(learner),
       width=width,
     )
-    for learner in sorted(known)
+    for learner in sorted(everybody)
   ]
   return figure(
     data,
@@ -230,7 +230,7 @@ def participation(run: Run) -> Figure:
     "learners merged",
     barmode="stack",
     bargap=0,
-    yaxis={"dtick": 1} if len(known) <= 10 else {},
+    yaxis={"dtick": 1} if len(everybody) <= 10 else {},
   )
 
 
@@ -290,10 +290,10 @@ def token_ledger(accounts: dict[str, Any]) -> Figure:
   """Where each learner's tokens went, by the ledger of a summary."""
   tokens = {}
   for learner, account in accounts["learners"].items():
-    known = {where: account[where] for where in (ledger.MERGED, ledger.PENDING)}
+    kept = {where: account[where] for where in (ledger.MERGED, ledger.PENDING)}
     tokens[f"learner {learner}"] = {
       where: n / accounts["fragments"]
-      for where, n in (known | account["lost"]).items()
+      for where, n in (kept | account["lost"]).items()
     }
   return _stacked(tokens, "tokens", " tokens")
 

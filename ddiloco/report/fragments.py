@@ -14,7 +14,7 @@ from ddiloco.algo.fragments import Layout
 from ddiloco.protocol.schedule import Schedule
 from ddiloco.report.formats import columns, count, size
 
-_NAMES_TOLD = 3
+_NAMES_MAX = 3
 _WAYS = ("f32", "up", "down")
 
 
@@ -100,7 +100,7 @@ def describe(
   )
 
 
-def text(made: Fragmentation) -> str:
+def text(split: Fragmentation) -> str:
   """One layout for people: a line for each fragment, then the totals."""
   head = ("fragment", "t_p", "pieces", *_WAYS, "tensors")
   rows = [
@@ -111,19 +111,19 @@ def text(made: Fragmentation) -> str:
       *(size(item.bytes[way]) for way in _WAYS),
       _names(item.pieces),
     )
-    for item in made.fragments
+    for item in split.fragments
   ]
   return "\n".join(
     [
       *columns(head, rows, words=[len(head) - 1]),
       "",
-      f"{made.strategy}: {_about(made)}",
-      f"largest fragment  {made.peak_over_mean:.3f} x the mean",
-      f"idle steps        {made.idle_steps} of {made.interval_steps}",
+      f"{split.strategy}: {_about(split)}",
+      f"largest fragment  {split.peak_over_mean:.3f} x the mean",
+      f"idle steps        {split.idle_steps} of {split.interval_steps}",
       *(
         f"a step, {way:<4}      {size(per_step['mean'])} on average, "
         f"{size(per_step['peak'])} at most"
-        for way, per_step in made.bytes_per_step.items()
+        for way, per_step in split.bytes_per_step.items()
       ),
     ]
   )
@@ -136,14 +136,14 @@ def comparison(
   head = ("strategy", "pieces", "peak/mean", "idle", "up/step", "up/step peak")
   rows = [
     (
-      made.strategy,
-      sum(len(item.pieces) for item in made.fragments),
-      f"{made.peak_over_mean:.3f}",
-      f"{made.idle_steps} of {made.interval_steps}",
-      size(made.bytes_per_step["up"]["mean"]),
-      size(made.bytes_per_step["up"]["peak"]),
+      split.strategy,
+      sum(len(item.pieces) for item in split.fragments),
+      f"{split.peak_over_mean:.3f}",
+      f"{split.idle_steps} of {split.interval_steps}",
+      size(split.bytes_per_step["up"]["mean"]),
+      size(split.bytes_per_step["up"]["peak"]),
     )
-    for made in possible
+    for split in possible
   ]
   return "\n".join(
     [
@@ -154,11 +154,11 @@ def comparison(
   )
 
 
-def _about(made: Fragmentation) -> str:
-  frozen = len(made.frozen)
+def _about(split: Fragmentation) -> str:
+  frozen = len(split.frozen)
   return (
-    f"P = {made.num_fragments}, H = {made.interval_steps}, "
-    f"{count(made.parameters)} parameters in {made.tensors - frozen} tensors"
+    f"P = {split.num_fragments}, H = {split.interval_steps}, "
+    f"{count(split.parameters)} parameters in {split.tensors - frozen} tensors"
     + (f", {frozen} more frozen" if frozen else "")
   )
 
@@ -174,6 +174,6 @@ def _names(pieces: Sequence[Piece]) -> str:
     else:
       joined.append(piece)
   joined.sort(key=lambda piece: -piece.bytes)
-  names = ", ".join(map(str, joined[:_NAMES_TOLD]))
-  more = len(joined) - _NAMES_TOLD
+  names = ", ".join(map(str, joined[:_NAMES_MAX]))
+  more = len(joined) - _NAMES_MAX
   return names + (f" and {more} more" if more > 0 else "")

@@ -192,10 +192,10 @@ def _read_commits(
 
   for round_ in syncer.undecided:
     commit, t = round_.commit, round_.commit.round
-    made = t <= syncer.committed
+    won = t <= syncer.committed
     if (stored := read(t)) is not None:
-      made = wire.sha256(stored) == commit.sha256
-    if made and not (t in syncer.rounds and syncer.rounds[t].committed_ns):
+      won = wire.sha256(stored) == commit.sha256
+    if won and not (t in syncer.rounds and syncer.rounds[t].committed_ns):
       syncer.rounds[t] = round_
       syncer.took_effect(t, commit.refused)
   for t in sorted(listed.keys() - syncer.rounds.keys()):

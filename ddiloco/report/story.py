@@ -17,7 +17,7 @@ from ddiloco.report.formats import (
 from ddiloco.report.run import Run
 from ddiloco.types import SECOND_NS, Status
 
-_DEATHS_TOLD = 4
+_DEATHS_MAX = 4
 _COLUMNS = 8  # of the learners' table, on a terminal
 _BEGINNINGS = {
   Status.COMPLETED: "Completed",
@@ -48,7 +48,7 @@ def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
     change = f" went from {first:.3f} to" if len(run.evaluations) > 1 else ""
     yield f"Held-out loss{change} {last:.3f} nats per byte."
   yield from _never_stepped(run)
-  if len(accounting.deaths) > _DEATHS_TOLD:
+  if len(accounting.deaths) > _DEATHS_MAX:
     yield _many_deaths(accounting)
   else:
     yield from (_death(accounting, death) for death in accounting.deaths)
@@ -154,10 +154,10 @@ def _stalls(accounting: Accounting) -> Iterator[str]:
 def facts(summary: dict[str, Any]) -> list[tuple[str, str, str]]:
   """The numbers to look at first: each, what it is, and details."""
   evaluation, processed = summary["eval"], summary["tokens_processed"]
-  loss, of = "–", "held-out loss: not evaluated"
+  loss, loss_label = "–", "held-out loss: not evaluated"
   if evaluation["loss"] is not None:
     loss = f"{evaluation['loss']:.4f}"
-    of = f"held-out loss, nats per byte (round {evaluation['round']})"
+    loss_label = f"held-out loss, nats per byte (round {evaluation['round']})"
   sent, traffic = "–", "sent: the run had no arrays"
   if up_down := summary["bytes"]:
     sent = size(up_down["up"])
@@ -169,8 +169,8 @@ def facts(summary: dict[str, Any]) -> list[tuple[str, str, str]]:
   restarts = sum(max(facts["incarnations"] - 1, 0) for facts in learners)
   participants = summary["participants_mean"] or 0.0
   tokens_per_s = processed / summary["wall_s"] if summary["wall_s"] else 0
-  known = [facts["mfu"] for facts in learners if facts["mfu"]]
-  mfu = f"MFU of steps {percent(sum(known) / len(known))}" if known else ""
+  mfus = [facts["mfu"] for facts in learners if facts["mfu"]]
+  mfu = f"MFU of steps {percent(sum(mfus) / len(mfus))}" if mfus else ""
   badput = ", ".join(
     f"{cause.replace('_', ' ')} {percent(share)}"
     for cause, share in summary["badput"].items()
@@ -182,7 +182,7 @@ def facts(summary: dict[str, Any]) -> list[tuple[str, str, str]]:
     if tokens
   )
   return [
-    (loss, of, ""),
+    (loss, loss_label, ""),
     (f"{summary['rounds']:,}", "rounds committed", ""),
     (count(processed), f"tokens processed, {percent(merged)} merged", lost),
     (count(tokens_per_s), "tokens a second", mfu),

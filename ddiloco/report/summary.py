@@ -140,8 +140,8 @@ def _learner(run: Run, learner: int) -> dict[str, Any]:
   lives, fates = run.learners.get(learner, []), []
   never_merged = set(range(run.config.sync.num_fragments))
   for life in lives:
-    own = life.ledger.answer_fates(run.verdicts, died=run.died(life))
-    fates += own.values()
+    by_answer = life.ledger.answer_fates(run.verdicts, died=run.died(life))
+    fates += by_answer.values()
     never_merged -= life.ledger.fragments_counted(run.verdicts)
   rejected = collections.Counter(
     "not_written" if fate == ledger.UNANSWERED else fate.split(":")[-1]

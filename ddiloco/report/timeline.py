@@ -107,16 +107,16 @@ def _long(span: Span) -> str:
 
 def thin(spans: Iterable[Span], kind: str) -> list[Span]:
   """The spans of a kind, at most some 1500: small gaps and bits are dropped."""
-  some = [s for s in spans if s.kind == kind and s.end_ns > s.begin_ns]
-  some.sort(key=lambda s: s.begin_ns)
-  if len(some) <= _SPANS_MAX:
-    return some
+  of_kind = [s for s in spans if s.kind == kind and s.end_ns > s.begin_ns]
+  of_kind.sort(key=lambda s: s.begin_ns)
+  if len(of_kind) <= _SPANS_MAX:
+    return of_kind
   if kind == "held":  # what is left out belongs to the steps around it
-    by_length = sorted(some, key=lambda s: s.begin_ns - s.end_ns)
+    by_length = sorted(of_kind, key=lambda s: s.begin_ns - s.end_ns)
     return sorted(by_length[:_SPANS_MAX], key=lambda s: s.begin_ns)
-  gaps = [b.begin_ns - a.end_ns for a, b in itertools.pairwise(some)]
+  gaps = [b.begin_ns - a.end_ns for a, b in itertools.pairwise(of_kind)]
   limit_ns = sorted(gaps, reverse=True)[_SPANS_MAX - 1]
-  return _join(some, limit_ns)
+  return _join(of_kind, limit_ns)
 
 
 def _join(spans: list[Span], gap_ns: int) -> list[Span]:
