@@ -4,7 +4,7 @@ r"""How much bandwidth between sites keeps their chips busy.
   python -m launch.bandwidth --config=experiments/quickstart/config.py \
     --step_s=1 --sites=8 --codec=int4 [--wan_gbps=2] [--latency_s=0.05]
 
-Of a config its model's real fragments are taken, with the codec of its answers.
+With a config it takes the model's real fragments and the codec of its answers.
 """
 
 from absl import flags

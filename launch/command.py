@@ -77,8 +77,8 @@ def config_flags() -> list[str]:
 def options(kind: type, *apart: str) -> Callable[..., Any]:
   """Defines a flag for each field of a dataclass, but for those `apart`.
 
-  Fields are declared by `ddiloco.config.schema.key`. Returns what makes a
-  `kind` of the flags, and of values for the fields that are apart.
+  Fields are declared by `ddiloco.config.schema.key`. Returns a function that
+  makes a `kind` from the flags and from values for the fields that are apart.
   """
   define = {
     bool: flags.DEFINE_boolean,
@@ -98,7 +98,7 @@ def options(kind: type, *apart: str) -> Callable[..., Any]:
 class Output:
   """A flag that names a file for results.
 
-  `run` tries before the work whether the file can be written.
+  `run` checks before the work that the file can be written.
   """
 
   all: ClassVar[list["Output"]] = []

@@ -86,7 +86,7 @@ def prepare_jax(devices: int, threads: int, cache: pathlib.Path) -> None:
 
 
 def prepare_simulation(config: Config, cache: pathlib.Path) -> Config:
-  """The devices of the largest island, and one for the syncer.
+  """Gives JAX the devices of the largest island, and one for the syncer.
 
   Returns the config with a number of threads that is the same on any machine.
   """
@@ -100,7 +100,7 @@ def prepare_simulation(config: Config, cache: pathlib.Path) -> Config:
 def prepare_role(
   config: Config, workdir: pathlib.Path, learner: int | None = None
 ) -> None:
-  """Says what JAX finds in this process, before anybody uses a device.
+  """Sets which devices JAX finds in this process, before any is used.
 
   Accelerators are learners': all others compute on the CPU.
   """

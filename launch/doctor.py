@@ -11,7 +11,7 @@ from launch import command, common
 
 
 def main() -> int:
-  """Examines; what it writes to the exchange, it deletes."""
+  """Examines this machine; deletes what it writes to the exchange."""
   from ddiloco.live import doctor
 
   folder = common.optional_workdir().absolute()

@@ -48,7 +48,7 @@ def script(config: Config, *, live: bool) -> tuple[fault_script.Fault, ...]:
 
 
 def _read(text: str) -> tuple[fault_script.Fault, ...]:
-  """A script, or that of the file of that name; `ValueError`, `OSError`."""
+  """The script in a text, or in the file it names; `ValueError`, `OSError`."""
   if os.path.isfile(text):  # to which a long text is no error
     text = pathlib.Path(text).read_text()
   return fault_script.parse(text) if text.strip() else ()

@@ -2,7 +2,7 @@ r"""Runs one learner, on any machine that sees the run's exchange.
 
   python -m launch.learner --config=... --workdir=... \
     [--learner=7] [--exchange=URL] [--run_key_file=FILE] \
-  [--process=auto | --process=0 --coordinator=HOST:PORT]
+    [--process=auto | --process=0 --coordinator=HOST:PORT]
 
 It joins the run that is there, or waits for its start; SIGTERM ends it in good
 order. Without --learner it is a new one, with a number that nobody has had, and

@@ -53,7 +53,7 @@ def main() -> None:
 
 
 def _commands() -> str:
-  """How such a run is started."""
+  """The commands that start such a run."""
   config = shlex.join(command.config_flags())
   run = f"{config} --exchange=gs://BUCKET/RUN"
   islands = shlex.quote(ISLANDS.value)

@@ -102,7 +102,7 @@ def make_codec(name: str, options: CodecConfig, error_feedback: bool) -> Codec:
 def rounding_words(
   seed: int, learner: int | None, t: int, attempt: int, p: int
 ) -> np.ndarray:
-  """What a fragment's rounding draws from; the syncer is no learner."""
+  """The seed words of a fragment's rounding; `learner` None: the syncer."""
   who = -1 if learner is None else learner
   numbers = (seed, who, t, attempt, p)
   return np.array([n & 0xFFFFFFFF for n in numbers], np.uint32)
@@ -146,7 +146,7 @@ def unpack(specs: Any, data: bytes | memoryview) -> Any:
 
 
 def f32_specs(shapes: Shapes) -> Specs:
-  """What `unpack` reads a fragment's tensors by."""
+  """The f32 specs of a fragment's tensors, for `unpack`."""
   return tuple(jax.ShapeDtypeStruct(shape, np.float32) for shape in shapes)
 
 
@@ -156,8 +156,8 @@ def f32_specs(shapes: Shapes) -> Specs:
 def norms(codec: Codec, shapes: Shapes, payload: Payload) -> np.ndarray:
   """The norms f32[tensors] of the values that a payload decodes to.
 
-  One that is not finite tells of values that are not, or whose norm overflows
-  f32: they could not be merged either. No decoded copy outlives the call.
+  A norm is not finite if a value is not, or if it overflows f32: such values
+  could not be merged either. No decoded copy outlives the call.
   """
   pairs = zip(shapes, payload, strict=True)
   lengths = [_norm(codec, shape)(part) for shape, part in pairs]
@@ -165,7 +165,7 @@ def norms(codec: Codec, shapes: Shapes, payload: Payload) -> np.ndarray:
 
 
 def fragment_norm(lengths: np.ndarray) -> int | None:
-  """The norm of a fragment in 1e-9, as machines know it; None: no number.
+  """A fragment's norm in units of 1e-9, for machines; None: not finite.
 
   `lengths` are those of its tensors, f32[tensors].
   """
@@ -175,15 +175,15 @@ def fragment_norm(lengths: np.ndarray) -> int | None:
 
 @functools.cache
 def _norm(codec: Codec, shape: tuple[int, ...]) -> Callable[[Part], jax.Array]:
-  """Compiled once for all tensors of a shape, whatever their fragment."""
+  """The jitted norm of a tensor's part, shared by all tensors of a shape."""
   return jax.jit(lambda part: length(codec.coder.lengths(part, shape)))
 
 
 def sized(x: jax.Array, axis: int | None = None) -> tuple[jax.Array, jax.Array]:
   """A scale that keeps the squares of x in the range of f32, and a norm.
 
-  That is the L2 norm of x * scale: 0, or 1 and more. Along an axis, which stays
-  with the length 1, or of all. Not finite if x is not.
+  That is the L2 norm of x * scale: 0, or 1 and more; not finite if x is not.
+  It is taken along `axis`, which is kept with length 1, or over all of x.
   """
   keep = axis is not None
   largest = jnp.max(jnp.abs(x), axis, initial=0.0, keepdims=keep)

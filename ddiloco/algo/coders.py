@@ -53,7 +53,7 @@ class Coder(NamedTuple):
 
 
 def joined(values: jax.Array, shape: Shape) -> jax.Array:
-  """A tensor of its values as the codes lie."""
+  """The tensor of this shape, from its values in the order of the codes."""
   return values.reshape(-1)[: math.prod(shape)].reshape(shape)
 
 
@@ -63,7 +63,7 @@ def joined(values: jax.Array, shape: Shape) -> jax.Array:
 def _whole(
   dtype: type, convert: Callable[[jax.Array, jax.Array | None], jax.Array]
 ) -> Coder:
-  """Every value as it is, in this type."""
+  """The coder that sends every value by itself, in this dtype."""
 
   def values(part: Part, shape: Shape) -> jax.Array:
     return part[0].astype(jnp.float32).reshape(shape)
@@ -161,7 +161,7 @@ def _odd_integers() -> _Grid:
 
 
 def _signs() -> _Grid:
-  """1 and -1. With them the mean magnitude is off the least."""
+  """The levels 1 and -1; the mean magnitude is their best scale."""
   return _Grid(1, 1, lambda y, u: y < 0, lambda codes: 1 + 2 * codes)
 
 
@@ -253,7 +253,7 @@ def _squares(grid: _Grid, packed: jax.Array, last: int) -> jax.Array:
 
 
 def _block_shape(shape: Shape, blocks: int, width: int) -> Shape:
-  """The blocks of a tensor, in their order, as an array of this shape.
+  """The shape of the array that holds a tensor's blocks, in their order.
 
   Where blocks do not reach from one row into the next, they stay in the rows:
   then a tensor split over chips is cut into blocks where it lies, and only
@@ -352,7 +352,7 @@ def _place_dtype(width: int) -> np.dtype:
 
 
 def _largest_magnitude(x: jax.Array) -> jax.Array:
-  """Of each block [..., width] -> [..., 1]; infinity for a NaN.
+  """Each block's largest magnitude, [..., width] -> [..., 1]; NaN: inf.
 
   As an infinity, a NaN survives any maximum, also one between devices. Rows
   are halved first because XLA would write all magnitudes to memory to reduce
@@ -367,7 +367,7 @@ def _largest_magnitude(x: jax.Array) -> jax.Array:
 
 
 def _mean_magnitude(x: jax.Array, largest: jax.Array, last: int) -> jax.Array:
-  """Of each block [..., width] -> [..., 1]; the last one has `last` values.
+  """Each block's mean magnitude, [..., 1]; the last has `last` values.
 
   Summed by halves, so in one order whatever the sharding, and in units of the
   power of two below the largest, so that neither end leaves the range of f32.
@@ -395,7 +395,7 @@ def flushed(x: jax.Array) -> jax.Array:
 
 
 def _uniform(key: jax.Array, shape: Shape) -> jax.Array:
-  """Between 0 and 1, both excluded: odd multiples of 2^-24."""
+  """Uniform noise strictly between 0 and 1: odd multiples of 2^-24."""
   bits = jax.random.bits(key, shape, jnp.uint32) >> 9
   return (bits.astype(jnp.float32) + 0.5) * np.float32(2**-23)
 

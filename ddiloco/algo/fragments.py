@@ -53,7 +53,7 @@ class Piece(NamedTuple):
   stop: int = 0
 
   def shape(self, whole: tuple[int, ...]) -> tuple[int, ...]:
-    """The piece's shape, of a tensor of this one."""
+    """The piece's shape, given the shape of the whole tensor."""
     if self.axis is None:
       return whole
     length = self.stop - self.start
@@ -156,7 +156,7 @@ class Layout:
 def take(
   pieces: Sequence[Piece], leaves: Sequence[Any] | Mapping[int, Any]
 ) -> tuple[Any, ...]:
-  """The values of pieces, of NumPy or JAX arrays in the layout's order.
+  """The values of pieces, from NumPy or JAX leaves in the layout's order.
 
   Whole tensors are the leaves themselves.
   """
@@ -284,7 +284,7 @@ def _check_exchanged(spec: TensorSpec) -> None:
 
 
 def _check_cover(spec: TensorSpec, cuts: Cuts) -> None:
-  """Every element in exactly one piece, and no piece empty."""
+  """Refuses cuts that leave a piece empty or do not cover the tensor."""
   starts = (0, *cuts.stops[:-1])
   covered = (
     0 <= cuts.axis < len(spec.shape)

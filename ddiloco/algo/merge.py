@@ -34,7 +34,7 @@ PASS = 4  # answers that are added at once, if there are as many
 def token_weights(counters: Sequence[tuple[int, int]]) -> tuple[float, ...]:
   """Weights w = c_tokens^2 / c_steps, normalised: quantity times quality.
 
-  Of the (c_tokens, c_steps) of every counted answer, all positive. Exact
+  Takes the (c_tokens, c_steps) of every counted answer, all positive. Exact
   rationals, rounded once at the end, so equal counters weigh equally and the
   result does not depend on the order of the answers.
   """
@@ -53,7 +53,7 @@ def merge_rule(config: MergeConfig, path: str) -> str:
 
 
 class Answer(NamedTuple):
-  """What an answer has for a fragment."""
+  """One answer's payload for a fragment, and the norms of its tensors."""
 
   payload: codecs.Payload
   norms: np.ndarray  # f32[tensors], see `codecs.norms`
@@ -92,7 +92,7 @@ class Merger:
       _kernels(codec, shape, scope if rule == "rda" else "average")
       for shape, rule in zip(shapes, rules, strict=True)
     ]
-    # Whose norms are known, and of those what makes up one vector together.
+    # The tensors whose norms are known, and those that form one joint vector.
     self._known = [
       i
       for i, kernel in enumerate(self._kernels)
@@ -133,7 +133,7 @@ class Merger:
   def _vectors(
     self, norms: np.ndarray, weights: Sequence[float]
   ) -> tuple[np.ndarray, ...]:
-    """What answers are added with, f64[answers, tensors] norms given.
+    """The coefficients of the merge, from norms f64[answers, tensors].
 
     Of each tensor whose norms are known (by RDA, and not by rows), as f32:
 
@@ -177,7 +177,7 @@ class _Kernels(NamedTuple):
 def _kernels(
   codec: codecs.Codec, shape: tuple[int, ...], scope: str
 ) -> _Kernels:
-  """Compiled once for all tensors of a shape and scope, in any fragment.
+  """The kernels of a shape and scope, compiled once for all fragments.
 
   `scope` is one of RDA, or "average".
   """

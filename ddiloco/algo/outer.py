@@ -204,7 +204,7 @@ def _compiled(
 def _check_steps(
   tx: optax.GradientTransformation, step: Callable[..., Any], params: Any
 ) -> optax.OptState:
-  """The shapes and dtypes of its state."""
+  """The shapes and dtypes of its state; `ConfigError` if it is unusable."""
   try:
     before = jax.eval_shape(tx.init, params)
     _, after = jax.eval_shape(step, params, before, params, np.int32(1))

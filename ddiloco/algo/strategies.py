@@ -127,7 +127,7 @@ def in_order(
   layers: bool = True,
   sequential: bool = False,
 ) -> Assignment:
-  """What is in no layer first, then whole layers: the paper's "Layer".
+  """The paper's "Layer": tensors outside layers first, then whole layers.
 
   They are strided (layer n in fragment 1 + n mod (P - 1)), or neighbouring
   layers stay together. Without `layers`, their tensors are dealt one by one.

@@ -1,4 +1,4 @@
-"""The family: what makes an algorithm itself, as keys of one config.
+"""The algorithms, each defined by the config keys that it fixes.
 
 All of them run on the same machines, model, data and accounting. A config
 names its `algorithm`; `check` refuses keys that contradict it or that mean
@@ -14,7 +14,7 @@ Keys = Mapping[str, Any]  # dotted key -> value
 
 
 class Algorithm(NamedTuple):
-  """Keys that it fixes, with their only value; and where it starts from."""
+  """An algorithm: the keys it fixes, and starting values for other keys."""
 
   summary: str
   fixed: Keys
@@ -40,7 +40,7 @@ _ALL_AT_ONCE: Keys = {
   "sync.overlap_steps": 0,
   "sync.apply": "when_seen",
 }
-# Of one answer, every rule makes the same.
+# With a single answer, every rule gives the same result.
 _ONE_ANSWER: Keys = {"merge.rule": "average", "merge.embedding_rule": "average"}
 _UNCOMPRESSED: Keys = {
   "codec.up": "f32",

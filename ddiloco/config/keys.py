@@ -163,14 +163,14 @@ CONDITIONS: Mapping[str, str] = {
 
 
 def choices(kind: Any) -> tuple[str, ...]:
-  """The words that a key of this type can be; none if it is no choice."""
+  """The values that a key of this type allows; () if it is no choice."""
   if isinstance(kind, enum.EnumType):
     return tuple(str(member) for member in kind)
   return typing.get_args(kind) if typing.get_origin(kind) is Literal else ()
 
 
 class Key(NamedTuple):
-  """A key. `schema.key` says what the last four are."""
+  """A config key; `schema.key` explains the last four fields."""
 
   name: str  # group.key
   choices: tuple[str, ...]

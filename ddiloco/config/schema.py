@@ -1,4 +1,4 @@
-"""Every key of one run's configuration, with all there is to say of it.
+"""Every key of one run's configuration, with its default and its bounds.
 
 A new key takes a line here and the code that reads it. What several keys must
 be to each other stands in `keys`.
@@ -29,13 +29,13 @@ class ConfigError(ValueError):
 
 
 def did_you_mean(value: Any, names: Iterable[str]) -> str:
-  """A question that names what is nearest; empty if nothing is near."""
+  """A hint that names the closest match; empty if nothing is close."""
   near = difflib.get_close_matches(str(value), names, n=1)
   return f"Did you mean {near[0]}?" if near else ""
 
 
 def named(key: str, name: Any, by_name: Mapping[str, Any]) -> Any:
-  """What has the name that a key gives; `ConfigError` if nothing has."""
+  """The entry that a key's value names; `ConfigError` if there is none."""
   if str(name) in by_name:
     return by_name[name]
   hint = did_you_mean(name, by_name)
@@ -70,7 +70,7 @@ def key(
 
 
 def _codecs_with(option: str) -> str:
-  """Where a codec of either direction has that option."""
+  """The condition that the codec of either direction has this option."""
   return f"codec.up in {USERS[option]} or codec.down in {USERS[option]}"
 
 
@@ -378,7 +378,7 @@ class ModelConfig:
   )
 
   def attention(self, window: int) -> tuple[int, int]:
-    """Heads of keys, and the width of heads, of a layer with that window."""
+    """The key-value heads and head width of a layer with that window."""
     if window:
       return self.kv_heads, self.head_width
     heads, width = self.kv_heads_global, self.head_width_global

@@ -1,4 +1,4 @@
-"""Who sees whom, by XLA's own program or by an accelerator's kernel.
+"""Causal attention, by XLA's own program or by an accelerator's kernel.
 
 Shape letters are those of `ddiloco.lm.model`.
 """
@@ -43,7 +43,7 @@ def masked(
   prefix: int,
   documents_BxL: jax.Array | None = None,
 ) -> Attend:
-  """The same with a window that may be known at run time only.
+  """Causal attention with a window that may be known at run time only.
 
   The first `prefix` positions also see each other, whichever comes first. Only
   for what `causal` cannot say: on several devices the bits are others.

@@ -244,7 +244,7 @@ def open_tokens(folder: pathlib.Path, data: DataConfig) -> Corpus:
 
 
 def _read_manifest(folder: pathlib.Path) -> dict[str, Any]:
-  """What it tells of the directory; raises `ConfigError`."""
+  """What a directory's manifest says of it; raises `ConfigError`."""
   path = folder / MANIFEST
   try:
     manifest = json.loads(path.read_text(encoding="utf-8"))
@@ -314,7 +314,7 @@ def _fetched(url: str, cache: pathlib.Path) -> pathlib.Path:
 
 
 def _copy(store: Any, path: pathlib.Path, size: int) -> None:
-  """Fetches a file that lies there in pieces, or that was copied whole."""
+  """Fetches a file that the store holds in pieces, or whole."""
   with open(path, "wb") as file:
     for start in range(0, size, PIECE_BYTES):
       part = slice(start, min(start + PIECE_BYTES, size))

@@ -34,7 +34,7 @@ class Batch(NamedTuple):
 
 
 def optional_arrays(config: Config) -> tuple[str, ...]:
-  """Names of those that all batches of a config have."""
+  """The names of the optional arrays that a config's batches have."""
   images, data = config.model.image_size > 0, config.data
   present = {
     "images": images,

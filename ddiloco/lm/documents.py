@@ -125,7 +125,7 @@ def split(config: Config, survey: Survey) -> Iterator[tuple[Document, bool]]:
 
 
 def _trained(data: DataConfig, sizes: Mapping[str, int]) -> dict[str, int]:
-  """Of each group, the documents that are trained on; `ConfigError`."""
+  """How many documents of each group are trained on; `ConfigError`."""
   groups, heldout = sorted(sizes), data.heldout_documents
   if heldout < len(groups):
     raise ConfigError(
@@ -165,7 +165,7 @@ def source_of(path: str) -> str:
 def files(data: DataConfig) -> list[pathlib.Path]:
   """The files with the documents, in their order; raises `ConfigError`.
 
-  Of a function that brings documents, the file that it stands in.
+  If a function brings the documents, that is the function's source file.
   """
   if ":" in data.source:
     function = load_function("data.source", data.source)

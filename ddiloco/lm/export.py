@@ -139,7 +139,7 @@ def load(init: InitConfig, model: ModelConfig, like: Any) -> Any:
 
 
 def _about(path: pathlib.Path) -> dict[str, Any]:
-  """What an export says of itself."""
+  """The checked contents of an export's export.json."""
   file = path / weights.ABOUT
   try:
     about = json.loads(file.read_text(encoding="utf-8"))
@@ -180,7 +180,7 @@ def _check_tensor(
   ours: jax.ShapeDtypeStruct | None,
   digests: Mapping[str, str] | None,
 ) -> None:
-  """`digests`: of what was exported; None: nobody knows them."""
+  """Checks a tensor's shape and values, and its digest if any are known."""
   there, here = (getattr(x, "shape", None) for x in (theirs, ours))
   if there != here:
     raise ConfigError(
@@ -214,7 +214,7 @@ def _check_model(
 
 
 def check_tokenizer(config: Config, tokenizer: Any) -> None:
-  """`ConfigError` if an export's embedding is of another tokenizer's ids."""
+  """`ConfigError` if an export was trained with another tokenizer."""
   path = pathlib.Path(config.init.path)
   if weights.is_released(path):
     file = path / weights.TOKENIZER

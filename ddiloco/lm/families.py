@@ -1,4 +1,4 @@
-"""Checkpoints that others release, in and out: the folders of `transformers`.
+"""Reads and writes released checkpoints: the folders of `transformers`.
 
 The decoder has all that the text models of these families have, so that only
 names differ, and tensors are only turned: a linear layer's matrix is [out, in]
@@ -179,7 +179,7 @@ _LOCALS = (GEMMA3, GEMMA4)  # with local layers
 
 
 def read(path: pathlib.Path) -> tuple[Family, dict[str, Any]]:
-  """Whose checkpoint a folder is, and what its config.json says or means.
+  """A checkpoint's family, and its config.json with defaults filled in.
 
   Raises `ConfigError` if the decoder cannot be that model.
   """
@@ -232,7 +232,7 @@ def model_keys(path: pathlib.Path) -> dict[str, Any]:
 def _gemma_keys(
   path: pathlib.Path, family: Family, spec: Mapping[str, Any]
 ) -> dict[str, Any]:
-  """Of its local and global layers."""
+  """The `ModelConfig` keys of a Gemma's local and global layers."""
   types = spec.get("layer_types", [])
   if _GLOBAL in types:
     pattern = types.index(_GLOBAL) + 1
@@ -264,7 +264,7 @@ def _gemma_keys(
 
 
 def _global_heads(spec: Mapping[str, Any]) -> dict[str, Any]:
-  """Of a Gemma 4's global layers."""
+  """The `ModelConfig` keys of the heads of a Gemma 4's global layers."""
   width, heads = spec["global_head_dim"], spec.get("num_global_key_value_heads")
   if by_layer := spec.get("per_layer_config"):  # as newer ones say it
     one = next(iter(by_layer.values()))
@@ -308,7 +308,7 @@ def read_tensors(
     return stored.pop(name).astype(np.float32)
 
   def norm(name: str) -> np.ndarray:
-    """Ours are 1 more than what is stored, as Gemma's are."""
+    """A norm's scale, which we store less 1, as Gemma 3 does."""
     return take(name) - (family is not GEMMA3)
 
   def layer(i: int, ours: str, shape: tuple[int, ...]) -> np.ndarray:
@@ -362,7 +362,7 @@ def _read_files(path: pathlib.Path) -> dict[str, np.ndarray]:
 
 
 def family_of(model: ModelConfig) -> Family:
-  """Who has such a model; `ConfigError`: nobody."""
+  """The family that has such a model; `ConfigError` if none has."""
   for family in FAMILIES:
     same = all(getattr(model, k) == only for k, only in family.model.items())
     ours = model.experts or model.image_size

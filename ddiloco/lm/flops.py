@@ -18,7 +18,7 @@ _FORWARD_AND_BACKWARD = 3  # a product's gradients are two products
 
 
 class Flops(NamedTuple):
-  """Of one sequence."""
+  """The operations for one sequence."""
 
   model: int  # forward and backward, once: what counts in utilisation
   recomputed: int  # on top of it, if `model.remat`
@@ -30,7 +30,7 @@ class Flops(NamedTuple):
 
 
 def per_sequence(config: Config) -> Flops:
-  """Of a sequence of the config's length and, if it has any, its image."""
+  """The operations for one sequence of a config, with its image if any."""
   model, length = config.model, config.data.sequence_length
   width, positions = model.width, length + num_patches(model)
   layers = sum(_layer(model, window, positions) for window in model.windows)
@@ -50,7 +50,7 @@ def per_sequence(config: Config) -> Flops:
 
 
 def _layer(model: ModelConfig, window: int, positions: int) -> int:
-  """Forward, of a sequence, in a layer with that window."""
+  """A sequence's forward operations in a layer with that window."""
   width, (kv_heads, head_width) = model.width, model.attention(window)
   # Queries and what they mix; keys and values, which may be the same.
   projected = 2 * model.heads + kv_heads
@@ -63,7 +63,7 @@ def _layer(model: ModelConfig, window: int, positions: int) -> int:
 
 
 def _experts(model: ModelConfig, positions: int) -> int:
-  """Forward, of a sequence: the three matrices of all experts' places."""
+  """A sequence's forward operations in experts: three matrices a place."""
   if not model.experts:
     return 0
   places = model.experts * moe.capacity(model, positions)
@@ -71,7 +71,7 @@ def _experts(model: ModelConfig, positions: int) -> int:
 
 
 def _mixing(model: ModelConfig, window: int, positions: int) -> int:
-  """Forward, of a sequence: products of queries, keys and values."""
+  """A sequence's forward operations between queries, keys and values."""
   _, head_width = model.attention(window)
   seen = positions
   if model.fused_attention and window:  # it leaves out what is far away
@@ -80,5 +80,5 @@ def _mixing(model: ModelConfig, window: int, positions: int) -> int:
 
 
 def _dense(model: ModelConfig) -> int:
-  """Hidden units of what all tokens pass."""
+  """The hidden units of the feed-forward layer that every token passes."""
   return model.shared_hidden if model.experts else model.hidden

@@ -117,7 +117,7 @@ class Measure:
     limit: int | None,
     examples: int | None = None,
   ):
-    """Raises `ConfigError` for a task that there is none of.
+    """Raises `ConfigError` for an unknown task.
 
     So many solved `examples` come first; None: as each task says.
     """
@@ -148,7 +148,7 @@ class Measure:
 
 
 def _manager(tasks: Sequence[str], task_dir: str | None) -> TaskManager:
-  """One that knows all the tasks; `ConfigError` if there is none such."""
+  """A manager that knows all these tasks; `ConfigError` if one is unknown."""
   if task_dir is not None:
     # Those that come with the harness are many: reading them takes seconds.
     local = TaskManager(include_path=task_dir, include_defaults=False)

@@ -220,7 +220,7 @@ class Experts(nnx.Module):
     return mixed_BxLxD, routing
 
   def _apply(self, x_BxExCxD: jax.Array) -> jax.Array:
-    """Every expert on its own places; they travel there and back."""
+    """Applies each expert to its places, which travel there and back."""
     gate, up, down = (
       w[...].astype(x_BxExCxD.dtype) for w in (self.gate, self.up, self.down)
     )
@@ -370,7 +370,7 @@ class Decoder(nnx.Module):
     images: jax.Array | None = None,
     documents_BxL: jax.Array | None = None,
   ) -> tuple[jax.Array, moe.Routing | None]:
-    """What `logits` takes, [B, L, D], and by layer the experts' routing.
+    """The final activations, [B, L, D], and the experts' routing by layer.
 
     Tokens whose count is 0, not 1, are left out of the routing.
 
@@ -394,7 +394,7 @@ class Decoder(nnx.Module):
   def logits_table(self, *, gathered: bool = False) -> jax.Array:
     """The matrix that gives the logits, [V, D].
 
-    `gathered`, each device has whole rows: for whoever uses it several times.
+    If `gathered`, each device has whole rows: better for repeated use.
     """
     table = self.head if hasattr(self, "head") else self.embedding
     table_VxD = table[...].astype(self.config.compute_dtype)
@@ -408,7 +408,7 @@ class Decoder(nnx.Module):
   def logits(
     self, x_BxLxD: jax.Array, table_VxD: jax.Array | None = None
   ) -> jax.Array:
-    """[B, L, V] in f32, of what `decode` has computed for some positions."""
+    """Logits [B, L, V] in f32, from `decode`'s result at some positions."""
     if table_VxD is None:
       table_VxD = self.logits_table()
     logits = jnp.einsum(
@@ -427,7 +427,7 @@ class Decoder(nnx.Module):
     documents_BxL: jax.Array | None,
     window: int | jax.Array,
   ) -> attention.Attend:
-    """For a layer whose window may be known at run time only."""
+    """The attention of a layer, whose window may be known at run time only."""
     if self.config.fused_attention and not prefix:
       fixed = window if isinstance(window, int) else 0  # else all are alike
       shape = length, self.config.attention(fixed)[1]

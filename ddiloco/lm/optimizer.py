@@ -136,7 +136,7 @@ def _is_matrix(axes: str) -> bool:
 
 
 def owners(inner: Any, params: Any) -> Any:
-  """Of each array of an optimizer state, which parameter it is a moment of.
+  """The parameter that each array of an optimizer state is a moment of.
 
   The parameter's index in tree order; -1 for counts and other constants. A
   moment has its parameter's shape, and its path ends in its parameter's.

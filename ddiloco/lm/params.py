@@ -43,7 +43,7 @@ def abstract_decoder(
 
 
 def abstract_params(variables: dict[str, Any], mesh: Mesh) -> dict[str, Any]:
-  """Their shapes and shardings; `ConfigError` if the mesh does not fit.
+  """The variables' shapes and shardings; `ConfigError` for an unfit mesh.
 
   Uneven axes are refused, not replicated: replicating a large matrix because
   of one odd size would cost memory and time without a word.
@@ -123,7 +123,7 @@ def initial_params(
 
 
 def frozen_params(params: dict[str, Any], pattern: str) -> dict[str, Any]:
-  """Whether `sync.frozen` names a parameter, for each; raises `ConfigError`.
+  """A tree of bools: which parameters `sync.frozen` names; `ConfigError`.
 
   A frozen one keeps its initial bits: it has no gradient and no optimizer
   state, counts in no norm, and is not exchanged.

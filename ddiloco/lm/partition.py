@@ -201,13 +201,13 @@ def label_counts(labels: Labels, shards: Shards) -> np.ndarray:
 
 
 def entropy_bits(counts: np.ndarray) -> float:
-  """Of drawing a label with these counts; 0 if there are none."""
+  """The entropy of labels with these counts; 0 if there are none."""
   p = counts[counts > 0] / max(counts.sum(), 1)
   return abs(math.fsum(-p * np.log2(p)))
 
 
 def shared_bits(counts: np.ndarray) -> float:
-  """What a sample's shard tells of its label; 0: shards are alike."""
+  """The mutual information of shard and label; 0: shards are alike."""
   within = math.fsum(row.sum() * entropy_bits(row) for row in counts)
   return max(entropy_bits(counts.sum(0)) - within / max(counts.sum(), 1), 0.0)
 

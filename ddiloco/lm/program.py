@@ -112,7 +112,7 @@ class LanguageModel:
     return self._trainer.abstract.params
 
   def abstract_state(self) -> State:
-    """What `init` returns, likewise."""
+    """What `init` returns, as `jax.ShapeDtypeStruct`s with shardings."""
     return self._trainer.abstract
 
   def params(self, state: State) -> dict[str, Any]:
@@ -172,7 +172,7 @@ class LanguageModel:
     return self._trainer.step.lower(self._trainer.abstract, batch, clock)
 
   def flops_per_sample(self) -> flops.Flops:
-    """What an inner step computes of each sample."""
+    """The operations of an inner step for each sample."""
     return flops.per_sequence(self._config)
 
   def evaluate(self, params: dict[str, Any]) -> dict[str, float | str]:

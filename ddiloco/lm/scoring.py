@@ -76,20 +76,20 @@ class Window(NamedTuple):
 
 
 class Score(NamedTuple):
-  """Of a continuation: its log-probability; is it what greed would choose?"""
+  """A continuation's log-probability; whether greedy decoding gives it."""
 
   nats: float
   greedy: bool
 
 
 def windows(first: int, end: int, length: int, most: int) -> list[Window]:
-  """Every target once, `most` in a window, with all the context that fits."""
+  """Windows of at most `most` targets each, with all context that fits."""
   bounds = itertools.pairwise([*range(first, end, most), end])
   return [Window(max(0, b - 1 - length), a, b) for a, b in bounds]
 
 
 class Scorer:
-  """A program's parameters at work on token ids."""
+  """Scores and continues token ids with a program's parameters."""
 
   def __init__(self, program: Any, params: Any, rows: int = 0):
     """Takes so many `rows` at once; 0: as many as evaluations do.
@@ -133,7 +133,7 @@ class Scorer:
     return self.tokenizer.encode([text.encode()])[1:].tolist()
 
   def decode(self, tokens: Sequence[int]) -> str:
-    """The text of ids; what is no UTF-8, such as a part of a letter, shows."""
+    """The text of ids; invalid UTF-8, such as half a letter, is U+FFFD."""
     return self.tokenizer.decode(np.array(tokens, int)).decode(errors="replace")
 
   def continuations(

@@ -95,7 +95,7 @@ class TrainedTokenizer:
 
 
 def _num_bytes(name: str) -> int:
-  """Of a token as SentencePiece writes it: a space is a bar, a byte <0x0A>."""
+  """The bytes of a SentencePiece token: a space is a bar, a byte <0x0A>."""
   if re.fullmatch("<0x[0-9A-F]{2}>", name):
     return 1
   return len(name.replace("\u2581", " ").encode())

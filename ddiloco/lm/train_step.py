@@ -52,7 +52,7 @@ class Trainer(NamedTuple):
 def _abstract_state(
   params: dict[str, Any], moments: Any, mesh: Mesh
 ) -> tuple[State, Any]:
-  """With shardings; and of each moment, its parameter.
+  """The state's shapes with shardings, and each moment's parameter index.
 
   Moments lie where their parameters lie; counts are replicated.
   """
@@ -71,7 +71,7 @@ def _abstract_state(
 
 
 def logit_pieces(length: int, vocab: int) -> int:
-  """In how many pieces the logits of a sequence are computed.
+  """The number of pieces in which a sequence's logits are computed.
 
   A divisor of its length; 1 unless the vocabulary is large: those of 262,144
   tokens take 2 GB for a sequence of 2,048.
@@ -140,7 +140,7 @@ def _summed(of_piece: Any, fixed: tuple[jax.Array, ...]) -> Any:
 def _decode(
   decoder: Decoder, batch: Batch
 ) -> tuple[jax.Array, moe.Routing | None, jax.Array]:
-  """What it computes, and which tokens count in the routing of experts."""
+  """The decoder's results, and which tokens count in the experts' routing."""
   # What follows the last target fills the row up.
   counted_BxL = jax.lax.cummax(batch.counts, 1, reverse=True)
   x_BxLxD, routing = decoder.decode(

@@ -111,10 +111,10 @@ def _files(path: pathlib.Path) -> list[pathlib.Path]:
 
 
 def write_beside(folder: pathlib.Path, start: str) -> None:
-  """Has `transformers` use a tokenizer as the checkpoint at `start` has it.
+  """Copies the tokenizer's settings for `transformers` from `start`.
 
-  If that has another one, or there is none, this one is said to be of no
-  family: else it would be taken for that of the model.
+  If that checkpoint has another tokenizer, or none, ours is declared generic:
+  else it would be taken for the one of the model's family.
   """
   ours, theirs = (pathlib.Path(x) / TOKENIZER for x in (folder, start))
   if start and theirs.is_file() and theirs.read_bytes() == ours.read_bytes():

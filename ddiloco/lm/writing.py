@@ -1,6 +1,6 @@
 """Tokenises text into files that `corpus` maps.
 
-What an interrupted `launch.prepare` has written is gone on with.
+An interrupted `launch.prepare` goes on from what it has written.
 """
 
 import contextlib
@@ -41,7 +41,7 @@ _BPE_TEXT_BYTES = 1 << 30  # that a BPE learns from, at most
 
 
 def text_key(config: Config) -> str:
-  """Names what is made of the text: it changes whenever a file does."""
+  """The cache key of a text's tokens: it changes whenever a file does."""
   data, files = config.data, []
   named = [tokenizer_file(config)] if data.tokenizer == "file" else []
   for path in [*documents.files(data), *named]:
@@ -66,7 +66,7 @@ def options(data: DataConfig) -> dict[str, Any]:
 
 
 def digest(about: dict[str, Any]) -> str:
-  """Of what a manifest says."""
+  """The SHA-256 of a manifest's contents."""
   return hashlib.sha256(json.dumps(about).encode()).hexdigest()
 
 
@@ -88,7 +88,7 @@ def new_directory(path: pathlib.Path) -> Iterator[pathlib.Path]:
 
 @contextlib.contextmanager
 def new_tokens(folder: pathlib.Path) -> Iterator[pathlib.Path]:
-  """The same, but another process may be faster, with the same content."""
+  """A `new_directory` that another process may finish first, identically."""
   try:
     with new_directory(folder) as draft:
       yield draft
@@ -99,7 +99,7 @@ def new_tokens(folder: pathlib.Path) -> Iterator[pathlib.Path]:
 
 @contextlib.contextmanager
 def _kept_directory(path: pathlib.Path) -> Iterator[pathlib.Path]:
-  """The same, but what an interrupted process leaves there is kept."""
+  """A `new_directory` that keeps what an interrupted process left in it."""
   draft = path.with_name(f".{path.name}.unfinished")
   draft.mkdir(parents=True, exist_ok=True)
   lock = os.open(draft, os.O_RDONLY)
@@ -119,7 +119,7 @@ class Bucket:
   """A folder of a bucket that is to have tokens; raises `ConfigError`."""
 
   def __init__(self, url: str):
-    """Tries, before the work, whether it is new and can be written."""
+    """Checks, before the work, that the folder is new and can be written."""
     import tensorstore as ts
 
     self._url = url
@@ -188,7 +188,7 @@ def write_tokens(
 def _tokenizer(
   folder: pathlib.Path, config: Config, survey: documents.Survey
 ) -> Tokenizer:
-  """That of the config, whose definition stands in the folder.
+  """The config's tokenizer, whose definition is kept in the folder.
 
   What else is there is deleted, unless it was made of the same text.
   """

@@ -84,8 +84,8 @@ def compile_lowered(
 ) -> tuple[Memory, hlo.Traffic | None]:
   """Whether a program fits on a slice's chips, and if so what it moves.
 
-  Of each chip `kept` bytes are taken already. What is compiled `quickly`, to
-  see whether it fits, is slower.
+  `kept` bytes of each chip are taken already. A program that is compiled
+  `quickly`, to see whether it fits, runs more slowly.
   """
   usable = tpu.generation.usable_bytes
   try:
@@ -109,6 +109,6 @@ def compile_lowered(
 
 
 def _sizes(message: str) -> tuple[int | None, int | None]:
-  """What is needed, and what there is, in bytes."""
+  """The needed and the available bytes that a compiler's refusal names."""
   sizes = [int(float(n) * _UNITS[unit]) for n, unit in _SIZES.findall(message)]
   return (sizes[0], sizes[1]) if len(sizes) >= 2 else (None, None)

@@ -1,4 +1,4 @@
-"""What no config tells of machines and links; each field is a flag.
+"""Facts of machines and links that no config has; each field is a flag.
 
 Fields are declared like the keys of a config (`ddiloco.config.schema.key`).
 """
@@ -28,7 +28,7 @@ class Checked:
 
 @dataclasses.dataclass(frozen=True)
 class Assumptions(Checked):
-  """Of a run that is planned."""
+  """What a plan assumes of links, chips and failures."""
 
   wan_gbps: float = key(
     dataclasses.MISSING,

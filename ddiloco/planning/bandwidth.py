@@ -197,7 +197,7 @@ def sent_by_method(sites: int) -> dict[str, Traffic]:
 def table() -> list[dict[str, Any]]:
   """The numbers of Table 13, in its order, each with the printed one.
 
-  Of data-parallel training `needed_gbps` too: see `_TABLE_TOLERANCE`.
+  Data-parallel rows have `needed_gbps` too: see `_TABLE_TOLERANCE`.
   """
   table = []
   for i, (step_s, sites) in enumerate(SITES):

@@ -33,7 +33,7 @@ class Generation:
 
   @property
   def flops(self) -> float:
-    """A second, in bf16."""
+    """Peak operations a second, in bf16."""
     return PEAK_FLOPS[self.name]
 
   def least_time(self, moved: Traffic, *, flops: float = 0) -> "Roofline":
@@ -49,7 +49,7 @@ class Generation:
 
 @dataclasses.dataclass(frozen=True)
 class Roofline:
-  """Of work that a chip's units do side by side, in s."""
+  """The least times of work that a chip's units do side by side, in s."""
 
   compute_s: float
   memory_s: float
@@ -100,12 +100,12 @@ class Slice:
 
   @property
   def chips(self) -> int:
-    """How many there are."""
+    """The number of its chips."""
     return math.prod(self.shape)
 
   @property
   def hosts(self) -> int:
-    """The machines that it is on, each with a process of the learner."""
+    """The number of its machines, each with a process of the learner."""
     # Slices with depth have four chips a host, as have large ones.
     has_depth = len(self.shape) == 3
     return -(-self.chips // 4) if self.chips > 8 or has_depth else 1

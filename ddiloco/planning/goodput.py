@@ -87,7 +87,7 @@ class Cluster(Checked):
 
   @property
   def learner_slices(self) -> int:
-    """Of each learner; what cannot be dealt out evenly is left out."""
+    """The slices of each learner; a remainder is left out."""
     return self.slices // self.learners
 
 
@@ -101,7 +101,7 @@ class Life(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Outcome:
-  """What a cluster came to, for each seed."""
+  """The results of a cluster's simulation, for each seed."""
 
   cluster: Cluster
   goodput: np.ndarray  # share of allocated slice time in useful steps
@@ -156,7 +156,7 @@ def _live(
   step_s: float,
   draws: Iterator[list[float]],
 ) -> Life:
-  """One learner from event to event, up to the horizon."""
+  """Simulates one learner from event to event, up to the horizon."""
   clock_s = unsaved_s = again_s = 0.0
   away: list[float] = []  # when each missing slice is back; a heap
   spans, outages = [], []
@@ -214,7 +214,7 @@ def _steps_s(cluster: Cluster, seed: int) -> list[float]:
 
 
 def _draws(seed: int, learners: int) -> list[Iterator[list[float]]]:
-  """For each learner three numbers from 0 to 1 for every event, endlessly."""
+  """An endless stream for each learner: three numbers in [0, 1) an event."""
   generator = np.random.Generator(np.random.PCG64(seed))
   size = (_EVENTS, learners, 3)
   blocks = (generator.random(size) for _ in itertools.count())
@@ -281,11 +281,11 @@ class _Drawn:
     self._returns = cluster.return_s, cluster.return_a, cluster.return_c
 
   def next_s(self, now_s: float, live: int, draw: float) -> float:
-    """Stepping time up to the next one, of so many live slices."""
+    """The stepping time until one of so many live slices fails."""
     return -math.log1p(-draw) / (self._slice_rate * live)
 
   def more(self, end_s: float, left_s: float, live: int, draw: float) -> int:
-    """How many follow in what is left of the step, which ends at `end_s`."""
+    """How many more fail in the rest of the step, which ends at `end_s`."""
     mean = self._slice_rate * live * left_s  # Poisson's, by inversion
     term = total = math.exp(-mean)
     failures = 0
@@ -296,7 +296,7 @@ class _Drawn:
     return failures
 
   def back_s(self, now_s: float, draw: float) -> float:
-    """When the slice that fails now is to be had again."""
+    """When the slice that fails now is available again."""
     return now_s + float(away_s(draw, *self._returns))
 
 
@@ -308,7 +308,7 @@ class _Logged:
     self._next = 0
 
   def next_s(self, now_s: float, live: int, draw: float) -> float:
-    """Leaves out what was over before anybody stepped."""
+    """The time until the next outage; skips those that are over already."""
     for start_s, end_s in self.outages[self._next :]:
       if end_s > now_s:
         return max(start_s - now_s, 0)
@@ -326,7 +326,7 @@ class _Logged:
 def _failures(
   cluster: Cluster, seed: int, log: Sequence[Outage] | None
 ) -> Sequence[_Drawn | _Logged]:
-  """Those of each learner; the seed deals outages that name none."""
+  """The failures of each learner; the seed deals outages that name none."""
   learners = cluster.learners
   if log is None:
     return [_Drawn(cluster)] * learners
@@ -380,7 +380,7 @@ class Row:
 
 
 def describe(outcome: Outcome) -> Row:
-  """What a cluster came to."""
+  """The means and intervals of an outcome over its seeds."""
   cluster, goodput, uptime = outcome.cluster, outcome.goodput, outcome.uptime
   return Row(
     cluster.learners,
@@ -394,7 +394,7 @@ def describe(outcome: Outcome) -> Row:
 
 
 def table(base: Cluster, *, hours: float, seeds: Sequence[int]) -> list[Row]:
-  """Every row of the table; of `base` all but learners, elasticity, chips."""
+  """All rows of the table: `base` with other learners, elasticity, chips."""
   rows = []
   for (learners, elastic), chips in itertools.product(ROWS, CHIPS):
     changes = {"learners": learners, "elastic": elastic, "chips": chips}
@@ -420,7 +420,7 @@ def text(rows: Sequence[Row]) -> str:
 
 
 def note(cluster: Cluster, hours: float, seeds: int, log: str = "") -> str:
-  """What a result was made with, and whose parameters those are."""
+  """A note on the parameters of a result, and where they come from."""
   c = cluster
   speed = f"; chips' speeds +-{c.speed_std:.1%}" if c.speed_std else ""
   fails = (

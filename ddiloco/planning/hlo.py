@@ -51,7 +51,7 @@ class Instruction:
 
   @property
   def kind(self) -> str:
-    """Its operation, whether it only starts it or not."""
+    """Its operation, without the suffix of an asynchronous start."""
     return self.op.removesuffix("-start")
 
 
@@ -70,7 +70,7 @@ class Collective:
 
 @dataclasses.dataclass(frozen=True)
 class Traffic:
-  """Of one step of one chip."""
+  """The bytes that one chip moves in one step."""
 
   memory_bytes: int  # read and written
   sent_bytes: int  # to other chips
@@ -80,7 +80,7 @@ class Traffic:
 def traffic(text: str) -> Traffic:
   """What the module's entry computation moves, loops and all.
 
-  Of a condition's branches, all of them.
+  All branches of a conditional count.
   """
   partitions = _PARTITIONS.search(text.partition("\n")[0])
   everybody = int(partitions[1]) if partitions else 1
@@ -102,7 +102,7 @@ def traffic(text: str) -> Traffic:
 
 
 def _parse(text: str) -> Computation:
-  """The computation that is entered; those that it calls stand before it."""
+  """The entry computation; in the text, callees stand before callers."""
   computations: dict[str, dict[str, Instruction]] = {}
   current: dict[str, Instruction] = {}
   entry = current
@@ -155,7 +155,7 @@ def _executed(
 
 
 def _trips(instruction: Instruction) -> int:
-  """How often what it calls runs; 1 if nothing tells."""
+  """How often an instruction runs what it calls; 1 if that is unknown."""
   if match := _TRIPS.search(instruction.rest):
     return int(match[1])
   if instruction.op == "while":  # it may count from 0 up to a constant
@@ -176,7 +176,7 @@ def _root(computation: Computation) -> Instruction:
 def _collective(
   instruction: Instruction, fusion: str, everybody: int
 ) -> tuple[str, int, float]:
-  """Its kind, a group's members, and bytes that each sends, as in a ring."""
+  """A collective's kind, group size, and bytes each member sends (a ring)."""
   # A fused all-reduce of which each chip keeps a part.
   scatters = "all-reduce-scatter" in fusion
   kind = "reduce-scatter" if scatters else instruction.kind
@@ -209,7 +209,7 @@ def _group(rest: str, everybody: int) -> int:
 
 
 def _bytes(shape: str, *, beside: bool = False) -> float:
-  """Of all arrays of a shape; `beside`: of those beside the chip, in HBM."""
+  """The bytes of all arrays of a shape; `beside`: only of those in HBM."""
   total = 0.0
   for kind, bits, sides, layout in _ARRAY.findall(shape):
     if not (beside and _ELSEWHERE.search(layout)):
@@ -263,7 +263,7 @@ def _used(fused: Computation, number: int, whole: float) -> float:
 
 
 def _written(shape: str, fused: Computation) -> float:
-  """What of a fusion's result is new: of an update in place, the update."""
+  """The bytes that a fusion writes; if it updates in place, the update's."""
   root = _root(fused)
   while root.op == "bitcast":
     root = root.operands[0]

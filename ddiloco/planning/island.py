@@ -80,14 +80,14 @@ class Study:
 
 
 def on_slice(config: Config, tpu: Slice, batch: int) -> Config:
-  """The config with such islands alone; `ConfigError` if that cannot be."""
+  """The config with every island on this slice; `ConfigError` if invalid."""
   values = config.to_dict()
   values["learners"] |= {"devices": [tpu.chips], "batch_size": [batch]}
   return config_lib.from_dict(values)
 
 
 def batch_unit(config: Config, tpu: Slice) -> int:
-  """What batches of an island are multiples of."""
+  """The number that an island's batch size must be a multiple of."""
   mesh = island_mesh(config.with_keys("learners", devices=(tpu.chips,)), 0)
   data, fsdp, _, *expert = mesh
   ways = math.prod((data, fsdp, *expert))
@@ -99,8 +99,8 @@ def study(
 ) -> Study:
   """Compiles the step of a config that is `on_slice`.
 
-  And what the `exchange` does there; and further steps, to `search` for the
-  largest batch that fits.
+  With `exchange` it also compiles the exchange's work; with `search`, further
+  steps, to find the largest batch that fits.
   """
   batch = config.learners.batch_size[0]
   program = _program(config, tpu)
@@ -166,9 +166,9 @@ def _speed(program: Any, batch: int, tpu: Slice, moved: Traffic) -> Speed:
 def _exchange(
   config: Config, tpu: Slice, program: Any
 ) -> tuple[tuple[Work, ...], Memory | None]:
-  """The work of all fragments, from the largest's and a middling one's.
+  """The exchange's work, estimated from the largest and a median fragment.
 
-  Or none, and the memory of what does not fit.
+  If some of it does not fit: no work, and the memory that it needs.
   """
   params = program.abstract_params()
   layout = loading.lay_out(config, params)
@@ -220,9 +220,9 @@ def largest_batch(
   first: Memory,
   fixed_bytes: int,
 ) -> Found:
-  """Searches along the line that memory follows, and proves its ends.
+  """Finds the largest batch that fits, taking memory as linear in it.
 
-  Batches are multiples of `unit`. One was tried, and `first` became of it; even
+  Batches are multiples of `unit`. `batch` was tried and needed `first`; even
   an empty one would need `fixed_bytes`.
   """
   limit = first.usable
@@ -252,13 +252,13 @@ def largest_batch(
 
 
 def state_bytes(program: Any) -> int:
-  """Of a chip's share of the training state, or of the parameters alone."""
+  """A chip's bytes of the training state, or of the parameters alone."""
   tree = getattr(program, "abstract_state", program.abstract_params)()
   return sum(map(_share_bytes, jax.tree.leaves(tree)))
 
 
 def kept_bytes(config: Config, program: Any) -> int:
-  """Of a chip's anchors and residuals, which lie beside the training state."""
+  """A chip's bytes of anchors and residuals, beside the training state."""
   copies = 1 + (config.codec.error_feedback and config.codec.up != "f32")
   params = program.abstract_params()
   fragments = loading.lay_out(config, params).assignment
@@ -304,7 +304,7 @@ def remedies(study: Study, config: Config) -> list[str]:
 
 
 def text(study: Study, remedies: list[str]) -> str:
-  """The report: a line begins with what it is about, or goes on."""
+  """The report for a terminal: topics on the left, findings beside them."""
   mesh = " x ".join(map(str, study.mesh))
   head = (
     f"{count(study.parameters)} parameters on {study.topology} ({study.chips} "

@@ -61,7 +61,7 @@ class Model(NamedTuple):
 
   @property
   def parameters(self) -> int:
-    """How many there are."""
+    """The number of parameters."""
     return sum(leaf.size for leaf in jax.tree.leaves(self.params))
 
 
@@ -99,7 +99,7 @@ class Setting:
     return min(island.step_s for island in self.islands)
 
   def with_batches(self, batches: Sequence[int]) -> "Setting":
-    """The same with other batches, whose steps take as much longer."""
+    """This setting with other batches, and step times in proportion."""
     islands = [
       island._replace(batch=batch, step_s=island.step_s / island.batch * batch)
       for island, batch in zip(self.islands, batches, strict=True)
@@ -107,7 +107,7 @@ class Setting:
     return dataclasses.replace(self, islands=islands)
 
   def as_configured(self) -> "Setting":
-    """The same with the config's own batches."""
+    """This setting with the config's own batches."""
     return self.with_batches(_own_batches(self.config, len(self.islands)))
 
   @functools.cached_property
@@ -157,7 +157,7 @@ def merging_s(parameters: float, answers: int, cores: float) -> float:
 
 
 def model_of(config: Config) -> Model:
-  """Of a config; no array is made. `ConfigError` if the program tells not."""
+  """A config's model, without arrays; `ConfigError` if flops are unknown."""
   program = loading.load_program(config, None, "")
   if not hasattr(program, "flops_per_sample"):
     raise ConfigError(
@@ -206,7 +206,7 @@ def balance(
 def _batches(
   total: int, units: Sequence[int], sample_s: Sequence[float]
 ) -> list[int]:
-  """Multiples of units that end together, else with the wanted total."""
+  """Batches, in multiples of units, that end together near this total."""
   speed = sum(1 / s for s in sample_s)
   best = None
   for i, unit in enumerate(units):
@@ -226,7 +226,7 @@ def _batches(
 
 
 def _state_bytes(config: Config, model: Model) -> int:
-  """What a chip holds between steps, of a config that is on its slice.
+  """The bytes a chip holds between steps, for a config `on_slice`.
 
   Raises `ConfigError` where the mesh does not fit the model.
   """
@@ -270,7 +270,7 @@ def quorum_up(count: int, quorum: int, share: float) -> float:
 
 @dataclasses.dataclass(frozen=True)
 class Budget:
-  """What a number of tokens takes."""
+  """The days and chip-hours that a number of tokens takes."""
 
   tokens: int  # 0: there is no budget
   tokens_per_day: float
@@ -279,7 +279,7 @@ class Budget:
 
 
 def budget(setting: Setting, goodput: float) -> Budget:
-  """Of these islands, which train for a share `goodput` of the time."""
+  """The budget of these islands, which train for `goodput` of the time."""
   tokens, islands = setting.config.stop.tokens, setting.islands
   length = setting.config.data.sequence_length
   per_s = sum(island.batch * length / island.step_s for island in islands)
@@ -291,9 +291,9 @@ def budget(setting: Setting, goodput: float) -> Budget:
 def traffic(
   config: Config, sites: int, codec: str | None
 ) -> dict[str, Traffic]:
-  """What sites send each other, as data-parallel training and as it is.
+  """What sites send each other, in data-parallel training and in this run.
 
-  A `codec` is that of answers instead of the config's.
+  A `codec` replaces the config's codec of answers.
   """
   if codec is not None:
     values = config.to_dict()

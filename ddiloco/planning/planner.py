@@ -37,8 +37,8 @@ def findings(
 ) -> Iterator[tuple[str, str, str]]:
   """Links, the syncer and rounds that are too slow, in this order.
 
-  Links are if they are busy for more than `busy_max` of the time. Gives the key
-  that heals each, what is wrong, and the remedy.
+  A link is too slow if it is busy for more than `busy_max` of the time. Yields
+  the key that heals each, what is wrong, and the remedy.
   """
   sync, exchange, step_s = setting.config.sync, setting.exchange, setting.step_s
   busy = exchange.mean_gbps / setting.assumed.wan_gbps
@@ -72,7 +72,7 @@ def findings(
 
 
 def warnings(setting: Setting, share_up: float) -> list[str]:
-  """What of the config as it is would not work, or not well."""
+  """Warnings about what would not work well with the config as it is."""
   asked = setting.as_configured()
   return [
     *(f"{what}. {remedy}" for _, what, remedy in findings(asked)),
@@ -195,7 +195,7 @@ class _Draft:
     self.now = dataclasses.replace(self.now, config=config)
 
   def cut(self, fragments: int) -> Exchange:
-    """Chooses as many fragments, or as the model has tensors for."""
+    """Chooses this many fragments, or fewer if tensors are too few."""
     why = "one at every step, as the paper's"
     while True:
       self.choose("sync.num_fragments", fragments, why)
@@ -208,7 +208,7 @@ class _Draft:
 
 
 def _share_out(draft: _Draft) -> None:
-  """One learner an island, with a batch that its speed is worth."""
+  """Chooses one learner an island, with a batch that suits its speed."""
   islands, config = draft.asked.islands, draft.asked.config
   count, times = len(islands), [island.step_s for island in islands]
   batches = tuple(island.batch for island in islands)
@@ -235,7 +235,7 @@ def _share_out(draft: _Draft) -> None:
 
 
 def _begin(draft: _Draft) -> None:
-  """What suits most: int4, the paper's schedule, a quorum of one."""
+  """Chooses what suits most runs: int4, the paper's schedule, K = 1."""
   why = "within 0.1% of f32 in our runs (experiments/results), at an eighth"
   draft.choose("codec.up", "int4", why)
   draft.choose("codec.down", "none", "")

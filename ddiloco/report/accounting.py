@@ -122,13 +122,13 @@ def _learners(run: Run) -> list[int]:
 
 
 def _lives(run: Run, i: int) -> list[LearnerLife]:
-  """Those of all learners in a session."""
+  """The lives of all learners in a session."""
   lives = itertools.chain(*run.learners.values())
   return [life for life in lives if life.session == i]
 
 
 def _session_end(run: Run, i: int) -> int:
-  """The last thing that a session's tapes, or its failure, tell."""
+  """When a session ended, by its tapes or its failure. Unix ns."""
   session, lives = run.sessions[i], _lives(run, i)
   last = [life.last_ns for life in run.syncer.lives if life.session == i]
   if session.status == Status.COMPLETED:
@@ -148,7 +148,7 @@ def _session_end(run: Run, i: int) -> int:
 def _account_session(
   run: Run, i: int, end_ns: int, learner: int, time: LearnerTime
 ) -> Iterator[Death]:
-  """Books a learner's time in a session, and tells of its deaths."""
+  """Books a learner's time in a session, and yields its deaths."""
   lives = [life for life in _lives(run, i) if life.learner == learner]
   who = f"learner {learner}"
   processes = [p for p in run.sessions[i].processes if p.who == who]
@@ -252,7 +252,7 @@ def _account_life(
 
 
 def _excess_ns(life: LearnerLife) -> np.ndarray:
-  """What of each step, `[steps]`, is no training: compilation, or a stall."""
+  """Each step's time, `[steps]`, that went to compilation or a stall."""
   steps_ns = life.step_ns
   median = int(np.median(steps_ns[1:] if life.steps > 1 else steps_ns))
   excess = np.maximum(steps_ns - median, 0)
@@ -263,7 +263,7 @@ def _excess_ns(life: LearnerLife) -> np.ndarray:
 def _step_spans(
   life: LearnerLife, kept: int, excess_ns: np.ndarray
 ) -> Iterator[Span]:
-  """Steps in unbroken rows, and what lies between them."""
+  """The spans of unbroken runs of steps, and of what lies between them."""
   begin, end = life.begin_ns[:kept], life.end_ns[:kept]
   held_ns = life.gap_ns[:kept]
   gap_min_ns = np.maximum((end - begin) // 20, 1)

@@ -122,7 +122,7 @@ def line(
 
 
 def curves(x: Sequence[Any], ys: Mapping[str, Sequence[Any]]) -> list[Trace]:
-  """One for each name, all over the same places."""
+  """A curve for each name, all over the same x values."""
   return [
     line(name, x, y, learner_colour(i))
     for i, (name, y) in enumerate(ys.items())
@@ -172,7 +172,7 @@ def loss_by_tokens(run: Run) -> Figure:
 
 
 def loss_by_time(run: Run, ticks: Ticks) -> Figure:
-  """The same against time, which shows what failures cost."""
+  """The losses against time, which shows what failures cost."""
   points = [ticks.at(at_ns) for at_ns in run.evaluated_ns()]
   return _loss(run, ticks.title, ticks.at, points)
 
@@ -301,7 +301,7 @@ def token_ledger(accounts: dict[str, Any]) -> Figure:
 def _stacked(
   rows: dict[str, dict[str, float]], title: str, unit: str
 ) -> Figure:
-  """A bar for each row, first at the top, of a stretch for each cause."""
+  """A bar for each row, the first at the top, stacked by cause."""
   causes = {cause for row in rows.values() for cause, x in row.items() if x}
   ordered = [cause for cause in _COLOURS if cause in causes]
   names = list(reversed(rows))

@@ -36,7 +36,7 @@ def read(exchanges: Mapping[pathlib.Path, Exchange]) -> dict[str, Run]:
 
 
 def text(runs: Mapping[str, Run]) -> str:
-  """The newest loss of each, for a terminal."""
+  """The newest loss of each run, for a terminal."""
   rows = []
   for name, run in runs.items():
     last = run.evaluations[-1]

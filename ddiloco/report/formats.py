@@ -17,7 +17,7 @@ def count(n: float) -> str:
 
 
 def learner_count(n: int) -> str:
-  """So many of them, in words."""
+  """A number of learners in words: 1 learner, 2 learners."""
   return f"{n} learner{'' if n == 1 else 's'}"
 
 
@@ -60,7 +60,7 @@ def columns(
 ) -> list[str]:
   """The lines of a table for a terminal.
 
-  Numbers end below each other; words, in the columns `words`, begin so.
+  Columns are aligned right, but for those in `words`, which are aligned left.
   """
   lines = [list(map(str, row)) for row in (head, *rows)]
   widths = [max(map(len, column)) for column in zip(*lines, strict=True)]

@@ -1,4 +1,4 @@
-"""What tapes tell of lives: of a learner's, of the syncer's, and its rounds."""
+"""The lives of learners and of the syncer, and its rounds, read from tapes."""
 
 import collections
 import contextlib
@@ -173,7 +173,7 @@ class Round:
   commit: tape.CommitDigest | None = None  # as it was written
 
   def phases(self) -> Iterator[tuple[str, int, int]]:
-    """Those that tapes tell of: a name of `PHASES`, begin and end."""
+    """The phases that tapes record: a name of `PHASES`, begin and end."""
     before_ns = begin_ns = self.opened_ns
     for name, moment in PHASES.items():
       at_ns = getattr(self, moment)
@@ -198,14 +198,14 @@ class SyncerRecords:
     self.committed = 0
 
   def take_commit(self, commit: Commit) -> None:
-    """A commit itself: what it counts holds whatever the tapes say."""
+    """Takes a stored commit: what it counts holds whatever the tapes say."""
     if t := commit.round:
       round_ = self.rounds.setdefault(t, Round())
       round_.counted = tuple(AnswerId.of(t, x) for x in commit.counted)
     self.took_effect(t, commit.refused)
 
   def took_effect(self, t: int, refused: tuple[Refused, ...]) -> None:
-    """Round t was committed, and these answers were left out of it."""
+    """Notes that round t was committed without these answers."""
     self.committed = max(self.committed, t)
     for item in refused:
       self.refused[AnswerId.of(t, item)] = item.reason

@@ -223,7 +223,7 @@ def _unheard(exchange: Exchange) -> dict[int, str]:
 def _verdicts(
   syncer: SyncerRecords, lives: Iterable[LearnerLife]
 ) -> ledger.Verdicts:
-  """The syncer's word; where its tapes are gone, what learners saw."""
+  """The syncer's verdicts; where its tapes are gone, what learners saw."""
   committed, counted = syncer.committed, {}
   for life in lives:
     committed = max([committed, *life.counted])
@@ -244,7 +244,7 @@ def _verdicts(
 
 
 def _sessions_of_tapes(lives: Iterable[Life]) -> list[Session]:
-  """For roles started by hand: a pause that all lives stopped for ends one."""
+  """Sessions of roles started by hand: one ends when all lives stopped."""
   sessions: list[Session] = []
   last_ns, all_stopped = 0, False
   for life in sorted(lives, key=lambda life: life.started_ns):

@@ -60,7 +60,7 @@ def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
 
 
 def _never_stepped(run: Run) -> Iterator[str]:
-  """Whom the first round waits for, if others are at work."""
+  """A sentence on whom the first round waits for, if others are at work."""
   stepped = {
     i for i, lives in run.learners.items() if any(x.steps for x in lives)
   }
@@ -210,7 +210,7 @@ _LEARNER = {  # column: key of a learner's summary
 
 
 def learners(summary: dict[str, Any]) -> list[tuple[str, ...]]:
-  """A table of them: the names of its columns, then a row for each."""
+  """A table of the learners: the column names, then a row for each."""
   rows = [("", *_LEARNER, "not counted")]
   for learner, facts in summary["learners"].items():
     numbers = (_number(facts[key]) for key in _LEARNER.values())

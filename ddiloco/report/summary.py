@@ -176,7 +176,7 @@ def _percentile_ms(parts: list[np.ndarray], q: int) -> float | None:
 
 
 def _unheard(run: Run, accounts: dict[int, ledger.Account]) -> Iterator[str]:
-  """Names whose work was mostly lost while it was there to do it."""
+  """Warnings about learners whose work was mostly lost while they lived."""
   for learner, account in accounts.items():
     lost = {c: n for c, n in account.lost.items() if c != ledger.DIED}
     decided = account.merged + sum(lost.values())

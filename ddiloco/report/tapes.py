@@ -34,7 +34,7 @@ class LifeKeys:
 
   @property
   def name(self) -> str:
-    """How messages call this life."""
+    """The name of this life in messages."""
     who = "syncer" if self.learner is None else f"learner-{self.learner}"
     return f"{who}, life {self.incarnation}"
 

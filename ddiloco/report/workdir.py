@@ -35,7 +35,7 @@ class Process:
     return self.code not in (None, Exit.OK, Exit.STOPPED)
 
   def is_of(self, who: str) -> bool:
-    """Whether it is that of `who`; which one of the syncer's merges changes."""
+    """Whether this is a process of `who`; syncers and standbys are alike."""
     return who == self.who or merges(who) and merges(self.who)
 
   def began_ns(self, who: str, header: Header) -> int | None:
@@ -139,7 +139,7 @@ def read_lines(path: pathlib.Path, warnings: list[str]) -> list[dict[str, Any]]:
 
 
 def append_line(path: pathlib.Path, value: Mapping[str, Any]) -> None:
-  """Adds one for `read_lines`; a line that a death cut short stays alone."""
+  """Appends a JSON line, apart from any line that a death cut short."""
   with open(path, "a+b") as file:
     if file.tell():
       file.seek(-1, os.SEEK_END)
@@ -187,7 +187,7 @@ def read_sessions(workdir: pathlib.Path, warnings: list[str]) -> list[Session]:
 
 
 def plain(measured: Mapping[str, Any]) -> dict[str, float | str]:
-  """What a program has measured as JSON has it: numbers, and texts."""
+  """A program's measurements as JSON values: floats and texts."""
   return {
     name: value if isinstance(value, str) else float(value)
     for name, value in measured.items()
@@ -199,7 +199,7 @@ def read_evaluations(
 ) -> list[dict[str, Any]]:
   """The evaluations of the syncer's parameters, by round; the newest of each.
 
-  Those of learners, and scores on tasks, are left out.
+  Evaluations of learners, and scores on tasks, are left out.
   """
   by_round = {}
   for line in read_lines(workdir / EVALUATIONS, warnings):
