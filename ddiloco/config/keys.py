@@ -307,17 +307,17 @@ def _unknown_key(key: str, assignment: str) -> ConfigError:
 
   group, _, name = key.rpartition(".")
   likeness = {}
-  for known in dict.fromkeys([*_GROUPS, *KEYS]):
-    its_group, _, its_name = known.rpartition(".")
+  for valid in dict.fromkeys([*_GROUPS, *KEYS]):
+    its_group, _, its_name = valid.rpartition(".")
     if (alike := ratio(name, its_name)) > 0.5:
       near = bool(group) and ratio(group, its_group) > 0.6
-      likeness[known] = alike + near / 3
+      likeness[valid] = alike + near / 3
   best = max(likeness.values(), default=0.0)
   if best > 0.6:
-    meant = [known for known, alike in likeness.items() if alike == best]
+    meant = [valid for valid, alike in likeness.items() if alike == best]
     hint = f"did you mean {' or '.join(meant)}?"
   else:
-    siblings = [known for known in KEYS if known.startswith(f"{group}.")]
+    siblings = [valid for valid in KEYS if valid.startswith(f"{group}.")]
     hint = f"known keys are: {', '.join(siblings or _GROUPS)}."
   return ConfigError(f"unknown key {key}{assignment}; {hint}")
 

@@ -186,14 +186,13 @@ def balance(
   `floors_s` are least seconds per sample by slice, where it was compiled.
   """
   islands = []  # each with a batch of one, to begin with
-  for where in slices:
-    peak = where.chips * where.generation.flops * assumed.mfu
-    step_s = max(model.flops_per_sample / peak, floors_s.get(str(where), 0.0))
-    unit = batch_unit(config, where)
-    state = _state_bytes(on_slice(config, where, unit), model)
-    islands.append(
-      Island(where, 1, unit, step_s, state, str(where) in floors_s)
-    )
+  for slice_ in slices:
+    name, peak = str(slice_), slice_.chips * slice_.generation.flops
+    step_s = model.flops_per_sample / (peak * assumed.mfu)
+    step_s = max(step_s, floors_s.get(name, 0.0))
+    unit = batch_unit(config, slice_)
+    state = _state_bytes(on_slice(config, slice_, unit), model)
+    islands.append(Island(slice_, 1, unit, step_s, state, name in floors_s))
   total = config.learners.global_batch
   batches = _batches(
     total or sum(_own_batches(config, len(slices))),
