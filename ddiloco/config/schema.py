@@ -442,7 +442,7 @@ class DataConfig:
   mixture: str = key(
     "",
     "how often labels are trained on, as web=3,code=1; default: as found",
-    "x == '' or re.fullmatch('([^=,]+=[0-9.]+(,|$))+', x)",
+    "x == '' or re.fullmatch('([^=,]+=[0-9]*[.]?[0-9]+(,|$))+', x)",
   )
   heldout_documents: int = key(20, "documents not trained on", "x >= 1")
 

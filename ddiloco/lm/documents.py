@@ -172,6 +172,11 @@ def files(data: DataConfig) -> list[pathlib.Path]:
     return [pathlib.Path(inspect.getfile(function))]
   if data.source == "sotu":
     return _files(_sotu_folder() / "speeches", "*.txt")
+  if data.source == "tokens":
+    raise ConfigError(
+      f"data.source = 'tokens': {data.path} is prepared already. Train on it, "
+      "or name text with --input."
+    )
   folder, patterns = pathlib.Path(data.path), _PATTERNS[data.source]
   if data.source == "rows" and data.path.startswith(LIBRARIES):
     return []

@@ -44,7 +44,8 @@ def text_key(config: Config) -> str:
   """The cache key of a text's tokens: it changes whenever a file does."""
   data, files = config.data, []
   named = [tokenizer_file(config)] if data.tokenizer == "file" else []
-  for path in [*documents.files(data), *named]:
+  # A tokenizer that is missing is refused where it is read.
+  for path in [*documents.files(data), *filter(pathlib.Path.exists, named)]:
     stat = path.stat()
     files.append([str(path.absolute()), stat.st_size, stat.st_ctime_ns])
   if data.path.startswith(documents.LIBRARIES):  # known by its name

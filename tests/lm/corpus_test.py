@@ -419,6 +419,11 @@ def test_tokens_of_another_tokenizer_are_refused(tmp_path):
   with pytest.raises(ConfigError, match="made with another tokenizer"):
     other = str(tmp_path / "other.json")
     read_tokens(tmp_path / "tokens", config, tokenizer_path=other)
+  missing = config.with_keys("data", tokenizer_path="none.json")
+  with pytest.raises(ConfigError, match="none.json cannot be read"):
+    lib.load_corpus(missing, str(tmp_path / "cache"))
+  with pytest.raises(ConfigError, match="is prepared already"):
+    lib.write_tokens(config.with_keys("data", source="tokens"), tmp_path / "x")
 
 
 @pytest.mark.parametrize("url", ["{}", "file://{}", "nothing://{}"])

@@ -115,6 +115,8 @@ def test_a_mixture_is_kept_to(tmp_path):
   wrong = config_of(tmp_path, mixture="web=3,cod=1", shards=2)
   with pytest.raises(ConfigError, match="no sample with the label 'cod'.*code"):
     partition.SampleReader(open_data(wrong, None), wrong, 0, 8)
+  with pytest.raises(ConfigError, match="data.mixture"):
+    config_of(tmp_path, mixture="web=1.2.3")
 
 
 def test_what_a_row_lacks_is_named(tmp_path):
