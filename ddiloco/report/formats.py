@@ -6,12 +6,13 @@ from typing import Any
 from ddiloco.types import SECOND_NS
 
 GIB = 1 << 30
+_ROUNDS_UP = 0.9995  # to 1, with three digits
 
 
 def count(n: float) -> str:
   """A number for people: 1.51 M, 300 k, 9,999."""
   for scale, unit in ((1e12, "T"), (1e9, "G"), (1e6, "M")):
-    if n >= scale:
+    if n >= _ROUNDS_UP * scale:
       return f"{n / scale:.3g} {unit}"
   return f"{n / 1e3:.3g} k" if n >= 1e5 else f"{n:,.0f}"
 
@@ -24,14 +25,14 @@ def learner_count(n: int) -> str:
 def size(n: float) -> str:
   """Bytes for people."""
   for scale, unit in ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB")):
-    if n >= scale:
+    if n >= _ROUNDS_UP * scale:
       return f"{n / scale:.3g} {unit}"
   return f"{n:.0f} B"
 
 
 def gib(n: float) -> str:
   """Bytes of a chip's memory, which is made in powers of two."""
-  return f"{n / GIB:.3g} GiB"
+  return f"{n / GIB:{'.3g' if n < 100 * GIB else ',.0f'}} GiB"
 
 
 def duration(ns: float) -> str:

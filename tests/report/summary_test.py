@@ -6,7 +6,7 @@ import pytest
 
 from ddiloco.config import LearnersConfig
 from ddiloco.protocol import learner_types as lt
-from ddiloco.report import accounting, summary
+from ddiloco.report import accounting, formats, summary
 from ddiloco.report.run import NoRun, load
 from ddiloco.types import Refusal
 from tests.report.history import (
@@ -361,3 +361,8 @@ def test_a_write_that_failed_may_have_succeeded(looked, tmp_path):
   assert result["learners"]["0"]["rejected"] == {reason: 1}
   lost = result["ledger"]["learners"]["0"]["lost"]
   assert lost == ({"late": 6, "overwritten": 6} if looked else {cause: 12})
+
+
+def test_numbers_for_people_have_no_exponent():
+  assert (formats.count(999_700), formats.size(999_700)) == ("1 M", "1 MB")
+  assert formats.gib(1200 * formats.GIB) == "1,200 GiB"
