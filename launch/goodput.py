@@ -39,8 +39,7 @@ def main() -> None:
   cluster = _cluster()
   rows = _simulate(cluster)
   print(goodput.text(rows))
-  log = "" if TABLE.value else FAILURES.value
-  note = goodput.note(cluster, HOURS.value, SEEDS.value, log)
+  note = goodput.note(cluster, HOURS.value, SEEDS.value, FAILURES.value)
   print(f"\n{note}")
   OUTPUT.write({"rows": list(map(dataclasses.asdict, rows)), "made_with": note})
   PAGE.write(pages.goodput(rows, note))
@@ -60,6 +59,11 @@ def _cluster() -> goodput.Cluster:
 
 def _simulate(cluster: goodput.Cluster) -> list[goodput.Row]:
   seeds = range(SEED.value, SEED.value + SEEDS.value)
+  if TABLE.value and (FAILURES.value or FAULTS.given):
+    raise ConfigError(
+      "--table has many clusters, --failures and --faults are of one. Give "
+      "either."
+    )
   if TABLE.value:
     return goodput.table(cluster, hours=HOURS.value, seeds=seeds)
   log, path = None, FAILURES.value

@@ -118,6 +118,7 @@ def test_a_log_is_what_fails(tmp_path):
   flags = ("--chips=8192", "--learners=2", "--slice_chips=64", "--hours=1")
   result = done("goodput", *flags, f"--failures={log}")
   assert "50.0 / 100.0" in result.out
+  assert_user_error(launch("goodput", "--table", f"--failures={log}"), "either")
   log.write_text("start,end,chips\n5,1,64\n")
   assert_user_error(
     launch("goodput", *flags, f"--failures={log}"), "line 2", "ends at 1"
