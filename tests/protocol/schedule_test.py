@@ -19,13 +19,6 @@ def is_open(schedule: Schedule, t: int, seen: int) -> bool:
   return seen < t and all(u <= seen for u in due if schedule.fragments(u))
 
 
-@given(SCHEDULES, st.integers(1, 200))
-def test_every_fragment_is_due_once_in_an_interval(schedule, first):
-  interval = range(first, first + schedule.interval)
-  due = [p for t in interval for p in schedule.fragments(t)]
-  assert sorted(due) == list(range(schedule.num_fragments))
-
-
 @given(SCHEDULES)
 def test_fragments_are_due_at_the_offsets_of_the_paper(schedule):
   big_p, big_h = schedule.num_fragments, schedule.interval

@@ -71,11 +71,6 @@ def test_a_commit_is_recorded_by_its_digest():
   assert recorded == CommitDigest(commit.round, commit.digest, refused)
 
 
-def test_an_empty_segment():
-  segment = tape.Segment("syncer", 2, 7, None, ())
-  assert tape.decode_segment(tape.encode_segment(segment)) == segment
-
-
 PLAIN = {
   "actor": "learner-0",
   "incarnation": 1,

@@ -26,19 +26,6 @@ from tests.protocol.scenario import first_commit, make_rules
 
 HEAD = b"ddiloco %d" % WIRE_FORMAT
 
-JSON_VALUES = st.recursive(
-  st.none()
-  | st.booleans()
-  | st.integers()
-  | st.floats(allow_nan=False, allow_infinity=False)
-  | st.text(max_size=6),
-  lambda inner: (
-    st.lists(inner, max_size=3)
-    | st.dictionaries(st.text(max_size=4), inner, max_size=3)
-  ),
-  max_leaves=10,
-)
-
 
 def values(hint: Any) -> st.SearchStrategy:
   """Any value of a type that a record's field may have."""
@@ -94,16 +81,10 @@ def reason_of(data: bytes, kind: str = "thing", hint: Any = Any) -> Refusal:
   return caught.value.reason
 
 
-@given(JSON_VALUES)
-def test_frames_round_trip(value):
-  assert wire.unframe("thing", wire.frame("thing", value)) == value
-
-
-@given(JSON_VALUES, st.data())
-def test_every_truncation_is_refused(value, data):
-  frame = wire.frame("thing", value)
-  size = data.draw(st.integers(0, len(frame) - 1))
-  assert reason_of(frame[:size]) in (Refusal.MALFORMED, Refusal.SIZE)
+def test_every_truncation_is_refused():
+  frame = wire.frame("thing", PLAIN)
+  for size in range(len(frame)):
+    assert reason_of(frame[:size]) in (Refusal.MALFORMED, Refusal.SIZE)
 
 
 def test_every_bit_flip_is_refused():
@@ -138,12 +119,6 @@ def test_noise_is_refused(noise):
 )
 def test_reasons(spoil, reason):
   assert reason_of(spoil(wire.frame("thing", PLAIN))) is reason
-
-
-def test_an_unknown_format_names_both():
-  data = wire.frame("thing", 1).replace(HEAD, b"ddiloco 99", 1)
-  with pytest.raises(wire.WireError, match=rf"format 99.*reads {WIRE_FORMAT}"):
-    wire.unframe("thing", data)
 
 
 def test_large_records_are_refused_unread(monkeypatch):

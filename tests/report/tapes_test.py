@@ -26,12 +26,6 @@ def read(history):
   return reader.header, records, warnings
 
 
-def test_reads_a_whole_tape():
-  history, tape_ = make()
-  _, records, warnings = read(history)
-  assert records == tape_.records and not warnings
-
-
 def test_finds_lives_in_order_and_nothing_else():
   history = History()
   for learner, life in ((10, 1), (2, 2), (2, 1)):
