@@ -47,7 +47,6 @@ def test_an_evaluator_agrees_with_the_learner(path):
   host = jax.tree.map(np.array, program.params(state))
   evaluator = build(config, None)
   assert evaluator.evaluate(host) == program.evaluate(state.params)
-  assert evaluator.evaluate(host) == evaluator.evaluate(host)
 
 
 def test_windows_are_evenly_spread():

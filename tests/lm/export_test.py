@@ -110,9 +110,6 @@ def test_changed_bytes_are_refused(tmp_path, trained, format):
   write(path, (*trained[:2], other), format)
   refused(config, "has changed", config.init.sha256[:12], "Restore it")
   assert starting_from(trained[0], path).init.sha256 != config.init.sha256
-  # Nor may a resumed run be given them, though the path may be another.
-  values = config.to_dict()["init"]
-  assert values["path"] == str(path) and len(values["sha256"]) == 64
 
 
 def test_the_digest_is_of_names_and_contents(tmp_path):

@@ -37,6 +37,7 @@ def some_tokens(rows: int = 2) -> np.ndarray:
   "changes, reach",
   [
     ({"compute_dtype": "bfloat16"}, LENGTH),
+    ({"experts": 4, "capacity_factor": 0.5}, LENGTH),  # too few places for all
     ({"layers": 2, "local_window": 4}, 7),
     ({"layers": 2, "local_window": 4, "local_per_global": 1}, LENGTH),
   ],

@@ -103,22 +103,6 @@ def test_equals_a_loop_over_tokens(keys):
     assert routing.dropped > 0.1
 
 
-def test_no_token_sees_a_later_one():
-  # So few places that a token's choice often pushes out those that follow.
-  model = {"experts": 4, "capacity_factor": 0.5}
-  config = tiny_config("unused", model=model).model
-  graph, variables = abstract_decoder(config, 257, MESH)
-  params = draw(variables)
-  apply = jax.jit(lambda tokens: nnx.merge(graph, params)(tokens))
-  tokens = np.random.default_rng(4).integers(0, 257, (2, LENGTH), np.int32)
-  for position in (0, 6):
-    other = tokens.copy()
-    other[:, position] = (other[:, position] + 1) % 257
-    gap = np.abs(np.asarray(apply(tokens)) - np.asarray(apply(other)))
-    changed = np.unique(np.nonzero(gap > 1e-5)[1])
-    assert changed.min() == position and len(changed) > 1
-
-
 def test_load_entropy():
   for load, expected in (([1, 0, 0, 0], 0.0), ([0, 0.5, 0.5, 0], 0.5)):
     found = moe.load_entropy(jnp.array(load, jnp.float32))

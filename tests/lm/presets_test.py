@@ -87,12 +87,6 @@ def test_large_models_lower_without_arrays(name):
   assert sum(x.nbytes for x in jax.live_arrays()) < before + 2**20
 
 
-def test_single_keys_win_over_the_preset():
-  model = preset_config("dense_2b", layers=3, remat=None).model
-  assert (model.layers, model.width, model.remat) == (3, 2048, True)
-  assert model.preset == "dense_2b"
-
-
 @pytest.mark.parametrize("name", PRESETS)
 def test_a_filled_in_config_comes_back_as_it_is(name):
   config = preset_config(name, local_window=7)
@@ -126,4 +120,4 @@ def test_a_config_file_leaves_the_model_to_the_preset():
   config.model.preset = "dense_small"
   config.model.layers = 2
   model = from_dict(config.to_dict()).model
-  assert (model.width, model.layers) == (128, 2)
+  assert (model.preset, model.width, model.layers) == ("dense_small", 128, 2)

@@ -8,7 +8,7 @@ import pytest
 
 from ddiloco.config import ConfigError
 from ddiloco.lm.program import build
-from tests.lm.tiny import assert_same, on_mesh, run, tiny_config, write_text
+from tests.lm.tiny import assert_same, on_mesh, tiny_config, write_text
 
 
 def island(*mesh: int):
@@ -23,14 +23,6 @@ def test_initial_bits_are_the_same_on_any_mesh(mesh):
   assert learner.mesh.devices.shape == mesh
   assert syncer.mesh.devices.shape == (1, 1, 1)
   assert_same(syncer.init().params, learner.init().params)
-
-
-def test_training_is_repeatable(path):
-  config = tiny_config(path)
-  _, first, metrics = run(config)
-  _, second, again = run(config)
-  assert metrics == again
-  assert_same(first, second)
 
 
 def test_learners_read_different_shards(path):

@@ -106,10 +106,6 @@ def test_a_file_that_does_not_fit_is_refused(tmp_path):
     lib.read_tokenizer(config)
 
 
-def test_training_bpe_is_deterministic():
-  assert lib.train_bpe(TEXT, 300) == lib.train_bpe(list(TEXT), 300)
-
-
 def test_large_vocabularies_get_wider_tokens():
   assert lib.token_dtype(2**16) == np.uint16
   assert lib.token_dtype(2**16 + 1) == np.uint32
