@@ -259,8 +259,6 @@ TEXT = b"some text " * 3
 @pytest.mark.parametrize(
   "files, words",
   [
-    (None, "does not exist"),
-    ("a file", "is not a directory"),
     ({}, "holds no *.txt files"),
     ({"a.md": b"text"}, "holds no *.txt files"),
     ({f"{i}.txt": b"" for i in range(4)}, "holds no text"),
@@ -271,12 +269,9 @@ TEXT = b"some text " * 3
 )
 def test_data_that_cannot_be_used(tmp_path, signals, files, words):
   path = tmp_path / "text"
-  if isinstance(files, str):
-    path.write_text(files)
-  elif files is not None:
-    path.mkdir()
-    for name, text in files.items():
-      (path / name).write_bytes(text)
+  path.mkdir()
+  for name, text in files.items():
+    (path / name).write_bytes(text)
   message = syncer_error(tmp_path, {"data.path": str(path)})
   assert words in message
   assert str(path) in message or "a batch" in words

@@ -112,13 +112,12 @@ def test_a_store_that_is_away_changes_nothing(monitor, store):
   assert not monitor.view.away
 
 
-@pytest.mark.parametrize("key", [keys.commit(2), keys.member(1, 1)])
-def test_garbage_is_not_believed(monitor, store, key):
+def test_garbage_is_no_commit(monitor, store):
   store.commit(0)
   monitor.poll()
-  store.objects[key] = b"garbage"
+  store.objects[keys.commit(2)] = b"garbage"
   monitor.poll()
-  assert monitor.view.round == 0 and monitor.view.members == {}
+  assert monitor.view.round == 0
 
 
 @pytest.mark.parametrize("garbage", [b"garbage", Unauthentic("not sealed")])

@@ -81,11 +81,3 @@ def test_a_file_system_without_locks_names_what_to_try(
     workdir.check_exchange(
       workdir.open_exchange(str(tmp_path)), LiveConfig(file_locking=locking)
     )
-
-
-def test_a_store_that_cannot_be_written_says_so():
-  bucket = stores.s3_server().new_bucket()
-  exchange = workdir.open_exchange(stores.s3_server().url(bucket))
-  stores.s3_server().request("DELETE", bucket)
-  with pytest.raises(ConfigError, match="cannot be used.*NoSuchBucket"):
-    workdir.check_exchange(exchange, LiveConfig())

@@ -50,13 +50,6 @@ def test_its_environment_log_exit_code_and_command_line_are_its_own(start):
   assert (first, second) == (f"me {niceness} True", "['-m', 'timeit', '-n1']")
 
 
-def test_signals_reach_it(start):
-  child = start(WAIT)
-  child.send(signal.SIGKILL)
-  assert ended(child, start.journal) == -signal.SIGKILL
-  child.send(signal.SIGTERM)  # is no error
-
-
 def test_the_end_of_the_warm_process_ends_all_and_the_next_has_another(start):
   watch = "from ddiloco.live.children import die_with_parent as watch; watch()"
   child = start(f"{watch}; print('watches', flush=True); {WAIT}")

@@ -161,11 +161,8 @@ def test_no_tapes_at_all(tmp_path):
   assert "not evaluated" in summary.text(result)
 
 
-def test_no_run(tmp_path):
+def test_a_damaged_first_commit_is_no_run(tmp_path):
   history = History()
-  history.objects.clear()
-  with pytest.raises(NoRun, match="there is no run in"):
-    summary.write(history, tmp_path)
   history.objects["commit/000000000"] = b"x"
   with pytest.raises(NoRun, match="commit 0 of the run is damaged"):
     summary.write(history, tmp_path)

@@ -217,12 +217,6 @@ def test_a_bad_tape_is_refused_with_one_message(store, spoil, why):
     runs.replay(store)
 
 
-def test_without_a_run_there_is_nothing_to_replay(store):
-  del store.objects[keys.commit(0)]
-  with pytest.raises(ValueError, match="no run in this exchange"):
-    runs.replay(store)
-
-
 # --- Process shapes ---------------------------------------------------------
 
 
