@@ -161,10 +161,8 @@ def test_transformations_that_cannot_be_stored_are_refused(tx, words):
 
 
 def test_own_transformations_get_parameters_round_and_wrappers():
-  seen = []
 
   def update(updates, state, params=None, *, round, **extra):
-    seen.append(round)
     return jax.tree.map(lambda u, p: p - u, updates, params), state
 
   own = optax.GradientTransformationExtraArgs(
@@ -178,4 +176,3 @@ def test_own_transformations_get_parameters_round_and_wrappers():
   new, _ = step.apply(params, state, merged, 7)
   for p, d, n in zip(params, merged, new, strict=True):
     np.testing.assert_allclose(n, p + 0.5 * (p - d), rtol=0, atol=1e-6)
-  assert seen

@@ -9,7 +9,6 @@ from ddiloco.config import ConfigError
 from ddiloco.engine import startup
 from ddiloco.engine.ports import DamagedRun
 from ddiloco.protocol import keys, learner_types, messages
-from tests.engine.memory import MemoryExchange
 from tests.engine.recovery_test import assert_one_history
 from tests.engine.regression import free_config, make_config, make_world
 
@@ -56,10 +55,9 @@ def test_a_damaged_commit_is_refused_by_who_is_there_and_who_joins(world):
 
 
 def test_two_first_syncers_start_one_run():
-  config, exchange = make_config(1), MemoryExchange()
-  world = make_world(config, exchange=exchange)
+  world = make_world(make_config(1))
   states = world.commit(0).fragments
-  again = startup.create_run(config, "another", 2, states, "{}")
+  again = startup.create_run(world.config, "another", 2, states, "{}")
   with pytest.raises(DamagedRun, match="another syncer has started a run"):
     world.run_job(again)
 

@@ -13,7 +13,7 @@ from ddiloco.algo.fragments import join
 from ddiloco.engine.actor import Lane, Life, Work
 from ddiloco.engine.ports import ExchangeError
 from ddiloco.protocol import learner
-from ddiloco.protocol.rules import StopRequested, Tick
+from ddiloco.protocol.rules import Tick
 from tests.engine.memory import Killed, run_job
 
 
@@ -55,9 +55,6 @@ class Node:
       self.jobs.append(event)
     elif event is not None:
       self.handle(event)
-
-  def stop(self) -> None:
-    self.handle(StopRequested("asked to"))
 
   def kill(self) -> None:
     """The process is gone: nothing it had begun goes on."""

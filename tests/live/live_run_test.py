@@ -204,7 +204,6 @@ def wait_for_rounds(run, rounds):
     return processes.newest_round(run.workdir) >= rounds
 
   wait_for(f"round {rounds}", reached)
-  return processes.newest_round(run.workdir)
 
 
 def wait_until_gone(workdir, deadline_s):

@@ -58,13 +58,11 @@ _SERVERS: list[subprocess.Popen] = []
 @atexit.register
 def stop_servers() -> None:
   """Ends what this process has started; a killed one ends it, too."""
-  while _SERVERS:
-    process = _SERVERS.pop()
+  for process in _SERVERS:
     process.terminate()
     process.communicate()
   if s3_server.cache_info().currsize:
     s3_server().close()
-    s3_server.cache_clear()
 
 
 @functools.cache

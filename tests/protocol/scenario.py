@@ -139,9 +139,8 @@ class Learner:
     incarnation: int = 1,
     seen: int = 0,
     run_tokens: int = 0,
-    now_ns: int = 0,
   ):
-    self.rules, self.now_ns = rules, now_ns
+    self.rules, self.now_ns = rules, 0
     schedule = rules.schedule
     event = learner_types.Joined(
       learner=learner,
@@ -154,8 +153,8 @@ class Learner:
       ),
       next_sample=0,
     )
-    self.state, commands = learner_machine.start(now_ns, event, rules)
-    self.log = [Record(0, now_ns, event, tuple(commands))]
+    self.state, commands = learner_machine.start(0, event, rules)
+    self.log = [Record(0, 0, event, tuple(commands))]
     self.first = Commands(commands)
 
   def feed(self, event: Any) -> Commands:

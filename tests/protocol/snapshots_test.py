@@ -9,7 +9,7 @@ from ddiloco.protocol import keys, snapshots
 from ddiloco.protocol import learner as machine
 from ddiloco.protocol.learner_options import CaughtUp, Resumed, Snapshot
 from ddiloco.protocol.learner_types import AnswerFailed, Encode
-from ddiloco.protocol.messages import Member, PartRef, Progress
+from ddiloco.protocol.messages import PartRef, Progress
 from ddiloco.protocol.snapshots import Attempt, LearnerSnapshot, Manifest
 from ddiloco.protocol.syncer_types import Snapshot as SyncerSnapshot
 from ddiloco.types import Refusal, Wait
@@ -196,18 +196,13 @@ def make_manifest():
     shapes="shapes",
     parts=(PartRef(3, "sha"),),
   )
-  rules = make_rules()
   commit = replace(
-    first_commit(rules),
+    first_commit(make_rules()),
     round=2,
     genesis=None,
     progress=(Progress(0, 1, 3, 30, 7), Progress(5, 4, 1, 10, 0)),
   )
-  members = tuple(
-    Member("run", m, n, "nonce", "host", 1, 2, 2, 3, 30, 6, False)
-    for m, n in ((0, 1), (5, 4))
-  )
-  return Manifest(commit, "digest", (header,), members)
+  return Manifest(commit, "digest", (header,), ())
 
 
 def test_a_restored_commit_counts_the_work_as_that_of_the_next_lives():

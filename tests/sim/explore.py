@@ -35,6 +35,7 @@ from tests.sim import small_world
 from tests.sim.small_steps import Happenings, World, steps
 from tests.sim.small_world import LATER_NS, NOW_NS
 
+LEARNERS = 2
 _Choice = tuple[Any, ...]  # a function of `Happenings`, a world, about whom
 
 # Of a world: the one before it, and which of its choices it was.
@@ -45,45 +46,35 @@ class Result(NamedTuple):
   """How large the world was."""
 
   states: int
-  transitions: int
-  depth: int  # of the state that is the furthest from the start
   ended: int  # states in which the last round is committed
 
 
-def explore(
-  rules: Rules, *, learners: int = 2, crashes: int = 1, steps_max: int = 3
-) -> Result:
+def explore(rules: Rules, *, crashes: int, steps_max: int) -> Result:
   """Visits every state; an `InvariantError` tells a shortest way to it.
 
   Args:
     rules: of the run; see `small_world.small_rules`.
-    learners: how many.
     crashes: how many there may be, each of anybody at any time.
     steps_max: inner steps of one learner, all its lives together.
   """
   explorer = _Explorer(rules)
-  first = explorer.happen.first(learners, crashes, steps_max)
+  first = explorer.happen.first(LEARNERS, crashes, steps_max)
   came_from: _Origins = {first: None}
-  level, depth, transitions, ended = [first], 0, 0, 0
-  while level:
-    following = []
-    for world in level:
-      ended += explorer.ended(world)
-      for index, (happen, *about) in enumerate(explorer.choices(world)):
-        try:
-          after = happen(*about)
-        except AssertionError as error:
-          way = explorer.way(came_from, world, index)
-          raise InvariantError(f"{error}\nThe way there:\n{way}") from error
-        transitions += 1
-        if after in came_from:
-          continue  # as most are, with nothing to forget
-        if (after := explorer.happen.forget(after)) not in came_from:
-          came_from[after] = world, index
-          following.append(after)
-    level = following
-    depth += bool(level)
-  return Result(len(came_from), transitions, depth, ended)
+  worlds, ended = [first], 0
+  for world in worlds:  # breadth first: those found meanwhile come last
+    ended += explorer.ended(world)
+    for index, (happen, *about) in enumerate(explorer.choices(world)):
+      try:
+        after = happen(*about)
+      except AssertionError as error:
+        way = explorer.way(came_from, world, index)
+        raise InvariantError(f"{error}\nThe way there:\n{way}") from error
+      if after in came_from:
+        continue  # as most are, with nothing to forget
+      if (after := explorer.happen.forget(after)) not in came_from:
+        came_from[after] = world, index
+        worlds.append(after)
+  return Result(len(worlds), ended)
 
 
 class _Explorer:
