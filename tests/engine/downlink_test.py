@@ -12,6 +12,7 @@ from ddiloco.engine.records import read_params, read_version
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol.messages import FragmentState, StepLink, StepRef
 from ddiloco.protocol.schedule import Schedule
+from tests.engine.recovery_test import assert_same_run
 from tests.engine.regression import free_config, make_config, make_world
 from tests.sim.small import MemoryStore
 
@@ -54,14 +55,6 @@ def assert_one_truth(world):
     assert wire.checksum(data) == ref.params_checksum
 
 
-def truths(world):
-  """Digests of the parameters and outer states of every commit."""
-  return [
-    [(ref.params_checksum, ref.outer_checksum) for ref in commit.fragments]
-    for commit in world.commits
-  ]
-
-
 def test_all_hold_the_same_bits_whoever_dies():
   config = make_config(
     2, 3, 3, codec=STOCHASTIC, outer={"momentum": 0.9}, stop={"rounds": 18}
@@ -79,7 +72,7 @@ def test_all_hold_the_same_bits_whoever_dies():
   world.run()
   assert_one_truth(world)
   # The next syncers went on bit for bit, residuals included.
-  assert truths(world) == truths(undisturbed)
+  assert_same_run(world, undisturbed)
 
 
 def test_learners_come_and_go():

@@ -11,6 +11,7 @@ from ddiloco.engine.loading import Model, lay_out, make_codec
 from ddiloco.protocol.learner_types import Encode, Settle, Step
 from ddiloco.protocol.messages import Contribution
 from tests.engine.regression import Regression, free_config
+from tests.lm.tiny import assert_same
 
 
 def make_learner(**codec):
@@ -53,11 +54,6 @@ def learner():
   return model, arrays, arrays.capture(), layout_of(model)
 
 
-def equal(a, b):
-  pairs = zip(jax.tree.leaves(a), jax.tree.leaves(b), strict=True)
-  return all(np.array_equal(x, y) for x, y in pairs)
-
-
 @pytest.mark.parametrize(
   "codec", [{}, {"up": "f32"}, {"error_feedback": False}], ids=str
 )
@@ -70,14 +66,14 @@ def test_what_is_packed_is_unpacked(codec):
   data = layout.pack(captured)
   assert len(data) == layout.num_bytes(attempts)
   again = layout.unpack(model.state, attempts, data)
-  assert equal(again.state, captured.state)
-  assert equal(again.anchors, captured.anchors)
-  assert equal(again.residuals, captured.residuals)
+  assert_same(again.state, captured.state)
+  assert_same(again.anchors, captured.anchors)
+  assert_same(again.residuals, captured.residuals)
   assert bool(jax.tree.leaves(again.residuals)) == (not codec)
   for key, item in captured.encoded.items():
     assert again.encoded[key].contributions == item.contributions
-    assert equal(again.encoded[key].norms, item.norms)
-    assert equal(again.encoded[key].residuals, item.residuals)
+    assert_same(again.encoded[key].norms, item.norms)
+    assert_same(again.encoded[key].residuals, item.residuals)
     assert arrays.part(again.encoded[key]) == arrays.part(item)
 
 

@@ -14,7 +14,7 @@ from ddiloco.engine import loading
 from ddiloco.lm.optimizer import overwrite_scale, owners, scale_moments
 from ddiloco.protocol import keys
 from tests.engine import recovery_test
-from tests.engine.identity_test import assert_equal, distance
+from tests.engine.identity_test import distance
 from tests.engine.regression import make_config, make_world
 from tests.sim import runs, small
 from tests.sim.program import Evaluated
@@ -88,10 +88,7 @@ def test_outer_states_survive_the_syncer(name, plain):
     world.run_to_round(t)
     world.syncers[-1].kill()
     world.start_syncer()
-  world.run()
-  for t in range(1, ROUNDS + 1):
-    assert_equal(world.params_at(t), undisturbed.params_at(t))
-    assert world.outer_at(t) == undisturbed.outer_at(t)
+  recovery_test.assert_same_run(world.run(), undisturbed)
   assert distance(world.params_at(ROUNDS), plain.params_at(ROUNDS)) > 1e-4
 
 

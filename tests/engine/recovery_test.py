@@ -106,8 +106,7 @@ def test_a_learner_comes_back_from_the_newest_commits(make, says_goodbye):
 def answered(world):
   """(round, learner, life) of every answer in the exchange."""
   names = world.exchange.names(keys.ANSWERS)
-  parts = [name.removeprefix(keys.ANSWERS).split(".") for name in names]
-  return {tuple(map(int, p[:3])) for p in parts if p[-1] == "header"}
+  return {key[:3] for key in map(keys.answer_of_header, names) if key}
 
 
 def test_a_half_written_answer_is_no_answer(monkeypatch):

@@ -5,6 +5,7 @@ from itertools import cycle
 import numpy as np
 import pytest
 
+from ddiloco.algo import codecs
 from ddiloco.protocol import keys, messages
 from tests import reference
 from tests.engine.identity_test import assert_equal, distance
@@ -164,13 +165,9 @@ def answer(world, t, item):
   """The tensors of a counted answer, which is f32."""
   key = keys.answer_header(t, item.learner, item.incarnation, item.attempt)
   _, data = messages.decode_answer(world.exchange.history[key])
-  values = np.frombuffer(data, np.float32)
   (part,) = item.contributions
-  tensors = tensors_of(world.layout, part.fragment)
-  shapes = [world.layout.tensors[i].shape for i in tensors]
-  ends = np.cumsum([np.prod(shape, dtype=int) for shape in shapes])
-  pieces = np.split(values, ends[:-1])
-  return [x.reshape(s) for x, s in zip(pieces, shapes, strict=True)]
+  specs = codecs.f32_specs(world.layout.shapes(part.fragment))
+  return codecs.unpack(specs, data)
 
 
 def test_error_feedback_keeps_what_a_codec_leaves_out():

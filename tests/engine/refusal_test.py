@@ -7,10 +7,11 @@ import pytest
 from msgspec.structs import replace
 
 from ddiloco.engine import records, startup
-from ddiloco.protocol import keys, messages, wire
+from ddiloco.protocol import keys, messages
 from tests.engine.lockstep import RUN_ID, Lockstep
 from tests.engine.recovery_test import assert_one_history
 from tests.engine.regression import Regression, make_config
+from tests.protocol.scenario import Syncer
 
 FORGER = 2  # a third learner, of which only the answers exist
 QUIET_ROUNDS = 18  # enough norms of every fragment to know an outlier
@@ -46,25 +47,9 @@ class Forgery:
     self.key = (t, FORGER, 1, 1)
     (p,) = world.schedule.fragments(t)
     self.values = np.full(world.rules.answer_bytes[p] // 4, 1e-3, np.float32)
-    self.part = self.values.tobytes()
-    self.contribution = messages.Contribution(
-      p, world.commit(world.committed).fragments[p].version, 3, 36
-    )
-    self.header = messages.AnswerHeader(
-      run_id=RUN_ID,
-      round=t,
-      learner=FORGER,
-      incarnation=1,
-      attempt=1,
-      contributions=(self.contribution,),
-      layout=world.rules.layout,
-      codec=world.rules.codec,
-      parts=(messages.PartRef(len(self.part), wire.checksum(self.part)),),
-      step_ns=1,
-      fetch_ns=1,
-      life_steps=100,
-      life_tokens=1200,
-    )
+    syncer = Syncer(world.rules, commit=world.commit(world.committed))
+    self.header = syncer.header(t, FORGER, steps=3, life_steps=100, step_ns=1)
+    self.carry(self.values)
 
   def change(self, **fields):
     self.header = replace(self.header, **fields)
@@ -72,8 +57,7 @@ class Forgery:
   def carry(self, values):
     """Other values, with everything about them in order."""
     self.part = np.asarray(values, np.float32).tobytes()
-    digest = wire.checksum(self.part)
-    self.change(parts=(messages.PartRef(len(self.part), digest),))
+    self.change(parts=(records.part_ref(self.part),))
 
   def write(self, data=None):
     if data is None:
