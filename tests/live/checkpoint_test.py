@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from jax.sharding import AxisType, NamedSharding, PartitionSpec
+from jax.sharding import NamedSharding, PartitionSpec
 
 from ddiloco.live.checkpoint import Checkpoints
 from tests.launch.commands import cut, flip
@@ -23,6 +23,7 @@ from tests.live.processes import (
   small_disk,
   wait_for,
 )
+from tests.lm.tiny import mesh_of
 
 
 class State(NamedTuple):
@@ -35,12 +36,7 @@ class State(NamedTuple):
 
 def make_state(seed=0, width=8, devices=1, axis=0):
   """A state on a mesh of `devices`, sharded along an axis of its matrices."""
-  mesh = jax.make_mesh(
-    (devices,),
-    ("data",),
-    axis_types=(AxisType.Auto,),
-    devices=jax.devices()[:devices],
-  )
+  mesh = mesh_of(devices, 1, 1)
   key = jax.random.key(seed)
   params = {
     "w": jax.random.normal(key, (width, 16)),

@@ -196,16 +196,14 @@ def test_a_shard_that_is_down_is_named(clock, children, progress, quiet):
   assert "30 s: waits for syncer 1 (ended 60 s ago; starting again)" in told
 
 
-def test_a_full_disk_is_named(clock, children, progress, capsys, tmp_path):
+def test_a_full_disk_is_named(quiet, tmp_path):
   tmp_path.rmdir()
   with small_disk(tmp_path, "2m"):
     fill(tmp_path / "filler")
-    view = View(commit=make_commit(7), commit_s=clock[0])
-    clock[0] += 30
-    progress.update(view)
-  assert capsys.readouterr().err.endswith(
+    told = quiet(30)
+  assert told == (
     f"; no commit for 30 s: the disk of {tmp_path} is full. Free some space "
-    "and the run goes on\n"
+    "and the run goes on"
   )
 
 

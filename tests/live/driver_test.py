@@ -25,6 +25,7 @@ from ddiloco.live.driver import Driver, Pace, _Told
 from ddiloco.protocol import keys
 from ddiloco.protocol.rules import StopRequested, Tick
 from ddiloco.types import SECOND_NS
+from tests.sim.small import MemoryStore
 
 DEADLINE_S = 60.0  # Far above what anything here takes.
 
@@ -46,15 +47,6 @@ class State:
   @property
   def seen(self):
     return [note.what for note in self.notes]
-
-
-class Store(dict):
-  """An exchange as far as these jobs need one."""
-
-  url = "memory"
-
-  def put(self, key, value, *, durable=False):
-    self[key] = value
 
 
 class Tape:
@@ -126,7 +118,7 @@ class Bench(Driver):
   def __init__(
     self, actor, *, store=None, flush_every_s=3600.0, watches=False, **options
   ):
-    store = Store() if store is None else store
+    store = MemoryStore() if store is None else store
     live = LiveConfig(tape_flush_s=flush_every_s)
     super().__init__(store, live, **options)
     if not watches:
@@ -169,14 +161,14 @@ def job(what, *, before=None, after=None):
 )
 def test_jobs_of_a_lane_keep_their_order(lane):
   names = [str(i) for i in range(20)]
-  gate, store = threading.Event(), Store()
+  gate, store = threading.Event(), MemoryStore()
   works = [Work(lane, job(name)) for name in names]
   # The first one waits: nothing may overtake it.
   first = Work(lane, job("first", before=gate))
   driver = make_driver(first, *works, None, until={names[-1]}, store=store)
   driver.background(gate.set)
   state = driver.go()
-  assert list(store)[:21] == ["first", *names]
+  assert list(store.objects)[:21] == ["first", *names]
   assert [what for what in state.seen if what != "go"] == ["first", *names]
 
 
@@ -224,7 +216,7 @@ def test_a_stop_asked_for_before_the_start_comes_after_the_first_event():
 
 
 def test_a_stop_lets_promised_work_finish():
-  gate, store = threading.Event(), Store()
+  gate, store = threading.Event(), MemoryStore()
   driver = make_driver(
     Work(Lane.CHECKPOINT, job("checkpoint", before=gate)),
     Work(Lane.ORDERED, job("answer", before=gate)),
@@ -239,7 +231,8 @@ def test_a_stop_lets_promised_work_finish():
 
   driver.background(open_gate)
   driver.go()
-  assert {"checkpoint", "answer"} <= set(store)  # ... and these are written.
+  # ... and these are written.
+  assert {"checkpoint", "answer"} <= set(store.objects)
 
 
 def test_ticks_come_when_the_machine_wants_them():
@@ -253,7 +246,7 @@ def test_ticks_come_when_the_machine_wants_them():
 @pytest.mark.parametrize("fails", [0, 2])
 def test_the_tape_is_written_on_a_timer_and_at_the_end(fails):
   """What cannot be written waits for the next flush."""
-  tape, store = Tape(), Store()
+  tape, store = Tape(), MemoryStore()
   tape.fails = fails
   driver = make_driver(
     until={"end"}, tape=tape, store=store, flush_every_s=0.01
@@ -267,7 +260,7 @@ def test_the_tape_is_written_on_a_timer_and_at_the_end(fails):
   driver.background(poll)
   driver.go()
   assert tape.written == ["go", "end"] and tape.flushes >= 2 + fails
-  assert store == {"tape/1": "go", "tape/2": "end"}
+  assert store.objects == {"tape/1": "go", "tape/2": "end"}
 
 
 def test_the_machines_clock_never_runs_backwards():
@@ -361,7 +354,7 @@ def test_only_compute_is_slowed_down(monkeypatch, slowdown, waits):
 # An exchange that is away, refuses, or has lost the run.
 
 
-class Flaky(Store):
+class Flaky(MemoryStore):
   """Fails a number of times, and counts."""
 
   def __init__(self, fails, error=ExchangeError):
@@ -372,14 +365,12 @@ class Flaky(Store):
     self.tries += 1
     if self.tries <= self.fails:
       raise self.error("away")
-    self[key] = value
+    super().put(key, value)
 
 
 def write(what, *, vital):
   try:
     yield Call("put", (what, b""), vital=vital)
-  except ExchangeRefused:
-    raise
   except ExchangeError:
     return Note(f"no {what}")
   return Note(what)
@@ -397,7 +388,7 @@ def test_vital_requests_outlast_an_outage_and_keep_order(no_pauses, caplog):
   driver = make_driver(*works, until={"c"}, store=store)
   with caplog.at_level("INFO", "ddiloco"):
     assert driver.go().seen == ["go", "a", "b", "c"]
-  assert list(store)[:3] == ["a", "b", "c"]
+  assert list(store.objects)[:3] == ["a", "b", "c"]
   said = [record.message for record in caplog.records]
   assert sum("the exchange has been away" in line for line in said) == 1
   assert sum("the exchange is back: put" in line for line in said) == 1
@@ -421,30 +412,23 @@ def test_a_life_that_is_asked_to_stop_leaves_a_store_that_is_away(no_pauses):
 
   driver.background(stop)
   state = driver.go()
-  assert state.done and state.seen == ["go", "stop"] and "a" not in store
+  assert state.done and state.seen == ["go", "stop"]
+  assert "a" not in store.objects
 
 
 @pytest.mark.parametrize("vital", [False, True])
 def test_a_refusal_ends_the_life_whatever_its_job_says(no_pauses, vital):
   store = Flaky(10**9, ExchangeRefused)
 
-  def patient():
-    try:
-      yield Call("put", ("a", b""), vital=vital)
-    except ExchangeError:
-      return Note("trains on")
-
-  work = Work(Lane.ORDERED, patient())
+  work = Work(Lane.ORDERED, write("a", vital=vital))
   driver = make_driver(work, until=(), store=store)
   with pytest.raises(ExchangeRefused, match="away"):
     driver.go()
 
 
 def test_a_run_that_is_gone_ends_the_life_and_no_more_is_written(no_pauses):
-  class Emptied(Store):
-    def __init__(self):
-      super().__init__()
-      self.looks = 0
+  class Emptied(MemoryStore):
+    looks = 0
 
     def get(self, key):
       assert key == keys.commit(0)
@@ -455,11 +439,11 @@ def test_a_run_that_is_gone_ends_the_life_and_no_more_is_written(no_pauses):
   driver = make_driver(until=(), store=store, tape=tape, watches=True)
   with pytest.raises(DamagedRun, match="is missing.*a new --workdir"):
     driver.go()
-  assert store.looks == 3 and store == {} and tape.flushes > 0
+  assert store.looks == 3 and store.objects == {} and tape.flushes > 0
 
 
 def test_a_store_that_is_away_has_not_lost_the_run(no_pauses):
-  class Away(Store):
+  class Away(MemoryStore):
     looks = 0
 
     def get(self, key):

@@ -25,12 +25,6 @@ def proxy():
 
 
 @pytest.fixture
-def hurry(monkeypatch):
-  """Many small waits instead of a few long ones."""
-  monkeypatch.setattr(exchange_lib, "_BACKOFF_MIN_S", 0.004)
-
-
-@pytest.fixture
 def exchange(proxy):
   url = stores.new_s3_url(port=proxy.port)
   return TensorStoreExchange(url, deadline_s=DEADLINE_S)
@@ -102,7 +96,10 @@ def contents(exchange):
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_operations_outlast_what_goes_wrong(hurry, exchange, proxy, fault):
+def test_operations_outlast_what_goes_wrong(
+  monkeypatch, exchange, proxy, fault
+):
+  monkeypatch.setattr(exchange_lib, "_BACKOFF_MIN_S", 0.004)
   for operation, result, after, request in OPERATIONS:
     exchange.put("x", b"old")
     told = proxy.inject(FAULTS[fault], request, times=2)

@@ -5,14 +5,11 @@ import math
 import jax
 import numpy as np
 import pytest
-from flax import nnx
 
 from ddiloco.config import ConfigError
 from ddiloco.lm.corpus import load_corpus
-from ddiloco.lm.params import abstract_decoder
 from ddiloco.lm.program import build
 from ddiloco.lm.scoring import spread
-from ddiloco.lm.tokenizer import vocab_size
 from tests.lm.tiny import run, tiny_config, write_text
 
 
@@ -28,10 +25,7 @@ def test_loss_equals_a_direct_computation(path, tokenizer):
   assert len(windows) == 20
   index = (windows * length)[:, None] + np.arange(length + 1)[None, :]
   tokens = corpus.heldout[:][index].astype(np.int32)
-  size = vocab_size(config.data)
-  graph, _ = abstract_decoder(config.model, size, program.mesh)
-  apply = jax.jit(lambda params, x: nnx.merge(graph, params)(x))
-  logits = np.asarray(apply(state.params, tokens[:, :-1]), np.float64)
+  logits = np.asarray(program.logits(state.params, tokens[:, :-1]), np.float64)
   log_z = np.log(np.exp(logits).sum(-1))
   chosen = np.take_along_axis(logits, tokens[:, 1:, None], -1)[..., 0]
   num_bytes = sum(len(corpus.tokenizer.decode(row[1:])) for row in tokens)

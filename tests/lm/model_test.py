@@ -13,6 +13,7 @@ from ddiloco.config import ConfigError, ModelConfig
 from ddiloco.lm import model as lib
 from ddiloco.lm.params import abstract_decoder, initial_value
 from ddiloco.lm.train_step import make_trainer
+from tests.lm.moe_test import geglu
 from tests.lm.tiny import assert_same, flat, init_params, mesh_of, tiny_config
 
 VOCAB = 257
@@ -98,10 +99,7 @@ def reference_logits(config: ModelConfig, params, tokens: np.ndarray):
     mixed = np.einsum("nqk,knh->qnh", weights, v)
     x = x + np.einsum("qnh,nhd->qd", mixed, w[f"{at}/attention/out"])
     y = norm(x, f"{at}/mlp_norm")
-    gate, up = y @ w[f"{at}/mlp/gate"], y @ w[f"{at}/mlp/up"]
-    cubic = np.sqrt(2 / np.pi) * (gate + 0.044715 * gate**3)
-    gate = 0.5 * gate * (1 + np.tanh(cubic))
-    x = x + (gate * up) @ w[f"{at}/mlp/down"]
+    x = x + geglu(y, *(w[f"{at}/mlp/{n}"] for n in ("gate", "up", "down")))
   logits = norm(x, "final_norm") @ w["embedding"].T
   return config.logit_soft_cap * np.tanh(logits / config.logit_soft_cap)
 

@@ -1,7 +1,5 @@
 """The syncer in shards: who owns which round, and what follows from others'."""
 
-import dataclasses
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -23,8 +21,8 @@ from tests.protocol.scenario import (
 from tests.protocol.schedule_test import SCHEDULES
 
 
-def rules(shards=2, **options):
-  return dataclasses.replace(make_rules(**options), shards=shards)
+def rules(**options):
+  return make_rules(shards=2, **options)
 
 
 def others_commit(syncer, t, **changes):
@@ -72,7 +70,7 @@ def test_offsets_are_dealt_whole_and_in_turn(schedule, shards, t):
 
 @given(SCHEDULES, st.integers(1, 5), st.integers(1, 50))
 def test_an_epoch_names_its_shard(schedule, shards, epoch):
-  sharded = dataclasses.replace(make_rules(), schedule=schedule, shards=shards)
+  sharded = make_rules(schedule=schedule, shards=shards)
   shard = sharded.shard_of(epoch)
   assert sharded.shard_of(epoch + shards) == shard
   owned = sharded.owned(epoch)
@@ -126,7 +124,7 @@ def test_another_chain_ends_the_life():
 
 
 def test_the_end_is_another_shards_commit():
-  syncer = Syncer(dataclasses.replace(rules(), stop_rounds=1))
+  syncer = Syncer(rules(stop_rounds=1))
   assert follow(syncer, 1).stop == machine.COMPLETED
 
 
@@ -170,7 +168,7 @@ def test_a_shard_keeps_the_pace_of_its_own_rounds():
 
 
 def test_the_first_shard_takes_every_snapshot():
-  marked = dataclasses.replace(rules(), snapshot_every=1)
+  marked = rules(snapshot_every=1)
   first, second = (Syncer(marked, epoch=e) for e in (1, 2))
   first.member(3)
   assert follow(first, 1).of(Snapshot) == [Snapshot(1, ((3, 1),))]
@@ -184,7 +182,7 @@ def test_the_first_shard_takes_every_snapshot():
 
 def test_a_life_that_begins_at_a_marker_takes_the_snapshot():
   """The one before may have died of it; a restored run begins with its own."""
-  marked = dataclasses.replace(rules(), snapshot_every=1)
+  marked = rules(snapshot_every=1)
   for epoch, taken in ((2, [1]), (0, [])):
     commit = replace(
       first_commit(marked),

@@ -105,6 +105,9 @@ class _Tape:
     self.records.append(tape.Record(number, now_ns, event, commands))
     return self
 
+  def stop(self, at, reason="completed"):
+    return self.record(at, lt.StopRequested(reason), lt.Stop(reason))
+
   def write(self, segments=1):
     """Writes the tape in so many segments."""
     size = -(-len(self.records) // segments)
@@ -161,9 +164,6 @@ class LearnerTape(_Tape):
 
   def written(self, at, t, attempt=1):
     return self.record(at, lt.AnswerWritten(t, attempt, PART_BYTES))
-
-  def stop(self, at, reason="completed"):
-    return self.record(at, lt.StopRequested(reason), lt.Stop(reason))
 
 
 def encode(t, *fragments, tokens=TOKENS, attempt=1):
@@ -223,9 +223,6 @@ class SyncerTape(_Tape):
     self.merged(at + 0.03, t, refused=refused)
     return self.committed(at + 0.04, t)
 
-  def stop(self, at, reason="completed"):
-    return self.record(at, sy.StopRequested(reason), sy.Stop(reason))
-
 
 def journal(path, *lines):
   """Writes launch.jsonl from (seconds, what, fields)."""
@@ -253,8 +250,7 @@ def killed_run(path, **config):
   l0.seen(4.05, 2, 1).fetched(4.06, 2)
   l0.step(5, apply(2, 0), encode(3, 1, tokens=18)).written(5.01, 3)
   l0.seen(5.05, 3, 1).fetched(5.06, 3)
-  for at in (6, 7, 8, 9):
-    l0.step(at)
+  l0.steps_at(6, 7, 8, 9)
   l0.step(10, apply(3, 1), encode(4, 0, tokens=30)).seen(10.05, 4, 1)
   l0.stop(10.05).write(segments=2)
   l1 = history.learner(1, at=0.5).join(1)

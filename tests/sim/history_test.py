@@ -8,6 +8,7 @@ from ddiloco.config import Config
 from ddiloco.replay import history as history_lib
 from ddiloco.replay.history import BadTape
 from ddiloco.sim.compute import intakes
+from tests.report.summary_test import balanced
 from tests.sim import program, runs
 from tests.sim.small import make_config, warnings
 
@@ -46,11 +47,9 @@ def test_without_arrays_it_leaves_a_history(history, folder):
   assert "Simulated without arrays: nothing was trained." in summary["story"]
   assert warnings(summary) == []
   assert (summary["bytes"], summary["eval"]["loss"]) == (None, None)
-  total = summary["ledger"]["total"]
-  lost = sum(total["lost"].values())
-  assert total["processed"] == total["merged"] + total["pending"] + lost > 0
+  balanced(summary)
   steps = sum(facts["steps"] for facts in summary["learners"].values())
-  assert summary["tokens_processed"] == 12 * steps  # 4 samples of 3 words
+  assert summary["tokens_processed"] == 12 * steps > 0  # 4 samples of 3 words
   assert summary["goodput"] > 0.3 and summary["uptime"] > 0.5
   page = (folder / "report.html").read_text()
   assert "<h2>Timeline" in page and "<h2>Token ledger" in page

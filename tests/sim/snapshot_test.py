@@ -1,7 +1,5 @@
 """Snapshots in virtual time: what they hold, replays and runs from them."""
 
-import dataclasses
-
 import jax
 import jax.numpy as jnp
 import pytest
@@ -24,6 +22,7 @@ from ddiloco.replay.history import BadTape
 from ddiloco.sim import swarm
 from ddiloco.sim.compute import NullCompute, intakes
 from ddiloco.sim.world import World
+from tests.configs import override
 from tests.sim import runs
 from tests.sim.small import MemoryStore, make_config
 
@@ -170,7 +169,7 @@ def test_one_whose_syncer_died_is_none_and_is_cleaned(tmp_path):
     snapshot={"every_rounds": 20, "patience_s": 1.0},
     live={"dead_after_s": 100.0},
   )
-  shorter = with_rounds(config, 30)
+  shorter = override(config.to_dict(), {"stop": {"rounds": 30}})
   store = play(tmp_path / "a", shorter, faults, arrays=False)
   names = store.list(keys.snapshot(20))
   assert names and complete_rounds(names) == []
@@ -178,11 +177,6 @@ def test_one_whose_syncer_died_is_none_and_is_cleaned(tmp_path):
   store = play(tmp_path / "b", config, faults, arrays=False)
   assert complete_rounds(store.list("snapshot/")) == [40]
   assert not store.list(keys.snapshot(20))
-
-
-def with_rounds(config, rounds):
-  stop = dataclasses.replace(config.stop, rounds=rounds)
-  return dataclasses.replace(config, stop=stop)
 
 
 # --- A run that begins with one ---------------------------------------------
@@ -431,7 +425,7 @@ def test_worlds_restored_from_the_swarms_snapshots():
     there = manifest(source, rounds[-1])
     if len({m.learner for m in there.members}) < config.quorum:
       continue
-    config = with_rounds(config, rounds[-1] + 20)
+    config = override(config.to_dict(), {"stop": {"rounds": rounds[-1] + 20}})
     world, _ = go_on(source, rounds[-1], config, NullCompute(config))
     restored += 1
     resumed += sum(
