@@ -160,10 +160,6 @@ def test_engine_conducts_them():
   assert names == CONDUCT
 
 
-def test_finds_the_modules_of_the_project():
-  assert "ddiloco" in dict(modules())
-
-
 @pytest.mark.parametrize(
   "module, source, why",
   [

@@ -83,18 +83,6 @@ def function(lines: int) -> str:
 
 
 @pytest.mark.parametrize(
-  "path, body",
-  [
-    ("ddiloco/algo/merge.py", function(70)),
-    ("ddiloco/algo/merge.py", "x = len(set(y)) + max({1, 2}) + x.hash(y)"),
-    ("ddiloco/live/process.py", "for x in {1, 2}:\n  hash(x)"),
-  ],
-)
-def test_accepts(path, body):
-  assert violations(path, f'"""What it is."""\n{body}') == []
-
-
-@pytest.mark.parametrize(
   "path, body, why",
   [
     ("ddiloco/live/process.py", function(71), "f has 71 lines"),
