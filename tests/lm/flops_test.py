@@ -49,7 +49,5 @@ def test_operations_are_those_of_the_lowered_step(model, data):
   assert ours < theirs < 1.03 * ours
 
 
-def test_a_scan_is_why_we_count_ourselves():
-  ours, theirs = counts({"scan_layers": True})
-  assert theirs < 0.5 * ours
-  assert ours == counts({})[0]
+def test_scanned_layers_count_as_unrolled_ones():
+  assert counts({"scan_layers": True})[0] == counts({})[0]

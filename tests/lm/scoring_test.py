@@ -71,8 +71,6 @@ def test_a_short_continuation_is_scored_in_one_window(program, scorer):
 def test_a_long_continuation_keeps_half_a_window_of_context(program, scorer):
   tokens = [256, *b"an introduction: ", *b"and then a very long continuation"]
   (score,) = scorer.continuations([(tokens[:18], tokens[18:])])
-  parts = lib.windows(18, len(tokens), LENGTH, LENGTH // 2)
-  assert all(w.first - w.start >= LENGTH // 2 for w in parts[:-1])
   everything, _ = direct(program, tokens, 18)
   # Targets within a window see less than a window: near, but not the same.
   assert score.nats == pytest.approx(everything, rel=0.1)

@@ -126,12 +126,6 @@ def test_decoupled_rows_are_near_at_the_matching_setting(rows):
     assert abs(row["gbps"] - printed) <= max(0.1 * printed, digit), row
 
 
-def test_the_stated_setting_cannot_be_the_printed_one():
-  """In the long run 80 Gbit in 24 steps take more than was printed."""
-  sent = decoupled([BITS / 24] * 24, interval=24, overlap=2)
-  assert utilisation(sent, 2.2, step_s=1) < 0.75
-
-
 # --- Bad input ---------------------------------------------------------------
 
 

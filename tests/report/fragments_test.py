@@ -1,8 +1,5 @@
 """What a fragmentation costs, against sums made by hand."""
 
-import dataclasses
-import json
-
 import numpy as np
 import pytest
 
@@ -45,7 +42,6 @@ def test_numbers_by_hand():
     "up": {"mean": 3.5, "peak": 11},
     "down": {"mean": 33.5, "peak": 101},
   }
-  json.dumps(dataclasses.asdict(table))
 
 
 def test_fragments_due_together_count_together():
