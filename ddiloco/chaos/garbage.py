@@ -28,7 +28,6 @@ from ddiloco.chaos.stage import (
   TooLate,
 )
 from ddiloco.live.children import Child
-from ddiloco.live.monitor import decode
 from ddiloco.live.workdir import checkpoints_of
 from ddiloco.protocol import keys, tape, wire
 from ddiloco.protocol.keys import AnswerId
@@ -193,7 +192,7 @@ def heartbeat(stage: Stage, job: Job) -> Steps:
   key = keys.member(child.learner, member.incarnation)
 
   def healed() -> Member | None:
-    found = decode(Member, stage.get(key))
+    found = stage.read(Member, key)
     return found if found and found.beat > member.beat else None
 
   yield from _garble_until(stage, job, key, Member, healed)
@@ -205,7 +204,7 @@ def lease(stage: Stage, job: Job) -> Steps:
   stage.release(job)  # it may die before it has healed it
   key = keys.lease(stage.merging().get(child.name, 0))
   yield from _garble_until(
-    stage, job, key, Lease, lambda: decode(Lease, stage.get(key))
+    stage, job, key, Lease, lambda: stage.read(Lease, key)
   )
 
 
@@ -215,7 +214,7 @@ def _garble_until(
   """Proved by what a reader finds, and that it is healed."""
   for _ in range(_TRIES):
     if _garble(stage, job, key) is not None:
-      if decode(kind, stage.get(key)) is None:  # else it was healed already
+      if stage.read(kind, key) is None:  # else it was healed already
         yield from stage.until("new beat", healed, BACK_S)
         job.took_effect = True
         return

@@ -9,7 +9,6 @@ from ddiloco.chaos.kinds import PERFORM, Plan
 from ddiloco.chaos.stage import Job, Stage
 from ddiloco.live.children import Child
 from ddiloco.live.faults import Runner
-from ddiloco.live.monitor import decode
 from ddiloco.protocol import keys
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.schedule import make_schedule
@@ -155,7 +154,7 @@ class ChaosRunner(Runner):
       t = self._schedule.next_round(max(commits)) if commits else 0
       if t > view.round or view.commit is None:
         return
-      commit = decode(Commit, self.stage.get(keys.commit(t)))
+      commit = self.stage.read(Commit, keys.commit(t))
       if commit is None:
         return
       commits[t] = commit

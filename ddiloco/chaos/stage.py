@@ -16,11 +16,11 @@ from typing import Any
 
 from ddiloco.chaos.proxy import Proxy
 from ddiloco.config import Config
-from ddiloco.engine.ports import Exchange, ExchangeError, ExchangeRefused
+from ddiloco.engine.ports import Exchange, ExchangeError, ExchangeRefused, Item
+from ddiloco.engine.records import read_record
 from ddiloco.live import faults
 from ddiloco.live.children import Child, is_stopped
 from ddiloco.live.faults import Steps, TooLate
-from ddiloco.live.monitor import decode
 from ddiloco.live.supervisor import Supervisor
 from ddiloco.protocol import keys
 from ddiloco.protocol.messages import Commit, Lease, Member
@@ -238,13 +238,20 @@ class Stage:
 
   def get(self, key: str) -> bytes | None:
     """An object's bytes; None too if the store does not say."""
+    item = self._item(key)
+    return item and item.value
+
+  def read(self, kind: type, key: str) -> Any:
+    """An object's record; None too if it is garbage."""
+    return read_record(kind, self._item(key))
+
+  def _item(self, key: str) -> Item | None:
     try:
-      item = self.store.get(key)
+      return self.store.get(key)
     except ExchangeRefused:
       raise
     except ExchangeError:
       return None
-    return item and item.value
 
   def names(self, prefix: str) -> list[str]:
     """The keys that start so; none if the store does not say."""
@@ -257,10 +264,10 @@ class Stage:
     """What a process shows of itself in the exchange, read anew."""
     if child.learner is None:
       shards = range(self.config.syncer.shards)
-      found = [decode(Lease, self.get(keys.lease(s))) for s in shards]
+      found = [self.read(Lease, keys.lease(s)) for s in shards]
     elif known := self.session.view.members.get(child.learner):
       key = keys.member(child.learner, known.incarnation)
-      found = [decode(Member, self.get(key))]
+      found = [self.read(Member, key)]
     else:
       found = []
     pid = child.process.pid if child.running else None

@@ -5,7 +5,6 @@ ones that its island needs.
 """
 
 import functools
-import importlib.metadata
 import os
 import pathlib
 import platform
@@ -35,6 +34,7 @@ from ddiloco.engine.peaks import least_sample_ns
 from ddiloco.engine.placing import place_params
 from ddiloco.engine.startup import check_genesis
 from ddiloco.engine.syncer_arrays import SyncerArrays
+from ddiloco.engine.version import library_version
 from ddiloco.protocol import wire
 from ddiloco.protocol.messages import Genesis
 from ddiloco.protocol.snapshots import LearnerSnapshot
@@ -59,15 +59,8 @@ def facts() -> dict[str, Any]:
     "processes": jax.process_count(),
     "threads": int(os.environ.get("PJRT_NPROC", 0)),
     "cpu_features": _cpu_features(),
-    "libraries": tuple((name, _version(name)) for name in _LIBRARIES),
+    "libraries": tuple((name, library_version(name)) for name in _LIBRARIES),
   }
-
-
-def _version(name: str) -> str:
-  try:
-    return importlib.metadata.version(name)
-  except importlib.metadata.PackageNotFoundError:
-    return "absent"
 
 
 def _cpu_features() -> str:

@@ -2,6 +2,7 @@
 
 import functools
 import hashlib
+import importlib.metadata
 import pathlib
 
 import ddiloco
@@ -16,3 +17,11 @@ def code_version() -> str:
     digest.update(path.relative_to(root).as_posix().encode())
     digest.update(path.read_bytes())
   return f"{ddiloco.__version__}+{digest.hexdigest()[:12]}"
+
+
+def library_version(name: str) -> str:
+  """The version of an installed package, or "absent"."""
+  try:
+    return importlib.metadata.version(name)
+  except importlib.metadata.PackageNotFoundError:
+    return "absent"

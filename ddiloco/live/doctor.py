@@ -1,7 +1,6 @@
 """Whether this machine can take part in a run: one finding for each thing."""
 
 import email.utils
-import importlib.metadata
 import os
 import pathlib
 import shutil
@@ -14,7 +13,7 @@ from typing import NamedTuple
 
 from ddiloco.engine.ports import ExchangeError
 from ddiloco.engine.sealing import SealedExchange
-from ddiloco.engine.version import code_version
+from ddiloco.engine.version import code_version, library_version
 from ddiloco.live import accelerators, store_check, workdir
 from ddiloco.report.formats import duration, size
 from ddiloco.report.tapes import TapeReader, find_lives
@@ -115,7 +114,7 @@ def _versions(exchange: SealedExchange) -> Finding:
     if header.code_version != code_version():
       differences.append(f"{header.actor} has ddiloco {header.code_version}")
     for name, version in header.libraries:
-      if version not in ("absent", _version(name)):
+      if version not in ("absent", library_version(name)):
         differences.append(f"{header.actor} has {name} {version}")
   if not newest:
     return Finding("versions", True, "nobody has joined yet to compare with")
@@ -123,10 +122,3 @@ def _versions(exchange: SealedExchange) -> Finding:
     text = f"{'; '.join(differences)}. Install the same on all machines"
     return Finding("versions", False, text)
   return Finding("versions", True, "the same as everybody's in this run")
-
-
-def _version(name: str) -> str:
-  try:
-    return importlib.metadata.version(name)
-  except importlib.metadata.PackageNotFoundError:
-    return "absent"

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from ddiloco.config import Config, LiveConfig
 from ddiloco.engine.ports import Exchange, ExchangeError, ExchangeRefused
+from ddiloco.engine.records import read_record
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol.messages import Commit, Lease, Member
 from ddiloco.protocol.retention import SWEPT
@@ -176,13 +177,4 @@ class Monitor:
         self.view.beat_s[learner] = time.monotonic()
 
   def _read(self, kind: type, key: str) -> Any:
-    item = self._exchange.get(key)
-    return decode(kind, item and item.value)
-
-
-def decode(kind: type, data: bytes | None) -> Any:
-  """A record; None if there is none. Garbage, which is rewritten, is none."""
-  try:
-    return None if data is None else messages.decode(kind, data)
-  except wire.WireError:
-    return None
+    return read_record(kind, self._exchange.get(key))
