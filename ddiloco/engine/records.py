@@ -72,10 +72,15 @@ def read_ahead(t: int, count: int, schedule: Schedule) -> Job:
   return dict(zip(rounds, there, strict=False))
 
 
+def list_lives() -> Job:
+  """The newest life of every learner that ever joined, by learner."""
+  return keys.newest_lives((yield Call("list", (keys.MEMBERS,))))
+
+
 def read_members(run_id: str) -> Job:
   """The newest record of every learner that ever joined a run."""
   found = []
-  lives = keys.newest_lives((yield Call("list", (keys.MEMBERS,))))
+  lives = yield from list_lives()
   for life in lives.items():
     item = yield Call("get", (keys.member(*life),))
     member = read_record(messages.Member, item)

@@ -191,7 +191,7 @@ def resume(place: Place, learner: int, newest: Newest) -> Job:
   if origin is None:
     return None
   why = ""
-  lives = keys.newest_lives((yield Call("list", (keys.MEMBERS,))))
+  lives = yield from records.list_lives()
   try:
     manifest = yield from snapshots.read_manifest(keys.ORIGIN)
     recorded = {

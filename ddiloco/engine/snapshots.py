@@ -31,7 +31,7 @@ def gather(commit: Commit, lives: Iterable[Life], patience_ns: int) -> Job:
       if header and _is_of(header, commit, life):
         missing.remove(life)
         found.append(header)
-    newest = keys.newest_lives((yield Call("list", (keys.MEMBERS,))))
+    newest = yield from records.list_lives()
     missing = [life for life in missing if newest.get(life[0]) == life[1]]
     if not missing or now_ns - begun_ns > patience_ns:
       break

@@ -44,8 +44,7 @@ def find_newest(schedule: Schedule) -> Job:
   if commit.genesis is None:
     raise DamagedRun("commit 0 says nothing about its run: not a ddiloco run")
   newest = Newest(commit, digest, commit.genesis)
-  listed = yield Call("list", (keys.COMMITS,))
-  t = max(filter(None, map(keys.commit_round, listed)), default=0)
+  t = keys.newest_round((yield Call("list", (keys.COMMITS,))))
   if t:
     # None: the listing is stale; the walk finds the rest.
     newest = (yield from commit_at(t, newest)) or newest
@@ -176,7 +175,7 @@ def claim_member(
   run_id: str, learner: int, nonce: str, host: str, pid: int
 ) -> Job:
   """Claims the next life of a learner, which knows how far the last one was."""
-  lives = keys.newest_lives((yield Call("list", (keys.MEMBERS,))))
+  lives = yield from records.list_lives()
   n, before = lives.get(learner, 0), None
   if n:
     before = yield Call("get", (keys.member(learner, n),))

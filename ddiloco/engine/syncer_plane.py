@@ -320,7 +320,7 @@ class SyncerPlane:
 
   def list_members(self) -> Job:
     """The newest life of every learner that ever joined."""
-    lives = keys.newest_lives((yield Call("list", (keys.MEMBERS,))))
+    lives = yield from records.list_lives()
     return tuple(lives.items())
 
   def poll_member(self, learner: int, incarnation: int) -> Job:

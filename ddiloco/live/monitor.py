@@ -145,8 +145,7 @@ class Monitor:
     idle_s = time.monotonic() - max(view.commit_s, self._listed_s)
     if first or idle_s > _LIST_AFTER_S:  # the next ones may be swept long since
       self._listed_s = time.monotonic()
-      listed = map(keys.commit_round, self._exchange.list(keys.COMMITS))
-      newest = max(filter(None, listed), default=0)
+      newest = keys.newest_round(self._exchange.list(keys.COMMITS))
       if newest > view.round:
         self._see(keys.commit(newest))
 

@@ -47,6 +47,11 @@ def commit_round(key: str) -> int | None:
   return int(match[1]) if match else None
 
 
+def newest_round(names: Iterable[str]) -> int:
+  """The highest round that commits' keys name; 0 if they name none."""
+  return max(filter(None, map(commit_round, names)), default=0)
+
+
 def answers(t: int) -> str:
   """The prefix of every answer to round t."""
   return f"{ANSWERS}{t:09d}."

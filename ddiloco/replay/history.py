@@ -105,8 +105,7 @@ def load(exchange: Exchange, since: int | None = None) -> History:
   of them saw is on the tapes that are read after it.
   """
   first = read_first(exchange, "this exchange")
-  listed = exchange.list(keys.COMMITS)
-  newest = _commit(exchange, max(keys.commit_round(x) or 0 for x in listed))
+  newest = _commit(exchange, keys.newest_round(exchange.list(keys.COMMITS)))
   genesis = first.genesis
   started = _parsed(genesis.config, "the run")
   base = None

@@ -104,8 +104,7 @@ class World:
     """Takes a restored run's exchange as its own; nobody may be there yet."""
     for key, value in objects.items():
       self.exchange.put(key, value)
-    newest = max(filter(None, map(keys.commit_round, objects)))
-    data = objects[keys.commit(newest)]
+    data = objects[keys.commit(keys.newest_round(objects))]
     commit = messages.decode(Commit, data)
     self.rules = self.audit.rules = dataclasses.replace(
       self.rules, run_id=commit.run_id
