@@ -141,7 +141,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
     for name, value in headers:
       if name.lower() not in ("content-length", "connection"):
         self.send_header(name, value)
-    length = dict((k.lower(), v) for k, v in headers).get("content-length")
+    length = {k.lower(): v for k, v in headers}.get("content-length")
     if self.command != "HEAD" or length is None:
       length = str(len(body))
     self.send_header("Content-Length", length)

@@ -83,18 +83,17 @@ class TapeWriter:
     store is far, flushes would queue up behind each other.
     """
     if needed is not None and needed <= self._written:
-      return None
+      return
     if self._unwritten is not None:
       yield from self._write(vital)
     records = [self._records.popleft() for _ in range(len(self._records))]
     if not records:
-      return None
+      return
     where = self._actor, self._incarnation, self._segment
     segment = tape.Segment(*where, self._header, tuple(records))
     self._unwritten = tape.encode_segment(segment)
     self._header = None
     yield from self._write(vital)
-    return None
 
   def _write(self, vital: bool) -> Job:
     key = keys.tape(self._actor, self._incarnation, self._segment)

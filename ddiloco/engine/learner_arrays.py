@@ -234,7 +234,7 @@ class LearnerArrays:
         params = blend(self._pieces.take(p, leaves), params)
       t, answered = self._counted.pop(p, (None, None))
       if t == command.round:
-        add = _progress_adder(self._pieces.shardings[p])
+        add = _progress_adder(self.shardings(p))
         params = add(params, self._pieces.take(p, leaves), answered)
       self._pieces.put(p, leaves, params)
     for round_, p in list(self._fetched):
@@ -308,7 +308,7 @@ class LearnerArrays:
     """Goes on as if the own outer gradients were the merged ones."""
     for p in due:
       own = self._pieces.take(p, leaves)
-      step = _eager_step(self._outer, self._pieces.shardings[p])
+      step = _eager_step(self._outer, self.shardings(p))
       stepped = step(self._anchors[p], own, np.int32(t))
       self._pieces.put(p, leaves, stepped)
     self._take(leaves)

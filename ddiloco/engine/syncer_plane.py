@@ -164,8 +164,7 @@ class SyncerPlane:
       parts.append(item.value)
     for part, ref in zip(parts, header.parts, strict=True):
       if records.part_ref(part) != ref:
-        size = len(part) != ref.bytes
-        reason = Refusal.SIZE if size else Refusal.CHECKSUM
+        reason = Refusal.SIZE if len(part) != ref.bytes else Refusal.CHECKSUM
         return AnswerChecked(key, reason, ())
     due = [item.fragment for item in header.contributions]
     norms = self.arrays.inspect(key, due, b"".join(parts))

@@ -201,7 +201,10 @@ class Island:
     self.arrays: dict[int, Link] = {}  # what goes beside it, by process
     self._lines: dict[int, SimpleQueue[Line]] = {}  # what has come, by sender
     self._hosts: dict[int, str] = {}
-    self._meet() if self.leads else self._find()
+    if self.leads:
+      self._meet()
+    else:
+      self._find()
 
   # --- Meeting ----------------------------------------------------------------
 
@@ -214,11 +217,10 @@ class Island:
         link = self._accept(server)
         try:
           told, (process, host), _ = link.receive()
-          known = hmac.compare_digest(told.encode(), secret.encode())
+          if not hmac.compare_digest(told.encode(), secret.encode()):
+            continue  # a stranger
         except (OSError, ValueError):
-          known = False
-        if not known:
-          continue  # a stranger
+          continue  # a stranger too
         # Of each, the script's link comes first.
         known = self.arrays if process in self._script else self._script
         known[process], self._hosts[process] = link, host

@@ -52,7 +52,7 @@ class Supervisor:
     Processes are started here, or on the nodes of a `cluster.Cluster`. Raises
     `ConfigError` where learners need other accelerators than are there.
     """
-    self.config, self.workdir = config, workdir
+    self.config = config
     self.journal = Journal(workdir)
     self._warm = Warm(
       "launch.common", "ddiloco.live.roles", "ddiloco.lm.program"

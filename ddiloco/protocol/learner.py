@@ -240,8 +240,7 @@ def _boundary(state: LearnerState, turn: Turn) -> LearnerState:
   every = rules.checkpoint_every_steps
   if every and state.step % every == 0:
     _checkpoint(state, turn)
-  batch = rules.shares, rules.global_batch
-  share = samples(*batch, state.learner, state.seen)
+  share = samples(rules.shares, rules.global_batch, state.learner, state.seen)
   turn.out.append(
     Step(
       step=state.step + 1,

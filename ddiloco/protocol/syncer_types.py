@@ -100,11 +100,8 @@ class SyncerState(Frozen):
 
   def step_ns(self, now_ns: int, rules: Rules) -> int:
     """xi_step: the fastest live learner's step time; 0 if unknown."""
-    least_ns = 0
-    for view in self.live_views(now_ns, rules):
-      if 0 < view.step_ns < least_ns or not least_ns:
-        least_ns = view.step_ns
-    return least_ns
+    views = self.live_views(now_ns, rules)
+    return min([view.step_ns for view in views if view.step_ns], default=0)
 
   def round_view(self, t: int) -> RoundView | None:
     """The uncommitted round t, if it has an answer."""
@@ -122,10 +119,8 @@ class SyncerState(Frozen):
 
   def change_round(self, t: int, **changes: Any) -> "SyncerState":
     """The state with one round changed, or begun."""
-    i, known = (
-      bisect.bisect_left(self.rounds, t, key=_round),
-      self.round_view(t),
-    )
+    i = bisect.bisect_left(self.rounds, t, key=_round)
+    known = self.round_view(t)
     changed = replace(known or RoundView(t), **changes)
     after = self.rounds[i + 1 if known else i :]
     return replace(self, rounds=(*self.rounds[:i], changed, *after))

@@ -139,16 +139,16 @@ class FaultRunner:
 
   def _slow(self, item: Outcome, who: str) -> Steps:
     world = self._world
-    before = world.slowed.get(who, 0)
+    before = world.slowed[who]
     world.slow_permille[who] = item.fault.factor_permille
     yield
     world.slow_permille.pop(who, None)
-    self._prove(item, "slow_steps", world.slowed.get(who, 0) - before)
+    self._prove(item, "slow_steps", world.slowed[who] - before)
 
   def _shrink(self, item: Outcome, who: str) -> Steps:
     world = self._world
     slices = world.config.elastic.slices
-    if world.lost_slices.get(who, 0) == slices:
+    if world.lost_slices[who] == slices:
       item.evidence["why"] = "there was no slice left to lose"
       return
     world.resize(who, 1)

@@ -76,13 +76,13 @@ class World:
     self.events = 0
     self.stopped: dict[str, str] = {}  # who is not to come back, and why
     self.slow_permille: dict[str, int] = {}
-    self.slowed: dict[str, int] = {}  # steps that this has hit
-    self.lost_slices: dict[str, int] = {}
+    self.slowed = collections.Counter()  # steps that this has hit
+    self.lost_slices = collections.Counter()  # by learner
     self.on_event: Callable[[Process, Any], None] = lambda p, event: None
     self.on_start: Callable[[Process], None] = lambda p: None
     self.on_end: Callable[[Process, str], None] = lambda p, reason: None
     self._logs = logs
-    self._lives: dict[str, int] = {}
+    self._lives = collections.Counter()  # how many each has had
     self._clocks: dict[str, Clock] = {}
     self._pids = itertools.count(1)
     self._recent: dict[str, collections.deque] = collections.defaultdict(
@@ -177,10 +177,10 @@ class World:
     if before is not None and before.alive:
       return
     self.stopped.pop(name, None)
-    life = self._lives[name] = self._lives.get(name, 0) + 1
-    process = self._make(name, f"{name}/{life}")
+    self._lives[name] += 1
+    process = self._make(name, f"{name}/{self._lives[name]}")
     self.processes[name] = process
-    if self.lost_slices.get(name, 0) == self.config.elastic.slices:
+    if self.lost_slices[name] == self.config.elastic.slices:
       process.pause()  # until it has a slice to start on
     self.on_start(process)
     start_ns = spread(process.rng, self._ns("start_s"), 0.5)
@@ -199,7 +199,7 @@ class World:
     It stands still for as long as that takes, and while it has none.
     """
     elastic, process = self.config.elastic, self.processes[name]
-    before = self.lost_slices.get(name, 0)
+    before = self.lost_slices[name]
     after = self.lost_slices[name] = before + lost
     if not process.alive:
       return  # the next life counts its slices
@@ -214,7 +214,7 @@ class World:
 
   def _samples(self, learner: Process) -> int:
     """Per inner step, with the slices that are left; 0: with all."""
-    lost = self.lost_slices.get(learner.who, 0)
+    lost = self.lost_slices[learner.who]
     if not lost:
       return 0
     slices = self.config.elastic.slices
@@ -304,7 +304,7 @@ class World:
     if rng.random() < sim.spell_chance:
       step_ns = round(step_ns * sim.spell_factor)
     if name in self.slow_permille:
-      self.slowed[name] = self.slowed.get(name, 0) + 1
+      self.slowed[name] += 1
       step_ns = step_ns * self.slow_permille[name] // 1000
     return step_ns
 
