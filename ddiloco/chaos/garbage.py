@@ -165,7 +165,7 @@ def _fetch_failed(stage: Stage, t: int) -> str | None:
   """The tape of a learner that could not fetch round t for its bytes."""
   newest: dict[str, str] = {}
   for name in stage.names(keys.TAPES):
-    if not name.startswith(f"{keys.TAPES}{tape.SYNCER}"):
+    if not name.startswith(keys.SYNCER_TAPES):
       newest[name.rpartition("/")[0]] = name
   for name in newest.values():
     try:

@@ -26,6 +26,7 @@ from ddiloco.chaos.stage import (
 )
 from ddiloco.live import faults
 from ddiloco.live.children import Child
+from ddiloco.live.stores import LOCK_SUFFIX
 from ddiloco.live.workdir import RESOLVED, checkpoints_of
 from ddiloco.protocol import keys
 from ddiloco.protocol.faults import KINDS
@@ -33,7 +34,6 @@ from ddiloco.types import Exit
 
 EVALUATOR = "evaluator"
 ROLES = {"learner": (LEARNER,), "syncer": (SYNCER, STANDBY)}  # of an actor
-_LOCK = ".__lock"  # of the file an object is written to before it is named
 _TRIES = 4
 _WAY = "the way to the exchange"
 
@@ -202,8 +202,8 @@ def open_for_writing(stage: Stage, child: Child) -> str | None:
     for entry in entries:
       with contextlib.suppress(OSError):
         path = os.readlink(entry.path)
-        if path.startswith(folder) and path.endswith(_LOCK):
-          return path[len(folder) + 1 : -len(_LOCK)]
+        if path.startswith(folder) and path.endswith(LOCK_SUFFIX):
+          return path[len(folder) + 1 : -len(LOCK_SUFFIX)]
   return None
 
 

@@ -30,7 +30,7 @@ FORMS = (
 )
 LOCK_TIMEOUT_S = 2.0  # then a lock of `lockfile` is looked at ...
 LOCK_STALE_S = 10.0  # ... and broken, if nothing has changed for so long
-_LOCK = ".__lock"
+LOCK_SUFFIX = ".__lock"  # of an object's file while it is being written
 
 _OPTIONS = ("endpoint", "region")
 _NO_SECRETS = (
@@ -235,7 +235,7 @@ class Locks:
 
   def break_if_stale(self, key: str) -> None:
     """Removes a lock that has not changed for long, by our own clock."""
-    path = os.path.join(self._directory, key) + _LOCK
+    path = os.path.join(self._directory, key) + LOCK_SUFFIX
     try:
       found = os.stat(path)
     except OSError:
@@ -248,7 +248,7 @@ class Locks:
     elif time.monotonic() - since_s >= LOCK_STALE_S:
       del self._seen[path]
       # Set aside first: of several that break it, one succeeds.
-      aside = f"{path}.{uuid.uuid4().hex}{_LOCK}"
+      aside = f"{path}.{uuid.uuid4().hex}{LOCK_SUFFIX}"
       with contextlib.suppress(OSError):
         os.rename(path, aside)
         os.unlink(aside)

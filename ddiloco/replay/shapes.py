@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from ddiloco.live import compiled
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.replay import script as script_lib
@@ -23,7 +24,6 @@ from ddiloco.replay.script import Script
 
 _POLL_S = 0.01
 _DEVICES = re.compile(r"--xla_force_host_platform_device_count=\d+")
-_COMPILED = "JAX_COMPILATION_CACHE_DIR"
 _THREADS = re.compile(r"threads-\d+$")
 _ELSEWHERE = {  # by the processes of a life's header, above 2 as 2
   0: "a loop of its own (ddiloco.join)",
@@ -41,9 +41,9 @@ def set_environment(shape: Shape) -> None:
   os.environ.pop("PJRT_NPROC", None)
   if shape.threads:
     os.environ["PJRT_NPROC"] = str(shape.threads)
-  if _COMPILED in os.environ:  # which differ by threads
-    folder = _THREADS.sub(f"threads-{shape.threads}", os.environ[_COMPILED])
-    os.environ[_COMPILED] = folder
+  if folder := os.environ.get(compiled.FOLDER):  # programs differ by threads
+    threads = f"threads-{shape.threads}"
+    os.environ[compiled.FOLDER] = _THREADS.sub(threads, folder)
 
 
 def replay(

@@ -16,7 +16,7 @@ from ddiloco.engine.records import part_ref
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol.faults import Fault, absent_at_first
 from ddiloco.protocol.messages import AnswerHeader
-from ddiloco.sim.world import RESTART_NS, RIVAL, SYNCER, World
+from ddiloco.sim.world import RESTART_NS, RIVAL, STOPPED, SYNCER, World
 from ddiloco.types import MILLISECOND_NS, Anchor
 
 _AGAIN_NS = 50 * MILLISECOND_NS  # until looking for the actor again
@@ -158,7 +158,7 @@ class FaultRunner:
     world.resize(who, -1)
 
   def _stop(self, item: Outcome, who: str) -> None:
-    self._world.processes[who].stop("stopped")
+    self._world.processes[who].stop(STOPPED)
     item.took_effect = True
 
   def _start(self, item: Outcome, who: str) -> None:

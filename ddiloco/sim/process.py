@@ -29,7 +29,7 @@ from ddiloco.engine.ports import (
   Together,
 )
 from ddiloco.protocol import tape
-from ddiloco.protocol.rules import StopRequested, Tick
+from ddiloco.protocol.rules import COMPLETED, StopRequested, Tick
 from ddiloco.sim.clock import Clock
 
 
@@ -90,7 +90,7 @@ class Process:
 
   def _begun(self, _: Any) -> None:
     if self.actor is None:
-      self.end("completed")  # there was nothing left to enter
+      self.end(COMPLETED)  # there was nothing left to enter
     else:
       self._flush_later()
 

@@ -16,11 +16,13 @@ from ddiloco.engine.telemetry import (
 )
 from ddiloco.protocol import keys
 from ddiloco.protocol.faults import to_json
+from ddiloco.protocol.learner import SUPERSEDED
+from ddiloco.protocol.rules import COMPLETED
 from ddiloco.report.workdir import EVALUATIONS, JOURNAL, append_line, plain
 from ddiloco.sim.clock import EPOCH_NS
 from ddiloco.sim.faults import Outcome
 from ddiloco.sim.process import Process
-from ddiloco.sim.world import KILLED, World
+from ddiloco.sim.world import KILLED, STOPPED, World
 from ddiloco.types import Exit
 
 
@@ -152,7 +154,7 @@ def _role(process: Process) -> str:
 def _exit_code(reason: str) -> int:
   if reason == KILLED:
     return -signal.SIGKILL
-  if reason.startswith("superseded"):
+  if reason.startswith(SUPERSEDED):
     return Exit.SUPERSEDED
-  codes = {"completed": Exit.OK, "stopped": Exit.STOPPED}
+  codes = {COMPLETED: Exit.OK, STOPPED: Exit.STOPPED}
   return codes.get(reason, Exit.FAILED)

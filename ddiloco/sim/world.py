@@ -25,7 +25,7 @@ from ddiloco.protocol import syncer as syncer_machine
 from ddiloco.protocol.invariants import InvariantError
 from ddiloco.protocol.learner_options import Resized
 from ddiloco.protocol.messages import Commit, Lease
-from ddiloco.protocol.rules import Rules, make_rules
+from ddiloco.protocol.rules import COMPLETED, Rules, make_rules
 from ddiloco.sim.audit import Audit
 from ddiloco.sim.clock import EPOCH_NS, Clock, Heap, spread, stream
 from ddiloco.sim.exchange import Link, SimExchange, Weather
@@ -35,7 +35,7 @@ from ddiloco.types import SECOND_NS
 LEARNER = "learner"
 SYNCER = "syncer"
 RIVAL = "rival"  # a second syncer; it does not come back
-KILLED = "killed"
+KILLED, STOPPED = "killed", "stopped"  # reasons why a life ends
 RESTART_NS = SECOND_NS  # from a death to the next start, unless told
 _TOLD_EVENTS = 8  # the last ones of every life
 _TOLD_LETTERS = 400  # of one of them
@@ -227,7 +227,7 @@ class World:
     if isinstance(process.failure, DamagedRun) and not starting_syncer:
       # One that starts may have read what is not current any more.
       raise InvariantError(f"{process.name} finds damage: {process.failure}")
-    left = reason in ("completed", "stopped") or process.role == RIVAL
+    left = reason in (COMPLETED, STOPPED) or process.role == RIVAL
     self._go_on_without(process, reason, None if left else RESTART_NS)
 
   def _go_on_without(
