@@ -63,8 +63,8 @@ def check(
     commits = script.redecide(history)
   except ConfigError as error:
     return Found(history, [], [{"what": f"tapes: {error}"}])
-  except Differs as found:
-    record = found.args[0]
+  except Differs as difference:
+    record = difference.args[0]
     who = f"{record['actor']}, life {record['life']}"
     what = f"record {record['index']} is decided differently now"
     return Found(history, [], [{"what": what, "who": who}])

@@ -95,10 +95,10 @@ def _garble_answer(
     before = set(stage.names(keys.ANSWERS))
 
     def fresh() -> str | None:
-      found = [n for n in stage.names(keys.ANSWERS) if n not in before]
-      headers = (n for n in found if n.endswith(".header"))
-      own = (n for n in headers if stage.owns(child, keys.answer_round(n)))
-      return next(own, None)
+      new = [n for n in stage.names(keys.ANSWERS) if n not in before]
+      headers = (n for n in new if n.endswith(".header"))
+      owned = (n for n in headers if stage.owns(child, keys.answer_round(n)))
+      return next(owned, None)
 
     try:
       header = yield from stage.until("answer", fresh, held_s)
@@ -108,12 +108,12 @@ def _garble_answer(
       return False
   finally:
     child.send(signal.SIGCONT)
-  found = keys.answer_of_header(header)
+  answer_id = keys.answer_of_header(header)
   commit = yield from stage.until(
-    "commit after it", lambda: stage.commits.get(found.round), BACK_S
+    "commit after it", lambda: stage.commits.get(answer_id.round), BACK_S
   )
   for item in commit.refused:
-    if AnswerId.of(commit.round, item) == found:
+    if AnswerId.of(commit.round, item) == answer_id:
       job.evidence["refused"] = str(item.reason)
       return True
   return False
@@ -134,8 +134,8 @@ def state(stage: Stage, job: Job) -> Steps:
     try:
       for name in stage.names(f"{keys.STATES}{t:09d}."):
         if keys.state_parts(name)[2] != "outer":
-          if (found := _garble(stage, job, name)) is not None:
-            kept[name] = found
+          if (change := _garble(stage, job, name)) is not None:
+            kept[name] = change
     finally:
       child.send(signal.SIGCONT)
     _excuse_syncers(stage)
@@ -192,8 +192,8 @@ def heartbeat(stage: Stage, job: Job) -> Steps:
   key = keys.member(child.learner, member.incarnation)
 
   def healed() -> Member | None:
-    found = stage.read(Member, key)
-    return found if found and found.beat > member.beat else None
+    record = stage.read(Member, key)
+    return record if record and record.beat > member.beat else None
 
   yield from _garble_until(stage, job, key, Member, healed)
 
@@ -278,12 +278,12 @@ def _garble_transfer(stage: Stage, job: Job, child: Child) -> Iterator[None]:
     yield from stage.until("gift", lambda: stage.get(header), BACK_S / 4)
     in_arrays = job.rng.random() < 0.5
     part = keys.transfer_part(*ends, 0)
-    found = _garble(stage, job, part if in_arrays else header)
+    change = _garble(stage, job, part if in_arrays else header)
   except TooLate:
-    found = None  # its donor has died, perhaps
+    change = None  # its donor has died, perhaps
   finally:
     child.send(signal.SIGCONT)
-  if found is None:
+  if change is None:
     return False
   words = f"no state from learner {ends[0]}: "
   yield from stage.until("word of it", lambda: words in said(), BACK_S)

@@ -155,14 +155,14 @@ def verdict(
 ) -> dict[str, Any]:
   """Checks what a session has left; all plain JSON values."""
   stage, workdir = runner.stage, runner.stage.workdir
-  found = check_lib.check(
+  checked = check_lib.check(
     exchange,
     runner.seen,
     cache_dir=str(workdir / "cache"),
     prepare=prepare,
     say=stage.session.say,
   )
-  violations = [*runner.ended, *found.violations]
+  violations = [*runner.ended, *checked.violations]
   if status is Status.FAILED:
     violations.append({"what": f"the run failed: {stage.session.reason}"})
   return {
@@ -174,18 +174,18 @@ def verdict(
     "status": str(status),
     "faults": runner.counts(),
     "left_out": plan.left_out,
-    **_numbers(found, runner, exchange, workdir),
+    **_numbers(checked, runner, exchange, workdir),
     "violations": violations,
   }
 
 
 def _numbers(
-  found: check_lib.Found,
+  checked: check_lib.Found,
   runner: ChaosRunner,
   exchange: SealedExchange,
   workdir: pathlib.Path,
 ) -> dict[str, Any]:
-  history = found.history
+  history = checked.history
   if history is None:  # then nothing that was seen can be shown to be there
     return {"commits": 0, "commits_lost": len(runner.seen.commits)}
   run = report_run.load(exchange, workdir)
@@ -194,8 +194,8 @@ def _numbers(
   pairs = itertools.pairwise(sorted(filter(None, seen_ns)))
   gap_ns = max((after - before for before, after in pairs), default=0)
   return {
-    "commits": len(found.commits),
-    "commits_lost": len(check_lib.lost(history, found.commits, runner.seen)),
+    "commits": len(checked.commits),
+    "commits_lost": len(check_lib.lost(history, checked.commits, runner.seen)),
     "snapshots": len(restore.listing(exchange)),
     "longest_commit_gap_s": round(gap_ns / SECOND_NS, 3),
     "inner_steps": sum(life.steps for life in lives),

@@ -97,8 +97,8 @@ def kill_in_snapshot(stage: Stage, job: Job) -> Steps:
 
 def _half_taken(stage: Stage) -> int | None:
   """The round of a snapshot newer than all complete ones, if there is one."""
-  found = map(keys.snapshot_round, stage.names(keys.SNAPSHOTS))
-  rounds = dict(sorted(filter(None, found)))  # True comes after False
+  objects = map(keys.snapshot_round, stage.names(keys.SNAPSHOTS))
+  rounds = dict(sorted(filter(None, objects)))  # True comes after False
   newest = max(rounds, default=None)
   return None if newest is None or rounds[newest] else newest
 
@@ -141,8 +141,8 @@ def lose_machine(stage: Stage, child: Child) -> Iterator[None]:
   def asked() -> tuple[int, int, str] | None:
     if not child.running:
       return None
-    found = map(keys.transfer_ends, stage.names(keys.TRANSFERS))
-    return next((e for e in found if e and e[1] == child.learner), None)
+    requests = map(keys.transfer_ends, stage.names(keys.TRANSFERS))
+    return next((e for e in requests if e and e[1] == child.learner), None)
 
   return (yield from stage.until("request of a peer's state", asked, BACK_S))
 
@@ -187,10 +187,10 @@ def writes_of(stage: Stage, child: Child) -> str:
   """What requests of a process look like that write."""
   if child.learner is None:
     epoch, shard = _epoch_of(stage, child), stage.merging().get(child.name, 0)
-    own = rf"state/\d+\.\d+\.{epoch}\.|lease/{shard}|tape/syncer\.{epoch}/"
+    patterns = rf"state/\d+\.\d+\.{epoch}\.|lease/{shard}|tape/syncer\.{epoch}/"
     if stage.config.syncer.shards == 1:
-      own += "|commit/"
-    return f"PUT .*/({own})"
+      patterns += "|commit/"
+    return f"PUT .*/({patterns})"
   i = child.learner
   return rf"PUT .*/(answer/\d+\.{i}\.|members/{i}\.|tape/learner-{i}\.)"
 
@@ -251,8 +251,8 @@ def nan(stage: Stage, job: Job) -> Steps:
   child.send(defects.NAN)
   yield from stage.until("end of the life", lambda: pid in stage.exits, BACK_S)
   job.evidence["exit_code"] = stage.exits[pid]
-  told = "its parameters are not finite" in said()
-  job.took_effect = told and stage.exits[pid] == Exit.FAILED
+  diverged = "its parameters are not finite" in said()
+  job.took_effect = diverged and stage.exits[pid] == Exit.FAILED
   yield from stage.back(child)
 
 
@@ -309,8 +309,8 @@ def _outsider(stage: Stage, number: int) -> Child:
   home = stage.workdir / "elsewhere" / f"learner-{number}"
   home.mkdir(parents=True, exist_ok=True)
   shutil.copy(stage.workdir / RESOLVED, home / RESOLVED)
-  given = [a for a in stage.arguments if not a.startswith("--workdir=")]
-  arguments = ["-m", "launch.learner", f"--learner={number}", *given]
+  shared = [a for a in stage.arguments if not a.startswith("--workdir=")]
+  arguments = ["-m", "launch.learner", f"--learner={number}", *shared]
   log = stage.workdir / "logs" / f"learner-{number}.log"
   return Child(f"learner {number}", [*arguments, f"--workdir={home}"], log)
 
@@ -325,8 +325,8 @@ def _until_counted(stage: Stage, job: Job, learner: int) -> Steps:
     return None
 
   with contextlib.suppress(TooLate):
-    found = yield from stage.until("commit with its answer", counted)
-    job.evidence["counted_in_round"] = found
+    counted_round = yield from stage.until("commit with its answer", counted)
+    job.evidence["counted_in_round"] = counted_round
 
 
 # --- The way to a store that is a server --------------------------------------

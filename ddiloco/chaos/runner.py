@@ -78,13 +78,13 @@ class ChaosRunner(Runner):
 
   def counts(self) -> dict[str, dict[str, int]]:
     """By kind: how often it was injected, and took effect."""
-    found = collections.defaultdict(list)
+    by_kind = collections.defaultdict(list)
     for job in self.jobs:
       if job.counts:
-        found[job.kind].append(job.took_effect)
+        by_kind[job.kind].append(job.took_effect)
     return {
       kind: {"injected": len(effects), "took_effect": sum(effects)}
-      for kind, effects in sorted(found.items())
+      for kind, effects in sorted(by_kind.items())
     }
 
   # --- One fault ------------------------------------------------------------
@@ -104,8 +104,8 @@ class ChaosRunner(Runner):
   def _note_end(self, child: Child, pid: int) -> None:
     code = self.stage.exits[pid] = child.code
     # Who has just been started has no handler of signals yet.
-    told = child.stopping and code == -signal.SIGTERM
-    excused = told or self.stage.excused.get(pid) == code
+    asked = child.stopping and code == -signal.SIGTERM
+    excused = asked or self.stage.excused.get(pid) == code
     if code not in _EXPECTED and not excused:
       self.ended.append(
         {

@@ -96,9 +96,9 @@ class Stage:
     def pool() -> list[Child]:
       return [c for c in self._of(role) if c.name not in self.busy and fits(c)]
 
-    while not (found := pool()):
+    while not (candidates := pool()):
       yield
-    child = job.rng.choice(found)
+    child = job.rng.choice(candidates)
     self.take(job, child)
     return child
 
@@ -121,8 +121,8 @@ class Stage:
 
   def learners(self) -> list[Child]:
     """Those that step, whoever has started them."""
-    found = [*self.session.children.values(), *self.joined.values()]
-    return [c for c in found if c.learner is not None and c.running and c.ready]
+    roles = [*self.session.children.values(), *self.joined.values()]
+    return [c for c in roles if c.learner is not None and c.running and c.ready]
 
   def next_number(self) -> int | None:
     """A learner's that nobody has had yet; None: all are taken."""
@@ -148,19 +148,19 @@ class Stage:
 
   def merging(self) -> dict[str, int]:
     """The processes that merge now, each with its shard of the syncer."""
-    found = {}
+    shards = {}
     for shard in range(self.config.syncer.shards):
       name = self.session.at_work(f"{SYNCER} {shard}" if shard else SYNCER)
       if name is not None:
-        found[name] = shard
-    return found
+        shards[name] = shard
+    return shards
 
   def owns(self, child: Child, t: int | None) -> bool:
     """Whether a round is for a process, which merges, to commit."""
     schedule = make_schedule(self.config.sync)
     shards = self.config.syncer.shards
-    own = self.merging().get(child.name)
-    return t is not None and schedule.shard(t, shards) == own
+    shard = self.merging().get(child.name)
+    return t is not None and schedule.shard(t, shards) == shard
 
   # --- What happens to it ---------------------------------------------------
 
@@ -175,11 +175,11 @@ class Stage:
   ) -> Iterator[None]:
     """The first true value; `TooLate` if there is none in time."""
     end_s = time.monotonic() + within_s
-    while not (found := find()):
+    while not (value := find()):
       if time.monotonic() > end_s:
         raise TooLate(f"no {what} within {within_s:.0f} s")
       yield
-    return found
+    return value
 
   def excuse(self, child: Child, code: int, down_s: float = _AGAIN_S) -> None:
     """A fault accounts for an end with this code; it comes back from that."""
@@ -218,8 +218,8 @@ class Stage:
       while child.running and time.monotonic() < spin_s:
         if look():
           self.stop(child)
-          if found := look():
-            return found
+          if value := look():
+            return value
           child.send(signal.SIGCONT)
       return None
 
@@ -264,14 +264,14 @@ class Stage:
     """What a process shows of itself in the exchange, read anew."""
     if child.learner is None:
       shards = range(self.config.syncer.shards)
-      found = [self.read(Lease, keys.lease(s)) for s in shards]
-    elif known := self.session.view.members.get(child.learner):
-      key = keys.member(child.learner, known.incarnation)
-      found = [self.read(Member, key)]
+      records = [self.read(Lease, keys.lease(s)) for s in shards]
+    elif member := self.session.view.members.get(child.learner):
+      key = keys.member(child.learner, member.incarnation)
+      records = [self.read(Member, key)]
     else:
-      found = []
+      records = []
     pid = child.process.pid if child.running else None
-    return next((item for item in found if item and item.pid == pid), None)
+    return next((item for item in records if item and item.pid == pid), None)
 
   def listen(self, child: Child) -> Callable[[], str]:
     """Tells, whenever it is called, what a process has said since now."""

@@ -70,9 +70,9 @@ def _cpu_features() -> str:
   except OSError:
     return platform.machine()
   flags = re.search(r"^flags\s*:(.*)$", text, re.M)
-  known = set(flags[1].split()) if flags else set()
+  names = set(flags[1].split()) if flags else set()
   vector = sorted(
-    f for f in known if re.fullmatch(r"avx\w*|fma|sse4_2|amx\w*", f)
+    f for f in names if re.fullmatch(r"avx\w*|fma|sse4_2|amx\w*", f)
   )
   return " ".join([platform.machine(), *vector])
 
@@ -168,8 +168,8 @@ class JaxCompute:
   def placed(self, learner: int, state: Any, params: Sequence[bytes]) -> Any:
     """The state with these parameters, of every fragment; `ValueError`."""
     model = self._learner(learner)
-    own = model.program.params(state)
-    placed = place_params(model.layout, own, params)
+    before = model.program.params(state)
+    placed = place_params(model.layout, before, params)
     return model.program.with_params(state, placed)
 
   def learner_arrays(self, learner: int, state: Any) -> LearnerArrays:
@@ -237,8 +237,8 @@ class JaxCompute:
     codec, scaled = self.model.codec, []
     shapes = [self.model.layout.shapes(p) for p in due]
     payloads = codecs.unpack(list(map(codec.payload_spec, shapes)), part)
-    for p, own, payload in zip(due, shapes, payloads, strict=True):
-      tensors = tuple(factor * x for x in codec.decode(payload, own))
+    for p, dims, payload in zip(due, shapes, payloads, strict=True):
+      tensors = tuple(factor * x for x in codec.decode(payload, dims))
       words = codecs.rounding_words(self._config.seed, None, 0, 0, p)
-      scaled.append(codec.encode(codec.init(own), tensors, words)[0])
+      scaled.append(codec.encode(codec.init(dims), tensors, words)[0])
     return codecs.to_bytes(scaled)

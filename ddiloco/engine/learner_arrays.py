@@ -219,8 +219,8 @@ class LearnerArrays:
     return adder(anchors, self.downlink.unpack(p, payload))
 
   def _hold(self, p: int, ref: FragmentState, anchors: Leaves) -> None:
-    known = self._held.get(p)
-    newer = known is None or ref.version >= known.ref.version
+    held = self._held.get(p)
+    newer = held is None or ref.version >= held.ref.version
     if self.downlink is not None and newer:
       self._held[p] = Held(ref, anchors)
 
@@ -307,20 +307,20 @@ class LearnerArrays:
   ) -> None:
     """Goes on as if the own outer gradients were the merged ones."""
     for p in due:
-      own = self._pieces.take(p, leaves)
+      params = self._pieces.take(p, leaves)
       step = _eager_step(self._outer, self.shardings(p))
-      stepped = step(self._anchors[p], own, np.int32(t))
+      stepped = step(self._anchors[p], params, np.int32(t))
       self._pieces.put(p, leaves, stepped)
     self._take(leaves)
 
   def _encode_fragment(
     self, p: int, leaves: Sequence[jax.Array], t: int, attempt: int
   ) -> Any:
-    own, residual = self._pieces.take(p, leaves), self._residuals[p]
+    params, residual = self._pieces.take(p, leaves), self._residuals[p]
     encode = encoder(self._codec, self.shardings(p), bool(residual))
     seed = self._config.seed
     words = codecs.rounding_words(seed, self._learner, t, attempt, p)
-    return encode(residual, self._anchors[p], own, words)
+    return encode(residual, self._anchors[p], params, words)
 
 
 @functools.cache

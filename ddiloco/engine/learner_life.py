@@ -58,12 +58,12 @@ class LearnerLife:
     """Joins the run, as soon as there is one, with the best state there is."""
     newest = yield from self._wait_for_run()
     self._place.compute.check(newest.genesis)
-    found = None
+    entry = None
     if self._claimed is None:  # else nobody has had this number
-      found = yield from recovery.resume(self._place, self.learner, newest)
-    if found is None:
-      found = yield from self._enter(newest)
-    yield from self._start(*found)
+      entry = yield from recovery.resume(self._place, self.learner, newest)
+    if entry is None:
+      entry = yield from self._enter(newest)
+    yield from self._start(*entry)
 
   def _wait_for_run(self) -> Job:
     place = self._place
@@ -167,7 +167,7 @@ class LearnerLife:
   def _look_for_commits(self) -> Job:
     """Looks for the next round's commit; past it if that is gone for good."""
     place, rules = self._place, self.actor.rules
-    found_ns = yield Pause(0)
+    last_commit_ns = yield Pause(0)
     while True:
       t = place.machine.watched(self.actor.state, rules)
       if t is None:
@@ -175,11 +175,11 @@ class LearnerLife:
         continue
       now_ns = yield Await(keys.commit(t), _CATCH_UP_AFTER_NS)
       event = yield from place.patient(self._plane.poll(t))
-      if event is None and now_ns - found_ns > _CATCH_UP_AFTER_NS:
-        found_ns = now_ns
+      if event is None and now_ns - last_commit_ns > _CATCH_UP_AFTER_NS:
+        last_commit_ns = now_ns
         event = yield from place.patient(self._plane.catch_up(t))
       if event is not None:
-        found_ns = now_ns
+        last_commit_ns = now_ns
         yield Tell(event)
 
   # --- What others see of it ------------------------------------------------

@@ -302,9 +302,9 @@ class LearnerPlane:
       self._read_ahead = yield from records.read_ahead(
         t, self._at_once, self._rules.schedule
       )
-      there = len(self._read_ahead)
-      more = 2 * there if there == self._at_once else there
-      self._at_once = min(max(more, 1), records.READ_AHEAD_MAX)
+      read_count = len(self._read_ahead)
+      next_count = 2 * read_count if read_count == self._at_once else read_count
+      self._at_once = min(max(next_count, 1), records.READ_AHEAD_MAX)
     item = self._read_ahead.pop(t, None)
     if item is None or item.value == SWEPT:
       return None
@@ -354,7 +354,7 @@ class LearnerPlane:
     return CaughtUp(t, commit.versions, commit.tokens)
 
   def _fetch(self, t: int, refs: dict[int, FragmentState]) -> Job:
-    arrays, downlink, read = self.arrays, self.arrays.downlink, 0
+    arrays, downlink, read_bytes = self.arrays, self.arrays.downlink, 0
     try:
       for p, ref in refs.items():
         held = arrays.held(p)
@@ -366,7 +366,7 @@ class LearnerPlane:
         else:
           params = records.add_steps(p, ref, params, payloads, downlink)
           arrays.place(t, p, ref, params)
-        read += size
+        read_bytes += size
     except (ExchangeError, ValueError) as error:
       return FetchFailed(t, str(error))
-    return Fetched(t, read)
+    return Fetched(t, read_bytes)

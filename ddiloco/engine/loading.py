@@ -167,23 +167,23 @@ def make_outer(
     return outer.make_outer(options)
   make = load_function("outer.name", options.name)
   try:
-    own = make(options)
-    if not isinstance(own, optax.GradientTransformation):
-      raise TypeError(f"it returns {type(own).__name__}")
+    transformation = make(options)
+    if not isinstance(transformation, optax.GradientTransformation):
+      raise TypeError(f"it returns {type(transformation).__name__}")
   except Exception as error:  # a user's function may raise anything
     raise ConfigError(
       f"outer.name = {options.name!r}: {type(error).__name__}: {error}. It "
       "takes the outer group of the config and returns an "
       "optax.GradientTransformation."
     ) from error
-  return outer.make_outer(options, own)
+  return outer.make_outer(options, transformation)
 
 
 def abstract_params(program: Any) -> Any:
   """The program's parameters as `jax.ShapeDtypeStruct`s, if it can tell."""
-  known = getattr(program, "abstract_params", None)
-  if known is not None:
-    return known()
+  method = getattr(program, "abstract_params", None)
+  if method is not None:
+    return method()
   try:
     return jax.eval_shape(lambda: program.params(program.init()))
   except jax.errors.JAXTypeError:  # it needs to see numbers

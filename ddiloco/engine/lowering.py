@@ -37,9 +37,9 @@ def lower_exchange(
   payload = down and down.payload_spec(shapes)
 
   def encode(residual, anchors, leaves, words):
-    own = pieces.take(p, leaves)
-    encode_own = encoder(codec, where, bool(residual))
-    return encode_own(residual, anchors, own, words)
+    taken = pieces.take(p, leaves)
+    encode_taken = encoder(codec, where, bool(residual))
+    return encode_taken(residual, anchors, taken, words)
 
   def apply(leaves, arrived, payload):
     if down is not None:

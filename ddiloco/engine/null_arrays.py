@@ -119,8 +119,8 @@ class NullLearnerArrays:
 
   def place(self, t: int, p: int, ref: FragmentState, data: bytes) -> None:
     """Version t of a fragment is there."""
-    known = self._held.get(p)
-    newer = known is None or ref.version >= known.ref.version
+    held = self._held.get(p)
+    newer = held is None or ref.version >= held.ref.version
     if self.downlink is not None and newer:
       self._held[p] = Held(ref, data)
     self._fetched.add((t, p))

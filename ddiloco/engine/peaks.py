@@ -39,8 +39,8 @@ def peak_flops(device_kind: str) -> float:
   if device_kind in _TPUS:
     return PEAK_FLOPS[_TPUS[device_kind]]
   words = device_kind.lower().replace("rtx ", "rtx").replace("-", " ").split()
-  known = [name for name in words if name in PEAK_FLOPS]
-  return PEAK_FLOPS[known[0]] if known and "pcie" not in words else 0.0
+  chips = [name for name in words if name in PEAK_FLOPS]
+  return PEAK_FLOPS[chips[0]] if chips and "pcie" not in words else 0.0
 
 
 def least_sample_ns(program: Any, device_kind: str, devices: int) -> int:

@@ -166,11 +166,16 @@ class DevicePieces:
 
   def take(self, p: int, leaves: Sequence[jax.Array]) -> Leaves:
     """The pieces of fragment p; whole tensors are the leaves themselves."""
-    cut, own, parts = self._cut[p], self._own(self._pieces[p], leaves), iter(())
+    cut, whole, parts = (
+      self._cut[p],
+      self._own(self._pieces[p], leaves),
+      iter(()),
+    )
     if cut:
-      parts = iter(self._takers[p]({i: own[i] for i in _tensors(cut)}))
+      parts = iter(self._takers[p]({i: whole[i] for i in _tensors(cut)}))
     return tuple(
-      own[q.tensor] if q.axis is None else next(parts) for q in self._pieces[p]
+      whole[q.tensor] if q.axis is None else next(parts)
+      for q in self._pieces[p]
     )
 
   def _own(

@@ -174,11 +174,11 @@ def drive(job: Job, answer: Callable[[Any], Any]) -> Any:
     request = next(job)
     while True:
       try:
-        given = answer(request)
+        reply = answer(request)
       except ExchangeError as error:
         request = job.throw(error)
       else:
-        request = job.send(given)
+        request = job.send(reply)
   except StopIteration as stop:
     return stop.value
 
@@ -197,8 +197,8 @@ def side_by_side(jobs: Sequence[Job]) -> Job:
         calls[i] = jobs[i].send(answer)
       except StopIteration as stop:
         results[i] = stop.value
-    found = (yield Together(tuple(calls.values()))) if calls else ()
-    answers = dict(zip(calls, found, strict=True))
+    replies = (yield Together(tuple(calls.values()))) if calls else ()
+    answers = dict(zip(calls, replies, strict=True))
   return tuple(results)
 
 

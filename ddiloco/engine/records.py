@@ -68,8 +68,8 @@ def read_ahead(t: int, count: int, schedule: Schedule) -> Job:
   while len(rounds) < count:
     rounds.append(schedule.next_round(rounds[-1]))
   calls = tuple(Call("get", (keys.commit(u),)) for u in rounds)
-  there = itertools.takewhile(bool, (yield Together(calls)))
-  return dict(zip(rounds, there, strict=False))
+  items = itertools.takewhile(bool, (yield Together(calls)))
+  return dict(zip(rounds, items, strict=False))
 
 
 def list_lives() -> Job:
@@ -79,14 +79,14 @@ def list_lives() -> Job:
 
 def read_members(run_id: str) -> Job:
   """The newest record of every learner that ever joined a run."""
-  found = []
+  members = []
   lives = yield from list_lives()
   for life in lives.items():
     item = yield Call("get", (keys.member(*life),))
     member = read_record(messages.Member, item)
     if member is not None and member.run_id == run_id:
-      found.append(member)
-  return tuple(found)
+      members.append(member)
+  return tuple(members)
 
 
 # --- Bytes that a record names ----------------------------------------------
@@ -98,10 +98,10 @@ def check_object(data: bytes | None, ref: PartRef | StepRef, what: str) -> None:
     raise ValueError(f"the {what} are gone")
   if isinstance(data, wire.Unauthentic):
     raise ValueError(f"the {what} are refused: {data.why}")
-  found = wire.checksum(data)
-  if (len(data), found) != (ref.bytes, ref.checksum):
+  digest = wire.checksum(data)
+  if (len(data), digest) != (ref.bytes, ref.checksum):
     raise ValueError(
-      f"the {what} are damaged: {len(data)} bytes with checksum {found[:12]}, "
+      f"the {what} are damaged: {len(data)} bytes with checksum {digest[:12]}, "
       f"where the record names {ref.bytes} bytes with {ref.checksum[:12]}"
     )
 
@@ -207,7 +207,7 @@ def read_version(
   there in full. `schedule` has to be known where a version is held.
   """
   payloads: list[bytes] = []
-  read = 0
+  read_bytes = 0
   while ref.version != held:
     follows = held is not None and held == schedule.version_before(
       p, ref.version
@@ -220,11 +220,11 @@ def read_version(
       # Where a replay begins, there is no step, and each version in full.
       if item is not None or ref.step is None or ref.step.full:
         _check_params(item and item.value, ref)
-        return item.value, payloads[::-1], read + len(item.value)
-    read += ref.step.bytes
+        return item.value, payloads[::-1], read_bytes + len(item.value)
+    read_bytes += ref.step.bytes
     payload, ref = _open_step(p, ref, step and step.value, downlink)
     payloads.append(payload)
-  return None, payloads[::-1], read
+  return None, payloads[::-1], read_bytes
 
 
 def _open_step(

@@ -53,28 +53,28 @@ def find_source(
     place.log.info("goes on from its checkpoint at %s", position)
     life = position["incarnation"], position["step"]
     return Source(newest, restored.state, {"restored": life})
-  given = None
+  gift = None
   if t >= schedule.interval and options.donors_max:
     for name in (yield Call("list", (keys.TRANSFERS,))):
       ends = keys.transfer_ends(name)
       if ends is not None and ends[1] == learner:  # an earlier life's
         yield Call("delete_prefix", (keys.transfer(*ends),))
-    given = yield from _ask_peers(place, learner, newest.commit)
-    if given is not None and options.params == "peer":
-      donor, at_round, state = given
+    gift = yield from _ask_peers(place, learner, newest.commit)
+    if gift is not None and options.params == "peer":
+      donor, at_round, state = gift
       at = yield from startup.commit_at(at_round, newest)
       if at is not None:
         return Source(at, state, {"donor": donor}, borrowed=True)
       _refused(place, donor[0], "the commit it had seen is gone")
-      given = None
+      gift = None
     # Asking takes a while, and versions do not wait.
     newer = yield from startup.find_newest(schedule)
     if newer is not None and newer.commit.round >= t:
       newest = newer  # else the read lags behind what is known already
-  if given is None:
+  if gift is None:
     place.log.info("starts with a fresh inner optimizer")
     return Source(newest, place.compute.fresh(learner), {})
-  donor, _, state = given
+  donor, _, state = gift
   return Source(newest, state, {"donor": donor})
 
 
@@ -108,11 +108,11 @@ def _ask_peers(place: Place, learner: int, commit: Commit) -> Job:
   ]
   peers = in_turn(peers, learner, place.config.sync.interval_steps)
   for member in peers[: place.config.recovery.donors_max]:
-    ends, given = (member.learner, learner, place.nonce), None
+    ends, gift = (member.learner, learner, place.nonce), None
     try:
       header, data = yield from _ask(place, member, ends, commit)
       donor = header.learner, header.incarnation, header.step
-      given = donor, header.seen, place.compute.donated(learner, data)
+      gift = donor, header.seen, place.compute.donated(learner, data)
       place.log.info(
         "has the state of learner %d, life %d, step %d: %d bytes",
         *donor,
@@ -122,8 +122,8 @@ def _ask_peers(place: Place, learner: int, commit: Commit) -> Job:
       _refused(place, member.learner, error)
     with contextlib.suppress(ExchangeError):  # the next life looks for it
       yield Call("delete_prefix", (keys.transfer(*ends),))
-    if given is not None:
-      return given
+    if gift is not None:
+      return gift
   return None
 
 

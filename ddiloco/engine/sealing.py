@@ -73,7 +73,7 @@ class SealedExchange:
     self.list, self.delete = exchange.list, exchange.delete
     self.delete_prefix = exchange.delete_prefix
     self._run: str | None = None  # until commit 0 was read or written
-    self._own = secrets.token_hex(16)  # the run's, if it is started from here
+    self._new_run = secrets.token_hex(16)  # if the run is started from here
 
   def put(self, key: str, value: bytes, *, durable: bool = False) -> None:
     """See `Exchange`."""
@@ -127,7 +127,7 @@ class SealedExchange:
   def _run_of(self, name: str) -> str:
     if name.startswith(keys.LEASES):
       return _NO_RUN
-    return self._run or self._own
+    return self._run or self._new_run
 
   def _seal(self, name: str, value: bytes) -> bytes:
     if self._key is None:
@@ -160,8 +160,8 @@ class SealedExchange:
         "Give the key that the run was started with",
       )
     covered = memoryview(data)[end + 1 :]
-    found = self._key.mac(_line(fingerprint, run, where), covered)
-    if not hmac.compare_digest(found.encode(), mac.encode()):
+    expected = self._key.mac(_line(fingerprint, run, where), covered)
+    if not hmac.compare_digest(expected.encode(), mac.encode()):
       raise _Closed("it was altered after it was sealed", _RESTORE)
     if where != name:
       raise _Closed(f"it was moved here from {where}", _RESTORE)

@@ -21,7 +21,7 @@ Life = tuple[int, int]  # learner, incarnation
 
 def gather(commit: Commit, lives: Iterable[Life], patience_ns: int) -> Job:
   """The records of these lives, of those that live on and write one in time."""
-  missing, found = list(lives), []
+  missing, headers = list(lives), []
   prefix = keys.snapshot(commit.round)
   begun_ns = now_ns = yield Pause(0)
   while missing:
@@ -30,13 +30,13 @@ def gather(commit: Commit, lives: Iterable[Life], patience_ns: int) -> Job:
       header = records.read_record(LearnerSnapshot, item)
       if header and _is_of(header, commit, life):
         missing.remove(life)
-        found.append(header)
+        headers.append(header)
     newest = yield from records.list_lives()
     missing = [life for life in missing if newest.get(life[0]) == life[1]]
     if not missing or now_ns - begun_ns > patience_ns:
       break
     now_ns = yield Pause(_LOOK_EVERY_NS)
-  return tuple(sorted(found, key=lambda header: header.state.learner))
+  return tuple(sorted(headers, key=lambda header: header.state.learner))
 
 
 def _is_of(header: LearnerSnapshot, commit: Commit, life: Life) -> bool:
@@ -65,8 +65,8 @@ def finish(manifest: Manifest, keep: int) -> Job:
   if max(kept, default=0) > t:
     yield Call("delete", (key,))
     raise ValueError("a newer one was completed meanwhile")
-  found = filter(None, map(keys.snapshot_round, names))
-  for u in sorted({u for u, _ in found}):
+  objects = filter(None, map(keys.snapshot_round, names))
+  for u in sorted({u for u, _ in objects}):
     if u < t and u not in kept:
       # What is no longer whole must not look so.
       yield Call("delete", (keys.manifest(keys.snapshot(u)),))
@@ -78,20 +78,20 @@ def finish(manifest: Manifest, keep: int) -> Job:
 
 def complete_rounds(names: Iterable[str]) -> list[int]:
   """The rounds whose snapshots have a manifest among these keys, ascending."""
-  found = filter(None, map(keys.snapshot_round, names))
-  return sorted(t for t, complete in found if complete)
+  objects = filter(None, map(keys.snapshot_round, names))
+  return sorted(t for t, complete in objects if complete)
 
 
 def whole_rounds(names: Iterable[str]) -> Job:
   """The rounds whose manifests can be read too: a write of one may be torn."""
-  found = []
+  rounds = []
   for t in complete_rounds(names):
     try:
       yield from read_manifest(keys.snapshot(t))
     except ValueError:
       continue
-    found.append(t)
-  return found
+    rounds.append(t)
+  return rounds
 
 
 def read_manifest(prefix: str) -> Job:
@@ -171,12 +171,12 @@ def write_rest(
       ):
         yield Call("put", (key, data), durable=True)
     patience_ns = seconds_to_ns(options.patience_s)
-    found = yield from gather(commit, lives, patience_ns)
-    everybody = yield from records.read_members(commit.run_id)
-    manifest = Manifest(commit, digest, found, everybody)
+    headers = yield from gather(commit, lives, patience_ns)
+    members = yield from records.read_members(commit.run_id)
+    manifest = Manifest(commit, digest, headers, members)
     yield from finish(manifest, options.keep)
   except (ExchangeError, ValueError) as error:
     return f"no snapshot of round {t}: {error}"
-  learners = ", ".join(str(item.state.learner) for item in found)
+  learners = ", ".join(str(item.state.learner) for item in headers)
   left_out = "".join(f", without learner {m}" for m in manifest.left_out)
   return f"snapshot of round {t}: learners {learners or 'none'}{left_out}"

@@ -314,7 +314,7 @@ class SyncerPlane:
   def _know(self, commit: Commit, digest: str) -> None:
     """For a snapshot of it; the one before may be about to be taken still."""
     before = self._rules.schedule.previous_round(commit.round)
-    kept = {t: known for t, known in self._commits.items() if t == before}
+    kept = {t: entry for t, entry in self._commits.items() if t == before}
     self._commits = kept | {commit.round: (commit, digest)}
 
   def list_members(self) -> Job:

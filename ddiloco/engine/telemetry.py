@@ -70,8 +70,8 @@ class Telemetry:
         self._also = None
     if self._writer is None:
       return
-    found = [Summary.Value(tag=k, simple_value=v) for k, v in numbers.items()]
-    summary = Summary(value=found)
+    entries = [Summary.Value(tag=k, simple_value=v) for k, v in numbers.items()]
+    summary = Summary(value=entries)
     event = Event(wall_time=time.time(), step=step, summary=summary)
     try:
       self._writer.write_event(event)

@@ -87,19 +87,19 @@ def environments(
 ) -> list[dict[str, str]]:
   """What each learner's process is told, to see its own share alone."""
   users = collections.Counter(number for share in shares for number in share)
-  told = []
+  envs = []
   for learner, share in enumerate(shares):
     chosen = ",".join(map(str, share))
     if not share:
-      told.append({"JAX_PLATFORMS": "cpu"})
+      envs.append({"JAX_PLATFORMS": "cpu"})
     elif found.kind == GPU:
-      told.append({"JAX_PLATFORMS": "cuda,cpu", "CUDA_VISIBLE_DEVICES": chosen})
+      envs.append({"JAX_PLATFORMS": "cuda,cpu", "CUDA_VISIBLE_DEVICES": chosen})
       if (sharing := max(map(users.get, share))) > 1:
         fraction = f"{_MEMORY / sharing:.2f}"
-        told[-1]["XLA_PYTHON_CLIENT_MEM_FRACTION"] = fraction
+        envs[-1]["XLA_PYTHON_CLIENT_MEM_FRACTION"] = fraction
     else:
       port = str(_PORT + learner)
-      told.append(
+      envs.append(
         {
           "JAX_PLATFORMS": "tpu,cpu",
           "TPU_VISIBLE_CHIPS": chosen,
@@ -109,17 +109,17 @@ def environments(
           "TPU_MESH_CONTROLLER_PORT": port,
         }
       )
-  return told
+  return envs
 
 
 def share_out(config: Config, roles: Iterable[Child]) -> str:
   """Tells each role's process what it may see; says in a line what that is."""
   found = find()
   shares = deal(config, found)
-  told = environments(found, shares)
+  envs = environments(found, shares)
   for role in roles:
     if role.learner is not None:
-      role.environment = told[role.learner]
+      role.environment = envs[role.learner]
   return text(found, shares)
 
 

@@ -103,8 +103,8 @@ class Checkpoints:
       specs = jax.tree.unflatten(jax.tree.structure(like), specs)
       state = self._read(number, state=ocp.args.StandardRestore(specs))
       # Orbax itself takes a flipped bit for a number.
-      found = _checksum(checksums(state), about["position"])
-      if found != about["checksum"]:
+      checksum = _checksum(checksums(state), about["position"])
+      if checksum != about["checksum"]:
         raise ValueError("it is not what was saved: its files are damaged")
     # What Orbax meets in the middle of an array it raises as a bare Exception.
     except Exception as error:  # noqa: BLE001
@@ -165,8 +165,8 @@ def checksums(state: Any) -> list[Any]:
 def _checksum(sums: list[Any], position: dict[str, Any]) -> int:
   """One number of all that is kept."""
   arrays, *plain = sums
-  told = np.asarray(arrays).tolist(), plain, sorted(position.items())
-  return zlib.crc32(repr(told).encode())
+  contents = np.asarray(arrays).tolist(), plain, sorted(position.items())
+  return zlib.crc32(repr(contents).encode())
 
 
 @jax.jit

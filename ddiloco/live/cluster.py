@@ -75,9 +75,9 @@ def find_room(need: Need, nodes: Sequence[Node]) -> list[Node]:
   return able[: need.nodes] if len(able) >= need.nodes else []
 
 
-def take(need: Need, found: Sequence[Node]) -> None:
+def take(need: Need, nodes: Sequence[Node]) -> None:
   """Notes that a role is there now."""
-  for node in found:
+  for node in nodes:
     node.free[need.resource] -= need.amount
 
 
@@ -98,14 +98,14 @@ class Cluster:
 
   def nodes(self) -> list[Node]:
     """Those alive, with what this run has left of them."""
-    found = []
+    alive = []
     for node in ray.nodes():
       if node["Alive"]:
         who = node["NodeID"], node["NodeManagerHostname"]
         free, labels = dict(node["Resources"]), node.get("Labels", {})
         place = labels.get(_SLICE, ""), int(labels.get(_WORKER, 0))
-        found.append((*place, Node(*who, free, place[0])))
-    nodes = {node.name: node for *_, node in sorted(found)}
+        alive.append((*place, Node(*who, free, place[0])))
+    nodes = {node.name: node for *_, node in sorted(alive)}
     for need, names in self.taken.values():
       take(need, [nodes[name] for name in names if name in nodes])
     return list(nodes.values())
@@ -115,8 +115,8 @@ class Cluster:
     nodes, plan = self.nodes(), []
     for role in roles:
       need = need_of(self._config, role.learner, nodes)
-      found = find_room(need, nodes)
-      if not found:
+      chosen = find_room(need, nodes)
+      if not chosen:
         free = "; ".join(
           f"{node.host} has {node.free.get(need.resource, 0):g}"
           for node in nodes
@@ -125,8 +125,8 @@ class Cluster:
           f"the cluster has no room for {role.name}, which needs {need}: "
           f"{free} left. Add nodes, or lower learners.count."
         )
-      take(need, found)
-      plan.append((role.name, need, found))
+      take(need, chosen)
+      plan.append((role.name, need, chosen))
     return plan
 
   def share_out(self, roles: Iterable[Child]) -> str:
@@ -140,9 +140,9 @@ class Cluster:
 def text(plan: Sequence[tuple[str, Need, list[Node]]]) -> str:
   """A line for each role."""
   return "\n".join(
-    f"{name:<11} {str(need):<10} on {', '.join(x.host for x in found)} "
-    f"({', '.join(x.name[:6] for x in found)})"
-    for name, need, found in plan
+    f"{name:<11} {str(need):<10} on {', '.join(x.host for x in nodes)} "
+    f"({', '.join(x.name[:6] for x in nodes)})"
+    for name, need, nodes in plan
   )
 
 
@@ -198,22 +198,22 @@ class RemoteProcess:
   def _look_for_room(self) -> None:
     nodes, role = self._cluster.nodes(), self._role
     need = need_of(self._config, role.learner, nodes)
-    found = find_room(need, nodes)
-    if not found:
+    chosen = find_room(need, nodes)
+    if not chosen:
       return
-    self._cluster.taken[role.name] = need, [node.name for node in found]
-    takes = {
+    self._cluster.taken[role.name] = need, [node.name for node in chosen]
+    resources = {
       _CPU: {"num_cpus": need.amount},
       _GPU: {"num_gpus": need.amount},
       _TPU: {"resources": {_TPU: need.amount}},
     }[need.resource]
-    for node in found:
-      there = NodeAffinitySchedulingStrategy(node.name, soft=False)
-      host = _Host.options(scheduling_strategy=there, **takes).remote()
+    for node in chosen:
+      affinity = NodeAffinitySchedulingStrategy(node.name, soft=False)
+      host = _Host.options(scheduling_strategy=affinity, **resources).remote()
       self._hosts.append(host)
     config = (role.log.parents[1] / RESOLVED).read_text()
     where = ""
-    if len(found) > 1:
+    if len(chosen) > 1:
       where = _result(self._hosts[0].address.remote(), "")
       if not where:  # Ray did not know yet
         self._end(-signal.SIGKILL)

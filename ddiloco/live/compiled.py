@@ -75,12 +75,12 @@ def make_room(folder: pathlib.Path, bytes_max: int) -> None:
   for path in folder.glob("*/*-cache"):
     with contextlib.suppress(FileNotFoundError):  # others make room, too
       stat = path.stat()
-      used = max(stat.st_atime, stat.st_mtime)
-      programs.append((used, stat.st_size, path))
-  size = 0
+      used_s = max(stat.st_atime, stat.st_mtime)
+      programs.append((used_s, stat.st_size, path))
+  total_bytes = 0
   for _, num_bytes, path in sorted(programs, reverse=True):
-    size += num_bytes
-    if size > bytes_max:
+    total_bytes += num_bytes
+    if total_bytes > bytes_max:
       path.unlink(missing_ok=True)
 
 

@@ -126,8 +126,8 @@ class Progress:
       return child.running and not again
     # If it is over, somebody elsewhere may have taken its place.
     at_work = child.over or child.running and child.ready
-    known = child.learner in view.members
-    return at_work and known and view.is_live(child.learner)
+    is_member = child.learner in view.members
+    return at_work and is_member and view.is_live(child.learner)
 
   def _table(self, view: View) -> Table:
     table = Table(title=self._headline(view))
@@ -149,8 +149,8 @@ class Progress:
 
   def _elsewhere(self, view: View) -> dict[int, str]:
     """How the learners are that others have started, by number."""
-    own = {child.learner for child in self._children.values()}
-    return view.elsewhere(own)
+    local = {child.learner for child in self._children.values()}
+    return view.elsewhere(local)
 
 
 def _state(child: Child) -> str:

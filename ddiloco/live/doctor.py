@@ -43,16 +43,16 @@ def examine(
   `other` is another handle of the run's exchange, as another process would
   have, and `folder` where this machine would keep what a run leaves.
   """
-  found = accelerators.find()
-  text = f"{found.unusable}{workdir.cores()} cores, no accelerator"
-  if found.numbers:
-    text = f"{len(found.numbers)} {found.kind}(s)"
-  yield Finding("devices", not found.unusable, text)
-  free = shutil.disk_usage(folder).free
-  text = f"{size(free)} free in {folder}"
-  if free < _DISK_BYTES:
+  devices = accelerators.find()
+  text = f"{devices.unusable}{workdir.cores()} cores, no accelerator"
+  if devices.numbers:
+    text = f"{len(devices.numbers)} {devices.kind}(s)"
+  yield Finding("devices", not devices.unusable, text)
+  free_bytes = shutil.disk_usage(folder).free
+  text = f"{size(free_bytes)} free in {folder}"
+  if free_bytes < _DISK_BYTES:
     text += ". Free some, or choose another --workdir"
-  yield Finding("disk", free >= _DISK_BYTES, text)
+  yield Finding("disk", free_bytes >= _DISK_BYTES, text)
   yield _store(exchange, other)
   yield _clock(exchange.url)
   try:

@@ -83,7 +83,7 @@ def _answer(request: Any, perform: _Perform, interrupt: threading.Event) -> Any:
 
 
 @dataclasses.dataclass(eq=False)
-class _Told:
+class _Envelope:
   """An event (or an exception to raise) on its way to the machine."""
 
   stamp_ns: int
@@ -119,7 +119,7 @@ class Driver:
     self._interrupt = interrupt or threading.Event()
     self._observe, self._begun, self._compute = observe, begun, compute
     self._life: Life | None = None
-    self._events: queue.SimpleQueue[_Told] = queue.SimpleQueue()
+    self._events: queue.SimpleQueue[_Envelope] = queue.SimpleQueue()
     threads = dict.fromkeys(Lane, 1) | {Lane.PARALLEL: _PARALLEL_THREADS}
     self._lanes = {x: ThreadPoolExecutor(n, x) for x, n in threads.items()}
     self._threads: list[threading.Thread] = []
@@ -127,11 +127,11 @@ class Driver:
     self._turned = threading.Condition()  # held for a transition, then told
     self._broken: BaseException | None = None  # what has cut one short
 
-  def post(self, event: Any) -> _Told:
+  def post(self, event: Any) -> _Envelope:
     """Queues an event (or an exception to raise), stamped with the time."""
-    told = _Told(time.monotonic_ns(), event)
-    self._events.put(told)
-    return told
+    envelope = _Envelope(time.monotonic_ns(), event)
+    self._events.put(envelope)
+    return envelope
 
   def request_stop(self, reason: str) -> None:
     """Asks the machine to end this life. Safe in a signal handler."""
@@ -152,7 +152,7 @@ class Driver:
     with self._turned:
       try:
         if not self.stopped.is_set():
-          self._handle(_Told(now_ns, event))
+          self._handle(_Envelope(now_ns, event))
       except BaseException as error:  # noqa: BLE001 - raised by the main thread
         self._broken = error
       if self._broken or actor.state.done or actor.wake_ns(now_ns) is not None:
@@ -188,7 +188,7 @@ class Driver:
     match request:
       case Tell():
         # Before whatever is queued: a stop may have been asked for already.
-        return self._handle(_Told(time.monotonic_ns(), request.event))
+        return self._handle(_Envelope(time.monotonic_ns(), request.event))
       case Beside():
         return self._beside_job(request.job)
     # Outages are not waited out here, where nobody could ask it to stop.
@@ -202,15 +202,15 @@ class Driver:
       wake_ns = actor.wake_ns(now_ns)
       wait_s = None if wake_ns is None else max(wake_ns - now_ns, 0) / SECOND_NS
       try:
-        told = self._events.get(timeout=wait_s)
+        envelope = self._events.get(timeout=wait_s)
       except queue.Empty:
-        told = _Told(max(time.monotonic_ns(), wake_ns), Tick())
-      if isinstance(told.event, Exception):
-        raise told.event
-      self._handle(told)
+        envelope = _Envelope(max(time.monotonic_ns(), wake_ns), Tick())
+      if isinstance(envelope.event, Exception):
+        raise envelope.event
+      self._handle(envelope)
 
-  def _handle(self, told: _Told) -> None:
-    actor, event = self._life.actor, told.event
+  def _handle(self, envelope: _Envelope) -> None:
+    actor, event = self._life.actor, envelope.event
     with self._turned:
       if self._broken is not None:
         raise self._broken
@@ -218,12 +218,12 @@ class Driver:
         return
       # Threads stamp their events before they queue them; the machine's clock
       # must not run backwards all the same.
-      now_ns = max(actor.now_ns, told.stamp_ns)
+      now_ns = max(actor.now_ns, envelope.stamp_ns)
       begin_ns = time.monotonic_ns()
       for work in actor.handle(now_ns, event):
         self._submit(work)
       self._observe(actor, event, time.monotonic_ns() - begin_ns)
-      told.handled = True
+      envelope.handled = True
       self._turned.notify_all()
 
   # --- Other threads --------------------------------------------------------
@@ -239,10 +239,10 @@ class Driver:
           return self._submit(work)
         case Tell(event):
           pace.found()
-          told = self.post(event)
+          envelope = self.post(event)
           with self._turned:
             over = self.stopped.is_set
-            return self._turned.wait_for(lambda: told.handled or over())
+            return self._turned.wait_for(lambda: envelope.handled or over())
         case Await(None, wait_ns):
           wait_s = min(self._live.poll_max_s, wait_ns / SECOND_NS)
           with self._turned:
@@ -273,13 +273,13 @@ class Driver:
       self._lanes[work.lane].submit(self._run, work)
 
   def _run(self, work: Work) -> None:
-    begin = time.monotonic()
+    begin_s = time.monotonic()
     try:
       event = run_job(work.job, self._perform, self.stopped)
       if work.lane is Lane.CHECKPOINT:
         memory.release()
       if work.lane is Lane.COMPUTE and self._slowdown > 1:
-        elapsed_s = time.monotonic() - begin
+        elapsed_s = time.monotonic() - begin_s
         self.stopped.wait((self._slowdown - 1) * elapsed_s)
     except KeyboardInterrupt:
       return  # the life has ended, and what pauses waits for others

@@ -118,9 +118,9 @@ class _Evaluator:
     commit, params = newest_params(self._setup)
     about = {"of": SYNCER, "round": commit.round, "tokens": commit.tokens}
     same = about | {"sequences": self._setup.config.eval.sequences}
-    known = [x for x in self.results if same.items() <= x.items()]
-    if known and self._measure is None:
-      _say(known[-1])
+    earlier = [x for x in self.results if same.items() <= x.items()]
+    if earlier and self._measure is None:
+      _say(earlier[-1])
     elif params is not None:
       self._record(params, about)
 
@@ -130,8 +130,8 @@ class _Evaluator:
       self._learners() if of == MEAN else [int(of.removeprefix(LEARNER))]
     )
     restored = {i: self._checkpoint(i) for i in learners}
-    found = {i: item for i, item in restored.items() if item is not None}
-    if not found:
+    checkpoints = {i: item for i, item in restored.items() if item is not None}
+    if not checkpoints:
       who = "any learner" if of == MEAN else f"learner {learners[0]}"
       every = self._setup.config.live.checkpoint_every_steps
       raise ConfigError(
@@ -141,16 +141,16 @@ class _Evaluator:
         f"and every live.checkpoint_every_steps = {every} steps; a simulation "
         "keeps its own in memory."
       )
-    if len(found) < len(restored):
-      logger.warning("the mean is that of learners %s only", list(found))
-    positions = [item.position for item in found.values()]
+    if len(checkpoints) < len(restored):
+      logger.warning("the mean is that of learners %s only", list(checkpoints))
+    positions = [item.position for item in checkpoints.values()]
     about = {
       "of": of,
       "round": max(position.get("seen", 0) for position in positions),
-      "learners": list(found),
+      "learners": list(checkpoints),
       "samples": [position["next_sample"] for position in positions],
     }
-    params = [self._program.params(item.state) for item in found.values()]
+    params = [self._program.params(item.state) for item in checkpoints.values()]
     self._record(mean(params), about)
 
   def _learners(self) -> list[int]:

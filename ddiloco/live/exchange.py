@@ -91,8 +91,8 @@ class TensorStoreExchange:
     For keys that change rarely: where file times are coarse (Linux before
     6.13), writes within a few milliseconds may share a generation.
     """
-    known = _ABSENT if generation is None else generation
-    return self._on("compare_and_swap", key).swap(value, known)
+    expected = _ABSENT if generation is None else generation
+    return self._on("compare_and_swap", key).swap(value, expected)
 
   def get(self, key: str) -> Item | None:
     """See `Exchange`."""
@@ -174,7 +174,7 @@ class _Operation:
     return stamp.generation
 
   def swap(
-    self, value: bytes, known: bytes, *, durable: bool = False
+    self, value: bytes, expected: bytes, *, durable: bool = False
   ) -> bytes | None:
     """Replaces what is of a known generation; None: it was another.
 
@@ -183,7 +183,7 @@ class _Operation:
     try, too: on a connection that breaks, libcurl sends a request again by
     itself, and the second one finds what the first has written.
     """
-    if written := self.write(value, if_equal=known, durable=durable):
+    if written := self.write(value, if_equal=expected, durable=durable):
       return written
     item = self.read()
     if item is None:
@@ -202,8 +202,8 @@ class _Operation:
 
   def names(self) -> list[str]:
     """Returns the keys that start with the operation's, sorted."""
-    found = self.run(lambda store: store.list(_range(self._key)))
-    names = (key.decode(errors="replace") for key in found)
+    listed = self.run(lambda store: store.list(_range(self._key)))
+    names = (key.decode(errors="replace") for key in listed)
     return sorted(
       name for name in names if name.startswith(self._key) and _is_key(name)
     )

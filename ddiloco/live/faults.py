@@ -183,8 +183,8 @@ class FaultRunner(Runner):
       if line["took_effect"] and same:
         self.jobs.remove(same[0])
     for child in session.children.values():
-      own = [j.fault for j in self.jobs if j.fault.actor == child.name]
-      child.over = absent_at_first(own)
+      faults = [j.fault for j in self.jobs if j.fault.actor == child.name]
+      child.over = absent_at_first(faults)
 
   @property
   def waiting(self) -> bool:

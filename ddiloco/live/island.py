@@ -167,12 +167,12 @@ def join(
     heartbeat_timeout_seconds=_HEARTBEAT_S,
     shutdown_timeout_seconds=round(_SILENCE_S),
   )
-  found = jax.device_count()  # here, too, all of them wait for each other
+  count = jax.device_count()  # here, too, all of them wait for each other
   timer.cancel()
-  if found != devices:
+  if count != devices:
     raise ConfigError(
       f"learners.devices = {devices}, but the {jax.process_count()} processes "
-      f"of this island have {found}. Give the number that is there."
+      f"of this island have {count}. Give the number that is there."
     )
   return Island()
 
@@ -216,14 +216,14 @@ class Island:
       while len(self.arrays) < self.processes - 1:
         link = self._accept(server)
         try:
-          told, (process, host), _ = link.receive()
-          if not hmac.compare_digest(told.encode(), secret.encode()):
+          word, (process, host), _ = link.receive()
+          if not hmac.compare_digest(word.encode(), secret.encode()):
             continue  # a stranger
         except (OSError, ValueError):
           continue  # a stranger too
         # Of each, the script's link comes first.
-        known = self.arrays if process in self._script else self._script
-        known[process], self._hosts[process] = link, host
+        links = self.arrays if process in self._script else self._script
+        links[process], self._hosts[process] = link, host
     self.arrays = dict(sorted(self.arrays.items()))
     for link in self.arrays.values():
       link.wait()
@@ -245,9 +245,9 @@ class Island:
 
   def _find(self) -> None:
     host, port, secret = _broadcast(None)
-    own = f"{socket.gethostname()}, process id {os.getpid()}"
+    name = f"{socket.gethostname()}, process id {os.getpid()}"
     self._hosts[0] = host
-    for known in (self._script, self.arrays):
+    for links in (self._script, self.arrays):
       try:
         connection = socket.create_connection((host, port), _SILENCE_S)
       except OSError as error:
@@ -256,8 +256,8 @@ class Island:
           f"{host}:{port}: {error}. Open all TCP ports between an island's "
           "hosts."
         ) from error
-      known[0] = Link(connection)
-      known[0].send(secret, self.process, own)
+      links[0] = Link(connection)
+      links[0].send(secret, self.process, name)
     self.arrays[0].wait()
     self._listen(0, self._script[0])
 

@@ -106,10 +106,10 @@ def _changed(config: Config, *changes: dict[str, Any]) -> Config:
   """The config with these groups of keys changed; `ConfigError`."""
   values = config.to_dict()
   for groups in changes:
-    for name, given in groups.items():
+    for name, value in groups.items():
       group = values.get(name)
-      nested = isinstance(group, dict) and isinstance(given, dict)
-      values[name] = group | given if nested else given
+      nested = isinstance(group, dict) and isinstance(value, dict)
+      values[name] = group | value if nested else value
   return config_lib.from_dict(values)
 
 
@@ -219,12 +219,12 @@ class Island:
       return dict(zip(self._names, leaves, strict=True))
     tensors = _tensors(params)
     for name in sorted(tensors.keys() | self._shapes.keys()):
-      leaf, known = tensors.get(name), self._shapes.get(name)
+      leaf, expected = tensors.get(name), self._shapes.get(name)
       shape = None if leaf is None else (leaf.shape, leaf.dtype)
-      if shape != known:
+      if shape != expected:
         raise ValueError(
           f"the step returned {name!r} as {shape or 'absent'}, but the run has "
-          f"it as {known or 'absent'}."
+          f"it as {expected or 'absent'}."
         )
     return tensors
 
@@ -237,14 +237,14 @@ class Island:
         "this block was entered before. Call ddiloco.join again: it goes on "
         "from the run's newest parameters."
       )
-    setup, given = self._setup, self._tensors
+    setup, initial = self._setup, self._tensors
     if self._syncer_flags is not None:
       live = setup.config.live
       self._syncer = OwnSyncer(live, setup.workdir, self._syncer_flags)
     try:
       self._begin()
       self._foreign = not all(
-        jnp.array_equal(given[name], tensor)
+        jnp.array_equal(initial[name], tensor)
         for name, tensor in self._tensors.items()
       )
     except BaseException:
@@ -300,8 +300,8 @@ class Island:
       if turn.error is not None:
         raise self._explained(turn.error) from turn.error
     else:
-      self._step, given = turn, self._setup.compute.turn
-      self._tensors, self.tokens = given.tensors, given.run_tokens
+      self._step, handed = turn, self._setup.compute.turn
+      self._tensors, self.tokens = handed.tensors, handed.run_tokens
 
   def _explained(self, error: BaseException) -> BaseException:
     """The error itself, or what to do where a device has no memory left."""

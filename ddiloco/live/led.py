@@ -120,8 +120,8 @@ class LedCompute:
   def begin(self, what: str, value: Any = None, *blobs: bytes) -> list[Any]:
     """Has all processes do it; their results, or `ValueError`."""
     self._island.tell("begin", what, value, blobs=blobs)
-    own = self._part.begin(what, value, blobs)
-    answers = [own, *self._island.answers()]
+    local_answer = self._part.begin(what, value, blobs)
+    answers = [local_answer, *self._island.answers()]
     for process, (_, error) in enumerate(answers):
       if error:
         raise ValueError(f"process {process} of the island: {error}")
@@ -189,13 +189,13 @@ class _LedArrays:
     self._unused: list[int] = []  # copies that nobody refers to any more
 
   def __getattr__(self, name: str) -> Any:
-    own = getattr(self._arrays, name)
+    attribute = getattr(self._arrays, name)
     if name not in ("step", "apply", "encode", "settle"):
-      return own
+      return attribute
 
     def perform(command: Any) -> Any:
       self._island.tell("command", wire.pack(command))
-      return own(command)
+      return attribute(command)
 
     return perform
 
@@ -237,8 +237,8 @@ class _LedArrays:
         for index in parts_of(process, tensor.shape, where)
       ]
       link.send("fragment", t, p, blobs=parts)
-    known = self._held.get(p)
-    if arrays.downlink and (not known or ref.version >= known.ref.version):
+    held = self._held.get(p)
+    if arrays.downlink and (not held or ref.version >= held.ref.version):
       self._held[p] = Held(ref, data)
     arrays.receive(t, p, tensors)
 

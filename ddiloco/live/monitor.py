@@ -74,36 +74,36 @@ class View:
     if len(beats) < 2 or beats[-1].left:
       return Speed()
     first, last = beats[0], beats[-1]
-    seconds = (last.now_ns - first.now_ns) / SECOND_NS
-    if seconds <= 0:  # it has not stepped since
+    elapsed_s = (last.now_ns - first.now_ns) / SECOND_NS
+    if elapsed_s <= 0:  # it has not stepped since
       return Speed()
     busy_ns = (last.next_sample - first.next_sample) * last.least_sample_ns
     return Speed(
-      (last.steps - first.steps) / seconds,
-      (last.tokens - first.tokens) / seconds,
-      busy_ns / SECOND_NS / seconds,
+      (last.steps - first.steps) / elapsed_s,
+      (last.tokens - first.tokens) / elapsed_s,
+      busy_ns / SECOND_NS / elapsed_s,
     )
 
   def speed_of_all(self) -> Speed:
     """Of the fastest one's steps, of all tokens, of known chips on average."""
     speeds = [self.speed(i) for i in self.beats if self.is_live(i)]
-    known = [speed.mfu for speed in speeds if speed.mfu]
+    mfus = [speed.mfu for speed in speeds if speed.mfu]
     return Speed(
       max((speed.steps for speed in speeds), default=0.0),
       sum(speed.tokens for speed in speeds),
-      sum(known) / len(known) if known else 0.0,
+      sum(mfus) / len(mfus) if mfus else 0.0,
     )
 
-  def elsewhere(self, own: Collection[int | None]) -> dict[int, str]:
+  def elsewhere(self, local: Collection[int | None]) -> dict[int, str]:
     """How the members are that are none of one's own: `ALIVE`, or gone."""
-    found = {}
-    for learner in sorted(self.members.keys() - own):
+    states = {}
+    for learner in sorted(self.members.keys() - local):
       member = self.members[learner]
       if self.is_live(learner):
-        found[learner] = RUNNING if member.steps else STARTING
+        states[learner] = RUNNING if member.steps else STARTING
       else:
-        found[learner] = "left" if member.left else "silent"
-    return found
+        states[learner] = "left" if member.left else "silent"
+    return states
 
 
 class Monitor:

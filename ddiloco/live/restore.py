@@ -47,13 +47,13 @@ class Cut(NamedTuple):
 
 def listing(exchange: SealedExchange) -> list[Manifest]:
   """The complete snapshots of a run that can be read, ascending."""
-  found = []
+  manifests = []
   for t in snapshots.complete_rounds(exchange.list(keys.SNAPSHOTS)):
     try:
-      found.append(_manifest(exchange, t))
+      manifests.append(_manifest(exchange, t))
     except ValueError as error:
       logger.warning("the snapshot of round %d cannot be used: %s", t, error)
-  return found
+  return manifests
 
 
 def _manifest(exchange: Exchange, t: int) -> Manifest:
@@ -62,14 +62,14 @@ def _manifest(exchange: Exchange, t: int) -> Manifest:
 
 def table(exchange: SealedExchange) -> str:
   """What `listing` finds, for whoever chooses one; `ConfigError` if nothing."""
-  found = listing(exchange)
-  if not found:
+  manifests = listing(exchange)
+  if not manifests:
     raise ConfigError(
       f"there is no complete snapshot in {exchange.url}: {_TAKEN}; --newest "
       "goes on without one."
     )
   lines = [f"{'round':>8} {'tokens':>14} {'MB':>9}  learners"]
-  for item in found:
+  for item in manifests:
     commit = item.commit
     size = sum(ref.params_bytes + ref.outer_bytes for ref in commit.fragments)
     size += sum(part.bytes for each in item.learners for part in each.parts)
@@ -94,12 +94,12 @@ def remedy(t: int, flags: Mapping[str, Any]) -> str:
       "run in another --workdir."
     )
   workdir = flags["workdir"]
-  own = flags["exchange"] == exchange_url(pathlib.Path(workdir), "")
-  names = ("workdir", *(() if own else ("exchange",)), "run_key_file")
-  given = " ".join(f"--{name}={flags[name]}" for name in names if flags[name])
+  local = flags["exchange"] == exchange_url(pathlib.Path(workdir), "")
+  names = ("workdir", *(() if local else ("exchange",)), "run_key_file")
+  options = " ".join(f"--{name}={flags[name]}" for name in names if flags[name])
   return (
     "Starting again does not help. A new run goes on from the newest commit "
-    f"that is whole: python -m launch.restore --newest {given} "
+    f"that is whole: python -m launch.restore --newest {options} "
     f"--into={workdir}-whole"
   )
 
@@ -133,10 +133,10 @@ def find(source: SealedExchange, t: int, config: Config) -> Cut:
   first, _ = _read_start(source, config)
   try:
     manifest = _manifest(source, t)
-    found = manifest.commit.run_id, manifest.commit.round
-    if found != (first.run_id, t):
+    whose = manifest.commit.run_id, manifest.commit.round
+    if whose != (first.run_id, t):
       raise ValueError(
-        f"it is of round {found[1]} of run {found[0]}, not of this run"
+        f"it is of round {whose[1]} of run {whose[0]}, not of this run"
       )
   except ValueError as error:
     raise _unusable(source, t, error) from error
@@ -215,11 +215,11 @@ def restore(
 
 def _unusable(source: SealedExchange, t: int, why: ValueError) -> ConfigError:
   rounds = ", ".join(str(item.commit.round) for item in listing(source))
-  there = f"There are complete ones of rounds {rounds}."
+  others = f"There are complete ones of rounds {rounds}."
   if not rounds:
-    there = f"There is none: {_TAKEN}."
+    others = f"There is none: {_TAKEN}."
   return ConfigError(
-    f"the snapshot of round {t} cannot be used: {why}. {there}"
+    f"the snapshot of round {t} cannot be used: {why}. {others}"
   )
 
 
@@ -233,21 +233,21 @@ def _copy(source: Exchange, cut: Cut, target: Exchange) -> None:
     put(keys.params(ref.version, p, 0), params)
     put(keys.outer_state(ref.version, p, 0), outer)
   for header in manifest.learners:
-    here = snapshots.part_name(keys.snapshot(manifest.commit.round), header)
-    there = snapshots.part_name(keys.ORIGIN, header)
+    old_key = snapshots.part_name(keys.snapshot(manifest.commit.round), header)
+    new_key = snapshots.part_name(keys.ORIGIN, header)
     for number, ref in enumerate(header.parts):
-      item = source.get(here(number))
+      item = source.get(old_key(number))
       what = f"arrays of learner {header.state.learner} in it"
       check_object(item and item.value, ref, what)
-      put(there(number), item.value)
+      put(new_key(number), item.value)
   put(keys.manifest(keys.ORIGIN), messages.encode(manifest))
 
 
 def _members(manifest: Manifest, run_id: str) -> list[Member]:
   """Lives that have ended, and the data positions that the next ones have."""
-  known = {member.learner: member for member in manifest.members}
+  lives = {member.learner: member for member in manifest.members}
   for state in (item.state for item in manifest.learners):
-    known[state.learner] = Member(
+    lives[state.learner] = Member(
       run_id,
       state.learner,
       state.incarnation,
@@ -259,4 +259,4 @@ def _members(manifest: Manifest, run_id: str) -> list[Member]:
       tokens=state.tokens,
       next_sample=state.next_sample,
     )
-  return [replace(x, run_id=run_id, left=True) for x in known.values()]
+  return [replace(x, run_id=run_id, left=True) for x in lives.values()]

@@ -57,8 +57,8 @@ def _promises(
   yield second, "an object could not be replaced by who knew its generation"
   third = one.compare_and_swap(key, b"third", first)
   yield not third, "an object was replaced by who knew an older one only"
-  found = one.get(key)
-  yield found == (b"second", second), "a replaced object could not be read back"
+  item = one.get(key)
+  yield item == (b"second", second), "a replaced object could not be read back"
   key = f"{prefix}list"
   one.put(key, b"")
   listed = other.list(prefix)

@@ -53,8 +53,8 @@ def remedy(message: str) -> Remedy:
   """What may help after an error with this message."""
   if _EXPIRED.search(message) or _status(message) == "401":
     return Remedy.RENEW
-  found = _ERRNO.search(message)
-  number = int(found[1]) if found else 0
+  match = _ERRNO.search(message)
+  number = int(match[1]) if match else 0
   if number in _CLEANED | _AWAY or _NO_REGION in message:
     return Remedy.RETRY
   code = message.partition(":")[0]
@@ -83,5 +83,5 @@ def readable(message: str) -> str:
 
 
 def _status(message: str) -> str | None:
-  found = _STATUS.search(message)
-  return found[1] if found else None
+  match = _STATUS.search(message)
+  return match[1] if match else None

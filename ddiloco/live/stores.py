@@ -237,13 +237,13 @@ class Locks:
     """Removes a lock that has not changed for long, by our own clock."""
     path = os.path.join(self._directory, key) + LOCK_SUFFIX
     try:
-      found = os.stat(path)
+      stat = os.stat(path)
     except OSError:
       self._seen.pop(path, None)
       return
-    state = (found.st_ino, found.st_mtime_ns, found.st_size)
-    known, since_s = self._seen.get(path, (None, 0.0))
-    if state != known:
+    state = (stat.st_ino, stat.st_mtime_ns, stat.st_size)
+    last_state, since_s = self._seen.get(path, (None, 0.0))
+    if state != last_state:
       self._seen[path] = (state, time.monotonic())
     elif time.monotonic() - since_s >= LOCK_STALE_S:
       del self._seen[path]

@@ -104,9 +104,9 @@ class Supervisor:
       with self._progress:
         self.say(self._where)
         self._start_first()
-        while (found := self._tick()) is None:
+        while (outcome := self._tick()) is None:
           self._stop.wait(_TICK_S)
-        status = found
+        status = outcome
         if status is Status.COMPLETED:
           self._let_finish()
     finally:
@@ -285,15 +285,15 @@ class Supervisor:
 
   def _note_elsewhere(self) -> None:
     """Says which learners that others have started come and go."""
-    own = {child.learner for child in self.children.values()}
-    for learner, state in self.view.elsewhere(own).items():
+    local = {child.learner for child in self.children.values()}
+    for learner, state in self.view.elsewhere(local).items():
       live = state in ALIVE
-      known = self._elsewhere.get(learner)
-      if live == bool(known):
+      was_live = self._elsewhere.get(learner)
+      if live == bool(was_live):
         continue
       self._elsewhere[learner] = live
       member = self.view.members[learner]
-      came = "has joined" if known is None else "is back"
+      came = "has joined" if was_live is None else "is back"
       gone = "has left" if member.left else "is silent"
       what = f"{came} on {member.host}" if live else gone
       self.say(f"learner {learner}, life {member.incarnation}, {what}")

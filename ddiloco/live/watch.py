@@ -103,8 +103,10 @@ class Watch:
   def _troubles(self, learners: list[Learner], merging: bool) -> list[str]:
     if self.over:
       return []
-    there = sum(learner.state not in ("left", "silent") for learner in learners)
-    if not merging and learners and not there:
+    active = sum(
+      learner.state not in ("left", "silent") for learner in learners
+    )
+    if not merging and learners and not active:
       return [
         "nobody is at work any more: start the run's command, or the script "
         "that joined it, again, and it goes on from the last commit"
@@ -114,9 +116,9 @@ class Watch:
       troubles.append(
         "no syncer is at work, so nothing is merged: start launch.syncer"
       )
-    if there < self.config.quorum:
+    if active < self.config.quorum:
       troubles.append(
-        f"rounds wait: {there} learners are there, and sync.quorum_min = "
+        f"rounds wait: {active} learners are there, and sync.quorum_min = "
         f"{self.config.quorum}"
       )
     return troubles

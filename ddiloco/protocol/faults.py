@@ -94,8 +94,8 @@ class Fault:
     """Refuses what no run could perform."""
     kind = KINDS.get(self.what)
     if kind is None:
-      known = ", ".join(KINDS)
-      raise ValueError(f"unknown kind {self.what!r}; the kinds are {known}")
+      kinds = ", ".join(KINDS)
+      raise ValueError(f"unknown kind {self.what!r}; the kinds are {kinds}")
     if self.who not in kind.actors:
       raise ValueError(
         f"{self.what} of {self.who!r}; it applies to {' or '.join(kind.actors)}"
@@ -311,30 +311,30 @@ def _seconds(time_ns: int) -> dict[str, int | float]:
 # --- Who is there: `start` and `stop` take turns ------------------------------
 
 
-def absent_at_first(own: Iterable[Fault]) -> bool:
+def absent_at_first(faults: Iterable[Fault]) -> bool:
   """Whether an actor that has these faults is to join later."""
-  changes = _in_order(own)
+  changes = _in_order(faults)
   return bool(changes) and changes[0].what == "start"
 
 
-def spans(own: Iterable[Fault]) -> tuple[tuple[int, int], ...]:
+def spans(faults: Iterable[Fault]) -> tuple[tuple[int, int], ...]:
   """When an actor is there, as [begin, end) in rounds or ns, ascending.
 
   Its faults are by rounds only, or by times only.
   """
-  changes = _in_order(own)
+  changes = _in_order(faults)
   moments = [] if absent_at_first(changes) else [0]
   moments += [change.moment for change in changes]
   return tuple(zip(moments[::2], [*moments[1::2], LIMIT], strict=False))
 
 
-def _in_order(own: Iterable[Fault]) -> list[Fault]:
+def _in_order(faults: Iterable[Fault]) -> list[Fault]:
   """The starts and stops of an actor.
 
   A round and a time cannot be compared: only one start and one stop can be at
   different clocks, the start first.
   """
-  changes = [fault for fault in own if fault.what in PRESENCE]
+  changes = [fault for fault in faults if fault.what in PRESENCE]
   if len({change.by_round for change in changes}) > 1:
     return sorted(changes, key=lambda change: change.what == "stop")
   return sorted(changes, key=lambda change: change.moment)
@@ -386,27 +386,27 @@ def check(
 
 def _contradictions(faults: Sequence[Fault]) -> Iterator[tuple[Fault, str]]:
   """Faults that cannot follow others of the same actor, and why."""
-  for own in _by_actor(faults).values():
-    for first, second in itertools.permutations(own, 2):
+  for script in _by_actor(faults).values():
+    for first, second in itertools.permutations(script, 2):
       if first.by_round == second.by_round and _overlap(first, second):
         already = f"{first.what} by {to_text([first])!r}"
         yield second, f"{second.actor} is already under {already}"
-    changes = _in_order(own)
+    changes = _in_order(script)
     for before, after in itertools.pairwise(changes):
       if before.what == after.what:
         yield after, f"{after.actor} is already made to {after.what}"
       if (before.by_round, before.moment) == (after.by_round, after.moment):
         both = f"{before.what} and to {after.what}"
         yield after, f"{after.actor} is made to {both} at once"
-    for fault in own:
-      there = spans(c for c in changes if c.by_round == fault.by_round)
+    for fault in script:
+      stays = spans(c for c in changes if c.by_round == fault.by_round)
       # Of a start and a fault at one moment, nobody knows which comes first.
       if fault.what in PRESENCE or any(
         (not begin or begin < fault.moment) and fault.moment < end
-        for begin, end in there
+        for begin, end in stays
       ):
         continue
-      later = any(begin >= fault.moment for begin, _ in there)
+      later = any(begin >= fault.moment for begin, _ in stays)
       why = "absent until started" if later else "stopped for good"
       yield fault, f"{fault.actor} is {why}"
 
@@ -432,11 +432,11 @@ def _unreachable(
     for fault in faults
     if fault.what in PRESENCE and fault.by_round and fault.who == "learner"
   ]
-  there = list(map(spans, _by_actor(changes).values()))
+  lives = list(map(spans, _by_actor(changes).values()))
   for start in sorted(changes, key=lambda fault: fault.moment):
     t = start.moment
-    present = learners - len(there)
-    present += sum(any(a < t <= b for a, b in own) for own in there)
+    present = learners - len(lives)
+    present += sum(any(a < t <= b for a, b in stays) for stays in lives)
     if start.what == "start" and t and present < quorum:
       yield (
         start,

@@ -108,7 +108,7 @@ class LifeTape:
     self._base = [0] * num_fragments  # self.tokens at the last apply
     self._answers = [[] for _ in range(num_fragments)]  # see `Segment`
     self._closed: list[Segment] = []
-    self._there: dict[AnswerId, bool] = {}  # to be counted, or held for cause
+    self._offered: dict[AnswerId, bool] = {}  # to be counted, or held for cause
     self._refused: dict[AnswerId, Refusal | None] = {}  # by the learner itself
 
   def record(self, event: Any, commands: Iterable[Any]) -> None:
@@ -117,11 +117,11 @@ class LifeTape:
       case StepDone():
         self.tokens += event.tokens
       case AnswerWritten():
-        self._there[self._key(event)] = True
+        self._offered[self._key(event)] = True
       case AnswerFailed():
         key = self._key(event)
         self._refused[key] = event.refusal
-        self._there[key] = event.refusal is not None
+        self._offered[key] = event.refusal is not None
     for command in commands:
       match command:
         case ApplyFragments():
@@ -151,14 +151,14 @@ class LifeTape:
       rest = self._overwritten if answers else UNANSWERED
     counted = [carried for carried, fate in answers if fate == MERGED]
     # A later counted answer contains the earlier ones.
-    told = max(counted, default=0)
-    shares = {MERGED: told}
+    assigned = max(counted, default=0)
+    shares = {MERGED: assigned}
     if answers and segment.end != PENDING:
       carried, fate = answers[-1]
-      if carried > told and (fate == PENDING or not counted):
-        shares[fate] = carried - told
-        told = carried
-    shares[rest] = shares.get(rest, 0) + tokens - told
+      if carried > assigned and (fate == PENDING or not counted):
+        shares[fate] = carried - assigned
+        assigned = carried
+    shares[rest] = shares.get(rest, 0) + tokens - assigned
     return shares
 
   def answer_fates(self, verdicts: Verdicts, *, died: bool) -> dict[int, str]:
@@ -198,16 +198,16 @@ class LifeTape:
     if key in verdicts.seen or verdicts.fate(key) == MERGED:
       return True
     # One still on its way dies with its life, and counts as tried otherwise.
-    return self._there.get(key, end != DIED)
+    return self._offered.get(key, end != DIED)
 
 
 def total(accounts: Iterable[Account]) -> Account:
   """The sum of some accounts."""
-  sum_ = Account()
+  result = Account()
   for account in accounts:
     shares = {MERGED: account.merged, PENDING: account.pending, **account.lost}
-    sum_.book(account.processed, shares)
-  return sum_
+    result.book(account.processed, shares)
+  return result
 
 
 def headline(account: Account, num_fragments: int) -> Account:

@@ -80,9 +80,9 @@ def judge(
     before = recent.get(p, ())
     # Norms of zero tell no scale: experts that were never chosen have them, and
     # everything in a warm-up from zero.
-    known = sorted(filter(None, before))
-    if rules.outlier_permille and len(known) >= NORMS_NEEDED:
-      median = known[len(known) // 2]
+    nonzero = sorted(filter(None, before))
+    if rules.outlier_permille and len(nonzero) >= NORMS_NEEDED:
+      median = nonzero[len(nonzero) // 2]
       if norm * PERMILLE > median * rules.outlier_permille:
         refusal = Refusal.OUTLIER
     # Refused norms enter too: a lasting change of scale gets accepted.

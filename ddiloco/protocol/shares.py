@@ -48,7 +48,7 @@ def make_shares(config: Config) -> tuple[Share, ...]:
         f"{faults.to_text([fault])!r} is at a time: learners share the batch "
         "by rounds, which all of them know. Use 'at round N'."
       )
-  found = tuple(
+  shares = tuple(
     Share(
       m,
       learner_value(learners.batch_size, m),
@@ -56,9 +56,9 @@ def make_shares(config: Config) -> tuple[Share, ...]:
     )
     for m in range(learners.count)
   )
-  for t in sorted({0, *(t for share in found for t in sum(share.rounds, ()))}):
-    for share in found:
-      taken = samples(found, learners.global_batch, share.learner, t)
+  for t in sorted({0, *(t for share in shares for t in sum(share.rounds, ()))}):
+    for share in shares:
+      taken = samples(shares, learners.global_batch, share.learner, t)
       if share.present(t) and not 1 <= taken <= share.weight:
         raise ConfigError(
           f"learners.global_batch = {learners.global_batch}: from round {t} on "
@@ -66,7 +66,7 @@ def make_shares(config: Config) -> tuple[Share, ...]:
           f"learners.batch_size is {share.weight}. Raise that, or change the "
           "global batch."
         )
-  return found
+  return shares
 
 
 def samples(
@@ -77,10 +77,10 @@ def samples(
   All who are there at the global step `seen` take `global_batch` together; the
   learner counts as present.
   """
-  there = [s for s in shares if s.learner == learner or s.present(seen)]
-  total = sum(s.weight for s in there)
+  present = [s for s in shares if s.learner == learner or s.present(seen)]
+  total = sum(s.weight for s in present)
   if not total:
     return 0
-  before = global_batch * sum(s.weight for s in there if s.learner < learner)
-  after = global_batch * sum(s.weight for s in there if s.learner <= learner)
+  before = global_batch * sum(s.weight for s in present if s.learner < learner)
+  after = global_batch * sum(s.weight for s in present if s.learner <= learner)
   return after // total - before // total

@@ -45,8 +45,8 @@ class Manifest(Frozen):
   @property
   def left_out(self) -> tuple[int, ...]:
     """The learners that were at work and did not record themselves."""
-    there = {item.state.learner for item in self.learners}
-    absent = (m for m in self.members if m.learner not in there)
+    recorded = {item.state.learner for item in self.learners}
+    absent = (m for m in self.members if m.learner not in recorded)
     return tuple(m.learner for m in absent if not m.left)
 
 

@@ -10,8 +10,8 @@ from ddiloco.types import MILLISECOND_NS, SECOND_NS
 
 def enough(state: SyncerState, now_ns: int, rules: Rules) -> bool:
   """Whether a quorum is at work or starting: rounds close if one waits."""
-  there = {*state.live(now_ns, rules), *_starting(state)}
-  return len(there) >= rules.quorum_min
+  present = {*state.live(now_ns, rules), *_starting(state)}
+  return len(present) >= rules.quorum_min
 
 
 def waiting_for(

@@ -169,8 +169,8 @@ def _saw_answer(
   reason = quorum.check_header(header, key, rules, state.fragments)
   if reason is not None:
     return _refuse(state, key, reason, rules)
-  known = state.learner_view(header.learner)
-  if known and header.incarnation < known.incarnation:
+  learner = state.learner_view(header.learner)
+  if learner and header.incarnation < learner.incarnation:
     return _refuse(state, key, Refusal.SUPERSEDED, rules)
   state = state.heard(
     header.learner,
@@ -245,7 +245,7 @@ def _reach_quorum(state: SyncerState, t: int, turn: Turn) -> SyncerState:
     return state.change_round(t, first_ns=first_ns)
   xi_quorum_ns = average(state.xi_quorum_ns, now_ns - first_ns)
   state = replace(state, xi_quorum_ns=xi_quorum_ns)
-  fetch_ns = [view.fetch_ns for view in state.live_views(now_ns, rules)]
+  fetches_ns = [view.fetch_ns for view in state.live_views(now_ns, rules)]
   return state.change_round(
     t,
     first_ns=first_ns,
@@ -254,7 +254,7 @@ def _reach_quorum(state: SyncerState, t: int, turn: Turn) -> SyncerState:
       rules,
       state.step_ns(now_ns, rules),
       xi_quorum_ns,
-      state.xi_sync_ns + max(fetch_ns, default=0),
+      state.xi_sync_ns + max(fetches_ns, default=0),
     ),
   )
 
@@ -263,11 +263,11 @@ def _saw_member(
   state: SyncerState, event: MemberSeen, now_ns: int
 ) -> SyncerState:
   """A heartbeat, a new life, or a good-bye."""
-  known = state.learner_view(event.learner)
-  if known and known.incarnation > event.incarnation:
+  learner = state.learner_view(event.learner)
+  if learner and learner.incarnation > event.incarnation:
     return state
-  new_life = known is None or known.incarnation < event.incarnation
-  if not new_life and known.beat == event.beat and known.left == event.left:
+  new_life = learner is None or learner.incarnation < event.incarnation
+  if not new_life and learner.beat == event.beat and learner.left == event.left:
     return state
   news = {"beat": event.beat, "left": event.left}
   return state.heard(event.learner, event.incarnation, now_ns, **news)
@@ -403,12 +403,12 @@ def _follow(state: SyncerState, event: Followed, turn: Turn) -> SyncerState:
 
 def _heard_from(state: SyncerState, item: Progress, now_ns: int) -> SyncerState:
   """What another shard knew of a learner; nobody's tokens become fewer."""
-  m, n, known = item.learner, item.incarnation, state.learner_view(item.learner)
-  if known is None or (n, item.steps) > (known.incarnation, known.steps):
+  m, n, view = item.learner, item.incarnation, state.learner_view(item.learner)
+  if view is None or (n, item.steps) > (view.incarnation, view.steps):
     state = state.heard(m, n, now_ns, steps=item.steps, tokens=item.tokens)
-    known = state.learner_view(m)
+    view = state.learner_view(m)
   earlier_tokens = item.earlier_tokens
-  if known.incarnation > n:
+  if view.incarnation > n:
     earlier_tokens += item.tokens
-  earlier_tokens = max(known.earlier_tokens, earlier_tokens)
-  return state.with_learner(replace(known, earlier_tokens=earlier_tokens))
+  earlier_tokens = max(view.earlier_tokens, earlier_tokens)
+  return state.with_learner(replace(view, earlier_tokens=earlier_tokens))

@@ -120,9 +120,9 @@ class SyncerState(Frozen):
   def change_round(self, t: int, **changes: Any) -> "SyncerState":
     """The state with one round changed, or begun."""
     i = bisect.bisect_left(self.rounds, t, key=_round)
-    known = self.round_view(t)
-    changed = replace(known or RoundView(t), **changes)
-    after = self.rounds[i + 1 if known else i :]
+    view = self.round_view(t)
+    changed = replace(view or RoundView(t), **changes)
+    after = self.rounds[i + 1 if view else i :]
     return replace(self, rounds=(*self.rounds[:i], changed, *after))
 
   def with_learner(self, view: LearnerView) -> "SyncerState":
@@ -135,14 +135,14 @@ class SyncerState(Frozen):
     self, learner: int, incarnation: int, now_ns: int, **changes: Any
   ) -> "SyncerState":
     """Notes a sign of life; a new life keeps the tokens of those before."""
-    known = self.learner_view(learner)
-    if known is None or known.incarnation < incarnation:
-      before = known.earlier_tokens + known.tokens if known else 0
-      known = LearnerView(learner, incarnation, now_ns, earlier_tokens=before)
+    view = self.learner_view(learner)
+    if view is None or view.incarnation < incarnation:
+      before = view.earlier_tokens + view.tokens if view else 0
+      view = LearnerView(learner, incarnation, now_ns, earlier_tokens=before)
     for counter in ("steps", "tokens"):  # answers may arrive out of order
       if counter in changes:
-        changes[counter] = max(changes[counter], getattr(known, counter))
-    return self.with_learner(replace(known, changed_ns=now_ns, **changes))
+        changes[counter] = max(changes[counter], getattr(view, counter))
+    return self.with_learner(replace(view, changed_ns=now_ns, **changes))
 
 
 # --- Events -----------------------------------------------------------------

@@ -90,8 +90,8 @@ class Segment(wire.Frozen):
 def encode_segment(segment: Segment) -> bytes:
   """The bytes of a segment."""
   packed = [
-    (index, now_ns, wire.pack(event), [wire.pack(recorded(c)) for c in given])
-    for index, now_ns, event, given in segment.records
+    (index, now_ns, wire.pack(event), [wire.pack(recorded(c)) for c in out])
+    for index, now_ns, event, out in segment.records
   ]
   return wire.frame("tape", replace(segment, records=packed))
 

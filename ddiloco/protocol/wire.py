@@ -104,15 +104,15 @@ def unframe(kind: str, data: bytes, hint: Any = Any) -> Any:
   fields = head.decode("latin-1").split(" ")
   if not newline or len(fields) != 5 or fields[0] != MAGIC.decode():
     raise WireError(Refusal.MALFORMED, f"{kind}: not a ddiloco record")
-  _, version, found, length, digest = fields
+  _, version, stated, length, digest = fields
   if version != str(WIRE_FORMAT):
     raise WireError(
       Refusal.MALFORMED,
       f"{kind}: wire format {version}, this code reads {WIRE_FORMAT}; run "
       "both sides from the same release",
     )
-  if found != kind:
-    raise WireError(Refusal.MALFORMED, f"expected a {kind}, found a {found}")
+  if stated != kind:
+    raise WireError(Refusal.MALFORMED, f"expected a {kind}, found a {stated}")
   if length != str(len(body)):
     raise WireError(
       Refusal.SIZE, f"{kind}: {len(body)} bytes where {length} were announced"

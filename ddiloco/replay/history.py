@@ -127,10 +127,10 @@ def _base(
   try:
     manifest, fragments, states = read_snapshot(exchange, prefix)
   except ValueError as error:
-    there = snapshots.complete_rounds(exchange.list(keys.SNAPSHOTS))
+    rounds = snapshots.complete_rounds(exchange.list(keys.SNAPSHOTS))
     raise BadTape(
       f"a replay cannot begin with {prefix}: {error}. The run has complete "
-      f"snapshots of rounds {', '.join(map(str, there)) or '(none)'}."
+      f"snapshots of rounds {', '.join(map(str, rounds)) or '(none)'}."
     ) from error
   commit = manifest.commit
   if not within:

@@ -62,10 +62,10 @@ News = int | str
 
 def check_facts(lives: Sequence[Life]) -> None:
   """`BadTape` if this process cannot give these lives' bits."""
-  found = {"code_version": code_version(), **facts()}
-  here = _one_by_one(found)
+  current = {"code_version": code_version(), **facts()}
+  here = _one_by_one(current)
   for life in lives:
-    was = _one_by_one({name: getattr(life.header, name) for name in found})
+    was = _one_by_one({name: getattr(life.header, name) for name in current})
     odd = [name for name in here | was if here.get(name) != was.get(name)]
     if odd:
       raise BadTape(
@@ -75,9 +75,9 @@ def check_facts(lives: Sequence[Life]) -> None:
       )
 
 
-def _one_by_one(found: dict[str, Any]) -> dict[str, Any]:
+def _one_by_one(values: dict[str, Any]) -> dict[str, Any]:
   """With each library as a fact of its own."""
-  return found | {"libraries": None} | dict(found["libraries"])
+  return values | {"libraries": None} | dict(values["libraries"])
 
 
 class Replay:
@@ -93,7 +93,7 @@ class Replay:
     """Takes all lives' scripts, and where they meet."""
     self._history, self._exchange = history, exchange
     self._offered = offered(history, scripts)
-    self._wanted = {script.given for script in scripts}
+    self._wanted = {script.start_key for script in scripts}
     self._cache_dir = cache_dir
     self._computes: dict[str, JaxCompute] = {}  # by config
     self._sweeps: collections.deque[tuple[int, Job]] = collections.deque()
@@ -129,16 +129,16 @@ class Replay:
 
   def _do(self, job: Job) -> Iterator[str]:
     """A job's event; yields the keys that it has to wait for."""
-    given = None
+    reply = None
     while True:
       try:
-        request = job.send(given)
+        request = job.send(reply)
       except StopIteration as stop:
         if not isinstance(stop.value, Work):
           return stop.value
-        job, given = stop.value.job, None  # it goes on in another lane
+        job, reply = stop.value.job, None  # it goes on in another lane
       else:
-        given = yield from self._answer(request)
+        reply = yield from self._answer(request)
 
   def _answer(self, request: Any) -> Iterator[str]:
     match request:
@@ -148,8 +148,8 @@ class Replay:
         return 0
       case Together():  # what is read ahead may not be there
         first, *others = request.calls
-        found = yield from self._answer(first)
-        return found, *(call.on(self._exchange) for call in others)
+        reply = yield from self._answer(first)
+        return reply, *(call.on(self._exchange) for call in others)
       case Call("get", (key,)):
         while (item := request.on(self._exchange)) is None and self._comes(key):
           yield key
@@ -270,8 +270,8 @@ class Replay:
     compute = self._compute(life.config)
     commit, digest = yield from self._read_commit(event.seen)
     state = compute.fresh(m)
-    if script.given:
-      item = yield from self._answer(Call("get", (script.given,)))
+    if script.start_key:
+      item = yield from self._answer(Call("get", (script.start_key,)))
       state = compute.state_bytes(m).unpack(copied(state), item.value)
     if not event.borrowed:
       params = []

@@ -150,7 +150,7 @@ class Script(NamedTuple):
     return state_key(*whose)
 
   @property
-  def given(self) -> str:
+  def start_key(self) -> str:
     """What names the state that a learner begins with; empty: a fresh one."""
     learner, header = self.life.learner, self.life.header
     if isinstance(self.items[0], Joined):
@@ -173,11 +173,11 @@ def write(history: History, commits: Sequence[Commit]) -> list[Script]:
   Takes the commits after the one that the replay begins with, ascending. Raises
   `BadTape` if they need what is on no tape.
   """
-  own = {commit.round: commit for commit in commits}
+  by_round = {commit.round: commit for commit in commits}
   scripts = []
   for life in history.lives:
     if life.learner is None:
-      items = tuple(_syncer(history, life, own))
+      items = tuple(_syncer(history, life, by_round))
     else:
       items = tuple(_learner(history, life))
     if items:
@@ -224,9 +224,9 @@ def _begins(history: History, life: Life, item: Any) -> bool:
 def _syncer(
   history: History, life: Life, commits: dict[int, Commit]
 ) -> Iterator[Any]:
-  own = {t for t, c in commits.items() if c.epoch == life.incarnation}
+  rounds = {t for t, c in commits.items() if c.epoch == life.incarnation}
   written = False
-  for record in life.records if own else ():
+  for record in life.records if rounds else ():
     for item in (record.event, *record.commands):
       match item:
         case Opened() if item.commit.round < history.start.round:
@@ -234,13 +234,13 @@ def _syncer(
           yield replace(item, commit=start, digest=start.digest)
         case Opened():
           yield item
-        case CommitDigest(round=t) if t in own:
+        case CommitDigest(round=t) if t in rounds:
           written = True
-          own.remove(t)  # what answers it later is late
+          rounds.remove(t)  # what answers it later is late
           yield WriteCommit(commits[t])
-        case AnswerSeen(key=key) | Check(key=key) if key.round in own:
+        case AnswerSeen(key=key) | Check(key=key) if key.round in rounds:
           yield item
-        case Merge(round=t) if t in own:
+        case Merge(round=t) if t in rounds:
           yield item
         case Followed() if item.commit.round in commits:
           yield item
@@ -268,22 +268,22 @@ def offered(history: History, scripts: Sequence[Script]) -> frozenset[AnswerId]:
 
 def _check_states(history: History, scripts: Sequence[Script]) -> None:
   """Whatever a life went on from is another's checkpoint, or its gift."""
-  there = {
+  left_states = {
     script.leaves(item)
     for script in scripts
     for item in script.items
     if isinstance(item, Checkpoint | Give)
   }
   for script in scripts:
-    if script.given and script.given not in there:
+    if script.start_key and script.start_key not in left_states:
       raise BadTape(
-        f"tape of {script.life.name} needs {script.given}, which no other tape "
-        f"gives: {_remedy(history, 'a tape was truncated or removed')}"
+        f"tape of {script.life.name} needs {script.start_key}, which no other "
+        f"tape gives: {_remedy(history, 'a tape was truncated or removed')}"
       )
 
 
 def _check_answers(
-  history: History, commits: Sequence[Commit], there: frozenset[AnswerId]
+  history: History, commits: Sequence[Commit], answers: frozenset[AnswerId]
 ) -> None:
   """Every answer that a commit counts is on a tape."""
   ends = {
@@ -292,7 +292,7 @@ def _check_answers(
   }
   for commit in commits:
     for item in commit.counted:
-      if AnswerId.of(commit.round, item) not in there:
+      if AnswerId.of(commit.round, item) not in answers:
         end = ends.get((item.learner, item.incarnation), "is missing")
         raise BadTape(
           f"commit {commit.round} counts attempt {item.attempt} of learner "

@@ -89,8 +89,8 @@ def replay(
       for t in rounds:
         result["matched"] += t > 0
         say(f"round {t} of {history.newest.round} has the same bits")
-  except Differs as found:
-    result["first_mismatch"] = found.args[0]
+  except Differs as difference:
+    result["first_mismatch"] = difference.args[0]
   return result
 
 
@@ -131,13 +131,13 @@ def _replay(
   """The news of the lives of one shape; None: all have the same."""
   from ddiloco.replay import planes
 
-  own = [s for s in scripts if shape in (None, s.life.shape)]
-  planes.check_facts([script.life for script in own])
+  of_shape = [s for s in scripts if shape in (None, s.life.shape)]
+  planes.check_facts([script.life for script in of_shape])
   exchange = TensorStoreExchange(folder, file_sync="none")
   replay = planes.Replay(history, scripts, exchange, cache_dir)
-  if scripts[0] is own[0]:
+  if scripts[0] is of_shape[0]:
     yield from replay.begin()
-  yield from replay.run(own)
+  yield from replay.run(of_shape)
 
 
 def _run_processes(

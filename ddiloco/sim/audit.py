@@ -115,9 +115,9 @@ class Audit:
 
   def _check_stored(self, p: int, ref: FragmentState) -> None:
     for key, checksum in _objects(p, ref).items():
-      found = self._exchange.peek(key)
+      data = self._exchange.peek(key)
       self._require(
-        found is not None and wire.checksum(found) == checksum,
+        data is not None and wire.checksum(data) == checksum,
         f"{key}, which a commit names, exists",
       )
 
@@ -148,16 +148,16 @@ class Audit:
     if not self.commits:
       return
     self._check_retention()
-    found = []
+    checked = []
     for life in (life for life in lives if life.log):
-      told = self._check_tape(life)
+      taped = self._check_tape(life)
       self._check_decisions(life)
       died = not life.alive and not life.actor.state.done
       # The first record says whose life it is.
-      records = (told or life.log[:1]) if died else life.log
-      found.append(_Life(life.name, records, died))
-    self._hold(histories.check_tokens(found, self.commits, self.rules))
-    self._hold(histories.check_snapshots(found, self.commits, self._exchange))
+      records = (taped or life.log[:1]) if died else life.log
+      checked.append(_Life(life.name, records, died))
+    self._hold(histories.check_tokens(checked, self.commits, self.rules))
+    self._hold(histories.check_snapshots(checked, self.commits, self._exchange))
 
   def _check_retention(self) -> None:
     commit = self.commits[self.newest]
@@ -165,9 +165,9 @@ class Audit:
       self._check_stored(p, ref)
     for t in self.commits:
       kept = t == 0 or t > self.newest - 2 * self.rules.schedule.interval
-      found = self._exchange.peek(keys.commit(t))
+      data = self._exchange.peek(keys.commit(t))
       self._require(
-        not kept or (found and wire.sha256(found) == self._digests[t]),
+        not kept or (data and wire.sha256(data) == self._digests[t]),
         f"commit {t} is still there, unchanged",
       )
 
@@ -178,27 +178,27 @@ class Audit:
       actor, incarnation = tape.learner_actor(first.learner), first.incarnation
     else:
       actor, incarnation = tape.SYNCER, first.epoch
-    told: list[tape.Record] = []
+    taped: list[tape.Record] = []
     for key in self._exchange.list(f"tape/{actor}.{incarnation}/"):
       try:
         segment = tape.decode_segment(self._exchange.peek(key))
       except wire.WireError:
         break  # torn as its writer died
-      told += segment.records
+      taped += segment.records
     happened = [
       record._replace(commands=tuple(map(tape.recorded, record.commands)))
-      for record in life.log[: len(told)]
+      for record in life.log[: len(taped)]
     ]
-    self._require(told == happened, f"the tape of {life.name} is true")
-    commands = [command for record in told for command in record.commands]
+    self._require(taped == happened, f"the tape of {life.name} is true")
+    commands = [command for record in taped for command in record.commands]
     written = {c.sha256 for c in commands if isinstance(c, tape.CommitDigest)}
     for t, commit in self.commits.items():
-      own = actor == tape.SYNCER and commit.epoch == incarnation and t
+      is_author = actor == tape.SYNCER and commit.epoch == incarnation and t
       self._require(
-        not own or self._digests[t] in written,
+        not is_author or self._digests[t] in written,
         f"commit {t} is on the tape of {life.name}",
       )
-    return told
+    return taped
 
   def _check_decisions(self, life: Any) -> None:
     again = [*histories.decide_again(life.log, self.rules)]

@@ -21,10 +21,10 @@ class Heap:
     self._sequence = 0
     self._actions: list[tuple[int, int, Action, tuple[Any, ...]]] = []
 
-  def after(self, delay_ns: int, action: Action, *given: Any) -> None:
+  def after(self, delay_ns: int, action: Action, *arguments: Any) -> None:
     """Schedules an action from now, with its arguments."""
     self._sequence += 1
-    entry = self.now_ns + delay_ns, self._sequence, action, given
+    entry = self.now_ns + delay_ns, self._sequence, action, arguments
     heapq.heappush(self._actions, entry)
 
   def at(self, time_ns: int, action: Action) -> None:
@@ -35,9 +35,9 @@ class Heap:
     """Runs the next action; False if there is none."""
     if not self._actions:
       return False
-    self.now_ns, _, action, given = heapq.heappop(self._actions)
+    self.now_ns, _, action, arguments = heapq.heappop(self._actions)
     self.count += 1
-    action(*given)
+    action(*arguments)
     return True
 
 

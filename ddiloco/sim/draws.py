@@ -31,8 +31,8 @@ class Plan:
 
   def __str__(self) -> str:
     """In the forms that a config and a fault script are written in."""
-    given = config_lib.differences(Config(), self.config)
-    values = {key: new for key, (_, new) in given.items()}
+    changes = config_lib.differences(Config(), self.config)
+    values = {key: new for key, (_, new) in changes.items()}
     return (
       f"config {values}; weather {self.weather}; crash chance "
       f"{self.crash_chance:.4f}; until {self.horizon_ns / 1e9:.1f} s; faults "

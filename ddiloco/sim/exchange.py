@@ -189,8 +189,8 @@ class SimExchange:
     """
     if not key or key.endswith("/"):
       return self._folders[key]
-    found = self.get(key)
-    return int(found.generation) if found else 0
+    item = self.get(key)
+    return int(item.generation) if item else 0
 
   def when(self, key: str, action: Callable[[], None]) -> None:
     """Runs `action` once, some time after `key` is written (see `newest`)."""
@@ -239,8 +239,8 @@ class SimExchange:
         self._tear(*call.args)
       return ExchangeError(f"{method} {key}: refused")
     if trouble == "stale":
-      found = self._objects.get(key)
-      result = found and found.before
+      stored = self._objects.get(key)
+      result = stored and stored.before
     elif trouble == "lagging":
       limit_ns = self._heap.now_ns - self.weather.lag_ns
       names = self.list(key)
@@ -248,9 +248,9 @@ class SimExchange:
     else:
       result = getattr(self, method)(*call.args)
     if method == "compare_and_swap" and result is None and tries > 1:
-      found = self.get(key)  # which an earlier try may have written
-      if found and found.value == call.args[1]:
-        result = found.generation
+      stored = self.get(key)  # which an earlier try may have written
+      if stored and stored.value == call.args[1]:
+        result = stored.generation
     if trouble == "unconfirmed":
       return ExchangeError(f"{method} {key}: no confirmation")
     return result
@@ -266,16 +266,16 @@ class SimExchange:
 
   def put(self, key: str, value: bytes) -> None:
     """Writes an object."""
-    for told in self.on_write:
-      told(key, value)
-    found, folder = self._objects.get(key), _folder(key)
+    for listener in self.on_write:
+      listener(key, value)
+    stored, folder = self._objects.get(key), _folder(key)
     number = self._folders[""] = self._folders[folder] = self._folders[""] + 1
     item = Item(value, b"%d" % number)
-    if found is None:
+    if stored is None:
       self._objects[key] = _Object(item, self._heap.now_ns, None)
       self._rooms[_top(key)].add(key)
     else:
-      found.item, found.before = item, found.item
+      stored.item, stored.before = item, stored.item
     for name in (key, folder):
       for action in self._waiting.pop(name, ()):
         self._heap.after(self._delay_ns(), action)
@@ -291,8 +291,8 @@ class SimExchange:
     self, key: str, value: bytes, generation: bytes | None
   ) -> bytes | None:
     """Replaces an object of that generation; the new one, or None."""
-    found = self.get(key)
-    if (found and found.generation) != generation:
+    item = self.get(key)
+    if (item and item.generation) != generation:
       return None
     self.put(key, value)
     return self.get(key).generation
@@ -311,13 +311,13 @@ class SimExchange:
 
   def get(self, key: str) -> Item | None:
     """Reads an object; None if there is none."""
-    found = self._objects.get(key)
-    return found and found.item
+    stored = self._objects.get(key)
+    return stored and stored.item
 
   def peek(self, key: str) -> bytes | None:
     """The same, without its generation."""
-    found = self.get(key)
-    return found and found.value
+    item = self.get(key)
+    return item and item.value
 
   def list(self, prefix: str) -> list[str]:
     """The keys that start with `prefix`, sorted."""

@@ -59,8 +59,8 @@ class FaultRunner:
   def start_everybody(self) -> None:
     """Starts the world's syncers and learners, but for late joiners."""
     for name in (*self._world.syncers, *self._world.learners):
-      own = [x.fault for x in self.outcomes if _who(x.fault) == name]
-      if not absent_at_first(own):
+      faults = [x.fault for x in self.outcomes if _who(x.fault) == name]
+      if not absent_at_first(faults):
         self._world.start(name)
 
   @property

@@ -30,11 +30,11 @@ def decide_again(
   learner = isinstance(records[0].event, Joined | Resumed)
   machine, state = learner_machine if learner else syncer_machine, None
   for record in records:
-    given = record.now_ns, record.event, rules
+    inputs = record.now_ns, record.event, rules
     if state is None:
-      state, commands = machine.start(*given)
+      state, commands = machine.start(*inputs)
     else:
-      state, commands = machine.step(state, *given)
+      state, commands = machine.step(state, *inputs)
     yield state, tuple(commands)
 
 
@@ -151,8 +151,8 @@ def read_snapshot(
   refs = enumerate(manifest.commit.fragments)
   fragments = [snapshots.read_fragment(prefix, p, ref) for p, ref in refs]
   learners = [snapshots.read_learner(prefix, x) for x in manifest.learners]
-  found = [run_calls(job, exchange) for job in (*fragments, *learners)]
-  return manifest, found[: len(fragments)], found[len(fragments) :]
+  contents = [run_calls(job, exchange) for job in (*fragments, *learners)]
+  return manifest, contents[: len(fragments)], contents[len(fragments) :]
 
 
 def _check_cut(

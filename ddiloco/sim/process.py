@@ -101,16 +101,16 @@ class Process:
     else:
       self.deliver(StopRequested(reason))
 
-  def guard(self, action: Callable[..., None], *given: Any) -> Callable:
+  def guard(self, action: Callable[..., None], *arguments: Any) -> Callable:
     """An action of this life: dropped once it is dead, late if it is paused."""
-    return functools.partial(self._guarded, action, *given)
+    return functools.partial(self._guarded, action, *arguments)
 
-  def _guarded(self, action: Callable[..., None], *given: Any) -> None:
+  def _guarded(self, action: Callable[..., None], *arguments: Any) -> None:
     if self.alive and self.paused:
       self.held += 1
-      self._deferred.append(self.guard(action, *given))
+      self._deferred.append(self.guard(action, *arguments))
     elif self.alive:
-      action(*given)
+      action(*arguments)
 
   def end(self, reason: str) -> None:
     """Dies, or leaves."""

@@ -126,8 +126,8 @@ class Recorder:
       run_calls(read_params(p, ref, world.compute.downlink), world.exchange)
       for p, ref in enumerate(commit.fragments)
     ]
-    own = model.program.params(model.state)
-    placed = place_params(model.layout, own, params)
+    initial = model.program.params(model.state)
+    placed = place_params(model.layout, initial, params)
     numbers = plain(model.program.evaluate(placed))
     line = {
       "unix_ns": EPOCH_NS + world.heap.now_ns,

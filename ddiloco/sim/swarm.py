@@ -108,17 +108,17 @@ class _Run:
 
   def effects(self) -> dict[str, int]:
     """Every kind of trouble that took effect, and how often."""
-    found = collections.Counter(self.world.exchange.effects)
+    counts = collections.Counter(self.world.exchange.effects)
     for outcome in self.runner.outcomes:
-      found[outcome.fault.what] += outcome.took_effect
-    found["crash"] += self.crashes
-    return {kind: n for kind, n in sorted(found.items()) if n}
+      counts[outcome.fault.what] += outcome.took_effect
+    counts["crash"] += self.crashes
+    return {kind: n for kind, n in sorted(counts.items()) if n}
 
   # --- Inside ---------------------------------------------------------------
 
   def _alive(self) -> list[str]:
-    found = self.world.processes
-    return [m for m in self.world.learners if m in found and found[m].alive]
+    lives = self.world.processes
+    return [m for m in self.world.learners if m in lives and lives[m].alive]
 
   def _on_event(self, process: Process, event: Any) -> None:
     world = self.world

@@ -37,8 +37,8 @@ SYNCER = "syncer"
 RIVAL = "rival"  # a second syncer; it does not come back
 KILLED, STOPPED = "killed", "stopped"  # reasons why a life ends
 RESTART_NS = SECOND_NS  # from a death to the next start, unless told
-_TOLD_EVENTS = 8  # the last ones of every life
-_TOLD_LETTERS = 400  # of one of them
+_STORY_EVENTS = 8  # the last ones of every life
+_STORY_LETTERS = 400  # of one of them
 _SILENT = logging.getLogger("ddiloco.sim.lives")  # what lives say is for users
 _SILENT.disabled = True
 
@@ -86,7 +86,7 @@ class World:
     self._clocks: dict[str, Clock] = {}
     self._pids = itertools.count(1)
     self._recent: dict[str, collections.deque] = collections.defaultdict(
-      lambda: collections.deque(maxlen=_TOLD_EVENTS)
+      lambda: collections.deque(maxlen=_STORY_EVENTS)
     )
 
   @property
@@ -143,14 +143,14 @@ class World:
 
   def waits_for(self) -> str:
     """Why no round closes, as the syncers see it."""
-    found = []
+    reasons = []
     for name in self.syncers:
       process = self.processes[name]
       if not process.alive or process.actor is None:
         return f"the {name.replace('-', ' ')} is not at work"
       state, now_ns = process.actor.state, process.clock.now_ns()
-      found.append(status.waiting_for(state, now_ns, self.rules))
-    return "; ".join(found)
+      reasons.append(status.waiting_for(state, now_ns, self.rules))
+    return "; ".join(reasons)
 
   def story(self) -> str:
     """The last events of every life, and where everybody stands."""
@@ -158,7 +158,7 @@ class World:
     for name, recent in sorted(self._recent.items()):
       lines.append(f"  {name}")
       for number, now_ns, event in recent:
-        shown = str(event)[:_TOLD_LETTERS]
+        shown = str(event)[:_STORY_LETTERS]
         lines.append(f"    {number:6} {now_ns / SECOND_NS:10.4f} {shown}")
     for process in self.processes.values():
       state = process.actor and process.actor.state

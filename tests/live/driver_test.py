@@ -21,7 +21,7 @@ from ddiloco.engine.ports import (
   Tell,
 )
 from ddiloco.live import driver as driver_lib
-from ddiloco.live.driver import Driver, Pace, _Told
+from ddiloco.live.driver import Driver, Pace, _Envelope
 from ddiloco.protocol import keys
 from ddiloco.protocol.rules import StopRequested, Tick
 from ddiloco.types import SECOND_NS
@@ -269,7 +269,7 @@ def test_the_machines_clock_never_runs_backwards():
   def poll():
     early_ns = time.monotonic_ns() - SECOND_NS  # A thread that was suspended.
     for i in range(10):
-      driver._events.put(_Told(early_ns - i, Note(str(i))))
+      driver._events.put(_Envelope(early_ns - i, Note(str(i))))
 
   driver.background(poll)
   times = [note.now_ns for note in driver.go().notes]
