@@ -27,7 +27,7 @@ Say = Callable[[str], None]
 
 @dataclasses.dataclass
 class Seen:
-  """What an onlooker has seen of a run while it went on."""
+  """The commits and learners that an onlooker saw while a run went on."""
 
   commits: dict[int, Commit]  # by round
   calm_round: int | None = None  # after which there were no faults
@@ -35,7 +35,7 @@ class Seen:
 
 
 class Found(NamedTuple):
-  """What the tapes tell, and what is wrong with it."""
+  """The history that the tapes tell, and its violations."""
 
   history: History | None
   commits: list[Commit]
@@ -88,7 +88,7 @@ def check(
 
 
 def check_winners(history: History) -> list[Violation]:
-  """Every round was committed by one syncer."""
+  """Checks that every round was committed by one syncer."""
   winners = collections.defaultdict(list)
   for life in history.lives:
     for record in life.records:
@@ -114,7 +114,7 @@ def lost(history: History, commits: Iterable[Commit], seen: Seen) -> list[int]:
 def check_history(
   exchange: Exchange, history: History, commits: Iterable[Commit]
 ) -> list[Violation]:
-  """What simulated histories are checked for too."""
+  """Runs the checks that simulated histories get too."""
   by_round = {commit.round: commit for commit in (history.start, *commits)}
   lives = [life for life in history.lives if life.records]
   rules = script.rules_of(history, lives[0])
@@ -142,7 +142,7 @@ def uncounted(commits: Iterable[Commit], seen: Seen) -> list[int]:
 def check_replay(
   history: History, *, cache_dir: str, say: Say
 ) -> list[Violation]:
-  """Every commit has the bits that its tapes give again."""
+  """Checks that a replay of the tapes gives every commit's bits again."""
   try:
     result = shapes.replay(
       history,

@@ -17,7 +17,7 @@ NAN = signal.SIGUSR1
 
 
 def spoil(arrays: Any) -> None:
-  """Makes the next step of any learner start from what are no numbers.
+  """Makes the next step of any learner start from NaN parameters.
 
   `arrays` is the module of `LearnerArrays`.
   """

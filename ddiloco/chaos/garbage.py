@@ -40,7 +40,7 @@ _HELD_S = 2.0  # a reader is, at most, while what it will read is garbled
 
 
 def garbled(rng: random.Random, data: bytes) -> tuple[str, bytes]:
-  """What is left of an object, and what has happened to it."""
+  """Garbles bytes; returns how, and the result."""
   how = rng.choice(("cut", "flipped", "emptied", "noise"))
   if how == "cut":
     return how, data[: rng.randrange(len(data))]
@@ -72,7 +72,7 @@ def _garble(stage: Stage, job: Job, key: str) -> tuple[bytes, bytes] | None:
 
 
 def answer(stage: Stage, job: Job) -> Steps:
-  """An answer; proved by the commit, which names it as refused.
+  """Garbles an answer; proved by the commit, which names it as refused.
 
   The syncer is held for a moment, so that it cannot have read it before.
   """
@@ -89,7 +89,7 @@ def answer(stage: Stage, job: Job) -> Steps:
 def _garble_answer(
   stage: Stage, job: Job, child: Child, held_s: float
 ) -> Iterator[None]:
-  """One try; whether it was refused by that."""
+  """Tries once; returns whether the garbled answer was refused."""
   stage.stop(child)
   try:
     before = set(stage.names(keys.ANSWERS))
@@ -123,7 +123,7 @@ def _garble_answer(
 
 
 def state(stage: Stage, job: Job) -> Steps:
-  """The parameters that a commit is about to name; then they are back.
+  """Garbles the parameters that a commit is about to name, for a while.
 
   Proved by a learner's tape: what it fetched was damaged.
   """
@@ -154,7 +154,7 @@ def state(stage: Stage, job: Job) -> Steps:
 
 
 def _excuse_syncers(stage: Stage) -> None:
-  """A syncer that starts now cannot go on from what is damaged."""
+  """Excuses the end of syncers: one that starts now meets the damage."""
   for child in stage.session.children.values():
     if child.merges and child.running:
       if child.process.pid not in stage.excused:
@@ -184,7 +184,7 @@ def _fetch_failed(stage: Stage, t: int) -> str | None:
 
 
 def heartbeat(stage: Stage, job: Job) -> Steps:
-  """A learner's record; its next beat heals it."""
+  """Garbles a learner's record; its next beat heals it."""
   child = yield from stage.victim(job, LEARNER)
   member = stage.record(child)
   if member is None:
@@ -199,7 +199,7 @@ def heartbeat(stage: Stage, job: Job) -> Steps:
 
 
 def lease(stage: Stage, job: Job) -> Steps:
-  """The lease; whoever holds it, or takes it, writes over it."""
+  """Garbles the lease; whoever holds it, or takes it, writes over it."""
   child = yield from stage.victim(job, SYNCER)
   stage.release(job)  # it may die before it has healed it
   key = keys.lease(stage.merging().get(child.name, 0))
@@ -211,7 +211,7 @@ def lease(stage: Stage, job: Job) -> Steps:
 def _garble_until(
   stage: Stage, job: Job, key: str, kind: type, healed: Callable
 ) -> Steps:
-  """Proved by what a reader finds, and that it is healed."""
+  """Garbles a record until a reader finds it so; waits until it is healed."""
   for _ in range(_TRIES):
     if _garble(stage, job, key) is not None:
       if stage.read(kind, key) is None:  # else it was healed already
@@ -226,7 +226,7 @@ def _garble_until(
 
 
 def checkpoint(stage: Stage, job: Job) -> Steps:
-  """A killed learner's newest; proved by the next life, which refuses it."""
+  """Garbles a killed learner's checkpoint; proved by the next life's log."""
   child = yield from stage.victim(
     job, LEARNER, fits=lambda child: _numbered(stage, child)
   )
@@ -254,9 +254,9 @@ def _numbered(stage: Stage, child: Child) -> list[pathlib.Path]:
 
 
 def transfer(stage: Stage, job: Job) -> Steps:
-  """What a peer gives; proved by the recipient, which refuses it.
+  """Garbles the state that a peer gives; proved by the recipient's refusal.
 
-  It is held until all of it is there, so that it cannot have taken it.
+  The recipient is paused until all of it is there, so it cannot read it early.
   """
   yield from until_there_are_peers(stage)
   child = yield from stage.victim(job, LEARNER)
@@ -269,7 +269,7 @@ def transfer(stage: Stage, job: Job) -> Steps:
 
 
 def _garble_transfer(stage: Stage, job: Job, child: Child) -> Iterator[None]:
-  """One try; whether the recipient has refused the gift."""
+  """Tries once; returns whether the recipient has refused the gift."""
   ends = yield from lose_machine(stage, child)
   said = stage.listen(child)
   header = keys.transfer_header(*ends)

@@ -66,7 +66,7 @@ def store_of(
 
 
 def endless(config: Config) -> Config:
-  """That of a run that ends when chaos does, with a standby and snapshots."""
+  """The config of a run that chaos ends, with a standby and snapshots."""
   values = config.to_dict()
   values["faults"] = ""
   values["stop"] = {"rounds": _ENDLESS, "tokens": 0}
@@ -247,7 +247,7 @@ def steps_lost(history: History, unexplained: Collection[int]) -> int:
 
 
 def uptime(lives: Iterable[LearnerLife], unflushed_ns: int = 0) -> float | None:
-  """Share of the time in which a learner was alive that one was training.
+  """The share of the time with a live learner in which one was training.
 
   A life is alive from its first step until it is told to stop, or its process
   is gone, and trains while a step of it is under way. None: there was no step.

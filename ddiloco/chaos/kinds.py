@@ -1,4 +1,4 @@
-"""What chaos there is, and which of it a seed draws."""
+"""The kinds of chaos, and the plan that a seed draws from them."""
 
 import dataclasses
 from collections.abc import Callable, Sequence

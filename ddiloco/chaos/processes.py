@@ -70,9 +70,9 @@ def kill_in(
   look: Callable[[Stage, Child], Any],
   requests: Callable[[Stage, Child], str],
 ) -> Callable[[Stage, Job], Steps]:
-  """SIGKILL while `look` finds a process `what`, as the proof says.
+  """SIGKILL once `look` finds a process doing `what`, which is the proof.
 
-  Or, on the way to a server, while one of such `requests` is held.
+  Behind a proxy it comes instead while one of the `requests` is held.
   """
 
   def perform(stage: Stage, job: Job) -> Steps:
@@ -148,7 +148,7 @@ def lose_machine(stage: Stage, child: Child) -> Iterator[None]:
 
 
 def until_there_are_peers(stage: Stage) -> Steps:
-  """Before the first interval is over nobody asks for a state."""
+  """Waits for two learners and one interval: before, no peer is asked."""
   interval = stage.config.sync.interval_steps
   while stage.round <= interval or len(stage.learners()) < 2:
     yield
@@ -179,12 +179,12 @@ def _epoch_of(stage: Stage, child: Child) -> int:
 
 
 def states_of(stage: Stage, child: Child) -> str:
-  """What requests of a syncer look like that store a round's new state."""
+  """The pattern of a syncer's requests that store a round's new state."""
   return rf"PUT .*/state/\d+\.\d+\.{_epoch_of(stage, child)}\."
 
 
 def writes_of(stage: Stage, child: Child) -> str:
-  """What requests of a process look like that write."""
+  """The pattern of a process's requests that write."""
   if child.learner is None:
     epoch, shard = _epoch_of(stage, child), stage.merging().get(child.name, 0)
     patterns = rf"state/\d+\.\d+\.{epoch}\.|lease/{shard}|tape/syncer\.{epoch}/"
@@ -220,7 +220,7 @@ def uncommitted(stage: Stage, child: Child) -> int | None:
 
 
 def full(stage: Stage, job: Job) -> Steps:
-  """No byte can be written: what the kernel says of it, and silent beats."""
+  """Lets a process write no byte; proved by its limit and by silent beats."""
   child = yield from stage.victim(job, LEARNER, SYNCER)
   live = stage.config.live
   every_s = live.heartbeat_s if child.learner is not None else live.lease_s / 2
@@ -244,7 +244,7 @@ def full(stage: Stage, job: Job) -> Steps:
 
 
 def nan(stage: Stage, job: Job) -> Steps:
-  """A learner's parameters become no numbers; its life ends by that."""
+  """Makes a learner's parameters NaN; proved by its life ending of that."""
   child = yield from stage.victim(job, LEARNER)
   pid, said = child.process.pid, stage.listen(child)
   stage.excuse(child, Exit.FAILED)
@@ -260,7 +260,7 @@ def nan(stage: Stage, job: Job) -> Steps:
 
 
 def late(stage: Stage, job: Job) -> Steps:
-  """A learner of the plan that was absent so far."""
+  """Starts a learner of the config that was absent so far."""
   children = stage.session.children.values()
   child = next((c for c in children if c.over and not c.started_s), None)
   if child is None:
@@ -274,7 +274,7 @@ def late(stage: Stage, job: Job) -> Steps:
 
 
 def join(stage: Stage, job: Job) -> Steps:
-  """One with a workdir of its own joins by hand, steps, and leaves."""
+  """Has a learner with a workdir of its own join by hand, step, and leave."""
   number = stage.next_number()
   if number is None:
     raise TooLate("every number below data.shards is taken")
@@ -316,7 +316,7 @@ def _outsider(stage: Stage, number: int) -> Child:
 
 
 def _until_counted(stage: Stage, job: Job, learner: int) -> Steps:
-  """Until a commit counts an answer of it, which takes luck if K is small."""
+  """Waits until a commit counts the learner, which takes luck if K is small."""
 
   def counted() -> int | None:
     for t in sorted(stage.commits):
@@ -338,7 +338,7 @@ def on_the_way(
   draw: Callable[[random.Random], Callable],
   fits: str = "",
 ) -> Callable[[Stage, Job], Steps]:
-  """What is drawn happens to requests for a while, proved by how many.
+  """A fault that hits requests for a while; proved by how many it has hit.
 
   One such fault at a time: another would get none of the first one's requests.
   """

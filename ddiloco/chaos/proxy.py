@@ -16,7 +16,7 @@ DEADLINE_S = 60.0  # far above what a server takes, on a busy machine too
 
 @dataclasses.dataclass
 class Fault:
-  """What happens to the requests that it fits, and how many it has hit."""
+  """An action for the requests that match, and how many it has hit."""
 
   act: Callable[["_Handler"], None]
   fits: re.Pattern[str]  # "PUT /bucket/prefix/key?query"
@@ -177,31 +177,31 @@ def reset(handler: _Handler) -> None:
 
 
 def reset_in_body(handler: _Handler) -> None:
-  """It is done, and the connection breaks in the middle of the reply."""
+  """The request is done, and the connection breaks in mid-reply."""
   handler.send(*handler.forward(), share=0.5)
   handler.drop(reset=True)
 
 
 def truncate(handler: _Handler) -> None:
-  """It is done, and the reply ends early, in good order."""
+  """The request is done, and the reply ends early, in good order."""
   handler.send(*handler.forward(), share=0.5)
   handler.drop(reset=False)
 
 
 def lose_reply(handler: _Handler) -> None:
-  """It is done, and nobody is told."""
+  """The request is done, and no reply comes."""
   handler.forward()
   handler.drop(reset=True)
 
 
 def stall(handler: _Handler) -> None:
-  """Nothing moves until the fault is over; then it is done."""
+  """The request hangs until the fault is over; then it is done."""
   handler.fault.over.wait(DEADLINE_S)
   handler.send(*handler.forward())
 
 
 def swallow(handler: _Handler) -> None:
-  """Nothing moves until the fault is over, and it is never done."""
+  """The request hangs until the fault is over, and is never done."""
   handler.fault.over.wait(DEADLINE_S)
   handler.drop(reset=True)
 

@@ -71,13 +71,13 @@ class ChaosRunner(Runner):
   # --- What the harness asks ------------------------------------------------
 
   def withdraw(self) -> None:
-    """What has found nothing to hit so far never will."""
+    """Cancels the faults that have found nothing to hit so far."""
     for job in self.jobs:
       if job.begun_s is None and not job.done:
         job.close()
 
   def counts(self) -> dict[str, dict[str, int]]:
-    """By kind: how often it was injected, and took effect."""
+    """How often each kind was injected, and how often it took effect."""
     by_kind = collections.defaultdict(list)
     for job in self.jobs:
       if job.counts:
@@ -160,7 +160,7 @@ class ChaosRunner(Runner):
       commits[t] = commit
 
   def _is_over(self) -> bool:
-    """Once the time is up, all is healed and every learner is counted."""
+    """Whether the time is up, all is healed and every learner is counted."""
     if self.elapsed_s < self._chaos_s:
       return False
     seen, newest = self.seen, self.stage.round

@@ -70,13 +70,13 @@ class Server:
     return name
 
   def request(self, method: str, name: str) -> None:
-    """Asks for something about a bucket."""
+    """Sends a request without a body to a bucket."""
     url = f"http://{self._host}:{self.port}/{name}"
     request = urllib.request.Request(url, method=method)
     urllib.request.urlopen(request, timeout=_DEADLINE_S).close()
 
   def url(self, bucket: str, prefix: str = "run", port: int = 0) -> str:
-    """Where an exchange is: here, or behind a proxy's port."""
+    """The URL of an exchange on this server, or behind a proxy's port."""
     endpoint = f"http://{self._host}:{port or self.port}"
     return f"s3://{bucket}/{prefix}?endpoint={endpoint}"
 

@@ -36,7 +36,7 @@ FIRST = "first shard"  # of the syncer, which takes the snapshots
 
 @dataclasses.dataclass
 class Job(faults.Job):
-  """One drawn fault on its way to its proof."""
+  """One drawn fault being performed, and the proof of its effect so far."""
 
   at_s: float  # when it is due, since the first inner step
   kind: str
@@ -52,7 +52,7 @@ class Job(faults.Job):
 
   @functools.cached_property
   def rng(self) -> random.Random:
-    """What draws all else that it needs."""
+    """The generator of the fault's other random choices."""
     return random.Random(self.seed)
 
   def span_s(self, low: float, high: float) -> float:
@@ -62,7 +62,7 @@ class Job(faults.Job):
 
 @dataclasses.dataclass
 class Stage:
-  """The place of all that happens."""
+  """The run that faults act on, and which of its processes they occupy."""
 
   config: Config
   workdir: pathlib.Path
@@ -103,29 +103,29 @@ class Stage:
     return child
 
   def take(self, job: Job, child: Child) -> None:
-    """Nobody else is to hit this one meanwhile."""
+    """Reserves a process for a fault: no other is to hit it meanwhile."""
     self.busy[child.name] = job
     job.evidence.setdefault("pid", child.process.pid)
     job.evidence.setdefault("at_round", self.round)
     self.begin(job, child.name)
 
   def begin(self, job: Job, who: str) -> None:
-    """From here on a fault must take effect."""
+    """Marks a fault as begun: from here on it must take effect."""
     if job.begun_s is None:
       job.begun_s, job.who = time.monotonic(), who
       self.session.say(f"chaos: {job.kind} of {who}")
 
   def release(self, job: Job) -> None:
-    """Others may hit again whom this fault has hit."""
+    """Frees the processes that this fault had reserved."""
     self.busy = {name: j for name, j in self.busy.items() if j is not job}
 
   def learners(self) -> list[Child]:
-    """Those that step, whoever has started them."""
+    """The learners that step, whoever has started them."""
     roles = [*self.session.children.values(), *self.joined.values()]
     return [c for c in roles if c.learner is not None and c.running and c.ready]
 
   def next_number(self) -> int | None:
-    """A learner's that nobody has had yet; None: all are taken."""
+    """A learner's number that nobody has had yet; None: all are taken."""
     config = self.config
     taken = {c.learner for c in self.joined.values()}
     free = range(config.learners.count, config.data.shards)
@@ -156,7 +156,7 @@ class Stage:
     return shards
 
   def owns(self, child: Child, t: int | None) -> bool:
-    """Whether a round is for a process, which merges, to commit."""
+    """Whether a merging process is the one to commit round t."""
     schedule = make_schedule(self.config.sync)
     shards = self.config.syncer.shards
     shard = self.merging().get(child.name)
@@ -173,7 +173,7 @@ class Stage:
   def until(
     self, what: str, find: Callable[[], Any], within_s: float = AIM_S
   ) -> Iterator[None]:
-    """The first true value; `TooLate` if there is none in time."""
+    """Waits for `find` to give a true value; `TooLate` if none in time."""
     end_s = time.monotonic() + within_s
     while not (value := find()):
       if time.monotonic() > end_s:
@@ -182,7 +182,7 @@ class Stage:
     return value
 
   def excuse(self, child: Child, code: int, down_s: float = _AGAIN_S) -> None:
-    """A fault accounts for an end with this code; it comes back from that."""
+    """Lets a fault account for an exit with this code, and sets the restart."""
     self.excused[child.process.pid] = code
     child.back_s = time.monotonic() + down_s
 
@@ -261,7 +261,7 @@ class Stage:
       return []
 
   def record(self, child: Child) -> Member | Lease | None:
-    """What a process shows of itself in the exchange, read anew."""
+    """A process's member record or lease, read anew from the exchange."""
     if child.learner is None:
       shards = range(self.config.syncer.shards)
       records = [self.read(Lease, keys.lease(s)) for s in shards]
@@ -274,7 +274,7 @@ class Stage:
     return next((item for item in records if item and item.pid == pid), None)
 
   def listen(self, child: Child) -> Callable[[], str]:
-    """Tells, whenever it is called, what a process has said since now."""
+    """A function that returns what a process has logged since now."""
     begin = child.log.stat().st_size if child.log.exists() else 0
 
     def said() -> str:

@@ -1,4 +1,4 @@
-"""A life of a role: its machine, its plane and its tape, and where it is lived.
+"""The parts of a role's life: its machine, plane, tape and surroundings.
 
 A life is a job: it enters the run, starts its machine by telling it the first
 event, and sets its pollers going beside it. Whoever runs it (threads in a live
@@ -79,7 +79,7 @@ class TapeWriter:
   def flush(self, needed: int | None = None, *, vital: bool = False) -> Job:
     """Writes everything recorded before this was started.
 
-    Nothing, if only so many records are `needed` and they are there: where the
+    Does nothing if the first `needed` records are written already: where the
     store is far, flushes would queue up behind each other.
     """
     if needed is not None and needed <= self._written:
@@ -142,7 +142,7 @@ class Actor:
 
 @dataclasses.dataclass(frozen=True)
 class Place:
-  """Where a life is lived: all that differs between a live run and others."""
+  """A life's surroundings: all that differs between live and simulated runs."""
 
   config: Config
   compute: Any  # a `Compute`, or a `NullCompute`
@@ -191,11 +191,11 @@ class Place:
     return self.writer(header, durable=durable)
 
   def ns(self, key: str) -> int:
-    """A time of the config's group `live`."""
+    """A duration from the config's group `live`, in ns."""
     return seconds_to_ns(getattr(self.config.live, key))
 
   def patient(self, job: Job) -> Job:
-    """The result of a look; None where the store is away: nobody dies of it."""
+    """A job's result; None, with a warning, while the store is away."""
     try:
       return (yield from job)
     except ExchangeError as error:
@@ -204,7 +204,7 @@ class Place:
 
 
 def no_run(live: LiveConfig, store: str, cause: str = "") -> ConfigError:
-  """What to say once nobody has started a run for too long."""
+  """The error to raise when no run has been started within the deadline."""
   return ConfigError(
     f"no run was started in {store}{cause} within live.start_deadline_s = "
     f"{live.start_deadline_s} s. Start its syncer (python -m launch.syncer), "
@@ -221,4 +221,4 @@ class Life(Protocol):
     """Enters the run; starts the machine, unless there is no run to enter."""
 
   def leave(self) -> Job:
-    """The last that a life does in good order, once its tape is written."""
+    """Ends the life in good order, once its tape is written."""

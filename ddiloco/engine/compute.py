@@ -91,21 +91,21 @@ class KeptCheckpoint:
     self._kept: Restored | None = None
 
   def save(self, state: Any, position: dict[str, Any]) -> None:
-    """Takes the place of the one before."""
+    """Replaces the checkpoint before."""
     self._kept = Restored(state, position)
 
   def restore(self, like: Any) -> Restored | None:
-    """The one there is, with what is plain in `like` plain again."""
+    """The kept checkpoint, if any; leaves plain in `like` are plain again."""
     if self._kept is None:
       return None
     return self._kept._replace(state=plain_as(like, self._kept.state))
 
   def close(self) -> None:
-    """Nothing is open."""
+    """Does nothing: no file is open."""
 
 
 class JaxCompute:
-  """What `NullCompute` is, with the numbers."""
+  """Real programs and arrays for lives; `NullCompute` stands in for it."""
 
   def __init__(
     self,
@@ -117,7 +117,7 @@ class JaxCompute:
   ):
     """Builds a program; raises `ConfigError`.
 
-    `learner` is the one whose only life this process runs; None: any others'.
+    `learner` is the one whose only life this process runs, if there is one.
     `checkpoints` opens those of a learner.
     """
     self._config, self.facts = config, facts()
@@ -145,7 +145,7 @@ class JaxCompute:
   # --- Learners -------------------------------------------------------------
 
   def travel(self, learner: int) -> StateBytes:
-    """How the learner's state goes to a peer."""
+    """The byte layout in which the learner's state goes to a peer."""
     whole = self._config.recovery.params == "peer"
     return self.state_bytes(learner, whole=whole)
 
@@ -162,7 +162,7 @@ class JaxCompute:
     return self._checkpoint(learner).restore(self.fresh(learner))
 
   def saver(self, learner: int) -> SaveCheckpoint:
-    """Saves the learner's checkpoints."""
+    """The function that saves the learner's checkpoints."""
     return self._checkpoint(learner).save
 
   def placed(self, learner: int, state: Any, params: Sequence[bytes]) -> Any:
@@ -173,31 +173,31 @@ class JaxCompute:
     return model.program.with_params(state, placed)
 
   def learner_arrays(self, learner: int, state: Any) -> LearnerArrays:
-    """Those of a life that begins with a state."""
+    """The arrays of a life that begins with a state."""
     if self._shared:
       state = copied(state)
     return LearnerArrays(self._config, self._learner(learner), state)
 
   def bytes(self, learner: int) -> LearnerBytes:
-    """How the learner lies in a snapshot."""
+    """The byte layout of the learner in a snapshot."""
     model = self._learner(learner)
     return LearnerBytes(model.program, model.state, model.layout, model.codec)
 
   def state_bytes(self, learner: int, *, whole: bool = True) -> StateBytes:
-    """How the learner's state lies anywhere else."""
+    """The byte layout of the learner's state outside of snapshots."""
     model = self._learner(learner)
     return StateBytes(model.program, model.state, whole=whole)
 
   def resumed_arrays(
     self, learner: int, header: LearnerSnapshot, data: bytes
   ) -> LearnerArrays:
-    """Those of a life that goes on with a snapshot; `ValueError`."""
+    """The arrays of a life that goes on from a snapshot; `ValueError`."""
     model = self._learner(learner)
     captured = self.bytes(learner).unpack(model.state, header.attempts, data)
     return LearnerArrays.resumed(self._config, model, captured)
 
   def let_go(self) -> None:
-    """Frees the initial state; who needs it again has it made anew."""
+    """Frees the initial state; it is made anew if it is needed again."""
     self.model, self._learners = self.model._replace(state=None), {}
 
   def _learner(self, learner: int) -> Model:
@@ -211,14 +211,14 @@ class JaxCompute:
     return self._checkpoints[learner]
 
   def close(self) -> None:
-    """Ends what checkpoints have opened."""
+    """Closes every learner's checkpoints."""
     for checkpoints in self._checkpoints.values():
       checkpoints.close()
 
   # --- The syncer -----------------------------------------------------------
 
   def syncer_arrays(self, *, new: bool) -> SyncerArrays:
-    """A life's arrays; of a new run, with the initial parameters."""
+    """A syncer life's arrays; with the initial parameters if `new`."""
     model = self.model
     # A device computes what it was given first, first: on a learner's, every
     # check of an answer would wait for a step, and nothing would overlap.

@@ -35,14 +35,14 @@ from ddiloco.protocol.messages import FragmentState
 
 
 class LearnerArrays:
-  """What the learner's plane needs of JAX."""
+  """The JAX side of the learner's plane."""
 
   def __init__(
     self, config: Config, model: Model, state: Any, *, overwritten: bool = True
   ):
     """Takes over `state`; its parameters are the first anchors.
 
-    They are a commit's that its moments do not know of, if `overwritten`.
+    If `overwritten`, they come from a commit that its moments do not know of.
     """
     program, layout, codec = model.program, model.layout, model.codec
     self._program, self._state = program, state
@@ -133,7 +133,7 @@ class LearnerArrays:
   def resumed(
     cls, config: Config, model: Model, captured: Captured
   ) -> "LearnerArrays":
-    """Those of a life that goes on where a snapshot was taken."""
+    """The arrays of a life that goes on where a snapshot was taken."""
     arrays = cls(config, model, captured.state, overwritten=False)
     where = arrays._pieces.shardings
     for p in range(model.layout.num_fragments):
@@ -146,7 +146,7 @@ class LearnerArrays:
     return arrays
 
   def capture(self) -> Captured:
-    """All there is to the learner now; what follows changes none of it."""
+    """All of the learner's arrays now; later steps change none of them."""
     return Captured(
       self.copy_state(),
       tuple(self._anchors),
@@ -172,11 +172,11 @@ class LearnerArrays:
     return anchors
 
   def shapes(self, p: int) -> codecs.Shapes:
-    """Of the pieces of fragment p."""
+    """The shapes of the pieces of fragment p."""
     return self._layout.shapes(p)
 
   def shardings(self, p: int) -> tuple[jax.sharding.Sharding, ...]:
-    """Where the pieces of fragment p lie."""
+    """The shardings of the pieces of fragment p."""
     return self._pieces.shardings[p]
 
   def hold(self, refs: Sequence[FragmentState]) -> None:
@@ -185,10 +185,10 @@ class LearnerArrays:
       self._hold(p, ref, self._anchors[p])
 
   def held(self, p: int) -> Held | None:
-    """What steps can be added to; None: take a version in full.
+    """The version that steps can be added to; None: fetch one in full.
 
-    One that is not what its commit names is let go: steps would carry the
-    error on for ever. It is computed by now, so this waits for nothing.
+    A version with a wrong checksum is dropped: steps would carry the error
+    on for ever. It is computed by now, so this waits for nothing.
     """
     held = self._held.get(p)
     if held is None:
@@ -225,7 +225,7 @@ class LearnerArrays:
       self._held[p] = Held(ref, anchors)
 
   def apply(self, command: ApplyFragments) -> None:
-    """Anchors become what was placed; parameters too, or a blend with it."""
+    """Sets anchors to the fetched version, and parameters to it or a blend."""
     leaves = jax.tree.leaves(self._program.params(self._state))
     for p in command.fragments:
       params, self._anchors[p] = self._fetched.pop((command.round, p))
@@ -284,7 +284,7 @@ class LearnerArrays:
     return encoded
 
   def norms(self, encoded: Encoded) -> tuple[int, ...] | None:
-    """Of every fragment's outer gradient, in 1e-9; None if one is no number."""
+    """Each fragment's outer-gradient norm in 1e-9; None if any isn't finite."""
     norms = list(map(codecs.fragment_norm, encoded.norms))
     return None if None in norms else tuple(norms)
 
@@ -293,7 +293,7 @@ class LearnerArrays:
     return codecs.to_bytes(jax.device_get(encoded.payloads))
 
   def settle(self, command: Settle) -> None:
-    """The residual of the attempt that was counted holds from here on."""
+    """Adopts the counted attempt's residuals, and forgets the round."""
     for key in [k for k in self._encoded if k[0] == command.round]:
       encoded = self._encoded.pop(key)
       if key[1] == command.attempt:

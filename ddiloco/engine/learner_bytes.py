@@ -1,4 +1,4 @@
-"""A learner's arrays copied, and as bytes for another life that goes on.
+"""Copies a learner's arrays, and turns them into bytes for another life.
 
 Leaves of a program's state are arrays of JAX, or plain: numbers of Python or
 NumPy, as the step of a Flax `TrainState`, and arrays of NumPy. A jitted step
@@ -28,7 +28,7 @@ _NUMBER = jax.ShapeDtypeStruct((32,), np.uint8)  # of these, as JSON
 
 
 class StateBytes:
-  """How a state travels: all of it, or all but the exchanged parameters.
+  """A state's byte layout: all of it, or all but the exchanged parameters.
 
   Arrays that `program.params(state)` hands out as they are in the state are
   the exchanged ones; those that it makes anew travel with the rest.
@@ -52,7 +52,7 @@ class StateBytes:
     return codecs.to_bytes(list(map(_to_host, chosen, self._specs)))
 
   def unpack(self, state: Any, data: bytes) -> Any:
-    """`state` with what travelled in place of its own, placed as that was.
+    """`state` with its leaves replaced by those in `data`, sharded alike.
 
     Raises `ValueError` if these are not the bytes of such a state, or hold a
     number that is not finite.
@@ -94,7 +94,7 @@ def _arrays(tree: Any) -> list[jax.Array]:
 
 
 def plain_as(like: Any, state: Any) -> Any:
-  """`state` with what is plain in `like` plain again."""
+  """`state`, with the leaves that are plain in `like` made plain again."""
   return jax.tree.map(
     lambda leaf, x: x if isinstance(leaf, jax.Array) else _plain_as(leaf, x),
     like,
@@ -172,7 +172,7 @@ class Captured(NamedTuple):
 
   @property
   def attempts(self) -> tuple[Attempt, ...]:
-    """What `LearnerBytes.unpack` has to know of them."""
+    """The open answers, as `LearnerBytes.unpack` needs to know them."""
     return tuple(
       Attempt(*key, self.encoded[key].contributions)
       for key in sorted(self.encoded)
@@ -180,7 +180,7 @@ class Captured(NamedTuple):
 
 
 class LearnerBytes:
-  """How a learner's arrays are laid out, one after the other."""
+  """The byte layout of all of a learner's arrays, one after the other."""
 
   def __init__(
     self, program: Any, state: Any, layout: Layout, codec: codecs.Codec
@@ -193,7 +193,7 @@ class LearnerBytes:
     self.digest = wire.sha256(wire.canonical_json(shapes))
 
   def num_bytes(self, attempts: Sequence[Attempt]) -> int:
-    """Of a learner with these open answers."""
+    """The size of a learner with these open answers."""
     return self._state.num_bytes + codecs.num_bytes(self._specs(attempts))
 
   def pack(self, captured: Captured) -> bytes:
@@ -206,7 +206,7 @@ class LearnerBytes:
   def unpack(
     self, like: Any, attempts: Sequence[Attempt], data: bytes
   ) -> Captured:
-    """The arrays, on the host but for the state, which lies as `like` does.
+    """The arrays: the state sharded as `like`, all others on the host.
 
     `ValueError` if these are not the bytes of such a learner.
     """
@@ -224,7 +224,7 @@ class LearnerBytes:
     return Captured(state, anchors, residuals, encoded)
 
   def _specs(self, attempts: Sequence[Attempt]) -> Any:
-    """Of all but the program's state: anchors, residuals, answers."""
+    """The shapes of anchors, residuals and answers: all but the state."""
     anchors = tuple(map(codecs.f32_specs, self._shapes))
     residuals = anchors if self._codec.init(((1,),)) else ((),) * len(anchors)
     answers = []

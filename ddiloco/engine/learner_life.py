@@ -145,7 +145,7 @@ class LearnerLife:
   def _take_params(self, newest: Newest, state: Any) -> Job:
     """The newest commit, and a state with its parameters.
 
-    Retention may be faster, so one that cannot be read is no damage yet.
+    An unreadable version is no damage yet: retention may have deleted it.
     """
     place, begun_ns = self._place, (yield Pause(0))
     while True:
@@ -194,9 +194,9 @@ class LearnerLife:
       yield Pause(place.ns("heartbeat_s"))
 
   def _beat(self) -> Job:
-    """Gives way to a newer life, or says that this one lives.
+    """Stops if a newer life has begun; else writes a heartbeat.
 
-    And answers those who ask for its state.
+    It then tells the machine of peers that ask for its state.
     """
     other = yield from startup.newer_life(
       self.learner, self._member.incarnation

@@ -148,9 +148,9 @@ class LearnerPlane:
   def _after_tape(
     self, lane: Lane, job: Job, failed: Callable[[str], Any]
   ) -> Work:
-    """What others go on from is on the tape first, for a replay to know.
+    """Runs a job after flushing the tape, so that a replay knows its cause.
 
-    `failed` gives the event where that cannot be written.
+    `failed` gives the event for a tape that cannot be written.
     """
     needed = self._tape.recorded
 
@@ -164,7 +164,7 @@ class LearnerPlane:
     return Work(Lane.ORDERED, record())
 
   def _record_checkpoint(self) -> Job:
-    """The tape goes first: a replay must know what a later life restores."""
+    """Flushes the tape first: a replay must know what later lives restore."""
     self._saving = False  # before it looks: what comes next needs a job
     try:
       waiting = self._unrecorded.popleft()
@@ -192,7 +192,7 @@ class LearnerPlane:
   # --- Transfers to peers ---------------------------------------------------
 
   def poll_transfers(self) -> Job:
-    """Looks for peers that ask for this learner's state: their events."""
+    """Looks for new requests for this learner's state; returns their events."""
     listed = yield Call("list", (keys.transfers(self._learner),))
     requests = {name for name in listed if keys.transfer_ends(name)}
     events = []
@@ -268,7 +268,7 @@ class LearnerPlane:
     return AnswerWritten(t, n, written)
 
   def _put_answer(self, command: Encode, data: bytes) -> Job:
-    """Writes an answer, as one object if it is no large one; returns bytes."""
+    """Writes an answer, as one object unless it is large; returns its size."""
     t, n = command.round, command.attempt
     life = (t, self._learner, self._incarnation, n)
     parts = records.cut(data)
@@ -343,7 +343,7 @@ class LearnerPlane:
     return (yield from self.skip_to(newest)) if newest > t else None
 
   def skip_to(self, t: int) -> Job:
-    """Goes on from commit t, whatever was before: `CaughtUp`."""
+    """Goes on from commit t, skipping those before it: `CaughtUp`."""
     item = yield Call("get", (keys.commit(t),))
     if item is None or item.value == SWEPT:
       return None

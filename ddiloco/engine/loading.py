@@ -35,7 +35,7 @@ class Model(NamedTuple):
 
 
 def load_model(config: Config, learner: int | None, cache_dir: str) -> Model:
-  """The model of a learner, or (None) of the others; raises `ConfigError`."""
+  """A learner's model, or (None) any other role's; raises `ConfigError`."""
   program = load_program(config, learner, cache_dir)
   state = program.init()
   params = program.params(state)
@@ -51,7 +51,7 @@ def load_model(config: Config, learner: int | None, cache_dir: str) -> Model:
 
 
 def lay_out(config: Config, params: Any) -> Layout:
-  """The fragments of these parameters; `ConfigError` if they have none such."""
+  """Cuts parameters into fragments; `ConfigError` if that cannot be done."""
   sync = config.sync
   try:
     layout = make_layout(
@@ -81,7 +81,7 @@ def lay_out(config: Config, params: Any) -> Layout:
 def load_program(
   config: Config, learner: int | None, cache_dir: str, **options: Any
 ) -> Any:
-  """Builds `config.program`; raises `ConfigError` if there is none such.
+  """Builds `config.program`; raises `ConfigError` if it is no valid program.
 
   `options` are for build functions that know them (see `takes`).
   """
@@ -139,13 +139,13 @@ def load_function(key: str, value: str) -> Callable[..., Any]:
 
 
 def make_codec(config: Config) -> codecs.Codec:
-  """How a config's outer gradients travel."""
+  """The codec of a config's outer gradients."""
   options = config.codec
   return codecs.make_codec(options.up, options, options.error_feedback)
 
 
 def make_down_codec(config: Config) -> codecs.Codec | None:
-  """How a config's outer steps travel; None: parameters do, in full."""
+  """The codec of a config's outer steps; None: parameters travel in full."""
   options = config.codec
   if options.down == codec_options.NONE:
     return None
@@ -153,7 +153,7 @@ def make_down_codec(config: Config) -> codecs.Codec | None:
 
 
 def make_downlink(config: Config, layout: Layout) -> Downlink | None:
-  """How a run's steps are added; None if its versions lie there in full."""
+  """The downlink that adds a run's steps; None if versions are stored whole."""
   codec = make_down_codec(config)
   return None if codec is None else Downlink(codec, layout)
 
@@ -162,7 +162,7 @@ def make_downlink(config: Config, layout: Layout) -> Downlink | None:
 def make_outer(
   options: OuterConfig,
 ) -> optax.GradientTransformationExtraArgs:
-  """How merged outer gradients are applied; `ConfigError`."""
+  """The outer optimizer that the options name; raises `ConfigError`."""
   if ":" not in options.name:
     return outer.make_outer(options)
   make = load_function("outer.name", options.name)
@@ -193,7 +193,7 @@ def abstract_params(program: Any) -> Any:
 def traffic_bytes(
   config: Config, layout: Layout
 ) -> tuple[tuple[int, ...], tuple[int, ...]]:
-  """Bytes of every fragment, on its way up and (not in full) down."""
+  """Every fragment's size going up, and coming down (as a step, if any)."""
   full = codecs.make_codec("f32", config.codec, False)
   return (
     answer_bytes(layout, make_codec(config)),

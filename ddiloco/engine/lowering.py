@@ -14,7 +14,7 @@ from ddiloco.engine.placing import DevicePieces
 def lower_exchange(
   config: Config, layout: Layout, params: object, p: int
 ) -> dict[str, jax.stages.Lowered]:
-  """What a learner's devices do once for a round of fragment p.
+  """Lowers the work of a learner's devices for one round of fragment p.
 
   That is "encode": its outer gradient, from parameters and anchors; and
   "apply": what a commit brings, into the parameters. These are given as

@@ -1,4 +1,4 @@
-"""Arrays that are not there: for simulating the protocol alone.
+"""Stand-ins for arrays, for simulating the protocol alone.
 
 Every object keeps its place and its checks; its content says only what it
 is, so that a mix-up is found like any other damage.
@@ -23,7 +23,7 @@ STEP_BYTES = 8  # where an encoded step starts and where it leads
 
 
 class Intake(NamedTuple):
-  """What a learner's inner steps take in."""
+  """The samples and tokens that a learner's inner steps consume."""
 
   samples_per_step: int
   tokens: Callable[[int, int], int]  # of (first sample, how many)
@@ -52,7 +52,7 @@ class NullStateBytes:
   num_bytes = len(STATE)
 
   def pack(self, state: None) -> bytes:
-    """Something to carry."""
+    """A fixed placeholder for the state."""
     return STATE
 
 
@@ -65,11 +65,11 @@ class NullLearnerBytes:
     self.num_fragments = num_fragments
 
   def num_bytes(self, attempts: Sequence[Attempt]) -> int:
-    """Something for each of them."""
+    """The placeholder's size, and a byte for each open answer."""
     return len(STATE) + len(attempts)
 
   def pack(self, captured: Captured) -> bytes:
-    """Something to carry."""
+    """The placeholder, and a byte for each open answer."""
     return STATE + bytes(len(captured.encoded))
 
 
@@ -109,7 +109,7 @@ class NullLearnerArrays:
       self._encoded[item.round, item.attempt] = item
 
   def capture(self) -> Captured:
-    """The open answers are all there is."""
+    """Captures the open answers; there is nothing else."""
     return Captured(None, (), (), dict(self._encoded))
 
   def warm_up(self, first_sample: int = 0) -> None:
@@ -118,7 +118,7 @@ class NullLearnerArrays:
   prefetch = copy_state = warm_up
 
   def place(self, t: int, p: int, ref: FragmentState, data: bytes) -> None:
-    """Version t of a fragment is there."""
+    """Notes that version t of a fragment has arrived."""
     held = self._held.get(p)
     newer = held is None or ref.version >= held.ref.version
     if self.downlink is not None and newer:
@@ -132,7 +132,7 @@ class NullLearnerArrays:
         self._held[p] = Held(ref, self._params[p])
 
   def held(self, p: int) -> Held | None:
-    """What steps can be added to."""
+    """The version that steps can be added to."""
     return self._held.get(p)
 
   def add(
@@ -143,12 +143,12 @@ class NullLearnerArrays:
     held: Held,
     payloads: Sequence[bytes],
   ) -> None:
-    """What comes of it is checked, as if it had been fetched."""
+    """Adds steps, and checks the result as if it had been fetched."""
     data = add_steps(p, ref, held.tensors, payloads, self.downlink)
     self.place(t, p, ref, data)
 
   def apply(self, command: ApplyFragments) -> None:
-    """What is applied must have been placed."""
+    """Forgets what is applied; `KeyError` unless it was placed."""
     for p in command.fragments:
       self._fetched.remove((command.round, p))
     self._fetched = {
@@ -163,11 +163,11 @@ class NullLearnerArrays:
     return command
 
   def is_finite(self, copy: None) -> bool:
-    """There is nothing that is not."""
+    """Always true: there are no numbers."""
     return True
 
   def norms(self, encoded: Encode) -> tuple[int, ...]:
-    """Of every fragment, in 1e-9."""
+    """The same norm for every fragment, in 1e-9."""
     return (NORM,) * len(encoded.contributions)
 
   def part(self, encoded: Encode) -> bytes:
@@ -175,7 +175,7 @@ class NullLearnerArrays:
     return NORM.to_bytes(ANSWER_BYTES) * len(encoded.contributions)
 
   def settle(self, command: Settle) -> None:
-    """No residual."""
+    """Forgets the round's answers; there is no residual."""
     for key in [key for key in self._encoded if key[0] == command.round]:
       del self._encoded[key]
 
@@ -190,11 +190,11 @@ class NullSyncerArrays:
     self._answers: set[AnswerId] = set()
 
   def load(self, p: int, params: bytes, outer: bytes) -> None:
-    """Knows the version alone."""
+    """Takes only the version's number from the bytes."""
     self._versions[p] = int(params.partition(b" of ")[2])
 
   def keep(self, fragments: Collection[int]) -> None:
-    """Lets go of all others."""
+    """Drops all fragments but these."""
     self._versions = {p: self._versions[p] for p in sorted(fragments)}
 
   def warm_up(self) -> None:
@@ -229,7 +229,7 @@ class NullSyncerArrays:
   def merge(
     self, t: int, p: int, index: int, counted: Sequence[Counted]
   ) -> tuple[int, int, bytes | None]:
-    """What is merged must be held."""
+    """Makes round t's candidate; asserts that the counted answers are held."""
     for item in counted:
       key = AnswerId.of(t, item)
       assert key in self._answers, key
@@ -240,7 +240,7 @@ class NullSyncerArrays:
     return p, t, b"".join(end.to_bytes(STEP_BYTES // 2) for end in ends)
 
   def close(self, t: int, won: bool) -> None:
-    """The candidate becomes the truth, or not."""
+    """Adopts round t's candidate if it has won; drops the round's answers."""
     for p in self._candidates.pop(t):
       if won:
         self._versions[p] = t

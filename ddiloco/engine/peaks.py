@@ -1,4 +1,4 @@
-"""How fast accelerators multiply at best, by which a run tells their use.
+"""The peak speeds of accelerators, from which a run tells their utilisation.
 
 Operations a second of a chip in bf16, with f32 sums and without sparsity; the
 sources are those of `ddiloco.planning.chips`.
@@ -32,9 +32,9 @@ _TPUS = {  # as JAX calls them
 
 
 def peak_flops(device_kind: str) -> float:
-  """Of a `jax.Device.device_kind`, such as NVIDIA H100 80GB HBM3; 0: unknown.
+  """The peak of a `device_kind`, such as NVIDIA H100 80GB HBM3; 0: unknown.
 
-  A card for a PCIe slot is slower than its namesake, by how much is not known.
+  PCIe cards count as unknown: they are slower than their namesakes.
   """
   if device_kind in _TPUS:
     return PEAK_FLOPS[_TPUS[device_kind]]
@@ -47,7 +47,7 @@ def least_sample_ns(program: Any, device_kind: str, devices: int) -> int:
   """The time that a sample's model operations take at such devices' peak.
 
   The share of it in a sample's true time is the model FLOPs utilisation (MFU).
-  0: the devices are unknown, or what the program computes.
+  0: the devices' peak or the program's operations are unknown.
   """
   flops = devices * peak_flops(device_kind)
   if not flops or not hasattr(program, "flops_per_sample"):

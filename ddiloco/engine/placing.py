@@ -1,8 +1,8 @@
-"""Values of a host on an island's devices, and fragments among its own arrays.
+"""Puts host values on an island's devices, and fragments into its parameters.
 
-A process of several sees the values of its own devices alone. Who gives them
-their values must not ask the others: `jax.device_put` would compare the value
-between all of them, a collective, which must not come from a thread.
+One of several processes sees only its own devices' values. It must not ask the
+others when it sets them: `jax.device_put` would compare the value between all
+of them, a collective, which must not come from a thread.
 """
 
 import functools
@@ -42,7 +42,7 @@ def put(values: Sequence[Any], where: Sequence[Sharding]) -> tuple[Any, ...]:
 
 
 def readable(like: Sharding) -> Sharding | None:
-  """Where results lie that every process reads; None: wherever they come."""
+  """The sharding of results that every process reads; None: any will do."""
   if like.is_fully_addressable:
     return None
   return NamedSharding(like.mesh, PartitionSpec())
@@ -85,7 +85,7 @@ class Parts:
 
 
 def own_parts(array: jax.Array) -> list[np.ndarray]:
-  """The bytes of what this process has of an array, and none before it."""
+  """The bytes of an array's parts that this process is the first to hold."""
   here = {_key(x.index): x.data for x in array.addressable_shards}
   wanted = parts_of(jax.process_index(), array.shape, array.sharding, once=True)
   parts = [np.asarray(here[_key(index)]) for index in wanted]
@@ -102,7 +102,7 @@ def _key(index: Index) -> tuple[Any, ...]:
 def place_params(layout: Layout, params: Any, data: Sequence[bytes]) -> Any:
   """Parameters as of a commit; `ValueError` if they are of other sizes.
 
-  They lie on devices as the program's `params` do, and frozen ones are these.
+  They are sharded as the program's `params`, which also give the frozen ones.
   `data` are those of every fragment, as they were read and verified.
   """
   leaves, treedef = jax.tree.flatten(params)
@@ -181,7 +181,7 @@ class DevicePieces:
   def _own(
     self, pieces: Sequence[Piece], leaves: Sequence[jax.Array]
   ) -> dict[int, jax.Array]:
-    """The tensors of these pieces, by our names."""
+    """The tensors of these pieces, with the compiler-chosen shardings."""
     return {
       i: leaves[i]
       if self._ours[i] is self._theirs[i]
@@ -213,7 +213,7 @@ class DevicePieces:
 
 
 def _automatic(sharding: Sharding) -> Sharding:
-  """The same, where compilers may choose the sharding of what follows."""
+  """The same sharding on a mesh whose axes are not explicit."""
   types = getattr(getattr(sharding, "mesh", None), "axis_types", ())
   if AxisType.Explicit not in types:
     return sharding
@@ -222,7 +222,7 @@ def _automatic(sharding: Sharding) -> Sharding:
 
 
 def _tensors(pieces: Sequence[Piece]) -> list[int]:
-  """The tensors that pieces are of, each once."""
+  """The tensors that these pieces belong to, each once."""
   return sorted({q.tensor for q in pieces})
 
 
@@ -253,7 +253,7 @@ def _putter(
 def _piece_sharding(
   sharding: Sharding, piece: Piece, layout: Layout
 ) -> Sharding:
-  """That of the tensor, or replicated along an axis it does not divide."""
+  """The tensor's sharding, replicated on an axis the piece does not divide."""
   spec = layout.tensors[piece.tensor]
   try:
     sharding.shard_shape(piece.shape(spec.shape))

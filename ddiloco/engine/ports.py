@@ -112,7 +112,7 @@ class Together(Frozen):
   calls: tuple[Call, ...]
 
   def on(self, exchange: Exchange) -> tuple[Any, ...]:
-    """Performs them one after the other."""
+    """Performs the operations one after the other."""
     return tuple(call.on(exchange) for call in self.calls)
 
 
@@ -143,7 +143,7 @@ class Await(Frozen):
 class Tell(Frozen):
   """A request of a life: go on once the machine has taken in this event.
 
-  Of `Work` for a lane: once it stands in line there.
+  If the event is `Work` for a lane: once it is queued there.
   """
 
   event: Any

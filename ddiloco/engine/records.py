@@ -33,7 +33,7 @@ _PART_BYTES = 64 * 1024 * 1024
 
 
 def read_record(cls: type[_Record], item: Item | None) -> _Record | None:
-  """What an object says; garbage says nothing."""
+  """The record in an object; None if the object is absent or garbage."""
   try:
     return messages.decode(cls, item.value) if item else None
   except wire.WireError:
@@ -58,8 +58,8 @@ def read_commit(data: bytes, t: int, run_id: str | None) -> tuple[Commit, str]:
 def read_ahead(t: int, count: int, schedule: Schedule) -> Job:
   """Reads commits from round t on, at most `count`, up to the first gap.
 
-  Side by side: one at a time, who is far from the store would fall behind for
-  ever. Returns their objects by round.
+  They are read side by side, or a reader far from the store would fall behind
+  for ever. Returns their objects by round.
   """
   if count == 1:  # as a rule
     item = yield Call("get", (keys.commit(t),))
@@ -114,7 +114,7 @@ def read_object(key: str, ref: PartRef | StepRef, what: str) -> Job:
 
 
 def part_ref(part: bytes) -> PartRef:
-  """What a record says of some bytes."""
+  """The size and checksum by which a record names some bytes."""
   return PartRef(len(part), wire.checksum(part))
 
 
@@ -125,7 +125,7 @@ def cut(data: bytes) -> tuple[bytes, ...]:
 
 
 def write_parts(name: Name, data: bytes, *, durable: bool = False) -> Job:
-  """Writes them; returns their records."""
+  """Writes bytes in parts; returns the parts' records."""
   refs = []
   for number, part in enumerate(cut(data)):
     yield Call("put", (name(number), part), durable=durable)
@@ -134,7 +134,7 @@ def write_parts(name: Name, data: bytes, *, durable: bool = False) -> Job:
 
 
 def read_parts(name: Name, refs: Sequence[PartRef]) -> Job:
-  """Puts them together; `ValueError` if one is gone, torn or damaged."""
+  """Reads and joins parts; `ValueError` if one is gone, torn or damaged."""
   parts = []
   for number, ref in enumerate(refs):
     what = f"bytes of part {number} of its state"
@@ -197,7 +197,7 @@ def read_version(
   held: int | None = None,
   schedule: Schedule | None = None,
 ) -> Job:
-  """What a version is made of; `ValueError` if a piece is gone or damaged.
+  """Reads the pieces of a version; `ValueError` if one is gone or damaged.
 
   Returns (parameters in full, the steps that follow them, bytes read), or
   (None, the steps that follow the version held, bytes read). To whoever holds

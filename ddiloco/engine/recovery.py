@@ -1,4 +1,4 @@
-"""What a learner that starts goes on from, beside the newest commit.
+"""Where a starting learner gets the state that the newest commit lacks.
 
 Its own checkpoint if that is fresh enough; else the state of a healthy peer,
 which it asks for through the exchange; else nothing (`RecoveryConfig`). One
@@ -25,7 +25,7 @@ _SILENT_BEATS = 3  # without a sign of life, and the next peer is asked
 
 
 class Source(NamedTuple):
-  """What a life goes on from."""
+  """The commit and the state that a life goes on from."""
 
   newest: Newest  # the commit it joins at
   state: Any  # the program's
@@ -36,7 +36,7 @@ class Source(NamedTuple):
 def find_source(
   place: Place, learner: int, newest: Newest, restored: Any
 ) -> Job:
-  """Decides, and asks peers if need be: a `Source`.
+  """Chooses the `Source` of a life, asking peers if need be.
 
   `restored` is the learner's own newest checkpoint; None: it has none.
   """
@@ -83,7 +83,7 @@ def _refused(place: Place, peer: int, why: object) -> None:
 
 
 def in_turn(peers: list[Member], learner: int, interval: int) -> list[Member]:
-  """Peers in the order that a learner asks them: who lags behind comes last.
+  """Peers in the order that a learner asks them: those that lag come last.
 
   Learners that join together begin with different ones, for a peer gives to one
   after the other.
@@ -130,7 +130,7 @@ def _ask_peers(place: Place, learner: int, commit: Commit) -> Job:
 def _ask(
   place: Place, donor: Member, ends: tuple[int, int, str], commit: Commit
 ) -> Job:
-  """The record of a peer's state and its bytes; `ValueError`: why not."""
+  """Asks a peer for its state: (record, bytes); `ValueError` says why not."""
   request = messages.TransferRequest(commit.run_id, commit.round)
   yield Call("put", (keys.transfer_request(*ends), messages.encode(request)))
   begun_ns = beat_ns = looked_ns = yield Pause(0)
@@ -157,7 +157,7 @@ def _ask(
 def _take(
   place: Place, ends: tuple[int, int, str], commit: Commit, data: bytes
 ) -> Job:
-  """What `_ask` returns, by the bytes of the record."""
+  """Checks a transfer's record and reads its parts; returns as `_ask` does."""
   try:
     header = messages.decode(messages.TransferHeader, data)
   except wire.WireError as error:
@@ -179,10 +179,10 @@ def _take(
 
 
 def resume(place: Place, learner: int, newest: Newest) -> Job:
-  """How a learner goes on where its snapshot was taken; None: it cannot.
+  """Resumes a learner where its snapshot was taken; None if it cannot.
 
-  The life after the one that the snapshot has is this one, once: its work up
-  to there is counted as that life's in the restored run's first commit.
+  Only the life right after the recorded one can: the restored run's first
+  commit counts the work up to there as that life's.
 
   Returns (the arrays, the commit of the snapshot, the life claimed, its first
   event, {}).

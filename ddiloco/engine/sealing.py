@@ -52,7 +52,7 @@ class RunKey:
   def mac(self, line: bytes, value: bytes | memoryview) -> str:
     """The MAC of a line and of the digest of what follows, in hexadecimal.
 
-    Not of its XXH3: whoever may write can make other bytes with the same one.
+    The digest is BLAKE3, not XXH3, whose collisions any writer could make.
     """
     covered = line + b"\n" + blake3.blake3(value).digest()
     return hmac.digest(self._secret, covered, "sha256").hex()
@@ -111,7 +111,7 @@ class SealedExchange:
     self._exchange.close()
 
   def _enter(self, first: Item | None) -> None:
-    """Learns from commit 0 which run this is; `ConfigError` at the door."""
+    """Learns the run from commit 0; `ConfigError` if that does not open."""
     if first is None:
       return
     try:
@@ -179,5 +179,5 @@ class _Closed(Exception):
 
 
 def _line(*fields: str) -> bytes:
-  """The line of an object, or what of it the MAC covers."""
+  """The line of an object, or the part of it that the MAC covers."""
   return b" ".join((_MAGIC + _FORMAT, *(field.encode() for field in fields)))

@@ -20,7 +20,7 @@ Life = tuple[int, int]  # learner, incarnation
 
 
 def gather(commit: Commit, lives: Iterable[Life], patience_ns: int) -> Job:
-  """The records of these lives, of those that live on and write one in time."""
+  """Collects these lives' records, as far as they live on and write in time."""
   missing, headers = list(lives), []
   prefix = keys.snapshot(commit.round)
   begun_ns = now_ns = yield Pause(0)
@@ -95,7 +95,7 @@ def whole_rounds(names: Iterable[str]) -> Job:
 
 
 def read_manifest(prefix: str) -> Job:
-  """What a snapshot is; `ValueError` if there is none, or none readable."""
+  """A snapshot's manifest; `ValueError` if there is none, or none readable."""
   item = yield Call("get", (keys.manifest(prefix),))
   if item is None:
     raise ValueError("there is no complete snapshot")
@@ -137,7 +137,7 @@ def check_learner(header: LearnerSnapshot, layout: Any) -> None:
 
 
 def part_name(prefix: str, header: LearnerSnapshot) -> records.Name:
-  """Where the parts of a learner's arrays are."""
+  """The function that gives the keys of a learner's parts."""
   life = header.state.learner, header.state.incarnation
   return functools.partial(keys.snapshot_part, prefix, *life)
 
@@ -152,7 +152,7 @@ def write_rest(
   lives: Sequence[Life],
   options: SnapshotConfig,
 ) -> Job:
-  """Writes all but the learners' parts, for which it waits; says how it went.
+  """Writes the syncer's part, waits for the learners'; returns a log line.
 
   `commit` is the marker, with the digest of its record. `fragments` get the
   parameters and the outer state of each, in their order; `lives` are the

@@ -52,7 +52,7 @@ def find_newest(schedule: Schedule) -> Job:
 
 
 def find_newer(newest: Newest, schedule: Schedule) -> Job:
-  """The newest commit, by one who knows it up to here already."""
+  """The newest commit, searched forward from one that is known."""
   run_id, t, count = newest.commit.run_id, newest.commit.round, 1
   while True:
     items = yield from records.read_ahead(
@@ -174,7 +174,7 @@ def check_genesis(
 def claim_member(
   run_id: str, learner: int, nonce: str, host: str, pid: int
 ) -> Job:
-  """Claims the next life of a learner, which knows how far the last one was."""
+  """Claims a learner's next life, which inherits the last one's position."""
   lives = yield from records.list_lives()
   n, before = lives.get(learner, 0), None
   if n:
@@ -200,7 +200,7 @@ def claim_member(
 def newer_life(learner: int, incarnation: int) -> Job:
   """The record of a life that has taken this one's place; None: none has.
 
-  What is no record is nobody's life, and hides none.
+  An object that is no valid record is skipped.
   """
   while True:
     incarnation += 1

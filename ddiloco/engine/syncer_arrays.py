@@ -26,7 +26,7 @@ class Fragment(NamedTuple):
 
 
 class SyncerArrays:
-  """What the syncer's plane needs of JAX."""
+  """The JAX side of the syncer's plane."""
 
   def __init__(
     self,
@@ -91,7 +91,7 @@ class SyncerArrays:
     return codecs.to_bytes(params), codecs.to_bytes((outer, residual)), step
 
   def keep(self, fragments: Collection[int]) -> None:
-    """Lets go of all others."""
+    """Drops all fragments but these."""
     self._fragments = {p: self._fragments[p] for p in sorted(fragments)}
 
   def warm_up(self) -> None:
@@ -149,7 +149,7 @@ class SyncerArrays:
     return fragment
 
   def _step(self, t: int, p: int, merged: Any) -> Fragment:
-    """The outer step; what of it is published is the truth."""
+    """Takes the outer step; with a downlink, the step as it is decoded."""
     old = self._fragments[p]
     new, outer = self._outer[p].apply(old.params, old.outer, merged, t)
     if self.downlink is None:
@@ -163,7 +163,7 @@ class SyncerArrays:
     return Fragment(params, outer, residual, payload)
 
   def close(self, t: int, won: bool) -> None:
-    """Round t has a commit: ours, whose candidate becomes the truth, or not."""
+    """Adopts round t's candidate if it has won; drops the round's answers."""
     fragments = self._candidates.pop(t)
     if won:
       for p, fragment in fragments.items():

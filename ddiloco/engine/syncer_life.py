@@ -40,7 +40,7 @@ class SyncerLife:
   def __init__(
     self, place: Place, shards: Collection[int], *, standby: bool = False
   ):
-    """Takes the shards of which it may have any (see `take_lease`)."""
+    """Takes the shards whose lease it may claim (see `take_lease`)."""
     self._place, self._shards, self._standby = place, shards, standby
     self.actor: Actor | None = None
     self.changes = {}  # of the config, since the run was started
@@ -295,7 +295,7 @@ def _taken(place: Place, watch: "_Watch") -> LeaseTaken:
 
 
 class _Watch:
-  """Somebody's lease, and for how long it has not changed."""
+  """Watches a shard's lease, and for how long it has not changed."""
 
   def __init__(self, place: Place, shard: int):
     self._place, self.shard = place, shard
@@ -304,7 +304,7 @@ class _Watch:
     self.renewed: Lease | None = None  # by a holder that is alive, then
 
   def look(self) -> Job:
-    """Reads it."""
+    """Reads the lease, and notes whether it has changed."""
     before, first = self._item, not self._looked_ns
     self._item = yield Call("get", (keys.lease(self.shard),))
     self._looked_ns = yield Pause(0)
@@ -323,7 +323,7 @@ class _Watch:
     return self._looked_ns - self._since_ns > self._place.ns("lease_s")
 
   def claim(self) -> Job:
-    """A `HeldLease`; None if somebody was faster."""
+    """Claims the lease: a `HeldLease`, or None if somebody was faster."""
     place, shards, last = self._place, self._place.config.syncer.shards, 0
     if (before := read_record(Lease, self._item)) is not None:
       last = before.epoch

@@ -92,7 +92,7 @@ class SyncerPlane:
     self._know(commit, digest)
 
   def _store(self, t: int, p: int, fragment: Any) -> Job:
-    """Version 0, or what round t is going to commit."""
+    """Stores a fragment: version 0, or the one that round t will commit."""
     params, outer, payload = self.arrays.pack(fragment)
     where, step = (t, p, self._epoch), None
     calls = [_vital("put", keys.outer_state(*where), outer)]
@@ -211,7 +211,7 @@ class SyncerPlane:
     self._say(news)
 
   def _captured(self, captured: dict, p: int, ref: FragmentState) -> Job:
-    """A fragment's bytes as of a commit; other shards' lie in the exchange."""
+    """A fragment's bytes as of a commit; another shard's are read for it."""
     if p in captured:  # packed when it is its turn
       return self.arrays.pack(captured[p])[:2]
     return (yield from records.read_fragment(p, ref, self.arrays.downlink))
@@ -257,7 +257,7 @@ class SyncerPlane:
   # --- What to look for -----------------------------------------------------
 
   def poll_answers(self) -> Job:
-    """Looks for new answers to rounds of this shard: the work to read them.
+    """Looks for new answers to this shard's rounds; returns work to read them.
 
     One listing finds them all, of learners never heard of too.
     """
@@ -295,8 +295,8 @@ class SyncerPlane:
   def poll_commit(self, t: int) -> Job:
     """Looks for another syncer's commit of round t.
 
-    Of another shard it is followed. If it is of this one, answers may be gone
-    before this life has seen them, and nobody would ever answer a round again.
+    Another shard's is followed. One of this shard's stops the life: answers may
+    be swept before it has seen them, and nobody would answer a round again.
     """
     item = yield Call("get", (keys.commit(t),))
     if item is None:
@@ -312,7 +312,7 @@ class SyncerPlane:
     return Followed(commit, digest)
 
   def _know(self, commit: Commit, digest: str) -> None:
-    """For a snapshot of it; the one before may be about to be taken still."""
+    """Keeps a commit for its snapshot, and the one before for a pending one."""
     before = self._rules.schedule.previous_round(commit.round)
     kept = {t: entry for t, entry in self._commits.items() if t == before}
     self._commits = kept | {commit.round: (commit, digest)}
@@ -336,12 +336,12 @@ class SyncerPlane:
 
 
 def _vital(method: str, key: str, value: bytes) -> Call:
-  """Writes what no round is closed without."""
+  """A durable, vital write: no round closes without it."""
   return Call(method, (key, value), durable=True, vital=True)
 
 
 def _sweep_commit(key: str) -> Job:
-  """Replaced at once or not at all: a torn commit would be a damaged run."""
+  """Empties a commit atomically: a torn one would be a damaged run."""
   item = yield Call("get", (key,))
   if item is not None and item.value != SWEPT:
     yield Call("compare_and_swap", (key, SWEPT, item.generation))

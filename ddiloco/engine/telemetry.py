@@ -28,7 +28,7 @@ _logger = logging.getLogger("ddiloco")
 
 
 class Telemetry:
-  """A writer that gives up, aloud, when its disk does.
+  """A writer of event files that gives up, with a warning, if its disk fails.
 
   Not the library's `SummaryWriter`: its thread ends at the first error, and
   whoever adds to its bounded queue then waits for ever.
@@ -79,7 +79,7 @@ class Telemetry:
       self._give_up(error)
 
   def close(self) -> None:
-    """Writes what is left, and ends the writer's thread."""
+    """Writes what is left, and closes the file."""
     if self._writer is not None:
       self._writer.close()
       self._writer = None

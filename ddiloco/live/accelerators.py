@@ -24,7 +24,7 @@ _PORT = 8476  # of the first learner's TPU runtime; any free ones will do
 
 
 class Found(NamedTuple):
-  """What learners can be given, by the numbers that JAX's libraries know."""
+  """The accelerators that learners can get, numbered as JAX's libraries do."""
 
   kind: str = GPU
   numbers: tuple[int, ...] = ()
@@ -50,7 +50,7 @@ def find(devices: pathlib.Path = pathlib.Path("/dev")) -> Found:
 
 
 def _is_usable(kind: str) -> bool:
-  """Whether JAX has what it needs for them."""
+  """Whether JAX has the library that it needs for this kind."""
   if kind == TPU:
     return importlib.util.find_spec("libtpu") is not None
   plugins = importlib.metadata.entry_points(group="jax_plugins")
@@ -85,7 +85,7 @@ def deal(config: Config, found: Found) -> list[tuple[int, ...]]:
 def environments(
   found: Found, shares: list[tuple[int, ...]]
 ) -> list[dict[str, str]]:
-  """What each learner's process is told, to see its own share alone."""
+  """Each learner's environment variables, which show it its share alone."""
   users = collections.Counter(number for share in shares for number in share)
   envs = []
   for learner, share in enumerate(shares):
@@ -124,7 +124,7 @@ def share_out(config: Config, roles: Iterable[Child]) -> str:
 
 
 def text(found: Found, shares: list[tuple[int, ...]]) -> str:
-  """What was found and dealt out, in a line."""
+  """One line on the accelerators that were found and dealt out."""
   if not found.numbers:
     return f"{found.unusable}learners train on the CPU"
   dealt = [

@@ -30,7 +30,7 @@ class Checkpoints:
   def __init__(self, directory: Any, *, writes: bool = True):
     """Takes an absolute path, or one of `etils.epath`; `ConfigError`.
 
-    Who `writes` deletes the checkpoints that kills have cut short.
+    With `writes`, checkpoints that kills have cut short are deleted.
     """
     options = ocp.CheckpointManagerOptions(
       max_to_keep=_KEEP,
@@ -127,7 +127,7 @@ class Checkpoints:
 
 
 def _spec(leaf: Any, shape: Sequence[int], dtype: str) -> jax.ShapeDtypeStruct:
-  """What to read in place of a leaf, from an array that was saved so."""
+  """The shape, dtype and sharding with which to read a saved leaf."""
   if isinstance(leaf, jax.Array | jax.ShapeDtypeStruct):
     return ocp.utils.to_shape_dtype_struct(leaf)
   # A step may have made an array of another type of what is plain here.
@@ -163,7 +163,7 @@ def checksums(state: Any) -> list[Any]:
 
 
 def _checksum(sums: list[Any], position: dict[str, Any]) -> int:
-  """One number of all that is kept."""
+  """One checksum over the leaves' sums and the position."""
   arrays, *plain = sums
   contents = np.asarray(arrays).tolist(), plain, sorted(position.items())
   return zlib.crc32(repr(contents).encode())
@@ -175,7 +175,7 @@ def _sums(arrays: list[jax.Array]) -> jax.Array:
 
 
 def _sum(array: jax.Array) -> jax.Array:
-  """The bits as integers, each times an odd number of its place.
+  """The sum of an array's bits as integers, each times an odd weight.
 
   A changed bit changes the sum, and so do numbers that have changed places.
   """

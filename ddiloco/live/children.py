@@ -165,9 +165,9 @@ def end_all(
 
 
 class OwnSyncer:
-  """A standby that a learner keeps beside itself, for its run.
+  """A standby syncer that a learner keeps running beside itself.
 
-  Of all that a run's learners bring, one merges at a time.
+  Only one of the standbys that a run's learners bring merges at a time.
   """
 
   def __init__(
@@ -211,7 +211,7 @@ class OwnSyncer:
       logger.error("this process has no syncer any more: %s", self.error)
 
   def close(self) -> None:
-    """Ends it in good order: another standby goes on at once."""
+    """Ends the standby in good order: another one goes on at once."""
     self._stop.set()
     self._thread.join()
 

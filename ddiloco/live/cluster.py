@@ -25,7 +25,7 @@ _SLICE, _WORKER = "ray.io/tpu-slice-name", "ray.io/tpu-worker-id"  # labels
 
 
 class Need(NamedTuple):
-  """What a role takes: so many nodes, with so much of a resource on each."""
+  """A role's needs: a number of nodes, and an amount of a resource on each."""
 
   nodes: int
   resource: str
@@ -37,7 +37,7 @@ class Need(NamedTuple):
 
 
 class Node(NamedTuple):
-  """A node that is alive, and what nobody of this run has taken of it."""
+  """A live node, and the resources that this run has not taken of it."""
 
   name: str  # Ray's id
   host: str
@@ -46,7 +46,7 @@ class Node(NamedTuple):
 
 
 def need_of(config: Config, learner: int | None, nodes: Sequence[Node]) -> Need:
-  """What a learner takes, or (None) any other role, of such a cluster."""
+  """The needs of a learner, or (None) of any other role, on these nodes."""
   if learner is None:
     return Need(1, _CPU, 1)
   values = config.learners.devices, config.learners.processes
@@ -76,7 +76,7 @@ def find_room(need: Need, nodes: Sequence[Node]) -> list[Node]:
 
 
 def take(need: Need, nodes: Sequence[Node]) -> None:
-  """Notes that a role is there now."""
+  """Subtracts a role's needs from the nodes' free resources."""
   for node in nodes:
     node.free[need.resource] -= need.amount
 
@@ -97,7 +97,7 @@ class Cluster:
     self.taken: dict[str, tuple[Need, list[str]]] = {}  # by role
 
   def nodes(self) -> list[Node]:
-    """Those alive, with what this run has left of them."""
+    """The live nodes, with the resources that this run has left free."""
     alive = []
     for node in ray.nodes():
       if node["Alive"]:
@@ -148,14 +148,14 @@ def text(plan: Sequence[tuple[str, Need, list[Node]]]) -> str:
 
 @ray.remote(num_cpus=0, max_concurrency=4)
 class _Host:
-  """On a node: one process of a role."""
+  """A Ray actor that runs one process of a role on its node."""
 
   def __init__(self):
     self._role: Child | None = None
     self._started = threading.Event()
 
   def address(self) -> str:
-    """Where the processes of an island can meet."""
+    """A free address at which the processes of an island can meet."""
     with socket.socket() as free:
       free.bind(("", 0))
       port = free.getsockname()[1]
@@ -173,7 +173,7 @@ class _Host:
     return role.process.wait(), role.last_words()
 
   def pid(self) -> int:
-    """The process's, once there is one."""
+    """The process's id, once it has started."""
     self._started.wait()
     return self._role.process.pid
 
@@ -184,7 +184,7 @@ class _Host:
 
 
 class RemoteProcess:
-  """A role's process elsewhere, with what `subprocess.Popen` has."""
+  """A role's process on another node, with the interface of a `Popen`."""
 
   def __init__(self, cluster: Cluster, config: Config, role: Child):
     """Waits for room, if there is none."""
@@ -253,7 +253,7 @@ class RemoteProcess:
     self._cluster.taken.pop(self._role.name, None)
 
   def send_signal(self, number: int) -> None:
-    """Sends a signal; who waits for room ends at once."""
+    """Sends a signal; a process that still waits for room ends at once."""
     if not self._hosts:
       self._end(-number)
     for host in self._hosts[:1]:

@@ -44,7 +44,7 @@ class Progress:
       self._live.stop()
 
   def say(self, text: str) -> None:
-    """A line that stays."""
+    """Prints a line that stays on the screen."""
     if self._live is not None:
       self._console.print(text, markup=False, highlight=False)
     else:
@@ -101,7 +101,7 @@ class Progress:
     return f"; no commit for {quiet_s:.0f} s: {why}"
 
   def _absent(self, view: View) -> list[str]:
-    """Whom rounds wait for, and why; nobody if enough are there or coming."""
+    """The roles that rounds wait for, and why; none if enough are coming."""
     config, children = self._config, self._children.values()
     elsewhere = [*self._elsewhere(view).values()].count(RUNNING)
     syncers = [c for c in children if c.merges and not c.over]
@@ -148,7 +148,7 @@ class Progress:
     return table
 
   def _elsewhere(self, view: View) -> dict[int, str]:
-    """How the learners are that others have started, by number."""
+    """The states of the learners that others have started, by number."""
     local = {child.learner for child in self._children.values()}
     return view.elsewhere(local)
 

@@ -28,7 +28,7 @@ _SERVERS = {
 
 
 class Finding(NamedTuple):
-  """One line; `well` says whether something must be done."""
+  """One line of the result; unless it is `well`, something must be done."""
 
   what: str
   well: bool
@@ -85,7 +85,7 @@ def _clock(url: str) -> Finding:
 
 
 def _server_time(url: str) -> float:
-  """What the store's machine says, in Unix seconds."""
+  """The time on the store's machine, in Unix seconds."""
   parts = urllib.parse.urlsplit(url)
   if parts.scheme in _SERVERS:
     query = urllib.parse.parse_qs(parts.query)

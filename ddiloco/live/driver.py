@@ -140,8 +140,8 @@ class Driver:
   def run_here(self, work: Work) -> None:
     """Runs a job, and the transition that follows, in the caller's thread.
 
-    To wake another thread and be woken by it takes longer than both. An error
-    of either ends the life, as does a `KeyboardInterrupt` in the transition.
+    Waking another thread and being woken by it takes longer than both. An error
+    in either ends the life, as does a `KeyboardInterrupt` in the transition.
     """
     try:
       event = run_job(work.job, self._perform, self.stopped)
@@ -293,7 +293,7 @@ class Driver:
   # --- The exchange ---------------------------------------------------------
 
   def _perform(self, call: Call) -> Any:
-    """A request of a job; a vital one does not fail because of an outage."""
+    """Performs a job's call; a vital one is retried through an outage."""
     begin_s, away_s = time.monotonic(), 0.0
     while True:
       if self._lost is not None:
@@ -361,7 +361,7 @@ class Driver:
       logger.warning("the tape is kept in memory for now: %s", error)
 
   def _drain(self, actor: Actor | None) -> None:
-    """Lets what was promised finish: answers, commits, checkpoints, tape."""
+    """Lets pending work finish: answers, commits, checkpoints, the tape."""
     if actor is not None:
       self._submit(Work(Lane.ORDERED, self._flush(actor)))
     for lane in (Lane.ORDERED, Lane.CHECKPOINT, Lane.PARALLEL):
@@ -384,7 +384,7 @@ class Pace:
     self._gaps_s: collections.deque[float] = collections.deque([0.0] * 8, 8)
 
   def found(self) -> None:
-    """Something was there: look closely for what follows."""
+    """Notes that a poll found something, so the next ones come sooner."""
     now_s = time.monotonic()
     self._gaps_s.append(now_s - self._last_s)
     self._last_s = now_s

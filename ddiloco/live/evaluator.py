@@ -109,12 +109,12 @@ class _Evaluator:
     self._setup.exchange.close()
 
   def initial(self) -> None:
-    """The parameters every run of this seed starts from."""
+    """Evaluates the parameters that every run of this seed starts from."""
     params = self._program.params(self._state)
     self._record(params, {"of": SYNCER, "round": 0, "tokens": 0})
 
   def evaluate_newest(self) -> None:
-    """The newest commit's parameters, unless they were evaluated already."""
+    """Evaluates the newest commit's parameters, unless that is done already."""
     commit, params = newest_params(self._setup)
     about = {"of": SYNCER, "round": commit.round, "tokens": commit.tokens}
     same = about | {"sequences": self._setup.config.eval.sequences}
@@ -125,7 +125,7 @@ class _Evaluator:
       self._record(params, about)
 
   def evaluate_learners(self, of: str) -> None:
-    """One learner's newest checkpoint, or (mean) that of all who have one."""
+    """Evaluates a learner's newest checkpoint, or the mean of everybody's."""
     learners = (
       self._learners() if of == MEAN else [int(of.removeprefix(LEARNER))]
     )
@@ -154,7 +154,7 @@ class _Evaluator:
     self._record(mean(params), about)
 
   def _learners(self) -> list[int]:
-    """Those of the config, and who has joined from this workdir besides."""
+    """The config's learners, and others that have joined from this workdir."""
     setup, count = self._setup, self._setup.config.learners.count
     return [
       i
@@ -192,7 +192,7 @@ class _Evaluator:
 
 
 def _say(result: Mapping[str, Any]) -> None:
-  """Logs what was measured: every number that says not of what it is."""
+  """Logs a result's measurements, which are its floats."""
   numbers = result.get("tasks", result)
   shown = [f"{k} {x:.4f}" for k, x in numbers.items() if type(x) is float]
   of = result.get("of", SYNCER)

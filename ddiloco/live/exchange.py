@@ -136,7 +136,7 @@ class TensorStoreExchange:
     self._stores = None
 
   def _on(self, name: str, key: str, rest: str = "") -> "_Operation":
-    """An operation on a key, or on the beginning of keys that go on."""
+    """An operation on a key, or on a prefix that `rest` completes to one."""
     if not _is_key(key + rest):
       raise ValueError(f"{key!r} is no key of an exchange")
     return _Operation(self, name, key)
@@ -176,7 +176,7 @@ class _Operation:
   def swap(
     self, value: bytes, expected: bytes, *, durable: bool = False
   ) -> bytes | None:
-    """Replaces what is of a known generation; None: it was another.
+    """Replaces the object of a generation; the new one, or None if it lost.
 
     An object with the same bytes counts as the caller's, since a write may
     succeed and yet be reported as failed: values must carry a nonce. After one

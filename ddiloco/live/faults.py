@@ -22,7 +22,7 @@ _SLICE_S = 0.1  # of the duty cycle that slows a process down
 
 @dataclasses.dataclass(kw_only=True)
 class Job:
-  """One fault on its way to its proof."""
+  """One fault being performed, and the proof of its effect so far."""
 
   steps: Steps | None = None  # None: over, or not begun
   done: bool = False
@@ -64,7 +64,7 @@ def pause(job: Job, child: Child, span_s: float, *_: object) -> Steps:
 
 
 def slow(job: Job, child: Child, span_s: float | None, factor: float) -> Steps:
-  """It runs one part in `factor` of the time; proved by the kernel."""
+  """Lets a process run 1 / `factor` of the time; proved by the kernel."""
   pid = child.process.pid
   end_s = math.inf if span_s is None else time.monotonic() + span_s
   stopped = False
@@ -81,7 +81,7 @@ def slow(job: Job, child: Child, span_s: float | None, factor: float) -> Steps:
 
 
 def stop(job: Job, child: Child, *_: object) -> Steps:
-  """SIGTERM: it is to leave."""
+  """SIGTERM: the process is asked to leave."""
   pid = child.process.pid
   child.stop()
   yield from _until_gone(job, child, pid)
@@ -89,7 +89,7 @@ def stop(job: Job, child: Child, *_: object) -> Steps:
 
 
 def start(job: Job, child: Child, *_: object) -> Steps:
-  """It joins or comes back, proved by its first step."""
+  """Starts a role, late or again; proved by its first step."""
   child.over, child.restart_s = False, time.monotonic()
   while not (child.running and child.ready):
     yield
@@ -121,7 +121,7 @@ class TooLate(Exception):
 
 
 class Runner:
-  """What a session suffers from: a fault script, or chaos.
+  """The base of what performs a session's faults: a script, or chaos.
 
   Who is to join later is `over` before the session begins, and whoever ends by
   a fault has a time to be back at, `back_s`. Whoever inherits says when a job
@@ -135,12 +135,12 @@ class Runner:
     self._begun_s = math.inf
 
   def begin(self) -> None:
-    """The first learner has stepped: times count from the first such call."""
+    """Starts the clock at the first call: the first learner has stepped."""
     self._begun_s = min(self._begun_s, time.monotonic())
 
   @property
   def elapsed_s(self) -> float:
-    """Since then; negative before."""
+    """The time since `begin`; negative before it."""
     return time.monotonic() - self._begun_s
 
   def tick(self, round_: int) -> None:

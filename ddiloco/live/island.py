@@ -37,7 +37,7 @@ _PIECE_BYTES = 16 * 1024 * 1024  # what a link carries long before a silence
 
 
 class Line(NamedTuple):
-  """What one process tells another: a word, plain values, and bytes."""
+  """A message between processes: a word, plain values, and bytes."""
 
   what: str
   values: tuple[Any, ...]
@@ -84,7 +84,7 @@ class Link:
     return data
 
   def wait(self) -> None:
-    """Whatever is to come may take its time: another link tells of a loss."""
+    """Removes the timeout: another link tells of a loss."""
     self._socket.settimeout(None)
 
   def serve(
@@ -104,7 +104,7 @@ class Link:
     threading.Thread(target=receive, name="receive", daemon=True).start()
 
   def beat(self) -> None:
-    """Says in a thread that this end lives: a silence is a loss, too."""
+    """Sends heartbeats from a thread, for silence counts as a loss."""
 
     def beat() -> None:
       try:
@@ -306,7 +306,7 @@ class Island:
         self.abandon(process, error)
 
   def answers(self) -> list[tuple[Any, str]]:
-    """What each of the others has to `say`, by process."""
+    """Waits for what each of the others has to `say`; in process order."""
     return [lines.get().values for lines in self._lines.values()]
 
   def end(self, code: int, *, at_once: bool = False) -> None:
@@ -350,14 +350,14 @@ class Island:
 
 
 def _broadcast(value: Any) -> Any:
-  """What the first process says, to all of them."""
+  """The first process's value, on every process."""
   text = json.dumps(value).encode().ljust(_ADDRESS_BYTES)
   data = np.frombuffer(text, np.uint8)
   return json.loads(bytes(multihost_utils.broadcast_one_to_all(data)))
 
 
 def _own_address() -> str:
-  """The one that this machine is reached at, by the hosts around it."""
+  """The address at which neighbouring hosts reach this machine."""
   with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
     try:
       probe.connect(("192.0.2.1", 9))  # sends nothing: it asks for the route
@@ -369,10 +369,10 @@ def _own_address() -> str:
 def describe(
   config: Config, learner: int, program: Any
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-  """What all processes of an island must have alike: the config, and facts.
+  """The config and the facts that all processes of an island must share.
 
-  These go by what is wrong where one differs. `ConfigError` if a process cannot
-  read its data.
+  A fact's key says what is wrong if it differs. `ConfigError` if a process
+  cannot read its data.
   """
   batch = program.batch(0, program.samples_per_step)
   data = b"".join(np.asarray(x).tobytes() for x in jax.tree.leaves(batch))

@@ -211,7 +211,7 @@ class Island:
     return params if self.over or self._tensors is tensors else self.params
 
   def _checked(self, params: Any) -> Tensors:
-    """By their paths; `ValueError` if they are not the run's."""
+    """The parameters by their paths; `ValueError` if they are not the run's."""
     leaves, structure = jax.tree.flatten(params)
     types = [getattr(leaf, "aval", None) for leaf in leaves]
     if (structure, types) == (self._structure, self._types):  # in every step

@@ -34,7 +34,7 @@ _COMMANDS = {x.__name__: x for x in (Step, ApplyFragments, Encode, Settle)}
 
 
 class Copy(NamedTuple):
-  """A program's state at a step boundary, and what is told of its numbers."""
+  """A copy of a program's state, with its finiteness and its checksums."""
 
   number: int
   state: Any
@@ -54,7 +54,7 @@ class Part:
   def begin(
     self, what: str, value: Any, blobs: Sequence[bytes]
   ) -> tuple[Any, str]:
-    """Does what a method of `JaxCompute` does, whose states go by its name.
+    """Calls the method `what` of `JaxCompute`; keeps its state by that name.
 
     Returns the result, and what was wrong with the bytes.
     """
@@ -107,7 +107,7 @@ class Part:
 class LedCompute:
   """A `JaxCompute` whose learner is trained by several processes.
 
-  States go by their names.
+  In place of a state its methods pass the name under which `Part` keeps it.
   """
 
   def __init__(self, compute: JaxCompute, learner: int, island: Island):
@@ -118,7 +118,7 @@ class LedCompute:
     return getattr(self._compute, name)
 
   def begin(self, what: str, value: Any = None, *blobs: bytes) -> list[Any]:
-    """Has all processes do it; their results, or `ValueError`."""
+    """Has all processes call `Part.begin`; their results, or `ValueError`."""
     self._island.tell("begin", what, value, blobs=blobs)
     local_answer = self._part.begin(what, value, blobs)
     answers = [local_answer, *self._island.answers()]
@@ -155,14 +155,14 @@ class LedCompute:
     return "placed"
 
   def learner_arrays(self, learner: int, state: str) -> "_LedArrays":
-    """Those of a life that begins with a state."""
+    """The arrays of a life that begins with a state."""
     self.begin("learner_arrays", state)
     return _LedArrays(self._part, self._island, self)
 
   def resumed_arrays(
     self, learner: int, header: LearnerSnapshot, data: bytes
   ) -> "_LedArrays":
-    """Those of a life that goes on with a snapshot; `ValueError`."""
+    """The arrays of a life that goes on from a snapshot; `ValueError`."""
     self.begin("resumed_arrays", None, messages.encode(header), data)
     return _LedArrays(self._part, self._island, self)
 
@@ -227,7 +227,7 @@ class _LedArrays:
   # --- Commits ----------------------------------------------------------------
 
   def place(self, t: int, p: int, ref: FragmentState, data: bytes) -> None:
-    """The others get their devices' parts."""
+    """Brings a version to the devices, sending the others their parts."""
     arrays = self._arrays
     tensors = codecs.unpack(codecs.f32_specs(arrays.shapes(p)), data)
     for process, link in self._island.arrays.items():
@@ -243,7 +243,7 @@ class _LedArrays:
     arrays.receive(t, p, tensors)
 
   def hold(self, refs: Sequence[FragmentState]) -> None:
-    """The first versions are not on the host: the next ones come in full."""
+    """Holds nothing, so the next versions come in full: the host has none."""
 
   def held(self, p: int) -> Held | None:
     return self._held.get(p)
@@ -256,7 +256,7 @@ class _LedArrays:
     held: Held,
     payloads: Sequence[bytes],
   ) -> None:
-    """On the host, as no process has a whole version."""
+    """Adds steps on the host, as no process's devices have a whole version."""
     steps = add_steps(p, ref, held.tensors, payloads, self._arrays.downlink)
     self.place(t, p, ref, steps)
 
@@ -269,7 +269,7 @@ class _Gathered:
     self.digest = layout.digest
 
   def pack(self, copied: Copy | Captured) -> bytes:
-    """The bytes of what was kept."""
+    """The bytes of a copy, gathered from all processes."""
     if isinstance(copied, Copy):
       return self._layout.pack(self._gather(copied.number, copied.state))
     copy = copied.state
@@ -277,7 +277,7 @@ class _Gathered:
     return self._layout.pack(self._gather(copy.number, copied))
 
   def _gather(self, number: int, tree: Any) -> Any:
-    """What was kept, as arrays that this process can read."""
+    """A copy's arrays, collected so that this process can read them."""
     self._island.tell("gather", number)
     leaves, treedef = jax.tree.flatten(tree)
     for i, leaf in enumerate(leaves):

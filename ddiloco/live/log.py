@@ -17,14 +17,14 @@ _OUTAGE_S = 10.0  # between two lines of one kind about the same outage
 
 
 class _Outages(logging.Filter):
-  """Leaves out most of what an outage says: every look at the store fails."""
+  """Drops most log lines of an outage, in which every request fails."""
 
   def __init__(self):
     super().__init__()
     self._said_s: dict[str, float] = {}
 
   def filter(self, record: logging.LogRecord) -> bool:
-    """Whether to say it."""
+    """Whether to log the record."""
     if any(isinstance(x, ExchangeError) for x in record.args):
       since_s = record.created - self._said_s.get(record.msg, -math.inf)
       if 0 <= since_s < _OUTAGE_S:

@@ -1,4 +1,4 @@
-"""What glibc does with freed memory; other allocators are left as they are.
+"""Tunes what glibc does with freed memory; other allocators are left alone.
 
 By itself it gives large arrays back to the kernel, and the next ones are made
 of new pages, which takes longer than to fill them: a third of a small model's
@@ -27,7 +27,7 @@ def keep() -> None:
 
 
 def spare() -> None:
-  """Gives back every freed array of 1 MiB and more, for who is short of memory.
+  """Gives back every freed array of 1 MiB and more, where memory is short.
 
   Else those of up to 32 MiB leave holes in the heaps: three copies of a model.
   """
@@ -36,6 +36,6 @@ def spare() -> None:
 
 
 def release() -> None:
-  """Gives the system all that is free."""
+  """Returns all free memory to the system."""
   with contextlib.suppress(OSError, AttributeError):
     ctypes.CDLL(None).malloc_trim(0)

@@ -24,7 +24,7 @@ _SPEED_BEATS = 10  # over which a learner's speed is taken
 
 
 class Speed(NamedTuple):
-  """What a learner does a second, or several together."""
+  """Steps and tokens a second, of one learner or of several together."""
 
   steps: float = 0.0
   tokens: float = 0.0
@@ -38,7 +38,7 @@ class Speed(NamedTuple):
 
 @dataclasses.dataclass
 class View:
-  """What an onlooker knows."""
+  """The state of a run as an onlooker knows it."""
 
   away: bool = False  # the exchange did not answer the last look
   commit: Commit | None = None
@@ -69,7 +69,7 @@ class View:
     return since_s < within_s and not member.left
 
   def speed(self, learner: int) -> Speed:
-    """Over its last heartbeats; nothing before there are two of them."""
+    """A learner's speed over its last heartbeats; zero before there are two."""
     beats = self.beats.get(learner, ())
     if len(beats) < 2 or beats[-1].left:
       return Speed()
@@ -85,7 +85,7 @@ class View:
     )
 
   def speed_of_all(self) -> Speed:
-    """Of the fastest one's steps, of all tokens, of known chips on average."""
+    """The fastest learner's steps, everybody's tokens, the mean known MFU."""
     speeds = [self.speed(i) for i in self.beats if self.is_live(i)]
     mfus = [speed.mfu for speed in speeds if speed.mfu]
     return Speed(
@@ -95,7 +95,7 @@ class View:
     )
 
   def elsewhere(self, local: Collection[int | None]) -> dict[int, str]:
-    """How the members are that are none of one's own: `ALIVE`, or gone."""
+    """The state of each member not in `local`: one of `ALIVE`, or gone."""
     states = {}
     for learner in sorted(self.members.keys() - local):
       member = self.members[learner]

@@ -64,7 +64,7 @@ _ELSEWHERE = (
 def build(
   config: Config, learner: int | None, *, cache_dir: str
 ) -> _Parameters:
-  """The program for everybody but the learners, from what one has left."""
+  """The program of all roles but learners, from the file that `save` wrote."""
   if learner is not None:
     raise ConfigError(_ELSEWHERE)
   path = pathlib.Path(cache_dir) / _PARAMS
@@ -89,7 +89,7 @@ def save(tensors: Tensors, cache_dir: pathlib.Path) -> None:
 
 @dataclasses.dataclass(slots=True)
 class Turn:
-  """What a loop begins its step with, and then what it has made of it."""
+  """The inputs of a loop's step, and afterwards its results."""
 
   tensors: Tensors | None = None
   run_tokens: int = 0
@@ -135,7 +135,7 @@ class OwnCompute(JaxCompute):
     self.turn = Turn()
 
   def learner_arrays(self, learner: int, state: Any) -> LearnerArrays:
-    """Those of the only life in this process."""
+    """The arrays of the only life in this process."""
     arrays = _Arrays(self._config, self._learner(learner), state)
     arrays.turn = self.turn
     return arrays
@@ -144,7 +144,7 @@ class OwnCompute(JaxCompute):
     """Checkpoints are the loop's affair."""
 
   def let_go(self) -> None:
-    """Keeps of the initial parameters only where they lie, and frozen ones."""
+    """Frees the initial parameters, but for shardings and frozen ones."""
     tensors, layout = self.model.state, self.model.layout
     for spec, entry in zip(layout.tensors, layout.assignment, strict=True):
       if entry is not None:

@@ -37,7 +37,7 @@ _TAKEN = "a run takes them with --config.snapshot.every_rounds=100"
 
 
 class Cut(NamedTuple):
-  """What a new run can go on from."""
+  """A snapshot or a commit that a new run can go on from."""
 
   first: Commit  # of the old one
   manifest: Manifest
@@ -61,7 +61,7 @@ def _manifest(exchange: Exchange, t: int) -> Manifest:
 
 
 def table(exchange: SealedExchange) -> str:
-  """What `listing` finds, for whoever chooses one; `ConfigError` if nothing."""
+  """A table of the complete snapshots; `ConfigError` if there is none."""
   manifests = listing(exchange)
   if not manifests:
     raise ConfigError(
@@ -84,9 +84,9 @@ def table(exchange: SealedExchange) -> str:
 
 
 def remedy(t: int, flags: Mapping[str, Any]) -> str:
-  """What to do about a damaged commit, by the flags of who has met it.
+  """Advice on a damaged commit, using the flags of the failed command.
 
-  One line: who reads a log for its last words reads lines.
+  It is one line, since a log's last words are taken by lines.
   """
   if not t:
     return (
@@ -117,7 +117,7 @@ def config_of(
 def _read_start(
   source: SealedExchange, config: Config
 ) -> tuple[Commit, Config]:
-  """How a run began that one with this config can go on from.
+  """A run's commit 0 and first config, if `config` may continue that run.
 
   Raises `ConfigError`: there is none, or it is of another model or codec.
   """
@@ -244,7 +244,7 @@ def _copy(source: Exchange, cut: Cut, target: Exchange) -> None:
 
 
 def _members(manifest: Manifest, run_id: str) -> list[Member]:
-  """Lives that have ended, and the data positions that the next ones have."""
+  """Records of ended lives, which give the next ones their data positions."""
   lives = {member.learner: member for member in manifest.members}
   for state in (item.state for item in manifest.learners):
     lives[state.learner] = Member(

@@ -1,6 +1,6 @@
-"""The processes of learners and syncers, from what they open to how they end.
+"""Runs the processes of learners and syncers, from start to exit code.
 
-A learner's lives one life, a syncer's several in a row.
+A learner's process lives one life, a syncer's several in a row.
 """
 
 from collections.abc import Collection
@@ -35,7 +35,7 @@ _LARGE_BYTES = 1 << 27  # of a model whose memory counts for more than new pages
 
 
 def _exit_code(who: str, reason: str) -> Exit:
-  """What the end of a process's last life means; says so."""
+  """The exit code for the reason why a life ended; logs that reason."""
   if reason == COMPLETED:
     return Exit.OK
   if reason == DIVERGED:
@@ -145,7 +145,7 @@ def run_syncer(
 
 
 def _live_syncers(setup: Setup, standby: bool, shards: Collection[int]) -> Exit:
-  """One life after the other, until one of them is not to be followed."""
+  """Lives one life after the other, until one's end ends the process."""
   reason = ""
   while True:
     life = SyncerLife(setup.place(syncer_machine), shards, standby=standby)

@@ -90,7 +90,7 @@ class Setup:
     return self.run(startup.wait_for_run(self.config, url, logger))
 
   def place(self, machine: Any) -> Place:
-    """Where a life of this process is lived, with a role's machine."""
+    """The surroundings of a life in this process, with a role's machine."""
     return Place(
       config=self.config,
       compute=self.compute,
@@ -114,7 +114,7 @@ class Setup:
 
 
 def _is_dead(lease: Lease) -> bool:
-  """Whether its holder was a process of this machine, and is none any more."""
+  """Whether a lease's holder was a process of this machine and has ended."""
   try:
     if lease.host == socket.gethostname():
       os.kill(lease.pid, 0)

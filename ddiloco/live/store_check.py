@@ -19,7 +19,7 @@ _RACES = 4
 
 
 def fault_of(one: Exchange, other: Exchange) -> str:
-  """What the store does wrong; empty if it does nothing wrong.
+  """The first promise that a store breaks; empty if it keeps them all.
 
   Takes two handles of it, as two processes would have. Leaves nothing there.
 
@@ -38,7 +38,7 @@ def fault_of(one: Exchange, other: Exchange) -> str:
 def _promises(
   one: Exchange, other: Exchange, prefix: str
 ) -> Iterator[tuple[Any, str]]:
-  """Tries one after the other: whether it is kept, and what is wrong if not."""
+  """Tries each promise: yields whether it is kept, and the fault if not."""
   for number in range(_RACES):
     key = f"{prefix}race-{number}"
     won = _race(one, other, key)
@@ -69,7 +69,7 @@ def _promises(
 
 
 def _race(one: Exchange, other: Exchange, key: str) -> list[bytes]:
-  """Both create the object at once; returns the values of who has won."""
+  """Has both create one object at once; returns the winners' values."""
   barrier = threading.Barrier(2)
 
   def create(exchange: Exchange, value: bytes) -> bool:

@@ -90,7 +90,7 @@ class Address:
 
 
 def parse(url: str, locking: str, sync: str) -> Address:
-  """What a URL names; `ValueError` with the remedy if it is none.
+  """The store that a URL names; `ValueError` with the remedy if none.
 
   For files see `live.file_locking` and `live.file_sync` of the config.
   """
@@ -187,7 +187,7 @@ class Place:
     self._file: int | None = None  # None: it has not been there yet
 
   def fault(self) -> str:
-    """What has become of it; empty if it is there, or was not there yet."""
+    """Why the directory is unusable; empty if it is there, or never was."""
     try:
       if not self.hold():
         return ""
@@ -202,7 +202,7 @@ class Place:
     return "" if same else f"{self._directory} is not the directory it was"
 
   def lacks(self, key: str) -> bool:
-    """Whether it is sound, and certainly has no such object."""
+    """Whether the directory is sound, and certainly has no such object."""
     try:
       os.stat(f"{self._directory}/{key}")
     except OSError as error:
@@ -210,7 +210,7 @@ class Place:
     return False
 
   def hold(self) -> bool:
-    """Whether it has been there; from its first moment on it is held."""
+    """Holds the directory open once it exists; whether it is held."""
     if self._file is None:
       try:
         file = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)

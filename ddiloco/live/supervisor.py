@@ -144,7 +144,7 @@ class Supervisor:
     return self._nobody_left()
 
   def _ended(self, child: Child, code: int) -> Status | None:
-    """What the end of a process means for the session."""
+    """Handles the end of a process; a status if that ends the session."""
     words = child.last_words(1)
     if code == Exit.OK:
       child.over = True
@@ -206,7 +206,7 @@ class Supervisor:
     return None
 
   def at_work(self, actor: str) -> str | None:
-    """The process that an actor of the fault script is; None: nobody, yet."""
+    """The process that plays an actor of the fault script; None: none yet."""
     role, _, shard = actor.partition(" ")
     if role != "syncer" or len(self._syncers) == 1:
       return actor
@@ -238,7 +238,7 @@ class Supervisor:
   # --- Starting -------------------------------------------------------------
 
   def _start_first(self) -> None:
-    """A syncer and a learner; the rest find the programs compiled."""
+    """Starts a syncer and one learner; the rest find the programs compiled."""
     learners = [c for c in self._learners if not c.over]
     for child in (self.children["syncer"], *learners[:1]):
       child.start(self.journal)
@@ -258,7 +258,7 @@ class Supervisor:
           self.say(f"{child.name} is back in process {child.process.pid}")
 
   def _note_ready(self) -> None:
-    """A learner is ready once it has stepped: its programs are compiled."""
+    """Marks roles as ready: a learner once it has stepped, and so compiled."""
     view, children = self.view, self.children.values()
     for child in children:
       if not child.running or child.ready:
@@ -301,7 +301,7 @@ class Supervisor:
   # --- Ending ---------------------------------------------------------------
 
   def _let_finish(self) -> None:
-    """Learners see the last commit by themselves; the evaluator reads it."""
+    """Waits until learners and the evaluator have seen the last commit."""
     self.say("the run is complete; the last evaluation is under way")
     evaluator = self.children["evaluator"]
     if not evaluator.running and not evaluator.over:

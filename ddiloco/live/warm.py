@@ -32,7 +32,7 @@ _READ_AT_IMPORT = {"JAX_PLATFORMS": str} | compiled.VARIABLES
 
 
 class Fork:
-  """A process that was started warm, with what `subprocess.Popen` has."""
+  """A process that was started warm, with the interface of a `Popen`."""
 
   def __init__(self, warm: "Warm", pid: int):
     """Takes a child of the warm process."""
@@ -57,7 +57,7 @@ class Fork:
 
 
 class Warm:
-  """The warm process of this one, which ends with it."""
+  """The warm process that this one owns; it ends when this one does."""
 
   def __init__(self, *modules: str):
     """Takes what the processes will import."""
@@ -98,7 +98,7 @@ class Warm:
     )
 
   def ask(self, request: Any) -> int:
-    """What the warm process answers; `OSError` or `ValueError`: it is gone."""
+    """The warm process's answer; `OSError` or `ValueError` if it is gone."""
     self._process.stdin.write(json.dumps(request).encode() + b"\n")
     self._process.stdin.flush()
     return json.loads(self._process.stdout.readline())
@@ -140,7 +140,7 @@ def _become(
   niceness: int,
   before: dict[str, str],
 ) -> None:
-  """Makes of this fork what a new process would be, and runs its module.
+  """Sets this fork up like a new process, and runs its module.
 
   `before` was the environment until modules were imported, which may add to it.
   """

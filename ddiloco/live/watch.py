@@ -17,7 +17,7 @@ _SLOW = 0.5  # of the fastest learner's steps
 
 
 class Learner(NamedTuple):
-  """What was seen of one."""
+  """One learner as it was seen."""
 
   member: Member
   state: str  # running | starting | recovering | slow | left | silent
@@ -41,7 +41,7 @@ class Watch:
     self.healthy = self.over = False
 
   def look(self) -> str:
-    """What a few heartbeats show, in lines; a dead process takes the longest.
+    """The run's status in lines, after a few heartbeats or a death's silence.
 
     Raises `ExchangeError` while the exchange is away.
     """
@@ -76,7 +76,7 @@ class Watch:
     return "\n".join([self._headline(), *_table(learners), *troubles])
 
   def _leases(self) -> list[bytes | None]:
-    """Whoever merges renews one all the time."""
+    """Every shard's lease; a syncer at work keeps changing its own."""
     items = map(self._exchange.get, map(keys.lease, range(self._rules.shards)))
     return [item and item.value for item in items]
 

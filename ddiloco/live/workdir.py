@@ -1,4 +1,4 @@
-"""What a run is found by: its workdir, its exchange and its key."""
+"""Finds and checks a run's workdir, its exchange and its key."""
 
 import fcntl
 import json
@@ -98,7 +98,7 @@ def open_exchange(
 
 
 def store_options(live: LiveConfig) -> dict[str, Any]:
-  """How a process that takes part in a run opens the exchange."""
+  """The options with which a run's processes open the exchange."""
   return {
     "deadline_s": live.store_deadline_s,
     "file_locking": live.file_locking,
@@ -149,7 +149,7 @@ def check_exchange(exchange: SealedExchange, live: LiveConfig) -> None:
 
 
 def lock(workdir: pathlib.Path) -> IO[str]:
-  """Takes the workdir for this process; released when it ends, however."""
+  """Locks the workdir until this process ends, in whatever way."""
   file = open(workdir / _LOCK, "a+")
   try:
     fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -44,7 +44,7 @@ LIMIT = 2**63  # Of rounds, learners and nanoseconds.
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Kind:
-  """What a kind of fault may hit and say, and who can perform it."""
+  """A kind of fault: whom it may hit, its fields, and who can perform it."""
 
   actors: tuple[str, ...]
   span: str = "refused"  # The field `for`: refused, optional or required.
@@ -312,7 +312,7 @@ def _seconds(time_ns: int) -> dict[str, int | float]:
 
 
 def absent_at_first(faults: Iterable[Fault]) -> bool:
-  """Whether an actor that has these faults is to join later."""
+  """Whether an actor with these faults joins only later."""
   changes = _in_order(faults)
   return bool(changes) and changes[0].what == "start"
 
@@ -385,7 +385,7 @@ def check(
 
 
 def _contradictions(faults: Sequence[Fault]) -> Iterator[tuple[Fault, str]]:
-  """Faults that cannot follow others of the same actor, and why."""
+  """Yields faults that clash with others of the same actor, and why."""
   for script in _by_actor(faults).values():
     for first, second in itertools.permutations(script, 2):
       if first.by_round == second.by_round and _overlap(first, second):
@@ -412,7 +412,7 @@ def _contradictions(faults: Sequence[Fault]) -> Iterator[tuple[Fault, str]]:
 
 
 def _overlap(first: Fault, second: Fault) -> bool:
-  """Whether the second begins while its actor suffers the same already."""
+  """Whether the second fault begins while the first, a like one, lasts."""
   span = 0 if first.by_round or first.what == "jump" else first.for_ns or 0
   if first.what == "slow" and first.for_ns is None:
     span = LIMIT
@@ -426,7 +426,7 @@ def _overlap(first: Fault, second: Fault) -> bool:
 def _unreachable(
   faults: Sequence[Fault], learners: int, quorum: int
 ) -> Iterator[tuple[Fault, str]]:
-  """Starts at rounds that too few learners are there to reach."""
+  """Yields `start` faults at rounds that too few learners can reach."""
   changes = [
     fault
     for fault in faults

@@ -70,7 +70,7 @@ def answer_header(t: int, learner: int, incarnation: int, attempt: int) -> str:
 
 @functools.lru_cache(maxsize=4096)  # each listing has them all again
 def answer_of_header(key: str) -> AnswerId | None:
-  """The answer whose header has this key; None if it is none's."""
+  """The answer whose header has this key; None for any other key."""
   match = re.fullmatch(r"answer/(\d+)\.(\d+)\.(\d+)\.(\d+)\.header", key)
   answer = match and AnswerId(*map(int, match.groups()))
   return answer if answer and answer_header(*answer) == key else None
@@ -79,7 +79,7 @@ def answer_of_header(key: str) -> AnswerId | None:
 def answer_part(
   t: int, learner: int, incarnation: int, attempt: int, part: int
 ) -> str:
-  """More of its encoded outer gradient, where one object is too small."""
+  """A further part of an answer that is too large for one object."""
   return f"{answers(t)}{learner}.{incarnation}.{attempt}.part-{part}"
 
 
@@ -94,7 +94,7 @@ def params(version: int, fragment: int, epoch: int) -> str:
 
 
 def outer_state(version: int, fragment: int, epoch: int) -> str:
-  """The outer optimizer's state that belongs to them."""
+  """The outer optimizer's state that belongs to one version."""
   return f"{states(version, fragment)}{epoch}.outer"
 
 
@@ -141,7 +141,7 @@ def transfer(donor: int, recipient: int, nonce: str) -> str:
 
 
 def transfer_request(donor: int, recipient: int, nonce: str) -> str:
-  """The recipient's record, which asks for it."""
+  """The record by which a recipient asks for a transfer."""
   return f"{transfer(donor, recipient, nonce)}request"
 
 
@@ -151,7 +151,7 @@ def transfer_header(donor: int, recipient: int, nonce: str) -> str:
 
 
 def transfer_part(donor: int, recipient: int, nonce: str, part: int) -> str:
-  """Some of the donor's state."""
+  """One part of the donor's state."""
   return f"{transfer(donor, recipient, nonce)}part-{part}"
 
 
@@ -168,7 +168,7 @@ def snapshot(t: int) -> str:
 
 
 def snapshot_round(key: str) -> tuple[int, bool] | None:
-  """Of a snapshot's object: its round, and whether it is the manifest."""
+  """The round of a snapshot's key, and whether it is the manifest's."""
   match = re.fullmatch(r"snapshot/([0-9]{9})\.(.+)", key)
   return (int(match[1]), match[2] == _MANIFEST) if match else None
 
@@ -184,7 +184,7 @@ def snapshot_params(prefix: str, p: int) -> str:
 
 
 def snapshot_outer(prefix: str, p: int) -> str:
-  """The outer optimizer's state that belongs to them."""
+  """A fragment's outer-optimizer state as of a snapshot."""
   return f"{prefix}{p}.outer"
 
 
@@ -196,12 +196,12 @@ def snapshot_header(prefix: str, learner: int, incarnation: int) -> str:
 def snapshot_part(
   prefix: str, learner: int, incarnation: int, part: int
 ) -> str:
-  """Some of a learner's arrays in a snapshot."""
+  """One part of a learner's arrays in a snapshot."""
   return f"{prefix}learner-{learner}.{incarnation}.part-{part}"
 
 
 def lease(shard: int) -> str:
-  """Who is at work for one of the syncer's shards."""
+  """The record of who is at work for one of the syncer's shards."""
   return f"{LEASES}{shard}"
 
 

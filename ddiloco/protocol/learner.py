@@ -274,7 +274,7 @@ def _checkpoint(state: LearnerState, turn: Turn) -> None:
 
 
 def _fetch(state: LearnerState, t: int, turn: Turn) -> LearnerState:
-  """Asks for what round t has committed last."""
+  """Asks for the fragments whose newest version is round t's."""
   wanted = tuple(p for p, v in enumerate(state.fragments) if v.seen == t)
   turn.out.append(Fetch(t, state.fragments[wanted[0]].epoch, wanted))
   fetching = sorted((*state.fetching, (t, turn.now_ns)))
@@ -282,7 +282,7 @@ def _fetch(state: LearnerState, t: int, turn: Turn) -> LearnerState:
 
 
 def _apply(state: LearnerState, turn: Turn) -> LearnerState:
-  """Applies every fetched commit the policy allows, the newest only."""
+  """Applies the fetched commits the policy allows, each fragment's newest."""
   ready = state.fetched
   if turn.rules.apply is Apply.AT_OVERLAP:
     ready = options.ready(state, turn.rules)
@@ -305,8 +305,8 @@ def _apply(state: LearnerState, turn: Turn) -> LearnerState:
 def _refetch(state: LearnerState, turn: Turn) -> LearnerState:
   """Asks again for what could not be fetched, or whose object was gone.
 
-  And for what is still a peer's after an interval: its round may be waiting
-  for this very learner.
+  Also for fragments still borrowed after an interval: their round may be
+  waiting for this very learner.
   """
   patient = state.step < turn.rules.schedule.interval
   missing = {
@@ -448,9 +448,9 @@ def _offer(state: LearnerState, answer: OpenAnswer, turn: Turn) -> LearnerState:
 def _written(
   state: LearnerState, event: AnswerWritten | AnswerFailed, now_ns: int
 ) -> LearnerState:
-  """An answer is no longer on its way; what it took tells how many may be.
+  """Notes that an answer's write has ended, and adapts how many may overlap.
 
-  One more, until they get in each other's way: then half of them.
+  That number grows by one until writes slow each other down; then it is halved.
   """
   which = event.round, event.attempt
   (since_ns,) = (x[2] for x in state.writing if x[:2] == which)
@@ -477,7 +477,7 @@ def _written(
 
 
 def _trip_ns(state: LearnerState, event: CommitSeen, turn: Turn) -> int:
-  """What a round's commit tells of how early the next answers have to leave."""
+  """The trip time, updated by a commit: how early answers have to leave."""
   answer = state.answered(event.round)
   if answer and 0 < event.counted_attempt < answer.attempts:
     return state.trip_ns  # when it was sent is forgotten

@@ -1,4 +1,4 @@
-"""What a learner does besides, where a run asks for it or has left it behind.
+"""A learner's optional behaviour: what a config asks for, and catching up.
 
 Waiting for commits (`sync.wait`, `sync.apply`), fewer steps on slower islands,
 its state for a peer that starts, snapshots, and going on after a long stall.
@@ -31,10 +31,10 @@ class Resumed(Frozen):
 
 
 class CaughtUp(Frozen):
-  """The next commits are gone already: go on from the newest one.
+  """The next commits are swept already: go on from the newest one.
 
-  After a stall longer than retention. Which of the answers since were
-  counted only the syncer's tape tells now.
+  This follows a stall longer than retention. Only the syncer's tape still
+  tells which of the answers since were counted.
   """
 
   round: int
@@ -43,13 +43,13 @@ class CaughtUp(Frozen):
 
 
 class Resized(Frozen):
-  """The island has other devices at work now."""
+  """The island has lost or regained devices."""
 
   samples: int  # that it takes per inner step at most; 0: all
 
 
 class LoopLeft(Frozen):
-  """The loop that steps by itself has left, its last step done and handed in.
+  """A user's own loop has ended, its last step done and handed in.
 
   With `LEFT` as the reason, what it has trained is still to be offered.
   """
@@ -66,7 +66,7 @@ class TransferAsked(Frozen):
 
 
 class TransferEnded(Frozen):
-  """It is in the exchange, or could not be written."""
+  """A transfer is in the exchange, or could not be written."""
 
   nonce: str
 
@@ -100,7 +100,7 @@ Command = learner_types.Command | Give | Snapshot
 
 
 def caught_up(state: LearnerState, event: CaughtUp, turn: Turn) -> LearnerState:
-  """Goes on from a commit, whatever was before."""
+  """Goes on from a newer commit, skipping those before it."""
   assert event.round > state.seen, (event.round, state.seen)
   lost = tuple(a for a in state.answers if a.round <= event.round)
   turn.out.extend(Settle(answer.round, 0) for answer in lost)
@@ -124,7 +124,7 @@ def caught_up(state: LearnerState, event: CaughtUp, turn: Turn) -> LearnerState:
 def _with_versions(
   state: LearnerState, versions: tuple[tuple[int, int], ...]
 ) -> tuple[FragmentView, ...]:
-  """Fragments of which these versions (and epochs) are known as the newest."""
+  """The fragments, with these (version, epoch) pairs as the newest seen."""
   return tuple(
     replace(view, seen=version, epoch=epoch)
     for view, (version, epoch) in zip(state.fragments, versions, strict=True)
@@ -174,7 +174,7 @@ def _applied_up_to(state: LearnerState, t: int, rules: Rules) -> bool:
 def ready(state: LearnerState, rules: Rules) -> tuple[int, ...]:
   """Policy apply = at_overlap: the fetched rounds whose time has come.
 
-  And the oldest after a version that is due and gone.
+  Where a version that is due is gone, the oldest one after it is ready too.
   """
   schedule = rules.schedule
   due = state.base + state.step - schedule.overlap
@@ -210,7 +210,7 @@ def _own_interval(state: LearnerState, t: int, rules: Rules) -> int:
 
 
 def give(state: LearnerState, turn: Turn) -> LearnerState:
-  """Gives its state to peers that wait for one as new as what it has seen."""
+  """Gives its state to waiting peers, once it has seen the commit they name."""
   if not (state.asked and state.step) or state.diverged:
     return state
   room = turn.rules.transfers_max - len(state.giving)
@@ -225,9 +225,9 @@ def give(state: LearnerState, turn: Turn) -> LearnerState:
 
 
 def record_itself(state: LearnerState, turn: Turn) -> LearnerState:
-  """Has the learner recorded, once it needs no version but the newest ones.
+  """Takes a pending snapshot, once no older version is still on its way in.
 
-  A snapshot has no others than those of its commit.
+  A snapshot holds only the versions that its commit names.
   """
   if not state.marked or any(
     state.fragments[p].seen > t
@@ -269,7 +269,7 @@ def at_rest(state: LearnerState, now_ns: int) -> LearnerState:
 
 
 def resumed(event: Resumed, now_ns: int) -> LearnerState:
-  """The state at rest, of the life that goes on with it."""
+  """The state that a resumed life begins with, made from its snapshot's."""
   return replace(
     at_rest(event.state, -now_ns),
     incarnation=event.incarnation,

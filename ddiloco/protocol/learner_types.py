@@ -101,7 +101,7 @@ class LearnerState(Frozen):
     return replace(self, fragments=tuple(fragments))
 
   def can_answer(self, t: int, rules: Rules) -> bool:
-    """Whether all of round t is the learner's own, with an allowed anchor."""
+    """Whether round t's fragments have own steps and an allowed anchor."""
     views = [self.fragments[p] for p in rules.schedule.fragments(t)]
     any_anchor = rules.anchor is Anchor.ANY
     current = any_anchor or all(v.seen == v.anchor for v in views)
@@ -158,7 +158,7 @@ class Fetched(Frozen):
 
 
 class FetchFailed(Frozen):
-  """They are not: gone, damaged, or the store did not answer."""
+  """A round's fragments are gone or damaged, or the store did not answer."""
 
   round: int
   reason: str
@@ -173,7 +173,7 @@ class AnswerWritten(Frozen):
 
 
 class AnswerFailed(Frozen):
-  """It is not: the store did not answer, or the learner's own guard did.
+  """An answer was not written: the store failed, or the learner withheld it.
 
   `refusal` says what its outer gradient would have been refused for.
   """

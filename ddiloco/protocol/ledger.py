@@ -134,7 +134,7 @@ class LifeTape:
             self._answers[item.fragment].append(answer)
 
   def segments(self, *, died: bool) -> Iterator[Segment]:
-    """Every segment so far; `died`: the life ended before the run did."""
+    """Every segment so far; `died` if the life ended before the run did."""
     yield from self._closed
     for p in range(len(self._base)):
       yield self._segment(p, DIED if died else PENDING)
@@ -194,7 +194,7 @@ class LifeTape:
     return f"{REFUSED}{refusal}" if refusal else verdicts.fate(key)
 
   def _reached(self, key: AnswerId, end: str, verdicts: Verdicts) -> bool:
-    """Whether an answer was there to be counted, or kept back for cause."""
+    """Whether an answer reached the store, or its learner refused it."""
     if key in verdicts.seen or verdicts.fate(key) == MERGED:
       return True
     # One still on its way dies with its life, and counts as tried otherwise.

@@ -119,7 +119,7 @@ class Origin(Frozen):
 
 
 class Genesis(Frozen):
-  """What commit 0 adds: everything a run is."""
+  """The extra content of commit 0: the run's config, layout and code."""
 
   config: str  # canonical JSON
   config_sha256: str
@@ -129,7 +129,7 @@ class Genesis(Frozen):
 
   @property
   def has_arrays(self) -> bool:
-    """Whether there is anything trained, or only its history."""
+    """Whether the run trains parameters, not just simulates the protocol."""
     return self.layout != NO_LAYOUT
 
 
@@ -216,7 +216,7 @@ class TransferHeader(Frozen):
 
 
 class Lease(Frozen):
-  """Who merges: saves work, decides nothing (safety is the commit's)."""
+  """The record of who merges. It saves work; only commits give safety."""
 
   KIND = "lease"
   epoch: int
@@ -248,7 +248,7 @@ def encode_answer(header: AnswerHeader, part: bytes) -> bytes:
 
 
 def decode_answer(data: bytes) -> tuple[AnswerHeader, bytes]:
-  """The inverse; `WireError` says what is wrong with the record."""
+  """An answer's record and first part; `WireError` says what is wrong."""
   record, part = wire.split(data)
   return decode(AnswerHeader, record), part
 

@@ -68,10 +68,10 @@ def judge(
   recent: dict[int, tuple[int, ...]],
   rules: Rules,
 ) -> Refusal | None:
-  """Why an answer is refused for its norms; None: it is not.
+  """The reason to refuse an answer for its norms; None if there is none.
 
-  They are in 1e-9, one of each fragment; None: one is no number. `recent` holds
-  those of the answers before, by fragment, and gets these.
+  `norms` are in 1e-9, one per fragment; None if one is not finite. `recent`
+  holds those of earlier answers, by fragment; these are added to it.
   """
   if norms is None:
     return Refusal.NON_FINITE

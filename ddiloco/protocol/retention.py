@@ -23,7 +23,7 @@ STEP = "step"
 
 
 def sweep(t: int, schedule: Schedule) -> Sweep:
-  """What goes once round t is committed.
+  """The objects to delete once round t is committed.
 
   `states` are the versions that are no longer one of the newest two; see
   `outlived` for their objects.
@@ -47,10 +47,10 @@ def sweep(t: int, schedule: Schedule) -> Sweep:
 def outlived(
   version: int, p: int, rules: Rules
 ) -> tuple[tuple[int, ...], tuple[str, ...]]:
-  """What goes with a version that is no longer one of the newest two.
+  """The objects to delete once a version is no longer one of the newest two.
 
-  Its outer state at once, and the step to a full one. The rest once the
-  version after it is put together without it, and with it all of that chain.
+  Its outer state goes at once, as does the step to a full version. The rest
+  goes, with its whole chain, once the next version is stored in full.
 
   Returns versions of the fragment, and the kinds of their objects; (): all.
   """
@@ -79,7 +79,7 @@ def keeps(kind: str, version: int, newest: int, p: int, rules: Rules) -> bool:
 def needs(
   name: str, commit: Commit, owned: Collection[int], rules: Rules
 ) -> bool:
-  """Whether a state's object is needed beside a commit, or another shard's."""
+  """Whether a state's object stays: the commit or another shard needs it."""
   parts = keys.state_parts(name)
   if parts is None or parts[1] >= len(commit.fragments):
     return False

@@ -1,4 +1,4 @@
-"""What both machines are told: the run's rules, the time, and to stop."""
+"""The inputs that both machines share: the run's rules, ticks, stops."""
 
 import dataclasses
 import functools
@@ -65,7 +65,7 @@ class Rules:
     return self.wait is Wait.NEVER and self.apply is not Apply.OWN
 
   def shard_of(self, epoch: int) -> int:
-    """A life's; those of a shard have every `shards`-th epoch."""
+    """The shard of a life: each shard has every `shards`-th epoch."""
     return (epoch - 1) % self.shards
 
   def owns(self, epoch: int, t: int) -> bool:
@@ -93,7 +93,7 @@ class Rules:
 
 
 class Turn(Frozen):
-  """What a machine's transition is made with, beside its state."""
+  """The context of one transition: the time, the rules, the commands given."""
 
   now_ns: int  # on the actor's own clock
   rules: Rules

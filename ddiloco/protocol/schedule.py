@@ -84,5 +84,5 @@ class Schedule:
 
 
 def make_schedule(sync: SyncConfig) -> Schedule:
-  """That of a config's `sync` group."""
+  """The schedule of a config's `sync` group."""
   return Schedule(sync.num_fragments, sync.interval_steps, sync.overlap_steps)

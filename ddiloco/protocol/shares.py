@@ -13,7 +13,7 @@ from ddiloco.protocol import faults
 
 
 class Share(NamedTuple):
-  """What a learner counts for, and the rounds it is there for."""
+  """A learner's weight in the global batch, and the rounds it is there for."""
 
   learner: int
   weight: int  # its batch size
@@ -25,7 +25,7 @@ class Share(NamedTuple):
 
 
 def make_shares(config: Config) -> tuple[Share, ...]:
-  """Everybody's, ascending; none without a global batch.
+  """Every learner's share, ascending; none without a global batch.
 
   Raises `ConfigError` where a share exceeds the learner's batch size, which
   is what its island has memory for.

@@ -1,4 +1,4 @@
-"""The records of a snapshot: what each learner was, and what it is all of.
+"""The records of a snapshot: one for each learner, and the manifest.
 
 A commit is the marker (Chandy and Lamport, 1985): global parameters and outer
 states as of it; every learner as it was once it had seen that commit and none
@@ -34,7 +34,7 @@ class LearnerSnapshot(Frozen):
 
 
 class Manifest(Frozen):
-  """What a complete snapshot is; written last."""
+  """The list of a complete snapshot's contents; written last."""
 
   KIND = "snapshot"
   commit: Commit  # the marker

@@ -9,7 +9,7 @@ from ddiloco.types import MILLISECOND_NS, SECOND_NS
 
 
 def enough(state: SyncerState, now_ns: int, rules: Rules) -> bool:
-  """Whether a quorum is at work or starting: rounds close if one waits."""
+  """Whether a quorum is at work or starting, so that rounds will close."""
   present = {*state.live(now_ns, rules), *_starting(state)}
   return len(present) >= rules.quorum_min
 
@@ -19,7 +19,7 @@ def waiting_for(
 ) -> str:
   """Why the oldest open round is not committed: who is there, who is not.
 
-  Of the first `planned` learners those are named that have never joined.
+  It also names those of the first `planned` learners that never joined.
   """
   t = awaited(state, rules)
   if t is not None:
@@ -100,7 +100,7 @@ def unheard(state: LearnerState, rules: Rules) -> str:
 
 
 def _starting(state: SyncerState) -> set[int]:
-  """Those that have claimed a life, and have not stepped in it yet."""
+  """The learners that have claimed a life and not stepped in it yet."""
   silent = (v for v in state.learners if not (v.beat or v.steps or v.left))
   return {view.learner for view in silent}
 

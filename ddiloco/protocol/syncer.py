@@ -344,7 +344,7 @@ def _committed(state: SyncerState, event: Committed, turn: Turn) -> SyncerState:
 
 
 def _go_on(state: SyncerState, turn: Turn) -> SyncerState:
-  """After the newest commit: to the end, or to the next rounds."""
+  """Stops if the newest commit ends the run; else takes a snapshot if due."""
   if turn.rules.ended(state.committed, state.tokens):
     return replace(state, stopping=state.stopping or COMPLETED)
   _mark(state, turn)
@@ -402,7 +402,7 @@ def _follow(state: SyncerState, event: Followed, turn: Turn) -> SyncerState:
 
 
 def _heard_from(state: SyncerState, item: Progress, now_ns: int) -> SyncerState:
-  """What another shard knew of a learner; nobody's tokens become fewer."""
+  """Adopts what another shard knew of a learner; tokens never decrease."""
   m, n, view = item.learner, item.incarnation, state.learner_view(item.learner)
   if view is None or (n, item.steps) > (view.incarnation, view.steps):
     state = state.heard(m, n, now_ns, steps=item.steps, tokens=item.tokens)

@@ -25,7 +25,7 @@ from ddiloco.types import Refusal
 
 
 class LearnerView(Frozen):
-  """One learner as the syncer knows it; of its newest life."""
+  """The newest life of one learner, as the syncer knows it."""
 
   learner: int
   incarnation: int
@@ -126,7 +126,7 @@ class SyncerState(Frozen):
     return replace(self, rounds=(*self.rounds[:i], changed, *after))
 
   def with_learner(self, view: LearnerView) -> "SyncerState":
-    """The state with one learner known as this."""
+    """The state with one learner's view replaced, or added."""
     others = [other for other in self.learners if other.learner != view.learner]
     learners = sorted((*others, view), key=operator.attrgetter("learner"))
     return replace(self, learners=tuple(learners))
@@ -164,7 +164,7 @@ class AnswerSeen(Frozen):
 
 
 class AnswerGarbled(Frozen):
-  """An object lies where a header should, and is none."""
+  """The object under a header's key is not a valid header."""
 
   key: AnswerId
   reason: Refusal
@@ -195,7 +195,7 @@ class Merged(Frozen):
 
 
 class Committed(Frozen):
-  """The create of a commit has an outcome."""
+  """The attempt to create a commit has ended: won or lost."""
 
   round: int
   won: bool

@@ -27,7 +27,7 @@ def learner_actor(learner: int) -> str:
 
 
 class Header(wire.Frozen):
-  """What replaying the tape bit for bit depends on."""
+  """Everything that a bit-for-bit replay of the tape depends on."""
 
   run_id: str
   actor: str

@@ -36,15 +36,15 @@ class WireError(ValueError):
 
 
 class Unauthentic(bytes):
-  """In place of an object that its run's key does not vouch for: no bytes.
+  """Empty bytes that stand for an object the run's key does not vouch for.
 
-  Whoever does not look for it finds an empty object, which is no valid one.
+  A reader that does not check for this type sees an empty, invalid object.
   """
 
   why: str  # and what to do about it
 
   def __new__(cls, why: str) -> "Unauthentic":
-    """Takes what is wrong."""
+    """Takes the reason why the object is not authentic."""
     self = super().__new__(cls)
     self.why = why
     return self
@@ -55,14 +55,14 @@ class Frozen(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def sha256(data: bytes | memoryview) -> str:
-  """The hexadecimal digest of a record: nobody can make another with it."""
+  """The hexadecimal SHA-256 of a record: a digest that nobody can forge."""
   return hashlib.sha256(data).hexdigest()
 
 
 def checksum(data: bytes | memoryview) -> str:
   """XXH3 of arrays, 128 bits in hexadecimal: finds damage, not malice.
 
-  It takes a tenth of the time; who fears malice has a run key.
+  It takes a tenth of SHA-256's time; against malice there is the run key.
   """
   return xxhash.xxh3_128_hexdigest(data)
 
@@ -83,7 +83,7 @@ def frame(kind: str, value: Any) -> bytes:
 def split(data: bytes) -> tuple[bytes, bytes]:
   """An object's record, and the bytes that follow it.
 
-  If no record can be told, all of it, for `unframe` to say what is wrong.
+  Without a readable head all bytes count as the record: `unframe` says why.
   """
   end = data.find(b"\n", 0, _HEAD_BYTES_MAX) + 1
   length = data[:end].split(b" ")[3:4]

@@ -25,15 +25,15 @@ from ddiloco.sim.histories import read_snapshot
 
 
 class BadTape(ConfigError):
-  """A tape that cannot be replayed: which one, why, the remedy."""
+  """A tape cannot be replayed; the message says which, why, and the remedy."""
 
 
 class Differs(Exception):
-  """A replay comes to something else: what, as replay.json tells it."""
+  """A replay differs from the run; the argument is replay.json's mismatch."""
 
 
 class Shape(NamedTuple):
-  """What of a process XLA chooses its sums' order from."""
+  """The properties of a process by which XLA chooses the order of sums."""
 
   backend: str
   threads: int
@@ -53,7 +53,7 @@ class Life:
 
   @property
   def shape(self) -> Shape:
-    """Of the process it ran in."""
+    """The shape of the process it ran in."""
     header = self.header
     return Shape(header.backend, header.threads, header.devices)
 

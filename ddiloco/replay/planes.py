@@ -1,4 +1,4 @@
-"""Lives a run's lives again: the planes that ship carry out what tapes hold.
+"""Lives a run's lives again: the real planes carry out the tapes' commands.
 
 Each command goes to its life's own `LearnerPlane` or `SyncerPlane`. These meet
 in an exchange of their own, where a reader waits for what it found in the run.
@@ -76,7 +76,7 @@ def check_facts(lives: Sequence[Life]) -> None:
 
 
 def _one_by_one(values: dict[str, Any]) -> dict[str, Any]:
-  """With each library as a fact of its own."""
+  """The facts, with each library as a fact of its own."""
   return values | {"libraries": None} | dict(values["libraries"])
 
 
@@ -168,7 +168,7 @@ class Replay:
     return t is None or t >= self._history.start.round
 
   def _seen(self, script: Script, t: int) -> None:
-    """A life reads nothing again that commit t has made deletable."""
+    """Notes that a life has passed commit t, and needs nothing it sweeps."""
     self._exchange.put(script.progress_key, b"%d" % t)
 
   def _sweep(self) -> Iterator[str]:
@@ -181,7 +181,7 @@ class Replay:
   # --- The syncer -----------------------------------------------------------
 
   def begin(self) -> Iterator[News]:
-    """Writes the commit that all begins with: a model's, or a snapshot's."""
+    """Writes the replay's first commit: from a model's init, or a snapshot."""
     history, commit = self._history, self._history.start
     if history.base is None:
       plane = self._syncer_plane(history.config, history.lives[0], new=True)
@@ -319,7 +319,7 @@ class Replay:
 
 
 def _compare(commit: Commit, states: Sequence[FragmentState]) -> None:
-  """Raises `Differs` for a fragment that the commit names otherwise."""
+  """Raises `Differs` for a fragment whose checksums are not the commit's."""
   refs = enumerate(commit.fragments)
   due = [p for p, ref in refs if ref.version == commit.round]
   for p, state in zip(due, states, strict=True):
@@ -327,5 +327,5 @@ def _compare(commit: Commit, states: Sequence[FragmentState]) -> None:
       was, now = getattr(commit.fragments[p], name), getattr(state, name)
       if was != now:
         where = {"round": commit.round, "fragment": p}
-        bits = {"recorded": was, "replayed": now}  # SHA-256
+        bits = {"recorded": was, "replayed": now}  # XXH3
         raise Differs({"what": "parameters"} | where | bits)

@@ -1,4 +1,4 @@
-"""What each tape is good for: its decisions again, and what is done again.
+"""Uses each tape twice: to check its decisions, and to script its replay.
 
 A replay begins with the run or with a snapshot, and ends with the newest
 commit that there was when it looked. What a life of the syncer did counts where
@@ -41,7 +41,7 @@ PROGRESS = "progress/"  # by life: the newest commit that it has seen
 
 
 def rules_of(history: History, life: Life) -> Rules:
-  """Those that a life's machine ran with."""
+  """The rules that a life's machine ran with."""
   # They import JAX, which is set up by what `history` has read.
   from ddiloco.algo.fragments import Layout
   from ddiloco.engine.loading import answer_bytes, make_codec
@@ -60,7 +60,7 @@ def rules_of(history: History, life: Life) -> Rules:
 
 
 def redecide(history: History) -> list[Commit]:
-  """Decides every record of every life again; `Differs` at the first other one.
+  """Decides every record of every life again; `Differs` if one differs.
 
   Returns the commits that a replay comes to, ascending. Each names the digest
   of the one before, so the newest one tells which of those that syncers decided
@@ -121,14 +121,14 @@ def _plain(commands: Sequence[Any]) -> list[Any]:
 
 
 class Script(NamedTuple):
-  """What one life does again."""
+  """The events and commands that one life replays."""
 
   life: Life
   items: tuple[Any, ...]  # events and commands, in the tape's order
 
   @property
   def progress_key(self) -> str:
-    """Where the others find how far this one is."""
+    """The key under which the others find how far this life is."""
     header = self.life.header
     return f"{PROGRESS}{header.actor}.{header.incarnation}"
 
@@ -143,7 +143,7 @@ class Script(NamedTuple):
     return 0  # `Resumed`: at the very start
 
   def leaves(self, item: Checkpoint | Give) -> str:
-    """What names the state that such a command of a learner leaves."""
+    """The key of the state that a learner's checkpoint or gift leaves."""
     whose = self.life.learner, self.life.incarnation, item.step
     if isinstance(item, Give):
       return state_key(*whose, item.recipient)
@@ -151,7 +151,7 @@ class Script(NamedTuple):
 
   @property
   def start_key(self) -> str:
-    """What names the state that a learner begins with; empty: a fresh one."""
+    """The key of the state that a learner begins with; empty: a fresh one."""
     learner, header = self.life.learner, self.life.header
     if isinstance(self.items[0], Joined):
       if header.restored is not None:
@@ -162,7 +162,7 @@ class Script(NamedTuple):
 
 
 def state_key(*whose: int) -> str:
-  """What names a state: its learner, life and step, and who was given it."""
+  """The key of a state, by its learner, life, step and any recipient."""
   kind = "gift" if len(whose) > 3 else "checkpoint"
   return ".".join(map(str, (kind, *whose)))
 
@@ -267,7 +267,7 @@ def offered(history: History, scripts: Sequence[Script]) -> frozenset[AnswerId]:
 
 
 def _check_states(history: History, scripts: Sequence[Script]) -> None:
-  """Whatever a life went on from is another's checkpoint, or its gift."""
+  """`BadTape` unless a tape gives each state that a life went on from."""
   left_states = {
     script.leaves(item)
     for script in scripts
@@ -285,7 +285,7 @@ def _check_states(history: History, scripts: Sequence[Script]) -> None:
 def _check_answers(
   history: History, commits: Sequence[Commit], answers: frozenset[AnswerId]
 ) -> None:
-  """Every answer that a commit counts is on a tape."""
+  """`BadTape` unless every answer that a commit counts is on a tape."""
   ends = {
     (life.learner, life.incarnation): f"ends at record {len(life.records)}"
     for life in history.lives

@@ -32,7 +32,7 @@ _ELSEWHERE = {  # by the processes of a life's header, above 2 as 2
 
 
 def set_environment(shape: Shape) -> None:
-  """What XLA reads when JAX is first imported. The tape wins."""
+  """Sets what XLA reads when JAX is first imported; the tape's values win."""
   flags = _DEVICES.sub("", os.environ.get("XLA_FLAGS", ""))
   count = f"--xla_force_host_platform_device_count={shape.devices}"
   os.environ["XLA_FLAGS"] = f"{flags} {count}".strip()

@@ -22,7 +22,7 @@ from ddiloco.sim.exchange import SimExchange
 
 
 class _Life(NamedTuple):
-  """What `histories` knows of one."""
+  """A life as `histories` takes it."""
 
   name: str
   records: Sequence[tape.Record]
@@ -50,7 +50,7 @@ class Audit:
   # --- The store ------------------------------------------------------------
 
   def _written(self, key: str, value: bytes) -> None:
-    """Commits are written once, and emptied late."""
+    """Checks that commits are written once, and emptied only when old."""
     t = keys.commit_round(key)
     if t is not None and self._exchange.peek(key) is not None:
       self._require(value == SWEPT, f"{key} is written once")
@@ -58,7 +58,7 @@ class Audit:
       self._require(0 < t <= kept, f"{key} is kept for 2 H rounds")
 
   def _deleted(self, key: str) -> None:
-    """Retention never takes what somebody may still need."""
+    """Checks that retention deletes nothing that somebody may still need."""
     t = keys.answer_round(key)
     self._require(t is None or t <= self.newest, f"{key} stays: it is open")
     self._require(
@@ -71,7 +71,7 @@ class Audit:
     )
 
   def _created(self, key: str, value: bytes) -> None:
-    """A create has won: the only thing that changes global state."""
+    """Checks and adopts a new commit: only that changes global state."""
     t = keys.commit_round(key)
     if t is None:
       return
@@ -85,7 +85,7 @@ class Audit:
     self.on_commit(t)
 
   def adopt(self, commit: Commit, digest: str) -> None:
-    """Takes a commit as the newest: the first of a restored run as it is."""
+    """Takes a commit as the newest, without checking it against the last."""
     t = commit.round
     for p, ref in enumerate(commit.fragments):
       if ref.version == t or not self.commits:
@@ -103,7 +103,7 @@ class Audit:
         self._hold([f"{promise}: {item}, {offered}"])
 
   def _keep(self, p: int, ref: FragmentState) -> None:
-    """The newest two versions, and what the older one is put together from."""
+    """Notes the objects that a fragment's newest two versions need."""
     chain = [*self._chains.get(p, []), ref]
     full = [i for i, x in enumerate(chain[:-1]) if not x.step or x.step.full]
     chain = chain[full[-1] if full else 0 :]
@@ -124,7 +124,7 @@ class Audit:
   # --- The actors -----------------------------------------------------------
 
   def told(self, state: Any, event: Any) -> None:
-    """What an actor is told is true; `state` is what it makes of it."""
+    """Checks that an event is true; `state` is the actor's state after it."""
     match event:
       case CommitSeen():
         learner, commit = state.learner, self.commits[event.round]
@@ -141,7 +141,7 @@ class Audit:
         self._require(event.won == won or late, f"commit {t} was won: {won}")
 
   def finish(self, lives: Iterable[Any]) -> None:
-    """The whole history: tapes, decisions, ledger, snapshots.
+    """Checks the whole history: tapes, decisions, ledger, snapshots.
 
     `lives` are all processes there were, each with its `log`.
     """
@@ -172,7 +172,7 @@ class Audit:
       )
 
   def _check_tape(self, life: Any) -> list[tape.Record]:
-    """What lies in the store is a true beginning of what happened."""
+    """Checks that the stored tape is a prefix of what happened; returns it."""
     first = life.log[0].event
     if isinstance(first, Joined | Resumed):
       actor, incarnation = tape.learner_actor(first.learner), first.incarnation

@@ -50,7 +50,7 @@ class Clock:
     self._drift_ppm = drift_ppm
 
   def now_ns(self) -> int:
-    """What this machine believes; never less than before."""
+    """The time on this machine; never less than before."""
     true_ns = self._heap.now_ns
     return self._offset_ns + true_ns + true_ns * self._drift_ppm // 1_000_000
 

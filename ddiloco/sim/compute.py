@@ -25,10 +25,10 @@ _LANGUAGE_MODEL = Config().program
 
 
 def intakes(config: Config, cache_dir: str) -> list[Intake]:
-  """What each learner takes in, as the config's program has it.
+  """The samples and tokens of each learner's steps, by the config's program.
 
-  The language model is not built to tell that of text: its islands may not be
-  here. Any other program is, and makes its batches.
+  The language model on text is not built for this: its devices may not be
+  here. Any other program is built, and makes its batches.
   """
   text = config.program == _LANGUAGE_MODEL and ":" not in config.data.source
   if text:
@@ -69,7 +69,7 @@ class NullCompute:
   }
 
   def __init__(self, config: Config, intakes: Sequence[Intake] = ()):
-    """Takes the `intakes` of the learners, if anybody wants true ones."""
+    """Takes the learners' `intakes`; by default a sample has 64 tokens."""
     self._config = config
     self._intakes = intakes or _alike(config, _TOKENS_PER_SAMPLE)
     self._checkpoints = collections.defaultdict(KeptCheckpoint)
@@ -82,21 +82,21 @@ class NullCompute:
     return (ANSWER_BYTES,) * self._config.sync.num_fragments
 
   def travel(self, learner: int) -> NullStateBytes:
-    """How the learner's state goes to a peer."""
+    """The byte layout in which the learner's state goes to a peer."""
     return NullStateBytes()
 
   def fresh(self, learner: int) -> None:
     """No state."""
 
   def donated(self, learner: int, data: bytes) -> None:
-    """Nothing that a peer could give."""
+    """No state: a peer has none to give."""
 
   def restore(self, learner: int) -> Restored | None:
-    """Where the learner's own checkpoint was taken."""
+    """The position of the learner's own checkpoint, without a state."""
     return self._checkpoints[learner].restore(None)
 
   def saver(self, learner: int) -> SaveCheckpoint:
-    """Saves where the learner's checkpoints are taken."""
+    """The function that saves the positions of the learner's checkpoints."""
     return self._checkpoints[learner].save
 
   def placed(self, learner: int, state: None, params: Sequence[bytes]) -> Any:
@@ -106,26 +106,26 @@ class NullCompute:
   def learner_arrays(
     self, learner: int, state: Sequence[bytes] | None
   ) -> NullLearnerArrays:
-    """Those of a life that begins with these parameters."""
+    """The arrays of a life that begins with these parameters."""
     num_fragments = self._config.sync.num_fragments
     return NullLearnerArrays(
       self._intakes[learner], num_fragments, state or (), self.downlink
     )
 
   def bytes(self, learner: int) -> NullLearnerBytes:
-    """How the learner lies in a snapshot."""
+    """The byte layout of the learner in a snapshot."""
     return NullLearnerBytes(self._config.sync.num_fragments)
 
   def resumed_arrays(
     self, learner: int, header: LearnerSnapshot, data: bytes
   ) -> Any:
-    """Those of a life that goes on with a snapshot."""
+    """The arrays of a life that goes on from a snapshot."""
     arrays = self.learner_arrays(learner, None)
     arrays.resume(header.attempts)
     return arrays
 
   def check(self, genesis: Genesis) -> Mapping[str, tuple[Any, Any]]:
-    """Any run will do."""
+    """Accepts any run, and finds no changes."""
     return {}
 
   def syncer_arrays(self, *, new: bool) -> NullSyncerArrays:

@@ -30,7 +30,7 @@ class Plan:
   horizon_ns: int
 
   def __str__(self) -> str:
-    """In the forms that a config and a fault script are written in."""
+    """The plan in the notation of a config and of a fault script."""
     changes = config_lib.differences(Config(), self.config)
     values = {key: new for key, (_, new) in changes.items()}
     return (
@@ -101,7 +101,7 @@ def _config(rng: random.Random) -> dict[str, Any]:
 
 
 def _codec(rng: random.Random) -> dict[str, Any]:
-  """Without arrays, any codec of the way down stands for all of them."""
+  """The way down, on or off: without arrays one codec stands for all."""
   down = {"down": "int4", "down_full_every": rng.randint(1, 4)}
   return down if _exists(rng) else {"down": "none"}
 
@@ -132,7 +132,7 @@ def _sync(rng: random.Random, count: int) -> dict[str, Any]:
 
 
 def _vary(rng: random.Random, values: dict[str, Any]) -> None:
-  """Options of the family; a stream of its own, so that no seed changes."""
+  """Adds the family's options, from their own stream so that no seed shifts."""
   learners, sync = values["learners"], values["sync"]
   step_s = values["sim"]["step_s"]
   slices = rng.randint(1, min(learners["batch_size"]))

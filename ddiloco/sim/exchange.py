@@ -61,13 +61,13 @@ class Weather:
 
   @functools.cached_property
   def troubles(self) -> list[tuple[str, float]]:
-    """Those that have a chance, with it."""
+    """The troubles whose chance is above zero, each with that chance."""
     return [(name, x) for name in TROUBLES if (x := getattr(self, name))]
 
 
 @dataclasses.dataclass(slots=True)
 class Link:
-  """What lies between an actor and the store, beside the weather. In ns."""
+  """An actor's link to the store: its distance and its uplink, in ns."""
 
   distance_ns: int = 0  # one way
   answer_ns: int = 0  # that an answer keeps it busy
@@ -173,7 +173,7 @@ class SimExchange:
       self._heap.after(back_ns, operation.reply, result)
 
   def _fail(self, operation: _Operation, error: ExchangeError) -> None:
-    """An error is back: try again, or hand it over."""
+    """Retries a failed operation, or hands the error to its caller."""
     wait_ns = min(_BACKOFF_MIN_NS << min(operation.tries, 9), _BACKOFF_MAX_NS)
     wait_ns = spread(self._rng, wait_ns, 0.5)
     in_time = self._heap.now_ns + wait_ns < operation.deadline_ns
@@ -183,9 +183,9 @@ class SimExchange:
       operation.reply(error)
 
   def newest(self, key: str = "") -> int:
-    """The number of the last write there was: of any key, or of this one.
+    """The number of the last write: to this key, or by default to any.
 
-    Of a folder, whose name ends with a slash: of what lies there. 0: of none.
+    A key that ends with a slash means anything in that folder. 0: no write.
     """
     if not key or key.endswith("/"):
       return self._folders[key]
@@ -202,11 +202,11 @@ class SimExchange:
       self._waiting[key].remove(action)
 
   def begin(self, what: str, who: str) -> None:
-    """A `clog` or `partition` of an actor; an `outage` or `full` of `ALL`."""
+    """Begins a `clog` or `partition`, or for `ALL` an `outage` or `full`."""
     self._faults[what, who] = 0
 
   def end(self, what: str, who: str) -> int:
-    """Ends it; returns how many operations it has hit.
+    """Ends a fault; returns how many operations it has hit.
 
     What a clog held back goes on, in its order.
     """
@@ -256,7 +256,7 @@ class SimExchange:
     return result
 
   def _tear(self, key: str, value: bytes) -> None:
-    """Writes a part; what is there whole already stays (a doubled request)."""
+    """Writes part of a value, unless a doubled request has stored it whole."""
     end = self._rng.randrange(len(value) + 1)
     if self.peek(key) != value:
       self.effects["torn"] += 1
@@ -315,7 +315,7 @@ class SimExchange:
     return stored and stored.item
 
   def peek(self, key: str) -> bytes | None:
-    """The same, without its generation."""
+    """Reads an object's value alone; None if there is none."""
     item = self.get(key)
     return item and item.value
 
@@ -346,5 +346,5 @@ def _top(key: str) -> str:
 
 
 def _folder(key: str) -> str:
-  """Where an object lies; its name ends with a slash."""
+  """The folder of an object; its name ends with a slash."""
   return key[: key.rindex("/") + 1]

@@ -29,7 +29,7 @@ Steps = Iterator[None]
 
 @dataclasses.dataclass(eq=False)
 class Outcome:
-  """One fault on its way from script to proof. The world's time."""
+  """One fault of the script and the proof of its effect, in virtual time."""
 
   fault: Fault
   began_ns: int | None = None
@@ -238,7 +238,7 @@ class FaultRunner:
     return replace(header, parts=(part_ref(part),)), part
 
   def _wrote(self, key: str, value: bytes) -> None:
-    """A spoilt answer is there once it is there whole."""
+    """Proves a fault once its spoilt answer is stored whole."""
     if key not in self._spoilt or not _whole(value):
       return
     item = self._spoilt.pop(key)

@@ -41,7 +41,7 @@ def decide_again(
 def check_commit(
   commit: Commit, before: Commit, digest: str, rules: Rules
 ) -> Iterator[str]:
-  """That a commit follows the one `before`, which has this digest.
+  """Checks that a commit follows the one `before`, which has this digest.
 
   The formulas are the paper's, written out again: a mistake in the schedule
   must not hide itself.
@@ -88,7 +88,7 @@ def check_commit(
 def check_tokens(
   lives: Sequence[Any], commits: Mapping[int, Commit], rules: Rules
 ) -> Iterator[str]:
-  """Every token is accounted for once, and learners and commits agree."""
+  """Checks that each token counts once, and that learners and commits agree."""
   counted, refused, merged = {}, {}, collections.Counter()
   for t, commit in commits.items():
     for item in commit.counted:
@@ -126,7 +126,7 @@ def check_tokens(
 def check_snapshots(
   lives: Sequence[Any], commits: Mapping[int, Commit], exchange: Exchange
 ) -> Iterator[str]:
-  """Every complete snapshot is whole, and a consistent cut through the run."""
+  """Checks that every complete snapshot is whole, and a consistent cut."""
   learners = _learners(lives)
   names = exchange.list(keys.SNAPSHOTS)
   for t in run_calls(snapshots.whole_rounds(names), exchange):
@@ -158,7 +158,7 @@ def read_snapshot(
 def _check_cut(
   header: LearnerSnapshot, records: Sequence[tape.Record]
 ) -> Iterator[str]:
-  """No trace of a later commit, and every answer that one may count."""
+  """Checks that a learner's record has its open answers and no later commit."""
   t, offered = header.round, set()
   who = f"learner {header.state.learner} in the snapshot of {t}"
   for command in (c for record in records for c in record.commands):

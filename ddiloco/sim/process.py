@@ -78,7 +78,7 @@ class Process:
 
   @property
   def actor(self) -> Actor | None:
-    """The life's, once it has begun."""
+    """The life's actor, once it has begun."""
     actor = self.life.actor
     return actor if actor is not None and actor.state is not None else None
 
@@ -102,7 +102,7 @@ class Process:
       self.deliver(StopRequested(reason))
 
   def guard(self, action: Callable[..., None], *arguments: Any) -> Callable:
-    """An action of this life: dropped once it is dead, late if it is paused."""
+    """Wraps an action: it is dropped if the life is dead, put off if paused."""
     return functools.partial(self._guarded, action, *arguments)
 
   def _guarded(self, action: Callable[..., None], *arguments: Any) -> None:
@@ -123,7 +123,7 @@ class Process:
     self.paused += 1
 
   def resume(self) -> None:
-    """Goes on; what came meanwhile comes now."""
+    """Ends a pause; the actions that it put off run now."""
     self.paused -= 1
     if self.paused:
       return
@@ -211,12 +211,12 @@ class Process:
       self._submit(call, functools.partial(reply, i))
 
   def _go_on(self, task: _Task) -> None:
-    """Answers what has waited; once the machine is done, nothing goes on."""
+    """Resumes a job that has waited, unless the machine is done."""
     if (actor := self.actor) is None or not actor.state.done:
       self._advance(task, self.clock.now_ns())
 
   def _await(self, task: _Task, request: Await) -> None:
-    """Until the key is written, if it is not there; else at a live pace."""
+    """Waits until a key is written; for one that exists, a poll's interval."""
     wake = task.wake = self.guard(self._wake, task, task.woken, request.key)
     wait_ns, key = request.wait_ns, request.key
     if key is None:
@@ -286,7 +286,7 @@ class Process:
     self.heap.after(self._flush_every_ns, self.guard(flush))
 
   def clock_jumped(self) -> None:
-    """Timers on the life's own clock may be due now."""
+    """Sets the timer anew: it may be due after the clock's jump."""
     if self.actor is not None and self.alive:
       self._timer_ns = None
       self._set_timer(self.clock.now_ns())

@@ -1,4 +1,4 @@
-"""Leaves of a simulated run what a live one leaves, in virtual Unix time."""
+"""Writes for a simulated run the files of a live one, in virtual Unix time."""
 
 import pathlib
 import signal

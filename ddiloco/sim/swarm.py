@@ -97,7 +97,7 @@ class _Run:
     )
 
   def _steps(self, name: str) -> Callable[[], bool]:
-    """Whether a learner has stepped since, or had to begin anew."""
+    """A test of whether a learner has stepped since now, or its life ended."""
     process = self.world.processes[name]
 
     def step() -> int:
@@ -211,7 +211,7 @@ def describe(result: Result, arguments: Iterable[str] = ()) -> str:
 def _results(
   seeds: range, config: Config | None, cores: int
 ) -> Iterator[Result]:
-  """Those of all seeds, in their order, from as many cores as it pays for."""
+  """The results of all seeds in order, on as many cores as pay off."""
   job = functools.partial(run_seed, config=config)
   cores = min(cores, len(seeds) // _SEEDS_A_CORE)
   if cores < 2:

@@ -79,7 +79,7 @@ def _interruptible(stop: Callable[[str], None]) -> Iterator[None]:
 
 
 class _Progress:
-  """How far something is: one line on a terminal, lines elsewhere."""
+  """A progress display: one line on a terminal, lines elsewhere."""
 
   def __init__(self, line: Callable[[], str]):
     """Shows `line()`, after the seconds since now, whenever that is due."""
@@ -103,7 +103,7 @@ class _Progress:
         self.say(line)
 
   def say(self, text: str) -> None:
-    """A line that stays."""
+    """Prints a line that stays on the screen."""
     plain = {"markup": False, "highlight": False, "emoji": False}
     self._console.print(text, **plain, soft_wrap=True)
 
@@ -179,7 +179,7 @@ class _Training:
     return Status.COMPLETED
 
   def _go_on(self) -> bool:
-    """Until there is something to look at; False if there will be nothing."""
+    """Runs until something needs a look; False if nothing will come."""
     world = self.world
     committed, gone = world.committed, len(world.stopped)
     quiet = world.events - self._quiet_since
@@ -196,7 +196,7 @@ class _Training:
   # --- Whether it goes on ---------------------------------------------------
 
   def _events_max(self) -> int:
-    """Without a commit for so many events there will be none.
+    """The number of events without a commit after which none will come.
 
     Every learner, the slowest too, could have answered each fragment, and
     been heard by the syncer.
@@ -215,7 +215,7 @@ class _Training:
     return round(_ROUNDS_MISSED * events)
 
   def _nobody_left(self) -> bool:
-    """Whether those who could close a round are gone for good, and says so."""
+    """Whether too few are left to ever close a round; sets the reason."""
     world, quorum = self.world, self._config.quorum
     if self._faults.waiting:
       return False
@@ -233,7 +233,7 @@ class _Training:
     return bool(self._reason)
 
   def _stuck(self) -> bool:
-    """Whether nothing will come any more, and says why."""
+    """Whether nothing will be committed any more; sets the reason."""
     world = self.world
     if self._fault_pending() and self._extensions < _EXTENSIONS_MAX:
       self._extensions += 1

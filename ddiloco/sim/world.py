@@ -213,7 +213,7 @@ class World:
       process.resume()  # it had stood still for want of any
 
   def _samples(self, learner: Process) -> int:
-    """Per inner step, with the slices that are left; 0: with all."""
+    """A learner's samples per step on the slices that are left; 0: on all."""
     lost = self.lost_slices[learner.who]
     if not lost:
       return 0
@@ -222,7 +222,7 @@ class World:
     return max(full * (slices - lost) // slices, 1)
 
   def left(self, process: Process, reason: str) -> None:
-    """A life has ended by itself; only what failed comes back."""
+    """Handles a life that has ended by itself; only a failed one restarts."""
     starting_syncer = process.role != LEARNER and process.actor is None
     if isinstance(process.failure, DamagedRun) and not starting_syncer:
       # One that starts may have read what is not current any more.
@@ -264,7 +264,7 @@ class World:
     return process
 
   def _place(self, process: Process) -> Place:
-    """What a life finds here. Rivals live on a machine of their own."""
+    """The surroundings of a life. Rivals live on a machine of their own."""
     rival = process.role == RIVAL
     host = RIVAL if rival else "sim"
     return Place(
@@ -320,7 +320,7 @@ class World:
     self.on_event(process, event)
 
   def _writer(self, process: Process) -> type[TapeWriter]:
-    """A tape that tells what is recorded, before it is performed."""
+    """A tape writer that shows the audit each record before it is performed."""
     world = self
 
     class TellingTape(TapeWriter):
