@@ -166,16 +166,12 @@ class DevicePieces:
 
   def take(self, p: int, leaves: Sequence[jax.Array]) -> Leaves:
     """The pieces of fragment p; whole tensors are the leaves themselves."""
-    cut, whole, parts = (
-      self._cut[p],
-      self._own(self._pieces[p], leaves),
-      iter(()),
-    )
+    pieces, cut, parts = self._pieces[p], self._cut[p], iter(())
+    whole = self._own(pieces, leaves)
     if cut:
       parts = iter(self._takers[p]({i: whole[i] for i in _tensors(cut)}))
     return tuple(
-      whole[q.tensor] if q.axis is None else next(parts)
-      for q in self._pieces[p]
+      whole[q.tensor] if q.axis is None else next(parts) for q in pieces
     )
 
   def _own(

@@ -103,9 +103,7 @@ class Watch:
   def _troubles(self, learners: list[Learner], merging: bool) -> list[str]:
     if self.over:
       return []
-    active = sum(
-      learner.state not in ("left", "silent") for learner in learners
-    )
+    active = sum(each.state not in ("left", "silent") for each in learners)
     if not merging and learners and not active:
       return [
         "nobody is at work any more: start the run's command, or the script "
