@@ -18,7 +18,7 @@ CREDENTIALS = {
   "AWS_ACCESS_KEY_ID": "AKIAEXAMPLE",
   "AWS_SECRET_ACCESS_KEY": "no secret",
   "AWS_CONFIG_FILE": os.devnull,
-  "AWS_SHAREDCREDENTIALS_FILE": os.devnull,
+  "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
 }
 # It prints its port once it listens, and ends with its parent.
 _PROGRAM = """
