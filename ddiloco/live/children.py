@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -225,12 +226,17 @@ def on_signals(act: Callable[[signal.Signals], Any]) -> None:
   arrived: queue.SimpleQueue[int] = queue.SimpleQueue()  # has no such lock
 
   def listen() -> None:
-    while True:
-      act(signal.Signals(arrived.get()))
+    while number := arrived.get():
+      act(signal.Signals(number))
 
+  def handle(number: int, frame: object) -> None:
+    arrived.put(number)
+
+  # Once other handlers replace these, `act` goes: it may hold a life's arrays.
+  weakref.finalize(handle, arrived.put, 0).atexit = False
   threading.Thread(target=listen, name="signals", daemon=True).start()
   for number in (signal.SIGTERM, signal.SIGINT):
-    signal.signal(number, lambda number, frame: arrived.put(number))
+    signal.signal(number, handle)
 
 
 def die_with_parent() -> None:

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import threading
+import weakref
 
 import pytest
 
@@ -105,6 +106,9 @@ def test_signals_are_acted_on_whatever_the_main_thread_holds():
     os.kill(os.getpid(), signal.SIGTERM)
   numbers = {seen.get(timeout=DEADLINE_S) for _ in range(2)}
   assert numbers == {signal.SIGINT, signal.SIGTERM}
+  on_signals(seen.put)
+  replaced, act = weakref.ref(act), None
+  wait_for("end of the first listener", lambda: replaced() is None)
 
 
 def test_signals_reach_it_and_are_no_error_without_it(tmp_path, journal):
