@@ -5,6 +5,7 @@ With `live.metrics = "module:function"` the same numbers also go to whatever
 Weights & Biases, for example.
 """
 
+import contextlib
 import logging
 import os
 import pathlib
@@ -81,7 +82,8 @@ class Telemetry:
   def close(self) -> None:
     """Writes what is left, and closes the file."""
     if self._writer is not None:
-      self._writer.close()
+      with contextlib.suppress(OSError):  # a full disk costs the last numbers
+        self._writer.close()
       self._writer = None
 
 

@@ -3,6 +3,7 @@
 A learner's process lives one life, a syncer's several in a row.
 """
 
+import contextlib
 from collections.abc import Collection
 
 import jax
@@ -109,7 +110,8 @@ def _live_learner(setup: Setup, learner: int, claimed: Member | None) -> Exit:
         logger.info("steps %d to %d are in profile/", first + 1, event.step)
 
   slowdown = learner_value(config.learners.slowdown, learner)
-  state = setup.live(life, observe, slowdown)
+  with contextlib.closing(telemetry):
+    state = setup.live(life, observe, slowdown)
   setup.compute.close()
   setup.exchange.close()
   return _exit_code(f"learner {learner}", state.stopping)
@@ -179,4 +181,8 @@ def _live_syncer(setup: Setup, life: SyncerLife) -> SyncerState | None:
         logger.info("resumed with %s = %r (was %r)", key, new, old)
     telemetry.observe(actor, event, busy_ns)
 
-  return setup.live(life, observe)
+  try:
+    return setup.live(life, observe)
+  finally:
+    if telemetry is not None:
+      telemetry.close()
