@@ -1,7 +1,9 @@
 """The processes of an island: how they meet, tell each other lines, and end."""
 
+import functools
 import hmac
 import json
+import math
 import os
 import secrets
 import signal
@@ -30,7 +32,7 @@ from ddiloco.types import Exit
 _SILENCE_S = 20.0  # then a process hangs, or its machine is gone
 _BEAT, _BEAT_S = "beat", 2.0
 _HEARTBEAT_S = 100  # of JAX's own service, for what the links do not see
-_ADDRESS_BYTES = 512
+_ADDRESS_BYTES, _GREETING_BYTES = 512, 1024
 _KIND = "island"
 _SIZE = struct.Struct("!I")
 _PIECE_BYTES = 16 * 1024 * 1024  # what a link carries long before a silence
@@ -63,17 +65,20 @@ class Link:
         for start in range(0, len(view), _PIECE_BYTES):
           self._socket.sendall(view[start : start + _PIECE_BYTES])
 
-  def receive(self) -> Line:
-    """The next line; `OSError`, `WireError`."""
+  def receive(self, bytes_max: float = math.inf) -> Line:
+    """The next line, no part of it larger than this; `OSError`, `WireError`."""
+    take = functools.partial(self._take, bytes_max=bytes_max)
     while True:
-      (size,) = _SIZE.unpack(self._take(_SIZE.size))
+      (size,) = _SIZE.unpack(take(_SIZE.size))
       hint = tuple[str, tuple[Any, ...], tuple[int, ...]]
-      what, values, sizes = wire.unframe(_KIND, bytes(self._take(size)), hint)
-      line = Line(what, values, [self._take(size) for size in sizes])
+      what, values, sizes = wire.unframe(_KIND, bytes(take(size)), hint)
+      line = Line(what, values, [take(size) for size in sizes])
       if what != _BEAT:
         return line
 
-  def _take(self, size: int) -> bytearray:
+  def _take(self, size: int, bytes_max: float) -> bytearray:
+    if size > bytes_max:
+      raise ConnectionAbortedError(f"it sends {size} bytes, not {bytes_max}")
     data = bytearray(size)
     view = memoryview(data)
     while view:
@@ -216,7 +221,7 @@ class Island:
       while len(self.arrays) < self.processes - 1:
         link = self._accept(server)
         try:
-          word, (process, host), _ = link.receive()
+          word, (process, host), _ = link.receive(_GREETING_BYTES)
           if not hmac.compare_digest(word.encode(), secret.encode()):
             continue  # a stranger
         except (OSError, ValueError):

@@ -219,6 +219,16 @@ def test_what_keeps_an_island_apart_is_named(tmp_path, changes, env, says):
   assert says in first.stderr and "Traceback" not in first.stderr
 
 
+def test_a_stranger_gets_no_memory():
+  """Its first four bytes would be a size of 1.2 GB."""
+  with socket.create_server(("127.0.0.1", 0)) as server:
+    stranger = socket.create_connection(server.getsockname())
+    with stranger, server.accept()[0] as connection:
+      stranger.sendall(b"GET / HTTP/1.1")
+      with pytest.raises(OSError, match="1195725856 bytes, not 1024"):
+        island.Link(connection).receive(1024)
+
+
 def test_islands_of_one_multislice_job_are_refused(monkeypatch):
   monkeypatch.setenv("MEGASCALE_NUM_SLICES", "2")
   with pytest.raises(ConfigError, match="a resource of its own"):
