@@ -223,6 +223,9 @@ class LearnerPlane:
         )
         data = messages.encode(header)
         yield Call("put", (keys.transfer_header(*ends), data))
+        if (yield Call("get", (keys.transfer_request(*ends),))) is None:
+          # The recipient has given up, and deleted what was there by then.
+          yield Call("delete_prefix", (keys.transfer(*ends),))
     return TransferEnded(command.nonce)
 
   # --- Snapshots ------------------------------------------------------------

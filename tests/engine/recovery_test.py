@@ -10,7 +10,7 @@ import pytest
 from ddiloco.engine import records, recovery, startup
 from ddiloco.engine.ports import ExchangeError, Pause, drive
 from ddiloco.protocol import keys, learner, learner_types, syncer, wire
-from ddiloco.protocol.learner_options import CaughtUp
+from ddiloco.protocol.learner_options import CaughtUp, TransferAsked
 from ddiloco.protocol.retention import SWEPT
 from tests.engine.identity_test import assert_equal
 from tests.engine.memory import Killed, run_request
@@ -250,6 +250,15 @@ def test_a_learner_behind_retention_goes_on_from_the_newest_commit():
   late = [c.counted for c in world.commits if c.round > caught_up]
   assert any(item.learner == 1 for item in itertools.chain(*late))
   assert_one_history(world)
+
+
+def test_a_donation_that_comes_too_late_is_deleted():
+  world = free_world()
+  world.run_to_round(9)
+  world.learners[0].take(TransferAsked(1, "gone", 9))
+  world.run_to_round(12)
+  assert keys.transfer_header(0, 1, "gone") in world.exchange.history
+  assert not world.exchange.names(keys.TRANSFERS)
 
 
 def test_a_donation_outlives_a_failed_clean_up():
