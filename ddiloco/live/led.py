@@ -6,9 +6,10 @@ programs that span processes must start in one order everywhere, and only the
 main threads start any.
 """
 
+import os
 import threading
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
@@ -331,11 +332,11 @@ class Follower:
         case Line("save", (number, position)):
           copy = self._copies[number].state
           save = self._part.save
-          self._beside.submit(save, copy.state, position, copy.sums)
+          self._beside.submit(_or_end, save, copy.state, position, copy.sums)
         case Line("gather", (number,)):
           captured = self._copies[number]
           tree = captured._replace(state=captured.state.state)
-          self._beside.submit(self._send, jax.tree.leaves(tree))
+          self._beside.submit(_or_end, self._send, jax.tree.leaves(tree))
 
   def _perform(self, command: Any) -> None:
     arrays = self._part.arrays
@@ -367,3 +368,12 @@ class Follower:
     with self._news:
       self._here.add((t, p))
       self._news.notify()
+
+
+def _or_end(job: Callable[..., None], *arguments: Any) -> None:
+  """Runs a job that the first process waits for; its failure ends them all."""
+  try:
+    job(*arguments)
+  except Exception:
+    logger.exception("this process of the island cannot hand its part over")
+    os._exit(Exit.FAILED)

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from ddiloco.config import ConfigError
-from ddiloco.live import island
+from ddiloco.live import island, led
 from ddiloco.types import Exit
 from tests.launch.commands import assert_user_error, launch, replayed
 from tests.live import processes, stores
@@ -217,6 +217,13 @@ def test_what_keeps_an_island_apart_is_named(tmp_path, changes, env, says):
     assert first.finish() == code, first.explain()
     assert [other.finish() for other in others] == [code] * len(others)
   assert says in first.stderr and "Traceback" not in first.stderr
+
+
+def test_a_follower_that_fails_in_a_thread_ends(monkeypatch, caplog):
+  monkeypatch.setattr(os, "_exit", sys.exit)
+  with pytest.raises(SystemExit, match=str(Exit.FAILED.value)):
+    led._or_end(bytearray, 1 << 60)
+  assert "MemoryError" in caplog.text
 
 
 def test_a_stranger_gets_no_memory():
