@@ -15,6 +15,7 @@ import numpy as np
 from ddiloco.algo import codecs
 from ddiloco.config import from_dict
 from ddiloco.engine import loading
+from ddiloco.engine.sealing import RunKey
 from ddiloco.engine.syncer_arrays import SyncerArrays
 from ddiloco.live import memory
 from ddiloco.live.exchange import TensorStoreExchange
@@ -79,10 +80,12 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
 
   data, store = codecs.to_bytes(tensors), TensorStoreExchange(str(folder))
   store.put("object", data)
+  key = RunKey(bytes(32), "zeros")
   for name, job, at_least, before in (
     ("read of 64 MiB from a file store", lambda: store.get("object"), 2, 0.69),
     ("a plain read of that file", (folder / "object").read_bytes, None, 5.4),
     ("checksum", lambda: wire.checksum(data), None, 1.15),
+    ("MAC of a run key", lambda: key.mac(b"", data), None, None),
     ("a plain copy", np.asarray(eight.tensor).copy, None, 11),
   ):
     rate = len(data) / 1e9 / median_s(job)

@@ -4,8 +4,7 @@
 
 The start is the median of three runs that find their programs compiled. Bits
 and copies are of one learner with 48 M parameters: what it holds between steps,
-beyond what the quickstart's does, and what travels after it has joined. The
-published start is still that of a single run.
+beyond what the quickstart's does, and what travels after it has joined.
 """
 
 import collections

@@ -7,6 +7,9 @@ have one core, the exchange's threads and the syncer the other. Both times are
 of the same steps: stretches with and without a run differ by 10% on a shared
 machine, whatever they do. So what the exchange does to the caches of a step is
 left out. The process's CPU time tells the ratio where it has one core for all.
+
+What a step's exchange costs hardly depends on the model's size: 5 ms of the
+loop's time and 10 to 12 of CPU, a quarter of that for polling.
 """
 
 import os

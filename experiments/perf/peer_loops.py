@@ -40,7 +40,8 @@ def _jax_model() -> tuple[Any, Any, Any]:
     updates, inner = adamw.update(jax.grad(loss)(params, seed), inner, params)
     return optax.apply_updates(params, updates), inner
 
-  return params, adamw.init(params), jax.jit(step)
+  # In place, as torch steps: else to free old parameters counts as being held.
+  return params, adamw.init(params), jax.jit(step, donate_argnums=(0, 1))
 
 
 def _torch_model(commits: Any) -> tuple[Any, Any, Any]:

@@ -12,10 +12,9 @@ What cannot be compared: torchft has no syncer, and its bytes are all that
 crosses the loopback, the others' the bodies of learners' requests. With drjax
 all learners are one process, which sends nothing and dies as a whole. Counts of
 steps are good to one more or less. Two of three of our steps answer or apply;
-gradientmail syncs less often, so more of its steps have nothing to do. The
-published run had other work beside it, at the lowest priority. In an earlier
-one gradientmail was ahead in its 99th percentile and for each sync (2.1 and 2.4
-ms), and after the syncer's death.
+gradientmail syncs less often, so more of its steps have nothing to do. Between
+ours and gradientmail the order has changed from run to run in the 99th
+percentile, for each sync, and after the syncer's death; never in the median.
 """
 
 import collections

@@ -2,21 +2,34 @@
 
   python -m experiments.perf.simulator [--output=simulator.json]
 
-An event is an arrival at the store or back, a timer, the end of a step.
-`launch.swarm` gives each core seeds of its own.
+An event is an arrival at the store or back, a timer, the end of a step. Commit
+3508e21 is taken from the history and timed in turn with this code: medians of
+five runs each. `launch.swarm` gives each core seeds of its own. What is left is
+Python all over: no function has more than 4% of the time.
 """
 
 import pathlib
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
+
+import numpy as np
 
 from ddiloco.config import Config, from_dict
 from ddiloco.protocol import keys
 from ddiloco.sim.compute import NullCompute
 from ddiloco.sim.world import World
-from experiments.perf.targets import Target, command
+from experiments.perf.targets import HERE, Target, command
 
-_ROUNDS = 2000
+_ROUNDS = 1000
+_BEFORE = f"""
+import time
+import experiments.perf.sim as sim
+world, begun_s = sim._world(history=True), time.process_time()
+sim._advance(world, {_ROUNDS})
+print(time.process_time() - begun_s, world.heap.count)
+"""
 
 
 def calm_world(config: Config) -> World:
@@ -28,13 +41,23 @@ def calm_world(config: Config) -> World:
 
 
 def measure(folder: pathlib.Path) -> Iterator[Target]:
-  """Events a second, and what the tapes of a round take."""
-  sync = {"num_fragments": 6, "interval_steps": 6}
-  world = calm_world(from_dict({"stop": {"rounds": _ROUNDS}, "sync": sync}))
-  begun_s = time.process_time()
-  world.run(lambda: world.ended, events_max=10**9)
-  rate = world.heap.count / (time.process_time() - begun_s)
-  yield Target("events a second of one core", rate, 60_000, before=30_000)
+  """Events and rounds a second, and what the tapes of a round take."""
+  archive = ["git", "archive", f"--output={folder}/before.tar", "3508e21"]
+  if subprocess.call(archive, cwd=HERE.parents[1]):
+    sys.exit("error: this needs the project's history: clone all of it")
+  subprocess.check_call(["tar", "-xf", "before.tar"], cwd=folder)
+  sync, turns = {"num_fragments": 6, "interval_steps": 6}, []
+  for _ in range(5):
+    told = subprocess.check_output([sys.executable, "-c", _BEFORE], cwd=folder)
+    world = calm_world(from_dict({"stop": {"rounds": _ROUNDS}, "sync": sync}))
+    begun_s = time.process_time()
+    world.run(lambda world=world: world.ended, events_max=10**9)
+    seconds = time.process_time() - begun_s
+    turns.append([seconds, world.heap.count, *map(float, told.split())])
+  seconds, events, old_s, old_events = np.median(turns, axis=0).tolist()
+  name, before = "events a second of one core", old_events / old_s
+  yield Target(name, events / seconds, 2 * before, before=before)
+  yield Target("rounds a second", _ROUNDS / seconds, before=_ROUNDS / old_s)
   tapes = map(world.exchange.peek, world.exchange.list(keys.TAPES))
   size = sum(map(len, tapes)) / _ROUNDS
   yield Target("bytes of all tapes a round", size, at_most=8192)
