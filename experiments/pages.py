@@ -33,7 +33,7 @@ _COLUMNS: dict[str, tuple[str, Callable[[float], str]]] = {
   "down_bytes": ("down, MB", lambda value: f"{value / 1e6:.0f}"),
   "peak_bytes": ("largest round up, kB", lambda value: f"{value / 1e3:.0f}"),
   "sequences_per_s": ("sequences a second", "{:.3g}".format),
-  "mbps": ("link, Mbit/s", "{:.4g}".format),
+  "mbps": ("link, Mbit/s", "{:,.1f}".format),
   "virtual_s": ("time, s", "{:.0f}".format),
   "goodput": ("goodput", "{:.1%}".format),
 }
@@ -49,7 +49,7 @@ class Interval(NamedTuple):
 
   def __str__(self) -> str:
     if self.n < 2:
-      return f"{self.mean:.2f}% (one seed)"
+      return f"{self.mean:,.{2 if self.mean < 100 else 0}f}% (one seed)"
     return f"{self.mean:.2f}% ({self.low:.2f} to {self.high:.2f})"
 
 

@@ -4,10 +4,11 @@ Each of the eight adds its outer gradient from whatever it last saw. Nesterov's
 momentum then pushes eight times where one synchronous learner's would push
 once; delayed, it is refreshed with every eighth merge. Each has its best rate.
 
-Plain momentum does break: at the synchronous rate it diverges, and it needs one
-70 times smaller. Delayed, it bears more, but unlike in that paper it repairs no
-quality. There is little to repair: in 41 intervals even synchronous momentum is
-no better than none without waiting. Longer runs were not tried.
+Plain momentum diverges at the synchronous rate, and is best at one 70 times
+smaller. Unlike in that paper, delayed momentum of 0.9 is worse still. The rates
+are three to five times apart, so a best one may lie between them. In these 41
+intervals from scratch no momentum helps, not even the synchronous one; that
+paper starts from a trained model. Longer runs were not tried.
 """
 
 from experiments.studies import TINY

@@ -1,8 +1,11 @@
 """How few bits do outer gradients need, up and down?
 
 The paper finds 4 bits free, and 2 and 1 ruinous, and mentions no error
-feedback. With it, an answer makes up for what earlier ones lost. Top-k raises
-the loss by 27%, and why is not known.
+feedback. With it, an answer makes up for what earlier ones lost.
+
+Top-k keeps one value in 32, and a run has 20 merges of each fragment: at least
+a third of all values is never sent, which feedback cannot mend. A quarter of
+the values costs 1.8%, and takes more bytes than int4.
 
 Two bits are not ruinous here, even with one scale for a whole tensor. Ours are
 -3, -1, 1 and 3, so that no small value becomes 0. The paper does not say what
@@ -13,6 +16,7 @@ from experiments.studies import DECOUPLED, TINY
 from experiments.study import Study, loss_over
 
 _BARE = {"codec.error_feedback": False}
+_TOPK = {"codec.up": "topk", "codec.block_size": 4096}  # 1 value in 32
 _CODECS = {
   "f32": {"codec.up": "f32", **_BARE},
   "bf16": {"codec.up": "bf16", **_BARE},
@@ -23,7 +27,9 @@ _CODECS = {
   },
   "int2, no feedback, one scale": _BARE
   | {"codec.up": "int2", "codec.block_size": 16384},  # more than a tensor has
-  "topk": {"codec.up": "topk", "codec.block_size": 4096},
+  "topk": _TOPK,
+  "topk, no feedback": _TOPK | _BARE,
+  "topk, a quarter": _TOPK | {"codec.topk_fraction": 0.25},
   "int4 both ways": {"codec.up": "int4", "codec.down": "int4"},
 }
 

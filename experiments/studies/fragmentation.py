@@ -1,21 +1,29 @@
 """Does it matter how parameters are dealt to fragments?
 
 Balanced fragments have the lowest peak of traffic; quality should not differ.
+The peak, the bytes of all answers to one round, was kept of the first seed.
 """
 
 from experiments.studies import DECOUPLED, TINY
-from experiments.study import Study, loss_over
+from experiments.study import Claim, Study, loss_over
 
-_BALANCED = "balanced_tensor"
+_KEY, _BALANCED = "sync.fragmentation", "balanced_tensor"
 _OTHERS = ("balanced_sub_tensor", "tensor", "layer_strided", "layer_sequential")
 
 STUDY = Study(
   paper="Table 7, Figures 8 to 10",
-  grid={"sync.fragmentation": (_BALANCED, *_OTHERS)},
+  grid={_KEY: (_BALANCED, *_OTHERS)},
   keys=TINY | DECOUPLED | {"model.layers": 4, "sync.num_fragments": 4},
-  baseline={"sync.fragmentation": _BALANCED},
-  claims=[
-    loss_over("sync.fragmentation", kind, _BALANCED, below=1)
-    for kind in _OTHERS
+  baseline={_KEY: _BALANCED},
+  claims=[loss_over(_KEY, kind, _BALANCED, below=1) for kind in _OTHERS]
+  + [
+    Claim(
+      f"largest round with {kind} over that with {_BALANCED}",
+      {_KEY: kind},
+      over={_KEY: _BALANCED},
+      what="peak_bytes",
+      above=0,
+    )
+    for kind in _OTHERS[1:]
   ],
 )

@@ -7,8 +7,9 @@ gradients over the same links at every step. A copy of the parameters takes as
 many steps as one of 12 B does at 5 or 2 Gbit/s and 0.84 s a step.
 
 Learners' steps are slowed fourfold, so that two cores are enough for all; the
-program's are not. It needs Linux, root and iproute2, and ten minutes of two
+program's are not. It needs Linux, root and iproute2, and 15 minutes of two
 cores. The paper calls this comparison contrived, and saw more than twentyfold.
+The published numbers had other work beside them, at the lowest priority.
 """
 
 from experiments.flagship.geo import LINKS, WAYS

@@ -6,11 +6,11 @@ what one failure takes away, what rises is traffic. With batches of their own,
 which is far too few.
 
 Unlike in the paper, the loss rises with every doubling. That longer runs lessen
-this was shown for four alone (token_budget). The inner rate is parity's, and
-was not tuned for this model.
+this was shown for four alone (token_budget). The inner rate is the best for
+four, and within 0.2% of the best for data-parallel training (small_rate).
 """
 
-from experiments.studies import DECOUPLED, TINY
+from experiments.studies import BEST_RATE, DECOUPLED, TINY
 from experiments.study import Study, loss_over
 
 _COUNTS = (1, 2, 4, 8, 16)
@@ -24,7 +24,7 @@ STUDY = Study(
     | {str(count): DECOUPLED | {"learners.count": count} for count in _COUNTS}
     | {f"{n}, own batches": _OWN | {"learners.count": n} for n in _COUNTS}
   },
-  keys=TINY,
+  keys=TINY | BEST_RATE,
   baseline={"learners": _ALONE},
   claims=[
     loss_over("learners", count, _ALONE, below=bound)

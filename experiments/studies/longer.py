@@ -10,21 +10,23 @@ from experiments.studies.overlap import LATE
 from experiments.studies.scavenging import grown
 from experiments.study import Study, loss_over
 
-# The keys of each, and half of what it costs at 1 M tokens, in %.
 _RUNS = {
-  "H = 48": ({"sync.interval_steps": 48}, 0.8),
-  "tau = 5": (LATE | {"sync.overlap_steps": 5}, 1),
-  "growing to 8": (grown(8, "tokens", millions=4), 2.3),
+  "as it is": {},
+  "H = 48": {"sync.interval_steps": 48},
+  "tau = 5": LATE | {"sync.overlap_steps": 5},
+  "staying 4": grown(4, "tokens", millions=4),
+  "growing to 8": grown(8, "tokens", millions=4),
 }
 
 STUDY = Study(
   paper="Tables 4 and 12, Section 3.1",
-  grid={"run": {"as it is": {}} | {x: keys for x, (keys, _) in _RUNS.items()}},
+  grid={"run": _RUNS},
   keys=TINY | DECOUPLED | {"learners.batch_size": (8,)},
   baseline={"run": "as it is"},
-  claims=[
-    loss_over("run", name, "as it is", below=half)
-    for name, (_, half) in _RUNS.items()
+  claims=[  # half of what each costs at 1 M tokens
+    loss_over("run", "H = 48", "as it is", below=0.8),
+    loss_over("run", "tau = 5", "as it is", below=1),
+    loss_over("run", "growing to 8", "staying 4", below=2),
   ],
   tokens=(4_000_000,),
   seeds=1,

@@ -1,6 +1,7 @@
 """Does the distance to data-parallel training shrink with larger models?
 
 A million tokens for each: far too few for the largest, as for all of its kind.
+All have an inner rate of 4e-3; at its best the smallest has 6.1% (small_rate).
 
 At equal tokens it does not: the larger a model, the earlier in its training it
 is stopped. With six times as many, the largest is at 1.8% (parity). The paper's
@@ -12,7 +13,7 @@ from experiments.study import Study, loss_over
 
 _MODELS = {
   "0.1 M": {"model.preset": "dense_tiny"},
-  "0.3 M": {
+  "0.4 M": {
     "model.preset": "dense_small",
     "model.width": 80,
     "model.layers": 3,

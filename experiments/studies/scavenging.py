@@ -4,13 +4,14 @@ Four learners train; others join for what would be the middle half of the run,
 and leave again. At equal tokens those with more learners are over sooner. They
 make fewer steps, too, which alone costs so small a model some quality. At equal
 steps they train on more tokens; the others need a while to join, so these
-runs make somewhat more steps, too (see rounds), which flatters them.
+runs make up to 5% more steps, too (see rounds), which flatters them.
 
-With four times the tokens growing to 8 costs 2.2%, not 4.7% (longer; one seed).
+Times fall as the paper's do (10, 17, 25 and 38%), but for the joining. With
+four times the tokens growing to 8 costs 2.0%, not 4.0% (longer; one seed).
 """
 
-from experiments.studies import DECOUPLED, TINY
-from experiments.study import Study, loss_over
+from experiments.studies import BEST_RATE, DECOUPLED, TINY
+from experiments.study import Claim, Study, loss_over
 
 _ROUNDS = 488  # of four learners, for a million tokens
 
@@ -19,9 +20,10 @@ def grown(count: int, equal: str, millions: int = 1) -> dict[str, object]:
   """The keys of a run of so many tokens, with `count` learners at most."""
   begin = millions * _ROUNDS // 4
   end = begin + millions * _ROUNDS * 2 // (count if equal == "tokens" else 4)
-  return {
+  return BEST_RATE | {
     "learners.count": count,
     "data.shards": max(count, 8),
+    "sim.step_s": 1.0,  # as the paper's: to join takes seconds, so few steps
     "more_tokens": 0 if equal == "tokens" else (count - 4) / 8,
     "faults": "; ".join(
       f"at round {begin} start learner {i}; at round {end} stop learner {i}"
@@ -44,5 +46,15 @@ STUDY = Study(
   claims=[
     loss_over("learners", name, 4, below=1 if "tokens" in name else 0)
     for name in _RUNS
+  ]
+  + [
+    Claim(
+      f"time with learners = {count}, equal tokens over that with 4",
+      {"learners": f"{count}, equal tokens"},
+      over={"learners": "4"},
+      what="virtual_s",
+      below=round(0.8 * 50 * (4 / count - 1)),  # 80% of the ideal gain
+    )
+    for count in (5, 6, 8, 16)
   ],
 )

@@ -1,7 +1,8 @@
 """Does the distance to data-parallel training shrink in longer runs?
 
 A model of 0.1 M parameters, for 2.5 to 40 tokens a parameter. The gap is 3.3,
-4.7 and 1.4%, the last within noise of 0. Longer runs were not tried.
+4.7 and 1.4%, the last within noise of 0. Longer runs were not tried. All
+have an inner rate of 4e-3: with the best ones 4.7% become 6.1% (small_rate).
 """
 
 from experiments.studies import KINDS, TINY

@@ -8,10 +8,10 @@ and still shorter steps with half the interval bring nothing more. A long
 warm-up, to a higher peak and with a higher end, helps the learners alone; tuned
 has three seeds of it.
 
-Data-parallel training is better at 2e-3 than at 1.2e-3, and than at 4e-3 with
-the usual means (inner_rate); 3e-3 was not tried. Each run was chosen after
-those before it, by the loss that is shown here. Six more, none of them the
-best, were not kept: four of learners, two data-parallel.
+Data-parallel training is as good at 3e-3 as at 2e-3, and worse at 1.2e-3, and
+at 4e-3 with the usual means (inner_rate). Each run was chosen after those
+before it, by the loss that is shown here. Six more, none of them the best, were
+not kept: four of learners, two data-parallel.
 """
 
 from experiments.study import Study, loss_over
@@ -26,6 +26,7 @@ _SHORT = _MEANS | {
 }
 _KEPT = _SHORT | {"sync.keep_progress": True}
 _SLOW = {"inner.learning_rate": 1.2e-3}
+_QUICK = {"inner.learning_rate": 3e-3}
 _OFTEN = {"sync.interval_steps": 12, "sync.num_fragments": 12}
 _OFTEN |= _SLOW | {"outer.momentum": 0.8}
 _WARM = {"inner.warmup": 1_000_000, "inner.final_fraction": 0.15}
@@ -40,6 +41,7 @@ STUDY = Study(
       "data-parallel, b1 = 0.6": _ALONE | {"inner.b1": 0.6},
       _BEST: _ALONE | _MEANS,
       "data-parallel, short steps": _ALONE | _MEANS | _SLOW,
+      "data-parallel, long steps": _ALONE | _MEANS | _QUICK,
       "data-parallel, long warm-up": _ALONE | _MEANS | _WARM,
       "as in parity": {},
       "b1 = 0.6": {"inner.b1": 0.6},
