@@ -94,9 +94,10 @@ def _simulate(of: study.Study, folder: pathlib.Path) -> Iterator[list[Kept]]:
   wanted = study.runs(of, tokens, SEEDS.value or of.seeds)
   published = map(pages.published, pages.names()) if EXTEND.value else ()
   measured = {
-    (run.get("told"), run["seed"]): run
+    (run["told"], run["seed"]): run
     for results in filter(None, published)
     for run in results["runs"]
+    if "told" in run  # live runs have none
   }
 
   def so_far() -> list[Kept]:
@@ -114,9 +115,7 @@ def _simulate(of: study.Study, folder: pathlib.Path) -> Iterator[list[Kept]]:
       yield so_far()
 
   def losses() -> dict[str, float]:
-    return {
-      told: x.get("loss") for (told, seed), x in measured.items() if not seed
-    }
+    return {told: x["loss"] for (told, seed), x in measured.items() if not seed}
 
   if of.tuned:
     while needed := study.sweep(wanted, of.tuned, losses()):

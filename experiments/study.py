@@ -57,6 +57,10 @@ class Claim(NamedTuple):
   above: float = -math.inf
   what: str = "loss"  # of what is kept of a run
 
+  def about(self, what: str, name: str) -> "Claim":
+    """The same claim about another value than the loss, called `name`."""
+    return self._replace(what=what, text=self.text.replace("loss", name, 1))
+
 
 def loss_over(
   axis: str,
@@ -103,9 +107,7 @@ class Study(NamedTuple):
   seeds: int = 3
   tuned: str = ""  # an axis of ascending values: see `sweep` and `best`
   then: Mapping[str, Any] = {}
-  live: str = (
-    ""  # a module whose `measure(folder)` makes runs of real processes
-  )
+  live: str = ""  # a module whose `measure(folder)` times real processes
   commit: str = ""  # where it can be run, if what it tries was deleted since
 
 

@@ -183,7 +183,7 @@ def _train(
   limit(_FREE_MBPS)
   with processes(folder / way, url, together):
     onlooker = Onlooker(url, 1 if together else SITES)
-    for link, mbps in zip(LINKS, limits, strict=True):
+    for link, mbps in zip(LINKS, limits, strict=True):  # which grow below
       limit(mbps)
       speeds = onlooker.measure()
       if len(limits) == 1:

@@ -48,12 +48,12 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
   subprocess.check_call(["tar", "-xf", "before.tar"], cwd=folder)
   sync, turns = {"num_fragments": 6, "interval_steps": 6}, []
   for _ in range(5):
-    told = subprocess.check_output([sys.executable, "-c", _BEFORE], cwd=folder)
+    old = subprocess.check_output([sys.executable, "-c", _BEFORE], cwd=folder)
     world = calm_world(from_dict({"stop": {"rounds": _ROUNDS}, "sync": sync}))
     begun_s = time.process_time()
     world.run(lambda world=world: world.ended, events_max=10**9)
     seconds = time.process_time() - begun_s
-    turns.append([seconds, world.heap.count, *map(float, told.split())])
+    turns.append([seconds, world.heap.count, *map(float, old.split())])
   seconds, events, old_s, old_events = np.median(turns, axis=0).tolist()
   name, before = "events a second of one core", old_events / old_s
   yield Target(name, events / seconds, 2 * before, before=before)

@@ -5,7 +5,7 @@ The peak, the bytes of all answers to one round, was kept of the first seed.
 """
 
 from experiments.studies import DECOUPLED, TINY
-from experiments.study import Claim, Study, loss_over
+from experiments.study import Study, loss_over
 
 _KEY, _BALANCED = "sync.fragmentation", "balanced_tensor"
 _OTHERS = ("balanced_sub_tensor", "tensor", "layer_strided", "layer_sequential")
@@ -17,13 +17,7 @@ STUDY = Study(
   baseline={_KEY: _BALANCED},
   claims=[loss_over(_KEY, kind, _BALANCED, below=1) for kind in _OTHERS]
   + [
-    Claim(
-      f"largest round with {kind} over that with {_BALANCED}",
-      {_KEY: kind},
-      over={_KEY: _BALANCED},
-      what="peak_bytes",
-      above=0,
-    )
-    for kind in _OTHERS[1:]
+    loss_over(_KEY, x, _BALANCED, above=0).about("peak_bytes", "largest round")
+    for x in _OTHERS[1:]
   ],
 )

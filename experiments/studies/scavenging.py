@@ -11,7 +11,7 @@ four times the tokens growing to 8 costs 2.0%, not 4.0% (longer; one seed).
 """
 
 from experiments.studies import BEST_RATE, DECOUPLED, TINY
-from experiments.study import Claim, Study, loss_over
+from experiments.study import Study, loss_over
 
 _ROUNDS = 488  # of four learners, for a million tokens
 
@@ -48,13 +48,8 @@ STUDY = Study(
     for name in _RUNS
   ]
   + [
-    Claim(
-      f"time with learners = {count}, equal tokens over that with 4",
-      {"learners": f"{count}, equal tokens"},
-      over={"learners": "4"},
-      what="virtual_s",
-      below=round(0.8 * 50 * (4 / count - 1)),  # 80% of the ideal gain
-    )
-    for count in (5, 6, 8, 16)
+    loss_over("learners", name, 4, below=bound).about("virtual_s", "time")
+    # 80% of the ideal gain, and of the runs with equal tokens alone
+    for name, bound in zip(_RUNS, (-8, -13, -20, -30), strict=False)
   ],
 )

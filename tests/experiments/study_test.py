@@ -170,6 +170,7 @@ def test_a_study_is_taken_up_where_it_was_and_says_what_failed(tmp_path):
   (first,) = study.execute(tmp_path, [one], jobs=1)
   assert first["rounds"] == 3
   assert first["cpu_s"] > 0
+  assert first["up_bytes"] / 5 < first["peak_bytes"] < first["up_bytes"]
   kept = tmp_path / "runs" / "one.1" / "summary.json"
   begun = tmp_path / "runs" / "two.1"
   begun.mkdir()
