@@ -199,6 +199,11 @@ def test_the_readmes_loop_trains_as_written(tmp_path, monkeypatch):
   small = functools.partial(flax_loop.Decoder, layers=1)
   monkeypatch.setattr(flax_loop, "Decoder", small)
   monkeypatch.setattr(flax_loop, "LENGTH", 16)
+  # Steps of 2 ms outrun rounds, so the machine's load would decide how many of
+  # them commits overwrite. Who waits has the same loss on any machine.
+  exact = {"wait": "exact", "apply": "at_overlap"}
+  join = functools.partial(ddiloco.join, sync=exact)
+  monkeypatch.setattr(ddiloco, "join", join)
   code = code_with("ddiloco.join").replace("gs://bucket", str(tmp_path))
   assert str(tmp_path) in code
   flags.FLAGS.mark_as_parsed()
