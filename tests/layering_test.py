@@ -47,7 +47,7 @@ PURE = {
 # when, showing that one lives. Whoever runs lives calls none of these.
 CONDUCT = frozenset(
   "Actor Await Beside LearnerPlane SyncerPlane Tell awaited catch_up"
-  " claim_member contested find_source newer_life poll_answers"
+  " claim_member contested find_source nearly_due_ns newer_life poll_answers"
   " poll_commit poll_member poll_transfers"
   " sweep_all take_lease watched".split()
 )

@@ -168,16 +168,20 @@ class LearnerLife:
     """Looks for the next round's commit; past it if that is gone for good."""
     place, rules = self._place, self.actor.rules
     last_commit_ns = yield Pause(0)
+    in_a_row = 0  # looks that found a commit; after two, more may lie there
     while True:
       t = place.machine.watched(self.actor.state, rules)
       if t is None:
         yield Await(None, SELDOM_NS)
         continue
-      now_ns = yield Await(keys.commit(t), _CATCH_UP_AFTER_NS)
+      due_ns = place.machine.nearly_due_ns(self.actor.state, t, rules)
+      due_ns = due_ns if in_a_row < 2 else 0
+      now_ns = yield Await(keys.commit(t), _CATCH_UP_AFTER_NS, due_ns)
       event = yield from place.patient(self._plane.poll(t))
       if event is None and now_ns - last_commit_ns > _CATCH_UP_AFTER_NS:
         last_commit_ns = now_ns
         event = yield from place.patient(self._plane.catch_up(t))
+      in_a_row = 0 if event is None else in_a_row + 1
       if event is not None:
         last_commit_ns = now_ns
         yield Tell(event)

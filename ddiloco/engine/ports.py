@@ -133,11 +133,13 @@ class Await(Frozen):
 
   That is when `key` is written (of a folder, which ends with a slash: anything
   in it; None: when the machine has taken in an event), or a little later, or
-  after `wait_ns` at the latest. The answer is the clock's ns.
+  after `wait_ns` at the latest. The answer is the clock's ns. Who has to poll
+  for the key may look seldom until that clock shows `due_ns`.
   """
 
   key: str | None
   wait_ns: int
+  due_ns: int = 0
 
 
 class Tell(Frozen):

@@ -249,8 +249,9 @@ class Driver:
             if not self.stopped.is_set():
               self._turned.wait(wait_s)
           request = Pause(0)
-        case Await(_, wait_ns):  # nobody tells this process of a key
-          request = Pause(min(round(pace.sleep_s() * SECOND_NS), wait_ns))
+        case Await(_, wait_ns, due_ns):  # nobody tells this process of a key
+          sleep_s = pace.sleep_s(due_ns / SECOND_NS)
+          request = Pause(min(round(sleep_s * SECOND_NS), wait_ns))
       return _answer(request, self._perform, self.stopped)
 
     def body() -> None:
@@ -389,8 +390,8 @@ class Pace:
     self._gaps_s.append(now_s - self._last_s)
     self._last_s = now_s
 
-  def sleep_s(self) -> float:
-    """The next sleep, in seconds."""
-    waited_s = time.monotonic() - self._last_s
-    usual_s = statistics.median(self._gaps_s)
-    return min(max(usual_s / 10, waited_s / 10, self._min_s), self._max_s)
+  def sleep_s(self, due_s: float = 0.0) -> float:
+    """The next sleep, in seconds; longer if nothing comes before `due_s`."""
+    now_s = time.monotonic()
+    gap_s = max(statistics.median(self._gaps_s), now_s - self._last_s)
+    return min(max(gap_s / 10, due_s - now_s, self._min_s), self._max_s)

@@ -133,6 +133,16 @@ def watched(state: LearnerState, rules: Rules) -> int | None:
   return rules.schedule.next_round(state.seen)
 
 
+def nearly_due_ns(state: LearnerState, t: int, rules: Rules) -> int:
+  """When to begin to look for the commit of round t; 0: at once.
+
+  No paced round closes before it is due; its merge may just be quicker.
+  """
+  if not rules.paced:
+    return 0
+  return _expected_ns(state, t, 0) - (state.fastest_ns or state.step_ns) // 8
+
+
 def wake_ns(state: LearnerState, now_ns: int, rules: Rules) -> int | None:
   """When a held learner wants a `Tick`; None while it steps."""
   del rules

@@ -473,5 +473,7 @@ def test_pace_follows_what_it_waits_for(monkeypatch):
     now_s[0] += gap_s
     pace.found()
   assert pace.sleep_s() == pytest.approx(0.008)  # a tenth of the usual gap
+  assert pace.sleep_s(now_s[0] + 0.03) == pytest.approx(0.03)  # until it is due
+  assert pace.sleep_s(now_s[0] + 9) == 0.05
   now_s[0] += 0.16
   assert pace.sleep_s() == pytest.approx(0.016)

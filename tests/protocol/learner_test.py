@@ -150,6 +150,14 @@ def test_what_would_be_late_at_the_next_boundary_is_answered(
   assert learner.step(0).answers == [(t, 1) for t in rounds]
 
 
+def test_a_commit_is_looked_for_shortly_before_it_is_due():
+  learner = paced(step=2.5)
+  due_ns = machine.nearly_due_ns(learner.state, 26, learner.rules)
+  assert due_ns == learner.now_ns + STEP_NS * 15 // 8
+  waiting = make_rules(24, 24, 2, wait="exact")  # its rounds have no pace
+  assert machine.nearly_due_ns(learner.state, 26, waiting) == 0
+
+
 def test_as_many_answers_are_under_way_as_the_uplink_carries():
   """Those sent together get in each other's way, or they do not."""
   learner = paced(step=8, at_once=4)
