@@ -19,6 +19,7 @@ SHARD = flags.DEFINE_integer(
 
 def main() -> int:
   """Starts or resumes the run and merges until it ends."""
+  memory.keep()  # first: to read the config may start threads
   workdir = common.workdir()
   config = common.config(workdir)
   shard = SHARD.value
@@ -28,7 +29,6 @@ def main() -> int:
       f"to {config.syncer.shards - 1}."
     )
   common.prepare_role(config, workdir)
-  memory.keep()
   setup = common.open_setup(config, workdir)
   from ddiloco.live.roles import run_syncer
 

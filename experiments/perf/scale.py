@@ -84,8 +84,8 @@ def rounds_a_step(merge_s: float, learners: int, shards: int) -> float:
 
 def measure(folder: pathlib.Path) -> Iterator[Target | Table]:
   """Times of rounds, the costs that fit them, and what follows from those."""
+  memory.keep()  # before any thread: theirs would be new pages in each round
   yield shard_rates()
-  memory.keep()
   os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
   rows = [[n * 2**20, *(round_s(n, m) for m in _LEARNERS)] for n in _MEBI]
   yield [["parameters", *(f"M = {m}, s" for m in _LEARNERS)], *rows]
