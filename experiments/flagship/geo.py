@@ -16,10 +16,9 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from ddiloco.chaos import s3
-from ddiloco.config import ConfigError
 from ddiloco.engine.version import code_version
 from ddiloco.live.monitor import Monitor
-from ddiloco.live.workdir import open_exchange, read_start
+from ddiloco.live.workdir import has_run, open_exchange, read_start
 from ddiloco.planning.plan import model_of
 from experiments.flagship import config as flagship
 
@@ -130,11 +129,11 @@ class Onlooker:
   def __init__(self, url: str, learners: int):
     """Waits until each of them steps."""
     exchange, self._deadline_s = open_exchange(url), time.monotonic() + WAIT_S
-    while True:
-      with contextlib.suppress(ConfigError):
-        _, self.config = read_start(exchange)
-        break
+    while not has_run(exchange):
+      if time.monotonic() > self._deadline_s:
+        raise RuntimeError("no run was started: read the logs in --output")
       time.sleep(1)
+    _, self.config = read_start(exchange)
     self._monitor = Monitor(exchange, self.config)
     self._round, self._counted = 0, []
     members = self._monitor.view.members
@@ -175,30 +174,26 @@ class Onlooker:
     }
 
 
-def _train(
-  way: str, folder: pathlib.Path, url: str, limits: list[float]
-) -> Iterator[dict[str, Any]]:
-  """Measures one way on each link. The first run finds the further `limits`."""
-  together = way == "data-parallel"
-  limit(_FREE_MBPS)
-  with processes(folder / way, url, together):
-    onlooker = Onlooker(url, 1 if together else SITES)
-    for link, mbps in zip(LINKS, limits, strict=True):  # which grow below
-      limit(mbps)
-      speeds = onlooker.measure()
-      if len(limits) == 1:
-        # A copy of all parameters takes as many steps as the real one.
-        share = model_of(onlooker.config).parameters / PARAMETERS
-        step_s = SITES / speeds["sequences_per_s"]
-        limits += [1e3 * x * share * flagship.STEP_S / step_s for x in GBPS]
-      if together:  # a step of it has everybody's sequences, and no round
-        speeds = {"sequences_per_s": SITES * speeds["sequences_per_s"]}
-      yield speeds | {
-        "labels": {"way": way, "link": link},
-        "mbps": mbps,
-        "config_hash": onlooker.config.digest,
-        "code_version": code_version(),
-      }
+def _measured(
+  onlooker: Onlooker, way: str, link: str, mbps: float
+) -> dict[str, Any]:
+  """What is kept of the running processes behind links of that speed."""
+  limit(mbps)
+  speeds = onlooker.measure()
+  if way == "data-parallel":  # a step has everybody's sequences, and no round
+    speeds = {"sequences_per_s": SITES * speeds["sequences_per_s"]}
+  return speeds | {
+    "labels": {"way": way, "link": link},
+    "mbps": mbps,
+    "config_hash": onlooker.config.digest,
+    "code_version": code_version(),
+  }
+
+
+def slow_mbps(parameters: int, step_s: float) -> list[float]:
+  """The links on which a model's copy takes as many steps as the real one's."""
+  share = parameters / PARAMETERS * flagship.STEP_S / step_s
+  return [1e3 * gbps * share for gbps in GBPS]
 
 
 def measure(folder: pathlib.Path) -> Iterator[dict[str, Any]]:
@@ -207,7 +202,16 @@ def measure(folder: pathlib.Path) -> Iterator[dict[str, Any]]:
     raise RuntimeError("network hosts take root, and ip and tc of iproute2")
   signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # leaves no host
   shutil.rmtree(folder, ignore_errors=True)  # checkpoints of another run
-  limits = [_FREE_MBPS]
   with sites(), contextlib.closing(s3.Server(_HERE)) as server:
     for way in WAYS:
-      yield from _train(way, folder, server.url(server.new_bucket()), limits)
+      url, together = server.url(server.new_bucket()), way == "data-parallel"
+      limit(_FREE_MBPS)
+      with processes(folder / way, url, together):
+        onlooker = Onlooker(url, 1 if together else SITES)
+        free = _measured(onlooker, way, LINKS[0], _FREE_MBPS)
+        yield free
+        if not together:  # the learners' steps set the links of both ways
+          step_s = SITES / free["sequences_per_s"]
+          slow = slow_mbps(model_of(onlooker.config).parameters, step_s)
+        for link, mbps in zip(LINKS[1:], slow, strict=True):
+          yield _measured(onlooker, way, link, mbps)
