@@ -35,7 +35,7 @@ class Lane(enum.StrEnum):
   CHECKPOINT = "checkpoint"
 
 
-class Work(wire.Frozen):
+class Work(wire.Frozen, gc=True):
   """A job and the lane it belongs to."""
 
   lane: Lane

@@ -142,7 +142,7 @@ class Await(Frozen):
   due_ns: int = 0
 
 
-class Tell(Frozen):
+class Tell(Frozen, gc=True):
   """A request of a life: go on once the machine has taken in this event.
 
   If the event is `Work` for a lane: once it is queued there.
@@ -151,7 +151,7 @@ class Tell(Frozen):
   event: Any
 
 
-class Beside(Frozen):
+class Beside(Frozen, gc=True):
   """A request of a life: run another job beside this one, while it lasts."""
 
   job: "Job"

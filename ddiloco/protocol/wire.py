@@ -50,8 +50,11 @@ class Unauthentic(bytes):
     return self
 
 
-class Frozen(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-  """The base of all records: states, events, commands and messages."""
+class Frozen(msgspec.Struct, frozen=True, forbid_unknown_fields=True, gc=False):
+  """The base of all records: states, events, commands and messages.
+
+  The collector of cycles skips them: one that may hold a job says `gc=True`.
+  """
 
 
 def sha256(data: bytes | memoryview) -> str:
