@@ -1,7 +1,6 @@
 """The inputs that both machines share: the run's rules, ticks, stops."""
 
 import dataclasses
-import functools
 from typing import Any
 
 from ddiloco.config import CodecConfig, Config, codecs, seconds_to_ns
@@ -30,7 +29,7 @@ class Stop(Frozen):
   reason: str
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Rules:
   """The configuration of the machines; times in ns, factors in 1/1000."""
 
@@ -58,11 +57,12 @@ class Rules:
   snapshot_every: int = 0  # global steps between snapshots; 0: none
   shards: int = 1  # of the syncer, each with its own offsets t_p
   everybody: bool = False  # a round waits for all who are alive
+  # Whether rounds are a step apart; else learners wait, and set the pace.
+  paced: bool = dataclasses.field(init=False)
 
-  @functools.cached_property
-  def paced(self) -> bool:
-    """Whether rounds are a step apart; else learners wait, and set the pace."""
-    return self.wait is Wait.NEVER and self.apply is not Apply.OWN
+  def __post_init__(self):
+    paced = self.wait is Wait.NEVER and self.apply is not Apply.OWN
+    object.__setattr__(self, "paced", paced)
 
   def shard_of(self, epoch: int) -> int:
     """The shard of a life: each shard has every `shards`-th epoch."""

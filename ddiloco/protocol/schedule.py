@@ -5,28 +5,28 @@ once in H global steps for any P and H (paper, Sec. 3.1).
 """
 
 import dataclasses
-import functools
 from collections.abc import Iterator
 
 from ddiloco.config import SyncConfig
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Schedule:
   """The rounds of a run. Global steps without a fragment are no rounds."""
 
   num_fragments: int  # P
   interval: int  # H, global steps
   overlap: int  # tau, steps
+  # The fragments due at t, by t mod H: looked up at every transition.
+  _due: list = dataclasses.field(init=False, repr=False, compare=False)
 
-  @functools.cached_property
-  def _due(self) -> list[tuple[int, ...]]:
-    """The fragments due at t, by t mod H: looked up at every transition."""
+  def __post_init__(self):
     offsets = list(map(self.offset, range(self.num_fragments)))
-    return [
+    due = [
       tuple(p for p, offset in enumerate(offsets) if offset == t)
       for t in range(self.interval)
     ]
+    object.__setattr__(self, "_due", due)
 
   def offset(self, fragment: int) -> int:
     """t_p, in global steps."""
@@ -76,7 +76,7 @@ class Schedule:
     """The newest version of a fragment that is older than t."""
     t -= 1
     behind = (t - self.offset(fragment)) % self.interval
-    return max(t - behind, 0)
+    return t - behind if t > behind else 0
 
   def opens_after(self, t: int) -> int:
     """The commit a learner must have seen for round t to be open to it."""
