@@ -125,20 +125,19 @@ class Audit:
 
   def told(self, state: Any, event: Any) -> None:
     """Checks that an event is true; `state` is the actor's state after it."""
-    match event:
-      case CommitSeen():
-        learner, commit = state.learner, self.commits[event.round]
-        counted = commit.counted_attempt(learner, state.incarnation)
-        self._require(
-          (event.counted_attempt, event.run_tokens) == (counted, commit.tokens),
-          f"learner {learner} is told what commit {event.round} says",
-        )
-      case Committed():
-        t = event.round
-        won = self._digests.get(t) == event.digest
-        # Whoever has to ask again finds nothing of its own 2 H rounds later.
-        late = not event.won and self._exchange.peek(keys.commit(t)) == SWEPT
-        self._require(event.won == won or late, f"commit {t} was won: {won}")
+    if type(event) is CommitSeen:
+      learner, commit = state.learner, self.commits[event.round]
+      counted = commit.counted_attempt(learner, state.incarnation)
+      self._require(
+        (event.counted_attempt, event.run_tokens) == (counted, commit.tokens),
+        f"learner {learner} is told what commit {event.round} says",
+      )
+    elif type(event) is Committed:
+      t = event.round
+      won = self._digests.get(t) == event.digest
+      # Whoever has to ask again finds nothing of its own 2 H rounds later.
+      late = not event.won and self._exchange.peek(keys.commit(t)) == SWEPT
+      self._require(event.won == won or late, f"commit {t} was won: {won}")
 
   def finish(self, lives: Iterable[Any]) -> None:
     """Checks the whole history: tapes, decisions, ledger, snapshots.

@@ -7,6 +7,7 @@ drawn per operation from `Weather`. The store itself never breaks what a real
 one promises: creates are atomic, and what was acknowledged stays.
 """
 
+import bisect
 import collections
 import dataclasses
 import functools
@@ -30,6 +31,7 @@ _WRITES = ("put", "put_if_absent", "compare_and_swap")
 _CHANGES = (*_WRITES, "delete", "delete_prefix")
 _ALL = ("get", "list", *_CHANGES)
 _CUTS = ("outage", "partition")
+_LAST = "\U0010ffff"  # sorts behind all other letters
 # Which operations each trouble of the weather befalls.
 TROUBLES = {
   "lost": _ALL,
@@ -42,8 +44,7 @@ TROUBLES = {
 }
 
 
-@dataclasses.dataclass(frozen=True)
-class Weather:
+class Weather(msgspec.Struct, frozen=True, dict=True):
   """Chances of each trouble per operation; times in ns."""
 
   delay_ns: int = 2_000_000  # one way, on average
@@ -81,7 +82,7 @@ class Link:
     return self.free_ns - now_ns
 
 
-class _Object(msgspec.Struct):
+class _Object(msgspec.Struct, gc=False):
   item: Item
   since_ns: int
   before: Item | None
@@ -104,7 +105,7 @@ class SimExchange:
   def __init__(self, heap: Heap, rng: random.Random):
     self._heap, self._rng = heap, rng
     self._objects: dict[str, _Object] = {}
-    self._rooms = collections.defaultdict(set)  # keys, by `_top`
+    self._rooms = collections.defaultdict(list)  # sorted keys, by `_top`
     # The number of the last write in each folder; of all, under "".
     self._folders = collections.defaultdict(int)
     self._waiting = collections.defaultdict(list)  # actions, by key
@@ -231,9 +232,9 @@ class SimExchange:
       self.end(*fault)
 
   def _arrive(self, operation: _Operation, trouble: str) -> Any:
-    call, tries = operation.call, operation.tries
+    actor, call, tries = operation.actor, operation.call, operation.tries
     method, key = call.method, call.args[0]
-    full = method in _WRITES and self._hit("full", operation.actor)
+    full = self._faults and method in _WRITES and self._hit("full", actor)
     if full or trouble == "refused":
       if method == "put" and self._rng.random() < self.weather.torn:
         self._tear(*call.args)
@@ -273,7 +274,7 @@ class SimExchange:
     item = Item(value, b"%d" % number)
     if stored is None:
       self._objects[key] = _Object(item, self._heap.now_ns, None)
-      self._rooms[_top(key)].add(key)
+      bisect.insort(self._rooms[_top(key)], key)
     else:
       stored.item, stored.before = item, stored.item
     for name in (key, folder):
@@ -316,13 +317,14 @@ class SimExchange:
 
   def peek(self, key: str) -> bytes | None:
     """Reads an object's value alone; None if there is none."""
-    item = self.get(key)
-    return item and item.value
+    stored = self._objects.get(key)
+    return stored and stored.item.value
 
   def list(self, prefix: str) -> list[str]:
     """The keys that start with `prefix`, sorted."""
-    room = self._rooms[_top(prefix)] if "/" in prefix else self._objects
-    return sorted([key for key in room if key.startswith(prefix)])
+    room = self._rooms[_top(prefix)] if "/" in prefix else sorted(self._objects)
+    start = bisect.bisect_left(room, prefix)
+    return room[start : bisect.bisect_left(room, prefix + _LAST, start)]
 
   # --- Chance ---------------------------------------------------------------
 

@@ -170,7 +170,8 @@ class Process:
         return self.end(f"{type(error).__name__}: {error}")
       kind, answer = type(request), None
       if kind is Call:
-        return self._submit(request, functools.partial(self._advance, task))
+        reply = functools.partial(self._advance, task)
+        return self.exchange.submit(self.who, request, reply, self._is_alive)
       if kind is Tell:
         task.found_ns = self.heap.now_ns
         self.deliver(request.event)
@@ -181,26 +182,26 @@ class Process:
     return None
 
   def _ask(self, task: _Task, request: Any) -> None:
-    match request:
-      case Together():
-        self._call_together(task, request.calls)
-      case Ready():
-        computes = task.lane is Lane.COMPUTE
-        wait_ns = self._world.compute_ns(self) if computes else 0
-        self.heap.after(wait_ns, self._advance, task, None)
-      case Pause():
-        self.heap.after(request.wait_ns, self.guard(self._go_on, task))
-      case Await():
-        self._await(task, request)
+    kind = type(request)
+    if kind is Ready:
+      computes = task.lane is Lane.COMPUTE
+      wait_ns = self._world.compute_ns(self) if computes else 0
+      self.heap.after(wait_ns, self._advance, task, None)
+    elif kind is Await:
+      self._await(task, request)
+    elif kind is Together:
+      self._call_together(task, request.calls)
+    elif kind is Pause:
+      self.heap.after(request.wait_ns, self.guard(self._go_on, task))
 
-  def _submit(self, call: Call, reply: Callable[[Any], None]) -> None:
-    self.exchange.submit(self.who, call, reply, lambda: self.alive)
+  def _is_alive(self) -> bool:
+    return self.alive
 
   def _call_together(self, task: _Task, calls: tuple[Call, ...]) -> None:
     """Goes on with the job once the exchange has answered all it asks."""
     results: dict[int, Any] = {}
 
-    def reply(i: int, result: Any) -> None:
+    def replied(i: int, result: Any) -> None:
       results[i] = result
       if len(results) == len(calls):
         answers = tuple([results[j] for j in range(len(calls))])
@@ -208,7 +209,8 @@ class Process:
         self._advance(task, errors[0] if errors else answers)
 
     for i, call in enumerate(calls):
-      self._submit(call, functools.partial(reply, i))
+      reply = functools.partial(replied, i)
+      self.exchange.submit(self.who, call, reply, self._is_alive)
 
   def _go_on(self, task: _Task) -> None:
     """Resumes a job that has waited, unless the machine is done."""
@@ -245,7 +247,7 @@ class Process:
     """One transition of the machine, and what follows from it."""
     if event is None or not self.alive:
       return
-    if isinstance(event, Work):  # goes on in another lane
+    if type(event) is Work:  # goes on in another lane
       self._run(event.job, self.deliver, event.lane)
       return
     actor = self.life.actor

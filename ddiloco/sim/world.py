@@ -115,14 +115,13 @@ class World:
 
   def run(self, until: Callable[[], bool], *, events_max: int) -> bool:
     """Runs until `until()`; False if the events were spent before."""
-    limit = self.events + events_max
-    idle = 0
+    limit, idle, idle_max = self.events + events_max, 0, 100 * events_max
     while not until():
       count = self.events
       if not self.heap.step():
         return False
       idle = 0 if self.events > count else idle + 1
-      if self.events >= limit or idle > 100 * events_max:
+      if self.events >= limit or idle > idle_max:
         return False
     return True
 
@@ -282,7 +281,7 @@ class World:
         "started_unix_ns": EPOCH_NS + self.heap.now_ns,
         "started_ns": process.clock.now_ns(),
       },
-      writer=self._writer(process),
+      writer=functools.partial(_TellingTape, self, process),
       # A rival is there because it takes the syncer for dead.
       is_dead=lambda lease: rival or self._is_dead(lease, host),
       log=_SILENT,
@@ -319,16 +318,17 @@ class World:
     self._recent[process.name].append((self.events, self.heap.now_ns, event))
     self.on_event(process, event)
 
-  def _writer(self, process: Process) -> type[TapeWriter]:
-    """A tape writer that shows the audit each record before it is performed."""
-    world = self
 
-    class TellingTape(TapeWriter):
-      def record(self, now_ns: int, event: Any, commands: Any) -> None:
-        super().record(now_ns, event, commands)
-        world.audit.told(process.life.actor.state, event)
-        if world._logs:
-          record = tape.Record(len(process.log), now_ns, event, commands)
-          process.log.append(record)
+class _TellingTape(TapeWriter):
+  """A tape writer that shows the audit each record before it is performed."""
 
-    return TellingTape
+  def __init__(self, world: World, process: Process, *args: Any, **more: Any):
+    super().__init__(*args, **more)
+    self._world, self._process = world, process
+
+  def record(self, now_ns: int, event: Any, commands: Any) -> None:
+    super().record(now_ns, event, commands)
+    world, process = self._world, self._process
+    world.audit.told(process.life.actor.state, event)
+    if world._logs:
+      process.log.append(tape.Record(len(process.log), now_ns, event, commands))
