@@ -7,6 +7,7 @@ it, followed by a record of the version before; every R-th version
 whole chain.
 """
 
+import functools
 import itertools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, TypeVar
@@ -40,6 +41,7 @@ def read_record(cls: type[_Record], item: Item | None) -> _Record | None:
     return None
 
 
+@functools.lru_cache(maxsize=4)  # simulated learners all read the same bytes
 def read_commit(data: bytes, t: int, run_id: str | None) -> tuple[Commit, str]:
   """A commit and its digest; `DamagedRun` if it cannot be round t's."""
   try:

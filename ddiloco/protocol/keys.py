@@ -20,6 +20,9 @@ TRANSFERS = "transfer/"
 SNAPSHOTS = "snapshot/"
 ORIGIN = "origin/"  # the snapshot that a restored run has started from
 _MANIFEST = "complete"
+_COMMIT = re.compile(r"commit/([0-9]{9})")
+_ANSWER = re.compile(r"answer/([0-9]{9})\.")
+_recent = functools.lru_cache(maxsize=256)  # a round names each key many times
 
 
 class AnswerId(NamedTuple):
@@ -36,6 +39,7 @@ class AnswerId(NamedTuple):
     return cls(t, item.learner, item.incarnation, item.attempt)
 
 
+@_recent
 def commit(t: int) -> str:
   """The record that closes round t."""
   return f"{COMMITS}{t:09d}"
@@ -43,7 +47,7 @@ def commit(t: int) -> str:
 
 def commit_round(key: str) -> int | None:
   """The round of a commit's key; None if it is none."""
-  match = key.startswith(COMMITS) and re.fullmatch(r"commit/([0-9]{9})", key)
+  match = key.startswith(COMMITS) and _COMMIT.fullmatch(key)
   return int(match[1]) if match else None
 
 
@@ -52,6 +56,7 @@ def newest_round(names: Iterable[str]) -> int:
   return max(filter(None, map(commit_round, names)), default=0)
 
 
+@_recent
 def answers(t: int) -> str:
   """The prefix of every answer to round t."""
   return f"{ANSWERS}{t:09d}."
@@ -59,10 +64,11 @@ def answers(t: int) -> str:
 
 def answer_round(key: str) -> int | None:
   """The round of any of an answer's keys; None if it is none."""
-  match = re.match(r"answer/([0-9]{9})\.", key)
+  match = _ANSWER.match(key)
   return int(match[1]) if match else None
 
 
+@_recent
 def answer_header(t: int, learner: int, incarnation: int, attempt: int) -> str:
   """The record of an answer, and its first part; written last."""
   return f"{answers(t)}{learner}.{incarnation}.{attempt}.header"
@@ -83,6 +89,7 @@ def answer_part(
   return f"{answers(t)}{learner}.{incarnation}.{attempt}.part-{part}"
 
 
+@_recent
 def states(version: int, fragment: int) -> str:
   """The prefix of everything stored for one version of a fragment."""
   return f"{STATES}{version:09d}.{fragment}."
@@ -93,11 +100,13 @@ def params(version: int, fragment: int, epoch: int) -> str:
   return f"{states(version, fragment)}{epoch}.params"
 
 
+@_recent
 def outer_state(version: int, fragment: int, epoch: int) -> str:
   """The outer optimizer's state that belongs to one version."""
   return f"{states(version, fragment)}{epoch}.outer"
 
 
+@_recent
 def step(version: int, fragment: int, epoch: int) -> str:
   """The encoded step from the version before to this one."""
   return f"{states(version, fragment)}{epoch}.step"
@@ -118,6 +127,7 @@ def member(learner: int, incarnation: int) -> str:
   return f"{MEMBERS}{learner}.{incarnation}"
 
 
+@_recent
 def member_life(key: str) -> tuple[int, int] | None:
   """The (learner, incarnation) of a member's key; None if it is none."""
   match = re.fullmatch(r"members/([0-9]{1,6})\.([0-9]{1,9})", key)
