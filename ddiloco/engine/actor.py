@@ -133,7 +133,7 @@ class Actor:
       self._check(before, now_ns, event, self.state, commands, rules)
     # Recorded before it is performed: a job may publish what depends on it.
     self.tape.record(now_ns, event, tuple(commands))
-    return list(filter(None, map(self.plane.perform, commands)))
+    return [work for x in commands if (work := self.plane.perform(x))]
 
   def wake_ns(self, now_ns: int) -> int | None:
     """When the machine wants a tick, if it does."""

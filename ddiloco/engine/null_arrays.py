@@ -39,7 +39,7 @@ class NullDownlink:
   def add(self, p: int, params: bytes, payload: bytes) -> bytes:
     """See `Downlink`."""
     half = STEP_BYTES // 2
-    start, end = (int.from_bytes(payload[i:][:half]) for i in (0, half))
+    start, end = int.from_bytes(payload[:half]), int.from_bytes(payload[half:])
     if params != _words(p, start):
       raise ValueError(f"{params} is not {_words(p, start)}")
     return _words(p, end)

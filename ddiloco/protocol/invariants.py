@@ -35,7 +35,8 @@ def check_learner(
       f"{after.step}: {promise}. On {event} it decided {commands}."
     )
 
-  for p, old in enumerate(before.fragments):
+  same = before.fragments is after.fragments
+  for p, old in () if same else enumerate(before.fragments):
     if (new := after.fragments[p]) is old:
       continue
     if new.anchor < old.anchor:
@@ -49,11 +50,11 @@ def check_learner(
   if rules.paced and not (after.done or after.stepping):
     raise broken("under wait = never no learner is ever held")
   for command in commands:
-    if isinstance(command, learner_types.Encode):
+    if type(command) is learner_types.Encode:
       promise = _broken_by_answer(command, after, rules)
       if promise:
         raise broken(promise)
-    elif isinstance(command, learner_types.Settle):
+    elif type(command) is learner_types.Settle:
       counted = 0  # as far as anybody knows who has not seen the commit
       if isinstance(event, learner_types.CommitSeen):
         counted = event.counted_attempt
@@ -118,15 +119,15 @@ def check_syncer(
         f"0 <= grace <= gamma * slack = {limit} ns, and one step = {xi_ns} ns"
       )
   for command in commands:
-    if isinstance(command, syncer_types.Merge):
+    if type(command) is syncer_types.Merge:
       promise = _broken_by_merge(command, before, rules)
       if promise:
         raise broken(promise)
-    elif isinstance(command, syncer_types.Check):
+    elif type(command) is syncer_types.Check:
       newest = after.learner_view(command.key.learner)
       if newest is None or newest.incarnation != command.key.incarnation:
         raise broken("only the newest life of a learner is listened to")
-    elif isinstance(command, syncer_types.WriteCommit):
+    elif type(command) is syncer_types.WriteCommit:
       if not rules.owns(after.epoch, command.commit.round):
         raise broken("a shard commits the rounds that it owns")
   promise = _broken_by_closing(before, after, now_ns, rules)

@@ -94,10 +94,10 @@ def step(
       state = _saw_commit(state, event, turn)
     case Fetched():
       state = _fetched(state, event.round, now_ns)
-    case FetchFailed():
-      state = _drop_fetch(state, event.round)
     case AnswerWritten() | AnswerFailed():
       state = _written(state, event, now_ns)
+    case FetchFailed():
+      state = _drop_fetch(state, event.round)
     case StopRequested():
       state = replace(state, stopping=state.stopping or event.reason)
     case options.CaughtUp():
@@ -285,7 +285,7 @@ def _checkpoint(state: LearnerState, turn: Turn) -> None:
 
 def _fetch(state: LearnerState, t: int, turn: Turn) -> LearnerState:
   """Asks for the fragments whose newest version is round t's."""
-  wanted = tuple(p for p, v in enumerate(state.fragments) if v.seen == t)
+  wanted = tuple([p for p, v in enumerate(state.fragments) if v.seen == t])
   turn.out.append(Fetch(t, state.fragments[wanted[0]].epoch, wanted))
   fetching = sorted((*state.fetching, (t, turn.now_ns)))
   return replace(state, fetching=tuple(fetching))
@@ -305,10 +305,10 @@ def _apply(state: LearnerState, turn: Turn) -> LearnerState:
       if t > view.anchor or (view.borrowed and t == view.anchor):
         newest[p] = t
   for t in sorted(set(newest.values())):
-    applied = tuple(p for p in sorted(newest) if newest[p] == t)
+    applied = tuple([p for p in sorted(newest) if newest[p] == t])
     turn.out.append(ApplyFragments(t, applied))
     state = state.change(applied, anchor=t, steps=0, tokens=0, borrowed=False)
-  fetched = tuple(t for t in state.fetched if t not in ready)
+  fetched = tuple([t for t in state.fetched if t not in ready])
   return replace(state, fetched=fetched)
 
 
@@ -463,7 +463,7 @@ def _written(
   That number grows by one until writes slow each other down; then it is halved.
   """
   which = event.round, event.attempt
-  (since_ns,) = (x[2] for x in state.writing if x[:2] == which)
+  (since_ns,) = [x[2] for x in state.writing if x[:2] == which]
   writing = tuple([x for x in state.writing if x[:2] != which])
   state = replace(state, writing=writing)
   if isinstance(event, AnswerFailed):  # perhaps never written

@@ -102,10 +102,12 @@ class LearnerState(Frozen):
 
   def can_answer(self, t: int, rules: Rules) -> bool:
     """Whether round t's fragments have own steps and an allowed anchor."""
-    views = [self.fragments[p] for p in rules.schedule.fragments(t)]
-    any_anchor = rules.anchor is Anchor.ANY
-    current = any_anchor or all(v.seen == v.anchor for v in views)
-    return current and all(v.steps > 0 and not v.borrowed for v in views)
+    for p in rules.schedule.fragments(t):
+      view = self.fragments[p]
+      allowed = view.seen == view.anchor or rules.anchor is Anchor.ANY
+      if not allowed or view.steps <= 0 or view.borrowed:
+        return False
+    return True
 
 
 # --- Events -----------------------------------------------------------------

@@ -42,10 +42,10 @@ def check_header(
   if header.codec != rules.codec:
     return Refusal.CODEC
   due = rules.schedule.fragments(header.round)
-  if tuple(c.fragment for c in header.contributions) != due:
+  if tuple([c.fragment for c in header.contributions]) != due:
     return Refusal.LAYOUT
   sizes = [part.bytes for part in header.parts]
-  expected = sum(rules.answer_bytes[p] for p in due)
+  expected = sum([rules.answer_bytes[p] for p in due])
   wrong = sum(sizes) != expected or any(size < 0 for size in sizes)
   if wrong or len(sizes) > PARTS_MAX:
     return Refusal.SIZE
@@ -179,5 +179,7 @@ def _in_turn(state: SyncerState, t: int, rules: Rules) -> bool:
   if rules.schedule.opens_after(t) > state.committed:
     return False
   before = rules.schedule.previous_owned(t, rules.shards)
+  if before <= state.committed:
+    return True
   view = state.round_view(before)
-  return before <= state.committed or (view is not None and view.closed_ns > 0)
+  return view is not None and view.closed_ns > 0

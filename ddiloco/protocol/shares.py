@@ -77,6 +77,8 @@ def samples(
   All who are there at the global step `seen` take `global_batch` together; the
   learner counts as present.
   """
+  if not shares:
+    return 0
   present = [s for s in shares if s.learner == learner or s.present(seen)]
   total = sum(s.weight for s in present)
   if not total:

@@ -94,22 +94,22 @@ def step(
   match event:
     case AnswerSeen():
       state = _saw_answer(state, event, turn)
-    case AnswerGarbled():
-      state = _refuse(state, event.key, event.reason, rules)
     case AnswerChecked():
       state = _checked(state, event, turn)
-    case MemberSeen():
-      state = _saw_member(state, event, now_ns)
     case Merged():
       state = state.change_round(event.round, merged=event.fragments)
     case Committed():
       state = _committed(state, event, turn)
+    case Tick():
+      pass
+    case AnswerGarbled():
+      state = _refuse(state, event.key, event.reason, rules)
+    case MemberSeen():
+      state = _saw_member(state, event, now_ns)
     case Followed():
       state = _follow(state, event, turn)
     case StopRequested():
       state = replace(state, stopping=state.stopping or event.reason)
-    case Tick():
-      pass
     case Opened():
       raise AssertionError("a life starts once")
   if state.stopping and not any(r.writing_ns for r in state.rounds):
@@ -239,6 +239,8 @@ def _checked(
 
 def _reach_quorum(state: SyncerState, t: int, turn: Turn) -> SyncerState:
   view, now_ns, rules = state.round_view(t), turn.now_ns, turn.rules
+  if view.first_ns and view.quorum_ns:
+    return state  # reached before
   valid = [answer for answer in view.answers if answer.checked_ns]
   first_ns = view.first_ns or min(answer.arrived_ns for answer in valid)
   if len(valid) < rules.quorum_min or view.quorum_ns:
@@ -365,9 +367,10 @@ def _fragments(
   state: SyncerState, view: RoundView, rules: Rules
 ) -> tuple[FragmentState, ...]:
   """The newest version of every fragment, once a round is committed."""
-  due = rules.schedule.fragments(view.round)
-  new = dict(zip(due, view.merged, strict=True))
-  return tuple(new.get(p, old) for p, old in enumerate(state.fragments))
+  due, fragments = rules.schedule.fragments(view.round), list(state.fragments)
+  for p, new in zip(due, view.merged, strict=True):
+    fragments[p] = new
+  return tuple(fragments)
 
 
 def _counted(view: RoundView) -> tuple[Counted, ...]:

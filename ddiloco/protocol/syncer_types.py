@@ -66,7 +66,7 @@ class RoundView(Frozen):
   writing_ns: int = 0  # since when its commit is written
 
 
-_round = operator.attrgetter("round")
+_round, _learner = operator.attrgetter("round"), operator.attrgetter("learner")
 
 
 class SyncerState(Frozen):
@@ -100,8 +100,8 @@ class SyncerState(Frozen):
 
   def step_ns(self, now_ns: int, rules: Rules) -> int:
     """xi_step: the fastest live learner's step time; 0 if unknown."""
-    views = self.live_views(now_ns, rules)
-    return min([view.step_ns for view in views if view.step_ns], default=0)
+    known = [v.step_ns for v in self.live_views(now_ns, rules) if v.step_ns]
+    return min(known) if known else 0
 
   def round_view(self, t: int) -> RoundView | None:
     """The uncommitted round t, if it has an answer."""
@@ -119,16 +119,17 @@ class SyncerState(Frozen):
 
   def change_round(self, t: int, **changes: Any) -> "SyncerState":
     """The state with one round changed, or begun."""
-    i = bisect.bisect_left(self.rounds, t, key=_round)
-    view = self.round_view(t)
-    changed = replace(view or RoundView(t), **changes)
-    after = self.rounds[i + 1 if view else i :]
-    return replace(self, rounds=(*self.rounds[:i], changed, *after))
+    rounds = list(self.rounds)
+    i = bisect.bisect_left(rounds, t, key=_round)
+    if i == len(rounds) or rounds[i].round != t:
+      rounds.insert(i, RoundView(t))
+    rounds[i] = replace(rounds[i], **changes)
+    return replace(self, rounds=tuple(rounds))
 
   def with_learner(self, view: LearnerView) -> "SyncerState":
     """The state with one learner's view replaced, or added."""
-    others = [other for other in self.learners if other.learner != view.learner]
-    learners = sorted((*others, view), key=operator.attrgetter("learner"))
+    learners = [x for x in self.learners if x.learner != view.learner]
+    bisect.insort(learners, view, key=_learner)
     return replace(self, learners=tuple(learners))
 
   def heard(

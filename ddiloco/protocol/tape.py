@@ -62,7 +62,7 @@ class CommitDigest(wire.Frozen):
 
 def recorded(command: Any) -> Any:
   """A command as the tape keeps it."""
-  if isinstance(command, WriteCommit):
+  if type(command) is WriteCommit:
     commit = command.commit
     return CommitDigest(commit.round, commit.digest, commit.refused)
   return command
