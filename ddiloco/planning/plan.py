@@ -31,8 +31,8 @@ _BF16_BITS = 16  # of a gradient's number between data-parallel sites
 _HOURS = 24 * 90  # of failures: an island of 64 chips fails every few days
 _SEEDS = range(10)
 # What a core takes for each value of an answer, and for each parameter of the
-# outer step: about what shards take in experiments.perf.scale, whose fit for
-# large fragments is up to three times this STEP_NS.
+# outer step. One core by itself takes two thirds of this, and two side by side
+# up to five sixths (experiments.perf.scale).
 VALUE_NS, STEP_NS = 0.7, 6.0
 # One-way delays of a round, one after the other (docs/protocol.md, "Distance"),
 # and of the syncer's between two commits, as simulated.

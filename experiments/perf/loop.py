@@ -8,8 +8,9 @@ of the same steps: stretches with and without a run differ by 10% on a shared
 machine, whatever they do. So what the exchange does to the caches of a step is
 left out. The process's CPU time tells the ratio where it has one core for all.
 
-What a step's exchange costs hardly depends on the model's size: 5 ms of the
-loop's time and 10 to 12 of CPU, a quarter of that for polling.
+What a step's exchange costs hardly depends on the model's size: 3 to 5 ms of
+the loop's time and 8 to 10 of CPU. Most of the loop's share is JAX's: to start
+and compute the encoder, and to go through a hundred arrays, with cold caches.
 """
 
 import os

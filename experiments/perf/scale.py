@@ -6,10 +6,9 @@ First the arrays of a round are timed on one core: checks, merge, outer step and
 its encoding, int4 both ways. Then the protocol is simulated with the planner's
 costs: steps of 1 s, P = H = 24, and shards of 64 cores. That these are 64 times
 as fast as one is assumed, and links are left out: `launch.plan` has them. A
-syncer keeps up with 0.9 rounds a step; tau is as long as a round needs. The
-two largest fragments are timed once, so new pages of memory may show. The fit
-for a parameter was 11.6 ns in another run; the planner's costs are near those
-of the shards that are timed side by side (13 to 15 ns for 16 answers in all).
+syncer keeps up with 0.9 rounds a step; tau is as long as a round needs. The fit
+is of 100 M parameters. The planner leaves room for cores that merge side by
+side: for 16 answers it takes 17 ns a parameter, one core 11, each of two 14.
 """
 
 import math
@@ -40,7 +39,7 @@ def round_s(mebi: int, learners: int) -> float | None:
   if mebi * learners > _ANSWERS_MEBI_MAX:
     return None
   arrays = Round(mebi, learners, "int4")
-  times = 5 if mebi <= 16 else 1
+  times = 7 if mebi <= 96 else 3  # the first ones still get new pages
   return median_s(arrays.check, times) + median_s(arrays.merge, times)
 
 
