@@ -48,9 +48,9 @@ class Interval(NamedTuple):
   n: int
 
   def __str__(self) -> str:
-    if self.n < 2:
-      return f"{self.mean:,.{2 if self.mean < 100 else 0}f}% (one seed)"
-    return f"{self.mean:.2f}% ({self.low:.2f} to {self.high:.2f})"
+    digits = 2 if self.mean < 100 else 0
+    mean, low, high = (f"{x:,.{digits}f}" for x in self[:3])
+    return f"{mean}% ({f'{low} to {high}' if self.n > 1 else 'one seed'})"
 
 
 def interval(values: Iterable[float]) -> Interval:
@@ -239,6 +239,31 @@ def plot(results: Results) -> str:
       f'<circle cx="{x(loss)}" cy="{y}" r="3.5" fill="#0072B2" opacity=".6"/>'
       for loss in values.values()
     ]
+  return _svg(marks, height)
+
+
+def timelines(results: Results) -> str:
+  """A picture of who steps when; empty if no run has kept that."""
+  runs = [run for run in results["runs"] if run.get("timeline")]
+  marks, y = [], 0
+  for run in runs:
+    name = html.escape(", ".join(run["labels"].values()))
+    marks.append(f'<text x="10" y="{y + 18}">{name}</text>')
+    y += 24
+    scale = 700 / max(steps[-1][1] for steps in run["timeline"])
+    for steps in run["timeline"]:
+      marks.append(f'<path d="M10 {y}h700v9H10" fill="#E69F00"/>')
+      boxes = "".join(
+        f"M{10 + scale * begin:.1f} {y}H{10 + scale * end:.1f}v9"
+        f"H{10 + scale * begin:.1f}z"
+        for begin, end in steps
+      )
+      marks.append(f'<path d="{boxes}" fill="#009E73" stroke="#fff"/>')
+      y += 11
+  return _svg(marks, y + 8) if runs else ""
+
+
+def _svg(marks: Iterable[str], height: int) -> str:
   return (
     f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 720 {height}" '
     'font-family="sans-serif" font-size="12" fill="#222">\n'
@@ -288,7 +313,9 @@ def cost(results: Results | None) -> str:
 
 
 def write(name: str, results: Results, folder: pathlib.Path) -> None:
-  """Writes a study's page and picture."""
+  """Writes a study's page and pictures."""
   (folder / f"{name}.md").write_text(page(name, results), "utf-8")
   if by_point(results, "loss"):
     (folder / f"{name}.svg").write_text(plot(results), "utf-8")
+  if picture := timelines(results):
+    (folder / f"{name}_timelines.svg").write_text(picture, "utf-8")

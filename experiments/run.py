@@ -16,6 +16,7 @@ import json
 import pathlib
 import shlex
 import sys
+import time
 from collections.abc import Iterator
 from concurrent.futures import BrokenExecutor
 from typing import Any
@@ -50,6 +51,8 @@ def overview() -> str:
       measured, state = pages.judge(results, claim)
       told = f"{claim.text}: {pages.bound(claim)}"
       lines.append(f"  {state:12}  {told}{measured and f' ({measured})'}")
+  lines.append(f"{pages.CANNOT}:")
+  lines += [f"  {what} [{item}]" for item, what in pages.UNTESTED.items()]
   return "\n".join(lines)
 
 
@@ -81,10 +84,13 @@ def run(name: str) -> None:
 def _time(of: study.Study, folder: pathlib.Path) -> Iterator[list[Kept]]:
   """All runs so far, after each. A seed is a repetition."""
   measure, runs = importlib.import_module(of.live).measure, []
+  begun_s = time.monotonic()
   for seed in range(SEEDS.value or of.seeds):
     for done in measure(folder.absolute() / "runs" / str(seed)):
       print(", ".join(done["labels"].values()), "is done", file=sys.stderr)
-      runs.append(done | {"seed": seed})
+      took_s, begun_s = time.monotonic() - begun_s, time.monotonic()
+      # Nothing else may use a core meanwhile.
+      runs.append(done | {"seed": seed, "cpu_s": round(took_s * cores(), 1)})
       yield runs
 
 
@@ -111,7 +117,10 @@ def _simulate(of: study.Study, folder: pathlib.Path) -> Iterator[list[Kept]]:
     distinct = {(run.told, run.seed): run for run in some}
     missing = [run for key, run in distinct.items() if key not in measured]
     for done in study.execute(folder, missing, JOBS.value or cores()):
-      measured[done["told"], done["seed"]] = done
+      key = done["told"], done["seed"]
+      if of.timeline_s and not done["seed"]:
+        done["timeline"] = study.timeline(folder, distinct[key], of.timeline_s)
+      measured[key] = done
       yield so_far()
 
   def losses() -> dict[str, float]:

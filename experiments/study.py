@@ -107,6 +107,7 @@ class Study(NamedTuple):
   seeds: int = 3
   tuned: str = ""  # an axis of ascending values: see `sweep` and `best`
   then: Mapping[str, Any] = {}
+  timeline_s: Sequence[float] = ()  # from when to when the page draws steps
   live: str = ""  # a module whose `measure(folder)` times real processes
   commit: str = ""  # where it can be run, if what it tries was deleted since
 
@@ -268,15 +269,20 @@ def execute(
   configs = [config_of(_command(folder, x, x.arguments)) for x in missing]
   largest = max(configs, key=lambda config: max(config.learners.devices))
   context, begun_s = multiprocessing.get_context("spawn"), time.monotonic()
-  with concurrent.futures.ProcessPoolExecutor(
+  pool = concurrent.futures.ProcessPoolExecutor(
     jobs, context, _prepare, (largest, folder, context.Value("i"), jobs)
-  ) as pool:
-    ends = pool.map(functools.partial(_measure, folder), missing)
-    for done, (run, kept) in enumerate(zip(missing, ends, strict=True), 1):
+  )
+  try:
+    ends = [pool.submit(_measure, folder, run) for run in missing]
+    for done, (run, end) in enumerate(zip(missing, ends, strict=True), 1):
+      kept = end.result()
       left_s = (time.monotonic() - begun_s) / done * (len(missing) - done)
       left = f"{done} of {len(missing)}: {run.name}, {left_s / 60:.0f} min left"
       print(left, file=sys.stderr, flush=True)
       yield kept
+  finally:
+    # Futures that `pool.map` cancels itself give a traceback after Ctrl-C.
+    pool.shutdown(cancel_futures=True)
 
 
 def _prepare(
@@ -386,3 +392,19 @@ def _finished(folder: pathlib.Path, run: Run) -> dict[str, Any] | None:
     "goodput": summary["goodput"],
     "cpu_s": facts["cpu_s"],
   }
+
+
+def timeline(
+  folder: pathlib.Path, run: Run, window_s: Sequence[float]
+) -> list[list[tuple[int, int]]]:
+  """Each learner's steps in a window of a finished run, as spans in ms."""
+  trace = json.loads((folder / "runs" / run.name / "trace.json").read_text())
+  first_ms, last_ms = (1e3 * at_s for at_s in window_s)
+  rows: dict[int, list[tuple[int, int]]] = {}
+  for step in (x for x in trace["traceEvents"] if x["name"] == "step"):
+    begin_ms = max(step["ts"] / 1e3, first_ms)
+    end_ms = min((step["ts"] + step["dur"]) / 1e3, last_ms)
+    if begin_ms < end_ms:
+      span = round(begin_ms - first_ms), round(end_ms - first_ms)
+      rows.setdefault(step["tid"], []).append(span)
+  return list(rows.values())

@@ -9,3 +9,8 @@ KINDS = {
   "data-parallel": {"variant": "data_parallel"},
   "decoupled": DECOUPLED,
 }
+
+
+def split(count: int) -> dict[str, object]:
+  """The keys of so many learners, who share one batch."""
+  return DECOUPLED | {"learners.count": count}

@@ -5,10 +5,10 @@ momentum then pushes eight times where one synchronous learner's would push
 once; delayed, it is refreshed with every eighth merge. Each has its best rate.
 
 Plain momentum diverges at the synchronous rate, and is best at one 70 times
-smaller. Unlike in that paper, delayed momentum of 0.9 is worse still. The rates
-are three to five times apart, so a best one may lie between them. In these 41
-intervals from scratch no momentum helps, not even the synchronous one; that
-paper starts from a trained model. Longer runs were not tried.
+smaller. Unlike in that paper, delayed momentum of 0.9 is worse still. In these
+41 intervals from scratch no momentum helps, not even the synchronous one;
+that paper starts from a trained model. Longer runs change little
+(async_longer).
 """
 
 from experiments.studies import TINY
@@ -29,7 +29,7 @@ STUDY = Study(
       "delayed momentum": _ASYNC | _NESTEROV | _DELAYED,
       "delayed, 0.3": _ASYNC | _DELAYED | {"outer.momentum": 0.3},
     },
-    "outer.learning_rate": (0.003, 0.01, 0.03, 0.15, 0.7, 1.5),
+    "outer.learning_rate": (0.003, 0.01, 0.03, 0.15, 0.3, 0.7, 1.5),
   },
   tuned="outer.learning_rate",
   keys=TINY | {"learners.count": 8, "sync.interval_steps": 12},

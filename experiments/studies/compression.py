@@ -33,7 +33,6 @@ _CODECS = {
   "int4 both ways": {"codec.up": "int4", "codec.down": "int4"},
 }
 
-
 STUDY = Study(
   paper="Table 10",
   grid={"codec": _CODECS},

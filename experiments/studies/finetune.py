@@ -6,7 +6,7 @@ held-out replies. What is behind after a million tokens (learners) stays behind;
 the paper's models begin level, and ours nearer with more (token_budget).
 """
 
-from experiments.studies import KINDS, TINY
+from experiments.studies import BEST_RATE, KINDS, TINY
 from experiments.studies.failures import failing
 from experiments.study import Study, loss_over
 
@@ -15,7 +15,7 @@ _KINDS = KINDS | {"eight, with failures": failing("decoupled", 1_200_000)}
 STUDY = Study(
   paper="Table 6",
   grid={"trained": _KINDS},
-  keys=TINY,
+  keys=TINY | BEST_RATE,
   then=TINY
   | {
     "variant": "data_parallel",

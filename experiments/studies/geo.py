@@ -7,9 +7,12 @@ gradients over the same links at every step. A copy of the parameters takes as
 many steps as one of 12 B does at 5 or 2 Gbit/s and 0.84 s a step.
 
 Learners' steps are slowed fourfold, so that two cores are enough for all; the
-program's are not. It needs Linux, root and iproute2, and 15 minutes of two
-cores. The paper calls this comparison contrived, and saw more than twentyfold.
-The published numbers had other work beside them, at the lowest priority.
+program's are not. It needs Linux, root and iproute2. The paper calls this
+comparison contrived, and saw more than twentyfold.
+
+The published numbers had other work beside them, at the lowest priority. The
+learners' speed varied between 12 and 18 sequences a second, whatever the link:
+its means are level, but a loss of a tenth would not show.
 """
 
 from experiments.flagship.geo import LINKS, WAYS
@@ -35,5 +38,4 @@ STUDY = Study(
       ("of one program", ours | {"way": "data-parallel"}, 1900),
     )
   ],
-  seeds=1,
 )

@@ -6,32 +6,27 @@ of the others; grace waits as long as nobody has to stand still for it.
 
 The paper's quality falls with K = 1 and no grace. Here rounds are due a step
 apart and learners answer as late as they can, so that nearly all answers are
-there when a round closes. Three seconds of the timelines in seed 1's reports:
+there when a round closes. Two seconds of steps (green) and waits (orange):
 
-![The faster learners are held with K = 8 alone](heterogeneity.png)
+![The faster learners wait with K = 8 alone](heterogeneity_timelines.svg)
 """
 
-from experiments.studies import DECOUPLED, TINY
+from experiments.studies import TINY, split
 from experiments.study import Claim, Study, loss_over
 
 _ALL, _ONE, _GRACE = "K = 8", "K = 1", "K = 1, grace"
+_QUORUMS = {
+  _ALL: {"sync.quorum_min": 0, "sync.grace": False, "sync.wait": "exact"},
+  _ONE: {"sync.quorum_min": 1, "sync.grace": False},
+  _GRACE: {"sync.quorum_min": 1, "sync.grace": True},
+}
+_UNLIKE = {"learners.slowdown": (1.0,) * 4 + (1.18,) * 4, "sim.jitter": 0.1}
 
 STUDY = Study(
   paper="Table 5, Figure 6",
-  grid={
-    "quorum": {
-      _ALL: {"sync.quorum_min": 0, "sync.grace": False, "sync.wait": "exact"},
-      _ONE: {"sync.quorum_min": 1, "sync.grace": False},
-      _GRACE: {"sync.quorum_min": 1, "sync.grace": True},
-    }
-  },
-  keys=TINY
-  | DECOUPLED
-  | {
-    "learners.count": 8,
-    "learners.slowdown": (1.0, 1.0, 1.0, 1.0, 1.18, 1.18, 1.18, 1.18),
-    "sim.jitter": 0.1,
-  },
+  grid={"quorum": _QUORUMS},
+  keys=TINY | split(8) | _UNLIKE,
+  timeline_s=(20, 22),
   baseline={"quorum": _ALL},
   claims=[
     Claim(f"{_ALL}: goodput", {"quorum": _ALL}, what="goodput", below=0.9),

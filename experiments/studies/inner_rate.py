@@ -23,6 +23,5 @@ STUDY = Study(
     for variant in ("data_parallel", "int4_up")
     for rate in ("2e-3", "8e-3")
   ],
-  tokens=(6_000_000,),
-  seeds=1,
+  tokens=(1_000_000,),
 )

@@ -5,9 +5,9 @@ what one failure takes away, what rises is traffic. With batches of their own,
 16 are 14 times as fast as one (see time), but make 127 steps instead of 1,954,
 which is far too few.
 
-Unlike in the paper, the loss rises with every doubling. That longer runs lessen
-this was shown for four alone (token_budget). The inner rate is the best for
-four, and within 0.2% of the best for data-parallel training (small_rate).
+Unlike in the paper, the loss rises with every doubling. Longer runs lessen
+this, with 4 as with 16 (token_budget). The inner rate is the best for 4 and 16,
+and within 0.2% of the best for data-parallel training (small_rate, muon).
 """
 
 from experiments.studies import BEST_RATE, DECOUPLED, TINY

@@ -1,7 +1,8 @@
 """Do experts suffer when each learner balances their load by itself?
 
 Eight experts of which each token takes two, and a shared one. The gap is that
-of the dense model (scale). Failures, those of 1.2 M chips, cost no quality.
+of the dense model at the same inner rate (small_rate). Failures, those of 1.2 M
+chips, cost no quality.
 """
 
 from experiments.studies import KINDS

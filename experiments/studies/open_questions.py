@@ -1,43 +1,39 @@
-"""Does what the paper leaves open help eight learners?
+"""Does what the paper leaves open help 8 or 16 learners?
 
-Each is one key away from the run as it is. Muon is compared with data-parallel
-training that has it, too; its rate is AdamW's, and was not tuned.
+Each is one key away from the run as it is. A batch M times smaller is M times
+as noisy: Adam's mean squares reach as many tokens back with b2 = 0.95^(1/M).
 
-Longer mean squares (`inner.b2`) and RDA by row help, and are options. But b2
-helps data-parallel training nearly as much (1.0%, and eight learners 1.4%): so
-no rule makes it follow the number of learners.
+That b2 gains 0.7 and 0.8%, and one learner alone nothing that shows: with many
+learners, set `inner.b2` so. RDA by row gains 0.9% with 16 (`merge.rda_scope`).
+Neither closes a tenth of the gap, so the defaults stay the paper's. Muon is in
+muon; further ideas are in trials and heloco.
 """
 
-from experiments.studies import DECOUPLED, TINY
+from experiments.studies import BEST_RATE, KINDS, TINY, split
 from experiments.study import Study, loss_over
 
-_AS_IT_IS, _MUON = "as it is", {"inner.name": "muon"}
-_LONGER, _ALONE = {"inner.b2": 0.994}, {"variant": "data_parallel"}
-_EIGHT = DECOUPLED | {"learners.count": 8}
+_IDEAS = "quorum of all who live", "RDA by row", "b2 by M"
+_RUNS = {
+  f"{count}, {name}": split(count) | keys
+  for count in (8, 16)
+  for name, keys in {
+    "as it is": {},
+    _IDEAS[0]: {"sync.quorum_min": -1},
+    _IDEAS[1]: {"merge.rda_scope": "row"},
+    _IDEAS[2]: {"inner.b2": round(0.95 ** (1 / count), 3)},
+  }.items()
+}
+_ALONE = KINDS["data-parallel"]
+_RUNS |= {"alone": _ALONE, "alone, b2 of 8": _ALONE | {"inner.b2": 0.994}}
 
 STUDY = Study(
   paper="Left open",
-  grid={
-    "what": {
-      _AS_IT_IS: _EIGHT,
-      "quorum of all who live": _EIGHT | {"sync.quorum_min": -1},
-      "RDA by row": _EIGHT | {"merge.rda_scope": "row"},
-      # An eighth of the batch is eight times as noisy.
-      "longer mean squares": _EIGHT | _LONGER,
-      "Muon": _EIGHT | _MUON,
-      "Muon, data-parallel": _MUON | _ALONE,
-      "data-parallel": _ALONE,
-      "longer mean squares, data-parallel": _ALONE | _LONGER,
-    },
-  },
-  keys=TINY,
-  baseline={"what": _AS_IT_IS},
+  grid={"M": _RUNS},
+  keys=TINY | BEST_RATE,
+  baseline={"M": "alone"},
   claims=[
-    loss_over("what", what, _AS_IT_IS, below=0)
-    for what in ("quorum of all who live", "RDA by row", "longer mean squares")
-  ]
-  + [
-    loss_over("what", what, f"{what}, data-parallel", below=5)
-    for what in ("Muon", "longer mean squares")
+    loss_over("M", f"{count}, {idea}", f"{count}, as it is", below=0)
+    for idea in _IDEAS
+    for count in (8, 16)
   ],
 )

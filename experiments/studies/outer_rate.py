@@ -1,6 +1,7 @@
 """Does parity have the best outer rate?
 
-Its model and its budgets, with the momentum of 0.5 that it has.
+Its model and its budgets, with the momentum of 0.5 that it has. Of several
+budgets, the claims are those of the largest.
 """
 
 from experiments.study import Study, loss_over
@@ -17,12 +18,8 @@ STUDY = Study(
   config="experiments/parity/config.py:int4_up",
   baseline={"outer.learning_rate": "0.4"},
   claims=[
-    loss_over(
-      "outer.learning_rate", rate, "0.4", {"tokens": str(budget)}, above=0
-    )
-    for budget in (1_500_000, 6_000_000)
+    loss_over("outer.learning_rate", rate, "0.4", above=0)
     for rate in ("0.7", "1.0")
   ],
-  tokens=(1_500_000, 6_000_000),
-  seeds=1,
+  tokens=(1_500_000,),
 )

@@ -7,6 +7,8 @@ of its own. The inner rate is 4e-3, the best of three for decoupled runs; with
 rate of 0.4 is the best of three, too (outer_rate). All of the text is
 somebody's, one shard for each learner: sixteen shards would give the lone
 learner a sixteenth of it ten times over, which it would learn by heart.
+
+Of several budgets, the claim about the loss is that of the largest.
 """
 
 from experiments.study import Claim, Study, loss_over
@@ -24,5 +26,5 @@ STUDY = Study(
       above=0.9,
     ),
   ],
-  tokens=(1_500_000, 6_000_000),
+  tokens=(1_500_000,),
 )

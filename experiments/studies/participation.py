@@ -13,14 +13,13 @@ every 24.
 from experiments.study import Claim, Study
 
 _FAR = {"sim.delay_s": 0.01}
+_SELDOM = {"sync.interval_steps": 50, "sync.num_fragments": 8}
 
 
-def _link(distance=0.0, uplink=0.0):
-  """The last of four learners lies so far away; in seconds."""
-  return {
-    "sim.distance_s": (0.0, 0.0, 0.0, distance),
-    "sim.uplink_s": (0.0, 0.0, 0.0, uplink),
-  }
+def _link(distance_s=0.0, uplink_s=0.0):
+  """The last of four learners lies so far away."""
+  last = {"sim.distance_s": distance_s, "sim.uplink_s": uplink_s}
+  return {key: (0.0, 0.0, 0.0, seconds) for key, seconds in last.items()}
 
 
 ROWS = {
@@ -29,12 +28,9 @@ ROWS = {
   "4, tau = 4": ({"sync.overlap_steps": 4}, 0.88),
   "4, tau = 8": ({"sync.overlap_steps": 8}, 0.85),
   "4, unlike speeds": ({"learners.slowdown": (1.0, 1.3, 1.7, 2.5)}, 0.85),
-  "8, H = 50, P = 8": (
-    {"learners.count": 8, "sync.interval_steps": 50, "sync.num_fragments": 8},
-    0.92,
-  ),
-  "4, one at half a step": (_link(distance=0.05), 0.85),
-  "4, one with a slow uplink": (_link(uplink=0.15), 0.75),
+  "8, H = 50, P = 8": ({"learners.count": 8} | _SELDOM, 0.92),
+  "4, one at half a step": (_link(distance_s=0.05), 0.85),
+  "4, one with a slow uplink": (_link(uplink_s=0.15), 0.75),
   "4, far": (_FAR, 0.85),
   "4, far, tau = 8": (_FAR | {"sync.overlap_steps": 8}, 0.85),
 }
@@ -48,5 +44,4 @@ STUDY = Study(
     for name, (_, bound) in ROWS.items()
   ],
   tokens=(0,),
-  seeds=1,
 )

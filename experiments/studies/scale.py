@@ -1,34 +1,34 @@
 """Does the distance to data-parallel training shrink with larger models?
 
-A million tokens for each: far too few for the largest, as for all of its kind.
-All have an inner rate of 4e-3; at its best the smallest has 6.1% (small_rate).
-
-At equal tokens it does not: the larger a model, the earlier in its training it
-is stopped. With six times as many, the largest is at 1.8% (parity). The paper's
-own sizes, 2 to 9 B parameters, cannot be tested here.
+It does, where tokens grow with the parameters (7 to 10 for each): from 6.0 to
+4.2 and 1.8%. Size and length are not told apart by this: length alone shrinks
+it, too (token_budget). The inner rate falls with the size, and is the same for
+both kinds; the middle one lies between two that were swept (small_rate,
+inner_rate). The paper's own sizes, 2 to 9 B parameters, cannot be tested here.
 """
 
-from experiments.studies import KINDS
+from experiments.studies import BEST_RATE, DECOUPLED, KINDS, TINY
 from experiments.study import Study, loss_over
 
-_MODELS = {
-  "0.1 M": {"model.preset": "dense_tiny"},
-  "0.4 M": {
-    "model.preset": "dense_small",
-    "model.width": 80,
-    "model.layers": 3,
-  },
-  "0.8 M": {"model.preset": "dense_small"},
+_MIDDLE = {"model.width": 80, "model.layers": 3, "model.hidden": 240}
+_MIDDLE |= {"inner.learning_rate": 8e-3, "more_tokens": 1}
+_MODELS = {  # the keys of both kinds, and of the learners
+  "0.1 M": (TINY | BEST_RATE, DECOUPLED),
+  "0.3 M": (_MIDDLE, DECOUPLED),
+  "0.8 M": ({"more_tokens": 5}, {}),  # the runs of parity
+}
+_RUNS = {
+  f"{size}, {kind}": both | keys
+  for size, (both, four) in _MODELS.items()
+  for kind, keys in {"alone": KINDS["data-parallel"], "four": four}.items()
 }
 
 STUDY = Study(
   paper="Table 14, Figure 7a",
-  grid={"parameters": _MODELS, "kind": KINDS},
-  baseline={"kind": "data-parallel"},
+  grid={"parameters": _RUNS},
   claims=[
-    loss_over(
-      "kind", "decoupled", "data-parallel", {"parameters": size}, below=6
-    )
+    loss_over("parameters", f"{size}, four", f"{size}, alone", below=6)
     for size in _MODELS
   ],
+  tokens=(500_000,),
 )

@@ -20,15 +20,14 @@ def grown(count: int, equal: str, millions: int = 1) -> dict[str, object]:
   """The keys of a run of so many tokens, with `count` learners at most."""
   begin = millions * _ROUNDS // 4
   end = begin + millions * _ROUNDS * 2 // (count if equal == "tokens" else 4)
+  more = [f"learner {i}" for i in range(4, count)]
+  stays = [f"at round {begin} start {x}; at round {end} stop {x}" for x in more]
   return BEST_RATE | {
     "learners.count": count,
     "data.shards": max(count, 8),
     "sim.step_s": 1.0,  # as the paper's: to join takes seconds, so few steps
     "more_tokens": 0 if equal == "tokens" else (count - 4) / 8,
-    "faults": "; ".join(
-      f"at round {begin} start learner {i}; at round {end} stop learner {i}"
-      for i in range(4, count)
-    ),
+    "faults": "; ".join(stays),
   }
 
 
@@ -37,19 +36,17 @@ _RUNS = {
   for equal in ("tokens", "steps")
   for count in (5, 6, 8, 16)
 }
+_BOUNDS = -8, -13, -20, -30  # of time: 80% of the ideal gain at equal tokens
+_CLAIMS = [loss_over("learners", x, 4, below=int("tokens" in x)) for x in _RUNS]
+_CLAIMS += [
+  loss_over("learners", name, 4, below=bound).about("virtual_s", "time")
+  for name, bound in zip(_RUNS, _BOUNDS, strict=False)
+]
 
 STUDY = Study(
   paper="Tables 4 and 15",
   grid={"learners": {"4": grown(4, "tokens")} | _RUNS},
   keys=TINY | DECOUPLED | {"learners.batch_size": (8,)},
   baseline={"learners": "4"},
-  claims=[
-    loss_over("learners", name, 4, below=1 if "tokens" in name else 0)
-    for name in _RUNS
-  ]
-  + [
-    loss_over("learners", name, 4, below=bound).about("virtual_s", "time")
-    # 80% of the ideal gain, and of the runs with equal tokens alone
-    for name, bound in zip(_RUNS, (-8, -13, -20, -30), strict=False)
-  ],
+  claims=_CLAIMS,
 )

@@ -2,8 +2,8 @@
 
 Both kinds are best between 1.6e-2 and 3.2e-2, and 5 to 6% worse at parity's
 4e-3. That low rate flatters the learners: their gap is 4.7% there, and 6.1%
-with each kind at its best. The studies learners and scavenging have 1.6e-2; all
-others of this model have 4e-3 for all that they compare.
+with each kind at its best. Studies of this model that measure this gap have
+1.6e-2, but for gap and moe; most others have 4e-3 for all their runs.
 """
 
 from experiments.studies import KINDS, TINY

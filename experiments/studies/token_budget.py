@@ -1,28 +1,29 @@
 """Does the distance to data-parallel training shrink in longer runs?
 
-A model of 0.1 M parameters, for 2.5 to 40 tokens a parameter. The gap is 3.3,
-4.7 and 1.4%, the last within noise of 0. Longer runs were not tried. All
-have an inner rate of 4e-3: with the best ones 4.7% become 6.1% (small_rate).
+A model of 0.1 M parameters, for 2.5 to 40 tokens a parameter. All have the
+inner rate that is best for 10 (small_rate).
+
+It does: from 10 to 40 the gap falls from 6.0 to 3.0% with four learners, and
+from 14.6 to 8.7% with 16. It is not gone, as in the paper at 130 and 650; so
+long runs were not tried.
 """
 
-from experiments.studies import KINDS, TINY
+from experiments.studies import BEST_RATE, KINDS, TINY, split
 from experiments.study import Study, loss_over
 
 _BUDGETS = (250_000, 1_000_000, 4_000_000)
+_ALONE = "data-parallel"
 
 STUDY = Study(
   paper="Table 12",
-  grid={"kind": KINDS},
-  keys=TINY,
-  baseline={"kind": "data-parallel"},
+  grid={
+    "kind": {_ALONE: KINDS[_ALONE], "four": split(4), "sixteen": split(16)}
+  },
+  keys=TINY | BEST_RATE,
+  baseline={"kind": _ALONE},
   claims=[
-    loss_over(
-      "kind",
-      "decoupled",
-      "data-parallel",
-      {"tokens": str(budget)},
-      below=bound,
-    )
+    loss_over("kind", kind, _ALONE, {"tokens": str(budget)}, below=bound)
+    for kind in ("four", "sixteen")
     for budget, bound in zip(_BUDGETS, (8, 4, 2), strict=True)
   ],
   tokens=_BUDGETS,

@@ -7,17 +7,15 @@ an outer rate of 0.6 with momentum 0.75. Data-parallel training gains 0.03% by a
 rate of 3e-3 (one seed).
 """
 
-from experiments.studies import tuning
+from experiments.studies.tuning import RUNS
 from experiments.study import Study, loss_over
-
-_RUNS = tuning.STUDY.grid["what"]
 
 STUDY = Study(
   paper="Table 14",
   grid={
     "kind": {
-      "data-parallel": _RUNS["data-parallel, other means"],
-      "decoupled": _RUNS["long warm-up"],
+      "data-parallel": RUNS["data-parallel, other means"],
+      "decoupled": RUNS["long warm-up"],
     }
   },
   baseline={"kind": "data-parallel"},

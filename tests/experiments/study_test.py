@@ -103,7 +103,9 @@ def test_variants_of_parity_are_legal_and_train_on_the_same_batch(variant):
 
 @pytest.mark.parametrize("name", STUDIES)
 def test_runs_of_a_study_are_legal_and_its_claims_are_about_them(name):
-  of, _ = pages.load(name)
+  of, text = pages.load(name)
+  source = (pages.RESULTS / f"../studies/{name}.py").read_text("utf-8")
+  assert len(source.partition(text)[2].splitlines()[2:]) <= 40  # below its text
   runs = study.runs(of, of.tokens, of.seeds)
   assert len({run.name for run in runs}) == len(runs)
   for run in () if of.commit or of.live else runs[: len(runs) // of.seeds]:
@@ -150,6 +152,7 @@ def test_the_command_says_what_studies_there_are():
   for words in ("name one study", "no study 'parrity'; there are async_"):
     assert words in told
   assert all(f"\n{name}: " in told for name in STUDIES)
+  assert all(claim in told for claim in pages.UNTESTED.values())
   refused = python("-m", "experiments.run", "parity")
   assert refused.returncode == 1
   assert "--output=runs/parity" in refused.stdout + refused.stderr
@@ -171,6 +174,9 @@ def test_a_study_is_taken_up_where_it_was_and_says_what_failed(tmp_path):
   assert first["rounds"] == 3
   assert first["cpu_s"] > 0
   assert first["up_bytes"] / 5 < first["peak_bytes"] < first["up_bytes"]
+  steps = study.timeline(tmp_path, one, (0, 100))
+  late = study.timeline(tmp_path, one, ((steps[0][0][1] - 5) / 1e3, 100))
+  assert len(steps) > 1 and late[0][0] == (0, 5)
   kept = tmp_path / "runs" / "one.1" / "summary.json"
   begun = tmp_path / "runs" / "two.1"
   begun.mkdir()

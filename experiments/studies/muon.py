@@ -1,0 +1,27 @@
+"""Is Muon a better inner optimizer for many learners than AdamW?
+
+Each has its own best rate, alone and with 16 learners. Muon is 2% better for
+both, so that it leaves the gap between them as it is: 14%. It is an option
+(`inner.name`); the default stays the paper's AdamW.
+"""
+
+from experiments.studies import KINDS, TINY, split
+from experiments.study import Study, loss_over
+
+_KINDS = {"data-parallel": KINDS["data-parallel"], "sixteen": split(16)}
+
+STUDY = Study(
+  paper="Left open",
+  grid={
+    "inner.name": ("adamw", "muon"),
+    "kind": _KINDS,
+    "inner.learning_rate": (4e-3, 8e-3, 1.6e-2, 3.2e-2, 6.4e-2, 0.128),
+  },
+  tuned="inner.learning_rate",
+  keys=TINY,
+  baseline={"kind": "data-parallel"},
+  claims=[
+    loss_over("inner.name", "muon", "adamw", {"kind": kind}, below=0)
+    for kind in _KINDS
+  ],
+)
