@@ -1,10 +1,12 @@
 """Does the distance to data-parallel training shrink with larger models?
 
-It does, where tokens grow with the parameters (7 to 10 for each): from 6.0 to
-4.2 and 1.8%. Size and length are not told apart by this: length alone shrinks
-it, too (token_budget). The inner rate falls with the size, and is the same for
-both kinds; the middle one lies between two that were swept (small_rate,
-inner_rate). The paper's own sizes, 2 to 9 B parameters, cannot be tested here.
+It does, where tokens grow with the parameters (7 to 10 for each; the models get
+1, 2 and 6 times `--tokens`): from 6.0 to 4.2 and 1.8%. Size and length are not
+told apart by this: length alone shrinks it, too (token_budget). The paper's own
+sizes, 2 to 9 B parameters, cannot be tested here.
+
+The inner rate falls with the size, and is the same for both kinds. The middle
+one was not swept; the last is 0.4% short of data-parallel's best (inner_rate).
 """
 
 from experiments.studies import BEST_RATE, DECOUPLED, KINDS, TINY

@@ -4,8 +4,8 @@ A model of 0.1 M parameters, for 2.5 to 40 tokens a parameter. All have the
 inner rate that is best for 10 (small_rate).
 
 It does: from 10 to 40 the gap falls from 6.0 to 3.0% with four learners, and
-from 14.6 to 8.7% with 16. It is not gone, as in the paper at 130 and 650; so
-long runs were not tried.
+from 14.6 to 8.7% with 16. In the paper it is gone at 130 and 650; runs of that
+length were not tried.
 """
 
 from experiments.studies import BEST_RATE, KINDS, TINY, split
