@@ -50,7 +50,8 @@ class Interval(NamedTuple):
   def __str__(self) -> str:
     digits = 2 if self.mean < 100 else 0
     mean, low, high = (f"{x:,.{digits}f}" for x in self[:3])
-    return f"{mean}% ({f'{low} to {high}' if self.n > 1 else 'one seed'})"
+    span = f"{low} to {high}" if self.n > 1 else "one seed"
+    return f"{mean}% ({span})"
 
 
 def interval(values: Iterable[float]) -> Interval:

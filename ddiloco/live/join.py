@@ -203,11 +203,11 @@ class Island:
         self._learner,
       )
       return self.params
-    turn = self._setup.compute.turn
-    turn.tensors, turn.tokens = tensors, int(tokens)
     # The old ones are freed before any thread is woken: each array that goes
     # lets other threads run first.
     self._tensors = tensors
+    turn = self._setup.compute.turn
+    turn.tensors, turn.tokens = tensors, int(tokens)
     turn.metrics = {} if loss is None else {"loss": loss}
     self._driver.run_here(self._step)
     self._await_turn()

@@ -239,11 +239,11 @@ def _checked(
 
 def _reach_quorum(state: SyncerState, t: int, turn: Turn) -> SyncerState:
   view, now_ns, rules = state.round_view(t), turn.now_ns, turn.rules
-  if view.first_ns and view.quorum_ns:
+  if view.quorum_ns:
     return state  # reached before
   valid = [answer for answer in view.answers if answer.checked_ns]
   first_ns = view.first_ns or min(answer.arrived_ns for answer in valid)
-  if len(valid) < rules.quorum_min or view.quorum_ns:
+  if len(valid) < rules.quorum_min:
     return state.change_round(t, first_ns=first_ns)
   xi_quorum_ns = average(state.xi_quorum_ns, now_ns - first_ns)
   state = replace(state, xi_quorum_ns=xi_quorum_ns)

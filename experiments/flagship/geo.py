@@ -202,6 +202,7 @@ def measure(folder: pathlib.Path) -> Iterator[dict[str, Any]]:
     raise RuntimeError("network hosts take root, and ip and tc of iproute2")
   signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # leaves no host
   shutil.rmtree(folder, ignore_errors=True)  # checkpoints of another run
+  slow: list[float] = []
   with sites(), contextlib.closing(s3.Server(_HERE)) as server:
     for way in WAYS:
       url, together = server.url(server.new_bucket()), way == "data-parallel"
@@ -210,7 +211,7 @@ def measure(folder: pathlib.Path) -> Iterator[dict[str, Any]]:
         onlooker = Onlooker(url, 1 if together else SITES)
         free = _measured(onlooker, way, LINKS[0], _FREE_MBPS)
         yield free
-        if not together:  # the learners' steps set the links of both ways
+        if not slow:  # the first way's steps set the links of both
           step_s = SITES / free["sequences_per_s"]
           slow = slow_mbps(model_of(onlooker.config).parameters, step_s)
         for link, mbps in zip(LINKS[1:], slow, strict=True):

@@ -11,12 +11,12 @@ Failures even lower the loss: at equal tokens, smaller batches mean more steps.
 
 from ddiloco.planning import goodput
 from ddiloco.protocol.faults import to_text
-from experiments.studies import DECOUPLED, TINY
+from experiments.studies import TINY, split
 from experiments.study import Study, loss_over
 
 _CHIPS = 0, 150_000, 1_200_000, 2_400_000
 _ELASTIC = {"variant": "data_parallel", "algorithm": "elastic_data_parallel"}
-_KINDS = {"decoupled": DECOUPLED | {"learners.count": 8}, "elastic": _ELASTIC}
+_KINDS = {"decoupled": split(8), "elastic": _ELASTIC}
 _HOURS = 0.13  # 468 steps of a second: the last ones see no new failure
 
 

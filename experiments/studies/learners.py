@@ -10,19 +10,19 @@ this, with 4 as with 16 (token_budget). The inner rate is the best for 4 and 16,
 and within 0.2% of the best for data-parallel training (small_rate, muon).
 """
 
-from experiments.studies import BEST_RATE, DECOUPLED, TINY
+from experiments.studies import BEST_RATE, TINY, split
 from experiments.study import Study, loss_over
 
 _COUNTS = (1, 2, 4, 8, 16)
-_OWN = DECOUPLED | {"learners.batch_size": (8,)}
+_OWN = {"learners.batch_size": (8,)}
 _ALONE = "data-parallel"
 
 STUDY = Study(
   paper="Table 11",
   grid={
     "learners": {_ALONE: {"variant": "data_parallel"}}
-    | {str(count): DECOUPLED | {"learners.count": count} for count in _COUNTS}
-    | {f"{n}, own batches": _OWN | {"learners.count": n} for n in _COUNTS}
+    | {str(count): split(count) for count in _COUNTS}
+    | {f"{n}, own batches": split(n) | _OWN for n in _COUNTS}
   },
   keys=TINY | BEST_RATE,
   baseline={"learners": _ALONE},
