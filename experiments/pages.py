@@ -201,6 +201,11 @@ def page(name: str, results: Results) -> str:
     "Loss: held-out nats per byte at the end.\n\n"
     f"![Losses of every run]({name}.svg)\n"
   )
+  if timelines(results):  # runs that end sooner have none
+    text += (
+      "\n\nSteps (green) and waits (orange) from {} to {} s, a row for each "
+      "learner:\n\n![Timelines]({}_timelines.svg)"
+    ).format(*study.timeline_s, name)
   return (
     f"# {title}\n\n*{study.paper}*\n{text}\n\n    {command}\n\n"
     f"{table(['claim', 'expected', 'measured', ''], rows)}\n"

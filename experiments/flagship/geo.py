@@ -4,7 +4,6 @@ The study `geo` measures them: `experiments/studies/geo.py`.
 """
 
 import contextlib
-import os
 import pathlib
 import shutil
 import signal
@@ -43,6 +42,14 @@ def ip(command: str, tool: str = "ip") -> None:
 def _site(i: int) -> str:
   """The name of a site's network host, and of its link."""
   return f"ddiloco-site{i}"
+
+
+def can_make_hosts() -> bool:
+  """Whether this process may make network hosts; root of a container cannot."""
+  if not all(map(shutil.which, ("ip", "tc", "unshare"))):
+    return False
+  probe = ["unshare", "--net", "ip", "link", "set", "lo", "up"]
+  return not subprocess.call(probe, stderr=subprocess.DEVNULL)
 
 
 @contextlib.contextmanager
@@ -198,8 +205,10 @@ def slow_mbps(parameters: int, step_s: float) -> list[float]:
 
 def measure(folder: pathlib.Path) -> Iterator[dict[str, Any]]:
   """What is kept of both ways on each link; `RuntimeError` without root."""
-  if os.geteuid() or not shutil.which("tc"):
-    raise RuntimeError("network hosts take root, and ip and tc of iproute2")
+  if not can_make_hosts():
+    raise RuntimeError(
+      "network hosts take iproute2 and root; in a container, --privileged too"
+    )
   signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # leaves no host
   shutil.rmtree(folder, ignore_errors=True)  # checkpoints of another run
   slow: list[float] = []

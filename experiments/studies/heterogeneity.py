@@ -6,9 +6,7 @@ of the others; grace waits as long as nobody has to stand still for it.
 
 The paper's quality falls with K = 1 and no grace. Here rounds are due a step
 apart and learners answer as late as they can, so that nearly all answers are
-there when a round closes. Two seconds of steps (green) and waits (orange):
-
-![The faster learners wait with K = 8 alone](heterogeneity_timelines.svg)
+there when a round closes.
 """
 
 from experiments.studies import TINY, split

@@ -1,7 +1,5 @@
 """The network hosts of the study geo, and their links."""
 
-import os
-import shutil
 import socket
 import subprocess
 import sys
@@ -18,9 +16,8 @@ def test_a_copy_of_the_model_takes_as_many_steps_as_the_real_one():
   assert 3e6 / (mbps * 1e6) / 0.2 == pytest.approx(12e9 / 2e9 / 0.84)
 
 
-@pytest.mark.skipif(
-  os.geteuid() or not shutil.which("tc"), reason="needs root and iproute2"
-)
+@pytest.mark.soak  # it changes this machine's network for a moment
+@pytest.mark.skipif(not geo.can_make_hosts(), reason="needs root and iproute2")
 def test_a_sites_bytes_pass_its_limited_link_and_no_host_is_left():
   def output(*command):
     return subprocess.check_output(command, text=True)
