@@ -201,6 +201,8 @@ def page(name: str, results: Results) -> str:
     "Loss: held-out nats per byte at the end.\n\n"
     f"![Losses of every run]({name}.svg)\n"
   )
+  if results != published(name):
+    text += "\n\n**That text tells of the published runs; below are yours.**"
   if timelines(results):  # runs that end sooner have none
     text += (
       "\n\nSteps (green) and waits (orange) from {} to {} s, a row for each "

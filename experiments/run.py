@@ -75,7 +75,7 @@ def run(name: str) -> None:
   for runs in (_time if of.live else _simulate)(of, folder):
     lines = ",\n".join(map(json.dumps, runs))
     text = f'{head}, "runs": [\n{lines}\n]}}\n'
-    for place in (folder, *([pages.RESULTS] if PUBLISH.value else [])):
+    for place in (pages.RESULTS, folder) if PUBLISH.value else (folder,):
       (place / f"{name}.json").write_text(text, "utf-8")
       pages.write(name, json.loads(text), place)
   print((folder / f"{name}.md").read_text("utf-8"))
