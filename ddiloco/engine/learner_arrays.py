@@ -76,7 +76,7 @@ class LearnerArrays:
   def warm_up(self, first_sample: int) -> None:
     """Opens the data and compiles the encoders before the first step."""
     self.prefetch(first_sample)
-    leaves = jax.tree.leaves(self._program.params(self._state))
+    leaves = self._leaves()
     for p in range(self._layout.num_fragments):
       jax.block_until_ready(self._encode_fragment(p, leaves, 0, 0))
       self._pieces.put(p, leaves, self._pieces.take(p, leaves))
@@ -226,7 +226,7 @@ class LearnerArrays:
 
   def apply(self, command: ApplyFragments) -> None:
     """Sets anchors to the fetched version, and parameters to it or a blend."""
-    leaves = jax.tree.leaves(self._program.params(self._state))
+    leaves = self._leaves()
     for p in command.fragments:
       params, self._anchors[p] = self._fetched.pop((command.round, p))
       if alpha := self._config.sync.blend:
@@ -249,6 +249,9 @@ class LearnerArrays:
       pieces = [q for p in fragments for q in self._layout.pieces(p)]
       self._state = self._program.overwritten(self._state, pieces)
 
+  def _leaves(self) -> list[jax.Array]:
+    return jax.tree.leaves(self._program.params(self._state))
+
   def _take(self, leaves: Sequence[jax.Array]) -> None:
     params = self._treedef.unflatten(leaves)
     self._state = self._program.with_params(self._state, params)
@@ -266,7 +269,7 @@ class LearnerArrays:
     if held is not None and held.contributions == command.contributions:
       self._encoded[t, attempt] = held
       return held
-    leaves = jax.tree.leaves(self._program.params(self._state))
+    leaves = self._leaves()
     payloads, norms, residuals = {}, [], {}
     for item in command.contributions:
       p = item.fragment

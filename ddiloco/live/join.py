@@ -215,11 +215,13 @@ class Island:
 
   def _checked(self, params: Any) -> Tensors:
     """The parameters by their paths; `ValueError` if they are not the run's."""
-    leaves, structure = jax.tree.flatten(params)
-    types = [getattr(leaf, "aval", None) for leaf in leaves]
-    if (structure, types) == (self._structure, self._types):  # in every step
-      self._types = types  # the next step's are the very same objects
-      return dict(zip(self._names, leaves, strict=True))
+    try:  # in every step, so the quick way first
+      leaves = self._structure.flatten_up_to(params)
+      if (types := [leaf.aval for leaf in leaves]) == self._types:
+        self._types = types  # the next step's are the very same objects
+        return dict(zip(self._names, leaves, strict=True))
+    except (ValueError, AttributeError):
+      pass
     tensors = _tensors(params)
     for name in sorted(tensors.keys() | self._shapes.keys()):
       leaf, expected = tensors.get(name), self._shapes.get(name)

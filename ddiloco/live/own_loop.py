@@ -113,11 +113,16 @@ class _Arrays(LearnerArrays):
 
   def finish(self, result: Turn) -> float:
     """Takes the step that the loop has made, once it is computed."""
-    self._state = result.tensors
-    for tensor in self._state.values():
-      if not tensor.is_ready():  # to wait would let other threads go first
-        tensor.block_until_ready()
+    tensors = result.tensors
+    # A step's results come together: the last new one stands for them all.
+    new = (x for n, x in reversed(tensors.items()) if x is not self._state[n])
+    last, self._state = next(new, None), tensors
+    if not (last is None or last.is_ready()):  # a wait lets other threads in
+      last.block_until_ready()
     return super().finish(result)
+
+  def _leaves(self) -> list[jax.Array]:
+    return [self._state[spec.path] for spec in self._layout.tensors]
 
 
 class OwnCompute(JaxCompute):

@@ -102,6 +102,23 @@ def test_a_late_one_begins_with_what_the_run_has(trained, caplog):
   assert processes.processes_of(workdir) == {}
 
 
+def test_a_step_is_waited_for_also_where_it_leaves_tensors_alone(trained):
+  workdir, _ = trained
+
+  @jax.jit
+  def slow(x):
+    # On a CPU, XLA computes at once what seems cheap, as any loop does.
+    wide = jnp.tile(x, (750, 375))
+    return (wide @ wide @ wide)[:4, :8] / 3000**2
+
+  with ddiloco.join(workdir, params(1.0), **SETTINGS) as island:
+    first, *others = island.params["layer"]
+    first = slow(first)
+    assert not first.is_ready()
+    island.step({"layer": [first, *others]}, tokens=3)
+    assert first.is_ready()
+
+
 @pytest.mark.parametrize("work", ["encode", "finish"])
 def test_a_device_without_memory_is_told(trained, monkeypatch, work):
   workdir, _ = trained
