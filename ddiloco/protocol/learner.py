@@ -36,6 +36,8 @@ from ddiloco.protocol.rules import (
   StopRequested,
   Turn,
   average,
+  average_wait,
+  without_outage,
 )
 from ddiloco.protocol.shares import samples
 from ddiloco.types import SECOND_NS, Apply, Refusal, Wait
@@ -491,11 +493,13 @@ def _trip_ns(state: LearnerState, event: CommitSeen, turn: Turn) -> int:
   answer = state.answered(event.round)
   if answer and 0 < event.counted_attempt < answer.attempts:
     return state.trip_ns  # when it was sent is forgotten
-  if answer and event.counted_attempt:
-    sample_ns = turn.now_ns - answer.sent_ns - event.waited_ns
-    return max(average(state.trip_ns, sample_ns), 1)
-  if answer:  # late, so that it takes longer than this
-    return max(state.trip_ns, turn.now_ns - answer.sent_ns + state.step_ns)
+  if answer:
+    took_ns = turn.now_ns - answer.sent_ns - event.waited_ns
+    trips = state.trip_ns, took_ns, state.step_ns
+    if event.counted_attempt:
+      return max(average_wait(*trips), 1)
+    # It was late, so it takes longer than this.
+    return max(state.trip_ns, without_outage(*trips) + state.step_ns)
   if not state.writing and state.can_answer(event.round, turn.rules):
     # It was to be answered at the next boundary, or nothing seems to be in
     # time any more: so nothing would tell that it takes less.

@@ -105,6 +105,22 @@ def average(average_ns: int, sample_ns: int) -> int:
   return (9 * average_ns + sample_ns) // 10 if average_ns else sample_ns
 
 
+def without_outage(usual_ns: int, wait_ns: int, step_ns: int) -> int:
+  """A wait for the store, cut to twice the usual one and a step, if known."""
+  if not (usual_ns and step_ns):
+    return wait_ns
+  return min(wait_ns, 2 * (usual_ns + step_ns))
+
+
+def average_wait(usual_ns: int, wait_ns: int, step_ns: int) -> int:
+  """The `average` of waits for the store; an outage does not set it for long.
+
+  The first wait may have been one, so a much shorter one pulls it down at once.
+  """
+  wait_ns = without_outage(usual_ns, wait_ns, step_ns)
+  return min(average(usual_ns, wait_ns), 2 * wait_ns + step_ns)
+
+
 def make_rules(
   config: Config, *, run_id: str, layout: str, answer_bytes: tuple[int, ...]
 ) -> Rules:

@@ -28,6 +28,7 @@ from ddiloco.protocol.rules import (
   Tick,
   Turn,
   average,
+  average_wait,
 )
 from ddiloco.protocol.syncer_types import (
   Answer,
@@ -332,15 +333,16 @@ def _committed(state: SyncerState, event: Committed, turn: Turn) -> SyncerState:
     return replace(state, stopping=OVERTAKEN)
   turn.out.append(sweep(event.round, turn.rules.schedule))
   # Another shard's delay is none of this one's.
-  begun_ns = max(view.closed_ns, state.followed_ns)
+  begun_ns, now_ns = max(view.closed_ns, state.followed_ns), turn.now_ns
+  step_ns = state.step_ns(now_ns, turn.rules)
   state = replace(
     state,
     committed=event.round,
     previous=event.digest,
     fragments=_fragments(state, view, turn.rules),
     rounds=state.rounds[1:],
-    xi_sync_ns=average(state.xi_sync_ns, turn.now_ns - begun_ns),
-    commit_ns=average(state.commit_ns, turn.now_ns - view.writing_ns),
+    xi_sync_ns=average_wait(state.xi_sync_ns, now_ns - begun_ns, step_ns),
+    commit_ns=average_wait(state.commit_ns, now_ns - view.writing_ns, step_ns),
   )
   return _go_on(state, turn)
 

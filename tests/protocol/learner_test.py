@@ -213,6 +213,20 @@ def test_a_counted_answer_tells_how_late_it_could_have_left():
   assert learner.state.trip_ns == (9 * 1 + 50) // 10
 
 
+@pytest.mark.parametrize(
+  "trip, took, then",
+  [(1, 2, 1.1), (1, 100, 1.3), (20, 1, 3)],  # usual, an outage, after one
+)
+def test_an_outage_is_not_taken_for_the_trip(trip, took, then):
+  learner = paced(step=1, trip=0.2)
+  assert learner.step(0).answers == [(25, 1)]
+  step_ns, trip_ns = STEP_NS, trip * STEP_NS
+  learner.state = replace(learner.state, step_ns=step_ns, trip_ns=trip_ns)
+  learner.now_ns += took * STEP_NS
+  learner.sees(25, attempt=1)
+  assert learner.state.trip_ns == round(then * STEP_NS)
+
+
 def test_no_answer_runs_ahead_of_a_commit_that_fails_to_come():
   learner = near(make_rules(24, 24, 2))
   answers = [t for _ in range(30) for t, n in learner.step().answers if n == 1]

@@ -145,9 +145,11 @@ def test_rounds_are_no_closer_than_commits_can_be_written():
   syncer.wait(10 * STEP_NS)
   syncer.committed(1)
   syncer.answers(2)
-  syncer.finish(2)  # at once: 10 steps and none are 9 on average
+  syncer.merged(2)
+  syncer.wait(5 * STEP_NS)
+  syncer.committed(2)  # 10 steps and 5 are 9.5 on average, of which 5 are over
   assert syncer.answers(3).merges == []
-  assert syncer.wake_in_ns() == 9 * STEP_NS
+  assert syncer.wake_in_ns() == 9 * STEP_NS // 2
 
 
 @pytest.mark.parametrize(
