@@ -14,6 +14,7 @@ from ddiloco.engine.ports import (
   Job,
   Ready,
   Together,
+  side_by_side,
 )
 from ddiloco.protocol import keys, messages, retention, wire
 from ddiloco.protocol.keys import AnswerId
@@ -78,15 +79,18 @@ class SyncerPlane:
 
   def load(self, commit: Commit, digest: str) -> Job:
     """Goes on from a commit: parameters and outer states."""
-    for p in self._owned:
-      ref = commit.fragments[p]
-      try:
-        stored = yield from records.read_fragment(p, ref, self.arrays.downlink)
+    jobs = [
+      records.read_fragment(p, commit.fragments[p], self.arrays.downlink)
+      for p in self._owned
+    ]
+    try:
+      fragments = yield from side_by_side(jobs)
+      for p, stored in zip(self._owned, fragments, strict=True):
         self.arrays.load(p, *stored)
-      except ValueError as error:
-        raise DamagedCommit(
-          commit.round, f"cannot go on from commit {commit.round}: {error}"
-        ) from error
+    except ValueError as error:
+      raise DamagedCommit(
+        commit.round, f"cannot go on from commit {commit.round}: {error}"
+      ) from error
     self.arrays.keep(self._owned)
     self._fragments = commit.fragments
     self._know(commit, digest)
