@@ -24,6 +24,7 @@ import os
 import pathlib
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -71,13 +72,16 @@ class Run(contextlib.ExitStack):
     server = self.enter_context(contextlib.closing(s3.Server()))
     meter = self.enter_context(proxy.proxy_of(server.port))
     meter.inject(self._count)
+    self._to_syncers = self.enter_context(proxy.proxy_of(server.port))
     bucket, host = server.new_bucket(), "http://127.0.0.1"
+    endpoint = f"{host}:{self._to_syncers.port}"
     self._start_learners(f"{host}:{meter.port}", bucket, self._folder)
     if self._system == "gradientmail":
-      self.syncer = self._loop(loops.SYNCER, f"{host}:{server.port}", bucket)
+      self.syncer = self._loop(loops.SYNCER, endpoint, bucket)
       return
     self._await((self._folder / "0/cache/initial.npz").exists)
-    where = f"--workdir={self._folder}/0", f"--exchange={server.url(bucket)}"
+    url = server.url(bucket, port=self._to_syncers.port)
+    where = f"--workdir={self._folder}/0", f"--exchange={url}"
     self.syncer = self._python("syncer", "launch.syncer", *where)
     self._await(lambda: self.steps(0).size)
     self._python("standby", "launch.syncer", "--standby", *where)
@@ -124,6 +128,18 @@ class Run(contextlib.ExitStack):
     steps = np.array(rows, float).reshape(-1, 3)
     return steps[steps[:, 0] >= since_s].T
 
+  def await_renewal(self) -> None:
+    """Returns when the syncer has just renewed its lease."""
+    renewed = threading.Event()
+
+    def note(request: Any) -> None:
+      request.send(*request.forward())
+      renewed.set()
+
+    self._to_syncers.inject(note, "PUT .*/(lease|syncers)/", times=1)
+    if not renewed.wait(_START_S):
+      sys.exit(f"error: the syncer of {self._system} renews no lease")
+
   def stretch(self, victim: subprocess.Popen | None = None) -> np.ndarray:
     """Kills a process, if one is given; learner 0's steps from then on."""
     begun_s = time.monotonic()
@@ -163,6 +179,7 @@ def observe(run: Run) -> dict[str, Any]:
     column["a learner dies: steps that another loses"] = count - steps.shape[1]
     column["a learner dies: no commit for, s"] = _longest_gap_s(steps)
   if run.syncer:
+    run.await_renewal()
     steps = run.stretch(run.syncer)
     column["the syncer dies: no commit for, s"] = _longest_gap_s(steps)
   return column
