@@ -1,69 +1,207 @@
-"""Times a loop that has joined a run, over the time of its own train steps.
+"""Times a learner's step with the exchange on, over the same with it off.
 
   python -m experiments.perf.loop [--output=loop.json]
 
-The loop of `experiments/own_loop/flax_loop.py` answers in every step. Its steps
-have one core, the exchange's threads and the syncer the other. Both times are
-of the same steps: stretches with and without a run differ by 10% on a shared
-machine, whatever they do. So what the exchange does to the caches of a step is
-left out. The process's CPU time tells the ratio where it has one core for all.
+The model of `experiments/own_loop/flax_loop.py` is trained by a learner as it
+is launched, and by that loop, joined. Both answer and apply in every step.
+Steps have one core, the exchange's threads and the syncer the other.
 
-What a step's exchange costs hardly depends on the model's size: 3 to 5 ms of
-the loop's time and 8 to 10 of CPU. Most of the loop's share is JAX's: to start
-and compute the encoder, and to go through a hundred arrays, with cold caches.
+On a shared machine two stretches differ by 10%, whatever they do. So "off" is
+first the time of the very steps that are timed, and the process's CPU time
+tells the ratio where it has one core for all. That leaves out what slows a step
+from within, as a busy core beside it does. Stretches of a plain loop and of a
+run, in turn until the noise is small, have it all.
 """
 
+import contextlib
+import functools
 import os
 import pathlib
+import subprocess
+import sys
+import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import jax
 import numpy as np
 from absl import flags
 
 import ddiloco
+from ddiloco import config as config_lib
+from ddiloco.engine.learner_life import LearnerLife
+from ddiloco.engine.telemetry import LearnerTelemetry
 from ddiloco.live import memory
+from ddiloco.live.driver import Driver
+from ddiloco.live.setup import open_setup
+from ddiloco.live.workdir import read_config, settle_config
+from ddiloco.protocol import learner as machine
+from ddiloco.protocol.learner_types import StepDone
 from experiments.own_loop import flax_loop
 from experiments.perf.targets import Target, command
 
-_STEPS, _TOKENS = 96, flax_loop.BATCH * flax_loop.LENGTH
+_CORES = sorted(os.sched_getaffinity(0))
+_TOKENS = flax_loop.BATCH * flax_loop.LENGTH
+_WARM, _STEPS = 24, 144  # after the first commit: left out, and timed
+_TURNS, _STRETCH = 40, 24
+_next = jax.jit(lambda x: x + 1)
 
 
-def seconds(workdir: pathlib.Path, own: int, other: int) -> np.ndarray:
-  """The mean times of a train step, of a whole turn, and of a turn's CPU."""
-  os.sched_setaffinity(0, {own})  # threads stay where they were started
-  state, data = flax_loop.start()
-  # A device computes in order: this waits for encoders, and for new parameters.
-  last, turns = jax.jit(lambda x: x + 1), []
-  os.sched_setaffinity(0, {other})
-  with ddiloco.join(workdir, state.params, learner=0) as island:
-    os.sched_setaffinity(0, {own})
-    state = state.replace(params=island.params)
-    while len(turns) < _STEPS:
-      begun_s, cpu_s = time.perf_counter(), time.process_time()
-      state, loss = flax_loop.train_step(state, next(data))
-      loss.block_until_ready()
-      step_s = time.perf_counter() - begun_s
+@functools.cache
+def _start(width: int):
+  flags.FLAGS.width = width
+  return flax_loop.start()
+
+
+class Clock:
+  """Notes when steps begin and end, once the run is under way."""
+
+  def __init__(self, count: int):
+    self._count, self._begun, self._steps = count, [], []
+
+  def begin(self) -> None:
+    """Waits for encoders and new parameters: a device computes in order."""
+    _next(0).block_until_ready()
+    self._begun.append((time.monotonic(), time.process_time()))
+
+  def end(self, now_s: float, run_tokens: int) -> bool:
+    """Whether enough steps are timed."""
+    begun = self._begun.pop(0)  # the next step may have begun already
+    if run_tokens:
+      self._steps.append((*begun, now_s, run_tokens))
+    if len(self._steps) == _WARM // 2:  # threads began on their starter's core
+      for thread in threading.enumerate():
+        core = _CORES[thread is not threading.main_thread()]
+        os.sched_setaffinity(thread.native_id, {core})
+    return len(self._steps) > _WARM + self._count
+
+  def means(self) -> tuple[float, float, float, float]:
+    """A step's seconds: its own, till the next, of CPU; and its commits."""
+    begun_s, cpu_s, done_s, tokens = np.transpose(self._steps[_WARM:])
+    own_s = (done_s - begun_s)[:-1]
+    turns = own_s, np.diff(begun_s), np.diff(cpu_s), np.diff(tokens) > 0
+    return tuple(np.mean(turns, axis=1))
+
+
+class Program:
+  """The loop's training as a `ports.Program`."""
+
+  samples_per_step = flax_loop.BATCH
+  clock: Clock
+
+  def __init__(self, config, learner, *, cache_dir):
+    state, batches = _start(config.model.width)
+    self.init = lambda: state
+    self.params = lambda state: state.params
+    self.with_params = lambda state, params: state.replace(params=params)
+    self.batch = lambda first_sample, count: next(batches)
+    self.tokens = lambda batch: _TOKENS
+
+  def step(self, state, batch, clock):
+    """Dispatches a step."""
+    self.clock.begin()
+    state, loss = flax_loop.train_step(state, batch)
+    return state, {"loss": loss}
+
+
+def launched(workdir: pathlib.Path, clock: Clock) -> None:
+  """Lives a life as `launch.learner` does."""
+  config = read_config(workdir)
+  setup = open_setup(config, 0, workdir=workdir, interrupt=threading.Event())
+  setup.model.program.clock = clock
+  telemetry = LearnerTelemetry(config.live, workdir, "learner-0")
+
+  def observe(actor, event, busy_ns):
+    telemetry.observe(actor, event, busy_ns)
+    if isinstance(event, StepDone) and not actor.state.stopping:
+      if clock.end(actor.now_ns / 1e9, actor.state.run_tokens):
+        driver.request_stop("it is timed")
+
+  driver = Driver(setup.exchange, config.live, observe=observe)
+  with contextlib.closing(telemetry):
+    driver.run(LearnerLife(setup.place(machine), 0))
+
+
+def joined(workdir: pathlib.Path, clock: Clock) -> None:
+  """Runs the loop in the run."""
+  state, batches = _start(read_config(workdir).model.width)
+  with ddiloco.join(workdir, state.params, learner=0, syncer=False) as island:
+    _loop(state.replace(params=island.params), batches, clock, island)
+
+
+def plain(workdir: pathlib.Path, clock: Clock) -> None:
+  """Runs the loop by itself."""
+  _loop(*_start(read_config(workdir).model.width), clock)
+
+
+def _loop(state, batches, clock: Clock, island=None) -> None:
+  while True:
+    clock.begin()
+    # Old parameters are freed in a step's own time, with a run as without.
+    _kept = state.params
+    state, loss = flax_loop.train_step(state, next(batches))
+    loss.block_until_ready()
+    if clock.end(time.monotonic(), island.tokens if island else 1):
+      return
+    if island:
       state = state.replace(params=island.step(state.params, _TOKENS))
-      last(loss).block_until_ready()
-      turn_s = time.perf_counter() - begun_s
-      if island.tokens:  # the syncer has compiled all it needs
-        turns.append((step_s, turn_s, time.process_time() - cpu_s))
-  return np.mean(turns[_STEPS // 4 :], axis=0)
+
+
+def timed(train: Callable, workdir: pathlib.Path, count: int) -> list[float]:
+  """See `Clock.means`, of so many steps."""
+  os.sched_setaffinity(0, {_CORES[1]})
+  train(workdir, clock := Clock(count))
+  return clock.means()
+
+
+@contextlib.contextmanager
+def run(workdir: pathlib.Path, width: int) -> Iterator[None]:
+  """Keeps the syncer of a new run."""
+  values = {
+    "program": "experiments.perf.loop:Program",
+    "model": {"width": width},
+    "learners": {"count": 1},
+    "stop": {"rounds": 10**6},
+    "live": {"checkpoint_every_steps": 0},
+  }
+  workdir.mkdir()
+  settle_config(workdir, config_lib.from_dict(values), started=False)
+  os.sched_setaffinity(0, {_CORES[1]})
+  line = [sys.executable, "-m", "launch.syncer", f"--workdir={workdir}"]
+  with subprocess.Popen(line) as syncer, contextlib.ExitStack() as stack:
+    stack.callback(syncer.kill)
+    yield
 
 
 def measure(folder: pathlib.Path) -> Iterator[Target]:
-  """Both ratios, for two sizes of the model."""
+  """The ratios, for two sizes of the model."""
   memory.keep()  # else steps are slower, and ratios better
-  own, other, *_ = sorted(os.sched_getaffinity(0))
+  os.sched_setaffinity(0, {_CORES[0]})  # XLA's threads stay there
+  state, batches = _start(80)
+  jax.block_until_ready(flax_loop.train_step(state, next(batches)))
   for width, size, bound, before in (80, 0.5, 1.05, 1.24), (256, 5, 1.02, 1.13):
-    flags.FLAGS.width = width
-    step_s, turn_s, cpu_s = seconds(folder / str(width), own, other)
-    name = f"{size} M parameters, steps of {1e3 * step_s:.0f} ms"
-    yield Target(name, turn_s / step_s, at_most=bound)
-    name = "the same with one core for all"
-    yield Target(name, cpu_s / step_s, at_most=bound, before=before)
+    with run(workdir := folder / str(width), width):
+      for train, was in (launched, before), (joined, None):
+        step_s, turn_s, cpu_s, commits = timed(train, workdir, _STEPS)
+        name = f"{size} M parameters, {train.__name__}: steps of "
+        name += f"{1e3 * step_s:.0f} ms, {commits:.0%} with a commit"
+        yield Target(name, turn_s / step_s, at_most=bound, before=was)
+        yield Target("… with one core for all", cpu_s / step_s, at_most=bound)
+      if size < 1:  # the larger one would take an hour
+        yield from in_turn(workdir, bound)
+
+
+def in_turn(workdir: pathlib.Path, bound: float) -> Iterator[Target]:
+  """Whole stretches over the plain one between them, and standard errors."""
+  turns = [
+    [timed(train, workdir, _STRETCH)[1] for train in (launched, plain, joined)]
+    for _ in range(_TURNS)
+  ]
+  first_s, off_s, last_s = np.transpose(turns)
+  for name, ratios in ("launched", first_s / off_s), ("joined", last_s / off_s):
+    error = ratios.std() / _TURNS**0.5
+    name = f"in turn with a plain loop, {name} (± {error:.3f})"
+    yield Target(name, ratios.mean(), at_most=bound)
 
 
 if __name__ == "__main__":
