@@ -4,7 +4,8 @@
 
 The model of `experiments/own_loop/flax_loop.py` is trained by a learner as it
 is launched, and by that loop, joined. Both answer and apply in every step.
-Steps have one core, the exchange's threads and the syncer the other.
+Steps have one core, the exchange's threads and the syncer the other. A step
+without a commit is mostly followed by one with two.
 
 On a shared machine two stretches differ by 10%, whatever they do. So "off" is
 first the time of the very steps that are timed, and the process's CPU time

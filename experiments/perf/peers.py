@@ -6,15 +6,17 @@
 Three learners, 0.5 M parameters in 8 fragments, H = 24. Every step is stretched
 to 0.2 s, so that the speed of JAX and torch plays no part. Leases last 3 s, and
 whoever needs a store looks at moto's S3 server ten times a second. After a calm
-stretch a learner is killed, then whoever merges.
+stretch a learner is killed, then whoever merges, just after it has renewed its
+lease.
 
 What cannot be compared: torchft has no syncer, and its bytes are all that
 crosses the loopback, the others' the bodies of learners' requests. With drjax
 all learners are one process, which sends nothing and dies as a whole. Counts of
-steps are good to one more or less. Two of three of our steps answer or apply;
-gradientmail syncs less often, so more of its steps have nothing to do. Between
-ours and gradientmail the order has changed from run to run in the 99th
-percentile, for each sync, and after the syncer's death; never in the median.
+steps are good to one more or less. Our loop learns of a commit a step later
+than gradientmail's, and our bits up include the tape that a replay needs. Two
+of three of our steps answer or apply; gradientmail syncs less often, so more of
+its steps have nothing to do. Between the two the order has changed from run to
+run in the 99th percentile and for each sync; never in the median.
 """
 
 import collections
