@@ -10,9 +10,10 @@ from tests.sim import runs
 from tests.sim.small import make_config, warnings
 
 SHARDS = 3
+# The learner is back for the snapshot of round 40, where a replay begins.
 FAULTS = (
   "at round 15 pause syncer 1 for 1s; at round 25 kill syncer for 0.5s;"
-  " at round 30 kill learner 0 for 1s; at round 40 rival syncer 2 for 2s;"
+  " at round 26 kill learner 0 for 0.5s; at round 40 rival syncer 2 for 2s;"
   " at round 50 kill syncer 1 for 1s"
 )
 BLOCKING = {"wait": "exact", "quorum_min": 2, "overlap_steps": 0}
