@@ -201,7 +201,7 @@ def in_turn(workdir: pathlib.Path, bound: float) -> Iterator[Target]:
   first_s, off_s, last_s = np.transpose(turns)
   for name, ratios in ("launched", first_s / off_s), ("joined", last_s / off_s):
     error = ratios.std() / _TURNS**0.5
-    name = f"in turn with a plain loop, {name} (± {error:.3f})"
+    name = f"0.5 M, in turn with a plain loop, {name} (± {error:.3f})"
     yield Target(name, ratios.mean(), at_most=bound)
 
 

@@ -84,22 +84,23 @@ def test_a_syncer_waits_with_what_it_has_merged_for_an_outage_to_end():
   assert {commit.epoch for commit in world.commits.values()} == {1}
 
 
+def syncers_far_away(script, rounds, seed=1):
+  """The log of each syncer's life, where the store is 20 ms from everybody."""
+  values = {"stop": {"rounds": rounds}, "sim": {"delay_s": 0.02}}
+  world, _ = worlds.play(from_dict(values), script, seed=seed)
+  return [life.log for life in world.lives if life.who == "syncer"]
+
+
 @pytest.mark.parametrize("seed", [1, 3])
 def test_rounds_have_their_pace_again_soon_after_an_outage(seed):
   """Taken for the usual wait, it slowed learners (1), and the syncer (3)."""
-  values = {"stop": {"rounds": 100}, "sim": {"delay_s": 0.02}}
-  script = "at round 30 outage exchange for 10s"
-  world, _ = worlds.play(from_dict(values), script, seed=seed)
-  (life,) = [life for life in world.lives if life.who == "syncer"]
-  times_s = [r.now_ns / 1e9 for r in life.log if isinstance(r.event, Committed)]
+  (log,) = syncers_far_away("at round 30 outage exchange for 10s", 100, seed)
+  times_s = [r.now_ns / 1e9 for r in log if isinstance(r.event, Committed)]
   assert times_s[35] - times_s[28] > 10
   assert times_s[95] - times_s[35] < 1.2 * 60 * 0.1  # a round a step
 
 
 def test_a_syncer_that_takes_over_reads_all_fragments_side_by_side():
   """One after the other, 24 of them took 7 s more."""
-  values = {"stop": {"rounds": 160}, "sim": {"delay_s": 0.02}}
-  script = "at round 150 kill syncer for 1s"
-  world, _ = worlds.play(from_dict(values), script, seed=1)
-  old, new = [life.log for life in world.lives if life.who == "syncer"]
+  old, new = syncers_far_away("at round 150 kill syncer for 1s", 160)
   assert 1e9 < new[0].now_ns - old[-1].now_ns < 4e9
