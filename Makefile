@@ -2,13 +2,13 @@
 # make test         set up .venv, then run the tests
 # make soak         and those that take minutes, or look for what seldom happens
 # make docs         build the site, site/index.html, and check its links
-# make lint         check style and formatting
+# make lint         check style, formatting and types
 # make clean        remove .venv and caches, never runs/
 #
 # PYTHON=python3.12   the interpreter of a new .venv (make clean to change it)
 # VENV=DIR            where the environment is
 # WORKDIR=DIR         where the quickstart writes
-# ARGS="..."          more flags for the launcher or for pytest
+# ARGS="..."          more flags for the launcher, pytest or the lint script
 # FAST=1              leave out tests that are slow or start processes
 
 SHELL := bash
@@ -71,10 +71,10 @@ docs: $(VENV)/.docs
 	"$(BIN)/python" -m mkdocs build
 
 lint: $(STAMP)
-	"$(BIN)/ruff" check .
-	"$(BIN)/ruff" format --check .
+	"$(BIN)/python" -m tests.lint $(ARGS)
 
 clean:
-	rm -rf "$(VENV)" build dist site *.egg-info .pytest_cache .ruff_cache .hypothesis
+	rm -rf "$(VENV)" build dist site *.egg-info \
+	  .hypothesis .mypy_cache .pytest_cache .ruff_cache
 	find ddiloco launch experiments tests -name __pycache__ -prune \
 	  -exec rm -rf {} + 2>/dev/null || true

@@ -1,0 +1,76 @@
+"""Checks style, formatting and types: `python -m tests.lint`.
+
+Files added after release 0.2.0 get all the ruff rules of pyproject.toml and the
+formatter. Those that are not tests also get mypy. The files of that release are
+listed in lint_older_files.txt, so the check needs no git history and sees files
+that are not committed yet. They get ruff and the formatter but never mypy;
+`--new_only`, which CI passes, leaves them to tests/tidy_test.py.
+"""
+
+import argparse
+import importlib.util
+import pathlib
+import subprocess
+import sys
+from collections.abc import Sequence
+
+_ROOT = pathlib.Path(__file__).resolve().parents[1]
+_OLDER_FILES = pathlib.Path(__file__).with_name("lint_older_files.txt")
+
+
+def python_files(root: pathlib.Path) -> list[str]:
+  """Returns the Python files below `root` that ruff's settings include."""
+  listing = subprocess.run(
+    [sys.executable, "-m", "ruff", "check", "--show-files", "."],
+    cwd=root,
+    check=True,
+    stdout=subprocess.PIPE,
+    text=True,
+  )
+  paths = [pathlib.Path(line) for line in listing.stdout.splitlines()]
+  return sorted(
+    path.relative_to(root).as_posix()
+    for path in paths
+    if path.suffix in (".py", ".pyi")
+  )
+
+
+def failed_checks(root: pathlib.Path, *, new_only: bool = False) -> list[str]:
+  """Runs every check on the project at `root` and names those that fail."""
+  older = set(_OLDER_FILES.read_text(encoding="utf-8").splitlines())
+  files = python_files(root)
+  new = [path for path in files if path not in older]
+  styled = new if new_only else files
+  checks = {
+    "ruff check": styled,
+    "ruff format --check": styled,
+    "mypy": [path for path in new if not path.startswith("tests/")],
+  }
+  failed = []
+  for check, paths in checks.items():
+    print(f"== {check}: {len(paths)} files", flush=True)
+    command = [sys.executable, "-m", *check.split(), *paths]
+    # Without any path, ruff would check the whole directory.
+    if paths and subprocess.call(command, cwd=root) != 0:
+      failed.append(check)
+  return failed
+
+
+def main(arguments: Sequence[str]) -> str | None:
+  """Returns the error message, or None if all checks pass."""
+  parser = argparse.ArgumentParser("python -m tests.lint", description=__doc__)
+  parser.add_argument(
+    "--new_only",
+    action="store_true",
+    help="check only the files added after release 0.2.0",
+  )
+  options = parser.parse_args(arguments)
+  for tool in ("ruff", "mypy"):
+    if importlib.util.find_spec(tool) is None:
+      return f"{tool} is not installed. Run: pip install -e '.[test]'"
+  failed = failed_checks(_ROOT, new_only=options.new_only)
+  return f"Failed: {', '.join(failed)}." if failed else None
+
+
+if __name__ == "__main__":
+  sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,60 @@
+"""The lint script, on small projects that have no git history."""
+
+import shutil
+
+import pytest
+
+from tests import lint
+from tests.layering_test import ROOT
+
+GOOD = '''"""A module."""
+
+
+def double(x: int) -> int:
+  """Doubles."""
+  return 2 * x
+'''
+UNTYPED = GOOD.replace("x: int) -> int", "x)")
+MISTYPED = GOOD.replace("-> int", "-> str")
+UNFORMATTED = GOOD.replace("2 * x", "2*x")
+UNUSED_IMPORT = GOOD.replace("\n\n\n", "\n\nimport os\n\n\n")
+OLDER = "ddiloco/types.py"
+
+
+def failed(root, files, **options):
+  shutil.copy(ROOT / "pyproject.toml", root)
+  for name, source in files.items():
+    (root / name).parent.mkdir(parents=True, exist_ok=True)
+    (root / name).write_text(source)
+  return lint.failed_checks(root, **options)
+
+
+def test_a_new_test_gets_ruff_and_the_formatter(tmp_path):
+  files = {"tests/a_test.py": UNUSED_IMPORT, "tests/b_test.py": UNFORMATTED}
+  assert failed(tmp_path, files) == ["ruff check", "ruff format --check"]
+
+
+def test_tests_need_no_types_and_environments_are_not_checked(tmp_path):
+  files = {"tests/a_test.py": UNTYPED, ".venv-newest/a.py": UNFORMATTED}
+  assert failed(tmp_path, files) == []
+
+
+def test_older_files_keep_their_checks(tmp_path):
+  files = {OLDER: UNTYPED.replace("2 * x", "2*x")}
+  assert failed(tmp_path, files) == ["ruff format --check"]
+  assert failed(tmp_path, files, new_only=True) == []
+
+
+@pytest.mark.soak
+def test_types_are_checked_in_new_source_files_only(tmp_path, capfd):
+  files = {
+    OLDER: MISTYPED,
+    "ddiloco/_good.py": '"""Good."""\n\nfrom ddiloco import types\n\n'
+    "FOUR = types.double(2)\n",
+  }
+  assert failed(tmp_path, files) == []
+  files = {"ddiloco/_untyped.py": UNTYPED, "launch/_mistyped.py": MISTYPED}
+  assert failed(tmp_path, files) == ["mypy"]
+  report = capfd.readouterr().out
+  assert "_untyped.py:4" in report and "_mistyped.py:6" in report
+  assert OLDER not in report
