@@ -6,8 +6,10 @@ say what a newer release lacks.
 
 import pathlib
 import re
+import shutil
 
 import setuptools
+from setuptools.command.build_py import build_py
 
 _ROOT = pathlib.Path(__file__).parent
 _README = _ROOT / "README.md"
@@ -16,6 +18,31 @@ _VERSION = re.search(
   (_ROOT / "ddiloco" / "__init__.py").read_text(encoding="utf-8"),
   re.MULTILINE,
 )
+# What an installed package needs of the folders beside it. Keep MANIFEST.in in
+# step with this.
+_BUNDLED = (
+  "launch/*.py",
+  "launch/scripts/*.*",
+  "experiments/**/*.py",
+  "experiments/**/results/*.json",
+)
+
+
+class _BuildWithBundle(build_py):
+  """Also copies the commands and experiments; see ddiloco/_shipped.py."""
+
+  def run(self):
+    super().run()
+    if self.editable_mode:  # it finds them in the checkout
+      return
+    bundle = pathlib.Path(self.build_lib, "_ddiloco_bundled")
+    shutil.rmtree(bundle, ignore_errors=True)  # of an earlier build
+    for pattern in _BUNDLED:
+      for source in _ROOT.glob(pattern):
+        copy = bundle / source.relative_to(_ROOT)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(source, copy)
+
 
 setuptools.setup(
   name="ddiloco",
@@ -29,6 +56,10 @@ setuptools.setup(
   license_expression="Apache-2.0",
   license_files=["LICENSE"],
   packages=setuptools.find_packages(include=["ddiloco*", "launch*"]),
+  package_data={"ddiloco": ["py.typed"], "launch": ["scripts/*"]},
+  include_package_data=False,
+  cmdclass={"build_py": _BuildWithBundle},
+  entry_points={"console_scripts": ["ddiloco = ddiloco._cli:main"]},
   python_requires=">=3.11",
   install_requires=[
     "absl-py>=2.5.1",

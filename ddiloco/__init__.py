@@ -4,7 +4,7 @@ Many islands of accelerators train one language model and never wait for each
 other: learners offer outer gradients, a syncer merges them round by round.
 """
 
-__version__ = "0.1.0"
+__version__ = "0.3.0"
 
 
 def __getattr__(name: str) -> object:

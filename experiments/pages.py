@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from ddiloco.planning.goodput import half_width
-from experiments.study import Claim, Labels, Study
+
+from .study import Claim, Labels, Study
 
 _HERE = pathlib.Path(__file__).parent
 RESULTS = _HERE / "results"
@@ -76,7 +77,7 @@ def gap_percent(
 
 def load(name: str) -> tuple[Study, str]:
   """A study by name, and its docstring."""
-  module = importlib.import_module(f"experiments.studies.{name}")
+  module = importlib.import_module(f".studies.{name}", __package__)
   return module.STUDY, module.__doc__
 
 

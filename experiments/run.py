@@ -11,7 +11,6 @@ that. `--extend` makes the runs alone that no published study has: more seeds,
 for example.
 """
 
-import importlib
 import json
 import pathlib
 import shlex
@@ -23,8 +22,10 @@ from typing import Any
 
 from absl import app, flags
 
+from ddiloco import _shipped
 from ddiloco.live.workdir import cores
-from experiments import pages, study
+
+from . import pages, study
 
 LIST = flags.DEFINE_bool("list", False, "Show all studies and their claims.")
 OUTPUT = flags.DEFINE_string("output", "", "Folder of runs and results.")
@@ -68,7 +69,7 @@ def run(name: str) -> None:
     raise ValueError(f"{name} times processes: leave out --tokens and --extend")
   folder = pathlib.Path(OUTPUT.value)
   folder.mkdir(parents=True, exist_ok=True)
-  command = ["python", "-m", "experiments.run", name, f"--output=runs/{name}"]
+  command = ["ddiloco", "study", name, f"--output=runs/{name}"]
   command += [f"--seeds={SEEDS.value}"] if SEEDS.value else []
   command += [f"--tokens={','.join(TOKENS.value)}"] if TOKENS.value else []
   head = json.dumps({"command": shlex.join(command)})[:-1]
@@ -83,7 +84,7 @@ def run(name: str) -> None:
 
 def _time(of: study.Study, folder: pathlib.Path) -> Iterator[list[Kept]]:
   """All runs so far, after each. A seed is a repetition."""
-  measure, runs = importlib.import_module(of.live).measure, []
+  measure, runs = _shipped.import_module(of.live).measure, []
   begun_s = time.monotonic()
   for seed in range(SEEDS.value or of.seeds):
     for done in measure(folder.absolute() / "runs" / str(seed)):
@@ -136,10 +137,16 @@ def _simulate(of: study.Study, folder: pathlib.Path) -> Iterator[list[Kept]]:
 
 def main(argv: list[str]) -> None:
   """Lists the studies, runs one, or makes the pages of all."""
+  _shipped.prepare_imports()
   known = pages.names()
   if LIST.value:
     print(overview())
     return
+  if PUBLISH.value and not _shipped.IS_CHECKOUT:
+    raise app.UsageError(
+      "--publish changes the project's own pages, so it needs a checkout. "
+      "Leave it out: the results are written to --output."
+    )
   if len(argv) > 2 or not (argv[1:] or PUBLISH.value):
     raise app.UsageError("name one study; --list shows them all")
   if argv[1:] and argv[1] not in known:

@@ -31,8 +31,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from absl import flags
-from ml_collections import config_flags
 
+from ddiloco import _config_flag, _shipped, configs
 from ddiloco.config import Config, from_dict
 from ddiloco.config.schema import flatten
 from ddiloco.live import children
@@ -148,7 +148,7 @@ def _hashed(*stages: tuple[str, ...]) -> str:
 def config_of(arguments: Sequence[str]) -> Config:
   """The config that a command reads from these flags; `ConfigError`."""
   argv, values = ["command", *arguments], flags.FlagValues()
-  config_flags.DEFINE_config_file("config", flag_values=values, sys_argv=argv)
+  _config_flag.define("The run's configuration.", values, argv)
   values(argv, known_only=True)
   return from_dict(values.config.to_dict())
 
@@ -222,8 +222,18 @@ def _sweeps(
     yield rivals, min(finite)[1] if finite else len(rivals) // 2
 
 
+def _unshadowed(config: str) -> str:
+  """A study's config, by its full path if a user's file has the same name."""
+  file, colon, variant = config.partition(":")
+  name = _config_flag.shipped_name(file)
+  if name and os.path.isfile(file) and not configs.path(name).samefile(file):
+    return f"{configs.path(name)}{colon}{variant}"
+  return config
+
+
 def _told(config: str, keys: dict[str, Any]) -> tuple[str, ...]:
   """Arguments for these keys; learners share one batch, however many."""
+  config = _unshadowed(config)
   if variant := keys.pop("variant", ""):
     config = f"{config}:{variant}"
   if count := keys.get("learners.count"):
@@ -266,8 +276,8 @@ def execute(
   if not missing:
     return
   print(f"{len(missing)} of {len(wanted)} runs to do", file=sys.stderr)
-  configs = [config_of(_command(folder, x, x.arguments)) for x in missing]
-  largest = max(configs, key=lambda config: max(config.learners.devices))
+  planned = [config_of(_command(folder, x, x.arguments)) for x in missing]
+  largest = max(planned, key=lambda config: max(config.learners.devices))
   context, begun_s = multiprocessing.get_context("spawn"), time.monotonic()
   pool = concurrent.futures.ProcessPoolExecutor(
     jobs, context, _prepare, (largest, folder, context.Value("i"), jobs)
@@ -289,11 +299,12 @@ def _prepare(
   largest: Config, folder: pathlib.Path, begun: Any, jobs: int
 ) -> None:
   """Readies a job's process, which ends with the study's."""
-  from launch import common  # defines flags
+  from ddiloco._launch import common  # defines flags
 
   signal.signal(signal.SIGINT, signal.SIG_DFL)  # else it would take another run
   os.environ[children.PARENT_VARIABLE] = str(os.getppid())
   children.die_with_parent()
+  _shipped.prepare_imports()
   with begun.get_lock():
     job, begun.value = begun.value, begun.value + 1
   if hasattr(os, "sched_setaffinity"):
@@ -318,7 +329,7 @@ def _measure(folder: pathlib.Path, run: Run) -> dict[str, Any]:
   if run.then:
     first, start = workdir / "before", workdir / "start"
     _simulate(first, run, arguments)
-    export = [sys.executable, "-m", "launch.export", "--format=orbax"]
+    export = [*_shipped.python(), "-m", "ddiloco", "export", "--format=orbax"]
     export += [f"--workdir={first}", f"--output={start}"]
     if subprocess.call(export, stdout=subprocess.DEVNULL):
       raise RuntimeError(f"{first} could not be exported; see above")
@@ -332,7 +343,7 @@ def _measure(folder: pathlib.Path, run: Run) -> dict[str, Any]:
 def _simulate(
   workdir: pathlib.Path, run: Run, arguments: Sequence[str]
 ) -> None:
-  from launch import simulate
+  from ddiloco._launch import simulate
 
   workdir.mkdir(parents=True, exist_ok=True)
   command, log = _command(workdir, run, arguments), workdir / "log.txt"
@@ -342,7 +353,7 @@ def _simulate(
     contextlib.redirect_stdout(file),
     contextlib.redirect_stderr(file),
   ):
-    print("python -m launch.simulate", shlex.join(command))
+    print("ddiloco simulate", shlex.join(command))
     try:
       code = simulate.simulate(workdir, weights.pinned(config_of(command)))
     except Exception:  # the log tells of it, as a command's would

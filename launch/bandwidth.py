@@ -11,7 +11,8 @@ from absl import flags
 
 from ddiloco.planning import bandwidth, pages
 from ddiloco.planning.bandwidth import Link, Traffic, slowest_gbps, utilisation
-from launch import command, common
+
+from . import command, common
 
 TABLE = flags.DEFINE_boolean("table", False, "The paper's 60 numbers.")
 STEP = flags.DEFINE_float("step_s", 1.0, "Compute of an inner step.")

@@ -15,7 +15,8 @@ from absl import flags
 from ddiloco.chaos import FILE, S3, STORES
 from ddiloco.config import ConfigError
 from ddiloco.types import Exit
-from launch import command, common
+
+from . import command, common
 
 MINUTES = flags.DEFINE_float(
   "minutes", 10.0, "For how long faults are injected.", lower_bound=0.01

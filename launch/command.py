@@ -13,10 +13,13 @@ from typing import Any, ClassVar
 
 from absl import app, flags
 
+from ddiloco import _shipped
 from ddiloco.config import ConfigError, check_key
 from ddiloco.engine.ports import DamagedCommit, DamagedRun, ExchangeError
 from ddiloco.live import children, log
 from ddiloco.types import Exit
+
+_PACKAGES = ("launch.", "ddiloco._launch.")  # the two names of this folder
 
 
 def run(main: Callable[[], int | None]) -> None:
@@ -52,9 +55,10 @@ def run(main: Callable[[], int | None]) -> None:
       return Exit.FAILED
 
   children.die_with_parent()
+  _shipped.prepare_imports()
   atexit.register(gc.freeze)  # to collect all of JAX at the end takes 0.6 s
   for module, module_flags in flags.FLAGS.flags_by_module_dict().items():
-    for flag in module_flags if module.startswith("launch.") else ():
+    for flag in module_flags if module.startswith(_PACKAGES) else ():
       # --help shows the flags that commands share, not only the command's.
       flags.FLAGS.register_key_flag_for_module(sys.argv[0], flag)
   app.run(guarded, flags_parser=_parse)
@@ -70,8 +74,16 @@ def need(*names: str) -> None:
 
 
 def config_flags() -> list[str]:
-  """The config and its overrides, as this command was given them."""
-  return [arg for arg in sys.argv[1:] if re.match(r"--?(no)?config\b", arg)]
+  """The config and its overrides that this command was given, a word each."""
+  given = []
+  words = iter(flags.FLAGS.read_flags_from_files(sys.argv[1:]))
+  for word in words:
+    name = word.lstrip("-")
+    if word != name and name in flags.FLAGS and not flags.FLAGS[name].boolean:
+      word = f"{word}={next(words, '')}"  # its value is the next word
+    if re.match(r"--?(no)?config\b", word):
+      given.append(word)
+  return given
 
 
 def options(kind: type, *apart: str) -> Callable[..., Any]:

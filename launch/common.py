@@ -7,8 +7,8 @@ import tempfile
 from typing import Any
 
 from absl import flags
-from ml_collections import config_flags
 
+from ddiloco import _config_flag, configs
 from ddiloco.config import (
   Config,
   ConfigError,
@@ -21,11 +21,10 @@ from ddiloco.live import compiled, memory, warm
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.lm import weights
 
-CONFIG = config_flags.DEFINE_config_file(
-  "config",
-  None,
-  "The run's configuration file; default: the one the workdir's run has.",
-  lock_config=True,
+CONFIG = _config_flag.define(
+  "The run's configuration: a file, or a shipped config "
+  f"({', '.join(configs.names())}). A variant may follow a colon, as in "
+  "quickstart:diloco. Default: the config of the workdir's run.",
 )
 WORKDIR = flags.DEFINE_string("workdir", None, "Where the run leaves things.")
 EXCHANGE = flags.DEFINE_string(
@@ -135,6 +134,8 @@ def workdir() -> pathlib.Path:
   path = pathlib.Path(WORKDIR.value).absolute()
   if CONFIG.value is None and not path.is_dir():
     workdir_lib.read_config(path)  # says that there is none
+  if CONFIG.value is not None:
+    _given_config()  # a bad one must leave no empty workdir
   try:
     path.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryFile(dir=path) as probe:
@@ -170,6 +171,10 @@ def config(workdir: pathlib.Path) -> Config:
   """The validated configuration: the flags', else that of the workdir."""
   if CONFIG.value is None:
     return workdir_lib.read_config(workdir)
+  return weights.pinned(_given_config())
+
+
+def _given_config() -> Config:
   try:
     values = CONFIG.value.to_dict()
   except AttributeError as error:
@@ -180,4 +185,4 @@ def config(workdir: pathlib.Path) -> Config:
   except OSError as error:  # ml_collections reports a missing file on use
     reason = str(error.__cause__ or error).splitlines()[-1].strip()
     raise ConfigError(f"--config cannot be read: {reason}") from error
-  return weights.pinned(from_dict(values))
+  return from_dict(values)

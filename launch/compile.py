@@ -14,7 +14,8 @@ from absl import flags
 from ddiloco.config import learner_value
 from ddiloco.planning import chips
 from ddiloco.types import Exit
-from launch import command, common
+
+from . import command, common
 
 TOPOLOGY = flags.DEFINE_string(
   "topology", None, "The slice of every island, as v5e:4x4, v5p:4x4x4, v6e:8x8."

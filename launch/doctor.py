@@ -7,7 +7,8 @@ Devices, disk, the store's promises, clock and versions, a line each. Exit code
 """
 
 from ddiloco.types import Exit
-from launch import command, common
+
+from . import command, common
 
 
 def main() -> int:

@@ -11,7 +11,8 @@ every command.
 from absl import flags
 
 from ddiloco.config import ConfigError
-from launch import command, common
+
+from . import command, common
 
 FOLLOW = flags.DEFINE_boolean(
   "follow", False, "Evaluate every eval.every_rounds rounds until the end."

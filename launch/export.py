@@ -14,7 +14,8 @@ from absl import flags
 
 from ddiloco.lm import weights
 from ddiloco.types import Exit
-from launch import command, common
+
+from . import command, common
 
 OUTPUT = flags.DEFINE_string("output", None, "The directory to create.")
 FORMAT = flags.DEFINE_enum(

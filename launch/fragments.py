@@ -13,7 +13,8 @@ from absl import flags
 
 from ddiloco.config import ConfigError
 from ddiloco.protocol.schedule import make_schedule
-from launch import command, common
+
+from . import command, common
 
 ALL = flags.DEFINE_boolean("all", False, "Compare all strategies.")
 OUTPUT = command.Output(

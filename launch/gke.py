@@ -21,7 +21,8 @@ from absl import flags
 from ddiloco.config import ConfigError
 from ddiloco.planning import chips
 from ddiloco.types import Exit
-from launch import command, common
+
+from . import command, common
 
 ISLANDS = flags.DEFINE_string(
   "islands", None, "As 2*v5p:4x4x4,v6e-64: one learner each."
@@ -89,8 +90,8 @@ def commands(slices: list[chips.Slice]) -> list[list[str]]:
   common.any_config()  # whose errors are told here
   config += [f"--exchange={url}", f"--workdir=/run/{bucket[2]}-workdir"]
 
-  def job(name: str, machine: list[str], module: str, *more: str) -> list[str]:
-    inside = ["python", "-m", module, *config, *more]
+  def job(name: str, machine: list[str], role: str, *more: str) -> list[str]:
+    inside = ["python", "-m", "ddiloco", role, *config, *more]
     return [
       *("gcluster", "job", "submit"),
       *(f"--{flag.name}={flag.value}" for flag in WHERE if flag.value),
@@ -105,10 +106,10 @@ def commands(slices: list[chips.Slice]) -> list[list[str]]:
     ]
 
   machines = [f"--compute-type={SYNCERS.value}", "--num-nodes=2"]
-  jobs = [job("syncers", machines, "launch.syncer", "--standby")]
+  jobs = [job("syncers", machines, "syncer", "--standby")]
   for i, slice_ in enumerate(slices):
     more = [f"--learner={i}"] + ["--process=auto"] * (slice_.hosts > 1)
-    jobs.append(job(f"learner-{i}", _machine(slice_), "launch.learner", *more))
+    jobs.append(job(f"learner-{i}", _machine(slice_), "learner", *more))
   return jobs
 
 

@@ -17,7 +17,8 @@ from ddiloco.config import ConfigError
 from ddiloco.planning import goodput, pages
 from ddiloco.planning.failures import read_log
 from ddiloco.protocol import faults as faults_lib
-from launch import command
+
+from . import command
 
 TABLE = flags.DEFINE_boolean("table", False, "6 kinds of run x 5 sizes.")
 CHIPS = flags.DEFINE_float("chips", goodput.Cluster.chips, "Of all learners.")

@@ -20,7 +20,8 @@ from absl import flags
 from ddiloco.config import Config, ConfigError, check_learner, learner_value
 from ddiloco.live import free_number
 from ddiloco.live.workdir import store_options
-from launch import command, common
+
+from . import command, common
 
 LEARNER = flags.DEFINE_integer(
   "learner", None, "Which learner; default: a new one.", lower_bound=0

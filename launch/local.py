@@ -18,7 +18,8 @@ from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.protocol.faults import Fault
 from ddiloco.types import Exit, Status
-from launch import command, common, faults
+
+from . import command, common, faults
 
 PROFILE = flags.DEFINE_string(
   "profile",

@@ -16,7 +16,8 @@ from absl import flags
 
 from ddiloco.planning import chips
 from ddiloco.planning.assumptions import Assumptions
-from launch import command, common
+
+from . import command, common
 
 ISLANDS = flags.DEFINE_string(
   "islands", None, "As 2*v5p:4x4x4,h100:8: one learner each."

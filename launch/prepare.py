@@ -19,7 +19,8 @@ import shlex
 from absl import flags
 
 from ddiloco.config import Config, from_dict
-from launch import command, common
+
+from . import command, common
 
 INPUT = flags.DEFINE_string(
   "input",

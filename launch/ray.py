@@ -14,7 +14,8 @@ from absl import flags
 
 from ddiloco.config import ConfigError
 from ddiloco.types import Exit
-from launch import command, common, local
+
+from . import command, common, local
 
 ADDRESS = flags.DEFINE_string("address", "auto", "Of the cluster, as Ray's.")
 DRY_RUN = flags.DEFINE_boolean("dry_run", False, "Only print the placement.")

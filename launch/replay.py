@@ -15,7 +15,8 @@ from ddiloco import config as config_lib
 from ddiloco.live import log
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.types import Exit
-from launch import command, common
+
+from . import command, common
 
 OUTPUT = command.Output("output", "Where to write replay.json.")
 FROM_ROUND = flags.DEFINE_integer(

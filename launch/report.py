@@ -12,7 +12,8 @@ time and bytes, and where their configs differ.
 import pathlib
 
 from ddiloco.config import ConfigError
-from launch import command, common
+
+from . import command, common
 
 PAGE = command.Output(
   "page", "Where several runs, named with commas, are compared."

@@ -16,7 +16,8 @@ from ddiloco.config import ConfigError
 from ddiloco.live import restore
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.types import Exit
-from launch import command, common, local
+
+from . import command, common, local
 
 ROUND = flags.DEFINE_integer("round", None, "Whose snapshot; none: list them.")
 NEWEST = flags.DEFINE_boolean(

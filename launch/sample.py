@@ -8,7 +8,8 @@
 from absl import flags
 
 from ddiloco.config import ConfigError
-from launch import command, common
+
+from . import command, common
 
 PROMPT = flags.DEFINE_multi_string("prompt", [], "What the text begins with.")
 TOKENS = flags.DEFINE_integer("tokens", 200, "New ones, at most.", 1)

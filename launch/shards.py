@@ -11,7 +11,8 @@ import pathlib
 import tempfile
 
 from ddiloco.config import ConfigError
-from launch import command, common
+
+from . import command, common
 
 
 def main() -> None:

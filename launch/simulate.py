@@ -14,7 +14,8 @@ from absl import flags
 
 from ddiloco.config import Config, ConfigError
 from ddiloco.live import workdir as workdir_lib
-from launch import command, common, faults
+
+from . import command, common, faults
 
 COMPUTE = flags.DEFINE_enum(
   "compute", "jax", ["jax", "none"], "Train, or run the protocol alone."

@@ -8,7 +8,8 @@ Exit code 0: it is healthy, or finished; 1: it is not, and what helps is said.
 from absl import flags
 
 from ddiloco.types import Exit
-from launch import command, common
+
+from . import command, common
 
 FOLLOW = flags.DEFINE_boolean("follow", False, "Go on until the run ends.")
 

@@ -7,14 +7,13 @@ r"""Tests the protocol in many small worlds in virtual time, under drawn faults.
 Exit code 1: an invariant was broken, and a message says of which seed.
 """
 
-import sys
-
 from absl import flags
 
 from ddiloco.config import ConfigError
 from ddiloco.live.workdir import cores
 from ddiloco.types import Exit
-from launch import command, common
+
+from . import command, common
 
 SEED = flags.DEFINE_integer("seed", 0, "The first.", lower_bound=0)
 SEEDS = flags.DEFINE_integer("seeds", 100, "How many.", lower_bound=1)
@@ -42,7 +41,7 @@ def main() -> int:
     SEED.value,
     SEEDS.value,
     config=config,
-    arguments=[a for a in sys.argv[1:] if a.startswith("--config")],
+    arguments=command.config_flags(),
     cores=cores(),
   )
   OUTPUT.write(counts)

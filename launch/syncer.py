@@ -9,7 +9,8 @@ from absl import flags
 
 from ddiloco.config import ConfigError
 from ddiloco.live import memory
-from launch import command, common
+
+from . import command, common
 
 STANDBY = flags.DEFINE_bool("standby", False, "Wait for the lease.")
 SHARD = flags.DEFINE_integer(

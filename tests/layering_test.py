@@ -14,9 +14,12 @@ ROOT = pathlib.Path(__file__).parents[1]
 RANKS = {
   "ddiloco": -1,
   "types": 0,
+  "_shipped": 0,
   "config": 1,
+  "configs": 2,
   "algo": 2,
   "protocol": 2,
+  "_config_flag": 3,
   "engine": 3,
   "report": 3,
   "live": 4,
@@ -26,8 +29,14 @@ RANKS = {
   "replay": 5,
   "chaos": 6,
   "launch": 7,
+  "_params": 7,
+  "_simulation": 7,
   "experiments": 8,
+  "_cli": 8,
+  "__main__": 9,
 }
+# Folders that are imported under a second name, and so by relative imports.
+SHIPPED = {"_launch": "launch", "_experiments": "experiments"}
 # What a pure module may import from the standard library: nothing that reads
 # a clock, draws a number, starts a thread or touches a file.
 PURE_STDLIB = frozenset(
@@ -37,7 +46,8 @@ PURE_STDLIB = frozenset(
 )
 ARRAYS = frozenset(["jax", "numpy", "optax"])
 PURE = {
-  "ddiloco": frozenset(),  # Every import of any layer runs it.
+  # Every import of any layer runs it.
+  "ddiloco": frozenset(["importlib", "typing"]),
   "types": PURE_STDLIB,
   "config": PURE_STDLIB,
   "protocol": PURE_STDLIB | {"msgspec", "xxhash"},  # as pure as json, hashlib
@@ -59,9 +69,9 @@ UNSAFE = frozenset("cloudpickle dill joblib marshal pickle shelve".split())
 def layer_of(module: str) -> str:
   """The layer of a project module; the root package is one of its own."""
   root, *rest = module.split(".")
-  if root != "ddiloco" or not rest or rest[0].startswith("__"):
+  if root != "ddiloco" or not rest or rest[0] == "__version__":
     return root
-  return rest[0]
+  return SHIPPED.get(rest[0], rest[0])
 
 
 def imports(tree: ast.AST) -> list[tuple[int, str]]:
@@ -83,12 +93,16 @@ def import_error(module: str, name: str) -> str | None:
   """Why `module` may not import `name`; None if it may."""
   layer, root = layer_of(module), name.split(".")[0]
   if name.startswith("."):
+    if module.split(".")[0] in SHIPPED.values():
+      return None
     return "relative import: write the whole name"
+  if root == "launch" and layer == "launch":
+    return "a user's launch.py would shadow it: use a relative import"
   if root in UNSAFE:
     return f"{name} can run code that it reads"
   if root in ("ddiloco", "launch", "experiments", "tests"):
     target = layer_of(name)
-    if target == layer or RANKS.get(target, 9) < RANKS.get(layer, 8):
+    if target == layer or RANKS.get(target, 99) < RANKS.get(layer, 8):
       return None
     return f"layer {layer} may not import layer {target}"
   if layer in PURE and root not in PURE[layer]:
@@ -100,7 +114,8 @@ def violations(module: str, source: str) -> list[str]:
   """Every forbidden import of a module, as `line: why`."""
   tree = ast.parse(source)
   if module == "ddiloco":  # what it loads when asked harms nobody else
-    tree.body = [x for x in tree.body if not isinstance(x, ast.FunctionDef)]
+    lazy = ast.FunctionDef | ast.If  # the latter: `if TYPE_CHECKING`
+    tree.body = [x for x in tree.body if not isinstance(x, lazy)]
   found = []
   if layer_of(module) not in RANKS:
     found.append(f"1: {layer_of(module)} is no known layer")
@@ -172,6 +187,8 @@ def test_engine_conducts_them():
     ("ddiloco.engine.loop", "import ddiloco.utils", "layer utils"),
     ("ddiloco.utils", "import math", "no known layer"),
     ("ddiloco", "from ddiloco import types", "layer types"),
+    ("launch.local", "from launch import common", "would shadow"),
+    ("ddiloco.live.join", "from ddiloco._launch import common", "layer launch"),
     ("launch.local", "from tests import fakes", "layer tests"),
     ("ddiloco.protocol.quorum", "import time", "import time"),
     ("ddiloco.protocol.tape", "import numpy as np", "import numpy"),

@@ -92,8 +92,9 @@ def known_flags(module: str) -> frozenset[str]:
   names = re.findall(r'\b(?:DEFINE_\w+|Output)\(\s*"(\w+)"', source)
   for kind in re.findall(r"command\.options\((?:\w+\.)?(\w+)", source):
     names += OPTIONS[kind].__dataclass_fields__
-  imports = r"^from (launch|experiments[.\w]*) import ([\w, ]+)"
+  imports = r"^ *from (\.[.\w]*|experiments[.\w]*) import ([\w, ]+)"
   for package, imported in re.findall(imports, source, re.M):
+    package = importlib.util.resolve_name(package, spec.parent)
     if (ROOT / package.replace(".", "/")).is_dir():
       for name in imported.partition(" as ")[0].split(", "):
         names += known_flags(f"{package}.{name}")

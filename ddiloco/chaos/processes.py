@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from ddiloco import _shipped
 from ddiloco.chaos import defects
 from ddiloco.chaos import proxy as proxies
 from ddiloco.chaos.stage import (
@@ -310,7 +311,8 @@ def _outsider(stage: Stage, number: int) -> Child:
   home.mkdir(parents=True, exist_ok=True)
   shutil.copy(stage.workdir / RESOLVED, home / RESOLVED)
   shared = [a for a in stage.arguments if not a.startswith("--workdir=")]
-  arguments = ["-m", "launch.learner", f"--learner={number}", *shared]
+  module = _shipped.command_module("learner")
+  arguments = ["-m", module, f"--learner={number}", *shared]
   log = stage.workdir / "logs" / f"learner-{number}.log"
   return Child(f"learner {number}", [*arguments, f"--workdir={home}"], log)
 

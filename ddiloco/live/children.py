@@ -7,13 +7,13 @@ import pathlib
 import queue
 import signal
 import subprocess
-import sys
 import threading
 import time
 import weakref
 from collections.abc import Callable, Collection
 from typing import Any
 
+from ddiloco import _shipped
 from ddiloco.config import LiveConfig
 from ddiloco.live.log import logger
 from ddiloco.report.workdir import JOURNAL, append_line, merges, read_lines
@@ -53,7 +53,7 @@ def start_here(child: "Child") -> subprocess.Popen:
   """Starts a role's process on this machine; its output goes to its log."""
   child.log.parent.mkdir(parents=True, exist_ok=True)
   parent = {PARENT_VARIABLE: str(os.getpid())}
-  command = [sys.executable, *child.arguments]
+  command = [*_shipped.python(), *child.arguments]
   if child.niceness:
     command = ["nice", "-n", str(child.niceness), *command]
   with open(child.log, "ab") as log:
@@ -179,7 +179,7 @@ class OwnSyncer:
     self._live, self._journal = live, Journal(workdir)
     self._child = Child(
       name,
-      ["-m", "launch.syncer", "--standby", *arguments],
+      ["-m", _shipped.command_module("syncer"), "--standby", *arguments],
       workdir / "logs" / f"{name.replace(' ', '-')}.log",
     )
     self._stop = threading.Event()

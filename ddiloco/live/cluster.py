@@ -6,6 +6,7 @@ ordinary process there and waits for its end.
 """
 
 import functools
+import os
 import signal
 import socket
 import threading
@@ -15,6 +16,7 @@ from typing import Any, NamedTuple
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from ddiloco import _shipped
 from ddiloco.config import Config, ConfigError, learner_value
 from ddiloco.live.children import Child, start_here
 from ddiloco.live.log import logger
@@ -218,10 +220,11 @@ class RemoteProcess:
       if not where:  # Ray did not know yet
         self._end(-signal.SIGKILL)
         return
+    environment = {_shipped.USER_FOLDER_VARIABLE: os.getcwd()}
     for i, host in enumerate(self._hosts):
       which = [f"--coordinator={where}", f"--process={i}"] if where else []
       arguments = [*role.arguments, *which]
-      copy = Child(role.name, arguments, role.log, role.niceness)
+      copy = Child(role.name, arguments, role.log, role.niceness, environment)
       self._ended.append(host.run.remote(copy, config))
     self.pid = _result(self._hosts[0].pid.remote(), 0)
 

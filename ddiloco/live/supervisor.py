@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from ddiloco import _shipped
 from ddiloco.config import Config
 from ddiloco.live import accelerators
 from ddiloco.live.children import (
@@ -55,7 +56,7 @@ class Supervisor:
     self.config = config
     self.journal = Journal(workdir)
     self._warm = Warm(
-      "launch.common", "ddiloco.live.roles", "ddiloco.lm.program"
+      "ddiloco._launch.common", "ddiloco.live.roles", "ddiloco.lm.program"
     )
     children = roles(config, workdir, arguments, self._warm.begin)
     self.children = {child.name: child for child in children}
@@ -342,19 +343,19 @@ def roles(
     syncers = dict.fromkeys((*syncers, *standbys), "--standby")
   learners = range(config.learners.count)
   commands = {
-    **{name: ("launch.syncer", which) for name, which in syncers.items()},
-    **{f"learner {i}": ("launch.learner", f"--learner={i}") for i in learners},
-    "evaluator": ("launch.evaluate", "--follow"),
+    **{name: ("syncer", which) for name, which in syncers.items()},
+    **{f"learner {i}": ("learner", f"--learner={i}") for i in learners},
+    "evaluator": ("evaluate", "--follow"),
   }
   return [
     Child(
       name,
-      ["-m", *command, *arguments],
+      ["-m", _shipped.command_module(command), flag, *arguments],
       workdir / "logs" / f"{name.replace(' ', '-')}.log",
       niceness=10 if name == "evaluator" else 0,
       begin=begin,
     )
-    for name, command in commands.items()
+    for name, (command, flag) in commands.items()
   ]
 
 

@@ -20,6 +20,7 @@ import sys
 import warnings
 from typing import Any, TextIO
 
+from ddiloco import _shipped
 from ddiloco.engine.version import code_version
 from ddiloco.live import compiled
 from ddiloco.live.children import PARENT_VARIABLE, Child, start_here
@@ -92,7 +93,7 @@ class Warm:
     self.close()
     os.close(os.pidfd_open(os.getpid()))  # raises if the kernel has none
     self._process = subprocess.Popen(
-      [sys.executable, "-m", __name__, *self._modules, _TITLE],
+      [*_shipped.python(), "-m", __name__, *self._modules, _TITLE],
       stdin=subprocess.PIPE,
       stdout=subprocess.PIPE,
     )
@@ -151,7 +152,7 @@ def _become(
     os.environ.pop(name, None)
   os.environ.update(environment.items() - before.items())
   os.nice(niceness)
-  sys.orig_argv = [sys.executable, *arguments]
+  sys.orig_argv = [*_shipped.python(), *arguments]
   _show("\0".join(sys.orig_argv).encode())
   _, module, *sys.argv[1:] = arguments
   signal.pthread_sigmask(signal.SIG_UNBLOCK, _TO_ALL)

@@ -10,14 +10,14 @@ Expected: a held-out loss of about 2.17 nats per byte, from 5.6 at the start.
 
 import ml_collections
 
-from experiments.quickstart import config as quickstart
+from ddiloco import configs
 
 
 def get_config(
   algorithm: str = "decoupled_diloco",
 ) -> ml_collections.ConfigDict:
   """The quickstart's, with another program; its options are under options."""
-  config = quickstart.get_config(algorithm)
+  config = configs.get(f"quickstart:{algorithm}")
   config.program = "experiments.byo_flax.model:build"
   config.options = {
     "batch_size": 8,  # sequences in one step

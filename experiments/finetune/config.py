@@ -12,15 +12,15 @@ import pathlib
 
 import ml_collections
 
+from ddiloco import configs
 from ddiloco.lm import families
-from experiments.quickstart import config as quickstart
 
 TOKENS = 2_000_000
 
 
 def get_config(folder: str) -> ml_collections.ConfigDict:
   """Two islands and small steps on the checkpoint's own tokens."""
-  config = quickstart.get_config()
+  config = configs.get("quickstart")
   path = pathlib.Path(folder)
   config.init.path = folder
   config.model.update(families.model_keys(path))

@@ -10,8 +10,7 @@ the study `geo`: 2.7 M parameters on links of a few Mbit/s.
 
 import ml_collections
 
-from experiments.quickstart import config as quickstart
-from experiments.tpu import config as tpu
+from ddiloco import configs
 
 STEP_S = 0.84  # an island's, by the plan
 ROUND_S = 1.1  # from an answer until its commit is applied; 1.0 by the plan
@@ -22,7 +21,7 @@ _DELAYS = 14  # one way, of which such a round is a chain in a simulation
 def get_config(variant: str = "real") -> ml_collections.ConfigDict:
   """The model and the exchange that the plan suggests, or their emulation."""
   emulated = variant in ("emulated", "sites")
-  config = quickstart.get_config() if emulated else tpu.get_config("dense_12b")
+  config = configs.get("quickstart" if emulated else "tpu:dense_12b")
   config.learners.count = 4
   config.sync.num_fragments = 96
   config.sync.interval_steps = 96

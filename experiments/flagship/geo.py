@@ -14,12 +14,14 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from ddiloco import _shipped
 from ddiloco.chaos import s3
 from ddiloco.engine.version import code_version
 from ddiloco.live.monitor import Monitor
 from ddiloco.live.workdir import has_run, open_exchange, read_start
 from ddiloco.planning.plan import model_of
-from experiments.flagship import config as flagship
+
+from . import config as flagship
 
 SITES = 4
 GBPS = (5.0, 2.0)  # of the links between regions, as the paper has them
@@ -107,18 +109,18 @@ def processes(folder: pathlib.Path, url: str, together: bool) -> Iterator[None]:
       "--config.learners.slowdown=(1.0,)",
       f"--config.sync.interval_steps={24 * 10**4}",  # it exchanges nothing else
     ]
-  commands = [["launch.syncer", *shared, f"--workdir={folder}/syncer"]]
+  commands = [["syncer", *shared, f"--workdir={folder}/syncer"]]
   for i in range(SITES):
     who = [f"--learner={i}", f"--workdir={folder}/site{i}"]
     if together:
       meet = f"--coordinator={_NET}.1:29500"
       who = ["--learner=0", f"--process={i}", meet, f"--workdir={folder}/all"]
-    commands.append(["launch.learner", *shared, *who])
+    commands.append(["learner", *shared, *who])
   started = []
   try:
     for i, command in enumerate(commands):
       where = ["ip", "netns", "exec", _site(i - 1)] if i else []
-      command = [*where, sys.executable, "-m", *command]
+      command = [*where, *_shipped.python(), "-m", "ddiloco", *command]
       folder.mkdir(parents=True, exist_ok=True)
       with open(folder / f"{i}.log", "wb") as log:
         started.append(subprocess.Popen(command, stdout=log, stderr=log))

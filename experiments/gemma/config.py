@@ -8,14 +8,14 @@ tokenizer (`data.tokenizer_path`). See experiments/finetune/config.py.
 """
 
 import ml_collections
+from ddiloco._experiments.finetune.config import small_steps
 
-from experiments.finetune.config import small_steps
-from experiments.quickstart import config as quickstart
+from ddiloco import configs
 
 
 def get_config(preset: str = "gemma3_270m") -> ml_collections.ConfigDict:
   """Two islands, small steps, and the checkpoint's own tokenizer."""
-  config = quickstart.get_config()
+  config = configs.get("quickstart")
   config.model.preset = preset
   sees_images = preset in ("gemma3_4b", "gemma3_12b", "gemma3_27b")
   config.data.vocab_size = 262_208 if sees_images else 262_144

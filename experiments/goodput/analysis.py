@@ -4,7 +4,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from ddiloco.planning.goodput import CHIPS, ROWS, Row
-from experiments import pages
+
+from .. import pages
 
 FAR = 5.0  # points
 # Table 1 of the paper, %: a line for each of `ROWS`, a number for each size.

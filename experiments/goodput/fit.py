@@ -16,7 +16,8 @@ from scipy import optimize
 
 from ddiloco.planning import pages
 from ddiloco.planning.goodput import Cluster, note, table
-from experiments.goodput import analysis
+
+from . import analysis
 
 OUTPUT = flags.DEFINE_string(
   "output", None, "Folder of results.", required=True

@@ -14,7 +14,7 @@ After a colon, the variant:
 
 import ml_collections
 
-from experiments.quickstart import config as quickstart
+from ddiloco import configs
 
 TOKENS = 6_000_000
 LEARNERS = 4
@@ -32,9 +32,7 @@ def get_config(variant: str = "int4_up") -> ml_collections.ConfigDict:
   if variant not in VARIANTS:
     raise ValueError(f"variant {variant!r}: choose {', '.join(VARIANTS)}")
   alone = variant == "data_parallel"
-  config = quickstart.get_config(
-    "data_parallel" if alone else "decoupled_diloco"
-  )
+  config = configs.get("quickstart:data_parallel" if alone else "quickstart")
   config.model.preset = "dense_small"
   config.learners.count = 1 if alone else LEARNERS
   config.learners.batch_size = (LEARNERS * BATCH if alone else BATCH,)

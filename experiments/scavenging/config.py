@@ -13,7 +13,7 @@ Expected: about the quickstart's loss; the report shows who was there when.
 
 import ml_collections
 
-from experiments.quickstart import config as quickstart
+from ddiloco import configs
 
 JOIN, LEAVE = 100, 300  # rounds
 
@@ -22,7 +22,7 @@ def get_config(batch: str = "growing") -> ml_collections.ConfigDict:
   """The config; `batch` is growing or fixed."""
   if batch not in ("growing", "fixed"):
     raise ValueError(f"batch {batch!r}: choose growing or fixed")
-  config = quickstart.get_config()
+  config = configs.get("quickstart")
   # 16, 16, 8 and 16 chips, 8 to a device. One of v6e is twice as fast as one of
   # v5p, so with these batches all steps take as long.
   config.learners.count = 4

@@ -8,8 +8,8 @@ behind one without. So these runs do not reach the case that delayed momentum
 was made for, in which momentum helps; that it is right there is not shown.
 """
 
-from experiments.studies import async_momentum
-from experiments.study import loss_over
+from ..study import loss_over
+from . import async_momentum
 
 _OUTER = async_momentum.STUDY.grid["outer"]
 _RATES = {

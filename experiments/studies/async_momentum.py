@@ -11,8 +11,8 @@ that paper starts from a trained model. Longer runs change little
 (async_longer).
 """
 
-from experiments.studies import TINY
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
+from . import TINY
 
 _ASYNC = {"variant": "async_local_sgd"}
 _NESTEROV = {"outer.momentum": 0.9}

@@ -7,9 +7,9 @@ With the paper's tau = 2, eight learners are best with 0. With tau = 10, 42% of
 their steps are overwritten, and keeping a share helps them a little, too.
 """
 
-from experiments.studies import DECOUPLED, TINY
-from experiments.studies.overlap import LATE
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
+from . import DECOUPLED, TINY
+from .overlap import LATE
 
 _RUNS = {
   f"M = {count}, tau = {tau}, alpha = {alpha}": {

@@ -12,8 +12,8 @@ Two bits are not ruinous here, even with one scale for a whole tensor. Ours are
 its two bits are: its result cannot be checked.
 """
 
-from experiments.studies import DECOUPLED, TINY
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
+from . import DECOUPLED, TINY
 
 _BARE = {"codec.error_feedback": False}
 _TOPK = {"codec.up": "topk", "codec.block_size": 4096}  # 1 value in 32

@@ -11,8 +11,9 @@ Failures even lower the loss: at equal tokens, smaller batches mean more steps.
 
 from ddiloco.planning import goodput
 from ddiloco.protocol.faults import to_text
-from experiments.studies import TINY, split
-from experiments.study import Study, loss_over
+
+from ..study import Study, loss_over
+from . import TINY, split
 
 _CHIPS = 0, 150_000, 1_200_000, 2_400_000
 _ELASTIC = {"variant": "data_parallel", "algorithm": "elastic_data_parallel"}

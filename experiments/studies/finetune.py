@@ -6,9 +6,9 @@ held-out replies. What is behind after a million tokens (learners) stays behind;
 the paper's models begin level, and ours nearer with more (token_budget).
 """
 
-from experiments.studies import BEST_RATE, KINDS, TINY
-from experiments.studies.failures import failing
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
+from . import BEST_RATE, KINDS, TINY
+from .failures import failing
 
 _KINDS = KINDS | {"eight, with failures": failing("decoupled", 1_200_000)}
 

@@ -4,8 +4,8 @@ Balanced fragments have the lowest peak of traffic; quality should not differ.
 The peak, the bytes of all answers to one round, was kept of the first seed.
 """
 
-from experiments.studies import DECOUPLED, TINY
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
+from . import DECOUPLED, TINY
 
 _KEY, _BALANCED = "sync.fragmentation", "balanced_tensor"
 _OTHERS = ("balanced_sub_tensor", "tensor", "layer_strided", "layer_sequential")

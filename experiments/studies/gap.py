@@ -6,8 +6,8 @@ Adam's momentum matters most at this size, but not at parity's (tuning).
 With momentum 0.8 the outer rate is 0.4; 0.7 with the average, 0.3 with H = 6.
 """
 
-from experiments.studies import DECOUPLED, TINY
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
+from . import DECOUPLED, TINY
 
 _ALONE = {"variant": "data_parallel"}
 _WAITING = {"sync.wait": "exact", "sync.quorum_min": 0, "sync.overlap_steps": 0}

@@ -15,8 +15,8 @@ learners' speed varied between 12 and 18 sequences a second, whatever the link:
 its means are level, but a loss of a tenth would not show.
 """
 
-from experiments.flagship.geo import LINKS, WAYS
-from experiments.study import Claim, Study
+from ..flagship.geo import LINKS, WAYS
+from ..study import Claim, Study
 
 _FREE, *_SLOW = ({"way": "decoupled", "link": link} for link in LINKS)
 

@@ -7,8 +7,8 @@ It makes rates that are too high less bad, and changes nothing at the best one.
 So it is deleted.
 """
 
-from experiments.studies import async_momentum
-from experiments.study import loss_over
+from ..study import loss_over
+from . import async_momentum
 
 _GRID = async_momentum.STUDY.grid
 _PLAIN = _GRID["outer"]["momentum"]

@@ -9,8 +9,8 @@ apart and learners answer as late as they can, so that nearly all answers are
 there when a round closes.
 """
 
-from experiments.studies import TINY, split
-from experiments.study import Claim, Study, loss_over
+from ..study import Claim, Study, loss_over
+from . import TINY, split
 
 _ALL, _ONE, _GRACE = "K = 8", "K = 1", "K = 1, grace"
 _QUORUMS = {

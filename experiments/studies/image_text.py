@@ -4,7 +4,7 @@ The model sees 16 patches of an image in front of a question, and is trained on
 the answer alone: few tokens, of which each matters.
 """
 
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
 
 STUDY = Study(
   paper="Vision in Tables 2 to 15",

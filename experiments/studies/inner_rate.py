@@ -4,7 +4,7 @@ The gap that parity measures is fair only if both have their best.
 Data-parallel training is 0.4% better at 2e-3, so that gap is as much too small.
 """
 
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
 
 STUDY = Study(
   paper="Section 4",

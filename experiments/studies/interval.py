@@ -5,8 +5,8 @@ Every parameter is synced once in H steps: traffic falls in proportion to it.
 With four times the tokens H = 48 costs 0.7%, not 1.5% (longer; one seed).
 """
 
-from experiments.studies import DECOUPLED, TINY
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
+from . import DECOUPLED, TINY
 
 STUDY = Study(
   paper="Section 3.1; Scaling Laws for DiLoCo, Figure 9",

@@ -10,8 +10,8 @@ this, with 4 as with 16 (token_budget). The inner rate is the best for 4 and 16,
 and within 0.2% of the best for data-parallel training (small_rate, muon).
 """
 
-from experiments.studies import BEST_RATE, TINY, split
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
+from . import BEST_RATE, TINY, split
 
 _COUNTS = (1, 2, 4, 8, 16)
 _OWN = {"learners.batch_size": (8,)}

@@ -5,10 +5,10 @@ gets for free: they end while every step still lowers the loss much. If that is
 the reason, four times the tokens should halve each cost at least.
 """
 
-from experiments.studies import DECOUPLED, TINY
-from experiments.studies.overlap import LATE
-from experiments.studies.scavenging import grown
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
+from . import DECOUPLED, TINY
+from .overlap import LATE
+from .scavenging import grown
 
 _RUNS = {
   "as it is": {},

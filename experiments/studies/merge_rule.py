@@ -10,8 +10,8 @@ its lead grows with M. The rule of embeddings, which matters in the paper, makes
 no difference with bytes for tokens.
 """
 
-from experiments.studies import TINY
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
+from . import TINY
 
 _RULES = {
   "average": ("average", "average"),

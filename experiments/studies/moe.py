@@ -5,9 +5,9 @@ of the dense model at the same inner rate (small_rate). Failures, those of 1.2 M
 chips, cost no quality.
 """
 
-from experiments.studies import KINDS
-from experiments.studies.failures import failing
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
+from . import KINDS
+from .failures import failing
 
 _EIGHT = {
   "eight": failing("decoupled", 0),

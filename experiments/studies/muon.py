@@ -5,8 +5,8 @@ both, so that it leaves the gap between them as it is: 14%. It is an option
 (`inner.name`); the default stays the paper's AdamW.
 """
 
-from experiments.studies import KINDS, TINY, split
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
+from . import KINDS, TINY, split
 
 _KINDS = {"data-parallel": KINDS["data-parallel"], "sixteen": split(16)}
 

@@ -9,8 +9,8 @@ Neither closes a tenth of the gap, so the defaults stay the paper's. Muon is in
 muon; further ideas are in trials and heloco.
 """
 
-from experiments.studies import BEST_RATE, KINDS, TINY, split
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
+from . import BEST_RATE, KINDS, TINY, split
 
 _IDEAS = "quorum of all who live", "RDA by row", "b2 by M"
 _RUNS = {

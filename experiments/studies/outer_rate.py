@@ -4,7 +4,7 @@ Its model and its budgets, with the momentum of 0.5 that it has. Of several
 budgets, the claims are those of the largest.
 """
 
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
 
 STUDY = Study(
   paper="Section 4",

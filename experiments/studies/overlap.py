@@ -6,8 +6,8 @@ were measured, however soon it is there.
 With four times the tokens tau = 5 costs 0.8%, not 2.0% (longer; one seed).
 """
 
-from experiments.studies import DECOUPLED, TINY
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
+from . import DECOUPLED, TINY
 
 LATE = {
   "sync.apply": "at_overlap",

@@ -11,7 +11,7 @@ learner a sixteenth of it ten times over, which it would learn by heart.
 Of several budgets, the claim about the loss is that of the largest.
 """
 
-from experiments.study import Claim, Study, loss_over
+from ..study import Claim, Study, loss_over
 
 STUDY = Study(
   paper="Table 14, Figure 7a",

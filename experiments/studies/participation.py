@@ -10,7 +10,7 @@ from an answer until its commit is applied: its steps, and one more, are lost of
 every 24.
 """
 
-from experiments.study import Claim, Study
+from ..study import Claim, Study
 
 _FAR = {"sim.delay_s": 0.01}
 _SELDOM = {"sync.interval_steps": 50, "sync.num_fragments": 8}

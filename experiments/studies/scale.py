@@ -9,8 +9,8 @@ The inner rate falls with the size, and is the same for both kinds. The middle
 one was not swept; the last is 0.4% short of data-parallel's best (inner_rate).
 """
 
-from experiments.studies import BEST_RATE, DECOUPLED, KINDS, TINY
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
+from . import BEST_RATE, DECOUPLED, KINDS, TINY
 
 _MIDDLE = {"model.width": 80, "model.layers": 3, "model.hidden": 240}
 _MIDDLE |= {"inner.learning_rate": 8e-3, "more_tokens": 1}

@@ -10,8 +10,8 @@ Times fall as the paper's do (10, 17, 25 and 38%), but for the joining. With
 four times the tokens growing to 8 costs 2.0%, not 4.0% (longer; one seed).
 """
 
-from experiments.studies import BEST_RATE, DECOUPLED, TINY
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
+from . import BEST_RATE, DECOUPLED, TINY
 
 _ROUNDS = 488  # of four learners, for a million tokens
 

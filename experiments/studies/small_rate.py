@@ -6,8 +6,8 @@ with each kind at its best. Studies of this model that measure this gap have
 1.6e-2, but for gap and moe; most others have 4e-3 for all their runs.
 """
 
-from experiments.studies import KINDS, TINY
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
+from . import KINDS, TINY
 
 _RATES = 2e-3, 4e-3, 8e-3, 1.6e-2, 3.2e-2, 6.4e-2
 

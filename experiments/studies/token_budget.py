@@ -8,8 +8,8 @@ from 14.6 to 8.7% with 16. In the paper it is gone at 130 and 650; runs of that
 length were not tried.
 """
 
-from experiments.studies import BEST_RATE, KINDS, TINY, split
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
+from . import BEST_RATE, KINDS, TINY, split
 
 _BUDGETS = (250_000, 1_000_000, 4_000_000)
 _ALONE = "data-parallel"

@@ -14,8 +14,8 @@ Progress helps, and has become `sync.keep_progress`. The controller merges more,
 but by a longer H, which costs more than that brings. It and median are deleted.
 """
 
-from experiments.studies import DECOUPLED, TINY
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
+from . import DECOUPLED, TINY
 
 _TRIALS = {x: {"sync.trial": x} for x in ("median", "progress", "controller")}
 _CLUSTER = {

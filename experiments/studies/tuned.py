@@ -7,8 +7,8 @@ an outer rate of 0.6 with momentum 0.75. Data-parallel training gains 0.03% by a
 rate of 3e-3 (one seed).
 """
 
-from experiments.studies.tuning import RUNS
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
+from .tuning import RUNS
 
 STUDY = Study(
   paper="Table 14",

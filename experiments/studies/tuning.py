@@ -14,7 +14,7 @@ before it, by the loss that is shown here. Six more, none of them the best, were
 not kept: four of learners, two data-parallel.
 """
 
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
 
 _ALONE = {"variant": "data_parallel", "inner.learning_rate": 2e-3}
 _MEANS = {"inner.b1": 0.8, "inner.b2": 0.99}

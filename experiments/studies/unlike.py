@@ -8,8 +8,8 @@ Until learners answered as late as they can and rounds waited for them, 12 to
 most was lost ([numbers](unlike_before.json)).
 """
 
-from experiments.studies.participation import ROWS
-from experiments.study import Study, loss_over
+from ..study import Study, loss_over
+from .participation import ROWS
 
 STUDY = Study(
   paper="Section 3.2",

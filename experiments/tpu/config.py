@@ -15,14 +15,14 @@ Nothing here has run on a TPU yet.
 
 import ml_collections
 
-from experiments.quickstart import config as quickstart
+from ddiloco import configs
 
 TOKENS = 40_000_000_000
 
 
 def get_config(preset: str = "dense_2b") -> ml_collections.ConfigDict:
   """The config of a model."""
-  config = quickstart.get_config()
+  config = configs.get("quickstart")
   config.model.preset = preset
   config.data.source = "array_record"
   config.data.path = "data"

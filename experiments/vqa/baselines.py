@@ -10,8 +10,9 @@ import collections
 import pathlib
 
 from ddiloco.config import from_dict
-from experiments.vqa import data as vqa
-from experiments.vqa.config import get_config
+
+from . import data as vqa
+from .config import get_config
 
 
 def accuracies(folder: pathlib.Path) -> dict[str, float]:

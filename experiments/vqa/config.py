@@ -18,7 +18,7 @@ experiments.vqa.baselines).
 
 import ml_collections
 
-from experiments.quickstart import config as quickstart
+from ddiloco import configs
 
 TOKENS = 240_000  # of answers, two in most: three epochs of 38,575 questions
 
@@ -27,7 +27,7 @@ def get_config(
   algorithm: str = "decoupled_diloco",
 ) -> ml_collections.ConfigDict:
   """The quickstart's, with other data and a model that sees."""
-  config = quickstart.get_config(algorithm)
+  config = configs.get(f"quickstart:{algorithm}")
   config.data.source = "experiments.vqa.data:open_data"
   config.data.tokenizer = "bpe"
   config.data.vocab_size = 400  # every word of the questions is one token

@@ -34,19 +34,19 @@ def test_the_commands():
   assert list(map(shlex.split, jobs)) == [
     job(
       "runs-one-syncers",
-      f"launch.syncer {CONFIG} --standby",
+      f"ddiloco syncer {CONFIG} --standby",
       "--compute-type=n2-standard-32",
       "--num-nodes=2",
     ),
     job(
       "runs-one-learner-0",
-      f"launch.learner {CONFIG} --learner=0 --process=auto",
+      f"ddiloco learner {CONFIG} --learner=0 --process=auto",
       "--compute-type=ct5p-hightpu-4t",
       "--topology=4x4x4",
     ),
     job(
       "runs-one-learner-1",
-      f"launch.learner {CONFIG} --learner=1",
+      f"ddiloco learner {CONFIG} --learner=1",
       "--compute-type=ct6e-standard-8t",
       "--topology=2x4",
     ),

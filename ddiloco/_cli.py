@@ -1,0 +1,104 @@
+"""The `ddiloco` command: lists the commands, or runs one of them."""
+
+import difflib
+import runpy
+import sys
+from typing import NoReturn
+
+import ddiloco
+from ddiloco import _shipped
+from ddiloco.types import Exit
+
+# What each command does, by purpose.
+COMMANDS = {
+  "Train": {
+    "local": "Train on this machine: learners, a syncer and an evaluator.",
+    "simulate": "Train in one process, in virtual time.",
+    "prepare": "Tokenize text once, for many runs or machines.",
+    "restore": "List a run's snapshots, or start a new run from one.",
+  },
+  "Train on several machines": {
+    "learner": "Run one learner.",
+    "syncer": "Run the syncer, or a standby for it.",
+    "ray": "Train on a Ray cluster.",
+    "gke": "Submit a run to Google Kubernetes Engine.",
+    "doctor": "Check that this machine can take part in a run.",
+  },
+  "Inspect and use a run": {
+    "status": "Show the progress and health of a run.",
+    "report": "Write a run's report, or compare several runs.",
+    "evaluate": "Measure the held-out loss, or run benchmark tasks.",
+    "sample": "Generate text with a run's newest parameters.",
+    "export": "Write a run's newest parameters to a folder.",
+  },
+  "Plan a run": {
+    "plan": "Estimate speed and traffic on given TPUs or GPUs.",
+    "compile": "Check whether a model fits a TPU slice, without a TPU.",
+    "bandwidth": "Estimate the bandwidth needed between sites.",
+    "goodput": "Estimate the training time left when chips fail.",
+    "fragments": "Show how the model is split into fragments.",
+    "shards": "Show how the data shards differ.",
+  },
+  "Test and study the method": {
+    "study": "List the studies, or run one.",
+    "replay": "Recompute a run and check that every bit is the same.",
+    "chaos": "Train under random faults and check that nothing is lost.",
+    "swarm": "Test the protocol in many small simulations.",
+  },
+}
+NAMES = tuple(name for group in COMMANDS.values() for name in group)
+# Words that users try first, and that resemble no command's name.
+_SYNONYMS = {"train": "local", "run": "local", "resume": "local"}
+
+
+def module_of(command: str) -> str:
+  """The module that implements a command."""
+  if command == "study":
+    return "ddiloco._experiments.run"
+  return _shipped.command_module(command)
+
+
+def usage() -> str:
+  """The text of `ddiloco --help`."""
+  lines = ["Usage: ddiloco COMMAND [FLAGS]"]
+  for purpose, group in COMMANDS.items():
+    lines += ["", f"{purpose}:"]
+    lines += [f"  {name:<11}{about}" for name, about in group.items()]
+  lines += [
+    "",
+    "Start with: ddiloco local --config=quickstart --workdir=runs/a",
+    "`ddiloco COMMAND --help` lists a command's flags and the shipped configs.",
+    "`ddiloco --version` prints the version.",
+  ]
+  return "\n".join(lines)
+
+
+def main() -> None:
+  """Runs the command that the first argument names."""
+  if len(sys.argv) < 2:
+    print(usage(), file=sys.stderr)
+    sys.exit(Exit.USER_ERROR)
+  command, *arguments = sys.argv[1:]
+  if command == "help" and arguments:
+    command, arguments = arguments[0], ["--help"]
+  if command in ("--help", "-h", "help"):
+    print(usage())
+  elif command == "--version":
+    print(f"ddiloco {ddiloco.__version__}")
+  elif command in NAMES:
+    sys.argv[1:] = arguments
+    runpy.run_module(module_of(command), run_name="__main__", alter_sys=True)
+  else:
+    _refuse(command)
+
+
+def _refuse(command: str) -> NoReturn:
+  word = command.lower().removeprefix("launch.")
+  close = difflib.get_close_matches(_SYNONYMS.get(word, word), NAMES, n=1)
+  if command.startswith("-"):
+    problem = f"the command must come first: ddiloco COMMAND {command}."
+  else:
+    problem = f"there is no command {command!r}."
+    problem += f" Did you mean `ddiloco {close[0]}`?" if close else ""
+  print(f"error: {problem} `ddiloco --help` lists them.", file=sys.stderr)
+  sys.exit(Exit.USER_ERROR)

@@ -1,0 +1,149 @@
+"""Finds the commands and experiments that come with this package.
+
+Their sources are the top-level folders `launch/` and `experiments/`. Users and
+other packages use these names too, so the project imports both folders by
+location, as `ddiloco._launch` and `ddiloco._experiments`. A wheel has copies of
+them in `_ddiloco_bundled/` (see setup.py). That folder is outside the package,
+so that `code_version` is the same for a wheel and for its checkout.
+"""
+
+import filecmp
+import importlib
+import os
+import pathlib
+import sys
+from collections.abc import Sequence
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import ModuleType
+
+_PACKAGE = pathlib.Path(__file__).resolve().parent
+_BUNDLED = _PACKAGE.parent / "_ddiloco_bundled"
+IS_CHECKOUT = not _BUNDLED.is_dir()
+_ROOT = _PACKAGE.parent if IS_CHECKOUT else _BUNDLED
+LAUNCH = _ROOT / "launch"
+EXPERIMENTS = _ROOT / "experiments"
+# The launcher's current directory, for processes that start somewhere else.
+USER_FOLDER_VARIABLE = "DDILOCO_USER_FOLDER"
+
+
+def command_module(command: str) -> str:
+  """The module that `python -m` runs for a command of `launch/`."""
+  return f"ddiloco._launch.{command}"
+
+
+def python() -> list[str]:
+  """The interpreter and options with which a child imports this same ddiloco.
+
+  `python -m` searches the current directory first. If that holds something
+  else named ddiloco, such as another checkout, `-P` turns the search off;
+  `prepare_imports` adds the directory once the package is imported.
+  """
+  found = PathFinder.find_spec("ddiloco", [""])
+  if found is None or _is_in(found, _PACKAGE):
+    return [sys.executable]
+  return [sys.executable, "-P"]
+
+
+def prepare_imports() -> None:
+  """Lets a command import the modules that a config can name.
+
+  These are the user's modules in the current directory, as with `python -m`,
+  and the shipped `experiments.*` modules.
+  """
+  for folder in (os.environ.get(USER_FOLDER_VARIABLE), os.getcwd()):
+    if folder and folder not in sys.path:
+      sys.path.insert(0, folder)
+  provide_experiments()
+
+
+def provide_experiments() -> None:
+  """Lets `import experiments.X` fall back on the shipped module."""
+  if _EXPERIMENTS_FALLBACK not in sys.meta_path:
+    sys.meta_path.append(_EXPERIMENTS_FALLBACK)
+
+
+def import_module(name: str) -> ModuleType:
+  """Imports the module of a config's `module:function`.
+
+  A shipped `experiments.*` module is used unless the user has a module of the
+  same full name. No code of the user's runs to find that out.
+  """
+  top, _, rest = name.partition(".")
+  if top == "experiments" and rest and name not in sys.modules:
+    if _has_source(rest, [str(EXPERIMENTS)]) and not _has_source(
+      name, sys.path
+    ):
+      name = f"ddiloco._experiments.{rest}"
+  return importlib.import_module(name)
+
+
+def alias_launch_modules() -> None:
+  """Makes `launch.X` the same module object as `ddiloco._launch.X`.
+
+  The modules define absl flags, which a process can do only once.
+  """
+  if _LAUNCH_ALIASES not in sys.meta_path:
+    sys.meta_path.insert(0, _LAUNCH_ALIASES)
+
+
+def _is_in(spec: ModuleSpec, folder: pathlib.Path) -> bool:
+  origin = spec.origin
+  return origin is not None and pathlib.Path(origin).resolve().parent == folder
+
+
+def _has_source(name: str, folders: Sequence[str]) -> bool:
+  """Whether one of the folders holds the source of this module or package."""
+  paths = (pathlib.Path(folder, *name.split(".")) for folder in folders)
+  return any(
+    os.path.isfile(f"{path}.py") or os.path.isfile(path / "__init__.py")
+    for path in paths
+  )
+
+
+class _ExperimentsFallback:
+  """The last finder on `sys.meta_path`, so the user's modules come first."""
+
+  def find_spec(
+    self,
+    name: str,
+    path: Sequence[str] | None = None,
+    target: ModuleType | None = None,
+  ) -> ModuleSpec | None:
+    parts = name.split(".")
+    if parts[0] != "experiments":
+      return None
+    return PathFinder.find_spec(name, [str(_ROOT.joinpath(*parts[:-1]))])
+
+
+class _LaunchAliases:
+  """Finds `launch.X` where its file is the same as the shipped one."""
+
+  def find_spec(
+    self,
+    name: str,
+    path: Sequence[str] | None = None,
+    target: ModuleType | None = None,
+  ) -> ModuleSpec | None:
+    package, _, module = name.rpartition(".")
+    shipped = LAUNCH / f"{module}.py"
+    if package != "launch" or not shipped.is_file():
+      return None
+    spec = PathFinder.find_spec(name, path)
+    if spec is None or spec.origin is None:
+      return None
+    if not filecmp.cmp(spec.origin, shipped, shallow=False):
+      return None
+    spec.loader = _AliasLoader(name, spec.origin)
+    return spec
+
+
+class _AliasLoader(SourceFileLoader):
+  """Gives an import the shipped module; `python -m` still gets the source."""
+
+  def exec_module(self, module: ModuleType) -> None:
+    shipped = command_module(self.name.rpartition(".")[2])
+    sys.modules[self.name] = importlib.import_module(shipped)
+
+
+_EXPERIMENTS_FALLBACK = _ExperimentsFallback()
+_LAUNCH_ALIASES = _LaunchAliases()
