@@ -13,6 +13,7 @@ import numpy as np
 import optax
 import pytest
 
+from ddiloco import _cli, _config_flag
 from ddiloco.planning.assumptions import Assumptions
 from ddiloco.planning.bandwidth import Link
 from ddiloco.planning.goodput import Cluster
@@ -83,6 +84,21 @@ def commands(text: str) -> list[list[str]]:
   ]
 
 
+def module_and_flags(words: list[str]) -> tuple[str, list[str]] | None:
+  """The module of a command and what follows it; None if it is no command."""
+  if "-m" in words:
+    words = words[words.index("-m") + 1 :]
+  elif words[:1] != ["ddiloco"]:
+    return None
+  if words[0] != "ddiloco":
+    return words[0], words[1:]
+  if len(words) == 1 or words[1] in ("--help", "--version", "COMMAND"):
+    return None
+  assert words[1] in _cli.NAMES, words
+  module = _cli.module_of(words[1]).removeprefix("ddiloco._")
+  return module, [word for word in words[2:] if word != "--help"]
+
+
 @functools.cache
 def known_flags(module: str) -> frozenset[str]:
   """The flags of a command, those it shares with others included."""
@@ -90,6 +106,7 @@ def known_flags(module: str) -> frozenset[str]:
   assert spec is not None, module
   source = pathlib.Path(spec.origin).read_text(encoding="utf-8")
   names = re.findall(r'\b(?:DEFINE_\w+|Output)\(\s*"(\w+)"', source)
+  names += ["config"] * ("_config_flag.define(" in source)
   for kind in re.findall(r"command\.options\((?:\w+\.)?(\w+)", source):
     names += OPTIONS[kind].__dataclass_fields__
   imports = r"^ *from (\.[.\w]*|experiments[.\w]*) import ([\w, ]+)"
@@ -105,7 +122,13 @@ def known_flags(module: str) -> frozenset[str]:
 
 def config_of(words: list[str]):
   """The config that a command reads from these flags, checked."""
-  given = [x for x in words if re.match(r"--config(=.*\.py(:\w+)?$|\.)", x)]
+  given = [
+    word
+    for word in words
+    if re.match(r"--config(=.*\.py(:\w+)?$|\.)", word)
+    or re.fullmatch(r"--config=\w+(:\w+)?", word)
+    and _config_flag.shipped_name(word.partition("=")[2])
+  ]
   if not any(word.startswith("--config=") for word in given):
     given.insert(0, "--config=experiments/quickstart/config.py")
   return study.config_of(given)
@@ -114,8 +137,8 @@ def config_of(words: list[str]):
 @pytest.mark.parametrize("page", PAGES)
 def test_commands_have_the_flags_that_they_are_shown_with(page):
   for words in commands(PAGES[page]):
-    if "-m" in words:
-      module, *rest = words[words.index("-m") + 1 :]
+    if found := module_and_flags(words):
+      module, rest = found
       shown = {m[1] for word in rest if (m := re.match(r"--(\w+)", word))}
       assert shown <= known_flags(module), words
 
@@ -133,7 +156,7 @@ def test_configs_and_fault_scripts_are_legal(page, monkeypatch):
 
 def test_the_pages_show_many_commands():
   shown = [words for text in PAGES.values() for words in commands(text)]
-  assert sum("-m" in words for words in shown) > 60
+  assert sum(bool(module_and_flags(words)) for words in shown) > 60
 
 
 def test_every_command_has_a_place_in_the_catalogue():

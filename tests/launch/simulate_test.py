@@ -1,6 +1,7 @@
 """Histories alone, the training that goes with them, what is refused."""
 
 import pathlib
+import re
 import shlex
 import subprocess
 
@@ -47,7 +48,7 @@ def test_make_quickstart_kills_learner_1(tmp_path):
     text=True,
   )
   lines = told.stdout.replace("\\\n", "")
-  flags = shlex.split(lines.partition(" -m launch.local ")[2])
+  flags = shlex.split(re.split(r"(?:launch\.|ddiloco\"? )local ", lines)[1])
   done("simulate", "--compute=none", *flags)
   (fault,) = runs.summary(tmp_path)["faults"]
   assert fault["fault"]["who"] == "learner 1" and fault["took_effect"]
