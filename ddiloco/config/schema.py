@@ -562,6 +562,25 @@ class SimConfig:
     (0.0,), "an answer on its learner's link, one after the other", "x >= 0"
   )
   drift_ppm: int = key(50, "drift of a machine's clock, at most", "x >= 0")
+  link_gbps: tuple[float, ...] = key(
+    (0.0,),
+    "Gbit/s of each learner's link, in each direction; 0: no limit",
+    "x == 0 or x >= 1e-9",
+  )
+  syncer_gbps: float = key(
+    0.0, "Gbit/s of each syncer's link; 0: no limit", "x == 0 or x >= 1e-9"
+  )
+  request_gbps: float = key(
+    0.0, "Gbit/s of one request; 0: no limit", "x == 0 or x >= 1e-9"
+  )
+  checkpoint_gbps: float = key(
+    0.0,
+    "Gbit/s between a learner and its checkpoints; 0: they share its link",
+    "x == 0 or x >= 1e-9",
+  )
+  page_s: float = key(
+    0.0, "the store's time for each 1,000 keys of a listing", "x >= 0"
+  )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
