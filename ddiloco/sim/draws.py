@@ -10,12 +10,14 @@ from typing import Any
 
 from ddiloco import config as config_lib
 from ddiloco.config import Config, seconds_to_ns
+from ddiloco.engine._sizes import BYTES_PER_GIGABIT, Sizes
 from ddiloco.protocol import faults as script
 from ddiloco.protocol.faults import Fault
 from ddiloco.sim.clock import stream
 from ddiloco.sim.exchange import TROUBLES, Weather
 
 _KIND_CHANCE = 0.35  # of a kind of trouble to exist
+_CHARGED_EVERY, _CHARGED_REST = 5, 3  # One seed in five has limited links.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -28,6 +30,7 @@ class Plan:
   crash_chance: float  # per event of any role, anywhere in what follows
   restart_ns: int  # at most, from such a crash to the next life
   horizon_ns: int
+  sizes: Sizes | None = None  # of the stand-ins; None: the config's own
 
   def __str__(self) -> str:
     """The plan in the notation of a config and of a fault script."""
@@ -37,14 +40,18 @@ class Plan:
       f"config {values}; weather {self.weather}; crash chance "
       f"{self.crash_chance:.4f}; until {self.horizon_ns / 1e9:.1f} s; faults "
       f"'{script.to_text(self.faults)}'"
+      + (f"; {self.sizes}" if self.sizes else "")
     )
 
 
 def draw(seed: int, config: Config | None = None) -> Plan:
   """The plan of a seed; a given config is kept as it is."""
+  sizes = None
   if config is None:
     values = _config(stream(seed, "config"))
     _vary(stream(seed, "family"), values)
+    if seed % _CHARGED_EVERY == _CHARGED_REST:
+      sizes = _limit_links(stream(seed, "links"), values)
     config = config_lib.from_dict(values)
   rng = stream(seed, "plan")
   step_ns = seconds_to_ns(config.sim.step_s)
@@ -58,6 +65,7 @@ def draw(seed: int, config: Config | None = None) -> Plan:
     crash_chance=crash_chance,
     restart_ns=2 + 10 * step_ns,
     horizon_ns=horizon_ns,
+    sizes=sizes,
   )
 
 
@@ -160,6 +168,37 @@ def _vary(rng: random.Random, values: dict[str, Any]) -> None:
   }
   rounds = min(sync["num_fragments"], sync["interval_steps"])
   values["syncer"] = {"shards": rng.choice((1, rng.randint(1, min(rounds, 3))))}
+
+
+def _limit_links(rng: random.Random, values: dict[str, Any]) -> Sizes:
+  """Adds link rates that can carry the run; returns the sizes they are for."""
+  sim, sync = values["sim"], values["sync"]
+  count = values["learners"]["count"]
+  # Fragments travel as one request or in parts.
+  full = tuple(
+    rng.choice((4, 40, 160)) << 20 for _ in range(sync["num_fragments"])
+  )
+  encoded = tuple(size // 8 for size in full)
+  steps = encoded if values["codec"]["down"] != "none" else full
+  interval_s = sync["interval_steps"] * sim["step_s"]
+  needed_gbps = sum(steps) / BYTES_PER_GIGABIT / interval_s
+  sim["link_gbps"] = tuple(
+    needed_gbps * rng.choice((3, 10, 100)) for _ in range(count)
+  )
+  sim["syncer_gbps"] = needed_gbps * count * rng.choice((0, 10, 100))
+  sim["request_gbps"] = needed_gbps * rng.choice((0, 3, 30))
+  sim["checkpoint_gbps"] = needed_gbps * rng.choice((0, 10, 1000))
+  sim["page_s"] = sim["delay_s"] * rng.choice((0, 1))
+  model = sum(full)
+  return Sizes(
+    params=full,
+    outer=full,
+    answer=encoded,
+    step=steps,
+    checkpoint=3 * model,
+    transfer=2 * model,
+    snapshot=5 * model,
+  )
 
 
 # --- What befalls it --------------------------------------------------------

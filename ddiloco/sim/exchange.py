@@ -5,6 +5,9 @@ its result travels back; a failed one is tried again until its deadline, a
 vital one until it succeeds, as in a live run. What may go wrong on the way is
 drawn per operation from `Weather`. The store itself never breaks what a real
 one promises: creates are atomic, and what was acknowledged stays.
+
+With a `network`, values also take time by their size, and listings by their
+pages. A transfer then fails only if it makes no progress for the deadline.
 """
 
 import bisect
@@ -19,6 +22,7 @@ import msgspec
 
 from ddiloco.engine.ports import Call, ExchangeError, Item
 from ddiloco.protocol import keys
+from ddiloco.sim._network import DOWN, UP, Network
 from ddiloco.sim.clock import Heap, spread
 from ddiloco.types import MILLISECOND_NS, SECOND_NS
 
@@ -97,6 +101,7 @@ class _Operation(msgspec.Struct):
   wanted: Callable[[], bool]  # a dead caller tries no more
   deadline_ns: int
   tries: int = 0
+  sent: bool = False  # Its value has crossed the link, and is not sent again.
 
 
 class SimExchange:
@@ -112,6 +117,7 @@ class SimExchange:
     self._held = collections.defaultdict(list)  # what a clog holds, by actor
     self.weather = Weather()
     self.links: dict[str, Link] = collections.defaultdict(Link)  # by actor
+    self.network: Network | None = None  # None: sizes cost no time
     self.deadline_ns = 0  # within which failed operations are tried again
     self._faults: dict[tuple[str, str], int] = {}  # that last: operations hit
     self.effects = collections.Counter()  # how often what weather struck
@@ -161,17 +167,101 @@ class SimExchange:
       there_ns += link.busy_ns(heap.now_ns, call)
     if trouble == "late":
       there_ns *= self._rng.randint(2, 50)
+    if self.network and call.method in _WRITES and not operation.sent:
+      self._upload(operation, trouble, there_ns, back_ns)
+      return
     heap.after(there_ns, self._answer, operation, trouble, back_ns)
     if trouble == "doubled":
-      again_ns = there_ns * self._rng.randint(1, 20)
-      heap.after(again_ns, self._arrive, operation, "")
+      self._double(operation, there_ns)
+
+  def _double(self, operation: _Operation, there_ns: int) -> None:
+    again_ns = there_ns * self._rng.randint(1, 20)
+    self._heap.after(again_ns, self._arrive, operation, "")
 
   def _answer(self, operation: _Operation, trouble: str, back_ns: int) -> None:
     result = self._arrive(operation, trouble)
     if isinstance(result, ExchangeError):
       self._heap.after(back_ns, self._fail, operation, result)
+    elif self.network and result and operation.call.method == "get":
+      self._download(operation, result, back_ns)
+    elif self.network and operation.call.method == "list":
+      self._page(operation, result, back_ns)
     else:
       self._heap.after(back_ns, operation.reply, result)
+
+  def _upload(
+    self, operation: _Operation, trouble: str, there_ns: int, back_ns: int
+  ) -> None:
+    """Sends a write's value; the write takes effect once all has arrived."""
+
+    def sent() -> None:
+      operation.sent = True
+      operation.deadline_ns = self._heap.now_ns + self.deadline_ns
+      self._heap.after(there_ns, self._answer, operation, trouble, back_ns)
+      if trouble == "doubled":
+        self._double(operation, there_ns)
+
+    self._carry(operation, UP, operation.call.args[1], sent)
+
+  def _download(self, operation: _Operation, item: Item, back_ns: int) -> None:
+    """Receives a value; an array that is deleted meanwhile reads as absent."""
+    key = operation.call.args[0]
+
+    def received() -> None:
+      result = item if key in self._objects else None
+      self._heap.after(back_ns, operation.reply, result)
+
+    if operation.wanted():
+      self._carry(operation, DOWN, item.value, received)
+
+  def _carry(
+    self,
+    operation: _Operation,
+    direction: str,
+    value: bytes,
+    done: Callable[[], None],
+  ) -> None:
+    actor, call = operation.actor, operation.call
+
+    def stalled() -> None:
+      self.effects["stalled"] += 1
+      what = f"{call.method} {call.args[0]}"
+      operation.reply(ExchangeError(f"{what}: no progress"))
+
+    self.network.carry(
+      actor,
+      direction,
+      call.args[0],
+      value,
+      trip_ns=self._trip_ns(actor),
+      done=done,
+      stalled=None if call.vital else stalled,
+    )
+
+  def _page(self, operation: _Operation, names: Any, back_ns: int) -> None:
+    """Returns a listing page by page, if all pages arrive by the deadline."""
+    trip_ns = self._trip_ns(operation.actor)
+    pages_ns = self.network.listing_ns(len(names), trip_ns)
+    if pages_ns > self.deadline_ns > 0:
+      error = ExchangeError(f"list {operation.call.args[0]}: too many pages")
+      self._heap.after(self.deadline_ns, self._fail, operation, error)
+    else:
+      self._heap.after(back_ns + pages_ns, operation.reply, names)
+
+  def _trip_ns(self, actor: str) -> int:
+    return 2 * (self.weather.delay_ns + self.links[actor].distance_ns)
+
+  def _cut_links(self) -> None:
+    """Stops the transfers under way that a fault hits; resumes the others."""
+    if self.network:
+      self.network.cut(
+        lambda actor: any(
+          (what, who) in self._faults
+          for what in ("clog", *_CUTS)
+          for who in (actor, ALL)
+        ),
+        self.deadline_ns,
+      )
 
   def _fail(self, operation: _Operation, error: ExchangeError) -> None:
     """Retries a failed operation, or hands the error to its caller."""
@@ -205,6 +295,7 @@ class SimExchange:
   def begin(self, what: str, who: str) -> None:
     """Begins a `clog` or `partition`, or for `ALL` an `outage` or `full`."""
     self._faults[what, who] = 0
+    self._cut_links()
 
   def end(self, what: str, who: str) -> int:
     """Ends a fault; returns how many operations it has hit.
@@ -214,7 +305,9 @@ class SimExchange:
     for operation in self._held.pop(who, ()) if what == "clog" else ():
       operation.tries -= 1
       self._heap.after(0, self._try, operation)
-    return self._faults.pop((what, who), 0)
+    hits = self._faults.pop((what, who), 0)
+    self._cut_links()
+    return hits
 
   def _hit(self, what: str, actor: str) -> bool:
     """Whether an operation is hit by a fault."""

@@ -58,6 +58,7 @@ class Process:
     self.number = int(number or 0)  # a learner's, or that of a syncer's shard
     self._world, self.heap, self.exchange = world, world.heap, world.exchange
     self.life: Life | None = None  # set before it starts
+    self.born_ns = self.heap.now_ns
     self.alive = True
     self.paused = 0  # how many have paused it
     self.held = 0  # actions that a pause has put off
@@ -75,6 +76,10 @@ class Process:
     self._next_turn: list[Callable[[], None]] = []
     self._timer_ns: int | None = None
     self._flushing = False
+    # What the running job has done in no time, and must now wait for. Each
+    # entry takes the job's lane and the action that lets the job go on.
+    self.owed: list[Callable[[Lane, Callable[[], None]], None]] = []
+    self._cores_free_ns = 0
 
   @property
   def actor(self) -> Actor | None:
@@ -164,10 +169,14 @@ class Process:
         else:
           request = task.job.send(answer)
       except StopIteration as stop:
+        if self.owed:
+          return self._pay(task, self._finish, stop.value)
         return self._finish(task, stop.value)
       except (ConfigError, ExchangeError, DamagedRun) as error:
         self.failure = error
         return self.end(f"{type(error).__name__}: {error}")
+      if self.owed:
+        return self._pay(task, self._request, request)
       kind, answer = type(request), None
       if kind is Call:
         reply = functools.partial(self._advance, task)
@@ -181,11 +190,43 @@ class Process:
         return self._ask(task, request)
     return None
 
+  def _pay(self, task: _Task, then: Callable[..., None], value: Any) -> None:
+    """Waits for all that is owed, and then calls `then(task, value)`."""
+    owed, self.owed = self.owed, []
+
+    def go_on() -> None:
+      if owed:
+        owed.pop(0)(task.lane, self.guard(go_on))
+      else:
+        then(task, value)
+
+    go_on()
+
+  def _request(self, task: _Task, request: Any) -> None:
+    """Serves a request that had to wait; `_advance` serves all others."""
+    kind = type(request)
+    if kind is Call:
+      reply = functools.partial(self._advance, task)
+      return self.exchange.submit(self.who, request, reply, self._is_alive)
+    if kind is Tell:
+      task.found_ns = self.heap.now_ns
+      self.deliver(request.event)
+    elif kind is Beside:
+      self._run(request.job)
+    else:
+      return self._ask(task, request)
+    return self._advance(task, None)
+
+  def compute_ns(self) -> int:
+    """The time until a further step or merge ends; they run one at a time."""
+    begin_ns = max(self._cores_free_ns, self.heap.now_ns)
+    self._cores_free_ns = begin_ns + self._world.compute_ns(self)
+    return self._cores_free_ns - self.heap.now_ns
+
   def _ask(self, task: _Task, request: Any) -> None:
     kind = type(request)
     if kind is Ready:
-      computes = task.lane is Lane.COMPUTE
-      wait_ns = self._world.compute_ns(self) if computes else 0
+      wait_ns = self.compute_ns() if task.lane is Lane.COMPUTE else 0
       self.heap.after(wait_ns, self._advance, task, None)
     elif kind is Await:
       self._await(task, request)

@@ -58,7 +58,9 @@ class _Run:
     self.until = until
     self.plan: Plan = draw(seed, config)
     config = self.plan.config
-    self.world = World(config, NullCompute(config), seed=seed, logs=True)
+    self.world = World(
+      config, NullCompute(config), seed=seed, logs=True, sizes=self.plan.sizes
+    )
     self.world.exchange.weather = self.plan.weather
     self.world.on_event = self._on_event
     self.runner = FaultRunner(self.world, self.plan.faults)

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from rich.console import Console
 
 from ddiloco.config import Config, learner_value
+from ddiloco.engine import _sizes
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.ports import Exchange
 from ddiloco.engine.version import code_version
@@ -21,6 +22,7 @@ from ddiloco.protocol.faults import Fault, to_text
 from ddiloco.protocol.invariants import InvariantError
 from ddiloco.report import summary
 from ddiloco.report.formats import learner_count
+from ddiloco.sim import _measures
 from ddiloco.sim.compute import NullCompute, intakes
 from ddiloco.sim.faults import FaultRunner
 from ddiloco.sim.recorder import Recorder
@@ -59,6 +61,10 @@ def simulate(
     exit_ = training.run(store)
   if training.world.commits:
     print(summary.text(summary.write(store, workdir)))
+  if training.meter is not None:
+    measures = training.meter.measures()
+    measures.write(workdir / _measures.FILE)
+    print(measures.text())
   return exit_
 
 
@@ -121,6 +127,12 @@ class _Training:
   ):
     self._config = config
     self.world = World(config, compute, seed=seed)
+    self.meter = None
+    self._transfers_s = 0.0
+    if network := self.world.exchange.network:
+      sizes = network.sizes or _sizes.of_config(config, str(workdir / "cache"))
+      self.meter = _measures.Meter(self.world, network, sizes.model)
+      self._transfers_s = network.longest_start_s(sizes)
     self._faults = FaultRunner(self.world, faults)
     self._recorder = Recorder(self.world, workdir)
     self._reason = ""  # why it ends, if not at the run's end
@@ -208,7 +220,7 @@ class _Training:
     sim = config.sim
     delay_s = sim.delay_s + max(sim.distance_s)
     trip_s = merges * sim.merge_s + _CALLS_PER_ROUND * delay_s
-    trip_s += max(sim.uplink_s)
+    trip_s += max(sim.uplink_s) + self._transfers_s
     steps += trip_s / sim.step_s
     beats = sim.step_s * max(speeds) / config.live.heartbeat_s
     events = count * steps * (_EVENTS_PER_STEP + 2 * beats)

@@ -14,6 +14,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ddiloco.config import Config, learner_value, seconds_to_ns
+from ddiloco.engine import _sizes
+from ddiloco.engine._sizes import Sizes
 from ddiloco.engine.actor import Place, TapeWriter
 from ddiloco.engine.learner_life import LearnerLife
 from ddiloco.engine.ports import DamagedRun
@@ -26,6 +28,8 @@ from ddiloco.protocol.invariants import InvariantError
 from ddiloco.protocol.learner_options import Resized
 from ddiloco.protocol.messages import Commit, Lease
 from ddiloco.protocol.rules import COMPLETED, Rules, make_rules
+from ddiloco.sim._charged import ChargedCompute
+from ddiloco.sim._network import Network, is_charged
 from ddiloco.sim.audit import Audit
 from ddiloco.sim.clock import EPOCH_NS, Clock, Heap, spread, stream
 from ddiloco.sim.exchange import Link, SimExchange, Weather
@@ -47,11 +51,19 @@ class World:
   """Runs one config under one seed."""
 
   def __init__(
-    self, config: Config, compute: Any, *, seed: int, logs: bool = False
+    self,
+    config: Config,
+    compute: Any,
+    *,
+    seed: int,
+    logs: bool = False,
+    sizes: Sizes | None = None,
   ):
     """Builds the world, with nobody in it yet.
 
-    `logs` keeps every decision of every life, for `audit.finish`.
+    `logs` keeps every decision of every life, for `audit.finish`. Where the
+    config limits rates, a run without arrays is charged for `sizes`, which are
+    by default those of the config's program.
     """
     self.config, self.compute, self.seed = config, compute, seed
     self.heap = Heap()
@@ -63,6 +75,10 @@ class World:
         seconds_to_ns(learner_value(sim.distance_s, i)),
         seconds_to_ns(learner_value(sim.uplink_s, i)),
       )
+    if is_charged(config):
+      if sizes is None and compute.layout_json == messages.NO_LAYOUT:
+        sizes = _sizes.of_config(config)
+      self.exchange.network = Network(self.heap, config, sizes)
     self.exchange.deadline_ns = seconds_to_ns(config.live.store_deadline_s)
     self.rules: Rules = make_rules(
       config,
@@ -233,6 +249,8 @@ class World:
     self, process: Process, reason: str, restart_ns: int | None
   ) -> None:
     name = process.who
+    if self.exchange.network:
+      self.exchange.network.drop(name)
     self.on_end(process, reason)
     if restart_ns is None:
       self.stopped[name] = reason
@@ -266,9 +284,12 @@ class World:
     """The surroundings of a life. Rivals live on a machine of their own."""
     rival = process.role == RIVAL
     host = RIVAL if rival else "sim"
+    compute, network = self.compute, self.exchange.network
+    if network:
+      compute = ChargedCompute(compute, process, network)
     return Place(
       config=self.config,
-      compute=self.compute,
+      compute=compute,
       nonce=process.name.replace("/", "-"),
       host=host,
       pid=process.pid,

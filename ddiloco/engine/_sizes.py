@@ -1,0 +1,97 @@
+"""The sizes of a run's objects, computed from shapes without allocating them.
+
+The simulator and the planner both count bytes with these numbers.
+"""
+
+import dataclasses
+import functools
+
+import jax
+
+from ddiloco.algo import codecs
+from ddiloco.config import Config
+from ddiloco.engine import loading
+
+BYTES_PER_GIGABIT = 1e9 / 8
+
+# How the live exchange moves large values in each direction of a link. A value
+# above the threshold travels in parts, with one request for each part.
+PART_BYTES = 8 << 20
+THRESHOLD_BYTES = 16 << 20
+URGENT_REQUESTS = 32  # in flight for answers and encoded steps
+BACKGROUND_REQUESTS = 8  # in flight for all other arrays
+YIELDING_REQUESTS = 2  # the same, while an urgent transfer is under way
+
+
+@dataclasses.dataclass(frozen=True)
+class Sizes:
+  """Sizes in bytes. Each tuple has one entry per fragment."""
+
+  params: tuple[int, ...]  # in f32
+  outer: tuple[int, ...]  # outer optimizer state and the downlink's residual
+  answer: tuple[int, ...]  # an encoded outer gradient
+  step: tuple[int, ...]  # what a learner fetches for a new version
+  checkpoint: int  # a learner's whole training state
+  transfer: int  # what a peer gives to a learner that starts
+  snapshot: int  # a learner's share of a snapshot
+
+  @property
+  def model(self) -> int:
+    """One f32 copy of the exchanged parameters."""
+    return sum(self.params)
+
+
+def of_config(config: Config, cache_dir: str = "") -> Sizes:
+  """The sizes for a config's program; raises `ConfigError`."""
+  if loading.takes(config, "abstract"):
+    program = loading.load_program(config, 0, cache_dir, abstract=True)
+  else:
+    program = loading.load_program(config, 0, cache_dir)
+  params = loading.abstract_params(program)
+  if hasattr(program, "abstract_state"):
+    state = program.abstract_state()
+  else:
+    try:
+      state = jax.eval_shape(program.init)
+    except jax.errors.JAXTypeError:  # The program needs concrete values.
+      state = program.init()
+  return of_shapes(config, params, _tree_bytes(state))
+
+
+def of_shapes(config: Config, params: object, state_bytes: int) -> Sizes:
+  """The sizes for abstract parameters and a training state of a given size."""
+  layout = loading.lay_out(config, params)
+  answer, step = loading.traffic_bytes(config, layout)
+  fragments = range(layout.num_fragments)
+  full = tuple(layout.fragment_bytes(p) for p in fragments)
+  optimizer = loading.make_outer(config.outer)
+  up, down = loading.make_codec(config), loading.make_down_codec(config)
+
+  @functools.cache
+  def residual_bytes(codec: codecs.Codec | None, shapes: codecs.Shapes) -> int:
+    if codec is None:
+      return 0
+    return _tree_bytes(jax.eval_shape(lambda: codec.init(shapes)))
+
+  @functools.cache
+  def outer_bytes(shapes: codecs.Shapes) -> int:
+    state = jax.eval_shape(optimizer.init, codecs.f32_specs(shapes))
+    return _tree_bytes(state) + residual_bytes(down, shapes)
+
+  residuals = sum(residual_bytes(up, layout.shapes(p)) for p in fragments)
+  left_out = 0 if config.recovery.params == "peer" else _tree_bytes(params)
+  return Sizes(
+    params=full,
+    outer=tuple(outer_bytes(layout.shapes(p)) for p in fragments),
+    answer=answer,
+    step=step,
+    checkpoint=state_bytes,
+    transfer=max(state_bytes - left_out, 0),
+    snapshot=state_bytes + sum(full) + residuals,
+  )
+
+
+def _tree_bytes(tree: object) -> int:
+  """The bytes of a tree's arrays; plain Python numbers are not counted."""
+  arrays = (x for x in jax.tree.leaves(tree) if hasattr(x, "dtype"))
+  return sum(int(x.size) * x.dtype.itemsize for x in arrays)

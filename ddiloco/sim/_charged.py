@@ -1,0 +1,97 @@
+"""Charges a simulated life for work that does not pass through the exchange.
+
+Jobs save and restore checkpoints, and merge, by plain calls that return at
+once. These wrappers record the time as owed, and the process lets it pass
+before it serves the job's next request.
+"""
+
+from collections.abc import Callable
+from typing import Protocol
+
+from ddiloco.engine.actor import Lane
+from ddiloco.sim._network import DOWN, UP, Network
+from ddiloco.sim.process import Process
+
+_Save = Callable[[object, dict[str, object]], None]
+
+
+class _Sized(Protocol):
+  num_bytes: int
+
+
+class _SyncerArrays(Protocol):
+  merge: Callable[..., object]
+
+
+class _Compute(Protocol):
+  """The methods of `JaxCompute` and `NullCompute` that are charged for."""
+
+  restore: Callable[..., object]
+  syncer_arrays: Callable[..., _SyncerArrays]
+
+  def saver(self, learner: int) -> _Save: ...
+
+  def state_bytes(self, learner: int) -> _Sized:
+    """Only needed where the arrays are real."""
+
+
+class ChargedCompute:
+  """A world's compute, as one life uses it."""
+
+  def __init__(self, compute: _Compute, process: Process, network: Network):
+    self._compute, self._process, self._network = compute, process, network
+
+  def __getattr__(self, name: str) -> object:
+    return getattr(self._compute, name)
+
+  def restore(self, learner: int, *args: object, **options: object) -> object:
+    """Restores a checkpoint, which takes the time of reading it."""
+    restored = self._compute.restore(learner, *args, **options)
+    if restored is not None:
+      self._owe_checkpoint(learner, DOWN, lambda: None)
+    return restored
+
+  def saver(self, learner: int) -> _Save:
+    """Saves checkpoints. One exists only once all of it has been written."""
+    save = self._compute.saver(learner)
+
+    def charged(state: object, position: dict[str, object]) -> None:
+      self._owe_checkpoint(learner, UP, lambda: save(state, position))
+
+    return charged
+
+  def syncer_arrays(self, **options: object) -> _SyncerArrays:
+    """A syncer's arrays, whose merges also take time during a take-over."""
+    arrays = self._compute.syncer_arrays(**options)
+    merge, process = arrays.merge, self._process
+
+    def wait(lane: Lane, go_on: Callable[[], None]) -> None:
+      if lane is Lane.COMPUTE:  # There the job's `Ready` takes the time.
+        go_on()
+      else:
+        process.heap.after(process.compute_ns(), go_on)
+
+    def charged(*args: object, **more: object) -> object:
+      process.owed.append(wait)
+      return merge(*args, **more)
+
+    arrays.merge = charged
+    return arrays
+
+  def _owe_checkpoint(
+    self, learner: int, direction: str, done: Callable[[], None]
+  ) -> None:
+    network, process = self._network, self._process
+    if network.sizes is None:
+      size = self._compute.state_bytes(learner).num_bytes
+    else:
+      size = network.sizes.checkpoint
+
+    def wait(lane: Lane, go_on: Callable[[], None]) -> None:
+      def moved() -> None:
+        done()
+        go_on()
+
+      network.carry_checkpoint(process.who, direction, size, moved)
+
+    process.owed.append(wait)
