@@ -17,6 +17,8 @@ import optax
 from ddiloco.algo import codecs
 from ddiloco.algo.downlink import step_adder
 from ddiloco.config import Config
+from ddiloco.engine import _streams
+from ddiloco.engine._streams import Source
 from ddiloco.engine.learner_bytes import (
   Captured,
   Encoded,
@@ -33,16 +35,26 @@ from ddiloco.protocol import wire
 from ddiloco.protocol.learner_types import ApplyFragments, Encode, Settle, Step
 from ddiloco.protocol.messages import FragmentState
 
+_ALWAYS_CHECKED_BYTES = 1 << 22  # of a held fragment
+_CHECK_EVERY = 8  # versions of a larger one
+
 
 class LearnerArrays:
   """The JAX side of the learner's plane."""
 
   def __init__(
-    self, config: Config, model: Model, state: Any, *, overwritten: bool = True
+    self,
+    config: Config,
+    model: Model,
+    state: Any,
+    *,
+    overwritten: bool = True,
+    captured: Captured | None = None,
   ):
     """Takes over `state`; its parameters are the first anchors.
 
     If `overwritten`, they come from a commit that its moments do not know of.
+    With `captured`, its anchors and residuals are taken over instead.
     """
     program, layout, codec = model.program, model.layout, model.codec
     self._program, self._state = program, state
@@ -54,9 +66,13 @@ class LearnerArrays:
     self._anchors: list[Leaves] = []  # of every fragment
     self._residuals: list[codecs.Residual] = []
     for p, where in enumerate(self._pieces.shardings):
-      self._anchors.append(self._pieces.copy(p, leaves))
-      residual = codec.init(layout.shapes(p))  # perhaps none
-      self._residuals.append(put(residual, where))
+      if captured is None:
+        self._anchors.append(self._pieces.copy(p, leaves))
+        residual = codec.init(layout.shapes(p))  # perhaps none
+        self._residuals.append(put(residual, where))
+      else:
+        self._anchors.append(_placed(captured.anchors[p], where))
+        self._residuals.append(_placed(captured.residuals[p], where))
     # By round and attempt, until the round is decided.
     self._encoded: dict[tuple[int, int], Encoded] = {}
     self._fetched: dict[tuple[int, int], tuple[Leaves, Leaves]] = {}
@@ -64,6 +80,7 @@ class LearnerArrays:
     self._counted: dict[int, tuple[int, Leaves]] = {}
     self.downlink = make_downlink(config, layout)
     self._held: dict[int, Held] = {}  # the newest anchors; where steps come
+    self._unchecked: dict[int, int] = {}  # uses until its next check
     self._samples = program.samples_per_step  # of the last step
     self._prefetched: tuple[Any, ...] = ()  # sample, count, batch, tokens
     if overwritten:
@@ -134,22 +151,25 @@ class LearnerArrays:
     cls, config: Config, model: Model, captured: Captured
   ) -> "LearnerArrays":
     """The arrays of a life that goes on where a snapshot was taken."""
-    arrays = cls(config, model, captured.state, overwritten=False)
+    state = captured.state
+    arrays = cls(config, model, state, overwritten=False, captured=captured)
     where = arrays._pieces.shardings
-    for p in range(model.layout.num_fragments):
-      arrays._anchors[p] = put(captured.anchors[p], where[p])
-      arrays._residuals[p] = put(captured.residuals[p], where[p])
     for key, item in captured.encoded.items():
       arrays._encoded[key] = item._replace(
-        residuals={p: put(r, where[p]) for p, r in item.residuals.items()}
+        residuals={p: _placed(r, where[p]) for p, r in item.residuals.items()}
       )
     return arrays
+
+  @property
+  def anchors(self) -> tuple[Leaves, ...]:
+    """The anchors of every fragment."""
+    return tuple(self._anchors)
 
   def capture(self) -> Captured:
     """All of the learner's arrays now; later steps change none of them."""
     return Captured(
       self.copy_state(),
-      tuple(self._anchors),
+      self.anchors,
       tuple(self._residuals),
       dict(self._encoded),
     )
@@ -183,17 +203,29 @@ class LearnerArrays:
     """Says which versions the first anchors are."""
     for p, ref in enumerate(refs):
       self._hold(p, ref, self._anchors[p])
+    self._unchecked.clear()
 
   def held(self, p: int) -> Held | None:
     """The version that steps can be added to; None: fetch one in full.
 
     A version with a wrong checksum is dropped: steps would carry the error
-    on for ever. It is computed by now, so this waits for nothing.
+    on for ever. A check copies the fragment to the host, so a large one is
+    checked at its first use and then only now and then.
     """
     held = self._held.get(p)
     if held is None:
       return None
-    checksum = wire.checksum(codecs.to_bytes(held.tensors))
+    if self._layout.fragment_bytes(p) <= _ALWAYS_CHECKED_BYTES:
+      data = codecs.to_bytes(held.tensors)  # computed by now: no wait
+    elif self._unchecked.get(p):
+      self._unchecked[p] -= 1
+      return held
+    else:
+      # After the first check, fragments take turns.
+      again = p in self._unchecked
+      self._unchecked[p] = _CHECK_EVERY - 1 if again else p % _CHECK_EVERY
+      data = b"".join(_streams.chunks(list(map(Source.of, held.tensors))))
+    checksum = wire.checksum(data)
     if checksum != held.ref.params_checksum:
       del self._held[p]
       return None
@@ -324,6 +356,14 @@ class LearnerArrays:
     seed = self._config.seed
     words = codecs.rounding_words(seed, self._learner, t, attempt, p)
     return encode(residual, self._anchors[p], params, words)
+
+
+def _placed(values: Sequence[Any], where: Sequence[Any]) -> Leaves:
+  """The values on devices; no copy is made of those that lie there already."""
+  pairs = zip(values, where, strict=False)  # a codec may have no residual
+  if all(isinstance(x, jax.Array) and x.sharding == w for x, w in pairs):
+    return tuple(values)
+  return put(values, where)
 
 
 @functools.cache

@@ -9,7 +9,7 @@ made.
 import copy
 import itertools
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -18,7 +18,10 @@ import numpy as np
 
 from ddiloco.algo import codecs
 from ddiloco.algo.fragments import Layout
-from ddiloco.engine.placing import put
+from ddiloco.engine import _streams
+from ddiloco.engine._blocks import Slot
+from ddiloco.engine._streams import Plan, Source
+from ddiloco.engine.placing import DevicePieces
 from ddiloco.protocol import wire
 from ddiloco.protocol.messages import Contribution
 from ddiloco.protocol.snapshots import Attempt
@@ -48,8 +51,16 @@ class StateBytes:
 
   def pack(self, state: Any) -> bytes:
     """The bytes of a state; waits for its arrays."""
+    return b"".join(self.chunks(state))
+
+  def chunks(self, state: Any) -> Iterator[memoryview]:
+    """The bytes of `pack`, in pieces that are fetched as they are needed."""
+    return _streams.chunks(self.sources(state))
+
+  def sources(self, state: Any) -> list[Source]:
+    """Where the bytes of a state lie, in their order."""
     chosen = itertools.compress(jax.tree.leaves(state), self._chosen)
-    return codecs.to_bytes(list(map(_to_host, chosen, self._specs)))
+    return list(map(_source, chosen, self._specs))
 
   def unpack(self, state: Any, data: bytes) -> Any:
     """`state` with its leaves replaced by those in `data`, sharded alike.
@@ -57,23 +68,22 @@ class StateBytes:
     Raises `ValueError` if these are not the bytes of such a state, or hold a
     number that is not finite.
     """
+    return _streams.received(_streams.receiver(self.plan(state)), [data])
+
+  def plan(self, state: Any) -> Plan:
+    """How to do what `unpack` does with bytes that arrive in pieces."""
     leaves, treedef = jax.tree.flatten(state)
-    chosen = itertools.compress(enumerate(leaves), self._chosen)
-    arrived = codecs.unpack(self._specs, data)
-    for (i, leaf), value in zip(chosen, arrived, strict=True):
-      if isinstance(leaf, _NUMBERS):
-        value = _read_number(value.tobytes())
-      if jnp.issubdtype(value.dtype, jnp.inexact):
-        if not np.isfinite(value).all():
-          raise ValueError(f"array {i} of the state is not finite")
-      if not isinstance(leaf, jax.Array):
-        leaves[i] = _plain_as(leaf, value)
-      elif _is_key(leaf):
-        value = jax.random.wrap_key_data(value, impl=jax.random.key_impl(leaf))
-        leaves[i] = jax.device_put(value, leaf.sharding, may_alias=False)
-      else:
-        (leaves[i],) = put([value], [leaf.sharding])
-    return jax.tree.unflatten(treedef, leaves)
+    chosen = list(itertools.compress(range(len(leaves)), self._chosen))
+    names = [f"array {i} of the state" for i in chosen]
+
+    def build(arrays: list[Any]) -> Any:
+      new = list(leaves)
+      for i, name, value in zip(chosen, names, arrays, strict=True):
+        new[i] = _leaf_as(leaves[i], value, name)
+      return jax.tree.unflatten(treedef, new)
+
+    slots = map(_slot, (leaves[i] for i in chosen), self._specs)
+    return Plan(list(slots), build, names)
 
 
 def copied(tree: Any) -> Any:
@@ -122,11 +132,29 @@ def _spec(leaf: Any) -> jax.ShapeDtypeStruct:
   return jax.ShapeDtypeStruct(array.shape, array.dtype)
 
 
-def _to_host(leaf: Any, spec: jax.ShapeDtypeStruct) -> np.ndarray:
+def _source(leaf: Any, spec: jax.ShapeDtypeStruct) -> Source:
   if spec is _NUMBER:
     text = json.dumps(np.asarray(leaf).item()).encode()
-    return np.frombuffer(text.ljust(*spec.shape), np.uint8)
-  return np.asarray(_raw(leaf), spec.dtype)
+    return Source.of(np.frombuffer(text.ljust(*spec.shape), np.uint8))
+  return Source.of(_raw(leaf), spec.dtype)
+
+
+def _slot(leaf: Any, spec: jax.ShapeDtypeStruct) -> Slot:
+  sharding = _raw(leaf).sharding if isinstance(leaf, jax.Array) else None
+  return Slot(spec.shape, spec.dtype, sharding)
+
+
+def _leaf_as(leaf: Any, value: Any, name: str) -> Any:
+  """The array of a slot, as the kind of leaf that it stands for."""
+  if isinstance(leaf, _NUMBERS):
+    value = _read_number(value.tobytes())
+    if not np.isfinite(value):
+      raise ValueError(f"{name} is not finite")
+  if not isinstance(leaf, jax.Array):
+    return _plain_as(leaf, value)
+  if _is_key(leaf):
+    return jax.random.wrap_key_data(value, impl=jax.random.key_impl(leaf))
+  return value
 
 
 def _read_number(text: bytes) -> np.ndarray:
@@ -187,6 +215,7 @@ class LearnerBytes:
   ):
     """Takes the shapes of a program's state, and how it is exchanged."""
     self._state, self._codec = StateBytes(program, state), codec
+    self._program, self._layout = program, layout
     self.num_fragments = layout.num_fragments
     self._shapes = [layout.shapes(p) for p in range(layout.num_fragments)]
     shapes = [self._state.digest, layout.digest, codec.name]
@@ -198,10 +227,36 @@ class LearnerBytes:
 
   def pack(self, captured: Captured) -> bytes:
     """The bytes; waits for the arrays."""
+    return b"".join(self.chunks(captured))
+
+  def chunks(self, captured: Captured) -> Iterator[memoryview]:
+    """The bytes of `pack`, in pieces that are fetched as they are needed."""
+    return _streams.chunks(self.sources(captured))
+
+  def sources(self, captured: Captured) -> list[Source]:
+    """Where the bytes lie, in their order."""
     state, anchors, residuals, encoded = captured
     answers = [encoded[key][1:] for key in sorted(encoded)]
-    rest = codecs.to_bytes((anchors, residuals, answers))
-    return self._state.pack(state) + rest
+    rest = jax.tree.leaves((anchors, residuals, answers))
+    return [*self._state.sources(state), *map(Source.of, rest)]
+
+  def plan(self, like: Any, attempts: Sequence[Attempt]) -> Plan:
+    """How to make the arrays of bytes that arrive in pieces.
+
+    Unlike `unpack`, it puts anchors and residuals straight on the devices.
+    """
+    state = self._state.plan(like)
+    params = jax.tree.leaves(self._program.params(like))
+    shardings = DevicePieces(self._layout, params).shardings
+    specs, treedef = jax.tree.flatten(self._specs(attempts, shardings))
+    slots = [Slot(x.shape, x.dtype, x.sharding) for x in specs]
+    count = len(state.slots)
+
+    def build(arrays: list[Any]) -> Captured:
+      rest = treedef.unflatten(arrays[count:])
+      return _captured(state.build(arrays[:count]), rest, attempts)
+
+    return Plan([*state.slots, *slots], build, state.finite)
 
   def unpack(
     self, like: Any, attempts: Sequence[Attempt], data: bytes
@@ -216,16 +271,15 @@ class LearnerBytes:
     view, size = memoryview(data), self._state.num_bytes
     state = self._state.unpack(like, view[:size])
     rest = codecs.unpack(self._specs(attempts), view[size:])
-    anchors, residuals, answers = rest
-    encoded = {
-      (item.round, item.attempt): Encoded(item.contributions, *answer)
-      for item, answer in zip(attempts, answers, strict=True)
-    }
-    return Captured(state, anchors, residuals, encoded)
+    return _captured(state, rest, attempts)
 
-  def _specs(self, attempts: Sequence[Attempt]) -> Any:
+  def _specs(self, attempts: Sequence[Attempt], shardings: Any = None) -> Any:
     """The shapes of anchors, residuals and answers: all but the state."""
     anchors = tuple(map(codecs.f32_specs, self._shapes))
+    if shardings is not None:
+      anchors = jax.tree.map(
+        lambda x, w: x.update(sharding=w), anchors, tuple(shardings)
+      )
     residuals = anchors if self._codec.init(((1,),)) else ((),) * len(anchors)
     answers = []
     for item in attempts:
@@ -234,3 +288,13 @@ class LearnerBytes:
       norms = list(codecs.f32_specs([(len(self._shapes[p]),) for p in due]))
       answers.append((payloads, norms, {p: residuals[p] for p in due}))
     return anchors, residuals, answers
+
+
+def _captured(state: Any, rest: Any, attempts: Sequence[Attempt]) -> Captured:
+  """A learner's arrays, from its state and a tree like its `_specs`."""
+  anchors, residuals, answers = rest
+  encoded = {
+    (item.round, item.attempt): Encoded(item.contributions, *answer)
+    for item, answer in zip(attempts, answers, strict=True)
+  }
+  return Captured(state, anchors, residuals, encoded)

@@ -18,6 +18,8 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec, Sharding
 from ddiloco.algo import codecs, fragments
 from ddiloco.algo.fragments import Layout, Piece
 from ddiloco.config import ConfigError
+from ddiloco.engine import _params, _streams
+from ddiloco.engine._blocks import Assembly
 
 Index = tuple[slice, ...]
 Leaves = tuple[jax.Array, ...]
@@ -105,15 +107,15 @@ def place_params(layout: Layout, params: Any, data: Sequence[bytes]) -> Any:
   They are sharded as the program's `params`, which also give the frozen ones.
   `data` are those of every fragment, as they were read and verified.
   """
-  leaves, treedef = jax.tree.flatten(params)
-  tensors = [
-    codecs.unpack(codecs.f32_specs(layout.shapes(p)), item)
-    for p, item in enumerate(data)
-  ]
-  for i, tensor in enumerate(fragments.join(layout, tensors)):
-    if tensor is not None:
-      (leaves[i],) = put([tensor], [leaves[i].sharding])
-  return treedef.unflatten(leaves)
+  plan = _params.plan(layout, params)
+  assembly = Assembly(plan.slots)
+  _params.write(layout, data, assembly)
+  return plan.build(assembly.arrays())
+
+
+def fragment_of(layout: Layout, params: Any, p: int) -> bytes:
+  """The f32 bytes of fragment p of parameters that this process holds."""
+  return b"".join(_streams.chunks(_params.sources(layout, params, p)))
 
 
 def params_digest(layout: Layout, params: Any) -> str:
