@@ -2,11 +2,13 @@
 
 import gc
 import importlib.metadata
+import importlib.util
 import os
 import pathlib
 import sys
 
 import hypothesis
+import pytest
 
 assert "jax" not in sys.modules, "JAX is imported before its settings are made"
 os.environ["JAX_PLATFORMS"] = "cpu"
@@ -33,6 +35,12 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 # A silent broadcast of [n] to [m, n] hides mistakes in shapes.
 os.environ["JAX_NUMPY_RANK_PROMOTION"] = "raise"
+# No library may ask a cloud's metadata server for credentials or hardware.
+os.environ["TPU_SKIP_MDS_QUERY"] = "1"
+os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+os.environ["NO_GCE_CHECK"] = "true"
+for _name in ("GCE_METADATA_HOST", "GCE_METADATA_IP", "GCE_METADATA_ROOT"):
+  os.environ[_name] = "127.0.0.1:9"  # nothing listens there
 
 hypothesis.settings.register_profile(
   "ddiloco",
@@ -42,6 +50,20 @@ hypothesis.settings.register_profile(
   max_examples=50,
 )
 hypothesis.settings.load_profile("ddiloco")
+
+
+def pytest_addoption(parser):
+  parser.addoption(
+    "--require-libtpu",
+    action="store_true",
+    help="fail the tests marked tpu if libtpu is missing, instead of skipping",
+  )
+
+
+def pytest_runtest_setup(item):
+  if item.get_closest_marker("tpu") and not importlib.util.find_spec("libtpu"):
+    required = item.config.getoption("--require-libtpu")
+    (pytest.fail if required else pytest.skip)("no libtpu: run make test-tpu")
 
 
 def pytest_collection_finish():

@@ -5,7 +5,6 @@ import json
 import pytest
 
 from ddiloco.algo.strategies import STRATEGIES
-from ddiloco.planning import aot
 from ddiloco.planning.goodput import Row
 from ddiloco.protocol import faults
 from experiments.goodput import analysis
@@ -45,7 +44,7 @@ SLICE = tiny_config(
 )
 
 
-@pytest.mark.skipif(not aot.available(), reason=f"no libtpu: {aot.INSTALL}")
+@pytest.mark.tpu
 def test_a_small_model_for_a_slice(tmp_path):
   """While another one compiles: libtpu takes a lock, which would end it."""
   output = tmp_path / "compile.json"

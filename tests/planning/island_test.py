@@ -13,9 +13,6 @@ from ddiloco.planning.island import Found
 from tests.lm.tiny import tiny_config
 
 SLICE = chips.parse_slice("v5e:2x2")
-needs_libtpu = pytest.mark.skipif(
-  not aot.available(), reason=f"no libtpu: {aot.INSTALL}"
-)
 
 
 def small(*, learners=None, **groups):
@@ -164,7 +161,7 @@ def test_what_the_compiler_says_of_memory(message, sizes):
   assert found == (expected or (None, None))
 
 
-@needs_libtpu
+@pytest.mark.tpu
 @pytest.mark.parametrize("name", ("v5e:2x4", "v5p:2x2x2", "v6e:2x4"))
 def test_for_a_real_slice(name):
   of = chips.parse_slice(name)
@@ -175,7 +172,7 @@ def test_for_a_real_slice(name):
   assert 0 < made.exchange_share < 1
 
 
-@needs_libtpu
+@pytest.mark.tpu
 def test_what_no_chip_has_room_for():
   config = small(
     data={"sequence_length": 8192}, learners={"batch_size": (1 << 14,)}
