@@ -6,6 +6,7 @@ earlier release as JSON from standard input, and writes this tree's to the file
 that its argument names.
 """
 
+import ast
 import contextlib
 import importlib
 import io
@@ -18,7 +19,6 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from typing import Any
-from unittest import mock
 
 from absl import flags
 
@@ -135,10 +135,11 @@ def config_keys(earlier: dict[str, Any]) -> dict[str, dict[str, Any]]:
 
 def extras() -> list[str]:
   """The extras that setup.py declares."""
-  setuptools = mock.MagicMock()
-  with mock.patch.dict(sys.modules, setuptools=setuptools):
-    runpy.run_path("setup.py")
-  return sorted(setuptools.setup.call_args.kwargs["extras_require"])
+  for node in ast.walk(ast.parse(pathlib.Path("setup.py").read_text("utf-8"))):
+    match node:
+      case ast.keyword(arg="extras_require", value=ast.Dict(keys=names)):
+        return sorted(ast.literal_eval(name) for name in names)
+  sys.exit("setup.py must give extras_require as a dict with literal keys.")
 
 
 def summary_keys() -> dict[str, str]:
