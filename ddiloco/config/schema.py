@@ -495,10 +495,16 @@ class LiveConfig:
   tape_flush_s: float = key(1.0, "between two writes of a tape", "x >= 0.01")
   checkpoints: str = key(
     "",
-    "where learners keep theirs, as gs://bucket/folder; default: the workdir",
+    "where learners keep theirs, as gs://bucket/folder, in which {learner} "
+    "stands for a learner's number; default: the workdir",
   )
   checkpoint_every_steps: int = key(
-    200, "steps from a learner's checkpoint to its next; 0: none", "x >= 0"
+    200, "least steps between a learner's checkpoints; 0: none", "x >= 0"
+  )
+  checkpoint_share: float = key(
+    0.1,
+    "largest share of the time spent writing checkpoints that take over 5 s",
+    "0 < x <= 1",
   )
   metrics: str = key("", "module:function that metrics also go to")
   profile: tuple[int, int] = key(
@@ -515,16 +521,24 @@ class LiveConfig:
 class RecoveryConfig:
   """What a learner that starts goes on from.
 
-  Its own checkpoint, else a healthy peer's inner-optimizer state, else a fresh
-  one; in the first H global steps nobody has one worth a transfer.
+  Its own recent checkpoint, else a healthy peer's inner-optimizer state, else
+  its own old checkpoint, else a fresh state. In the first H global steps nobody
+  has one worth a transfer.
   """
 
   params: Literal["commit", "peer"] = key(
     "commit", "the newest commit's, or a peer's as in the paper"
   )
-  checkpoint_rounds_max: int = key(240, "rounds until it is too old", "x >= 0")
+  checkpoint_rounds_max: int = key(
+    240, "rounds until a checkpoint is old; 0: none is ever used", "x >= 0"
+  )
+  prefer_peer_bytes_max: int = key(
+    2**31, "largest transfer that is preferred to an old checkpoint", "x >= 0"
+  )
   donors_max: int = key(2, "peers asked one by one; 0: none is", "x >= 0")
-  donor_timeout_s: float = key(60.0, "until another peer is asked", "x >= 0.01")
+  donor_timeout_s: float = key(
+    60.0, "without progress, until either side gives a transfer up", "x >= 0.01"
+  )
   transfers_max: int = key(1, "that a learner gives at once", "x >= 1")
 
 

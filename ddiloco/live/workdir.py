@@ -39,8 +39,9 @@ def checkpoints_of(
 ) -> Any:
   """Where a learner's own checkpoints are: a path, perhaps into a bucket."""
   name = f"learner-{learner}"
-  if "://" not in live.checkpoints:
-    folder = live.checkpoints or workdir / "checkpoints"
+  where = live.checkpoints.replace("{learner}", str(learner))
+  if "://" not in where:
+    folder = where or workdir / "checkpoints"
     return pathlib.Path(folder).absolute() / name
   from etils import epath  # Orbax's paths
 
@@ -49,7 +50,7 @@ def checkpoints_of(
       f"live.checkpoints = {live.checkpoints!r} needs the package gcsfs: pip "
       "install 'ddiloco[gcs]'."
     )
-  return epath.Path(live.checkpoints) / name
+  return epath.Path(where) / name
 
 
 def read_key(path: str) -> RunKey:
