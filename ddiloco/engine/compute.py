@@ -16,8 +16,10 @@ import jax
 
 from ddiloco.algo import codecs
 from ddiloco.config import Config, learner_value
+from ddiloco.engine import _streams
 from ddiloco.engine.learner_arrays import LearnerArrays
 from ddiloco.engine.learner_bytes import (
+  Captured,
   LearnerBytes,
   StateBytes,
   copied,
@@ -31,7 +33,7 @@ from ddiloco.engine.loading import (
   make_downlink,
 )
 from ddiloco.engine.peaks import least_sample_ns
-from ddiloco.engine.placing import place_params
+from ddiloco.engine.placing import fragment_of, place_params
 from ddiloco.engine.startup import check_genesis
 from ddiloco.engine.syncer_arrays import SyncerArrays
 from ddiloco.engine.version import library_version
@@ -157,6 +159,23 @@ class JaxCompute:
     """The state that a peer has given; `ValueError` if it is damaged."""
     return self.travel(learner).unpack(self.fresh(learner), data)
 
+  def state_receiver(self, learner: int) -> _streams.Receiver:
+    """Does what `donated` does with bytes that arrive in pieces."""
+    return _streams.receiver(self.travel(learner).plan(self.fresh(learner)))
+
+  def initial(self, learner: int, p: int) -> bytes:
+    """The f32 bytes of fragment p of the program's initial parameters."""
+    model = self._learner(learner)
+    return fragment_of(model.layout, model.program.params(model.state), p)
+
+  def position(self, learner: int) -> dict[str, Any] | None:
+    """The position of the learner's newest checkpoint, without its arrays."""
+    checkpoints = self._checkpoint(learner)
+    if hasattr(checkpoints, "position"):
+      return checkpoints.position(self.fresh(learner))
+    restored = self.restore(learner)
+    return restored and restored.position
+
   def restore(self, learner: int) -> Restored | None:
     """The state of the learner's own newest checkpoint."""
     return self._checkpoint(learner).restore(self.fresh(learner))
@@ -194,7 +213,22 @@ class JaxCompute:
     """The arrays of a life that goes on from a snapshot; `ValueError`."""
     model = self._learner(learner)
     captured = self.bytes(learner).unpack(model.state, header.attempts, data)
-    return LearnerArrays.resumed(self._config, model, captured)
+    return self.captured_arrays(learner, captured)
+
+  def arrays_receiver(
+    self, learner: int, header: LearnerSnapshot
+  ) -> _streams.Receiver:
+    """Does what `resumed_arrays` does with bytes that arrive in pieces."""
+    plan = self.bytes(learner).plan(self.fresh(learner), header.attempts)
+
+    def build(arrays: list[Any]) -> LearnerArrays:
+      return self.captured_arrays(learner, plan.build(arrays))
+
+    return _streams.receiver(plan._replace(build=build))
+
+  def captured_arrays(self, learner: int, captured: Captured) -> LearnerArrays:
+    """The arrays of a life that takes over those of a snapshot."""
+    return LearnerArrays.resumed(self._config, self._learner(learner), captured)
 
   def let_go(self) -> None:
     """Frees the initial state; it is made anew if it is needed again."""
