@@ -13,8 +13,9 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from ddiloco.config import Config, ConfigError, LiveConfig, seconds_to_ns
+from ddiloco.engine._compaction import Compactor, Written
 from ddiloco.engine.ports import Call, ExchangeError, Job
-from ddiloco.protocol import keys, tape, wire
+from ddiloco.protocol import _packs, keys, tape, wire
 from ddiloco.protocol.messages import Lease
 from ddiloco.protocol.rules import Rules, make_rules
 from ddiloco.types import SECOND_NS
@@ -56,6 +57,8 @@ class TapeWriter:
   flush: its key is write-once, and the failed write may have succeeded.
   """
 
+  _pack_segments = _packs.SEGMENTS
+
   def __init__(self, header: tape.Header, *, durable: bool = False):
     self._header: tape.Header | None = header
     self._actor, self._incarnation = header.actor, header.incarnation
@@ -64,7 +67,17 @@ class TapeWriter:
     self.recorded = 0  # records so far
     self._written = 0  # of them, those in the exchange
     self._segment = 0
-    self._unwritten: bytes | None = None
+    self._unwritten: Written | None = None
+    self._compactor: Compactor | None = None
+
+  def _compaction(self, log: logging.Logger, stride: int = 1) -> Job:
+    """The job that compacts this tape; ask for it before the first flush.
+
+    The incarnations of this actor's lives are `stride` apart.
+    """
+    options = {"stride": stride, "size": self._pack_segments}
+    self._compactor = Compactor(self._header, log, **options)
+    return self._compactor.compact()
 
   def record(self, now_ns: int, event: Any, commands: tuple[Any, ...]) -> None:
     """Appends one input and what was decided on it."""
@@ -91,13 +104,15 @@ class TapeWriter:
       return
     where = self._actor, self._incarnation, self._segment
     segment = tape.Segment(*where, self._header, tuple(records))
-    self._unwritten = tape.encode_segment(segment)
+    self._unwritten = Written(tape.encode_segment(segment), segment.records)
     self._header = None
     yield from self._write(vital)
 
   def _write(self, vital: bool) -> Job:
     key = keys.tape(self._actor, self._incarnation, self._segment)
-    yield Call("put", (key, self._unwritten), self._durable, vital)
+    yield Call("put", (key, self._unwritten.data), self._durable, vital)
+    if self._compactor is not None:
+      self._compactor.backlog.append(self._unwritten)
     self._unwritten = None
     self._segment += 1
     self._written = self.recorded - len(self._records)

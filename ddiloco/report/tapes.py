@@ -5,13 +5,12 @@ segment. Neither stops a report: it reads up to there and says so.
 """
 
 import dataclasses
-import re
-from collections.abc import Iterator
+import itertools
+from collections.abc import Iterator, Mapping
 from typing import Any, Protocol
 
-from ddiloco.protocol import keys, tape, wire
-
-_KEY = re.compile(r"tape/(?:syncer|learner-(\d{1,6}))\.(\d{1,9})/(\d{9})")
+from ddiloco.protocol import tape
+from ddiloco.report import _stored
 
 
 class Exchange(Protocol):
@@ -30,7 +29,9 @@ class LifeKeys:
 
   learner: int | None  # None: the syncer
   incarnation: int
-  segments: dict[int, str]
+  # The key that each was written under. `TapeReader` also finds those that
+  # have been moved into packs since.
+  segments: Mapping[int, str]
 
   @property
   def name(self) -> str:
@@ -41,14 +42,10 @@ class LifeKeys:
 
 def find_lives(exchange: Exchange) -> list[LifeKeys]:
   """The tapes in an exchange: the syncer's lives, then the learners'."""
-  lives: dict[tuple[int, int], dict[int, str]] = {}
-  for key in exchange.list(keys.TAPES):
-    if match := _KEY.fullmatch(key):
-      life = int(match[1] or -1), int(match[2])
-      lives.setdefault(life, {})[int(match[3])] = key
+  tapes = _stored.find_tapes(exchange)
   return [
     LifeKeys(None if learner < 0 else learner, incarnation, segments)
-    for (learner, incarnation), segments in sorted(lives.items())
+    for (learner, incarnation), segments in tapes.items()
   ]
 
 
@@ -58,45 +55,67 @@ class TapeReader:
   def __init__(self, exchange: Exchange, life: LifeKeys, warnings: list[str]):
     """Reads the first segment; `header` is None if that is unreadable."""
     self._exchange, self.life, self._warnings = exchange, life, warnings
-    self._first = self._segment(0)
-    self.header = self._first.header if self._first else None
-    if self._first and self.header is None:
-      self._warn(0, "has no header", "nothing of it is read")
+    self._stored = life.segments
+    if not isinstance(self._stored, _stored.StoredTape):
+      self._stored = _GivenKeys.of(life)
+    self._first = self.header = None
+    item = exchange.get(life.segments[0]) if 0 in life.segments else None
+    try:
+      if item is not None:
+        self._first = self._stored.decode(0, item.value)
+    except _stored.Unreadable:
+      pass  # the first pack has a copy; if not, this is reported next
+    self._first = self._first or next(self._segments(_stored.Position()), None)
+    if self._first:
+      self.header = self._first.header
+      if self.header is None:
+        self._warn(0, "has no header", "nothing of it is read")
 
   def records(self) -> Iterator[tape.Record]:
     """The records up to the first damage."""
-    index = 0
-    for number in range(max(self.life.segments) + 1):
-      segment = self._segment(number) if number else self._first
-      if segment is None:
-        return
+    return self._records(_stored.Position(), 0)
+
+  def _records(
+    self, start: _stored.Position, index: int | None
+  ) -> Iterator[tape.Record]:
+    """The same from a segment on, whose first record is `index`, if known."""
+    if self._first is None:
+      return
+    segments = self._segments(start._replace(segment=max(start.segment, 1)))
+    if not start.segment:
+      segments = itertools.chain([self._first], segments)
+    for segment in segments:
       for record in segment.records:
-        if record.index != index:
+        if index not in (None, record.index):
           what = f"holds record {record.index} where {index} is due"
-          self._warn(number, what)
+          self._warn(segment.segment, what)
           return
         yield record
-        index += 1
+        index = record.index + 1
 
-  def _segment(self, number: int) -> tape.Segment | None:
-    key = self.life.segments.get(number)
-    item = None if key is None else self._exchange.get(key)
-    what = "is missing"
-    if item is not None:
-      try:
-        segment = tape.decode_segment(item.value)
-      except wire.WireError as error:
-        what = f"is damaged: {error}"
-      else:
-        life = f"{segment.actor}, life {segment.incarnation}"
-        if (life, segment.segment) == (self.life.name, number):
-          return segment
-        what = f"is segment {segment.segment} of {life}"
-    self._warn(number, what)
-    return None
+  def _segments(self, start: _stored.Position) -> Iterator[tape.Segment]:
+    try:
+      yield from self._stored.segments(self._exchange, start)
+    except _stored.Unreadable as error:
+      self._warn(error.number, str(error))
 
   def _warn(
     self, number: int, what: str, then: str = "read up to there"
   ) -> None:
     where = f"tape of {self.life.name}: segment {number}"
     self._warnings.append(f"{where} {what}; {then}")
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class _GivenKeys(_stored.StoredTape):
+  """A tape whose keys a caller has put together."""
+
+  given: Mapping[int, str] = dataclasses.field(default_factory=dict)
+
+  @classmethod
+  def of(cls, life: LifeKeys) -> "_GivenKeys":
+    actor, end = life.name.partition(",")[0], max(life.segments, default=0) + 1
+    return cls(actor, life.incarnation, end, given=life.segments)
+
+  def __getitem__(self, number: int) -> str:
+    return self.given.get(number) or super().__getitem__(number)
