@@ -15,6 +15,7 @@ nav:
   - Running: docs/running.md
   - Other clusters: launch/scripts/README.md
   - Your own loop: docs/own_loop.md
+  - Python API: docs/reference/api.md
   - Commands: docs/commands.md
   - Configuration: docs/configuration.md
   - Protocol: docs/protocol.md

@@ -2,15 +2,83 @@
 
 Many islands of accelerators train one language model and never wait for each
 other: learners offer outer gradients, a syncer merges them round by round.
+
+  join          adds your own training loop to a run, as an `Island`
+  simulate      trains a whole run in virtual time and returns its losses
+  load_params   reads the newest parameters of a run
+  configs       the shipped configs, as bases for your own
+  Config        every key of a run, validated
+  Program       the interface of your own model
+  Document      what your own data source yields
+
+Each name is imported on first use, so `import ddiloco` does not import JAX.
 """
 
+import importlib
+import typing
+
+if typing.TYPE_CHECKING:
+  from ddiloco import configs
+  from ddiloco._params import load_params
+  from ddiloco._simulation import LossCurve, Simulation, simulate
+  from ddiloco.config import Config, ConfigError
+  from ddiloco.engine.ports import (
+    DamagedCommit,
+    DamagedRun,
+    ExchangeError,
+    ExchangeRefused,
+    Program,
+  )
+  from ddiloco.live.join import Island, join
+  from ddiloco.lm.documents import Document
+
 __version__ = "0.3.0"
+__all__ = [
+  "Config",
+  "ConfigError",
+  "DamagedCommit",
+  "DamagedRun",
+  "Document",
+  "ExchangeError",
+  "ExchangeRefused",
+  "Island",
+  "LossCurve",
+  "Program",
+  "Simulation",
+  "configs",
+  "join",
+  "load_params",
+  "simulate",
+]
+# The module that defines each name.
+_HOMES = {
+  "Config": "ddiloco.config",
+  "ConfigError": "ddiloco.config",
+  "DamagedCommit": "ddiloco.engine.ports",
+  "DamagedRun": "ddiloco.engine.ports",
+  "Document": "ddiloco.lm.documents",
+  "ExchangeError": "ddiloco.engine.ports",
+  "ExchangeRefused": "ddiloco.engine.ports",
+  "Island": "ddiloco.live.join",
+  "LossCurve": "ddiloco._simulation",
+  "Program": "ddiloco.engine.ports",
+  "Simulation": "ddiloco._simulation",
+  "join": "ddiloco.live.join",
+  "load_params": "ddiloco._params",
+  "simulate": "ddiloco._simulation",
+}
+
+if not typing.TYPE_CHECKING:  # else a type checker would accept every name
+
+  def __getattr__(name: str) -> object:
+    """Imports a name on first use: commands set up JAX before importing it."""
+    if name == "configs":
+      return importlib.import_module("ddiloco.configs")
+    if name in _HOMES:
+      return getattr(importlib.import_module(_HOMES[name]), name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
-def __getattr__(name: str) -> object:
-  """`join`, loaded when it is asked for: commands prepare JAX before."""
-  if name == "join":
-    from ddiloco.live.join import join
-
-    return join
-  raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+def __dir__() -> list[str]:
+  """The public names, also those that are not imported yet."""
+  return sorted({*__all__, *(x for x in globals() if x.startswith("__"))})

@@ -7,12 +7,13 @@ them in `_ddiloco_bundled/` (see setup.py). That folder is outside the package,
 so that `code_version` is the same for a wheel and for its checkout.
 """
 
+import contextlib
 import filecmp
 import importlib
 import os
 import pathlib
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 
@@ -22,8 +23,9 @@ IS_CHECKOUT = not _BUNDLED.is_dir()
 _ROOT = _PACKAGE.parent if IS_CHECKOUT else _BUNDLED
 LAUNCH = _ROOT / "launch"
 EXPERIMENTS = _ROOT / "experiments"
-# The launcher's current directory, for processes that start somewhere else.
-USER_FOLDER_VARIABLE = "DDILOCO_USER_FOLDER"
+# Folders with the user's modules, for a child that would not find them itself.
+# Unlike PYTHONPATH, they are searched only once this package is imported.
+USER_PATH_VARIABLE = "DDILOCO_USER_PATH"
 
 
 def command_module(command: str) -> str:
@@ -38,10 +40,22 @@ def python() -> list[str]:
   else named ddiloco, such as another checkout, `-P` turns the search off;
   `prepare_imports` adds the directory once the package is imported.
   """
-  found = PathFinder.find_spec("ddiloco", [""])
-  if found is None or _is_in(found, _PACKAGE):
-    return [sys.executable]
-  return [sys.executable, "-P"]
+  return [sys.executable, "-P"] if _is_shadowed() else [sys.executable]
+
+
+@contextlib.contextmanager
+def spawning() -> Iterator[None]:
+  """Does what `python` does, for children of `multiprocessing`.
+
+  They inherit `sys.path` before they import anything.
+  """
+  before = list(sys.path)
+  if _is_shadowed():
+    sys.path[:] = [x for x in before if os.path.abspath(x) != os.getcwd()]
+  try:
+    yield
+  finally:
+    sys.path[:] = before
 
 
 def prepare_imports() -> None:
@@ -50,7 +64,8 @@ def prepare_imports() -> None:
   These are the user's modules in the current directory, as with `python -m`,
   and the shipped `experiments.*` modules.
   """
-  for folder in (os.environ.get(USER_FOLDER_VARIABLE), os.getcwd()):
+  inherited = os.environ.get(USER_PATH_VARIABLE, "").split(os.pathsep)
+  for folder in reversed([*inherited, os.getcwd()]):
     if folder and folder not in sys.path:
       sys.path.insert(0, folder)
   provide_experiments()
@@ -86,9 +101,13 @@ def alias_launch_modules() -> None:
     sys.meta_path.insert(0, _LAUNCH_ALIASES)
 
 
-def _is_in(spec: ModuleSpec, folder: pathlib.Path) -> bool:
-  origin = spec.origin
-  return origin is not None and pathlib.Path(origin).resolve().parent == folder
+def _is_shadowed() -> bool:
+  """Whether the current directory holds something else named ddiloco."""
+  spec = PathFinder.find_spec("ddiloco", [""])
+  if spec is None:
+    return False
+  origin = spec.origin  # None for a folder without __init__.py
+  return origin is None or pathlib.Path(origin).resolve().parent != _PACKAGE
 
 
 def _has_source(name: str, folders: Sequence[str]) -> bool:

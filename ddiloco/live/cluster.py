@@ -220,7 +220,7 @@ class RemoteProcess:
       if not where:  # Ray did not know yet
         self._end(-signal.SIGKILL)
         return
-    environment = {_shipped.USER_FOLDER_VARIABLE: os.getcwd()}
+    environment = {_shipped.USER_PATH_VARIABLE: os.getcwd()}
     for i, host in enumerate(self._hosts):
       which = [f"--coordinator={where}", f"--process={i}"] if where else []
       arguments = [*role.arguments, *which]

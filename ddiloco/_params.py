@@ -1,0 +1,196 @@
+"""Reads the newest parameters of a run: `ddiloco.load_params`."""
+
+import contextlib
+import json
+import os
+import pathlib
+import tempfile
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import numpy as np
+
+from ddiloco import _shipped
+from ddiloco.algo import codecs, fragments
+from ddiloco.algo.fragments import Layout
+from ddiloco.config import OWN_LOOP, Config, ConfigError
+from ddiloco.engine import loading, startup
+from ddiloco.engine.ports import DamagedCommit, Exchange, run_calls
+from ddiloco.engine.records import read_params
+from ddiloco.live import workdir as workdir_lib
+from ddiloco.protocol.schedule import make_schedule
+from ddiloco.report.workdir import RESOLVED
+
+
+def load_params(
+  run: str | os.PathLike[str],
+  *,
+  like: Any = None,
+  exchange: str = "",
+  run_key_file: str | os.PathLike[str] | None = None,
+) -> Any:
+  """The parameters of a run's newest commit.
+
+  The exchange is only read, so the run may be finished or still training.
+
+  Args:
+    run: the run's workdir, or the URL or directory of its exchange.
+    like: a pytree of the same parameters, as arrays or `jax.ShapeDtypeStruct`s.
+      The result takes its structure and shardings, and the values of frozen
+      parameters.
+    exchange: the URL of the exchange, if `run` is a workdir that does not
+      contain it.
+    run_key_file: the file with the run's key, if it has one.
+
+  Returns:
+    Without `like`, NumPy arrays in nested dicts and lists that follow the
+    parameters' paths.
+
+  Raises:
+    ConfigError: there is no such run, the key is wrong, or `like` does not fit.
+    ExchangeError: the exchange cannot be read.
+    DamagedRun: the stored parameters are damaged.
+  """
+  workdir, url = _locate(os.fspath(run), exchange)
+  key = None
+  if run_key_file is not None:
+    key = workdir_lib.read_key(os.path.expanduser(run_key_file))
+  with contextlib.closing(workdir_lib.open_exchange(url, key)) as store:
+    first, config = workdir_lib.read_start(store)
+    if first.genesis is None or not first.genesis.has_arrays:
+      raise ConfigError(
+        f"the run in {run} was simulated without arrays (--compute=none), so "
+        "it has no parameters. Simulate it again without that flag."
+      )
+    layout = Layout.from_json(json.loads(first.genesis.layout))
+    if like is not None:
+      _check_fit(layout, like, "like")
+    tensors = _newest_tensors(store, config, layout)
+  paths = [spec.path for spec in layout.tensors]
+  by_path = dict(zip(paths, tensors, strict=True))
+  if like is not None:
+    return _placed(by_path, like)
+  if frozen := [path for path in paths if by_path[path] is None]:
+    initial = _initial_params(config, layout, workdir)
+    by_path |= {path: np.array(initial[path]) for path in frozen}
+  return _nested([(path.split("/"), x) for path, x in by_path.items()])
+
+
+def _locate(run: str, exchange: str) -> tuple[pathlib.Path | None, str]:
+  """The run's workdir, if `run` is one, and the URL of its exchange."""
+  if "://" in run:
+    if exchange:
+      raise ConfigError(
+        f"run = {run!r} is the URL of an exchange already: leave out "
+        "`exchange`, or name the workdir as `run`."
+      )
+    return None, run
+  folder = pathlib.Path(run).expanduser().absolute()
+  if not folder.is_dir():
+    raise ConfigError(
+      f"{folder} is not a directory. Name a run's workdir, or the URL of its "
+      "exchange."
+    )
+  url = workdir_lib.exchange_url(folder, exchange)
+  if exchange or os.path.isdir(url):
+    return folder, url
+  if (folder / RESOLVED).exists():
+    raise ConfigError(
+      f"the workdir {folder} contains no exchange. If the run has one "
+      "elsewhere, pass its URL as `exchange`."
+    )
+  return None, str(folder)
+
+
+def _newest_tensors(
+  store: Exchange, config: Config, layout: Layout
+) -> list[np.ndarray | None]:
+  """The tensors of the newest commit, in layout order; None if frozen."""
+  schedule, failed = make_schedule(config.sync), None
+  downlink = loading.make_downlink(config, layout)
+  while True:
+    commit = run_calls(startup.find_newest(schedule), store).commit
+    try:
+      pieces = []
+      for p, ref in enumerate(commit.fragments):
+        data = run_calls(read_params(p, ref, downlink), store)
+        arrays = codecs.unpack(codecs.f32_specs(layout.shapes(p)), data)
+        pieces.append([np.array(array) for array in arrays])  # writable
+      return list(fragments.join(layout, pieces))
+    except ValueError as error:
+      # A running syncer deletes the versions that newer commits replace.
+      if commit == failed:
+        raise DamagedCommit(
+          commit.round,
+          f"the parameters of round {commit.round}, the newest commit, cannot "
+          f"be read: {error}",
+        ) from error
+      failed = commit
+
+
+def _check_fit(layout: Layout, params: Any, name: str) -> None:
+  """Raises `ConfigError` unless these have the run's paths and shapes."""
+  stored = {spec.path: spec.shape for spec in layout.tensors}
+  given = {path: np.shape(x) for path, x in fragments.named_leaves(params)}
+  for path in sorted(stored.keys() | given.keys()):
+    if stored.get(path) != given.get(path):
+      raise ConfigError(
+        f"the parameter {path!r} is {stored.get(path, 'absent')} in the run, "
+        f"but {given.get(path, 'absent')} in {name}. Pass the parameters of "
+        "the model that the run trained as `like`."
+      )
+
+
+def _placed(tensors: dict[str, np.ndarray | None], like: Any) -> Any:
+  """The tensors in the structure of `like`, and where its leaves are."""
+  leaves = []
+  for path, leaf in fragments.named_leaves(like):
+    if (tensor := tensors[path]) is not None:
+      leaf = jax.device_put(tensor, getattr(leaf, "sharding", None))
+    elif isinstance(leaf, jax.ShapeDtypeStruct):
+      raise ConfigError(
+        f"the parameter {path!r} is frozen (sync.frozen), so the run does not "
+        "store it. Give it as an array in `like`."
+      )
+    leaves.append(leaf)
+  return jax.tree.unflatten(jax.tree.structure(like), leaves)
+
+
+def _initial_params(
+  config: Config, layout: Layout, workdir: pathlib.Path | None
+) -> dict[str, jax.Array]:
+  """The program's initial parameters by path, which the frozen ones keep."""
+  if workdir is None:
+    # The program is code. It is not imported on the word of a remote store.
+    raise ConfigError(
+      f"the run has frozen parameters (sync.frozen = {config.sync.frozen!r}), "
+      "which its exchange does not store. Pass the model's initial parameters "
+      "as `like`, or name the run's workdir."
+    )
+  _shipped.provide_experiments()
+  config, cache = workdir_lib.read_config(workdir), workdir / "cache"
+  with tempfile.TemporaryDirectory() as scratch:
+    # `join` leaves its initial parameters in the workdir's cache.
+    cache_dir = str(cache) if config.program == OWN_LOOP else scratch
+    program = loading.load_program(config, None, cache_dir)
+    params = program.params(program.init())
+  _check_fit(layout, params, f"the program {config.program}")
+  return dict(fragments.named_leaves(params))
+
+
+def _nested(leaves: Sequence[tuple[list[str], Any]]) -> Any:
+  """Nested dicts of leaves by their paths; lists where keys count from 0."""
+  if len(leaves) == 1 and leaves[0][0] in ([], [""]):
+    return leaves[0][1]
+  if not all(keys for keys, _ in leaves):
+    raise ConfigError(
+      "the name of a parameter contains a slash, so the paths do not form a "
+      "tree. Pass the model's parameters as `like`."
+    )
+  groups: dict[str, list[tuple[list[str], Any]]] = {}
+  for (key, *rest), leaf in leaves:
+    groups.setdefault(key, []).append((rest, leaf))
+  children = {key: _nested(group) for key, group in groups.items()}
+  is_sequence = list(children) == [str(i) for i in range(len(children))]
+  return list(children.values()) if is_sequence else children

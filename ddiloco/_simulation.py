@@ -1,0 +1,206 @@
+"""Trains in virtual time from a notebook or a script: `ddiloco.simulate`.
+
+The run is made by the `simulate` command in a child process. JAX fixes its
+devices and threads when it is first used, so only a new process gives the same
+bits as the command, whatever the caller has done with JAX.
+"""
+
+import collections
+import contextlib
+import dataclasses
+import json
+import os
+import pathlib
+import re
+import subprocess
+import sys
+import tempfile
+from typing import Any
+
+import ml_collections
+import numpy as np
+
+from ddiloco import _config_flag, _shipped
+from ddiloco.config import Config, ConfigError, from_dict
+from ddiloco.live import workdir as workdir_lib
+from ddiloco.live.children import PARENT_VARIABLE, STOP_S
+from ddiloco.report import run as run_lib
+from ddiloco.types import Exit
+
+_CONFIG_FILE = """\
+import json
+from ddiloco.config import from_dict
+
+def get_config():
+  return from_dict(json.loads({!r}))
+"""
+_LAST_LINES = 12  # of the child's messages, for an error
+
+
+@dataclasses.dataclass(frozen=True)
+class LossCurve:
+  """Losses against the tokens that all learners together had trained on."""
+
+  tokens: np.ndarray
+  loss: np.ndarray
+
+
+@dataclasses.dataclass(frozen=True)
+class Simulation:
+  """The result of `simulate`.
+
+  Attributes:
+    summary: the contents of summary.json.
+    heldout: the merged model's held-out loss at each evaluation. It is empty
+      if the program's `evaluate` is missing or reports no "loss".
+    training: each learner's training loss at each step, by learner number.
+    workdir: where the run is kept; None if it was not kept.
+  """
+
+  summary: dict[str, Any] = dataclasses.field(repr=False)
+  heldout: LossCurve
+  training: dict[int, LossCurve] = dataclasses.field(repr=False)
+  workdir: pathlib.Path | None
+
+
+def simulate(
+  config: Config | ml_collections.ConfigDict | str | os.PathLike[str],
+  *,
+  workdir: str | os.PathLike[str] | None = None,
+  seed: int = 0,
+  quiet: bool = False,
+) -> Simulation:
+  """Trains a whole run in virtual time on the CPU, as `ddiloco simulate` does.
+
+  Args:
+    config: a `Config`, a `ConfigDict`, or what `--config` takes: the name of a
+      shipped config, or a file. Its key `faults` holds the fault script.
+    workdir: a directory that keeps the run, for its report and `load_params`.
+      By default the run is deleted once its results are read.
+    seed: the seed of the simulated timing. `config.seed` is that of the
+      initial parameters and the data order.
+    quiet: whether to leave out the progress lines on standard error.
+
+  Raises:
+    ConfigError: the config cannot work, or the workdir already holds a run.
+    RuntimeError: the run failed; the message ends with its last output.
+  """
+  text = json.dumps(_checked(config).to_dict())
+  with tempfile.TemporaryDirectory(prefix="ddiloco-") as scratch:
+    file = pathlib.Path(scratch, "config.py")
+    file.write_text(_CONFIG_FILE.format(text), encoding="utf-8")
+    folder = pathlib.Path(scratch, "run") if workdir is None else workdir
+    folder = pathlib.Path(folder).expanduser().absolute()
+    _run([f"--config={file}", f"--workdir={folder}", f"--seed={seed}"], quiet)
+    return _read(folder, kept=workdir is not None)
+
+
+def _checked(config: object) -> Config:
+  """The config as a `Config` that another process can use; `ConfigError`."""
+  if isinstance(config, str | os.PathLike):
+    _shipped.provide_experiments()
+    config = _config_flag.read(os.path.expanduser(config))
+  if not isinstance(config, Config | ml_collections.ConfigDict):
+    raise ConfigError(
+      f"the config is a {type(config).__name__}. Pass a ddiloco.Config, an "
+      'ml_collections.ConfigDict, or a name such as "quickstart".'
+    )
+  checked = from_dict(config.to_dict())
+  functions = {
+    "program": checked.program,
+    "data.source": checked.data.source,
+    "outer.name": checked.outer.name,
+    "live.metrics": checked.live.metrics,
+  }
+  for key, value in functions.items():
+    if value.startswith("__main__:"):
+      raise ConfigError(
+        f"{key} = {value!r}, but the simulation runs in another process, which "
+        "cannot see what a notebook or script defines. Move the function to a "
+        "module (%%writefile my_module.py in a notebook) and name that."
+      )
+  return checked
+
+
+def _environment() -> dict[str, str]:
+  """The child's environment: the caller's modules, and CPU devices."""
+  devices = r"--xla_force_host_platform_device_count=\S*"
+  return os.environ | {
+    "JAX_PLATFORMS": "cpu",  # the caller may hold the accelerators
+    "XLA_FLAGS": re.sub(devices, "", os.environ.get("XLA_FLAGS", "")),
+    "PYTHONIOENCODING": "utf-8",
+    _shipped.USER_PATH_VARIABLE: os.pathsep.join(map(str, sys.path)),
+    PARENT_VARIABLE: str(os.getpid()),
+  }
+
+
+def _run(arguments: list[str], quiet: bool) -> None:
+  """Runs the command to its end; raises what `simulate` documents."""
+  module = _shipped.command_module("simulate")
+  last: collections.deque[str] = collections.deque(maxlen=_LAST_LINES)
+  with subprocess.Popen(
+    [*_shipped.python(), "-m", module, *arguments],
+    stdin=subprocess.DEVNULL,
+    stdout=subprocess.DEVNULL,  # the summary, which is returned instead
+    stderr=subprocess.PIPE,
+    env=_environment(),
+    encoding="utf-8",
+    errors="replace",
+  ) as child:
+    try:
+      for line in child.stderr or ():
+        last.append(line)
+        if not quiet:
+          sys.stderr.write(line)  # a notebook shows this, not the descriptor
+    except BaseException:
+      _stop(child)
+      raise
+  words = "".join(last).strip()
+  if child.returncode == Exit.USER_ERROR:
+    raise ConfigError(re.split(r"^error: ", words, flags=re.MULTILINE)[-1])
+  if child.returncode:
+    raise RuntimeError(
+      f"the simulation ended with exit code {child.returncode}:\n{words}"
+    )
+
+
+def _stop(child: "subprocess.Popen[str]") -> None:
+  """Lets the child write what it has trained so far, then kills it."""
+  child.terminate()
+  try:
+    with contextlib.suppress(subprocess.TimeoutExpired):
+      child.communicate(timeout=STOP_S)
+  finally:
+    child.kill()
+    child.wait()
+
+
+def _read(workdir: pathlib.Path, *, kept: bool) -> Simulation:
+  """The results of the finished run in a workdir."""
+  summary = json.loads((workdir / "summary.json").read_text(encoding="utf-8"))
+  url = workdir_lib.exchange_url(workdir, "")
+  with contextlib.closing(workdir_lib.open_exchange(url)) as exchange:
+    run = run_lib.load(exchange, workdir)
+  heldout = LossCurve(
+    np.array([point["tokens"] for point in run.evaluations], np.int64),
+    np.array([point["loss"] for point in run.evaluations], np.float64),
+  )
+  if not kept:
+    summary["report"] = None
+  return Simulation(summary, heldout, _training(run), workdir if kept else None)
+
+
+def _training(run: run_lib.Run) -> dict[int, LossCurve]:
+  """Each learner's losses over all its restarts."""
+  lives = [life for own in run.learners.values() for life in own]
+  end_ns = np.concatenate([life.end_ns for life in lives])
+  order = np.argsort(end_ns, kind="stable")
+  total = np.cumsum(np.concatenate([life.tokens for life in lives])[order])
+  losses = np.concatenate([life.losses for life in lives])[order]
+  owners = np.repeat([x.learner for x in lives], [x.steps for x in lives])[
+    order
+  ]
+  return {
+    learner: LossCurve(total[owners == learner], losses[owners == learner])
+    for learner in sorted(run.learners)
+  }
