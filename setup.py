@@ -10,6 +10,7 @@ import shutil
 
 import setuptools
 from setuptools.command.build_py import build_py
+from setuptools.command.egg_info import egg_info
 
 _ROOT = pathlib.Path(__file__).parent
 _README = _ROOT / "README.md"
@@ -26,6 +27,7 @@ _BUNDLED = (
   "experiments/**/*.py",
   "experiments/**/results/*.json",
 )
+_LM_EVAL = "lm_eval>=0.4.13"
 
 
 class _BuildWithBundle(build_py):
@@ -44,6 +46,25 @@ class _BuildWithBundle(build_py):
         shutil.copy(source, copy)
 
 
+class _EggInfoWithAlias(egg_info):
+  """Also offers the extra `lm-eval` under its first name, `lm_eval`.
+
+  Setuptools rewrites that name with a hyphen. Newer versions of pip treat both
+  spellings alike, but pip 23.2, which comes with Python 3.11, does not.
+  """
+
+  def run(self):
+    super().run()
+    path = pathlib.Path(self.egg_info, "PKG-INFO")
+    extra = "Provides-Extra: lm-eval\n"
+    alias = (
+      "Provides-Extra: lm_eval\n"
+      f'Requires-Dist: {_LM_EVAL}; extra == "lm_eval"\n'
+    )
+    text = path.read_text(encoding="utf-8")
+    path.write_text(text.replace(extra, alias + extra, 1), encoding="utf-8")
+
+
 setuptools.setup(
   name="ddiloco",
   version=_VERSION.group(1),
@@ -58,7 +79,7 @@ setuptools.setup(
   packages=setuptools.find_packages(include=["ddiloco*", "launch*"]),
   package_data={"ddiloco": ["py.typed"], "launch": ["scripts/*"]},
   include_package_data=False,
-  cmdclass={"build_py": _BuildWithBundle},
+  cmdclass={"build_py": _BuildWithBundle, "egg_info": _EggInfoWithAlias},
   entry_points={"console_scripts": ["ddiloco = ddiloco._cli:main"]},
   python_requires=">=3.11",
   install_requires=[
@@ -92,8 +113,7 @@ setuptools.setup(
     "docs": ["mkdocs>=1.6.1"],
     "gcs": ["gcsfs>=2026.10.2"],  # for checkpoints there
     # Brings datasets and scikit-learn (0.4 GB), but neither torch nor models.
-    # (No underscore in the name: pip 23 would not find it.)
-    "lm-eval": ["lm_eval>=0.4.13"],
+    "lm-eval": [_LM_EVAL],
     "parquet": ["pyarrow>=25.0.0"],
     # What experiments.perf.peers compares with; needs Python 3.12.
     "peers": [

@@ -1,9 +1,8 @@
 r"""Runs a whole run in virtual time.
 
-  python -m launch.simulate --config=experiments/quickstart/config.py \
-    --workdir=runs/s --seed=7
+  ddiloco simulate --config=quickstart --workdir=runs/s --seed=7
 
-trains as `launch.local` does and leaves what that leaves; only time is
+trains as `ddiloco local` does and leaves what that leaves; only time is
 virtual. With --compute=none it leaves the history alone, within seconds: who
 stepped, was counted or died, as in the training of the same seed and script.
 """
@@ -54,4 +53,6 @@ def simulate(workdir: pathlib.Path, config: Config) -> int:
 
 
 if __name__ == "__main__":
-  command.run(main)
+  from . import _simulate_aliases
+
+  command.run(lambda: _simulate_aliases.main(main, simulate))

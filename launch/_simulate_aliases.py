@@ -1,0 +1,139 @@
+"""The flags that `simulate` had in release 0.1.0.
+
+Only the command itself imports this module. Programs that import
+`launch.simulate` may define flags of the same names.
+"""
+
+import json
+import pathlib
+from collections.abc import Callable
+
+from absl import flags
+
+from ddiloco.config import Config, ConfigError, differences, from_dict
+from ddiloco.live import workdir as workdir_lib
+from ddiloco.live.log import logger
+from ddiloco.protocol import faults as fault_script
+from ddiloco.report import run as run_lib
+from ddiloco.report import tapes
+from ddiloco.types import Exit
+
+from . import _swarm, command, common
+
+HISTORY = flags.DEFINE_string(
+  "history",
+  None,
+  "Train with the seed, timing and faults of the run in this workdir.",
+)
+SEEDS = flags.DEFINE_integer(
+  "seeds",
+  100,
+  "As for `ddiloco swarm`; needs --compute=none and no --workdir.",
+  lower_bound=1,
+)
+OUTPUT = command.Output("output", "As for `ddiloco swarm`; see --seeds.")
+UNTIL = flags.DEFINE_integer(
+  "until", 0, "As for `ddiloco swarm`; see --seeds.", lower_bound=0
+)
+_OF_A_SWARM = ("seeds", "output", "until")
+_OF_ONE_RUN = ("faults", "exchange", "run_key_file")
+# Keys, and groups of keys, that must be those of the history.
+_DECIDING = (
+  "learners.batch_size",
+  "learners.count",
+  "learners.global_batch",
+  "live.checkpoint_every_steps",
+  "live.dead_after_s",
+  "stop",
+  "sync",
+  "syncer",
+)
+Simulate = Callable[[pathlib.Path, Config], int]
+
+
+def main(one_run: Callable[[], int], simulate: Simulate) -> int:
+  """Follows a history, runs a swarm, or else calls `one_run`."""
+  if HISTORY.value is not None:
+    own = ("compute", "faults", "seed", *_OF_A_SWARM)
+    _refuse("with --history, which decides what happens", *own)
+    return _follow(pathlib.Path(HISTORY.value), simulate)
+  if flags.FLAGS.compute == "jax" or common.WORKDIR.value:
+    why = "for one run: it is for a swarm (--compute=none, without --workdir)"
+    _refuse(why, *_OF_A_SWARM)
+    return one_run()
+  _refuse("for a swarm: name a --workdir for one run", *_OF_ONE_RUN)
+  return _swarm.run(flags.FLAGS.seed, SEEDS.value, UNTIL.value, OUTPUT)
+
+
+def _refuse(why: str, *names: str) -> None:
+  for name in names:
+    if flags.FLAGS[name].present:
+      raise ConfigError(f"--{name} means nothing {why}.")
+
+
+def _follow(folder: pathlib.Path, simulate: Simulate) -> int:
+  """Simulates with a recorded run's seed and faults, which give its history."""
+  if not folder.is_dir():
+    raise ConfigError(f"--history={folder} is no directory: name a workdir.")
+  url = workdir_lib.exchange_url(folder, "")
+  source = common.open_exchange_at(url)
+  history = run_lib.load(source, folder)
+  config = _timed_like(history, common.config(folder))
+  flags.FLAGS["seed"].value = _seed(source)
+  workdir = common.workdir()
+  code = simulate(workdir, common.prepare_simulation(config, workdir / "cache"))
+  if code == Exit.OK:
+    _compare(history, run_lib.load(common.open_exchange(workdir), workdir))
+  return code
+
+
+def _seed(source: tapes.Exchange) -> int:
+  """The seed with which a run was simulated, from its first tape."""
+  for life in tapes.find_lives(source):
+    if header := tapes.TapeReader(source, life, []).header:
+      return int(header.seed)
+  raise ConfigError(
+    "--history names a run without a readable tape. Record a history with "
+    "`ddiloco simulate --compute=none`."
+  )
+
+
+def _timed_like(history: run_lib.Run, config: Config) -> Config:
+  """The config with the history's timing and faults; raises `ConfigError`."""
+  genesis, recorded = history.first.genesis, history.config
+  if genesis is not None and genesis.origin is not None:
+    raise ConfigError(
+      "--history names a restored run, which begins with a snapshot. Name a "
+      "run that begins at round 0."
+    )
+  for key, (before, given) in differences(recorded, config).items():
+    if key in _DECIDING or key.partition(".")[0] in _DECIDING:
+      raise ConfigError(
+        f"{key} = {given!r}, but the history was recorded with {before!r}, "
+        f"and {key} decides what happens in it. Use that value, or record a "
+        "history with this one (ddiloco simulate --compute=none)."
+      )
+  lines = [line for session in history.sessions for line in session.faults]
+  try:
+    script = fault_script.parse(json.dumps([x.get("fault") for x in lines]))
+  except ValueError as error:
+    raise ConfigError(f"--history has a damaged journal: {error}") from error
+  values = config.to_dict()
+  values["faults"] = fault_script.to_text(script)
+  values["sim"] = recorded.to_dict()["sim"]
+  values["learners"]["slowdown"] = recorded.learners.slowdown
+  return from_dict(values)
+
+
+def _compare(history: run_lib.Run, trained: run_lib.Run) -> None:
+  """Warns if the two runs did not merge the same learners in every round."""
+  ours, theirs = trained.syncer.rounds, history.syncer.rounds
+  for t in sorted(ours.keys() | theirs.keys()):
+    if t not in ours or t not in theirs or ours[t].counted != theirs[t].counted:
+      logger.warning(
+        "this run has the seed and faults of --history, but differs from it "
+        "from round %d on. Only a history that this release has simulated is "
+        "repeated exactly; `ddiloco replay` recomputes any recorded run.",
+        t,
+      )
+      return

@@ -1,0 +1,67 @@
+"""The flags that `simulate` had in release 0.1.0 still work."""
+
+import json
+
+import pytest
+
+from tests.launch.commands import FAULTS, SMALL, assert_user_error, done, launch
+from tests.sim import runs
+
+
+def test_seeds_and_output_run_a_swarm(tmp_path):
+  counts = []
+  for command in (["simulate", "--compute=none"], ["swarm"]):
+    output = tmp_path / f"{command[0]}.json"
+    done(*command, "--seed=3", "--seeds=2", f"--output={output}")
+    counts.append(json.loads(output.read_text()) | {"events_per_s": 0})
+  assert counts[0] == counts[1]
+  assert (counts[0]["first_seed"], counts[0]["seeds"]) == (3, 2)
+
+
+def test_until_shows_the_actors():
+  shown = done("simulate", "--compute=none", "--seed=3", "--until=40").out
+  assert shown.startswith("seed 3, after 39 events")
+
+
+@pytest.mark.parametrize(
+  "flags, words",
+  [
+    ("--seeds=2", "--seeds means nothing for one run"),
+    ("--compute=none --workdir={new} --until=2", "--until means nothing"),
+    ("--compute=none --faults=x", "--faults means nothing for a swarm"),
+    ("--history=. --seed=2", "--seed means nothing with --history"),
+    ("--history={new} --workdir={new}", "is no directory"),
+  ],
+)
+def test_flags_that_do_not_fit_are_refused(tmp_path, flags, words):
+  new = tmp_path / "new"
+  result = launch("simulate", SMALL, *flags.format(new=new).split())
+  assert_user_error(result, words)
+  assert not new.exists()
+
+
+@pytest.mark.soak
+def test_training_along_a_history(simulated, tmp_path):
+  """It gives the bits of the run that was trained with that seed and script."""
+  config = (SMALL, "--config.snapshot.every_rounds=20")
+  history, trained = tmp_path / "history", tmp_path / "trained"
+  chance = ("--seed=7", f"--faults={FAULTS}")
+  done("simulate", *config, *chance, "--compute=none", f"--workdir={history}")
+  flags = (f"--history={history}", f"--workdir={trained}")
+  result = launch("simulate", *config, "--config.stop.rounds=9", *flags)
+  assert_user_error(result, "stop.rounds = 9", "recorded with 60")
+  result = done("simulate", *config, "--config.sim.step_s=3", *flags)
+  assert "differs" not in result.err
+  ours, theirs = runs.summary(trained), runs.summary(simulated)
+  assert ours["params_digest"] == theirs["params_digest"] is not None
+  assert ours["faults"] == theirs["faults"] != []
+
+
+@pytest.mark.soak
+def test_a_history_that_is_not_repeated_is_said_to_differ(tmp_path):
+  config, history = (SMALL, "--config.stop.rounds=9"), tmp_path / "history"
+  fault = "--faults=at round 2 kill learner 1 for 1s"
+  done("simulate", *config, fault, "--compute=none", f"--workdir={history}")
+  (history / "launch.jsonl").unlink()  # and with it the record of the fault
+  flags = (f"--history={history}", f"--workdir={tmp_path / 'trained'}")
+  assert "differs from it from round" in done("simulate", *config, *flags).err
