@@ -86,7 +86,7 @@ def main() -> None:
   elif command == "--version":
     print(f"ddiloco {ddiloco.__version__}")
   elif command in NAMES:
-    sys.argv[1:] = arguments
+    sys.argv[1:] = ["--help"] if arguments == ["-h"] else arguments
     runpy.run_module(module_of(command), run_name="__main__", alter_sys=True)
   else:
     _refuse(command)

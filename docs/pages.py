@@ -5,12 +5,14 @@ repository, so that a link is good in both.
 """
 
 import ast
+import importlib.util
 import pathlib
 import posixpath
 import re
 import textwrap
 import typing
 
+from ddiloco import _cli, configs
 from ddiloco.config import Config
 from ddiloco.config.keys import KEYS, Key, shown
 
@@ -30,8 +32,8 @@ def linked(page: str) -> list[str]:
 
 
 def reached() -> list[str]:
-  """README.md and all that it leads to: pages, figures, source files."""
-  paths = ["README.md"]
+  """README.md, the API page and all they lead to: pages, figures, sources."""
+  paths = ["README.md", "docs/reference/api.md"]
   for path in paths:  # which grows on the way
     if path.endswith(".md"):
       paths += [new for new in dict.fromkeys(linked(path)) if new not in paths]
@@ -40,14 +42,28 @@ def reached() -> list[str]:
 
 def commands() -> str:
   """The page of all commands, from the docstrings of their modules."""
-  page = "# Commands\n\nEach takes `--help`, which lists its flags.\n"
-  for folder in ("launch", "experiments"):
-    for path in sorted((ROOT / folder).rglob("*.py")):
-      module = ".".join(path.relative_to(ROOT).with_suffix("").parts)
-      docstring = ast.get_docstring(ast.parse(path.read_text("utf-8"))) or ""
-      if f"python -m {module}" in docstring:
-        page += f"\n## {module}\n\n{_markdown(docstring)}\n"
+  page = (
+    "# Commands\n\n`ddiloco COMMAND --help` lists a command's flags. "
+    "`python -m ddiloco COMMAND` is the same as `ddiloco COMMAND`.\n\n"
+    "`--config` takes a file or one of the shipped configs: "
+    f"{', '.join(f'`{name}`' for name in configs.names())}. A variant may "
+    "follow a colon, as in `--config=quickstart:diloco`.\n"
+  )
+  for purpose, group in _cli.COMMANDS.items():
+    page += f"\n## {purpose}\n"
+    for name in group:
+      path = pathlib.Path(importlib.util.find_spec(_cli.module_of(name)).origin)
+      page += f"\n### ddiloco {name}\n\n{_markdown(_docstring(path))}\n"
+  page += "\n## Scripts of a checkout\n"
+  for path in sorted((ROOT / "experiments").rglob("*.py")):
+    module = ".".join(path.relative_to(ROOT).with_suffix("").parts)
+    if f"python -m {module}" in (docstring := _docstring(path)):
+      page += f"\n### {module}\n\n{_markdown(docstring)}\n"
   return page
+
+
+def _docstring(path: pathlib.Path) -> str:
+  return ast.get_docstring(ast.parse(path.read_text("utf-8"))) or ""
 
 
 def _markdown(docstring: str) -> str:
@@ -55,7 +71,7 @@ def _markdown(docstring: str) -> str:
   paragraphs = re.sub(r"\n(?=  1\. )", "\n\n", docstring).split("\n\n")
   return "\n\n".join(
     textwrap.indent(paragraph, "  ")
-    if paragraph.startswith("  python ")
+    if paragraph.startswith(("  python ", "  ddiloco "))
     else paragraph
     for paragraph in paragraphs
   )

@@ -303,7 +303,7 @@ def index() -> str:
     "# Every claim that was tested\n\n"
     f"Of {len(states)}: {', '.join(counts)}. A claim is within noise where its "
     "95% interval has\nthe bound inside it. One seed gives no interval: its "
-    "verdict may be noise.\n`python -m experiments.run --list` shows the same."
+    "verdict may be noise.\n`ddiloco study --list` shows the same."
     "\n\n"
     + table(
       ["study", "paper", "claim", "measured", "", "minutes of a core"], rows

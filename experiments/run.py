@@ -1,7 +1,7 @@
 """Runs a study: many simulated runs that answer a question of the paper.
 
-  python -m experiments.run --list
-  python -m experiments.run merge_rule --output=runs/merge_rule \
+  ddiloco study --list
+  ddiloco study merge_rule --output=runs/merge_rule \
     [--seeds=3] [--tokens=1000000] [--jobs=2]
 
 It can be interrupted, and goes on where it was; its page is there as soon as

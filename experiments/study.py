@@ -1,8 +1,8 @@
 """Studies: grids of simulated runs, paired by seed, and what they claim.
 
 A study is data: `experiments/studies/NAME.py` says what varies and what should
-come of it, `python -m experiments.run NAME` does the rest. Each run is one
-of `launch.simulate`, whose command begins its log. A study can be interrupted
+come of it, `ddiloco study NAME` does the rest. Each run is one
+of `ddiloco simulate`, whose command begins its log. A study can be interrupted
 and taken up again: a finished run stands in `runs/<name>/summary.json` and is
 not repeated, one that was cut short is. Two runs of a seed differ in what the
 study varies alone: data order, initial parameters and the virtual schedule come
@@ -93,7 +93,7 @@ class Study(NamedTuple):
   The values of an axis are those of the config key it is named after, or each
   has a name and gives several keys. Beside keys there are `variant`, what
   follows the colon of the config file's name; `more_tokens`, a share of the
-  budget; and flags of `launch.simulate` (`--compute`). With `then`, a run's
+  budget; and flags of `ddiloco simulate` (`--compute`). With `then`, a run's
   last parameters start a second run of these keys, and that one is measured.
   """
 
@@ -117,7 +117,7 @@ class Run(NamedTuple):
 
   labels: Labels
   seed: int
-  arguments: tuple[str, ...]  # of launch.simulate, workdir and seed apart
+  arguments: tuple[str, ...]  # of ddiloco simulate, workdir and seed apart
   then: tuple[str, ...] = ()  # those of the run that goes on from it
 
   @property
@@ -283,7 +283,8 @@ def execute(
     jobs, context, _prepare, (largest, folder, context.Value("i"), jobs)
   )
   try:
-    ends = [pool.submit(_measure, folder, run) for run in missing]
+    with _shipped.spawning():
+      ends = [pool.submit(_measure, folder, run) for run in missing]
     for done, (run, end) in enumerate(zip(missing, ends, strict=True), 1):
       kept = end.result()
       left_s = (time.monotonic() - begun_s) / done * (len(missing) - done)
@@ -316,7 +317,7 @@ def _prepare(
 def _command(
   workdir: pathlib.Path, run: Run, arguments: Sequence[str]
 ) -> list[str]:
-  """All flags of `launch.simulate`."""
+  """All flags of `ddiloco simulate`."""
   seeds = f"--config.seed={run.seed}", f"--seed={run.seed}"
   where = "--config.learners.threads=1", f"--workdir={workdir}"
   return [*arguments, *seeds, *where]

@@ -1,7 +1,7 @@
 r"""How much bandwidth between sites keeps their chips busy.
 
-  python -m launch.bandwidth --table --output=t13.json       # as in Table 13
-  python -m launch.bandwidth --config=experiments/quickstart/config.py \
+  ddiloco bandwidth --table --output=t13.json       # as in Table 13
+  ddiloco bandwidth --config=quickstart \
     --step_s=1 --sites=8 --codec=int4 [--wan_gbps=2] [--latency_s=0.05]
 
 With a config it takes the model's real fragments and the codec of its answers.

@@ -1,9 +1,9 @@
 r"""Trains under random faults, and proves that nothing was lost.
 
-  python -m launch.chaos --config=experiments/quickstart/config.py \
+  ddiloco chaos --config=quickstart \
     --workdir=runs/chaos --minutes=10 --seed=3 --output=chaos.json
 
-Live processes as of launch.local, with standbys; docs/chaos.md says what
+Live processes as of ddiloco local, with standbys; docs/chaos.md says what
 befalls them and what is checked. Exit code 1: something was lost, an
 invariant broken, or a fault took no effect. Ctrl-C ends it early.
 """

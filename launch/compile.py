@@ -1,10 +1,10 @@
 r"""Compiles an island's train step for a TPU slice, without the slice.
 
-  python -m launch.compile --config=experiments/tpu/config.py:dense_2b \
+  ddiloco compile --config=tpu:dense_2b \
     --topology=v5p:4x4x4 [--output=compile.json]
 
 Whether it fits, the largest batch that does, what it computes and moves, and
-the least time that takes at published peaks. Needs pip install '.[tpu]'.
+the least time that takes at published peaks. Needs pip install 'ddiloco[tpu]'.
 """
 
 import dataclasses

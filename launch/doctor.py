@@ -1,6 +1,6 @@
 """Says whether this machine can take part in a run, and what is missing.
 
-  python -m launch.doctor --exchange=URL [--workdir=DIR]
+  ddiloco doctor --exchange=URL [--workdir=DIR]
 
 Devices, disk, the store's promises, clock and versions, a line each. Exit code
 0: all is well; 1: something must be done.

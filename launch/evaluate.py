@@ -1,8 +1,8 @@
 """Evaluates a run; results are appended to eval.jsonl in its workdir.
 
-  python -m launch.evaluate --workdir=... [--follow]
-  python -m launch.evaluate --workdir=... --of=learner:0
-  python -m launch.evaluate --workdir=... --tasks=arc_easy,piqa
+  ddiloco evaluate --workdir=... [--follow]
+  ddiloco evaluate --workdir=... --of=learner:0
+  ddiloco evaluate --workdir=... --tasks=arc_easy,piqa
 
 Without --config the run's own resolved config (config.json) holds, as for
 every command.

@@ -1,6 +1,6 @@
 r"""Writes a run's newest parameters, for other programs and other runs.
 
-  python -m launch.export --workdir=runs/a --output=DIR \
+  ddiloco export --workdir=runs/a --output=DIR \
     [--format=orbax|safetensors|transformers]
 
 A run that is given `--config.init.path=DIR` starts from them.

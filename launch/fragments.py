@@ -1,6 +1,6 @@
 r"""Shows how a config cuts its model into fragments; nothing is trained.
 
-  python -m launch.fragments --config=experiments/quickstart/config.py \
+  ddiloco fragments --config=quickstart \
     --config.sync.fragmentation=layer_strided [--all] [--output=f.json]
 
 Sizes, peak over mean, idle steps, bytes per step. --all compares every

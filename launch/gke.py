@@ -1,6 +1,6 @@
 r"""Starts a run on Google Kubernetes Engine: a job for each island.
 
-  python -m launch.gke --config=experiments/tpu/config.py:dense_2b \
+  ddiloco gke --config=tpu:dense_2b \
     --islands='2*v5p:4x4x4,2*v6e:8x8' --exchange=gs://bucket/run --image=IMAGE \
     [--cluster=NAME --location=ZONE --project=ID] [--spot] [--dry_run]
 
@@ -8,7 +8,7 @@ Each island is submitted by `gcluster job submit` as a resource of its own, and
 another job has the syncers. GKE starts again what dies, but not what ends for
 good. --dry_run prints the commands, and needs nothing else. IMAGE has this
 release and what the config reads; the exchange's bucket is mounted for
-checkpoints. launch.status --exchange=URL says how the run goes.
+checkpoints. ddiloco status --exchange=URL says how the run goes.
 """
 
 import re

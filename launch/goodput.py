@@ -1,11 +1,11 @@
 """What share of a cluster's time is training when its chips keep failing.
 
-  python -m launch.goodput --table --output=t1.json          # as in Table 1
-  python -m launch.goodput --learners=8 --chips=1.2e6 --mtbi_years=1
-  python -m launch.goodput --learners=4 --chips=8192 --failures=log.csv
+  ddiloco goodput --table --output=t1.json          # as in Table 1
+  ddiloco goodput --learners=8 --chips=1.2e6 --mtbi_years=1
+  ddiloco goodput --learners=4 --chips=8192 --failures=log.csv
 
 The parameters' defaults are a fit to the paper's Table 1 (experiments/goodput),
-not its authors'. --faults writes the failures as a script for launch.simulate.
+not its authors'. --faults writes the failures as a script for ddiloco simulate.
 """
 
 import dataclasses

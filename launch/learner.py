@@ -1,6 +1,6 @@
 r"""Runs one learner, on any machine that sees the run's exchange.
 
-  python -m launch.learner --config=... --workdir=... \
+  ddiloco learner --config=... --workdir=... \
     [--learner=7] [--exchange=URL] [--run_key_file=FILE] \
     [--process=auto | --process=0 --coordinator=HOST:PORT]
 

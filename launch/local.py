@@ -1,6 +1,6 @@
 r"""Runs a whole run on this machine: a syncer, M learners, an evaluator.
 
-  python -m launch.local --config=experiments/quickstart/config.py \
+  ddiloco local --config=quickstart \
     --workdir=runs/a [--config.learners.count=4] [--exchange=URL] \
     [--faults='at round 60 kill learner 1 for 5s']
 
@@ -37,7 +37,7 @@ def main() -> int:
   if config.elastic.slices > 1:
     raise ConfigError(
       f"elastic.slices = {config.elastic.slices}, but slices that fail and "
-      "return are simulated only: use launch.simulate, or "
+      "return are simulated only: use ddiloco simulate, or "
       "--config.elastic.slices=1."
     )
   if PROFILE.value is not None:

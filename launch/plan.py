@@ -1,12 +1,12 @@
 r"""Plans a run on TPUs and GPUs: batches, speed, exchange, failures, settings.
 
-  python -m launch.plan --config=experiments/tpu/config.py:dense_2b \
+  ddiloco plan --config=tpu:dense_2b \
     --islands='2*v5p:4x4x4,2*v6e:8x8' --wan_gbps=2 --mtbi_years=1 \
     [--output=plan.json] [--page=plan.html]
 
-With pip install '.[tpu]' every kind of TPU slice is compiled for (minutes);
-else, with --nocompile and of GPUs (--islands='2*h100:8,rtx4090:1'), step times
-are analytic.
+With pip install 'ddiloco[tpu]' every kind of TPU slice is compiled for
+(minutes); else, with --nocompile and of GPUs (--islands='2*h100:8,rtx4090:1'),
+step times are analytic.
 """
 
 import dataclasses
@@ -59,10 +59,10 @@ def _commands() -> str:
   run = f"{config} --exchange=gs://BUCKET/RUN"
   islands = shlex.quote(ISLANDS.value)
   return f"""to start it on Google Kubernetes Engine
-  python -m launch.gke {run} --islands={islands} --image=IMAGE
+  ddiloco gke {run} --islands={islands} --image=IMAGE
 or elsewhere: the first on one machine, the other on each host of each island
-  python -m launch.syncer {run} --workdir=DIR
-  python -m launch.learner {run} --workdir=DIR --learner=I --process=auto"""
+  ddiloco syncer {run} --workdir=DIR
+  ddiloco learner {run} --workdir=DIR --learner=I --process=auto"""
 
 
 if __name__ == "__main__":

@@ -1,9 +1,8 @@
 r"""Tokenises text once, for many runs or machines.
 
-  python -m launch.prepare --input='data/*.parquet' \
+  ddiloco prepare --input='data/*.parquet' \
     --tokenizer=gemma/tokenizer.json --output=gs://bucket/tokens
-  python -m launch.prepare --config=experiments/quickstart/config.py \
-    --output=tokens
+  ddiloco prepare --config=quickstart --output=tokens
 
 It prints the flags with which runs read the tokens. Without this command a run
 tokenises its text itself, into its workdir. What was interrupted goes on with

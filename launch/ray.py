@@ -1,13 +1,14 @@
 r"""Runs a whole run on the nodes of a Ray cluster that you have.
 
-  python -m launch.ray --config=FILE --workdir=runs/a --exchange=gs://bucket/a \
+  ddiloco ray --config=FILE --workdir=runs/a --exchange=gs://bucket/a \
     [--address=auto] [--dry_run]
 
-As launch.local does on one machine: each role is an ordinary process, on a node
-with room for it, and one that dies, or loses its node, is started again where
-there is some. Learners take GPUs or TPU chips where the cluster has any, an
-island of several hosts a whole slice; --dry_run prints who would be where. All
-nodes need this release, and access to the exchange. Run it on the head node.
+As ddiloco local does on one machine: each role is an ordinary process, on a
+node with room for it, and one that dies, or loses its node, is started again
+where there is some. Learners take GPUs or TPU chips where the cluster has any,
+an island of several hosts a whole slice; --dry_run prints who would be where.
+All nodes need this release, and access to the exchange. Run it on the head
+node.
 """
 
 from absl import flags
@@ -28,7 +29,7 @@ def main() -> int:
   try:
     from ddiloco.live import cluster as cluster_lib
   except ImportError as error:
-    raise ConfigError("Ray is missing: pip install '.[ray]'") from error
+    raise ConfigError("Ray is missing: pip install 'ddiloco[ray]'") from error
   from ddiloco.live import supervisor
 
   cluster = cluster_lib.Cluster(config, ADDRESS.value)

@@ -1,6 +1,6 @@
 r"""Computes a run again from its tapes and compares every commit's bits.
 
-  python -m launch.replay --workdir=runs/a --output=replay.json \
+  ddiloco replay --workdir=runs/a --output=replay.json \
     [--exchange=URL] [--from_round=240] [--decisions_only]
 
 Exit code 0: everything is as it was; 1: the first difference is printed.

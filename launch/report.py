@@ -1,9 +1,9 @@
-"""Rebuilds a run's report: `python -m launch.report --workdir=runs/a`.
+"""Rebuilds a run's report: `ddiloco report --workdir=runs/a`.
 
 Writes report.html and summary.json into the workdir and prints the summary.
 It only reads the exchange, so it may be used while the run goes on.
 
-  python -m launch.report --workdir=runs/a,runs/b,runs/c --page=compare.html
+  ddiloco report --workdir=runs/a,runs/b,runs/c --page=compare.html
 
 shows the held-out losses of several runs beside each other, by tokens, rounds,
 time and bytes, and where their configs differ.

@@ -1,8 +1,8 @@
 """Starts a run from a snapshot of another one, and trains on.
 
-  python -m launch.restore --workdir=runs/a [--exchange=URL]   # a list
-  python -m launch.restore --workdir=runs/a --round=240 --into=runs/b
-  python -m launch.restore --workdir=runs/a --newest --into=runs/b
+  ddiloco restore --workdir=runs/a [--exchange=URL]   # a list
+  ddiloco restore --workdir=runs/a --round=240 --into=runs/b
+  ddiloco restore --workdir=runs/a --newest --into=runs/b
 
 A run takes snapshots with --config.snapshot.every_rounds=100. --newest needs
 none: it goes on from the newest commit that is whole, where a run is damaged.
@@ -31,7 +31,7 @@ LEARNERS = flags.DEFINE_integer(
   "learners", None, "How many the new run has; default: as the old one."
 )
 START = flags.DEFINE_boolean(
-  "start", True, "Train on; else only make the run, for launch.local to."
+  "start", True, "Train on; else only make the run, for ddiloco local to."
 )
 
 
@@ -78,7 +78,7 @@ def main() -> int:
   )
   if not START.value:
     where = f" --exchange={url}" if INTO_EXCHANGE.value else ""
-    print(f"Train on: python -m launch.local --workdir={into}{where}")
+    print(f"Train on: ddiloco local --workdir={into}{where}")
     return Exit.OK
   return local.train(into, config, (), target)
 

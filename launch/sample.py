@@ -1,6 +1,6 @@
 """Lets a run's newest parameters continue a text.
 
-  python -m launch.sample --workdir=runs/a --prompt='My fellow Americans,'
+  ddiloco sample --workdir=runs/a --prompt='My fellow Americans,'
 
 --prompt may be given several times; the same --seed gives the same text.
 """

@@ -1,6 +1,6 @@
 r"""Shows how unlike the data shards are, by the labels of their text.
 
-  python -m launch.shards --config=experiments/quickstart/config.py \
+  ddiloco shards --config=quickstart \
     --config.data.partition=time --config.data.shards=3
 
 One line for each shard: windows, entropy of the labels in bits, and the

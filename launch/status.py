@@ -1,6 +1,6 @@
 """Says how a run goes, from any machine that sees its exchange.
 
-  python -m launch.status --exchange=URL [--follow]
+  ddiloco status --exchange=URL [--follow]
 
 Exit code 0: it is healthy, or finished; 1: it is not, and what helps is said.
 """

@@ -1,4 +1,4 @@
-"""Runs the syncer: `python -m launch.syncer --config=... --workdir=...`.
+"""Runs the syncer: `ddiloco syncer --config=... --workdir=...`.
 
 With --standby it waits until one that merges now is gone, on this machine or
 another, and goes on from the newest commit. Where the syncer has several shards

@@ -125,7 +125,7 @@ def config_of(words: list[str]):
   given = [
     word
     for word in words
-    if re.match(r"--config(=.*\.py(:\w+)?$|\.)", word)
+    if re.match(r"--config(=.*/.*\.py(:\w+)?$|\.)", word)
     or re.fullmatch(r"--config=\w+(:\w+)?", word)
     and _config_flag.shipped_name(word.partition("=")[2])
   ]
@@ -162,7 +162,7 @@ def test_the_pages_show_many_commands():
 def test_every_command_has_a_place_in_the_catalogue():
   for path in (ROOT / "launch").glob("*.py"):
     if "__main__" in path.read_text(encoding="utf-8"):
-      assert f"## launch.{path.stem}\n" in PAGES["docs/commands.md"]
+      assert f"### ddiloco {path.stem}\n" in PAGES["docs/commands.md"]
 
 
 @pytest.mark.parametrize(

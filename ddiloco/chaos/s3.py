@@ -56,7 +56,7 @@ class Server:
     if missing:
       raise ConfigError(
         f"an S3 server to try takes {', '.join(missing)}, which is not "
-        "installed: pip install '.[test]'"
+        "installed: pip install 'ddiloco[test]'"
       )
     os.environ.update(CREDENTIALS)  # of the children, too
     self._host = host

@@ -44,7 +44,7 @@ def find(devices: pathlib.Path = pathlib.Path("/dev")) -> Found:
     if numbers and _is_usable(kind):
       return Found(kind, numbers)
     if numbers:
-      extra = f"pip install '.[{_EXTRA[kind]}]'"
+      extra = f"pip install 'ddiloco[{_EXTRA[kind]}]'"
       return Found(kind, unusable=f"{len(numbers)} {kind}s need {extra}; ")
   return Found()
 

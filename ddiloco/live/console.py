@@ -183,4 +183,4 @@ def _why(child: Child, view: View) -> str:
   ended = f"ended {now_s - child.ended_s:.0f} s ago"
   if child.running or child.restart_s is not None:
     return f"{ended}; starting again"
-  return f"{ended}; launch.learner --learner={child.learner} brings it back"
+  return f"{ended}; ddiloco learner --learner={child.learner} brings it back"

@@ -57,7 +57,7 @@ class _Parameters:
 _ELSEWHERE = (
   "learners of this run make their steps in loops of their own (ddiloco.join), "
   "which this command does not have. Start the script that joins; "
-  "launch.replay --decisions_only compares all but the arrays."
+  "ddiloco replay --decisions_only compares all but the arrays."
 )
 
 

@@ -99,7 +99,7 @@ def remedy(t: int, flags: Mapping[str, Any]) -> str:
   options = " ".join(f"--{name}={flags[name]}" for name in names if flags[name])
   return (
     "Starting again does not help. A new run goes on from the newest commit "
-    f"that is whole: python -m launch.restore --newest {options} "
+    f"that is whole: ddiloco restore --newest {options} "
     f"--into={workdir}-whole"
   )
 
@@ -174,7 +174,7 @@ def newest(source: SealedExchange, config: Config) -> Cut:
     return Cut(first, Manifest(commit, digest, (), members), read)
   raise ConfigError(
     f"no commit after the first is whole in {source.url}. Go on from a "
-    "snapshot, if there is one (launch.restore without --newest lists them), "
+    "snapshot, if there is one (ddiloco restore without --newest lists them), "
     "or start a new run."
   )
 
@@ -191,7 +191,7 @@ def restore(
   if target.get(keys.commit(0)) is not None:
     raise ConfigError(
       f"{target.url} holds a run already. Choose another --into (or another "
-      "--into_exchange), or go on with that run: python -m launch.local."
+      "--into_exchange), or go on with that run: ddiloco local."
     )
   try:
     _copy(source, cut, target)

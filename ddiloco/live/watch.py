@@ -89,7 +89,7 @@ class Watch:
         "silent",
         f"learner {member.learner} is dead, or cannot reach the exchange: see "
         f"process {member.pid} on {member.host}, or start it again with "
-        f"launch.learner --learner={member.learner}",
+        f"ddiloco learner --learner={member.learner}",
       )
     if not member.steps:
       state = STARTING if member.incarnation == 1 else "recovering"
@@ -112,7 +112,7 @@ class Watch:
     troubles = [learner.trouble for learner in learners if learner.trouble]
     if not merging:
       troubles.append(
-        "no syncer is at work, so nothing is merged: start launch.syncer"
+        "no syncer is at work, so nothing is merged: start ddiloco syncer"
       )
     if active < self.config.quorum:
       troubles.append(

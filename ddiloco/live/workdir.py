@@ -157,7 +157,7 @@ def lock(workdir: pathlib.Path) -> IO[str]:
   except OSError as error:
     file.close()
     raise ConfigError(
-      f"{workdir} is in use by another launch.local. Stop that one, or choose "
+      f"{workdir} is in use by another ddiloco local. Stop that one, or choose "
       "another --workdir."
     ) from error
   return file

@@ -253,7 +253,7 @@ def _read_manifest(folder: pathlib.Path) -> dict[str, Any]:
   except OSError as error:
     raise ConfigError(
       f"{folder} holds no tokens: {path} cannot be read ({error.strerror}). "
-      "Name a directory that launch.prepare wrote."
+      "Name a directory that ddiloco prepare wrote."
     ) from error
   except (ValueError, KeyError, TypeError):
     pass
@@ -284,7 +284,7 @@ def _check_options(
 def _damaged(path: pathlib.Path, what: str) -> ConfigError:
   return ConfigError(
     f"{path} is damaged: {what}. Remove {path.parent}: tokens of a run's cache "
-    "are made anew; others must be written again by launch.prepare."
+    "are made anew; others must be written again by ddiloco prepare."
   )
 
 
@@ -309,7 +309,7 @@ def _fetched(url: str, cache: pathlib.Path) -> pathlib.Path:
   except ValueError as error:  # whatever TensorStore has to say
     raise ConfigError(
       f"data.path = {url!r} cannot be read: {error}. Name a folder that "
-      "launch.prepare wrote."
+      "ddiloco prepare wrote."
     ) from error
 
 

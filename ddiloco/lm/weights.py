@@ -94,7 +94,7 @@ def _files(path: pathlib.Path) -> list[pathlib.Path]:
   if not path.exists():
     raise ConfigError(
       f"init.path = {str(path)!r} does not exist. Name a directory that "
-      "launch.export wrote, or a released checkpoint's."
+      "ddiloco export wrote, or a released checkpoint's."
     )
   if is_released(path):
     return [path / RELEASED, *sorted(path.glob("*.safetensors"))]
@@ -103,8 +103,8 @@ def _files(path: pathlib.Path) -> list[pathlib.Path]:
   if not tensors or not (path / ABOUT).is_file():
     raise ConfigError(
       f"init.path = {str(path)!r} holds no export: {ABOUT} and {SAFETENSORS}, "
-      f"or {ABOUT} and {ORBAX}/. Name a directory that launch.export wrote, or "
-      "a released checkpoint's."
+      f"or {ABOUT} and {ORBAX}/. Name a directory that ddiloco export wrote, "
+      "or a released checkpoint's."
     )
   beside = [path / name for name in (ABOUT, TOKENIZER)]
   return tensors + [file for file in beside if file.is_file()]

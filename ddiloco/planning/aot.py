@@ -16,7 +16,7 @@ from ddiloco.config import ConfigError
 from ddiloco.planning import hlo
 from ddiloco.planning.chips import GIB, Slice
 
-INSTALL = "pip install '.[tpu]'"
+INSTALL = "pip install 'ddiloco[tpu]'"
 # Without these libtpu asks the cloud what machine it is on, and lets only one
 # process at a time load it.
 _ENVIRONMENT = {

@@ -379,7 +379,7 @@ def _compiled(
       size = f" ({gib(needed)} needed)" if needed else ""
       misfits.append(
         f"{each.slice} has no room for {each.batch} sequences{size}. "
-        f"launch.compile --topology={each.slice} tells what would fit"
+        f"ddiloco compile --topology={each.slice} tells what would fit"
       )
   return floors_s, misfits
 

@@ -366,7 +366,7 @@ def check(
     for fault in faults:
       if fault.what not in able:
         only = f"{fault.what}, only {', '.join(able)}"
-        simulated = "a simulation can (launch.simulate)"
+        simulated = "a simulation can (ddiloco simulate)"
         yield fault, f"a live run cannot perform {only}; {simulated}"
       if fault.learner is not None and fault.learner >= learners:
         yield fault, f"the run's learners are 0 to {learners - 1}"

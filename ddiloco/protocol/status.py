@@ -56,7 +56,7 @@ def waiting_for(
     parts.append(f"before its first step: {_names(starting)}")
   if never:
     parts.append(
-      f"never started: {_names(never)} (python -m launch.learner "
+      f"never started: {_names(never)} (ddiloco learner "
       f"--learner={min(never)} starts one)"
     )
   if refused:

@@ -200,7 +200,7 @@ def show(seed: int, config: Config | None, until: int) -> str:
 
 def describe(result: Result, arguments: Iterable[str] = ()) -> str:
   """A violation in full: what, where, and the way back to it."""
-  words = "python -m launch.swarm", *arguments, "--seeds=1"
+  words = "ddiloco swarm", *arguments, "--seeds=1"
   command = f"{' '.join(words)} --seed={result.seed}"
   return (
     f"VIOLATION: seed {result.seed}, code {code_version()}, after "

@@ -1,11 +1,10 @@
 """Three learners train `model.py`, a network of Flax, on speeches.
 
-  python -m launch.simulate --config=experiments/byo_flax/config.py \
-    --workdir=runs/byo_flax
+  ddiloco simulate --config=byo_flax --workdir=runs/byo_flax
 
 Hardware: 2 CPU cores. Time: under a minute.
 Expected: a held-out loss of about 2.17 nats per byte, from 5.6 at the start.
-`launch.local` trains the same in processes of their own.
+`ddiloco local` trains the same in processes of their own.
 """
 
 import ml_collections

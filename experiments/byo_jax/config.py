@@ -1,11 +1,10 @@
 """Three learners train `model.py`, a program in plain JAX, on speeches.
 
-  python -m launch.simulate --config=experiments/byo_jax/config.py \
-    --workdir=runs/byo_jax
+  ddiloco simulate --config=byo_jax --workdir=runs/byo_jax
 
 Hardware: 2 CPU cores. Time: under a minute.
 Expected: a held-out loss of about 2.40 nats per byte, from 5.7 at the start.
-`launch.local` trains the same in processes of their own.
+`ddiloco local` trains the same in processes of their own.
 """
 
 import ml_collections

@@ -1,11 +1,10 @@
 """Released weights, trained on by several islands.
 
-  python -m launch.local --config=experiments/finetune/config.py:SmolLM2-135M \
-    --workdir=runs/smol
+  ddiloco local --config=finetune:SmolLM2-135M --workdir=runs/smol
 
 After the colon stands the model's folder as its publisher has it: config.json,
 tokenizer.json and safetensors files, of Gemma 3 or 4, Llama, Mistral or Qwen 3.
-`launch.export --format=transformers` writes such a one.
+`ddiloco export --format=transformers` writes such a one.
 """
 
 import pathlib

@@ -1,9 +1,8 @@
 """12 B parameters on four islands in four places, 2 Gbit/s between them.
 
-  python -m launch.plan --config=experiments/flagship/config.py \
-    --islands='2*v5p:4x4x4,2*v6e:8x8' --wan_gbps=2
+  ddiloco plan --config=flagship --islands='2*v5p:4x4x4,2*v6e:8x8' --wan_gbps=2
 
-With `:emulated` after the name of the file, a model of 0.26 M parameters:
+With `flagship:emulated` as the config, a model of 0.26 M parameters:
 islands as fast, and rounds as long, measured in steps. `:sites` is for
 the study `geo`: 2.7 M parameters on links of a few Mbit/s.
 """

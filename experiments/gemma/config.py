@@ -1,6 +1,6 @@
 """Released weights of Gemma 3 or 4, by the name of their size.
 
-  python -m launch.local --config=experiments/gemma/config.py:gemma3_270m \
+  ddiloco local --config=gemma:gemma3_270m \
     --config.init.path=gemma-3-270m --workdir=runs/gemma
 
 Without the path a model of that shape starts from drawn weights, and needs a

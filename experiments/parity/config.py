@@ -8,8 +8,7 @@ After a colon, the variant:
   int4_up         the same with int4 answers
   int4_both       and int4 on the way down too
 
-  python -m launch.simulate --config=experiments/parity/config.py:int4_up \
-    --workdir=runs/int4_up
+  ddiloco simulate --config=parity:int4_up --workdir=runs/int4_up
 """
 
 import ml_collections

@@ -3,13 +3,12 @@
 A decoder of 0.26 M parameters on the State of the Union addresses, the last 20
 held out; P = H = 24 balanced tensors, tau = 2, int4 both ways, RDA.
 
-  python -m launch.local --config=experiments/quickstart/config.py \
-    --workdir=runs/quickstart
+  ddiloco local --config=quickstart --workdir=runs/quickstart
 
 `make quickstart` does that, and kills learner 1 on the way.
 
 After a colon, another algorithm of the family on the same model and data:
-`config.py:data_parallel`, `:diloco`, `:streaming_diloco`, `:async_local_sgd`,
+`quickstart:data_parallel`, `:diloco`, `:streaming_diloco`, `:async_local_sgd`,
 `:elastic_data_parallel` (simulated only).
 
 Hardware: 2 CPU cores. Time: 2 to 3 minutes.

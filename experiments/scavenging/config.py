@@ -5,8 +5,7 @@ The quickstart's model and data. After a colon, what becomes of the batch:
   growing  whoever joins adds its samples to every step (default)
   fixed    all who are there share the same global batch
 
-  python -m launch.simulate --config=experiments/scavenging/config.py:fixed \
-    --workdir=runs/scavenging
+  ddiloco simulate --config=scavenging:fixed --workdir=runs/scavenging
 
 Expected: about the quickstart's loss; the report shows who was there when.
 """

@@ -1,7 +1,6 @@
 """Large presets on slices of Cloud TPUs: what to compile and to plan for.
 
-  python -m launch.compile --config=experiments/tpu/config.py:dense_2b \
-    --topology=v5p:4x4x4
+  ddiloco compile --config=tpu:dense_2b --topology=v5p:4x4x4
 
 After the colon, any preset of `ddiloco.config.presets`. Every island is one
 slice, its parameters split over all chips: `learners.mesh` is (data, fsdp,
@@ -9,7 +8,7 @@ tensor). Widths must divide by fsdp, and key-value heads by tensor.
 
 Text is read from data.path (*.array_record files); a vocabulary of 262,144
 entries, as the presets' parameter counts assume, is trained on it. So much text
-is tokenised once, by launch.prepare, and not by every island.
+is tokenised once, by ddiloco prepare, and not by every island.
 Nothing here has run on a TPU yet.
 """
 

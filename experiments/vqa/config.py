@@ -4,8 +4,8 @@ A decoder of 0.22 M parameters sees an image of the package easy-vqa as 16
 patches in front of a question; only the answer is trained on. Held out are
 9,673 questions about 1,000 other images.
 
-  pip install '.[vqa]'
-  python -m launch.local --config=experiments/vqa/config.py --workdir=runs/vqa
+  pip install 'ddiloco[vqa]'
+  ddiloco local --config=vqa --workdir=runs/vqa
 
 After a colon, another algorithm, as for the quickstart.
 

@@ -5,19 +5,21 @@ execution: parallel
 name: syncer
 resources: {cpus: 32+}
 envs:
-  CONFIG: experiments/tpu/config.py:dense_2b
+  CONFIG: tpu:dense_2b
   EXCHANGE: gs://bucket/run
+  SOURCE: https://example.com/ddiloco.git
 workdir: .
-setup: pip install .
-run: python -m launch.syncer --config=$CONFIG --exchange=$EXCHANGE --workdir=run
+setup: pip install "ddiloco @ git+$SOURCE"
+run: python -m ddiloco syncer --config=$CONFIG --exchange=$EXCHANGE --workdir=run
 ---
 name: learner-0
 resources: {accelerators: H100:8, use_spot: true}
 envs:
-  CONFIG: experiments/tpu/config.py:dense_2b
+  CONFIG: tpu:dense_2b
   EXCHANGE: gs://bucket/run
+  SOURCE: https://example.com/ddiloco.git
 workdir: .
-setup: pip install '.[cuda]'
+setup: pip install "ddiloco[cuda] @ git+$SOURCE"
 run: |
-  python -m launch.learner --config=$CONFIG --exchange=$EXCHANGE \
+  python -m ddiloco learner --config=$CONFIG --exchange=$EXCHANGE \
     --workdir=run --learner=0 --config.learners.devices='(8,)'

@@ -6,7 +6,7 @@
 #SBATCH --requeue
 #SBATCH --signal=TERM@60
 
-CONFIG=experiments/tpu/config.py:dense_2b
+CONFIG=tpu:dense_2b
 EXCHANGE=gs://bucket/run
 WORKDIR=$HOME/runs/run # on a disk that all nodes see
 FLAGS=(
@@ -17,10 +17,10 @@ FLAGS=(
 )
 
 if [ "$SLURM_ARRAY_TASK_ID" = 0 ]; then
-  exec srun python -m launch.syncer --standby "${FLAGS[@]}"
+  exec srun python -m ddiloco syncer --standby "${FLAGS[@]}"
 fi
 # Each host runs one process of the island; JAX finds the others.
-srun --kill-on-bad-exit=0 python -m launch.learner \
+srun --kill-on-bad-exit=0 python -m ddiloco learner \
   --learner=$((SLURM_ARRAY_TASK_ID - 1)) --process=auto "${FLAGS[@]}"
 code=$?
 # 1: it died, or a node did. 4: it was told to stop. Both come back.

@@ -4,7 +4,7 @@
 set -euo pipefail
 learner=$1 type=$2 zone=$3 runtime=$4
 
-CONFIG=experiments/tpu/config.py:dense_2b
+CONFIG=tpu:dense_2b
 EXCHANGE=gs://bucket/run
 CHECKPOINTS=gs://bucket/checkpoints
 SOURCE=https://example.com/ddiloco.git
@@ -18,10 +18,9 @@ until gcloud compute tpus queued-resources describe "$name" --zone="$zone" \
 done
 # Restarted as long as it dies (1) or is stopped (4); all else is final.
 gcloud compute tpus tpu-vm ssh "$name" --zone="$zone" --worker=all --command="
-  git clone $SOURCE ddiloco; cd ddiloco
-  pip install '.[tpu,gcs]'
+  pip install 'ddiloco[tpu,gcs] @ git+$SOURCE'
   while true; do
-    python -m launch.learner --config=$CONFIG --exchange=$EXCHANGE \
+    python -m ddiloco learner --config=$CONFIG --exchange=$EXCHANGE \
       --config.live.checkpoints=$CHECKPOINTS --workdir=\$HOME/run \
       --learner=$learner --process=auto
     code=\$?

@@ -43,7 +43,7 @@ REFUSED = (
   ("local {run} --config.sync=9", "--config.sync=9"),
   ("local {run} '--config.learners.devices=(2.5,)'", "devices[0] = 2.5", "int"),
   ("local {run} --config.sync.quorum_min=3", "quorum_min = 3", "count = 2"),
-  ("local {run} --config.elastic.slices=2", "slices = 2", "launch.simulate"),
+  ("local {run} --config.elastic.slices=2", "slices = 2", "ddiloco simulate"),
   (
     "local {run} --config.learners.global_batch=4"
     " '--faults=at 3s stop learner 1'",

@@ -138,5 +138,5 @@ def test_a_plan(tmp_path):
   assert made["budget"]["tokens"] == 10**9
   assert "suggested" in result.out and "assumed" in result.out
   assert "Plan of a run" in page.read_text()
-  start = next(x for x in result.out.splitlines() if "launch.gke" in x)
+  start = next(x for x in result.out.splitlines() if "ddiloco gke" in x)
   assert "--islands=v5e:1x1,v6e:1x1" in start and "--config=" in start

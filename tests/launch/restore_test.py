@@ -32,7 +32,7 @@ def test_a_run_that_is_made_and_not_started(simulated, tmp_path):
   flags = (f"--workdir={simulated}", "--round=20", f"--into={into}")
   result = done("restore", *flags, "--start=false", "--learners=3")
   assert "goes on from round 20" in result.out
-  assert f"python -m launch.local --workdir={into}" in result.out
+  assert f"ddiloco local --workdir={into}" in result.out
   assert (into / "exchange" / keys.commit(20)).exists()
   before = contents(into / "exchange")
   again = launch("restore", *flags, "--start=false")
@@ -95,7 +95,7 @@ def test_a_damaged_run_ends_at_once_and_says_how_to_go_on(simulated, tmp_path):
   ends = noted(run, "exit", "syncer", "code")
   assert ends == [*before, Exit.DAMAGED]  # and no restart
   said = re.search(
-    r"commit/000000060 is damaged: .* python -m launch\.(restore .*)",
+    r"commit/000000060 is damaged: .* ddiloco (restore .*)",
     result.err,
   )
   result = launch(*said[1].split(), "--start=false")

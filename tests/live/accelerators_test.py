@@ -57,7 +57,7 @@ def test_what_jax_cannot_use_is_said(machine, monkeypatch):
   shares = deal(learners(2), found)
   assert environments(found, shares) == [{"JAX_PLATFORMS": "cpu"}] * 2
   assert accelerators.text(found, shares) == (
-    "2 GPUs need pip install '.[cuda]'; learners train on the CPU"
+    "2 GPUs need pip install 'ddiloco[cuda]'; learners train on the CPU"
   )
 
 

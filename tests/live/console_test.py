@@ -134,7 +134,7 @@ def test_it_says_whom_rounds_wait_for_and_why(clock, children, progress, quiet):
   assert said == [
     f"{begun}not started yet)",
     f"{begun}ended 25 s ago; starting again)",
-    f"{begun}ended 25 s ago; launch.learner --learner=1 brings it back)",
+    f"{begun}ended 25 s ago; ddiloco learner --learner=1 brings it back)",
   ]
 
 

@@ -44,7 +44,7 @@ def test_a_run_that_loses_a_learner_and_ends(tmp_path):
     code, output, errors = launch(*status)
     assert code == Exit.FAILED and newest_round(workdir) > t
     assert f"see process {stopped} on " in output
-    assert "launch.learner --learner=1" in output
+    assert "ddiloco learner --learner=1" in output
     os.killpg(run.process.pid, signal.SIGINT)
     run.finish()
   code, output, _ = launch(*status)

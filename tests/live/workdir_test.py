@@ -16,7 +16,7 @@ from tests.lm.tiny import tiny_config
 
 def test_one_launcher_at_a_time(tmp_path):
   with workdir_lib.lock(tmp_path):
-    with pytest.raises(ConfigError, match="in use by another launch.local"):
+    with pytest.raises(ConfigError, match="in use by another ddiloco local"):
       workdir_lib.lock(tmp_path)
   with workdir_lib.lock(tmp_path):
     pass

@@ -428,5 +428,5 @@ def test_tokens_of_another_tokenizer_are_refused(tmp_path):
 
 @pytest.mark.parametrize("url", ["{}", "file://{}", "nothing://{}"])
 def test_where_no_tokens_are_is_said(tokens, tmp_path, url):
-  with pytest.raises(ConfigError, match=f"{tmp_path}.*launch.prepare"):
+  with pytest.raises(ConfigError, match=f"{tmp_path}.*ddiloco prepare"):
     read_tokens(url.format(tmp_path), tokens[0])

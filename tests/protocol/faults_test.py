@@ -236,7 +236,7 @@ def test_what_only_a_simulation_can_do_is_refused_live(text):
     faults.check(script, learners=3, stop_rounds=100)
   assert str(error.value).startswith("fault 2 (")
   assert "only kill, pause, slow, stop, start;" in str(error.value)
-  assert "launch.simulate" in str(error.value)
+  assert "ddiloco simulate" in str(error.value)
 
 
 def test_the_distance_of_a_jump_is_no_span():

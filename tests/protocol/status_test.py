@@ -36,7 +36,7 @@ def test_who_never_started_and_who_has_not_stepped_yet_are_named():
   syncer.now_ns += 150 * STEP_NS  # of silence, which is usual before a step
   message = _message(syncer, planned=3)
   assert "before its first step: learner 1" in message
-  assert "never started: learner 2 (python -m launch.learner --l" in message
+  assert "never started: learner 2 (ddiloco learner --l" in message
   assert "learner 1 (silent" not in message
 
 

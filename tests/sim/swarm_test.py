@@ -85,9 +85,7 @@ def test_a_violation_tells_how_to_see_it_again(monkeypatch, capsys):
   found = swarm.run(result.seed, 1, arguments=["--config=c.py"])
   text = capsys.readouterr().out
   assert found["violations"] == 1 and result.violation in text
-  command = (
-    f"python -m launch.swarm --config=c.py --seeds=1 --seed={result.seed}"
-  )
+  command = f"ddiloco swarm --config=c.py --seeds=1 --seed={result.seed}"
   assert "one of the newest two" in text
   assert f"reproduce: {command}\n" in text and code_version() in text
   assert f"{command} --until={result.transitions + 1}" in text
