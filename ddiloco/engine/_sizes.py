@@ -11,6 +11,7 @@ import jax
 from ddiloco.algo import codecs
 from ddiloco.config import Config
 from ddiloco.engine import loading
+from ddiloco.engine.ports import Program
 
 BYTES_PER_GIGABIT = 1e9 / 8
 
@@ -43,19 +44,28 @@ class Sizes:
 
 def of_config(config: Config, cache_dir: str = "") -> Sizes:
   """The sizes for a config's program; raises `ConfigError`."""
-  if loading.takes(config, "abstract"):
-    program = loading.load_program(config, 0, cache_dir, abstract=True)
-  else:
-    program = loading.load_program(config, 0, cache_dir)
+  program = _program(config, cache_dir)
   params = loading.abstract_params(program)
+  return of_shapes(config, params, _state_bytes(program))
+
+
+def state_bytes(config: Config) -> int:
+  """The size of a learner's training state; raises `ConfigError`."""
+  return _state_bytes(_program(config, ""))
+
+
+def _program(config: Config, cache_dir: str) -> Program:
+  options = {"abstract": True} if loading.takes(config, "abstract") else {}
+  return loading.load_program(config, 0, cache_dir, **options)
+
+
+def _state_bytes(program: Program) -> int:
   if hasattr(program, "abstract_state"):
-    state = program.abstract_state()
-  else:
-    try:
-      state = jax.eval_shape(program.init)
-    except jax.errors.JAXTypeError:  # The program needs concrete values.
-      state = program.init()
-  return of_shapes(config, params, _tree_bytes(state))
+    return _tree_bytes(program.abstract_state())
+  try:
+    return _tree_bytes(jax.eval_shape(program.init))
+  except jax.errors.JAXTypeError:  # The program needs concrete values.
+    return _tree_bytes(program.init())
 
 
 def of_shapes(config: Config, params: object, state_bytes: int) -> Sizes:

@@ -11,6 +11,14 @@ from ddiloco.config import ConfigError
 from ddiloco.config.keys import evaluate
 from ddiloco.config.schema import key
 
+# The source of the default prices, and the date on which it was read.
+PRICES_SOURCE = (
+  "list prices of a regional Standard bucket of Google Cloud Storage, read on "
+  "2026-12-26 from undated copies of cloud.google.com/storage/pricing-examples "
+  "and cloud.google.com/storage/docs/soft-delete; the price between regions is "
+  "a typical one within a continent, and was not confirmed in Google's list"
+)
+
 
 class Checked:
   """A dataclass that refuses the first value that breaks its field's bound."""
@@ -56,4 +64,40 @@ class Assumptions(Checked):
   )
   restart_s: float = key(
     120.0, "from an island's return to its next step", "0 <= x < inf"
+  )
+  syncer_gbps: float = key(
+    32.0, "Gbit/s between each syncer shard and the exchange", "1e-9 < x < inf"
+  )
+  syncer_memory_gb: float = key(
+    0.0, "GB of memory of each syncer shard; 0: not checked", "0 <= x < inf"
+  )
+  request_gbps: float = key(
+    0.7, "Gbit/s of a single request to the exchange", "1e-9 < x < inf"
+  )
+  checkpoint_gbps: float = key(
+    100.0,
+    "Gbit/s between an island and its checkpoints; 0: they share its link",
+    "x == 0 or 1e-9 < x < inf",
+  )
+
+
+@dataclasses.dataclass(frozen=True)
+class Prices(Checked):
+  """Prices in US dollars; see `PRICES_SOURCE` for the defaults."""
+
+  write_usd: float = key(
+    0.005, "dollars for 1,000 writes or listings", "0 <= x < inf"
+  )
+  read_usd: float = key(0.0004, "dollars for 1,000 reads", "0 <= x < inf")
+  egress_usd: float = key(
+    0.02, "dollars for a GiB between regions, either way", "0 <= x < inf"
+  )
+  storage_usd: float = key(
+    0.02, "dollars for a GiB that is stored for a month", "0 <= x < inf"
+  )
+  soft_delete_days: float = key(
+    7.0, "days for which deleted objects are billed; 0: off", "0 <= x < inf"
+  )
+  local_islands: int = key(
+    0, "islands in the bucket's region, which pay no egress", "x >= 0"
   )

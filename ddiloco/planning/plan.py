@@ -11,8 +11,15 @@ import jax
 from scipy.special import bdtrc
 
 from ddiloco import config as config_lib
-from ddiloco.config import Config, ConfigError, island_mesh, learner_value
+from ddiloco.config import (
+  Config,
+  ConfigError,
+  codecs,
+  island_mesh,
+  learner_value,
+)
 from ddiloco.engine import loading
+from ddiloco.planning import _route
 from ddiloco.planning.assumptions import Assumptions
 from ddiloco.planning.bandwidth import Traffic
 from ddiloco.planning.chips import Slice
@@ -31,9 +38,9 @@ _BF16_BITS = 16  # of a gradient's number between data-parallel sites
 _HOURS = 24 * 90  # of failures: an island of 64 chips fails every few days
 _SEEDS = range(10)
 # What a core takes for each value of an answer, and for each parameter of the
-# outer step. One core by itself takes two thirds of this, and two side by side
-# up to five sixths (experiments.perf.scale).
-VALUE_NS, STEP_NS = 0.7, 6.0
+# outer step. With four answers that is 10 ns a parameter, the bound that the
+# syncer is designed for; experiments.perf.scale measures both terms.
+VALUE_NS, STEP_NS = 1.0, 6.0
 # One-way delays of a round, one after the other (docs/protocol.md, "Distance"),
 # and of the syncer's between two commits, as simulated.
 _ISLAND_LATENCIES = 8
@@ -66,6 +73,16 @@ class Model(NamedTuple):
     return sum(leaf.size for leaf in jax.tree.leaves(self.params))
 
 
+class _Round(NamedTuple):
+  """The stages of a round that take time by its size."""
+
+  send_s: float
+  read_s: float
+  merge_s: float
+  store_s: float
+  fetch_s: float
+
+
 @dataclasses.dataclass(frozen=True)
 class Exchange:
   """A round of the largest and of a middling fragment, in s and bytes."""
@@ -83,6 +100,7 @@ class Exchange:
   slack_s: float  # what tau steps leave, in a round with the largest
   grace_s: float
   round_s: float  # from an answer to its commit, fetched
+  syncer_s: float = 0.0  # of it, to read the answers and store the new version
 
 
 @dataclasses.dataclass(frozen=True)
@@ -118,37 +136,44 @@ class Setting:
     layout = loading.lay_out(self.config, self.model.params)
     up, down = loading.traffic_bytes(self.config, layout)
     schedule = make_schedule(sync)
-    rate = assumed.wan_gbps * 1e9 / _BITS
+    island, syncer = _route.of_island(assumed), _route.of_syncer(assumed)
+    count, encoded = len(self.islands), self.config.codec.down != codecs.NONE
     rounds = []
     for t in range(schedule.interval, 2 * schedule.interval):
       if due := schedule.fragments(t):
         values = sum(layout.fragment_bytes(p) for p in due) / 4
         sent, fetched = sum(up[p] for p in due), sum(down[p] for p in due)
-        merge_s = merging_s(values, len(self.islands), assumed.syncer_cores)
-        total_s = sent / rate + merge_s + fetched / rate
-        rounds.append((total_s, sent, fetched, merge_s))
+        times = _Round(
+          send_s=island.seconds(sent, urgent=True),
+          read_s=syncer.seconds(sent, urgent=True, values=count),
+          merge_s=merging_s(values, count, assumed.syncer_cores),
+          store_s=syncer.seconds(fetched, urgent=encoded),
+          fetch_s=island.seconds(fetched, urgent=encoded),
+        )
+        rounds.append((sum(times), sent, fetched, times))
     latency_s = _ISLAND_LATENCIES * assumed.latency_s
     latency_s += _SYNCER_LATENCIES * assumed.syncer_latency_s
     serial_s = _SYNCER_LATENCIES_SERIAL * assumed.syncer_latency_s
-    usual_s, _, _, usual_merge_s = statistics.median_low(rounds)
-    longest_s, sent, fetched, merge_s = max(rounds)
+    usual_s, _, _, usual = statistics.median_low(rounds)
+    longest_s, sent, fetched, longest = max(rounds)
     round_s, cycle_s = longest_s + latency_s, schedule.interval * step_s
     slack_s = sync.overlap_steps * step_s - round_s
     grace_s = min(max(sync.grace_margin * slack_s, 0.0), step_s)
     return Exchange(
       up_bytes=sent,
       down_bytes=fetched,
-      send_s=sent / rate,
-      merge_s=merge_s,
-      fetch_s=fetched / rate,
+      send_s=longest.send_s,
+      merge_s=longest.merge_s,
+      fetch_s=longest.fetch_s,
       latency_s=latency_s,
       usual_s=usual_s + latency_s,
-      serial_s=usual_merge_s + serial_s,
+      serial_s=usual.merge_s + usual.store_s + serial_s,
       between_s=cycle_s / len(rounds),
       mean_gbps=max(sum(up), sum(down)) * _BITS / 1e9 / cycle_s,
       slack_s=slack_s,
       grace_s=grace_s if sync.grace else 0.0,
       round_s=round_s,
+      syncer_s=longest.read_s + longest.store_s,
     )
 
 

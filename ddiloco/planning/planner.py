@@ -15,8 +15,9 @@ from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError, learner_value
 from ddiloco.config.algorithms import ALGORITHMS
 from ddiloco.config.keys import KEYS, evaluate, scope
-from ddiloco.planning import aot, island, plan
-from ddiloco.planning.assumptions import Assumptions
+from ddiloco.planning import _outlook, aot, forecast, island, plan
+from ddiloco.planning._outlook import Outlook
+from ddiloco.planning.assumptions import PRICES_SOURCE, Assumptions, Prices
 from ddiloco.planning.chips import Slice
 from ddiloco.planning.goodput import Row
 from ddiloco.planning.plan import Budget, Exchange, Island, Setting
@@ -49,9 +50,17 @@ def findings(
       f"the exchange takes {percent(busy)} of each link{behind}",
       "Raise sync.interval_steps, use lighter codecs or faster links",
     )
-  if exchange.serial_s > exchange.between_s * setting.config.syncer.shards:
+  if (busy := forecast.syncer_link_busy(setting)) > busy_max:
     yield (
-      "sync.num_fragments",
+      "syncer.shards",
+      f"the syncer's transfers take {percent(busy)} of its time",
+      "Raise syncer.shards, or give the syncer a faster link",
+    )
+  if exchange.serial_s > exchange.between_s * setting.config.syncer.shards:
+    # Fewer fragments save round trips, but neither bytes nor merging.
+    by_size = exchange.merge_s + exchange.syncer_s > exchange.serial_s / 2
+    yield (
+      "syncer.shards" if by_size else "sync.num_fragments",
       f"a syncer takes {exchange.serial_s:.3g} s for a round and one is due "
       f"every {exchange.between_s:.3g} s: H is longer than it says",
       "Lower sync.num_fragments, or raise syncer.shards",
@@ -272,11 +281,15 @@ def _begin(draft: _Draft) -> None:
 def _heal(draft: _Draft, key: str, what: str) -> bool:
   """Sets the key that heals a finding to its next value, if there is one."""
   sync, exchange = draft.now.config.sync, draft.now.exchange
-  now = getattr(sync, key.split(".")[1])
+  shards = draft.now.config.syncer.shards
+  now = shards if key == "syncer.shards" else getattr(sync, key.split(".")[1])
+  rounds = min(sync.num_fragments, sync.interval_steps)
   if key == "sync.interval_steps" and now < _INTERVAL_MAX:
     draft.choose(key, 2 * now, f"at {now}, {what}")
     draft.cut(2 * now)
-  elif key == "sync.num_fragments" and now > 1:
+  elif key == "syncer.shards" and now < rounds:
+    draft.choose(key, min(2 * now, rounds), f"with {now}, {what}")
+  elif key == "sync.num_fragments" and now // 2 >= shards:
     draft.choose(key, now // 2, f"with {now}, {what}")
   elif key == "sync.overlap_steps" and now < sync.interval_steps - 1:
     steps = exchange.round_s / draft.now.step_s
@@ -321,6 +334,9 @@ class Plan:
   warnings: list[str]
   assumptions: list[str]
   curves: Curves
+  outlook: Outlook | None = None  # of the config as it is
+  suggested_outlook: Outlook | None = None
+  refusal: str = ""  # why the run cannot work even as suggested
 
 
 def make_plan(
@@ -329,10 +345,12 @@ def make_plan(
   assumed: Assumptions,
   *,
   compiling: bool,
+  prices: Prices | None = None,
 ) -> Plan:
   """Plans for an island on each slice; `ConfigError` where that cannot be.
 
   `compiling` asks the compiler for each slice's roofline and memory: minutes.
+  If neither the config nor the suggestions can work, `Plan.refusal` says why.
   """
   model = plan.model_of(config)
   place = functools.partial(plan.balance, config, slices, model, assumed)
@@ -346,6 +364,8 @@ def make_plan(
   up = decoupled.goodput
   asked = setting.as_configured()
   samples = sum(each.batch for each in setting.islands)
+  prices = prices or Prices()
+  outlook, advised = (_outlook.of(each, prices) for each in (asked, suggested))
   return Plan(
     parameters=model.parameters,
     islands=_placed(setting),
@@ -357,9 +377,16 @@ def make_plan(
     quorum_up=plan.quorum_up(len(slices), suggested.config.quorum, up),
     budget=plan.budget(setting, up),
     suggestions=suggestions,
-    warnings=misfits + warnings(setting, up),
-    assumptions=_assumptions(assumed, compiling),
+    warnings=[*misfits, *warnings(setting, up), *_outlook.warnings(outlook)],
+    assumptions=[
+      *_assumptions(assumed, compiling),
+      *_described(prices),
+      f"default prices: {PRICES_SOURCE}",
+    ],
     curves=_curves(asked),
+    outlook=outlook,
+    suggested_outlook=advised,
+    refusal=advised.refusal if outlook.refusal else "",
   )
 
 
@@ -409,9 +436,13 @@ def _assumptions(assumed: Assumptions, compiling: bool) -> list[str]:
   else:
     why = f"without libtpu no step was compiled ({aot.INSTALL})"
     speed = f"analytic step times: {why}"
-  about = {x.name: x.metadata["about"] for x in dataclasses.fields(assumed)}
-  values = dataclasses.asdict(assumed).items()
-  return [speed, *(f"{name} = {x:g}: {about[name]}" for name, x in values)]
+  return [speed, *_described(assumed)]
+
+
+def _described(options: Assumptions | Prices) -> list[str]:
+  about = {x.name: x.metadata["about"] for x in dataclasses.fields(options)}
+  values = dataclasses.asdict(options).items()
+  return [f"{name} = {x:g}: {about[name]}" for name, x in values]
 
 
 def _curves(asked: Setting) -> Curves:
@@ -449,6 +480,7 @@ def text(plan: Plan) -> str:
       "The longest round, in steps of the fastest island and in s",
       *_exchange_table(plan),
       "",
+      *_outlook_table(plan),
       f"decoupled      {_up(plan.decoupled)}; the suggested quorum is there "
       f"{100 * plan.quorum_up:.4g}% of the time",
       f"data-parallel  {_up(plan.data_parallel)}",
@@ -486,7 +518,8 @@ def _islands_table(islands: Sequence[dict[str, Any]]) -> list[str]:
 
 def _exchange_table(plan: Plan) -> list[str]:
   step_s = min(island["step_s"] for island in plan.islands)
-  times = ("round", "send", "merge", "fetch", "usual", "slack", "grace")
+  times = ("round", "send", "syncer", "merge", "fetch", "usual")
+  times += ("slack", "grace")
   exchanges = {"asked": plan.exchange, "suggested": plan.suggested_exchange}
   rows = [
     (
@@ -501,6 +534,14 @@ def _exchange_table(plan: Plan) -> list[str]:
   ]
   head = ("exchange", "mean Gbit/s", "steps", "round, s", *times[1:])
   return columns((*head, "answer", "version"), rows, words=[0])
+
+
+def _outlook_table(plan: Plan) -> list[str]:
+  if plan.outlook is None or plan.suggested_outlook is None:
+    return []
+  outlooks = {"asked": plan.outlook, "suggested": plan.suggested_outlook}
+  lines = _outlook.table(outlooks)
+  return [*lines, ""] if lines else []
 
 
 def _up(row: Row) -> str:

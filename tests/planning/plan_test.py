@@ -78,7 +78,12 @@ def test_a_round_is_what_its_fragments_take(fragments, interval):
   setting = placed(
     config,
     assumed=Assumptions(
-      wan_gbps=8.0, latency_s=0.5, syncer_latency_s=0.1, syncer_cores=2
+      wan_gbps=8.0,
+      latency_s=0.02,
+      syncer_latency_s=0.005,
+      syncer_cores=2,
+      syncer_gbps=16.0,
+      request_gbps=1e6,
     ),
   )
   made, step_s = setting.exchange, setting.step_s
@@ -92,7 +97,9 @@ def test_a_round_is_what_its_fragments_take(fragments, interval):
   seconds = [
     sum(up[p] + down[p] for p in now) / 1e9
     + sum(down[p] for p in now) / 4 * (4 * plan.VALUE_NS + plan.STEP_NS) / 2e9
-    + (8 * 0.5 + 10 * 0.1)
+    + sum(4 * up[p] + down[p] for p in now) / 2e9
+    # Answers and versions are large: each manifest takes a round trip more.
+    + ((8 + 4) * 0.02 + (10 + 4) * 0.005)
     for now in due
     if now
   ]
@@ -149,7 +156,10 @@ def test_a_budget_is_tokens_over_speed(model):
 def test_what_is_suggested_works_and_is_less_with_less_bandwidth(model):
   kept = []
   for gbps in (0.5, 3.0, 300.0):
-    setting = placed(large(), model, {"wan_gbps": gbps})
+    fast_store = {"syncer_gbps": 1200.0, "request_gbps": 300.0}
+    # Far from the store, round trips limit f32 fragments on any link.
+    link = {"wan_gbps": gbps, "latency_s": 0.05 if gbps < 300 else 0.001}
+    setting = placed(large(), model, link | fast_store)
     made, suggestions = planner.advise(setting)
     assert made.exchange.slack_s > 0 and made.exchange.grace_s > 0
     assert made.exchange.mean_gbps <= gbps

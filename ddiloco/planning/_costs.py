@@ -1,0 +1,98 @@
+"""What a run's exchange and checkpoints cost per day on an object store.
+
+Accelerators, the syncer's machine and the storage of live objects are left out.
+"""
+
+import dataclasses
+import math
+
+from ddiloco.config import seconds_to_ns
+from ddiloco.engine.actor import SELDOM_NS
+from ddiloco.planning import _route
+from ddiloco.planning.assumptions import Prices
+from ddiloco.planning.forecast import Forecast, _Run
+from ddiloco.planning.plan import Setting
+
+_DAY_S = 86_400.0
+_MONTH_DAYS = 30
+_GIB = 2**30
+_REQUESTS = 1_000  # that a price is for
+_ROUND_WRITES = 3  # the syncer's tape, the commit, and emptying an old commit
+_ROUND_LISTINGS = 4  # to delete old answers and versions, and their parts
+
+
+@dataclasses.dataclass(frozen=True)
+class Costs:
+  """Amounts and dollars per day, without failures."""
+
+  writes: int  # and listings
+  reads: int
+  egress_bytes: int
+  deleted_bytes: int
+  requests_usd: float
+  egress_usd: float
+  soft_delete_usd: float  # once the bucket holds all the days that it bills
+  total_usd: float
+
+
+def per_day(setting: Setting, forecast: Forecast, prices: Prices) -> Costs:
+  """The daily costs of a setting that has this forecast."""
+  run = _Run(setting)
+  cycles = _DAY_S / run.cycle_s()
+  writes, reads = _requests_per_cycle(run)
+  writes_per_s, reads_per_s = _requests_per_second(setting)
+  writes = writes * cycles + writes_per_s * _DAY_S
+  reads = reads * cycles + reads_per_s * _DAY_S
+  deleted = sum(run.syncer_bytes()) * cycles
+  remote = max(run.learners - prices.local_islands, 0)
+  egress = remote * (sum(run.sizes.answer) + sum(run.sizes.step)) * cycles
+  if saved := forecast.checkpoints:
+    each = saved.bytes * _DAY_S / saved.interval_s
+    egress += remote * each if saved.over_wan else 0.0
+    deleted += run.learners * each if "://" in saved.where else 0.0
+  requests_usd = writes * prices.write_usd + reads * prices.read_usd
+  requests_usd /= _REQUESTS
+  egress_usd = egress / _GIB * prices.egress_usd
+  held_gib = deleted / _GIB * prices.soft_delete_days
+  soft_delete_usd = held_gib * prices.storage_usd / _MONTH_DAYS
+  return Costs(
+    writes=round(writes),
+    reads=round(reads),
+    egress_bytes=round(egress),
+    deleted_bytes=round(deleted),
+    requests_usd=requests_usd,
+    egress_usd=egress_usd,
+    soft_delete_usd=soft_delete_usd,
+    total_usd=math.fsum((requests_usd, egress_usd, soft_delete_usd)),
+  )
+
+
+def _requests_per_cycle(run: _Run) -> tuple[float, float]:
+  """The writes and reads for one version of every fragment."""
+
+  def written(sizes: tuple[int, ...]) -> int:
+    # A large value also takes a manifest, and a listing of earlier parts.
+    return sum(_route.parts(x) + 2 * _route.is_large(x) for x in sizes)
+
+  def read(sizes: tuple[int, ...]) -> int:
+    return sum(_route.parts(x) + _route.is_large(x) for x in sizes)
+
+  sizes, sync, learners = run.sizes, run.config.sync, run.learners
+  rounds = min(sync.num_fragments, sync.interval_steps)
+  writes = written(sizes.params + sizes.outer) / run.full_every
+  writes += written(sizes.step) if run.has_steps else 0
+  writes += learners * (written(sizes.answer) + rounds)  # a tape before each
+  writes += rounds * (_ROUND_WRITES + _ROUND_LISTINGS)
+  reads = learners * (read(sizes.answer) + read(sizes.step))
+  return writes, reads + rounds * (learners + run.shards)  # and the commits
+
+
+def _requests_per_second(setting: Setting) -> tuple[float, float]:
+  """The writes and reads of polls, heartbeats, leases and idle tapes."""
+  live, shards = setting.config.live, setting.config.syncer.shards
+  learners = len(setting.islands)
+  looks = seconds_to_ns(1.0) / SELDOM_NS  # at the members
+  polls = 1 / (live.poll_max_s + 2 * setting.assumed.syncer_latency_s)
+  syncer = polls + looks + 2 / live.lease_s + 1 / live.tape_flush_s
+  learner = 2 / live.heartbeat_s + 1 / live.tape_flush_s
+  return shards * syncer + learners * learner, shards * looks * learners

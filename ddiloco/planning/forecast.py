@@ -1,0 +1,365 @@
+"""Predicts a run's pace, start, rejoins, take-overs and checkpoints.
+
+The formulas are closed forms of what the simulator does with limited links.
+They leave out the time to start a process and to compile its train step.
+"""
+
+import dataclasses
+import math
+import statistics
+from collections.abc import Sequence
+
+from ddiloco.config import Config, ConfigError, codecs
+from ddiloco.engine import _sizes, loading
+from ddiloco.engine._sizes import BYTES_PER_GIGABIT
+from ddiloco.planning import _route, plan
+from ddiloco.planning.assumptions import Assumptions
+from ddiloco.planning.chips import Slice
+from ddiloco.planning.island import on_slice
+from ddiloco.planning.plan import Setting
+from ddiloco.report.formats import size
+
+_F32_BYTES = 4
+_ADAMW_COPIES = 3  # of the parameters, where a program cannot tell its state
+_SYNCER_BYTES = 10  # per parameter, without the outer optimizer's own state
+_QUICK_CHECKPOINT_S = 5.0  # Longer ones obey live.checkpoint_share.
+_JOIN_TRIPS = 12  # small requests in sequence before and after the download
+_TAKEOVER_TRIPS = 20  # the same for a syncer, mostly to find the newest commit
+
+
+@dataclasses.dataclass(frozen=True)
+class Prediction:
+  """The figures that a simulation or a rehearsal measures.
+
+  A copy time is the time of the f32 model on an island's link.
+  """
+
+  rounds_per_step: float  # global steps per inner step of the fastest island
+  merged_share: float  # of the tokens processed, once the run has started
+  start_copies: float  # from a cold start until every island is merged
+  rejoin_copies: float  # from an island's restart until it is merged again
+  takeover_steps: float  # from the end of a lease to the next commit
+
+
+@dataclasses.dataclass(frozen=True)
+class SyncerLoad:
+  """What each shard of the syncer needs, at one round per step."""
+
+  shards: int
+  in_gbps: float
+  out_gbps: float
+  memory_bytes: int
+  cores: float  # that merging keeps busy
+  reload_s: float  # to load all of its fragments after a take-over
+
+
+@dataclasses.dataclass(frozen=True)
+class Checkpoints:
+  """The checkpoints of each island."""
+
+  bytes: int
+  write_s: float
+  interval_s: float
+  where: str
+  over_wan: bool  # whether they share the island's link to the exchange
+
+
+@dataclasses.dataclass(frozen=True)
+class Forecast:
+  """A prediction, and the sizes and times behind it."""
+
+  prediction: Prediction
+  model_bytes: int
+  copy_s: float
+  start_s: float
+  rejoin_s: float
+  rejoin_bytes: int  # the parameters, their chains and the steps meanwhile
+  optimizer_from: str  # "checkpoint", "peer" or "nowhere", at a rejoin
+  takeover_s: float
+  syncer: SyncerLoad
+  checkpoints: Checkpoints | None  # None: the config has none
+
+
+def predict(
+  config: Config, slices: Sequence[Slice], assumed: Assumptions
+) -> Prediction:
+  """Predicts a run of the config as it is, with one learner on each slice.
+
+  Raises:
+    ConfigError: The run cannot work. The message gives the reason and a remedy.
+  """
+  setting = plan.balance(config, slices, plan.model_of(config), assumed, {})
+  return make_forecast(setting.as_configured()).prediction
+
+
+def make_forecast(setting: Setting) -> Forecast:
+  """The forecast for a setting; `ConfigError` if the run cannot work."""
+  run = _Run(setting, _state_bytes(setting))
+  run.check()
+  pace, copy_s = run.pace(), run.sizes.model / run.island.link_rate
+  start_s, takeover_s = run.start_s(), run.takeover_s()
+  download_s, download_bytes = run.download()
+  source, optimizer_s = run.optimizer()
+  rejoin_s = optimizer_s + download_s + run.first_merge_s()
+  return Forecast(
+    prediction=Prediction(
+      rounds_per_step=pace,
+      merged_share=run.merged_share(),
+      start_copies=start_s / copy_s,
+      rejoin_copies=rejoin_s / copy_s,
+      takeover_steps=takeover_s / setting.step_s,
+    ),
+    model_bytes=run.sizes.model,
+    copy_s=copy_s,
+    start_s=start_s,
+    rejoin_s=rejoin_s,
+    rejoin_bytes=round(download_bytes),
+    optimizer_from=source,
+    takeover_s=takeover_s,
+    syncer=run.syncer_load(),
+    checkpoints=run.checkpoints(),
+  )
+
+
+def syncer_link_busy(setting: Setting) -> float:
+  """The share of the time that a shard's link needs for one round per step."""
+  return _Run(setting).syncer_link_busy()
+
+
+def _state_bytes(setting: Setting) -> int:
+  config, first = setting.config, setting.islands[0]
+  if loading.takes(config, "abstract"):
+    return _sizes.state_bytes(on_slice(config, first.slice, first.batch_unit))
+  return _ADAMW_COPIES * _F32_BYTES * setting.model.parameters
+
+
+class _Run:
+  """A setting with its sizes and links. Rates are in bytes per second."""
+
+  def __init__(self, setting: Setting, state_bytes: int = 0):
+    """Only checkpoints and rejoins need the size of the training state."""
+    self.setting, self.config = setting, setting.config
+    self.sizes = _sizes.of_shapes(
+      setting.config, setting.model.params, state_bytes
+    )
+    self.island = _route.of_island(setting.assumed)
+    self.syncer = _route.of_syncer(setting.assumed)
+    self.learners = len(setting.islands)
+    self.shards = self.config.syncer.shards
+    self.has_steps = self.config.codec.down != codecs.NONE
+    # Every so many versions of a fragment are stored in full.
+    self.full_every = self.config.codec.down_full_every if self.has_steps else 1
+    # An interval of H steps, if rounds keep up with them.
+    self.interval_s = self.config.sync.interval_steps * setting.step_s
+
+  # --- The steady state -------------------------------------------------------
+
+  def syncer_bytes(self) -> tuple[float, float, float]:
+    """What all shards read, write urgently and write later, per interval."""
+    sizes = self.sizes
+    full = (sizes.model + sum(sizes.outer)) / self.full_every
+    steps = sum(sizes.step) if self.has_steps else 0
+    return self.learners * sum(sizes.answer), steps, full
+
+  def syncer_link_busy(self) -> float:
+    """See the function of the same name."""
+    sizes, syncer = self.sizes, self.syncer
+    read, steps, full = self.syncer_bytes()
+    busy_s = max(
+      read / syncer.rate(max(sizes.answer), urgent=True, values=self.learners),
+      (steps + full) / syncer.link_rate,
+      full / syncer.rate(max(sizes.params), urgent=False, values=2),
+    )
+    return busy_s / self.interval_s / self.shards
+
+  def pace(self) -> float:
+    """Global steps per inner step, as the slowest resource allows."""
+    exchange = self.setting.exchange
+    in_series = self.shards * exchange.between_s / exchange.serial_s
+    # An answer needs the fragment's last commit, and a step since then.
+    answered = self.interval_s / (exchange.usual_s + 2 * self.setting.step_s)
+    return min(1.0, in_series, answered, 1 / self.syncer_link_busy())
+
+  def cycle_s(self) -> float:
+    """The time between two versions of a fragment."""
+    return self.interval_s / self.pace()
+
+  def island_rate(self, sizes: Sequence[int], *, urgent: bool) -> float:
+    """An island's rate while values of these sizes queue on its link."""
+    mean = statistics.fmean(sizes)
+    return self.island.rate(mean, urgent=urgent, values=len(sizes))
+
+  def step_rates(self) -> tuple[float, float]:
+    """The rate at which new versions appear, and at which an island reads."""
+    steps = self.sizes.step
+    rate = self.island_rate(steps, urgent=self.has_steps)
+    return sum(steps) / self.cycle_s(), rate
+
+  def merged_share(self) -> float:
+    """What an island steps between an answer and its commit is overwritten."""
+    cycle_s, exchange = self.cycle_s(), self.setting.exchange
+    answers = self.sizes.answer
+    answered = self.island_rate(answers, urgent=True) * cycle_s / sum(answers)
+    merged = processed = 0.0
+    for island in self.setting.islands:
+      speed = island.batch / island.step_s
+      lost = (island.step_s + exchange.usual_s) / cycle_s
+      merged += speed * max(1 - lost, 0.0) * min(answered, 1.0)
+      processed += speed
+    return merged / processed
+
+  def syncer_load(self) -> SyncerLoad:
+    """The needs of each shard."""
+    sizes, codec = self.sizes, self.config.codec
+    read, steps, full = self.syncer_bytes()
+    per_gbps = self.shards * self.interval_s * BYTES_PER_GIGABIT
+    parameters = sizes.model // _F32_BYTES
+    has_residual = self.has_steps and codec.down_error_feedback
+    moments = max(sum(sizes.outer) - has_residual * sizes.model, 0)
+    core_s = plan.merging_s(parameters, self.learners, 1)
+    return SyncerLoad(
+      shards=self.shards,
+      in_gbps=read / per_gbps,
+      out_gbps=(steps + full) / per_gbps,
+      memory_bytes=(_SYNCER_BYTES * parameters + moments) // self.shards,
+      cores=core_s / self.interval_s / self.shards,
+      reload_s=self.load_s() * len(sizes.params) / self.shards,
+    )
+
+  def checkpoints(self) -> Checkpoints | None:
+    """Their size and interval; None if there are none."""
+    live, gbps = self.config.live, self.setting.assumed.checkpoint_gbps
+    if not live.checkpoint_every_steps:
+      return None
+    rate = gbps * BYTES_PER_GIGABIT or self.spare_rate(self.sizes.answer)
+    write_s = self.sizes.checkpoint / rate
+    interval_s = max(live.checkpoint_every_steps * self.setting.step_s, write_s)
+    if write_s > _QUICK_CHECKPOINT_S:
+      interval_s = max(interval_s, write_s / live.checkpoint_share)
+    where = live.checkpoints or "the workdir"
+    return Checkpoints(
+      self.sizes.checkpoint, write_s, interval_s, where, not gbps
+    )
+
+  def spare_rate(self, sizes: Sequence[int]) -> float:
+    """What values that move once an interval leave of an island's link."""
+    link_rate = self.island.link_rate
+    share = _sizes.YIELDING_REQUESTS / _sizes.URGENT_REQUESTS
+    return max(link_rate - sum(sizes) / self.cycle_s(), share * link_rate)
+
+  # --- Starting and joining ---------------------------------------------------
+
+  def first_merge_s(self) -> float:
+    """From having the parameters until a commit counts the first answer."""
+    exchange = self.setting.exchange
+    step_s = max(island.step_s for island in self.setting.islands)
+    waiting_s = step_s + exchange.between_s / 2
+    return _JOIN_TRIPS * self.island.trip_s + waiting_s + exchange.usual_s
+
+  def start_s(self) -> float:
+    """The syncer stores version 0, and then all islands download it."""
+    sizes = self.sizes
+    mean = statistics.fmean(sizes.params)
+    rate = self.syncer.rate(mean, urgent=False, values=len(sizes.params))
+    storing_s = (sizes.model + sum(sizes.outer)) / rate
+    reading_s = sizes.model / self.island_rate(sizes.params, urgent=False)
+    return storing_s + reading_s + self.first_merge_s()
+
+  def first_pass(self) -> tuple[float, float]:
+    """The seconds and bytes for each fragment's full version and its chain."""
+    sizes = self.sizes
+    chains = sum(sizes.step) * (self.full_every - 1) / 2
+    seconds = sizes.model / self.island_rate(sizes.params, urgent=False)
+    seconds += chains / self.step_rates()[1]
+    return seconds, sizes.model + chains
+
+  def download(self) -> tuple[float, float]:
+    """The seconds and bytes until a joining island has the newest versions."""
+    seconds, total = self.first_pass()
+    appearing, reading = self.step_rates()
+    # After the first pass, a fragment is half of that pass behind on average.
+    catch_up_s = appearing * seconds / 2 / (reading - appearing)
+    return seconds + catch_up_s, total + catch_up_s * reading
+
+  def optimizer(self) -> tuple[str, float]:
+    """The source of a restarted island's optimizer state, and its time."""
+    recovery, sizes = self.config.recovery, self.sizes
+    saved = self.checkpoints() if recovery.checkpoint_rounds_max else None
+    has_peer = recovery.donors_max > 0 and self.learners > 1
+    if saved is not None:
+      age_s = saved.write_s + saved.interval_s / 2
+      rounds = age_s * self.pace() / self.setting.step_s
+      recent = rounds < recovery.checkpoint_rounds_max
+      cheap = has_peer and sizes.transfer <= recovery.prefer_peer_bytes_max
+      if recent or not cheap:
+        over_wan_s = saved.bytes / self.island.link_rate
+        return "checkpoint", over_wan_s if saved.over_wan else saved.write_s
+    if not has_peer:
+      return "nowhere", 0.0
+    rate = self.island.rate(sizes.transfer, urgent=False)
+    upload_s = sizes.transfer / min(rate, self.spare_rate(sizes.answer))
+    return "peer", upload_s + sizes.transfer / rate
+
+  # --- Taking over ------------------------------------------------------------
+
+  def load_s(self) -> float:
+    """A syncer reads a fragment's full version and merges its answers again."""
+    sizes, syncer = self.sizes, self.syncer
+    params, answer = map(statistics.fmean, (sizes.params, sizes.answer))
+    stored = params + statistics.fmean(sizes.outer)
+    cores = self.setting.assumed.syncer_cores
+    version_s = (
+      2 * syncer.trip_s
+      + syncer.seconds(answer, urgent=True, values=self.learners)
+      + plan.merging_s(params / _F32_BYTES, self.learners, cores)
+    )
+    full_s = syncer.trip_s + syncer.seconds(stored, urgent=False)
+    return full_s + version_s * (self.full_every - 1) / 2
+
+  def takeover_s(self) -> float:
+    """From claiming the lease to the first commit."""
+    sync, exchange = self.config.sync, self.setting.exchange
+    due = math.ceil(sync.num_fragments / sync.interval_steps)
+    reading_s = self.syncer.seconds(
+      exchange.up_bytes, urgent=True, values=self.learners
+    )
+    searching_s = _TAKEOVER_TRIPS * self.syncer.trip_s
+    return searching_s + due * self.load_s() + reading_s + exchange.serial_s
+
+  # --- What cannot work -------------------------------------------------------
+
+  def check(self) -> None:
+    """Raises `ConfigError` for the first reason why the run cannot work."""
+    if self.config.quorum > self.learners:
+      raise ConfigError(
+        f"no round can close: the quorum is {self.config.quorum}, and there "
+        f"are {self.learners} islands. Lower sync.quorum_min."
+      )
+    remedy = (
+      "Raise sync.interval_steps, choose a lighter codec.down, or use faster "
+      "links."
+    )
+    appearing, reading = self.step_rates()
+    if appearing >= reading:
+      raise ConfigError(
+        f"new versions appear at {appearing / BYTES_PER_GIGABIT:.3g} Gbit/s, "
+        f"and an island reads at most {reading / BYTES_PER_GIGABIT:.3g} "
+        f"Gbit/s, so islands fall behind and a join never ends. {remedy}"
+      )
+    pass_s, kept_s = self.first_pass()[0], 2 * self.full_every * self.cycle_s()
+    if self.has_steps and pass_s > kept_s:
+      raise ConfigError(
+        f"a joining island downloads for {pass_s:.0f} s, but the steps that it "
+        f"needs to catch up are deleted after {kept_s:.0f} s, so a join never "
+        "ends. Raise codec.down_full_every or sync.interval_steps, or use "
+        "faster links."
+      )
+    needed = self.syncer_load().memory_bytes
+    available = self.setting.assumed.syncer_memory_gb * 1e9
+    if 0 < available < needed:
+      raise ConfigError(
+        f"each shard of the syncer needs {size(needed)} of memory and has "
+        f"{size(available)}. Set syncer.shards to at least "
+        f"{math.ceil(self.shards * needed / available)}, or use a larger "
+        "machine."
+      )

@@ -1,0 +1,148 @@
+"""The plan counts the syncer, joins, take-overs, checkpoints and dollars."""
+
+import dataclasses
+
+import pytest
+
+from ddiloco.config import ConfigError
+from ddiloco.planning import _costs, _outlook, chips, forecast, plan, planner
+from ddiloco.planning.assumptions import Assumptions, Prices
+from experiments.flagship import config as flagship
+from tests.configs import override
+
+SLICES = chips.parse_islands("2*v5p:4x4x4,2*v6e:8x8")
+MODEL_BYTES, PARAMETERS = 47.06e9, 11.765e9
+STEP_BYTES = 6.25e9  # int4 codes and their scales, of all fragments
+INTERVAL_S = 96 * 0.84
+
+
+def make_config(**groups):
+  return override(flagship.get_config().to_dict(), groups)
+
+
+@pytest.fixture(scope="module", name="base")
+def base_fixture():
+  config = make_config()
+  assumed = Assumptions(wan_gbps=2.0)
+  return plan.balance(config, SLICES, plan.model_of(config), assumed, {})
+
+
+def varied(base, assumed=None, **groups):
+  """The flagship with other keys or assumptions."""
+  return dataclasses.replace(
+    base,
+    config=make_config(**groups),
+    assumed=dataclasses.replace(base.assumed, **(assumed or {})),
+  )
+
+
+def near(value):
+  return pytest.approx(value, rel=0.02)
+
+
+def test_the_flagship_is_predicted_to_meet_its_requirements(base):
+  made = forecast.make_forecast(base)
+  predicted = forecast.predict(base.config, SLICES, base.assumed)
+  assert predicted == made.prediction and made.copy_s == near(188)
+  assert predicted.rounds_per_step == 1 and 0.9 < predicted.merged_share < 1
+  assert 1 < predicted.start_copies < 3 and 1.5 < predicted.rejoin_copies < 2
+  assert 1 < predicted.takeover_steps < 10
+  # Besides the model and its chains come the steps of half of the join.
+  meanwhile = made.rejoin_bytes - MODEL_BYTES - 3.5 * STEP_BYTES
+  steps = STEP_BYTES * made.rejoin_s / INTERVAL_S
+  assert 0.5 * steps < meanwhile < 0.7 * steps
+
+
+@pytest.mark.parametrize(
+  "momentum, shards, per_parameter, stored", [(0.0, 1, 10, 2), (0.9, 2, 14, 3)]
+)
+def test_the_syncers_needs(base, momentum, shards, per_parameter, stored):
+  setting = varied(
+    base, outer={"momentum": momentum}, syncer={"shards": shards}
+  )
+  load = forecast.make_forecast(setting).syncer
+  gbit_per_byte = 8 / 1e9 / INTERVAL_S / shards
+  assert load.in_gbps == near(4 * STEP_BYTES * gbit_per_byte)
+  written = STEP_BYTES + stored * MODEL_BYTES / 8
+  assert load.out_gbps == near(written * gbit_per_byte)
+  assert load.memory_bytes == near(per_parameter * PARAMETERS / shards)
+  assert load.cores == near(10e-9 * PARAMETERS / INTERVAL_S / shards)
+
+
+@pytest.mark.parametrize("assumed", [{"syncer_gbps": 1.0}, {"syncer_cores": 1}])
+def test_a_slow_syncer_slows_rounds_and_gets_shards(base, assumed):
+  setting = varied(base, assumed)
+  assert forecast.make_forecast(setting).prediction.rounds_per_step < 0.7
+  advised, _ = planner.advise(setting)
+  assert advised.config.syncer.shards > 1
+  assert forecast.make_forecast(advised).prediction.rounds_per_step == 1
+
+
+def test_a_slow_uplink_loses_tokens_and_gets_a_warning(base):
+  fast_syncer = {"syncer_gbps": 1000.0, "request_gbps": 100.0}
+  outlook = _outlook.of(
+    varied(base, fast_syncer, codec={"up": "f32"}), Prices()
+  )
+  carried = 250e6 * INTERVAL_S / MODEL_BYTES
+  assert 0.9 * carried < outlook.forecast.prediction.merged_share < carried
+  assert "of the tokens are merged" in " ".join(_outlook.warnings(outlook))
+
+
+def test_checkpoints_take_a_bounded_share_of_the_time(base):
+  made = forecast.make_forecast(varied(base, {"checkpoint_gbps": 20.0}))
+  saved = made.checkpoints
+  assert saved.bytes == near(3 * MODEL_BYTES) and not saved.over_wan
+  assert (saved.write_s, saved.interval_s) == (near(56.5), near(565))
+  assert made.optimizer_from == "checkpoint"
+  none = forecast.make_forecast(
+    varied(base, live={"checkpoint_every_steps": 0})
+  )
+  assert none.checkpoints is None and none.optimizer_from == "peer"
+  assert none.rejoin_s > made.rejoin_s + 3 * made.copy_s
+
+
+def test_daily_costs(base):
+  def paid(setting, **prices):
+    made = forecast.make_forecast(setting)
+    return _costs.per_day(setting, made, Prices(**prices))
+
+  intervals = 86_400 / INTERVAL_S
+  costs = paid(base, local_islands=1)
+  assert costs.egress_bytes == near(3 * 2 * STEP_BYTES * intervals)
+  assert costs.egress_usd == near(costs.egress_bytes / 2**30 * 0.02)
+  deleted = (5 * STEP_BYTES + 2 * MODEL_BYTES / 8) * intervals
+  assert costs.soft_delete_usd == near(deleted / 2**30 * 7 * 0.02 / 30)
+  assert deleted / 2**23 < costs.writes < 2.5 * deleted / 2**23  # 8 MiB parts
+  assert costs.requests_usd == near(costs.writes * 5e-6 + costs.reads * 4e-7)
+  cheap = paid(base, soft_delete_days=0, egress_usd=0)
+  assert cheap.total_usd == costs.requests_usd
+  far = varied(base, {"checkpoint_gbps": 0}, live={"checkpoints": "gs://b/c"})
+  more = paid(far, local_islands=1)
+  assert more.egress_bytes > costs.egress_bytes
+  assert more.deleted_bytes > costs.deleted_bytes
+
+
+@pytest.mark.parametrize(
+  "assumed, groups, words",
+  [
+    ({"wan_gbps": 0.6}, {}, "new versions appear at 0.6.* join never ends"),
+    ({"wan_gbps": 1.0}, {"codec": {"down_full_every": 2}}, "are deleted after"),
+    ({"syncer_memory_gb": 64}, {}, "needs 118 GB .*shards to at least 2"),
+    ({}, {"learners": {"count": 5}, "sync": {"quorum_min": 5}}, "no round"),
+  ],
+)
+def test_what_cannot_work_is_refused(base, assumed, groups, words):
+  setting = varied(base, assumed, **groups)
+  with pytest.raises(ConfigError, match=words):
+    forecast.make_forecast(setting)
+
+
+@pytest.mark.parametrize("gbps, refused", [(0.6, False), (0.01, True)])
+def test_a_plan_is_refused_only_if_its_suggestions_fail_too(gbps, refused):
+  assumed = Assumptions(wan_gbps=gbps)
+  made = planner.make_plan(make_config(), SLICES, assumed, compiling=False)
+  assert "a join never ends" in made.outlook.refusal
+  text = planner.text(made)
+  assert "the config as it is cannot work" in text
+  assert ("a join never ends" in made.refusal) == refused
+  assert ("a day: total" in text) != refused
