@@ -6,6 +6,7 @@ that nothing after it has to.
 """
 
 from ddiloco.config.keys import (
+  RESUMABLE,
   check_key,
   check_learner,
   check_resumable,
@@ -18,6 +19,7 @@ from ddiloco.config.schema import (
   Config,
   ConfigError,
   DataConfig,
+  ElasticConfig,
   EvalConfig,
   InitConfig,
   InnerConfig,
@@ -26,6 +28,8 @@ from ddiloco.config.schema import (
   MergeConfig,
   ModelConfig,
   OuterConfig,
+  RecoveryConfig,
+  SimConfig,
   SnapshotConfig,
   StopConfig,
   SyncConfig,

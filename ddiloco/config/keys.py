@@ -195,6 +195,17 @@ def _keys(group: type, prefix: str, resumable: bool) -> Iterator[Key]:
 
 KEYS: Mapping[str, Key] = {key.name: key for key in _keys(Config, "", False)}
 _GROUPS = [field.name for field in dataclasses.fields(Config)]
+# The keys, and whole groups of keys, that a resumed run may change.
+RESUMABLE: tuple[str, ...] = tuple(
+  sorted(
+    {
+      group if field.metadata["resumable"] else name
+      for group, field in zip(_GROUPS, dataclasses.fields(Config), strict=True)
+      for name, key in KEYS.items()
+      if key.resumable and name.partition(".")[0] == group
+    }
+  )
+)
 
 
 def scope(config: Config) -> dict[str, Any]:
@@ -230,7 +241,7 @@ def shown(value: Any) -> str:
 
 def from_dict(nested: Mapping[str, Any]) -> Config:
   """Builds a config; `ConfigError` for the first thing that cannot work."""
-  config = _build(Config, with_preset(nested), "")
+  config = _with_current_source(_build(Config, with_preset(nested), ""))
   names = scope(config)
   for key in KEYS.values():
     _check_key(key, names)
@@ -241,6 +252,19 @@ def from_dict(nested: Mapping[str, Any]) -> Config:
   for learner in range(config.learners.count):
     _check_island(config, learner)
   return config
+
+
+def _with_current_source(config: Config) -> Config:
+  """Translates the name that the easy-vqa data set had in release 0.1.0."""
+  if config.data.source != "easy_vqa":
+    return config
+  source = "experiments.vqa.data:open_data"
+  if not config.model.image_size:
+    raise ConfigError(
+      f"data.source = 'easy_vqa' stands for the module:function {source!r}, "
+      "which reads images, but model.image_size = 0. Set it to 64."
+    )
+  return config.with_keys("data", source=source)
 
 
 def _build(cls: type, group: Any, prefix: str) -> Any:

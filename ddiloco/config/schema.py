@@ -10,7 +10,7 @@ import hashlib
 import json
 import math
 from collections.abc import Iterable, Mapping
-from typing import Any, Literal
+from typing import Any, Literal, get_origin
 
 from ddiloco.config.codecs import NAMES, NONE, USERS
 from ddiloco.types import SECOND_NS, Anchor, Apply, Wait
@@ -392,6 +392,13 @@ class ModelConfig:
       0 if (layer + 1) % period == 0 else self.local_window
       for layer in range(self.layers)
     )
+
+
+# Config files of release 0.1.0 pass `field.type` to `config_dict.placeholder`,
+# which takes only classes. Choices are read from the annotations, which stay.
+for _field in dataclasses.fields(ModelConfig):
+  if get_origin(_field.type) is Literal:
+    _field.type = str
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

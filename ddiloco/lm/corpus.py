@@ -190,12 +190,19 @@ class Corpus(NamedTuple):
   labels: tuple[str, ...] = ()  # sorted; none if some document has none
 
 
-def load_corpus(config: Config, cache_dir: str | None = None) -> Corpus:
+def load_corpus(
+  config: Config | DataConfig, cache_dir: str | None = None
+) -> Corpus:
   """Maps the tokens of `config.data`, made or fetched if they are not there.
 
   They are kept under `cache_dir`; without one they are made anew each time,
   with the same result. Raises `ConfigError` if the text cannot be used.
+  Given only `config.data`, as in release 0.1.0, it returns the streams as NumPy
+  arrays.
   """
+  if isinstance(config, DataConfig):
+    corpus = load_corpus(Config(data=config), cache_dir)
+    return corpus._replace(train=corpus.train[:], heldout=corpus.heldout[:])
   data = config.data
   if data.source == "tokens" and "://" not in data.path:
     return open_tokens(pathlib.Path(data.path), data)
