@@ -83,6 +83,7 @@ class LearnerLife:
     rules = place.rules(commit.run_id)
     actor = tape.learner_actor(self.learner)
     writer = place.tape(rules.run_id, actor, incarnation, **came_from)
+    yield Beside(writer._compaction(place.log))
     self._plane = LearnerPlane(
       arrays=arrays,
       rules=rules,

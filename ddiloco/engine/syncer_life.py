@@ -111,6 +111,7 @@ class SyncerLife:
       self.changes = place.compute.check(newest.genesis)
     rules = place.rules(newest.commit.run_id if newest else place.run_id)
     writer = place.tape(rules.run_id, tape.SYNCER, self.epoch, durable=True)
+    yield Beside(writer._compaction(place.log, stride=rules.shards))
     self._plane = SyncerPlane(
       arrays=place.compute.syncer_arrays(new=newest is None),
       rules=rules,

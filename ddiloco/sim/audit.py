@@ -17,7 +17,7 @@ from ddiloco.protocol.messages import Commit, FragmentState
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import Rules
 from ddiloco.protocol.syncer_types import Committed
-from ddiloco.sim import histories
+from ddiloco.sim import _tapes, histories
 from ddiloco.sim.exchange import SimExchange
 
 
@@ -59,6 +59,8 @@ class Audit:
 
   def _deleted(self, key: str) -> None:
     """Checks that retention deletes nothing that somebody may still need."""
+    packed = _tapes.may_delete(self._exchange, key)
+    self._require(packed, f"{key} stays until a pack holds it")
     t = keys.answer_round(key)
     self._require(t is None or t <= self.newest, f"{key} stays: it is open")
     self._require(
@@ -177,13 +179,7 @@ class Audit:
       actor, incarnation = tape.learner_actor(first.learner), first.incarnation
     else:
       actor, incarnation = tape.SYNCER, first.epoch
-    taped: list[tape.Record] = []
-    for key in self._exchange.list(f"tape/{actor}.{incarnation}/"):
-      try:
-        segment = tape.decode_segment(self._exchange.peek(key))
-      except wire.WireError:
-        break  # torn as its writer died
-      taped += segment.records
+    taped = _tapes.stored_records(self._exchange, actor, incarnation)
     happened = [
       record._replace(commands=tuple(map(tape.recorded, record.commands)))
       for record in life.log[: len(taped)]

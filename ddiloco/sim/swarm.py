@@ -31,6 +31,7 @@ from ddiloco.sim.world import World
 _EVENTS_MAX = 20_000  # of the first phase
 _LIVENESS_EVENTS = 10_000  # in which the rounds below must be committed
 _LIVENESS_ROUNDS = 5
+_SMALL_PACKS_CHANCE = 0.35  # real ones take longer to fill than a seed lasts
 _QUIET_S = 2.0  # between two lines of progress
 _SEEDS_A_CORE = 50  # below that, to start another process takes longer
 
@@ -62,6 +63,8 @@ class _Run:
       config, NullCompute(config), seed=seed, logs=True, sizes=self.plan.sizes
     )
     self.world.exchange.weather = self.plan.weather
+    if (rng := stream(seed, "packs")).random() < _SMALL_PACKS_CHANCE:
+      self.world._pack_segments = rng.randint(2, 20)
     self.world.on_event = self._on_event
     self.runner = FaultRunner(self.world, self.plan.faults)
     self.crashes = 0

@@ -98,6 +98,7 @@ class World:
     self.on_start: Callable[[Process], None] = lambda p: None
     self.on_end: Callable[[Process, str], None] = lambda p, reason: None
     self._logs = logs
+    self._pack_segments = TapeWriter._pack_segments
     self._lives = collections.Counter()  # how many each has had
     self._clocks: dict[str, Clock] = {}
     self._pids = itertools.count(1)
@@ -346,6 +347,7 @@ class _TellingTape(TapeWriter):
   def __init__(self, world: World, process: Process, *args: Any, **more: Any):
     super().__init__(*args, **more)
     self._world, self._process = world, process
+    self._pack_segments = world._pack_segments
 
   def record(self, now_ns: int, event: Any, commands: Any) -> None:
     super().record(now_ns, event, commands)
