@@ -14,8 +14,9 @@ import shlex
 
 from absl import flags
 
+from ddiloco.config import ConfigError
 from ddiloco.planning import chips
-from ddiloco.planning.assumptions import Assumptions
+from ddiloco.planning.assumptions import Assumptions, Prices
 
 from . import command, common
 
@@ -28,6 +29,7 @@ COMPILE = flags.DEFINE_boolean(
   "Compile for every kind of slice; default: if libtpu is there.",
 )
 ASSUMPTIONS = command.options(Assumptions)
+PRICES = command.options(Prices)
 TOKENS = flags.DEFINE_integer("tokens", None, "Budget, for stop.tokens.")
 OUTPUT = command.Output("output", "JSON.")
 PAGE = command.Output("page", "HTML with plots.")
@@ -46,11 +48,17 @@ def main() -> None:
   compiling = COMPILE.value
   if compiling is None:
     compiling = aot.available() and loading.takes(config, "devices")
-  plan = planner.make_plan(config, slices, ASSUMPTIONS(), compiling=compiling)
+  plan = planner.make_plan(
+    config, slices, ASSUMPTIONS(), compiling=compiling, prices=PRICES()
+  )
   text = planner.text(plan)
-  print(text, _commands(), sep="\n\n")
+  print(text if plan.refusal else f"{text}\n\n{_commands()}")
   OUTPUT.write(dataclasses.asdict(plan))
   PAGE.write(pages.plan(plan, text))
+  if plan.refusal:
+    raise ConfigError(
+      f"this run cannot work, even with the suggested settings: {plan.refusal}"
+    )
 
 
 def _commands() -> str:

@@ -14,7 +14,7 @@ import optax
 import pytest
 
 from ddiloco import _cli, _config_flag
-from ddiloco.planning.assumptions import Assumptions
+from ddiloco.planning.assumptions import Assumptions, Prices
 from ddiloco.planning.bandwidth import Link
 from ddiloco.planning.goodput import Cluster
 from ddiloco.protocol import faults
@@ -30,7 +30,7 @@ PAGES = {
 } | {path: made() for path, made in SITE["MADE"].items()}
 README = PAGES["README.md"]
 # Of which commands make flags.
-OPTIONS = {kind.__name__: kind for kind in (Assumptions, Cluster, Link)}
+OPTIONS = {kind.__name__: kind for kind in (Assumptions, Cluster, Link, Prices)}
 
 
 def code_with(words: str) -> str:

@@ -140,3 +140,12 @@ def test_a_plan(tmp_path):
   assert "Plan of a run" in page.read_text()
   start = next(x for x in result.out.splitlines() if "ddiloco gke" in x)
   assert "--islands=v5e:1x1,v6e:1x1" in start and "--config=" in start
+
+
+def test_a_plan_that_cannot_work_is_refused(tmp_path):
+  output = tmp_path / "plan.json"
+  flags = tiny_config("--nocompile", "--islands=2*v5e:1x1", "--wan_gbps=1e-6")
+  result = launch("plan", *flags, "--egress_usd=0.5", f"--output={output}")
+  assert result.code == 2 and "a join never ends" in result.err
+  assert "egress_usd = 0.5" in result.out and "launch.gke" not in result.out
+  assert "a join never ends" in json.loads(output.read_text())["refusal"]
