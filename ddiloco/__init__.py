@@ -21,7 +21,7 @@ if typing.TYPE_CHECKING:
   from ddiloco import configs
   from ddiloco._params import load_params
   from ddiloco._simulation import LossCurve, Simulation, simulate
-  from ddiloco.config import Config, ConfigError
+  from ddiloco.config import Config, ConfigError, NewerFormat
   from ddiloco.engine.ports import (
     DamagedCommit,
     DamagedRun,
@@ -43,6 +43,7 @@ __all__ = [
   "ExchangeRefused",
   "Island",
   "LossCurve",
+  "NewerFormat",
   "Program",
   "Simulation",
   "configs",
@@ -61,6 +62,7 @@ _HOMES = {
   "ExchangeRefused": "ddiloco.engine.ports",
   "Island": "ddiloco.live.join",
   "LossCurve": "ddiloco._simulation",
+  "NewerFormat": "ddiloco.config",
   "Program": "ddiloco.engine.ports",
   "Simulation": "ddiloco._simulation",
   "join": "ddiloco.live.join",

@@ -1,5 +1,6 @@
 """What commands share: flags, checked, and what is set before JAX is there."""
 
+import contextlib
 import os
 import pathlib
 import sys
@@ -16,10 +17,14 @@ from ddiloco.config import (
   learner_value,
   with_threads,
 )
+from ddiloco.engine.ports import ExchangeError
+from ddiloco.engine.records import read_record
 from ddiloco.engine.sealing import RunKey, SealedExchange
-from ddiloco.live import compiled, memory, warm
+from ddiloco.live import _releases, compiled, memory, warm
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.lm import weights
+from ddiloco.protocol import keys
+from ddiloco.protocol.messages import Commit
 
 CONFIG = _config_flag.define(
   "The run's configuration: a file, or a shipped config "
@@ -171,7 +176,20 @@ def config(workdir: pathlib.Path) -> Config:
   """The validated configuration: the flags', else that of the workdir."""
   if CONFIG.value is None:
     return workdir_lib.read_config(workdir)
-  return weights.pinned(_given_config())
+  return _as_the_run_began(weights.pinned(_given_config()), workdir)
+
+
+def _as_the_run_began(config: Config, workdir: pathlib.Path) -> Config:
+  """The config with the defaults of the release that began its run, if any."""
+  has_exchange = EXCHANGE.value or (workdir / "exchange").is_dir()
+  if not has_exchange or any("config.codec.down" in x for x in sys.argv):
+    return config
+  try:
+    with contextlib.closing(open_exchange(workdir, deadline_s=5.0)) as exchange:
+      first = read_record(Commit, exchange.get(keys.commit(0)))
+  except ExchangeError:
+    return config  # The command reports the outage, or waits for its end.
+  return _releases.with_earlier_defaults(config, first)
 
 
 def _given_config() -> Config:

@@ -66,13 +66,15 @@ def train(
 
   with workdir_lib.lock(workdir):
     started = workdir_lib.has_run(exchange)
-    config = workdir_lib.settle_config(workdir, config, started=started)
+    config = workdir_lib.resolve_config(workdir, config, started=started)
     if started and (over := workdir_lib.if_over(exchange, config)):
       path = workdir / report.REPORT
       if not path.exists():
         report.write(exchange, workdir)
       print(f"{over}\nreport: {path}")
       return Exit.OK
+    workdir_lib.check_releases(exchange)
+    workdir_lib.settle_config(workdir, config, started=started)
     supervisor = Supervisor(
       config,
       workdir=workdir,

@@ -35,7 +35,8 @@ def main() -> int:
   from ddiloco.replay import shapes
 
   workdir = common.workdir()
-  history = history_lib.load(common.open_exchange(workdir), FROM_ROUND.value)
+  exchange = common.open_exchange(workdir)
+  history = history_lib.load(exchange, FROM_ROUND.value)
   if common.CONFIG.value or (workdir / workdir_lib.RESOLVED).exists():
     config_lib.check_resumable(history.config, common.config(workdir))
   if history.genesis.has_arrays and history.shapes:
@@ -46,7 +47,10 @@ def main() -> int:
     cache_dir=str(workdir / "cache"),
     decisions_only=DECISIONS_ONLY.value,
     say=log.seldom(lambda line: print(line, file=sys.stderr, flush=True), 2),
+    exchange=exchange,
   )
+  for note in result["notes"]:
+    print(note, file=sys.stderr)
   print(json.dumps(result, indent=2))
   OUTPUT.write(result)
   return Exit.OK if result["first_mismatch"] is None else Exit.FAILED

@@ -27,6 +27,7 @@ from ddiloco.config.schema import (
   LiveConfig,
   MergeConfig,
   ModelConfig,
+  NewerFormat,
   OuterConfig,
   RecoveryConfig,
   SimConfig,

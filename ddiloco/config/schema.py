@@ -28,6 +28,10 @@ class ConfigError(ValueError):
   """A configuration that cannot work: the key, the value, the remedy."""
 
 
+class NewerFormat(ConfigError):
+  """A run, or one of its processes, is from a newer release of ddiloco."""
+
+
 def did_you_mean(value: Any, names: Iterable[str]) -> str:
   """A hint that names the closest match; empty if nothing is close."""
   near = difflib.get_close_matches(str(value), names, n=1)

@@ -225,8 +225,7 @@ class LearnerArrays:
       again = p in self._unchecked
       self._unchecked[p] = _CHECK_EVERY - 1 if again else p % _CHECK_EVERY
       data = b"".join(_streams.chunks(list(map(Source.of, held.tensors))))
-    checksum = wire.checksum(data)
-    if checksum != held.ref.params_checksum:
+    if not wire.matches(data, held.ref.params_checksum):
       del self._held[p]
       return None
     return held

@@ -286,7 +286,12 @@ class LearnerBytes:
       due = [part.fragment for part in item.contributions]
       payloads = {p: self._codec.payload_spec(self._shapes[p]) for p in due}
       norms = list(codecs.f32_specs([(len(self._shapes[p]),) for p in due]))
-      answers.append((payloads, norms, {p: residuals[p] for p in due}))
+      answer = payloads, norms, {p: residuals[p] for p in due}
+      if item.interleaved:
+        answer = list(
+          zip(payloads.values(), norms, answer[2].values(), strict=True)
+        )
+      answers.append(answer)
     return anchors, residuals, answers
 
 
@@ -294,7 +299,20 @@ def _captured(state: Any, rest: Any, attempts: Sequence[Attempt]) -> Captured:
   """A learner's arrays, from its state and a tree like its `_specs`."""
   anchors, residuals, answers = rest
   encoded = {
-    (item.round, item.attempt): Encoded(item.contributions, *answer)
+    (item.round, item.attempt): _encoded(item, answer)
     for item, answer in zip(attempts, answers, strict=True)
   }
   return Captured(state, anchors, residuals, encoded)
+
+
+def _encoded(attempt: Attempt, arrays: Any) -> Encoded:
+  """An open answer, from its arrays in the order of `LearnerBytes._specs`."""
+  if attempt.interleaved:
+    due = [item.fragment for item in attempt.contributions]
+    payloads, norms, residuals = zip(*arrays, strict=True)
+    arrays = (
+      dict(zip(due, payloads, strict=True)),
+      list(norms),
+      dict(zip(due, residuals, strict=True)),
+    )
+  return Encoded(attempt.contributions, *arrays)

@@ -100,7 +100,7 @@ def check_object(data: bytes | None, ref: PartRef | StepRef, what: str) -> None:
     raise ValueError(f"the {what} are gone")
   if isinstance(data, wire.Unauthentic):
     raise ValueError(f"the {what} are refused: {data.why}")
-  digest = wire.checksum(data)
+  digest = wire.checksum_like(data, ref.checksum)
   if (len(data), digest) != (ref.bytes, ref.checksum):
     raise ValueError(
       f"the {what} are damaged: {len(data)} bytes with checksum {digest[:12]}, "

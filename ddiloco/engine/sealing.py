@@ -11,23 +11,30 @@ run with the same key. (The lease is there before commit 0, and is anybody's.)
 
 What does not open is read as `Unauthentic`: a record that cannot be decoded,
 bytes that have no such digest. So all readers treat it as they treat garbage.
+
+Release 0.1.0 wrote seals of format 1, whose MAC covers the bytes themselves
+instead of their BLAKE3. They are still accepted.
 """
 
 import hmac
+import re
 import secrets
 
 import blake3
 
-from ddiloco.config import ConfigError
+import ddiloco
+from ddiloco.config import ConfigError, NewerFormat
 from ddiloco.engine.ports import Exchange, Item
-from ddiloco.protocol import keys
-from ddiloco.protocol.wire import Unauthentic
+from ddiloco.protocol import _formats, keys
+from ddiloco.protocol.wire import Unauthentic, format_of
 
 KEY_BYTES_MIN = 32
 KEY_BYTES_MAX = 4096
 
 _MAGIC = b"ddiloco-sealed "
 _FORMAT = b"2"
+_FORMATS = (b"1", _FORMAT)  # that are read
+_STATED_FORMAT = re.compile(_MAGIC + rb"([0-9]{1,9}) ")
 _LINE_BYTES_MAX = 1024  # a name has at most 512
 _NO_RUN = "0" * 32
 _FIRST = keys.commit(0)
@@ -44,7 +51,13 @@ class RunKey:
     assert KEY_BYTES_MIN <= len(secret) <= KEY_BYTES_MAX
     self.source = source
     self._secret = secret
-    self.fingerprint = self.mac(b"ddiloco run key", b"")[:16]
+    self._fingerprints = {
+      seal_format: self._mac_of_format(seal_format, b"ddiloco run key", b"")[
+        :16
+      ]
+      for seal_format in _FORMATS
+    }
+    self.fingerprint = self._fingerprints[_FORMAT]
 
   def __repr__(self) -> str:
     return f"RunKey({self.source})"
@@ -56,6 +69,16 @@ class RunKey:
     """
     covered = line + b"\n" + blake3.blake3(value).digest()
     return hmac.digest(self._secret, covered, "sha256").hex()
+
+  def _mac_of_format(
+    self, seal_format: bytes, line: bytes, value: bytes | memoryview
+  ) -> str:
+    """The MAC that a seal of this format has."""
+    if seal_format == _FORMAT:
+      return self.mac(line, value)
+    mac = hmac.new(self._secret, line + b"\n", "sha256")
+    mac.update(value)
+    return mac.hexdigest()
 
 
 class SealedExchange:
@@ -69,9 +92,7 @@ class SealedExchange:
     """Takes the store itself, the key if there is one, and a name for it."""
     self.url = url
     self._exchange, self._key = exchange, key
-    # Anybody may have put an object there, and can delete one.
-    self.list, self.delete = exchange.list, exchange.delete
-    self.delete_prefix = exchange.delete_prefix
+    self.list = exchange.list  # Anybody may have put an object there.
     self._run: str | None = None  # until commit 0 was read or written
     self._new_run = secrets.token_hex(16)  # if the run is started from here
 
@@ -101,10 +122,20 @@ class SealedExchange:
     if item is None:
       return None
     try:
-      return Item(self._open(key, item.value), item.generation)
+      value = self._open(key, item.value)
     except _Closed as why:
       value = Unauthentic(f"{key} is not authentic: {why}. {_RESTORE}")
-      return Item(value, item.generation)
+    if key.startswith(keys.COMMITS):
+      _formats.refuse_newer(f"the run in {self.url}", format_of(value))
+    return Item(value, item.generation)
+
+  def delete(self, key: str) -> None:
+    """See `Exchange`; anybody can delete an object."""
+    self._exchange.delete(key)
+
+  def delete_prefix(self, prefix: str) -> None:
+    """See `Exchange`."""
+    self._exchange.delete_prefix(prefix)
 
   def close(self) -> None:
     """Closes the store itself."""
@@ -114,6 +145,7 @@ class SealedExchange:
     """Learns the run from commit 0; `ConfigError` if that does not open."""
     if first is None:
       return
+    self._refuse_newer(first.value)
     try:
       value = self._open(_FIRST, first.value)
     except _Closed as why:
@@ -123,6 +155,18 @@ class SealedExchange:
       ) from None
     line = first.value[: len(first.value) - len(value)]
     self._run = line.split(b" ")[3].decode() if line else _NO_RUN
+
+  def _refuse_newer(self, first: bytes) -> None:
+    """Raises `NewerFormat` if a newer release has written commit 0."""
+    seal = _STATED_FORMAT.match(first)
+    record = first.partition(b"\n")[2] if seal else first
+    _formats.refuse_newer(f"the run in {self.url}", format_of(record))
+    if seal and int(seal[1]) > int(_FORMAT):
+      raise NewerFormat(
+        f"the run in {self.url} is from a newer release: its seals have format "
+        f"{int(seal[1])}, and ddiloco {ddiloco.__version__} reads "
+        f"{int(_FORMAT)} and earlier formats. Upgrade ddiloco on this machine."
+      )
 
   def _run_of(self, name: str) -> str:
     if name.startswith(keys.LEASES):
@@ -151,16 +195,18 @@ class SealedExchange:
         f"If the run was started without one, leave out --run_key_file={path}",
       )
     fields = data[:end].decode("latin-1").split(" ")
-    if len(fields) != 6 or fields[1] != _FORMAT.decode():
+    seal_format = fields[1].encode("latin-1")
+    if len(fields) != 6 or seal_format not in _FORMATS:
       raise _Closed(f"its seal is not of format {_FORMAT.decode()}", _RESTORE)
     fingerprint, run, mac, where = fields[2:]
-    if fingerprint != self._key.fingerprint:
+    if fingerprint != self._key._fingerprints[seal_format]:
       raise _Closed(
         f"it is sealed by another run key than {path}",
         "Give the key that the run was started with",
       )
     covered = memoryview(data)[end + 1 :]
-    expected = self._key.mac(_line(fingerprint, run, where), covered)
+    line = _line(fingerprint, run, where, seal_format=seal_format)
+    expected = self._key._mac_of_format(seal_format, line, covered)
     if not hmac.compare_digest(expected.encode(), mac.encode()):
       raise _Closed("it was altered after it was sealed", _RESTORE)
     if where != name:
@@ -178,6 +224,7 @@ class _Closed(Exception):
     self.remedy = remedy
 
 
-def _line(*fields: str) -> bytes:
+def _line(*fields: str, seal_format: bytes = _FORMAT) -> bytes:
   """The line of an object, or the part of it that the MAC covers."""
-  return b" ".join((_MAGIC + _FORMAT, *(field.encode() for field in fields)))
+  encoded = (field.encode() for field in fields)
+  return b" ".join((_MAGIC + seal_format, *encoded))

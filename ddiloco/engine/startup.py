@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from ddiloco import config as config_lib
 from ddiloco.algo.fragments import Layout
-from ddiloco.engine import records
+from ddiloco.engine import _search, records
 from ddiloco.engine.actor import no_run
 from ddiloco.engine.ports import (
   Call,
@@ -44,11 +44,15 @@ def find_newest(schedule: Schedule) -> Job:
   if commit.genesis is None:
     raise DamagedRun("commit 0 says nothing about its run: not a ddiloco run")
   newest = Newest(commit, digest, commit.genesis)
-  t = keys.newest_round((yield Call("list", (keys.COMMITS,))))
-  if t:
-    # None: the listing is stale; the walk finds the rest.
-    newest = (yield from commit_at(t, newest)) or newest
-  return (yield from find_newer(newest, schedule))  # listings may lag behind
+  t = yield from _search.newest_round(schedule, _search.first_round(commit))
+  while t:
+    if found := (yield from commit_at(t, newest)):
+      return (yield from find_newer(found, schedule))
+    # It was swept meanwhile, so there are newer ones.
+    known, t = t, (yield from _search.newest_round(schedule, t))
+    if t == known:
+      break
+  return (yield from find_newer(newest, schedule))
 
 
 def find_newer(newest: Newest, schedule: Schedule) -> Job:

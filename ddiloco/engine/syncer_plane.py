@@ -16,7 +16,7 @@ from ddiloco.engine.ports import (
   Together,
   side_by_side,
 )
-from ddiloco.protocol import keys, messages, retention, wire
+from ddiloco.protocol import _formats, keys, messages, retention, wire
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import AnswerHeader, Commit, FragmentState
 from ddiloco.protocol.retention import SWEPT
@@ -37,7 +37,7 @@ from ddiloco.protocol.syncer_types import (
   Sweep,
   WriteCommit,
 )
-from ddiloco.types import Refusal
+from ddiloco.types import WIRE_FORMAT, Refusal
 
 
 class SyncerPlane:
@@ -58,8 +58,9 @@ class SyncerPlane:
     self._rules, self._epoch, self._tape = rules, epoch, tape
     self._owned = rules.owned(epoch)
     # Of those found, until they are checked; None: taken care of.
-    self._answers: dict[AnswerId, tuple[AnswerHeader, bytes] | None] = {}
+    self._answers: dict[AnswerId, tuple[AnswerHeader, bytes | None] | None] = {}
     self._looks = 0  # for answers
+    self._newer: set[int] = set()  # learners reported as of a newer release
     self._members: dict[int, tuple[int, int, bool]] = {}
     self._fragments: tuple[FragmentState, ...] = ()  # the newest versions
     self._commits: dict[int, tuple[Commit, str]] = {}  # the newest ones
@@ -151,10 +152,12 @@ class SyncerPlane:
         return Work(Lane.CHECKPOINT, job)
     return None
 
-  def _check(self, key: AnswerId, header: AnswerHeader, data: bytes) -> Job:
-    """Inspects an answer; `data` is its first part."""
-    parts = [data] if header.parts else []
-    for number in range(1, len(header.parts)):
+  def _check(
+    self, key: AnswerId, header: AnswerHeader, data: bytes | None
+  ) -> Job:
+    """Inspects an answer; `data` is its first part, if the header had it."""
+    parts = [data] if header.parts and data is not None else []
+    for number in range(len(parts), len(header.parts)):
       try:
         # A round may wait for an answer that it has seen; it is not refused
         # because the store is away.
@@ -167,7 +170,7 @@ class SyncerPlane:
         return AnswerChecked(key, Refusal.UNAUTHENTIC, ())
       parts.append(item.value)
     for part, ref in zip(parts, header.parts, strict=True):
-      if records.part_ref(part) != ref:
+      if len(part) != ref.bytes or not wire.matches(part, ref.checksum):
         reason = Refusal.SIZE if len(part) != ref.bytes else Refusal.CHECKSUM
         return AnswerChecked(key, reason, ())
     due = [item.fragment for item in header.contributions]
@@ -289,12 +292,21 @@ class SyncerPlane:
     if item is None:  # swept, or to be looked for again
       self._answers.pop(key, None)
       return None
+    self._note_newer(key.learner, item.value)
     try:
       header, part = messages.decode_answer(item.value)
     except wire.WireError as error:
       return AnswerGarbled(key, error.reason)
-    self._answers[key] = header, part
+    apart = wire.format_of(item.value) == 4  # it stored the first part apart
+    self._answers[key] = header, None if apart else part
     return AnswerSeen(key, header)
+
+  def _note_newer(self, learner: int, data: bytes) -> None:
+    """Reports, once, a learner that runs a newer release."""
+    number = wire.format_of(data) or 0
+    if number > WIRE_FORMAT and learner not in self._newer:
+      self._newer.add(learner)
+      self._say(f"learner {learner} is ignored: {_formats.too_new(number)}")
 
   def poll_commit(self, t: int) -> Job:
     """Looks for another syncer's commit of round t.
@@ -329,6 +341,7 @@ class SyncerPlane:
   def poll_member(self, learner: int, incarnation: int) -> Job:
     """Looks whether a learner's record has changed."""
     item = yield Call("get", (keys.member(learner, incarnation),))
+    self._note_newer(learner, item.value if item else b"")
     member = records.read_record(messages.Member, item)
     if member is None or member.run_id != self._rules.run_id:
       return None

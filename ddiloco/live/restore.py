@@ -207,7 +207,8 @@ def restore(
   for member in _members(manifest, run_id):
     key = keys.member(member.learner, member.incarnation)
     target.put(key, messages.encode(member))
-  zero = messages.encode(replace(first, run_id=run_id, genesis=genesis))
+  first = replace(first, run_id=run_id, genesis=genesis, stored=None)
+  zero = messages.encode(first)
   commit = restored(manifest, run_id, wire.sha256(zero))
   target.put(keys.commit(t), messages.encode(commit), durable=True)
   target.put(keys.commit(0), zero, durable=True)

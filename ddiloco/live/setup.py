@@ -20,6 +20,7 @@ from ddiloco.engine.ports import Job
 from ddiloco.engine.records import read_params
 from ddiloco.engine.sealing import RunKey, SealedExchange
 from ddiloco.engine.version import code_version
+from ddiloco.live._releases import has_ended
 from ddiloco.live.checkpoint import Checkpoints
 from ddiloco.live.children import on_signals
 from ddiloco.live.driver import Driver, Observe, run_job
@@ -115,14 +116,7 @@ class Setup:
 
 def _is_dead(lease: Lease) -> bool:
   """Whether a lease's holder was a process of this machine and has ended."""
-  try:
-    if lease.host == socket.gethostname():
-      os.kill(lease.pid, 0)
-  except PermissionError:
-    pass  # it is somebody else's
-  except ProcessLookupError:
-    return True
-  return False
+  return has_ended(lease.host, lease.pid)
 
 
 def open_setup(

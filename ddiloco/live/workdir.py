@@ -8,6 +8,7 @@ import stat
 from importlib.util import find_spec
 from typing import IO, Any
 
+import ddiloco
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError, LiveConfig
 from ddiloco.engine.ports import ExchangeError
@@ -17,7 +18,7 @@ from ddiloco.engine.sealing import (
   RunKey,
   SealedExchange,
 )
-from ddiloco.live import store_check, store_errors
+from ddiloco.live import _releases, store_check, store_errors
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.live.monitor import Monitor
 from ddiloco.protocol import keys, messages, wire
@@ -25,6 +26,7 @@ from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.rules import make_rules
 from ddiloco.report.run import read_first
 from ddiloco.report.workdir import RESOLVED, read_config
+from ddiloco.types import WIRE_FORMAT
 
 _LOCK = "lock"
 
@@ -95,7 +97,7 @@ def open_exchange(
     store = TensorStoreExchange(url, **options)
   except ValueError as error:
     raise ConfigError(f"--exchange: {error}") from error
-  return SealedExchange(store, key, url)
+  return _releases.GuardedExchange(store, key, url)
 
 
 def store_options(live: LiveConfig) -> dict[str, Any]:
@@ -107,11 +109,24 @@ def store_options(live: LiveConfig) -> dict[str, Any]:
   }
 
 
+def check_releases(exchange: SealedExchange) -> None:
+  """Raises `ConfigError` if another release is training in this exchange.
+
+  It is a `NewerFormat` if that release is newer. The first write to an exchange
+  from `open_exchange` makes the same check.
+  """
+  if isinstance(exchange, _releases.GuardedExchange):
+    exchange.check_peers()
+  else:
+    _releases.check_peers(exchange)
+
+
 def check_exchange(exchange: SealedExchange, live: LiveConfig) -> None:
   """Refuses a store that a run would not be safe in, before there is one.
 
   Raises `ConfigError` with what it did wrong and what to try.
   """
+  check_releases(exchange)
   if exchange.get(keys.commit(0)) is not None:
     return
   url = exchange.url
@@ -244,16 +259,50 @@ def settle_config(
   Raises `ConfigError` if the workdir holds a run that this config does not
   continue; nothing is written then.
   """
+  config = resolve_config(workdir, config, started=started)
   path = workdir / RESOLVED
+  stored = {
+    "config": config.to_dict(),
+    "sha256": config.digest,
+    "format": WIRE_FORMAT,
+    "version": ddiloco.__version__,
+  }
   if started and path.exists():
+    if read_config(workdir) == config:
+      return config
+    before = json.loads(path.read_text())
+    if before.get("format") != WIRE_FORMAT:
+      # The release that wrote the file must be able to read it until this one
+      # has written to the run, so new keys at their defaults are left out.
+      known = before["config"], Config().to_dict()
+      stored = before | {"config": _known_keys(config.to_dict(), *known)}
+      text = json.dumps(stored["config"], sort_keys=True)
+      stored["sha256"] = wire.sha256(text.encode())
+  temporary = path.with_suffix(f".{os.getpid()}")  # others may write theirs
+  temporary.write_text(json.dumps(stored, indent=2) + "\n")
+  temporary.replace(path)
+  return config
+
+
+def resolve_config(
+  workdir: pathlib.Path, config: Config, *, started: bool
+) -> Config:
+  """The config that `settle_config` would write; this writes nothing."""
+  if started and (workdir / RESOLVED).exists():
     old = read_config(workdir)
     config_lib.check_resumable(old, config)
     config = config_lib.with_threads(config, old.learners.threads)
-  config = deal_cores(config)
-  text = json.dumps(
-    {"config": config.to_dict(), "sha256": config.digest}, indent=2
-  )
-  temporary = path.with_suffix(f".{os.getpid()}")  # others may write theirs
-  temporary.write_text(text + "\n")
-  temporary.replace(path)
-  return config
+  return deal_cores(config)
+
+
+def _known_keys(
+  values: dict[str, Any], known: dict[str, Any], defaults: dict[str, Any]
+) -> dict[str, Any]:
+  """The values whose keys are in `known` or that differ from the defaults."""
+  kept = {}
+  for name, value in values.items():
+    if name in known and isinstance(value, dict) and defaults.get(name):
+      kept[name] = _known_keys(value, known[name], defaults[name])
+    elif name in known or value != defaults.get(name):
+      kept[name] = value
+  return kept

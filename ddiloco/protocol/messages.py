@@ -5,7 +5,7 @@ durations (two machines' clocks are never compared).
 """
 
 import functools
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from ddiloco.protocol import wire
 from ddiloco.protocol.wire import Frozen
@@ -133,6 +133,13 @@ class Genesis(Frozen):
     return self.layout != NO_LAYOUT
 
 
+class StoredAs(Frozen):
+  """How an earlier release stored a commit, which its digest depends on."""
+
+  format: Literal[4, 9]
+  vector_clock: tuple[tuple[str, int], ...] = ()  # of format 4
+
+
 class Commit(Frozen):
   """Round t is closed: the only thing that changes global state."""
 
@@ -149,6 +156,7 @@ class Commit(Frozen):
   genesis: Genesis | None = None  # of commit 0 alone
   step_ns: int = 0  # xi_step: of the fastest live learner; 0: unknown
   late_ns: int = 0  # how long after the round was due it closed
+  stored: StoredAs | None = None  # None: in the current format
 
   @property
   def digest(self) -> str:
@@ -232,6 +240,8 @@ _CACHED_BYTES_MAX = 64 * 1024
 
 def encode(record: Any) -> bytes:
   """The bytes of a record that has a `KIND`."""
+  if type(record) is Commit and record.stored is not None:
+    return wire.frame_earlier_commit(record.stored.format, record)
   return wire.frame(record.KIND, record)
 
 

@@ -9,7 +9,13 @@ they are decided. A snapshot is complete once its manifest is there.
 from msgspec.structs import replace
 
 from ddiloco.protocol.learner_types import LearnerState
-from ddiloco.protocol.messages import Commit, Contribution, Member, PartRef
+from ddiloco.protocol.messages import (
+  Commit,
+  Contribution,
+  Member,
+  PartRef,
+  StoredAs,
+)
 from ddiloco.protocol.wire import Frozen
 
 
@@ -19,6 +25,9 @@ class Attempt(Frozen):
   round: int
   attempt: int
   contributions: tuple[Contribution, ...]
+  # Format 4 stored the payload, norms and residual of one fragment after
+  # another. Later formats store all payloads, all norms, then all residuals.
+  interleaved: bool = False
 
 
 class LearnerSnapshot(Frozen):
@@ -50,17 +59,25 @@ class Manifest(Frozen):
     return tuple(m.learner for m in absent if not m.left)
 
 
-def restored(manifest: Manifest, run_id: str, previous: str) -> Commit:
+def restored(
+  manifest: Manifest,
+  run_id: str,
+  previous: str,
+  first_stored: StoredAs | None = None,
+) -> Commit:
   """The first commit of a run that goes on from a snapshot.
 
   The work that its learners have done counts as that of their next lives.
-  `previous` is the digest of the new run's commit 0.
+  `previous` is the digest of the new run's commit 0, and `first_stored` is its
+  format if an earlier release restored the run.
   """
   at_work = {item.state.learner for item in manifest.learners}
   commit = manifest.commit
+  clock = commit.stored.vector_clock if commit.stored else ()
   return replace(
     commit,
     run_id=run_id,
+    stored=first_stored and replace(first_stored, vector_clock=clock),
     epoch=0,
     previous=previous,
     counted=(),

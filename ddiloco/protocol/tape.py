@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from ddiloco.protocol import learner_options, messages, syncer_types, wire
 from ddiloco.protocol.syncer_types import WriteCommit
+from ddiloco.types import WIRE_FORMAT
 
 SYNCER = "syncer"
 
@@ -50,6 +51,7 @@ class Header(wire.Frozen):
   donor: tuple[int, int, int] | None = None
   pid: int = 0  # of its process; 0: simulated
   least_sample_ns: int = 0  # of a learner: see `engine.peaks`
+  format: int = WIRE_FORMAT  # of the release that wrote the tape
 
 
 class CommitDigest(wire.Frozen):

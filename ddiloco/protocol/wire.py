@@ -6,16 +6,20 @@ checksum are verified, then every field against its declared type.
 
 import hashlib
 import json
+import re
 from typing import Any
 
 import msgspec
 import xxhash
 
+from ddiloco.protocol import _formats
 from ddiloco.types import WIRE_FORMAT, Refusal
 
 MAGIC = b"ddiloco"
 MAX_RECORD_BYTES = 64 * 1024 * 1024
 _HEAD_BYTES_MAX = 256
+_FORMAT = re.compile(MAGIC + rb" ([1-9][0-9]{0,8}) ")
+_SHA256_DIGITS = 64
 _json = msgspec.json.Encoder(order="sorted").encode
 # Of the records that many write and anybody may have to read: a wrong one must
 # not cost what a commit or a tape may.
@@ -70,6 +74,19 @@ def checksum(data: bytes | memoryview) -> str:
   return xxhash.xxh3_128_hexdigest(data)
 
 
+def checksum_like(data: bytes | memoryview, recorded: str) -> str:
+  """The checksum of arrays, of the same kind as a recorded one.
+
+  Format 4 used SHA-256, which is twice as long as XXH3.
+  """
+  return sha256(data) if len(recorded) == _SHA256_DIGITS else checksum(data)
+
+
+def matches(data: bytes | memoryview, recorded: str) -> bool:
+  """Whether arrays have the checksum that a record of any format names."""
+  return checksum_like(data, recorded) == recorded
+
+
 def canonical_json(value: Any) -> bytes:
   """The one JSON text of a plain value, such as a config."""
   options = {"sort_keys": True, "separators": (",", ":"), "allow_nan": False}
@@ -78,9 +95,26 @@ def canonical_json(value: Any) -> bytes:
 
 def frame(kind: str, value: Any) -> bytes:
   """One line `ddiloco <format> <kind> <bytes> <sha256>`, then the JSON."""
-  body = _json(value)
-  head = f" {WIRE_FORMAT} {kind} {len(body)} {sha256(body)}\n".encode()
+  return _framed(WIRE_FORMAT, kind, _json(value))
+
+
+def _framed(number: int, kind: str, body: bytes) -> bytes:
+  head = f" {number} {kind} {len(body)} {sha256(body)}\n".encode()
   return MAGIC + head + body
+
+
+def frame_earlier_commit(number: int, commit: Any) -> bytes:
+  """The bytes that a commit had in an earlier format."""
+  plain = _formats.downgraded_commit(number, to_plain(commit))
+  # Format 4 escaped characters outside of ASCII.
+  body = canonical_json(plain) if number == 4 else _json(plain)
+  return _framed(number, "commit", body)
+
+
+def format_of(data: bytes) -> int | None:
+  """The format that a record states; None if these bytes are no record."""
+  match = _FORMAT.match(data)
+  return int(match[1]) if match else None
 
 
 def split(data: bytes) -> tuple[bytes, bytes]:
@@ -108,12 +142,9 @@ def unframe(kind: str, data: bytes, hint: Any = Any) -> Any:
   if not newline or len(fields) != 5 or fields[0] != MAGIC.decode():
     raise WireError(Refusal.MALFORMED, f"{kind}: not a ddiloco record")
   _, version, stated, length, digest = fields
-  if version != str(WIRE_FORMAT):
-    raise WireError(
-      Refusal.MALFORMED,
-      f"{kind}: wire format {version}, this code reads {WIRE_FORMAT}; run "
-      "both sides from the same release",
-    )
+  number = format_of(data)
+  if number not in _formats.RELEASES:
+    raise WireError(Refusal.MALFORMED, f"{kind}: {_unknown(version, number)}")
   if stated != kind:
     raise WireError(Refusal.MALFORMED, f"expected a {kind}, found a {stated}")
   if length != str(len(body)):
@@ -123,9 +154,23 @@ def unframe(kind: str, data: bytes, hint: Any = Any) -> Any:
   if sha256(body) != digest:
     raise WireError(Refusal.CHECKSUM, f"{kind}: checksum differs")
   try:
-    return msgspec.json.decode(body, type=hint)
+    if number == WIRE_FORMAT:
+      return msgspec.json.decode(body, type=hint)
+    plain = _formats.upgraded(number, kind, msgspec.json.decode(body))
+    return msgspec.convert(plain, hint)
   except (ValueError, RecursionError) as error:
     raise WireError(Refusal.MALFORMED, f"{kind}: {error!s:.200}") from error
+
+
+def _unknown(version: str, number: int | None) -> str:
+  """Explains why a record of this format cannot be read."""
+  if number is not None and number > WIRE_FORMAT:
+    return _formats.too_new(number)
+  released = ", ".join(map(str, _formats.RELEASES))
+  return (
+    f"wire format {version:.20} belongs to no release; this code reads "
+    f"{released}. Use the code that wrote it"
+  )
 
 
 def to_plain(value: Any) -> Any:

@@ -11,12 +11,14 @@ from typing import NamedTuple
 
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError
-from ddiloco.engine import snapshots
-from ddiloco.protocol import keys, messages, tape, wire
+from ddiloco.engine import _search, snapshots
+from ddiloco.engine.ports import run_calls
+from ddiloco.protocol import _formats, keys, messages, tape, wire
 from ddiloco.protocol.learner_options import Resumed
 from ddiloco.protocol.learner_types import Joined
 from ddiloco.protocol.messages import Commit, Genesis
 from ddiloco.protocol.rules import Stop
+from ddiloco.protocol.schedule import make_schedule
 from ddiloco.protocol.snapshots import LearnerSnapshot, restored
 from ddiloco.protocol.syncer_types import Opened
 from ddiloco.report.run import read_first
@@ -56,6 +58,11 @@ class Life:
     """The shape of the process it ran in."""
     header = self.header
     return Shape(header.backend, header.threads, header.devices)
+
+  @property
+  def decided_alike(self) -> bool:
+    """Whether this release's machines decide as its release's did."""
+    return self.header.format >= _formats.SAME_DECISIONS_SINCE
 
   @property
   def died(self) -> bool:
@@ -105,9 +112,11 @@ def load(exchange: Exchange, since: int | None = None) -> History:
   of them saw is on the tapes that are read after it.
   """
   first = read_first(exchange, "this exchange")
-  newest = _commit(exchange, keys.newest_round(exchange.list(keys.COMMITS)))
   genesis = first.genesis
   started = _parsed(genesis.config, "the run")
+  schedule, known = make_schedule(started.sync), _search.first_round(first)
+  t = run_calls(_search.newest_round(schedule, known), exchange)
+  newest = _commit(exchange, t)
   base = None
   if since is not None:
     base = _base(exchange, keys.snapshot(since), first, within=True)
@@ -134,7 +143,7 @@ def _base(
     ) from error
   commit = manifest.commit
   if not within:
-    commit = restored(manifest, first.run_id, first.digest)
+    commit = restored(manifest, first.run_id, first.digest, first.stored)
   pairs = zip(manifest.learners, states, strict=True)
   learners = {header.state.learner: (header, data) for header, data in pairs}
   return Base(commit, fragments, learners, within)
@@ -185,10 +194,13 @@ def _read(
 
 def _config(where: LifeKeys, header: tape.Header, started: Config) -> Config:
   config = _parsed(header.config, f"the tape of {where.name}")
-  if config.digest != header.config_sha256:
+  # Of the stored text: this release may have keys that the tape's had not.
+  stored = json.dumps(json.loads(header.config), sort_keys=True)
+  digest = wire.sha256(stored.encode())
+  if digest != header.config_sha256:
     raise BadTape(
       f"tape of {where.name} names config {header.config_sha256[:12]}, but "
-      f"holds {config.digest[:12]}: it was edited."
+      f"holds {digest[:12]}: it was edited."
     )
   try:
     config_lib.check_resumable(started, config)

@@ -2,10 +2,12 @@
 
 Each command goes to its life's own `LearnerPlane` or `SyncerPlane`. These meet
 in an exchange of their own, where a reader waits for what it found in the run.
-Each commit's parameters and outer state must come out with the digests that the
-commit names. What a simulated fault did to an answer on its way is on no tape:
-if it was counted all the same (an `outlier` before there is a median), its
-commit comes out differently.
+The replay writes commits of its own, whose parameters and outer state must have
+the checksums that the run's commits name.
+
+What a simulated fault did to an answer on its way is on no tape: if it was
+counted all the same (an `outlier` before there is a median), its commit comes
+out differently.
 """
 
 import collections
@@ -13,18 +15,26 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import jax
+from msgspec.structs import replace
 
 from ddiloco.config import Config
 from ddiloco.engine.actor import TapeWriter, Work
 from ddiloco.engine.compute import JaxCompute, facts
 from ddiloco.engine.learner_bytes import copied
 from ddiloco.engine.learner_plane import LearnerPlane
-from ddiloco.engine.ports import Call, Exchange, Job, Pause, Ready, Together
+from ddiloco.engine.ports import (
+  Call,
+  Exchange,
+  Job,
+  Pause,
+  Ready,
+  Together,
+)
 from ddiloco.engine.records import read_commit, read_params
 from ddiloco.engine.snapshots import check_learner
 from ddiloco.engine.syncer_plane import SyncerPlane
 from ddiloco.engine.version import code_version
-from ddiloco.protocol import keys, messages
+from ddiloco.protocol import _formats, keys, messages
 from ddiloco.protocol.learner_options import CaughtUp, Give, Resumed, Snapshot
 from ddiloco.protocol.learner_types import (
   ApplyFragments,
@@ -36,6 +46,7 @@ from ddiloco.protocol.learner_types import (
   Joined,
   Settle,
   Step,
+  StepDone,
 )
 from ddiloco.protocol.messages import Commit, FragmentState
 from ddiloco.protocol.syncer_types import (
@@ -47,6 +58,7 @@ from ddiloco.protocol.syncer_types import (
   Sweep,
   WriteCommit,
 )
+from ddiloco.replay import _deviation
 from ddiloco.replay.history import BadTape, Differs, History, Life
 from ddiloco.replay.script import (
   PROGRESS,
@@ -54,25 +66,51 @@ from ddiloco.replay.script import (
   offered,
   rules_of,
 )
+from ddiloco.types import WIRE_FORMAT
 
 # What a replay yields: the round of a commit that has come out with the same
-# bits, or the key it has to wait for.
-News = int | str
+# bits, the key it has to wait for, or a difference that does not end it.
+News = int | str | Differs
 
 
 def check_facts(lives: Sequence[Life]) -> None:
-  """`BadTape` if this process cannot give these lives' bits."""
+  """`BadTape` if this process cannot give these lives' bits.
+
+  Tapes of an earlier release pass: they are replayed wherever they are opened.
+  """
   current = {"code_version": code_version(), **facts()}
-  here = _one_by_one(current)
   for life in lives:
-    was = _one_by_one({name: getattr(life.header, name) for name in current})
-    odd = [name for name in here | was if here.get(name) != was.get(name)]
-    if odd:
+    odd = _differences(life, current)
+    if odd and life.header.format == WIRE_FORMAT:
       raise BadTape(
-        f"tape of {life.name} was recorded with {odd[0]} = {was.get(odd[0])}, "
-        f"here it is {here.get(odd[0])}: the bits may differ. Replay it where "
-        "it was recorded, or compare the decisions alone with --decisions_only."
+        f"tape of {life.name} was recorded with {odd[0]}: the bits may differ. "
+        "Replay it where it was recorded, or compare the decisions alone with "
+        "--decisions_only."
       )
+
+
+def _other_rounding(lives: Sequence[Life]) -> str:
+  """Why tapes of an earlier release round differently here; else ""."""
+  current = facts()
+  del current["threads"], current["devices"]  # A replay takes the tape's.
+  for life in lives:
+    number = life.header.format
+    if number < _formats.SAME_ROUNDING_SINCE:
+      return f"{_formats.described(number)}, which summed in another order"
+    if number != WIRE_FORMAT and (odd := _differences(life, current)):
+      return odd[0]
+  return ""
+
+
+def _differences(life: Life, current: dict[str, Any]) -> list[str]:
+  """Describes each fact that was different when a life was recorded."""
+  here = _one_by_one(current)
+  was = _one_by_one({name: getattr(life.header, name) for name in current})
+  return [
+    f"{name} = {was.get(name)}, here it is {here.get(name)}"
+    for name in here | was
+    if here.get(name) != was.get(name)
+  ]
 
 
 def _one_by_one(values: dict[str, Any]) -> dict[str, Any]:
@@ -95,6 +133,7 @@ class Replay:
     self._offered = offered(history, scripts)
     self._wanted = {script.start_key for script in scripts}
     self._cache_dir = cache_dir
+    self._exact = not _other_rounding(history.lives)
     self._computes: dict[str, JaxCompute] = {}  # by config
     self._sweeps: collections.deque[tuple[int, Job]] = collections.deque()
 
@@ -186,15 +225,25 @@ class Replay:
     if history.base is None:
       plane = self._syncer_plane(history.config, history.lives[0], new=True)
       states = yield from self._do(plane.initialise())
-      _compare(commit, states)
-      yield 0
+      yield self._compared(commit, states)
+      commit = replace(commit, fragments=states, stored=None)
     else:
       pairs = zip(commit.fragments, history.base.fragments, strict=True)
       for p, (ref, (params, outer)) in enumerate(pairs):
         where = ref.version, p, ref.epoch
         self._exchange.put(keys.params(*where), params)
         self._exchange.put(keys.outer_state(*where), outer)
+    for p, ref in enumerate(() if self._exact else commit.fragments):
+      params = self._exchange.get(keys.params(ref.version, p, ref.epoch))
+      self._exchange.put(f"{_deviation.START}{p}", params.value)
     self._exchange.put(keys.commit(commit.round), messages.encode(commit))
+
+  def _compared(self, commit: Commit, states: Sequence[FragmentState]) -> News:
+    """The round, if its bits are the run's; raises if they should be."""
+    difference = _difference(commit, states)
+    if difference is not None and self._exact:
+      raise difference
+    return difference or commit.round
 
   def _syncer_plane(
     self, config: Config, life: Life, *, new: bool = False
@@ -213,8 +262,8 @@ class Replay:
     for item in script.items:
       match item:
         case Opened():
-          yield from self._read_commit(item.commit.round)
-          yield from self._do(plane.load(item.commit, item.digest))
+          newest, digest = yield from self._read_commit(item.commit.round)
+          yield from self._do(plane.load(newest, digest))
         case AnswerSeen() if item.key in self._offered:
           yield from self._do(plane.read_answer(item.key))
         case Check() if item.key in self._offered:
@@ -223,12 +272,15 @@ class Replay:
           merged[item.round] = yield from self._do(plane.perform(item).job)
         case WriteCommit(commit=commit):
           t = commit.round
-          _compare(commit, merged.pop(t).fragments)
-          yield t
-          yield from self._do(plane.perform(item).job)
+          states = merged.pop(t).fragments
+          newest = _own_commit(commit, states, newest, digest)
+          digest = newest.digest
+          yield self._compared(commit, states)
+          yield from self._do(plane.perform(WriteCommit(newest)).job)
           self._seen(script, t)
-        case Followed():
-          yield from self._do(plane.poll_commit(item.commit.round))
+        case Followed() if item.commit.round > newest.round:
+          event = yield from self._do(plane.poll_commit(item.commit.round))
+          newest, digest = event.commit, event.digest
           self._seen(script, item.commit.round)
         case Sweep():
           self._sweeps.append((t, plane.perform(item).job))
@@ -237,7 +289,7 @@ class Replay:
   # --- Learners -------------------------------------------------------------
 
   def _learner(self, script: Script) -> Iterator[News]:
-    life, plane = script.life, None
+    life, plane, losses = script.life, None, _deviation.Losses()
     events = (record.event for record in life.records)
     fetched = {event.round for event in events if isinstance(event, Fetched)}
     for item in script.items:
@@ -252,6 +304,10 @@ class Replay:
         case CaughtUp():
           yield from self._do(plane.skip_to(item.round))
           self._seen(script, item.round)
+        case Step() if not self._exact:
+          losses.replayed(item.step, (yield from self._loss(plane, item)))
+        case StepDone():
+          losses.recorded(item.step, item.loss)
         case Step() | ApplyFragments() | Settle():
           plane.perform(item)  # arrays alone; nobody waits for a step
         case Fetch():
@@ -264,6 +320,11 @@ class Replay:
           states = self._compute(life.config).state_bytes(life.learner)
           data = states.pack(plane.arrays.copy_state())
           self._exchange.put(script.leaves(item), data)
+    losses.save(life, self._exchange)
+
+  def _loss(self, plane: LearnerPlane, step: Step) -> Iterator[str]:
+    """Takes an inner step, waits for it and returns its loss."""
+    return (yield from self._do(plane.perform(step).job)).loss
 
   def _join(self, script: Script, event: Joined) -> Iterator[str]:
     life, m = script.life, script.life.learner
@@ -318,8 +379,22 @@ class Replay:
     )
 
 
-def _compare(commit: Commit, states: Sequence[FragmentState]) -> None:
-  """Raises `Differs` for a fragment whose checksums are not the commit's."""
+def _own_commit(
+  recorded: Commit, states: Sequence[FragmentState], before: Commit, digest: str
+) -> Commit:
+  """The run's commit, naming the replay's arrays and its commit before."""
+  merged = iter(states)
+  pairs = zip(recorded.fragments, before.fragments, strict=True)
+  fragments = tuple(
+    next(merged) if ref.version == recorded.round else old for ref, old in pairs
+  )
+  return replace(recorded, previous=digest, fragments=fragments, stored=None)
+
+
+def _difference(
+  commit: Commit, states: Sequence[FragmentState]
+) -> Differs | None:
+  """The first fragment whose replayed checksums are not the commit's."""
   refs = enumerate(commit.fragments)
   due = [p for p, ref in refs if ref.version == commit.round]
   for p, state in zip(due, states, strict=True):
@@ -327,5 +402,6 @@ def _compare(commit: Commit, states: Sequence[FragmentState]) -> None:
       was, now = getattr(commit.fragments[p], name), getattr(state, name)
       if was != now:
         where = {"round": commit.round, "fragment": p}
-        bits = {"recorded": was, "replayed": now}  # XXH3
-        raise Differs({"what": "parameters"} | where | bits)
+        bits = {"recorded": was, "replayed": now}
+        return Differs({"what": "parameters"} | where | bits)
+  return None

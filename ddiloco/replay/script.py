@@ -22,13 +22,14 @@ from ddiloco.protocol.learner_types import (
   Fetch,
   Joined,
 )
-from ddiloco.protocol.messages import Commit
+from ddiloco.protocol.messages import Commit, StoredAs
 from ddiloco.protocol.rules import Rules, make_rules
 from ddiloco.protocol.syncer_types import (
   AnswerSeen,
   Check,
   Followed,
   Merge,
+  Merged,
   Opened,
   Sweep,
   WriteCommit,
@@ -36,6 +37,7 @@ from ddiloco.protocol.syncer_types import (
 from ddiloco.protocol.tape import CommitDigest
 from ddiloco.replay.history import BadTape, Differs, History, Life
 from ddiloco.sim import histories
+from ddiloco.types import WIRE_FORMAT
 
 PROGRESS = "progress/"  # by life: the newest commit that it has seen
 
@@ -65,10 +67,15 @@ def redecide(history: History) -> list[Commit]:
   Returns the commits that a replay comes to, ascending. Each names the digest
   of the one before, so the newest one tells which of those that syncers decided
   to write are the run's. Raises `BadTape` if one is missing.
+
+  Lives of a release with other decision rules are taken as they were recorded.
   """
   written: dict[str, Commit] = {}  # by digest
   for life in history.lives:
-    _redecide(life, rules_of(history, life), written)
+    if life.decided_alike:
+      _redecide(life, rules_of(history, life), written)
+    elif life.learner is None:
+      written |= _recorded_commits(life, rules_of(history, life))
   commits: list[Commit] = []
   digest, t = history.newest.digest, history.newest.round
   while digest != history.start.digest:
@@ -92,7 +99,7 @@ def _redecide(life: Life, rules: Rules, written: dict[str, Commit]) -> None:
   again = histories.decide_again(life.records, rules)
   for record in life.records:
     try:
-      _, commands = next(again)
+      commands = tuple(_as_stored(x, life) for x in next(again)[1])
       decided = tuple(map(tape.recorded, commands))
     # An edited tape may hold what no machine can meet.
     except (AssertionError, LookupError, TypeError, ValueError) as error:
@@ -111,6 +118,39 @@ def _redecide(life: Life, rules: Rules, written: dict[str, Commit]) -> None:
     for command, digest in zip(commands, decided, strict=True):
       if isinstance(digest, CommitDigest):
         written[digest.sha256] = command.commit
+
+
+def _as_stored(command: Any, life: Life) -> Any:
+  """A command whose commit has the format, and so the digest, that it had."""
+  if isinstance(command, WriteCommit) and life.header.format != WIRE_FORMAT:
+    stored = StoredAs(life.header.format)
+    return WriteCommit(replace(command.commit, stored=stored))
+  return command
+
+
+def _recorded_commits(life: Life, rules: Rules) -> dict[str, Commit]:
+  """The commits that a syncer's tape records, by their digests.
+
+  They have only the fields that a replay of the arrays needs.
+  """
+  commits, counted, merged = {}, {}, {}
+  for record in life.records:
+    for item in (record.event, *record.commands):
+      match item:
+        case Opened() | Followed():
+          previous, fragments = item.digest, item.commit.fragments
+        case Merge():
+          counted[item.round] = item.counted
+        case Merged():
+          merged[item.round] = item.fragments
+        case CommitDigest(round=t) if t in counted and t in merged:
+          due = rules.schedule.fragments(t)
+          new = dict(zip(due, merged.pop(t), strict=False))
+          fragments = tuple(new.get(p, x) for p, x in enumerate(fragments))
+          where = rules.run_id, t, life.incarnation, previous
+          commits[item.sha256] = Commit(*where, fragments, counted.pop(t))
+          previous = item.sha256
+  return commits
 
 
 def _plain(commands: Sequence[Any]) -> list[Any]:

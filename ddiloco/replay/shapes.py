@@ -15,8 +15,10 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from ddiloco.engine.ports import Exchange
 from ddiloco.live import compiled
 from ddiloco.live.exchange import TensorStoreExchange
+from ddiloco.protocol import _formats
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.replay import script as script_lib
 from ddiloco.replay.history import BadTape, Differs, History, Shape
@@ -52,8 +54,13 @@ def replay(
   cache_dir: str,
   decisions_only: bool,
   say: Callable[[str], None],
+  exchange: Exchange | None = None,
 ) -> dict[str, Any]:
   """Replays a run up to the first difference; what replay.json says.
+
+  Tapes of an earlier release that rounded differently are replayed to the end
+  even if the bits differ. They are then compared by distance, which needs the
+  newest parameters in the run's `exchange`.
 
   Raises `BadTape` if the tapes cannot be replayed, here or at all.
   """
@@ -76,22 +83,84 @@ def replay(
     "lives": len(history.lives),
     "records": records,
     "commits": _count(history),
+    "recomputed": 0,
     "matched": 0,
     "first_mismatch": None,
+    "decided_again": all(life.decided_alike for life in history.lives),
+    "deviation": None,
+    "notes": _notes(history, decisions_only),
   }
   try:
     commits = script_lib.redecide(history)
-    say(f"{records:,} records are decided as they were")
+    again = sum(len(x.records) for x in history.lives if x.decided_alike)
+    if again:
+      say(f"{again:,} records are decided as they were")
     if decisions_only:
       return result | {"matched": len(commits)}
     scripts = script_lib.write(history, commits)
-    with contextlib.closing(_run(history, scripts, cache_dir)) as rounds:
-      for t in rounds:
-        result["matched"] += t > 0
-        say(f"round {t} of {history.newest.round} has the same bits")
+    with tempfile.TemporaryDirectory(prefix="replay-") as folder:
+      _compare(history, scripts, (folder, cache_dir), exchange, result, say)
   except Differs as difference:
     result["first_mismatch"] = difference.args[0]
   return result
+
+
+def _notes(history: History, decisions_only: bool) -> list[str]:
+  """Says which tapes are not decided again."""
+  lives = [life for life in history.lives if not life.decided_alike]
+  if not lives:
+    return []
+  instead = "It recomputed the arrays from their recorded commands."
+  if decisions_only:
+    instead = (
+      "It only checked that they record every commit. Leave out "
+      "--decisions_only to compare the arrays."
+    )
+  return [
+    f"The replay did not decide again: {len(lives)} of {len(history.lives)} "
+    f"tapes have {_formats.described(lives[0].header.format)}, whose decision "
+    f"rules have changed since. {instead}"
+  ]
+
+
+def _compare(
+  history: History,
+  scripts: Sequence[Script],
+  folders: tuple[str, str],
+  exchange: Exchange | None,
+  result: dict[str, Any],
+  say: Callable[[str], None],
+) -> None:
+  """Replays the arrays and notes in `result` how they compare; `Differs`."""
+  from ddiloco.replay import _deviation, planes
+
+  scratch = TensorStoreExchange(folders[0], file_sync="none")
+  why, differences = planes._other_rounding(history.lives), []
+  if why and exchange is not None:
+    _deviation.keep_stored(history, exchange, scratch)
+  with contextlib.closing(_run(history, scripts, *folders)) as rounds:
+    for news in rounds:
+      if not isinstance(news, Differs):
+        result["matched"] += news > 0
+        result["recomputed"] += news > 0
+        say(f"round {news} of {history.newest.round} has the same bits")
+      elif exchange is None:
+        raise news
+      else:
+        differences.append(news.args[0])
+        result["recomputed"] += differences[-1]["round"] > 0
+        say(f"round {differences[-1]['round']} is recomputed")
+  if not differences:
+    return
+  first = min(differences, key=lambda difference: difference["round"])
+  deviation = _deviation.measure(history, scratch)
+  result["deviation"] = deviation._asdict()
+  result["notes"].append(
+    "The replay is compared by distance instead of bit for bit, because the "
+    f"run was recorded with {why}. {deviation}"
+  )
+  if not deviation.is_small:
+    raise Differs(first)
 
 
 def _count(history: History) -> int:
@@ -104,21 +173,23 @@ def _count(history: History) -> int:
 
 
 def _run(
-  history: History, scripts: Sequence[Script], cache_dir: str
-) -> Iterator[int]:
-  """Yields the round of every commit that has the same bits again."""
+  history: History, scripts: Sequence[Script], folder: str, cache_dir: str
+) -> Iterator[int | Differs]:
+  """Yields the round of every commit that has the same bits again.
+
+  Where other bits are to be expected, it yields the difference instead.
+  """
   shapes = sorted({script.life.shape for script in scripts})
-  with tempfile.TemporaryDirectory(prefix="replay-") as folder:
-    exchange = TensorStoreExchange(folder)
-    for script in scripts:  # so that nobody deletes what it will read
-      exchange.put(script.progress_key, b"%d" % script.begins)
-    if len(shapes) > 1:
-      yield from _run_processes(history, scripts, shapes, folder, cache_dir)
-      return
-    for news in _replay(history, scripts, folder, cache_dir):
-      if isinstance(news, str):
-        raise BadTape(f"every life waits: the first one for {news}")
-      yield news
+  exchange = TensorStoreExchange(folder)
+  for script in scripts:  # so that nobody deletes what it will read
+    exchange.put(script.progress_key, b"%d" % script.begins)
+  if len(shapes) > 1:
+    yield from _run_processes(history, scripts, shapes, folder, cache_dir)
+    return
+  for news in _replay(history, scripts, folder, cache_dir):
+    if isinstance(news, str):
+      raise BadTape(f"every life waits: the first one for {news}")
+    yield news
 
 
 def _replay(

@@ -14,6 +14,7 @@ from ddiloco.protocol import keys, ledger, messages, wire
 from ddiloco.protocol.messages import Commit, Member
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import COMPLETED, Rules, make_rules
+from ddiloco.report import _format4
 from ddiloco.report import workdir as workdir_lib
 from ddiloco.report.lives import LearnerLife, Life, SyncerLife, SyncerRecords
 from ddiloco.report.tapes import Exchange, TapeReader, find_lives
@@ -161,10 +162,13 @@ def _read_tapes(
 ) -> tuple[SyncerRecords, dict[int, list[LearnerLife]]]:
   syncer, learners = SyncerRecords(rules), {}
   processes = [p for session in sessions for p in session.processes]
+  completion = _format4.Completion(rules)
   for life in find_lives(exchange):
     reader = TapeReader(exchange, life, warnings)
     if reader.header is None:
       continue
+    if reader.header.format == 4:
+      reader._complete = completion.completed
     if reader.header.run_id != rules.run_id:
       warnings.append(f"tape of {life.name} belongs to another run; left out")
     elif life.learner is None:
@@ -190,6 +194,7 @@ def _read_commits(
     item = exchange.get(listed[t]) if t in listed else None
     return None if item is None or item.value == SWEPT else item.value
 
+  read(syncer.committed)  # The exchange refuses one of a newer release.
   for round_ in syncer.undecided:
     commit, t = round_.commit, round_.commit.round
     won = t <= syncer.committed

@@ -59,6 +59,7 @@ class TapeReader:
     if not isinstance(self._stored, _stored.StoredTape):
       self._stored = _GivenKeys.of(life)
     self._first = self.header = None
+    self._complete = iter  # may fill in what an earlier format did not record
     item = exchange.get(life.segments[0]) if 0 in life.segments else None
     try:
       if item is not None:
@@ -73,7 +74,7 @@ class TapeReader:
 
   def records(self) -> Iterator[tape.Record]:
     """The records up to the first damage."""
-    return self._records(_stored.Position(), 0)
+    return self._complete(self._records(_stored.Position(), 0))
 
   def _records(
     self, start: _stored.Position, index: int | None

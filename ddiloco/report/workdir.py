@@ -9,7 +9,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from ddiloco import config as config_lib
-from ddiloco.config import Config, ConfigError
+from ddiloco.config import Config, ConfigError, NewerFormat
+from ddiloco.protocol import _formats
 from ddiloco.protocol.tape import Header
 from ddiloco.types import SECOND_NS, Exit
 
@@ -93,7 +94,12 @@ def read_config(workdir: pathlib.Path) -> Config:
   """The resolved config of the run in a workdir; `ConfigError` if none."""
   path = workdir / RESOLVED
   try:
-    return config_lib.from_dict(json.loads(path.read_text())["config"])
+    stored = json.loads(path.read_text())
+    values = stored["config"]
+    _formats.refuse_newer(str(path), stored.get("format"))
+    return config_lib.from_dict(values)
+  except NewerFormat:
+    raise
   except FileNotFoundError as error:
     raise ConfigError(
       f"{workdir} holds no run ({RESOLVED} is missing): name a run's workdir, "

@@ -106,7 +106,8 @@ def test_it_cannot_be_altered_cut_or_lengthened(value, data):
     (lambda run, name: b"junk", "it is not sealed by a run key"),
     (lambda run, name: b"ddiloco-sealed 2 no line", "not sealed by a run key"),
     (lambda run, name: run.sealed(name, b"x")[17:], "not sealed by a run key"),
-    (lambda run, name: b"ddiloco-sealed 1 a b c d\n", "not of format 2"),
+    (lambda run, name: b"ddiloco-sealed 0 a b c d\n", "not of format 2"),
+    (lambda run, name: b"ddiloco-sealed 1 a b c d\n", "by another run key"),
     (lambda run, name: b"ddiloco-sealed 2 a b\n", "not of format 2"),
     (
       lambda run, name: run.sealed(name, b"x", by=OTHER),

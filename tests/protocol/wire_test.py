@@ -37,6 +37,8 @@ def values(hint: Any) -> st.SearchStrategy:
     return st.lists(values(args[0]), max_size=3).map(tuple)
   if origin is tuple:
     return st.tuples(*map(values, args))
+  if hint == messages.StoredAs | None:  # see tests/formats
+    return st.none()
   if origin in (typing.Union, types.UnionType):
     return st.none() | values(args[0])
   if issubclass(hint, enum.Enum):

@@ -1,0 +1,251 @@
+"""Every command works on the stored run of every released format."""
+
+import json
+import shutil
+import threading
+
+import pytest
+from msgspec.structs import replace
+
+from ddiloco.live import workdir as workdir_lib
+from ddiloco.live.exchange import TensorStoreExchange
+from ddiloco.protocol import keys, messages, tape, wire
+from ddiloco.protocol.learner_options import Resumed
+from ddiloco.protocol.messages import Commit, Lease, Member
+from ddiloco.replay import history
+from ddiloco.types import WIRE_FORMAT
+from tests.formats import runs
+from tests.launch.commands import assert_user_error, contents, done, launch
+
+pytestmark = pytest.mark.live
+soak = pytest.mark.soak
+EARLIER = [number for number in sorted(runs.EXPECTED) if number < WIRE_FORMAT]
+QUICKSTART = ("--config=experiments/quickstart/config.py", *runs.TINY)
+# `make test` has the oldest format on a disk; `make soak` has all the others.
+everywhere = pytest.mark.parametrize(
+  "number, keyed, store",
+  [
+    (4, False, "file"),
+    pytest.param(4, True, "s3", marks=soak),
+    *(pytest.param(n, False, "gs", marks=soak) for n in EARLIER[1:]),
+    *(
+      pytest.param(n, True, "file", marks=soak) for n in list(runs.EXPECTED)[1:]
+    ),
+  ],
+)
+
+
+def last_evaluation(workdir):
+  return json.loads((workdir / "eval.jsonl").read_text().splitlines()[-1])
+
+
+def replay(run, *flags):
+  result = done("replay", *run.flags, *flags)
+  told = json.loads(result.out)
+  assert told["first_mismatch"] is None
+  assert told["recomputed"] == told["commits"]
+  if told["deviation"] is None:
+    assert told["matched"] == told["commits"]
+  else:  # Another release or processor has rounded differently.
+    assert told["deviation"]["parameters"] < 0.05
+    assert told["deviation"]["loss"] < 0.001
+  return told, result.err
+
+
+@pytest.mark.slow
+@everywhere
+def test_commands_that_read_find_the_whole_run(number, keyed, store, tmp_path):
+  run = runs.unpack(number, tmp_path, keyed=keyed, store=store)
+  expected, workdir = runs.EXPECTED[number], run.workdir
+  before = run.objects(), (workdir / "config.json").read_bytes()
+  (workdir / "eval.jsonl").unlink()
+
+  assert "goodput so far" in done("status", *run.flags).out
+  done("evaluate", *run.flags)
+  measured = last_evaluation(workdir)
+  assert measured["params_digest"] == expected["params_digest"]
+  assert measured["loss"] == pytest.approx(expected["loss"], rel=1e-5)
+  done("evaluate", *run.flags, "--of=learner:0")
+  of_learner = last_evaluation(workdir)["loss"]
+  assert of_learner == pytest.approx(expected["loss_of_learner_0"], abs=1e-4)
+  assert done("sample", *run.flags, "--prompt=The ").out.strip()
+  done("export", *run.flags, f"--output={tmp_path / 'export'}")
+  exported = b"".join(contents(tmp_path / "export").values())
+  assert expected["params_digest"].encode() in exported
+
+  report = done("report", *run.flags).out
+  assert "Completed: 60 rounds" in report and "damaged" not in report
+  summary = json.loads((workdir / "summary.json").read_text())
+  assert summary["run_id"] == expected["run_id"]
+  assert summary["bytes"]["up"] > 0 and summary["bytes"]["down"] > 0
+  table = done("restore", *run.flags).out
+  for tokens in expected["snapshot_tokens"].values():
+    assert f"{tokens:,}" in table
+
+  told, said = replay(run)
+  assert (told["commits"], told["records"]) == (60, expected["records"])
+  assert told["decided_again"] == (number != 4)
+  assert ("did not decide again" in said) == (number == 4)
+  assert replay(run, "--from_round=32")[0]["commits"] == 28
+  assert "This run is over" in done("local", *run.flags).out
+  assert (run.objects(), (workdir / "config.json").read_bytes()) == before
+
+
+@pytest.mark.slow
+@everywhere
+def test_a_resumed_run_keeps_its_state_and_history(
+  number, keyed, store, tmp_path
+):
+  run = runs.unpack(number, tmp_path, keyed=keyed, store=store)
+  last = messages.decode(Commit, run.open().get(keys.commit(60)).value)
+  fast = ("--config.learners.slowdown=(2.0,)", "--config.stop.rounds=70")
+  if number == WIRE_FORMAT:
+    fast += runs.CURRENT
+  assert "70 rounds" in done("local", *run.flags, *QUICKSTART, *fast).out
+  past = history.load(run.open())
+  new = [life for life in past.lives if life.incarnation == 2]
+  assert [life.header.format for life in new] == [WIRE_FORMAT] * 3
+  assert new[0].records[0].event.digest == last.digest
+  assert all(life.header.restored[0] == 1 for life in new[1:])
+  assert past.newest.tokens > last.tokens
+  assert replay(run)[0]["commits"] == 70
+
+
+@soak
+@pytest.mark.parametrize("number", EARLIER)
+@pytest.mark.parametrize("which", ["--round=48", "--newest"])
+def test_a_run_is_restored(number, which, tmp_path):
+  run = runs.unpack(number, tmp_path, keyed=True)
+  into = runs.Stored(tmp_path / "new", str(tmp_path / "new/exchange"))
+  into.key_file = run.key_file
+  before = run.objects()
+  flags = (*QUICKSTART, "--config.stop.rounds=66", f"--into={into.workdir}")
+  assert "66 rounds" in done("restore", *run.flags, which, *flags).out
+  assert run.objects() == before
+  assert wire.format_of(into.open().get(keys.commit(0)).value) == WIRE_FORMAT
+  past = history.load(into.open())
+  resumed = [x for x in past.lives if isinstance(x.records[0].event, Resumed)]
+  assert len(resumed) == (0 if which == "--newest" else 2)
+  told = json.loads(done("replay", *into.flags).out)
+  assert told["matched"] == told["commits"] == 66 - past.start.round
+
+
+@soak
+def test_a_replay_by_distance_finds_a_wrong_history(tmp_path):
+  run = runs.unpack(4, tmp_path)
+  raw = TensorStoreExchange(run.url)
+  for name in raw.list("tape/learner-0."):  # It read other data.
+    head, _, body = raw.get(name).value.partition(b"\n")
+    segment = json.loads(body)
+    for _, _, commands in segment["records"]:
+      for step in (x for x in commands if x[0] == "Step"):
+        step[2] += 1000
+    body = json.dumps(segment).encode()
+    head = f"ddiloco 4 tape {len(body)} {wire.sha256(body)}\n"
+    raw.put(name, head.encode() + body)
+    assert tape.decode_segment(raw.get(name).value).actor == "learner-0"
+  result = launch("replay", *run.flags)
+  assert result.code == 1
+  assert json.loads(result.out)["first_mismatch"]["what"] == "parameters"
+
+
+# --- Other releases -----------------------------------------------------------
+
+
+def with_format(data, number):
+  magic, _, rest = data.split(b" ", 2)
+  return b"%s %d %s" % (magic, number, rest)
+
+
+def make_newer(run, name):
+  raw = TensorStoreExchange(run.url)
+  raw.put(name, with_format(raw.get(name).value, WIRE_FORMAT + 1))
+
+
+def assert_called_newer(result):
+  assert_user_error(result, "newer release")
+  assert f"format {WIRE_FORMAT + 1}" in result.err
+  assert f"reads {WIRE_FORMAT}" in result.err
+
+
+@pytest.mark.parametrize("t", [0, 60])
+def test_a_newer_run_is_reported_before_anything_is_written(t, tmp_path):
+  run = runs.unpack(9, tmp_path)
+  make_newer(run, keys.commit(t))
+  before = run.objects(), (run.workdir / "config.json").read_bytes()
+  longer = (*QUICKSTART, "--config.stop.rounds=70")
+  assert_called_newer(launch("local", *run.flags, *longer))
+  for command in ("status", "report", "replay"):
+    assert_called_newer(launch(command, *run.flags))
+  assert (run.objects(), (run.workdir / "config.json").read_bytes()) == before
+
+
+@pytest.mark.parametrize("name", [keys.lease(0), keys.member(1, 1)])
+def test_a_newer_peer_is_reported_before_anything_is_written(name, tmp_path):
+  run = runs.unpack(9, tmp_path)
+  make_newer(run, name)
+  before = run.objects(), (run.workdir / "config.json").read_bytes()
+  longer = (*QUICKSTART, "--config.stop.rounds=70")
+  assert_called_newer(launch("local", *run.flags, *longer))
+  assert_called_newer(launch("learner", *run.flags, *longer))
+  assert (run.objects(), (run.workdir / "config.json").read_bytes()) == before
+
+
+def test_a_newer_config_file_is_not_called_damaged(tmp_path):
+  run = runs.unpack(9, tmp_path)
+  path = run.workdir / "config.json"
+  stored = json.loads(path.read_text())
+  stored["config"]["sync"]["of_the_future"] = 1
+  path.write_text(json.dumps(stored | {"format": WIRE_FORMAT + 1}))
+  assert_called_newer(launch("local", *run.flags))
+
+
+@pytest.mark.parametrize(
+  "kind, name", [(Lease, "lease/0"), (Member, "members/1.1")]
+)
+def test_nothing_is_written_while_an_earlier_release_trains(
+  kind, name, tmp_path
+):
+  run = runs.unpack(4, tmp_path)
+  raw, stop = TensorStoreExchange(run.url), threading.Event()
+  record = messages.decode(kind, raw.get(name).value)
+  record = replace(record, host="elsewhere", pid=1)
+  if kind is Member:
+    record = replace(record, left=False)
+
+  def beat(count):
+    raw.put(name, with_format(messages.encode(replace(record, beat=count)), 4))
+
+  def live():
+    for count in range(1, 600):
+      if stop.wait(0.1):
+        return
+      beat(count)
+
+  beat(0)
+  before = run.objects() | {name: b""}, contents(run.workdir / "checkpoints")
+  config = (run.workdir / "config.json").read_bytes()
+  thread = threading.Thread(target=live)
+  thread.start()
+  try:
+    result = launch("local", *run.flags, *QUICKSTART, "--config.stop.rounds=70")
+  finally:
+    stop.set()
+    thread.join()
+  assert result.code == 2
+  assert "an earlier release is still training" in result.err
+  assert "format 4" in result.err and f"format {WIRE_FORMAT}" in result.err
+  after = run.objects() | {name: b""}, contents(run.workdir / "checkpoints")
+  assert after == before
+  assert (run.workdir / "config.json").read_bytes() == config
+
+
+def test_a_changed_config_file_has_no_key_that_its_release_lacks(tmp_path):
+  workdir = runs.unpack(4, tmp_path).workdir
+  shutil.copy(workdir / "config.json", tmp_path / "before.json")
+  config = workdir_lib.read_config(workdir).with_keys("stop", rounds=70)
+  workdir_lib.settle_config(workdir, config, started=True)
+  before = json.loads((tmp_path / "before.json").read_text())["config"]
+  before["stop"]["rounds"] = 70
+  assert json.loads((workdir / "config.json").read_text())["config"] == before
+  assert workdir_lib.read_config(workdir) == config

@@ -1,0 +1,96 @@
+"""Runs that the earlier releases themselves make here, from the git history."""
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+
+import pytest
+
+from ddiloco.protocol import keys
+from ddiloco.protocol.learner_options import Resumed
+from ddiloco.replay import history
+from tests.formats import runs
+from tests.formats.commands_test import EARLIER, QUICKSTART, replay
+from tests.launch.commands import done, launch
+from tests.live import processes
+
+pytestmark = [pytest.mark.soak, pytest.mark.live]
+# Several fragments a round, and all the state that the roles can have.
+STATEFUL = (
+  "--config.codec.down=int8",
+  "--config.codec.error_feedback",
+  "--config.outer.momentum=0.5",
+  "--config.sync.num_fragments=6",
+  "--config.sync.interval_steps=3",
+  "--config.sync.overlap_steps=2",
+)
+
+
+def start(number, folder, command, *flags):
+  """Starts a command of the release that wrote a format."""
+  commit, source = runs.EXPECTED[number]["commit"], folder / "source"
+  archive = subprocess.run(
+    ["git", "archive", commit], cwd=processes.ROOT, capture_output=True
+  )
+  if archive.returncode:
+    pytest.skip(f"this checkout's history does not reach {commit}")
+  source.mkdir()
+  subprocess.run(["tar", "-x"], input=archive.stdout, cwd=source, check=True)
+  return subprocess.Popen(
+    [sys.executable, "-m", f"launch.{command}", *QUICKSTART, *flags],
+    cwd=source,
+    env=processes.environment() | {"PYTHONPATH": str(source)},
+    start_new_session=True,
+  )
+
+
+@pytest.mark.parametrize("number", EARLIER)
+def test_a_run_is_refused_while_it_trains_and_resumed_after_a_kill(
+  number, tmp_path
+):
+  workdir = tmp_path / "run"
+  run = runs.Stored(workdir, str(workdir / "exchange"), runs.key_file(tmp_path))
+  flags = (*run.flags, *STATEFUL, "--config.stop.rounds=100000")
+  old = start(number, tmp_path, "local", *flags)
+  try:
+    deadline_s = time.monotonic() + 600
+    while not (workdir / "exchange" / keys.commit(30)).exists():
+      assert time.monotonic() < deadline_s and old.poll() is None
+      time.sleep(0.2)
+    elsewhere = (*flags, f"--workdir={tmp_path / 'elsewhere'}", "--learner=1")
+    refused = launch("learner", *QUICKSTART, *elsewhere)
+    assert refused.code == 2 and "still training" in refused.err
+  finally:
+    journal = (workdir / "launch.jsonl").read_text().splitlines()
+    pids = {json.loads(line).get("pid") for line in journal} - {None}
+    old.kill()
+    for pid in pids:
+      with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGKILL)
+    old.wait()
+  assert not run.open().get(keys.member(1, 2))
+  last = history.load(run.open()).newest.round + 8
+  ending = (*STATEFUL, f"--config.stop.rounds={last}")
+  assert "Completed" in done("local", *run.flags, *QUICKSTART, *ending).out
+  assert replay(run)[0]["commits"] >= last
+
+
+@pytest.mark.parametrize("number", EARLIER)
+def test_a_snapshot_keeps_its_open_updates(number, tmp_path):
+  run = runs.Stored(tmp_path / "run", str(tmp_path / "run/exchange"))
+  slow = "--config.sim.merge_s=0.5", "--config.stop.rounds=24"
+  flags = (f"--workdir={run.workdir}", *STATEFUL, *slow)
+  assert start(number, tmp_path, "simulate", *flags).wait(600) == 0
+  past = history.load(run.open(), since=16)
+  assert any(header.attempts for header, _ in past.base.learners.values())
+  told, _ = replay(run, "--from_round=16")
+  if number != 4:  # The same processor and libraries give the same bits.
+    assert told["matched"] == told["commits"] == 8
+  into = runs.Stored(tmp_path / "new", str(tmp_path / "new/exchange"))
+  done("restore", *run.flags, "--round=16", f"--into={into.workdir}")
+  lives = history.load(into.open()).lives
+  assert sum(isinstance(x.records[0].event, Resumed) for x in lives) == 2
