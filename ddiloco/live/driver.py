@@ -41,10 +41,14 @@ from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live import memory
 from ddiloco.live.log import logger
 from ddiloco.protocol import keys
+from ddiloco.protocol.learner_types import AnswerFailed, FetchFailed
 from ddiloco.protocol.rules import StopRequested, Tick
 from ddiloco.types import SECOND_NS
 
-_PARALLEL_THREADS = 32  # they wait for the store, from far away for long
+# No job waits for a thread behind others that wait for their transfers. The
+# exchange limits what is in flight.
+_PARALLEL_THREADS = 1 << 16
+_FAILURES_EVERY_S = 10.0  # between two warnings about one kind of failure
 _PAUSE_S = 0.2  # before a vital request is tried again; it has backed off
 _WATCH_EVERY_NS = 5 * SECOND_NS
 # As many threads as were ever needed at once: each may wait for long.
@@ -126,6 +130,7 @@ class Driver:
     self._flushing = False  # a flush is on its way, or waits for its turn
     self._turned = threading.Condition()  # held for a transition, then told
     self._broken: BaseException | None = None  # what has cut one short
+    self._failures = _FailureLog()
 
   def post(self, event: Any) -> _Envelope:
     """Queues an event (or an exception to raise), stamped with the time."""
@@ -164,7 +169,8 @@ class Driver:
     """Lives a life to its end; returns its machine's last state.
 
     None: there was no run to enter. Raises `KeyboardInterrupt` if the life is
-    asked to end before it begins.
+    asked to end before it begins. An error in the work that is finished after
+    the machine has ended is raised too.
     """
     self._life = life
     try:
@@ -181,6 +187,9 @@ class Driver:
         self.stopped.set()
         self._turned.notify_all()
       self._drain(life.actor)
+      late_error = self._late_error()
+    if late_error is not None:
+      raise late_error
     run_job(life.leave(), self._perform, self._interrupt)
     return life.actor.state
 
@@ -270,8 +279,12 @@ class Driver:
     """Gives a job to its lane. Safe in any thread."""
     if work.lane is Lane.COMPUTE and self._compute:
       self._compute(work)
-    else:
+      return
+    try:
       self._lanes[work.lane].submit(self._run, work)
+    except RuntimeError:
+      if not self.stopped.is_set():  # else the lane has closed, as it should
+        raise
 
   def _run(self, work: Work) -> None:
     begin_s = time.monotonic()
@@ -287,8 +300,12 @@ class Driver:
     except Exception as error:  # noqa: BLE001 - re-raised by the main thread
       event = error
     if isinstance(event, Work):  # goes on in another lane
-      self._submit(event)
+      try:
+        self._submit(event)
+      except RuntimeError as error:  # no thread could be started
+        self.post(error)
     elif event is not None:
+      self._failures.note(event)
       self.post(event)
 
   # --- The exchange ---------------------------------------------------------
@@ -370,6 +387,51 @@ class Driver:
     self._lanes[Lane.COMPUTE].shutdown(wait=False, cancel_futures=True)
     for thread in self._threads:  # none of them writes after the farewell
       thread.join()
+
+  def _late_error(self) -> Exception | None:
+    """Logs the errors still in the queue; returns the first that is a fault.
+
+    An outage is none: a life that is asked to stop gives up its requests.
+    """
+    errors: list[Exception] = []
+    while not self._events.empty():
+      event = self._events.get().event
+      if isinstance(event, Exception) and event not in errors:
+        errors.append(event)
+    for text in dict.fromkeys(f"{type(x).__name__}: {x}" for x in errors):
+      logger.warning("work failed during shutdown: %s", text)
+    for error in errors:
+      outage = isinstance(error, ExchangeError)
+      if not outage or isinstance(error, ExchangeRefused):
+        return error
+    return None
+
+
+class _FailureLog:
+  """Logs why fetches and updates fail, which the machine only retries."""
+
+  def __init__(self) -> None:
+    self._lock = threading.Lock()
+    self._next_s: dict[type, float] = {}
+    self._skipped: collections.Counter[type] = collections.Counter()
+
+  def note(self, event: object) -> None:
+    """Warns if the event is a failure, unless one like it was just logged."""
+    if isinstance(event, FetchFailed):
+      what = f"the parameters of round {event.round} could not be fetched"
+    elif isinstance(event, AnswerFailed) and event.refusal is None:
+      what = f"the update for round {event.round} could not be written"
+    else:
+      return
+    kind, now_s = type(event), time.monotonic()
+    with self._lock:
+      if now_s < self._next_s.get(kind, now_s):
+        self._skipped[kind] += 1
+        return
+      self._next_s[kind] = now_s + _FAILURES_EVERY_S
+      skipped = self._skipped.pop(kind, 0)
+    more = f" (and {skipped} more since the last warning)" if skipped else ""
+    logger.warning("%s%s: %s", what, more, event.reason)
 
 
 class Pace:

@@ -23,6 +23,7 @@ from ddiloco.engine.ports import (
 from ddiloco.live import driver as driver_lib
 from ddiloco.live.driver import Driver, Pace, _Envelope
 from ddiloco.protocol import keys
+from ddiloco.protocol.learner_types import AnswerFailed, FetchFailed
 from ddiloco.protocol.rules import StopRequested, Tick
 from ddiloco.types import SECOND_NS
 from tests.sim.small import MemoryStore
@@ -349,6 +350,68 @@ def test_only_compute_is_slowed_down(monkeypatch, slowdown, waits):
   )
   driver.go()
   assert len(waited) == waits and all(s > 0 for s in waited)
+
+
+def test_no_job_waits_for_a_thread_behind_transfers():
+  gate = threading.Event()
+  waiting = [Work(Lane.PARALLEL, job(f"{i}", before=gate)) for i in range(96)]
+  record = Work(Lane.PARALLEL, job("record", after=gate))
+  assert make_driver(*waiting, record, until={"95"}).go().done
+
+
+@pytest.mark.parametrize(
+  "lane", [Lane.ORDERED, Lane.CHECKPOINT, Lane.PARALLEL], ids=str
+)
+@pytest.mark.parametrize("kind", [MemoryError, ExchangeRefused, ExchangeError])
+def test_an_error_during_shutdown_is_not_swallowed(warnings, lane, kind):
+  def late():
+    assert driver.stopped.wait(DEADLINE_S)
+    yield from ()
+    raise kind("the last update")
+
+  works = Work(lane, late()), Work(Lane.COMPUTE, job("end"))
+  driver = make_driver(*works, until={"end"})
+  with nullcontext() if kind is ExchangeError else pytest.raises(kind):
+    driver.go()
+  assert warnings == [
+    f"work failed during shutdown: {kind.__name__}: the last update"
+  ]
+
+
+def test_work_for_a_lane_that_has_closed_is_no_error():
+  driver = make_driver(Work(Lane.COMPUTE, job("end")), until={"end"})
+
+  def late():
+    yield from ()
+    while not driver._lanes[Lane.PARALLEL]._shutdown:
+      time.sleep(0.001)
+    yield Tell(Work(Lane.PARALLEL, job("late")))
+
+  driver._loops.append(late())
+  assert driver.go().seen == ["go", "end"]
+
+
+def test_failed_fetches_and_updates_are_logged_without_flooding(
+  monkeypatch, warnings
+):
+  def ends_with(event):
+    yield from ()
+    return event
+
+  monkeypatch.setattr(driver_lib, "_FAILURES_EVERY_S", 3600.0)
+  events = [FetchFailed(t, "the step is damaged") for t in (7, 8, 9)]
+  events.append(AnswerFailed(7, 1, "no reply"))
+  driver = make_driver(until=())
+  for event in events:
+    driver._run(Work(Lane.PARALLEL, ends_with(event)))
+  driver._failures._next_s.clear()
+  driver._run(Work(Lane.PARALLEL, ends_with(FetchFailed(10, "it is gone"))))
+  assert warnings == [
+    "the parameters of round 7 could not be fetched: the step is damaged",
+    "the update for round 7 could not be written: no reply",
+    "the parameters of round 10 could not be fetched (and 2 more since the "
+    "last warning): it is gone",
+  ]
 
 
 # An exchange that is away, refuses, or has lost the run.
