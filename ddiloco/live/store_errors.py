@@ -65,6 +65,22 @@ def remedy(message: str) -> Remedy:
   return Remedy.NONE
 
 
+def _is_unauthorized(message: str) -> bool:
+  """Whether the server did not accept the credentials at all."""
+  return _status(message) == "401" or message.startswith("UNAUTHENTICATED")
+
+
+def _is_bad_range(message: str) -> bool:
+  """Whether a byte range exceeds the object, or the server ignored it."""
+  if _ERRNO.search(message):
+    return False
+  return (
+    message.startswith("OUT_OF_RANGE")
+    or _status(message) == "416"
+    or "was ignored by server" in message
+  )
+
+
 def is_held_lock(message: str) -> bool:
   """Whether somebody, perhaps dead, holds the lock of the key."""
   return _LOCK_HELD in message and message.startswith("DEADLINE_EXCEEDED")

@@ -47,12 +47,24 @@ _SETTINGS = {
   "s3_request_retries": _NO_RETRIES,
 }
 _CONTEXT = ts.Context(_SETTINGS)
+# Without an explicit limit, all contexts of a process share one queue.
+_QUEUES = (
+  "gcs_request_concurrency",
+  "s3_request_concurrency",
+  "file_io_concurrency",
+  "data_copy_concurrency",
+)
+_RECORD_REQUESTS = 64
+_BULK_REQUESTS = 256  # more than `_link` lets through, so that it alone decides
 
 # A connection on which nothing moves for so long is given up and tried anew.
 _STALLED = {
   "TENSORSTORE_CURL_LOW_SPEED_LIMIT_BYTES": "1",
   "TENSORSTORE_CURL_LOW_SPEED_TIME_SECONDS": "10",
 }
+# HTTP/2 would put up to four requests on one connection, where a record waits
+# behind parts, and parts share the bandwidth of a single stream.
+_UNSHARED = {"TENSORSTORE_HTTP2_MAX_CONCURRENT_STREAMS": "1"}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -69,13 +81,18 @@ class Address:
     """Whether it is a server, which asks for credentials."""
     return not self.url.startswith("memory:") and self.directory is None
 
-  def open(self) -> tuple[ts.KvStore, ts.KvStore]:
-    """The store, and the same one with durable writes. Touches nothing."""
-    for name, value in _STALLED.items():
+  def open(self, *, bulk: bool = False) -> tuple[ts.KvStore, ts.KvStore]:
+    """The store, and the same one with durable writes. Touches nothing.
+
+    The pair has request queues of its own, sized for records or for `bulk`.
+    """
+    for name, value in (_STALLED | _UNSHARED).items():
       os.environ.setdefault(name, value)
     # One of its own, or TensorStore would hand out the driver that is open,
     # with the credentials it has.
-    context = ts.Context(_SETTINGS) if self.is_remote else _CONTEXT
+    parent = ts.Context(_SETTINGS) if self.is_remote else _CONTEXT
+    limit = {"limit": _BULK_REQUESTS if bulk else _RECORD_REQUESTS}
+    context = ts.Context(dict.fromkeys(_QUEUES, limit), parent)
     try:
       fast, durable = (
         ts.KvStore.open(spec, context=context).result()

@@ -7,8 +7,8 @@ import pytest
 
 from ddiloco.chaos import proxy as proxies
 from ddiloco.config import ConfigError, LiveConfig
-from ddiloco.engine.ports import ExchangeRefused
-from ddiloco.live import exchange as exchange_lib
+from ddiloco.engine.ports import ExchangeError, ExchangeRefused
+from ddiloco.live import _requests
 from ddiloco.live.checkpoint import Checkpoints
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.live.workdir import checkpoints_of
@@ -36,7 +36,7 @@ def proxy(monkeypatch):
   ],
 )
 def test_an_operation_outlasts_what_goes_wrong(monkeypatch, proxy, act):
-  monkeypatch.setattr(exchange_lib, "_BACKOFF_MIN_S", 0.004)
+  monkeypatch.setattr(_requests, "_BACKOFF_MIN_S", 0.004)
   exchange = TensorStoreExchange(stores.new_gs_url(), deadline_s=60.0)
 
   def outlasts(operation):
@@ -62,6 +62,75 @@ def test_a_refusal_is_reported_at_once(proxy):
   with pytest.raises(ExchangeRefused, match="put of 'k' .*cannot help"):
     exchange.put("k", b"v")
   assert told.hits == 2, "once more with fresh credentials"
+
+
+def json_error(status):
+  """An error as Google words it; the driver takes it for an empty listing."""
+  body = b'{"error": {"code": %d, "message": "as told"}}' % status
+  return lambda handler: handler.send(status, [], body)
+
+
+LISTING = r"GET \S*/o(\?|$)"
+
+
+@pytest.mark.parametrize("key", ["lease/0", "state/000000001.0.1.step"])
+def test_credentials_that_stay_rejected_are_a_refusal(monkeypatch, proxy, key):
+  monkeypatch.setattr(_requests, "_BACKOFF_MAX_S", 0.05)
+  url = stores.new_gs_url()
+  exchange = TensorStoreExchange(url, deadline_s=0.4)
+  told = proxy.inject(json_error(401))
+  with pytest.raises(ExchangeRefused, match="HTTP 401.*restart this process"):
+    for _ in range(50):  # On a busy machine, a deadline can pass without reply.
+      try:
+        exchange.put(key, b"v")
+      except ExchangeError as error:
+        if "no reply" not in str(error) or "restart" in str(error):
+          raise
+  assert told.hits >= 2
+
+
+def test_an_outage_is_no_refusal(proxy):
+  exchange = TensorStoreExchange(stores.new_gs_url(), deadline_s=0.3)
+  proxy.inject(json_error(401), times=1)
+  proxy.inject(json_error(503))
+  with pytest.raises(ExchangeError) as caught:
+    exchange.put("lease/0", b"v")
+  assert not isinstance(caught.value, ExchangeRefused)
+
+
+@pytest.mark.parametrize("status", [401, 403, 404])
+def test_a_listing_that_fails_once_is_not_empty(monkeypatch, proxy, status):
+  monkeypatch.setattr(_requests, "_BACKOFF_MIN_S", 0.004)
+  exchange = TensorStoreExchange(stores.new_gs_url(), deadline_s=60.0)
+  for key in ("commit/000000000", "members/0.1"):
+    exchange.put(key, b"v")
+  for times in (1, 3):
+    told = proxy.inject(json_error(status), LISTING, times=times)
+    assert exchange.list("members/") == ["members/0.1"]
+    assert told.hits == times
+
+
+def test_a_missing_permission_to_list_is_named(proxy):
+  url = stores.new_gs_url()
+  for key in ("commit/000000000", "answer/a"):
+    TensorStoreExchange(url).put(key, b"v")
+  told = proxy.inject(json_error(403), LISTING)
+  exchange = TensorStoreExchange(url, deadline_s=0.5)
+  with pytest.raises(ExchangeError, match="storage.objects.list|no reply"):
+    exchange.list("answer/")
+  assert told.hits >= 1
+
+
+def test_polling_an_empty_prefix_takes_one_request(proxy):
+  exchange = TensorStoreExchange(stores.new_gs_url(), deadline_s=60.0)
+  exchange.put("commit/000000000", b"v")
+  # The emulator ignores ranges, and would list commit 0.
+  empty = proxy.inject(lambda h: h.send(200, [], b"{}"), LISTING + ".*answer")
+  assert exchange.list("answer/") == [] and empty.hits == 2
+  others = proxy.inject(lambda handler: handler.send(*handler.forward()))
+  for _ in range(3):
+    assert exchange.list("answer/") == []
+  assert (empty.hits, others.hits) == (2 + 3, 0)
 
 
 def test_checkpoints_in_a_bucket(tmp_path):

@@ -14,6 +14,11 @@ from ddiloco.live.exchange import TensorStoreExchange
 DEADLINE_S = 60.0  # Far above what anything here takes, on a busy machine too.
 _names = itertools.count()
 
+# Cloud clients look for credentials at metadata addresses unless told not to.
+os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+for _name in ("GCE_METADATA_ROOT", "GCE_METADATA_HOST", "GCE_METADATA_IP"):
+  os.environ[_name] = "127.0.0.1:9"
+
 # Prints its port once it listens, and ends with its parent. The emulator itself
 # heeds no condition and tells no reader a generation: commits rest on both.
 _GCS = """
