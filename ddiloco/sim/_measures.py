@@ -7,6 +7,7 @@ import dataclasses
 import json
 import math
 import pathlib
+import statistics
 from typing import NamedTuple
 
 from ddiloco.protocol import keys, messages, wire
@@ -42,6 +43,7 @@ class Measures:
   rejoin_copies: float | None
   rejoined_share: float | None  # of the later rounds that merged it, at least
   takeover_steps: float | None  # the longest, from a claim to its first commit
+  takeover_mean_steps: float | None
   moved_bytes: dict[str, dict[str, int]]  # by actor, then direction and kind
 
   def write(self, path: pathlib.Path) -> None:
@@ -97,6 +99,7 @@ class Meter:
     start_s = None if start is None else self._samples[start].now_ns / SECOND_NS
     pace, share = self._steady(start)
     rejoin_s, rejoined = self._rejoins()
+    takeovers = self._takeovers()
     moved: dict[str, dict[str, int]] = {}
     for (actor, direction, kind), n in sorted(self._network.moved.items()):
       moved.setdefault(actor, {})[f"{kind} {direction}"] = n
@@ -109,7 +112,8 @@ class Meter:
       rejoin_s=rejoin_s,
       rejoin_copies=self._copies(rejoin_s),
       rejoined_share=rejoined,
-      takeover_steps=self._takeover_steps(),
+      takeover_steps=max(takeovers, default=None),
+      takeover_mean_steps=statistics.fmean(takeovers) if takeovers else None,
       moved_bytes=moved,
     )
 
@@ -192,18 +196,18 @@ class Meter:
       shares.append(counted / len(later))
     return max(times_s, default=None), min(shares, default=None)
 
-  def _takeover_steps(self) -> float | None:
+  def _takeovers(self) -> list[float]:
+    """The steps that each took; none while the last one is unfinished."""
     claims = {e: ns for e, ns in self._claimed_ns.items() if ns is not None}
     if not claims or max(claims) not in self._committed_ns:
-      return None
-    longest_ns = max(
-      self._committed_ns[epoch] - claimed_ns
-      for epoch, claimed_ns in claims.items()
-      if epoch in self._committed_ns
-    )
+      return []
     config = self._world.config
     step_s = config.sim.step_s * min(config.learners.slowdown)
-    return longest_ns / SECOND_NS / step_s
+    return [
+      (self._committed_ns[epoch] - claimed_ns) / SECOND_NS / step_s
+      for epoch, claimed_ns in claims.items()
+      if epoch in self._committed_ns
+    ]
 
   def _copies(self, seconds: float | None) -> float | None:
     if seconds is None or self.copy_s is None:

@@ -181,7 +181,10 @@ def _limit_links(rng: random.Random, values: dict[str, Any]) -> Sizes:
   encoded = tuple(size // 8 for size in full)
   steps = encoded if values["codec"]["down"] != "none" else full
   interval_s = sync["interval_steps"] * sim["step_s"]
-  needed_gbps = sum(steps) / BYTES_PER_GIGABIT / interval_s
+  # A link must carry the steps, and a join before its versions are deleted.
+  kept = values["codec"].get("down_full_every", 1)
+  needed = max(sum(steps), sum(full) / kept)
+  needed_gbps = needed / BYTES_PER_GIGABIT / interval_s
   sim["link_gbps"] = tuple(
     needed_gbps * rng.choice((3, 10, 100)) for _ in range(count)
   )

@@ -44,9 +44,9 @@ def flagship(**groups) -> Config:
   return override(values, groups)
 
 
-def play(config: Config, sizes=None, seed: int = 0) -> Outcome:
-  """Starts cold, kills a learner, and then kills the syncer."""
-  world = World(config, NullCompute(config), seed=seed, sizes=sizes)
+def play(config: Config, *, seed: int = 0, takeovers: int = 1) -> Outcome:
+  """Starts cold, kills a learner, and then kills the syncer so many times."""
+  world = World(config, NullCompute(config), seed=seed)
   network, heap = world.exchange.network, world.heap
   meter = Meter(world, network, network.sizes.model)
   interval, step_s = config.sync.interval_steps, config.sim.step_s
@@ -78,8 +78,11 @@ def play(config: Config, sizes=None, seed: int = 0) -> Outcome:
   run_rounds(2 * interval)
   rejoined = meter.measures()
 
-  world.crash(SYNCER)
-  run_rounds(2 * config.sync.overlap_steps + 2)
+  for number in range(takeovers):
+    if number:  # The last one is over, and another fragment is due next.
+      run_rounds(interval + 1)
+    world.crash(SYNCER)
+    run_rounds(2 * config.sync.overlap_steps + 2)
   return Outcome(steady, rejoined, meter.measures(), others_steps, world)
 
 
