@@ -304,11 +304,17 @@ class Island:
 
   def tell(self, what: str, *values: Any, blobs: Sequence[bytes] = ()) -> None:
     """Adds a line to the others' script."""
-    for process, link in self._script.items():
-      try:
-        link.send(what, *values, blobs=blobs)
-      except OSError as error:
-        self.abandon(process, error)
+    for process in self._script:
+      self.tell_one(process, what, *values, blobs=blobs)
+
+  def tell_one(
+    self, process: int, what: str, *values: Any, blobs: Sequence[Any] = ()
+  ) -> None:
+    """Adds a line to the script of one process; it must start no collective."""
+    try:
+      self._script[process].send(what, *values, blobs=blobs)
+    except OSError as error:
+      self.abandon(process, error)
 
   def answers(self) -> list[tuple[Any, str]]:
     """Waits for what each of the others has to `say`; in process order."""

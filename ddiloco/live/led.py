@@ -6,10 +6,11 @@ programs that span processes must start in one order everywhere, and only the
 main threads start any.
 """
 
+import functools
 import os
 import threading
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
@@ -17,11 +18,14 @@ import jax
 import numpy as np
 
 from ddiloco.algo import codecs
+from ddiloco.engine import _blocks, _params, _streams
+from ddiloco.engine._streams import Plan, Receiver, Source
 from ddiloco.engine.compute import JaxCompute, Restored
 from ddiloco.engine.learner_arrays import LearnerArrays, all_finite
 from ddiloco.engine.learner_bytes import Captured
-from ddiloco.engine.placing import Parts, own_parts, parts_of
+from ddiloco.engine.placing import Parts, parts_of
 from ddiloco.engine.records import Held, add_steps
+from ddiloco.live._spread import Gather, Scatter, send_shares
 from ddiloco.live.checkpoint import checksums
 from ddiloco.live.island import Island, Line
 from ddiloco.live.log import logger
@@ -32,6 +36,7 @@ from ddiloco.protocol.snapshots import LearnerSnapshot
 from ddiloco.types import Exit
 
 _COMMANDS = {x.__name__: x for x in (Step, ApplyFragments, Encode, Settle)}
+_SHOWN = 0  # in place of a copy's number: the arrays of `Part.shown`
 
 
 class Copy(NamedTuple):
@@ -51,13 +56,17 @@ class Part:
     self.save = compute.saver(learner)  # all open their checkpoints together
     self._states: dict[str, Any] = {}  # those that a life may begin with
     self.arrays: LearnerArrays | None = None
+    self.plan: Plan | None = None  # of the arrays that are expected
+    self.assembly: _blocks.Assembly | None = None  # what has come of them
+    self.shown: Any = None  # arrays that the first process reads from
 
   def begin(
     self, what: str, value: Any, blobs: Sequence[bytes]
   ) -> tuple[Any, str]:
     """Calls the method `what` of `JaxCompute`; keeps its state by that name.
 
-    Returns the result, and what was wrong with the bytes.
+    Arrays that arrive in blocks take two calls: `expect`, and after the last
+    block `finish`. Returns the result, and what was wrong with the bytes.
     """
     try:
       return self._begin(what, value, blobs), ""
@@ -78,7 +87,17 @@ class Part:
         states[what] = compute.donated(m, *blobs)
       case "placed":
         states[what] = compute.placed(m, states[value], blobs)
+      case "expect":
+        self.plan = self._plan(*value, *blobs)
+        self.assembly = _blocks.Assembly(self.plan.slots)
+      case "finish":
+        self._finish(value)
+      case "show" if value == "anchors":
+        self.shown = self.arrays.anchors
+      case "show":
+        self.shown = compute.model.program.params(compute.fresh(m))
       case "learner_arrays":
+        self.plan = self.assembly = self.shown = None
         self.arrays = compute.learner_arrays(m, states[value])
         states.clear()
       case "resumed_arrays":
@@ -87,8 +106,31 @@ class Part:
         self.arrays = compute.resumed_arrays(m, header, data)
       case "warm_up":
         self.arrays.warm_up(value)
+        self.shown = None
         compute.let_go()
     return None
+
+  def _plan(self, what: str, state: str | None, header: bytes = b"") -> Plan:
+    compute, m = self._compute, self._learner
+    if what == "donated":
+      return compute.travel(m).plan(compute.fresh(m))
+    if what == "resumed":
+      attempts = messages.decode(LearnerSnapshot, bytes(header)).attempts
+      return compute.bytes(m).plan(compute.fresh(m), attempts)
+    program, before = compute.model.program, self._states[state]
+    plan = _params.plan(compute.model.layout, program.params(before))
+    return plan._replace(
+      build=lambda arrays: program.with_params(before, plan.build(arrays))
+    )
+
+  def _finish(self, what: str) -> None:
+    plan, assembly = self.plan, self.assembly
+    self.plan = self.assembly = None
+    made = plan.build(assembly.arrays())
+    if what == "resumed":
+      self.arrays = self._compute.captured_arrays(self._learner, made)
+    else:
+      self._states[what] = made
 
   def keep(self, number: int, whole: bool) -> Captured:
     """A copy of the state alone, or of all arrays; `state` is a `Copy`."""
@@ -114,6 +156,7 @@ class LedCompute:
   def __init__(self, compute: JaxCompute, learner: int, island: Island):
     self._compute, self._island = compute, island
     self._part = Part(compute, learner)
+    self._placed: list[bytes] = []  # the fragments of the state "placed"
 
   def __getattr__(self, name: str) -> Any:
     return getattr(self._compute, name)
@@ -147,25 +190,59 @@ class LedCompute:
 
   def donated(self, learner: int, data: bytes) -> str:
     """The state that a peer has given; `ValueError` if it is damaged."""
-    self.begin("donated", None, data)
-    return "donated"
+    return _streams.received(self.state_receiver(learner), [data])
+
+  def state_receiver(self, learner: int) -> Receiver:
+    """Does what `donated` does with bytes that arrive in pieces."""
+    scatter = self._expect("donated")
+    finish = functools.partial(self._finish, "donated")
+    return _streams.Feeder(self._part.plan, scatter, finish)
+
+  def initial(self, learner: int, p: int) -> bytes:
+    """The f32 bytes of fragment p of the program's initial parameters."""
+    self.begin("show", "initial")
+    params = self._part.shown
+    sources = _params.sources(self.model.layout, params, p)
+    fetch = Gather(self._island, _SHOWN, params)
+    return b"".join(_streams.chunks(sources, fetch))
 
   def placed(self, learner: int, state: str, params: Sequence[bytes]) -> str:
     """The state with these parameters, of every fragment; `ValueError`."""
-    self.begin("placed", state, *params)
-    return "placed"
+    _params.write(self.model.layout, params, self._expect("placed", state))
+    self._placed = list(params)
+    return self._finish("placed")
 
   def learner_arrays(self, learner: int, state: str) -> "_LedArrays":
     """The arrays of a life that begins with a state."""
     self.begin("learner_arrays", state)
-    return _LedArrays(self._part, self._island, self)
+    placed, self._placed = self._placed if state == "placed" else [], []
+    return _LedArrays(self._part, self._island, self, placed)
 
   def resumed_arrays(
     self, learner: int, header: LearnerSnapshot, data: bytes
   ) -> "_LedArrays":
     """The arrays of a life that goes on from a snapshot; `ValueError`."""
-    self.begin("resumed_arrays", None, messages.encode(header), data)
-    return _LedArrays(self._part, self._island, self)
+    return _streams.received(self.arrays_receiver(learner, header), [data])
+
+  def arrays_receiver(self, learner: int, header: LearnerSnapshot) -> Receiver:
+    """Does what `resumed_arrays` does with bytes that arrive in pieces."""
+
+    def finish() -> _LedArrays:
+      self._finish("resumed")
+      return _LedArrays(self._part, self._island, self, [])
+
+    scatter = self._expect("resumed", None, messages.encode(header))
+    return _streams.Feeder(self._part.plan, scatter, finish)
+
+  def _expect(
+    self, what: str, state: str | None = None, *blobs: bytes
+  ) -> Scatter:
+    self.begin("expect", (what, state), *blobs)
+    return Scatter(self._island, self._part.assembly)
+
+  def _finish(self, what: str) -> str:
+    self.begin("finish", what)
+    return what
 
   def saver(self, learner: int) -> Any:
     """Saves the learner's checkpoints: each process writes its part."""
@@ -180,13 +257,17 @@ class LedCompute:
 class _LedArrays:
   """The first process's `LearnerArrays`; the others do the same with theirs."""
 
-  def __init__(self, part: Part, island: Island, compute: LedCompute):
+  def __init__(
+    self, part: Part, island: Island, compute: LedCompute, placed: list[bytes]
+  ):
+    """Takes the bytes of the first anchors, if the host still has them."""
     self._part, self._island, self._compute = part, island, compute
     self._arrays = part.arrays
     self.travel = _Gathered(self._arrays.travel, island)
     self.bytes = _Gathered(self._arrays.bytes, island)
     self._held: dict[int, Held] = {}  # on the host; where steps come
-    self._kept = 0
+    self._placed = placed
+    self._kept = _SHOWN
     self._unused: list[int] = []  # copies that nobody refers to any more
 
   def __getattr__(self, name: str) -> Any:
@@ -201,6 +282,7 @@ class _LedArrays:
     return perform
 
   def warm_up(self, first_sample: int) -> None:
+    self._placed = []
     self._compute.begin("warm_up", first_sample)
 
   # --- Copies -----------------------------------------------------------------
@@ -244,7 +326,24 @@ class _LedArrays:
     arrays.receive(t, p, tensors)
 
   def hold(self, refs: Sequence[FragmentState]) -> None:
-    """Holds nothing, so the next versions come in full: the host has none."""
+    """Says which versions the first anchors are; the host keeps them.
+
+    These are the very bytes that the join has read. After a snapshot they are
+    fetched from the devices, and only those that are these versions are kept.
+    """
+    placed, self._placed = self._placed, []
+    if self._arrays.downlink is None:
+      return
+    if placed:
+      self._held = dict(enumerate(map(Held, refs, placed)))
+      return
+    self._compute.begin("show", "anchors")
+    anchors = self._part.shown
+    fetch = Gather(self._island, _SHOWN, anchors)
+    for p, ref in enumerate(refs):
+      data = b"".join(_streams.chunks(list(map(Source.of, anchors[p])), fetch))
+      if wire.checksum(data) == ref.params_checksum:
+        self._held[p] = Held(ref, data)
 
   def held(self, p: int) -> Held | None:
     return self._held.get(p)
@@ -267,34 +366,21 @@ class _Gathered:
 
   def __init__(self, layout: Any, island: Island):
     self._layout, self._island = layout, island
-    self.digest = layout.digest
+    self.digest, self.num_bytes = layout.digest, layout.num_bytes
 
   def pack(self, copied: Copy | Captured) -> bytes:
     """The bytes of a copy, gathered from all processes."""
-    if isinstance(copied, Copy):
-      return self._layout.pack(self._gather(copied.number, copied.state))
-    copy = copied.state
-    copied = copied._replace(state=copy.state)
-    return self._layout.pack(self._gather(copy.number, copied))
+    return b"".join(self.chunks(copied))
 
-  def _gather(self, number: int, tree: Any) -> Any:
-    """A copy's arrays, collected so that this process can read them."""
-    self._island.tell("gather", number)
-    leaves, treedef = jax.tree.flatten(tree)
-    for i, leaf in enumerate(leaves):
-      if not isinstance(leaf, jax.Array):
-        continue
-      if leaf.is_fully_replicated:
-        leaves[i] = leaf.addressable_data(0)
-        continue
-      leaves[i] = np.empty(leaf.shape, leaf.dtype)
-      others = [x.receive().blobs for x in self._island.arrays.values()]
-      for process, data in enumerate([own_parts(leaf), *others]):
-        where = parts_of(process, leaf.shape, leaf.sharding, once=True)
-        for index, part in zip(where, data, strict=True):
-          place = leaves[i][index]
-          place[...] = np.frombuffer(part, leaf.dtype).reshape(place.shape)
-    return treedef.unflatten(leaves)
+  def chunks(self, copied: Copy | Captured) -> Iterator[memoryview]:
+    """The bytes of `pack`, in pieces that are gathered as they are needed."""
+    if isinstance(copied, Copy):
+      copy, tree = copied, copied.state
+    else:
+      copy, tree = copied.state, copied._replace(state=copied.state.state)
+    # While this generator has `copy`, the other processes keep theirs.
+    fetch = Gather(self._island, copy.number, tree)
+    yield from _streams.chunks(self._layout.sources(fetch.tree), fetch)
 
 
 # --- What the others do -------------------------------------------------------
@@ -333,10 +419,19 @@ class Follower:
           copy = self._copies[number].state
           save = self._part.save
           self._beside.submit(_or_end, save, copy.state, position, copy.sums)
-        case Line("gather", (number,)):
-          captured = self._copies[number]
-          tree = captured._replace(state=captured.state.state)
-          self._beside.submit(_or_end, self._send, jax.tree.leaves(tree))
+        case Line("block", (slot, box), blobs):
+          self._part.assembly.write_share(slot, tuple(map(tuple, box)), blobs)
+        case Line("gather", (number, wanted)):
+          tree = self._tree(number)
+          self._beside.submit(_or_end, send_shares, self._island, tree, wanted)
+          del tree  # it may be the initial state, which is to be freed
+
+  def _tree(self, number: int) -> Any:
+    """The arrays that the first process reads from under this number."""
+    if number == _SHOWN:
+      return self._part.shown
+    captured = self._copies[number]
+    return captured._replace(state=captured.state.state)
 
   def _perform(self, command: Any) -> None:
     arrays = self._part.arrays
@@ -354,11 +449,6 @@ class Follower:
         arrays.encode(command)
       case Settle():
         arrays.settle(command)
-
-  def _send(self, leaves: list[Any]) -> None:
-    for leaf in leaves:
-      if isinstance(leaf, jax.Array) and not leaf.is_fully_replicated:
-        self._island.arrays[0].send("parts", blobs=own_parts(leaf))
 
   def _take_fragment(self, line: Line) -> None:
     """Brings this process's part of a new version to its devices."""
