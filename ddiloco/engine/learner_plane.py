@@ -10,7 +10,10 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-from ddiloco.engine import records
+from ddiloco.config import seconds_to_ns
+from ddiloco.config.schema import LiveConfig, RecoveryConfig
+from ddiloco.engine import _parts, _transfer, records
+from ddiloco.engine._pacing import CheckpointPace
 from ddiloco.engine.actor import Lane, TapeWriter, Work
 from ddiloco.engine.ports import (
   Call,
@@ -42,7 +45,7 @@ from ddiloco.protocol.learner_types import (
   Step,
   StepDone,
 )
-from ddiloco.protocol.messages import Commit, FragmentState
+from ddiloco.protocol.messages import Commit, FragmentState, PartRef
 from ddiloco.protocol.quorum import judge
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import Rules
@@ -50,6 +53,7 @@ from ddiloco.protocol.snapshots import LearnerSnapshot
 
 # Called with the state and its position; returns once both are on disk.
 SaveCheckpoint = Callable[[Any, dict[str, Any]], None]
+_LIVE, _RECOVERY = LiveConfig(), RecoveryConfig()  # for their defaults
 
 
 class LearnerPlane:
@@ -67,12 +71,15 @@ class LearnerPlane:
     now_ns: Callable[[], int],
     save_checkpoint: SaveCheckpoint | None,
     ended: Callable[[], bool] = lambda: False,
+    checkpoint_share: float = _LIVE.checkpoint_share,
+    donor_timeout_s: float = _RECOVERY.donor_timeout_s,
   ):
     """Takes a `LearnerArrays` or a `NullLearnerArrays` of a life that starts.
 
     `newest` is the digest and the record of the commit joined at, and `now_ns`
     the clock that own-thread time is measured by. Without `save_checkpoint`
     there are no checkpoints. `ended` says whether the last step has been made.
+    `checkpoint_share` and `donor_timeout_s` are the config's keys.
     """
     self.arrays = arrays
     self._rules = rules
@@ -91,6 +98,9 @@ class LearnerPlane:
     self._unrecorded: collections.deque = collections.deque(maxlen=1)
     self._unsaved: collections.deque = collections.deque(maxlen=1)
     self._saving = False  # a job that will take it is on its way
+    self._queued = False  # a job that will save it waits in its lane
+    self._pace = CheckpointPace(checkpoint_share)
+    self._donor_timeout_ns = seconds_to_ns(donor_timeout_s)
     self._snapshotting = False  # one is on its way
     self._asked: frozenset[str] = frozenset()  # requests found before
 
@@ -119,7 +129,7 @@ class LearnerPlane:
         work = self._after_tape(Lane.PARALLEL, offer, failed)
       case Settle():
         self.arrays.settle(command)
-      case Checkpoint() if self._save_checkpoint is not None:
+      case Checkpoint() if self._checkpoint_is_due():
         state = self.arrays.copy_state(self._ended())
         self._unrecorded.append((command, state))
         if not self._saving:  # else jobs pile up where the store is slow
@@ -172,12 +182,24 @@ class LearnerPlane:
     except (IndexError, ExchangeError):
       return None  # replaced by a newer one, or the next one will do
     self._unsaved.append(waiting)
+    if self._queued:  # more jobs would keep transfers and snapshots waiting
+      return None
+    self._queued = True
     return Work(Lane.CHECKPOINT, self._checkpoint())
 
+  def _checkpoint_is_due(self) -> bool:
+    """Whether to write one now; the last one of a life is always written."""
+    if self._save_checkpoint is None:
+      return False
+    return self._ended() or self._pace.is_due(self._now_ns())
+
   def _checkpoint(self) -> Job:
+    self._queued = False  # before it looks: what comes next needs a job
     if not self._unsaved:
       return  # an earlier job has saved it
     command, copy = self._unsaved.popleft()
+    if not self._checkpoint_is_due():
+      return  # it was copied during a write that has turned out to be long
     yield Ready(copy)
     if self.arrays.is_finite(copy):  # else the one before is worth more
       position = {
@@ -187,7 +209,10 @@ class LearnerPlane:
         "seen": command.seen,
         "next_sample": command.next_sample,
       }
+      self._pace.begin(self._now_ns())
       self._save_checkpoint(copy, position)
+      yield Ready({})  # a simulation lets the time of the write pass here
+      self._pace.end(self._now_ns())
 
   # --- Transfers to peers ---------------------------------------------------
 
@@ -207,25 +232,32 @@ class LearnerPlane:
 
   def _give(self, command: Give, copy: Any) -> Job:
     yield Ready(copy)
+    travel, wanted = self.arrays.travel, False
+    ends = self._learner, command.recipient, command.nonce
+
+    def header(parts: tuple[PartRef, ...]) -> messages.TransferHeader:
+      return messages.TransferHeader(
+        run_id=self._rules.run_id,
+        learner=self._learner,
+        incarnation=self._incarnation,
+        step=command.step,
+        seen=command.seen,
+        state=travel.digest,
+        parts=parts,
+      )
+
     if self.arrays.is_finite(copy):
-      travel = self.arrays.travel
-      ends = self._learner, command.recipient, command.nonce
-      name = functools.partial(keys.transfer_part, *ends)
       with contextlib.suppress(ExchangeError):  # the next one is asked
-        header = messages.TransferHeader(
-          run_id=self._rules.run_id,
-          learner=self._learner,
-          incarnation=self._incarnation,
-          step=command.step,
-          seen=command.seen,
-          state=travel.digest,
-          parts=(yield from records.write_parts(name, travel.pack(copy))),
+        wanted = yield from _transfer.give(
+          ends,
+          _parts.cut(travel, copy),
+          travel.num_bytes,
+          header,
+          timeout_ns=self._donor_timeout_ns,
+          ended=self._ended,
         )
-        data = messages.encode(header)
-        yield Call("put", (keys.transfer_header(*ends), data))
-        if (yield Call("get", (keys.transfer_request(*ends),))) is None:
-          # The recipient has given up, and deleted what was there by then.
-          yield Call("delete_prefix", (keys.transfer(*ends),))
+    if not wanted:
+      yield from _transfer.clear(ends)
     return TransferEnded(command.nonce)
 
   # --- Snapshots ------------------------------------------------------------
@@ -237,14 +269,15 @@ class LearnerPlane:
       where = keys.snapshot(command.round), self._learner, self._incarnation
       name = functools.partial(keys.snapshot_part, *where)
       with contextlib.suppress(ExchangeError):  # it is left out
-        data = layout.pack(captured)
+        parts = _parts.cut(layout, captured)
+        size = layout.num_bytes(captured.attempts)
         header = LearnerSnapshot(
           run_id=self._rules.run_id,
           round=command.round,
           state=command.state,
           attempts=captured.attempts,
           shapes=layout.digest,
-          parts=(yield from records.write_parts(name, data, durable=True)),
+          parts=(yield from _parts.write(name, parts, size)),
         )
         data = messages.encode(header)
         yield Call("put", (keys.snapshot_header(*where), data), durable=True)

@@ -1,27 +1,24 @@
 """Where a starting learner gets the state that the newest commit lacks.
 
-Its own checkpoint if that is fresh enough; else the state of a healthy peer,
-which it asks for through the exchange; else nothing (`RecoveryConfig`). One
-life of a restored run goes on where its learner's snapshot was taken.
+Its own checkpoint if that is recent; else the state of a healthy peer, which it
+asks for through the exchange; else its own old checkpoint; else nothing
+(`RecoveryConfig`). Where the state is large, an old checkpoint comes before a
+peer. One life of a restored run goes on where its learner's snapshot was taken.
 """
 
-import contextlib
-import functools
 from typing import Any, NamedTuple
 
-from ddiloco.config import ConfigError, seconds_to_ns
-from ddiloco.engine import records, snapshots, startup
+from ddiloco.config import ConfigError
+from ddiloco.engine import _parts, _transfer, records, snapshots, startup
 from ddiloco.engine.actor import Place
-from ddiloco.engine.ports import Call, ExchangeError, Job, Pause
+from ddiloco.engine.ports import Call, ExchangeError, Job
 from ddiloco.engine.startup import Newest
-from ddiloco.protocol import keys, messages, wire
+from ddiloco.protocol import keys
 from ddiloco.protocol.learner_options import Resumed
 from ddiloco.protocol.messages import Commit, Member
 from ddiloco.protocol.schedule import make_schedule
-from ddiloco.types import SECOND_NS
 
-_LOOK_EVERY_NS = SECOND_NS // 20
-_SILENT_BEATS = 3  # without a sign of life, and the next peer is asked
+_UNREAD: Any = object()  # a checkpoint whose arrays have not been read
 
 
 class Source(NamedTuple):
@@ -31,50 +28,107 @@ class Source(NamedTuple):
   state: Any  # the program's
   came_from: dict[str, Any]  # where that was found; see `tape.Header`
   borrowed: bool = False  # parameters are a peer's too, as of that commit
+  next_sample: int = 0  # by its newest checkpoint, even if that is not used
+
+
+class _OwnCheckpoint:
+  """A learner's newest checkpoint; its arrays are read only when needed."""
+
+  def __init__(self, place: Place, learner: int, newest: Newest, restored: Any):
+    self._place, self._learner, self._commit = place, learner, newest.commit
+    position = {}  # none that can be trusted without the arrays
+    if restored is _UNREAD and hasattr(place.compute, "position"):
+      position = place.compute.position(learner)
+    self._restored = restored
+    self._take(position)
+    if restored is not _UNREAD or position == {}:
+      self._read()
+
+  def _read(self) -> None:
+    if self._restored is _UNREAD:
+      # If the newest one is damaged, this is the one before it.
+      self._restored = self._place.compute.restore(self._learner)
+    self._take(self._restored and self._restored.position)
+
+  def _take(self, position: dict[str, Any] | None) -> None:
+    position, run_id = position or {}, self._commit.run_id
+    if (theirs := position.get("run_id", run_id)) != run_id:
+      raise ConfigError(
+        f"the checkpoints of learner {self._learner} are those of run "
+        f"{theirs[:8]}, not of run {run_id[:8]}. Name another folder in "
+        "live.checkpoints, or another --workdir."
+      )
+    self._position, self.next_sample = position, position.get("next_sample", 0)
+
+  def _fits(self, old_too: bool) -> bool:
+    rounds_max = self._place.config.recovery.checkpoint_rounds_max
+    seen = self._position.get("seen")
+    if seen is None or not rounds_max:
+      return False
+    return old_too or self._commit.round - seen < rounds_max
+
+  def source(self, newest: Newest, *, old_too: bool) -> Source | None:
+    """The source that it makes; None if it is too old, damaged or absent."""
+    if self._fits(old_too):
+      self._read()
+    if not self._fits(old_too):
+      return None
+    position = self._position
+    self._place.log.info("goes on from its checkpoint at %s", position)
+    life = position["incarnation"], position["step"]
+    return Source(newest, self._restored.state, {"restored": life})
 
 
 def find_source(
-  place: Place, learner: int, newest: Newest, restored: Any
+  place: Place, learner: int, newest: Newest, restored: Any = _UNREAD
 ) -> Job:
   """Chooses the `Source` of a life, asking peers if need be.
 
-  `restored` is the learner's own newest checkpoint; None: it has none.
+  `restored` is the learner's own newest checkpoint, if the caller has read it
+  already; None: it has none.
   """
   options, schedule = place.config.recovery, make_schedule(place.config.sync)
-  t, position = newest.commit.round, restored.position if restored else {}
-  run_id, seen = newest.commit.run_id, position.get("seen")
-  if (theirs := position.get("run_id", run_id)) != run_id:
-    raise ConfigError(
-      f"the checkpoints of learner {learner} are those of run {theirs[:8]}, "
-      f"not of run {run_id[:8]}. Name another folder in live.checkpoints, or "
-      "another --workdir."
-    )
-  if seen is not None and t - seen < options.checkpoint_rounds_max:
-    place.log.info("goes on from its checkpoint at %s", position)
-    life = position["incarnation"], position["step"]
-    return Source(newest, restored.state, {"restored": life})
-  gift = None
-  if t >= schedule.interval and options.donors_max:
-    for name in (yield Call("list", (keys.TRANSFERS,))):
-      ends = keys.transfer_ends(name)
-      if ends is not None and ends[1] == learner:  # an earlier life's
-        yield Call("delete_prefix", (keys.transfer(*ends),))
-    gift = yield from _ask_peers(place, learner, newest.commit)
-    if gift is not None and options.params == "peer":
-      donor, at_round, state = gift
-      at = yield from startup.commit_at(at_round, newest)
-      if at is not None:
-        return Source(at, state, {"donor": donor}, borrowed=True)
-      _refused(place, donor[0], "the commit it had seen is gone")
-      gift = None
-    # Asking takes a while, and versions do not wait.
-    newer = yield from startup.find_newest(schedule)
-    if newer is not None and newer.commit.round >= t:
-      newest = newer  # else the read lags behind what is known already
-  if gift is None:
+  own = _OwnCheckpoint(place, learner, newest, restored)
+  asks = newest.commit.round >= schedule.interval and options.donors_max
+  small = (
+    place.compute.travel(learner).num_bytes <= options.prefer_peer_bytes_max
+  )
+  source = own.source(newest, old_too=not (asks and small))
+  if source is None and asks:
+    source = yield from _peer_source(place, learner, newest)
+    if source is None or not source.borrowed:
+      # Asking takes a while, and versions do not wait.
+      newer = yield from startup.find_newest(schedule)
+      if newer is not None and newer.commit.round >= newest.commit.round:
+        newest = newer  # else the read lags behind what is known already
+      source = source and source._replace(newest=newest)
+    source = source or own.source(newest, old_too=True)
+  if source is None:
     place.log.info("starts with a fresh inner optimizer")
-    return Source(newest, place.compute.fresh(learner), {})
-  donor, _, state = gift
+    source = Source(newest, place.compute.fresh(learner), {})
+  return source._replace(next_sample=own.next_sample)
+
+
+def _peer_source(place: Place, learner: int, newest: Newest) -> Job:
+  """The `Source` that a peer gives; None if none does."""
+  for name in (yield Call("list", (keys.TRANSFERS,))):
+    ends = keys.transfer_ends(name)
+    if ends is not None and ends[1] == learner:  # an earlier life's
+      yield Call("delete_prefix", (keys.transfer(*ends),))
+  gift = yield from _ask_peers(place, learner, newest.commit)
+  if gift is None:
+    return None
+  donor, at_round, state = gift
+  if place.config.recovery.params == "peer":
+    at = yield from startup.commit_at(at_round, newest)
+    if at is not None:
+      return Source(at, state, {"donor": donor}, borrowed=True)
+    place.log.warning(
+      "commit %d, which learner %d had seen, is gone: its optimizer state is "
+      "used, with the parameters of the newest commit",
+      at_round,
+      donor[0],
+    )
   return Source(newest, state, {"donor": donor})
 
 
@@ -108,71 +162,22 @@ def _ask_peers(place: Place, learner: int, commit: Commit) -> Job:
   ]
   peers = in_turn(peers, learner, place.config.sync.interval_steps)
   for member in peers[: place.config.recovery.donors_max]:
-    ends, gift = (member.learner, learner, place.nonce), None
+    recipient, gift = _transfer.Recipient(place, member, learner, commit), None
     try:
-      header, data = yield from _ask(place, member, ends, commit)
+      header, state = yield from recipient.ask()
       donor = header.learner, header.incarnation, header.step
-      gift = donor, header.seen, place.compute.donated(learner, data)
+      gift = donor, header.seen, state
       place.log.info(
         "has the state of learner %d, life %d, step %d: %d bytes",
         *donor,
-        len(data),
+        recipient.num_bytes,
       )
     except (ExchangeError, ValueError) as error:
       _refused(place, member.learner, error)
-    with contextlib.suppress(ExchangeError):  # the next life looks for it
-      yield Call("delete_prefix", (keys.transfer(*ends),))
+    yield from _transfer.clear(recipient.ends)
     if gift is not None:
       return gift
   return None
-
-
-def _ask(
-  place: Place, donor: Member, ends: tuple[int, int, str], commit: Commit
-) -> Job:
-  """Asks a peer for its state: (record, bytes); `ValueError` says why not."""
-  request = messages.TransferRequest(commit.run_id, commit.round)
-  yield Call("put", (keys.transfer_request(*ends), messages.encode(request)))
-  begun_ns = beat_ns = looked_ns = yield Pause(0)
-  timeout_s = place.config.recovery.donor_timeout_s
-  while True:
-    item = yield Call("get", (keys.transfer_header(*ends),))
-    if item is not None:
-      return (yield from _take(place, ends, commit, item.value))
-    now_ns = yield Pause(_LOOK_EVERY_NS)
-    if now_ns - begun_ns > seconds_to_ns(timeout_s):
-      raise ValueError(f"it gave nothing in {timeout_s} s")
-    if now_ns - looked_ns >= place.ns("heartbeat_s"):
-      looked_ns = now_ns
-      name = keys.member(donor.learner, donor.incarnation)
-      newer = records.read_record(Member, (yield Call("get", (name,))))
-      if newer is not None and newer.left:
-        raise ValueError("it left meanwhile")
-      if newer is not None and newer.beat != donor.beat:
-        donor, beat_ns = newer, now_ns
-      elif now_ns - beat_ns > _SILENT_BEATS * place.ns("heartbeat_s"):
-        raise ValueError("it shows no sign of life")
-
-
-def _take(
-  place: Place, ends: tuple[int, int, str], commit: Commit, data: bytes
-) -> Job:
-  """Checks a transfer's record and reads its parts; returns as `_ask` does."""
-  try:
-    header = messages.decode(messages.TransferHeader, data)
-  except wire.WireError as error:
-    raise ValueError(f"its record cannot be read: {error}") from error
-  donor, learner, _ = ends
-  travel = place.compute.travel(learner)
-  if (header.run_id, header.learner) != (commit.run_id, donor):
-    raise ValueError("its record is another's")
-  if header.seen < commit.round:
-    raise ValueError(f"it had seen round {header.seen}, not {commit.round}")
-  if header.state != travel.digest:
-    raise ValueError("its state has other shapes than this program's")
-  records.check_sizes(header.parts, travel.num_bytes)
-  name = functools.partial(keys.transfer_part, *ends)
-  return header, (yield from records.read_parts(name, header.parts))
 
 
 # --- Restored runs ----------------------------------------------------------
@@ -201,11 +206,14 @@ def resume(place: Place, learner: int, newest: Newest) -> Job:
     if header is None:
       return None
     snapshots.check_learner(header, place.compute.bytes(learner))
-    data = yield from snapshots.read_learner(keys.ORIGIN, header)
     at = yield from startup.commit_at(origin.round, newest)
     if at is None:
       raise ValueError(f"the run is beyond round {origin.round} already")
-    arrays = place.compute.resumed_arrays(learner, header, data)
+    name = snapshots.part_name(keys.ORIGIN, header)
+    into = _parts.arrays_receiver(place.compute, learner, header)
+    arrays = yield from _parts.read(name, header.parts, into)
+    if hasattr(arrays, "anchors"):  # a stand-in has none to add steps to
+      arrays.hold(at.commit.fragments)
   except ValueError as error:
     why = f"its snapshot cannot be used: {error}"
   who = learner, place.nonce, place.host, place.pid

@@ -12,6 +12,7 @@ from ddiloco.engine.ports import ExchangeError, Pause, drive
 from ddiloco.protocol import keys, learner, learner_types, syncer, wire
 from ddiloco.protocol.learner_options import CaughtUp, TransferAsked
 from ddiloco.protocol.retention import SWEPT
+from ddiloco.protocol.rules import StopRequested
 from tests.engine.identity_test import assert_equal
 from tests.engine.memory import Killed, run_request
 from tests.engine.regression import (
@@ -255,6 +256,14 @@ def test_a_learner_behind_retention_goes_on_from_the_newest_commit():
 def test_a_donation_that_comes_too_late_is_deleted():
   world = free_world()
   world.run_to_round(9)
+  request = keys.transfer_request(0, 1, "gone")
+  world.exchange.plant(request, b"")
+
+  def give_up(method, key):
+    if key == keys.transfer_part(0, 1, "gone", 0):
+      world.exchange.objects.pop(request)
+
+  world.exchange.before = give_up
   world.learners[0].take(TransferAsked(1, "gone", 9))
   world.run_to_round(12)
   assert keys.transfer_header(0, 1, "gone") in world.exchange.history
@@ -297,3 +306,38 @@ def test_of_checkpoints_that_wait_for_a_slow_disk_the_newest_is_saved():
   node.hold = frozenset()
   world.settle()
   assert saved == [5]
+
+
+def test_one_job_waits_for_a_slow_disk_however_many_checkpoints_are_due():
+  """A transfer or a snapshot waits behind each of them."""
+  world = make_world(free_config(live={"checkpoint_every_steps": 1})).start()
+  node = world.learners[0]
+  node.plane._save_checkpoint = lambda state, at: None
+  node.hold = frozenset({"_checkpoint"})
+  world.run_until(lambda: node.state.step == 5)
+  assert [work.job.__name__ for work in node.jobs].count("_checkpoint") == 1
+
+
+@pytest.mark.parametrize(
+  "write_s, share, steps",
+  [(4, 0.1, range(2, 13, 2)), (6, 0.1, [2, 8, 12])],
+)
+def test_long_checkpoints_are_spaced_out_but_the_last_is_written(
+  write_s, share, steps
+):
+  """Steps take 10 s, so one write of 6 s is a tenth of six steps."""
+  live = {"checkpoint_every_steps": 2, "checkpoint_share": share}
+  world = make_world(free_config(live=live))
+  node, saved, written_s = world.learners[0], [], [0]
+
+  def save(state, position):
+    saved.append(position["step"])
+    written_s[0] += write_s
+
+  node.plane._save_checkpoint = save
+  node.plane._now_ns = lambda: (10 * node.state.step + written_s[0]) * 10**9
+  while node.state.step < 11:
+    world.step(0)
+  node.take(StopRequested("a test"))
+  world.step(0)
+  assert node.state.done and saved == list(steps)

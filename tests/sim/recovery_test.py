@@ -9,6 +9,7 @@ import pytest
 
 from ddiloco.algo import codecs
 from ddiloco.algo.fragments import take
+from ddiloco.engine import _transfer, records, startup
 from ddiloco.engine.loading import lay_out
 from ddiloco.engine.recovery import in_turn
 from ddiloco.protocol import keys, wire
@@ -22,6 +23,8 @@ from tests.sim import program, runs
 from tests.sim.small import make_config
 
 KILL = "at round 20 kill learner 1 for 1s"
+BOTH_KILLED = f"{KILL}; at round 20 kill learner 0 for 1s"
+OLD = {"live": {"checkpoint_every_steps": 5}, "checkpoint_rounds_max": 2}
 ROUNDS = 45
 
 
@@ -101,8 +104,13 @@ def test_a_learner_without_a_checkpoint_goes_on_from_a_peer(tmp_path):
       False,
       0,
     ),
+    (OLD | {"prefer_peer_bytes_max": 1}, True, None),
+    (OLD | {"donors_max": 0}, True, None),
+    (OLD | {"faults": BOTH_KILLED, "checkpoint_rounds_max": 1}, True, None),
+    (OLD | {"donors_max": 0, "checkpoint_rounds_max": 0}, False, None),
+    ({"prefer_peer_bytes_max": 1}, False, 0),
     ({"donors_max": 0}, False, None),
-    ({"faults": f"{KILL}; at round 20 kill learner 0 for 1s"}, False, None),
+    ({"faults": BOTH_KILLED}, False, None),
     (  # learner 2 is asked first; it never answers
       {
         "faults": f"{KILL}; at round 22 pause learner 2 for 60s",
@@ -113,7 +121,18 @@ def test_a_learner_without_a_checkpoint_goes_on_from_a_peer(tmp_path):
       0,
     ),
   ],
-  ids=["its own", "one too old", "nobody asked", "nobody there", "next donor"],
+  ids=[
+    "its own",
+    "one too old",
+    "an old one before a large transfer",
+    "an old one if nobody is asked",
+    "an old one if nobody gives",
+    "none is ever used",
+    "a large transfer before nothing",
+    "nobody asked",
+    "nobody there",
+    "next donor",
+  ],
 )
 def test_what_a_life_goes_on_from(tmp_path, options, restored, donor):
   _, history = play(tmp_path, **options)
@@ -121,6 +140,31 @@ def test_what_a_life_goes_on_from(tmp_path, options, restored, donor):
   assert (life.header.restored is not None) == restored
   assert (life.header.donor and life.header.donor[0]) == donor
   assert joined(life).next_sample > 0
+
+
+def test_a_life_from_an_old_checkpoint_is_replayed(tmp_path):
+  store, history = play(tmp_path, arrays=True, prefer_peer_bytes_max=0, **OLD)
+  assert life_of(history, "learner-1, life 2").header.restored is not None
+  assert runs.replay(store)["matched"] == ROUNDS
+
+
+def test_a_state_of_many_parts_is_given_and_replayed(tmp_path, monkeypatch):
+  """The commit that the peer had seen is gone when the last part arrives."""
+  monkeypatch.setattr(records, "_PART_BYTES", 32)
+  asked = []
+
+  def gone(t, newest):
+    asked.append(t)
+    yield from ()
+
+  monkeypatch.setattr(startup, "commit_at", gone)
+  store, history = play(tmp_path, arrays=True, params="peer")
+  state = Regression(1).init()
+  assert codecs.num_bytes(state) > 2 * 32 * _transfer.AHEAD
+  life = life_of(history, "learner-1, life 2")
+  assert asked and life.header.donor and not joined(life).borrowed
+  assert store.list(keys.TRANSFERS) == []
+  assert runs.replay(store)["matched"] == ROUNDS
 
 
 def test_learners_that_join_together_begin_with_different_peers():
