@@ -16,7 +16,7 @@ from ddiloco.engine._blocks import Assembly, Box, Fetch, Sink, Slot
 
 # A window is a small share of its stream, within these bounds. The upper one
 # is about what a link of 2 Gbit/s carries during a train step of a large model.
-_WINDOWS = 64
+_WINDOWS = 128
 _WINDOW_BYTES_MIN, _WINDOW_BYTES_MAX = 1 << 18, 1 << 28
 _BLOCK_BYTES_MAX = 1 << 25
 

@@ -35,7 +35,7 @@ from ddiloco.protocol import wire
 from ddiloco.protocol.learner_types import ApplyFragments, Encode, Settle, Step
 from ddiloco.protocol.messages import FragmentState
 
-_ALWAYS_CHECKED_BYTES = 1 << 22  # of a held fragment
+_ALWAYS_CHECKED_BYTES = 1 << 20  # of a held fragment
 _CHECK_EVERY = 8  # versions of a larger one
 
 

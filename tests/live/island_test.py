@@ -28,13 +28,17 @@ def free_port():
 
 def answers(count, bucket):
   """What each of so many processes prints, which have four devices together."""
+  return printed_by(count, 4, "island_bytes", processes.text(), bucket)
+
+
+def printed_by(count, devices, script, *arguments):
   where = f"127.0.0.1:{free_port()}" if count > 1 else ""
   flags = environment()["XLA_FLAGS"]
-  flags += f" --xla_force_host_platform_device_count={4 // count}"
+  flags += f" --xla_force_host_platform_device_count={devices // count}"
   started = [
     subprocess.Popen(
-      [sys.executable, "-m", "tests.live.island_bytes"]
-      + [processes.text(), bucket, where, str(count), str(i)],
+      [sys.executable, "-m", f"tests.live.{script}"]
+      + [*arguments, where, str(count), str(i)],
       cwd=ROOT,
       env=environment(XLA_FLAGS=flags),
       stdout=subprocess.PIPE,
@@ -61,6 +65,27 @@ def test_answers_and_checkpoints_are_those_of_one_process():
   together, (alone,) = answers(2, bucket), answers(1, bucket)
   assert together == [alone, alone]
   assert len({digest for found in alone.values() for digest in found}) == 17
+
+
+def test_an_island_holds_one_copy_and_its_other_host_gets_its_half(tmp_path):
+  first, other = printed_by(2, 2, "island_streams", str(tmp_path))
+  assert first["held"] == [7] * 8
+  # One anchor is not the version that the snapshot's commit names.
+  assert first["held after a snapshot"] == [7, 7, 7, None, 7, 7, 7, 7]
+  assert max(first["peaks"].values()) < 1.5, first["peaks"]
+  assert first["peaks"]["receive"] < 0.5
+  # The snapshot has five copies, and one open answer of an eighth of the model.
+  halves = {"placed": 1 / 2, "donated": 2 / 2, "resumed": 5 / 2 + 1 / 10}
+  assert other == pytest.approx(halves, rel=0.01)
+
+
+@pytest.mark.soak
+def test_one_process_streams_the_same_bytes_in_half_a_copy(tmp_path):
+  first, _ = printed_by(2, 2, "island_streams", str(tmp_path))
+  (alone,) = printed_by(1, 2, "island_streams", str(tmp_path))
+  peaks, _ = alone.pop("peaks"), first.pop("peaks")
+  assert alone == first
+  assert peaks.pop("join") < 1.5 and max(peaks.values()) < 0.5, peaks
 
 
 # As `own_loop.SETTINGS`, which that loop tells the run.
