@@ -342,7 +342,7 @@ class _LedArrays:
     fetch = Gather(self._island, _SHOWN, anchors)
     for p, ref in enumerate(refs):
       data = b"".join(_streams.chunks(list(map(Source.of, anchors[p])), fetch))
-      if wire.checksum(data) == ref.params_checksum:
+      if wire.matches(data, ref.params_checksum):
         self._held[p] = Held(ref, data)
 
   def held(self, p: int) -> Held | None:
