@@ -10,8 +10,14 @@ import numpy as np
 from flax import nnx
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from ddiloco.algo.fragments import frozen_paths, named_leaves, tensor_path
+from ddiloco.algo.fragments import (
+  Piece,
+  frozen_paths,
+  named_leaves,
+  tensor_path,
+)
 from ddiloco.config import ConfigError, ModelConfig
+from ddiloco.lm import _drawing
 from ddiloco.lm.model import Decoder, is_variable
 
 # Tensors name what their dimensions mean, and this one table says which mesh
@@ -86,40 +92,63 @@ def initial_value(
   and nothing to compile (a jitted initialiser took longer to compile than the
   train step).
   """
-  if not deviation:
-    return np.zeros(shape, np.float32)
-  generator = np.random.Philox(np.random.SeedSequence(seed))
-  bits = generator.random_raw(math.prod(shape)) >> np.uint64(40)
-  centred = bits.astype(np.float32) * np.float32(2.0**-24) - np.float32(0.5)
-  return (centred * np.float32(math.sqrt(12.0) * deviation)).reshape(shape)
+  (values,) = _drawing.draw((1, math.prod(shape)), deviation, [seed], [()])
+  return values.reshape(shape)
+
+
+def _initial_parts(
+  variable: Any, name: str, seed: int, indices: Sequence[_drawing.Index]
+) -> list[np.ndarray]:
+  """Parts of a variable's initial value, drawn from the seed and its path."""
+  about, shape = variable.get_metadata(), variable.shape
+  stacked = about["logical"][0] == "layer"
+  if stacked:  # Stacked or one by one, layers start with the same values.
+    paths = [name.replace("/stacked/", f"/{i}/") for i in range(shape[0])]
+  else:
+    paths, shape = [name], (1, *shape)
+    indices = [(slice(None), *index) for index in indices]
+  seeds = [(seed, zlib.crc32(path.encode())) for path in paths]
+  parts = _drawing.draw(shape, about["deviation"], seeds, indices)
+  return parts if stacked else [part[0] for part in parts]
 
 
 def initial_params(
   variables: dict[str, Any], abstract: Any, seed: int
 ) -> dict[str, Any]:
-  """Values drawn from seed and path, placed as the `abstract` ones are."""
+  """Values drawn from seed and path, placed as the `abstract` ones are.
 
-  def draw(variable, name, shape):
-    drawn_from = (seed, zlib.crc32(name.encode()))
-    return initial_value(
-      shape, variable.get_metadata()["deviation"], drawn_from
-    )
+  A process makes only the parts that its own devices hold.
+  """
 
   def place(path, variable, struct):
-    name, shape = tensor_path(path), variable.shape
-    if variable.get_metadata()["logical"][0] == "layer":
-      # Stacked or one by one, layers start with the same values.
-      paths = [name.replace("/stacked/", f"/{i}/") for i in range(shape[0])]
-      value = np.stack([draw(variable, one, shape[1:]) for one in paths])
-    else:
-      value = draw(variable, name, shape)
+    shape, sharding = variable.shape, struct.sharding
+    own = sharding.addressable_devices_indices_map(shape).values()
+    indices = {_drawing.box(index, shape): index for index in own}
+    parts = _initial_parts(
+      variable, tensor_path(path), seed, list(indices.values())
+    )
+    values = dict(zip(indices, parts, strict=True))
     return jax.make_array_from_callback(
-      value.shape, struct.sharding, lambda index: value[index]
+      shape, sharding, lambda index: values[_drawing.box(index, shape)]
     )
 
   return jax.tree_util.tree_map_with_path(
     place, variables, abstract, is_leaf=is_variable
   )
+
+
+def _initial_pieces(
+  variables: dict[str, Any], seed: int, pieces: Sequence[Piece]
+) -> list[np.ndarray]:
+  """These pieces of `initial_params`, on the host."""
+  leaves, _ = jax.tree_util.tree_flatten_with_path(variables, is_variable)
+  values = {}
+  for i, (path, variable) in enumerate(leaves):
+    if own := [piece for piece in pieces if piece.tensor == i]:
+      indices = [piece.index for piece in own]
+      parts = _initial_parts(variable, tensor_path(path), seed, indices)
+      values.update(zip(own, parts, strict=True))
+  return [values[piece] for piece in pieces]
 
 
 def frozen_params(params: dict[str, Any], pattern: str) -> dict[str, Any]:

@@ -19,6 +19,7 @@ from ddiloco.lm.corpus import open_data
 from ddiloco.lm.data import Batch, Data, optional_arrays
 from ddiloco.lm.model import CHANNELS
 from ddiloco.lm.optimizer import overwrite_scale, scale_moments
+from ddiloco.lm.params import _initial_pieces, abstract_decoder
 from ddiloco.lm.scoring import Scorer, evaluate
 from ddiloco.lm.tokenizer import Tokenizer, vocab_size
 from ddiloco.lm.train_step import State, make_trainer
@@ -96,16 +97,21 @@ class LanguageModel:
   def init(self) -> State:
     """The initial state: the same bits in every process and on every mesh."""
     config, trainer = self._config, self._trainer
-    params = trainer.init(config.seed)
+    if config.init.path:
+      like = self.abstract_params()
+      loaded = export.load(config.init, config.model, like)
+      params = jax.tree.map(_place, loaded, like)
+    else:
+      params = trainer.init(config.seed)
     # Who takes no step needs the shapes alone: the rest is twice as large.
     inner = trainer.abstract.inner
     if self._learner is not None:
       inner = trainer.init_inner(params)
-    state = State(params, inner)
-    if not config.init.path:
-      return state
-    like = self.abstract_params()
-    return self.with_params(state, export.load(config.init, config.model, like))
+    return State(params, inner)
+
+  def initial_pieces(self, pieces: Sequence[Piece]) -> list[np.ndarray]:
+    """These pieces of the parameters that `init` draws without `init.path`."""
+    return _initial_pieces(self._variables, self._config.seed, pieces)
 
   def abstract_params(self) -> dict[str, Any]:
     """What `params` returns, as `jax.ShapeDtypeStruct`s with shardings."""
@@ -241,6 +247,11 @@ class LanguageModel:
     shards = partition.make_shards(self._data, config.data, config.seed)
     counts = partition.label_counts(labels, shards)
     return partition.describe(labels.names, counts)
+
+  @functools.cached_property
+  def _variables(self) -> dict[str, Any]:
+    model, data = self._config.model, self._config.data
+    return abstract_decoder(model, vocab_size(data), self.mesh)[1]
 
   @functools.cached_property
   def _data(self) -> Data:
