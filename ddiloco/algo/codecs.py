@@ -122,7 +122,13 @@ def to_bytes(tree: Any) -> bytes:
 
   They are little endian, as all machines are that JAX is released for.
   """
-  return b"".join(np.asarray(a).tobytes() for a in jax.tree.leaves(tree))
+  return b"".join(_buffers(tree))
+
+
+def _buffers(tree: Any) -> list[memoryview]:
+  """The bytes of each array of a tree, not copied if they are contiguous."""
+  arrays = (np.ascontiguousarray(a) for a in jax.tree.leaves(tree))
+  return [a.reshape(-1).view(np.uint8).data for a in arrays]
 
 
 def unpack(specs: Any, data: bytes | memoryview) -> Any:

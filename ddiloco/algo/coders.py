@@ -288,7 +288,10 @@ def _unpack(packed: jax.Array, bits: int) -> jax.Array:
   """The inverse of `_pack`, as [..., codes in a byte, bytes]; signed."""
   if bits == 8:
     return packed[..., None, :]
-  return jnp.stack([_code(packed, bits, k) for k in range(8 // bits)], axis=-2)
+  # One shift for all codes of a byte: stacked, they would be copied.
+  shifts = np.arange(8 - bits, -1, -bits, dtype=np.int8)
+  shifts = shifts.reshape((1,) * (packed.ndim - 1) + (-1, 1))
+  return packed.astype(jnp.int8)[..., None, :] << shifts >> (8 - bits)
 
 
 def _code(packed: jax.Array, bits: int, k: int) -> jax.Array:
@@ -356,14 +359,16 @@ def _largest_magnitude(x: jax.Array) -> jax.Array:
 
   As an infinity, a NaN survives any maximum, also one between devices. Rows
   are halved first because XLA would write all magnitudes to memory to reduce
-  long rows on a CPU.
+  long rows on a CPU. Magnitudes are ordered as their bits are, and comparing
+  those as integers takes one pass.
   """
-  x = jnp.abs(x)
-  x = jnp.where(x <= F32_MAX, x, jnp.inf)
-  while x.shape[-1] > 8 and x.shape[-1] % 2 == 0:
-    half = x.shape[-1] // 2
-    x = jnp.maximum(x[..., :half], x[..., half:])
-  return jnp.max(x, axis=-1, keepdims=True)
+  bits = jax.lax.bitcast_convert_type(x, jnp.int32) & 0x7FFFFFFF
+  while bits.shape[-1] > 16 and bits.shape[-1] % 2 == 0:
+    half = bits.shape[-1] // 2
+    bits = jnp.maximum(bits[..., :half], bits[..., half:])
+  infinity = np.float32(np.inf).view(np.int32)
+  largest = jnp.minimum(jnp.max(bits, axis=-1, keepdims=True), infinity)
+  return jax.lax.bitcast_convert_type(largest, jnp.float32)
 
 
 def _mean_magnitude(x: jax.Array, largest: jax.Array, last: int) -> jax.Array:

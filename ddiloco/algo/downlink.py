@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 import jax
 
-from ddiloco.algo import codecs
+from ddiloco.algo import _flat, codecs
 from ddiloco.algo.codecs import Codec, Payload, Residual
 from ddiloco.algo.coders import Array, flushed
 from ddiloco.algo.fragments import Layout
@@ -70,5 +70,7 @@ class Downlink:
   def add(self, p: int, params: bytes, payload: bytes) -> bytes:
     """The version after a step; `ValueError` if that does not fit."""
     tensors = codecs.unpack(codecs.f32_specs(self._shapes[p]), params)
-    added = step_adder(self.codec)(tensors, self.unpack(p, payload))
-    return codecs.to_bytes(added)
+    step = self.unpack(p, payload)
+    if _flat.suits(self._shapes[p]):
+      return codecs.to_bytes(_flat.added(self.codec, tensors, step))
+    return codecs.to_bytes(step_adder(self.codec)(tensors, step))

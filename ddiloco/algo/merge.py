@@ -19,7 +19,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ddiloco.algo import codecs, coders
+from ddiloco.algo import _flat, codecs, coders
 from ddiloco.config import MergeConfig
 
 Arrays = tuple[jax.Array, ...]
@@ -130,6 +130,45 @@ class Merger:
       for kernel, pair, size in zip(self._kernels, sums, sizes, strict=True)
     )
 
+  def _scaled(
+    self, answers: Sequence[Answer], weights: Sequence[float], run: _flat.Run
+  ) -> list[_flat.Scaled]:
+    """`merge` of finite answers without its last pass, for `_flat`."""
+    payloads = [answer.payload for answer in answers]
+    if len(weights) == 1:
+      pairs = zip(self._kernels, payloads[0], strict=True)
+      return [_flat.Scaled(run(kernel.values, part)) for kernel, part in pairs]
+    norms = np.array([answer.norms for answer in answers], np.float64)
+    factors, radii, sizes = self._vectors(norms, weights)
+    sums = []
+    for i, kernel in enumerate(self._kernels):
+      radius = np.full(kernel.radii, radii[i], np.float32)
+      parts = [(coded[i], factors[m, i]) for m, coded in enumerate(payloads)]
+      if (
+        kernel.radii
+      ):  # The norms of rows are sums: the passes must not change.
+        total = run(kernel.zeros)
+      else:
+        # The first pass is filled up in front, where zeros change no bit.
+        parts = [(parts[0][0], np.float32(0))] * (-len(parts) % PASS) + parts
+        total, radius = run(kernel.start, np.float32(0), radius, parts[:PASS])
+        del parts[:PASS]
+      while parts:
+        count = PASS if len(parts) >= PASS else 1
+        total, radius = run(kernel.add, total, radius, parts[:count])
+        del parts[:count]
+      sums.append((total, radius))
+    joint = np.float32(0)
+    if self._joint:
+      lengths = [run(self._kernels[i].length, sums[i][0]) for i in self._joint]
+      joint = run(_norm, tuple(lengths))
+    return [
+      _flat.Scaled(run(kernel.finish, *pair, joint, size))
+      if kernel.radii
+      else _flat.Scaled(pair[0], run(kernel.factors, *pair, joint, size))
+      for kernel, pair, size in zip(self._kernels, sums, sizes, strict=True)
+    ]
+
   def _vectors(
     self, norms: np.ndarray, weights: Sequence[float]
   ) -> tuple[np.ndarray, ...]:
@@ -171,6 +210,9 @@ class _Kernels(NamedTuple):
   length: Callable[..., jax.Array]
   add: Callable[..., tuple[jax.Array, jax.Array]]
   finish: Callable[..., jax.Array]
+  values: Callable[..., jax.Array]  # `decode`, as the codes lie
+  start: Callable[..., tuple[jax.Array, jax.Array]]  # `add`, to a scalar
+  factors: Callable[..., Arrays]  # what `finish` multiplies by
 
 
 @functools.cache
@@ -201,10 +243,10 @@ def _kernels(
       total += jnp.where(jnp.isnan(product), jnp.nan, product)
     return total, radius
 
-  def finish(total, radius, joint, size):
-    total = coders.joined(total, shape)
+  def factors(total, radius, joint, size):
     if scope == "average":
-      return total
+      return ()
+    total = coders.joined(total, shape)
     # A mean of vectors of that size: no pass has to look for the largest value.
     scale = jnp.clip(1 / size, coders.F32_TINY, 1 / coders.F32_TINY)
     squares = jnp.square(total * scale)
@@ -215,7 +257,13 @@ def _kernels(
     # Two factors, as their product may leave the range of f32.
     first = jnp.where(cancelled, 1 / size, scale)
     second = jnp.where(cancelled, radius, radius * _inverse(norm))
-    return total * first * second
+    return first, second
+
+  def finish(total, radius, joint, size):
+    total = coders.joined(total, shape)
+    for factor in factors(total, radius, joint, size):
+      total = total * factor
+    return total
 
   (part,) = codec.payload_spec((shape,))
   values = jax.eval_shape(value, part).shape
@@ -227,6 +275,9 @@ def _kernels(
     jax.jit(lambda x: codecs.length(coders.joined(x, shape))),
     jax.jit(add, donate_argnums=(0, 1)),
     jax.jit(finish, donate_argnums=(0,) if fits else ()),
+    jax.jit(functools.partial(codec.coder.values, shape=(math.prod(shape),))),
+    jax.jit(add),
+    jax.jit(factors),
   )
 
 

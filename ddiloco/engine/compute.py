@@ -15,8 +15,9 @@ from typing import Any, NamedTuple
 import jax
 
 from ddiloco.algo import codecs
+from ddiloco.algo.downlink import Downlink
 from ddiloco.config import Config, learner_value
-from ddiloco.engine import _streams
+from ddiloco.engine import _initial, _streams, loading
 from ddiloco.engine.learner_arrays import LearnerArrays
 from ddiloco.engine.learner_bytes import (
   Captured,
@@ -116,15 +117,23 @@ class JaxCompute:
     learner: int | None = None,
     checkpoints: Callable[[int], Any] = lambda learner: KeptCheckpoint(),
     load: Callable[[Config, int | None, str], Model] = load_model,
+    *,
+    lazy: bool = False,
   ):
     """Builds a program; raises `ConfigError`.
 
     `learner` is the one whose only life this process runs, if there is one.
-    `checkpoints` opens those of a learner.
+    `checkpoints` opens those of a learner. With `lazy`, for a process without
+    a learner, the initial state is made when it is first needed, if at all
+    (see `without_state`).
     """
     self._config, self.facts = config, facts()
     self._load = functools.partial(load, config, cache_dir=cache_dir)
-    self.model = self._load(learner)
+    self._lazy = lazy
+    if lazy:
+      self._program = loading.load_program(config, None, cache_dir)
+    else:
+      self.model = self._load(learner)
     self._learners = {} if learner is None else {learner: self.model}
     if learner is not None:
       count = learner_value(config.learners.devices, learner)
@@ -134,11 +143,59 @@ class JaxCompute:
     # Steps donate their state, and another life may need it again.
     self._shared = learner is None
     self._open, self._checkpoints = checkpoints, {}
-    layout = self.model.layout
-    self.layout_digest = layout.digest
-    self.layout_json = wire.canonical_json(layout.to_json()).decode()
-    self.answer_bytes = answer_bytes(layout, self.model.codec)
-    self.downlink = make_downlink(config, layout)
+
+  @functools.cached_property
+  def model(self) -> Model:
+    """The program, its initial state and its layout; `ConfigError`."""
+    return loading._initialised(self._config, self._program, None)
+
+  @property
+  def program(self) -> Any:
+    """The model's program, without making its initial state."""
+    return self.model.program if "model" in vars(self) else self._program
+
+  def without_state(self, *, creates: bool) -> None:
+    """Lays out a `lazy` model by its shapes alone, for a syncer.
+
+    Where a program needs its whole state for a run that this syncer `creates`,
+    that is made now, so that errors come before anything is stored. The program
+    is kept only if it can draw fragments: others may hold weights themselves.
+    """
+    if "model" in vars(self):
+      return
+    config, program, self._program = self._config, self._program, None
+    if loading._draws(config, program):
+      params = program.abstract_params()
+    elif creates:
+      self.model = loading._initialised(config, program, None)
+      return
+    else:
+      params, program = loading._traced_params(program), None
+    if params is None:
+      layout = self._load(None).layout
+    else:
+      layout = loading.lay_out(config, params)
+    self.model = Model(program, None, layout, loading.make_codec(config))
+
+  @functools.cached_property
+  def layout_digest(self) -> str:
+    """See `Layout.digest`."""
+    return self.model.layout.digest
+
+  @functools.cached_property
+  def layout_json(self) -> str:
+    """The layout as commit 0 stores it."""
+    return wire.canonical_json(self.model.layout.to_json()).decode()
+
+  @functools.cached_property
+  def answer_bytes(self) -> tuple[int, ...]:
+    """The encoded size of every fragment."""
+    return answer_bytes(self.model.layout, self.model.codec)
+
+  @functools.cached_property
+  def downlink(self) -> Downlink | None:
+    """What adds the run's steps; None if versions are stored whole."""
+    return make_downlink(self._config, self.model.layout)
 
   def check(self, genesis: Genesis) -> Mapping[str, tuple[Any, Any]]:
     """See `startup.check_genesis`."""
@@ -252,7 +309,10 @@ class JaxCompute:
   # --- The syncer -----------------------------------------------------------
 
   def syncer_arrays(self, *, new: bool) -> SyncerArrays:
-    """A syncer life's arrays; with the initial parameters if `new`."""
+    """A syncer life's arrays, which hold nothing yet.
+
+    If `new`, they make the initial parameters: see `SyncerArrays.create`.
+    """
     model = self.model
     # A device computes what it was given first, first: on a learner's, every
     # check of an answer would wait for a step, and nothing would overlap.
@@ -260,11 +320,21 @@ class JaxCompute:
       self._config, model.layout, model.codec, device=jax.devices()[-1]
     )
     if new:
-      if model.state is None:
-        self.model = model = self._load(model.learner)
-      params = model.program.params(model.state)
-      arrays.initialise(jax.device_get(jax.tree.leaves(params)))
+      arrays.start_from(self._initial_source())
     return arrays
+
+  def _initial_source(self) -> _initial.Source:
+    model = self.model
+    if model.state is None:
+      if loading._draws(self._config, model.program):
+        return functools.partial(_initial.drawn, model.program, model.layout)
+      model = self._load(model.learner)
+    elif self._lazy:  # Nobody else in this process needs these.
+      self.model, self._program = model._replace(program=None, state=None), None
+    leaves = jax.tree.leaves(model.program.params(model.state))
+    return functools.partial(
+      _initial.cut, dict(enumerate(leaves)), model.layout
+    )
 
   def scaled(self, part: bytes, due: tuple[int, ...], factor: float) -> bytes:
     """An encoded answer to these fragments, `factor` times as large."""

@@ -36,7 +36,11 @@ class Model(NamedTuple):
 
 def load_model(config: Config, learner: int | None, cache_dir: str) -> Model:
   """A learner's model, or (None) any other role's; raises `ConfigError`."""
-  program = load_program(config, learner, cache_dir)
+  return _initialised(config, load_program(config, learner, cache_dir), learner)
+
+
+def _initialised(config: Config, program: Any, learner: int | None) -> Model:
+  """The model of a program, with its initial state; raises `ConfigError`."""
   state = program.init()
   params = program.params(state)
   for path, leaf in named_leaves(params):
@@ -48,6 +52,38 @@ def load_model(config: Config, learner: int | None, cache_dir: str) -> Model:
       )
   layout = lay_out(config, params)
   return Model(program, state, layout, make_codec(config), learner)
+
+
+def _offers(program: Any, method: str) -> bool:
+  """Whether a program has a method that stands for its `init` and `params`.
+
+  One that is inherited or delegated does not, if these were replaced.
+  """
+  if {"init", "params"} & getattr(program, "__dict__", {}).keys():
+    return False
+  for kind in type(program).__mro__:
+    if {method, "init", "params"} & vars(kind).keys():
+      return method in vars(kind)
+  return False
+
+
+def _draws(config: Config, program: Any) -> bool:
+  """Whether a run can be created from the program's `initial_pieces`."""
+  methods = "abstract_params", "initial_pieces"
+  return not config.init.path and all(_offers(program, x) for x in methods)
+
+
+def _traced_params(program: Any) -> Any | None:
+  """Shapes of a program's parameters; None if only running `init` tells them.
+
+  The program may have kept what was traced, and is of no use afterwards.
+  """
+  if _offers(program, "abstract_params"):
+    return program.abstract_params()
+  try:
+    return jax.eval_shape(lambda: program.params(program.init()))
+  except Exception:  # A real failure is raised again when `init` is run.
+    return None
 
 
 def lay_out(config: Config, params: Any) -> Layout:

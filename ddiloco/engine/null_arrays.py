@@ -4,12 +4,13 @@ Every object keeps its place and its checks; its content says only what it
 is, so that a mix-up is found like any other damage.
 """
 
-from collections.abc import Callable, Collection, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Any, NamedTuple
 
 from ddiloco.engine.learner_bytes import Captured
 from ddiloco.engine.ports import StepResult
 from ddiloco.engine.records import Held, add_steps
+from ddiloco.protocol import wire
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.learner_types import ApplyFragments, Encode, Settle, Step
 from ddiloco.protocol.messages import Counted, FragmentState
@@ -197,6 +198,11 @@ class NullSyncerArrays:
     """Drops all fragments but these."""
     self._versions = {p: self._versions[p] for p in sorted(fragments)}
 
+  def create(self, kept: Collection[int]) -> Iterator[tuple[int, Any]]:
+    """Version 0 of every fragment, one by one; only `kept` ones are held."""
+    yield from self.capture().items()
+    self.keep(kept)
+
   def warm_up(self) -> None:
     """Nothing to compile."""
 
@@ -210,6 +216,16 @@ class NullSyncerArrays:
     """The fragment and its version, in words; no outer state; the step."""
     p, version, step = fragment
     return _words(p, version), b"", step
+
+  def pack_step(self, fragment: tuple[int, int, bytes | None]) -> bytes | None:
+    """The last item of `pack`."""
+    return fragment[2]
+
+  def checksums(
+    self, fragment: tuple[int, int, bytes | None]
+  ) -> tuple[tuple[int, str], ...]:
+    """Size and checksum of the first two items of `pack`."""
+    return tuple((len(x), wire.checksum(x)) for x in self.pack(fragment)[:2])
 
   def inspect(
     self, key: AnswerId, due: Sequence[int], data: bytes

@@ -1,17 +1,19 @@
 """The syncer's arrays: global parameters, outer states, answers held."""
 
 import functools
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
+import xxhash
 
-from ddiloco.algo import codecs, downlink, merge
-from ddiloco.algo.fragments import Layout, take
-from ddiloco.algo.outer import OuterStep
+from ddiloco.algo import _flat, codecs, merge
+from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config
-from ddiloco.engine.loading import make_downlink, make_outer
+from ddiloco.engine import _initial
+from ddiloco.engine._fragment_round import FragmentRound, fragment_round
+from ddiloco.engine.loading import make_down_codec, make_downlink
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import Counted
 
@@ -44,40 +46,72 @@ class SyncerArrays:
     self._codec, self._device = codec, device
     self.downlink = make_downlink(config, layout)
     self._shapes = [layout.shapes(p) for p in range(layout.num_fragments)]
-    self._mergers, self._outer = [], []
-    for p, shapes in enumerate(self._shapes):
-      paths = [layout.tensors[piece.tensor].path for piece in layout.pieces(p)]
-      rules = [merge.merge_rule(config.merge, path) for path in paths]
-      scope = config.merge.rda_scope
-      self._mergers.append(merge.Merger(codec, shapes, rules, scope))
-      self._outer.append(_outer_step(make_outer(config.outer), shapes))
+    self._rounds = list(map(self._round, range(layout.num_fragments)))
+    self._kept: Collection[int] = range(layout.num_fragments)
+    self._source: _initial.Source | None = None  # of a run yet to be created
+    # Never replaced: other threads load fragments meanwhile.
     self._fragments: dict[int, Fragment] = {}
     self._candidates: dict[int, dict[int, Fragment]] = {}
     self._answers: dict[AnswerId, dict[int, merge.Answer]] = {}
+
+  def _round(self, p: int) -> FragmentRound:
+    config, layout = self._config, self._layout
+    paths = [layout.tensors[piece.tensor].path for piece in layout.pieces(p)]
+    return fragment_round(
+      self._shapes[p],
+      tuple(merge.merge_rule(config.merge, path) for path in paths),
+      config.merge.rda_scope,
+      self._codec,
+      make_down_codec(config),
+      config.codec,
+      config.outer,
+      _flat.suits(self._shapes[p]),
+    )
 
   # --- Parameters -----------------------------------------------------------
 
   def initialise(self, leaves: Sequence[np.ndarray]) -> None:
     """Takes a program's initial parameters, in the layout's order."""
-    for p in range(self._layout.num_fragments):
-      pieces = take(self._layout.pieces(p), leaves)
-      params = tuple(np.array(piece, np.float32) for piece in pieces)
-      outer = self._outer[p].init(params)
-      self._fragments[p] = Fragment(params, outer, self._first_residual(p))
+    whole = dict(enumerate(leaves))
+    self.start_from(functools.partial(_initial.cut, whole, self._layout))
+    self._create_all()
 
-  def _first_residual(self, p: int) -> codecs.Residual:
-    if self.downlink is None:
-      return ()
-    return self.downlink.codec.init(self._shapes[p])
+  def start_from(self, source: _initial.Source) -> None:
+    """Takes what makes the initial parameters; see `create`."""
+    self._source = source
+
+  def create(self, kept: Collection[int]) -> Iterator[tuple[int, Fragment]]:
+    """Version 0 of every fragment, one by one; only `kept` ones are held."""
+    source, self._source = self._source, None
+    if source is None:  # they have been made already
+      yield from sorted(self.capture().items())
+    else:
+      for p, params in enumerate(source(kept)):
+        fragment = Fragment(*self._rounds[p].first(params))
+        if p in kept:
+          self._fragments[p] = fragment
+        yield p, fragment
+    self.keep(kept)
+
+  def _create_all(self) -> None:
+    """Makes the initial fragments, if they are needed before `create`."""
+    if self._source is not None:
+      for _ in self.create(self._kept):
+        pass
 
   def load(self, p: int, params: bytes, outer: bytes) -> None:
-    """Takes a stored version of a fragment; `ValueError` if it is another's."""
-    tensors = codecs.unpack(codecs.f32_specs(self._shapes[p]), params)
-    template = self._outer[p].template, self._first_residual(p)
-    self._fragments[p] = Fragment(tensors, *codecs.unpack(template, outer))
+    """Takes a stored version of a fragment; `ValueError` if it is another's.
+
+    Any thread may call it at any time, but not during a round of fragment p.
+    """
+    self._create_all()
+    specs = self._rounds[p].specs
+    tensors = codecs.unpack(specs[0], params)
+    self._fragments[p] = Fragment(tensors, *codecs.unpack(specs[1:], outer))
 
   def capture(self) -> dict[int, Fragment]:
     """The fragments as of the newest commit; nothing changes them."""
+    self._create_all()
     return dict(self._fragments)
 
   def pack(self, fragment: Fragment) -> tuple[bytes, bytes, bytes | None]:
@@ -86,26 +120,39 @@ class SyncerArrays:
     The downlink's residual follows the outer optimizer's own state. There is
     no step to version 0, nor where none are published.
     """
-    params, outer, residual, payload = fragment
-    step = None if payload is None else codecs.to_bytes(payload)
+    params, outer, residual, _ = fragment
+    step = self.pack_step(fragment)
     return codecs.to_bytes(params), codecs.to_bytes((outer, residual)), step
 
+  def pack_step(self, fragment: Fragment) -> bytes | None:
+    """The last item of `pack`, without copying the others."""
+    payload = fragment.payload
+    return None if payload is None else codecs.to_bytes(payload)
+
+  def checksums(self, fragment: Fragment) -> tuple[tuple[int, str], ...]:
+    """Size and `wire.checksum` of the first two items of `pack`; no copies."""
+    found = []
+    for tree in fragment.params, (fragment.outer, fragment.residual):
+      buffers, digest = codecs._buffers(tree), xxhash.xxh3_128()
+      for buffer in buffers:
+        digest.update(buffer)
+      found.append((sum(map(len, buffers)), digest.hexdigest()))
+    return tuple(found)
+
   def keep(self, fragments: Collection[int]) -> None:
-    """Drops all fragments but these."""
-    self._fragments = {p: self._fragments[p] for p in sorted(fragments)}
+    """Drops all fragments but these, which need not have been loaded yet."""
+    self._kept = frozenset(fragments)
+    for p in set(self._fragments) - self._kept:
+      del self._fragments[p]
 
   def warm_up(self) -> None:
-    """Compiles inspecting, merging and stepping before the first answer."""
-    with jax.default_device(self._device):  # else all is compiled again there
-      for p in self._fragments:
-        specs = self._codec.payload_spec(self._shapes[p])
-        payload = codecs.unpack(specs, bytes(codecs.num_bytes(specs)))
-        norms = codecs.norms(self._codec, self._shapes[p], payload)
-        answer, merger = merge.Answer(payload, norms), self._mergers[p]
-        merger.merge([answer], [1.0])
-        several = merge.PASS + 1  # in one pass, and one more
-        merged = merger.merge([answer] * several, [1 / several] * several)
-        jax.block_until_ready(self._step(1, p, merged))
+    """Compiles inspecting, merging and stepping before the first answer.
+
+    That is done once in a process for each shape of the fragments that `keep`
+    has named (all, before it is called). No fragment has to be held.
+    """
+    for p in sorted(self._kept):
+      self._rounds[p].warm_up(self._device)
 
   # --- Answers --------------------------------------------------------------
 
@@ -142,25 +189,14 @@ class SyncerArrays:
     offers = [item.contributions[index] for item in counted]
     weights = merge.token_weights([(x.tokens, x.steps) for x in offers])
     answers = [self._answers[AnswerId.of(t, item)][p] for item in counted]
+    self._create_all()
+    old = self._fragments[p][:3]
+    words = codecs.rounding_words(self._config.seed, None, t, 0, p)
     with jax.default_device(self._device):
-      merged = self._mergers[p].merge(answers, weights)
-      fragment = self._step(t, p, merged)
+      stepped = self._rounds[p].step(old, answers, weights, t, words)
+    fragment = Fragment(*stepped)
     self._candidates.setdefault(t, {})[p] = fragment
     return fragment
-
-  def _step(self, t: int, p: int, merged: Any) -> Fragment:
-    """Takes the outer step; with a downlink, the step as it is decoded."""
-    old = self._fragments[p]
-    new, outer = self._outer[p].apply(old.params, old.outer, merged, t)
-    if self.downlink is None:
-      return Fragment(new, outer)
-    codec = self.downlink.codec
-    words = codecs.rounding_words(self._config.seed, None, t, 0, p)
-    payload, residual = downlink.step_encoder(codec)(
-      old.residual, old.params, new, words
-    )
-    params = downlink.step_adder(codec)(old.params, payload)
-    return Fragment(params, outer, residual, payload)
 
   def close(self, t: int, won: bool) -> None:
     """Adopts round t's candidate if it has won; drops the round's answers."""
@@ -172,7 +208,3 @@ class SyncerArrays:
     # A copy of the keys: other threads add answers meanwhile.
     for key in [key for key in list(self._answers) if key.round <= t]:
       self._answers.pop(key, None)
-
-
-# Checked once for all the syncer's lives that one process simulates or replays.
-_outer_step = functools.cache(OuterStep)

@@ -72,9 +72,8 @@ class SyncerPlane:
   def initialise(self) -> Job:
     """Stores round 0's fragments; returns their records."""
     states = []
-    for p, fragment in self.arrays.capture().items():
+    for p, fragment in self.arrays.create(self._owned):
       states.append((yield from self._store(0, p, fragment)))
-    self.arrays.keep(self._owned)
     self._fragments = tuple(states)
     return self._fragments
 

@@ -129,15 +129,16 @@ def run_syncer(
   it takes that of any, and a syncer that is none the first.
   """
   config = setup.config
-  if hasattr(setup.model.program, "check"):
-    setup.model.program.check()
+  if hasattr(setup.compute.program, "check"):
+    setup.compute.program.check()
   check_exchange(setup.exchange, config.live)
   # Before the lease is touched: who is of another config leaves no trace.
   newest = setup.run(startup.find_newest(make_schedule(config.sync)))
+  setup.compute.without_state(creates=newest is None and not (standby or shard))
   if newest is not None:
     setup.compute.check(newest.genesis)
   if standby:  # what can be done before the lease is there
-    setup.compute.syncer_arrays(new=True).warm_up()
+    setup.compute.syncer_arrays(new=False).warm_up()
     logger.info("the standby waits for the lease")
   shards = range(config.syncer.shards) if standby else (0,)
   try:

@@ -147,5 +147,6 @@ def open_setup(
     str(workdir / "cache"),
     learner,
     lambda learner: Checkpoints(checkpoints_of(config.live, workdir, learner)),
+    lazy=learner is None,
   )
   return Setup(config, workdir, store, interrupt, compute)
