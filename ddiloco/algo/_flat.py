@@ -26,7 +26,7 @@ from ddiloco.algo.codecs import Codec, Payload, Residual, Shapes
 from ddiloco.algo.coders import Array, Part, Shape, flushed
 
 # Below this many values, more programs cost more than they save.
-LARGE = 1 << 21
+LARGE = 1 << 20
 
 Tensors = tuple[Array, ...]
 Run = Callable[..., Any]  # `call` or `compile_only`
