@@ -86,10 +86,19 @@ def main() -> None:
   elif command == "--version":
     print(f"ddiloco {ddiloco.__version__}")
   elif command in NAMES:
-    sys.argv[1:] = ["--help"] if arguments == ["-h"] else arguments
-    runpy.run_module(module_of(command), run_name="__main__", alter_sys=True)
+    _run(command, ["--help"] if arguments == ["-h"] else arguments)
   else:
     _refuse(command)
+
+
+def _run(command: str, arguments: list[str]) -> None:
+  sys.argv[1:] = arguments
+  try:
+    runpy.run_module(module_of(command), run_name="__main__", alter_sys=True)
+  except SystemExit as leaving:
+    # absl exits with 1 after it has printed the help, but nothing has failed.
+    if leaving.code != 1 or not {"--help", "--helpfull"} & set(arguments):
+      raise
 
 
 def _refuse(command: str) -> NoReturn:

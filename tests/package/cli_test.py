@@ -96,6 +96,14 @@ def test_a_command_gets_the_other_arguments(
   assert ran == [("ddiloco._launch.report", passed)]
 
 
+@pytest.mark.parametrize(
+  "flag, code, passed", [("--help", 1, 0), ("--help", 2, 2), ("--follow", 1, 1)]
+)
+def test_exit_codes_pass_through(cli, monkeypatch, flag, code, passed):
+  monkeypatch.setattr(runpy, "run_module", lambda *_, **__: sys.exit(code))
+  assert cli("status", flag)[0] == passed
+
+
 @pytest.mark.parametrize("name", sorted(set(configs.names()) - NEED_A_FOLDER))
 def test_a_name_gives_what_its_file_gives(name):
   by_path = study.config_of([f"--config={configs.path(name)}"])

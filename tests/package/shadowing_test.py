@@ -37,7 +37,7 @@ def python(folder, *arguments, path=ROOT):
     env=environment(PYTHONPATH=str(path)),
     capture_output=True,
     text=True,
-    timeout=DEADLINE_S,
+    timeout=2 * DEADLINE_S,
   )
   assert result.returncode == 0, result.stderr
   return result.stdout

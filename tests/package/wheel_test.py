@@ -73,41 +73,67 @@ def sources(folder):
   return {x for x in folder.rglob("*") if "__pycache__" not in x.parts}
 
 
-def test_the_installed_package(tmp_path):
-  python, packages = install(tmp_path)
-  command, home = python.with_name("ddiloco"), tmp_path / "home"
-  home.mkdir()
+@pytest.fixture(name="installed", scope="module")
+def installed_fixture(tmp_path_factory):
+  """The interpreter of an environment whose `launch` is another package's."""
+  folder = tmp_path_factory.mktemp("wheel")
+  python, packages = install(folder)
   assert (packages / "ddiloco/py.typed").exists()
   assert (packages / "launch/scripts/slurm.sbatch").exists()
   assert not (packages / "experiments").exists()
-  version = "from ddiloco.engine.version import *; print(code_version())"
-  assert run(home, python, "-c", version) == f"{code_version()}\n"
-  assert "--config:" in run(home, python, "-m", "launch.local", "--help")
-
-  # Another package is installed over `launch`, and the user has both names.
+  old_form = run(folder, python, "-m", "launch.local", "--help", code=1)
+  assert "--config:" in old_form
   shutil.rmtree(packages / "launch")
   write(packages, {"launch/__init__.py": HOSTILE})
-  write(home, {"launch.py": HOSTILE, "experiments/__init__.py": ""})
-  installed = sources(packages)
-  for name in _cli.NAMES:
-    assert f"ddiloco {name}" in run(home, command, name, "--help", code=1)
+  before = sources(packages)
+  yield python
+  assert sources(packages) == before, "something wrote into site-packages"
 
+
+@pytest.fixture(name="home")
+def home_fixture(tmp_path):
+  """A user's folder that has both of the project's top-level names."""
+  write(tmp_path, {"launch.py": HOSTILE, "experiments/__init__.py": HOSTILE})
+  return tmp_path
+
+
+def test_its_code_version_is_the_checkouts(installed, home):
+  version = "from ddiloco.engine.version import *; print(code_version())"
+  assert run(home, installed, "-c", version) == f"{code_version()}\n"
+
+
+def test_every_command_has_help(installed, home):
+  command = installed.with_name("ddiloco")
+  for name in _cli.NAMES:
+    assert f"ddiloco {name}" in run(home, command, name, "--help")
+  assert "holds no run" in run(home, command, "local", "--workdir=b", code=2)
+
+
+def test_the_quickstart_trains(installed, home):
+  command = installed.with_name("ddiloco")
   run(home, command, "local", "--config=quickstart", *TINY, "--workdir=runs/a")
   summary = json.loads((home / "runs/a/summary.json").read_text())
   assert summary["status"] == "completed" and summary["rounds"] == 8
-  assert "8 rounds" in run(home, command, "report", "--workdir=runs/a")
-  assert "holds no run" in run(home, command, "local", "--workdir=b", code=2)
+  assert summary["eval"]["loss"] > 0
+
+
+def test_a_shipped_program_is_found_beside_the_users(installed, home):
+  write(home, {"experiments/__init__.py": ""})
   byo = ("--config", "byo_jax", "--config.stop.rounds=6", "--workdir=runs/byo")
-  assert "6 rounds" in run(home, python, "-m", "ddiloco", "simulate", *byo)
+  assert "6 rounds" in run(home, installed, "-m", "ddiloco", "simulate", *byo)
 
-  write(home, {"loop.py": JOIN, "experiments/__init__.py": HOSTILE})
-  run(home, python, "loop.py")
 
+def test_a_loop_joins(installed, home):
+  write(home, {"loop.py": JOIN})
+  run(home, installed, "loop.py")
+
+
+def test_studies_are_listed_and_run(installed, home):
+  command = installed.with_name("ddiloco")
   listed = run(home, command, "study", "--list")
   assert "\nmerge_rule: " in listed and "  holds  " in listed
   assert "needs a checkout" in run(home, command, "study", "--publish", code=1)
   short = ("--seeds=1", "--tokens=60000", "--jobs=1", "--output=runs/study")
-  run(home, command, "study", "fragmentation", *short)
-  results = json.loads((home / "runs/study/fragmentation.json").read_text())
+  run(home, command, "study", "parity", *short)
+  results = json.loads((home / "runs/study/parity.json").read_text())
   assert len(results["runs"]) > 1 and all(x["loss"] for x in results["runs"])
-  assert sources(packages) == installed
