@@ -112,6 +112,13 @@ def test_a_configs_module_is_the_users_only_by_its_full_name(
   assert python(tmp_path, "-c", code, path=package_only) == f"{found}\n"
 
 
+def test_a_child_elsewhere_finds_the_launchers_modules(tmp_path, monkeypatch):
+  """As on a Ray node, whose current directory is not the launcher's."""
+  write(tmp_path, {"home/launch.py": "print('mine')", "node/other.txt": ""})
+  monkeypatch.setenv(_shipped.USER_PATH_VARIABLE, str(tmp_path / "home"))
+  assert python(tmp_path / "node", "-c", f"{PREPARE}import launch") == "mine\n"
+
+
 def test_both_names_of_a_launch_module_define_its_flags_once(tmp_path):
   code = """
 import ddiloco._launch.faults as first
