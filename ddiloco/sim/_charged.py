@@ -9,7 +9,9 @@ from collections.abc import Callable
 from typing import Protocol
 
 from ddiloco.engine.actor import Lane
+from ddiloco.engine.compute import Restored
 from ddiloco.sim._network import DOWN, UP, Network
+from ddiloco.sim._stand_ins import SizedStateBytes
 from ddiloco.sim.process import Process
 
 _Save = Callable[[object, dict[str, object]], None]
@@ -19,6 +21,10 @@ class _Sized(Protocol):
   num_bytes: int
 
 
+class _LearnerArrays(Protocol):
+  travel: _Sized
+
+
 class _SyncerArrays(Protocol):
   merge: Callable[..., object]
 
@@ -26,8 +32,12 @@ class _SyncerArrays(Protocol):
 class _Compute(Protocol):
   """The methods of `JaxCompute` and `NullCompute` that are charged for."""
 
-  restore: Callable[..., object]
+  restore: Callable[..., Restored | None]
+  learner_arrays: Callable[..., _LearnerArrays]
+  resumed_arrays: Callable[..., _LearnerArrays]
   syncer_arrays: Callable[..., _SyncerArrays]
+
+  def travel(self, learner: int) -> _Sized: ...
 
   def saver(self, learner: int) -> _Save: ...
 
@@ -43,6 +53,31 @@ class ChargedCompute:
 
   def __getattr__(self, name: str) -> object:
     return getattr(self._compute, name)
+
+  def travel(self, learner: int) -> _Sized:
+    """The layout of a state that goes to a peer, with its true size."""
+    sizes = self._network.sizes
+    if sizes is None:
+      return self._compute.travel(learner)
+    return SizedStateBytes(sizes.transfer)
+
+  def learner_arrays(self, learner: int, *args: object) -> _LearnerArrays:
+    """The arrays of a life that begins."""
+    return self._sized(learner, self._compute.learner_arrays(learner, *args))
+
+  def resumed_arrays(self, learner: int, *args: object) -> _LearnerArrays:
+    """The arrays of a life that goes on from a snapshot."""
+    return self._sized(learner, self._compute.resumed_arrays(learner, *args))
+
+  def _sized(self, learner: int, arrays: _LearnerArrays) -> _LearnerArrays:
+    if self._network.sizes is not None:
+      arrays.travel = self.travel(learner)
+    return arrays
+
+  def position(self, learner: int) -> object:
+    """A checkpoint's position, which is read without its arrays."""
+    restored = self._compute.restore(learner)
+    return restored and restored.position
 
   def restore(self, learner: int, *args: object, **options: object) -> object:
     """Restores a checkpoint, which takes the time of reading it."""

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from ddiloco.config import Config, learner_value, seconds_to_ns
 from ddiloco.engine import _sizes
 from ddiloco.engine._sizes import BYTES_PER_GIGABIT, Sizes
-from ddiloco.engine.null_arrays import STATE
 from ddiloco.protocol import keys
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.sim._pipe import Flow, Pipe
@@ -79,13 +78,12 @@ class Network:
   def size(self, key: str, value: bytes) -> int:
     """The bytes that an object is charged for."""
     sizes, kind = self.sizes, _kind(key)
-    if sizes is None or kind == "record":
+    # The parts of a peer's state claim their true length (`_stand_ins`).
+    if sizes is None or kind in ("record", "transfer"):
       return len(value)
     if kind == "answer":
       due = self._schedule.fragments(keys.answer_round(key) or 0)
       return len(value) + sum(sizes.answer[p] for p in due)
-    if kind == "transfer":
-      return sizes.transfer * len(value) // len(STATE)
     if parts := keys.state_parts(key):
       return int(getattr(sizes, kind)[parts[1]])
     if match := _SNAPSHOT_FRAGMENT.fullmatch(key):

@@ -307,7 +307,8 @@ class World:
       # A rival is there because it takes the syncer for dead.
       is_dead=lambda lease: rival or self._is_dead(lease, host),
       log=_SILENT,
-      now_ns=lambda: 0,
+      # With sizes, checkpoints take time, and a learner paces them by it.
+      now_ns=process.clock.now_ns if network else lambda: 0,
     )
 
   def _is_dead(self, lease: Lease, host: str) -> bool:

@@ -1,5 +1,6 @@
 """The simulator charges for bytes, requests and listing pages."""
 
+import dataclasses
 import json
 
 import pytest
@@ -9,9 +10,11 @@ from ddiloco.engine import _sizes
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.null_arrays import STATE
 from ddiloco.engine.ports import Call, ExchangeError
+from ddiloco.live import _bulk, _link
 from ddiloco.protocol import keys
 from ddiloco.sim import _measures
 from ddiloco.sim._network import Network
+from ddiloco.sim._stand_ins import SizedBytes
 from ddiloco.sim.clock import Heap, stream
 from ddiloco.sim.compute import NullCompute
 from ddiloco.sim.draws import draw
@@ -86,7 +89,7 @@ class Store:
     (keys.outer_state(2, 0, 1), b"", 16),
     (keys.step(3, 1, 1), b"x", 0.5),
     (ANSWER, b"x", 1),
-    (keys.transfer_part(0, 1, "n", 0), STATE, 24),
+    (keys.transfer_part(0, 1, "n", 0), SizedBytes(24 * GB), 24),
     (keys.snapshot_params(keys.snapshot(4), 1), b"x", 4),
     (keys.snapshot_part(keys.snapshot(4), 0, 1, 0), STATE, 60),
     (keys.commit(1), b"x", 0),
@@ -184,12 +187,43 @@ def test_a_checkpoint_exists_once_it_has_been_written(checkpoint_gbps, seconds):
   assert seconds <= taken_s < seconds + 2  # Answers share the link.
 
 
+def test_a_peers_state_travels_in_as_many_parts_as_a_real_one():
+  config = make_config(step_s=5.0).with_keys("live", checkpoint_every_steps=0)
+  sizes = dataclasses.replace(SIZES, params=(GB, GB), transfer=GB)
+  world = World(config, NullCompute(config), seed=0, sizes=sizes)
+  written = []
+  world.exchange.on_write.append(lambda key, value: written.append(key))
+  for name in ("syncer", *world.learners):
+    world.start(name)
+  assert world.run(lambda: world.committed >= 3, events_max=1000)
+  world.crash("learner-1")
+  assert world.run(
+    lambda: (life := world.processes["learner-1"]).alive and life.actor,
+    events_max=1000,
+  )
+  assert sum(".part-" in key for key in written) == 15  # of 64 MiB
+  moved = world.exchange.network.moved
+  assert moved["learner-0", "up", "transfer"] == GB
+  assert moved["learner-1", "down", "transfer"] == GB
+
+
 def test_nothing_is_charged_by_default_and_some_seeds_are():
   config = from_dict({"stop": {"rounds": 1}})
   assert World(config, NullCompute(config), seed=0).exchange.network is None
   plans = [draw(seed) for seed in range(20)]
   charged = [plan for plan in plans if any(plan.config.sim.link_gbps)]
   assert len(charged) == 4 and all(plan.sizes for plan in charged)
+
+
+def test_the_limits_are_those_of_the_live_exchange():
+  live = _bulk.Limits()
+  assert _sizes.PART_BYTES == live.part_bytes
+  assert _sizes.THRESHOLD_BYTES == live.threshold_bytes
+  urgent = min(live.in_flight_bytes // live.part_bytes, _link.REQUESTS_MAX)
+  background = live.background_bytes // live.part_bytes
+  assert _sizes.URGENT_REQUESTS == urgent
+  assert _sizes.BACKGROUND_REQUESTS == background
+  assert _sizes.YIELDING_REQUESTS == background // _link._YIELD_FACTOR
 
 
 def test_the_flagship_has_its_true_sizes():
