@@ -108,7 +108,9 @@ class LearnersConfig:
   # Part of the bits: launch.local writes the number into the run's config, for
   # good. A simulation takes 2, on any machine.
   threads: int = key(
-    0, "of a process's XLA pool; 0: launch.local shares out the cores", "x >= 0"
+    0,
+    "of a process's XLA pool; 0: ddiloco local shares out the cores",
+    "x >= 0",
   )
 
 
@@ -418,7 +420,7 @@ class DataConfig:
     "",
     "folder or pattern of *.txt (text), of *.jsonl or *.parquet (rows; a "
     "sub-folder is a label) or of ArrayRecord files; hf:NAME[:SUBSET] or "
-    "tfds:NAME (rows); or what launch.prepare wrote, in gs://... too (tokens)",
+    "tfds:NAME (rows); or what ddiloco prepare wrote, in gs://... too (tokens)",
     when="data.source != 'sotu'",
   )
   fields: tuple[str, ...] = key(
@@ -462,7 +464,7 @@ class DataConfig:
 class InitConfig:
   """A checkpoint whose parameters a run starts from, instead of drawn ones."""
 
-  path: str = key("", "what launch.export wrote", resumable=True)
+  path: str = key("", "what ddiloco export wrote", resumable=True)
   sha256: str = key(
     "", "digest of its files; filled in when the run starts", when="init.path"
   )
@@ -492,7 +494,7 @@ class LiveConfig:
 
   dead_after_s: float = key(10.0, "silence of a dead process", "x >= 0.1")
   heartbeat_s: float = key(2.0, "between two signs of life", "x >= 0.05")
-  standbys: int = key(0, "more syncers that launch.local keeps", "x >= 0")
+  standbys: int = key(0, "more syncers that ddiloco local keeps", "x >= 0")
   lease_s: float = key(3.0, "silence until a standby takes over", "x >= 0.1")
   poll_min_s: float = key(0.002, "shortest pause between looks", "x >= 0.0005")
   poll_max_s: float = key(0.05, "longest pause between looks at the exchange")
@@ -512,20 +514,39 @@ class LiveConfig:
   checkpoint_every_steps: int = key(
     200, "least steps between a learner's checkpoints; 0: none", "x >= 0"
   )
+  metrics: str = key("", "module:function that metrics also go to")
+  profile: tuple[int, int] = key(
+    (0, 0), "traces of a learner: the first step, and how many", "x >= 0"
+  )
+  start_deadline_s: float = key(
+    180.0,
+    "longest wait without progress at a start; unless it is changed, learners "
+    "and syncers wait for the run to be created without a deadline",
+    "x >= 1",
+  )
+  restart_limit: int = key(5, "of a process, before it is given up", "x >= 0")
+  restart_backoff_s: float = key(
+    0.5, "pause before the first restart; each next one doubles it", "x >= 0"
+  )
   checkpoint_share: float = key(
     0.1,
     "largest share of the time spent writing checkpoints that take over 5 s",
     "0 < x <= 1",
   )
-  metrics: str = key("", "module:function that metrics also go to")
-  profile: tuple[int, int] = key(
-    (0, 0), "traces of a learner: the first step, and how many", "x >= 0"
+  part_bytes: int = key(
+    8 << 20,
+    "size of the parts in which large values travel; the limits on bytes in "
+    "flight are multiples of it",
+    "256 <= x <= 2**30",
   )
-  start_deadline_s: float = key(180.0, "until a learner's first step", "x >= 1")
-  restart_limit: int = key(5, "of a process, before it is given up", "x >= 0")
-  restart_backoff_s: float = key(
-    0.5, "pause before the first restart; each next one doubles it", "x >= 0"
+  large_lease_s: float = key(
+    15.0, "least lease_s of a large model (see syncer.large)", "x >= 0"
   )
+
+  @property
+  def _waits_for_run(self) -> bool:
+    """Whether roles wait for their run to be created without a deadline."""
+    return self.start_deadline_s == LiveConfig().start_deadline_s
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -543,14 +564,14 @@ class RecoveryConfig:
   checkpoint_rounds_max: int = key(
     240, "rounds until a checkpoint is old; 0: none is ever used", "x >= 0"
   )
-  prefer_peer_bytes_max: int = key(
-    2**31, "largest transfer that is preferred to an old checkpoint", "x >= 0"
-  )
   donors_max: int = key(2, "peers asked one by one; 0: none is", "x >= 0")
   donor_timeout_s: float = key(
     60.0, "without progress, until either side gives a transfer up", "x >= 0.01"
   )
   transfers_max: int = key(1, "that a learner gives at once", "x >= 1")
+  prefer_peer_bytes_max: int = key(
+    2**31, "largest transfer that is preferred to an old checkpoint", "x >= 0"
+  )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -558,6 +579,12 @@ class SyncerConfig:
   """The syncer's processes."""
 
   shards: int = key(1, "processes; each merges its own offsets t_p", "x >= 1")
+  large: Literal["auto", "on", "off"] = key(
+    "auto",
+    "treat the model as large: store the syncer's state in the background, and "
+    "load and join fragment by fragment; auto: from 8 MiB a fragment",
+    resumable=True,
+  )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -22,6 +22,7 @@ THRESHOLD_BYTES = 16 << 20
 URGENT_REQUESTS = 32  # in flight for answers and encoded steps
 BACKGROUND_REQUESTS = 8  # in flight for all other arrays
 YIELDING_REQUESTS = 2  # the same, while an urgent transfer is under way
+NEAR_FACTOR = 4  # A syncer has so many times these two.
 
 
 @dataclasses.dataclass(frozen=True)

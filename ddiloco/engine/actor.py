@@ -21,6 +21,11 @@ from ddiloco.protocol.rules import Rules, make_rules
 from ddiloco.types import SECOND_NS
 
 SELDOM_NS = SECOND_NS // 2  # between looks at what is not urgent
+_WAITING_FOR_RUN = (
+  "waiting for a syncer to create the run in %s. If none is starting, start "
+  "one (ddiloco syncer), or check --exchange"
+)
+_LARGE_FRAGMENT_BYTES = 8 << 20  # takes 0.1 s in one request to a bucket
 
 
 class Lane(enum.StrEnum):
@@ -173,6 +178,15 @@ class Place:
   log: logging.Logger
   now_ns: Callable[[], int]  # that own-thread time is measured by
   writer: Callable[..., TapeWriter] = TapeWriter
+  model_bytes: int = 0  # of the exchanged parameters in f32
+
+  @property
+  def large(self) -> bool:
+    """Whether fragments take too long to move within a round."""
+    config = self.config
+    if config.syncer.large != "auto":
+      return config.syncer.large == "on"
+    return self.model_bytes >= _LARGE_FRAGMENT_BYTES * config.sync.num_fragments
 
   def rules(self, run_id: str) -> Rules:
     """The machine's rules."""
@@ -207,7 +221,9 @@ class Place:
 
   def ns(self, key: str) -> int:
     """A duration from the config's group `live`, in ns."""
-    return seconds_to_ns(getattr(self.config.live, key))
+    live = self.config.live
+    least_s = live.large_lease_s if key == "lease_s" and self.large else 0.0
+    return seconds_to_ns(max(getattr(live, key), least_s))
 
   def patient(self, job: Job) -> Job:
     """A job's result; None, with a warning, while the store is away."""
@@ -222,7 +238,7 @@ def no_run(live: LiveConfig, store: str, cause: str = "") -> ConfigError:
   """The error to raise when no run has been started within the deadline."""
   return ConfigError(
     f"no run was started in {store}{cause} within live.start_deadline_s = "
-    f"{live.start_deadline_s} s. Start its syncer (python -m launch.syncer), "
+    f"{live.start_deadline_s} s. Start its syncer (ddiloco syncer), "
     "or check --exchange."
   )
 

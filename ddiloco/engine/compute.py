@@ -80,6 +80,12 @@ def _cpu_features() -> str:
   return " ".join([platform.machine(), *vector])
 
 
+def _model_bytes(compute: "JaxCompute") -> int:
+  """The size of the exchanged parameters in f32."""
+  layout = compute.model.layout
+  return sum(map(layout.fragment_bytes, range(layout.num_fragments)))
+
+
 class Restored(NamedTuple):
   """A learner's checkpoint. `position` as it was given to `save`."""
 

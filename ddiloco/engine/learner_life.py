@@ -1,11 +1,13 @@
 """The life of a learner: how it joins, looks for commits, beats and leaves."""
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
 from msgspec.structs import replace
 
 from ddiloco.engine import recovery, startup
+from ddiloco.engine._download import Download
 from ddiloco.engine.actor import SELDOM_NS, Actor, Place
 from ddiloco.engine.learner_plane import LearnerPlane
 from ddiloco.engine.ports import (
@@ -67,7 +69,8 @@ class LearnerLife:
 
   def _wait_for_run(self) -> Job:
     place = self._place
-    return startup.wait_for_run(place.config, place.store, place.log)
+    where = place.config, place.store, place.log
+    return startup.wait_for_run(*where, takes_part=True)
 
   def _start(
     self,
@@ -118,8 +121,7 @@ class LearnerLife:
   def _enter(self, newest: Newest) -> Job:
     """Joins at the newest commit, or at the one that a peer's state is of."""
     place, m = self._place, self.learner
-    restored = place.compute.restore(m)
-    source = yield from recovery.find_source(place, m, newest, restored)
+    source = yield from recovery.find_source(place, m, newest)
     newest, state = source.newest, source.state
     if not source.borrowed:
       newest, state = yield from self._take_params(newest, state)
@@ -127,14 +129,13 @@ class LearnerLife:
     if member is None:
       who = m, place.nonce, place.host, place.pid
       member = yield from startup.claim_member(commit.run_id, *who)
-    position = restored.position if restored else {}
     joined = Joined(
       learner=m,
       incarnation=member.incarnation,
       seen=commit.round,
       run_tokens=commit.tokens,
       versions=commit.versions,
-      next_sample=max(position.get("next_sample", 0), member.next_sample),
+      next_sample=max(source.next_sample, member.next_sample),
       samples=self._samples(),
       borrowed=source.borrowed,
     )
@@ -149,6 +150,11 @@ class LearnerLife:
     An unreadable version is no damage yet: retention may have deleted it.
     """
     place, begun_ns = self._place, (yield Pause(0))
+    if place.large:
+      initial = getattr(place.compute, "initial", None)
+      initial = initial and functools.partial(initial, self.learner)
+      newest, params = yield from Download(place, newest, initial).run()
+      return newest, place.compute.placed(self.learner, state, params)
     while True:
       jobs = [
         read_params(p, ref, place.compute.downlink)

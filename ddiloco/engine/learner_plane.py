@@ -12,7 +12,7 @@ from typing import Any
 
 from ddiloco.config import seconds_to_ns
 from ddiloco.config.schema import LiveConfig, RecoveryConfig
-from ddiloco.engine import _parts, _transfer, records
+from ddiloco.engine import _parts, _search, _transfer, records
 from ddiloco.engine._pacing import CheckpointPace
 from ddiloco.engine.actor import Lane, TapeWriter, Work
 from ddiloco.engine.ports import (
@@ -372,11 +372,12 @@ class LearnerPlane:
 
   def catch_up(self, t: int) -> Job:
     """Looks past a missing commit t: `CaughtUp` if newer ones exist."""
-    listed = yield Call("list", (keys.COMMITS,))
-    # Sorted, and long: the keys of swept commits stay.
-    rounds = map(keys.commit_round, reversed(listed))
-    newest = next(filter(None, rounds), 0)
-    return (yield from self.skip_to(newest)) if newest > t else None
+    schedule = self._rules.schedule
+    after = schedule.next_round(t)
+    if (yield Call("get", (keys.commit(after),))) is None:
+      return None
+    newest = yield from _search.newest_round(schedule, after)
+    return (yield from self.skip_to(newest))
 
   def skip_to(self, t: int) -> Job:
     """Goes on from commit t, skipping those before it: `CaughtUp`."""

@@ -1,7 +1,6 @@
 """Builds a config's program and lays out its parameters."""
 
 import functools
-import importlib
 import inspect
 import re
 from collections.abc import Callable
@@ -10,6 +9,7 @@ from typing import Any, NamedTuple
 import jax
 import optax
 
+from ddiloco import _shipped
 from ddiloco.algo import codecs, outer
 from ddiloco.algo.downlink import Downlink
 from ddiloco.algo.fragments import Layout, make_layout, named_leaves
@@ -109,7 +109,7 @@ def lay_out(config: Config, params: Any) -> Layout:
     raise ConfigError(
       f"merge.embedding_pattern = {pattern!r}, but it is found in no "
       f"parameter's path: they are {layout.tensors[0].path!r} and the like "
-      "(launch.fragments --all lists them)."
+      "(ddiloco fragments --all lists them)."
     )
   return layout
 
@@ -166,7 +166,7 @@ def load_function(key: str, value: str) -> Callable[..., Any]:
   """The function that a config's key names; raises `ConfigError`."""
   module, _, function = value.partition(":")
   try:
-    return getattr(importlib.import_module(module), function)
+    return getattr(_shipped.import_module(module), function)
   except (ImportError, AttributeError, ValueError) as error:
     raise ConfigError(
       f"{key} = {value!r} cannot be loaded ({error}). Write "

@@ -130,6 +130,7 @@ class NullLearnerArrays:
     """Says which versions the first anchors are."""
     if self.downlink is not None:
       for p, ref in enumerate(refs):
+        assert self._params[p] == _words(p, ref.version), (p, ref)
         self._held[p] = Held(ref, self._params[p])
 
   def held(self, p: int) -> Held | None:

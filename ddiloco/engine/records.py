@@ -4,9 +4,10 @@ Each record has the digests of the bytes that it names. A version of a fragment
 lies there in full, or, with `codec.down`, as the encoded outer step that led to
 it, followed by a record of the version before; every R-th version
 (`codec.down_full_every`) is there in full as well. So a commit vouches for the
-whole chain.
+whole chain. A large syncer stores its full versions later (`_background`).
 """
 
+import contextlib
 import functools
 import itertools
 from collections.abc import Callable, Sequence
@@ -27,6 +28,7 @@ from ddiloco.protocol.schedule import Schedule
 _Record = TypeVar("_Record")
 Name = Callable[[int], str]  # the key of a part by its number
 READ_AHEAD_MAX = 32  # commits
+_STEPS_MAX = 12  # that are smaller than a version in full and the steps since
 _PART_BYTES = 64 * 1024 * 1024
 
 
@@ -208,9 +210,36 @@ def read_version(
   `ref` is the version as a commit names it. Without a `downlink`, versions lie
   there in full. `schedule` has to be known where a version is held.
   """
+  if held is not None and _is_deferred(ref):
+    behind = -((held - ref.version) // schedule.interval)
+    if behind <= _STEPS_MAX:
+      with contextlib.suppress(ValueError):  # a step may have been deleted
+        return (yield from _read_chain(p, ref, downlink, held, schedule))
+    held = None
+  return (yield from _read_chain(p, ref, downlink, held, schedule))
+
+
+def _is_deferred(ref: FragmentState) -> bool:
+  return ref.step is not None and ref.step.deferred
+
+
+def _read_chain(
+  p: int,
+  ref: FragmentState,
+  downlink: Any,
+  held: int | None,
+  schedule: Schedule | None,
+) -> Job:
+  """Walks back by steps to the version held, or to one in full."""
   payloads: list[bytes] = []
   read_bytes = 0
   while ref.version != held:
+    if held is None and _is_deferred(ref):
+      # Nothing records whether the syncer has stored it yet.
+      item = yield Call("get", (keys.params(ref.version, p, ref.epoch),))
+      with contextlib.suppress(ValueError):
+        _check_params(item and item.value, ref)
+        return item.value, payloads[::-1], read_bytes + len(item.value)
     follows = held is not None and held == schedule.version_before(
       p, ref.version
     )
@@ -224,15 +253,16 @@ def read_version(
         _check_params(item and item.value, ref)
         return item.value, payloads[::-1], read_bytes + len(item.value)
     read_bytes += ref.step.bytes
-    payload, ref = _open_step(p, ref, step and step.value, downlink)
+    payload, link = _open_step(p, ref, step and step.value, downlink)
     payloads.append(payload)
+    ref = link.previous
   return None, payloads[::-1], read_bytes
 
 
 def _open_step(
   p: int, ref: FragmentState, data: bytes | None, downlink: Any
-) -> tuple[bytes, FragmentState]:
-  """A step's payload, and the version it starts from; `ValueError`."""
+) -> tuple[bytes, messages.StepLink]:
+  """A step's payload, and its link to the version before; `ValueError`."""
   what = f"step to version {ref.version} of fragment {p}"
   check_object(data, ref.step, what)
   size = downlink.payload_bytes(p)
@@ -242,7 +272,7 @@ def _open_step(
     raise ValueError(f"the {what} names no version before: {error}") from error
   if link.fragment != p or link.previous.version >= ref.version:
     raise ValueError(f"the {what} does not lead to it: {link}")
-  return data[:size], link.previous
+  return data[:size], link
 
 
 def _check_params(data: bytes | None, ref: FragmentState) -> None:

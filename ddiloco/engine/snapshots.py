@@ -21,7 +21,7 @@ Life = tuple[int, int]  # learner, incarnation
 
 def gather(commit: Commit, lives: Iterable[Life], patience_ns: int) -> Job:
   """Collects these lives' records, as far as they live on and write in time."""
-  missing, headers = list(lives), []
+  missing, headers, objects = list(lives), [], 0
   prefix = keys.snapshot(commit.round)
   begun_ns = now_ns = yield Pause(0)
   while missing:
@@ -33,10 +33,21 @@ def gather(commit: Commit, lives: Iterable[Life], patience_ns: int) -> Job:
         headers.append(header)
     newest = yield from records.list_lives()
     missing = [life for life in missing if newest.get(life[0]) == life[1]]
+    if missing and now_ns - begun_ns > patience_ns:
+      # A large learner needs longer. It is waited for while parts arrive.
+      names = yield Call("list", (f"{prefix}learner-",))
+      if len(names) > objects and any(
+        _has_parts(x, prefix, names) for x in missing
+      ):
+        begun_ns, objects = now_ns, len(names)
     if not missing or now_ns - begun_ns > patience_ns:
       break
     now_ns = yield Pause(_LOOK_EVERY_NS)
   return tuple(sorted(headers, key=lambda header: header.state.learner))
+
+
+def _has_parts(life: Life, prefix: str, names: Sequence[str]) -> bool:
+  return keys.snapshot_part(prefix, *life, 1) in names
 
 
 def _is_of(header: LearnerSnapshot, commit: Commit, life: Life) -> bool:

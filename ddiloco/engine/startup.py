@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from ddiloco import config as config_lib
 from ddiloco.algo.fragments import Layout
 from ddiloco.engine import _search, records
-from ddiloco.engine.actor import no_run
+from ddiloco.engine.actor import _WAITING_FOR_RUN, no_run
 from ddiloco.engine.ports import (
   Call,
   DamagedRun,
@@ -25,6 +25,7 @@ from ddiloco.protocol.schedule import Schedule, make_schedule
 from ddiloco.types import SECOND_NS
 
 _LOOK_EVERY_NS = SECOND_NS // 10  # for a run that is not there yet
+_SAY_AFTER_NS = 10 * SECOND_NS  # and again after twice as long each time
 
 
 class Newest(NamedTuple):
@@ -72,14 +73,20 @@ def find_newer(newest: Newest, schedule: Schedule) -> Job:
 
 
 def wait_for_run(
-  config: config_lib.Config, store: str, log: logging.Logger
+  config: config_lib.Config,
+  store: str,
+  log: logging.Logger,
+  *,
+  takes_part: bool = False,
 ) -> Job:
   """The run's newest commit, once there is one; `ConfigError` if never.
 
-  `store` is the exchange's name in messages.
+  `store` is the exchange's name in messages. A process that `takes_part` in the
+  run has no deadline by default: creating a large run takes many minutes.
   """
   schedule, begun_ns = make_schedule(config.sync), 0
   deadline_ns = config_lib.seconds_to_ns(config.live.start_deadline_s)
+  patient, say_ns = takes_part and config.live._waits_for_run, _SAY_AFTER_NS
   while True:
     newest, cause = None, ""
     try:
@@ -93,7 +100,10 @@ def wait_for_run(
       return newest
     now_ns = yield Pause(_LOOK_EVERY_NS)
     begun_ns = begun_ns or now_ns
-    if now_ns - begun_ns > deadline_ns:
+    if now_ns - begun_ns > say_ns:
+      log.info(_WAITING_FOR_RUN, store)
+      say_ns *= 2
+    if now_ns - begun_ns > deadline_ns and not patient:
       raise no_run(config.live, store, cause)
 
 

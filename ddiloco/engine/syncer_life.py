@@ -1,5 +1,6 @@
 """The life of a syncer, or of one of its shards: how it begins, looks, ends."""
 
+import functools
 from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
@@ -30,6 +31,7 @@ from ddiloco.types import SECOND_NS
 
 _QUIET_NS = 10 * SECOND_NS  # without a commit before the log says why
 _LONG_NS = 60 * SECOND_NS  # the same where learners start, or take long steps
+_RENEW_MAX_NS = 3 * SECOND_NS
 _NOBODY = 0  # the process of a lease that was given back
 _LOOKS = 20  # at somebody else's lease, while it lasts
 
@@ -48,6 +50,7 @@ class SyncerLife:
     self._lost = False
     self._seen: Newest | None = None  # by a standby
     self._plane: SyncerPlane | None = None
+    self._loaders: list[Job] = []  # of a large model's fragments
 
   @property
   def epoch(self) -> int:
@@ -80,6 +83,8 @@ class SyncerLife:
     yield Tell(Opened(self.epoch, newest.commit, newest.digest))
     if self._lost:
       yield Tell(StopRequested(LEASE_LOST))
+    for loader in self._loaders:
+      yield Beside(loader)
     yield Beside(self._look_for_answers())
     yield Beside(self._look_around())
     if rules.shards > 1:
@@ -104,7 +109,8 @@ class SyncerLife:
     """Makes the actor; returns the commit that it goes on from."""
     place, config = self._place, self._place.config
     if self._lease.shard:  # the first one makes the run
-      newest = yield from startup.wait_for_run(config, place.store, place.log)
+      where = config, place.store, place.log
+      newest = yield from startup.wait_for_run(*where, takes_part=True)
     else:
       newest = yield from startup.find_newest(make_schedule(config.sync))
     if newest is not None:
@@ -112,6 +118,10 @@ class SyncerLife:
     rules = place.rules(newest.commit.run_id if newest else place.run_id)
     writer = place.tape(rules.run_id, tape.SYNCER, self.epoch, durable=True)
     yield Beside(writer._compaction(place.log, stride=rules.shards))
+    # Once state has been deferred, only this mode keeps what recovers it.
+    refs = newest.commit.fragments if newest else ()
+    large = place.large or any(x.step and x.step.deferred for x in refs)
+    scratch = functools.partial(place.compute.syncer_arrays, new=False)
     self._plane = SyncerPlane(
       arrays=place.compute.syncer_arrays(new=newest is None),
       rules=rules,
@@ -119,11 +129,14 @@ class SyncerLife:
       tape=writer,
       snapshot=config.snapshot,
       say=place.log.info,
+      scratch=scratch if large else None,
     )
     if newest is None:
       fragments = yield from self._plane.initialise()
       what = rules.run_id, self.epoch, fragments, place.compute.layout_json
       newest = yield from startup.create_run(config, *what)
+    elif large:
+      self._loaders = self._plane._load_later(newest.commit, newest.digest)
     else:
       yield from self._plane.load(newest.commit, newest.digest)
     self._plane.arrays.warm_up()
@@ -141,7 +154,8 @@ class SyncerLife:
   def _keep_lease(self) -> Job:
     place = self._place
     while not self._lost:
-      yield Pause(place.ns("lease_s") // 2)
+      # A long lease survives several renewals that are late or fail.
+      yield Pause(min(place.ns("lease_s") // 2, _RENEW_MAX_NS))
       self._lost = yield from place.patient(self._lease.renew())
     if self.actor is not None and self.actor.state is not None:
       yield Tell(StopRequested(LEASE_LOST))

@@ -4,8 +4,10 @@ import contextlib
 from collections.abc import Callable
 from typing import Any
 
+from msgspec.structs import replace
+
 from ddiloco.config import SnapshotConfig
-from ddiloco.engine import records, snapshots
+from ddiloco.engine import _background, _takeover, records, snapshots
 from ddiloco.engine.actor import Lane, TapeWriter, Work
 from ddiloco.engine.ports import (
   Call,
@@ -18,7 +20,13 @@ from ddiloco.engine.ports import (
 )
 from ddiloco.protocol import _formats, keys, messages, retention, wire
 from ddiloco.protocol.keys import AnswerId
-from ddiloco.protocol.messages import AnswerHeader, Commit, FragmentState
+from ddiloco.protocol.messages import (
+  AnswerHeader,
+  Commit,
+  Counted,
+  FragmentState,
+  PartRef,
+)
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import Rules, StopRequested
 from ddiloco.protocol.syncer import OVERTAKEN
@@ -52,8 +60,13 @@ class SyncerPlane:
     tape: TapeWriter,
     snapshot: SnapshotConfig,
     say: Callable[[str], None] = lambda line: None,
+    scratch: Callable[[], Any] | None = None,
   ):
-    """Takes a `SyncerArrays`, or a `NullSyncerArrays`; `say` gets news."""
+    """Takes a `SyncerArrays`, or a `NullSyncerArrays`; `say` gets news.
+
+    `scratch` makes further, empty arrays. With it, a run that has encoded steps
+    stores its state in the background (see `_background`).
+    """
     self.arrays = arrays
     self._rules, self._epoch, self._tape = rules, epoch, tape
     self._owned = rules.owned(epoch)
@@ -66,6 +79,11 @@ class SyncerPlane:
     self._commits: dict[int, tuple[Commit, str]] = {}  # the newest ones
     self._snapshot_options, self._say = snapshot, say
     self._snapshotting = False  # one is on its way
+    self._scratch, self._writer = scratch, None
+    if scratch is not None and rules.full_every:
+      self._writer = _background.Writer(arrays, rules, say)
+    self._parts: dict[AnswerId, tuple[PartRef, ...]] = {}  # of checked answers
+    self._loader: _takeover.Loader | None = None
 
   # --- State ----------------------------------------------------------------
 
@@ -94,6 +112,41 @@ class SyncerPlane:
     self.arrays.keep(self._owned)
     self._fragments = commit.fragments
     self._know(commit, digest)
+
+  def _load_later(self, commit: Commit, digest: str) -> list[Job]:
+    """Goes on from a commit at once; returns the jobs that load its arrays."""
+    self.arrays.keep(self._owned)
+    self._fragments = commit.fragments
+    self._know(commit, digest)
+    what = commit, self._owned, self._rules.schedule
+    self._loader = _takeover.Loader(*what, self._load_fragment)
+    return self._loader.jobs()
+
+  def _load_fragment(self, p: int, ref: FragmentState) -> Job:
+    found = yield from self._recover(p, ref)
+    self.arrays.load(p, found.params, found.outer)
+    if self._writer is not None:
+      self._writer.found(p, found.stored)
+
+  def _recover(self, p: int, ref: FragmentState) -> Job:
+    """Reads a version, recomputing its outer state if that is not stored."""
+    found = yield from _background.read_fragment(p, ref, self._scratch())
+    if found.warning:
+      self._say(f"warning: {found.warning}")
+    return found
+
+  def _store_step(
+    self, t: int, p: int, fragment: Any, counted: tuple[Counted, ...]
+  ) -> Job:
+    """Stores only the encoded step to the version that round t will commit."""
+    parts = tuple(self._parts[AnswerId.of(t, item)] for item in counted)
+    before = self._fragments[p]
+    link = messages.StepLink(self._rules.run_id, p, before, counted, parts)
+    data = self.arrays.pack_step(fragment) + messages.encode(link)
+    yield _vital("put", keys.step(t, p, self._epoch), data)
+    step = messages.StepRef(len(data), wire.checksum(data), False, True)
+    params, outer = self.arrays.checksums(fragment)
+    return FragmentState(t, self._epoch, *params, *outer, step)
 
   def _store(self, t: int, p: int, fragment: Any) -> Job:
     """Stores a fragment: version 0, or the one that round t will commit."""
@@ -135,6 +188,9 @@ class SyncerPlane:
         return Work(Lane.COMPUTE, self._merge(command))
       case WriteCommit():
         return Work(Lane.ORDERED, self._commit(command.commit))
+      case Sweep() if self._writer is not None:
+        self._writer.committed(command.answers[-1], self._fragments)
+        return Work(Lane.PARALLEL, self._sweep_and_store(command))
       case Sweep():
         return Work(Lane.PARALLEL, self._sweep(command))
       case Snapshot() if self._snapshotting:
@@ -145,7 +201,9 @@ class SyncerPlane:
       case Snapshot():
         self._snapshotting = True
         # Taken now: the next commit replaces them.
-        captured = self.arrays.capture()
+        missing = set(self._loader.missing) if self._loader else ()
+        held = self.arrays.capture().items()
+        captured = {p: fragment for p, fragment in held if p not in missing}
         newest = self._commits[command.round]
         job = self._snapshot(command, captured, newest)
         return Work(Lane.CHECKPOINT, job)
@@ -176,16 +234,29 @@ class SyncerPlane:
     norms = self.arrays.inspect(key, due, b"".join(parts))
     if norms is None:
       return AnswerChecked(key, Refusal.NON_FINITE, ())
+    self._parts[key] = header.parts
     return AnswerChecked(key, None, norms)
 
   def _merge(self, command: Merge) -> Job:
     t, counted, states = command.round, command.counted, []
-    due = [item.fragment for item in counted[0].contributions]
+    due, fragments = [item.fragment for item in counted[0].contributions], []
     for index, p in enumerate(due):
+      if self._loader is not None:
+        yield from self._loader.wait_for(p)
       fragment = self.arrays.merge(t, p, index, counted)
       yield Ready(fragment)
-      states.append((yield from self._store(t, p, fragment)))
-    return Merged(t, tuple(states))
+      fragments.append((p, fragment))
+      if self._writer is None:
+        states.append((yield from self._store(t, p, fragment)))
+    if self._writer is None:
+      return Merged(t, tuple(states))
+    # The next merge need not wait for this upload.
+    return Work(Lane.PARALLEL, self._store_steps(command, fragments))
+
+  def _store_steps(self, command: Merge, fragments: list[Any]) -> Job:
+    t, counted = command.round, command.counted
+    jobs = [self._store_step(t, *item, counted) for item in fragments]
+    return Merged(t, (yield from side_by_side(jobs)))
 
   def _commit(self, commit: Commit) -> Job:
     t, data = commit.round, messages.encode(commit)
@@ -197,8 +268,9 @@ class SyncerPlane:
       self._fragments = commit.fragments
       self._know(commit, digest)
     # A copy of the keys: other threads add answers meanwhile.
-    for key in [key for key in list(self._answers) if key.round <= t]:
-      self._answers.pop(key, None)
+    for known in (self._answers, self._parts):
+      for key in [key for key in list(known) if key.round <= t]:
+        known.pop(key, None)
     return Committed(t, won, digest)
 
   def _snapshot(
@@ -220,7 +292,17 @@ class SyncerPlane:
     """A fragment's bytes as of a commit; another shard's are read for it."""
     if p in captured:  # packed when it is its turn
       return self.arrays.pack(captured[p])[:2]
+    if self._scratch is not None:
+      found = yield from self._recover(p, ref)
+      if found.warning:
+        raise ValueError(f"the outer state of fragment {p} is not exact")
+      return found.params, found.outer
     return (yield from records.read_fragment(p, ref, self.arrays.downlink))
+
+  def _sweep_and_store(self, command: Sweep) -> Job:
+    """Empties old commits; the writer deletes states and answers."""
+    yield from self._sweep(replace(command, states=(), answers=()))
+    yield from self._writer.write()
 
   def _sweep(self, command: Sweep) -> Job:
     """Deletes; what an outage leaves behind goes at the next start."""
@@ -245,7 +327,18 @@ class SyncerPlane:
 
   def sweep_all(self, commit: Commit) -> Job:
     """Deletes what earlier lives left that this commit does not need."""
+    if self._writer is None:
+      yield from self._sweep_arrays(commit)
+    else:
+      yield from _background.sweep_answers(commit.round)
+    # Those of an interval: a life leaves no older one unswept.
     schedule = self._rules.schedule
+    oldest = commit.round - 2 * schedule.interval
+    for t in schedule.ahead(oldest - schedule.interval):
+      if t > 0:
+        yield from _sweep_commit(keys.commit(t))
+
+  def _sweep_arrays(self, commit: Commit) -> Job:
     for name in (yield Call("list", (keys.STATES,))):
       if not retention.needs(name, commit, self._owned, self._rules):
         yield Call("delete", (name,))
@@ -253,12 +346,6 @@ class SyncerPlane:
       t = keys.answer_round(name)
       if t is None or t <= commit.round:
         yield Call("delete", (name,))
-    # Those of an interval: a life leaves no older one unswept.
-    oldest = commit.round - 2 * schedule.interval
-    for name in (yield Call("list", (keys.COMMITS,))):
-      t = keys.commit_round(name) or 0
-      if max(oldest - schedule.interval, 0) < t <= oldest:
-        yield from _sweep_commit(name)
 
   # --- What to look for -----------------------------------------------------
 
@@ -267,9 +354,18 @@ class SyncerPlane:
 
     One listing finds them all, of learners never heard of too.
     """
-    committed = max(self._commits, default=0)
-    new = []
-    for name in (yield Call("list", (keys.ANSWERS,))):
+    if self._writer is None:
+      names = yield Call("list", (keys.ANSWERS,))
+    else:
+      prefixes = _background.answer_prefixes(
+        max(self._commits, default=0), self._rules.schedule
+      )
+      pages = yield Together(tuple(Call("list", (x,)) for x in prefixes))
+      names = [name for page in pages for name in page]
+    # Taken after the listing: a round that was committed during it has
+    # forgotten its answers, which would be read again.
+    committed, new = max(self._commits, default=0), []
+    for name in names:
       key = keys.answer_of_header(name)
       if key is None or key.round <= committed or key in self._answers:
         continue

@@ -3,6 +3,7 @@
 This comes before JAX: a learner's devices and data depend on its number.
 """
 
+import math
 import os
 import socket
 import time
@@ -10,7 +11,7 @@ import uuid
 
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError
-from ddiloco.engine.actor import no_run
+from ddiloco.engine.actor import _WAITING_FOR_RUN, no_run
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live import workdir
 from ddiloco.live.log import logger
@@ -26,7 +27,12 @@ def claim(config: Config, exchange: SealedExchange) -> Member:
 
   `ConfigError`: no run, one of another config, or no number is left.
   """
-  deadline_s = time.monotonic() + config.live.start_deadline_s
+  wait_s = (
+    math.inf if config.live._waits_for_run else config.live.start_deadline_s
+  )
+  deadline_s = time.monotonic() + wait_s
+  if not workdir.has_run(exchange):
+    logger.info(_WAITING_FOR_RUN, exchange.url)
   while not workdir.has_run(exchange):
     if time.monotonic() > deadline_s:
       raise no_run(config.live, exchange.url)

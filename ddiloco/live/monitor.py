@@ -8,7 +8,13 @@ from collections.abc import Collection
 from typing import Any, NamedTuple
 
 from ddiloco.config import Config, LiveConfig
-from ddiloco.engine.ports import Exchange, ExchangeError, ExchangeRefused
+from ddiloco.engine import _search
+from ddiloco.engine.ports import (
+  Exchange,
+  ExchangeError,
+  ExchangeRefused,
+  run_calls,
+)
 from ddiloco.engine.records import read_record
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol.messages import Commit, Lease, Member
@@ -145,8 +151,9 @@ class Monitor:
     idle_s = time.monotonic() - max(view.commit_s, self._listed_s)
     if first or idle_s > _LIST_AFTER_S:  # the next ones may be swept long since
       self._listed_s = time.monotonic()
-      newest = keys.newest_round(self._exchange.list(keys.COMMITS))
-      if newest > view.round:
+      known = max(view.round, _search.first_round(view.commit))
+      search = _search.newest_round(self._schedule, known)
+      if (newest := run_calls(search, self._exchange)) > view.round:
         self._see(keys.commit(newest))
 
   def _see(self, key: str) -> bool:

@@ -17,12 +17,11 @@ from msgspec.structs import replace
 
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError
-from ddiloco.engine import snapshots
+from ddiloco.engine import _background, _search, snapshots
 from ddiloco.engine.ports import DamagedRun, Exchange, Job, run_calls
 from ddiloco.engine.records import (
   check_object,
   read_commit,
-  read_fragment,
   read_members,
 )
 from ddiloco.engine.sealing import SealedExchange
@@ -31,6 +30,7 @@ from ddiloco.live.workdir import config_of_run, exchange_url, read_start
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol.messages import Commit, FragmentState, Member, Origin
 from ddiloco.protocol.retention import SWEPT
+from ddiloco.protocol.schedule import make_schedule
 from ddiloco.protocol.snapshots import Manifest, restored
 
 _TAKEN = "a run takes them with --config.snapshot.every_rounds=100"
@@ -153,13 +153,20 @@ def newest(source: SealedExchange, config: Config) -> Cut:
   Raises `ConfigError`: there is none, or it is of another model or codec.
   """
   from ddiloco.algo.fragments import Layout  # imports JAX
-  from ddiloco.engine.loading import make_downlink
+  from ddiloco.engine.loading import make_codec
+  from ddiloco.engine.syncer_arrays import SyncerArrays
 
   first, old = _read_start(source, config)
   layout = Layout.from_json(json.loads(first.genesis.layout))
-  read = functools.partial(read_fragment, downlink=make_downlink(old, layout))
-  rounds = filter(None, map(keys.commit_round, source.list(keys.COMMITS)))
-  for t in sorted(rounds, reverse=True):
+
+  def read(p: int, ref: FragmentState) -> Job:
+    scratch = SyncerArrays(old, layout, make_codec(old))
+    found = yield from _background.read_fragment(p, ref, scratch)
+    if found.warning:
+      raise ValueError(found.warning.partition(". ")[0])
+    return found.params, found.outer
+
+  for t in _kept_rounds(source, first, old):
     item = source.get(keys.commit(t))
     if item is None or item.value == SWEPT:
       continue
@@ -177,6 +184,14 @@ def newest(source: SealedExchange, config: Config) -> Cut:
     "snapshot, if there is one (ddiloco restore without --newest lists them), "
     "or start a new run."
   )
+
+
+def _kept_rounds(source: Exchange, first: Commit, config: Config) -> list[int]:
+  """The rounds whose commits retention may have left, newest first."""
+  schedule, known = make_schedule(config.sync), _search.first_round(first)
+  t = run_calls(_search.newest_round(schedule, known), source)
+  oldest = max(t - 3 * schedule.interval, 0)
+  return [u for u in range(t, oldest, -1) if schedule.is_round(u)]
 
 
 def restore(

@@ -13,7 +13,7 @@ from typing import Any
 from ddiloco.config import Config
 from ddiloco.engine import startup
 from ddiloco.engine.actor import Life, Place
-from ddiloco.engine.compute import JaxCompute
+from ddiloco.engine.compute import JaxCompute, _model_bytes
 from ddiloco.engine.loading import Model
 from ddiloco.engine.placing import place_params
 from ddiloco.engine.ports import Job
@@ -111,6 +111,7 @@ class Setup:
       is_dead=_is_dead,
       log=logger,
       now_ns=time.monotonic_ns,
+      model_bytes=_model_bytes(self.compute),
     )
 
 
@@ -139,7 +140,7 @@ def open_setup(
   store = open_exchange(
     exchange_url(workdir, exchange),
     run_key,
-    **store_options(config.live),
+    **store_options(config.live, near=learner is None),
     interrupt=interrupt,
   )
   compute = JaxCompute(

@@ -100,12 +100,20 @@ def open_exchange(
   return _releases.GuardedExchange(store, key, url)
 
 
-def store_options(live: LiveConfig) -> dict[str, Any]:
-  """The options with which a run's processes open the exchange."""
+def store_options(live: LiveConfig, *, near: bool = False) -> dict[str, Any]:
+  """The options with which a run's processes open the exchange.
+
+  One that is `near` the store, as a syncer is, has a fast link. Its background
+  transfers may use more of it.
+  """
   return {
     "deadline_s": live.store_deadline_s,
     "file_locking": live.file_locking,
     "file_sync": live.file_sync,
+    "part_bytes": live.part_bytes,
+    "threshold_bytes": 2 * live.part_bytes,
+    "in_flight_bytes": (64 if near else 32) * live.part_bytes,
+    "background_bytes": (32 if near else 8) * live.part_bytes,
   }
 
 

@@ -32,4 +32,7 @@ def downgraded_commit(commit: Json) -> Json:
   """Removes the fields that format 10 added to a commit."""
   if commit["stored"]["format"] == 9:
     del commit["stored"]
+  for ref in commit["fragments"]:
+    if ref["step"] is not None:
+      del ref["step"]["deferred"]
   return commit

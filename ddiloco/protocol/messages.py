@@ -74,6 +74,9 @@ class StepRef(Frozen):
   bytes: int
   checksum: str
   full: bool  # whether the version's parameters are stored too
+  # Neither they nor the outer state were stored before the commit; both may
+  # have followed in the background. The step's link names what was merged.
+  deferred: bool = False
 
 
 class FragmentState(Frozen):
@@ -98,6 +101,9 @@ class StepLink(Frozen):
   run_id: str
   fragment: int
   previous: FragmentState
+  # Of a deferred version: the updates that were merged, and their parts.
+  counted: tuple[Counted, ...] = ()
+  parts: tuple[tuple[PartRef, ...], ...] = ()
 
 
 class Progress(Frozen):

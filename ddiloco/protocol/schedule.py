@@ -78,6 +78,14 @@ class Schedule:
     behind = (t - self.offset(fragment)) % self.interval
     return t - behind if t > behind else 0
 
+  def versions_since_full(self, t: int, every: int) -> int:
+    """How many versions ago round t's fragments were due to be stored in full.
+
+    This is for a syncer that stores them in the background: each fragment every
+    `every` versions, and in turns, so that one round in `every` is due.
+    """
+    return (t // self.interval + self.shard(t, every)) % every
+
   def opens_after(self, t: int) -> int:
     """The commit a learner must have seen for round t to be open to it."""
     return self.previous_round(t - (self.overlap or 1) + 1)

@@ -28,7 +28,7 @@ def read(exchanges: Mapping[pathlib.Path, Exchange]) -> dict[str, Run]:
       raise ConfigError(
         f"{workdir} has no held-out loss to compare"
         f"{''.join(f' ({line})' for line in run.warnings[:1])}. "
-        f"python -m launch.evaluate --workdir={workdir} measures it, unless it "
+        f"ddiloco evaluate --workdir={workdir} measures it, unless it "
         "was simulated without arrays: then nothing was trained."
       )
     runs[str(workdir.relative_to(common))] = run

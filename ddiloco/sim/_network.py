@@ -182,5 +182,7 @@ class Network:
 
   def _pipe(self, actor: str, direction: str) -> Pipe:
     if (actor, direction) not in self._pipes:
-      self._pipes[actor, direction] = Pipe(self._heap, self.rate(actor))
+      near = not actor.startswith("learner")
+      pipe = Pipe(self._heap, self.rate(actor), near=near)
+      self._pipes[actor, direction] = pipe
     return self._pipes[actor, direction]

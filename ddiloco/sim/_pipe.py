@@ -31,9 +31,13 @@ class Flow:
 class Pipe:
   """Moves flows in virtual time."""
 
-  def __init__(self, heap: Heap, rate: float):
-    """Takes the rate in bytes per second, which may be infinite."""
+  def __init__(self, heap: Heap, rate: float, *, near: bool = False):
+    """Takes the rate in bytes per second, which may be infinite.
+
+    A link `near` the store has more background requests in flight.
+    """
     self._heap, self.rate = heap, rate
+    self._factor = _sizes.NEAR_FACTOR if near else 1
     self.flows: list[Flow] = []
     self._since_ns = 0  # when the flows were last brought up to date
     self._version = 0  # of the rates; timers of earlier versions are ignored
@@ -103,10 +107,8 @@ class Pipe:
   def _requests(self) -> list[tuple[Flow, int]]:
     """The flows that have requests in flight, each with their number."""
     busy = any(flow.urgent for flow in self.flows)
-    free = {
-      True: _sizes.URGENT_REQUESTS,
-      False: _sizes.YIELDING_REQUESTS if busy else _sizes.BACKGROUND_REQUESTS,
-    }
+    others = _sizes.YIELDING_REQUESTS if busy else _sizes.BACKGROUND_REQUESTS
+    free = {True: _sizes.URGENT_REQUESTS, False: self._factor * others}
     granted = []
     for flow in self.flows:
       if count := min(flow.requests_max, free[flow.urgent]):

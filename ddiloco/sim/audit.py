@@ -67,6 +67,7 @@ class Audit:
       keys.commit_round(key) is None,
       f"{key} stays: whoever slept through it must not create it again",
     )
+    self._check_recoverable(without=key)
     self._require(
       t or not any(key in needed for needed in self._needed.values()),
       f"{key} is part of one of the newest two versions",
@@ -107,6 +108,9 @@ class Audit:
   def _keep(self, p: int, ref: FragmentState) -> None:
     """Notes the objects that a fragment's newest two versions need."""
     chain = [*self._chains.get(p, []), ref]
+    if ref.step and ref.step.deferred:  # see `_check_recoverable`
+      self._chains[p], self._needed[p] = chain, set()
+      return
     full = [i for i, x in enumerate(chain[:-1]) if not x.step or x.step.full]
     chain = chain[full[-1] if full else 0 :]
     needed = {key for version in chain[-2:] for key in _objects(p, version)}
@@ -114,6 +118,34 @@ class Audit:
       name = keys.step if i else keys.params
       needed.add(name(version.version, p, version.epoch))
     self._chains[p], self._needed[p] = chain, needed
+
+  def _check_recoverable(self, without: str = "") -> None:
+    """Checks that the deferred versions that a key concerns can be recomputed.
+
+    From the newest version that is stored in full, that takes each later
+    version's step and the updates that it merged.
+    """
+    t, parts = keys.answer_round(without), keys.state_parts(without)
+    fragments = self.rules.schedule.fragments(t or 0)
+    fragments = parts[1:2] if parts else fragments
+    for p in fragments if without else self._chains:
+      for ref in reversed(self._chains.get(p, [])):
+        if not (ref.step and ref.step.deferred):
+          needed = [keys.outer_state(ref.version, p, ref.epoch)]
+          self._require(without not in needed, f"{without} is the last one")
+          break
+        where = ref.version, p, ref.epoch
+        full = keys.params(*where), keys.outer_state(*where)
+        if all(self._is_there(key, without) for key in full):
+          break
+        counted = self.commits[ref.version].counted
+        ids = (AnswerId.of(ref.version, item) for item in counted)
+        for key in (keys.step(*where), *(keys.answer_header(*x) for x in ids)):
+          promise = f"{key} stays until a later version is stored in full"
+          self._require(self._is_there(key, without), promise)
+
+  def _is_there(self, key: str, without: str) -> bool:
+    return key != without and self._exchange.peek(key) is not None
 
   def _check_stored(self, p: int, ref: FragmentState) -> None:
     for key, checksum in _objects(p, ref).items():
@@ -164,6 +196,7 @@ class Audit:
     commit = self.commits[self.newest]
     for p, ref in enumerate(commit.fragments):
       self._check_stored(p, ref)
+    self._check_recoverable()
     for t in self.commits:
       kept = t == 0 or t > self.newest - 2 * self.rules.schedule.interval
       data = self._exchange.peek(keys.commit(t))
@@ -222,6 +255,8 @@ def _contributions(data: bytes) -> Any:
 def _objects(p: int, ref: FragmentState) -> dict[str, str]:
   """The checksums of what is stored of a version, by the objects' keys."""
   where = (ref.version, p, ref.epoch)
+  if ref.step is not None and ref.step.deferred:
+    return {keys.step(*where): ref.step.checksum}
   objects = {keys.outer_state(*where): ref.outer_checksum}
   if ref.step is not None:
     objects[keys.step(*where)] = ref.step.checksum

@@ -18,6 +18,7 @@ from ddiloco.sim.exchange import TROUBLES, Weather
 
 _KIND_CHANCE = 0.35  # of a kind of trouble to exist
 _CHARGED_EVERY, _CHARGED_REST = 5, 3  # One seed in five has limited links.
+_LARGE_REST = 1  # These seeds treat the model as large, on unlimited links.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -52,6 +53,9 @@ def draw(seed: int, config: Config | None = None) -> Plan:
     _vary(stream(seed, "family"), values)
     if seed % _CHARGED_EVERY == _CHARGED_REST:
       sizes = _limit_links(stream(seed, "links"), values)
+    if seed % _CHARGED_EVERY == _LARGE_REST:
+      values.setdefault("syncer", {})["large"] = "on"
+    values["live"]["large_lease_s"] = 0.0  # The runs are too short for it.
     config = config_lib.from_dict(values)
   rng = stream(seed, "plan")
   step_ns = seconds_to_ns(config.sim.step_s)

@@ -17,6 +17,7 @@ from ddiloco.config import Config, learner_value, seconds_to_ns
 from ddiloco.engine import _sizes
 from ddiloco.engine._sizes import Sizes
 from ddiloco.engine.actor import Place, TapeWriter
+from ddiloco.engine.compute import _model_bytes
 from ddiloco.engine.learner_life import LearnerLife
 from ddiloco.engine.ports import DamagedRun
 from ddiloco.engine.syncer_life import SyncerLife
@@ -309,7 +310,15 @@ class World:
       log=_SILENT,
       # With sizes, checkpoints take time, and a learner paces them by it.
       now_ns=process.clock.now_ns if network else lambda: 0,
+      model_bytes=self._model_bytes(),
     )
+
+  def _model_bytes(self) -> int:
+    """The size of the real parameters, or that which stand-ins are charged."""
+    if self.compute.layout_json != messages.NO_LAYOUT:
+      return _model_bytes(self.compute)
+    network = self.exchange.network
+    return network.sizes.model if network else 0
 
   def _is_dead(self, lease: Lease, host: str) -> bool:
     alive = {p.pid for p in self.processes.values() if p.alive}

@@ -99,8 +99,7 @@ def test_a_resumed_run_keeps_its_state_and_history(
   run = runs.unpack(number, tmp_path, keyed=keyed, store=store)
   last = messages.decode(Commit, run.open().get(keys.commit(60)).value)
   fast = ("--config.learners.slowdown=(2.0,)", "--config.stop.rounds=70")
-  if number == WIRE_FORMAT:
-    fast += runs.CURRENT
+  fast += (f"--config.syncer.large={'on' if keyed else 'auto'}",)
   assert "70 rounds" in done("local", *run.flags, *QUICKSTART, *fast).out
   past = history.load(run.open())
   new = [life for life in past.lives if life.incarnation == 2]

@@ -8,6 +8,10 @@ from tests.sim import mutants
 SEEDS = 100
 # Where to begin, for those that few seeds notice.
 FIRST = {
+  mutants.a_join_ignores_new_steps: 38,
+  mutants.a_start_sweeps_merged_answers: 26,
+  mutants.merged_before_it_is_loaded: 28,
+  mutants.pruned_without_being_stored: 26,
   mutants.a_start_sweeps_what_another_syncer_stores: 191,
   mutants.answer_before_its_tape: 3,
   mutants.borrowed_steps_offered: 24,

@@ -13,12 +13,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from ddiloco.engine import _background, _download, _takeover
 from ddiloco.engine.actor import TapeWriter
 from ddiloco.engine.learner_plane import LearnerPlane
 from ddiloco.engine.null_arrays import NORM, NullSyncerArrays
 from ddiloco.engine.ports import Call
 from ddiloco.engine.syncer_plane import SyncerPlane
-from ddiloco.protocol import learner, quorum, retention, syncer
+from ddiloco.protocol import keys, learner, quorum, retention, syncer
 from ddiloco.protocol.learner_types import LearnerState, Settle, StepDone
 from ddiloco.protocol.schedule import Schedule
 from ddiloco.protocol.syncer_types import SyncerState
@@ -233,4 +234,27 @@ def decides_by_more_than_its_inputs(real, *given):
 
 
 # All of the above.
+@instead_of(_background.Writer, "_store")
+def pruned_without_being_stored(real, writer, waiting):
+  for p, ref in waiting.refs.items():
+    yield Call("delete_prefix", (keys.answers(ref.version),))
+    writer.found(p, ref.version)
+
+
+@instead_of(_background, "sweep_answers")
+def a_start_sweeps_merged_answers(real, committed):
+  for t in range(1, committed + 1):
+    yield Call("delete_prefix", (keys.answers(t),))
+
+
+@instead_of(_takeover.Loader, "wait_for")
+def merged_before_it_is_loaded(real, loader, p):
+  yield from ()
+
+
+@instead_of(_download.Download, "_behind")
+def a_join_ignores_new_steps(real, download):
+  return []
+
+
 MUTANTS = [x for x in list(vars().values()) if hasattr(x, "__wrapped__")]

@@ -1,0 +1,86 @@
+"""Loads a large model into a syncer that is already merging.
+
+A syncer that takes over a 12 B model reads about 200 GB. Its first round needs
+only one fragment, so fragments are loaded in the order of their rounds, and a
+merge waits only for its own.
+"""
+
+import collections
+from collections.abc import Callable, Collection
+
+from ddiloco.engine.actor import SELDOM_NS
+from ddiloco.engine.ports import (
+  Call,
+  DamagedCommit,
+  ExchangeError,
+  Job,
+  Pause,
+  Tell,
+)
+from ddiloco.protocol import keys
+from ddiloco.protocol.messages import Commit, FragmentState
+from ddiloco.protocol.retention import version_after
+from ddiloco.protocol.rules import StopRequested
+from ddiloco.protocol.schedule import Schedule
+from ddiloco.protocol.syncer import OVERTAKEN
+from ddiloco.types import MILLISECOND_NS
+
+_AT_ONCE = 3  # Each needs about five times its fragment's size in memory.
+_LOOK_EVERY_NS = 10 * MILLISECOND_NS
+
+
+class Loader:
+  """Loads the fragments of one commit."""
+
+  def __init__(
+    self,
+    commit: Commit,
+    owned: Collection[int],
+    schedule: Schedule,
+    load: Callable[[int, FragmentState], Job],
+  ) -> None:
+    """Takes the job that loads one fragment, or raises `ValueError`."""
+    self._commit, self._schedule, self._load = commit, schedule, load
+    due = (
+      p for t in schedule.ahead(commit.round) for p in schedule.fragments(t)
+    )
+    self._queue = collections.deque(p for p in due if p in owned)
+    self.missing = set(self._queue)
+
+  def jobs(self) -> list[Job]:
+    """The jobs to run beside the rounds."""
+    return [self._load_queued() for _ in range(_AT_ONCE)]
+
+  def wait_for(self, p: int) -> Job:
+    """Returns once a fragment is loaded."""
+    while p in self.missing:
+      yield Pause(_LOOK_EVERY_NS)
+
+  def _load_queued(self) -> Job:
+    while True:
+      yield Pause(0)  # A life that has ended stops here.
+      try:
+        p = self._queue.popleft()
+      except IndexError:
+        return
+      try:
+        if not (yield from self._load_one(p)):
+          yield Tell(StopRequested(OVERTAKEN))
+          return
+        self.missing.remove(p)
+      except ExchangeError:
+        self._queue.appendleft(p)
+        yield Pause(SELDOM_NS)
+
+  def _load_one(self, p: int) -> Job:
+    """Returns False if another syncer has moved on and deleted the version."""
+    t, ref = self._commit.round, self._commit.fragments[p]
+    try:
+      yield from self._load(p, ref)
+    except ValueError as error:
+      newer = keys.commit(version_after(ref.version, p, self._schedule))
+      if (yield Call("get", (newer,))) is not None:
+        return False
+      why = f"cannot go on from commit {t}: {error}"
+      raise DamagedCommit(t, why) from error
+    return True

@@ -1,0 +1,34 @@
+"""The flagship at its true sizes: 12 B parameters on links of 2 Gbit/s."""
+
+import pytest
+
+from tests.sim import scenarios
+
+pytestmark = pytest.mark.soak
+
+
+@pytest.fixture(scope="module")
+def outcome():
+  return scenarios.play(scenarios.flagship())
+
+
+def test_a_cold_start_takes_three_copy_times_at_most(outcome):
+  assert outcome.steady.copy_s == pytest.approx(188, abs=1)
+  assert 1 < outcome.steady.start_copies <= 3
+
+
+def test_rounds_keep_up_with_steps_and_merge_most_tokens(outcome):
+  assert outcome.steady.rounds_per_step >= 0.95
+  assert outcome.steady.merged_share >= 0.9
+
+
+def test_a_killed_island_is_back_within_two_copy_times(outcome):
+  assert outcome.world.processes[scenarios.VICTIM].name != "learner-1/1"
+  assert 1 < outcome.rejoined.rejoin_copies <= 2
+  assert outcome.rejoined.rejoined_share >= 0.9
+  assert outcome.others_steps >= 0.99
+
+
+def test_a_new_syncer_commits_within_ten_steps(outcome):
+  assert outcome.rejoined.takeover_steps is None
+  assert 0 < outcome.taken_over.takeover_steps <= 10

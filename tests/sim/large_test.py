@@ -1,0 +1,215 @@
+"""Runs that treat their model as large: deferred state, take-overs, joins."""
+
+import collections
+import json
+
+import pytest
+
+from ddiloco.algo.fragments import Layout
+from ddiloco.engine import _background, records
+from ddiloco.engine.loading import make_codec
+from ddiloco.engine.ports import Call, Pause, run_calls
+from ddiloco.engine.syncer_arrays import SyncerArrays
+from ddiloco.live import restore
+from ddiloco.protocol import keys, wire
+from ddiloco.protocol.learner_types import Joined
+from ddiloco.protocol.schedule import make_schedule
+from ddiloco.protocol.syncer_types import Opened
+from ddiloco.replay import history
+from ddiloco.sim.exchange import SimExchange
+from ddiloco.types import SECOND_NS
+from tests.sim import runs, scenarios, worlds
+from tests.sim.small import MemoryStore, make_config
+
+DEATHS = (
+  "at round 20 kill syncer for 0.5s; at round 30 kill learner 1 for 1s;"
+  " at round 44 kill syncer for 0.5s"
+)
+
+
+def large(**groups):
+  syncer = {"large": "on"} | groups.pop("syncer", {})
+  codec = {"down": "int4", "down_full_every": 4}
+  return make_config(
+    syncer=syncer, codec=codec, outer={"momentum": 0.5}, **groups
+  )
+
+
+@pytest.fixture(scope="module")
+def trained(tmp_path_factory):
+  folder = tmp_path_factory.mktemp("large")
+  return runs.train(folder, large(), seed=1, faults=DEATHS)
+
+
+@pytest.fixture
+def store(trained):
+  return MemoryStore(trained.objects)
+
+
+def recover(store, p):
+  """Fragment p's newest version as it is committed, and as it is read."""
+  commits = runs.commits(store)
+  ref, config = commits[max(commits)].fragments[p], large()
+  layout = Layout.from_json(json.loads(commits[0].genesis.layout))
+  scratch = SyncerArrays(config, layout, make_codec(config))
+  return ref, run_calls(_background.read_fragment(p, ref, scratch), store)
+
+
+def unstored(store):
+  """A fragment whose newest outer state has to be recomputed."""
+  return max(range(3), key=lambda p: -recover(store, p)[1].stored)
+
+
+def test_take_overs_recompute_the_outer_state_bit_for_bit(store):
+  # A replay stores every outer state, so it is an independent computation.
+  result = runs.replay(store)
+  assert (result["matched"], result["first_mismatch"]) == (60, None)
+  syncers = [x for x in history.load(store).lives if x.learner is None]
+  assert len(syncers) == 3
+  for life in syncers[1:]:
+    (opened,) = runs.events(life, Opened)
+    assert all(ref.step.deferred for ref in opened.commit.fragments)
+
+
+def test_fragments_take_turns_and_old_versions_are_deleted(store):
+  full = collections.defaultdict(list)
+  for name in store.list(keys.STATES):
+    version, p, kind = keys.state_parts(name)
+    if kind == "outer":
+      full[p].append(version)
+  assert [len(full[p]) for p in range(3)] == [2, 2, 2]
+  assert len({max(versions) // 3 for versions in full.values()}) == 3
+  oldest = min(map(min, full.values()))
+  assert oldest >= 60 - 2 * 4 * 3
+  answered = map(keys.answer_round, store.list(keys.ANSWERS))
+  assert min(answered) >= oldest
+
+
+def test_a_damaged_full_version_is_recomputed_from_the_one_before(store):
+  ref, found = recover(store, 0)
+  for name in store.list(keys.states(found.stored, 0)):
+    if not name.endswith(".step"):
+      store.objects[name] = store.objects[name][:-1]
+  _, again = recover(store, 0)
+  assert again.stored < found.stored and not again.warning
+  assert wire.matches(again.params, ref.params_checksum)
+  assert wire.matches(again.outer, ref.outer_checksum)
+
+
+@pytest.mark.parametrize("spoil", [None, lambda data: data[:-1] + b"?"])
+def test_a_lost_update_costs_no_parameters_and_is_reported(store, spoil):
+  p = unstored(store)
+  ref, found = recover(store, p)
+  assert found.stored < ref.version and not found.warning
+  for name in store.list(keys.answers(ref.version)):
+    data = store.objects.pop(name)
+    if spoil:
+      store.objects[name] = spoil(data)
+  _, again = recover(store, p)
+  assert again.params == found.params and again.outer != found.outer
+  assert f"an update of round {ref.version} cannot be used" in again.warning
+
+
+def test_a_lost_step_is_damage(store):
+  p = unstored(store)
+  ref, _ = recover(store, p)
+  del store.objects[keys.step(ref.version, p, ref.epoch)]
+  with pytest.raises(ValueError, match="are gone"):
+    recover(store, p)
+
+
+def test_a_holder_of_a_deleted_version_reads_a_full_one(store):
+  config, commits = large(), runs.commits(store)
+  layout = Layout.from_json(json.loads(commits[0].genesis.layout))
+  downlink = SyncerArrays(config, layout, make_codec(config)).downlink
+  ref, schedule = commits[60].fragments[0], make_schedule(config.sync)
+  assert not store.list(keys.states(33, 0))
+  job = records.read_version(0, ref, downlink, 30, schedule)
+  params, steps, _ = run_calls(job, store)
+  params = records.add_steps(0, ref, params, steps, downlink)
+  assert wire.matches(params, ref.params_checksum)
+
+
+def test_a_new_run_goes_on_from_the_newest_commit(store):
+  cut, target = restore.newest(store, large()), MemoryStore()
+  restore.restore(store, cut, target, large())
+  for p, ref in enumerate(runs.commits(store)[60].fragments):
+    outer = target.get(keys.outer_state(ref.version, p, 0)).value
+    assert wire.matches(outer, ref.outer_checksum)
+
+
+def test_a_snapshot_has_the_state_of_other_shards(tmp_path):
+  config = large(
+    syncer={"shards": 2},
+    snapshot={"every_rounds": 17},
+    live={"checkpoint_every_steps": 0},
+    stop={"rounds": 44},
+  )
+  result = runs.replay(runs.train(tmp_path, config, seed=1), since=34)
+  assert (result["matched"], result["first_mismatch"]) == (10, None)
+
+
+# --- Without arrays -----------------------------------------------------------
+
+
+@pytest.fixture
+def calls(monkeypatch):
+  """Every operation that is sent to a simulated store, with its actor."""
+  sent, submit = [], SimExchange.submit
+
+  def noted(self, actor, call: Call, *rest):
+    sent.append((actor, call.method, call.args[0]))
+    return submit(self, actor, call, *rest)
+
+  monkeypatch.setattr(SimExchange, "submit", noted)
+  return sent
+
+
+def test_rounds_do_not_wait_for_full_versions(monkeypatch):
+  store, waits = _background.Writer._store, []
+
+  def slowly(self, waiting):
+    waits.append(waiting.round)
+    yield Pause(3 * SECOND_NS)  # 30 steps
+    yield from store(self, waiting)
+
+  quick, _ = worlds.play(large(stop={"rounds": 200}))
+  monkeypatch.setattr(_background.Writer, "_store", slowly)
+  slow, _ = worlds.play(large(stop={"rounds": 200}), "at round 150 kill syncer")
+  assert {t % 3 for t in waits} == {0, 1, 2}  # None of them starves.
+  assert slow.heap.now_ns < quick.heap.now_ns + 3 * SECOND_NS
+
+
+def test_no_role_lists_commits_or_all_answers(calls):
+  worlds.play(large(stop={"rounds": 120}), "at round 50 pause learner 0 for 4s")
+  listed = collections.Counter(key for _, how, key in calls if how == "list")
+  assert keys.COMMITS not in listed and keys.TAPES not in listed
+  assert listed[keys.ANSWERS] == 1  # once for each life of the syncer
+
+
+def test_a_slow_join_downloads_nothing_twice(calls):
+  config = scenarios.flagship(
+    sync={"num_fragments": 12, "interval_steps": 12},
+    learners={"count": 2},
+    sim={"step_s": 6.72},
+  )
+  outcome = scenarios.play(config)
+  world = outcome.world
+  moved = world.exchange.network.moved
+  model = world.exchange.network.sizes.model
+  assert moved[scenarios.VICTIM, "down", "params"] == 2 * model  # in two lives
+  steps = [x for x in calls if x[:2] == (scenarios.VICTIM, "get")]
+  steps = collections.Counter(x[2] for x in steps if x[2].endswith(".step"))
+  assert max(steps.values()) <= 2  # once in each life
+  assert outcome.rejoined.rejoined_share >= 0.9
+
+
+def test_learners_wait_for_a_run_without_a_deadline():
+  world = worlds.make_world(large())
+  for name in world.learners:
+    world.start(name)
+  world.run(lambda: world.heap.now_ns > 400 * SECOND_NS, events_max=100_000)
+  world.start("syncer")
+  worlds.finish(world)
+  joined = [x.log[0].event for x in world.lives if x.role == "learner"]
+  assert [type(event) for event in joined] == [Joined, Joined]
