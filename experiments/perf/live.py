@@ -17,10 +17,16 @@ import time
 from collections.abc import Iterator
 
 import numpy as np
+from absl import app, flags
 
 from ddiloco.live.children import Journal
+from ddiloco.live.workdir import exchange_url, open_exchange
+from ddiloco.report import run as run_lib
 from experiments.perf.targets import Target, command
 
+_QUICKSTART = flags.DEFINE_string(
+  "quickstart", "", "The workdir of a finished quickstart, to check it too."
+)
 _LARGE = {"width": 768, "layers": 6, "hidden": 3072, "head_width": 96}
 _INTERVALS = 2  # of 24 rounds, of the large model
 
@@ -61,8 +67,31 @@ def start_s(workdir: pathlib.Path) -> float:
   return (Journal(workdir).lines("ready")[0]["unix_ns"] - begun_ns) / 1e9
 
 
+def _check_quickstart(workdir: pathlib.Path) -> Iterator[Target]:
+  """A finished run's loss, and whether a killed learner was merged again."""
+  try:
+    loss = json.loads((workdir / "summary.json").read_text())["eval"]["loss"]
+    done = run_lib.load(open_exchange(exchange_url(workdir, "")), workdir)
+  except (OSError, ValueError) as error:
+    raise app.UsageError(f"--quickstart is no finished run: {error}") from error
+  if loss is None:
+    raise app.UsageError("--quickstart names a run without a held-out loss.")
+  yield Target("quickstart: held-out loss", loss, at_most=2.0)
+  merged = collections.Counter(
+    (answer.learner, answer.incarnation)
+    for round_ in done.syncer.rounds.values()
+    for answer in round_.counted
+  )
+  for learner, (*earlier, last) in done.learners.items():
+    if earlier:
+      name = f"quickstart: updates merged since learner {learner} restarted"
+      yield Target(name, merged[learner, last.incarnation], at_least=1)
+
+
 def measure(folder: pathlib.Path) -> Iterator[Target]:
   """What these runs show."""
+  if flags.FLAGS.is_parsed() and _QUICKSTART.value:
+    yield from _check_quickstart(pathlib.Path(_QUICKSTART.value))
   small = run(folder / "first", 900)
   for who in ("syncer", "learner 0"):
     slope, _ = np.polyfit(*small[who], 1)
