@@ -75,6 +75,8 @@ def endless(config: Config) -> Config:
   )
   values["live"]["standbys"] = max(config.live.standbys, 1)
   values["live"]["checkpoints"] = ""  # in the workdir, where faults reach them
+  # A garbled checkpoint is noticed only if it is read, however old it is.
+  values["recovery"]["prefer_peer_bytes_max"] = 0
   return config_lib.from_dict(values)
 
 

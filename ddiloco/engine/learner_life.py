@@ -97,6 +97,8 @@ class LearnerLife:
       now_ns=place.now_ns,
       save_checkpoint=place.compute.saver(self.learner),
       ended=lambda: self.actor.state.done,
+      checkpoint_share=place.config.live.checkpoint_share,
+      donor_timeout_s=place.config.recovery.donor_timeout_s,
     )
     first = event.state if isinstance(event, Resumed) else event
     arrays.warm_up(first.next_sample)

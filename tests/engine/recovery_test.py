@@ -320,7 +320,7 @@ def test_one_job_waits_for_a_slow_disk_however_many_checkpoints_are_due():
 
 @pytest.mark.parametrize(
   "write_s, share, steps",
-  [(4, 0.1, range(2, 13, 2)), (6, 0.1, [2, 8, 12])],
+  [(4, 0.1, range(2, 13, 2)), (6, 0.1, [2, 8, 12]), (6, 1.0, range(2, 13, 2))],
 )
 def test_long_checkpoints_are_spaced_out_but_the_last_is_written(
   write_s, share, steps

@@ -10,6 +10,7 @@ import pytest
 from ddiloco.algo import codecs
 from ddiloco.algo.fragments import take
 from ddiloco.engine import _transfer, records, startup
+from ddiloco.engine.compute import JaxCompute, KeptCheckpoint
 from ddiloco.engine.loading import lay_out
 from ddiloco.engine.recovery import in_turn
 from ddiloco.protocol import keys, wire
@@ -146,6 +147,23 @@ def test_a_life_from_an_old_checkpoint_is_replayed(tmp_path):
   store, history = play(tmp_path, arrays=True, prefer_peer_bytes_max=0, **OLD)
   assert life_of(history, "learner-1, life 2").header.restored is not None
   assert runs.replay(store)["matched"] == ROUNDS
+
+
+def test_arrays_of_a_checkpoint_that_is_passed_over_stay_unread(
+  tmp_path, monkeypatch
+):
+  read = []
+  monkeypatch.setattr(JaxCompute, "restore", lambda self, m: read.append(m))
+  monkeypatch.setattr(
+    KeptCheckpoint,
+    "position",
+    lambda self, like: self._kept and self._kept.position,
+    raising=False,
+  )
+  _, history = play(tmp_path, arrays=True, **OLD)
+  life = life_of(history, "learner-1, life 2")
+  assert life.header.donor is not None and joined(life).next_sample > 0
+  assert not read
 
 
 def test_a_state_of_many_parts_is_given_and_replayed(tmp_path, monkeypatch):
