@@ -98,9 +98,10 @@ def test_a_resumed_run_keeps_its_state_and_history(
 ):
   run = runs.unpack(number, tmp_path, keyed=keyed, store=store)
   last = messages.decode(Commit, run.open().get(keys.commit(60)).value)
-  fast = ("--config.learners.slowdown=(2.0,)", "--config.stop.rounds=70")
-  fast += (f"--config.syncer.large={'on' if keyed else 'auto'}",)
-  assert "70 rounds" in done("local", *run.flags, *QUICKSTART, *fast).out
+  flags = (*runs.EXPECTED[number].get("flags", ()), "--config.stop.rounds=70")
+  if keyed and number != WIRE_FORMAT:  # It goes on as a large model.
+    flags += ("--config.syncer.large=on",)
+  assert "70 rounds" in done("local", *run.flags, *QUICKSTART, *flags).out
   past = history.load(run.open())
   new = [life for life in past.lives if life.incarnation == 2]
   assert [life.header.format for life in new] == [WIRE_FORMAT] * 3

@@ -21,10 +21,9 @@ EXPECTED = {
   ).items()
 }
 SECRET = bytes(range(32))
-# The flags that made every stored run from the quickstart's config.
+# Every stored run was made from the quickstart's config with these flags.
 TINY = (
   "--config.learners.count=2",
-  "--config.learners.slowdown=(8.0,)",
   "--config.model.width=16",
   "--config.model.layers=1",
   "--config.model.heads=2",
