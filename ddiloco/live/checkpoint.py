@@ -1,13 +1,15 @@
 """A learner's own checkpoints: its program's state and data position."""
 
+import contextlib
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import orbax.checkpoint as ocp
+from jax.experimental import multihost_utils
 
 from ddiloco.algo.fragments import named_leaves
 from ddiloco.config import ConfigError
@@ -20,12 +22,16 @@ _KEEP = 2
 _NAMED = 3  # tensors that a message names
 
 
+class _OtherProgram(ValueError):
+  """A checkpoint has other shapes than this program's state."""
+
+
 class Checkpoints:
   """Orbax checkpoints of one learner, numbered by their data position.
 
   The position never shrinks over a learner's lives, so the newest complete
   checkpoint is the one with the highest number; one that a kill cut short is
-  never listed.
+  never listed. Two are kept, in case the newest one is damaged.
   """
 
   def __init__(self, directory: Any, *, writes: bool = True):
@@ -33,6 +39,7 @@ class Checkpoints:
 
     With `writes`, checkpoints that kills have cut short are deleted.
     """
+    self._damaged: list[int] = []  # the next save deletes them
     options = ocp.CheckpointManagerOptions(
       max_to_keep=_KEEP,
       enable_async_checkpointing=False,
@@ -70,8 +77,18 @@ class Checkpoints:
       "position": position,
       "arrays": arrays,
       "checksum": _checksum(sums, position),
+      "position_checksum": _position_checksum(position),
     }
     try:
+      # Orbax would keep them in place of a whole one, and would skip every
+      # save with a lower number.
+      while self._damaged:
+        self._manager.delete(self._damaged.pop())
+      if (newest := self._manager.latest_step() or 0) > number:
+        raise ValueError(
+          f"{self._manager.directory} has checkpoint {newest} of another "
+          "program or life. Delete it, or change live.checkpoints"
+        )
       self._manager.save(
         number,
         args=ocp.args.Composite(
@@ -85,16 +102,59 @@ class Checkpoints:
         str(error).partition("\n")[0],
       )
 
-  def restore(self, like: Any) -> Restored | None:
-    """The newest complete checkpoint, sharded as `like`; None if none fits.
+  def position(self, like: Any) -> dict[str, Any] | None:
+    """The newest checkpoint's position, without its arrays; None: it has none.
 
-    One whose shapes differ was written by another program: it is left alone,
-    and the learner starts with a fresh optimizer.
+    The position is empty if only `restore` can tell it: the checkpoint is
+    damaged, another program's, or of a release that did not check it apart.
     """
     number = self._manager.latest_step()
     if number is None:
       return None
-    try:
+    with contextlib.suppress(Exception):  # `restore` says what is wrong
+      about = self._read(number, about=ocp.args.JsonRestore())
+      _check_shapes(dict(named_leaves(like)), about["arrays"])
+      if about["position_checksum"] == _position_checksum(about["position"]):
+        return about["position"]
+    return {}
+
+  def restore(self, like: Any) -> Restored | None:
+    """The newest checkpoint that is whole, sharded as `like`; None if none is.
+
+    One whose shapes differ was written by another program: it is left alone.
+    On an island of several processes all main threads call this together.
+    """
+    numbers = sorted(self._manager.all_steps(), reverse=True)
+    if not _all_agree(numbers):
+      logger.warning(
+        "no checkpoint is used: the processes of this island do not find the "
+        "same ones. They must see one --workdir, or live.checkpoints in a "
+        "bucket"
+      )
+      return None
+    self._damaged = []
+    for number in numbers:
+      try:
+        return self._restore(number, like)
+      # Orbax raises a bare Exception for damage in the middle of an array.
+      except Exception as error:  # noqa: BLE001
+        damaged = not isinstance(error, _OtherProgram)
+        if _all_agree(damaged) and damaged:
+          self._damaged.append(number)
+        last = number == numbers[-1]
+        logger.warning(
+          "checkpoint %d is not used, %s: %s",
+          number,
+          "the inner optimizer starts fresh or from a peer"
+          if last
+          else "the one before it is tried",
+          str(error).partition("\n")[0],
+        )
+    return None
+
+  def _restore(self, number: int, like: Any) -> Restored:
+    """One checkpoint; raises in every process if any of them cannot read it."""
+    with _together():
       if self._is_of_format4(number):
         return self._restore_format4(number, like)
       about = self._read(number, about=ocp.args.JsonRestore())
@@ -105,19 +165,12 @@ class Checkpoints:
       specs = [_spec(leaf, *saved[path]) for path, leaf in ours.items()]
       specs = jax.tree.unflatten(jax.tree.structure(like), specs)
       state = self._read(number, state=ocp.args.StandardRestore(specs))
-      # Orbax itself takes a flipped bit for a number.
-      checksum = _checksum(checksums(state), about["position"])
-      if checksum != about["checksum"]:
+    # Orbax itself takes a flipped bit for a number.
+    sums = checksums(state)
+    with _together():
+      if _checksum(sums, about["position"]) != about["checksum"]:
         raise ValueError("it is not what was saved: its files are damaged")
-    # What Orbax meets in the middle of an array it raises as a bare Exception.
-    except Exception as error:  # noqa: BLE001
-      logger.warning(
-        "checkpoint %d is not used, the inner optimizer starts fresh: %s",
-        number,
-        str(error).partition("\n")[0],
-      )
-      return None
-    return Restored(plain_as(like, state), about["position"])
+      return Restored(plain_as(like, state), about["position"])
 
   def _is_of_format4(self, number: int) -> bool:
     folder = self._manager.directory / str(number)
@@ -131,13 +184,42 @@ class Checkpoints:
     return Restored(state, _checkpoint4.verified_position(state, item))
 
   def _read(self, number: int, **item: Any) -> Any:
-    """One item of a checkpoint, by its name."""
-    args = ocp.args.Composite(**item)
-    return self._manager.restore(number, args=args)[next(iter(item))]
+    """One item of a checkpoint, by its name.
+
+    The manager would wait at a barrier for a process whose read has failed.
+    """
+    ((name, args),) = item.items()
+    if isinstance(args, ocp.args.JsonRestore):
+      handler = ocp.JsonCheckpointHandler()
+    else:
+      handler = ocp.StandardCheckpointHandler()
+    with contextlib.closing(handler):
+      folder = self._manager.directory / str(number) / name
+      return handler.restore(folder, args=args)
 
   def close(self) -> None:
     """Releases Orbax's threads."""
     self._manager.close()
+
+
+def _all_agree(value: Any) -> bool:
+  """Whether all processes of the island have this value; a collective."""
+  if jax.process_count() == 1:
+    return True
+  own = np.uint32(zlib.crc32(repr(value).encode()))
+  return bool((multihost_utils.process_allgather(own) == own).all())
+
+
+@contextlib.contextmanager
+def _together() -> Iterator[None]:
+  """Runs a block that fails in all processes if it fails in one."""
+  try:
+    yield
+  except Exception:
+    _all_agree("failed")
+    raise
+  if not _all_agree("done"):
+    raise ValueError("another process of the island cannot read its part")
 
 
 def _spec(leaf: Any, shape: Sequence[int], dtype: str) -> jax.ShapeDtypeStruct:
@@ -159,7 +241,7 @@ def _check_shapes(ours: dict[str, Any], theirs: dict[str, Any]) -> None:
     if here.get(path) != there.get(path)
   ]
   if odd:
-    raise ValueError(
+    raise _OtherProgram(
       f"it is another program's, {len(odd)} tensors differ: "
       + "; ".join(odd[:_NAMED])
     )
@@ -181,6 +263,10 @@ def _checksum(sums: list[Any], position: dict[str, Any]) -> int:
   arrays, *plain = sums
   contents = np.asarray(arrays).tolist(), plain, sorted(position.items())
   return zlib.crc32(repr(contents).encode())
+
+
+def _position_checksum(position: dict[str, Any]) -> int:
+  return zlib.crc32(repr(sorted(position.items())).encode())
 
 
 @jax.jit

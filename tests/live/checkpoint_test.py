@@ -13,7 +13,9 @@ import optax
 import pytest
 from jax.sharding import NamedSharding, PartitionSpec
 
+from ddiloco.config import LiveConfig
 from ddiloco.live.checkpoint import Checkpoints
+from ddiloco.live.workdir import checkpoints_of
 from tests.launch.commands import cut, flip
 from tests.live.processes import (
   DEADLINE_S,
@@ -118,6 +120,46 @@ def test_garbage_in_its_files_costs_the_checkpoint_only(
     assert_same(restored.state, state)
 
 
+def spoil_arrays(folder):
+  files = [path for path in folder.rglob("*") if path.is_file()]
+  largest = max(files, key=lambda path: path.stat().st_size)
+  largest.write_bytes(flip(largest.read_bytes()))
+
+
+def test_the_one_before_a_damaged_one_is_used_and_saves_go_on(
+  open_checkpoints, warnings, tmp_path
+):
+  like, checkpoints = make_state(0, width=512), open_checkpoints()
+  for n in (10, 20):
+    checkpoints.save(make_state(n, width=512), position(n))
+  spoil_arrays(tmp_path / "checkpoints/20")
+  checkpoints = open_checkpoints()
+  assert checkpoints.position(like) == position(20)  # no array is read
+  restored = checkpoints.restore(like)
+  assert "checkpoint 20 is not used, the one before it" in warnings[-1]
+  assert restored.position == position(10)
+  assert_same(restored.state, make_state(10, width=512))
+  checkpoints.save(like, position(15))
+  assert open_checkpoints().restore(like).position == position(15)
+  assert sorted(os.listdir(tmp_path / "checkpoints")) == ["10", "15"]
+
+
+def test_no_position_is_told_that_cannot_be_trusted(open_checkpoints, tmp_path):
+  checkpoints, state = open_checkpoints(), make_state()
+  assert checkpoints.position(state) is None
+  checkpoints.save(state, position(40))
+  assert checkpoints.position(make_state(width=16)) == {}
+  about = tmp_path / "checkpoints/40/about/metadata"
+  about.write_text(about.read_text().replace('sample": 40', 'sample": 90'))
+  assert checkpoints.position(state) == {}
+  assert checkpoints.restore(state) is None
+
+
+def test_each_learner_can_have_a_store_of_its_own(tmp_path):
+  live = LiveConfig(checkpoints=f"{tmp_path}/region-{{learner}}")
+  assert checkpoints_of(live, tmp_path, 3) == tmp_path / "region-3/learner-3"
+
+
 def test_keys_and_small_floats_come_back(open_checkpoints):
   state = State({"w": jnp.ones(8, jnp.bfloat16)}, (), jax.random.key(1))
   open_checkpoints().save(state, position(44))
@@ -139,12 +181,15 @@ def test_another_programs_checkpoint_is_left_alone(open_checkpoints, warnings):
   saved = {"a": jnp.zeros((2, 3)), "b": [jnp.zeros((4, 5))]}
   open_checkpoints().save(saved, position(40))
   swapped = {"a": jnp.zeros((4, 5)), "b": [jnp.zeros((2, 3))], "c": jnp.ones(3)}
-  assert open_checkpoints().restore(swapped) is None
+  checkpoints = open_checkpoints()
+  assert checkpoints.restore(swapped) is None
   (said,) = warnings
   assert "checkpoint 40 is not used" in said
   assert "a has shape (4, 5) here and (2, 3) there" in said
   assert "b/0 has shape (2, 3) here and (4, 5) there" in said
   assert "c has shape (3,) here and none there" in said
+  checkpoints.save(swapped, position(8))
+  assert "has checkpoint 40 of another program" in warnings[-1]
   assert open_checkpoints().restore(saved).position == position(40)
 
 

@@ -88,6 +88,12 @@ def test_one_process_streams_the_same_bytes_in_half_a_copy(tmp_path):
   assert peaks.pop("join") < 1.5 and max(peaks.values()) < 0.5, peaks
 
 
+@pytest.mark.soak
+def test_what_one_process_cannot_read_no_process_uses(tmp_path):
+  printed = printed_by(2, 2, "island_damage", str(tmp_path))
+  assert printed == [{"restored": [10, 15, None], "kept": ["5"]}] * 2
+
+
 # As `own_loop.SETTINGS`, which that loop tells the run.
 SETTINGS = {
   "program": "tests.live.sharded:build",
