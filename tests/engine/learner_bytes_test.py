@@ -5,11 +5,14 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from ddiloco.algo import codecs
+from ddiloco.engine import learner_arrays
 from ddiloco.engine.learner_arrays import LearnerArrays
 from ddiloco.engine.learner_bytes import LearnerBytes
 from ddiloco.engine.loading import Model, lay_out, make_codec
+from ddiloco.protocol import wire
 from ddiloco.protocol.learner_types import Encode, Settle, Step
-from ddiloco.protocol.messages import Contribution
+from ddiloco.protocol.messages import Contribution, FragmentState
 from tests.engine.regression import Regression, free_config
 from tests.lm.tiny import assert_same
 
@@ -126,3 +129,18 @@ def test_other_codecs_and_layouts_have_other_digests():
     layout_of(make_learner(**codec)[1]).digest for codec in ({}, {"up": "f32"})
   }
   assert len(digests) == 2
+
+
+def test_a_large_held_fragment_is_checked_first_and_then_seldom(monkeypatch):
+  monkeypatch.setattr(learner_arrays, "_ALWAYS_CHECKED_BYTES", 0)
+  *_, arrays = make_learner(down="int8")
+  stored = [codecs.to_bytes(anchors) for anchors in arrays.anchors]
+  stored[2] = b"another version"
+  arrays.hold(
+    [FragmentState(1, 1, len(x), wire.checksum(x), 0, "") for x in stored]
+  )
+  assert arrays.held(2) is None
+  assert all(arrays.held(0) for _ in range(2))
+  held = arrays._held[0]
+  arrays._held[0] = held._replace(tensors=[x + 1 for x in held.tensors])
+  assert [bool(arrays.held(0)) for _ in range(8)] == [True] * 7 + [False]

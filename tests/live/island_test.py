@@ -67,6 +67,7 @@ def test_answers_and_checkpoints_are_those_of_one_process():
   assert len({digest for found in alone.values() for digest in found}) == 17
 
 
+@pytest.mark.soak
 def test_an_island_holds_one_copy_and_its_other_host_gets_its_half(tmp_path):
   first, other = printed_by(2, 2, "island_streams", str(tmp_path))
   assert first["held"] == [7] * 8
