@@ -140,7 +140,7 @@ class LifeTape:
       yield self._segment(p, DIED if died else PENDING)
 
   def shares(self, segment: Segment, verdicts: Verdicts) -> dict[str, int]:
-    """Where a segment's tokens went; the shares sum to its tokens."""
+    """Where a segment's tokens went, in the order they were stepped in."""
     tokens, rest = segment.tokens, segment.end
     answers = [
       (min(carried, tokens), self._fate(key, verdicts))

@@ -11,16 +11,18 @@ compilation if it is the first, else a stall.
 import dataclasses
 import itertools
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
 import numpy as np
 
+from ddiloco.protocol._totals import STALL_FACTOR, STALL_MIN_NS
 from ddiloco.protocol.learner import DIVERGED
 from ddiloco.protocol.schedule import make_schedule
+from ddiloco.report._bounds import ALWAYS, Bounds
 from ddiloco.report.lives import LearnerLife
 from ddiloco.report.run import Run
 from ddiloco.report.workdir import Process
-from ddiloco.types import SECOND_NS, Status
+from ddiloco.types import Status
 
 GOODPUT = "goodput"
 PROGRAM_STARTUP = "program_startup"
@@ -30,9 +32,6 @@ WAITING = "waiting"
 STALL = "stall"
 OTHER = "other"
 _USES = (GOODPUT, PROGRAM_STARTUP, RECOVERY, EXCHANGE, WAITING, STALL, OTHER)
-
-_STALL_FACTOR = 10
-_STALL_MIN_NS = SECOND_NS
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -69,6 +68,7 @@ class LearnerTime:
   )
   spans: list[Span] = dataclasses.field(default_factory=list)
   left_ns: int = 0  # when it left on request; 0: it did not
+  bounds: Bounds = ALWAYS  # time outside of them is not booked
 
 
 @dataclasses.dataclass(slots=True)
@@ -84,17 +84,30 @@ class Accounting:
   badput: dict[str, float]
   uptime: float | None  # None: no step was ever dispatched
   wall_ns: int  # of all sessions
+  begin_ns: int = 0  # of a window of rounds; 0: it begins with the run
 
 
 def account(run: Run) -> Accounting:
   """The accounting of a run."""
+  return _account(run, ALWAYS, {})
+
+
+def _account(run: Run, bounds: Bounds, own: Mapping[int, Bounds]) -> Accounting:
+  """The same within some bounds; a learner's `own` lie between its steps."""
   ends = [_session_end(run, i) for i in range(len(run.sessions))]
   times, deaths = {}, list(_syncer_deaths(run))
   for learner in _learners(run):
-    times[learner] = time = LearnerTime()
+    time = LearnerTime(bounds=own.get(learner, bounds))
     for i, end_ns in enumerate(ends):
       deaths += _account_session(run, i, end_ns, learner, time)
     time.spent_ns[OTHER] = time.allocated_ns - sum(time.spent_ns.values())
+    if bounds != ALWAYS:
+      time.spans = _clipped(time.spans, time.bounds)
+    lives = run.learners.get(learner, [])
+    lived = any(bounds.within(x.started_ns, x.last_ns) for x in lives)
+    if bounds == ALWAYS or time.allocated_ns or lived:
+      times[learner] = time
+  deaths = [death for death in deaths if bounds.holds(death.at_ns)]
   spent_ns = {
     use: sum(time.spent_ns[use] for time in times.values()) for use in _USES
   }
@@ -103,15 +116,25 @@ def account(run: Run) -> Accounting:
   starts = [session.started_ns for session in run.sessions]
   return Accounting(
     origin_ns=min(starts, default=0),
-    end_ns=max(ends, default=0),
+    end_ns=bounds.clip(max(ends, default=0)),
     learners=times,
     deaths=sorted(deaths, key=lambda death: death.at_ns),
     spent_ns=spent_ns,
     goodput=shares.pop(GOODPUT, None),
     badput=shares,
-    uptime=_uptime(run, ends),
-    wall_ns=sum(ends) - sum(starts),
+    uptime=_uptime(run, ends, bounds),
+    wall_ns=sum(map(bounds.within, starts, ends)),
+    begin_ns=max(bounds.begin, 0),
   )
+
+
+def _clipped(spans: Iterable[Span], bounds: Bounds) -> list[Span]:
+  """What of these spans lies within some bounds."""
+  return [
+    Span(x.kind, bounds.clip(x.begin_ns), bounds.clip(x.end_ns), x.steps)
+    for x in spans
+    if bounds.within(x.begin_ns, x.end_ns)
+  ]
 
 
 def _learners(run: Run) -> list[int]:
@@ -165,7 +188,7 @@ def _account_session(
   if early and last.stopped:  # it left on request, for good
     end_ns = time.left_ns = last.last_ns
   end_ns = max(end_ns, begin_ns)
-  time.allocated_ns += end_ns - begin_ns
+  time.allocated_ns += time.bounds.within(begin_ns, end_ns)
   cause, at_ns = PROGRAM_STARTUP, begin_ns
   successors = [life for life, _ in stepped[1:]]
   for (life, kept), after in itertools.zip_longest(stepped, successors):
@@ -173,11 +196,11 @@ def _account_session(
     at_ns, cause = int(life.end_ns[kept - 1]), RECOVERY
     if after and _left(life, after):  # it had no part until it came back
       at_ns, cause = after.process.started_ns, PROGRAM_STARTUP
-      time.allocated_ns -= at_ns - life.last_ns
+      time.allocated_ns -= time.bounds.within(life.last_ns, at_ns)
     elif after or (early and not life.stopped):
       yield _death(learner, life.process, after, life)
   if last is None or (early and not last.stopped):
-    time.spent_ns[cause] += max(end_ns - at_ns, 0)
+    time.spent_ns[cause] += time.bounds.within(at_ns, end_ns)
     kind = "start" if last is None else "dead"
     time.spans.append(Span(kind, at_ns, end_ns))
   lived = [life.process for life, _ in stepped]
@@ -235,48 +258,59 @@ def _account_life(
 ) -> None:
   """Books a life's first `kept` steps, and for `cause` the time before them."""
   first_ns = int(life.begin_ns[0])
-  time.spent_ns[cause] += max(first_ns - at_ns, 0)
+  time.spent_ns[cause] += time.bounds.within(at_ns, first_ns)
   start_ns = min(max(life.process.started_ns, at_ns), first_ns)
   if cause == RECOVERY and start_ns > at_ns:
     time.spans.append(Span("dead", at_ns, start_ns))
   time.spans.append(Span("start", start_ns, first_ns))
-  excess_ns = _excess_ns(life)[:kept]
+  if (sums := life._sums) is not None:
+    time.spent_ns[GOODPUT] += sums.goodput_ns
+    time.spent_ns[cause] += sums.first_excess_ns
+    time.spent_ns[STALL] += sums.stall_ns
+    time.spent_ns[EXCHANGE] += sums.exchange_ns
+    time.spent_ns[WAITING] += sums.waiting_ns
+    return
+  first, end = np.searchsorted(life.end_ns[:kept], time.bounds, side="right")
+  steps, excess_ns = slice(int(first), int(end)), _excess_ns(life)
   exchange_ns = life.exchange_in_gap + life.exchange_in_step
   held_ns = life.gap_ns - life.exchange_in_gap
-  time.spent_ns[GOODPUT] += int((life.step_ns[:kept] - excess_ns).sum())
-  time.spent_ns[cause] += int(excess_ns[0])
-  time.spent_ns[STALL] += int(excess_ns[1:].sum())
-  time.spent_ns[EXCHANGE] += int(exchange_ns[:kept].sum())
-  time.spent_ns[WAITING] += int(held_ns[:kept].sum())
-  time.spans += _step_spans(life, kept, excess_ns)
+  time.spent_ns[GOODPUT] += int((life.step_ns - excess_ns)[steps].sum())
+  time.spent_ns[cause] += int(excess_ns[first : min(end, 1)].sum())
+  time.spent_ns[STALL] += int(excess_ns[max(first, 1) : end].sum())
+  time.spent_ns[EXCHANGE] += int(exchange_ns[steps].sum())
+  time.spent_ns[WAITING] += int(held_ns[steps].sum())
+  if first < end:
+    time.spans += _step_spans(life, steps, excess_ns[steps])
 
 
 def _excess_ns(life: LearnerLife) -> np.ndarray:
   """Each step's time, `[steps]`, that went to compilation or a stall."""
+  if life._sums is not None:
+    return np.array([life._sums.first_excess_ns])
   steps_ns = life.step_ns
   median = int(np.median(steps_ns[1:] if life.steps > 1 else steps_ns))
   excess = np.maximum(steps_ns - median, 0)
-  long = (steps_ns > _STALL_FACTOR * median) & (excess > _STALL_MIN_NS)
+  long = (steps_ns > STALL_FACTOR * median) & (excess > STALL_MIN_NS)
   return np.where(long, excess, 0)
 
 
 def _step_spans(
-  life: LearnerLife, kept: int, excess_ns: np.ndarray
+  life: LearnerLife, steps: slice, excess_ns: np.ndarray
 ) -> Iterator[Span]:
   """The spans of unbroken runs of steps, and of what lies between them."""
-  begin, end = life.begin_ns[:kept], life.end_ns[:kept]
-  held_ns = life.gap_ns[:kept]
+  begin, end = life.begin_ns[steps], life.end_ns[steps]
+  held_ns = life.gap_ns[steps]
   gap_min_ns = np.maximum((end - begin) // 20, 1)
   breaks = held_ns > gap_min_ns
   breaks[1:] |= excess_ns[1:] > 0
   breaks[0] = True
   first = np.flatnonzero(breaks).tolist()
-  for a, b in itertools.pairwise([*first, kept]):
+  for a, b in itertools.pairwise([*first, len(begin)]):
     begin_ns, cut_ns = int(begin[a]), int(begin[a] + excess_ns[a])
     if held_ns[a] > gap_min_ns[a]:
       yield Span("held", begin_ns - int(held_ns[a]), begin_ns)
     if excess_ns[a]:
-      yield Span("stall" if a else "start", begin_ns, cut_ns)
+      yield Span("stall" if steps.start + a else "start", begin_ns, cut_ns)
     yield Span("step", cut_ns, int(end[b - 1]), b - a)
 
 
@@ -307,15 +341,16 @@ def _syncer_deaths(run: Run) -> Iterator[Death]:
     )
 
 
-def _uptime(run: Run, ends: list[int]) -> float | None:
+def _uptime(run: Run, ends: list[int], bounds: Bounds) -> float | None:
   """Share of the time since the first step with a step under way."""
   up_ns = total_ns = 0
   for i, end_ns in enumerate(ends):
     if lives := [life for life in _lives(run, i) if life.steps]:
       begin = np.concatenate([life.begin_ns for life in lives])
       end = np.concatenate([life.end_ns for life in lives])
+      begin, end = (np.clip(x, *bounds) for x in (begin, end))
       up_ns += int(covered(begin, np.minimum(end, end_ns)))
-      total_ns += end_ns - int(begin.min())
+      total_ns += bounds.within(int(begin.min()), end_ns)
   return up_ns / total_ns if total_ns else None
 
 

@@ -55,13 +55,14 @@ class Ticks:
   """A time axis from the run's start, in the unit that fits it."""
 
   def __init__(self, accounting: Accounting):
-    self._origin_ns = accounting.origin_ns
-    span_s = (accounting.end_ns - accounting.origin_ns) / SECOND_NS
+    self._origin_ns = accounting.begin_ns or accounting.origin_ns
+    span_s = (accounting.end_ns - self._origin_ns) / SECOND_NS
     unit, seconds = ("min", 60) if span_s > 600 else ("s", 1)
     if span_s > 10800:
       unit, seconds = "h", 3600
     self._unit_ns = seconds * SECOND_NS
-    self.title = f"time since the start ({unit})"
+    start = "the window's start" if accounting.begin_ns else "the start"
+    self.title = f"time since {start} ({unit})"
 
   def at(self, unix_ns: Any) -> Any:
     """A moment on the axis, or an array of them."""
@@ -163,6 +164,7 @@ def loss_by_tokens(run: Run) -> Figure:
   tokens = np.concatenate([none, *(life.tokens for life in lives)])
   order = np.argsort(end_ns)
   total = np.append(0, np.cumsum(tokens[order]))
+  total += run.window.tokens_before if run.window else 0
 
   def processed(at_ns: np.ndarray) -> np.ndarray:
     return total[np.searchsorted(end_ns, at_ns, "right", order)]

@@ -1,18 +1,42 @@
 """Several runs in one page: held-out loss by tokens, rounds, time and bytes."""
 
+import dataclasses
 import html
 import os
 import pathlib
 from collections.abc import Mapping, Sequence
 
+import numpy as np
+
 from ddiloco import config as config_lib
 from ddiloco.config import ConfigError
-from ddiloco.report import charts
+from ddiloco.report import _scope, charts
 from ddiloco.report.formats import columns, count
 from ddiloco.report.page import Section, document, table
-from ddiloco.report.run import Run, load
+from ddiloco.report.run import Run
 from ddiloco.report.tapes import Exchange
 from ddiloco.types import SECOND_NS
+
+
+@dataclasses.dataclass
+class _LongRun(Run):
+  """A run of which a window was read, and its bytes from running totals."""
+
+  megabytes: Sequence[float] | None = None  # at each evaluation; None: unknown
+
+
+def _load(exchange: Exchange, workdir: pathlib.Path) -> Run:
+  run, _, whole = _scope.load(exchange, workdir)
+  if run.window is None:
+    return run
+  if whole is None or not whole.has_bytes:
+    return _LongRun(**vars(run))
+  rounds = [evaluation["round"] for evaluation in run.evaluations]
+  moved = np.zeros(len(rounds))
+  for samples in whole.samples().values():
+    known = [(0, 0), *sorted((x.round, x.bytes) for x in samples)]
+    moved += np.interp(rounds, *zip(*known, strict=True))
+  return _LongRun(**vars(run), megabytes=(moved / 1e6).tolist())
 
 
 def read(exchanges: Mapping[pathlib.Path, Exchange]) -> dict[str, Run]:
@@ -23,7 +47,7 @@ def read(exchanges: Mapping[pathlib.Path, Exchange]) -> dict[str, Run]:
   common = os.path.commonpath([workdir.parent for workdir in exchanges])
   runs = {}
   for workdir, exchange in exchanges.items():
-    run = load(exchange, workdir)
+    run = _load(exchange, workdir)
     if not run.evaluations:
       raise ConfigError(
         f"{workdir} has no held-out loss to compare"
@@ -51,16 +75,22 @@ def _places(run: Run) -> dict[str, Sequence[float]]:
   rounds = [evaluation["round"] for evaluation in run.evaluations]
   times_ns = run.evaluated_ns()
   begun_ns = run.sessions[0].started_ns if run.sessions else times_ns[0]
-  up, down = run.traffic()
   return {
     "tokens": [evaluation["tokens"] for evaluation in run.evaluations],
     "rounds": rounds,
     "seconds": [(at_ns - begun_ns) / SECOND_NS for at_ns in times_ns],
-    "MB up and down": [
-      sum(size for t, size in (up + down).items() if t <= newest) / 1e6
-      for newest in rounds
-    ],
+    "MB up and down": _megabytes(run, rounds),
   }
+
+
+def _megabytes(run: Run, rounds: Sequence[int]) -> Sequence[float]:
+  if isinstance(run, _LongRun):
+    return run.megabytes or []
+  up, down = run.traffic()
+  return [
+    sum(size for t, size in (up + down).items() if t <= newest) / 1e6
+    for newest in rounds
+  ]
 
 
 def page(runs: Mapping[str, Run]) -> str:

@@ -13,6 +13,7 @@ from ddiloco import config as config_lib
 from ddiloco.protocol import learner_types as lt
 from ddiloco.protocol import ledger, tape
 from ddiloco.protocol import syncer_types as sy
+from ddiloco.protocol._totals import HUGE_LOSS, Totals
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.learner_options import Resumed
 from ddiloco.protocol.messages import Commit, Refused
@@ -21,7 +22,6 @@ from ddiloco.report.tapes import TapeReader
 from ddiloco.report.workdir import Process, merges
 from ddiloco.types import Refusal
 
-_HUGE_LOSS = 1e30  # how a tape records a loss that is not finite
 _STEP = np.dtype(
   [
     *((name, "q") for name in ("begin_ns", "end_ns", "tokens", "exchange_ns")),
@@ -69,6 +69,8 @@ class Life:
 
 class LearnerLife(Life):
   """One life: its steps, its answers and what it fetched. Unix ns."""
+
+  _sums: Totals | None = None  # of its steps, where they are not read singly
 
   def __init__(self, reader: TapeReader, processes: list[Process]):
     """Reads the whole tape."""
@@ -141,7 +143,7 @@ class LearnerLife(Life):
     steps = np.frombuffer(self._steps, _STEP)
     self.begin_ns, self.end_ns = steps["begin_ns"], steps["end_ns"]
     self.tokens, self.exchange_ns = steps["tokens"], steps["exchange_ns"]
-    self.losses = np.where(steps["loss"] < _HUGE_LOSS, steps["loss"], np.nan)
+    self.losses = np.where(steps["loss"] < HUGE_LOSS, steps["loss"], np.nan)
     self.with_exchange = steps["with_exchange"]
     self.gap_ns = np.zeros_like(self.begin_ns)
     self.gap_ns[1:] = np.maximum(self.begin_ns[1:] - self.end_ns[:-1], 0)

@@ -4,6 +4,7 @@ It loads nothing from anywhere, and its content policy lets it load nothing.
 Whatever comes from files is escaped.
 """
 
+import dataclasses
 import html
 import json
 from collections.abc import Iterable, Iterator, Sequence
@@ -71,6 +72,20 @@ class Section(NamedTuple):
 
 def render(run: Run, accounting: Accounting, summary: dict[str, Any]) -> str:
   """The whole page."""
+  return _render(run, accounting, summary, [])
+
+
+def _render(
+  run: Run,
+  accounting: Accounting,
+  summary: dict[str, Any],
+  leading: Sequence[Section],
+) -> str:
+  """The page, with some sections before the usual ones."""
+  summary, shown = story._covered(summary), run
+  if run.window:
+    inside = [x for x in run.evaluations if x["round"] in run.window]
+    shown = dataclasses.replace(run, evaluations=inside)
   changed = config_lib.differences(config_lib.Config(), run.config)
   settings = table(
     "Configuration: what differs from the defaults",
@@ -80,7 +95,7 @@ def render(run: Run, accounting: Accounting, summary: dict[str, Any]) -> str:
   return document(
     f"{run.status}: run {run.first.run_id[:8]}",
     _head(run, summary) + _warnings(summary["warnings"]) + _texts(run),
-    _sections(run, accounting, summary),
+    [*leading, *_sections(shown, accounting, summary)],
     table("The learners in numbers", *story.learners(summary)) + settings,
   )
 
@@ -173,7 +188,11 @@ def _sections(
 
 def _head(run: Run, summary: dict[str, Any]) -> str:
   first, *rest = summary["story"]
-  more = "".join(f"<p>{html.escape(line)}</p>\n" for line in rest)
+  more = ""
+  if run.window:  # the sentence that says so
+    notice = html.escape(rest.pop(0))
+    more = f'<section class="warnings"><b>{notice}</b></section>\n'
+  more += "".join(f"<p>{html.escape(line)}</p>\n" for line in rest)
   tiles = "".join(
     f'<div class="tile"><b>{html.escape(value)}</b>'
     f"<span>{html.escape(label)}</span></div>"

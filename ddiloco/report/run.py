@@ -5,7 +5,7 @@ import itertools
 import json
 import pathlib
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from ddiloco import config as config_lib
@@ -14,14 +14,20 @@ from ddiloco.protocol import keys, ledger, messages, wire
 from ddiloco.protocol.messages import Commit, Member
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import COMPLETED, Rules, make_rules
-from ddiloco.report import _format4
+from ddiloco.protocol.schedule import Schedule
+from ddiloco.report import _format4, _stored
 from ddiloco.report import workdir as workdir_lib
+from ddiloco.report._bounds import Window
 from ddiloco.report.lives import LearnerLife, Life, SyncerLife, SyncerRecords
-from ddiloco.report.tapes import Exchange, TapeReader, find_lives
+from ddiloco.report.tapes import Exchange, TapeReader, _open_all
 from ddiloco.report.workdir import Session, merges
 from ddiloco.types import Status
 
 SYNCER = "syncer"  # what its row is called in charts and traces
+_COMMITS_AT_ONCE = 64
+_Lives = tuple[SyncerRecords, dict[int, list[LearnerLife]]]
+# Reads a run's lives: (rules, the round it began at, sessions, warnings).
+_Read = Callable[[Rules, int, list[Session], list[str]], _Lives]
 
 
 class NoRun(ConfigError):
@@ -45,6 +51,7 @@ class Run:
   reason: str  # why it ended, as the launcher said
   # Why rounds leave out a learner, as its last heartbeat said.
   unheard: dict[int, str]
+  window: Window | None = None  # that its steps and rounds are limited to
 
   def hits(self) -> Iterator[tuple[int, str, Any]]:
     """Faults that took effect: when, in Unix ns, whose row, and what."""
@@ -53,7 +60,8 @@ class Run:
         if line["took_effect"]:
           who = str(line.get("who", ""))
           at_ns = session.fault_ns(line, self.syncer.rounds)
-          yield at_ns, SYNCER if merges(who) else who, line.get("fault")
+          if self.window is None or self.window.bounds.holds(at_ns):
+            yield at_ns, SYNCER if merges(who) else who, line.get("fault")
 
   def died(self, life: LearnerLife) -> bool:
     """Whether a life ended before the run did, however it ended."""
@@ -96,8 +104,11 @@ class Run:
 
 
 def load(exchange: Exchange, workdir: pathlib.Path) -> Run:
-  """Reads a run; `NoRun` if there is none."""
-  warnings: list[str] = []
+  """Reads a whole run, however long it is; `NoRun` if there is none."""
+  return _load(exchange, workdir, _reading_all(exchange))
+
+
+def _start(exchange: Exchange, workdir: pathlib.Path) -> tuple[Commit, Config]:
   first = read_first(exchange, workdir)
   try:
     config = config_lib.from_dict(json.loads(first.genesis.config))
@@ -106,11 +117,25 @@ def load(exchange: Exchange, workdir: pathlib.Path) -> Run:
       f"the run's config is not one that this release reads ({error}). Use the "
       "release that the run was made with."
     ) from error
+  return first, config
+
+
+def _first_round(first: Commit) -> int:
+  """The round that a run began at: 0, unless it was restored."""
+  return first.genesis.origin.round if first.genesis.origin else 0
+
+
+def _has_arrays(first: Commit) -> bool:
+  return first.genesis.has_arrays
+
+
+def _load(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
+  warnings: list[str] = []
+  first, config = _start(exchange, workdir)
   # What answers hold is no matter here.
   rules = make_rules(config, run_id=first.run_id, layout="", answer_bytes=())
   sessions = workdir_lib.read_sessions(workdir, warnings)
-  syncer, learners = _read_tapes(exchange, rules, sessions, warnings)
-  _read_commits(exchange, syncer, warnings)
+  syncer, learners = read(rules, _first_round(first), sessions, warnings)
   lives = [*syncer.lives, *itertools.chain(*learners.values())]
   sessions = sessions or _sessions_of_tapes(lives)
   for life in lives:
@@ -157,58 +182,107 @@ def read_first(exchange: Exchange, where: pathlib.Path | str) -> Commit:
 # --- Tapes and commits ------------------------------------------------------
 
 
-def _read_tapes(
-  exchange: Exchange, rules: Rules, sessions: list[Session], warnings: list[str]
-) -> tuple[SyncerRecords, dict[int, list[LearnerLife]]]:
+def _reading_all(
+  exchange: Exchange,
+  opened: Sequence[TapeReader] | None = None,
+  said: Sequence[str] = (),
+) -> _Read:
+  """Reads every record; readers that are `opened` already warn in `said`."""
+
+  def read(
+    rules: Rules, since: int, sessions: list[Session], warnings: list[str]
+  ) -> _Lives:
+    readers = _open_all(exchange, warnings) if opened is None else opened
+    syncer, learners = _lives_of(readers, rules, sessions, warnings)
+    warnings += said
+    _read_commits(exchange, syncer, warnings, since, Window())
+    return syncer, learners
+
+  return read
+
+
+def _lives_of(
+  readers: Iterable[TapeReader],
+  rules: Rules,
+  sessions: list[Session],
+  warnings: list[str],
+  syncer_life: type[SyncerLife] = SyncerLife,
+  learner_life: type[LearnerLife] = LearnerLife,
+) -> _Lives:
   syncer, learners = SyncerRecords(rules), {}
   processes = [p for session in sessions for p in session.processes]
   completion = _format4.Completion(rules)
-  for life in find_lives(exchange):
-    reader = TapeReader(exchange, life, warnings)
-    if reader.header is None:
-      continue
+  for reader in readers:
+    life = reader.life
     if reader.header.format == 4:
       reader._complete = completion.completed
     if reader.header.run_id != rules.run_id:
       warnings.append(f"tape of {life.name} belongs to another run; left out")
     elif life.learner is None:
-      syncer.lives.append(SyncerLife(reader, processes, syncer))
+      syncer.lives.append(syncer_life(reader, processes, syncer))
     else:
       lives = learners.setdefault(life.learner, [])
-      lives.append(LearnerLife(reader, processes))
+      lives.append(learner_life(reader, processes))
   return syncer, learners
 
 
+def _newest_round(exchange: Exchange, schedule: Schedule, known: int) -> int:
+  """The newest commit's round, searched from one that is known to be there."""
+  interval, rounds = schedule.interval, list(schedule.ahead(known))
+
+  def round_after(i: int) -> int:  # the known one, with i others between
+    return rounds[i % len(rounds)] + i // len(rounds) * interval
+
+  end = _stored.find_end(exchange, lambda i: keys.commit(round_after(i)), 0)
+  if not end:
+    exchange.get(keys.commit(known))  # It refuses one of a newer release.
+  return round_after(end - 1) if end else known
+
+
 def _read_commits(
-  exchange: Exchange, syncer: SyncerRecords, warnings: list[str]
+  exchange: Exchange,
+  syncer: SyncerRecords,
+  warnings: list[str],
+  known: int,
+  window: Window,
 ) -> None:
-  """Fills in what no tape tells."""
-  listed = {
-    t: key
-    for key in exchange.list(keys.COMMITS)
-    if (t := keys.commit_round(key))
-  }
-  syncer.committed = max([syncer.committed, *listed])
+  """Fills in what no tape tells; round `known` is committed."""
+  schedule = syncer.rules.schedule
+  known = max(known, syncer.committed)
+  syncer.committed = _newest_round(exchange, schedule, known)
 
-  def read(t: int) -> bytes | None:
-    item = exchange.get(listed[t]) if t in listed else None
-    return None if item is None or item.value == SWEPT else item.value
+  def read(rounds: list[int]) -> list[bytes | None]:
+    stored = _stored.read_all(exchange, map(keys.commit, rounds))
+    return [None if data == SWEPT else data for data in stored]
 
-  read(syncer.committed)  # The exchange refuses one of a newer release.
-  for round_ in syncer.undecided:
+  undecided = [round_.commit.round for round_ in syncer.undecided]
+  for round_, stored in zip(syncer.undecided, read(undecided), strict=True):
     commit, t = round_.commit, round_.commit.round
     won = t <= syncer.committed
-    if (stored := read(t)) is not None:
+    if stored is not None:
       won = wire.sha256(stored) == commit.sha256
     if won and not (t in syncer.rounds and syncer.rounds[t].committed_ns):
       syncer.rounds[t] = round_
       syncer.took_effect(t, commit.refused)
-  for t in sorted(listed.keys() - syncer.rounds.keys()):
-    if (data := read(t)) is not None:
-      try:
-        syncer.take_commit(messages.decode(Commit, data))
-      except wire.WireError as error:
-        warnings.append(f"{listed[t]} is damaged: {error}")
+  # Only the newest commits have content: go back until there is none.
+  newest = syncer.committed
+  if window.last is not None:
+    newest = min(newest, window.last + 4 * schedule.interval)
+  rounds = range(newest, max(window.first - 2 * schedule.interval, 0), -1)
+  rounds = (t for t in rounds if schedule.is_round(t))
+  found = []
+  while batch := list(itertools.islice(rounds, _COMMITS_AT_ONCE)):
+    untold = [t for t in batch if t not in syncer.rounds]
+    stored = zip(untold, read(untold), strict=True)
+    kept = [(t, data) for t, data in stored if data is not None]
+    found += kept
+    if len(untold) == len(batch) and not kept:
+      break
+  for t, data in reversed(found):
+    try:
+      syncer.take_commit(messages.decode(Commit, data))
+    except wire.WireError as error:
+      warnings.append(f"{keys.commit(t)} is damaged: {error}")
   syncer.rounds = dict(sorted(syncer.rounds.items()))
 
 

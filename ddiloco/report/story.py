@@ -151,8 +151,19 @@ def _stalls(accounting: Accounting) -> Iterator[str]:
 # --- Numbers ----------------------------------------------------------------
 
 
+def _covered(summary: dict[str, Any]) -> dict[str, Any]:
+  """A summary with the figures of its window, if it has one."""
+  return summary | summary.get("window", {})
+
+
 def facts(summary: dict[str, Any]) -> list[tuple[str, str, str]]:
   """The numbers to look at first: each, what it is, and details."""
+  summary = _covered(summary)
+  rounds = f"{summary['rounds']:,}", "rounds committed", ""
+  if window := summary.get("window"):
+    first, last = window["first_round"], window["last_round"]
+    label = f"rounds, {first:,} to {last:,}: what follows is of these"
+    rounds = f"{last - first + 1:,}", label, ""
   evaluation, processed = summary["eval"], summary["tokens_processed"]
   loss, loss_label = "–", "held-out loss: not evaluated"
   if evaluation["loss"] is not None:
@@ -183,7 +194,7 @@ def facts(summary: dict[str, Any]) -> list[tuple[str, str, str]]:
   )
   return [
     (loss, loss_label, ""),
-    (f"{summary['rounds']:,}", "rounds committed", ""),
+    rounds,
     (count(processed), f"tokens processed, {percent(merged)} merged", lost),
     (count(tokens_per_s), "tokens a second", mfu),
     (percent(summary["goodput"]), "goodput", badput),
@@ -212,7 +223,7 @@ _LEARNER = {  # column: key of a learner's summary
 def learners(summary: dict[str, Any]) -> list[tuple[str, ...]]:
   """A table of the learners: the column names, then a row for each."""
   rows = [("", *_LEARNER, "not counted")]
-  for learner, facts in summary["learners"].items():
+  for learner, facts in _covered(summary)["learners"].items():
     numbers = (_number(facts[key]) for key in _LEARNER.values())
     rejected = ", ".join(f"{r} {n:,}" for r, n in facts["rejected"].items())
     rows.append((f"learner {learner}", *numbers, rejected or "none"))

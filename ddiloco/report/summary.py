@@ -13,11 +13,10 @@ from typing import Any
 import numpy as np
 
 from ddiloco.protocol import ledger
-from ddiloco.report import accounting as accounting_lib
-from ddiloco.report import page, story, timeline
+from ddiloco.report import _bounds, _long, _scope, page, story, timeline
 from ddiloco.report.accounting import Accounting
 from ddiloco.report.formats import percent
-from ddiloco.report.run import Run, load
+from ddiloco.report.run import Run
 from ddiloco.report.tapes import Exchange
 from ddiloco.types import MILLISECOND_NS, SECOND_NS, Status
 
@@ -33,17 +32,26 @@ _CAUSES = {  # where a learner has not said more itself
 }
 
 
-def write(exchange: Exchange, workdir: pathlib.Path) -> dict[str, Any]:
+def write(
+  exchange: Exchange, workdir: pathlib.Path, *, rounds: str | None = None
+) -> dict[str, Any]:
   """Writes summary.json, report.html and a trace; returns the summary.
 
-  Raises `NoRun` if there is none.
+  `rounds` is the window to cover, "FIRST:LAST"; either end may be left out. By
+  default it is the whole run, or the newest rounds of a long one. Raises
+  `NoRun` if there is no run.
   """
-  run = load(exchange, workdir)
-  accounting = accounting_lib.account(run)
+  window = None if rounds is None else _bounds.parse(rounds)
+  scope = _scope.load(exchange, workdir, window)
+  run, accounting, leading = scope.run, scope.accounting, []
   summary = summarise(run, accounting, workdir)
+  if run.window:
+    summary = _long.summary(scope, summary)
+    leading = _long.sections(scope)
   numbers = json.dumps(summary, indent=2) + "\n"
   _replace(workdir / "summary.json", numbers.encode())
-  _replace(workdir / REPORT, page.render(run, accounting, summary).encode())
+  source = page._render(run, accounting, summary, leading)
+  _replace(workdir / REPORT, source.encode())
   # Perfetto opens both.
   trace, other = workdir / "trace.json", workdir / "trace.json.gz"
   events = timeline.trace(run, accounting).encode()

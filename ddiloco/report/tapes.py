@@ -55,9 +55,10 @@ class TapeReader:
   def __init__(self, exchange: Exchange, life: LifeKeys, warnings: list[str]):
     """Reads the first segment; `header` is None if that is unreadable."""
     self._exchange, self.life, self._warnings = exchange, life, warnings
-    self._stored = life.segments
-    if not isinstance(self._stored, _stored.StoredTape):
-      self._stored = _GivenKeys.of(life)
+    found = life.segments
+    if not isinstance(found, _stored.StoredTape):
+      found = _GivenKeys.of(life)
+    self._stored = found
     self._first = self.header = None
     self._complete = iter  # may fill in what an earlier format did not record
     item = exchange.get(life.segments[0]) if 0 in life.segments else None
@@ -105,6 +106,30 @@ class TapeReader:
   ) -> None:
     where = f"tape of {self.life.name}: segment {number}"
     self._warnings.append(f"{where} {what}; {then}")
+
+
+class _Reopened(TapeReader):
+  """Another reader of a tape that has a header, with warnings of its own."""
+
+  header: tape.Header
+  _first: tape.Segment
+
+  def __init__(self, reader: TapeReader):
+    self._exchange, self.life = reader._exchange, reader.life
+    self._stored, self._first = reader._stored, reader._first
+    self.header, self._complete = reader.header, reader._complete
+    self._warnings = []
+
+
+def _open_all(exchange: Exchange, warnings: list[str]) -> list[TapeReader]:
+  """A reader for every tape that has a header, opened in parallel."""
+  readers = _stored.in_parallel(
+    lambda life: TapeReader(exchange, life, []), find_lives(exchange)
+  )
+  for reader in readers:
+    warnings += reader._warnings
+    reader._warnings = warnings
+  return [reader for reader in readers if reader.header is not None]
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from ddiloco.report import charts
-from ddiloco.report.accounting import Accounting, Span
+from ddiloco.report.accounting import Accounting, Span, _clipped
 from ddiloco.report.charts import Figure, Ticks, Trace
 from ddiloco.report.formats import count, duration
 from ddiloco.report.lives import PHASES
@@ -150,7 +150,7 @@ def syncer_spans(run: Run) -> list[Span]:
       if life.session == before.session:
         spans.append(Span("dead", before.last_ns, start_ns))
     spans.append(Span("start", start_ns, life.opened_ns))
-  return spans
+  return _clipped(spans, run.window.bounds) if run.window else spans
 
 
 def _what(fault: Any) -> str:
