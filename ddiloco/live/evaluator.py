@@ -14,6 +14,7 @@ import jax
 import numpy as np
 
 from ddiloco.config import ConfigError
+from ddiloco.engine import startup
 from ddiloco.engine.placing import params_digest
 from ddiloco.engine.ports import DamagedCommit, ExchangeError, ExchangeRefused
 from ddiloco.engine.telemetry import Telemetry
@@ -28,6 +29,7 @@ from ddiloco.types import Exit
 
 SYNCER, MEAN, LEARNER = "syncer", "mean", "learner:"
 _POLL_S = 0.5
+_QUIET_POLLS = 60  # without a commit; then it checks that the run is there
 _TRIES = 3  # to read a checkpoint that its learner may be replacing
 
 # (program, params) -> numbers by name.
@@ -89,9 +91,16 @@ class _Evaluator:
     """Evaluates every so many rounds until the run ends or is interrupted."""
     setup = self._setup
     rules = make_rules(setup.config, run_id="", layout="", answer_bytes=())
+    newest, quiet = None, 0
     while not setup.interrupt.is_set():
       try:
-        commit = setup.wait_for_run().commit
+        before = newest
+        if before is None or quiet >= _QUIET_POLLS:
+          newest, quiet = setup.wait_for_run(), 0
+        else:  # onwards from there: the run's age does not matter
+          newest = setup.run(startup.find_newer(before, rules.schedule))
+          quiet = quiet + 1 if newest.digest == before.digest else 0
+        commit = newest.commit
         if rules.ended(commit.round, commit.tokens):
           return
         last = max((result["round"] for result in self.results), default=0)

@@ -162,3 +162,32 @@ def test_other_measures_are_kept_apart(world):
     (line,) = evaluate(world, of=of, measure=lambda program, params: measured)
     assert (line["of"], line["tasks"]) == (of, {"local/acc": 0.5, "local/n": 3})
     assert "loss" not in line
+
+
+def test_following_goes_on_from_the_last_commit_it_saw(
+  world, tmp_path, monkeypatch
+):
+  """The last commit comes at the fourth look; one search finds the others."""
+  workdir, config, _ = world
+  shutil.copytree(workdir, tmp_path / "copy")
+  last = tmp_path / "copy/exchange/commit/000000006"
+  last.rename(tmp_path / "held")
+  setup, looks, searches = open_setup(config, workdir=tmp_path / "copy"), [], []
+  wait_for_run = type(setup).wait_for_run
+
+  def search(self):
+    searches.append(len(looks))
+    return wait_for_run(self)
+
+  def wait(seconds):
+    if seconds:
+      looks.append(seconds)
+    if len(looks) == 3 and not last.exists():
+      (tmp_path / "held").rename(last)
+    assert len(looks) < 5
+
+  monkeypatch.setattr(type(setup), "wait_for_run", search)
+  monkeypatch.setattr(setup.interrupt, "wait", wait)
+  assert lib.run_evaluator(setup, follow=True) is Exit.OK
+  assert set(searches) == {0, 3}
+  assert read_lines(tmp_path / "copy" / EVALUATIONS, [])[-1]["round"] == 6
