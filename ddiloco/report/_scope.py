@@ -1,5 +1,6 @@
 """Decides how much of a run a report or a status reads, and reads it."""
 
+import functools
 import pathlib
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -49,8 +50,13 @@ class _Survey:
     self.segments = sum(len(reader.life.segments) for reader in self.readers)
     self.unpacked = _whole.unpacked_segments(self.readers)
 
+  @functools.cached_property
+  def excerpts(self) -> list[Excerpt]:
+    return _stored.in_parallel(Excerpt, self.readers)
+
   def newest_round(self) -> int:
-    return _newest_round(self.exchange, self.schedule, self.since)
+    told = (excerpt.ending.round or 0 for excerpt in self.excerpts)
+    return _newest_round(self.exchange, self.schedule, max([self.since, *told]))
 
   def everything(self) -> Scope:
     read = _reading_all(self.exchange, self.readers, self.warnings)
@@ -61,7 +67,7 @@ class _Survey:
     return _whole.load(self.exchange, self.workdir, self.readers)
 
   def window(self, window: Window, lead: int) -> tuple[Run, Accounting]:
-    excerpts = _stored.in_parallel(Excerpt, self.readers)
+    excerpts = self.excerpts
     for factor in _LEADS:
       self._aim(excerpts, window, factor * lead)
       run = _window.read(self.exchange, self.workdir, excerpts, window)
@@ -71,7 +77,7 @@ class _Survey:
 
   def recent(self, segments: int, lead: int) -> tuple[Run, Accounting]:
     """The newest rounds, as many as have about so many segments."""
-    excerpts = _stored.in_parallel(Excerpt, self.readers)
+    excerpts = self.excerpts
     newest = self.newest_round()
     rounds = (newest - self.since) * segments // max(self.segments, 1)
     while True:
