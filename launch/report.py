@@ -1,7 +1,8 @@
 """Rebuilds a run's report: `ddiloco report --workdir=runs/a`.
 
 Writes report.html and summary.json into the workdir and prints the summary.
-It only reads the exchange, so it may be used while the run goes on.
+It only reads the exchange, so it may be used while the run goes on. The report
+of a long run covers its newest rounds; `--rounds=FIRST:LAST` chooses others.
 
   ddiloco report --workdir=runs/a,runs/b,runs/c --page=compare.html
 
@@ -11,12 +12,20 @@ time and bytes, and where their configs differ.
 
 import pathlib
 
+from absl import flags
+
 from ddiloco.config import ConfigError
 
 from . import command, common
 
 PAGE = command.Output(
   "page", "Where several runs, named with commas, are compared."
+)
+ROUNDS = flags.DEFINE_string(
+  "rounds",
+  None,
+  "The rounds to cover, FIRST:LAST; either may be left out. By default all, "
+  "or the newest of a long run.",
 )
 
 
@@ -35,6 +44,10 @@ def main() -> None:
         "started."
       )
   if len(workdirs) > 1:
+    if ROUNDS.value is not None:
+      raise ConfigError(
+        "--rounds is for the report of one run. Leave it out to compare runs."
+      )
     runs = compare.read(
       {workdir: common.open_exchange(workdir) for workdir in workdirs}
     )
@@ -46,7 +59,7 @@ def main() -> None:
   (workdir,) = workdirs
   exchange = common.open_exchange(workdir)
   try:
-    written = summary.write(exchange, workdir)
+    written = summary.write(exchange, workdir, rounds=ROUNDS.value)
   except OSError as error:
     raise ConfigError(
       f"the report cannot be written to {workdir}: {error.strerror}. Free "

@@ -17,7 +17,7 @@ FOLLOW = flags.DEFINE_boolean("follow", False, "Go on until the run ends.")
 def main() -> int:
   """Looks at the run of --exchange, or of --workdir."""
   from ddiloco.live.watch import Watch
-  from ddiloco.report import accounting, run
+  from ddiloco.report import _scope
   from ddiloco.report.formats import percent
 
   workdir = common.optional_workdir()
@@ -26,10 +26,10 @@ def main() -> int:
   print(watch.look(), flush=True)
   while FOLLOW.value and not watch.over:
     print(f"\n{watch.look()}", flush=True)
-  goodput = accounting.account(run.load(exchange, workdir)).goodput
+  goodput, when = _scope.goodput(exchange, workdir)
   # When processes were started stands in the workdir.
   apart = "" if common.WORKDIR.value else ", start-up of processes apart"
-  print(f"goodput so far: {percent(goodput)}{apart}")
+  print(f"goodput {when}: {percent(goodput)}{apart}")
   return Exit.OK if watch.healthy else Exit.FAILED
 
 

@@ -60,7 +60,8 @@ def simulate(
   with _interruptible(training.request_stop):
     exit_ = training.run(store)
   if training.world.commits:
-    print(summary.text(summary.write(store, workdir)))
+    # Studies need exact figures, and reading is quicker than simulating.
+    print(summary.text(summary.write(store, workdir, rounds=":")))
   if training.meter is not None:
     measures = training.meter.measures()
     measures.write(workdir / _measures.FILE)

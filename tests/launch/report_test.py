@@ -1,5 +1,7 @@
 """launch.report: a run's report, several runs beside each other, bad input."""
 
+import json
+
 from ddiloco.live.exchange import TensorStoreExchange
 from tests.launch.commands import assert_user_error, done, launch
 from tests.report.history import killed_run
@@ -41,3 +43,15 @@ def test_a_run_without_losses_is_not_compared(tmp_path):
   (tmp_path / "eval.jsonl").unlink()
   result = launch("report", f"--workdir={tmp_path},{tmp_path}")
   assert_user_error(result, "no held-out loss")
+
+
+def test_a_window_of_rounds(tmp_path):
+  run_in(tmp_path)
+  result = done("report", f"--workdir={tmp_path}", "--rounds=2:3")
+  assert "This report covers only rounds 2 to 3" in result.out
+  summary = json.loads((tmp_path / "summary.json").read_text())
+  assert (summary["rounds"], summary["window"]["last_round"]) == (4, 3)
+  assert summary["window"]["tokens_processed"] < summary["tokens_processed"]
+  Page((tmp_path / "report.html").read_text())
+  result = launch("report", f"--workdir={tmp_path}", "--rounds=9:")
+  assert_user_error(result, "which has rounds 1 to 4")
