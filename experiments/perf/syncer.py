@@ -1,0 +1,244 @@
+"""Measures the syncer's CPU time and memory at the flagship's proportions.
+
+  python -m experiments.perf.syncer [--output=syncer.json] [--all_shapes]
+
+CPU time is that of all threads of the process, the median of three rounds, for
+fragments of `experiments/flagship` at their true size of 123 M parameters: four
+of its 19 shapes, or all. A round checks four int4 updates, merges them by RDA,
+takes the outer step (SGD without momentum), encodes it as int4, and computes
+all checksums.
+
+Memory is the peak resident size of a process that holds the syncer's arrays for
+the language model in 97 fragments, with 18 M and with 184 M parameters. The
+figure is the difference of the two peaks over the difference in parameters, so
+it leaves out Python, JAX and the compiled programs. The process creates a run
+or loads one, and then merges every fragment that it owns. A shard's figure is
+for each parameter of its own part. Buffers of the store are not included.
+
+The cases of a model share a process, whose peak is reset between them. The
+benchmark needs Linux and 7 GB. These figures are from two cores of a Xeon at
+2.6 GHz with a load average of 25, which adds about a quarter to CPU times.
+"""
+
+import concurrent.futures
+import gc
+import math
+import multiprocessing
+import pathlib
+import re
+import statistics
+import sys
+import time
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+from absl import flags
+
+from ddiloco.algo import codecs
+from ddiloco.config import Config, from_dict
+from ddiloco.engine import loading
+from ddiloco.engine.compute import JaxCompute
+from ddiloco.engine.syncer_arrays import Fragment, SyncerArrays
+from ddiloco.live import memory
+from ddiloco.protocol import wire
+from ddiloco.protocol.keys import AnswerId
+from ddiloco.protocol.messages import Contribution, Counted
+from experiments.flagship import config as flagship
+from experiments.perf.targets import Table, Target, command
+
+ALL_SHAPES = flags.DEFINE_bool("all_shapes", False, "Time every shape.")
+_UPDATES = 4
+_SHARDS = 4
+_REAL_FRAGMENT = ((48, 15360, 166),)
+# The most frequent shape, a part of the embedding, and the shortest last axis.
+_OTHERS = (
+  ((48, 3840, 665),),
+  ((262144, 467),),
+  ((48, 3840, 8, 76), (48, 3840, 8, 7)),
+)
+_WIDTHS = (120, 384)  # of the two models
+# Name, outer momentum, shards, what the process does, and the target.
+_CASES = (
+  ("a standby has compiled", 0.0, 1, "wait", None),
+  ("creates a run and merges", 0.0, 1, "create", 10),
+  ("takes over and merges", 0.0, 1, "load", 10),
+  ("creates a run and merges, with momentum", 0.9, 1, "create", 14),
+  ("takes over and merges, with momentum", 0.9, 1, "load", 14),
+  (f"one of {_SHARDS} shards creates a run", 0.0, _SHARDS, "create", 10),
+  (f"one of {_SHARDS} shards takes over", 0.0, _SHARDS, "load", 10),
+)
+
+
+def _update(codec: codecs.Codec, shapes: codecs.Shapes) -> bytes:
+  """An encoded update with random codes."""
+  random = np.random.default_rng(0)
+  return codecs.to_bytes(
+    [
+      (
+        random.integers(0, 256, codes.shape, np.uint8),
+        np.full(scales.shape, 1e-3, scales.dtype),
+      )
+      for codes, scales in codec.payload_spec(shapes)
+    ]
+  )
+
+
+def _round(arrays: SyncerArrays, t: int, p: int, update: bytes) -> Fragment:
+  """Does all that a round computes; returns the new version."""
+  for m in range(_UPDATES):
+    wire.checksum(update)
+    arrays.inspect(AnswerId(t, m, 1, 1), [p], update)
+  offer = (Contribution(p, 0, 1, 1),)
+  counted = [Counted(m, 1, 1, offer) for m in range(_UPDATES)]
+  fragment = arrays.merge(t, p, 0, counted)
+  arrays.checksums(fragment)
+  wire.checksum(arrays.pack_step(fragment) or b"")
+  arrays.close(t, True)
+  return fragment
+
+
+def cpu_ns(config: Config, shapes: codecs.Shapes) -> tuple[float, float]:
+  """CPU ns a parameter: of a round, and of adding a stored step."""
+  config = config.with_keys("sync", num_fragments=1)
+  tensors = [np.full(shape, 0.02, np.float32) for shape in shapes]
+  codec = loading.make_codec(config)
+  arrays = SyncerArrays(config, loading.lay_out(config, tensors), codec)
+  arrays.initialise(tensors)
+  del tensors
+  arrays.warm_up()
+  update, rounds, additions = _update(codec, shapes), [], []
+  for t in range(1, 5):
+    begun = time.process_time_ns()
+    _round(arrays, t, 0, update)
+    rounds.append(time.process_time_ns() - begun)
+  assert arrays.downlink is not None
+  params = codecs.to_bytes(arrays.capture()[0].params)
+  for _ in range(4):
+    begun = time.process_time_ns()
+    params = arrays.downlink.add(0, params, update)
+    additions.append(time.process_time_ns() - begun)
+  size = sum(map(math.prod, shapes))
+  print(
+    f"{_name(shapes)}: {min(rounds) / size:.1f} ns at best", file=sys.stderr
+  )
+  # The first of each runs on memory that the kernel has yet to provide.
+  return (
+    statistics.median(rounds[1:]) / size,
+    statistics.median(additions[1:]) / size,
+  )
+
+
+def _model(width: int, momentum: float) -> Config:
+  """A decoder with a fragment for each of 96 layers, and one for the rest."""
+  values = flagship.get_config("emulated").to_dict()
+  values["sync"] |= {
+    "num_fragments": 97,
+    "interval_steps": 97,
+    "fragmentation": "layer_strided",
+  }
+  values["model"] |= {
+    "layers": 96,
+    "width": width,
+    "hidden": width * 10 // 3,
+    "heads": 6,
+    "kv_heads": 3,
+    "head_width": width // 6,
+    "scan_layers": True,
+  }
+  values["outer"]["momentum"] = momentum
+  return from_dict(values)
+
+
+def peak_bytes(config: Config, shards: int, role: str) -> tuple[int, int]:
+  """This process's peak size as a syncer, and the parameters that it owns."""
+  gc.collect()
+  memory.release()
+  pathlib.Path("/proc/self/clear_refs").write_text("5")  # resets the peak
+  compute = JaxCompute(config, "", lazy=True)
+  compute.without_state(creates=role == "create")
+  layout = compute.model.layout
+  owned = range(0, layout.num_fragments, shards)
+  arrays = compute.syncer_arrays(new=role == "create")
+  if role == "create":
+    for _, fragment in arrays.create(owned):
+      arrays.pack(fragment)
+  elif role == "load":
+    for p in owned:
+      size = layout.fragment_bytes(p)
+      copies = 2 if config.outer.momentum else 1
+      arrays.load(p, b"<" * size, b"0" * (copies * size))
+  arrays.keep(owned)
+  arrays.warm_up()
+  memory.release()  # as the driver does when a life has begun
+  if role != "wait":
+    for t, p in enumerate([*owned, *owned[:8]], 1):
+      update = _update(compute.model.codec, layout.shapes(p))
+      arrays.pack(_round(arrays, t, p, update))
+  status = pathlib.Path("/proc/self/status").read_text("utf-8")
+  (kibibytes,) = re.findall(r"VmHWM:\s*(\d+)", status)
+  return 1024 * int(kibibytes), sum(map(layout.fragment_bytes, owned)) // 4
+
+
+def _peaks(width: int) -> list[tuple[int, int]]:
+  """`peak_bytes` of every case."""
+  peaks = []
+  for name, momentum, shards, role, _ in _CASES:
+    peaks.append(peak_bytes(_model(width, momentum), shards, role))
+    print(f"width {width}, {name}: {peaks[-1][0]:,} bytes", file=sys.stderr)
+  return peaks
+
+
+def _name(shapes: Sequence[tuple[int, ...]]) -> str:
+  return ", ".join(" x ".join(map(str, shape)) for shape in shapes)
+
+
+def measure_cpu() -> Iterator[Target | Table]:
+  """The CPU time for the flagship's fragments."""
+  config = from_dict(flagship.get_config().to_dict())
+  program = loading.load_program(config, None, "")
+  layout = loading.lay_out(config, loading.abstract_params(program))
+  shapes = dict.fromkeys(map(layout.shapes, range(layout.num_fragments)))
+  chosen = [x for x in shapes if x == _REAL_FRAGMENT or x in _OTHERS]
+  times = {
+    x: cpu_ns(config, x) for x in (shapes if ALL_SHAPES.value else chosen)
+  }
+  rounds, additions = zip(*times.values(), strict=True)
+  name = f"a round of {_name(_REAL_FRAGMENT)}, CPU ns a parameter"
+  yield Target(name, times[_REAL_FRAGMENT][0], at_most=10)
+  yield Target("… of the slowest shape", max(rounds), at_most=10)
+  yield Target("adding a stored step, the slowest shape", max(additions))
+  yield [
+    ["fragment", "round, CPU ns", "adding a step, CPU ns"],
+    *([_name(x), *pair] for x, pair in times.items()),
+  ]
+
+
+def _memory_results(
+  smaller: Sequence[tuple[int, int]], larger: Sequence[tuple[int, int]]
+) -> Iterator[Target | Table]:
+  """The figures from the `_peaks` of both models."""
+  peaks: Table = [["peak size, MB", "18 M parameters", "184 M parameters"]]
+  for (name, *_, target), (small, few), (large, many) in zip(
+    _CASES, smaller, larger, strict=True
+  ):
+    peaks.append([name, small / 1e6, large / 1e6])
+    slope = (large - small) / (many - few)
+    yield Target(f"bytes a parameter: {name}", slope, at_most=target)
+  yield peaks
+
+
+def measure(folder: pathlib.Path) -> Iterator[Target | Table]:
+  """CPU time and memory."""
+  memory.keep()
+  # Each model has a process of its own, which allocates as a syncer does.
+  context = multiprocessing.get_context("spawn")
+  with concurrent.futures.ProcessPoolExecutor(
+    len(_WIDTHS), context, memory.keep, max_tasks_per_child=1
+  ) as pool:
+    peaks = pool.map(_peaks, _WIDTHS)
+    yield from measure_cpu()
+    yield from _memory_results(*peaks)
+
+
+if __name__ == "__main__":
+  command("syncer", measure)
