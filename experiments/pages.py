@@ -18,8 +18,8 @@ RESULTS = _HERE / "results"
 HOLDS, FAILS, NOISE, MISSING = "holds", "does not", "within noise", "not run"
 CANNOT = "cannot be tested here"
 UNTESTED = {  # claims that need billions of parameters, by paper item
-  "Tables 2 to 12": "benchmarks of text and vision are those of data-parallel",
-  "Table 12": "learners are ahead after 130 and 650 tokens a parameter",
+  "Tables 2 to 12": "text and vision benchmarks match data-parallel training",
+  "Table 12": "learners are ahead after 130 and 650 tokens per parameter",
   "Table 14, Figure 7": "there is no gap at 5 and 9 B parameters",
 }
 Results = Mapping[str, Any]  # what `experiments.run` writes
@@ -27,13 +27,13 @@ Point = tuple[tuple[str, str], ...]  # labels by axis
 _COLUMNS: dict[str, tuple[str, Callable[[float], str]]] = {
   "loss": ("loss", "{:.4f}".format),
   "merged": ("merged", "{:.1%}".format),
-  "participants": ("answers a round", "{:.2f}".format),
+  "participants": ("updates per round", "{:.2f}".format),
   "rounds": ("rounds", "{:.0f}".format),
-  "rounds_per_step": ("rounds a step", "{:.2f}".format),
+  "rounds_per_step": ("rounds per step", "{:.2f}".format),
   "up_bytes": ("up, MB", lambda value: f"{value / 1e6:.0f}"),
   "down_bytes": ("down, MB", lambda value: f"{value / 1e6:.0f}"),
   "peak_bytes": ("largest round up, kB", lambda value: f"{value / 1e3:.0f}"),
-  "sequences_per_s": ("sequences a second", "{:.3g}".format),
+  "sequences_per_s": ("sequences per second", "{:.3g}".format),
   "mbps": ("link, Mbit/s", "{:,.1f}".format),
   "virtual_s": ("time, s", "{:.0f}".format),
   "goodput": ("goodput", "{:.1%}".format),
@@ -192,7 +192,7 @@ def page(name: str, results: Results) -> str:
   title, _, text = docstring.strip().partition("\n")
   seeds = len({run["seed"] for run in results["runs"]})
   tuned = study.tuned and (
-    f"Of `{study.tuned}`, later seeds take only the first seed's best value.\n"
+    f"Later seeds use only the first seed's best `{study.tuned}`.\n"
   )
   command = results["command"]
   if study.commit:
@@ -203,7 +203,7 @@ def page(name: str, results: Results) -> str:
     f"![Losses of every run]({name}.svg)\n"
   )
   if results != published(name):
-    text += "\n\n**That text tells of the published runs; below are yours.**"
+    text += "\n\n**The text describes published runs; the tables are yours.**"
   if timelines(results):  # runs that end sooner have none
     text += (
       "\n\nSteps (green) and waits (orange) from {} to {} s, a row for each "
@@ -211,7 +211,7 @@ def page(name: str, results: Results) -> str:
     ).format(*study.timeline_s, name)
   return (
     f"# {title}\n\n*{study.paper}*\n{text}\n\n    {command}\n\n"
-    f"{table(['claim', 'expected', 'measured', ''], rows)}\n"
+    f"{table(['claim', 'expected', 'measured', 'verdict'], rows)}\n"
     f"{'Means over seeds, 95% intervals' if seeds > 1 else 'One seed'} "
     f"([numbers]({name}.json)).\n{tuned}"
     f"{loss if by_point(results, 'loss') else ''}\n{numbers(study, results)}"
@@ -298,19 +298,23 @@ def index() -> str:
   for item, what in UNTESTED.items():
     states.append(CANNOT)
     rows.append(("", item, what, "", CANNOT, ""))
-  counts = (f"{states.count(state)} {state}" for state in dict.fromkeys(states))
+  untested = states.count(CANNOT) + states.count(MISSING)
   return (
     "# Every claim that was tested\n\n"
-    f"Of {len(states)}: {', '.join(counts)}. A claim is within noise where its "
-    "95% interval has\nthe bound inside it. One seed gives no interval: its "
-    "verdict may be noise.\n`ddiloco study --list` shows the same."
-    "\n\n"
+    f"Of {len(states)} claims, {states.count(HOLDS)} hold, "
+    f"{states.count(FAILS)} do not, {states.count(NOISE)} are within noise and "
+    f"{untested} are untested.\n\n"
+    "A claim holds if its whole 95% interval meets the bound, and is within "
+    "noise if the bound lies inside\nthe interval. One seed gives no interval, "
+    'so its verdict may be noise. "Loss with A over that with B"\nis the '
+    "percentage by which A's held-out loss exceeds B's. `ddiloco study --list` "
+    "prints these claims.\n\n"
     + table(
-      ["study", "paper", "claim", "measured", "", "minutes of a core"], rows
+      ["study", "paper", "claim", "measured", "verdict", "core minutes"], rows
     )
-    + "\nTable 1 is compared by [goodput](../goodput/README.md), Table 13 by "
-    "[bandwidth](../bandwidth/README.md).\nA run whose `code_version` is "
-    "null is older than that field; `git log` of its file has its date.\n"
+    + "\nThe paper's Table 1 is compared in [goodput](../goodput/README.md), "
+    "and its Table 13 in [bandwidth](../bandwidth/README.md).\nThe JSON files "
+    "give each run's `code_version`, or null where it was not recorded.\n"
   )
 
 

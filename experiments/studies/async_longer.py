@@ -1,11 +1,13 @@
 """Does delayed momentum catch up in longer runs?
 
-The runs of async_momentum at their best rates, with four times the tokens.
+These are the runs of [async_momentum](async_momentum.md) at their best learning
+rates, with four times the tokens.
 
-Slowly, if at all: it is 7% behind no momentum instead of 10%, and 4.8% behind
-plain momentum instead of 5.6%. Even now the synchronous run with momentum is
-behind one without. So these runs do not reach the case that delayed momentum
-was made for, in which momentum helps; that it is right there is not shown.
+It catches up slowly, if at all. Delayed momentum is 7% behind no momentum
+instead of 10%, and 4.8% behind plain momentum instead of 5.6%. The synchronous
+run with momentum is still behind a run without it. So these runs do not reach
+the regime in which momentum helps, for which delayed momentum was designed, and
+they say nothing about that regime.
 """
 
 from ..study import loss_over

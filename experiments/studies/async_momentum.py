@@ -1,14 +1,15 @@
-"""Does momentum survive learners that are merged one at a time?
+"""Does outer momentum work when learners are merged one at a time?
 
-Each of the eight adds its outer gradient from whatever it last saw. Nesterov's
-momentum then pushes eight times where one synchronous learner's would push
-once; delayed, it is refreshed with every eighth merge. Each has its best rate.
+Each of eight learners applies its outer gradient, measured from the last
+version that it saw. Nesterov momentum is then applied eight times as often as
+in synchronous training. Delayed momentum is refreshed only at every eighth
+merge. Each variant uses its best learning rate.
 
-Plain momentum diverges at the synchronous rate, and is best at one 70 times
-smaller. Unlike in that paper, delayed momentum of 0.9 is worse still. In these
-41 intervals from scratch no momentum helps, not even the synchronous one;
-that paper starts from a trained model. Longer runs change little
-(async_longer).
+Plain momentum diverges at the synchronous learning rate, and is best at one
+that is 70 times smaller. Unlike in that paper, delayed momentum of 0.9 is worse
+still. No form of momentum helps in these 41 intervals from scratch, not even in
+synchronous training; that paper starts from a trained model. Longer runs change
+little ([async_longer](async_longer.md)).
 """
 
 from ..study import Study, loss_over

@@ -1,10 +1,10 @@
-"""Should a learner keep a share of its own parameters when a commit comes?
+"""Should a learner keep a share of its own parameters at a commit?
 
-Alpha is that share. With many learners it should be 0, and more can help only
-where there are two and syncs take long.
+Alpha (`sync.blend`) is that share. The paper expects 0 to be best with many
+learners, and a larger share to help only with two learners and a long overlap.
 
 With the paper's tau = 2, eight learners are best with 0. With tau = 10, 42% of
-their steps are overwritten, and keeping a share helps them a little, too.
+their steps are overwritten, and keeping a share helps even eight a little.
 """
 
 from ..study import Study, loss_over

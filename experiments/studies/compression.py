@@ -1,15 +1,16 @@
-"""How few bits do outer gradients need, up and down?
+"""How few bits do updates and outer steps need?
 
-The paper finds 4 bits free, and 2 and 1 ruinous, and mentions no error
-feedback. With it, an answer makes up for what earlier ones lost.
+The paper finds that 4 bits cost nothing and that 2 bits or 1 bit ruin training.
+It does not mention error feedback, which adds each encoding's error to the next
+update.
 
-Top-k keeps one value in 32, and a run has 20 merges of each fragment: at least
-a third of all values is never sent, which feedback cannot mend. A quarter of
-the values costs 1.8%, and takes more bytes than int4.
+Top-k keeps one value in 32, and a run has 20 merges of each fragment. So at
+least a third of all values is never sent, which feedback cannot repair. Keeping
+a quarter of the values costs 1.8%, and takes more bytes than int4.
 
-Two bits are not ruinous here, even with one scale for a whole tensor. Ours are
--3, -1, 1 and 3, so that no small value becomes 0. The paper does not say what
-its two bits are: its result cannot be checked.
+Two bits do not ruin training here, even with one scale for a whole tensor. Our
+levels are -3, -1, 1 and 3, so no small value becomes 0. The paper does not give
+its two-bit format, so its result cannot be checked.
 """
 
 from ..study import Study, loss_over

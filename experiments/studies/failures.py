@@ -1,12 +1,15 @@
-"""Does it cost quality when machines keep failing?
+"""Do repeated hardware failures cost quality?
 
-Eight learners of four slices each lose slices as `launch.goodput` draws it for
-clusters ever larger, and go on with smaller batches until they are back; so
-does one elastic data-parallel program of all 32. Slices fail in the first 468 s
-alone, which spares the slower runs. The goodput of months is in
-Table 1's comparison.
+Eight learners have four slices each. They lose slices as `ddiloco goodput`
+simulates for clusters of increasing size, and continue with smaller batches
+until the slices return. The baseline is one elastic data-parallel job on all 32
+slices. Slices fail only in the first 468 s, which favours the slower runs.
+`ddiloco goodput` gives the goodput of long runs.
 
-Failures even lower the loss: at equal tokens, smaller batches mean more steps.
+Failures lower the loss slightly, because at equal tokens smaller batches mean
+more steps. The claims compare each method only with itself. At every failure
+rate, the learners finish sooner than elastic data-parallel training, but with a
+clearly higher loss.
 """
 
 from ddiloco.planning import goodput

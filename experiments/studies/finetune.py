@@ -1,9 +1,12 @@
-"""Is a model that learners have trained as good a start for fine-tuning?
+"""Is a model trained by learners as good a start for fine-tuning?
 
-Each is then trained in the same way, data-parallel, to finish sentences of the
-newest speeches, from prompts that are not trained on. The loss is that of
-held-out replies. What is behind after a million tokens (learners) stays behind;
-the paper's models begin level, and ours nearer with more (token_budget).
+Each model is fine-tuned in the same data-parallel way, to complete sentences of
+the newest speeches. Prompts are not trained on, and the loss is that of
+held-out completions.
+
+The gap after a million tokens of pretraining ([learners](learners.md)) remains
+after fine-tuning. The paper's models start level, and our gap is smaller after
+more tokens ([token_budget](token_budget.md)).
 """
 
 from ..study import Study, loss_over

@@ -1,7 +1,8 @@
-"""Does it matter how parameters are dealt to fragments?
+"""Does it matter how parameters are assigned to fragments?
 
-Balanced fragments have the lowest peak of traffic; quality should not differ.
-The peak, the bytes of all answers to one round, was kept of the first seed.
+Balanced fragments should have the lowest peak traffic, at equal quality. The
+peak is the size of all updates of the largest round. It was recorded only for
+the first seed.
 """
 
 from ..study import Study, loss_over

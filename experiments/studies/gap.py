@@ -1,9 +1,12 @@
 """Why are four learners behind data-parallel training?
 
-The runs try these suspects: the outer optimizer, the steps that commits
-overwrite, H, or the inner optimizer, which data-parallel training then has too.
-Adam's momentum matters most at this size, but not at parity's (tuning).
-With momentum 0.8 the outer rate is 0.4; 0.7 with the average, 0.3 with H = 6.
+The runs test four possible causes: the outer optimizer, the steps that commits
+overwrite, H, and the inner optimizer. A change of the inner optimizer is also
+applied to the data-parallel baseline. Adam's momentum matters most at this
+model size, but not for the larger model of [tuning](tuning.md).
+
+With outer momentum 0.8, the outer learning rate is 0.4. It is 0.7 with plain
+averaging, and 0.3 with H = 6.
 """
 
 from ..study import Study, loss_over

@@ -1,18 +1,19 @@
-"""How fast are four sites behind slow links, as learners and as one program?
+"""How fast are four sites on slow links, decoupled and data-parallel?
 
-Each site is a network host of this machine with a link of its own, limited by
-`tc`, to moto's S3 server and the syncer. Real processes train 2.7 M parameters:
-as four learners, and as one data-parallel program, which sums 10.6 MB of
-gradients over the same links at every step. A copy of the parameters takes as
-many steps as one of 12 B does at 5 or 2 Gbit/s and 0.84 s a step.
+Each site is an emulated network host on one machine. Its link to moto's S3
+server and the syncer is limited with `tc`. Real processes train 2.7 M
+parameters, either as four learners or as one data-parallel job, which sums 10.6
+MB of gradients over the same links at every step. The links are scaled so that
+copying the model takes as many steps as copying 12 B parameters at 5 or 2
+Gbit/s with steps of 0.84 s.
 
-Learners' steps are slowed fourfold, so that two cores are enough for all; the
-program's are not. It needs Linux, root and iproute2. The paper calls this
-comparison contrived, and saw more than twentyfold.
+The learners' steps are slowed fourfold, so that two cores are enough for all of
+them; the data-parallel steps are not. The study needs Linux, root and iproute2.
+The paper calls this comparison contrived, and reports a factor above 20.
 
-The published numbers had other work beside them, at the lowest priority. The
-learners' speed varied between 12 and 18 sequences a second, whatever the link:
-its means are level, but a loss of a tenth would not show.
+The published runs shared the machine with low-priority work. The learners'
+speed varied between 12 and 18 sequences a second on every link. That is too
+noisy to show whether slow links affect their speed.
 """
 
 from ..flagship.geo import LINKS, WAYS

@@ -1,10 +1,12 @@
-"""Do stale outer gradients do better if they are turned towards the momentum?
+"""Does it help to rotate stale outer gradients towards the momentum?
 
-After HeLoCo (arXiv 2606.00271), without its look-ahead start and with constants
-of our own, where outer gradients are stale: in the runs of async_momentum.
+This follows HeLoCo (arXiv 2606.00271), with our own constants and without its
+look-ahead start. It uses the runs of [async_momentum](async_momentum.md), in
+which outer gradients are stale.
 
-It makes rates that are too high less bad, and changes nothing at the best one.
-So it is deleted.
+It reduces the harm of learning rates that are too high, and changes nothing at
+the best one. ddiloco therefore does not include it, and the command checks out
+a commit that does.
 """
 
 from ..study import loss_over

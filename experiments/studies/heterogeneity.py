@@ -1,12 +1,13 @@
-"""Learners of unlike speed: wait for all, for one, or for one with grace?
+"""Which quorum suits learners of different speeds?
 
-Of eight learners four are 18% slower, and the speed of all varies by 10%. Who
-waits for all loses time; a round that ends with the first answer loses the work
-of the others; grace waits as long as nobody has to stand still for it.
+Four of eight learners are 18% slower, and every learner's speed varies by 10%.
+Waiting for all learners costs time. Closing a round at the first update can
+lose the others' work. The grace window waits only as long as no learner has to
+pause.
 
-The paper's quality falls with K = 1 and no grace. Here rounds are due a step
-apart and learners answer as late as they can, so that nearly all answers are
-there when a round closes.
+In the paper, quality falls with K = 1 and no grace window. Here, rounds are a
+step apart and learners time their updates, so nearly all updates have arrived
+when a round closes.
 """
 
 from ..study import Claim, Study, loss_over

@@ -1,7 +1,7 @@
-"""Do learners that never wait answer questions about images as well?
+"""Does decoupled training also work for questions about images?
 
-The model sees 16 patches of an image in front of a question, and is trained on
-the answer alone: few tokens, of which each matters.
+The model sees 16 patches of an image followed by a question, and is trained
+only on the answer. So there are few training tokens, and each of them matters.
 """
 
 from ..study import Study, loss_over

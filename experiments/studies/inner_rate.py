@@ -1,7 +1,8 @@
-"""Do decoupled learners want another inner rate than data-parallel training?
+"""Do learners need another inner learning rate than data-parallel?
 
-The gap that parity measures is fair only if both have their best.
-Data-parallel training is 0.4% better at 2e-3, so that gap is as much too small.
+The gap that [parity](parity.md) measures is fair only if both methods have
+their best learning rate. Data-parallel training is 0.4% better at 2e-3, so
+parity understates the gap by that much.
 """
 
 from ..study import Study, loss_over

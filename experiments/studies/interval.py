@@ -1,8 +1,10 @@
-"""How seldom may four learners sync?
+"""How rarely can four learners synchronize?
 
-Every parameter is synced once in H steps: traffic falls in proportion to it.
+Every parameter is synchronized once in H steps, so traffic is inversely
+proportional to H.
 
-With four times the tokens H = 48 costs 0.7%, not 1.5% (longer; one seed).
+With four times the tokens, H = 48 costs 0.7% instead of 1.5%
+([longer](longer.md); one seed).
 """
 
 from ..study import Study, loss_over

@@ -1,13 +1,14 @@
 """What does it cost to split one batch among more learners?
 
-All at equal tokens. Where they share a batch nobody is faster: what falls is
-what one failure takes away, what rises is traffic. With batches of their own,
-16 are 14 times as fast as one (see time), but make 127 steps instead of 1,954,
-which is far too few.
+All runs have equal tokens. Learners that share one batch are no faster than one
+learner: a failure costs less, and traffic rises. With a full batch each, 16
+learners are 14 times as fast as one (see the time column). But they take 127
+steps instead of 1,954, which is far too few.
 
-Unlike in the paper, the loss rises with every doubling. Longer runs lessen
-this, with 4 as with 16 (token_budget). The inner rate is the best for 4 and 16,
-and within 0.2% of the best for data-parallel training (small_rate, muon).
+Unlike in the paper, the loss rises with every doubling. Longer runs reduce
+this, for 4 learners and for 16 ([token_budget](token_budget.md)). The inner
+learning rate is the best one for 4 and 16 learners, and within 0.2% of the best
+loss for data-parallel training ([small_rate](small_rate.md), [muon](muon.md)).
 """
 
 from ..study import Study, loss_over

@@ -1,8 +1,12 @@
-"""Do the costs that short runs show fall in longer ones?
+"""Do the costs seen in short runs fall in longer ones?
 
-In interval, overlap and scavenging, runs of 1 M tokens pay for what the paper
-gets for free: they end while every step still lowers the loss much. If that is
-the reason, four times the tokens should halve each cost at least.
+In [interval](interval.md), [overlap](overlap.md) and
+[scavenging](scavenging.md), runs of 1 M tokens lose quality where the paper
+loses none. They end while the loss is still falling quickly. If that is the
+reason, four times the tokens should at least halve each cost.
+
+The bound and the baseline for growing to 8 learners were not fixed in advance,
+and the result meets the bound only narrowly.
 """
 
 from ..study import Study, loss_over

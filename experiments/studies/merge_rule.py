@@ -1,13 +1,13 @@
-"""Radial-directional averaging or the plain one, and of which tensors?
+"""Is radial-directional averaging (RDA) better than the plain average?
 
-A plain average of outer gradients that are nearly orthogonal is short, the more
-so the more learners there are; RDA keeps their length. So the best outer rate
-should depend on M with the plain average, and not with RDA. Each rule has its
-own best rate.
+The average of nearly orthogonal outer gradients is short, and gets shorter with
+more learners. RDA keeps their length. So the best outer learning rate should
+depend on M with the plain average, but not with RDA. Each rule uses its own
+best learning rate.
 
-The average's is 0.7 for two learners and 1.0 for 8 and 16; RDA's stays 0.7, and
-its lead grows with M. The rule of embeddings, which matters in the paper, makes
-no difference with bytes for tokens.
+For the average, that is 0.7 with two learners and 1.0 with 8 and 16. For RDA it
+stays 0.7, and RDA's lead grows with M. The rule for embeddings matters in the
+paper, but makes no difference with byte tokens.
 """
 
 from ..study import Study, loss_over

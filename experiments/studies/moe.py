@@ -1,8 +1,9 @@
-"""Do experts suffer when each learner balances their load by itself?
+"""Does a mixture of experts suffer when each learner balances its own load?
 
-Eight experts of which each token takes two, and a shared one. The gap is that
-of the dense model at the same inner rate (small_rate). Failures, those of 1.2 M
-chips, cost no quality.
+The model has eight experts, of which each token uses two, and one shared
+expert. The gap to data-parallel training equals that of the dense model at the
+same inner learning rate ([small_rate](small_rate.md)). The failure rate of
+1.2 M chips costs no quality.
 """
 
 from ..study import Study, loss_over

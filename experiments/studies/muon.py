@@ -1,8 +1,8 @@
-"""Is Muon a better inner optimizer for many learners than AdamW?
+"""Is Muon a better inner optimizer than AdamW for many learners?
 
-Each has its own best rate, alone and with 16 learners. Muon is 2% better for
-both, so that it leaves the gap between them as it is: 14%. It is an option
-(`inner.name`); the default stays the paper's AdamW.
+Each optimizer uses its best learning rate, in data-parallel training and with
+16 learners. Muon is 2% better in both, so the gap between them stays at 14%.
+Select it with `inner.name`; the default is the paper's AdamW.
 """
 
 from ..study import Study, loss_over

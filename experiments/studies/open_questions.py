@@ -1,12 +1,14 @@
-"""Does what the paper leaves open help 8 or 16 learners?
+"""Do settings that the paper leaves open help 8 or 16 learners?
 
-Each is one key away from the run as it is. A batch M times smaller is M times
-as noisy: Adam's mean squares reach as many tokens back with b2 = 0.95^(1/M).
+Each variant changes one key. A batch that is M times smaller has M times the
+gradient variance. With b2 = 0.95^(1/M), Adam's second moment averages over as
+many tokens as in data-parallel training.
 
-That b2 gains 0.7 and 0.8%, and one learner alone nothing that shows: with many
-learners, set `inner.b2` so. RDA by row gains 0.9% with 16 (`merge.rda_scope`).
-Neither closes a tenth of the gap, so the defaults stay the paper's. Muon is in
-muon; further ideas are in trials and heloco.
+That b2 gains 0.7% with 8 learners, 0.8% with 16, and nothing measurable with
+one. So set `inner.b2` this way for many learners. RDA by row
+(`merge.rda_scope`) gains 0.9% with 16. Neither closes a tenth of the gap, so
+neither is the default. See also [muon](muon.md), [trials](trials.md) and
+[heloco](heloco.md).
 """
 
 from ..study import Study, loss_over

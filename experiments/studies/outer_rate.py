@@ -1,7 +1,8 @@
-"""Does parity have the best outer rate?
+"""Does the parity study use the best outer learning rate?
 
-Its model and its budgets, with the momentum of 0.5 that it has. Of several
-budgets, the claims are those of the largest.
+These runs have the model, the token budgets and the outer momentum (0.5) of
+[parity](parity.md). If there are several budgets, the claims refer to the
+largest.
 """
 
 from ..study import Study, loss_over

@@ -1,9 +1,10 @@
-"""How long may a sync take before its staleness costs quality?
+"""How long can a synchronization take before it costs quality?
 
-Four learners apply what came of their outer gradients tau steps after they
-were measured, however soon it is there.
+Four learners apply each commit tau steps after they sent their updates, even if
+it arrives sooner.
 
-With four times the tokens tau = 5 costs 0.8%, not 2.0% (longer; one seed).
+With four times the tokens, tau = 5 costs 0.8% instead of 2.0%
+([longer](longer.md); one seed).
 """
 
 from ..study import Study, loss_over

@@ -1,14 +1,18 @@
 """How far are four decoupled learners behind data-parallel training?
 
-M = 4, K = 1 with grace, P = H = 24, tau = 2 and int4 answers, against one
-learner with the same global batch, at equal tokens, each budget with a schedule
-of its own. The inner rate is 4e-3, the best of three for decoupled runs; with
-2e-3 data-parallel training is 0.4% better at 6 M tokens (inner_rate). The outer
-rate of 0.4 is the best of three, too (outer_rate). All of the text is
-somebody's, one shard for each learner: sixteen shards would give the lone
-learner a sixteenth of it ten times over, which it would learn by heart.
+The learners have M = 4, K = 1 with a grace window, P = H = 24, tau = 2 and int4
+updates. The baseline is one learner with the same global batch and equal
+tokens. Each token budget has its own learning rate schedule. These are not the
+default settings: outer momentum is 0.5, and new parameters are sent in f32.
 
-Of several budgets, the claim about the loss is that of the largest.
+The inner learning rate is 4e-3, the best of three for decoupled runs.
+Data-parallel training is 0.4% better with 2e-3 at 6 M tokens
+([inner_rate](inner_rate.md)). The outer learning rate of 0.4 is also the best
+of three ([outer_rate](outer_rate.md)). There is one data shard per learner, so
+both methods read all of the text. With 16 shards, the baseline would read a
+sixteenth of it ten times and memorise it.
+
+If there are several budgets, the claim about the loss refers to the largest.
 """
 
 from ..study import Claim, Study, loss_over

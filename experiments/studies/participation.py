@@ -1,13 +1,17 @@
-"""How much of the work of learners that are not few, equal and near is merged?
+"""How much work is merged with many, slow or distant learners?
 
-A token is merged if a commit counts the answer that carries it; the rest was
-stepped while an answer was on its way, came late, or was never offered. 600
-rounds of the protocol, without training: P = H = 24, tau = 2, K = 1 with grace,
-unless the name says otherwise. A store operation takes 0.02 steps one way, and
-0.1 where learners are far, or 0.5 more for one of them. A slow uplink carries
-two answers in three steps. What bounds a row is the time that a round takes,
-from an answer until its commit is applied: its steps, and one more, are lost of
-every 24.
+A token is merged if a commit includes the update that carries it. Other tokens
+were trained while an update was in flight, arrived late, or were never sent. A
+learner loses the steps from sending an update to applying its commit, and one
+more, out of every 24.
+
+Each run simulates 600 rounds of the protocol without training. It has P = H =
+24, tau = 2 and K = 1 with a grace window, unless its name says otherwise. A
+store operation takes 0.02 steps one way, or 0.1 in the "far" rows. In the row
+"one at half a step", one learner needs 0.5 steps more. A slow uplink carries
+two updates in three steps.
+
+Each row has its own bound, and not all bounds were fixed in advance.
 """
 
 from ..study import Claim, Study

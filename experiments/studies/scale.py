@@ -1,12 +1,14 @@
-"""Does the distance to data-parallel training shrink with larger models?
+"""Does the gap to data-parallel training shrink with larger models?
 
-It does, where tokens grow with the parameters (7 to 10 for each; the models get
-1, 2 and 6 times `--tokens`): from 6.0 to 4.2 and 1.8%. Size and length are not
-told apart by this: length alone shrinks it, too (token_budget). The paper's own
-sizes, 2 to 9 B parameters, cannot be tested here.
+It falls from 6.0% to 4.2% and 1.8% when the tokens grow with the model. The
+runs have 7 to 10 tokens per parameter: 1, 2 and 6 times `--tokens`. This does
+not separate model size from run length, and length alone also shrinks the gap
+([token_budget](token_budget.md)). The paper's sizes, 2 to 9 B parameters,
+cannot be tested here.
 
-The inner rate falls with the size, and is the same for both kinds. The middle
-one was not swept; the last is 0.4% short of data-parallel's best (inner_rate).
+The inner learning rate falls with the model size, and is the same for both
+methods. It was not tuned for the middle model. For the largest, it leaves
+data-parallel training 0.4% short of its best ([inner_rate](inner_rate.md)).
 """
 
 from ..study import Study, loss_over

@@ -1,13 +1,14 @@
-"""What do learners bring that are there for a part of the run alone?
+"""What do learners contribute that join for only part of a run?
 
-Four learners train; others join for what would be the middle half of the run,
-and leave again. At equal tokens those with more learners are over sooner. They
-make fewer steps, too, which alone costs so small a model some quality. At equal
-steps they train on more tokens; the others need a while to join, so these
-runs make up to 5% more steps, too (see rounds), which flatters them.
+Four learners train throughout. Others join for what would be the middle half of
+the run. At equal tokens, runs with more learners finish sooner. They also take
+fewer steps, which by itself costs a model this small some quality. At equal
+steps, they train on more tokens. Because joining takes time, those runs also
+take up to 5% more steps (see the rounds column), which favours them.
 
-Times fall as the paper's do (10, 17, 25 and 38%), but for the joining. With
-four times the tokens growing to 8 costs 2.0%, not 4.0% (longer; one seed).
+Apart from the time to join, run times fall as in the paper (10, 17, 25 and
+38%). With four times the tokens, growing to 8 learners costs 2.0% instead of
+4.0% ([longer](longer.md); one seed).
 """
 
 from ..study import Study, loss_over

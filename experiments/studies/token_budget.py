@@ -1,11 +1,11 @@
-"""Does the distance to data-parallel training shrink in longer runs?
+"""Does the gap to data-parallel training shrink in longer runs?
 
-A model of 0.1 M parameters, for 2.5 to 40 tokens a parameter. All have the
-inner rate that is best for 10 (small_rate).
+A model of 0.1 M parameters trains on 2.5 to 40 tokens per parameter. All runs
+use the inner learning rate that is best for 10 ([small_rate](small_rate.md)).
 
-It does: from 10 to 40 the gap falls from 6.0 to 3.0% with four learners, and
-from 14.6 to 8.7% with 16. In the paper it is gone at 130 and 650; runs of that
-length were not tried.
+From 10 to 40 tokens per parameter, the gap falls from 6.0% to 3.0% with four
+learners, and from 14.6% to 8.7% with 16 learners. In the paper it is gone at
+130 and 650. We have not tried runs of that length.
 """
 
 from ..study import Study, loss_over

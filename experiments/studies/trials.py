@@ -1,17 +1,21 @@
-"""Do three more ideas help eight learners that are neither equal nor near?
+"""Do three further ideas help eight heterogeneous learners?
 
-Four of them are up to half as slow again, and two have an uplink that carries
-two answers in three steps.
+Four learners take up to 1.5 times as long for a step, and two have an uplink
+that carries two updates in three steps.
 
-- *median*: every tensor of an answer is scaled to the median of their norms.
-- *progress*: a learner keeps, on top of a commit, what it has stepped since the
-  answer that the commit counts.
-- *controller*: K is one less than the last round has counted. The time between
-  rounds, and with it H and grace, grows by 1% for each learner that was missing
-  and falls by 1% if none was, between half and twice what it is otherwise.
+- *median*: each tensor of an update is scaled to the median of its norms across
+  the updates.
+- *progress*: after a commit that merged its update, a learner keeps the steps
+  that it has taken since.
+- *controller*: K is one less than the number of updates in the last round. The
+  time between rounds, and with it H and the grace window, grows by 1% for each
+  missing learner and falls by 1% if none is missing. It stays between half and
+  twice its usual value.
 
-Progress helps, and has become `sync.keep_progress`. The controller merges more,
-but by a longer H, which costs more than that brings. It and median are deleted.
+Only *progress* helps, and it is available as `sync.keep_progress`. The
+controller merges more tokens, but its longer H costs more than that gains.
+ddiloco does not include the other two, so the command checks out a commit that
+does.
 """
 
 from ..study import Study, loss_over

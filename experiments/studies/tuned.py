@@ -1,10 +1,13 @@
-"""How far are four learners behind data-parallel training, each at its best?
+"""How large is the gap to data-parallel training after tuning both?
 
-The best run of each kind in [tuning](tuning.md), where seed 0 chose them: 0.8 M
-parameters, 6 M tokens, AdamW at 2e-3 with b1 = 0.8 and b2 = 0.99. The learners
-also warm up for 1 M tokens, end at 0.15 of that rate, and have RDA by row and
-an outer rate of 0.6 with momentum 0.75. Data-parallel training gains 0.03% by a
-rate of 3e-3 (one seed).
+These are the best runs of each method in [tuning](tuning.md), chosen on seed 0.
+They have 0.8 M parameters, 6 M tokens, and AdamW at 2e-3 with b1 = 0.8 and
+b2 = 0.99. The learners also warm up for 1 M tokens and end at 0.15 of that
+learning rate. They use RDA by row and an outer learning rate of 0.6 with
+momentum 0.75.
+
+The search tried more settings for the learners than for data-parallel training.
+The latter gains 0.03% from a learning rate of 3e-3 (one seed).
 """
 
 from ..study import Study, loss_over

@@ -1,17 +1,20 @@
-"""How near does tuning bring four learners to data-parallel training?
+"""How close can tuning bring four learners to data-parallel training?
 
-Parity's model and 6 M tokens. Adam's means (b1 = 0.8, b2 = 0.99) help both
-kinds alike. Half of the gap comes from how a step is divided: with a low inner
-rate, made up for by the outer rate and momentum, that goes. (That run also has
-RDA by row, which helps in open_questions.) Overwritten steps are no cause
-here, and still shorter steps with half the interval bring nothing more. A long
-warm-up, to a higher peak and with a higher end, helps the learners alone; tuned
-has three seeds of it.
+The runs use the model of [parity](parity.md) and 6 M tokens. Adam's b1 = 0.8
+and b2 = 0.99 ("other means") help both methods equally. Half of the gap
+disappears with a low inner learning rate ("short steps"), compensated by a
+higher outer learning rate and momentum. That run also uses RDA by row, which
+helps in [open_questions](open_questions.md).
 
-Data-parallel training is as good at 3e-3 as at 2e-3, and worse at 1.2e-3, and
-at 4e-3 with the usual means (inner_rate). Each run was chosen after those
-before it, by the loss that is shown here. Six more, none of them the best, were
-not kept: four of learners, two data-parallel.
+Keeping overwritten steps does not help here, nor does a still lower learning
+rate with half the interval. A long warm-up, with a higher peak and a higher
+final learning rate, helps only the learners; [tuned](tuned.md) has three seeds
+of it. Data-parallel training is as good at 3e-3 as at 2e-3. It is worse at
+1.2e-3, and at 4e-3 with the usual betas ([inner_rate](inner_rate.md)).
+
+The search was adaptive and used the loss that is shown here. It had 11
+decoupled and 8 data-parallel runs. Four and two of them, none of which was the
+best, are not in the table.
 """
 
 from ..study import Study, loss_over

@@ -1,11 +1,8 @@
-"""What do learners reach that are not few, equal and near?
+"""What loss do many, slow or distant learners reach?
 
-The model of parity, trained on eight clusters of participation. Tokens a round
-differ between them, so that not all losses can be compared.
-
-Until learners answered as late as they can and rounds waited for them, 12 to
-65% of the work was lost, and losses were higher by 0.0 to 3.1%, most where
-most was lost ([numbers](unlike_before.json)).
+The model of [parity](parity.md) is trained on eight of the clusters of
+[participation](participation.md). The clusters differ in their tokens per
+round, so not all losses are comparable.
 """
 
 from ..study import Study, loss_over
