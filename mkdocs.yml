@@ -2,9 +2,12 @@
 site_name: ddiloco
 site_description: Decoupled DiLoCo in JAX
 hooks: [docs/pages.py]
+extra_css: [docs/site.css]
 use_directory_urls: false  # The site can be read from the disk, without a server.
 strict: true
-not_in_nav: results  # their index links to them
+not_in_nav: |  # Other pages link to these.
+  results
+  launch/scripts/README.md
 validation:
   omitted_files: warn
   absolute_links: warn
@@ -12,22 +15,47 @@ validation:
   anchors: warn
 nav:
   - Home: README.md
-  - Running: docs/running.md
-  - Other clusters: launch/scripts/README.md
-  - Your own loop: docs/own_loop.md
-  - Python API: docs/reference/api.md
-  - Commands: docs/commands.md
-  - Configuration: docs/configuration.md
-  - Protocol: docs/protocol.md
-  - Chaos: docs/chaos.md
-  - Studies:
-      - Running and writing them: docs/studies.md
-      - Every claim: experiments/results/README.md
+  - Tutorial: docs/tutorial.md
+  - How-to:
+      - Your own data: docs/how-to/own-data.md
+      - Your own loop: docs/how-to/own-loop.md
+      - Your own model: docs/how-to/own-model.md
+      - Fine-tuning: docs/how-to/fine-tuning.md
+      - Several machines: docs/how-to/several-machines.md
+      - TPU VMs and other clusters: docs/how-to/clusters.md
+      - Planning a run: docs/how-to/planning.md
+      - Choosing settings: docs/how-to/settings.md
+      - Recovering a run: docs/how-to/recovering.md
+      - Extending: docs/how-to/extending.md
+      - Upgrading: docs/how-to/upgrading.md
+      - Troubleshooting: docs/how-to/troubleshooting.md
+  - Reference:
+      - Python API: docs/reference/api.md
+      - Commands: docs/commands.md
+      - Config keys: docs/configuration.md
+      - Exit codes: docs/reference/exit-codes.md
+      - Workdir and summary.json: docs/reference/workdir.md
+      - Fault scripts: docs/reference/faults.md
+      - The store: docs/reference/store.md
+      - Limits: docs/reference/limits.md
+  - Explanation:
+      - The protocol: docs/protocol.md
+      - Differences from the paper: docs/explanation/paper.md
+      - Large models: docs/explanation/large_models.md
+      - Transfers: docs/explanation/transfers.md
+      - Learner recovery: docs/explanation/recovery.md
+      - Glossary: docs/explanation/glossary.md
+      - Map of the code: docs/explanation/code_map.md
+  - Results:
+      - All claims: experiments/results/README.md
+      - Running and writing studies: docs/studies.md
       - Speed: experiments/perf/README.md
       - Goodput: experiments/goodput/README.md
       - Bandwidth: experiments/bandwidth/README.md
       - TPU slices: experiments/tpu/README.md
       - 12 B on four islands: experiments/flagship/README.md
+      - Chaos tests: docs/chaos.md
   - Project:
-      - Decisions: BUILD_NOTES.md
-      - Changes: CHANGELOG.md
+      - Contributing: CONTRIBUTING.md
+      - Design decisions: BUILD_NOTES.md
+      - Changelog: CHANGELOG.md

@@ -1,4 +1,4 @@
-"""The pages of the site: what README.md leads to, and two that are made here.
+"""The pages of the site: the manual, its links, and two generated pages.
 
 MkDocs calls `on_files`. Every file keeps the path that it has in the
 repository, so that a link is good in both.
@@ -32,8 +32,11 @@ def linked(page: str) -> list[str]:
 
 
 def reached() -> list[str]:
-  """README.md, the API page and all they lead to: pages, figures, sources."""
-  paths = ["README.md", "docs/reference/api.md"]
+  """The manual's pages and all they link to: pages, figures and sources."""
+  paths = ["README.md", "launch/scripts/README.md"]
+  paths += sorted(
+    page.relative_to(ROOT).as_posix() for page in ROOT.glob("docs/**/*.md")
+  )
   for path in paths:  # which grows on the way
     if path.endswith(".md"):
       paths += [new for new in dict.fromkeys(linked(path)) if new not in paths]
@@ -82,7 +85,9 @@ def configuration() -> str:
   page = (
     "# Configuration\n\nEvery key can be set on the command line, as in "
     "`--config.sync.overlap_steps=4`. Those marked * may change when a run is "
-    "resumed.\n"
+    "resumed. In the last column, `x` stands for the value, or for each entry "
+    "of a tuple. A key with a condition must keep its default unless that "
+    "condition holds. [Choose settings](how-to/settings.md) gives advice.\n"
   )
   groups: dict[str, list[Key]] = {}
   for name, key in KEYS.items():
@@ -91,7 +96,7 @@ def configuration() -> str:
   for group, keys in groups.items():
     about = types[group].__doc__ if group else Config.__doc__
     page += f"\n## {group or 'run'}\n\n{about}\n\n"
-    page += "| key | default | what it is | what it may be |\n"
+    page += "| key | default | description | allowed values |\n"
     page += "| --- | --- | --- | --- |\n"
     page += "".join(_row(key) for key in keys)
   return page
@@ -103,7 +108,7 @@ def _row(key: Key) -> str:
   if key.choices:
     allowed = ", ".join(f"`{choice}`" for choice in key.choices)
   if key.when:
-    allowed += f" where `{key.when}`"
+    allowed += f" only if `{key.when}`"
   name = f"`{key.name}`" + " *" * key.resumable
   cells = (name, f"`{shown(key.default)}`", key.about, allowed)
   return f"| {' | '.join(cells)} |\n"
@@ -116,7 +121,7 @@ def on_files(files, config):
   for file in list(files):
     if file.src_dir == config.docs_dir:  # others are the theme's
       files.remove(file)
-  for path in reached():
+  for path in (*reached(), *config.extra_css):
     if (ROOT / path).is_file():  # MkDocs names a link that leads nowhere
       files.append(File.generated(config, path, abs_src_path=str(ROOT / path)))
   for path, made in MADE.items():

@@ -2,22 +2,22 @@
 
 import functools
 import importlib.util
+import json
 import pathlib
 import re
 import runpy
 import shlex
 
-import jax
-import jax.numpy as jnp
 import numpy as np
-import optax
 import pytest
 
-from ddiloco import _cli, _config_flag
+from ddiloco import _cli, _config_flag, configs
+from ddiloco.config import Config, from_dict
 from ddiloco.planning.assumptions import Assumptions, Prices
 from ddiloco.planning.bandwidth import Link
 from ddiloco.planning.goodput import Cluster
 from ddiloco.protocol import faults
+from ddiloco.types import Exit
 from experiments import study
 from tests.engine.regression import free_config, make_world
 
@@ -28,46 +28,51 @@ PAGES = {
   for path in SITE["reached"]()
   if path.endswith(".md") and (ROOT / path).exists()
 } | {path: made() for path, made in SITE["MADE"].items()}
-README = PAGES["README.md"]
 # Of which commands make flags.
 OPTIONS = {kind.__name__: kind for kind in (Assumptions, Cluster, Link, Prices)}
 
 
-def code_with(words: str) -> str:
-  """The README's piece of Python that has these words."""
-  pieces = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+def code_with(words: str, page: str = "README.md") -> str:
+  """A page's one piece of Python that has these words."""
+  pieces = re.findall(r"```python\n(.*?)```", PAGES[page], re.DOTALL)
   (code,) = [piece for piece in pieces if words in piece]
   return code
 
 
-def test_its_program_trains_as_written():
-  optimizer = optax.adam(0.1)
+def defined(words: str, page: str) -> dict:
+  """The names that a page's piece of Python defines."""
+  names = {}
+  exec(compile(code_with(words, page), page, "exec"), names)
+  return names
 
-  @jax.jit
-  def my_jitted_step(state, batch):
-    params, inner = state
-    loss, grads = jax.value_and_grad(
-      lambda p: jnp.mean((batch - p["mean"][None]) ** 2)
-    )(params)
-    updates, inner = optimizer.update(grads, inner, params)
-    return (optax.apply_updates(params, updates), inner), {"loss": loss}
 
-  def my_data(shard, first_sample, count):
-    rng = np.random.default_rng((shard, first_sample))
-    return rng.normal(3, 1, (count, 16)).astype(np.float32)
+def test_the_example_program_trains_as_written():
+  build = defined("class Program", "docs/how-to/own-model.md")["build"]
+  config = free_config(2, stop={"rounds": 120})  # more fragments than tensors
+  programs = [build(config, learner) for learner in (0, 1)]
+  b, w = make_world(config, *programs).run().params_at(120)
+  assert np.all(np.abs(b - 3) < 1)
+  assert np.all(np.abs(w.reshape(16, 16) - 2 * np.eye(16)) < 1)
+  assert programs[0].evaluate({"w": w.reshape(16, 16), "b": b})["loss"] < 1
 
-  code = code_with("class Program")
-  names = {
-    "my_params": lambda: {"mean": jnp.zeros(16), "spread": jnp.ones(16)},
-    "optimizer": optimizer,
-    "my_data": my_data,
-    "my_jitted_step": my_jitted_step,
-  }
-  exec(compile(code, "README.md", "exec"), names)
-  config = free_config(2, stop={"rounds": 60})  # more fragments than tensors
-  programs = [names["build"](config, learner) for learner in (0, 1)]
-  mean, spread = make_world(config, *programs).run().params_at(60)
-  assert np.all(np.abs(mean - 3) < 1) and np.all(spread == 1)
+
+@pytest.mark.parametrize("page", ["own-model", "settings"])
+def test_the_example_configs_are_legal(page):
+  names = defined("def get_config", f"docs/how-to/{page}.md")
+  config = from_dict(names["get_config"]().to_dict())
+  assert config != from_dict(configs.get("quickstart").to_dict())
+
+
+def test_the_example_extensions_work_as_written(tmp_path, monkeypatch):
+  monkeypatch.chdir(tmp_path)
+  page = "docs/how-to/extending.md"
+  outer = defined("clipped_sgd", page)["clipped_sgd"](Config().outer)
+  gradient = (np.full(4, 10.0, np.float32),)
+  (step,), _ = outer.update(gradient, outer.init(gradient))
+  np.testing.assert_allclose(step, -0.7 * 0.5, rtol=1e-6)
+  defined("to_file", page)["to_file"]("syncer")({"round/live": 3.0}, 7)
+  written = json.loads((tmp_path / "syncer.jsonl").read_text())
+  assert written == {"step": 7, "round/live": 3.0}
 
 
 def commands(text: str) -> list[list[str]]:
@@ -173,8 +178,29 @@ def test_links_lead_somewhere(page):
     assert (ROOT / path).exists(), path
 
 
-def test_its_layout_names_every_folder():
-  listed = set(re.findall(r"^    (\w[\w/]*)/ ", README, re.M))
+def test_the_navigation_has_every_page_of_the_manual():
+  listed = re.findall(r": (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.M)
+  assert set(listed) <= set(PAGES)
+  assert {page for page in PAGES if page.startswith("docs/")} <= set(listed)
+
+
+def test_the_reference_has_every_exit_code_and_kind_of_fault():
+  page = PAGES["docs/reference/exit-codes.md"]
+  assert re.findall(r"^\| (\d) \|", page, re.M) == [str(x) for x in Exit]
+  page = PAGES["docs/reference/faults.md"]
+  spans = {"refused": "", "optional": "may", "required": "must"}
+  for what, kind in faults.KINDS.items():
+    (row,) = re.findall(rf"^\| `{what}` \|(.*)\|$", page, re.M)
+    who, by, span, _, live = (cell.strip() for cell in row.split("|"))
+    assert (who, span) == (", ".join(kind.actors), spans[kind.span])
+    assert (by, live) == ("must" * kind.has_factor, "yes" * kind.live)
+  (script,) = re.findall(r"```json\n(.*?)```", page, re.DOTALL)
+  assert f"--faults='{faults.to_text(faults.parse(script))}'" in page
+
+
+def test_the_map_of_the_code_names_every_folder():
+  page = PAGES["docs/explanation/code_map.md"]
+  listed = set(re.findall(r"`(\w[\w/]*)/`", page))
   there = {
     path.relative_to(ROOT).as_posix()
     for parent in (ROOT / "ddiloco", ROOT)
