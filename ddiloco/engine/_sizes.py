@@ -11,14 +11,14 @@ import jax
 from ddiloco.algo import codecs
 from ddiloco.config import Config
 from ddiloco.engine import loading
+from ddiloco.engine.actor import _LARGE_FRAGMENT_BYTES
 from ddiloco.engine.ports import Program
 
 BYTES_PER_GIGABIT = 1e9 / 8
 
 # How the live exchange moves large values in each direction of a link. A value
-# above the threshold travels in parts, with one request for each part.
-PART_BYTES = 8 << 20
-THRESHOLD_BYTES = 16 << 20
+# above the threshold travels in parts of `live.part_bytes`, one request each.
+THRESHOLD_PARTS = 2
 URGENT_REQUESTS = 32  # in flight for answers and encoded steps
 BACKGROUND_REQUESTS = 8  # in flight for all other arrays
 YIELDING_REQUESTS = 2  # the same, while an urgent transfer is under way
@@ -41,6 +41,13 @@ class Sizes:
   def model(self) -> int:
     """One f32 copy of the exchanged parameters."""
     return sum(self.params)
+
+
+def is_large(config: Config, model_bytes: int) -> bool:
+  """Whether a run stores state in the background; see `syncer.large`."""
+  if config.syncer.large != "auto":
+    return config.syncer.large == "on"
+  return model_bytes >= _LARGE_FRAGMENT_BYTES * config.sync.num_fragments
 
 
 def of_config(config: Config, cache_dir: str = "") -> Sizes:

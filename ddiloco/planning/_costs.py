@@ -8,7 +8,6 @@ import math
 
 from ddiloco.config import seconds_to_ns
 from ddiloco.engine.actor import SELDOM_NS
-from ddiloco.planning import _route
 from ddiloco.planning.assumptions import Prices
 from ddiloco.planning.forecast import Forecast, _Run
 from ddiloco.planning.plan import Setting
@@ -69,13 +68,14 @@ def per_day(setting: Setting, forecast: Forecast, prices: Prices) -> Costs:
 
 def _requests_per_cycle(run: _Run) -> tuple[float, float]:
   """The writes and reads for one version of every fragment."""
+  route = run.island
 
   def written(sizes: tuple[int, ...]) -> int:
     # A large value also takes a manifest, and a listing of earlier parts.
-    return sum(_route.parts(x) + 2 * _route.is_large(x) for x in sizes)
+    return sum(route.parts(x) + 2 * route.is_split(x) for x in sizes)
 
   def read(sizes: tuple[int, ...]) -> int:
-    return sum(_route.parts(x) + _route.is_large(x) for x in sizes)
+    return sum(route.parts(x) + route.is_split(x) for x in sizes)
 
   sizes, sync, learners = run.sizes, run.config.sync, run.learners
   rounds = min(sync.num_fragments, sync.interval_steps)

@@ -3,6 +3,7 @@
 import dataclasses
 import math
 
+from ddiloco.config import Config
 from ddiloco.engine import _sizes
 from ddiloco.planning.assumptions import Assumptions
 
@@ -14,6 +15,8 @@ class Route:
   link_rate: float
   request_rate: float
   trip_s: float  # a round trip to the store
+  part_bytes: int
+  background_requests: int  # in flight for values that are not urgent
 
   def rate(self, size: float, *, urgent: bool, values: int = 1) -> float:
     """The total rate of `values` values of this size that move in parallel.
@@ -21,40 +24,46 @@ class Route:
     Answers and encoded steps are `urgent`, and get more requests.
     """
     request_rate = self.request_rate
-    if is_large(size) and not urgent:
+    if self.is_split(size) and not urgent:
       # So few requests are in flight that their round trips limit the rate.
-      part_s = _sizes.PART_BYTES / request_rate + self.trip_s
-      request_rate = _sizes.PART_BYTES / part_s
-    most = _sizes.URGENT_REQUESTS if urgent else _sizes.BACKGROUND_REQUESTS
-    return min(self.link_rate, min(values * parts(size), most) * request_rate)
+      part_s = self.part_bytes / request_rate + self.trip_s
+      request_rate = self.part_bytes / part_s
+    most = _sizes.URGENT_REQUESTS if urgent else self.background_requests
+    return min(
+      self.link_rate, min(values * self.parts(size), most) * request_rate
+    )
 
   def seconds(self, size: float, *, urgent: bool, values: int = 1) -> float:
     """The time that such values add to the round trip of a small record."""
     moving_s = values * size / self.rate(size, urgent=urgent, values=values)
     # The manifest of a large value takes a round trip of its own.
-    return moving_s + (self.trip_s if is_large(size) else 0.0)
+    return moving_s + (self.trip_s if self.is_split(size) else 0.0)
+
+  def is_split(self, size: float) -> bool:
+    """Whether a value is stored as parts and a manifest."""
+    return size > _sizes.THRESHOLD_PARTS * self.part_bytes
+
+  def parts(self, size: float) -> int:
+    """The number of requests that carry a value's bytes."""
+    return math.ceil(size / self.part_bytes) if self.is_split(size) else 1
 
 
-def of_island(assumed: Assumptions) -> Route:
+def of_island(config: Config, assumed: Assumptions) -> Route:
   """An island's link to the exchange."""
-  return _route(assumed, assumed.wan_gbps, assumed.latency_s)
+  return Route(
+    link_rate=assumed.wan_gbps * _sizes.BYTES_PER_GIGABIT,
+    request_rate=assumed.request_gbps * _sizes.BYTES_PER_GIGABIT,
+    trip_s=2 * assumed.latency_s,
+    part_bytes=config.live.part_bytes,
+    background_requests=_sizes.BACKGROUND_REQUESTS,
+  )
 
 
-def of_syncer(assumed: Assumptions) -> Route:
+def of_syncer(config: Config, assumed: Assumptions) -> Route:
   """The link of each shard of the syncer."""
-  return _route(assumed, assumed.syncer_gbps, assumed.syncer_latency_s)
-
-
-def _route(assumed: Assumptions, gbps: float, latency_s: float) -> Route:
-  scale = _sizes.BYTES_PER_GIGABIT
-  return Route(gbps * scale, assumed.request_gbps * scale, 2 * latency_s)
-
-
-def is_large(size: float) -> bool:
-  """Whether a value is stored as parts and a manifest."""
-  return size > _sizes.THRESHOLD_BYTES
-
-
-def parts(size: float) -> int:
-  """The number of requests that carry a value's bytes."""
-  return math.ceil(size / _sizes.PART_BYTES) if is_large(size) else 1
+  return dataclasses.replace(
+    of_island(config, assumed),
+    link_rate=assumed.syncer_gbps * _sizes.BYTES_PER_GIGABIT,
+    trip_s=2 * assumed.syncer_latency_s,
+    background_requests=_sizes.NEAR_FACTOR * _sizes.BACKGROUND_REQUESTS,
+  )

@@ -23,6 +23,10 @@ _F32_BYTES = 4
 _ADAMW_COPIES = 3  # of the parameters, where a program cannot tell its state
 _SYNCER_BYTES = 10  # per parameter, without the outer optimizer's own state
 _QUICK_CHECKPOINT_S = 5.0  # Longer ones obey live.checkpoint_share.
+_LOADED_AT_ONCE = 3  # fragments, by a syncer that takes over
+# The first of them waits less for the link and the cores than the others do.
+# These two factors are fitted to simulations.
+_FIRST_SHARE, _FIRST_MERGES = 2, 1.5
 _JOIN_TRIPS = 12  # small requests in sequence before and after the download
 _TAKEOVER_TRIPS = 20  # the same for a syncer, mostly to find the newest commit
 
@@ -142,11 +146,12 @@ class _Run:
     self.sizes = _sizes.of_shapes(
       setting.config, setting.model.params, state_bytes
     )
-    self.island = _route.of_island(setting.assumed)
-    self.syncer = _route.of_syncer(setting.assumed)
+    self.island = _route.of_island(setting.config, setting.assumed)
+    self.syncer = _route.of_syncer(setting.config, setting.assumed)
     self.learners = len(setting.islands)
     self.shards = self.config.syncer.shards
     self.has_steps = self.config.codec.down != codecs.NONE
+    self.large = _sizes.is_large(self.config, self.sizes.model)
     # Every so many versions of a fragment are stored in full.
     self.full_every = self.config.codec.down_full_every if self.has_steps else 1
     # An interval of H steps, if rounds keep up with them.
@@ -161,10 +166,11 @@ class _Run:
     steps = sum(sizes.step) if self.has_steps else 0
     return self.learners * sum(sizes.answer), steps, full
 
-  def syncer_link_busy(self) -> float:
-    """See the function of the same name."""
+  def syncer_link_busy(self, *, with_full: bool = True) -> float:
+    """The share of time for a shard's transfers, with full versions or not."""
     sizes, syncer = self.sizes, self.syncer
     read, steps, full = self.syncer_bytes()
+    full *= with_full
     busy_s = max(
       read / syncer.rate(max(sizes.answer), urgent=True, values=self.learners),
       (steps + full) / syncer.link_rate,
@@ -178,7 +184,10 @@ class _Run:
     in_series = self.shards * exchange.between_s / exchange.serial_s
     # An answer needs the fragment's last commit, and a step since then.
     answered = self.interval_s / (exchange.usual_s + 2 * self.setting.step_s)
-    return min(1.0, in_series, answered, 1 / self.syncer_link_busy())
+    # A large syncer that is short of time stores full versions less often.
+    waits = not (self.large and self.has_steps)
+    busy = self.syncer_link_busy(with_full=waits)
+    return min(1.0, in_series, answered, 1 / busy)
 
   def cycle_s(self) -> float:
     """The time between two versions of a fragment."""
@@ -200,11 +209,16 @@ class _Run:
     cycle_s, exchange = self.cycle_s(), self.setting.exchange
     answers = self.sizes.answer
     answered = self.island_rate(answers, urgent=True) * cycle_s / sum(answers)
+    # Where rounds fall behind, closed ones queue for the syncer. Islands count
+    # on one round per step, so the lost share is that of a nominal interval.
+    queued = max(self.config.sync.overlap_steps - 1, 0) * (self.pace() < 1)
+    trip_s = exchange.usual_s + queued * exchange.serial_s
     merged = processed = 0.0
     for island in self.setting.islands:
       speed = island.batch / island.step_s
-      lost = (island.step_s + exchange.usual_s) / cycle_s
-      merged += speed * max(1 - lost, 0.0) * min(answered, 1.0)
+      lost = (island.step_s + trip_s) / self.interval_s
+      least = min(island.step_s / cycle_s, 1.0)  # An answer has a step.
+      merged += speed * max(1 - lost, least) * min(answered, 1.0)
       processed += speed
     return merged / processed
 
@@ -223,7 +237,7 @@ class _Run:
       out_gbps=(steps + full) / per_gbps,
       memory_bytes=(_SYNCER_BYTES * parameters + moments) // self.shards,
       cores=core_s / self.interval_s / self.shards,
-      reload_s=self.load_s() * len(sizes.params) / self.shards,
+      reload_s=self.reload_s(),
     )
 
   def checkpoints(self) -> Checkpoints | None:
@@ -257,29 +271,38 @@ class _Run:
     return _JOIN_TRIPS * self.island.trip_s + waiting_s + exchange.usual_s
 
   def start_s(self) -> float:
-    """The syncer stores version 0, and then all islands download it."""
-    sizes = self.sizes
-    mean = statistics.fmean(sizes.params)
-    rate = self.syncer.rate(mean, urgent=False, values=len(sizes.params))
-    storing_s = (sizes.model + sum(sizes.outer)) / rate
-    reading_s = sizes.model / self.island_rate(sizes.params, urgent=False)
+    """The syncer stores version 0 fragment by fragment; then islands join."""
+    sizes, syncer = self.sizes, self.syncer
+    storing_s = sum(
+      syncer.trip_s + syncer.seconds(params + outer, urgent=False)
+      for params, outer in zip(sizes.params, sizes.outer, strict=True)
+    )
+    # Islands draw version 0 of a large model themselves.
+    reading_s = 0.0 if self.large else self.model_s()
     return storing_s + reading_s + self.first_merge_s()
 
-  def first_pass(self) -> tuple[float, float]:
-    """The seconds and bytes for each fragment's full version and its chain."""
-    sizes = self.sizes
-    chains = sum(sizes.step) * (self.full_every - 1) / 2
-    seconds = sizes.model / self.island_rate(sizes.params, urgent=False)
-    seconds += chains / self.step_rates()[1]
-    return seconds, sizes.model + chains
+  def model_s(self) -> float:
+    """The time in which an island reads a full version of every fragment."""
+    return self.sizes.model / self.island_rate(self.sizes.params, urgent=False)
 
   def download(self) -> tuple[float, float]:
     """The seconds and bytes until a joining island has the newest versions."""
-    seconds, total = self.first_pass()
-    appearing, reading = self.step_rates()
-    # After the first pass, a fragment is half of that pass behind on average.
-    catch_up_s = appearing * seconds / 2 / (reading - appearing)
-    return seconds + catch_up_s, total + catch_up_s * reading
+    sizes, (appearing, reading) = self.sizes, self.step_rates()
+    chains = sum(sizes.step) * (self.full_every - 1) / 2
+    if not self.large:  # It reads one commit, and catches up while it steps.
+      return self.model_s() + chains / reading, sizes.model + chains
+    # Each fragment follows its steps for half of the download, on average.
+    left = 1 - appearing / reading / 2
+    # Short chains go first, so those fragments that are stored anew during the
+    # download need no chain at all.
+    stored_every_s = self.full_every * self.cycle_s()
+    chains_s = chains / reading
+    seconds = max(
+      (self.model_s() + chains_s) / (left + chains_s / stored_every_s),
+      self.model_s() / left,
+    )
+    chains *= max(1 - seconds / stored_every_s, 0.0)
+    return seconds, sizes.model + chains + appearing * seconds / 2
 
   def optimizer(self) -> tuple[str, float]:
     """The source of a restarted island's optimizer state, and its time."""
@@ -302,29 +325,43 @@ class _Run:
 
   # --- Taking over ------------------------------------------------------------
 
-  def load_s(self) -> float:
-    """A syncer reads a fragment's full version and merges its answers again."""
+  def load_s(self, share: int, merges: float) -> float:
+    """A syncer reads full versions, and merges their answers again.
+
+    `share` fragments share the link, and a merge takes the time of `merges`.
+    """
     sizes, syncer = self.sizes, self.syncer
     params, answer = map(statistics.fmean, (sizes.params, sizes.answer))
     stored = params + statistics.fmean(sizes.outer)
-    cores = self.setting.assumed.syncer_cores
-    version_s = (
-      2 * syncer.trip_s
-      + syncer.seconds(answer, urgent=True, values=self.learners)
-      + plan.merging_s(params / _F32_BYTES, self.learners, cores)
+    share, versions = min(share, len(sizes.params)), (self.full_every - 1) / 2
+    moving_s = syncer.seconds(stored, urgent=False, values=share) + versions * (
+      syncer.seconds(statistics.fmean(sizes.step), urgent=True, values=share)
+      + syncer.seconds(answer, urgent=True, values=share * self.learners)
     )
-    full_s = syncer.trip_s + syncer.seconds(stored, urgent=False)
-    return full_s + version_s * (self.full_every - 1) / 2
+    # The answers to the open rounds keep arriving, and take their part.
+    moving_s /= 1 - min(self.syncer_link_busy(with_full=False), 0.5)
+    cores = self.setting.assumed.syncer_cores
+    merging_s = merges * plan.merging_s(
+      params / _F32_BYTES, self.learners, cores
+    )
+    # Each version takes a look for its outer state, its step and its answers.
+    trips = 3 + 4 * versions
+    return trips * syncer.trip_s + moving_s + versions * merging_s
+
+  def reload_s(self) -> float:
+    """The time in which a shard loads all of its fragments."""
+    count = len(self.sizes.params) / self.shards
+    return self.load_s(_LOADED_AT_ONCE, _LOADED_AT_ONCE) * max(
+      count / _LOADED_AT_ONCE, 1.0
+    )
 
   def takeover_s(self) -> float:
     """From claiming the lease to the first commit."""
-    sync, exchange = self.config.sync, self.setting.exchange
-    due = math.ceil(sync.num_fragments / sync.interval_steps)
-    reading_s = self.syncer.seconds(
-      exchange.up_bytes, urgent=True, values=self.learners
-    )
+    exchange = self.setting.exchange
+    first_s = self.load_s(_FIRST_SHARE, _FIRST_MERGES)
+    loading_s = first_s if self.large else self.reload_s()
     searching_s = _TAKEOVER_TRIPS * self.syncer.trip_s
-    return searching_s + due * self.load_s() + reading_s + exchange.serial_s
+    return searching_s + loading_s + exchange.merge_s + exchange.syncer_s
 
   # --- What cannot work -------------------------------------------------------
 
@@ -346,12 +383,12 @@ class _Run:
         f"and an island reads at most {reading / BYTES_PER_GIGABIT:.3g} "
         f"Gbit/s, so islands fall behind and a join never ends. {remedy}"
       )
-    pass_s, kept_s = self.first_pass()[0], 2 * self.full_every * self.cycle_s()
-    if self.has_steps and pass_s > kept_s:
+    kept_s = 2 * self.full_every * self.cycle_s()
+    if not self.large and (download_s := self.download()[0]) > kept_s:
       raise ConfigError(
-        f"a joining island downloads for {pass_s:.0f} s, but the steps that it "
-        f"needs to catch up are deleted after {kept_s:.0f} s, so a join never "
-        "ends. Raise codec.down_full_every or sync.interval_steps, or use "
+        f"a joining island downloads for {download_s:.3g} s, but the versions "
+        f"that it reads are deleted after {kept_s:.3g} s, so a join never "
+        "ends. Set syncer.large='on' to join fragment by fragment, or use "
         "faster links."
       )
     needed = self.syncer_load().memory_bytes

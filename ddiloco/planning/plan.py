@@ -18,7 +18,7 @@ from ddiloco.config import (
   island_mesh,
   learner_value,
 )
-from ddiloco.engine import loading
+from ddiloco.engine import _sizes, loading
 from ddiloco.planning import _route
 from ddiloco.planning.assumptions import Assumptions
 from ddiloco.planning.bandwidth import Traffic
@@ -136,7 +136,8 @@ class Setting:
     layout = loading.lay_out(self.config, self.model.params)
     up, down = loading.traffic_bytes(self.config, layout)
     schedule = make_schedule(sync)
-    island, syncer = _route.of_island(assumed), _route.of_syncer(assumed)
+    island = _route.of_island(self.config, assumed)
+    syncer = _route.of_syncer(self.config, assumed)
     count, encoded = len(self.islands), self.config.codec.down != codecs.NONE
     rounds = []
     for t in range(schedule.interval, 2 * schedule.interval):
@@ -156,6 +157,15 @@ class Setting:
     serial_s = _SYNCER_LATENCIES_SERIAL * assumed.syncer_latency_s
     usual_s, _, _, usual = statistics.median_low(rounds)
     longest_s, sent, fetched, longest = max(rounds)
+    model_bytes = sum(map(layout.fragment_bytes, range(layout.num_fragments)))
+    if encoded and _sizes.is_large(self.config, model_bytes):
+      # Merges and commits are each in series. Steps are stored beside them,
+      # for as many rounds at once as may be uncommitted.
+      closed_s = usual.merge_s + usual.store_s + serial_s
+      at_once = max(sync.overlap_steps * len(rounds) // schedule.interval, 1)
+      serial_s = max(usual.merge_s, serial_s, closed_s / at_once)
+    else:
+      serial_s += usual.merge_s + usual.store_s
     round_s, cycle_s = longest_s + latency_s, schedule.interval * step_s
     slack_s = sync.overlap_steps * step_s - round_s
     grace_s = min(max(sync.grace_margin * slack_s, 0.0), step_s)
@@ -167,7 +177,7 @@ class Setting:
       fetch_s=longest.fetch_s,
       latency_s=latency_s,
       usual_s=usual_s + latency_s,
-      serial_s=usual.merge_s + usual.store_s + serial_s,
+      serial_s=serial_s,
       between_s=cycle_s / len(rounds),
       mean_gbps=max(sum(up), sum(down)) * _BITS / 1e9 / cycle_s,
       slack_s=slack_s,

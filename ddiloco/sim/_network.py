@@ -61,6 +61,7 @@ class Network:
     self._heap, self._sim, self.sizes = heap, config.sim, sizes
     self._schedule = make_schedule(config.sync)
     self._request_rate = _rate(config.sim.request_gbps)
+    self._part_bytes = config.live.part_bytes
     self._pipes: dict[tuple[str, str], Pipe] = {}
     self._near: dict[str, Pipe] = {}  # to each learner's checkpoints
     # The bytes of completed transfers, by actor, direction and kind.
@@ -119,14 +120,14 @@ class Network:
       return
     urgent = kind in ("answer", "step")
     flow = Flow(size, urgent, 1, self._request_rate, arrived, stalled)
-    if size > _sizes.THRESHOLD_BYTES:
+    if size > _sizes.THRESHOLD_PARTS * self._part_bytes:
       # The manifest takes a round trip besides that of the parts.
       flow.done = lambda: self._heap.after(trip_ns, arrived)
-      flow.requests_max = math.ceil(size / _sizes.PART_BYTES)
+      flow.requests_max = math.ceil(size / self._part_bytes)
       if not urgent and trip_ns:
         # So few requests are in flight that their round trips limit the rate.
-        part_s = _sizes.PART_BYTES / self._request_rate + trip_ns / SECOND_NS
-        flow.request_rate = _sizes.PART_BYTES / part_s
+        part_s = self._part_bytes / self._request_rate + trip_ns / SECOND_NS
+        flow.request_rate = self._part_bytes / part_s
     self._pipe(actor, direction).add(flow)
 
   def carry_checkpoint(
@@ -162,7 +163,7 @@ class Network:
     slowest = min(map(_rate, (*gbps, sim.checkpoint_gbps)))
     size = 2 * (sizes.model + sizes.transfer) + sum(sizes.outer)
     size += sizes.checkpoint
-    trips = size / _sizes.PART_BYTES / _sizes.YIELDING_REQUESTS
+    trips = size / self._part_bytes / _sizes.YIELDING_REQUESTS
     return size / slowest + trips * 2 * (sim.delay_s + max(sim.distance_s))
 
   def drop(self, actor: str) -> None:

@@ -14,6 +14,7 @@ SLICES = chips.parse_islands("2*v5p:4x4x4,2*v6e:8x8")
 MODEL_BYTES, PARAMETERS = 47.06e9, 11.765e9
 STEP_BYTES = 6.25e9  # int4 codes and their scales, of all fragments
 INTERVAL_S = 96 * 0.84
+AT_ONCE = {"codec": {"down_full_every": 2}, "syncer": {"large": "off"}}
 
 
 def make_config(**groups):
@@ -45,12 +46,12 @@ def test_the_flagship_is_predicted_to_meet_its_requirements(base):
   predicted = forecast.predict(base.config, SLICES, base.assumed)
   assert predicted == made.prediction and made.copy_s == near(188)
   assert predicted.rounds_per_step == 1 and 0.9 < predicted.merged_share < 1
-  assert 1 < predicted.start_copies < 3 and 1.5 < predicted.rejoin_copies < 2
+  assert 0 < predicted.start_copies < 1 and 1.5 < predicted.rejoin_copies < 2
   assert 1 < predicted.takeover_steps < 10
   # Besides the model and its chains come the steps of half of the join.
-  meanwhile = made.rejoin_bytes - MODEL_BYTES - 3.5 * STEP_BYTES
-  steps = STEP_BYTES * made.rejoin_s / INTERVAL_S
-  assert 0.5 * steps < meanwhile < 0.7 * steps
+  meanwhile = STEP_BYTES * made.rejoin_s / INTERVAL_S / 2
+  chains = made.rejoin_bytes - MODEL_BYTES - meanwhile
+  assert 1.5 * STEP_BYTES < chains < 3.5 * STEP_BYTES
 
 
 @pytest.mark.parametrize(
@@ -126,7 +127,7 @@ def test_daily_costs(base):
   "assumed, groups, words",
   [
     ({"wan_gbps": 0.6}, {}, "new versions appear at 0.6.* join never ends"),
-    ({"wan_gbps": 1.0}, {"codec": {"down_full_every": 2}}, "are deleted after"),
+    ({"wan_gbps": 1.0}, AT_ONCE, "are deleted after"),
     ({"syncer_memory_gb": 64}, {}, "needs 118 GB .*shards to at least 2"),
     ({}, {"learners": {"count": 5}, "sync": {"quorum_min": 5}}, "no round"),
   ],

@@ -129,7 +129,7 @@ def test_slow_requests_and_round_trips_limit_a_transfer():
   assert store.settle() == [GB / (32 * 10e6)]
   store = Store(delay_s=0.5)
   store.send("put", PARAMS, b"x")
-  assert store.settle() == [2 + 8 * GB / (8 * _sizes.PART_BYTES)]
+  assert store.settle() == [2 + 8 * GB / (8 * 2**23)]
 
 
 def test_a_listing_takes_a_request_for_each_page():
@@ -217,8 +217,8 @@ def test_nothing_is_charged_by_default_and_some_seeds_are():
 
 def test_the_limits_are_those_of_the_live_exchange():
   live = _bulk.Limits()
-  assert _sizes.PART_BYTES == live.part_bytes
-  assert _sizes.THRESHOLD_BYTES == live.threshold_bytes
+  assert make_config().live.part_bytes == live.part_bytes
+  assert _sizes.THRESHOLD_PARTS * live.part_bytes == live.threshold_bytes
   urgent = min(live.in_flight_bytes // live.part_bytes, _link.REQUESTS_MAX)
   background = live.background_bytes // live.part_bytes
   assert _sizes.URGENT_REQUESTS == urgent

@@ -3,6 +3,7 @@
 python -m tests.sim.scenarios   # prints the measures of the flagship
 """
 
+import functools
 from typing import NamedTuple
 
 from ddiloco.config import Config
@@ -44,8 +45,12 @@ def flagship(**groups) -> Config:
   return override(values, groups)
 
 
-def play(config: Config, *, seed: int = 0, takeovers: int = 1) -> Outcome:
-  """Starts cold, kills a learner, and then kills the syncer so many times."""
+def play(config: Config, *, seed: int = 0, ages=(7,)) -> Outcome:
+  """Starts cold, kills a learner, and then kills the syncer once for each age.
+
+  An age is the number of versions since the last full one, of the fragment that
+  is due next. The new syncer has to merge those again.
+  """
   world = World(config, NullCompute(config), seed=seed)
   network, heap = world.exchange.network, world.heap
   meter = Meter(world, network, network.sizes.model)
@@ -78,9 +83,15 @@ def play(config: Config, *, seed: int = 0, takeovers: int = 1) -> Outcome:
   run_rounds(2 * interval)
   rejoined = meter.measures()
 
-  for number in range(takeovers):
-    if number:  # The last one is over, and another fragment is due next.
-      run_rounds(interval + 1)
+  def has_age(age):
+    version = world.committed + 1 - interval
+    every = config.codec.down_full_every
+    return world.rules.schedule.versions_since_full(version, every) == age
+
+  for number, age in enumerate(ages):
+    if number:
+      run_rounds(interval)  # until the last one has loaded everything
+    run(functools.partial(has_age, age))
     world.crash(SYNCER)
     run_rounds(2 * config.sync.overlap_steps + 2)
   return Outcome(steady, rejoined, meter.measures(), others_steps, world)
