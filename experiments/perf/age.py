@@ -1,6 +1,6 @@
 """Measures status and reports on the flagship at any age.
 
-  python -m experiments.perf.age [--rounds=3000000] [--latency_s=0.02]
+  python -m experiments.perf.age [--rounds=3000095] [--latency_s=0.02]
 
 The code that reads, adds up and renders is real, and so are the formats. The
 run is synthetic (`ddiloco.sim._aged`), and its store is in memory: each request
@@ -82,6 +82,7 @@ def _main(argv: Sequence[str]) -> None:
 
 
 if __name__ == "__main__":
-  flags.DEFINE_list("rounds", ["3000000"], "The ages to measure.")
+  # One round short of a full pack: the most segments are not packed yet.
+  flags.DEFINE_list("rounds", ["3000095"], "The ages to measure.")
   flags.DEFINE_float("latency_s", 0.02, "The time that each request takes.", 0)
   app.run(_main)
