@@ -10,6 +10,7 @@ from typing import Protocol
 
 from ddiloco.engine.actor import Lane
 from ddiloco.engine.compute import Restored
+from ddiloco.engine.null_arrays import _words
 from ddiloco.sim._network import DOWN, UP, Network
 from ddiloco.sim._stand_ins import SizedStateBytes
 from ddiloco.sim.process import Process
@@ -44,6 +45,9 @@ class _Compute(Protocol):
   def state_bytes(self, learner: int) -> _Sized:
     """Only needed where the arrays are real."""
 
+  def initial(self, learner: int, p: int) -> bytes:
+    """Only needed where the arrays are real."""
+
 
 class ChargedCompute:
   """A world's compute, as one life uses it."""
@@ -73,6 +77,12 @@ class ChargedCompute:
     if self._network.sizes is not None:
       arrays.travel = self.travel(learner)
     return arrays
+
+  def initial(self, learner: int, p: int) -> bytes:
+    """Version 0 of a fragment, which a learner draws instead of reading it."""
+    if self._network.sizes is None:
+      return self._compute.initial(learner, p)
+    return _words(p, 0)
 
   def position(self, learner: int) -> object:
     """A checkpoint's position, which is read without its arrays."""

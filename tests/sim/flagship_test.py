@@ -14,7 +14,8 @@ def outcome():
 
 def test_a_cold_start_takes_three_copy_times_at_most(outcome):
   assert outcome.steady.copy_s == pytest.approx(188, abs=1)
-  assert 1 < outcome.steady.start_copies <= 3
+  assert 0 < outcome.steady.start_copies <= 3
+  assert "params down" not in outcome.steady.moved_bytes["learner-0"]
 
 
 def test_rounds_keep_up_with_steps_and_merge_most_tokens(outcome):

@@ -197,7 +197,7 @@ def test_a_slow_join_downloads_nothing_twice(calls):
   world = outcome.world
   moved = world.exchange.network.moved
   model = world.exchange.network.sizes.model
-  assert moved[scenarios.VICTIM, "down", "params"] == 2 * model  # in two lives
+  assert moved[scenarios.VICTIM, "down", "params"] == model  # it drew version 0
   steps = [x for x in calls if x[:2] == (scenarios.VICTIM, "get")]
   steps = collections.Counter(x[2] for x in steps if x[2].endswith(".step"))
   assert max(steps.values()) <= 2  # once in each life
