@@ -44,6 +44,7 @@ nav:
       - Large models: docs/explanation/large_models.md
       - Transfers: docs/explanation/transfers.md
       - Learner recovery: docs/explanation/recovery.md
+      - Long runs: docs/explanation/long_runs.md
       - Glossary: docs/explanation/glossary.md
       - Map of the code: docs/explanation/code_map.md
   - Results:
