@@ -11,6 +11,7 @@ import pytest
 from tests.live import processes
 
 OLD = pathlib.Path(__file__).with_name("release_0_1_0")
+TARGET_KEYS = "name value low high n unit target met within_noise".split()
 
 # The commands read config files below the current folder, if it has them.
 SMALL = """
@@ -50,6 +51,14 @@ def results(command, folder, *flags):
   assert said.stderr.count("This command is from release 0.1.0.") == 1
   assert (folder / "results.md").read_text() in said.stdout
   return json.loads((folder / "results.json").read_text())
+
+
+def targets(command, folder, *flags):
+  said = run(f"perf.{command}", folder, "--output=out.json", *flags)
+  found = json.loads((folder / "out.json").read_text())["targets"]
+  for target in found:
+    assert list(target) == TARGET_KEYS and target["name"] in said.stdout
+  return {target["name"]: target for target in found}
 
 
 def test_upsizing_gives_the_numbers_that_it_gave(tmp_path):
@@ -115,3 +124,79 @@ def test_outer_lr(tmp_path):
     "average",
     8000,
   )
+
+
+@pytest.mark.soak
+@pytest.mark.live
+def test_perf_recovery(tmp_path):
+  with_config(tmp_path, "quickstart", TOY | {"sync.interval_steps": 3})
+  found = targets("recovery", tmp_path, "--kills=1")
+  assert [target["n"] for target in found.values()] == [1] * 4
+  assert found["syncer killed to next commit, by a standby"]["value"] > 0
+  assert found["inner steps lost by learners to it"]["value"] == 0
+  assert found["killed learner started to answering"]["value"] > 0
+  assert found["copies a recovery moves"]["value"] == pytest.approx(3, abs=0.05)
+
+
+@pytest.mark.soak
+@pytest.mark.live
+def test_perf_steady(tmp_path):
+  sleeping = {"program": "experiments.perf.sleeping:build"}
+  keys = {"sync.num_fragments": 2, "sync.interval_steps": 3}
+  with_config(tmp_path, "quickstart", sleeping | keys)
+  found = targets("steady", tmp_path, "--rounds=120", "--settled=20")
+  assert "learner 2 grows in 500 rounds" in found
+  assert 0.1 < found["exchange, of its bound"]["value"] <= 1
+
+
+@pytest.fixture(name="quickstart", scope="module")
+def quickstart_fixture(tmp_path_factory):
+  """A short live run in which a learner is killed and comes back."""
+  workdir = tmp_path_factory.mktemp("quickstart") / "run"
+  flags = processes.run_flags(workdir, stop_rounds=30, sync_quorum_min=0)
+  fault = "--faults=at round 10 kill learner 1 for 0.1s"
+  subprocess.run(
+    [sys.executable, "-m", "launch.local", *flags, fault],
+    cwd=processes.ROOT,
+    env=processes.environment(),
+    check=True,
+    timeout=400,
+  )
+  return workdir
+
+
+@pytest.mark.soak
+@pytest.mark.live
+def test_perf_sim(tmp_path, quickstart):
+  keys = {"model.width": 16, "model.layers": 1, "model.hidden": 32}
+  keys |= {"sync.interval_steps": 4, "stop.rounds": 120, "eval.prompt": ""}
+  with_config(tmp_path, "perf", keys | {"eval.sequences": 8})
+  flags = "--seeds=2", "--seed=5", f"--quickstart={quickstart}"
+  found = targets("sim", tmp_path, *flags)
+  assert found["violations in 2 seeds from 5 on"]["value"] == 0
+  assert found["simulated training, wall time over train steps"]["n"] > 3
+  replays = {x.split(":")[0]: found[x] for x in found if "replay" in x}
+  assert replays["replay of a simulated run"]["value"] == 0
+  assert replays["replay of a live run"]["value"] == 0
+
+
+@pytest.mark.soak
+@pytest.mark.live
+def test_perf_live_checks_a_quickstart_before_its_own_runs(quickstart):
+  program = """
+import itertools, json, sys
+from absl import flags
+from experiments.perf import live
+flags.FLAGS(sys.argv)
+print(json.dumps(list(itertools.islice(live.measure(None), 2))))
+"""
+  said = subprocess.check_output(
+    [sys.executable, "-c", program, f"--quickstart={quickstart}"],
+    cwd=processes.ROOT,
+  )
+  loss, merged = json.loads(said)
+  summary = json.loads((quickstart / "summary.json").read_text())
+  assert loss[:2] == ["quickstart: held-out loss", summary["eval"]["loss"]]
+  assert "learner 1 restarted" in merged[0] and merged[1] > 0
+  refused = run("perf.live", quickstart, "--quickstart=logs", code=1)
+  assert "--quickstart is no finished run" in refused.stderr
