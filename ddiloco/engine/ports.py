@@ -51,7 +51,8 @@ class Item(NamedTuple):
 class Exchange(Protocol):
   """A key-value store shared by all actors of a run. Thread-safe.
 
-  Every method returns or raises `ExchangeError` before its deadline.
+  Every method raises `ExchangeError` once it has made no progress for its
+  deadline.
   """
 
   def put(self, key: str, value: bytes, *, durable: bool = False) -> None:
@@ -225,6 +226,8 @@ class Program(Protocol):
   the moments of an inner optimizer can follow `inner.on_overwrite`.
   `reads_init = True` says that `init()` starts from `init.path` where it is
   set; for other programs it is refused.
+  `initial_pieces(pieces)`, with `abstract_params()`, returns those pieces of
+  `params(init())` as NumPy arrays, so that no syncer holds the whole model.
   `launch.compile` needs `lower()`, the jitted step lowered for shapes alone,
   and `flops_per_sample()`, what it computes (see `ddiloco.lm.flops.Flops`);
   and a build function with the argument `devices`. `launch.plan` finds more

@@ -15,13 +15,11 @@ it leaves out Python, JAX and the compiled programs. The process creates a run
 or loads one, and then merges every fragment that it owns. A shard's figure is
 for each parameter of its own part. Buffers of the store are not included.
 
-The cases of a model share a process, whose peak is reset between them. The
-benchmark needs Linux and 7 GB. These figures are from two cores of a Xeon at
-2.6 GHz with a load average of 25, which adds about a quarter to CPU times.
+Each case runs in a process of its own. The benchmark needs Linux and 7 GB.
+These figures are from two cores of a Xeon at 2.6 GHz.
 """
 
 import concurrent.futures
-import gc
 import math
 import multiprocessing
 import pathlib
@@ -151,9 +149,6 @@ def _model(width: int, momentum: float) -> Config:
 
 def peak_bytes(config: Config, shards: int, role: str) -> tuple[int, int]:
   """This process's peak size as a syncer, and the parameters that it owns."""
-  gc.collect()
-  memory.release()
-  pathlib.Path("/proc/self/clear_refs").write_text("5")  # resets the peak
   compute = JaxCompute(config, "", lazy=True)
   compute.without_state(creates=role == "create")
   layout = compute.model.layout
@@ -179,13 +174,12 @@ def peak_bytes(config: Config, shards: int, role: str) -> tuple[int, int]:
   return 1024 * int(kibibytes), sum(map(layout.fragment_bytes, owned)) // 4
 
 
-def _peaks(width: int) -> list[tuple[int, int]]:
-  """`peak_bytes` of every case."""
-  peaks = []
-  for name, momentum, shards, role, _ in _CASES:
-    peaks.append(peak_bytes(_model(width, momentum), shards, role))
-    print(f"width {width}, {name}: {peaks[-1][0]:,} bytes", file=sys.stderr)
-  return peaks
+def _peak(width: int, case: int) -> tuple[int, int]:
+  """`peak_bytes` of one case."""
+  name, momentum, shards, role, _ = _CASES[case]
+  peak = peak_bytes(_model(width, momentum), shards, role)
+  print(f"width {width}, {name}: {peak[0]:,} bytes", file=sys.stderr)
+  return peak
 
 
 def _name(shapes: Sequence[tuple[int, ...]]) -> str:
@@ -216,7 +210,7 @@ def measure_cpu() -> Iterator[Target | Table]:
 def _memory_results(
   smaller: Sequence[tuple[int, int]], larger: Sequence[tuple[int, int]]
 ) -> Iterator[Target | Table]:
-  """The figures from the `_peaks` of both models."""
+  """The figures from the peaks of both models."""
   peaks: Table = [["peak size, MB", "18 M parameters", "184 M parameters"]]
   for (name, *_, target), (small, few), (large, many) in zip(
     _CASES, smaller, larger, strict=True
@@ -230,14 +224,14 @@ def _memory_results(
 def measure(folder: pathlib.Path) -> Iterator[Target | Table]:
   """CPU time and memory."""
   memory.keep()
-  # Each model has a process of its own, which allocates as a syncer does.
-  context = multiprocessing.get_context("spawn")
+  yield from measure_cpu()
+  # Each case has a process of its own, which allocates as a syncer does.
+  context, cases = multiprocessing.get_context("spawn"), range(len(_CASES))
   with concurrent.futures.ProcessPoolExecutor(
     len(_WIDTHS), context, memory.keep, max_tasks_per_child=1
   ) as pool:
-    peaks = pool.map(_peaks, _WIDTHS)
-    yield from measure_cpu()
-    yield from _memory_results(*peaks)
+    peaks = [pool.map(_peak, [width] * len(cases), cases) for width in _WIDTHS]
+    yield from _memory_results(*map(list, peaks))
 
 
 if __name__ == "__main__":
