@@ -17,6 +17,7 @@ from ddiloco.engine.ports import (
   Job,
   Pause,
   Tell,
+  Together,
 )
 from ddiloco.engine.records import read_record
 from ddiloco.engine.startup import Newest
@@ -33,6 +34,7 @@ _QUIET_NS = 10 * SECOND_NS  # without a commit before the log says why
 _LONG_NS = 60 * SECOND_NS  # the same where learners start, or take long steps
 _RENEW_MAX_NS = 3 * SECOND_NS
 _NOBODY = 0  # the process of a lease that was given back
+_EPOCHS_AT_ONCE = 32  # more lives in a row than ever die without a tape
 _LOOKS = 20  # at somebody else's lease, while it lasts
 
 
@@ -309,6 +311,23 @@ def _taken(place: Place, watch: "_Watch") -> LeaseTaken:
   )
 
 
+def _last_epoch() -> Job:
+  """The highest epoch that has stored a version or begun a tape.
+
+  Tapes are found by their first segments: a long run has too many to list.
+  """
+  names = yield Call("list", (keys.STATES,))
+  last = max((e for name in names if (e := keys.epoch(name))), default=0)
+  while True:
+    epochs = range(last + 1, last + 1 + _EPOCHS_AT_ONCE)
+    firsts = (Call("get", (keys.tape(tape.SYNCER, e, 0),)) for e in epochs)
+    items = yield Together(tuple(firsts))
+    found = [e for e, item in zip(epochs, items, strict=True) if item]
+    if not found:
+      return last
+    last = found[-1]
+
+
 class _Watch:
   """Watches a shard's lease, and for how long it has not changed."""
 
@@ -343,9 +362,7 @@ class _Watch:
     if (before := read_record(Lease, self._item)) is not None:
       last = before.epoch
     elif self._item is not None:  # garbage: the highest that left a trace
-      names = [*(yield Call("list", (keys.SYNCER_TAPES,)))]
-      names += yield Call("list", (keys.STATES,))
-      last = max((e for n in names if (e := keys.epoch(n))), default=0)
+      last = yield from _last_epoch()
     # The next of this shard's, whoever has claimed the last one.
     epoch = last + 1 + (self.shard - last) % shards
     lease = Lease(epoch, place.nonce, place.host, place.pid, 0)

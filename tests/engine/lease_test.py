@@ -109,6 +109,13 @@ def test_garbage_is_waited_out_and_repeats_no_epoch(world):
   assert world.now_s - 1 > LEASE_S
 
 
+def test_lives_that_left_only_a_tape_are_not_repeated(world):
+  world.exchange.plant(keys.lease(0), b"garbage")
+  for epoch in (20, 50):
+    world.exchange.plant(keys.tape("syncer", epoch, 0), b"")
+  assert world.take().epoch == 51
+
+
 def test_a_holder_writes_over_garbage_and_learns_that_the_lease_is_lost(world):
   held = world.take()
   world.exchange.plant(keys.lease(0), b"garbage")
