@@ -33,6 +33,7 @@ COMMANDS = {
   },
   "Plan a run": {
     "plan": "Estimate speed and traffic on given TPUs or GPUs.",
+    "rehearse": "Try a planned run on this machine, scaled down.",
     "compile": "Check whether a model fits a TPU slice, without a TPU.",
     "bandwidth": "Estimate the bandwidth needed between sites.",
     "goodput": "Estimate the training time left when chips fail.",

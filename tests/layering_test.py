@@ -28,6 +28,7 @@ RANKS = {
   "planning": 4,
   "replay": 5,
   "chaos": 6,
+  "_rehearsal": 6,
   "launch": 7,
   "_params": 7,
   "_simulation": 7,

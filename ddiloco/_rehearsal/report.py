@@ -1,0 +1,169 @@
+"""The results of a rehearsal, as JSON and as text."""
+
+import dataclasses
+import textwrap
+from collections.abc import Iterator
+
+from ddiloco._rehearsal.measures import Measures
+from ddiloco._rehearsal.scale import VICTIM, Scale
+from ddiloco.report.formats import columns, duration, percent, size
+from ddiloco.types import SECOND_NS
+
+_AGREEMENT = 0.2  # between a measurement and its prediction
+_BUSY = 0.85  # of the cores; beyond it, processes wait for each other
+_WIDTH = 80
+
+
+def figures(measured: Measures) -> dict[str, float | None]:
+  """The figures that the plan predicts; None where a stage was not reached."""
+  start, steady = measured.start, measured.steady
+  rejoin, takeover = measured.rejoin, measured.takeover
+  return {
+    "rounds_per_step": steady.rounds_per_step if steady else None,
+    "merged_share": steady.merged_share if steady else None,
+    "start_copies": start.copies if start else None,
+    "rejoin_copies": rejoin.copies if rejoin else None,
+    "takeover_steps": takeover.steps if takeover else None,
+  }
+
+
+def to_json(scale: Scale, measured: Measures, took_s: float) -> object:
+  """All results, as plain values."""
+  return {
+    **figures(measured),
+    "predicted": dataclasses.asdict(scale.forecast.prediction),
+    **dataclasses.asdict(measured),
+    "warnings": list(warnings(scale, measured)),
+    "scale": {
+      "model_bytes": scale.forecast.model_bytes,
+      "step_s": scale.setting.step_s,
+      "copy_s": scale.forecast.copy_s,
+      "bytes_factor": scale.bytes_factor,
+      "speed": scale.speed,
+      "part_factor": scale.part_factor,
+      "large": scale.is_large,
+      "notes": scale.notes(),
+    },
+    "assumed": dataclasses.asdict(scale.setting.assumed),
+    "took_s": took_s,
+  }
+
+
+def introduction(scale: Scale) -> str:
+  """What is rehearsed, and at what scale."""
+  made, setting = scale.forecast, scale.setting
+  return _paragraph(
+    f"A model of {size(made.model_bytes)} on {len(setting.islands)} islands, "
+    f"with steps of {_time(setting.step_s)}. One copy of it takes "
+    f"{_time(made.copy_s)} on an island's link, or "
+    f"{made.copy_s / setting.step_s:,.1f} steps. The stand-in has "
+    f"{size(scale.sizes.model)}, and the clock runs {scale.speed:.3g} times as "
+    "fast.",
+    *scale.notes(),
+  )
+
+
+def text(scale: Scale, measured: Measures) -> str:
+  """The report for a terminal."""
+  predicted = dataclasses.asdict(scale.forecast.prediction)
+  rows = [
+    (
+      name,
+      "not reached" if value is None else f"{value:.2f}",
+      f"{predicted[name]:.2f}",
+      "" if value is None else _difference(value, predicted[name]),
+    )
+    for name, value in figures(measured).items()
+  ]
+  table = columns(("", "measured", "plan", "difference"), rows, words=[0])
+  paragraphs = [
+    *map(_paragraph, _stages(measured)),
+    *(_paragraph(f"WARNING  {x}") for x in warnings(scale, measured)),
+  ]
+  if measured.failure:
+    paragraphs.append(f"FAILED  {measured.failure}")
+  return "\n\n".join([introduction(scale), "\n".join(table), *paragraphs])
+
+
+def warnings(scale: Scale, measured: Measures) -> Iterator[str]:
+  """What makes the results, or the plan, less trustworthy."""
+  predicted = dataclasses.asdict(scale.forecast.prediction)
+  for name, value in figures(measured).items():
+    planned = predicted[name]
+    if value is not None and abs(value - planned) > _AGREEMENT * planned:
+      yield f"{name} differs from the plan by more than {_AGREEMENT:.0%}."
+  if busy := [name for name, x in measured.cpu_busy.items() if x > _BUSY]:
+    yield (
+      f"This machine was more than {_BUSY:.0%} busy during these stages: "
+      f"{', '.join(busy)}. Their figures may show its limits and not the "
+      "run's. Stop other programs, or raise --minutes."
+    )
+  if measured.needless_takeovers:
+    yield "A syncer that was alive lost its lease."
+
+
+def _stages(measured: Measures) -> Iterator[str]:
+  if start := measured.start:
+    yield (
+      f"Cold start: the syncer created the run in {start.creating_copies:.2f} "
+      f"copy times. An island downloaded at most {start.downloaded_copies:.2f} "
+      "copies of the parameters. Compiling took another "
+      f"{start.compiling_copies:.2f} copy times, which are not counted."
+    )
+  if steady := measured.steady:
+    yield (
+      f"Without faults: a round took {steady.requests_per_round:.0f} requests, "
+      f"and a step took {steady.step_stretch:.2f} times its planned time."
+    )
+  if takeover := measured.takeover:
+    yield (
+      f"The syncer was killed after round {takeover.killed_at_round} (exit "
+      f"code {takeover.exit_code}). Nothing was committed for "
+      f"{takeover.steps_without_commit:.1f} steps, the lease included. The "
+      f"standby committed {takeover.steps_after_claim:.1f} steps after it had "
+      f"claimed the lease, and made {takeover.rounds_per_step_after:.2f} "
+      "rounds per step in its first interval."
+    )
+  if rejoin := measured.rejoin:
+    optimizer = "Its optimizer state was lost."
+    if rejoin.optimizer_restored:
+      optimizer = (
+        f"Its optimizer state came from a {rejoin.optimizer_from}, and was "
+        f"{rejoin.optimizer_steps_lost} steps old."
+      )
+    yield (
+      f"Island {VICTIM}, of two processes, was killed after round "
+      f"{rejoin.killed_at_round} (exit codes "
+      f"{', '.join(map(str, rejoin.exit_codes))}). It missed "
+      f"{rejoin.rounds_missed} rounds and downloaded "
+      f"{rejoin.downloaded_copies:.2f} copies. Compiling took another "
+      f"{rejoin.compiling_copies:.2f} copy times. {optimizer} It was then "
+      f"merged in {percent(rejoin.merged_rounds_share)} of the rounds of an "
+      "interval. "
+      f"The other islands lost {rejoin.others_steps_lost} steps, and ran at "
+      f"{percent(rejoin.others_pace)} of their usual pace."
+    )
+  if (young := measured.young) and (aged := measured.aged):
+    yield (
+      f"Age: the syncer and a quorum of islands were restarted at round "
+      f"{young.round:,} and at round {aged.round:,}. The starts took "
+      f"{young.requests_per_start:,} and {aged.requests_per_start:,} distinct "
+      f"requests, not counting parts, and a round took "
+      f"{young.requests_per_round:.0f} and {aged.requests_per_round:.0f} "
+      f"requests. They listed {young.history_pages} and {aged.history_pages} "
+      "pages of commits or tapes. The processes and their requests were real. "
+      "The commit that they started from and the keys of the skipped rounds "
+      "were synthetic, and tapes were not aged."
+    )
+
+
+def _difference(value: float, planned: float) -> str:
+  return f"{value / planned - 1:+.0%}" if planned else ""
+
+
+def _time(seconds: float) -> str:
+  return duration(seconds * SECOND_NS)
+
+
+def _paragraph(*sentences: str) -> str:
+  return textwrap.fill(" ".join(sentences), _WIDTH)
