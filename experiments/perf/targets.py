@@ -67,7 +67,8 @@ def text(results: dict[str, Any]) -> str:
   """The tables of a benchmark's results."""
   tables = list(results["tables"])
   if rows := [Target(**target).row() for target in results["targets"]]:
-    tables.insert(0, [("", "before", "now", "target", ""), *rows])
+    current = [(name, *rest) for name, _, *rest in rows]
+    tables.insert(0, [("", "measured", "target", ""), *current])
   shown_tables = ([list(map(shown, row)) for row in x] for x in tables)
   return "\n".join(table(head, rows) for head, *rows in shown_tables)
 
@@ -75,10 +76,10 @@ def text(results: dict[str, Any]) -> str:
 def page() -> str:
   """The page of all published results, each below its module's docstring."""
   parts = [
-    "# Speed\n\nMeasured on two cores of an AMD EPYC, without an accelerator. "
-    '"Before" is\ncommit 3508e21 on two of a Xeon, by scripts of its own: an '
-    "order of magnitude,\nno ratio. The machine is shared: times differ "
-    "by a quarter between runs.\n"
+    "# Speed\n\nUnless a section says otherwise, these figures are from two "
+    "cores of an AMD EPYC,\nwithout an accelerator. The machine is shared, so "
+    "times differ by up to a quarter\nbetween runs. The targets are the "
+    "project's own goals.\n"
   ]
   for path in sorted(HERE.glob("results/*.json")):
     source = (HERE / f"{path.stem}.py").read_text("utf-8")
