@@ -49,7 +49,7 @@ def test_faults_that_hit_nobody_wait():
 
 
 def test_the_documentation_has_every_kind():
-  path = pathlib.Path(__file__).parents[2] / "docs/protocol.md"
+  path = pathlib.Path(__file__).parents[2] / "docs/reference/faults.md"
   rows = re.findall(
     r"^\| `(\w+)` \| (.*?) \| (.*?) \| (.*?) \| .*? \| (.*?) \|$",
     path.read_text().replace("| |", "|  |").replace("| |", "|  |"),
