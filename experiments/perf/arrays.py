@@ -1,9 +1,9 @@
-"""Times what happens to the arrays of a round, beside a plain copy of them.
+"""Times the array work of a round, and a plain copy for comparison.
 
   python -m experiments.perf.arrays [--output=arrays.json]
 
-A fragment of 17 M parameters, int4 answers, RDA, and memory that is kept as the
-syncer keeps it.
+The fragment has 17 M parameters. Updates are int4 and are merged by RDA. Freed
+memory is kept, as in the syncer.
 """
 
 import pathlib

@@ -1,10 +1,11 @@
-"""Watches live runs of the quickstart: their start, their bytes, their memory.
+"""Measures the start-up time, traffic and memory of live runs.
 
   python -m experiments.perf.live [--output=live.json]
 
-The start is the median of three runs that find their programs compiled. Bits
-and copies are of one learner with 48 M parameters: what it holds between steps,
-beyond what the quickstart's does, and what travels after it has joined.
+The start-up time is the median of three quickstart runs with a warm compilation
+cache. Bits and model copies are measured on one learner with 48 M parameters.
+The copies are its memory between steps, minus that of a quickstart learner. The
+bits are its traffic after it has joined.
 """
 
 import collections

@@ -1,17 +1,18 @@
-"""Times a learner's step with the exchange on, over the same with it off.
+"""Measures a learner's step time with the exchange, relative to without it.
 
   python -m experiments.perf.loop [--output=loop.json]
 
-The model of `experiments/own_loop/flax_loop.py` is trained by a learner as it
-is launched, and by that loop, joined. Both answer and apply in every step.
-Steps have one core, the exchange's threads and the syncer the other. A step
-without a commit is mostly followed by one with two.
+The model of `experiments/own_loop/flax_loop.py` is trained by a launched
+learner, and by that loop through `ddiloco.join`. Both send an update and apply
+a commit in nearly every step. The steps run on one core, and the exchange's
+threads and the syncer on the other. A step without a commit is usually followed
+by one with two.
 
-On a shared machine two stretches differ by 10%, whatever they do. So "off" is
-first the time of the very steps that are timed, and the process's CPU time
-tells the ratio where it has one core for all. That leaves out what slows a step
-from within, as a busy core beside it does. Stretches of a plain loop and of a
-run, in turn until the noise is small, have it all.
+On a shared machine, two measurements of the same work differ by 10%. So the
+first baseline is the compute time of the measured steps themselves. The rows
+"with one core for all" use the process's CPU time. Both miss effects that slow
+a step from within, such as a busy neighbouring core. The rows "in turn with a
+plain loop" include those: they alternate the two until the noise is small.
 """
 
 import contextlib

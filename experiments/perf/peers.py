@@ -1,22 +1,25 @@
-"""Runs the same loop with ddiloco and with its peers, and kills processes.
+"""Runs the same loop with ddiloco and other libraries, and kills processes.
 
   pip install '.[peers]'  # with Python 3.12 or newer
   python -m experiments.perf.peers [--output=peers.json]
 
-Three learners, 0.5 M parameters in 8 fragments, H = 24. Every step is stretched
-to 0.2 s, so that the speed of JAX and torch plays no part. Leases last 3 s, and
-whoever needs a store looks at moto's S3 server ten times a second. After a calm
-stretch a learner is killed, then whoever merges, just after it has renewed its
-lease.
+Three learners train 0.5 M parameters in 8 fragments, with H = 24. Every step is
+stretched to 0.2 s, so that the speed of JAX and PyTorch does not matter. Leases
+last 3 s, and libraries that need a store poll moto's S3 server ten times a
+second. After a period without faults, a learner is killed. Then the syncer is
+killed, just after it has renewed its lease. Release 0.2.0 reported its version
+as 0.1.0.
 
-What cannot be compared: torchft has no syncer, and its bytes are all that
-crosses the loopback, the others' the bodies of learners' requests. With drjax
-all learners are one process, which sends nothing and dies as a whole. Counts of
-steps are good to one more or less. Our loop learns of a commit a step later
-than gradientmail's, and our bits up include the tape that a replay needs. Two
-of three of our steps answer or apply; gradientmail syncs less often, so more of
-its steps have nothing to do. Between the two the order has changed from run to
-run in the 99th percentile and for each sync; never in the median.
+Not all figures are comparable. torchft has no syncer, and its bytes are all
+loopback traffic, whereas the others' are the bodies of learners' requests. With
+drjax, all learners are one process, which sends nothing and fails as a whole.
+Step counts are accurate to one step.
+
+ddiloco sees a commit one step later than gradientmail, and its upload includes
+the event log. Two of its three steps send or apply an update; gradientmail
+synchronizes less often, so more of its steps have no such work. In the 99th
+percentile and per sync, the order of the two varies between runs. In the median
+it does not.
 """
 
 import collections

@@ -2,13 +2,17 @@
 
   python -m experiments.perf.scale [--output=scale.json]
 
-First the arrays of a round are timed on one core: checks, merge, outer step and
-its encoding, int4 both ways. Then the protocol is simulated with the planner's
-costs: steps of 1 s, P = H = 24, and shards of 64 cores. That these are 64 times
-as fast as one is assumed, and links are left out: `launch.plan` has them. A
-syncer keeps up with 0.9 rounds a step; tau is as long as a round needs. The fit
-is of 100 M parameters. The planner leaves room for cores that merge side by
-side: for 16 answers it takes 17 ns a parameter, one core 11, each of two 14.
+First, the array work of a round is timed on one core: checks, merge, outer step
+and encoding, with int4 in both directions. The costs per value are fitted at
+100 M parameters. The planner's costs are higher, because cores that merge in
+parallel slow each other: with 16 updates, one core takes 11 ns per parameter
+and each of two takes 14.
+
+Then the protocol is simulated with the planner's costs that the first table
+names, steps of 1 s, P = H = 24, and tau as long as a round needs. Each shard
+has 64 cores, which are assumed to be 64 times as fast as one. Links are left
+out; `ddiloco plan` includes them. A syncer keeps up if it makes 0.9 rounds per
+step. The planner's current costs are in `ddiloco/planning/plan.py`.
 """
 
 import math

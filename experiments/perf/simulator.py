@@ -1,11 +1,11 @@
-"""Times the simulator on a calm run of three learners, without arrays.
+"""Times the simulator on three learners, without faults or arrays.
 
   python -m experiments.perf.simulator [--output=simulator.json]
 
-An event is an arrival at the store or back, a timer, the end of a step. Commit
-3508e21 is taken from the history and timed in turn with this code: medians of
-five runs each. `launch.swarm` gives each core seeds of its own. What is left is
-Python all over: no function has more than 4% of the time.
+An event is a request's arrival at the store, a reply, a timer or the end of a
+step. The target is twice the speed of release 0.1.0, which is taken from the
+git history and timed alternately with this code. Figures are medians of five
+runs on one core. `ddiloco swarm` runs different seeds on each core.
 """
 
 import pathlib
