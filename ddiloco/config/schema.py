@@ -90,26 +90,36 @@ _OUTER_DELAYED = "outer.name == 'delayed_nesterov' or ':' in outer.name"
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LearnersConfig:
-  """The islands. Of a tuple, learner i takes entry i modulo its length."""
+  """The learners. Learner i uses entry i of a tuple, modulo its length."""
 
-  count: int = key(3, "learners that a run starts with", "x >= 1")
-  devices: tuple[int, ...] = key((1,), "devices of an island", "x >= 1")
+  count: int = key(3, "number of learners at the start", "x >= 1")
+  devices: tuple[int, ...] = key(
+    (1,), "number of devices of each learner", "x >= 1"
+  )
   processes: tuple[int, ...] = key(
-    (1,), "that these are spread over, as on a slice of many hosts", "x >= 1"
+    (1,), "number of processes of each learner, usually one per host", "x >= 1"
   )
   mesh: tuple[int, ...] = key(
-    (-1, 1, 1), "sizes of the axes data, fsdp, tensor[, expert]; -1: the rest"
+    (-1, 1, 1),
+    "sizes of the mesh axes data, fsdp, tensor[, expert]; -1 takes the rest",
   )
-  batch_size: tuple[int, ...] = key((8,), "sequences a step, at most", "x >= 1")
+  batch_size: tuple[int, ...] = key(
+    (8,), "largest number of sequences in a learner's step", "x >= 1"
+  )
   global_batch: int = key(
-    0, "sequences of all who are there by `faults`; 0: not fixed", "x >= 0"
+    0,
+    "sequences per step, shared by the learners that `faults` has started; 0: "
+    "not fixed",
+    "x >= 0",
   )
-  slowdown: tuple[float, ...] = key((1.0,), "emulates slow hardware", "x >= 1")
+  slowdown: tuple[float, ...] = key(
+    (1.0,), "factor that emulates slower hardware", "x >= 1"
+  )
   # Part of the bits: launch.local writes the number into the run's config, for
   # good. A simulation takes 2, on any machine.
   threads: int = key(
     0,
-    "of a process's XLA pool; 0: ddiloco local shares out the cores",
+    "XLA threads per process; 0: ddiloco local divides the cores",
     "x >= 0",
   )
 
@@ -118,104 +128,160 @@ class LearnersConfig:
 class SyncConfig:
   """Fragments, schedule and quorum (paper, Secs. 3.1-3.2)."""
 
-  num_fragments: int = key(24, "P, parts of the model synced in turn", "x >= 1")
+  num_fragments: int = key(
+    24, "P, the number of model fragments, which are merged in turn", "x >= 1"
+  )
   fragmentation: Literal[
     "balanced_tensor",
     "tensor",
     "layer_strided",
     "layer_sequential",
     "balanced_sub_tensor",
-  ] = key("balanced_tensor", "how parameters are dealt to fragments")
+  ] = key("balanced_tensor", "how tensors are assigned to fragments")
   # Where a path has no number, the tensor holds all layers on its first axis,
   # and each counts as a tensor of its own.
   layer_pattern: str = key(
     LAYER_PATTERN,
-    "finds the layer's number, its one group, in a parameter's path",
+    "regular expression whose one group finds the layer number in a "
+    "parameter's path",
     "re.compile(x).groups == 1",
   )
-  frozen: str = key("", "finds parameters that never change", "re.compile(x)")
-  interval_steps: int = key(24, "H, steps between a fragment's syncs", "x >= 1")
-  overlap_steps: int = key(2, "tau, steps that go on during a sync", "x >= 0")
-  quorum_min: int = key(
-    1, "K, learners a round; 0: all; -1: all alive", "x >= -1", resumable=True
+  frozen: str = key(
+    "",
+    "regular expression for the paths of parameters that are not merged; the "
+    "built-in model does not train them",
+    "re.compile(x)",
   )
-  grace: bool = key(True, "a round may wait for more than K", resumable=True)
+  interval_steps: int = key(
+    24, "H, the steps between two merges of a fragment", "x >= 1"
+  )
+  overlap_steps: int = key(
+    2, "tau, the steps that a round may take while training continues", "x >= 0"
+  )
+  quorum_min: int = key(
+    1,
+    "K, the updates that a round needs; 0: learners.count; -1: all live "
+    "learners",
+    "x >= -1",
+    resumable=True,
+  )
+  grace: bool = key(
+    True,
+    "whether the syncer waits briefly for more than K updates",
+    resumable=True,
+  )
   grace_margin: float = key(
     0.9,
-    "gamma, the part of the slack that a round may wait",
+    "gamma, the share of a round's spare time that the syncer may wait",
     "0 < x < 1",
     when="sync.grace",
     resumable=True,
   )
-  wait: Wait = key(Wait.NEVER, "when a learner waits for commits between steps")
-  anchor: Anchor = key(Anchor.CURRENT, "what an answer may be measured from")
-  apply: Apply = key(Apply.WHEN_SEEN, "when a learner applies a commit")
-  blend: float = key(0.0, "alpha, share of its own that stays", "0 <= x < 1")
+  wait: Wait = key(
+    Wait.NEVER, "never: learners keep stepping; exact: they wait for commits"
+  )
+  anchor: Anchor = key(
+    Anchor.CURRENT,
+    "current: an update must be based on the fragment's newest version; any: "
+    "older ones are accepted too",
+  )
+  apply: Apply = key(
+    Apply.WHEN_SEEN,
+    "when a learner applies a commit: on arrival (when_seen), tau steps after "
+    "its round (at_overlap), or only if it merges the learner's update (own)",
+  )
+  blend: float = key(
+    0.0,
+    "alpha, the share of its own parameters that a learner keeps when it "
+    "applies a commit",
+    "0 <= x < 1",
+  )
   keep_progress: bool = key(
     False,
-    "steps since an answer stay, on top of the commit that counts it",
+    "keep the steps taken since an update, on top of the commit that merges it",
     when="sync.anchor == 'current' and sync.blend == 0 and not sync.eager",
   )
   eager: bool = key(
     False,
-    "whether learners step with their own outer gradient until the commit",
+    "apply a learner's own outer gradient until the commit arrives",
     when="sync.wait == 'exact' and sync.overlap_steps > 0",
   )
   dynamic_steps: bool = key(
-    False, "DyLU: H in proportion to speed", when="sync.apply == 'own'"
+    False,
+    "scale each learner's H with its speed (DyLU)",
+    when="sync.apply == 'own'",
   )
   outlier_factor: float = key(
-    20.0, "norm, in running medians; 0: any", "x >= 0", resumable=True
+    20.0,
+    "reject updates whose norm exceeds this multiple of the running median; "
+    "0: no limit",
+    "x >= 0",
+    resumable=True,
   )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class CodecConfig:
-  """How outer gradients travel up, and new parameters down."""
+  """Compression of the learners' updates and of the syncer's outer steps."""
 
-  up: Literal[NAMES] = key("int4", "codec of outer gradients")
+  up: Literal[NAMES] = key("int4", "codec of the learners' updates")
   down: Literal[NONE, *NAMES] = key(
-    "int4", "codec of outer steps; none: parameters travel instead, in f32"
+    "int4", "codec of the outer steps; none: send the parameters in f32 instead"
   )
   block_size: int = key(
     64,
-    "values that share a scale, a power of two; 4096 suits topk",
+    "number of values that share a scale, a power of two; 4096 suits topk",
     "8 <= x <= 65536 and x.bit_count() == 1",
     when=_codecs_with("block_size"),
   )
   scale: Literal["bf16", "f32"] = key(
-    "bf16", "type of scales, and of topk's values", when=_codecs_with("scale")
+    "bf16",
+    "data type of the scales, and of topk's values",
+    when=_codecs_with("scale"),
   )
   rounding: Literal["nearest", "stochastic"] = key(
-    "nearest", "how a value becomes a code", when=_codecs_with("rounding")
+    "nearest", "how values are rounded to codes", when=_codecs_with("rounding")
   )
   topk_fraction: float = key(
     1 / 32,
-    "share of every block's values that topk keeps",
+    "share of each block's values that topk keeps",
     "0 < x <= 1",
     when="'topk' in (codec.up, codec.down)",
   )
-  error_feedback: bool = key(True, "answers make up for what earlier ones lost")
-  down_error_feedback: bool = key(True, "the same for outer steps", when=_DOWN)
+  error_feedback: bool = key(
+    True, "add each update's compression error to the next one"
+  )
+  down_error_feedback: bool = key(
+    True, "add each outer step's compression error to the next one", when=_DOWN
+  )
   down_full_every: int = key(
-    8, "R: each R-th version also lies there in f32", "x >= 1", when=_DOWN
+    8,
+    "R, the interval in versions at which a fragment is also stored in f32",
+    "x >= 1",
+    when=_DOWN,
   )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MergeConfig:
-  """How answers become one outer gradient (paper, Sec. 3.3)."""
+  """How updates are merged into one outer gradient (paper, Sec. 3.3)."""
 
-  rule: Literal["average", "rda"] = key("rda", "how parameters are merged")
+  rule: Literal["average", "rda"] = key(
+    "rda",
+    "weighted average, or radial-directional averaging (rda), which averages "
+    "norms and directions separately",
+  )
   rda_scope: Literal["tensor", "row", "fragment"] = key(
     "tensor",
-    "what is one vector to rda",
+    "the unit that rda treats as one vector",
     when="'rda' in (merge.rule, merge.embedding_rule)",
   )
-  embedding_rule: Literal["average", "rda"] = key("average", "of embeddings")
+  embedding_rule: Literal["average", "rda"] = key(
+    "average", "merge rule for embeddings"
+  )
   embedding_pattern: str = key(
     "embed",
-    "finds embeddings by their paths",
+    "regular expression for the paths of embeddings",
     "re.compile(x)",
     when="merge.rule != merge.embedding_rule",
   )
@@ -223,53 +289,85 @@ class MergeConfig:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class OuterConfig:
-  """The outer optimizer; all counts of merges are of one fragment's."""
+  """The outer optimizer. Merges are counted for each fragment separately."""
 
   name: str = key(
     "sgd",
-    "a module:function is one of your own",
+    "the optimizer, or a module:function that returns your own",
     "x in ('sgd', 'adam', 'delayed_nesterov') or ':' in x",
   )
-  learning_rate: float = key(0.7, "highest rate; 0.7 suits short runs", "x > 0")
+  learning_rate: float = key(
+    0.7, "peak learning rate; 0.7 suits short runs", "x > 0"
+  )
   momentum: float = key(
     0.0,
-    "0 to 0.3 suits short runs, 0.9 long ones",
+    "momentum; 0 to 0.3 suits short runs, and longer ones may gain from more",
     "0 <= x < 1",
     when="outer.name != 'adam'",
   )
   nesterov: bool = key(
     True,
-    "whether momentum is Nesterov's, not a heavy ball's",
+    "use Nesterov momentum instead of heavy-ball momentum",
     when="outer.momentum > 0"
     " and outer.name not in ('adam', 'delayed_nesterov')",
   )
   momentum_delay: int = key(
-    1, "N, merges to a refresh of momentum", "x >= 1", when=_OUTER_DELAYED
+    1,
+    "N, the merges between momentum updates in delayed_nesterov",
+    "x >= 1",
+    when=_OUTER_DELAYED,
   )
   momentum_activation: float = key(
-    0.0, "c, how much is used in between", "x >= 0", when=_OUTER_DELAYED
+    0.0,
+    "c, the share of the momentum that delayed_nesterov applies between its "
+    "updates",
+    "x >= 0",
+    when=_OUTER_DELAYED,
   )
-  b1: float = key(0.9, "decay of means", "0 <= x < 1", when=_OUTER_ADAM)
-  b2: float = key(0.95, "decay of mean squares", "0 <= x < 1", when=_OUTER_ADAM)
-  eps: float = key(0.1, "large for outer gradients", "x > 0", when=_OUTER_ADAM)
+  b1: float = key(
+    0.9,
+    "Adam's beta1, the decay rate of the first moment",
+    "0 <= x < 1",
+    when=_OUTER_ADAM,
+  )
+  b2: float = key(
+    0.95,
+    "Adam's beta2, the decay rate of the second moment",
+    "0 <= x < 1",
+    when=_OUTER_ADAM,
+  )
+  eps: float = key(
+    0.1,
+    "Adam's epsilon; outer gradients need a large one",
+    "x > 0",
+    when=_OUTER_ADAM,
+  )
   restart_every: int = key(
     0,
-    "merges until the state starts anew; 0: never",
+    "merges between resets of the optimizer's state; 0: never",
     "x >= 0",
     when="outer.name != 'sgd' or outer.momentum > 0",
   )
   schedule: Literal["constant", "cosine", "linear"] = key(
-    "constant", "how the rate falls"
+    "constant", "learning-rate schedule after the warm-up"
   )
   clock: Literal["merges", "round"] = key(
     "merges",
-    "what warmup and decay count",
+    "unit of warmup and decay",
     when="outer.schedule != 'constant' or outer.warmup > 0",
   )
-  warmup: int = key(0, "where the rate has risen to its highest", "x >= 0")
-  decay: int = key(0, "where it is final_fraction", "x >= 0", when=_FALLING)
+  warmup: int = key(0, "where the learning rate reaches its peak", "x >= 0")
+  decay: int = key(
+    0,
+    "where the learning rate reaches final_fraction, counted from the start",
+    "x >= 0",
+    when=_FALLING,
+  )
   final_fraction: float = key(
-    0.1, "share of the highest rate", "0 <= x <= 1", when=_FALLING
+    0.1,
+    "final learning rate as a share of the peak",
+    "0 <= x <= 1",
+    when=_FALLING,
   )
 
 
@@ -278,36 +376,63 @@ class InnerConfig:
   """The inner optimizer. Warm-up and decay count units of `clock`."""
 
   name: Literal["adamw", "muon", "sgd", "lion"] = key(
-    "adamw", "muon is adamw for what is no matrix"
+    "adamw", "the optimizer; muon uses adamw for all but the hidden matrices"
   )
-  learning_rate: float = key(6e-3, "the highest rate", "x >= 0")
+  learning_rate: float = key(6e-3, "peak learning rate", "x >= 0")
   momentum: float = key(
-    0.95, "0.9 to 0.95", "0 <= x < 1", when="inner.name in ('muon', 'sgd')"
+    0.95,
+    "momentum of muon and sgd",
+    "0 <= x < 1",
+    when="inner.name in ('muon', 'sgd')",
   )
-  b1: float = key(0.9, "decay of means", "0 <= x < 1", when=_MEANS)
-  b2: float = key(0.95, "decay of mean squares", "0 <= x < 1", when=_MEANS)
+  b1: float = key(
+    0.9, "beta1, the decay rate of the first moment", "0 <= x < 1", when=_MEANS
+  )
+  b2: float = key(
+    0.95,
+    "beta2, the decay rate of the second moment (of the momentum in lion)",
+    "0 <= x < 1",
+    when=_MEANS,
+  )
   eps: float = key(
-    1e-8, "added to divisors", "x > 0", when="inner.name in ('adamw', 'muon')"
+    1e-8, "Adam's epsilon", "x > 0", when="inner.name in ('adamw', 'muon')"
   )
-  weight_decay: float = key(0.0, "of matrices alone", "x >= 0")
+  weight_decay: float = key(
+    0.0, "weight decay, applied only to matrices", "x >= 0"
+  )
   on_overwrite: Literal["keep", "zero", "scale"] = key(
     "keep",
-    "what becomes of moments when a commit overwrites parameters",
+    "what happens to the optimizer's moments when a commit overwrites "
+    "parameters",
     when="inner.name != 'sgd' or inner.momentum > 0",
   )
   overwrite_scale: float = key(
-    0.5, "factor of scale", "0 < x < 1", when="inner.on_overwrite == 'scale'"
+    0.5,
+    "factor for the moments if on_overwrite is scale",
+    "0 < x < 1",
+    when="inner.on_overwrite == 'scale'",
   )
-  clip_norm: float = key(1.0, "a gradient's norm, at most; 0: any", "x >= 0")
-  schedule: Literal["constant", "cosine"] = key("cosine", "how the rate falls")
+  clip_norm: float = key(
+    1.0, "limit on the gradient's global norm; 0: no clipping", "x >= 0"
+  )
+  schedule: Literal["constant", "cosine"] = key(
+    "cosine", "learning-rate schedule after the warm-up"
+  )
   clock: Literal["tokens", "round"] = key(
-    "tokens", "what warmup and decay count: tokens of the whole run, or rounds"
+    "tokens",
+    "unit of warmup and decay: tokens of all learners together, or rounds",
   )
-  warmup: int = key(50_000, "where the rate has risen to its highest", "x >= 0")
-  decay: int = key(1_500_000, "where it has fallen to final_fraction", "x >= 1")
+  warmup: int = key(
+    50_000, "where the learning rate reaches its peak", "x >= 0"
+  )
+  decay: int = key(
+    1_500_000,
+    "where the learning rate reaches final_fraction, counted from the start",
+    "x >= 1",
+  )
   final_fraction: float = key(
     0.1,
-    "share of the highest rate, at the start too",
+    "initial and final learning rate as a share of the peak",
     "0 <= x <= 1",
     when="inner.schedule != 'constant' or inner.warmup > 0",
   )
