@@ -440,72 +440,127 @@ class InnerConfig:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ModelConfig:
-  """A decoder of the Gemma line."""
+  """The built-in model, a Gemma-style decoder."""
 
-  preset: str = key("", "gives every key of this group that is not set")
-  width: int = key(64, "numbers for a token between layers", "x >= 1")
-  layers: int = key(4, "attention and feed-forward layer, each", "x >= 1")
-  heads: int = key(4, "heads of queries", "x >= 1")
-  kv_heads: int = key(2, "heads of keys and values", "x >= 1")
-  head_width: int = key(16, "even, for rotary pairs", "x >= 2 and x % 2 == 0")
-  hidden: int = key(256, "width of the feed-forward layer or expert", "x >= 1")
-  logit_soft_cap: float = key(0.0, "what logits stay below; 0: none", "x >= 0")
-  local_window: int = key(0, "tokens that a local layer sees; 0: all", "x >= 0")
-  local_per_global: int = key(
-    5, "local layers to a global one", "x >= 1", when=_LOCAL
+  preset: str = key("", "named model shape; keys that you set override it")
+  width: int = key(64, "model dimension", "x >= 1")
+  layers: int = key(4, "number of transformer layers", "x >= 1")
+  heads: int = key(4, "number of query heads", "x >= 1")
+  kv_heads: int = key(2, "number of key-value heads", "x >= 1")
+  head_width: int = key(
+    16,
+    "dimension of each attention head, an even number",
+    "x >= 2 and x % 2 == 0",
   )
-  rope_base: float = key(10_000.0, "base of the rotary embeddings", "x >= 1")
+  hidden: int = key(
+    256, "hidden size of the feed-forward layer, or of each expert", "x >= 1"
+  )
+  logit_soft_cap: float = key(
+    0.0, "soft cap on the output logits; 0: none", "x >= 0"
+  )
+  local_window: int = key(
+    0,
+    "sliding window of local layers, in tokens; 0: all layers are global",
+    "x >= 0",
+  )
+  local_per_global: int = key(
+    5, "number of local layers before each global one", "x >= 1", when=_LOCAL
+  )
+  rope_base: float = key(
+    10_000.0, "base frequency of the rotary embeddings (RoPE)", "x >= 1"
+  )
   rope_base_global: float = key(
-    0.0, "that of global layers; 0: rope_base", "x == 0 or x >= 1", when=_LOCAL
+    0.0,
+    "RoPE base of global layers; 0: rope_base",
+    "x == 0 or x >= 1",
+    when=_LOCAL,
   )
   rope_stretch: float = key(
-    1.0, "global layers divide positions by it", "x >= 1", when=_LOCAL
+    1.0, "linear RoPE scaling factor of global layers", "x >= 1", when=_LOCAL
   )
   rope_share: float = key(
-    1.0, "of a global head's pairs that turn", "0 <= x <= 1", when=_LOCAL
+    1.0,
+    "share of a global head's dimensions that RoPE rotates",
+    "0 <= x <= 1",
+    when=_LOCAL,
   )
   head_width_global: int = key(
     0,
-    "that of global layers; 0: head_width",
+    "head dimension of global layers; 0: head_width",
     "x >= 0 and x % 2 == 0",
     when=_LOCAL,
   )
   kv_heads_global: int = key(
     0,
-    "heads of global layers' keys, which are their values; 0: kv_heads",
+    "key heads of global layers, whose keys then also serve as values; 0: "
+    "kv_heads",
     "x >= 0",
     when=_LOCAL,
   )
-  post_norms: bool = key(False, "norms also behind what a layer adds")
-  qk_norm: bool = key(True, "norms of queries and keys")
-  value_norm: bool = key(False, "norms of values, which have no scales")
-  layer_scale: bool = key(False, "a learned factor of what a layer returns")
-  norm_epsilon: float = key(1e-6, "added to a mean square", "0 < x < 1")
-  activation: Literal["gelu", "silu"] = key("gelu", "of the gated layers")
-  scaled_embedding: bool = key(True, "embeddings times the root of the width")
-  tied_embedding: bool = key(True, "the embedding also gives the logits")
-  compute_dtype: Literal["float32", "bfloat16"] = key(
-    "float32", "type of activations"
+  post_norms: bool = key(
+    False, "also normalize the outputs of attention and feed-forward layers"
   )
-  scan_layers: bool = key(False, "one tensor holds all layers' matrices")
-  remat: bool = key(False, "the backward pass computes layers again")
+  qk_norm: bool = key(True, "normalize queries and keys")
+  value_norm: bool = key(False, "normalize values, without a learned scale")
+  layer_scale: bool = key(
+    False, "multiply each layer's output by a learned factor"
+  )
+  norm_epsilon: float = key(1e-6, "epsilon of the RMS norms", "0 < x < 1")
+  activation: Literal["gelu", "silu"] = key(
+    "gelu", "activation of the gated feed-forward layers"
+  )
+  scaled_embedding: bool = key(
+    True, "multiply embeddings by the square root of width"
+  )
+  tied_embedding: bool = key(
+    True, "use the embedding matrix for the output logits too"
+  )
+  compute_dtype: Literal["float32", "bfloat16"] = key(
+    "float32", "data type of activations"
+  )
+  scan_layers: bool = key(
+    False, "stack the layers' parameters and scan over them"
+  )
+  remat: bool = key(
+    False, "recompute activations in the backward pass to save memory"
+  )
   remat_keeps: Literal["nothing", "products"] = key(
-    "nothing", "of a layer: products with its matrices", when="model.remat"
+    "nothing",
+    "what remat saves: nothing, or the products with weight matrices",
+    when="model.remat",
   )
   fused_attention: bool = key(
-    False, "by the kernel that JAX has for a GPU or TPU"
+    False, "use JAX's fused attention kernel for GPUs or TPUs"
   )
-  experts: int = key(0, "in every layer; 0: a dense one", "x == 0 or x >= 2")
-  experts_per_token: int = key(2, "experts of a token", "x >= 1", when=_MOE)
-  capacity_factor: float = key(1.25, "places per choice", "x > 0", when=_MOE)
+  experts: int = key(
+    0, "number of experts in each layer; 0: a dense model", "x == 0 or x >= 2"
+  )
+  experts_per_token: int = key(
+    2, "number of experts that each token is routed to", "x >= 1", when=_MOE
+  )
+  capacity_factor: float = key(
+    1.25, "an expert's capacity, relative to an even load", "x > 0", when=_MOE
+  )
   shared_hidden: int = key(
-    0, "width of an expert for all; 0: none", "x >= 0", when=_MOE
+    0,
+    "hidden size of an expert that all tokens use; 0: none",
+    "x >= 0",
+    when=_MOE,
   )
-  balance_loss: float = key(0.01, "weight of this loss", "x >= 0", when=_MOE)
-  router_z_loss: float = key(0.0, "weight of the z-loss", "x >= 0", when=_MOE)
-  image_size: int = key(0, "pixels a side; 0: a model of text", "x >= 0")
+  balance_loss: float = key(
+    0.01, "weight of the load-balancing loss", "x >= 0", when=_MOE
+  )
+  router_z_loss: float = key(
+    0.0, "weight of the router's z-loss", "x >= 0", when=_MOE
+  )
+  image_size: int = key(
+    0, "side length of images in pixels; 0: text only", "x >= 0"
+  )
   patch_size: int = key(
-    8, "pixels a side of a token", "x >= 1", when="model.image_size > 0"
+    8,
+    "side length of an image patch in pixels",
+    "x >= 1",
+    when="model.image_size > 0",
   )
 
   def attention(self, window: int) -> tuple[int, int]:
@@ -538,79 +593,108 @@ class DataConfig:
 
   source: str = key(
     "sotu",
-    "speeches (sotu), files in data.path, or your own module:function",
+    "State of the Union addresses (sotu), a kind of files in data.path, or "
+    "your own module:function",
     "x in ('sotu', 'text', 'rows', 'array_record', 'tokens') or ':' in x",
   )
   path: str = key(
     "",
-    "folder or pattern of *.txt (text), of *.jsonl or *.parquet (rows; a "
-    "sub-folder is a label) or of ArrayRecord files; hf:NAME[:SUBSET] or "
-    "tfds:NAME (rows); or what ddiloco prepare wrote, in gs://... too (tokens)",
+    "directory or pattern of *.txt (text), *.jsonl or *.parquet (rows) or "
+    "ArrayRecord files, where a subdirectory is a label; hf:NAME[:SUBSET] or "
+    "tfds:NAME (rows); or the output of ddiloco prepare (tokens)",
     when="data.source != 'sotu'",
   )
   fields: tuple[str, ...] = key(
     ("text",),
-    "what is read of a row; of two the first is a prompt, not trained on",
+    "fields to read from each row; if there are two, the first is a prompt "
+    "that is left out of the loss",
     "x != ''",
     when="data.source not in ('sotu', 'text', 'array_record')",
   )
-  separate: bool = key(False, "documents in a sequence do not see each other")
+  separate: bool = key(
+    False, "mask attention between the documents of a sequence"
+  )
   tokenizer: Literal["byte", "bpe", "file"] = key(
-    "byte", "bpe is trained on the text, file is that of tokenizer_path"
+    "byte", "bytes, a BPE trained on the text, or the file in tokenizer_path"
   )
   tokenizer_path: str = key(
     "",
-    "a tokenizer.json; default: that of init.path",
+    "path of a tokenizer.json; default: the one in init.path",
     when="data.tokenizer == 'file'",
   )
   vocab_size: int = key(
-    1024, "ids, the separator's too", "x >= 2", when="data.tokenizer != 'byte'"
+    1024,
+    "number of token IDs, including the document separator",
+    "x >= 2",
+    when="data.tokenizer != 'byte'",
   )
-  sequence_length: int = key(64, "tokens", "x >= 2")
-  shards: int = key(16, "at least as many as learners can ever be", "x >= 1")
+  sequence_length: int = key(64, "tokens per sequence", "x >= 2")
+  shards: int = key(
+    16,
+    "number of data shards, and the most learners that can join; learner i "
+    "reads only shard i, so shards without a learner are never read",
+    "x >= 1",
+  )
   partition: Literal["iid", "domain", "language", "time", "dirichlet"] = key(
-    "iid", "what documents of a shard have in common"
+    "iid", "how sequences are divided among the shards"
   )
   dirichlet_alpha: float = key(
     1.0,
-    "100 makes shards much alike, 0.1 very unlike",
+    "concentration; 100 gives similar shards, and 0.1 very different ones",
     "0 < x <= 1e6",
     when="data.partition == 'dirichlet'",
   )
   mixture: str = key(
     "",
-    "how often labels are trained on, as web=3,code=1; default: as found",
+    "sampling weights of labels, such as web=3,code=1; default: their shares "
+    "of the data",
     "x == '' or re.fullmatch('([^=,]+=[0-9]*[.]?[0-9]+(,|$))+', x)",
   )
-  heldout_documents: int = key(20, "documents not trained on", "x >= 1")
+  heldout_documents: int = key(
+    20,
+    "number of documents at the end that are held out for evaluation",
+    "x >= 1",
+  )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class InitConfig:
-  """A checkpoint whose parameters a run starts from, instead of drawn ones."""
+  """Initial parameters from a checkpoint, instead of random ones."""
 
-  path: str = key("", "what ddiloco export wrote", resumable=True)
+  path: str = key(
+    "",
+    "directory written by ddiloco export, or a transformers checkpoint",
+    resumable=True,
+  )
   sha256: str = key(
-    "", "digest of its files; filled in when the run starts", when="init.path"
+    "", "checksum of its files; filled in when the run starts", when="init.path"
   )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EvalConfig:
-  """What `launch.evaluate` measures."""
+  """What `ddiloco evaluate` measures."""
 
-  every_rounds: int = key(100, "rounds between two; 0: only the last", "x >= 0")
-  sequences: int = key(512, "held-out sequences, at most", "x >= 1")
-  batch_size: int = key(64, "sequences at once", "x >= 1")
-  prompt: str = key("", "a text that the model continues, for the report")
+  every_rounds: int = key(
+    100,
+    "least rounds between evaluations; 0: only at the start and end",
+    "x >= 0",
+  )
+  sequences: int = key(
+    512, "largest number of held-out sequences to evaluate", "x >= 1"
+  )
+  batch_size: int = key(64, "sequences per evaluation batch", "x >= 1")
+  prompt: str = key("", "text that the model continues for the report")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class StopConfig:
-  """The run ends at the first commit that reaches either; 0: no limit."""
+  """The run ends at the first commit that reaches either limit."""
 
-  rounds: int = key(0, "rounds committed", "x >= 0")
-  tokens: int = key(0, "tokens merged", "x >= 0")
+  rounds: int = key(0, "last round; 0: no limit", "x >= 0")
+  tokens: int = key(
+    0, "tokens trained on by all learners, merged or not; 0: no limit", "x >= 0"
+  )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
