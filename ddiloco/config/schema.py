@@ -699,43 +699,72 @@ class StopConfig:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LiveConfig:
-  """Time-outs and intervals of a live run."""
+  """Processes, storage and timeouts of a live run. Times are in seconds."""
 
-  dead_after_s: float = key(10.0, "silence of a dead process", "x >= 0.1")
-  heartbeat_s: float = key(2.0, "between two signs of life", "x >= 0.05")
-  standbys: int = key(0, "more syncers that ddiloco local keeps", "x >= 0")
-  lease_s: float = key(3.0, "silence until a standby takes over", "x >= 0.1")
-  poll_min_s: float = key(0.002, "shortest pause between looks", "x >= 0.0005")
-  poll_max_s: float = key(0.05, "longest pause between looks at the exchange")
-  store_deadline_s: float = key(30.0, "an operation with retries", "x >= 0.1")
+  dead_after_s: float = key(
+    10.0, "silence after which a process counts as dead", "x >= 0.1"
+  )
+  heartbeat_s: float = key(
+    2.0, "interval between a learner's heartbeats", "x >= 0.05"
+  )
+  standbys: int = key(
+    0, "number of standby syncers that ddiloco local starts", "x >= 0"
+  )
+  lease_s: float = key(
+    3.0, "silence of the syncer after which a standby takes over", "x >= 0.1"
+  )
+  poll_min_s: float = key(
+    0.002, "shortest interval between polls of the exchange", "x >= 0.0005"
+  )
+  poll_max_s: float = key(
+    0.05, "longest interval between polls of the exchange"
+  )
+  store_deadline_s: float = key(
+    30.0,
+    "timeout of a store operation with its retries; for large values, the "
+    "longest time without progress",
+    "x >= 0.1",
+  )
   file_locking: Literal["os", "lockfile"] = key(
-    "os", "of the exchange's files; lockfile: where the system has no locks"
+    "os",
+    "how a directory's files are locked; use lockfile where the file system "
+    "has no locks",
   )
   file_sync: Literal["durable", "all", "none"] = key(
-    "durable", "what is on disk once written; durable: all but learners' tapes"
+    "durable",
+    "which writes to a directory are synced to disk; durable: commits and the "
+    "syncer's state, but not updates, heartbeats or leases",
   )
-  tape_flush_s: float = key(1.0, "between two writes of a tape", "x >= 0.01")
+  tape_flush_s: float = key(
+    1.0, "interval between writes of a process's event log", "x >= 0.01"
+  )
   checkpoints: str = key(
     "",
-    "where learners keep theirs, as gs://bucket/folder, in which {learner} "
-    "stands for a learner's number; default: the workdir",
+    "location of the learners' checkpoints, such as gs://bucket/folder, where "
+    "{learner} stands for the learner's ID; default: the workdir",
   )
   checkpoint_every_steps: int = key(
-    200, "least steps between a learner's checkpoints; 0: none", "x >= 0"
+    200,
+    "least steps between a learner's checkpoints; 0: no checkpoints",
+    "x >= 0",
   )
-  metrics: str = key("", "module:function that metrics also go to")
+  metrics: str = key("", "module:function that also receives the metrics")
   profile: tuple[int, int] = key(
-    (0, 0), "traces of a learner: the first step, and how many", "x >= 0"
+    (0, 0),
+    "step after which each learner is profiled, and the number of steps",
+    "x >= 0",
   )
   start_deadline_s: float = key(
     180.0,
-    "longest wait without progress at a start; unless it is changed, learners "
-    "and syncers wait for the run to be created without a deadline",
+    "longest wait without progress at start-up; at its default, learners and "
+    "syncers wait indefinitely for the run to be created",
     "x >= 1",
   )
-  restart_limit: int = key(5, "of a process, before it is given up", "x >= 0")
+  restart_limit: int = key(
+    5, "restarts of a process before it is given up", "x >= 0"
+  )
   restart_backoff_s: float = key(
-    0.5, "pause before the first restart; each next one doubles it", "x >= 0"
+    0.5, "delay before the first restart; it doubles each time", "x >= 0"
   )
   checkpoint_share: float = key(
     0.1,
@@ -749,7 +778,9 @@ class LiveConfig:
     "256 <= x <= 2**30",
   )
   large_lease_s: float = key(
-    15.0, "least lease_s of a large model (see syncer.large)", "x >= 0"
+    15.0,
+    "lower bound on lease_s for a large model (see syncer.large)",
+    "x >= 0",
   )
 
   @property
@@ -760,26 +791,37 @@ class LiveConfig:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RecoveryConfig:
-  """What a learner that starts goes on from.
+  """Where a starting learner gets its state.
 
-  Its own recent checkpoint, else a healthy peer's inner-optimizer state, else
-  its own old checkpoint, else a fresh state. In the first H global steps nobody
-  has one worth a transfer.
+  Its optimizer state comes from its own recent checkpoint, a peer, its own old
+  checkpoint or a fresh optimizer, in that order. Peers are not asked during the
+  first H steps.
   """
 
   params: Literal["commit", "peer"] = key(
-    "commit", "the newest commit's, or a peer's as in the paper"
+    "commit",
+    "source of the parameters: the newest commit, or a peer as in the paper",
   )
   checkpoint_rounds_max: int = key(
-    240, "rounds until a checkpoint is old; 0: none is ever used", "x >= 0"
+    240,
+    "age in rounds at which a checkpoint counts as old; 0: never use one",
+    "x >= 0",
   )
-  donors_max: int = key(2, "peers asked one by one; 0: none is", "x >= 0")
+  donors_max: int = key(
+    2, "number of peers that are asked in turn; 0: none", "x >= 0"
+  )
   donor_timeout_s: float = key(
-    60.0, "without progress, until either side gives a transfer up", "x >= 0.01"
+    60.0,
+    "time without progress after which a peer transfer is abandoned",
+    "x >= 0.01",
   )
-  transfers_max: int = key(1, "that a learner gives at once", "x >= 1")
+  transfers_max: int = key(
+    1, "number of peers that a learner serves at once", "x >= 1"
+  )
   prefer_peer_bytes_max: int = key(
-    2**31, "largest transfer that is preferred to an old checkpoint", "x >= 0"
+    2**31,
+    "largest peer transfer that is preferred to an old checkpoint",
+    "x >= 0",
   )
 
 
@@ -787,7 +829,9 @@ class RecoveryConfig:
 class SyncerConfig:
   """The syncer's processes."""
 
-  shards: int = key(1, "processes; each merges its own offsets t_p", "x >= 1")
+  shards: int = key(
+    1, "number of syncer processes that share the fragments", "x >= 1"
+  )
   large: Literal["auto", "on", "off"] = key(
     "auto",
     "treat the model as large: store the syncer's state in the background, and "
@@ -798,31 +842,47 @@ class SyncerConfig:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SnapshotConfig:
-  """Copies of a run from which another one can start (`launch.restore`)."""
+  """Copies of a run from which `ddiloco restore` starts a new one."""
 
-  every_rounds: int = key(0, "from one to the next; 0: none", "x >= 0")
-  keep: int = key(2, "the newest complete ones", "x >= 1")
-  patience_s: float = key(60.0, "until a learner is left out", "x >= 0.01")
+  every_rounds: int = key(
+    0, "rounds between snapshots; 0: no snapshots", "x >= 0"
+  )
+  keep: int = key(2, "number of complete snapshots to keep", "x >= 1")
+  patience_s: float = key(
+    60.0,
+    "time without progress after which a snapshot leaves a learner out",
+    "x >= 0.01",
+  )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SimConfig:
-  """How long things take in a simulated run."""
+  """Timing of a simulated run. Times are in seconds."""
 
-  step_s: float = key(0.1, "an inner step where slowdown is 1", "x >= 1e-6")
-  jitter: float = key(0.05, "without it exact ratios are a trap", "0 <= x <= 1")
-  spell_chance: float = key(0.0, "chance of a step to be much slower", "x >= 0")
-  spell_factor: float = key(4.0, "how much slower", "x >= 1")
-  merge_s: float = key(0.01, "a merge", "x >= 0")
-  start_s: float = key(1.0, "from a start to the first word", "x >= 0")
-  delay_s: float = key(0.002, "a store operation, one way", "x >= 0")
+  step_s: float = key(
+    0.1, "duration of an inner step at slowdown 1", "x >= 1e-6"
+  )
+  jitter: float = key(
+    0.05, "relative random variation of step times", "0 <= x <= 1"
+  )
+  spell_chance: float = key(
+    0.0, "probability that a step is much slower", "x >= 0"
+  )
+  spell_factor: float = key(
+    4.0, "factor by which such a step is slower", "x >= 1"
+  )
+  merge_s: float = key(0.01, "duration of a merge", "x >= 0")
+  start_s: float = key(1.0, "start-up time of a process", "x >= 0")
+  delay_s: float = key(0.002, "one-way latency of a store operation", "x >= 0")
   distance_s: tuple[float, ...] = key(
-    (0.0,), "more of that delay for learners, in turn", "x >= 0"
+    (0.0,), "additional one-way latency of each learner", "x >= 0"
   )
   uplink_s: tuple[float, ...] = key(
-    (0.0,), "an answer on its learner's link, one after the other", "x >= 0"
+    (0.0,), "time that an update occupies each learner's uplink", "x >= 0"
   )
-  drift_ppm: int = key(50, "drift of a machine's clock, at most", "x >= 0")
+  drift_ppm: int = key(
+    50, "largest drift of a machine's clock, in parts per million", "x >= 0"
+  )
   link_gbps: tuple[float, ...] = key(
     (0.0,),
     "Gbit/s of each learner's link, in each direction; 0: no limit",
@@ -846,25 +906,35 @@ class SimConfig:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ElasticConfig:
-  """Islands of several slices that go on without one (simulation only)."""
+  """Learners that continue when one of their slices fails (simulation only)."""
 
-  slices: int = key(1, "slices of every island", "x >= 1")
-  down_s: float = key(12.0, "pause to go on with one fewer", "x >= 0")
-  up_s: float = key(12.0, "pause to take one back", "x >= 0")
+  slices: int = key(1, "number of slices of each learner", "x >= 1")
+  down_s: float = key(
+    12.0, "pause in seconds to continue with one slice fewer", "x >= 0"
+  )
+  up_s: float = key(12.0, "pause in seconds to add a slice back", "x >= 0")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Config:
-  """Everything a run is told."""
+  """All settings of a run."""
 
-  seed: int = key(0, "seed of all that is drawn", "x >= 0")
-  algorithm: str = key("decoupled_diloco", "a name of config.algorithms")
+  seed: int = key(
+    0, "random seed of the initial parameters and the data order", "x >= 0"
+  )
+  algorithm: str = key(
+    "decoupled_diloco",
+    "decoupled_diloco, streaming_diloco, diloco, async_local_sgd, "
+    "data_parallel or elastic_data_parallel; a config's variant, such as "
+    "quickstart:diloco, sets the keys that it needs",
+  )
   program: str = key(
-    "ddiloco.lm.program:build", "the model and its data, as module:function"
+    "ddiloco.lm.program:build",
+    "module:function that builds the model and its data",
   )
   options: Mapping[str, Any] = key(
     dict,
-    "whatever a program or a data.source of your own reads",
+    "settings for your own program or data source",
     when="program != 'ddiloco.lm.program:build' or ':' in data.source",
   )
   learners: LearnersConfig = key(LearnersConfig, resumable=True)
@@ -884,7 +954,7 @@ class Config:
   snapshot: SnapshotConfig = key(SnapshotConfig, resumable=True)
   sim: SimConfig = key(SimConfig)
   elastic: ElasticConfig = key(ElasticConfig)
-  faults: str = key("", "the fault script, as text or JSON", resumable=True)
+  faults: str = key("", "fault script, as text or JSON", resumable=True)
 
   def to_dict(self) -> dict[str, Any]:
     """Plain JSON values, the inverse of `from_dict`."""
