@@ -1,14 +1,13 @@
-"""Runs a study: many simulated runs that answer a question of the paper.
+r"""Runs a study: a grid of simulated runs that tests claims about the method.
 
   ddiloco study --list
   ddiloco study merge_rule --output=runs/merge_rule \
     [--seeds=3] [--tokens=1000000] [--jobs=2]
 
-It can be interrupted, and goes on where it was; its page is there as soon as
-its first run has ended. `--publish` keeps the results in `experiments/results`
-too, and makes the pages there anew; without the name of a study it does only
-that. `--extend` makes the runs alone that no published study has: more seeds,
-for example.
+If it is interrupted, the same command continues. The study's page is updated
+after each run. `--publish` also writes the results to `experiments/results` and
+regenerates the pages there; without a study's name it only regenerates them.
+`--extend` skips the runs that any published study already has.
 """
 
 import json
@@ -28,12 +27,25 @@ from ddiloco.live.workdir import cores
 from . import pages, study
 
 LIST = flags.DEFINE_bool("list", False, "Show all studies and their claims.")
-OUTPUT = flags.DEFINE_string("output", "", "Folder of runs and results.")
-SEEDS = flags.DEFINE_integer("seeds", 0, "Of each point.", lower_bound=0)
-TOKENS = flags.DEFINE_list("tokens", [], "Budget of each run, or several.")
-JOBS = flags.DEFINE_integer("jobs", 0, "At once; 0: a core each.", 0)
+OUTPUT = flags.DEFINE_string(
+  "output", "", "Directory for the runs and results."
+)
+SEEDS = flags.DEFINE_integer(
+  "seeds",
+  0,
+  "Seeds for each grid point; 0: the study's own number.",
+  lower_bound=0,
+)
+TOKENS = flags.DEFINE_list(
+  "tokens", [], "Token budget of each run, or a list of budgets."
+)
+JOBS = flags.DEFINE_integer(
+  "jobs", 0, "Runs in parallel; 0: one for each core.", 0
+)
 EXTEND = flags.DEFINE_bool("extend", False, "Repeat no published run.")
-PUBLISH = flags.DEFINE_bool("publish", False, "Keep the results here.")
+PUBLISH = flags.DEFINE_bool(
+  "publish", False, "Also write the results into the checkout."
+)
 Kept = dict[str, Any]  # of a run
 
 

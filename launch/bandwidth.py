@@ -1,10 +1,10 @@
-r"""How much bandwidth between sites keeps their chips busy.
+r"""Estimates the bandwidth between sites that keeps their chips busy.
 
   ddiloco bandwidth --table --output=t13.json       # as in Table 13
   ddiloco bandwidth --config=quickstart \
     --step_s=1 --sites=8 --codec=int4 [--wan_gbps=2] [--latency_s=0.05]
 
-With a config it takes the model's real fragments and the codec of its answers.
+With a config it uses the model's real fragments and the codec of its updates.
 """
 
 from absl import flags
@@ -14,16 +14,22 @@ from ddiloco.planning.bandwidth import Link, Traffic, slowest_gbps, utilisation
 
 from . import command, common
 
-TABLE = flags.DEFINE_boolean("table", False, "The paper's 60 numbers.")
-STEP = flags.DEFINE_float("step_s", 1.0, "Compute of an inner step.")
-SITES = flags.DEFINE_integer("sites", 2, "In the ring.")
-CODEC = flags.DEFINE_string("codec", None, "Of answers, instead of codec.up.")
+TABLE = flags.DEFINE_boolean("table", False, "Recompute the paper's Table 13.")
+STEP = flags.DEFINE_float(
+  "step_s", 1.0, "Compute time of an inner step, in seconds."
+)
+SITES = flags.DEFINE_integer("sites", 2, "Number of sites in the ring.")
+CODEC = flags.DEFINE_string(
+  "codec", None, "Codec of the updates, instead of codec.up."
+)
 WAN = flags.DEFINE_list(
-  "wan_gbps", None, "Of each link: the utilisation that the slowest gives."
+  "wan_gbps",
+  None,
+  "Bandwidth of each link; prints the utilization that the slowest allows.",
 )
 LINK = command.options(Link)
-OUTPUT = command.Output("output", "JSON.")
-PAGE = command.Output("page", "HTML with the curves.")
+OUTPUT = command.Output("output", "File for the results, as JSON.")
+PAGE = command.Output("page", "File for the curves, as HTML.")
 
 
 def main() -> None:

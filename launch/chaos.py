@@ -1,11 +1,11 @@
-r"""Trains under random faults, and proves that nothing was lost.
+r"""Trains under random faults, and checks that nothing was lost.
 
   ddiloco chaos --config=quickstart \
     --workdir=runs/chaos --minutes=10 --seed=3 --output=chaos.json
 
-Live processes as of ddiloco local, with standbys; docs/chaos.md says what
-befalls them and what is checked. Exit code 1: something was lost, an
-invariant broken, or a fault took no effect. Ctrl-C ends it early.
+It starts the processes of `ddiloco local`, with standby syncers. docs/chaos.md
+lists the faults and the checks. It exits with 1 if something was lost, an
+invariant was broken or a fault had no effect. Ctrl-C ends it early.
 """
 
 import json
@@ -19,16 +19,18 @@ from ddiloco.types import Exit
 from . import command, common
 
 MINUTES = flags.DEFINE_float(
-  "minutes", 10.0, "For how long faults are injected.", lower_bound=0.01
+  "minutes", 10.0, "How long faults are injected.", lower_bound=0.01
 )
-SEED = flags.DEFINE_integer("seed", 0, "What draws the faults.", lower_bound=0)
+SEED = flags.DEFINE_integer(
+  "seed", 0, "Random seed for the faults.", lower_bound=0
+)
 EVERY_S = flags.DEFINE_float(
-  "every_s", 10.0, "Seconds from fault to fault, on average.", lower_bound=0.1
+  "every_s", 10.0, "Mean seconds between faults.", lower_bound=0.1
 )
 STORE = flags.DEFINE_enum(
   "store", FILE, STORES, "The exchange: in the workdir, or on an S3 server."
 )
-OUTPUT = command.Output("output", "Where to write chaos.json.")
+OUTPUT = command.Output("output", "File for the result, as JSON.")
 
 
 def main() -> int:

@@ -31,18 +31,23 @@ CONFIG = _config_flag.define(
   f"({', '.join(configs.names())}). A variant may follow a colon, as in "
   "quickstart:diloco. Default: the config of the workdir's run.",
 )
-WORKDIR = flags.DEFINE_string("workdir", None, "Where the run leaves things.")
+WORKDIR = flags.DEFINE_string(
+  "workdir",
+  None,
+  "Directory for the run's config, logs, checkpoints and report.",
+)
 EXCHANGE = flags.DEFINE_string(
   "exchange",
   "",
-  "URL of the exchange (file://, gs://, s3://); default: in the workdir.",
+  "Directory or URL (file://, gs://, s3://) of the store that all processes "
+  "share; default: in the workdir.",
 )
 RUN_KEY_FILE = flags.DEFINE_string(
   "run_key_file",
   None,
-  "A file of 32 bytes or more (head -c 32 /dev/urandom > FILE; chmod 600 FILE) "
-  "that all who take part in a run have, and only they. What anybody else puts "
-  "into the exchange is refused. A run keeps the key it was started with.",
+  "File with a secret of at least 32 bytes that signs the run's objects (head "
+  "-c 32 /dev/urandom > FILE; chmod 600 FILE). Give the same file to every "
+  "command from the start of the run.",
 )
 
 

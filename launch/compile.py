@@ -1,10 +1,11 @@
-r"""Compiles an island's train step for a TPU slice, without the slice.
+r"""Compiles a learner's train step for a TPU slice, without needing a TPU.
 
   ddiloco compile --config=tpu:dense_2b \
     --topology=v5p:4x4x4 [--output=compile.json]
 
-Whether it fits, the largest batch that does, what it computes and moves, and
-the least time that takes at published peaks. Needs pip install 'ddiloco[tpu]'.
+It reports whether the step fits, the largest batch that does, its FLOPs and
+traffic, and its least time at the chip's published peaks. It exits with 1 if
+the step does not fit. It needs pip install 'ddiloco[tpu]'.
 """
 
 import dataclasses
@@ -18,13 +19,17 @@ from ddiloco.types import Exit
 from . import command, common
 
 TOPOLOGY = flags.DEFINE_string(
-  "topology", None, "The slice of every island, as v5e:4x4, v5p:4x4x4, v6e:8x8."
+  "topology", None, "The TPU slice, such as v5e:4x4, v5p:4x4x4 or v6e:8x8."
 )
-LEARNER = flags.DEFINE_integer("learner", 0, "Whose batch is taken.")
+LEARNER = flags.DEFINE_integer(
+  "learner", 0, "The learner whose batch size is used."
+)
 LARGEST = flags.DEFINE_boolean(
-  "largest_batch", True, "Look for the largest batch that fits: minutes."
+  "largest_batch",
+  True,
+  "Search for the largest batch that fits, which takes minutes.",
 )
-OUTPUT = command.Output("output", "JSON.")
+OUTPUT = command.Output("output", "File for the results, as JSON.")
 
 
 def main() -> int:

@@ -1,9 +1,9 @@
-"""Says whether this machine can take part in a run, and what is missing.
+"""Checks whether this machine can take part in a run.
 
   ddiloco doctor --exchange=URL [--workdir=DIR]
 
-Devices, disk, the store's promises, clock and versions, a line each. Exit code
-0: all is well; 1: something must be done.
+It prints a line each for the devices, the disk, the store, the clock and the
+library versions. It exits with 1 if a check fails.
 """
 
 from ddiloco.types import Exit

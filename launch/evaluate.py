@@ -1,11 +1,10 @@
-"""Evaluates a run; results are appended to eval.jsonl in its workdir.
+"""Evaluates a run, and appends the results to eval.jsonl in its workdir.
 
   ddiloco evaluate --workdir=... [--follow]
   ddiloco evaluate --workdir=... --of=learner:0
   ddiloco evaluate --workdir=... --tasks=arc_easy,piqa
 
-Without --config the run's own resolved config (config.json) holds, as for
-every command.
+Without --config it uses the workdir's config.json.
 """
 
 from absl import flags
@@ -33,11 +32,11 @@ TASK_DIR = flags.DEFINE_string(
   "task_dir", None, "A directory with further task definitions (*.yaml)."
 )
 LIMIT = flags.DEFINE_integer(
-  "limit", None, "Examples of each task; default: all.", lower_bound=1
+  "limit", None, "Examples per task; default: all.", lower_bound=1
 )
 
 FEWSHOT = flags.DEFINE_integer(
-  "fewshot", None, "Solved examples before each; default: as the tasks say."
+  "fewshot", None, "Number of few-shot examples; default: the task's own."
 )
 
 

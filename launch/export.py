@@ -1,9 +1,9 @@
-r"""Writes a run's newest parameters, for other programs and other runs.
+r"""Writes a run's newest parameters to a directory.
 
   ddiloco export --workdir=runs/a --output=DIR \
     [--format=orbax|safetensors|transformers]
 
-A run that is given `--config.init.path=DIR` starts from them.
+Another run starts from them with `--config.init.path=DIR`.
 """
 
 import pathlib
@@ -19,7 +19,7 @@ from . import command, common
 
 OUTPUT = flags.DEFINE_string("output", None, "The directory to create.")
 FORMAT = flags.DEFINE_enum(
-  "format", "safetensors", weights.FORMATS, "How tensors are stored."
+  "format", "safetensors", weights.FORMATS, "The file format."
 )
 
 

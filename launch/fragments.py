@@ -1,10 +1,11 @@
-r"""Shows how a config cuts its model into fragments; nothing is trained.
+r"""Shows how a config splits its model into fragments.
 
   ddiloco fragments --config=quickstart \
     --config.sync.fragmentation=layer_strided [--all] [--output=f.json]
 
-Sizes, peak over mean, idle steps, bytes per step. --all compares every
-strategy. No array is made, so it works for models that fit no machine.
+It prints each fragment's size and largest tensors, and the bytes sent per step.
+--all compares the strategies instead. The model is not allocated, so it may be
+of any size.
 """
 
 import dataclasses
@@ -17,9 +18,7 @@ from ddiloco.protocol.schedule import make_schedule
 from . import command, common
 
 ALL = flags.DEFINE_boolean("all", False, "Compare all strategies.")
-OUTPUT = command.Output(
-  "output", "Where to write the table, or with --all the list, as JSON."
-)
+OUTPUT = command.Output("output", "File for the results, as JSON.")
 
 
 def main() -> None:

@@ -1,14 +1,15 @@
-r"""Starts a run on Google Kubernetes Engine: a job for each island.
+r"""Submits a run to Google Kubernetes Engine, with a job for each learner.
 
   ddiloco gke --config=tpu:dense_2b \
     --islands='2*v5p:4x4x4,2*v6e:8x8' --exchange=gs://bucket/run --image=IMAGE \
     [--cluster=NAME --location=ZONE --project=ID] [--spot] [--dry_run]
 
-Each island is submitted by `gcluster job submit` as a resource of its own, and
-another job has the syncers. GKE starts again what dies, but not what ends for
-good. --dry_run prints the commands, and needs nothing else. IMAGE has this
-release and what the config reads; the exchange's bucket is mounted for
-checkpoints. ddiloco status --exchange=URL says how the run goes.
+It runs `gcluster job submit` for each learner, and once for the syncers. IMAGE
+must contain this release, the config and its data. The exchange's bucket is
+mounted for the workdir. --dry_run only prints the commands.
+
+This has never run on a cluster, and has known gaps: see
+docs/how-to/clusters.md.
 """
 
 import re
@@ -25,13 +26,15 @@ from ddiloco.types import Exit
 from . import command, common
 
 ISLANDS = flags.DEFINE_string(
-  "islands", None, "As 2*v5p:4x4x4,v6e-64: one learner each."
+  "islands", None, "The learners' hardware, such as 2*v5p:4x4x4,v6e-64."
 )
-IMAGE = flags.DEFINE_string("image", None, "The container, with its registry.")
+IMAGE = flags.DEFINE_string(
+  "image", None, "The container image, with its registry."
+)
 SYNCERS = flags.DEFINE_string(
   "syncers", "n2-standard-32", "The machine type of syncers."
 )
-SPOT = flags.DEFINE_boolean("spot", False, "On spot machines, but for syncers.")
+SPOT = flags.DEFINE_boolean("spot", False, "Run the learners on spot machines.")
 DRY_RUN = flags.DEFINE_boolean("dry_run", False, "Only print the commands.")
 WHERE = (
   flags.DEFINE_string("cluster", None, "The cluster's name."),

@@ -1,11 +1,11 @@
-"""What share of a cluster's time is training when its chips keep failing.
+"""Estimates the share of time spent training on a cluster whose chips fail.
 
   ddiloco goodput --table --output=t1.json          # as in Table 1
   ddiloco goodput --learners=8 --chips=1.2e6 --mtbi_years=1
   ddiloco goodput --learners=4 --chips=8192 --failures=log.csv
 
-The parameters' defaults are a fit to the paper's Table 1 (experiments/goodput),
-not its authors'. --faults writes the failures as a script for ddiloco simulate.
+The defaults are this project's fit to the paper's Table 1 (see
+experiments/goodput), not values from its authors.
 """
 
 import dataclasses
@@ -20,19 +20,26 @@ from ddiloco.protocol import faults as faults_lib
 
 from . import command
 
-TABLE = flags.DEFINE_boolean("table", False, "6 kinds of run x 5 sizes.")
-CHIPS = flags.DEFINE_float("chips", goodput.Cluster.chips, "Of all learners.")
+TABLE = flags.DEFINE_boolean("table", False, "Recompute the paper's Table 1.")
+CHIPS = flags.DEFINE_float(
+  "chips", goodput.Cluster.chips, "Total chips of all learners."
+)
 SLICE_CHIPS = flags.DEFINE_float(
   "slice_chips", 0, f"0: {goodput.Cluster.slices} slices in all."
 )
 CLUSTER = command.options(goodput.Cluster, "chips", "slices")
-HOURS = flags.DEFINE_float("hours", 24, "To simulate, of each seed.")
-SEEDS = flags.DEFINE_integer("seeds", 5, "How many, from --seed on.")
-SEED = flags.DEFINE_integer("seed", 0, "The first.")
-FAILURES = flags.DEFINE_string("failures", "", "CSV of start, end, chips.")
-FAULTS = command.Output("faults", "Where to write the first seed's.")
-OUTPUT = command.Output("output", "JSON.")
-PAGE = command.Output("page", "HTML with the plots of --table.")
+HOURS = flags.DEFINE_float("hours", 24, "Simulated hours for each seed.")
+SEEDS = flags.DEFINE_integer("seeds", 5, "Number of seeds, starting at --seed.")
+SEED = flags.DEFINE_integer("seed", 0, "The first random seed.")
+FAILURES = flags.DEFINE_string(
+  "failures", "", "CSV file of real failures: start, end, chips."
+)
+FAULTS = command.Output(
+  "faults",
+  "File for the first seed's failures, as a script for ddiloco simulate.",
+)
+OUTPUT = command.Output("output", "File for the results, as JSON.")
+PAGE = command.Output("page", "File for the plots of --table, as HTML.")
 
 
 def main() -> None:

@@ -1,16 +1,16 @@
-r"""Runs one learner, on any machine that sees the run's exchange.
+r"""Runs one learner, on any machine that can reach the run's exchange.
 
   ddiloco learner --config=... --workdir=... \
     [--learner=7] [--exchange=URL] [--run_key_file=FILE] \
     [--process=auto | --process=0 --coordinator=HOST:PORT]
 
-It joins the run that is there, or waits for its start; SIGTERM ends it in good
-order. Without --learner it is a new one, with a number that nobody has had, and
-says which. With the number of a learner that is at work it replaces that one.
+It joins the run, or waits for a syncer to create it. SIGTERM stops it cleanly.
+Without --learner it takes an unused ID and prints it. With the ID of a learner
+that is still training, it replaces that learner.
 
-An island of several hosts runs this command on each of them, with --learner and
---process=auto on Cloud TPUs, GKE and Slurm. Where learners.processes is above 1
-and no --process is given, all of them are started here.
+For a learner with several hosts, run this command on each host with --learner
+and --process; --process=auto works on Cloud TPUs, GKE and Slurm. Without
+--process, all of its learners.processes are started on this machine.
 """
 
 from typing import Any
@@ -24,17 +24,18 @@ from ddiloco.live.workdir import store_options
 from . import command, common
 
 LEARNER = flags.DEFINE_integer(
-  "learner", None, "Which learner; default: a new one.", lower_bound=0
+  "learner", None, "The learner's ID; default: an unused one.", lower_bound=0
 )
 PROCESS = flags.DEFINE_string(
   "process",
   None,
-  "Which of its island's processes this is, from 0; auto: as JAX finds out.",
+  "Index of this process among the learner's hosts, from 0; auto: let JAX "
+  "detect it.",
 )
 COORDINATOR = flags.DEFINE_string(
   "coordinator",
   None,
-  "Where an island's processes meet: process 0's HOST:PORT.",
+  "HOST:PORT of the learner's process 0.",
 )
 
 

@@ -1,10 +1,11 @@
-r"""Runs a whole run on this machine: a syncer, M learners, an evaluator.
+r"""Trains on this machine, with learners, a syncer and an evaluator.
 
   ddiloco local --config=quickstart \
     --workdir=runs/a [--config.learners.count=4] [--exchange=URL] \
     [--faults='at round 60 kill learner 1 for 5s']
 
-Run again on the same workdir, it resumes; a run that is over stays as it is.
+Processes that fail are restarted. Run the command again to resume the run in
+the workdir; a finished run is left unchanged.
 """
 
 import pathlib
@@ -24,8 +25,8 @@ from . import command, common, faults
 PROFILE = flags.DEFINE_string(
   "profile",
   None,
-  "STEP:COUNT: learners trace so many steps after that one, for XProf or "
-  "TensorBoard (live.profile).",
+  "STEP:COUNT: profile COUNT steps of each learner after step STEP, for XProf "
+  "or TensorBoard (live.profile).",
 )
 _LOOK_S = 2.0
 

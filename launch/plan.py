@@ -1,12 +1,12 @@
-r"""Plans a run on TPUs and GPUs: batches, speed, exchange, failures, settings.
+r"""Estimates a run's speed, traffic and cost, and suggests settings.
 
   ddiloco plan --config=tpu:dense_2b \
     --islands='2*v5p:4x4x4,2*v6e:8x8' --wan_gbps=2 --mtbi_years=1 \
     [--output=plan.json] [--page=plan.html]
 
-With pip install 'ddiloco[tpu]' every kind of TPU slice is compiled for
-(minutes); else, with --nocompile and of GPUs (--islands='2*h100:8,rtx4090:1'),
-step times are analytic.
+With pip install 'ddiloco[tpu]', it compiles the step for each kind of TPU
+slice, which takes minutes. Otherwise, with --nocompile, and for GPUs
+(--islands='2*h100:8,rtx4090:1'), step times come from formulas.
 """
 
 import dataclasses
@@ -21,7 +21,7 @@ from ddiloco.planning.assumptions import Assumptions, Prices
 from . import command, common
 
 ISLANDS = flags.DEFINE_string(
-  "islands", None, "As 2*v5p:4x4x4,h100:8: one learner each."
+  "islands", None, "The learners' hardware, such as 2*v5p:4x4x4,h100:8."
 )
 COMPILE = flags.DEFINE_boolean(
   "compile",
@@ -30,9 +30,11 @@ COMPILE = flags.DEFINE_boolean(
 )
 ASSUMPTIONS = command.options(Assumptions)
 PRICES = command.options(Prices)
-TOKENS = flags.DEFINE_integer("tokens", None, "Budget, for stop.tokens.")
-OUTPUT = command.Output("output", "JSON.")
-PAGE = command.Output("page", "HTML with plots.")
+TOKENS = flags.DEFINE_integer(
+  "tokens", None, "Token budget, instead of stop.tokens."
+)
+OUTPUT = command.Output("output", "File for the plan, as JSON.")
+PAGE = command.Output("page", "File for the plan with plots, as HTML.")
 
 
 def main() -> None:

@@ -1,13 +1,12 @@
-r"""Tokenises text once, for many runs or machines.
+r"""Tokenizes text once, for many runs or machines.
 
   ddiloco prepare --input='data/*.parquet' \
     --tokenizer=gemma/tokenizer.json --output=gs://bucket/tokens
   ddiloco prepare --config=quickstart --output=tokens
 
-It prints the flags with which runs read the tokens. Without this command a run
-tokenises its text itself, into its workdir. What was interrupted goes on with
-the same command. Tokens for a bucket lie in --workdir (default: runs) until all
-of them are there.
+It prints the flags that make a run read the tokens. If it is interrupted, the
+same command continues. Tokens for a bucket are first written into --workdir
+(default: runs), and then uploaded.
 """
 
 import os
@@ -24,11 +23,13 @@ from . import command, common
 INPUT = flags.DEFINE_string(
   "input",
   None,
-  "A folder or a pattern of .txt, .jsonl or .parquet files; hf:NAME[:SUBSET] "
-  "or tfds:NAME; or a module:function. Or give --config, for its text.",
+  "A directory or pattern of .txt, .jsonl or .parquet files; hf:NAME[:SUBSET] "
+  "or tfds:NAME; or a module:function. Or give --config to use its data.",
 )
 FIELDS = flags.DEFINE_list(
-  "fields", None, "What is read of a row, if not text: NAME, or PROMPT,NAME."
+  "fields",
+  None,
+  "Fields to read from each row: NAME or PROMPT,NAME; default: text.",
 )
 TOKENIZER = flags.DEFINE_string(
   "tokenizer", None, "A tokenizer.json; default: the config's, or bytes."

@@ -1,14 +1,12 @@
-r"""Runs a whole run on the nodes of a Ray cluster that you have.
+r"""Trains on an existing Ray cluster. Run it on the head node.
 
   ddiloco ray --config=FILE --workdir=runs/a --exchange=gs://bucket/a \
     [--address=auto] [--dry_run]
 
-As ddiloco local does on one machine: each role is an ordinary process, on a
-node with room for it, and one that dies, or loses its node, is started again
-where there is some. Learners take GPUs or TPU chips where the cluster has any,
-an island of several hosts a whole slice; --dry_run prints who would be where.
-All nodes need this release, and access to the exchange. Run it on the head
-node.
+It works like `ddiloco local`, but places each process on a node that has room,
+and restarts it elsewhere if the node is lost. Learners take GPUs or TPU chips
+if the cluster has any, and a learner with several TPU hosts takes a whole
+slice. All nodes need this release and access to the exchange.
 """
 
 from absl import flags
@@ -18,7 +16,7 @@ from ddiloco.types import Exit
 
 from . import command, common, local
 
-ADDRESS = flags.DEFINE_string("address", "auto", "Of the cluster, as Ray's.")
+ADDRESS = flags.DEFINE_string("address", "auto", "Address of the Ray cluster.")
 DRY_RUN = flags.DEFINE_boolean("dry_run", False, "Only print the placement.")
 
 

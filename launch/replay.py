@@ -1,9 +1,10 @@
-r"""Computes a run again from its tapes and compares every commit's bits.
+r"""Recomputes a run from its event logs, and compares every commit bit for bit.
 
   ddiloco replay --workdir=runs/a --output=replay.json \
     [--exchange=URL] [--from_round=240] [--decisions_only]
 
-Exit code 0: everything is as it was; 1: the first difference is printed.
+It exits with 0 if everything matches. Otherwise it prints the first difference
+and exits with 1.
 """
 
 import json
@@ -18,14 +19,15 @@ from ddiloco.types import Exit
 
 from . import command, common
 
-OUTPUT = command.Output("output", "Where to write replay.json.")
+OUTPUT = command.Output("output", "File for the result, as JSON.")
 FROM_ROUND = flags.DEFINE_integer(
   "from_round", None, "Begin with the snapshot of this round, not at the start."
 )
 DECISIONS_ONLY = flags.DEFINE_boolean(
   "decisions_only",
   False,
-  "Compare decisions, not arrays: for tapes of another machine or release.",
+  "Check the protocol's decisions without computing arrays, as for a run from "
+  "other hardware.",
 )
 
 

@@ -19,7 +19,7 @@ from ddiloco.config import ConfigError
 from . import command, common
 
 PAGE = command.Output(
-  "page", "Where several runs, named with commas, are compared."
+  "page", "HTML file that compares the runs in --workdir=a,b,c."
 )
 ROUNDS = flags.DEFINE_string(
   "rounds",

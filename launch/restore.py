@@ -1,11 +1,11 @@
-"""Starts a run from a snapshot of another one, and trains on.
+"""Lists a run's snapshots, or starts a new run from one of them.
 
-  ddiloco restore --workdir=runs/a [--exchange=URL]   # a list
+  ddiloco restore --workdir=runs/a [--exchange=URL]   # lists the snapshots
   ddiloco restore --workdir=runs/a --round=240 --into=runs/b
   ddiloco restore --workdir=runs/a --newest --into=runs/b
 
-A run takes snapshots with --config.snapshot.every_rounds=100. --newest needs
-none: it goes on from the newest commit that is whole, where a run is damaged.
+A run takes snapshots with --config.snapshot.every_rounds=100. --newest needs no
+snapshot: it continues a damaged run from its newest intact commit.
 """
 
 import pathlib
@@ -19,19 +19,21 @@ from ddiloco.types import Exit
 
 from . import command, common, local
 
-ROUND = flags.DEFINE_integer("round", None, "Whose snapshot; none: list them.")
+ROUND = flags.DEFINE_integer("round", None, "Round of the snapshot to restore.")
 NEWEST = flags.DEFINE_boolean(
-  "newest", False, "From the newest whole commit; optimizers start fresh."
+  "newest",
+  False,
+  "Restore the newest intact commit; the learners' optimizers start fresh.",
 )
 INTO = flags.DEFINE_string("into", None, "Workdir of the new run.")
 INTO_EXCHANGE = flags.DEFINE_string(
-  "into_exchange", "", "URL of its exchange; default: in its workdir."
+  "into_exchange", "", "URL of the new run's exchange; default: in its workdir."
 )
 LEARNERS = flags.DEFINE_integer(
-  "learners", None, "How many the new run has; default: as the old one."
+  "learners", None, "Number of learners in the new run; default: the same."
 )
 START = flags.DEFINE_boolean(
-  "start", True, "Train on; else only make the run, for ddiloco local to."
+  "start", True, "Train the new run; with --nostart, only create it."
 )
 
 

@@ -1,8 +1,8 @@
-"""Lets a run's newest parameters continue a text.
+"""Continues a text with a run's newest parameters.
 
   ddiloco sample --workdir=runs/a --prompt='My fellow Americans,'
 
---prompt may be given several times; the same --seed gives the same text.
+--prompt may be given several times. The same --seed gives the same text.
 """
 
 from absl import flags
@@ -11,12 +11,14 @@ from ddiloco.config import ConfigError
 
 from . import command, common
 
-PROMPT = flags.DEFINE_multi_string("prompt", [], "What the text begins with.")
-TOKENS = flags.DEFINE_integer("tokens", 200, "New ones, at most.", 1)
+PROMPT = flags.DEFINE_multi_string("prompt", [], "The text to continue.")
+TOKENS = flags.DEFINE_integer("tokens", 200, "Most tokens to generate.", 1)
 TEMPERATURE = flags.DEFINE_float(
-  "temperature", 0.8, "0: always the likeliest token.", lower_bound=0
+  "temperature", 0.8, "Sampling temperature; 0: greedy decoding.", lower_bound=0
 )
-SEED = flags.DEFINE_integer("seed", 0, "Of what is drawn.", lower_bound=0)
+SEED = flags.DEFINE_integer(
+  "seed", 0, "Random seed for sampling.", lower_bound=0
+)
 
 
 def main() -> None:

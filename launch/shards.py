@@ -1,10 +1,10 @@
-r"""Shows how unlike the data shards are, by the labels of their text.
+r"""Shows how the data shards differ in the labels of their text.
 
   ddiloco shards --config=quickstart \
     --config.data.partition=time --config.data.shards=3
 
-One line for each shard: windows, entropy of the labels in bits, and the
-commonest labels.
+For each shard it prints the number of sequences, the entropy of their labels in
+bits, and the most common labels.
 """
 
 import pathlib

@@ -1,10 +1,10 @@
-r"""Runs a whole run in virtual time.
+"""Trains a whole run in one process, with a virtual clock.
 
   ddiloco simulate --config=quickstart --workdir=runs/s --seed=7
 
-trains as `ddiloco local` does and leaves what that leaves; only time is
-virtual. With --compute=none it leaves the history alone, within seconds: who
-stepped, was counted or died, as in the training of the same seed and script.
+It trains like `ddiloco local` and writes the same report. With --compute=none
+it skips the training and takes seconds. The report then still shows the steps,
+merges and failures that this seed and fault script give.
 """
 
 import pathlib
@@ -17,9 +17,15 @@ from ddiloco.live import workdir as workdir_lib
 from . import command, common, faults
 
 COMPUTE = flags.DEFINE_enum(
-  "compute", "jax", ["jax", "none"], "Train, or run the protocol alone."
+  "compute", "jax", ["jax", "none"], "jax: train; none: run only the protocol."
 )
-SEED = flags.DEFINE_integer("seed", 0, "Of every chance.", lower_bound=0)
+SEED = flags.DEFINE_integer(
+  "seed",
+  0,
+  "Random seed for simulated timing; config.seed is that of the model and "
+  "data.",
+  lower_bound=0,
+)
 
 
 def main() -> int:

@@ -1,8 +1,9 @@
-"""Says how a run goes, from any machine that sees its exchange.
+"""Shows a run's progress and health, from any machine.
 
   ddiloco status --exchange=URL [--follow]
 
-Exit code 0: it is healthy, or finished; 1: it is not, and what helps is said.
+It exits with 0 if the run is healthy or finished. Otherwise it prints the
+problem and a remedy, and exits with 1.
 """
 
 from absl import flags
@@ -11,7 +12,7 @@ from ddiloco.types import Exit
 
 from . import command, common
 
-FOLLOW = flags.DEFINE_boolean("follow", False, "Go on until the run ends.")
+FOLLOW = flags.DEFINE_boolean("follow", False, "Repeat until the run ends.")
 
 
 def main() -> int:

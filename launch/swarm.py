@@ -1,9 +1,9 @@
-r"""Tests the protocol in many small worlds in virtual time, under drawn faults.
+"""Tests the protocol in many small simulations with random faults.
 
   ddiloco swarm --seeds=1000 [--seed=N] [--output=swarm.json] [--config=...]
-  ddiloco swarm --seed=N --until=EVENT   # shows every actor there
+  ddiloco swarm --seed=N --until=EVENT   # shows every process at that event
 
-Exit code 1: an invariant was broken, and a message says of which seed.
+If an invariant is broken, it names the seed and exits with 1.
 """
 
 from absl import flags
@@ -12,15 +12,15 @@ from ddiloco.config import ConfigError
 
 from . import _swarm, command
 
-SEED = flags.DEFINE_integer("seed", 0, "The first.", lower_bound=0)
-SEEDS = flags.DEFINE_integer("seeds", 100, "How many.", lower_bound=1)
+SEED = flags.DEFINE_integer("seed", 0, "The first random seed.", lower_bound=0)
+SEEDS = flags.DEFINE_integer("seeds", 100, "Number of seeds.", lower_bound=1)
 UNTIL = flags.DEFINE_integer(
   "until",
   0,
-  "Stop just before this event of --seed, and show every actor.",
+  "Stop just before this event of --seed, and show every process's state.",
   lower_bound=0,
 )
-OUTPUT = command.Output("output", "Where the counts are written, as JSON.")
+OUTPUT = command.Output("output", "File for the counts, as JSON.")
 
 
 def main() -> int:

@@ -1,8 +1,10 @@
-"""Runs the syncer: `ddiloco syncer --config=... --workdir=...`.
+"""Runs the syncer, which creates the run and merges the learners' updates.
 
-With --standby it waits until one that merges now is gone, on this machine or
-another, and goes on from the newest commit. Where the syncer has several shards
-(--config.syncer.shards), --shard says which one this is; a standby takes any.
+  ddiloco syncer --config=... --workdir=... [--exchange=URL] [--standby]
+
+With --standby it waits until no other syncer is active, and then continues from
+the newest commit. If syncer.shards is above 1, start one process for each shard
+with --shard, or at least as many standbys.
 """
 
 from absl import flags
@@ -12,9 +14,11 @@ from ddiloco.live import memory
 
 from . import command, common
 
-STANDBY = flags.DEFINE_bool("standby", False, "Wait for the lease.")
+STANDBY = flags.DEFINE_bool(
+  "standby", False, "Take over only if no syncer is active."
+)
 SHARD = flags.DEFINE_integer(
-  "shard", None, "Which of the syncer's; default: 0, of a standby any."
+  "shard", None, "The syncer shard to run; default: 0, or any for a standby."
 )
 
 
