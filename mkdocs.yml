@@ -24,6 +24,7 @@ nav:
       - Several machines: docs/how-to/several-machines.md
       - TPU VMs and other clusters: docs/how-to/clusters.md
       - Planning a run: docs/how-to/planning.md
+      - Rehearsing a run: docs/how-to/rehearsing.md
       - Choosing settings: docs/how-to/settings.md
       - Recovering a run: docs/how-to/recovering.md
       - Extending: docs/how-to/extending.md
