@@ -174,7 +174,9 @@ def any_config() -> Config:
   os.environ["JAX_PLATFORMS"] = "cpu"
   if CONFIG.value is None and not WORKDIR.value:
     raise ConfigError("name a run with --workdir, or give --config.")
-  return config(pathlib.Path(WORKDIR.value or ""))
+  if CONFIG.value is None:
+    return workdir_lib.read_config(pathlib.Path(WORKDIR.value))
+  return weights.pinned(_given_config())  # These commands contact no exchange.
 
 
 def config(workdir: pathlib.Path) -> Config:

@@ -39,6 +39,8 @@ os.environ["JAX_NUMPY_RANK_PROMOTION"] = "raise"
 os.environ["TPU_SKIP_MDS_QUERY"] = "1"
 os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 os.environ["NO_GCE_CHECK"] = "true"
+# Nor may a gs:// URL in a test reach Google; the emulator sets its own port.
+os.environ["TENSORSTORE_GCS_HTTP_URL"] = "http://127.0.0.1:9"
 for _name in ("GCE_METADATA_HOST", "GCE_METADATA_IP", "GCE_METADATA_ROOT"):
   os.environ[_name] = "127.0.0.1:9"  # nothing listens there
 

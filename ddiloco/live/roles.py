@@ -21,6 +21,7 @@ from ddiloco.live.led import Follower, LedCompute
 from ddiloco.live.log import logger
 from ddiloco.live.setup import Setup
 from ddiloco.live.workdir import check_exchange
+from ddiloco.protocol import keys
 from ddiloco.protocol import learner as learner_machine
 from ddiloco.protocol import syncer as syncer_machine
 from ddiloco.protocol.learner import DIVERGED, SUPERSEDED
@@ -131,10 +132,12 @@ def run_syncer(
   config = setup.config
   if hasattr(setup.compute.program, "check"):
     setup.compute.program.check()
+  # A model that cannot be laid out is refused before the store is tried.
+  no_run = setup.exchange.get(keys.commit(0)) is None
+  setup.compute.without_state(creates=no_run and not (standby or shard))
   check_exchange(setup.exchange, config.live)
   # Before the lease is touched: who is of another config leaves no trace.
   newest = setup.run(startup.find_newest(make_schedule(config.sync)))
-  setup.compute.without_state(creates=newest is None and not (standby or shard))
   if newest is not None:
     setup.compute.check(newest.genesis)
   if standby:  # what can be done before the lease is there

@@ -1,6 +1,9 @@
 """What GKE is told: one job for each island, and one for the syncers."""
 
 import shlex
+import socket
+
+import pytest
 
 from tests.launch.commands import done, launch
 from tests.launch.errors_test import GKE
@@ -53,3 +56,13 @@ def test_the_commands():
   ]
   result = launch(*GKE.split(), "--spot", "--islands=h100:8")
   assert result.out.count(spot) == 1 and "a3-highgpu-8g" in result.out
+
+
+def test_a_dry_run_does_not_contact_the_exchange(monkeypatch):
+  with socket.create_server(("127.0.0.1", 0)) as server:
+    url = f"http://127.0.0.1:{server.getsockname()[1]}"
+    monkeypatch.setenv("TENSORSTORE_GCS_HTTP_URL", url)
+    assert done(*GKE.split()).err == ""
+    server.setblocking(False)
+    with pytest.raises(BlockingIOError):
+      server.accept()

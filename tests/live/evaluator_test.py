@@ -170,6 +170,7 @@ def test_following_goes_on_from_the_last_commit_it_saw(
   """The last commit comes at the fourth look; one search finds the others."""
   workdir, config, _ = world
   shutil.copytree(workdir, tmp_path / "copy")
+  (tmp_path / "copy" / EVALUATIONS).unlink(missing_ok=True)  # of other tests
   last = tmp_path / "copy/exchange/commit/000000006"
   last.rename(tmp_path / "held")
   setup, looks, searches = open_setup(config, workdir=tmp_path / "copy"), [], []
