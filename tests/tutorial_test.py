@@ -16,6 +16,7 @@ from tests.readme_test import PAGES, ROOT, code_with
 pytestmark = [pytest.mark.soak, pytest.mark.live]
 
 TUTORIAL = "docs/tutorial.md"
+DEADLINE_S = 500.0  # For each command, on a machine with no core to spare.
 SMALL = (
   "--config.model.preset=dense_tiny",
   "--config.model.layers=1",
@@ -51,7 +52,7 @@ def test_the_tutorial_works_as_written(tmp_path, monkeypatch):
 
     def run(name, rounds=0):
       command = start(name, rounds)
-      assert command.finish() == Exit.OK, command.explain()
+      assert command.finish(DEADLINE_S) == Exit.OK, command.explain()
       return command.stdout
 
     assert "held-out loss" in run("local", rounds=96)
@@ -74,13 +75,17 @@ def test_the_tutorial_works_as_written(tmp_path, monkeypatch):
     processes.wait_for(
       "return of learner 1",
       lambda: processes.noted(second.workdir, "fault", "learner 1", "fault"),
+      DEADLINE_S,
     )
     status = start("status")
     # On busy cores a learner may be left out of most rounds, which gives 1.
-    assert status.finish() in (Exit.OK, Exit.FAILED), status.explain()
-    assert re.search(r"^ *1 +\w+ +2 ", status.stdout, re.M), status.explain()
+    assert status.finish(DEADLINE_S) in (Exit.OK, Exit.FAILED), status.explain()
+    # So small a run may reach the fault before learner 1 has joined it.
+    life = processes.noted(second.workdir, "ready", "learner 1", "incarnation")
+    row = rf"^ *1 +\w+ +{life[-1]} "
+    assert re.search(row, status.stdout, re.M), status.explain()
     second.process.send_signal(signal.SIGINT)
-    assert second.finish() == Exit.STOPPED, second.explain()
+    assert second.finish(DEADLINE_S) == Exit.STOPPED, second.explain()
     stopped = summary_of(second.workdir)
     assert stopped["status"] == "stopped"
 
@@ -118,6 +123,6 @@ def test_two_copies_of_the_own_loop_script_train_one_model(tmp_path):
       )
       commands.started.append(script)
     for script in commands.started:
-      output, _ = script.communicate(timeout=processes.DEADLINE_S)
+      output, _ = script.communicate(timeout=DEADLINE_S)
       assert script.returncode == Exit.OK
       assert float(output.removeprefix("final loss")) < 0.01  # It starts at 1.
