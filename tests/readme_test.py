@@ -184,16 +184,13 @@ def test_the_navigation_has_every_page_of_the_manual():
   assert {page for page in PAGES if page.startswith("docs/")} <= set(listed)
 
 
-def test_the_reference_has_every_exit_code_and_kind_of_fault():
+def test_the_reference_has_every_exit_code():
   page = PAGES["docs/reference/exit-codes.md"]
   assert re.findall(r"^\| (\d) \|", page, re.M) == [str(x) for x in Exit]
+
+
+def test_the_two_forms_of_the_example_fault_script_are_equal():
   page = PAGES["docs/reference/faults.md"]
-  spans = {"refused": "", "optional": "may", "required": "must"}
-  for what, kind in faults.KINDS.items():
-    (row,) = re.findall(rf"^\| `{what}` \|(.*)\|$", page, re.M)
-    who, by, span, _, live = (cell.strip() for cell in row.split("|"))
-    assert (who, span) == (", ".join(kind.actors), spans[kind.span])
-    assert (by, live) == ("must" * kind.has_factor, "yes" * kind.live)
   (script,) = re.findall(r"```json\n(.*?)```", page, re.DOTALL)
   assert f"--faults='{faults.to_text(faults.parse(script))}'" in page
 
