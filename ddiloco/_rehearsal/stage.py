@@ -1,6 +1,7 @@
 """The processes of a rehearsal, and what can be seen of them from outside."""
 
 import contextlib
+import csv
 import dataclasses
 import os
 import pathlib
@@ -289,6 +290,14 @@ def open_stage(
       yield stage
     finally:
       stage.kill_all()
+      _write_requests(store.requests[:], folder / "requests.csv")
+
+
+def _write_requests(
+  requests: Sequence[server.Request], path: pathlib.Path
+) -> None:
+  with path.open("w", newline="") as file:
+    csv.writer(file).writerows([server.Request._fields, *requests])
 
 
 def _free_port() -> int:

@@ -2,6 +2,11 @@
 
   ddiloco plan --config=flagship --islands='2*v5p:4x4x4,2*v6e:8x8' --wan_gbps=2
 
+A checkpoint has 141 GB, and must not cross these links. Give each island a
+workdir in its own region, or buckets of yours there:
+
+  --config.live.checkpoints='gs://BUCKET-{learner}/run'
+
 With `flagship:emulated` as the config, a model of 0.26 M parameters:
 islands as fast, and rounds as long, measured in steps. `:sites` is for
 the study `geo`: 2.7 M parameters on links of a few Mbit/s.
@@ -47,4 +52,5 @@ def get_config(variant: str = "real") -> ml_collections.ConfigDict:
   config.learners.devices = (64,)
   config.learners.processes = (16,)
   config.learners.batch_size = (64, 64, 128, 128)
+  config.sync.overlap_steps = 3  # A round takes 1.6 steps; 2 leave no slack.
   return config
