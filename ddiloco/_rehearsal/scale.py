@@ -38,6 +38,7 @@ _STEP_S_MIN = 0.03
 # Time-outs and polls follow a faster clock only so far. Shorter time-outs would
 # expire whenever the machine is busy, and faster polls would keep it busy.
 _TIMEOUT_SPEED_MAX, _POLL_SPEED_MAX = 4.0, 2.0
+_USUAL_MINUTES = 15.0
 _UNSCALED_S = 180.0  # for starting processes, and for the aged run
 _PLANNED_SHARE = 0.8  # of the remaining time; the rest is for surprises
 _CHECKPOINT_STEPS_MAX = 200
@@ -358,4 +359,5 @@ def _speed(
       "use ddiloco simulate, which runs in virtual time."
     )
   easy = min(fastest / 3, _REQUESTS_PER_S / requests_per_s / 2)
-  return max(true_s / available_s, easy)
+  # Whoever gives more time than usual asks for a slower clock.
+  return max(true_s / available_s, easy * min(_USUAL_MINUTES / minutes, 1))

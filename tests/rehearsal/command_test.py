@@ -44,10 +44,9 @@ def test_a_plan_that_cannot_work_is_refused(rehearse, tmp_path):
 @pytest.mark.soak
 def test_the_short_form_gets_through_every_fault(rehearse, tmp_path):
   output, report = tmp_path / "out.json", tmp_path / "out.txt"
-  # Time to spare changes nothing here: it is only the deadline.
-  flags = f"--output={output}", f"--report={report}", "--minutes=30"
+  flags = f"--output={output}", f"--report={report}", "--minutes=20"
   command = rehearse(*SHORT, *flags)
-  assert command.finish(deadline_s=31 * 60) == 0, command.explain()
+  assert command.finish(deadline_s=21 * 60) == 0, command.explain()
   assert report.read_text() == command.stdout
   assert not processes_of(tmp_path) and not leftovers(tmp_path)
   result = json.loads(output.read_text())

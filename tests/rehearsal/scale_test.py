@@ -96,6 +96,10 @@ def test_too_little_time_is_refused_with_enough_time(setting):
   assert "Parts are" in report.introduction(hurried)
 
 
+def test_more_time_slows_the_clock(setting, scaled):
+  assert scale.make_scale(setting, 30).speed == pytest.approx(scaled.speed / 2)
+
+
 def test_steps_are_counted_in_part_and_pauses_are_found():
   steps = [Step(float(s), 1) for s in (1, 2, 3, 4, 7.5, 8.5, 9.5)]
   assert measures.steps_between(steps, 1.5, 3.25) == 1.75
