@@ -371,6 +371,10 @@ class SyncerPlane:
         continue
       if self._rules.owns(self._epoch, key.round):
         new.append(key)
+    if self._loader is not None and self._loader.missing:
+      # Learners have renewed their answers while there was no syncer. Reading
+      # every attempt would keep the link from the fragments that rounds need.
+      new = _newest_attempts(new, list(self._answers))
     self._answers |= dict.fromkeys(new)
     # The first one may close a round: each time it is another learner's.
     self._looks += 1
@@ -445,6 +449,14 @@ class SyncerPlane:
       return None
     self._members[learner] = news
     return MemberSeen(learner, *news)
+
+
+def _newest_attempts(
+  new: list[AnswerId], known: list[AnswerId]
+) -> list[AnswerId]:
+  """The new answers after which their life has made no further attempt."""
+  newest = {key[:3]: key for key in sorted([*new, *known])}
+  return [key for key in new if newest[key[:3]] == key]
 
 
 def _vital(method: str, key: str, value: bytes) -> Call:
