@@ -22,8 +22,16 @@ CREDENTIALS = {
 }
 # It prints its port once it listens, and ends with its parent.
 _PROGRAM = """
-import logging, sys
+import logging, sys, threading
+from moto.s3.responses import S3Response
 from moto.server import ThreadedMotoServer
+
+# moto checks a condition and then writes, so two writers could both win.
+def put_object(self, put=S3Response.put_object, lock=threading.Lock()):
+  with lock:
+    return put(self)
+
+S3Response.put_object = put_object
 logging.getLogger("werkzeug").setLevel(logging.ERROR)
 server = ThreadedMotoServer(sys.argv[1], 0, verbose=False)
 server.start()

@@ -123,10 +123,13 @@ def check_releases(exchange: SealedExchange) -> None:
   It is a `NewerFormat` if that release is newer. The first write to an exchange
   from `open_exchange` makes the same check.
   """
-  if isinstance(exchange, _releases.GuardedExchange):
-    exchange.check_peers()
-  else:
-    _releases.check_peers(exchange)
+  try:
+    if isinstance(exchange, _releases.GuardedExchange):
+      exchange.check_peers()
+    else:
+      _releases.check_peers(exchange)
+  except ExchangeError as error:
+    raise ConfigError(f"--exchange cannot be used: {error}") from error
 
 
 def check_exchange(exchange: SealedExchange, live: LiveConfig) -> None:

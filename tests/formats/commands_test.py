@@ -91,7 +91,7 @@ def test_commands_that_read_find_the_whole_run(number, keyed, store, tmp_path):
   assert (run.objects(), (workdir / "config.json").read_bytes()) == before
 
 
-@pytest.mark.slow
+@soak
 @everywhere
 def test_a_resumed_run_keeps_its_state_and_history(
   number, keyed, store, tmp_path
