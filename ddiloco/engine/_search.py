@@ -6,7 +6,7 @@ reads find the newest one, in a number that grows with the logarithm of the
 distance. The reads of one level of the search are made in parallel.
 """
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 from ddiloco.engine.ports import Call, Job, Together
 from ddiloco.protocol import keys
@@ -26,17 +26,24 @@ def first_round(first: Commit) -> int:
 def newest_round(schedule: Schedule, known: int) -> Job:
   """Returns the newest round that has a commit key, which may be `known`.
 
+  In a run that is under way, it is at least the one that was the newest when
+  the search began.
+
   `known` is `first_round` or any later round that exists. Keys that were
   deleted by accident do not end the search, unless they are all that it tries
   beyond the gap.
   """
+  searched = False
   while True:
     ahead = _exponentially_ahead(schedule, known)
-    found = yield from _highest_existing(ahead)
-    if found is None:
+    found = yield from _existing(ahead)
+    if not found:
       return known
-    missing = min((t for t in ahead if t > found), default=_ROUND_MAX + 1)
-    known = yield from _bisect(schedule, found, missing)
+    if searched and found[0] == ahead[0]:
+      # The run has moved on. A distant reader would never catch up this way.
+      return found[-1]
+    missing = min((t for t in ahead if t > found[-1]), default=_ROUND_MAX + 1)
+    known, searched = (yield from _bisect(schedule, found[-1], missing)), True
 
 
 def _exponentially_ahead(schedule: Schedule, known: int) -> list[int]:
@@ -56,13 +63,11 @@ def _bisect(schedule: Schedule, found: int, missing: int) -> Job:
     cuts = (found + span * way // _WAYS for way in range(_WAYS))
     rounds = sorted({schedule.next_round(t) for t in cuts})
     between = [t for t in rounds if t < missing]
-    found = (yield from _highest_existing(between)) or found
+    found = max((yield from _existing(between)), default=found)
     missing = min((t for t in between if t > found), default=missing)
   return found
 
 
-def _highest_existing(rounds: Iterable[int]) -> Job:
-  rounds = tuple(rounds)
+def _existing(rounds: Sequence[int]) -> Job:
   items = yield Together(tuple(Call("get", (keys.commit(t),)) for t in rounds))
-  pairs = zip(rounds, items, strict=True)
-  return max((t for t, item in pairs if item is not None), default=None)
+  return [t for t, item in zip(rounds, items, strict=True) if item is not None]

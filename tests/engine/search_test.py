@@ -48,3 +48,16 @@ def test_three_million_rounds_take_few_reads():
 @pytest.mark.parametrize("lost", range(1, 100))
 def test_a_lost_key_does_not_hide_later_commits(lost):
   assert search(Schedule(4, 4, 1), 0, 100, {lost})[0] == 100
+
+
+def test_the_search_ends_although_the_run_is_faster_than_it():
+  batches = []
+
+  def answer(request):
+    batches.append(request)
+    assert len(batches) < 20
+    newest = 1000 + 50 * len(batches)
+    rounds = (keys.commit_round(call.args[0]) for call in request.calls)
+    return tuple(Item(b"", b"") if t <= newest else None for t in rounds)
+
+  assert drive(_search.newest_round(Schedule(4, 4, 1), 0), answer) >= 1050

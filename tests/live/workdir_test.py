@@ -115,7 +115,7 @@ def test_a_run_has_started_once_its_first_commit_is_there(tmp_path):
 )
 def test_a_run_is_over_by_the_ends_that_are_set_now(stop, later):
   store = Store()
-  for t in (0, 49, 50):
+  for t in range(51):
     store.commit(t)  # of 100 tokens a round
   told = workdir_lib.if_over(store, tiny_config("x", stop=stop))
   assert re.findall(r"--config\.[\w.]+=\d+", told) == later

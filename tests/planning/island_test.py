@@ -139,7 +139,7 @@ def test_a_program_of_ones_own_needs_more(emulated):
 def test_without_the_compiler(monkeypatch):
   monkeypatch.setattr(aot, "available", lambda: False)
   with pytest.raises(
-    ConfigError, match=r"install '\.\[tpu\]'.*no TPU is needed"
+    ConfigError, match=r"install 'ddiloco\[tpu\]'.*no TPU is needed"
   ):
     aot.devices(SLICE)
 
