@@ -14,6 +14,7 @@ from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.schedule import Schedule
 
 _WAYS = 8  # by which one level of the search divides the range
+_NEXT = 6  # rounds that are all tried, so that a near one needs no bisection
 _ROUND_MAX = 999_999_999  # a key has nine digits
 
 
@@ -35,21 +36,26 @@ def newest_round(schedule: Schedule, known: int) -> Job:
   """
   searched = False
   while True:
-    ahead = _exponentially_ahead(schedule, known)
+    ahead = _exponentially_ahead(schedule, known, 2 if searched else _NEXT)
     found = yield from _existing(ahead)
     if not found:
       return known
-    if searched and found[0] == ahead[0]:
-      # The run has moved on. A distant reader would never catch up this way.
-      return found[-1]
     missing = min((t for t in ahead if t > found[-1]), default=_ROUND_MAX + 1)
+    # A distant reader would never catch up with a run that has moved on.
+    moved_on = searched and found[0] == ahead[0]
+    near = len(found) < _NEXT - 1 and found == ahead[: len(found)]
+    if moved_on or near:
+      return found[-1]
     known, searched = (yield from _bisect(schedule, found[-1], missing)), True
 
 
-def _exponentially_ahead(schedule: Schedule, known: int) -> list[int]:
-  """The next two rounds, and those 8, 64, 512, ... steps ahead."""
-  first = schedule.next_round(known)
-  rounds, distance = {first, schedule.next_round(first)}, _WAYS
+def _exponentially_ahead(
+  schedule: Schedule, known: int, count: int
+) -> list[int]:
+  """The next `count` rounds, and those 8, 64, 512, ... steps ahead."""
+  rounds, distance = {schedule.next_round(known)}, _WAYS
+  while len(rounds) < count:
+    rounds.add(schedule.next_round(max(rounds)))
   while known + distance <= _ROUND_MAX:
     rounds.add(schedule.next_round(known + distance - 1))
     distance *= _WAYS

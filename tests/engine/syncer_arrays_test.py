@@ -103,7 +103,12 @@ def soak(groups):
     soak({"codec": {"down": "int8", "down_error_feedback": False}}),
     soak({"codec": {"down": "int4"}, "merge": {"rda_scope": "row"}}),
     soak({"codec": {"down": "int4"}, "merge": {"rda_scope": "fragment"}}),
-    soak({"codec": {"down": "int4"}, "outer": {"restart_every": 2}}),
+    soak(
+      {
+        "codec": {"down": "int4"},
+        "outer": {"restart_every": 2, "momentum": 0.5},
+      }
+    ),
   ],
   ids=str,
 )

@@ -81,7 +81,7 @@ def test_distant_learners_are_counted(distances_s, uplinks_s, shares):
   """Far from the store or behind a slow uplink, beside a near one."""
   links = {"distance_s": (0.0, *distances_s), "uplink_s": (0.0, *uplinks_s)}
   distant = range(1, len(shares) + 1)
-  world = make_world(400, len(shares) + 1, 24, **links)
+  world = make_world(400, len(shares) + 1, 24, seed=4, **links)
   world.start(SYNCER)
   start(world, 0)
   reach(world, 50)

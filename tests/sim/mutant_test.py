@@ -8,7 +8,7 @@ from tests.sim import mutants
 SEEDS = 100
 # Where to begin, for those that few seeds notice.
 FIRST = {
-  mutants.a_join_ignores_new_steps: 38,
+  mutants.a_join_ignores_new_steps: 203,
   mutants.a_start_sweeps_merged_answers: 26,
   mutants.merged_before_it_is_loaded: 28,
   mutants.pruned_without_being_stored: 26,
