@@ -66,7 +66,6 @@ from ddiloco.replay.script import (
   offered,
   rules_of,
 )
-from ddiloco.types import WIRE_FORMAT
 
 # What a replay yields: the round of a commit that has come out with the same
 # bits, the key it has to wait for, or a difference that does not end it.
@@ -76,17 +75,23 @@ News = int | str | Differs
 def check_facts(lives: Sequence[Life]) -> None:
   """`BadTape` if this process cannot give these lives' bits.
 
-  Tapes of an earlier release pass: they are replayed wherever they are opened.
+  Tapes of another release pass: they are replayed wherever they are opened.
   """
   current = {"code_version": code_version(), **facts()}
   for life in lives:
     odd = _differences(life, current)
-    if odd and life.header.format == WIRE_FORMAT:
+    if odd and not _is_of_another_release(life):
       raise BadTape(
         f"tape of {life.name} was recorded with {odd[0]}: the bits may differ. "
         "Replay it where it was recorded, or compare the decisions alone with "
         "--decisions_only."
       )
+
+
+def _is_of_another_release(life: Life) -> bool:
+  """Whether other code wrote a tape. Several releases may share a format."""
+  version = life.header.code_version
+  return "+" in version and version != code_version()
 
 
 def _other_rounding(lives: Sequence[Life]) -> str:
@@ -97,7 +102,7 @@ def _other_rounding(lives: Sequence[Life]) -> str:
     number = life.header.format
     if number < _formats.SAME_ROUNDING_SINCE:
       return f"{_formats.described(number)}, which summed in another order"
-    if number != WIRE_FORMAT and (odd := _differences(life, current)):
+    if _is_of_another_release(life) and (odd := _differences(life, current)):
       return odd[0]
   return ""
 

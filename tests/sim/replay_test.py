@@ -217,6 +217,12 @@ def test_a_bad_tape_is_refused_with_one_message(store, spoil, why):
     runs.replay(store)
 
 
+def test_another_release_of_the_same_format_is_replayed_bit_for_bit(store):
+  change_headers(store, "tape/", code_version="0.2.9+0123456789ab")
+  result = runs.replay(store)
+  assert (result["matched"], result["deviation"]) == (60, None)
+
+
 # --- Process shapes ---------------------------------------------------------
 
 
