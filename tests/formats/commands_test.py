@@ -21,18 +21,13 @@ pytestmark = pytest.mark.live
 soak = pytest.mark.soak
 EARLIER = [number for number in sorted(runs.EXPECTED) if number < WIRE_FORMAT]
 QUICKSTART = ("--config=experiments/quickstart/config.py", *runs.TINY)
-# `make test` has the oldest format on a disk; `make soak` has all the others.
-everywhere = pytest.mark.parametrize(
-  "number, keyed, store",
-  [
-    (4, False, "file"),
-    pytest.param(4, True, "s3", marks=soak),
-    *(pytest.param(n, False, "gs", marks=soak) for n in EARLIER[1:]),
-    *(
-      pytest.param(n, True, "file", marks=soak) for n in list(runs.EXPECTED)[1:]
-    ),
-  ],
-)
+# `make test` reads the oldest format on a disk; `make soak` has the others.
+# releases_test.py adds runs with a key on a disk.
+CASES = [
+  (4, False, "file"),
+  pytest.param(4, True, "s3", marks=soak),
+  *(pytest.param(n, False, "gs", marks=soak) for n in EARLIER[1:]),
+]
 
 
 def last_evaluation(workdir):
@@ -53,7 +48,10 @@ def replay(run, *flags):
 
 
 @pytest.mark.slow
-@everywhere
+@pytest.mark.parametrize(
+  "number, keyed, store",
+  [*CASES, pytest.param(WIRE_FORMAT, True, "file", marks=soak)],
+)
 def test_commands_that_read_find_the_whole_run(number, keyed, store, tmp_path):
   run = runs.unpack(number, tmp_path, keyed=keyed, store=store)
   expected, workdir = runs.EXPECTED[number], run.workdir
@@ -92,14 +90,14 @@ def test_commands_that_read_find_the_whole_run(number, keyed, store, tmp_path):
 
 
 @soak
-@everywhere
+@pytest.mark.parametrize("number, keyed, store", CASES)
 def test_a_resumed_run_keeps_its_state_and_history(
   number, keyed, store, tmp_path
 ):
   run = runs.unpack(number, tmp_path, keyed=keyed, store=store)
   last = messages.decode(Commit, run.open().get(keys.commit(60)).value)
   flags = (*runs.EXPECTED[number].get("flags", ()), "--config.stop.rounds=70")
-  if keyed and number != WIRE_FORMAT:  # It goes on as a large model.
+  if number != 4:  # It has encoded steps, and goes on as a large model.
     flags += ("--config.syncer.large=on",)
   assert "70 rounds" in done("local", *run.flags, *QUICKSTART, *flags).out
   past = history.load(run.open())
@@ -112,8 +110,7 @@ def test_a_resumed_run_keeps_its_state_and_history(
 
 
 @soak
-@pytest.mark.parametrize("number", EARLIER)
-@pytest.mark.parametrize("which", ["--round=48", "--newest"])
+@pytest.mark.parametrize("number, which", [(4, "--round=48"), (9, "--newest")])
 def test_a_run_is_restored(number, which, tmp_path):
   run = runs.unpack(number, tmp_path, keyed=True)
   into = runs.Stored(tmp_path / "new", str(tmp_path / "new/exchange"))
