@@ -97,6 +97,8 @@ def test_a_copy_of_an_example_model_gets_the_same_batches(name, tmp_path):
 )
 def test_a_copy_trains(name, tmp_path):
   flags = ["--config.stop.rounds=4", "--config.eval.sequences=8"]
+  # Every release refuses faults that would come after the run's last round.
+  flags.append("--config.faults=")
   if name == "vqa":
     flags += [
       f"--config.data.path={write_vqa(tmp_path / 'data')}",
