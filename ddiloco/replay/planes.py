@@ -11,6 +11,7 @@ out differently.
 """
 
 import collections
+import os
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -104,7 +105,16 @@ def _other_rounding(lives: Sequence[Life]) -> str:
       return f"{_formats.described(number)}, which summed in another order"
     if _is_of_another_release(life) and (odd := _differences(life, current)):
       return odd[0]
+  if _has_compiler_flags() and any(map(_is_of_another_release, lives)):
+    return "another release, perhaps without the XLA_FLAGS that are set here"
   return ""
+
+
+def _has_compiler_flags() -> bool:
+  """Whether XLA_FLAGS may change the rounding. Tapes do not record it."""
+  flags = os.environ.get("XLA_FLAGS", "").split()
+  devices = "--xla_force_host_platform_device_count="
+  return any(not flag.startswith(devices) for flag in flags)
 
 
 def _differences(life: Life, current: dict[str, Any]) -> list[str]:
