@@ -48,6 +48,8 @@ def test_older_files_keep_their_checks(tmp_path):
 @pytest.mark.soak
 def test_types_are_checked_in_new_source_files_only(tmp_path, capfd):
   files = {
+    # Without this file, mypy would prefer the installed package.
+    "ddiloco/__init__.py": '"""A package."""\n',
     OLDER: MISTYPED,
     "ddiloco/_good.py": '"""Good."""\n\nfrom ddiloco import types\n\n'
     "FOUR = types.double(2)\n",
