@@ -47,8 +47,9 @@ def printed_by(count, devices, script, *arguments):
     for i in range(count)
   ]
   try:
+    # Through an emulated bucket, they need about two minutes on a busy machine.
     printed = [
-      process.communicate(timeout=processes.DEADLINE_S)[0]
+      process.communicate(timeout=3 * processes.DEADLINE_S)[0]
       for process in started
     ]
   finally:
