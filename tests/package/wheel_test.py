@@ -133,7 +133,7 @@ def test_studies_are_listed_and_run(installed, home):
   listed = run(home, command, "study", "--list")
   assert "\nmerge_rule: " in listed and "  holds  " in listed
   assert "needs a checkout" in run(home, command, "study", "--publish", code=1)
-  short = ("--seeds=1", "--tokens=60000", "--jobs=1", "--output=runs/study")
+  short = ("--seeds=1", "--tokens=60000", "--jobs=2", "--output=runs/study")
   run(home, command, "study", "parity", *short)
   results = json.loads((home / "runs/study/parity.json").read_text())
   assert len(results["runs"]) > 1 and all(x["loss"] for x in results["runs"])
