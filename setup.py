@@ -86,6 +86,7 @@ setuptools.setup(
     "absl-py>=2.5.1",
     "blake3>=1.0.12",
     "flax>=0.12.8",
+    "fsspec>=2026.9.0",
     "grain>=0.2.18",
     "jax>=0.10.2",
     "ml_collections>=1.1.0",
@@ -111,7 +112,7 @@ setuptools.setup(
   extras_require={
     "cuda": ["jax[cuda]>=0.10.2"],
     "docs": ["mkdocs>=1.6.1"],
-    "gcs": ["gcsfs>=2026.10.2"],  # for checkpoints there
+    "gcs": ["gcsfs>=2026.10.2"],  # for checkpoints and text there
     # Brings datasets and scikit-learn (0.4 GB), but neither torch nor models.
     "lm-eval": [_LM_EVAL],
     "parquet": ["pyarrow>=25.0.0"],

@@ -166,7 +166,6 @@ REFUSED = [
   ("outer.clock", "round", "outer.warmup > 0"),
   ("inner.eps", 1e-6, "inner.name = 'lion'", {"inner.name": "lion"}),
   ("inner.on_overwrite", "zero", "inner.momentum > 0", SGD),
-  ("data.path", "text", "data.source = 'sotu'"),
   ("init.sha256", "ab", "init.path"),
   ("options", {"depth": 3}, "program != "),
   # What the algorithm excludes
@@ -184,6 +183,11 @@ def test_what_cannot_work_is_refused_by_name(case):
     make(*besides, **{key: value})
   message = str(error.value)
   assert f"{key} = {value!r}" in message and words in message, message
+
+
+def test_a_path_alone_selects_the_files_in_it():
+  config = make({"data.path": "texts", "data.fields": ("a", "b", "c")})
+  assert (config.data.source, config.data.path) == ("files", "texts")
 
 
 @pytest.mark.parametrize("name", algorithms.ALGORITHMS)

@@ -118,9 +118,6 @@ CONDITIONS: Mapping[str, str] = {
   "model.image_size % model.patch_size == 0": (
     "patches must cover an image exactly. Use a divisor."
   ),
-  "len(data.fields) in (1, 2)": (
-    "name what holds the text, or what holds a prompt and what follows it."
-  ),
   "not data.separate or model.image_size == 0": (
     "a sequence with an image is one document. Set data.separate=False."
   ),
@@ -255,7 +252,9 @@ def from_dict(nested: Mapping[str, Any]) -> Config:
 
 
 def _with_current_source(config: Config) -> Config:
-  """Translates the name that the easy-vqa data set had in release 0.1.0."""
+  """Infers the source from `data.path`, and translates 0.1.0's `easy_vqa`."""
+  if config.data.source == "sotu" and config.data.path:
+    return config.with_keys("data", source="files")
   if config.data.source != "easy_vqa":
     return config
   source = "experiments.vqa.data:open_data"

@@ -593,21 +593,24 @@ class DataConfig:
 
   source: str = key(
     "sotu",
-    "State of the Union addresses (sotu), a kind of files in data.path, or "
+    "State of the Union addresses (sotu); all readable files in data.path "
+    "(files, the default if data.path is set) or only one kind of them; or "
     "your own module:function",
-    "x in ('sotu', 'text', 'rows', 'array_record', 'tokens') or ':' in x",
+    "x in ('sotu', 'files', 'text', 'rows', 'array_record', 'tokens')"
+    " or ':' in x",
   )
   path: str = key(
     "",
-    "directory or pattern of *.txt (text), *.jsonl or *.parquet (rows) or "
+    "file, directory, pattern or bucket URL of text, JSON, CSV, Parquet or "
     "ArrayRecord files, where a subdirectory is a label; hf:NAME[:SUBSET] or "
-    "tfds:NAME (rows); or the output of ddiloco prepare (tokens)",
+    "tfds:NAME; or the output of ddiloco prepare",
     when="data.source != 'sotu'",
   )
   fields: tuple[str, ...] = key(
     ("text",),
-    "fields to read from each row; if there are two, the first is a prompt "
-    "that is left out of the loss",
+    "fields to read from each row, each a name, a path such as doc.text or a "
+    "template such as 'Q: {question}'; all but the last are a prompt that is "
+    "left out of the loss",
     "x != ''",
     when="data.source not in ('sotu', 'text', 'array_record')",
   )
@@ -652,7 +655,8 @@ class DataConfig:
   )
   heldout_documents: int = key(
     20,
-    "number of documents at the end that are held out for evaluation",
+    "number of documents at the end that are held out for evaluation, unless "
+    "there are validation files; the default shrinks to fit a small corpus",
     "x >= 1",
   )
 
