@@ -605,6 +605,7 @@ class DataConfig:
     "ArrayRecord files, where a subdirectory is a label; hf:NAME[:SUBSET] or "
     "tfds:NAME; or the output of ddiloco prepare",
     when="data.source != 'sotu'",
+    resumable=True,
   )
   fields: tuple[str, ...] = key(
     ("text",),
@@ -658,6 +659,13 @@ class DataConfig:
     "number of documents at the end that are held out for evaluation, unless "
     "there are validation files; the default shrinks to fit a small corpus",
     "x >= 1",
+  )
+  accept: str = key(
+    "",
+    "fingerprint of changed data that the run is to continue on, as printed "
+    "by the error that refuses the change",
+    "x == '' or re.fullmatch('data-[0-9a-f]{16}', x)",
+    resumable=True,
   )
 
 
