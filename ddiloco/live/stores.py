@@ -22,22 +22,12 @@ from typing import Any
 
 import tensorstore as ts
 
-from ddiloco.config.schema import did_you_mean
+from ddiloco.engine import _s3
 
-FORMS = (
-  "a directory, file:///directory, gs://bucket/prefix, s3://bucket/prefix or"
-  " memory://name (one process only)"
-)
+FORMS = _s3.FORMS
 LOCK_TIMEOUT_S = 2.0  # then a lock of `lockfile` is looked at ...
 LOCK_STALE_S = 10.0  # ... and broken, if nothing has changed for so long
 LOCK_SUFFIX = ".__lock"  # of an object's file while it is being written
-
-_OPTIONS = ("endpoint", "region")
-_NO_SECRETS = (
-  "Credentials are never in a URL: set AWS_ACCESS_KEY_ID and "
-  "AWS_SECRET_ACCESS_KEY, or AWS_PROFILE."
-)
-_REGION = "us-east-1"  # what servers of other makers take, unless told
 
 # The exchange alone retries: a driver that repeats a conditional write whose
 # reply was lost would report our own success as somebody else's.
@@ -127,7 +117,7 @@ def parse(url: str, locking: str, sync: str) -> Address:
     )
     return Address(url, directory, fast, durable)
   if url.startswith("s3:"):
-    spec = _s3(url)
+    spec = _s3.spec(url)
   else:
     spec = url.rstrip("/") + "/"
   return Address(url, None, spec, spec)
@@ -149,47 +139,6 @@ def _directory(url: str) -> str | None:
   else:
     path = url
   return os.path.abspath(path)
-
-
-def _s3(url: str) -> dict[str, Any]:
-  parts = urllib.parse.urlsplit(url)
-  options = dict(urllib.parse.parse_qsl(parts.query, keep_blank_values=True))
-  # It may hold secrets by mistake.
-  shown = repr(url.partition("?")[0] + ("?..." if "?" in url else ""))
-  for name, value in options.items():
-    if name not in _OPTIONS:
-      hint = did_you_mean(name, _OPTIONS) or "It takes endpoint and region."
-      raise ValueError(
-        f"{shown} has an unknown option {name!r}. {hint} {_NO_SECRETS}"
-      )
-    if not value:
-      raise ValueError(f"{url!r}: {name} is empty; leave it out or set it")
-  if parts.fragment or "@" in parts.netloc or ":" in parts.netloc:
-    raise ValueError(f"{shown} names no bucket; use {FORMS}")
-  path = urllib.parse.unquote(parts.path).strip("/")
-  spec = {
-    "driver": "s3",
-    "bucket": parts.netloc,
-    "path": f"{path}/" if path else "",
-    # Else every conditional write would cost a second request, which is no
-    # safer. A server that ignores conditions fails the check at the start.
-    "use_conditional_write": True,
-    # Left to itself, TensorStore 0.1.86 reads no credentials file.
-    "aws_credentials": {
-      "type": "default",
-      "profile": os.environ.get("AWS_PROFILE", "default"),
-    },
-  }
-  if endpoint := options.get("endpoint"):
-    server = urllib.parse.urlsplit(endpoint)
-    if server.scheme not in ("http", "https") or not server.hostname:
-      raise ValueError(f"{shown}: endpoint is no http(s)://host[:port]")
-    if "@" in server.netloc:
-      raise ValueError(f"{shown}: endpoint holds a user name. {_NO_SECRETS}")
-    spec |= {"endpoint": endpoint.rstrip("/"), "aws_region": _REGION}
-  if region := options.get("region"):
-    spec["aws_region"] = region
-  return spec
 
 
 class Place:
