@@ -179,8 +179,18 @@ def to_plain(value: Any) -> Any:
 
 
 def pack(value: Frozen) -> list[Any]:
-  """A record as `[class name, field, …]`: the compact form of tapes."""
-  return [type(value).__name__, *msgspec.structs.astuple(value)]
+  """A record as `[class name, field, …]`: the compact form of tapes.
+
+  A class may name its last fields, which have defaults, in `OPTIONAL`. They are
+  left out while they have these defaults, as in tapes from before they existed.
+  """
+  fields = list(msgspec.structs.astuple(value))
+  count = len(getattr(value, "OPTIONAL", ()))
+  for default in reversed(value.__struct_defaults__[-count:] if count else ()):
+    if fields[-1] != default:
+      break
+    fields.pop()
+  return [type(value).__name__, *fields]
 
 
 def unpack(classes: dict[str, type], value: Any) -> Any:
@@ -190,8 +200,10 @@ def unpack(classes: dict[str, type], value: Any) -> Any:
     raise WireError(Refusal.MALFORMED, "a record without a name")
   if name not in classes:
     raise WireError(Refusal.MALFORMED, f"unknown record {name[:80]!r}")
+  names = classes[name].__struct_fields__
+  least = len(names) - len(getattr(classes[name], "OPTIONAL", ()))
   try:
-    fields = zip(classes[name].__struct_fields__, value[1:], strict=True)
+    fields = zip(names[: max(least, len(value) - 1)], value[1:], strict=True)
     return msgspec.convert(dict(fields), classes[name])
   except ValueError as error:
     raise WireError(Refusal.MALFORMED, f"{name}: {error!s:.200}") from error

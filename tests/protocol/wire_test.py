@@ -212,3 +212,25 @@ def test_the_counted_attempt_of_a_life():
   assert commit.counted_attempt(4, 1) == 1
   assert commit.counted_attempt(0, 1) == 0  # an earlier life
   assert commit.counted_attempt(1, 2) == 0
+
+
+class Extended(wire.Frozen):
+  OPTIONAL = ("later", "latest")
+  first: int
+  second: int = 0
+  later: int = 0
+  latest: str | None = None
+
+
+def test_optional_fields_are_packed_only_where_they_are_set():
+  classes = {"Extended": Extended}
+  for value, packed in (
+    (Extended(1), [1, 0]),
+    (Extended(1, later=2), [1, 0, 2]),
+    (Extended(1, latest=""), [1, 0, 0, ""]),
+  ):
+    assert wire.pack(value) == ["Extended", *packed]
+    assert wire.unpack(classes, ["Extended", *packed]) == value
+  for packed in ([1], [1, 0, 0, "", 0]):
+    with pytest.raises(wire.WireError):
+      wire.unpack(classes, ["Extended", *packed])
