@@ -73,7 +73,7 @@ def main() -> None:
 
 def _config() -> Config:
   """The config that was given, or the default one, with what the flags say."""
-  from ddiloco.lm import documents, tokenizer
+  from ddiloco.lm import tokenizer
 
   if common.CONFIG.value is None:
     values = Config().to_dict() | {"stop": {"rounds": 1}}
@@ -83,7 +83,7 @@ def _config() -> Config:
   if path and re.fullmatch(r"(?!hf:|tfds:)[\w.]+:\w+", path):
     data["source"] = path
   elif path:
-    data |= {"source": documents.source_of(path), "path": path}
+    data |= {"source": "files", "path": path}
   if FIELDS.value:
     data["fields"] = FIELDS.value
   if TOKENIZER.value:

@@ -260,7 +260,7 @@ TEXT = b"some text " * 3
   "files, words",
   [
     ({}, "holds no *.txt files"),
-    ({"a.md": b"text"}, "holds no *.txt files"),
+    ({"a.pdf": b"text"}, "holds no *.txt files"),
     ({f"{i}.txt": b"" for i in range(4)}, "holds no text"),
     ({"0.txt": b"text", "1.txt": b"text"}, "data.heldout_documents = 2"),
     ({f"{i}.txt": TEXT for i in range(4)}, "but a batch has 2. Add data"),

@@ -90,7 +90,7 @@ def test_a_function_may_bring_documents(tmp_path):
 def write_tree(path: pathlib.Path, **groups: list[str]) -> str:
   """One directory a group, one file a document, its name before a colon."""
   for group, documents in groups.items():
-    (path / group).mkdir(parents=True)
+    (path / group).mkdir(parents=True, exist_ok=True)
     for document in documents:
       name = document.partition(":")[0]
       (path / group / f"{name}.txt").write_text(document)
@@ -115,13 +115,11 @@ def test_what_is_held_out_does_not_depend_on_the_partition(partition, tmp_path):
   assert labels_of(corpus) == ["a", "a", "b"]
 
 
-def test_text_beside_sub_directories_is_all_that_is_read(tmp_path):
-  write_text(tmp_path)
-  before = lib.load_corpus(text_config(tmp_path))
-  write_tree(tmp_path, more=["x", "y", "z"])
-  after = lib.load_corpus(text_config(tmp_path))
-  np.testing.assert_array_equal(before.train[:], after.train[:])
-  assert after.labels == ()
+def test_text_beside_sub_directories_is_read_with_them(tmp_path):
+  write_tree(tmp_path, **{".": ["a", "b"], "more": ["x", "y", "z"]})
+  corpus = lib.load_corpus(text_config(tmp_path))
+  assert texts_of(corpus) == (b"axy", b"bz")
+  assert corpus.labels == ()
 
 
 def test_speeches_have_years_and_presidents_and_the_last_are_held_out():
@@ -155,7 +153,7 @@ REFUSED = [
   ({}, {"source": f"{__name__}:number"}, "returns ints.*Document"),
   ({}, {"source": "builtins:nothing"}, "'module:function'"),
   ({}, {"path": "nowhere"}, "nowhere' does not exist"),
-  ({"file": b"x"}, {"path": "file"}, "file' is not a directory"),
+  ({"file": b"x"}, {"path": "file"}, "file' holds one document, which cannot"),
   ({}, {}, r"holds no \*.txt files"),
   ({"a.txt": b"x"}, RECORDS, r"no \*.array_record files.*data.source"),
   ({"a.txt": b""}, {}, "no text"),

@@ -120,12 +120,13 @@ def test_a_mixture_is_kept_to(tmp_path):
 
 
 def test_what_a_row_lacks_is_named(tmp_path):
-  for suffix in ("jsonl", "parquet"):
+  for suffix, place in (("jsonl", "line 1"), ("parquet", "row 0")):
     write(tmp_path / suffix, [{"body": "x"}], suffix)
-    with pytest.raises(ConfigError, match="row 0 of .* no 'text': it has body"):
+    words = f"{place} of .* no 'text': it has body"
+    with pytest.raises(ConfigError, match=words):
       open_data(config_of(tmp_path / suffix), None)
   (tmp_path / "a.jsonl").write_text("{")
-  with pytest.raises(ConfigError, match="a.jsonl cannot be read: "):
+  with pytest.raises(ConfigError, match="line 1 of .*a.jsonl is not valid JSON"):
     open_data(config_of(tmp_path), None)
 
 

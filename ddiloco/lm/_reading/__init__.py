@@ -1,0 +1,14 @@
+"""The parts of `ddiloco.lm.documents`, from a path to documents.
+
+listing   which files a path names, and which of them are skipped
+splits    which of them are training, validation or test files
+streams   a file's characters: decompression, encodings and byte ranges
+rows      the rows of JSON, CSV, Parquet and Arrow files
+fields    the text, prompt or conversation of a row
+units     the documents of a file or of a byte range
+sources   the documents of any `data.source`
+heldout   which documents are held out if there are no validation files
+surveys   counting, splitting and finding duplicates
+summary   what users are told about all this
+legacy    the reader of the runs that began in formats 4 and 9
+"""

@@ -1,0 +1,272 @@
+"""Takes the text, the prompt or the conversation out of a row."""
+
+import difflib
+import math
+import string
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from ddiloco.config import ConfigError
+
+Turns = tuple[dict[str, str], ...]
+# Where a conversation is looked for if a row has no field "text".
+_CHAT_FIELDS = "messages", "conversations", "conversation"
+_TURN_KEYS = ("role", "content"), ("from", "value")  # OpenAI's and ShareGPT's
+_ROLES = {"human": "user"} | dict.fromkeys(
+  ["gpt", "chatgpt", "bing", "bard", "model", "bot"], "assistant"
+)
+_TOOL_KEYS = "tool_calls", "function_call"
+# Fields of common data sets, for the advice that an error gives.
+_USUAL = (
+  ("instruction", "input", "output"),
+  ("instruction", "context", "response"),
+  ("instruction", "output"),
+  ("prompt", "completion"),
+  ("prompt", "response"),
+  ("question", "answer"),
+  ("content",),
+  ("body",),
+)
+_ABSENT = object()
+
+
+class Content(NamedTuple):
+  """What a row holds; see `Document`."""
+
+  text: bytes
+  prompt: bytes = b""
+  turns: Turns = ()
+
+
+class BadValue(Exception):
+  """What is wrong with a row: the rest of a sentence, and the remedy."""
+
+
+class MissingField(BadValue):
+  """A row has no field of the name that is asked for."""
+
+
+class Unusable(Exception):
+  """The reason to skip a row that is well-formed."""
+
+
+def folded(name: object) -> str:
+  """A field's name without its case and the spaces around it."""
+  return str(name).strip().casefold()
+
+
+class Fields:
+  """`data.fields`: names, paths such as `doc.text`, or templates."""
+
+  def __init__(self, fields: Sequence[str]) -> None:
+    """Raises `ConfigError` for a template that cannot be parsed."""
+    self._fields = [_parse(field) for field in fields]
+    self._is_default = [folded(field) for field in fields] == ["text"]
+    self.names = [name for field in self._fields for _, name in field if name]
+
+  def columns(self, names: Iterable[str]) -> list[str]:
+    """Those of a table's columns that may be needed."""
+    wanted = [*map(folded, self.names), "system"]
+    wanted += _CHAT_FIELDS * self._is_default
+    return [
+      name
+      for name in names
+      if any(f"{x}.".startswith(f"{folded(name)}.") for x in wanted)
+    ]
+
+  def are_in(self, names: Iterable[str]) -> bool:
+    """Whether a header of plain columns has all fields."""
+    return set(map(folded, self.names)) <= set(map(folded, names))
+
+  def lacks(self, row: Mapping[str, object]) -> bool:
+    """Whether a row lacks one of the fields."""
+    try:
+      for name in self.names:
+        self._find(row, name)
+    except BadValue:
+      return True
+    return False
+
+  def read(self, row: object) -> Content:
+    """The content of a row; raises `BadValue` or `Unusable`."""
+    if isinstance(row, str | None) and self._is_default:
+      return Content(_encoded(row or ""))
+    if not isinstance(row, Mapping):
+      raise MissingField(
+        f"is {_kind(row)}, not an object with named fields. Write each row as "
+        '{"text": "..."}.'
+      )
+    values = [self._value(row, field) for field in self._fields]
+    if any(isinstance(value, tuple) for value in values):
+      return _conversation(row, values)
+    *prompts, text = (x for x in values if isinstance(x, bytes))
+    if len(prompts) > 1:  # as in Alpaca, where the input is often empty
+      prompts = [prompt + b"\n\n" for prompt in prompts if prompt]
+    return Content(text, b"".join(prompts))
+
+  def _value(
+    self, row: Mapping[str, object], field: list[tuple[str, str]]
+  ) -> bytes | Turns:
+    if len(field) == 1 and not field[0][0]:
+      value = self._find(row, field[0][1])
+      return _turns(value) or _text(value, field[0][1])
+    values = [_text(self._find(row, x), x) if x else b"" for _, x in field]
+    if field is self._fields[-1] and not any(values):
+      return b""  # Only the template's own words would be trained on.
+    literals = (_encoded(literal) for literal, _ in field)
+    return b"".join(x + y for x, y in zip(literals, values, strict=True))
+
+  def _find(self, row: Mapping[str, object], name: str) -> object:
+    value = _lookup(row, name)
+    if (value is _ABSENT or value is None) and self._is_default:
+      for other in _CHAT_FIELDS:
+        chat = _lookup(row, other)
+        if isinstance(chat, list | None):
+          return chat
+    if value is _ABSENT:
+      raise missing(name, row)
+    return value
+
+
+def missing(name: str, row: Mapping[str, object]) -> MissingField:
+  """The error for a row that lacks a field, with the fields that it has."""
+  names = []
+  for key, value in row.items():
+    inner = list(value) if isinstance(value, Mapping) else []
+    names += [f"{key}.{x}" for x in inner] or [str(key)]
+  names = [x[:40] if x.isprintable() else repr(x[:40]) for x in names[:30]]
+  known = set(map(folded, names))
+  likely = [",".join(x) for x in _USUAL if known.issuperset(x)]
+  likely += difflib.get_close_matches(name, names, 1)
+  example = f", for example {likely[0]}" if likely else ""
+  return MissingField(
+    f"has no {name!r}: it has {', '.join(names) or 'no fields'}. Name what is "
+    f"to be read in data.fields (--fields of ddiloco prepare){example}."
+  )
+
+
+def _parse(field: str) -> list[tuple[str, str]]:
+  """A field as pairs of a literal and the name that follows it, if any."""
+  if "{" not in field:
+    return [("", field)]
+  # A shell passes \n on as two characters.
+  template = field.replace("\\n", "\n").replace("\\t", "\t")
+  try:
+    parts = list(string.Formatter().parse(template))
+    if any(name == "" or spec or how for _, name, spec, how in parts):
+      raise ValueError("braces must hold the name of a field and nothing else")
+  except ValueError as error:
+    raise ConfigError(
+      f"data.fields has the template {field!r}, which cannot be used: {error}. "
+      "Write {name} for a field, and {{ or }} for a brace."
+    ) from error
+  return [(literal, name or "") for literal, name, _, _ in parts]
+
+
+def _lookup(value: object, name: str) -> object:
+  """A field by its name in any case, or by a path with dots."""
+  if value is None:
+    return None
+  if isinstance(value, Mapping):
+    if name in value:
+      return value[name]
+    alike = [key for key in value if folded(key) == folded(name)]
+    if len(alike) > 1:
+      raise BadValue(
+        f"has both {alike[0]!r} and {alike[1]!r}. Spell the one to read "
+        "exactly in data.fields."
+      )
+    if alike:
+      return value[alike[0]]
+  elif isinstance(value, list) and name.isdecimal():
+    return value[int(name)] if int(name) < len(value) else None
+  first, dot, rest = name.partition(".")
+  inner = _lookup(value, first) if dot else _ABSENT
+  return inner if inner is _ABSENT else _lookup(inner, rest)
+
+
+def _kind(value: object) -> str:
+  kinds = {dict: "an object", list: "a list (array)", str: "a string"}
+  return kinds.get(type(value), f"a value of type {type(value).__name__}")
+
+
+def _encoded(text: str) -> bytes:
+  try:
+    return text.encode()
+  except UnicodeEncodeError:  # JSON can spell half of a surrogate pair.
+    wide = text.encode("utf-16", "surrogatepass")
+    return wide.decode("utf-16", "replace").encode()
+
+
+def _text(value: object, name: str) -> bytes:
+  if isinstance(value, str):
+    return _encoded(value)
+  if isinstance(value, bytes):
+    return value
+  if value is None or isinstance(value, float) and math.isnan(value):
+    return b""
+  if isinstance(value, list) and all(isinstance(x, str) for x in value):
+    ended = [x if x.endswith("\n") else f"{x}\n" for x in value[:-1]]
+    return _encoded("".join(ended + value[-1:]))
+  if isinstance(value, Mapping | list | tuple):
+    inner = next(iter(value), "text") if isinstance(value, Mapping) else 0
+    raise BadValue(
+      f"has {_kind(value)} in {name!r}, which is neither text nor a "
+      "conversation. Name a field inside it in data.fields, such as "
+      f"{f'{name}.{inner}'!r}."
+    )
+  return str(value).encode()  # a number or a date
+
+
+def _turns(value: object) -> Turns:
+  """The turns of a conversation; none if the value is something else."""
+  if not (isinstance(value, list) and value and isinstance(value[0], Mapping)):
+    return ()
+  for role, content in _TURN_KEYS:
+    if _lookup(value[0], role) is not _ABSENT:
+      return tuple(_turn(turn, role, content) for turn in value)
+  return ()
+
+
+def _turn(turn: object, role_key: str, content_key: str) -> dict[str, str]:
+  role, content = _lookup(turn, role_key), _lookup(turn, content_key)
+  if isinstance(turn, Mapping) and any(turn.get(x) for x in _TOOL_KEYS):
+    raise Unusable("conversations with tool calls")
+  if isinstance(content, list):  # of typed parts
+    parts = [x if isinstance(x, str) else _lookup(x, "text") for x in content]
+    texts = [part for part in parts if isinstance(part, str)]
+    if len(texts) < len(parts):
+      raise Unusable("conversations with content other than text")
+    content = "".join(texts)
+  if content is None:
+    raise Unusable("conversations with a turn that has no content")
+  if not isinstance(role, str) or not isinstance(content, str):
+    raise BadValue(
+      f"has a turn without text in {role_key!r} and {content_key!r}. Give "
+      "every turn both."
+    )
+  role = _ROLES.get(folded(role), folded(role))
+  if role in _TOOL_KEYS:
+    raise Unusable("conversations with tool calls")
+  return {
+    "role": _encoded(role).decode(),
+    "content": _encoded(content).decode(),
+  }
+
+
+def _conversation(
+  row: Mapping[str, object], values: list[bytes | Turns]
+) -> Content:
+  if any(isinstance(value, bytes) and value for value in values):
+    raise BadValue(
+      "has both plain text and a conversation in data.fields. Name only one "
+      "kind."
+    )
+  turns = [turn for x in values if isinstance(x, tuple) for turn in x]
+  system = _lookup(row, "system")  # ShareGPT keeps it beside the turns.
+  if isinstance(system, str) and system and turns[0]["role"] != "system":
+    turns.insert(0, {"role": "system", "content": _encoded(system).decode()})
+  if not any(x["role"] == "assistant" and x["content"] for x in turns):
+    raise Unusable("conversations in which the assistant says nothing")
+  text = "\n".join(turn["content"] for turn in turns)
+  return Content(text.encode(), turns=tuple(turns))

@@ -1,0 +1,355 @@
+"""Streams the rows of JSON, CSV, Parquet and Arrow files.
+
+Each row comes with its number: its first line in a text format, and its index
+in the others.
+"""
+
+import csv
+import importlib
+import io
+import itertools
+import json
+import re
+from collections.abc import Iterator
+from typing import IO, Any, NamedTuple
+
+from ddiloco.lm._reading import streams
+from ddiloco.lm._reading.fields import Fields, folded, missing
+from ddiloco.lm._reading.listing import File
+from ddiloco.lm._reading.streams import BadFile, BadRow, Span, Text
+
+Rows = Iterator[tuple[int, object]]
+NESTING_MAX = 200  # levels of arrays and objects in a row
+_BLANK = " \t\r\n\ufeff\x1a"  # Concatenated files have BOMs in the middle.
+_NOT_BLANK = re.compile(f"[^{_BLANK}]")
+_DECODER = json.JSONDecoder()
+_LINE_DECODER = json.JSONDecoder(strict=False)  # allows tabs in strings
+_TITLE_LINES_MAX = 20  # above the header of a table
+_BATCH_ROWS = 256
+
+
+class NoField(BadRow):
+  """A row or a header lacks a field."""
+
+
+# --- JSON ---------------------------------------------------------------------
+
+
+def is_json_lines(head: str) -> bool:
+  """Whether a file that starts like this has one JSON value on each line."""
+  line, newline, _ = head.lstrip(_BLANK).partition("\n")
+  if line.startswith("["):
+    return False
+  try:
+    if newline:
+      _LINE_DECODER.decode(line)
+  except (ValueError, RecursionError):
+    return False
+  return True
+
+
+def json_rows(text: Text) -> Rows:
+  """The rows of JSON lines, of an array, or of objects of several lines."""
+  if not is_json_lines(text.head):
+    yield from _Values(text.stream).rows()
+    return
+  for number, line in streams.lines(text.stream):
+    if bare := line.strip(_BLANK):
+      try:
+        row = _LINE_DECODER.decode(bare)
+      except RecursionError:
+        raise _too_deep(number) from None
+      except ValueError as error:
+        indent = len(line) - len(line.lstrip(_BLANK))
+        column = indent + getattr(error, "pos", 0) + 1
+        raise _invalid(number, column, error) from None
+      if bare.count("[") + bare.count("{") > NESTING_MAX:
+        _check_nesting(row, number)
+      yield number, row
+
+
+def _invalid(line: int, column: int, error: Exception | str) -> BadRow:
+  reason = re.sub(r"( starting)? at$", "", str(getattr(error, "msg", error)))
+  return BadRow(
+    line,
+    f"is not valid JSON: {reason} at column {column}. Correct or remove the "
+    "row.",
+  )
+
+
+def _too_deep(line: int) -> BadRow:
+  return BadRow(
+    line,
+    f"is nested more deeply than the limit of {NESTING_MAX} levels. Flatten or "
+    "remove the row.",
+  )
+
+
+def _check_nesting(row: object, line: int) -> None:
+  level = [row]
+  for _ in range(NESTING_MAX + 1):
+    nested = [x for x in level if isinstance(x, dict | list)]
+    if not nested:
+      return
+    level = [y for x in nested for y in (x.values() if type(x) is dict else x)]
+  raise _too_deep(line)
+
+
+class _Values:
+  """Gives the standard decoder one value of a stream at a time."""
+
+  def __init__(self, stream: IO[str]) -> None:
+    self._stream, self._buffer, self._at = stream, "", 0
+    self._line = 1  # of the position `_at`
+    self._column = 0  # characters of the buffer's first line that were dropped
+
+  def rows(self) -> Rows:
+    """Top-level values, and the elements of those that are arrays."""
+    while first := self._peek():
+      if first != "[":
+        yield self._value()
+        continue
+      self._advance(self._at + 1)
+      while self._peek() != "]":
+        yield self._value()
+        if self._peek() == ",":
+          self._advance(self._at + 1)
+        elif self._peek() != "]":
+          raise self._error(self._at, "Expecting ',' or ']'")
+      self._advance(self._at + 1)
+
+  def _peek(self) -> str:
+    """Skips white space and returns the next character, if there is one."""
+    while not (found := _NOT_BLANK.search(self._buffer, self._at)):
+      self._advance(len(self._buffer))
+      if not self._fill():
+        return ""
+    self._advance(found.start())
+    return found[0]
+
+  def _advance(self, to: int) -> None:
+    self._line += self._buffer.count("\n", self._at, to)
+    self._at = to
+
+  def _fill(self) -> bool:
+    """Drops what is used up, and at least doubles the rest."""
+    rest = self._buffer[self._at :]
+    if len(rest) > streams.LINE_CHARACTERS_MAX:
+      raise streams.too_long(self._line)
+    room = streams.LINE_CHARACTERS_MAX + 1 - len(rest)
+    more = self._stream.read(min(max(len(rest), streams.BLOCK), room))
+    if more:
+      self._column = self._column_of(self._at) - 1
+      self._buffer, self._at = rest + more, 0
+      streams.utf8(self._buffer, self._line)
+    return bool(more)
+
+  def _value(self) -> tuple[int, object]:
+    while True:
+      try:
+        value, end = _DECODER.raw_decode(self._buffer, self._at)
+        # A number at the end of the buffer may go on.
+        if end < len(self._buffer) or not self._fill():
+          break
+      except RecursionError:
+        raise _too_deep(self._line) from None
+      except json.JSONDecodeError as error:
+        near_end = error.pos > len(self._buffer) - 16
+        may_go_on = near_end or error.msg.startswith("Unterminated string")
+        if not (may_go_on and self._fill()):
+          raise self._error(error.pos, error) from None
+      except ValueError as error:  # a number with too many digits
+        raise self._error(self._at, error) from None
+    line = self._line
+    _check_nesting(value, line)
+    self._advance(end)
+    return line, value
+
+  def _column_of(self, position: int) -> int:
+    start = self._buffer.rfind("\n", 0, position) + 1
+    return position - start + 1 + (0 if start else self._column)
+
+  def _error(self, position: int, error: Exception | str) -> BadRow:
+    line = self._line + self._buffer.count("\n", self._at, position)
+    return _invalid(line, self._column_of(position), error)
+
+
+def unwrapped(rows: Rows, fields: Fields) -> Rows:
+  """Replaces a file's only object, as in {"data": [...]}, by its rows."""
+  first = list(itertools.islice(rows, 2))
+  if len(first) == 1 and isinstance(wrapper := first[0][1], dict):
+    lists = [x for x in wrapper.values() if x and isinstance(x, list)]
+    if len(lists) == 1 and isinstance(lists[0][0], dict):
+      if fields.lacks(wrapper) and not fields.lacks(lists[0][0]):
+        first = [(first[0][0], row) for row in lists[0]]
+  yield from first
+  yield from rows
+
+
+# --- CSV and TSV --------------------------------------------------------------
+
+
+class _Header(NamedTuple):
+  line: int
+  delimiter: str
+  names: list[str]
+
+
+def table_rows(text: Text, fields: Fields, is_tsv: bool) -> Rows:
+  """The rows of a table. Its header decides the delimiter."""
+  if not text.head.strip(_BLANK):
+    return
+  # The limit is global, and by default only 128 KiB.
+  csv.field_size_limit(max(csv.field_size_limit(), 2**31 - 1))
+  header = _header(text.head, fields, is_tsv)
+  width, start, size = len(header.names), header.line + 1, 0
+
+  def lines() -> Iterator[str]:
+    nonlocal size
+    for number, line in streams.lines(text.stream):
+      if number > header.line:
+        size += len(line)
+        if size > streams.LINE_CHARACTERS_MAX + 2:
+          raise streams.too_long(start)
+        yield line
+
+  reader = csv.reader(
+    lines(),
+    delimiter=header.delimiter,
+    quotechar='"' if not is_tsv or _is_quoted(text.head, header) else None,
+    strict=True,
+  )
+  try:
+    for cells in reader:
+      if any(cell.strip() for cell in cells[width:]):
+        raise BadRow(
+          start,
+          f"has {len(cells)} cells, but the header has {width}. Put quotes "
+          f"around cells that contain {header.delimiter!r}.",
+        )
+      if any(cell.strip(_BLANK) for cell in cells) and cells != header.names:
+        yield start, dict(itertools.zip_longest(header.names, cells[:width]))
+      start, size = header.line + reader.line_num + 1, 0
+  except csv.Error as error:
+    raise BadRow(
+      start,
+      f"starts a row with unbalanced quotes: {error}. Put quotes around the "
+      "cell, and double those inside it.",
+    ) from None
+
+
+def _header(head: str, fields: Fields, is_tsv: bool) -> _Header:
+  """The first line that has all fields. Titles and `sep=;` may precede it."""
+  lines = itertools.islice(io.StringIO(head, newline=""), _TITLE_LINES_MAX + 1)
+  candidates = [
+    _Header(number, delimiter, next(csv.reader([line], delimiter=delimiter)))
+    for number, line in enumerate(lines, 1)
+    for delimiter in ("\t,;|" if is_tsv else ",;\t|")
+  ]
+  # Of each line, first the reading with the most columns.
+  candidates.sort(key=lambda header: (header.line, -len(header.names)))
+  for header in candidates:
+    bare = [name.strip().strip('"') for name in header.names]
+    if fields.are_in(bare):
+      wanted = set(map(folded, fields.names))
+      for name in bare:
+        if folded(name) in wanted and bare.count(name) > 1:
+          raise BadRow(header.line, f"has two columns {name!r}. Rename one.")
+      # With one column, spreadsheets quote only their own delimiter.
+      delimiter = header.delimiter if len(bare) > 1 else "\x1f"
+      return _Header(header.line, delimiter, bare)
+  header = next((x for x in candidates if len(x.names) > 1), candidates[0])
+  row = dict.fromkeys(header.names)
+  absent = next(name for name in fields.names if not _has(row, name))
+  raise NoField(header.line, str(missing(absent, row)))
+
+
+def _has(row: dict[str, Any], name: str) -> bool:
+  return folded(name) in map(folded, row)
+
+
+def _is_quoted(head: str, header: _Header) -> bool:
+  """Whether a TSV file quotes cells as spreadsheets do; programs rarely do."""
+  lines = io.StringIO(head, newline="")
+  try:
+    for _ in csv.reader(lines, delimiter=header.delimiter, strict=True):
+      pass
+  except csv.Error:
+    # The head of a long file may end inside a quoted cell.
+    return not lines.read(1) and len(head) >= streams.HEAD_BYTES // 4
+  return True
+
+
+# --- Parquet and Arrow --------------------------------------------------------
+
+
+def parquet_rows(file: File, span: Span, fields: Fields) -> Rows:
+  """The rows of the row groups that are a range's share of a file."""
+  parquet = streams.pyarrow("parquet")
+  with file.store.open(file.entry.path) as raw:
+    streams.refuse_pointer(raw.read(64))
+    table = parquet.ParquetFile(raw, buffer_size=8 << 20, pre_buffer=False)
+    schema, number = table.schema_arrow, 0
+    for group in range(table.num_row_groups):
+      offset = file.entry.size * group // table.num_row_groups
+      if span.start <= offset and (span.stop is None or offset < span.stop):
+        batches = table.iter_batches(
+          _BATCH_ROWS,
+          [group],
+          fields.columns(schema.names),
+          use_threads=False,
+        )
+        yield from enumerate(_batch_rows(batches, schema, fields), number)
+      number += table.metadata.row_group(group).num_rows
+
+
+def arrow_rows(file: File, fields: Fields) -> Rows:
+  """The rows of an Arrow file, such as `datasets` saves."""
+  ipc = streams.pyarrow("ipc")
+  with file.store.open(file.entry.path) as raw:
+    head = raw.read(64)
+    streams.refuse_pointer(head)
+    raw.seek(0)
+    if head.startswith(b"ARROW1"):
+      reader = ipc.open_file(raw)
+      batches = map(reader.get_batch, range(reader.num_record_batches))
+    else:
+      batches = reader = ipc.open_stream(raw)
+    yield from enumerate(_batch_rows(batches, reader.schema, fields))
+
+
+def _batch_rows(
+  batches: Iterator[Any], schema: Any, fields: Fields
+) -> Iterator[object]:
+  is_struct = streams.pyarrow("types").is_struct
+  blank = {
+    x.name: dict.fromkeys(x.type.names) if is_struct(x.type) else None
+    for x in schema
+  }
+  if fields.lacks(blank):
+    yield blank  # The error then lists all columns, not only those read.
+  wanted = fields.columns(schema.names)
+  for batch in batches:
+    for start in range(0, len(batch), _BATCH_ROWS):
+      yield from batch.select(wanted).slice(start, _BATCH_ROWS).to_pylist()
+
+
+def library_rows(library: str, name: str) -> Rows:
+  """The split "train" of a data set of Hugging Face or of TFDS."""
+  try:
+    if library == "hf":
+      datasets = importlib.import_module("datasets")
+      rows = datasets.load_dataset(
+        *name.split(":"), split="train", streaming=True
+      )
+    else:
+      tfds = importlib.import_module("tensorflow_datasets")
+      rows = tfds.data_source(name, split="train")
+    yield from enumerate(rows)
+  except ModuleNotFoundError as error:
+    raise BadFile(
+      f"cannot be read: {error}. Run: pip install {error.name}"
+    ) from error
+  except Exception as error:  # they have many kinds of their own
+    reason = str(error).partition("\n")[0]
+    raise BadFile(f"cannot be read: {reason}") from error

@@ -1,0 +1,180 @@
+"""What was read, held out and skipped, for people and as JSON."""
+
+import dataclasses
+import logging
+from collections.abc import Iterable, Mapping
+from typing import Any, Literal, NamedTuple
+
+import msgspec
+
+from ddiloco.config import ConfigError
+
+EXAMPLES = 3  # names that are kept for each reason
+_logger = logging.getLogger("ddiloco")
+
+
+class Skip(NamedTuple):
+  """One file or document that is not used."""
+
+  what: Literal["files", "documents"]
+  reason: str
+  name: str
+
+
+class Note(NamedTuple):
+  """A warning about a file that is used."""
+
+  text: str
+
+
+@dataclasses.dataclass
+class Skipped:
+  """All files or documents that are not used for one reason."""
+
+  what: Literal["files", "documents"]
+  reason: str
+  count: int
+  examples: list[str]
+
+
+@dataclasses.dataclass
+class Summary:
+  """The counts of a corpus, or of a part. Names are relative to its path."""
+
+  files_read: int = 0
+  files_heldout: int = 0  # validation files; they count as read too
+  files_skipped: int = 0
+  documents_train: int = 0
+  documents_heldout: int = 0
+  documents_skipped: int = 0
+  documents_chat: int = 0  # conversations among those that were read
+  bytes_train: int = 0
+  bytes_heldout: int = 0
+  # Training documents that are equal to a held-out one.
+  duplicates: int = 0
+  # Held-out documents that were too many to be compared.
+  heldout_unchecked: int = 0
+  # Pairs of a held-out document and its copy in the training data.
+  duplicate_examples: list[list[str]] = dataclasses.field(default_factory=list)
+  skipped: list[Skipped] = dataclasses.field(default_factory=list)
+  notes: list[str] = dataclasses.field(default_factory=list)
+
+  def to_dict(self) -> dict[str, Any]:
+    """Plain JSON values for `from_dict`, and the sentences made from them."""
+    sentences = {"lines": self.lines(), "warnings": self.warnings()}
+    return dataclasses.asdict(self) | sentences
+
+  @classmethod
+  def from_dict(cls, values: Mapping[str, Any]) -> "Summary":
+    """Reads a stored summary; raises `ConfigError` if it is not one."""
+    try:
+      return msgspec.convert(values, cls)
+    except msgspec.ValidationError as error:
+      raise ConfigError(
+        f"the stored summary of the data is damaged: {error}. Prepare the "
+        "tokens again."
+      ) from error
+
+  @classmethod
+  def combine(cls, parts: Iterable["Summary"]) -> "Summary":
+    """The summary of a corpus, from those of its parts."""
+    whole = cls()
+    for part in parts:
+      whole.add(part)
+    return whole
+
+  def add(self, other: "Summary") -> None:
+    """Adds the counts and examples of another summary to this one."""
+    for name, value in vars(other).items():
+      if isinstance(value, int):
+        setattr(self, name, getattr(self, name) + value)
+    for entry in other.skipped:
+      self._merge(entry)
+    for note in other.notes:
+      self.record(Note(note))
+    self.duplicate_examples += other.duplicate_examples
+    del self.duplicate_examples[EXAMPLES:]
+
+  def record(self, event: Skip | Note) -> None:
+    """Counts something that was skipped, or keeps a warning."""
+    if isinstance(event, Note):
+      if event.text not in self.notes and len(self.notes) < 10 * EXAMPLES:
+        self.notes.append(event.text)
+      return
+    self.files_skipped += event.what == "files"
+    self.documents_skipped += event.what == "documents"
+    self._merge(Skipped(event.what, event.reason, 1, [event.name]))
+
+  def _merge(self, new: Skipped) -> None:
+    for entry in self.skipped:
+      if (entry.what, entry.reason) == (new.what, new.reason):
+        entry.count += new.count
+        entry.examples = (entry.examples + new.examples)[:EXAMPLES]
+        return
+    self.skipped.append(dataclasses.replace(new))
+
+  def lines(self) -> list[str]:
+    """What was read and held out, and a line for each reason to skip."""
+    read = _count(self.documents_train + self.documents_heldout, "documents")
+    if self.files_read:
+      read += f" from {_count(self.files_read, 'files')}"
+    heldout = f"{self.documents_heldout:,} held out"
+    if self.files_heldout:
+      heldout += f" from {_count(self.files_heldout, 'validation files')}"
+    first = (
+      f"Read {read}: {self.documents_train:,} for training "
+      f"({_size(self.bytes_train)}) and {heldout} "
+      f"({_size(self.bytes_heldout)})."
+    )
+    if not self.skipped:
+      first += " Nothing was skipped."
+    return [first, *map(describe, self.skipped)]
+
+  def warnings(self) -> list[str]:
+    """What may make the results wrong."""
+    found = [_printable(note) for note in self.notes]
+    if self.duplicates:
+      pairs = "; ".join(map(" = ".join, self.duplicate_examples))
+      found.append(
+        "Held-out documents also occur verbatim in the training data "
+        f"({_count(self.duplicates, 'duplicates')}), so the held-out loss will "
+        f"be too low. Remove the copies: {_printable(pairs)}."
+      )
+    if self.heldout_unchecked:
+      found.append(
+        f"The last {_count(self.heldout_unchecked, 'held-out documents')} were "
+        "not compared with the training data, because there are too many."
+      )
+    return found
+
+  def announce(self) -> None:
+    """Logs the lines and the warnings."""
+    for line in self.lines():
+      _logger.info("%s", line)
+    for line in self.warnings():
+      _logger.warning("%s", line)
+
+
+def describe(entry: Skipped) -> str:
+  """A sentence about what was skipped for one reason."""
+  names = ", ".join(entry.examples)
+  if entry.count > len(entry.examples):
+    names += ", ..."
+  count = _count(entry.count, entry.what)
+  return _printable(f"Skipped {count} ({entry.reason}): {names}")
+
+
+def _count(number: int, plural: str) -> str:
+  return f"{number:,} {plural[:-1] if number == 1 else plural}"
+
+
+def _size(num_bytes: int) -> str:
+  for unit, size in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+    if num_bytes >= size:
+      return f"{num_bytes / size:.1f} {unit}"
+  return _count(num_bytes, "bytes")
+
+
+def _printable(text: str) -> str:
+  """Escapes what a terminal would take for a command or a new line."""
+  return "".join(x if x.isprintable() else repr(x)[1:-1] for x in text)

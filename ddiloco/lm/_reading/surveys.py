@@ -1,0 +1,265 @@
+"""Counts a corpus or a part of it, splits it, and finds held-out duplicates."""
+
+import collections
+import dataclasses
+import itertools
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+import xxhash
+
+from ddiloco.config import ConfigError
+from ddiloco.lm._reading import heldout
+from ddiloco.lm._reading.heldout import Mark, Tail
+from ddiloco.lm._reading.sources import Document, Part, Source
+from ddiloco.lm._reading.summary import EXAMPLES, Skip, Summary, describe
+
+# Held-out documents that are looked for in the training data. Their digests and
+# names take about 100 MB.
+CHECKED_MAX = 500_000
+
+
+class Plan(NamedTuple):
+  """What `split` needs, besides the number of training documents."""
+
+  source: Source
+  units: list[int]
+  ends: Mapping[str, int]  # see `heldout.Choice`
+  heldout: Mapping[bytes, str]  # the names of held-out documents, by digest
+
+
+class Counted(NamedTuple):
+  """The result of `count`."""
+
+  trained: Mapping[str, int]
+  labels: tuple[str, ...]
+  summary: Summary
+  plan: Plan
+
+
+@dataclasses.dataclass
+class _Tally:
+  """What one pass finds in a unit."""
+
+  summary: Summary = dataclasses.field(default_factory=Summary)
+  tails: dict[str, Tail] = dataclasses.field(default_factory=dict)
+  labels: dict[str, str] = dataclasses.field(default_factory=dict)  # and a name
+
+
+def _digest(document: Document) -> bytes:
+  return xxhash.xxh3_128_digest(document.prompt + document.text)
+
+
+class _Reader:
+  """Tallies units, and keeps the tallies that are needed twice."""
+
+  def __init__(self, source: Source, label_kind: str) -> None:
+    self.source, self._label_kind = source, label_kind
+    self.wanted = source.config.data.heldout_documents
+    self._kept: dict[int, _Tally] = {}
+
+  def tally(self, unit: int, *, keep: bool = False) -> _Tally:
+    tally = self._kept.get(unit) or self._read(unit)
+    if keep:
+      self._kept[unit] = tally
+    return tally
+
+  def new_tail(self) -> Tail:
+    return Tail(collections.deque(maxlen=self.wanted))
+
+  def _read(self, unit: int) -> _Tally:
+    tally = _Tally()
+    summary = tally.summary
+    summary.files_read = int(self.source.file_starting(unit) is not None)
+    for event in self.source.read(unit):
+      if not isinstance(event, Document):
+        summary.record(event)
+        summary.files_read -= isinstance(event, Skip) and event.what == "files"
+        continue
+      if event.group not in tally.tails:
+        tally.tails[event.group] = self.new_tail()
+      tail, size = tally.tails[event.group], len(event.text)
+      tail.documents += 1
+      tail.num_bytes += size
+      is_plain = not (event.prompt or event.turns)
+      tail.last.append(Mark(unit, event.name, size, _digest(event), is_plain))
+      summary.documents_chat += bool(event.turns)
+      label = event.labels.get(self._label_kind, "")
+      tally.labels.setdefault(label, event.name)
+    return tally
+
+  def tails(self, groups_max: int | None) -> dict[str, Tail]:
+    """The ends of the groups, the same whichever part is being counted."""
+    source = self.source
+    units = collections.defaultdict(list)
+    for unit in range(len(source)):
+      if not source.is_validation(unit):
+        units[source.group(unit)].append(unit)
+    tails: dict[str, Tail] = collections.defaultdict(self.new_tail)
+    for group in heldout.spread(sorted(units), groups_max or len(units)):
+      for unit in reversed(units[group]):
+        for name, tail in self.tally(unit, keep=True).tails.items():
+          tails[name].prepend(tail)
+        if group in tails and tails[group].is_enough():
+          break
+    return dict(tails) if tails or not groups_max else self.tails(None)
+
+
+def count(source: Source, part: Part, label_kind: str) -> Counted:
+  """Reads a part once; raises `ConfigError` if it cannot be trained on."""
+  reader, units = _Reader(source, label_kind), source.units_of(part)
+  known, checked = _validation_digests(source)
+  is_exact = source.is_legacy or reader.wanted != heldout.DEFAULT
+  tails = {}
+  if not checked:
+    tails = reader.tails(None if is_exact else heldout.GROUPS_MAX)
+  summary, trained, labels = Summary(), collections.Counter[str](), {}
+  if part.index == 0:
+    summary.add(source.listing.summary)
+  for unit in units:
+    tally = reader.tally(unit)
+    summary.add(tally.summary)
+    documents = sum(tail.documents for tail in tally.tails.values())
+    size = sum(tail.num_bytes for tail in tally.tails.values())
+    if source.is_validation(unit):
+      summary.files_heldout += tally.summary.files_read
+      summary.documents_heldout += documents
+      summary.bytes_heldout += size
+      summary.heldout_unchecked += documents - checked[unit]
+      continue
+    summary.documents_train += documents
+    summary.bytes_train += size
+    trained.update({group: x.documents for group, x in tally.tails.items()})
+    for label, name in tally.labels.items():
+      labels.setdefault(label, name)
+  if not trained and (part.count == 1 or not (tails or checked)):
+    raise ConfigError(
+      f"{source.where} holds no text to train on. "
+      + "".join(f"{describe(x)}. " for x in summary.skipped)
+      + "Point data.path at a directory with text."
+    )
+  _check_labels(source, labels, label_kind)
+  plan = Plan(source, units, {}, known)
+  if tails:
+    choice = _choose(source, tails, is_exact)
+    plan = _hold_out(plan, choice, tails, trained, summary)
+  names = () if "" in labels else tuple(sorted(labels))
+  return Counted(dict(trained), names, summary, plan)
+
+
+def _validation_digests(
+  source: Source,
+) -> tuple[dict[bytes, str], collections.Counter[int]]:
+  """The first validation documents, and how many of them each unit has."""
+  documents = (
+    (unit, document)
+    for unit in filter(source.is_validation, range(len(source)))
+    for document in source.documents(unit)
+  )
+  known, counts = dict[bytes, str](), collections.Counter[int]()
+  for unit, document in itertools.islice(documents, CHECKED_MAX):
+    known.setdefault(_digest(document), source.relative(document.name))
+    counts[unit] += 1
+  return known, counts
+
+
+def _check_labels(source: Source, labels: Mapping[str, str], kind: str) -> None:
+  partition = source.config.data.partition
+  if "" in labels and partition != "iid":
+    remedy = f"Put each {kind} into a sub-directory of its own."
+    if kind == "time":
+      remedy = "Start its name with its date, such as 1901 or 1901-12-03."
+    raise ConfigError(
+      f"data.partition = {partition!r} needs documents labelled by {kind}, but "
+      f"{labels['']} is not. {remedy}"
+    )
+
+
+def _choose(
+  source: Source, tails: Mapping[str, Tail], is_exact: bool
+) -> heldout.Choice:
+  is_single = sum(tail.documents for tail in tails.values()) == 1
+  if is_exact and not is_single:
+    wanted = source.config.data.heldout_documents
+    return heldout.exactly(wanted, tails, source.where)
+  return heldout.fitting(tails, source.where)
+
+
+def _hold_out(
+  plan: Plan,
+  choice: heldout.Choice,
+  tails: Mapping[str, Tail],
+  trained: collections.Counter[str],
+  summary: Summary,
+) -> Plan:
+  """Takes the chosen documents that are in the part out of its counts."""
+  source, own = plan.source, set(plan.units)
+  known, ends, sizes = {}, {}, []
+  for group, number in choice.documents.items():
+    for mark in list(tails[group].last)[-number:]:
+      known[mark.digest] = source.relative(mark.name)
+      if mark.unit in own:
+        trained[group] -= 1
+        summary.documents_train -= 1
+        sizes.append(mark.size)
+  for group, end_bytes in choice.ends.items():
+    unit = tails[group].last[-1].unit
+    of_group = (x for x in source.documents(unit) if x.group == group)
+    _, end = _divided(collections.deque(of_group, maxlen=1)[0], end_bytes)
+    known[_digest(end)] = source.relative(end.name)
+    if unit in own:
+      ends[group] = end_bytes
+      sizes.append(len(end.text))
+  summary.documents_heldout += len(sizes)
+  summary.bytes_heldout += sum(sizes)
+  summary.bytes_train -= sum(sizes)
+  return plan._replace(ends=ends, heldout=known)
+
+
+def _divided(document: Document, end_bytes: int) -> tuple[Document, Document]:
+  text, name = document.text, f"the end of {document.name}"
+  cut = heldout.cut(text, end_bytes)
+  end = document._replace(name=name, text=text[cut:])
+  return document._replace(text=text[:cut]), end
+
+
+def split(
+  plan: Plan, trained: Mapping[str, int], summary: Summary
+) -> Iterator[tuple[Document, bool]]:
+  """Every document, and whether it is trained on.
+
+  At the end, `summary` gets the training documents that equal held-out ones.
+  """
+  duplicates, examples, seen = 0, list[list[str]](), 0
+  for document, is_train in _assigned(plan, trained):
+    if is_train and (name := plan.heldout.get(_digest(document))) is not None:
+      duplicates += 1
+      if len(examples) < EXAMPLES:
+        examples.append([name, plan.source.relative(document.name)])
+    seen += 1
+    yield document, is_train
+  if seen != (counted := summary.documents_train + summary.documents_heldout):
+    raise ConfigError(
+      f"{plan.source.where} changed while it was read: it had {counted:,} "
+      f"documents, and then {seen:,}. Start again when it is complete."
+    )
+  summary.duplicates, summary.duplicate_examples = duplicates, examples
+
+
+def _assigned(
+  plan: Plan, trained: Mapping[str, int]
+) -> Iterator[tuple[Document, bool]]:
+  seen = collections.Counter[str]()
+  for unit in plan.units:
+    is_validation = plan.source.is_validation(unit)
+    for document in plan.source.documents(unit):
+      if is_validation:
+        yield document, False
+        continue
+      group = document.group
+      seen[group] += 1
+      if group in plan.ends and seen[group] == trained[group]:
+        start, end = _divided(document, plan.ends[group])
+        yield from ((start, True), (end, False))
+      else:
+        yield document, seen[group] <= trained.get(group, 0)

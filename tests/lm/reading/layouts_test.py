@@ -1,0 +1,366 @@
+"""Folders as people have them: what is read, held out and skipped."""
+
+import gzip
+import json
+import os
+
+import fsspec
+import pytest
+
+from ddiloco.config import Config, ConfigError
+from ddiloco.lm import documents
+from ddiloco.lm._reading import surveys, units
+from tests.lm.reading.corpora import (
+  NOTES,
+  as_parquet,
+  config_of,
+  jsonl,
+  note,
+  read,
+  rows,
+  texts,
+  write,
+)
+
+PLAIN = jsonl(rows())
+APPLE = b"\0\5\x16\7\0\2\0\0Mac OS X" + bytes(60)
+HIDDEN, ABOUT = "hidden or system files", "descriptions or licences of the data"
+DEPTHS = texts("a/{}.txt") | texts("a/2021/{}.txt") | texts("b/old/{}.txt")
+# Files, the number of documents in them, and what is skipped.
+LAYOUTS = {
+  "folder_beside_files": (texts() | texts("more/{}.txt"), 60, {}),
+  "depths": (DEPTHS, 90, {}),
+  "gz": (
+    {"0.jsonl": PLAIN, "1.jsonl.gz": gzip.compress(PLAIN.encode())},
+    60,
+    {},
+  ),
+  "markdown": (texts() | texts("{}.md"), 60, {}),
+  "upper_case": (texts() | texts("a{}.TXT"), 60, {}),
+  "text_and_rows": (texts() | {"a.jsonl": PLAIN}, 60, {}),
+  "corpus [2024]": (texts(), 30, {}),
+  "macos": (
+    texts() | {"._00.txt": APPLE, ".DS_Store": APPLE, "__MACOSX/a.txt": APPLE},
+    30,
+    {HIDDEN: 3},
+  ),
+  "jupyter": (
+    texts("a/{}.txt") | texts(".ipynb_checkpoints/{}.txt"),
+    30,
+    {HIDDEN: 1},
+  ),
+  "readme": (texts("a/{}.txt") | {"README.txt": "About."}, 30, {ABOUT: 1}),
+  "licence": (
+    {"a.jsonl": PLAIN, "LICENSE.txt": "Law. " * 9000},
+    30,
+    {ABOUT: 1},
+  ),
+  "side_files": (
+    texts() | {"stats.json": '{"n": 1}', "index.csv": "name,year\na,1\n"},
+    30,
+    {"no field 'text'": 2},
+  ),
+  "others": (
+    texts() | {"a.pdf": "x", "b.PDF": "x", "c.zip": "x", "empty.txt": "\n"},
+    30,
+    {
+      "unknown extension .pdf": 2,
+      "archives, which must be unpacked first": 1,
+      "empty": 1,
+    },
+  ),
+  "a_workdir_inside": (
+    texts() | {"runs/a/config.json": "{}", "runs/a/logs/a.jsonl": "{}"},
+    30,
+    {"folders that ddiloco wrote": 1},
+  ),
+  "titles": (texts() | {"a blood test.txt": "x", "the train.txt": "x"}, 32, {}),
+}
+
+
+@pytest.mark.parametrize("name", LAYOUTS)
+def test_every_file_is_read_or_reported(tmp_path, name):
+  files, count, skipped = LAYOUTS[name]
+  found = read(write(tmp_path / name, files))
+  assert (len(found.documents), found.skipped) == (count, skipped)
+  if name not in ("jupyter", "a_workdir_inside"):  # A folder counts as one.
+    assert found.summary.files_read + found.summary.files_skipped == len(files)
+
+
+@pytest.mark.parametrize(
+  "pattern, count",
+  [("*/*.txt", 31), ("**/*.txt", 91), ("a/**/1?.txt", 20), ("[b]", 30)],
+)
+def test_patterns(tmp_path, pattern, count):
+  folder = write(tmp_path / "c [1]", DEPTHS | {"a/x.TXT": "x", "a/y.md": "y"})
+  assert len(read(folder / pattern).documents) == count
+
+
+def test_a_source_reads_one_kind_and_reports_the_other(tmp_path):
+  write(tmp_path, texts() | {"a.jsonl": PLAIN} | texts("{}.py", count=9))
+  found = read(tmp_path, source="rows")
+  assert found.skipped[".txt is not read with data.source=rows"] == 30
+  assert len(read(tmp_path / "*.py", source="text").documents) == 9
+
+
+def test_the_home_directory_is_expanded(tmp_path, monkeypatch):
+  monkeypatch.setenv("HOME", str(tmp_path))
+  write(tmp_path / "notes", texts())
+  assert read("~/notes").texts == NOTES
+
+
+def test_links_are_followed_but_not_in_circles(tmp_path):
+  write(tmp_path / "real", texts())
+  (tmp_path / "real" / "again").symlink_to(tmp_path / "corpus")
+  (tmp_path / "corpus").mkdir()
+  (tmp_path / "corpus" / "linked").symlink_to(tmp_path / "real")
+  os.mkfifo(tmp_path / "corpus" / "pipe.txt")
+  found = read(tmp_path / "corpus")
+  assert found.texts == NOTES and found.summary.files_skipped == 2
+  (tmp_path / "corpus" / "lost.txt").symlink_to(tmp_path / "nowhere")
+  with pytest.raises(ConfigError, match="lost.txt is a link to a file that"):
+    read(tmp_path / "corpus")
+
+
+def test_names_cannot_steer_the_terminal(tmp_path):
+  write(tmp_path, texts() | {"\x1b[2J[red]\n.pdf": "x"})
+  assert read(tmp_path).summary.lines()[1].endswith(r": \x1b[2J[red]\n.pdf")
+
+
+# --- Splits -------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+  "name",
+  [
+    "{}.jsonl",
+    "{}/a.jsonl",
+    "en/{}/0000.jsonl",
+    "data/{}-00000-of-00001.parquet",
+    "c4-{}.00000-of-00008.json",
+    "notes_{}.jsonl",
+    "notes_{}/a.jsonl",
+    "{}2.jsonl",
+  ],
+)
+@pytest.mark.parametrize("words", ["train validation test", "Train VAL Test"])
+def test_splits_are_recognized(tmp_path, name, words):
+  encode = as_parquet if name.endswith("parquet") else jsonl
+  for word, mark in zip(words.split(), ("", "VALID ", "TEST "), strict=True):
+    write(tmp_path, {name.format(word): encode(rows(mark))})
+  for path in (tmp_path, tmp_path / name.format("*")):
+    found = read(path)
+    assert found.train == NOTES
+    assert found.heldout == [f"VALID {text}" for text in NOTES]
+    assert found.skipped == {"test split": 1} and not found.summary.warnings()
+    assert (found.summary.files_read, found.summary.files_heldout) == (2, 1)
+
+
+def test_splits_of_text_files(tmp_path):
+  names = "train", "valid", "test"
+  found = read(write(tmp_path, {f"wiki.{x}.txt": x for x in names}))
+  assert (found.train, found.heldout) == (["train"], ["valid"])
+
+
+def test_without_validation_files_the_end_of_train_is_held_out(tmp_path):
+  write(tmp_path, {"train/web/a.jsonl": PLAIN, "test/web/a.jsonl": "{broken"})
+  found = read(tmp_path)
+  assert (found.train, found.heldout) == (NOTES[:24], NOTES[24:])
+  assert {document.group for document in found.documents} == {"web"}
+
+
+def test_a_test_file_is_trained_on_only_if_it_is_all_there_is(tmp_path):
+  write(tmp_path, {"test.jsonl": PLAIN, "val.jsonl": PLAIN})
+  with pytest.raises(ConfigError, match="but no training files"):
+    read(tmp_path)
+  (warning,) = read(tmp_path / "test.jsonl").summary.warnings()
+  assert "named like test data" in warning
+
+
+def test_held_out_documents_in_the_training_data_are_named(tmp_path):
+  write(tmp_path, texts() | {"00 copy.txt": note(29)})
+  summary = read(tmp_path).summary
+  assert summary.duplicates == 1
+  assert "verbatim" in summary.warnings()[0]
+  assert "29.txt = 00 copy.txt" in summary.warnings()[0]
+
+
+def test_the_search_for_duplicates_is_bounded(tmp_path, monkeypatch):
+  write(tmp_path, {"train.jsonl": PLAIN, "val.jsonl": jsonl(rows()[10:])})
+  assert read(tmp_path).summary.duplicates == 20
+  monkeypatch.setattr(surveys, "CHECKED_MAX", 5)
+  summary = read(tmp_path).summary
+  assert (summary.duplicates, summary.heldout_unchecked) == (5, 15)
+  assert "line 1 of val.jsonl = line 11 of train.jsonl" in summary.warnings()[0]
+  assert "15 held-out documents were not compared" in summary.warnings()[1]
+
+
+# --- The held-out share -------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+  "count, heldout", [(3, 1), (10, 2), (21, 4), (100, 20), (1500, 20)]
+)
+def test_the_default_share_fits_the_corpus(tmp_path, count, heldout):
+  notes = [note(i) for i in range(count)]
+  found = read(write(tmp_path, {"a.jsonl": jsonl(notes)}))
+  assert (found.train, found.heldout) == (notes[:-heldout], notes[-heldout:])
+
+
+@pytest.mark.parametrize("folders, files, heldout", [(25, 4, 20), (50, 1, 10)])
+def test_many_folders(tmp_path, folders, files, heldout):
+  for i in range(folders):
+    write(tmp_path / f"author{i}", texts(count=files))
+  found = read(tmp_path)
+  assert (len(found.documents), len(found.heldout)) == (
+    folders * files,
+    heldout,
+  )
+
+
+def test_a_small_folder_keeps_most_of_its_documents(tmp_path):
+  write(tmp_path, texts("a/{}.txt", count=5) | {"b/a.jsonl": PLAIN * 9})
+  found = read(tmp_path)
+  assert len(found.heldout) == 20 and found.train[:3] == NOTES[:3]
+
+
+@pytest.mark.parametrize("keys", [{}, {"heldout_documents": 1}])
+@pytest.mark.parametrize("joint", ["\n\n", "—"])
+def test_the_end_of_a_single_file_is_held_out(tmp_path, keys, joint):
+  text = joint.join(f"é{i}" for i in range(3000))
+  found = read(write(tmp_path, {"input.txt": text}) / "input.txt", **keys)
+  (start,), (end,) = found.train, found.heldout
+  assert start + end == text and 0.09 < len(end) / len(text) < 0.11
+  assert joint == "—" or start.endswith(joint)
+
+
+def test_a_large_last_file_is_not_held_out_whole(tmp_path):
+  found = read(write(tmp_path, texts() | {"z.txt": "word " * 50_000}))
+  assert found.summary.bytes_train > 8 * found.summary.bytes_heldout > 0
+
+
+def test_the_default_corpus_is_split_as_it_always_was():
+  new, old = (
+    list(documents.split(Config(), survey))
+    for survey in (documents.survey(Config(), legacy=x) for x in (False, True))
+  )
+  assert new == old
+  assert [is_train for _, is_train in new] == [True] * 229 + [False] * 20
+  paths = documents.files(Config().data)
+  assert [x.text for x, _ in new] == [path.read_bytes() for path in paths]
+
+
+def test_an_old_run_keeps_its_documents(tmp_path):
+  """The expected values are what release 0.2.0 reads."""
+  write(tmp_path / "a", texts(encoding="utf-8-sig") | texts("more/{}.txt"))
+  found = read(tmp_path / "a", legacy=True, source="text")
+  marked = [f"\ufeff{text}" for text in NOTES]
+  assert (found.train, found.heldout) == (marked[:10], marked[10:])
+  files = {"train/a.jsonl": PLAIN, "test/a.jsonl": jsonl([{"text": [1]}] * 11)}
+  found = read(write(tmp_path / "b", files), legacy=True, source="rows")
+  assert found.train == ["[1]", *NOTES[:20]]
+  assert found.documents[0].labels["domain"] == "test"
+
+
+# --- Parts --------------------------------------------------------------------
+
+MANY = [{"text": f"é{i} " * (i % 7 + 1)} for i in range(300)]
+CORPORA = {
+  "jsonl": {"a.jsonl": jsonl(MANY).encode("utf-8-sig")},
+  "indivisible": {
+    "a.json": json.dumps(MANY),
+    "b.jsonl": PLAIN.encode("utf-16"),
+  },
+  "parquet": {"a.parquet": as_parquet(MANY, row_group_size=40)},
+  "labels": DEPTHS | {"a/z.pdf": "x"},
+  "splits": {"train.jsonl": jsonl(MANY), "val.jsonl": jsonl(MANY[::3])},
+  "one_document": {"a.txt": "word " * 100},
+  "big_text": {"a.txt": "\n".join(x["text"] for x in MANY) + "é" * 3000},
+}
+
+
+@pytest.fixture
+def small_units(monkeypatch):
+  monkeypatch.setattr(units, "UNIT_BYTES", 1000)
+  monkeypatch.setattr(units, "PIECE_BYTES", 301)
+  monkeypatch.setattr(units.streams, "BLOCK", 100)
+
+
+@pytest.mark.parametrize("count", [2, 7])
+@pytest.mark.parametrize("name", CORPORA)
+def test_the_parts_add_up_to_the_whole(tmp_path, request, name, count):
+  undivided = read(write(tmp_path, CORPORA[name]))
+  request.getfixturevalue("small_units")
+  whole, config = read(tmp_path), config_of(tmp_path)
+  assert "".join(whole.texts) == "".join(undivided.texts)
+  assert name == "big_text" or whole.train == undivided.train
+  parts = [documents.Part(i, count) for i in range(count)]
+  found = [read(tmp_path, part) for part in parts]
+  assert [text for x in found for text in x.train] == whole.train
+  assert [text for x in found for text in x.heldout] == whole.heldout
+  assert documents.Summary.combine(x.summary for x in found) == whole.summary
+  assert name == "one_document" or sum(bool(x.documents) for x in found) > 1
+  prints = [documents.fingerprint(config, part=part) for part in parts]
+  pairs = [pair for x in prints for pair in x.items()]
+  assert pairs == list(documents.fingerprint(config).items())
+
+
+def test_a_part_does_not_read_the_others(tmp_path):
+  files = {f"{i}.jsonl": PLAIN * 40 for i in range(4)}
+  write(tmp_path, files | {"1.jsonl": "!" + files["1.jsonl"]})
+  assert len(read(tmp_path, documents.Part(0, 4)).train) == 1200
+  with pytest.raises(ConfigError, match="line 1 of .*1.jsonl"):
+    read(tmp_path, documents.Part(1, 4))
+
+
+def test_an_error_in_a_later_range_has_its_true_line(tmp_path, small_units):
+  write(tmp_path, {"a.jsonl": jsonl(MANY[:250]) + "{\n" + jsonl(MANY)})
+  with pytest.raises(ConfigError, match="^line 251 of "):
+    read(tmp_path)
+
+
+def test_fingerprints_follow_content_and_not_the_place(tmp_path):
+  a, b = (config_of(write(tmp_path / x, texts())) for x in "ab")
+  assert documents.fingerprint(a) == documents.fingerprint(b)
+  write(tmp_path / "b", {"07.txt": note(7).upper()})
+  one, other = documents.fingerprint(a), documents.fingerprint(b)
+  assert [name for name in one if one[name] != other[name]] == ["07.txt"]
+  stamps = documents.stamps(a)
+  write(tmp_path / "a", {".DS_Store": "x"})
+  assert documents.stamps(a) == stamps
+  write(tmp_path / "a", {"new.pdf": "x"})  # The summary must mention it.
+  assert documents.stamps(a) != stamps
+
+
+def test_files_that_change_between_the_passes_are_refused(tmp_path):
+  config = config_of(write(tmp_path, {"a.jsonl": PLAIN}))
+  survey = documents.survey(config)
+  write(tmp_path, {"a.jsonl": PLAIN * 2})
+  with pytest.raises(ConfigError, match="changed while.*30 documents.*60"):
+    list(documents.split(config, survey))
+
+
+# --- Buckets ------------------------------------------------------------------
+
+
+def test_files_behind_a_url(tmp_path, small_units):
+  files = {
+    "train-0.jsonl": jsonl(MANY[:40]).encode(),
+    "train-1.jsonl.gz": gzip.compress(PLAIN.encode()),
+    "validation.parquet": as_parquet(rows("VALID ")),
+    "test.jsonl": PLAIN.encode(),
+  }
+  url = f"memory://{tmp_path.name}"
+  for name, content in files.items():
+    fsspec.filesystem("memory").pipe_file(f"{url}/{name}", content)
+  local = read(write(tmp_path, files))
+  for path in (url, f"{url}/", f"{url}/*.*"):
+    found = read(path)
+    assert (found.train, found.summary) == (local.train, local.summary)
+  prints = [documents.fingerprint(config_of(x)) for x in (url, tmp_path)]
+  assert prints[0] == prints[1]
+
+
+def test_an_unknown_kind_of_url_is_refused():
+  with pytest.raises(ConfigError, match="'nothing://a' cannot be read"):
+    read("nothing://a")
