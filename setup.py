@@ -88,7 +88,9 @@ setuptools.setup(
     "flax>=0.12.8",
     "fsspec>=2026.9.0",
     "grain>=0.2.18",
+    "huggingface_hub>=2.8.0",
     "jax>=0.10.2",
+    "jinja2>=3.1.6",  # Earlier releases have holes in their sandbox.
     "ml_collections>=1.1.0",
     # JAX's. Importing 0.7.0 takes each process 0.5 s of CPU and more; 0.6.0
     # takes 0.01 s (python -X importtime -c "import ml_dtypes").

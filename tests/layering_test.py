@@ -19,6 +19,7 @@ RANKS = {
   "configs": 2,
   "algo": 2,
   "protocol": 2,
+  "_flag_spelling": 2,
   "_config_flag": 3,
   "engine": 3,
   "report": 3,

@@ -40,8 +40,9 @@ def did_you_mean(value: Any, names: Iterable[str]) -> str:
 
 def named(key: str, name: Any, by_name: Mapping[str, Any]) -> Any:
   """The entry that a key's value names; `ConfigError` if there is none."""
-  if str(name) in by_name:
-    return by_name[name]
+  for spelling in (str(name), str(name).lower()):
+    if spelling in by_name:
+      return by_name[spelling]
   hint = did_you_mean(name, by_name)
   raise ConfigError(
     f"{key} = {name!r} is unknown. {hint + ' ' if hint else ''}There are "
