@@ -30,6 +30,7 @@ RANKS = {
   "replay": 5,
   "chaos": 6,
   "_rehearsal": 6,
+  "_cloud": 6,
   "launch": 7,
   "_params": 7,
   "_simulation": 7,
