@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Collection
 
 from ddiloco.live._parts import Split
+from ddiloco.live._pauses import Pauses
 
 REQUESTS_MAX = 32  # in flight, for each of the two priorities
 _YIELD_FACTOR = 4  # Urgent transfers divide the background's limit by this.
@@ -104,8 +105,10 @@ class Link:
     the deadline.
     """
     end_s = transfer._started_s + self._deadline_s
+    pauses = Pauses(since_s=transfer._started_s)
     try:
       while not transfer._ended.wait(min(_LOOK_S, end_s - time.monotonic())):
+        end_s += pauses.after_waiting(_LOOK_S)
         interrupted = self._interrupt.is_set()
         if not interrupted:
           end_s = max(end_s, self._progress_s + self._deadline_s)

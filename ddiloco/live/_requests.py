@@ -17,6 +17,7 @@ import tensorstore as ts
 from ddiloco.engine.ports import ExchangeError, ExchangeRefused, Item
 from ddiloco.live import _bulk, _parts, store_errors, stores
 from ddiloco.live._link import Transfer
+from ddiloco.live._pauses import Pauses
 from ddiloco.live.store_errors import Remedy
 from ddiloco.live.stores import Locks, Place
 from ddiloco.protocol import keys
@@ -27,7 +28,7 @@ _JITTER = random.Random()  # the program may seed the common one
 
 _NONCE_BYTES = 8
 _DELETES_AT_ONCE = 32
-_LOOK_S = 0.25  # between checks whether anybody still needs a part's reply
+_LOOK_S = 0.25  # the longest uninterrupted wait for a reply
 # Listings under these prefixes are frequent, and often empty.
 _POLLED = (keys.ANSWERS, keys.TRANSFERS, _parts.ROOT)
 _UNLISTED = (
@@ -206,6 +207,7 @@ class _Operation:
     self._bulk = bulk or transfer is not None
     self._start_s = time.monotonic()
     self._deadline_s = self._start_s + deadlines * store.deadline_s
+    self._pauses = Pauses(since_s=self._start_s)
     self._tries, self._renewed = 0, False
     self._cause = ""  # why the try before has failed
     self._rejected_s: list[float] = []  # the times of the latest 401s in a row
@@ -236,19 +238,27 @@ class _Operation:
         self.heal(str(error))
 
   def _result(self, future: _Future[_T]) -> _T:
-    if self._transfer is None:
-      # Giving up drops the future, which cancels what has not begun.
-      left_s = max(0.0, self._deadline_s - time.monotonic())
-      return future.result(timeout=left_s)
-    # A part occupies the link until its request ends, which libcurl ensures.
     while True:
+      wait_s = _LOOK_S
+      if self._transfer is None:
+        wait_s = min(wait_s, max(0.0, self._deadline_s - time.monotonic()))
       try:
-        return future.result(timeout=_LOOK_S)
+        try:
+          return future.result(timeout=wait_s)
+        finally:
+          self._deadline_s += self._pauses.after_waiting(wait_s)
       except TimeoutError:
-        closed = self._store.handles is None
-        exiting = not threading.main_thread().is_alive()
-        if (closed or exiting) and not self._transfer.wanted:
+        if self._gives_up():
           raise
+
+  def _gives_up(self) -> bool:
+    """Giving up drops the future, which cancels what has not begun."""
+    if self._transfer is None:
+      return time.monotonic() >= self._deadline_s
+    # A part occupies the link until its request ends, which libcurl ensures.
+    closed = self._store.handles is None
+    exiting = not threading.main_thread().is_alive()
+    return (closed or exiting) and not self._transfer.wanted
 
   def heal(self, message: str) -> None:
     """Does what may help, and waits; raises if there must be no other try."""
@@ -279,6 +289,7 @@ class _Operation:
       raise self._expired(cause)
     if store.interrupt.wait(delay_s):
       raise self._error(f"{cause} (interrupted)")
+    self._deadline_s += self._pauses.after_waiting(delay_s)
     if self._transfer is not None and not self._transfer.wanted:
       raise self._error(cause)
 
