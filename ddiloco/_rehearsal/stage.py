@@ -145,10 +145,11 @@ class Stage:
 
   def kill_all(self) -> None:
     """Kills every process that is left, and waits for it."""
-    for actor in self._actors:
-      actor.kill()
-    while self._actors:
-      self._actors.pop().wait()
+    with _signals_deferred():
+      for actor in self._actors:
+        actor.kill()
+      while self._actors:
+        self._actors.pop().wait()
 
   def _settings(self, name: str, size: int = 0, port: int = 0) -> role.Settings:
     log, scale = str(self._path(name, "compiling")), self.scale
@@ -184,7 +185,7 @@ class Stage:
     }
     actor = Actor(name, self._path(name, "log"), [])
     self._actors.append(actor)
-    with actor.log.open("ab") as log:
+    with _signals_deferred(), actor.log.open("ab") as log:
       for command in commands:
         process = subprocess.Popen(
           command,
@@ -291,6 +292,26 @@ def open_stage(
     finally:
       stage.kill_all()
       _write_requests(store.requests[:], folder / "requests.csv")
+
+
+@contextlib.contextmanager
+def _signals_deferred() -> Iterator[None]:
+  """Handles SIGINT and SIGTERM after the block; for the main thread.
+
+  An exception from a handler inside `Popen` would lose the process just made.
+  """
+  arrived: list[int] = []
+  handlers = {
+    number: signal.signal(number, lambda number, _: arrived.append(number))
+    for number in (signal.SIGINT, signal.SIGTERM)
+  }
+  try:
+    yield
+  finally:
+    for number, handler in handlers.items():
+      signal.signal(number, handler)
+    for number in arrived:
+      signal.raise_signal(number)
 
 
 def _write_requests(
