@@ -636,9 +636,14 @@ class DataConfig:
   sequence_length: int = key(64, "tokens per sequence", "x >= 2")
   shards: int = key(
     16,
-    "number of data shards, and the most learners that can join; learner i "
-    "reads only shard i, so shards without a learner are never read",
+    "number of data shards, and the most learners that can join, where learner "
+    "i reads only shard i; the built-in model's shared order has no shards",
     "x >= 1",
+  )
+  order: Literal["shared", "shards"] = key(
+    "shared",
+    "with the iid partition: all learners share one shuffle of the data, or "
+    "learner i reads only shard i; a run of an earlier release keeps its shards",
   )
   partition: Literal["iid", "domain", "language", "time", "dirichlet"] = key(
     "iid", "how sequences are divided among the shards"
@@ -982,6 +987,12 @@ class Config:
   def quorum(self) -> int:
     """K, the learners that a round needs."""
     return max(self.sync.quorum_min or self.learners.count, 1)
+
+  @property
+  def _shares_data(self) -> bool:
+    """Whether a new run's learners are known to need no shards of their own."""
+    data, built_in = self.data, self.program == Config().program
+    return built_in and (data.partition, data.order) == ("iid", "shared")
 
   @property
   def digest(self) -> str:
