@@ -186,7 +186,7 @@ def _lookup(value: object, name: str) -> object:
 
 
 def _kind(value: object) -> str:
-  kinds = {dict: "an object", list: "a list (array)", str: "a string"}
+  kinds: dict[type, str] = {dict: "an object", list: "a list (array)"}
   return kinds.get(type(value), f"a value of type {type(value).__name__}")
 
 

@@ -250,7 +250,7 @@ def _header(head: str, fields: Fields, is_tsv: bool) -> _Header:
   candidates.sort(key=lambda header: (header.line, -len(header.names)))
   for header in candidates:
     bare = [name.strip().strip('"') for name in header.names]
-    if fields.are_in(bare):
+    if fields.are_in(bare) and _follows_titles(header, candidates):
       wanted = set(map(folded, fields.names))
       for name in bare:
         if folded(name) in wanted and bare.count(name) > 1:
@@ -260,12 +260,22 @@ def _header(head: str, fields: Fields, is_tsv: bool) -> _Header:
       return _Header(header.line, delimiter, bare)
   header = next((x for x in candidates if len(x.names) > 1), candidates[0])
   row = dict.fromkeys(header.names)
-  absent = next(name for name in fields.names if not _has(row, name))
+  lacking = [x for x in fields.names if folded(x) not in map(folded, row)]
+  absent = (lacking or fields.names)[0]
   raise NoField(header.line, str(missing(absent, row)))
 
 
-def _has(row: dict[str, Any], name: str) -> bool:
-  return folded(name) in map(folded, row)
+def _follows_titles(header: _Header, lines: list[_Header]) -> bool:
+  """Whether no line above is as wide, so that this cannot be a row of data."""
+
+  def width(line: _Header) -> int:
+    return sum(bool(name.strip()) for name in line.names)
+
+  return all(
+    width(line) < max(width(header), 2)
+    for line in lines
+    if line.line < header.line and line.delimiter == header.delimiter
+  )
 
 
 def _is_quoted(head: str, header: _Header) -> bool:

@@ -25,7 +25,8 @@ _WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[^\W\d_a-zA-Z]+")
 
 def _words(name: str) -> list[str]:
   words = (word.lower() for word in _WORD.findall(name))
-  return [word for word in words if word not in _FILLERS]
+  # "testset" is one of the keywords too.
+  return [word.removesuffix("set") for word in words if word not in _FILLERS]
 
 
 def _split_and_rest(name: str) -> tuple[str, tuple[str, ...]]:
@@ -70,4 +71,9 @@ def splits_of(stems: Sequence[str], is_text: Sequence[bool]) -> list[str]:
       return split
     return TRAIN
 
-  return [split_of(*pair) for pair in zip(paths, is_text, strict=True)]
+  found = [split_of(*pair) for pair in zip(paths, is_text, strict=True)]
+  if len(set(found)) == 1 and all(x[0] == paths[0][0] and x[1:] for x in paths):
+    # A folder that holds everything, such as test_data, may hold splits.
+    inner = splits_of([stem.partition("/")[2] for stem in stems], is_text)
+    return inner if len(set(inner)) > 1 else found
+  return found

@@ -113,7 +113,8 @@ def count(source: Source, part: Part, label_kind: str) -> Counted:
   tails = {}
   if not checked:
     tails = reader.tails(None if is_exact else heldout.GROUPS_MAX)
-  summary, trained, labels = Summary(), collections.Counter[str](), {}
+  summary, trained = Summary(), collections.Counter[str]()
+  labels: dict[str, str] = {}
   if part.index == 0:
     summary.add(source.listing.summary)
   for unit in units:

@@ -185,6 +185,7 @@ REFUSED = [
   ("a.csv", table() + "1,a,b\r\n", "line 62 of .*3 cells.*header has 2"),
   ("a.csv", table() + '1,"open\r\nend\r\n', "line 62 of .*unbalanced quotes"),
   ("a.csv", table(("id", "body")), "line 1 of .*no 'text': it has id, body"),
+  ("a.csv", "type,body\ntext,a\ntext,b\n", "line 1 of .*it has type, body"),
   ("a.csv", table(("text", "text")), "line 1 of .*two columns 'text'"),
   ("a.csv", "text\nПривет, мир\n".encode("cp1251"), "line 2 of .*not UTF-8"),
   ("a.txt", b"one\ntwo\ncaf\xe9\n", "line 3 of .*is not UTF-8.*at byte 3"),

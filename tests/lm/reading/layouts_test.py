@@ -141,6 +141,7 @@ def test_names_cannot_steer_the_terminal(tmp_path):
     "notes_{}.jsonl",
     "notes_{}/a.jsonl",
     "{}2.jsonl",
+    "test_data/{}.jsonl",
   ],
 )
 @pytest.mark.parametrize("words", ["train validation test", "Train VAL Test"])
@@ -157,7 +158,7 @@ def test_splits_are_recognized(tmp_path, name, words):
 
 
 def test_splits_of_text_files(tmp_path):
-  names = "train", "valid", "test"
+  names = "train", "valid", "test", "testset"
   found = read(write(tmp_path, {f"wiki.{x}.txt": x for x in names}))
   assert (found.train, found.heldout) == (["train"], ["valid"])
 
