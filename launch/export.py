@@ -1,7 +1,7 @@
 r"""Writes a run's newest parameters to a directory.
 
   ddiloco export --workdir=runs/a --output=DIR \
-    [--format=orbax|safetensors|transformers]
+    [--format=orbax|safetensors|transformers] [--dtype=float32]
 
 Another run starts from them with `--config.init.path=DIR`.
 """
@@ -12,7 +12,8 @@ import sys
 
 from absl import flags
 
-from ddiloco.lm import weights
+from ddiloco.config import ConfigError
+from ddiloco.lm import _origin, weights
 from ddiloco.types import Exit
 
 from . import command, common
@@ -21,11 +22,23 @@ OUTPUT = flags.DEFINE_string("output", None, "The directory to create.")
 FORMAT = flags.DEFINE_enum(
   "format", "safetensors", weights.FORMATS, "The file format."
 )
+DTYPE = flags.DEFINE_enum(
+  "dtype",
+  None,
+  _origin.DTYPES,
+  "The tensors' data type with --format=transformers; default: that of the "
+  "checkpoint that the run started from, or float32.",
+)
 
 
 def main() -> None:
   """Exports the newest commit of the run in --workdir."""
   command.need("output")
+  if DTYPE.value not in (None, "float32") and FORMAT.value != "transformers":
+    raise ConfigError(
+      f"--format={FORMAT.value} always holds float32. Leave out --dtype, or "
+      "use --format=transformers."
+    )
   workdir = common.workdir()
   config = common.config(workdir)
   output = pathlib.Path(OUTPUT.value).absolute()
@@ -52,6 +65,8 @@ def main() -> None:
       "tokens": commit.tokens,
       "params_digest": params_digest(setup.model.layout, params),
     },
+    dtype=DTYPE.value,
+    chat_template=getattr(setup.model.program, "chat_template", None),
   )
   print(f"round {commit.round}, {commit.tokens} tokens: {output}")
 

@@ -18,7 +18,7 @@ import numpy as np
 
 from ddiloco.algo.fragments import named_leaves
 from ddiloco.config import Config, ConfigError, InitConfig, ModelConfig
-from ddiloco.lm import families, weights
+from ddiloco.lm import _chat, _hub, _origin, families, weights
 from ddiloco.lm.tokenizer import vocab_size
 from ddiloco.lm.writing import new_directory
 
@@ -36,13 +36,17 @@ def write(
   config: Config,
   tokenizer: Any | None,
   facts: Mapping[str, Any],
+  dtype: str | None = None,
+  chat_template: _chat.Template | None = None,
 ) -> None:
   """Writes an export, whole or not at all, in one of `weights.FORMATS`.
 
   The tokenizer is None if the program has none; `facts` are more for
-  export.json, such as the round.
+  export.json, such as the round. `dtype` is for the format "transformers",
+  and defaults to that of the checkpoint that the run started from.
   """
   check(output, format, config.model)
+  original = _origin.released_config(config)
   params = jax.device_get(params)
   named = {name: np.asarray(x) for name, x in named_leaves(params)}
   about = {
@@ -54,15 +58,27 @@ def write(
     "tensors": {name: list(x.shape) for name, x in named.items()},
     "sha256": {name: _digest(x) for name, x in named.items()},
   }
+  if original:
+    about[_origin.KEY] = original
   try:
     with new_directory(output) as draft:
       if tokenizer is not None and tokenizer.definition:
         (draft / weights.TOKENIZER).write_text(tokenizer.definition, "utf-8")
+        _origin.copy_tokenizer_settings(draft, config)
+        if chat_template is not None:
+          _origin.write_template(draft, chat_template)
       if format == "transformers":
-        size = vocab_size(config.data)
-        families.write(draft, named, config.model, size, facts)
+        families.write(
+          draft,
+          named,
+          config.model,
+          vocab_size(config.data),
+          facts,
+          original=original or _first_config(config, tokenizer),
+          dtype=dtype or _origin.dtype_of(original),
+        )
         if (draft / weights.TOKENIZER).exists():
-          weights.write_beside(draft, config.init.path)
+          weights.write_beside(draft, "")
         return
       (draft / weights.ABOUT).write_text(json.dumps(about, indent=2) + "\n")
       if format == "orbax":
@@ -74,6 +90,20 @@ def write(
       f"--output={output} cannot be written: {error.strerror or error}. Free "
       "space there, fix its permissions, or choose another."
     ) from error
+
+
+def _first_config(config: Config, tokenizer: Any | None) -> dict[str, Any]:
+  """The config.json of a model that descends from no released one.
+
+  Without these keys, `transformers` would assume those of the model's family.
+  """
+  separator = getattr(tokenizer, "separator", None)
+  return families.describe(config.model, vocab_size(config.data)) | {
+    "max_position_embeddings": config.data.sequence_length,
+    "bos_token_id": separator,
+    "eos_token_id": separator,
+    "pad_token_id": None,
+  }
 
 
 def check(output: pathlib.Path, format: str, model: ModelConfig) -> None:
@@ -111,7 +141,7 @@ def load(init: InitConfig, model: ModelConfig, like: Any) -> Any:
 
   They must have the shapes of the `like` ones. Raises `ConfigError`.
   """
-  path = pathlib.Path(init.path)
+  path = _hub.folder(init.path)
   if init.sha256 and (digest := weights.digest(path)) != init.sha256:
     raise ConfigError(
       f"init.path = {init.path!r} has changed: its SHA-256 is {digest[:12]}, "
@@ -215,7 +245,7 @@ def _check_model(
 
 def check_tokenizer(config: Config, tokenizer: Any) -> None:
   """`ConfigError` if an export was trained with another tokenizer."""
-  path = pathlib.Path(config.init.path)
+  path = _hub.folder(config.init.path)
   if weights.is_released(path):
     file = path / weights.TOKENIZER
     if file.exists() and file.read_text("utf-8") != tokenizer.definition:
@@ -227,6 +257,9 @@ def check_tokenizer(config: Config, tokenizer: Any) -> None:
   theirs = _about(path).get("tokenizer")
   ours = _tokenizer_facts(config, tokenizer)
   if not theirs or theirs == ours:
+    return
+  # Older exports did not count special tokens at the vocabulary's end.
+  if all(theirs.get(key) == ours[key] for key in ("kind", "sha256")):
     return
   key = next(key for key in ours if ours[key] != theirs.get(key))
   raise ConfigError(

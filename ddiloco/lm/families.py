@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ddiloco.config import ConfigError, ModelConfig
-from ddiloco.lm import weights
+from ddiloco.lm import _origin, weights
 from ddiloco.lm.tokenizer import padded_vocab
 
 _LOCAL, _GLOBAL = "sliding_attention", "full_attention"
@@ -184,6 +184,11 @@ def read(path: pathlib.Path) -> tuple[Family, dict[str, Any]]:
   Raises `ConfigError` if the decoder cannot be that model.
   """
   file = path / weights.RELEASED
+  if not path.exists():
+    raise ConfigError(
+      f"{path} does not exist. Name a checkpoint's folder, or a model on the "
+      "Hugging Face hub as hf:OWNER/NAME."
+    )
   try:
     stored = json.loads(file.read_text(encoding="utf-8"))
     kind = stored.get("model_type")
@@ -424,10 +429,18 @@ def write(
   model: ModelConfig,
   vocab_size: int,
   facts: Mapping[str, Any],
+  *,
+  original: Mapping[str, Any] | None = None,
+  dtype: str = "float32",
 ) -> None:
-  """Writes config.json, with these facts, and the f32 tensors into a folder."""
+  """Writes config.json, with these facts, and the tensors into a folder.
+
+  `original` is the config.json of this model to keep the keys of.
+  """
   family = family_of(model)
-  about = describe(model, vocab_size) | {"exported": dict(facts)}
+  described = describe(model, vocab_size)
+  about = _origin.merged_config(described, original or {}, dtype)
+  about["exported"] = dict(facts)
   text = json.dumps(about, indent=2) + "\n"
   (folder / weights.RELEASED).write_text(text, encoding="utf-8")
   offset = np.float32(family is not GEMMA3)  # see `read_tensors`
@@ -447,11 +460,30 @@ def write(
         tensor = tensor + offset
         if ours == _QUERY_NORM and family is GEMMA4:  # see `read_tensors`
           tensor = tensor / np.float32(math.sqrt(tensor.size))
+        elif ours == _QUERY_NORM and family is GEMMA3:
+          scalar = (GEMMA3.says | about)["query_pre_attn_scalar"]
+          if scalar != tensor.size:
+            factor = np.float32(math.sqrt(tensor.size / scalar))
+            tensor = (1 + tensor) / factor - 1
       elif ours == "attention/out":  # the heads' two axes are one there
         tensor = tensor.reshape(-1, model.width)
       elif tensor.ndim == 3:
         tensor = tensor.reshape(model.width, -1)
       end = "" if ours == "scale" else _WEIGHT
       named[f"model.layers.{i}.{theirs}{end}"] = tensor.T
-  named = {name: np.ascontiguousarray(x) for name, x in named.items()}
+  named = {name: _converted(name, x, dtype) for name, x in named.items()}
   weights.save_safetensors(folder / "model.safetensors", named, format="pt")
+
+
+def _converted(name: str, tensor: np.ndarray, dtype: str) -> np.ndarray:
+  """A contiguous tensor of that type; `ConfigError` if it does not fit."""
+  import ml_dtypes
+
+  kind = ml_dtypes.bfloat16 if dtype == "bfloat16" else dtype
+  try:
+    with np.errstate(over="raise"):
+      return np.ascontiguousarray(tensor, kind)
+  except FloatingPointError as error:
+    raise ConfigError(
+      f"{name} has values that are too large for {dtype}. Use --dtype=float32."
+    ) from error

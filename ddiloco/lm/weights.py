@@ -12,6 +12,7 @@ import shutil
 from typing import Any
 
 from ddiloco.config import Config, ConfigError
+from ddiloco.lm import _hub
 
 FORMATS = ("orbax", "safetensors", "transformers")
 RELEASED = "config.json"  # of a checkpoint as `transformers` has it
@@ -21,20 +22,14 @@ SAFETENSORS = "params.safetensors"
 TOKENIZER = "tokenizer.json"
 # What `transformers` reads beside it: special tokens and the template of chats.
 _ABOUT_TOKENIZER = "tokenizer_config.json"
-_BESIDE = (
-  _ABOUT_TOKENIZER,
-  "special_tokens_map.json",
-  "chat_template.jinja",
-  "generation_config.json",
-)
 
 
 def pinned(config: Config) -> Config:
   """The config with the digest of what it starts from, if it has none yet."""
   if not config.init.path or config.init.sha256:
     return config
-  path = pathlib.Path(config.init.path).absolute()
-  return config.with_keys("init", path=str(path), sha256=digest(path))
+  path = _hub.pinned(config.init.path)
+  return config.with_keys("init", path=path, sha256=digest(_hub.folder(path)))
 
 
 def digest(path: pathlib.Path) -> str:
@@ -94,7 +89,8 @@ def _files(path: pathlib.Path) -> list[pathlib.Path]:
   if not path.exists():
     raise ConfigError(
       f"init.path = {str(path)!r} does not exist. Name a directory that "
-      "ddiloco export wrote, or a released checkpoint's."
+      "ddiloco export wrote, a released checkpoint's, or a model on the "
+      "Hugging Face hub as hf:OWNER/NAME."
     )
   if is_released(path):
     return [path / RELEASED, *sorted(path.glob("*.safetensors"))]
@@ -118,7 +114,7 @@ def write_beside(folder: pathlib.Path, start: str) -> None:
   """
   ours, theirs = (pathlib.Path(x) / TOKENIZER for x in (folder, start))
   if start and theirs.is_file() and theirs.read_bytes() == ours.read_bytes():
-    for name in _BESIDE:
+    for name in _hub.TOKENIZER_SETTINGS:
       if theirs.with_name(name).is_file():
         shutil.copyfile(theirs.with_name(name), folder / name)
   if not (folder / _ABOUT_TOKENIZER).exists():

@@ -1,18 +1,16 @@
 """Released weights, trained on by several islands.
 
-  ddiloco local --config=finetune:SmolLM2-135M --workdir=runs/smol
+  ddiloco local --config=finetune:HuggingFaceTB/SmolLM2-135M --workdir=runs/smol
 
-After the colon stands the model's folder as its publisher has it: config.json,
-tokenizer.json and safetensors files, of Gemma 3 or 4, Llama, Mistral or Qwen 3.
-`ddiloco export --format=transformers` writes such a one.
+After the colon stands the model's name on the Hugging Face hub, or a folder
+with config.json, tokenizer.json and safetensors files, of Gemma 3 or 4, Llama,
+Mistral or Qwen 3. `ddiloco export --format=transformers` writes such a folder.
 """
-
-import pathlib
 
 import ml_collections
 
 from ddiloco import configs
-from ddiloco.lm import families
+from ddiloco.lm import _hub, families
 
 TOKENS = 2_000_000
 
@@ -20,7 +18,7 @@ TOKENS = 2_000_000
 def get_config(folder: str) -> ml_collections.ConfigDict:
   """Two islands and small steps on the checkpoint's own tokens."""
   config = configs.get("quickstart")
-  path = pathlib.Path(folder)
+  path = _hub.config_folder(folder)
   config.init.path = folder
   config.model.update(families.model_keys(path))
   config.data.vocab_size = families.read(path)[1]["vocab_size"]
