@@ -8,7 +8,7 @@ from absl import flags
 from ml_collections import config_flags
 from ml_collections.config_flags.config_flags import ConfigFileFlagParser
 
-from ddiloco import configs
+from ddiloco import _flag_spelling, configs
 from ddiloco.config import ConfigError
 
 flags.disclaim_key_flags()  # --help lists the flag under the caller's module
@@ -23,7 +23,17 @@ def define(
   holder: flags.FlagHolder[Any] = config_flags.DEFINE_config_file(
     "config", None, about, flag_values, lock_config=True, sys_argv=sys_argv
   )
-  flag_values["config"].parser = _Parser("config")
+  flag = flag_values["config"]
+  flag.parser = _Parser("config")
+  parse = flag.parse
+
+  def parse_and_adapt(argument: str) -> None:
+    parse(argument)  # defines a flag for each override on the command line
+    for name in flag_values:
+      if name.startswith("config."):
+        _flag_spelling.adapt(flag_values[name])
+
+  flag.parse = parse_and_adapt  # type: ignore[method-assign,assignment]
   return holder
 
 
@@ -44,9 +54,10 @@ class _Parser(ConfigFileFlagParser):
   """Reads a file that exists, and otherwise a shipped config."""
 
   def parse(self, path: str) -> Any:
-    file = path.partition(":")[0]
+    file, colon, variant = path.partition(":")
+    file = os.path.expanduser(file)
     if os.path.exists(file) and not os.path.isdir(file):
-      return super().parse(path)
+      return super().parse(f"{file}{colon}{variant}")
     name = shipped_name(path)
     if name is None:
       raise ConfigError(

@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 
 from absl import app, flags
 
-from ddiloco import _shipped
+from ddiloco import _flag_spelling, _shipped
 from ddiloco.config import ConfigError, check_key
 from ddiloco.engine.ports import DamagedCommit, DamagedRun, ExchangeError
 from ddiloco.live import children, log
@@ -61,6 +61,8 @@ def run(main: Callable[[], int | None]) -> None:
     for flag in module_flags if module.startswith(_PACKAGES) else ():
       # --help shows the flags that commands share, not only the command's.
       flags.FLAGS.register_key_flag_for_module(sys.argv[0], flag)
+    for flag in () if module.startswith("absl.") else module_flags:
+      _flag_spelling.adapt(flag)
   app.run(guarded, flags_parser=_parse)
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from absl import flags
 
-from ddiloco import _config_flag, configs
+from ddiloco import _config_flag, _flag_spelling, configs
 from ddiloco.config import (
   Config,
   ConfigError,
@@ -210,4 +210,4 @@ def _given_config() -> Config:
   except OSError as error:  # ml_collections reports a missing file on use
     reason = str(error.__cause__ or error).splitlines()[-1].strip()
     raise ConfigError(f"--config cannot be read: {reason}") from error
-  return from_dict(values)
+  return _flag_spelling.with_home(from_dict(values))

@@ -1,12 +1,15 @@
 """The fault script that a command is given."""
 
+import json
 import os
-import pathlib
+import re
 
 from absl import flags
 
 from ddiloco.config import Config, ConfigError
 from ddiloco.protocol import faults as fault_script
+
+_FILE_BYTES_MAX = 16 << 20
 
 FAULTS = flags.DEFINE_string(
   "faults",
@@ -49,6 +52,31 @@ def script(config: Config, *, live: bool) -> tuple[fault_script.Fault, ...]:
 
 def _read(text: str) -> tuple[fault_script.Fault, ...]:
   """The script in a text, or in the file it names; `ValueError`, `OSError`."""
-  if os.path.isfile(text):  # to which a long text is no error
-    text = pathlib.Path(text).read_text()
-  return fault_script.parse(text) if text.strip() else ()
+  path = os.path.expanduser(text)
+  if os.path.isfile(path):  # to which a long text is no error
+    try:
+      return fault_script.parse(_read_file(path))
+    except ValueError as error:
+      raise ValueError(f"{path}: {error}") from error
+  is_script = re.match(r"\s*(at\s|[\[{#;]|//\s|$)", text, re.IGNORECASE)
+  if not is_script and re.fullmatch(r"\S+|[^;\n]*(/[^;\n]*|\.[a-zA-Z]+)", text):
+    problem = "is not a file" if os.path.exists(path) else "does not exist"
+    raise ValueError(
+      f"{path} {problem}. Name a file with a fault script, or give its text, "
+      "such as 'at round 60 kill learner 1 for 5s'."
+    )
+  return fault_script.parse(text)
+
+
+def _read_file(path: str) -> str:
+  """The text of a file in UTF-8, UTF-16 or UTF-32; `ValueError`, `OSError`."""
+  with open(path, "rb") as file:
+    data = file.read(_FILE_BYTES_MAX + 1)
+  if len(data) > _FILE_BYTES_MAX:
+    raise ValueError(
+      f"the file is larger than the limit of {_FILE_BYTES_MAX >> 20} MiB. Name "
+      "a fault script."
+    )
+  # Only comments can hold other characters than ASCII, so a file in a legacy
+  # encoding loses nothing.
+  return data.decode(json.detect_encoding(data), errors="replace")

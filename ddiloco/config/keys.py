@@ -12,11 +12,11 @@ import math
 import re
 import types
 import typing
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Literal, NamedTuple
 
-from ddiloco.config import algorithms
-from ddiloco.config.presets import with_preset
+from ddiloco.config import _spelling, algorithms
+from ddiloco.config.presets import PRESETS, with_preset
 from ddiloco.config.schema import (
   OWN_LOOP,
   Config,
@@ -25,6 +25,20 @@ from ddiloco.config.schema import (
   island_mesh,
   learner_value,
 )
+
+# Limits far above real use. A number beyond them is a typing mistake, which
+# would otherwise take minutes and gigabytes to fail.
+_LIMITS: Mapping[str, int] = {
+  "learners.count": 10_000,
+  "sync.num_fragments": 10_000,
+  "data.shards": 1_000_000,
+}
+# Keys of type str that take one of some names, or perhaps a module:function.
+_NAMES: Mapping[str, Collection[str]] = {
+  "algorithm": algorithms.ALGORITHMS,
+  "model.preset": PRESETS,
+}
+_NAME_OR_FUNCTION = ("outer.name", "data.source")
 
 # What must be true of a config, and why, with the remedy.
 CONDITIONS: Mapping[str, str] = {
@@ -296,10 +310,17 @@ def _convert(kind: Any, value: Any, key: str) -> Any:
       raise _type_error(key, value, "a group of keys")
     return dict(value)
   if allowed := choices(kind):
-    if value not in allowed:
+    if (name := _spelling.choice(value, allowed)) is None:
       listed = ", ".join(allowed)
       raise ConfigError(f"{key} = {value!r}, but the choices are {listed}.")
-    return kind(value) if isinstance(kind, type) else value
+    return kind(name) if isinstance(kind, type) else name
+  if key in _NAMES:
+    value = _spelling.choice(value, _NAMES[key]) or value
+  if key in _NAME_OR_FUNCTION and type(value) is str and ":" not in value:
+    value = value.lower()
+  # Larger floats are not exactly the number that was written.
+  if kind is int and type(value) is float and abs(value) <= 2**53:
+    value = int(value) if value.is_integer() else value
   if kind is float and type(value) in (int, float):
     if not math.isfinite(value):
       raise _type_error(key, value, "a finite number")
@@ -348,6 +369,10 @@ def _unknown_key(key: str, assignment: str) -> ConfigError:
 def _check_key(key: Key, names: dict[str, Any]) -> None:
   value = evaluate(key.name, names)
   entry = f"{key.name} = {shown(value)}"
+  if key.name in _LIMITS and value > _LIMITS[key.name]:
+    raise ConfigError(
+      f"{entry}, but the limit is {_LIMITS[key.name]:,}. Use a smaller number."
+    )
   entries = value if isinstance(value, tuple) else (value,)
   try:
     held = all(evaluate(key.bound or "True", names, x) for x in entries)

@@ -35,6 +35,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from fractions import Fraction
 from typing import Any
 
+from ddiloco.config import _spelling
 from ddiloco.types import SECOND_NS
 
 PRESENCE = ("start", "stop")  # the kinds that change who is there
@@ -167,6 +168,8 @@ _TEXT = re.compile(
   r"at (?:round (\S+)|(\S+)) (\S+) (learner \S+|syncer [0-9-]\S*|\S+)"
   r"(?: by (\S+))?(?: for (\S+))?"
 )
+# From # or // to the end of the line, unless that is inside a JSON string.
+_COMMENT = re.compile(r'("[^"\n]*")|(?:#|//)[^\r\n]*')
 # Bounded, as exponents could be huge.
 _NUMBER = re.compile(r"-?[0-9]{1,20}(\.[0-9]{1,20})?([eE][+-]?[0-9]{1,2})?")
 
@@ -175,21 +178,29 @@ _NUMBER = re.compile(r"-?[0-9]{1,20}(\.[0-9]{1,20})?([eE][+-]?[0-9]{1,2})?")
 
 
 def parse(text: str) -> tuple[Fault, ...]:
-  """Reads a script in its text form, or as JSON if it starts with '['.
+  """Reads a script in its text form, or as JSON if it starts with a bracket.
 
+  Comments, a byte order mark and letter case are ignored.
   `ValueError` names the record, counted from 1, and the accepted forms.
   """
-  in_json = text.lstrip().startswith("[")
+  text = _COMMENT.sub(lambda x: x[1] or "", text.removeprefix("\ufeff"))
+  in_json = text.lstrip().startswith(("[", "{"))
   if in_json:
     try:
       # Numbers stay text, as in the other form, so that none is rounded.
-      records = json.loads(text, parse_float=str, parse_int=str)
+      records = json.loads(
+        text,
+        parse_float=str,
+        parse_int=str,
+        object_hook=lambda x: {key.strip().lower(): x[key] for key in x},
+      )
     except (ValueError, RecursionError) as error:
       raise ValueError(
         f"the fault script is no JSON: {error}. Accepted: {FORMS}"
       ) from error
+    records = [records] if isinstance(records, dict) else records
   else:
-    lines = [" ".join(line.split()) for line in re.split(r"[;\n]", text)]
+    lines = [" ".join(line.split()) for line in re.split(r"[;\r\n]", text)]
     records = [line.lower() for line in lines if line]
   faults = []
   for number, record in enumerate(records, 1):
@@ -249,7 +260,7 @@ def _time(value: Any) -> str:
 
 
 def _fault(line: str) -> Fault:
-  match = _TEXT.fullmatch(line)
+  match = _TEXT.fullmatch(" ".join(line.lower().split()))
   if not match:
     raise ValueError("it does not read as 'at WHEN WHAT WHO [by Nx] [for T]'")
   at_round, at, what, who, factor, span = match.groups()
@@ -274,9 +285,13 @@ def _fault(line: str) -> Fault:
 
 
 def _integer(text: str) -> int:
-  if not re.fullmatch(r"-?[0-9]{1,19}", text):
-    raise ValueError(f"{text!r} is no whole number")
-  return int(text)
+  # Without a suffix: after a round, "5m" is more likely a mistaken time.
+  if text[-1:].isdigit():
+    try:
+      return _spelling.whole_number(text)
+    except ValueError:
+      pass
+  raise ValueError(f"{text!r} is no whole number")
 
 
 def _duration_ns(text: str) -> int:

@@ -45,7 +45,7 @@ def test_the_old_quickstart_takes_and_checks_keys_of_the_model():
   model = study.config_of([*flags, "--config.model.activation=silu"]).model
   assert (model.width, model.activation) == (128, "silu")
   with pytest.raises(config_lib.ConfigError, match="the choices are float32"):
-    study.config_of([*flags, "--config.model.compute_dtype=bf16"])
+    study.config_of([*flags, "--config.model.compute_dtype=int8"])
 
 
 @pytest.mark.parametrize("source", ["easy_vqa", VQA])
