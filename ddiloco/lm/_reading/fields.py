@@ -62,6 +62,7 @@ class Fields:
     """Raises `ConfigError` for a template that cannot be parsed."""
     self._fields = [_parse(field) for field in fields]
     self._is_default = [folded(field) for field in fields] == ["text"]
+    self._only = fields[0] if len(fields) == 1 else None
     self.names = [name for field in self._fields for _, name in field if name]
 
   def columns(self, names: Iterable[str]) -> list[str]:
@@ -89,6 +90,8 @@ class Fields:
 
   def read(self, row: object) -> Content:
     """The content of a row; raises `BadValue` or `Unusable`."""
+    if type(row) is dict and type(value := row.get(self._only)) is str:
+      return Content(_encoded(value))  # the usual case, which must be fast
     if isinstance(row, str | None) and self._is_default:
       return Content(_encoded(row or ""))
     if not isinstance(row, Mapping):

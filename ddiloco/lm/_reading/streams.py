@@ -179,11 +179,7 @@ def open_text(
     first = head.decode(encoding, "replace")
     is_plain = not compression and encoding.startswith("utf-8")
     if span != Span() and is_plain and divisible(first):
-      # Text may be cut anywhere. A row that is longer than this is refused.
-      reach = BLOCK if file.format == "text" else 4 * LINE_CHARACTERS_MAX
-      start, size = _boundary(raw, span.start, reach), None
-      if span.stop is not None:
-        size = max(_boundary(raw, span.stop, reach) - start, 0)
+      start, size = _aligned(raw, span, is_prose=file.format == "text")
       raw.seek(start)
       body = _joined(b"", raw, size)
       encoding = "utf-8" if start else encoding
@@ -193,6 +189,23 @@ def open_text(
     errors = "surrogatepass" if is_wide else "surrogateescape"
     with io.TextIOWrapper(body, encoding, errors, newline="") as stream:
       yield Text(cast(IO[str], stream), first, encoding)
+
+
+def _aligned(
+  raw: IO[bytes], span: Span, *, is_prose: bool
+) -> tuple[int, int | None]:
+  """The start and the size of the lines that begin in a range."""
+  # Prose may be cut anywhere. A row that is longer than this will be refused.
+  reach = BLOCK if is_prose else 4 * LINE_CHARACTERS_MAX
+  if span.stop is None:
+    return _boundary(raw, span.start, reach), None
+  if is_prose:
+    start = _boundary(raw, span.start, reach)
+  elif (
+    start := _boundary(raw, span.start, span.stop - span.start)
+  ) >= span.stop:
+    return start, 0  # All of it belongs to a row of an earlier range.
+  return start, max(_boundary(raw, span.stop, reach) - start, 0)
 
 
 def _boundary(raw: IO[bytes], offset: int, reach: int) -> int:
@@ -213,9 +226,11 @@ def lines_before(file: File, span: Span) -> int:
   """The number of lines before a range. It reads them, so it is for errors."""
   if not span.start:
     return 0
-  with open_text(file, Span(0, span.start), lambda _: True) as text:
-    blocks = iter(lambda: text.stream.read(BLOCK), "")
-    return sum(block.count("\n") for block in blocks)
+  with file.store.open(file.entry.path) as raw:
+    start, _ = _aligned(raw, span, is_prose=file.format == "text")
+    raw.seek(0)
+    before = _joined(b"", raw, start)
+    return sum(x.count(b"\n") for x in iter(lambda: before.read(BLOCK), b""))
 
 
 def utf8(text: str, line: int) -> bytes:

@@ -108,6 +108,8 @@ class _Reader:
 def count(source: Source, part: Part, label_kind: str) -> Counted:
   """Reads a part once; raises `ConfigError` if it cannot be trained on."""
   reader, units = _Reader(source, label_kind), source.units_of(part)
+  if units:  # What is wrong with most files shows at once, and in the first.
+    reader.tally(units[0], keep=True)
   known, checked = _validation_digests(source)
   is_exact = source.is_legacy or reader.wanted != heldout.DEFAULT
   tails = {}

@@ -320,6 +320,20 @@ def test_an_error_in_a_later_range_has_its_true_line(tmp_path, small_units):
     read(tmp_path)
 
 
+@pytest.mark.parametrize("length", [400, 2500, 30_000])
+def test_a_row_may_span_several_ranges(
+  tmp_path, monkeypatch, small_units, length
+):
+  monkeypatch.setattr(units.streams, "LINE_CHARACTERS_MAX", 3000)
+  values = [*MANY[:99], {"text": "x" * length}, *MANY[:50]]
+  write(tmp_path, {"a.jsonl": jsonl(values)})
+  if length < 3000:
+    assert read(tmp_path).texts == [row["text"] for row in values]
+  else:
+    with pytest.raises(ConfigError, match="^line 100 of .*limit of 3,000"):
+      read(tmp_path)
+
+
 def test_fingerprints_follow_content_and_not_the_place(tmp_path):
   a, b = (config_of(write(tmp_path / x, texts())) for x in "ab")
   assert documents.fingerprint(a) == documents.fingerprint(b)
