@@ -5,19 +5,24 @@ r"""Trains on this machine, with learners, a syncer and an evaluator.
     [--faults='at round 60 kill learner 1 for 5s']
 
 Processes that fail are restarted. Run the command again to resume the run in
-the workdir; a finished run is left unchanged.
+the workdir. A finished run is not trained further, but evaluations that it
+still lacks are made.
 """
 
+import contextlib
 import pathlib
 import re
+import threading
 from typing import Any
 
 from absl import flags
 
 from ddiloco.config import Config, ConfigError
 from ddiloco.engine.sealing import SealedExchange
+from ddiloco.live import _terminal
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.protocol.faults import Fault
+from ddiloco.report.formats import _printable
 from ddiloco.types import Exit, Status
 
 from . import command, common, faults
@@ -29,6 +34,7 @@ PROFILE = flags.DEFINE_string(
   "or TensorBoard (live.profile).",
 )
 _LOOK_S = 2.0
+_COPY_S = 5.0  # without progress, before a copy for the evaluator starts over
 
 
 def main() -> int:
@@ -61,18 +67,22 @@ def train(
 
   Processes are started on this machine, or on the nodes of a cluster.
   """
+  from ddiloco.live import _eval_queue, _finished
   from ddiloco.live.faults import FaultRunner
   from ddiloco.live.supervisor import Supervisor
   from ddiloco.report import summary as report
 
-  with workdir_lib.lock(workdir):
+  arguments = (f"--workdir={workdir}", *common.whereabouts(exchange))
+  with workdir_lib.lock(workdir), _terminal.optional_output():
     started = workdir_lib.has_run(exchange)
     config = workdir_lib.resolve_config(workdir, config, started=started)
     if started and (over := workdir_lib.if_over(exchange, config)):
-      path = workdir / report.REPORT
-      if not path.exists():
+      evaluated = cluster is None and _finished.evaluate(
+        exchange, config, workdir, arguments
+      )
+      if evaluated or _finished.report_is_outdated(workdir):
         report.write(exchange, workdir)
-      print(f"{over}\nreport: {path}")
+      print(_printable(f"{over}\nreport: {workdir / report.REPORT}"))
       return Exit.OK
     workdir_lib.check_releases(exchange)
     workdir_lib.settle_config(workdir, config, started=started)
@@ -81,10 +91,22 @@ def train(
       workdir=workdir,
       # Who watches must not hang where the store does.
       exchange=common.open_exchange_at(exchange.url, deadline_s=_LOOK_S),
-      arguments=(f"--workdir={workdir}", *common.whereabouts(exchange)),
+      arguments=arguments,
       cluster=cluster,
     )
-    status = supervisor.run(FaultRunner(script, supervisor))
+    with contextlib.ExitStack() as stack:
+      # On a cluster, the evaluator's node may have another workdir.
+      if cluster is None:
+        ended = threading.Event()
+        store = common.open_exchange_at(
+          exchange.url, deadline_s=_COPY_S, interrupt=ended
+        )
+        stack.callback(store.close)
+        queue = _eval_queue.Queue(store, config, workdir)
+        evaluator = supervisor.children["evaluator"]
+        stack.enter_context(queue.filled(lambda: not evaluator.over))
+        stack.callback(ended.set)
+      status = supervisor.run(FaultRunner(script, supervisor))
     no_report = (
       supervisor.exit in (Exit.USER_ERROR, Exit.DAMAGED) or supervisor.lost
     )
@@ -92,7 +114,7 @@ def train(
       return supervisor.exit
     print(report.text(report.write(exchange, workdir)))
     if status is Status.STOPPED:
-      print("Stopped. The same command goes on from here.")
+      print("Stopped. Run the same command to resume.")
     return supervisor.exit
 
 

@@ -9,12 +9,16 @@ snapshot: it continues a damaged run from its newest intact commit.
 """
 
 import pathlib
+import shlex
+import shutil
 
 from absl import flags
 
 from ddiloco.config import ConfigError
 from ddiloco.live import restore
 from ddiloco.live import workdir as workdir_lib
+from ddiloco.report.formats import _printable
+from ddiloco.report.workdir import EVALUATIONS
 from ddiloco.types import Exit
 
 from . import command, common, local
@@ -32,6 +36,12 @@ INTO_EXCHANGE = flags.DEFINE_string(
 LEARNERS = flags.DEFINE_integer(
   "learners", None, "Number of learners in the new run; default: the same."
 )
+VERIFY = flags.DEFINE_boolean(
+  "verify",
+  False,
+  "When listing, check snapshots of over 1 GiB for damage too. This reads "
+  "them in full.",
+)
 START = flags.DEFINE_boolean(
   "start", True, "Train the new run; with --nostart, only create it."
 )
@@ -45,7 +55,7 @@ def main() -> int:
   if ROUND.value is not None and NEWEST.value:
     raise ConfigError("--round and --newest: give one of them.")
   if ROUND.value is None and not NEWEST.value:
-    print(restore.table(source))
+    print(restore.table(source, verify=VERIFY.value))
     return Exit.OK
   if not INTO.value:
     raise ConfigError("--into is missing: name a workdir for the new run.")
@@ -61,7 +71,8 @@ def main() -> int:
     config = common.config(workdir)
   else:
     config = restore.config_of(source, workdir, LEARNERS.value)
-  config = workdir_lib.deal_cores(config)
+  given = workdir_lib.deal_cores(config)
+  config = restore._with_own_checkpoints(given, source, workdir)
   url = workdir_lib.exchange_url(into, INTO_EXCHANGE.value)
   target = common.open_exchange_at(url)
   if NEWEST.value:
@@ -71,16 +82,33 @@ def main() -> int:
     cut = restore.newest(source, config)
   else:
     cut = restore.find(source, ROUND.value, config)
+  used = (into / "checkpoints").exists() or (into / EVALUATIONS).exists()
+  if used and not workdir_lib.has_run(target):
+    raise ConfigError(
+      f"--into={into} has the checkpoints or evaluations of another run. "
+      "Choose a new directory."
+    )
+  is_new = not into.exists()
   into.mkdir(parents=True, exist_ok=True)
   with workdir_lib.lock(into):
-    restore.restore(source, cut, target, config)
+    try:
+      restore.restore(source, cut, target, config)
+    except ConfigError:
+      if is_new:
+        shutil.rmtree(into)
+      raise
     workdir_lib.settle_config(into, config, started=True)
-  print(
-    f"{into} holds a run that goes on from round {cut.manifest.commit.round}."
-  )
+  t = cut.manifest.commit.round
+  print(_printable(f"{into} holds a run that continues from round {t}."))
+  if config.live.checkpoints != given.live.checkpoints:
+    print(
+      "Its checkpoints are kept apart from the original run's. If you resume "
+      "it with --config, add --config.live.checkpoints="
+      + _printable(shlex.quote(config.live.checkpoints))
+    )
   if not START.value:
     where = f" --exchange={url}" if INTO_EXCHANGE.value else ""
-    print(f"Train on: ddiloco local --workdir={into}{where}")
+    print(_printable(f"To train: ddiloco local --workdir={into}{where}"))
     return Exit.OK
   return local.train(into, config, (), target)
 

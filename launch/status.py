@@ -29,7 +29,7 @@ def main() -> int:
     print(f"\n{watch.look()}", flush=True)
   goodput, when = _scope.goodput(exchange, workdir)
   # When processes were started stands in the workdir.
-  apart = "" if common.WORKDIR.value else ", start-up of processes apart"
+  apart = "" if common.WORKDIR.value else " (excluding process start-up)"
   print(f"goodput {when}: {percent(goodput)}{apart}")
   return Exit.OK if watch.healthy else Exit.FAILED
 

@@ -87,7 +87,7 @@ class Checkpoints:
       if (newest := self._manager.latest_step() or 0) > number:
         raise ValueError(
           f"{self._manager.directory} has checkpoint {newest} of another "
-          "program or life. Delete it, or change live.checkpoints"
+          "program or process. Delete it, or change live.checkpoints"
         )
       self._manager.save(
         number,

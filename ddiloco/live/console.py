@@ -8,11 +8,12 @@ import time
 from rich.console import Console
 from rich.live import Live
 from rich.table import Table
+from rich.text import Text
 
 from ddiloco.config import Config
 from ddiloco.live.children import Child
 from ddiloco.live.monitor import RUNNING, STARTING, View
-from ddiloco.report.formats import learner_count
+from ddiloco.report.formats import _printable, learner_count
 
 _PLAIN_EVERY_S = 5.0
 _QUIET_S = 10.0  # without a commit before somebody is named
@@ -45,8 +46,9 @@ class Progress:
 
   def say(self, text: str) -> None:
     """Prints a line that stays on the screen."""
+    text = _printable(text)
     if self._live is not None:
-      self._console.print(text, markup=False, highlight=False)
+      self._console.print(Text(text), soft_wrap=True)
     else:
       print(text, file=sys.stderr, flush=True)
 
@@ -87,17 +89,17 @@ class Progress:
     if shutil.disk_usage(self._workdir).free < _FULL_BYTES:
       why = (
         f"the disk of {self._workdir} is full. Free some space and the run "
-        "goes on"
+        "continues"
       )
     elif view.away:
-      why = "the exchange does not answer; learners train on meanwhile"
+      why = "the exchange does not respond; learners keep training"
     elif absent := self._absent(view):
-      why = f"waits for {', '.join(absent)}"
+      why = f"waiting for {', '.join(absent)}"
     elif coming or quiet_s < _LONG_S:
       return calm
     else:
       log = self._children["syncer"].log
-      why = f"enough learners are at work; see what the syncer says in {log}"
+      why = f"enough learners are running; see the syncer's log, {log}"
     return f"; no commit for {quiet_s:.0f} s: {why}"
 
   def _absent(self, view: View) -> list[str]:
@@ -130,8 +132,8 @@ class Progress:
     return at_work and is_member and view.is_live(child.learner)
 
   def _table(self, view: View) -> Table:
-    table = Table(title=self._headline(view))
-    for column in ("", "state", "life", "steps", "tokens", "restarts"):
+    table = Table(title=Text(_printable(self._headline(view))))
+    for column in ("", "state", "starts", "steps", "tokens", "restarts"):
       table.add_column(column, justify="left" if not column else "right")
     rows = [
       (child.name, _state(child), child.learner, child.restarts)
@@ -144,7 +146,8 @@ class Progress:
       numbers = ("", "", "")
       if member := view.members.get(learner):
         numbers = member.incarnation, f"{member.steps:,}", f"{member.tokens:,}"
-      table.add_row(name, state, *map(str, (*numbers, restarts)))
+      cells = name, state, *numbers, restarts
+      table.add_row(*(Text(_printable(str(cell))) for cell in cells))
     return table
 
   def _elsewhere(self, view: View) -> dict[int, str]:
@@ -159,7 +162,7 @@ def _state(child: Child) -> str:
     return RUNNING if child.ready else STARTING
   if not child.started_s:
     return "not started"
-  return "over" if child.over else "down"
+  return "ended" if child.over else "down"
 
 
 def _is_coming(child: Child) -> bool:
@@ -183,4 +186,6 @@ def _why(child: Child, view: View) -> str:
   ended = f"ended {now_s - child.ended_s:.0f} s ago"
   if child.running or child.restart_s is not None:
     return f"{ended}; starting again"
-  return f"{ended}; ddiloco learner --learner={child.learner} brings it back"
+  if child.learner is None:
+    return f"{ended}; see {child.log}"
+  return f"{ended}; restart it with ddiloco learner --learner={child.learner}"

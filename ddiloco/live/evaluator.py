@@ -15,9 +15,16 @@ import numpy as np
 
 from ddiloco.config import ConfigError
 from ddiloco.engine import startup
-from ddiloco.engine.placing import params_digest
-from ddiloco.engine.ports import DamagedCommit, ExchangeError, ExchangeRefused
+from ddiloco.engine.placing import params_digest, place_params
+from ddiloco.engine.ports import (
+  DamagedCommit,
+  ExchangeError,
+  ExchangeRefused,
+  run_calls,
+)
+from ddiloco.engine.records import read_params
 from ddiloco.engine.telemetry import Telemetry
+from ddiloco.live._eval_queue import Queue
 from ddiloco.live.checkpoint import Checkpoints, Restored
 from ddiloco.live.log import logger
 from ddiloco.live.setup import Setup
@@ -49,6 +56,7 @@ def run_evaluator(
   the place of the program's own `evaluate`.
   """
   if measure is None and not hasattr(setup.model.program, "evaluate"):
+    Queue(setup.exchange, setup.config, setup.workdir).clear()
     raise ConfigError(
       f"program = {setup.config.program!r} has no evaluate(params) -> dict of "
       "numbers, so there is nothing to evaluate."
@@ -60,13 +68,18 @@ def run_evaluator(
     if of != SYNCER:
       evaluator.evaluate_learners(of)
       return Exit.OK
-    if measure is None and not evaluator.results:
-      if newest.genesis.origin is None:
+    with evaluator.queue.filled() if follow else contextlib.nullcontext():
+      # A restored run began with other parameters; they are in the queue.
+      fresh = newest.genesis.origin is None
+      if measure is None and fresh and not evaluator.results:
         evaluator.initial()
-      else:  # a restored run began with other parameters
-        evaluator.evaluate_newest()
-    if follow:
-      evaluator.follow()
+      if follow:
+        evaluator.follow()
+    if measure is None and not setup.interrupt.is_set():
+      with contextlib.suppress(OSError):  # a full disk
+        if follow:  # The run may have ended before the copy was made.
+          evaluator.queue.fill()
+      evaluator.evaluate_queued(newest.commit.run_id)
     evaluator.evaluate_newest()
   finally:
     evaluator.close()
@@ -81,6 +94,7 @@ class _Evaluator:
     self._program, self._state, self._layout = setup.model[:3]
     self._path = setup.workdir / EVALUATIONS
     self._telemetry = Telemetry(setup.config.live, setup.workdir, "evaluator")
+    self.queue = Queue(setup.exchange, setup.config, setup.workdir)
     self.results = [
       result
       for result in read_lines(self._path, [])
@@ -103,14 +117,51 @@ class _Evaluator:
         commit = newest.commit
         if rules.ended(commit.round, commit.tokens):
           return
-        last = max((result["round"] for result in self.results), default=0)
-        if 0 < setup.config.eval.every_rounds <= commit.round - last:
+        if self.queue.rounds():
+          self.evaluate_queued(commit.run_id)
+        elif self._is_overdue(commit):
           self.evaluate_newest()
       except ExchangeRefused:
         raise
       except ExchangeError as error:
-        logger.warning("the evaluator looks again: %s", error)
+        logger.warning("the evaluator will try again: %s", error)
       setup.interrupt.wait(_POLL_S)
+
+  def _is_overdue(self, newest: Commit) -> bool:
+    """Whether an evaluation is due that will not come through the queue."""
+    if (due := self.queue.due()) is None:
+      return False
+    if self.queue.has_room(newest):  # Its copy may be under way.
+      due += self._setup.config.eval.every_rounds // 2
+    return newest.round >= due
+
+  def evaluate_queued(self, run_id: str) -> None:
+    """Evaluates the commits that are in the queue now, oldest first."""
+    for t in self.queue.rounds():
+      if self._setup.interrupt.is_set():
+        return
+      if all(result["round"] != t for result in self.results):
+        try:
+          commit, params = self._queued(t, run_id)
+        except ValueError as error:
+          logger.warning("round %d cannot be evaluated: %s", t, error)
+        else:
+          about = {"of": SYNCER, "round": t, "tokens": commit.tokens}
+          self._record(params, about)
+      self.queue.remove(t)
+
+  def _queued(self, t: int, run_id: str) -> tuple[Commit, Any]:
+    """A queued commit and its parameters; `ValueError` if it is damaged."""
+    downlink = self._setup.compute.downlink
+    with self.queue.open(t) as copy:
+      if (copy.commit.run_id, copy.commit.round) != (run_id, t):
+        raise ValueError("its copy belongs to another run or round")
+      fragments = [
+        run_calls(read_params(p, ref, downlink), copy)
+        for p, ref in enumerate(copy.commit.fragments)
+      ]
+    initial = self._program.params(self._state)
+    return copy.commit, place_params(self._layout, initial, fragments)
 
   def close(self) -> None:
     """Ends the event file and the connection to the exchange."""

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from absl import logging as absl_logging
 
 from ddiloco.engine.ports import ExchangeError
+from ddiloco.report.formats import _printable
 
 logger = logging.getLogger("ddiloco")
 _OUTAGE_S = 10.0  # between two lines of one kind about the same outage
@@ -36,14 +37,19 @@ class _Outages(logging.Filter):
 logger.addFilter(_Outages())
 
 
+class _PlainFormatter(logging.Formatter):
+  """Keeps terminal escapes in paths and other users' text out of the log."""
+
+  def format(self, record: logging.LogRecord) -> str:
+    return _printable(super().format(record))
+
+
 def configure() -> None:
   """Sends our messages, and others' warnings, to standard error."""
   absl_logging.set_verbosity(absl_logging.WARNING)
   handler = logging.StreamHandler()
   handler.setFormatter(
-    logging.Formatter(
-      "%(levelname).1s %(asctime)s %(message)s", datefmt="%H:%M:%S"
-    )
+    _PlainFormatter("%(levelname).1s %(asctime)s %(message)s", "%H:%M:%S")
   )
   logger.handlers = [handler]
   logger.setLevel(logging.INFO)

@@ -39,7 +39,7 @@ class Speed(NamedTuple):
   def __str__(self):
     """For people."""
     mfu = f" (MFU {percent(self.mfu)})" if self.mfu else ""
-    return f"{count(self.tokens)} tokens a second{mfu}"
+    return f"{count(self.tokens)} tokens/s{mfu}"
 
 
 @dataclasses.dataclass

@@ -5,12 +5,15 @@ comes last. Cut short, it leaves nothing that anybody would take for a run,
 and a second try writes the same objects again.
 """
 
+import contextlib
 import dataclasses
 import functools
 import json
+import os
 import pathlib
+import re
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -18,7 +21,13 @@ from msgspec.structs import replace
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError
 from ddiloco.engine import _background, _search, snapshots
-from ddiloco.engine.ports import DamagedRun, Exchange, Job, run_calls
+from ddiloco.engine.ports import (
+  DamagedRun,
+  Exchange,
+  ExchangeError,
+  Job,
+  run_calls,
+)
 from ddiloco.engine.records import (
   check_object,
   read_commit,
@@ -34,6 +43,8 @@ from ddiloco.protocol.schedule import make_schedule
 from ddiloco.protocol.snapshots import Manifest, restored
 
 _TAKEN = "a run takes them with --config.snapshot.every_rounds=100"
+_VERIFIED_BYTES_MAX = 1 << 30  # of a snapshot that is read just to list it
+_OWN_FOLDER = re.compile(r"/restored-[0-9a-f]{8}/*$")
 
 
 class Cut(NamedTuple):
@@ -60,19 +71,58 @@ def _manifest(exchange: Exchange, t: int) -> Manifest:
   return run_calls(snapshots.read_manifest(keys.snapshot(t)), exchange)
 
 
-def table(exchange: SealedExchange) -> str:
-  """A table of the complete snapshots; `ConfigError` if there is none."""
-  manifests = listing(exchange)
+def _size(manifest: Manifest) -> int:
+  fragments, learners = manifest.commit.fragments, manifest.learners
+  size = sum(ref.params_bytes + ref.outer_bytes for ref in fragments)
+  return size + sum(part.bytes for each in learners for part in each.parts)
+
+
+def _usable(
+  exchange: SealedExchange, *, verify: bool = False, but: int | None = None
+) -> tuple[list[Manifest], list[str]]:
+  """The snapshots not found damaged, and sentences on what was found.
+
+  Large ones are read only with `verify`: at 12 B parameters, one has 1 TB.
+  """
+  usable, notes, unread = [], [], []
+  for manifest in listing(exchange):
+    t = manifest.commit.round
+    if t == but:
+      continue
+    if verify or _size(manifest) <= _VERIFIED_BYTES_MAX:
+      read = functools.partial(snapshots.read_fragment, keys.snapshot(t))
+      try:
+        for _ in _objects(exchange, manifest, read):
+          pass
+      except ValueError as error:
+        notes.append(f"The snapshot of round {t} is damaged: {error}.")
+        continue
+    else:
+      unread.append(str(t))
+    usable.append(manifest)
+  if unread:
+    notes.append(
+      f"Not checked for damage, because of their size: {', '.join(unread)}. "
+      "--verify reads them."
+    )
+  return usable, notes
+
+
+def table(exchange: SealedExchange, *, verify: bool = False) -> str:
+  """A table of the complete snapshots; `ConfigError` if there is none.
+
+  Small snapshots are checked for damage, and with `verify` all are.
+  """
+  manifests, notes = _usable(exchange, verify=verify)
   if not manifests:
+    why = f". {' '.join(notes)}" if notes else f": {_TAKEN}."
     raise ConfigError(
-      f"there is no complete snapshot in {exchange.url}: {_TAKEN}; --newest "
-      "goes on without one."
+      f"there is no complete snapshot in {exchange.url}{why} --newest "
+      "continues without one."
     )
   lines = [f"{'round':>8} {'tokens':>14} {'MB':>9}  learners"]
   for item in manifests:
-    commit = item.commit
-    size = sum(ref.params_bytes + ref.outer_bytes for ref in commit.fragments)
-    size += sum(part.bytes for each in item.learners for part in each.parts)
+    commit, size = item.commit, _size(item)
     learners = ", ".join(str(each.state.learner) for each in item.learners)
     without = ", ".join(map(str, item.left_out))
     lines.append(
@@ -80,7 +130,7 @@ def table(exchange: SealedExchange) -> str:
       + (learners or "none")
       + (f" (without {without})" if without else "")
     )
-  return "\n".join(lines)
+  return "\n".join([*lines, *notes])
 
 
 def remedy(t: int, flags: Mapping[str, Any]) -> str:
@@ -90,16 +140,16 @@ def remedy(t: int, flags: Mapping[str, Any]) -> str:
   """
   if not t:
     return (
-      "Nobody can go on without it: bring it back from a copy, or start a new "
-      "run in another --workdir."
+      "The run cannot continue without it: bring it back from a copy, or start "
+      "a new run in another --workdir."
     )
   workdir = flags["workdir"]
   local = flags["exchange"] == exchange_url(pathlib.Path(workdir), "")
   names = ("workdir", *(() if local else ("exchange",)), "run_key_file")
   options = " ".join(f"--{name}={flags[name]}" for name in names if flags[name])
   return (
-    "Starting again does not help. A new run goes on from the newest commit "
-    f"that is whole: ddiloco restore --newest {options} "
+    "Starting again does not help. A new run can continue from the newest "
+    f"intact commit: ddiloco restore --newest {options} "
     f"--into={workdir}-whole"
   )
 
@@ -112,6 +162,27 @@ def config_of(
   if learners is not None:
     values["learners"]["count"] = learners
   return config_lib.from_dict(values)
+
+
+def _with_own_checkpoints(
+  config: Config, source: SealedExchange, workdir: pathlib.Path
+) -> Config:
+  """The new run's config, with its checkpoints apart from the old run's.
+
+  If both name the same location, the new run gets a folder inside it.
+  """
+
+  def base(location: str) -> str:
+    location = _OWN_FOLDER.sub("", location).rstrip("/")
+    return location if "://" in location else os.path.abspath(location)
+
+  old = config_of_run(workdir, source), read_start(source)[1]
+  taken = {base(x.live.checkpoints or f"{workdir}/checkpoints") for x in old}
+  wanted = config.live.checkpoints
+  if not wanted or base(wanted) not in taken:
+    return config
+  own = f"{base(wanted)}/restored-{uuid.uuid4().hex[:8]}"
+  return config.with_keys("live", checkpoints=own)
 
 
 def _read_start(
@@ -175,12 +246,12 @@ def newest(source: SealedExchange, config: Config) -> Cut:
       for p, ref in enumerate(commit.fragments):
         run_calls(read(p, ref), source)
     except (DamagedRun, ValueError) as error:
-      logger.warning("round %d is passed over: %s", t, error)
+      logger.warning("round %d is skipped: %s", t, error)
       continue
     members = run_calls(read_members(first.run_id), source)
     return Cut(first, Manifest(commit, digest, (), members), read)
   raise ConfigError(
-    f"no commit after the first is whole in {source.url}. Go on from a "
+    f"no commit after the first is intact in {source.url}. Restore a "
     "snapshot, if there is one (ddiloco restore without --newest lists them), "
     "or start a new run."
   )
@@ -206,7 +277,7 @@ def restore(
   if target.get(keys.commit(0)) is not None:
     raise ConfigError(
       f"{target.url} holds a run already. Choose another --into (or another "
-      "--into_exchange), or go on with that run: ddiloco local."
+      "--into_exchange), or resume that run with ddiloco local."
     )
   try:
     _copy(source, cut, target)
@@ -230,9 +301,12 @@ def restore(
 
 
 def _unusable(source: SealedExchange, t: int, why: ValueError) -> ConfigError:
-  rounds = ", ".join(str(item.commit.round) for item in listing(source))
+  usable, _ = _usable(source, but=t)
+  rounds = ", ".join(str(item.commit.round) for item in usable)
   others = f"There are complete ones of rounds {rounds}."
-  if not rounds:
+  if not rounds and listing(source):
+    others = "There is no other intact one; --newest continues without one."
+  elif not rounds:
     others = f"There is none: {_TAKEN}."
   return ConfigError(
     f"the snapshot of round {t} cannot be used: {why}. {others}"
@@ -240,14 +314,34 @@ def _unusable(source: SealedExchange, t: int, why: ValueError) -> ConfigError:
 
 
 def _copy(source: Exchange, cut: Cut, target: Exchange) -> None:
-  """Copies what there is; `ValueError` if an object is gone or damaged."""
-  manifest, put = cut.manifest, functools.partial(target.put, durable=True)
+  """Copies a snapshot; `ValueError` if an object is gone or damaged.
+
+  What was copied until then is deleted.
+  """
+  written = []
+  try:
+    for key, data in _objects(source, cut.manifest, cut.read):
+      written.append(key)
+      target.put(key, data, durable=True)
+  except ValueError:
+    with contextlib.suppress(ExchangeError):  # the damage is the news
+      for key in written:
+        target.delete(key)
+    raise
+
+
+def _objects(
+  source: Exchange,
+  manifest: Manifest,
+  read: Callable[[int, FragmentState], Job],
+) -> Iterator[tuple[str, bytes]]:
+  """A restored run's objects by key, verified; `ValueError` at any damage."""
   for p, ref in enumerate(manifest.commit.fragments):
-    params, outer = run_calls(cut.read(p, ref), source)
-    put(keys.snapshot_params(keys.ORIGIN, p), params)
-    put(keys.snapshot_outer(keys.ORIGIN, p), outer)
-    put(keys.params(ref.version, p, 0), params)
-    put(keys.outer_state(ref.version, p, 0), outer)
+    params, outer = run_calls(read(p, ref), source)
+    yield keys.snapshot_params(keys.ORIGIN, p), params
+    yield keys.snapshot_outer(keys.ORIGIN, p), outer
+    yield keys.params(ref.version, p, 0), params
+    yield keys.outer_state(ref.version, p, 0), outer
   for header in manifest.learners:
     old_key = snapshots.part_name(keys.snapshot(manifest.commit.round), header)
     new_key = snapshots.part_name(keys.ORIGIN, header)
@@ -255,8 +349,8 @@ def _copy(source: Exchange, cut: Cut, target: Exchange) -> None:
       item = source.get(old_key(number))
       what = f"arrays of learner {header.state.learner} in it"
       check_object(item and item.value, ref, what)
-      put(new_key(number), item.value)
-  put(keys.manifest(keys.ORIGIN), messages.encode(manifest))
+      yield new_key(number), item.value
+  yield keys.manifest(keys.ORIGIN), messages.encode(manifest)
 
 
 def _members(manifest: Manifest, run_id: str) -> list[Member]:

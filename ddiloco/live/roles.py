@@ -42,8 +42,8 @@ def _exit_code(who: str, reason: str) -> Exit:
     return Exit.OK
   if reason == DIVERGED:
     logger.error(
-      "%s stops: %s. Its next life goes on from the newest commit; if that "
-      "diverges too, lower inner.learning_rate.",
+      "%s stops: %s. After a restart it continues from the newest commit. If "
+      "it diverges again, lower inner.learning_rate.",
       who,
       reason,
     )
@@ -169,7 +169,7 @@ def _live_syncers(setup: Setup, standby: bool, shards: Collection[int]) -> Exit:
     lost = standby and reason == LEASE_LOST
     if reason not in (OVERTAKEN, ANOTHER_CHAIN) and not lost:
       return _exit_code("the syncer", reason)
-    logger.warning("life %d of the syncer ends: %s", life.epoch, reason)
+    logger.warning("the syncer starts over: %s", reason)
 
 
 def _live_syncer(setup: Setup, life: SyncerLife) -> SyncerState | None:

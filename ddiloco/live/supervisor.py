@@ -14,7 +14,7 @@ from typing import Any
 
 from ddiloco import _shipped
 from ddiloco.config import Config
-from ddiloco.live import accelerators
+from ddiloco.live import _terminal, accelerators
 from ddiloco.live.children import (
   STOP_S,
   Child,
@@ -28,10 +28,12 @@ from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.live.faults import Runner
 from ddiloco.live.monitor import ALIVE, Monitor
 from ddiloco.live.warm import Warm
+from ddiloco.report.formats import learner_count
+from ddiloco.report.workdir import EVALUATIONS
 from ddiloco.types import Exit, Status
 
 _TICK_S = 0.02
-_EVALUATOR_S = 300.0  # for the last evaluation
+_EVALUATOR_S = 300.0  # for each evaluation after the run's end
 _SAVED_BYTES_PER_S = 20e6  # by a slow disk, or one that learners share
 _HEALTHY_S = 60.0  # alive this long, earlier restarts are forgiven
 
@@ -55,6 +57,8 @@ class Supervisor:
     """
     self.config = config
     self.journal = Journal(workdir)
+    self._evaluations = workdir / EVALUATIONS
+    self._hung_up = False
     self._warm = Warm(
       "ddiloco._launch.common", "ddiloco.live.roles", "ddiloco.lm.program"
     )
@@ -98,6 +102,13 @@ class Supervisor:
 
     Processes have `stop_s` for a graceful end, and more for a large model.
     """
+    with _terminal.on_hangup(self._hang_up):
+      return self._run(faults, stop_s)
+
+  def _hang_up(self) -> None:
+    self._hung_up = True
+
+  def _run(self, faults: Runner, stop_s: float) -> Status:
     self._faults = faults
     on_signals(lambda number: self.stop(f"{number.name} received"))
     status = Status.FAILED
@@ -134,6 +145,8 @@ class Supervisor:
     self._note_elsewhere()
     self._faults.tick(self.view.round)
     self._progress.update(self.view)
+    if self._hung_up:
+      self.stop("the terminal was closed (SIGHUP)")
     if self._stop.is_set():
       self.exit = Exit.STOPPED
       return Status.STOPPED
@@ -175,12 +188,12 @@ class Supervisor:
       child.restarts = 0
     if child.back_s is not None:
       child.restart_s, child.back_s = child.back_s, None
-      self.say(f"{child.name} {_cause(code)}, as scripted; the others go on")
+      self.say(f"{child.name} {_cause(code)}, as scripted; the others continue")
       return None
     if child.restarts >= live.restart_limit:
       message = (
-        f"{child.name} {_cause(code)} {child.restarts + 1} times and is given "
-        f"up (live.restart_limit). Its last words in {child.log}:\n"
+        f"{child.name} {_cause(code)} {child.restarts + 1} times and is not "
+        f"restarted again (live.restart_limit). The end of {child.log}:\n"
         f"{child.last_words()}"
       )
       self.journal.write("give_up", who=child.name, code=code)
@@ -191,7 +204,7 @@ class Supervisor:
     self.say(
       f"{child.name} {_cause(code)} at round {self.view.round}; it is "
       f"restarted in {delay_s:.1f} s ({child.restarts} of "
-      f"{live.restart_limit}), the others go on; see {child.log}"
+      f"{live.restart_limit}), the others continue; see {child.log}"
     )
     return None
 
@@ -226,10 +239,10 @@ class Supervisor:
     if left >= quorum:
       return None
     return self._fail(
-      f"after round {self.view.round} {left} learners are left where "
-      f"sync.quorum_min = {quorum} are needed; gone for good: "
+      f"after round {self.view.round} the run has {learner_count(left)}, but "
+      f"sync.quorum_min = {quorum}. Not restarted: "
       f"{', '.join(c.name for c in gone)}. "
-      "Start again in the same workdir to go on from the last commit."
+      "Run the command again to resume from the last commit."
     )
 
   def _fail(self, reason: str, exit_: Exit = Exit.FAILED) -> Status:
@@ -297,20 +310,22 @@ class Supervisor:
       came = "has joined" if was_live is None else "is back"
       gone = "has left" if member.left else "is silent"
       what = f"{came} on {member.host}" if live else gone
-      self.say(f"learner {learner}, life {member.incarnation}, {what}")
+      self.say(f"learner {learner} {what} (start {member.incarnation})")
 
   # --- Ending ---------------------------------------------------------------
 
   def _let_finish(self) -> None:
     """Waits until learners and the evaluator have seen the last commit."""
-    self.say("the run is complete; the last evaluation is under way")
+    self.say("the run is complete; waiting for the evaluator")
     evaluator = self.children["evaluator"]
     if not evaluator.running and not evaluator.over:
       evaluator.start(self.journal)
     stop_s = time.monotonic() + STOP_S
     kill_s = stop_s + STOP_S + self._save_s
-    give_up_s = time.monotonic() + _EVALUATOR_S
-    while not self._stop.is_set():
+    patience_s, written = _EVALUATOR_S + self._save_s, -1
+    while not (self._stop.is_set() or self._hung_up):
+      if written != (written := _size(self._evaluations)):
+        give_up_s = time.monotonic() + patience_s
       for child in self.children.values():
         child.poll(self.journal)
       running = [c for c in self.children.values() if c.running]
@@ -318,7 +333,7 @@ class Supervisor:
       self._note_ready()
       self._faults.tick(self.view.round)
       if not running or time.monotonic() > give_up_s:
-        return
+        break
       for child in running:  # still starting, perhaps
         if child is not evaluator and time.monotonic() > stop_s:
           if time.monotonic() > kill_s:
@@ -326,6 +341,11 @@ class Supervisor:
           elif not child.stopping:
             child.stop()
       self._stop.wait(_TICK_S)
+    if evaluator.running or evaluator.code not in (Exit.OK, Exit.USER_ERROR):
+      self.say(
+        f"the evaluator did not finish; see {evaluator.log}. Run the same "
+        "command again to complete the evaluations"
+      )
 
 
 def roles(
@@ -357,6 +377,13 @@ def roles(
     )
     for name, (command, flag) in commands.items()
   ]
+
+
+def _size(path: pathlib.Path) -> int:
+  try:
+    return path.stat().st_size
+  except OSError:
+    return 0
 
 
 def _cause(code: int) -> str:

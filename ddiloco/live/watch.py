@@ -1,15 +1,26 @@
 """How a run goes, for whoever can read its exchange."""
 
+import json
 import time
 from typing import NamedTuple
 
+from ddiloco import config as config_lib
+from ddiloco.config import Config
+from ddiloco.engine.records import read_record
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live.monitor import RUNNING, STARTING, Monitor, Speed
 from ddiloco.live.workdir import read_start
 from ddiloco.protocol import keys
-from ddiloco.protocol.messages import Member
+from ddiloco.protocol.messages import Lease, Member
 from ddiloco.protocol.rules import make_rules
-from ddiloco.report.formats import columns, count, duration, learner_count
+from ddiloco.report.formats import (
+  _printable,
+  columns,
+  count,
+  duration,
+  learner_count,
+)
+from ddiloco.report.tapes import LifeKeys, TapeReader
 from ddiloco.types import SECOND_NS
 
 _LOOK_S = 0.1
@@ -35,10 +46,27 @@ class Watch:
   def __init__(self, exchange: SealedExchange):
     """Raises `ConfigError` if there is no run."""
     _, self.config = read_start(exchange)
-    self._exchange = exchange
-    self._rules = make_rules(self.config, run_id="", layout="", answer_bytes=())
+    self._exchange, self._epoch = exchange, 0
     self._monitor = Monitor(exchange, self.config)
+    self._adopt(self.config)
+    self._follow_config()
     self.healthy = self.over = False
+
+  def _adopt(self, config: Config) -> None:
+    self.config, self._monitor.view.live = config, config.live
+    self._rules = make_rules(config, run_id="", layout="", answer_bytes=())
+
+  def _follow_config(self) -> None:
+    """Takes the config of the newest syncer: a resume may have changed it."""
+    lease = read_record(Lease, self._exchange.get(keys.lease(0)))
+    commit = self._monitor.view.commit
+    # One that has just started has no event log yet, and one that has stopped
+    # may have left no lease.
+    epochs = {lease.epoch if lease else 0, commit.epoch if commit else 0}
+    for epoch in sorted(epochs, reverse=True):
+      if epoch > self._epoch and (config := _config_of(self._exchange, epoch)):
+        self._epoch = epoch
+        self._adopt(config)
 
   def look(self) -> str:
     """The run's status in lines, after a few heartbeats or a death's silence.
@@ -47,6 +75,7 @@ class Watch:
     """
     view, begun_s = self._monitor.view, time.monotonic()
     self._monitor.poll()
+    self._follow_config()
     leases, before = self._leases(), dict(view.members)
     merging = False
     while True:
@@ -73,7 +102,8 @@ class Watch:
         learners[i] = learner._replace(state="slow")
     troubles = self._troubles(learners, merging)
     self.healthy = not troubles
-    return "\n".join([self._headline(), *_table(learners), *troubles])
+    lines = [self._headline(), *_table(learners), *troubles]
+    return _printable("\n".join(lines))
 
   def _leases(self) -> list[bytes | None]:
     """Every shard's lease; a syncer at work keeps changing its own."""
@@ -87,8 +117,9 @@ class Watch:
       return Learner(
         member,
         "silent",
-        f"learner {member.learner} is dead, or cannot reach the exchange: see "
-        f"process {member.pid} on {member.host}, or start it again with "
+        f"learner {member.learner} sends no heartbeat: it has died, is "
+        "suspended or cannot reach the exchange; see process "
+        f"{member.pid} on {member.host}, or restart it with "
         f"ddiloco learner --learner={member.learner}",
       )
     if not member.steps:
@@ -106,18 +137,18 @@ class Watch:
     active = sum(each.state not in ("left", "silent") for each in learners)
     if not merging and learners and not active:
       return [
-        "nobody is at work any more: start the run's command, or the script "
-        "that joined it, again, and it goes on from the last commit"
+        "no process of the run is running. To resume from the last commit, "
+        "start the run's command or your training script again"
       ]
     troubles = [learner.trouble for learner in learners if learner.trouble]
     if not merging:
       troubles.append(
-        "no syncer is at work, so nothing is merged: start ddiloco syncer"
+        "no syncer is running, so nothing is merged: start ddiloco syncer"
       )
     if active < self.config.quorum:
       troubles.append(
-        f"rounds wait: {active} learners are there, and sync.quorum_min = "
-        f"{self.config.quorum}"
+        f"rounds are waiting: the run has {learner_count(active)}, but "
+        f"sync.quorum_min = {self.config.quorum}"
       )
     return troubles
 
@@ -132,7 +163,7 @@ class Watch:
       parts.append(f"{count(done)}{f' of {count(end)}' if end else ''} {name}")
       if end and rate:
         left_s.append((end - done) / rate)
-    parts.append(f"{learner_count(len(commit.counted))} merged last")
+    parts.append(f"{learner_count(len(commit.counted))} in the last merge")
     if self.over:
       return f"finished: {', '.join(parts)}"
     if speed.tokens:
@@ -142,8 +173,18 @@ class Watch:
     return ", ".join(parts)
 
 
+def _config_of(exchange: SealedExchange, epoch: int) -> Config | None:
+  """The config in a syncer's event log; None if it cannot be read."""
+  life = LifeKeys(None, epoch, {0: keys.tape("syncer", epoch, 0)})
+  header = TapeReader(exchange, life, []).header
+  try:
+    return header and config_lib.from_dict(json.loads(header.config))
+  except ValueError:
+    return None
+
+
 def _table(learners: list[Learner]) -> list[str]:
-  head = ("learner", "state", "life", "steps", "a second", "host")
+  head = ("learner", "state", "starts", "steps", "steps/s", "host")
   rows = []
   for member, state, _, speed in learners:
     rate = f"{speed.steps:.3g}" if speed.steps else ""

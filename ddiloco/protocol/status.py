@@ -7,6 +7,9 @@ from ddiloco.protocol.syncer import awaited
 from ddiloco.protocol.syncer_types import RoundView, SyncerState
 from ddiloco.types import MILLISECOND_NS, SECOND_NS
 
+_PERSISTS_STEPS = 96  # global steps for which a learner is left out, at least
+_STALL_STEPS = 10  # a step that takes as long as so many has stalled
+
 
 def enough(state: SyncerState, now_ns: int, rules: Rules) -> bool:
   """Whether a quorum is at work or starting, so that rounds will close."""
@@ -33,7 +36,7 @@ def waiting_for(
   valid = {a.id.learner for a in view.answers if a.checked_ns}
   if why is Why.SOMEBODY_MISSING:
     missing = set(state.live(now_ns, rules)) - valid
-    return f"round {t} waits for {_names(missing)}, alive until silent"
+    return f"round {t} waits for {_names(missing)}, still sending heartbeats"
   if why is not Why.QUORUM_MISSING:
     return f"round {t} is held open: {why}"
   starting = _starting(state)
@@ -46,10 +49,10 @@ def waiting_for(
   never = set(range(planned)) - {v.learner for v in state.learners}
   refused = [f"learner {r.learner}: {r.reason}" for r in view.refused]
   parts = [
-    f"round {t} waits for {rules.quorum_min - len(valid)} more answers "
+    f"round {t} waits for {rules.quorum_min - len(valid)} more updates "
     f"(quorum {rules.quorum_min})",
-    f"answered: {_names(valid)}",
-    f"alive without an answer: {_names(alive - valid)}",
+    f"received from: {_names(valid)}",
+    f"running but not received: {_names(alive - valid)}",
     f"gone: {', '.join(gone) or 'none'}",
   ]
   if starting:
@@ -71,32 +74,64 @@ def unheard(state: LearnerState, rules: Rules) -> str:
   interval, pace_ns = rules.schedule.interval, state.fastest_ns
   step = _milliseconds(state.step_ns)
   if state.diverged:
-    return "its parameters are not finite; its next life starts from a commit"
+    return "its parameters are not finite; it will restart from a commit"
   if state.step_ns >= interval * pace_ns:
     return (
       f"too slow: a step takes {step}, in which every fragment is overwritten. "
-      "Give it fewer sequences, or the run a larger sync.interval_steps"
+      "Give it a smaller batch, or use a larger sync.interval_steps"
     )
   if state.at_once == 1 and state.write_ns > state.step_ns:
     return (
-      f"slow uplink: an answer takes {_milliseconds(state.write_ns)}, a step "
+      f"slow uplink: an update takes {_milliseconds(state.write_ns)}, a step "
       f"{step}. Use a smaller codec.up or a larger sync.interval_steps"
     )
   if state.fetch_ns > interval * pace_ns // 2:
     return (
       f"slow reads: a fragment takes {_milliseconds(state.fetch_ns)}, a step "
-      f"{step}. Use a lighter codec.down, or a larger sync.interval_steps"
+      f"{step}. Use a smaller codec.down or a larger sync.interval_steps"
     )
   if state.trip_ns > interval * pace_ns // 2:
     return (
-      "far from the store: from an answer to its commit it takes "
+      "high latency: the round trip from an update to its commit takes "
       f"{_milliseconds(state.trip_ns)}, a step {step}. Use a larger "
       "sync.interval_steps"
     )
   return (
-    "rounds close before its answers are there. Raise sync.quorum_min, which a "
-    "resumed run may do, or sync.overlap_steps"
+    "rounds close before its updates arrive. Resume with a higher "
+    "sync.quorum_min, or use a larger sync.overlap_steps in a new run"
   )
+
+
+class _Advice:
+  """What a learner's heartbeats say of why rounds leave it out.
+
+  A learner misses rounds for a while after a start or a pause, and on a busy
+  machine. No setting helps with that, so only what persists is reported.
+  """
+
+  def __init__(self) -> None:
+    self._since: int | None = None  # the round from which it was left out
+
+  def at(self, state: LearnerState, now_ns: int, rules: Rules) -> str:
+    """The advice for a heartbeat at this time; "" if there is none."""
+    why = unheard(state, rules)
+    busy_ns = now_ns - state.step_started_ns if state.stepping else 0
+    limit_ns = max(_STALL_STEPS * state.step_ns, 2 * SECOND_NS)
+    if why and state.step_ns and busy_ns > limit_ns:
+      self._since = None
+      return (
+        f"it has not finished a step for {busy_ns // SECOND_NS} s. Its "
+        "training loop is paused, or its devices hang"
+      )
+    if not why:
+      self._since = None
+      return ""
+    if self._since is None:
+      self._since = state.seen
+    steps = max(_PERSISTS_STEPS, 2 * rules.schedule.interval)
+    # The last heartbeat is for the report, which judges the whole run.
+    last = state.done or state.diverged
+    return why if last or state.seen - self._since >= steps else ""
 
 
 def _starting(state: SyncerState) -> set[int]:

@@ -33,11 +33,12 @@ def summary(scope: Scope, of_window: dict[str, Any]) -> dict[str, Any]:
   whole = scope.whole.figures() if scope.whole else dict.fromkeys(_FIGURES)
   beginning = of_window["story"][0].partition(":")[0]
   if scope.whole:
-    headline = f"{beginning}: {newest:,} rounds, {_in_brief(whole)}."
+    in_brief = _in_brief(whole, run.tokens)
+    headline = f"{beginning}: {newest:,} rounds, {in_brief}."
   else:
     headline = (
       f"{beginning}: {newest:,} rounds. There are no totals of the whole run, "
-      "because too much of its tapes is not compacted."
+      "because too much of its event logs is not compacted."
     )
   notice = (
     f"This report covers only rounds {first:,} to {last:,}: "
@@ -47,9 +48,10 @@ def summary(scope: Scope, of_window: dict[str, Any]) -> dict[str, Any]:
   return of_window | whole | {"story": story, "window": window}
 
 
-def _in_brief(figures: dict[str, Any]) -> str:
-  tokens = figures["tokens_processed"]
-  merged = figures["tokens_merged"] / tokens if tokens else None
+def _in_brief(figures: dict[str, Any], tokens: int | None = None) -> str:
+  processed = figures["tokens_processed"]
+  merged = figures["tokens_merged"] / processed if processed else None
+  tokens = processed if tokens is None else tokens
   return (
     f"{count(tokens)} tokens in {duration(figures['wall_s'] * SECOND_NS)} by "
     f"{learner_count(len(figures['learners']))}, {percent(merged)} merged, "
@@ -62,9 +64,9 @@ def sections(scope: Scope) -> list[Section]:
   if not _has_arrays(scope.run.first):
     return []
   text = (
-    "Thin lines: mean training loss of each learner, nats per token, where "
-    "the tapes have totals. Dotted: the merged model on held-out text, nats "
-    "per byte. All charts below show only the window."
+    "Above: each learner's mean training loss, where the event logs have "
+    "totals. Below: the merged model's loss on held-out text. All other "
+    "charts show only the chosen rounds."
   )
   return [Section("Loss of the whole run", text, _whole_loss(scope))]
 
@@ -86,12 +88,11 @@ def _whole_loss(scope: Scope) -> Figure:
   every = max(-(-len(evaluations) // _EVALUATIONS_MAX), 1)
   shown = evaluations[:-1:every] + evaluations[-1:]
   held_out = charts.line(
-    "held out, per byte",
+    "merged model, held out",
     [e["tokens"] for e in shown],
     [e["loss"] for e in shown],
     charts.BLACK,
     dash="dot",
     text=[f"round {e['round']}" for e in shown],
   )
-  title = "tokens processed by the run"
-  return charts.figure([*traces, held_out], title, "loss (nats)")
+  return charts._loss_panels(traces, held_out, "tokens")

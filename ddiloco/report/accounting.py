@@ -114,6 +114,7 @@ def _account(run: Run, bounds: Bounds, own: Mapping[int, Bounds]) -> Accounting:
   allocated_ns = sum(spent_ns.values())
   shares = {x: ns / allocated_ns for x, ns in spent_ns.items() if allocated_ns}
   starts = [session.started_ns for session in run.sessions]
+  wall_ns = sum(map(bounds.within, starts, ends))
   return Accounting(
     origin_ns=min(starts, default=0),
     end_ns=bounds.clip(max(ends, default=0)),
@@ -122,8 +123,8 @@ def _account(run: Run, bounds: Bounds, own: Mapping[int, Bounds]) -> Accounting:
     spent_ns=spent_ns,
     goodput=shares.pop(GOODPUT, None),
     badput=shares,
-    uptime=_uptime(run, ends, bounds),
-    wall_ns=sum(map(bounds.within, starts, ends)),
+    uptime=_uptime(times.values(), wall_ns),
+    wall_ns=wall_ns,
     begin_ns=max(bounds.begin, 0),
   )
 
@@ -341,17 +342,13 @@ def _syncer_deaths(run: Run) -> Iterator[Death]:
     )
 
 
-def _uptime(run: Run, ends: list[int], bounds: Bounds) -> float | None:
-  """Share of the time since the first step with a step under way."""
-  up_ns = total_ns = 0
-  for i, end_ns in enumerate(ends):
-    if lives := [life for life in _lives(run, i) if life.steps]:
-      begin = np.concatenate([life.begin_ns for life in lives])
-      end = np.concatenate([life.end_ns for life in lives])
-      begin, end = (np.clip(x, *bounds) for x in (begin, end))
-      up_ns += int(covered(begin, np.minimum(end, end_ns)))
-      total_ns += bounds.within(int(begin.min()), end_ns)
-  return up_ns / total_ns if total_ns else None
+def _uptime(times: Iterable[LearnerTime], wall_ns: int) -> float | None:
+  """The share of the wall-clock time in which the timeline shows a step."""
+  spans = [x for time in times for x in time.spans if x.kind == "step"]
+  if not (spans and wall_ns):
+    return None
+  begin, end = np.array([(x.begin_ns, x.end_ns) for x in spans]).T
+  return min(int(covered(begin, end)) / wall_ns, 1.0)
 
 
 def covered(begin: np.ndarray, end: np.ndarray) -> float:

@@ -1,7 +1,7 @@
 """The charts of report.html, as plain Plotly figures.
 
 A figure is `{"data": [...], "layout": {...}}`. Colours are Okabe and Ito's,
-which people with any colour vision can tell apart.
+which people with any colour vision can tell apart, and a dark brown.
 """
 
 import itertools
@@ -13,18 +13,21 @@ import numpy as np
 from ddiloco.protocol import ledger
 from ddiloco.report import accounting as accounting_lib
 from ddiloco.report.accounting import Accounting
-from ddiloco.report.lives import PHASES
+from ddiloco.report.formats import _cause_name
+from ddiloco.report.lives import PHASES, LearnerLife
 from ddiloco.report.run import Run
 from ddiloco.types import MILLISECOND_NS, SECOND_NS
 
 Figure = dict[str, Any]
 Trace = dict[str, Any]
-_Where = Callable[[np.ndarray], np.ndarray]  # Unix ns to places on an axis
+_Where = Callable[[LearnerLife], np.ndarray]  # its steps' places on an axis
 
 BLACK, ORANGE, SKY, GREEN = "#333333", "#E69F00", "#56B4E9", "#009E73"
 YELLOW, BLUE, VERMILLION, PURPLE = "#F0E442", "#0072B2", "#D55E00", "#CC79A7"
 GREY = "#BBBBBB"
-_LEARNERS = (BLUE, ORANGE, GREEN, PURPLE, SKY, VERMILLION, YELLOW)
+_BROWN = "#6B3E12"
+_LEARNERS = (BLUE, ORANGE, GREEN, PURPLE, _BROWN, SKY, VERMILLION, YELLOW)
+_REFUSALS = (VERMILLION, PURPLE, _BROWN, BLUE)  # of causes without a colour
 _POINTS_MAX = 300  # of a curve
 WIDE_MARGIN = {"l": 84, "r": 16, "t": 60, "b": 48}  # for names of rows
 
@@ -32,7 +35,7 @@ _COLOURS = {  # of what became of time, and of tokens; stacked in this order
   accounting_lib.GOODPUT: GREEN,
   accounting_lib.PROGRAM_STARTUP: SKY,
   accounting_lib.RECOVERY: BLACK,
-  accounting_lib.EXCHANGE: BLUE,
+  accounting_lib.EXCHANGE: PURPLE,
   accounting_lib.WAITING: YELLOW,
   accounting_lib.STALL: ORANGE,
   accounting_lib.OTHER: GREY,
@@ -157,32 +160,21 @@ def binned(values: Sequence[float], bins: int) -> list[float | None]:
 
 
 def loss_by_tokens(run: Run) -> Figure:
-  """Training and held-out loss against the tokens the run had processed."""
-  lives = list(itertools.chain(*run.learners.values()))
-  none = np.zeros(0, np.int64)
-  end_ns = np.concatenate([none, *(life.end_ns for life in lives)])
-  tokens = np.concatenate([none, *(life.tokens for life in lives)])
-  order = np.argsort(end_ns)
-  total = np.append(0, np.cumsum(tokens[order]))
-  total += run.window.tokens_before if run.window else 0
-
-  def processed(at_ns: np.ndarray) -> np.ndarray:
-    return total[np.searchsorted(end_ns, at_ns, "right", order)]
-
+  """Training and held-out loss against the tokens that commits count."""
   points = [e["tokens"] for e in run.evaluations]
-  return _loss(run, "tokens processed by the run", processed, points)
+  return _loss(run, "tokens", lambda life: life.run_tokens, points)
 
 
 def loss_by_time(run: Run, ticks: Ticks) -> Figure:
   """The losses against time, which shows what failures cost."""
   points = [ticks.at(at_ns) for at_ns in run.evaluated_ns()]
-  return _loss(run, ticks.title, ticks.at, points)
+  return _loss(run, ticks.title, lambda life: ticks.at(life.end_ns), points)
 
 
 def _loss(run: Run, axis: str, where: _Where, points: list[float]) -> Figure:
   """Losses of all learners, and of the merged model at these points."""
   held_out = line(
-    "held out, per byte",
+    "merged model, held out",
     points,
     [e["loss"] for e in run.evaluations],
     BLACK,
@@ -198,11 +190,31 @@ def _loss(run: Run, axis: str, where: _Where, points: list[float]) -> Figure:
       if life.steps:
         bins = max(_POINTS_MAX * life.steps // steps, 1)
         # A new life is a new line.
-        x += [*binned(where(life.end_ns), bins), None]
+        x += [*binned(where(life), bins), None]
         y += [*binned(life.losses, bins), None]
     name, colour = f"learner {learner}, training", learner_colour(learner)
     training.append(line(name, x, y, colour, width=1.2, opacity=0.8))
-  return figure([*training, held_out], axis, "loss (nats)")
+  return _loss_panels(training, held_out, axis)
+
+
+def _loss_panels(training: list[Trace], held_out: Trace, x: str) -> Figure:
+  """Training loss above held-out loss: their units differ, so do their axes."""
+  per_token = "training loss (nats/token)"
+  if not held_out["x"]:
+    return figure(training, x, per_token)
+  result = figure(
+    [*training, held_out | {"yaxis": "y2"}],
+    x,
+    per_token,
+    height=520,
+    xaxis={"anchor": "y2"},
+    yaxis={"domain": [0.53, 1]},
+  )
+  result["layout"]["yaxis2"] = result["layout"]["yaxis"] | {
+    "domain": [0, 0.47],
+    "title": {"text": "held-out loss (nats/byte)"},
+  }
+  return result
 
 
 # --- Rounds -----------------------------------------------------------------
@@ -241,8 +253,8 @@ def traffic(run: Run) -> Figure:
   up, down = run.traffic()
   data = []
   for name, sizes, colour in (
-    ("answers, up", up, ORANGE),
-    ("parameters, down", down, BLUE),
+    ("updates, uploaded", up, ORANGE),
+    ("parameters, downloaded", down, BLUE),
   ):
     rounds = sorted(sizes)
     total = np.cumsum([sizes[t] for t in rounds], dtype=np.int64).tolist()
@@ -266,7 +278,7 @@ def round_timing(run: Run) -> Figure:
       [round(float(np.percentile(v or [0], q)), 2) for v in took_ms.values()],
       colour,
     )
-    for q, colour in ((50, SKY), (90, BLUE), (99, BLACK))
+    for q, colour in ((50, SKY), (90, ORANGE), (99, BLACK))
   ]
   return figure(
     data, "phase of a round", "ms", yaxis={"type": "log", "dtick": 1}
@@ -307,15 +319,15 @@ def _stacked(
   causes = {cause for row in rows.values() for cause, x in row.items() if x}
   ordered = [cause for cause in _COLOURS if cause in causes]
   names = list(reversed(rows))
-  data = []
+  data, spare = [], itertools.cycle(_REFUSALS)
   for cause in ordered + sorted(causes.difference(ordered)):
-    name = cause.replace("_", " ")
+    name = _cause_name(cause)
     data.append(
       bars(
         name,
         [round(rows[row].get(cause, 0), 3) for row in names],
         names,
-        _COLOURS.get(cause, VERMILLION),
+        _COLOURS.get(cause) or next(spare),
         orientation="h",
         hovertemplate=f"%{{y}}: {name} %{{x:,.4~g}}{unit}<extra></extra>",
       )

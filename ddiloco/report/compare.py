@@ -95,7 +95,7 @@ def _megabytes(run: Run, rounds: Sequence[int]) -> Sequence[float]:
 
 def page(runs: Mapping[str, Run]) -> str:
   """compare.html: the losses, and in what the configs differ."""
-  title = "Runs beside each other"
+  title = "Comparison of runs"
   places = {name: _places(run) for name, run in runs.items()}
   sections = []
   for what in next(iter(places.values())):
@@ -113,7 +113,7 @@ def page(runs: Mapping[str, Run]) -> str:
       Section(
         f"Loss against {what}",
         "The merged model on held-out text, nats per byte.",
-        charts.figure(traces, what, "loss (nats)", height=480),
+        charts.figure(traces, what, "held-out loss (nats/byte)", height=480),
       )
     )
   configs = [run.config for run in runs.values()]

@@ -7,6 +7,14 @@ from ddiloco.types import SECOND_NS
 
 GIB = 1 << 30
 _ROUNDS_UP = 0.9995  # to 1, with three digits
+_CAUSE_NAMES = {
+  "program_startup": "start-up",
+  "infrastructure_recovery": "restarts",
+  "exchange": "synchronization",
+  "stall": "stalls",
+  "unanswered": "not sent",
+  "died": "lost in a restart",
+}
 
 
 def count(n: float) -> str:
@@ -56,6 +64,16 @@ def percent(share: float | None) -> str:
   return f"{share:.1%}" if share <= 1 else f"{share:,.0%}"
 
 
+def _printable(text: str) -> str:
+  """The text with "?" for each character that a terminal would act on."""
+  return "".join(c if c.isprintable() or c in "\n\t" else "?" for c in text)
+
+
+def _cause_name(key: str) -> str:
+  """The name of a cause of lost time or tokens, from its key in the summary."""
+  return _CAUSE_NAMES.get(key) or key.replace("_", " ").replace(":", ": ")
+
+
 def columns(
   head: Sequence[str], rows: Iterable[Sequence[Any]], words: Sequence[int] = ()
 ) -> list[str]:
@@ -63,7 +81,7 @@ def columns(
 
   Columns are aligned right, but for those in `words`, which are aligned left.
   """
-  lines = [list(map(str, row)) for row in (head, *rows)]
+  lines = [[_printable(str(cell)) for cell in row] for row in (head, *rows)]
   widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
   return [
     "  ".join(

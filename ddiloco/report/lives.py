@@ -27,13 +27,14 @@ _STEP = np.dtype(
     *((name, "q") for name in ("begin_ns", "end_ns", "tokens", "exchange_ns")),
     ("loss", "d"),
     ("with_exchange", "?"),  # whether its dispatch followed work of that kind
+    ("run_tokens", "q"),  # by the newest commit seen at its dispatch
   ]
 )
 # What a round takes, one after the other, and what of `Round` ends each.
 PHASES = {
-  "first answer": "first_ns",
+  "first update": "first_ns",
   "quorum": "quorum_ns",
-  "pace, grace": "closed_ns",
+  "grace window": "closed_ns",
   "merge": "merged_ns",
   "commit": "committed_ns",
 }
@@ -97,6 +98,7 @@ class LearnerLife(Life):
     self._steps = bytearray()  # rows of `_STEP`
     self._dispatched_ns = 0  # 0: no step is under way
     self._exchange_work = self._work_of_step = False
+    self._run_tokens = 0
     for record in self._read(reader):
       self.ledger.record(record.event, record.commands)
       for entry in (record.event, *record.commands):
@@ -121,6 +123,7 @@ class LearnerLife(Life):
       case lt.StepDone() if self._dispatched_ns:
         row = (self._dispatched_ns, self.last_ns, entry.tokens)
         row += (entry.exchange_ns, entry.loss, self._work_of_step)
+        row += (self._run_tokens,)
         self._steps += np.array([row], _STEP).tobytes()
         self.busy_ns += entry.samples * self._least_ns
         self._dispatched_ns = 0
@@ -131,7 +134,7 @@ class LearnerLife(Life):
       case lt.Fetched():
         self.fetched_bytes[entry.round] += entry.bytes
       case lt.Step():
-        self._dispatched_ns = self.last_ns
+        self._dispatched_ns, self._run_tokens = self.last_ns, entry.run_tokens
         self._work_of_step, self._exchange_work = self._exchange_work, False
       case lt.Encode() | lt.ApplyFragments():
         self._exchange_work = True
@@ -145,6 +148,7 @@ class LearnerLife(Life):
     self.tokens, self.exchange_ns = steps["tokens"], steps["exchange_ns"]
     self.losses = np.where(steps["loss"] < HUGE_LOSS, steps["loss"], np.nan)
     self.with_exchange = steps["with_exchange"]
+    self.run_tokens = steps["run_tokens"]
     self.gap_ns = np.zeros_like(self.begin_ns)
     self.gap_ns[1:] = np.maximum(self.begin_ns[1:] - self.end_ns[:-1], 0)
     # Work done while the learner is held comes before work at the dispatch.

@@ -96,7 +96,7 @@ def _render(
     f"{run.status}: run {run.first.run_id[:8]}",
     _head(run, summary) + _warnings(summary["warnings"]) + _texts(run),
     [*leading, *_sections(shown, accounting, summary)],
-    table("The learners in numbers", *story.learners(summary)) + settings,
+    table("Statistics for each learner", *story.learners(summary)) + settings,
   )
 
 
@@ -133,10 +133,10 @@ def _sections(
   ticks, trained = Ticks(accounting), run.first.genesis.has_arrays
   promise = (
     "No learner waits for another one, or for the syncer: when one fails, the "
-    "others' green bars go on."
+    "others' green bars continue."
   )
   if run.config.sync.wait is Wait.EXACT or run.config.sync.apply is Apply.OWN:
-    promise = "By this run's policy learners wait for commits (yellow)."
+    promise = "With this run's settings, learners wait for commits (yellow)."
   yield Section(
     "Timeline",
     f"Drag to zoom, double-click to zoom out. {promise}",
@@ -145,43 +145,48 @@ def _sections(
   if trained:
     yield Section(
       "Loss against tokens",
-      "Thin lines: training loss of each learner, nats per token, smoothed. "
-      "Diamonds: the merged model on held-out text, nats per byte.",
+      "Above: each learner's training loss, smoothed. Below: the merged "
+      "model's loss on held-out text. Tokens are those of all learners, as "
+      "the newest commit at the time counted them.",
       charts.loss_by_tokens(run),
     )
     yield Section(
       "Loss against time",
-      "The same losses by the clock.",
+      "The same losses against wall-clock time.",
       charts.loss_by_time(run, ticks),
     )
   yield Section(
     "Participation",
-    "How many learners' answers each round merged, and whose.",
+    "Whose updates each round merged. A round covers part of the model.",
     charts.participation(run),
   )
   yield Section(
-    "Goodput, and where the rest went",
-    "Goodput is the time in inner steps over the time a learner was allocated.",
+    "Goodput and lost time",
+    "Goodput is the share of a learner's time that it spent in training steps.",
     charts.goodput(accounting),
   )
   yield Section(
     "Token ledger",
-    "Every processed token, exactly once. Merged: part of the global model. "
-    "Pending: undecided at the end. Overwritten, or blended where learners "
-    "keep a share of their own: stepped after the answer, or between two "
-    "versions. Refused: the answer was left out. Late, unanswered, died: no "
-    "answer carried it in time.",
+    "What became of every token that a learner processed. Merged tokens "
+    "reached the global model, and pending ones had not been merged yet at "
+    "the end. Overwritten tokens were trained on between sending an update "
+    "and receiving its commit; a larger sync.interval_steps lowers their "
+    "share, and sync.keep_progress keeps part of them (blended). The rest "
+    "were in an update that was late, refused by the syncer or not sent, or "
+    "were lost in a restart.",
     charts.token_ledger(summary["ledger"]),
   )
   if trained:
     yield Section(
       "Traffic",
-      "Encoded answers from the learners, parameters to them.",
+      "Compressed updates from the learners, and new parameters to them.",
       charts.traffic(run),
     )
   yield Section(
-    "What a round takes",
-    "From its opening to its commit; several rounds are in flight at once.",
+    "Duration of a round",
+    "The phases from a round's opening to its commit: waiting for the first "
+    "update, for a quorum of updates and for further ones (the grace window), "
+    "then merging and storing. Several rounds are open at once.",
     charts.round_timing(run),
   )
 
@@ -203,8 +208,9 @@ def _head(run: Run, summary: dict[str, Any]) -> str:
     f'<p class="lead">{html.escape(first)}</p>\n{more}'
     f'<p class="small">Started {html.escape(summary["started"])}, seed '
     f"{run.config.seed}, config {html.escape(summary['config_hash'][:12])}. "
-    "Independent learners train on their own data and offer what they learnt, "
-    "fragment by fragment; a syncer merges what comes in time.</p>\n"
+    "Each learner trains its own copy of the model and sends updates, one "
+    "fragment at a time. The syncer merges those that arrive in time, and "
+    "stores the result as a commit.</p>\n"
     f'<div class="tiles">{tiles}</div>\n'
   )
 
@@ -216,7 +222,7 @@ def _warnings(warnings: list[str]) -> str:
   more = len(warnings) - 50
   shown += f"<li>and {more} more</li>" if more > 0 else ""
   return (
-    f'<section class="warnings"><h2>Look at this</h2><ul>{shown}</ul>'
+    f'<section class="warnings"><h2>Warnings</h2><ul>{shown}</ul>'
     "</section>\n"
   )
 

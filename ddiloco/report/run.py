@@ -52,6 +52,8 @@ class Run:
   # Why rounds leave out a learner, as its last heartbeat said.
   unheard: dict[int, str]
   window: Window | None = None  # that its steps and rounds are limited to
+  # As the newest commit counts them, like `stop.tokens` and evaluations.
+  tokens: int | None = None
 
   def hits(self) -> Iterator[tuple[int, str, Any]]:
     """Faults that took effect: when, in Unix ns, whose row, and what."""
@@ -148,6 +150,7 @@ def _load(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
     newest = workdir_lib.read_config(workdir)
   except (ConfigError, OSError):  # roles may have been started by hand
     newest = config
+  verdicts = _verdicts(syncer, itertools.chain(*learners.values()))
   return Run(
     first=first,
     config=config,
@@ -157,11 +160,21 @@ def _load(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
     evaluations=workdir_lib.read_evaluations(workdir, warnings),
     changes=config_lib.differences(config, newest),
     warnings=warnings,
-    verdicts=_verdicts(syncer, itertools.chain(*learners.values())),
+    verdicts=verdicts,
     status=status,
     reason=reason,
     unheard=_unheard(exchange),
+    tokens=_tokens_at(exchange, verdicts.committed),
   )
+
+
+def _tokens_at(exchange: Exchange, t: int) -> int | None:
+  """The run's tokens by commit t; None if there is none that can be read."""
+  item = exchange.get(keys.commit(t)) if t else None
+  try:
+    return item and messages.decode(Commit, item.value).tokens
+  except wire.WireError:
+    return None
 
 
 def read_first(exchange: Exchange, where: pathlib.Path | str) -> Commit:

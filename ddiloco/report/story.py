@@ -1,12 +1,16 @@
 """A run in plain words, and its summary on one screen."""
 
+import itertools
 import signal
 from collections.abc import Iterator
 from typing import Any
 
 from ddiloco.protocol.ledger import Account
+from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report.accounting import Accounting, Death
 from ddiloco.report.formats import (
+  _cause_name,
+  _printable,
   columns,
   count,
   duration,
@@ -15,13 +19,13 @@ from ddiloco.report.formats import (
   size,
 )
 from ddiloco.report.run import Run
-from ddiloco.types import SECOND_NS, Status
+from ddiloco.types import SECOND_NS, Exit, Status
 
 _DEATHS_MAX = 4
 _COLUMNS = 8  # of the learners' table, on a terminal
 _BEGINNINGS = {
   Status.COMPLETED: "Completed",
-  Status.STOPPED: "Not completed (stopped, or still under way)",
+  Status.STOPPED: "Not completed (stopped, or still running)",
   Status.FAILED: "Failed",
 }
 
@@ -31,14 +35,18 @@ def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
   rounds = run.verdicts.committed
   stop = run.config.stop
   endless = run.status is Status.STOPPED and not (stop.rounds or stop.tokens)
+  beginning = _BEGINNINGS[run.status]
+  if endless:
+    beginning = "Stopped" if _all_stopped(run) else "So far"
+  tokens = head.processed if run.tokens is None else run.tokens
   yield (
-    f"{'So far' if endless else _BEGINNINGS[run.status]}: {rounds:,} rounds, "
-    f"{count(head.processed)} tokens in {duration(accounting.wall_ns)} by "
+    f"{beginning}: {rounds:,} rounds, "
+    f"{count(tokens)} tokens in {duration(accounting.wall_ns)} by "
     f"{learner_count(len(accounting.learners))}."
   )
   if origin := run.first.genesis.origin:
     source = f"round {origin.round:,} of run {origin.run_id[:8]}"
-    yield f"It goes on from the snapshot of {source}."
+    yield f"It continues from the snapshot of {source}."
   if run.reason and run.status is not Status.COMPLETED and not endless:
     yield f"Reason: {run.reason.splitlines()[0].rstrip('.')}."
   if not run.first.genesis.has_arrays:
@@ -47,6 +55,7 @@ def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
     first, last = (run.evaluations[i]["loss"] for i in (0, -1))
     change = f" went from {first:.3f} to" if len(run.evaluations) > 1 else ""
     yield f"Held-out loss{change} {last:.3f} nats per byte."
+  yield from _skipped_evaluations(run)
   yield from _never_stepped(run)
   if len(accounting.deaths) > _DEATHS_MAX:
     yield _many_deaths(accounting)
@@ -59,6 +68,30 @@ def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
   yield from _stalls(accounting)
 
 
+def _skipped_evaluations(run: Run) -> Iterator[str]:
+  """A sentence on the evaluations that a completed run asked for and lacks."""
+  every = run.config.eval.every_rounds
+  if not (every and run.evaluations and run.status is Status.COMPLETED):
+    return
+  if "eval.every_rounds" in run.changes:
+    return
+  # An evaluation waits for a round, and not every global step is one.
+  schedule = make_schedule(run.config.sync)
+  wait = max(schedule.next_round(t) - t - 1 for t in range(schedule.interval))
+  rounds = itertools.pairwise(line["round"] for line in run.evaluations)
+  if skipped := sum(max((b - a) // (every + wait) - 1, 0) for a, b in rounds):
+    yield (
+      f"The evaluator was busy or not running for {skipped:,} of the "
+      "evaluations that eval.every_rounds asks for."
+    )
+
+
+def _all_stopped(run: Run) -> bool:
+  """Whether every learner has ended its newest start in good order."""
+  newest = [lives[-1] for lives in run.learners.values() if lives]
+  return bool(newest) and all(life.stopped for life in newest)
+
+
 def _never_stepped(run: Run) -> Iterator[str]:
   """A sentence on whom the first round waits for, if others are at work."""
   stepped = {
@@ -68,13 +101,14 @@ def _never_stepped(run: Run) -> Iterator[str]:
     planned = range(run.config.learners.count)
     missing = ", ".join(f"learner {i}" for i in planned if i not in stepped)
     yield (
-      f"No round has closed: each takes {run.config.quorum} learners, and "
+      f"No round has closed: each needs {run.config.quorum} learners, and "
       f"these have never taken a step: {missing}."
     )
 
 
 def _death(accounting: Accounting, death: Death) -> str:
-  who, again, nobody = f"Learner {death.learner}", "was back", "nobody else"
+  who, again = f"Learner {death.learner}", "was back"
+  nobody = "no other learner"
   if death.learner is None:
     who, again, nobody = "The syncer", "committed again", "no learner"
   if death.shard is not None:
@@ -99,6 +133,8 @@ def _cause(death: Death) -> str:
     return f"stopped ({death.stopped})"
   if code is None:
     return "died"
+  if code == Exit.STOPPED:  # on request, but it did not record a clean stop
+    return "was shut down"
   if code < 0:
     try:
       name = signal.Signals(-code).name
@@ -124,11 +160,11 @@ def _others_went_on(accounting: Accounting, death: Death) -> bool:
 def _many_deaths(accounting: Accounting) -> str:
   deaths = accounting.deaths
   back = sorted(d.back_ns - d.at_ns for d in deaths if d.back_ns)
-  text = f"{len(deaths)} lives ended before the run did"
+  text = f"{len(deaths)} processes ended before the run did"
   if back:
     text += (
-      f"; {len(back)} came back, after {duration(back[len(back) // 2])} in the "
-      f"median and {duration(back[-1])} at most"
+      f"; {len(back)} came back, after a median of "
+      f"{duration(back[len(back) // 2])} and at most {duration(back[-1])}"
     )
   return text + "."
 
@@ -145,7 +181,7 @@ def _stalls(accounting: Accounting) -> Iterator[str]:
     at = duration(at_ns - accounting.origin_ns)
     if len(stalls) > 1:
       at += f", the longest of {len(stalls)} stalls"
-    yield f"Learner {learner} stood still for {duration(longest_ns)} at {at}."
+    yield f"Learner {learner} stalled for {duration(longest_ns)} at {at}."
 
 
 # --- Numbers ----------------------------------------------------------------
@@ -162,17 +198,17 @@ def facts(summary: dict[str, Any]) -> list[tuple[str, str, str]]:
   rounds = f"{summary['rounds']:,}", "rounds committed", ""
   if window := summary.get("window"):
     first, last = window["first_round"], window["last_round"]
-    label = f"rounds, {first:,} to {last:,}: what follows is of these"
+    label = f"rounds, {first:,} to {last:,}: the figures below cover these"
     rounds = f"{last - first + 1:,}", label, ""
   evaluation, processed = summary["eval"], summary["tokens_processed"]
   loss, loss_label = "–", "held-out loss: not evaluated"
   if evaluation["loss"] is not None:
     loss = f"{evaluation['loss']:.4f}"
     loss_label = f"held-out loss, nats per byte (round {evaluation['round']})"
-  sent, traffic = "–", "sent: the run had no arrays"
+  sent, traffic = "–", "uploaded: the run had no arrays"
   if up_down := summary["bytes"]:
     sent = size(up_down["up"])
-    traffic = f"sent up, {size(up_down['down'])} down"
+    traffic = f"uploaded by learners, {size(up_down['down'])} downloaded"
   learners = summary["learners"].values()
   blocked_ms = (facts["blocked_ms_per_round"] or 0 for facts in learners)
   blocked = f"{max(blocked_ms, default=0):.1f} ms"
@@ -183,38 +219,42 @@ def facts(summary: dict[str, Any]) -> list[tuple[str, str, str]]:
   mfus = [facts["mfu"] for facts in learners if facts["mfu"]]
   mfu = f"MFU of steps {percent(sum(mfus) / len(mfus))}" if mfus else ""
   badput = ", ".join(
-    f"{cause.replace('_', ' ')} {percent(share)}"
+    f"{_cause_name(cause)} {percent(share)}"
     for cause, share in summary["badput"].items()
     if share >= 0.0005
   )
   lost = ", ".join(
-    f"{cause.replace('_', ' ')} {count(tokens)}"
+    f"{_cause_name(cause)} {count(tokens)}"
     for cause, tokens in summary["tokens_lost"].items()
     if tokens
   )
+  tokens = []
+  if not window and summary.get("tokens") is not None:
+    tokens = [(count(summary["tokens"]), "tokens as of the last commit", "")]
   return [
     (loss, loss_label, ""),
     rounds,
+    *tokens,
     (count(processed), f"tokens processed, {percent(merged)} merged", lost),
-    (count(tokens_per_s), "tokens a second", mfu),
-    (percent(summary["goodput"]), "goodput", badput),
-    (percent(summary["uptime"]), "uptime: some learner was stepping", ""),
-    (f"{participants:.2f}", "learners merged a round", ""),
+    (count(tokens_per_s), "tokens per second", mfu),
+    (percent(summary["goodput"]), "goodput: time in steps", badput),
+    (percent(summary["uptime"]), "uptime: time with any learner in a step", ""),
+    (f"{participants:.2f}", "learners merged per round", ""),
     (duration(summary["wall_s"] * SECOND_NS), "wall-clock time", ""),
-    (str(restarts), "restarts of learners", ""),
-    (blocked, "learner time a sync takes, median of the slowest", ""),
+    (str(restarts), "learner restarts", ""),
+    (blocked, "median sync overhead per step, slowest learner", ""),
     (sent, traffic, ""),
   ]
 
 
 _LEARNER = {  # column: key of a learner's summary
   "steps": "steps",
-  "answers": "answers",
-  "counted": "accepted",
-  "lives": "incarnations",
-  "step, ms": "step_ms_median",
-  "blocked a sync, ms": "blocked_ms_per_round",
-  "p99, ms": "blocked_ms_p99",
+  "updates": "answers",
+  "merged": "accepted",
+  "starts": "incarnations",
+  "step (ms)": "step_ms_median",
+  "sync (ms)": "blocked_ms_per_round",
+  "sync p99 (ms)": "blocked_ms_p99",
   "tokens": "tokens",
   "fragments never merged": "fragments_never_merged",
 }
@@ -222,10 +262,12 @@ _LEARNER = {  # column: key of a learner's summary
 
 def learners(summary: dict[str, Any]) -> list[tuple[str, ...]]:
   """A table of the learners: the column names, then a row for each."""
-  rows = [("", *_LEARNER, "not counted")]
+  rows = [("", *_LEARNER, "updates not merged")]
   for learner, facts in _covered(summary)["learners"].items():
     numbers = (_number(facts[key]) for key in _LEARNER.values())
-    rejected = ", ".join(f"{r} {n:,}" for r, n in facts["rejected"].items())
+    rejected = ", ".join(
+      f"{_cause_name(cause)} {n:,}" for cause, n in facts["rejected"].items()
+    )
     rows.append((f"learner {learner}", *numbers, rejected or "none"))
   return rows
 
@@ -249,6 +291,4 @@ def screen(summary: dict[str, Any]) -> str:
       lines.append(f"... and {len(summary['warnings']) - 8} more warnings")
   lines += ["", f"report: {summary['report']}"]
   # A terminal obeys control characters, wherever they came from.
-  return "\n".join(
-    "".join(c if c.isprintable() else "?" for c in line) for line in lines
-  )
+  return "\n".join(_printable(line.replace("\n", "?")) for line in lines)

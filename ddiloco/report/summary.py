@@ -15,7 +15,7 @@ import numpy as np
 from ddiloco.protocol import ledger
 from ddiloco.report import _bounds, _long, _scope, page, story, timeline
 from ddiloco.report.accounting import Accounting
-from ddiloco.report.formats import percent
+from ddiloco.report.formats import _cause_name, percent
 from ddiloco.report.run import Run
 from ddiloco.report.tapes import Exchange
 from ddiloco.types import MILLISECOND_NS, SECOND_NS, Status
@@ -24,11 +24,11 @@ text = story.screen  # of a summary, for a terminal
 REPORT = "report.html"
 _TRACE_BYTES_MAX = 20_000_000  # beyond, it is compressed
 _CAUSES = {  # where a learner has not said more itself
-  ledger.LATE: "most of its answers came late. Raise sync.quorum_min",
-  ledger.UNANSWERED: "most rounds closed before it could answer. Raise "
+  ledger.LATE: "most of its updates arrived late. Raise sync.quorum_min",
+  ledger.UNANSWERED: "most rounds closed before it sent an update. Raise "
   "sync.interval_steps or sync.quorum_min",
-  ledger.OVERWRITTEN: "most was stepped after its answers. Raise "
-  "sync.interval_steps",
+  ledger.OVERWRITTEN: "most of its steps fell between an update and its "
+  "commit. Raise sync.interval_steps",
 }
 
 
@@ -100,6 +100,7 @@ def summarise(
     "wall_s": round(accounting.wall_ns / SECOND_NS, 3),
     "rounds": run.verdicts.committed,
     "participants_mean": mean,
+    "tokens": run.tokens,
     "tokens_processed": head.processed,
     "tokens_merged": head.merged,
     "tokens_pending": head.pending,
@@ -192,8 +193,9 @@ def _unheard(run: Run, accounts: dict[int, ledger.Account]) -> Iterator[str]:
       continue  # there was nothing to merge, or nobody merged
     if account.merged and 2 * account.merged >= decided:
       continue
-    cause = max(sorted(lost), key=lost.__getitem__, default="not offered yet")
-    why = run.unheard.get(learner) or _CAUSES.get(cause, f"most was {cause}")
+    cause = max(sorted(lost), key=lost.__getitem__, default="not sent yet")
+    other = f"most was {_cause_name(cause)}"
+    why = run.unheard.get(learner) or _CAUSES.get(cause, other)
     share = percent(account.merged / (decided or 1))
     yield f"learner {learner}: {share} of its work was merged; {why}"
 
@@ -202,7 +204,7 @@ def _findings(run: Run) -> Iterator[str]:
   """What somebody should look at, besides unreadable records."""
   for session in run.sessions:
     for who in session.given_up:
-      yield f"{who} was given up after repeated failures"
+      yield f"{who} failed repeatedly and was not restarted again"
     for line in session.faults:
       if not line["took_effect"]:
         why = line["evidence"].get("why", "no proof that it did")

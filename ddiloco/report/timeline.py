@@ -23,10 +23,10 @@ _SPANS_MAX = 1500  # of one kind in one row
 # Kind -> name and colour. Painted in this order.
 _KINDS = {
   "wait": ("round open", "#DDDDDD"),
-  "grace": ("grace window, pace", charts.PURPLE),
-  "merge": ("merge and commit", charts.BLUE),
+  "grace": ("grace window", charts.PURPLE),
+  "merge": ("merge and commit", charts._BROWN),
   "step": ("inner steps", charts.GREEN),
-  "held": ("held by wait", charts.YELLOW),
+  "held": ("waiting for a commit", charts.YELLOW),
   "start": ("starting", charts.SKY),
   "stall": ("stalled", charts.ORANGE),
   "dead": ("dead", charts.BLACK),
@@ -35,7 +35,7 @@ _OF_PHASES = dict(
   zip(PHASES, ("wait", "wait", "grace", "merge", "merge"), strict=True)
 )
 _MARKS = {
-  "back at work": {
+  "running again": {
     "symbol": "triangle-up",
     "color": "#FFFFFF",
     "line": {"color": charts.BLACK, "width": 2},
@@ -69,7 +69,7 @@ def timeline(run: Run, accounting: Accounting, ticks: Ticks) -> Figure:
     if who in rows
   ]
   data = [_spans(kind, rows, ticks) for kind in _KINDS]
-  data += [_marks("back at work", back, ticks), _marks("fault", faults, ticks)]
+  data += [_marks("running again", back, ticks), _marks("fault", faults, ticks)]
   return charts.figure(
     [trace for trace in data if trace["x"]],
     ticks.title,

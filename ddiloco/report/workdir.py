@@ -200,6 +200,17 @@ def plain(measured: Mapping[str, Any]) -> dict[str, float | str]:
   }
 
 
+def _evaluated_rounds(workdir: pathlib.Path) -> set[int]:
+  """The rounds whose merged model was evaluated, whatever the result."""
+  return {
+    line["round"]
+    for line in read_lines(workdir / EVALUATIONS, [])
+    if line.get("of", "syncer") == "syncer"
+    and "tasks" not in line
+    and type(line.get("round")) is int
+  }
+
+
 def read_evaluations(
   workdir: pathlib.Path, warnings: list[str]
 ) -> list[dict[str, Any]]:

@@ -6,8 +6,10 @@ import shutil
 import pytest
 
 from ddiloco.live.exchange import TensorStoreExchange
+from ddiloco.live.workdir import settle_config
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol.messages import Commit
+from ddiloco.report.workdir import read_config
 from ddiloco.types import Exit
 from tests.launch.commands import (
   SMALL,
@@ -31,7 +33,7 @@ def test_a_run_that_is_made_and_not_started(simulated, tmp_path):
   into = tmp_path / "new"
   flags = (f"--workdir={simulated}", "--round=20", f"--into={into}")
   result = done("restore", *flags, "--start=false", "--learners=3")
-  assert "goes on from round 20" in result.out
+  assert "continues from round 20" in result.out
   assert f"ddiloco local --workdir={into}" in result.out
   assert (into / "exchange" / keys.commit(20)).exists()
   before = contents(into / "exchange")
@@ -60,9 +62,9 @@ def test_a_run_goes_on_from_its_newest_whole_commit(
   before = contents(run / "exchange")
   flags = (f"--workdir={run}", "--newest", f"--into={into}")
   result = done("restore", *flags, "--start=false")
-  assert f"goes on from round {whole}." in result.out
+  assert f"continues from round {whole}." in result.out
   for t in range(whole + 1, 61):
-    assert f"round {t} is passed over" in result.err
+    assert f"round {t} is skipped" in result.err
   assert contents(run / "exchange") == before
   commits = [path.name for path in (into / "exchange/commit").iterdir()]
   assert sorted(commits) == [f"{0:09d}", f"{whole:09d}"]
@@ -99,7 +101,7 @@ def test_a_damaged_run_ends_at_once_and_says_how_to_go_on(simulated, tmp_path):
     result.err,
   )
   result = launch(*said[1].split(), "--start=false")
-  assert f"{run}-whole holds a run that goes on from round 59." in result.out
+  assert f"{run}-whole holds a run that continues from round 59." in result.out
 
 
 def test_versions_that_are_steps_are_put_together(tmp_path):
@@ -121,7 +123,8 @@ def test_a_run_without_a_whole_commit(simulated, tmp_path):
     path.write_bytes(flip(path.read_bytes()))
   flags = (f"--workdir={run}", "--newest", f"--into={tmp_path}/new")
   result = launch("restore", *flags)
-  assert result.code == 2 and "no commit after the first is whole" in result.err
+  assert result.code == 2
+  assert "no commit after the first is intact" in result.err
   assert not contents(tmp_path / "new")
 
 
@@ -165,3 +168,51 @@ def test_a_run_without_snapshots(simulated, tmp_path):
   shutil.rmtree(workdir / "exchange/snapshot")
   result = launch("restore", f"--workdir={workdir}")
   assert_user_error(result, "no complete snapshot", "snapshot.every_rounds=100")
+
+
+@pytest.mark.parametrize("damaged", ["params", "learner-1"])
+def test_a_damaged_snapshot_is_not_offered_and_leaves_nothing(
+  simulated, tmp_path, damaged
+):
+  run, into, store = tmp_path / "run", tmp_path / "new", tmp_path / "store"
+  shutil.copytree(simulated, run)
+  names = TensorStoreExchange(str(run / "exchange")).list(keys.snapshot(40))
+  found = [run / "exchange" / name for name in names if damaged in name]
+  path = max(reversed(found), key=lambda x: x.stat().st_size)
+  path.write_bytes(cut(path.read_bytes()))
+  _, row, note = done("restore", f"--workdir={run}").out.splitlines()
+  assert row.split()[0] == "20"
+  assert note.startswith("The snapshot of round 40 is damaged: ")
+  flags = (f"--workdir={run}", "--round=40", f"--into={into}")
+  result = launch("restore", *flags, f"--into_exchange={store}")
+  assert_user_error(result, "round 40 cannot be used", "ones of rounds 20.")
+  assert not into.exists() and not contents(store)
+
+
+def test_a_restored_run_keeps_its_checkpoints_apart(simulated, tmp_path):
+  """Each run has a folder of its own, unless the user names another."""
+  shared = tmp_path / "checkpoints-{learner}"
+
+  def restored(source, name, *flags):
+    flags += (f"--workdir={source}", f"--into={tmp_path / name}", "--nostart")
+    out = done("restore", "--round=20", *flags).out
+    return read_config(tmp_path / name).live.checkpoints, out
+
+  run = tmp_path / "run"
+  shutil.copytree(simulated, run)
+  config = read_config(run).with_keys("live", checkpoints=str(shared))
+  settle_config(run, config, started=True)
+  first, out = restored(run, "a")
+  assert first.startswith(f"{shared}/restored-")
+  assert f"--config.live.checkpoints='{first}'" in out
+  second, _ = restored(run, "b", SMALL, f"--config.live.checkpoints={shared}/")
+  assert second.startswith(f"{shared}/restored-") and second != first
+  other = str(tmp_path / "other")
+  given = SMALL, f"--config.live.checkpoints={other}"
+  assert restored(run, "c", *given)[0] == other
+
+
+def test_another_runs_workdir_is_no_target(simulated, tmp_path):
+  (tmp_path / "checkpoints").mkdir()
+  flags = (f"--workdir={simulated}", "--round=20", f"--into={tmp_path}")
+  assert_user_error(launch("restore", *flags), "of another run", "new dir")

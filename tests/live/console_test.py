@@ -112,7 +112,7 @@ def test_nothing_is_wrong_while_a_quorum_compiles(clock, children, quiet):
   assert told == "; starting: learner 0, learner 1"
   told = quiet(180)
   log = children["learner 0"].log
-  assert f"waits for learner 0 (starting for 210 s; see {log})" in told
+  assert f"waiting for learner 0 (starting for 210 s; see {log})" in told
 
 
 def test_it_says_whom_rounds_wait_for_and_why(clock, children, progress, quiet):
@@ -130,11 +130,11 @@ def test_it_says_whom_rounds_wait_for_and_why(clock, children, progress, quiet):
     said.append(quiet(30, **view))
     clock[0] -= 30
     progress._line_s = clock[0]
-  begun = "; no commit for 30 s: waits for learner 1 ("
+  begun = "; no commit for 30 s: waiting for learner 1 ("
   assert said == [
     f"{begun}not started yet)",
     f"{begun}ended 25 s ago; starting again)",
-    f"{begun}ended 25 s ago; ddiloco learner --learner=1 brings it back)",
+    f"{begun}ended 25 s ago; restart it with ddiloco learner --learner=1)",
   ]
 
 
@@ -152,7 +152,7 @@ def test_nobody_is_blamed_for_an_exchange_that_is_away(children, quiet):
   for child in children.values():
     running(child)
   told = quiet(30, away=True)
-  assert "30 s: the exchange does not answer" in told
+  assert "30 s: the exchange does not respond" in told
 
 
 def test_long_steps_are_no_news_for_a_while(clock, children, quiet):
@@ -161,7 +161,7 @@ def test_long_steps_are_no_news_for_a_while(clock, children, quiet):
   assert quiet(30, **at_work(clock, 0, 1)) == ""
   view = at_work(clock, 0, 1, silent_s=-60)
   told = quiet(90, **view)
-  assert "no commit for 90 s: enough learners are at work; see what" in told
+  assert "no commit for 90 s: enough learners are running; see the" in told
 
 
 def test_a_learner_elsewhere_can_take_a_place(clock, children, quiet):
@@ -171,7 +171,7 @@ def test_a_learner_elsewhere_can_take_a_place(clock, children, quiet):
   assert quiet(30, **view) == ""
   view = at_work(clock, 0, 5)
   view["members"][5] = replace(view["members"][5], steps=0)
-  assert "waits for learner 1" in quiet(30, **view)
+  assert "waiting for learner 1" in quiet(30, **view)
   children["learner 1"].over, view = True, at_work(clock, 0, 1)
   assert quiet(30, **view) == ""
 
@@ -189,11 +189,11 @@ def test_a_shard_that_is_down_is_named(clock, children, progress, quiet):
   assert told == "; starting: syncer 1"
   shard.code, shard.ended_s = 1, clock[0]
   told = quiet(30, **at_work(clock, 0, 1))
-  assert "30 s: waits for syncer 1 (ended 30 s ago; starting again)" in told
+  assert "30 s: waiting for syncer 1 (ended 30 s ago; starting again)" in told
   running(shard)  # and has committed nothing yet
   shard.started_s = clock[0] + 1
   told = quiet(30, **at_work(clock, 0, 1))
-  assert "30 s: waits for syncer 1 (ended 60 s ago; starting again)" in told
+  assert "30 s: waiting for syncer 1 (ended 60 s ago; starting again)" in told
 
 
 def test_a_full_disk_is_named(quiet, tmp_path):
@@ -203,7 +203,7 @@ def test_a_full_disk_is_named(quiet, tmp_path):
     told = quiet(30)
   assert told == (
     f"; no commit for 30 s: the disk of {tmp_path} is full. Free some space "
-    "and the run goes on"
+    "and the run continues"
   )
 
 
@@ -250,7 +250,7 @@ def test_a_terminal_has_a_table_and_keeps_messages(children, screen, tmp_path):
     for name in ("syncer", *(f"learner {i}" for i in (0, 1, 5, 6, 7)))
   }
   for name, words in {
-    "syncer": ["over"],
+    "syncer": ["ended"],
     "learner 0": ["running", "1,234", "56,789"],
     "learner 1": ["starting", " 3 "],
     "learner 5": ["running on host-5", "1,234"],
@@ -258,3 +258,42 @@ def test_a_terminal_has_a_table_and_keeps_messages(children, screen, tmp_path):
     "learner 7": ["left"],
   }.items():
     assert all(word in rows[name] for word in words), rows[name]
+
+
+@pytest.mark.parametrize("text", ["[baseline]", "[/red]", ":smile:"])
+def test_users_text_is_not_markup(children, screen, tmp_path, text):
+  now_s = time.monotonic()
+  member = Member("run", 5, 1, "n", f"h{text}", 7, 1, 0, 9, 90, 0, False, text)
+  view = View(
+    commit=make_commit(7),
+    commit_s=now_s,
+    members={5: member},
+    beat_s={5: now_s},
+  )
+  with Progress(config(), children, tmp_path) as progress:
+    progress.update(view)
+    progress.say(f"said {text}")
+  shown = " ".join(screen.getvalue().split())
+  assert f"said {text}" in shown and f"on h{text}" in shown
+  assert f" {text}" in shown.replace(f"said {text}", "")  # the title
+
+
+@pytest.mark.parametrize("terminal", [False, True])
+def test_users_text_has_no_escapes(
+  children, tmp_path, capsys, request, terminal
+):
+  screen = request.getfixturevalue("screen") if terminal else None
+  text, now_s = "a\x1b]0;title\x07b\x9b2J", time.monotonic()
+  member = Member("run", 5, 1, "n", text, 7, 1, 0, 9, 90, 0, False, text)
+  view = View(
+    commit=make_commit(7),
+    commit_s=now_s,
+    members={5: member},
+    beat_s={5: now_s},
+  )
+  with Progress(config(), children, tmp_path) as progress:
+    progress.update(view)
+    progress.say(text)
+  shown = screen.getvalue() if terminal else capsys.readouterr().err
+  assert "a?]0;title?b?2J" in shown
+  assert not any(escape in shown for escape in ("\x1b]", "\x07", "\x9b"))

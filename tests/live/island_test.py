@@ -153,7 +153,7 @@ def test_each_of_an_island_a_learner_and_a_loop_is_killed(tmp_path):
       )
 
     loop = join()
-    wait_for("loop", lambda: "learner 2, life 1, has joined" in run.stderr)
+    wait_for("loop", lambda: "learner 2 has joined" in run.stderr)
     kill(pid_of(workdir, "--process=1"), 0)
     assert "process 1 of this island" in processes.logs(workdir)
     kill(pid_of(workdir, "--process=1"), 0, signal.SIGSTOP)

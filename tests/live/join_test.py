@@ -63,7 +63,7 @@ def test_its_report_and_what_a_replay_can_do(trained):
   workdir, _ = trained
   output = done("report", f"--workdir={workdir}").out
   assert re.search(r"120 +tokens processed", output), output
-  assert "So far: " in output and "SIGTERM" not in output  # it has no end
+  assert "Stopped: " in output and "SIGTERM" not in output  # it has no end
   code, _, errors = launch("replay", f"--workdir={workdir}")
   assert code == Exit.USER_ERROR and "--decisions_only" in errors
   done("replay", f"--workdir={workdir}", "--decisions_only")

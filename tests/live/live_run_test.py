@@ -165,7 +165,7 @@ def test_interrupted_doubled_and_orphaned(tmp_path):
     os.killpg(run.process.pid, signal.SIGINT)  # as Ctrl-C on a terminal does
     wait_until_gone(workdir, STOP_DEADLINE_S)
     assert run.finish() == 4, run.explain()
-    assert "the same command goes on" in run.stdout.lower()
+    assert "the same command to resume" in run.stdout.lower()
     assert json.loads((workdir / "summary.json").read_text())["status"] == (
       "stopped"
     )

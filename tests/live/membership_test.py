@@ -139,7 +139,7 @@ def check_history(run):
   assert sorted(accounts) == [str(m) for m in range(ALL)]
   for m in range(ALL):
     assert f"learner {m}" in page and accounts[str(m)]["merged"] > 0
-    joined = f"learner {m}, life 1, has joined on" in run.local.stderr
+    joined = f"learner {m} has joined on" in run.local.stderr
     assert joined == (m >= PLANNED), run.local.stderr
   counted = {
     (item.learner, item.incarnation)

@@ -188,7 +188,7 @@ def test_speeds_are_those_of_the_last_heartbeats(monitor, store):
   store.member(1, 1)  # there is nothing to compare it with
   monitor.poll()
   assert monitor.view.speed(1) == (0, 0, 0)
-  assert str(monitor.view.speed_of_all()) == "128 tokens a second (MFU 160%)"
+  assert str(monitor.view.speed_of_all()) == "128 tokens/s (MFU 160%)"
   store.member(0, 2)  # a new life
   monitor.poll()
   assert monitor.view.speed(0) == (0, 0, 0)

@@ -26,6 +26,7 @@ def test_a_run_is_restored_with_one_learner_more(tmp_path, monkeypatch):
   key.chmod(0o600)
   sealed = f"--run_key_file={key}"
   flags = live_flags(old, stop_rounds=90, snapshot_every_rounds=30)
+  flags = (*flags, f"--config.live.checkpoints={tmp_path / 'saved'}")
   done("local", *flags, sealed)
 
   header, *rows = done("restore", f"--workdir={old}", sealed).out.splitlines()
@@ -46,10 +47,11 @@ def test_a_run_is_restored_with_one_learner_more(tmp_path, monkeypatch):
     assert f"learner {learner}, life 2, joins after round {t}" in log
   log = (new / "logs/learner-2.log").read_text()
   assert "learner 2, life 1, joins after round" in log
+  assert list(tmp_path.glob("saved/restored-*/learner-0/[0-9]*"))
   summary = json.loads((new / "summary.json").read_text())
   assert (summary["status"], summary["rounds"]) == ("completed", 90)
   origin = json.loads((old / "summary.json").read_text())["run_id"][:8]
-  sentence = f"It goes on from the snapshot of round {t} of run {origin}."
+  sentence = f"It continues from the snapshot of round {t} of run {origin}."
   assert sentence in summary["story"]
   assert warnings(summary) == []
   result = replayed(new, sealed)

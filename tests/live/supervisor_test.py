@@ -163,13 +163,14 @@ def test_a_learner_that_crashes_again_and_again_is_given_up(world, capsys):
   assert not any(e["asked"] for e in exited)
   assert [e["who"] for e in world.lines("give_up")] == ["learner 1"]
   reason = world.lines("end")[0]["reason"]
-  assert "1 learners are left where sync.quorum_min = 2" in reason
+  assert "has 1 learner, but sync.quorum_min = 2" in reason
   assert "learner 1" in reason and "learner 0" not in reason
   said = capsys.readouterr().err
   for words in (
     "learner 1 failed with exit code 1 at round 0; it is restarted in 0.1 s (1",
-    "(2 of 2), the others go on",
-    "failed with exit code 1 3 times and is given up (live.restart_limit)",
+    "(2 of 2), the others continue",
+    "failed with exit code 1 3 times and is not restarted again "
+    "(live.restart_limit)",
     "the first words\nthe last words",
     str(world.child("learner 1").log),
   ):
@@ -201,7 +202,7 @@ def test_learners_elsewhere_count_for_the_quorum(world, capsys):
 
   world.watch = watch
   assert world.run() == (Status.COMPLETED, Exit.OK)
-  assert "learner 5, life 1, has joined on far" in capsys.readouterr().err
+  assert "learner 5 has joined on far (start 1)" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("left, dead_after_s", [(True, 1e6), (False, 0.3)])
@@ -216,9 +217,9 @@ def test_one_elsewhere_that_is_gone_does_not(world, capsys, left, dead_after_s):
   world.when(lambda: world.lines("give_up"), leave)
   assert world.run() == (Status.FAILED, Exit.FAILED)
   reason = world.lines("end")[0]["reason"]
-  assert "1 learners are left where sync.quorum_min = 2" in reason
+  assert "has 1 learner, but sync.quorum_min = 2" in reason
   gone = "has left" if left else "is silent"
-  assert f"learner 5, life 1, {gone}" in capsys.readouterr().err
+  assert f"learner 5 {gone} (start 1)" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -426,3 +427,26 @@ def test_a_journal_that_fails_leaves_no_process_behind(world, tmp_path):
   )
   assert supervisor.run(FaultRunner((), supervisor)) is Status.FAILED
   assert not any(c.running for c in supervisor.children.values())
+
+
+def test_a_closed_terminal_stops_the_run_cleanly(world):
+  world = world()
+  world.scripts["learner 0"] = POLITE
+  world.when(
+    lambda: world.lines("ready", "learner 0"),
+    lambda: os.kill(os.getpid(), signal.SIGHUP),
+  )
+  before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # not under nohup
+  try:
+    assert world.run() == (Status.STOPPED, Exit.STOPPED)
+  finally:
+    signal.signal(signal.SIGHUP, before)
+  assert "terminal was closed" in world.lines("end")[0]["reason"]
+
+
+def test_an_evaluator_that_fails_at_the_end_is_reported(world, capsys):
+  world = world()
+  world.ready = set()
+  world.scripts |= {"syncer": DONE, "learner 0": DONE, "evaluator": fails(1)}
+  assert world.run() == (Status.COMPLETED, Exit.OK)
+  assert "the evaluator did not finish" in capsys.readouterr().err

@@ -48,4 +48,4 @@ def test_a_run_that_loses_a_learner_and_ends(tmp_path):
     os.killpg(run.process.pid, signal.SIGINT)
     run.finish()
   code, output, _ = launch(*status)
-  assert code == Exit.FAILED and "nobody is at work any more" in output
+  assert code == Exit.FAILED and "no process of the run is running" in output

@@ -23,9 +23,9 @@ def test_a_missing_quorum_names_who_is_there_and_who_is_not():
   syncer.member(0, beat=2)
   syncer.member(2, beat=2, left=True)
   message = _message(syncer)
-  assert "round 1 waits for 2 more answers (quorum 3)" in message
-  assert "answered: learner 0" in message
-  assert "alive without an answer: none" in message
+  assert "round 1 waits for 2 more updates (quorum 3)" in message
+  assert "received from: learner 0" in message
+  assert "running but not received: none" in message
   assert "learner 1 (silent for 15 s), learner 2 (left)" in message
 
 
@@ -66,14 +66,18 @@ def test_a_round_that_closes_says_what_it_is_doing():
 @pytest.mark.parametrize(
   "changes, words",
   [
-    ({}, "rounds close before its answers are there. Raise sync.quorum_min"),
+    (
+      {},
+      "rounds close before its updates arrive. Resume with a higher "
+      "sync.quorum_min",
+    ),
     ({"step_ns": 24 * STEP_NS}, "too slow: a step takes 2400 ms"),
     (
       {"write_ns": 5 * STEP_NS, "at_once": 1},
-      "slow uplink: an answer takes 500 ms",
+      "slow uplink: an update takes 500 ms",
     ),
     ({"fetch_ns": 13 * STEP_NS}, "slow reads: a fragment takes 1300 ms"),
-    ({"trip_ns": 13 * STEP_NS}, "far from the store: from an answer to its"),
+    ({"trip_ns": 13 * STEP_NS}, "high latency: the round trip from an"),
     ({"diverged": 1}, "not finite"),
   ],
 )
@@ -86,3 +90,41 @@ def test_why_a_learner_trains_in_vain(changes, words):
     learner.sees(t)
   state = replace(learner.state, **times | changes)
   assert words in status.unheard(state, learner.rules)
+
+
+def _left_out(rounds):
+  """A learner's state and rules after so many commits without its updates."""
+  learner = Learner(make_rules(24, 24, 2))
+  state = replace(
+    learner.state,
+    heard_permille=100,
+    seen=rounds,
+    step_ns=STEP_NS,
+    fastest_ns=STEP_NS,
+    stepping=True,
+    step_started_ns=0,
+  )
+  return state, learner.rules
+
+
+def test_advice_is_given_only_for_what_persists():
+  advice, (state, rules) = status._Advice(), _left_out(10)
+
+  def at(seen, **changes):
+    return advice.at(replace(state, seen=seen, **changes), STEP_NS, rules)
+
+  assert at(10) == at(100) == ""
+  assert at(101, heard_permille=600) == ""  # It has caught up.
+  assert at(110) == at(205) == ""
+  assert "sync.quorum_min" in at(206)
+
+
+def test_a_paused_loop_or_a_hung_step_is_not_blamed_on_the_settings():
+  advice, (state, rules) = status._Advice(), _left_out(10)
+  advice.at(state, STEP_NS, rules)
+  state = replace(state, seen=310, trip_ns=300 * STEP_NS)
+  said = advice.at(state, 300 * STEP_NS, rules)
+  assert said.startswith("it has not finished a step for 30 s")
+  assert "sync." not in said
+  moving = replace(state, seen=312, step_started_ns=301 * STEP_NS)
+  assert advice.at(moving, 302 * STEP_NS, rules) == ""

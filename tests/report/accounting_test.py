@@ -36,8 +36,8 @@ def test_every_second_of_a_killed_learner(tmp_path):
   assert death.at_ns == UNIX_NS + s(6) and death.back_ns == UNIX_NS + s(9)
   assert result.goodput + sum(result.badput.values()) == pytest.approx(1)
   assert seconds(result.wall_ns) == 10.05
-  # From the first dispatch at 1 s to the end at 10.05 s; no step at the last.
-  assert result.uptime == pytest.approx(9 / 9.05)
+  # Of 10.05 s, there is no step in the first second and at the very end.
+  assert result.uptime == pytest.approx(9 / 10.05)
 
 
 @pytest.mark.parametrize(
@@ -162,7 +162,7 @@ def test_time_between_sessions_does_not_count(tmp_path):
   assert times_of(history, tmp_path) == (6, 3, {"program_startup": 3})
   result = account(load(history, tmp_path))
   assert seconds(result.wall_ns) == 6
-  assert result.uptime == 1 and not result.deaths
+  assert result.uptime == 3 / 6 and not result.deaths
 
 
 STEPS = st.lists(
@@ -270,8 +270,9 @@ def test_uptime_is_the_union_of_all_steps(tmp_path):
   other = history.learner(1, at=0).join(2)
   other.step(3).step(4, hold=True).go(5).step(6, hold=True).go(14)
   other.step(15).stop(21).write()
-  # Stepping from 1 to 13 and from 14 to 15 s, of the time from 1 to 21 s.
-  assert account(load(history, tmp_path)).uptime == pytest.approx(13 / 20)
+  # Learner 0 compiles until 11 s and steps until 13 s. Learner 1 steps from 2
+  # to 4, from 5 to 6 and from 14 to 15 s. The run ends at 21 s.
+  assert account(load(history, tmp_path)).uptime == pytest.approx(6 / 21)
 
 
 @pytest.mark.parametrize("learner", [0, None])

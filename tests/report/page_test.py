@@ -109,7 +109,7 @@ def test_the_timeline_shows_the_death_and_the_return(tmp_path):
   traces = timeline_of(checker)
   dead = traces["dead"]
   assert (dead["y"], dead["base"], dead["x"]) == (["learner 1"], [5], [2.5])
-  assert traces["back at work"]["x"] == [9]
+  assert traces["running again"]["x"] == [9]
   assert traces["fault"]["x"] == [6]
   steps = traces["inner steps"]
   bars = zip(steps["y"], steps["base"], steps["x"], strict=True)
@@ -149,3 +149,21 @@ def test_means_of_stretches():
   assert charts.binned([1, nan, nan, nan], 2) == [1, None]
   assert charts.binned([1, 3, 5, 7, 9], 2) == [3, 8]
   assert charts.binned([], 3) == []
+
+
+def test_losses_per_token_and_per_byte_have_an_axis_each(tmp_path):
+  _, shown = page(killed_run(tmp_path), tmp_path)
+  for name in ("chart-1", "chart-2"):
+    *training, held_out = shown.figures[name]["data"]
+    layout = shown.figures[name]["layout"]
+    assert training and not any("yaxis" in trace for trace in training)
+    assert held_out["yaxis"] == "y2"
+    assert "token" in layout["yaxis"]["title"]["text"]
+    assert "byte" in layout["yaxis2"]["title"]["text"]
+
+
+def test_uptime_is_what_the_timeline_shows(tmp_path):
+  _, shown = page(held_run(tmp_path), tmp_path)
+  told = json.loads((tmp_path / "summary.json").read_text())
+  green_s = sum(timeline_of(shown)["inner steps"]["x"])
+  assert 0 < told["uptime"] == pytest.approx(green_s / told["wall_s"])

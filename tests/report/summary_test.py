@@ -86,7 +86,7 @@ def test_its_story(tmp_path):
     "Completed: 4 rounds, 84 tokens in 10.1 s by 2 learners.",
     "Held-out loss went from 5.500 to 2.250 nats per byte.",
     "Learner 1 was killed at 6.0 s and was back after 3.0 s with a fresh inner "
-    "optimizer; nobody else lost a step.",
+    "optimizer; no other learner lost a step.",
   ]
   text = summary.text(result)
   assert str(tmp_path / "report.html") in text
@@ -102,7 +102,7 @@ def test_whom_the_first_round_waits_for(tmp_path, quorum, waits):
   history.syncer().open(1, history.make_commit(0)).write()
   history.learner(1, at=0).join(1).step(2).step(3).write()
   story = " ".join(summarise(history, tmp_path)["story"])
-  words = "takes 3 learners, and these have never taken a step: learner 0, lear"
+  words = "needs 3 learners, and these have never taken a step: learner 0, lear"
   assert (words in story) == ("No round has closed" in story) == waits
 
 
@@ -227,10 +227,10 @@ def test_what_somebody_should_look_at(tmp_path):
   (tmp_path / "config.json").write_text(stored)
   warnings = summarise(history, tmp_path)["warnings"]
   for part in (
-    "learner 3 was given up",
+    "learner 3 failed repeatedly",
     "took no effect: {'what': 'kill'} (too late)",
     "resumed with faults = 'at 5s stop learner 1', was ''",
-    "learner 2: 0.0% of its work was merged; most was not offered yet",
+    "learner 2: 0.0% of its work was merged; most was not sent yet",
     "no evaluation ran",
   ):
     assert any(part in warning for warning in warnings), part
@@ -247,7 +247,7 @@ def test_others_that_lost_steps_are_not_praised(tmp_path):
     "Learner 1 was killed at 6.0 s and was back after 3.0 s with a fresh inner "
     "optimizer."
   )
-  assert stall.startswith("Learner 2 stood still for 5.9 s at ")
+  assert stall.startswith("Learner 2 stalled for 5.9 s at ")
 
 
 @pytest.mark.parametrize(
@@ -301,8 +301,8 @@ def test_many_deaths_are_summed_up(tmp_path):
     tape.step(life * 10 + 2).write()
   story = summarise(history, tmp_path)["story"]
   assert (
-    "6 lives ended before the run did; 6 came back, after 9.0 s in the median "
-    "and 9.0 s at most." in story
+    "6 processes ended before the run did; 6 came back, after a median of "
+    "9.0 s and at most 9.0 s." in story
   )
 
 

@@ -6,6 +6,8 @@ from msgspec.structs import replace
 from ddiloco.engine.snapshots import complete_rounds
 from ddiloco.protocol import keys
 from ddiloco.replay import history as history_lib
+from ddiloco.report.accounting import account
+from ddiloco.report.run import load
 from tests.sim import runs
 from tests.sim.small import make_config, warnings
 
@@ -95,8 +97,12 @@ def test_a_shard_that_dies_at_the_marker_takes_its_snapshot_later(tmp_path, t):
 def test_learners_step_on_while_a_shard_is_gone(tmp_path, capsys):
   """Commits wait for it, and nobody loses a step."""
   faults = "at round 30 kill syncer 1 for 5s"
-  run(tmp_path, faults=faults, arrays=False)
+  store = run(tmp_path, faults=faults, arrays=False)
   summary = runs.summary(tmp_path)
-  assert summary["uptime"] == 1.0
+  time = account(load(store, tmp_path))
+  spans = (span for each in time.learners.values() for span in each.spans)
+  first_ns = min(span.begin_ns for span in spans if span.kind == "step")
+  starting = (first_ns - time.origin_ns) / time.wall_ns
+  assert summary["uptime"] == pytest.approx(1 - starting)
   assert [fault["took_effect"] for fault in summary["faults"]] == [True]
   assert "again after 6.1 s; no learner lost a step" in capsys.readouterr().out

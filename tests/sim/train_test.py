@@ -79,7 +79,7 @@ def test_a_seed_gives_the_same_bits_again(tmp_path, deaths):
     (
       {"slowdown": (1.0,)},
       {"delay_s": 0.05},
-      "most was stepped after its answers",
+      "most of its steps fell between an update and its commit",
     ),
   ],
 )
@@ -112,9 +112,9 @@ def test_a_quorum_of_everybody_alive_lets_the_dead_go(tmp_path):
   "faults, why",
   [
     ("at round 9 stop learner 1", "gone for good: learner 1"),
-    ("at round 9 partition learner 1 for 100000s", "waits for 1 more answers"),
+    ("at round 9 partition learner 1 for 100000s", "waits for 1 more updates"),
     ("at round 9 stop syncer", "the syncer was told to leave"),
-    ("at round 9 start learner 1", "answered: learner 0"),
+    ("at round 9 start learner 1", "received from: learner 0"),
     ("at 3s outage exchange for 99999s", "way: at 3s outage exchange for 99"),
   ],
 )
