@@ -153,6 +153,7 @@ setuptools.setup(
       "ray>=2.61.0",
       "ruff>=0.17.6",
       "safetensors>=0.8.0",
+      "transformers>=5.27.1",  # to compare chats with; needs no torch
     ],
   },
 )
