@@ -53,6 +53,7 @@ class LearnerLife:
     self.actor: Actor | None = None
     self._plane: LearnerPlane | None = None
     self._member: Member | None = None
+    self._advice = status._Advice()
 
   # --- Entering the run -----------------------------------------------------
 
@@ -240,7 +241,7 @@ class LearnerLife:
       tokens=state.tokens,
       next_sample=state.next_sample,
       left=left,
-      unheard=status.unheard(state, self.actor.rules),
+      unheard=self._advice.at(state, self.actor.now_ns, self.actor.rules),
       now_ns=self.actor.now_ns,
       least_sample_ns=self._place.compute.facts.get("least_sample_ns", 0),
     )
