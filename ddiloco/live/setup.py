@@ -8,10 +8,11 @@ import socket
 import threading
 import time
 import uuid
+from collections.abc import Mapping
 from typing import Any
 
 from ddiloco.config import Config
-from ddiloco.engine import startup
+from ddiloco.engine import _run_data, startup
 from ddiloco.engine.actor import Life, Place
 from ddiloco.engine.compute import JaxCompute, _model_bytes
 from ddiloco.engine.loading import Model
@@ -31,7 +32,8 @@ from ddiloco.live.workdir import (
   open_exchange,
   store_options,
 )
-from ddiloco.protocol.messages import Commit, Lease
+from ddiloco.protocol import syncer as syncer_machine
+from ddiloco.protocol.messages import Commit, Genesis, Lease
 
 
 @dataclasses.dataclass
@@ -43,6 +45,7 @@ class Setup:
   exchange: SealedExchange
   interrupt: threading.Event
   compute: JaxCompute
+  data: _run_data.RunData | None = None  # None: the program has its own data
 
   @property
   def model(self) -> Model:
@@ -91,7 +94,18 @@ class Setup:
     return self.run(startup.wait_for_run(self.config, url, logger))
 
   def place(self, machine: Any) -> Place:
-    """The surroundings of a life in this process, with a role's machine."""
+    """The surroundings of a life in this process, with a role's machine.
+
+    Raises `ConfigError` if the data is not the run's.
+    """
+    run_id = uuid.uuid4().hex
+    if self.data is not None:
+      self.data.take_part()
+      if machine is syncer_machine:
+        self.data.offer(run_id)
+      elif self.data.has_run():
+        # Opens the data now, so that a learner with other data never joins.
+        getattr(self.compute.program, "data_fingerprint", None)
     return Place(
       config=self.config,
       compute=self.compute,
@@ -99,7 +113,7 @@ class Setup:
       host=socket.gethostname(),
       pid=os.getpid(),
       store=self.exchange.url,
-      run_id=uuid.uuid4().hex,
+      run_id=run_id,
       machine=machine,
       begun=lambda: {
         "seed": self.config.seed,
@@ -113,6 +127,18 @@ class Setup:
       now_ns=time.monotonic_ns,
       model_bytes=_model_bytes(self.compute),
     )
+
+
+class _CheckedCompute(JaxCompute):
+  """Checks the data too when a role checks that it fits the run."""
+
+  data: _run_data.RunData
+
+  def check(self, genesis: Genesis) -> Mapping[str, tuple[Any, Any]]:
+    """See `JaxCompute.check`."""
+    changes = super().check(genesis)
+    self.data.enter()
+    return changes
 
 
 def _is_dead(lease: Lease) -> bool:
@@ -143,11 +169,13 @@ def open_setup(
     **store_options(config.live, near=learner is None),
     interrupt=interrupt,
   )
-  compute = JaxCompute(
+  data = _run_data.RunData(config, store, interrupt)
+  compute = _CheckedCompute(
     config,
-    str(workdir / "cache"),
+    _run_data.cache_dir(str(workdir / "cache"), data),
     learner,
     lambda learner: Checkpoints(checkpoints_of(config.live, workdir, learner)),
     lazy=learner is None,
   )
-  return Setup(config, workdir, store, interrupt, compute)
+  compute.data = data
+  return Setup(config, workdir, store, interrupt, compute, data)

@@ -3,21 +3,28 @@
 Text is tokenised once, into a directory of its own:
 
   train.bin, heldout.bin   token ids, a separator before each document
+  train.index, heldout.index
+                           checksums and marks of each block (see `_blocks`)
   train.documents, heldout.documents
                            of each document, its start, the length of its
                            prompt in tokens, and the index of its label
-  tokenizer.json           of a trained BPE
-  manifest.json            sizes and checksums of these, names of the labels,
+  train.labels             the start and label of each run of equal labels
+  tokenizer.json           unless tokens are bytes
+  chat.json                the chat template, if there is one
+  sources.json             a digest of each file of the text
+  manifest.json            sizes and digests of these, names of the labels,
                            and the options that the text was tokenised with
 
-Files are mapped, not read into memory: whoever needs some tokens looks at that
-part, whose checksums are compared when it is first read. The directory is made
-in a run's cache, or written anywhere by `launch.prepare` and named by
-`data.source = "tokens"`. From a bucket it is copied into the cache first.
+The directory is made in a run's cache, or written anywhere by `launch.prepare`
+and named by `data.path`. Whoever needs some tokens reads just their blocks, and
+compares their checksums. A directory of release 0.2.0 has no index: it is read
+by `Stream` and `Windows`, and from a bucket it is copied into the cache first.
 """
 
+import contextlib
 import hashlib
 import json
+import logging
 import pathlib
 import tempfile
 import zlib
@@ -27,13 +34,19 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ddiloco.config import Config, ConfigError, DataConfig
+from ddiloco.engine import _data_record, _run_data
+from ddiloco.engine._data_record import Record
+from ddiloco.engine._run_data import Opened, Pin
 from ddiloco.engine.loading import load_function
-from ddiloco.lm import documents
+from ddiloco.lm import _chat, _earlier_cache, _manifest, _store, documents
+from ddiloco.lm._windows import StoredWindows
 from ddiloco.lm.data import Batch, Data, Labels, optional_arrays
 from ddiloco.lm.tokenizer import (
   ByteTokenizer,
   Tokenizer,
   TrainedTokenizer,
+  _of_definition,
+  _text_ids,
   token_dtype,
   vocab_size,
 )
@@ -42,6 +55,8 @@ from ddiloco.lm.writing import (
   BLOCK_BYTES,
   MANIFEST,
   PIECE_BYTES,
+  _Recipe,
+  _recipe_of,
   digest,
   new_tokens,
   options,
@@ -49,37 +64,67 @@ from ddiloco.lm.writing import (
   write_tokens,
 )
 
+_logger = logging.getLogger("ddiloco")
+
 # --- Samples ------------------------------------------------------------------
 
 
 def open_data(config: Config, cache_dir: str | None) -> Data:
   """Opens the data of `config.data`; raises `ConfigError`.
 
-  What is made from text is kept under `cache_dir`.
+  What is made from text is kept under `cache_dir`. If that is the one which a
+  run gave to its program, the data must be the run's, and has its tokenizer.
   """
+  return _open_data(config, cache_dir)[0]
+
+
+def _open_data(config: Config, cache_dir: str | None) -> tuple[Data, Record]:
+  """The data, and what a run records of it."""
   source = config.data.source
   if ":" in source:
     data = load_function("data.source", source)(config)
     if isinstance(data, Data):
-      ids, limit = len(data.tokenizer.token_bytes), vocab_size(config.data)
+      ids, limit = _text_ids(data.tokenizer), vocab_size(config.data)
       if ids > limit:
         raise ConfigError(
           f"data.source = {source!r} has {ids} token ids, but the model has "
           f"{limit}. Set data.tokenizer='bpe' and data.vocab_size={ids}."
         )
-      return data
+      opened = _describe_samples(data)
+      if run := _run_data.run_of(cache_dir):
+        run.pin()
+        run.report(opened)
+      return data, opened.record
   if config.model.image_size:
     raise ConfigError(
       f"model.image_size = {config.model.image_size}, but data.source = "
       f"{source!r} has no images. Set it to 0, or name a data set that has."
     )
-  corpus, length = load_corpus(config, cache_dir), config.data.sequence_length
-  arrays = optional_arrays(config)
-  return Data(
-    corpus.tokenizer,
-    Windows(corpus.train, length, corpus.documents, arrays),
-    Windows(corpus.heldout, length, corpus.heldout_documents, arrays),
-    lambda: window_labels(corpus, length),
+  found, tokenizer, record = _load(config, cache_dir)
+  length, arrays = config.data.sequence_length, optional_arrays(config)
+  if isinstance(found, Corpus):
+    train = Windows(found.train, length, found.documents, arrays)
+    heldout = Windows(found.heldout, length, found.heldout_documents, arrays)
+    data = Data(tokenizer, train, heldout, lambda: window_labels(found, length))
+    return data, record
+  if found.has_chats and "targets" not in arrays:
+    arrays = (*arrays, "targets")
+  train = StoredWindows(found.train, length, arrays)
+  heldout = StoredWindows(found.heldout, length, arrays)
+  data = Data(
+    tokenizer, train, heldout, lambda: found.window_labels(len(train), length)
+  )
+  return data, record
+
+
+def _describe_samples(data: Data) -> Opened:
+  """What can be told of a function's samples without making them all."""
+  definition = getattr(data.tokenizer, "definition", "")
+  tokenizer = _data_record.digest(definition)
+  size = f"{len(data.train):,} samples and {len(data.heldout):,} held out"
+  fingerprint = _data_record.fingerprint([tokenizer, size])
+  return Opened(
+    Record(fingerprint, tokenizer, custom=True, size=size), definition
   )
 
 
@@ -193,7 +238,7 @@ class Corpus(NamedTuple):
 def load_corpus(
   config: Config | DataConfig, cache_dir: str | None = None
 ) -> Corpus:
-  """Maps the tokens of `config.data`, made or fetched if they are not there.
+  """Opens the tokens of `config.data`, which are made if they are not there.
 
   They are kept under `cache_dir`; without one they are made anew each time,
   with the same result. Raises `ConfigError` if the text cannot be used.
@@ -203,25 +248,196 @@ def load_corpus(
   if isinstance(config, DataConfig):
     corpus = load_corpus(Config(data=config), cache_dir)
     return corpus._replace(train=corpus.train[:], heldout=corpus.heldout[:])
-  data = config.data
-  if data.source == "tokens" and "://" not in data.path:
-    return open_tokens(pathlib.Path(data.path), data)
+  return _corpus_of(*_load(config, cache_dir)[:2])
+
+
+def _corpus_of(found: "Corpus | _store.Store", tokenizer: Tokenizer) -> Corpus:
+  if isinstance(found, Corpus):
+    return found
+  tables = map(found.table, _manifest.STREAMS)
+  return Corpus(found.train, found.heldout, tokenizer, *tables, found.labels)
+
+
+def _load(
+  config: Config, cache_dir: str | None
+) -> tuple["Corpus | _store.Store", Tokenizer, Record]:
+  """The tokens, checked against the run that `cache_dir` may belong to."""
   if not cache_dir:
     with tempfile.TemporaryDirectory() as scratch:
-      return load_corpus(config, scratch)  # what is mapped may be deleted
-  if data.source == "tokens":
-    return open_tokens(_fetched(data.path, pathlib.Path(cache_dir)), data)
-  folder = pathlib.Path(cache_dir) / f"tokens-{text_key(config)}"
+      return _load(config, scratch)  # what is mapped may be deleted
+  data, cache = config.data, pathlib.Path(cache_dir)
+  run = _run_data.run_of(cache_dir)
+  pin = run and run.pin() or Pin(Record(), None)
+  found = None
+  if pin.any_copy:
+    found = _store.find(sorted(cache.glob("tokens-*")), pin.record.fingerprint)
+  if found is None and documents.is_prepared(data):
+    found, record = _open_folder(data.path, data, pin, cache)
+  else:
+    found = found or _tokenized(config, cache, pin)
+    record = _check_store(found, data, pin)
+  if isinstance(found, Corpus):
+    tokenizer, sources = found.tokenizer, dict
+  else:
+    tokenizer, sources = _tokenizer_of(found, data, pin), found.sources
+  if run:
+    run.report(Opened(record, tokenizer.definition, sources))
+  if not (isinstance(found, Corpus) or pin.any_copy):
+    found.summary.announce()
+  return found, tokenizer, record
+
+
+def _run_recipe(
+  config: Config, cache: pathlib.Path, pin: Pin
+) -> tuple[_Recipe | None, _earlier_cache.Earlier | None]:
+  """The run's tokenizer, if it has one, and the earlier tokens that show it."""
+  if pin.tokenizer is not None:
+    template = pin.record.template
+    own = "" if template == _chat.DEFAULT.to_json() else template
+    return _Recipe(pin.tokenizer, own), None
+  earlier = pin.record.legacy and _earlier_cache.find(cache, config)
+  if not earlier:
+    return None, None
+  with contextlib.suppress(ConfigError):  # The file may be gone by now.
+    if (recipe := _recipe_of(config)).definition == earlier.definition:
+      return recipe, earlier
+  return _Recipe(earlier.definition), earlier
+
+
+def _run_tokenizer(
+  config: Config, cache_dir: str | None
+) -> tuple[Tokenizer, str] | None:
+  """A run's tokenizer and chat template, if they are known without its data."""
+  run = _run_data.run_of(cache_dir)
+  pin = run and run.pin()
+  if not pin or pin.record.custom:
+    return None
+  recipe, _ = _run_recipe(config, pathlib.Path(cache_dir), pin)
+  if recipe is None:
+    return None
+  tokenizer = _of_definition(recipe.definition, vocab_size(config.data))
+  return tokenizer, pin.record.template or recipe.template
+
+
+def _tokenized(config: Config, cache: pathlib.Path, pin: Pin) -> _store.Store:
+  """The text's tokens in the cache, made with the run's tokenizer, if any."""
+  recipe, earlier = _run_recipe(config, cache, pin)
+  recipe = (recipe or _recipe_of(config))._replace(legacy=pin.record.legacy)
+
+  def opened(folder: pathlib.Path) -> _store.Store:
+    place = _manifest.Folder(str(folder))
+    return _store.Store(place, place.read())
+
+  if config.data.tokenizer == "bpe" and recipe.definition:
+    # The process that trained the BPE could not name its tokens after it.
+    key = text_key(config, recipe._replace(definition=None))
+    if (folder := cache / f"tokens-{key}").is_dir():
+      store = opened(folder)
+      if store.tokenizer == _data_record.digest(recipe.definition):
+        return store
+  folder = cache / f"tokens-{text_key(config, recipe)}"
   if not folder.is_dir():
-    write_tokens(config, folder)
-  return open_tokens(folder, data)
+    write_tokens(config, folder, recipe=recipe)
+  store = opened(folder)
+  if earlier is not None and config.data.accept != store.fingerprint:
+    if change := earlier.change(folder):
+      raise _run_data.refusal(config, change, store.fingerprint)
+  return store
 
 
 # --- Reading ------------------------------------------------------------------
 
 
 def open_tokens(folder: pathlib.Path, data: DataConfig) -> Corpus:
-  """Maps a directory that `writing` made; raises `ConfigError`."""
+  """Opens a directory that `writing` made; raises `ConfigError`."""
+  pin = Pin(Record(), None)
+  found, _ = _open_folder(str(folder), data, pin, folder)
+  if isinstance(found, Corpus):
+    return found
+  return _corpus_of(found, _tokenizer_of(found, data, pin))
+
+
+def _open_folder(
+  where: str, data: DataConfig, pin: Pin, cache: pathlib.Path
+) -> tuple["Corpus | _store.Store", Record]:
+  """Prepared tokens of any release, and what a run records of them."""
+  folder = _manifest.Folder(where)
+  if about := folder.read():
+    store = _store.Store(folder, about)
+    return store, _check_store(store, data, pin)
+  path = pathlib.Path(folder.where)
+  if not folder.is_local:
+    _logger.info(
+      "%s was prepared by an earlier release, so all of it is copied into %s. "
+      "Tokens that are prepared again are read on demand.",
+      where,
+      cache,
+    )
+    path = _fetched(where, cache)
+  corpus = _open_without_index(path, data)
+  return corpus, Record(
+    fingerprint=_data_record.fingerprint(_read_manifest(path)["files"]),
+    tokenizer=_data_record.digest(corpus.tokenizer.definition),
+    legacy=pin.record.legacy,
+    size=_size(corpus),
+  )
+
+
+def _size(tokens: "Corpus | _store.Store") -> str:
+  return f"{len(tokens.train):,} tokens and {len(tokens.heldout):,} held out"
+
+
+def _check_store(store: _store.Store, data: DataConfig, pin: Pin) -> Record:
+  """What a run records of a store; `ConfigError` unless the config fits it."""
+  theirs = dict(store.options)
+  if data.tokenizer == "file" or pin.tokenizer is not None:
+    theirs["vocab_size"] = data.vocab_size  # It must only hold all IDs.
+  if pin.tokenizer is not None:  # The run compares the tokenizers themselves.
+    theirs["tokenizer"] = data.tokenizer
+  about = {"options": theirs, "labelled_by": store.labelled_by}
+  _check_options(store.where, about, data)
+  is_ours = pin.tokenizer is None or store.tokenizer == pin.record.tokenizer
+  if is_ours and store.ids > vocab_size(data):
+    raise ConfigError(
+      f"data.vocab_size = {data.vocab_size}, but the tokens of {store.where} "
+      f"need {store.ids} IDs. Set it to that, or to the size of the "
+      "checkpoint's embedding."
+    )
+  return Record(
+    fingerprint=store.fingerprint,
+    tokenizer=store.tokenizer,
+    template=store.template() or pin.record.template,
+    legacy=pin.record.legacy,
+    size=_size(store),
+    summary=json.dumps(store.summary.to_dict()),
+  )
+
+
+def _tokenizer_of(store: _store.Store, data: DataConfig, pin: Pin) -> Tokenizer:
+  """A store's tokenizer. Within a run, the file of the config has no say."""
+  is_known = store.tokenizer == pin.record.tokenizer
+  definition = pin.tokenizer if is_known else None
+  if definition is None:
+    definition = store.definition()
+    if pin.tokenizer is None and documents.is_prepared(data):
+      _check_tokenizer_file(store.where, definition, data)
+  return _of_definition(definition, vocab_size(data))
+
+
+def _check_tokenizer_file(
+  folder: pathlib.Path | str, definition: str, data: DataConfig
+) -> None:
+  file = pathlib.Path(data.tokenizer_path)
+  if file.is_file() and file.read_text("utf-8") != definition:
+    raise ConfigError(
+      f"the tokens of {folder} were made with another tokenizer than "
+      f"data.tokenizer_path = {str(file)!r}. Leave that out, or tokenise "
+      "the text again."
+    )
+
+
+def _open_without_index(folder: pathlib.Path, data: DataConfig) -> Corpus:
+  """Maps a directory that release 0.2.0 wrote."""
   about = _read_manifest(folder)
   _check_options(folder, about, data)
 
@@ -231,15 +447,9 @@ def open_tokens(folder: pathlib.Path, data: DataConfig) -> Corpus:
   tokenizer = ByteTokenizer()
   if data.tokenizer != "byte":
     definition = stream(TOKENIZER, np.uint8)[:].tobytes().decode()
-    file = pathlib.Path(data.tokenizer_path)
-    if file.is_file() and file.read_text("utf-8") != definition:
-      raise ConfigError(
-        f"the tokens of {folder} were made with another tokenizer than "
-        f"data.tokenizer_path = {str(file)!r}. Leave that out, or tokenise "
-        "the text again."
-      )
-    tokenizer = TrainedTokenizer(definition)
-  dtype = token_dtype(len(tokenizer.token_bytes))
+    _check_tokenizer_file(folder, definition, data)
+    tokenizer = TrainedTokenizer(definition, data.vocab_size)
+  dtype = token_dtype(_text_ids(tokenizer))
   return Corpus(
     stream("train.bin", dtype),
     stream("heldout.bin", dtype),
@@ -268,7 +478,7 @@ def _read_manifest(folder: pathlib.Path) -> dict[str, Any]:
 
 
 def _check_options(
-  folder: pathlib.Path, about: dict[str, Any], data: DataConfig
+  folder: pathlib.Path | str, about: dict[str, Any], data: DataConfig
 ) -> None:
   for key, ours in options(data).items():
     theirs = about["options"].get(key)
@@ -297,10 +507,8 @@ def _damaged(path: pathlib.Path, what: str) -> ConfigError:
 
 def _fetched(url: str, cache: pathlib.Path) -> pathlib.Path:
   """The copy of a bucket's directory, which is made if there is none."""
-  import tensorstore as ts
-
   try:
-    store = ts.KvStore.open(url.rstrip("/") + "/").result()
+    store = _manifest.Folder(url).store
     manifest = store.read(MANIFEST).result().value
     if not manifest:
       raise ValueError(f"there is no {MANIFEST}")

@@ -13,9 +13,10 @@ from jax.sharding import AbstractMesh, AxisType, Mesh
 
 from ddiloco.algo.fragments import Piece
 from ddiloco.config import Config, ConfigError, island_mesh, learner_value
+from ddiloco.engine._data_record import Record
 from ddiloco.engine.placing import put
-from ddiloco.lm import export, flops, partition
-from ddiloco.lm.corpus import open_data
+from ddiloco.lm import _chat, _windows, export, flops, partition
+from ddiloco.lm.corpus import _open_data, _run_tokenizer
 from ddiloco.lm.data import Batch, Data, optional_arrays
 from ddiloco.lm.model import CHANNELS
 from ddiloco.lm.optimizer import overwrite_scale, scale_moments
@@ -79,6 +80,8 @@ class LanguageModel:
     self._config, self._learner = config, learner
     self._cache_dir = cache_dir
     self._scorers: dict[int, Scorer] = {}  # by their rows; compiled once
+    self._look_ahead: _windows.LookAhead | None = None
+    self._has_stepped = False
     self._trainer = make_trainer(
       config.model,
       config.inner,
@@ -142,8 +145,15 @@ class LanguageModel:
     )
 
   def batch(self, first_sample: int, count: int) -> Batch:
-    """Samples of this learner's shard; short batches are masked."""
-    return self._reader.batch(first_sample, count)
+    """Samples of this learner's shard; short batches are masked.
+
+    Once `step` has been called, a process of an island reads tokens only for
+    the rows of its own devices. Before, the processes compare their batches.
+    """
+    batch = self._reader.batch(first_sample, count)
+    if self._look_ahead is not None:
+      self._look_ahead.after(first_sample, count, self._reader.samples)
+    return batch
 
   def tokens(self, batch: Batch) -> int:
     """Targets in the unmasked rows."""
@@ -155,10 +165,26 @@ class LanguageModel:
     """One inner step; donates `state`. Metrics are device scalars."""
     # Transfers are explicit, so that a transfer guard can forbid the others.
     # The clock may exceed an int32; as f32 it is exact enough for a schedule.
+    if not self._has_stepped:
+      self._read_as_needed()
     arrays, treedef = jax.tree.flatten(batch)
     where = [self._trainer.rows] * len(arrays) + [self._trainer.replicated]
     *placed, now = put([*arrays, np.float32(clock)], where)
     return self._trainer.step(state, treedef.unflatten(placed), now)
+
+  def _read_as_needed(self) -> None:
+    """From now on, reads ahead, and only this process's rows."""
+    self._has_stepped = True
+    # A caller may step on batches of its own, without any data.
+    windows = self._data.train if "_opened" in vars(self) else None
+    if not isinstance(windows, _windows.StoredWindows):
+      return
+    if hasattr(self._reader, "samples"):
+      self._look_ahead = _windows.LookAhead(windows)
+    rows, where = range(self.samples_per_step), self._trainer.rows
+    if not where.is_fully_addressable:
+      indices = where.addressable_devices_indices_map((len(rows),))
+      windows.own_rows = {x for (part,) in indices.values() for x in rows[part]}
 
   def lower(self) -> jax.stages.Lowered:
     """The train step before compilation, of a model that need not exist."""
@@ -223,8 +249,19 @@ class LanguageModel:
 
   @property
   def tokenizer(self) -> Tokenizer:
-    """What turns text into token ids."""
-    return self._data.tokenizer
+    """What turns text into token ids. A run's own needs no data."""
+    return self._tokenizer_and_template[0]
+
+  @property
+  def chat_template(self) -> _chat.Template | None:
+    """The template of the run's tokenizer or its chats; None if it has none."""
+    text = self._tokenizer_and_template[1]
+    return _chat.Template.from_json(text) if text else None
+
+  @property
+  def data_fingerprint(self) -> str:
+    """Opens the data, and names its contents; raises `ConfigError`."""
+    return self._opened[1].fingerprint
 
   def check(self) -> None:
     """Opens the data for all learners at once; raises `ConfigError`.
@@ -254,8 +291,19 @@ class LanguageModel:
     return abstract_decoder(model, vocab_size(data), self.mesh)[1]
 
   @functools.cached_property
+  def _tokenizer_and_template(self) -> tuple[Tokenizer, str]:
+    if "_opened" not in vars(self):
+      if known := _run_tokenizer(self._config, self._cache_dir):
+        return known
+    return self._data.tokenizer, self._opened[1].template
+
+  @functools.cached_property
+  def _opened(self) -> tuple[Data, Record]:
+    return _open_data(self._config, self._cache_dir)
+
+  @functools.cached_property
   def _data(self) -> Data:
-    return open_data(self._config, self._cache_dir)
+    return self._opened[0]
 
   @functools.cached_property
   def _reader(self) -> partition.SampleReader:

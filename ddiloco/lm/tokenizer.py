@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 
 from ddiloco.config import Config, ConfigError, DataConfig
-from ddiloco.lm.weights import TOKENIZER
+from ddiloco.lm import _hub
 
 _BYTE_SEPARATOR = 256
 
@@ -55,7 +55,8 @@ class TrainedTokenizer:
   text cannot spell a special token.
   """
 
-  def __init__(self, definition: str):
+  def __init__(self, definition: str, limit: int | None = None):
+    """Special tokens from the ID `limit` on are left out of `token_bytes`."""
     # Imported here: runs on bytes need not have it loaded.
     import tokenizers
 
@@ -74,7 +75,11 @@ class TrainedTokenizer:
     first = [*self._tokenizer.encode("").ids, *sorted(special), size]
     self.separator = first[0]
     self._tokenizer.encode_special_tokens = True
-    self.token_bytes = np.zeros(max(size, self.separator + 1), np.int64)
+    # Plain text needs no more IDs than these. Chats also have special tokens.
+    self._text_ids = max(size, self.separator + 1)
+    size = max(special, default=-1) + 1
+    size = max(self._text_ids, min(size, limit or size))
+    self.token_bytes = np.zeros(size, np.int64)
     is_byte_level = "ByteLevel" in str(json.loads(definition).get("decoder"))
     for i, name in ids.items():
       # Each character of a byte-level token stands for one byte.
@@ -104,10 +109,19 @@ def _num_bytes(name: str) -> int:
 Tokenizer = ByteTokenizer | TrainedTokenizer
 
 
+def _text_ids(tokenizer: Tokenizer) -> int:
+  """How many IDs a model needs for plain text with this tokenizer."""
+  return getattr(tokenizer, "_text_ids", len(tokenizer.token_bytes))
+
+
+def _of_definition(definition: str, limit: int | None = None) -> Tokenizer:
+  """The tokenizer that has this `definition`."""
+  return TrainedTokenizer(definition, limit) if definition else ByteTokenizer()
+
+
 def tokenizer_file(config: Config) -> pathlib.Path:
   """The tokenizer.json that a config names, or that of its checkpoint."""
-  named = config.data.tokenizer_path
-  return pathlib.Path(named or f"{config.init.path}/{TOKENIZER}")
+  return _hub.tokenizer_file(config.data.tokenizer_path or config.init.path)
 
 
 def from_file(path: pathlib.Path) -> TrainedTokenizer:
@@ -125,7 +139,7 @@ def read_tokenizer(config: Config) -> TrainedTokenizer:
   """The tokenizer of a config's file; `ConfigError` if it does not fit."""
   path, limit = tokenizer_file(config), config.data.vocab_size
   tokenizer = from_file(path)
-  if (size := len(tokenizer.token_bytes)) > limit:
+  if (size := _text_ids(tokenizer)) > limit:
     raise ConfigError(
       f"data.vocab_size = {limit}, but the tokenizer {path} has {size} ids. "
       "Set it to that, or to the size of the checkpoint's embedding."

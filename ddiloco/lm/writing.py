@@ -5,7 +5,6 @@ An interrupted `launch.prepare` goes on from what it has written.
 
 import contextlib
 import fcntl
-import functools
 import hashlib
 import itertools
 import json
@@ -13,18 +12,19 @@ import os
 import pathlib
 import shutil
 import tempfile
-import zlib
-from collections.abc import Iterator, Sequence
-from typing import Any
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
-import numpy as np
+import msgspec
 
 from ddiloco.config import Config, ConfigError, DataConfig
-from ddiloco.lm import documents
+from ddiloco.engine import _data_record
+from ddiloco.lm import _chat, _manifest, _stream_writer, _token_files, documents
+from ddiloco.lm._manifest import MANIFEST, digest  # noqa: F401
 from ddiloco.lm.tokenizer import (
-  ByteTokenizer,
   Tokenizer,
-  TrainedTokenizer,
+  _of_definition,
+  _text_ids,
   read_tokenizer,
   token_dtype,
   tokenizer_file,
@@ -32,28 +32,40 @@ from ddiloco.lm.tokenizer import (
 )
 from ddiloco.lm.weights import TOKENIZER
 
-MANIFEST = "manifest.json"
 _MADE_OF = "made_of"  # the key of the text, while files are written
-BLOCK_BYTES = 1 << 20  # that share a checksum
+BLOCK_BYTES = 1 << 20  # that share a checksum, in folders of earlier releases
 PIECE_BYTES = 1 << 26  # that go to a bucket, or come from it, at once
 _TEXT_BYTES = 1 << 20  # encoded at once, if no document is larger
 _BPE_TEXT_BYTES = 1 << 30  # that a BPE learns from, at most
 
 
-def text_key(config: Config) -> str:
+class _Recipe(NamedTuple):
+  """How text becomes tokens, besides the config."""
+
+  definition: str | None  # of the tokenizer; None: a BPE is to be trained
+  template: str = ""  # the tokenizer's own chat template as JSON, if it has one
+  legacy: bool = False  # see `documents`
+  part: documents.Part = documents.WHOLE
+
+
+def _recipe_of(config: Config) -> _Recipe:
+  """The recipe that the config alone gives; raises `ConfigError`."""
+  if config.data.tokenizer != "file":
+    return _Recipe("" if config.data.tokenizer == "byte" else None)
+  definition = read_tokenizer(config).definition
+  template = _chat.read_template(tokenizer_file(config).parent)
+  own = "" if template == _chat.DEFAULT else template.to_json()
+  return _Recipe(definition, own)
+
+
+def text_key(config: Config, recipe: _Recipe | None = None) -> str:
   """The cache key of a text's tokens: it changes whenever a file does."""
-  data, files = config.data, []
-  named = [tokenizer_file(config)] if data.tokenizer == "file" else []
-  # A tokenizer that is missing is refused where it is read.
-  for path in [*documents.files(data), *filter(pathlib.Path.exists, named)]:
-    stat = path.stat()
-    files.append([str(path.absolute()), stat.st_size, stat.st_ctime_ns])
-  if data.path.startswith(documents.LIBRARIES):  # known by its name
-    files.append(data.path)
-  # Options are for functions that bring documents.
-  facts = [data.source, options(data), documents.label_kind(data), files]
-  text = json.dumps([*facts, config.to_dict()["options"]])
-  return hashlib.sha256(text.encode()).hexdigest()[:32]
+  data, recipe = config.data, recipe or _recipe_of(config)
+  files = documents.stamps(config, legacy=recipe.legacy)
+  # The path and the options are for functions that bring documents.
+  facts = [data.source, data.path, options(data), documents.label_kind(data)]
+  facts += [files, config.to_dict()["options"], recipe, _manifest.VERSION]
+  return hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:32]
 
 
 def options(data: DataConfig) -> dict[str, Any]:
@@ -64,11 +76,6 @@ def options(data: DataConfig) -> dict[str, Any]:
     "heldout_documents": data.heldout_documents,
     "fields": list(data.fields),
   }
-
-
-def digest(about: dict[str, Any]) -> str:
-  """The SHA-256 of a manifest's contents."""
-  return hashlib.sha256(json.dumps(about).encode()).hexdigest()
 
 
 # --- Directories --------------------------------------------------------------
@@ -119,27 +126,33 @@ def _kept_directory(path: pathlib.Path) -> Iterator[pathlib.Path]:
 class Bucket:
   """A folder of a bucket that is to have tokens; raises `ConfigError`."""
 
-  def __init__(self, url: str):
-    """Checks, before the work, that the folder is new and can be written."""
-    import tensorstore as ts
+  def __init__(self, url: str, folder: str = ""):
+    """Checks, before the work, that the folder is new and can be written.
 
-    self._url = url
+    `folder` is that of a part within the URL, with a slash at its end.
+    """
+    self._url, self._folder = url, folder
     with self._explained():
-      self._store = ts.KvStore.open(url.rstrip("/") + "/").result()
-      if self._store.read(MANIFEST).result().value:
+      self._store = _token_files.open_store(url)
+      if self._store.read(folder + MANIFEST).result().value:
         raise ValueError("it has tokens already")
-      self._store[_MADE_OF] = b"trial"
-      del self._store[_MADE_OF]
+      self._store[folder + _MADE_OF] = b"trial"
+      del self._store[folder + _MADE_OF]
 
   def take(self, folder: pathlib.Path) -> None:
     """Moves tokens there, in pieces; nobody reads them without the manifest."""
     manifest = (folder / MANIFEST).read_bytes()
+    files = json.loads(manifest)["about"]["files"]
+    if about := _manifest.decode(manifest, str(folder), MANIFEST):
+      about = msgspec.structs.replace(about, piece_bytes=PIECE_BYTES)
+      manifest = _manifest.encode(about)
     with self._explained():
-      for name, facts in json.loads(manifest)["about"]["files"].items():
+      for name, facts in files.items():
         with open(folder / name, "rb") as file:
           for start in range(0, facts["bytes"], PIECE_BYTES):
-            self._store[f"{name}.{start}"] = file.read(PIECE_BYTES)
-      self._store[MANIFEST] = manifest
+            key = f"{self._folder}{name}.{start}"
+            self._store[key] = file.read(PIECE_BYTES)
+      self._store[self._folder + MANIFEST] = manifest
     shutil.rmtree(folder)
 
   @contextlib.contextmanager
@@ -158,58 +171,99 @@ class Bucket:
 
 
 def write_tokens(
-  config: Config, folder: pathlib.Path, *, resumable: bool = False
+  config: Config,
+  folder: pathlib.Path,
+  *,
+  resumable: bool = False,
+  recipe: _Recipe | None = None,
 ) -> None:
   """Tokenises the text into a new directory; raises `ConfigError`."""
-  data, survey = config.data, documents.survey(config)
+  data, recipe = config.data, recipe or _recipe_of(config)
+  which = {"part": recipe.part, "legacy": recipe.legacy}
+  key = text_key(config, recipe)
+  survey = documents.survey(config, **which)
   kind = documents.label_kind(data)
   numbers = {name: i for i, name in enumerate(survey.labels)}
   with (_kept_directory if resumable else new_tokens)(folder) as draft:
-    tokenizer = _tokenizer(draft, config, survey)
+    tokenizer = _tokenizer(draft, config, survey, recipe, key)
+    template = recipe.template or _chat.DEFAULT.to_json()
     with (
-      _Part(draft, "train", tokenizer) as train,
-      _Part(draft, "heldout", tokenizer) as heldout,
+      _stream_writer.Encoder(tokenizer, template) as encoder,
+      _stream_writer.Writer(draft, "train", encoder) as train,
+      _stream_writer.Writer(draft, "heldout", encoder) as heldout,
     ):
       for group in _groups(documents.split(config, survey)):
         for part, trained in ((train, True), (heldout, False)):
           batch = [x for x, is_train in group if is_train == trained]
           part.add(batch, [numbers.get(x.labels.get(kind), 0) for x in batch])
+    has_chats = train.has_chats or heldout.has_chats
+    if has_chats or recipe.template:
+      (draft / _chat.FILE).write_text(template, encoding="utf-8")
+    sources = json.dumps(documents.fingerprint(config, **which), sort_keys=True)
+    (draft / _manifest.SOURCES).write_text(sources, encoding="utf-8")
+    files, largest = _stream_writer.finish(draft, encoder.dtype)
+    about = _manifest.About(
+      version=_manifest.VERSION,
+      options=options(data),
+      labelled_by=kind if survey.labels else "",
+      labels=survey.labels,
+      files=files,
+      itemsize=token_dtype(len(tokenizer.token_bytes)).itemsize,
+      ids=max(_text_ids(tokenizer), largest + 1),
+      has_chats=has_chats,
+      tokenizer=_data_record.digest(tokenizer.definition),
+      summary=survey.summary.to_dict(),
+      shared=_shared(config, recipe),
+    )
     (draft / _MADE_OF).unlink()
-    names = sorted(path.name for path in draft.iterdir())
-    about = {
-      "options": options(data),
-      "labelled_by": kind if survey.labels else "",
-      "labels": survey.labels,
-      "files": {name: _file_facts(draft / name) for name in names},
-    }
-    manifest = {"sha256": digest(about), "about": about}
-    (draft / MANIFEST).write_text(json.dumps(manifest), encoding="utf-8")
+    for path in draft.iterdir():
+      if path.name not in files:
+        path.unlink()
+    (draft / MANIFEST).write_bytes(_manifest.encode(about))
+
+
+def _shared(config: Config, recipe: _Recipe) -> dict[str, Any]:
+  """A part's number, and what it has in common with the others, in words."""
+  if recipe.part.count == 1:
+    return {}
+  return {
+    "part": recipe.part.index,
+    "the number of parts": recipe.part.count,
+    **{f"data.{key}": value for key, value in options(config.data).items()},
+    "the kind of labels": documents.label_kind(config.data),
+    "the tokenizer's digest": _data_record.digest(recipe.definition)[:16],
+    "the chat template's digest": _data_record.digest(recipe.template)[:16],
+    "the digest of the input's file names and sizes": documents.listing_key(
+      config
+    ),
+  }
 
 
 def _tokenizer(
-  folder: pathlib.Path, config: Config, survey: documents.Survey
+  folder: pathlib.Path,
+  config: Config,
+  survey: documents.Survey,
+  recipe: _Recipe,
+  key: str,
 ) -> Tokenizer:
-  """The config's tokenizer, whose definition is kept in the folder.
+  """The recipe's tokenizer, whose definition is kept in the folder.
 
   What else is there is deleted, unless it was made of the same text.
   """
-  path, made_of, key = folder / TOKENIZER, folder / _MADE_OF, text_key(config)
+  path, made_of = folder / TOKENIZER, folder / _MADE_OF
   goes_on = made_of.exists() and made_of.read_text() == key
   if not goes_on:
     for file in folder.iterdir():
       file.unlink()
-  if config.data.tokenizer == "byte":
-    tokenizer = ByteTokenizer()
-  elif goes_on:
-    tokenizer = TrainedTokenizer(path.read_text(encoding="utf-8"))
-  else:
-    if config.data.tokenizer == "bpe":
-      tokenizer = TrainedTokenizer(_train_bpe(config, survey))
-    else:
-      tokenizer = read_tokenizer(config)
-    path.write_text(tokenizer.definition, encoding="utf-8")
+  definition = recipe.definition
+  if definition is None:
+    definition = (
+      path.read_text("utf-8") if goes_on else _train_bpe(config, survey)
+    )
+  if definition and not goes_on:
+    path.write_bytes(definition.encode())
   made_of.write_text(key)
-  return tokenizer
+  return _of_definition(definition)
 
 
 def _train_bpe(config: Config, survey: documents.Survey) -> str:
@@ -219,44 +273,6 @@ def _train_bpe(config: Config, survey: documents.Survey) -> str:
   texts = (document.text for document, is_train in split if is_train)
   sample = itertools.islice(texts, 0, None, every)
   return train_bpe(sample, config.data.vocab_size)
-
-
-class _Part(contextlib.ExitStack):
-  """A stream on its way to the disk, and the table of its documents."""
-
-  def __init__(self, folder: pathlib.Path, name: str, tokenizer: Tokenizer):
-    """Goes on at the last document that is there: it may be incomplete."""
-    super().__init__()
-    self._tokenizer = tokenizer
-    self._tokens, self._table = (
-      self.enter_context(open(folder / f"{name}.{kind}", "ab"))
-      for kind in ("bin", "documents")
-    )
-    starts = np.fromfile(self._table.name, np.int64)[::3]
-    itemsize = token_dtype(len(tokenizer.token_bytes)).itemsize
-    self._done = max(len(starts) - 1, 0)
-    self._written = int(starts[-1]) if len(starts) else 0
-    self._table.truncate(self._done * 3 * 8)
-    self._tokens.truncate(self._written * itemsize)
-
-  def add(self, batch: Sequence[documents.Document], labels: list[int]) -> None:
-    """Appends documents, but for those that an interrupted process wrote."""
-    done = min(self._done, len(batch))
-    self._done -= done
-    batch, labels = batch[done:], labels[done:]
-    parts = [part for x in batch for part in (x.prompt, x.text)]
-    tokens = self._tokenizer.encode(parts)
-    begins = np.flatnonzero(tokens == self._tokenizer.separator)
-    starts, texts = begins[::2], begins[1::2]
-    prompts = texts - starts - 1
-    tokens = np.delete(tokens, texts)  # one separator is enough
-    starts = starts - np.arange(len(batch))
-    table = np.stack([starts + self._written, prompts, labels], axis=1)
-    self._written += len(tokens)
-    # The table names no tokens that are not there.
-    for file, rows in ((self._tokens, tokens), (self._table, table)):
-      file.write(rows.tobytes())
-      file.flush()
 
 
 def _groups(
@@ -274,8 +290,94 @@ def _groups(
     yield group
 
 
-def _file_facts(path: pathlib.Path) -> dict[str, Any]:
-  with open(path, "rb") as file:
-    blocks = iter(functools.partial(file.read, BLOCK_BYTES), b"")
-    crc32 = [zlib.crc32(block) for block in blocks]
-  return {"bytes": path.stat().st_size, "crc32": crc32}
+# --- For many runs ------------------------------------------------------------
+
+
+class _Prepared(NamedTuple):
+  """What `prepare` has written, and which parts of the corpus are missing."""
+
+  train_tokens: int
+  heldout_tokens: int
+  summary: documents.Summary
+  missing: tuple[int, ...] = ()
+
+
+def prepare(
+  config: Config,
+  output: str,
+  scratch: pathlib.Path,
+  part: documents.Part = documents.WHOLE,
+) -> _Prepared:
+  """Tokenizes a corpus, or one part of it; raises `ConfigError`.
+
+  `output` is a folder or a URL. Tokens for a URL are first written into
+  `scratch`. Parts need no coordination, and a finished one is not made again.
+  """
+  folder = _manifest.Folder(output)
+  recipe = _recipe_of(config)._replace(part=part)
+  missing = ()
+  if part.count == 1:
+    about = _prepare_folder(config, recipe, folder, "", scratch)
+  else:
+    corpus = _join_corpus(config, recipe, folder)
+    about = folder.finished(corpus, [part.index]).get(part.index)
+    if about is None:
+      name = _manifest.part_folder(*part)
+      about = _prepare_folder(config, recipe, folder, name, scratch)
+    # Each part looks after it has finished, so the last one sees them all.
+    found = folder.finished(corpus, range(part.count))
+    missing = tuple(i for i in range(part.count) if i not in found)
+    if not missing:
+      folder.write(msgspec.structs.replace(corpus, parts=(*found.values(),)))
+  summary = documents.Summary.from_dict(about.summary)
+  return _Prepared(*map(about.tokens, _manifest.STREAMS), summary, missing)
+
+
+def _join_corpus(
+  config: Config, recipe: _Recipe, folder: _manifest.Folder
+) -> _manifest.Parted:
+  """Starts a corpus in parts, or checks that this part fits the one begun."""
+  if recipe.definition is None:
+    raise ConfigError(
+      "each part would train a BPE of its own. Train one on a sample of the "
+      "text with ddiloco prepare, without --part, and give its tokenizer.json "
+      "to all parts as --tokenizer."
+    )
+  shared = _shared(config, recipe)
+  del shared["part"]
+  ours = _manifest.Parted(_manifest.VERSION, recipe.part.count, shared)
+  if folder.find([""]) == [None]:
+    folder.write(ours)
+    return ours
+  theirs = folder.read()
+  if not isinstance(theirs, _manifest.Parted):
+    raise ConfigError(
+      f"--output={folder.where} has tokens already. Name another folder."
+    )
+  if what := _manifest.difference(shared, theirs.shared):
+    raise ConfigError(
+      f"this part does not fit the others in {folder.where}: {what}. Give all "
+      "parts the same files and flags, or name another --output."
+    )
+  return ours
+
+
+def _prepare_folder(
+  config: Config,
+  recipe: _Recipe,
+  output: _manifest.Folder,
+  name: str,
+  scratch: pathlib.Path,
+) -> _manifest.About:
+  """Writes the token folder `name` within `output`; returns its manifest."""
+  bucket, path = None, pathlib.Path(output.where, name).absolute()
+  if not output.is_local:
+    bucket = Bucket(output.where, name)
+    path = scratch / f"tokens-{text_key(config, recipe)}"
+  # A finished folder in `scratch` is what an interrupted upload has left.
+  if bucket is None or not (path / MANIFEST).exists():
+    write_tokens(config, path, resumable=True, recipe=recipe)
+  about = _manifest.Folder(str(path)).read()
+  if bucket is not None:
+    bucket.take(path)
+  return about

@@ -242,10 +242,10 @@ def test_two_processes_may_tokenise_at_once(tmp_path, monkeypatch):
   cache = tmp_path / "cache"
   survey = lib.documents.survey
 
-  def survey_while_another_finishes(config):
+  def survey_while_another_finishes(config, **which):
     monkeypatch.setattr(lib.documents, "survey", survey)
     lib.load_corpus(config, str(cache))
-    return survey(config)
+    return survey(config, **which)
 
   monkeypatch.setattr(lib.documents, "survey", survey_while_another_finishes)
   corpus = lib.load_corpus(config, str(cache))
@@ -350,8 +350,7 @@ def test_tokens_are_read_from_a_directory_or_a_bucket(
     bucket = ts.KvStore.open(f"{where}/").result()
     for path in folder.iterdir():
       bucket.write(path.name, path.read_bytes()).result()
-  for module in (lib, writing):
-    monkeypatch.setattr(module, "PIECE_BYTES", 1_000_000)  # there are several
+  monkeypatch.setattr(writing, "PIECE_BYTES", 1_000_000)  # there are several
   if kind == "pieces":
     where = stores.new_gs_url()
     writing.Bucket(where).take(shutil.copytree(folder, tmp_path / "copy"))
@@ -360,12 +359,19 @@ def test_tokens_are_read_from_a_directory_or_a_bucket(
     np.testing.assert_array_equal(found.train[:], expected.train[:])
     np.testing.assert_array_equal(found.heldout[:], expected.heldout[:])
     assert labels_of(found) == ["1900", "1901", "1902", "1903"]
-    monkeypatch.setattr(lib, "_copy", None)  # a second time would crash
+  assert not list(tmp_path.iterdir())  # Nothing is copied.
 
 
 @pytest.mark.parametrize("damage", [lambda data: data[:-1], flip, None])
 @pytest.mark.parametrize(
-  "name", ["train.bin", "heldout.bin", "train.documents", "manifest.json"]
+  "name",
+  [
+    "train.bin",
+    "train.index",
+    "heldout.bin",
+    "train.documents",
+    "manifest.json",
+  ],
 )
 def test_damage_is_found_and_named(tokens, tmp_path, damage, name):
   config, folder = tokens
@@ -385,7 +391,7 @@ def test_only_what_is_read_is_compared(tokens, tmp_path):
   train = read_tokens(tmp_path / "tokens", config).train
   assert len(train[:1000]) == len(train[-1000:]) == 1000
   middle = len(train) // 2
-  with pytest.raises(ConfigError, match="train.bin is damaged.*from 1048576"):
+  with pytest.raises(ConfigError, match="train.bin is damaged.*from 1998848"):
     train[middle : middle + 1]
 
 
