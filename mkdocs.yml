@@ -18,6 +18,8 @@ nav:
   - Tutorial: docs/tutorial.md
   - How-to:
       - Your own data: docs/how-to/own-data.md
+      - Large corpora: docs/how-to/large-corpora.md
+      - Changing the data: docs/how-to/changing-data.md
       - Your own loop: docs/how-to/own-loop.md
       - Your own model: docs/how-to/own-model.md
       - Fine-tuning: docs/how-to/fine-tuning.md

@@ -391,4 +391,5 @@ def describe(
     "another --learner": learner,
     "other code": code_version(),
     "other data, by the digest of its first batch": wire.sha256(data),
+    "other data, by its fingerprint": getattr(program, "data_fingerprint", ""),
   }

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError
-from ddiloco.engine import _background, _search, snapshots
+from ddiloco.engine import _background, _data_record, _search, snapshots
 from ddiloco.engine.ports import (
   DamagedRun,
   Exchange,
@@ -284,6 +284,7 @@ def restore(
   except ValueError as error:
     raise _unusable(source, t, error) from error
   run_id = uuid.uuid4().hex
+  _data_record.copy(source, first, target, run_id)
   genesis = replace(
     first.genesis,
     config=wire.canonical_json(config.to_dict()).decode(),

@@ -19,6 +19,7 @@ import jax
 from msgspec.structs import replace
 
 from ddiloco.config import Config
+from ddiloco.engine import _run_data
 from ddiloco.engine.actor import TapeWriter, Work
 from ddiloco.engine.compute import JaxCompute, facts
 from ddiloco.engine.learner_bytes import copied
@@ -149,7 +150,7 @@ class Replay:
     self._wanted = {script.start_key for script in scripts}
     self._cache_dir = cache_dir
     self._exact = not _other_rounding(history.lives)
-    self._computes: dict[str, JaxCompute] = {}  # by config
+    self._computes: dict[str, JaxCompute] = {}  # by config and data
     self._sweeps: collections.deque[tuple[int, Job]] = collections.deque()
 
   def run(self, scripts: Sequence[Script]) -> Iterator[News]:
@@ -174,10 +175,13 @@ class Replay:
     yield from live(script)
     self._exchange.delete(script.progress_key)
 
-  def _compute(self, config: Config) -> JaxCompute:
-    if config.digest not in self._computes:
-      self._computes[config.digest] = JaxCompute(config, self._cache_dir)
-    return self._computes[config.digest]
+  def _compute(self, config: Config, life: Life) -> JaxCompute:
+    cache_dir, data = _run_data.for_life(
+      self._cache_dir, life.learner, life.incarnation, config
+    )
+    if (key := config.digest + data) not in self._computes:
+      self._computes[key] = JaxCompute(config, cache_dir)
+    return self._computes[key]
 
   # --- The exchange ---------------------------------------------------------
 
@@ -264,7 +268,7 @@ class Replay:
     self, config: Config, life: Life, *, new: bool = False
   ) -> SyncerPlane:
     return SyncerPlane(
-      arrays=self._compute(config).syncer_arrays(new=new),
+      arrays=self._compute(config, life).syncer_arrays(new=new),
       rules=rules_of(self._history, life),
       epoch=self._history.first.epoch if new else life.incarnation,
       tape=TapeWriter(life.header),
@@ -332,7 +336,7 @@ class Replay:
         case Encode():
           yield from self._do(plane.perform(item).job)
         case Checkpoint() | Give() if script.leaves(item) in self._wanted:
-          states = self._compute(life.config).state_bytes(life.learner)
+          states = self._compute(life.config, life).state_bytes(life.learner)
           data = states.pack(plane.arrays.copy_state())
           self._exchange.put(script.leaves(item), data)
     losses.save(life, self._exchange)
@@ -343,7 +347,7 @@ class Replay:
 
   def _join(self, script: Script, event: Joined) -> Iterator[str]:
     life, m = script.life, script.life.learner
-    compute = self._compute(life.config)
+    compute = self._compute(life.config, life)
     commit, digest = yield from self._read_commit(event.seen)
     state = compute.fresh(m)
     if script.start_key:
@@ -366,7 +370,7 @@ class Replay:
 
   def _resume(self, life: Life, item: Resumed | Snapshot) -> Iterator[str]:
     """Goes on with a snapshot; within its life, with answers on their way."""
-    history, compute = self._history, self._compute(life.config)
+    history, compute = self._history, self._compute(life.config, life)
     header, data = history.base.learners[life.learner]
     check_learner(header, compute.bytes(life.learner))
     arrays = compute.resumed_arrays(life.learner, header, data)

@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from ddiloco.engine import _run_data
 from ddiloco.engine.ports import Exchange
 from ddiloco.live import compiled
 from ddiloco.live.exchange import TensorStoreExchange
@@ -98,6 +99,9 @@ def replay(
     if decisions_only:
       return result | {"matched": len(commits)}
     scripts = script_lib.write(history, commits)
+    if exchange is not None:
+      data = _run_data.Recorded.read(exchange, history.first)
+      cache_dir = _run_data.cache_dir(cache_dir, data)
     with tempfile.TemporaryDirectory(prefix="replay-") as folder:
       _compare(history, scripts, (folder, cache_dir), exchange, result, say)
   except Differs as difference:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from rich.console import Console
 
 from ddiloco.config import Config, learner_value
-from ddiloco.engine import _sizes
+from ddiloco.engine import _run_data, _sizes
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.ports import Exchange
 from ddiloco.engine.version import code_version
@@ -50,7 +50,8 @@ def simulate(
   The `seed` is of all chance that is not in the training itself. `store` gets
   the run's exchange once it is over. Without `arrays` only the protocol runs.
   """
-  cache_dir = str(workdir / "cache")
+  data = _run_data.Simulated()
+  cache_dir = _run_data.cache_dir(str(workdir / "cache"), data)
   compute = (
     JaxCompute(config, cache_dir)
     if arrays
@@ -59,6 +60,7 @@ def simulate(
   training = _Training(config, compute, workdir, seed, faults)
   with _interruptible(training.request_stop):
     exit_ = training.run(store)
+  data.record(store)
   if training.world.commits:
     # Studies need exact figures, and reading is quicker than simulating.
     print(summary.text(summary.write(store, workdir, rounds=":")))
