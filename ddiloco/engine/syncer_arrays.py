@@ -11,7 +11,7 @@ import xxhash
 from ddiloco.algo import _flat, codecs, merge
 from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config
-from ddiloco.engine import _initial
+from ddiloco.engine import _homes, _initial
 from ddiloco.engine._fragment_round import FragmentRound, fragment_round
 from ddiloco.engine.loading import make_down_codec, make_downlink
 from ddiloco.protocol.keys import AnswerId
@@ -51,6 +51,9 @@ class SyncerArrays:
     self._source: _initial.Source | None = None  # of a run yet to be created
     # Never replaced: other threads load fragments meanwhile.
     self._fragments: dict[int, Fragment] = {}
+    self._homes: dict[int, _homes.Home] = {}
+    model_bytes = sum(map(layout.fragment_bytes, range(layout.num_fragments)))
+    self._has_homes = model_bytes >= _homes.MODEL_BYTES_MIN
     self._candidates: dict[int, dict[int, Fragment]] = {}
     self._answers: dict[AnswerId, dict[int, merge.Answer]] = {}
 
@@ -144,6 +147,7 @@ class SyncerArrays:
     self._kept = frozenset(fragments)
     for p in set(self._fragments) - self._kept:
       del self._fragments[p]
+      self._homes.pop(p, None)
 
   def warm_up(self) -> None:
     """Compiles inspecting, merging and stepping before the first answer.
@@ -205,6 +209,10 @@ class SyncerArrays:
       for p, fragment in fragments.items():
         fragment = fragment._replace(payload=None)
         self._fragments[p] = jax.tree.map(np.asarray, fragment)
+        if self._has_homes:  # Only now are the old version's arrays unused.
+          leaves, tree = jax.tree.flatten(self._fragments[p])
+          home = self._homes.setdefault(p, _homes.Home())
+          self._fragments[p] = tree.unflatten(home.take(leaves))
     # A copy of the keys: other threads add answers meanwhile.
     for key in [key for key in list(self._answers) if key.round <= t]:
       self._answers.pop(key, None)

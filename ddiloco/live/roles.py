@@ -30,7 +30,7 @@ from ddiloco.protocol.messages import Member
 from ddiloco.protocol.rules import COMPLETED
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.protocol.syncer import ANOTHER_CHAIN, LEASE_LOST, OVERTAKEN
-from ddiloco.protocol.syncer_types import SyncerState
+from ddiloco.protocol.syncer_types import Committed, SyncerState
 from ddiloco.types import Exit
 
 _LARGE_BYTES = 1 << 27  # of a model whose memory counts for more than new pages
@@ -175,9 +175,12 @@ def _live_syncers(setup: Setup, standby: bool, shards: Collection[int]) -> Exit:
 def _live_syncer(setup: Setup, life: SyncerLife) -> SyncerState | None:
   """Lives a life; returns its machine's last state, None if it had none."""
   telemetry = None
+  first_rounds = memory._FirstRounds(setup.config.sync.num_fragments)
 
   def observe(actor: Actor, event: object, busy_ns: int) -> None:
     nonlocal telemetry
+    if isinstance(event, Committed):
+      first_rounds.committed()
     if telemetry is None:
       shard = actor.rules.shard_of(actor.state.epoch)
       telemetry = SyncerTelemetry(setup.config.live, setup.workdir, shard)

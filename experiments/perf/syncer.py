@@ -2,18 +2,19 @@
 
   python -m experiments.perf.syncer [--output=syncer.json] [--all_shapes]
 
-CPU time is that of all threads of the process, the median of three rounds, for
-fragments of `experiments/flagship` at their true size of 123 M parameters: four
-of its 19 shapes, or all. A round checks four int4 updates, merges them by RDA,
-takes the outer step (SGD without momentum), encodes it as int4, and computes
-all checksums.
+CPU time is that of all threads of the process, for fragments of
+`experiments/flagship` at their true size of 123 M parameters: four of its 19
+shapes, or all. It is the median of five rounds, after four in which the heap
+grows. A round checks four int4 updates, merges them by RDA, takes the outer
+step (SGD without momentum), encodes it as int4, and computes all checksums.
 
 Memory is the peak resident size of a process that holds the syncer's arrays for
 the language model in 97 fragments, with 18 M and with 184 M parameters. The
 figure is the difference of the two peaks over the difference in parameters, so
 it leaves out Python, JAX and the compiled programs. The process creates a run
-or loads one, and then merges every fragment that it owns. A shard's figure is
-for each parameter of its own part. Buffers of the store are not included.
+or loads one, and then merges every fragment that it owns twice. A shard's
+figure is for each parameter of its own part. Buffers of the store are not
+included.
 
 Each case runs in a process of its own. The benchmark needs Linux and 7 GB.
 These figures are from two cores of a Xeon at 2.6 GHz.
@@ -47,6 +48,7 @@ from experiments.perf.targets import Table, Target, command
 ALL_SHAPES = flags.DEFINE_bool("all_shapes", False, "Time every shape.")
 _UPDATES = 4
 _SHARDS = 4
+_WARM_ROUNDS, _TIMED_ROUNDS = 4, 5
 _REAL_FRAGMENT = ((48, 15360, 166),)
 # The most frequent shape, a part of the embedding, and the shortest last axis.
 _OTHERS = (
@@ -105,7 +107,7 @@ def cpu_ns(config: Config, shapes: codecs.Shapes) -> tuple[float, float]:
   del tensors
   arrays.warm_up()
   update, rounds, additions = _update(codec, shapes), [], []
-  for t in range(1, 5):
+  for t in range(1, _WARM_ROUNDS + _TIMED_ROUNDS + 1):
     begun = time.process_time_ns()
     _round(arrays, t, 0, update)
     rounds.append(time.process_time_ns() - begun)
@@ -119,9 +121,9 @@ def cpu_ns(config: Config, shapes: codecs.Shapes) -> tuple[float, float]:
   print(
     f"{_name(shapes)}: {min(rounds) / size:.1f} ns at best", file=sys.stderr
   )
-  # The first of each runs on memory that the kernel has yet to provide.
+  # The first ones run on memory that the kernel has yet to provide.
   return (
-    statistics.median(rounds[1:]) / size,
+    statistics.median(rounds[_WARM_ROUNDS:]) / size,
     statistics.median(additions[1:]) / size,
   )
 
@@ -165,10 +167,12 @@ def peak_bytes(config: Config, shards: int, role: str) -> tuple[int, int]:
   arrays.keep(owned)
   arrays.warm_up()
   memory.release()  # as the driver does when a life has begun
+  first_rounds = memory._FirstRounds(layout.num_fragments)
   if role != "wait":
-    for t, p in enumerate([*owned, *owned[:8]], 1):
+    for t, p in enumerate([*owned, *owned], 1):
       update = _update(compute.model.codec, layout.shapes(p))
       arrays.pack(_round(arrays, t, p, update))
+      first_rounds.committed()
   status = pathlib.Path("/proc/self/status").read_text("utf-8")
   (kibibytes,) = re.findall(r"VmHWM:\s*(\d+)", status)
   return 1024 * int(kibibytes), sum(map(layout.fragment_bytes, owned)) // 4
