@@ -695,7 +695,7 @@ class EvalConfig:
 
   every_rounds: int = key(
     100,
-    "least rounds between evaluations; 0: only at the start and end",
+    "rounds between evaluations; 0: only at the start and end",
     "x >= 0",
   )
   sequences: int = key(

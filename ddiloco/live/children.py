@@ -248,6 +248,8 @@ def die_with_parent() -> None:
   parent = os.environ.pop(PARENT_VARIABLE, None)
   if parent is None:
     return
+  # A closed terminal signals the whole group. The launcher decides what then.
+  signal.signal(signal.SIGHUP, signal.SIG_IGN)
   set_parent_death_signal = 1
   try:
     ctypes.CDLL(None).prctl(set_parent_death_signal, signal.SIGTERM)

@@ -26,7 +26,7 @@ from ddiloco.live import compiled
 from ddiloco.live.children import PARENT_VARIABLE, Child, start_here
 
 # A terminal sends these to the whole group. They wait until a fork is ready.
-_TO_ALL = (signal.SIGINT, signal.SIGTERM)
+_TO_ALL = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _TITLE = " " * 1024  # room for what `ps` shows of a fork
 # What JAX takes from the environment when it is imported, and roles change.
 _READ_AT_IMPORT = {"JAX_PLATFORMS": str} | compiled.VARIABLES
