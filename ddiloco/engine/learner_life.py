@@ -104,7 +104,7 @@ class LearnerLife:
     first = event.state if isinstance(event, Resumed) else event
     arrays.warm_up(first.next_sample)
     place.log.info(
-      "learner %d, life %d, joins after round %d at sample %d",
+      "learner %d (start %d) joins after round %d at sample %d",
       self.learner,
       incarnation,
       commit.round,

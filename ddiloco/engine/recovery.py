@@ -168,7 +168,7 @@ def _ask_peers(place: Place, learner: int, commit: Commit) -> Job:
       donor = header.learner, header.incarnation, header.step
       gift = donor, header.seen, state
       place.log.info(
-        "has the state of learner %d, life %d, step %d: %d bytes",
+        "has the state of learner %d, start %d, step %d: %d bytes",
         *donor,
         recipient.num_bytes,
       )

@@ -163,8 +163,8 @@ class SealedExchange:
     _formats.refuse_newer(f"the run in {self.url}", format_of(record))
     if seal and int(seal[1]) > int(_FORMAT):
       raise NewerFormat(
-        f"the run in {self.url} is from a newer release: its seals have format "
-        f"{int(seal[1])}, and ddiloco {ddiloco.__version__} reads "
+        f"the run in {self.url} is from a newer release: its signatures have "
+        f"format {int(seal[1])}, and ddiloco {ddiloco.__version__} reads "
         f"{int(_FORMAT)} and earlier formats. Upgrade ddiloco on this machine."
       )
 
@@ -186,29 +186,31 @@ class SealedExchange:
     sealed = end >= 0 and data.startswith(_MAGIC)
     if self._key is None:
       if sealed:
-        raise _Closed("it is sealed by a run key", "Give --run_key_file")
+        raise _Closed("it is signed with a run key", "Give --run_key_file")
       return data
     path = self._key.source
     if not sealed:
       raise _Closed(
-        "it is not sealed by a run key",
+        "it is not signed with a run key",
         f"If the run was started without one, leave out --run_key_file={path}",
       )
     fields = data[:end].decode("latin-1").split(" ")
     seal_format = fields[1].encode("latin-1")
     if len(fields) != 6 or seal_format not in _FORMATS:
-      raise _Closed(f"its seal is not of format {_FORMAT.decode()}", _RESTORE)
+      raise _Closed(
+        f"its signature is not of format {_FORMAT.decode()}", _RESTORE
+      )
     fingerprint, run, mac, where = fields[2:]
     if fingerprint != self._key._fingerprints[seal_format]:
       raise _Closed(
-        f"it is sealed by another run key than {path}",
+        f"it is signed with another run key than {path}",
         "Give the key that the run was started with",
       )
     covered = memoryview(data)[end + 1 :]
     line = _line(fingerprint, run, where, seal_format=seal_format)
     expected = self._key._mac_of_format(seal_format, line, covered)
     if not hmac.compare_digest(expected.encode(), mac.encode()):
-      raise _Closed("it was altered after it was sealed", _RESTORE)
+      raise _Closed("it was altered after it was signed", _RESTORE)
     if where != name:
       raise _Closed(f"it was moved here from {where}", _RESTORE)
     if run != self._run_of(name) and (name != _FIRST or self._run is not None):

@@ -76,7 +76,7 @@ class SyncerLife:
     newest = yield from self._open()
     rules = self.actor.rules
     place.log.info(
-      "syncer%s, life %d, goes on from round %d of run %s",
+      "syncer%s (start %d) continues from round %d of run %s",
       f", shard {self._lease.shard}" if rules.shards > 1 else "",
       self.epoch,
       newest.commit.round,
@@ -304,7 +304,7 @@ def _taken(place: Place, watch: "_Watch") -> LeaseTaken:
   if place.config.syncer.shards > 1:
     which = f" for shard {watch.shard}"
   return LeaseTaken(
-    f"a syncer is at work{which} in {place.store}: process {holder.pid} on "
+    f"a syncer is running{which} in {place.store}: process {holder.pid} on "
     f"{holder.host}, epoch {holder.epoch}. Stop that one first, or start this "
     "one with --standby to wait for its end; else use another workdir or "
     "--exchange."

@@ -143,7 +143,7 @@ class SyncerTelemetry(Telemetry):
     self._views |= {view.round: view for view in state.rounds}
     match event:
       case AnswerGarbled():
-        _logger.warning("answer %s is refused: %s", event.key, event.reason)
+        _logger.warning("update %s is refused: %s", event.key, event.reason)
       case Committed() if event.won:
         view = self._views.pop(event.round)
         self.scalars(

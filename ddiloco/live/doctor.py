@@ -70,7 +70,7 @@ def _store(exchange: SealedExchange, other: SealedExchange) -> Finding:
       return Finding("store", False, f"{fault}. Choose another store")
   except ExchangeError as error:
     return Finding("store", False, str(error))
-  text = f"reads, writes and conditional writes work; an answer takes {answer}"
+  text = f"reads, writes and conditional writes work; a request takes {answer}"
   return Finding("store", True, text)
 
 
@@ -117,7 +117,7 @@ def _versions(exchange: SealedExchange) -> Finding:
       if version not in ("absent", library_version(name)):
         differences.append(f"{header.actor} has {name} {version}")
   if not newest:
-    return Finding("versions", True, "nobody has joined yet to compare with")
+    return Finding("versions", True, "no other process to compare with yet")
   if differences:
     text = f"{'; '.join(differences)}. Install the same on all machines"
     return Finding("versions", False, text)

@@ -376,7 +376,7 @@ class Driver:
     try:
       yield from actor.tape.flush()
     except ExchangeError as error:
-      logger.warning("the tape is kept in memory for now: %s", error)
+      logger.warning("the event log stays in memory for now: %s", error)
 
   def _drain(self, actor: Actor | None) -> None:
     """Lets pending work finish: answers, commits, checkpoints, the tape."""

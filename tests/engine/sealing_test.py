@@ -103,11 +103,17 @@ def test_it_cannot_be_altered_cut_or_lengthened(value, data):
 @pytest.mark.parametrize(
   "forge, why",
   [
-    (lambda run, name: b"junk", "it is not sealed by a run key"),
-    (lambda run, name: b"ddiloco-sealed 2 no line", "not sealed by a run key"),
-    (lambda run, name: run.sealed(name, b"x")[17:], "not sealed by a run key"),
+    (lambda run, name: b"junk", "it is not signed with a run key"),
+    (
+      lambda run, name: b"ddiloco-sealed 2 no line",
+      "not signed with a run key",
+    ),
+    (
+      lambda run, name: run.sealed(name, b"x")[17:],
+      "not signed with a run key",
+    ),
     (lambda run, name: b"ddiloco-sealed 0 a b c d\n", "not of format 2"),
-    (lambda run, name: b"ddiloco-sealed 1 a b c d\n", "by another run key"),
+    (lambda run, name: b"ddiloco-sealed 1 a b c d\n", "with another run key"),
     (lambda run, name: b"ddiloco-sealed 2 a b\n", "not of format 2"),
     (
       lambda run, name: run.sealed(name, b"x", by=OTHER),
@@ -185,8 +191,8 @@ def test_a_key_does_not_show_itself():
 @pytest.mark.parametrize(
   "theirs, ours, words",
   [
-    (KEY, None, ["it is sealed by a run key", "Give --run_key_file"]),
-    (None, KEY, ["it is not sealed", "leave out --run_key_file=/keys/run"]),
+    (KEY, None, ["it is signed with a run key", "Give --run_key_file"]),
+    (None, KEY, ["it is not signed", "leave out --run_key_file=/keys/run"]),
     (OTHER, KEY, ["another run key than /keys/run", "was started with"]),
   ],
 )
@@ -213,7 +219,7 @@ def test_without_a_key_nothing_is_added():
   assert store.objects[keys.commit(1)].value == b"plain"
   assert open_run(store, None).get(keys.commit(1)).value == b"plain"
   store.plant(keys.commit(2), Sealed().sealed(keys.commit(2), b"x", run="0"))
-  assert "is sealed by a run key" in why_not(exchange, keys.commit(2))
+  assert "is signed with a run key" in why_not(exchange, keys.commit(2))
 
 
 # --- Whole runs ---------------------------------------------------------------
@@ -301,9 +307,9 @@ def test_a_commit_without_the_key_ends_the_life_that_meets_it(alone):
   alone.syncers[0].kill()
   forged = replace(alone.commit(6), round=7)
   alone.exchange.plant(keys.commit(7), messages.encode(forged))
-  with pytest.raises(DamagedRun, match="000000007 is not authentic.*not seal"):
+  with pytest.raises(DamagedRun, match="000000007 is not authentic.*not sign"):
     alone.settle()
-  with pytest.raises(DamagedRun, match="000000007 is not authentic.*not seal"):
+  with pytest.raises(DamagedRun, match="000000007 is not authentic.*not sign"):
     alone.run_job(startup.find_newest(alone.schedule))
 
 
@@ -315,4 +321,4 @@ def test_a_tape_without_the_key_is_read_up_to_there(alone):
   assert list(TapeReader(alone.exchange, life, warnings).records())
   (warning,) = warnings
   assert "segment 1 is damaged: tape/learner-0.1/" in warning
-  assert "is not authentic: it is not sealed" in warning
+  assert "is not authentic: it is not signed" in warning

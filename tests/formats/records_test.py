@@ -60,7 +60,7 @@ def test_old_checksums_and_seals_still_find_damage(number, tmp_path):
   with pytest.raises(ValueError, match="are damaged"):
     run_calls(snapshots.read_fragment(prefix, 0, ref), exchange)
   raw.put(name, runs.sealed(number, name, params)[: -len(params)] + other)
-  with pytest.raises(ValueError, match="altered after it was sealed"):
+  with pytest.raises(ValueError, match="altered after it was signed"):
     run_calls(snapshots.read_fragment(prefix, 0, ref), exchange)
 
 

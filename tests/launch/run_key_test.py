@@ -62,8 +62,8 @@ def start(workdir, key):
   exchange.put_if_absent(keys.commit(0), b"genesis")
 
 
-NONE_GIVEN = "a", None, ["is sealed by a run key", "Give --run_key_file"]
-NEEDLESS = None, "a", ["not sealed by a run key", "leave out --run_key_file="]
+NONE_GIVEN = "a", None, ["is signed with a run key", "Give --run_key_file"]
+NEEDLESS = None, "a", ["not signed with a run key", "leave out --run_key_file="]
 OTHER = "a", "b", ["another run key than", "that the run was started with"]
 
 

@@ -215,7 +215,7 @@ def check_second_syncer(commands, flags, workdir):
   second = commands.start("syncer", *flags, workdir=workdir)
   assert second.finish() == 2, second.stderr
   pid = processes.noted(workdir, "start", "syncer")[-1]
-  assert second.stderr.startswith("error: a syncer is at work in")
+  assert second.stderr.startswith("error: a syncer is running in")
   assert f"process {pid} on {socket.gethostname()}" in second.stderr
   assert second.stderr.count("\n") == 1
   os.kill(pid, 0)  # The first one was not disturbed.

@@ -44,9 +44,9 @@ def test_a_run_is_restored_with_one_learner_more(tmp_path, monkeypatch):
   for learner in (0, 1):
     log = (new / f"logs/learner-{learner}.log").read_text()
     assert f"goes on where the snapshot of round {t} was taken, at step" in log
-    assert f"learner {learner}, life 2, joins after round {t}" in log
+    assert f"learner {learner} (start 2) joins after round {t}" in log
   log = (new / "logs/learner-2.log").read_text()
-  assert "learner 2, life 1, joins after round" in log
+  assert "learner 2 (start 1) joins after round" in log
   assert list(tmp_path.glob("saved/restored-*/learner-0/[0-9]*"))
   summary = json.loads((new / "summary.json").read_text())
   assert (summary["status"], summary["rounds"]) == ("completed", 90)
