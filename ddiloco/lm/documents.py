@@ -94,14 +94,7 @@ def is_prepared(data: DataConfig) -> bool:
   """Whether `data.path` holds tokens that `ddiloco prepare` wrote."""
   if data.source != "files" or data.path.startswith(LIBRARIES):
     return data.source == "tokens"
-  path = f"{os.path.expanduser(data.path).rstrip('/')}/manifest.json"
-  with listing.explained(data.path):
-    store = listing.store_of(path)
-    if store.entry(path).kind != "file":
-      return False
-    with store.open(path) as file:
-      start = file.read(256)
-  return b'"sha256"' in start and b'"about"' in start
+  return listing.has_tokens(data.path)
 
 
 def files(data: DataConfig) -> list[pathlib.Path]:

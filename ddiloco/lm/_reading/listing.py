@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import IO, Any, NamedTuple, Protocol
 
 from ddiloco.config import ConfigError, DataConfig
+from ddiloco.engine import _s3
 from ddiloco.lm._reading import splits
 from ddiloco.lm._reading.summary import Note, Skip, Summary, describe
 
@@ -40,6 +41,7 @@ _ABOUT = re.compile(
   r"|(dataset_infos?|dataset_dict)\.json",
   re.IGNORECASE,
 )
+_MANIFEST = "manifest.json"  # of prepared tokens
 _HIDDEN = "hidden or system files"
 _OURS = "folders that ddiloco wrote"
 _WANTED = {
@@ -106,10 +108,10 @@ class Disk:
 class _Remote:
   """Any file system of fsspec, as a `Store`."""
 
-  def __init__(self, url: str) -> None:
+  def __init__(self, url: str, **options: Any) -> None:
     import fsspec  # type: ignore[import-untyped]
 
-    self._files = fsspec.filesystem(url.partition("://")[0])
+    self._files = fsspec.filesystem(url.partition("://")[0], **options)
     self._files.invalidate_cache()
 
   def entry(self, path: str) -> Entry:
@@ -173,14 +175,47 @@ class Listing(NamedTuple):
     return [describe(x) for x in skipped if x.reason not in (_HIDDEN, _OURS)]
 
 
-def store_of(path: str) -> Store:
-  """The store that has a path or URL."""
-  return _Remote(path) if "://" in path else Disk()
+def locate(path: str) -> tuple[Store, str]:
+  """The store of a path or URL, and the path without `~` or options."""
+  if "://" not in path:
+    return Disk(), os.path.expanduser(path)
+  if not re.match(r"s3://[^?]*\?\w+=", path):
+    return _Remote(path), path
+  spec = _s3.spec(path)  # the options that an exchange's URL may have
+  store = _Remote(
+    path,
+    endpoint_url=spec.get("endpoint"),
+    client_kwargs={"region_name": spec["aws_region"]},
+  )
+  return store, path.partition("?")[0]
+
+
+def has_tokens(path: str) -> bool:
+  """Whether `ddiloco prepare` wrote a folder; raises `ConfigError`."""
+  with explained(path):
+    try:
+      store, folder = locate(path)
+    except ImportError:
+      if not path.startswith(("gs://", "s3://")):
+        raise
+      import tensorstore as ts  # Tokens need no client of fsspec.
+
+      spec = _s3.spec(path) if path[0] == "s" else f"{path.rstrip('/')}/"
+      start = ts.KvStore.open(spec).result().read(_MANIFEST).result().value
+    else:
+      manifest = posixpath.join(folder, _MANIFEST)
+      if store.entry(manifest).kind != "file":
+        return False
+      with store.open(manifest) as file:
+        start = file.read(256)
+  return re.match(rb'\{"sha256": "\w+", "about"', start) is not None
 
 
 @contextlib.contextmanager
 def explained(path: str) -> Iterator[None]:
   """Turns the errors of a store into a `ConfigError` about `data.path`."""
+  if "://" in path:
+    path = path.partition("?")[0]  # Its options may hold secrets.
   try:
     yield
   except ConfigError:
@@ -206,9 +241,9 @@ def source_of_format(format: str) -> str:
 
 def list_files(data: DataConfig) -> Listing:
   """The files that `data` reads; raises `ConfigError` if there are none."""
-  path, summary = os.path.expanduser(data.path), Summary()
+  summary = Summary()
   with explained(data.path):
-    store = store_of(path)
+    store, path = locate(data.path)
     top, pattern = _existing_prefix(store, path)
     if top.kind == "directory":
       root = top.path
@@ -316,8 +351,8 @@ def _is_our_output(names: set[str]) -> bool:
   """Whether a folder with these names is a workdir or holds prepared tokens."""
   if "config.json" in names:
     return not names.isdisjoint(["exchange", "cache", "logs"])
-  is_tokens = any(name.startswith("train.bin") for name in names)
-  return is_tokens and "manifest.json" in names
+  tokens = r"train\.bin.*|part-\d+-of-\d+"
+  return _MANIFEST in names and any(re.fullmatch(tokens, x) for x in names)
 
 
 def _parse_name(name: str) -> tuple[str, str, str]:

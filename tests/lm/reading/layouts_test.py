@@ -6,10 +6,12 @@ import os
 
 import fsspec
 import pytest
+import tensorstore as ts
 
 from ddiloco.config import Config, ConfigError
 from ddiloco.lm import documents
-from ddiloco.lm._reading import surveys, units
+from ddiloco.lm._reading import listing, surveys, units
+from tests.live import stores
 from tests.lm.reading.corpora import (
   NOTES,
   as_parquet,
@@ -374,6 +376,34 @@ def test_files_behind_a_url(tmp_path, small_units):
     assert (found.train, found.summary) == (local.train, local.summary)
   prints = [documents.fingerprint(config_of(x)) for x in (url, tmp_path)]
   assert prints[0] == prints[1]
+
+
+def test_s3_urls_take_the_options_of_an_exchange(monkeypatch):
+  memory, asked = fsspec.filesystem("memory"), []
+  monkeypatch.setattr(
+    fsspec, "filesystem", lambda *x, **y: asked.append((x, y)) or memory
+  )
+  url = "s3://b/a?endpoint=http://127.0.0.1:9&region=north"
+  assert listing.locate(url)[1] == "s3://b/a"
+  options = {
+    "endpoint_url": "http://127.0.0.1:9",
+    "client_kwargs": {"region_name": "north"},
+  }
+  assert asked == [(("s3",), options)]
+
+
+def test_prepared_tokens_are_recognized_without_a_client(monkeypatch):
+  def not_installed(*_, **__):
+    raise ImportError("Please install gcsfs")
+
+  monkeypatch.setattr(fsspec, "filesystem", not_installed)
+  url = stores.new_gs_url()
+  assert not documents.is_prepared(config_of(url).data)
+  with pytest.raises(ConfigError, match=r"pip install 'ddiloco\[gcs\]'"):
+    read(url)
+  bucket = ts.KvStore.open(f"{url}/").result()
+  bucket["manifest.json"] = json.dumps({"sha256": "ab", "about": {}})
+  assert documents.is_prepared(config_of(url).data)
 
 
 def test_an_unknown_kind_of_url_is_refused():
