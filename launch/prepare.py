@@ -4,11 +4,17 @@ r"""Tokenizes text once, for many runs or machines.
     --tokenizer=gemma/tokenizer.json --output=gs://bucket/tokens
   ddiloco prepare --config=quickstart --output=tokens
 
-It prints the flags that make a run read the tokens. If it is interrupted, the
-same command continues. Tokens for a bucket are first written into --workdir
-(default: runs), and then uploaded.
+It reports what it read, held out and skipped, and prints the flags that make a
+run read the tokens. If it is interrupted, the same command continues. Tokens
+for a bucket are first written into --workdir (default: runs), and then
+uploaded.
+
+To divide the work among four machines, give each the same flags and one of
+--part=0/4 to --part=3/4.
 """
 
+import ast
+import contextlib
 import os
 import pathlib
 import re
@@ -16,20 +22,22 @@ import shlex
 
 from absl import flags
 
-from ddiloco.config import Config, from_dict
+from ddiloco.config import Config, ConfigError, DataConfig, from_dict
 
 from . import command, common
 
 INPUT = flags.DEFINE_string(
   "input",
   None,
-  "A directory or pattern of .txt, .jsonl or .parquet files; hf:NAME[:SUBSET] "
-  "or tfds:NAME; or a module:function. Or give --config to use its data.",
+  "A file, directory, pattern or bucket URL of text, JSON, CSV or Parquet "
+  "files; hf:NAME[:SUBSET] or tfds:NAME; or a module:function. Or give "
+  "--config to use its data.",
 )
 FIELDS = flags.DEFINE_list(
   "fields",
   None,
-  "Fields to read from each row: NAME or PROMPT,NAME; default: text.",
+  "Fields to read from each row: NAME or PROMPT,...,NAME, each a name, a path "
+  "such as doc.text or a template such as 'Q: {question}'; default: text.",
 )
 TOKENIZER = flags.DEFINE_string(
   "tokenizer", None, "A tokenizer.json; default: the config's, or bytes."
@@ -37,38 +45,98 @@ TOKENIZER = flags.DEFINE_string(
 OUTPUT = flags.DEFINE_string(
   "output", None, "The directory to create, or gs://bucket/folder."
 )
+PART = flags.DEFINE_string(
+  "part",
+  None,
+  "I/N: prepare only part I of N, counted from 0. All parts share --output, "
+  "and may run at the same time on different machines.",
+)
+SUMMARY = command.Output(
+  "summary",
+  "A file for the numbers of files, documents and tokens that were read, held "
+  "out and skipped, as JSON. With --part, they are those of the part.",
+)
+_PARTS_MAX = 99_999
+
+
+class _FieldsParser(flags.ListParser):
+  """Keeps the spaces of templates, and takes a tuple as `data.fields` does."""
+
+  def parse(self, argument: str) -> list[str]:
+    if re.match(r"\s*[([]\s*['\"]", argument):
+      with contextlib.suppress(ValueError, SyntaxError):
+        names = ast.literal_eval(argument)
+        return [names] if isinstance(names, str) else list(names)
+    if "{" not in argument:
+      return super().parse(argument)
+    return [x if "{" in x else x.strip() for x in argument.split(",")]
+
+
+flags.FLAGS[FIELDS.name].parser = _FieldsParser()
 
 
 def main() -> None:
   """Writes the tokens, and says how many there are and how to read them."""
   command.need("output", "input" if common.CONFIG.value is None else "config")
+  index, count = _part()
   os.environ["JAX_PLATFORMS"] = "cpu"
-  from ddiloco.lm import corpus, export, writing  # imports JAX
+  from ddiloco.lm import documents, export, writing  # imports JAX
 
-  config, bucket = _config(), None
-  folder = pathlib.Path(OUTPUT.value).absolute()
-  if "://" in OUTPUT.value:
-    bucket = writing.Bucket(OUTPUT.value)
-    name = f"tokens-{writing.text_key(config)}"
-    folder = pathlib.Path(common.WORKDIR.value or "runs", name)
-  else:
-    export.check_output(folder)
-  if not (folder / writing.MANIFEST).exists():
-    writing.write_tokens(config, folder, resumable=True)
-  tokens = corpus.open_tokens(folder, config.data)
-  if bucket is not None:
-    bucket.take(folder)
-  path = OUTPUT.value if bucket else folder
-  keys = {"source": "tokens", "path": path, "tokenizer": "byte"} | {
-    key: value
-    for key in writing.options(config.data)
-    if (value := getattr(config.data, key)) != getattr(Config().data, key)
-  }
-  print(
-    f"{len(tokens.train):,} tokens, {len(tokens.heldout):,} held out. Runs "
-    "read them with\n ",
-    *(f"--config.data.{k}={shlex.quote(str(v))}" for k, v in keys.items()),
+  config, output = _config(), os.path.expanduser(OUTPUT.value)
+  if documents.is_prepared(config.data):
+    raise ConfigError(
+      f"{config.data.path} is prepared already. Train on it, or name text with "
+      "--input."
+    )
+  if "://" not in output:
+    output = os.path.abspath(output)
+    if count == 1:
+      export.check_output(pathlib.Path(output))
+  scratch = pathlib.Path(common.WORKDIR.value or "runs")
+  done = writing.prepare(config, output, scratch, documents.Part(index, count))
+  done.summary.announce()
+  SUMMARY.write(
+    done.summary.to_dict()
+    | {"tokens_train": done.train_tokens, "tokens_heldout": done.heldout_tokens}
   )
+  counts = f"{done.train_tokens:,} tokens, {done.heldout_tokens:,} held out"
+  if count > 1:
+    counts += f" in part {index}/{count}. {_progress(done.missing)}"
+  print(
+    f"{counts}. Runs read them with\n ",
+    *_run_flags(config.data, output, list(writing.options(config.data))),
+  )
+
+
+def _part() -> tuple[int, int]:
+  """The index and the number of parts that --part gives."""
+  if PART.value is None:
+    return 0, 1
+  match = re.fullmatch(r"\s*(\d{1,9})\s*/\s*(\d{1,9})\s*", PART.value)
+  if not match or not int(match[1]) < int(match[2]) <= _PARTS_MAX:
+    raise ConfigError(
+      f"--part={PART.value}: write I/N, where I counts from 0 to N - 1, as in "
+      f"0/4 to 3/4, and N is at most {_PARTS_MAX:,}."
+    )
+  return int(match[1]), int(match[2])
+
+
+def _progress(missing: tuple[int, ...]) -> str:
+  if not missing:
+    return "All parts are finished"
+  shown = ", ".join(map(str, missing[:10])) + ", ..." * (len(missing) > 10)
+  return f"Parts that are not finished yet: {shown}"
+
+
+def _run_flags(data: DataConfig, path: str, options: list[str]) -> list[str]:
+  """The flags that make a run read tokens that were made with these options."""
+  keys = {"source": "tokens", "path": path, "tokenizer": "byte"}
+  for key in options:
+    if (value := getattr(data, key)) != getattr(DataConfig(), key):
+      keys[key] = value
+  if "fields" in keys and all(re.fullmatch(r"[\w.]+", x) for x in data.fields):
+    keys["fields"] = ",".join(data.fields)
+  return [f"--config.data.{k}={shlex.quote(str(v))}" for k, v in keys.items()]
 
 
 def _config() -> Config:
