@@ -15,6 +15,7 @@ COMMANDS = {
     "local": "Train on this machine: learners, a syncer and an evaluator.",
     "simulate": "Train in one process, in virtual time.",
     "prepare": "Tokenize text once, for many runs or machines.",
+    "steer": "Change a run's learning rates, budget or data mixture.",
     "restore": "List a run's snapshots, or start a new run from one.",
   },
   "Train on several machines": {

@@ -85,6 +85,9 @@ def train(
       print(_printable(f"{over}\nreport: {workdir / report.REPORT}"))
       return Exit.OK
     workdir_lib.check_releases(exchange)
+    if started:
+      for sentence in workdir_lib._request_changes(exchange, config):
+        print(_printable(sentence))
     workdir_lib.settle_config(workdir, config, started=started)
     supervisor = Supervisor(
       config,

@@ -18,7 +18,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from ddiloco.algo import codecs
+from ddiloco.algo import _schedules, codecs
 from ddiloco.config import ConfigError, OuterConfig
 
 Params = tuple[jax.Array, ...]
@@ -38,6 +38,12 @@ def make_outer(
   if config.schedule != "constant" or config.warmup:
     tx = optax.chain(tx, scale_by_schedule(config))
   return optax.with_extra_args_support(tx)
+
+
+def _counts_merges(config: OuterConfig) -> bool:
+  """Whether the last leaf of the optimizer's state is the schedule's count."""
+  scheduled = config.schedule != "constant" or config.warmup > 0
+  return scheduled and config.clock == "merges"
 
 
 def _named(config: OuterConfig) -> optax.GradientTransformation:
@@ -146,11 +152,12 @@ def rate_fraction(config: OuterConfig, clock: jax.Array) -> jax.Array:
   `warmup`, and unless it is constant falls to final_fraction at `decay`.
   """
   clock = jnp.asarray(clock, jnp.float32)
-  span = max(config.decay - config.warmup, 1)
-  done = jnp.clip((clock - config.warmup) / span, 0.0, 1.0)
+  start = _schedules.fall_start(config)
+  done = jnp.clip((clock - start) / max(config.decay - start, 1), 0.0, 1.0)
   top = {
     "constant": jnp.ones_like(clock),
     "linear": 1.0 - done,
+    "wsd": 1.0 - done,
     "cosine": 0.5 * (1.0 + jnp.cos(jnp.pi * done)),
   }[config.schedule]
   if config.schedule != "constant":

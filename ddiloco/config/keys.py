@@ -109,6 +109,14 @@ CONDITIONS: Mapping[str, str] = {
   "inner.schedule == 'constant' or inner.decay > inner.warmup": (
     "the rate falls between them, and both count from 0. Raise inner.decay."
   ),
+  "inner.cooldown == 0 or inner.warmup + inner.cooldown <= inner.decay": (
+    "the cooldown ends at inner.decay and must begin after the warm-up. "
+    "Shorten it, or raise inner.decay."
+  ),
+  "outer.cooldown == 0 or outer.warmup + outer.cooldown <= outer.decay": (
+    "the cooldown ends at outer.decay and must begin after the warm-up. "
+    "Shorten it, or raise outer.decay."
+  ),
   "model.heads % model.kv_heads == 0"
   " and model.heads % (model.kv_heads_global or model.kv_heads) == 0": (
     "every head of keys serves as many of queries. Use a multiple."

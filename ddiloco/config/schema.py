@@ -84,6 +84,10 @@ _MEANS = "inner.name != 'sgd'"
 _MOE = "model.experts > 0"
 _LOCAL = "model.local_window > 0"
 _FALLING = "outer.schedule != 'constant'"
+_COOLDOWN = (
+  "length of wsd's linear fall, which ends at decay; 0: a fifth of the time "
+  "from warmup to decay"
+)
 # An outer optimizer of one's own, module:function, may read any option.
 _OUTER_ADAM = "outer.name == 'adam' or ':' in outer.name"
 _OUTER_DELAYED = "outer.name == 'delayed_nesterov' or ':' in outer.name"
@@ -298,7 +302,7 @@ class OuterConfig:
     "x in ('sgd', 'adam', 'delayed_nesterov') or ':' in x",
   )
   learning_rate: float = key(
-    0.7, "peak learning rate; 0.7 suits short runs", "x > 0"
+    0.7, "peak learning rate; 0.7 suits short runs", "x > 0", resumable=True
   )
   momentum: float = key(
     0.0,
@@ -349,26 +353,37 @@ class OuterConfig:
     "x >= 0",
     when="outer.name != 'sgd' or outer.momentum > 0",
   )
-  schedule: Literal["constant", "cosine", "linear"] = key(
-    "constant", "learning-rate schedule after the warm-up"
+  schedule: Literal["constant", "cosine", "linear", "wsd"] = key(
+    "constant",
+    "learning-rate schedule after the warm-up; wsd is constant until the "
+    "cooldown",
+    resumable=True,
   )
   clock: Literal["merges", "round"] = key(
     "merges",
     "unit of warmup and decay",
     when="outer.schedule != 'constant' or outer.warmup > 0",
+    resumable=True,
   )
-  warmup: int = key(0, "where the learning rate reaches its peak", "x >= 0")
+  warmup: int = key(
+    0, "where the learning rate reaches its peak", "x >= 0", resumable=True
+  )
   decay: int = key(
     0,
     "where the learning rate reaches final_fraction, counted from the start",
     "x >= 0",
     when=_FALLING,
+    resumable=True,
   )
   final_fraction: float = key(
     0.1,
     "final learning rate as a share of the peak",
     "0 <= x <= 1",
     when=_FALLING,
+    resumable=True,
+  )
+  cooldown: int = key(
+    0, _COOLDOWN, "x >= 0", when="outer.schedule == 'wsd'", resumable=True
   )
 
 
@@ -379,7 +394,9 @@ class InnerConfig:
   name: Literal["adamw", "muon", "sgd", "lion"] = key(
     "adamw", "the optimizer; muon uses adamw for all but the hidden matrices"
   )
-  learning_rate: float = key(6e-3, "peak learning rate", "x >= 0")
+  learning_rate: float = key(
+    6e-3, "peak learning rate", "x >= 0", resumable=True
+  )
   momentum: float = key(
     0.95,
     "momentum of muon and sgd",
@@ -416,26 +433,35 @@ class InnerConfig:
   clip_norm: float = key(
     1.0, "limit on the gradient's global norm; 0: no clipping", "x >= 0"
   )
-  schedule: Literal["constant", "cosine"] = key(
-    "cosine", "learning-rate schedule after the warm-up"
+  schedule: Literal["constant", "cosine", "wsd"] = key(
+    "cosine",
+    "learning-rate schedule after the warm-up; wsd is constant until the "
+    "cooldown",
+    resumable=True,
   )
   clock: Literal["tokens", "round"] = key(
     "tokens",
     "unit of warmup and decay: tokens of all learners together, or rounds",
+    resumable=True,
   )
   warmup: int = key(
-    50_000, "where the learning rate reaches its peak", "x >= 0"
+    50_000, "where the learning rate reaches its peak", "x >= 0", resumable=True
   )
   decay: int = key(
     1_500_000,
     "where the learning rate reaches final_fraction, counted from the start",
     "x >= 1",
+    resumable=True,
   )
   final_fraction: float = key(
     0.1,
     "initial and final learning rate as a share of the peak",
     "0 <= x <= 1",
     when="inner.schedule != 'constant' or inner.warmup > 0",
+    resumable=True,
+  )
+  cooldown: int = key(
+    0, _COOLDOWN, "x >= 0", when="inner.schedule == 'wsd'", resumable=True
   )
 
 
@@ -659,6 +685,7 @@ class DataConfig:
     "sampling weights of labels, such as web=3,code=1; default: their shares "
     "of the data",
     "x == '' or re.fullmatch('([^=,]+=[0-9]*[.]?[0-9]+(,|$))+', x)",
+    resumable=True,
   )
   heldout_documents: int = key(
     20,
@@ -707,11 +734,16 @@ class EvalConfig:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class StopConfig:
-  """The run ends at the first commit that reaches either limit."""
+  """Training ends at the first of these limits."""
 
   rounds: int = key(0, "last round; 0: no limit", "x >= 0")
   tokens: int = key(
     0, "tokens trained on by all learners, merged or not; 0: no limit", "x >= 0"
+  )
+  merge_all: bool = key(
+    True,
+    "merge every fragment after the last step; otherwise the run ends at the "
+    "first commit that reaches a limit",
   )
 
 

@@ -19,7 +19,13 @@ from ddiloco.engine import records
 from ddiloco.engine.ports import Call, ExchangeError, Job, Together
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol.keys import AnswerId
-from ddiloco.protocol.messages import Counted, FragmentState, PartRef, StepLink
+from ddiloco.protocol.messages import (
+  Counted,
+  FragmentState,
+  PartRef,
+  Settings,
+  StepLink,
+)
 from ddiloco.protocol.rules import Rules
 from ddiloco.protocol.schedule import Schedule
 
@@ -48,6 +54,9 @@ class Arrays(Protocol):
     self, key: AnswerId, due: Sequence[int], data: bytes
   ) -> tuple[int, ...] | None:
     """Holds an update for a merge."""
+
+  def steer(self, settings: Settings) -> None:
+    """Takes the outer settings of the next merge."""
 
   def merge(
     self, t: int, p: int, index: int, counted: Sequence[Counted]
@@ -276,6 +285,7 @@ def _merge_again(t: int, link: StepLink, scratch: Arrays) -> Job:
   for key, item, refs in zip(ids, items, link.parts, strict=True):
     data = yield from _read_update(key, item and item.value, refs)
     scratch.inspect(key, due, data)
+  scratch.steer(link.outer)
   scratch.merge(t, link.fragment, due.index(link.fragment), link.counted)
   scratch.close(t, True)
 

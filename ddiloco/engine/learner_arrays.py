@@ -5,6 +5,7 @@ whatever reads parameters is dispatched before the next step is.
 """
 
 import functools
+import logging
 import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -16,7 +17,7 @@ import optax
 
 from ddiloco.algo import codecs
 from ddiloco.algo.downlink import step_adder
-from ddiloco.config import Config
+from ddiloco.config import Config, _steerable
 from ddiloco.engine import _streams
 from ddiloco.engine._streams import Source
 from ddiloco.engine.learner_bytes import (
@@ -33,7 +34,7 @@ from ddiloco.engine.ports import StepResult
 from ddiloco.engine.records import Held
 from ddiloco.protocol import wire
 from ddiloco.protocol.learner_types import ApplyFragments, Encode, Settle, Step
-from ddiloco.protocol.messages import FragmentState
+from ddiloco.protocol.messages import FragmentState, Settings
 
 _ALWAYS_CHECKED_BYTES = 1 << 20  # of a held fragment
 _CHECK_EVERY = 8  # versions of a larger one
@@ -60,6 +61,8 @@ class LearnerArrays:
     self._program, self._state = program, state
     self._layout, self._codec = layout, codec
     self._config, self._learner = config, model.learner
+    self._settings: Settings | None = None  # of the last step
+    self._clock = config.inner.clock
     self._outer = make_outer(config.outer) if config.sync.eager else None
     leaves, self._treedef = jax.tree.flatten(program.params(state))
     self._pieces = DevicePieces(layout, leaves)
@@ -110,15 +113,33 @@ class LearnerArrays:
 
   def step(self, command: Step) -> StepResult:
     """Dispatches an inner step on the batch at `first_sample`."""
+    if command.settings != self._settings:
+      self._steer(command.settings)
     samples = command.samples or self._program.samples_per_step
     if self._prefetched[:2] != (command.first_sample, samples):
       self._samples = samples
       self.prefetch(command.first_sample)
     *_, batch, tokens = self._prefetched
-    by_tokens = self._config.inner.clock == "tokens"
+    by_tokens = self._clock == "tokens"
     clock = command.run_tokens if by_tokens else command.seen
     self._state, metrics = self._program.step(self._state, batch, clock)
     return StepResult(metrics, tokens, samples)
+
+  def _steer(self, settings: Settings) -> None:
+    """Follows the run's settings where they differ from this life's config."""
+    config = _steerable.with_values(self._config, dict(settings))
+    # An earlier life in this process may have steered the program.
+    if hasattr(self._program, "steer"):
+      self._program.steer(config)
+      self._clock = config.inner.clock
+    elif config.inner != self._config.inner:
+      logging.getLogger("ddiloco").warning(
+        "the run's inner settings differ from this learner's config, but its "
+        "program has no method steer(config). Restart it with the new config."
+      )
+    if self._outer is not None:
+      self._outer = make_outer(config.outer)
+    self._settings = settings
 
   def prefetch(self, first_sample: int) -> None:
     """Makes the batch that starts there, for the step to come."""

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from ddiloco.engine import recovery, startup
 from ddiloco.engine._download import Download
+from ddiloco.engine._steering import Pilot
 from ddiloco.engine.actor import SELDOM_NS, Actor, Place
 from ddiloco.engine.learner_plane import LearnerPlane
 from ddiloco.engine.ports import (
@@ -85,6 +86,8 @@ class LearnerLife:
     place, commit = self._place, newest.commit
     self._member, incarnation = member, member.incarnation
     rules = place.rules(commit.run_id)
+    pilot = Pilot(place.config, newest.genesis, rules)
+    event = replace(event, bearing=(yield from pilot.join(commit)))
     actor = tape.learner_actor(self.learner)
     writer = place.tape(rules.run_id, actor, incarnation, **came_from)
     yield Beside(writer._compaction(place.log))
@@ -100,6 +103,7 @@ class LearnerLife:
       ended=lambda: self.actor.state.done,
       checkpoint_share=place.config.live.checkpoint_share,
       donor_timeout_s=place.config.recovery.donor_timeout_s,
+      pilot=pilot,
     )
     first = event.state if isinstance(event, Resumed) else event
     arrays.warm_up(first.next_sample)

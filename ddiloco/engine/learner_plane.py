@@ -10,10 +10,13 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
+from msgspec import UNSET
+
 from ddiloco.config import seconds_to_ns
 from ddiloco.config.schema import LiveConfig, RecoveryConfig
 from ddiloco.engine import _parts, _search, _transfer, records
 from ddiloco.engine._pacing import CheckpointPace
+from ddiloco.engine._steering import Pilot
 from ddiloco.engine.actor import Lane, TapeWriter, Work
 from ddiloco.engine.ports import (
   Call,
@@ -73,16 +76,18 @@ class LearnerPlane:
     ended: Callable[[], bool] = lambda: False,
     checkpoint_share: float = _LIVE.checkpoint_share,
     donor_timeout_s: float = _RECOVERY.donor_timeout_s,
+    pilot: Pilot | None = None,
   ):
     """Takes a `LearnerArrays` or a `NullLearnerArrays` of a life that starts.
 
     `newest` is the digest and the record of the commit joined at, and `now_ns`
     the clock that own-thread time is measured by. Without `save_checkpoint`
     there are no checkpoints. `ended` says whether the last step has been made.
-    `checkpoint_share` and `donor_timeout_s` are the config's keys.
+    `checkpoint_share` and `donor_timeout_s` are the config's keys. Without a
+    `pilot`, events say nothing about the run's course.
     """
     self.arrays = arrays
-    self._rules = rules
+    self._rules, self._pilot = rules, pilot
     self._learner, self._incarnation = learner, incarnation
     self._tape, self._now_ns = tape, now_ns
     self._save_checkpoint, self._ended = save_checkpoint, ended
@@ -322,6 +327,7 @@ class LearnerPlane:
       fetch_ns=command.fetch_ns,
       life_steps=command.life_steps,
       life_tokens=command.life_tokens,
+      final=command.final or UNSET,
     )
     for number, part in enumerate(parts[1:], 1):
       yield Call("put", (keys.answer_part(*life, number), part))
@@ -368,6 +374,7 @@ class LearnerPlane:
       step_ns=commit.step_ns,
       late_ns=commit.late_ns,
       waited_ns=counted.waited_ns if counted else 0,
+      bearing=self._pilot and self._pilot.bearing(commit),
     )
 
   def catch_up(self, t: int) -> Job:
@@ -388,7 +395,8 @@ class LearnerPlane:
     self._previous = digest
     for p, ref in enumerate(commit.fragments):
       self._refs[p][ref.version] = ref
-    return CaughtUp(t, commit.versions, commit.tokens)
+    bearing = self._pilot and self._pilot.bearing(commit)
+    return CaughtUp(t, commit.versions, commit.tokens, bearing)
 
   def _fetch(self, t: int, refs: dict[int, FragmentState]) -> Job:
     arrays, downlink, read_bytes = self.arrays, self.arrays.downlink, 0

@@ -204,6 +204,9 @@ class NullSyncerArrays:
     yield from self.capture().items()
     self.keep(kept)
 
+  def steer(self, settings: Any) -> None:
+    """Does nothing: there is no outer optimizer."""
+
   def warm_up(self) -> None:
     """Nothing to compile."""
 

@@ -224,6 +224,9 @@ class Program(Protocol):
   `overwritten(state, pieces) -> state` is called when commits have just
   overwritten these parameters (see `ddiloco.algo.fragments.Piece`), so that
   the moments of an inner optimizer can follow `inner.on_overwrite`.
+  `steer(config)` is called before a step if the run's settings have changed
+  since the step before, or differ from those that the program was built with.
+  Without it, `ddiloco steer` refuses to change `inner` and `data.mixture`.
   `reads_init = True` says that `init()` starts from `init.path` where it is
   set; for other programs it is refused.
   `initial_pieces(pieces)`, with `abstract_params()`, returns those pieces of

@@ -5,6 +5,8 @@ import logging
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from ddiloco import config as config_lib
 from ddiloco.algo.fragments import Layout
 from ddiloco.engine import _search, records
@@ -18,9 +20,16 @@ from ddiloco.engine.ports import (
   Pause,
 )
 from ddiloco.engine.version import code_version
-from ddiloco.protocol import keys, messages, wire
-from ddiloco.protocol.messages import Commit, FragmentState, Genesis, Member
+from ddiloco.protocol import _course, keys, messages, wire
+from ddiloco.protocol.messages import (
+  Commit,
+  Course,
+  FragmentState,
+  Genesis,
+  Member,
+)
 from ddiloco.protocol.retention import SWEPT
+from ddiloco.protocol.rules import Rules
 from ddiloco.protocol.schedule import Schedule, make_schedule
 from ddiloco.types import SECOND_NS
 
@@ -122,10 +131,12 @@ def create_run(
   epoch: int,
   fragments: tuple[FragmentState, ...],
   layout: str,
+  rules: Rules | None = None,
 ) -> Job:
   """Creates commit 0; the fragments must be stored already.
 
-  `layout` is theirs, as JSON.
+  `layout` is theirs, as JSON. By the `rules`, a short run's commit 0 announces
+  its closing rounds.
   """
   genesis = Genesis(
     config=wire.canonical_json(config.to_dict()).decode(),
@@ -141,6 +152,9 @@ def create_run(
     fragments=fragments,
     genesis=genesis,
   )
+  course = rules and _course.following(Course(), None, 0, 0, rules)
+  if course and course.closing:
+    commit = replace(commit, course=course)
   data = messages.encode(commit)
   if not (yield Call("put_if_absent", (keys.commit(0), data), durable=True)):
     raise DamagedRun(

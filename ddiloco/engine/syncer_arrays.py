@@ -1,5 +1,6 @@
 """The syncer's arrays: global parameters, outer states, answers held."""
 
+import dataclasses
 import functools
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any, NamedTuple
@@ -9,13 +10,14 @@ import numpy as np
 import xxhash
 
 from ddiloco.algo import _flat, codecs, merge
+from ddiloco.algo import outer as outer_lib
 from ddiloco.algo.fragments import Layout
-from ddiloco.config import Config
+from ddiloco.config import Config, ConfigError, OuterConfig, _steerable
 from ddiloco.engine import _homes, _initial
 from ddiloco.engine._fragment_round import FragmentRound, fragment_round
 from ddiloco.engine.loading import make_down_codec, make_downlink
 from ddiloco.protocol.keys import AnswerId
-from ddiloco.protocol.messages import Counted
+from ddiloco.protocol.messages import Counted, Settings
 
 
 class Fragment(NamedTuple):
@@ -25,6 +27,13 @@ class Fragment(NamedTuple):
   outer: Any  # the outer optimizer's state
   residual: codecs.Residual = ()  # what steps down have left out
   payload: codecs.Payload | None = None  # the encoded step to a candidate
+
+
+def _other_count(outer: OuterConfig) -> OuterConfig:
+  """The optimizer with the count of merges if it has none, else without."""
+  if outer_lib._counts_merges(outer):
+    return dataclasses.replace(outer, clock="round")
+  return dataclasses.replace(outer, clock="merges", warmup=outer.warmup or 1)
 
 
 class SyncerArrays:
@@ -57,7 +66,7 @@ class SyncerArrays:
     self._candidates: dict[int, dict[int, Fragment]] = {}
     self._answers: dict[AnswerId, dict[int, merge.Answer]] = {}
 
-  def _round(self, p: int) -> FragmentRound:
+  def _round(self, p: int, outer: OuterConfig | None = None) -> FragmentRound:
     config, layout = self._config, self._layout
     paths = [layout.tensors[piece.tensor].path for piece in layout.pieces(p)]
     return fragment_round(
@@ -67,9 +76,33 @@ class SyncerArrays:
       self._codec,
       make_down_codec(config),
       config.codec,
-      config.outer,
+      outer or config.outer,
       _flat.suits(self._shapes[p]),
     )
+
+  def steer(self, settings: Settings) -> None:
+    """Takes the outer learning rate and schedule of the merges to come."""
+    config = _steerable.with_values(self._config, dict(settings))
+    if config.outer != self._config.outer:
+      self._config = config
+      self._rounds = list(map(self._round, range(len(self._rounds))))
+
+  def _fitted(self, state: Any, p: int, t: int) -> Any:
+    """An outer state as the optimizer of round t needs it.
+
+    A new schedule may add the count of merges to the state, or drop it.
+    """
+    like, structure = jax.tree.flatten(self._rounds[p].specs[1])
+    leaves = jax.tree.leaves(state)
+    if len(leaves) < len(like):
+      leaves.append(np.int32((t - 1) // self._config.sync.interval_steps))
+    leaves = leaves[: len(like)]
+    if [x.shape for x in leaves] != [x.shape for x in like]:
+      raise ConfigError(
+        f"outer.name = {self._config.outer.name!r} keeps another state with "
+        "the new learning rate or schedule. Steer the run back."
+      )
+    return structure.unflatten(leaves)
 
   # --- Parameters -----------------------------------------------------------
 
@@ -109,6 +142,10 @@ class SyncerArrays:
     """
     self._create_all()
     specs = self._rounds[p].specs
+    if len(outer) != codecs.num_bytes(specs[1:]):
+      # It was stored under another schedule; see `_fitted`.
+      other = self._round(p, _other_count(self._config.outer)).specs
+      specs = other if len(outer) == codecs.num_bytes(other[1:]) else specs
     tensors = codecs.unpack(specs[0], params)
     self._fragments[p] = Fragment(tensors, *codecs.unpack(specs[1:], outer))
 
@@ -194,7 +231,8 @@ class SyncerArrays:
     weights = merge.token_weights([(x.tokens, x.steps) for x in offers])
     answers = [self._answers[AnswerId.of(t, item)][p] for item in counted]
     self._create_all()
-    old = self._fragments[p][:3]
+    params, state, residual, _ = self._fragments[p]
+    old = params, self._fitted(state, p, t), residual
     words = codecs.rounding_words(self._config.seed, None, t, 0, p)
     with jax.default_device(self._device):
       stepped = self._rounds[p].step(old, answers, weights, t, words)

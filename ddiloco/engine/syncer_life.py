@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection
 from msgspec.structs import replace
 
 from ddiloco.config import ConfigError
-from ddiloco.engine import startup
+from ddiloco.engine import _steering, startup
 from ddiloco.engine.actor import SELDOM_NS, Actor, Place
 from ddiloco.engine.ports import (
   Await,
@@ -22,8 +22,8 @@ from ddiloco.engine.ports import (
 from ddiloco.engine.records import read_record
 from ddiloco.engine.startup import Newest
 from ddiloco.engine.syncer_plane import SyncerPlane
-from ddiloco.protocol import invariants, keys, messages, status, tape
-from ddiloco.protocol.messages import Lease
+from ddiloco.protocol import _course, invariants, keys, messages, status, tape
+from ddiloco.protocol.messages import Commit, Genesis, Lease
 from ddiloco.protocol.rules import StopRequested
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.protocol.syncer import LEASE_LOST, awaited, contested
@@ -51,6 +51,9 @@ class SyncerLife:
     self._lease: HeldLease | None = None
     self._lost = False
     self._seen: Newest | None = None  # by a standby
+    self._first_seen = 0  # the round that it saw first
+    self._genesis: Genesis | None = None
+    self._requests = 0  # to change settings, that the machine was told of
     self._plane: SyncerPlane | None = None
     self._loaders: list[Job] = []  # of a large model's fragments
 
@@ -82,7 +85,9 @@ class SyncerLife:
       newest.commit.round,
       rules.run_id,
     )
-    yield Tell(Opened(self.epoch, newest.commit, newest.digest))
+    self._genesis = newest.genesis
+    requested = yield from self._resume(newest.commit)
+    yield Tell(Opened(self.epoch, newest.commit, newest.digest, requested))
     if self._lost:
       yield Tell(StopRequested(LEASE_LOST))
     for loader in self._loaders:
@@ -100,12 +105,50 @@ class SyncerLife:
     place, schedule = self._place, make_schedule(self._place.config.sync)
     if self._seen is None:
       self._seen = yield from startup.find_newest(schedule)
+      self._first_seen = self._seen.commit.round if self._seen else 0
     else:
       self._seen = yield from startup.find_newer(self._seen, schedule)
     if self._seen is None:
       return False
-    commit = self._seen.commit
-    return place.rules(commit.run_id).ended(commit.round, commit.tokens)
+    commit, _, genesis = self._seen
+    if commit.round > self._first_seen:
+      return _course.ended(place.rules(commit.run_id), commit)
+    return (yield from _steering.is_over(place.config, genesis, commit))
+
+  def _resume(self, commit: Commit) -> Job:
+    """Requests what this life's config changes; returns the requests that wait.
+
+    A standby that has seen the run advance takes it over as it is: its config
+    may be older than the run's.
+    """
+    place, where = self._place, (self._place.config, self._genesis, commit)
+    if self._seen is not None and commit.round > self._first_seen:
+      standing = yield from _steering.read(*where)
+    else:
+      standing = yield from _steering.resume(*where, place.nonce)
+    for sentence in _steering.overridden(place.config, standing):
+      place.log.info("%s", sentence)
+    self._log_requests(standing)
+    return standing.requested
+
+  def _poll_requests(self) -> Job:
+    """Looks for requests to change settings: `Requested`, or None."""
+    where = self._place.config, self._genesis, self._plane._newest
+    standing = yield from _steering.read(*where)
+    self._log_requests(standing)
+    known = standing.requested == self.actor.state.requested
+    return None if known else standing.requested
+
+  def _log_requests(self, standing: _steering.Standing) -> None:
+    if standing.requested is None or standing.last <= self._requests:
+      return
+    for change in standing.requested.changes:
+      if change.request > self._requests:
+        news = change.request, change.source, _course.describe(change)
+        self._place.log.info("request %d (%s) is accepted: %s", *news)
+    for refusal in standing.refusals:
+      self._place.log.warning("%s", refusal)
+    self._requests = standing.last
 
   def _open(self) -> Job:
     """Makes the actor; returns the commit that it goes on from."""
@@ -132,15 +175,20 @@ class SyncerLife:
       snapshot=config.snapshot,
       say=place.log.info,
       scratch=scratch if large else None,
+      genesis=newest and newest.genesis,
     )
     if newest is None:
       fragments = yield from self._plane.initialise()
       what = rules.run_id, self.epoch, fragments, place.compute.layout_json
-      newest = yield from startup.create_run(config, *what)
+      newest = yield from startup.create_run(config, *what, rules)
+      self._plane._follow(newest.genesis)
+      self._plane._know(newest.commit, newest.digest)
     elif large:
       self._loaders = self._plane._load_later(newest.commit, newest.digest)
     else:
       yield from self._plane.load(newest.commit, newest.digest)
+    first = rules.schedule.next_round(newest.commit.round)
+    self._plane.arrays.steer(self._plane._outer_settings(first))
     self._plane.arrays.warm_up()
     self.actor = Actor(
       machine=place.machine,
@@ -189,7 +237,7 @@ class SyncerLife:
         yield Await(None if t is None else keys.commit(t), SELDOM_NS)
 
   def _look_around(self) -> Job:
-    """Looks for what is not urgent: new members, other syncers."""
+    """Looks for what is not urgent: members, other syncers, requests."""
     place, plane = self._place, self._plane
     while True:
       jobs = []
@@ -198,7 +246,7 @@ class SyncerLife:
         jobs.append(plane.poll_commit(t))
       for life in (yield from place.patient(plane.list_members())) or ():
         jobs.append(plane.poll_member(*life))
-      for job in jobs:
+      for job in (*jobs, self._poll_requests()):
         event = yield from place.patient(job)
         if event is not None:
           yield Tell(event)
@@ -215,7 +263,11 @@ class SyncerLife:
         continue
       # Whoever is started together with a syncer takes a while to step.
       calm = committed == first or status.enough(state, now_ns, rules)
-      quiet_ns = now_ns - since_ns
+      quiet_ns, closing = now_ns - since_ns, state.course.closing
+      if closing and rules.schedule.next_round(committed) > closing.after:
+        # Learners take their last steps before the first closing round.
+        steps = closing.until - committed if committed <= closing.after else 0
+        quiet_ns -= calm * steps * state.step_ns(now_ns, rules)
       if quiet_ns >= _LONG_NS or not calm:
         planned = place.config.learners.count
         why = status.waiting_for(state, now_ns, rules, planned)

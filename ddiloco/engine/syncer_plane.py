@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ddiloco.config import SnapshotConfig
+from ddiloco.config import SnapshotConfig, _steerable
 from ddiloco.engine import _background, _takeover, records, snapshots
 from ddiloco.engine.actor import Lane, TapeWriter, Work
 from ddiloco.engine.ports import (
@@ -18,14 +18,16 @@ from ddiloco.engine.ports import (
   Together,
   side_by_side,
 )
-from ddiloco.protocol import _formats, keys, messages, retention, wire
+from ddiloco.protocol import _course, _formats, keys, messages, retention, wire
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import (
   AnswerHeader,
   Commit,
   Counted,
   FragmentState,
+  Genesis,
   PartRef,
+  Settings,
 )
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import Rules, StopRequested
@@ -61,11 +63,13 @@ class SyncerPlane:
     snapshot: SnapshotConfig,
     say: Callable[[str], None] = lambda line: None,
     scratch: Callable[[], Any] | None = None,
+    genesis: Genesis | None = None,
   ):
     """Takes a `SyncerArrays`, or a `NullSyncerArrays`; `say` gets news.
 
     `scratch` makes further, empty arrays. With it, a run that has encoded steps
-    stores its state in the background (see `_background`).
+    stores its state in the background (see `_background`). With the run's
+    `genesis`, merges follow the run's settings instead of the arrays' config.
     """
     self.arrays = arrays
     self._rules, self._epoch, self._tape = rules, epoch, tape
@@ -84,6 +88,20 @@ class SyncerPlane:
       self._writer = _background.Writer(arrays, rules, say)
     self._parts: dict[AnswerId, tuple[PartRef, ...]] = {}  # of checked answers
     self._loader: _takeover.Loader | None = None
+    self._newest: Commit | None = None
+    self._started = {}  # the settings that the run began with
+    if genesis is not None:
+      self._follow(genesis)
+
+  def _follow(self, genesis: Genesis) -> None:
+    self._started = _steerable.stored_values(genesis.config)
+
+  def _outer_settings(self, t: int) -> Settings:
+    """The outer learning rate and schedule of round t."""
+    values = dict(self._started)
+    if self._newest is not None:
+      values |= _course.in_force(_course.of(self._newest), t)
+    return tuple((x, values[x]) for x in _steerable.OUTER if x in values)
 
   # --- State ----------------------------------------------------------------
 
@@ -141,7 +159,8 @@ class SyncerPlane:
     """Stores only the encoded step to the version that round t will commit."""
     parts = tuple(self._parts[AnswerId.of(t, item)] for item in counted)
     before = self._fragments[p]
-    link = messages.StepLink(self._rules.run_id, p, before, counted, parts)
+    merged = counted, parts, self._outer_settings(t)
+    link = messages.StepLink(self._rules.run_id, p, before, *merged)
     data = self.arrays.pack_step(fragment) + messages.encode(link)
     yield _vital("put", keys.step(t, p, self._epoch), data)
     step = messages.StepRef(len(data), wire.checksum(data), False, True)
@@ -240,6 +259,7 @@ class SyncerPlane:
   def _merge(self, command: Merge) -> Job:
     t, counted, states = command.round, command.counted, []
     due, fragments = [item.fragment for item in counted[0].contributions], []
+    self.arrays.steer(self._outer_settings(t))
     for index, p in enumerate(due):
       if self._loader is not None:
         yield from self._loader.wait_for(p)
@@ -431,6 +451,7 @@ class SyncerPlane:
     before = self._rules.schedule.previous_round(commit.round)
     kept = {t: entry for t, entry in self._commits.items() if t == before}
     self._commits = kept | {commit.round: (commit, digest)}
+    self._newest = commit
 
   def list_members(self) -> Job:
     """The newest life of every learner that ever joined."""

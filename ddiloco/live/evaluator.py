@@ -14,7 +14,7 @@ import jax
 import numpy as np
 
 from ddiloco.config import ConfigError
-from ddiloco.engine import startup
+from ddiloco.engine import _steering, startup
 from ddiloco.engine.placing import params_digest, place_params
 from ddiloco.engine.ports import (
   DamagedCommit,
@@ -29,6 +29,7 @@ from ddiloco.live.checkpoint import Checkpoints, Restored
 from ddiloco.live.log import logger
 from ddiloco.live.setup import Setup
 from ddiloco.live.workdir import checkpoints_of
+from ddiloco.protocol import _course
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.rules import make_rules
 from ddiloco.report.workdir import EVALUATIONS, append_line, plain, read_lines
@@ -105,7 +106,7 @@ class _Evaluator:
     """Evaluates every so many rounds until the run ends or is interrupted."""
     setup = self._setup
     rules = make_rules(setup.config, run_id="", layout="", answer_bytes=())
-    newest, quiet = None, 0
+    newest, quiet, first = None, 0, None
     while not setup.interrupt.is_set():
       try:
         before = newest
@@ -115,8 +116,12 @@ class _Evaluator:
           newest = setup.run(startup.find_newer(before, rules.schedule))
           quiet = quiet + 1 if newest.digest == before.digest else 0
         commit = newest.commit
-        if rules.ended(commit.round, commit.tokens):
-          return
+        first = commit.round if first is None else first
+        # A finished run may be about to continue with a higher limit.
+        stays = _steering.is_over(setup.config, newest.genesis, commit)
+        if _course.ended(rules, commit):
+          if commit.round > first or setup.run(stays):
+            return
         if self.queue.rounds():
           self.evaluate_queued(commit.run_id)
         elif self._is_overdue(commit):

@@ -20,7 +20,13 @@ from msgspec.structs import replace
 
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError
-from ddiloco.engine import _background, _data_record, _search, snapshots
+from ddiloco.engine import (
+  _background,
+  _data_record,
+  _search,
+  _steering,
+  snapshots,
+)
 from ddiloco.engine.ports import (
   DamagedRun,
   Exchange,
@@ -285,10 +291,11 @@ def restore(
     raise _unusable(source, t, error) from error
   run_id = uuid.uuid4().hex
   _data_record.copy(source, first, target, run_id)
+  started = _steering.inherited(config, first.genesis)
   genesis = replace(
     first.genesis,
-    config=wire.canonical_json(config.to_dict()).decode(),
-    config_sha256=config.digest,
+    config=wire.canonical_json(started.to_dict()).decode(),
+    config_sha256=started.digest,
     origin=Origin(first.run_id, t, manifest.digest),
   )
   for member in _members(manifest, run_id):
@@ -297,6 +304,8 @@ def restore(
   first = replace(first, run_id=run_id, genesis=genesis, stored=None)
   zero = messages.encode(first)
   commit = restored(manifest, run_id, wire.sha256(zero))
+  changes = _steering.resume(config, genesis, commit, run_id, "restore")
+  run_calls(changes, target)
   target.put(keys.commit(t), messages.encode(commit), durable=True)
   target.put(keys.commit(0), zero, durable=True)
 

@@ -43,7 +43,8 @@ def _exit_code(who: str, reason: str) -> Exit:
   if reason == DIVERGED:
     logger.error(
       "%s stops: %s. After a restart it continues from the newest commit. If "
-      "it diverges again, lower inner.learning_rate.",
+      "it diverges again, lower the rate: ddiloco steer "
+      "inner.learning_rate=RATE.",
       who,
       reason,
     )

@@ -10,7 +10,7 @@ from ddiloco.engine.records import read_record
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live.monitor import RUNNING, STARTING, Monitor, Speed
 from ddiloco.live.workdir import read_start
-from ddiloco.protocol import keys
+from ddiloco.protocol import _course, keys
 from ddiloco.protocol.messages import Lease, Member
 from ddiloco.protocol.rules import make_rules
 from ddiloco.report.formats import (
@@ -79,7 +79,7 @@ class Watch:
     leases, before = self._leases(), dict(view.members)
     merging = False
     while True:
-      self.over = self._rules.ended(view.round, view.commit.tokens)
+      self.over = _course.ended(self._rules, view.commit)
       merging = merging or self._leases() != leases
       silent = [
         i
@@ -102,7 +102,8 @@ class Watch:
         learners[i] = learner._replace(state="slow")
     troubles = self._troubles(learners, merging)
     self.healthy = not troubles
-    lines = [self._headline(), *_table(learners), *troubles]
+    changes = _course.sentences(_course.of(view.commit).changes)
+    lines = [self._headline(), *changes, *_table(learners), *troubles]
     return _printable("\n".join(lines))
 
   def _leases(self) -> list[bytes | None]:
@@ -153,7 +154,8 @@ class Watch:
     return troubles
 
   def _headline(self) -> str:
-    commit, stop = self._monitor.view.commit, self.config.stop
+    commit = self._monitor.view.commit
+    stop = _course.steered(self.config, commit).stop
     speed = self._monitor.view.speed_of_all()
     parts, left_s = [], []
     for name, done, end, rate in (
@@ -168,7 +170,9 @@ class Watch:
       return f"finished: {', '.join(parts)}"
     if speed.tokens:
       parts.append(str(speed))
-    if left_s:
+    if _course.is_ending(commit):
+      parts.append("merging the last steps")
+    elif left_s:
       parts.append(f"ends in about {duration(min(left_s) * SECOND_NS)}")
     return ", ".join(parts)
 

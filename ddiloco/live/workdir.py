@@ -5,13 +5,16 @@ import json
 import os
 import pathlib
 import stat
+import uuid
 from importlib.util import find_spec
 from typing import IO, Any
 
 import ddiloco
 from ddiloco import config as config_lib
-from ddiloco.config import Config, ConfigError, LiveConfig
-from ddiloco.engine.ports import ExchangeError
+from ddiloco.config import Config, ConfigError, LiveConfig, _steerable
+from ddiloco.engine import _steering
+from ddiloco.engine.ports import ExchangeError, run_calls
+from ddiloco.engine.records import read_record
 from ddiloco.engine.sealing import (
   KEY_BYTES_MAX,
   KEY_BYTES_MIN,
@@ -21,9 +24,8 @@ from ddiloco.engine.sealing import (
 from ddiloco.live import _releases, store_check, store_errors
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.live.monitor import Monitor
-from ddiloco.protocol import keys, messages, wire
+from ddiloco.protocol import _course, keys, messages, wire
 from ddiloco.protocol.messages import Commit
-from ddiloco.protocol.rules import make_rules
 from ddiloco.report.run import read_first
 from ddiloco.report.workdir import RESOLVED, read_config
 from ddiloco.types import WIRE_FORMAT
@@ -220,31 +222,80 @@ def read_start(exchange: SealedExchange) -> tuple[Commit, Config]:
 
 
 def config_of_run(workdir: pathlib.Path, exchange: SealedExchange) -> Config:
-  """The config that a run has now: in the workdir, or the one of its start."""
+  """The config that a run has now: in the workdir, or the one of its start.
+
+  It has the values of the last resume, but not those of `ddiloco steer`.
+  """
   if (workdir / RESOLVED).exists():
     return read_config(workdir)
-  return read_start(exchange)[1]
+  first, config = read_start(exchange)
+  changes = _course.of(_newest(exchange, config) or first).changes
+  launched = _course.launched(first.genesis, changes)
+  return _steerable.with_values(config, launched)
+
+
+def _newest(exchange: SealedExchange, config: Config) -> Commit | None:
+  """The newest commit that can be read."""
+  monitor = Monitor(exchange, config)
+  monitor.poll()
+  return monitor.view.commit
+
+
+def _request_changes(exchange: SealedExchange, config: Config) -> list[str]:
+  """Requests what a config changes about a run, before its learners start.
+
+  While a syncer holds the lease, this is left to the syncer that gets it next:
+  a command that is started by mistake must not steer a running run. Returns
+  sentences about the config's values that steering overrides.
+  """
+  lease = read_record(messages.Lease, exchange.get(keys.lease(0)))
+  if (lease and lease.pid) or (newest := _newest(exchange, config)) is None:
+    return []
+  first, started = read_start(exchange)
+  config_lib.check_resumable(started, config)
+  job = _steering.resume(config, first.genesis, newest, uuid.uuid4().hex)
+  return _steering.overridden(config, run_calls(job, exchange))
 
 
 def if_over(exchange: SealedExchange, config: Config) -> str:
   """Says that the run is over by this config, and how to go on; else ""."""
-  monitor = Monitor(exchange, config)
-  monitor.poll()
-  if (newest := monitor.view.commit) is None:
+  if (newest := _newest(exchange, config)) is None:
     return ""  # whoever starts names the damage
-  t, tokens = newest.round, newest.tokens
-  rules = make_rules(config, run_id="", layout="", answer_bytes=())
-  later = []
-  if rules.ended(t, 0):
-    later.append(f"--config.stop.rounds={2 * t}")
-  if rules.ended(0, tokens):
-    later.append(f"--config.stop.tokens={2 * tokens}")
-  if not later:
+  genesis = read_first(exchange, exchange.url).genesis
+  if genesis is None:  # It records no settings, so the config's hold.
+    text = json.dumps(config.to_dict())
+    genesis = messages.Genesis(text, config.digest, messages.NO_LAYOUT, "")
+  where = config, genesis, newest
+  if not run_calls(_steering.is_over(*where), exchange):
     return ""
-  return (
+  steered = run_calls(_steering.resumed_config(*where), exchange)
+  return _how_to_go_on(config, steered, newest)
+
+
+def _how_to_go_on(given: Config, config: Config, newest: Commit) -> str:
+  """Advice for a finished run; `config` is the `given` one after steering."""
+  t, tokens, inner = newest.round, newest.tokens, config.inner
+  later = []
+  if 0 < config.stop.rounds <= t:
+    later.append(f"stop.rounds={2 * t}")
+  if 0 < config.stop.tokens <= tokens:
+    later.append(f"stop.tokens={2 * tokens}")
+  if (given.stop, given.inner) == (config.stop, inner):
+    how, flag = "start it with its --config and a later end, as", "--config."
+  else:  # a config that is unchanged does not undo steering
+    how, flag = "start it again after ddiloco steer", ""
+  advice = (
     f"This run is over: it is at round {t:,} and {tokens:,} tokens. To go on, "
-    f"start it with its --config and a later end, as {' '.join(later)}."
+    f"{how} {' '.join(flag + word for word in later)}."
   )
+  end = 2 * (tokens if inner.clock == "tokens" else t)
+  falls = inner.schedule != "constant" and inner.decay < end
+  if falls and config.program == Config().program:
+    advice += (
+      " Its learning rate reaches its final value at inner.decay = "
+      f"{inner.decay:,}; add {flag}inner.decay={end} to extend the schedule."
+    )
+  return advice
 
 
 def cores() -> int:

@@ -15,6 +15,7 @@ import jax.numpy as jnp
 import optax
 from optax.contrib import MuonDimensionNumbers
 
+from ddiloco.algo import _schedules
 from ddiloco.algo.fragments import Piece
 from ddiloco.config import InnerConfig
 
@@ -35,9 +36,10 @@ def learning_rate(config: InnerConfig, clock: jax.Array) -> jax.Array:
   """The inner learning rate at `clock`, an f32 scalar.
 
   It rises linearly from final_fraction of the peak to the peak at `warmup`, and
-  under 'cosine' falls back to it until `decay`. It starts above 0 because a
-  clock stands still until the first commit, and steps at rate 0 would fill the
-  first answers with zeros.
+  under 'cosine' falls back to it until `decay`. Under 'wsd' it stays at the
+  peak, and falls linearly during the `cooldown` before `decay`. It starts above
+  0 because a clock stands still until the first commit, and steps at rate 0
+  would fill the first answers with zeros.
   """
   low = config.final_fraction
   # Floats, as tokens of a large run are more than an int32 holds.
@@ -47,7 +49,23 @@ def learning_rate(config: InnerConfig, clock: jax.Array) -> jax.Array:
   if config.schedule == "cosine":
     done = jnp.clip((clock - warmup) / (decay - warmup), 0.0, 1.0)
     top = low + (1.0 - low) * 0.5 * (1.0 + jnp.cos(jnp.pi * done))
+  elif config.schedule == "wsd":
+    start = float(_schedules.fall_start(config))
+    top = 1.0 - (1.0 - low) * jnp.clip((clock - start) / (decay - start), 0, 1)
   return config.learning_rate * jnp.where(clock < warmup, rise, top)
+
+
+def _host_learning_rate(config: InnerConfig, clock: int) -> float:
+  """`learning_rate` in Python, for a schedule that was not compiled."""
+  low, share = config.final_fraction, 1.0
+  if clock < config.warmup:
+    share = clock / config.warmup
+  elif config.schedule != "constant":
+    start = _schedules.fall_start(config)
+    done = min(max((clock - start) / (config.decay - start), 0.0), 1.0)
+    cosine = 0.5 * (1.0 + math.cos(math.pi * done))
+    share = cosine if config.schedule == "cosine" else 1.0 - done
+  return config.learning_rate * (low + (1.0 - low) * share)
 
 
 def make_optimizer(

@@ -19,7 +19,11 @@ from ddiloco.lm import _chat, _windows, export, flops, partition
 from ddiloco.lm.corpus import _open_data, _run_tokenizer
 from ddiloco.lm.data import Batch, Data, optional_arrays
 from ddiloco.lm.model import CHANNELS
-from ddiloco.lm.optimizer import overwrite_scale, scale_moments
+from ddiloco.lm.optimizer import (
+  _host_learning_rate,
+  overwrite_scale,
+  scale_moments,
+)
 from ddiloco.lm.params import _initial_pieces, abstract_decoder
 from ddiloco.lm.scoring import Scorer, evaluate
 from ddiloco.lm.tokenizer import Tokenizer, vocab_size
@@ -79,6 +83,7 @@ class LanguageModel:
     self.mesh = mesh
     self._config, self._learner = config, learner
     self._cache_dir = cache_dir
+    self._steered = config.inner
     self._scorers: dict[int, Scorer] = {}  # by their rows; compiled once
     self._look_ahead: _windows.LookAhead | None = None
     self._has_stepped = False
@@ -169,7 +174,10 @@ class LanguageModel:
       self._read_as_needed()
     arrays, treedef = jax.tree.flatten(batch)
     where = [self._trainer.rows] * len(arrays) + [self._trainer.replicated]
-    *placed, now = put([*arrays, np.float32(clock)], where)
+    rate = -1.0  # the compiled schedule's
+    if self._steered != self._config.inner:
+      rate = _host_learning_rate(self._steered, clock)
+    *placed, now = put([*arrays, np.array([clock, rate], np.float32)], where)
     return self._trainer.step(state, treedef.unflatten(placed), now)
 
   def _read_as_needed(self) -> None:
@@ -186,6 +194,10 @@ class LanguageModel:
       indices = where.addressable_devices_indices_map((len(rows),))
       windows.own_rows = {x for (part,) in indices.values() for x in rows[part]}
 
+  def steer(self, config: Config) -> None:
+    """Takes the learning rate and schedule of the steps to come."""
+    self._steered = config.inner
+
   def lower(self) -> jax.stages.Lowered:
     """The train step before compilation, of a model that need not exist."""
     rows, length = self.samples_per_step, self._config.data.sequence_length
@@ -200,7 +212,7 @@ class LanguageModel:
       mask=jax.ShapeDtypeStruct((rows,), np.float32),
       **{name: optional[name] for name in optional_arrays(self._config)},
     )
-    clock = jax.ShapeDtypeStruct((), np.float32)
+    clock = jax.ShapeDtypeStruct((2,), np.float32)
     return self._trainer.step.lower(self._trainer.abstract, batch, clock)
 
   def flops_per_sample(self) -> flops.Flops:

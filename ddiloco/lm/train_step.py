@@ -187,6 +187,17 @@ def measure(decoder: Decoder, batch: Batch) -> dict[str, jax.Array]:
   return sums
 
 
+def _rate(inner: InnerConfig, clock: jax.Array) -> jax.Array:
+  """The learning rate at a clock, or at a pair of a clock and a rate.
+
+  A rate that is not negative replaces the compiled schedule, so that a run can
+  be steered without compiling its step again.
+  """
+  if clock.ndim == 0:
+    return learning_rate(inner, clock)
+  return jnp.where(clock[1] < 0, learning_rate(inner, clock[0]), clock[1])
+
+
 # Learners of one process (a simulation) that are built alike share programs.
 @functools.lru_cache(maxsize=8)
 def make_trainer(
@@ -225,7 +236,7 @@ def make_trainer(
     gradient = jax.grad(minimised, has_aux=True)
     grads, metrics = gradient(trained, state.params, batch)
     updates, inner_state = optimizer.update(grads, state.inner, trained)
-    rate = learning_rate(inner, clock)
+    rate = _rate(inner, clock)
     trained = jax.tree.map(lambda p, u: p - rate * u, trained, updates)
     metrics |= {"grad_norm": optax.tree.norm(grads), "learning_rate": rate}
     return State(joined(trained, state.params), inner_state), metrics

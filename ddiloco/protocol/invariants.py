@@ -6,7 +6,7 @@ transition that broke it.
 
 from typing import Any
 
-from ddiloco.protocol import learner_types, syncer_types
+from ddiloco.protocol import _course, learner_types, syncer_types
 from ddiloco.protocol.learner_types import LearnerState
 from ddiloco.protocol.quorum import slack_ns
 from ddiloco.protocol.rules import PERMILLE, Rules
@@ -47,7 +47,7 @@ def check_learner(
       raise broken(f"applying fragment {p} resets its counters")
     if new.anchor and p not in rules.schedule.fragments(new.anchor):
       raise broken(f"fragment {p}'s versions are its own rounds")
-  if rules.paced and not (after.done or after.stepping):
+  if rules.paced and not (after.done or after.stepping or after.closing):
     raise broken("under wait = never no learner is ever held")
   for command in commands:
     if type(command) is learner_types.Encode:
@@ -155,14 +155,15 @@ def _broken_by_closing(
     previous = rules.schedule.previous_owned(view.round, rules.shards)
     if previous > before.committed and previous not in closed:
       return f"round {view.round} closes after round {previous}"
-    due_ns = 0
-    if last_ns and rules.paced:
+    due_ns, final = 0, _course.is_closing(after.course.closing, view.round)
+    if last_ns and rules.paced and not final:
       due_ns = paced_ns + (view.round - previous) * step_ns
     if now_ns < due_ns:
       return f"round {view.round} is not due yet"
     if rules.everybody and not everybody:
       return f"round {view.round} waits for everybody alive"
-    if not everybody and now_ns < max(view.quorum_ns, due_ns) + view.grace_ns:
+    grace_ns = 0 if everybody or final else view.grace_ns
+    if now_ns < max(view.quorum_ns, due_ns) + grace_ns:
       return f"round {view.round} stays open for its grace"
     paced_ns = max(due_ns or now_ns, now_ns - 2 * step_ns)
     last_ns = now_ns

@@ -210,6 +210,11 @@ def snapshot_part(
   return f"{prefix}learner-{learner}.{incarnation}.part-{part}"
 
 
+def change_request(number: int) -> str:
+  """A request to change settings; they are numbered from 1 without gaps."""
+  return f"steer/{number:09d}"
+
+
 def lease(shard: int) -> str:
   """The record of who is at work for one of the syncer's shards."""
   return f"{LEASES}{shard}"

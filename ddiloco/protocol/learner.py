@@ -9,6 +9,7 @@ besides, is in `learner_options`.
 
 from msgspec.structs import replace
 
+from ddiloco.protocol import _closing
 from ddiloco.protocol import learner_options as options
 from ddiloco.protocol.learner_types import (
   AnswerFailed,
@@ -73,8 +74,9 @@ def start(
       ),
       samples=event.samples,
     )
-  if rules.ended(state.seen, state.run_tokens):
+  if _closing.is_over(state, event.bearing, rules):
     return _finish(replace(state, stopping=COMPLETED), turn), turn.out
+  state = _closing.follow(state, event.bearing)
   for answer in state.answers:
     # The bytes that were on their way: parameters have moved on since.
     again = replace(answer, attempts=answer.attempts + 1, sent_ns=now_ns)
@@ -140,7 +142,7 @@ def nearly_due_ns(state: LearnerState, t: int, rules: Rules) -> int:
 
   No paced round closes before it is due; its merge may just be quicker.
   """
-  if not rules.paced:
+  if not rules.paced or (state.closing and t > state.closing.after):
     return 0
   return _expected_ns(state, t, 0) - (state.fastest_ns or state.step_ns) // 8
 
@@ -200,8 +202,9 @@ def _saw_commit(
     heard_permille=(15 * state.heard_permille + 1000 * counted) // 16,
     answers=tuple([a for a in state.answers if a.round != t]),
   )
-  if rules.ended(t, event.run_tokens):
+  if _closing.is_over(state, event.bearing, rules):
     return replace(state, stopping=state.stopping or COMPLETED)
+  state = _closing.follow(state, event.bearing)
   state = replace(state, marked=rules.marks(t))
   if rules.apply is Apply.OWN and not counted:
     # A version that could not be fetched may be gone for good by now. This one
@@ -237,7 +240,11 @@ def _boundary(state: LearnerState, turn: Turn) -> LearnerState:
     return _finish(state, turn)
   state = _refetch(_apply(state, turn), turn)
   state = options.record_itself(options.give(state, turn), turn)
-  if rules.paced:
+  if _closing.has_begun(state, rules):
+    held = _closing.has_trained(state, rules)
+    rounds = _closing.due(state, rules) if held else []
+    held = held or (not rules.paced and options.exact_closing(state, rules))
+  elif rules.paced:
     rounds, held = _due(state, turn), False
   elif rules.apply is Apply.OWN:
     rounds, held = options.own(state, rules)
@@ -260,6 +267,7 @@ def _boundary(state: LearnerState, turn: Turn) -> LearnerState:
       seen=state.seen,
       run_tokens=state.run_tokens,
       samples=min(state.samples or share, share or state.samples),
+      settings=state.settings,
     )
   )
   return replace(
@@ -368,7 +376,7 @@ def _urgent(state: LearnerState, turn: Turn) -> list[int]:
   next_ns = arrival_ns + state.step_ns * 7 // 8
   for t in schedule.ahead(state.seen):
     commit_ns = _expected_ns(state, t, passed_ns)
-    if commit_ns > next_ns:
+    if commit_ns > next_ns or (state.closing and t > state.closing.after):
       break
     # It comes too late for some rounds; one that is overdue waits for it.
     overdue = now_ns - commit_ns >= state.trip_ns
@@ -447,6 +455,7 @@ def _offer(state: LearnerState, answer: OpenAnswer, turn: Turn) -> LearnerState:
       fetch_ns=state.fetch_ns,
       life_steps=state.step,
       life_tokens=state.tokens,
+      final=_closing.has_trained(state, turn.rules),
     )
   )
   others = [a for a in state.answers if a.round != answer.round]

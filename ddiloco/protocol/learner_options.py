@@ -6,8 +6,13 @@ its state for a peer that starts, snapshots, and going on after a long stall.
 
 from msgspec.structs import replace
 
-from ddiloco.protocol import learner_types
-from ddiloco.protocol.learner_types import FragmentView, LearnerState, Settle
+from ddiloco.protocol import _closing, learner_types
+from ddiloco.protocol.learner_types import (
+  Bearing,
+  FragmentView,
+  LearnerState,
+  Settle,
+)
 from ddiloco.protocol.rules import COMPLETED, Rules, Turn
 from ddiloco.protocol.wire import Frozen
 
@@ -19,10 +24,12 @@ LEFT = "left for good"
 class Resumed(Frozen):
   """A life starts in a restored run, as its learner's snapshot has it."""
 
+  OPTIONAL = ("bearing",)
   incarnation: int
   run_tokens: int
   versions: tuple[tuple[int, int], ...]  # (version, epoch) per fragment
   state: LearnerState
+  bearing: Bearing | None = None
 
   @property
   def learner(self) -> int:
@@ -37,9 +44,11 @@ class CaughtUp(Frozen):
   tells which of the answers since were counted.
   """
 
+  OPTIONAL = ("bearing",)
   round: int
   versions: tuple[tuple[int, int], ...]  # (version, epoch) per fragment
   run_tokens: int
+  bearing: Bearing | None = None
 
 
 class Resized(Frozen):
@@ -116,9 +125,9 @@ def caught_up(state: LearnerState, event: CaughtUp, turn: Turn) -> LearnerState:
     # What is newer than its anchor is fetched at the next boundary.
     fragments=_with_versions(state, event.versions),
   )
-  if turn.rules.ended(event.round, event.run_tokens):
+  if _closing.is_over(state, event.bearing, turn.rules):
     return replace(state, stopping=state.stopping or COMPLETED)
-  return state
+  return _closing.follow(state, event.bearing)
 
 
 def _with_versions(
@@ -160,6 +169,12 @@ def own(state: LearnerState, rules: Rules) -> tuple[list[int], bool]:
   if view.steps and (due or state.came_late):
     return [t], True
   return [], False
+
+
+def exact_closing(state: LearnerState, rules: Rules) -> bool:
+  """Whether `exact` holds a learner that takes the last steps of a run."""
+  due = state.base + state.step - max(rules.schedule.overlap, 1)
+  return not _applied_up_to(state, min(due, state.closing.after), rules)
 
 
 def _applied_up_to(state: LearnerState, t: int, rules: Rules) -> bool:

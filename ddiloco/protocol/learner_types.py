@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ddiloco.protocol.messages import Contribution
+from ddiloco.protocol.messages import Closing, Contribution, Settings
 from ddiloco.protocol.rules import Rules, Stop, StopRequested, Tick
 from ddiloco.protocol.wire import Frozen
 from ddiloco.types import Anchor, Refusal
@@ -80,6 +80,9 @@ class LearnerState(Frozen):
   marked: bool = False  # the newest commit asks for a snapshot not taken yet
   stopping: str = ""  # the reason, once asked to stop
   done: bool = False
+  closing: Closing | None = None  # the run's last rounds, once announced
+  settings: Settings = ()  # in force, and different from this life's config
+  mixture: str | None = None  # `data.mixture`; None: as in this life's config
 
   @property
   def coming(self) -> tuple[int, ...]:
@@ -113,9 +116,21 @@ class LearnerState(Frozen):
 # --- Events -----------------------------------------------------------------
 
 
+class Bearing(Frozen):
+  """What a commit's course means for one life.
+
+  An event has none if the life's own config tells it all.
+  """
+
+  over: bool  # the run ends with this commit
+  closing: Closing | None = None
+  settings: Settings = ()  # in force, and different from the life's config
+
+
 class Joined(Frozen):
   """A life starts: parameters and anchors come from the newest commits."""
 
+  OPTIONAL = ("bearing",)
   learner: int
   incarnation: int
   seen: int
@@ -124,6 +139,7 @@ class Joined(Frozen):
   next_sample: int
   samples: int = 0  # that its island takes per inner step at most; 0: all
   borrowed: bool = False  # parameters are a peer's own, not the commit's
+  bearing: Bearing | None = None
 
 
 class StepDone(Frozen):
@@ -143,6 +159,7 @@ class StepDone(Frozen):
 class CommitSeen(Frozen):
   """The commit of the next round is there."""
 
+  OPTIONAL = ("bearing",)
   round: int
   epoch: int
   counted_attempt: int  # of this life's answer; 0: not counted
@@ -150,6 +167,7 @@ class CommitSeen(Frozen):
   step_ns: int = 0  # of the fastest learner; 0: unknown
   late_ns: int = 0  # how long after it was due the round closed
   waited_ns: int = 0  # how long the counted answer had lain there then
+  bearing: Bearing | None = None
 
 
 class Fetched(Frozen):
@@ -204,11 +222,13 @@ Event = (
 class Step(Frozen):
   """Dispatch the next inner step."""
 
+  OPTIONAL = ("settings",)
   step: int
   first_sample: int
   seen: int  # the global step, one of the schedule's clocks
   run_tokens: int  # the other one
   samples: int = 0  # to take; 0: as many as the program does
+  settings: Settings = ()  # that replace those of the life's config
 
 
 class Fetch(Frozen):
@@ -229,6 +249,7 @@ class ApplyFragments(Frozen):
 class Encode(Frozen):
   """Encode the outer gradients of a round and publish the answer."""
 
+  OPTIONAL = ("final",)
   round: int
   attempt: int
   contributions: tuple[Contribution, ...]
@@ -236,6 +257,7 @@ class Encode(Frozen):
   fetch_ns: int
   life_steps: int
   life_tokens: int
+  final: bool = False  # it holds the learner's last step of the run
 
 
 class Settle(Frozen):

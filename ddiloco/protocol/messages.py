@@ -7,11 +7,15 @@ durations (two machines' clocks are never compared).
 import functools
 from typing import Any, Literal, TypeVar
 
+from msgspec import UNSET, UnsetType
+
 from ddiloco.protocol import wire
 from ddiloco.protocol.wire import Frozen
 from ddiloco.types import Refusal
 
 NO_LAYOUT = "{}"
+# Values of config keys, by their dotted names.
+Settings = tuple[tuple[str, int | float | str], ...]
 
 
 class PartRef(Frozen):
@@ -47,6 +51,7 @@ class AnswerHeader(Frozen):
   fetch_ns: int
   life_steps: int
   life_tokens: int
+  final: bool | UnsetType = UNSET  # it holds the learner's last step of the run
 
 
 class Counted(Frozen):
@@ -104,6 +109,7 @@ class StepLink(Frozen):
   # Of a deferred version: the updates that were merged, and their parts.
   counted: tuple[Counted, ...] = ()
   parts: tuple[tuple[PartRef, ...], ...] = ()
+  outer: Settings = ()  # of the outer optimizer in that round
 
 
 class Progress(Frozen):
@@ -146,6 +152,42 @@ class StoredAs(Frozen):
   vector_clock: tuple[tuple[str, int], ...] = ()  # of format 4
 
 
+class ChangeRequest(Frozen):
+  """Asks the syncer to change settings of the run."""
+
+  KIND = "change-request"
+  run_id: str
+  source: Literal["steer", "resume", "restore"]
+  settings: Settings
+  nonce: str  # tells it from an equal request of somebody else
+
+
+class Change(Frozen):
+  """A request that the syncer has accepted."""
+
+  request: int  # its number, from 1
+  source: str
+  settings: Settings
+  before: Settings  # the values that it replaces
+  round: int = 0  # of the commit at which it takes effect; 0: not named yet
+
+
+class Closing(Frozen):
+  """The last rounds of a run, which merge the work of the last steps."""
+
+  after: int  # they follow this global step
+  until: int  # the global step up to which learners train before they answer
+  last: int  # the last of these rounds
+
+
+class Course(Frozen):
+  """How a run has been steered so far, and how it ends."""
+
+  requests: int = 0  # that were accepted or refused
+  changes: tuple[Change, ...] = ()
+  closing: Closing | None = None
+
+
 class Commit(Frozen):
   """Round t is closed: the only thing that changes global state."""
 
@@ -163,6 +205,7 @@ class Commit(Frozen):
   step_ns: int = 0  # xi_step: of the fastest live learner; 0: unknown
   late_ns: int = 0  # how long after the round was due it closed
   stored: StoredAs | None = None  # None: in the current format
+  course: Course | UnsetType = UNSET  # not stored while it is empty
 
   @property
   def digest(self) -> str:

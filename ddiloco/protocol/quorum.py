@@ -9,6 +9,7 @@ its reason.
 import enum
 from collections.abc import Sequence
 
+from ddiloco.protocol import _course
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import AnswerHeader, FragmentState
 from ddiloco.protocol.rules import PERMILLE, Rules
@@ -142,6 +143,8 @@ def due_ns(
   """
   if not (rules.paced and state.last_closed_ns):
     return 0
+  if _course.is_closing(state.course.closing, view.round):
+    return 0  # nobody trains any more
   gap = view.round - rules.schedule.previous_owned(view.round, rules.shards)
   steps_ns = gap * state.step_ns(now_ns, rules)
   paced_ns = state.paced_ns + steps_ns
@@ -162,16 +165,55 @@ def decide(
   at_ns = due_ns(state, view, now_ns, rules)
   if now_ns < at_ns:
     return Verdict(False, Why.PACED, at_ns)
+  closing = _course.is_closing(state.course.closing, view.round)
+  if closing:  # what was sent before the end of training will be replaced
+    answered = {x.id.learner for x in view.answers if x.checked_ns and x.final}
   if answered.issuperset(state.live(now_ns, rules)):
     return Verdict(True, Why.EVERYBODY_ANSWERED)
   if rules.everybody:
     return Verdict(False, Why.SOMEBODY_MISSING)
+  if closing:
+    end_ns = _closing_end_ns(state, view, answered, now_ns, rules)
+    if now_ns < end_ns:
+      return Verdict(False, Why.SOMEBODY_MISSING, end_ns)
+    return Verdict(True, Why.GRACE_OVER)
   # A window that runs beside the round before is used up when that one
   # closes, and everybody else is late.
   end_ns = max(view.quorum_ns, at_ns) + view.grace_ns
   if now_ns < end_ns:
     return Verdict(False, Why.GRACE, end_ns)
   return Verdict(True, Why.GRACE_OVER)
+
+
+def _closing_end_ns(
+  state: SyncerState,
+  view: RoundView,
+  answered: set[int],
+  now_ns: int,
+  rules: Rules,
+) -> int:
+  """Until when a closing round waits for the learners that it lacks.
+
+  It is their last chance, so it waits until they count as dead. A learner that
+  lives and does not answer gets `dead_after` and the time for its last steps,
+  and is then not waited for again until a round has counted it.
+  """
+  absent = [
+    learner
+    for learner in state.live_views(now_ns, rules)
+    if learner.learner not in answered and learner.learner not in state.missed
+  ]
+  if not absent:
+    return 0
+  closing, schedule = state.course.closing, rules.schedule
+  pace_ns = state.step_ns(now_ns, rules)
+  slowest_ns = max(learner.step_ns for learner in absent)
+  steps_ns = min(slowest_ns, schedule.interval * pace_ns)
+  if schedule.previous_round(view.round) <= closing.after:
+    steps_ns += (closing.until - closing.after) * pace_ns
+  since_ns = max(view.quorum_ns, state.last_closed_ns)
+  heard_ns = max(learner.changed_ns for learner in absent)
+  return min(since_ns + 2 * steps_ns, heard_ns) + rules.dead_after_ns
 
 
 def _in_turn(state: SyncerState, t: int, rules: Rules) -> bool:

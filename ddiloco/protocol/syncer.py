@@ -8,13 +8,15 @@ shards does this for the rounds it owns, and follows the others' commits.
 
 import operator
 
+from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
-from ddiloco.protocol import quorum
+from ddiloco.protocol import _course, quorum
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import (
   Commit,
   Counted,
+  Course,
   FragmentState,
   Progress,
   Refused,
@@ -46,6 +48,7 @@ from ddiloco.protocol.syncer_types import (
   Merge,
   Merged,
   Opened,
+  Requested,
   RoundView,
   Snapshot,
   SyncerState,
@@ -75,8 +78,11 @@ def start(
       LearnerView(changed_ns=now_ns, **asdict(item)) for item in commit.progress
     ),
     norms=((),) * rules.schedule.num_fragments,
+    course=_course.of(commit),
+    requested=event.requested,
   )
-  if rules.ended(commit.round, commit.tokens):
+  waiting = event.requested.changes if event.requested else ()
+  if _course.ended(rules, commit, _course.settings(waiting)):
     return replace(state, done=True), [Stop(COMPLETED)]
   turn = Turn(now_ns, rules, [])
   # The life before may have died of it; a restored run begins with its own.
@@ -109,6 +115,8 @@ def step(
       state = _saw_member(state, event, now_ns)
     case Followed():
       state = _follow(state, event, turn)
+    case Requested():
+      state = replace(state, requested=event)
     case StopRequested():
       state = replace(state, stopping=state.stopping or event.reason)
     case Opened():
@@ -182,7 +190,7 @@ def _saw_answer(
     steps=header.life_steps,
     tokens=header.life_tokens,
   )
-  answer = Answer(key, header.contributions, turn.now_ns)
+  answer = Answer(key, header.contributions, turn.now_ns, 0, bool(header.final))
   turn.out.append(Check(key))
   return state.change_round(
     view.round,
@@ -293,7 +301,13 @@ def _close(state: SyncerState, turn: Turn) -> SyncerState:
     late_ns = closed_ns - paced_ns
     state = state.change_round(t, closed_ns=closed_ns, late_ns=late_ns)
     state = replace(state, last_closed_ns=closed_ns, paced_ns=paced_ns)
-    turn.out.append(Merge(t, _counted(state.round_view(t))))
+    counted = _counted(state.round_view(t))
+    missed = ()
+    if _course.is_closing(state.course.closing, t):
+      present = {item.learner for item in counted}
+      missed = tuple(m for m in state.live(now_ns, rules) if m not in present)
+    state = replace(state, missed=missed)
+    turn.out.append(Merge(t, counted))
   return state
 
 
@@ -304,6 +318,9 @@ def _commit(state: SyncerState, turn: Turn) -> SyncerState:
   if view.round != rules.schedule.next_round(state.committed):
     return state  # other shards' commits come first
   tokens = sum(v.tokens + v.earlier_tokens for v in state.learners)
+  course = _course.following(
+    state.course, state.requested, view.round, tokens, rules
+  )
   commit = Commit(
     run_id=rules.run_id,
     round=view.round,
@@ -319,9 +336,10 @@ def _commit(state: SyncerState, turn: Turn) -> SyncerState:
     ),
     step_ns=state.step_ns(turn.now_ns, rules),
     late_ns=view.late_ns,
+    course=UNSET if course == Course() else course,
   )
   turn.out.append(WriteCommit(commit))
-  state = replace(state, tokens=tokens)
+  state = replace(state, tokens=tokens, course=course)
   return state.change_round(view.round, writing_ns=max(turn.now_ns, 1))
 
 
@@ -349,7 +367,7 @@ def _committed(state: SyncerState, event: Committed, turn: Turn) -> SyncerState:
 
 def _go_on(state: SyncerState, turn: Turn) -> SyncerState:
   """Stops if the newest commit ends the run; else takes a snapshot if due."""
-  if turn.rules.ended(state.committed, state.tokens):
+  if _course.ends(turn.rules, state.course, state.committed, state.tokens):
     return replace(state, stopping=state.stopping or COMPLETED)
   _mark(state, turn)
   return state
@@ -402,6 +420,7 @@ def _follow(state: SyncerState, event: Followed, turn: Turn) -> SyncerState:
     tokens=commit.tokens,
     fragments=commit.fragments,
     followed_ns=turn.now_ns,
+    course=_course.of(commit),
   )
   return _go_on(state, turn)
 

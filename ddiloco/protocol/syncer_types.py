@@ -13,9 +13,11 @@ from msgspec.structs import replace
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import (
   AnswerHeader,
+  Change,
   Commit,
   Contribution,
   Counted,
+  Course,
   FragmentState,
   Refused,
 )
@@ -48,6 +50,7 @@ class Answer(Frozen):
   # When it was found to be valid: fetched, checksums right, finite, no
   # outlier. 0: not yet.
   checked_ns: int = 0
+  final: bool = False  # it holds the learner's last step of the run
 
 
 class RoundView(Frozen):
@@ -69,6 +72,14 @@ class RoundView(Frozen):
 _round, _learner = operator.attrgetter("round"), operator.attrgetter("learner")
 
 
+class Requested(Frozen):
+  """An event: these requests to change settings were found and checked."""
+
+  after: int  # the number of the request before the first one
+  last: int
+  changes: tuple[Change, ...]  # the valid ones
+
+
 class SyncerState(Frozen):
   """Everything the syncer's decisions depend on."""
 
@@ -88,6 +99,9 @@ class SyncerState(Frozen):
   followed_ns: int = 0  # when another shard's commit was last seen
   stopping: str = ""
   done: bool = False
+  course: Course = Course()  # of the newest commit
+  requested: Requested | None = None  # for the next commit
+  missed: tuple[int, ...] = ()  # learners that the last closing round lacked
 
   def live_views(self, now_ns: int, rules: Rules) -> list[LearnerView]:
     """The learners whose objects changed within `dead_after`."""
@@ -152,9 +166,11 @@ class SyncerState(Frozen):
 class Opened(Frozen):
   """A life starts from the newest commit."""
 
+  OPTIONAL = ("requested",)
   epoch: int
   commit: Commit
   digest: str
+  requested: Requested | None = None
 
 
 class AnswerSeen(Frozen):
@@ -219,6 +235,7 @@ Event = (
   | Merged
   | Committed
   | Followed
+  | Requested
   | Tick
   | StopRequested
 )

@@ -273,6 +273,7 @@ class Replay:
       epoch=self._history.first.epoch if new else life.incarnation,
       tape=TapeWriter(life.header),
       snapshot=config.snapshot,
+      genesis=self._history.genesis,
     )
 
   def _syncer(self, script: Script) -> Iterator[News]:

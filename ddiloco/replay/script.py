@@ -5,6 +5,7 @@ commit that there was when it looked. What a life of the syncer did counts where
 its commits are the run's; of a rival that lost, nothing does.
 """
 
+import dataclasses
 import json
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
@@ -56,9 +57,12 @@ def rules_of(history: History, life: Life) -> Rules:
   else:
     null = NullCompute(config)
     digest, sizes = null.layout_digest, null.answer_bytes
-  return make_rules(
+  rules = make_rules(
     config, run_id=history.first.run_id, layout=digest, answer_bytes=sizes
   )
+  if "merge_all" not in json.loads(life.header.config).get("stop", {}):
+    return dataclasses.replace(rules, merge_all=False)  # an earlier release's
+  return rules
 
 
 def redecide(history: History) -> list[Commit]:

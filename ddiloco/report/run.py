@@ -10,8 +10,8 @@ from typing import Any
 
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError
-from ddiloco.protocol import keys, ledger, messages, wire
-from ddiloco.protocol.messages import Commit, Member
+from ddiloco.protocol import _course, keys, ledger, messages, wire
+from ddiloco.protocol.messages import Commit, Course, Member
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import COMPLETED, Rules, make_rules
 from ddiloco.protocol.schedule import Schedule
@@ -54,6 +54,7 @@ class Run:
   window: Window | None = None  # that its steps and rounds are limited to
   # As the newest commit counts them, like `stop.tokens` and evaluations.
   tokens: int | None = None
+  course: Course = Course()  # of the newest commit
 
   def hits(self) -> Iterator[tuple[int, str, Any]]:
     """Faults that took effect: when, in Unix ns, whose row, and what."""
@@ -151,6 +152,12 @@ def _load(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
   except (ConfigError, OSError):  # roles may have been started by hand
     newest = config
   verdicts = _verdicts(syncer, itertools.chain(*learners.values()))
+  last = _commit_at(exchange, verdicts.committed)
+  course = _course.of(last or first)
+  changes = config_lib.differences(config, newest)
+  if first.genesis.origin:  # its genesis has the old run's settings
+    told = _course.settings(course.changes)
+    changes = {key: pair for key, pair in changes.items() if key not in told}
   return Run(
     first=first,
     config=config,
@@ -158,21 +165,22 @@ def _load(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
     syncer=syncer,
     sessions=sessions,
     evaluations=workdir_lib.read_evaluations(workdir, warnings),
-    changes=config_lib.differences(config, newest),
+    changes=changes,
     warnings=warnings,
     verdicts=verdicts,
     status=status,
     reason=reason,
     unheard=_unheard(exchange),
-    tokens=_tokens_at(exchange, verdicts.committed),
+    tokens=last and last.tokens,
+    course=course,
   )
 
 
-def _tokens_at(exchange: Exchange, t: int) -> int | None:
-  """The run's tokens by commit t; None if there is none that can be read."""
+def _commit_at(exchange: Exchange, t: int) -> Commit | None:
+  """The commit of round t > 0; None if there is none that can be read."""
   item = exchange.get(keys.commit(t)) if t else None
   try:
-    return item and messages.decode(Commit, item.value).tokens
+    return item and messages.decode(Commit, item.value)
   except wire.WireError:
     return None
 

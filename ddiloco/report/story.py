@@ -5,6 +5,7 @@ import signal
 from collections.abc import Iterator
 from typing import Any
 
+from ddiloco.protocol import _course
 from ddiloco.protocol.ledger import Account
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report.accounting import Accounting, Death
@@ -47,6 +48,7 @@ def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
   if origin := run.first.genesis.origin:
     source = f"round {origin.round:,} of run {origin.run_id[:8]}"
     yield f"It continues from the snapshot of {source}."
+  yield from _course.sentences(run.course.changes)
   if run.reason and run.status is not Status.COMPLETED and not endless:
     yield f"Reason: {run.reason.splitlines()[0].rstrip('.')}."
   if not run.first.genesis.has_arrays:

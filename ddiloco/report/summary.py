@@ -125,6 +125,15 @@ def summarise(
       for session in run.sessions
       for line in session.faults
     ],
+    "changes": [
+      {
+        "round": change.round,
+        "source": change.source,
+        "values": dict(change.settings),
+        "before": dict(change.before),
+      }
+      for change in run.course.changes
+    ],
     "warnings": [*run.warnings, *_findings(run), *_unheard(run, accounts)],
     "report": str(workdir / REPORT),
   }

@@ -36,7 +36,7 @@ def make_config(
     "codec": {"up": "f32", "down": "none"},
     "merge": {"rule": "average"},
     "outer": {"learning_rate": 1.0, "momentum": 0.0},
-    "stop": {"rounds": 30},
+    "stop": {"rounds": 30, "merge_all": False},
     "live": {"checkpoint_every_steps": 0},
   }
   return override(values, groups)

@@ -118,7 +118,8 @@ def test_a_run_is_over_by_the_ends_that_are_set_now(stop, later):
   for t in range(51):
     store.commit(t)  # of 100 tokens a round
   told = workdir_lib.if_over(store, tiny_config("x", stop=stop))
-  assert re.findall(r"--config\.[\w.]+=\d+", told) == later
+  assert re.findall(r"--config\.stop\.\w+=\d+", told) == later
+  assert ("--config.inner.decay=10000 " in told) == bool(later)
   assert bool(told) == ("round 50 and 5,000 tokens" in told) == bool(later)
 
 

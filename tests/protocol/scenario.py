@@ -48,6 +48,7 @@ def make_rules(
     "codec": "codec",
     "schedule": Schedule(fragments, interval, overlap),
     "checkpoint_every_steps": 0,
+    "merge_all": False,
   }
   return dataclasses.replace(rules, **short | changes)
 

@@ -6,6 +6,7 @@ import types
 import typing
 from typing import Any
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -39,8 +40,12 @@ def values(hint: Any) -> st.SearchStrategy:
     return st.tuples(*map(values, args))
   if hint == messages.StoredAs | None:  # see tests/formats
     return st.none()
+  if hint is msgspec.UnsetType:
+    return st.just(msgspec.UNSET)
+  if hint is types.NoneType:
+    return st.none()
   if origin in (typing.Union, types.UnionType):
-    return st.none() | values(args[0])
+    return st.one_of(*map(values, args))
   if issubclass(hint, enum.Enum):
     return st.sampled_from(hint)
   return {

@@ -38,7 +38,9 @@ def large(**groups):
 @pytest.fixture(scope="module")
 def trained(tmp_path_factory):
   folder = tmp_path_factory.mktemp("large")
-  return runs.train(folder, large(), seed=1, faults=DEATHS)
+  # Closing rounds would end the run before the last old versions are deleted.
+  config = large(stop={"merge_all": False})
+  return runs.train(folder, config, seed=1, faults=DEATHS)
 
 
 @pytest.fixture

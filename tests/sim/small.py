@@ -60,6 +60,12 @@ class MemoryStore:
     del durable
     self.objects[key] = value
 
+  def put_if_absent(
+    self, key: str, value: bytes, *, durable: bool = False
+  ) -> bool:
+    del durable
+    return self.objects.setdefault(key, value) == value
+
   def delete(self, key: str) -> None:
     self.objects.pop(key, None)
 

@@ -1,0 +1,87 @@
+"""How a learner follows the run's course, and its part in the closing rounds.
+
+It answers no closing round while it trains. Once it has taken its last step it
+answers all of them, a few at a time, and waits for their commits.
+"""
+
+from msgspec.structs import replace
+
+from ddiloco.config._steerable import MIXTURE
+from ddiloco.protocol.learner_types import Bearing, LearnerState
+from ddiloco.protocol.rules import Rules
+
+# Rounds that are answered at once. Each open answer holds a residual of its
+# fragment's size on the devices.
+_WINDOW = 4
+_PLAIN = Bearing(over=False)
+
+
+def is_over(state: LearnerState, bearing: Bearing | None, rules: Rules) -> bool:
+  """Whether the run ends with the newest commit that was seen."""
+  return bearing.over if bearing else rules.ended(state.seen, state.run_tokens)
+
+
+def follow(state: LearnerState, bearing: Bearing | None) -> LearnerState:
+  """Takes in what the newest commit says about the run's course."""
+  if state.closing and state.seen > state.closing.after:
+    # Steps and rounds have parted; the clock of `exact` follows the rounds.
+    state = replace(state, base=state.seen - state.step)
+  bearing = bearing or _PLAIN
+  closing, settings = bearing.closing, bearing.settings
+  if closing and state.seen >= closing.last:
+    closing = None  # a limit was raised meanwhile
+  if (closing, settings) == (state.closing, state.settings):
+    return state
+  mixture = dict(settings).get(MIXTURE)
+  return replace(state, closing=closing, settings=settings, mixture=mixture)
+
+
+def has_begun(state: LearnerState, rules: Rules) -> bool:
+  """Whether only closing rounds are left to answer."""
+  if state.closing is None:
+    return False
+  if rules.paced:
+    return rules.schedule.next_round(state.seen) > state.closing.after
+  clock = state.base + state.step
+  return max(clock, state.seen) > state.closing.after
+
+
+def has_trained(state: LearnerState, rules: Rules) -> bool:
+  """Whether the learner has taken its last step."""
+  if state.closing is None or not has_begun(state, rules):
+    return False
+  closing, rounds = state.closing, _left(state, rules)
+  if rounds[0] <= closing.after:
+    return False
+  if not all(state.can_answer(t, rules) for t in rounds):
+    return False  # a version is on its way, or has no step yet
+  if state.seen > closing.after:
+    return True
+  if not rules.paced:
+    return state.base + state.step >= closing.until
+  # As many steps as fit into the time that the fastest learner takes.
+  steps = closing.until - state.seen
+  if 0 < state.fastest_ns < state.step_ns:
+    steps = (steps * state.fastest_ns + state.step_ns // 2) // state.step_ns
+  return min(view.steps for view in state.fragments) >= steps
+
+
+def due(state: LearnerState, rules: Rules) -> list[int]:
+  """The closing rounds to answer now, also those answered before the end."""
+  rounds = []
+  for t in _left(state, rules)[:_WINDOW]:
+    answer = state.answered(t)
+    outdated = answer is not None and any(
+      item.steps < state.fragments[item.fragment].steps
+      for item in answer.contributions
+    )
+    # An exact learner's further attempts repeat the first one.
+    if answer is None or (outdated and rules.paced):
+      rounds.append(t)
+  return rounds[: max(state.at_once - len(state.writing), 0)]
+
+
+def _left(state: LearnerState, rules: Rules) -> list[int]:
+  assert state.closing is not None
+  last = state.closing.last
+  return [t for t in rules.schedule.ahead(state.seen) if t <= last]

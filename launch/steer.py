@@ -1,0 +1,101 @@
+"""Changes a run's learning rates, schedules, budget or data mixture.
+
+  ddiloco steer --workdir=runs/a inner.learning_rate=1e-3 stop.tokens=2e9
+  ddiloco steer --exchange=URL data.mixture=web=3,code=1
+  ddiloco steer --exchange=URL --finish   # merges all work and ends the run
+  ddiloco steer --exchange=URL            # shows the settings and their changes
+
+Nobody restarts. The command checks the change, and prints the commit at which
+it takes effect. If the run is stopped, it takes effect when the run is resumed.
+"""
+
+import contextlib
+import os
+import pathlib
+import sys
+import tempfile
+
+from absl import flags
+
+from ddiloco.config import ConfigError
+from ddiloco.live import _steer
+from ddiloco.protocol import _course
+from ddiloco.types import Exit
+
+from . import command, common
+
+FINISH = flags.DEFINE_boolean(
+  "finish", False, "Stop training now, merge every fragment and end the run."
+)
+WAIT_S = flags.DEFINE_float(
+  "wait_s",
+  30.0,
+  "Longest wait for the commit that announces the change.",
+  lower_bound=0.0,
+)
+SET = flags.DEFINE_multi_string(
+  "set", [], "KEY=VALUE to change; the name of this flag may be left out."
+)
+
+
+def main() -> int:
+  """Requests a change and says when it takes effect, or shows the settings."""
+  if common.CONFIG.value is not None:
+    raise ConfigError(
+      "--config is not read here. Name only the keys that change, as in "
+      "inner.learning_rate=1e-3."
+    )
+  values = _steer.parse(SET.value)
+  if FINISH.value and "stop.rounds" in values:
+    raise ConfigError("--finish sets stop.rounds: give only one of them.")
+  os.environ["JAX_PLATFORMS"] = "cpu"  # accelerators are the learners'
+  workdir = common.optional_workdir()
+  with contextlib.ExitStack() as stack:
+    exchange = common.open_exchange(workdir)
+    stack.callback(exchange.close)
+    if not common.WORKDIR.value:  # for the cache of a check of the data
+      workdir = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    helm = _steer.Helm(exchange, workdir)
+    if FINISH.value and helm.is_over():
+      raise ConfigError(f"the run has ended already, at commit {helm.round:,}.")
+    if FINISH.value:
+      values["stop.rounds"] = max(helm.round, 1)
+    print(_steered(helm, values) if values else helm.overview())
+  return Exit.OK
+
+
+def _steered(helm: _steer.Helm, values: dict[str, int | float | str]) -> str:
+  change = helm.request(values)
+  if change is None:
+    return "Nothing changes: the run has these values already."
+  change = helm.follow(change, WAIT_S.value)
+  what = _course.describe(change)
+  if change.round:
+    return f"{what} takes effect at commit {change.round:,}."
+  if helm.is_over():
+    return (
+      f"{what} is stored, but the run has ended at commit {helm.round:,}. It "
+      "takes effect when the run is started again with a budget that is left."
+    )
+  return (
+    f"{what} is stored, but no syncer has announced it within {WAIT_S.value:g} "
+    "s. It takes effect as soon as the run goes on; ddiloco steer without a "
+    "change then shows at which commit."
+  )
+
+
+def _with_set_flags(arguments: list[str]) -> list[str]:
+  """The arguments with `--set` before each KEY=VALUE or --config.KEY=VALUE."""
+  words: list[str] = []
+  for word in arguments:
+    before = words[-1].lstrip("-") if words and words[-1][:1] == "-" else ""
+    is_value = before in flags.FLAGS and not flags.FLAGS[before].boolean
+    dotted = "." in word.partition("=")[0]
+    sets = not is_value and (dotted or not word.startswith("-"))
+    words.append(f"--set={word}" if sets else word)
+  return words
+
+
+if __name__ == "__main__":
+  sys.argv[1:] = _with_set_flags(sys.argv[1:])
+  command.run(main)
