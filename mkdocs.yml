@@ -28,6 +28,7 @@ nav:
       - Planning a run: docs/how-to/planning.md
       - Rehearsing a run: docs/how-to/rehearsing.md
       - Choosing settings: docs/how-to/settings.md
+      - Steering a run: docs/how-to/steering.md
       - Recovering a run: docs/how-to/recovering.md
       - Extending: docs/how-to/extending.md
       - Upgrading: docs/how-to/upgrading.md
