@@ -13,7 +13,9 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from ddiloco import _shipped
-from ddiloco.config import Config
+from ddiloco.config import Config, ConfigError
+from ddiloco.engine import _data_record
+from ddiloco.engine.ports import DamagedRun, ExchangeError
 from ddiloco.live import _terminal, accelerators
 from ddiloco.live.children import (
   STOP_S,
@@ -68,6 +70,7 @@ class Supervisor:
       self._where = accelerators.share_out(config, self.children.values())
     else:
       self._where = cluster.share_out(self.children.values())
+    self._exchange, self._data_told = exchange, False
     self._monitor = Monitor(exchange, config)
     self.view = self._monitor.view  # what an onlooker knows of the run
     self._progress = Progress(config, self.children, workdir)
@@ -143,6 +146,7 @@ class Supervisor:
     self._monitor.poll()
     self._note_ready()
     self._note_elsewhere()
+    self._note_data()
     self._faults.tick(self.view.round)
     self._progress.update(self.view)
     if self._hung_up:
@@ -296,6 +300,26 @@ class Supervisor:
         fresh = [c for c in waiting if c.code is None and c.name != "evaluator"]
         for other in fresh or [self.children["evaluator"]]:
           other.restart_s = time.monotonic()
+
+  def _note_data(self) -> None:
+    """Says once what the run has read, held out and skipped.
+
+    The record is up to date once a learner of this launcher has stepped.
+    """
+    stepped = any(child.ready for child in self._learners)
+    if self._data_told or not stepped or self.view.commit is None:
+      return
+    try:
+      summary = _data_record.summary_of(self._exchange) or {}
+    except ExchangeError:
+      return
+    except (ConfigError, DamagedRun):
+      summary = {}  # The processes that need the record report its damage.
+    self._data_told = True
+    for key, prefix in (("lines", ""), ("warnings", "warning: ")):
+      lines = summary.get(key)
+      for line in lines if isinstance(lines, list) else ():
+        self.say(f"{prefix}{line}")
 
   def _note_elsewhere(self) -> None:
     """Says which learners that others have started come and go."""

@@ -39,6 +39,9 @@ def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
   beginning = _BEGINNINGS[run.status]
   if endless:
     beginning = "Stopped" if _all_stopped(run) else "So far"
+  elif run.status is Status.STOPPED and run.sessions:
+    if run.sessions[-1].ended_ns:
+      beginning = "Not completed (stopped)"
   tokens = head.processed if run.tokens is None else run.tokens
   yield (
     f"{beginning}: {rounds:,} rounds, "

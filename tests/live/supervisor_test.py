@@ -5,6 +5,7 @@ import signal
 
 import pytest
 
+from ddiloco.engine import _data_record
 from ddiloco.engine.ports import Item
 from ddiloco.live import supervisor as supervisor_lib
 from ddiloco.live.children import Child, Journal, is_stopped
@@ -450,3 +451,20 @@ def test_an_evaluator_that_fails_at_the_end_is_reported(world, capsys):
   world.scripts |= {"syncer": DONE, "learner 0": DONE, "evaluator": fails(1)}
   assert world.run() == (Status.COMPLETED, Exit.OK)
   assert "the evaluator did not finish" in capsys.readouterr().err
+
+
+def test_what_the_run_has_read_is_said_once(world, capsys, monkeypatch):
+  summary = {"lines": ["Read 3 files."], "warnings": ["One is held out too."]}
+  monkeypatch.setattr(_data_record, "summary_of", lambda exchange: summary)
+  world, looks = world(), []
+
+  def watch():
+    world.supervisor.view.commit = messages.Commit("run", 0, 1, "", ())
+    looks.append(bool(world.lines("ready")))
+    if sum(looks) > 10:
+      world.complete()
+
+  world.watch = watch
+  assert world.run()[0] is Status.COMPLETED
+  said = capsys.readouterr().err
+  assert said.count("Read 3 files.\nwarning: One is held out too.\n") == 1
