@@ -63,7 +63,7 @@ class _Path(flags.ArgumentParser[str]):
 
   def parse(self, argument: str) -> str:
     # `ddiloco report` takes several workdirs, separated by commas.
-    paths = re.split(r",(?=~/)", super().parse(argument))
+    paths = re.split(r",(?=~/)", super().parse(argument) or "")
     return ",".join(map(os.path.expanduser, paths))
 
 

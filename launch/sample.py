@@ -1,13 +1,22 @@
-"""Continues a text with a run's newest parameters.
+"""Continues a text with a run's newest parameters, or replies in a chat.
 
   ddiloco sample --workdir=runs/a --prompt='My fellow Americans,'
+  ddiloco sample --workdir=runs/a --chat --prompt='Who are you?'
+  ddiloco sample --config=finetune:OWNER/NAME --chat
 
 --prompt may be given several times. The same --seed gives the same text.
+--chat without --prompt holds one conversation, with a message on each line of
+standard input. --config without a run uses the parameters of its init.path.
 """
+
+import sys
+import tempfile
+from collections.abc import Iterator
+from typing import Any
 
 from absl import flags
 
-from ddiloco.config import ConfigError
+from ddiloco.config import Config, ConfigError
 
 from . import command, common
 
@@ -19,11 +28,23 @@ TEMPERATURE = flags.DEFINE_float(
 SEED = flags.DEFINE_integer(
   "seed", 0, "Random seed for sampling.", lower_bound=0
 )
+CHAT = flags.DEFINE_boolean(
+  "chat", False, "Reply to each prompt, using the tokenizer's chat template."
+)
+SYSTEM = flags.DEFINE_string("system", None, "The system message for --chat.")
 
 
 def main() -> None:
   """Prints each prompt with its continuation; only reads the exchange."""
-  command.need("prompt")
+  if not CHAT.value:
+    command.need("prompt")
+    if SYSTEM.value is not None:
+      raise ConfigError("--system is the first message of a chat: add --chat.")
+  if common.CONFIG.value is not None and not common.WORKDIR.value:
+    config = common.any_config()
+    if config.init.path and not common.EXCHANGE.value:
+      _sample_initial(config)
+      return
   workdir = common.workdir()
   config = common.config(workdir)
   common.prepare_role(config, workdir)
@@ -31,23 +52,81 @@ def main() -> None:
   from ddiloco.live.evaluator import newest_params  # imports JAX
 
   program = setup.model.program
+  _check(program, config)
+  setup.compute.check(setup.wait_for_run().genesis)
+  commit, params = newest_params(setup)
+  (_chat_with if CHAT.value else _continue)(program, params)
+  print(f"round {commit.round}, {commit.tokens:,} tokens")
+
+
+def _sample_initial(config: Config) -> None:
+  """Samples from the checkpoint that a run would start from."""
+  from ddiloco.engine import loading  # imports JAX
+
+  with tempfile.TemporaryDirectory() as cache:
+    program = loading.load_program(config, None, cache)
+    _check(program, config)
+    params = program.params(program.init())
+    (_chat_with if CHAT.value else _continue)(program, params)
+  print(f"initial parameters of {config.init.path}")
+
+
+def _check(program: Any, config: Config) -> None:
+  """Raises `ConfigError` unless the program can do what the flags ask."""
+  if CHAT.value and not hasattr(program, "chat_template"):
+    raise ConfigError(
+      f"program = {config.program!r} has no chat template. Leave out --chat."
+    )
   if not hasattr(program, "sample"):
     raise ConfigError(
       f"program = {config.program!r} has no sample(params, prompts), so it "
       "cannot continue a text."
     )
-  setup.compute.check(setup.wait_for_run().genesis)
-  commit, params = newest_params(setup)
-  texts = program.sample(
-    params,
-    PROMPT.value,
-    tokens=TOKENS.value,
-    temperature=TEMPERATURE.value,
-    seed=SEED.value,
-  )
+
+
+def _options() -> dict[str, Any]:
+  return {
+    "tokens": TOKENS.value,
+    "temperature": TEMPERATURE.value,
+    "seed": SEED.value,
+  }
+
+
+def _continue(program: Any, params: Any) -> None:
+  texts = program.sample(params, PROMPT.value, **_options())
   for prompt, text in zip(PROMPT.value, texts, strict=True):
     print(f"{prompt}{text}\n")
-  print(f"round {commit.round}, {commit.tokens:,} tokens")
+
+
+def _chat_with(program: Any, params: Any) -> None:
+  """Replies to each prompt on its own, or to the lines of standard input."""
+  from ddiloco.lm import _chat, _replies, scoring
+
+  scorer = scoring.Scorer(program, params, rows=1)
+  template = program.chat_template or _chat.DEFAULT
+  turns = []
+  if SYSTEM.value is not None:
+    turns.append({"role": "system", "content": SYSTEM.value})
+  with _chat.Encoder(program.tokenizer.definition, template) as encoder:
+    for message in PROMPT.value or _typed_messages():
+      chat = [*turns, {"role": "user", "content": message}]
+      (reply,) = _replies.generate(scorer, encoder, [chat], **_options())
+      if PROMPT.value or not sys.stdin.isatty():
+        print(f"user: {message}")
+      print(f"assistant: {reply}\n", flush=True)
+      if not PROMPT.value:
+        turns = [*chat, {"role": "assistant", "content": reply}]
+
+
+def _typed_messages() -> Iterator[str]:
+  """The lines of standard input that are not blank, until it ends."""
+  while True:
+    try:
+      line = input("user: " if sys.stdin.isatty() else "")
+    except EOFError:
+      return
+    if line.strip():
+      yield line
 
 
 if __name__ == "__main__":

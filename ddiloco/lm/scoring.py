@@ -6,7 +6,7 @@ sequence starts with the separator, as every document does in training.
 
 import itertools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -184,12 +184,14 @@ class Scorer:
     *,
     temperature: float = 0.0,
     seed: int = 0,
+    stop_ids: Collection[int] = (),
   ) -> list[str]:
     """Continuations, each until `done(which, text, tokens)` or a separator.
 
     `done` is asked after each token, with the text and their number so far. At
     temperature 0 it is always the likeliest one, at 1 they come as the model
-    has it. Contexts must not be empty.
+    has it. Contexts must not be empty. Any of `stop_ids` also ends a text, and
+    is not part of it.
     """
     sequences = [list(context) for context in contexts]
     texts = [""] * len(contexts)
@@ -207,6 +209,9 @@ class Scorer:
           self._draw(self._params, tokens, sizes, np.float32(temperature), now)
         )
         for i in active.copy():
+          if int(chosen[i - begin]) in stop_ids:
+            active.remove(i)
+            continue
           sequences[i].append(int(chosen[i - begin]))
           generated = sequences[i][len(contexts[i]) :]
           texts[i] = self.decode(generated)  # which leaves separators out

@@ -1,0 +1,32 @@
+"""Generates the assistant's next turn of a chat."""
+
+from collections.abc import Sequence
+
+from ddiloco.config import ConfigError
+from ddiloco.lm import _chat
+from ddiloco.lm.scoring import Scorer
+
+
+def generate(
+  scorer: Scorer,
+  encoder: _chat.Encoder,
+  chats: Sequence[_chat.Turns],
+  *,
+  tokens: int,
+  temperature: float,
+  seed: int,
+) -> list[str]:
+  """The reply to each chat, up to the end of its turn or so many `tokens`."""
+  stop, prompts = encoder.stop(), encoder.prompts(chats)
+  if not all(prompts):
+    raise ConfigError(
+      "the chat template turns this prompt into no tokens. Give a longer one."
+    )
+
+  def done(_: int, text: str, size: int) -> bool:
+    return size == tokens or bool(stop.text and stop.text in text)
+
+  texts = scorer.generate(
+    prompts, done, temperature=temperature, seed=seed, stop_ids=stop.ids
+  )
+  return [x.partition(stop.text)[0] if stop.text else x for x in texts]
