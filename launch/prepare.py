@@ -40,7 +40,9 @@ FIELDS = flags.DEFINE_list(
   "such as doc.text or a template such as 'Q: {question}'; default: text.",
 )
 TOKENIZER = flags.DEFINE_string(
-  "tokenizer", None, "A tokenizer.json; default: the config's, or bytes."
+  "tokenizer",
+  None,
+  "A tokenizer.json, folder or hub name; default: the config's, or bytes.",
 )
 OUTPUT = flags.DEFINE_string(
   "output", None, "The directory to create, or gs://bucket/folder."
@@ -141,7 +143,7 @@ def _run_flags(data: DataConfig, path: str, options: list[str]) -> list[str]:
 
 def _config() -> Config:
   """The config that was given, or the default one, with what the flags say."""
-  from ddiloco.lm import tokenizer
+  from ddiloco.lm import _hub, tokenizer
 
   if common.CONFIG.value is None:
     values = Config().to_dict() | {"stop": {"rounds": 1}}
@@ -155,7 +157,8 @@ def _config() -> Config:
   if FIELDS.value:
     data["fields"] = FIELDS.value
   if TOKENIZER.value:
-    ids = len(tokenizer.from_file(pathlib.Path(TOKENIZER.value)).token_bytes)
+    file = _hub.tokenizer_file(TOKENIZER.value)
+    ids = len(tokenizer.from_file(file).token_bytes)
     data |= {"tokenizer": "file", "vocab_size": ids}
     data["tokenizer_path"] = TOKENIZER.value
   return from_dict(values)

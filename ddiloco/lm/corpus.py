@@ -38,7 +38,7 @@ from ddiloco.engine import _data_record, _run_data
 from ddiloco.engine._data_record import Record
 from ddiloco.engine._run_data import Opened, Pin
 from ddiloco.engine.loading import load_function
-from ddiloco.lm import _chat, _earlier_cache, _manifest, _store, documents
+from ddiloco.lm import _chat, _earlier_cache, _hub, _manifest, _store, documents
 from ddiloco.lm._windows import StoredWindows
 from ddiloco.lm.data import Batch, Data, Labels, optional_arrays
 from ddiloco.lm.tokenizer import (
@@ -309,6 +309,12 @@ def _run_tokenizer(
 ) -> tuple[Tokenizer, str] | None:
   """A run's tokenizer and chat template, if they are known without its data."""
   run = _run_data.run_of(cache_dir)
+  data = config.data
+  if not run and data.source == "sotu" and data.tokenizer == "file":
+    # Sampling from a checkpoint must not tokenize the default corpus first.
+    given = _recipe_of(config)
+    tokenizer = _of_definition(given.definition or "", vocab_size(data))
+    return tokenizer, given.template
   pin = run and run.pin()
   if not pin or pin.record.custom:
     return None
@@ -427,7 +433,9 @@ def _tokenizer_of(store: _store.Store, data: DataConfig, pin: Pin) -> Tokenizer:
 def _check_tokenizer_file(
   folder: pathlib.Path | str, definition: str, data: DataConfig
 ) -> None:
-  file = pathlib.Path(data.tokenizer_path)
+  if not data.tokenizer_path:
+    return
+  file = _hub.tokenizer_file(data.tokenizer_path)
   if file.is_file() and file.read_text("utf-8") != definition:
     raise ConfigError(
       f"the tokens of {folder} were made with another tokenizer than "

@@ -38,6 +38,7 @@ def assert_answers(*flags):
   result = done("sample", *flags, "--chat", "--temperature=0", *prompts)
   turns = [f"user: {q}\nassistant: {a}\n\n" for q, a in ANSWERS.items()]
   assert result.out.startswith("".join(turns))
+  assert "documents" not in result.err  # No data is read.
 
 
 def test_a_released_model_learns_to_answer_and_to_stop(tmp_path):
