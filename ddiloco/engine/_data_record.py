@@ -24,7 +24,7 @@ from ddiloco.protocol.messages import Commit
 PREFIX = "corpus/"
 
 
-class Record(wire.Frozen):
+class Record(wire.Frozen, frozen=True):
   """What a run trains on."""
 
   KIND = "corpus"

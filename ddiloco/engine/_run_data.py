@@ -28,6 +28,16 @@ from ddiloco.protocol.messages import Commit
 _logger = logging.getLogger("ddiloco")
 _NAMES_SHOWN = 5
 _RETRY_S = 1.0
+_DATA_KEYS = (
+  "source",
+  "path",
+  "fields",
+  "tokenizer",
+  "tokenizer_path",
+  "vocab_size",
+  "partition",
+  "heldout_documents",
+)
 
 
 class Pin(NamedTuple):
@@ -68,18 +78,26 @@ class CacheDir(str):
   """The path of a run's cache, and the run."""
 
   run: Run
+  config: Config | None
 
 
-def cache_dir(path: str, run: Run) -> str:
-  """The `cache_dir` for the programs of a run."""
+def cache_dir(path: str, run: Run, config: Config | None = None) -> str:
+  """The `cache_dir` for the programs that a run builds from a config."""
   result = CacheDir(path)
-  result.run = run
+  result.run, result.config = run, config
   return result
 
 
-def run_of(path: str | None) -> Run | None:
-  """The run that a `cache_dir` belongs to, if any."""
-  return path.run if isinstance(path, CacheDir) else None
+def run_of(path: str | None, config: Config) -> Run | None:
+  """The run that a `cache_dir` belongs to, if this config names its data.
+
+  A program may open further corpora, with configs of its own making.
+  """
+  if not isinstance(path, CacheDir):
+    return None
+  theirs = (path.config or config).data
+  same = all(getattr(config.data, x) == getattr(theirs, x) for x in _DATA_KEYS)
+  return path.run if same else None
 
 
 class RunData:
@@ -347,8 +365,8 @@ def for_life(
   path: str, learner: int | None, incarnation: int, config: Config
 ) -> tuple[str, str]:
   """The `cache_dir` of a life in a replay, and the fingerprint of its data."""
-  run = run_of(path)
+  run = run_of(path, config)
   if not isinstance(run, Recorded):
     return path, ""
   run = run.of_life(learner, incarnation, config.data.accept)
-  return cache_dir(path, run), run.versions[-1].fingerprint
+  return cache_dir(path, run, config), run.versions[-1].fingerprint

@@ -172,7 +172,7 @@ def open_setup(
   data = _run_data.RunData(config, store, interrupt)
   compute = _CheckedCompute(
     config,
-    _run_data.cache_dir(str(workdir / "cache"), data),
+    _run_data.cache_dir(str(workdir / "cache"), data, config),
     learner,
     lambda learner: Checkpoints(checkpoints_of(config.live, workdir, learner)),
     lazy=learner is None,

@@ -39,14 +39,14 @@ _Size = Annotated[int, msgspec.Meta(ge=0)]
 _Name = Annotated[str, msgspec.Meta(pattern=r"^[a-z]+\.[a-z]+$")]
 
 
-class File(Frozen):
+class File(Frozen, frozen=True):
   """A file of a token folder."""
 
   bytes: _Size
   blake3: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
 
 
-class About(Frozen):
+class About(Frozen, frozen=True):
   """One token folder."""
 
   version: int
@@ -78,7 +78,7 @@ class About(Frozen):
     return _data_record.fingerprint([seen, self.labels, self.tokenizer])
 
 
-class Parted(Frozen):
+class Parted(Frozen, frozen=True):
   """A corpus in parts."""
 
   version: int

@@ -172,6 +172,12 @@ class _LazyArray(NDArrayOperatorsMixin):
   def __array__(self, dtype: Any = None, copy: bool | None = None) -> Any:
     return np.array(self._read(), dtype, copy=copy)
 
+  def __array_ufunc__(
+    self, ufunc: Any, method: str, *inputs: Any, **options: Any
+  ) -> Any:
+    arrays = (np.asarray(x) if x is self else x for x in inputs)
+    return getattr(ufunc, method)(*arrays, **options)
+
   def __getattr__(self, name: str) -> Any:
     if name.startswith("_"):
       raise AttributeError(name)

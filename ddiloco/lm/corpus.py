@@ -91,7 +91,7 @@ def _open_data(config: Config, cache_dir: str | None) -> tuple[Data, Record]:
           f"{limit}. Set data.tokenizer='bpe' and data.vocab_size={ids}."
         )
       opened = _describe_samples(data)
-      if run := _run_data.run_of(cache_dir):
+      if run := _run_data.run_of(cache_dir, config):
         run.pin()
         run.report(opened)
       return data, opened.record
@@ -266,7 +266,7 @@ def _load(
     with tempfile.TemporaryDirectory() as scratch:
       return _load(config, scratch)  # what is mapped may be deleted
   data, cache = config.data, pathlib.Path(cache_dir)
-  run = _run_data.run_of(cache_dir)
+  run = _run_data.run_of(cache_dir, config)
   pin = run and run.pin() or Pin(Record(), None)
   found = None
   if pin.any_copy:
@@ -308,6 +308,7 @@ def _run_tokenizer(
   config: Config, cache_dir: str | None
 ) -> tuple[Tokenizer, str] | None:
   """A run's tokenizer and chat template, if they are known without its data."""
+<<<<<<< HEAD
   run = _run_data.run_of(cache_dir)
   data = config.data
   if not run and data.source == "sotu" and data.tokenizer == "file":
@@ -315,6 +316,9 @@ def _run_tokenizer(
     given = _recipe_of(config)
     tokenizer = _of_definition(given.definition or "", vocab_size(data))
     return tokenizer, given.template
+=======
+  run = _run_data.run_of(cache_dir, config)
+>>>>>>> bca0b6f (Hold only a run's own corpus to its record)
   pin = run and run.pin()
   if not pin or pin.record.custom:
     return None

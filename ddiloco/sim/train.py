@@ -51,7 +51,7 @@ def simulate(
   the run's exchange once it is over. Without `arrays` only the protocol runs.
   """
   data = _run_data.Simulated()
-  cache_dir = _run_data.cache_dir(str(workdir / "cache"), data)
+  cache_dir = _run_data.cache_dir(str(workdir / "cache"), data, config)
   compute = (
     JaxCompute(config, cache_dir)
     if arrays

@@ -1,5 +1,6 @@
 """A run keeps its tokenizer, and refuses changed data unless it is accepted."""
 
+import copy
 import os
 import re
 import shutil
@@ -41,7 +42,8 @@ class Run:
     """A process's config, its `cache_dir`, and its view of the run."""
     config = self.config.with_keys("data", **data)
     run = _run_data.RunData(config, exchange or self.exchange())
-    return config, _run_data.cache_dir(str(self.folder / host), run), run
+    cache = _run_data.cache_dir(str(self.folder / host), run, config)
+    return config, cache, run
 
   def start(self, run_id="1", creates=True):
     """Does what a syncer does."""
@@ -137,6 +139,18 @@ def test_a_learner_that_was_early_is_checked_when_the_run_begins(tmp_path):
     early.enter()
 
 
+def test_a_program_may_open_a_second_corpus(tmp_path):
+  run = Run(tmp_path)
+  expected = tokens(run.start())
+  config, cache, process = run.process()
+  process.take_part()
+  other = config.with_keys("data", path=write_text(tmp_path / "other", 5))
+  assert tokens(corpus.open_data(other, cache)) != expected
+  process.enter()
+  assert tokens(corpus.open_data(config, cache)) == expected
+  assert len(run.records()) == 1
+
+
 def test_a_start_that_failed_binds_nobody(tmp_path):
   run = Run(tmp_path)
   run.start("failed", creates=False)
@@ -200,8 +214,8 @@ def test_the_tokenizer_of_a_function_may_not_change(tmp_path):
   run = Run(tmp_path, source=f"{__name__}:own_samples")
   run.start()
   run.open()
-  copy = shutil.copytree(run.text, tmp_path / "copy")
-  assert "no fingerprint of its files" in run.refusal(path=str(copy))
+  moved = shutil.copytree(run.text, tmp_path / "copy")
+  assert "no fingerprint of its files" in run.refusal(path=str(moved))
   (run.text / "00.txt").write_text(OTHER_TEXT)
   assert "another tokenizer" in run.refusal()
 
@@ -246,6 +260,7 @@ def test_a_replay_gives_each_life_the_data_that_it_had(tmp_path):
   def replayed(host, *life):
     cache = _run_data.cache_dir(str(tmp_path / host), recorded)
     cache, _ = _run_data.for_life(cache, *life, run.config)
+    cache = copy.deepcopy(cache)  # as it is sent to the process of a shape
     return tokens(corpus.open_data(run.config, cache))
 
   assert replayed("a", 0, 1) == before != after

@@ -266,7 +266,7 @@ def test_parts_in_any_order_are_the_whole(tmp_path, bucket, count, remote):
   assert_same_data(data, corpus.open_data(config, None))
   parts, whole = map(corpus.load_corpus, (prepared(config, output), config))
   np.testing.assert_array_equal(parts.documents, whole.documents)
-  assert parts.documents.shape == whole.documents.shape
+  assert (parts.documents + 1).shape == whole.documents.shape
 
 
 def test_missing_parts_are_named(tmp_path):
