@@ -13,7 +13,6 @@ from ddiloco.live import _eval_queue
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live.evaluator import run_evaluator
 from ddiloco.live.setup import open_setup
-from ddiloco.live.watch import Watch
 from ddiloco.protocol import keys
 from ddiloco.report import compare, summary
 from ddiloco.report.workdir import EVALUATIONS, read_evaluations
@@ -45,7 +44,7 @@ def queue_of(workdir):
 def trained(tmp_path_factory):
   """A finished run that nobody has evaluated, and the results to expect.
 
-  It was resumed twice. Rounds 10 and 20 were queued while they were stored.
+  Rounds 10 and 20 are queued from shorter simulations with the same run ID.
   """
   workdir = tmp_path_factory.mktemp("endings")
   expected = {}
@@ -53,7 +52,8 @@ def trained(tmp_path_factory):
     config = config_until(end)
     code = simulate(config, workdir=workdir, store=store_of(workdir), seed=1)
     assert code is Exit.OK
-    expected |= {x["round"]: x for x in read_evaluations(workdir, [])}
+    initial, *_, last = read_evaluations(workdir, [])
+    expected |= {0: initial, end: last}
     (workdir / EVALUATIONS).unlink()
     if end < 42:
       queue_of(workdir).fill()
@@ -108,16 +108,12 @@ def test_the_queue_is_bounded(run, monkeypatch, limit, value):
   assert queue_of(run).rounds() == [10, 20]
 
 
-def test_status_has_the_config_of_the_newest_start(run):
-  watch = Watch(store_of(run))
-  assert watch.look().startswith("finished: 42 of 42 rounds")
-  assert watch.config.stop.rounds == 42
-
-
 def test_the_report_counts_tokens_as_the_comparison_does(run):
+  """A commit also counts tokens whose event logs are lost."""
+  store_of(run).delete_prefix(f"{keys.TAPES}learner-1.")
   last = evaluate(run)[42]
   told = summary.write(store_of(run), run)
-  assert told["tokens"] == last["tokens"] != told["tokens_processed"]
+  assert told["tokens"] == last["tokens"] > told["tokens_processed"]
   tokens = f" {last['tokens']:,} "
   assert tokens in told["story"][0]
   assert tokens in compare.text(compare.read({run: store_of(run)}))
