@@ -9,6 +9,13 @@ tensor). Widths must divide by fsdp, and key-value heads by tensor.
 Text is read from data.path (*.array_record files); a vocabulary of 262,144
 entries, as the presets' parameter counts assume, is trained on it. So much text
 is tokenised once, by ddiloco prepare, and not by every island.
+
+`tpu:first_run` needs no data. It trains 0.8 M parameters on the bundled
+speeches, to try a project's slices and bucket:
+
+  ddiloco tpu_vm --config=tpu:first_run --islands='2*v6e:2x2' \\
+    --zones=us-east5-b --exchange=gs://bucket/run
+
 Nothing here has run on a TPU yet.
 """
 
@@ -17,10 +24,13 @@ import ml_collections
 from ddiloco import configs
 
 TOKENS = 40_000_000_000
+FIRST_RUN_ROUNDS = 60_000  # 600 commits
 
 
 def get_config(preset: str = "dense_2b") -> ml_collections.ConfigDict:
   """The config of a model."""
+  if preset == "first_run":
+    return _first_run()
   config = configs.get("quickstart")
   config.model.preset = preset
   config.data.source = "array_record"
@@ -39,4 +49,37 @@ def get_config(preset: str = "dense_2b") -> ml_collections.ConfigDict:
   config.inner.decay = TOKENS
   config.inner.weight_decay = 0.1
   config.stop.tokens = TOKENS
+  return config
+
+
+def _first_run() -> ml_collections.ConfigDict:
+  """About ten minutes on any slices of up to 16 chips.
+
+  So small a step takes milliseconds, and a bucket needs about half a second for
+  a round. The run is therefore measured in rounds, and they are many steps
+  apart.
+  """
+  config = configs.get("quickstart")
+  config.model.preset = "dense_small"
+  config.data.sequence_length = 128
+
+  config.learners.count = 2
+  config.learners.devices = (4,)
+  config.learners.batch_size = (16,)
+
+  config.sync.num_fragments = 8
+  config.sync.interval_steps = 800
+  config.sync.overlap_steps = 100
+  # Otherwise the slice that comes up first could finish the run alone.
+  config.sync.quorum_min = 0
+
+  config.inner.learning_rate = 2e-3
+  config.inner.weight_decay = 0.1
+  config.inner.clock = "round"
+  config.inner.warmup = 1_000
+  config.inner.decay = FIRST_RUN_ROUNDS
+  config.stop.tokens = 0
+  config.stop.rounds = FIRST_RUN_ROUNDS
+  config.eval.every_rounds = 6_000
+  config.live.checkpoint_every_steps = 10_000
   return config
