@@ -1,0 +1,1 @@
+"""Starts runs on Google Cloud, on TPU VMs or on GKE."""

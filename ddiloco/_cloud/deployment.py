@@ -1,0 +1,105 @@
+"""The records of a run on TPU VMs: what to create, and what became of it."""
+
+import enum
+
+import msgspec
+
+EVALUATOR, KEEPER = "evaluator", "keeper"
+
+
+class Machine(msgspec.Struct, frozen=True):
+  """A TPU slice for a learner, or a VM for a syncer shard."""
+
+  role: str  # learner-0, syncer-0, ...
+  name: str  # of the queued resource and its node, or of the instance
+  zone: str
+  hardware: str  # such as v6e:2x2 or n2-standard-8
+  spot: bool = False
+
+  @property
+  def is_slice(self) -> bool:
+    """Whether it is a TPU slice."""
+    return self.role.startswith("learner")
+
+  @property
+  def number(self) -> int:
+    """The learner's ID, or the syncer's shard."""
+    return int(self.role.rpartition("-")[2])
+
+
+class Deployment(msgspec.Struct, frozen=True):
+  """All that one launch of a run creates. Times are in seconds."""
+
+  launch: str  # tells this launch from earlier ones of the same run
+  project: str
+  exchange: str
+  config_digest: str
+  syncers: tuple[Machine, ...]
+  slices: tuple[Machine, ...]
+  python: str  # version
+  secret: str = ""  # the run key's name in Secret Manager; "": no key
+  service_account: str = ""  # "": Compute Engine's default one
+  runtime_version: str = ""  # "": that of each slice's generation
+  disk_gb: int = 200
+  tpu_flags: tuple[str, ...] = ()
+  vm_flags: tuple[str, ...] = ()
+  poll_s: float = 15.0
+  stall_s: float = 3600.0
+
+  @property
+  def head(self) -> Machine:
+    """The first syncer's VM, which also runs the evaluator and the keeper."""
+    return self.syncers[0]
+
+  @property
+  def machines(self) -> tuple[Machine, ...]:
+    """All machines, the head first."""
+    return self.syncers + self.slices
+
+  def services(self, machine: Machine) -> list[str]:
+    """The services that run on each host of a machine."""
+    return [machine.role] + [EVALUATOR, KEEPER] * (machine == self.head)
+
+
+class Ending(msgspec.Struct, frozen=True):
+  """Why a role is not restarted on its machine any more."""
+
+  code: int  # the last exit code
+  reason: str
+
+
+class Outcome(enum.StrEnum):
+  """The state of a launch."""
+
+  RUNNING = "running"
+  COMPLETED = "completed"
+  FAILED = "failed"
+
+
+class Island(msgspec.Struct):
+  """What the keeper remembers of an island."""
+
+  attempt: int = 0  # how often its slice was requested
+  state: str = ""  # of the queued resource; "": there is none
+  discard: bool = False  # the current slice is to be deleted
+  closed: bool = False  # no further slice is requested
+  finished: bool = False  # its learner has seen the end of the run
+  failures: int = 0  # since its learner was last merged
+  has_trained: bool = False
+  next_request_s: float = 0.0  # Unix time
+  stepped_s: float = 0.0  # of the last sign of progress; 0: not active yet
+  steps: int = 0
+
+
+class Record(msgspec.Struct):
+  """The keeper's state. It is stored at every look, as a heartbeat."""
+
+  islands: list[Island]
+  unix_s: float = 0.0
+  outcome: Outcome = Outcome.RUNNING
+  reason: str = ""
+  round: int = -1  # -1: the run has not been created
+  advanced_s: float = 0.0  # the last commit, or the last time without chips
+  ended_s: float = 0.0
+  cleaned_up: bool = False  # only the head is left, and it is being deleted
+  events: list[tuple[int, float, str]] = []  # number, Unix time and text

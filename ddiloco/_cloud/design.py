@@ -1,0 +1,133 @@
+"""Turns the flags of `ddiloco tpu_vm` into machines, and describes them."""
+
+import pathlib
+import re
+import shlex
+from collections.abc import Sequence
+
+from ddiloco._cloud import gcloud, placement, sizing, staging
+from ddiloco._cloud.deployment import Deployment, Machine
+from ddiloco.config import Config, ConfigError
+from ddiloco.planning.chips import Slice
+from ddiloco.report.formats import columns
+
+_NAME_LENGTH = 30  # of the part that all of a run's resources share
+
+
+def name_of(exchange: str) -> str:
+  """The start of the names of all of a run's resources."""
+  return placement.run_name(exchange, _NAME_LENGTH)
+
+
+def check_zone(flag: str, zone: str) -> str:
+  """Returns the zone; `ConfigError` if it has not the form of one."""
+  if not re.fullmatch(r"[a-z]+-[a-z]+\d+-[a-z0-9]+", zone):
+    raise ConfigError(
+      f"--{flag}: {zone!r} is not a zone. Write it as us-east5-b."
+    )
+  return zone
+
+
+def slices(
+  exchange: str, islands: Sequence[Slice], zones: str, *, spot: bool
+) -> tuple[Machine, ...]:
+  """A machine for each island. A zone that ends in :spot makes it spot."""
+  machines = []
+  places = placement.for_each_island("zones", zones, len(islands))
+  for i, (island, place) in enumerate(zip(islands, places, strict=True)):
+    if not island.generation.is_tpu:
+      raise ConfigError(
+        f"--islands: {island} is not a TPU slice. For GPUs, see `ddiloco gke` "
+        "and the scripts for Slurm and SkyPilot."
+      )
+    gcloud.accelerator_type(island)  # refuses what cannot be requested
+    zone = check_zone("zones", place.removesuffix(":spot"))
+    role = f"learner-{i}"
+    name = f"{name_of(exchange)}-{role}"
+    machines.append(
+      Machine(role, name, zone, str(island), spot or zone != place)
+    )
+  return tuple(machines)
+
+
+def syncers(
+  exchange: str,
+  config: Config,
+  islands: Sequence[Slice],
+  zone: str,
+  machine_type: str | None,
+) -> tuple[tuple[Machine, ...], str]:
+  """A VM for each syncer shard, and a sentence on how they were sized."""
+  if machine_type:
+    first = others = machine_type
+    why = "The syncer's machine type is that of --syncer_machine."
+  else:
+    try:
+      sizes = sizing.of_plan(config, islands)
+    except ConfigError as error:
+      raise ConfigError(
+        f"the run cannot be planned: {error} With --syncer_machine=TYPE, no "
+        "plan is needed."
+      ) from error
+    first = sizing.machine_type(sizes.both, "syncer_machine")
+    others = sizing.machine_type(sizes.syncer, "syncer_machine")
+    why = f"By the plan, syncer-0 and the evaluator need {sizes.both}."
+  machines = tuple(
+    Machine(
+      f"syncer-{i}",
+      f"{name_of(exchange)}-syncer-{i}",
+      zone,
+      others if i else first,
+    )
+    for i in range(config.syncer.shards)
+  )
+  return machines, why
+
+
+def text(
+  deployment: Deployment,
+  config: Config,
+  files: Sequence[pathlib.Path],
+  sized: str,
+) -> str:
+  """The plan that is printed before anything is created."""
+  rows = [
+    (x.role, x.name, x.zone, x.hardware, "spot" if x.spot else "on demand")
+    for x in deployment.machines
+  ]
+  titles = ("role", "name", "zone", "hardware", "billing")
+  shipped = ["this ddiloco", "the resolved config"]
+  shipped += sorted({file.parts[0] for file in files})
+  key = f"the secret {deployment.secret}" if deployment.secret else "none"
+  stop = {"rounds": config.stop.rounds, "tokens": config.stop.tokens}
+  ends = [f"{limit:,} {unit}" for unit, limit in stop.items() if limit]
+  facts = {
+    "project": deployment.project,
+    "exchange": deployment.exchange,
+    "checkpoints": config.live.checkpoints,
+    "code and logs": staging.url_of(deployment.exchange),
+    "shipped": ", ".join(shipped),
+    "Python": deployment.python,
+    "run key": key,
+    "ends after": " or ".join(ends) or "NO LIMIT: it runs until you delete it",
+  }
+  return "\n".join(
+    [
+      *columns(titles, rows, words=range(len(titles))),
+      "",
+      *(f"{name:<14} {value}" for name, value in facts.items()),
+      "",
+      sized,
+      "All machines are deleted when the run ends or fails, or if no round is "
+      f"committed for {deployment.stall_s / 60:g} minutes.",
+    ]
+  )
+
+
+def commands(deployment: Deployment) -> str:
+  """The gcloud commands that create the machines."""
+  project = gcloud.Gcloud(deployment.project)
+  return "\n\n".join(
+    shlex.join(project.command(gcloud.create_command(deployment, x, "SCRIPT")))
+    for x in deployment.machines
+  )

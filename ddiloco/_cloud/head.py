@@ -1,0 +1,95 @@
+"""The keeper's service: runs the keeper, saves the results, deletes the VMs."""
+
+import subprocess
+import sys
+import time
+
+import msgspec
+
+from ddiloco._cloud import staging
+from ddiloco._cloud.deployment import EVALUATOR, Outcome, Record
+from ddiloco._cloud.gcloud import Gcloud
+from ddiloco._cloud.host import Host, tolerant
+from ddiloco._cloud.keeper import Keeper, Progress
+from ddiloco.live import workdir as workdir_lib
+from ddiloco.live.monitor import Monitor
+from ddiloco.report.workdir import EVALUATIONS, RESOLVED
+
+RESULTS = (RESOLVED, EVALUATIONS, "report.html", "summary.json")
+_REPORT_S = 1800.0
+
+
+class Head:
+  """The life of the first syncer's VM, from its start to its deletion."""
+
+  def __init__(self, host: Host, code_digest: str):
+    self._host, self._deployment = host, host.deployment
+    self._file = host.root / "keeper.json"
+    record = None
+    if self._file.exists():  # The service or the VM has restarted.
+      record = msgspec.json.decode(self._file.read_bytes(), type=Record)
+    config = host.config
+    self._keeper = Keeper(host.deployment, code_digest, config.quorum, record)
+    key = workdir_lib.read_key(host.key_file) if host.key_file else None
+    exchange = workdir_lib.open_exchange(host.deployment.exchange, key)
+    self._monitor = Monitor(exchange, config)
+
+  def run(self) -> None:
+    """Ends by deleting the VM that it runs on."""
+    keeper, deployment = self._keeper, self._deployment
+    while not keeper.look(self._progress()):
+      self._pause()
+    gcloud = Gcloud(deployment.project)
+    for syncer in deployment.syncers[1:]:
+      with tolerant():
+        gcloud.delete(syncer)
+    self._save_results()
+    if deployment.secret:
+      with tolerant():
+        gcloud.delete_secret(deployment.secret)
+    keeper.record.cleaned_up = True
+    self._pause()
+    gcloud.delete(deployment.head)
+
+  def _progress(self) -> Progress:
+    self._monitor.poll()
+    view = self._monitor.view
+    if (commit := view.commit) is None:
+      return Progress()
+    return Progress(
+      round=commit.round,
+      merged=frozenset(counted.learner for counted in commit.counted),
+      steps={i: member.steps for i, member in view.members.items()},
+    )
+
+  def _pause(self) -> None:
+    """Stores the record and the log, and waits for the next look."""
+    record = self._keeper.record
+    record.unix_s = time.time()
+    with tolerant():
+      draft = self._file.with_suffix(".new")
+      draft.write_bytes(msgspec.json.encode(record))
+      draft.replace(self._file)
+    with tolerant():
+      key = staging.record_key(self._deployment.launch)
+      self._host.staging.write(key, record)
+    self._host.upload_log()
+    time.sleep(self._deployment.poll_s)
+
+  def _save_results(self) -> None:
+    keeper, record = self._keeper, self._keeper.record
+    if record.outcome is Outcome.COMPLETED:
+      keeper.note("all slices are deleted; waiting for the last evaluation")
+      end_s = record.ended_s + self._deployment.stall_s
+      while keeper.ending(EVALUATOR) is None and time.time() < end_s:
+        self._pause()
+    if record.round >= 0:
+      report = [sys.executable, "-P", "-m", "ddiloco", "report"]
+      try:
+        subprocess.run(
+          [*report, *self._host.flags()], timeout=_REPORT_S, check=True
+        )
+      except subprocess.SubprocessError:
+        keeper.note("the report could not be written; see the keeper's log")
+    for name in RESULTS:
+      self._host.upload_result(name)

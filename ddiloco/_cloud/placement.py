@@ -1,0 +1,86 @@
+"""Decisions that TPU VMs and GKE share: names, regions and stores."""
+
+import hashlib
+import re
+import shlex
+from collections.abc import Sequence
+
+from ddiloco.config import ConfigError
+from ddiloco.planning.chips import Slice
+
+_DIGITS = 6  # of the hash in a name
+
+
+def bucket_of(exchange: str) -> str:
+  """The bucket of an exchange; `ConfigError` unless that is a gs:// folder."""
+  match = re.fullmatch(r"gs://([a-z0-9._-]+)/[^/?#][^?#]*", exchange)
+  if match is None:
+    raise ConfigError(
+      f"--exchange={exchange}: name a folder in a Google Cloud Storage bucket, "
+      "as gs://bucket/run."
+    )
+  return match[1]
+
+
+def beside(exchange: str, suffix: str) -> str:
+  """The URL of a folder next to the exchange."""
+  return f"{exchange.rstrip('/')}-{suffix}"
+
+
+def run_name(exchange: str, length: int) -> str:
+  """A resource name of at most this length, which differs for each exchange."""
+  url = exchange.rstrip("/")
+  digest = hashlib.sha256(url.encode()).hexdigest()[:_DIGITS]
+  words = re.sub(r"[^a-z0-9]+", "-", url.rpartition("/")[2].lower()).strip("-")
+  if not words[:1].isalpha():  # Resource names begin with a letter.
+    words = f"run-{words}"
+  return f"{words[: length - _DIGITS - 1].rstrip('-')}-{digest}"
+
+
+def region_of(location: str) -> str:
+  """The region of a zone; a region stays as it is."""
+  return "-".join(location.split("-")[:2])
+
+
+def for_each_island(flag: str, value: str, islands: int) -> list[str]:
+  """The entries of a flag that has one for all islands, or one for each."""
+  entries = [entry.strip() for entry in value.split(",")]
+  if len(entries) not in (1, islands) or not all(entries):
+    raise ConfigError(
+      f"--{flag}={value}: give one value for all islands, or one for each of "
+      f"the {islands}, separated by commas."
+    )
+  return entries * (islands // len(entries))
+
+
+def words(flag: str, value: str) -> tuple[str, ...]:
+  """A flag's value, split as a shell would split it."""
+  try:
+    return tuple(shlex.split(value))
+  except ValueError as error:
+    raise ConfigError(f"--{flag}={value} cannot be split: {error}.") from error
+
+
+def learner_keys(slices: Sequence[Slice]) -> dict[str, object]:
+  """The keys of the group `learners` that the hardware decides."""
+  return {
+    "count": len(slices),
+    "devices": tuple(slice_.chips for slice_ in slices),
+    "processes": tuple(slice_.hosts for slice_ in slices),
+  }
+
+
+def checkpoints(given: str, exchange: str, locations: Sequence[str]) -> str:
+  """The value of `live.checkpoints` for islands in these zones or regions.
+
+  A machine's disk is lost with it, and the hosts of an island share none.
+  """
+  regions = sorted({region_of(location) for location in locations})
+  if given or len(regions) <= 1:
+    return given or beside(exchange, "checkpoints")
+  raise ConfigError(
+    f"the islands are in several regions ({', '.join(regions)}), and their "
+    "checkpoints must not cross the links between them. Create a bucket in "
+    "each island's region, and name them with --config.live.checkpoints="
+    "'gs://NAME-{learner}/run'."
+  )

@@ -1,0 +1,88 @@
+"""Chooses the syncers' machine type from the plan of a run."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from ddiloco.config import Config, ConfigError
+from ddiloco.planning.assumptions import Assumptions
+from ddiloco.planning.chips import Slice
+from ddiloco.report.formats import GIB, size
+
+_SYSTEM_BYTES = 6 * GIB  # for the system, Python and transfers in flight
+_MEMORY_MARGIN = 1.25
+# With this many times the cores that merging keeps busy, a merge takes a
+# quarter of the time between two rounds.
+_CORE_MARGIN = 4
+_LINK_MARGIN = 1.5
+# The evaluator holds a training state, and the newest parameters twice.
+_EVALUATOR_BYTES = 20  # per parameter
+_EVALUATOR_CORES = 2
+
+
+class Needs(NamedTuple):
+  """What a machine must offer."""
+
+  cores: float
+  memory_bytes: float
+  gbps: float
+
+  def __str__(self) -> str:
+    return (
+      f"{self.cores:.1f} cores, {size(self.memory_bytes)} of memory and "
+      f"{self.gbps:.2g} Gbit/s"
+    )
+
+
+class Sizes(NamedTuple):
+  """The needs of one syncer shard, of the evaluator, and of both together."""
+
+  syncer: Needs
+  evaluator: Needs
+  both: Needs
+
+
+def of_plan(config: Config, slices: Sequence[Slice]) -> Sizes:
+  """The needs by the planner's formulas; `ConfigError` if it cannot plan."""
+  from ddiloco.planning import forecast, plan  # imports JAX
+
+  model = plan.model_of(config)
+  # The islands' links do not enter into the syncer's load.
+  setting = plan.balance(config, slices, model, Assumptions(wan_gbps=2), {})
+  load = forecast._Run(setting.as_configured()).syncer_load()
+  cores = _CORE_MARGIN * load.cores + 1
+  memory = _MEMORY_MARGIN * load.memory_bytes + _SYSTEM_BYTES
+  gbps = _LINK_MARGIN * max(load.in_gbps, load.out_gbps)
+  evaluating = _EVALUATOR_BYTES * model.parameters
+  return Sizes(
+    syncer=Needs(cores, memory, gbps),
+    evaluator=Needs(_EVALUATOR_CORES, evaluating + _SYSTEM_BYTES, 0),
+    both=Needs(cores + _EVALUATOR_CORES, memory + evaluating, gbps),
+  )
+
+
+def _offers() -> dict[str, Needs]:
+  """Compute Engine's N2 machine types, the smallest first."""
+  offers = {}
+  for cores in (8, 16, 32, 48, 64, 80, 96):
+    for family, gib_per_core in (("standard", 4), ("highmem", 8)):
+      memory = cores * gib_per_core * GIB
+      offers[f"n2-{family}-{cores}"] = Needs(cores, memory, min(2 * cores, 32))
+  return offers | {"n2-highmem-128": Needs(128, 864 * GIB, 32)}
+
+
+def machine_type(needs: Needs, flag: str, least_cores: int = 0) -> str:
+  """The smallest machine type that has enough; `flag` would override it.
+
+  A link that is too slow only slows the rounds, so it is no reason to refuse.
+  """
+  for name, offer in _offers().items():
+    if (
+      offer.cores >= max(needs.cores, least_cores)
+      and offer.memory_bytes >= needs.memory_bytes
+      and offer.gbps >= min(needs.gbps, 32)
+    ):
+      return name
+  raise ConfigError(
+    f"no N2 machine has {needs}, which the plan asks for. Raise syncer.shards, "
+    f"or name a machine type with --{flag}."
+  )

@@ -1,0 +1,41 @@
+"""Writes the start-up script of a machine."""
+
+import shlex
+
+from ddiloco import _shipped
+from ddiloco._cloud import gcloud, staging
+from ddiloco._cloud.deployment import Deployment, Machine
+
+_BODY = _shipped.LAUNCH / "scripts" / "tpu_vm_startup.sh"
+
+
+def script(
+  deployment: Deployment, machine: Machine, attempt: int, code_digest: str
+) -> str:
+  """The script. It becomes instance metadata, so it holds no secret."""
+  url, launch = staging.url_of(deployment.exchange), deployment.launch
+  ending = staging.ending_key(launch, machine.role, attempt)
+  values = {
+    "PROJECT": deployment.project,
+    "ROLE": machine.role,
+    "ATTEMPT": str(attempt),
+    "CODE_URL": f"{url}/{staging.CODE}",
+    "CODE_SHA256": code_digest,
+    "LOGS_URL": f"{url}/{staging.logs_key(launch)}",
+    "ENDING_URL": f"{url}/{ending}",
+    "PYTHON_VERSION": deployment.python,
+    "REQUIREMENTS": "tpu" if machine.is_slice else "cpu",
+    "SECRET": deployment.secret,
+  }
+  delete = gcloud.delete_command(machine)
+  arrays = {
+    "SERVICES": deployment.services(machine),
+    "DELETE_MACHINE": gcloud.Gcloud(deployment.project).command(delete),
+  }
+  lines = [
+    "#!/bin/bash",
+    *(f"{name}={shlex.quote(value)}" for name, value in values.items()),
+    *(f"{name}=({shlex.join(words)})" for name, words in arrays.items()),
+    _BODY.read_text(encoding="utf-8"),
+  ]
+  return "\n".join(lines)

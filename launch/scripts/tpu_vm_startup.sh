@@ -1,0 +1,85 @@
+# shellcheck shell=bash
+# The start-up script of every host that `ddiloco tpu_vm` creates. That command
+# puts the upper-case variables in front of it. It runs as root at each boot,
+# installs the run's code, and starts the machine's services.
+set -uo pipefail
+umask 077
+root=${DDILOCO_ROOT:-/opt/ddiloco}
+pause_s=${DDILOCO_RETRY_S:-10}
+export HOME=$root PATH=$PATH:/snap/bin
+mkdir -p "$root/logs" && cd "$root" || exit 1
+log=$root/logs/startup.log
+exec > >(tee -a "$log") 2>&1
+
+# Networks, package indexes and new permissions all fail now and then.
+retry() {
+  local try
+  for try in 1 2 3 4; do
+    "$@" && return
+    echo "Try $try of 5 has failed: $*"
+    sleep $((pause_s * try))
+  done
+  "$@"
+}
+
+# A machine that cannot work must not stay: it is billed.
+fail() {
+  echo "The start-up script could not $1."
+  printf '{"code": 1, "reason": "the start-up script could not %s"}' "$1" \
+    >ending.json
+  gcloud storage cp "$log" "$LOGS_URL$ROLE.$ATTEMPT.$HOSTNAME.startup.log"
+  gcloud storage cp ending.json "$ENDING_URL"
+  retry "${DELETE_MACHINE[@]}"
+  exit 1
+}
+
+install_uv() {
+  if ! python3 -m pip --version; then
+    apt-get update -q || return
+    DEBIAN_FRONTEND=noninteractive apt-get install -q -y python3-pip || return
+  fi
+  python3 -m pip install --quiet --upgrade --target tools uv
+}
+
+install_python() {
+  rm -rf venv
+  tools/bin/uv venv --python "$PYTHON_VERSION" venv
+}
+
+if [ ! -e installed ]; then
+  retry gcloud storage cp "$CODE_URL" code.tar.gz || fail "download the code"
+  # Whoever can write to the bucket must not be able to run code here.
+  echo "$CODE_SHA256  code.tar.gz" | sha256sum --check ||
+    fail "verify the code, which has changed in the bucket"
+  tar -xzf code.tar.gz || fail "unpack the code"
+  retry install_uv || fail "install uv"
+  retry install_python || fail "install Python $PYTHON_VERSION"
+  retry tools/bin/uv pip install --python venv/bin/python \
+    --requirement "requirements-$REQUIREMENTS.txt" ||
+    fail "install the Python packages"
+  if [ -n "$SECRET" ]; then
+    retry gcloud secrets versions access latest --secret="$SECRET" \
+      --out-file=run.key --project="$PROJECT" --quiet ||
+      fail "read the run key from Secret Manager"
+    chmod 600 run.key
+  fi
+  PYTHONPATH=$root/code venv/bin/python -c 'import ddiloco._cloud.__main__' ||
+    fail "import ddiloco"
+  touch installed
+fi
+
+# Each service restarts its own role. systemd only restarts one that crashes.
+for service in "${SERVICES[@]}"; do
+  systemctl is-active --quiet "ddiloco-$service" && continue
+  systemd-run --unit="ddiloco-$service" --working-directory="$root/user" \
+    --setenv=HOME="$root" --setenv=PATH="$PATH" \
+    --setenv=PYTHONPATH="$root/code" \
+    --property=Restart=on-failure --property=RestartSec=30 \
+    --property=KillMode=mixed --property=OOMPolicy=continue \
+    --property=LimitMEMLOCK=infinity --property=LimitNOFILE=1048576 \
+    --property=StandardOutput="append:$root/logs/$service.log" \
+    --property=StandardError=inherit \
+    "$root/venv/bin/python" -P -m ddiloco._cloud \
+    "$root" "$service" "$ATTEMPT" "$CODE_SHA256" ||
+    fail "start the service $service"
+done

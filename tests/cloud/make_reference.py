@@ -1,0 +1,51 @@
+"""Writes gcloud_flags.json from the command tree of an installed gcloud.
+
+python tests/cloud/make_reference.py "$(gcloud info \
+  --format='value(installation.sdk_root)')"
+"""
+
+import json
+import pathlib
+import runpy
+import sys
+
+COMMANDS = """config get
+compute instances create
+compute instances delete
+compute instances describe
+compute project-info describe
+compute tpus queued-resources create
+compute tpus queued-resources delete
+compute tpus queued-resources list
+secrets add-iam-policy-binding
+secrets create
+secrets delete
+secrets describe
+secrets versions access
+secrets versions add
+storage buckets describe
+storage cp""".splitlines()
+
+
+def flags_of(node):
+  """Each flag's name; one that takes a value ends in an equals sign."""
+  kinds = sorted(node["flags"].items())
+  return " ".join(name + "=" * (kind != "bool") for name, kind in kinds)
+
+
+def main(sdk):
+  completions = runpy.run_path(str(sdk / "data/cli/gcloud_completions.py"))
+  tree = completions["STATIC_COMPLETION_CLI_TREE"]
+  reference = {"version": (sdk / "VERSION").read_text().strip()}
+  reference[""] = flags_of(tree)
+  for command in COMMANDS:
+    node = tree
+    for word in command.split():
+      node = node["commands"][word]
+    reference[command] = flags_of(node)
+  path = pathlib.Path(__file__).with_name("gcloud_flags.json")
+  path.write_text(json.dumps(reference, indent=1) + "\n")
+
+
+if __name__ == "__main__":
+  main(pathlib.Path(sys.argv[1]))

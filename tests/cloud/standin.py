@@ -1,0 +1,261 @@
+"""Stand-ins for gcloud, and for the programs that a start-up script calls.
+
+`standin.py PROGRAM ARGUMENTS...` keeps its project in the folder $STANDIN. Its
+gcloud accepts only the commands and flags of gcloud_flags.json. Each host is a
+process group that runs the real start-up script in a folder of its own.
+Nothing is installed, and the only server is the bucket emulator on loopback.
+"""
+
+import contextlib
+import fcntl
+import json
+import os
+import pathlib
+import signal
+import subprocess
+import sys
+
+HERE = pathlib.Path(__file__).parent
+PROGRAMS = ("gcloud", "systemd-run", "systemctl", "python3", "uv", "apt-get")
+ACCOUNT = "123-compute@developer.gserviceaccount.com"
+REQUIRED = {
+  "compute tpus queued-resources create": (
+    "zone node-id accelerator-type runtime-version"
+  ),
+  "compute tpus queued-resources list": "zone",
+  "compute tpus queued-resources delete": "zone",
+  "compute instances create": "zone",
+  "compute instances delete": "zone quiet",
+  "compute instances describe": "zone",
+  "secrets delete": "quiet",
+}
+# A host lives until it is killed, or until the test's process has ended.
+HOST = 'bash "$1"; tail --pid="$STANDIN_OWNER" -s 1 -f /dev/null; kill -9 0'
+
+
+@contextlib.contextmanager
+def project(folder):
+  """The project's state, locked. Changes are stored at the end."""
+  path = pathlib.Path(folder, "project.json")
+  with open(path.with_name("lock"), "w") as lock:
+    fcntl.flock(lock, fcntl.LOCK_EX)
+    state = json.loads(path.read_text())
+    try:
+      yield state
+    finally:
+      doomed, state["doomed"] = state["doomed"], []
+      path.with_suffix(".new").write_text(json.dumps(state))
+      path.with_suffix(".new").replace(path)
+      for group in sorted(doomed, key=lambda x: x == os.getpgrp()):
+        with contextlib.suppress(ProcessLookupError):
+          os.killpg(group, signal.SIGKILL)
+
+
+def shut_down(state, machine):
+  state["doomed"] += machine["groups"]
+  machine["groups"] = []
+
+
+def boot(folder, state, machine):
+  """Makes a machine active, and runs its start-up script on one host."""
+  machine["state"] = "ACTIVE" if machine["tpu"] else "RUNNING"
+  if not state["boots"]:
+    return
+  root = pathlib.Path(folder, "hosts", f"{machine['name']}-{machine['serial']}")
+  root.mkdir(parents=True)
+  (root / "script").write_text(machine["script"])
+  with open(root / "console", "w") as console:
+    group = os.posix_spawn(
+      "/bin/bash",
+      ["bash", "-c", HOST, "host", str(root / "script")],
+      state["environment"] | {"DDILOCO_ROOT": str(root)},
+      file_actions=[(os.POSIX_SPAWN_DUP2, console.fileno(), x) for x in (1, 2)],
+      setsid=True,
+    )
+  machine["groups"].append(group)
+
+
+def parse(argv):
+  """The command, its operands and its flags; exits unless gcloud has them."""
+  reference = json.loads((HERE / "gcloud_flags.json").read_text())
+  words = [word for word in argv if not word.startswith("-")]
+  starts = [" ".join(words[:n]) for n in range(2, 5)]
+  command = next((start for start in starts if start in reference), None)
+  if command is None:
+    sys.exit(f"ERROR: (gcloud) Invalid choice: {words}")
+  known, flags = f"{reference['']} {reference[command]}".split(), {}
+  for word in (word for word in argv if word.startswith("-")):
+    name, equals, value = word.partition("=")
+    if name + equals not in known:
+      sys.exit(f"ERROR: (gcloud) unrecognized arguments: {word}")
+    flags[name[2:]] = value
+  for name in REQUIRED.get(command, "").split():
+    if name not in flags:
+      sys.exit(f"ERROR: (gcloud) argument --{name}: Must be specified.")
+  return command, words[len(command.split()) :], flags
+
+
+def create(state, name, flags, *, tpu):
+  if name in state["machines"]:
+    sys.exit(f"ERROR: ALREADY_EXISTS: {name}")
+  key, _, file = flags["metadata-from-file"].partition("=")
+  assert key == "startup-script"
+  answers = state["answers"].get(name.partition("-learner-")[2], [])
+  answer = answers.pop(0) if tpu and answers else "ACTIVE"
+  if answer == "REFUSED":
+    sys.exit("ERROR: RESOURCE_EXHAUSTED: Quota limit exceeded")
+  machine = state["machines"][name] = {
+    "name": name,
+    "serial": len(state["created"]),
+    "tpu": tpu,
+    "flags": flags,
+    "script": pathlib.Path(file).read_text(),
+    "state": answer,
+    "groups": [],
+  }
+  state["created"].append(dict(machine))
+  if answer == "ACTIVE":
+    boot(os.environ["STANDIN"], state, machine)
+
+
+def compute(state, command, operands, flags):
+  tpu, verb = "tpus" in command, command.split()[-1]
+  here = {
+    name: machine
+    for name, machine in state["machines"].items()
+    if machine["tpu"] == tpu and machine["flags"]["zone"] == flags["zone"]
+  }
+  if verb == "list":
+    failed = {"failedData": {"error": {"code": 8, "message": "no capacity"}}}
+    return [
+      {
+        "name": f"projects/p/locations/{flags['zone']}/queuedResources/{name}",
+        "state": {"state": x["state"]}
+        | (failed if x["state"] == "FAILED" else {}),
+      }
+      for name, x in here.items()
+    ]
+  (name,) = operands
+  if verb == "create":
+    return create(state, name, flags, tpu=tpu)
+  if name not in here:
+    path = f"projects/p/zones/{flags['zone']}/instances/{name}"
+    sys.exit(f"ERROR: The resource '{path}' was not found")
+  now = here[name]["state"]
+  if verb == "describe":
+    return {"name": name, "status": now}
+  if now == "PROVISIONING" or (now == "ACTIVE" and "force" not in flags):
+    sys.exit(f"ERROR: FAILED_PRECONDITION: cannot be deleted in state {now}")
+  return shut_down(state, state["machines"].pop(name))
+
+
+def secrets(state, verb, operands, flags):
+  name = flags.get("secret") or operands[0]
+  if verb == "create":
+    assert name not in state["secrets"]
+    state["secrets"][name] = {"readers": []}
+  if name not in state["secrets"]:
+    sys.exit(f"ERROR: NOT_FOUND: Secret [{name}] not found.")
+  secret = state["secrets"][name]
+  if verb in ("create", "add"):
+    secret["hex"] = pathlib.Path(flags["data-file"]).read_bytes().hex()
+  elif verb == "add-iam-policy-binding":
+    assert flags["role"] == "roles/secretmanager.secretAccessor"
+    secret["readers"].append(flags["member"])
+  elif verb == "access":
+    if f"serviceAccount:{ACCOUNT}" not in secret["readers"]:
+      sys.exit("ERROR: PERMISSION_DENIED")
+    pathlib.Path(flags["out-file"]).write_bytes(bytes.fromhex(secret["hex"]))
+  elif verb == "delete":
+    del state["secrets"][name]
+  return {"name": name}
+
+
+def copy(source, target):
+  import urllib.parse
+  import urllib.request
+
+  server = os.environ["TENSORSTORE_GCS_HTTP_URL"]
+  assert server.startswith("http://127.0.0.1:")
+  url = source if source.startswith("gs://") else target
+  bucket, _, key = url.removeprefix("gs://").partition("/")
+  key = urllib.parse.quote(key, safe="")
+  if url == source:
+    where = f"{server}/storage/v1/b/{bucket}/o/{key}?alt=media"
+    pathlib.Path(target).write_bytes(urllib.request.urlopen(where).read())
+  else:
+    where = f"{server}/upload/storage/v1/b/{bucket}/o?uploadType=media&name="
+    data = pathlib.Path(source).read_bytes()
+    kind = {"Content-Type": "application/octet-stream"}
+    urllib.request.urlopen(urllib.request.Request(where + key, data, kind))
+
+
+def gcloud(state, argv):
+  command, operands, flags = parse(argv)
+  if command == "config get":
+    return print("mine")
+  if command == "storage cp":
+    return copy(*operands)
+  assert flags["project"] == "mine"
+  if command == "storage buckets describe":
+    result = {"location": "US-EAST5"}
+  elif command == "compute project-info describe":
+    result = {"defaultServiceAccount": ACCOUNT}
+  elif command.startswith("secrets"):
+    result = secrets(state, command.split()[-1], operands, flags)
+  else:
+    result = compute(state, command, operands, flags)
+  return print(json.dumps(result)) if flags.get("format") == "json" else None
+
+
+def systemd_run(argv):
+  """Starts a service in the host's process group."""
+  options = [x[2:].split("=", 1) for x in argv if x.startswith("--")]
+  command = argv[len(options) :]
+  known = {"unit", "working-directory", "setenv", "property"}
+  assert {name for name, _ in options} <= known
+
+  def pairs(kind):
+    return dict(x.split("=", 1) for name, x in options if name == kind)
+
+  log = pairs("property")["StandardOutput"].removeprefix("append:")
+  with open(log, "a") as output:
+    subprocess.Popen(
+      command,
+      cwd=dict(options)["working-directory"],
+      env=os.environ | pairs("setenv"),
+      stdout=output,
+      stderr=output,
+    )
+
+
+def executable(path, command):
+  path.parent.mkdir(parents=True, exist_ok=True)
+  path.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+  path.chmod(0o755)
+
+
+def main(program, *argv):
+  folder = os.environ["STANDIN"]
+  with project(folder) as state:
+    line = " ".join([program, *argv])
+    state["calls"][line] = state["calls"].get(line, 0) + 1
+    if any(words in line for words in state["broken"]):
+      sys.exit(f"ERROR: {program} is broken")
+    if program == "gcloud":
+      return gcloud(state, argv)
+  if program == "systemd-run":
+    systemd_run(argv)
+  elif program == "systemctl":
+    sys.exit(3)  # inactive
+  elif program == "python3" and "--target" in argv:
+    target = pathlib.Path(argv[argv.index("--target") + 1])
+    executable(target / "bin/uv", f"'{folder}/bin/uv'")
+  elif program == "uv" and argv[0] == "venv":
+    executable(pathlib.Path(argv[-1], "bin/python"), f"'{sys.executable}'")
+  elif program == "uv":
+    assert "jax==" in pathlib.Path(argv[-1]).read_text()
+
+
+if __name__ == "__main__":
+  main(*sys.argv[1:])
