@@ -4,24 +4,26 @@ r"""Submits a run to Google Kubernetes Engine, with a job for each learner.
     --islands='2*v5p:4x4x4,2*v6e:8x8' --exchange=gs://bucket/run --image=IMAGE \
     [--cluster=NAME --location=ZONE --project=ID] [--spot] [--dry_run]
 
-It runs `gcluster job submit` for each learner, and once for the syncers. IMAGE
-must contain this release, the config and its data. The exchange's bucket is
-mounted for the workdir. --dry_run only prints the commands.
+It runs `gcluster job submit` for each learner, each syncer and the evaluator.
+Build IMAGE from this release's Dockerfile. --cluster, --location and --project
+take one value, or one for each island; the syncers and the evaluator run in the
+first island's cluster. --dry_run only prints the commands.
 
-This has never run on a cluster, and has known gaps: see
-docs/how-to/clusters.md.
+This has never run on a cluster: see docs/how-to/clusters.md.
 """
 
-import re
+import os
 import shlex
 import shutil
 import subprocess
 
 from absl import flags
 
-from ddiloco.config import ConfigError
+from ddiloco import _config_flag
+from ddiloco._cloud import bundle, gcloud, placement, sizing
+from ddiloco._cloud import jobs as jobs_lib
+from ddiloco.config import Config, ConfigError
 from ddiloco.planning import chips
-from ddiloco.types import Exit
 
 from . import command, common
 
@@ -32,14 +34,38 @@ IMAGE = flags.DEFINE_string(
   "image", None, "The container image, with its registry."
 )
 SYNCERS = flags.DEFINE_string(
-  "syncers", "n2-standard-32", "The machine type of syncers."
+  "syncers",
+  "n2-standard-32",
+  "The machine type of the syncers and the evaluator. The default is raised if "
+  "the plan needs more.",
 )
 SPOT = flags.DEFINE_boolean("spot", False, "Run the learners on spot machines.")
 DRY_RUN = flags.DEFINE_boolean("dry_run", False, "Only print the commands.")
 WHERE = (
-  flags.DEFINE_string("cluster", None, "The cluster's name."),
+  flags.DEFINE_string("cluster", None, "The cluster's name, or each island's."),
   flags.DEFINE_string("location", None, "Its region or zone."),
   flags.DEFINE_string("project", None, "Its project."),
+)
+_SERVICE_ACCOUNT = flags.DEFINE_string(
+  "service_account",
+  "workload-identity-k8s-sa",
+  "The pods' Kubernetes service account, which needs access to the buckets. "
+  "The default is the one that Cluster Toolkit creates.",
+)
+_KEY_READERS = flags.DEFINE_list(
+  "key_readers",
+  [],
+  "With --run_key_file: the pods' IAM identities, as serviceAccount:EMAIL. "
+  "They may read the key from Secret Manager.",
+)
+_GRACE_S = flags.DEFINE_integer(
+  "grace_s", 300, "Seconds that a pod gets for a checkpoint.", lower_bound=1
+)
+_RESTARTS = flags.DEFINE_integer(
+  "restarts", 1000, "Restarts of a job, preemptions included.", lower_bound=0
+)
+_GCLUSTER_FLAGS = flags.DEFINE_string(
+  "gcluster_flags", "", "More flags for each `gcluster job submit`."
 )
 # Of machines with all their chips in the slice, by generation.
 _MACHINES = {
@@ -50,70 +76,131 @@ _MACHINES = {
   "h100": "a3-highgpu-{}g",
   "h200": "a3-ultragpu-{}g",
 }
-_NAME_MAX = 28  # characters of a job's name
-_AGAIN = (Exit.FAILED, Exit.STOPPED, 137, 143)  # SIGKILL and SIGTERM, too
-_RESTARTS = 1000
+_DEFAULT_CORES = 32  # of --syncers
 
 
 def main() -> None:
   """Submits the jobs, or prints how."""
   command.need("config", "islands", *([] if DRY_RUN.value else ["image"]))
   jobs = commands(chips.parse_islands(ISLANDS.value))
+  note = _checkpoint_note()
   if DRY_RUN.value:
-    print("\n\n".join(map(_shown, jobs)))
+    print(note + "\n\n".join(map(_shown, jobs)))
     return
   if shutil.which("gcluster") is None:
     raise ConfigError(
       "gcluster is missing: install Google's Cluster Toolkit "
       "(docs.cloud.google.com/cluster-toolkit), or see --dry_run."
     )
-  for job in jobs:
+  print(note, end="", flush=True)
+  if secret := _secret():
+    gcloud.require()
+    _, project, _, name = secret.split("/")
+    key_file = common.RUN_KEY_FILE.value
+    gcloud.Gcloud(project).store_secret(name, key_file, _KEY_READERS.value)
+  for i, job in enumerate(jobs):
     if subprocess.call(job):
-      raise ConfigError(f"this command failed, see above:\n{_shown(job)}")
+      names = ", ".join(x[3].removeprefix("--name=") for x in jobs[:i])
+      left = f"\nThese jobs run until `gcluster job cancel`: {names}."
+      raise ConfigError(
+        f"this command failed, see above:\n{_shown(job)}{left * bool(names)}"
+      )
 
 
 def commands(slices: list[chips.Slice]) -> list[list[str]]:
-  """The command of the syncers' job, and of each island's."""
+  """The commands of the syncers' jobs, the evaluator's and each island's."""
   url = common.EXCHANGE.value
-  bucket = re.fullmatch(r"gs://([^/]+)/(.+?)/?", url)
-  if bucket is None:
-    raise ConfigError(
-      f"--exchange={url}: name a bucket and a folder in it that are Google's, "
-      "as gs://bucket/run."
-    )
-  run = re.sub(r"[^a-z0-9]+", "-", bucket[2].lower()).strip("-")
-  config = command.config_flags()
-  per_island = {
-    "count": len(slices),
-    "devices": tuple(slice_.chips for slice_ in slices),
-    "processes": tuple(slice_.hosts for slice_ in slices),
-  }
-  config += [f"--config.learners.{k}={v}" for k, v in per_island.items()]
+  placement.bucket_of(url)
+  machines = [_machine(slice_) for slice_ in slices]
+  places = [[] for _ in slices]
+  locations = []
+  for flag in (x for x in WHERE if x.value):
+    values = placement.for_each_island(flag.name, flag.value, len(slices))
+    for place, value in zip(places, values, strict=True):
+      place.append(f"--{flag.name}={value}")
+    locations += values * (flag.name == "location")
+  per_island = placement.learner_keys(slices)
   common.CONFIG.value.learners.update(per_island)
-  common.any_config()  # whose errors are told here
-  config += [f"--exchange={url}", f"--workdir=/run/{bucket[2]}-workdir"]
+  config = common.any_config()  # whose errors are told here
+  given = config.live.checkpoints
+  checkpoints = placement.checkpoints(given, url, locations)
+  config = config.with_keys("live", checkpoints=checkpoints)
+  run = _jobs(config, per_island)
 
-  def job(name: str, machine: list[str], role: str, *more: str) -> list[str]:
-    inside = ["python", "-m", "ddiloco", role, *config, *more]
-    return [
-      *("gcluster", "job", "submit"),
-      *(f"--{flag.name}={flag.value}" for flag in WHERE if flag.value),
-      f"--name={run[: _NAME_MAX - len(name) - 1]}-{name}",
-      f"--image={IMAGE.value or 'IMAGE'}",
-      f"--command={shlex.join(inside)}",
-      *machine,
-      f"--mount=gs://{bucket[1]}:/run:rw",
-      f"--restarts={_RESTARTS}",
-      f"--restart-on-exit-codes={','.join(str(int(x)) for x in _AGAIN)}",
-      "--grace-period=30s",
-    ]
-
-  machines = [f"--compute-type={SYNCERS.value}", "--num-nodes=2"]
-  jobs = [job("syncers", machines, "syncer", "--standby")]
+  syncer_type, evaluator_type = _cpu_machines(config, slices)
+  place = [*places[0], f"--compute-type={syncer_type}"]
+  jobs = [  # One of them is a spare.
+    run.submit(f"syncer-{i}", place, ["syncer", "--standby"])
+    for i in range(config.syncer.shards + 1)
+  ]
+  place = [*places[0], f"--compute-type={evaluator_type}"]
+  jobs.append(run.submit("evaluator", place, ["evaluate", "--follow"]))
   for i, slice_ in enumerate(slices):
-    more = [f"--learner={i}"] + ["--process=auto"] * (slice_.hosts > 1)
-    jobs.append(job(f"learner-{i}", _machine(slice_), "learner", *more))
+    role = ["learner", f"--learner={i}"]
+    role += ["--process=auto"] * (slice_.hosts > 1)
+    jobs.append(run.submit(f"learner-{i}", places[i] + machines[i], role))
   return jobs
+
+
+def _jobs(config: Config, per_island: dict[str, object]) -> jobs_lib.Jobs:
+  """What the jobs share. The image has the shipped configs, but no other."""
+  given = command.config_flags()
+  *_, source = (x for x in given if x.lstrip("-").startswith("config="))
+  source = source.partition("=")[2]
+  is_file = os.path.isfile(source.partition(":")[0])
+  has_config = _config_flag.shipped_name(source) and not is_file
+  given += [f"--config.learners.{k}={v}" for k, v in per_island.items()]
+  given.append(f"--config.live.checkpoints={config.live.checkpoints}")
+  account = _SERVICE_ACCOUNT.value
+  return jobs_lib.Jobs(
+    exchange=common.EXCHANGE.value,
+    image=IMAGE.value or "IMAGE",
+    workdir=common.WORKDIR.value or "workdir",
+    config_flags=given if has_config else (),
+    resolved_config=b"" if has_config else bundle.resolved(config),
+    secret=_secret(),
+    options=[
+      *[f"--service-account={account}"] * bool(account),
+      f"--restarts={_RESTARTS.value}",
+      f"--grace-period={_GRACE_S.value}s",
+      *placement.words("gcluster_flags", _GCLUSTER_FLAGS.value),
+    ],
+  )
+
+
+def _secret() -> str:
+  """The run key's name in Secret Manager; empty if the run has no key."""
+  if common.run_key() is None:
+    if _KEY_READERS.value:
+      raise ConfigError("--key_readers needs --run_key_file.")
+    return ""
+  command.need("key_readers", "project")
+  project = flags.FLAGS.project.split(",")[0].strip()
+  name = jobs_lib.name_of(common.EXCHANGE.value)
+  return f"projects/{project}/secrets/{name}-key"
+
+
+def _checkpoint_note() -> str:
+  if common.CONFIG.value.get("live", {}).get("checkpoints"):
+    return ""
+  return (
+    "# Checkpoints go into the bucket of the exchange. If an island is in "
+    "another\n# region, set live.checkpoints to buckets near the islands.\n"
+  )
+
+
+def _cpu_machines(config: Config, slices: list[chips.Slice]) -> list[str]:
+  """The machine types of the syncers and of the evaluator."""
+  if SYNCERS.present:
+    return [SYNCERS.value] * 2
+  try:
+    sizes = sizing.of_plan(config, slices)
+  except ConfigError:  # The program is only in the image, or tells no FLOPs.
+    return [SYNCERS.value] * 2
+  return [
+    sizing.machine_type(needs, "syncers", _DEFAULT_CORES)
+    for needs in (sizes.syncer, sizes.evaluator)
+  ]
 
 
 def _machine(slice_: chips.Slice) -> list[str]:

@@ -182,7 +182,8 @@ def test_jobs_get_flags_that_were_given_with_spaces():
   words = shlex.split(printed.replace("\\\n", ""))
   jobs = [shlex.split(x[10:]) for x in words if x.startswith("--command=")]
   assert [job[:4] for job in jobs] == [
-    ["python", "-m", "ddiloco", role] for role in ("syncer", "learner")
+    ["python", "-m", "ddiloco", role]
+    for role in ("syncer", "syncer", "evaluate", "learner")
   ]
   for job in jobs:
     assert job[4:8] == [

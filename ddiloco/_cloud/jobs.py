@@ -1,0 +1,75 @@
+"""Builds the `gcluster job submit` commands of a run on GKE."""
+
+import base64
+import dataclasses
+import shlex
+import signal
+from collections.abc import Sequence
+
+from ddiloco._cloud import placement
+from ddiloco.report.workdir import RESOLVED
+from ddiloco.types import Exit
+
+_NAME_MAX = 28  # characters of a job's name
+_ROLE_MAX = len("-learner-999")
+# gcluster makes every other exit code final. 128 is a container that could not
+# start, and 255 one whose node has restarted.
+RESTART_CODES = (
+  int(Exit.FAILED),
+  int(Exit.STOPPED),
+  *range(128, 128 + signal.SIGSYS + 1),
+  255,
+)
+
+
+def name_of(exchange: str) -> str:
+  """The start of the names of all of a run's jobs."""
+  return placement.run_name(exchange, _NAME_MAX - _ROLE_MAX)
+
+
+@dataclasses.dataclass(frozen=True)
+class Jobs:
+  """What all jobs of a run have in common."""
+
+  exchange: str
+  image: str
+  workdir: str  # in each pod
+  config_flags: Sequence[str]  # for a config that the image has
+  resolved_config: bytes  # for any other; empty if there are flags
+  secret: str  # the run key's resource name in Secret Manager; "": no key
+  options: Sequence[str]  # for gcluster
+
+  def submit(
+    self, role: str, place: Sequence[str], command: Sequence[str]
+  ) -> list[str]:
+    """The command that submits one job. `place` names cluster and machine."""
+    return [
+      *("gcluster", "job", "submit"),
+      f"--name={name_of(self.exchange)}-{role}",
+      *place,
+      f"--image={self.image}",
+      # Kubernetes expands $(NAME) in a command, and reads $$ as $.
+      f"--command={self._script(command).replace('$', '$$')}",
+      f"--restart-on-exit-codes={','.join(map(str, RESTART_CODES))}",
+      *self.options,
+    ]
+
+  def _script(self, command: Sequence[str]) -> str:
+    """What bash runs in the pod."""
+    name, *flags = command
+    words = ["python", "-m", "ddiloco", name, *self.config_flags]
+    words += [f"--exchange={self.exchange}", f"--workdir={self.workdir}"]
+    steps = []
+    if self.resolved_config:
+      encoded = base64.b64encode(self.resolved_config).decode()
+      file = shlex.quote(f"{self.workdir}/{RESOLVED}")
+      steps.append(shlex.join(["mkdir", "-p", self.workdir]))
+      steps.append(f"echo {encoded} | base64 -d > {file}")
+    if self.secret:
+      fetch = ["python", "-m", "ddiloco._cloud.pod_key", self.secret, "run.key"]
+      steps.append(shlex.join(fetch))
+      words.append("--run_key_file=run.key")
+    # bash must not stay in front of the process, which needs the SIGTERM. It
+    # replaces itself with a single command anyway.
+    steps.append(shlex.join(["exec"] * bool(steps) + words + flags))
+    return " && ".join(steps)

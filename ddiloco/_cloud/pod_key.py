@@ -1,0 +1,48 @@
+"""Copies the run key from Secret Manager into a file of a pod.
+
+python -m ddiloco._cloud.pod_key projects/PROJECT/secrets/NAME FILE
+
+gcluster cannot mount a Kubernetes secret, and the image has no gcloud.
+"""
+
+import base64
+import os
+import sys
+
+import google.auth
+import requests
+from google.auth.transport.requests import AuthorizedSession
+
+from ddiloco.types import Exit
+
+_API = "https://secretmanager.googleapis.com/v1"
+_SCOPE = "https://www.googleapis.com/auth/cloud-platform"
+_TIMEOUT_S = 60
+
+
+def fetch(session: requests.Session, url: str, file: str) -> Exit:
+  """Writes the newest version of the secret at a URL, for its owner alone."""
+  answer = session.get(f"{url}/versions/latest:access", timeout=_TIMEOUT_S)
+  if not answer.ok:
+    print(
+      f"error: the run key cannot be read from {url}: HTTP "
+      f"{answer.status_code}. --key_readers must name the pods' account.",
+      file=sys.stderr,
+    )
+    # Only a secret that does not exist is final: new rights take minutes.
+    return Exit.USER_ERROR if answer.status_code == 404 else Exit.FAILED
+  key = base64.urlsafe_b64decode(answer.json()["payload"]["data"])
+  flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
+  with open(os.open(file, flags, 0o600), "wb") as output:
+    output.write(key)
+  return Exit.OK
+
+
+def main(secret: str, file: str) -> Exit:
+  """Fetches the key with the pod's identity."""
+  credentials, _ = google.auth.default(scopes=[_SCOPE])
+  return fetch(AuthorizedSession(credentials), f"{_API}/{secret}", file)
+
+
+if __name__ == "__main__":
+  sys.exit(main(*sys.argv[1:]))
