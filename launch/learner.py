@@ -13,12 +13,13 @@ and --process; --process=auto works on Cloud TPUs, GKE and Slurm. Without
 --process, all of its learners.processes are started on this machine.
 """
 
+import os
 from typing import Any
 
 from absl import flags
 
 from ddiloco.config import Config, ConfigError, check_learner, learner_value
-from ddiloco.live import free_number
+from ddiloco.live import _slurm, free_number
 from ddiloco.live.workdir import store_options
 
 from . import command, common
@@ -70,6 +71,8 @@ def _join_island(config: Config, learner: int) -> Any:
   from ddiloco.live import island  # imports JAX
 
   devices = learner_value(config.learners.devices, learner)
+  if which is not None:
+    os.environ.update(_slurm.local_devices(os.environ, devices // processes))
   rest = devices, config.live.start_deadline_s
   if which == "auto":
     return island.join(coordinator, None, None, *rest)

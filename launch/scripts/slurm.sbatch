@@ -1,30 +1,73 @@
 #!/bin/bash
-# An island for each task of the array, on NODES nodes each; task 0 has syncers.
-#   sbatch --array=0-4 --nodes=2 --gpus-per-node=8 launch/scripts/slurm.sbatch
+# Task 0 of the array runs the syncers and the evaluator, and task i runs
+# learner i - 1. Submit task 0 separately, so that it holds no GPUs:
+#
+#   sbatch --array=0 --cpus-per-task=32 --mem=128G slurm.sbatch
+#   sbatch --array=1-4 --nodes=2 --gpus-per-node=8 --exclusive --mem=0 slurm.sbatch
+#
+# Edit the variables below, or export them. Arguments after the script's name,
+# such as --config.seed=1 or --run_key_file=FILE, go to every process.
 #SBATCH --job-name=ddiloco
 #SBATCH --ntasks-per-node=1
+#SBATCH --time=24:00:00
 #SBATCH --requeue
-#SBATCH --signal=TERM@60
+#SBATCH --open-mode=append
+#SBATCH --signal=TERM@300
+set -u
 
-CONFIG=tpu:dense_2b
-EXCHANGE=gs://bucket/run
-WORKDIR=$HOME/runs/run # on a disk that all nodes see
-FLAGS=(
+CONFIG=${CONFIG:-tpu:first_run}
+WORKDIR=${WORKDIR:-$HOME/runs/run} # on a disk that all nodes see
+EXCHANGE=${EXCHANGE:-$WORKDIR/exchange}
+LEARNERS=${LEARNERS:-4}
+RESTARTS=${RESTARTS:-5}    # after failures in a row
+BACKOFF_S=${BACKOFF_S:-10} # before the first restart; it doubles each time
+
+flags=(
   "--config=$CONFIG" "--exchange=$EXCHANGE" "--workdir=$WORKDIR"
-  --config.learners.count=4
-  "--config.learners.devices=($((8 * SLURM_NNODES)),)"
-  "--config.learners.processes=($SLURM_NNODES,)"
+  "--config.learners.count=$LEARNERS"
 )
+# Since Slurm 22.05, srun does not inherit this from sbatch.
+if [ -n "${SLURM_CPUS_PER_TASK:-}" ]; then
+  export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK
+fi
+
+# Runs a job step until it has finished, is stopped (4), or cannot go on.
+supervise() {
+  local failures=0 started code
+  while true; do
+    started=$SECONDS
+    srun "$@"
+    code=$?
+    case $code in 0 | 2 | 3 | 4 | 5) return "$code" ;; esac
+    ((SECONDS - started > 900)) && failures=0
+    ((failures >= RESTARTS)) && return "$code"
+    echo "Exit code $code; restarting in $((BACKOFF_S << failures)) s." >&2
+    sleep $((BACKOFF_S << failures++))
+  done
+}
 
 if [ "$SLURM_ARRAY_TASK_ID" = 0 ]; then
-  exec srun python -m ddiloco syncer --standby "${FLAGS[@]}"
+  supervise --overlap --nodes=1 --ntasks=1 \
+    nice python -m ddiloco evaluate --follow "${flags[@]}" "$@" &
+  # One syncer runs on each node. Use at least syncer.shards nodes.
+  supervise --overlap python -m ddiloco syncer --standby "${flags[@]}" "$@"
+  code=$?
+  [ "$code" = 0 ] && wait # for the last evaluation
+else
+  # Each node runs one process, which uses all of the node's GPUs.
+  gpus=${SLURM_GPUS_ON_NODE:?ask for GPUs with --gpus-per-node}
+  flags+=(
+    "--config.learners.devices=($((gpus * SLURM_JOB_NUM_NODES)),)"
+    "--config.learners.processes=($SLURM_JOB_NUM_NODES,)"
+    "--learner=$((SLURM_ARRAY_TASK_ID - 1))"
+  )
+  ((SLURM_JOB_NUM_NODES > 1)) && flags+=(--process=auto)
+  supervise --kill-on-bad-exit=0 python -m ddiloco learner "${flags[@]}" "$@"
+  code=$?
 fi
-# Each host runs one process of the island; JAX finds the others.
-srun --kill-on-bad-exit=0 python -m ddiloco learner \
-  --learner=$((SLURM_ARRAY_TASK_ID - 1)) --process=auto "${FLAGS[@]}"
-code=$?
-# 1: it died, or a node did. 4: it was told to stop. Both come back.
-if [ "$code" = 1 ] || [ "$code" = 4 ] || [ "$code" -gt 128 ]; then
+
+# The time limit is near. Slurm itself requeues a preempted job.
+if [ "$code" = 4 ]; then
   scontrol requeue "${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID"
 fi
 exit "$code"
