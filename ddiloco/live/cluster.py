@@ -23,6 +23,7 @@ from ddiloco.live.log import logger
 from ddiloco.report.workdir import RESOLVED
 
 _CPU, _GPU, _TPU = "CPU", "GPU", "TPU"
+_PLATFORMS = {_GPU: "cuda,cpu", _TPU: "tpu,cpu"}
 _SLICE, _WORKER = "ray.io/tpu-slice-name", "ray.io/tpu-worker-id"  # labels
 
 
@@ -54,7 +55,7 @@ def need_of(config: Config, learner: int | None, nodes: Sequence[Node]) -> Need:
   values = config.learners.devices, config.learners.processes
   devices, processes = (learner_value(x, learner) for x in values)
   for kind in (_TPU, _GPU):
-    if any(node.free.get(kind) for node in nodes):
+    if any(kind in node.free for node in nodes):  # free or not
       return Need(processes, kind, devices // processes)
   return Need(processes, _CPU, max(config.learners.threads, 1))
 
@@ -97,6 +98,17 @@ class Cluster:
         f"({str(error).splitlines()[0]}). Start one with: ray start --head"
       ) from error
     self.taken: dict[str, tuple[Need, list[str]]] = {}  # by role
+    self._needs: dict[int | None, Need] = {}  # by learner
+
+  def _need(self, learner: int | None, nodes: Sequence[Node]) -> Need:
+    """A role's needs. Once they include accelerators, they stay the same.
+
+    A learner whose accelerators are lost then waits for new ones.
+    """
+    known = self._needs.get(learner)
+    if known is None or known.resource == _CPU:
+      self._needs[learner] = need_of(self._config, learner, nodes)
+    return self._needs[learner]
 
   def nodes(self) -> list[Node]:
     """The live nodes, with the resources that this run has left free."""
@@ -116,7 +128,7 @@ class Cluster:
     """Where each role would go; `ConfigError` if there is no room for all."""
     nodes, plan = self.nodes(), []
     for role in roles:
-      need = need_of(self._config, role.learner, nodes)
+      need = self._need(role.learner, nodes)
       chosen = find_room(need, nodes)
       if not chosen:
         free = "; ".join(
@@ -169,6 +181,8 @@ class _Host:
     folder.mkdir(parents=True, exist_ok=True)
     if not (folder / RESOLVED).exists():  # the launcher's disk is another
       (folder / RESOLVED).write_text(config)
+    if os.environ.get("JAX_PLATFORMS"):  # The node's own choice wins.
+      role.environment.pop("JAX_PLATFORMS", None)
     role.process = start_here(role)
     self._role = role
     self._started.set()
@@ -199,7 +213,7 @@ class RemoteProcess:
 
   def _look_for_room(self) -> None:
     nodes, role = self._cluster.nodes(), self._role
-    need = need_of(self._config, role.learner, nodes)
+    need = self._cluster._need(role.learner, nodes)
     chosen = find_room(need, nodes)
     if not chosen:
       return
@@ -221,6 +235,8 @@ class RemoteProcess:
         self._end(-signal.SIGKILL)
         return
     environment = {_shipped.USER_PATH_VARIABLE: os.getcwd()}
+    if need.resource in _PLATFORMS:  # JAX then fails instead of using the CPU.
+      environment["JAX_PLATFORMS"] = _PLATFORMS[need.resource]
     for i, host in enumerate(self._hosts):
       which = [f"--coordinator={where}", f"--process={i}"] if where else []
       arguments = [*role.arguments, *which]

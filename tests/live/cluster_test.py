@@ -6,6 +6,9 @@ import sys
 
 import pytest
 
+from ddiloco.config import Config
+from ddiloco.live import cluster as cluster_lib
+from ddiloco.live.children import Child
 from ddiloco.live.cluster import Need, Node, find_room
 from ddiloco.types import Exit
 from tests.launch.commands import replayed
@@ -36,6 +39,28 @@ def test_an_island_of_several_tpu_hosts_is_a_whole_slice():
   assert names(Need(2, "TPU", 4), large + pair) == ["p0", "p1"]
   assert names(Need(4, "TPU", 4), large + pair) == ["l0", "l1", "l2", "l3"]
   assert names(Need(2, "TPU", 4), [*large, pair[0]]) == []
+
+
+@pytest.mark.parametrize("kind", ["TPU", "GPU"])
+def test_a_learner_whose_accelerators_are_lost_waits(
+  monkeypatch, tmp_path, kind
+):
+  def ray_node(name, **resources):
+    about = {"NodeID": name, "NodeManagerHostname": name, "Alive": True}
+    return about | {"Resources": {"CPU": 8} | resources}
+
+  nodes = [ray_node("a", **{kind: 1}), ray_node("b", **{kind: 1})]
+  monkeypatch.setattr(cluster_lib.ray, "init", lambda **_: None)
+  monkeypatch.setattr(cluster_lib.ray, "nodes", lambda: nodes)
+  connected = cluster_lib.Cluster(Config(), "auto")
+  role = Child("learner 0", [], tmp_path / "log")
+  assert connected.plan([role])[0][1] == Need(1, kind, 1)
+
+  connected.taken["learner 1"] = Need(1, kind, 1), ["b"]
+  for left in ([nodes[1]], [ray_node("c")]):  # all taken, and then none at all
+    nodes[:] = left
+    process = cluster_lib.RemoteProcess(connected, Config(), role)
+    assert process.poll() is None and "learner 0" not in connected.taken
 
 
 @pytest.fixture
