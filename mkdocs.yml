@@ -24,7 +24,8 @@ nav:
       - Your own model: docs/how-to/own-model.md
       - Fine-tuning: docs/how-to/fine-tuning.md
       - Several machines: docs/how-to/several-machines.md
-      - TPU VMs and other clusters: docs/how-to/clusters.md
+      - TPU VMs: docs/how-to/tpu-vms.md
+      - GKE, Slurm, SkyPilot and Ray: docs/how-to/clusters.md
       - Planning a run: docs/how-to/planning.md
       - Rehearsing a run: docs/how-to/rehearsing.md
       - Choosing settings: docs/how-to/settings.md

@@ -22,6 +22,7 @@ COMMANDS = {
     "learner": "Run one learner.",
     "syncer": "Run the syncer, or a standby for it.",
     "ray": "Train on a Ray cluster.",
+    "tpu_vm": "Train on Cloud TPU VMs, and delete them at the end.",
     "gke": "Submit a run to Google Kubernetes Engine.",
     "doctor": "Check that this machine can take part in a run.",
   },

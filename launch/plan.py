@@ -68,7 +68,8 @@ def _commands() -> str:
   config = shlex.join(command.config_flags())
   run = f"{config} --exchange=gs://BUCKET/RUN"
   islands = shlex.quote(ISLANDS.value)
-  return f"""to start it on Google Kubernetes Engine
+  return f"""to start it on Cloud TPU VMs, or on Google Kubernetes Engine
+  ddiloco tpu_vm {run} --islands={islands} --zones=ZONE
   ddiloco gke {run} --islands={islands} --image=IMAGE
 or elsewhere: the first on one machine, the other on each host of each island
   ddiloco syncer {run} --workdir=DIR

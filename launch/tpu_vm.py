@@ -1,0 +1,294 @@
+r"""Trains on Cloud TPU VMs: creates the machines, and deletes them at the end.
+
+  ddiloco tpu_vm --config=tpu:first_run --islands='2*v6e:2x2' \
+    --zones=us-east5-b --exchange=gs://bucket/run [--spot] [--dry_run]
+  ddiloco tpu_vm status --exchange=gs://bucket/run
+  ddiloco tpu_vm logs --exchange=gs://bucket/run [--role=learner-0]
+  ddiloco tpu_vm delete --exchange=gs://bucket/run
+
+It prints its plan, starts the run through gcloud, and follows it. The run goes
+on without this command, and running the command again continues where it
+stopped. With --workdir, the report is downloaded at the end. `delete` keeps the
+run's data in the bucket.
+
+This has never run on Google Cloud: see docs/how-to/tpu-vms.md.
+"""
+
+import contextlib
+import os
+import pathlib
+import secrets
+import shlex
+import sys
+import time
+
+from absl import flags
+
+from ddiloco import config as config_lib
+from ddiloco._cloud import bundle, design, gcloud, placement, staging
+from ddiloco._cloud.deployment import Deployment, Outcome
+from ddiloco._cloud.launcher import Launch, say
+from ddiloco.config import Config, ConfigError
+from ddiloco.live import _releases
+from ddiloco.live import workdir as workdir_lib
+from ddiloco.planning import chips
+from ddiloco.report.formats import _printable
+from ddiloco.types import Exit
+
+from . import command, common
+
+_ISLANDS = flags.DEFINE_string(
+  "islands", "", "The learners' TPU slices, such as 2*v5p:4x4x4,v6e-64."
+)
+_ZONES = flags.DEFINE_string(
+  "zones",
+  "",
+  "One zone for all islands, or one for each; us-east5-b:spot asks for a spot "
+  "slice.",
+)
+_SPOT = flags.DEFINE_boolean("spot", False, "Ask for spot slices in all zones.")
+_PROJECT = flags.DEFINE_string(
+  "project", None, "The Google Cloud project; default: gcloud's."
+)
+_SERVICE_ACCOUNT = flags.DEFINE_string(
+  "service_account",
+  "",
+  "Email address of the machines' service account; default: Compute Engine's.",
+)
+_SYNCER_MACHINE = flags.DEFINE_string(
+  "syncer_machine", None, "The syncer's machine type; default: by the plan."
+)
+_SYNCER_ZONE = flags.DEFINE_string(
+  "syncer_zone", None, "The syncer's zone; default: the first island's."
+)
+_DISK_GB = flags.DEFINE_integer(
+  "disk_gb", 200, "Size of the syncer's disk.", lower_bound=20
+)
+_RUNTIME_VERSION = flags.DEFINE_string(
+  "runtime_version", "", "The TPU software version; default: by generation."
+)
+_TPU_FLAGS = flags.DEFINE_string(
+  "tpu_flags", "", "More flags for gcloud when it requests a slice."
+)
+_VM_FLAGS = flags.DEFINE_string(
+  "vm_flags", "", "More flags for gcloud when it creates a syncer's VM."
+)
+_INCLUDE = flags.DEFINE_list(
+  "include", [], "More files and folders of the current directory to ship."
+)
+_REQUIREMENTS = flags.DEFINE_string(
+  "requirements", None, "A requirements file with more packages to install."
+)
+_STALL_MINUTES = flags.DEFINE_float(
+  "stall_minutes",
+  60.0,
+  "Longest time that slices are billed without progress.",
+  lower_bound=1,
+)
+_POLL_S = flags.DEFINE_float(
+  "poll_s", 15.0, "Seconds between looks at the machines.", lower_bound=0.05
+)
+_WAIT = flags.DEFINE_boolean("wait", True, "Follow the run until it ends.")
+_DRY_RUN = flags.DEFINE_boolean(
+  "dry_run", False, "Only print the plan and the gcloud commands."
+)
+_ROLE = flags.DEFINE_string(
+  "role", "", "For logs: learner-0, syncer-0, evaluator, keeper; default: all."
+)
+_LINES = flags.DEFINE_integer(
+  "lines", 20, "For logs: lines from the end of each log.", lower_bound=1
+)
+_SUBCOMMANDS = ("start", "status", "logs", "delete")
+
+
+def _main(subcommand: str) -> int:
+  command.need("exchange")
+  exchange = common.EXCHANGE.value.rstrip("/")
+  placement.bucket_of(exchange)
+  if subcommand == "start":
+    return _start(exchange)
+  if subcommand != "logs":
+    gcloud.require()
+  launch = Launch.newest(exchange)
+  if launch is None:
+    raise ConfigError(
+      f"--exchange={exchange}: `ddiloco tpu_vm` has started no run there."
+    )
+  if subcommand == "logs":
+    say(launch.logs(_ROLE.value, _LINES.value))
+  elif subcommand == "status" or _DRY_RUN.value:
+    text, healthy = launch.status()
+    say(text)
+    return Exit.OK if healthy else Exit.FAILED
+  else:
+    launch.delete()
+    _say_what_is_left(exchange)
+  return Exit.OK
+
+
+def _start(exchange: str) -> int:
+  command.need("config", "islands", "zones")
+  common.run_key()  # A bad key is refused before anything else happens.
+  if not _DRY_RUN.value:
+    gcloud.require()
+  islands = chips.parse_islands(_ISLANDS.value)
+  slices = design.slices(exchange, islands, _ZONES.value, spot=_SPOT.value)
+  config = _config(exchange, islands, [machine.zone for machine in slices])
+  files = bundle.user_files(config, _INCLUDE.value, common.RUN_KEY_FILE.value)
+  requirements = _more_requirements()
+  zone = design.check_zone("syncer_zone", _SYNCER_ZONE.value or slices[0].zone)
+  syncers, sized = design.syncers(
+    exchange, config, islands, zone, _SYNCER_MACHINE.value
+  )
+  has_key = common.RUN_KEY_FILE.value is not None
+  now = time.strftime("%Y%m%d-%H%M%S", time.gmtime())
+  deployment = Deployment(
+    launch=f"{now}-{secrets.token_hex(2)}",
+    project=_PROJECT.value
+    or ("PROJECT" if _DRY_RUN.value else gcloud.default_project()),
+    exchange=exchange,
+    config_digest=config.digest,
+    syncers=syncers,
+    slices=slices,
+    python=f"{sys.version_info.major}.{sys.version_info.minor}",
+    secret=f"{design.name_of(exchange)}-key" if has_key else "",
+    service_account=_SERVICE_ACCOUNT.value,
+    runtime_version=_RUNTIME_VERSION.value,
+    disk_gb=_DISK_GB.value,
+    tpu_flags=placement.words("tpu_flags", _TPU_FLAGS.value),
+    vm_flags=placement.words("vm_flags", _VM_FLAGS.value),
+    poll_s=_POLL_S.value,
+    stall_s=60 * _STALL_MINUTES.value,
+  )
+  say(f"{design.text(deployment, config, files, sized)}\n")
+  if _DRY_RUN.value:
+    say(design.commands(deployment))
+    return Exit.OK
+  launch = Launch(deployment)
+  launch.check(config.live.checkpoints)
+  earlier = Launch.newest(exchange)
+  if earlier is not None and earlier.is_alive():
+    _check_same(earlier.deployment, deployment)
+    say("This run has its machines already, with the code of its launch.")
+    return _follow(earlier)
+  if earlier is not None:
+    earlier.delete()
+  config, over = _as_resumed(exchange, config)
+  if over:
+    say(over)
+    _download(launch)
+    return Exit.OK
+  code = bundle.pack(deployment, config, files, requirements)
+  launch.start(code, common.RUN_KEY_FILE.value)
+  return _follow(launch)
+
+
+def _config(
+  exchange: str, islands: list[chips.Slice], zones: list[str]
+) -> Config:
+  """The config, with the keys that the hardware decides."""
+  common.CONFIG.value.learners.update(placement.learner_keys(islands))
+  config = common.any_config()
+  if config.quorum > len(islands):
+    raise ConfigError(
+      f"sync.quorum_min = {config.quorum}, but --islands names only "
+      f"{len(islands)}. Lower it, or add islands."
+    )
+  where = placement.checkpoints(config.live.checkpoints, exchange, zones)
+  if not where.startswith("gs://"):
+    raise ConfigError(
+      f"live.checkpoints = {where!r} would be lost with its slice. Name a "
+      "folder in a bucket, as gs://bucket/checkpoints, or leave it empty."
+    )
+  return config.with_keys("live", checkpoints=where)
+
+
+def _more_requirements() -> str:
+  if _REQUIREMENTS.value is None:
+    return ""
+  try:
+    return pathlib.Path(_REQUIREMENTS.value).read_text(encoding="utf-8")
+  except (OSError, ValueError) as error:
+    raise ConfigError(f"--requirements cannot be read: {error}") from error
+
+
+def _check_same(running: Deployment, asked: Deployment) -> None:
+  """Refuses flags that a running launch would silently ignore."""
+  for name in asked.__struct_fields__:
+    if name != "launch" and getattr(running, name) != getattr(asked, name):
+      raise ConfigError(
+        f"this run is running with other settings ({name} differs). To change "
+        f"them, run `ddiloco tpu_vm delete --exchange={asked.exchange}` and "
+        "then this command, which resumes the run."
+      )
+
+
+def _as_resumed(url: str, config: Config) -> tuple[Config, str]:
+  """The config that continues the exchange's run, and whether that is over."""
+  with contextlib.closing(common.open_exchange_at(url)) as exchange:
+    if not workdir_lib.has_run(exchange):
+      return config, ""
+    first, began_with = workdir_lib.read_start(exchange)
+    if not any("config.codec.down" in word for word in sys.argv):
+      config = _releases.with_earlier_defaults(config, first)
+    config_lib.check_resumable(began_with, config)
+    if not (over := workdir_lib.if_over(exchange, config)):
+      for sentence in workdir_lib._request_changes(exchange, config):
+        say(sentence)
+    return config, over
+
+
+def _follow(launch: Launch) -> int:
+  exchange = launch.deployment.exchange
+  flag = shlex.quote(f"--exchange={exchange}")
+  say(
+    "The run continues without this command, and is billed until it ends. To "
+    f"stop it: ddiloco tpu_vm delete {flag}"
+  )
+  if not _WAIT.value:
+    return Exit.OK
+  outcome, reason = launch.follow()
+  # If another command has started the run again, the machines are its own.
+  newest = Launch.newest(exchange)
+  if newest is not None and newest.deployment != launch.deployment:
+    say("The run was launched again by another command.")
+    return Exit.SUPERSEDED
+  launch.delete()
+  _download(launch)
+  _say_what_is_left(exchange)
+  if outcome is Outcome.COMPLETED:
+    return Exit.OK
+  print(
+    f"the run cannot go on: {_printable(reason)}. "
+    f"See `ddiloco tpu_vm logs {flag}`.",
+    file=sys.stderr,
+  )
+  return Exit.FAILED
+
+
+def _download(launch: Launch) -> None:
+  if common.WORKDIR.value:
+    launch.download_results(pathlib.Path(common.WORKDIR.value))
+    say(f"The results are in {os.path.abspath(common.WORKDIR.value)}.")
+
+
+def _say_what_is_left(exchange: str) -> None:
+  say(
+    f"No machine is left. Buckets keep the run ({exchange}), its checkpoints, "
+    f"and its logs and results ({staging.url_of(exchange)})."
+  )
+
+
+def _take_subcommand() -> str:
+  """Removes the subcommand from the arguments, and returns it."""
+  for i, word in enumerate(sys.argv[1:], 1):
+    before = sys.argv[i - 1].lstrip("-")
+    is_value = before in flags.FLAGS and not flags.FLAGS[before].boolean
+    if word in _SUBCOMMANDS and not is_value:
+      return sys.argv.pop(i)
+  return "start"
+
+
+if __name__ == "__main__":
+  _SUBCOMMAND = _take_subcommand()
+  command.run(lambda: _main(_SUBCOMMAND))
