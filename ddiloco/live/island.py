@@ -236,13 +236,13 @@ class Island:
       self._listen(process, link)
 
   def _accept(self, server: socket.socket) -> Link:
-    """A link to whoever comes next; `ConfigError` if nobody does."""
+    """A link to whoever comes next; `ConnectionError` if nobody does."""
     try:
       return Link(server.accept()[0])
     except TimeoutError as error:
       missing = self.processes - 1 - len(self.arrays)
       where = f"{_own_address()}:{server.getsockname()[1]}"
-      raise ConfigError(
+      raise ConnectionError(
         f"{missing} processes of this island have not reached this one at "
         f"{where} within {_SILENCE_S:.0f} s. Open all TCP ports between an "
         "island's hosts."
@@ -256,7 +256,7 @@ class Island:
       try:
         connection = socket.create_connection((host, port), _SILENCE_S)
       except OSError as error:
-        raise ConfigError(
+        raise ConnectionError(
           f"process {self.process} cannot reach the first one of its island at "
           f"{host}:{port}: {error}. Open all TCP ports between an island's "
           "hosts."
