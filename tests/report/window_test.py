@@ -13,7 +13,7 @@ from ddiloco.report._bounds import Window
 from tests.sim import runs
 from tests.sim.small import MemoryStore, make_config
 
-ROUNDS = 200
+ROUNDS = 260
 FAULTS = (
   "at round 20 kill learner 1 for 1s; at round 50 kill syncer for 0.5s;"
   " at round 70 nan learner 0; at round 75 layout learner 2;"
@@ -170,7 +170,7 @@ def test_damage_before_a_window_does_not_reach_it(run):
     ("-5:", "Write FIRST:LAST"),
     ("9:3", "LAST must be at least FIRST"),
     (":0", "rounds begin at 1"),
-    ("999:", "which has rounds 1 to 20"),
+    ("999:", "which has rounds 1 to 26"),
   ],
 )
 def test_a_window_without_rounds_is_refused(run, tmp_path, rounds, why):
