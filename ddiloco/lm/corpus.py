@@ -308,17 +308,13 @@ def _run_tokenizer(
   config: Config, cache_dir: str | None
 ) -> tuple[Tokenizer, str] | None:
   """A run's tokenizer and chat template, if they are known without its data."""
-<<<<<<< HEAD
-  run = _run_data.run_of(cache_dir)
+  run = _run_data.run_of(cache_dir, config)
   data = config.data
   if not run and data.source == "sotu" and data.tokenizer == "file":
     # Sampling from a checkpoint must not tokenize the default corpus first.
     given = _recipe_of(config)
     tokenizer = _of_definition(given.definition or "", vocab_size(data))
     return tokenizer, given.template
-=======
-  run = _run_data.run_of(cache_dir, config)
->>>>>>> bca0b6f (Hold only a run's own corpus to its record)
   pin = run and run.pin()
   if not pin or pin.record.custom:
     return None
