@@ -1,28 +1,45 @@
 #!/bin/bash
-# Creates a slice for an island, and starts its learner on every host.
-#   launch/scripts/tpu_vm.sh 0 v5p-128 us-east5-a v2-alpha-tpuv5
+# Adds one island to a run whose syncer you have started yourself. It creates a
+# spot slice, runs the learner on every host, and deletes the slice at the end.
+#   launch/scripts/tpu_vm.sh 0 v6e-4 us-east5-b v2-alpha-tpuv6e [FLAGS...]
+# It needs its SSH connection, and does not replace a preempted slice.
+# `ddiloco tpu_vm` has neither limit, and starts the whole run.
 set -euo pipefail
 learner=$1 type=$2 zone=$3 runtime=$4
 
-CONFIG=tpu:dense_2b
-EXCHANGE=gs://bucket/run
-CHECKPOINTS=gs://bucket/checkpoints
-SOURCE=https://example.com/ddiloco.git
+CONFIG=${CONFIG:-tpu:first_run}
+EXCHANGE=${EXCHANGE:-gs://bucket/run}
+CHECKPOINTS=${CHECKPOINTS:-$EXCHANGE-checkpoints}
+SOURCE=${SOURCE:?set it to the URL of your ddiloco repository}
 name=ddiloco-$learner
+queue=(gcloud compute tpus queued-resources)
 
-gcloud compute tpus queued-resources create "$name" --node-id="$name" \
-  --zone="$zone" --accelerator-type="$type" --runtime-version="$runtime" --spot
-until gcloud compute tpus queued-resources describe "$name" --zone="$zone" \
-  --format='value(state.state)' | grep -q ACTIVE; do
+"${queue[@]}" create "$name" --node-id="$name" --zone="$zone" \
+  --accelerator-type="$type" --runtime-version="$runtime" --spot
+trap '"${queue[@]}" delete "$name" --zone="$zone" --force --quiet' EXIT
+while true; do
+  state=$("${queue[@]}" describe "$name" --zone="$zone" \
+    --format='value(state.state)')
+  case $state in
+  ACTIVE) break ;;
+  FAILED | SUSPEND*) echo "The request is $state." >&2 && exit 1 ;;
+  esac
   sleep 30
 done
-# Restarted as long as it dies (1) or is stopped (4); all else is final.
+
+flags=$(printf '%q ' "--config=$CONFIG" "--exchange=$EXCHANGE" \
+  "--config.live.checkpoints=$CHECKPOINTS" "--learner=$learner" "${@:5}")
+package=$(printf %q "ddiloco[tpu,gcs] @ git+$SOURCE")
 gcloud compute tpus tpu-vm ssh "$name" --zone="$zone" --worker=all --command="
-  pip install 'ddiloco[tpu,gcs] @ git+$SOURCE'
-  while true; do
-    python -m ddiloco learner --config=$CONFIG --exchange=$EXCHANGE \
-      --config.live.checkpoints=$CHECKPOINTS --workdir=\$HOME/run \
-      --learner=$learner --process=auto
-    code=\$?
-    [ \$code = 1 ] || [ \$code = 4 ] || [ \$code -gt 128 ] || exit \$code
-  done"
+  set -e
+  python3 -m pip install --quiet --upgrade --target tools uv
+  tools/bin/uv venv --allow-existing --python 3.12 venv
+  tools/bin/uv pip install --python venv/bin/python $package
+  for pause in 0 10 20 40 60 60; do
+    sleep \$pause
+    code=0
+    JAX_PLATFORMS=tpu,cpu venv/bin/python -m ddiloco learner $flags \
+      --workdir=run --process=auto || code=\$?
+    case \$code in 0 | 2 | 3 | 5) break ;; esac
+  done
+  exit \$code"

@@ -1,0 +1,32 @@
+# An image with this checkout's ddiloco, for TPUs, NVIDIA GPUs or CPUs:
+#
+#   docker build --build-arg ACCELERATOR=tpu --tag REGISTRY/ddiloco .
+#
+# JAX's packages bring libtpu or the CUDA libraries, so one base serves all.
+# Syncers and evaluators run in any of the three images.
+FROM python:3.12-slim-bookworm
+
+# tpu, cuda or cpu
+ARG ACCELERATOR=tpu
+
+WORKDIR /src
+COPY setup.py pyproject.toml MANIFEST.in README.md LICENSE ./
+COPY ddiloco ddiloco
+COPY launch launch
+COPY experiments experiments
+
+# The versions are those of setup.py.
+# hadolint ignore=DL3013
+RUN case "$ACCELERATOR" in \
+      tpu | cuda) extras="gcs,$ACCELERATOR" ;; \
+      cpu) extras=gcs ;; \
+      *) echo "ACCELERATOR must be tpu, cuda or cpu." >&2; exit 2 ;; \
+    esac \
+    && python -m pip install --no-cache-dir ".[$extras]"
+
+# GKE mounts the NVIDIA driver under /usr/local/nvidia.
+ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64 PYTHONUNBUFFERED=1
+
+# A config can name modules in this folder. Copy yours here in a derived image.
+WORKDIR /app
+CMD ["ddiloco", "--help"]
