@@ -33,6 +33,7 @@ from ddiloco.live import _releases
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.planning import chips
 from ddiloco.report.formats import _printable
+from ddiloco.report.workdir import JOURNAL
 from ddiloco.types import Exit
 
 from . import command, common
@@ -129,6 +130,7 @@ def _main(subcommand: str) -> int:
 def _start(exchange: str) -> int:
   command.need("config", "islands", "zones")
   common.run_key()  # A bad key is refused before anything else happens.
+  _check_workdir()
   if not _DRY_RUN.value:
     gcloud.require()
   islands = chips.parse_islands(_ISLANDS.value)
@@ -201,6 +203,18 @@ def _config(
       "folder in a bucket, as gs://bucket/checkpoints, or leave it empty."
     )
   return config.with_keys("live", checkpoints=where)
+
+
+def _check_workdir() -> None:
+  """Refuses a workdir in which the results would replace another run's."""
+  if not common.WORKDIR.value:
+    return
+  path = pathlib.Path(common.WORKDIR.value)
+  if path.is_file() or any((path / x).exists() for x in (JOURNAL, "exchange")):
+    raise ConfigError(
+      f"--workdir={path} is a file, or holds a local run whose results would "
+      "be overwritten. Name a new folder."
+    )
 
 
 def _more_requirements() -> str:

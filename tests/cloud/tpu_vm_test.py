@@ -91,6 +91,12 @@ def test_bad_input_is_refused(flags, words):
   assert_user_error(launch("tpu_vm", *UNPLANNED, *DRY, *flags.split()), words)
 
 
+def test_the_results_of_a_local_run_are_not_overwritten(tmp_path):
+  (tmp_path / "exchange").mkdir()
+  result = launch("tpu_vm", *UNPLANNED, *DRY, f"--workdir={tmp_path}")
+  assert_user_error(result, "holds a local run")
+
+
 @pytest.mark.parametrize(
   "flag", ["--preemptible", "--spot=1", "--worker=all", "--runtime_version=x"]
 )
