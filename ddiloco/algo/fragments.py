@@ -219,6 +219,7 @@ def make_layout(
   *,
   layer_pattern: str = LAYER_PATTERN,
   frozen: str = "",
+  layer_axis: int = 0,
 ) -> Layout:
   """Assigns the tensors of `params` to fragments, the same way every time.
 
@@ -231,6 +232,7 @@ def make_layout(
     layer_pattern: Finds a tensor's layer in its path; see `strategies`.
     frozen: A regular expression of the paths of tensors that are not
       exchanged; "" for none.
+    layer_axis: The axis on which a tensor that holds all layers stacks them.
   """
   tensors = []
   for name, leaf in named_leaves(params):
@@ -244,7 +246,9 @@ def make_layout(
     _check_exchanged(spec)
   paths, shapes = [spec.path for spec in kept], [spec.shape for spec in kept]
   entries = iter(
-    strategies.assign(strategy, paths, shapes, num_fragments, layer_pattern)
+    strategies.assign(
+      strategy, paths, shapes, num_fragments, layer_pattern, layer_axis
+    )
   )
   assignment = tuple(
     None if spec.path in left_out else next(entries) for spec in tensors

@@ -2,8 +2,9 @@
 
 A tensor belongs to the layer whose number the layer pattern finds in its path.
 Where the pattern matches without a number, the tensor holds all layers, stacked
-on its first axis as `jax.lax.scan` wants them; its layers then count as tensors
-of their own, and a scanned model gets the fragments of the unrolled one.
+on one axis (by default the first, as `jax.lax.scan` wants them); its layers
+then count as tensors of their own, and a scanned model gets the fragments of
+the unrolled one.
 
 Quality does not differ between the strategies beyond noise (Table 7); the
 largest transfer does.
@@ -45,18 +46,29 @@ def assign(
   shapes: Sequence[tuple[int, ...]],
   num_fragments: int,
   layer_pattern: str,
+  layer_axis: int = 0,
 ) -> list[int | Cuts]:
   """The fragment, or the cuts, of each tensor."""
   if strategy != CUT:
-    units = split_layers(paths, shapes, layer_pattern)
+    units = split_layers(paths, shapes, layer_pattern, layer_axis)
     # The default has to fit small models too: it cuts what is too few.
     if strategy != "balanced_tensor" or num_fragments <= sum(map(len, units)):
-      return whole(strategy, units, num_fragments)
+      return [
+        dataclasses.replace(entry, axis=layer_axis % len(shape))
+        if isinstance(entry, Cuts)
+        else entry
+        for entry, shape in zip(
+          whole(strategy, units, num_fragments), shapes, strict=True
+        )
+      ]
   return cut_evenly(paths, shapes, num_fragments)
 
 
 def split_layers(
-  paths: Sequence[str], shapes: Sequence[tuple[int, ...]], layer_pattern: str
+  paths: Sequence[str],
+  shapes: Sequence[tuple[int, ...]],
+  layer_pattern: str,
+  layer_axis: int = 0,
 ) -> list[list[Unit]]:
   """The units of every tensor: one, or one for each layer of a stack."""
   pattern = re.compile(layer_pattern)
@@ -79,7 +91,13 @@ def split_layers(
           f"layer pattern {layer_pattern!r} says that {path!r} holds all "
           "layers on its first axis, but it is a scalar: narrow the pattern"
         )
-      layers, layer_size = shape[0], size // shape[0]
+      if not -len(shape) <= layer_axis < len(shape):
+        raise ValueError(
+          f"layer pattern {layer_pattern!r} says that {path!r} holds all "
+          f"layers on axis {layer_axis}, but its shape is {shape}: correct "
+          "sync.layer_axis, or narrow the pattern"
+        )
+      layers, layer_size = shape[layer_axis], size // shape[layer_axis]
       units.append([Unit(path, n, layer_size) for n in range(layers)])
   return units
 

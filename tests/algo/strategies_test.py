@@ -298,3 +298,22 @@ def test_patterns_of_frozen_tensors_that_cannot_be_meant(frozen, words):
   params = {"a": np.zeros(4, np.float32), "steps": np.arange(3)}
   with pytest.raises(ValueError, match=words):
     make_layout(params, 1, frozen=frozen)
+
+
+@pytest.mark.parametrize("strategy", ["balanced_tensor", "layer_sequential"])
+@pytest.mark.parametrize(
+  "axis, shape", [(1, (5, 6, 7)), (2, (5, 7, 6)), (-1, (5, 7, 6))]
+)
+def test_layers_may_be_stacked_on_any_axis(strategy, axis, shape):
+  def layout(shape, axis):
+    params = {"layers": {"stacked": np.zeros(shape, np.float32)}}
+    return make_layout(params, 3, strategy, layer_axis=axis)
+
+  (first,), (other,) = (
+    layout((6, 5, 7), 0).assignment,
+    layout(shape, axis).assignment,
+  )
+  assert other.axis == axis % 3
+  assert (other.stops, other.fragments) == (first.stops, first.fragments)
+  with pytest.raises(ValueError, match="correct sync.layer_axis"):
+    layout(shape, 3)
