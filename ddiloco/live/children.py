@@ -23,6 +23,7 @@ PARENT_VARIABLE = "DDILOCO_PARENT_PID"
 STOP_S = 8.0  # for a graceful end; then SIGKILL
 _LOOK_S = 0.05
 _KEEP_S = 0.5  # between looks that take time from a learner
+_HEALTHY_S = 60.0  # alive this long, earlier restarts are forgiven
 _FINAL = (Exit.OK, Exit.USER_ERROR, Exit.DAMAGED)  # the next would end alike
 
 
@@ -130,6 +131,22 @@ class Child:
     self.process = None
     return self.code
 
+  def forgive(self) -> None:
+    """Forgets earlier restarts if the last process has lived long enough."""
+    if self.started_s and time.monotonic() - self.started_s > _HEALTHY_S:
+      self.restarts = 0
+
+  def count_restart(self, live: LiveConfig) -> float | None:
+    """Counts a restart after a failure, and returns the delay before it.
+
+    None means that the limit is reached, and the role is to be given up.
+    """
+    self.forgive()
+    if self.restarts >= live.restart_limit:
+      return None
+    self.restarts += 1
+    return live.restart_backoff_s * 2 ** (self.restarts - 1)
+
   def send(self, number: signal.Signals) -> None:
     """Sends a signal, if there is a process to get it."""
     if self.process is not None and self.process.poll() is None:
@@ -191,16 +208,23 @@ class OwnSyncer:
   def _keep(self) -> None:
     child, live, delay_s = self._child, self._live, 0.0
     while not self._stop.wait(delay_s):
-      child.start(self._journal)
+      try:
+        child.start(self._journal)
+      except OSError as error:
+        self.error = f"it cannot be started: {error}"
+        break
       while (code := child.poll(self._journal)) is None:
         if self._stop.wait(_KEEP_S):
           end_all([child], self._journal, STOP_S)
           return
-      if code in _FINAL or child.restarts >= live.restart_limit:
-        self.error = "" if code == Exit.OK else child.last_words()
+      delay_s = None if code in _FINAL else child.count_restart(live)
+      if delay_s is None:
+        if code != Exit.OK:
+          self.error = (
+            f"it ended with exit code {code}. The end of {child.log}:\n"
+            f"{child.last_words()}"
+          )
         break
-      delay_s = live.restart_backoff_s * 2**child.restarts
-      child.restarts += 1
       logger.warning(
         "the syncer ended with %d; it is started again in %.1f s, and learners "
         "go on; see %s",
