@@ -37,7 +37,8 @@ from ddiloco.protocol.learner_types import ApplyFragments, Encode, Settle, Step
 from ddiloco.protocol.messages import FragmentState, Settings
 
 _ALWAYS_CHECKED_BYTES = 1 << 20  # of a held fragment
-_CHECK_EVERY = 8  # versions of a larger one
+_CHECK_EVERY = 8  # versions of a larger one, at least
+_CHECKED_BYTES_MAX = 1 << 25  # for each version, on average
 
 
 class LearnerArrays:
@@ -96,6 +97,11 @@ class LearnerArrays:
   def warm_up(self, first_sample: int) -> None:
     """Opens the data and compiles the encoders before the first step."""
     self.prefetch(first_sample)
+    self._compile()
+    compile_copy(self._state)
+
+  def _compile(self) -> None:
+    """Runs every program that updates and commits need, to no effect."""
     leaves = self._leaves()
     for p in range(self._layout.num_fragments):
       jax.block_until_ready(self._encode_fragment(p, leaves, 0, 0))
@@ -107,7 +113,6 @@ class LearnerArrays:
         nothing = bytes(self.downlink.payload_bytes(p))
         jax.block_until_ready(copied(self._added(p, self._anchors[p], nothing)))
     self._take(leaves)
-    compile_copy(self._state)
 
   # --- Steps ----------------------------------------------------------------
 
@@ -202,12 +207,14 @@ class LearnerArrays:
     tensors = codecs.unpack(codecs.f32_specs(self.shapes(p)), data)
     self._hold(p, ref, self.receive(t, p, tensors))
 
-  def receive(self, t: int, p: int, tensors: Sequence[Any]) -> Leaves:
+  def receive(
+    self, t: int, p: int, tensors: Sequence[Any], placement: int | None = None
+  ) -> Leaves:
     """Puts the tensors of version t on the devices; returns the new anchors.
 
     Two copies: the parameters get donated, the anchors stay.
     """
-    where = self.shardings(p)
+    where = self.shardings(p, placement)
     params, anchors = put(tensors, where), put(tensors, where)
     self._fetched[t, p] = params, anchors
     return anchors
@@ -216,8 +223,15 @@ class LearnerArrays:
     """The shapes of the pieces of fragment p."""
     return self._layout.shapes(p)
 
-  def shardings(self, p: int) -> tuple[jax.sharding.Sharding, ...]:
-    """The shardings of the pieces of fragment p."""
+  @property
+  def placement(self) -> int:
+    """How often the parameters have changed shardings; a program's never do."""
+    return 0
+
+  def shardings(
+    self, p: int, placement: int | None = None
+  ) -> tuple[jax.sharding.Sharding, ...]:
+    """The shardings of the pieces of fragment p, by default the newest."""
     return self._pieces.shardings[p]
 
   def hold(self, refs: Sequence[FragmentState]) -> None:
@@ -236,7 +250,7 @@ class LearnerArrays:
     held = self._held.get(p)
     if held is None:
       return None
-    if self._layout.fragment_bytes(p) <= _ALWAYS_CHECKED_BYTES:
+    if self._is_cheap_to_check(p):
       data = codecs.to_bytes(held.tensors)  # computed by now: no wait
     elif self._unchecked.get(p):
       self._unchecked[p] -= 1
@@ -244,12 +258,20 @@ class LearnerArrays:
     else:
       # After the first check, fragments take turns.
       again = p in self._unchecked
-      self._unchecked[p] = _CHECK_EVERY - 1 if again else p % _CHECK_EVERY
+      size = self._layout.fragment_bytes(p)
+      every = max(_CHECK_EVERY, size // _CHECKED_BYTES_MAX)
+      self._unchecked[p] = every - 1 if again else p % every
       data = b"".join(_streams.chunks(list(map(Source.of, held.tensors))))
     if not wire.matches(data, held.ref.params_checksum):
       del self._held[p]
       return None
     return held
+
+  def _is_cheap_to_check(self, p: int) -> bool:
+    """Whether fragment p is small, and in the host's memory anyway."""
+    small = self._layout.fragment_bytes(p) <= _ALWAYS_CHECKED_BYTES
+    devices = self.shardings(p)[0].device_set
+    return small and all(device.platform == "cpu" for device in devices)
 
   def add(
     self,
@@ -375,7 +397,11 @@ class LearnerArrays:
     encode = encoder(self._codec, self.shardings(p), bool(residual))
     seed = self._config.seed
     words = codecs.rounding_words(seed, self._learner, t, attempt, p)
-    return encode(residual, self._anchors[p], params, words)
+    return encode(residual, self._origin(p, leaves), params, words)
+
+  def _origin(self, p: int, leaves: Sequence[jax.Array]) -> Leaves:
+    """What the outer gradient of fragment p is measured from."""
+    return self._anchors[p]
 
 
 def _placed(values: Sequence[Any], where: Sequence[Any]) -> Leaves:

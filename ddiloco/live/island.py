@@ -1,7 +1,9 @@
 """The processes of an island: how they meet, tell each other lines, and end."""
 
+import contextlib
 import functools
 import hmac
+import ipaddress
 import json
 import math
 import os
@@ -19,6 +21,7 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
+from jax._src import distributed
 from jax.experimental import multihost_utils
 
 from ddiloco.config import Config, ConfigError, from_dict
@@ -34,6 +37,7 @@ _BEAT, _BEAT_S = "beat", 2.0
 _HEARTBEAT_S = 100  # of JAX's own service, for what the links do not see
 _ADDRESS_BYTES, _GREETING_BYTES = 512, 1024
 _KIND = "island"
+_LOOPBACK = "127.0.0.1"
 _SIZE = struct.Struct("!I")
 _PIECE_BYTES = 16 * 1024 * 1024  # what a link carries long before a silence
 
@@ -91,6 +95,17 @@ class Link:
   def wait(self) -> None:
     """Removes the timeout: another link tells of a loss."""
     self._socket.settimeout(None)
+
+  def hang_up(self) -> None:
+    """Sends no more; the other end still gets what was sent."""
+    with contextlib.suppress(OSError):
+      self._socket.shutdown(socket.SHUT_WR)
+
+  def close(self) -> None:
+    """Closes the connection; threads that wait for it get an `OSError`."""
+    with contextlib.suppress(OSError):
+      self._socket.shutdown(socket.SHUT_RDWR)
+    self._socket.close()
 
   def serve(
     self,
@@ -215,7 +230,8 @@ class Island:
 
   def _meet(self) -> None:
     secret = secrets.token_hex(16)
-    with socket.create_server(("", 0), backlog=2 * self.processes) as server:
+    where = (_LOOPBACK if _is_one_machine() else "", 0)
+    with socket.create_server(where, backlog=2 * self.processes) as server:
       server.settimeout(_SILENCE_S)
       _broadcast([_own_address(), server.getsockname()[1], secret])
       while len(self.arrays) < self.processes - 1:
@@ -267,21 +283,21 @@ class Island:
     self._listen(0, self._script[0])
 
   def _listen(self, process: int, link: Link) -> None:
-    lines = self._lines[process] = SimpleQueue()
-
-    def take(line: Line) -> None:
-      match line:
-        case Line("end", (code, True)):  # whatever it waits for
-          os._exit(self.leave(code))
-        case Line("signal", (number,)):
-          name = signal.Signals(number).name
-          logger.info("process %d of the island was sent %s", process, name)
-          os.kill(os.getpid(), number)
-        case _:
-          lines.put(line)
-
+    self._lines[process] = SimpleQueue()
+    take = functools.partial(self._take, process)
     link.serve(take, lambda error: self.abandon(process, error))
     link.beat()
+
+  def _take(self, process: int, line: Line) -> None:
+    match line:
+      case Line("end", (code, True)):  # whatever it waits for
+        os._exit(self.leave(code))
+      case Line("signal", (number,)):
+        name = signal.Signals(number).name
+        logger.info("process %d of the island was sent %s", process, name)
+        os.kill(os.getpid(), number)
+      case _:
+        self._lines[process].put(line)
 
   def abandon(self, process: int, why: Exception) -> None:
     """Ends this process: another one is lost."""
@@ -367,8 +383,19 @@ def _broadcast(value: Any) -> Any:
   return json.loads(bytes(multihost_utils.broadcast_one_to_all(data)))
 
 
+def _is_one_machine() -> bool:
+  """Whether the processes have met at a loopback address."""
+  host = (distributed.global_state.coordinator_address or "").rpartition(":")[0]
+  try:
+    return ipaddress.ip_address(host.strip("[]")).is_loopback
+  except ValueError:
+    return host == "localhost"
+
+
 def _own_address() -> str:
   """The address at which neighbouring hosts reach this machine."""
+  if _is_one_machine():
+    return _LOOPBACK
   with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
     try:
       probe.connect(("192.0.2.1", 9))  # sends nothing: it asks for the route

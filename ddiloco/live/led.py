@@ -106,6 +106,9 @@ class Part:
         self.arrays = compute.resumed_arrays(m, header, data)
       case "warm_up":
         self.arrays.warm_up(value)
+        if self.save is not None:
+          # Else the first checkpoint stalls the island while these compile.
+          jax.block_until_ready(_judged(self.arrays.copy_state(last=True)))
         self.shown = None
         compute.let_go()
     return None
@@ -140,8 +143,12 @@ class Part:
     else:
       captured = Captured(arrays.copy_state(), (), (), {})
     state = captured.state
-    copy = Copy(number, state, all_finite(state), checksums(state))
-    return captured._replace(state=copy)
+    return captured._replace(state=Copy(number, state, *_judged(state)))
+
+
+def _judged(state: Any) -> tuple[jax.Array, Any]:
+  """Whether a state is finite, and its checksums."""
+  return all_finite(state), checksums(state)
 
 
 # --- What the first process's life has instead of its arrays ------------------
@@ -246,6 +253,8 @@ class LedCompute:
 
   def saver(self, learner: int) -> Any:
     """Saves the learner's checkpoints: each process writes its part."""
+    if self._part.save is None:
+      return None
 
     def save(copy: Copy, position: dict[str, Any]) -> None:
       self._island.tell("save", copy.number, position)
@@ -313,17 +322,19 @@ class _LedArrays:
     """Brings a version to the devices, sending the others their parts."""
     arrays = self._arrays
     tensors = codecs.unpack(codecs.f32_specs(arrays.shapes(p)), data)
+    placement = arrays.placement  # another thread may change it
+    shardings = arrays.shardings(p, placement)
     for process, link in self._island.arrays.items():
       parts = [
         np.ascontiguousarray(tensor[index])
-        for tensor, where in zip(tensors, arrays.shardings(p), strict=True)
+        for tensor, where in zip(tensors, shardings, strict=True)
         for index in parts_of(process, tensor.shape, where)
       ]
-      link.send("fragment", t, p, blobs=parts)
+      link.send("fragment", t, p, placement, blobs=parts)
     held = self._held.get(p)
     if arrays.downlink and (not held or ref.version >= held.ref.version):
       self._held[p] = Held(ref, data)
-    arrays.receive(t, p, tensors)
+    arrays.receive(t, p, tensors, placement)
 
   def hold(self, refs: Sequence[FragmentState]) -> None:
     """Says which versions the first anchors are; the host keeps them.
@@ -407,24 +418,33 @@ class Follower:
           self._beside.shutdown()
           self._compute.close()
           return self._island.leave(code)
-        case Line("begin", (what, value), blobs):
-          self._island.say(*self._part.begin(what, value, blobs))
-        case Line("command", (command,)):
-          self._perform(wire.unpack(_COMMANDS, command))
-        case Line("keep", (number, whole, unused)):
-          for each in unused:
-            del self._copies[each]
-          self._copies[number] = self._part.keep(number, whole)
-        case Line("save", (number, position)):
-          copy = self._copies[number].state
-          save = self._part.save
-          self._beside.submit(_or_end, save, copy.state, position, copy.sums)
-        case Line("block", (slot, box), blobs):
-          self._part.assembly.write_share(slot, tuple(map(tuple, box)), blobs)
-        case Line("gather", (number, wanted)):
-          tree = self._tree(number)
-          self._beside.submit(_or_end, send_shares, self._island, tree, wanted)
-          del tree  # it may be the initial state, which is to be freed
+        case line:
+          self._follow(line)
+
+  def _follow(self, line: Line) -> bool:
+    """Does what a line of the script says; False if it is of another kind."""
+    match line:
+      case Line("begin", (what, value), blobs):
+        self._island.say(*self._part.begin(what, value, blobs))
+      case Line("command", (command,)):
+        self._perform(wire.unpack(_COMMANDS, command))
+      case Line("keep", (number, whole, unused)):
+        for each in unused:
+          del self._copies[each]
+        self._copies[number] = self._part.keep(number, whole)
+      case Line("save", (number, position)):
+        copy = self._copies[number].state
+        save = self._part.save
+        self._beside.submit(_or_end, save, copy.state, position, copy.sums)
+      case Line("block", (slot, box), blobs):
+        self._part.assembly.write_share(slot, tuple(map(tuple, box)), blobs)
+      case Line("gather", (number, wanted)):
+        tree = self._tree(number)
+        self._beside.submit(_or_end, send_shares, self._island, tree, wanted)
+        del tree  # it may be the initial state, which is to be freed
+      case _:
+        return False
+    return True
 
   def _tree(self, number: int) -> Any:
     """The arrays that the first process reads from under this number."""
@@ -442,7 +462,7 @@ class Follower:
       case ApplyFragments():
         wanted = {(command.round, p) for p in command.fragments}
         with self._news:
-          self._news.wait_for(lambda: wanted <= self._here)
+          self._await(wanted)
           self._here -= wanted
         arrays.apply(command)
       case Encode():
@@ -450,11 +470,16 @@ class Follower:
       case Settle():
         arrays.settle(command)
 
+  def _await(self, wanted: set[tuple[int, int]]) -> None:
+    """Waits for these fragments; the caller holds the lock."""
+    self._news.wait_for(lambda: wanted <= self._here)
+
   def _take_fragment(self, line: Line) -> None:
     """Brings this process's part of a new version to its devices."""
-    arrays, (t, p), data = self._part.arrays, line.values, iter(line.blobs)
-    pairs = zip(arrays.shapes(p), arrays.shardings(p), strict=True)
-    arrays.receive(t, p, [Parts(*pair, data) for pair in pairs])
+    arrays, data = self._part.arrays, iter(line.blobs)
+    t, p, placement = line.values
+    pairs = zip(arrays.shapes(p), arrays.shardings(p, placement), strict=True)
+    arrays.receive(t, p, [Parts(*pair, data) for pair in pairs], placement)
     with self._news:
       self._here.add((t, p))
       self._news.notify()
