@@ -1,45 +1,30 @@
 """Joins a run with a training loop of one's own: `ddiloco.join`."""
 
+import atexit
+import contextlib
 import math
+import os
 import pathlib
-import queue
 import sys
 import threading
-import time
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import jax
-import jax.numpy as jnp
 
-from ddiloco import config as config_lib
-from ddiloco.algo.fragments import named_leaves
-from ddiloco.config import Config, ConfigError
-from ddiloco.engine.actor import Work
-from ddiloco.engine.learner_life import LearnerLife
-from ddiloco.engine.telemetry import LearnerTelemetry
-from ddiloco.live import free_number, own_loop
-from ddiloco.live import workdir as workdir_lib
-from ddiloco.live.children import OwnSyncer
-from ddiloco.live.driver import Driver
+from ddiloco.engine.sealing import SealedExchange
+from ddiloco.live import _loop_average, _loop_hosts, _loop_leaves, _loop_place
+from ddiloco.live._loop_hosts import Hosts
+from ddiloco.live._loop_pace import Pace, metrics_of
+from ddiloco.live._loop_roles import First, Other, Role
 from ddiloco.live.log import logger
-from ddiloco.live.monitor import Monitor
-from ddiloco.live.own_loop import OwnCompute, Tensors
 from ddiloco.live.setup import Setup
-from ddiloco.protocol import learner as machine
-from ddiloco.protocol.learner_options import LEFT, LoopLeft
+from ddiloco.protocol.learner_options import LEFT
+from ddiloco.protocol.rules import COMPLETED
 
-_LOOK_S = 0.1
-# Of a run that a loop starts: its end is the loops' affair.
-_DEFAULTS = {
-  "program": config_lib.OWN_LOOP,
-  "data": {"shards": 1000},
-  "learners": {"count": 1},
-}
-# Of each loop: so are its data, its checkpoints, and where it goes on from.
-_OWN = {
-  "live": {"checkpoint_every_steps": 0},
-  "recovery": {"donors_max": 0},
-}
+_LOSS_S = 2.0  # for the links to tell which process has made a collective fail
+# Islands that have joined outside of a `with` block, with their process IDs.
+_unclosed: dict["Island", int] = {}
 
 
 def join(
@@ -50,321 +35,375 @@ def join(
   workdir: str | pathlib.Path | None = None,
   syncer: bool = True,
   run_key_file: str | None = None,
+  collective: bool | None = None,
   **settings: Any,
 ) -> "Island":
-  """A run's learner, for a `with` block around the loop that trains it.
+  """Makes a training loop a learner of a run; use the result in a `with` block.
 
-  The first to come starts the run with its parameters. Whoever joins late gets
-  the newest ones as `Island.params`, and from its first `Island.step`; so can a
-  loop join any run that trains the same parameters.
+  The first loop to join creates the run from its parameters. Later ones get the
+  run's newest parameters as `Island.params`. If JAX has several processes, all
+  of them make this call and every call of the island.
 
   Args:
-    place: of the run: a directory, or the URL of its exchange.
-    params: what is trained, a pytree of f32 `jax.Array`s, sharded or not.
-    learner: its number, the same whenever it comes back; None: a new one.
+    place: the run's directory, or the URL of its exchange.
+    params: a pytree of JAX or NumPy arrays. Its floating-point leaves are
+      merged; other leaves are passed through.
+    learner: the learner's ID, the same after a restart; None: an unused one.
     workdir: for logs and the report; default: the directory, or, for a URL,
       one of the same name in `runs`.
     syncer: whether to keep a syncer's process beside the loop. Of all that a
       run has, one merges, and another goes on when it is gone.
     run_key_file: see `--run_key_file`.
-    **settings: groups of the configuration: `sync={"interval_steps": 50}`. Of
-      a run that was started they need not be told again.
+    collective: whether all of JAX's processes are one learner. By default they
+      are if `params` spans them, or if all join one place with one ID.
+    **settings: groups of the configuration: `sync={"interval_steps": 50}`. An
+      existing run supplies its own.
 
   Raises:
     ConfigError: a setting, the place or the parameters cannot work, or are not
       those that the run was started with.
   """
-  config = _changed(config_lib.Config(), _DEFAULTS, settings)
-  tensors = _tensors(params)
-  is_url = "://" in str(place)
-  name = str(place).rstrip("/").rpartition("/")[2]
-  folder = pathlib.Path(workdir or (f"runs/{name}" if is_url else place))
-  folder = folder.absolute()
-  url = str(place) if is_url else workdir_lib.exchange_url(folder, "")
-  key = None if run_key_file is None else workdir_lib.read_key(run_key_file)
-  folder.mkdir(parents=True, exist_ok=True)
-  options = workdir_lib.store_options(config.live)
-  exchange = workdir_lib.open_exchange(url, key, **options)
-  started = workdir_lib.has_run(exchange)
-  if started:
-    config = _changed(workdir_lib.config_of_run(folder, exchange), settings)
-  workdir_lib.check_exchange(exchange, config.live)
-  config = workdir_lib.settle_config(folder, config, started=started)
-  flags = [f"--workdir={folder}", f"--exchange={url}"]
-  if run_key_file is not None:
-    flags.append(f"--run_key_file={pathlib.Path(run_key_file).absolute()}")
-  own_loop.save(tensors, folder / "cache")
-  return Island(
-    Setup(config, folder, exchange, threading.Event(), None),
-    params,
-    learner,
-    flags if syncer else None,
-  )
+  _loop_place.new_config(settings)
+  leaves = list(_loop_leaves.numeric_leaves(params).values())
+  hosts = None
+  if _loop_hosts.is_collective(leaves, str(place), learner, collective):
+    with jax.set_mesh(None):
+      hosts = Hosts()
+    if not hosts.leads:
+      return Island(None, params, learner, None, hosts=hosts)
+  _loop_place.warn_of_unused(settings)
+  try:
+    run, exchange = _loop_place.find(
+      str(place), workdir, run_key_file, settings
+    )
+  except BaseException as error:
+    if hosts is not None:
+      hosts.fail(error)
+    raise
+  setup = Setup(run.config, run.workdir, exchange, threading.Event(), None)
+  flags = run.syncer_flags if syncer else None
+  return Island(setup, params, learner, flags, hosts=hosts, reopen=run.open)
 
 
-def _changed(config: Config, *changes: dict[str, Any]) -> Config:
-  """The config with these groups of keys changed; `ConfigError`."""
-  values = config.to_dict()
-  for groups in changes:
-    for name, value in groups.items():
-      group = values.get(name)
-      nested = isinstance(group, dict) and isinstance(value, dict)
-      values[name] = group | value if nested else value
-  return config_lib.from_dict(values)
-
-
-def _tensors(params: Any) -> Tensors:
-  """The parameters by their paths; `ConfigError` if one is no array."""
-  tensors = dict(named_leaves(params))
-  for name, leaf in tensors.items():
-    if not isinstance(leaf, jax.Array):
-      raise ConfigError(
-        f"params has {name!r} as a {type(leaf).__name__}: give the parameters "
-        "alone (of a TrainState: state.params), as jax.Arrays."
-      )
-    if not leaf.is_fully_addressable:
-      raise ConfigError(
-        f"params has {name!r} on devices of several processes, but a loop of "
-        "one's own is one process. Bring the model as a program: see --config."
-      )
-  return tensors
-
-
-class _Over(NamedTuple):
-  """The learner's life has ended."""
-
-  why: str
-  error: BaseException | None = None
+class _Completed(RuntimeError):
+  """Ends the `with` block of a loop that steps on after the run's end."""
 
 
 class Island:
   """A learner that the caller's loop trains; `join` makes one.
 
-  `tokens` is how many the whole run had trained on at the newest commit: a
-  schedule may count them. `over` says why this learner has no part in the run
-  any more; it is empty as long as it has.
+  It joins the run when its block is entered, and leaves it at the block's end.
+  Without a block it joins at its first use, and leaves in `close`.
   """
 
   def __init__(
     self,
-    setup: Setup,
+    setup: Setup | None,
     params: Any,
     learner: int | None,
     syncer: list[str] | None,
+    *,
+    hosts: Hosts | None = None,
+    reopen: Callable[[], SealedExchange] | None = None,
   ):
     """Takes what `join` has checked; `syncer`: flags of one to keep, if any."""
-    self._setup, self._learner, self._syncer_flags = setup, learner, syncer
-    self._structure = jax.tree.structure(params)
-    self._tensors = _tensors(params)
-    self._names = list(self._tensors)  # as `params` has them
-    self._types = [tensor.aval for tensor in self._tensors.values()]
-    self._syncer: OwnSyncer | None = None
-    self._life: LearnerLife | None = None
-    self._driver: Driver | None = None
-    self._turns: queue.SimpleQueue[Work | _Over] = queue.SimpleQueue()
-    self._step: Work | None = None  # tells the machine of the loop's step
+    self._setup = setup
+    self._role: Role = (
+      Other(params, learner, hosts)
+      if setup is None
+      else First(setup, params, learner, syncer, hosts, reopen)
+    )
+    self._pace = Pace(hosts.wait if hosts else jax.block_until_ready)
+    self._thread_id: int | None = None  # of the loop, once it has started
+    self._entered = self._closed = self._failed = self._told_of_end = False
     self._foreign = False  # the loop may begin with other parameters
-    self.over, self.tokens = "", 0
 
   @property
   def params(self) -> Any:
-    """The run's parameters: to go on from, and after the block to keep."""
+    """The parameters to go on from; once it is closed, the run's newest."""
+    self.start()
     self._foreign = False
-    tensors = [self._tensors[name] for name in self._names]
-    return self._structure.unflatten(tensors)
+    return self._role.tree.build(self._role.leaves)
+
+  @property
+  def learner(self) -> int:
+    """The learner's ID."""
+    if self._role.learner is None:
+      self.start()
+    return self._role.learner
+
+  @property
+  def round(self) -> int:
+    """The run's newest round that this learner has seen."""
+    self.start()
+    return self._role.round
+
+  @property
+  def tokens(self) -> int:
+    """How many tokens the whole run had trained on at that round."""
+    return self._role.tokens
+
+  @property
+  def over(self) -> str:
+    """Why this learner has left the run; empty while it takes part."""
+    return self._role.over
+
+  # --- Joining --------------------------------------------------------------
+
+  def __enter__(self) -> "Island":
+    """See `start`."""
+    if self._entered or self._closed:
+      raise RuntimeError(
+        "this block was entered before. Call ddiloco.join again: it goes on "
+        "from the run's newest parameters."
+      )
+    self._entered = True
+    _unclosed.pop(self, None)
+    return self.start()
+
+  def start(self) -> "Island":
+    """Joins the run or creates it, unless that is done; returns the island."""
+    if self._thread_id is not None:
+      return self
+    if self._closed:
+      raise RuntimeError("this island is closed. Call ddiloco.join again.")
+    role = self._role
+    # A notebook's cell was run again, for example.
+    for other in [x for x in _unclosed if self._replaces(x)]:
+      other.close()
+    with self._working():
+      role.start()
+    self._thread_id, self._foreign = threading.get_ident(), role.replaced
+    if not self._entered:
+      _close_at_exit(self)
+    if self._setup is not None:
+      self._say_joined()
+    return self
+
+  def _replaces(self, other: "Island") -> bool:
+    ours, theirs = (
+      (x._setup and x._setup.exchange.url, x._role.learner)
+      for x in (self, other)
+    )
+    alone = self._role.hosts is None and other._role.hosts is None
+    return alone and ours == theirs
+
+  def _say_joined(self) -> None:
+    role = self._role
+    line = (
+      f"ddiloco learner {role.learner} has joined {role.run} at round "
+      f"{role.round}"
+    )
+    if role.over:
+      line += ", where it has reached its stop"
+    if role.replaced:
+      logger.warning(
+        "%s; your parameters are replaced by the run's (island.params)", line
+      )
+    else:
+      _loop_place.announce(f"{line}; your parameters are kept")
+
+  # --- Training -------------------------------------------------------------
 
   def step(self, params: Any, tokens: int, loss: Any = None) -> Any:
     """Hands in an inner step; returns the parameters for the next one.
 
-    Nothing here waits for a peer or the syncer, only for the step itself.
+    It waits for the previous step, but not for this one, a peer or the syncer.
+    A call after the run has reached its stop ends the `with` block.
 
     Args:
       params: as the step has left them; they may be donated afterwards.
-      tokens: how many it has trained on.
-      loss: for the report, if it is to have one.
+      tokens: how many it has trained on, in all processes together.
+      loss: for the report: a number, an array of numbers to average, or a dict
+        of these with the key "loss".
     """
+    role = self.start()._role
     if threading.get_ident() != self._thread_id:
       raise RuntimeError(
         "island.step() was called in another thread than the block was entered "
         "in. Steps follow each other: call it where the loop is."
       )
-    if self.over:
-      raise RuntimeError(
-        f"learner {self._learner} has no part in the run any more: "
-        f"{self.over}. Leave the loop once island.over is set."
-      )
-    tensors = self._checked(params)
+    if role.over:
+      return self._step_too_late(params)
+    leaves, metrics = role.tree.leaves(params), metrics_of(loss)
     if int(tokens) < 1:
       raise ValueError(f"tokens = {tokens}: a step trains on one at least")
     if self._foreign:
       logger.warning(
         "learner %d joined a run that is under way, and made its first step "
         "with parameters of its own: it is left out. Begin with island.params.",
-        self._learner,
+        role.learner,
       )
+      role.leaves = leaves | {x: role.leaves[x] for x in role.tree.merged}
       return self.params
-    # The old ones are freed before any thread is woken: each array that goes
-    # lets other threads run first.
-    self._tensors = tensors
-    turn = self._setup.compute.turn
-    turn.tensors, turn.tokens = tensors, int(tokens)
-    turn.metrics = {} if loss is None else {"loss": loss}
-    self._driver.run_here(self._step)
-    self._await_turn()
-    return params if self.over or self._tensors is tensors else self.params
+    # A notebook's cell that is interrupted here can be run again.
+    with self._working(harmless=(KeyboardInterrupt,)):
+      means = self._pace.step(role.leaves, leaves, metrics)
+    with self._working():
+      role.step(leaves, int(tokens), means)
+    if role.leaves is not leaves:
+      params = role.tree.build(role.leaves)
+    if role.over and not self._entered:
+      self.close()
+    return params
 
-  def _checked(self, params: Any) -> Tensors:
-    """The parameters by their paths; `ValueError` if they are not the run's."""
-    try:  # in every step, so the quick way first
-      leaves = self._structure.flatten_up_to(params)
-      if (types := [leaf.aval for leaf in leaves]) == self._types:
-        self._types = types  # the next step's are the very same objects
-        return dict(zip(self._names, leaves, strict=True))
-    except (ValueError, AttributeError):
-      pass
-    tensors = _tensors(params)
-    for name in sorted(tensors.keys() | self._shapes.keys()):
-      leaf, expected = tensors.get(name), self._shapes.get(name)
-      shape = None if leaf is None else (leaf.shape, leaf.dtype)
-      if shape != expected:
-        raise ValueError(
-          f"the step returned {name!r} as {shape or 'absent'}, but the run has "
-          f"it as {expected or 'absent'}."
-        )
-    return tensors
-
-  # --- Entering -------------------------------------------------------------
-
-  def __enter__(self) -> "Island":
-    """Joins the run, or starts it; returns when it is the loop's turn."""
-    if self._life is not None:
-      raise RuntimeError(
-        "this block was entered before. Call ddiloco.join again: it goes on "
-        "from the run's newest parameters."
-      )
-    setup, initial = self._setup, self._tensors
-    if self._syncer_flags is not None:
-      live = setup.config.live
-      self._syncer = OwnSyncer(live, setup.workdir, self._syncer_flags)
-    try:
-      self._begin()
-      self._foreign = not all(
-        jnp.array_equal(initial[name], tensor)
-        for name, tensor in self._tensors.items()
-      )
-    except BaseException:
-      setup.interrupt.set()  # the life, too, may wait for something
-      self.__exit__(*sys.exc_info())
-      raise
-    return self
-
-  def _begin(self) -> None:
-    setup, claimed = self._setup, None
-    if self._learner is None:
-      claimed = free_number.claim(setup.config, setup.exchange)
-      self._learner = claimed.learner
-    setup.config = _changed(setup.config, _OWN)
-    setup.compute = OwnCompute(setup.config, self._learner, dict(self._tensors))
-    self._shapes = {n: (x.shape, x.dtype) for n, x in self._tensors.items()}
-    place, live = setup.place(machine), setup.config.live
-    name = f"learner-{self._learner}"
-    self._telemetry = LearnerTelemetry(live, setup.workdir, name)
-    observe = self._telemetry.observe
-    self._life = LearnerLife(place, self._learner, claimed=claimed)
-    self._driver = Driver(
-      setup.exchange,
-      live,
-      setup.interrupt,
-      observe=observe,
-      compute=self._turns.put,
+  def _step_too_late(self, params: Any) -> Any:
+    role = self._role
+    text = (
+      f"learner {role.learner} has no part in the run any more: {role.over}. "
+      "Leave the loop once island.over is set."
     )
-    self._thread_id = threading.get_ident()
-    threading.Thread(target=self._live, daemon=True).start()
-    self._await_turn()
-    setup.compute.let_go()
+    if role.over != COMPLETED or self._failed:
+      raise RuntimeError(text)
+    # The step may have donated the leaves that the run does not store.
+    merged = {name: role.leaves[name] for name in role.tree.merged}
+    role.leaves = role.tree.leaves(params) | merged
+    in_block = self._entered and not self._closed
+    if not self._told_of_end and self._setup is not None:
+      then = "the with block ends" if in_block else "later steps are not merged"
+      _loop_place.announce(
+        f"the ddiloco run has reached its stop at round {role.round}; {then}"
+      )
+    self._told_of_end = True
+    if in_block:
+      raise _Completed(text)
+    return params
 
-  def _live(self) -> None:
-    """The learner's life, from its first look around to its farewell."""
-    try:
-      end = _Over(self._driver.run(self._life).stopping)
-    except BaseException as error:  # noqa: BLE001 - raised again by the loop
-      end = _Over(f"{type(error).__name__}: {error}", error)
-    self._turns.put(end)
+  def average(self, state: Any) -> Any:
+    """Averages a small state that is no parameter, such as batch statistics.
 
-  def _await_turn(self) -> None:
-    """Takes the parameters for the loop's next step, or learns of the end."""
-    while True:
-      try:
-        turn = self._turns.get(timeout=_LOOK_S)
-        break
-      except queue.Empty:
-        if self._life.actor is None and self._syncer and self._syncer.error:
-          self._setup.interrupt.set()  # there is no run to wait for
-    if isinstance(turn, _Over):
-      self.over = turn.why
-      if turn.error is not None:
-        raise self._explained(turn.error) from turn.error
-    else:
-      self._step, handed = turn, self._setup.compute.turn
-      self._tensors, self.tokens = handed.tensors, handed.run_tokens
-
-  def _explained(self, error: BaseException) -> BaseException:
-    """The error itself, or what to do where a device has no memory left."""
-    if "RESOURCE_EXHAUSTED" not in str(error):
-      return error
-    copies = 1 + self._setup.config.codec.error_feedback
-    sizes = [math.prod(shape) * 4 for shape, _ in self._shapes.values()]
-    return MemoryError(
-      f"no memory is left where learner {self._learner}'s parameters lie. An "
-      f"island keeps {copies * sum(sizes) / 2**20:,.0f} MiB there beside what "
-      "the loop needs. Use smaller batches, or shard the parameters over more "
-      "devices."
-    )
+    It shares this learner's state through the exchange, and returns its mean
+    with what the others have shared since about this learner's previous call.
+    It waits for the devices and the store, but not for a peer. Leaves that are
+    not floating-point are passed through.
+    """
+    self.start()
+    leaves = _loop_leaves.numeric_leaves(state, "state")
+    floats = {n: x for n, x in leaves.items() if _loop_leaves.is_float(x)}
+    with self._working():
+      values = _loop_average.values_of(floats)
+      mean = self._role.average(_loop_average.digest_of(floats), values)
+      leaves |= _loop_average.leaves_of(mean, floats)
+    return jax.tree.structure(state).unflatten(leaves.values())
 
   # --- Leaving --------------------------------------------------------------
 
-  def __exit__(self, kind: Any, error: Any, trace: Any) -> None:
-    """Offers what was trained, unless the loop has failed; says good-bye."""
-    try:
-      if self._driver is not None and not self.over:
-        self._leave(LEFT if kind is None else f"{kind.__name__} in its loop")
-      if kind is None:
-        self._tensors = self._merged()
-    finally:
-      self._close()
-
-  def _leave(self, reason: str) -> None:
-    if any(tensor.is_deleted() for tensor in self._tensors.values()):
+  def close(self) -> None:
+    """Sends the last updates, leaves the run and writes its report."""
+    if self._closed:
+      return
+    role = self._role
+    if self._thread_id is None:
+      self._abort(RuntimeError("it was closed before it had joined"), LEFT)
+      return
+    reason = LEFT
+    if any(_is_deleted(role.leaves[name]) for name in role.tree.shapes):
       reason = "its loop has left within a step"
-    self._driver.post(LoopLeft(reason))
-    while not self.over:
-      self._await_turn()
+    with self._working():
+      role.leave(reason)
+    self._closed = True
+    _unclosed.pop(self, None)
 
-  def _merged(self) -> Tensors:
-    """The run's parameters, once the last answers are merged.
+  def final_params(self, timeout_s: float | None = None) -> Any:
+    """Closes the island, waits until no learner trains, and returns `params`.
 
-    That is waited for only where nobody else trains: else they will be.
+    So every learner that calls this gets the same parameters. It raises
+    `TimeoutError` if others are still training after `timeout_s`.
     """
-    setup, live = self._setup, self._setup.config.live
-    answers = self._life.actor.state.answers
-    last = max((answer.round for answer in answers), default=0)
-    monitor = Monitor(setup.exchange, setup.config)
-    monitor.poll()
-    view, begun_s = monitor.view, time.monotonic()
-    while view.round < last and not any(
-      view.is_live(m) for m in view.members if m != self._learner
-    ):
-      if time.monotonic() - max(view.commit_s, begun_s) > live.dead_after_s:
-        logger.warning("no syncer has merged the last answers yet")
-        break
-      time.sleep(live.poll_max_s)
-      monitor.poll()
-    return setup.load_params(setup.wait_for_run().commit)
+    self.start().close()
+    if self._failed:
+      raise RuntimeError(
+        f"this island has failed: {self.over}. ddiloco.load_params reads the "
+        "run's parameters."
+      )
+    with self._working():
+      self._role.await_end(timeout_s)
+    return self.params
 
-  def _close(self) -> None:
-    if self._syncer is not None:
-      self._syncer.close()
-    if self._life is not None:
-      self._telemetry.close()
-      self._setup.compute.close()
-    self._setup.exchange.close()
+  def __exit__(self, kind: Any, error: Any, trace: Any) -> bool:
+    """Closes the island; after an exception, no last updates are sent."""
+    if kind is None or kind is _Completed:
+      self.close()
+      return kind is _Completed
+    if not self._closed:
+      cause = self._lost_process(error)
+      self._abort(error, f"{kind.__name__} in its loop")
+      if cause is not None:
+        raise cause from error
+    return False
+
+  # --- Failures -------------------------------------------------------------
+
+  @contextlib.contextmanager
+  def _working(self, harmless: tuple[type, ...] = ()) -> Iterator[None]:
+    """Around the island's own work: an error in it ends the island."""
+    try:
+      with jax.set_mesh(None):  # The loop's mesh may have explicit axes.
+        yield
+    except BaseException as error:
+      if self._closed or isinstance(error, harmless):
+        raise
+      cause = self._lost_process(error, OSError) or self._no_memory(error)
+      self._abort(error, f"{type(error).__name__}: {error}")
+      if cause is not None:
+        raise cause from error
+      raise
+
+  def _abort(self, error: BaseException, reason: str) -> None:
+    self._closed = self._failed = True
+    _unclosed.pop(self, None)
+    if self._role.hosts is not None:
+      self._role.hosts.fail(error)
+    self._role.abort(reason)
+
+  def _lost_process(
+    self, error: BaseException, *also: type
+  ) -> Exception | None:
+    """The failure of another process, if that explains this error.
+
+    It explains the errors of collectives, and those of the types in `also`.
+    """
+    hosts = self._role.hosts
+    kinds = jax.errors.JaxRuntimeError, *also
+    if hosts is None or not (isinstance(error, kinds) or "Gloo" in str(error)):
+      return None
+    hosts.failed.wait(_LOSS_S)
+    failure = hosts.failure
+    return None if str(failure) == str(error) else failure
+
+  def _no_memory(self, error: BaseException) -> Exception | None:
+    """What to do where a device has no memory left, if that is the error."""
+    role = self._role
+    if "RESOURCE_EXHAUSTED" not in str(error) or not hasattr(role, "tree"):
+      return None
+    copies = 1 + role.config.codec.error_feedback
+    size = 4 * sum(math.prod(role.tree.shapes[x]) for x in role.tree.merged)
+    return MemoryError(
+      f"no memory is left where learner {role.learner}'s parameters lie. An "
+      f"island keeps {copies * size / 2**20:,.0f} MiB there beside what the "
+      "loop needs. Use smaller batches, or shard the parameters over more "
+      "devices."
+    )
+
+
+def _is_deleted(leaf: Any) -> bool:
+  return isinstance(leaf, jax.Array) and leaf.is_deleted()
+
+
+def _close_at_exit(island: Island) -> None:
+  """Has the island closed when the script ends."""
+  if not _unclosed:
+    # Thread pools take no more work by the time that atexit calls its handlers.
+    getattr(threading, "_register_atexit", atexit.register)(_close_all)
+  _unclosed[island] = os.getpid()
+
+
+def _close_all() -> None:
+  error = getattr(sys, "last_value", None)  # that has ended the script
+  for island, pid in list(_unclosed.items()):
+    if pid != os.getpid():  # This is a forked worker.
+      continue
+    if error is None or hasattr(sys, "ps1"):
+      island.close()
+    else:
+      island._abort(error, f"{type(error).__name__} in its loop")

@@ -5,22 +5,21 @@ step is not: `Step` hands the parameters to the loop, which gives them back a
 step later. Life and loop run in threads of one process; see `join`.
 """
 
-import dataclasses
-import os
 import pathlib
 from typing import Any
 
 import jax
-import jax.numpy as jnp
-import numpy as np
 
 from ddiloco.config import Config, ConfigError
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.learner_arrays import LearnerArrays
+from ddiloco.engine.learner_bytes import Captured
 from ddiloco.engine.loading import Model, lay_out, make_codec
-from ddiloco.protocol.learner_types import Step
+from ddiloco.live import _loop_initial
+from ddiloco.live._loop_arrays import LoopArrays, Turn
+from ddiloco.live._loop_leaves import Leaves, Tree
+from ddiloco.live._loop_ties import Ties
 
-_PARAMS = "initial.npz"  # in the program's cache
 Tensors = dict[str, jax.Array]  # by their paths
 
 
@@ -31,12 +30,6 @@ class _Parameters:
   """
 
   samples_per_step = 1
-
-  def __init__(self, tensors: Tensors):
-    self._tensors = tensors
-
-  def init(self) -> Tensors:
-    return self._tensors
 
   def params(self, state: Tensors) -> Tensors:
     return state
@@ -54,6 +47,19 @@ class _Parameters:
     raise ConfigError(_ELSEWHERE)
 
 
+class _Saved(_Parameters):
+  """That program in other processes; it reads values only when it must."""
+
+  def __init__(self, folder: pathlib.Path):
+    self._folder, self._shapes = folder, _loop_initial.shapes(folder)
+
+  def abstract_params(self) -> dict[str, jax.ShapeDtypeStruct]:
+    return self._shapes
+
+  def init(self) -> Tensors:
+    return _loop_initial.values(self._folder)
+
+
 _ELSEWHERE = (
   "learners of this run make their steps in loops of their own (ddiloco.join), "
   "which this command does not have. Start the script that joins; "
@@ -61,88 +67,71 @@ _ELSEWHERE = (
 )
 
 
-def build(
-  config: Config, learner: int | None, *, cache_dir: str
-) -> _Parameters:
+def build(config: Config, learner: int | None, *, cache_dir: str) -> _Saved:
   """The program of all roles but learners, from the file that `save` wrote."""
   if learner is not None:
     raise ConfigError(_ELSEWHERE)
-  path = pathlib.Path(cache_dir) / _PARAMS
-  try:
-    with np.load(path, allow_pickle=False) as file:
-      return _Parameters({name: jnp.asarray(file[name]) for name in file})
-  except (OSError, ValueError) as error:
-    raise ConfigError(
-      f"{path} cannot be read ({error}). ddiloco.join writes it: start the "
-      "script that joins this run on this machine first."
-    ) from error
+  return _Saved(pathlib.Path(cache_dir))
 
 
 def save(tensors: Tensors, cache_dir: pathlib.Path) -> None:
   """Leaves the initial parameters for `build`."""
-  cache_dir.mkdir(parents=True, exist_ok=True)
-  path = cache_dir / f"{_PARAMS}.{os.getpid()}"
-  with path.open("wb") as file:
-    np.savez(file, **jax.device_get(tensors))
-  path.replace(cache_dir / _PARAMS)
-
-
-@dataclasses.dataclass(slots=True)
-class Turn:
-  """The inputs of a loop's step, and afterwards its results."""
-
-  tensors: Tensors | None = None
-  run_tokens: int = 0
-  tokens: int = 0
-  metrics: dict[str, Any] | None = None
-  samples: int = 1
-
-
-class _Arrays(LearnerArrays):
-  """A learner's arrays, with the steps of a loop elsewhere."""
-
-  turn: Turn
-
-  def step(self, command: Step) -> Turn:
-    """Readies the loop's turn."""
-    self.turn.tensors, self.turn.run_tokens = self._state, command.run_tokens
-    return self.turn
-
-  def prefetch(self, first_sample: int) -> None:
-    """The data are the loop's."""
-
-  def finish(self, result: Turn) -> float:
-    """Takes the step that the loop has made, once it is computed."""
-    tensors = result.tensors
-    # A step's results come together: the last new one stands for them all.
-    new = (x for n, x in reversed(tensors.items()) if x is not self._state[n])
-    last, self._state = next(new, None), tensors
-    if not (last is None or last.is_ready()):  # a wait lets other threads in
-      last.block_until_ready()
-    return super().finish(result)
-
-  def _leaves(self) -> list[jax.Array]:
-    return [self._state[spec.path] for spec in self._layout.tensors]
+  _loop_initial.save_shapes(tensors, cache_dir)
+  _loop_initial.save_values(tensors, cache_dir)
 
 
 class OwnCompute(JaxCompute):
   """The arrays of a process that brings its own parameters."""
 
-  def __init__(self, config: Config, learner: int, tensors: Tensors):
-    """Raises `ConfigError` where the parameters cannot be exchanged."""
+  def __init__(
+    self,
+    config: Config,
+    learner: int,
+    tensors: Tensors,
+    loop: tuple[Tree, Leaves, Ties] | None = None,
+  ):
+    """Raises `ConfigError` where the parameters cannot be exchanged.
+
+    `loop` has the leaves that the tensors were made from, if they differ.
+    """
 
     def load(config: Config, learner: int | None, cache_dir: str) -> Model:
       layout, codec = lay_out(config, tensors), make_codec(config)
-      return Model(_Parameters(tensors), tensors, layout, codec, learner)
+      return Model(_Parameters(), tensors, layout, codec, learner)
 
     super().__init__(config, "", learner, load=load)
     self.facts |= {"processes": 0}  # a replay has none for it
-    self.turn = Turn()
+    if loop is None:
+      frozen = config.sync.frozen
+      tree = Tree(tensors, frozen, replicated=False, collective=False)
+      loop = tree, dict(tensors), Ties(())
+    self._tree, leaves, self._ties = loop
+    self.turn = Turn(leaves)
+    self._arrays: LoopArrays | None = None
+
+  @property
+  def leaves(self) -> Leaves:
+    """The loop's leaves as the learner has them now."""
+    return self._arrays.leaves
+
+  def close(self) -> None:
+    """Frees the arrays."""
+    self._arrays = self.turn.tensors = None
 
   def learner_arrays(self, learner: int, state: Any) -> LearnerArrays:
     """The arrays of the only life in this process."""
-    arrays = _Arrays(self._config, self._learner(learner), state)
-    arrays.turn = self.turn
+    self.let_go()
+    return self._attached(LoopArrays(self._config, self.model, state))
+
+  def captured_arrays(self, learner: int, captured: Captured) -> LearnerArrays:
+    """The arrays of that life, if it goes on from a snapshot."""
+    return self._attached(
+      LoopArrays.resumed(self._config, self.model, captured)
+    )
+
+  def _attached(self, arrays: LoopArrays) -> LoopArrays:
+    arrays.attach(self.turn, self._tree, self._ties)
+    self._arrays = arrays
     return arrays
 
   def saver(self, learner: int) -> None:

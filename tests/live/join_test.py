@@ -7,19 +7,26 @@ import signal
 import subprocess
 import sys
 import textwrap
+import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
+import orbax.checkpoint as ocp
 import pytest
 from absl import flags
 from absl.testing import flagsaver
+from flax.training.train_state import TrainState
 
 import ddiloco
 from ddiloco.config import ConfigError
 from ddiloco.engine.learner_arrays import LearnerArrays
+from ddiloco.live import children
 from ddiloco.protocol.learner_options import LEFT
+from ddiloco.protocol.rules import COMPLETED
 from ddiloco.types import Exit
 from experiments.own_loop import flax_loop
 from tests.launch.commands import done, launch
@@ -48,6 +55,8 @@ def trained_fixture(tmp_path_factory):
 def test_one_loop_is_a_whole_run(trained):
   workdir, island = trained
   assert island.over == LEFT
+  assert (island.learner, island.round) == (0, newest_round(workdir))
+  assert "</html>" in (workdir / "report.html").read_text()
   assert newest_round(workdir) > 10
   ratios = [
     float(new.mean() / old.mean())
@@ -88,6 +97,8 @@ def test_a_late_one_begins_with_what_the_run_has(trained, caplog):
   ):
     tree = island.step(other, tokens=3)
     assert same(tree, before.params)
+    joined = f"learner {island.learner} has joined run .* at round [1-9].*"
+    assert re.search(joined + "your parameters are replaced", caplog.text)
     assert "Begin with island.params" in caplog.text
     with ThreadPoolExecutor() as threads:
       step = threads.submit(island.step, tree, tokens=3)
@@ -96,13 +107,15 @@ def test_a_late_one_begins_with_what_the_run_has(trained, caplog):
     wrong = {"layer": [jnp.ones((4, 9)), *tree["layer"][1:]]}
     with pytest.raises(ValueError, match=r"'layer/0' as \(\(4, 9\)"):
       island.step(wrong, tokens=3)
+    with pytest.raises(TypeError, match="loss has 'loss' as 'low'"):
+      island.step(tree, tokens=3, loss="low")
     train(island, tree, 1)
     raise ZeroDivisionError
   assert island.over == "ZeroDivisionError in its loop"
   assert processes.processes_of(workdir) == {}
 
 
-def test_a_step_is_waited_for_also_where_it_leaves_tensors_alone(trained):
+def test_a_first_step_is_waited_for_also_where_it_leaves_tensors_alone(trained):
   workdir, _ = trained
 
   @jax.jit
@@ -135,7 +148,8 @@ def test_a_device_without_memory_is_told(trained, monkeypatch, work):
 @pytest.mark.parametrize(
   "tree, settings, says",
   [
-    ({"a": 3}, {}, "'a' as a int"),
+    ({"a": 3}, {}, "no floating-point array"),
+    ({"a": "three"}, {}, "'a' as a str"),
     ({"layer": [jnp.ones((4, 8))]}, {}, "layer/1"),
     (
       params(1.0),
@@ -192,13 +206,13 @@ def test_three_loops_of_which_one_is_killed_and_started_again(tmp_path):
 
 INTERRUPTED = """
 import sys
-from ddiloco.live import join
+from ddiloco.live import _loop_ties, join
 from tests.live import own_loop
 
 def interrupt(*args):
   raise KeyboardInterrupt
 
-join.jnp.array_equal = interrupt  # called once the learner's life has begun
+_loop_ties.are_equal = interrupt  # called once the learner's life has begun
 try:
   with join.join(sys.argv[1], own_loop.params(1.0), **own_loop.SETTINGS):
     print("entered")
@@ -260,3 +274,122 @@ def test_a_loop_trains_with_and_without_its_five_lines(name, tmp_path):
     assert done.returncode == 0, done.stderr
     (loss,) = re.findall(r"step 100: loss ([\d.]+)", done.stdout)
     assert float(loss) < 4  # log 256 is 5.5
+
+
+@pytest.mark.soak
+def test_two_loops_of_mixed_leaves_reach_the_stop_and_agree(tmp_path, caplog):
+  def mixed():
+    shared = jnp.arange(32.0).reshape(4, 8)
+    half = jnp.full((4, 8), 8, jnp.bfloat16)
+    return {"embed": shared, "head": shared, "half": half, "count": 0}
+
+  def decay(tree):
+    floats = {name: 0.9 * tree[name] for name in ("embed", "head", "half")}
+    return floats | {"count": tree["count"] + 1}
+
+  settings = SETTINGS | {"stop": {"rounds": 40}, "learners": {"count": 2}}
+  # Neither can finish alone, however late the other starts.
+  settings["sync"] = SETTINGS["sync"] | {"quorum_min": 2}
+  both, means = threading.Barrier(2, timeout=DEADLINE_S), {}
+
+  def share(island):
+    state = {"variance": np.full(2, island.learner, np.float32), "n": 7}
+    island.average(state)
+    both.wait()
+    means[island.learner] = island.average(state)
+    both.wait()
+
+  def in_a_block():
+    with ddiloco.join(tmp_path, mixed(), learner=0, **settings) as island:
+      share(island)
+      tree = island.params
+      while True:  # The stop ends the block.
+        time.sleep(0.02)
+        tree = island.step(decay(tree), tokens=3, loss=jnp.ones(8))
+    return island
+
+  def as_in_a_notebook():
+    island = ddiloco.join(
+      tmp_path, mixed(), learner=1, syncer=False, **settings
+    )
+    tree = island.params
+    share(island)
+    while not island.over:
+      time.sleep(0.02)
+      tree = island.step(decay(tree), tokens=3)
+    assert island.step(tree, tokens=3) is tree
+    return island
+
+  with ThreadPoolExecutor() as threads:
+    loops = [threads.submit(x) for x in (in_a_block, as_in_a_notebook)]
+    islands = [loop.result() for loop in loops]
+  assert [island.over for island in islands] == [COMPLETED] * 2
+  assert islands[0].round == islands[1].round == newest_round(tmp_path) >= 40
+  for mean in means.values():
+    assert mean["variance"].tolist() == [0.5, 0.5] and mean["n"] == 7
+  one, other = (island.final_params(DEADLINE_S) for island in islands)
+  assert one.pop("count") > 0 and other.pop("count") > 0
+  assert same(one, other) and np.array_equal(one["embed"], one["head"])
+  assert one["half"].dtype == jnp.bfloat16 and one["half"].max() < 4
+  assert (tmp_path / "report.html").exists()
+  assert "no syncer" not in caplog.text
+  # A checkpoint has lost the tie, but the run knows it.
+  restored = jax.tree.map(np.array, mixed())
+  with ddiloco.join(tmp_path, restored, syncer=False) as late:
+    assert late.over == COMPLETED
+    assert np.array_equal(late.params["head"], one["embed"])
+
+
+@pytest.mark.soak
+def test_a_loop_that_diverges_raises(trained):
+  workdir, _ = trained
+  with (
+    pytest.raises(FloatingPointError, match="not finite"),
+    ddiloco.join(workdir, params(1.0), syncer=False) as island,
+  ):
+    tree = jax.tree.map(lambda x: x * np.nan, island.params)
+    while not island.over:
+      tree = train(island, tree, 1)
+
+
+@pytest.mark.soak
+def test_a_loop_that_is_left_without_a_syncer_raises(trained, monkeypatch):
+  workdir, _ = trained
+  failing = [sys.executable, "-S", "-c", "raise SystemExit('no luck')"]
+  monkeypatch.setattr(children._shipped, "python", lambda: failing)
+  monkeypatch.setattr(children, "_FINAL", (1,))
+  live = {"dead_after_s": 0.5, "heartbeat_s": 0.1, "lease_s": 0.5}
+  with (
+    pytest.raises(RuntimeError, match="(?s)has no syncer.*no luck"),
+    ddiloco.join(
+      f"file://{workdir}/exchange",
+      params(1.0),
+      workdir=workdir / "2",
+      live=live,
+    ) as island,
+  ):
+    train(island, island.params, 5000)
+
+
+@pytest.mark.soak
+def test_the_manuals_checkpoints_resume_the_optimizer(tmp_path, monkeypatch):
+  monkeypatch.setattr(
+    ddiloco, "join", functools.partial(ddiloco.join, **SETTINGS)
+  )
+  code = code_with("CheckpointManager", "docs/how-to/own-loop.md")
+  batches = []
+
+  def run(steps):
+    state = TrainState.create(
+      apply_fn=None, params=params(1.0), tx=optax.adam(0.01)
+    )
+    names = {"ddiloco": ddiloco, "ocp": ocp, "folder": tmp_path, "learner": 0}
+    names |= {"state": state, "steps": steps, "save_every": 4}
+    names["batch_at"] = batches.append
+    names["train_step"] = lambda x, _: (x.apply_gradients(grads=x.params), 1.0)
+    exec(compile(code, "own-loop.md", "exec"), names)
+    return names["state"]
+
+  run(6)
+  assert run(7).opt_state[0].count == 7
+  assert batches == [0, 1, 2, 3, 4, 5, 4, 5, 6]

@@ -1,0 +1,267 @@
+"""The processes of a user's loop that has several.
+
+They are an island as those of `ddiloco learner` are (see `island` and `led`):
+the first one lives the learner's life, and the others follow its script. But
+these processes are the user's, so a loss raises an error instead of ending
+them.
+"""
+
+import contextlib
+import itertools
+import json
+import os
+import socket
+import sys
+import threading
+import time
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+from jax._src import distributed
+
+from ddiloco.config import ConfigError
+from ddiloco.live import island, led
+from ddiloco.live.island import Line
+from ddiloco.live.log import logger
+from ddiloco.types import Exit
+
+_ASK_S = 60  # for the other processes to call join, if they may never do so
+_EXIT_S = 10.0  # for the exit handlers of a process whose island has failed
+_POLL_S = 0.001
+_WAKE_S = 0.1
+_joins = itertools.count()
+_failed = threading.Event()  # the newest island of this process has
+
+
+def is_collective(
+  leaves: Sequence[Any], place: str, learner: int | None, asked: bool | None
+) -> bool:
+  """Whether all of JAX's processes join as one learner; `ConfigError`."""
+  spans = any(not getattr(x, "is_fully_addressable", True) for x in leaves)
+  if spans and asked is False:
+    raise ConfigError(
+      "collective=False, but the parameters lie on devices of several "
+      "processes, which can only join together. Leave that argument out."
+    )
+  if spans or jax.process_count() == 1:
+    return spans
+  return _all_join_alike(place, learner) if asked is None else asked
+
+
+def _all_join_alike(place: str, learner: int | None) -> bool:
+  """Asks the other processes, where each has parameters of its own.
+
+  They may be one learner, as under pmap. They may also be a learner each, or
+  never join, so this must not be a collective operation.
+  """
+  client: Any = distributed.global_state.client
+  prefix, ours = f"ddiloco/join/{next(_joins)}/", json.dumps([place, learner])
+  client.key_value_set(f"{prefix}{jax.process_index()}", ours)
+  deadline_s, theirs = time.monotonic() + _ASK_S, []
+  with contextlib.suppress(jax.errors.JaxRuntimeError):  # the time is up
+    for process in range(jax.process_count()):
+      wait_ms = max(round(1000 * (deadline_s - time.monotonic())), 1)
+      theirs.append(
+        client.blocking_key_value_get(f"{prefix}{process}", wait_ms)
+      )
+  alike = theirs == [ours] * jax.process_count()
+  verdict = "together" if alike and learner is not None else "alone"
+  with contextlib.suppress(jax.errors.JaxRuntimeError):  # the first one counts
+    client.key_value_set(f"{prefix}verdict", verdict)
+  agreed = client.blocking_key_value_get(f"{prefix}verdict", 1000 * _ASK_S)
+  if agreed != verdict and alike:
+    raise ConfigError(
+      f"process {jax.process_index()} has called ddiloco.join over {_ASK_S} s "
+      "after another one, which has joined alone. Pass collective=True."
+    )
+  if agreed == "alone" and (alike or len(theirs) < jax.process_count()):
+    logger.warning(
+      "process %d joins as a learner by itself. Pass collective=True on all "
+      "processes to make them one learner, or collective=False to keep this.",
+      jax.process_index(),
+    )
+  return bool(agreed == "together")
+
+
+class Hosts(island.Island):
+  """The links between the processes; after a failure, each use raises it."""
+
+  def __init__(self) -> None:
+    """Meets the other processes, which must do the same."""
+    self._failure: tuple[type[Exception], str] | None = None
+    self.failed = threading.Event()
+    self._lock = threading.Lock()
+    _failed.clear()
+    super().__init__()
+
+  def _name(self, process: int) -> str:
+    here = process == self.process
+    host = socket.gethostname() if here else self._hosts[process]
+    return f"process {process} of this island ({host})"
+
+  # --- Failures -------------------------------------------------------------
+
+  @property
+  def failure(self) -> Exception | None:
+    """What has ended the island, if anything has."""
+    if self._failure is None:
+      return None
+    kind, text = self._failure
+    return kind(text)
+
+  def raise_failure(self) -> None:
+    """Raises what has ended the island, if anything has."""
+    if (failure := self.failure) is not None:
+      raise failure
+
+  def abandon(self, process: int, why: Exception) -> None:
+    """Notes that the link to a process has ended."""
+    if not self._over:
+      reason = "hangs" if isinstance(why, TimeoutError) else "is gone"
+      text = f"{self._name(process)} {reason}: {why}. Restart all its processes"
+      self._fail(RuntimeError, text, say=True)
+    self._script[process].close()
+    self._lines[process].put(Line("lost", ()))
+
+  def fail(self, error: BaseException) -> None:
+    """Tells the others that this process cannot go on."""
+    name = self._name(self.process)
+    if isinstance(error, ConfigError):
+      self._fail(ConfigError, f"{name}: {error}")
+    else:
+      cause = f"{type(error).__name__}: {error!s:.2000}"
+      self._fail(RuntimeError, f"{name} has failed with {cause}")
+
+  def _fail(self, kind: type[Exception], text: str, say: bool = False) -> None:
+    with self._lock:
+      if self._over:
+        return
+      if kind is not ConfigError:
+        _failed.set()
+        threading.Thread(target=_end_with_the_script, daemon=True).start()
+      self._failure, self._over = (kind, text), True
+    if say:  # The loop may hang in a collective, and never get to the error.
+      logger.error("%s", text)
+    self.failed.set()
+    for lines in list(self._lines.values()):
+      lines.put(Line("lost", ()))
+    for link in self.arrays.values():
+      link.close()
+    for link in self._script.values():
+      with contextlib.suppress(OSError):
+        link.send("failed", kind is ConfigError, text)
+      link.hang_up()
+
+  def _take(self, process: int, line: Line) -> None:
+    match line:
+      case Line("failed", (is_config, text)):
+        kind = ConfigError if is_config else RuntimeError
+        self._fail(kind, str(text), say=not is_config)
+      case _:
+        self._lines[process].put(line)
+
+  # --- Lines ----------------------------------------------------------------
+
+  def tell_one(
+    self, process: int, what: str, *values: Any, blobs: Sequence[Any] = ()
+  ) -> None:
+    """See `Island`."""
+    self.raise_failure()
+    super().tell_one(process, what, *values, blobs=blobs)
+    self.raise_failure()
+
+  def say(self, result: Any, error: str = "") -> None:
+    """See `Island`."""
+    self.tell_one(0, "answer", result, error)
+
+  def answers(self) -> list[tuple[Any, str]]:
+    """See `Island`."""
+    return [self._get(process).values for process in self._lines]
+
+  def next(self) -> Line:
+    """See `Island`."""
+    return self._get(0)
+
+  def _get(self, process: int) -> Line:
+    self.raise_failure()
+    line = self._lines[process].get()
+    self.raise_failure()
+    return line
+
+  def wait(self, array: Any) -> None:
+    """Waits for an array, which a lost process may never help to compute."""
+    while not array.is_ready():
+      self.failed.wait(_POLL_S)
+      self.raise_failure()
+    array.block_until_ready()  # raises if it has failed
+
+  def close(self) -> None:
+    """Closes the links in good order; all processes must call it."""
+    if self.leads:
+      self._over = True
+      self.tell("close")
+      for lines in self._lines.values():
+        while lines.get().what != "lost":  # Each has read all by then.
+          pass
+    else:
+      while self.next().what != "close":
+        pass
+      self._over = True
+    for link in (*self._script.values(), *self.arrays.values()):
+      link.close()
+
+
+def _end_with_the_script() -> None:
+  """Keeps JAX from waiting minutes at exit for processes that cannot come."""
+  threading.main_thread().join()
+  time.sleep(_EXIT_S)
+  if _failed.is_set():
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(Exit.FAILED)
+
+
+def expect(line: Line, *words: str) -> Line:
+  """The line, if it is one of these; else the processes' calls differ."""
+  if line.what not in words:
+    raise RuntimeError(
+      f"process {jax.process_index()} is at {words[0]!r}, but process 0 at "
+      f"{line.what!r}. All processes of an island must make the same calls "
+      "of it, in the same order."
+    )
+  return line
+
+
+class Follower(led.Follower):
+  """Follows the first process's script while the loop is in the island."""
+
+  _island: Hosts
+
+  def until(self, *words: str) -> Line:
+    """Follows the script up to a line for the loop, which must be of these."""
+    while self._follow(line := self._island.next()):
+      pass
+    return expect(line, *words)
+
+  def finish(self, turn: Any) -> None:
+    """Takes this process's part of the loop's step."""
+    assert self._part.arrays is not None
+    self._part.arrays.finish(turn)
+
+  def close(self) -> None:
+    """Frees the arrays."""
+    self._beside.shutdown(wait=False)
+    self._part.arrays = None
+    self._copies.clear()
+
+  def _await(self, wanted: set[tuple[int, int]]) -> None:
+    while not self._news.wait_for(lambda: wanted <= self._here, _WAKE_S):
+      self._island.raise_failure()
+
+  def _take_fragment(self, line: Line) -> None:
+    try:
+      if self._part.arrays is not None:
+        super()._take_fragment(line)
+    except Exception as error:  # The main thread raises it.
+      self._island.fail(error)

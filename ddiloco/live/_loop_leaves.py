@@ -1,0 +1,368 @@
+"""Converts the leaves of a user's loop to what a learner needs, and back.
+
+A learner computes on committed arrays that share one list of devices and have
+automatic mesh axes. Such a sharding is a leaf's home. The loop's own leaves may
+be anything that JAX takes, and each goes back in the form in which it came.
+"""
+
+import collections
+import functools
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import Mesh, NamedSharding, PartitionSpec, Sharding
+
+from ddiloco.algo.fragments import frozen_paths, named_leaves
+from ddiloco.config import ConfigError
+from ddiloco.engine.placing import _automatic, put
+
+Leaf = Any  # a JAX or NumPy array, or a number
+Leaves = dict[str, Leaf]  # by their paths
+Shape = tuple[int, ...]
+_NUMERIC = (jax.Array, np.ndarray, np.generic, int, float, complex)
+_F32 = np.dtype(np.float32)
+
+
+class Form(NamedTuple):
+  """All that is known of a leaf but its values."""
+
+  kind: Callable[..., Any]  # its class
+  shape: Shape  # without the axis of the replicas
+  dtype: np.dtype
+  sharding: Sharding | None  # None: it is on the host
+  committed: bool
+  replicas: int  # on a leading axis, as pmap has them; 0: no such axis
+
+  @classmethod
+  def of(cls, leaf: Leaf, shape: Shape) -> "Form":
+    """The form of a leaf that stands for a tensor of this shape."""
+    if not isinstance(leaf, jax.Array):
+      kind = np.ndarray if isinstance(leaf, np.ndarray) else type(leaf)
+      return cls(kind, shape, dtype_of(leaf), None, False, 0)
+    replicas = leaf.shape[0] if leaf.ndim > len(shape) else 0
+    where = leaf.sharding, leaf.committed
+    return cls(jax.Array, shape, leaf.dtype, *where, replicas)
+
+  @property
+  def device_dtype(self) -> np.dtype:
+    """The type of its values on a device."""
+    return np.dtype(jax.dtypes.canonicalize_dtype(self.dtype))
+
+
+def dtype_of(leaf: Leaf) -> np.dtype:
+  """The type of an array's values, or that of a number."""
+  return leaf.dtype if hasattr(leaf, "dtype") else np.asarray(leaf).dtype
+
+
+def is_float(leaf: Leaf) -> bool:
+  """Whether a leaf holds real floating-point numbers."""
+  return bool(jnp.issubdtype(dtype_of(leaf), jnp.floating))
+
+
+# --- Homes --------------------------------------------------------------------
+
+
+def homes_of(forms: Sequence[Form], collective: bool) -> list[Sharding]:
+  """The home of each leaf; it is replicated unless it lies with the others.
+
+  In a `collective` island, the homes span all processes.
+  """
+  own = [_own_home(form, collective) for form in forms]
+  widest = max(filter(None, own), key=lambda x: x.num_devices, default=None)
+  if widest is None:
+    widest = _on(jax.devices()) if collective else jnp.zeros(()).sharding
+  devices = _devices(widest)
+  processes = {device.process_index for device in devices}
+  if collective and len(processes) < jax.process_count():
+    raise ConfigError(
+      f"the parameters lie on {len(processes)} of {jax.process_count()} JAX "
+      "processes, but an island has one process or all of them. Initialize "
+      "jax.distributed separately for each island."
+    )
+  others = _replicated(widest)
+  return [x if x and _devices(x) == devices else others for x in own]
+
+
+def _own_home(form: Form, collective: bool) -> Sharding | None:
+  sharding = form.sharding
+  if sharding is None or (collective and sharding.is_fully_addressable):
+    return None
+  return _replicated(sharding) if form.replicas else _automatic(sharding)
+
+
+def _devices(sharding: Sharding) -> tuple[Any, ...]:
+  if isinstance(sharding, NamedSharding):
+    return _mesh_devices(sharding.mesh)
+  return tuple(sorted(sharding.device_set, key=lambda device: device.id))
+
+
+@functools.lru_cache(maxsize=16)
+def _mesh_devices(mesh: Mesh) -> tuple[Any, ...]:
+  return tuple(mesh.devices.flat)
+
+
+def _on(devices: Sequence[Any]) -> Sharding:
+  return NamedSharding(Mesh(np.array(devices), "devices"), PartitionSpec())
+
+
+def _replicated(sharding: Sharding) -> Sharding:
+  if isinstance(sharding, NamedSharding):
+    return _automatic(NamedSharding(sharding.mesh, PartitionSpec()))
+  return sharding if sharding.num_devices == 1 else _on(_devices(sharding))
+
+
+def to_home(leaf: Leaf, form: Form, home: Sharding) -> jax.Array:
+  """A leaf at its home. It may share the leaf's memory."""
+  if form.sharding is None:
+    return put([np.array(leaf, form.device_dtype)], [home])[0]
+  if form.replicas:
+    leaf = jax.device_put(leaf, _automatic(form.sharding))
+    leaf = _first_replica(_replicated(form.sharding))(leaf)
+  return moved(leaf, home)
+
+
+def moved(array: jax.Array, where: Sharding) -> jax.Array:
+  """A committed array with this sharding; no copy if it lies there already."""
+  if array.sharding == where and array.committed:
+    return array
+  if array.is_fully_addressable and not where.is_fully_addressable:
+    # Only replicated homes are given to a process's own arrays. device_put
+    # would compare the values of all processes.
+    copies = [jax.device_put(array, x) for x in where.addressable_devices]
+    return jax.make_array_from_single_device_arrays(array.shape, where, copies)
+  return jax.device_put(array, where)
+
+
+def from_home(array: jax.Array, form: Form) -> Leaf:
+  """An array of the leaf's `device_dtype`, in the leaf's form."""
+  where = form.sharding
+  if where is None or where.is_fully_addressable:
+    if not array.is_fully_addressable:
+      array = array.addressable_data(0)
+  if where is None:
+    values = np.array(array, form.dtype)
+    return values if form.kind is np.ndarray else form.kind(values)
+  if form.replicas:
+    stack = _stacker(form.replicas, _automatic(where))
+    array = stack(moved(array, _replicated(where)))
+  array = moved(array, where)
+  return array if form.committed else _uncommitted(array)
+
+
+def _uncommitted(array: jax.Array) -> jax.Array:
+  """The array, free to follow the other arguments of a jitted function."""
+  if array.sharding.num_devices > 1:
+    return array
+  kind: Any = type(array)
+  try:  # JAX's public way leads through the host.
+    return kind(array.aval, array.sharding, [array], committed=False)
+  except TypeError:
+    return jax.device_put(np.array(array))
+
+
+@functools.cache
+def _first_replica(where: Sharding) -> Callable[[jax.Array], jax.Array]:
+  return jax.jit(lambda x: x[0], out_shardings=where)
+
+
+@functools.cache
+def _stacker(count: int, where: Sharding) -> Callable[[jax.Array], jax.Array]:
+  return jax.jit(
+    lambda x: jnp.broadcast_to(x, (count, *x.shape)), out_shardings=where
+  )
+
+
+def cast(
+  arrays: Sequence[jax.Array], dtypes: Sequence[np.dtype]
+) -> tuple[jax.Array, ...]:
+  """The arrays with these types; those that have theirs are not copied."""
+  result = list(arrays)
+  other = [i for i, x in enumerate(arrays) if x.dtype != dtypes[i]]
+  if other:
+    wanted = tuple((dtypes[i], arrays[i].sharding) for i in other)
+    new = _caster(wanted)([arrays[i] for i in other])
+    for i, array in zip(other, new, strict=True):
+      result[i] = array
+  return tuple(result)
+
+
+@functools.cache
+def _caster(
+  wanted: tuple[tuple[np.dtype, Sharding], ...],
+) -> Callable[[list[jax.Array]], list[jax.Array]]:
+  def convert(arrays: list[jax.Array]) -> list[jax.Array]:
+    pairs = zip(arrays, wanted, strict=True)
+    return [x.astype(dtype) for x, (dtype, _) in pairs]
+
+  return jax.jit(convert, out_shardings=[where for _, where in wanted])
+
+
+def in_form(tensor: jax.Array, form: Form) -> Leaf:
+  """An f32 tensor at its home, as a leaf of this form."""
+  return from_home(cast([tensor], [form.device_dtype])[0], form)
+
+
+# --- Trees --------------------------------------------------------------------
+
+
+def numeric_leaves(tree: Any, what: str = "params") -> Leaves:
+  """The leaves by their paths; `ConfigError` unless all are numbers."""
+  named = named_leaves(tree)
+  for name, leaf in named:
+    is_text = isinstance(leaf, np.ndarray) and leaf.dtype.kind in "OSU"
+    if is_text or not isinstance(leaf, _NUMERIC):
+      raise ConfigError(
+        f"{what} has {name!r} as a {type(leaf).__name__}: give a pytree of "
+        "arrays (of a TrainState: state.params)."
+      )
+  leaves = dict(named)
+  if len(leaves) < len(named):
+    [(name, _)] = collections.Counter(x for x, _ in named).most_common(1)
+    raise ConfigError(f"{what} has the path {name!r} twice: rename one leaf.")
+  return leaves
+
+
+def _is_stacked(leaf: Leaf) -> bool:
+  """Whether each of the leaf's devices has one row of it, as under pmap."""
+  return (
+    isinstance(leaf, jax.Array)
+    and leaf.is_fully_addressable
+    and leaf.shape[:1] == (leaf.sharding.num_devices,)
+    and leaf.sharding.shard_shape(leaf.shape) == (1, *leaf.shape[1:])
+  )
+
+
+def is_replicated(leaves: Leaves, stored: Mapping[str, Shape] | None) -> bool:
+  """Whether these are the replicas of a model, as pmap takes them.
+
+  The shapes that a run has `stored` decide. For a new run, rows of constants
+  prove nothing: a sharded model may start from zeros.
+  """
+  floats = {name: x for name, x in leaves.items() if is_float(x)}
+  if not all(map(_is_stacked, floats.values())):
+    return False
+  if stored is not None:
+    return all(stored.get(name) == x.shape[1:] for name, x in floats.items())
+  varies = False
+  for leaf in floats.values():
+    first, *others = np.asarray(jnp.copy(leaf))  # a copy: JAX keeps the values
+    if not others or not all(np.array_equal(first, x) for x in others):
+      return False
+    varies = varies or bool(first.size and first.min() != first.max())
+  return varies
+
+
+class Tree:
+  """The structure of a loop's parameters, and what is done with each leaf.
+
+  Floating-point leaves are `merged`. Frozen leaves are not, but they are among
+  the run's tensors, which `shapes` has. Others, such as counters and random
+  keys, are unknown to the run.
+  """
+
+  def __init__(
+    self, params: Any, frozen: str, *, replicated: bool, collective: bool
+  ) -> None:
+    """Takes `sync.frozen`; raises `ConfigError`."""
+    self.collective = collective
+    self._structure: Any = jax.tree.structure(params)
+    leaves = numeric_leaves(params)
+    self._names = list(leaves)
+    self._types: list[Any] | None = None
+    try:
+      left_out = frozen_paths(self._names, frozen)
+    except ValueError as error:
+      raise ConfigError(f"sync.frozen = {frozen!r}: {error}.") from error
+    self.merged: list[str] = []
+    self.shapes: dict[str, Shape] = {}
+    for name, leaf in sorted(leaves.items()):
+      dtype = dtype_of(leaf)
+      if name not in left_out:
+        if jnp.issubdtype(dtype, jnp.complexfloating):
+          raise ConfigError(
+            f"params has {name!r} as {dtype}, which cannot be merged. Store "
+            "its real and imaginary parts, or name it in sync.frozen."
+          )
+        if not is_float(leaf):
+          continue
+        self.merged.append(name)
+      if not jnp.issubdtype(dtype, jax.dtypes.prng_key):
+        self.shapes[name] = np.shape(leaf)[replicated and _is_stacked(leaf) :]
+    if not self.merged:
+      raise ConfigError(
+        "params has no floating-point array to train. Give the model's "
+        "parameters (of a TrainState: state.params)."
+      )
+
+  def leaves(self, params: Any) -> Leaves:
+    """The leaves by their paths; `ValueError` if they are not the run's."""
+    try:  # This is done in every step, so the quick way comes first.
+      flat = self._structure.flatten_up_to(params)
+      if (types := [leaf.aval for leaf in flat]) == self._types:
+        self._types = types  # the next step's are the very same objects
+        return dict(zip(self._names, flat, strict=True))
+    except (ValueError, AttributeError):
+      types = None
+    leaves = numeric_leaves(params)
+    for name in sorted(leaves.keys() | set(self._names)):
+      self._check(name, leaves.get(name))
+    self._types = types if all(map(_is_array, leaves.values())) else None
+    return leaves
+
+  def _check(self, name: str, leaf: Leaf | None) -> None:
+    shape = self.shapes.get(name)
+    if leaf is not None and name in self._names:
+      if shape is None:
+        if not is_float(leaf):
+          return
+      elif is_float(leaf) or name not in self.merged:
+        stacked = _is_stacked(leaf) and leaf.shape[1:] == shape
+        if stacked or np.shape(leaf) == shape:
+          return
+    found = "absent" if leaf is None else (np.shape(leaf), dtype_of(leaf))
+    known = "absent" if name not in self._names else "a leaf that is no float"
+    if shape is not None:
+      known = f"{'floats' if name in self.merged else 'an array'} {shape}"
+    raise ValueError(
+      f"the step returned {name!r} as {found}, but the run has it as {known}."
+    )
+
+  def build(self, leaves: Leaves) -> Any:
+    """The pytree of these leaves."""
+    return self._structure.unflatten([leaves[name] for name in self._names])
+
+  def forms(self, leaves: Leaves) -> dict[str, Form]:
+    """The form of each of the run's tensors."""
+    return {n: Form.of(leaves[n], shape) for n, shape in self.shapes.items()}
+
+  def homes(self, leaves: Leaves) -> dict[str, Sharding]:
+    """The home of each of the run's tensors."""
+    homes = homes_of(list(self.forms(leaves).values()), self.collective)
+    return dict(zip(self.shapes, homes, strict=True))
+
+  def tensors(
+    self, leaves: Leaves, homes: Mapping[str, Sharding]
+  ) -> dict[str, jax.Array]:
+    """The run's tensors at their homes, the merged ones in f32."""
+    tensors = {
+      name: to_home(leaves[name], form, homes[name])
+      for name, form in self.forms(leaves).items()
+    }
+    for name in self.merged:
+      (tensors[name],) = cast([tensors[name]], [_F32])
+    return tensors
+
+  def with_tensors(self, like: Leaves, tensors: dict[str, Any]) -> Leaves:
+    """The leaves `like`, with the values of the run's merged f32 tensors.
+
+    Each is taken out of `tensors`, so that it is freed once it is converted.
+    """
+    forms = self.forms(like)
+    return like | {x: in_form(tensors.pop(x), forms[x]) for x in self.merged}
+
+
+def _is_array(leaf: Leaf) -> bool:
+  return isinstance(leaf, jax.Array)

@@ -1,0 +1,125 @@
+"""Measures whether a joined loop still loads a batch while the device works.
+
+  python -m experiments.perf.overlap [--output=overlap.json]
+
+The step is calibrated to 61 ms, and the loader sleeps for 61 ms. The loop has
+the README's order: load, dispatch the step, call `island.step`. Stretches of it
+alternate with stretches of the same loop without ddiloco, in one process. The
+model has 0.1 M parameters and the default settings, so nearly every step sends
+an update and applies a commit. The last stretch waits for each step before it
+calls `island.step`, which shows what the overlap is worth.
+"""
+
+import functools
+import pathlib
+import time
+from collections.abc import Callable, Iterator
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+import ddiloco
+from experiments.perf.targets import Target, command, median_s
+
+Params = list[jax.Array]
+_STEP_S = _LOAD_S = 0.061
+_LAYERS, _WIDTH, _BATCH = 24, 64, 32
+_TURNS, _WARM, _STRETCH = 5, 12, 72
+
+
+def _loss(params: Params, x: jax.Array) -> jax.Array:
+  y = x
+  for weights in params:
+    y = y + jnp.tanh(y @ weights)
+  return jnp.mean((y - jnp.sin(x)) ** 2)
+
+
+@functools.partial(jax.jit, donate_argnums=0)
+def _step(params: Params, x: jax.Array, work: int) -> tuple[Params, jax.Array]:
+  """A step of gradient descent, after `work` products that take time."""
+  x = jax.lax.fori_loop(0, work, lambda _, y: jnp.tanh(x + y @ params[0]), x)
+  loss, gradients = jax.value_and_grad(_loss)(params, x)
+  return [p - 0.01 * g for p, g in zip(params, gradients, strict=True)], loss
+
+
+def _init() -> Params:
+  rng = np.random.default_rng(0)
+  shape = _LAYERS, _WIDTH, _WIDTH
+  return [jnp.asarray(x) for x in rng.normal(0, 0.02, shape).astype("f4")]
+
+
+def _batch() -> np.ndarray:
+  return np.random.default_rng().normal(size=(_BATCH, _WIDTH)).astype("f4")
+
+
+def _step_s(work: int) -> float:
+  params = _init()
+
+  def once() -> None:
+    params[:] = jax.block_until_ready(_step(params, _batch(), work))[0]
+
+  return median_s(once)
+
+
+def _stretch(
+  params: Params, work: int, hand_in: Callable[[Params, jax.Array], Params]
+) -> tuple[Params, float]:
+  """The parameters after a stretch of steps, and the seconds of a step."""
+  for step in range(_WARM + _STRETCH):
+    if step == _WARM:
+      jax.block_until_ready(params)
+      begun_s = time.perf_counter()
+    time.sleep(_LOAD_S)
+    params = hand_in(*_step(params, _batch(), work))
+  jax.block_until_ready(params)
+  return params, (time.perf_counter() - begun_s) / _STRETCH
+
+
+def _joined(
+  run: pathlib.Path, work: int, *, waits: bool
+) -> tuple[float, float]:
+  """The seconds of a step, and the commits for each, of a joined stretch."""
+  with ddiloco.join(run, _init(), learner=0) as island:
+
+    def hand_in(params: Params, loss: jax.Array) -> Params:
+      if waits:
+        loss.block_until_ready()
+      result: Params = island.step(params, tokens=_BATCH, loss=loss)
+      return result
+
+    params, first = island.params, island.round
+    while island.round < first + _WARM:  # until its syncer is at work
+      params = hand_in(*_step(params, _batch(), work))
+    first = island.round
+    _, step_s = _stretch(params, work, hand_in)
+    commits = (island.round - first) / (_WARM + _STRETCH)
+  return step_s, commits
+
+
+def measure(folder: pathlib.Path) -> Iterator[Target]:
+  """The times of a step in both loops, and their ratio."""
+  work = 1000
+  for _ in range(4):
+    work = max(round(work * _STEP_S / _step_s(work)), 1)
+  yield Target("the step alone, ms", 1e3 * _step_s(work))
+  turns = [
+    (
+      _stretch(_init(), work, lambda params, loss: params)[1],
+      *_joined(folder / f"run-{turn}", work, waits=False),
+    )
+    for turn in range(_TURNS)
+  ]
+  plain_s, joined_s, commits = np.mean(turns, axis=0)
+  error = np.std([joined / plain for plain, joined, _ in turns]) / _TURNS**0.5
+  yield Target("plain loop, ms a step", 1e3 * plain_s)
+  name = f"joined loop, ms a step ({commits:.0%} with a commit)"
+  yield Target(name, 1e3 * joined_s)
+  name = f"joined over plain (± {error:.3f})"
+  yield Target(name, joined_s / plain_s, at_most=1.05)
+  waiting_s, _ = _joined(folder / "waiting", work, waits=True)
+  yield Target("… if the loop waits for each step", waiting_s / plain_s)
+
+
+if __name__ == "__main__":
+  command("overlap", measure)
