@@ -136,6 +136,8 @@ class LoopArrays(LearnerArrays):
 
   def step(self, command: Step) -> Any:
     """Readies the loop's turn."""
+    if command.settings != self._settings:
+      self._steer(command.settings)
     self._look()
     self._ties.before_step(command.step, self._sums)
     self._turn.tensors, self._turn.run_tokens = self._state, command.run_tokens

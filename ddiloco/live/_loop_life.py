@@ -24,7 +24,7 @@ from ddiloco.live.driver import Driver
 from ddiloco.live.log import logger
 from ddiloco.live.monitor import Monitor
 from ddiloco.live.setup import Setup
-from ddiloco.protocol import keys
+from ddiloco.protocol import _course, keys
 from ddiloco.protocol import learner as machine
 from ddiloco.protocol.learner_options import LoopLeft
 from ddiloco.protocol.messages import Commit, Member
@@ -216,7 +216,7 @@ class LoopLife:
     while view.round < last and not any(
       view.is_live(m) for m in view.members if m != learner
     ):
-      if view.commit and actor.rules.ended(view.round, view.commit.tokens):
+      if view.commit and _course.ended(actor.rules, view.commit):
         return
       self._check_all()
       waited_s = time.monotonic() - max(view.commit_s, begun_s)

@@ -219,7 +219,7 @@ def test_processes_that_slurm_has_started(tmp_path):
     ]
     for command in (syncer, *learners):
       assert command.finish() == Exit.OK, command.explain()
-  assert "learner 0, life 1, joins" in learners[0].stderr
+  assert "learner 0 (start 1) joins" in learners[0].stderr
   for actor, tag in ("learner-0", b"train/loss"), ("syncer", b"round/live"):
     (events,) = (workdir / "tensorboard" / actor).iterdir()
     assert tag in events.read_bytes()  # less than a buffer's worth
