@@ -5,8 +5,8 @@ for frozen parameters, which the exchange does not store.
 """
 
 import json
-import os
 import pathlib
+import uuid
 import zipfile
 from collections.abc import Mapping
 
@@ -24,7 +24,7 @@ def save_shapes(tensors: Mapping[str, jax.Array], folder: pathlib.Path) -> None:
   """Writes the shape and the type of each tensor."""
   folder.mkdir(parents=True, exist_ok=True)
   specs = {name: (x.shape, x.dtype.name) for name, x in tensors.items()}
-  path = folder / f"{_SHAPES}.{os.getpid()}"
+  path = folder / f"{_SHAPES}.{uuid.uuid4().hex}"
   path.write_text(json.dumps(specs))
   path.replace(folder / _SHAPES)
 
@@ -35,7 +35,7 @@ def save_values(
   fetch: _blocks.Fetch = _blocks.fetch_here,
 ) -> None:
   """Writes the tensors; only a small part is on the host at any time."""
-  path = folder / f"{_VALUES}.{os.getpid()}"
+  path = folder / f"{_VALUES}.{uuid.uuid4().hex}"
   try:
     with zipfile.ZipFile(path, "w") as archive:
       for name, tensor in tensors.items():

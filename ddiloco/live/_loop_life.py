@@ -19,6 +19,7 @@ from ddiloco.engine.records import read_params
 from ddiloco.engine.telemetry import LearnerTelemetry
 from ddiloco.live import free_number
 from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._loop_place import WRITING
 from ddiloco.live.children import OwnSyncer
 from ddiloco.live.driver import Driver
 from ddiloco.live.log import logger
@@ -243,7 +244,8 @@ class LoopLife:
 def write_report(setup: Setup) -> None:
   """Writes the run's report; the training is not lost if that fails."""
   try:
-    summary.write(setup.exchange, setup.workdir)
+    with WRITING:
+      summary.write(setup.exchange, setup.workdir)
   except Exception as error:
     logger.warning(
       "no report was written (%s: %s). Try: ddiloco report --workdir=%s",

@@ -6,6 +6,7 @@ import logging
 import pathlib
 import re
 import sys
+import threading
 import time
 import urllib.parse
 from collections.abc import Mapping
@@ -36,6 +37,9 @@ _UNUSED = re.compile(
   r"|data\.(?!shards$).*|learners\.(?!count$|threads$).*"
   r"|live\.(checkpoint.*|profile|standbys)"
 )
+# Temporary files in a workdir are named after the process, and loops may be
+# threads of one.
+WRITING = threading.Lock()
 _OWNER = "exchange.sha256"  # in a workdir: the digest of its exchange's URL
 
 
@@ -122,7 +126,8 @@ def find(
     folder = workdir_of(url, workdir, stored)
   if started:
     config = changed(workdir_lib.config_of_run(folder, exchange), settings)
-  config = workdir_lib.settle_config(folder, config, started=started)
+  with WRITING:
+    config = workdir_lib.settle_config(folder, config, started=started)
   return Place(config, folder, url, key), exchange
 
 

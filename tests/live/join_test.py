@@ -290,6 +290,7 @@ def test_two_loops_of_mixed_leaves_reach_the_stop_and_agree(tmp_path, caplog):
   settings = SETTINGS | {"stop": {"rounds": 40}, "learners": {"count": 2}}
   # Neither can finish alone, however late the other starts.
   settings["sync"] = SETTINGS["sync"] | {"quorum_min": 2}
+  settings["live"] = {"start_deadline_s": DEADLINE_S}
   both, means = threading.Barrier(2, timeout=DEADLINE_S), {}
 
   def share(island):
@@ -303,9 +304,10 @@ def test_two_loops_of_mixed_leaves_reach_the_stop_and_agree(tmp_path, caplog):
     with ddiloco.join(tmp_path, mixed(), learner=0, **settings) as island:
       share(island)
       tree = island.params
-      while True:  # The stop ends the block.
+      for _ in range(10_000):
         time.sleep(0.02)
         tree = island.step(decay(tree), tokens=3, loss=jnp.ones(8))
+      pytest.fail("the stop has not ended the block")
     return island
 
   def as_in_a_notebook():
@@ -314,7 +316,7 @@ def test_two_loops_of_mixed_leaves_reach_the_stop_and_agree(tmp_path, caplog):
     )
     tree = island.params
     share(island)
-    while not island.over:
+    while not (island.over or loops[0].done() and loops[0].exception()):
       time.sleep(0.02)
       tree = island.step(decay(tree), tokens=3)
     assert island.step(tree, tokens=3) is tree
