@@ -6,7 +6,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ddiloco.engine import recovery, startup
+from ddiloco.config._steerable import MIXTURE
+from ddiloco.engine import _dealer, recovery, startup
 from ddiloco.engine._download import Download
 from ddiloco.engine._steering import Pilot
 from ddiloco.engine.actor import SELDOM_NS, Actor, Place
@@ -23,6 +24,7 @@ from ddiloco.engine.ports import (
 from ddiloco.engine.records import read_params
 from ddiloco.engine.startup import Newest
 from ddiloco.protocol import invariants, keys, messages, status, tape
+from ddiloco.protocol._reading import Reading
 from ddiloco.protocol.learner import SUPERSEDED
 from ddiloco.protocol.learner_options import Resumed
 from ddiloco.protocol.learner_types import Joined
@@ -55,6 +57,8 @@ class LearnerLife:
     self._plane: LearnerPlane | None = None
     self._member: Member | None = None
     self._advice = status._Advice()
+    self._shared = False  # whether the run's learners share one data order
+    self._dealer: _dealer.Dealer | None = None
 
   # --- Entering the run -----------------------------------------------------
 
@@ -62,6 +66,9 @@ class LearnerLife:
     """Joins the run, as soon as there is one, with the best state there is."""
     newest = yield from self._wait_for_run()
     self._place.compute.check(newest.genesis)
+    self._shared = yield from _dealer.is_shared(
+      self._place.config, newest.genesis, self.learner
+    )
     entry = None
     if self._claimed is None:  # else nobody has had this number
       entry = yield from recovery.resume(self._place, self.learner, newest)
@@ -91,6 +98,9 @@ class LearnerLife:
     actor = tape.learner_actor(self.learner)
     writer = place.tape(rules.run_id, actor, incarnation, **came_from)
     yield Beside(writer._compaction(place.log))
+    order = getattr(arrays, "data_order", None)
+    if order is not None and self._shared:
+      self._dealer = _dealer.Dealer(place, order, rules, member)
     self._plane = LearnerPlane(
       arrays=arrays,
       rules=rules,
@@ -104,9 +114,13 @@ class LearnerLife:
       checkpoint_share=place.config.live.checkpoint_share,
       donor_timeout_s=place.config.recovery.donor_timeout_s,
       pilot=pilot,
+      dealer=self._dealer,
     )
     first = event.state if isinstance(event, Resumed) else event
     arrays.warm_up(first.next_sample)
+    if order is not None:
+      reading = yield from self._first_reading(order, rules, event)
+      event = replace(event, reading=reading)
     place.log.info(
       "learner %d (start %d) joins after round %d at sample %d",
       self.learner,
@@ -124,6 +138,20 @@ class LearnerLife:
     yield Tell(event)
     yield Beside(self._look_for_commits())
     yield Beside(self._show_life())
+    if self._dealer is not None:
+      yield Beside(self._dealer.keep_supplied(lambda: self.actor.state))
+
+  def _first_reading(self, order: Any, rules: Any, event: Any) -> Job:
+    """Claims the first samples, unless the learner reads its own shard."""
+    place = self._place
+    steered = dict(event.bearing.settings if event.bearing else ())
+    reading = Reading(steered.get(MIXTURE, place.config.data.mixture))
+    if self._dealer is None:
+      yield from _dealer.record_shards(place, order, rules.run_id)
+      return reading
+    first = event.state if isinstance(event, Resumed) else event
+    where = first.next_sample, getattr(first, "step", 0), first.seen
+    return (yield from self._dealer.join(reading, *where))
 
   def _enter(self, newest: Newest) -> Job:
     """Joins at the newest commit, or at the one that a peer's state is of."""

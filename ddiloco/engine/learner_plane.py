@@ -15,6 +15,7 @@ from msgspec import UNSET
 from ddiloco.config import seconds_to_ns
 from ddiloco.config.schema import LiveConfig, RecoveryConfig
 from ddiloco.engine import _parts, _search, _transfer, records
+from ddiloco.engine._dealer import Dealer
 from ddiloco.engine._pacing import CheckpointPace
 from ddiloco.engine._steering import Pilot
 from ddiloco.engine.actor import Lane, TapeWriter, Work
@@ -77,6 +78,7 @@ class LearnerPlane:
     checkpoint_share: float = _LIVE.checkpoint_share,
     donor_timeout_s: float = _RECOVERY.donor_timeout_s,
     pilot: Pilot | None = None,
+    dealer: Dealer | None = None,
   ):
     """Takes a `LearnerArrays` or a `NullLearnerArrays` of a life that starts.
 
@@ -85,12 +87,14 @@ class LearnerPlane:
     there are no checkpoints. `ended` says whether the last step has been made.
     `checkpoint_share` and `donor_timeout_s` are the config's keys. Without a
     `pilot`, events say nothing about the run's course.
+    A `dealer` claims the learner's samples from the shared data order.
     """
     self.arrays = arrays
     self._rules, self._pilot = rules, pilot
     self._learner, self._incarnation = learner, incarnation
     self._tape, self._now_ns = tape, now_ns
     self._save_checkpoint, self._ended = save_checkpoint, ended
+    self._dealer = dealer
     self._previous, commit = newest
     self._refs = {p: {s.version: s} for p, s in enumerate(commit.fragments)}
     self._fetched = dict.fromkeys(self._refs, 0)  # or asked for
@@ -147,7 +151,8 @@ class LearnerPlane:
       case Snapshot() if not self._snapshotting:
         # Where the store is too slow for it, the next one has this learner.
         self._snapshotting = True
-        snapshot = self._snapshot(command, self.arrays.capture())
+        order = self._dealer and self._dealer.known
+        snapshot = self._snapshot(command, self.arrays.capture(), order)
         work = self._after_tape(Lane.CHECKPOINT, snapshot, self._no_snapshot)
     self._exchange_ns += self._now_ns() - begin_ns
     return work
@@ -156,8 +161,9 @@ class LearnerPlane:
     self.arrays.prefetch(command.first_sample + result.samples)
     yield Ready(result.metrics)
     loss = self.arrays.finish(result)
+    dealt = self._dealer and self._dealer.hand_over(command.step)
     return StepDone(
-      command.step, result.tokens, result.samples, loss, exchange_ns
+      command.step, result.tokens, result.samples, loss, exchange_ns, dealt
     )
 
   def _after_tape(
@@ -267,13 +273,17 @@ class LearnerPlane:
 
   # --- Snapshots ------------------------------------------------------------
 
-  def _snapshot(self, command: Snapshot, captured: Any) -> Job:
+  def _snapshot(self, command: Snapshot, captured: Any, order: Any) -> Job:
     yield Ready(captured.state)
     if self.arrays.is_finite(captured.state):
       layout = self.arrays.bytes
       where = keys.snapshot(command.round), self._learner, self._incarnation
       name = functools.partial(keys.snapshot_part, *where)
       with contextlib.suppress(ExchangeError):  # it is left out
+        if order is not None:
+          key = keys.data_order_copy(*where[:2])
+          copy = key, messages.encode(order)
+          yield Call("put", copy, durable=True, aside=True)
         parts = _parts.cut(layout, captured)
         size = layout.num_bytes(captured.attempts)
         header = LearnerSnapshot(

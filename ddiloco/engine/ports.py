@@ -90,12 +90,14 @@ class Call(Frozen):
   The driver sends back the method's result, or throws `ExchangeError`. The
   life is worth nothing without a `vital` one: a driver may go on trying it,
   for as long as the store is away, until the life is asked to stop.
+  A simulation times a call that is `aside` without moving any other event.
   """
 
   method: str
   args: tuple[Any, ...]
   durable: bool = False
   vital: bool = False
+  aside: bool = False
 
   def on(self, exchange: Exchange) -> Any:
     """Performs the operation."""

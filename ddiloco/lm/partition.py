@@ -94,7 +94,12 @@ def _mixture(
         f"{', '.join(names) or 'missing'}."
       )
     mixed[name] = labelled, float(weight)
-  return list(mixed.values())
+  parts = [(labelled, weight) for labelled, weight in mixed.values() if weight]
+  if not parts:
+    raise ConfigError(
+      f"data.mixture = {config.mixture!r}, but no label has a weight above 0."
+    )
+  return parts
 
 
 def make_shards(data: Data, config: DataConfig, seed: int) -> Shards:

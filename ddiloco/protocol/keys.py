@@ -1,7 +1,8 @@
 """Where each object of a run lives in the exchange.
 
 Names are flat: on a file system, deleting a round's answers then leaves no
-empty directory behind. Everything is write-once but `members/` and `lease/`.
+empty directory behind. Everything is write-once but `members/`, `lease/` and
+`data/`.
 """
 
 import functools
@@ -19,6 +20,7 @@ SYNCER_TAPES = f"{TAPES}syncer."  # of all its lives
 TRANSFERS = "transfer/"
 SNAPSHOTS = "snapshot/"
 ORIGIN = "origin/"  # the snapshot that a restored run has started from
+DATA_ORDER = "data/order"  # which samples have been dealt to whom
 _MANIFEST = "complete"
 _COMMIT = re.compile(r"commit/([0-9]{9})")
 _ANSWER = re.compile(r"answer/([0-9]{9})\.")
@@ -213,6 +215,16 @@ def snapshot_part(
 def change_request(number: int) -> str:
   """A request to change settings; they are numbered from 1 without gaps."""
   return f"steer/{number:09d}"
+
+
+def data_order_copies(prefix: str) -> str:
+  """The prefix of the copies of the data order in a snapshot or `ORIGIN`."""
+  return f"{prefix}order-"
+
+
+def data_order_copy(prefix: str, learner: int) -> str:
+  """The data order as a learner knew it when it recorded itself."""
+  return f"{data_order_copies(prefix)}{learner}.header"
 
 
 def lease(shard: int) -> str:

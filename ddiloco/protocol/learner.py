@@ -9,7 +9,7 @@ besides, is in `learner_options`.
 
 from msgspec.structs import replace
 
-from ddiloco.protocol import _closing
+from ddiloco.protocol import _closing, _reading
 from ddiloco.protocol import learner_options as options
 from ddiloco.protocol.learner_types import (
   AnswerFailed,
@@ -73,6 +73,7 @@ def start(
         for version, epoch in event.versions
       ),
       samples=event.samples,
+      reading=event.reading,
     )
   if _closing.is_over(state, event.bearing, rules):
     return _finish(replace(state, stopping=COMPLETED), turn), turn.out
@@ -171,6 +172,10 @@ def _stepped(state: LearnerState, event: StepDone, now_ns: int) -> LearnerState:
     replace(view, steps=view.steps + 1, tokens=view.tokens + event.tokens)
     for view in state.fragments
   ]
+  if event.dealt is not None:
+    first = state.next_sample + event.samples  # of the prefetched batch
+    reading = _reading.after_claim(state.reading, event.dealt, first, kept=1)
+    state = replace(state, reading=reading, announced=False)
   return replace(
     state,
     step=event.step,
@@ -260,19 +265,35 @@ def _boundary(state: LearnerState, turn: Turn) -> LearnerState:
   if every and state.step % every == 0:
     _checkpoint(state, turn)
   share = samples(rules.shares, rules.global_batch, state.learner, state.seen)
+  count = min(state.samples or share, share or state.samples)
+  state, reading = _announce(state, count)
   turn.out.append(
     Step(
       step=state.step + 1,
       first_sample=state.next_sample,
       seen=state.seen,
       run_tokens=state.run_tokens,
-      samples=min(state.samples or share, share or state.samples),
+      samples=count,
       settings=state.settings,
+      reading=reading,
     )
   )
   return replace(
     state, stepping=True, step_started_ns=turn.now_ns, waiting_since_ns=0
   )
+
+
+def _announce(
+  state: LearnerState, count: int
+) -> tuple[LearnerState, _reading.Reading | None]:
+  """The reading for a step of `count` samples, if the program must be told."""
+  if (old := state.reading) is None:
+    return state, None
+  where = state.learner, state.next_sample, count or old.batch
+  new = _reading.for_step(old, state.mixture, *where)
+  if new is old and state.announced:
+    return state, None
+  return replace(state, reading=new, announced=True), new
 
 
 def _finish(state: LearnerState, turn: Turn) -> LearnerState:

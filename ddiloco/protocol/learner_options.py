@@ -7,6 +7,7 @@ its state for a peer that starts, snapshots, and going on after a long stall.
 from msgspec.structs import replace
 
 from ddiloco.protocol import _closing, learner_types
+from ddiloco.protocol._reading import Reading
 from ddiloco.protocol.learner_types import (
   Bearing,
   FragmentView,
@@ -24,12 +25,13 @@ LEFT = "left for good"
 class Resumed(Frozen):
   """A life starts in a restored run, as its learner's snapshot has it."""
 
-  OPTIONAL = ("bearing",)
+  OPTIONAL = ("bearing", "reading")
   incarnation: int
   run_tokens: int
   versions: tuple[tuple[int, int], ...]  # (version, epoch) per fragment
   state: LearnerState
   bearing: Bearing | None = None
+  reading: Reading | None = None  # what it reads first
 
   @property
   def learner(self) -> int:
@@ -250,7 +252,8 @@ def record_itself(state: LearnerState, turn: Turn) -> LearnerState:
     for p in turn.rules.schedule.fragments(t)
   ):
     return state
-  state = replace(state, marked=False)
+  # A replay may begin here, so the next step announces the reading again.
+  state = replace(state, marked=False, announced=False)
   if state.step and not state.diverged:
     turn.out.append(Snapshot(state.seen, at_rest(state, turn.now_ns)))
   return state
@@ -290,4 +293,5 @@ def resumed(event: Resumed, now_ns: int) -> LearnerState:
     incarnation=event.incarnation,
     run_tokens=event.run_tokens,
     fragments=_with_versions(event.state, event.versions),
+    reading=event.reading,
   )

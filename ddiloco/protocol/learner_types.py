@@ -9,6 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from ddiloco.protocol._reading import Dealt, Reading
 from ddiloco.protocol.messages import Closing, Contribution, Settings
 from ddiloco.protocol.rules import Rules, Stop, StopRequested, Tick
 from ddiloco.protocol.wire import Frozen
@@ -83,6 +84,8 @@ class LearnerState(Frozen):
   closing: Closing | None = None  # the run's last rounds, once announced
   settings: Settings = ()  # in force, and different from this life's config
   mixture: str | None = None  # `data.mixture`; None: as in this life's config
+  reading: Reading | None = None  # None: the program chooses its samples
+  announced: bool = False  # a step has told the program of that reading
 
   @property
   def coming(self) -> tuple[int, ...]:
@@ -130,7 +133,7 @@ class Bearing(Frozen):
 class Joined(Frozen):
   """A life starts: parameters and anchors come from the newest commits."""
 
-  OPTIONAL = ("bearing",)
+  OPTIONAL = ("bearing", "reading")
   learner: int
   incarnation: int
   seen: int
@@ -140,16 +143,19 @@ class Joined(Frozen):
   samples: int = 0  # that its island takes per inner step at most; 0: all
   borrowed: bool = False  # parameters are a peer's own, not the commit's
   bearing: Bearing | None = None
+  reading: Reading | None = None  # what it reads first
 
 
 class StepDone(Frozen):
   """The inner step is computed."""
 
+  OPTIONAL = ("dealt",)
   step: int
   tokens: int
   samples: int
   loss: float  # nats per token; for the record, decides nothing
   exchange_ns: int  # own-thread time for applies and encodes before the step
+  dealt: Dealt | None = None  # what has been claimed since the step before
 
   def __post_init__(self):
     if not math.isfinite(self.loss):
@@ -222,13 +228,14 @@ Event = (
 class Step(Frozen):
   """Dispatch the next inner step."""
 
-  OPTIONAL = ("settings",)
+  OPTIONAL = ("settings", "reading")
   step: int
   first_sample: int
   seen: int  # the global step, one of the schedule's clocks
   run_tokens: int  # the other one
   samples: int = 0  # to take; 0: as many as the program does
   settings: Settings = ()  # that replace those of the life's config
+  reading: Reading | None = None  # from this step on; None: as before
 
 
 class Fetch(Frozen):
