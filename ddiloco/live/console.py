@@ -70,6 +70,7 @@ class Progress:
     tokens, counted = (commit.tokens, len(commit.counted)) if commit else (0, 0)
     speed = view.speed_of_all()
     speed = f", {speed}" if speed.tokens else ""
+    data = f", {view.coverage.text()}" if view.coverage else ""
     unheard = "".join(
       f"; learner {i} is left out of most rounds: {member.unheard}"
       for i, member in sorted(view.members.items())
@@ -77,7 +78,8 @@ class Progress:
     )
     return (
       f"round {view.round}{rounds}, {tokens:,}{share} tokens, "
-      f"{learner_count(counted)} merged{speed}{self._missing(view)}{unheard}"
+      f"{learner_count(counted)} merged{speed}{data}"
+      f"{self._missing(view)}{unheard}"
     )
 
   def _missing(self, view: View) -> str:

@@ -16,7 +16,7 @@ from ddiloco.engine.ports import (
   run_calls,
 )
 from ddiloco.engine.records import read_record
-from ddiloco.protocol import keys, messages, wire
+from ddiloco.protocol import _coverage, keys, messages, wire
 from ddiloco.protocol.messages import Commit, Lease, Member
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.schedule import make_schedule
@@ -58,6 +58,7 @@ class View:
     default_factory=dict
   )
   live: LiveConfig = LiveConfig()  # of the run
+  coverage: _coverage.Coverage | None = None  # of the training data
 
   @property
   def round(self) -> int:
@@ -170,6 +171,7 @@ class Monitor:
         here = lease.host == socket.gethostname()
         self.view.syncer_pids[shard] = lease.pid if here else 0
     newest = keys.newest_lives(self._exchange.list(keys.MEMBERS))
+    known = dict(self.view.members)
     for learner, incarnation in newest.items():
       member = self._read(Member, keys.member(learner, incarnation))
       if member and member != (before := self.view.members.get(learner)):
@@ -181,6 +183,10 @@ class Monitor:
         self.view.beats[learner].append(member)
         self.view.members[learner] = member
         self.view.beat_s[learner] = time.monotonic()
+    if self.view.members != known:
+      item = self._exchange.get(keys.DATA_ORDER)
+      members = self.view.members.values()
+      self.view.coverage = _coverage.read(item and item.value, members)
 
   def _read(self, kind: type, key: str) -> Any:
     return read_record(kind, self._exchange.get(key))

@@ -10,7 +10,7 @@ from typing import Any
 
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError
-from ddiloco.protocol import _course, keys, ledger, messages, wire
+from ddiloco.protocol import _course, _coverage, keys, ledger, messages, wire
 from ddiloco.protocol.messages import Commit, Course, Member
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import COMPLETED, Rules, make_rules
@@ -55,6 +55,7 @@ class Run:
   # As the newest commit counts them, like `stop.tokens` and evaluations.
   tokens: int | None = None
   course: Course = Course()  # of the newest commit
+  coverage: _coverage.Coverage | None = None  # of the training data
 
   def hits(self) -> Iterator[tuple[int, str, Any]]:
     """Faults that took effect: when, in Unix ns, whose row, and what."""
@@ -158,6 +159,7 @@ def _load(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
   if first.genesis.origin:  # its genesis has the old run's settings
     told = _course.settings(course.changes)
     changes = {key: pair for key, pair in changes.items() if key not in told}
+  members, order = _members(exchange), exchange.get(keys.DATA_ORDER)
   return Run(
     first=first,
     config=config,
@@ -170,7 +172,8 @@ def _load(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
     verdicts=verdicts,
     status=status,
     reason=reason,
-    unheard=_unheard(exchange),
+    unheard={x.learner: x.unheard for x in members if x.unheard},
+    coverage=_coverage.read(order and order.value, members),
     tokens=last and last.tokens,
     course=course,
   )
@@ -307,17 +310,18 @@ def _read_commits(
   syncer.rounds = dict(sorted(syncer.rounds.items()))
 
 
-def _unheard(exchange: Exchange) -> dict[int, str]:
-  reasons = {}
+def _members(exchange: Exchange) -> list[Member]:
+  """The newest record of each learner."""
+  members = []
   for life in keys.newest_lives(exchange.list(keys.MEMBERS)).items():
     item = exchange.get(keys.member(*life))
     try:
       member = item and messages.decode(Member, item.value)
     except wire.WireError:
       continue  # garbage says nothing
-    if member and member.unheard:
-      reasons[life[0]] = member.unheard
-  return reasons
+    if member:
+      members.append(member)
+  return members
 
 
 def _verdicts(

@@ -61,6 +61,8 @@ def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
     change = f" went from {first:.3f} to" if len(run.evaluations) > 1 else ""
     yield f"Held-out loss{change} {last:.3f} nats per byte."
   yield from _skipped_evaluations(run)
+  if run.coverage:
+    yield run.coverage.sentence()
   yield from _never_stepped(run)
   if len(accounting.deaths) > _DEATHS_MAX:
     yield _many_deaths(accounting)

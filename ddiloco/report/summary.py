@@ -105,6 +105,7 @@ def summarise(
     "tokens_merged": head.merged,
     "tokens_pending": head.pending,
     "tokens_lost": dict(sorted(head.lost.items())),
+    "data": run.coverage and run.coverage.figures(),
     "eval": {
       "initial_loss": first.get("loss") if first.get("round") == 0 else None,
       **{key: last.get(key) for key in ("loss", "bits_per_byte", "round")},
@@ -218,6 +219,8 @@ def _findings(run: Run) -> Iterator[str]:
       if not line["took_effect"]:
         why = line["evidence"].get("why", "no proof that it did")
         yield f"a fault took no effect: {line.get('fault')} ({why})"
+  if run.coverage and (unread := run.coverage.warning()):
+    yield unread
   for key, (before, after) in run.changes.items():
     yield f"resumed with {key} = {after!r}, was {before!r}"
   complete = run.status is Status.COMPLETED
