@@ -44,7 +44,7 @@ def main() -> int:
   """Measures held-out loss, or tasks; only reads the exchange."""
   workdir = common.workdir()
   config = common.config(workdir)
-  of, shards = OF.value, config.data.shards
+  of, shards = OF.value, config._learner_ids
   if of not in ("syncer", "mean", *(f"learner:{i}" for i in range(shards))):
     raise ConfigError(
       f"--of={of} is none of this run's: choose syncer, mean, or learner:0 to "

@@ -125,7 +125,7 @@ REFUSED = [
   ("sync.apply", "own", "sync.num_fragments = 24"),
   ("sync.apply", "at_overlap", "sync.wait = 'never'"),
   ("syncer.shards", 25, "sync.num_fragments = 24"),
-  ("learners.count", 17, "data.shards = 16"),
+  ("learners.count", 17, "data.shards = 16", {"data.order": "shards"}),
   ("learners.mesh", (1, 1), "three or four"),
   ("learners.mesh", (3, -1, 1), "4 devices", {"learners.devices": (4,)}),
   ("elastic.slices", 9, "Raise the batch size"),

@@ -128,7 +128,7 @@ class Stage:
     """A learner's number that nobody has had yet; None: all are taken."""
     config = self.config
     taken = {c.learner for c in self.joined.values()}
-    free = range(config.learners.count, config.data.shards)
+    free = range(config.learners.count, config._learner_ids)
     return next((i for i in free if i not in taken), None)
 
   def _of(self, role: str) -> list[Child]:

@@ -45,7 +45,7 @@ CONDITIONS: Mapping[str, str] = {
   f"stop.rounds > 0 or stop.tokens > 0 or program == {OWN_LOOP!r}": (
     "the run would never end. Set one of them."
   ),
-  "learners.count <= data.shards": (
+  "learners.count <= data.shards or shares_data": (
     "every learner reads a shard of its own. Raise data.shards."
   ),
   "len(learners.mesh) in (3, 4) and learners.mesh.count(-1) <= 1"
@@ -229,7 +229,8 @@ RESUMABLE: tuple[str, ...] = tuple(
 
 def scope(config: Config) -> dict[str, Any]:
   """What the names in expressions stand for."""
-  return {"re": re} | {name: getattr(config, name) for name in _GROUPS}
+  groups = {name: getattr(config, name) for name in _GROUPS}
+  return {"re": re, "shares_data": config._shares_data} | groups
 
 
 @functools.cache
@@ -417,7 +418,12 @@ def _check_island(config: Config, learner: int) -> None:
 def check_learner(config: Config, learner: int) -> None:
   """Raises `ConfigError` if a learner of that number can have no part."""
   count, shards = config.learners.count, config.data.shards
-  if learner >= shards:
+  if config._shares_data and learner >= config._learner_ids:
+    raise ConfigError(
+      f"--learner={learner}, but learners are numbered from 0 to "
+      f"{config._learner_ids - 1}."
+    )
+  if learner >= config._learner_ids:
     raise ConfigError(
       f"--learner={learner}, but data.shards = {shards}: learners are numbered "
       f"from 0 to {shards - 1}, for each reads a shard of its own, and a run "

@@ -20,6 +20,7 @@ from ddiloco.types import SECOND_NS, Anchor, Apply, Wait
 LAYER_PATTERN = r"(?:^|/)(?:block|layer)s?[/_](?:(\d+)|stacked)(?:/|$)"
 
 
+_LEARNERS_MAX = 10_000
 # The program of runs whose learners step in loops of their own.
 OWN_LOOP = "ddiloco.live.own_loop:build"
 
@@ -666,11 +667,6 @@ class DataConfig:
     "i reads only shard i; the built-in model's shared order has no shards",
     "x >= 1",
   )
-  order: Literal["shared", "shards"] = key(
-    "shared",
-    "with the iid partition: all learners share one shuffle of the data, or "
-    "learner i reads only shard i; a run of an earlier release keeps its shards",
-  )
   partition: Literal["iid", "domain", "language", "time", "dirichlet"] = key(
     "iid", "how sequences are divided among the shards"
   )
@@ -699,6 +695,11 @@ class DataConfig:
     "by the error that refuses the change",
     "x == '' or re.fullmatch('data-[0-9a-f]{16}', x)",
     resumable=True,
+  )
+  order: Literal["shared", "shards"] = key(
+    "shared",
+    "with the iid partition: all learners share one shuffle of the data, or "
+    "learner i reads only shard i; runs of earlier releases keep their shards",
   )
 
 
@@ -1025,6 +1026,11 @@ class Config:
     """Whether a new run's learners are known to need no shards of their own."""
     data, built_in = self.data, self.program == Config().program
     return built_in and (data.partition, data.order) == ("iid", "shared")
+
+  @property
+  def _learner_ids(self) -> int:
+    """Learners are numbered from 0 to one less than this."""
+    return max(self.data.shards, _LEARNERS_MAX if self._shares_data else 0)
 
   @property
   def digest(self) -> str:

@@ -20,6 +20,7 @@ from ddiloco.algo.downlink import step_adder
 from ddiloco.config import Config, _steerable
 from ddiloco.engine import _streams
 from ddiloco.engine._streams import Source
+from ddiloco.engine._feed import Feed
 from ddiloco.engine.learner_bytes import (
   Captured,
   Encoded,
@@ -87,6 +88,8 @@ class LearnerArrays:
     self._unchecked: dict[int, int] = {}  # uses until its next check
     self._samples = program.samples_per_step  # of the last step
     self._prefetched: tuple[Any, ...] = ()  # sample, count, batch, tokens
+    self._feed = Feed(program)
+    self.data_order = self._feed.order
     if overwritten:
       self._overwritten(range(layout.num_fragments))
     self.last_metrics: dict[str, float] = {}
@@ -121,7 +124,8 @@ class LearnerArrays:
     if command.settings != self._settings:
       self._steer(command.settings)
     samples = command.samples or self._program.samples_per_step
-    if self._prefetched[:2] != (command.first_sample, samples):
+    stale = self._feed.changed_by(command, samples)
+    if stale or self._prefetched[:2] != (command.first_sample, samples):
       self._samples = samples
       self.prefetch(command.first_sample)
     *_, batch, tokens = self._prefetched
@@ -148,6 +152,9 @@ class LearnerArrays:
 
   def prefetch(self, first_sample: int) -> None:
     """Makes the batch that starts there, for the step to come."""
+    if not self._feed.select(first_sample, self._samples):
+      self._prefetched = ()
+      return
     batch = self._program.batch(first_sample, self._samples)
     tokens = self._program.tokens(batch)
     self._prefetched = first_sample, self._samples, batch, tokens

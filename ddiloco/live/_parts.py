@@ -31,7 +31,13 @@ _FIELDS = struct.Struct("<8s8sQQ")
 _CHECKSUM_BYTES = 8
 MANIFEST_BYTES = _FIELDS.size + _CHECKSUM_BYTES
 
-_RECORDS = (keys.COMMITS, keys.LEASES, keys.MEMBERS, keys.TAPES)
+_RECORDS = (
+  keys.COMMITS,
+  keys.DATA_ORDER,
+  keys.LEASES,
+  keys.MEMBERS,
+  keys.TAPES,
+)
 _COPIES = (keys.TRANSFERS, keys.SNAPSHOTS, keys.ORIGIN)
 _RECORDS_OF_COPIES = ("request", "header", "complete")
 

@@ -29,7 +29,7 @@ from ddiloco.live.checkpoint import Checkpoints, Restored
 from ddiloco.live.log import logger
 from ddiloco.live.setup import Setup
 from ddiloco.live.workdir import checkpoints_of
-from ddiloco.protocol import _course
+from ddiloco.protocol import _course, keys
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.rules import make_rules
 from ddiloco.report.workdir import EVALUATIONS, append_line, plain, read_lines
@@ -221,11 +221,9 @@ class _Evaluator:
   def _learners(self) -> list[int]:
     """The config's learners, and others that have joined from this workdir."""
     setup, count = self._setup, self._setup.config.learners.count
-    return [
-      i
-      for i in range(setup.config.data.shards)
-      if i < count or self._folder(i).is_dir()
-    ]
+    joined = keys.newest_lives(setup.exchange.list(keys.MEMBERS))
+    numbers = sorted({*range(max(count, setup.config.data.shards)), *joined})
+    return [i for i in numbers if i < count or self._folder(i).is_dir()]
 
   def _folder(self, learner: int) -> Any:
     live = self._setup.config.live

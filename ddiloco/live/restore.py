@@ -23,6 +23,7 @@ from ddiloco.config import Config, ConfigError
 from ddiloco.engine import (
   _background,
   _data_record,
+  _dealer,
   _search,
   _steering,
   snapshots,
@@ -285,12 +286,18 @@ def restore(
       f"{target.url} holds a run already. Choose another --into (or another "
       "--into_exchange), or resume that run with ddiloco local."
     )
+  shared = run_calls(_dealer.is_shared(config, first.genesis), source)
   try:
     _copy(source, cut, target)
   except ValueError as error:
     raise _unusable(source, t, error) from error
   run_id = uuid.uuid4().hex
   _data_record.copy(source, first, target, run_id)
+  if shared and not _dealer.carry_over(source, t, target, run_id):
+    logger.warning(
+      "the run's record of its data order is missing or damaged, so the "
+      "restored run reads the data from the beginning"
+    )
   started = _steering.inherited(config, first.genesis)
   genesis = replace(
     first.genesis,

@@ -15,7 +15,7 @@ from ddiloco.algo.fragments import Piece
 from ddiloco.config import Config, ConfigError, island_mesh, learner_value
 from ddiloco.engine._data_record import Record
 from ddiloco.engine.placing import put
-from ddiloco.lm import _chat, _windows, export, flops, partition
+from ddiloco.lm import _chat, _order, _windows, export, flops, partition
 from ddiloco.lm.corpus import _open_data, _run_tokenizer
 from ddiloco.lm.data import Batch, Data, optional_arrays
 from ddiloco.lm.model import CHANNELS
@@ -150,7 +150,7 @@ class LanguageModel:
     )
 
   def batch(self, first_sample: int, count: int) -> Batch:
-    """Samples of this learner's shard; short batches are masked.
+    """This learner's samples, by its own count; short batches are masked.
 
     Once `step` has been called, a process of an island reads tokens only for
     the rows of its own devices. Before, the processes compare their batches.
@@ -282,7 +282,9 @@ class LanguageModel:
     and what is made from it is in the cache when learners come.
     """
     batch_size = max(self._config.learners.batch_size)
-    partition.SampleReader(self._data, self._config, 0, batch_size)
+    _order.Reader(lambda: self._data, self._config, 0, batch_size).check()
+    if warning := _order.unread_shards(self._config):
+      _logger.warning("%s", warning)
     if self._config.init.path:
       export.check_tokenizer(self._config, self.tokenizer)
     if self._config.data.partition != "iid":
@@ -317,15 +319,20 @@ class LanguageModel:
   def _data(self) -> Data:
     return self._opened[0]
 
+  @property
+  def _data_order(self) -> _order.Reader:
+    """How the engine chooses this learner's samples (`engine._feed`)."""
+    return self._reader
+
   @functools.cached_property
-  def _reader(self) -> partition.SampleReader:
+  def _reader(self) -> _order.Reader:
     if self._learner is None:
       raise ValueError(
         "batch() of a program without a learner: only learners have a data "
         "shard. Build it with the learner's number."
       )
-    return partition.SampleReader(
-      self._data, self._config, self._learner, self.samples_per_step
+    return _order.Reader(
+      lambda: self._data, self._config, self._learner, self.samples_per_step
     )
 
 

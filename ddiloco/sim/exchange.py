@@ -137,10 +137,33 @@ class SimExchange:
     wanted: Callable[[], bool] = lambda: True,
   ) -> None:
     """Performs an operation for an actor; `reply` is called later, once."""
+    if call.aside:
+      self._aside(actor, call, reply)
+      return
     if call.method in _WRITES:
       call = self.on_submit(actor, call)
     deadline_ns = self._heap.now_ns + self.deadline_ns
     self._try(_Operation(actor, call, reply, wanted, deadline_ns))
+
+  def _aside(self, actor: str, call: Call, reply: Reply) -> None:
+    """Performs an operation in the mean time of a request, drawing nothing.
+
+    So a run has the same other events with and without such operations. They
+    fail while the actor is cut off, and writes fail while the store is full.
+    """
+    troubles = ("clog", *_CUTS) + ("full",) * (call.method in _WRITES)
+    if any((x, who) in self._faults for x in troubles for who in (actor, ALL)):
+      error = ExchangeError(f"{call.method} {call.args[0]}: no answer")
+      self._heap.after(self.weather.timeout_ns, reply, error)
+      return
+    way_ns = self._trip_ns(actor) // 2
+    self._heap.after(
+      way_ns, lambda: self._heap.after(way_ns, reply, self.at_once(call))
+    )
+
+  def at_once(self, call: Call) -> Any:
+    """Performs an operation that takes no time and cannot fail."""
+    return getattr(self, call.method)(*call.args)
 
   def _try(self, operation: _Operation) -> None:
     weather, heap = self.weather, self._heap

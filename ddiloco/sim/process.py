@@ -45,6 +45,12 @@ class _Task(msgspec.Struct, eq=False):
   wake: Callable[[], None] | None = None  # what does it next
 
 
+def _is_aside(request: Any) -> bool:
+  if type(request) is Together:
+    return bool(request.calls) and all(call.aside for call in request.calls)
+  return type(request) is Call and request.aside
+
+
 class Process:
   """Lives one life in virtual time."""
 
@@ -175,6 +181,11 @@ class Process:
       except (ConfigError, ExchangeError, DamagedRun) as error:
         self.failure = error
         return self.end(f"{type(error).__name__}: {error}")
+      in_snapshot = task.lane is Lane.CHECKPOINT
+      if _is_aside(request) and (self.actor is None or in_snapshot):
+        # Starts and snapshots take as long as in a run without arrays.
+        answer = self._at_once(request)
+        continue
       if self.owed:
         return self._pay(task, self._request, request)
       kind, answer = type(request), None
@@ -189,6 +200,11 @@ class Process:
       else:
         return self._ask(task, request)
     return None
+
+  def _at_once(self, request: Call | Together) -> Any:
+    if type(request) is Call:
+      return self.exchange.at_once(request)
+    return tuple(map(self.exchange.at_once, request.calls))
 
   def _pay(self, task: _Task, then: Callable[..., None], value: Any) -> None:
     """Waits for all that is owed, and then calls `then(task, value)`."""

@@ -82,7 +82,7 @@ class MemoryExchange:
     if value.split(b"\n")[-1] == SWEPT and key in self.history:
       self.plant(key, value)
       return self.objects[key].generation
-    if not key.startswith((keys.MEMBERS, keys.LEASES)):
+    if not key.startswith((keys.MEMBERS, keys.LEASES, keys.DATA_ORDER)):
       assert self.history.get(key, value) == value, f"{key} is write-once"
     if key.startswith(keys.COMMITS) and key not in self.history:
       self.commits.append(key)

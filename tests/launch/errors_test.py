@@ -67,10 +67,17 @@ REFUSED = (
   ("local --config=/ --workdir={new}", "--config cannot be read"),
   ("syncer {run} --shard=1", "--shard=1", "syncer.shards = 1", "0 to 0"),
   ("syncer {run} --shard=-1", "--shard=-1"),
-  ("learner {run} --learner=4", "=4", "data.shards = 4", "from 0 to 3"),
+  (
+    "learner {run} --learner=4 --config.data.order=shards",
+    *("=4", "data.shards = 4", "from 0 to 3"),
+  ),
+  ("learner {run} --learner=10000", "=10000", "from 0 to 9999"),
   ("learner {run} --learner=-1", "--learner=-1"),
   ("learner {run} --learner=one", "--learner=one"),
-  ("learner {run} --learner=40", "keeps the shards that it starts with"),
+  (
+    "learner {run} --learner=40 --config.data.order=shards",
+    "keeps the shards that it starts with",
+  ),
   (
     "learner {run} --learner=2 --config.learners.global_batch=4",
     *("learners.global_batch = 4", "learners.count = 2"),

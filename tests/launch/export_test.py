@@ -93,7 +93,7 @@ def test_another_checkpoint_is_refused_on_resume(folder, tmp_path):
 @pytest.mark.parametrize(
   "arguments, words",
   [
-    (["--of=learner:4"], ["--of=learner:4", "learner:0 to learner:3"]),
+    (["--of=learner:-4"], ["--of=learner:-4", "learner:0 to learner:9999"]),
     (["--of=average"], ["--of=average", "syncer, mean"]),
     (["--of=mean", "--follow"], ["--follow", "leave out --of"]),
     (["--tasks=piqa", "--follow"], ["--follow", "--tasks"]),

@@ -12,15 +12,20 @@ from ddiloco.protocol.messages import Genesis, Member
 from tests.live.monitor_test import make_commit, make_member
 from tests.lm.tiny import tiny_config
 
-CONFIG = tiny_config("x")  # two learners are planned, and there are four shards
+SHARDS = {"order": "shards"}
+CONFIG = tiny_config("x", data=SHARDS)  # Two learners, and four shards.
 
 
 @pytest.fixture
 def url(tmp_path):
   """An exchange in which a run has started."""
+  return start(tmp_path, CONFIG)
+
+
+def start(tmp_path, config):
   genesis = Genesis(
-    config=wire.canonical_json(CONFIG.to_dict()).decode(),
-    config_sha256=CONFIG.digest,
+    config=wire.canonical_json(config.to_dict()).decode(),
+    config_sha256=config.digest,
     layout="",
     code_version="",
   )
@@ -52,6 +57,11 @@ def test_it_takes_the_smallest_that_nobody_has_had_or_is_planned_for(url):
   assert claim(url).learner == 1, "planned, but there is no other one left"
 
 
+def test_with_a_shared_order_the_shards_do_not_limit_the_numbers(tmp_path):
+  config = tiny_config("x", data={"shards": 2})
+  assert claim(start(tmp_path, config), config).learner == 2
+
+
 def test_many_at_once_take_one_each(url):
   with ThreadPoolExecutor(4) as threads:
     members = list(threads.map(claim, [url] * 4))
@@ -75,10 +85,10 @@ def test_what_the_run_would_refuse_claims_nothing(url):
   for learner in range(2):
     life(exchange, learner, 1)
   names = exchange.list("")
-  shared = tiny_config("x", learners={"global_batch": 16})
+  shared = tiny_config("x", learners={"global_batch": 16}, data=SHARDS)
   for config, words in (
     (shared, "global_batch"),
-    (tiny_config("x", model={"width": 64}), "model.width = 64"),
+    (tiny_config("x", model={"width": 64}, data=SHARDS), "model.width = 64"),
   ):
     with pytest.raises(ConfigError, match=words):
       claim(url, config)

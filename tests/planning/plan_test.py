@@ -333,8 +333,9 @@ def test_slices_are_compiled_once_each(monkeypatch):
 
 def test_more_islands_than_shards():
   slices = chips.parse_islands("17*v5p:4x4x4")
+  config = large(data={"order": "shards"})
   with pytest.raises(ConfigError, match="data.shards = 16"):
-    planner.make_plan(large(), slices, FAST, compiling=False)
+    planner.make_plan(config, slices, FAST, compiling=False)
 
 
 @pytest.mark.parametrize(
