@@ -46,6 +46,7 @@ nav:
   - Explanation:
       - The protocol: docs/protocol.md
       - Differences from the paper: docs/explanation/paper.md
+      - The order of the data: docs/explanation/data_order.md
       - Large models: docs/explanation/large_models.md
       - Transfers: docs/explanation/transfers.md
       - Learner recovery: docs/explanation/recovery.md

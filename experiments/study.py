@@ -40,6 +40,8 @@ from ddiloco.lm import weights
 from ddiloco.types import Exit
 
 GLOBAL_BATCH = 32  # sequences, of all learners together
+# The published studies were measured with a data shard for each learner.
+_ORDER = {"data.order": "shards"}
 Labels = Mapping[str, str]  # by axis, of some runs
 
 
@@ -137,7 +139,7 @@ class Run(NamedTuple):
 
 @functools.cache
 def _hashed(*stages: tuple[str, ...]) -> str:
-  defaults, changes = flatten(Config().to_dict()), []
+  defaults, changes = flatten(Config().to_dict()) | _ORDER, []
   for arguments in filter(None, stages):
     keys = flatten(config_of(arguments).to_dict())
     changes += sorted(x for x in keys.items() if x[1] != defaults.get(x[0]))
@@ -177,12 +179,13 @@ def runs(study: Study, tokens: Sequence[int], seeds: int) -> list[Run]:
   else:
     always["tokens"] = tokens[0]
   planned = []
-  then = _told(study.config, dict(study.then)) if study.then else ()
+  then = _told(study.config, _ORDER | dict(study.then)) if study.then else ()
   for seed, *point in itertools.product(range(seeds), *axes.values()):
     labels, keys = dict(zip(axes, point, strict=True)), {}
     for axis, label in labels.items():
       keys |= axes[axis][label]
-    planned.append(Run(labels, seed, _told(study.config, keys | always), then))
+    told = _told(study.config, _ORDER | keys | always)
+    planned.append(Run(labels, seed, told, then))
   return planned
 
 
