@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from ddiloco.config import OWN_LOOP
 from ddiloco.protocol import ledger
 from ddiloco.report import _bounds, _long, _scope, page, story, timeline
 from ddiloco.report.accounting import Accounting
@@ -224,5 +225,7 @@ def _findings(run: Run) -> Iterator[str]:
   for key, (before, after) in run.changes.items():
     yield f"resumed with {key} = {after!r}, was {before!r}"
   complete = run.status is Status.COMPLETED
-  if complete and run.first.genesis.has_arrays and not run.evaluations:
+  # Users' own loops evaluate by themselves.
+  evaluates = run.first.genesis.has_arrays and run.config.program != OWN_LOOP
+  if complete and evaluates and not run.evaluations:
     yield "no evaluation ran, or eval.jsonl has none that can be read"

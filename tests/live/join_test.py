@@ -333,7 +333,7 @@ def test_two_loops_of_mixed_leaves_reach_the_stop_and_agree(tmp_path, caplog):
   assert one.pop("count") > 0 and other.pop("count") > 0
   assert same(one, other) and np.array_equal(one["embed"], one["head"])
   assert one["half"].dtype == jnp.bfloat16 and one["half"].max() < 4
-  assert (tmp_path / "report.html").exists()
+  assert "no evaluation" not in (tmp_path / "report.html").read_text()
   assert "no syncer" not in caplog.text
   # A checkpoint has lost the tie, but the run knows it.
   restored = jax.tree.map(np.array, mixed())

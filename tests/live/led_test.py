@@ -1,0 +1,22 @@
+"""One process's part of a learner that has several."""
+
+from ddiloco.config import from_dict
+from ddiloco.engine.compute import JaxCompute
+from ddiloco.live.led import Part
+from ddiloco.protocol.learner_types import Step
+from tests.live.own_loop import SETTINGS
+from tests.lm.tiny import count_compilations
+
+
+def test_the_first_checkpoint_compiles_nothing(tmp_path):
+  groups = {"learners": {"devices": (2,)}, "stop": {"rounds": 9}}
+  config = from_dict(
+    SETTINGS | groups | {"program": "tests.live.sharded:build"}
+  )
+  part = Part(JaxCompute(config, str(tmp_path), 0), 0)
+  for call in ("fresh", None), ("learner_arrays", "fresh"), ("warm_up", 0):
+    assert part.begin(*call, ()) == (None, "")
+  part.arrays.step(Step(1, 0, 0, 0))
+  with count_compilations() as compiled:
+    assert part.keep(1, whole=False).state.finite
+  assert compiled == []
