@@ -276,6 +276,7 @@ def _stand_in_config(true: Config) -> Config:
     "sync",
     fragmentation="balanced_tensor",
     layer_pattern=default.sync.layer_pattern,
+    layer_axis=default.sync.layer_axis,
     frozen="",
   )
   pattern = default.merge.embedding_pattern

@@ -144,7 +144,7 @@ class SyncConfig:
     "layer_sequential",
     "balanced_sub_tensor",
   ] = key("balanced_tensor", "how tensors are assigned to fragments")
-  # Where a path has no number, the tensor holds all layers on its first axis,
+  # Where a path has no number, the tensor holds all layers on layer_axis,
   # and each counts as a tensor of its own.
   layer_pattern: str = key(
     LAYER_PATTERN,
@@ -223,6 +223,9 @@ class SyncConfig:
     "0: no limit",
     "x >= 0",
     resumable=True,
+  )
+  layer_axis: int = key(
+    0, "the axis of the layers in a tensor that holds all of them"
   )
 
 

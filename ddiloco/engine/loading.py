@@ -96,6 +96,7 @@ def lay_out(config: Config, params: Any) -> Layout:
       sync.fragmentation,
       layer_pattern=sync.layer_pattern,
       frozen=sync.frozen,
+      layer_axis=sync.layer_axis,
     )
   except ValueError as error:
     raise ConfigError(

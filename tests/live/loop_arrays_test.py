@@ -26,10 +26,10 @@ VALUES = {
 class Learner:
   """A loop's arrays, and a syncer that is done by hand."""
 
-  def __init__(self, params, fragments=FRAGMENTS):
+  def __init__(self, params, fragments=FRAGMENTS, **sync):
     config = _loop_place.new_config(
       {
-        "sync": {"num_fragments": fragments},
+        "sync": {"num_fragments": fragments, **sync},
         "codec": {"up": "f32", "down": "none"},
       }
     )
@@ -133,6 +133,15 @@ def test_a_step_may_move_the_parameters(then):
   assert_values(learner.params, 0.5)
   anchors = jax.tree.leaves(learner.arrays.anchors)
   assert {x.sharding.num_devices for x in anchors} == {2}
+
+
+def test_layers_may_be_stacked_on_the_second_axis():
+  stack = {"layer_pattern": "^[ab]()", "fragmentation": "layer_sequential"}
+  learner = Learner(FORMS["bf16"](), 2, layer_axis=1, **stack)
+  learner.step(add(1))
+  learner.merge(0.5, [1])
+  moved = np.float32(learner.params["a"]) - VALUES["a"]
+  assert moved.tolist() == [[1] * 4 + [0.5] * 4] * 4
 
 
 def test_outer_steps_too_small_for_bf16_add_up():
