@@ -37,7 +37,6 @@ from ddiloco.types import Exit, Status
 _TICK_S = 0.02
 _EVALUATOR_S = 300.0  # for each evaluation after the run's end
 _SAVED_BYTES_PER_S = 20e6  # by a slow disk, or one that learners share
-_HEALTHY_S = 60.0  # alive this long, earlier restarts are forgiven
 
 
 class Supervisor:
@@ -188,13 +187,12 @@ class Supervisor:
 
   def _restart(self, child: Child, code: int) -> Status | None:
     live = self.config.live
-    if child.started_s and time.monotonic() - child.started_s > _HEALTHY_S:
-      child.restarts = 0
+    child.forgive()
     if child.back_s is not None:
       child.restart_s, child.back_s = child.back_s, None
       self.say(f"{child.name} {_cause(code)}, as scripted; the others continue")
       return None
-    if child.restarts >= live.restart_limit:
+    if (delay_s := child.count_restart(live)) is None:
       message = (
         f"{child.name} {_cause(code)} {child.restarts + 1} times and is not "
         f"restarted again (live.restart_limit). The end of {child.log}:\n"
@@ -202,8 +200,6 @@ class Supervisor:
       )
       self.journal.write("give_up", who=child.name, code=code)
       return self._do_without(child, message, message)
-    delay_s = live.restart_backoff_s * 2**child.restarts
-    child.restarts += 1
     child.restart_s = time.monotonic() + delay_s
     self.say(
       f"{child.name} {_cause(code)} at round {self.view.round}; it is "

@@ -377,7 +377,7 @@ def test_the_second_learner_waits_for_the_first_ones_programs(world):
 
 
 def test_restarts_are_forgiven_after_a_healthy_while(world, monkeypatch):
-  monkeypatch.setattr(supervisor_lib, "_HEALTHY_S", 0.0)
+  monkeypatch.setattr("ddiloco.live.children._HEALTHY_S", 0.0)
   world = world(quorum=2)
   world.scripts["learner 1"] = fails(1)
   world.when(lambda: len(world.lines("exit", "learner 1")) > 4, world.complete)
