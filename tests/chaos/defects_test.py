@@ -9,15 +9,21 @@ import numpy as np
 from ddiloco.chaos import defects
 
 ROOT = pathlib.Path(__file__).parents[2]
-# Who may ask for the time of day, and what for. Nobody decides anything by it.
+# Who may ask for the time of day, and what for. No learner or syncer decides
+# anything by it.
 WALL_CLOCK = {
+  "ddiloco/_cloud/head.py": "dates the keeper's record; obeys its deadlines",
+  "ddiloco/_cloud/keeper.py": "has deadlines that outlast a reboot of its VM",
+  "ddiloco/_cloud/launcher.py": "shows the dates of events",
   "ddiloco/engine/telemetry.py": "dates TensorBoard's points",
   "ddiloco/live/children.py": "dates the journal's lines",
   "ddiloco/live/doctor.py": "compares the clock with the store's",
   "ddiloco/live/evaluator.py": "dates evaluations",
   "ddiloco/live/setup.py": "dates a life, in its tape's header",
+  "ddiloco/lm/_sandbox.py": "gives chat templates a fixed date",
   "ddiloco/planning/failures.py": "reads the dates that a log states",
   "ddiloco/report/summary.py": "shows a date",
+  "launch/tpu_vm.py": "names a launch",
 }
 
 

@@ -228,7 +228,7 @@ def test_a_standby_takes_whichever_shard_is_free_first(world):
   second = world.take("b", **options)
   assert (first.shard, second.shard) == (0, 1)
   world.renewed(second)
-  with pytest.raises(ConfigError, match="at work for shard 1 in"):
+  with pytest.raises(ConfigError, match="is running for shard 1 in"):
     world.take("c", shards=2, wanted=(1,))
   world.run(second.release())
   world.renewed(first)
