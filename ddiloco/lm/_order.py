@@ -58,9 +58,11 @@ class Reader:
     if not self._config._shares_data:
       self._of_shard(self._config.data.mixture)
       return
-    if (samples := len(self._data.train)) < self.batch_size:
+    samples, learners = len(self._data.train), self._config.learners.count
+    if samples // learners < self.batch_size:
       raise ConfigError(
-        f"there are {samples} samples to train on, but a batch has "
+        f"there are {samples} samples to train on, {samples // learners} for "
+        f"each of learners.count = {learners} learners, but a batch has "
         f"{self.batch_size}. Add data, or lower data.sequence_length, "
         "data.heldout_documents or learners.batch_size."
       )
