@@ -187,8 +187,7 @@ class LanguageModel:
     windows = self._data.train if "_opened" in vars(self) else None
     if not isinstance(windows, _windows.StoredWindows):
       return
-    if hasattr(self._reader, "samples"):
-      self._look_ahead = _windows.LookAhead(windows)
+    self._look_ahead = _windows.LookAhead(windows)
     rows, where = range(self.samples_per_step), self._trainer.rows
     if not where.is_fully_addressable:
       indices = where.addressable_devices_indices_map((len(rows),))

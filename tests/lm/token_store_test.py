@@ -17,7 +17,7 @@ from ddiloco.lm.documents import Part
 from ddiloco.lm.program import build
 from ddiloco.lm.tokenizer import train_bpe
 from tests.launch.commands import flip
-from tests.lm.tiny import tiny_config, write_text
+from tests.lm.tiny import run, tiny_config, write_text
 
 LENGTH = 100
 
@@ -204,6 +204,21 @@ def test_batches_are_fetched_before_they_are_needed(windows):
   )
   assert remote.stream._files.cached_bytes == started
   assert 2 * 38 <= len(server.requests) <= 2 * 38 + 8  # Some span two pieces.
+
+
+def test_a_learner_reads_ahead_once_it_steps(tmp_path, monkeypatch):
+  config = tiny_config(write_text(tmp_path / "text"))
+  writing.prepare(config, url := f"file://{tmp_path}/tokens", tmp_path)
+  asked, prefetch = [], _windows.StoredWindows.prefetch
+
+  def noting(self, samples):
+    asked.append(list(samples))
+    return prefetch(self, samples)
+
+  monkeypatch.setattr(_windows.StoredWindows, "prefetch", noting)
+  program, _, _ = run(prepared(config, url), steps=3)
+  order = [program._reader.samples(8 * i, 8) for i in range(6)]
+  assert [order.index(x) for x in asked] == [0, 1, 2, 3, 2, 4, 5]
 
 
 def test_the_cache_is_bounded(windows, monkeypatch):
