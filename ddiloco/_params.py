@@ -18,6 +18,7 @@ from ddiloco.config import OWN_LOOP, Config, ConfigError
 from ddiloco.engine import loading, startup
 from ddiloco.engine.ports import DamagedCommit, Exchange, run_calls
 from ddiloco.engine.records import read_params
+from ddiloco.live import _loop_leaves, _loop_ties
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report.workdir import RESOLVED
@@ -37,8 +38,8 @@ def load_params(
   Args:
     run: the run's workdir, or the URL or directory of its exchange.
     like: a pytree of the same parameters, as arrays or `jax.ShapeDtypeStruct`s.
-      The result takes its structure and shardings, and the values of frozen
-      parameters.
+      The result takes its structure, dtypes and shardings, and the values of
+      frozen parameters and of leaves that are not floating-point.
     exchange: the URL of the exchange, if `run` is a workdir that does not
       contain it.
     run_key_file: the file with the run's key, if it has one.
@@ -67,8 +68,13 @@ def load_params(
     if like is not None:
       _check_fit(layout, like, "like")
     tensors = _newest_tensors(store, config, layout)
+    pairs = zip(layout.tensors, tensors, strict=True)
+    merged = {spec.path: spec.shape for spec, x in pairs if x is not None}
+    tied = _loop_ties.read(store, merged)
   paths = [spec.path for spec in layout.tensors]
   by_path = dict(zip(paths, tensors, strict=True))
+  for source, *others in tied:
+    by_path |= {path: np.array(by_path[source]) for path in others}
   if like is not None:
     return _placed(by_path, like)
   if frozen := [path for path in paths if by_path[path] is None]:
@@ -132,7 +138,11 @@ def _newest_tensors(
 def _check_fit(layout: Layout, params: Any, name: str) -> None:
   """Raises `ConfigError` unless these have the run's paths and shapes."""
   stored = {spec.path: spec.shape for spec in layout.tensors}
-  given = {path: np.shape(x) for path, x in fragments.named_leaves(params)}
+  given = {
+    path: np.shape(x)
+    for path, x in fragments.named_leaves(params)
+    if path in stored or _loop_leaves.is_float(x)
+  }
   for path in sorted(stored.keys() | given.keys()):
     if stored.get(path) != given.get(path):
       raise ConfigError(
@@ -146,12 +156,14 @@ def _placed(tensors: dict[str, np.ndarray | None], like: Any) -> Any:
   """The tensors in the structure of `like`, and where its leaves are."""
   leaves = []
   for path, leaf in fragments.named_leaves(like):
-    if (tensor := tensors[path]) is not None:
+    if (tensor := tensors.get(path)) is not None:
+      if hasattr(leaf, "dtype") and _loop_leaves.is_float(leaf):
+        tensor = tensor.astype(leaf.dtype, copy=False)
       leaf = jax.device_put(tensor, getattr(leaf, "sharding", None))
     elif isinstance(leaf, jax.ShapeDtypeStruct):
       raise ConfigError(
-        f"the parameter {path!r} is frozen (sync.frozen), so the run does not "
-        "store it. Give it as an array in `like`."
+        f"the parameter {path!r} is frozen (sync.frozen) or not a float, so "
+        "the run does not store it. Give it as an array in `like`."
       )
     leaves.append(leaf)
   return jax.tree.unflatten(jax.tree.structure(like), leaves)

@@ -335,6 +335,8 @@ def test_two_loops_of_mixed_leaves_reach_the_stop_and_agree(tmp_path, caplog):
   assert one["half"].dtype == jnp.bfloat16 and one["half"].max() < 4
   assert "no evaluation" not in (tmp_path / "report.html").read_text()
   assert "no syncer" not in caplog.text
+  loaded = ddiloco.load_params(tmp_path, like=mixed())
+  assert loaded.pop("count") == 0 and same(loaded, one)
   # A checkpoint has lost the tie, but the run knows it.
   restored = jax.tree.map(np.array, mixed())
   with ddiloco.join(tmp_path, restored, syncer=False) as late:
