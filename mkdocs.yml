@@ -21,6 +21,7 @@ nav:
       - Large corpora: docs/how-to/large-corpora.md
       - Changing the data: docs/how-to/changing-data.md
       - Your own loop: docs/how-to/own-loop.md
+      - MaxText: docs/how-to/maxtext.md
       - Your own model: docs/how-to/own-model.md
       - Fine-tuning: docs/how-to/fine-tuning.md
       - Several machines: docs/how-to/several-machines.md

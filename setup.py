@@ -117,6 +117,27 @@ setuptools.setup(
     "gcs": ["gcsfs>=2026.10.2"],  # for checkpoints and text there
     # Brings datasets and scikit-learn (0.4 GB), but neither torch nor models.
     "lm-eval": [_LM_EVAL],
+    # What MaxText imports to pre-train on a CPU; it declares nothing without
+    # its own extras. Exact, because ddiloco.maxtext relies on its loop.
+    "maxtext": [
+      "maxtext==0.2.7",
+      "aqtp",
+      "chex",
+      "datasets",
+      "drjax",
+      "jaxtyping",
+      "omegaconf",
+      "pathwaysutils",
+      "pillow",
+      "psutil",
+      "pydantic",
+      "qwix",
+      "sentencepiece",
+      "sympy",
+      "tiktoken",
+      "tokamax",
+      "transformers",
+    ],
     "parquet": ["pyarrow>=25.0.0"],
     # What experiments.perf.peers compares with; needs Python 3.12.
     "peers": [

@@ -33,6 +33,7 @@ RANKS = {
   "_cloud": 6,
   "launch": 7,
   "_params": 7,
+  "maxtext": 7,
   "_simulation": 7,
   "experiments": 8,
   "_cli": 8,
