@@ -111,7 +111,9 @@ def test_two_islands_train_and_a_killed_one_joins_again(tmp_path):
     wait_for("rounds without it", lambda: merged(run) == {(0, 1)}, first)
     again = start(1)
     wait_for("its return", lambda: (1, 2) in merged(run), first, again)
-    finish = commands.start("steer", f"--workdir={run}", "--finish", workdir=run)
+    finish = commands.start(
+      "steer", f"--workdir={run}", "--finish", workdir=run
+    )
     for command in (finish, first, again):
       assert command.finish(DEADLINE_S) == 0, command.stderr[-4000:]
 

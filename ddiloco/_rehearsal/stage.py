@@ -310,8 +310,8 @@ def _signals_deferred() -> Iterator[None]:
   finally:
     for number, handler in handlers.items():
       signal.signal(number, handler)
-    for number in arrived:
-      signal.raise_signal(number)
+    for deferred in arrived:
+      signal.raise_signal(deferred)
 
 
 def _write_requests(
