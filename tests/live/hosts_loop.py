@@ -59,8 +59,8 @@ def main(run, where, process):
   ]
   try:
     with ddiloco.join(run, final, learner=3, syncer=False) as island:
-      if process == "0":
-        island.step(decay(island.params), tokens=1)
+      if process == "1":  # It starts no collective, so JAX stays usable.
+        island.step(island.params, tokens=1)
   except RuntimeError as error:
     found["other steps"] = str(error)
   try:

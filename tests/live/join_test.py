@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+import json
 import re
 import signal
 import subprocess
@@ -397,3 +398,25 @@ def test_the_manuals_checkpoints_resume_the_optimizer(tmp_path, monkeypatch):
   run(6)
   assert run(7).opt_state[0].count == 7
   assert batches == [0, 1, 2, 3, 4, 5, 4, 5, 6]
+
+
+NOTEBOOK = """
+import sys
+import ddiloco
+from tests.live.own_loop import SETTINGS, params, train
+
+islands = []
+for _ in range(2):  # The cell is run again, and nothing is ever closed.
+  islands.append(ddiloco.join(sys.argv[1], params(1.0), learner=0, **SETTINGS))
+  train(islands[-1], islands[-1].params, 8)
+print([island.over for island in islands])
+"""
+
+
+@pytest.mark.soak
+def test_an_island_without_a_block_is_closed_for_its_user(tmp_path):
+  said = processes.run_python(NOTEBOOK, str(tmp_path), env={})
+  assert said == f"{[LEFT, '']}\n"
+  learner = json.loads((tmp_path / "summary.json").read_text())["learners"]["0"]
+  assert learner["steps"] == 16
+  assert processes.processes_of(tmp_path) == {}
