@@ -1,11 +1,17 @@
 """Checks whether this machine can take part in a run.
 
-  ddiloco doctor --exchange=URL [--workdir=DIR]
+  ddiloco doctor [--exchange=URL] [--workdir=DIR]
 
-It prints a line each for the devices, the disk, the store, the clock and the
-library versions. It exits with 1 if a check fails.
+It prints a line each for the devices and the disk. With an exchange or a
+workdir, it also checks the store, the clock and the library versions, and warns
+about settings of a gs:// bucket that cost money. It exits with 1 if a check
+fails; a warning is no failure.
 """
 
+import pathlib
+
+from ddiloco.live import _bucket
+from ddiloco.report.formats import _printable
 from ddiloco.types import Exit
 
 from . import command, common
@@ -15,14 +21,31 @@ def main() -> int:
   """Examines this machine; deletes what it writes to the exchange."""
   from ddiloco.live import doctor
 
-  folder = common.optional_workdir().absolute()
-  handles = [common.open_exchange(folder, deadline_s=10.0) for _ in range(2)]
+  folder = pathlib.Path(common.WORKDIR.value or "").absolute()
+  has_exchange = common.EXCHANGE.value or common.WORKDIR.value
+  if has_exchange:
+    handles = [common.open_exchange(folder, deadline_s=10.0) for _ in range(2)]
+    findings = doctor.examine(*handles, folder)
+  else:
+    findings = doctor._machine(folder)
   well = True
-  for finding in doctor.examine(*handles, folder):
+  for finding in findings:
     mark = "ok  " if finding.well else "MEND"
     print(f"{mark} {finding.what}: {finding.text}")
     well = well and finding.well
+  if not has_exchange:
+    print("skip store, clock and versions: no --exchange was given")
+  elif common.EXCHANGE.value.startswith("gs://"):
+    print(_printable(_bucket_lines(common.EXCHANGE.value)))
   return Exit.OK if well else Exit.FAILED
+
+
+def _bucket_lines(url: str) -> str:
+  try:
+    lines = [f"WARN bucket: {text}" for text in _bucket.warnings(url)]
+  except _bucket.Unreadable as error:
+    return f"skip bucket: its settings were not read: {error}"
+  return "\n".join(lines) or "ok   bucket: no setting adds to the cost"
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from ddiloco.engine.ports import ExchangeError
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.engine.version import code_version, library_version
-from ddiloco.live import accelerators, store_check, workdir
+from ddiloco.live import _bucket, accelerators, store_check, workdir
 from ddiloco.report.formats import duration, size
 from ddiloco.report.tapes import TapeReader, find_lives
 from ddiloco.types import SECOND_NS
@@ -43,22 +43,29 @@ def examine(
   `other` is another handle of the run's exchange, as another process would
   have, and `folder` where this machine would keep what a run leaves.
   """
-  devices = accelerators.find()
-  text = f"{devices.unusable}{workdir.cores()} cores, no accelerator"
-  if devices.numbers:
-    text = f"{len(devices.numbers)} {devices.kind}(s)"
-  yield Finding("devices", not devices.unusable, text)
-  free_bytes = shutil.disk_usage(folder).free
-  text = f"{size(free_bytes)} free in {folder}"
-  if free_bytes < _DISK_BYTES:
-    text += ". Free some, or choose another --workdir"
-  yield Finding("disk", free_bytes >= _DISK_BYTES, text)
+  yield from _machine(folder)
   yield _store(exchange, other)
   yield _clock(exchange.url)
   try:
     yield _versions(exchange)
   except ExchangeError:  # which the store's line has named
     yield Finding("versions", False, "not compared")
+
+
+def _machine(folder: pathlib.Path) -> Iterator[Finding]:
+  """The findings that need no exchange."""
+  # The devices are not opened, because a running learner may hold them.
+  devices = accelerators.find()
+  text = f"{devices.unusable}{workdir.cores()} cores, no accelerator"
+  if devices.numbers:
+    text = f"{len(devices.numbers)} {devices.kind}(s)"
+    text += "; ddiloco selftest checks that they work"
+  yield Finding("devices", not devices.unusable, text)
+  free_bytes = shutil.disk_usage(folder).free
+  text = f"{size(free_bytes)} free in {folder}"
+  if free_bytes < _DISK_BYTES:
+    text += ". Free some, or choose another --workdir"
+  yield Finding("disk", free_bytes >= _DISK_BYTES, text)
 
 
 def _store(exchange: SealedExchange, other: SealedExchange) -> Finding:
@@ -90,6 +97,8 @@ def _server_time(url: str) -> float:
   if parts.scheme in _SERVERS:
     query = urllib.parse.parse_qs(parts.query)
     server = query.get("endpoint", [_SERVERS[parts.scheme]])[0]
+    if parts.scheme == "gs":
+      server = _bucket.server()
     try:
       answer = urllib.request.urlopen(server, timeout=5).headers
     except urllib.error.HTTPError as error:  # it has answered all the same
