@@ -1,6 +1,7 @@
 """How every command starts and ends: messages and exit codes."""
 
 import atexit
+import contextlib
 import dataclasses
 import gc
 import json
@@ -140,7 +141,8 @@ class Output:
       existed = os.path.exists(self._flag.value)
       self._open("a", "")
       if not existed:
-        os.unlink(self._flag.value)
+        with contextlib.suppress(FileNotFoundError):  # Others check it too.
+          os.unlink(self._flag.value)
 
   def _open(self, mode: str, text: str) -> None:
     try:

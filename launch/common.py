@@ -20,7 +20,7 @@ from ddiloco.config import (
 from ddiloco.engine.ports import ExchangeError
 from ddiloco.engine.records import read_record
 from ddiloco.engine.sealing import RunKey, SealedExchange
-from ddiloco.live import _releases, compiled, memory, warm
+from ddiloco.live import _releases, accelerators, compiled, memory, warm
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.lm import weights
 from ddiloco.protocol import keys
@@ -119,6 +119,9 @@ def prepare_role(
   else:
     devices = learner_value(config.learners.devices, learner)
     devices //= learner_value(config.learners.processes, learner)
+    # Compiled programs are code, and a run with a key distrusts its buckets.
+    if RUN_KEY_FILE.value is None and accelerators.find().numbers:
+      compiled._keep_with_checkpoints(config.live.checkpoints, learner)
   prepare_jax(devices, config.learners.threads, workdir / "cache")
 
 
@@ -126,8 +129,11 @@ def open_setup(
   config: Config, workdir: pathlib.Path, learner: int | None = None
 ) -> Any:
   """What a role needs before it takes part in the run, once prepared."""
-  from ddiloco.live.setup import open_setup  # imports JAX
+  from ddiloco.live import _learner_devices  # imports JAX
+  from ddiloco.live.setup import open_setup
 
+  if learner is not None:
+    _learner_devices.announce(learner)
   return open_setup(
     config,
     learner,
@@ -172,6 +178,11 @@ def any_config() -> Config:
   is left alone.
   """
   os.environ["JAX_PLATFORMS"] = "cpu"
+  return _config_alone()
+
+
+def _config_alone() -> Config:
+  """The config of --config or --workdir, without a look at any exchange."""
   if CONFIG.value is None and not WORKDIR.value:
     raise ConfigError("name a run with --workdir, or give --config.")
   if CONFIG.value is None:

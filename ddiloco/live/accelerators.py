@@ -39,6 +39,8 @@ def find(devices: pathlib.Path = pathlib.Path("/dev")) -> Found:
     files = [path for each in patterns for path in devices.glob(each)]
     numbers = tuple(range(len(files)))
     chosen = os.environ.get("CUDA_VISIBLE_DEVICES") if kind == GPU else None
+    if chosen == "-1":  # CUDA's usual way to hide all GPUs
+      chosen = ""
     if chosen is not None and re.fullmatch(r"[\d,]*", chosen):
       numbers = tuple(int(x) for x in chosen.split(",") if x)
     if numbers and _is_usable(kind):
@@ -105,6 +107,8 @@ def environments(
           "TPU_VISIBLE_CHIPS": chosen,
           "TPU_CHIPS_PER_PROCESS_BOUNDS": _BOUNDS[len(share)],
           "TPU_PROCESS_BOUNDS": "1,1,1",
+          # Else a learner with four chips takes libtpu's machine-wide lock.
+          "ALLOW_MULTIPLE_LIBTPU_LOAD": "1",
           "TPU_MESH_CONTROLLER_ADDRESS": f"localhost:{port}",
           "TPU_MESH_CONTROLLER_PORT": port,
         }

@@ -46,6 +46,19 @@ def keep(threads: str, of_run: pathlib.Path) -> None:
     os.environ.setdefault(name, str(value))
 
 
+def _keep_with_checkpoints(checkpoints: str, learner: int) -> None:
+  """Chooses a folder in the checkpoints' bucket, if `live.checkpoints` is one.
+
+  A new pod or VM has an empty disk, and of an island's hosts only the first
+  writes compiled programs. Call this before `keep`; the environment wins.
+  """
+  if checkpoints.startswith("gs://") and FOLDER not in os.environ:
+    bucket = checkpoints.replace("{learner}", str(learner)).rstrip("/")
+    os.environ[FOLDER] = f"{bucket}/compiled"
+    # An upload takes longer than compiling a small program.
+    os.environ.setdefault("JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS", "1.0")
+
+
 def _folder_of_user() -> pathlib.Path | None:
   """The user's folder; None, with a warning, if nothing can be kept there."""
   folder = pathlib.Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache")

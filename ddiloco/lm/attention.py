@@ -87,6 +87,8 @@ def fused(
     return splash(window, documents_BxL, rows)
   if device.platform != "gpu":
     return None
+  if width % 8:  # cuDNN refuses other widths.
+    return None
   # Of heads this wide cuDNN has a backward pass from Hopper on.
   if width > (256 if float(device.compute_capability) >= 9 else 128):
     return None
