@@ -29,6 +29,7 @@ nav:
       - GKE, Slurm, SkyPilot and Ray: docs/how-to/clusters.md
       - Planning a run: docs/how-to/planning.md
       - Rehearsing a run: docs/how-to/rehearsing.md
+      - Testing an island: docs/how-to/selftest.md
       - Choosing settings: docs/how-to/settings.md
       - Steering a run: docs/how-to/steering.md
       - Recovering a run: docs/how-to/recovering.md
@@ -43,6 +44,7 @@ nav:
       - Workdir and summary.json: docs/reference/workdir.md
       - Fault scripts: docs/reference/faults.md
       - The store: docs/reference/store.md
+      - The bucket: docs/reference/bucket.md
       - Limits: docs/reference/limits.md
   - Explanation:
       - The protocol: docs/protocol.md

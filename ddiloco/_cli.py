@@ -25,6 +25,7 @@ COMMANDS = {
     "tpu_vm": "Train on Cloud TPU VMs, and delete them at the end.",
     "gke": "Submit a run to Google Kubernetes Engine.",
     "doctor": "Check that this machine can take part in a run.",
+    "selftest": "Test an island's devices, store and checkpoints.",
   },
   "Inspect and use a run": {
     "status": "Show the progress and health of a run.",

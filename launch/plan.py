@@ -7,6 +7,7 @@ r"""Estimates a run's speed, traffic and cost, and suggests settings.
 With pip install 'ddiloco[tpu]', it compiles the step for each kind of TPU
 slice, which takes minutes. Otherwise, with --nocompile, and for GPUs
 (--islands='2*h100:8,rtx4090:1'), step times come from formulas.
+--selftest=FILE replaces assumptions by what ddiloco selftest has measured.
 """
 
 import dataclasses
@@ -18,7 +19,7 @@ from ddiloco.config import ConfigError
 from ddiloco.planning import chips
 from ddiloco.planning.assumptions import Assumptions, Prices
 
-from . import command, common
+from . import _measured, command, common
 
 ISLANDS = flags.DEFINE_string(
   "islands", None, "The learners' hardware, such as 2*v5p:4x4x4,h100:8."
@@ -39,8 +40,9 @@ PAGE = command.Output("page", "File for the plan with plots, as HTML.")
 
 def main() -> None:
   """Plans for the config of --config, or of the run in --workdir."""
-  command.need("islands", "wan_gbps")
+  command.need("islands")
   config = common.any_config()
+  measured = _measured.apply(config)
   if TOKENS.value is not None:
     config = config.with_keys("stop", tokens=TOKENS.value)
   from ddiloco.engine import loading
@@ -53,6 +55,8 @@ def main() -> None:
   plan = planner.make_plan(
     config, slices, ASSUMPTIONS(), compiling=compiling, prices=PRICES()
   )
+  if measured:
+    plan.assumptions.append(f"measured by the self-test: {', '.join(measured)}")
   text = planner.text(plan)
   print(text if plan.refusal else f"{text}\n\n{_commands()}")
   OUTPUT.write(dataclasses.asdict(plan))

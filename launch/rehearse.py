@@ -6,7 +6,8 @@ r"""Rehearses a planned run on this machine, with real processes and slow links.
 The model, its parts, the links and the clock are scaled together. The run
 starts cold, loses its syncer and an island, and is aged by three million
 rounds. Each result is shown beside the prediction of ddiloco plan. Logs are
-kept if --workdir names a new or empty directory.
+kept if --workdir names a new or empty directory. --selftest=FILE replaces
+assumptions by what ddiloco selftest has measured.
 """
 
 import contextlib
@@ -25,7 +26,7 @@ from ddiloco.planning import chips
 from ddiloco.planning.assumptions import Assumptions
 from ddiloco.types import Exit
 
-from . import command, common
+from . import _measured, command, common
 
 ISLANDS = flags.DEFINE_string(
   "islands", None, "As 2*v5p:4x4x4,h100:8: one learner each."
@@ -46,7 +47,7 @@ REPORT = command.Output("report", "The report that is printed.")
 
 def main() -> int:
   """Rehearses the config of --config on the islands of --islands."""
-  command.need("islands", "wan_gbps")
+  command.need("islands")
   if common.CONFIG.value is None:
     raise ConfigError("--config is missing: name the config to rehearse.")
   if common.EXCHANGE.value or common.RUN_KEY_FILE.value:
@@ -57,6 +58,7 @@ def main() -> int:
   if not 0 < MINUTES.value < math.inf:
     raise ConfigError(f"--minutes={MINUTES.value}: give a positive number.")
   begin_s, config = time.monotonic(), common.any_config()
+  _measured.apply(config)
   slices, assumed = chips.parse_islands(str(ISLANDS.value)), ASSUMPTIONS()
   from ddiloco._rehearsal import report, scale, script  # imports JAX
   from ddiloco.planning import plan, planner

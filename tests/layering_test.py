@@ -31,6 +31,7 @@ RANKS = {
   "chaos": 6,
   "_rehearsal": 6,
   "_cloud": 6,
+  "_selftest": 6,
   "launch": 7,
   "_params": 7,
   "maxtext": 7,

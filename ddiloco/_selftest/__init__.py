@@ -1,0 +1,1 @@
+"""The checks of `ddiloco selftest`, which tries an island before a run."""

@@ -1,0 +1,212 @@
+"""Times the config's train step, alone and with a learner's exchange work."""
+
+import collections
+import functools
+import math
+import resource
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+
+import jax
+import numpy as np
+
+from ddiloco._selftest.batches import RandomBatches
+from ddiloco._selftest.hosts import Hosts
+from ddiloco._selftest.record import Outcome, Steps
+from ddiloco.config import Config, learner_value
+from ddiloco.engine import loading, peaks
+from ddiloco.engine.learner_arrays import LearnerArrays
+from ddiloco.engine.records import Held
+from ddiloco.protocol.learner_types import ApplyFragments, Encode, Settle, Step
+from ddiloco.protocol.messages import Contribution, FragmentState
+from ddiloco.protocol.schedule import make_schedule
+from ddiloco.report.formats import gib
+from ddiloco.types import SECOND_NS
+
+REMEDY = (
+  "If memory ran out, lower learners.batch_size, set model.remat, or split the "
+  "model over more devices with learners.mesh."
+)
+_SERIES_S = 45.0  # A series has fewer steps if they would take longer.
+_STEPS_MIN = 2
+_MEMORY_SHARE_MAX = 0.95
+_SLOWDOWN_MAX = 1.25
+
+
+class Trainer:
+  """A learner's model, which is timed first alone and then with rounds."""
+
+  def __init__(
+    self, config: Config, learner: int, cache_dir: str, hosts: Hosts
+  ) -> None:
+    """Builds the program and opens its data, without waiting for any host."""
+    self._config, self._learner, self._hosts = config, learner, hosts
+    self._program = loading.load_program(config, learner, cache_dir)
+    if config.program == Config().program:
+      self._program.batch = RandomBatches(config)
+    self._samples: int = self._program.samples_per_step
+    self._program.batch(0, self._samples)
+    self.state: object = None  # after the last series
+
+  def alone(self, steps_max: int) -> tuple[Outcome, Steps | None]:
+    """Compiles the step, and times a series of them."""
+    program, losses = self._program, []
+    model = loading._initialised(self._config, program, self._learner)
+    self.state, self._model = model.state, model._replace(state=None)
+    del model
+
+    def step(number: int) -> object:
+      batch = program.batch(number * self._samples, self._samples)
+      self.state, metrics = program.step(self.state, batch, number)
+      losses.append(metrics.get("loss", 0.0))
+      return metrics
+
+    compile_s, step_s = _time(step, 1), _time(step, _STEPS_MIN)
+    steps = min(max(int(_SERIES_S / step_s), _STEPS_MIN), steps_max)
+    steps = int(self._hosts.first(str(steps)))
+    found = self._measured(steps, 0, compile_s, _time(step, steps))
+    if not all(math.isfinite(loss) for loss in losses):
+      remedy = (
+        "Lower inner.learning_rate. If the loss is finite on a CPU, report "
+        "this as a bug."
+      )
+      return Outcome("fail", "the loss is not finite", remedy), None
+    return judge(found), found
+
+  def exchanging(
+    self, alone: Steps, upload: Callable[[bytes], None]
+  ) -> tuple[Outcome, Steps]:
+    """Times steps between which fragments are encoded, sent and applied."""
+    begun_s = time.perf_counter()
+    state, self.state = self.state, None
+    arrays = LearnerArrays(self._config, self._model, state)
+    del state
+    arrays.warm_up(0)
+    compile_s = time.perf_counter() - begun_s
+    interval = self._config.sync.interval_steps
+    steps = alone.steps // interval * interval or alone.steps
+    with ThreadPoolExecutor(1) as thread, jax.thread_guard(True):
+      rounds = _Rounds(self._config, arrays, thread, upload)
+
+      def step(number: int) -> object:
+        command = Step(number + 1, number * self._samples, number, number)
+        metrics = arrays.step(command).metrics
+        rounds.after_step(number)
+        return metrics
+
+      step_s = _time(step, steps)
+      rounds.finish()
+    found = self._measured(steps, rounds.count, compile_s, step_s)
+    self.state = arrays.copy_state(last=True)
+    return judge(found, alone), found
+
+  def _measured(
+    self, steps: int, rounds: int, compile_s: float, step_s: float
+  ) -> Steps:
+    devices = learner_value(self._config.learners.devices, self._learner)
+    kind = jax.devices()[0].device_kind
+    least_ns = peaks.least_sample_ns(self._program, kind, devices)
+    memory = [device.memory_stats() or {} for device in jax.local_devices()]
+    fullest = max(memory, key=lambda x: x.get("peak_bytes_in_use", 0))
+    return Steps(
+      steps=steps,
+      rounds=rounds,
+      compile_s=compile_s,
+      step_s=step_s,
+      mfu=least_ns * self._samples / SECOND_NS / step_s or None,
+      device_peak_bytes=fullest.get("peak_bytes_in_use"),
+      device_limit_bytes=fullest.get("bytes_limit"),
+      host_peak_bytes=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
+    )
+
+
+class _Rounds:
+  """A learner's part in the rounds of a syncer that is never late."""
+
+  def __init__(
+    self,
+    config: Config,
+    arrays: LearnerArrays,
+    thread: ThreadPoolExecutor,
+    upload: Callable[[bytes], None],
+  ) -> None:
+    self._arrays, self._thread, self._upload = arrays, thread, upload
+    self._schedule = make_schedule(config.sync)
+    self._overlap = config.sync.overlap_steps
+    self._open: collections.deque[int] = collections.deque()
+    self._sending: Future[None] | None = None
+    # Stands for downloaded parameters, where versions come in full.
+    self._tensor = functools.cache(lambda shape: np.full(shape, 0.01, "f4"))
+    self.count = 0
+
+  def after_step(self, number: int) -> None:
+    """Encodes the fragments that are due, and applies those of tau ago."""
+    t = self._schedule.next_round(0) + number
+    if due := self._schedule.fragments(t):
+      offered = tuple(Contribution(p, 0, 1, 1) for p in due)
+      encoded = self._arrays.encode(Encode(t, 1, offered, 0, 0, 0, 0))
+      self._open.append(t)
+      self.count += 1
+      # As in a run, steps never wait for the link.
+      if self._sending is None or self._sending.done():
+        self._sending = self._thread.submit(
+          lambda: self._upload(self._arrays.part(encoded))
+        )
+    while self._open and self._open[0] + self._overlap <= t:
+      self._apply(self._open.popleft())
+
+  def finish(self) -> None:
+    """Applies the open rounds, and raises the error of the last upload."""
+    while self._open:
+      self._apply(self._open.popleft())
+    if self._sending is not None:
+      self._sending.result()
+
+  def _apply(self, t: int) -> None:
+    arrays, due = self._arrays, self._schedule.fragments(t)
+    version = FragmentState(t, 0, 0, "", 0, "")
+    arrays.settle(Settle(t, 1))
+    for p in due:
+      if arrays.downlink is None:
+        arrays.receive(t, p, [self._tensor(x) for x in arrays.shapes(p)])
+      else:
+        step = bytes(arrays.downlink.payload_bytes(p))
+        arrays.add(t, p, version, Held(version, arrays.anchors[p]), [step])
+    arrays.apply(ApplyFragments(t, due))
+
+
+def _time(step: Callable[[int], object], steps: int) -> float:
+  """The mean seconds of steps, each dispatched while the last one runs."""
+  begun_s, running = time.perf_counter(), None
+  for number in range(steps):
+    dispatched = step(number)
+    jax.block_until_ready(running)
+    running = dispatched
+  jax.block_until_ready(running)
+  return (time.perf_counter() - begun_s) / steps
+
+
+def judge(found: Steps, alone: Steps | None = None) -> Outcome:
+  """Describes a series; `alone` is the one without the exchange, to compare."""
+  facts = [f"{found.step_s:.3g} s a step"]
+  if alone is not None:
+    change = found.step_s / alone.step_s - 1
+    facts[0] += f" ({change:+.1%}, {found.rounds} rounds)"
+  facts.append(f"MFU {found.mfu:.1%}" if found.mfu else "MFU unknown")
+  peak, limit = found.device_peak_bytes, found.device_limit_bytes
+  if peak and limit:
+    facts.append(f"device memory {gib(peak)} of {gib(limit)}")
+  facts.append(f"host memory {gib(found.host_peak_bytes)}")
+  facts.append(f"compiled in {found.compile_s:.3g} s")
+  text = ", ".join(facts)
+  if peak and limit and peak > _MEMORY_SHARE_MAX * limit:
+    remedy = "A checkpoint's copy of the state may not fit. "
+    return Outcome("warn", text, remedy + REMEDY)
+  if alone is not None and found.step_s > _SLOWDOWN_MAX * alone.step_s:
+    remedy = (
+      "The exchange slows the steps down. Raise sync.interval_steps or "
+      "learners.batch_size."
+    )
+    return Outcome("warn", text, remedy)
+  return Outcome("ok", text)
