@@ -270,6 +270,11 @@ class LearnerArrays:
       self._unchecked[p] = every - 1 if again else p % every
       data = b"".join(_streams.chunks(list(map(Source.of, held.tensors))))
     if not wire.matches(data, held.ref.params_checksum):
+      logging.getLogger("ddiloco").warning(
+        "fragment %d has other bits than the syncer's, and is downloaded in "
+        "full. If this repeats, run ddiloco selftest on this island.",
+        p,
+      )
       del self._held[p]
       return None
     return held
