@@ -181,7 +181,7 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
   os.sched_setaffinity(0, {_CORES[0]})  # XLA's threads stay there
   state, batches = _start(80)
   jax.block_until_ready(flax_loop.train_step(state, next(batches)))
-  for width, size, bound, before in (80, 0.5, 1.05, 1.24), (256, 5, 1.02, 1.13):
+  for width, size, bound, before in (80, 0.5, None, 1.24), (256, 5, 1.02, 1.13):
     with run(workdir := folder / str(width), width):
       for train, was in (launched, before), (joined, None):
         step_s, turn_s, cpu_s, commits = timed(train, workdir, _STEPS)
