@@ -69,6 +69,12 @@ def deal(config: Config, found: Found) -> list[tuple[int, ...]]:
   learners = range(config.learners.count)
   if not numbers:
     return [() for _ in learners]
+  if kind == TPU and max(config.learners.processes) > 1:
+    raise ConfigError(
+      f"learners.processes = {config.learners.processes}: on one TPU host, a "
+      "learner is one process. Set it to 1, or start ddiloco learner on each "
+      "host of a larger slice."
+    )
   needs = [learner_value(config.learners.devices, i) for i in learners]
   if kind == GPU and set(needs) == {1}:
     return [(numbers[i % len(numbers)],) for i in learners]

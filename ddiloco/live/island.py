@@ -148,13 +148,21 @@ def start(
   environment = os.environ | {PARENT_VARIABLE: str(os.getpid())}
   children = [
     subprocess.Popen(
-      [*command, f"--coordinator={where}", f"--process={i}"], env=environment
+      [*command, f"--coordinator={where}", f"--process={i}"],
+      env=environment | _own_gpus(i, devices // processes),
     )
     for i in range(1, processes)
   ]
+  os.environ.update(_own_gpus(0, devices // processes))
   island = join(where, processes, 0, devices, meet_s)
   island.children = children
   return island
+
+
+def _own_gpus(process: int, count: int) -> dict[str, str]:
+  """Tells JAX which of its learner's GPUs a process takes; CPUs ignore it."""
+  numbers = range(process * count, (process + 1) * count)
+  return {"JAX_LOCAL_DEVICE_IDS": ",".join(map(str, numbers))}
 
 
 def join(

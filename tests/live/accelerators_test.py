@@ -3,7 +3,7 @@
 import pytest
 
 from ddiloco.config import ConfigError, from_dict
-from ddiloco.live import accelerators
+from ddiloco.live import accelerators, island
 from ddiloco.live.accelerators import GPU, TPU, Found, deal, environments, find
 
 
@@ -59,6 +59,14 @@ def test_what_jax_cannot_use_is_said(machine, monkeypatch):
   assert accelerators.text(found, shares) == (
     "2 GPUs need pip install 'ddiloco[cuda]'; learners train on the CPU"
   )
+
+
+def test_the_processes_of_a_learner_do_not_share_chips():
+  shown = [island._own_gpus(i, 2)["JAX_LOCAL_DEVICE_IDS"] for i in (0, 1)]
+  assert shown == ["0,1", "2,3"]
+  config = learners(1, (4,)).with_keys("learners", processes=(2,))
+  with pytest.raises(ConfigError, match="a learner is one process"):
+    deal(config, Found(TPU, (0, 1, 2, 3)))
 
 
 def test_each_has_its_share():
