@@ -6,6 +6,7 @@ be anything that JAX takes, and each goes back in the form in which it came.
 """
 
 import collections
+import contextlib
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -128,6 +129,10 @@ def moved(array: jax.Array, where: Sharding) -> jax.Array:
   """A committed array with this sharding; no copy if it lies there already."""
   if array.sharding == where and array.committed:
     return array
+  if array.sharding == where and where.num_devices == 1:
+    # device_put would take a fifth of the time that island.step needs.
+    with contextlib.suppress(TypeError):
+      return _relabelled(array, committed=True)
   if array.is_fully_addressable and not where.is_fully_addressable:
     # Only replicated homes are given to a process's own arrays. device_put
     # would compare the values of all processes.
@@ -156,11 +161,16 @@ def _uncommitted(array: jax.Array) -> jax.Array:
   """The array, free to follow the other arguments of a jitted function."""
   if array.sharding.num_devices > 1:
     return array
-  kind: Any = type(array)
   try:  # JAX's public way leads through the host.
-    return kind(array.aval, array.sharding, [array], committed=False)
+    return _relabelled(array, committed=False)
   except TypeError:
     return jax.device_put(np.array(array))
+
+
+def _relabelled(array: jax.Array, *, committed: bool) -> jax.Array:
+  """The same buffer on one device; `TypeError` if JAX's internals change."""
+  kind: Any = type(array)
+  return kind(array.aval, array.sharding, [array], committed=committed)
 
 
 @functools.cache

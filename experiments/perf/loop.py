@@ -13,6 +13,9 @@ first baseline is the compute time of the measured steps themselves. The rows
 "with one core for all" use the process's CPU time. Both miss effects that slow
 a step from within, such as a busy neighbouring core. The rows "in turn with a
 plain loop" include those: they alternate the two until the noise is small.
+
+The rows "joined" are from release 0.2.0, whose `island.step` waited for the
+step. The benchmark `overlap` measures the current one.
 """
 
 import contextlib

@@ -8,6 +8,16 @@ alternate with stretches of the same loop without ddiloco, in one process. The
 model has 0.1 M parameters and the default settings, so nearly every step sends
 an update and applies a commit. The last stretch waits for each step before it
 calls `island.step`, which shows what the overlap is worth.
+
+The step spends its time in a chain of dependent square roots. Matrix products
+would measure the machine instead: on a shared core, their time changes by half
+from one second to the next. These figures are from two cores of a Xeon at
+2.6 GHz, which also run the syncer.
+
+The target is missed here. In a profile, `island.step` itself takes 1.9 ms, or
+3%. The rest is time in which the loop waits for its previous step, which shares
+the two cores with the exchange's threads and the syncer. On an accelerator it
+would not share them, but that has not been measured.
 """
 
 import functools
@@ -37,9 +47,9 @@ def _loss(params: Params, x: jax.Array) -> jax.Array:
 
 @functools.partial(jax.jit, donate_argnums=0)
 def _step(params: Params, x: jax.Array, work: int) -> tuple[Params, jax.Array]:
-  """A step of gradient descent, after `work` products that take time."""
-  x = jax.lax.fori_loop(0, work, lambda _, y: jnp.tanh(x + y @ params[0]), x)
-  loss, gradients = jax.value_and_grad(_loss)(params, x)
+  """A step of gradient descent, after `work` square roots that take time."""
+  root = jax.lax.fori_loop(0, work, lambda _, y: jnp.sqrt(y + 1), x[0, 0] ** 2)
+  loss, gradients = jax.value_and_grad(_loss)(params, x * root)
   return [p - 0.01 * g for p, g in zip(params, gradients, strict=True)], loss
 
 
@@ -99,7 +109,7 @@ def _joined(
 
 def measure(folder: pathlib.Path) -> Iterator[Target]:
   """The times of a step in both loops, and their ratio."""
-  work = 1000
+  work = 100_000
   for _ in range(4):
     work = max(round(work * _STEP_S / _step_s(work)), 1)
   yield Target("the step alone, ms", 1e3 * _step_s(work))
