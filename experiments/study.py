@@ -40,8 +40,9 @@ from ddiloco.lm import weights
 from ddiloco.types import Exit
 
 GLOBAL_BATCH = 32  # sequences, of all learners together
-# The published studies were measured with a data shard for each learner.
-_ORDER = {"data.order": "shards"}
+# The published studies were measured with a data shard for each learner, and
+# without the closing rounds.
+_AS_PUBLISHED = {"data.order": "shards", "stop.merge_all": False}
 Labels = Mapping[str, str]  # by axis, of some runs
 
 
@@ -139,7 +140,7 @@ class Run(NamedTuple):
 
 @functools.cache
 def _hashed(*stages: tuple[str, ...]) -> str:
-  defaults, changes = flatten(Config().to_dict()) | _ORDER, []
+  defaults, changes = flatten(Config().to_dict()) | _AS_PUBLISHED, []
   for arguments in filter(None, stages):
     keys = flatten(config_of(arguments).to_dict())
     changes += sorted(x for x in keys.items() if x[1] != defaults.get(x[0]))
@@ -179,12 +180,13 @@ def runs(study: Study, tokens: Sequence[int], seeds: int) -> list[Run]:
   else:
     always["tokens"] = tokens[0]
   planned = []
-  then = _told(study.config, _ORDER | dict(study.then)) if study.then else ()
+  second = study.then and _AS_PUBLISHED | dict(study.then)
+  then = _told(study.config, second) if second else ()
   for seed, *point in itertools.product(range(seeds), *axes.values()):
     labels, keys = dict(zip(axes, point, strict=True)), {}
     for axis, label in labels.items():
       keys |= axes[axis][label]
-    told = _told(study.config, _ORDER | keys | always)
+    told = _told(study.config, _AS_PUBLISHED | keys | always)
     planned.append(Run(labels, seed, told, then))
   return planned
 
