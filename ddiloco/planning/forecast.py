@@ -321,7 +321,8 @@ class _Run:
     slowed = yielding.rate(
       statistics.fmean(sizes), urgent=False, values=len(sizes)
     )
-    waiting = 2 * island.trip_s * len(sizes) / self.cycle_s()
+    # The round trips of steps that follow each other closely overlap.
+    waiting = 1 - math.exp(-2 * island.trip_s * len(sizes) / self.cycle_s())
     usual = self.island_rate(sizes, urgent=False)
     return min(waiting, most) * (1 - slowed / usual)
 

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from ddiloco.protocol import messages, wire
+from ddiloco.protocol._reading import Held, Reading
 from ddiloco.protocol.learner_types import StepDone
 from ddiloco.protocol.messages import (
   AnswerHeader,
@@ -31,6 +32,11 @@ HEAD = b"ddiloco %d" % WIRE_FORMAT
 def values(hint: Any) -> st.SearchStrategy:
   """Any value of a type that a record's field may have."""
   origin, args = typing.get_origin(hint), typing.get_args(hint)
+  if hint is Reading:  # Its fields have conditions.
+    held = st.builds(Held, st.text(max_size=8), st.just(((3, 9), (20, 2**40))))
+    mixtures, counts = st.sampled_from(["", "a=3,b=0.5"]), st.integers(1, 2**62)
+    rest = st.lists(held, max_size=3).map(tuple), counts, counts
+    return st.builds(Reading, mixtures, counts, counts, *rest)
   if hasattr(hint, "__struct_fields__"):
     fields = typing.get_type_hints(hint)
     return st.builds(hint, **{name: values(x) for name, x in fields.items()})

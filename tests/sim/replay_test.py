@@ -201,7 +201,7 @@ def header(**changes):
     ),
     (swap_tapes, "learner-1, life 2: segment 0 is.*of learner-0, life 2"),
     (header(run_id="sim-99"), "run sim-99.*holds run sim-11"),
-    (take_another_config, r"learner-1, life 2.*outer\.learning_rate"),
+    (take_another_config, r"learner-1, life 2.*outer\.momentum"),
     (header(config_sha256="0" * 64), "life 2 names config 0000.*edited"),
     (header(config='{"seeds":1}'), "cannot read the config.*learner-1, life 2"),
     (lose_the_beginning, "learner-1, life 1 begins with"),

@@ -101,8 +101,9 @@ def test_learners_step_on_while_a_shard_is_gone(tmp_path, capsys):
   summary = runs.summary(tmp_path)
   time = account(load(store, tmp_path))
   spans = (span for each in time.learners.values() for span in each.spans)
-  first_ns = min(span.begin_ns for span in spans if span.kind == "step")
-  starting = (first_ns - time.origin_ns) / time.wall_ns
-  assert summary["uptime"] == pytest.approx(1 - starting)
+  steps = [span for span in spans if span.kind == "step"]
+  # There is no gap from the first step to the last; closing rounds follow.
+  stepping_ns = max(x.end_ns for x in steps) - min(x.begin_ns for x in steps)
+  assert summary["uptime"] == pytest.approx(stepping_ns / time.wall_ns)
   assert [fault["took_effect"] for fault in summary["faults"]] == [True]
   assert "again after 6.1 s; no learner lost a step" in capsys.readouterr().out
