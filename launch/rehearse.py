@@ -75,7 +75,8 @@ def main() -> int:
     minutes, seconds = divmod(round(time.monotonic() - begin_s), 60)
     print(f"{minutes:2}:{seconds:02}  {news}", file=sys.stderr, flush=True)
 
-  signal.signal(signal.SIGTERM, signal.default_int_handler)  # to clean up
+  for number in (signal.SIGINT, signal.SIGTERM):
+    signal.signal(number, signal.default_int_handler)  # to clean up
   with _folder() as folder:
     say(f"this takes about {math.ceil(scaled.planned_s / 60)} minutes")
     end_s = begin_s + 60 * MINUTES.value

@@ -145,7 +145,7 @@ def test_status_says_so_where_it_has_only_a_window(run, monkeypatch):
   goodput, when = _scope.goodput(store, workdir)
   assert 0.5 < goodput <= 1
   packed = store.list("tape/packs/")
-  assert when.startswith("so far" if packed else "since round 1")
+  assert when == ("so far" if packed else "since round 252")
 
 
 def test_damage_before_a_window_does_not_reach_it(run):
