@@ -270,7 +270,7 @@ def test_a_loop_trains_with_and_without_its_five_lines(name, tmp_path):
       env=processes.environment(),
       capture_output=True,
       text=True,
-      timeout=DEADLINE_S,
+      timeout=2 * DEADLINE_S,  # The syncer and the loop compile in turn.
     )
     assert done.returncode == 0, done.stderr
     (loss,) = re.findall(r"step 100: loss ([\d.]+)", done.stdout)
