@@ -15,7 +15,7 @@ from ddiloco.engine.ports import Call, Job
 from ddiloco.protocol import _course, keys, messages, wire
 from ddiloco.protocol.learner_types import Bearing
 from ddiloco.protocol.messages import Change, ChangeRequest, Commit, Genesis
-from ddiloco.protocol.rules import Rules, make_rules
+from ddiloco.protocol.rules import Rules, _rules_without_run
 from ddiloco.protocol.syncer_types import Requested
 
 Source = Literal["steer", "resume", "restore"]
@@ -153,7 +153,7 @@ def _relaunched(
 def _is_over(
   config: Config, genesis: Genesis, commit: Commit, standing: Standing
 ) -> bool:
-  rules = make_rules(config, run_id="", layout="", answer_bytes=())
+  rules = _rules_without_run(config)
   waiting = standing.waiting | _relaunched(config, genesis, standing)
   return _course.ended(rules, commit, waiting)
 
@@ -163,7 +163,7 @@ def is_over(config: Config, genesis: Genesis, commit: Commit) -> Job:
 
   It is not if that config or a request that waits raises the limit.
   """
-  rules = make_rules(config, run_id="", layout="", answer_bytes=())
+  rules = _rules_without_run(config)
   if not _course.ended(rules, commit):
     return False
   standing = yield from read(config, genesis, commit)

@@ -15,7 +15,7 @@ from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.protocol import _course
 from ddiloco.protocol.messages import Change
-from ddiloco.protocol.rules import make_rules
+from ddiloco.protocol.rules import _rules_without_run
 from ddiloco.protocol.schedule import make_schedule
 
 _LOOK_S = 0.2
@@ -69,7 +69,7 @@ class Helm:
 
   def is_over(self) -> bool:
     """Whether the newest commit that was seen ends the run."""
-    rules = make_rules(self._config, run_id="", layout="", answer_bytes=())
+    rules = _rules_without_run(self._config)
     return _course.ended(rules, self._newest.commit)
 
   def overview(self) -> str:

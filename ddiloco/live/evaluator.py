@@ -31,7 +31,7 @@ from ddiloco.live.setup import Setup
 from ddiloco.live.workdir import checkpoints_of
 from ddiloco.protocol import _course, keys
 from ddiloco.protocol.messages import Commit
-from ddiloco.protocol.rules import make_rules
+from ddiloco.protocol.rules import _rules_without_run
 from ddiloco.report.workdir import EVALUATIONS, append_line, plain, read_lines
 from ddiloco.types import Exit
 
@@ -105,7 +105,7 @@ class _Evaluator:
   def follow(self) -> None:
     """Evaluates every so many rounds until the run ends or is interrupted."""
     setup = self._setup
-    rules = make_rules(setup.config, run_id="", layout="", answer_bytes=())
+    rules = _rules_without_run(setup.config)
     newest, quiet, first = None, 0, None
     while not setup.interrupt.is_set():
       try:

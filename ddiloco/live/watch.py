@@ -12,7 +12,7 @@ from ddiloco.live.monitor import RUNNING, STARTING, Monitor, Speed
 from ddiloco.live.workdir import read_start
 from ddiloco.protocol import _course, keys
 from ddiloco.protocol.messages import Lease, Member
-from ddiloco.protocol.rules import make_rules
+from ddiloco.protocol.rules import _rules_without_run
 from ddiloco.report.formats import (
   _printable,
   columns,
@@ -54,7 +54,7 @@ class Watch:
 
   def _adopt(self, config: Config) -> None:
     self.config, self._monitor.view.live = config, config.live
-    self._rules = make_rules(config, run_id="", layout="", answer_bytes=())
+    self._rules = _rules_without_run(config)
 
   def _follow_config(self) -> None:
     """Takes the config of the newest syncer: a resume may have changed it."""
