@@ -15,11 +15,11 @@ import numpy as np
 
 from ddiloco.engine.ports import Exchange
 from ddiloco.live.log import logger
-from ddiloco.protocol import wire
+from ddiloco.protocol import keys, wire
 
 Group = tuple[str, ...]  # of paths
 Sums = Callable[[list[str]], jax.Array]  # a checksum of each of these tensors
-_KEY, _KIND = "loop/tied", "tied"
+_KEY, _KIND = keys._TIED, "tied"
 _LOOK_EVERY = 256  # steps; before that, at each power of two
 
 

@@ -21,6 +21,7 @@ TRANSFERS = "transfer/"
 SNAPSHOTS = "snapshot/"
 ORIGIN = "origin/"  # the snapshot that a restored run has started from
 DATA_ORDER = "data/order"  # which samples have been dealt to whom
+_TIED = "loop/tied"  # the tied weights of a user's loop
 _MANIFEST = "complete"
 _COMMIT = re.compile(r"commit/([0-9]{9})")
 _ANSWER = re.compile(r"answer/([0-9]{9})\.")
