@@ -18,9 +18,15 @@ from ddiloco import _flag_spelling, _shipped
 from ddiloco.config import ConfigError, check_key
 from ddiloco.engine.ports import DamagedCommit, DamagedRun, ExchangeError
 from ddiloco.live import children, log
+from ddiloco.report.formats import _printable
 from ddiloco.types import Exit
 
 _PACKAGES = ("launch.", "ddiloco._launch.")  # the two names of this folder
+
+
+def _complain(text: str) -> None:
+  """Prints an error; a user's path in it cannot steer the terminal."""
+  print(_printable(text), file=sys.stderr)
 
 
 def run(main: Callable[[], int | None]) -> None:
@@ -38,16 +44,16 @@ def run(main: Callable[[], int | None]) -> None:
         output.check()
       return int(main() or Exit.OK)
     except ConfigError as error:
-      print(f"error: {error}", file=sys.stderr)
+      _complain(f"error: {error}")
       return Exit.USER_ERROR
     except DamagedCommit as error:
       from ddiloco.live import restore
 
       remedy = restore.remedy(error.round, flags.FLAGS.flag_values_dict())
-      print(f"the run cannot go on: {error}. {remedy}", file=sys.stderr)
+      _complain(f"the run cannot go on: {error}. {remedy}")
       return Exit.DAMAGED
     except (ExchangeError, DamagedRun, OSError) as error:
-      print(f"the run cannot go on: {error}", file=sys.stderr)
+      _complain(f"the run cannot go on: {error}")
       return Exit.FAILED
     except KeyboardInterrupt:
       return Exit.STOPPED
@@ -166,11 +172,11 @@ def _parse(argv: list[str]) -> list[str]:
     if "Traceback (most recent call last)" in reason:  # of the config file
       last = reason.rstrip().splitlines()[-1]
       reason = reason.partition("\n")[0] + " " + last
-    print(f"error: {reason}", file=sys.stderr)
+    _complain(f"error: {reason}")
   except Exception as error:  # a config file may raise anything
     # A locked ConfigDict quotes its message, line breaks and all.
     reason = str(error).replace("\\n", ". ").replace("\\'", "'")
     if reason[:1] == reason[-1:] == "'":
       reason = reason[1:-1]
-    print(f"error: --config: {type(error).__name__}: {reason}", file=sys.stderr)
+    _complain(f"error: --config: {type(error).__name__}: {reason}")
   sys.exit(Exit.USER_ERROR)

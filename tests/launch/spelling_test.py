@@ -152,3 +152,8 @@ def test_the_limits_themselves_are_allowed():
   values["learners"]["count"] = values["data"]["shards"] = 10_000
   values["sync"]["num_fragments"] = 10_000
   assert from_dict(values).learners.count == 10_000
+
+
+def test_an_error_shows_no_terminal_escape_of_a_path(tmp_path):
+  result = launch("status", f"--workdir={tmp_path}/a\x1b[2Jb")
+  assert_user_error(result, "a?[2Jb")
