@@ -74,13 +74,13 @@ def _steered(helm: _steer.Helm, values: dict[str, int | float | str]) -> str:
     return f"{what} takes effect at commit {change.round:,}."
   if helm.is_over():
     return (
-      f"{what} is stored, but the run has ended at commit {helm.round:,}. It "
-      "takes effect when the run is started again with a budget that is left."
+      f"Stored: {what}. The run ended at commit {helm.round:,}, so this takes "
+      "effect when you resume it and its budget allows more training."
     )
   return (
-    f"{what} is stored, but no syncer has announced it within {WAIT_S.value:g} "
-    "s. It takes effect as soon as the run goes on; ddiloco steer without a "
-    "change then shows at which commit."
+    f"Stored: {what}. No syncer has announced it within {WAIT_S.value:g} s. It "
+    "takes effect when the run continues; ddiloco steer without a change then "
+    "shows at which commit."
   )
 
 
