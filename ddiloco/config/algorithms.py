@@ -59,6 +59,7 @@ _ONE_STEP: Keys = {
   "outer.momentum": 0.0,
   "outer.schedule": "constant",
   "outer.warmup": 0,
+  "outer.spectral": False,
   "inner.on_overwrite": "keep",  # a commit overwrites all, at every step
 }
 

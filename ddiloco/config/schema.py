@@ -292,7 +292,7 @@ class MergeConfig:
     "embed",
     "regular expression for the paths of embeddings",
     "re.compile(x)",
-    when="merge.rule != merge.embedding_rule",
+    when="merge.rule != merge.embedding_rule or outer.spectral",
   )
 
 
@@ -388,6 +388,18 @@ class OuterConfig:
   )
   cooldown: int = key(
     0, _COOLDOWN, "x >= 0", when="outer.schedule == 'wsd'", resumable=True
+  )
+  spectral: bool = key(
+    False,
+    "give each matrix of the merged gradient equal singular values, at the "
+    "same norm, before the optimizer",
+  )
+  spectral_block: int = key(
+    128,
+    "largest number of a matrix's columns that the spectral step treats "
+    "together",
+    "x >= 2",
+    when="outer.spectral",
   )
 
 
