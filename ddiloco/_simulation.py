@@ -21,7 +21,7 @@ import ml_collections
 import numpy as np
 
 from ddiloco import _config_flag, _shipped
-from ddiloco.config import Config, ConfigError, from_dict
+from ddiloco.config import Config, ConfigError, _functions, from_dict
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live.children import PARENT_VARIABLE, STOP_S
 from ddiloco.report import run as run_lib
@@ -106,13 +106,7 @@ def _checked(config: object) -> Config:
       'ml_collections.ConfigDict, or a name such as "quickstart".'
     )
   checked = from_dict(config.to_dict())
-  functions = {
-    "program": checked.program,
-    "data.source": checked.data.source,
-    "outer.name": checked.outer.name,
-    "live.metrics": checked.live.metrics,
-  }
-  for key, value in functions.items():
+  for key, value in _functions.named(checked).items():
     if value.startswith("__main__:"):
       raise ConfigError(
         f"{key} = {value!r}, but the simulation runs in another process, which "

@@ -83,6 +83,12 @@ def test_a_known_key_is_fine(key):
     {"inner.name": "muon", "inner.momentum": 0.9, "inner.eps": 1e-7},
     {"inner.name": "sgd", "inner.momentum": 0.0},
     {"merge.rule": "average", "merge.embedding_rule": "rda"},
+    {"merge.rule": "mine:Rule", "merge.embedding_rule": "mine:other"},
+    {"codec.up": "mine:f", "codec.down": "none", "codec.block_size": 8},
+    {"codec.up": "f32", "codec.down": "mine:f", "codec.topk_fraction": 0.5},
+    {"inner.name": "mine:f", "inner.momentum": 0.5, "inner.eps": 1e-7},
+    {"inner.schedule": "mine:f", "inner.cooldown": 5},
+    {"inner.schedule": "mine:f", "inner.warmup": 10**9},
   ],
   ids=str,
 )
@@ -109,6 +115,8 @@ REFUSED = [
   # Choices
   ("sync.wait", "sometimes", "never, exact"),
   ("codec.up", "int5", "f32, bf16, int8"),
+  ("merge.rule", "median", "average, rda, or your own module:function"),
+  ("outer.schedule", "mine:f", "constant, cosine, linear, wsd."),
   ("outer.name", "adamm", "'adam', 'delayed_nesterov') or ':' in"),
   # Bounds
   ("seed", -1, ">= 0"),

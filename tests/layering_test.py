@@ -18,6 +18,7 @@ RANKS = {
   "config": 1,
   "configs": 2,
   "algo": 2,
+  "extensions": 2,
   "protocol": 2,
   "_flag_spelling": 2,
   "_config_flag": 3,

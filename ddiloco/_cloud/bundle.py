@@ -22,7 +22,7 @@ import ddiloco
 from ddiloco import _shipped
 from ddiloco._cloud import requirements, staging
 from ddiloco._cloud.deployment import Deployment
-from ddiloco.config import Config, ConfigError
+from ddiloco.config import Config, ConfigError, _functions
 from ddiloco.report.formats import size
 from ddiloco.report.workdir import RESOLVED
 from ddiloco.types import WIRE_FORMAT
@@ -100,15 +100,8 @@ def _imported(config: Config) -> Iterator[pathlib.Path]:
   """The sources of the imported packages that are in the current directory."""
   from ddiloco.engine import loading  # imports JAX
 
-  functions = {
-    "program": config.program,
-    "data.source": config.data.source,
-    "outer.name": config.outer.name,
-    "live.metrics": config.live.metrics,
-  }
-  for key, value in functions.items():
-    if ":" in value:
-      loading.load_function(key, value)
+  for key, value in _functions.named(config).items():
+    loading.load_function(key, value)
   here, ours = pathlib.Path.cwd(), [folder for folder, _ in _CODE]
   tops = set()
   for name, module in list(sys.modules.items()):

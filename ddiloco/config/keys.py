@@ -15,7 +15,7 @@ import typing
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Literal, NamedTuple
 
-from ddiloco.config import _spelling, algorithms
+from ddiloco.config import _functions, _spelling, algorithms
 from ddiloco.config.presets import PRESETS, with_preset
 from ddiloco.config.schema import (
   OWN_LOOP,
@@ -106,7 +106,7 @@ CONDITIONS: Mapping[str, str] = {
   "not sync.keep_progress or snapshot.every_rounds == 0": (
     "a snapshot lacks what that progress is measured from. Do without one."
   ),
-  "inner.schedule == 'constant' or inner.decay > inner.warmup": (
+  "inner.schedule not in ('cosine', 'wsd') or inner.decay > inner.warmup": (
     "the rate falls between them, and both count from 0. Raise inner.decay."
   ),
   "inner.cooldown == 0 or inner.warmup + inner.cooldown <= inner.decay": (
@@ -319,8 +319,12 @@ def _convert(kind: Any, value: Any, key: str) -> Any:
       raise _type_error(key, value, "a group of keys")
     return dict(value)
   if allowed := choices(kind):
+    if key in _functions.KEYS and _functions.is_function(value):
+      return value
     if (name := _spelling.choice(value, allowed)) is None:
       listed = ", ".join(allowed)
+      if key in _functions.KEYS:
+        listed += ", or your own module:function"
       raise ConfigError(f"{key} = {value!r}, but the choices are {listed}.")
     return kind(name) if isinstance(kind, type) else name
   if key in _NAMES:

@@ -77,9 +77,13 @@ def key(
 
 def _codecs_with(option: str) -> str:
   """The condition that the codec of either direction has this option."""
-  return f"codec.up in {USERS[option]} or codec.down in {USERS[option]}"
+  users = USERS[option]
+  return f"codec.up in {users} or codec.down in {users} or {_OWN_CODEC}"
 
 
+# A module:function may read any key of the group that it is given.
+_OWN_CODEC = "':' in codec.up or ':' in codec.down"
+_OWN_INNER = "':' in inner.name"
 _DOWN = "codec.down != 'none'"
 _MEANS = "inner.name != 'sgd'"
 _MOE = "model.experts > 0"
@@ -233,9 +237,13 @@ class SyncConfig:
 class CodecConfig:
   """Compression of the learners' updates and of the syncer's outer steps."""
 
-  up: Literal[NAMES] = key("int4", "codec of the learners' updates")
+  up: Literal[NAMES] = key(
+    "int4", "codec of the learners' updates, or your own module:function"
+  )
   down: Literal[NONE, *NAMES] = key(
-    "int4", "codec of the outer steps; none: send the parameters in f32 instead"
+    "int4",
+    "codec of the outer steps, or your own module:function; none: send the "
+    "parameters in f32 instead",
   )
   block_size: int = key(
     64,
@@ -255,7 +263,7 @@ class CodecConfig:
     1 / 32,
     "share of each block's values that topk keeps",
     "0 < x <= 1",
-    when="'topk' in (codec.up, codec.down)",
+    when=f"'topk' in (codec.up, codec.down) or {_OWN_CODEC}",
   )
   error_feedback: bool = key(
     True, "add each update's compression error to the next one"
@@ -277,8 +285,8 @@ class MergeConfig:
 
   rule: Literal["average", "rda"] = key(
     "rda",
-    "weighted average, or radial-directional averaging (rda), which averages "
-    "norms and directions separately",
+    "weighted average; radial-directional averaging (rda), which averages "
+    "norms and directions separately; or your own module:function",
   )
   rda_scope: Literal["tensor", "row", "fragment"] = key(
     "tensor",
@@ -286,7 +294,7 @@ class MergeConfig:
     when="'rda' in (merge.rule, merge.embedding_rule)",
   )
   embedding_rule: Literal["average", "rda"] = key(
-    "average", "merge rule for embeddings"
+    "average", "merge rule for embeddings, or your own module:function"
   )
   embedding_pattern: str = key(
     "embed",
@@ -408,7 +416,9 @@ class InnerConfig:
   """The inner optimizer. Warm-up and decay count units of `clock`."""
 
   name: Literal["adamw", "muon", "sgd", "lion"] = key(
-    "adamw", "the optimizer; muon uses adamw for all but the hidden matrices"
+    "adamw",
+    "the optimizer, or your own module:function; muon uses adamw for all but "
+    "the hidden matrices",
   )
   learning_rate: float = key(
     6e-3, "peak learning rate", "x >= 0", resumable=True
@@ -417,7 +427,7 @@ class InnerConfig:
     0.95,
     "momentum of muon and sgd",
     "0 <= x < 1",
-    when="inner.name in ('muon', 'sgd')",
+    when=f"inner.name in ('muon', 'sgd') or {_OWN_INNER}",
   )
   b1: float = key(
     0.9, "beta1, the decay rate of the first moment", "0 <= x < 1", when=_MEANS
@@ -429,7 +439,10 @@ class InnerConfig:
     when=_MEANS,
   )
   eps: float = key(
-    1e-8, "Adam's epsilon", "x > 0", when="inner.name in ('adamw', 'muon')"
+    1e-8,
+    "Adam's epsilon",
+    "x > 0",
+    when=f"inner.name in ('adamw', 'muon') or {_OWN_INNER}",
   )
   weight_decay: float = key(
     0.0, "weight decay, applied only to matrices", "x >= 0"
@@ -451,8 +464,8 @@ class InnerConfig:
   )
   schedule: Literal["constant", "cosine", "wsd"] = key(
     "cosine",
-    "learning-rate schedule after the warm-up; wsd is constant until the "
-    "cooldown",
+    "learning-rate schedule after the warm-up, or your own module:function; "
+    "wsd is constant until the cooldown",
     resumable=True,
   )
   clock: Literal["tokens", "round"] = key(
@@ -477,7 +490,11 @@ class InnerConfig:
     resumable=True,
   )
   cooldown: int = key(
-    0, _COOLDOWN, "x >= 0", when="inner.schedule == 'wsd'", resumable=True
+    0,
+    _COOLDOWN,
+    "x >= 0",
+    when="inner.schedule == 'wsd' or ':' in inner.schedule",
+    resumable=True,
   )
 
 
