@@ -1038,6 +1038,24 @@ class Config:
   sim: SimConfig = key(SimConfig)
   elastic: ElasticConfig = key(ElasticConfig)
   faults: str = key("", "fault script, as text or JSON", resumable=True)
+  recipe: Literal["none", "auto"] = key(
+    "none",
+    "auto: derive the outer step and the inner betas from the other keys when "
+    "a run is created; keys that you set win",
+    resumable=True,
+  )
+  recipe_keeps: str = key(
+    "",
+    "keys that the recipe must leave alone, separated by spaces; those that "
+    "you set are added automatically",
+    resumable=True,
+  )
+  recipe_chose: str = key(
+    "",
+    "record of the recipe's choices; once it is filled in, the recipe is not "
+    "applied again",
+    resumable=True,
+  )
 
   def to_dict(self) -> dict[str, Any]:
     """Plain JSON values, the inverse of `from_dict`."""
