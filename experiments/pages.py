@@ -11,11 +11,13 @@ from typing import Any, NamedTuple
 
 from ddiloco.planning.goodput import half_width
 
+from . import _claims, _settings
 from .study import Claim, Labels, Study
 
 _HERE = pathlib.Path(__file__).parent
 RESULTS = _HERE / "results"
 HOLDS, FAILS, NOISE, MISSING = "holds", "does not", "within noise", "not run"
+_LATE = "bound not recorded in advance"
 CANNOT = "cannot be tested here"
 UNTESTED = {  # claims that need billions of parameters, by paper item
   "Tables 2 to 12": "text and vision benchmarks match data-parallel training",
@@ -35,6 +37,7 @@ _COLUMNS: dict[str, tuple[str, Callable[[float], str]]] = {
   "peak_bytes": ("largest round up, kB", lambda value: f"{value / 1e3:.0f}"),
   "sequences_per_s": ("sequences per second", "{:.3g}".format),
   "mbps": ("link, Mbit/s", "{:,.1f}".format),
+  "tokens": ("tokens, M", lambda value: f"{value / 1e6:.3f}"),
   "virtual_s": ("time, s", "{:.0f}".format),
   "goodput": ("goodput", "{:.1%}".format),
 }
@@ -141,6 +144,14 @@ def judge(results: Results | None, claim: Claim) -> tuple[str, str]:
   return shown, NOISE
 
 
+def _verdict(results: Results | None, claim: Claim) -> tuple[str, str]:
+  """As `judge`, with a note if the bound may have been fitted to the result."""
+  measured, state = judge(results, claim)
+  if results and state != MISSING and not _claims.is_fixed(results, claim):
+    state = f"{state} ({_LATE})"
+  return measured, state
+
+
 def bound(claim: Claim) -> str:
   """The bound of a claim, in words."""
   show = "{:g}%".format if claim.over is not None else _COLUMNS[claim.what][1]
@@ -175,7 +186,7 @@ def numbers(study: Study, results: Results) -> str:
       known = values[what].get(point, {}).values()
       row.append(_COLUMNS[what][1](statistics.fmean(known)) if known else "")
     if study.baseline:
-      ours = values["loss"][point]
+      ours = values["loss"].get(point, {})
       others = {axis: x for axis, x in point if axis != study.tuned}
       theirs = _lowest(results, "loss", others | study.baseline)
       compared = theirs != ours and theirs.keys() & ours.keys()
@@ -186,18 +197,85 @@ def numbers(study: Study, results: Results) -> str:
   return table(head, rows)
 
 
+def _settings_section(study: Study, results: Results) -> str:
+  """What the runs' configs were, and what the recipe chose."""
+  if "settings" not in results:
+    return ""
+  common, points = results["settings"]["common"], results["settings"]["points"]
+  recipes = {(common | point["keys"])["recipe"] for point in points}
+  text = "\n## Settings\n\n"
+  if recipes == {"none"}:
+    text += "These runs did not use the recipe. "
+  rows = {}
+  for point in points:
+    labels = {k: x for k, x in point["labels"].items() if k != study.tuned}
+    if keys := {k: x for k, x in point["keys"].items() if k not in study.grid}:
+      rows[", ".join(labels.values()) or "all", _settings.listed(keys)] = None
+  shared = {key: x for key, x in common.items() if key not in study.grid}
+  text += (
+    "Unless a run's labels, its algorithm or a table below say otherwise:\n\n"
+    f"{_settings.listed(shared)}.\n"
+  )
+  if rows:
+    text += f"\n{table(['run', 'settings that differ'], rows)}"
+  if then := results["settings"].get("then"):
+    text += f"\nEach run then continues with {_settings.listed(then)}.\n"
+  return text + _recipe_table(results)
+
+
+def _recipe_table(results: Results) -> str:
+  """The recipe's values for each point; by seed where seeds differ."""
+  runs = [run for run in results["runs"] if run.get("recipe")]
+  keys = list(dict.fromkeys(key for run in runs for key in run["recipe"]))
+  points: dict[str, dict[int, tuple[str, ...]]] = {}
+  for run in runs:
+    chosen = run["recipe"]
+    cells = (_settings.shown(chosen[k]) if k in chosen else "" for k in keys)
+    name = ", ".join(run["labels"].values())
+    points.setdefault(name, {})[run["seed"]] = tuple(cells)
+  rows = []
+  for name, seeds in points.items():
+    if len(distinct := set(seeds.values())) == 1:
+      rows.append((name, *distinct.pop()))
+    else:
+      rows += [(f"{name}, seed {seed}", *x) for seed, x in seeds.items()]
+  head = ["run", *(f"`{key}`" for key in keys)]
+  return f"\nThe recipe chose:\n\n{table(head, rows)}" if rows else ""
+
+
+def _time_note(results: Results) -> str:
+  """How closely the runs that were given a time kept to it."""
+  timed = [run for run in results["runs"] if "seconds" in run]
+  used = [run["virtual_s"] / run["seconds"] for run in timed]
+  if not used:
+    return ""
+  times = " or ".join(f"{x:g}" for x in sorted({x["seconds"] for x in timed}))
+  return (
+    f"Timed runs were given {times} s of simulated time, and took "
+    f"{min(used):.1%} to {max(used):.1%} of it. Each one's learning-rate "
+    "schedule ends at its own token budget.\n"
+  )
+
+
+def _seeds_note(results: Results) -> str:
+  seeds = sorted({run["seed"] for run in results["runs"]})
+  if len(seeds) == 1:
+    return f"One seed (seed {seeds[0]})" if seeds[0] else "One seed"
+  which = f" {seeds[0]} to {seeds[-1]}" if seeds[0] else ""
+  return f"Means over seeds{which}, 95% intervals"
+
+
 def page(name: str, results: Results) -> str:
   """The page of a study."""
   study, docstring = load(name)
   title, _, text = docstring.strip().partition("\n")
-  seeds = len({run["seed"] for run in results["runs"]})
   tuned = study.tuned and (
     f"Later seeds use only the first seed's best `{study.tuned}`.\n"
   )
   command = results["command"]
   if study.commit:
     command = f"git checkout {study.commit}\n    {command}"
-  rows = [(x.text, bound(x), *judge(results, x)) for x in study.claims]
+  rows = [(x.text, bound(x), *_verdict(results, x)) for x in study.claims]
   loss = (
     "Loss: held-out nats per byte at the end.\n\n"
     f"![Losses of every run]({name}.svg)\n"
@@ -212,9 +290,10 @@ def page(name: str, results: Results) -> str:
   return (
     f"# {title}\n\n*{study.paper}*\n{text}\n\n    {command}\n\n"
     f"{table(['claim', 'expected', 'measured', 'verdict'], rows)}\n"
-    f"{'Means over seeds, 95% intervals' if seeds > 1 else 'One seed'} "
-    f"([numbers]({name}.json)).\n{tuned}"
+    f"{_seeds_note(results)} ([numbers]({name}.json)).\n"
+    f"{tuned}{_time_note(results)}"
     f"{loss if by_point(results, 'loss') else ''}\n{numbers(study, results)}"
+    f"{_settings_section(study, results)}"
   )
 
 
@@ -289,8 +368,8 @@ def index() -> str:
     study, _ = load(name)
     results = published(name)
     for i, claim in enumerate(study.claims):
-      measured, state = judge(results, claim)
-      states.append(state)
+      states.append(judge(results, claim)[1])
+      measured, state = _verdict(results, claim)
       link = f"[{name}]({name}.md)" if results else name
       first = (link, study.paper, cost(results)) if not i else ("", "", "")
       told = f"{claim.text}: {bound(claim)}"
@@ -316,6 +395,15 @@ def index() -> str:
     "and its Table 13 in [bandwidth](../bandwidth/README.md).\nThe JSON files "
     "give each run's `code_version`, or null where it was not recorded.\n"
   )
+
+
+def _register() -> str:
+  """The claims of all studies as JSON, whose history a test can follow."""
+  studies = []
+  for name in names():
+    claims = (json.dumps(_claims.record(x)) for x in load(name)[0].claims)
+    studies.append(f'"{name}": [\n' + ",\n".join(claims) + "\n]")
+  return "{" + ",\n".join(studies) + "}\n"
 
 
 def cost(results: Results | None) -> str:

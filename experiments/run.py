@@ -7,10 +7,13 @@ r"""Runs a study: a grid of simulated runs that tests claims about the method.
 If it is interrupted, the same command continues. The study's page is updated
 after each run. `--publish` also writes the results to `experiments/results` and
 regenerates the pages there; without a study's name it only regenerates them.
-`--extend` skips the runs that any published study already has.
+`--extend` skips the runs that a published study has with the same config, data
+and code version.
 """
 
+import contextlib
 import json
+import math
 import pathlib
 import shlex
 import sys
@@ -22,9 +25,10 @@ from typing import Any
 from absl import app, flags
 
 from ddiloco import _shipped
+from ddiloco.engine.version import code_version
 from ddiloco.live.workdir import cores
 
-from . import pages, study
+from . import _claims, _settings, pages, study
 
 LIST = flags.DEFINE_bool("list", False, "Show all studies and their claims.")
 OUTPUT = flags.DEFINE_string(
@@ -35,6 +39,9 @@ SEEDS = flags.DEFINE_integer(
   0,
   "Seeds for each grid point; 0: the study's own number.",
   lower_bound=0,
+)
+FIRST_SEED = flags.DEFINE_integer(
+  "first_seed", None, "The first seed; default: the study's own.", lower_bound=0
 )
 TOKENS = flags.DEFINE_list(
   "tokens", [], "Token budget of each run, or a list of budgets."
@@ -79,26 +86,179 @@ def run(name: str) -> None:
     )
   if of.live and (TOKENS.value or EXTEND.value):
     raise ValueError(f"{name} times processes: leave out --tokens and --extend")
+  if FIRST_SEED.value is not None:
+    of = of._replace(first_seed=FIRST_SEED.value)
+  wanted = [] if of.live else _plan(of)
   folder = pathlib.Path(OUTPUT.value)
   folder.mkdir(parents=True, exist_ok=True)
-  command = ["ddiloco", "study", name, f"--output=runs/{name}"]
-  command += [f"--seeds={SEEDS.value}"] if SEEDS.value else []
-  command += [f"--tokens={','.join(TOKENS.value)}"] if TOKENS.value else []
-  head = json.dumps({"command": shlex.join(command)})[:-1]
-  for runs in (_time if of.live else _simulate)(of, folder):
-    lines = ",\n".join(map(json.dumps, runs))
-    text = f'{head}, "runs": [\n{lines}\n]}}\n'
+  head = {"command": _command(name)}
+  head["claims"] = _fixed_claims(name, of, wanted, folder)
+  progress = (
+    _time(of, folder) if of.live else _simulate(name, of, wanted, folder)
+  )
+  for runs in progress:
+    if wanted:
+      head["settings"] = _settings_of(wanted, runs)
+    text = _as_text(head, runs)
     for place in (pages.RESULTS, folder) if PUBLISH.value else (folder,):
       (place / f"{name}.json").write_text(text, "utf-8")
       pages.write(name, json.loads(text), place)
   print((folder / f"{name}.md").read_text("utf-8"))
 
 
+def _command(name: str) -> str:
+  """The command that repeats this study."""
+  command = ["ddiloco", "study", name, f"--output=runs/{name}"]
+  command += [f"--seeds={SEEDS.value}"] if SEEDS.value else []
+  if FIRST_SEED.value is not None:
+    command.append(f"--first_seed={FIRST_SEED.value}")
+  command += [f"--tokens={','.join(TOKENS.value)}"] if TOKENS.value else []
+  return shlex.join(command)
+
+
+def _as_text(head: dict[str, Any], runs: list[Kept]) -> str:
+  """The results as JSON, with a line for each run."""
+  first = ",\n".join(f'"{key}": {json.dumps(x)}' for key, x in head.items())
+  lines = ",\n".join(map(json.dumps, runs))
+  return f'{{{first}, "runs": [\n{lines}\n]}}\n'
+
+
+def _plan(of: study.Study) -> list[study.Run]:
+  """The study's runs; raises `ValueError` before any begins if one is wrong."""
+  try:
+    tokens = [int(budget) for budget in TOKENS.value] or of.tokens
+  except ValueError as error:
+    raise ValueError(
+      f"--tokens={','.join(TOKENS.value)}: give whole numbers, as in "
+      "--tokens=1000000,2000000."
+    ) from error
+  wanted = study.runs(of, tokens, SEEDS.value or of.seeds)
+  if TOKENS.value and all(run.seconds for run in wanted):
+    raise ValueError(
+      "this study's runs end at a given time, which sets their tokens. Leave "
+      "out --tokens."
+    )
+  for run in wanted:
+    try:
+      for arguments in filter(None, (run.arguments, run.then)):
+        study._resolved(arguments)
+    except (ValueError, LookupError, AttributeError, flags.Error) as error:
+      raise ValueError(f"run {run.name}: {_explained(error)}") from error
+  return wanted
+
+
+def _explained(error: Exception) -> str:
+  """Why a run's flags give no config, and the remedy."""
+  if isinstance(error, LookupError | AttributeError):
+    return (
+      f"the config file lacks a key that the study sets: {error}\nCheck its "
+      "spelling. A file that starts from ddiloco.configs.get('quickstart') has "
+      "all keys."
+    )
+  if "inner.warmup = " in str(error) and "inner.decay = " in str(error):
+    return (
+      f"{str(error).partition(': ')[0]}: a study's learning-rate schedule ends "
+      "at its token budget, which must leave room for the warm-up. Raise "
+      "--tokens, or set a shorter inner.warmup in the study's keys."
+    )
+  return str(error)
+
+
+def _reusable() -> dict[tuple[str, int], Kept]:
+  """With --extend, the published runs by cache key and seed."""
+  published = map(pages.published, pages.names()) if EXTEND.value else ()
+  return {
+    (run["told"], run["seed"]): run
+    for results in filter(None, published)
+    for run in results["runs"]
+    if "told" in run  # live runs have none
+  }
+
+
+def _explain_extend(name: str, wanted: list[study.Run]) -> None:
+  """Says why published runs of this study will be repeated."""
+  published = (pages.published(name) or {}).get("runs", ())
+  reusable = _reusable()
+  repeated = [
+    old
+    for run in wanted
+    for old in published
+    if (old["labels"], old["seed"]) == (run.labels, run.seed)
+    and (run.told, run.seed) not in reusable
+  ]
+  if not repeated:
+    return
+  versions = {old.get("code_version") or "unrecorded" for old in repeated}
+  if others := sorted(versions - {code_version()}):
+    why = f"other code ({', '.join(others)}; this is {code_version()})"
+  else:
+    why = "another config, module or corpus"
+  print(
+    f"--extend cannot reuse {len(repeated)} published runs of {name}: they "
+    f"were made with {why}. They will be run again.",
+    file=sys.stderr,
+  )
+
+
+def _fixed_claims(
+  name: str, of: study.Study, wanted: list[study.Run], folder: pathlib.Path
+) -> list[dict[str, Any]]:
+  """The claims that were stated before their runs could decide them."""
+  # Studies that share a folder share runs, so all their claims are noted now.
+  for other in pages.names():
+    for claim in pages.load(other)[0].claims:
+      _claims.first_stated(folder, other, claim)
+  made, reusable = study._made(folder), _reusable()
+  published = pages.published(name) or {}
+  finished = []
+  for run in wanted:
+    if kept := reusable.get((run.told, run.seed)):
+      finished.append((-math.inf, kept | {"labels": run.labels}))
+    elif workdir := made.get((run.told, run.seed)):
+      ended_s = study._read(workdir / "study.json")["ended_unix_s"]
+      finished.append((ended_s, study._kept(workdir, run)))
+  fixed = []
+  for claim in of.claims:
+    stated_s = _claims.first_stated(folder, name, claim)
+    known = {"runs": [kept for ended_s, kept in finished if ended_s < stated_s]}
+    is_open = pages.judge(known, claim)[1] == pages.MISSING
+    if is_open or _claims.is_fixed(published, claim):
+      fixed.append(_claims.record(claim))
+  return fixed
+
+
+def _settings_of(wanted: list[study.Run], runs: list[Kept]) -> dict[str, Any]:
+  """The settings of each measured point, as its first seed had them."""
+  points, seen = [], []
+  for kept in runs:
+    if (labels := kept["labels"]) in seen:
+      continue
+    seen.append(labels)
+    run = next(
+      x for x in wanted if (x.labels, x.seed) == (labels, kept["seed"])
+    )
+    arguments = run.arguments
+    if run.seconds:
+      arguments = study._with_budget(arguments, kept["budget"])
+    points.append((labels, study._resolved(arguments), kept.get("recipe", {})))
+  then = wanted[0].then
+  return _settings.record(points, study._resolved(then) if then else None)
+
+
+def _subfolder(folder: pathlib.Path, name: str) -> str:
+  """Where below `runs` a study keeps its runs; empty for a folder's first."""
+  owner = folder / "runs" / ".study"
+  owner.parent.mkdir(exist_ok=True)
+  with contextlib.suppress(FileExistsError), owner.open("x") as file:
+    file.write(name)
+  return "" if owner.read_text() == name else name
+
+
 def _time(of: study.Study, folder: pathlib.Path) -> Iterator[list[Kept]]:
   """All runs so far, after each. A seed is a repetition."""
   measure, runs = _shipped.import_module(of.live).measure, []
   begun_s = time.monotonic()
-  for seed in range(SEEDS.value or of.seeds):
+  for seed in range(of.first_seed, of.first_seed + (SEEDS.value or of.seeds)):
     for done in measure(folder.absolute() / "runs" / str(seed)):
       print(", ".join(done["labels"].values()), "is done", file=sys.stderr)
       took_s, begun_s = time.monotonic() - begun_s, time.monotonic()
@@ -107,17 +267,14 @@ def _time(of: study.Study, folder: pathlib.Path) -> Iterator[list[Kept]]:
       yield runs
 
 
-def _simulate(of: study.Study, folder: pathlib.Path) -> Iterator[list[Kept]]:
+def _simulate(
+  name: str, of: study.Study, wanted: list[study.Run], folder: pathlib.Path
+) -> Iterator[list[Kept]]:
   """All runs so far, after each and at the end."""
-  tokens = [int(budget) for budget in TOKENS.value] or of.tokens
-  wanted = study.runs(of, tokens, SEEDS.value or of.seeds)
-  published = map(pages.published, pages.names()) if EXTEND.value else ()
-  measured = {
-    (run["told"], run["seed"]): run
-    for results in filter(None, published)
-    for run in results["runs"]
-    if "told" in run  # live runs have none
-  }
+  measured, subfolder = _reusable(), _subfolder(folder, name)
+  jobs = JOBS.value or cores()
+  if EXTEND.value:
+    _explain_extend(name, wanted)
 
   def so_far() -> list[Kept]:
     return [
@@ -129,15 +286,19 @@ def _simulate(of: study.Study, folder: pathlib.Path) -> Iterator[list[Kept]]:
   def make(some: list[study.Run]) -> Iterator[list[Kept]]:
     distinct = {(run.told, run.seed): run for run in some}
     missing = [run for key, run in distinct.items() if key not in measured]
-    for done in study.execute(folder, missing, JOBS.value or cores()):
+    for done in study.execute(folder, missing, jobs, subfolder):
       key = done["told"], done["seed"]
-      if of.timeline_s and not done["seed"]:
+      if of.timeline_s and done["seed"] == of.first_seed:
         done["timeline"] = study.timeline(folder, distinct[key], of.timeline_s)
       measured[key] = done
       yield so_far()
 
   def losses() -> dict[str, float]:
-    return {told: x["loss"] for (told, seed), x in measured.items() if not seed}
+    return {
+      told: kept["loss"]
+      for (told, seed), kept in measured.items()
+      if seed == of.first_seed
+    }
 
   if of.tuned:
     while needed := study.sweep(wanted, of.tuned, losses()):
@@ -179,6 +340,7 @@ def main(argv: list[str]) -> None:
       if results := pages.published(name):
         pages.write(name, results, pages.RESULTS)
     (pages.RESULTS / "README.md").write_text(pages.index(), "utf-8")
+    (pages.RESULTS / "claims.json").write_text(pages._register(), "utf-8")
 
 
 if __name__ == "__main__":

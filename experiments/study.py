@@ -9,6 +9,7 @@ study varies alone: data order, initial parameters and the virtual schedule come
 from the seed.
 """
 
+import collections
 import concurrent.futures
 import contextlib
 import functools
@@ -33,16 +34,23 @@ from typing import Any, NamedTuple
 from absl import flags
 
 from ddiloco import _config_flag, _shipped, configs
-from ddiloco.config import Config, from_dict
+from ddiloco.config import Config, ConfigError, from_dict
 from ddiloco.config.schema import flatten
+from ddiloco.engine.version import code_version
 from ddiloco.live import children
 from ddiloco.lm import weights
 from ddiloco.types import Exit
 
+from . import _inputs
+
 GLOBAL_BATCH = 32  # sequences, of all learners together
-# The published studies were measured with a data shard for each learner, and
-# without the closing rounds.
-_AS_PUBLISHED = {"data.order": "shards", "stop.merge_all": False}
+# Values of `Study.defaults`. The first studies were measured with a data shard
+# for each learner, and without the closing rounds and the recipe.
+AS_PUBLISHED: Mapping[str, Any] = types.MappingProxyType(
+  {"data.order": "shards", "stop.merge_all": False, "recipe": "none"}
+)
+WITH_RECIPE: Mapping[str, Any] = types.MappingProxyType({"recipe": "auto"})
+_ENDLESS = 10**12  # tokens, until the budget of a timed run is known
 Labels = Mapping[str, str]  # by axis, of some runs
 
 
@@ -96,8 +104,10 @@ class Study(NamedTuple):
   The values of an axis are those of the config key it is named after, or each
   has a name and gives several keys. Beside keys there are `variant`, what
   follows the colon of the config file's name; `more_tokens`, a share of the
-  budget; and flags of `ddiloco simulate` (`--compute`). With `then`, a run's
-  last parameters start a second run of these keys, and that one is measured.
+  budget; `seconds`, a simulated time that replaces the token budget; and flags
+  of `ddiloco simulate` (`--compute`). A value may be a function of the seed.
+  With `then`, a run's last parameters start a second run of these keys, and
+  that one is measured.
   """
 
   paper: str  # the items of it that are studied
@@ -113,6 +123,8 @@ class Study(NamedTuple):
   timeline_s: Sequence[float] = ()  # from when to when the page draws steps
   live: str = ""  # a module whose `measure(folder)` times real processes
   commit: str = ""  # where it can be run, if what it tries was deleted since
+  first_seed: int = 0
+  defaults: Mapping[str, Any] = AS_PUBLISHED  # `grid` and `keys` override them
 
 
 class Run(NamedTuple):
@@ -122,6 +134,7 @@ class Run(NamedTuple):
   seed: int
   arguments: tuple[str, ...]  # of ddiloco simulate, workdir and seed apart
   then: tuple[str, ...] = ()  # those of the run that goes on from it
+  seconds: float = 0  # if set, its budget is what it can train in that time
 
   @property
   def name(self) -> str:
@@ -131,21 +144,39 @@ class Run(NamedTuple):
 
   @property
   def told(self) -> str:
-    """A hash of all that is not as by default: runs of one are the same.
+    """The cache key: runs with the same key and seed are the same.
 
-    As long as code and defaults are: results also keep their `code_version`.
+    It covers the whole resolved config, the code version, and the modules, data
+    and checkpoint that the config names.
     """
-    return _hashed(self.arguments, self.then)
+    return _hashed(float(self.seconds), self.arguments, self.then)
 
 
 @functools.cache
-def _hashed(*stages: tuple[str, ...]) -> str:
-  defaults, changes = flatten(Config().to_dict()) | _AS_PUBLISHED, []
+def _hashed(seconds: float, *stages: tuple[str, ...]) -> str:
+  facts: list[Any] = [code_version(), seconds]
   for arguments in filter(None, stages):
-    keys = flatten(config_of(arguments).to_dict())
-    changes += sorted(x for x in keys.items() if x[1] != defaults.get(x[0]))
-    changes += _other_flags(arguments)
-  return hashlib.sha256(json.dumps(changes).encode()).hexdigest()[:12]
+    config = _resolved(arguments)
+    facts += [config.digest, _inputs.digests(config), _other_flags(arguments)]
+  return hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:12]
+
+
+@functools.cache
+def _resolved(arguments: tuple[str, ...]) -> Config:
+  return config_of(arguments)
+
+
+def _chosen(arguments: tuple[str, ...]) -> dict[str, Any]:
+  """The values that the recipe chose for a run; empty without the recipe."""
+  config = _resolved(arguments)
+  names = (word.partition("=")[0] for word in config.recipe_chose.split())
+  values = flatten(config.to_dict())
+  return {name: values[name] for name in names if name in values}
+
+
+def _with_budget(arguments: Sequence[str], tokens: int) -> tuple[str, ...]:
+  """The arguments of a timed run, once its budget is known."""
+  return tuple(x.replace(f"={_ENDLESS}", f"={tokens}") for x in arguments)
 
 
 def config_of(arguments: Sequence[str]) -> Config:
@@ -180,15 +211,22 @@ def runs(study: Study, tokens: Sequence[int], seeds: int) -> list[Run]:
   else:
     always["tokens"] = tokens[0]
   planned = []
-  second = study.then and _AS_PUBLISHED | dict(study.then)
-  then = _told(study.config, second) if second else ()
-  for seed, *point in itertools.product(range(seeds), *axes.values()):
-    labels, keys = dict(zip(axes, point, strict=True)), {}
+  second = {**study.defaults, **study.then}
+  numbers = range(study.first_seed, study.first_seed + seeds)
+  for seed, *point in itertools.product(numbers, *axes.values()):
+    labels, keys = dict(zip(axes, point, strict=True)), dict(study.defaults)
     for axis, label in labels.items():
       keys |= axes[axis][label]
-    told = _told(study.config, _AS_PUBLISHED | keys | always)
-    planned.append(Run(labels, seed, told, then))
+    keys = _of_seed(keys | always, seed)
+    if seconds := keys.pop("seconds", 0):
+      keys |= {"tokens": _ENDLESS, "more_tokens": 0}
+    then = _told(study.config, _of_seed(second, seed)) if study.then else ()
+    planned.append(Run(labels, seed, _told(study.config, keys), then, seconds))
   return planned
+
+
+def _of_seed(keys: Mapping[str, Any], seed: int) -> dict[str, Any]:
+  return {key: x(seed) if callable(x) else x for key, x in keys.items()}
 
 
 def sweep(
@@ -209,8 +247,13 @@ def best(
   planned: Sequence[Run], axis: str, losses: Mapping[str, float]
 ) -> list[Run]:
   """The runs of a finished `sweep`, and later seeds' at its best values."""
-  winners = {rivals[i].told for rivals, i in _sweeps(planned, axis, losses)}
-  return [x for x in planned if x.told in (winners if x.seed else losses)]
+  winners = [rivals[i].labels for rivals, i in _sweeps(planned, axis, losses)]
+  first = min((run.seed for run in planned), default=0)
+  return [
+    run
+    for run in planned
+    if (run.told in losses if run.seed == first else run.labels in winners)
+  ]
 
 
 def _sweeps(
@@ -218,7 +261,8 @@ def _sweeps(
 ) -> Iterator[tuple[list[Run], int]]:
   """The first seed's runs that differ in that axis alone, and the best one."""
   groups: dict[tuple[str, ...], list[Run]] = {}
-  for run in (run for run in planned if not run.seed):
+  first = min((run.seed for run in planned), default=0)
+  for run in (run for run in planned if run.seed == first):
     groups.setdefault(tuple({**run.labels, axis: ""}.values()), []).append(run)
   for rivals in groups.values():
     # A run that has diverged has None or NaN.
@@ -236,11 +280,18 @@ def _unshadowed(config: str) -> str:
   return config
 
 
+@functools.cache
+def _has_recipe(config: str) -> bool:
+  return "recipe" in _config_flag.read(config)
+
+
 def _told(config: str, keys: dict[str, Any]) -> tuple[str, ...]:
   """Arguments for these keys; learners share one batch, however many."""
   config = _unshadowed(config)
   if variant := keys.pop("variant", ""):
     config = f"{config}:{variant}"
+  if keys.get("recipe") == "none" and not _has_recipe(config):
+    del keys["recipe"]  # A config file may be older than that key.
   if count := keys.get("learners.count"):
     shares = {
       "learners.batch_size": (GLOBAL_BATCH // count,),
@@ -260,24 +311,29 @@ def _told(config: str, keys: dict[str, Any]) -> tuple[str, ...]:
 
 
 def execute(
-  folder: pathlib.Path, wanted: Sequence[Run], jobs: int
+  folder: pathlib.Path, wanted: Sequence[Run], jobs: int, subfolder: str = ""
 ) -> Iterator[dict[str, Any]]:
   """Runs what has not been run; what is kept of each, as soon as it has ended.
 
   Each job is a process with one thread and a core of its own, which makes one
   run after the other: to import and trace takes a fifth of a short run.
+  Identical runs in a folder are made once, whatever their names. New ones are
+  kept in `runs/<subfolder>`.
 
   Raises `RuntimeError` with the end of a run's log if one fails (what runs
   beside it is finished first), or if a job is killed.
   `ValueError` where the folder has a run of that
   name that was told otherwise (fewer tokens, say).
   """
-  missing = []
+  place, made = folder / "runs" / subfolder, _made(folder)
+  twins = collections.defaultdict(list)
   for run in wanted:
-    if kept := _finished(folder, run):
-      yield kept
+    _refuse_other_run(place / run.name, run)
+    if workdir := made.get((run.told, run.seed)):
+      yield _kept(workdir, run)
     else:
-      missing.append(run)
+      twins[run.told, run.seed].append(run)
+  missing = [same[0] for same in twins.values()]
   if not missing:
     return
   print(f"{len(missing)} of {len(wanted)} runs to do", file=sys.stderr)
@@ -289,13 +345,13 @@ def execute(
   )
   try:
     with _shipped.spawning():
-      ends = [pool.submit(_measure, folder, run) for run in missing]
+      ends = [pool.submit(_measure, folder, place, x, x.told) for x in missing]
     for done, (run, end) in enumerate(zip(missing, ends, strict=True), 1):
-      kept = end.result()
+      workdir = end.result()
       left_s = (time.monotonic() - begun_s) / done * (len(missing) - done)
       left = f"{done} of {len(missing)}: {run.name}, {left_s / 60:.0f} min left"
       print(left, file=sys.stderr, flush=True)
-      yield kept
+      yield from (_kept(workdir, twin) for twin in twins[run.told, run.seed])
   finally:
     # Futures that `pool.map` cancels itself give a traceback after Ctrl-C.
     pool.shutdown(cancel_futures=True)
@@ -328,10 +384,26 @@ def _command(
   return [*arguments, *seeds, *where]
 
 
-def _measure(folder: pathlib.Path, run: Run) -> dict[str, Any]:
-  workdir = (folder / "runs" / run.name).absolute()
+def _measure(
+  folder: pathlib.Path, place: pathlib.Path, run: Run, told: str
+) -> pathlib.Path:
+  """Makes a run in a job's process, and returns its workdir."""
+  if run.told != told:
+    raise RuntimeError(
+      f"the code, config or data of run {run.name} changed while the study "
+      "was running. Undo the change, or start the study again."
+    )
+  if workdir := _made(folder).get((told, run.seed)):  # by another study
+    return workdir
+  workdir = (place / run.name).absolute()
   shutil.rmtree(workdir, ignore_errors=True)
   begun_s, arguments = time.process_time(), run.arguments
+  facts: dict[str, Any] = {"told": told, "seed": run.seed}
+  if run.seconds:
+    facts["budget"] = _budget(workdir, run)
+    arguments = _with_budget(arguments, facts["budget"])
+  if chosen := _chosen(arguments):
+    facts["recipe"] = chosen
   if run.then:
     first, start = workdir / "before", workdir / "start"
     _simulate(first, run, arguments)
@@ -341,9 +413,35 @@ def _measure(folder: pathlib.Path, run: Run) -> dict[str, Any]:
       raise RuntimeError(f"{first} could not be exported; see above")
     arguments = (*run.then, f"--config.init.path={start}")
   _simulate(workdir, run, arguments)
-  facts = {"told": run.told, "cpu_s": round(time.process_time() - begun_s, 1)}
+  facts["cpu_s"] = round(time.process_time() - begun_s, 1)
+  facts["ended_unix_s"] = time.time()
   (workdir / "study.json").write_text(json.dumps(facts))
-  return _finished(folder, run)
+  return workdir
+
+
+def _budget(workdir: pathlib.Path, run: Run) -> int:
+  """The tokens that a timed run trains on."""
+  from . import _timed  # defines flags
+
+  def config(tokens: int) -> Config:
+    arguments = _with_budget(run.arguments, tokens)
+    return config_of(_command(workdir, run, arguments))
+
+  _set_flags(_command(workdir, run, run.arguments))
+  cache = str(workdir / "cache")
+  try:
+    return _timed.budget(config(_ENDLESS), config, run.seed, run.seconds, cache)
+  except ConfigError as error:
+    raise ConfigError(f"run {run.name}: {error}") from error
+
+
+def _set_flags(command: Sequence[str]) -> None:
+  """Gives this process a run's flags, and none that an earlier run had."""
+  from ddiloco._launch import faults, simulate
+
+  for flag in faults.FAULTS, simulate.COMPUTE:
+    flags.FLAGS[flag.name].unparse()
+  flags.FLAGS(["simulate", *_other_flags(command)])
 
 
 def _simulate(
@@ -351,9 +449,11 @@ def _simulate(
 ) -> None:
   from ddiloco._launch import simulate
 
+  from . import _timed
+
   workdir.mkdir(parents=True, exist_ok=True)
   command, log = _command(workdir, run, arguments), workdir / "log.txt"
-  flags.FLAGS(["simulate", "--compute=jax", *_other_flags(command)])
+  _set_flags(command)
   with (
     log.open("w", buffering=1) as file,
     contextlib.redirect_stdout(file),
@@ -362,6 +462,11 @@ def _simulate(
     print("ddiloco simulate", shlex.join(command))
     try:
       code = simulate.simulate(workdir, weights.pinned(config_of(command)))
+      # The faults of a timed run last at least as long as the run.
+      if code == Exit.FAILED and run.seconds:
+        summary = _read(workdir / "summary.json")
+        if summary and _timed.only_outlived_faults(summary):
+          code = Exit.OK
     except Exception:  # the log tells of it, as a command's would
       traceback.print_exc()
       code = Exit.FAILED
@@ -374,21 +479,48 @@ def _simulate(
   shutil.rmtree(workdir / "cache", ignore_errors=True)
 
 
-def _finished(folder: pathlib.Path, run: Run) -> dict[str, Any] | None:
-  """What is kept of a run; None if it was not completed."""
-  workdir = folder / "runs" / run.name
+def _read(path: pathlib.Path) -> dict[str, Any]:
+  """A JSON file's object; empty if the file is missing or incomplete."""
   try:
-    summary = json.loads((workdir / "summary.json").read_text())
-    facts = json.loads((workdir / "study.json").read_text())
-  except (OSError, ValueError):
-    return None
-  if facts["told"] != run.told:
+    return dict(json.loads(path.read_text()))
+  except (OSError, ValueError, TypeError):
+    return {}
+
+
+def _made(folder: pathlib.Path) -> dict[tuple[str, int], pathlib.Path]:
+  """The workdirs of a folder's finished runs, by cache key and seed."""
+  made = {}
+  for pattern in "runs/*/*/study.json", "runs/*/study.json":
+    for path in sorted(folder.glob(pattern)):
+      facts = _read(path)
+      if "seed" in facts and path.with_name("summary.json").exists():
+        made[facts["told"], facts["seed"]] = path.parent
+  return made
+
+
+def _refuse_other_run(workdir: pathlib.Path, run: Run) -> None:
+  """Raises `ValueError` if a different finished run is in this run's place."""
+  facts, summary = (_read(workdir / f"{x}.json") for x in ("study", "summary"))
+  if not (facts and summary) or facts["told"] == run.told:
+    return
+  if summary["code_version"] != code_version():
+    how = f"ddiloco {summary['code_version']}, but this is {code_version()}."
+  else:
     line = (workdir / "log.txt").read_text().partition("\n")[0]
-    raise ValueError(
-      f"{workdir} was made by\n  {line}\nnot with\n  "
-      f"{' '.join(run.arguments)}\nGive this study another output folder, or "
-      "delete that run."
+    how = (
+      f"\n  {line}\nnot with\n  {' '.join(run.arguments)}\nIf the flags are "
+      "the same, then the config file, a module, the data or `seconds` changed."
     )
+  raise ValueError(
+    f"{workdir} was made by {how}\nGive this study another output folder, or "
+    "delete that run."
+  )
+
+
+def _kept(workdir: pathlib.Path, run: Run) -> dict[str, Any]:
+  """What is kept of a finished run."""
+  summary = json.loads((workdir / "summary.json").read_text())
+  facts = json.loads((workdir / "study.json").read_text())
   steps = [learner["steps"] for learner in summary["learners"].values()]
   traffic = summary["bytes"] or {}
   return {
@@ -405,9 +537,12 @@ def _finished(folder: pathlib.Path, run: Run) -> dict[str, Any] | None:
     "up_bytes": traffic.get("up"),
     "down_bytes": traffic.get("down"),
     "peak_bytes": traffic.get("up_round_max"),
+    "tokens": summary["tokens"],
     "virtual_s": summary["wall_s"],
     "goodput": summary["goodput"],
     "cpu_s": facts["cpu_s"],
+    **({"seconds": run.seconds} if run.seconds else {}),
+    **{key: facts[key] for key in ("budget", "recipe") if key in facts},
   }
 
 
@@ -415,7 +550,8 @@ def timeline(
   folder: pathlib.Path, run: Run, window_s: Sequence[float]
 ) -> list[list[tuple[int, int]]]:
   """Each learner's steps in a window of a finished run, as spans in ms."""
-  trace = json.loads((folder / "runs" / run.name / "trace.json").read_text())
+  workdir = _made(folder).get((run.told, run.seed), folder / "runs" / run.name)
+  trace = json.loads((workdir / "trace.json").read_text())
   first_ms, last_ms = (1e3 * at_s for at_s in window_s)
   rows: dict[int, list[tuple[int, int]]] = {}
   for step in (x for x in trace["traceEvents"] if x["name"] == "step"):

@@ -11,7 +11,7 @@ more tokens ([token_budget](token_budget.md)).
 
 from ..study import Study, loss_over
 from . import BEST_RATE, KINDS, TINY
-from .failures import failing
+from ._clusters import failing
 
 _KINDS = KINDS | {"eight, with failures": failing("decoupled", 1_200_000)}
 

@@ -11,8 +11,8 @@ and the result meets the bound only narrowly.
 
 from ..study import Study, loss_over
 from . import DECOUPLED, TINY
+from ._clusters import grown
 from .overlap import LATE
-from .scavenging import grown
 
 _RUNS = {
   "as it is": {},

@@ -8,7 +8,7 @@ same inner learning rate ([small_rate](small_rate.md)). The failure rate of
 
 from ..study import Study, loss_over
 from . import KINDS
-from .failures import failing
+from ._clusters import failing
 
 _EIGHT = {
   "eight": failing("decoupled", 0),

@@ -12,25 +12,8 @@ Apart from the time to join, run times fall as in the paper (10, 17, 25 and
 """
 
 from ..study import Study, loss_over
-from . import BEST_RATE, DECOUPLED, TINY
-
-_ROUNDS = 488  # of four learners, for a million tokens
-
-
-def grown(count: int, equal: str, millions: int = 1) -> dict[str, object]:
-  """The keys of a run of so many tokens, with `count` learners at most."""
-  begin = millions * _ROUNDS // 4
-  end = begin + millions * _ROUNDS * 2 // (count if equal == "tokens" else 4)
-  more = [f"learner {i}" for i in range(4, count)]
-  stays = [f"at round {begin} start {x}; at round {end} stop {x}" for x in more]
-  return BEST_RATE | {
-    "learners.count": count,
-    "data.shards": max(count, 8),
-    "sim.step_s": 1.0,  # as the paper's: to join takes seconds, so few steps
-    "more_tokens": 0 if equal == "tokens" else (count - 4) / 8,
-    "faults": "; ".join(stays),
-  }
-
+from . import DECOUPLED, TINY
+from ._clusters import grown
 
 _RUNS = {
   f"{count}, equal {equal}": grown(count, equal)

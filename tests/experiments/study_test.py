@@ -123,10 +123,11 @@ def test_runs_of_a_study_are_legal_and_its_claims_are_about_them(name):
 def test_published_pages_are_made_from_the_published_results(tmp_path):
   """`python -m experiments.run --publish` makes them anew."""
   kept = [name for name in STUDIES if pages.published(name)]
-  assert "parity" in kept
+  assert "interval" in kept
   for name in kept:
     pages.write(name, pages.published(name), tmp_path)
   (tmp_path / "README.md").write_text(pages.index(), "utf-8")
+  (tmp_path / "claims.json").write_text(pages._register(), "utf-8")
   for path in tmp_path.iterdir():
     assert path.read_text() == (pages.RESULTS / path.name).read_text(), path
 

@@ -1,0 +1,151 @@
+"""Digests of what a config only names: modules, data and checkpoints.
+
+They are part of a run's cache key, so that editing one of these files makes a
+study repeat its runs. Each is computed once in a process.
+"""
+
+import ast
+import functools
+import hashlib
+import importlib.util
+import os
+import pathlib
+import re
+from collections.abc import Iterator
+
+from ddiloco import _shipped
+from ddiloco.config import Config, DataConfig
+from ddiloco.config.schema import flatten
+from ddiloco.lm import _manifest, weights
+from ddiloco.lm._reading import listing
+
+_FUNCTION = re.compile(r"([A-Za-z_]\w*(?:\.\w+)*):[A-Za-z_]\w*")
+# A larger corpus, like a remote one, is known by its files' sizes and versions.
+_READ_BYTES_MAX = 1 << 30
+
+
+def digests(config: Config) -> dict[str, str]:
+  """The digests by config key; raises `ConfigError` for a missing input."""
+  data = config.data
+  found = {
+    key: _module_digest(match[1])
+    for key, value in flatten(config.to_dict()).items()
+    if isinstance(value, str) and (match := _FUNCTION.fullmatch(value))
+  }
+  if ":" in data.source:  # Only the function knows what its path means.
+    found["data.path"] = _path_digest(data.path)
+  else:
+    found["data.path"] = _corpus_digest(data.source, data.path)
+  found["data.tokenizer_path"] = _path_digest(data.tokenizer_path)
+  found["faults"] = _path_digest(config.faults)
+  found["init.path"] = _checkpoint_digest(config.init.path)
+  return found
+
+
+def _digest(*parts: object) -> str:
+  return hashlib.sha256(repr(parts).encode()).hexdigest()
+
+
+def _files_digest(root: pathlib.Path, files: list[pathlib.Path]) -> str:
+  names = [file.relative_to(root).as_posix() for file in files]
+  stats = [file.stat() for file in files]
+  if sum(stat.st_size for stat in stats) > _READ_BYTES_MAX:
+    return _digest(names, [(x.st_size, x.st_mtime_ns) for x in stats])
+  contents = []
+  for file in files:
+    with file.open("rb") as stream:
+      contents.append(hashlib.file_digest(stream, "sha256").hexdigest())
+  return _digest(names, contents)
+
+
+@functools.cache
+def _path_digest(path: str) -> str:
+  """The digest of a local file or folder; empty for any other text."""
+  root = pathlib.Path(os.path.expanduser(path))
+  if os.path.isfile(root):
+    return _files_digest(root.parent, [root])
+  if path and os.path.isdir(root):
+    files = sorted(file for file in root.rglob("*") if file.is_file())
+    return _files_digest(root, files)
+  return ""
+
+
+@functools.cache
+def _checkpoint_digest(path: str) -> str:
+  return weights.pinned(Config().with_keys("init", path=path)).init.sha256
+
+
+@functools.cache
+def _corpus_digest(source: str, path: str) -> str:
+  from ddiloco.lm import documents  # imports JAX
+  from ddiloco.lm._reading import sources
+
+  data = DataConfig(source, os.path.expanduser(path))
+  if documents.is_prepared(data):  # Its manifest has the files' digests.
+    return _digest(_manifest.Folder(data.path).read() or _path_digest(path))
+  config = Config(data=data)
+  files: list[listing.File] = sources.Source(config).listing.files
+  if "://" in path or sum(x.entry.size for x in files) > _READ_BYTES_MAX:
+    return _digest(documents.stamps(config))
+  return _digest(documents.fingerprint(config))
+
+
+@functools.cache
+def _module_digest(name: str) -> str:
+  """The digest of a module, and of those beside it that it imports.
+
+  None of them is run. The package itself is covered by its code version.
+  """
+  top = name.partition(".")[0]
+  root = None if top == "ddiloco" else _root_of(name)
+  if root is None:
+    return ""
+  is_library = root.name in ("site-packages", "dist-packages")
+  names, files = [name], set()
+  for module in names:  # The list grows on the way.
+    package = module.partition(".")[0]
+    if package == "ddiloco" or (is_library and package != top):
+      continue
+    if file := _source(root, module):
+      files.add(file)
+      imported = _imports(file, ".".join(file.relative_to(root).parts[:-1]))
+    else:
+      imported = iter(())
+    more = dict.fromkeys([module.rpartition(".")[0], *imported])
+    names += [x for x in more if x and x not in names]
+  return _files_digest(root, sorted(files))
+
+
+def _source(root: pathlib.Path, module: str) -> pathlib.Path | None:
+  path = root.joinpath(*module.split("."))
+  files = path / "__init__.py", path.with_name(f"{path.name}.py")
+  return next((file for file in files if file.is_file()), None)
+
+
+def _root_of(name: str) -> pathlib.Path | None:
+  """The folder from which a module would be imported."""
+  try:
+    spec = importlib.util.find_spec(name.partition(".")[0])
+  except (ImportError, ValueError):
+    spec = None
+  places = (
+    list(spec.submodule_search_locations or [spec.origin]) if spec else []
+  )
+  roots = [pathlib.Path(place).parent for place in places if place]
+  roots.append(_shipped.EXPERIMENTS.parent)
+  return next((root for root in roots if _source(root, name)), None)
+
+
+def _imports(file: pathlib.Path, package: str) -> Iterator[str]:
+  """The names that a file imports, some of which may not be modules."""
+  try:
+    tree = ast.parse(file.read_bytes())
+  except (SyntaxError, ValueError):
+    return  # The run reports it.
+  for node in ast.walk(tree):
+    if isinstance(node, ast.Import):
+      yield from (alias.name for alias in node.names)
+    elif isinstance(node, ast.ImportFrom):
+      parents = package.rsplit(".", node.level - 1)[:1] if node.level else []
+      for alias in node.names:
+        yield ".".join(filter(None, [*parents, node.module, alias.name]))

@@ -1,0 +1,139 @@
+"""The settings of a study's runs, as its results record and its page states."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from ddiloco.config import Config, algorithms, keys
+from ddiloco.config.presets import PRESETS
+from ddiloco.config.schema import flatten
+from ddiloco.protocol import faults
+from ddiloco.types import SECOND_NS
+
+Keys = dict[str, Any]
+# These are stated even at their defaults, and other keys only if they differ.
+_MAIN = (
+  "algorithm",
+  "recipe",
+  "learners.count",
+  "learners.batch_size",
+  "sync.num_fragments",
+  "sync.interval_steps",
+  "sync.overlap_steps",
+  "sync.quorum_min",
+  "codec.up",
+  "codec.down",
+  "merge.rule",
+  "outer.name",
+  "outer.learning_rate",
+  "outer.momentum",
+  "inner.name",
+  "inner.learning_rate",
+  "inner.b1",
+  "inner.b2",
+  "inner.warmup",
+  "data.source",
+  "data.sequence_length",
+  "data.order",
+  "stop.merge_all",
+)
+_WITHOUT_EFFECT = (
+  "eval.every_rounds",
+  "eval.prompt",
+  "recipe_keeps",
+  "recipe_chose",
+)
+
+
+def _in_effect(config: Config) -> Keys:
+  """The keys that affect a run, apart from those that its algorithm fixes."""
+  values, names = flatten(config.to_dict()), keys.scope(config)
+  algorithm = algorithms.ALGORITHMS[config.algorithm]
+  fixed = [*algorithm.fixed, *["sync.quorum_min"] * algorithm.all_learners]
+  values["faults"] = _describe_faults(config.faults)
+  return {
+    key: value
+    for key, value in values.items()
+    if key not in (*fixed, *_WITHOUT_EFFECT)
+    and (
+      key not in keys.KEYS
+      or keys.evaluate(keys.KEYS[key].when or "True", names)
+    )
+  }
+
+
+def _describe_faults(text: str) -> str:
+  """A short script as it is, and a long one in summary."""
+  if len(text) <= 60:
+    return text
+  try:
+    script = faults.parse(text)
+  except ValueError:
+    return text  # It names a file.
+  times_ns = [fault.at_ns for fault in script if fault.at_ns is not None]
+  last = f", the last at {max(times_ns) / SECOND_NS:.0f} s" if times_ns else ""
+  return f"{len(script)} faults{last}"
+
+
+def _notable(config: Config, values: Keys) -> set[str]:
+  usual = flatten(Config().to_dict())
+  usual |= flatten(PRESETS.get(config.model.preset, {}), "model.")
+  return {x for x in values if x in _MAIN or values[x] != usual.get(x)}
+
+
+def _most_typical_first(points: Sequence[Keys]) -> list[Keys]:
+  """Sorts by how many values a point has in common with the others."""
+
+  def shared(point: Keys) -> int:
+    return sum(x.get(key) == point[key] for x in points for key in point)
+
+  return sorted(points, key=shared, reverse=True)
+
+
+def record(
+  points: Sequence[tuple[Mapping[str, str], Config, Keys]],
+  then: Config | None = None,
+) -> Keys:
+  """The notable keys of a typical point, and where other points differ.
+
+  Args:
+    points: for each point its labels, its config and what the recipe chose.
+      Runs record the last themselves, so it is left out here.
+    then: the config of the run that continues from each point, if any.
+  """
+  rows, notable = [], set()
+  for labels, config, chosen in points:
+    values = {k: x for k, x in _in_effect(config).items() if k not in chosen}
+    notable |= _notable(config, values)
+    rows.append((labels, values))
+  order = dict.fromkeys(["algorithm", "recipe", *keys.KEYS, *sorted(notable)])
+  ranked = _most_typical_first([values for _, values in rows])
+  common = {
+    key: next(values[key] for values in ranked if key in values)
+    for key in order
+    if key in notable
+  }
+  differing = [
+    {
+      "labels": dict(labels),
+      "keys": {
+        k: values[k] for k in common if values.get(k, common[k]) != common[k]
+      },
+    }
+    for labels, values in rows
+  ]
+  recorded = {"common": common, "points": differing}
+  if then is not None:
+    recorded["then"] = record([({}, then, {})])["common"]
+  return recorded
+
+
+def shown(value: Any) -> str:
+  """A value as it is given to a flag."""
+  if isinstance(value, list):
+    return f"({','.join(map(shown, value))}{',' * (len(value) == 1)})"
+  return f"{value:.6g}" if isinstance(value, float) else str(value) or "''"
+
+
+def listed(values: Mapping[str, Any]) -> str:
+  """Keys with their values, for a page."""
+  return ", ".join(f"`{key}={shown(x)}`" for key, x in values.items())

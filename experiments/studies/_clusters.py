@@ -1,0 +1,67 @@
+"""Clusters that fail or grow, for the studies that share them.
+
+Published results depend on `failing` and `grown`, so they must not change.
+"""
+
+from ddiloco.planning import goodput
+from ddiloco.protocol.faults import to_text
+
+from . import BEST_RATE, split
+
+_ELASTIC = {"variant": "data_parallel", "algorithm": "elastic_data_parallel"}
+_KINDS = {"decoupled": split(8), "elastic": _ELASTIC}
+_HOURS = 0.13  # 468 steps of a second: the last ones see no new failure
+_ROUNDS = 488  # of four learners, for a million tokens
+
+
+def _cluster(learners: int, chips: int) -> goodput.Cluster:
+  return goodput.Cluster(chips=chips or 32, learners=learners, slices=32)
+
+
+def _faults(cluster: goodput.Cluster, hours: float, seed: int) -> str:
+  outcome = goodput.simulate(cluster, hours=hours, seeds=(seed,))
+  return to_text(goodput.fault_script(outcome))
+
+
+def _timing(cluster: goodput.Cluster) -> dict[str, object]:
+  return {
+    "elastic.slices": cluster.learner_slices,
+    "elastic.down_s": cluster.downscale_s,
+    "elastic.up_s": cluster.upscale_s,
+    "sim.step_s": cluster.step_s,
+  }
+
+
+def failing_for(seconds: float, learners: int, chips: int) -> dict[str, object]:
+  """The keys of a run of so many seconds on 32 slices that keep failing.
+
+  Each seed has its own failures. With 0 chips, there are none.
+  """
+  cluster = _cluster(learners, chips)
+  return _timing(cluster) | {
+    "seconds": seconds,
+    "faults": lambda seed: _faults(cluster, seconds / 3600, seed),
+  }
+
+
+def failing(kind: str, chips: int) -> dict[str, object]:
+  """The keys of a run on so many chips; of 0, none fails."""
+  cluster = _cluster(8 if kind == "decoupled" else 1, chips)
+  faults = _faults(cluster, _HOURS, 0)
+  return {**_KINDS[kind], "faults": faults, **_timing(cluster)}
+
+
+def grown(count: int, equal: str, millions: int = 1) -> dict[str, object]:
+  """The keys of a run of so many tokens, with `count` learners at most."""
+  begin = millions * _ROUNDS // 4
+  end = begin + millions * _ROUNDS * 2 // (count if equal == "tokens" else 4)
+  more = [f"learner {i}" for i in range(4, count)]
+  stays = [f"at round {begin} start {x}; at round {end} stop {x}" for x in more]
+  return {
+    **BEST_RATE,
+    "learners.count": count,
+    "data.shards": max(count, 8),
+    "sim.step_s": 1.0,  # as the paper's: to join takes seconds, so few steps
+    "more_tokens": 0 if equal == "tokens" else (count - 4) / 8,
+    "faults": "; ".join(stays),
+  }
