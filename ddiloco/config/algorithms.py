@@ -71,25 +71,28 @@ ALGORITHMS: Mapping[str, Algorithm] = {
     all_learners=True,
   ),
   "elastic_data_parallel": Algorithm(
-    "the same, going on with fewer slices after a failure",
+    "data-parallel training that continues on fewer slices after a failure",
     _ONE_STEP,
     {"codec.error_feedback": False, "elastic.slices": 8},
     all_learners=True,
   ),
   "diloco": Algorithm(
-    "all parameters at once every H steps; everybody waits (2311.08105)",
+    "all learners wait and merge the whole model every H steps; arXiv "
+    "2311.08105",
     _ALL_AT_ONCE,
     {"merge.rule": "average", **_UNCOMPRESSED},
     all_learners=True,
   ),
   "streaming_diloco": Algorithm(
-    "staggered fragments, overlapped by tau steps (2501.18512)",
+    "fragments are merged in turn while training continues for tau steps; "
+    "arXiv 2501.18512",
     _SYNCHRONOUS | {"sync.apply": "at_overlap"},
     {"merge.rule": "average", "sync.blend": 0.5, "codec.down": "none"},
     all_learners=True,
   ),
   "async_local_sgd": Algorithm(
-    "one learner at a time, from whatever it last saw (2401.09135)",
+    "updates are applied one at a time, even if they are stale; arXiv "
+    "2401.09135",
     {
       **_ONE_FRAGMENT,
       **_ONE_ANSWER,
@@ -104,7 +107,7 @@ ALGORITHMS: Mapping[str, Algorithm] = {
   ),
   # Its policies include those of all the others, so it fixes nothing.
   "decoupled_diloco": Algorithm(
-    "a quorum of K, a grace window, nobody waits (2604.21428)", {}
+    "a round needs only K updates, and no learner waits; arXiv 2604.21428", {}
   ),
 }
 
@@ -129,8 +132,8 @@ def check(config: Config) -> None:
     if values[key] != only:
       raise ConfigError(
         f"{key} = {values[key]!r}, but algorithm = {config.algorithm!r} "
-        f"({algorithm.summary}) has {key} = {only!r}. Set it so, or "
-        "choose another algorithm. A config file that takes one after a colon, "
-        f"as experiments/quickstart/config.py:{config.algorithm}, sets all of "
-        "its keys."
+        f"({algorithm.summary}) has {key} = {only!r}. Use that value, or "
+        "choose another algorithm. A config's variant, such as "
+        f"--config=quickstart:{config.algorithm}, sets all keys that its "
+        "algorithm needs."
       )

@@ -50,24 +50,26 @@ CONDITIONS: Mapping[str, str] = {
   ),
   "len(learners.mesh) in (3, 4) and learners.mesh.count(-1) <= 1"
   " and all(size == -1 or size > 0 for size in learners.mesh)": (
-    "name the sizes of three or four axes (data, fsdp, tensor[, expert]); one "
+    "give the sizes of three or four axes (data, fsdp, tensor[, expert]). One "
     "may be -1."
   ),
   "model.experts > 0 or learners.mesh[3:] in ((), (1,))": (
-    "there are no experts to spread over the fourth axis. Use data or fsdp."
+    "the fourth axis is for experts, and this model has none. Use the data or "
+    "fsdp axis."
   ),
   "elastic.slices <= min(learners.batch_size)": (
-    "every slice takes a sample at least. Raise the batch size."
+    "each slice needs at least one sample. Raise the batch size."
   ),
   "sync.quorum_min <= learners.count": (
     "no round could close. Lower the quorum, or add learners."
   ),
   "syncer.shards <= min(sync.num_fragments, sync.interval_steps)": (
-    "an interval has no round for each shard of the syncer. Use fewer, or more "
-    "fragments."
+    "each syncer shard needs its own round in every interval. Use fewer "
+    "shards, or more fragments and a longer interval."
   ),
   "sync.overlap_steps < sync.interval_steps": (
-    "a fragment's sync must end before its next one starts."
+    "a fragment's sync must end before its next one starts. Lower "
+    "sync.overlap_steps, or raise sync.interval_steps."
   ),
   "sync.overlap_steps > 0 or sync.wait == 'exact'": (
     "without overlap learners must wait. Set sync.wait='exact', or overlap at "
@@ -75,39 +77,45 @@ CONDITIONS: Mapping[str, str] = {
   ),
   "sync.apply != 'own' or (sync.num_fragments == 1 and sync.anchor == 'any'"
   " and sync.wait == 'never')": (
-    "who applies only its own commits cannot wait for others'. Set "
-    "sync.num_fragments=1, anchor='any' and wait='never'."
+    "a learner that applies only the commits of its own updates works "
+    "asynchronously, on the whole model. Set sync.num_fragments=1, "
+    "sync.anchor='any' and sync.wait='never'."
   ),
   "sync.apply != 'at_overlap' or sync.wait == 'exact'": (
-    "steps of a learner that never waits are no global clock. Set "
-    "sync.wait='exact'."
+    "at_overlap applies a commit at a fixed step, so the learners must wait "
+    "for each other. Set sync.wait='exact'."
   ),
   "outer.momentum_activation <= 1 / outer.momentum_delay": (
-    "the product may be 1 at most. 0 uses the momentum when it is refreshed "
-    "only."
+    "their product must be at most 1. With an activation of 0, the momentum "
+    "is applied only when it is updated."
   ),
   "outer.name != 'delayed_nesterov'"
   " or (outer.momentum_delay > 1 and outer.momentum > 0)": (
-    "a momentum is refreshed every so many merges. Set a delay of at least 2 "
-    "(the number of learners is usual) and a momentum (0.9 is usual), or sgd."
+    "this optimizer updates its momentum every outer.momentum_delay merges. "
+    "Set a delay of at least 2 (the number of learners is usual) and a "
+    "momentum (0.9 is usual), or use sgd."
   ),
   "outer.restart_every % outer.momentum_delay == 0": (
-    "outer gradients that wait for the next refresh would be lost. Use a "
-    "multiple."
+    "a reset would lose the outer gradients that wait for the next momentum "
+    "update. Use a multiple of the delay."
   ),
   "outer.schedule == 'constant' or outer.decay > outer.warmup": (
-    "the rate falls between them. Set outer.decay to the merges of a fragment, "
-    "or the rounds, that a run has."
+    "the learning rate falls from outer.warmup to outer.decay. Set "
+    "outer.decay to the length of the run, in merges of a fragment or in "
+    "rounds (outer.clock)."
   ),
   "not sync.eager or outer.clock == 'round'"
   " or (outer.schedule == 'constant' and outer.warmup == 0)": (
-    "eager learners do not count merges. Set outer.clock='round'."
+    "eager learners do not count merges, so the schedule must count rounds. "
+    "Set outer.clock='round'."
   ),
   "not sync.keep_progress or snapshot.every_rounds == 0": (
-    "a snapshot lacks what that progress is measured from. Do without one."
+    "a snapshot lacks the state that sync.keep_progress needs. Turn one of "
+    "them off."
   ),
   "inner.schedule not in ('cosine', 'wsd') or inner.decay > inner.warmup": (
-    "the rate falls between them, and both count from 0. Raise inner.decay."
+    "the learning rate falls from inner.warmup to inner.decay, and both count "
+    "from the start of the run. Raise inner.decay."
   ),
   "inner.cooldown == 0 or inner.warmup + inner.cooldown <= inner.decay": (
     "the cooldown ends at inner.decay and must begin after the warm-up. "
@@ -119,35 +127,39 @@ CONDITIONS: Mapping[str, str] = {
   ),
   "model.heads % model.kv_heads == 0"
   " and model.heads % (model.kv_heads_global or model.kv_heads) == 0": (
-    "every head of keys serves as many of queries. Use a multiple."
+    "the number of query heads must be a multiple of the number of key-value "
+    "heads."
   ),
   "not model.scan_layers or (model.head_width_global == 0"
   " and model.kv_heads_global == 0 and model.rope_share == 1)": (
-    "one program cannot be all layers where they are unlike. Set "
-    "model.scan_layers=False."
+    "a scan needs identical layers, but the global layers differ from the "
+    "local ones. Set model.scan_layers=False."
   ),
   "not model.fused_attention or model.compute_dtype == 'bfloat16'": (
-    "the kernels of GPUs take no other numbers. Set "
+    "the fused attention kernels need bfloat16. Set "
     "model.compute_dtype='bfloat16'."
   ),
   "model.experts == 0 or model.experts_per_token <= model.experts": (
-    "a token cannot go to more experts than there are."
+    "a token cannot go to more experts than there are. Lower "
+    "model.experts_per_token."
   ),
   "model.image_size == 0 or ':' in data.source": (
-    "text has no images. Set model.image_size=0, or name a module:function "
-    "that brings some."
+    "text has no images. Set model.image_size=0, or name a module:function in "
+    "data.source that provides images."
   ),
   "model.image_size % model.patch_size == 0": (
-    "patches must cover an image exactly. Use a divisor."
+    "patches must cover an image exactly. Use a patch size that divides the "
+    "image size."
   ),
   "not data.separate or model.image_size == 0": (
     "a sequence with an image is one document. Set data.separate=False."
   ),
   "data.source == 'sotu' or ':' in data.source or data.path != ''": (
-    "such data is read from files. Name their directory in data.path."
+    "this source reads files. Name a file or a directory in data.path."
   ),
   "data.tokenizer != 'bpe' or data.vocab_size >= 258": (
-    "a BPE has every byte and the separator. Raise data.vocab_size."
+    "a BPE needs IDs for all bytes, the separator and at least one merge. Set "
+    "data.vocab_size to at least 258."
   ),
   "data.tokenizer != 'file' or data.tokenizer_path != ''"
   " or init.path != '' or data.source == 'tokens'": (
@@ -155,25 +167,26 @@ CONDITIONS: Mapping[str, str] = {
     "one in init.path."
   ),
   "data.source != 'array_record' or data.partition == 'iid'": (
-    "such data has no labels. Use directories of text, a label each, with "
-    "data.source='text'."
+    "ArrayRecord files have no labels. Use a directory of text for each "
+    "label, with data.source='text'."
   ),
   "data.source != 'sotu' or data.partition != 'language'": (
-    "this text is all English. Use 'time' or 'domain' (by president), or text "
-    "in directories."
+    "this text is all English. Use 'time' or 'domain' (by president), or your "
+    "own text with a directory for each language."
   ),
   "live.poll_max_s >= live.poll_min_s": "raise live.poll_max_s.",
   "live.dead_after_s > live.heartbeat_s": (
-    "a learner is alive as long as its last heartbeat is younger. Raise "
+    "learners would count as dead between two heartbeats. Raise "
     "live.dead_after_s."
   ),
   "recovery.params != 'peer' or recovery.donors_max > 0": (
-    "no peer is ever asked. Ask at least one, or take the commit's."
+    "no peer would be asked for the parameters. Raise recovery.donors_max, or "
+    "set recovery.params='commit'."
   ),
   "recovery.params != 'peer'"
   " or (sync.wait == 'never' and sync.apply == 'when_seen')": (
-    "a fragment taken from a peer is not answered before its next commit, "
-    "which others would wait for. Take the commit's."
+    "a learner sends no update for a fragment from a peer until its next "
+    "commit, so the others would wait forever. Set recovery.params='commit'."
   ),
 }
 
@@ -429,23 +442,23 @@ def check_learner(config: Config, learner: int) -> None:
     )
   if learner >= config._learner_ids:
     raise ConfigError(
-      f"--learner={learner}, but data.shards = {shards}: learners are numbered "
-      f"from 0 to {shards - 1}, for each reads a shard of its own, and a run "
-      "keeps the shards that it starts with."
+      f"--learner={learner}, but data.shards = {shards}: learners are "
+      f"numbered from 0 to {shards - 1}, because each reads its own shard. "
+      "The number of shards is fixed when a run starts."
     )
   if learner < count:
     return  # the config was checked for it
   if algorithms.ALGORITHMS[config.algorithm].all_learners:
     raise ConfigError(
-      f"--learner={learner}, but algorithm = {config.algorithm!r} merges all "
-      f"of learners.count = {count} learners in every round, and nobody else. "
-      "Stop the run and go on with a larger learners.count."
+      f"--learner={learner}, but algorithm = {config.algorithm!r} merges "
+      f"exactly learners.count = {count} learners in every round. Stop the "
+      "run and resume it with a larger learners.count."
     )
   if config.learners.global_batch:
     raise ConfigError(
       f"--learner={learner}, but learners.global_batch = "
-      f"{config.learners.global_batch} is shared out among learners.count = "
-      f"{count} learners, and nothing is left. Stop the run and go on with a "
+      f"{config.learners.global_batch} is already divided among "
+      f"learners.count = {count} learners. Stop the run and resume it with a "
       "larger learners.count."
     )
   _check_island(config, learner)

@@ -76,7 +76,7 @@ REFUSED = (
   ("learner {run} --learner=one", "--learner=one"),
   (
     "learner {run} --learner=40 --config.data.order=shards",
-    "keeps the shards that it starts with",
+    "shards is fixed when a run starts",
   ),
   (
     "learner {run} --learner=2 --config.learners.global_batch=4",
@@ -90,7 +90,7 @@ REFUSED = (
     "learner {run} --learner=2 --config.algorithm=streaming_diloco"
     " --config.sync.wait=exact --config.sync.apply=at_overlap"
     " --config.sync.grace=False",
-    *("algorithm = 'streaming_diloco'", "learners.count = 2", "nobody else"),
+    *("algorithm = 'streaming_diloco'", "learners.count = 2", "exactly"),
   ),
   ("bandwidth", "--workdir", "--config"),
   ("bandwidth {tiny} --codec=int3", "codec.up = 'int3'"),
