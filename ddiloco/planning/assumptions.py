@@ -44,13 +44,19 @@ class Assumptions(Checked):
     "1e-9 < x < inf",
   )
   latency_s: float = key(
-    0.05, "from an island to the exchange, one way", "0 <= x < inf"
+    0.05,
+    "one-way latency from an island to the exchange, in seconds",
+    "0 <= x < inf",
   )
   syncer_latency_s: float = key(
-    0.002, "from the syncer to the exchange, one way", "0 <= x < inf"
+    0.002,
+    "one-way latency from the syncer to the exchange, in seconds",
+    "0 <= x < inf",
   )
   mfu: float = key(
-    0.4, "share of published peak that model operations reach", "0 < x <= 1"
+    0.4,
+    "share of published peak FLOP/s that the model reaches (MFU)",
+    "0 < x <= 1",
   )
   syncer_cores: float = key(
     64.0,
@@ -59,11 +65,11 @@ class Assumptions(Checked):
   )
   mtbi_years: float = key(
     1.0,
-    "between two failures of a chip, which takes its island with it",
+    "mean years between failures of one chip; each stops its island",
     "1e-9 < x < inf",
   )
   restart_s: float = key(
-    120.0, "from an island's return to its next step", "0 <= x < inf"
+    120.0, "seconds from an island's return to its next step", "0 <= x < inf"
   )
   syncer_gbps: float = key(
     32.0, "Gbit/s between each syncer shard and the exchange", "1e-9 < x < inf"

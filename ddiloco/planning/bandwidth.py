@@ -60,8 +60,12 @@ _PRINTED = {
 class Link(Checked):
   """The slowest way between two sites."""
 
-  latency_s: float = key(0.0, "of the slowest link", "0 <= x < inf")
-  loss: float = key(0.0, "share of what it sends again", "0 <= x < 1")
+  latency_s: float = key(
+    0.0, "latency of the slowest link, in seconds", "0 <= x < inf"
+  )
+  loss: float = key(
+    0.0, "share of the data that the link must send again", "0 <= x < 1"
+  )
 
 
 PERFECT = Link()

@@ -45,28 +45,49 @@ class Cluster(Checked):
   """Chips, what befalls them, and how a run on them reacts."""
 
   chips: int = key(1_200_000, "of all learners", "x >= 1")
-  learners: int = key(8, "of the run", "x >= 1")
+  learners: int = key(8, "number of learners", "x >= 1")
   slices: int = key(128, "of all learners", "x >= 1")
   elastic: bool = key(
-    True, "step on with fewer slices; else a learner stops until all are back"
+    True,
+    "continue with fewer slices; otherwise a learner waits until all are back",
   )
-  mtbi_years: float = key(1.0, "between a chip's interruptions", "0 < x < inf")
-  step_s: float = key(1.0, "an inner step", "0 < x < inf")
-  downscale_s: float = key(10.0, "to go on with fewer slices", "0 <= x < inf")
-  upscale_s: float = key(12.0, "to take slices back", "0 <= x < inf")
-  return_s: float = key(80.0, "mean until a slice is back", "0 < x < inf")
-  return_a: float = key(2.0, "of its exponentiated Weibull", "0 < x < inf")
-  return_c: float = key(1.5, "its other shape", "0 < x < inf")
+  mtbi_years: float = key(
+    1.0, "mean years between interruptions of one chip", "0 < x < inf"
+  )
+  step_s: float = key(
+    1.0, "duration of an inner step, in seconds", "0 < x < inf"
+  )
+  downscale_s: float = key(
+    10.0, "pause in seconds to continue with fewer slices", "0 <= x < inf"
+  )
+  upscale_s: float = key(
+    12.0, "pause in seconds to add slices back", "0 <= x < inf"
+  )
+  return_s: float = key(
+    80.0, "mean seconds until a slice is back", "0 < x < inf"
+  )
+  return_a: float = key(
+    2.0,
+    "exponent of the exponentiated Weibull distribution of that time",
+    "0 < x < inf",
+  )
+  return_c: float = key(
+    1.5, "shape parameter of that Weibull distribution", "0 < x < inf"
+  )
   restart_s: float = key(
-    0.0, "not elastic: from the last return to a step", "0 <= x < inf"
+    0.0,
+    "if not elastic: seconds from the last slice's return to the next step",
+    "0 <= x < inf",
   )
   checkpoint_s: float = key(
     0.0,
-    "not elastic: work between two checkpoints; 0: none is lost",
+    "if not elastic: seconds between checkpoints; 0: no work is lost",
     "0 <= x < inf",
   )
   speed_std: float = key(
-    0.0, "of chips' step times, over their mean", "0 <= x < inf"
+    0.0,
+    "standard deviation of the chips' step times, divided by their mean",
+    "0 <= x < inf",
   )
 
   def __post_init__(self):

@@ -285,7 +285,9 @@ def remedies(study: Study, config: Config) -> list[str]:
         f"--config.learners.batch_size='({searched.batch},)' fits"
       )
     if not searched:
-      remedies.append("a smaller batch, if one fits: look with --largest_batch")
+      remedies.append(
+        "a smaller batch, if one fits; search with --largest_batch"
+      )
     if not config.model.remat:
       remedies.append("--config.model.remat=True keeps fewer activations")
   if data > 1:
@@ -323,7 +325,7 @@ def text(study: Study, remedies: list[str]) -> str:
   if study.exchange_share is not None:
     rows["exchange"] = (
       f"{percent(study.exchange_share)} of a step's time, at the same peaks, "
-      "to encode answers and apply commits"
+      "to encode updates and apply commits"
     )
   for work in study.exchange:
     rows["exchange"] += (

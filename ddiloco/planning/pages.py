@@ -90,7 +90,7 @@ def bandwidth(
     yaxis=_PERCENT,
     height=440,
   )
-  text = "Share of the time that nobody waits for the exchange between sites."
+  text = "Share of the time in which no site waits for a transfer."
   return _page(
     "Bandwidth and compute utilisation",
     note,
@@ -123,13 +123,14 @@ def plan(plan: "Plan", text: str) -> str:
   sections = [
     Section(
       "Islands",
-      "Tokens a second of each, with batches whose steps end together.",
+      "Tokens per second of each island, with batches that give equal step "
+      "times.",
       _islands(plan.islands),
     ),
     Section(
       "The longest round against bandwidth",
-      "From an answer to its commit, fetched. Above the dashed line there is "
-      "no slack: the inner steps that may pass meanwhile are over.",
+      "The time from sending an update to downloading its commit. Above the "
+      "dashed line, that is longer than sync.overlap_steps allows.",
       _rounds(plan.curves),
     ),
     Section(

@@ -66,9 +66,9 @@ def findings(
       "Lower sync.num_fragments, or raise syncer.shards",
     )
   if exchange.slack_s < step_s / 2:
-    late = "everybody waits for it"
+    late = "all learners wait for it"
     if sync.wait is not Wait.EXACT:
-      late = "whoever is late by a moment is left out"
+      late = "slightly late updates are left out"
     yield (
       "sync.overlap_steps",
       f"a round takes {exchange.round_s / step_s:.3g} steps and "
@@ -105,7 +105,7 @@ def _of_learners(setting: Setting, share_up: float) -> Iterator[str]:
       "the time; no round closes in the rest. Lower sync.quorum_min"
     )
   if count == 1:
-    yield "one island has nobody to be decoupled from"
+    yield "one island gains nothing from decoupled training"
 
 
 def _of_steps(asked: Setting) -> Iterator[str]:
@@ -115,7 +115,7 @@ def _of_steps(asked: Setting) -> Iterator[str]:
   if ratio > _UNLIKE:
     what = "the suggested batches end together"
     if sync.anchor is not Anchor.ANY and ratio >= sync.interval_steps:
-      what = f"the slowest has nothing to offer in H = {sync.interval_steps}"
+      what = f"the slowest finishes no step within H = {sync.interval_steps}"
     yield (
       f"with learners.batch_size = {config.learners.batch_size} steps take "
       f"{min(steps_s):.3g} to {max(steps_s):.3g} s; {what}"
@@ -135,9 +135,9 @@ def _of_islands(setting: Setting) -> Iterator[str]:
   ratio = (max(batches) / min(batches)) ** 2
   if ratio > _WEIGHTS_APART:
     yield (
-      f"batches of {min(batches)} and {max(batches)} count 1 to {ratio:.3g} in "
-      "merges, for weights go with tokens^2 / steps: the small islands hardly "
-      "matter. Give them more chips, or leave them out"
+      f"batches of {min(batches)} and {max(batches)} count 1 to {ratio:.3g} "
+      "in merges, because the weights are tokens^2 / steps, so the small "
+      "islands hardly matter. Give them more chips, or leave them out"
     )
   for each in {each.slice: each for each in setting.islands}.values():
     usable = each.slice.generation.usable_bytes
@@ -205,7 +205,7 @@ class _Draft:
 
   def cut(self, fragments: int) -> Exchange:
     """Chooses this many fragments, or fewer if tensors are too few."""
-    why = "one at every step, as the paper's"
+    why = "one for each step, as in the paper"
     while True:
       self.choose("sync.num_fragments", fragments, why)
       try:
@@ -213,7 +213,10 @@ class _Draft:
       except ConfigError:
         if fragments < 2:
           raise
-        fragments, why = fragments // 2, "there are not tensors for more"
+        fragments, why = (
+          fragments // 2,
+          ("the model has too few tensors for more"),
+        )
 
 
 def _share_out(draft: _Draft) -> None:
@@ -224,7 +227,7 @@ def _share_out(draft: _Draft) -> None:
   why = "there is one island"
   if count > 1:
     left = percent((count - 1) / count)
-    why = f"one learner an island: the loss of one leaves {left} at work"
+    why = f"one learner for each island, so {left} keep training if one fails"
   draft.choose("learners.count", count, why)
   if config.learners.global_batch:
     why = "the sum of the islands' batches"
@@ -239,17 +242,20 @@ def _share_out(draft: _Draft) -> None:
     f"s; {sum(batches)} samples in all",
   )
   if ALGORITHMS[config.algorithm].all_learners:
-    why = "all learners, as the algorithm has it"
+    why = "the algorithm needs all learners"
     draft.choose("sync.quorum_min", 0, why)
 
 
 def _begin(draft: _Draft) -> None:
   """Chooses what suits most runs: int4, the paper's schedule, K = 1."""
-  why = "within 0.1% of f32 in our runs (experiments/results), at an eighth"
+  why = (
+    "within 0.1% of f32 in our runs (experiments/results), with an eighth of "
+    "the bytes"
+  )
   draft.choose("codec.up", "int4", why)
   draft.choose("codec.down", "none", "")
-  draft.choose("sync.interval_steps", _INTERVAL, "as the paper's")
-  draft.choose("sync.overlap_steps", 2, "as the paper's")
+  draft.choose("sync.interval_steps", _INTERVAL, "as in the paper")
+  draft.choose("sync.overlap_steps", 2, "as in the paper")
   draft.choose("sync.fragmentation", "balanced_sub_tensor", "")
   cut = draft.cut(_INTERVAL)
   busy = cut.mean_gbps / draft.asked.assumed.wan_gbps
@@ -258,7 +264,11 @@ def _begin(draft: _Draft) -> None:
     down, why = "int4", f"{why}; encoded steps an eighth of it"
   draft.choose("codec.down", down, why)
   cut = draft.now.exchange
-  draft.choose("sync.fragmentation", "balanced_tensor", "no tensor sticks out")
+  draft.choose(
+    "sync.fragmentation",
+    "balanced_tensor",
+    "no tensor is much larger than a fragment",
+  )
   whole = draft.cut(_INTERVAL)
   if whole.round_s > 1.5 * cut.round_s:
     why = (
@@ -272,7 +282,10 @@ def _begin(draft: _Draft) -> None:
     used = not key.when or evaluate(key.when, names)
     if not used and evaluate(key.name, names) != key.default:
       draft.choose(key.name, key.default, "nothing uses it")
-  why = "answers come in time from anywhere, and no failure stops the run"
+  why = (
+    "the grace window still collects the other updates, and no failure stops "
+    "the run"
+  )
   if len(draft.asked.islands) == 1:
     why = "there is one island"
   draft.choose("sync.quorum_min", 1, why)

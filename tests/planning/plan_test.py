@@ -243,7 +243,7 @@ def test_data_parallel_training_has_one_island():
   config = from_dict(values)
   slices = chips.parse_islands("v5e:2x2")
   made = planner.make_plan(config, slices, FAST, compiling=False)
-  assert not any("nothing to offer" in line for line in made.warnings)
+  assert not any("finishes no step" in line for line in made.warnings)
   with pytest.raises(ConfigError, match="count = 2, but algorithm"):
     planner.make_plan(config, slices * 2, FAST, compiling=False)
 
@@ -258,14 +258,14 @@ def test_data_parallel_training_has_one_island():
       "rounds fall ever further behind",
     ),
     ({}, {"syncer_latency_s": 0.5}, "a syncer takes"),
-    ({}, {"latency_s": 5.0}, "late by a moment"),
+    ({}, {"latency_s": 5.0}, "late updates are left out"),
     (
       {"sync": {"wait": Wait.EXACT, "grace": False}},
       {"latency_s": 5.0},
-      "everybody waits for it",
+      "all learners wait for it",
     ),
     ({"sync": {"quorum_min": 4}}, {}, "a quorum of 4 of 4 islands is there"),
-    ({"learners": {"batch_size": (64, 6400)}}, {}, "nothing to offer"),
+    ({"learners": {"batch_size": (64, 6400)}}, {}, "finishes no step"),
     ({"learners": {"batch_size": (64, 128)}}, {}, "steps take"),
     ({"learners": {"count": 3}}, {}, "learners.count = 3"),
     ({"stop": {"tokens": 10**8}}, {}, "merges; with so few"),
@@ -282,7 +282,7 @@ def test_what_cannot_work_is_told(groups, assumed, words):
 
 
 @pytest.mark.parametrize(
-  "count, words", [(2, "hardly matter"), (1, "nobody to be decoupled from")]
+  "count, words", [(2, "hardly matter"), (1, "gains nothing")]
 )
 def test_small_islands_among_large_ones(model, count, words):
   slices = chips.parse_islands("v5p:2x2x1,v6e:16x16")[:count]
