@@ -154,7 +154,7 @@ class Island:
     """See `start`."""
     if self._entered or self._closed:
       raise RuntimeError(
-        "this block was entered before. Call ddiloco.join again: it goes on "
+        "this block was entered before. Call ddiloco.join again: it continues "
         "from the run's newest parameters."
       )
     self._entered = True
@@ -220,14 +220,16 @@ class Island:
     role = self.start()._role
     if threading.get_ident() != self._thread_id:
       raise RuntimeError(
-        "island.step() was called in another thread than the block was entered "
-        "in. Steps follow each other: call it where the loop is."
+        "island.step() was called in another thread than the block was "
+        "entered in. Call it in the thread of your training loop."
       )
     if role.over:
       return self._step_too_late(params)
     leaves, metrics = role.tree.leaves(params), metrics_of(loss)
     if int(tokens) < 1:
-      raise ValueError(f"tokens = {tokens}: a step trains on one at least")
+      raise ValueError(
+        f"tokens = {tokens}: a step must train on at least one token"
+      )
     if self._foreign:
       logger.warning(
         "learner %d joined a run that is under way, and made its first step "
@@ -250,8 +252,8 @@ class Island:
   def _step_too_late(self, params: Any) -> Any:
     role = self._role
     text = (
-      f"learner {role.learner} has no part in the run any more: {role.over}. "
-      "Leave the loop once island.over is set."
+      f"learner {role.learner} has left the run: {role.over}. Leave the loop "
+      "once island.over is set."
     )
     if role.over != COMPLETED or self._failed:
       raise RuntimeError(text)
@@ -379,10 +381,9 @@ class Island:
     copies = 1 + role.config.codec.error_feedback
     size = 4 * sum(math.prod(role.tree.shapes[x]) for x in role.tree.merged)
     return MemoryError(
-      f"no memory is left where learner {role.learner}'s parameters lie. An "
-      f"island keeps {copies * size / 2**20:,.0f} MiB there beside what the "
-      "loop needs. Use smaller batches, or shard the parameters over more "
-      "devices."
+      f"learner {role.learner}'s devices are out of memory. ddiloco keeps "
+      f"{copies * size / 2**20:,.0f} MiB there, in addition to what your loop "
+      "needs. Use smaller batches, or shard the parameters over more devices."
     )
 
 

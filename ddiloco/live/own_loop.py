@@ -61,9 +61,9 @@ class _Saved(_Parameters):
 
 
 _ELSEWHERE = (
-  "learners of this run make their steps in loops of their own (ddiloco.join), "
-  "which this command does not have. Start the script that joins; "
-  "ddiloco replay --decisions_only compares all but the arrays."
+  "this run's learners train in loops of their own (ddiloco.join), which this "
+  "command cannot run. Start your training script instead. To check the run, "
+  "use ddiloco replay --decisions_only."
 )
 
 

@@ -68,8 +68,8 @@ def read_key(path: str) -> RunKey:
     if mode & (stat.S_IRWXG | stat.S_IRWXO):
       raise ConfigError(
         f"--run_key_file={path} is open to others (mode "
-        f"{stat.S_IMODE(mode):o}). Make it yours alone: chmod 600 {path}; and "
-        "if somebody may have read it, make another key."
+        f"{stat.S_IMODE(mode):o}). Run chmod 600 {path}. If others may have "
+        "read it, make a new key."
       )
     with where.open("rb") as file:
       secret = file.read(KEY_BYTES_MAX + 1)
@@ -160,8 +160,8 @@ def check_exchange(exchange: SealedExchange, live: LiveConfig) -> None:
     return
   if "://" in url and not url.startswith("file:"):
     remedy = (
-      "Its server does not keep conditional writes, without which two syncers "
-      "could commit the same round. Use a store that does"
+      "Its server does not support conditional writes, without which two "
+      "syncers could commit the same round. Use a store that does"
     )
   elif live.file_locking == "os":
     remedy = (
@@ -208,9 +208,9 @@ def has_run(exchange: SealedExchange) -> bool:
     return True  # whoever starts names the damage
   if genesis is not None and not genesis.has_arrays:
     raise ConfigError(
-      "the run in this exchange was simulated without arrays (--compute=none), "
-      "so nobody can go on with it. Choose another --workdir; the same command "
-      "without that flag trains through the same events."
+      "the run in this exchange was simulated without arrays "
+      "(--compute=none), so it cannot be resumed. Choose another --workdir; "
+      "the same command without that flag trains through the same events."
     )
   return True
 

@@ -33,7 +33,7 @@ BAD_KEYS = {
   ),
   "for the group": (
     lambda path: make_key(path, mode=0o640),
-    ["open to others (mode 640)", "chmod 600", "make another key"],
+    ["open to others (mode 640)", "chmod 600", "make a new key"],
   ),
 }
 

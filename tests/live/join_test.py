@@ -83,7 +83,7 @@ def test_its_report_and_what_a_replay_can_do(trained):
 
 def test_what_a_finished_island_says(trained):
   _, island = trained
-  with pytest.raises(RuntimeError, match="no part in the run any more: left"):
+  with pytest.raises(RuntimeError, match="has left the run: left"):
     island.step(island.params, tokens=1)
   with pytest.raises(RuntimeError, match="entered before"), island:
     pass
