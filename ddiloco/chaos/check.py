@@ -65,7 +65,7 @@ def check(
     return Found(history, [], [{"what": f"tapes: {error}"}])
   except Differs as difference:
     record = difference.args[0]
-    who = f"{record['actor']}, life {record['life']}"
+    who = f"{record['actor']}, start {record['life']}"
     what = f"record {record['index']} is decided differently now"
     return Found(history, [], [{"what": what, "who": who}])
   violations = check_winners(history)
@@ -154,7 +154,7 @@ def check_replay(
     return [{"what": f"replay: {error}"}]
   matched, mismatch = result["matched"], result["first_mismatch"]
   if mismatch is not None:
-    what = f"the replay of the tapes differs: {mismatch}"
+    what = f"the replay of the event logs differs: {mismatch}"
     return [{"what": what, "round": mismatch.get("round")}]
   if matched != result["commits"]:
     return [{"what": f"{matched} of {result['commits']} were replayed"}]

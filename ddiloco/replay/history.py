@@ -174,39 +174,41 @@ def _read(
   header, records = reader.header, tuple(reader.records())
   if warnings:
     raise BadTape(
-      f"{warnings[0]}, and a replay needs all of it. The tape was truncated, "
+      f"{warnings[0]}, and a replay needs all of it. The log was truncated, "
       "edited or written by another release: restore it from a copy of the "
       "exchange."
     )
   if header.run_id != run_id:
     raise BadTape(
-      f"tape of {where.name} belongs to run {header.run_id}, but the exchange "
-      f"holds run {run_id}. Replay a run from its own exchange."
+      f"event log of {where.name} belongs to run {header.run_id}, but the "
+      f"exchange holds run {run_id}. Replay a run from its own exchange."
     )
   config = _config(where, header, started)
   if records and not isinstance(records[0].event, Joined | Resumed | Opened):
     kind = type(records[0].event).__name__
-    raise BadTape(f"tape of {where.name} begins with {kind}: it was edited.")
+    raise BadTape(
+      f"event log of {where.name} begins with {kind}: it was edited."
+    )
   return Life(
     where.learner, where.incarnation, where.name, header, config, records
   )
 
 
 def _config(where: LifeKeys, header: tape.Header, started: Config) -> Config:
-  config = _parsed(header.config, f"the tape of {where.name}")
+  config = _parsed(header.config, f"the event log of {where.name}")
   # Of the stored text: this release may have keys that the tape's had not.
   stored = json.dumps(json.loads(header.config), sort_keys=True)
   digest = wire.sha256(stored.encode())
   if digest != header.config_sha256:
     raise BadTape(
-      f"tape of {where.name} names config {header.config_sha256[:12]}, but "
-      f"holds {digest[:12]}: it was edited."
+      f"event log of {where.name} names config {header.config_sha256[:12]}, "
+      f"but holds {digest[:12]}: it was edited."
     )
   try:
     config_lib.check_resumable(started, config)
   except ConfigError as error:
     raise BadTape(
-      f"tape of {where.name} was recorded with another config than the run's: "
-      f"{error}"
+      f"event log of {where.name} was recorded with a config that differs "
+      f"from the run's: {error}"
     ) from error
   return config

@@ -84,9 +84,9 @@ def check_facts(lives: Sequence[Life]) -> None:
     odd = _differences(life, current)
     if odd and not _is_of_another_release(life):
       raise BadTape(
-        f"tape of {life.name} was recorded with {odd[0]}: the bits may differ. "
-        "Replay it where it was recorded, or compare the decisions alone with "
-        "--decisions_only."
+        f"event log of {life.name} was recorded with {odd[0]}: the bits may "
+        "differ. Replay it where it was recorded, or compare the decisions "
+        "alone with --decisions_only."
       )
 
 

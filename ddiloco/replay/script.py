@@ -85,14 +85,14 @@ def redecide(history: History) -> list[Commit]:
   while digest != history.start.digest:
     if digest not in written:
       ends = ", ".join(
-        f"life {life.incarnation} at record {len(life.records)}"
+        f"start {life.incarnation} at record {len(life.records)}"
         for life in history.lives
         if life.learner is None
       )
       raise BadTape(
-        f"commit {t} ({digest[:12]}) is on no tape of the syncer; they end: "
-        f"{ends or 'there is none'}. They were truncated: restore them from a "
-        "copy of the exchange."
+        f"commit {t} ({digest[:12]}) is in none of the syncer's event logs, "
+        f"which end as follows: {ends or 'there is none'}. They were "
+        "truncated: restore them from a copy of the exchange."
       )
     commits.append(written[digest])
     digest, t = commits[-1].previous, max(commits[-1].round - 1, 0)
@@ -107,7 +107,7 @@ def _redecide(life: Life, rules: Rules, written: dict[str, Commit]) -> None:
       decided = tuple(map(tape.recorded, commands))
     # An edited tape may hold what no machine can meet.
     except (AssertionError, LookupError, TypeError, ValueError) as error:
-      decided = f"the machine cannot meet this event: {error!r}"
+      decided = f"this event is impossible in this state: {error!r}"
     if decided != record.commands:
       raise Differs(
         {
@@ -321,8 +321,9 @@ def _check_states(history: History, scripts: Sequence[Script]) -> None:
   for script in scripts:
     if script.start_key and script.start_key not in left_states:
       raise BadTape(
-        f"tape of {script.life.name} needs {script.start_key}, which no other "
-        f"tape gives: {_remedy(history, 'a tape was truncated or removed')}"
+        f"event log of {script.life.name} needs {script.start_key}, which no "
+        "other log records: "
+        f"{_remedy(history, 'a log was truncated or removed')}"
       )
 
 
@@ -339,9 +340,9 @@ def _check_answers(
       if AnswerId.of(commit.round, item) not in answers:
         end = ends.get((item.learner, item.incarnation), "is missing")
         raise BadTape(
-          f"commit {commit.round} counts attempt {item.attempt} of learner "
-          f"{item.learner}, life {item.incarnation}, but that life's tape "
-          f"{end}, before the answer: {_remedy(history, 'it was truncated')}"
+          f"commit {commit.round} merges attempt {item.attempt} of learner "
+          f"{item.learner}, start {item.incarnation}, but its event log {end} "
+          f"and lacks that update: {_remedy(history, 'it was truncated')}"
         )
 
 

@@ -73,9 +73,9 @@ def replay(
   for life in () if decisions_only else history.lives:
     if why := _ELSEWHERE.get(min(life.header.processes, 2)):
       raise BadTape(
-        f"{life.header.actor} was trained by {why}, which a replay does not "
-        "have, so its parameters cannot be computed again: compare the "
-        "decisions with --decisions_only."
+        f"{life.header.actor} was trained by {why}, so a replay cannot "
+        "recompute its parameters. Compare the decisions with "
+        "--decisions_only."
       )
   records = sum(len(life.records) for life in history.lives)
   result = {
@@ -95,7 +95,7 @@ def replay(
     commits = script_lib.redecide(history)
     again = sum(len(x.records) for x in history.lives if x.decided_alike)
     if again:
-      say(f"{again:,} records are decided as they were")
+      say(f"{again:,} recorded decisions are reproduced")
     if decisions_only:
       return result | {"matched": len(commits)}
     scripts = script_lib.write(history, commits)
@@ -122,8 +122,8 @@ def _notes(history: History, decisions_only: bool) -> list[str]:
     )
   return [
     f"The replay did not decide again: {len(lives)} of {len(history.lives)} "
-    f"tapes have {_formats.described(lives[0].header.format)}, whose decision "
-    f"rules have changed since. {instead}"
+    f"event logs have {_formats.described(lives[0].header.format)}, whose "
+    f"decision rules have changed since. {instead}"
   ]
 
 
@@ -192,7 +192,9 @@ def _run(
     return
   for news in _replay(history, scripts, folder, cache_dir):
     if isinstance(news, str):
-      raise BadTape(f"every life waits: the first one for {news}")
+      raise BadTape(
+        f"the replay cannot continue, because no event log provides {news}"
+      )
     yield news
 
 

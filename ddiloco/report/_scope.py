@@ -100,9 +100,9 @@ class _Survey:
   def _crop(self, run: Run, window: Window) -> tuple[Run, Accounting]:
     run.warnings[:0] = self.warnings
     run.warnings += (
-      f"tape of {name}: the versions of some fragments reach beyond what was "
-      "read, so its tokens at the window's edges may be booked to a wrong "
-      "cause. A wider window with --rounds corrects that"
+      f"event log of {name}: the versions of some fragments reach beyond what "
+      "was read, so its tokens at the window's edges may be attributed to the "
+      "wrong cause. A wider window with --rounds corrects that"
       for name in _window.read_too_little(run, window)
     )
     return _window.crop(run, window)

@@ -128,7 +128,7 @@ class StoredTape(Mapping[int, str]):
       raise Unreadable(number, f"is damaged: {error}") from error
     stated = segment.actor, segment.incarnation, segment.segment
     if stated != (self.actor, self.incarnation, number):
-      life = f"{segment.actor}, life {segment.incarnation}"
+      life = f"{segment.actor}, start {segment.incarnation}"
       raise Unreadable(number, f"is segment {segment.segment} of {life}")
     return segment
 

@@ -241,7 +241,9 @@ def _lives_of(
     if reader.header.format == 4:
       reader._complete = completion.completed
     if reader.header.run_id != rules.run_id:
-      warnings.append(f"tape of {life.name} belongs to another run; left out")
+      warnings.append(
+        f"event log of {life.name} belongs to another run; left out"
+      )
     elif life.learner is None:
       syncer.lives.append(syncer_life(reader, processes, syncer))
     else:

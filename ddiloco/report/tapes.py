@@ -37,7 +37,7 @@ class LifeKeys:
   def name(self) -> str:
     """The name of this life in messages."""
     who = "syncer" if self.learner is None else f"learner-{self.learner}"
-    return f"{who}, life {self.incarnation}"
+    return f"{who}, start {self.incarnation}"
 
 
 def find_lives(exchange: Exchange) -> list[LifeKeys]:
@@ -104,7 +104,7 @@ class TapeReader:
   def _warn(
     self, number: int, what: str, then: str = "read up to there"
   ) -> None:
-    where = f"tape of {self.life.name}: segment {number}"
+    where = f"event log of {self.life.name}: segment {number}"
     self._warnings.append(f"{where} {what}; {then}")
 
 

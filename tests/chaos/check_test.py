@@ -95,7 +95,7 @@ def test_two_syncers_that_both_believe_in_a_round(history):
   odd = with_life(history, second, records=records)
   (found,) = check_lib.check_winners(odd)
   assert found["round"] == won.event.round
-  assert "syncer, life 1 and syncer, life 2 both" in found["what"]
+  assert "syncer, start 1 and syncer, start 2 both" in found["what"]
 
 
 def test_a_seen_commit_that_is_gone_or_another(store, history, commits, check):
@@ -119,7 +119,7 @@ def test_tokens_that_learners_and_commits_differ_on(store, history, commits):
   odd = replace(commit, counted=(*counted, *commit.counted[1:]))
   told = [*commits[:10], odd, *commits[11:]]
   found = check_lib.check_history(store, history, told)
-  who = f"learner-{item.learner}, life {item.incarnation}"
+  who = f"learner-{item.learner}, start {item.incarnation}"
   what = [violation["what"] for violation in found]
   assert "names the digest of commit 11" in what[0]
   assert len(what) == 2 and f"{who} has " in what[1]
@@ -150,7 +150,7 @@ def test_a_learner_that_is_there_and_never_counted(store, commits, check):
 def test_other_bits(store, check, monkeypatch):
   monkeypatch.setattr(program, "TARGETS_SCALE", 1.01)
   (found,) = check(store).violations
-  assert "the replay of the tapes differs" in found["what"]
+  assert "the replay of the event logs differs" in found["what"]
   assert found["round"] <= 4
 
 
@@ -162,7 +162,7 @@ def test_other_decisions(store, check):
   store.objects[key] = tape.encode_segment(segment)
   (found,) = check(store).violations
   assert "decided differently" in found["what"]
-  assert found["who"] == "learner-1, life 1"
+  assert found["who"] == "learner-1, start 1"
 
 
 def test_a_tape_that_is_damaged(store, check):
@@ -170,7 +170,7 @@ def test_a_tape_that_is_damaged(store, check):
   found = check(store)
   assert found.history is None and found.commits == []
   (violation,) = found.violations
-  assert "tapes: tape of syncer, life 1" in violation["what"]
+  assert "tapes: event log of syncer, start 1" in violation["what"]
 
 
 def test_a_commit_that_no_tape_tells(store, check):

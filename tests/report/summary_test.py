@@ -147,7 +147,9 @@ def test_a_damaged_tape_is_told(tmp_path):
   result = summary.write(history, tmp_path)
   balanced(result)
   (warning,) = result["warnings"]
-  assert warning.startswith("tape of learner-0, life 1: segment 1 is damaged: ")
+  assert warning.startswith(
+    "event log of learner-0, start 1: segment 1 is damaged: "
+  )
   assert warning in summary.text(result)
   assert "segment 1 is damaged" in (tmp_path / "report.html").read_text()
 

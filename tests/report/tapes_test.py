@@ -77,4 +77,6 @@ def test_reads_up_to_the_damage(break_it, why, number):
     history.objects[key] = broken
   _, records, (warning,) = read(history)
   assert records == (tape_.records[: 2 * number] if number else None)
-  assert re.match(f"tape of learner-1, life 2: segment {number} {why}", warning)
+  assert re.match(
+    f"event log of learner-1, start 2: segment {number} {why}", warning
+  )

@@ -54,7 +54,7 @@ def test_it_trains_survives_kills_and_replays_the_same_bits(tmp_path, name):
   down = name == "steps down"
   assert any(piece.axis is not None for piece in pieces) != down
   assert all((ref.step is not None) == down for ref in history.newest.fragments)
-  again = {f"learner-{m}, life 2" for m in (0, 1)}
+  again = {f"learner-{m}, start 2" for m in (0, 1)}
   assert {life.name for life in history.lives} >= again
   # What was read is told: a step alone, where the version before is held.
   events = [record.event for life in history.lives for record in life.records]

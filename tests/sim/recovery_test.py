@@ -83,12 +83,14 @@ def test_a_learner_without_a_checkpoint_goes_on_from_a_peer(tmp_path):
     program="tests.engine.flax_program:build",
   )
   # In the first interval nobody is asked.
-  assert life_of(history, "learner-1, life 1").header.donor is None
-  for name in ("learner-1, life 2", "learner-2, life 1"):
+  assert life_of(history, "learner-1, start 1").header.donor is None
+  for name in ("learner-1, start 2", "learner-2, start 1"):
     life = life_of(history, name)
     assert life.header.restored is None and runs.commands_of(life, Encode)
     donor, incarnation, step = life.header.donor
-    gives = runs.commands_of(life_of(history, f"learner-{donor}, life 1"), Give)
+    gives = runs.commands_of(
+      life_of(history, f"learner-{donor}, start 1"), Give
+    )
     (give,) = [give for give in gives if give.recipient == life.learner]
     assert (incarnation, give.step) == (1, step)
     assert give.seen <= joined(life).seen  # both had seen that commit
@@ -137,7 +139,7 @@ def test_a_learner_without_a_checkpoint_goes_on_from_a_peer(tmp_path):
 )
 def test_what_a_life_goes_on_from(tmp_path, options, restored, donor):
   _, history = play(tmp_path, **options)
-  life = life_of(history, "learner-1, life 2")
+  life = life_of(history, "learner-1, start 2")
   assert (life.header.restored is not None) == restored
   assert (life.header.donor and life.header.donor[0]) == donor
   assert joined(life).next_sample > 0
@@ -145,7 +147,7 @@ def test_what_a_life_goes_on_from(tmp_path, options, restored, donor):
 
 def test_a_life_from_an_old_checkpoint_is_replayed(tmp_path):
   store, history = play(tmp_path, arrays=True, prefer_peer_bytes_max=0, **OLD)
-  assert life_of(history, "learner-1, life 2").header.restored is not None
+  assert life_of(history, "learner-1, start 2").header.restored is not None
   assert runs.replay(store)["matched"] == ROUNDS
 
 
@@ -161,7 +163,7 @@ def test_arrays_of_a_checkpoint_that_is_passed_over_stay_unread(
     raising=False,
   )
   _, history = play(tmp_path, arrays=True, **OLD)
-  life = life_of(history, "learner-1, life 2")
+  life = life_of(history, "learner-1, start 2")
   assert life.header.donor is not None and joined(life).next_sample > 0
   assert not read
 
@@ -179,7 +181,7 @@ def test_a_state_of_many_parts_is_given_and_replayed(tmp_path, monkeypatch):
   store, history = play(tmp_path, arrays=True, params="peer")
   state = Regression(1).init()
   assert codecs.num_bytes(state) > 2 * 32 * _transfer.AHEAD
-  life = life_of(history, "learner-1, life 2")
+  life = life_of(history, "learner-1, start 2")
   assert asked and life.header.donor and not joined(life).borrowed
   assert store.list(keys.TRANSFERS) == []
   assert runs.replay(store)["matched"] == ROUNDS
@@ -251,7 +253,7 @@ def own_steps(life):
 def test_the_first_steps_are_as_computed(tmp_path, recorded, params):
   """From the peer's moments, the right parameters, samples and clock."""
   _, history = play(tmp_path, arrays=True, params=params)
-  first, life = (life_of(history, f"learner-1, life {n}") for n in (1, 2))
+  first, life = (life_of(history, f"learner-1, start {n}") for n in (1, 2))
   event, config = joined(life), history.config
   (commit,) = [c for c in script.redecide(history) if c.round == event.seen]
   _, _, donated = life.header.donor
@@ -284,7 +286,7 @@ def test_the_first_steps_are_as_computed(tmp_path, recorded, params):
 def test_nothing_borrowed_is_offered_and_no_round_is_stuck(tmp_path):
   """After an interval of its own it takes the commit's parameters."""
   _, history = play(tmp_path, sync={"quorum_min": 2}, params="peer")
-  life = life_of(history, "learner-1, life 2")
+  life = life_of(history, "learner-1, start 2")
   assert joined(life).borrowed
   assert runs.commands_of(life, ApplyFragments)[0].round <= joined(life).seen
   applied, answered = set(), set()

@@ -51,7 +51,7 @@ def test_every_commit_comes_out_with_the_same_bits(store):
   assert result["lives"] == 6
   assert result["compared"] == "parameters"
   restored = {x.name: x.header.restored for x in history_lib.load(store).lives}
-  assert restored["learner-0, life 2"] and restored["learner-1, life 2"]
+  assert restored["learner-0, start 2"] and restored["learner-1, start 2"]
 
 
 def test_decisions_alone(store):
@@ -117,7 +117,7 @@ def test_an_event_that_no_machine_can_meet_is_named(store):
   rewrite(store, key, records=(again, *records[1:]))
   mismatch = runs.replay(store)["first_mismatch"]
   assert mismatch["index"] == records[0].index
-  assert "cannot meet this event" in mismatch["decided"]
+  assert "event is impossible" in mismatch["decided"]
 
 
 # --- Tapes that cannot be replayed ------------------------------------------
@@ -188,23 +188,29 @@ def header(**changes):
   [
     (
       without("learner-0", 1, 5),
-      "learner 0, life 1.*ends at record.*truncated",
+      "learner 0, start 1.*ends at record.*truncated",
     ),
-    (without("syncer", 2, 3), "on no tape of the syncer.*life 2 at record"),
-    (without("learner-0", 2, 0), "learner 0, life 2.*is missing"),
-    (without("learner-1", 1, 2, 3), "learner-1, life 1.*segment 2.*is missing"),
-    (edited(4, b'"actor"', b""), "learner-1, life 1.*segment 4.*truncated"),
-    (edited(4, b"learner", b"Learner"), "life 1.*segment 4.*checksum"),
+    (without("syncer", 2, 3), "in none of the syncer.*start 2 at record"),
+    (without("learner-0", 2, 0), "learner 0, start 2.*is missing"),
+    (
+      without("learner-1", 1, 2, 3),
+      "learner-1, start 1.*segment 2.*is missing",
+    ),
+    (edited(4, b'"actor"', b""), "learner-1, start 1.*segment 4.*truncated"),
+    (edited(4, b"learner", b"Learner"), "start 1.*segment 4.*checksum"),
     (
       edited(0, b"ddiloco %d " % WIRE_FORMAT, b"ddiloco 99 "),
       f"wire format 99.*reads {WIRE_FORMAT}",
     ),
-    (swap_tapes, "learner-1, life 2: segment 0 is.*of learner-0, life 2"),
+    (swap_tapes, "learner-1, start 2: segment 0 is.*of learner-0, start 2"),
     (header(run_id="sim-99"), "run sim-99.*holds run sim-11"),
-    (take_another_config, r"learner-1, life 2.*outer\.momentum"),
-    (header(config_sha256="0" * 64), "life 2 names config 0000.*edited"),
-    (header(config='{"seeds":1}'), "cannot read the config.*learner-1, life 2"),
-    (lose_the_beginning, "learner-1, life 1 begins with"),
+    (take_another_config, r"learner-1, start 2.*outer\.momentum"),
+    (header(config_sha256="0" * 64), "start 2 names config 0000.*edited"),
+    (
+      header(config='{"seeds":1}'),
+      "cannot read the config.*learner-1, start 2",
+    ),
+    (lose_the_beginning, "learner-1, start 1 begins with"),
     (header(restored=(1, 7)), r"checkpoint\.1\.1\.7.*truncated or removed"),
     (header(libraries=(("jax", "0.0.1"),)), "jax = 0.0.1.*--decisions_only"),
     (header(code_version="0.0.0"), "code_version = 0.0.0.*--decisions_only"),

@@ -104,7 +104,7 @@ def test_a_snapshot_lacking_anything_is_found_out(tmp_path, monkeypatch, lost):
   store = play(tmp_path, snapped(stop={"rounds": 24}))
   monkeypatch.undo()
   if lost == "encoded":
-    with pytest.raises(BadTape, match="before the answer: it is from before"):
+    with pytest.raises(BadTape, match="lacks that update: it is from before"):
       runs.replay(store, since=17)
   else:
     result = runs.replay(store, since=17)
