@@ -93,8 +93,8 @@ def _seed(source: tapes.Exchange) -> int:
     if header := tapes.TapeReader(source, life, []).header:
       return int(header.seed)
   raise ConfigError(
-    "--history names a run without a readable tape. Record a history with "
-    "`ddiloco simulate --compute=none`."
+    "--history names a run without a readable event log. Record a history "
+    "with `ddiloco simulate --compute=none`."
   )
 
 

@@ -167,7 +167,10 @@ def workdir() -> pathlib.Path:
 def optional_workdir() -> pathlib.Path:
   """--workdir, or the current directory, where --exchange alone will do."""
   if not (EXCHANGE.value or WORKDIR.value):
-    raise ConfigError("--exchange is missing: name the URL of a run's.")
+    raise ConfigError(
+      "--exchange is missing: give the URL of the run's exchange, or its "
+      "--workdir."
+    )
   return pathlib.Path(WORKDIR.value or "")
 
 

@@ -30,7 +30,7 @@ def main() -> int:
     findings = doctor._machine(folder)
   well = True
   for finding in findings:
-    mark = "ok  " if finding.well else "MEND"
+    mark = "ok  " if finding.well else "FAIL"
     print(f"{mark} {finding.what}: {finding.text}")
     well = well and finding.well
   if not has_exchange:

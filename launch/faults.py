@@ -44,8 +44,8 @@ def script(config: Config, *, live: bool) -> tuple[fault_script.Fault, ...]:
   ):
     raise ConfigError(
       f"--faults: learners.global_batch = {config.learners.global_batch} is "
-      "shared by whom --config.faults starts and stops, as every process must "
-      "know them. Set that instead."
+      "divided among the learners that --config.faults starts and stops, "
+      "because every process must know these faults. Set that key instead."
     )
   return faults
 

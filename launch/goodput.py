@@ -25,7 +25,10 @@ CHIPS = flags.DEFINE_float(
   "chips", goodput.Cluster.chips, "Total chips of all learners."
 )
 SLICE_CHIPS = flags.DEFINE_float(
-  "slice_chips", 0, f"0: {goodput.Cluster.slices} slices in all."
+  "slice_chips",
+  0,
+  f"Chips in each slice; 0: divide all chips into {goodput.Cluster.slices} "
+  "slices.",
 )
 CLUSTER = command.options(goodput.Cluster, "chips", "slices")
 HOURS = flags.DEFINE_float("hours", 24, "Simulated hours for each seed.")
@@ -69,8 +72,8 @@ def _simulate(cluster: goodput.Cluster) -> list[goodput.Row]:
   seeds = range(SEED.value, SEED.value + SEEDS.value)
   if TABLE.value and (FAILURES.value or FAULTS.given):
     raise ConfigError(
-      "--table has many clusters, --failures and --faults are of one. Give "
-      "either."
+      "--table covers many clusters, but --failures and --faults describe "
+      "one. Give either --table or those flags."
     )
   if TABLE.value:
     return goodput.table(cluster, hours=HOURS.value, seeds=seeds)

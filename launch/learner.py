@@ -47,7 +47,8 @@ def main() -> int:
   if learner is None:
     if PROCESS.value:
       raise ConfigError(
-        "--learner is missing: all processes of an island are of one learner."
+        "--learner is missing: with --process, give every host of the island "
+        "the same ID."
       )
     exchange = common.open_exchange(workdir, **store_options(config.live))
     claimed = free_number.claim(config, exchange)

@@ -29,7 +29,7 @@ from ddiloco.types import Exit
 from . import _measured, command, common
 
 ISLANDS = flags.DEFINE_string(
-  "islands", None, "As 2*v5p:4x4x4,h100:8: one learner each."
+  "islands", None, "The learners' hardware, such as 2*v5p:4x4x4,h100:8."
 )
 COMPILE = flags.DEFINE_boolean(
   "compile",
@@ -41,8 +41,8 @@ ASSUMPTIONS = command.options(Assumptions)
 MINUTES = flags.DEFINE_float(
   "minutes", 15.0, "The longest time to take; more time slows the clock."
 )
-OUTPUT = command.Output("output", "JSON.")
-REPORT = command.Output("report", "The report that is printed.")
+OUTPUT = command.Output("output", "File for the results, as JSON.")
+REPORT = command.Output("report", "File for the printed report.")
 
 
 def main() -> int:

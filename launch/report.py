@@ -1,12 +1,12 @@
 """Rebuilds a run's report: `ddiloco report --workdir=runs/a`.
 
 Writes report.html and summary.json into the workdir and prints the summary.
-It only reads the exchange, so it may be used while the run goes on. The report
+It only reads the exchange, so it may be used during the run. The report
 of a long run covers its newest rounds; `--rounds=FIRST:LAST` chooses others.
 
   ddiloco report --workdir=runs/a,runs/b,runs/c --page=compare.html
 
-shows the held-out losses of several runs beside each other, by tokens, rounds,
+shows the held-out losses of several runs in one page, against tokens, rounds,
 time and bytes, and where their configs differ.
 """
 

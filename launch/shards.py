@@ -33,9 +33,9 @@ def main() -> None:
     table = program.label_mix()
     if not table:
       raise ConfigError(
-        f"what data.source = {config.data.source!r} reads has no labels. Text "
-        "has some, with data.source='text', where the documents of each label "
-        "lie in a sub-directory of their own."
+        f"the data of data.source = {config.data.source!r} has no labels. To "
+        "label files, put them into a subdirectory of data.path for each "
+        "label."
       )
     print(table)
 

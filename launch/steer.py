@@ -5,8 +5,8 @@
   ddiloco steer --exchange=URL --finish   # merges all work and ends the run
   ddiloco steer --exchange=URL            # shows the settings and their changes
 
-Nobody restarts. The command checks the change, and prints the commit at which
-it takes effect. If the run is stopped, it takes effect when the run is resumed.
+No process restarts. The command checks the change, and prints the commit at
+which it takes effect. A stopped run applies the change when it is resumed.
 """
 
 import contextlib

@@ -87,7 +87,7 @@ _STALL_MINUTES = flags.DEFINE_float(
   lower_bound=1,
 )
 _POLL_S = flags.DEFINE_float(
-  "poll_s", 15.0, "Seconds between looks at the machines.", lower_bound=0.05
+  "poll_s", 15.0, "Seconds between checks of the machines.", lower_bound=0.05
 )
 _WAIT = flags.DEFINE_boolean("wait", True, "Follow the run until it ends.")
 _DRY_RUN = flags.DEFINE_boolean(

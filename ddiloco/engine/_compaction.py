@@ -71,9 +71,11 @@ class Compactor:
         if first:
           yield from self._close_earlier_lives()
     except _Outrun:
-      self._log.info("a later life has begun to compact this life's tape")
+      self._log.info("a newer process has begun to compact this event log")
     except ValueError as error:
-      self._log.warning("this life's tape is no longer compacted: %s", error)
+      self._log.warning(
+        "this process's event log is no longer compacted: %s", error
+      )
     self.backlog = collections.deque(maxlen=0)
 
   # --- Packs ----------------------------------------------------------------
@@ -119,7 +121,7 @@ class Compactor:
       except _Outrun:
         continue  # it is still at work, or another life is closing it
       except ValueError as error:
-        message = "the tape of %s, life %d, is left as it is: %s"
+        message = "the event log of %s, start %d, is not compacted: %s"
         self._log.warning(message, actor, incarnation, error)
         continue
       note = _packs.closed_key(actor, incarnation), _packs.encode_closed(packs)
@@ -177,7 +179,7 @@ class Compactor:
       try:
         results += yield Together(batch)
       except ExchangeError as error:
-        self._log.info("compacting the tape has to wait: %s", error)
+        self._log.info("the event log will be compacted later: %s", error)
         yield Pause(_RETRY_NS)
     return results
 

@@ -175,7 +175,7 @@ class Recipient:
       raise ValueError(f"its record cannot be read: {error}") from error
     commit = self._commit
     if (header.run_id, header.learner) != (commit.run_id, self._donor.learner):
-      raise ValueError("its record is another's")
+      raise ValueError("its record belongs to another run or learner")
     if header.seen < commit.round:
       raise ValueError(f"it had seen round {header.seen}, not {commit.round}")
     if header.state != self._travel.digest:
@@ -206,4 +206,4 @@ class Recipient:
     if newer is not None and newer.beat != donor.beat:
       self._donor, self._beat_ns = newer, now_ns
     elif now_ns - self._beat_ns > _SILENT_BEATS * place.ns("heartbeat_s"):
-      raise ValueError("it shows no sign of life")
+      raise ValueError("it sends no heartbeat")

@@ -230,7 +230,7 @@ class Place:
     try:
       return (yield from job)
     except ExchangeError as error:
-      self.log.warning("looks again later: %s", error)
+      self.log.warning("a request failed, and will be repeated: %s", error)
       return None
 
 

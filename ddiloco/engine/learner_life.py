@@ -249,7 +249,7 @@ class LearnerLife:
     )
     if other is not None:
       reason = (
-        f"{SUPERSEDED} by life {other.incarnation} of learner {self.learner} "
+        f"{SUPERSEDED} by start {other.incarnation} of learner {self.learner} "
         f"on {other.host}, process {other.pid}"
       )
       yield Tell(StopRequested(reason))

@@ -39,7 +39,7 @@ _LINE_BYTES_MAX = 1024  # a name has at most 512
 _NO_RUN = "0" * 32
 _FIRST = keys.commit(0)
 _RESTORE = (
-  "Restore it from a copy of the exchange, and look who may write there"
+  "Restore it from a copy of the exchange, and check who has write access to it"
 )
 
 

@@ -343,7 +343,7 @@ def take_lease(
     except ExchangeError as error:
       if not is_over:
         raise
-      place.log.warning("the standby looks again: %s", error)
+      place.log.warning("the standby will try again: %s", error)
       # The holders could not renew them either.
       watches = [_Watch(place, shard) for shard in shards]
     if not is_over and all(watch.renewed for watch in watches):

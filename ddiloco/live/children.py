@@ -226,8 +226,8 @@ class OwnSyncer:
           )
         break
       logger.warning(
-        "the syncer ended with %d; it is started again in %.1f s, and learners "
-        "go on; see %s",
+        "the syncer ended with %d; it is restarted in %.1f s, and the "
+        "learners keep training; see %s",
         code,
         delay_s,
         child.log,

@@ -87,7 +87,9 @@ def _clock(url: str) -> Finding:
   except (OSError, TypeError, ValueError) as error:
     return Finding("clock", True, f"not compared: {error}")
   text, well = f"{abs(skew_s):.1f} s off the store's", abs(skew_s) <= _SKEW_S
-  remedy = "" if well else ". Set it, as by timedatectl set-ntp 1"
+  remedy = (
+    "" if well else (". Synchronize it, for example with timedatectl set-ntp 1")
+  )
   return Finding("clock", well, text + remedy)
 
 
@@ -130,4 +132,4 @@ def _versions(exchange: SealedExchange) -> Finding:
   if differences:
     text = f"{'; '.join(differences)}. Install the same on all machines"
     return Finding("versions", False, text)
-  return Finding("versions", True, "the same as everybody's in this run")
+  return Finding("versions", True, "the same as in all processes of this run")

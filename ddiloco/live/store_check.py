@@ -54,9 +54,12 @@ def _promises(
   first = one.compare_and_swap(key, b"first", None)
   yield first, "an object that was not there could not be created"
   second = other.compare_and_swap(key, b"second", first)
-  yield second, "an object could not be replaced by who knew its generation"
+  yield second, "a conditional write with the current generation was refused"
   third = one.compare_and_swap(key, b"third", first)
-  yield not third, "an object was replaced by who knew an older one only"
+  yield (
+    not third,
+    ("a conditional write with an outdated generation was accepted"),
+  )
   item = one.get(key)
   yield item == (b"second", second), "a replaced object could not be read back"
   key = f"{prefix}list"

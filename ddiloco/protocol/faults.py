@@ -1,30 +1,29 @@
 """The fault script: what fails, when, and for how long.
 
-Live runs, simulations and failure logs share it. It is text or JSON (`FORMS`).
-`at` counts from the run's start, or is the first commit that reaches that
-round.
+A script is text or JSON. `at` is a time since the run's start, or the first
+commit that reaches a round.
 
-Performed by live runs and simulations alike:
+In live runs and simulations:
 
-  kill   SIGKILL. `for`: until the restart; without it the supervisor decides.
+  kill   SIGKILL. The process restarts after `for`, or after the usual delay.
   pause  SIGSTOP, and SIGCONT after `for`.
-  slow   a learner steps `factor` times slower; without `for` to the end.
-  stop   leaves, for good unless it is made to start later.
-  start  joins, or comes back: this learner is absent until then.
+  slow   The learner is slower by the factor; without `for`, until the end.
+  stop   The process stops cleanly. Only a later start brings a learner back.
+  start  The learner starts. Unless a stop comes first, it is absent until then.
 
-Only by simulations, which own the network, the clocks and the store:
+Only in simulations:
 
-  shrink     the learner's island is without one of its slices for `for`.
-  partition  for `for`, nothing that the actor asks of the exchange arrives.
-  clog       it is held back for `for`, then arrives all at once.
-  jump       the actor's clock leaps ahead by `for`.
-  nan        the learner's next answer holds no numbers,
-  outlier    ... is `factor` times too large,
-  layout     ... is cut by another layout,
-  outdated   ... is measured from a version before its anchor.
-  rival      for `for` a second syncer works; both believe in their lease.
-  outage     for `for`, the exchange answers nobody.
-  full       for `for`, the exchange takes no writes.
+  shrink     The learner loses one of its slices.
+  partition  The process's requests to the exchange are dropped.
+  clog       Its requests are held back, and then delivered all at once.
+  jump       Its clock moves forward by `for`.
+  nan        The learner's next update is not finite.
+  outlier    Its next update is multiplied by the factor.
+  layout     Its next update has a different fragment layout.
+  outdated   Its next update is based on an outdated version.
+  rival      A second syncer also believes that it is the active one.
+  outage     No process can reach the exchange.
+  full       The exchange refuses writes.
 """
 
 import dataclasses

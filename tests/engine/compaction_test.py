@@ -200,7 +200,7 @@ def test_nothing_is_deleted_on_the_word_of_a_damaged_pack(caplog):
   store.objects[_packs.key(ACTOR, 1, 0)] += b"x"
   Life(store, 2, 4).compact()
   assert store.loose(1) == list(range(7))
-  assert "life 1, is left as it is" in caplog.text
+  assert "start 1, is not compacted" in caplog.text
 
 
 def test_a_long_tape_without_packs_is_left_alone_and_not_listed(monkeypatch):

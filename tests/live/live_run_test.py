@@ -234,7 +234,7 @@ def check_second_learner(commands, flags, run):
   )
   assert ended == [3]
   assert (
-    f"superseded by life 2 of learner 0 on {socket.gethostname()}, process "
+    f"superseded by start 2 of learner 0 on {socket.gethostname()}, process "
     f"{second.process.pid}"
   ) in log.read_text()
   # With K = 2, rounds only close if the newer life answers.

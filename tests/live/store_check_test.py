@@ -41,7 +41,7 @@ BAD = {
   "created again": ("put_if_absent", overwrite),
   "2 won": ("put_if_absent", lambda store, key, value: value != b"late"),
   "could not be created": ("compare_and_swap", lambda *args: None),
-  "an older one only": ("compare_and_swap", overwrite),
+  "an outdated generation": ("compare_and_swap", overwrite),
   "lacked": ("list", lambda store, prefix: []),
   "still there": ("delete", lambda store, key: None),
 }
