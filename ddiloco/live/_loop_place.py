@@ -115,13 +115,15 @@ def find(
   config, is_url = new_config(settings), "://" in place
   key = None if run_key_file is None else workdir_lib.read_key(run_key_file)
   folder = pathlib.Path(workdir or place).absolute()
-  url = place if is_url else workdir_lib.exchange_url(folder, "")
+  url = place
   if not is_url:
-    folder.mkdir(parents=True, exist_ok=True)
+    home = _directory_of_run(place, folder)
+    home.mkdir(parents=True, exist_ok=True)
+    url = workdir_lib.exchange_url(home, "")
   exchange = Place(config, folder, url, key).open()
   started = workdir_lib.has_run(exchange)
   workdir_lib.check_exchange(exchange, config.live)
-  if is_url:
+  if is_url or home != folder:
     stored = workdir_lib.read_start(exchange)[1] if started else None
     folder = workdir_of(url, workdir, stored)
   if started:
@@ -129,6 +131,23 @@ def find(
   with WRITING:
     config = workdir_lib.settle_config(folder, config, started=started)
   return Place(config, folder, url, key), exchange
+
+
+def _directory_of_run(place: str, workdir: pathlib.Path) -> pathlib.Path:
+  """The directory that holds the exchange, if `place` is not a URL."""
+  home = pathlib.Path(place).absolute()
+  if home.resolve() == workdir.resolve():
+    return workdir
+  # Release 0.2.0 put the exchange into the workdir, and its runs must continue.
+  if pathlib.Path(workdir_lib.exchange_url(workdir, "")).is_dir():
+    logger.warning(
+      "the workdir %s has an exchange of its own, which is used instead of %s. "
+      "To join the run there, name a new workdir",
+      workdir,
+      home,
+    )
+    return workdir
+  return home
 
 
 def workdir_of(

@@ -43,6 +43,20 @@ def test_a_workdir_of_an_earlier_release_stays_with_its_run(
   assert workdir_of("file:///its/run", None, config) == folder
 
 
+def test_loops_with_their_own_workdirs_share_a_directory(tmp_path, warnings):
+  def found(workdir):
+    run, exchange = _loop_place.find(str(tmp_path / "run"), workdir, None, {})
+    exchange.close()
+    assert run.workdir == workdir and (workdir / "config.json").exists()
+    return run.url
+
+  urls = {found(tmp_path / name) for name in ("a", "b", "run")}
+  assert urls == {str(tmp_path / "run/exchange")} and not warnings
+  (tmp_path / "earlier/exchange").mkdir(parents=True)
+  assert found(tmp_path / "earlier") == str(tmp_path / "earlier/exchange")
+  assert "an exchange of its own" in warnings[0]
+
+
 def test_only_settings_without_effect_draw_a_warning(warnings):
   useful = {"data": {"shards": 9}, "learners": {"count": 2}, "seed": 1}
   _loop_place.warn_of_unused(useful | {"live": {"lease_s": 1.0}})
