@@ -67,7 +67,7 @@ def train(
 
   Processes are started on this machine, or on the nodes of a cluster.
   """
-  from ddiloco.live import _eval_queue, _finished
+  from ddiloco.live import _eval_queue, _finished, _refused_resume
   from ddiloco.live.faults import FaultRunner
   from ddiloco.live.supervisor import Supervisor
   from ddiloco.report import summary as report
@@ -86,6 +86,7 @@ def train(
       return Exit.OK
     workdir_lib.check_releases(exchange)
     if started:
+      before = _refused_resume.BeforeResume(exchange, config, workdir)
       for sentence in workdir_lib._request_changes(exchange, config):
         print(_printable(sentence))
     workdir_lib.settle_config(workdir, config, started=started)
@@ -110,6 +111,8 @@ def train(
         stack.enter_context(queue.filled(lambda: not evaluator.over))
         stack.callback(ended.set)
       status = supervisor.run(FaultRunner(script, supervisor))
+    if started and supervisor.exit is Exit.USER_ERROR:
+      before.restore()
     no_report = (
       supervisor.exit in (Exit.USER_ERROR, Exit.DAMAGED) or supervisor.lost
     )

@@ -1,7 +1,6 @@
 """All commands keep a run's tokenizer, whatever becomes of its files."""
 
 import json
-import pathlib
 import re
 import shutil
 
@@ -41,10 +40,7 @@ def test_a_run_is_refused_continued_replayed_and_restored(tmp_path):
     result = launch(command, *flags, *more)
     assert result.code == Exit.USER_ERROR, result
     assert "added '00-new.txt'" in result.err
-  after = contents(workdir / "exchange")
-  # The launcher asks for the later stop before the syncer opens the data.
-  del after[pathlib.Path("steer/000000001")]
-  assert after == before
+  assert contents(workdir / "exchange") == before
 
   done("local", *flags, re.search(r"--config.data.accept=\S+", result.err)[0])
   assert replayed(workdir)["commits"] >= 36
