@@ -48,6 +48,7 @@ def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
     f"{count(tokens)} tokens in {duration(accounting.wall_ns)} by "
     f"{learner_count(len(accounting.learners))}."
   )
+  yield from _closing_rounds(run)
   if origin := run.first.genesis.origin:
     source = f"round {origin.round:,} of run {origin.run_id[:8]}"
     yield f"It continues from the snapshot of {source}."
@@ -73,6 +74,17 @@ def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
       at = duration(time.left_ns - accounting.origin_ns)
       yield f"Learner {learner} left on request at {at}."
   yield from _stalls(accounting)
+
+
+def _closing_rounds(run: Run) -> Iterator[str]:
+  """A sentence on why a run has more rounds than `stop.rounds`."""
+  closing, changed = run.course.closing, _course.settings(run.course.changes)
+  limit = int(changed.get("stop.rounds", run.config.stop.rounds))
+  if closing and 0 < limit < run.verdicts.committed == closing.last:
+    yield (
+      f"There are more rounds than stop.rounds = {limit:,}, because a run ends "
+      "by merging the last steps of every fragment (stop.merge_all)."
+    )
 
 
 def _skipped_evaluations(run: Run) -> Iterator[str]:

@@ -1,6 +1,8 @@
 """report.html: valid, self-contained, and proof against what files say."""
 
+import itertools
 import json
+import math
 import re
 
 import pytest
@@ -167,3 +169,11 @@ def test_uptime_is_what_the_timeline_shows(tmp_path):
   told = json.loads((tmp_path / "summary.json").read_text())
   green_s = sum(timeline_of(shown)["inner steps"]["x"])
   assert 0 < told["uptime"] == pytest.approx(green_s / told["wall_s"])
+
+
+def test_colours_of_one_chart_can_be_told_apart():
+  kinds = [colour for _, colour in timeline._KINDS.values()]
+  for colours in (kinds, [charts.learner_colour(i) for i in range(8)]):
+    for pair in itertools.combinations(colours, 2):
+      one, other = (bytes.fromhex(colour[1:]) for colour in pair)
+      assert math.dist(one, other) > 50, pair

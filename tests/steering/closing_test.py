@@ -6,6 +6,7 @@ from ddiloco.config import algorithms, from_dict
 from ddiloco.protocol import _course
 from ddiloco.protocol.learner_types import Encode
 from ddiloco.protocol.syncer_types import Committed
+from ddiloco.report import summary
 from tests.steering import worlds
 
 H = 8
@@ -78,6 +79,14 @@ def test_a_short_run_trains_its_steps_and_merges_every_fragment(rounds):
   for life in worlds.learners(world):
     assert not unmerged(world, life)
     assert rounds > H or len(worlds.steps(life)) == rounds
+
+
+@pytest.mark.parametrize("rounds", [3, H + 1])
+def test_the_summary_explains_rounds_beyond_the_limit(rounds, tmp_path):
+  store = worlds.finish(worlds.begin(config_of({"rounds": rounds})))
+  text = summary.text(summary.write(store, tmp_path))
+  assert f"Completed: {max(rounds, H)} rounds" in text
+  assert (f"more rounds than stop.rounds = {rounds}," in text) == (rounds < H)
 
 
 def closing_time_s(world):
