@@ -16,6 +16,7 @@ RANKS = {
   "types": 0,
   "_shipped": 0,
   "config": 1,
+  "_assignments": 1.5,
   "configs": 2,
   "algo": 2,
   "extensions": 2,
