@@ -2,13 +2,14 @@
 
 import os
 import re
+import sys
 from typing import Any
 
 from absl import flags
 from ml_collections import config_flags
 from ml_collections.config_flags.config_flags import ConfigFileFlagParser
 
-from ddiloco import _flag_spelling, configs
+from ddiloco import _assignments, _flag_spelling, configs
 from ddiloco.config import ConfigError
 
 flags.disclaim_key_flags()  # --help lists the flag under the caller's module
@@ -57,7 +58,7 @@ class _Parser(ConfigFileFlagParser):
     file, colon, variant = path.partition(":")
     file = os.path.expanduser(file)
     if os.path.exists(file) and not os.path.isdir(file):
-      return super().parse(f"{file}{colon}{variant}")
+      return self._parse_file(f"{file}{colon}{variant}")
     name = shipped_name(path)
     if name is None:
       raise ConfigError(
@@ -65,3 +66,12 @@ class _Parser(ConfigFileFlagParser):
         f"config. The shipped ones are {', '.join(configs.names())}."
       )
     return configs.get(name).lock()
+
+  def _parse_file(self, path: str) -> Any:
+    # ml_collections would run the file in the module of the previous one.
+    module = f"{self.name}_config"
+    sys.modules.pop(module, None)
+    with _assignments.recording():
+      config = super().parse(path)
+    configs._prepare(config, sys.modules.get(module))
+    return config

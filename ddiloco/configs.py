@@ -13,13 +13,15 @@
 import importlib
 import inspect
 import pathlib
+from collections.abc import Mapping
+from typing import Any
 
 import ml_collections
 
-from ddiloco import _shipped
-from ddiloco.config import ConfigError
+from ddiloco import _assignments, _shipped
+from ddiloco.config import Config, ConfigError
 
-__all__ = ["get", "names", "path"]
+__all__ = ["defaults", "get", "names", "path", "set_fallbacks"]
 
 
 def names() -> list[str]:
@@ -43,12 +45,34 @@ def path(name: str) -> pathlib.Path:
   return _shipped.EXPERIMENTS / base / "config.py"
 
 
-def get(name: str) -> ml_collections.ConfigDict:
+def defaults() -> ml_collections.ConfigDict:
+  """A config with every key at its default, so that flags can override each.
+
+  The model's shape is left unset, so that `model.preset` can give it.
+  """
+  values = _tuples(Config().to_dict())
+  for key, value in values["model"].items():
+    if key != "preset":
+      values["model"][key] = ml_collections.config_dict.placeholder(type(value))
+  config = ml_collections.ConfigDict(values)
+  _assignments.track(config)
+  return config
+
+
+def _tuples(value: Any) -> Any:
+  """Sequences as tuples, which is what command-line overrides parse to."""
+  if isinstance(value, dict):
+    return {key: _tuples(item) for key, item in value.items()}
+  return tuple(value) if isinstance(value, list) else value
+
+
+def get(name: str, *, recipe: str | None = None) -> ml_collections.ConfigDict:
   """A new copy of a shipped config, which the caller may change.
 
   Args:
     name: as for `--config`, with an optional variant after a colon:
       "quickstart", "quickstart:diloco" or "tpu:dense_2b".
+    recipe: the value of the key `recipe`; by default that of `--config=name`.
 
   Raises:
     ConfigError: there is no such config or variant.
@@ -68,4 +92,36 @@ def get(name: str) -> ml_collections.ConfigDict:
     raise
   except ValueError as error:
     raise ConfigError(f"the config {name}: {error}") from error
+  _prepare(config, module, recipe)
   return config
+
+
+def set_fallbacks(
+  config: ml_collections.ConfigDict, values: Mapping[str, Any]
+) -> None:
+  """Sets keys to values that hold unless the recipe chooses others.
+
+  An ordinary assignment would win over the recipe.
+
+  Args:
+    config: the config to change.
+    values: by dotted key, such as {"outer.momentum": 0.5}.
+  """
+  _assignments.track(config)
+  _assignments.set_fallbacks(config, values)
+
+
+def _prepare(config: object, module: object, recipe: str | None = None) -> None:
+  """Prepares what the `get_config` of a config's file has returned.
+
+  A file that declares `_DEFAULT_RECIPE = "auto"` uses the recipe when it is
+  loaded as a config. Files that import its `get_config` do not: they may be
+  older than the recipe, and keep their meaning.
+  """
+  if not _assignments.can_track(config):
+    return
+  assert isinstance(config, ml_collections.ConfigDict)
+  _assignments.track(config)
+  recipe = recipe or getattr(module, "_DEFAULT_RECIPE", None)
+  if recipe or "recipe" not in config:  # --config.recipe needs the key
+    _assignments.set_default_recipe(config, recipe or "none")

@@ -13,6 +13,7 @@ from ddiloco import _config_flag, _flag_spelling, configs
 from ddiloco.config import (
   Config,
   ConfigError,
+  _recipe,
   from_dict,
   learner_value,
   with_threads,
@@ -20,7 +21,14 @@ from ddiloco.config import (
 from ddiloco.engine.ports import ExchangeError
 from ddiloco.engine.records import read_record
 from ddiloco.engine.sealing import RunKey, SealedExchange
-from ddiloco.live import _releases, accelerators, compiled, memory, warm
+from ddiloco.live import (
+  _releases,
+  _resumed_recipe,
+  accelerators,
+  compiled,
+  memory,
+  warm,
+)
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.lm import weights
 from ddiloco.protocol import keys
@@ -195,9 +203,76 @@ def _config_alone() -> Config:
 
 def config(workdir: pathlib.Path) -> Config:
   """The validated configuration: the flags', else that of the workdir."""
+  return _config_for(workdir, creates=False)
+
+
+def _config_for(workdir: pathlib.Path, *, creates: bool) -> Config:
+  """See `config`; `creates`: this process creates the run if there is none."""
   if CONFIG.value is None:
-    return workdir_lib.read_config(workdir)
-  return _as_the_run_began(weights.pinned(_given_config()), workdir)
+    config = workdir_lib.read_config(workdir)
+    # A cluster's launcher writes the file without a look at the run.
+    if not EXCHANGE.value or (workdir / workdir_lib._LOCK).exists():
+      return config
+  else:
+    config = _as_the_run_began(weights.pinned(_given_config()), workdir)
+  if config.recipe == "none":
+    return config
+  if (stored := _stored_config(config, workdir, creates)) is not None:
+    return _with_recipe_of(stored, config)
+  if creates:
+    _print_recipe(config)
+  return config
+
+
+def _stored_config(
+  config: Config, workdir: pathlib.Path, creates: bool
+) -> Config | None:
+  """The config of the run that this command continues, if there is one."""
+  if not EXCHANGE.value and not (workdir / "exchange").is_dir():
+    return None
+  deadline_s = config.live.store_deadline_s if creates else 5.0
+  try:
+    exchange = open_exchange(workdir, deadline_s=deadline_s)
+    with contextlib.closing(exchange):
+      return _resumed_recipe.stored_config(exchange)
+  except ExchangeError:
+    if creates:  # It would impose the values of a new run on an existing one.
+      raise
+  # The command reports the outage, or waits for its end.
+  has_file = (workdir / workdir_lib.RESOLVED).exists()
+  return workdir_lib.read_config(workdir) if has_file else None
+
+
+def _with_recipe_of(stored: Config, config: Config) -> Config:
+  """The config with the values that the recipe gave the stored run."""
+  if stored.recipe == config.recipe == "none":
+    return config
+  if stored.recipe == "none" and CONFIG.value is not None:
+    # The run began without the recipe, so the config means what it did then.
+    stored = from_dict(CONFIG.value.to_dict() | {"recipe": "none"})
+  return _resumed_recipe.continued(config, stored)
+
+
+def _with_recipe_for(learners: int, config: Config) -> Config:
+  """The config with the recipe's values for a plan, which it prints.
+
+  A plan has its own number of learners, and perhaps its own budget.
+  """
+  if config.recipe == "none" or CONFIG.value is None:
+    return config
+  values = _recipe.reopened(config.with_keys("learners", count=learners))
+  try:
+    planned = from_dict(values)
+  except ConfigError:  # The planner says why these learners cannot work.
+    planned = config
+  _print_recipe(planned)
+  return _recipe.kept(config, planned)
+
+
+def _print_recipe(config: Config) -> None:
+  """Says what the recipe chose for a new run, if the config uses it."""
+  if text := _recipe.described(config):
+    print(text, file=sys.stderr, flush=True)
 
 
 def _as_the_run_began(config: Config, workdir: pathlib.Path) -> Config:

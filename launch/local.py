@@ -89,6 +89,8 @@ def train(
       before = _refused_resume.BeforeResume(exchange, config, workdir)
       for sentence in workdir_lib._request_changes(exchange, config):
         print(_printable(sentence))
+    else:
+      common._print_recipe(config)
     workdir_lib.settle_config(workdir, config, started=started)
     supervisor = Supervisor(
       config,

@@ -15,7 +15,7 @@ import typing
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Literal, NamedTuple
 
-from ddiloco.config import _functions, _spelling, algorithms
+from ddiloco.config import _functions, _recipe, _spelling, algorithms
 from ddiloco.config.presets import PRESETS, with_preset
 from ddiloco.config.schema import (
   OWN_LOOP,
@@ -24,6 +24,7 @@ from ddiloco.config.schema import (
   flatten,
   island_mesh,
   learner_value,
+  named,
 )
 
 # Limits far above real use. A number beyond them is a typing mistake, which
@@ -258,10 +259,14 @@ def evaluate(expression: str, names: dict[str, Any], x: Any = None) -> Any:
 
 def values(expression: str, names: dict[str, Any]) -> str:
   """The keys in an expression and their values, as text."""
-  words = dict.fromkeys(re.findall(r"[a-z]\w*(?:\.\w+)?", expression))
   return " and ".join(
-    f"{word} = {shown(evaluate(word, names))}" for word in words if word in KEYS
+    f"{key} = {shown(evaluate(key, names))}" for key in _keys_in(expression)
   )
+
+
+def _keys_in(expression: str) -> list[str]:
+  words = dict.fromkeys(re.findall(r"[a-z]\w*(?:\.\w+)?", expression))
+  return [word for word in words if word in KEYS]
 
 
 def shown(value: Any) -> str:
@@ -273,11 +278,17 @@ def shown(value: Any) -> str:
 
 
 def from_dict(nested: Mapping[str, Any]) -> Config:
-  """Builds a config; `ConfigError` for the first thing that cannot work."""
+  """Builds a config; `ConfigError` for the first thing that cannot work.
+
+  With `recipe = "auto"`, the result has the recipe's values. Its `to_dict`
+  builds the same config again, whatever the recipe would choose by then.
+  """
   config = _with_current_source(_build(Config, with_preset(nested), ""))
+  config = _with_recipe(config, nested)
   names = scope(config)
   for key in KEYS.values():
-    _check_key(key, names)
+    _check_bounds(key, names)
+    _check_meaning(key, names)
   algorithms.check(config)
   for condition, why in CONDITIONS.items():
     if not evaluate(condition, names):
@@ -285,6 +296,32 @@ def from_dict(nested: Mapping[str, Any]) -> Config:
   for learner in range(config.learners.count):
     _check_island(config, learner)
   return config
+
+
+def _with_recipe(config: Config, nested: Mapping[str, Any]) -> Config:
+  if config.recipe == "none":
+    return dataclasses.replace(config, recipe_keeps="", recipe_chose="")
+  if not _recipe.is_pending(config):
+    return config
+  names = scope(config)
+  for key in KEYS.values():
+    _check_bounds(key, names)
+  named("algorithm", config.algorithm, algorithms.ALGORITHMS)
+  return _recipe.applied(config, nested, _conflicts)
+
+
+def _conflicts(config: Config, chosen: Collection[str]) -> Iterator[list[str]]:
+  """For each condition that a config breaks, the keys that could cause it."""
+  names = scope(config)
+  for key in KEYS.values():
+    if key.when and not evaluate(key.when, names):
+      if key.name in chosen:
+        yield [key.name]
+      elif evaluate(key.name, names) != key.default:
+        yield _keys_in(key.when)
+  for condition in CONDITIONS:
+    if not evaluate(condition, names):
+      yield _keys_in(condition)
 
 
 def _with_current_source(config: Config) -> Config:
@@ -310,6 +347,8 @@ def _build(cls: type, group: Any, prefix: str) -> Any:
     )
   kinds, converted = typing.get_type_hints(cls), {}
   for key, value in group.items():
+    if cls is Config and key == _recipe.FALLBACKS:
+      continue
     if key not in kinds:
       raise _unknown_key(f"{prefix}{key}", f" = {value!r}")
     converted[key] = _convert(kinds[key], value, prefix + key)
@@ -392,7 +431,7 @@ def _unknown_key(key: str, assignment: str) -> ConfigError:
   return ConfigError(f"unknown key {key}{assignment}; {hint}")
 
 
-def _check_key(key: Key, names: dict[str, Any]) -> None:
+def _check_bounds(key: Key, names: dict[str, Any]) -> None:
   value = evaluate(key.name, names)
   entry = f"{key.name} = {shown(value)}"
   if key.name in _LIMITS and value > _LIMITS[key.name]:
@@ -407,6 +446,11 @@ def _check_key(key: Key, names: dict[str, Any]) -> None:
   if not held:
     bound = re.sub(r"\bx\b", key.name, key.bound)
     raise ConfigError(f"{entry}, but {bound} must hold ({key.about}).")
+
+
+def _check_meaning(key: Key, names: dict[str, Any]) -> None:
+  value = evaluate(key.name, names)
+  entry = f"{key.name} = {shown(value)}"
   if key.when and value != key.default and not evaluate(key.when, names):
     raise ConfigError(
       f"{entry} means nothing where {values(key.when, names)}. Leave it out, "

@@ -228,6 +228,11 @@ def config_of_run(workdir: pathlib.Path, exchange: SealedExchange) -> Config:
   """
   if (workdir / RESOLVED).exists():
     return read_config(workdir)
+  return _launched_config(exchange)
+
+
+def _launched_config(exchange: SealedExchange) -> Config:
+  """The config of a run's start, with the schedules of its last resume."""
   first, config = read_start(exchange)
   changes = _course.of(_newest(exchange, config) or first).changes
   launched = _course.launched(first.genesis, changes)

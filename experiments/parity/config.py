@@ -39,8 +39,9 @@ def get_config(variant: str = "int4_up") -> ml_collections.ConfigDict:
   # own ten times, and one that is alone would learn it by heart.
   config.data.shards = config.learners.count
   if not alone:
-    config.outer.learning_rate = 0.4
-    config.outer.momentum = 0.5
+    configs.set_fallbacks(
+      config, {"outer.learning_rate": 0.4, "outer.momentum": 0.5}
+    )
     config.update_from_flattened_dict(_CODECS[variant])
   config.stop.tokens = TOKENS
   config.inner.decay = TOKENS

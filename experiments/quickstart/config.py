@@ -16,40 +16,21 @@ Expected: a held-out loss of about 1.72 nats per byte (2.5 bits), below 1.9.
 Longer: --config.stop.tokens=6000000 --config.inner.decay=6000000
 """
 
-from typing import Any
-
 import ml_collections
-from ml_collections import config_dict
 
-from ddiloco.config import Config, algorithms
+from ddiloco import configs
+from ddiloco.config import algorithms
 
 TOKENS = 1_200_000
-
-
-def _tuples(value: Any) -> Any:
-  """Sequences as tuples, which is what command-line overrides parse to."""
-  if isinstance(value, dict):
-    return {key: _tuples(item) for key, item in value.items()}
-  return tuple(value) if isinstance(value, list) else value
 
 
 def get_config(
   algorithm: str = "decoupled_diloco",
 ) -> ml_collections.ConfigDict:
   """Every key of a run, so that each can be overridden on the command line."""
-  defaults = _tuples(Config().to_dict())
-  config = ml_collections.ConfigDict(defaults)
-  # The model's shape is left unset, so that --config.model.preset can give it.
-  for key, value in defaults["model"].items():
-    if key != "preset":
-      config.model[key] = config_dict.placeholder(type(value))
-
+  config = configs.defaults()
   config.learners.count = 3
   config.learners.batch_size = (8,)  # x 64 tokens: about 0.1 s on 2 cores
-
-  # Some 30 merges of each fragment: too few for outer momentum to pay.
-  config.outer.learning_rate = 0.7
-  config.outer.momentum = 0.0
 
   config.inner.learning_rate = 6e-3
   config.inner.warmup = 50_000  # tokens

@@ -1,0 +1,246 @@
+"""Applies `recipe = "auto"` to a config, once; the rule is in `_recipe_rule`.
+
+The result has plain values and two records. `recipe_keeps` names the keys that
+the user set. `recipe_chose` holds the choices, as in "outer.momentum=0.5
+inner.b1=0.6", and a config that has it is never resolved again.
+"""
+
+import dataclasses
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any
+
+from ddiloco.config import _recipe_rule, algorithms
+from ddiloco.config._recipe_rule import Facts, Value
+from ddiloco.config.schema import (
+  OWN_LOOP,
+  Config,
+  ConfigError,
+  did_you_mean,
+  flatten,
+  learner_value,
+)
+
+# An entry of a config's dict that is no key. It holds [key, value] pairs that
+# the config file gives for runs without the recipe, and that are not "set".
+FALLBACKS = "_recipe_fallbacks"
+_NOTHING = "nothing"  # the record of a recipe that had no key to choose
+# Rounding keeps the record short, and hides the last bits of pow and log, which
+# differ between machines.
+_DIGITS = 3
+
+# Yields, for each reason why a config is invalid, the keys that could cause it.
+Conflicts = Callable[[Config, Collection[str]], Iterable[Collection[str]]]
+
+
+def is_pending(config: Config) -> bool:
+  """Whether the config asks for the recipe and does not have its values yet."""
+  return config.recipe == "auto" and not config.recipe_chose
+
+
+def applied(
+  config: Config, nested: Mapping[str, Any], conflicts: Conflicts
+) -> Config:
+  """The config with the recipe's values.
+
+  Args:
+    config: one that `is_pending`, and whose keys are within their bounds.
+    nested: the dict that it was built from.
+    conflicts: called with a config and the keys that were chosen for it.
+  """
+  keeps = _set_keys(config, nested)
+  closed = keeps | {x for x in _recipe_rule.KEYS if not _applies(config, x)}
+  while True:
+    fixed = {key: _value(config, key) for key in sorted(closed)}
+    choices = _recipe_rule.choose(facts(config, fixed))
+    chosen = {
+      key: _converted(key, choices[key])
+      for key in sorted(choices, key=_recipe_rule.KEYS.index)
+      if key not in closed
+    }
+    result = _with_values(config, chosen)
+    excluded = {x for keys in conflicts(result, chosen) for x in keys}
+    if not excluded & chosen.keys():
+      break
+    # The rule is asked again, because other choices may depend on these.
+    closed |= excluded & chosen.keys()
+  record = " ".join(f"{key}={value}" for key, value in chosen.items())
+  return dataclasses.replace(
+    result,
+    recipe_keeps=" ".join(key for key in _recipe_rule.KEYS if key in keeps),
+    recipe_chose=record or _NOTHING,
+  )
+
+
+def facts(config: Config, fixed: Mapping[str, Value]) -> Facts:
+  """What the config says about its run."""
+  learners, sync, stop = config.learners, config.sync, config.stop
+  ids = range(learners.count)
+  slowdowns = [learner_value(learners.slowdown, i) for i in ids]
+  batches = [learner_value(learners.batch_size, i) for i in ids]
+  limits = [stop.rounds] if stop.rounds else []
+  global_tokens = None
+  # Other programs count their own tokens, and with images only answers count.
+  if config.program == Config().program and not config.model.image_size:
+    sequences = learners.global_batch or sum(batches)
+    global_tokens = sequences * config.data.sequence_length
+    share = 1.0  # of the global batch that is trained on in a global step
+    if sync.wait == "never":  # The fastest learner sets the pace.
+      rate = sum(b / s for b, s in zip(batches, slowdowns, strict=True))
+      share = rate * min(slowdowns) / sum(batches)
+    if stop.tokens:
+      limits.append(max(round(stop.tokens / (global_tokens * share)), 1))
+  steps = min(limits, default=None)
+  return Facts(
+    learners=learners.count,
+    merges=steps and max(steps // sync.interval_steps, 1),
+    interval_steps=sync.interval_steps,
+    overlap_steps=sync.overlap_steps,
+    learner_tokens=global_tokens and max(global_tokens // learners.count, 1),
+    global_tokens=global_tokens,
+    steps=steps,
+    fine_tuning=bool(config.init.path),
+    speeds_differ=len(set(slowdowns)) > 1,
+    merge_rule=config.merge.rule,
+    fixed=fixed,
+  )
+
+
+def _applies(config: Config, key: str) -> bool:
+  """Whether the rule's choice for this key is meant for such a run."""
+  if key in algorithms.ALGORITHMS[config.algorithm].fixed:
+    return False
+  group = key.partition(".")[0]
+  if group == "inner":  # Other programs bring their own optimizer.
+    return config.program == Config().program and config.inner.name == "adamw"
+  if group == "outer":
+    return config.outer.name == "sgd"
+  if group == "merge":
+    return config.merge.rule == "rda"
+  if key == "sync.keep_progress":
+    return config.program != OWN_LOOP and config.sync.overlap_steps > 0
+  return True
+
+
+def _set_keys(config: Config, nested: Mapping[str, Any]) -> set[str]:
+  """The recipe's keys that the user has set.
+
+  A group that lists all of its keys began as `Config().to_dict()`, so its
+  defaults do not count, unless `recipe_keeps` names them.
+  """
+  keeps = set(config.recipe_keeps.split())
+  for key in sorted(keeps - flatten(config.to_dict()).keys()):
+    hint = did_you_mean(key, _recipe_rule.KEYS)
+    raise ConfigError(
+      f"recipe_keeps names {key!r}, which is no key. {hint + ' ' * bool(hint)}"
+      f"Separate keys by spaces: {' '.join(_recipe_rule.KEYS)}."
+    )
+  fallbacks, defaults = dict(nested.get(FALLBACKS, ())), Config()
+  for key in _recipe_rule.KEYS:
+    group, _, name = key.partition(".")
+    given = nested.get(group, {})
+    is_whole = len(given) == len(dataclasses.fields(getattr(config, group)))
+    unset = fallbacks.get(key, _value(defaults, key))
+    if name in given and (not is_whole or _value(config, key) != unset):
+      keeps.add(key)
+  return keeps.intersection(_recipe_rule.KEYS)
+
+
+def _value(config: Config, key: str) -> Value:
+  group, _, name = key.partition(".")
+  value: Value = getattr(getattr(config, group), name)
+  return value
+
+
+def _converted(key: str, value: Value) -> Value:
+  if isinstance(_value(Config(), key), float):
+    rounded = float(f"{value:.{_DIGITS}g}")
+    return rounded if rounded != 1 else float(f"{value:.9g}")  # 0.9995 is not 1
+  return value
+
+
+def _with_values(config: Config, values: Mapping[str, Value]) -> Config:
+  for key, value in values.items():
+    group, _, name = key.partition(".")
+    config = config.with_keys(group, **{name: value})
+  return config
+
+
+# --- Configs that have the recipe's values ------------------------------------
+
+
+def choices(config: Config) -> dict[str, Value]:
+  """The keys that the recipe chose, with the values that they have now."""
+  return {key: _value(config, key) for key in _recorded(config)}
+
+
+def _recorded(config: Config) -> dict[str, str]:
+  """The record's choices, as text. Keys of other releases' rules count too."""
+  known = flatten(config.to_dict())
+  pairs = (word.partition("=") for word in config.recipe_chose.split())
+  return {key: text for key, _, text in pairs if "." in key and key in known}
+
+
+def _changed_since(config: Config) -> set[str]:
+  """The keys whose chosen value somebody has replaced."""
+  recorded = _recorded(config)
+  return {x for x in recorded if str(_value(config, x)) != recorded[x]}
+
+
+def kept(config: Config, stored: Config) -> Config:
+  """The config with a stored run's values in place of the recipe's choices.
+
+  These are the keys that either recipe chose, except those that `config` sets.
+  The result is not checked.
+  """
+  keys = _recorded(config).keys() | _recorded(stored).keys()
+  keys -= {*config.recipe_keeps.split(), *_changed_since(config)}
+  keeps = f"{stored.recipe_keeps} {config.recipe_keeps}".split()
+  if stored.recipe == "none":
+    keeps = []
+  return dataclasses.replace(
+    _with_values(config, {key: _value(stored, key) for key in keys}),
+    recipe=stored.recipe,
+    recipe_keeps=" ".join(dict.fromkeys(keeps)),
+    recipe_chose=stored.recipe_chose,
+  )
+
+
+def reopened(config: Config) -> dict[str, Any]:
+  """The config as a dict for which `from_dict` applies the recipe again.
+
+  This is for a run that does not exist yet, when a command changes its facts.
+  """
+  chosen = _recorded(config).keys() - _changed_since(config)
+  defaults = {key: _value(Config(), key) for key in chosen}
+  return _with_values(config, defaults).to_dict() | {"recipe_chose": ""}
+
+
+def described(config: Config) -> str:
+  """What the recipe chose for a new run and why; empty without the recipe."""
+  if config.recipe != "auto":
+    return ""
+  chose = config.recipe_chose
+  lines = [f"recipe=auto for {_described_facts(config)}", f"chose: {chose}"]
+  fixed = algorithms.ALGORITHMS[config.algorithm].fixed
+  keeps = set(config.recipe_keeps.split()) - fixed.keys()
+  yours = [f"{x}={_value(config, x)}" for x in _recipe_rule.KEYS if x in keeps]
+  if yours:
+    lines.append(f"kept your values: {' '.join(yours)}")
+  return "\n  ".join(lines)
+
+
+def _described_facts(config: Config) -> str:
+  run = facts(config, {})
+  learners = f"{run.learners:,} learner{'s' * (run.learners != 1)}"
+  parts = [
+    "fine-tuning" if run.fine_tuning else "pre-training",
+    learners + " of unequal speeds" * run.speeds_differ,
+  ]
+  if run.global_tokens is not None:
+    parts.append(f"{run.global_tokens:,} tokens per step")
+  parts.append(f"H={run.interval_steps:,}, tau={run.overlap_steps:,}")
+  if run.steps is None:
+    parts.append("an unknown number of steps (stop.rounds would give it)")
+  else:
+    parts.append(f"{run.steps:,} steps, {run.merges:,} merges per fragment")
+  return ", ".join(parts)
