@@ -219,7 +219,7 @@ def _config_for(workdir: pathlib.Path, *, creates: bool) -> Config:
     return config
   if (stored := _stored_config(config, workdir, creates)) is not None:
     return _with_recipe_of(stored, config)
-  if creates:
+  if creates and CONFIG.value is not None:  # Otherwise its launcher has.
     _print_recipe(config)
   return config
 

@@ -145,6 +145,15 @@ def _set_keys(config: Config, nested: Mapping[str, Any]) -> set[str]:
   return keeps.intersection(_recipe_rule.KEYS)
 
 
+def all_set(groups: Mapping[str, Any]) -> Mapping[str, Any]:
+  """Groups of keys that all count as set, also once defaults fill them up."""
+  keeps = groups.get("recipe_keeps", "")
+  if "recipe" not in groups or not isinstance(keeps, str):
+    return groups
+  given = [key for key in flatten(groups) if key in _recipe_rule.KEYS]
+  return {**groups, "recipe_keeps": " ".join([keeps, *given])}
+
+
 def _value(config: Config, key: str) -> Value:
   group, _, name = key.partition(".")
   value: Value = getattr(getattr(config, group), name)

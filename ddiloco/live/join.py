@@ -57,7 +57,8 @@ def join(
     collective: whether all of JAX's processes are one learner. By default they
       are if `params` spans them, or if all join one place with one ID.
     **settings: groups of the configuration: `sync={"interval_steps": 50}`. An
-      existing run supplies its own.
+      existing run supplies its own. `recipe="auto"` chooses a new run's outer
+      step; tell it `learners={"count": ...}` and `stop={"rounds": ...}`.
 
   Raises:
     ConfigError: a setting, the place or the parameters cannot work, or are not

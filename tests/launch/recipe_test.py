@@ -1,7 +1,11 @@
 """Commands print and store the recipe's values, and a run keeps them."""
 
+import atexit
+import functools
 import json
+import pathlib
 import shutil
+import tempfile
 
 import pytest
 
@@ -25,10 +29,19 @@ def branch(source, into, *flags):
   return launch("restore", *where, *flags)
 
 
-@pytest.fixture(scope="module")
-def created(tmp_path_factory):
-  workdir = tmp_path_factory.mktemp("recipe") / "run"
-  return workdir, done("simulate", CONFIG, f"--workdir={workdir}")
+@functools.cache
+def simulated(recipe):
+  """The workdir of a run that tests share, and the output of its command."""
+  folder = tempfile.mkdtemp()
+  atexit.register(shutil.rmtree, folder)
+  workdir = pathlib.Path(folder, "run")
+  flags = f"--workdir={workdir}", f"--config.recipe={recipe}"
+  return workdir, done("simulate", CONFIG, *flags)
+
+
+@pytest.fixture
+def created():
+  return simulated("auto")
 
 
 def test_a_new_run_prints_and_stores_the_values_and_replays(created):
@@ -59,15 +72,15 @@ def test_a_flag_changes_what_a_resume_may_change(created, tmp_path):
 
 
 def test_a_run_that_began_without_the_recipe_stays_without(tmp_path):
-  old = tmp_path / "old"
-  flags = CONFIG, f"--workdir={old}", "--config.recipe=none"
-  assert "recipe" not in done("simulate", *flags).err
+  old, result = simulated("none")
+  assert "recipe" not in result.err
   result = branch(old, tmp_path / "new", CONFIG, *LARGER)
   assert "keeps outer.learning_rate=0.7 outer.momentum=0.0" in result.err
   assert outer(tmp_path / "new") == (0.7, 0.0)
   assert read_config(tmp_path / "new").recipe == "none"
 
 
+@pytest.mark.soak
 def test_a_config_that_a_launcher_resolved_takes_the_runs_values(
   created, tmp_path
 ):
