@@ -1,6 +1,7 @@
 """How `recipe = "auto"` is applied. A stand-in replaces the rule's numbers."""
 
 import copy
+import dataclasses
 import itertools
 import json
 import textwrap
@@ -333,6 +334,15 @@ def test_a_run_keeps_its_values_under_another_rule(monkeypatch):
   assert (kept.stop.rounds, kept.learners.count) == (9000, 5)
   kept = _recipe.kept(make({"outer.learning_rate": 0.7}), stored)
   assert values_of(kept) == CHOICES | {"outer.learning_rate": 0.7}
+
+
+def test_a_stored_run_cannot_give_a_function_or_other_keys():
+  stored = make({"merge.embedding_rule": "theirs:rule", "live.metrics": "a:b"})
+  stored = stored.with_keys("data", path="/theirs")
+  record = f"{stored.recipe_chose} live.metrics=a:b data.path=/theirs"
+  kept = _recipe.kept(make(), dataclasses.replace(stored, recipe_chose=record))
+  assert kept.merge.embedding_rule == CHOICES["merge.embedding_rule"]
+  assert (kept.live.metrics, kept.data.path) == ("", "")
 
 
 def test_an_edit_of_a_resolved_config_counts_as_set():

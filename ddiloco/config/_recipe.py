@@ -183,10 +183,9 @@ def choices(config: Config) -> dict[str, Value]:
 
 
 def _recorded(config: Config) -> dict[str, str]:
-  """The record's choices, as text. Keys of other releases' rules count too."""
-  known = flatten(config.to_dict())
+  """The record's choices, as text. A stored record can name no other keys."""
   pairs = (word.partition("=") for word in config.recipe_chose.split())
-  return {key: text for key, _, text in pairs if "." in key and key in known}
+  return {key: text for key, _, text in pairs if key in _recipe_rule.KEYS}
 
 
 def _changed_since(config: Config) -> set[str]:
@@ -203,6 +202,8 @@ def kept(config: Config, stored: Config) -> Config:
   """
   keys = _recorded(config).keys() | _recorded(stored).keys()
   keys -= {*config.recipe_keeps.split(), *_changed_since(config)}
+  # The name of a function is imported, so only the user's config can give it.
+  keys = {key for key in keys if ":" not in str(_value(stored, key))}
   keeps = f"{stored.recipe_keeps} {config.recipe_keeps}".split()
   if stored.recipe == "none":
     keeps = []

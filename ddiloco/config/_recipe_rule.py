@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 Value = bool | int | float | str
 
-# The keys that `choose` may return.
+# The keys that `choose` may return. Do not remove one: stored runs may have it.
 KEYS = (
   "outer.spectral",
   "outer.learning_rate",
