@@ -39,13 +39,15 @@ class Coder(NamedTuple):
   encode(x, key) rounds stochastically if there is a key. values(part, shape)
   are what it decodes to, as the codes lie and with what fills the last block:
   `decode` makes the tensor of them. lengths(part, shape) are values with the
-  norm of that tensor, but fewer where that is quick.
+  norm of that tensor, but fewer where that is quick. Unless it `needs_shape`,
+  a coder gives the same bytes for a tensor and for its flattened form.
   """
 
   encode: Callable[[jax.Array, jax.Array | None], Part]
   values: Callable[[Part, Shape], jax.Array]
   spec: Callable[[Shape], Specs]
   lengths: Callable[[Part, Shape], jax.Array]
+  needs_shape: bool = False
 
   def decode(self, part: Part, shape: Shape) -> jax.Array:
     """The tensor f32[shape] that a part stands for."""

@@ -71,6 +71,6 @@ class Downlink:
     """The version after a step; `ValueError` if that does not fit."""
     tensors = codecs.unpack(codecs.f32_specs(self._shapes[p]), params)
     step = self.unpack(p, payload)
-    if _flat.suits(self._shapes[p]):
+    if _flat.suits(self._shapes[p]) and not self.codec.coder.needs_shape:
       return codecs.to_bytes(_flat.added(self.codec, tensors, step))
     return codecs.to_bytes(step_adder(self.codec)(tensors, step))

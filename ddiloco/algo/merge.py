@@ -5,24 +5,25 @@ absent answers are never touched (they may hold NaN), memory does not grow
 with the number of answers M, and neither M nor who answered recompiles. Adding
 answers, four in one pass, is fused with decoding them, as their norms are known
 since they were inspected; only the rows of RDA's scope "row" have theirs taken
-here.
+here. A user's rule sees all answers of a tensor at once; see `_own_rules`.
 """
 
 import functools
 import math
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from fractions import Fraction
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ddiloco.algo import _flat, codecs, coders
-from ddiloco.config import MergeConfig
+from ddiloco.algo import _flat, _own_rules, codecs, coders
+from ddiloco.config import MergeConfig, _functions
 
 Arrays = tuple[jax.Array, ...]
+_T = TypeVar("_T")
 
 # A mean of unit vectors this short is what rounding left of directions that
 # cancel. Stretched to length 1 it would be noise of full size.
@@ -84,10 +85,19 @@ class Merger:
     self,
     codec: codecs.Codec,
     shapes: codecs.Shapes,
-    rules: Sequence[str],
+    rules: Sequence[str | _own_rules.OwnRule],
     scope: str = "tensor",
   ):
     """Takes the shape and the rule of every tensor of the fragment."""
+    if any(map(_functions.is_function, rules)):
+      raise ValueError(f"the functions among {set(rules)} must be loaded first")
+    self._own = {
+      i: functools.partial(_own_rules.merged, rule, codec, shapes[i])
+      for i, rule in enumerate(rules)
+      if not isinstance(rule, str)
+    }
+    # All that follows is about the other tensors, and counts only those.
+    shapes, rules = self._summed(shapes), self._summed(rules)
     self._kernels = [
       _kernels(codec, shape, scope if rule == "rda" else "average")
       for shape, rule in zip(shapes, rules, strict=True)
@@ -104,6 +114,36 @@ class Merger:
     self, answers: Sequence[Answer], weights: Sequence[float]
   ) -> Arrays:
     """Merges counted answers, in order, to f32 tensors; weights sum to 1."""
+    merged = list(self._sums(self._summed_parts(answers), weights))
+    for i, own in self._own.items():
+      merged.insert(i, own([x.payload[i] for x in answers], weights))
+    return tuple(merged)
+
+  def _scaled(
+    self, answers: Sequence[Answer], weights: Sequence[float], run: _flat.Run
+  ) -> list[_flat.Scaled]:
+    """`merge` of finite answers without its last pass, for `_flat`."""
+    merged = self._scaled_sums(self._summed_parts(answers), weights, run)
+    for i, own in self._own.items():
+      parts = [x.payload[i] for x in answers]
+      merged.insert(i, _flat.Scaled(own(parts, weights, run)))
+    return merged
+
+  def _summed(self, by_tensor: Iterable[_T]) -> tuple[_T, ...]:
+    """The items of the tensors that have a built-in rule."""
+    return tuple(x for i, x in enumerate(by_tensor) if i not in self._own)
+
+  def _summed_parts(self, answers: Sequence[Answer]) -> Sequence[Answer]:
+    if not self._own:
+      return answers
+    return [
+      Answer(self._summed(payload), np.array(self._summed(norms), np.float32))
+      for payload, norms in answers
+    ]
+
+  def _sums(
+    self, answers: Sequence[Answer], weights: Sequence[float]
+  ) -> Arrays:
     payloads = [answer.payload for answer in answers]
     if len(weights) == 1:  # Any rule, without its rounding.
       (coded,) = payloads
@@ -130,10 +170,9 @@ class Merger:
       for kernel, pair, size in zip(self._kernels, sums, sizes, strict=True)
     )
 
-  def _scaled(
+  def _scaled_sums(
     self, answers: Sequence[Answer], weights: Sequence[float], run: _flat.Run
   ) -> list[_flat.Scaled]:
-    """`merge` of finite answers without its last pass, for `_flat`."""
     payloads = [answer.payload for answer in answers]
     if len(weights) == 1:
       pairs = zip(self._kernels, payloads[0], strict=True)
@@ -268,6 +307,7 @@ def _kernels(
   (part,) = codec.payload_spec((shape,))
   values = jax.eval_shape(value, part).shape
   fits = math.prod(values) == math.prod(shape)
+  flat = shape if codec.coder.needs_shape else (math.prod(shape),)
   return _Kernels(
     radii,
     jax.jit(lambda: jnp.zeros(values, jnp.float32)),
@@ -275,7 +315,7 @@ def _kernels(
     jax.jit(lambda x: codecs.length(coders.joined(x, shape))),
     jax.jit(add, donate_argnums=(0, 1)),
     jax.jit(finish, donate_argnums=(0,) if fits else ()),
-    jax.jit(functools.partial(codec.coder.values, shape=(math.prod(shape),))),
+    jax.jit(functools.partial(codec.coder.values, shape=flat)),
     jax.jit(add),
     jax.jit(factors),
   )

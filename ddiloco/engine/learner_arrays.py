@@ -17,8 +17,8 @@ import optax
 
 from ddiloco.algo import codecs
 from ddiloco.algo.downlink import step_adder
-from ddiloco.config import Config, _steerable
-from ddiloco.engine import _streams
+from ddiloco.config import Config, _functions, _steerable
+from ddiloco.engine import _importing, _streams
 from ddiloco.engine._streams import Source
 from ddiloco.engine._feed import Feed
 from ddiloco.engine.learner_bytes import (
@@ -139,6 +139,11 @@ class LearnerArrays:
     config = _steerable.with_values(self._config, dict(settings))
     # An earlier life in this process may have steered the program.
     if hasattr(self._program, "steer"):
+      _importing.require_consent(
+        _functions.among(dict(settings)),
+        self._config,
+        how="restart this learner with that value in its config",
+      )
       self._program.steer(config)
       self._clock = config.inner.clock
     elif config.inner != self._config.inner:

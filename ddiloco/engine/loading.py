@@ -3,18 +3,18 @@
 import functools
 import inspect
 import re
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import optax
 
-from ddiloco import _shipped
 from ddiloco.algo import codecs, outer
 from ddiloco.algo.downlink import Downlink
 from ddiloco.algo.fragments import Layout, make_layout, named_leaves
 from ddiloco.config import Config, ConfigError, MergeConfig, OuterConfig
 from ddiloco.config import codecs as codec_options
+from ddiloco.engine import _extensions
+from ddiloco.engine._importing import load_function
 from ddiloco.engine.ports import Program
 
 # What a program must have.
@@ -112,6 +112,7 @@ def lay_out(config: Config, params: Any) -> Layout:
       f"parameter's path: they are {layout.tensors[0].path!r} and the like "
       "(ddiloco fragments --all lists them)."
     )
+  _extensions.check(config, layout)
   return layout
 
 
@@ -163,30 +164,16 @@ def takes(config: Config, option: str) -> bool:
   return option in inspect.signature(build).parameters
 
 
-def load_function(key: str, value: str) -> Callable[..., Any]:
-  """The function that a config's key names; raises `ConfigError`."""
-  module, _, function = value.partition(":")
-  try:
-    return getattr(_shipped.import_module(module), function)
-  except (ImportError, AttributeError, ValueError) as error:
-    raise ConfigError(
-      f"{key} = {value!r} cannot be loaded ({error}). Write "
-      "'module:function', importable from here."
-    ) from error
-
-
 def make_codec(config: Config) -> codecs.Codec:
   """The codec of a config's outer gradients."""
-  options = config.codec
-  return codecs.make_codec(options.up, options, options.error_feedback)
+  return _extensions.make_codec("codec.up", config.codec)
 
 
 def make_down_codec(config: Config) -> codecs.Codec | None:
   """The codec of a config's outer steps; None: parameters travel in full."""
-  options = config.codec
-  if options.down == codec_options.NONE:
+  if config.codec.down == codec_options.NONE:
     return None
-  return codecs.make_codec(options.down, options, options.down_error_feedback)
+  return _extensions.make_codec("codec.down", config.codec)
 
 
 def make_downlink(config: Config, layout: Layout) -> Downlink | None:

@@ -17,7 +17,8 @@ from optax.contrib import MuonDimensionNumbers
 
 from ddiloco.algo import _schedules
 from ddiloco.algo.fragments import Piece
-from ddiloco.config import InnerConfig
+from ddiloco.config import ConfigError, InnerConfig, _functions
+from ddiloco.lm import _extensions
 
 # Like the parameters: the names of a tensor's axes, as in "layer width hidden".
 Axes = Any
@@ -39,8 +40,11 @@ def learning_rate(config: InnerConfig, clock: jax.Array) -> jax.Array:
   under 'cosine' falls back to it until `decay`. Under 'wsd' it stays at the
   peak, and falls linearly during the `cooldown` before `decay`. It starts above
   0 because a clock stands still until the first commit, and steps at rate 0
-  would fill the first answers with zeros.
+  would fill the first answers with zeros. A `module:function` replaces all of
+  this.
   """
+  if _functions.is_function(config.schedule):
+    return _extensions.learning_rate(config, clock)
   low = config.final_fraction
   # Floats, as tokens of a large run are more than an int32 holds.
   warmup, decay = float(config.warmup), float(config.decay)
@@ -57,6 +61,8 @@ def learning_rate(config: InnerConfig, clock: jax.Array) -> jax.Array:
 
 def _host_learning_rate(config: InnerConfig, clock: int) -> float:
   """`learning_rate` in Python, for a schedule that was not compiled."""
+  if _functions.is_function(config.schedule):
+    return _extensions.host_learning_rate(config, clock)
   low, share = config.final_fraction, 1.0
   if clock < config.warmup:
     share = clock / config.warmup
@@ -85,7 +91,20 @@ def make_optimizer(
   )
 
 
+def _check_functions(config: InnerConfig, axes: Axes, params: Any) -> None:
+  """Raises `ConfigError` if a user's optimizer or schedule cannot work."""
+  if _functions.is_function(config.schedule):
+    _extensions.check_schedule(config)
+  if _functions.is_function(config.name):
+    _extensions.check_optimizer(config, axes, params)
+    if config.on_overwrite != "keep":
+      state = jax.eval_shape(_direction(config, axes).init, params)
+      _check_moments(config, state, params)
+
+
 def _direction(config: InnerConfig, axes: Axes) -> optax.GradientTransformation:
+  if _functions.is_function(config.name):
+    return _extensions.direction(config, axes)
   if config.name == "muon":
     return _muon(config, axes)
   if config.name == "sgd":
@@ -170,6 +189,25 @@ def owners(inner: Any, params: Any) -> Any:
   return jax.tree_util.tree_map_with_path(owner, inner)
 
 
+def _check_moments(config: InnerConfig, inner: Any, params: Any) -> None:
+  """Raises `ConfigError` if `on_overwrite` would miss a parameter's state."""
+  paths = [path for path, _ in jax.tree.leaves_with_path(params)]
+  moments = {paths[i] for i in jax.tree.leaves(owners(inner, params)) if i >= 0}
+  ends = {
+    path[start:]
+    for path, _ in jax.tree.leaves_with_path(inner)
+    for start in range(len(path))
+  }
+  missed = [x for x in paths if x not in moments and (x in ends or not moments)]
+  if missed:
+    name = jax.tree_util.keystr(missed[0], simple=True, separator="/")
+    raise ConfigError(
+      f"inner.on_overwrite = {config.on_overwrite!r}, but the state of "
+      f"inner.name = {config.name!r} has no moment of {name}: an array of its "
+      "shape, in a tree like the parameters. Use keep."
+    )
+
+
 def overwrite_scale(config: InnerConfig) -> float:
   """What the moments of overwritten parameters are multiplied by."""
   scales = {"keep": 1.0, "zero": 0.0, "scale": config.overwrite_scale}
@@ -203,6 +241,6 @@ def _scaler(
     old = moment[piece.index]
     # Zero forgets also what is not a number.
     new = scale * old if scale else jnp.zeros_like(old)
-    return moment.at[piece.index].set(new)
+    return moment.at[piece.index].set(new.astype(moment.dtype))
 
   return scaled

@@ -14,7 +14,12 @@ from ddiloco.config import InnerConfig, ModelConfig
 from ddiloco.lm import moe
 from ddiloco.lm.data import Batch
 from ddiloco.lm.model import Decoder, batch_axes
-from ddiloco.lm.optimizer import learning_rate, make_optimizer, owners
+from ddiloco.lm.optimizer import (
+  _check_functions,
+  learning_rate,
+  make_optimizer,
+  owners,
+)
 from ddiloco.lm.params import (
   abstract_decoder,
   abstract_params,
@@ -219,7 +224,9 @@ def make_trainer(
     both = is_frozen, params, trained
     return jax.tree.map(lambda fixed, old, new: old if fixed else new, *both)
 
-  optimizer = make_optimizer(inner, trained_of(logical_axes(variables)))
+  axes = trained_of(logical_axes(variables))
+  _check_functions(inner, axes, trained_of(params))
+  optimizer = make_optimizer(inner, axes)
   moments = jax.eval_shape(optimizer.init, trained_of(params))
   abstract, owner_of = _abstract_state(params, moments, mesh)
   state_sharding = jax.tree.map(lambda x: x.sharding, abstract)

@@ -1,0 +1,163 @@
+"""Loads and checks users' inner optimizers and learning-rate schedules."""
+
+import functools
+from collections.abc import Callable
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from ddiloco import extensions
+from ddiloco.config import ConfigError, InnerConfig
+from ddiloco.engine._extensions import host_device
+from ddiloco.engine._importing import Misfit, blamed, load_function
+
+_OPTIMIZER = (
+  "An inner optimizer takes (inner, axes), and returns an "
+  "optax.GradientTransformation without a learning rate; see "
+  "ddiloco.extensions.InnerOptimizer."
+)
+_SCHEDULE = (
+  "A schedule takes (inner, clock), where the clock is traced by JAX, and "
+  "returns the learning rate; see ddiloco.extensions.Schedule."
+)
+_TRIED_CLOCKS = 257
+_TRIED_STEPS = 8
+
+
+# --- Optimizers ---------------------------------------------------------------
+
+
+def direction(
+  inner: InnerConfig, axes: optax.Params
+) -> optax.GradientTransformation:
+  """The transformation that `inner.name` names; raises `ConfigError`."""
+  with blamed("inner.name", inner.name, _OPTIMIZER):
+    make: extensions.InnerOptimizer = load_function("inner.name", inner.name)
+    transformation = make(inner, axes)
+    if not isinstance(transformation, optax.GradientTransformation):
+      raise Misfit(f"it returns {type(transformation).__name__}")
+  return transformation
+
+
+def check_optimizer(
+  inner: InnerConfig, axes: optax.Params, params: optax.Params
+) -> None:
+  """Raises `ConfigError` unless the optimizer suits these abstract parameters.
+
+  Its state must keep its shapes, since it is stored and sent to peers.
+  """
+  transformation = direction(inner, axes)
+  params = jax.tree.map(
+    lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), params
+  )
+  with blamed("inner.name", inner.name, _OPTIMIZER, "on this model"):
+    state = jax.eval_shape(transformation.init, params)
+    updates, after = jax.eval_shape(
+      transformation.update, params, state, params
+    )
+    _check_alike("the gradient", params, updates)
+    _check_alike("its state", state, after)
+    for name, leaf in _described(state).items():
+      if 0 in leaf.shape:
+        raise Misfit(f"its state{name} is empty, which no checkpoint can hold")
+  if _climbs(inner):
+    raise ConfigError(
+      f"inner.name = {inner.name!r} would increase the loss: its updates are "
+      "subtracted, but they point against the gradient. Leave the learning "
+      "rate out, as optax.scale_by_adam does; for a complete optimizer, write "
+      "optax.chain(optax.adafactor(1.0), optax.scale(-1.0))."
+    )
+
+
+def _described(tree: object) -> dict[str, jax.ShapeDtypeStruct]:
+  return {
+    jax.tree_util.keystr(path): jax.ShapeDtypeStruct(x.shape, x.dtype)
+    for path, x in jax.tree.leaves_with_path(tree)
+  }
+
+
+def _check_alike(what: str, before: object, after: object) -> None:
+  structures: set[object] = {jax.tree.structure(x) for x in (before, after)}
+  if len(structures) > 1:
+    raise Misfit(f"update changes the structure of {what}")
+  new = _described(after)
+  for name, old in _described(before).items():
+    if old != new[name]:
+      raise Misfit(
+        f"update turns {what}{name} from {old.dtype}{list(old.shape)} into "
+        f"{new[name].dtype}{list(new[name].shape)}"
+      )
+
+
+def _climbs(inner: InnerConfig) -> bool:
+  """Whether the optimizer has the sign of one with a learning rate.
+
+  It is tried on a small matrix. False if it works only on the real model.
+  """
+  random = np.random.default_rng(0)
+  params, gradient = ({"w": random.random((4, 8), np.float32)} for _ in "ab")
+
+  def slope(params: optax.Params, gradient: optax.Params) -> jax.Array:
+    def step(
+      state: optax.OptState, _: None
+    ) -> tuple[optax.OptState, jax.Array]:
+      updates, state = transformation.update(gradient, state, params)
+      return state, jnp.asarray(optax.tree.vdot(updates, gradient))
+
+    state = transformation.init(params)
+    return jnp.sum(jax.lax.scan(step, state, length=_TRIED_STEPS)[1])
+
+  try:
+    with jax.default_device(host_device()):
+      transformation = direction(inner, {"w": "width hidden"})
+      return bool(jax.jit(slope)(params, gradient) < 0)
+  except Exception:  # It may rely on the model's names or sizes.
+    return False
+
+
+# --- Schedules ----------------------------------------------------------------
+
+
+def learning_rate(inner: InnerConfig, clock: jax.Array) -> jax.Array:
+  """The rate of the schedule that `inner.schedule` names, but at least 0."""
+  return jnp.maximum(_rate(inner, clock), 0.0)
+
+
+def _rate(inner: InnerConfig, clock: jax.Array) -> jax.Array:
+  key, name = "inner.schedule", inner.schedule
+  with blamed(key, name, _SCHEDULE):
+    schedule: extensions.Schedule = load_function(key, name)
+    rate = jnp.asarray(schedule(inner, jnp.asarray(clock, jnp.float32)))
+    if rate.shape not in ((), jnp.shape(clock)):
+      raise Misfit(f"it returns an array of shape {rate.shape}, not a scalar")
+    return rate.astype(jnp.float32)
+
+
+def host_learning_rate(inner: InnerConfig, clock: int) -> float:
+  """`learning_rate` outside the train step, for values that were steered."""
+  now = jax.device_put(np.float32(clock), host_device())
+  return float(jax.device_get(_compiled(inner)(now)))
+
+
+@functools.lru_cache(maxsize=8)
+def _compiled(inner: InnerConfig) -> Callable[[jax.Array], jax.Array]:
+  return jax.jit(functools.partial(learning_rate, inner))
+
+
+def check_schedule(inner: InnerConfig) -> None:
+  """Raises `ConfigError` if a rate up to `inner.decay` cannot be used."""
+  grid = np.linspace(0.0, inner.decay, _TRIED_CLOCKS)
+  clocks = np.unique([*grid, min(inner.warmup, inner.decay)]).astype(np.float32)
+  rate = functools.partial(_rate, inner)
+  with jax.default_device(host_device()):
+    rates = np.asarray(jax.jit(lambda x: jax.lax.map(rate, x))(clocks))
+  # A rate that falls to 0 may pass it by a rounding error.
+  least = -1e-6 * np.max(np.abs(rates), initial=0.0, where=np.isfinite(rates))
+  for clock, value in zip(clocks, rates, strict=True):
+    if not least <= value < np.inf:
+      raise ConfigError(
+        f"inner.schedule = {inner.schedule!r} gives the learning rate "
+        f"{value:g} at clock {clock:,.0f}. It must be finite and not negative."
+      )

@@ -1,0 +1,6 @@
+"""The names of the example extensions."""
+
+MEDIAN = "experiments.extensions.median:median"
+ROW_INT8 = "experiments.extensions.row_codec:RowInt8"
+SIGNUM = "experiments.extensions.signum:signum"
+INVERSE_SQRT = "experiments.extensions.inverse_sqrt:inverse_sqrt"
