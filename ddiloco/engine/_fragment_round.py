@@ -9,11 +9,13 @@ from collections.abc import Sequence
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 
-from ddiloco.algo import _flat, codecs, downlink, merge
+from ddiloco.algo import _flat, _spectral, codecs, downlink, merge
 from ddiloco.algo._flat import Run, Tensors
+from ddiloco.algo._matrices import Matrices
 from ddiloco.algo.codecs import Codec, Payload, Residual, Shapes
 from ddiloco.algo.outer import OuterStep
 from ddiloco.config import CodecConfig, OuterConfig
@@ -37,8 +39,13 @@ class FragmentRound:
     options: CodecConfig,
     outer: OuterConfig,
     flat: bool,
+    matrices: tuple[Matrices | None, ...],
   ) -> None:
-    """With `flat`, see `algo._flat`: the same bits, faster if large."""
+    """With `flat`, see `algo._flat`: the same bits, faster if large.
+
+    `matrices` says which tensors take the spectral step, and how.
+    """
+    self._matrices = matrices
     self._shapes, self._up, self._down, self._flat = shapes, up, down, flat
     self._options, self._tx = options, make_outer(outer)
     self._merger = merge.Merger(up, shapes, rules, scope)
@@ -68,6 +75,9 @@ class FragmentRound:
       return self._flat_step(old, answers, weights, t, words, _flat.call)
     params, state, residual = old
     merged = self._merger.merge(answers, weights)
+    if any(self._matrices):
+      scaled = _spectral.applied([*map(_flat.Scaled, merged)], self._matrices)
+      merged = tuple(jnp.asarray(x.values) for x in scaled)
     new, state = self._outer.apply(params, state, merged, t)
     if self._down is None:
       return new, state, (), None
@@ -87,6 +97,7 @@ class FragmentRound:
   ) -> Stepped:
     (params, state, residual), shapes = old, self._shapes
     merged = self._merger._scaled(answers, weights, run)
+    merged = _spectral.applied(merged, self._matrices, run)
     if self._down and self._plain_sgd and _flat.fuses_exactly(self._tx):
       steps, state = _flat.sgd_differences(
         self._tx, merged, params, state, residual, run

@@ -9,7 +9,7 @@ import jax
 import numpy as np
 import xxhash
 
-from ddiloco.algo import _flat, codecs, merge
+from ddiloco.algo import _flat, _matrices, codecs, merge
 from ddiloco.algo import outer as outer_lib
 from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config, ConfigError, OuterConfig, _steerable
@@ -78,6 +78,7 @@ class SyncerArrays:
       config.codec,
       outer or config.outer,
       _flat.suits(self._shapes[p]),
+      _matrices.of_fragment(config, layout, p),
     )
 
   def steer(self, settings: Settings) -> None:
