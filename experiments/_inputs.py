@@ -12,9 +12,10 @@ import os
 import pathlib
 import re
 from collections.abc import Iterator
+from importlib.machinery import ModuleSpec
 
 from ddiloco import _shipped
-from ddiloco.config import Config, DataConfig
+from ddiloco.config import Config, ConfigError, DataConfig, _functions
 from ddiloco.config.schema import flatten
 from ddiloco.lm import _manifest, weights
 from ddiloco.lm._reading import listing
@@ -27,11 +28,16 @@ _READ_BYTES_MAX = 1 << 30
 def digests(config: Config) -> dict[str, str]:
   """The digests by config key; raises `ConfigError` for a missing input."""
   data = config.data
-  found = {
-    key: _module_digest(match[1])
-    for key, value in flatten(config.to_dict()).items()
-    if isinstance(value, str) and (match := _FUNCTION.fullmatch(value))
-  }
+  found = {}
+  for key, value in flatten(config.to_dict()).items():
+    if isinstance(value, str) and (match := _FUNCTION.fullmatch(value)):
+      found[key] = _module_digest(match[1])
+      exists = found[key] or _spec_of_package(match[1])
+      if key in _functions.KEYS and not exists:
+        raise ConfigError(
+          f"{key} = {value!r}, but there is no module {match[1]}. Put it "
+          "beside the study or in the current directory, or install it."
+        )
   if ":" in data.source:  # Only the function knows what its path means.
     found["data.path"] = _path_digest(data.path)
   else:
@@ -122,15 +128,21 @@ def _source(root: pathlib.Path, module: str) -> pathlib.Path | None:
   return next((file for file in files if file.is_file()), None)
 
 
+def _spec_of_package(name: str) -> ModuleSpec | None:
+  """Finds a module's top-level package, without importing it."""
+  try:
+    return importlib.util.find_spec(name.partition(".")[0])
+  except (ImportError, ValueError):
+    return None
+
+
 def _root_of(name: str) -> pathlib.Path | None:
   """The folder from which a module would be imported."""
-  try:
-    spec = importlib.util.find_spec(name.partition(".")[0])
-  except (ImportError, ValueError):
-    spec = None
-  places = (
-    list(spec.submodule_search_locations or [spec.origin]) if spec else []
-  )
+  spec = _spec_of_package(name)
+  if spec is None:
+    places: list[str] = []
+  else:
+    places = list(spec.submodule_search_locations or [spec.origin or ""])
   roots = [pathlib.Path(place).parent for place in places if place]
   roots.append(_shipped.EXPERIMENTS.parent)
   return next((root for root in roots if _source(root, name)), None)

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from ddiloco._launch import faults
+from ddiloco._launch import faults  # type: ignore[attr-defined]
 from ddiloco.config import Config, ConfigError
 from ddiloco.sim.compute import NullCompute, intakes
 from ddiloco.sim.faults import FaultRunner

@@ -5,13 +5,15 @@ import importlib
 import json
 import math
 import pathlib
+import re
 import statistics
+import urllib.parse
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from ddiloco.planning.goodput import half_width
 
-from . import _claims, _settings
+from . import _claims, _settings, _study_file
 from .study import Claim, Labels, Study
 
 _HERE = pathlib.Path(__file__).parent
@@ -24,6 +26,22 @@ UNTESTED = {  # claims that need billions of parameters, by paper item
   "Table 12": "learners are ahead after 130 and 650 tokens per parameter",
   "Table 14, Figure 7": "there is no gap at 5 and 9 B parameters",
 }
+# Studies that record a search share a published page: its title, its studies.
+_SEARCHES = {
+  "search_gap": (
+    "Searching by hand for the gap's cause",
+    ("gap", "tuning", "tuned"),
+  ),
+  "search_rates": (
+    "Searching for learning rates",
+    ("small_rate", "inner_rate", "outer_rate"),
+  ),
+  "search_ideas": (
+    "Ideas that were tried",
+    ("open_questions", "trials", "heloco"),
+  ),
+}
+_FOLDED = {name: page for page, (_, of) in _SEARCHES.items() for name in of}
 Results = Mapping[str, Any]  # what `experiments.run` writes
 Point = tuple[tuple[str, str], ...]  # labels by axis
 _COLUMNS: dict[str, tuple[str, Callable[[float], str]]] = {
@@ -79,7 +97,9 @@ def gap_percent(
 
 
 def load(name: str) -> tuple[Study, str]:
-  """A study by name, and its docstring."""
+  """A study by its name or its file's path, and its docstring."""
+  if _study_file.is_path(name):
+    return _study_file.load(name)
   module = importlib.import_module(f".studies.{name}", __package__)
   return module.STUDY, module.__doc__
 
@@ -91,6 +111,8 @@ def names() -> list[str]:
 
 def published(name: str) -> Results | None:
   """The results of a study that the project keeps."""
+  if _study_file.is_path(name):
+    return None
   path = RESULTS / f"{name}.json"
   return json.loads(path.read_text("utf-8")) if path.exists() else None
 
@@ -144,12 +166,17 @@ def judge(results: Results | None, claim: Claim) -> tuple[str, str]:
   return shown, NOISE
 
 
+def _is_late(results: Results | None, claim: Claim) -> bool:
+  """Whether a claim's bound may have been fitted to its result."""
+  if not results or judge(results, claim)[1] == MISSING:
+    return False
+  return not _claims.is_fixed(results, claim)
+
+
 def _verdict(results: Results | None, claim: Claim) -> tuple[str, str]:
-  """As `judge`, with a note if the bound may have been fitted to the result."""
+  """As `judge`, with a note if the claim is late."""
   measured, state = judge(results, claim)
-  if results and state != MISSING and not _claims.is_fixed(results, claim):
-    state = f"{state} ({_LATE})"
-  return measured, state
+  return measured, f"{state} ({_LATE})" if _is_late(results, claim) else state
 
 
 def bound(claim: Claim) -> str:
@@ -168,7 +195,11 @@ def bound(claim: Claim) -> str:
 def table(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> str:
   """A Markdown table."""
   lines = [head, ["---"] * len(head), *rows]
-  return "\n".join(f"| {' | '.join(map(str, line))} |" for line in lines) + "\n"
+  return "".join(f"| {' | '.join(map(_cell, line))} |\n" for line in lines)
+
+
+def _cell(value: Any) -> str:
+  return str(value).replace("|", "\\|").replace("\n", " ")
 
 
 def numbers(study: Study, results: Results) -> str:
@@ -276,21 +307,24 @@ def page(name: str, results: Results) -> str:
   if study.commit:
     command = f"git checkout {study.commit}\n    {command}"
   rows = [(x.text, bound(x), *_verdict(results, x)) for x in study.claims]
+  claims = table(["claim", "expected", "measured", "verdict"], rows)
+  paper = f"*{study.paper}*\n" if study.paper else ""
+  file = urllib.parse.quote(_study_file.short_name(name))
   loss = (
     "Loss: held-out nats per byte at the end.\n\n"
-    f"![Losses of every run]({name}.svg)\n"
+    f"![Losses of every run]({file}.svg)\n"
   )
-  if results != published(name):
+  if published(name) not in (None, results):
     text += "\n\n**The text describes published runs; the tables are yours.**"
   if timelines(results):  # runs that end sooner have none
     text += (
       "\n\nSteps (green) and waits (orange) from {} to {} s, a row for each "
       "learner:\n\n![Timelines]({}_timelines.svg)"
-    ).format(*study.timeline_s, name)
+    ).format(*study.timeline_s, file)
   return (
-    f"# {title}\n\n*{study.paper}*\n{text}\n\n    {command}\n\n"
-    f"{table(['claim', 'expected', 'measured', 'verdict'], rows)}\n"
-    f"{_seeds_note(results)} ([numbers]({name}.json)).\n"
+    f"# {title}\n\n{paper}{text}\n\n    {command}\n\n"
+    f"{claims if rows else ''}\n"
+    f"{_seeds_note(results)} ([numbers]({file}.json)).\n"
     f"{tuned}{_time_note(results)}"
     f"{loss if by_point(results, 'loss') else ''}\n{numbers(study, results)}"
     f"{_settings_section(study, results)}"
@@ -363,13 +397,15 @@ def _svg(marks: Iterable[str], height: int) -> str:
 
 def index() -> str:
   """The page of all claims."""
-  rows, states = [], []
+  rows, states, late, single = [], [], [], []
   for name in names():
     study, _ = load(name)
     results = published(name)
     for i, claim in enumerate(study.claims):
       states.append(judge(results, claim)[1])
       measured, state = _verdict(results, claim)
+      late += states[-1:] * _is_late(results, claim)
+      single += states[-1:] * ("one seed" in measured)
       link = f"[{name}]({name}.md)" if results else name
       first = (link, study.paper, cost(results)) if not i else ("", "", "")
       told = f"{claim.text}: {bound(claim)}"
@@ -378,7 +414,7 @@ def index() -> str:
     states.append(CANNOT)
     rows.append(("", item, what, "", CANNOT, ""))
   untested = states.count(CANNOT) + states.count(MISSING)
-  return (
+  return _with_folded_links(
     "# Every claim that was tested\n\n"
     f"Of {len(states)} claims, {states.count(HOLDS)} hold, "
     f"{states.count(FAILS)} do not, {states.count(NOISE)} are within noise and "
@@ -388,6 +424,12 @@ def index() -> str:
     'so its verdict may be noise. "Loss with A over that with B"\nis the '
     "percentage by which A's held-out loss exceeds B's. `ddiloco study --list` "
     "prints these claims.\n\n"
+    f"Of the claims that hold, {single.count(HOLDS)} compare runs of one seed. "
+    f'The mark "{_LATE}" is on {len(late)} claims, of which '
+    f"{late.count(HOLDS)} hold.\nSuch a bound was first written down with its "
+    "result or later, so the verdict is weak evidence; rely on the measured "
+    "value.\nEach page states its settings, and whether its runs used the "
+    "recipe.\n\n"
     + table(
       ["study", "paper", "claim", "measured", "verdict", "core minutes"], rows
     )
@@ -415,8 +457,46 @@ def cost(results: Results | None) -> str:
 
 def write(name: str, results: Results, folder: pathlib.Path) -> None:
   """Writes a study's page and pictures."""
-  (folder / f"{name}.md").write_text(page(name, results), "utf-8")
+  short = _study_file.short_name(name)
+  (folder / f"{short}.md").write_text(page(name, results), "utf-8")
+  _write_pictures(short, results, folder)
+
+
+def _write_pictures(name: str, results: Results, folder: pathlib.Path) -> None:
   if by_point(results, "loss"):
     (folder / f"{name}.svg").write_text(plot(results), "utf-8")
   if picture := timelines(results):
     (folder / f"{name}_timelines.svg").write_text(picture, "utf-8")
+
+
+def _with_folded_links(text: str) -> str:
+  """Points the links to a search's own page at its section of a shared one."""
+  return re.sub(
+    rf"\]\(({'|'.join(_FOLDED)})\.md\)",
+    lambda link: f"]({_FOLDED[link[1]]}.md#{link[1]})",
+    text,
+  )
+
+
+def _publish(folder: pathlib.Path) -> None:
+  """Writes all that is made from the published results."""
+  texts = {}
+  for name in names():
+    if results := published(name):
+      texts[name] = page(name, results)
+      _write_pictures(name, results, folder)
+  for shared, (title, studies) in _SEARCHES.items():
+    text = (
+      f"# {title}\n\nThese studies record searches. Each section has its own "
+      "command and settings. For advice, see\n"
+      "[Choosing settings](../../docs/how-to/settings.md).\n"
+    )
+    for name in (name for name in studies if name in texts):
+      question, _, body = texts.pop(name).removeprefix("# ").partition("\n")
+      body = body.replace("\n## ", "\n### ")
+      text += f"\n## {name}\n\n**{question}**\n{body}"
+    texts[shared] = text
+  for name, text in texts.items():
+    (folder / f"{name}.md").write_text(_with_folded_links(text), "utf-8")
+  (folder / "README.md").write_text(index(), "utf-8")
+  (folder / "claims.json").write_text(_register(), "utf-8")

@@ -3,6 +3,7 @@ r"""Runs a study: a grid of simulated runs that tests claims about the method.
   ddiloco study --list
   ddiloco study merge_rule --output=runs/merge_rule \
     [--seeds=3] [--tokens=1000000] [--jobs=2]
+  ddiloco study path/to/mine.py --output=runs/mine
 
 If it is interrupted, the same command continues. The study's page is updated
 after each run. `--publish` also writes the results to `experiments/results` and
@@ -20,15 +21,16 @@ import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import BrokenExecutor
-from typing import Any
+from typing import Any, NoReturn
 
 from absl import app, flags
 
 from ddiloco import _shipped
 from ddiloco.engine.version import code_version
 from ddiloco.live.workdir import cores
+from ddiloco.types import Exit
 
-from . import _claims, _settings, pages, study
+from . import _claims, _inputs, _settings, _study_file, pages, study
 
 LIST = flags.DEFINE_bool("list", False, "Show all studies and their claims.")
 OUTPUT = flags.DEFINE_string(
@@ -69,6 +71,8 @@ def overview() -> str:
     )
     for claim in of.claims:
       measured, state = pages.judge(results, claim)
+      if pages._is_late(results, claim):
+        measured = f"{measured}; {pages._LATE}"
       told = f"{claim.text}: {pages.bound(claim)}"
       lines.append(f"  {state:12}  {told}{measured and f' ({measured})'}")
   lines.append(f"{pages.CANNOT}:")
@@ -88,9 +92,17 @@ def run(name: str) -> None:
     raise ValueError(f"{name} times processes: leave out --tokens and --extend")
   if FIRST_SEED.value is not None:
     of = of._replace(first_seed=FIRST_SEED.value)
+  if _study_file.is_path(name) and not of.live:
+    _study_file.check_labels(of, study.runs(of, of.tokens, 1), pages._COLUMNS)
   wanted = [] if of.live else _plan(of)
-  folder = pathlib.Path(OUTPUT.value)
-  folder.mkdir(parents=True, exist_ok=True)
+  folder, short = pathlib.Path(OUTPUT.value), _study_file.short_name(name)
+  try:
+    folder.mkdir(parents=True, exist_ok=True)
+  except OSError as error:
+    raise ValueError(
+      f"--output={folder} cannot be used as a folder: {error.strerror}. Choose "
+      "another."
+    ) from error
   head = {"command": _command(name)}
   head["claims"] = _fixed_claims(name, of, wanted, folder)
   progress = (
@@ -100,15 +112,18 @@ def run(name: str) -> None:
     if wanted:
       head["settings"] = _settings_of(wanted, runs)
     text = _as_text(head, runs)
-    for place in (pages.RESULTS, folder) if PUBLISH.value else (folder,):
-      (place / f"{name}.json").write_text(text, "utf-8")
-      pages.write(name, json.loads(text), place)
-  print((folder / f"{name}.md").read_text("utf-8"))
+    (folder / f"{short}.json").write_text(text, "utf-8")
+    pages.write(name, json.loads(text), folder)
+    if PUBLISH.value:
+      (pages.RESULTS / f"{name}.json").write_text(text, "utf-8")
+      pages._publish(pages.RESULTS)
+  print((folder / f"{short}.md").read_text("utf-8"))
 
 
 def _command(name: str) -> str:
   """The command that repeats this study."""
-  command = ["ddiloco", "study", name, f"--output=runs/{name}"]
+  output = f"--output=runs/{_study_file.short_name(name)}"
+  command = ["ddiloco", "study", name, output]
   command += [f"--seeds={SEEDS.value}"] if SEEDS.value else []
   if FIRST_SEED.value is not None:
     command.append(f"--first_seed={FIRST_SEED.value}")
@@ -132,6 +147,8 @@ def _plan(of: study.Study) -> list[study.Run]:
       f"--tokens={','.join(TOKENS.value)}: give whole numbers, as in "
       "--tokens=1000000,2000000."
     ) from error
+  if TOKENS.value and min(tokens) <= 0:
+    raise ValueError(f"--tokens={min(tokens)}: a budget must be positive.")
   wanted = study.runs(of, tokens, SEEDS.value or of.seeds)
   if TOKENS.value and all(run.seconds for run in wanted):
     raise ValueError(
@@ -141,7 +158,7 @@ def _plan(of: study.Study) -> list[study.Run]:
   for run in wanted:
     try:
       for arguments in filter(None, (run.arguments, run.then)):
-        study._resolved(arguments)
+        _inputs.digests(study._resolved(arguments))
     except (ValueError, LookupError, AttributeError, flags.Error) as error:
       raise ValueError(f"run {run.name}: {_explained(error)}") from error
   return wanted
@@ -205,7 +222,7 @@ def _fixed_claims(
 ) -> list[dict[str, Any]]:
   """The claims that were stated before their runs could decide them."""
   # Studies that share a folder share runs, so all their claims are noted now.
-  for other in pages.names():
+  for other in () if _study_file.is_path(name) else pages.names():
     for claim in pages.load(other)[0].claims:
       _claims.first_stated(folder, other, claim)
   made, reusable = study._made(folder), _reusable()
@@ -219,7 +236,7 @@ def _fixed_claims(
       finished.append((ended_s, study._kept(workdir, run)))
   fixed = []
   for claim in of.claims:
-    stated_s = _claims.first_stated(folder, name, claim)
+    stated_s = _claims.first_stated(folder, _study_file.short_name(name), claim)
     known = {"runs": [kept for ended_s, kept in finished if ended_s < stated_s]}
     is_open = pages.judge(known, claim)[1] == pages.MISSING
     if is_open or _claims.is_fixed(published, claim):
@@ -271,7 +288,8 @@ def _simulate(
   name: str, of: study.Study, wanted: list[study.Run], folder: pathlib.Path
 ) -> Iterator[list[Kept]]:
   """All runs so far, after each and at the end."""
-  measured, subfolder = _reusable(), _subfolder(folder, name)
+  measured = _reusable()
+  subfolder = _subfolder(folder, _study_file.short_name(name))
   jobs = JOBS.value or cores()
   if EXTEND.value:
     _explain_extend(name, wanted)
@@ -284,7 +302,9 @@ def _simulate(
     ]
 
   def make(some: list[study.Run]) -> Iterator[list[Kept]]:
-    distinct = {(run.told, run.seed): run for run in some}
+    distinct: dict[tuple[str, int], study.Run] = {}
+    for run in some:
+      distinct.setdefault((run.told, run.seed), run)
     missing = [run for key, run in distinct.items() if key not in measured]
     for done in study.execute(folder, missing, jobs, subfolder):
       key = done["told"], done["seed"]
@@ -311,36 +331,59 @@ def _simulate(
 def main(argv: list[str]) -> None:
   """Lists the studies, runs one, or makes the pages of all."""
   _shipped.prepare_imports()
-  known = pages.names()
   if LIST.value:
     print(overview())
     return
-  if PUBLISH.value and not _shipped.IS_CHECKOUT:
-    raise app.UsageError(
-      "--publish changes the project's own pages, so it needs a checkout. "
-      "Leave it out: the results are written to --output."
-    )
-  if len(argv) > 2 or not (argv[1:] or PUBLISH.value):
-    raise app.UsageError("name one study; --list shows them all")
-  if argv[1:] and argv[1] not in known:
-    raise app.UsageError(f"no study {argv[1]!r}; there are {', '.join(known)}")
-  if argv[1:] and not OUTPUT.value:
-    raise app.UsageError(f"--output is missing, as in --output=runs/{argv[1]}")
+  is_file = any(map(_study_file.is_path, argv[1:]))
+
+  def leave(message: str, code: Exit) -> NoReturn:
+    if not is_file:
+      sys.exit(message)  # As released, a shipped study always ends with 1.
+    print(message, file=sys.stderr)
+    sys.exit(code)
+
+  if problem := _usage_problem(argv[1:]):
+    raise app.UsageError(problem, Exit.USER_ERROR if is_file else Exit.FAILED)
   try:
     for name in argv[1:]:
       run(name)
   except BrokenExecutor:
-    sys.exit("error: a job was killed (no memory? lower --jobs). Start again.")
-  except (RuntimeError, ValueError) as error:
-    sys.exit(f"error: {error}")
+    killed = "error: a job was killed (no memory? lower --jobs). Start again."
+    leave(killed, Exit.FAILED)
+  except (study._RejectedInput, ValueError) as error:
+    leave(f"error: {error}", Exit.USER_ERROR)
+  except (RuntimeError, OSError) as error:
+    leave(f"error: {error}", Exit.FAILED)
   except KeyboardInterrupt:
-    sys.exit("Stopped. The same command goes on from here.")
+    leave("Stopped. The same command goes on from here.", Exit.STOPPED)
   if PUBLISH.value:
-    for name in known:
-      if results := pages.published(name):
-        pages.write(name, results, pages.RESULTS)
-    (pages.RESULTS / "README.md").write_text(pages.index(), "utf-8")
-    (pages.RESULTS / "claims.json").write_text(pages._register(), "utf-8")
+    pages._publish(pages.RESULTS)
+
+
+def _usage_problem(names: list[str]) -> str:
+  """What is wrong with the arguments; empty if nothing is."""
+  if PUBLISH.value and not _shipped.IS_CHECKOUT:
+    return (
+      "--publish changes the project's own pages, so it needs a checkout. "
+      "Leave it out: the results are written to --output."
+    )
+  if len(names) > 1 or not (names or PUBLISH.value):
+    return "name one study, or a study's file; --list shows them all"
+  for name in names:
+    if not _study_file.is_path(name) and name not in pages.names():
+      return (
+        f"no study {name!r}; there are {', '.join(pages.names())}. The name of "
+        "a study's file ends in .py."
+      )
+    if _study_file.is_path(name) and PUBLISH.value:
+      return (
+        "--publish is for the studies in experiments/studies. Leave it out: "
+        "the results are written to --output."
+      )
+    if not OUTPUT.value:
+      short = _study_file.short_name(name)
+      return f"--output is missing, as in --output=runs/{short}"
+  return ""
 
 
 if __name__ == "__main__":

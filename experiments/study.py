@@ -1,7 +1,7 @@
 """Studies: grids of simulated runs, paired by seed, and what they claim.
 
-A study is data: `experiments/studies/NAME.py` says what varies and what should
-come of it, `ddiloco study NAME` does the rest. Each run is one
+A study is data: `experiments/studies/NAME.py`, or a user's file, says what
+varies and what should come of it. `ddiloco study` does the rest. A run is one
 of `ddiloco simulate`, whose command begins its log. A study can be interrupted
 and taken up again: a finished run stands in `runs/<name>/summary.json` and is
 not repeated, one that was cut short is. Two runs of a seed differ in what the
@@ -34,8 +34,7 @@ from typing import Any, NamedTuple
 from absl import flags
 
 from ddiloco import _config_flag, _shipped, configs
-from ddiloco.config import Config, ConfigError, from_dict
-from ddiloco.config.schema import flatten
+from ddiloco.config import Config, ConfigError, _recipe, from_dict
 from ddiloco.engine.version import code_version
 from ddiloco.live import children
 from ddiloco.lm import weights
@@ -52,6 +51,10 @@ AS_PUBLISHED: Mapping[str, Any] = types.MappingProxyType(
 WITH_RECIPE: Mapping[str, Any] = types.MappingProxyType({"recipe": "auto"})
 _ENDLESS = 10**12  # tokens, until the budget of a timed run is known
 Labels = Mapping[str, str]  # by axis, of some runs
+
+
+class _RejectedInput(RuntimeError):
+  """A run refused its config, its data or a module that they name."""
 
 
 class Claim(NamedTuple):
@@ -124,7 +127,9 @@ class Study(NamedTuple):
   live: str = ""  # a module whose `measure(folder)` times real processes
   commit: str = ""  # where it can be run, if what it tries was deleted since
   first_seed: int = 0
-  defaults: Mapping[str, Any] = AS_PUBLISHED  # `grid` and `keys` override them
+  # Keys that `grid` and `keys` override. If this is left out, a shipped study
+  # has AS_PUBLISHED, and one that is given as a file has none.
+  defaults: Mapping[str, Any] = types.MappingProxyType(AS_PUBLISHED)
 
 
 class Run(NamedTuple):
@@ -164,14 +169,6 @@ def _hashed(seconds: float, *stages: tuple[str, ...]) -> str:
 @functools.cache
 def _resolved(arguments: tuple[str, ...]) -> Config:
   return config_of(arguments)
-
-
-def _chosen(arguments: tuple[str, ...]) -> dict[str, Any]:
-  """The values that the recipe chose for a run; empty without the recipe."""
-  config = _resolved(arguments)
-  names = (word.partition("=")[0] for word in config.recipe_chose.split())
-  values = flatten(config.to_dict())
-  return {name: values[name] for name in names if name in values}
 
 
 def _with_budget(arguments: Sequence[str], tokens: int) -> tuple[str, ...]:
@@ -218,7 +215,10 @@ def runs(study: Study, tokens: Sequence[int], seeds: int) -> list[Run]:
     for axis, label in labels.items():
       keys |= axes[axis][label]
     keys = _of_seed(keys | always, seed)
-    if seconds := keys.pop("seconds", 0):
+    seconds = keys.pop("seconds", 0)
+    if not (isinstance(seconds, int | float) and 0 <= seconds < math.inf):
+      raise ConfigError(f"seconds = {seconds!r}: give a positive number.")
+    if seconds:
       keys |= {"tokens": _ENDLESS, "more_tokens": 0}
     then = _told(study.config, _of_seed(second, seed)) if study.then else ()
     planned.append(Run(labels, seed, _told(study.config, keys), then, seconds))
@@ -280,9 +280,21 @@ def _unshadowed(config: str) -> str:
   return config
 
 
+def _read_config(config: str) -> dict[str, Any]:
+  """A config's values before any override; raises `ConfigError`."""
+  try:
+    return _config_flag.read(config).to_dict()
+  except ConfigError:
+    raise
+  except Exception as error:  # A user's file may raise anything.
+    raise ConfigError(
+      f"the config {config} cannot be read: {type(error).__name__}: {error}"
+    ) from error
+
+
 @functools.cache
 def _has_recipe(config: str) -> bool:
-  return "recipe" in _config_flag.read(config)
+  return "recipe" in _read_config(config)
 
 
 def _told(config: str, keys: dict[str, Any]) -> tuple[str, ...]:
@@ -290,7 +302,7 @@ def _told(config: str, keys: dict[str, Any]) -> tuple[str, ...]:
   config = _unshadowed(config)
   if variant := keys.pop("variant", ""):
     config = f"{config}:{variant}"
-  if keys.get("recipe") == "none" and not _has_recipe(config):
+  if not _has_recipe(config) and keys.get("recipe") == "none":
     del keys["recipe"]  # A config file may be older than that key.
   if count := keys.get("learners.count"):
     shares = {
@@ -402,7 +414,7 @@ def _measure(
   if run.seconds:
     facts["budget"] = _budget(workdir, run)
     arguments = _with_budget(arguments, facts["budget"])
-  if chosen := _chosen(arguments):
+  if chosen := _recipe.choices(_resolved(arguments)):
     facts["recipe"] = chosen
   if run.then:
     first, start = workdir / "before", workdir / "start"
@@ -421,7 +433,7 @@ def _measure(
 
 def _budget(workdir: pathlib.Path, run: Run) -> int:
   """The tokens that a timed run trains on."""
-  from . import _timed  # defines flags
+  from . import _timed
 
   def config(tokens: int) -> Config:
     arguments = _with_budget(run.arguments, tokens)
@@ -467,6 +479,9 @@ def _simulate(
         summary = _read(workdir / "summary.json")
         if summary and _timed.only_outlived_faults(summary):
           code = Exit.OK
+    except ConfigError as error:
+      print(f"error: {error}")
+      code = Exit.USER_ERROR
     except Exception:  # the log tells of it, as a command's would
       traceback.print_exc()
       code = Exit.FAILED
@@ -474,7 +489,8 @@ def _simulate(
     os._exit(code)  # else this job would begin its next run
   if code:
     tail = "\n".join(log.read_text().splitlines()[-8:])
-    raise RuntimeError(f"run {run.name} ended with {code}; {log}:\n{tail}")
+    kind = _RejectedInput if code == Exit.USER_ERROR else RuntimeError
+    raise kind(f"run {run.name} ended with {code}; {log}:\n{tail}")
   # As many tokens as the text has, which any run makes again.
   shutil.rmtree(workdir / "cache", ignore_errors=True)
 

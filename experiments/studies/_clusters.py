@@ -3,13 +3,18 @@
 Published results depend on `failing` and `grown`, so they must not change.
 """
 
+from collections.abc import Mapping
+
 from ddiloco.planning import goodput
 from ddiloco.protocol.faults import to_text
 
 from . import BEST_RATE, split
 
 _ELASTIC = {"variant": "data_parallel", "algorithm": "elastic_data_parallel"}
-_KINDS = {"decoupled": split(8), "elastic": _ELASTIC}
+_KINDS: dict[str, Mapping[str, object]] = {
+  "decoupled": split(8),
+  "elastic": _ELASTIC,
+}
 _HOURS = 0.13  # 468 steps of a second: the last ones see no new failure
 _ROUNDS = 488  # of four learners, for a million tokens
 

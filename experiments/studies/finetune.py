@@ -4,7 +4,7 @@ Each model is fine-tuned in the same data-parallel way, to complete sentences of
 the newest speeches. Prompts are not trained on, and the loss is that of
 held-out completions.
 
-The gap after a million tokens of pretraining ([learners](learners.md)) remains
+The gap after a million tokens of pretraining, 6% with four learners, remains
 after fine-tuning. The paper's models start level, and our gap is smaller after
 more tokens ([token_budget](token_budget.md)).
 """

@@ -1,8 +1,9 @@
 """Do learners need another inner learning rate than data-parallel?
 
-The gap that [parity](parity.md) measures is fair only if both methods have
-their best learning rate. Data-parallel training is 0.4% better at 2e-3, so
-parity understates the gap by that much.
+A comparison is fair only if both methods have their best learning rate. With
+0.8 M parameters, 4e-3 is the best of three for the learners. Data-parallel
+training is 0.4% better at 2e-3, so a comparison at 4e-3 understates the gap by
+that much.
 """
 
 from ..study import Study, loss_over
@@ -13,7 +14,7 @@ STUDY = Study(
     "variant": ("data_parallel", "int4_up"),
     "inner.learning_rate": {
       "2e-3": {"inner.learning_rate": 2e-3},
-      "4e-3": {},  # parity's own, whose runs these are
+      "4e-3": {},  # that of the config
       "8e-3": {"inner.learning_rate": 8e-3},
     },
   },

@@ -1,12 +1,14 @@
 """Do the costs seen in short runs fall in longer ones?
 
-In [interval](interval.md), [overlap](overlap.md) and
-[scavenging](scavenging.md), runs of 1 M tokens lose quality where the paper
-loses none. They end while the loss is still falling quickly. If that is the
-reason, four times the tokens should at least halve each cost.
+In [interval](interval.md) and [overlap](overlap.md), runs of 1 M tokens lose
+quality where the paper loses none. So do runs that grow from 4 to 8 learners
+for a while, by 4.0% with these settings. They end while the loss is still
+falling quickly. If that is the reason, four times the tokens should at least
+halve each cost.
 
-The bound and the baseline for growing to 8 learners were not fixed in advance,
-and the result meets the bound only narrowly.
+The claim about growing to 8 learners got its bound and its baseline together
+with its result, which meets the bound only narrowly. Before, it was "below 2.3%
+over *as it is*", whose inner learning rate differs.
 """
 
 from ..study import Study, loss_over

@@ -1,8 +1,7 @@
-"""Does the parity study use the best outer learning rate?
+"""Which outer learning rate suits the model of 0.8 M parameters?
 
-These runs have the model, the token budgets and the outer momentum (0.5) of
-[parity](parity.md). If there are several budgets, the claims refer to the
-largest.
+These runs use the config `parity` with an outer momentum of 0.5. If there are
+several token budgets, the claims refer to the largest.
 """
 
 from ..study import Study, loss_over
@@ -11,7 +10,7 @@ STUDY = Study(
   paper="Section 4",
   grid={
     "outer.learning_rate": {
-      "0.4": {},  # parity's own, whose runs these are
+      "0.4": {},  # that of the config
       "0.7": {"outer.learning_rate": 0.7},
       "1.0": {"outer.learning_rate": 1.0},
     }

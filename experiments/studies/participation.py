@@ -11,7 +11,7 @@ store operation takes 0.02 steps one way, or 0.1 in the "far" rows. In the row
 "one at half a step", one learner needs 0.5 steps more. A slow uplink carries
 two updates in three steps.
 
-Each row has its own bound, and not all bounds were fixed in advance.
+Each row has its own bound, which was committed together with its first result.
 """
 
 from ..study import Claim, Study

@@ -19,7 +19,7 @@ _MIDDLE |= {"inner.learning_rate": 8e-3, "more_tokens": 1}
 _MODELS = {  # the keys of both kinds, and of the learners
   "0.1 M": (TINY | BEST_RATE, DECOUPLED),
   "0.3 M": (_MIDDLE, DECOUPLED),
-  "0.8 M": ({"more_tokens": 5}, {}),  # the runs of parity
+  "0.8 M": ({"more_tokens": 5}, {}),  # the config's own model
 }
 _RUNS = {
   f"{size}, {kind}": both | keys

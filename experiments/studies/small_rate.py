@@ -1,11 +1,11 @@
 """Which inner learning rate suits the smallest model at 1 M tokens?
 
 Both methods are best between 1.6e-2 and 3.2e-2, and are 5 to 6% worse at the
-4e-3 of [parity](parity.md). That low rate favours the learners: their gap is
+4e-3 of the config `parity`. That low rate favours the learners: their gap is
 4.7% there, and 6.1% with each method at its best.
 
-The studies that measure this gap on this model use 1.6e-2, except [gap](gap.md)
-and [moe](moe.md). Most other studies use 4e-3 for all their runs.
+Among the studies without the recipe, those that measure this gap on this model
+use 1.6e-2, except [gap](gap.md) and [moe](moe.md). Most others use 4e-3.
 """
 
 from ..study import Study, loss_over

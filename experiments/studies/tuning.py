@@ -1,6 +1,6 @@
 """How close can tuning bring four learners to data-parallel training?
 
-The runs use the model of [parity](parity.md) and 6 M tokens. Adam's b1 = 0.8
+The runs use the config `parity` (0.8 M parameters, 6 M tokens). Adam's b1 = 0.8
 and b2 = 0.99 ("other means") help both methods equally. Half of the gap
 disappears with a low inner learning rate ("short steps"), compensated by a
 higher outer learning rate and momentum. That run also uses RDA by row, which

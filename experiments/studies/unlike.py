@@ -1,6 +1,6 @@
 """What loss do many, slow or distant learners reach?
 
-The model of [parity](parity.md) is trained on eight of the clusters of
+A model of 0.8 M parameters is trained on eight of the clusters of
 [participation](participation.md). The clusters differ in their tokens per
 round, so not all losses are comparable.
 """

@@ -122,14 +122,18 @@ def test_runs_of_a_study_are_legal_and_its_claims_are_about_them(name):
 
 def test_published_pages_are_made_from_the_published_results(tmp_path):
   """`python -m experiments.run --publish` makes them anew."""
-  kept = [name for name in STUDIES if pages.published(name)]
-  assert "interval" in kept
-  for name in kept:
-    pages.write(name, pages.published(name), tmp_path)
-  (tmp_path / "README.md").write_text(pages.index(), "utf-8")
-  (tmp_path / "claims.json").write_text(pages._register(), "utf-8")
+  pages._publish(tmp_path)
+  assert (tmp_path / "interval.md").exists()
   for path in tmp_path.iterdir():
     assert path.read_text() == (pages.RESULTS / path.name).read_text(), path
+
+
+def test_searches_share_pages_but_keep_their_own_commands(tmp_path):
+  shared = (pages.RESULTS / "search_gap.md").read_text("utf-8")
+  assert "\n## tuning\n" in shared and "(search_rates.md#inner_rate)" in shared
+  assert "(search_ideas.md#trials)" in pages.index()
+  pages.write("tuning", pages.published("tuning"), tmp_path)
+  assert (tmp_path / "tuning.md").read_text("utf-8").startswith("# How close")
 
 
 # A process of its own for each would import for seconds.

@@ -1,0 +1,264 @@
+"""The command `ddiloco study`, with studies in a user's own files."""
+
+import json
+import os
+import pathlib
+import re
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from ddiloco.config.schema import flatten
+from ddiloco.live.workdir import read_config
+from experiments import pages
+from tests.live import processes
+
+ROOT = pathlib.Path(__file__).parents[2]
+# A process of its own for each command would import for seconds.
+SEVERAL = """
+import contextlib, io, json, sys
+from absl import app, flags
+from ddiloco._experiments import run
+outcomes = []
+for given in json.loads(sys.argv[1]):
+  flags.FLAGS.unparse_flags()
+  text, code = io.StringIO(), 0
+  with contextlib.redirect_stdout(text), contextlib.redirect_stderr(text):
+    try:
+      run.main(flags.FLAGS(["run", *given.split()]))
+    except app.UsageError as error:
+      print(error)
+      code = error.exitcode
+    except SystemExit as error:
+      print(error)
+      code = 1 if isinstance(error.code, str) else error.code
+  outcomes.append((code, text.getvalue()))
+print(json.dumps(outcomes))
+"""
+
+
+def commands(folder, *given, before=""):
+  """The exit code and the output of each command."""
+  done = subprocess.run(
+    [sys.executable, "-c", before + SEVERAL, json.dumps(given)],
+    cwd=folder,
+    env=processes.environment(PYTHONPATH=str(ROOT)),
+    capture_output=True,
+    text=True,
+  )
+  assert done.returncode == 0, done.stderr
+  return json.loads(done.stdout)
+
+
+def write(path, text):
+  path.parent.mkdir(exist_ok=True)
+  path.write_text(text)
+
+
+def source(**fields):
+  fields = {"grid": '{"inner.b1": (0.6, 0.9)}', "claims": "[]"} | fields
+  arguments = ", ".join(f"{name}={value}" for name, value in fields.items())
+  return f"from experiments.study import *\nSTUDY = Study('', {arguments})\n"
+
+
+BAD_FILES = {
+  "": "has no STUDY. It must set STUDY = Study",
+  "STUDY = {}": "has a STUDY of <class 'dict'>",
+  "STUDY = (": r"SyntaxError: .*line 1",
+  "x = 1\ny = z": "line 2: NameError",
+  "from ..study import Study": "Write `from experiments.study import",
+  source(grid='{"inner.b1": 0.6}'): "grid = .* must be a dict of axes",
+  source(tokens="1000000"): r"tokens = 1000000, but .* \(1_000_000,\)",
+  source(seeds="0"): "seeds = 0, but",
+  source(tuned='"b1"'): "must be an axis of the grid",
+  source(config='"absent.py"'): "'absent.py' is neither a file nor a shipped",
+  source(config='"broken.py"'): "broken.py.*NameError",
+  source(config='"partial.py"'): "lacks a key that the study sets",
+  source(grid='{"inner.b9": (1,)}'): "(?s)run 1.0: .*b9",
+  source(grid='{"inner.b1": (0.5, 2)}'): "run 2.0: inner.b1 = 2.0, but",
+  source(grid='{"x": {"a b": {}, "a_b": {}}}'): "kept in the folder a_b.0",
+  source(keys='{"outer.name": "absent:make"}'): "there is no module absent",
+  source(keys='{"data.path": "nowhere"}'): "'nowhere' does not exist",
+  source(keys='{"seconds": -1}'): "seconds = -1: give a positive number",
+  source(baseline='{"b1": "0.6"}'): "baseline names the axis 'b1'",
+  source(claims='[loss_over("inner.b1", 0.7, 0.9)]'): (
+    "names inner.b1 = '0.7', but the grid has only '0.6', '0.9'"
+  ),
+  source(claims='[Claim("", {}, what="speed")]'): "'speed', which is not meas",
+}
+BAD_COMMANDS = {
+  "absent.py --output=out": (2, "absent.py does not exist"),
+  "good.py": (2, "--output=runs/good"),
+  "good.py --output=good.py": (2, "cannot be used as a folder"),
+  "good.py --output=out --publish": (2, "--publish is for the studies in"),
+  "good.py --output=out --tokens=2000": (2, "room for the warm-up. Raise"),
+  "good.py --output=out --tokens=1M": (2, "--tokens=1M: give whole numbers"),
+  "good.py --output=out --tokens=0": (2, "must be positive"),
+  "timed.py --output=out --tokens=100000": (2, "Leave out --tokens"),
+  "interval --output=out --tokens=2000": (1, "inner.warmup = 50000: .*Raise"),
+}
+
+
+def test_bad_input_is_explained_before_anything_is_written(tmp_path):
+  write(tmp_path / "good.py", source())
+  write(tmp_path / "timed.py", source(keys='{"seconds": 5}'))
+  write(tmp_path / "broken.py", "def get_config():\n  return typo")
+  write(
+    tmp_path / "partial.py",
+    "import ml_collections\nget_config = lambda: ml_collections.ConfigDict()",
+  )
+  expected = dict(BAD_COMMANDS)
+  for i, (text, message) in enumerate(BAD_FILES.items()):
+    write(tmp_path / f"bad{i}.py", text)
+    expected[f"bad{i}.py --output=out"] = 2, message
+  outcomes = commands(tmp_path, *expected)
+  wrong = {
+    given: (code, text)
+    for given, (code, text) in zip(expected, outcomes, strict=True)
+    if code != expected[given][0] or not re.search(expected[given][1], text)
+  }
+  assert not wrong
+  assert not (tmp_path / "out").exists()
+
+
+def write_example(folder):
+  """Saves the example of the manual, and returns its lines."""
+  page = (ROOT / "docs/studies.md").read_text("utf-8")
+  study, config = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+  write(folder / "warmup/study.py", study)
+  write(folder / "warmup/config.py", config)
+  return (study + config).splitlines()
+
+
+@pytest.mark.soak
+def test_the_example_of_the_manual_runs_as_written(tmp_path):
+  assert len(write_example(tmp_path)) < 30
+  command = [sys.executable, "-m", "ddiloco", "study", "warmup/study.py"]
+  command += ["--output=out", "--seeds=1", "--tokens=52000", "--jobs=1"]
+  subprocess.run(
+    command,
+    cwd=tmp_path,
+    env=processes.environment(PYTHONPATH=str(ROOT)),
+    check=True,
+  )
+  results = json.loads((tmp_path / "out/study.json").read_text())
+  short, long = results["runs"]
+  assert short["loss"] != long["loss"]
+  assert len(results["claims"]) == 1
+  page = (tmp_path / "out/study.md").read_text()
+  assert page.startswith("# Does a longer warm-up help")
+  # The config is the one beside the study, and nothing is pinned.
+  for setting in "model.preset=dense_tiny", "stop.merge_all=True":
+    assert f"`{setting}`" in page
+
+
+TOY = "from tests.sim.small import get_config\n"
+PAUSES = "; ".join(f"at {x}s pause learner 0 for 1s" for x in range(3, 30, 3))
+TIMED = {
+  "config": '"toy.py"',
+  "first_seed": 3,
+  "seeds": 1,
+  "keys": {"seconds": 8, "stop.rounds": 0, "inner.warmup": 0},
+  "grid": {
+    "kind": {
+      "calm": {"recipe": "auto"},
+      "calm | again": {"recipe": "auto"},
+      "paused": {"faults": PAUSES, "outer.name": "beside:make"},
+    }
+  },
+}
+
+
+@pytest.mark.soak
+def test_timed_studies_share_runs_and_remember_their_claims(tmp_path):
+  def claims(bound):
+    return f'[loss_over("kind", "paused", "calm", below={bound})]'
+
+  for folder in "first", "edited":
+    write(tmp_path / folder / "toy.py", TOY)
+  write(
+    tmp_path / "first/beside.py",
+    "import optax\nmake = lambda options: optax.sgd(options.learning_rate)",
+  )
+  write(tmp_path / "first/a.py", source(**TIMED, claims=claims(1)))
+  write(tmp_path / "edited/a.py", source(**TIMED, claims=claims(2)))
+  other = {"grid": {"kind": {"calm": {}}}, "keys": {"program": "beside:absent"}}
+  write(tmp_path / "first/b.py", source(**TIMED | other))
+  write(tmp_path / "first/c.py", source(**TIMED))
+  names = "first/a", "first/a", "edited/a", "first/b", "first/c"
+  first, again, edited, rejected, shared = commands(
+    tmp_path, *(f"{name}.py --output=out --jobs=1" for name in names)
+  )
+  assert first[0] == 0 and "2 of 2 runs to do" in first[1], first[1]
+  assert "calm \\| again" in first[1] and "One seed (seed 3)" in first[1]
+  for code, text in again, edited, shared:
+    assert code == 0 and "runs to do" not in text, text
+  assert pages._LATE not in first[1] + again[1] and pages._LATE in edited[1]
+  # Its run has the name of another study's, which stays.
+  assert rejected[0] == 2 and "runs/b/calm.3" in rejected[1], rejected[1]
+
+  calm, twin, paused = json.loads((tmp_path / "out/c.json").read_text())["runs"]
+  assert twin == calm | {"labels": twin["labels"]}
+  assert paused["tokens"] < 0.9 * calm["tokens"]
+  for run in calm, paused:
+    assert 7.5 < run["virtual_s"] <= run["seconds"] == 8
+  workdir = tmp_path / "out/runs/paused.3"
+  config = read_config(workdir)
+  assert config.inner.decay == config.stop.tokens == paused["budget"]
+  faults = json.loads((workdir / "summary.json").read_text())["faults"]
+  assert [x["took_effect"] for x in faults] == [True] * 2 + [False] * 7
+
+  stored = flatten(read_config(tmp_path / "out/runs/calm.3").to_dict())
+  assert "outer.learning_rate" in calm["recipe"] and "recipe" not in paused
+  assert calm["recipe"].items() <= stored.items()
+  chosen = shared[1].partition("The recipe chose:")[2]
+  assert f"| {calm['recipe']['outer.learning_rate']:g} |" in chosen
+
+  # With these results as the published ones, --extend has nothing to run.
+  (tmp_path / "out/c.json").rename(tmp_path / "out/interval.json")
+  publish = "import pathlib\nfrom ddiloco._experiments import pages\n"
+  publish += "pages.RESULTS = pathlib.Path('out')"
+  extend = "first/c.py --output=new --extend"
+  ((code, text),) = commands(tmp_path, extend, before=publish)
+  assert code == 0 and "runs to do" not in text and "| paused | 1 |" in text
+
+
+@pytest.mark.soak
+def test_extend_says_why_it_repeats_runs_of_other_code(tmp_path):
+  # A finished run in the first one's place stops the study before any is made.
+  for name in "study", "summary":
+    other = {"told": "other", "code_version": "0.0.1+abc"}
+    (tmp_path / "out/runs/6.0").mkdir(parents=True, exist_ok=True)
+    write(tmp_path / f"out/runs/6.0/{name}.json", json.dumps(other))
+  ((code, text),) = commands(tmp_path, "interval --output=out --extend")
+  assert "cannot reuse 15 published runs of interval" in text
+  assert "made with other code (0.1.0+" in text
+  assert code == 1 and "6.0 was made by ddiloco 0.0.1+abc, but this is" in text
+
+
+@pytest.mark.soak
+def test_ctrl_c_ends_a_study_of_a_file_with_4(tmp_path):
+  write(
+    tmp_path / "slow.py",
+    "import signal\n"
+    "signal.signal(signal.SIGINT, signal.default_int_handler)\n"
+    + source(tokens="(10**9,)"),
+  )
+  command = [sys.executable, "-m", "ddiloco", "study", "slow.py"]
+  with subprocess.Popen(
+    [*command, "--output=out", "--jobs=1"],
+    cwd=tmp_path,
+    env=processes.environment(PYTHONPATH=str(ROOT)),
+    stderr=subprocess.PIPE,
+    text=True,
+    start_new_session=True,
+  ) as process:
+    try:
+      processes.wait_for("a run", lambda: any(tmp_path.glob("out/*/*/log.txt")))
+      os.killpg(process.pid, signal.SIGINT)
+      text = process.communicate(timeout=150)[1]
+    finally:
+      process.kill()
+  assert process.returncode == 4 and "The same command goes on" in text, text
