@@ -172,7 +172,7 @@ REFUSED = [
   ("merge.rda_scope", "row", "rda", {"merge.rule": "average"}),
   ("outer.nesterov", False, "outer.name = 'delayed_nesterov'", DELAYED),
   ("outer.clock", "round", "outer.warmup > 0"),
-  ("outer.spectral_block", 64, "outer.spectral = False"),
+  ("outer.spectral_block", 32, "outer.spectral = False"),
   ("inner.eps", 1e-6, "inner.name = 'lion'", {"inner.name": "lion"}),
   ("inner.on_overwrite", "zero", "inner.momentum > 0", SGD),
   ("init.sha256", "ab", "init.path"),

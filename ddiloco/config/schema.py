@@ -403,7 +403,7 @@ class OuterConfig:
     "same norm, before the optimizer",
   )
   spectral_block: int = key(
-    128,
+    64,
     "largest number of a matrix's columns that the spectral step treats "
     "together",
     "x >= 2",
