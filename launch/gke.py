@@ -125,6 +125,7 @@ def commands(slices: list[chips.Slice]) -> list[list[str]]:
   given = config.live.checkpoints
   checkpoints = placement.checkpoints(given, url, locations)
   config = config.with_keys("live", checkpoints=checkpoints)
+  common._print_recipe(config)
   run = _jobs(config, per_island)
 
   syncer_type, evaluator_type = _cpu_machines(config, slices)

@@ -26,7 +26,7 @@ def main() -> int:
   """Starts or resumes the run and merges until it ends."""
   memory.keep()  # first: to read the config may start threads
   workdir = common.workdir()
-  config = common.config(workdir)
+  config = common._config_for(workdir, creates=True)
   shard = SHARD.value
   if shard is not None and not 0 <= shard < config.syncer.shards:
     raise ConfigError(

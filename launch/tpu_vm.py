@@ -164,6 +164,7 @@ def _start(exchange: str) -> int:
   )
   say(f"{design.text(deployment, config, files, sized)}\n")
   if _DRY_RUN.value:
+    common._print_recipe(config)
     say(design.commands(deployment))
     return Exit.OK
   launch = Launch(deployment)
@@ -241,10 +242,14 @@ def _as_resumed(url: str, config: Config) -> tuple[Config, str]:
   """The config that continues the exchange's run, and whether that is over."""
   with contextlib.closing(common.open_exchange_at(url)) as exchange:
     if not workdir_lib.has_run(exchange):
+      common._print_recipe(config)
       return config, ""
     first, began_with = workdir_lib.read_start(exchange)
     if not any("config.codec.down" in word for word in sys.argv):
       config = _releases.with_earlier_defaults(config, first)
+    if config.recipe != "none":
+      stored = workdir_lib._launched_config(exchange)
+      config = common._with_recipe_of(stored, config)
     config_lib.check_resumable(began_with, config)
     if not (over := workdir_lib.if_over(exchange, config)):
       for sentence in workdir_lib._request_changes(exchange, config):

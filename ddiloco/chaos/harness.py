@@ -16,7 +16,13 @@ from ddiloco.chaos.kinds import Plan
 from ddiloco.chaos.proxy import Proxy, proxy_of
 from ddiloco.chaos.runner import ChaosRunner
 from ddiloco.chaos.stage import Stage
-from ddiloco.config import Config, ConfigError, StopConfig, seconds_to_ns
+from ddiloco.config import (
+  Config,
+  ConfigError,
+  StopConfig,
+  _recipe,
+  seconds_to_ns,
+)
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live import restore
 from ddiloco.live import workdir as workdir_lib
@@ -65,14 +71,18 @@ def store_of(
         target.put(name, item.value)
 
 
+def _with_snapshots(config: Config) -> Config:
+  """The config with snapshots, and without the choices that they exclude."""
+  every = config.snapshot.every_rounds or _SNAPSHOTS_EVERY
+  config = config.with_keys("snapshot", every_rounds=every)
+  return config_lib.from_dict(_recipe.reopened(config))
+
+
 def endless(config: Config) -> Config:
   """The config of a run that chaos ends, with a standby and snapshots."""
-  values = config.to_dict()
+  values = _with_snapshots(config).to_dict()
   values["faults"] = ""
   values["stop"] = {"rounds": _ENDLESS, "tokens": 0}
-  values["snapshot"]["every_rounds"] = (
-    config.snapshot.every_rounds or _SNAPSHOTS_EVERY
-  )
   values["live"]["standbys"] = max(config.live.standbys, 1)
   values["live"]["checkpoints"] = ""  # in the workdir, where faults reach them
   # A garbled checkpoint is noticed only if it is read, however old it is.

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ddiloco import config as config_lib
-from ddiloco.config import Config, ConfigError
+from ddiloco.config import Config, ConfigError, _recipe
 from ddiloco.config.schema import flatten
 from ddiloco.engine.sealing import RunKey, SealedExchange
 from ddiloco.live import workdir as workdir_lib
@@ -57,7 +57,7 @@ def changed(config: Config, *changes: Settings) -> Config:
 
 def new_config(settings: Settings) -> Config:
   """The config of a run that a loop creates; `ConfigError`."""
-  return changed(Config(), _DEFAULTS, settings)
+  return changed(Config(), _DEFAULTS, _recipe.all_set(settings))
 
 
 def warn_of_unused(settings: Settings) -> None:
@@ -126,8 +126,11 @@ def find(
   if is_url or home != folder:
     stored = workdir_lib.read_start(exchange)[1] if started else None
     folder = workdir_of(url, workdir, stored)
-  if started:
+  if started:  # The recipe applies only to new runs.
+    settings = {k: v for k, v in settings.items() if k != "recipe"}
     config = changed(workdir_lib.config_of_run(folder, exchange), settings)
+  elif recipe := _recipe.described(config):
+    announce(recipe)
   with WRITING:
     config = workdir_lib.settle_config(folder, config, started=started)
   return Place(config, folder, url, key), exchange
