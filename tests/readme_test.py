@@ -119,7 +119,7 @@ def known_flags(module: str) -> frozenset[str]:
     package = importlib.util.resolve_name(package, spec.parent)
     if (ROOT / package.replace(".", "/")).is_dir():
       for name in imported.partition(" as ")[0].split(", "):
-        names += known_flags(f"{package}.{name}")
+        names += known_flags(f"{package}.{name.strip()}")
     else:
       names += known_flags(package)
   return frozenset(names)
@@ -182,6 +182,15 @@ def test_the_navigation_has_every_page_of_the_manual():
   listed = re.findall(r": (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.M)
   assert set(listed) <= set(PAGES)
   assert {page for page in PAGES if page.startswith("docs/")} <= set(listed)
+
+
+def test_wide_tables_scroll_instead_of_widening_the_site():
+  (sheet,) = re.findall(
+    r"extra_css: \[(.+)]", (ROOT / "mkdocs.yml").read_text()
+  )
+  (rule,) = re.findall(r" table {(.*?)}", (ROOT / sheet).read_text(), re.S)
+  for declaration in ("display: block", "max-width: 100%", "overflow-x: auto"):
+    assert declaration in rule
 
 
 def test_the_reference_has_every_exit_code():
