@@ -546,7 +546,7 @@ def _exchange_table(plan: Plan) -> list[str]:
     for name, exchange in exchanges.items()
   ]
   head = ("exchange", "mean Gbit/s", "steps", "round, s", *times[1:])
-  return columns((*head, "answer", "version"), rows, words=[0])
+  return columns((*head, "update", "version"), rows, words=[0])
 
 
 def _outlook_table(plan: Plan) -> list[str]:
