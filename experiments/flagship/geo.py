@@ -96,6 +96,7 @@ def processes(folder: pathlib.Path, url: str, together: bool) -> Iterator[None]:
   """A syncer here and a process on each site: four learners, or one."""
   shared = [
     f"--config={flagship.__file__}:sites",
+    "--config.recipe=none",
     f"--exchange={url}",
     f"--config.stop.tokens={10**9}",
     "--config.live.heartbeat_s=0.5",

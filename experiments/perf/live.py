@@ -39,7 +39,7 @@ def run(
 
   The first third of the run is left out.
   """
-  keys = ("stop.tokens=0", f"stop.rounds={rounds}", *keys)
+  keys = ("recipe=none", "stop.tokens=0", f"stop.rounds={rounds}", *keys)
   launcher = subprocess.Popen(
     [sys.executable, "-m", "launch.local", f"--workdir={workdir}"]
     + ["--config=experiments/quickstart/config.py"]

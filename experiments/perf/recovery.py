@@ -35,6 +35,7 @@ def _run(workdir: pathlib.Path, victim: str, key: str) -> Run:
   _compat.run_to_end(
     "local",
     "--config=experiments/quickstart/config.py",
+    "--config.recipe=none",
     f"--workdir={workdir}",
     "--faults="
     + ";".join(f"at round {t} kill {victim}{pause}" for t in rounds),

@@ -89,6 +89,7 @@ def _measure(workdir: pathlib.Path) -> Iterator[Result]:
   line = _compat.ddiloco_command(
     "local",
     "--config=experiments/quickstart/config.py",
+    "--config.recipe=none",
     f"--workdir={workdir}",
     "--config.stop.tokens=0",
     f"--config.stop.rounds={_ROUNDS.value}",
