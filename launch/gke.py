@@ -22,7 +22,7 @@ from absl import flags
 from ddiloco import _config_flag
 from ddiloco._cloud import bundle, gcloud, placement, sizing
 from ddiloco._cloud import jobs as jobs_lib
-from ddiloco.config import Config, ConfigError
+from ddiloco.config import Config, ConfigError, _recipe
 from ddiloco.planning import chips
 
 from . import command, common
@@ -83,7 +83,7 @@ def main() -> None:
   """Submits the jobs, or prints how."""
   command.need("config", "islands", *([] if DRY_RUN.value else ["image"]))
   jobs = commands(chips.parse_islands(ISLANDS.value))
-  note = _checkpoint_note()
+  note = _checkpoint_note() + _recipe_note()
   if DRY_RUN.value:
     print(note + "\n\n".join(map(_shown, jobs)))
     return
@@ -125,7 +125,6 @@ def commands(slices: list[chips.Slice]) -> list[list[str]]:
   given = config.live.checkpoints
   checkpoints = placement.checkpoints(given, url, locations)
   config = config.with_keys("live", checkpoints=checkpoints)
-  common._print_recipe(config)
   run = _jobs(config, per_island)
 
   syncer_type, evaluator_type = _cpu_machines(config, slices)
@@ -179,6 +178,12 @@ def _secret() -> str:
   project = flags.FLAGS.project.split(",")[0].strip()
   name = jobs_lib.name_of(common.EXCHANGE.value)
   return f"projects/{project}/secrets/{name}-key"
+
+
+def _recipe_note() -> str:
+  """What the recipe chooses if the run is new, as comments for a shell."""
+  lines = _recipe.described(common.any_config()).splitlines()
+  return "".join(f"# {line}\n" for line in lines)
 
 
 def _checkpoint_note() -> str:

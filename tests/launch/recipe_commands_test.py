@@ -32,7 +32,8 @@ def test_a_plan_uses_its_own_learners_and_budget():
   "command", [("tpu_vm", *UNPLANNED, *DRY), gke_test.SHIPPED]
 )
 def test_launchers_print_the_choices(command):
-  assert done(*command, AUTO).err.count("  chose: ") == 1
+  result = done(*command, AUTO)
+  assert (result.out + result.err).count("  chose: ") == 1
 
 
 @pytest.mark.soak
