@@ -13,8 +13,9 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from ddiloco._selftest.record import Outcome
 from ddiloco.algo import codecs
 from ddiloco.algo.downlink import step_adder, step_encoder
-from ddiloco.config import Config
+from ddiloco.config import Config, _functions
 from ddiloco.config.codecs import NAMES
+from ddiloco.engine import _extensions
 from ddiloco.engine.learner_arrays import encoder
 from ddiloco.engine.placing import put
 
@@ -33,19 +34,22 @@ def check(
   """Compares these codecs on all devices of an island with this host's CPU."""
   faults = {}
   # No host may stop early, because the programs span all of them.
-  for name in names:
-    trial = _Trial(codecs.make_codec(name, config.codec, False), devices)
+  tried = {name: codecs.make_codec(name, config.codec, False) for name in names}
+  if _functions.is_function(own := config.codec.down):
+    tried[own] = _extensions.own_codec("codec.down", own, config.codec, False)
+  for name, codec in tried.items():
+    trial = _Trial(codec, devices)
     steps = CHAINED_STEPS if name == config.codec.down else _OTHER_STEPS
     if found := [x for x in (trial.decode(steps), trial.encode()) if x]:
       faults[name] = f"{name} {' and '.join(found)}"
   if not faults:
-    return Outcome("ok", f"{', '.join(names)} decode to the same bits as a CPU")
+    return Outcome("ok", f"{', '.join(tried)} decode to the same bits as a CPU")
   used = faults.keys() & {config.codec.up, config.codec.down}
   return Outcome(
     "fail" if used else "warn",
     "; ".join(faults.values()),
     "Do not use these codecs here: --config.codec.up=f32 and "
-    "--config.codec.down=none avoid them. Report this as a bug.",
+    "--config.codec.down=none avoid them. Report this as a bug of the codec.",
   )
 
 

@@ -16,6 +16,7 @@ import optax
 from ddiloco.algo import _flat, _spectral, codecs, downlink, merge
 from ddiloco.algo._flat import Run, Tensors
 from ddiloco.algo._matrices import Matrices
+from ddiloco.algo._own_rules import OwnRule
 from ddiloco.algo.codecs import Codec, Payload, Residual, Shapes
 from ddiloco.algo.outer import OuterStep
 from ddiloco.config import CodecConfig, OuterConfig
@@ -32,7 +33,7 @@ class FragmentRound:
   def __init__(
     self,
     shapes: Shapes,
-    rules: tuple[str, ...],
+    rules: tuple[str | OwnRule, ...],
     scope: str,
     up: Codec,
     down: Codec | None,
@@ -98,7 +99,8 @@ class FragmentRound:
     (params, state, residual), shapes = old, self._shapes
     merged = self._merger._scaled(answers, weights, run)
     merged = _spectral.applied(merged, self._matrices, run)
-    if self._down and self._plain_sgd and _flat.fuses_exactly(self._tx):
+    flattens = self._down and not self._down.coder.needs_shape
+    if flattens and self._plain_sgd and _flat.fuses_exactly(self._tx):
       steps, state = _flat.sgd_differences(
         self._tx, merged, params, state, residual, run
       )
@@ -109,8 +111,15 @@ class FragmentRound:
       del tensors
       if self._down is None:
         return new, state, (), None
+      if not flattens:
+        encode = downlink.step_encoder(self._down)
+        payload, residual = run(encode, residual, params, new, words)
+        del new
+        new = run(downlink.step_adder(self._down), params, payload)
+        return new, state, residual, payload
       steps = _flat.differences(residual, params, new, run)
       del new
+    assert self._down is not None
     codec = codecs.make_codec(self._down.name, self._options, False)
     payload = _flat.encoded(codec, steps, shapes, words, run)
     if residual:

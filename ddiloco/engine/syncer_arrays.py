@@ -13,7 +13,7 @@ from ddiloco.algo import _flat, _matrices, codecs, merge
 from ddiloco.algo import outer as outer_lib
 from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config, ConfigError, OuterConfig, _steerable
-from ddiloco.engine import _homes, _initial
+from ddiloco.engine import _extensions, _homes, _initial
 from ddiloco.engine._fragment_round import FragmentRound, fragment_round
 from ddiloco.engine.loading import make_down_codec, make_downlink
 from ddiloco.protocol.keys import AnswerId
@@ -71,7 +71,7 @@ class SyncerArrays:
     paths = [layout.tensors[piece.tensor].path for piece in layout.pieces(p)]
     return fragment_round(
       self._shapes[p],
-      tuple(merge.merge_rule(config.merge, path) for path in paths),
+      tuple(_extensions.merge_rule(config.merge, path) for path in paths),
       config.merge.rda_scope,
       self._codec,
       make_down_codec(config),

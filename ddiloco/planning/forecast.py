@@ -10,7 +10,7 @@ import statistics
 from collections.abc import Sequence
 
 from ddiloco.config import Config, ConfigError, codecs
-from ddiloco.engine import _sizes, loading
+from ddiloco.engine import _extensions, _sizes, loading
 from ddiloco.engine._sizes import BYTES_PER_GIGABIT
 from ddiloco.planning import _route, plan
 from ddiloco.planning.assumptions import Assumptions
@@ -231,11 +231,14 @@ class _Run:
     has_residual = self.has_steps and codec.down_error_feedback
     moments = max(sum(sizes.outer) - has_residual * sizes.model, 0)
     core_s = plan.merging_s(parameters, self.learners, 1)
+    held = (_SYNCER_BYTES * parameters + moments) // self.shards
+    layout = loading.lay_out(self.config, self.setting.model.params)
+    held += _extensions.merging_bytes(self.config, layout, self.learners)
     return SyncerLoad(
       shards=self.shards,
       in_gbps=read / per_gbps,
       out_gbps=(steps + full) / per_gbps,
-      memory_bytes=(_SYNCER_BYTES * parameters + moments) // self.shards,
+      memory_bytes=held,
       cores=core_s / self.interval_s / self.shards,
       reload_s=self.reload_s(),
     )
