@@ -20,6 +20,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0  # A test checks the history of the studies' claims.
       - uses: actions/setup-python@v6
         with:
           # The last one is the default. The newest JAX is tested on the other.
