@@ -7,7 +7,9 @@
     config.learners.count = 4
     return config
 
-`--config=NAME` takes the same names on the command line.
+`--config=NAME` takes the same names on the command line. They use the
+recipe (`recipe = "auto"`), except `perf`. The recipe chooses its values after
+the last override, so a `ConfigDict` does not show them yet.
 """
 
 import importlib

@@ -76,7 +76,8 @@ def losses(
 
   Args:
     folder: where the runs are kept.
-    points: the flags of `launch.simulate`, by the name of the point.
+    points: the flags of `launch.simulate`, by the name of the point. As in
+      release 0.1.0, the runs do not use the recipe.
     seeds: runs of each point.
     jobs: runs in parallel.
 
@@ -84,7 +85,7 @@ def losses(
     The final held-out losses; NaN for a run that diverged.
   """
   runs = [
-    study.Run({"point": name}, seed, tuple(arguments))
+    study.Run({"point": name}, seed, (*arguments, "--config.recipe=none"))
     for name, arguments in points.items()
     for seed in range(seeds)
   ]

@@ -2,6 +2,7 @@
 
 import copy
 import dataclasses
+import importlib
 import itertools
 import json
 import textwrap
@@ -232,6 +233,43 @@ def test_a_tracked_config_behaves_like_a_plain_one():
   config.recipe = "auto"
   keeps = from_dict(config.to_dict()).recipe_keeps
   assert keeps == "outer.momentum merge.rda_scope inner.b1"
+
+
+@pytest.mark.parametrize(
+  "name",
+  [
+    *sorted(set(configs.names()) - {"finetune"}),  # It needs a checkpoint.
+    *("flagship:emulated", "tpu:first_run", "parity:data_parallel"),
+  ],
+)
+def test_a_shipped_config_uses_the_recipe_unless_it_is_imported(name, tmp_path):
+  base, colon, variant = name.partition(":")
+  flags = [f"--config.data.tokenizer_path={tmp_path}"] * (base == "gemma")
+  mine = tmp_path / "mine.py"
+  mine.write_text(f"from experiments.{base}.config import *")
+  imported = config_of([f"--config={mine}{colon}{variant}", *flags])
+  module = importlib.import_module(f"experiments.{base}.config")
+  assert module.get_config(*name.split(":")[1:]).recipe == "none"
+  former = values_of(Config())
+  if name == "parity":
+    former |= {"outer.learning_rate": 0.4, "outer.momentum": 0.5}
+  if variant == "data_parallel":
+    former["outer.learning_rate"] = 1.0
+  assert values_of(imported) == former
+
+  for source in (name, f"{configs.path(base)}{colon}{variant}"):
+    given = f"--config={source}", *flags
+    assert config_of([*given, "--config.recipe=none"]) == imported
+    config = config_of(given)
+    assert bool(_recipe.choices(config)) == (base != "perf")
+    assert "your values" not in _recipe.described(config)
+
+
+def test_a_file_can_turn_off_the_recipe_of_its_base(tmp_path):
+  body = "config = ddiloco.configs.get('quickstart')"
+  assert config_of([file_with(tmp_path, body)]).recipe == "auto"
+  flag = file_with(tmp_path, f"{body}\nconfig.recipe = 'none'")
+  assert config_of([flag]).recipe == "none"
 
 
 def test_fallbacks_hold_only_where_the_recipe_chooses_nothing():

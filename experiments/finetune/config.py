@@ -13,11 +13,13 @@ from ddiloco import configs
 from ddiloco.lm import _hub, families
 
 TOKENS = 2_000_000
+# For --config and configs.get, but not for files that import get_config.
+_DEFAULT_RECIPE = "auto"
 
 
 def get_config(folder: str) -> ml_collections.ConfigDict:
   """Two islands and small steps on the checkpoint's own tokens."""
-  config = configs.get("quickstart")
+  config = configs.get("quickstart", recipe="none")
   path = _hub.config_folder(folder)
   config.init.path = folder
   config.model.update(families.model_keys(path))

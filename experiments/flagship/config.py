@@ -20,12 +20,15 @@ STEP_S = 0.84  # an island's, by the plan
 ROUND_S = 1.1  # from an answer until its commit is applied; 1.0 by the plan
 TOKENS = 2_000_000  # of the emulation
 _DELAYS = 14  # one way, of which such a round is a chain in a simulation
+# For --config and configs.get, but not for files that import get_config.
+_DEFAULT_RECIPE = "auto"
 
 
 def get_config(variant: str = "real") -> ml_collections.ConfigDict:
   """The model and the exchange that the plan suggests, or their emulation."""
   emulated = variant in ("emulated", "sites")
-  config = configs.get("quickstart" if emulated else "tpu:dense_12b")
+  base = "quickstart" if emulated else "tpu:dense_12b"
+  config = configs.get(base, recipe="none")
   config.learners.count = 4
   config.sync.num_fragments = 96
   config.sync.interval_steps = 96

@@ -12,10 +12,13 @@ from ddiloco._experiments.finetune.config import small_steps
 
 from ddiloco import configs
 
+# For --config and configs.get, but not for files that import get_config.
+_DEFAULT_RECIPE = "auto"
+
 
 def get_config(preset: str = "gemma3_270m") -> ml_collections.ConfigDict:
   """Two islands, small steps, and the checkpoint's own tokenizer."""
-  config = configs.get("quickstart")
+  config = configs.get("quickstart", recipe="none")
   config.model.preset = preset
   sees_images = preset in ("gemma3_4b", "gemma3_12b", "gemma3_27b")
   config.data.vocab_size = 262_208 if sees_images else 262_144

@@ -24,6 +24,8 @@ _CODECS = {
   "int4_both": {"codec.up": "int4", "codec.down": "int4"},
 }
 VARIANTS = ("data_parallel", *_CODECS)
+# For --config and configs.get, but not for files that import get_config.
+_DEFAULT_RECIPE = "auto"
 
 
 def get_config(variant: str = "int4_up") -> ml_collections.ConfigDict:
@@ -31,7 +33,8 @@ def get_config(variant: str = "int4_up") -> ml_collections.ConfigDict:
   if variant not in VARIANTS:
     raise ValueError(f"variant {variant!r}: choose {', '.join(VARIANTS)}")
   alone = variant == "data_parallel"
-  config = configs.get("quickstart:data_parallel" if alone else "quickstart")
+  base = "quickstart:data_parallel" if alone else "quickstart"
+  config = configs.get(base, recipe="none")
   config.model.preset = "dense_small"
   config.learners.count = 1 if alone else LEARNERS
   config.learners.batch_size = (LEARNERS * BATCH if alone else BATCH,)

@@ -16,7 +16,7 @@ from ddiloco import configs
 
 def get_config(kind: str = "sleeping") -> ml_collections.ConfigDict:
   """The config of one variant."""
-  config = configs.get("quickstart")
+  config = configs.get("quickstart", recipe="none")
   config.stop.tokens = 0
   config.stop.rounds = 200
   config.eval.every_rounds = 0

@@ -22,6 +22,8 @@ from ddiloco import configs
 from ddiloco.config import algorithms
 
 TOKENS = 1_200_000
+# For --config and configs.get, but not for files that import get_config.
+_DEFAULT_RECIPE = "auto"
 
 
 def get_config(

@@ -25,13 +25,15 @@ from ddiloco import configs
 
 TOKENS = 40_000_000_000
 FIRST_RUN_ROUNDS = 60_000  # 600 commits
+# For --config and configs.get, but not for files that import get_config.
+_DEFAULT_RECIPE = "auto"
 
 
 def get_config(preset: str = "dense_2b") -> ml_collections.ConfigDict:
   """The config of a model."""
   if preset == "first_run":
     return _first_run()
-  config = configs.get("quickstart")
+  config = configs.get("quickstart", recipe="none")
   config.model.preset = preset
   config.data.source = "array_record"
   config.data.path = "data"
@@ -59,7 +61,7 @@ def _first_run() -> ml_collections.ConfigDict:
   a round. The run is therefore measured in rounds, and they are many steps
   apart.
   """
-  config = configs.get("quickstart")
+  config = configs.get("quickstart", recipe="none")
   config.model.preset = "dense_small"
   config.data.sequence_length = 128
 

@@ -21,13 +21,15 @@ import ml_collections
 from ddiloco import configs
 
 TOKENS = 240_000  # of answers, two in most: three epochs of 38,575 questions
+# For --config and configs.get, but not for files that import get_config.
+_DEFAULT_RECIPE = "auto"
 
 
 def get_config(
   algorithm: str = "decoupled_diloco",
 ) -> ml_collections.ConfigDict:
   """The quickstart's, with other data and a model that sees."""
-  config = configs.get(f"quickstart:{algorithm}")
+  config = configs.get(f"quickstart:{algorithm}", recipe="none")
   config.data.source = "experiments.vqa.data:open_data"
   config.data.tokenizer = "bpe"
   config.data.vocab_size = 400  # every word of the questions is one token
