@@ -27,6 +27,7 @@ def train(folder, *flags):
     " sync.num_fragments=2 sync.interval_steps=40 outer.momentum=0"
     " outer.learning_rate=1 inner.learning_rate=1e-2"
     " inner.warmup=0 stop.tokens=0 stop.rounds=200 eval.every_rounds=1000"
+    " recipe=none"
   ).split()
   workdir = f"--workdir={folder / 'run'}"
   done("simulate", workdir, *flags, *(f"--config.{x}" for x in settings))
