@@ -122,7 +122,8 @@ def track(config: ConfigDict) -> None:
 
 def _make_tracked(part: ConfigDict) -> None:
   if not isinstance(part, _Tracked):
-    object.__setattr__(part, "__class__", _tracked_class(type(part)))
+    kind: type = type(part)
+    object.__setattr__(part, "__class__", _tracked_class(kind))
 
 
 @contextlib.contextmanager
