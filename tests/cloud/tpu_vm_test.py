@@ -55,7 +55,7 @@ def test_the_flagship_has_a_zone_for_each_island_and_large_syncers():
     *("--config.syncer.shards=2", "--tpu_flags=--network=mine --internal-ips"),
   ).out
   head, other, *slices = gcloud_commands(printed)
-  # A shard holds 59 GB, and the evaluator 235 GB more.
+  # A shard holds 82 GB with outer momentum, and the evaluator 235 GB more.
   assert head["machine-type"] == "n2-highmem-48"
   assert other["machine-type"] == "n2-highmem-16"
   assert [

@@ -2,6 +2,8 @@
 
 import pytest
 
+from ddiloco import configs
+from ddiloco.config import from_dict
 from tests.sim import scenarios
 
 pytestmark = pytest.mark.soak
@@ -9,7 +11,9 @@ pytestmark = pytest.mark.soak
 
 @pytest.fixture(scope="module")
 def outcome():
-  return scenarios.play(scenarios.flagship())
+  """With the recipe's outer optimizer, whose state the syncer must store."""
+  outer = from_dict(configs.get("flagship").to_dict()).to_dict()["outer"]
+  return scenarios.play(scenarios.flagship(outer=outer))
 
 
 def test_a_cold_start_takes_three_copy_times_at_most(outcome):
