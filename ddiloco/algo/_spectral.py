@@ -46,6 +46,15 @@ def applied(
   ]
 
 
+def flops(matrices: Matrices) -> int:
+  """The floating-point operations of the step's matrix products."""
+  length = max(matrices.rows, matrices.columns)
+  return matrices.layers * sum(
+    count * (4 * length * width**2 + 6 * _ITERATIONS * width**3)
+    for count, width in matrices.blocks
+  )
+
+
 # --- Blocks -----------------------------------------------------------------
 
 

@@ -230,7 +230,6 @@ class _Run:
     parameters = sizes.model // _F32_BYTES
     has_residual = self.has_steps and codec.down_error_feedback
     moments = max(sum(sizes.outer) - has_residual * sizes.model, 0)
-    core_s = plan.merging_s(parameters, self.learners, 1)
     held = (_SYNCER_BYTES * parameters + moments) // self.shards
     layout = loading.lay_out(self.config, self.setting.model.params)
     held += _extensions.merging_bytes(self.config, layout, self.learners)
@@ -239,7 +238,7 @@ class _Run:
       in_gbps=read / per_gbps,
       out_gbps=(steps + full) / per_gbps,
       memory_bytes=held,
-      cores=core_s / self.interval_s / self.shards,
+      cores=self.setting._merging_core_s / self.interval_s / self.shards,
       reload_s=self.reload_s(),
     )
 
@@ -366,8 +365,8 @@ class _Run:
     # The answers to the open rounds keep arriving, and take their part.
     moving_s /= 1 - min(self.syncer_link_busy(with_full=False), 0.5)
     cores = self.setting.assumed.syncer_cores
-    merging_s = merges * plan.merging_s(
-      params / _F32_BYTES, self.learners, cores
+    merging_s = (
+      merges * self.setting._merging_core_s / len(sizes.params) / cores
     )
     # Each version takes a look for its outer state, its step and its answers.
     trips = 3 + 4 * versions

@@ -11,6 +11,8 @@ import jax
 from scipy.special import bdtrc
 
 from ddiloco import config as config_lib
+from ddiloco.algo import _matrices, _spectral
+from ddiloco.algo.fragments import Layout
 from ddiloco.config import (
   Config,
   ConfigError,
@@ -41,6 +43,9 @@ _SEEDS = range(10)
 # outer step. With four answers that is 10 ns a parameter, the bound that the
 # syncer is designed for; experiments.perf.scale measures both terms.
 VALUE_NS, STEP_NS = 1.0, 6.0
+# The spectral step copies each value of a matrix, and multiplies blocks. These
+# costs give the ratios to such a round that experiments.perf.spectral measures.
+_SPECTRAL_COPY_NS, _SPECTRAL_FLOP_NS = 5.0, 0.02
 # One-way delays of a round, one after the other (docs/protocol.md, "Distance"),
 # and of the syncer's between two commits, as simulated.
 _ISLAND_LATENCIES = 8
@@ -130,6 +135,15 @@ class Setting:
     return self.with_batches(_own_batches(self.config, len(self.islands)))
 
   @functools.cached_property
+  def _merging_core_s(self) -> float:
+    """How long one core computes to merge every fragment once."""
+    layout = loading.lay_out(self.config, self.model.params)
+    fragments = range(layout.num_fragments)
+    values = sum(map(layout.fragment_bytes, fragments)) / 4
+    spectral_s = _spectral_s(self.config, layout, fragments)
+    return merging_s(values, len(self.islands), 1) + spectral_s
+
+  @functools.cached_property
   def exchange(self) -> Exchange:
     """What rounds take; `ConfigError` where the model cannot be cut so."""
     sync, assumed, step_s = self.config.sync, self.assumed, self.step_s
@@ -144,10 +158,12 @@ class Setting:
       if due := schedule.fragments(t):
         values = sum(layout.fragment_bytes(p) for p in due) / 4
         sent, fetched = sum(up[p] for p in due), sum(down[p] for p in due)
+        spectral_s = _spectral_s(self.config, layout, due)
         times = _Round(
           send_s=island.seconds(sent, urgent=True),
           read_s=syncer.seconds(sent, urgent=True, values=count),
-          merge_s=merging_s(values, count, assumed.syncer_cores),
+          merge_s=merging_s(values, count, assumed.syncer_cores)
+          + spectral_s / assumed.syncer_cores,
           store_s=syncer.seconds(fetched, urgent=encoded),
           fetch_s=island.seconds(fetched, urgent=encoded),
         )
@@ -190,6 +206,20 @@ class Setting:
 def merging_s(parameters: float, answers: int, cores: float) -> float:
   """How long a syncer computes for a round, if all cores share the work."""
   return parameters * (answers * VALUE_NS + STEP_NS) / 1e9 / cores
+
+
+def _spectral_s(
+  config: Config, layout: Layout, fragments: Sequence[int]
+) -> float:
+  """How long one core takes for the spectral step of these fragments."""
+  nanoseconds = sum(
+    math.prod(x.shape) * _SPECTRAL_COPY_NS
+    + _spectral.flops(x) * _SPECTRAL_FLOP_NS
+    for p in fragments
+    for x in _matrices.of_fragment(config, layout, p)
+    if x is not None
+  )
+  return nanoseconds / 1e9
 
 
 def model_of(config: Config) -> Model:
