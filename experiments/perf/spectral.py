@@ -1,0 +1,88 @@
+"""Measures the syncer's CPU time with the spectral outer step, and without.
+
+  python -m experiments.perf.spectral [--output=spectral.json] [--block=64]
+
+The fragments are those of `experiments/flagship`, at their true size of 123 M
+parameters. Of its 96 fragments, 71 have one of the three shapes, or one column
+more or less. Pieces of the embedding take no spectral step. A round is that of
+the benchmark `syncer`, with four int4 updates, and here with outer momentum.
+
+Rounds with and without the step alternate in one process. The ratio is the
+median over three such pairs, after two in which the heap grows. CPU time is
+that of all threads. The benchmark needs 9 GB. These figures are from two cores
+of a Xeon at 2.6 GHz, which were busy with other jobs too. That raises both
+times, and makes the ratios uncertain by about 0.2: the last two shapes are
+nearly the same matrices, of 665 and 664 columns.
+"""
+
+import math
+import pathlib
+import statistics
+import time
+from collections.abc import Iterator
+
+import numpy as np
+from absl import flags
+
+from ddiloco.algo.coders import Shape
+from ddiloco.config import Config, OuterConfig, from_dict
+from ddiloco.engine import loading
+from ddiloco.engine.syncer_arrays import SyncerArrays
+from ddiloco.live import memory
+from experiments.flagship import config as flagship
+from experiments.perf import syncer
+from experiments.perf.targets import Table, Target, command
+
+BLOCK = flags.DEFINE_integer(
+  "block", OuterConfig().spectral_block, "outer.spectral_block.", lower_bound=2
+)
+_WARM_ROUNDS, _TIMED_ROUNDS = 2, 3
+# Pieces of the feed-forward layers' output and input, and of attention's keys.
+_SHAPES = (48, 15360, 166), (48, 3840, 665), (48, 3840, 8, 83)
+
+
+def _arrays(config: Config, shape: Shape) -> SyncerArrays:
+  """A syncer's arrays for one stack of layers."""
+  stack = np.full(shape, 0.02, np.float32)
+  layout = loading.lay_out(config, {"blocks/stacked/weight": stack})
+  arrays = SyncerArrays(config, layout, loading.make_codec(config))
+  arrays.initialise([stack])
+  arrays.warm_up()
+  return arrays
+
+
+def cpu_ns(shape: Shape, block: int) -> list[tuple[float, float]]:
+  """CPU ns a parameter, for pairs of rounds without and with the step."""
+  config = from_dict(flagship.get_config().to_dict())
+  config = config.with_keys("sync", num_fragments=1)
+  config = config.with_keys("outer", momentum=0.9, spectral_block=block)
+  plain, spectral = (
+    _arrays(config.with_keys("outer", spectral=on), shape)
+    for on in (False, True)
+  )
+  update = syncer._update(loading.make_codec(config), (shape,))
+
+  def timed(arrays: SyncerArrays, t: int) -> float:
+    begun = time.process_time_ns()
+    syncer._round(arrays, t, 0, update)
+    return (time.process_time_ns() - begun) / math.prod(shape)
+
+  rounds = range(1, _WARM_ROUNDS + _TIMED_ROUNDS + 1)
+  return [(timed(plain, t), timed(spectral, t)) for t in rounds][_WARM_ROUNDS:]
+
+
+def measure(folder: pathlib.Path) -> Iterator[Target | Table]:
+  """The ratio for each shape, and the times behind it."""
+  memory.keep()
+  head = f"CPU ns a parameter, blocks of {BLOCK.value}"
+  times: Table = [[head, "without", "with"]]
+  for shape in _SHAPES:
+    pairs, name = cpu_ns(shape, BLOCK.value), syncer._name([shape])
+    ratio = statistics.median(on / off for off, on in pairs)
+    yield Target(f"{name}, with over without", ratio, at_most=2)
+    times.append([name, *map(statistics.median, zip(*pairs, strict=True))])
+  yield times
+
+
+if __name__ == "__main__":
+  command("spectral", measure)
