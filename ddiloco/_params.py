@@ -18,7 +18,7 @@ from ddiloco.config import OWN_LOOP, Config, ConfigError
 from ddiloco.engine import loading, startup
 from ddiloco.engine.ports import DamagedCommit, Exchange, run_calls
 from ddiloco.engine.records import read_params
-from ddiloco.live import _loop_leaves, _loop_ties
+from ddiloco.live import _consent, _loop_leaves, _loop_ties
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report.workdir import RESOLVED
@@ -64,6 +64,8 @@ def load_params(
         f"the run in {run} was simulated without arrays (--compute=none), so "
         "it has no parameters. Simulate it again without that flag."
       )
+    how = "name the run's workdir"
+    _consent.require(config, workdir, how=how, keys=["codec.down"])
     layout = Layout.from_json(json.loads(first.genesis.layout))
     if like is not None:
       _check_fit(layout, like, "like")

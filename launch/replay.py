@@ -33,14 +33,17 @@ DECISIONS_ONLY = flags.DEFINE_boolean(
 
 def main() -> int:
   """Replays the run in --workdir; reads only, apart from --output."""
+  from ddiloco.replay import _consent, shapes
   from ddiloco.replay import history as history_lib
-  from ddiloco.replay import shapes
 
   workdir = common.workdir()
   exchange = common.open_exchange(workdir)
   history = history_lib.load(exchange, FROM_ROUND.value)
+  own = []
   if common.CONFIG.value or (workdir / workdir_lib.RESOLVED).exists():
-    config_lib.check_resumable(history.config, common.config(workdir))
+    own.append(common.config(workdir))
+    config_lib.check_resumable(history.config, own[0])
+  history = _consent.allowed(history, *own, decisions_only=DECISIONS_ONLY.value)
   if history.genesis.has_arrays and history.shapes:
     shapes.set_environment(history.shapes[0])
   common.prepare_jax(1, 1, workdir / "cache")

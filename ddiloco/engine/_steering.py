@@ -9,8 +9,9 @@ import logging
 from collections.abc import Callable
 from typing import Literal, NamedTuple
 
-from ddiloco.config import Config, ConfigError, _steerable
+from ddiloco.config import Config, ConfigError, _functions, _steerable
 from ddiloco.config._steerable import Value, Values
+from ddiloco.engine import _importing
 from ddiloco.engine.ports import Call, Job
 from ddiloco.protocol import _course, keys, messages, wire
 from ddiloco.protocol.learner_types import Bearing
@@ -45,7 +46,7 @@ def read(config: Config, genesis: Genesis, commit: Commit) -> Job:
 
   `config` is any that may continue the run. Returns a `Standing`.
   """
-  course = _course.of(commit)
+  course, own = _course.of(commit), config
   started = _steerable.stored_values(genesis.config)
   values = started | _course.settings(course.changes)
   config = _steerable.with_values(config, values)
@@ -56,8 +57,9 @@ def read(config: Config, genesis: Genesis, commit: Commit) -> Job:
       break
     last += 1
     try:
-      change, config = _check(item.value, last, commit.run_id, config, changes)
-      changes = (*changes, change)
+      change, changed = _check(item.value, last, commit.run_id, config, changes)
+      _require_consent(dict(change.settings), own)
+      config, changes = changed, (*changes, change)
     except (ConfigError, wire.WireError) as error:
       refusals.append(f"request {last} is refused: {error!s:.500}")
   requested = None
@@ -65,6 +67,17 @@ def read(config: Config, genesis: Genesis, commit: Commit) -> Job:
     new = changes[len(course.changes) :]
     requested = Requested(course.requests, last, new)
   return Standing(config, changes, requested, last, tuple(refusals))
+
+
+def _require_consent(values: Values, own: Config) -> None:
+  """Refuses a function that the process that reads a request has not named."""
+  if refused := _importing.not_allowed(_functions.among(values), own):
+    key, name = refused.popitem()
+    raise ConfigError(
+      f"{key} = {name!r} is not in the run's config, and code is not imported "
+      "on the word of a request. If you trust it, stop the run and resume it "
+      f"with that value as --config.{key}."
+    )
 
 
 def _check(
@@ -123,6 +136,7 @@ def post(
         "make a commit with its present settings first."
       )
     _steerable.checked(standing.config, values)  # before it is encoded
+    _require_consent(values, config)
     request = ChangeRequest(commit.run_id, source, tuple(values.items()), nonce)
     data, number = messages.encode(request), standing.last + 1
     try:

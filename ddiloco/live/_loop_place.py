@@ -16,6 +16,7 @@ from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError, _recipe
 from ddiloco.config.schema import flatten
 from ddiloco.engine.sealing import RunKey, SealedExchange
+from ddiloco.live import _consent
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live.log import logger
 from ddiloco.report.workdir import RESOLVED, read_config
@@ -128,7 +129,9 @@ def find(
     folder = workdir_of(url, workdir, stored)
   if started:  # The recipe applies only to new runs.
     settings = {k: v for k, v in settings.items() if k != "recipe"}
+    given = config
     config = changed(workdir_lib.config_of_run(folder, exchange), settings)
+    _consent.require(config, folder, given, how="pass the same to ddiloco.join")
   elif recipe := _recipe.described(config):
     announce(recipe)
   with WRITING:

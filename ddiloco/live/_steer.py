@@ -6,12 +6,19 @@ import uuid
 from collections.abc import Sequence
 
 from ddiloco import config as config_lib
-from ddiloco.config import Config, ConfigError, _spelling, _steerable
+from ddiloco.config import (
+  Config,
+  ConfigError,
+  _functions,
+  _spelling,
+  _steerable,
+)
 from ddiloco.config._steerable import Value, Values
 from ddiloco.config.keys import KEYS
 from ddiloco.engine import _run_data, _steering, startup
 from ddiloco.engine.ports import run_calls
 from ddiloco.engine.sealing import SealedExchange
+from ddiloco.live import _consent
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.protocol import _course
 from ddiloco.protocol.messages import Change
@@ -117,8 +124,13 @@ class Helm:
         "script, and restart one learner at a time."
       )
     built_in = config.program == Config().program
-    if built_in and _steerable.MIXTURE not in changed:
+    own_schedule = _functions.is_function(config.inner.schedule)
+    if built_in and not own_schedule and _steerable.MIXTURE not in changed:
       return
+    # The user has typed what has changed.
+    keys = [key for key in _functions.KEYS if key not in changed]
+    how = "name the run's --workdir"
+    _consent.require(config, self._workdir, how=how, keys=keys)
     from ddiloco.engine.loading import load_program  # imports JAX
 
     data = _run_data.RunData(config, self._exchange)

@@ -41,6 +41,7 @@ from ddiloco.engine.records import (
   read_members,
 )
 from ddiloco.engine.sealing import SealedExchange
+from ddiloco.live import _consent
 from ddiloco.live.log import logger
 from ddiloco.live.workdir import config_of_run, exchange_url, read_start
 from ddiloco.protocol import keys, messages, wire
@@ -165,7 +166,9 @@ def config_of(
   exchange: SealedExchange, workdir: pathlib.Path, learners: int | None
 ) -> Config:
   """The config that a run has now, for so many learners."""
-  values = config_of_run(workdir, exchange).to_dict()
+  config = config_of_run(workdir, exchange)
+  _consent.require(config, workdir, how="give the run's --config")
+  values = config.to_dict()
   if learners is not None:
     values["learners"]["count"] = learners
   return config_lib.from_dict(values)

@@ -123,7 +123,8 @@ def test_the_command_refuses_what_cannot_work(finished, word, why):
   assert store.objects == before
 
 
-def test_a_program_that_cannot_follow_is_not_steered():
+def test_a_program_that_cannot_follow_is_not_steered(monkeypatch):
+  monkeypatch.setenv("DDILOCO_ALLOW_IMPORT", make_config().program)
   world = worlds.begin(make_config())
   with pytest.raises(ConfigError, match="has no method steer.*resume it"):
     worlds.steer(world, 3, f"{RATE}=1")
