@@ -259,6 +259,8 @@ class _Training:
       f"{self._events_max() * (1 + self._extensions):,} events: "
       f"{world.waits_for()}"
     )
+    if world._mistake:
+      self._reason += f"; {world._mistake}"
     if self._faults.under_way:
       self._reason += f"; under way: {to_text(self._faults.under_way)}"
     return True

@@ -13,7 +13,7 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from ddiloco.config import Config, learner_value, seconds_to_ns
+from ddiloco.config import Config, ConfigError, learner_value, seconds_to_ns
 from ddiloco.engine import _sizes
 from ddiloco.engine._sizes import Sizes
 from ddiloco.engine.actor import Place, TapeWriter
@@ -89,6 +89,7 @@ class World:
     )
     self.audit = Audit(self.rules, self.exchange, seed)
     self.processes: dict[str, Process] = {}
+    self._mistake = ""  # the newest `ConfigError` that has ended a process
     self.lives: list[Process] = []  # all there ever were, if `logs`
     self.events = 0
     self.stopped: dict[str, str] = {}  # who is not to come back, and why
@@ -244,6 +245,8 @@ class World:
     if isinstance(process.failure, DamagedRun) and not starting_syncer:
       # One that starts may have read what is not current any more.
       raise InvariantError(f"{process.name} finds damage: {process.failure}")
+    if type(process.failure) is ConfigError:  # as of a user's function
+      self._mistake = f"{process.who} has stopped: {process.failure}"
     left = reason in (COMPLETED, STOPPED) or process.role == RIVAL
     self._go_on_without(process, reason, None if left else RESTART_NS)
 
