@@ -50,6 +50,7 @@ nav:
       - The protocol: docs/protocol.md
       - Differences from the paper: docs/explanation/paper.md
       - The order of the data: docs/explanation/data_order.md
+      - The spectral outer step: docs/explanation/spectral_step.md
       - Large models: docs/explanation/large_models.md
       - Transfers: docs/explanation/transfers.md
       - Learner recovery: docs/explanation/recovery.md
