@@ -19,7 +19,7 @@ from ddiloco.config import Config, ConfigError, LiveConfig
 from ddiloco.engine import _sizes, actor, records
 from ddiloco.engine._sizes import BYTES_PER_GIGABIT, Sizes
 from ddiloco.live import _parts
-from ddiloco.planning import forecast, plan
+from ddiloco.planning import forecast
 from ddiloco.planning.forecast import Forecast
 from ddiloco.planning.plan import Setting
 from ddiloco.protocol.schedule import make_schedule
@@ -100,9 +100,8 @@ class Scale:
   def merge_s(self) -> float:
     """How long the planned syncer takes to merge an average fragment."""
     setting = self.setting
-    values = self.forecast.model_bytes / _F32_BYTES / len(self.rows)
-    cores = setting.assumed.syncer_cores
-    return plan.merging_s(values, len(setting.islands), cores) / self.speed
+    core_s = setting._merging_core_s / len(self.rows)
+    return core_s / setting.assumed.syncer_cores / self.speed
 
   @property
   def is_large(self) -> bool:
