@@ -81,6 +81,8 @@ def _shapes_by_rule(
   config: MergeConfig, layout: Layout
 ) -> dict[OwnRule, tuple[Shape, ...]]:
   """The shapes that each of the users' rules merges."""
+  if not any(map(_functions.is_function, (config.rule, config.embedding_rule))):
+    return {}
   found: dict[OwnRule, set[Shape]] = {}
   for p in range(layout.num_fragments):
     for piece, shape in zip(layout.pieces(p), layout.shapes(p), strict=True):

@@ -102,6 +102,17 @@ def test_a_factored_state_is_accepted_and_replicated(config):
   assert all(x.sharding.is_fully_replicated for x in rows)
 
 
+def test_a_complete_optimizer_is_accepted_with_its_sign_reversed():
+  inner = tiny_config(
+    "x", inner={"name": f"{MISTAKES}:reversed_adafactor"}
+  ).inner
+  params = {"w": np.ones((4, 8), np.float32)}
+  optimizer._check_functions(inner, {"w": "width hidden"}, params)
+  made = optimizer.make_optimizer(inner, {"w": "width hidden"})
+  updates, _ = jax.jit(made.update)(params, made.init(params), params)
+  assert np.all(updates["w"] > 0)
+
+
 @pytest.mark.parametrize(
   "key, name, words",
   [

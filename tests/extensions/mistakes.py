@@ -77,6 +77,10 @@ def with_a_learning_rate(inner, axes):
   return optax.adam(inner.learning_rate)
 
 
+def reversed_adafactor(inner, axes):
+  return optax.chain(optax.adafactor(1.0), optax.scale(-1.0))
+
+
 def factored(inner, axes):
   return optax.scale_by_factored_rms(min_dim_size_to_factor=2)
 

@@ -39,6 +39,14 @@ def test_a_mistake_creates_no_run(tmp_path):
 
 
 @pytest.mark.soak
+def test_a_rule_that_fails_later_stops_the_run_with_its_name(tmp_path):
+  wrong = f"--config.merge.rule={MISTAKES}:overflows"
+  result = launch("simulate", SMALL, wrong, f"--workdir={tmp_path}")
+  assert result.code == 2 and "is not committed" in result.err, result
+  assert list(tmp_path.glob("exchange/commit/*"))
+
+
+@pytest.mark.soak
 def test_a_run_with_all_four_is_steered_recovers_and_replays(tmp_path, rates):  # noqa: F811
   inner = {"name": SIGNUM, "schedule": INVERSE_SQRT, "on_overwrite": "scale"}
   config = tiny_config(
