@@ -71,6 +71,14 @@ def test_a_rule_gets_the_weights_and_also_a_single_update(weights):
     ),
     pytest.param(
       {
+        "merge": {"rule": MEDIAN},
+        "codec": {"up": ROW_INT8, "down": "int4"},
+        "outer": {"spectral": True},
+      },
+      marks=pytest.mark.soak,
+    ),
+    pytest.param(
+      {
         "codec": {"up": f"{MISTAKES}:transposes", "down": ROW_INT8}
         | {"down_error_feedback": False, "rounding": "stochastic"},
         "outer": {"momentum": 0.9},

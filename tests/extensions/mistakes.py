@@ -42,7 +42,7 @@ def divides_by_zero(updates, weights):
 
 
 def overflows(updates, weights):
-  return jnp.exp(1000 * updates[0])
+  return jnp.where(jnp.abs(updates[0]) > 0.006, jnp.inf, updates[0])
 
 
 def weighted(updates, weights):

@@ -42,7 +42,7 @@ def test_a_mistake_creates_no_run(tmp_path):
 def test_a_rule_that_fails_later_stops_the_run_with_its_name(tmp_path):
   wrong = f"--config.merge.rule={MISTAKES}:overflows"
   result = launch("simulate", SMALL, wrong, f"--workdir={tmp_path}")
-  assert result.code == 2 and "is not committed" in result.err, result
+  assert result.code == 1 and "is not committed" in result.out, result
   assert list(tmp_path.glob("exchange/commit/*"))
 
 
