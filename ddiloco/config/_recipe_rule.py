@@ -6,9 +6,12 @@ not check for either.
 """
 
 import dataclasses
+import math
 from collections.abc import Mapping
 
 Value = bool | int | float | str
+
+_ASSUMED_MERGES = 100  # of each fragment, in a run whose length is unknown
 
 # The keys that `choose` may return. Do not remove one: stored runs may have it.
 KEYS = (
@@ -62,19 +65,37 @@ class Facts:
 
 def choose(facts: Facts) -> dict[str, Value]:
   """The settings for a run, by their dotted keys."""
-  chosen: dict[str, Value] = {}
-  if not facts.fine_tuning:
-    chosen |= {"inner.b1": 0.6, "inner.b2": 0.99}
-  if facts.merge_rule != "rda":
-    return chosen  # The outer rates below suit the norm of RDA's result.
+  if facts.fine_tuning:
+    return {}
+  return _inner_betas(facts) | _outer_step(facts)
 
-  # Momentum pays only if the run has many more merges than it averages over.
-  momentum = 0.0
-  if facts.merges is not None and not facts.fine_tuning:
-    momentum = min(0.9, max(0.0, 1 - 30 / facts.merges))
+
+def _inner_betas(facts: Facts) -> dict[str, Value]:
+  """Adam's betas. Long runs with large batches get the usual 0.9 and 0.95."""
+  betas: dict[str, Value] = {}
+  if facts.steps is not None:
+    # A short run gains from a first moment that forgets quickly.
+    betas["inner.b1"] = _clip(1 - 9 / math.sqrt(facts.steps), 0.5, 0.9)
+  if facts.learner_tokens is not None:
+    # The second moment averages over about a million tokens.
+    betas["inner.b2"] = _clip(1 - facts.learner_tokens / 1e6, 0.95, 0.995)
+  return betas
+
+
+def _outer_step(facts: Facts) -> dict[str, Value]:
+  """A spectral step, with more momentum and a lower rate in longer runs."""
+  if facts.merge_rule != "rda":
+    return {}  # The learning rate below suits only the norm of RDA's result.
+  merges = _ASSUMED_MERGES if facts.merges is None else max(facts.merges, 1)
+  momentum = min(1 - merges**-0.25, 0.9)
   momentum = float(facts.fixed.get("outer.momentum", momentum))
-  return chosen | {
-    "outer.spectral": not facts.fine_tuning,
-    "outer.learning_rate": min(0.65, 2.5 * (1 - momentum)),
+  return {
+    "outer.spectral": True,
     "outer.momentum": momentum,
+    # Momentum multiplies a steady gradient by 1 / (1 - momentum).
+    "outer.learning_rate": min(2.5 * (1 - momentum), 1.0),
   }
+
+
+def _clip(value: float, low: float, high: float) -> float:
+  return min(max(value, low), high)
