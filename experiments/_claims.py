@@ -17,6 +17,8 @@ def record(claim: Claim) -> dict[str, Any]:
   terms = {"of": dict(claim.of), "what": claim.what}
   bounds = {"above": claim.above, "below": claim.below}
   over = {} if claim.over is None else {"over": dict(claim.over)}
+  if claim.gap_to is not None:
+    over["gap_to"] = dict(claim.gap_to)
   return terms | over | {k: x for k, x in bounds.items() if math.isfinite(x)}
 
 

@@ -139,6 +139,9 @@ def check_labels(
     who = f"the claim {claim.text!r}"
     _check_selects(who, claim.of, runs)
     _check_selects(who, claim.over or {}, runs)
+    _check_selects(who, claim.gap_to or {}, runs)
+    if claim.gap_to is not None and claim.over is None:
+      raise ValueError(f"{who} has gap_to, which also needs `over`.")
     if claim.what not in measures:
       raise ValueError(
         f"{who} is about {claim.what!r}, which is not measured. Choose one of "

@@ -151,11 +151,19 @@ def judge(results: Results | None, claim: Claim) -> tuple[str, str]:
   results = results or {"runs": []}
   ours = _lowest(results, claim.what, claim.of)
   theirs = _lowest(results, claim.what, claim.over or claim.of)
-  if not ours.keys() & theirs.keys():
+  base = _lowest(results, claim.what, claim.gap_to or claim.of)
+  seeds = sorted(ours.keys() & theirs.keys() & base.keys())
+  if not seeds:
     return "", MISSING
   if claim.over is None:
     value = interval(ours.values())
     shown = _COLUMNS[claim.what][1](value.mean)
+  elif claim.gap_to is not None:
+    if any(theirs[x] <= base[x] for x in seeds):
+      return "no gap to compare with", NOISE
+    shares = [(ours[x] - base[x]) / (theirs[x] - base[x]) for x in seeds]
+    value = interval([100 * share for share in shares])
+    shown = str(value)
   else:
     value = gap_percent(ours, theirs)
     shown = str(value)

@@ -70,6 +70,8 @@ class Claim(NamedTuple):
   below: float = math.inf
   above: float = -math.inf
   what: str = "loss"  # of what is kept of a run
+  # With this, the value is our gap to these runs, in % of the gap of `over`.
+  gap_to: Labels | None = None
 
   def about(self, what: str, name: str) -> "Claim":
     """The same claim about another value than the loss, called `name`."""

@@ -76,6 +76,21 @@ def test_a_claim_holds_if_its_whole_interval_does(below, above, state):
   assert pages.judge(measured, claim) == ("1.07% (0.78 to 1.35)", state)
 
 
+def test_a_claim_can_compare_two_gaps():
+  measured = results(
+    {
+      ("near", "1"): (1.1, 2.4, 3.2),
+      ("far", "1"): (1.4, 3.6, 3.8),
+      ("base", "1"): (1.0, 2.0, 3.0),
+    }
+  )
+  near, far, base = ({"a": x} for x in ("near", "far", "base"))
+  claim = Claim("", near, over=far, gap_to=base, below=50)
+  assert pages.judge(measured, claim) == ("25.00% (25.00 to 25.00)", "holds")
+  inverted = claim._replace(over=base, gap_to=far)
+  assert pages.judge(measured, inverted)[0] == "no gap to compare with"
+
+
 def test_a_sweep_goes_past_its_best_value_which_later_seeds_take():
   axis, losses = "outer.learning_rate", {}
   grid = {"learners.count": (2, 4), axis: (1, 2, 3, 4, 5)}
