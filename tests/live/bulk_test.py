@@ -13,7 +13,7 @@ import pytest
 
 from ddiloco.chaos import proxy as proxies
 from ddiloco.engine.ports import ExchangeError, ExchangeRefused
-from ddiloco.live import _requests
+from ddiloco.live import _bulk, _requests
 from ddiloco.live import stores as addresses
 from ddiloco.live.exchange import TensorStoreExchange
 from tests.live import links, processes, stores
@@ -184,6 +184,14 @@ def test_objects_of_earlier_releases_are_read(url, key):
     assert opened(url).get(key).value == value_of(parts)
   raw(url)[key] = old_object(value_of(5))[:258]
   assert opened(url).get(key).value == value_of(5)[:250], "it was truncated"
+
+
+@pytest.mark.parametrize("first", [95, 100, 150])
+def test_a_range_beyond_the_object_is_recognized(url, first):
+  """Reads of a truncated object run in parallel, and any may fail first."""
+  raw(url)[PARAMS] = bytes(100)
+  with pytest.raises(_bulk.NoSuchRange):
+    opened(url)._bulk._objects.read(PARAMS, slice(first, first + 50))
 
 
 def test_a_large_old_object_is_read_in_parallel_ranges(remote, pool):

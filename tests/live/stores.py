@@ -22,6 +22,7 @@ for _name in ("GCE_METADATA_ROOT", "GCE_METADATA_HOST", "GCE_METADATA_IP"):
 # Prints its port once it listens, and ends with its parent. The emulator itself
 # heeds no condition and tells no reader a generation: commits rest on both.
 _GCS = """
+import re
 import sys
 from http import HTTPStatus
 from gcp_storage_emulator.exceptions import NotFound
@@ -49,6 +50,24 @@ def with_generations(handler):
 
 for name in ("insert", "get", "delete"):
   setattr(objects, name, with_generations(getattr(objects, name)))
+
+# To a range that starts beyond the object it replies with a malformed success,
+# where the service replies 416.
+def within_object(handler):
+  def handle(request, response, storage, *args, **kwargs):
+    span = re.fullmatch("bytes=([0-9]+)-.*", request.get_header("range", ""))
+    where = request.params["bucket_name"], request.params["object_id"]
+    try:
+      beyond = span and int(span[1]) >= len(storage.get_file(*where))
+    except NotFound:
+      beyond = False
+    if beyond:
+      response.status = HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE
+    else:
+      handler(request, response, storage, *args, **kwargs)
+  return handle
+
+objects.download = within_object(objects.download)
 
 from gcp_storage_emulator.server import create_server  # takes these handlers
 server = create_server("127.0.0.1", 0, in_memory=True)
