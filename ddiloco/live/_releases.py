@@ -100,9 +100,7 @@ def check_peers(exchange: SealedExchange) -> None:
     ConfigError: a process of an earlier release is still running.
   """
   first = read_record(Commit, exchange.get(keys.commit(0)))
-  peers = list(_peers(exchange))
-  for peer in peers:
-    _formats.refuse_newer(f"{peer.who} in {exchange.url}", peer.format)
+  peers = peers_unless_newer(exchange)
   if any(
     isinstance(x.record, Lease) and x.format == WIRE_FORMAT for x in peers
   ):
@@ -110,6 +108,14 @@ def check_peers(exchange: SealedExchange) -> None:
   earlier = [x for x in peers if x.format != WIRE_FORMAT and x.may_be_running]
   if earlier:
     _watch(exchange, earlier, _longest_silence_s(first))
+
+
+def peers_unless_newer(exchange: SealedExchange) -> list[_Peer]:
+  """The run's processes; `NewerFormat` if one is from a newer release."""
+  peers = list(_peers(exchange))
+  for peer in peers:
+    _formats.refuse_newer(f"{peer.who} in {exchange.url}", peer.format)
+  return peers
 
 
 def _peers(exchange: SealedExchange) -> Iterator[_Peer]:

@@ -8,6 +8,7 @@ from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError, _recipe
 from ddiloco.engine.records import read_record
 from ddiloco.engine.sealing import SealedExchange
+from ddiloco.live import _releases
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live.log import logger
 from ddiloco.protocol import keys
@@ -18,11 +19,13 @@ def stored_config(exchange: SealedExchange) -> Config | None:
   """The config of the exchange's run, without the changes of `ddiloco steer`.
 
   It is None if there is no run, or its first commit cannot be read. Whoever
-  starts such a run names the damage.
+  starts such a run names the damage. Raises `NewerFormat` if a newer release
+  works on the run.
   """
   first = read_record(Commit, exchange.get(keys.commit(0)))
   if first is None or first.genesis is None:
     return None
+  _releases.peers_unless_newer(exchange)
   return workdir_lib._launched_config(exchange)
 
 
