@@ -109,8 +109,7 @@ def lay_out(config: Config, params: Any) -> Layout:
   ):
     raise ConfigError(
       f"merge.embedding_pattern = {pattern!r}, but it is found in no "
-      f"parameter's path: they are {layout.tensors[0].path!r} and the like "
-      "(ddiloco fragments --all lists them)."
+      f"parameter's path: they are {layout.tensors[0].path!r} and the like."
     )
   _extensions.check(config, layout)
   return layout
