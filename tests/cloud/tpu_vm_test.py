@@ -39,7 +39,8 @@ def gcloud_commands(printed):
 def test_a_dry_run_prints_the_plan_and_calls_nothing(cloud):
   printed = done("tpu_vm", *FIRST_RUN, *DRY).out
   head, *slices = gcloud_commands(printed)
-  assert head["machine-type"] == "n2-standard-8"
+  # The plan counts 19 cores with the spectral step, and 7 without.
+  assert head["machine-type"] == "n2-standard-32"
   assert [x["accelerator-type"] for x in slices] == ["v6e-4"] * 2
   assert "gs://bucket/run-checkpoints" in printed and not cloud.get("calls")
 
