@@ -1,34 +1,40 @@
 """What does it cost to split one batch among more learners?
 
-All runs have equal tokens. Learners that share one batch are no faster than one
-learner: a failure costs less, and traffic rises. With a full batch each, 16
-learners are 14 times as fast as one (see the time column). But they take 127
-steps instead of 1,954, which is far too few.
-
-Unlike in the paper, the loss rises with every doubling. Longer runs reduce
-this, for 4 learners and for 16 ([token_budget](token_budget.md)). The inner
-learning rate is the best one for 4 and 16 learners, and within 0.2% of the best
-loss for data-parallel training ([small_rate](small_rate.md), [muon](muon.md)).
+All runs have equal tokens and the same inner learning rate, which is the best
+one for data-parallel training. That baseline also has its best betas. The
+learners use the [recipe](../../docs/how-to/settings.md#the-recipe) and int4 in
+both directions. "Best single learner" is the best setting that was found for
+one replica, with the spectral step and any sync interval.
 """
 
-from ..study import Study, loss_over
-from . import BEST_RATE, TINY, split
+from ..study import loss_over
+from ._recipe import DATA_PARALLEL, NO_RECIPE, TINY_STUDY
 
-_COUNTS = (1, 2, 4, 8, 16)
-_OWN = {"learners.batch_size": (8,)}
-_ALONE = "data-parallel"
+_ALONE, _SINGLE = "data-parallel", "best single learner"
+_SINGLE_KEYS = {
+  "learners.count": 1,
+  "sync.interval_steps": 12,
+  "sync.num_fragments": 12,
+  "sync.overlap_steps": 1,
+  "sync.keep_progress": True,
+  "outer.momentum": 0.53,
+}
+_RUNS = {
+  _ALONE: DATA_PARALLEL,
+  _SINGLE: _SINGLE_KEYS,
+  **{str(count): {"learners.count": count} for count in (2, 4, 8, 16)},
+  "8, no recipe": {"learners.count": 8} | NO_RECIPE,
+  "16, own batches": {"learners.count": 16, "learners.batch_size": (8,)},
+}
+_TARGETS = (4, 2), (8, 5), (16, 8)
 
-STUDY = Study(
+STUDY = TINY_STUDY._replace(
   paper="Table 11",
-  grid={
-    "learners": {_ALONE: {"variant": "data_parallel"}}
-    | {str(count): split(count) for count in _COUNTS}
-    | {f"{n}, own batches": split(n) | _OWN for n in _COUNTS}
-  },
-  keys=TINY | BEST_RATE,
+  grid={"learners": _RUNS},
   baseline={"learners": _ALONE},
   claims=[
-    loss_over("learners", count, _ALONE, below=bound)
-    for count, bound in ((2, 3), (4, 5), (8, 8))
+    loss_over("learners", count, other, below=bound)
+    for other in (_ALONE, _SINGLE)
+    for count, bound in _TARGETS
   ],
 )

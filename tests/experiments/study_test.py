@@ -129,7 +129,10 @@ def test_runs_of_a_study_are_legal_and_its_claims_are_about_them(name):
     batch = sum(sizes * (config.learners.count // len(sizes)))
     # Three learners share 30, or 48 questions about images. In some studies
     # each brings a batch of its own.
-    assert batch in (study.GLOBAL_BATCH, 30, 48) or sizes == (8,)
+    if config.init.path:  # a released model, which is large for a CPU
+      assert batch == 4
+    else:
+      assert batch in (study.GLOBAL_BATCH, 30, 48) or sizes == (8,)
   for claim in of.claims:
     for labels in (claim.of, claim.over or claim.of, of.baseline):
       assert any(labels.items() <= run.labels.items() for run in runs), claim

@@ -1,0 +1,37 @@
+"""Does the recipe work in a setting that was not used to choose it?
+
+The model has 0.26 M parameters, there are six learners, and the text is the
+source code of Python's standard library. The recipe was chosen with other model
+sizes, other numbers of learners and English speeches.
+
+Each method takes its best inner learning rate on the first seed.
+"""
+
+from ..study import WITH_RECIPE, Claim, loss_over
+from ._recipe import DATA_PARALLEL, EVALUATION, NO_RECIPE, TINY_STUDY, Axis
+
+_SIX = {"learners.count": 6}
+_METHODS: Axis = {
+  "data-parallel": DATA_PARALLEL | {"learners.batch_size": (30,)},
+  "recipe": _SIX,
+  "no recipe": _SIX | NO_RECIPE,
+}
+_RATE = "inner.learning_rate"
+_SOURCE = {"data.source": "experiments.studies._recipe:python_source"}
+
+STUDY = TINY_STUDY._replace(
+  grid={"method": _METHODS, _RATE: (1.5e-3, 3e-3, 6e-3, 1.2e-2, 2.4e-2)},
+  defaults={**WITH_RECIPE, **EVALUATION, **_SOURCE},
+  tuned=_RATE,
+  baseline={"method": "data-parallel"},
+  claims=[
+    Claim(
+      "gap to data-parallel with the recipe, as a share of the gap without it",
+      {"method": "recipe"},
+      over={"method": "no recipe"},
+      gap_to={"method": "data-parallel"},
+      below=50,
+    ),
+    loss_over("method", "recipe", "no recipe", below=0),
+  ],
+)
