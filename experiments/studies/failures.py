@@ -9,7 +9,7 @@ slices. Slices fail only in the first 468 s, which favours the slower runs.
 Failures lower the loss slightly, because at equal tokens smaller batches mean
 more steps. The claims compare each method only with itself. At every failure
 rate, the learners finish sooner than elastic data-parallel training, but with a
-clearly higher loss.
+clearly higher loss: 6.8% higher with 1,200,000 chips.
 """
 
 from ..study import Study, loss_over

@@ -1,10 +1,22 @@
 """What does it cost to split one batch among more learners?
 
-All runs have equal tokens and the same inner learning rate, which is the best
-one for data-parallel training. That baseline also has its best betas. The
-learners use the [recipe](../../docs/how-to/settings.md#the-recipe) and int4 in
-both directions. "Best single learner" is the best setting that was found for
-one replica, with the spectral step and any sync interval.
+All runs have the same token budget, and the inner learning rate that is best
+for data-parallel training. That baseline also has its best betas. The learners
+use the [recipe](../../docs/how-to/settings.md#the-recipe) and int4 in both
+directions. Their closing rounds give them 1% more tokens.
+
+The recipe removes about two thirds of the gap for eight learners. Unlike in the
+paper, the loss still rises with every doubling, and four learners narrowly miss
+their target. Part of the gain is a better optimizer: one learner with the
+spectral step beats data-parallel AdamW, and the gaps to it are 2 points wider.
+
+Learners that share one batch are no faster than one learner. With a full batch
+each, 16 learners take a quarter of the steps, which is too few for this model.
+
+The settings were chosen on two other seeds, with a faster reimplementation that
+has no compression and is not shipped. That search had 30 runs for data-parallel
+training, 32 for one learner, and 32 to 44 each for 4, 8 and 16 learners. A few
+settings for one learner were as good as the one here, within the noise.
 """
 
 from ..study import loss_over

@@ -1,7 +1,8 @@
 """Which parts of the recipe suit a short fine-tuning?
 
 Two learners fine-tune SmolLM2-135M on the speeches for 48 steps, and merge each
-fragment every six steps. The first run downloads the model.
+fragment every six steps. The first run downloads the model. A run needs
+well over 10 GB of memory.
 """
 
 from ..study import loss_over
