@@ -3,7 +3,7 @@
   ddiloco simulate --config=byo_flax --workdir=runs/byo_flax
 
 Hardware: 2 CPU cores. Time: under a minute.
-Expected: a held-out loss of about 2.17 nats per byte, from 5.6 at the start.
+Expected: a held-out loss of about 1.98 nats per byte, from 5.6 at the start.
 `ddiloco local` trains the same in processes of their own.
 """
 

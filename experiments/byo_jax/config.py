@@ -3,7 +3,7 @@
   ddiloco simulate --config=byo_jax --workdir=runs/byo_jax
 
 Hardware: 2 CPU cores. Time: under a minute.
-Expected: a held-out loss of about 2.40 nats per byte, from 5.7 at the start.
+Expected: a held-out loss of about 2.20 nats per byte, from 5.7 at the start.
 `ddiloco local` trains the same in processes of their own.
 """
 

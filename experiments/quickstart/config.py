@@ -12,7 +12,7 @@ After a colon, another algorithm of the family on the same model and data:
 `:elastic_data_parallel` (simulated only).
 
 Hardware: 2 CPU cores. Time: 2 to 3 minutes.
-Expected: a held-out loss of about 1.72 nats per byte (2.5 bits), below 1.9.
+Expected: a held-out loss of about 1.6 nats per byte (2.3 bits), below 1.9.
 Longer: --config.stop.tokens=6000000 --config.inner.decay=6000000
 """
 
