@@ -10,10 +10,9 @@ patches in front of a question; only the answer is trained on. Held out are
 After a colon, another algorithm, as for the quickstart.
 
 Hardware: 2 CPU cores. Time: 5 minutes.
-Expected: 85% of the held-out questions answered (85.1% in a live run, 85.8% in
-a simulated one). Who sees no image gets 37.3% with the commonest answer, and
-66.9% with the commonest one to the very same question (python -m
-experiments.vqa.baselines).
+Expected: about 88% of the held-out questions answered (88.5% in a simulated
+run). Without the image, the commonest answer gets 37.3%, and the commonest one
+to the same question 66.9% (python -m experiments.vqa.baselines).
 """
 
 import ml_collections
