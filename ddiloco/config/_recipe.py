@@ -252,5 +252,6 @@ def _described_facts(config: Config) -> str:
   if run.steps is None:
     parts.append("an unknown number of steps (stop.rounds would give it)")
   else:
-    parts.append(f"{run.steps:,} steps, {run.merges:,} merges per fragment")
+    merges = f"{run.merges:,} merge{'s' * (run.merges != 1)}"
+    parts.append(f"{run.steps:,} steps, {merges} per fragment")
   return ", ".join(parts)

@@ -3,15 +3,16 @@
 All runs have the same token budget, and the inner learning rate that is best
 for data-parallel training. That baseline also has its best betas. The learners
 use the [recipe](../../docs/how-to/settings.md#the-recipe) and int4 in both
-directions. Their closing rounds give them 1% more tokens.
+directions. The final merge gives them 1% more tokens.
 
 The recipe removes about two thirds of the gap for eight learners. Unlike in the
 paper, the loss still rises with every doubling, and four learners narrowly miss
 their target. Part of the gain is a better optimizer: one learner with the
 spectral step beats data-parallel AdamW, and the gaps to it are 2 points wider.
 
-Learners that share one batch are no faster than one learner. With a full batch
-each, 16 learners take a quarter of the steps, which is too few for this model.
+Learners that share one batch are no faster than one learner. With their own
+batches of 8 sequences, 16 learners take a quarter of the steps, which is too
+few for this model.
 
 The settings were chosen on two other seeds, with a faster reimplementation that
 has no compression and is not shipped. That search had 30 runs for data-parallel
