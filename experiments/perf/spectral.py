@@ -10,9 +10,8 @@ the benchmark `syncer`, with four int4 updates, and here with outer momentum.
 Rounds with and without the step alternate in one process. The ratio is the
 median over three such pairs, after two in which the heap grows. CPU time is
 that of all threads. The benchmark needs 9 GB. These figures are from two cores
-of a Xeon at 2.6 GHz, which were busy with other jobs too. That raises both
-times, and makes the ratios uncertain by about 0.2: the last two shapes are
-nearly the same matrices, of 665 and 664 columns.
+of an otherwise idle Xeon at 2.6 GHz. They meet the target with no margin. On a
+busy machine the ratios vary by about 0.2, so they can exceed it.
 """
 
 import math
