@@ -1,10 +1,11 @@
-"""Released weights, trained on by several islands.
+"""Fine-tunes a released model with two learners.
 
   ddiloco local --config=finetune:HuggingFaceTB/SmolLM2-135M --workdir=runs/smol
 
-After the colon stands the model's name on the Hugging Face hub, or a folder
-with config.json, tokenizer.json and safetensors files, of Gemma 3 or 4, Llama,
-Mistral or Qwen 3. `ddiloco export --format=transformers` writes such a folder.
+After the colon, name a model on the Hugging Face hub, or a folder with
+config.json, tokenizer.json and safetensors files. The model must be Gemma 3 or
+4, Llama, Mistral or Qwen 3. `ddiloco export --format=transformers` writes such
+a folder. Without data.path, it trains on the State of the Union addresses.
 """
 
 import ml_collections
@@ -18,7 +19,7 @@ _DEFAULT_RECIPE = "auto"
 
 
 def get_config(folder: str) -> ml_collections.ConfigDict:
-  """Two islands and small steps on the checkpoint's own tokens."""
+  """The config for a folder or hub name, with its shape and tokenizer."""
   config = configs.get("quickstart", recipe="none")
   path = _hub.config_folder(folder)
   config.init.path = folder
@@ -28,7 +29,7 @@ def get_config(folder: str) -> ml_collections.ConfigDict:
 
 
 def small_steps(config: ml_collections.ConfigDict) -> ml_collections.ConfigDict:
-  """The same config, for a model that has learnt most already."""
+  """Applies the settings for fine-tuning to a config, and returns it."""
   config.data.tokenizer = "file"
   config.data.sequence_length = 512
   # An embedding of 262,144 tokens, in one piece, takes more than all the rest.

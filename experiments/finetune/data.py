@@ -1,4 +1,4 @@
-"""Prompts and replies, of the speeches that no other run trains on."""
+"""Prompts and replies from the speeches that pre-training holds out."""
 
 import re
 from collections.abc import Iterator
@@ -8,7 +8,7 @@ from ddiloco.lm.documents import Document, read_documents
 
 
 def replies(config: Config) -> Iterator[Document]:
-  """Sentences whose first three words are the prompt."""
+  """Yields sentences, each with its first three words as the prompt."""
   usual = Config()
   for speech in list(read_documents(usual))[-usual.data.heldout_documents :]:
     for words in re.finditer(rb"(?<=\. )((?:\w+ ){3})([^.]+\.)", speech.text):
