@@ -13,23 +13,29 @@ from typing import Any, NamedTuple
 
 from ddiloco.planning.goodput import half_width
 
-from . import _claims, _settings, _study_file
+from . import _claims, _labels, _settings, _study_file
 from .study import Claim, Labels, Study
 
 _HERE = pathlib.Path(__file__).parent
 RESULTS = _HERE / "results"
-HOLDS, FAILS, NOISE, MISSING = "holds", "does not", "within noise", "not run"
+HOLDS, FAILS, NOISE, MISSING = "holds", "fails", "within noise", "not run"
 _LATE = "bound not recorded in advance"
 CANNOT = "cannot be tested here"
 UNTESTED = {  # claims that need billions of parameters, by paper item
   "Tables 2 to 12": "text and vision benchmarks match data-parallel training",
-  "Table 12": "learners are ahead after 130 and 650 tokens per parameter",
+  "Table 12": "learners close the gap at 130 and 650 tokens per parameter",
   "Table 14, Figure 7": "there is no gap at 5 and 9 B parameters",
 }
+_PAPER = "the [Decoupled DiLoCo paper](https://arxiv.org/abs/2604.21428)"
+_OPEN = "Left open"  # as `Study.paper`
+_GUIDE = (
+  "The [guide to these pages](README.md#how-to-read-the-pages) explains the "
+  "symbols, the columns and the hardware.\n"
+)
 # Studies that record a search share a published page: its title, its studies.
 _SEARCHES = {
   "search_gap": (
-    "Searching by hand for the gap's cause",
+    "Narrowing the gap to data-parallel training by manual tuning",
     ("gap", "tuning", "tuned"),
   ),
   "search_rates": (
@@ -37,7 +43,7 @@ _SEARCHES = {
     ("small_rate", "inner_rate", "outer_rate"),
   ),
   "search_ideas": (
-    "Ideas that were tried",
+    "Ideas beyond the paper",
     ("open_questions", "trials", "heloco"),
   ),
 }
@@ -46,17 +52,17 @@ Results = Mapping[str, Any]  # what `experiments.run` writes
 Point = tuple[tuple[str, str], ...]  # labels by axis
 _COLUMNS: dict[str, tuple[str, Callable[[float], str]]] = {
   "loss": ("loss", "{:.4f}".format),
-  "merged": ("merged", "{:.1%}".format),
+  "merged": ("tokens merged", "{:.1%}".format),
   "participants": ("updates per round", "{:.2f}".format),
   "rounds": ("rounds", "{:.0f}".format),
   "rounds_per_step": ("rounds per step", "{:.2f}".format),
-  "up_bytes": ("up, MB", lambda value: f"{value / 1e6:.0f}"),
-  "down_bytes": ("down, MB", lambda value: f"{value / 1e6:.0f}"),
-  "peak_bytes": ("largest round up, kB", lambda value: f"{value / 1e3:.0f}"),
+  "up_bytes": ("upload, MB", lambda value: f"{value / 1e6:.0f}"),
+  "down_bytes": ("download, MB", lambda value: f"{value / 1e6:.0f}"),
+  "peak_bytes": ("peak upload, kB", lambda value: f"{value / 1e3:.0f}"),
   "sequences_per_s": ("sequences per second", "{:.3g}".format),
   "mbps": ("link, Mbit/s", "{:,.1f}".format),
   "tokens": ("tokens, M", lambda value: f"{value / 1e6:.3f}"),
-  "virtual_s": ("time, s", "{:.0f}".format),
+  "virtual_s": ("simulated time, s", "{:.0f}".format),
   "goodput": ("goodput", "{:.1%}".format),
 }
 
@@ -99,9 +105,12 @@ def gap_percent(
 def load(name: str) -> tuple[Study, str]:
   """A study by its name or its file's path, and its docstring."""
   if _study_file.is_path(name):
-    return _study_file.load(name)
-  module = importlib.import_module(f".studies.{name}", __package__)
-  return module.STUDY, module.__doc__
+    study, docstring = _study_file.load(name)
+  else:
+    module = importlib.import_module(f".studies.{name}", __package__)
+    study, docstring = module.STUDY, module.__doc__
+  claims = [_labels.worded(name, claim) for claim in study.claims]
+  return study._replace(claims=claims), docstring
 
 
 def names() -> list[str]:
@@ -232,7 +241,7 @@ def numbers(study: Study, results: Results) -> str:
       row.append(gap_percent(ours, theirs) if compared else "")
     rows.append(row)
   if study.baseline:
-    head.append(f"loss over {', '.join(study.baseline.values())}")
+    head.append(f'loss vs. "{_labels.described(study.baseline)}"')
   return table(head, rows)
 
 
@@ -252,7 +261,8 @@ def _settings_section(study: Study, results: Results) -> str:
       rows[", ".join(labels.values()) or "all", _settings.listed(keys)] = None
   shared = {key: x for key, x in common.items() if key not in study.grid}
   text += (
-    "Unless a run's labels, its algorithm or a table below say otherwise:\n\n"
+    "Every run has the following settings, except where its name, its "
+    "algorithm or a table below changes them:\n\n"
     f"{_settings.listed(shared)}.\n"
   )
   if rows:
@@ -299,9 +309,34 @@ def _time_note(results: Results) -> str:
 def _seeds_note(results: Results) -> str:
   seeds = sorted({run["seed"] for run in results["runs"]})
   if len(seeds) == 1:
-    return f"One seed (seed {seeds[0]})" if seeds[0] else "One seed"
-  which = f" {seeds[0]} to {seeds[-1]}" if seeds[0] else ""
-  return f"Means over seeds{which}, 95% intervals"
+    return f"One seed (seed {seeds[0]}) was run"
+  return (
+    f"Figures are means over seeds {seeds[0]} to {seeds[-1]}, with 95% "
+    "confidence intervals in parentheses"
+  )
+
+
+def _reference(name: str, study: Study) -> str:
+  """The line that names the parts of papers that a study refers to."""
+  if not study.paper:
+    return ""
+  if _study_file.is_path(name):
+    return f"*Reference: {study.paper}*\n"
+  if study.paper == _OPEN:
+    return f"*This question is left open by {_PAPER}.*\n"
+  parts = [
+    f"{x} of {_PAPER}" if re.match("Table|Figure|Section|Appendix", x) else x
+    for x in study.paper.split("; ")
+  ]
+  return f"*Compare with {', and with '.join(parts)}.*\n"
+
+
+def _command(study: Study, results: Results) -> str:
+  """The command that repeats a study."""
+  command: str = results["command"]
+  if study.commit:
+    return f"git checkout {study.commit}\n    {command}"
+  return command.replace("python -m experiments.run ", "ddiloco study ", 1)
 
 
 def page(name: str, results: Results) -> str:
@@ -309,30 +344,34 @@ def page(name: str, results: Results) -> str:
   study, docstring = load(name)
   title, _, text = docstring.strip().partition("\n")
   tuned = study.tuned and (
-    f"Later seeds use only the first seed's best `{study.tuned}`.\n"
+    f"The first seed chooses the best `{study.tuned}`, and later seeds use "
+    "only that value. So the losses of rows with different numbers of seeds "
+    "are not directly comparable.\n"
   )
-  command = results["command"]
-  if study.commit:
-    command = f"git checkout {study.commit}\n    {command}"
   rows = [(x.text, bound(x), *_verdict(results, x)) for x in study.claims]
   claims = table(["claim", "expected", "measured", "verdict"], rows)
-  paper = f"*{study.paper}*\n" if study.paper else ""
   file = urllib.parse.quote(_study_file.short_name(name))
   loss = (
-    "Loss: held-out nats per byte at the end.\n\n"
+    "The loss is measured on held-out data at the end, in nats per byte. In "
+    "the plot, a dot is one seed and a bar is the mean.\n\n"
     f"![Losses of every run]({file}.svg)\n"
   )
   if published(name) not in (None, results):
-    text += "\n\n**The text describes published runs; the tables are yours.**"
+    text += (
+      "\n\n**The text above describes the published runs. The tables below "
+      "show your runs.**"
+    )
+  study, results = _labels.displayed(name, study, results)
   if timelines(results):  # runs that end sooner have none
     text += (
-      "\n\nSteps (green) and waits (orange) from {} to {} s, a row for each "
-      "learner:\n\n![Timelines]({}_timelines.svg)"
+      "\n\nEach row shows one learner's steps (green) and waits (orange) from "
+      "{} to {} s:\n\n![Timelines]({}_timelines.svg)"
     ).format(*study.timeline_s, file)
   return (
-    f"# {title}\n\n{paper}{text}\n\n    {command}\n\n"
+    f"# {title}\n\n{_reference(name, study)}{text}\n\n"
+    f"    {_command(study, results)}\n\n"
     f"{claims if rows else ''}\n"
-    f"{_seeds_note(results)} ([numbers]({file}.json)).\n"
+    f"{_seeds_note(results)} ([raw results]({file}.json)).\n"
     f"{tuned}{_time_note(results)}"
     f"{loss if by_point(results, 'loss') else ''}\n{numbers(study, results)}"
     f"{_settings_section(study, results)}"
@@ -346,7 +385,9 @@ def plot(results: Results) -> str:
   low, high = min(every), max(every)
   unit = 10.0 ** math.floor(math.log10(max(high - low, 1e-3)))
   ticks = range(math.ceil(low / unit), math.ceil(high / unit))
-  left, width, line = 260, 440, 18
+  longest = max(len(", ".join(label for _, label in x)) for x in points)
+  left = min(max(260, round(6.5 * longest) + 12), 460)  # 6.5 px a character
+  width, line = 700 - left, 18
 
   def x(loss: float) -> str:
     return f"{left + width * (loss - low) / max(high - low, 1e-9):.1f}"
@@ -403,8 +444,53 @@ def _svg(marks: Iterable[str], height: int) -> str:
   )
 
 
+_HOW_TO_READ = f"""
+## How to read the pages
+
+Tables, figures and sections are those of {_PAPER},
+unless another paper is named. "Left open" marks a question that the paper does
+not answer.
+
+**"A" vs. "B"** is the percentage by which A's value exceeds B's, compared seed
+by seed. For a loss, a negative figure means that A is better. The **gap** is
+that percentage for learners and data-parallel training.
+
+M is the number of learners, and K the quorum. P is the number of fragments, H
+the steps between two merges of a fragment, and tau the steps that a round may
+take. After a number, M means million. The
+[glossary](../../docs/explanation/glossary.md) explains the other terms.
+
+| column | meaning |
+| --- | --- |
+| tokens merged | The share of the trained tokens that reached the global \
+model. |
+| updates per round | The mean number of updates that a round merged. |
+| rounds per step | The rounds, divided by the most steps of any learner. |
+| upload, download | The traffic of all learners together. |
+| simulated time | The run's length on the simulated cluster, with start-up. |
+| goodput | The share of the learners' time that they spent in inner steps. |
+| core minutes | The CPU time of the whole study. "over" means that some runs \
+did not record theirs. |
+
+An empty cell was not recorded or does not apply. The JSON files hold every
+run, some under shorter labels than the pages show.
+
+**Data.** Unless a page says otherwise, the models are byte-level decoders that
+train on State of the Union addresses. The preset `dense_tiny` has 0.1 M
+parameters, and `dense_small` has 0.8 M.
+
+**Hardware.** All studies ran on two shared CPU cores, of an AMD EPYC or an
+Intel Xeon. Except in [geo](geo.md), time is simulated, so the machine affects
+only the core minutes and floating-point rounding.
+
+**Code.** The JSON files give each run's `code_version`. Runs with version 0.1.0
+or none were made with release 0.2.0 or earlier code. Their command repeats
+their settings with the current code, so its figures can differ.
+"""
+
+
 def index() -> str:
-  """The page of all claims."""
+  """The page of all claims, with a guide to the pages of the studies."""
   rows, states, late, single = [], [], [], []
   for name in names():
     study, _ = load(name)
@@ -421,29 +507,27 @@ def index() -> str:
   for item, what in UNTESTED.items():
     states.append(CANNOT)
     rows.append(("", item, what, "", CANNOT, ""))
+  head = "study", "in the paper", "claim", "measured", "verdict", "core minutes"
   untested = states.count(CANNOT) + states.count(MISSING)
   return _with_folded_links(
-    "# Every claim that was tested\n\n"
+    "# All claims and their results\n\n"
     f"Of {len(states)} claims, {states.count(HOLDS)} hold, "
-    f"{states.count(FAILS)} do not, {states.count(NOISE)} are within noise and "
-    f"{untested} are untested.\n\n"
-    "A claim holds if its whole 95% interval meets the bound, and is within "
-    "noise if the bound lies inside\nthe interval. One seed gives no interval, "
-    'so its verdict may be noise. "Loss with A over that with B"\nis the '
-    "percentage by which A's held-out loss exceeds B's. `ddiloco study --list` "
-    "prints these claims.\n\n"
+    f"{states.count(FAILS)} fail, {states.count(NOISE)} are within noise and "
+    f"{untested} are untested.\n"
+    "`ddiloco study --list` also prints these claims. The [guide]"
+    "(#how-to-read-the-pages) below the table explains its terms.\n\n"
+    "A claim holds if its whole 95% confidence interval meets the bound, and "
+    "fails if none of it does. Otherwise it is\nwithin noise. One seed gives "
+    "no interval, so its verdict may be due to chance.\n\n"
     f"Of the claims that hold, {single.count(HOLDS)} compare runs of one seed. "
     f'The mark "{_LATE}" is on {len(late)} claims, of which '
     f"{late.count(HOLDS)} hold.\nSuch a bound was first written down with its "
     "result or later, so the verdict is weak evidence; rely on the measured "
     "value.\nEach page states its settings, and whether its runs used the "
     "recipe.\n\n"
-    + table(
-      ["study", "paper", "claim", "measured", "verdict", "core minutes"], rows
-    )
+    + table(head, rows)
     + "\nThe paper's Table 1 is compared in [goodput](../goodput/README.md), "
-    "and its Table 13 in [bandwidth](../bandwidth/README.md).\nThe JSON files "
-    "give each run's `code_version`, or null where it was not recorded.\n"
+    "and its Table 13 in [bandwidth](../bandwidth/README.md).\n" + _HOW_TO_READ
   )
 
 
@@ -467,10 +551,12 @@ def write(name: str, results: Results, folder: pathlib.Path) -> None:
   """Writes a study's page and pictures."""
   short = _study_file.short_name(name)
   (folder / f"{short}.md").write_text(page(name, results), "utf-8")
-  _write_pictures(short, results, folder)
+  _write_pictures(name, results, folder)
 
 
 def _write_pictures(name: str, results: Results, folder: pathlib.Path) -> None:
+  _, results = _labels.displayed(name, load(name)[0], results)
+  name = _study_file.short_name(name)
   if by_point(results, "loss"):
     (folder / f"{name}.svg").write_text(plot(results), "utf-8")
   if picture := timelines(results):
@@ -495,8 +581,8 @@ def _publish(folder: pathlib.Path) -> None:
       _write_pictures(name, results, folder)
   for shared, (title, studies) in _SEARCHES.items():
     text = (
-      f"# {title}\n\nThese studies record searches. Each section has its own "
-      "command and settings. For advice, see\n"
+      f"# {title}\n\nEach section is a study with its own command and "
+      "settings. For advice, see\n"
       "[Choosing settings](../../docs/how-to/settings.md).\n"
     )
     for name in (name for name in studies if name in texts):
@@ -505,6 +591,7 @@ def _publish(folder: pathlib.Path) -> None:
       text += f"\n## {name}\n\n**{question}**\n{body}"
     texts[shared] = text
   for name, text in texts.items():
-    (folder / f"{name}.md").write_text(_with_folded_links(text), "utf-8")
+    text = f"{_with_folded_links(text)}\n{_GUIDE}"
+    (folder / f"{name}.md").write_text(text, "utf-8")
   (folder / "README.md").write_text(index(), "utf-8")
   (folder / "claims.json").write_text(_register(), "utf-8")

@@ -1,12 +1,12 @@
-"""Parity: decoupled learners and data-parallel training, at equal tokens.
+"""Compares decoupled learners with data-parallel training at equal tokens.
 
-A byte-level decoder of 0.8 M parameters on the State of the Union addresses.
-After a colon, the variant:
+A byte-level decoder of 0.8 M parameters trains on State of the Union addresses.
+A variant can follow the config's name after a colon:
 
-  data_parallel   one learner, its batch as large as that of all four
-  decoupled       M = 4, K = 1 with grace, P = H = 24, tau = 2, f32 answers
-  int4_up         the same with int4 answers
-  int4_both       and int4 on the way down too
+  data_parallel   one learner with the batch of all four
+  decoupled       four learners with the default sync settings, uncompressed
+  int4_up         the same with int4 updates (the default)
+  int4_both       the same with int4 updates and int4 outer steps
 
   ddiloco simulate --config=parity:int4_up --workdir=runs/int4_up
 """

@@ -1,13 +1,16 @@
 """Does delayed momentum catch up in longer runs?
 
-These are the runs of [async_momentum](async_momentum.md) at their best learning
-rates, with four times the tokens.
+This study repeats four methods of [async_momentum](async_momentum.md) at their
+best outer learning rates, with 4 M tokens instead of 1 M. Each bound is half of
+the deficit at 1 M tokens.
 
-It catches up slowly, if at all. Delayed momentum is 7% behind no momentum
-instead of 10%, and 4.8% behind plain momentum instead of 5.6%. The synchronous
-run with momentum is still behind a run without it. So these runs do not reach
-the regime in which momentum helps, for which delayed momentum was designed, and
-they say nothing about that regime.
+Delayed momentum catches up slowly, if at all. Its loss is 7% higher than
+without momentum (10% at 1 M tokens), and 4.8% higher than with plain momentum
+(5.6% at 1 M tokens).
+
+Synchronous training with momentum still ends behind asynchronous training
+without it. Delayed momentum was designed for runs in which momentum helps, and
+these runs say nothing about that case.
 """
 
 from ..study import loss_over

@@ -1,15 +1,20 @@
 """Does outer momentum work when learners are merged one at a time?
 
-Each of eight learners applies its outer gradient, measured from the last
-version that it saw. Nesterov momentum is then applied eight times as often as
-in synchronous training. Delayed momentum is refreshed only at every eighth
-merge. Each variant uses its best learning rate.
+In the asynchronous ("async") runs, the syncer applies the outer gradients of
+eight learners one at a time. Each is measured from the last version that its
+learner saw. Nesterov momentum is therefore updated eight times as often as in
+synchronous DiLoCo. Delayed momentum is updated only at every eighth merge. The
+momentum is 0.9 unless a run's name says otherwise, and the claims compare each
+method at its best outer learning rate.
 
-Plain momentum diverges at the synchronous learning rate, and is best at one
-that is 70 times smaller. Unlike in that paper, delayed momentum of 0.9 is worse
-still. No form of momentum helps in these 41 intervals from scratch, not even in
-synchronous training; that paper starts from a trained model. Longer runs change
-little ([async_longer](async_longer.md)).
+Plain momentum diverges at the best synchronous learning rate, and works best at
+one that is 70 times smaller. The Asynchronous Local-SGD paper finds that
+delayed momentum solves this problem. Here, delayed momentum of 0.9 is worse
+than plain momentum, and no method beats asynchronous training without momentum.
+
+These runs train from scratch for only 41 sync intervals, whereas that paper
+starts from a pretrained model. Four times as many tokens change little
+([async_longer](async_longer.md)).
 """
 
 from ..study import Study, loss_over
@@ -20,7 +25,7 @@ _NESTEROV = {"outer.momentum": 0.9}
 _DELAYED = {"outer.name": "delayed_nesterov", "outer.momentum_delay": 8}
 
 STUDY = Study(
-  paper="Asynchronous Local-SGD (2401.09135)",
+  paper="Asynchronous Local-SGD (arXiv 2401.09135)",
   config="experiments/quickstart/config.py",
   grid={
     "outer": {

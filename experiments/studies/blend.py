@@ -1,10 +1,14 @@
 """Should a learner keep a share of its own parameters at a commit?
 
 Alpha (`sync.blend`) is that share. The paper expects 0 to be best with many
-learners, and a larger share to help only with two learners and a long overlap.
+learners, and a larger share to help with two learners and a long overlap. In
+these runs, learners apply each commit exactly tau steps after they sent their
+updates.
 
-With the paper's tau = 2, eight learners are best with 0. With tau = 10, 42% of
-their steps are overwritten, and keeping a share helps even eight a little.
+With the paper's tau = 2, eight learners do better with alpha = 0: a share of
+0.5 raises their loss by 1.9%. With tau = 10, commits overwrite 42% of the
+steps. A share of 0.5 then lowers the loss by 2.2% for two learners, and by 0.5%
+even for eight.
 """
 
 from ..study import Study, loss_over

@@ -1,16 +1,22 @@
 """How few bits do updates and outer steps need?
 
-The paper finds that 4 bits cost nothing and that 2 bits or 1 bit ruin training.
-It does not mention error feedback, which adds each encoding's error to the next
-update.
+The paper finds that 4 bits cost almost nothing, and that 2 bits or 1 bit ruin
+training. It does not mention error feedback, which adds each encoding's error
+to the next update. Here, four learners use error feedback unless a run's name
+says "no feedback". The f32 and bf16 runs do not use it either. Only the last
+run also compresses the outer steps that learners download.
 
-Top-k keeps one value in 32, and a run has 20 merges of each fragment. So at
-least a third of all values is never sent, which feedback cannot repair. Keeping
-a quarter of the values costs 1.8%, and takes more bytes than int4.
+int4 has no measurable effect on the loss, even in both directions.
 
 Two bits do not ruin training here, even with one scale for a whole tensor. Our
-levels are -3, -1, 1 and 3, so no small value becomes 0. The paper does not give
-its two-bit format, so its result cannot be checked.
+four levels are -3, -1, 1 and 3, so no small value becomes 0. The paper does not
+give its two-bit format, so its result cannot be checked. One bit (`sign1`)
+raises the loss by 1.4% with error feedback, and by 2.3% without.
+
+`topk` keeps the largest 1/32 of each block of 4,096 values, and raises the loss
+by 27%. A run merges each fragment only about 20 times, so a third of all values
+or more is never sent, even with error feedback. Keeping a quarter of the values
+raises the loss by 1.8%, and takes more bytes than int4.
 """
 
 from ..study import Study, loss_over

@@ -1,12 +1,16 @@
 """Is a model trained by learners as good a start for fine-tuning?
 
-Each model is fine-tuned in the same data-parallel way, to complete sentences of
-the newest speeches. Prompts are not trained on, and the loss is that of
-held-out completions.
+Three models are pretrained on 1 M tokens: with data-parallel training, with
+four learners, and with eight learners that lose slices at the failure rate of a
+cluster of 1.2 M chips. Each model is then fine-tuned with the same
+data-parallel settings, to complete sentences from speeches that it has not
+seen. The loss covers only held-out completions, not their prompts. All columns
+of the table describe the fine-tuning run.
 
-The gap after a million tokens of pretraining, 6% with four learners, remains
-after fine-tuning. The paper's models start level, and our gap is smaller after
-more tokens ([token_budget](token_budget.md)).
+Four learners are 6% behind data-parallel training after pretraining
+([token_budget](token_budget.md)), and fine-tuning does not close that gap. The
+paper's models have no such gap to begin with. Ours shrinks with longer
+pretraining.
 """
 
 from ..study import Study, loss_over

@@ -1,8 +1,12 @@
 """Does it matter how parameters are assigned to fragments?
 
-Balanced fragments should have the lowest peak traffic, at equal quality. The
-peak is the size of all updates of the largest round. It was recorded only for
-the first seed.
+Four learners train a model of four layers in four fragments. Balanced fragments
+should give the same loss with the lowest peak traffic. The peak is the size of
+all updates in the largest round, and was recorded only for the first seed.
+
+The five methods have no measurable difference in loss. Compared with
+`balanced_tensor`, the peak is 22% higher with `tensor`, and 79% higher with
+either method that keeps layers whole.
 """
 
 from ..study import Study, loss_over
@@ -18,7 +22,7 @@ STUDY = Study(
   baseline={_KEY: _BALANCED},
   claims=[loss_over(_KEY, kind, _BALANCED, below=1) for kind in _OTHERS]
   + [
-    loss_over(_KEY, x, _BALANCED, above=0).about("peak_bytes", "largest round")
+    loss_over(_KEY, x, _BALANCED, above=0).about("peak_bytes", "peak upload")
     for x in _OTHERS[1:]
   ],
 )

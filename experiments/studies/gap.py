@@ -1,12 +1,17 @@
 """Why are four learners behind data-parallel training?
 
-The runs test four possible causes: the outer optimizer, the steps that commits
-overwrite, H, and the inner optimizer. A change of the inner optimizer is also
-applied to the data-parallel baseline. Adam's momentum matters most at this
-model size, but not for the larger model of [tuning](tuning.md).
+With 0.1 M parameters and 2 M tokens, four learners end 2.9% behind. The runs
+test four possible causes: the outer optimizer, the sync interval H, the steps
+that commits overwrite, and the inner optimizer. In the "no overlap" runs,
+learners wait for each commit, so no step is overwritten. All runs have four
+learners unless their name says "data-parallel".
 
-With outer momentum 0.8, the outer learning rate is 0.4. It is 0.7 with plain
-averaging, and 0.3 with H = 6.
+Adam's b1 matters most. With b1 = 0.6 for both methods, the gap falls to 1.2%.
+That change does not help the larger model of [tuning](tuning.md). Removing the
+overlap lowers the gap to 2.1%, and more outer momentum widens it.
+
+The runs with outer momentum 0.8 have an outer learning rate of 0.4. It is 0.7
+with the plain average, and 0.3 with H = 6.
 """
 
 from ..study import Study, loss_over

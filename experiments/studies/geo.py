@@ -1,19 +1,27 @@
-"""How fast are four sites on slow links, decoupled and data-parallel?
+"""How fast are learners and data-parallel training on slow links?
 
-Each site is an emulated network host on one machine. Its link to moto's S3
-server and the syncer is limited with `tc`. Real processes train 2.7 M
-parameters, either as four learners or as one data-parallel job, which sums 10.6
-MB of gradients over the same links at every step. The links are scaled so that
-copying the model takes as many steps as copying 12 B parameters at 5 or 2
-Gbit/s with steps of 0.84 s.
+Four sites are emulated as network namespaces on one machine. `tc` limits each
+site's link to the other sites, to the syncer and to an S3 emulator (moto). Real
+processes train a model of 3.6 M parameters, either as four learners or as one
+data-parallel job. That job sums 14 MB of gradients over the links at every
+step.
 
-The learners' steps are slowed fourfold, so that two cores are enough for all of
-them; the data-parallel steps are not. The study needs Linux, root and iproute2.
-The paper calls this comparison contrived, and reports a factor above 20.
+The links are scaled down with the model. On the "scaled 5 Gbit/s" link, copying
+this model takes as many steps as copying 12 B parameters takes at 5 Gbit/s with
+steps of 0.84 s. The learners' steps are slowed fourfold, so that two cores are
+enough for all of them. The data-parallel steps are not slowed.
 
-The published runs shared the machine with low-priority work. The learners'
-speed varied between 12 and 18 sequences a second on every link. That is too
-noisy to show whether slow links affect their speed.
+On the slow links, the learners are over 100 times as fast as the data-parallel
+job. Without a limit, they are four times as fast. The paper reports a factor of
+more than 10 to 20, and calls its comparison contrived. The bound of 1900% is a
+factor of 20.
+
+The published runs used two cores of an AMD EPYC, which they shared with
+low-priority work. Each seed is a repetition. The learners' speed varied between
+12 and 18 sequences per second, which is too noisy to show whether slow links
+affect it.
+
+The study needs Linux, root and iproute2.
 """
 
 from ..flagship.geo import LINKS, WAYS
@@ -27,7 +35,7 @@ STUDY = Study(
   live="experiments.flagship.geo",
   claims=[
     Claim(
-      f"{ours['link']}: speed of learners over that {name}",
+      f"speed of learners vs. {name} ({ours['link'].replace('as', 'scaled')})",
       ours,
       over=theirs,
       what="sequences_per_s",
@@ -35,8 +43,8 @@ STUDY = Study(
     )
     for ours in _SLOW
     for name, theirs, bound in (
-      ("without a limit", _FREE, -10),
-      ("of one program", ours | {"way": "data-parallel"}, 1900),
+      ("learners with no limit", _FREE, -10),
+      ("data-parallel", ours | {"way": "data-parallel"}, 1900),
     )
   ],
 )

@@ -1,12 +1,12 @@
 """Does it help to rotate stale outer gradients towards the momentum?
 
-This follows HeLoCo (arXiv 2606.00271), with our own constants and without its
-look-ahead start. It uses the runs of [async_momentum](async_momentum.md), in
-which outer gradients are stale.
+This idea follows HeLoCo (arXiv 2606.00271), with our own constants and without
+its look-ahead start. The baseline is the asynchronous run with plain momentum
+from [async_momentum](async_momentum.md), whose outer gradients are stale.
 
-It reduces the harm of learning rates that are too high, and changes nothing at
-the best one. ddiloco therefore does not include it, and the command checks out
-a commit that does.
+The rotation changes nothing at the best outer learning rate. It lowers the loss
+at rates that are too high, but those runs remain far behind. ddiloco therefore
+does not include it, and the command checks out a commit that does.
 """
 
 from ..study import loss_over

@@ -1,9 +1,9 @@
-"""Do learners need another inner learning rate than data-parallel?
+"""Do learners need another inner learning rate than data-parallel training?
 
-A comparison is fair only if both methods have their best learning rate. With
-0.8 M parameters, 4e-3 is the best of three for the learners. Data-parallel
-training is 0.4% better at 2e-3, so a comparison at 4e-3 understates the gap by
-that much.
+A comparison is fair only if both methods have their best learning rate. These
+runs have 0.8 M parameters and 6 M tokens. Of the three rates, 4e-3 is the best
+for four learners. Data-parallel training is 0.4% better at 2e-3, so a
+comparison at 4e-3 understates the gap by that much.
 """
 
 from ..study import Study, loss_over

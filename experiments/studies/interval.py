@@ -1,10 +1,11 @@
 """How rarely can four learners synchronize?
 
-Every parameter is synchronized once in H steps, so traffic is inversely
-proportional to H.
+Every parameter is synchronized once in H steps, so traffic is about inversely
+proportional to H. Of the five intervals, H = 12 gives the lowest loss. Compared
+with the default of 24, H = 48 raises the loss by 1.5%, and H = 96 by 3.4%.
 
-With four times the tokens, H = 48 costs 0.7% instead of 1.5%
-([longer](longer.md); one seed).
+With four times the tokens, H = 48 raises it by only 0.7% ([longer](longer.md);
+one seed).
 """
 
 from ..study import Study, loss_over

@@ -1,14 +1,15 @@
 """Do the costs seen in short runs fall in longer ones?
 
-In [interval](interval.md) and [overlap](overlap.md), runs of 1 M tokens lose
-quality where the paper loses none. So do runs that grow from 4 to 8 learners
-for a while, by 4.0% with these settings. They end while the loss is still
-falling quickly. If that is the reason, four times the tokens should at least
-halve each cost.
+With 1 M tokens, H = 48 raises the loss by 1.5% ([interval](interval.md)), and
+tau = 5 by about 2% ([overlap](overlap.md)). Those runs end while the loss is
+still falling quickly. If that is the reason, four times the tokens should at
+least halve each cost. With 4 M tokens, the costs are 0.7% and 0.8%.
 
-The claim about growing to 8 learners got its bound and its baseline together
-with its result, which meets the bound only narrowly. Before, it was "below 2.3%
-over *as it is*", whose inner learning rate differs.
+In the last run, four more learners join for the middle half of the tokens. Each
+brings its own batch, so the run takes a quarter fewer steps. Its loss is 2.0%
+higher than with four learners throughout. These two runs have a higher inner
+learning rate than the others, so compare them only with each other. The bound
+and the baseline of their claim were recorded together with its result.
 """
 
 from ..study import Study, loss_over

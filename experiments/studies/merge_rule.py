@@ -2,12 +2,13 @@
 
 The average of nearly orthogonal outer gradients is short, and gets shorter with
 more learners. RDA keeps their length. So the best outer learning rate should
-depend on M with the plain average, but not with RDA. Each rule uses its own
-best learning rate.
+depend on the number of learners with the plain average, but not with RDA. The
+claims compare each rule at its own best outer learning rate.
 
-For the average, that is 0.7 with two learners and 1.0 with 8 and 16. For RDA it
-stays 0.7, and RDA's lead grows with M. The rule for embeddings matters in the
-paper, but makes no difference with byte tokens.
+With the average, the best rate is 0.7 for two learners, and 1.0 for 8 and 16.
+With RDA, it is always 0.7. RDA lowers the loss by 0.8% for two learners, 2.1%
+for 8 and 2.4% for 16. The rule for embeddings matters in the paper, but makes
+no difference with this small vocabulary of bytes.
 """
 
 from ..study import Study, loss_over

@@ -1,9 +1,13 @@
 """Does a mixture of experts suffer when each learner balances its own load?
 
 The model has eight experts, of which each token uses two, and one shared
-expert. The gap to data-parallel training equals that of the dense model at the
-same inner learning rate ([small_rate](small_rate.md)). The failure rate of
-1.2 M chips costs no quality.
+expert. With an inner learning rate of 4e-3, four learners end 5.1% behind
+data-parallel training. The dense model has a similar gap: 3.4% at 2e-3 and 6.0%
+at 8e-3 ([small_rate](small_rate.md); one seed).
+
+In the last run, eight learners lose slices at the failure rate of a cluster of
+1.2 M chips. That does not raise the loss at equal tokens. It even lowers it by
+1.1%, probably because smaller batches mean more steps.
 """
 
 from ..study import Study, loss_over

@@ -1,8 +1,11 @@
 """Is Muon a better inner optimizer than AdamW for many learners?
 
-Each optimizer uses its best learning rate, in data-parallel training and with
-16 learners. Muon is 2% better in both, so the gap between them stays at 14%.
-Select it with `inner.name`; the default is the paper's AdamW.
+The claims compare each optimizer at its best learning rate. Muon lowers the
+loss by about 2%, both in data-parallel training and with 16 learners. So it
+hardly narrows the gap between the two methods, which is 14.6% with AdamW and
+14.1% with Muon.
+
+Set `inner.name=muon` to use it. The default is AdamW, as in the paper.
 """
 
 from ..study import Study, loss_over

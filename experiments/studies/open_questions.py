@@ -1,14 +1,22 @@
 """Do settings that the paper leaves open help 8 or 16 learners?
 
-Each variant changes one key. A batch that is M times smaller has M times the
-gradient variance. With b2 = 0.95^(1/M), Adam's second moment averages over as
-many tokens as in data-parallel training.
+Each run changes one setting:
 
-That b2 gains 0.7% with 8 learners, 0.8% with 16, and nothing measurable with
-one. So set `inner.b2` this way for many learners. RDA by row
-(`merge.rda_scope`) gains 0.9% with 16. Neither closes a tenth of the gap, so
-neither is the default. See also [muon](muon.md), [trials](trials.md) and
-[heloco](heloco.md).
+- *quorum of all live learners*: a round waits for every learner that is alive,
+  instead of for one learner and the grace window.
+- *RDA per row*: RDA treats each row of a tensor as a vector
+  (`merge.rda_scope=row`), instead of the whole tensor.
+- *scaled b2*: Adam's b2 is 0.95^(1/M). Each learner's batch is M times smaller
+  than the data-parallel batch, and its second moment then averages over the
+  same number of tokens.
+
+The quorum has no measurable effect. RDA per row lowers the loss by 0.9% with 16
+learners, and is within noise with 8. The scaled b2 lowers it by 0.7% with 8
+learners and 0.8% with 16, and has no measurable effect on data-parallel
+training. No setting closes a tenth of the gap. [The
+recipe](../../docs/how-to/settings.md#the-recipe) chooses its own b2.
+
+See also [muon](muon.md), [trials](trials.md) and [heloco](heloco.md).
 """
 
 from ..study import Study, loss_over

@@ -1,7 +1,8 @@
 """Which outer learning rate suits the model of 0.8 M parameters?
 
-These runs use the config `parity` with an outer momentum of 0.5. If there are
-several token budgets, the claims refer to the largest.
+Four learners train with the config `parity` and an outer momentum of 0.5. The
+lowest of the three rates, 0.4, is the best at both token budgets. Lower rates
+were not tried. The claims refer to the larger budget.
 """
 
 from ..study import Study, loss_over

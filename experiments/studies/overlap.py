@@ -1,10 +1,12 @@
 """How long can a synchronization take before it costs quality?
 
-Four learners apply each commit tau steps after they sent their updates, even if
-it arrives sooner.
+Four learners apply each commit exactly tau steps after they sent their updates,
+even if it arrives sooner. The commit overwrites those tau steps, out of every
+24. Compared with tau = 1, the loss is 0.4% higher with tau = 2, 2.0% with 5,
+and 19% with 20.
 
-With four times the tokens, tau = 5 costs 0.8% instead of 2.0%
-([longer](longer.md); one seed).
+The cost is smaller in longer runs. With four times the tokens, tau = 5 is 0.8%
+behind the default sync settings ([longer](longer.md); one seed).
 """
 
 from ..study import Study, loss_over

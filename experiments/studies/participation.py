@@ -1,17 +1,24 @@
 """How much work is merged with many, slow or distant learners?
 
-A token is merged if a commit includes the update that carries it. Other tokens
-were trained while an update was in flight, arrived late, or were never sent. A
-learner loses the steps from sending an update to applying its commit, and one
-more, out of every 24.
+A token is merged if a commit includes the update that carries it. The other
+tokens were trained while an update was in flight and then overwritten by its
+commit, or their update arrived late or was never sent. These runs end without
+[closing rounds](../../docs/protocol.md#ending), so about 2% of their tokens are
+never sent.
 
-Each run simulates 600 rounds of the protocol without training. It has P = H =
-24, tau = 2 and K = 1 with a grace window, unless its name says otherwise. A
-store operation takes 0.02 steps one way, or 0.1 in the "far" rows. In the row
-"one at half a step", one learner needs 0.5 steps more. A slow uplink carries
-two updates in three steps.
+Each run simulates 600 rounds of the protocol without training. It has
+P = H = 24, tau = 2 and K = 1 with a grace window, unless its name says
+otherwise. The clusters differ as follows:
 
-Each row has its own bound, which was committed together with its first result.
+- The one-way latency to the store is 0.02 steps. It is 0.1 steps where all
+  learners are far from the store.
+- Where one learner is far from the store, its latency is 0.5 steps longer.
+- A slow uplink carries two updates in three steps.
+- Learners of different speeds take 1, 1.3, 1.7 and 2.5 times as long for a
+  step.
+
+The bounds were recorded together with the results, so rely on the measured
+values.
 """
 
 from ..study import Claim, Study
@@ -44,7 +51,7 @@ STUDY = Study(
   grid={"learners": {name: keys for name, (keys, _) in ROWS.items()}},
   keys={"--compute": "none", "stop.rounds": 600, "stop.tokens": 0},
   claims=[
-    Claim(f"{name}: merged", {"learners": name}, what="merged", above=bound)
+    Claim("tokens merged", {"learners": name}, what="merged", above=bound)
     for name, (_, bound) in ROWS.items()
   ],
   tokens=(0,),

@@ -1,14 +1,17 @@
 """Does the gap to data-parallel training shrink with larger models?
 
-It falls from 6.0% to 4.2% and 1.8% when the tokens grow with the model. The
-runs have 7 to 10 tokens per parameter: 1, 2 and 6 times `--tokens`. This does
-not separate model size from run length, and length alone also shrinks the gap
-([token_budget](token_budget.md)). The paper's sizes, 2 to 9 B parameters,
-cannot be tested here.
+Models of 0.1, 0.3 and 0.8 M parameters train on 1, 2 and 6 times `--tokens`. In
+the published runs, that is 7 to 10 tokens per parameter. With four learners,
+their gaps are 6.0%, 4.2% and 1.8%.
+
+The study does not separate model size from run length, and longer runs alone
+also shrink the gap ([token_budget](token_budget.md)). The paper's sizes, 2 to
+9 B parameters, cannot be tested here.
 
 The inner learning rate falls with the model size, and is the same for both
-methods. It was not tuned for the middle model. For the largest, it leaves
-data-parallel training 0.4% short of its best ([inner_rate](inner_rate.md)).
+methods. It was not tuned for the middle model. For the largest model,
+data-parallel training is 0.4% better at a lower rate
+([inner_rate](inner_rate.md); one seed).
 """
 
 from ..study import Study, loss_over

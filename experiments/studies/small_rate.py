@@ -1,11 +1,13 @@
 """Which inner learning rate suits the smallest model at 1 M tokens?
 
-Both methods are best between 1.6e-2 and 3.2e-2, and are 5 to 6% worse at the
-4e-3 of the config `parity`. That low rate favours the learners: their gap is
-4.7% there, and 6.1% with each method at its best.
+Both methods do best between 1.6e-2 and 3.2e-2. With each at its best rate, four
+learners end 6.1% behind data-parallel training. A rate that is much too low
+understates the gap: at 2e-3, it is 3.4% (one seed).
 
-Among the studies without the recipe, those that measure this gap on this model
-use 1.6e-2, except [gap](gap.md) and [moe](moe.md). Most others use 4e-3.
+The studies [token_budget](token_budget.md), [scale](scale.md),
+[finetune](finetune.md) and [open_questions](open_questions.md) use 1.6e-2 for
+this model. Most other studies without the recipe use 4e-3, at which the
+learners' loss is 5% higher than at their best rate (one seed).
 """
 
 from ..study import Study, loss_over

@@ -1,21 +1,21 @@
 """Do three further ideas help eight heterogeneous learners?
 
-Four learners take up to 1.5 times as long for a step, and two have an uplink
-that carries two updates in three steps.
+Four of the learners take 1.2 or 1.5 times as long for a step as the others. Two
+learners have an uplink that carries only two updates in three steps.
 
-- *median*: each tensor of an update is scaled to the median of its norms across
-  the updates.
-- *progress*: after a commit that merged its update, a learner keeps the steps
-  that it has taken since.
-- *controller*: K is one less than the number of updates in the last round. The
-  time between rounds, and with it H and the grace window, grows by 1% for each
-  missing learner and falls by 1% if none is missing. It stays between half and
-  twice its usual value.
+- *median norm*: each tensor of an update is scaled to the median of that
+  tensor's norms in all updates of the round.
+- *keep progress*: when a commit merges a learner's update, the learner keeps
+  the steps that it has taken since it sent the update.
+- *adaptive quorum*: K is one less than the number of updates in the last round.
+  After a round, the time between rounds grows by 1% for each missing learner,
+  or falls by 1% if none was missing. H and the grace window change with it. It
+  stays between half and twice its usual value.
 
-Only *progress* helps, and it is available as `sync.keep_progress`. The
-controller merges more tokens, but its longer H costs more than that gains.
-ddiloco does not include the other two, so the command checks out a commit that
-does.
+Only keeping progress helps, by 0.5%. It is available as `sync.keep_progress`.
+The adaptive quorum merges more tokens, but it synchronizes less often and its
+loss is 0.6% higher. ddiloco includes neither it nor the median norm, so the
+command checks out a commit that does.
 """
 
 from ..study import Study, loss_over

@@ -1,20 +1,28 @@
 """How close can tuning bring four learners to data-parallel training?
 
-The runs use the config `parity` (0.8 M parameters, 6 M tokens). Adam's b1 = 0.8
-and b2 = 0.99 ("other means") help both methods equally. Half of the gap
-disappears with a low inner learning rate ("short steps"), compensated by a
-higher outer learning rate and momentum. That run also uses RDA by row, which
-helps in [open_questions](open_questions.md).
+The runs start from the config `parity`, with 0.8 M parameters and 6 M tokens.
+LR stands for learning rate. The inner LR starts at 4e-3 for the learners, and
+at 2e-3 for data-parallel training. Three changes, each on top of the one
+before, bring the learners from 2.7% to 0.6% behind the tuned baseline:
 
-Keeping overwritten steps does not help here, nor does a still lower learning
-rate with half the interval. A long warm-up, with a higher peak and a higher
-final learning rate, helps only the learners; [tuned](tuned.md) has three seeds
-of it. Data-parallel training is as good at 3e-3 as at 2e-3. It is worse at
-1.2e-3, and at 4e-3 with the usual betas ([inner_rate](inner_rate.md)).
+- *tuned betas*: Adam's b1 = 0.8 and b2 = 0.99 lower the loss of both methods by
+  about 0.5%.
+- *low inner LR*: an inner LR of 1.5e-3, with a higher outer LR and momentum,
+  halves the remaining gap. This run also uses RDA per row, which helps in
+  [open_questions](open_questions.md).
+- *long warm-up*: a warm-up of 1 M tokens to a peak of 2e-3, with a higher final
+  LR, helps the learners but hurts data-parallel training. [tuned](tuned.md)
+  repeats this run with three seeds.
 
-The search was adaptive and used the loss that is shown here. It had 11
-decoupled and 8 data-parallel runs. Four and two of them, none of which was the
-best, are not in the table.
+Keeping the steps that commits overwrite (`sync.keep_progress`) does not help
+here. Nor does combining it with a still lower inner LR and half the interval.
+Data-parallel training is as good at 3e-3 as at 2e-3. It is worse at 1.2e-3, and
+with the default betas also at 4e-3 ([inner_rate](inner_rate.md)).
+
+Each run was chosen after seeing the losses of earlier ones, so the best results
+may be optimistic. The search had 11 runs with learners and 8 data-parallel
+runs. The table leaves out four of the former and two of the latter, none of
+which was the best.
 """
 
 from ..study import Study, loss_over

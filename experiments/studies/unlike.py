@@ -1,8 +1,13 @@
 """What loss do many, slow or distant learners reach?
 
-A model of 0.8 M parameters is trained on eight of the clusters of
-[participation](participation.md). The clusters differ in their tokens per
-round, so not all losses are comparable.
+A model of 0.8 M parameters trains on 1 M tokens, on eight of the clusters that
+[participation](participation.md) describes. The clusters differ in their tokens
+per round, so not all losses are comparable. The claims compare clusters of four
+equally fast learners.
+
+Raising tau from 4 to 8 has no effect, because learners apply each commit as
+soon as it arrives. When all learners are far from the store, the mean loss is
+0.6% higher, which is within noise.
 """
 
 from ..study import Study, loss_over

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from ddiloco.config import from_dict
-from experiments import pages, study
+from experiments import _labels, pages, study
 from experiments.parity import config as parity_config
 from experiments.study import Claim
 
@@ -144,6 +144,32 @@ def test_published_pages_are_made_from_the_published_results(tmp_path):
   assert (tmp_path / "interval.md").exists()
   for path in tmp_path.iterdir():
     assert path.read_text() == (pages.RESULTS / path.name).read_text(), path
+
+
+@pytest.mark.parametrize("name", _labels.NAMES)
+def test_displayed_names_are_of_the_grid_and_keep_runs_apart(name):
+  of, names = pages.load(name)[0], _labels.NAMES[name]
+  runs = study.runs(of, of.tokens, 1)
+  words = {x for run in runs for label in run.labels.items() for x in label}
+  assert names.keys() <= words
+  assert len({names.get(x, x) for x in words}) == len(words)
+
+
+def test_a_page_shows_plain_names_and_names_the_paper():
+  page = pages.page("tuning", pages.published("tuning"))
+  assert "Table 14 of the [Decoupled DiLoCo paper]" in page
+  assert "    ddiloco study tuning --output=runs/tuning\n" in page
+  assert '"learners, low inner LR" vs. "data-parallel, tuned betas"' in page
+  assert "| learners, low inner LR | 1 | 1.4208 |" in page
+  assert "other means" not in page
+
+
+def test_claims_are_worded_from_their_labels_unless_they_have_a_text():
+  usual = study.loss_over("H", 48, 24, {"kind": "four"}, below=1)
+  timed = _labels.worded("token_budget", usual.about("virtual_s", "time"))
+  assert timed.text == 'time of "H = 48" vs. "H = 24" (4 learners)'
+  for own in usual._replace(text="mine"), Claim("", {"a": ""}, {"a": "b"}):
+    assert _labels.worded("mine.py", own) == own
 
 
 def test_searches_share_pages_but_keep_their_own_commands(tmp_path):
