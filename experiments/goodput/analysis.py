@@ -80,8 +80,8 @@ def report(rows: Rows, made_with: str) -> str:
       if cell.what == what:
         number = f"{cell.simulated:.1f} ({cell.printed})"
         table.setdefault(cell.kind, [cell.kind]).append(number)
-    lines += [f"{what}, %: simulated (printed)", ""]
-    head = ["", *(f"{n:,}" for n in CHIPS)]
+    lines += [f"Simulated {what} in %, with the paper's in parentheses:", ""]
+    head = ["chips", *(f"{n:,}" for n in CHIPS)]
     lines.append(pages.table(head, table.values()))
   far = [cell for cell in every if abs(cell.error) > FAR]
   worst = max(every, key=lambda cell: abs(cell.error))
@@ -92,9 +92,9 @@ def report(rows: Rows, made_with: str) -> str:
     f"Cells off by more than {FAR:g} points: {len(far)}"
     + "".join(f"; {c.what} of {c.kind} at {c.chips:,}" for c in far)
     + ".",
-    f"The worst: {worst.what} of {worst.kind} at {worst.chips:,} chips, "
-    f"{worst.error:+.1f}.",
-    "Rule of thumb, goodput(2M, 2N) - goodput(M, N): "
-    f"{rule[2]:+.1f} points at most (M = {rule[0]}, N = {rule[1]:,}).",
+    f"Largest error: {worst.error:+.1f} points, in the {worst.what} of "
+    f'"{worst.kind}" at {worst.chips:,} chips.',
+    "Largest change in goodput when learners and chips are both doubled: "
+    f"{rule[2]:+.1f} points (from {rule[0]} learners on {rule[1]:,} chips).",
   ]
   return "\n".join(lines) + "\n"

@@ -2,8 +2,8 @@
 
   python -m experiments.goodput.fit --output=runs/goodput [--evaluations=60]
 
-The paper gives no parameter of its simulation but the mean time between a
-chip's interruptions. With --evaluations=0 the defaults are only compared.
+The paper gives only one parameter of its simulation, the mean time between a
+chip's failures. --evaluations=0 skips the fit and compares the defaults.
 """
 
 import dataclasses
@@ -20,11 +20,17 @@ from ddiloco.planning.goodput import Cluster, note, table
 from . import analysis
 
 OUTPUT = flags.DEFINE_string(
-  "output", None, "Folder of results.", required=True
+  "output", None, "Folder for the results.", required=True
 )
-SEEDS = flags.DEFINE_integer("seeds", 20, "That are compared.", lower_bound=1)
-EVALUATIONS = flags.DEFINE_integer("evaluations", 60, "Of the fit; 0: none.")
-HOURS = flags.DEFINE_float("hours", 24, "Of each seed of it.")
+SEEDS = flags.DEFINE_integer(
+  "seeds", 20, "Seeds of the final comparison.", lower_bound=1
+)
+EVALUATIONS = flags.DEFINE_integer(
+  "evaluations", 60, "Most simulations that the fit may run; 0: no fit."
+)
+HOURS = flags.DEFINE_float(
+  "hours", 24, "Simulated hours for each seed of the comparison."
+)
 
 _CHIPS = 150_000
 _START = (1.0, 12.0, 12.0, 75.0)  # step, down, up, mean return; s

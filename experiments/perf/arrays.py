@@ -1,9 +1,10 @@
-"""Times the array work of a round, and a plain copy for comparison.
+"""Times the array operations of a round, and a plain copy for comparison.
 
   python -m experiments.perf.arrays [--output=arrays.json]
 
-The fragment has 17 M parameters. Updates are int4 and are merged by RDA. Freed
-memory is kept, as in the syncer.
+The fragment has 17 M parameters. Updates are int4 and are merged by RDA. As in
+the syncer, the allocator keeps freed memory for reuse. Each figure is the
+median of seven repetitions.
 """
 
 import pathlib

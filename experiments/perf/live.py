@@ -2,10 +2,14 @@
 
   python -m experiments.perf.live [--output=live.json]
 
+Memory growth is a linear fit over the last 600 of 900 rounds of the quickstart.
 The start-up time is the median of three quickstart runs with a warm compilation
-cache. Bits and model copies are measured on one learner with 48 M parameters.
-The copies are its memory between steps, minus that of a quickstart learner. The
-bits are its traffic after it has joined.
+cache. None of the runs uses the recipe.
+
+Traffic and model copies are measured on one learner with 48 M parameters. The
+copies are its lowest resident memory, minus that of a quickstart learner,
+divided by the model's size in float32. The traffic leaves out the first
+download of the model.
 """
 
 import collections

@@ -1,21 +1,29 @@
-"""Measures a learner's step time with the exchange, relative to without it.
+"""Measures how much synchronization slows a learner's steps.
 
   python -m experiments.perf.loop [--output=loop.json]
 
-The model of `experiments/own_loop/flax_loop.py` is trained by a launched
-learner, and by that loop through `ddiloco.join`. Both send an update and apply
-a commit in nearly every step. The steps run on one core, and the exchange's
-threads and the syncer on the other. A step without a commit is usually followed
-by one with two.
+The model of `experiments/own_loop/flax_loop.py` is trained in two ways: by
+ddiloco's own learner ("launched"), and by that script's loop through
+`ddiloco.join` ("joined"). Both send an update and apply a commit in nearly
+every step. A step without a commit is usually followed by one with two. The
+steps run on one core, and the exchange's threads and the syncer run on the
+other.
 
-On a shared machine, two measurements of the same work differ by 10%. So the
-first baseline is the compute time of the measured steps themselves. The rows
-"with one core for all" use the process's CPU time. Both miss effects that slow
-a step from within, such as a busy neighbouring core. The rows "in turn with a
-plain loop" include those: they alternate the two until the noise is small.
+Every figure is a ratio, and 1 means no overhead. On a shared machine, two
+measurements of the same work can differ by 10%, so the benchmark uses three
+methods:
 
-The rows "joined" are from release 0.2.0, whose `island.step` waited for the
-step. The benchmark `overlap` measures the current one.
+- *wall time* divides the time from one step to the next by the compute time of
+  the same steps.
+- *CPU time* divides the CPU time of the learner's process by that compute time.
+  It estimates the cost if the steps and the exchange's threads shared one core.
+- *wall time vs. a plain loop* alternates 40 times between 24 steps with ddiloco
+  and 24 without, and gives the standard error. Only this method includes
+  effects that slow the step itself, such as a busy neighbouring core. It takes
+  too long for the larger model.
+
+The "joined" rows measure release 0.2.0, whose `island.step` waited for the step
+to finish. The benchmark `overlap` measures the current `island.step`.
 """
 
 import contextlib

@@ -1,23 +1,24 @@
-"""Measures whether a joined loop still loads a batch while the device works.
+"""Measures whether a loop with ddiloco still overlaps loading and computing.
 
   python -m experiments.perf.overlap [--output=overlap.json]
 
-The step is calibrated to 61 ms, and the loader sleeps for 61 ms. The loop has
-the README's order: load, dispatch the step, call `island.step`. Stretches of it
-alternate with stretches of the same loop without ddiloco, in one process. The
-model has 0.1 M parameters and the default settings, so nearly every step sends
-an update and applies a commit. The last stretch waits for each step before it
-calls `island.step`, which shows what the overlap is worth.
+The step is calibrated to 61 ms, and the data loader sleeps for 61 ms. The
+"joined" loop uses `ddiloco.join` as the README does: it loads a batch,
+dispatches the step and calls `island.step`. The "plain" loop is the same
+without ddiloco. One process alternates five times between 72 steps of each, and
+the ratio is given with its standard error. A last run waits for each step
+before it calls `island.step`, which shows what the overlap is worth.
 
-The step spends its time in a chain of dependent square roots. Matrix products
-would measure the machine instead: on a shared core, their time changes by half
-from one second to the next. These figures are from two cores of a Xeon at
-2.6 GHz, which also run the syncer.
+The model has 0.1 M parameters and the default sync settings, so nearly every
+step sends an update and applies a commit. The step spends its time in a chain
+of dependent square roots. Matrix products would be too noisy: on a shared core,
+their time changes by half from one second to the next. These figures are from
+two cores of a Xeon at 2.6 GHz, which also run the syncer.
 
-The target is missed here. In a profile, `island.step` itself takes 1.9 ms, or
-3%. The rest is time in which the loop waits for its previous step, which shares
-the two cores with the exchange's threads and the syncer. On an accelerator it
-would not share them, but that has not been measured.
+The target is missed. In a profile, `island.step` itself takes 1.9 ms, or 3% of
+a step. For the rest of the overhead, the loop waits for its previous step,
+which shares the two cores with the exchange's threads and the syncer. A step on
+an accelerator would not share them, but that has not been measured.
 """
 
 import functools

@@ -1,25 +1,31 @@
-"""Runs the same loop with ddiloco and other libraries, and kills processes.
+"""Compares ddiloco with three other libraries, with and without failures.
 
   pip install '.[peers]'  # with Python 3.12 or newer
   python -m experiments.perf.peers [--output=peers.json]
 
 Three learners train 0.5 M parameters in 8 fragments, with H = 24. Every step is
-stretched to 0.2 s, so that the speed of JAX and PyTorch does not matter. Leases
-last 3 s, and libraries that need a store poll moto's S3 server ten times a
-second. After a period without faults, a learner is killed. Then the syncer is
-killed, just after it has renewed its lease. Release 0.2.0 reported its version
-as 0.1.0.
+padded to 0.2 s, so that the speed of JAX and PyTorch does not matter. Leases
+last 3 s. ddiloco and gradientmail poll an S3 emulator (moto) ten times a
+second. The benchmark observes three periods of 19 s: without faults, after
+killing a learner, and after killing the syncer just after it has renewed its
+lease.
 
-Not all figures are comparable. torchft has no syncer, and its bytes are all
-loopback traffic, whereas the others' are the bodies of learners' requests. With
-drjax, all learners are one process, which sends nothing and fails as a whole.
-Step counts are accurate to one step.
+Not all figures are comparable:
 
-ddiloco sees a commit one step later than gradientmail, and its upload includes
-the event log. Two of its three steps send or apply an update; gradientmail
-synchronizes less often, so more of its steps have no such work. In the 99th
-percentile and per sync, the order of the two varies between runs. In the median
-it does not.
+- ddiloco and gradientmail send 4 bits per value, and their traffic is the
+  bodies of the learners' requests and responses. ddiloco's upload includes its
+  event log.
+- torchft has no syncer and sends float32. Its traffic is everything on the
+  loopback interface.
+- With drjax, all learners are one process, which sends nothing and fails as a
+  whole. It merges the whole model once in 24 steps.
+- Step counts are accurate to one step, so a loss of -1 steps means none.
+
+ddiloco sees a commit one step later than gradientmail. It sends an update or
+applies a commit in two of every three steps. gradientmail synchronizes less
+often, so more of its steps have no such work, and its median pause is shorter
+in every run. Which of the two is better in the 99th percentile, and per sync,
+varies between runs.
 """
 
 import collections

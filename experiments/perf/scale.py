@@ -2,17 +2,22 @@
 
   python -m experiments.perf.scale [--output=scale.json]
 
-First, the array work of a round is timed on one core: checks, merge, outer step
-and encoding, with int4 in both directions. The costs per value are fitted at
-100 M parameters. The planner's costs are higher, because cores that merge in
-parallel slow each other: with 16 updates, one core takes 11 ns per parameter
-and each of two takes 14.
+First, the benchmark times the array operations of a round on one core: checks,
+merge, outer step and encoding, with int4 in both directions. It uses neither
+outer momentum nor the spectral step. The third table has these times. The first
+table has a fixed cost and a cost per update, fitted to the times for 100 M
+parameters.
 
-Then the protocol is simulated with the planner's costs that the first table
-names, steps of 1 s, P = H = 24, and tau as long as a round needs. Each shard
-has 64 cores, which are assumed to be 64 times as fast as one. Links are left
-out; `ddiloco plan` includes them. A syncer keeps up if it makes 0.9 rounds per
-step. The planner's current costs are in `ddiloco/planning/plan.py`.
+The second table shows that shards on neighbouring cores slow each other. With
+16 updates, one shard takes 12 ns per parameter, and each of two takes 14 ns.
+The planner therefore assumes higher costs than the fitted ones.
+
+The last table simulates the protocol with steps of 1 s, P = H = 24, and a tau
+that covers a round. A syncer keeps up if it completes 0.9 rounds per step. Each
+shard has 64 cores, which are assumed to be 64 times as fast as one. The
+simulation leaves out the links, which `ddiloco plan` includes. The published
+simulation assumes the costs that the first table names. `ddiloco plan` assumes
+1.0 ns per parameter and update, so it can ask for more shards.
 """
 
 import math

@@ -3,9 +3,11 @@
   python -m experiments.perf.simulator [--output=simulator.json]
 
 An event is a request's arrival at the store, a reply, a timer or the end of a
-step. The target is twice the speed of release 0.1.0, which is taken from the
-git history and timed alternately with this code. Figures are medians of five
-runs on one core. `ddiloco swarm` runs different seeds on each core.
+step. Figures are medians of five runs of 1,000 rounds on one core. `ddiloco
+swarm` uses more cores by running a different seed on each.
+
+The target is twice the speed of release 0.1.0. The benchmark takes that release
+from the git history, and times it alternately with the current code.
 """
 
 import pathlib

@@ -1,23 +1,30 @@
-"""Measures the syncer's CPU time and memory at the flagship's proportions.
+"""Measures the syncer's CPU time and memory for the 12 B flagship config.
 
   python -m experiments.perf.syncer [--output=syncer.json] [--all_shapes]
 
-CPU time is that of all threads of the process, for fragments of
-`experiments/flagship` at their true size of 123 M parameters: four of its 19
-shapes, or all. It is the median of five rounds, after four in which the heap
-grows. A round checks four int4 updates, merges them by RDA, takes the outer
-step (SGD without momentum), encodes it as int4, and computes all checksums.
+CPU time is measured on fragments of `experiments/flagship` at their true size
+of 123 M parameters. The config has 19 fragment shapes. The benchmark times four
+of them, or all with `--all_shapes`. Each time covers all threads of the
+process, and is the median of five rounds after four warm-up rounds.
+
+A round checks four int4 updates, merges them by RDA, takes the outer step,
+encodes it as int4, and computes all checksums. The outer step is SGD without
+momentum; the benchmark `spectral` adds momentum and the spectral step.
+"Applying a stored step" decodes an int4 outer step and adds it to a fragment's
+parameters.
 
 Memory is the peak resident size of a process that holds the syncer's arrays for
-the language model in 97 fragments, with 18 M and with 184 M parameters. The
-figure is the difference of the two peaks over the difference in parameters, so
-it leaves out Python, JAX and the compiled programs. The process creates a run
-or loads one, and then merges every fragment that it owns twice. A shard's
-figure is for each parameter of its own part. Buffers of the store are not
-included.
+a language model in 97 fragments. The process creates a run or takes one over,
+and then merges each of its fragments twice. An idle standby only compiles its
+programs. The store's buffers are not included.
 
-Each case runs in a process of its own. The benchmark needs Linux and 7 GB.
-These figures are from two cores of a Xeon at 2.6 GHz.
+Each case runs in its own process, with 18 M and with 184 M parameters. Bytes
+per parameter are the difference between the two peaks, divided by the
+difference in parameters. That leaves out Python, JAX and the compiled programs.
+For a shard, only its own parameters count.
+
+The benchmark needs Linux and 7 GB of memory. These figures are from two cores
+of a Xeon at 2.6 GHz.
 """
 
 import concurrent.futures

@@ -3,6 +3,7 @@
 import ast
 import json
 import pathlib
+import re
 import statistics
 import tempfile
 import time
@@ -13,10 +14,11 @@ from absl import app, flags
 
 from ddiloco.engine.version import code_version
 from experiments.pages import table
+from experiments.perf import _labels
 
-OUTPUT = flags.DEFINE_string("output", "", "Where the JSON goes.")
+OUTPUT = flags.DEFINE_string("output", "", "File for the results, as JSON.")
 PUBLISH = flags.DEFINE_bool(
-  "publish", False, "Keep it, and make the page anew."
+  "publish", False, "Store the results in the checkout, and update the page."
 )
 HERE = pathlib.Path(__file__).parent
 
@@ -68,8 +70,11 @@ def text(results: dict[str, Any]) -> str:
   tables = list(results["tables"])
   if rows := [Target(**target).row() for target in results["targets"]]:
     current = [(name, *rest) for name, _, *rest in rows]
-    tables.insert(0, [("", "measured", "target", ""), *current])
-  shown_tables = ([list(map(shown, row)) for row in x] for x in tables)
+    tables.insert(0, [("", "measured", "target", "verdict"), *current])
+  shown_tables = (
+    [[_labels.displayed(shown(cell)) for cell in row] for row in x]
+    for x in tables
+  )
   return "\n".join(table(head, rows) for head, *rows in shown_tables)
 
 
@@ -79,13 +84,22 @@ def page() -> str:
     "# Speed\n\nUnless a section says otherwise, these figures are from two "
     "cores of an AMD EPYC,\nwithout an accelerator. The machine is shared, so "
     "times differ by up to a quarter\nbetween runs. The targets are the "
-    "project's own goals.\n"
+    "project's own goals.\n\n"
+    "Each section gives the version of the code that it measured. Version "
+    "0.1.0 stands for\nrelease 0.2.0 or earlier code, because that release "
+    "reported itself as 0.1.0. The\n"
+    "[glossary](../../docs/explanation/glossary.md) explains the terms.\n"
   ]
   for path in sorted(HERE.glob("results/*.json")):
     source = (HERE / f"{path.stem}.py").read_text("utf-8")
-    about = ast.get_docstring(ast.parse(source)).replace("\n  ", "\n    ")
+    about = ast.get_docstring(ast.parse(source))
+    about = re.sub(r"\n  (?=python |pip )", "\n    ", about)
     results = json.loads(path.read_text("utf-8"))
-    parts.append(f"## {path.stem}\n\n{about}\n\n{text(results)}")
+    version = (
+      f"Measured with version `{results['code_version']}` "
+      f"([raw results](results/{path.name}))."
+    )
+    parts.append(f"## {path.stem}\n\n{about}\n\n{text(results)}\n{version}\n")
   return "\n".join(parts)
 
 
@@ -94,7 +108,7 @@ def command(name: str, measure: Measure) -> None:
 
   def main(argv: list[str]) -> None:
     if argv[1:] or not pathlib.Path(OUTPUT.value).parent.is_dir():
-      raise app.UsageError("give --output=FILE, in a folder that is there")
+      raise app.UsageError("give --output=FILE, in an existing folder")
     with tempfile.TemporaryDirectory() as folder:
       measured = list(measure(pathlib.Path(folder)))
     results = {

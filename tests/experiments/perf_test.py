@@ -9,6 +9,9 @@ from tests.live.processes import ROOT
 PROGRAM = """
 from experiments.perf import live, loop, peers, scale, targets
 assert targets.page() == (targets.HERE / "README.md").read_text("utf-8")
+assert "| checking updates, M values/s | " in targets.page()
+for word in "answer", "tapes", "way down", "over without", "…", "held":
+  assert word not in targets.page(), word
 assert "missed" in targets.Target("", 2, at_most=1).row()[-1]
 assert scale.round_s(1, 2) > 0
 print(*(scale.rounds_a_step(1.5, 2, shards) for shards in (1, 2)))
