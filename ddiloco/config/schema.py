@@ -118,18 +118,22 @@ class LearnersConfig:
   )
   global_batch: int = key(
     0,
-    "sequences per step, shared by the learners that `faults` has started; 0: "
-    "not fixed",
+    "total sequences per step, divided among the learners in proportion to "
+    "batch_size as `faults` starts and stops them; 0: each uses its batch_size",
     "x >= 0",
   )
   slowdown: tuple[float, ...] = key(
-    (1.0,), "factor that emulates slower hardware", "x >= 1"
+    (1.0,),
+    "factor by which each learner's steps are slowed, to emulate slower "
+    "hardware",
+    "x >= 1",
   )
   # Part of the bits: launch.local writes the number into the run's config, for
   # good. A simulation takes 2, on any machine.
   threads: int = key(
     0,
-    "XLA threads per process; 0: ddiloco local divides the cores",
+    "XLA threads per process; 0: ddiloco local divides the cores among the "
+    "learners, and a simulation uses 2",
     "x >= 0",
   )
 
@@ -218,13 +222,14 @@ class SyncConfig:
   )
   dynamic_steps: bool = key(
     False,
-    "scale each learner's H with its speed (DyLU)",
+    "let a slower learner take fewer steps per update, in proportion to its "
+    "speed (DyLU)",
     when="sync.apply == 'own'",
   )
   outlier_factor: float = key(
     20.0,
-    "reject updates whose norm exceeds this multiple of the running median; "
-    "0: no limit",
+    "reject updates whose norm exceeds this multiple of the fragment's recent "
+    "median; 0: no limit",
     "x >= 0",
     resumable=True,
   )
@@ -290,7 +295,8 @@ class MergeConfig:
   )
   rda_scope: Literal["tensor", "row", "fragment"] = key(
     "tensor",
-    "the unit that rda treats as one vector",
+    "what rda treats as one vector: a tensor, a row along its last axis, or a "
+    "whole fragment",
     when="'rda' in (merge.rule, merge.embedding_rule)",
   )
   embedding_rule: Literal["average", "rda"] = key(
@@ -298,7 +304,8 @@ class MergeConfig:
   )
   embedding_pattern: str = key(
     "embed",
-    "regular expression for the paths of embeddings",
+    "regular expression for the paths of embeddings, which use embedding_rule "
+    "and get no spectral step",
     "re.compile(x)",
     when="merge.rule != merge.embedding_rule or outer.spectral",
   )
@@ -313,12 +320,10 @@ class OuterConfig:
     "the optimizer, or a module:function that returns your own",
     "x in ('sgd', 'adam', 'delayed_nesterov') or ':' in x",
   )
-  learning_rate: float = key(
-    0.7, "peak learning rate; 0.7 suits short runs", "x > 0", resumable=True
-  )
+  learning_rate: float = key(0.7, "peak learning rate", "x > 0", resumable=True)
   momentum: float = key(
     0.0,
-    "momentum; 0 to 0.3 suits short runs, and longer ones may gain from more",
+    "momentum coefficient; 0: no momentum",
     "0 <= x < 1",
     when="outer.name != 'adam'",
   )
@@ -373,16 +378,19 @@ class OuterConfig:
   )
   clock: Literal["merges", "round"] = key(
     "merges",
-    "unit of warmup and decay",
+    "unit of warmup, decay and cooldown: merges of a fragment, or rounds",
     when="outer.schedule != 'constant' or outer.warmup > 0",
     resumable=True,
   )
   warmup: int = key(
-    0, "where the learning rate reaches its peak", "x >= 0", resumable=True
+    0,
+    "length of the linear warm-up, in units of clock",
+    "x >= 0",
+    resumable=True,
   )
   decay: int = key(
     0,
-    "where the learning rate reaches final_fraction, counted from the start",
+    "end of the decay to final_fraction, in units of clock from the start",
     "x >= 0",
     when=_FALLING,
     resumable=True,
@@ -400,12 +408,13 @@ class OuterConfig:
   spectral: bool = key(
     False,
     "give each matrix of the merged gradient equal singular values, at the "
-    "same norm, before the optimizer",
+    "same norm, before the optimizer; embeddings, output heads and routers are "
+    "left out",
   )
   spectral_block: int = key(
     64,
-    "largest number of a matrix's columns that the spectral step treats "
-    "together",
+    "largest width of the blocks into which the spectral step cuts a matrix's "
+    "shorter side",
     "x >= 2",
     when="outer.spectral",
   )
@@ -445,7 +454,9 @@ class InnerConfig:
     when=f"inner.name in ('adamw', 'muon') or {_OWN_INNER}",
   )
   weight_decay: float = key(
-    0.0, "weight decay, applied only to matrices", "x >= 0"
+    0.0,
+    "decoupled weight decay, applied only to matrices, embeddings included",
+    "x >= 0",
   )
   on_overwrite: Literal["keep", "zero", "scale"] = key(
     "keep",
@@ -470,15 +481,19 @@ class InnerConfig:
   )
   clock: Literal["tokens", "round"] = key(
     "tokens",
-    "unit of warmup and decay: tokens of all learners together, or rounds",
+    "unit of warmup, decay and cooldown: tokens of all learners together, or "
+    "rounds",
     resumable=True,
   )
   warmup: int = key(
-    50_000, "where the learning rate reaches its peak", "x >= 0", resumable=True
+    50_000,
+    "length of the linear warm-up, in units of clock",
+    "x >= 0",
+    resumable=True,
   )
   decay: int = key(
     1_500_000,
-    "where the learning rate reaches final_fraction, counted from the start",
+    "end of the decay to final_fraction, in units of clock from the start",
     "x >= 1",
     resumable=True,
   )
@@ -527,7 +542,7 @@ class ModelConfig:
     5, "number of local layers before each global one", "x >= 1", when=_LOCAL
   )
   rope_base: float = key(
-    10_000.0, "base frequency of the rotary embeddings (RoPE)", "x >= 1"
+    10_000.0, "base (theta) of the rotary position embeddings (RoPE)", "x >= 1"
   )
   rope_base_global: float = key(
     0.0,
@@ -683,7 +698,8 @@ class DataConfig:
   )
   tokenizer_path: str = key(
     "",
-    "path of a tokenizer.json; default: the one in init.path",
+    "a tokenizer.json, a folder with one, or a model on the Hugging Face hub; "
+    "default: the tokenizer of init.path",
     when="data.tokenizer == 'file'",
   )
   vocab_size: int = key(
@@ -695,8 +711,9 @@ class DataConfig:
   sequence_length: int = key(64, "tokens per sequence", "x >= 2")
   shards: int = key(
     16,
-    "number of data shards, and the most learners that can join, where learner "
-    "i reads only shard i; the built-in model's shared order has no shards",
+    "number of data shards; learner i reads only shard i, so this also limits "
+    "the learners' IDs; the built-in model ignores it with the iid partition "
+    "and the shared order",
     "x >= 1",
   )
   partition: Literal["iid", "domain", "language", "time", "dirichlet"] = key(
@@ -704,7 +721,8 @@ class DataConfig:
   )
   dirichlet_alpha: float = key(
     1.0,
-    "concentration; 100 gives similar shards, and 0.1 very different ones",
+    "concentration of the shards' label proportions; 100 gives similar shards, "
+    "and 0.1 very different ones",
     "0 < x <= 1e6",
     when="data.partition == 'dirichlet'",
   )
@@ -741,7 +759,8 @@ class InitConfig:
 
   path: str = key(
     "",
-    "directory written by ddiloco export, or a transformers checkpoint",
+    "directory written by ddiloco export, a transformers checkpoint, or a "
+    "model on the Hugging Face hub (hf:OWNER/NAME)",
     resumable=True,
   )
   sha256: str = key(
@@ -785,7 +804,9 @@ class LiveConfig:
   """Processes, storage and timeouts of a live run. Times are in seconds."""
 
   dead_after_s: float = key(
-    10.0, "silence after which a process counts as dead", "x >= 0.1"
+    10.0,
+    "time without a heartbeat after which a learner counts as dead",
+    "x >= 0.1",
   )
   heartbeat_s: float = key(
     2.0, "interval between a learner's heartbeats", "x >= 0.05"
@@ -828,13 +849,19 @@ class LiveConfig:
   )
   checkpoint_every_steps: int = key(
     200,
-    "least steps between a learner's checkpoints; 0: no checkpoints",
+    "minimum steps between a learner's checkpoints; 0: it writes one only when "
+    "it stops",
     "x >= 0",
   )
-  metrics: str = key("", "module:function that also receives the metrics")
+  metrics: str = key(
+    "",
+    "module:function that takes a process's name and returns a "
+    "callback(metrics, step), which receives the TensorBoard metrics too",
+  )
   profile: tuple[int, int] = key(
     (0, 0),
-    "step after which each learner is profiled, and the number of steps",
+    "step after which each learner is profiled, and the number of steps to "
+    "profile; (0, 0): no profile",
     "x >= 0",
   )
   start_deadline_s: float = key(
@@ -844,7 +871,10 @@ class LiveConfig:
     "x >= 1",
   )
   restart_limit: int = key(
-    5, "restarts of a process before it is given up", "x >= 0"
+    5,
+    "most restarts of a failing process; the count is reset once it has run "
+    "for a minute",
+    "x >= 0",
   )
   restart_backoff_s: float = key(
     0.5, "delay before the first restart; it doubles each time", "x >= 0"
@@ -946,7 +976,9 @@ class SimConfig:
     0.1, "duration of an inner step at slowdown 1", "x >= 1e-6"
   )
   jitter: float = key(
-    0.05, "relative random variation of step times", "0 <= x <= 1"
+    0.05,
+    "largest random deviation of a step's duration, as a share of its mean",
+    "0 <= x <= 1",
   )
   spell_chance: float = key(
     0.0, "probability that a step is much slower", "x >= 0"
@@ -954,9 +986,11 @@ class SimConfig:
   spell_factor: float = key(
     4.0, "factor by which such a step is slower", "x >= 1"
   )
-  merge_s: float = key(0.01, "duration of a merge", "x >= 0")
-  start_s: float = key(1.0, "start-up time of a process", "x >= 0")
-  delay_s: float = key(0.002, "one-way latency of a store operation", "x >= 0")
+  merge_s: float = key(0.01, "mean duration of a merge", "x >= 0")
+  start_s: float = key(1.0, "mean start-up time of a process", "x >= 0")
+  delay_s: float = key(
+    0.002, "mean one-way latency of a store operation", "x >= 0"
+  )
   distance_s: tuple[float, ...] = key(
     (0.0,), "additional one-way latency of each learner", "x >= 0"
   )
@@ -1037,11 +1071,15 @@ class Config:
   snapshot: SnapshotConfig = key(SnapshotConfig, resumable=True)
   sim: SimConfig = key(SimConfig)
   elastic: ElasticConfig = key(ElasticConfig)
-  faults: str = key("", "fault script, as text or JSON", resumable=True)
+  faults: str = key(
+    "",
+    "fault script, as text or JSON, or the path of a file with one",
+    resumable=True,
+  )
   recipe: Literal["none", "auto"] = key(
     "none",
-    "auto: derive the outer step and the inner betas from the other keys when "
-    "a run is created; keys that you set win",
+    "auto: choose the outer optimizer's settings and the inner betas from the "
+    "other keys when a run is created; keys that you set keep your values",
     resumable=True,
   )
   recipe_keeps: str = key(
