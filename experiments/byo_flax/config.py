@@ -1,10 +1,10 @@
-"""Three learners train `model.py`, a network of Flax, on speeches.
+"""Three learners train `model.py`, a Flax network, on speeches.
 
   ddiloco simulate --config=byo_flax --workdir=runs/byo_flax
 
 Hardware: 2 CPU cores. Time: under a minute.
 Expected: a held-out loss of about 1.98 nats per byte, from 5.6 at the start.
-`ddiloco local` trains the same in processes of their own.
+`ddiloco local` runs the same training with a process for each learner.
 """
 
 import ml_collections

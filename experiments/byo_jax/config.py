@@ -4,7 +4,7 @@
 
 Hardware: 2 CPU cores. Time: under a minute.
 Expected: a held-out loss of about 2.20 nats per byte, from 5.7 at the start.
-`ddiloco local` trains the same in processes of their own.
+`ddiloco local` runs the same training with a process for each learner.
 """
 
 import ml_collections

@@ -1,4 +1,4 @@
-"""12 B parameters on four islands in four places, 2 Gbit/s between them.
+"""Trains 12 B parameters on four islands at four sites, with 2 Gbit/s links.
 
   ddiloco plan --config=flagship --islands='2*v5p:4x4x4,2*v6e:8x8' --wan_gbps=2
 
@@ -7,9 +7,10 @@ workdir in its own region, or buckets of yours there:
 
   --config.live.checkpoints='gs://BUCKET-{learner}/run'
 
-With `flagship:emulated` as the config, a model of 0.26 M parameters:
-islands as fast, and rounds as long, measured in steps. `:sites` is for
-the study `geo`: 2.7 M parameters on links of a few Mbit/s.
+`flagship:emulated` trains a model of 0.26 M parameters instead, with the same
+ratio of batch sizes and with rounds that take about as many steps.
+`flagship:sites` is for the study `geo`: it trains 2.7 M parameters over links
+of a few Mbit/s.
 """
 
 import ml_collections

@@ -1,9 +1,9 @@
-"""Released weights of Gemma 3 or 4, by the name of their size.
+"""Fine-tunes released Gemma 3 or 4 weights; the variant is a model preset.
 
-  ddiloco local --config=gemma:gemma3_270m \
+  ddiloco local --config=gemma:gemma3_270m \\
     --config.init.path=gemma-3-270m --workdir=runs/gemma
 
-Without the path a model of that shape starts from drawn weights, and needs a
+Without init.path, a model of that shape starts from random weights and needs a
 tokenizer (`data.tokenizer_path`). See experiments/finetune/config.py.
 """
 

@@ -1,13 +1,15 @@
 """Quickstart: three learners and a syncer train a small byte model on speeches.
 
-A decoder of 0.26 M parameters on the State of the Union addresses, the last 20
-held out; P = H = 24 balanced tensors, tau = 2, int4 both ways, RDA.
+The model is a decoder of 0.26 M parameters. It trains on the State of the Union
+addresses, of which the last 20 are held out. Each of its 24 fragments is merged
+every 24 steps, with an overlap of 2 steps, int4 in both directions and
+radial-directional averaging.
 
   ddiloco local --config=quickstart --workdir=runs/quickstart
 
 `make quickstart` does that, and kills learner 1 on the way.
 
-After a colon, another algorithm of the family on the same model and data:
+A variant after a colon runs another algorithm on the same model and data:
 `quickstart:data_parallel`, `:diloco`, `:streaming_diloco`, `:async_local_sgd`,
 `:elastic_data_parallel` (simulated only).
 

@@ -1,13 +1,13 @@
 """Scavenging: two v5p islands train; two v6e ones join and leave again.
 
-The quickstart's model and data. After a colon, what becomes of the batch:
+It uses the quickstart's model and data. The variant chooses the global batch:
 
-  growing  whoever joins adds its samples to every step (default)
-  fixed    all who are there share the same global batch
+  growing  a joining learner adds its samples to every step (default)
+  fixed    the running learners share a global batch of constant size
 
   ddiloco simulate --config=scavenging:fixed --workdir=runs/scavenging
 
-Expected: about the quickstart's loss; the report shows who was there when.
+Expected: about the quickstart's loss; the report shows when each learner ran.
 """
 
 import ml_collections

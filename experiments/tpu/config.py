@@ -1,14 +1,14 @@
-"""Large presets on slices of Cloud TPUs: what to compile and to plan for.
+"""Large models on Cloud TPU slices, for compiling, planning and training.
 
   ddiloco compile --config=tpu:dense_2b --topology=v5p:4x4x4
 
-After the colon, any preset of `ddiloco.config.presets`. Every island is one
-slice, its parameters split over all chips: `learners.mesh` is (data, fsdp,
-tensor). Widths must divide by fsdp, and key-value heads by tensor.
+The variant is any preset of `ddiloco.config.presets`. Every island is one
+slice, and its parameters are split over all chips. `learners.mesh` is (data,
+fsdp, tensor): widths must be multiples of fsdp, and key-value heads of tensor.
 
 Text is read from data.path (*.array_record files); a vocabulary of 262,144
-entries, as the presets' parameter counts assume, is trained on it. So much text
-is tokenised once, by ddiloco prepare, and not by every island.
+entries, as the presets' parameter counts assume, is trained on it. Tokenize so
+much text once with ddiloco prepare, instead of on every island.
 
 `tpu:first_run` needs no data. It trains 0.8 M parameters on the bundled
 speeches, to try a project's slices and bucket:

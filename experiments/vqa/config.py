@@ -1,13 +1,13 @@
 """Three learners and a syncer learn to answer questions about images.
 
 A decoder of 0.22 M parameters sees an image of the package easy-vqa as 16
-patches in front of a question; only the answer is trained on. Held out are
-9,673 questions about 1,000 other images.
+patches in front of a question; only the answer is trained on. The held-out set
+has 9,673 questions about 1,000 other images.
 
   pip install 'ddiloco[vqa]'
   ddiloco local --config=vqa --workdir=runs/vqa
 
-After a colon, another algorithm, as for the quickstart.
+A variant after a colon runs another algorithm, as for the quickstart.
 
 Hardware: 2 CPU cores. Time: 5 minutes.
 Expected: about 88% of the held-out questions answered (88.5% in a simulated
