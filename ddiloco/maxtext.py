@@ -164,7 +164,7 @@ def _settings(text: str) -> dict[str, object]:
     if isinstance(settings := json.loads(text), dict):
       return settings
   raise ConfigError(
-    f"--settings={text} is no JSON object. "
+    f"--settings={text} is not a JSON object. "
     """Write it as --settings='{"sync": {"interval_steps": 96}}'."""
   )
 

@@ -68,13 +68,13 @@ def main(one_run: Callable[[], int], simulate: Simulate) -> int:
 def _refuse(why: str, *names: str) -> None:
   for name in names:
     if flags.FLAGS[name].present:
-      raise ConfigError(f"--{name} means nothing {why}.")
+      raise ConfigError(f"--{name} has no effect {why}.")
 
 
 def _follow(folder: pathlib.Path, simulate: Simulate) -> int:
   """Simulates with a recorded run's seed and faults, which give its history."""
   if not folder.is_dir():
-    raise ConfigError(f"--history={folder} is no directory: name a workdir.")
+    raise ConfigError(f"--history={folder} is not a directory. Name a workdir.")
   url = workdir_lib.exchange_url(folder, "")
   source = common.open_exchange_at(url)
   history = run_lib.load(source, folder)

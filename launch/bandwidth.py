@@ -14,7 +14,11 @@ from ddiloco.planning.bandwidth import Link, Traffic, slowest_gbps, utilisation
 
 from . import command, common
 
-TABLE = flags.DEFINE_boolean("table", False, "Recompute the paper's Table 13.")
+TABLE = flags.DEFINE_boolean(
+  "table",
+  False,
+  "Recompute the paper's Table 13, for its model and links instead of yours.",
+)
 STEP = flags.DEFINE_float(
   "step_s", 1.0, "Compute time of an inner step, in seconds."
 )
@@ -25,7 +29,8 @@ CODEC = flags.DEFINE_string(
 WAN = flags.DEFINE_list(
   "wan_gbps",
   None,
-  "Bandwidth of each link; prints the utilization that the slowest allows.",
+  "Gbit/s of each link, separated by commas. Prints the compute utilization "
+  "that the slowest link allows.",
 )
 LINK = command.options(Link)
 OUTPUT = command.Output("output", "File for the results, as JSON.")

@@ -19,7 +19,7 @@ from ddiloco.types import Exit
 from . import command, common
 
 MINUTES = flags.DEFINE_float(
-  "minutes", 10.0, "How long faults are injected.", lower_bound=0.01
+  "minutes", 10.0, "Minutes during which faults are injected.", lower_bound=0.01
 )
 SEED = flags.DEFINE_integer(
   "seed", 0, "Random seed for the faults.", lower_bound=0
@@ -28,7 +28,11 @@ EVERY_S = flags.DEFINE_float(
   "every_s", 10.0, "Mean seconds between faults.", lower_bound=0.1
 )
 STORE = flags.DEFINE_enum(
-  "store", FILE, STORES, "The exchange: in the workdir, or on an S3 server."
+  "store",
+  FILE,
+  STORES,
+  "Where the exchange is: in the workdir (file), or on a local S3 emulator "
+  "that this command starts (s3).",
 )
 OUTPUT = command.Output("output", "File for the result, as JSON.")
 
@@ -37,8 +41,9 @@ def main() -> int:
   """Runs chaos to its end; prints the verdict."""
   if common.EXCHANGE.value:
     raise ConfigError(
-      "--exchange: chaos garbles what is there, so it makes an exchange of its "
-      f"own. Leave it out, and choose --store={FILE} or --store={S3}."
+      "--exchange cannot be used: a chaos test corrupts stored objects, so it "
+      "creates its own exchange. Leave the flag out, and choose "
+      f"--store={FILE} or --store={S3}."
     )
   from ddiloco.chaos import harness, kinds
 

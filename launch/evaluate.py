@@ -47,8 +47,8 @@ def main() -> int:
   of, shards = OF.value, config._learner_ids
   if of not in ("syncer", "mean", *(f"learner:{i}" for i in range(shards))):
     raise ConfigError(
-      f"--of={of} is none of this run's: choose syncer, mean, or learner:0 to "
-      f"learner:{shards - 1}."
+      f"--of={of} names no parameters of this run: choose syncer, mean, or "
+      f"learner:0 to learner:{shards - 1}."
     )
   if FOLLOW.value and (TASKS.value or of != "syncer"):
     raise ConfigError(
@@ -57,7 +57,8 @@ def main() -> int:
     )
   if not TASKS.value and (TASK_DIR.value or LIMIT.value or FEWSHOT.value):
     raise ConfigError(
-      "--task_dir, --limit and --fewshot need --tasks: name some."
+      "--task_dir, --limit and --fewshot need --tasks. Name the tasks, as in "
+      "--tasks=piqa."
     )
   common.prepare_role(config, workdir)
   setup = common.open_setup(config, workdir)

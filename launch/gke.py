@@ -43,8 +43,12 @@ SPOT = flags.DEFINE_boolean("spot", False, "Run the learners on spot machines.")
 DRY_RUN = flags.DEFINE_boolean("dry_run", False, "Only print the commands.")
 WHERE = (
   flags.DEFINE_string("cluster", None, "The cluster's name, or each island's."),
-  flags.DEFINE_string("location", None, "Its region or zone."),
-  flags.DEFINE_string("project", None, "Its project."),
+  flags.DEFINE_string(
+    "location", None, "The cluster's region or zone, or each island's."
+  ),
+  flags.DEFINE_string(
+    "project", None, "The cluster's project, or each island's."
+  ),
 )
 _SERVICE_ACCOUNT = flags.DEFINE_string(
   "service_account",
@@ -59,10 +63,16 @@ _KEY_READERS = flags.DEFINE_list(
   "They may read the key from Secret Manager.",
 )
 _GRACE_S = flags.DEFINE_integer(
-  "grace_s", 300, "Seconds that a pod gets for a checkpoint.", lower_bound=1
+  "grace_s",
+  300,
+  "Seconds between SIGTERM and SIGKILL, in which a pod writes its checkpoint.",
+  lower_bound=1,
 )
 _RESTARTS = flags.DEFINE_integer(
-  "restarts", 1000, "Restarts of a job, preemptions included.", lower_bound=0
+  "restarts",
+  1000,
+  "Maximum number of restarts of a job, preemptions included.",
+  lower_bound=0,
 )
 _GCLUSTER_FLAGS = flags.DEFINE_string(
   "gcluster_flags", "", "More flags for each `gcluster job submit`."

@@ -35,14 +35,17 @@ HOURS = flags.DEFINE_float("hours", 24, "Simulated hours for each seed.")
 SEEDS = flags.DEFINE_integer("seeds", 5, "Number of seeds, starting at --seed.")
 SEED = flags.DEFINE_integer("seed", 0, "The first random seed.")
 FAILURES = flags.DEFINE_string(
-  "failures", "", "CSV file of real failures: start, end, chips."
+  "failures",
+  "",
+  "CSV file of real failures, with the columns start, end, chips and, "
+  "optionally, learner.",
 )
 FAULTS = command.Output(
   "faults",
   "File for the first seed's failures, as a script for ddiloco simulate.",
 )
 OUTPUT = command.Output("output", "File for the results, as JSON.")
-PAGE = command.Output("page", "File for the plots of --table, as HTML.")
+PAGE = command.Output("page", "File for the plots, as HTML.")
 
 
 def main() -> None:

@@ -30,7 +30,7 @@ LEARNER = flags.DEFINE_integer(
 PROCESS = flags.DEFINE_string(
   "process",
   None,
-  "Index of this process among the learner's hosts, from 0; auto: let JAX "
+  "Index of this process among the learner's processes, from 0; auto: let JAX "
   "detect it.",
 )
 COORDINATOR = flags.DEFINE_string(

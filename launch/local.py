@@ -49,7 +49,9 @@ def main() -> int:
     )
   if PROFILE.value is not None:
     if not re.fullmatch(r"[1-9]\d*:[1-9]\d*", PROFILE.value):
-      raise ConfigError(f"--profile={PROFILE.value}: write STEP:COUNT, as 9:5.")
+      raise ConfigError(
+        f"--profile={PROFILE.value}: write STEP:COUNT, such as 9:5."
+      )
     steps = tuple(map(int, PROFILE.value.split(":")))
     config = config.with_keys("live", profile=steps)
   script = faults.script(config, live=True)

@@ -27,7 +27,8 @@ ISLANDS = flags.DEFINE_string(
 COMPILE = flags.DEFINE_boolean(
   "compile",
   None,
-  "Compile for every kind of slice; default: if libtpu is there.",
+  "Compile the step for every kind of TPU slice. By default it is compiled if "
+  "libtpu is installed and the program supports it.",
 )
 ASSUMPTIONS = command.options(Assumptions)
 PRICES = command.options(Prices)

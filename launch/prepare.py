@@ -29,9 +29,9 @@ from . import command, common
 INPUT = flags.DEFINE_string(
   "input",
   None,
-  "A file, directory, pattern or bucket URL of text, JSON, CSV or Parquet "
-  "files; hf:NAME[:SUBSET] or tfds:NAME; or a module:function. Or give "
-  "--config to use its data.",
+  "A file, directory, pattern or bucket URL of text, JSON, CSV, Parquet or "
+  "ArrayRecord files; hf:NAME[:SUBSET] or tfds:NAME; or a module:function. Or "
+  "give --config to use its data.",
 )
 FIELDS = flags.DEFINE_list(
   "fields",

@@ -39,7 +39,10 @@ COMPILE = flags.DEFINE_boolean(
 )
 ASSUMPTIONS = command.options(Assumptions)
 MINUTES = flags.DEFINE_float(
-  "minutes", 15.0, "The longest time to take; more time slows the clock."
+  "minutes",
+  15.0,
+  "Time limit in minutes. With more time, the rehearsal runs closer to real "
+  "speed.",
 )
 OUTPUT = command.Output("output", "File for the results, as JSON.")
 REPORT = command.Output("report", "File for the printed report.")

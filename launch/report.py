@@ -40,8 +40,8 @@ def main() -> None:
   for workdir in workdirs:
     if not workdir.is_dir():
       raise ConfigError(
-        f"--workdir: {workdir} is no directory: name that of a run which has "
-        "started."
+        f"--workdir: {workdir} is not a directory. Name the workdir of a run "
+        "that has started."
       )
   if len(workdirs) > 1:
     if ROUNDS.value is not None:

@@ -61,7 +61,9 @@ def main() -> int:
     raise ConfigError("--into is missing: name a workdir for the new run.")
   into = pathlib.Path(INTO.value).absolute()
   if into == workdir:
-    raise ConfigError("--into is the --workdir: give the run one of its own.")
+    raise ConfigError(
+      "--into is the same as --workdir. Name another directory for the new run."
+    )
   if common.CONFIG.value is not None:
     if LEARNERS.value is not None:
       raise ConfigError(

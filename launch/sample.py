@@ -21,7 +21,9 @@ from ddiloco.config import Config, ConfigError
 from . import command, common
 
 PROMPT = flags.DEFINE_multi_string("prompt", [], "The text to continue.")
-TOKENS = flags.DEFINE_integer("tokens", 200, "Most tokens to generate.", 1)
+TOKENS = flags.DEFINE_integer(
+  "tokens", 200, "Maximum number of tokens to generate.", 1
+)
 TEMPERATURE = flags.DEFINE_float(
   "temperature", 0.8, "Sampling temperature; 0: greedy decoding.", lower_bound=0
 )

@@ -25,12 +25,15 @@ from ddiloco.types import Exit
 from . import command, common
 
 FINISH = flags.DEFINE_boolean(
-  "finish", False, "Stop training now, merge every fragment and end the run."
+  "finish",
+  False,
+  "Stop training now, merge every fragment (if stop.merge_all is set) and end "
+  "the run.",
 )
 WAIT_S = flags.DEFINE_float(
   "wait_s",
   30.0,
-  "Longest wait for the commit that announces the change.",
+  "Seconds to wait for the commit that announces the change.",
   lower_bound=0.0,
 )
 SET = flags.DEFINE_multi_string(

@@ -27,7 +27,9 @@ def main() -> int:
   """Runs the seeds, or shows where one stands."""
   for name in ("workdir", "exchange", "run_key_file"):
     if flags.FLAGS[name].present:
-      raise ConfigError(f"--{name} means nothing for a swarm: it keeps no run.")
+      raise ConfigError(
+        f"--{name} has no effect on a swarm, which stores no run. Leave it out."
+      )
   return _swarm.run(SEED.value, SEEDS.value, UNTIL.value, OUTPUT)
 
 

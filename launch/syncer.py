@@ -15,7 +15,7 @@ from ddiloco.live import memory
 from . import command, common
 
 STANDBY = flags.DEFINE_bool(
-  "standby", False, "Take over only if no syncer is active."
+  "standby", False, "Wait until no other syncer is active, and then take over."
 )
 SHARD = flags.DEFINE_integer(
   "shard", None, "The syncer shard to run; default: 0, or any for a standby."
@@ -30,8 +30,8 @@ def main() -> int:
   shard = SHARD.value
   if shard is not None and not 0 <= shard < config.syncer.shards:
     raise ConfigError(
-      f"--shard={shard}: syncer.shards = {config.syncer.shards}, so they are 0 "
-      f"to {config.syncer.shards - 1}."
+      f"--shard={shard}: syncer.shards = {config.syncer.shards}, so the shards "
+      f"are 0 to {config.syncer.shards - 1}."
     )
   common.prepare_role(config, workdir)
   setup = common.open_setup(config, workdir)

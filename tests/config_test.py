@@ -121,7 +121,7 @@ REFUSED = [
   # Bounds
   ("seed", -1, ">= 0"),
   ("learners.devices", (1, 0), ">= 1"),
-  ("sync.layer_pattern", "blocks/(", "no regular expression"),
+  ("sync.layer_pattern", "blocks/(", "not a regular expression"),
   ("sync.layer_pattern", "(h|block)/(.+)", "groups == 1"),
   ("codec.block_size", 100, "bit_count() == 1"),
   ("codec.topk_fraction", 2.0, "<= 1", {"codec.up": "topk"}),

@@ -145,15 +145,15 @@ def _stages(measured: Measures) -> Iterator[str]:
     )
   if (young := measured.young) and (aged := measured.aged):
     yield (
-      f"Age: the syncer and a quorum of islands were restarted at round "
+      "Age: the syncer and a quorum of islands were restarted at round "
       f"{young.round:,} and at round {aged.round:,}. The starts took "
       f"{young.requests_per_start:,} and {aged.requests_per_start:,} distinct "
-      f"requests, not counting parts, and a round took "
+      "requests, not counting parts, and a round took "
       f"{young.requests_per_round:.0f} and {aged.requests_per_round:.0f} "
       f"requests. They listed {young.history_pages} and {aged.history_pages} "
-      "pages of commits or tapes. The processes and their requests were real. "
-      "The commit that they started from and the keys of the skipped rounds "
-      "were synthetic, and tapes were not aged."
+      "pages of commits or event logs. The processes and their requests were "
+      "real. The commit that they started from and the keys of the skipped "
+      "rounds were synthetic, and event logs were not aged."
     )
 
 

@@ -178,8 +178,9 @@ class Scale:
     true, notes = self.setting.config, []
     if self.part_factor > 1:
       notes.append(
-        f"Parts are {self.part_factor} times larger than in proportion, and a "
-        "request is as much faster, to spare this machine requests."
+        f"Parts are {self.part_factor} times larger than in proportion, and "
+        "requests are faster by the same factor, so that this machine handles "
+        "fewer of them."
       )
     if self.speed > _POLL_SPEED_MAX:
       notes.append(

@@ -67,7 +67,7 @@ class _Script:
       measured.rejoin = self._kill_island()
     lives = {x.lease.epoch for x in self._stage.leases}
     measured.needless_takeovers = len(lives) - len(self._shards) - 1
-    self._say("restarting the run at its own age")
+    self._say("restarting the run at its current round")
     measured.young = self._restart("young", 0)
     self._say(f"restarting the run after {AGE_ROUNDS:,} rounds")
     measured.aged = self._restart("aged", AGE_ROUNDS)

@@ -139,8 +139,8 @@ def unpack(specs: Any, data: bytes | memoryview) -> Any:
   if len(data) != num_bytes(specs):
     raise ValueError(
       f"{len(data)} bytes were received, but these arrays have "
-      f"{num_bytes(specs)}: the object is torn or was written for another "
-      "codec or layout"
+      f"{num_bytes(specs)}: the object is incomplete or was written for "
+      "another codec or layout"
     )
   leaves, treedef = jax.tree.flatten(specs)
   arrays, offset = [], 0
@@ -301,7 +301,9 @@ def _fragment_codec(
 def _keys(words: Array | None, count: int) -> list[jax.Array]:
   """A key for each tensor of a fragment."""
   if words is None:
-    raise ValueError("stochastic rounding draws from words: give encode some")
+    raise ValueError(
+      "stochastic rounding needs random bits: pass `words` to encode"
+    )
   key = jax.random.key(0, impl="threefry2x32")
   for i in range(words.shape[0]):
     key = jax.random.fold_in(key, words[i])

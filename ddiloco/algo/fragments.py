@@ -143,10 +143,12 @@ class Layout:
         strategy=str(d["strategy"]),
       )
     except (LookupError, OverflowError, TypeError) as error:
-      raise ValueError(f"no layout: {type(error).__name__}: {error}") from error
+      raise ValueError(
+        f"not a fragment layout: {type(error).__name__}: {error}"
+      ) from error
     # Whatever was more, less or of another type is written in another way.
     if _canonical(layout.to_json()) != _canonical(d):
-      raise ValueError("no layout: it has other keys or types than one")
+      raise ValueError("not a fragment layout: it has unexpected keys or types")
     return layout
 
 
@@ -263,7 +265,7 @@ def frozen_paths(paths: Sequence[str], frozen: str) -> frozenset[str]:
   hits = frozenset([path for path in paths if re.search(frozen, path)])
   if not hits or len(hits) == len(paths):
     raise ValueError(
-      f"the pattern of frozen parameters {frozen!r} is found in "
+      f"the pattern of frozen parameters {frozen!r} matches "
       f"{'every path' if hits else 'no path'}, such as {paths[0]!r}: "
       + ("nothing is left to train" if hits else "correct it, or leave it out")
     )
@@ -300,7 +302,7 @@ def _check_cover(spec: TensorSpec, cuts: Cuts) -> None:
     raise ValueError(
       f"tensor {spec.path!r} of shape {spec.shape} is cut along axis "
       f"{cuts.axis} at {cuts.stops} for fragments {cuts.fragments}: pieces "
-      "must not be empty, and together are the whole axis"
+      "must not be empty, and together must cover the whole axis"
     )
 
 

@@ -181,11 +181,15 @@ def in_order(
 def _enough(count: int, num_fragments: int, what: str, outside: int) -> None:
   most = count + outside
   if not 1 <= num_fragments <= most:
-    first = ", after a first one for what is in no layer" if outside else ""
+    first = (
+      ", after a first fragment for the tensors outside the layers"
+      if outside
+      else ""
+    )
     raise ValueError(
-      f"{num_fragments} fragments of {count} {what}: each fragment holds "
-      f"at least one of them whole{first}, so use 1 to {most} fragments, or "
-      "the strategy balanced_sub_tensor, which cuts tensors"
+      f"{num_fragments} fragments of {count} {what} are impossible: each "
+      f"fragment needs at least one of them{first}, so use 1 to {most} "
+      "fragments, or the strategy balanced_sub_tensor, which cuts tensors"
     )
 
 
@@ -209,7 +213,7 @@ def cut_evenly(
   if not 1 <= num_fragments <= total_entries:
     raise ValueError(
       f"{num_fragments} fragments of {len(shapes)} tensors with "
-      f"{total_entries} entries on their output axes: use 1 to "
+      f"{total_entries} entries on their output axes are impossible: use 1 to "
       f"{total_entries} fragments"
     )
   sizes = [math.prod(shape) for shape in shapes]

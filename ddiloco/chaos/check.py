@@ -62,11 +62,11 @@ def check(
     prepare()
     commits = script.redecide(history)
   except ConfigError as error:
-    return Found(history, [], [{"what": f"tapes: {error}"}])
+    return Found(history, [], [{"what": f"event logs: {error}"}])
   except Differs as difference:
     record = difference.args[0]
     who = f"{record['actor']}, start {record['life']}"
-    what = f"record {record['index']} is decided differently now"
+    what = f"a replay makes another decision at record {record['index']}"
     return Found(history, [], [{"what": what, "who": who}])
   violations = check_winners(history)
   violations += [
@@ -76,7 +76,7 @@ def check(
   violations += check_history(exchange, history, commits)
   violations += [
     {
-      "what": "it is alive, and no commit counts it after the last fault",
+      "what": "it is running, but no commit has merged it since the last fault",
       "who": f"learner {m}",
       "round": seen.calm_round,
     }
@@ -97,7 +97,7 @@ def check_winners(history: History) -> list[Violation]:
         winners[event.round].append(life.name)
   return [
     {
-      "what": f"{' and '.join(names)} both believe that it is theirs",
+      "what": f"{' and '.join(names)} each claim to have committed this round",
       "round": t,
     }
     for t, names in sorted(winners.items())
@@ -123,7 +123,7 @@ def check_history(
     broken += histories.check_commit(commit, before, before.digest, rules)
   broken += histories.check_tokens(lives, by_round, rules)
   broken += histories.check_snapshots(lives, by_round, exchange)
-  return [{"what": f"this does not hold: {promise}"} for promise in broken]
+  return [{"what": f"an invariant is broken: {promise}"} for promise in broken]
 
 
 def uncounted(commits: Iterable[Commit], seen: Seen) -> list[int]:
@@ -157,5 +157,7 @@ def check_replay(
     what = f"the replay of the event logs differs: {mismatch}"
     return [{"what": what, "round": mismatch.get("round")}]
   if matched != result["commits"]:
-    return [{"what": f"{matched} of {result['commits']} were replayed"}]
+    return [
+      {"what": f"only {matched} of {result['commits']} commits were replayed"}
+    ]
   return []

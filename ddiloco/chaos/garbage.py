@@ -83,7 +83,7 @@ def answer(stage: Stage, job: Job) -> Steps:
       job.took_effect = True
       return
     yield from stage.wait(0.5)
-  raise TooLate("no garbled answer was still wanted")
+  raise TooLate("the syncer no longer needed any of the corrupted updates")
 
 
 def _garble_answer(
@@ -101,7 +101,7 @@ def _garble_answer(
       return next(owned, None)
 
     try:
-      header = yield from stage.until("answer", fresh, held_s)
+      header = yield from stage.until("new update", fresh, held_s)
     except TooLate:
       return False
     if _garble(stage, job, header) is None:
@@ -110,7 +110,9 @@ def _garble_answer(
     child.send(signal.SIGCONT)
   answer_id = keys.answer_of_header(header)
   commit = yield from stage.until(
-    "commit after it", lambda: stage.commits.get(answer_id.round), BACK_S
+    "commit of the update's round",
+    lambda: stage.commits.get(answer_id.round),
+    BACK_S,
   )
   for item in commit.refused:
     if AnswerId.of(commit.round, item) == answer_id:
@@ -148,7 +150,7 @@ def state(stage: Stage, job: Job) -> Steps:
         stage.raw.put(name, was)
   job.evidence["round"] = t
   job.evidence["tape"] = yield from stage.until(
-    "learner that has noticed", lambda: _fetch_failed(stage, t), BACK_S
+    "failed download", lambda: _fetch_failed(stage, t), BACK_S
   )
   job.took_effect = True
 
@@ -188,7 +190,7 @@ def heartbeat(stage: Stage, job: Job) -> Steps:
   child = yield from stage.victim(job, LEARNER)
   member = stage.record(child)
   if member is None:
-    raise TooLate(f"{child.name} has no record")
+    raise TooLate(f"{child.name} has no heartbeat record")
   key = keys.member(child.learner, member.incarnation)
 
   def healed() -> Member | None:
@@ -215,11 +217,13 @@ def _garble_until(
   for _ in range(_TRIES):
     if _garble(stage, job, key) is not None:
       if stage.read(kind, key) is None:  # else it was healed already
-        yield from stage.until("new beat", healed, BACK_S)
+        yield from stage.until(
+          "rewrite of the corrupted record", healed, BACK_S
+        )
         job.took_effect = True
         return
     yield
-  raise TooLate(f"{key} was always healed before anybody could look")
+  raise TooLate(f"{key} was always rewritten before it could be read")
 
 
 # --- Copies of a learner's state ----------------------------------------------
@@ -241,7 +245,7 @@ def checkpoint(stage: Stage, job: Job) -> Steps:
     path.write_bytes(data)
   job.evidence |= {"checkpoint": int(folder.name), "files": len(files)}
   said, words = stage.listen(child), f"checkpoint {folder.name} is not used"
-  yield from stage.until("word of it", lambda: words in said(), BACK_S)
+  yield from stage.until("warning in the log", lambda: words in said(), BACK_S)
   job.took_effect = True
   yield from stage.back(child)
 
@@ -263,9 +267,9 @@ def transfer(stage: Stage, job: Job) -> Steps:
   for _ in range(_TRIES):
     if (yield from _garble_transfer(stage, job, child)):
       job.took_effect = True
-      yield from stage.until("return", lambda: child.ready, BACK_S)
+      yield from stage.until("restart", lambda: child.ready, BACK_S)
       return
-  raise TooLate("no peer gave anything")
+  raise TooLate("no peer sent its state")
 
 
 def _garble_transfer(stage: Stage, job: Job, child: Child) -> Iterator[None]:
@@ -275,7 +279,9 @@ def _garble_transfer(stage: Stage, job: Job, child: Child) -> Iterator[None]:
   header = keys.transfer_header(*ends)
   stage.stop(child)
   try:
-    yield from stage.until("gift", lambda: stage.get(header), BACK_S / 4)
+    yield from stage.until(
+      "state from a peer", lambda: stage.get(header), BACK_S / 4
+    )
     in_arrays = job.rng.random() < 0.5
     part = keys.transfer_part(*ends, 0)
     change = _garble(stage, job, part if in_arrays else header)
@@ -286,5 +292,5 @@ def _garble_transfer(stage: Stage, job: Job, child: Child) -> Iterator[None]:
   if change is None:
     return False
   words = f"no state from learner {ends[0]}: "
-  yield from stage.until("word of it", lambda: words in said(), BACK_S)
+  yield from stage.until("warning in the log", lambda: words in said(), BACK_S)
   return True

@@ -110,8 +110,8 @@ def run(
     local = open_at(str(workdir / "exchange"))
     if workdir_lib.has_run(local):
       raise ConfigError(
-        f"--workdir={workdir} holds a run already, and chaos wants one of its "
-        "own. Choose another."
+        f"--workdir={workdir} holds a run already, and a chaos test starts a "
+        "new one. Choose another directory."
       )
     url, direct, proxy = stack.enter_context(store_of(plan.store, workdir))
     config = workdir_lib.settle_config(workdir, config, started=False)

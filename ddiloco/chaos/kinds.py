@@ -75,7 +75,7 @@ def draw_plan(
   """Draws the faults of a run, of the kinds that it can have."""
   left_out = {}
   if store != S3:
-    why = "a directory cannot be made to fail so: try --store=s3"
+    why = "this fault cannot be injected into a directory: use --store=s3"
     left_out |= dict.fromkeys(_ONLY_S3, why)
   try:
     config_lib.check_learner(config, config.learners.count)
@@ -83,7 +83,7 @@ def draw_plan(
     left_out["join"] = str(error)
   transfers = "kill_in_transfer", "garble_transfer"
   if config.learners.count < 2:
-    why = "it takes two learners: raise learners.count"
+    why = "it needs two learners: raise learners.count"
     left_out |= dict.fromkeys(("late", *transfers), why)
   if not config.recovery.donors_max:
     left_out |= dict.fromkeys(transfers, "recovery.donors_max = 0")

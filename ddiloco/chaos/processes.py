@@ -125,7 +125,7 @@ def kill_in_transfer(stage: Stage, job: Job) -> Steps:
       stage.take(job, hit)
     yield from stage.kill(job, hit)
     return
-  raise TooLate("every transfer was over too soon")
+  raise TooLate("every transfer ended before the fault could be injected")
 
 
 def lose_machine(stage: Stage, child: Child) -> Iterator[None]:
@@ -231,7 +231,7 @@ def full(stage: Stage, job: Job) -> Steps:
   limit((0, hard))
   try:
     yield from stage.wait(every_s / 4)  # what was on its way is there
-    begun = yield from stage.until("beat of it", lambda: stage.record(child))
+    begun = yield from stage.until("heartbeat", lambda: stage.record(child))
     yield from stage.wait(span_s)
     if pid not in stage.exits:
       silent = stage.record(child) in (None, begun)
@@ -250,7 +250,9 @@ def nan(stage: Stage, job: Job) -> Steps:
   pid, said = child.process.pid, stage.listen(child)
   stage.excuse(child, Exit.FAILED)
   child.send(defects.NAN)
-  yield from stage.until("end of the life", lambda: pid in stage.exits, BACK_S)
+  yield from stage.until(
+    "exit of the process", lambda: pid in stage.exits, BACK_S
+  )
   job.evidence["exit_code"] = stage.exits[pid]
   diverged = "its parameters are not finite" in said()
   job.took_effect = diverged and stage.exits[pid] == Exit.FAILED
@@ -265,10 +267,10 @@ def late(stage: Stage, job: Job) -> Steps:
   children = stage.session.children.values()
   child = next((c for c in children if c.over and not c.started_s), None)
   if child is None:
-    raise TooLate("nobody is absent")
+    raise TooLate("no learner is absent")
   stage.begin(job, child.name)
   child.over, child.restart_s = False, time.monotonic()
-  yield from stage.until("step of it", lambda: child.ready, BACK_S)
+  yield from stage.until("step of the learner", lambda: child.ready, BACK_S)
   job.evidence |= {"pid": child.process.pid, "at_round": stage.round}
   job.took_effect = True
   yield from _until_counted(stage, job, child.learner)
@@ -278,7 +280,7 @@ def join(stage: Stage, job: Job) -> Steps:
   """Has a learner with a workdir of its own join by hand, step, and leave."""
   number = stage.next_number()
   if number is None:
-    raise TooLate("every number below data.shards is taken")
+    raise TooLate("every ID below data.shards is taken")
   child = _outsider(stage, number)
 
   def stepped() -> bool:
@@ -291,7 +293,7 @@ def join(stage: Stage, job: Job) -> Steps:
   stage.joined[child.name] = child
   try:
     pid = job.evidence["pid"] = child.process.pid
-    yield from stage.until("step of it", stepped, BACK_S)
+    yield from stage.until("step of the learner", stepped, BACK_S)
     child.ready = True
     job.took_effect = True
     yield from _until_counted(stage, job, number)
@@ -301,7 +303,7 @@ def join(stage: Stage, job: Job) -> Steps:
     wanted = signal.SIGKILL if killed else signal.SIGTERM
     stage.excused[pid] = -wanted if killed else Exit.STOPPED
     child.send(wanted)
-  yield from stage.until("end of it", lambda: pid in stage.exits)
+  yield from stage.until("exit of the process", lambda: pid in stage.exits)
   job.evidence["exit_code"] = stage.exits[pid]
 
 
@@ -327,7 +329,9 @@ def _until_counted(stage: Stage, job: Job, learner: int) -> Steps:
     return None
 
   with contextlib.suppress(TooLate):
-    counted_round = yield from stage.until("commit with its answer", counted)
+    counted_round = yield from stage.until(
+      "commit that merges its update", counted
+    )
     job.evidence["counted_in_round"] = counted_round
 
 

@@ -55,7 +55,9 @@ class ChaosRunner(Runner):
     for job in self.jobs:
       if job.steps is not None:
         job.cut_short = not job.took_effect
-        job.evidence.setdefault("why", "the run ended before its proof")
+        job.evidence.setdefault(
+          "why", "the run ended before an effect was seen"
+        )
         self._end(job)
     self._end_outsiders()
 
@@ -63,7 +65,7 @@ class ChaosRunner(Runner):
     """Heals and journals what is open; returns what took no effect."""
     self.heal()
     return [
-      f"{job.kind} of {job.who} ({job.evidence.get('why', 'no proof')})"
+      f"{job.kind} of {job.who} ({job.evidence.get('why', 'no effect seen')})"
       for job in self.jobs
       if job.counts and not job.took_effect
     ]
@@ -175,7 +177,7 @@ class ChaosRunner(Runner):
         return False
       seen.calm_round, self._calm_s = newest, time.monotonic()
       seen.alive = tuple(c.learner for c in learners if c.running)
-      self._say(f"chaos: all is healed at round {newest}")
+      self._say(f"chaos: all faults have ended at round {newest}")
     calm_rounds = newest - seen.calm_round
     enough = calm_rounds >= self.stage.config.sync.interval_steps
     late = time.monotonic() - self._calm_s > _CALM_S

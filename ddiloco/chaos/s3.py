@@ -51,7 +51,7 @@ def serve(program: str, *arguments: str) -> tuple[subprocess.Popen, int]:
   )
   line = process.stdout.readline()
   if not line:
-    raise OSError("a server of a store did not start")
+    raise OSError("the local store emulator did not start")
   return process, int(line)
 
 
@@ -63,7 +63,7 @@ class Server:
     missing = [n for n in _NEEDED if importlib.util.find_spec(n) is None]
     if missing:
       raise ConfigError(
-        f"an S3 server to try takes {', '.join(missing)}, which is not "
+        f"the local S3 emulator needs {', '.join(missing)}, which is not "
         "installed: pip install 'ddiloco[test]'"
       )
     os.environ.update(CREDENTIALS)  # of the children, too

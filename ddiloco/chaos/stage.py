@@ -223,7 +223,9 @@ class Stage:
           child.send(signal.SIGCONT)
       return None
 
-    return (yield from self.until("moment in the middle of it", caught, AIM_S))
+    return (
+      yield from self.until("moment to interrupt the operation", caught, AIM_S)
+    )
 
   def stop(self, child: Child) -> None:
     """SIGSTOP; returns once the kernel says that it stands; `TooLate`."""

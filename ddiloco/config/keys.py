@@ -442,7 +442,9 @@ def _check_bounds(key: Key, names: dict[str, Any]) -> None:
   try:
     held = all(evaluate(key.bound or "True", names, x) for x in entries)
   except re.error as error:
-    raise ConfigError(f"{entry} is no regular expression: {error}.") from error
+    raise ConfigError(
+      f"{entry} is not a regular expression: {error}."
+    ) from error
   if not held:
     bound = re.sub(r"\bx\b", key.name, key.bound)
     raise ConfigError(f"{entry}, but {bound} must hold ({key.about}).")
@@ -453,8 +455,8 @@ def _check_meaning(key: Key, names: dict[str, Any]) -> None:
   entry = f"{key.name} = {shown(value)}"
   if key.when and value != key.default and not evaluate(key.when, names):
     raise ConfigError(
-      f"{entry} means nothing where {values(key.when, names)}. Leave it out, "
-      f"or set what it needs: {key.when}."
+      f"{entry} has no effect with {values(key.when, names)}. Leave it out, or "
+      f"meet its condition: {key.when}."
     )
 
 

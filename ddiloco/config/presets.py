@@ -95,8 +95,8 @@ def with_preset(values: Mapping[str, Any]) -> Mapping[str, Any]:
     explicit.get(key, value) != value for key, value in preset.items()
   ):
     raise ConfigError(
-      f"model.preset = {name!r}, but the config sets every key that it gives ("
-      f"{', '.join(preset)}) to its default or to another value, and wins. "
-      "Leave the preset out, or set the keys to None."
+      f"model.preset = {name!r}, but the config overrides every key of that "
+      f"preset ({', '.join(preset)}) with its default or another value. Leave "
+      "the preset out, or set the keys to None."
     )
   return {**values, "model": {**preset, **explicit}}

@@ -165,7 +165,11 @@ class Dealer:
           if due:
             self._waiting = yield from self._claim(current)
       except ExchangeError as error:
-        self._place.log.warning("claims data again later: %s", error)
+        self._place.log.warning(
+          "the next range of data could not be claimed, and will be tried "
+          "again: %s",
+          error,
+        )
         yield Pause(every_ns)
       now_ns = yield Await(None, every_ns)
 

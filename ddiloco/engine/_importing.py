@@ -70,9 +70,9 @@ def require_consent(found: Mapping[str, str], *own: Config, how: str) -> None:
     [*_listed(), *(repr(x)[1:-1] for x in refused.values())]
   )
   raise ConfigError(
-    f"the exchange names {entries}. Code is not imported on the word of an "
-    f"exchange. If you trust it, {how}, or set the environment variable "
-    f"{ALLOW_VARIABLE}={shlex.quote(','.join(names))}"
+    f"the exchange names {entries}. For safety, code that only the exchange "
+    f"names is not imported. If you trust it, {how}, or set the environment "
+    f"variable {ALLOW_VARIABLE}={shlex.quote(','.join(names))}"
   )
 
 
@@ -83,8 +83,9 @@ def load_function(key: str, value: str) -> Callable[..., Any]:
     function: Callable[..., Any] = getattr(_shipped.import_module(module), name)
   except (ImportError, AttributeError, ValueError) as error:
     raise ConfigError(
-      f"{key} = {value!r} cannot be loaded ({error}). Write "
-      "'module:function', importable from here."
+      f"{key} = {value!r} cannot be loaded ({error}). Write it as "
+      "'module:function', and run the command in the module's directory or "
+      "install the module."
     ) from error
   return function
 

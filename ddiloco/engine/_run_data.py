@@ -177,7 +177,7 @@ class RunData:
         refused = isinstance(error, ExchangeRefused)
         if refused or not self._takes_part or self._interrupt.wait(_RETRY_S):
           raise
-        _logger.warning("the exchange is away: %s", error)
+        _logger.warning("the exchange is unreachable: %s", error)
 
   def _find_run(self) -> bool:
     """Reads the run's records, once it exists."""

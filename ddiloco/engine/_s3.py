@@ -51,7 +51,7 @@ def spec(url: str) -> dict[str, Any]:
   if endpoint := options.get("endpoint"):
     server = urllib.parse.urlsplit(endpoint)
     if server.scheme not in ("http", "https") or not server.hostname:
-      raise ValueError(f"{shown}: endpoint is no http(s)://host[:port]")
+      raise ValueError(f"{shown}: endpoint must be http(s)://host[:port]")
     if "@" in server.netloc:
       raise ValueError(f"{shown}: endpoint holds a user name. {_NO_SECRETS}")
     result |= {"endpoint": endpoint.rstrip("/"), "aws_region": _REGION}

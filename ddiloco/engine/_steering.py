@@ -74,8 +74,8 @@ def _require_consent(values: Values, own: Config) -> None:
   if refused := _importing.not_allowed(_functions.among(values), own):
     key, name = refused.popitem()
     raise ConfigError(
-      f"{key} = {name!r} is not in the run's config, and code is not imported "
-      "on the word of a request. If you trust it, stop the run and resume it "
+      f"{key} = {name!r} is not in the run's config, and for safety a steering "
+      "request cannot import code. If you trust it, stop the run and resume it "
       f"with that value as --config.{key}."
     )
 

@@ -142,8 +142,8 @@ class Feeder:
     if self._fed != self._expected:
       raise ValueError(
         f"{self._fed} bytes were received, but these arrays have "
-        f"{self._expected}: the object is torn or was written for another "
-        "codec or layout"
+        f"{self._expected}: the object is incomplete or was written for "
+        "another codec or layout"
       )
     return self._finish()
 

@@ -81,6 +81,6 @@ class Loader:
       newer = keys.commit(version_after(ref.version, p, self._schedule))
       if (yield Call("get", (newer,))) is not None:
         return False
-      why = f"cannot go on from commit {t}: {error}"
+      why = f"cannot continue from commit {t}: {error}"
       raise DamagedCommit(t, why) from error
     return True

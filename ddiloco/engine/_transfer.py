@@ -193,7 +193,7 @@ class Recipient:
     timeout_s = place.config.recovery.donor_timeout_s
     if now_ns - self._part_ns > seconds_to_ns(timeout_s):
       more = " more" if self._refs else ""
-      raise ValueError(f"it gave nothing{more} in {timeout_s} s")
+      raise ValueError(f"it sent nothing{more} in {timeout_s} s")
     if now_ns - self._looked_ns < place.ns("heartbeat_s"):
       return
     self._looked_ns = now_ns
@@ -202,7 +202,7 @@ class Recipient:
     if newer is not None and newer.left:
       raise ValueError("it left meanwhile")
     if not (yield from _is_wanted(self.ends)):
-      raise ValueError("it has given the transfer up")
+      raise ValueError("it has abandoned the transfer")
     if newer is not None and newer.beat != donor.beat:
       self._donor, self._beat_ns = newer, now_ns
     elif now_ns - self._beat_ns > _SILENT_BEATS * place.ns("heartbeat_s"):

@@ -160,7 +160,7 @@ def _leaf_as(leaf: Any, value: Any, name: str) -> Any:
 def _read_number(text: bytes) -> np.ndarray:
   number = np.asarray(json.loads(text))
   if number.ndim or number.dtype.kind not in "biuf":
-    raise ValueError(f"{text!r} in the state is no number")
+    raise ValueError(f"{text!r} in the state is not a number")
   return number
 
 

@@ -108,8 +108,9 @@ def lay_out(config: Config, params: Any) -> Layout:
     re.search(pattern, spec.path) for spec in layout.tensors
   ):
     raise ConfigError(
-      f"merge.embedding_pattern = {pattern!r}, but it is found in no "
-      f"parameter's path: they are {layout.tensors[0].path!r} and the like."
+      f"merge.embedding_pattern = {pattern!r}, but it matches no parameter's "
+      "path. Correct the pattern; a path looks like "
+      f"{layout.tensors[0].path!r}."
     )
   _extensions.check(config, layout)
   return layout

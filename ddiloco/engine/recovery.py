@@ -74,7 +74,7 @@ class _OwnCheckpoint:
     if not self._fits(old_too):
       return None
     position = self._position
-    self._place.log.info("goes on from its checkpoint at %s", position)
+    self._place.log.info("continues from its checkpoint at %s", position)
     life = position["incarnation"], position["step"]
     return Source(newest, self._restored.state, {"restored": life})
 
@@ -219,12 +219,14 @@ def resume(place: Place, learner: int, newest: Newest) -> Job:
   who = learner, place.nonce, place.host, place.pid
   member = yield from startup.claim_member(newest.commit.run_id, *who)
   if not why and member.incarnation != header.state.incarnation + 1:
-    why = "another process has gone on with its snapshot"
+    why = "another process has already continued from its snapshot"
   if why:  # nobody goes on with the life just claimed
-    place.log.warning("learner %d starts anew: %s", learner, why)
+    place.log.warning(
+      "learner %d starts without its snapshot: %s", learner, why
+    )
     return None
   place.log.info(
-    "goes on where the snapshot of round %d was taken, at step %d",
+    "continues from the snapshot of round %d, at step %d",
     header.round,
     header.state.step,
   )

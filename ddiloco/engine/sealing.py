@@ -150,8 +150,8 @@ class SealedExchange:
       value = self._open(_FIRST, first.value)
     except _Closed as why:
       raise ConfigError(
-        f"the run in {self.url} cannot be entered: {_FIRST} is not authentic, "
-        f"for {why}. {why.remedy}."
+        f"the run in {self.url} cannot be opened: {_FIRST} is not authentic, "
+        f"because {why}. {why.remedy}."
       ) from None
     line = first.value[: len(first.value) - len(value)]
     self._run = line.split(b" ")[3].decode() if line else _NO_RUN

@@ -143,7 +143,7 @@ def check_learner(header: LearnerSnapshot, layout: Any) -> None:
   if len(header.state.fragments) != len(fragments) or any(
     p not in fragments for p in named
   ):
-    raise ValueError(f"it is not of {len(fragments)} fragments, as this run is")
+    raise ValueError(f"it does not have this run's {len(fragments)} fragments")
   records.check_sizes(header.parts, layout.num_bytes(header.attempts))
 
 

@@ -52,7 +52,9 @@ def find_newest(schedule: Schedule) -> Job:
     return None
   commit, digest = records.read_commit(item.value, 0, None)
   if commit.genesis is None:
-    raise DamagedRun("commit 0 says nothing about its run: not a ddiloco run")
+    raise DamagedRun(
+      "commit 0 lacks the run's config, so this is not a ddiloco run"
+    )
   newest = Newest(commit, digest, commit.genesis)
   t = yield from _search.newest_round(schedule, _search.first_round(commit))
   while t:
@@ -104,7 +106,7 @@ def wait_for_run(
       raise
     except ExchangeError as error:
       cause = f" ({error})"
-      log.warning("the exchange is away: %s", error)
+      log.warning("the exchange is unreachable: %s", error)
     if newest is not None:
       return newest
     now_ns = yield Pause(_LOOK_EVERY_NS)

@@ -100,8 +100,9 @@ class SyncerArrays:
     leaves = leaves[: len(like)]
     if [x.shape for x in leaves] != [x.shape for x in like]:
       raise ConfigError(
-        f"outer.name = {self._config.outer.name!r} keeps another state with "
-        "the new learning rate or schedule. Steer the run back."
+        f"outer.name = {self._config.outer.name!r} has a state of different "
+        "shapes with the new learning rate or schedule. Restore the earlier "
+        "values with ddiloco steer."
       )
     return structure.unflatten(leaves)
 

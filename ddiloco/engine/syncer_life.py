@@ -357,9 +357,9 @@ def _taken(place: Place, watch: "_Watch") -> LeaseTaken:
     which = f" for shard {watch.shard}"
   return LeaseTaken(
     f"a syncer is running{which} in {place.store}: process {holder.pid} on "
-    f"{holder.host}, epoch {holder.epoch}. Stop that one first, or start this "
-    "one with --standby to wait for its end; else use another workdir or "
-    "--exchange."
+    f"{holder.host}, start {holder.epoch}. Stop that one first, or add "
+    "--standby to wait until it ends. For a separate run, use another workdir "
+    "or --exchange."
   )
 
 

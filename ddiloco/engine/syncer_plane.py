@@ -125,7 +125,7 @@ class SyncerPlane:
         self.arrays.load(p, *stored)
     except ValueError as error:
       raise DamagedCommit(
-        commit.round, f"cannot go on from commit {commit.round}: {error}"
+        commit.round, f"cannot continue from commit {commit.round}: {error}"
       ) from error
     self.arrays.keep(self._owned)
     self._fragments = commit.fragments

@@ -48,7 +48,7 @@ class Telemetry:
       self._give_up(error)
 
   def _give_up(self, error: OSError) -> None:
-    _logger.warning("no TensorBoard from here on: %s", error)
+    _logger.warning("TensorBoard files are no longer written: %s", error)
     self._writer = None
 
   def scalars(
@@ -67,7 +67,9 @@ class Telemetry:
       try:
         self._also(numbers, step)
       except Exception as error:  # noqa: BLE001 - it is not ours
-        _logger.warning("no metrics to live.metrics from here on: %r", error)
+        _logger.warning(
+          "live.metrics failed, and is no longer called: %r", error
+        )
         self._also = None
     if self._writer is None:
       return

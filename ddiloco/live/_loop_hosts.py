@@ -227,8 +227,8 @@ def expect(line: Line, *words: str) -> Line:
   if line.what not in words:
     raise RuntimeError(
       f"process {jax.process_index()} is at {words[0]!r}, but process 0 at "
-      f"{line.what!r}. All processes of an island must make the same calls "
-      "of it, in the same order."
+      f"{line.what!r}. All processes of an island must call the island's "
+      "methods in the same order."
     )
   return line
 

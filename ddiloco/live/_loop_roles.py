@@ -455,5 +455,8 @@ class Other(Role):
     with contextlib.nullcontext() if self._follower else self._meeting():
       line = self._until("average")
       if line.values != (digest,):
-        raise ValueError("this process averages another state than process 0.")
+        raise ValueError(
+          "this process and process 0 passed different states to be averaged. "
+          "Pass the same structure and shapes in all processes."
+        )
     return np.frombuffer(line.blobs[0], values.dtype)

@@ -42,7 +42,9 @@ class Journal:
     try:
       append_line(self._path, line)
     except OSError as error:
-      logger.warning("%s lacks a line: %s (%s)", self._path, line, error)
+      logger.warning(
+        "%s could not be appended to: %s (%s)", self._path, line, error
+      )
 
   def lines(self, what: str) -> list[dict[str, Any]]:
     """The lines of a kind, of earlier sessions too; torn ones are left out."""

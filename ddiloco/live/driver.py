@@ -83,7 +83,7 @@ def _answer(request: Any, perform: _Perform, interrupt: threading.Event) -> Any:
       if interrupt.wait(request.wait_ns / SECOND_NS):
         raise KeyboardInterrupt
       return time.monotonic_ns()
-  raise TypeError(f"nobody here answers {request}")
+  raise TypeError(f"this request is not supported here: {request}")
 
 
 @dataclasses.dataclass(eq=False)
@@ -327,8 +327,8 @@ class Driver:
           raise
         away_s = time.monotonic() - begin_s
         logger.warning(
-          "the exchange has been away for %.0f s, and is tried until it is "
-          "back: %s",
+          "the exchange has been unreachable for %.0f s, and is retried until "
+          "it is back: %s",
           away_s,
           error,
         )

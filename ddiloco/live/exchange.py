@@ -149,7 +149,7 @@ class TensorStoreExchange:
 def _check(key: str, rest: str = "") -> None:
   """Refuses what is no key, or no prefix that `rest` completes to one."""
   if not _is_key(key + rest):
-    raise ValueError(f"{key!r} is no key of an exchange")
+    raise ValueError(f"{key!r} is not a valid key of an exchange")
 
 
 def _is_key(name: str) -> bool:

@@ -74,8 +74,8 @@ def _none_left(config: Config, exchange: SealedExchange) -> ConfigError:
   members = monitor.view.members.items()
   left = ", ".join(str(learner) for learner, member in members if member.left)
   return ConfigError(
-    f"no number is free: each of the run's data.shards = {config.data.shards} "
-    "has had a learner, and a run keeps the shards that it starts with. Take "
-    "the place of a learner that is gone, with --learner=N"
-    + (f"; these have left: {left}." if left else ".")
+    "no learner ID is free: each of the run's data.shards = "
+    f"{config.data.shards} shards has had a learner, and their number cannot "
+    "change. Reuse the ID of a learner that is gone, with "
+    "--learner=N" + (f"; these have left: {left}." if left else ".")
   )

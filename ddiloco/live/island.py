@@ -200,7 +200,7 @@ def join(
   if count != devices:
     raise ConfigError(
       f"learners.devices = {devices}, but the {jax.process_count()} processes "
-      f"of this island have {count}. Give the number that is there."
+      f"of this island have {count}. Set learners.devices to {count}."
     )
   return Island()
 

@@ -196,7 +196,7 @@ class Island:
       f"{role.round}"
     )
     if role.over:
-      line += ", where it has reached its stop"
+      line += ", where the run has already ended"
     if role.replaced:
       logger.warning(
         "%s; your parameters are replaced by the run's (island.params)", line
@@ -234,7 +234,8 @@ class Island:
     if self._foreign:
       logger.warning(
         "learner %d joined a run that is under way, and made its first step "
-        "with parameters of its own: it is left out. Begin with island.params.",
+        "with parameters of its own, so that step is discarded. Begin with "
+        "island.params.",
         role.learner,
       )
       role.leaves = leaves | {x: role.leaves[x] for x in role.tree.merged}

@@ -490,5 +490,8 @@ def _or_end(job: Callable[..., None], *arguments: Any) -> None:
   try:
     job(*arguments)
   except Exception:
-    logger.exception("this process of the island cannot hand its part over")
+    logger.exception(
+      "this process of the island cannot send its part of the arrays to "
+      "process 0"
+    )
     os._exit(Exit.FAILED)

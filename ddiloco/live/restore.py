@@ -217,7 +217,7 @@ def find(source: SealedExchange, t: int, config: Config) -> Cut:
     whose = manifest.commit.run_id, manifest.commit.round
     if whose != (first.run_id, t):
       raise ValueError(
-        f"it is of round {whose[1]} of run {whose[0]}, not of this run"
+        f"it belongs to round {whose[1]} of run {whose[0]}, not to this run"
       )
   except ValueError as error:
     raise _unusable(source, t, error) from error

@@ -44,7 +44,7 @@ def _exit_code(who: str, reason: str) -> Exit:
   if reason == DIVERGED:
     logger.error(
       "%s stops: %s. After a restart it continues from the newest commit. If "
-      "it diverges again, lower the rate: ddiloco steer "
+      "it diverges again, lower the learning rate: ddiloco steer "
       "inner.learning_rate=RATE.",
       who,
       reason,

@@ -132,7 +132,7 @@ class Supervisor:
       self.journal.write("end", status=status, reason=self.reason)
     if idle and status is Status.COMPLETED:
       self.exit = Exit.FAILED
-      self.say(f"these faults took no effect: {'; '.join(idle)}")
+      self.say(f"these faults had no effect: {'; '.join(idle)}")
     if status is not Status.COMPLETED:
       user_error = self.exit is Exit.USER_ERROR  # says so itself
       self.say(self.reason if user_error else f"{status}: {self.reason}")

@@ -286,12 +286,15 @@ def _how_to_go_on(given: Config, config: Config, newest: Commit) -> str:
   if 0 < config.stop.tokens <= tokens:
     later.append(f"stop.tokens={2 * tokens}")
   if (given.stop, given.inner) == (config.stop, inner):
-    how, flag = "start it with its --config and a later end, as", "--config."
+    how, flag = (
+      "start it with its --config and a higher limit, such as",
+      "--config.",
+    )
   else:  # a config that is unchanged does not undo steering
     how, flag = "start it again after ddiloco steer", ""
   advice = (
-    f"This run is over: it is at round {t:,} and {tokens:,} tokens. To go on, "
-    f"{how} {' '.join(flag + word for word in later)}."
+    f"This run is over: it is at round {t:,} and {tokens:,} tokens. To "
+    f"continue, {how} {' '.join(flag + word for word in later)}."
   )
   end = 2 * (tokens if inner.clock == "tokens" else t)
   falls = inner.schedule in ("cosine", "wsd") and inner.decay < end

@@ -107,7 +107,7 @@ def decode(data: bytes, where: str, name: str) -> About | Parted | None:
     manifest = json.loads(data)
     about = manifest["about"]
     if manifest["sha256"] != digest(about):
-      raise ValueError("its SHA-256 is another")
+      raise ValueError("its SHA-256 does not match")
     if "version" not in about:
       return None
     if about["version"] == VERSION:

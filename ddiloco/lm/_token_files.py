@@ -39,8 +39,8 @@ def damaged(where: str, name: str, what: str) -> ConfigError:
   """The error for a file that is not what was written."""
   return ConfigError(
     f"{shown(where, name)} is damaged: {what}. Remove "
-    f"{shown(where, os.path.dirname(name))}: tokens of a run's cache are made "
-    "anew; others must be written again by ddiloco prepare."
+    f"{shown(where, os.path.dirname(name))}: tokens in a run's cache are "
+    "rebuilt automatically; others must be written again by ddiloco prepare."
   )
 
 

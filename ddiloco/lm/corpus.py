@@ -98,7 +98,7 @@ def _open_data(config: Config, cache_dir: str | None) -> tuple[Data, Record]:
   if config.model.image_size:
     raise ConfigError(
       f"model.image_size = {config.model.image_size}, but data.source = "
-      f"{source!r} has no images. Set it to 0, or name a data set that has."
+      f"{source!r} has no images. Set it to 0, or name a data set with images."
     )
   found, tokenizer, record = _load(config, cache_dir)
   length, arrays = config.data.sequence_length, optional_arrays(config)
@@ -439,8 +439,8 @@ def _check_tokenizer_file(
   if file.is_file() and file.read_text("utf-8") != definition:
     raise ConfigError(
       f"the tokens of {folder} were made with another tokenizer than "
-      f"data.tokenizer_path = {str(file)!r}. Leave that out, or tokenise "
-      "the text again."
+      f"data.tokenizer_path = {str(file)!r}. Leave that out, or tokenize the "
+      "text again."
     )
 
 
@@ -482,7 +482,7 @@ def _read_manifest(folder: pathlib.Path) -> dict[str, Any]:
     ) from error
   except (ValueError, KeyError, TypeError):
     pass
-  raise _damaged(path, "its SHA-256 is another")
+  raise _damaged(path, "its SHA-256 does not match")
 
 
 def _check_options(
@@ -494,22 +494,23 @@ def _check_options(
     roomy = key == "vocab_size" and data.tokenizer == "file" and ours > theirs
     if ours != theirs and not roomy:
       raise ConfigError(
-        f"data.{key} = {ours!r}, but {folder} was tokenised with "
-        f"{theirs!r}. Set it to that, or tokenise the text again."
+        f"data.{key} = {ours!r}, but {folder} was tokenized with {theirs!r}. "
+        "Set it to that, or tokenize the text again."
       )
   kind, theirs = documents.label_kind(data), about["labelled_by"]
   if data.partition != "iid" and kind != theirs:
     raise ConfigError(
       f"data.partition = {data.partition!r} needs documents labelled by "
       f"{kind}, but those of {folder} are labelled by {theirs or 'nothing'}. "
-      "Tokenise the text again, with this partition."
+      "Tokenize the text again, with this partition."
     )
 
 
 def _damaged(path: pathlib.Path, what: str) -> ConfigError:
   return ConfigError(
-    f"{path} is damaged: {what}. Remove {path.parent}: tokens of a run's cache "
-    "are made anew; others must be written again by ddiloco prepare."
+    f"{path} is damaged: {what}. Remove {path.parent}: tokens in a run's cache "
+    "are rebuilt automatically; others must be written again by ddiloco "
+    "prepare."
   )
 
 

@@ -174,11 +174,11 @@ def _about(path: pathlib.Path) -> dict[str, Any]:
   try:
     about = json.loads(file.read_text(encoding="utf-8"))
     if not isinstance(about, dict):
-      raise ValueError("it holds no JSON object")
+      raise ValueError("it does not hold a JSON object")
     kinds = {"model": dict, "sha256": dict, "tokenizer": dict | None}
     for key, kind in kinds.items():
       if not isinstance(about.get(key), kind):
-        raise ValueError(f"its {key!r} is no JSON object")
+        raise ValueError(f"its {key!r} is not a JSON object")
     return about
   except (ValueError, OSError) as error:
     raise ConfigError(f"{file} is damaged: {error}. Export again.") from error
@@ -238,7 +238,7 @@ def _check_model(
     theirs = exported.get(key, defaults[key])  # it may be older than the key
     if key not in _FREE and theirs != ours:
       raise ConfigError(
-        f"model.{key} = {ours!r}, but init.path = {str(path)!r} is of a model "
+        f"model.{key} = {ours!r}, but init.path = {str(path)!r} holds a model "
         f"with {theirs!r}. Set it to that."
       )
 
@@ -263,7 +263,8 @@ def check_tokenizer(config: Config, tokenizer: Any) -> None:
     return
   key = next(key for key in ours if ours[key] != theirs.get(key))
   raise ConfigError(
-    f"init.path = {str(path)!r} was trained with another tokenizer: its "
-    f"{key} is {theirs.get(key)!r}, here it is {ours[key]!r}. Use the data "
-    "and data.tokenizer of that run, or drawn initial values."
+    f"init.path = {str(path)!r} was trained with another tokenizer: its {key} "
+    f"is {theirs.get(key)!r}, here it is {ours[key]!r}. Use the data and "
+    "data.tokenizer of that run, or leave out init.path to start from random "
+    "parameters."
   )

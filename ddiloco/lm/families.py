@@ -195,7 +195,7 @@ def read(path: pathlib.Path) -> tuple[Family, dict[str, Any]]:
     stored = stored.get("text_config", stored)
   except (OSError, ValueError, AttributeError) as error:
     raise ConfigError(
-      f"{file} cannot be read: {error}. Copy it anew."
+      f"{file} cannot be read: {error}. Copy it again."
     ) from error
   family = next((x for x in FAMILIES if kind in x.kinds), None)
   if family is None:
@@ -207,13 +207,13 @@ def read(path: pathlib.Path) -> tuple[Family, dict[str, Any]]:
   spec = {**family.says, **{k: v for k, v in stored.items() if v is not None}}
   if missing := _NEEDED - spec.keys():
     raise ConfigError(
-      f"{file} lacks {', '.join(sorted(missing))}. Copy it anew."
+      f"{file} lacks {', '.join(sorted(missing))}. Copy it again."
     )
   for key, only in family.only.items():
     if spec.get(key, only) != only:
       raise ConfigError(
-        f"{file} has {key} = {spec[key]!r}, which the decoder does not have: "
-        f"there it is always {only!r}."
+        f"{file} has {key} = {spec[key]!r}, but the built-in model supports "
+        f"only {only!r}."
       )
   heads = spec["num_attention_heads"]
   spec.setdefault("num_key_value_heads", heads)
@@ -262,8 +262,9 @@ def _gemma_keys(
   model = ModelConfig(layers=spec["num_hidden_layers"], **keys)
   if types and types != _layer_types(model):
     raise ConfigError(
-      f"{path / weights.RELEASED} has its local and global layers in another "
-      f"order than every {pattern}th global."
+      f"{path / weights.RELEASED} has an order of local and global layers that "
+      f"is not supported: the last of every {pattern} layers must be the "
+      "global one."
     )
   return keys
 
@@ -285,8 +286,8 @@ def _check_rope(scaling: Mapping[str, Any], supported: tuple[str, ...]) -> None:
   kind = scaling.get("rope_type", scaling.get("type", "default"))
   if kind not in supported:
     raise ConfigError(
-      f"rope_type = {kind!r} of the checkpoint is not supported: of this "
-      f"family only {' and '.join(supported)} is."
+      f"rope_type = {kind!r} of the checkpoint is not supported. Supported for "
+      f"this model family: {' and '.join(supported)}."
     )
 
 
@@ -374,9 +375,9 @@ def family_of(model: ModelConfig) -> Family:
     if same and not ours and bool(model.local_window) == (family in _LOCALS):
       return family
   raise ConfigError(
-    "transformers has no such model: it has those that a released checkpoint "
-    "gives (init.path), and those of model.preset = gemma.... Use "
-    "--format=safetensors."
+    "transformers has no such model: only the architectures of released "
+    "checkpoints (init.path) and of the gemma presets (model.preset) can be "
+    "exported to it. Use --format=safetensors."
   )
 
 

@@ -37,7 +37,7 @@ def evaluate(
   samples = spread(len(data.heldout), config.sequences)
   if not samples:
     raise ConfigError(
-      "what is held out is shorter than one sequence. Raise "
+      "the held-out text is shorter than one sequence. Raise "
       "data.heldout_documents, or lower data.sequence_length."
     )
   where = jax.tree.map(lambda x: x.sharding, trainer.abstract.params)

@@ -64,7 +64,7 @@ class TrainedTokenizer:
     try:
       self._tokenizer = tokenizers.Tokenizer.from_str(definition)
     except Exception as error:  # the library raises no other kind
-      raise ValueError(f"it is no tokenizer: {error}") from error
+      raise ValueError(f"it is not a tokenizer: {error}") from error
     self._tokenizer.no_truncation()
     self._tokenizer.no_padding()
     added = self._tokenizer.get_added_tokens_decoder()

@@ -55,11 +55,14 @@ def available() -> bool:
 def devices(tpu: Slice) -> Sequence[jax.Device]:
   """The chips of a slice, to compile for; `ConfigError` without a compiler."""
   if not tpu.generation.is_tpu:
-    raise ConfigError(f"{tpu} is no TPU slice: only for these is compiled.")
+    raise ConfigError(
+      f"{tpu} is not a TPU slice, and only TPU slices can be compiled for. "
+      "Name one, such as v5p:4x4x4."
+    )
   if not available():
     raise ConfigError(
-      "compiling for a TPU slice needs libtpu, which is not installed. "
-      f"{INSTALL} brings it (0.7 GB); no TPU is needed."
+      "compiling for a TPU slice needs libtpu, which is not installed. Run "
+      f"{INSTALL} (0.7 GB); no TPU is needed."
     )
   for name, value in _ENVIRONMENT.items():
     os.environ.setdefault(name, value)
@@ -70,8 +73,8 @@ def devices(tpu: Slice) -> Sequence[jax.Device]:
     ).devices
   except (RuntimeError, ValueError) as error:  # XLA's errors are the former
     raise ConfigError(
-      f"libtpu cannot describe {tpu}: {str(error).splitlines()[0]}. It must "
-      f"fit jax {jax.__version__}: {INSTALL} brings the one that does."
+      f"libtpu cannot describe {tpu}: {str(error).splitlines()[0]}. Its "
+      f"version must match jax {jax.__version__}: run {INSTALL}."
     ) from error
 
 

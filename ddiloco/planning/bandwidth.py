@@ -84,7 +84,7 @@ class Traffic:
 
   def __post_init__(self):
     if self.sites < 2:
-      raise ConfigError(f"sites = {self.sites}: at least 2")
+      raise ConfigError(f"sites = {self.sites}: at least 2 are needed")
 
   @property
   def ring(self) -> float:
@@ -105,7 +105,9 @@ def slowest_gbps(links: Sequence[str]) -> float | None:
     except ValueError:
       speeds.append(math.nan)
     if not 0 < speeds[-1] < math.inf:
-      raise ConfigError(f"wan_gbps = {text!r}: a positive number for each link")
+      raise ConfigError(
+        f"wan_gbps = {text!r}: give a positive number for each link"
+      )
   return min(speeds, default=None)
 
 
@@ -173,10 +175,11 @@ def needed_gbps(
   best = utilisation(traffic, _LIMITS_GBPS[1], step_s=step_s, link=link)
   if best < target:
     raise ConfigError(
-      f"no bandwidth gives {target:.1%}: at {_LIMITS_GBPS[1]:g} Gbit/s it is "
-      f"{best:.1%}, for what is sent in a step of {step_s:g} s takes "
-      f"{link.latency_s:g} s to arrive and may take "
-      f"{traffic.schedule.overlap} steps. Raise the overlap."
+      f"no bandwidth gives a utilization of {target:.1%}: at "
+      f"{_LIMITS_GBPS[1]:g} Gbit/s it is {best:.1%}, because the latency is "
+      f"{link.latency_s:g} s and the overlap is only "
+      f"{traffic.schedule.overlap} steps of {step_s:g} s. Raise the overlap "
+      "(sync.overlap_steps)."
     )
   return gbps
 

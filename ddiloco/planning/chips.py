@@ -127,7 +127,7 @@ def parse_slice(text: str) -> Slice:
   name = text.partition(":")[0]
   if name not in GENERATIONS:
     raise ConfigError(
-      f"topology {text!r}: generation {name!r} is none of "
+      f"topology {text!r}: generation {name!r} is not one of "
       f"{', '.join(GENERATIONS)}. Write a generation, a colon and the slice's "
       f"shape, as v5p:4x4x4. {did_you_mean(name, GENERATIONS)}".rstrip()
     )
@@ -158,8 +158,8 @@ def parse_islands(text: str) -> list[Slice]:
     count, star, name = part.strip().rpartition("*")
     if star and not re.fullmatch(r"[1-9]\d{0,3}", count.strip()):
       raise ConfigError(
-        f"islands {text!r}: {count.strip()!r} is no number of islands. Write "
-        f"as 2*v5p:4x4x4,2*h100:8."
+        f"islands {text!r}: {count.strip()!r} is not a number of islands. "
+        "Write it as 2*v5p:4x4x4,2*h100:8."
       )
     islands += [parse_slice(name)] * int(count or 1)
   return islands

@@ -60,7 +60,7 @@ def read_log(text: str, *, chips: int) -> list[Outage]:
 
 def _outage(line: int, row: dict[str | None, str | None]) -> Outage:
   if None in row or None in row.values():
-    raise ConfigError("there is not one value for each column")
+    raise ConfigError("it must have one value for each column")
   start_s, end_s = _time_s("start", row), _time_s("end", row)
   if end_s <= start_s:
     raise ConfigError(f"it ends at {row['end']}, not after {row['start']}")
@@ -77,7 +77,7 @@ def _time_s(name: str, row: dict[str, str]) -> float:
         return seconds
   raise ConfigError(
     f"{name} = {row[name]!r} is neither seconds nor a time such as "
-    "2026-01-31T12:00:00, and an outage that is not over needs one too"
+    "2026-01-31T12:00:00. An outage that has not ended also needs an end time"
   )
 
 
@@ -90,7 +90,7 @@ def _whole(name: str, row: dict[str, str], minimum: int) -> int:
   text = row[name].strip()
   if not text.isdecimal() or int(text) < minimum:
     raise ConfigError(
-      f"{name} = {row[name]!r} is no whole number from {minimum} on"
+      f"{name} = {row[name]!r} is not a whole number of at least {minimum}"
     )
   return int(text)
 
@@ -104,7 +104,7 @@ def _check_at_once(log: Sequence[Outage], chips: int) -> None:
     away += change
     if away > chips:
       raise ConfigError(
-        f"line {line} of the log makes {away:,} chips that are away at "
-        f"once, and there are {chips:,}: lines overlap that tell of the same "
-        "chips, or --chips is too small"
+        f"at line {line} of the log, {away:,} chips are down at once, but "
+        f"there are only {chips:,}. Merge overlapping lines about the same "
+        "chips, or raise --chips"
       )

@@ -98,7 +98,8 @@ class Cluster(Checked):
       )
     if self.chips < self.slices:
       raise ConfigError(
-        f"{self.chips} chips in {self.slices} slices: at least one"
+        f"{self.chips} chips in {self.slices} slices: each slice needs at "
+        "least one chip"
       )
 
   @property
@@ -450,7 +451,7 @@ def note(cluster: Cluster, hours: float, seeds: int, log: str = "") -> str:
     f"a = {c.return_a:g}, c = {c.return_c:g})"
   )
   if log:
-    fails = f"what fails, and when it is back, is of {log}"
+    fails = f"failures and repair times come from {log}"
   return (
     f"Simulated {hours:g} h with {seeds} seeds: {fails}; {c.slices} slices in "
     f"all; steps of {c.step_s:g} s, {c.downscale_s:g} s to scale down, "

@@ -318,7 +318,7 @@ def text(study: Study, remedies: list[str]) -> str:
     fits = f"none found: even {largest.refused} sequences do not fit"
     if largest.batch:
       more = f"{largest.refused} do not" if largest.refused else "and more may"
-      fits = f"{largest.batch} sequences fit, {more} (compiled to see)"
+      fits = f"{largest.batch} sequences fit, {more} (checked by compiling)"
     rows["largest batch"] = fits
   if study.speed:
     rows |= _of_speed(study.speed, study.chips)

@@ -227,7 +227,7 @@ def model_of(config: Config) -> Model:
   program = loading.load_program(config, None, "")
   if not hasattr(program, "flops_per_sample"):
     raise ConfigError(
-      f"program = {config.program!r} does not tell what a step computes: it "
+      f"program = {config.program!r} does not report the FLOPs of a step: it "
       "needs the method flops_per_sample (see ddiloco.engine.ports.Program)."
     )
   return Model(

@@ -62,7 +62,8 @@ def findings(
     yield (
       "syncer.shards" if by_size else "sync.num_fragments",
       f"a syncer takes {exchange.serial_s:.3g} s for a round and one is due "
-      f"every {exchange.between_s:.3g} s: H is longer than it says",
+      f"every {exchange.between_s:.3g} s: fragments are merged less often than "
+      "sync.interval_steps says",
       "Lower sync.num_fragments, or raise syncer.shards",
     )
   if exchange.slack_s < step_s / 2:
@@ -96,13 +97,16 @@ def _of_learners(setting: Setting, share_up: float) -> Iterator[str]:
   quorum = config.quorum
   share = plan.quorum_up(count, quorum, share_up)
   if config.learners.count != count:
-    yield f"learners.count = {config.learners.count}, of {count} islands"
+    yield (
+      f"learners.count = {config.learners.count}, but there are {count} islands"
+    )
   if quorum > count:
     yield f"no round would ever close: the quorum is {quorum} of {count}"
   elif quorum > 1 and share < 0.99:
     yield (
-      f"a quorum of {quorum} of {count} islands is there {100 * share:.3g}% of "
-      "the time; no round closes in the rest. Lower sync.quorum_min"
+      f"a quorum of {quorum} of {count} islands is available "
+      f"{100 * share:.3g}% of the time; no round closes at other times. Lower "
+      "sync.quorum_min"
     )
   if count == 1:
     yield "one island gains nothing from decoupled training"
@@ -113,7 +117,7 @@ def _of_steps(asked: Setting) -> Iterator[str]:
   steps_s = [island.step_s for island in asked.islands]
   ratio = max(steps_s) / min(steps_s)
   if ratio > _UNLIKE:
-    what = "the suggested batches end together"
+    what = "the suggested batch sizes make them equal"
     if sync.anchor is not Anchor.ANY and ratio >= sync.interval_steps:
       what = f"the slowest finishes no step within H = {sync.interval_steps}"
     yield (
@@ -135,9 +139,9 @@ def _of_islands(setting: Setting) -> Iterator[str]:
   ratio = (max(batches) / min(batches)) ** 2
   if ratio > _WEIGHTS_APART:
     yield (
-      f"batches of {min(batches)} and {max(batches)} count 1 to {ratio:.3g} "
-      "in merges, because the weights are tokens^2 / steps, so the small "
-      "islands hardly matter. Give them more chips, or leave them out"
+      f"batches of {min(batches)} and {max(batches)} are weighted 1 to "
+      f"{ratio:.3g} in merges, because the weights are tokens^2 / steps, so "
+      "the small islands hardly matter. Give them more chips, or leave them out"
     )
   for each in {each.slice: each for each in setting.islands}.values():
     usable = each.slice.generation.usable_bytes
@@ -261,7 +265,7 @@ def _begin(draft: _Draft) -> None:
   busy = cut.mean_gbps / draft.asked.assumed.wan_gbps
   down, why = "none", f"parameters in f32 take {percent(busy)} of a link"
   if busy > _BUSY / 2 or cut.fetch_s > cut.send_s + cut.merge_s:
-    down, why = "int4", f"{why}; encoded steps an eighth of it"
+    down, why = "int4", f"{why}; int4 outer steps take an eighth of that"
   draft.choose("codec.down", down, why)
   cut = draft.now.exchange
   draft.choose(
@@ -418,8 +422,8 @@ def _compiled(
       needed = study.memory.needed
       size = f" ({gib(needed)} needed)" if needed else ""
       misfits.append(
-        f"{each.slice} has no room for {each.batch} sequences{size}. "
-        f"ddiloco compile --topology={each.slice} tells what would fit"
+        f"{each.slice} has no room for {each.batch} sequences{size}. ddiloco "
+        f"compile --topology={each.slice} shows what would fit"
       )
   return floors_s, misfits
 
@@ -443,7 +447,7 @@ def _placed(setting: Setting) -> list[dict[str, Any]]:
 
 def _assumptions(assumed: Assumptions, compiling: bool) -> list[str]:
   if compiling:
-    speed = "a step is never shorter than its compiled roofline says"
+    speed = "step times are at least the roofline estimate of the compiled step"
   elif aot.available():
     speed = "steps were not compiled (--compile)"
   else:
@@ -494,8 +498,8 @@ def text(plan: Plan) -> str:
       *_exchange_table(plan),
       "",
       *_outlook_table(plan),
-      f"decoupled      {_up(plan.decoupled)}; the suggested quorum is there "
-      f"{100 * plan.quorum_up:.4g}% of the time",
+      f"decoupled      {_up(plan.decoupled)}; the suggested quorum is "
+      f"available {100 * plan.quorum_up:.4g}% of the time",
       f"data-parallel  {_up(plan.data_parallel)}",
       f"speed          {speed}",
       "",

@@ -195,7 +195,7 @@ def parse(text: str) -> tuple[Fault, ...]:
       )
     except (ValueError, RecursionError) as error:
       raise ValueError(
-        f"the fault script is no JSON: {error}. Accepted: {FORMS}"
+        f"the fault script is not valid JSON: {error}. Accepted: {FORMS}"
       ) from error
     records = [records] if isinstance(records, dict) else records
   else:
@@ -235,7 +235,7 @@ def to_json(faults: Iterable[Fault]) -> list[dict[str, Any]]:
 def _line(record: Any) -> str:
   """The text form of a JSON object."""
   if not isinstance(record, dict):
-    raise ValueError("it is no JSON object")
+    raise ValueError("it is not a JSON object")
   if unknown := record.keys() - {"at", "who", "what", "for", "factor"}:
     raise ValueError(f"unknown fields {', '.join(sorted(unknown))}")
   if missing := {"at", "who", "what"} - record.keys():
@@ -255,22 +255,24 @@ def _time(value: Any) -> str:
   if isinstance(value, dict) and len(value) == 1:
     ((unit, amount),) = value.items()
     return f"{amount}{unit}"
-  raise ValueError(f'{value!r} is no time; write {{"s": 12.5}}')
+  raise ValueError(f'{value!r} is not a time; write {{"s": 12.5}}')
 
 
 def _fault(line: str) -> Fault:
   match = _TEXT.fullmatch(" ".join(line.lower().split()))
   if not match:
-    raise ValueError("it does not read as 'at WHEN WHAT WHO [by Nx] [for T]'")
+    raise ValueError(
+      "it does not have the form 'at WHEN WHAT WHO [by Nx] [for T]'"
+    )
   at_round, at, what, who, factor, span = match.groups()
   role, _, number = who.partition(" ")
   if role not in ("learner", "syncer", "exchange"):
     raise ValueError(
-      f"{who!r} is no actor; write 'learner 1', 'syncer' (or one of its "
+      f"{who!r} is not a target; write 'learner 1', 'syncer' (or one of its "
       "shards, 'syncer 1') or 'exchange'"
     )
   if factor and not factor.endswith("x"):
-    raise ValueError(f"{factor!r} is no factor; write it as '3x' or '1.5x'")
+    raise ValueError(f"{factor!r} is not a factor; write it as '3x' or '1.5x'")
   return Fault(
     at_round=_integer(at_round) if at_round else None,
     at_ns=_duration_ns(at) if at else None,
@@ -290,7 +292,7 @@ def _integer(text: str) -> int:
       return _spelling.whole_number(text)
     except ValueError:
       pass
-  raise ValueError(f"{text!r} is no whole number")
+  raise ValueError(f"{text!r} is not a whole number")
 
 
 def _duration_ns(text: str) -> int:
@@ -299,7 +301,8 @@ def _duration_ns(text: str) -> int:
   unit = text[len(amount) :]
   if unit not in _UNITS_NS:
     raise ValueError(
-      f"{text!r} is no time; write a number and one of {', '.join(_UNITS_NS)}"
+      f"{text!r} is not a time; write a number and one of "
+      f"{', '.join(_UNITS_NS)}"
     )
   return _scaled(amount, _UNITS_NS[unit])
 
@@ -307,7 +310,7 @@ def _duration_ns(text: str) -> int:
 def _scaled(amount: str, scale: int) -> int:
   """`amount * scale`, refused unless it is whole."""
   if not _NUMBER.fullmatch(amount):
-    raise ValueError(f"{amount[:40]!r} is no number of at most 20 digits")
+    raise ValueError(f"{amount[:40]!r} is not a number of at most 20 digits")
   scaled = Fraction(amount) * scale
   if scaled.denominator != 1:
     raise ValueError(f"{amount} is finer than 1/{scale}")
@@ -385,7 +388,10 @@ def check(
       if fault.learner is not None and fault.learner >= learners:
         yield fault, f"the run's learners are 0 to {learners - 1}"
       if fault.shard >= shards:
-        yield fault, f"syncer.shards = {shards}: they are 0 to {shards - 1}"
+        yield (
+          fault,
+          f"syncer.shards = {shards}: the shards are 0 to {shards - 1}",
+        )
       if stop_rounds and (fault.at_round or 0) >= stop_rounds:
         yield fault, f"it never happens: the run ends at round {stop_rounds}"
 
@@ -404,14 +410,14 @@ def _contradictions(faults: Sequence[Fault]) -> Iterator[tuple[Fault, str]]:
     for first, second in itertools.permutations(script, 2):
       if first.by_round == second.by_round and _overlap(first, second):
         already = f"{first.what} by {to_text([first])!r}"
-        yield second, f"{second.actor} is already under {already}"
+        yield second, f"{second.actor} is already affected by {already}"
     changes = _in_order(script)
     for before, after in itertools.pairwise(changes):
       if before.what == after.what:
-        yield after, f"{after.actor} is already made to {after.what}"
+        yield after, f"{after.actor} is already told to {after.what}"
       if (before.by_round, before.moment) == (after.by_round, after.moment):
         both = f"{before.what} and to {after.what}"
-        yield after, f"{after.actor} is made to {both} at once"
+        yield after, f"{after.actor} is told to {both} at once"
     for fault in script:
       stays = spans(c for c in changes if c.by_round == fault.by_round)
       # Of a start and a fault at one moment, nobody knows which comes first.
@@ -421,7 +427,7 @@ def _contradictions(faults: Sequence[Fault]) -> Iterator[tuple[Fault, str]]:
       ):
         continue
       later = any(begin >= fault.moment for begin, _ in stays)
-      why = "absent until started" if later else "stopped for good"
+      why = "absent until started" if later else "stopped and not started again"
       yield fault, f"{fault.actor} is {why}"
 
 
@@ -454,9 +460,9 @@ def _unreachable(
     if start.what == "start" and t and present < quorum:
       yield (
         start,
-        f"it never happens: a round needs {quorum} learners, and {present} are "
-        "there to reach it. Start it at a time, as 'at 5s', or lower "
-        "sync.quorum_min",
+        f"it never happens: a round needs {quorum} learners, and only "
+        f"{present} are running to reach it. Start it at a time, such as 'at "
+        "5s', or lower sync.quorum_min",
       )
 
 

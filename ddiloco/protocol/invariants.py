@@ -31,8 +31,8 @@ def check_learner(
 
   def broken(promise: str) -> InvariantError:
     return InvariantError(
-      f"learner {after.learner}, life {after.incarnation}, step "
-      f"{after.step}: {promise}. On {event} it decided {commands}."
+      f"learner {after.learner}, start {after.incarnation}, step {after.step}, "
+      f"broke an invariant: {promise}. On {event} it decided {commands}."
     )
 
   same = before.fragments is after.fragments
@@ -40,15 +40,15 @@ def check_learner(
     if (new := after.fragments[p]) is old:
       continue
     if new.anchor < old.anchor:
-      raise broken(f"fragment {p}'s anchor only grows")
+      raise broken(f"fragment {p}'s anchor must not decrease")
     if new.seen < old.seen:
-      raise broken(f"fragment {p}'s version only grows")
+      raise broken(f"fragment {p}'s version must not decrease")
     if new.anchor != old.anchor and new.steps:
-      raise broken(f"applying fragment {p} resets its counters")
+      raise broken(f"applying fragment {p} must reset its counters")
     if new.anchor and p not in rules.schedule.fragments(new.anchor):
-      raise broken(f"fragment {p}'s versions are its own rounds")
+      raise broken(f"fragment {p}'s version must be a round in which it is due")
   if rules.paced and not (after.done or after.stepping or after.closing):
-    raise broken("under wait = never no learner is ever held")
+    raise broken("with sync.wait = never, a learner must not wait")
   for command in commands:
     if type(command) is learner_types.Encode:
       promise = _broken_by_answer(command, after, rules)
@@ -59,25 +59,30 @@ def check_learner(
       if isinstance(event, learner_types.CommitSeen):
         counted = event.counted_attempt
       if command.attempt != counted:
-        raise broken(f"a residual advances only for what counts: {counted}")
+        raise broken(
+          "the error feedback must advance only for the merged attempt, which "
+          f"is {counted}"
+        )
 
 
 def _broken_by_answer(
   command: learner_types.Encode, after: LearnerState, rules: Rules
 ) -> str | None:
   if command.round <= after.seen:
-    return "only open rounds are answered"
+    return "updates must be for open rounds"
   if command.round > after.seen + rules.schedule.interval:
-    return "rounds are answered within an interval of the newest commit"
+    return "an update's round must be within an interval of the newest commit"
   for item in command.contributions:
     if item.steps <= 0:
-      return "an answer has at least one step"
+      return "an update must contain at least one step"
     view = after.fragments[item.fragment]
     if view.borrowed:
-      return "nobody offers what a peer has stepped"
+      return (
+        "parameters that were copied from a peer must not be sent as an update"
+      )
     current = view.seen
     if rules.anchor is not Anchor.ANY and item.anchor != current:
-      return "an answer is measured from the current version"
+      return "an update must be based on the current version"
   return None
 
 
@@ -93,19 +98,19 @@ def check_syncer(
 
   def broken(promise: str) -> InvariantError:
     return InvariantError(
-      f"syncer, life {after.epoch}, after round {after.committed}: "
-      f"{promise}. On {event} it decided {commands}."
+      f"syncer, start {after.epoch}, after round {after.committed}, broke an "
+      f"invariant: {promise}. On {event} it decided {commands}."
     )
 
   schedule = rules.schedule
   following = schedule.next_round(before.committed)
   if after.committed not in (before.committed, following):
-    raise broken("commits are in order")
+    raise broken("commits must be in order")
   same = before.fragments is after.fragments and after.committed != following
   for p, state in () if same else enumerate(after.fragments):
     due = schedule.version_before(p, after.committed + 1)
     if state.version != due:
-      raise broken(f"fragment {p} is at version {due}")
+      raise broken(f"fragment {p} must be at version {due}")
   for view in after.rounds:
     # Judged once: later events change what the slack is made of.
     old = before.round_view(view.round)
@@ -116,7 +121,8 @@ def check_syncer(
     limit = max(0, slack * rules.grace_margin_permille // PERMILLE)
     if not 0 <= view.grace_ns <= min(limit, xi_ns):
       raise broken(
-        f"0 <= grace <= gamma * slack = {limit} ns, and one step = {xi_ns} ns"
+        "the grace window must be between 0 and the smaller of gamma * slack = "
+        f"{limit} ns and one step = {xi_ns} ns"
       )
   for command in commands:
     if type(command) is syncer_types.Merge:
@@ -126,10 +132,10 @@ def check_syncer(
     elif type(command) is syncer_types.Check:
       newest = after.learner_view(command.key.learner)
       if newest is None or newest.incarnation != command.key.incarnation:
-        raise broken("only the newest life of a learner is listened to")
+        raise broken("updates must come from a learner's newest start")
     elif type(command) is syncer_types.WriteCommit:
       if not rules.owns(after.epoch, command.commit.round):
-        raise broken("a shard commits the rounds that it owns")
+        raise broken("a shard must commit only its own rounds")
   promise = _broken_by_closing(before, after, now_ns, rules)
   if promise:
     raise broken(promise)
@@ -137,7 +143,7 @@ def check_syncer(
     newest = {view.learner: view.incarnation for view in after.learners}
     for view in before.learners:
       if newest.get(view.learner, 0) < view.incarnation:
-        raise broken(f"learner {view.learner}'s lives only grow")
+        raise broken(f"learner {view.learner}'s start number must not decrease")
 
 
 def _broken_by_closing(
@@ -154,17 +160,17 @@ def _broken_by_closing(
     everybody = valid.issuperset(after.live(now_ns, rules))
     previous = rules.schedule.previous_owned(view.round, rules.shards)
     if previous > before.committed and previous not in closed:
-      return f"round {view.round} closes after round {previous}"
+      return f"round {view.round} must close after round {previous}"
     due_ns, final = 0, _course.is_closing(after.course.closing, view.round)
     if last_ns and rules.paced and not final:
       due_ns = paced_ns + (view.round - previous) * step_ns
     if now_ns < due_ns:
-      return f"round {view.round} is not due yet"
+      return f"round {view.round} must not close before it is due"
     if rules.everybody and not everybody:
-      return f"round {view.round} waits for everybody alive"
+      return f"round {view.round} must wait for all live learners"
     grace_ns = 0 if everybody or final else view.grace_ns
     if now_ns < max(view.quorum_ns, due_ns) + grace_ns:
-      return f"round {view.round} stays open for its grace"
+      return f"round {view.round} must stay open for its grace window"
     paced_ns = max(due_ns or now_ns, now_ns - 2 * step_ns)
     last_ns = now_ns
     closed.add(view.round)
@@ -176,12 +182,12 @@ def _broken_by_merge(
 ) -> str | None:
   learners = [item.learner for item in command.counted]
   if len(set(learners)) < rules.quorum_min:
-    return f"a commit has at least K = {rules.quorum_min} learners"
+    return f"a commit must merge at least K = {rules.quorum_min} learners"
   if learners != sorted(set(learners)):
-    return "an answer counts at most once"
+    return "an update must be merged at most once"
   for item in command.counted:
     for part in item.contributions:
       current = before.fragments[part.fragment].version
       if rules.anchor is not Anchor.ANY and part.anchor != current:
-        return "no counted answer has an anchor other than the current version"
+        return "every merged update must be based on the current version"
   return None

@@ -38,15 +38,15 @@ def make_shares(config: Config) -> tuple[Share, ...]:
   except ValueError as error:
     raise ConfigError(
       f"faults = {config.faults!r}, but learners.global_batch = "
-      f"{learners.global_batch} is shared by the script's own text, which all "
-      f"processes read: {error}"
+      f"{learners.global_batch} needs the script's text in that key, not a "
+      f"file, because all processes read it: {error}"
     ) from error
   for fault in script:
     if fault.what in faults.PRESENCE and fault.at_round is None:
       raise ConfigError(
         f"learners.global_batch = {learners.global_batch}, but "
-        f"{faults.to_text([fault])!r} is at a time: learners share the batch "
-        "by rounds, which all of them know. Use 'at round N'."
+        f"{faults.to_text([fault])!r} is scheduled by time. Learners divide "
+        "the batch by round, because they share no clock. Use 'at round N'."
       )
   shares = tuple(
     Share(

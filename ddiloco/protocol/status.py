@@ -27,7 +27,7 @@ def waiting_for(
   t = awaited(state, rules)
   if t is not None:
     shard = rules.schedule.shard(t, rules.shards)
-    return f"round {t} is for shard {shard} of the syncer to commit"
+    return f"round {t} must be committed by shard {shard} of the syncer"
   t = rules.schedule.next_round(state.committed)
   view = state.round_view(t) or RoundView(t)
   if view.closed_ns:

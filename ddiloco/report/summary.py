@@ -218,8 +218,8 @@ def _findings(run: Run) -> Iterator[str]:
       yield f"{who} failed repeatedly and was not restarted again"
     for line in session.faults:
       if not line["took_effect"]:
-        why = line["evidence"].get("why", "no proof that it did")
-        yield f"a fault took no effect: {line.get('fault')} ({why})"
+        why = line["evidence"].get("why", "no effect was seen")
+        yield f"a fault had no effect: {line.get('fault')} ({why})"
   if run.coverage and (unread := run.coverage.warning()):
     yield unread
   for key, (before, after) in run.changes.items():

@@ -89,7 +89,7 @@ class TapeReader:
     for segment in segments:
       for record in segment.records:
         if index not in (None, record.index):
-          what = f"holds record {record.index} where {index} is due"
+          what = f"holds record {record.index} where {index} is expected"
           self._warn(segment.segment, what)
           return
         yield record

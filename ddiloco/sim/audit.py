@@ -53,24 +53,27 @@ class Audit:
     """Checks that commits are written once, and emptied only when old."""
     t = keys.commit_round(key)
     if t is not None and self._exchange.peek(key) is not None:
-      self._require(value == SWEPT, f"{key} is written once")
+      self._require(value == SWEPT, f"{key} must be written only once")
       kept = self.newest - 2 * self.rules.schedule.interval
-      self._require(0 < t <= kept, f"{key} is kept for 2 H rounds")
+      self._require(0 < t <= kept, f"{key} must be kept for 2 H rounds")
 
   def _deleted(self, key: str) -> None:
     """Checks that retention deletes nothing that somebody may still need."""
     packed = _tapes.may_delete(self._exchange, key)
-    self._require(packed, f"{key} stays until a pack holds it")
+    self._require(packed, f"{key} must be kept until it has been compacted")
     t = keys.answer_round(key)
-    self._require(t is None or t <= self.newest, f"{key} stays: it is open")
+    self._require(
+      t is None or t <= self.newest,
+      f"{key} must be kept while its round is open",
+    )
     self._require(
       keys.commit_round(key) is None,
-      f"{key} stays: whoever slept through it must not create it again",
+      f"{key} must not be deleted, or a paused syncer could create it again",
     )
     self._check_recoverable(without=key)
     self._require(
       t or not any(key in needed for needed in self._needed.values()),
-      f"{key} is part of one of the newest two versions",
+      f"{key} must be kept, because one of the newest two versions needs it",
     )
 
   def _created(self, key: str, value: bytes) -> None:
@@ -99,10 +102,15 @@ class Audit:
   def _check_offered(self, commit: Commit) -> None:
     for item in commit.counted:
       key = keys.answer_header(*AnswerId.of(commit.round, item))
-      self._require(key not in self.spoilt, f"{key} is spoilt: not counted")
+      self._require(
+        key not in self.spoilt, f"{key} is corrupt and must not be merged"
+      )
       offered = _contributions(self._exchange.peek(key) or b"")
       if item.contributions != offered:  # the message takes long to make
-        promise = f"commit {commit.round} counts what {key} offers"
+        promise = (
+          f"commit {commit.round} must merge the contributions that {key} "
+          "states"
+        )
         self._hold([f"{promise}: {item}, {offered}"])
 
   def _keep(self, p: int, ref: FragmentState) -> None:
@@ -132,7 +140,11 @@ class Audit:
       for ref in reversed(self._chains.get(p, [])):
         if not (ref.step and ref.step.deferred):
           needed = [keys.outer_state(ref.version, p, ref.epoch)]
-          self._require(without not in needed, f"{without} is the last one")
+          self._require(
+            without not in needed,
+            f"{without} must be kept, because it is the newest stored outer "
+            "state",
+          )
           break
         where = ref.version, p, ref.epoch
         full = keys.params(*where), keys.outer_state(*where)
@@ -141,7 +153,9 @@ class Audit:
         counted = self.commits[ref.version].counted
         ids = (AnswerId.of(ref.version, item) for item in counted)
         for key in (keys.step(*where), *(keys.answer_header(*x) for x in ids)):
-          promise = f"{key} stays until a later version is stored in full"
+          promise = (
+            f"{key} must be kept until a later version is stored in full"
+          )
           self._require(self._is_there(key, without), promise)
 
   def _is_there(self, key: str, without: str) -> bool:
@@ -152,7 +166,7 @@ class Audit:
       data = self._exchange.peek(key)
       self._require(
         data is not None and wire.checksum(data) == checksum,
-        f"{key}, which a commit names, exists",
+        f"{key}, which a commit names, must exist and be intact",
       )
 
   # --- The actors -----------------------------------------------------------
@@ -164,14 +178,17 @@ class Audit:
       counted = commit.counted_attempt(learner, state.incarnation)
       self._require(
         (event.counted_attempt, event.run_tokens) == (counted, commit.tokens),
-        f"learner {learner} is told what commit {event.round} says",
+        f"learner {learner} must see the true contents of commit {event.round}",
       )
     elif type(event) is Committed:
       t = event.round
       won = self._digests.get(t) == event.digest
       # Whoever has to ask again finds nothing of its own 2 H rounds later.
       late = not event.won and self._exchange.peek(keys.commit(t)) == SWEPT
-      self._require(event.won == won or late, f"commit {t} was won: {won}")
+      self._require(
+        event.won == won or late,
+        f"a syncer must know whether it wrote commit {t} (the truth is {won})",
+      )
 
   def finish(self, lives: Iterable[Any]) -> None:
     """Checks the whole history: tapes, decisions, ledger, snapshots.
@@ -202,7 +219,7 @@ class Audit:
       data = self._exchange.peek(keys.commit(t))
       self._require(
         not kept or (data and wire.sha256(data) == self._digests[t]),
-        f"commit {t} is still there, unchanged",
+        f"commit {t} must still be stored, unchanged",
       )
 
   def _check_tape(self, life: Any) -> list[tape.Record]:
@@ -217,24 +234,30 @@ class Audit:
       record._replace(commands=tuple(map(tape.recorded, record.commands)))
       for record in life.log[: len(taped)]
     ]
-    self._require(taped == happened, f"the tape of {life.name} is true")
+    self._require(
+      taped == happened,
+      f"the event log of {life.name} must match what happened",
+    )
     commands = [command for record in taped for command in record.commands]
     written = {c.sha256 for c in commands if isinstance(c, tape.CommitDigest)}
     for t, commit in self.commits.items():
       is_author = actor == tape.SYNCER and commit.epoch == incarnation and t
       self._require(
         not is_author or self._digests[t] in written,
-        f"commit {t} is on the tape of {life.name}",
+        f"commit {t} must be in the event log of {life.name}",
       )
     return taped
 
   def _check_decisions(self, life: Any) -> None:
     again = [*histories.decide_again(life.log, self.rules)]
     for record, (_, commands) in zip(life.log, again, strict=True):
-      promise = f"{life.name} decides {record.index} again"
+      promise = f"a replay of {life.name} must repeat decision {record.index}"
       self._require(commands == record.commands, promise)
     state, _ = again[-1]
-    self._require(state == life.actor.state, f"{life.name} ends the same")
+    self._require(
+      state == life.actor.state,
+      f"a replay of {life.name} must end in the same state",
+    )
 
   def _hold(self, broken: Iterable[str]) -> None:
     for promise in broken:
@@ -242,7 +265,9 @@ class Audit:
 
   def _require(self, ok: Any, promise: str) -> None:
     if not ok:
-      raise InvariantError(f"world, seed {self._seed}: {promise}")
+      raise InvariantError(
+        f"the simulation with seed {self._seed} broke an invariant: {promise}"
+      )
 
 
 def _contributions(data: bytes) -> Any:

@@ -50,38 +50,40 @@ def check_commit(
   offsets = [p * h // n for p in range(n)]  # t_p = floor(p H / P)
   t = commit.round
   if t <= before.round:
-    yield f"round {t} is committed once"
+    yield f"round {t} must be committed only once"
   for missed in range(before.round + 1, t):
     if missed % h in offsets:
-      yield f"round {missed} comes before {t}"
+      yield f"round {missed} must be committed before round {t}"
   if commit.previous != digest:
-    yield f"commit {t} names the digest of commit {before.round}"
+    yield f"commit {t} must name the digest of commit {before.round}"
   if commit.tokens < before.tokens:
-    yield f"{t} loses no tokens"
+    yield f"the token count must not decrease at commit {t}"
   for p, (ref, old) in enumerate(
     zip(commit.fragments, before.fragments, strict=True)
   ):
     version = max(t - (t - offsets[p]) % h, 0)
     if ref.version != version:
-      yield f"commit {t} has fragment {p} at version {version}"
+      yield f"commit {t} must have fragment {p} at version {version}"
     if version != t and ref != old:
-      yield f"commit {t} changes only the fragments that are due, not {p}"
+      yield f"commit {t} must not change fragment {p}, which is not due"
   learners = [item.learner for item in commit.counted]
   if not len(set(learners)) == len(learners) >= rules.quorum_min:
     yield (
-      f"commit {t} has at least K = {rules.quorum_min} distinct learners: "
-      f"{learners}"
+      f"commit {t} must merge at least K = {rules.quorum_min} distinct "
+      f"learners: {learners}"
     )
   due = [p for p in range(n) if offsets[p] == t % h]
   for item in commit.counted:
     if [part.fragment for part in item.contributions] != due:
-      yield f"what commit {t} counts is for what is due: {item}"
+      yield (
+        f"commit {t} must merge exactly the fragments that are due: {item}"
+      )
     for part in item.contributions:
       current = before.fragments[part.fragment].version
       if part.anchor != current and rules.anchor is not Anchor.ANY:
         yield (
-          f"commit {t} counts an answer from version {part.anchor} of fragment "
-          f"{part.fragment}, current is {current}: {item}"
+          f"commit {t} must merge only updates from version {current} of "
+          f"fragment {part.fragment}, not from version {part.anchor}: {item}"
         )
 
 
@@ -112,14 +114,14 @@ def check_tokens(
     except AssertionError:
       pass  # then it is not balanced
     if not account.balanced or account.processed != fragments * cut.tokens:
-      yield f"the ledger of {life.name} balances: {account}"
+      yield f"the token ledger of {life.name} must balance: {account}"
     # What a restored learner has brought along was processed elsewhere.
     resumed = isinstance(life.records[0].event, Resumed)
     exact = not resumed and rules.anchor is not Anchor.ANY
     if exact and account.merged != merged[who]:
       yield (
-        f"{life.name} has {merged[who]} tokens merged, its ledger "
-        f"{account.merged}"
+        f"the ledger of {life.name} must show the {merged[who]} tokens that "
+        f"commits merged, not {account.merged}"
       )
 
 
@@ -134,10 +136,10 @@ def check_snapshots(
     try:
       manifest, _, _ = read_snapshot(exchange, prefix)
     except ValueError as error:
-      yield f"the snapshot of {t} is whole: {error}"
+      yield f"the snapshot of round {t} must be intact: {error}"
       continue
     if manifest.commit != commits.get(t):
-      yield f"the marker of {prefix} is commit {t}"
+      yield f"the manifest of {prefix} must hold commit {t}"
     for header in manifest.learners:
       life = learners[header.state.learner, header.state.incarnation]
       yield from _check_cut(header, life.records)
@@ -160,20 +162,20 @@ def _check_cut(
 ) -> Iterator[str]:
   """Checks that a learner's record has its open answers and no later commit."""
   t, offered = header.round, set()
-  who = f"learner {header.state.learner} in the snapshot of {t}"
+  who = f"learner {header.state.learner} in the snapshot of round {t}"
   for command in (c for record in records for c in record.commands):
     if isinstance(command, Snapshot) and command.round == t:
       has = {(item.round, item.attempt) for item in header.attempts}
       if has != offered:
-        yield f"{who} has the answers {offered}: {has}"
+        yield f"{who} must have the open updates {offered}, not {has}"
       if header.state != command.state:
-        yield f"{who} is as it was"
+        yield f"{who} must have the state that it had then"
       if header.state.seen != t:
-        yield f"{who} had seen commit {t} last"
+        yield f"{who} must have seen commit {t} last"
       return
     if isinstance(command, Encode) and command.round > t:
       offered.add((command.round, command.attempt))
-  yield f"{who} has recorded itself"
+  yield f"{who} must have the snapshot in its event log"
 
 
 def _learners(lives: Sequence[Any]) -> dict[tuple[int, int], Any]:

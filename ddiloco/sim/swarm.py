@@ -95,9 +95,9 @@ class _Run:
       return
     missed = [name for name, reached in goals.items() if not reached()]
     raise InvariantError(
-      f"no progress: {_LIVENESS_EVENTS} events after all trouble ended, with "
-      f"{len(self._alive())} learners, K = {world.rules.quorum_min} and "
-      f"commit {world.committed}, there is not yet {', '.join(missed)}. "
+      f"no progress: {_LIVENESS_EVENTS} events after the last fault, with "
+      f"{len(self._alive())} learners, K = {world.rules.quorum_min} and commit "
+      f"{world.committed}, the run still waits for {', '.join(missed)}. "
       f"{world.waits_for()}"
     )
 
@@ -197,7 +197,9 @@ def show(seed: int, config: Config | None, until: int) -> str:
   """Where everybody stands just before a transition."""
   result = run_seed(seed, config=config, until=until)
   if result.violation:
-    return f"violated before: {result.violation}\n{result.story}"
+    return (
+      f"an invariant was broken earlier: {result.violation}\n{result.story}"
+    )
   return f"seed {seed}, after {result.transitions} events\n{result.story}"
 
 

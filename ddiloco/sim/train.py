@@ -159,7 +159,7 @@ class _Training:
         f"{self.world.events} events: {error}"
       )
       self._console.say(self.world.story())
-      self._console.say("the same command leads there again")
+      self._console.say("the same command reproduces this failure")
     finally:
       self._faults.heal()
       self._recorder.finish(
@@ -170,7 +170,7 @@ class _Training:
       return Exit.STOPPED if status is Status.STOPPED else Exit.FAILED
     if self._faults.idle:
       idle = to_text(self._faults.idle)
-      self._console.say(f"these faults took no effect: {idle}")
+      self._console.say(f"these faults had no effect: {idle}")
       return Exit.FAILED
     return Exit.OK
 
@@ -240,8 +240,8 @@ class _Training:
       self._reason = "the syncer was told to leave"
     elif left < quorum:
       self._reason = (
-        f"after round {max(world.committed, 0)} {left} learners are left where "
-        f"sync.quorum_min = {quorum} are needed; gone for good: "
+        f"after round {max(world.committed, 0)}, {left} learners are left, but "
+        f"sync.quorum_min = {quorum}; not restarted: "
         f"{', '.join(name.replace('-', ' ') for name in gone)}. Lower "
         "sync.quorum_min, or change the fault script."
       )

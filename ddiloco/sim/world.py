@@ -165,7 +165,7 @@ class World:
     for name in self.syncers:
       process = self.processes[name]
       if not process.alive or process.actor is None:
-        return f"the {name.replace('-', ' ')} is not at work"
+        return f"the {name.replace('-', ' ')} is not running"
       state, now_ns = process.actor.state, process.clock.now_ns()
       reasons.append(status.waiting_for(state, now_ns, self.rules))
     return "; ".join(reasons)
@@ -244,7 +244,9 @@ class World:
     starting_syncer = process.role != LEARNER and process.actor is None
     if isinstance(process.failure, DamagedRun) and not starting_syncer:
       # One that starts may have read what is not current any more.
-      raise InvariantError(f"{process.name} finds damage: {process.failure}")
+      raise InvariantError(
+        f"{process.name} found damaged data: {process.failure}"
+      )
     if type(process.failure) is ConfigError:  # as of a user's function
       self._mistake = f"{process.who} has stopped: {process.failure}"
     left = reason in (COMPLETED, STOPPED) or process.role == RIVAL

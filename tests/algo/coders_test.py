@@ -270,5 +270,5 @@ def test_stochastic_rounding_takes_one_of_two_neighbours(name, seed, exponent):
 
 def test_stochastic_rounding_asks_for_words():
   codec = make_codec("int4", rounding="stochastic")
-  with pytest.raises(ValueError, match="give encode some"):
+  with pytest.raises(ValueError, match="pass `words` to encode"):
     codec.encode((), (np.zeros(3, np.float32),))

@@ -189,7 +189,7 @@ def test_the_default_pattern_finds_layers(path, layer):
   "strategy, num_fragments, pattern, words",
   [
     ("layer_strided", 6, STACKED, "6 fragments of 4 layers.*use 1 to 5"),
-    ("layer_sequential", 9, STACKED, "9 fragments of 4 layers.*first one"),
+    ("layer_sequential", 9, STACKED, "9 fragments of 4 layers.*first fragment"),
     ("tensor", 15, STACKED, "15 fragments of 12 tensors.*use 1 to 13"),
     ("balanced_tensor", 0, STACKED, "0 fragments of 14 tensors"),
     ("balanced_tensor", 999, STACKED, "999 fragments.*use 1 to"),
@@ -289,9 +289,9 @@ def test_what_is_frozen_may_be_anything_and_counts_for_nothing():
 @pytest.mark.parametrize(
   "frozen, words",
   [
-    ("heads", "'heads' is found in no path.*correct it"),
+    ("heads", "'heads' matches no path.*correct it"),
     ("", "'steps' is int.*or freeze it"),
-    (".", "'.' is found in every path.*nothing is left to train"),
+    (".", "'.' matches every path.*nothing is left to train"),
   ],
 )
 def test_patterns_of_frozen_tensors_that_cannot_be_meant(frozen, words):

@@ -76,11 +76,11 @@ def test_a_round_that_is_missing_or_there_twice(store, history, commits):
   missing = commits[:6] + commits[7:]
   twice = commits[:7] + commits[6:]
   for odd, what in (
-    (missing, "round 7 comes before 8"),
-    (twice, "round 7 is committed once"),
+    (missing, "round 7 must be committed before round 8"),
+    (twice, "round 7 must be committed only once"),
   ):
     found = check_lib.check_history(store, history, odd)
-    assert found[0]["what"] == f"this does not hold: {what}"
+    assert found[0]["what"] == f"an invariant is broken: {what}"
 
 
 def test_two_syncers_that_both_believe_in_a_round(history):
@@ -95,7 +95,7 @@ def test_two_syncers_that_both_believe_in_a_round(history):
   odd = with_life(history, second, records=records)
   (found,) = check_lib.check_winners(odd)
   assert found["round"] == won.event.round
-  assert "syncer, start 1 and syncer, start 2 both" in found["what"]
+  assert "syncer, start 1 and syncer, start 2 each claim" in found["what"]
 
 
 def test_a_seen_commit_that_is_gone_or_another(store, history, commits, check):
@@ -121,8 +121,8 @@ def test_tokens_that_learners_and_commits_differ_on(store, history, commits):
   found = check_lib.check_history(store, history, told)
   who = f"learner-{item.learner}, start {item.incarnation}"
   what = [violation["what"] for violation in found]
-  assert "names the digest of commit 11" in what[0]
-  assert len(what) == 2 and f"{who} has " in what[1]
+  assert "must name the digest of commit 11" in what[0]
+  assert len(what) == 2 and f"{who} must show the " in what[1]
 
 
 def test_tokens_that_do_not_balance(store, history, commits):
@@ -161,7 +161,7 @@ def test_other_decisions(store, check):
   segment = replace(segment, header=None, records=tuple(records))
   store.objects[key] = tape.encode_segment(segment)
   (found,) = check(store).violations
-  assert "decided differently" in found["what"]
+  assert "makes another decision" in found["what"]
   assert found["who"] == "learner-1, start 1"
 
 
@@ -170,7 +170,7 @@ def test_a_tape_that_is_damaged(store, check):
   found = check(store)
   assert found.history is None and found.commits == []
   (violation,) = found.violations
-  assert "tapes: event log of syncer, start 1" in violation["what"]
+  assert "event logs: event log of syncer, start 1" in violation["what"]
 
 
 def test_a_commit_that_no_tape_tells(store, check):

@@ -32,7 +32,7 @@ def test_a_short_run_survives_what_a_seed_draws(tmp_path):
     )
     assert (again.finish(), elsewhere.finish()) == (2, 2)
   assert "holds a run already" in again.stderr
-  assert "--exchange: chaos garbles what is there" in elsewhere.stderr
+  assert "--exchange cannot be used: a chaos test corrupts" in elsewhere.stderr
   result = json.loads(output.read_text())
   assert json.loads(run.stdout) == result
   assert result["violations"] == [] and result["commits_lost"] == 0

@@ -114,7 +114,7 @@ def test_what_the_end_cuts_short_is_told_and_not_counted(tmp_path, monkeypatch):
   assert world.runner.counts() == {}
   (line,) = world.proofs()
   assert not line["took_effect"]
-  assert line["evidence"]["why"] == "the run ended before its proof"
+  assert line["evidence"]["why"] == "the run ended before an effect was seen"
 
 
 def test_a_full_disk_is_the_kernels_limit_and_is_lifted(tmp_path, monkeypatch):
@@ -148,7 +148,7 @@ def test_a_beat_that_goes_on_is_no_full_disk(tmp_path, monkeypatch):
 
     world.until("proof", beat)
     assert "took NO effect" in world.said[-1]
-    assert world.runner.finish() == ["full of syncer (no proof)"]
+    assert world.runner.finish() == ["full of syncer (no effect seen)"]
 
 
 def test_parameters_that_are_no_numbers_end_a_life(tmp_path):
@@ -245,7 +245,7 @@ def test_what_is_not_found_is_too_late_and_left_running(tmp_path, monkeypatch):
   with World(tmp_path) as world:
     child = world.children["syncer"]
     seen = iter([True, False])
-    with pytest.raises(TooLate, match="no moment in the middle"):
+    with pytest.raises(TooLate, match="no moment to interrupt"):
       for _ in world.stage.aim(child, lambda: next(seen, False)):
         pass
     pid = child.process.pid

@@ -109,7 +109,7 @@ def test_syncer_does_not_go_on_from_damaged_state(world, name, lost):
   if not lost:
     # Without momentum there is no outer state to cut short.
     world.exchange.plant(key, good.value + b"x")
-  with pytest.raises(DamagedRun, match="cannot go on from commit 6: the"):
+  with pytest.raises(DamagedRun, match="cannot continue from commit 6: the"):
     world.start_syncer()
 
 

@@ -89,7 +89,7 @@ def world():
 
 def test_a_holder_at_work_is_named(world):
   world.renewed(world.take())
-  with pytest.raises(ConfigError, match="process 1 on here, epoch 1"):
+  with pytest.raises(ConfigError, match="process 1 on here, start 1"):
     world.take("other")
 
 

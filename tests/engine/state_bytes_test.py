@@ -80,8 +80,8 @@ def test_an_integer_may_have_become_a_fraction(learner):
 @pytest.mark.parametrize(
   "text, message",
   [
-    ("[1]", "no number"),
-    ('"a"', "no number"),
+    ("[1]", "not a number"),
+    ('"a"', "not a number"),
     ("NaN", "not finite"),
     ("?", "Expecting value"),
   ],

@@ -37,7 +37,7 @@ def test_training_goes_on_with_a_full_disk(tmp_path):
     fill(disk / "filler")
     said = run_python(STUBBORN, str(disk), env={})
   assert said.count("went on\n") == 1
-  assert said.count("no TensorBoard from here on") == 1
+  assert said.count("TensorBoard files are no longer written") == 1
 
 
 told = []
@@ -61,7 +61,7 @@ def test_metrics_go_where_the_user_wants_them_too(tmp_path, caplog):
   telemetry.close()
   expected = {"heldout/loss": 1.5}
   assert told == [("learner-0", expected, step) for step in range(3)]
-  assert caplog.text.count("no metrics to live.metrics from here on") == 1
+  assert caplog.text.count("live.metrics failed, and is no longer called") == 1
 
 
 def test_a_writer_that_is_not_there_is_named_before_there_is_a_run():

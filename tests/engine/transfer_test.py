@@ -114,7 +114,7 @@ def test_the_donor_stops_once_the_request_is_gone(written):
   Call("delete_prefix", (keys.transfer(*ENDS),)).on(pair.exchange)
   assert pair.run().results == {
     "donor": False,
-    "recipient": "it has given the transfer up",
+    "recipient": "it has abandoned the transfer",
   }
   assert pair.written == written
 
@@ -130,7 +130,7 @@ def test_a_donor_that_stalls_is_given_up():
   pair.run(lambda: pair.written >= 40)
   del pair.jobs["donor"]
   stalled_ns = pair.now_ns
-  assert "it gave nothing more in 5" in pair.run().results["recipient"]
+  assert "it sent nothing more in 5" in pair.run().results["recipient"]
   assert pair.now_ns - stalled_ns >= TIMEOUT_S * SECOND_NS
 
 

@@ -187,7 +187,7 @@ def test_a_sharded_learner_has_the_bits_of_the_syncer():
 def test_a_bad_payload_of_a_users_codec_is_refused():
   arrays, _ = make_arrays(codec={"up": ROW_INT8})
   good, key = updates_for(arrays)[0], AnswerId(1, 0, 1, 1)
-  with pytest.raises(ValueError, match="torn or was written for another"):
+  with pytest.raises(ValueError, match="incomplete or was written for another"):
     arrays.inspect(key, [0], good[:-1])
   for scale in (np.nan, np.inf, 3e38):
     bad = good[:-4] + np.float32(scale).tobytes()

@@ -134,7 +134,7 @@ REFUSED = (
   ),
   ("replay --workdir={old}", "there is no run"),
   ("report", "--workdir is missing"),
-  ("report --workdir={new}", "is no directory"),
+  ("report --workdir={new}", "is not a directory"),
   ("report --workdir={old}", "there is no run in"),
   ("report --workdir={old} --page={old}/x.html", "name several"),
   ("report --workdir={old},{old}", "there is no run in"),
@@ -149,7 +149,7 @@ REFUSED = (
   (
     f"{SIMULATE} '--faults=at 5s partition syncer for 5s;"
     " at 7s partition syncer for 5s'",
-    *("fault 2", "syncer is already under partition"),
+    *("fault 2", "syncer is already affected by partition"),
   ),
   (
     f"{SIMULATE} '--faults=at round 60 kill learner 1'",

@@ -144,7 +144,7 @@ def test_a_run_without_a_whole_commit(simulated, tmp_path):
   [
     (["--round=20", "--newest", "--into={new}"], ["give one of them"]),
     (["--round=20"], ["--into is missing"]),
-    (["--round=20", "--into={old}"], ["--into is the --workdir"]),
+    (["--round=20", "--into={old}"], ["--into is the same as --workdir"]),
     (
       ["--round=30", "--into={new}"],
       ["no complete snapshot", "complete ones of rounds 20, 40"],

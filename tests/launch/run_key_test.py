@@ -100,4 +100,4 @@ def test_only_its_own_key_opens_a_run(tmp_path, module, theirs, ours, words):
 def test_a_swarm_has_no_key(tmp_path):
   path = make_key(tmp_path / "key")
   result = launch("swarm", f"--run_key_file={path}")
-  assert_user_error(result, "--run_key_file means nothing for a swarm")
+  assert_user_error(result, "--run_key_file has no effect on a swarm")

@@ -26,11 +26,11 @@ def test_until_shows_the_actors():
 @pytest.mark.parametrize(
   "flags, words",
   [
-    ("--seeds=2", "--seeds means nothing for one run"),
-    ("--compute=none --workdir={new} --until=2", "--until means nothing"),
-    ("--compute=none --faults=x", "--faults means nothing for a swarm"),
-    ("--history=. --seed=2", "--seed means nothing with --history"),
-    ("--history={new} --workdir={new}", "is no directory"),
+    ("--seeds=2", "--seeds has no effect for one run"),
+    ("--compute=none --workdir={new} --until=2", "--until has no effect"),
+    ("--compute=none --faults=x", "--faults has no effect for a swarm"),
+    ("--history=. --seed=2", "--seed has no effect with --history"),
+    ("--history={new} --workdir={new}", "is not a directory"),
   ],
 )
 def test_flags_that_do_not_fit_are_refused(tmp_path, flags, words):

@@ -453,7 +453,7 @@ def test_vital_requests_outlast_an_outage_and_keep_order(no_pauses, caplog):
     assert driver.go().seen == ["go", "a", "b", "c"]
   assert list(store.objects)[:3] == ["a", "b", "c"]
   said = [record.message for record in caplog.records]
-  assert sum("the exchange has been away" in line for line in said) == 1
+  assert sum("the exchange has been unreachable" in line for line in said) == 1
   assert sum("the exchange is back: put" in line for line in said) == 1
 
 

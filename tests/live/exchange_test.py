@@ -66,7 +66,7 @@ def test_whose_bytes_are_there_has_written_them(exchange):
 def test_invalid_keys_are_refused(key):
   exchange = TensorStoreExchange("memory://refused")
   for operation in BY_KEY:
-    with pytest.raises(ValueError, match="is no key"):
+    with pytest.raises(ValueError, match="is not a valid key"):
       operation(exchange, key)
   assert exchange.list("") == []
 
@@ -75,7 +75,7 @@ def test_invalid_keys_are_refused(key):
 def test_invalid_prefixes_are_refused(prefix):
   exchange = TensorStoreExchange("memory://refused")
   for operation in BY_PREFIX:
-    with pytest.raises(ValueError, match="is no key"):
+    with pytest.raises(ValueError, match="is not a valid key"):
       operation(exchange, prefix)
   with pytest.raises(ValueError, match="whole exchange"):
     exchange.delete_prefix("")

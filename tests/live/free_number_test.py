@@ -75,7 +75,12 @@ def test_without_a_free_number_it_names_who_can_be_followed(url):
   names = exchange.list("")
   with pytest.raises(ConfigError) as caught:
     claim(url)
-  for words in ("no number is free", "data.shards = 4", "--learner=N", "1, 3."):
+  for words in (
+    "no learner ID is free",
+    "data.shards = 4",
+    "--learner=N",
+    "1, 3.",
+  ):
     assert words in str(caught.value)
   assert exchange.list("") == names
 

@@ -193,7 +193,7 @@ def test_a_snapshot_of_all_its_processes_and_steps_down(tmp_path):
     again = commands.start("restore", *told, workdir=new)
     assert again.finish() == Exit.OK, again.explain()
   log = (new / "logs/learner-0.log").read_text()
-  assert "goes on where the snapshot of round 60 was taken, at step" in log
+  assert "continues from the snapshot of round 60, at step" in log
   assert replayed(new, "--decisions_only")["commits"] == 15
 
 

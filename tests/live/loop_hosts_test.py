@@ -72,7 +72,7 @@ def test_two_processes_are_one_learner(tmp_path, start):
   )
   for found in (first, other):
     assert "learner is 1 here, but 0 in process 0" in found.pop("other IDs")
-    assert "must make the same calls" in found.pop("other steps")
+    assert "must call the island's methods" in found.pop("other steps")
   assert first == other  # so each commit was applied at the same step
   assert first["first"] == ["ndarray", False]
   assert first["mean"] == first["last"]["embed"] == first["last"]["head"]

@@ -49,7 +49,7 @@ def test_an_outage_far_beyond_the_deadline_costs_no_process(tmp_path):
     log = workdir / "logs/syncer.log"
     wait_for(
       "word from the syncer that its exchange is away",
-      lambda: "the exchange has been away" in log.read_text(),
+      lambda: "the exchange has been unreachable" in log.read_text(),
     )
     time.sleep(max(OUTAGE_S - (time.monotonic() - begin_s), 0))
     before, end_ns = newest_round(direct), time.time_ns()

@@ -43,7 +43,7 @@ def test_a_run_is_restored_with_one_learner_more(tmp_path, monkeypatch):
   done(*restore, *flags, *three, sealed)
   for learner in (0, 1):
     log = (new / f"logs/learner-{learner}.log").read_text()
-    assert f"goes on where the snapshot of round {t} was taken, at step" in log
+    assert f"continues from the snapshot of round {t}, at step" in log
     assert f"learner {learner} (start 2) joins after round {t}" in log
   log = (new / "logs/learner-2.log").read_text()
   assert "learner 2 (start 1) joins after round" in log

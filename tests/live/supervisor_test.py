@@ -414,7 +414,7 @@ def test_an_idle_fault_fails_a_session_that_completes(world, capsys):
   world = world(faults="at round 50 kill learner 1")
   world.when(lambda: world.lines("ready", "learner 1"), world.complete)
   assert world.run() == (Status.COMPLETED, Exit.FAILED)
-  assert "these faults took no effect: {'at': {'round': 50}" in (
+  assert "these faults had no effect: {'at': {'round': 50}" in (
     capsys.readouterr().err
   )
 

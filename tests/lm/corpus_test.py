@@ -398,7 +398,7 @@ def test_only_what_is_read_is_compared(tokens, tmp_path):
 @pytest.mark.parametrize(
   "keys, words",
   [
-    ({"heldout_documents": 3}, "heldout_documents = 3.*tokenised with 2"),
+    ({"heldout_documents": 3}, "heldout_documents = 3.*tokenized with 2"),
     ({"tokenizer": "bpe"}, "data.tokenizer = 'bpe'.*with 'byte'"),
     ({"partition": "domain"}, "labelled by domain.*are labelled by time"),
   ],

@@ -95,7 +95,7 @@ def test_a_model_with_other_options_is_refused(tmp_path, trained):
   options = {"logit_soft_cap": 30.0, "local_window": 8, "layers": 2}
   for key, value in options.items():
     config = starting_from(trained[0], path, model={key: value})
-    refused(config, f"model.{key} = {value}", "is of a model with ")
+    refused(config, f"model.{key} = {value}", "holds a model with ")
   free = starting_from(trained[0], path, model={"compute_dtype": "bfloat16"})
   assert_same(build(free, None).init().params, trained[2])
 
@@ -174,9 +174,9 @@ def test_numbers_that_are_not_finite_are_refused(tmp_path, trained):
 @pytest.mark.parametrize(
   "about, words",
   [
-    ([], "no JSON object"),
-    ({"model": []}, "'model' is no"),
-    ({"model": {}, "sha256": {}, "tokenizer": [1]}, "'tokenizer' is no"),
+    ([], "not hold a JSON object"),
+    ({"model": []}, "'model' is not"),
+    ({"model": {}, "sha256": {}, "tokenizer": [1]}, "'tokenizer' is not"),
   ],
 )
 def test_what_an_export_says_is_checked(tmp_path, trained, about, words):

@@ -110,7 +110,7 @@ def test_a_preset_that_would_give_nothing_is_refused():
 def test_a_preset_that_a_shape_of_ones_own_hides_is_refused():
   keys = PRESETS["dense_12b"]
   own = {key: value + value for key, value in keys.items()}
-  with pytest.raises(ConfigError, match="dense_12b.*to another value"):
+  with pytest.raises(ConfigError, match="dense_12b.*or another value"):
     preset_config("dense_12b", **own)
 
 

@@ -122,7 +122,10 @@ def test_the_text_model_of_one_that_sees_images(config, tmp_path):
   "said, message",
   [
     ({"model_type": "gpt2"}, "model_type 'gpt2'. Runs can start from those of"),
-    ({"attention_bias": True}, "has attention_bias = True, which the decoder"),
+    (
+      {"attention_bias": True},
+      "has attention_bias = True, but the built-in model",
+    ),
     # Gemma 4's small models: it says nothing of them, but means them.
     (
       {"model_type": "gemma4_text"},

@@ -141,7 +141,7 @@ def test_decoupled_rows_are_near_at_the_matching_setting(rows):
       lambda: needed_gbps(
         Traffic((1e9,)), 0.9, step_s=1, link=Link(latency_s=5)
       ),
-      "no bandwidth gives 90.0%.*5 s to arrive and may take 0 steps",
+      "gives a utilization of 90.0%.*5 s and the overlap is only 0 steps",
     ),
   ],
 )

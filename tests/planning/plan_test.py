@@ -264,7 +264,11 @@ def test_data_parallel_training_has_one_island():
       {"latency_s": 5.0},
       "all learners wait for it",
     ),
-    ({"sync": {"quorum_min": 4}}, {}, "a quorum of 4 of 4 islands is there"),
+    (
+      {"sync": {"quorum_min": 4}},
+      {},
+      "a quorum of 4 of 4 islands is available",
+    ),
     ({"learners": {"batch_size": (64, 6400)}}, {}, "finishes no step"),
     ({"learners": {"batch_size": (64, 128)}}, {}, "steps take"),
     ({"learners": {"count": 3}}, {}, "learners.count = 3"),

@@ -96,24 +96,24 @@ def test_any_other_text_is_refused_with_a_value_error(text):
 
 BAD_TEXT = [
   ("at round 5 crash learner 1", "kinds are kill, pause, slow, stop, start"),
-  ("at 5 kill learner 1", "'5' is no time"),
+  ("at 5 kill learner 1", "'5' is not a time"),
   ("at -5s kill learner 1", "must be from 0"),
-  ("at round 1.5 kill learner 1", "'1.5' is no whole number"),
-  ("at 5s kill peer", "'peer' is no actor"),
+  ("at round 1.5 kill learner 1", "'1.5' is not a whole number"),
+  ("at 5s kill peer", "'peer' is not a target"),
   ("at 5s kill syncer -1", "the shard is -1"),
-  ("at 5s outage exchange 1 for 1s", "does not read"),
+  ("at 5s outage exchange 1 for 1s", "does not have the form"),
   ("at 5s kill learner 1 for -2s", "'for' is -2000000000 ns"),
   ("at 5s kill learner 1 by 3x", "takes no factor"),
   ("at 5s pause learner 1", "pause needs 'for'"),
   ("at 5s stop learner 1 for 3s", "stop takes no 'for'"),
   ("at 5s slow learner 1 for 3s", "slow needs a factor"),
-  ("at 5s slow learner 1 by 3", "'3' is no factor"),
+  ("at 5s slow learner 1 by 3", "'3' is not a factor"),
   ("at 5s slow learner 1 by 1x", "above 1"),
   ("at 5s slow learner 1 by 1.0001x", "finer than 1/1000"),
   ("at 5s slow syncer by 2x", "applies to learner"),
   ("at 0.1ns kill syncer", "finer than"),
   ("at 99999999999999999999s kill syncer", "must be from 0"),
-  ("kill learner 1 at 5s", "does not read as"),
+  ("kill learner 1 at 5s", "does not have the form"),
 ]
 
 
@@ -127,17 +127,20 @@ def test_a_bad_record_is_named_with_the_accepted_forms(text, reason):
 
 
 BAD_RECORDS = [
-  ("5", "no JSON object"),
+  ("5", "not a JSON object"),
   ('{"who": "syncer", "what": "kill"}', "lacks at"),
   ('{"at": {"s": 1}, "who": "syncer", "what": "kill", "why": 1}', "why"),
-  ('{"at": {"s": 1, "round": 2}, "who": "syncer", "what": "kill"}', "no time"),
-  ('{"at": {"s": true}, "who": "syncer", "what": "kill"}', "no time"),
-  ('{"at": {"s": NaN}, "who": "syncer", "what": "kill"}', "no time"),
-  ('{"at": {"round": true}, "who": "syncer", "what": "kill"}', "no whole"),
-  ('{"at": {"round": 1.5}, "who": "syncer", "what": "kill"}', "no whole"),
-  ('{"at": {"s": 1}, "who": 3, "what": "kill"}', "no actor"),
+  (
+    '{"at": {"s": 1, "round": 2}, "who": "syncer", "what": "kill"}',
+    "not a time",
+  ),
+  ('{"at": {"s": true}, "who": "syncer", "what": "kill"}', "not a time"),
+  ('{"at": {"s": NaN}, "who": "syncer", "what": "kill"}', "not a time"),
+  ('{"at": {"round": true}, "who": "syncer", "what": "kill"}', "not a whole"),
+  ('{"at": {"round": 1.5}, "who": "syncer", "what": "kill"}', "not a whole"),
+  ('{"at": {"s": 1}, "who": 3, "what": "kill"}', "not a target"),
   ('{"at": {"s": 1}, "who": "syncer", "what": ["kill"]}', "unknown kind"),
-  ('{"at": {"s": 1}, "who": "syncer", "what": "kill", "for": 5}', "no time"),
+  ('{"at": {"s": 1}, "who": "syncer", "what": "kill", "for": 5}', "not a time"),
 ]
 
 
@@ -166,19 +169,25 @@ def test_a_fault_cannot_be_built_with_both_or_neither_time():
 
 CONTRADICTIONS = [
   ("at 1s kill learner 3", "the run's learners are 0 to 2"),
-  ("at 1s kill syncer 2", "syncer.shards = 2: they are 0 to 1"),
+  ("at 1s kill syncer 2", "syncer.shards = 2: the shards are 0 to 1"),
   ("at round 100 kill learner 0", "never happens"),
-  ("at round 5 stop learner 1; at round 9 kill learner 1", "stopped for good"),
-  ("at 9s kill learner 1; at 5s stop learner 1", "stopped for good"),
-  ("at round 5 stop learner 1; at 9s stop learner 1", "already made to stop"),
+  (
+    "at round 5 stop learner 1; at round 9 kill learner 1",
+    "stopped and not started again",
+  ),
+  (
+    "at 9s kill learner 1; at 5s stop learner 1",
+    "stopped and not started again",
+  ),
+  ("at round 5 stop learner 1; at 9s stop learner 1", "already told to stop"),
   (
     "at round 5 start learner 1; at 9s start learner 1",
-    "already made to start",
+    "already told to start",
   ),
   (
     "at round 3 start learner 1; at 9s stop learner 1;"
     "at round 5 start learner 1",
-    "already made to start",
+    "already told to start",
   ),
   (
     "at round 5 stop learner 1; at round 9 start learner 1;"
@@ -188,14 +197,23 @@ CONTRADICTIONS = [
   (
     "at round 5 stop learner 1; at round 9 start learner 1;"
     "at round 12 stop learner 1; at round 14 kill learner 1",
-    "stopped for good",
+    "stopped and not started again",
   ),
   ("at round 9 start learner 1; at round 5 kill learner 1", "absent until"),
   ("at round 5 start learner 1; at round 5 stop learner 1", "at once"),
-  ("at 5s kill learner 1 for 5s; at 7s pause learner 1 for 1s", "under kill"),
-  ("at 7s kill syncer; at 5s pause syncer for 5s", "under pause"),
-  ("at round 5 kill syncer; at round 5 stop syncer", "already under kill"),
-  ("at 5s slow learner 1 by 2x; at 9s slow learner 1 by 3x", "under slow"),
+  (
+    "at 5s kill learner 1 for 5s; at 7s pause learner 1 for 1s",
+    "affected by kill",
+  ),
+  ("at 7s kill syncer; at 5s pause syncer for 5s", "affected by pause"),
+  (
+    "at round 5 kill syncer; at round 5 stop syncer",
+    "already affected by kill",
+  ),
+  (
+    "at 5s slow learner 1 by 2x; at 9s slow learner 1 by 3x",
+    "affected by slow",
+  ),
 ]
 
 
@@ -246,7 +264,9 @@ def test_the_distance_of_a_jump_is_no_span():
 
 def test_a_run_that_no_learner_could_begin_is_refused():
   script = "at round 1 start learner 0; at round 1 start learner 1"
-  with pytest.raises(ValueError, match="needs 1 learners, and 0 are there"):
+  with pytest.raises(
+    ValueError, match="needs 1 learners, and only 0 are running"
+  ):
     faults.check(faults.parse(script), learners=2, stop_rounds=None)
   faults.check(faults.parse(script), learners=3, stop_rounds=None)
 
@@ -262,7 +282,9 @@ def test_a_run_that_no_learner_could_begin_is_refused():
 def test_who_a_round_would_wait_for_cannot_start_at_one(script, learners):
   limits = {"learners": learners, "stop_rounds": None}
   faults.check(faults.parse(script), **limits, quorum=2)
-  with pytest.raises(ValueError, match="fault 2 .*needs 3 learners, and 2 are"):
+  with pytest.raises(
+    ValueError, match="fault 2 .*needs 3 learners, and only 2"
+  ):
     faults.check(faults.parse(script), **limits, quorum=3)
 
 

@@ -48,22 +48,30 @@ def encode(t, *contributions):
 @pytest.mark.parametrize(
   "after, commands, promise",
   [
-    (with_fragment(BEFORE, 1, anchor=0), [], "anchor only grows"),
-    (with_fragment(BEFORE, 2, seen=0), [], "version only grows"),
-    (with_fragment(BEFORE, 2, anchor=2), [], "resets its counters"),
-    (with_fragment(BEFORE, 3, anchor=2, steps=0), [], "its own rounds"),
-    (replace(BEFORE, stepping=False), [], "ever held"),
-    (BEFORE, [encode(2)], "only open rounds"),
+    (with_fragment(BEFORE, 1, anchor=0), [], "anchor must not decrease"),
+    (with_fragment(BEFORE, 2, seen=0), [], "version must not decrease"),
+    (with_fragment(BEFORE, 2, anchor=2), [], "must reset its counters"),
+    (
+      with_fragment(BEFORE, 3, anchor=2, steps=0),
+      [],
+      "a round in which it is due",
+    ),
+    (replace(BEFORE, stepping=False), [], "must not wait"),
+    (BEFORE, [encode(2)], "must be for open rounds"),
     (BEFORE, [encode(7)], "within an interval"),
     (BEFORE, [encode(3, Contribution(3, 0, 0, 0))], "at least one step"),
-    (BEFORE, [encode(3, Contribution(2, 0, 1, 1))], "from the current version"),
+    (
+      BEFORE,
+      [encode(3, Contribution(2, 0, 1, 1))],
+      "based on the current version",
+    ),
   ],
 )
 def test_each_promise_of_the_learner_can_be_broken(after, commands, promise):
   """The message names the learner and the event."""
   with pytest.raises(invariants.InvariantError, match=promise) as broken:
     invariants.check_learner(BEFORE, *TICK, after, commands, make_rules())
-  assert re.search("learner 0, life 1.*Tick", str(broken.value))
+  assert re.search("learner 0, start 1.*Tick", str(broken.value))
 
 
 # --- The syncer -------------------------------------------------------------
@@ -104,15 +112,18 @@ def with_round(state, **changes):
   [
     (replace(SYNCER.state, committed=2), "in order"),
     (replace(SYNCER.state, fragments=(fragment_state(1),) * 4), "at version 0"),
-    (replace(SYNCER.state, committed=1), "is at version 1"),
-    (with_round(SYNCER.state, grace_ns=-1), "0 <= grace"),
-    (with_round(SYNCER.state, grace_ns=2 * STEP_NS), "0 <= grace"),
+    (replace(SYNCER.state, committed=1), "must be at version 1"),
+    (with_round(SYNCER.state, grace_ns=-1), "grace window must be between 0"),
+    (
+      with_round(SYNCER.state, grace_ns=2 * STEP_NS),
+      "grace window must be between 0",
+    ),
     (
       # Within the slack, but not within gamma times the slack.
       replace(
         with_round(SYNCER.state, grace_ns=95), xi_quorum_ns=2 * STEP_NS - 100
       ),
-      "0 <= grace",
+      "grace window must be between 0",
     ),
   ],
 )

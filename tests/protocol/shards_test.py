@@ -215,11 +215,11 @@ def test_a_commit_of_anothers_round_is_a_broken_promise():
   after, commands = machine.step(before, *given, syncer.rules)
   (command,) = [c for c in commands if isinstance(c, WriteCommit)]
   wrong = WriteCommit(replace(command.commit, round=3))
-  with pytest.raises(InvariantError, match="commits the rounds that it owns"):
+  with pytest.raises(InvariantError, match="must commit only its own rounds"):
     check_syncer(before, *given, after, [wrong], syncer.rules)
 
 
 def test_the_message_names_the_shard_that_is_waited_for():
   syncer = Syncer(rules())
   message = status.waiting_for(syncer.state, syncer.now_ns, syncer.rules)
-  assert message == "round 1 is for shard 1 of the syncer to commit"
+  assert message == "round 1 must be committed by shard 1 of the syncer"

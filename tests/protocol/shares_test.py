@@ -38,7 +38,9 @@ def test_without_a_global_batch_everybody_takes_its_own():
 
 
 def test_a_script_that_is_no_text_is_refused():
-  with pytest.raises(ConfigError, match="faults = 'f.txt'.*script's own text"):
+  with pytest.raises(
+    ConfigError, match="faults = 'f.txt'.*script's text in that key"
+  ):
     make("f.txt", count=2, global_batch=8)
   assert make("f.txt", count=2) == ()
 
@@ -60,7 +62,9 @@ def test_who_comes_back_takes_its_part_again():
 
 
 def test_a_time_is_refused_as_nobody_else_knows_it():
-  with pytest.raises(ConfigError, match="'at 2s stop learner 1' is at a time"):
+  with pytest.raises(
+    ConfigError, match="'at 2s stop learner 1' is scheduled by time"
+  ):
     make("at 2s stop learner 1", count=3, batch_size=(8,), global_batch=12)
   assert make("at 2s kill learner 1", count=2, global_batch=12)
   assert make("at 2s stop learner 1", count=3) == ()

@@ -230,7 +230,7 @@ def test_what_somebody_should_look_at(tmp_path):
   warnings = summarise(history, tmp_path)["warnings"]
   for part in (
     "learner 3 failed repeatedly",
-    "took no effect: {'what': 'kill'} (too late)",
+    "had no effect: {'what': 'kill'} (too late)",
     "resumed with faults = 'at 5s stop learner 1', was ''",
     "learner 2: 0.0% of its work was merged; most was not sent yet",
     "no evaluation ran",

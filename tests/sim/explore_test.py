@@ -82,7 +82,12 @@ ROUGH = {"crashes": 1, "steps_max": 2}
 @pytest.mark.parametrize(
   "mutate, rules, world, promise",
   [
-    (answers_before_applying, PAIR, CALM, "measured from the current version"),
+    (
+      answers_before_applying,
+      PAIR,
+      CALM,
+      "an update must be based on the current version",
+    ),
     (lost_create_taken_for_won, small_rules(), ROUGH, "follows commit"),
     (swept_too_early, small_rules(), CALM, "exists"),
   ],

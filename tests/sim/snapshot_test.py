@@ -349,7 +349,7 @@ def test_restore_refuses_a_damaged_one_and_leaves_no_run(store):
 def test_restore_refuses_another_runs_snapshot(store):
   commit = manifest(store, 34).commit
   rewrite(store, 34, commit=replace(commit, run_id="another"))
-  with pytest.raises(ConfigError, match="of run another, not of this run"):
+  with pytest.raises(ConfigError, match="of run another, not to this run"):
     restored_into(MemoryStore(), store, 34, snapped())
 
 

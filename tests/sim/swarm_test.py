@@ -98,7 +98,7 @@ def test_a_violation_tells_how_to_see_it_again(monkeypatch, capsys):
 def test_no_progress_says_who_is_missing(monkeypatch):
   monkeypatch.setattr(swarm, "_LIVENESS_EVENTS", 1)
   result = swarm.run_seed(0)
-  assert "no progress: 1 events after all trouble ended" in result.violation
+  assert "no progress: 1 events after the last fault" in result.violation
 
 
 def test_the_command_counts_and_says_so(tmp_path):

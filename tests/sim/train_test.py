@@ -111,7 +111,7 @@ def test_a_quorum_of_everybody_alive_lets_the_dead_go(tmp_path):
 @pytest.mark.parametrize(
   "faults, why",
   [
-    ("at round 9 stop learner 1", "gone for good: learner 1"),
+    ("at round 9 stop learner 1", "not restarted: learner 1"),
     ("at round 9 partition learner 1 for 100000s", "waits for 1 more updates"),
     ("at round 9 stop syncer", "the syncer was told to leave"),
     ("at round 9 start learner 1", "received from: learner 0"),
@@ -151,7 +151,7 @@ def test_a_slow_store_is_no_reason_to_give_up(tmp_path):
 def test_a_fault_without_effect_fails_the_run(tmp_path, capsys):
   faults = "at 100000s kill learner 1 for 1s"
   run(tmp_path, code=Exit.FAILED, faults=faults, arrays=False)
-  assert "took no effect" in capsys.readouterr().err
+  assert "had no effect" in capsys.readouterr().err
   (fault,) = runs.summary(tmp_path)["faults"]
   assert fault["took_effect"] is False
   assert fault["evidence"]["why"] == "the run ended before it was due"

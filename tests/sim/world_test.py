@@ -73,7 +73,7 @@ def test_the_world_notices_a_second_commit():
   world.run(committed(world, 4), events_max=20_000)
   t = world.committed
   data = world.exchange.peek(keys.commit(t))
-  with pytest.raises(InvariantError, match="is written once"):
+  with pytest.raises(InvariantError, match="must be written only once"):
     world.exchange.put(keys.commit(t), data)
 
 

@@ -110,7 +110,7 @@ def finished():
     (f"{RATE}=nan", "finite"),
     ("outer.learning_rate=0", "must hold"),
     ("inner.decay=5", "Raise inner.decay"),
-    ("inner.cooldown=5", "means nothing"),
+    ("inner.cooldown=5", "has no effect with"),
     ("stop.rounds=0", "never end"),
     (RATE, "KEY=VALUE"),
   ],
