@@ -6,10 +6,10 @@ r"""Trains on Cloud TPU VMs: creates the machines, and deletes them at the end.
   ddiloco tpu_vm logs --exchange=gs://bucket/run [--role=learner-0]
   ddiloco tpu_vm delete --exchange=gs://bucket/run
 
-It prints its plan, starts the run through gcloud, and follows it. The run goes
-on without this command, and running the command again continues where it
-stopped. With --workdir, the report is downloaded at the end. `delete` keeps the
-run's data in the bucket.
+It lists the machines, creates them with gcloud, and prints the run's events.
+The run continues if this command exits. Run the same command again to follow
+the run, or to resume it on new machines. With --workdir, the report is
+downloaded at the end. `delete` removes the machines and keeps the run's data.
 
 This has never run on Google Cloud: see docs/how-to/tpu-vms.md.
 """
@@ -25,7 +25,7 @@ import time
 from absl import flags
 
 from ddiloco import config as config_lib
-from ddiloco._cloud import bundle, design, gcloud, placement, staging
+from ddiloco._cloud import bundle, design, gcloud, placement, resume, staging
 from ddiloco._cloud.deployment import Deployment, Outcome
 from ddiloco._cloud.launcher import Launch, say
 from ddiloco.config import Config, ConfigError
@@ -44,10 +44,10 @@ _ISLANDS = flags.DEFINE_string(
 _ZONES = flags.DEFINE_string(
   "zones",
   "",
-  "One zone for all islands, or one for each; us-east5-b:spot asks for a spot "
-  "slice.",
+  "One zone for all slices, or one for each, separated by commas. Add :spot, "
+  "as in us-east5-b:spot, to request a spot slice.",
 )
-_SPOT = flags.DEFINE_boolean("spot", False, "Ask for spot slices in all zones.")
+_SPOT = flags.DEFINE_boolean("spot", False, "Request spot slices in all zones.")
 _PROJECT = flags.DEFINE_string(
   "project", None, "The Google Cloud project; default: gcloud's."
 )
@@ -57,16 +57,21 @@ _SERVICE_ACCOUNT = flags.DEFINE_string(
   "Email address of the machines' service account; default: Compute Engine's.",
 )
 _SYNCER_MACHINE = flags.DEFINE_string(
-  "syncer_machine", None, "The syncer's machine type; default: by the plan."
+  "syncer_machine",
+  None,
+  "The syncer's machine type; default: the smallest N2 type that meets the "
+  "planner's estimate.",
 )
 _SYNCER_ZONE = flags.DEFINE_string(
-  "syncer_zone", None, "The syncer's zone; default: the first island's."
+  "syncer_zone", None, "The syncer's zone; default: the first slice's."
 )
 _DISK_GB = flags.DEFINE_integer(
-  "disk_gb", 200, "Size of the syncer's disk.", lower_bound=20
+  "disk_gb", 200, "Size of the syncer's disk in GB.", lower_bound=20
 )
 _RUNTIME_VERSION = flags.DEFINE_string(
-  "runtime_version", "", "The TPU software version; default: by generation."
+  "runtime_version",
+  "",
+  "The TPU software version; default: the one for each slice's generation.",
 )
 _TPU_FLAGS = flags.DEFINE_string(
   "tpu_flags", "", "More flags for gcloud when it requests a slice."
@@ -75,7 +80,9 @@ _VM_FLAGS = flags.DEFINE_string(
   "vm_flags", "", "More flags for gcloud when it creates a syncer's VM."
 )
 _INCLUDE = flags.DEFINE_list(
-  "include", [], "More files and folders of the current directory to ship."
+  "include",
+  [],
+  "More files and folders of the current directory to copy to the machines.",
 )
 _REQUIREMENTS = flags.DEFINE_string(
   "requirements", None, "A requirements file with more packages to install."
@@ -83,7 +90,8 @@ _REQUIREMENTS = flags.DEFINE_string(
 _STALL_MINUTES = flags.DEFINE_float(
   "stall_minutes",
   60.0,
-  "Longest time that slices are billed without progress.",
+  "Minutes without a step after which a slice is replaced, and without a "
+  "commit after which the run fails.",
   lower_bound=1,
 )
 _POLL_S = flags.DEFINE_float(
@@ -91,15 +99,27 @@ _POLL_S = flags.DEFINE_float(
 )
 _WAIT = flags.DEFINE_boolean("wait", True, "Follow the run until it ends.")
 _DRY_RUN = flags.DEFINE_boolean(
-  "dry_run", False, "Only print the plan and the gcloud commands."
+  "dry_run", False, "Only print the machines and the gcloud commands."
 )
 _ROLE = flags.DEFINE_string(
-  "role", "", "For logs: learner-0, syncer-0, evaluator, keeper; default: all."
+  "role",
+  "",
+  "For logs: learner-N, syncer-N, evaluator, or keeper (the service that "
+  "manages the slices); default: all.",
 )
 _LINES = flags.DEFINE_integer(
   "lines", 20, "For logs: lines from the end of each log.", lower_bound=1
 )
 _SUBCOMMANDS = ("start", "status", "logs", "delete")
+# What sets each field of a `Deployment`, unless that is the flag of its name.
+_SOURCES = {
+  "config_digest": "the config or --islands",
+  "syncers": "--syncer_machine or --syncer_zone",
+  "slices": "--islands, --zones or --spot",
+  "python": "the Python version",
+  "secret": "--run_key_file",
+  "stall_s": "--stall_minutes",
+}
 
 
 def _main(subcommand: str) -> int:
@@ -172,7 +192,7 @@ def _start(exchange: str) -> int:
   earlier = Launch.newest(exchange)
   if earlier is not None and earlier.is_alive():
     _check_same(earlier.deployment, deployment)
-    say("This run has its machines already, with the code of its launch.")
+    say("This run already has machines. They keep the code they started with.")
     return _follow(earlier)
   if earlier is not None:
     earlier.delete()
@@ -190,18 +210,20 @@ def _config(
   exchange: str, islands: list[chips.Slice], zones: list[str]
 ) -> Config:
   """The config, with the keys that the hardware decides."""
-  common.CONFIG.value.learners.update(placement.learner_keys(islands))
+  with common.CONFIG.value.unlocked() as given:  # A file may omit these keys.
+    given.update({"learners": placement.learner_keys(islands)})
   config = common.any_config()
   if config.quorum > len(islands):
     raise ConfigError(
-      f"sync.quorum_min = {config.quorum}, but --islands names only "
-      f"{len(islands)}. Lower it, or add islands."
+      f"a round needs {config.quorum} learners, but --islands names only "
+      f"{len(islands)}. Lower sync.quorum_min, or add islands."
     )
   where = placement.checkpoints(config.live.checkpoints, exchange, zones)
   if not where.startswith("gs://"):
     raise ConfigError(
-      f"live.checkpoints = {where!r} would be lost with its slice. Name a "
-      "folder in a bucket, as gs://bucket/checkpoints, or leave it empty."
+      f"live.checkpoints = {where!r} is not a gs:// URL, and a checkpoint on a "
+      "local disk is lost with its slice. Name a folder such as "
+      "gs://bucket/checkpoints, or leave the key empty."
     )
   return config.with_keys("live", checkpoints=where)
 
@@ -231,10 +253,11 @@ def _check_same(running: Deployment, asked: Deployment) -> None:
   """Refuses flags that a running launch would silently ignore."""
   for name in asked.__struct_fields__:
     if name != "launch" and getattr(running, name) != getattr(asked, name):
+      source = _SOURCES.get(name, f"--{name}")
       raise ConfigError(
-        f"this run is running with other settings ({name} differs). To change "
-        f"them, run `ddiloco tpu_vm delete --exchange={asked.exchange}` and "
-        "then this command, which resumes the run."
+        f"this run's machines were started with other settings: {source} "
+        "differs. To change the settings, run `ddiloco tpu_vm delete "
+        f"--exchange={asked.exchange}`. Then run this command again to resume."
       )
 
 
@@ -252,7 +275,7 @@ def _as_resumed(url: str, config: Config) -> tuple[Config, str]:
       config = common._with_recipe_of(stored, config)
     config_lib.check_resumable(began_with, config)
     if not (over := workdir_lib.if_over(exchange, config)):
-      for sentence in workdir_lib._request_changes(exchange, config):
+      for sentence in resume.check_changes(exchange, config):
         say(sentence)
     return config, over
 
@@ -293,8 +316,8 @@ def _download(launch: Launch) -> None:
 
 def _say_what_is_left(exchange: str) -> None:
   say(
-    f"No machine is left. Buckets keep the run ({exchange}), its checkpoints, "
-    f"and its logs and results ({staging.url_of(exchange)})."
+    f"No machine is left. The run ({exchange}), its checkpoints, and its logs "
+    f"and results ({staging.url_of(exchange)}) remain in storage."
   )
 
 

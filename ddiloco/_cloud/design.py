@@ -60,18 +60,18 @@ def syncers(
   """A VM for each syncer shard, and a sentence on how they were sized."""
   if machine_type:
     first = others = machine_type
-    why = "The syncer's machine type is that of --syncer_machine."
+    why = "--syncer_machine sets the syncer's machine type."
   else:
     try:
       sizes = sizing.of_plan(config, islands)
     except ConfigError as error:
       raise ConfigError(
-        f"the run cannot be planned: {error} With --syncer_machine=TYPE, no "
-        "plan is needed."
+        f"the syncer's machine type cannot be chosen: {error} You can name one "
+        "with --syncer_machine=TYPE."
       ) from error
     first = sizing.machine_type(sizes.both, "syncer_machine")
     others = sizing.machine_type(sizes.syncer, "syncer_machine")
-    why = f"By the plan, syncer-0 and the evaluator need {sizes.both}."
+    why = f"The planner estimates {sizes.both} for syncer-0 and the evaluator."
   machines = tuple(
     Machine(
       f"syncer-{i}",

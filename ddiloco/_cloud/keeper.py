@@ -142,7 +142,7 @@ class Keeper:
     before = island.state
     island.state, failure = self._gcloud.state(machine)
     if island.state != before:
-      self.note(f"{machine.role}: its slice is {island.state or 'gone'}")
+      self.note(f"{machine.role}: its slice is {island.state or 'deleted'}")
     running = self.record.outcome is Outcome.RUNNING
     if not running:
       island.discard = island.discard or not self._is_finishing(machine, island)
@@ -210,7 +210,9 @@ class Keeper:
     delay_s = _BACKOFF_POLLS * self._deployment.poll_s
     delay_s = min(delay_s * 2 ** min(island.failures - 1, 20), _BACKOFF_MAX_S)
     island.next_request_s = self._now() + delay_s
-    then = "It is given up" if island.closed else f"Next try in {delay_s:g} s"
+    then = f"A new slice will be requested in {delay_s:g} s"
+    if island.closed:
+      then = "No new slice will be requested for it"
     self.note(f"{machine.role}: {reason.rstrip('.')}. {then}.")
 
   def _request(self, machine: Machine, island: Island) -> None:

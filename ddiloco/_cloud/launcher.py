@@ -88,7 +88,7 @@ class Launch:
       what = "checkpoints" if machine.is_slice else "exchange"
       say(
         f"warning: {machine.role} is in {region}, but the bucket of its {what} "
-        f"is in {location}. That is slower, and the traffic may be billed."
+        f"is in {location}. Transfers are slower, and may be billed."
       )
 
   def start(self, code: bytes, key_file: str | None) -> None:
@@ -138,7 +138,10 @@ class Launch:
         return self._outcome(record)
       time.sleep(poll_s)
       silent_s += poll_s
-    return Outcome.FAILED, "the keeper has been silent for an hour"
+    return Outcome.FAILED, (
+      "the service that manages the slices (the keeper) has not reported for "
+      "an hour"
+    )
 
   def _outcome(self, record: Record | None) -> tuple[Outcome, str]:
     """How a launch has ended whose head is gone."""

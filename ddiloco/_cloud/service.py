@@ -129,7 +129,10 @@ class Service:
         self._beat_s, self._heard_s = record.unix_s, time.monotonic()
     limit_s = max(_ORPHAN_POLLS * deployment.poll_s, _ORPHAN_LEAST_S)
     if machine is not None and time.monotonic() - self._heard_s > limit_s:
-      logger.error("the keeper is silent, so this machine deletes itself")
+      logger.error(
+        "the service that manages the slices (the keeper) has stopped "
+        "reporting, so this machine deletes itself"
+      )
       self._host.upload_log()
       with tolerant():
         Gcloud(deployment.project).delete(machine)

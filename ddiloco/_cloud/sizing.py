@@ -83,6 +83,6 @@ def machine_type(needs: Needs, flag: str, least_cores: int = 0) -> str:
     ):
       return name
   raise ConfigError(
-    f"no N2 machine has {needs}, which the plan asks for. Raise syncer.shards, "
-    f"or name a machine type with --{flag}."
+    f"no N2 machine has the {needs} that the planner estimates. Raise "
+    f"syncer.shards, or name a machine type with --{flag}."
   )

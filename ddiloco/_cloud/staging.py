@@ -88,9 +88,9 @@ class Staging:
       return future.result(timeout=_DEADLINE_S + size / _LEAST_BYTES_PER_S)
     except (ValueError, OSError) as error:
       future.cancel()
-      reason = str(error).partition(" [")[0] or "no answer"
+      reason = str(error).partition(" [")[0] or "no response"
       raise ExchangeError(
-        f"{self.url} cannot be used: {reason}. Check your rights to the "
-        "bucket; on your own machine, run `gcloud auth application-default "
+        f"{self.url} cannot be used: {reason}. Check your permissions on the "
+        "bucket. On your own machine, run `gcloud auth application-default "
         "login`."
       ) from error

@@ -92,6 +92,11 @@ def test_bad_input_is_refused(flags, words):
   assert_user_error(launch("tpu_vm", *UNPLANNED, *DRY, *flags.split()), words)
 
 
+def test_a_config_file_may_omit_the_keys_that_the_islands_set():
+  flags = "--config=tests/sim/small.py", *UNPLANNED[1:], *DRY
+  assert len(gcloud_commands(done("tpu_vm", *flags).out)) == 3
+
+
 def test_the_results_of_a_local_run_are_not_overwritten(tmp_path):
   (tmp_path / "exchange").mkdir()
   result = launch("tpu_vm", *UNPLANNED, *DRY, f"--workdir={tmp_path}")
@@ -132,9 +137,10 @@ def test_starting_again_attaches_and_delete_leaves_nothing(cloud, key):
   assert early.code == Exit.USER_ERROR and "has started no run" in early.err
   start = (*UNPLANNED, where, f"--run_key_file={key}", "--nowait")
   done("tpu_vm", *start)
-  assert "has its machines already" in done("tpu_vm", *start).out
+  assert "already has machines" in done("tpu_vm", *start).out
   changed = launch("tpu_vm", *start, "--config.seed=1")
   assert changed.code == Exit.USER_ERROR and "other settings" in changed.err
+  assert "the config or --islands differs" in changed.err
   assert len(cloud.get("created")) == len(cloud.get("secrets")) == 1
   assert "The run is starting" in done("tpu_vm", "status", where).out
 
@@ -237,7 +243,7 @@ def test_from_nothing_to_a_run_and_back_to_nothing(cloud, key, tmp_path):
     ) as process:
       for line in process.stdout:
         printed += line
-        if "has its machines already" in line:
+        if "already has machines" in line:
           once_attached()
     assert process.returncode == Exit.OK, printed
     return printed
@@ -263,7 +269,7 @@ def test_from_nothing_to_a_run_and_back_to_nothing(cloud, key, tmp_path):
   printed = start(once_attached=lambda: cloud.change("learner-1", "ACTIVE"))
 
   for words in (
-    "has its machines already",
+    "already has machines",
     "learner-0: its slice was preempted",
     "learner-1: its request failed: no capacity",
     "the run has completed",
