@@ -21,6 +21,14 @@ DATA_PARALLEL = {
   "inner.b1": 0.6,
   "inner.b2": 0.999,
 }
+# The best that was found for one learner with the spectral step.
+SINGLE_LEARNER = {
+  "learners.count": 1,
+  "sync.interval_steps": 12,
+  "sync.num_fragments": 12,
+  "sync.overlap_steps": 1,
+  "sync.keep_progress": True,
+}
 NO_RECIPE = {"recipe": "none"}
 # Written out, so that listing the studies downloads nothing.
 SMOLLM2 = {

@@ -1,33 +1,39 @@
-"""Do repeated hardware failures cost quality?
+"""Which method is better under hardware failures, in the same time?
 
 Eight learners have four slices each. They lose slices as `ddiloco goodput`
 simulates for clusters of increasing size, and continue with smaller batches
 until the slices return. The baseline is one elastic data-parallel job on all 32
-slices. Slices fail only in the first 468 s, which favours the slower runs.
-`ddiloco goodput` gives the goodput of long runs.
-
-Failures lower the loss slightly, because at equal tokens smaller batches mean
-more steps. The claims compare each method only with itself. At every failure
-rate, the learners finish sooner than elastic data-parallel training, but with a
-clearly higher loss: 6.8% higher with 1,200,000 chips.
+slices, with its best learning rate and betas. Each run has 500 simulated
+seconds, and trains on as many tokens as it can.
 """
 
-from ..study import Study, loss_over
-from . import TINY
-from ._clusters import failing
+from ..study import loss_over
+from ._clusters import failing, failing_for  # noqa: F401 - a released name
+from ._recipe import DATA_PARALLEL, NO_RECIPE, TINY_STUDY
 
-_CHIPS = 0, 150_000, 1_200_000, 2_400_000
-_KINDS = "decoupled", "elastic"
-_RUNS = {f"{x}, {n:,} chips": failing(x, n) for x in _KINDS for n in _CHIPS}
+_SECONDS = 500
+_CHIPS = 0, 1_200_000, 2_400_000
+_ELASTIC = DATA_PARALLEL | {"algorithm": "elastic_data_parallel"}
+_KINDS = {"decoupled": {"learners.count": 8}, "elastic": _ELASTIC}
 
-STUDY = Study(
+
+def _timed(kind: str, chips: int) -> dict[str, object]:
+  learners = 8 if kind == "decoupled" else 1
+  return {**_KINDS[kind], **failing_for(_SECONDS, learners, chips)}
+
+
+_RUNS = {f"{x}, {n:,} chips": _timed(x, n) for x in _KINDS for n in _CHIPS}
+_PLAIN = "no recipe, 1,200,000 chips"
+_RUNS[_PLAIN] = _timed("decoupled", 1_200_000) | NO_RECIPE
+_CLAIMS = [
+  loss_over("run", f"decoupled, {n:,} chips", f"elastic, {n:,} chips", below=0)
+  for n in _CHIPS
+]
+_CLAIMS += [loss_over("run", "decoupled, 1,200,000 chips", _PLAIN, below=0)]
+
+STUDY = TINY_STUDY._replace(
   paper="Table 2, Figure 5",
   grid={"run": _RUNS},
-  keys=TINY,
-  baseline={"run": "decoupled, 0 chips"},
-  claims=[
-    loss_over("run", f"{kind}, {chips:,} chips", f"{kind}, 0 chips", below=1)
-    for kind in _KINDS
-    for chips in _CHIPS[1:]
-  ],
+  baseline={"run": "elastic, 0 chips"},
+  claims=_CLAIMS,
 )

@@ -10,8 +10,8 @@ step apart and learners time their updates, so nearly all updates have arrived
 when a round closes.
 """
 
-from ..study import Claim, Study, loss_over
-from . import TINY, split
+from ..study import Claim, loss_over
+from ._recipe import TINY_STUDY
 
 _ALL, _ONE, _GRACE = "K = 8", "K = 1", "K = 1, grace"
 _QUORUMS = {
@@ -21,10 +21,10 @@ _QUORUMS = {
 }
 _UNLIKE = {"learners.slowdown": (1.0,) * 4 + (1.18,) * 4, "sim.jitter": 0.1}
 
-STUDY = Study(
+STUDY = TINY_STUDY._replace(
   paper="Table 5, Figure 6",
   grid={"quorum": _QUORUMS},
-  keys=TINY | split(8) | _UNLIKE,
+  keys={"learners.count": 8} | _UNLIKE,
   timeline_s=(20, 22),
   baseline={"quorum": _ALL},
   claims=[

@@ -21,20 +21,12 @@ settings for one learner were as good as the one here, within the noise.
 """
 
 from ..study import loss_over
-from ._recipe import DATA_PARALLEL, NO_RECIPE, TINY_STUDY
+from ._recipe import DATA_PARALLEL, NO_RECIPE, SINGLE_LEARNER, TINY_STUDY
 
 _ALONE, _SINGLE = "data-parallel", "best single learner"
-_SINGLE_KEYS = {
-  "learners.count": 1,
-  "sync.interval_steps": 12,
-  "sync.num_fragments": 12,
-  "sync.overlap_steps": 1,
-  "sync.keep_progress": True,
-  "outer.momentum": 0.53,
-}
 _RUNS = {
   _ALONE: DATA_PARALLEL,
-  _SINGLE: _SINGLE_KEYS,
+  _SINGLE: SINGLE_LEARNER | {"outer.momentum": 0.53},
   **{str(count): {"learners.count": count} for count in (2, 4, 8, 16)},
   "8, no recipe": {"learners.count": 8} | NO_RECIPE,
   "16, own batches": {"learners.count": 16, "learners.batch_size": (8,)},

@@ -1,34 +1,31 @@
-"""How far are four decoupled learners behind data-parallel training?
+"""Do four decoupled learners match data-parallel training?
 
-The learners have M = 4, K = 1 with a grace window, P = H = 24, tau = 2 and int4
-updates. The baseline is one learner with the same global batch and equal
-tokens. Each token budget has its own learning rate schedule. These are not the
-default settings: outer momentum is 0.5, and new parameters are sent in f32.
-
-The inner learning rate is 4e-3, the best of three for decoupled runs.
-Data-parallel training is 0.4% better with 2e-3 at 6 M tokens
-([inner_rate](inner_rate.md)). The outer learning rate of 0.4 is also the best
-of three ([outer_rate](outer_rate.md)). There is one data shard per learner, so
-both methods read all of the text. With 16 shards, the baseline would read a
-sixteenth of it ten times and memorise it.
-
-If there are several budgets, the claim about the loss refers to the largest.
+The model has 0.8 M parameters. All runs have the same token budget and global
+batch, and the inner learning rate that is best for data-parallel training.
 """
 
-from ..study import Claim, Study, loss_over
+from ..study import WITH_RECIPE, Claim, Study, loss_over
+from ._recipe import DATA_PARALLEL, SINGLE_LEARNER, Axis
+
+_ALONE, _SINGLE, _FOUR = "data-parallel", "single learner", "four learners"
+_METHODS: Axis = {
+  _ALONE: DATA_PARALLEL | {"inner.b1": 0.8, "inner.b2": 0.99},
+  _SINGLE: {"variant": "int4_both"} | SINGLE_LEARNER,
+  _FOUR: {"variant": "int4_both"},
+}
 
 STUDY = Study(
   paper="Table 14, Figure 7a",
-  grid={"variant": ("data_parallel", "int4_up")},
-  baseline={"variant": "data_parallel"},
+  grid={"method": _METHODS},
+  defaults={**WITH_RECIPE, "inner.learning_rate": 2e-3},
+  baseline={"method": _ALONE},
   claims=[
-    loss_over("variant", "int4_up", "data_parallel", below=4),
+    loss_over("method", _FOUR, _ALONE, below=0),
+    loss_over("method", _FOUR, _SINGLE, below=0),
     Claim(
-      "share of tokens merged",
-      {"variant": "int4_up"},
-      what="merged",
-      above=0.9,
+      "share of tokens merged", {"method": _FOUR}, what="merged", above=0.9
     ),
   ],
-  tokens=(1_500_000,),
+  tokens=(6_000_000,),
+  first_seed=3,
 )

@@ -11,9 +11,9 @@ Apart from the time to join, run times fall as in the paper (10, 17, 25 and
 4.0% ([longer](longer.md); one seed).
 """
 
-from ..study import Study, loss_over
-from . import DECOUPLED, TINY
+from ..study import loss_over
 from ._clusters import grown
+from ._recipe import TINY_STUDY
 
 _RUNS = {
   f"{count}, equal {equal}": grown(count, equal)
@@ -27,10 +27,10 @@ _CLAIMS += [
   for name, bound in zip(_RUNS, _BOUNDS, strict=False)
 ]
 
-STUDY = Study(
+STUDY = TINY_STUDY._replace(
   paper="Tables 4 and 15",
   grid={"learners": {"4": grown(4, "tokens")} | _RUNS},
-  keys=TINY | DECOUPLED | {"learners.batch_size": (8,)},
+  keys={"learners.batch_size": (8,)},
   baseline={"learners": "4"},
   claims=_CLAIMS,
 )
