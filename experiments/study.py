@@ -13,6 +13,7 @@ import collections
 import concurrent.futures
 import contextlib
 import functools
+import gc
 import hashlib
 import itertools
 import json
@@ -495,6 +496,8 @@ def _simulate(
     raise kind(f"run {run.name} ended with {code}; {log}:\n{tail}")
   # As many tokens as the text has, which any run makes again.
   shutil.rmtree(workdir / "cache", ignore_errors=True)
+  # Reference cycles hold this run's arrays, and the next run needs the memory.
+  gc.collect()
 
 
 def _read(path: pathlib.Path) -> dict[str, Any]:

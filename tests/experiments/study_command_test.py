@@ -262,3 +262,30 @@ def test_ctrl_c_ends_a_study_of_a_file_with_4(tmp_path):
     finally:
       process.kill()
   assert process.returncode == 4 and "The same command goes on" in text, text
+
+
+ONE_RUN = """
+import gc, pathlib, jax
+from experiments import study
+gc.disable()  # A run of a large model allocates too few objects to trigger it.
+run = study.Run({}, 0, ("--config=toy.py", "--config.stop.rounds=6"))
+study._simulate(pathlib.Path("run").absolute(), run, run.arguments)
+left = len(jax.live_arrays())
+gc.collect()
+print("arrays that only cycles hold:", left - len(jax.live_arrays()))
+"""
+
+
+@pytest.mark.soak
+def test_a_job_frees_a_runs_arrays_before_its_next_run(tmp_path):
+  write(tmp_path / "toy.py", TOY)
+  done = subprocess.run(
+    [sys.executable, "-c", ONE_RUN],
+    cwd=tmp_path,
+    env=processes.environment(PYTHONPATH=str(ROOT)),
+    capture_output=True,
+    text=True,
+  )
+  assert done.returncode == 0, done.stderr
+  assert json.loads((tmp_path / "run/summary.json").read_text())["rounds"] >= 6
+  assert done.stdout.endswith("arrays that only cycles hold: 0\n")
