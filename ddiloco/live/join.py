@@ -142,6 +142,8 @@ class Island:
   @property
   def tokens(self) -> int:
     """How many tokens the whole run had trained on at that round."""
+    if not self._closed:
+      self.start()
     return self._role.tokens
 
   @property

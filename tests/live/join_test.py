@@ -89,6 +89,15 @@ def test_what_a_finished_island_says(trained):
     pass
 
 
+def test_the_tokens_of_the_run_are_known_without_a_block(trained):
+  workdir, before = trained
+  island = ddiloco.join(workdir, params(1.0), syncer=False, **SETTINGS)
+  try:
+    assert island.tokens >= before.tokens > 0
+  finally:
+    island.close()
+
+
 def test_a_late_one_begins_with_what_the_run_has(trained, caplog):
   workdir, before = trained
   other = params(5.0)
