@@ -26,6 +26,7 @@ from typing import Any, NoReturn
 from absl import app, flags
 
 from ddiloco import _shipped
+from ddiloco.config._spelling import whole_number
 from ddiloco.engine.version import code_version
 from ddiloco.live.workdir import cores
 from ddiloco.types import Exit
@@ -141,11 +142,11 @@ def _as_text(head: dict[str, Any], runs: list[Kept]) -> str:
 def _plan(of: study.Study) -> list[study.Run]:
   """The study's runs; raises `ValueError` before any begins if one is wrong."""
   try:
-    tokens = [int(budget) for budget in TOKENS.value] or of.tokens
+    tokens = [whole_number(budget) for budget in TOKENS.value] or of.tokens
   except ValueError as error:
     raise ValueError(
       f"--tokens={','.join(TOKENS.value)}: give whole numbers, as in "
-      "--tokens=1000000,2000000."
+      "--tokens=1000000,2.5M."
     ) from error
   if TOKENS.value and min(tokens) <= 0:
     raise ValueError(f"--tokens={min(tokens)}: a budget must be positive.")

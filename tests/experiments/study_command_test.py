@@ -94,10 +94,10 @@ BAD_COMMANDS = {
   "good.py --output=good.py": (2, "cannot be used as a folder"),
   "good.py --output=out --publish": (2, "--publish is for the studies in"),
   "good.py --output=out --tokens=2000": (2, "room for the warm-up. Raise"),
-  "good.py --output=out --tokens=1M": (2, "--tokens=1M: give whole numbers"),
+  "good.py --output=out --tokens=1.5": (2, "--tokens=1.5: give whole numbers"),
   "good.py --output=out --tokens=0": (2, "must be positive"),
   "timed.py --output=out --tokens=100000": (2, "Leave out --tokens"),
-  "interval --output=out --tokens=2000": (1, "inner.warmup = 50000: .*Raise"),
+  "interval --output=out --tokens=2k": (1, "inner.warmup = 50000: .*Raise"),
 }
 
 
