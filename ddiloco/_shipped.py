@@ -28,6 +28,11 @@ EXPERIMENTS = _ROOT / "experiments"
 USER_PATH_VARIABLE = "DDILOCO_USER_PATH"
 
 
+def user_path() -> dict[str, str]:
+  """Environment with which a child finds the modules that this process does."""
+  return {USER_PATH_VARIABLE: os.pathsep.join(map(str, sys.path))}
+
+
 def command_module(command: str) -> str:
   """The module that `python -m` runs for a command of `launch/`."""
   return f"ddiloco._launch.{command}"

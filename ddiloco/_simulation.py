@@ -123,7 +123,7 @@ def _environment() -> dict[str, str]:
     "JAX_PLATFORMS": "cpu",  # the caller may hold the accelerators
     "XLA_FLAGS": re.sub(devices, "", os.environ.get("XLA_FLAGS", "")),
     "PYTHONIOENCODING": "utf-8",
-    _shipped.USER_PATH_VARIABLE: os.pathsep.join(map(str, sys.path)),
+    **_shipped.user_path(),
     PARENT_VARIABLE: str(os.getpid()),
   }
 

@@ -200,6 +200,7 @@ class OwnSyncer:
       name,
       ["-m", _shipped.command_module("syncer"), "--standby", *arguments],
       workdir / "logs" / f"{name.replace(' ', '-')}.log",
+      environment=_shipped.user_path(),
     )
     self._stop = threading.Event()
     self.error = ""  # why there is none any more

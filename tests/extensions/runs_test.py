@@ -121,8 +121,17 @@ def test_an_island_of_two_processes_trains_and_is_exported(tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.live
-def test_a_joined_loop_exchanges_through_them(tmp_path):
-  settings = own_loop.SETTINGS | EXCHANGED
+def test_a_joined_loop_exchanges_through_them(
+  tmp_path, tmp_path_factory, monkeypatch
+):
+  # The syncer must find a module that only the script's sys.path has.
+  scripts = tmp_path_factory.mktemp("scripts")
+  (scripts / "beside_the_script.py").write_text(
+    f"from {MEDIAN.replace(':', ' import ')}"
+  )
+  monkeypatch.syspath_prepend(scripts)
+  rule = {"merge": {"rule": "beside_the_script:median"}}
+  settings = own_loop.SETTINGS | EXCHANGED | rule
   start = own_loop.params(1.0)
   with ddiloco.join(tmp_path, start, learner=0, **settings) as island:
     tree = island.params
