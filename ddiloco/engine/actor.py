@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from ddiloco.config import Config, ConfigError, LiveConfig, seconds_to_ns
+from ddiloco.engine import _update_limit
 from ddiloco.engine._compaction import Compactor, Written
 from ddiloco.engine.ports import Call, ExchangeError, Job
 from ddiloco.protocol import _packs, keys, tape, wire
@@ -190,12 +191,14 @@ class Place:
 
   def rules(self, run_id: str) -> Rules:
     """The machine's rules."""
-    return make_rules(
+    rules = make_rules(
       self.config,
       run_id=run_id,
       layout=self.compute.layout_digest,
       answer_bytes=self.compute.answer_bytes,
     )
+    _update_limit.check(rules)
+    return rules
 
   def tape(
     self,
