@@ -9,7 +9,7 @@ workdir in its own region, or buckets of yours there:
 
 `flagship:emulated` trains a model of 0.26 M parameters instead, with the same
 ratio of batch sizes and with rounds that take about as many steps.
-`flagship:sites` is for the study `geo`: it trains 2.7 M parameters over links
+`flagship:sites` is for the study `geo`: it trains 3.6 M parameters over links
 of a few Mbit/s.
 """
 
