@@ -45,6 +45,12 @@ def jobs(*flags):
   return found
 
 
+def test_a_config_file_may_omit_the_keys_that_the_islands_set():
+  flags = ["--config=tests/sim/small.py", "--config.learners.batch_size=64"]
+  flags += ["--syncers=n2-standard-32"]
+  assert {"learner-0", "learner-1"} <= jobs(*FLAGS, *flags).keys()
+
+
 def test_the_commands():
   found = jobs(*SHIPPED, "--config.codec.up=int8", "--project=mine", "--spot")
   config = (
