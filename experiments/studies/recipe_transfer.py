@@ -20,7 +20,7 @@ _RATE = "inner.learning_rate"
 _SOURCE = {"data.source": "experiments.studies._recipe:python_source"}
 
 STUDY = TINY_STUDY._replace(
-  grid={"method": _METHODS, _RATE: (1.5e-3, 3e-3, 6e-3, 1.2e-2, 2.4e-2)},
+  grid={"method": _METHODS, _RATE: (3e-3, 6e-3, 1.2e-2, 2.4e-2, 4.8e-2)},
   defaults={**WITH_RECIPE, **EVALUATION, **_SOURCE},
   tuned=_RATE,
   baseline={"method": "data-parallel"},
