@@ -10,7 +10,7 @@ import pathlib
 import statistics
 from typing import NamedTuple
 
-from ddiloco.protocol import keys, messages, wire
+from ddiloco.protocol import _course, keys, messages, wire
 from ddiloco.protocol.messages import Commit, Lease
 from ddiloco.report.formats import columns, size
 from ddiloco.sim._network import Network
@@ -161,13 +161,19 @@ class Meter:
   def _steady(self, start: int | None) -> tuple[float | None, float | None]:
     """Rounds per step and the merged share, from an interval after the start.
 
-    In that interval, answers carry fewer steps than they do later.
+    In that interval, answers carry fewer steps than they do later. Closing
+    rounds are left out too, because they merge work without any new steps.
     """
     if start is None:
       return None, None
     sync = self._world.config.sync
     settled = self._samples[start].commit.round + sync.interval_steps
-    window = [x for x in self._samples if x.commit.round >= settled]
+    window = [
+      x
+      for x in self._samples
+      if x.commit.round >= settled
+      and not _course.is_closing(_course.of(x.commit).closing, x.commit.round)
+    ]
     if not window:
       return None, None
     first, last = window[0], window[-1]

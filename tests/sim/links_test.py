@@ -264,3 +264,19 @@ def test_a_simulation_reports_its_start_and_pace(arrays, tmp_path):
   assert 0 < measures["rounds_per_step"] < 1.2
   assert measures["rejoin_s"] is measures["takeover_steps"] is None
   assert measures["moved_bytes"]["learner-0"]["params down"] >= model
+
+
+def test_the_final_merge_does_not_raise_the_merged_share(tmp_path):
+  shares = []
+  for merge_all in False, True:
+    config = small.make_config(
+      sim={"link_gbps": (1.0,)},
+      sync={"num_fragments": 12, "interval_steps": 12},
+      learners={"slowdown": (1.0,)},
+      stop={"rounds": 48, "merge_all": merge_all},
+    )
+    workdir = tmp_path / str(merge_all)
+    runs.train(workdir, config, seed=0, arrays=False)
+    measures = json.loads((workdir / _measures.FILE).read_text())
+    shares.append(measures["merged_share"])
+  assert shares[1] == pytest.approx(shares[0], abs=0.02) and shares[1] < 1
