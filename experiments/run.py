@@ -13,6 +13,7 @@ and code version.
 """
 
 import contextlib
+import fcntl
 import json
 import math
 import pathlib
@@ -104,6 +105,30 @@ def run(name: str) -> None:
       f"--output={folder} cannot be used as a folder: {error.strerror}. Choose "
       "another."
     ) from error
+  with _locked(folder, short):
+    _run_in(folder, name, of, wanted)
+
+
+@contextlib.contextmanager
+def _locked(folder: pathlib.Path, short: str) -> Iterator[None]:
+  """Keeps out a second command, which would delete this one's open runs."""
+  (folder / "runs").mkdir(exist_ok=True)
+  with (folder / "runs" / f".{short}.lock").open("w") as lock:
+    try:
+      fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError as error:
+      raise ValueError(
+        f"another command is running the study {short} in {folder}. Wait for "
+        "it, or choose another --output. --jobs runs a study in parallel."
+      ) from error
+    yield
+
+
+def _run_in(
+  folder: pathlib.Path, name: str, of: study.Study, wanted: list[study.Run]
+) -> None:
+  """Makes the runs, and writes the results and the page after each."""
+  short = _study_file.short_name(name)
   head = {"command": _command(name)}
   head["claims"] = _fixed_claims(name, of, wanted, folder)
   progress = (

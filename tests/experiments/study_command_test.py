@@ -1,5 +1,6 @@
 """The command `ddiloco study`, with studies in a user's own files."""
 
+import fcntl
 import json
 import os
 import pathlib
@@ -121,6 +122,15 @@ def test_bad_input_is_explained_before_anything_is_written(tmp_path):
   }
   assert not wrong
   assert not (tmp_path / "out").exists()
+
+
+def test_a_study_does_not_start_twice_in_one_folder(tmp_path):
+  (tmp_path / "out/runs").mkdir(parents=True)
+  with (tmp_path / "out/runs/.interval.lock").open("w") as lock:
+    fcntl.flock(lock, fcntl.LOCK_EX)
+    ((code, text),) = commands(tmp_path, "interval --output=out")
+  assert code == 1 and "another command is running the study interval" in text
+  assert os.listdir(tmp_path / "out/runs") == [".interval.lock"]
 
 
 def write_example(folder):
