@@ -3,8 +3,19 @@
 Eight learners have four slices each. They lose slices as `ddiloco goodput`
 simulates for clusters of increasing size, and continue with smaller batches
 until the slices return. The baseline is one elastic data-parallel job on all 32
-slices, with its best learning rate and betas. Each run has 500 simulated
-seconds, and trains on as many tokens as it can.
+slices. Each run has 500 simulated seconds, and trains on as many tokens as it
+can. Each seed has its own failures.
+
+Without failures, data-parallel training is better. With 1,200,000 chips or
+more, the learners train on 1.6 to 1.8 times as many tokens, and their mean loss
+is lower, but that difference is within the noise of three seeds. They need the
+[recipe](../../docs/how-to/settings.md#the-recipe) for this: without it, they
+are behind even with these failures. They are also behind
+[at equal tokens](failures_equal_tokens.md).
+
+Both methods use the inner learning rate that is best for data-parallel training
+with 1 M tokens, and the baseline has its best betas for that budget. Neither
+was tuned again for the smaller budgets that failures leave.
 """
 
 from ..study import loss_over

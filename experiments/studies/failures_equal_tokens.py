@@ -1,10 +1,9 @@
-"""Do repeated hardware failures cost quality?
+"""Do repeated hardware failures raise the loss, at equal tokens?
 
-Eight learners have four slices each. They lose slices as `ddiloco goodput`
-simulates for clusters of increasing size, and continue with smaller batches
-until the slices return. The baseline is one elastic data-parallel job on all 32
-slices. Slices fail only in the first 468 s, which favours the slower runs.
-`ddiloco goodput` gives the goodput of long runs.
+The clusters are like those of [failures](failures.md), which compares the two
+methods in equal time. Here every run trains on 1 M tokens, and the learners do
+not use the recipe. Slices fail only in the first 468 s, which favours the
+slower runs. `ddiloco goodput` gives the goodput of long runs.
 
 Failures lower the loss slightly, because at equal tokens smaller batches mean
 more steps. The claims compare each method only with itself. At every failure

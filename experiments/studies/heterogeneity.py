@@ -1,10 +1,12 @@
 """Which quorum suits learners of different speeds?
 
 Four of eight learners are 18% slower, and every learner's speed varies by 10%.
-Waiting for all learners costs time. Closing a round at the first update can
+All use the [recipe](../../docs/how-to/settings.md#the-recipe). Waiting for all
+learners (K = 8) costs time. Closing a round at the first update (K = 1) can
 lose the others' work. The grace window waits only as long as no learner has to
 pause.
 
+With K = 1, the run ends 9% sooner, and its loss is not measurably different.
 In the paper, quality falls with K = 1 and no grace window. Here, rounds are a
 step apart and learners time their updates, so nearly all updates have arrived
 when a round closes.

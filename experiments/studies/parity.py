@@ -1,7 +1,19 @@
 """Do four decoupled learners match data-parallel training?
 
-The model has 0.8 M parameters. All runs have the same token budget and global
-batch, and the inner learning rate that is best for data-parallel training.
+The model has 0.8 M parameters. All runs have the same global batch and 6 M
+tokens, and the final merge gives the learners 0.15% more. The learners use the
+[recipe](../../docs/how-to/settings.md#the-recipe) and int4 in both directions.
+The baseline is AdamW with its best learning rate and betas from
+[tuning](tuning.md), where 3e-3 was as good as 2e-3. The other runs take over
+that learning rate.
+
+Four learners end below data-parallel AdamW on every seed. The gain comes from a
+better optimizer, not from having several learners: one learner with the recipe
+is better still. That run has only the first seed. Its other settings are the
+best ones from [learners](learners.md), and were not tuned again at this size.
+
+While the recipe was chosen, one run with four learners was made at this size,
+on another seed.
 """
 
 from ..study import WITH_RECIPE, Claim, Study, loss_over

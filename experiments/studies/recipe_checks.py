@@ -1,7 +1,12 @@
-"""Does any part of the recipe hurt with a long interval or unequal speeds?
+"""Does the recipe hurt with a long interval or unequal speeds?
 
 Four learners merge every 96 steps, or two of them are two and three times
-slower than the others. [failures](failures.md) has the check for failures.
+slower than the others. In both settings the
+[recipe](../../docs/how-to/settings.md#the-recipe) lowers the loss, and its
+spectral step contributes to that, so it turns nothing off for them. With
+H = 96, each fragment is merged only about five times. [failures](failures.md)
+has the check for failures, and [recipe_finetune](recipe_finetune.md) that for
+fine-tuning.
 """
 
 from ..study import loss_over

@@ -1,8 +1,15 @@
 """Which parts of the recipe suit a short fine-tuning?
 
-Two learners fine-tune SmolLM2-135M on the speeches for 48 steps, and merge each
-fragment every six steps. The first run downloads the model. A run needs
-well over 10 GB of memory.
+Two learners fine-tune SmolLM2-135M on the State of the Union addresses for
+about 50 steps, and merge each fragment every six steps. The loss is 0.7063
+before fine-tuning. The first run downloads the model, and a run needs 19 GB of
+memory, so use `--jobs=1`.
+
+Nothing hurts here. The spectral step lowers the loss by 0.1%, and the momentum
+and betas of the rule for pre-training add nothing to that. One seed cannot
+establish so small a gain, and the step doubles the syncer's CPU time. The
+[recipe](../../docs/how-to/settings.md#the-recipe) therefore changes nothing for
+fine-tuning.
 """
 
 from ..study import loss_over

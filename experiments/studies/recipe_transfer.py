@@ -1,10 +1,17 @@
 """Does the recipe work in a setting that was not used to choose it?
 
 The model has 0.26 M parameters, there are six learners, and the text is the
-source code of Python's standard library. The recipe was chosen with other model
-sizes, other numbers of learners and English speeches.
+source code of Python 3.11's standard library. The recipe was chosen with other
+model sizes, other numbers of learners and English speeches.
 
-Each method takes its best inner learning rate on the first seed.
+The [recipe](../../docs/how-to/settings.md#the-recipe) leaves a quarter of the
+gap to data-parallel training that the keys' defaults leave. Its best inner
+learning rate is half of the baseline's, but the baseline's rate costs it only
+0.1% on the first seed.
+
+Each method takes its best inner learning rate on the first seed. The baseline
+has the betas that were best with 0.1 M parameters. They were not tuned again,
+so its best loss may be lower than the one here.
 """
 
 from ..study import WITH_RECIPE, Claim, loss_over

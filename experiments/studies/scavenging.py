@@ -1,14 +1,19 @@
 """What do learners contribute that join for only part of a run?
 
-Four learners train throughout. Others join for what would be the middle half of
-the run. At equal tokens, runs with more learners finish sooner. They also take
-fewer steps, which by itself costs a model this small some quality. At equal
-steps, they train on more tokens. Because joining takes time, those runs also
-take up to 5% more steps (see the rounds column), which favours them.
+Four learners train throughout, with the
+[recipe](../../docs/how-to/settings.md#the-recipe). Others join for what would
+be the middle half of the run. A label gives the largest number of learners.
 
-Apart from the time to join, run times fall as in the paper (10, 17, 25 and
-38%). With four times the tokens, growing to 8 learners costs 2.0% instead of
-4.0% ([longer](longer.md); one seed).
+At equal tokens, runs with more learners finish sooner. Apart from the time to
+join, their run times fall as in the paper (10, 17, 25 and 38%). Unlike in the
+paper, their loss is higher. They take fewer steps, which by itself costs a
+model this small some quality. Without the recipe, that cost falls in
+[longer runs](longer.md). The recipe also counts the late learners as training
+throughout, so it chooses less momentum than the length of these runs suggests.
+
+At equal steps, runs with more learners train on more tokens, and their loss is
+lower. Because joining takes time, those runs also take up to 4% more steps (see
+the rounds column), which favours them.
 """
 
 from ..study import loss_over
