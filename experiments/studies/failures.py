@@ -10,7 +10,7 @@ Without failures, data-parallel training is better. With 1,200,000 chips or
 more, the learners train on 1.6 to 1.8 times as many tokens, and their mean loss
 is lower, but that difference is within the noise of three seeds. They need the
 [recipe](../../docs/how-to/settings.md#the-recipe) for this: without it, they
-are behind even with these failures. They are also behind
+are behind even with these failures, in equal time and
 [at equal tokens](failures_equal_tokens.md).
 
 Both methods use the inner learning rate that is best for data-parallel training
