@@ -129,7 +129,7 @@ def test_the_text_model_of_one_that_sees_images(config, tmp_path):
     # Gemma 4's small models: it says nothing of them, but means them.
     (
       {"model_type": "gemma4_text"},
-      "has hidden_size_per_layer_input = 256, wh",
+      "has hidden_size_per_layer_input = 256, but",
     ),
     ({"layer_types": ["full_attention"] * 2 + ["sliding_attention"]}, "order"),
     ({"hidden_size": 24}, "model.width = 16, but init.path"),
