@@ -85,6 +85,8 @@ def proxy_of(port: int) -> contextlib.closing:
 
 class _Server(http.server.ThreadingHTTPServer):
   daemon_threads = True
+  # With the default of 5, parallel parts wait seconds for their connections.
+  request_queue_size = 256
 
   def shutdown_request(self, request):
     self.close_request(request)  # No orderly end, where a reset is wanted.
