@@ -139,7 +139,9 @@ def test_a_first_step_is_waited_for_also_where_it_leaves_tensors_alone(trained):
     first = slow(first)
     assert not first.is_ready()
     island.step({"layer": [first, *others]}, tokens=3)
-    assert first.is_ready()
+    # JAX may mark `first` as ready a moment after a result that depends on it.
+    corner = island._pace._marker
+    assert corner.is_ready() and corner.item() == first[0, 0]
 
 
 @pytest.mark.parametrize("work", ["encode", "finish"])
