@@ -4,8 +4,8 @@ The model has 0.8 M parameters. All runs have the same global batch and 6 M
 tokens, and the final merge gives the learners 0.15% more. The learners use the
 [recipe](../../docs/how-to/settings.md#the-recipe) and int4 in both directions.
 The baseline is AdamW with its best learning rate and betas from
-[tuning](tuning.md), where 3e-3 was as good as 2e-3. The other runs take over
-that learning rate.
+[tuning](tuning.md), where 3e-3 was as good as 2e-3. The other runs use the
+same learning rate.
 
 Four learners end below data-parallel AdamW on every seed. The gain comes from a
 better optimizer, not from having several learners: one learner with the recipe

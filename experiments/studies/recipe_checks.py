@@ -3,10 +3,10 @@
 Four learners merge every 96 steps, or two of them are two and three times
 slower than the others. In both settings the
 [recipe](../../docs/how-to/settings.md#the-recipe) lowers the loss, and its
-spectral step contributes to that, so it turns nothing off for them. With
-H = 96, each fragment is merged only about five times. [failures](failures.md)
-has the check for failures, and [recipe_finetune](recipe_finetune.md) that for
-fine-tuning.
+spectral step contributes to that. The recipe is therefore the same for them.
+With H = 96, each fragment is merged only about five times. Other studies check
+the recipe [under failures](failures.md) and in
+[fine-tuning](recipe_finetune.md).
 """
 
 from ..study import loss_over

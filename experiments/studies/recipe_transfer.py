@@ -4,10 +4,10 @@ The model has 0.26 M parameters, there are six learners, and the text is the
 source code of Python 3.11's standard library. The recipe was chosen with other
 model sizes, other numbers of learners and English speeches.
 
-The [recipe](../../docs/how-to/settings.md#the-recipe) leaves a quarter of the
-gap to data-parallel training that the keys' defaults leave. Its best inner
-learning rate is half of the baseline's, but the baseline's rate costs it only
-0.1% on the first seed.
+The [recipe](../../docs/how-to/settings.md#the-recipe) removes three quarters of
+the gap to data-parallel training. Its best inner learning rate is half of the
+baseline's. With the baseline's rate, its loss is only 0.1% higher on the first
+seed.
 
 Each method takes its best inner learning rate on the first seed. The baseline
 has the betas that were best with 0.1 M parameters. They were not tuned again,
