@@ -182,6 +182,12 @@ def optional_workdir() -> pathlib.Path:
   return pathlib.Path(WORKDIR.value or "")
 
 
+def _set_learner_keys(keys: dict[str, object]) -> None:
+  """Overrides keys of the group `learners`, which a config file may omit."""
+  with CONFIG.value.unlocked() as values:
+    values.update({"learners": keys})
+
+
 def any_config() -> Config:
   """The config of --config, else of the run in --workdir.
 

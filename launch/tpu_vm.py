@@ -210,8 +210,7 @@ def _config(
   exchange: str, islands: list[chips.Slice], zones: list[str]
 ) -> Config:
   """The config, with the keys that the hardware decides."""
-  with common.CONFIG.value.unlocked() as given:  # A file may omit these keys.
-    given.update({"learners": placement.learner_keys(islands)})
+  common._set_learner_keys(placement.learner_keys(islands))
   config = common.any_config()
   if config.quorum > len(islands):
     raise ConfigError(
