@@ -4,16 +4,15 @@ The model has 0.8 M parameters. All runs have the same global batch and 6 M
 tokens, and the final merge gives the learners 0.15% more. The learners use the
 [recipe](../../docs/how-to/settings.md#the-recipe) and int4 in both directions.
 The baseline is AdamW with its best learning rate and betas from
-[tuning](tuning.md), where 3e-3 was as good as 2e-3. The other runs use the
-same learning rate.
+[tuning](tuning.md), where 2e-3 and 3e-3 were equally good. All runs use 2e-3.
 
 Four learners end below data-parallel AdamW on every seed. The gain comes from a
 better optimizer, not from having several learners: one learner with the recipe
 is better still. That run has only the first seed. Its other settings are the
 best ones from [learners](learners.md), and were not tuned again at this size.
 
-While the recipe was chosen, one run with four learners was made at this size,
-on another seed.
+The search for the recipe included one run at this size, with four learners and
+another seed.
 """
 
 from ..study import WITH_RECIPE, Claim, Study, loss_over
