@@ -1,11 +1,14 @@
 """A large model's fragments stay at one place, unless somebody reads them."""
 
+import gc
+
 import jax
 import numpy as np
 import pytest
 
 from ddiloco.engine import _homes
 from tests.engine import syncer_arrays_test as rounds
+from tests.live import processes
 
 
 def address(array):
@@ -34,6 +37,22 @@ def test_a_version_that_is_held_is_not_overwritten(hold):
   assert set(np.asarray(held)) == {1} and set(new) == {2}
 
 
+class PatientHome(_homes.Home):
+  """Waits for XLA, which drops its inputs just after a result is ready.
+
+  A syncer computes checksums and writes a commit in the meantime. The rounds
+  of this test close at once.
+  """
+
+  def take(self, arrays):
+    processes.wait_for("release of the old version", self.is_free, 30)
+    return super().take(arrays)
+
+  def is_free(self):
+    gc.collect(0)
+    return self._block is None or self._block() is None
+
+
 def test_rounds_reuse_one_place_and_give_the_same_bits(monkeypatch):
   def play():
     arrays, params = rounds.make_arrays(outer={"momentum": 0.9})
@@ -48,6 +67,7 @@ def test_rounds_reuse_one_place_and_give_the_same_bits(monkeypatch):
   in_heap, places = play()
   assert not places
   monkeypatch.setattr(_homes, "MODEL_BYTES_MIN", 0)
+  monkeypatch.setattr(_homes, "Home", PatientHome)
   at_home, places = play()
   assert at_home == in_heap and len(set(at_home)) == 4
   assert len(places) == 4 and all(place is places[0] for place in places)
