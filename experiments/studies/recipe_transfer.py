@@ -15,11 +15,22 @@ so its best loss may be lower than the one here.
 """
 
 from ..study import WITH_RECIPE, Claim, loss_over
-from ._recipe import DATA_PARALLEL, EVALUATION, NO_RECIPE, TINY_STUDY, Axis
+from ._recipe import (
+  DATA_PARALLEL,
+  EVALUATION,
+  NO_RECIPE,
+  SINGLE_LEARNER,
+  TINY_STUDY,
+  Axis,
+)
 
 _SIX = {"learners.count": 6}
+_WHOLE_BATCH = {"learners.batch_size": (30,)}
+_OTHER_BETAS = {"inner.b1": 0.8, "inner.b2": 0.99}
 _METHODS: Axis = {
-  "data-parallel": DATA_PARALLEL | {"learners.batch_size": (30,)},
+  "data-parallel": DATA_PARALLEL | _WHOLE_BATCH,
+  "data-parallel, other betas": DATA_PARALLEL | _WHOLE_BATCH | _OTHER_BETAS,
+  "single learner": SINGLE_LEARNER | _WHOLE_BATCH | {"outer.momentum": 0.53},
   "recipe": _SIX,
   "no recipe": _SIX | NO_RECIPE,
 }
@@ -39,6 +50,14 @@ STUDY = TINY_STUDY._replace(
       gap_to={"method": "data-parallel"},
       below=50,
     ),
+    Claim(
+      "the same share, if data-parallel training has the other betas",
+      {"method": "recipe"},
+      over={"method": "no recipe"},
+      gap_to={"method": "data-parallel, other betas"},
+      below=50,
+    ),
     loss_over("method", "recipe", "no recipe", below=0),
+    loss_over("method", "recipe", "single learner", below=0),
   ],
 )
