@@ -7,9 +7,10 @@ The baseline is AdamW with its best learning rate and betas from
 [tuning](tuning.md), where 2e-3 and 3e-3 were equally good. All runs use 2e-3.
 
 Four learners end below data-parallel AdamW on every seed. The gain comes from a
-better optimizer, not from having several learners: one learner with the recipe
-is better still. That run has only the first seed. Its other settings are the
-best ones from [learners](learners.md), and were not tuned again at this size.
+better optimizer, not from having several learners. One learner with the recipe
+has the lowest loss on every seed, although its lead over four learners is
+within the noise. Its other settings are the best ones from
+[learners](learners.md), and were not tuned again at this size.
 
 The search for the recipe included one run at this size, with four learners and
 another seed.

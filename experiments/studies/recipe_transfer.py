@@ -7,11 +7,13 @@ model sizes, other numbers of learners and English speeches.
 The [recipe](../../docs/how-to/settings.md#the-recipe) removes three quarters of
 the gap to data-parallel training. Its best inner learning rate is half of the
 baseline's. With the baseline's rate, its loss is only 0.1% higher on the first
-seed.
+seed. One learner with the spectral step beats data-parallel AdamW here too, so
+the gap to it is 2 points wider.
 
 Each method takes its best inner learning rate on the first seed. The baseline
-has the betas that were best with 0.1 M parameters. They were not tuned again,
-so its best loss may be lower than the one here.
+has the betas that were best with 0.1 M parameters. The other betas are the best
+with 0.8 M parameters, and give the same loss. No further betas were tried. The
+single learner has its best settings from [learners](learners.md).
 """
 
 from ..study import WITH_RECIPE, Claim, loss_over
