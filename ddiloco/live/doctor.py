@@ -73,7 +73,8 @@ def _store(exchange: SealedExchange, other: SealedExchange) -> Finding:
   try:
     exchange.get("check")
     answer = duration((time.monotonic() - begun_s) * SECOND_NS)
-    if fault := store_check.fault_of(exchange, other):
+    # Unsigned: before a run exists, handles reject each other's signatures.
+    if fault := store_check.fault_of(exchange._exchange, other._exchange):
       return Finding("store", False, f"{fault}. Choose another store")
   except ExchangeError as error:
     return Finding("store", False, str(error))

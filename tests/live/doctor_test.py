@@ -6,6 +6,8 @@ import time
 import pytest
 from msgspec.structs import replace
 
+from ddiloco.config import ConfigError
+from ddiloco.engine.sealing import RunKey
 from ddiloco.engine.version import code_version
 from ddiloco.live import accelerators, doctor
 from ddiloco.live.accelerators import Found
@@ -17,8 +19,8 @@ from tests.live import stores
 from tests.protocol.tape_test import HEADER
 
 
-def examine(url, folder):
-  one, other = (open_exchange(str(url)) for _ in range(2))
+def examine(url, folder, key=None):
+  one, other = (open_exchange(str(url), key) for _ in range(2))
   return {x.what: x for x in doctor.examine(one, other, folder)}
 
 
@@ -30,6 +32,19 @@ def test_a_machine_that_is_well(tmp_path):
   assert [line.split()[0] for line in output.splitlines()] == ["ok"] * 5
   assert "0.0 s off the store's" in output
   assert not [*tmp_path.rglob("*check-*"), *tmp_path.rglob(".clock*")]
+
+
+def test_a_store_passes_with_a_run_key_before_the_run_exists(tmp_path):
+  finding = examine(tmp_path, tmp_path, RunKey(b"k" * 32, "run.key"))["store"]
+  assert finding.well, finding.text
+  assert not [*tmp_path.iterdir()]
+
+
+def test_a_key_that_is_not_the_runs_is_refused(tmp_path):
+  key = RunKey(b"k" * 32, "run.key")
+  open_exchange(str(tmp_path), key).put(keys.commit(0), b"")
+  with pytest.raises(ConfigError, match="another run key than other.key"):
+    examine(tmp_path, tmp_path, RunKey(b"o" * 32, "other.key"))
 
 
 def test_what_is_wrong_and_what_to_do(tmp_path, monkeypatch):
