@@ -127,7 +127,7 @@ def _progress(missing: tuple[int, ...]) -> str:
   if not missing:
     return "All parts are finished"
   shown = ", ".join(map(str, missing[:10])) + ", ..." * (len(missing) > 10)
-  return f"Parts that are not finished yet: {shown}"
+  return f"These parts are not finished yet: {shown}"
 
 
 def _run_flags(data: DataConfig, path: str, options: list[str]) -> list[str]:
