@@ -17,47 +17,37 @@ single learner has its best settings from [learners](learners.md).
 """
 
 from ..study import WITH_RECIPE, Claim, loss_over
-from ._recipe import (
-  DATA_PARALLEL,
-  EVALUATION,
-  NO_RECIPE,
-  SINGLE_LEARNER,
-  TINY_STUDY,
-  Axis,
-)
+from . import _recipe
 
-_SIX = {"learners.count": 6}
-_WHOLE_BATCH = {"learners.batch_size": (30,)}
-_OTHER_BETAS = {"inner.b1": 0.8, "inner.b2": 0.99}
-_METHODS: Axis = {
-  "data-parallel": DATA_PARALLEL | _WHOLE_BATCH,
-  "data-parallel, other betas": DATA_PARALLEL | _WHOLE_BATCH | _OTHER_BETAS,
-  "single learner": SINGLE_LEARNER | _WHOLE_BATCH | {"outer.momentum": 0.53},
+_ALONE, _BETAS = "data-parallel", "data-parallel, other betas"
+_SIX, _WHOLE_BATCH = {"learners.count": 6}, {"learners.batch_size": (30,)}
+_BASELINE = _recipe.DATA_PARALLEL | _WHOLE_BATCH
+_SINGLE = _recipe.SINGLE_LEARNER | _WHOLE_BATCH
+_METHODS: _recipe.Axis = {
+  _ALONE: _BASELINE,
+  _BETAS: _BASELINE | {"inner.b1": 0.8, "inner.b2": 0.99},
+  "single learner": _SINGLE | {"outer.momentum": 0.53},
   "recipe": _SIX,
-  "no recipe": _SIX | NO_RECIPE,
+  "no recipe": _SIX | _recipe.NO_RECIPE,
 }
 _RATE = "inner.learning_rate"
 _SOURCE = {"data.source": "experiments.studies._recipe:python_source"}
+_GAPS = {
+  _ALONE: "gap to data-parallel with the recipe, as a share of the gap "
+  "without it",
+  _BETAS: "the same share, if data-parallel training has the other betas",
+}
+_WITH, _WITHOUT = {"method": "recipe"}, {"method": "no recipe"}
 
-STUDY = TINY_STUDY._replace(
+STUDY = _recipe.TINY_STUDY._replace(
   grid={"method": _METHODS, _RATE: (3e-3, 6e-3, 1.2e-2, 2.4e-2, 4.8e-2)},
-  defaults={**WITH_RECIPE, **EVALUATION, **_SOURCE},
+  defaults={**WITH_RECIPE, **_recipe.EVALUATION, **_SOURCE},
   tuned=_RATE,
-  baseline={"method": "data-parallel"},
+  baseline={"method": _ALONE},
   claims=[
-    Claim(
-      "gap to data-parallel with the recipe, as a share of the gap without it",
-      {"method": "recipe"},
-      over={"method": "no recipe"},
-      gap_to={"method": "data-parallel"},
-      below=50,
-    ),
-    Claim(
-      "the same share, if data-parallel training has the other betas",
-      {"method": "recipe"},
-      over={"method": "no recipe"},
-      gap_to={"method": "data-parallel, other betas"},
-      below=50,
+    *(
+      Claim(text, _WITH, over=_WITHOUT, gap_to={"method": baseline}, below=50)
+      for baseline, text in _GAPS.items()
     ),
     loss_over("method", "recipe", "no recipe", below=0),
     loss_over("method", "recipe", "single learner", below=0),
