@@ -67,10 +67,9 @@ def overview() -> str:
     of, docstring = pages.load(name)
     results = pages.published(name)
     minutes = pages.cost(results)
-    more = f", {minutes} minutes of a core" if minutes else ""
-    lines.append(
-      f"{name}: {docstring.strip().splitlines()[0]} [{of.paper}{more}]"
-    )
+    cost = f"{minutes} minutes of a core" if minutes else ""
+    about = ", ".join(filter(None, (of.paper, cost)))
+    lines.append(f"{name}: {docstring.strip().splitlines()[0]} [{about}]")
     for claim in of.claims:
       measured, state = pages.judge(results, claim)
       if pages._is_late(results, claim):
