@@ -8,12 +8,13 @@ The [recipe](../../docs/how-to/settings.md#the-recipe) removes three quarters of
 the gap to data-parallel training. Its best inner learning rate is half of the
 baseline's. With the baseline's rate, its loss is only 0.1% higher on the first
 seed. One learner with the spectral step beats data-parallel AdamW here too, so
-the gap to it is 2 points wider.
+the gap to it is 2 percentage points wider.
 
 Each method takes its best inner learning rate on the first seed. The baseline
-has the betas that were best with 0.1 M parameters. The other betas are the best
-with 0.8 M parameters, and give the same loss. No further betas were tried. The
-single learner has its best settings from [learners](learners.md).
+uses the Adam betas that are best with 0.1 M parameters. A second baseline,
+"other betas", uses those that are best with 0.8 M parameters, and reaches the
+same loss. No further betas were tried. The single learner uses its best
+settings from the study [learners](learners.md).
 """
 
 from ..study import WITH_RECIPE, Claim, loss_over
