@@ -191,7 +191,9 @@ def _describe(member: griffe.Object) -> str:
     ]
     arguments = ", ".join(fields)
   else:
-    arguments = _signature(list(member.parameters)[1:])
+    # From griffe 2.5 on, a class's `parameters` may be those of `__new__`.
+    init = member.all_members.get("__init__")
+    arguments = _signature(list(init.parameters)[1:]) if init else ""
   # Without their modules, since a base may move like any other name.
   names = {base.rpartition(".")[2] for base in bases}
   return " ".join([f"class({arguments})", *sorted(filter(_is_public, names))])
