@@ -32,7 +32,7 @@ if typing.TYPE_CHECKING:
   from ddiloco.live.join import Island, join
   from ddiloco.lm.documents import Document
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 __all__ = [
   "Config",
   "ConfigError",
