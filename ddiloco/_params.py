@@ -18,8 +18,10 @@ from ddiloco.config import OWN_LOOP, Config, ConfigError
 from ddiloco.engine import loading, startup
 from ddiloco.engine.ports import DamagedCommit, Exchange, run_calls
 from ddiloco.engine.records import read_params
-from ddiloco.live import _consent, _loop_leaves, _loop_ties
 from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._loop import leaves as leaves_lib
+from ddiloco.live._loop import ties
+from ddiloco.live._run import consent
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report.workdir import RESOLVED
 
@@ -65,14 +67,14 @@ def load_params(
         "it has no parameters. Simulate it again without that flag."
       )
     how = "name the run's workdir"
-    _consent.require(config, workdir, how=how, keys=["codec.down"])
+    consent.require(config, workdir, how=how, keys=["codec.down"])
     layout = Layout.from_json(json.loads(first.genesis.layout))
     if like is not None:
       _check_fit(layout, like, "like")
     tensors = _newest_tensors(store, config, layout)
     pairs = zip(layout.tensors, tensors, strict=True)
     merged = {spec.path: spec.shape for spec, x in pairs if x is not None}
-    tied = _loop_ties.read(store, merged)
+    tied = ties.read(store, merged)
   paths = [spec.path for spec in layout.tensors]
   by_path = dict(zip(paths, tensors, strict=True))
   for source, *others in tied:
@@ -143,7 +145,7 @@ def _check_fit(layout: Layout, params: Any, name: str) -> None:
   given = {
     path: np.shape(x)
     for path, x in fragments.named_leaves(params)
-    if path in stored or _loop_leaves.is_float(x)
+    if path in stored or leaves_lib.is_float(x)
   }
   for path in sorted(stored.keys() | given.keys()):
     if stored.get(path) != given.get(path):
@@ -159,7 +161,7 @@ def _placed(tensors: dict[str, np.ndarray | None], like: Any) -> Any:
   leaves = []
   for path, leaf in fragments.named_leaves(like):
     if (tensor := tensors.get(path)) is not None:
-      if hasattr(leaf, "dtype") and _loop_leaves.is_float(leaf):
+      if hasattr(leaf, "dtype") and leaves_lib.is_float(leaf):
         tensor = tensor.astype(leaf.dtype, copy=False)
       leaf = jax.device_put(tensor, getattr(leaf, "sharding", None))
     elif isinstance(leaf, jax.ShapeDtypeStruct):

@@ -17,8 +17,9 @@ from importlib.machinery import ModuleSpec
 from ddiloco import _shipped
 from ddiloco.config import Config, ConfigError, DataConfig, _functions
 from ddiloco.config.schema import flatten
-from ddiloco.lm import _manifest, weights
+from ddiloco.lm import weights
 from ddiloco.lm._reading import listing
+from ddiloco.lm._tokens import manifest
 
 _FUNCTION = re.compile(r"([A-Za-z_]\w*(?:\.\w+)*):[A-Za-z_]\w*")
 # A larger corpus, like a remote one, is known by its files' sizes and versions.
@@ -88,7 +89,7 @@ def _corpus_digest(source: str, path: str) -> str:
 
   data = DataConfig(source, os.path.expanduser(path))
   if documents.is_prepared(data):  # Its manifest has the files' digests.
-    return _digest(_manifest.Folder(data.path).read() or _path_digest(path))
+    return _digest(manifest.Folder(data.path).read() or _path_digest(path))
   config = Config(data=data)
   files: list[listing.File] = sources.Source(config).listing.files
   if "://" in path or sum(x.entry.size for x in files) > _READ_BYTES_MAX:

@@ -21,15 +21,9 @@ from ddiloco.config import (
 from ddiloco.engine.ports import ExchangeError
 from ddiloco.engine.records import read_record
 from ddiloco.engine.sealing import RunKey, SealedExchange
-from ddiloco.live import (
-  _releases,
-  _resumed_recipe,
-  accelerators,
-  compiled,
-  memory,
-  warm,
-)
+from ddiloco.live import accelerators, compiled, memory, warm
 from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._run import releases, resumed_recipe
 from ddiloco.lm import weights
 from ddiloco.protocol import keys
 from ddiloco.protocol.messages import Commit
@@ -137,11 +131,11 @@ def open_setup(
   config: Config, workdir: pathlib.Path, learner: int | None = None
 ) -> Any:
   """What a role needs before it takes part in the run, once prepared."""
-  from ddiloco.live import _learner_devices  # imports JAX
+  from ddiloco.live._launcher import learner_devices  # imports JAX
   from ddiloco.live.setup import open_setup
 
   if learner is not None:
-    _learner_devices.announce(learner)
+    learner_devices.announce(learner)
   return open_setup(
     config,
     learner,
@@ -240,7 +234,7 @@ def _stored_config(
   try:
     exchange = open_exchange(workdir, deadline_s=deadline_s)
     with contextlib.closing(exchange):
-      return _resumed_recipe.stored_config(exchange)
+      return resumed_recipe.stored_config(exchange)
   except ExchangeError:
     if creates:  # It would impose the values of a new run on an existing one.
       raise
@@ -256,7 +250,7 @@ def _with_recipe_of(stored: Config, config: Config) -> Config:
   if stored.recipe == "none" and CONFIG.value is not None:
     # The run began without the recipe, so the config means what it did then.
     stored = from_dict(CONFIG.value.to_dict() | {"recipe": "none"})
-  return _resumed_recipe.continued(config, stored)
+  return resumed_recipe.continued(config, stored)
 
 
 def _with_recipe_for(learners: int, config: Config) -> Config:
@@ -291,7 +285,7 @@ def _as_the_run_began(config: Config, workdir: pathlib.Path) -> Config:
       first = read_record(Commit, exchange.get(keys.commit(0)))
   except ExchangeError:
     return config  # The command reports the outage, or waits for its end.
-  return _releases.with_earlier_defaults(config, first)
+  return releases.with_earlier_defaults(config, first)
 
 
 def _given_config() -> Config:

@@ -10,7 +10,7 @@ fails; a warning is no failure.
 
 import pathlib
 
-from ddiloco.live import _bucket
+from ddiloco.live._store import bucket
 from ddiloco.report.formats import _printable
 from ddiloco.types import Exit
 
@@ -42,8 +42,8 @@ def main() -> int:
 
 def _bucket_lines(url: str) -> str:
   try:
-    lines = [f"WARN bucket: {text}" for text in _bucket.warnings(url)]
-  except _bucket.Unreadable as error:
+    lines = [f"WARN bucket: {text}" for text in bucket.warnings(url)]
+  except bucket.Unreadable as error:
     return f"skip bucket: its settings were not read: {error}"
   return "\n".join(lines) or "ok   bucket: no setting adds to the cost"
 

@@ -13,7 +13,8 @@ import sys
 from absl import flags
 
 from ddiloco.config import ConfigError
-from ddiloco.lm import _origin, weights
+from ddiloco.lm import weights
+from ddiloco.lm._hf import origin
 from ddiloco.types import Exit
 
 from . import command, common
@@ -25,7 +26,7 @@ FORMAT = flags.DEFINE_enum(
 DTYPE = flags.DEFINE_enum(
   "dtype",
   None,
-  _origin.DTYPES,
+  origin.DTYPES,
   "The tensors' data type with --format=transformers; default: that of the "
   "checkpoint that the run started from, or float32.",
 )

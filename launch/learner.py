@@ -19,7 +19,8 @@ from typing import Any
 from absl import flags
 
 from ddiloco.config import Config, ConfigError, check_learner, learner_value
-from ddiloco.live import _slurm, free_number
+from ddiloco.live import free_number
+from ddiloco.live._launcher import slurm
 from ddiloco.live.workdir import store_options
 
 from . import command, common
@@ -73,7 +74,7 @@ def _join_island(config: Config, learner: int) -> Any:
 
   devices = learner_value(config.learners.devices, learner)
   if which is not None:
-    os.environ.update(_slurm.local_devices(os.environ, devices // processes))
+    os.environ.update(slurm.local_devices(os.environ, devices // processes))
   rest = devices, config.live.start_deadline_s
   if which == "auto":
     return island.join(coordinator, None, None, *rest)

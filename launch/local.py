@@ -19,8 +19,8 @@ from absl import flags
 
 from ddiloco.config import Config, ConfigError
 from ddiloco.engine.sealing import SealedExchange
-from ddiloco.live import _terminal
 from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._launcher import terminal
 from ddiloco.protocol.faults import Fault
 from ddiloco.report.formats import _printable
 from ddiloco.types import Exit, Status
@@ -69,26 +69,27 @@ def train(
 
   Processes are started on this machine, or on the nodes of a cluster.
   """
-  from ddiloco.live import _eval_queue, _finished, _refused_resume
+  from ddiloco.live._launcher import finished
+  from ddiloco.live._run import eval_queue, refused_resume
   from ddiloco.live.faults import FaultRunner
   from ddiloco.live.supervisor import Supervisor
   from ddiloco.report import summary as report
 
   arguments = (f"--workdir={workdir}", *common.whereabouts(exchange))
-  with workdir_lib.lock(workdir), _terminal.optional_output():
+  with workdir_lib.lock(workdir), terminal.optional_output():
     started = workdir_lib.has_run(exchange)
     config = workdir_lib.resolve_config(workdir, config, started=started)
     if started and (over := workdir_lib.if_over(exchange, config)):
-      evaluated = cluster is None and _finished.evaluate(
+      evaluated = cluster is None and finished.evaluate(
         exchange, config, workdir, arguments
       )
-      if evaluated or _finished.report_is_outdated(workdir):
+      if evaluated or finished.report_is_outdated(workdir):
         report.write(exchange, workdir)
       print(_printable(f"{over}\nreport: {workdir / report.REPORT}"))
       return Exit.OK
     workdir_lib.check_releases(exchange)
     if started:
-      before = _refused_resume.BeforeResume(exchange, config, workdir)
+      before = refused_resume.BeforeResume(exchange, config, workdir)
       for sentence in workdir_lib._request_changes(exchange, config):
         print(_printable(sentence))
     else:
@@ -110,7 +111,7 @@ def train(
           exchange.url, deadline_s=_COPY_S, interrupt=ended
         )
         stack.callback(store.close)
-        queue = _eval_queue.Queue(store, config, workdir)
+        queue = eval_queue.Queue(store, config, workdir)
         evaluator = supervisor.children["evaluator"]
         stack.enter_context(queue.filled(lambda: not evaluator.over))
         stack.callback(ended.set)

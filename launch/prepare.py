@@ -143,7 +143,8 @@ def _run_flags(data: DataConfig, path: str, options: list[str]) -> list[str]:
 
 def _config() -> Config:
   """The config that was given, or the default one, with what the flags say."""
-  from ddiloco.lm import _hub, tokenizer
+  from ddiloco.lm import tokenizer
+  from ddiloco.lm._hf import hub
 
   if common.CONFIG.value is None:
     values = Config().to_dict() | {"stop": {"rounds": 1}}
@@ -157,7 +158,7 @@ def _config() -> Config:
   if FIELDS.value:
     data["fields"] = FIELDS.value
   if TOKENIZER.value:
-    file = _hub.tokenizer_file(TOKENIZER.value)
+    file = hub.tokenizer_file(TOKENIZER.value)
     ids = len(tokenizer.from_file(file).token_bytes)
     data |= {"tokenizer": "file", "vocab_size": ids}
     data["tokenizer_path"] = TOKENIZER.value

@@ -102,14 +102,15 @@ def _continue(program: Any, params: Any) -> None:
 
 def _chat_with(program: Any, params: Any) -> None:
   """Replies to each prompt on its own, or to the lines of standard input."""
-  from ddiloco.lm import _chat, _replies, scoring
+  from ddiloco.lm import _replies, scoring
+  from ddiloco.lm._hf import chat as chat_lib
 
   scorer = scoring.Scorer(program, params, rows=1)
-  template = program.chat_template or _chat.DEFAULT
+  template = program.chat_template or chat_lib.DEFAULT
   turns = []
   if SYSTEM.value is not None:
     turns.append({"role": "system", "content": SYSTEM.value})
-  with _chat.Encoder(program.tokenizer.definition, template) as encoder:
+  with chat_lib.Encoder(program.tokenizer.definition, template) as encoder:
     for message in PROMPT.value or _typed_messages():
       chat = [*turns, {"role": "user", "content": message}]
       (reply,) = _replies.generate(scorer, encoder, [chat], **_options())

@@ -18,7 +18,7 @@ FOLLOW = flags.DEFINE_boolean("follow", False, "Repeat until the run ends.")
 def main() -> int:
   """Looks at the run of --exchange, or of --workdir."""
   from ddiloco.live.watch import Watch
-  from ddiloco.report import _scope
+  from ddiloco.report._windows import scope
   from ddiloco.report.formats import percent
 
   workdir = common.optional_workdir()
@@ -27,7 +27,7 @@ def main() -> int:
   print(watch.look(), flush=True)
   while FOLLOW.value and not watch.over:
     print(f"\n{watch.look()}", flush=True)
-  goodput, when = _scope.goodput(exchange, workdir)
+  goodput, when = scope.goodput(exchange, workdir)
   # When processes were started stands in the workdir.
   apart = "" if common.WORKDIR.value else " (excluding process start-up)"
   print(f"goodput {when}: {percent(goodput)}{apart}")

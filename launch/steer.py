@@ -18,8 +18,8 @@ import tempfile
 from absl import flags
 
 from ddiloco.config import ConfigError
-from ddiloco.live import _steer
-from ddiloco.protocol import _course
+from ddiloco.live._run import steer
+from ddiloco.protocol._steering import course
 from ddiloco.types import Exit
 
 from . import command, common
@@ -48,7 +48,7 @@ def main() -> int:
       "--config is not read here. Name only the keys that change, as in "
       "inner.learning_rate=1e-3."
     )
-  values = _steer.parse(SET.value)
+  values = steer.parse(SET.value)
   if FINISH.value and "stop.rounds" in values:
     raise ConfigError("--finish sets stop.rounds: give only one of them.")
   os.environ["JAX_PLATFORMS"] = "cpu"  # accelerators are the learners'
@@ -58,7 +58,7 @@ def main() -> int:
     stack.callback(exchange.close)
     if not common.WORKDIR.value:  # for the cache of a check of the data
       workdir = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
-    helm = _steer.Helm(exchange, workdir)
+    helm = steer.Helm(exchange, workdir)
     if FINISH.value and helm.is_over():
       raise ConfigError(f"the run has ended already, at commit {helm.round:,}.")
     if FINISH.value:
@@ -67,12 +67,12 @@ def main() -> int:
   return Exit.OK
 
 
-def _steered(helm: _steer.Helm, values: dict[str, int | float | str]) -> str:
+def _steered(helm: steer.Helm, values: dict[str, int | float | str]) -> str:
   change = helm.request(values)
   if change is None:
     return "Nothing changes: the run has these values already."
   change = helm.follow(change, WAIT_S.value)
-  what = _course.describe(change)
+  what = course.describe(change)
   if change.round:
     return f"{what} takes effect at commit {change.round:,}."
   if helm.is_over():

@@ -29,8 +29,8 @@ from ddiloco._cloud import bundle, design, gcloud, placement, resume, staging
 from ddiloco._cloud.deployment import Deployment, Outcome
 from ddiloco._cloud.launcher import Launch, say
 from ddiloco.config import Config, ConfigError
-from ddiloco.live import _releases
 from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._run import releases
 from ddiloco.planning import chips
 from ddiloco.report.formats import _printable
 from ddiloco.report.workdir import JOURNAL
@@ -268,7 +268,7 @@ def _as_resumed(url: str, config: Config) -> tuple[Config, str]:
       return config, ""
     first, began_with = workdir_lib.read_start(exchange)
     if not any("config.codec.down" in word for word in sys.argv):
-      config = _releases.with_earlier_defaults(config, first)
+      config = releases.with_earlier_defaults(config, first)
     if config.recipe != "none":
       stored = workdir_lib._launched_config(exchange)
       config = common._with_recipe_of(stored, config)

@@ -6,9 +6,12 @@ layers to the left.
 """
 
 import ast
+import graphlib
 import pathlib
 
 import pytest
+
+from tests import subjects
 
 ROOT = pathlib.Path(__file__).parents[1]
 RANKS = {
@@ -164,11 +167,48 @@ def test_imports_go_one_way(module, path):
   assert violations(module, path.read_text(encoding="utf-8")) == []
 
 
+def test_subjects_import_only_what_their_docstrings_allow():
+  declared, graph, found = subjects.read(ROOT), {}, []
+  for module, path in modules():
+    source = path.read_text(encoding="utf-8")
+    found += subjects.find_violations(declared, module, source)
+    imported = subjects.list_imports(declared, module, source)
+    owner = subjects.find_owner(declared, module)
+    graph.setdefault(owner, set()).update(imported)
+  assert found == []
+  graphlib.TopologicalSorter(graph).prepare()  # A cycle raises an error.
+  owned = [module for subject in declared.values() for module in subject.owns]
+  assert len(set(owned)) == len(owned) > 0
+  assert set(owned) <= dict(modules()).keys()
+  for package, subject in declared.items():
+    assert subject.may_import <= graph.keys(), package
+
+
+@pytest.mark.parametrize("module", ["_store.bulk", "exchange"])
+@pytest.mark.parametrize(
+  "source",
+  [
+    "from ddiloco.live._loop import arrays",
+    "def f():\n  from ddiloco.live import join",
+    "import ddiloco.live.join",
+  ],
+)
+def test_the_store_may_not_import_the_loop(module, source):
+  (found,) = subjects.find_violations(
+    subjects.read(ROOT), f"ddiloco.live.{module}", source
+  )
+  assert "imports ddiloco.live._loop," in found
+
+
+def test_modules_in_private_packages_have_plain_names():
+  assert [m for m, _ in modules() if m.count("._") - m.count(".__") > 1] == []
+
+
 @pytest.mark.parametrize("folder", RUNS_LIVES)
 def test_whoever_runs_lives_does_not_conduct_them(folder):
   found = {
-    path.name: conduct(ast.parse(path.read_text(encoding="utf-8")))
-    for path in sorted((ROOT / folder).glob("*.py"))
+    path: conduct(ast.parse(path.read_text(encoding="utf-8")))
+    for path in sorted((ROOT / folder).rglob("*.py"))
   }
   assert len(found) > 5 and not any(found.values()), found
 

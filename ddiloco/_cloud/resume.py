@@ -6,7 +6,7 @@ request of its own: it may have exited long before a machine refuses the resume.
 """
 
 from ddiloco.config import Config
-from ddiloco.engine import _steering
+from ddiloco.engine._run import steering
 from ddiloco.engine.ports import Call, drive
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live import workdir as workdir_lib
@@ -25,5 +25,5 @@ def check_changes(exchange: SealedExchange, config: Config) -> list[str]:
   def without_writing(call: Call) -> object:
     return True if call.method == "put_if_absent" else call.on(exchange)
 
-  job = _steering.resume(config, first.genesis, newest, nonce="")
-  return _steering.overridden(config, drive(job, without_writing))
+  job = steering.resume(config, first.genesis, newest, nonce="")
+  return steering.overridden(config, drive(job, without_writing))

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from ddiloco._rehearsal.bucket import Bucket
 from ddiloco.config import Config
-from ddiloco.live import _parts
+from ddiloco.live._store import parts as parts_lib
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol.messages import Commit, FragmentState
 from ddiloco.protocol.schedule import make_schedule
@@ -29,7 +29,7 @@ def move_run(bucket: Bucket, config: Config, newest: Commit, least: int) -> int:
   t = (max(least, newest.round) // period + 1) * period
   stored = _newest_stored(bucket)
   for folder in (keys.STATES, keys.ANSWERS):
-    for name in [*bucket.names(folder), *bucket.names(_parts.ROOT + folder)]:
+    for name in [*bucket.names(folder), *bucket.names(parts_lib.ROOT + folder)]:
       bucket.delete(name)
   fragments = []
   for p, ref in enumerate(newest.fragments):
@@ -50,7 +50,7 @@ def move_run(bucket: Bucket, config: Config, newest: Commit, least: int) -> int:
   commit = replace(
     newest, round=t, fragments=tuple(fragments), counted=(), refused=()
   )
-  bucket.put(keys.commit(t), _parts.frame(messages.encode(commit)))
+  bucket.put(keys.commit(t), parts_lib.frame(messages.encode(commit)))
   bucket.add_history(schedule, t)
   return t
 
@@ -72,9 +72,9 @@ def _data(bucket: Bucket, name: str) -> bytes:
 
 def _read(bucket: Bucket, key: str) -> bytes:
   data = _data(bucket, key)
-  if not _parts.is_manifest(data):
-    return _parts.unframe(data)
-  manifest = _parts.Manifest.decode(data)
+  if not parts_lib.is_manifest(data):
+    return parts_lib.unframe(data)
+  manifest = parts_lib.Manifest.decode(data)
   return b"".join(
     manifest.decode_part(i, _data(bucket, manifest.part_name(key, i)))
     for i in range(manifest.split.count)
@@ -83,10 +83,10 @@ def _read(bucket: Bucket, key: str) -> bytes:
 
 def _write(bucket: Bucket, key: str, value: bytes) -> None:
   if not value:
-    bucket.put(key, _parts.frame(value))
+    bucket.put(key, parts_lib.frame(value))
     return
-  split = _parts.Split(len(value), -(-len(value) // _PARTS))
-  manifest = _parts.Manifest(os.urandom(_parts.TOKEN_BYTES), split)
+  split = parts_lib.Split(len(value), -(-len(value) // _PARTS))
+  manifest = parts_lib.Manifest(os.urandom(parts_lib.TOKEN_BYTES), split)
   for i in range(split.count):
     bucket.put(manifest.part_name(key, i), manifest.encode_part(i, value))
   bucket.put(key, manifest.encode())

@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from ddiloco.live import _parts
+from ddiloco.live._store import parts
 from ddiloco.protocol import keys
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.schedule import Schedule
@@ -21,7 +21,7 @@ class Object(NamedTuple):
   etag: str
 
 
-_EMPTIED = Object(_parts.frame(SWEPT), '"emptied"')
+_EMPTIED = Object(parts.frame(SWEPT), '"emptied"')
 
 
 class Bucket:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 
 from ddiloco._rehearsal import server
 from ddiloco._rehearsal.program import Step
-from ddiloco.live import _parts
+from ddiloco.live._store import parts
 from ddiloco.protocol import keys
 from ddiloco.protocol.messages import Commit
 
@@ -139,7 +139,7 @@ def downloaded(
     x.charged
     for x in requests
     if (x.actor, x.method) == (actor, "GET")
-    and x.name.removeprefix(_parts.ROOT).startswith(folder)
+    and x.name.removeprefix(parts.ROOT).startswith(folder)
     and kind in x.name
   )
 
@@ -150,7 +150,7 @@ def distinct_requests(requests: Iterable[server.Request]) -> int:
     {
       (x.actor, x.method, x.name, x.after)
       for x in requests
-      if not x.name.startswith(_parts.ROOT)
+      if not x.name.startswith(parts.ROOT)
     }
   )
 

@@ -16,9 +16,10 @@ from ddiloco import config as config_lib
 from ddiloco._rehearsal import program
 from ddiloco._rehearsal.links import Link
 from ddiloco.config import Config, ConfigError, LiveConfig
-from ddiloco.engine import _sizes, actor, records
-from ddiloco.engine._sizes import BYTES_PER_GIGABIT, Sizes
-from ddiloco.live import _parts
+from ddiloco.engine import actor, records
+from ddiloco.engine._run import sizes as sizes_lib
+from ddiloco.engine._run.sizes import BYTES_PER_GIGABIT, Sizes
+from ddiloco.live._store import parts
 from ddiloco.planning import forecast
 from ddiloco.planning.forecast import Forecast
 from ddiloco.planning.plan import Setting
@@ -209,9 +210,9 @@ class Weigher:
 
   def __call__(self, name: str, length: int) -> float:
     """The charge for `length` bytes of the named object."""
-    key = name.removeprefix(_parts.ROOT)
-    is_record = _parts.kind_of(key) in (_parts.Kind.RECORD, _parts.Kind.OTHER)
-    is_manifest = length <= _parts.MANIFEST_BYTES + _parts.TOKEN_BYTES
+    key = name.removeprefix(parts.ROOT)
+    is_record = parts.kind_of(key) in (parts.Kind.RECORD, parts.Kind.OTHER)
+    is_manifest = length <= parts.MANIFEST_BYTES + parts.TOKEN_BYTES
     if key == name and (is_record or is_manifest):
       return length
     arrays = length
@@ -239,10 +240,10 @@ def make_scale(setting: Setting, minutes: float) -> Scale:
   except ConfigError as error:
     raise ConfigError(f"this run cannot work: {error}") from error
   state_bytes = forecast._state_bytes(setting)
-  true = _sizes.of_shapes(setting.config, setting.model.params, state_bytes)
+  true = sizes_lib.of_shapes(setting.config, setting.model.params, state_bytes)
   rows = _stand_in_rows(true.params)
   factor = true.model / (sum(rows) * program.ROW * _F32_BYTES)
-  sizes = _sizes.of_shapes(
+  sizes = sizes_lib.of_shapes(
     _stand_in_config(setting.config),
     program.abstract_params(rows),
     round(state_bytes / factor),

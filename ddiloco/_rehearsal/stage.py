@@ -19,8 +19,8 @@ from ddiloco._rehearsal import program, role, server
 from ddiloco._rehearsal.links import Link
 from ddiloco._rehearsal.scale import Scale, Weigher
 from ddiloco.config import Config, learner_value
-from ddiloco.live import _parts
 from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._store import parts
 from ddiloco.protocol import keys, messages
 from ddiloco.protocol.messages import Commit, Lease
 
@@ -221,7 +221,7 @@ class Stage:
     news = self.store.written[self._decoded :]
     self._decoded += len(news)
     for time_s, name, data in news:
-      value = _parts.unframe(data)
+      value = parts.unframe(data)
       if name.startswith(keys.COMMITS):
         self.commits.append(Committed(time_s, messages.decode(Commit, value)))
       elif name in map(keys.lease, range(self.config.syncer.shards)):

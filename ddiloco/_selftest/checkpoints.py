@@ -11,7 +11,7 @@ from etils import epath
 from ddiloco._selftest.hosts import Hosts
 from ddiloco._selftest.record import Checkpoint, Outcome
 from ddiloco.config import Config
-from ddiloco.engine._sizes import _tree_bytes
+from ddiloco.engine._run.sizes import _tree_bytes
 from ddiloco.live.checkpoint import Checkpoints, checksums
 from ddiloco.live.workdir import checkpoints_of
 from ddiloco.report.formats import size

@@ -10,7 +10,7 @@ from ddiloco._selftest.record import Machine, Outcome
 from ddiloco.config import Config, learner_value
 from ddiloco.engine.compute import facts
 from ddiloco.engine.version import code_version, library_version
-from ddiloco.live import _learner_devices
+from ddiloco.live._launcher import learner_devices
 
 _DRIVERS = ("libtpu", "jax-cuda12-plugin", "jax-cuda13-plugin")
 
@@ -33,7 +33,7 @@ def check_devices(
   machine: Machine, config: Config, learner: int, *, allow_cpu: bool
 ) -> Outcome:
   """Whether the learner finds the accelerators that its config asks for."""
-  text = _learner_devices.describe()
+  text = learner_devices.describe()
   needed = learner_value(config.learners.devices, learner)
   if machine.platform == "cpu" and not allow_cpu:
     return Outcome(

@@ -2,7 +2,7 @@
 
 from ddiloco._selftest.record import Outcome, Steps, Store
 from ddiloco.config import Config
-from ddiloco.engine._sizes import BYTES_PER_GIGABIT, Sizes
+from ddiloco.engine._run.sizes import BYTES_PER_GIGABIT, Sizes
 
 _ROUND_TRIPS = 2  # of a round's records, besides its update and its step
 

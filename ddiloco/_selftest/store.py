@@ -10,7 +10,7 @@ import numpy as np
 
 from ddiloco._selftest.record import Outcome, Store
 from ddiloco.config import Config, ConfigError
-from ddiloco.engine._sizes import BYTES_PER_GIGABIT, Sizes
+from ddiloco.engine._run.sizes import BYTES_PER_GIGABIT, Sizes
 from ddiloco.live import store_check, stores
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.live.workdir import open_exchange, store_options

@@ -27,7 +27,7 @@ from ddiloco._selftest import (
 from ddiloco._selftest.hosts import Hosts
 from ddiloco._selftest.record import Outcome, Report
 from ddiloco.config import Config, ConfigError, learner_value
-from ddiloco.engine import _sizes
+from ddiloco.engine._run import sizes
 from ddiloco.engine.ports import ExchangeError
 from ddiloco.live.log import logger
 from ddiloco.report.formats import _printable
@@ -166,8 +166,8 @@ class _Suite:
     os._exit(Exit.FAILED)
 
   @functools.cached_property
-  def _run_sizes(self) -> _sizes.Sizes:
-    return _sizes.of_config(self._config, str(self._folder / "cache"))
+  def _run_sizes(self) -> sizes.Sizes:
+    return sizes.of_config(self._config, str(self._folder / "cache"))
 
   def _devices(self) -> Outcome:
     options = self._options

@@ -13,7 +13,8 @@ from collections.abc import Callable
 
 import jax
 
-from ddiloco.algo import _flat, codecs
+from ddiloco.algo import codecs
+from ddiloco.algo._kernels import flat
 from ddiloco.algo.codecs import Codec, Payload, Residual
 from ddiloco.algo.coders import Array, flushed
 from ddiloco.algo.fragments import Layout
@@ -71,6 +72,6 @@ class Downlink:
     """The version after a step; `ValueError` if that does not fit."""
     tensors = codecs.unpack(codecs.f32_specs(self._shapes[p]), params)
     step = self.unpack(p, payload)
-    if _flat.suits(self._shapes[p]) and not self.codec.coder.needs_shape:
-      return codecs.to_bytes(_flat.added(self.codec, tensors, step))
+    if flat.suits(self._shapes[p]) and not self.codec.coder.needs_shape:
+      return codecs.to_bytes(flat.added(self.codec, tensors, step))
     return codecs.to_bytes(step_adder(self.codec)(tensors, step))

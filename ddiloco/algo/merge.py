@@ -5,7 +5,7 @@ absent answers are never touched (they may hold NaN), memory does not grow
 with the number of answers M, and neither M nor who answered recompiles. Adding
 answers, four in one pass, is fused with decoding them, as their norms are known
 since they were inspected; only the rows of RDA's scope "row" have theirs taken
-here. A user's rule sees all answers of a tensor at once; see `_own_rules`.
+here. A user's rule sees all answers of a tensor at once; see `own_rules`.
 """
 
 import functools
@@ -19,7 +19,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ddiloco.algo import _flat, _own_rules, codecs, coders
+from ddiloco.algo import codecs, coders
+from ddiloco.algo._kernels import flat as flat_lib
+from ddiloco.algo._kernels import own_rules
 from ddiloco.config import MergeConfig, _functions
 
 Arrays = tuple[jax.Array, ...]
@@ -85,14 +87,14 @@ class Merger:
     self,
     codec: codecs.Codec,
     shapes: codecs.Shapes,
-    rules: Sequence[str | _own_rules.OwnRule],
+    rules: Sequence[str | own_rules.OwnRule],
     scope: str = "tensor",
   ):
     """Takes the shape and the rule of every tensor of the fragment."""
     if any(map(_functions.is_function, rules)):
       raise ValueError(f"the functions among {set(rules)} must be loaded first")
     self._own = {
-      i: functools.partial(_own_rules.merged, rule, codec, shapes[i])
+      i: functools.partial(own_rules.merged, rule, codec, shapes[i])
       for i, rule in enumerate(rules)
       if not isinstance(rule, str)
     }
@@ -120,13 +122,13 @@ class Merger:
     return tuple(merged)
 
   def _scaled(
-    self, answers: Sequence[Answer], weights: Sequence[float], run: _flat.Run
-  ) -> list[_flat.Scaled]:
-    """`merge` of finite answers without its last pass, for `_flat`."""
+    self, answers: Sequence[Answer], weights: Sequence[float], run: flat_lib.Run
+  ) -> list[flat_lib.Scaled]:
+    """`merge` of finite answers without its last pass, for `flat`."""
     merged = self._scaled_sums(self._summed_parts(answers), weights, run)
     for i, own in self._own.items():
       parts = [x.payload[i] for x in answers]
-      merged.insert(i, _flat.Scaled(own(parts, weights, run)))
+      merged.insert(i, flat_lib.Scaled(own(parts, weights, run)))
     return merged
 
   def _summed(self, by_tensor: Iterable[_T]) -> tuple[_T, ...]:
@@ -171,12 +173,14 @@ class Merger:
     )
 
   def _scaled_sums(
-    self, answers: Sequence[Answer], weights: Sequence[float], run: _flat.Run
-  ) -> list[_flat.Scaled]:
+    self, answers: Sequence[Answer], weights: Sequence[float], run: flat_lib.Run
+  ) -> list[flat_lib.Scaled]:
     payloads = [answer.payload for answer in answers]
     if len(weights) == 1:
       pairs = zip(self._kernels, payloads[0], strict=True)
-      return [_flat.Scaled(run(kernel.values, part)) for kernel, part in pairs]
+      return [
+        flat_lib.Scaled(run(kernel.values, part)) for kernel, part in pairs
+      ]
     norms = np.array([answer.norms for answer in answers], np.float64)
     factors, radii, sizes = self._vectors(norms, weights)
     sums = []
@@ -202,9 +206,9 @@ class Merger:
       lengths = [run(self._kernels[i].length, sums[i][0]) for i in self._joint]
       joint = run(_norm, tuple(lengths))
     return [
-      _flat.Scaled(run(kernel.finish, *pair, joint, size))
+      flat_lib.Scaled(run(kernel.finish, *pair, joint, size))
       if kernel.radii
-      else _flat.Scaled(pair[0], run(kernel.factors, *pair, joint, size))
+      else flat_lib.Scaled(pair[0], run(kernel.factors, *pair, joint, size))
       for kernel, pair, size in zip(self._kernels, sums, sizes, strict=True)
     ]
 

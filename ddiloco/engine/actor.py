@@ -13,10 +13,11 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from ddiloco.config import Config, ConfigError, LiveConfig, seconds_to_ns
-from ddiloco.engine import _update_limit
-from ddiloco.engine._compaction import Compactor, Written
+from ddiloco.engine._run import update_limit
+from ddiloco.engine._run.compaction import Compactor, Written
 from ddiloco.engine.ports import Call, ExchangeError, Job
-from ddiloco.protocol import _packs, keys, tape, wire
+from ddiloco.protocol import keys, tape, wire
+from ddiloco.protocol._tapes import packs
 from ddiloco.protocol.messages import Lease
 from ddiloco.protocol.rules import Rules, make_rules
 from ddiloco.types import SECOND_NS
@@ -63,7 +64,7 @@ class TapeWriter:
   flush: its key is write-once, and the failed write may have succeeded.
   """
 
-  _pack_segments = _packs.SEGMENTS
+  _pack_segments = packs.SEGMENTS
 
   def __init__(self, header: tape.Header, *, durable: bool = False):
     self._header: tape.Header | None = header
@@ -197,7 +198,7 @@ class Place:
       layout=self.compute.layout_digest,
       answer_bytes=self.compute.answer_bytes,
     )
-    _update_limit.check(rules)
+    update_limit.check(rules)
     return rules
 
   def tape(

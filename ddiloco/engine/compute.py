@@ -17,7 +17,9 @@ import jax
 from ddiloco.algo import codecs
 from ddiloco.algo.downlink import Downlink
 from ddiloco.config import Config, learner_value
-from ddiloco.engine import _initial, _streams, loading
+from ddiloco.engine import loading
+from ddiloco.engine._streaming import streams
+from ddiloco.engine._syncer import initial as initial_lib
 from ddiloco.engine.learner_arrays import LearnerArrays
 from ddiloco.engine.learner_bytes import (
   Captured,
@@ -222,9 +224,9 @@ class JaxCompute:
     """The state that a peer has given; `ValueError` if it is damaged."""
     return self.travel(learner).unpack(self.fresh(learner), data)
 
-  def state_receiver(self, learner: int) -> _streams.Receiver:
+  def state_receiver(self, learner: int) -> streams.Receiver:
     """Does what `donated` does with bytes that arrive in pieces."""
-    return _streams.receiver(self.travel(learner).plan(self.fresh(learner)))
+    return streams.receiver(self.travel(learner).plan(self.fresh(learner)))
 
   def initial(self, learner: int, p: int) -> bytes:
     """The f32 bytes of fragment p of the program's initial parameters."""
@@ -280,14 +282,14 @@ class JaxCompute:
 
   def arrays_receiver(
     self, learner: int, header: LearnerSnapshot
-  ) -> _streams.Receiver:
+  ) -> streams.Receiver:
     """Does what `resumed_arrays` does with bytes that arrive in pieces."""
     plan = self.bytes(learner).plan(self.fresh(learner), header.attempts)
 
     def build(arrays: list[Any]) -> LearnerArrays:
       return self.captured_arrays(learner, plan.build(arrays))
 
-    return _streams.receiver(plan._replace(build=build))
+    return streams.receiver(plan._replace(build=build))
 
   def captured_arrays(self, learner: int, captured: Captured) -> LearnerArrays:
     """The arrays of a life that takes over those of a snapshot."""
@@ -329,17 +331,17 @@ class JaxCompute:
       arrays.start_from(self._initial_source())
     return arrays
 
-  def _initial_source(self) -> _initial.Source:
+  def _initial_source(self) -> initial_lib.Source:
     model = self.model
     if model.state is None:
       if loading._draws(self._config, model.program):
-        return functools.partial(_initial.drawn, model.program, model.layout)
+        return functools.partial(initial_lib.drawn, model.program, model.layout)
       model = self._load(model.learner)
     elif self._lazy:  # Nobody else in this process needs these.
       self.model, self._program = model._replace(program=None, state=None), None
     leaves = jax.tree.leaves(model.program.params(model.state))
     return functools.partial(
-      _initial.cut, dict(enumerate(leaves)), model.layout
+      initial_lib.cut, dict(enumerate(leaves)), model.layout
     )
 
   def scaled(self, part: bytes, due: tuple[int, ...], factor: float) -> bytes:

@@ -18,9 +18,10 @@ import optax
 from ddiloco.algo import codecs
 from ddiloco.algo.downlink import step_adder
 from ddiloco.config import Config, _functions, _steerable
-from ddiloco.engine import _importing, _streams
-from ddiloco.engine._streams import Source
-from ddiloco.engine._feed import Feed
+from ddiloco.engine._data.feed import Feed
+from ddiloco.engine._streaming import streams
+from ddiloco.engine._streaming.streams import Source
+from ddiloco.engine._user_code import importing
 from ddiloco.engine.learner_bytes import (
   Captured,
   Encoded,
@@ -139,7 +140,7 @@ class LearnerArrays:
     config = _steerable.with_values(self._config, dict(settings))
     # An earlier life in this process may have steered the program.
     if hasattr(self._program, "steer"):
-      _importing.require_consent(
+      importing.require_consent(
         _functions.among(dict(settings)),
         self._config,
         how="restart this learner with that value in its config",
@@ -273,7 +274,7 @@ class LearnerArrays:
       size = self._layout.fragment_bytes(p)
       every = max(_CHECK_EVERY, size // _CHECKED_BYTES_MAX)
       self._unchecked[p] = every - 1 if again else p % every
-      data = b"".join(_streams.chunks(list(map(Source.of, held.tensors))))
+      data = b"".join(streams.chunks(list(map(Source.of, held.tensors))))
     if not wire.matches(data, held.ref.params_checksum):
       logging.getLogger("ddiloco").warning(
         "fragment %d has other bits than the syncer's, and is downloaded in "

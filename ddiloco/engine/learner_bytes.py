@@ -18,9 +18,9 @@ import numpy as np
 
 from ddiloco.algo import codecs
 from ddiloco.algo.fragments import Layout
-from ddiloco.engine import _streams
-from ddiloco.engine._blocks import Slot
-from ddiloco.engine._streams import Plan, Source
+from ddiloco.engine._streaming import streams
+from ddiloco.engine._streaming.blocks import Slot
+from ddiloco.engine._streaming.streams import Plan, Source
 from ddiloco.engine.placing import DevicePieces
 from ddiloco.protocol import wire
 from ddiloco.protocol.messages import Contribution
@@ -55,7 +55,7 @@ class StateBytes:
 
   def chunks(self, state: Any) -> Iterator[memoryview]:
     """The bytes of `pack`, in pieces that are fetched as they are needed."""
-    return _streams.chunks(self.sources(state))
+    return streams.chunks(self.sources(state))
 
   def sources(self, state: Any) -> list[Source]:
     """Where the bytes of a state lie, in their order."""
@@ -68,7 +68,7 @@ class StateBytes:
     Raises `ValueError` if these are not the bytes of such a state, or hold a
     number that is not finite.
     """
-    return _streams.received(_streams.receiver(self.plan(state)), [data])
+    return streams.received(streams.receiver(self.plan(state)), [data])
 
   def plan(self, state: Any) -> Plan:
     """How to do what `unpack` does with bytes that arrive in pieces."""
@@ -231,7 +231,7 @@ class LearnerBytes:
 
   def chunks(self, captured: Captured) -> Iterator[memoryview]:
     """The bytes of `pack`, in pieces that are fetched as they are needed."""
-    return _streams.chunks(self.sources(captured))
+    return streams.chunks(self.sources(captured))
 
   def sources(self, captured: Captured) -> list[Source]:
     """Where the bytes lie, in their order."""

@@ -7,9 +7,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from ddiloco.config._steerable import MIXTURE
-from ddiloco.engine import _dealer, recovery, startup
-from ddiloco.engine._download import Download
-from ddiloco.engine._steering import Pilot
+from ddiloco.engine import recovery, startup
+from ddiloco.engine._data import claims
+from ddiloco.engine._learner.download import Download
+from ddiloco.engine._run.steering import Pilot
 from ddiloco.engine.actor import SELDOM_NS, Actor, Place
 from ddiloco.engine.learner_plane import LearnerPlane
 from ddiloco.engine.ports import (
@@ -24,7 +25,7 @@ from ddiloco.engine.ports import (
 from ddiloco.engine.records import read_params
 from ddiloco.engine.startup import Newest
 from ddiloco.protocol import invariants, keys, messages, status, tape
-from ddiloco.protocol._reading import Reading
+from ddiloco.protocol._data_order.positions import Reading
 from ddiloco.protocol.learner import SUPERSEDED
 from ddiloco.protocol.learner_options import Resumed
 from ddiloco.protocol.learner_types import Joined
@@ -58,7 +59,7 @@ class LearnerLife:
     self._member: Member | None = None
     self._advice = status._Advice()
     self._shared = False  # whether the run's learners share one data order
-    self._dealer: _dealer.Dealer | None = None
+    self._dealer: claims.Dealer | None = None
 
   # --- Entering the run -----------------------------------------------------
 
@@ -66,7 +67,7 @@ class LearnerLife:
     """Joins the run, as soon as there is one, with the best state there is."""
     newest = yield from self._wait_for_run()
     self._place.compute.check(newest.genesis)
-    self._shared = yield from _dealer.is_shared(
+    self._shared = yield from claims.is_shared(
       self._place.config, newest.genesis, self.learner
     )
     entry = None
@@ -100,7 +101,7 @@ class LearnerLife:
     yield Beside(writer._compaction(place.log))
     order = getattr(arrays, "data_order", None)
     if order is not None and self._shared:
-      self._dealer = _dealer.Dealer(place, order, rules, member)
+      self._dealer = claims.Dealer(place, order, rules, member)
     self._plane = LearnerPlane(
       arrays=arrays,
       rules=rules,
@@ -147,7 +148,7 @@ class LearnerLife:
     steered = dict(event.bearing.settings if event.bearing else ())
     reading = Reading(steered.get(MIXTURE, place.config.data.mixture))
     if self._dealer is None:
-      yield from _dealer.record_shards(place, order, rules.run_id)
+      yield from claims.record_shards(place, order, rules.run_id)
       return reading
     first = event.state if isinstance(event, Resumed) else event
     where = first.next_sample, getattr(first, "step", 0), first.seen

@@ -14,10 +14,13 @@ from msgspec import UNSET
 
 from ddiloco.config import seconds_to_ns
 from ddiloco.config.schema import LiveConfig, RecoveryConfig
-from ddiloco.engine import _parts, _search, _transfer, records
-from ddiloco.engine._dealer import Dealer
-from ddiloco.engine._pacing import CheckpointPace
-from ddiloco.engine._steering import Pilot
+from ddiloco.engine import records
+from ddiloco.engine._data.claims import Dealer
+from ddiloco.engine._learner import transfer
+from ddiloco.engine._learner.pacing import CheckpointPace
+from ddiloco.engine._run import search
+from ddiloco.engine._run.steering import Pilot
+from ddiloco.engine._streaming import state_parts
 from ddiloco.engine.actor import Lane, TapeWriter, Work
 from ddiloco.engine.ports import (
   Call,
@@ -259,16 +262,16 @@ class LearnerPlane:
 
     if self.arrays.is_finite(copy):
       with contextlib.suppress(ExchangeError):  # the next one is asked
-        wanted = yield from _transfer.give(
+        wanted = yield from transfer.give(
           ends,
-          _parts.cut(travel, copy),
+          state_parts.cut(travel, copy),
           travel.num_bytes,
           header,
           timeout_ns=self._donor_timeout_ns,
           ended=self._ended,
         )
     if not wanted:
-      yield from _transfer.clear(ends)
+      yield from transfer.clear(ends)
     return TransferEnded(command.nonce)
 
   # --- Snapshots ------------------------------------------------------------
@@ -284,7 +287,7 @@ class LearnerPlane:
           key = keys.data_order_copy(*where[:2])
           copy = key, messages.encode(order)
           yield Call("put", copy, durable=True, aside=True)
-        parts = _parts.cut(layout, captured)
+        parts = state_parts.cut(layout, captured)
         size = layout.num_bytes(captured.attempts)
         header = LearnerSnapshot(
           run_id=self._rules.run_id,
@@ -292,7 +295,7 @@ class LearnerPlane:
           state=command.state,
           attempts=captured.attempts,
           shapes=layout.digest,
-          parts=(yield from _parts.write(name, parts, size)),
+          parts=(yield from state_parts.write(name, parts, size)),
         )
         data = messages.encode(header)
         yield Call("put", (keys.snapshot_header(*where), data), durable=True)
@@ -393,7 +396,7 @@ class LearnerPlane:
     after = schedule.next_round(t)
     if (yield Call("get", (keys.commit(after),))) is None:
       return None
-    newest = yield from _search.newest_round(schedule, after)
+    newest = yield from search.newest_round(schedule, after)
     return (yield from self.skip_to(newest))
 
   def skip_to(self, t: int) -> Job:

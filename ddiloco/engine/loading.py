@@ -13,8 +13,8 @@ from ddiloco.algo.downlink import Downlink
 from ddiloco.algo.fragments import Layout, make_layout, named_leaves
 from ddiloco.config import Config, ConfigError, MergeConfig, OuterConfig
 from ddiloco.config import codecs as codec_options
-from ddiloco.engine import _extensions
-from ddiloco.engine._importing import load_function
+from ddiloco.engine._user_code import extension_checks
+from ddiloco.engine._user_code.importing import load_function
 from ddiloco.engine.ports import Program
 
 # What a program must have.
@@ -112,7 +112,7 @@ def lay_out(config: Config, params: Any) -> Layout:
       "path. Correct the pattern; a path looks like "
       f"{layout.tensors[0].path!r}."
     )
-  _extensions.check(config, layout)
+  extension_checks.check(config, layout)
   return layout
 
 
@@ -166,14 +166,14 @@ def takes(config: Config, option: str) -> bool:
 
 def make_codec(config: Config) -> codecs.Codec:
   """The codec of a config's outer gradients."""
-  return _extensions.make_codec("codec.up", config.codec)
+  return extension_checks.make_codec("codec.up", config.codec)
 
 
 def make_down_codec(config: Config) -> codecs.Codec | None:
   """The codec of a config's outer steps; None: parameters travel in full."""
   if config.codec.down == codec_options.NONE:
     return None
-  return _extensions.make_codec("codec.down", config.codec)
+  return extension_checks.make_codec("codec.down", config.codec)
 
 
 def make_downlink(config: Config, layout: Layout) -> Downlink | None:

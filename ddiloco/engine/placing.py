@@ -18,8 +18,8 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec, Sharding
 from ddiloco.algo import codecs, fragments
 from ddiloco.algo.fragments import Layout, Piece
 from ddiloco.config import ConfigError
-from ddiloco.engine import _params, _streams
-from ddiloco.engine._blocks import Assembly
+from ddiloco.engine._streaming import fragment_bytes, streams
+from ddiloco.engine._streaming.blocks import Assembly
 
 Index = tuple[slice, ...]
 Leaves = tuple[jax.Array, ...]
@@ -107,15 +107,15 @@ def place_params(layout: Layout, params: Any, data: Sequence[bytes]) -> Any:
   They are sharded as the program's `params`, which also give the frozen ones.
   `data` are those of every fragment, as they were read and verified.
   """
-  plan = _params.plan(layout, params)
+  plan = fragment_bytes.plan(layout, params)
   assembly = Assembly(plan.slots)
-  _params.write(layout, data, assembly)
+  fragment_bytes.write(layout, data, assembly)
   return plan.build(assembly.arrays())
 
 
 def fragment_of(layout: Layout, params: Any, p: int) -> bytes:
   """The f32 bytes of fragment p of parameters that this process holds."""
-  return b"".join(_streams.chunks(_params.sources(layout, params, p)))
+  return b"".join(streams.chunks(fragment_bytes.sources(layout, params, p)))
 
 
 def params_digest(layout: Layout, params: Any) -> str:

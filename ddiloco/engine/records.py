@@ -4,7 +4,7 @@ Each record has the digests of the bytes that it names. A version of a fragment
 lies there in full, or, with `codec.down`, as the encoded outer step that led to
 it, followed by a record of the version before; every R-th version
 (`codec.down_full_every`) is there in full as well. So a commit vouches for the
-whole chain. A large syncer stores its full versions later (`_background`).
+whole chain. A large syncer stores its full versions later (`background`).
 """
 
 import contextlib

@@ -9,7 +9,9 @@ peer. One life of a restored run goes on where its learner's snapshot was taken.
 from typing import Any, NamedTuple
 
 from ddiloco.config import ConfigError
-from ddiloco.engine import _parts, _transfer, records, snapshots, startup
+from ddiloco.engine import records, snapshots, startup
+from ddiloco.engine._learner import transfer
+from ddiloco.engine._streaming import state_parts
 from ddiloco.engine.actor import Place
 from ddiloco.engine.ports import Call, ExchangeError, Job
 from ddiloco.engine.startup import Newest
@@ -162,7 +164,7 @@ def _ask_peers(place: Place, learner: int, commit: Commit) -> Job:
   ]
   peers = in_turn(peers, learner, place.config.sync.interval_steps)
   for member in peers[: place.config.recovery.donors_max]:
-    recipient, gift = _transfer.Recipient(place, member, learner, commit), None
+    recipient, gift = transfer.Recipient(place, member, learner, commit), None
     try:
       header, state = yield from recipient.ask()
       donor = header.learner, header.incarnation, header.step
@@ -174,7 +176,7 @@ def _ask_peers(place: Place, learner: int, commit: Commit) -> Job:
       )
     except (ExchangeError, ValueError) as error:
       _refused(place, member.learner, error)
-    yield from _transfer.clear(recipient.ends)
+    yield from transfer.clear(recipient.ends)
     if gift is not None:
       return gift
   return None
@@ -210,8 +212,8 @@ def resume(place: Place, learner: int, newest: Newest) -> Job:
     if at is None:
       raise ValueError(f"the run is beyond round {origin.round} already")
     name = snapshots.part_name(keys.ORIGIN, header)
-    into = _parts.arrays_receiver(place.compute, learner, header)
-    arrays = yield from _parts.read(name, header.parts, into)
+    into = state_parts.arrays_receiver(place.compute, learner, header)
+    arrays = yield from state_parts.read(name, header.parts, into)
     if hasattr(arrays, "anchors"):  # a stand-in has none to add steps to
       arrays.hold(at.commit.fragments)
   except ValueError as error:

@@ -25,7 +25,8 @@ import blake3
 import ddiloco
 from ddiloco.config import ConfigError, NewerFormat
 from ddiloco.engine.ports import Exchange, Item
-from ddiloco.protocol import _formats, keys
+from ddiloco.protocol import keys
+from ddiloco.protocol._versions import formats
 from ddiloco.protocol.wire import Unauthentic, format_of
 
 KEY_BYTES_MIN = 32
@@ -126,7 +127,7 @@ class SealedExchange:
     except _Closed as why:
       value = Unauthentic(f"{key} is not authentic: {why}. {_RESTORE}")
     if key.startswith(keys.COMMITS):
-      _formats.refuse_newer(f"the run in {self.url}", format_of(value))
+      formats.refuse_newer(f"the run in {self.url}", format_of(value))
     return Item(value, item.generation)
 
   def delete(self, key: str) -> None:
@@ -160,7 +161,7 @@ class SealedExchange:
     """Raises `NewerFormat` if a newer release has written commit 0."""
     seal = _STATED_FORMAT.match(first)
     record = first.partition(b"\n")[2] if seal else first
-    _formats.refuse_newer(f"the run in {self.url}", format_of(record))
+    formats.refuse_newer(f"the run in {self.url}", format_of(record))
     if seal and int(seal[1]) > int(_FORMAT):
       raise NewerFormat(
         f"the run in {self.url} is from a newer release: its signatures have "

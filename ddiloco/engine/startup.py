@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from ddiloco import config as config_lib
 from ddiloco.algo.fragments import Layout
-from ddiloco.engine import _search, records
+from ddiloco.engine import records
+from ddiloco.engine._run import search
 from ddiloco.engine.actor import _WAITING_FOR_RUN, no_run
 from ddiloco.engine.ports import (
   Call,
@@ -20,7 +21,8 @@ from ddiloco.engine.ports import (
   Pause,
 )
 from ddiloco.engine.version import code_version
-from ddiloco.protocol import _course, keys, messages, wire
+from ddiloco.protocol import keys, messages, wire
+from ddiloco.protocol._steering import course as course_lib
 from ddiloco.protocol.messages import (
   Commit,
   Course,
@@ -56,12 +58,12 @@ def find_newest(schedule: Schedule) -> Job:
       "commit 0 lacks the run's config, so this is not a ddiloco run"
     )
   newest = Newest(commit, digest, commit.genesis)
-  t = yield from _search.newest_round(schedule, _search.first_round(commit))
+  t = yield from search.newest_round(schedule, search.first_round(commit))
   while t:
     if found := (yield from commit_at(t, newest)):
       return (yield from find_newer(found, schedule))
     # It was swept meanwhile, so there are newer ones.
-    known, t = t, (yield from _search.newest_round(schedule, t))
+    known, t = t, (yield from search.newest_round(schedule, t))
     if t == known:
       break
   return (yield from find_newer(newest, schedule))
@@ -154,7 +156,7 @@ def create_run(
     fragments=fragments,
     genesis=genesis,
   )
-  course = rules and _course.following(Course(), None, 0, 0, rules)
+  course = rules and course_lib.following(Course(), None, 0, 0, rules)
   if course and course.closing:
     commit = replace(commit, course=course)
   data = messages.encode(commit)

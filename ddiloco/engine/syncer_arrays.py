@@ -9,12 +9,15 @@ import jax
 import numpy as np
 import xxhash
 
-from ddiloco.algo import _flat, _matrices, codecs, merge
+from ddiloco.algo import codecs, merge
 from ddiloco.algo import outer as outer_lib
+from ddiloco.algo._kernels import flat, matrices
 from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config, ConfigError, OuterConfig, _steerable
-from ddiloco.engine import _extensions, _homes, _initial
-from ddiloco.engine._fragment_round import FragmentRound, fragment_round
+from ddiloco.engine._syncer import buffers as buffers_lib
+from ddiloco.engine._syncer import initial
+from ddiloco.engine._syncer.fragment_round import FragmentRound, fragment_round
+from ddiloco.engine._user_code import extension_checks
 from ddiloco.engine.loading import make_down_codec, make_downlink
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import Counted, Settings
@@ -57,12 +60,12 @@ class SyncerArrays:
     self._shapes = [layout.shapes(p) for p in range(layout.num_fragments)]
     self._rounds = list(map(self._round, range(layout.num_fragments)))
     self._kept: Collection[int] = range(layout.num_fragments)
-    self._source: _initial.Source | None = None  # of a run yet to be created
+    self._source: initial.Source | None = None  # of a run yet to be created
     # Never replaced: other threads load fragments meanwhile.
     self._fragments: dict[int, Fragment] = {}
-    self._homes: dict[int, _homes.Home] = {}
+    self._homes: dict[int, buffers_lib.Home] = {}
     model_bytes = sum(map(layout.fragment_bytes, range(layout.num_fragments)))
-    self._has_homes = model_bytes >= _homes.MODEL_BYTES_MIN
+    self._has_homes = model_bytes >= buffers_lib.MODEL_BYTES_MIN
     self._candidates: dict[int, dict[int, Fragment]] = {}
     self._answers: dict[AnswerId, dict[int, merge.Answer]] = {}
 
@@ -71,14 +74,14 @@ class SyncerArrays:
     paths = [layout.tensors[piece.tensor].path for piece in layout.pieces(p)]
     return fragment_round(
       self._shapes[p],
-      tuple(_extensions.merge_rule(config.merge, path) for path in paths),
+      tuple(extension_checks.merge_rule(config.merge, path) for path in paths),
       config.merge.rda_scope,
       self._codec,
       make_down_codec(config),
       config.codec,
       outer or config.outer,
-      _flat.suits(self._shapes[p]),
-      _matrices.of_fragment(config, layout, p),
+      flat.suits(self._shapes[p]),
+      matrices.of_fragment(config, layout, p),
     )
 
   def steer(self, settings: Settings) -> None:
@@ -111,10 +114,10 @@ class SyncerArrays:
   def initialise(self, leaves: Sequence[np.ndarray]) -> None:
     """Takes a program's initial parameters, in the layout's order."""
     whole = dict(enumerate(leaves))
-    self.start_from(functools.partial(_initial.cut, whole, self._layout))
+    self.start_from(functools.partial(initial.cut, whole, self._layout))
     self._create_all()
 
-  def start_from(self, source: _initial.Source) -> None:
+  def start_from(self, source: initial.Source) -> None:
     """Takes what makes the initial parameters; see `create`."""
     self._source = source
 
@@ -251,7 +254,7 @@ class SyncerArrays:
         self._fragments[p] = jax.tree.map(np.asarray, fragment)
         if self._has_homes:  # Only now are the old version's arrays unused.
           leaves, tree = jax.tree.flatten(self._fragments[p])
-          home = self._homes.setdefault(p, _homes.Home())
+          home = self._homes.setdefault(p, buffers_lib.Home())
           self._fragments[p] = tree.unflatten(home.take(leaves))
     # A copy of the keys: other threads add answers meanwhile.
     for key in [key for key in list(self._answers) if key.round <= t]:

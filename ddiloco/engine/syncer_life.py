@@ -6,7 +6,8 @@ from collections.abc import Callable, Collection
 from msgspec.structs import replace
 
 from ddiloco.config import ConfigError
-from ddiloco.engine import _steering, startup
+from ddiloco.engine import startup
+from ddiloco.engine._run import steering
 from ddiloco.engine.actor import SELDOM_NS, Actor, Place
 from ddiloco.engine.ports import (
   Await,
@@ -22,7 +23,8 @@ from ddiloco.engine.ports import (
 from ddiloco.engine.records import read_record
 from ddiloco.engine.startup import Newest
 from ddiloco.engine.syncer_plane import SyncerPlane
-from ddiloco.protocol import _course, invariants, keys, messages, status, tape
+from ddiloco.protocol import invariants, keys, messages, status, tape
+from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Commit, Genesis, Lease
 from ddiloco.protocol.rules import StopRequested
 from ddiloco.protocol.schedule import make_schedule
@@ -112,8 +114,8 @@ class SyncerLife:
       return False
     commit, _, genesis = self._seen
     if commit.round > self._first_seen:
-      return _course.ended(place.rules(commit.run_id), commit)
-    return (yield from _steering.is_over(place.config, genesis, commit))
+      return course.ended(place.rules(commit.run_id), commit)
+    return (yield from steering.is_over(place.config, genesis, commit))
 
   def _resume(self, commit: Commit) -> Job:
     """Requests what this life's config changes; returns the requests that wait.
@@ -123,10 +125,10 @@ class SyncerLife:
     """
     place, where = self._place, (self._place.config, self._genesis, commit)
     if self._seen is not None and commit.round > self._first_seen:
-      standing = yield from _steering.read(*where)
+      standing = yield from steering.read(*where)
     else:
-      standing = yield from _steering.resume(*where, place.nonce)
-    for sentence in _steering.overridden(place.config, standing):
+      standing = yield from steering.resume(*where, place.nonce)
+    for sentence in steering.overridden(place.config, standing):
       place.log.info("%s", sentence)
     self._log_requests(standing)
     return standing.requested
@@ -134,17 +136,17 @@ class SyncerLife:
   def _poll_requests(self) -> Job:
     """Looks for requests to change settings: `Requested`, or None."""
     where = self._place.config, self._genesis, self._plane._newest
-    standing = yield from _steering.read(*where)
+    standing = yield from steering.read(*where)
     self._log_requests(standing)
     known = standing.requested == self.actor.state.requested
     return None if known else standing.requested
 
-  def _log_requests(self, standing: _steering.Standing) -> None:
+  def _log_requests(self, standing: steering.Standing) -> None:
     if standing.requested is None or standing.last <= self._requests:
       return
     for change in standing.requested.changes:
       if change.request > self._requests:
-        news = change.request, change.source, _course.describe(change)
+        news = change.request, change.source, course.describe(change)
         self._place.log.info("request %d (%s) is accepted: %s", *news)
     for refusal in standing.refusals:
       self._place.log.warning("%s", refusal)

@@ -7,7 +7,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from ddiloco.config import SnapshotConfig, _steerable
-from ddiloco.engine import _background, _takeover, records, snapshots
+from ddiloco.engine import records, snapshots
+from ddiloco.engine._syncer import background, takeover
 from ddiloco.engine.actor import Lane, TapeWriter, Work
 from ddiloco.engine.ports import (
   Call,
@@ -18,7 +19,9 @@ from ddiloco.engine.ports import (
   Together,
   side_by_side,
 )
-from ddiloco.protocol import _course, _formats, keys, messages, retention, wire
+from ddiloco.protocol import keys, messages, retention, wire
+from ddiloco.protocol._steering import course
+from ddiloco.protocol._versions import formats
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import (
   AnswerHeader,
@@ -68,7 +71,7 @@ class SyncerPlane:
     """Takes a `SyncerArrays`, or a `NullSyncerArrays`; `say` gets news.
 
     `scratch` makes further, empty arrays. With it, a run that has encoded steps
-    stores its state in the background (see `_background`). With the run's
+    stores its state in the background (see `background`). With the run's
     `genesis`, merges follow the run's settings instead of the arrays' config.
     """
     self.arrays = arrays
@@ -85,9 +88,9 @@ class SyncerPlane:
     self._snapshotting = False  # one is on its way
     self._scratch, self._writer = scratch, None
     if scratch is not None and rules.full_every:
-      self._writer = _background.Writer(arrays, rules, say)
+      self._writer = background.Writer(arrays, rules, say)
     self._parts: dict[AnswerId, tuple[PartRef, ...]] = {}  # of checked answers
-    self._loader: _takeover.Loader | None = None
+    self._loader: takeover.Loader | None = None
     self._newest: Commit | None = None
     self._started = {}  # the settings that the run began with
     if genesis is not None:
@@ -100,7 +103,7 @@ class SyncerPlane:
     """The outer learning rate and schedule of round t."""
     values = dict(self._started)
     if self._newest is not None:
-      values |= _course.in_force(_course.of(self._newest), t)
+      values |= course.in_force(course.of(self._newest), t)
     return tuple((x, values[x]) for x in _steerable.OUTER if x in values)
 
   # --- State ----------------------------------------------------------------
@@ -137,7 +140,7 @@ class SyncerPlane:
     self._fragments = commit.fragments
     self._know(commit, digest)
     what = commit, self._owned, self._rules.schedule
-    self._loader = _takeover.Loader(*what, self._load_fragment)
+    self._loader = takeover.Loader(*what, self._load_fragment)
     return self._loader.jobs()
 
   def _load_fragment(self, p: int, ref: FragmentState) -> Job:
@@ -148,7 +151,7 @@ class SyncerPlane:
 
   def _recover(self, p: int, ref: FragmentState) -> Job:
     """Reads a version, recomputing its outer state if that is not stored."""
-    found = yield from _background.read_fragment(p, ref, self._scratch())
+    found = yield from background.read_fragment(p, ref, self._scratch())
     if found.warning:
       self._say(f"warning: {found.warning}")
     return found
@@ -350,7 +353,7 @@ class SyncerPlane:
     if self._writer is None:
       yield from self._sweep_arrays(commit)
     else:
-      yield from _background.sweep_answers(commit.round)
+      yield from background.sweep_answers(commit.round)
     # Those of an interval: a life leaves no older one unswept.
     schedule = self._rules.schedule
     oldest = commit.round - 2 * schedule.interval
@@ -377,7 +380,7 @@ class SyncerPlane:
     if self._writer is None:
       names = yield Call("list", (keys.ANSWERS,))
     else:
-      prefixes = _background.answer_prefixes(
+      prefixes = background.answer_prefixes(
         max(self._commits, default=0), self._rules.schedule
       )
       pages = yield Together(tuple(Call("list", (x,)) for x in prefixes))
@@ -425,7 +428,7 @@ class SyncerPlane:
     number = wire.format_of(data) or 0
     if number > WIRE_FORMAT and learner not in self._newer:
       self._newer.add(learner)
-      self._say(f"learner {learner} is ignored: {_formats.too_new(number)}")
+      self._say(f"learner {learner} is ignored: {formats.too_new(number)}")
 
   def poll_commit(self, t: int) -> Job:
     """Looks for another syncer's commit of round t.

@@ -15,7 +15,7 @@ from ddiloco.algo.fragments import named_leaves
 from ddiloco.config import ConfigError
 from ddiloco.engine.compute import Restored
 from ddiloco.engine.learner_bytes import plain_as
-from ddiloco.live import _checkpoint4
+from ddiloco.live._checkpoints import format4
 from ddiloco.live.log import logger
 
 _KEEP = 2
@@ -174,14 +174,14 @@ class Checkpoints:
 
   def _is_of_format4(self, number: int) -> bool:
     folder = self._manager.directory / str(number)
-    return (folder / _checkpoint4.POSITION).exists()
+    return (folder / format4.POSITION).exists()
 
   def _restore_format4(self, number: int, like: Any) -> Restored:
     """A checkpoint of release 0.1.0; raises if it is damaged or another's."""
     specs = jax.tree.map(ocp.utils.to_shape_dtype_struct, like)
     state = self._read(number, state=ocp.args.StandardRestore(specs))
     item = self._read(number, position=ocp.args.JsonRestore())
-    return Restored(state, _checkpoint4.verified_position(state, item))
+    return Restored(state, format4.verified_position(state, item))
 
   def _read(self, number: int, **item: Any) -> Any:
     """One item of a checkpoint, by its name.

@@ -13,7 +13,7 @@ from rich.text import Text
 from ddiloco.config import Config
 from ddiloco.live.children import Child
 from ddiloco.live.monitor import RUNNING, STARTING, View
-from ddiloco.protocol import _course
+from ddiloco.protocol._steering import course
 from ddiloco.report.formats import _printable, learner_count
 
 _PLAIN_EVERY_S = 5.0
@@ -64,7 +64,7 @@ class Progress:
 
   def _headline(self, view: View) -> str:
     """How far the run is, and what is wrong with it."""
-    stop, commit = _course.steered(self._config, view.commit).stop, view.commit
+    stop, commit = course.steered(self._config, view.commit).stop, view.commit
     rounds = f"/{stop.rounds}" if stop.rounds else ""
     share = f" of {stop.tokens:,}" if stop.tokens else ""
     tokens, counted = (commit.tokens, len(commit.counted)) if commit else (0, 0)
@@ -100,7 +100,7 @@ class Progress:
       why = f"waiting for {', '.join(absent)}"
     elif coming or quiet_s < _LONG_S:
       return calm
-    elif _course.is_ending(view.commit):
+    elif course.is_ending(view.commit):
       why = "the last rounds follow the learners' last steps"
     else:
       log = self._children["syncer"].log

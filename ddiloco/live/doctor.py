@@ -14,7 +14,8 @@ from typing import NamedTuple
 from ddiloco.engine.ports import ExchangeError
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.engine.version import code_version, library_version
-from ddiloco.live import _bucket, accelerators, store_check, workdir
+from ddiloco.live import accelerators, store_check, workdir
+from ddiloco.live._store import bucket
 from ddiloco.report.formats import duration, size
 from ddiloco.report.tapes import TapeReader, find_lives
 from ddiloco.types import SECOND_NS
@@ -101,7 +102,7 @@ def _server_time(url: str) -> float:
     query = urllib.parse.parse_qs(parts.query)
     server = query.get("endpoint", [_SERVERS[parts.scheme]])[0]
     if parts.scheme == "gs":
-      server = _bucket.server()
+      server = bucket.server()
     try:
       answer = urllib.request.urlopen(server, timeout=5).headers
     except urllib.error.HTTPError as error:  # it has answered all the same

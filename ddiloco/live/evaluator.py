@@ -14,7 +14,8 @@ import jax
 import numpy as np
 
 from ddiloco.config import ConfigError
-from ddiloco.engine import _steering, startup
+from ddiloco.engine import startup
+from ddiloco.engine._run import steering
 from ddiloco.engine.placing import params_digest, place_params
 from ddiloco.engine.ports import (
   DamagedCommit,
@@ -24,12 +25,13 @@ from ddiloco.engine.ports import (
 )
 from ddiloco.engine.records import read_params
 from ddiloco.engine.telemetry import Telemetry
-from ddiloco.live._eval_queue import Queue
+from ddiloco.live._run.eval_queue import Queue
 from ddiloco.live.checkpoint import Checkpoints, Restored
 from ddiloco.live.log import logger
 from ddiloco.live.setup import Setup
 from ddiloco.live.workdir import checkpoints_of
-from ddiloco.protocol import _course, keys
+from ddiloco.protocol import keys
+from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.rules import _rules_without_run
 from ddiloco.report.workdir import EVALUATIONS, append_line, plain, read_lines
@@ -118,8 +120,8 @@ class _Evaluator:
         commit = newest.commit
         first = commit.round if first is None else first
         # A finished run may be about to continue with a higher limit.
-        stays = _steering.is_over(setup.config, newest.genesis, commit)
-        if _course.ended(rules, commit):
+        stays = steering.is_over(setup.config, newest.genesis, commit)
+        if course.ended(rules, commit):
           if commit.round > first or setup.run(stays):
             return
         if self.queue.rounds():

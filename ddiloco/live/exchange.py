@@ -4,22 +4,22 @@ Everything actors tell each other is an object here. The drivers differ in how
 they fail; this module makes them alike: every operation ends before its
 deadline, transient failures are retried with back-off, the others are reported
 at once, and a write that succeeded but was reported as failed is recognised.
-Large values travel in parts, and their deadline is on progress (see `_bulk`).
+Large values travel in parts, and their deadline is on progress (see `bulk`).
 """
 
 import re
 import threading
 
 from ddiloco.engine.ports import Item
-from ddiloco.live import _bulk, _parts
-from ddiloco.live._requests import Store
+from ddiloco.live._store import bulk, parts
+from ddiloco.live._store.requests import Store
 
 _KEY_LENGTH_MAX = 512
 # File names end at 255, less a lock file's suffix.
 _SEGMENT = re.compile(r"(?!\.{1,2}$)[A-Za-z0-9._=-]{1,200}(?<!\.__lock)")
 
 _KEYS_PER_DEADLINE = 1000  # whose parts a listing is given one deadline for
-_LIMITS = _bulk.Limits()
+_LIMITS = bulk.Limits()
 
 
 class TensorStoreExchange:
@@ -55,12 +55,12 @@ class TensorStoreExchange:
     other options see the config's group `live`.
     """
     self.url = url
-    limits = _bulk.Limits(
+    limits = bulk.Limits(
       part_bytes, threshold_bytes, in_flight_bytes, background_bytes
     )
     interrupt = interrupt or threading.Event()
     self._store = Store(url, deadline_s, interrupt, file_locking, file_sync)
-    self._bulk = _bulk.Bulk(
+    self._bulk = bulk.Bulk(
       self._store, limits, deadline_s=deadline_s, interrupt=interrupt
     )
 
@@ -73,7 +73,7 @@ class TensorStoreExchange:
     self, key: str, value: bytes, *, durable: bool = False
   ) -> bool:
     """See `Exchange`, and `_swap`."""
-    return self._swap(key, value, _bulk.ABSENT, durable) is not None
+    return self._swap(key, value, bulk.ABSENT, durable) is not None
 
   def compare_and_swap(
     self, key: str, value: bytes, generation: bytes | None
@@ -83,7 +83,7 @@ class TensorStoreExchange:
     For keys that change rarely: where file times are coarse (Linux before
     6.13), writes within a few milliseconds may share a generation.
     """
-    expected = _bulk.ABSENT if generation is None else generation
+    expected = bulk.ABSENT if generation is None else generation
     return self._swap(key, value, expected, False)
 
   def get(self, key: str) -> Item | None:
@@ -102,8 +102,8 @@ class TensorStoreExchange:
     """See `Exchange`."""
     _check(key)
     self._store.delete(key)
-    if _parts.kind_of(key) is not _parts.Kind.RECORD:
-      self._store.delete_parts(_parts.prefix_of(key), None)
+    if parts.kind_of(key) is not parts.Kind.RECORD:
+      self._store.delete_parts(parts.prefix_of(key), None)
 
   def delete_prefix(self, prefix: str) -> None:
     """See `Exchange`. Also removes what killed writers left there.
@@ -117,9 +117,9 @@ class TensorStoreExchange:
     names = self.list(prefix) if store.address.is_remote else []
     store.delete_all(prefix, names)
     # Parts go last, so that a reader never finds a manifest without them.
-    if not _parts.only_records(prefix):
+    if not parts.only_records(prefix):
       deadlines = 1 + len(names) / _KEYS_PER_DEADLINE
-      store.delete_parts(_parts.ROOT + prefix, None, deadlines)
+      store.delete_parts(parts.ROOT + prefix, None, deadlines)
 
   def close(self) -> None:
     """Refuses further requests; those under way end as they would."""

@@ -11,7 +11,7 @@ import uuid
 
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError
-from ddiloco.engine import _dealer
+from ddiloco.engine._data import claims
 from ddiloco.engine.actor import _WAITING_FOR_RUN, no_run
 from ddiloco.engine.ports import run_calls
 from ddiloco.engine.sealing import SealedExchange
@@ -44,7 +44,7 @@ def claim(config: Config, exchange: SealedExchange) -> Member:
   who = uuid.uuid4().hex, socket.gethostname(), os.getpid()
   count, refusal = config.learners.count, None
   claimed = keys.newest_lives(exchange.list(keys.MEMBERS))
-  shared = run_calls(_dealer.is_shared(config, first.genesis), exchange)
+  shared = run_calls(claims.is_shared(config, first.genesis), exchange)
   numbers = config._learner_ids if shared else config.data.shards
   # Planned ones come last: a launcher may be about to start them.
   for learner in (*range(count, numbers), *range(count)):

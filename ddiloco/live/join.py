@@ -13,10 +13,13 @@ from typing import Any
 import jax
 
 from ddiloco.engine.sealing import SealedExchange
-from ddiloco.live import _loop_average, _loop_hosts, _loop_leaves, _loop_place
-from ddiloco.live._loop_hosts import Hosts
-from ddiloco.live._loop_pace import Pace, metrics_of
-from ddiloco.live._loop_roles import First, Other, Role
+from ddiloco.live._loop import average as average_lib
+from ddiloco.live._loop import hosts as hosts_lib
+from ddiloco.live._loop import leaves as leaves_lib
+from ddiloco.live._loop import place as place_lib
+from ddiloco.live._loop.hosts import Hosts
+from ddiloco.live._loop.pace import Pace, metrics_of
+from ddiloco.live._loop.roles import First, Other, Role
 from ddiloco.live.log import logger
 from ddiloco.live.setup import Setup
 from ddiloco.protocol.learner_options import LEFT
@@ -64,19 +67,17 @@ def join(
     ConfigError: a setting, the place or the parameters cannot work, or are not
       those that the run was started with.
   """
-  _loop_place.new_config(settings)
-  leaves = list(_loop_leaves.numeric_leaves(params).values())
+  place_lib.new_config(settings)
+  leaves = list(leaves_lib.numeric_leaves(params).values())
   hosts = None
-  if _loop_hosts.is_collective(leaves, str(place), learner, collective):
+  if hosts_lib.is_collective(leaves, str(place), learner, collective):
     with jax.set_mesh(None):
       hosts = Hosts()
     if not hosts.leads:
       return Island(None, params, learner, None, hosts=hosts)
-  _loop_place.warn_of_unused(settings)
+  place_lib.warn_of_unused(settings)
   try:
-    run, exchange = _loop_place.find(
-      str(place), workdir, run_key_file, settings
-    )
+    run, exchange = place_lib.find(str(place), workdir, run_key_file, settings)
   except BaseException as error:
     if hosts is not None:
       hosts.fail(error)
@@ -204,7 +205,7 @@ class Island:
         "%s; your parameters are replaced by the run's (island.params)", line
       )
     else:
-      _loop_place.announce(f"{line}; your parameters are kept")
+      place_lib.announce(f"{line}; your parameters are kept")
 
   # --- Training -------------------------------------------------------------
 
@@ -267,7 +268,7 @@ class Island:
     in_block = self._entered and not self._closed
     if not self._told_of_end and self._setup is not None:
       then = "the with block ends" if in_block else "later steps are not merged"
-      _loop_place.announce(
+      place_lib.announce(
         f"the ddiloco run has reached its stop at round {role.round}; {then}"
       )
     self._told_of_end = True
@@ -284,12 +285,12 @@ class Island:
     not floating-point are passed through.
     """
     self.start()
-    leaves = _loop_leaves.numeric_leaves(state, "state")
-    floats = {n: x for n, x in leaves.items() if _loop_leaves.is_float(x)}
+    leaves = leaves_lib.numeric_leaves(state, "state")
+    floats = {n: x for n, x in leaves.items() if leaves_lib.is_float(x)}
     with self._working():
-      values = _loop_average.values_of(floats)
-      mean = self._role.average(_loop_average.digest_of(floats), values)
-      leaves |= _loop_average.leaves_of(mean, floats)
+      values = average_lib.values_of(floats)
+      mean = self._role.average(average_lib.digest_of(floats), values)
+      leaves |= average_lib.leaves_of(mean, floats)
     return jax.tree.structure(state).unflatten(leaves.values())
 
   # --- Leaving --------------------------------------------------------------

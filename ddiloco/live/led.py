@@ -18,14 +18,14 @@ import jax
 import numpy as np
 
 from ddiloco.algo import codecs
-from ddiloco.engine import _blocks, _params, _streams
-from ddiloco.engine._streams import Plan, Receiver, Source
+from ddiloco.engine._streaming import blocks, fragment_bytes, streams
+from ddiloco.engine._streaming.streams import Plan, Receiver, Source
 from ddiloco.engine.compute import JaxCompute, Restored
 from ddiloco.engine.learner_arrays import LearnerArrays, all_finite
 from ddiloco.engine.learner_bytes import Captured
 from ddiloco.engine.placing import Parts, parts_of
 from ddiloco.engine.records import Held, add_steps
-from ddiloco.live._spread import Gather, Scatter, send_shares
+from ddiloco.live._hosts.spread import Gather, Scatter, send_shares
 from ddiloco.live.checkpoint import checksums
 from ddiloco.live.island import Island, Line
 from ddiloco.live.log import logger
@@ -57,7 +57,7 @@ class Part:
     self._states: dict[str, Any] = {}  # those that a life may begin with
     self.arrays: LearnerArrays | None = None
     self.plan: Plan | None = None  # of the arrays that are expected
-    self.assembly: _blocks.Assembly | None = None  # what has come of them
+    self.assembly: blocks.Assembly | None = None  # what has come of them
     self.shown: Any = None  # arrays that the first process reads from
 
   def begin(
@@ -89,7 +89,7 @@ class Part:
         states[what] = compute.placed(m, states[value], blobs)
       case "expect":
         self.plan = self._plan(*value, *blobs)
-        self.assembly = _blocks.Assembly(self.plan.slots)
+        self.assembly = blocks.Assembly(self.plan.slots)
       case "finish":
         self._finish(value)
       case "show" if value == "anchors":
@@ -121,7 +121,7 @@ class Part:
       attempts = messages.decode(LearnerSnapshot, bytes(header)).attempts
       return compute.bytes(m).plan(compute.fresh(m), attempts)
     program, before = compute.model.program, self._states[state]
-    plan = _params.plan(compute.model.layout, program.params(before))
+    plan = fragment_bytes.plan(compute.model.layout, program.params(before))
     return plan._replace(
       build=lambda arrays: program.with_params(before, plan.build(arrays))
     )
@@ -197,25 +197,27 @@ class LedCompute:
 
   def donated(self, learner: int, data: bytes) -> str:
     """The state that a peer has given; `ValueError` if it is damaged."""
-    return _streams.received(self.state_receiver(learner), [data])
+    return streams.received(self.state_receiver(learner), [data])
 
   def state_receiver(self, learner: int) -> Receiver:
     """Does what `donated` does with bytes that arrive in pieces."""
     scatter = self._expect("donated")
     finish = functools.partial(self._finish, "donated")
-    return _streams.Feeder(self._part.plan, scatter, finish)
+    return streams.Feeder(self._part.plan, scatter, finish)
 
   def initial(self, learner: int, p: int) -> bytes:
     """The f32 bytes of fragment p of the program's initial parameters."""
     self.begin("show", "initial")
     params = self._part.shown
-    sources = _params.sources(self.model.layout, params, p)
+    sources = fragment_bytes.sources(self.model.layout, params, p)
     fetch = Gather(self._island, _SHOWN, params)
-    return b"".join(_streams.chunks(sources, fetch))
+    return b"".join(streams.chunks(sources, fetch))
 
   def placed(self, learner: int, state: str, params: Sequence[bytes]) -> str:
     """The state with these parameters, of every fragment; `ValueError`."""
-    _params.write(self.model.layout, params, self._expect("placed", state))
+    fragment_bytes.write(
+      self.model.layout, params, self._expect("placed", state)
+    )
     self._placed = list(params)
     return self._finish("placed")
 
@@ -229,7 +231,7 @@ class LedCompute:
     self, learner: int, header: LearnerSnapshot, data: bytes
   ) -> "_LedArrays":
     """The arrays of a life that goes on from a snapshot; `ValueError`."""
-    return _streams.received(self.arrays_receiver(learner, header), [data])
+    return streams.received(self.arrays_receiver(learner, header), [data])
 
   def arrays_receiver(self, learner: int, header: LearnerSnapshot) -> Receiver:
     """Does what `resumed_arrays` does with bytes that arrive in pieces."""
@@ -239,7 +241,7 @@ class LedCompute:
       return _LedArrays(self._part, self._island, self, [])
 
     scatter = self._expect("resumed", None, messages.encode(header))
-    return _streams.Feeder(self._part.plan, scatter, finish)
+    return streams.Feeder(self._part.plan, scatter, finish)
 
   def _expect(
     self, what: str, state: str | None = None, *blobs: bytes
@@ -352,7 +354,7 @@ class _LedArrays:
     anchors = self._part.shown
     fetch = Gather(self._island, _SHOWN, anchors)
     for p, ref in enumerate(refs):
-      data = b"".join(_streams.chunks(list(map(Source.of, anchors[p])), fetch))
+      data = b"".join(streams.chunks(list(map(Source.of, anchors[p])), fetch))
       if wire.matches(data, ref.params_checksum):
         self._held[p] = Held(ref, data)
 
@@ -391,7 +393,7 @@ class _Gathered:
       copy, tree = copied.state, copied._replace(state=copied.state.state)
     # While this generator has `copy`, the other processes keep theirs.
     fetch = Gather(self._island, copy.number, tree)
-    yield from _streams.chunks(self._layout.sources(fetch.tree), fetch)
+    yield from streams.chunks(self._layout.sources(fetch.tree), fetch)
 
 
 # --- What the others do -------------------------------------------------------

@@ -8,7 +8,7 @@ from collections.abc import Collection
 from typing import Any, NamedTuple
 
 from ddiloco.config import Config, LiveConfig
-from ddiloco.engine import _search
+from ddiloco.engine._run import search as search_lib
 from ddiloco.engine.ports import (
   Exchange,
   ExchangeError,
@@ -16,7 +16,8 @@ from ddiloco.engine.ports import (
   run_calls,
 )
 from ddiloco.engine.records import read_record
-from ddiloco.protocol import _coverage, keys, messages, wire
+from ddiloco.protocol import keys, messages, wire
+from ddiloco.protocol._data_order import coverage as coverage_lib
 from ddiloco.protocol.messages import Commit, Lease, Member
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.schedule import make_schedule
@@ -58,7 +59,7 @@ class View:
     default_factory=dict
   )
   live: LiveConfig = LiveConfig()  # of the run
-  coverage: _coverage.Coverage | None = None  # of the training data
+  coverage: coverage_lib.Coverage | None = None  # of the training data
 
   @property
   def round(self) -> int:
@@ -152,8 +153,8 @@ class Monitor:
     idle_s = time.monotonic() - max(view.commit_s, self._listed_s)
     if first or idle_s > _LIST_AFTER_S:  # the next ones may be swept long since
       self._listed_s = time.monotonic()
-      known = max(view.round, _search.first_round(view.commit))
-      search = _search.newest_round(self._schedule, known)
+      known = max(view.round, search_lib.first_round(view.commit))
+      search = search_lib.newest_round(self._schedule, known)
       if (newest := run_calls(search, self._exchange)) > view.round:
         self._see(keys.commit(newest))
 
@@ -186,7 +187,7 @@ class Monitor:
     if self.view.members != known:
       item = self._exchange.get(keys.DATA_ORDER)
       members = self.view.members.values()
-      self.view.coverage = _coverage.read(item and item.value, members)
+      self.view.coverage = coverage_lib.read(item and item.value, members)
 
   def _read(self, kind: type, key: str) -> Any:
     return read_record(kind, self._exchange.get(key))

@@ -15,10 +15,10 @@ from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.learner_arrays import LearnerArrays
 from ddiloco.engine.learner_bytes import Captured
 from ddiloco.engine.loading import Model, lay_out, make_codec
-from ddiloco.live import _loop_initial
-from ddiloco.live._loop_arrays import LoopArrays, Turn
-from ddiloco.live._loop_leaves import Leaves, Tree
-from ddiloco.live._loop_ties import Ties
+from ddiloco.live._loop import initial
+from ddiloco.live._loop.arrays import LoopArrays, Turn
+from ddiloco.live._loop.leaves import Leaves, Tree
+from ddiloco.live._loop.ties import Ties
 
 Tensors = dict[str, jax.Array]  # by their paths
 
@@ -51,13 +51,13 @@ class _Saved(_Parameters):
   """That program in other processes; it reads values only when it must."""
 
   def __init__(self, folder: pathlib.Path):
-    self._folder, self._shapes = folder, _loop_initial.shapes(folder)
+    self._folder, self._shapes = folder, initial.shapes(folder)
 
   def abstract_params(self) -> dict[str, jax.ShapeDtypeStruct]:
     return self._shapes
 
   def init(self) -> Tensors:
-    return _loop_initial.values(self._folder)
+    return initial.values(self._folder)
 
 
 _ELSEWHERE = (
@@ -76,8 +76,8 @@ def build(config: Config, learner: int | None, *, cache_dir: str) -> _Saved:
 
 def save(tensors: Tensors, cache_dir: pathlib.Path) -> None:
   """Leaves the initial parameters for `build`."""
-  _loop_initial.save_shapes(tensors, cache_dir)
-  _loop_initial.save_values(tensors, cache_dir)
+  initial.save_shapes(tensors, cache_dir)
+  initial.save_values(tensors, cache_dir)
 
 
 class OwnCompute(JaxCompute):

@@ -20,14 +20,10 @@ from msgspec.structs import replace
 
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError
-from ddiloco.engine import (
-  _background,
-  _data_record,
-  _dealer,
-  _search,
-  _steering,
-  snapshots,
-)
+from ddiloco.engine import snapshots
+from ddiloco.engine._data import claims, data_record
+from ddiloco.engine._run import search, steering
+from ddiloco.engine._syncer import background
 from ddiloco.engine.ports import (
   DamagedRun,
   Exchange,
@@ -41,7 +37,7 @@ from ddiloco.engine.records import (
   read_members,
 )
 from ddiloco.engine.sealing import SealedExchange
-from ddiloco.live import _consent
+from ddiloco.live._run import consent
 from ddiloco.live.log import logger
 from ddiloco.live.workdir import config_of_run, exchange_url, read_start
 from ddiloco.protocol import keys, messages, wire
@@ -167,7 +163,7 @@ def config_of(
 ) -> Config:
   """The config that a run has now, for so many learners."""
   config = config_of_run(workdir, exchange)
-  _consent.require(config, workdir, how="give the run's --config")
+  consent.require(config, workdir, how="give the run's --config")
   values = config.to_dict()
   if learners is not None:
     values["learners"]["count"] = learners
@@ -242,7 +238,7 @@ def newest(source: SealedExchange, config: Config) -> Cut:
 
   def read(p: int, ref: FragmentState) -> Job:
     scratch = SyncerArrays(old, layout, make_codec(old))
-    found = yield from _background.read_fragment(p, ref, scratch)
+    found = yield from background.read_fragment(p, ref, scratch)
     if found.warning:
       raise ValueError(found.warning.partition(". ")[0])
     return found.params, found.outer
@@ -269,8 +265,8 @@ def newest(source: SealedExchange, config: Config) -> Cut:
 
 def _kept_rounds(source: Exchange, first: Commit, config: Config) -> list[int]:
   """The rounds whose commits retention may have left, newest first."""
-  schedule, known = make_schedule(config.sync), _search.first_round(first)
-  t = run_calls(_search.newest_round(schedule, known), source)
+  schedule, known = make_schedule(config.sync), search.first_round(first)
+  t = run_calls(search.newest_round(schedule, known), source)
   oldest = max(t - 3 * schedule.interval, 0)
   return [u for u in range(t, oldest, -1) if schedule.is_round(u)]
 
@@ -289,21 +285,21 @@ def restore(
       f"{target.url} holds a run already. Choose another --into (or another "
       "--into_exchange), or resume that run with ddiloco local."
     )
-  shared = run_calls(_dealer.is_shared(config, first.genesis), source)
+  shared = run_calls(claims.is_shared(config, first.genesis), source)
   try:
     _copy(source, cut, target)
   except ValueError as error:
     raise _unusable(source, t, error) from error
   run_id = uuid.uuid4().hex
-  _data_record.copy(source, first, target, run_id)
+  data_record.copy(source, first, target, run_id)
   if (tied := source.get(keys._TIED)) is not None:
     target.put(keys._TIED, tied.value, durable=True)
-  if shared and not _dealer.carry_over(source, t, target, run_id):
+  if shared and not claims.carry_over(source, t, target, run_id):
     logger.warning(
       "the run's record of its data order is missing or damaged, so the "
       "restored run reads the data from the beginning"
     )
-  started = _steering.inherited(config, first.genesis)
+  started = steering.inherited(config, first.genesis)
   genesis = replace(
     first.genesis,
     config=wire.canonical_json(started.to_dict()).decode(),
@@ -316,7 +312,7 @@ def restore(
   first = replace(first, run_id=run_id, genesis=genesis, stored=None)
   zero = messages.encode(first)
   commit = restored(manifest, run_id, wire.sha256(zero))
-  changes = _steering.resume(config, genesis, commit, run_id, "restore")
+  changes = steering.resume(config, genesis, commit, run_id, "restore")
   run_calls(changes, target)
   target.put(keys.commit(t), messages.encode(commit), durable=True)
   target.put(keys.commit(0), zero, durable=True)

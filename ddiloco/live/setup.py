@@ -12,7 +12,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from ddiloco.config import Config
-from ddiloco.engine import _run_data, startup
+from ddiloco.engine import startup
+from ddiloco.engine._data import run_data
 from ddiloco.engine.actor import Life, Place
 from ddiloco.engine.compute import JaxCompute, _model_bytes
 from ddiloco.engine.loading import Model
@@ -21,7 +22,7 @@ from ddiloco.engine.ports import Job
 from ddiloco.engine.records import read_params
 from ddiloco.engine.sealing import RunKey, SealedExchange
 from ddiloco.engine.version import code_version
-from ddiloco.live._releases import has_ended
+from ddiloco.live._run.releases import has_ended
 from ddiloco.live.checkpoint import Checkpoints
 from ddiloco.live.children import on_signals
 from ddiloco.live.driver import Driver, Observe, run_job
@@ -45,7 +46,7 @@ class Setup:
   exchange: SealedExchange
   interrupt: threading.Event
   compute: JaxCompute
-  data: _run_data.RunData | None = None  # None: the program has its own data
+  data: run_data.RunData | None = None  # None: the program has its own data
 
   @property
   def model(self) -> Model:
@@ -132,7 +133,7 @@ class Setup:
 class _CheckedCompute(JaxCompute):
   """Checks the data too when a role checks that it fits the run."""
 
-  data: _run_data.RunData
+  data: run_data.RunData
 
   def check(self, genesis: Genesis) -> Mapping[str, tuple[Any, Any]]:
     """See `JaxCompute.check`."""
@@ -169,10 +170,10 @@ def open_setup(
     **store_options(config.live, near=learner is None),
     interrupt=interrupt,
   )
-  data = _run_data.RunData(config, store, interrupt)
+  data = run_data.RunData(config, store, interrupt)
   compute = _CheckedCompute(
     config,
-    _run_data.cache_dir(str(workdir / "cache"), data, config),
+    run_data.cache_dir(str(workdir / "cache"), data, config),
     learner,
     lambda learner: Checkpoints(checkpoints_of(config.live, workdir, learner)),
     lazy=learner is None,

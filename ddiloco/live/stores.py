@@ -45,7 +45,7 @@ _QUEUES = (
   "data_copy_concurrency",
 )
 _RECORD_REQUESTS = 64
-_BULK_REQUESTS = 256  # more than `_link` lets through, so that it alone decides
+_BULK_REQUESTS = 256  # above the limit of `scheduler`, which alone decides
 
 # A connection on which nothing moves for so long is given up and tried anew.
 _STALLED = {

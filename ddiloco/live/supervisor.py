@@ -14,9 +14,10 @@ from typing import Any
 
 from ddiloco import _shipped
 from ddiloco.config import Config, ConfigError
-from ddiloco.engine import _data_record
+from ddiloco.engine._data import data_record
 from ddiloco.engine.ports import DamagedRun, ExchangeError
-from ddiloco.live import _terminal, accelerators
+from ddiloco.live import accelerators
+from ddiloco.live._launcher import terminal
 from ddiloco.live.children import (
   STOP_S,
   Child,
@@ -104,7 +105,7 @@ class Supervisor:
 
     Processes have `stop_s` for a graceful end, and more for a large model.
     """
-    with _terminal.on_hangup(self._hang_up):
+    with terminal.on_hangup(self._hang_up):
       return self._run(faults, stop_s)
 
   def _hang_up(self) -> None:
@@ -306,7 +307,7 @@ class Supervisor:
     if self._data_told or not stepped or self.view.commit is None:
       return
     try:
-      summary = _data_record.summary_of(self._exchange) or {}
+      summary = data_record.summary_of(self._exchange) or {}
     except ExchangeError:
       return
     except (ConfigError, DamagedRun):

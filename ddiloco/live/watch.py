@@ -10,7 +10,8 @@ from ddiloco.engine.records import read_record
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live.monitor import RUNNING, STARTING, Monitor, Speed
 from ddiloco.live.workdir import read_start
-from ddiloco.protocol import _course, keys
+from ddiloco.protocol import keys
+from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Lease, Member
 from ddiloco.protocol.rules import _rules_without_run
 from ddiloco.report.formats import (
@@ -79,7 +80,7 @@ class Watch:
     leases, before = self._leases(), dict(view.members)
     merging = False
     while True:
-      self.over = _course.ended(self._rules, view.commit)
+      self.over = course.ended(self._rules, view.commit)
       merging = merging or self._leases() != leases
       silent = [
         i
@@ -102,7 +103,7 @@ class Watch:
         learners[i] = learner._replace(state="slow")
     troubles = self._troubles(learners, merging)
     self.healthy = not troubles
-    changes = _course.sentences(_course.of(view.commit).changes)
+    changes = course.sentences(course.of(view.commit).changes)
     lines = [self._headline(), *changes, *_table(learners), *troubles]
     return _printable("\n".join(lines))
 
@@ -155,7 +156,7 @@ class Watch:
 
   def _headline(self) -> str:
     commit = self._monitor.view.commit
-    stop = _course.steered(self.config, commit).stop
+    stop = course.steered(self.config, commit).stop
     speed = self._monitor.view.speed_of_all()
     parts, left_s = [], []
     for name, done, end, rate in (
@@ -170,7 +171,7 @@ class Watch:
       return f"finished: {', '.join(parts)}"
     if speed.tokens:
       parts.append(str(speed))
-    if _course.is_ending(commit):
+    if course.is_ending(commit):
       parts.append("merging the last steps")
     elif left_s:
       parts.append(f"ends in about {duration(min(left_s) * SECOND_NS)}")

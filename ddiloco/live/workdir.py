@@ -12,7 +12,7 @@ from typing import IO, Any
 import ddiloco
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError, LiveConfig, _steerable
-from ddiloco.engine import _steering
+from ddiloco.engine._run import steering
 from ddiloco.engine.ports import ExchangeError, run_calls
 from ddiloco.engine.records import read_record
 from ddiloco.engine.sealing import (
@@ -21,10 +21,12 @@ from ddiloco.engine.sealing import (
   RunKey,
   SealedExchange,
 )
-from ddiloco.live import _releases, store_check, store_errors
+from ddiloco.live import store_check, store_errors
+from ddiloco.live._run import releases
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.live.monitor import Monitor
-from ddiloco.protocol import _course, keys, messages, wire
+from ddiloco.protocol import keys, messages, wire
+from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Commit
 from ddiloco.report.run import read_first
 from ddiloco.report.workdir import RESOLVED, read_config
@@ -99,7 +101,7 @@ def open_exchange(
     store = TensorStoreExchange(url, **options)
   except ValueError as error:
     raise ConfigError(f"--exchange: {error}") from error
-  return _releases.GuardedExchange(store, key, url)
+  return releases.GuardedExchange(store, key, url)
 
 
 def store_options(live: LiveConfig, *, near: bool = False) -> dict[str, Any]:
@@ -126,10 +128,10 @@ def check_releases(exchange: SealedExchange) -> None:
   from `open_exchange` makes the same check.
   """
   try:
-    if isinstance(exchange, _releases.GuardedExchange):
+    if isinstance(exchange, releases.GuardedExchange):
       exchange.check_peers()
     else:
-      _releases.check_peers(exchange)
+      releases.check_peers(exchange)
   except ExchangeError as error:
     raise ConfigError(f"--exchange cannot be used: {error}") from error
 
@@ -234,8 +236,8 @@ def config_of_run(workdir: pathlib.Path, exchange: SealedExchange) -> Config:
 def _launched_config(exchange: SealedExchange) -> Config:
   """The config of a run's start, with the schedules of its last resume."""
   first, config = read_start(exchange)
-  changes = _course.of(_newest(exchange, config) or first).changes
-  launched = _course.launched(first.genesis, changes)
+  changes = course.of(_newest(exchange, config) or first).changes
+  launched = course.launched(first.genesis, changes)
   return _steerable.with_values(config, launched)
 
 
@@ -258,8 +260,8 @@ def _request_changes(exchange: SealedExchange, config: Config) -> list[str]:
     return []
   first, started = read_start(exchange)
   config_lib.check_resumable(started, config)
-  job = _steering.resume(config, first.genesis, newest, uuid.uuid4().hex)
-  return _steering.overridden(config, run_calls(job, exchange))
+  job = steering.resume(config, first.genesis, newest, uuid.uuid4().hex)
+  return steering.overridden(config, run_calls(job, exchange))
 
 
 def if_over(exchange: SealedExchange, config: Config) -> str:
@@ -271,9 +273,9 @@ def if_over(exchange: SealedExchange, config: Config) -> str:
     text = json.dumps(config.to_dict())
     genesis = messages.Genesis(text, config.digest, messages.NO_LAYOUT, "")
   where = config, genesis, newest
-  if not run_calls(_steering.is_over(*where), exchange):
+  if not run_calls(steering.is_over(*where), exchange):
     return ""
-  steered = run_calls(_steering.resumed_config(*where), exchange)
+  steered = run_calls(steering.resumed_config(*where), exchange)
   return _how_to_go_on(config, steered, newest)
 
 

@@ -10,8 +10,8 @@ import optax
 
 from ddiloco import extensions
 from ddiloco.config import ConfigError, InnerConfig
-from ddiloco.engine._extensions import host_device
-from ddiloco.engine._importing import Misfit, blamed, load_function
+from ddiloco.engine._user_code.extension_checks import host_device
+from ddiloco.engine._user_code.importing import Misfit, blamed, load_function
 
 _OPTIMIZER = (
   "An inner optimizer takes (inner, axes), and returns an "

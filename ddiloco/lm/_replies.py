@@ -3,14 +3,14 @@
 from collections.abc import Sequence
 
 from ddiloco.config import ConfigError
-from ddiloco.lm import _chat
+from ddiloco.lm._hf import chat
 from ddiloco.lm.scoring import Scorer
 
 
 def generate(
   scorer: Scorer,
-  encoder: _chat.Encoder,
-  chats: Sequence[_chat.Turns],
+  encoder: chat.Encoder,
+  chats: Sequence[chat.Turns],
   *,
   tokens: int,
   temperature: float,

@@ -4,7 +4,7 @@ Text is tokenised once, into a directory of its own:
 
   train.bin, heldout.bin   token ids, a separator before each document
   train.index, heldout.index
-                           checksums and marks of each block (see `_blocks`)
+                           checksums and marks of each block (`block_index`)
   train.documents, heldout.documents
                            of each document, its start, the length of its
                            prompt in tokens, and the index of its label
@@ -34,12 +34,15 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ddiloco.config import Config, ConfigError, DataConfig
-from ddiloco.engine import _data_record, _run_data
-from ddiloco.engine._data_record import Record
-from ddiloco.engine._run_data import Opened, Pin
+from ddiloco.engine._data import data_record, run_data
+from ddiloco.engine._data.data_record import Record
+from ddiloco.engine._data.run_data import Opened, Pin
 from ddiloco.engine.loading import load_function
-from ddiloco.lm import _chat, _earlier_cache, _hub, _manifest, _store, documents
-from ddiloco.lm._windows import StoredWindows
+from ddiloco.lm import documents
+from ddiloco.lm._hf import chat, hub
+from ddiloco.lm._tokens import earlier_cache, token_store
+from ddiloco.lm._tokens import manifest as manifest_lib
+from ddiloco.lm._tokens.windows import StoredWindows
 from ddiloco.lm.data import Batch, Data, Labels, optional_arrays
 from ddiloco.lm.tokenizer import (
   ByteTokenizer,
@@ -91,7 +94,7 @@ def _open_data(config: Config, cache_dir: str | None) -> tuple[Data, Record]:
           f"{limit}. Set data.tokenizer='bpe' and data.vocab_size={ids}."
         )
       opened = _describe_samples(data)
-      if run := _run_data.run_of(cache_dir, config):
+      if run := run_data.run_of(cache_dir, config):
         run.pin()
         run.report(opened)
       return data, opened.record
@@ -120,9 +123,9 @@ def _open_data(config: Config, cache_dir: str | None) -> tuple[Data, Record]:
 def _describe_samples(data: Data) -> Opened:
   """What can be told of a function's samples without making them all."""
   definition = getattr(data.tokenizer, "definition", "")
-  tokenizer = _data_record.digest(definition)
+  tokenizer = data_record.digest(definition)
   size = f"{len(data.train):,} samples and {len(data.heldout):,} held out"
-  fingerprint = _data_record.fingerprint([tokenizer, size])
+  fingerprint = data_record.fingerprint([tokenizer, size])
   return Opened(
     Record(fingerprint, tokenizer, custom=True, size=size), definition
   )
@@ -251,26 +254,30 @@ def load_corpus(
   return _corpus_of(*_load(config, cache_dir)[:2])
 
 
-def _corpus_of(found: "Corpus | _store.Store", tokenizer: Tokenizer) -> Corpus:
+def _corpus_of(
+  found: "Corpus | token_store.Store", tokenizer: Tokenizer
+) -> Corpus:
   if isinstance(found, Corpus):
     return found
-  tables = map(found.table, _manifest.STREAMS)
+  tables = map(found.table, manifest_lib.STREAMS)
   return Corpus(found.train, found.heldout, tokenizer, *tables, found.labels)
 
 
 def _load(
   config: Config, cache_dir: str | None
-) -> tuple["Corpus | _store.Store", Tokenizer, Record]:
+) -> tuple["Corpus | token_store.Store", Tokenizer, Record]:
   """The tokens, checked against the run that `cache_dir` may belong to."""
   if not cache_dir:
     with tempfile.TemporaryDirectory() as scratch:
       return _load(config, scratch)  # what is mapped may be deleted
   data, cache = config.data, pathlib.Path(cache_dir)
-  run = _run_data.run_of(cache_dir, config)
+  run = run_data.run_of(cache_dir, config)
   pin = run and run.pin() or Pin(Record(), None)
   found = None
   if pin.any_copy:
-    found = _store.find(sorted(cache.glob("tokens-*")), pin.record.fingerprint)
+    found = token_store.find(
+      sorted(cache.glob("tokens-*")), pin.record.fingerprint
+    )
   if found is None and documents.is_prepared(data):
     found, record = _open_folder(data.path, data, pin, cache)
   else:
@@ -289,13 +296,13 @@ def _load(
 
 def _run_recipe(
   config: Config, cache: pathlib.Path, pin: Pin
-) -> tuple[_Recipe | None, _earlier_cache.Earlier | None]:
+) -> tuple[_Recipe | None, earlier_cache.Earlier | None]:
   """The run's tokenizer, if it has one, and the earlier tokens that show it."""
   if pin.tokenizer is not None:
     template = pin.record.template
-    own = "" if template == _chat.DEFAULT.to_json() else template
+    own = "" if template == chat.DEFAULT.to_json() else template
     return _Recipe(pin.tokenizer, own), None
-  earlier = pin.record.legacy and _earlier_cache.find(cache, config)
+  earlier = pin.record.legacy and earlier_cache.find(cache, config)
   if not earlier:
     return None, None
   with contextlib.suppress(ConfigError):  # The file may be gone by now.
@@ -308,7 +315,7 @@ def _run_tokenizer(
   config: Config, cache_dir: str | None
 ) -> tuple[Tokenizer, str] | None:
   """A run's tokenizer and chat template, if they are known without its data."""
-  run = _run_data.run_of(cache_dir, config)
+  run = run_data.run_of(cache_dir, config)
   data = config.data
   if not run and data.source == "sotu" and data.tokenizer == "file":
     # Sampling from a checkpoint must not tokenize the default corpus first.
@@ -325,21 +332,23 @@ def _run_tokenizer(
   return tokenizer, pin.record.template or recipe.template
 
 
-def _tokenized(config: Config, cache: pathlib.Path, pin: Pin) -> _store.Store:
+def _tokenized(
+  config: Config, cache: pathlib.Path, pin: Pin
+) -> token_store.Store:
   """The text's tokens in the cache, made with the run's tokenizer, if any."""
   recipe, earlier = _run_recipe(config, cache, pin)
   recipe = (recipe or _recipe_of(config))._replace(legacy=pin.record.legacy)
 
-  def opened(folder: pathlib.Path) -> _store.Store:
-    place = _manifest.Folder(str(folder))
-    return _store.Store(place, place.read())
+  def opened(folder: pathlib.Path) -> token_store.Store:
+    place = manifest_lib.Folder(str(folder))
+    return token_store.Store(place, place.read())
 
   if config.data.tokenizer == "bpe" and recipe.definition:
     # The process that trained the BPE could not name its tokens after it.
     key = text_key(config, recipe._replace(definition=None))
     if (folder := cache / f"tokens-{key}").is_dir():
       store = opened(folder)
-      if store.tokenizer == _data_record.digest(recipe.definition):
+      if store.tokenizer == data_record.digest(recipe.definition):
         return store
   folder = cache / f"tokens-{text_key(config, recipe)}"
   if not folder.is_dir():
@@ -347,7 +356,7 @@ def _tokenized(config: Config, cache: pathlib.Path, pin: Pin) -> _store.Store:
   store = opened(folder)
   if earlier is not None and config.data.accept != store.fingerprint:
     if change := earlier.change(folder):
-      raise _run_data.refusal(config, change, store.fingerprint)
+      raise run_data.refusal(config, change, store.fingerprint)
   return store
 
 
@@ -365,11 +374,11 @@ def open_tokens(folder: pathlib.Path, data: DataConfig) -> Corpus:
 
 def _open_folder(
   where: str, data: DataConfig, pin: Pin, cache: pathlib.Path
-) -> tuple["Corpus | _store.Store", Record]:
+) -> tuple["Corpus | token_store.Store", Record]:
   """Prepared tokens of any release, and what a run records of them."""
-  folder = _manifest.Folder(where)
+  folder = manifest_lib.Folder(where)
   if about := folder.read():
-    store = _store.Store(folder, about)
+    store = token_store.Store(folder, about)
     return store, _check_store(store, data, pin)
   path = pathlib.Path(folder.where)
   if not folder.is_local:
@@ -382,18 +391,20 @@ def _open_folder(
     path = _fetched(where, cache)
   corpus = _open_without_index(path, data)
   return corpus, Record(
-    fingerprint=_data_record.fingerprint(_read_manifest(path)["files"]),
-    tokenizer=_data_record.digest(corpus.tokenizer.definition),
+    fingerprint=data_record.fingerprint(_read_manifest(path)["files"]),
+    tokenizer=data_record.digest(corpus.tokenizer.definition),
     legacy=pin.record.legacy,
     size=_size(corpus),
   )
 
 
-def _size(tokens: "Corpus | _store.Store") -> str:
+def _size(tokens: "Corpus | token_store.Store") -> str:
   return f"{len(tokens.train):,} tokens and {len(tokens.heldout):,} held out"
 
 
-def _check_store(store: _store.Store, data: DataConfig, pin: Pin) -> Record:
+def _check_store(
+  store: token_store.Store, data: DataConfig, pin: Pin
+) -> Record:
   """What a run records of a store; `ConfigError` unless the config fits it."""
   theirs = dict(store.options)
   if data.tokenizer == "file" or pin.tokenizer is not None:
@@ -419,7 +430,9 @@ def _check_store(store: _store.Store, data: DataConfig, pin: Pin) -> Record:
   )
 
 
-def _tokenizer_of(store: _store.Store, data: DataConfig, pin: Pin) -> Tokenizer:
+def _tokenizer_of(
+  store: token_store.Store, data: DataConfig, pin: Pin
+) -> Tokenizer:
   """A store's tokenizer. Within a run, the file of the config has no say."""
   is_known = store.tokenizer == pin.record.tokenizer
   definition = pin.tokenizer if is_known else None
@@ -435,7 +448,7 @@ def _check_tokenizer_file(
 ) -> None:
   if not data.tokenizer_path:
     return
-  file = _hub.tokenizer_file(data.tokenizer_path)
+  file = hub.tokenizer_file(data.tokenizer_path)
   if file.is_file() and file.read_text("utf-8") != definition:
     raise ConfigError(
       f"the tokens of {folder} were made with another tokenizer than "
@@ -517,7 +530,7 @@ def _damaged(path: pathlib.Path, what: str) -> ConfigError:
 def _fetched(url: str, cache: pathlib.Path) -> pathlib.Path:
   """The copy of a bucket's directory, which is made if there is none."""
   try:
-    store = _manifest.Folder(url).store
+    store = manifest_lib.Folder(url).store
     manifest = store.read(MANIFEST).result().value
     if not manifest:
       raise ValueError(f"there is no {MANIFEST}")

@@ -18,7 +18,8 @@ import numpy as np
 
 from ddiloco.algo.fragments import named_leaves
 from ddiloco.config import Config, ConfigError, InitConfig, ModelConfig
-from ddiloco.lm import _chat, _hub, _origin, families, weights
+from ddiloco.lm import families, weights
+from ddiloco.lm._hf import chat, hub, origin
 from ddiloco.lm.tokenizer import vocab_size
 from ddiloco.lm.writing import new_directory
 
@@ -37,7 +38,7 @@ def write(
   tokenizer: Any | None,
   facts: Mapping[str, Any],
   dtype: str | None = None,
-  chat_template: _chat.Template | None = None,
+  chat_template: chat.Template | None = None,
 ) -> None:
   """Writes an export, whole or not at all, in one of `weights.FORMATS`.
 
@@ -46,7 +47,7 @@ def write(
   and defaults to that of the checkpoint that the run started from.
   """
   check(output, format, config.model)
-  original = _origin.released_config(config)
+  original = origin.released_config(config)
   params = jax.device_get(params)
   named = {name: np.asarray(x) for name, x in named_leaves(params)}
   about = {
@@ -59,14 +60,14 @@ def write(
     "sha256": {name: _digest(x) for name, x in named.items()},
   }
   if original:
-    about[_origin.KEY] = original
+    about[origin.KEY] = original
   try:
     with new_directory(output) as draft:
       if tokenizer is not None and tokenizer.definition:
         (draft / weights.TOKENIZER).write_text(tokenizer.definition, "utf-8")
-        _origin.copy_tokenizer_settings(draft, config)
+        origin.copy_tokenizer_settings(draft, config)
         if chat_template is not None:
-          _origin.write_template(draft, chat_template)
+          origin.write_template(draft, chat_template)
       if format == "transformers":
         families.write(
           draft,
@@ -75,7 +76,7 @@ def write(
           vocab_size(config.data),
           facts,
           original=original or _first_config(config, tokenizer),
-          dtype=dtype or _origin.dtype_of(original),
+          dtype=dtype or origin.dtype_of(original),
         )
         if (draft / weights.TOKENIZER).exists():
           weights.write_beside(draft, "")
@@ -141,7 +142,7 @@ def load(init: InitConfig, model: ModelConfig, like: Any) -> Any:
 
   They must have the shapes of the `like` ones. Raises `ConfigError`.
   """
-  path = _hub.folder(init.path)
+  path = hub.folder(init.path)
   if init.sha256 and (digest := weights.digest(path)) != init.sha256:
     raise ConfigError(
       f"init.path = {init.path!r} has changed: its SHA-256 is {digest[:12]}, "
@@ -245,7 +246,7 @@ def _check_model(
 
 def check_tokenizer(config: Config, tokenizer: Any) -> None:
   """`ConfigError` if an export was trained with another tokenizer."""
-  path = _hub.folder(config.init.path)
+  path = hub.folder(config.init.path)
   if weights.is_released(path):
     file = path / weights.TOKENIZER
     if file.exists() and file.read_text("utf-8") != tokenizer.definition:

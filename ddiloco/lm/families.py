@@ -17,7 +17,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ddiloco.config import ConfigError, ModelConfig
-from ddiloco.lm import _origin, weights
+from ddiloco.lm import weights
+from ddiloco.lm._hf import origin
 from ddiloco.lm.tokenizer import padded_vocab
 
 _LOCAL, _GLOBAL = "sliding_attention", "full_attention"
@@ -440,7 +441,7 @@ def write(
   """
   family = family_of(model)
   described = describe(model, vocab_size)
-  about = _origin.merged_config(described, original or {}, dtype)
+  about = origin.merged_config(described, original or {}, dtype)
   about["exported"] = dict(facts)
   text = json.dumps(about, indent=2) + "\n"
   (folder / weights.RELEASED).write_text(text, encoding="utf-8")

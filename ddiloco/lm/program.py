@@ -13,9 +13,12 @@ from jax.sharding import AbstractMesh, AxisType, Mesh
 
 from ddiloco.algo.fragments import Piece
 from ddiloco.config import Config, ConfigError, island_mesh, learner_value
-from ddiloco.engine._data_record import Record
+from ddiloco.engine._data.data_record import Record
 from ddiloco.engine.placing import put
-from ddiloco.lm import _chat, _order, _windows, export, flops, partition
+from ddiloco.lm import export, flops, partition
+from ddiloco.lm._hf import chat
+from ddiloco.lm._tokens import order
+from ddiloco.lm._tokens import windows as windows_lib
 from ddiloco.lm.corpus import _open_data, _run_tokenizer
 from ddiloco.lm.data import Batch, Data, optional_arrays
 from ddiloco.lm.model import CHANNELS
@@ -85,7 +88,7 @@ class LanguageModel:
     self._cache_dir = cache_dir
     self._steered = config.inner
     self._scorers: dict[int, Scorer] = {}  # by their rows; compiled once
-    self._look_ahead: _windows.LookAhead | None = None
+    self._look_ahead: windows_lib.LookAhead | None = None
     self._has_stepped = False
     self._trainer = make_trainer(
       config.model,
@@ -185,9 +188,9 @@ class LanguageModel:
     self._has_stepped = True
     # A caller may step on batches of its own, without any data.
     windows = self._data.train if "_opened" in vars(self) else None
-    if not isinstance(windows, _windows.StoredWindows):
+    if not isinstance(windows, windows_lib.StoredWindows):
       return
-    self._look_ahead = _windows.LookAhead(windows)
+    self._look_ahead = windows_lib.LookAhead(windows)
     rows, where = range(self.samples_per_step), self._trainer.rows
     if not where.is_fully_addressable:
       indices = where.addressable_devices_indices_map((len(rows),))
@@ -264,10 +267,10 @@ class LanguageModel:
     return self._tokenizer_and_template[0]
 
   @property
-  def chat_template(self) -> _chat.Template | None:
+  def chat_template(self) -> chat.Template | None:
     """The template of the run's tokenizer or its chats; None if it has none."""
     text = self._tokenizer_and_template[1]
-    return _chat.Template.from_json(text) if text else None
+    return chat.Template.from_json(text) if text else None
 
   @property
   def data_fingerprint(self) -> str:
@@ -281,8 +284,8 @@ class LanguageModel:
     and what is made from it is in the cache when learners come.
     """
     batch_size = max(self._config.learners.batch_size)
-    _order.Reader(lambda: self._data, self._config, 0, batch_size).check()
-    if warning := _order.unread_shards(self._config):
+    order.Reader(lambda: self._data, self._config, 0, batch_size).check()
+    if warning := order.unread_shards(self._config):
       _logger.warning("%s", warning)
     if self._config.init.path:
       export.check_tokenizer(self._config, self.tokenizer)
@@ -319,18 +322,18 @@ class LanguageModel:
     return self._opened[0]
 
   @property
-  def _data_order(self) -> _order.Reader:
-    """How the engine chooses this learner's samples (`engine._feed`)."""
+  def _data_order(self) -> order.Reader:
+    """How the engine chooses this learner's samples (`engine._data.feed`)."""
     return self._reader
 
   @functools.cached_property
-  def _reader(self) -> _order.Reader:
+  def _reader(self) -> order.Reader:
     if self._learner is None:
       raise ValueError(
         "batch() of a program without a learner: only learners have a data "
         "shard. Build it with the learner's number."
       )
-    return _order.Reader(
+    return order.Reader(
       lambda: self._data, self._config, self._learner, self.samples_per_step
     )
 

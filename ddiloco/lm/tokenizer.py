@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 
 from ddiloco.config import Config, ConfigError, DataConfig
-from ddiloco.lm import _hub
+from ddiloco.lm._hf import hub
 
 _BYTE_SEPARATOR = 256
 
@@ -121,7 +121,7 @@ def _of_definition(definition: str, limit: int | None = None) -> Tokenizer:
 
 def tokenizer_file(config: Config) -> pathlib.Path:
   """The tokenizer.json that a config names, or that of its checkpoint."""
-  return _hub.tokenizer_file(config.data.tokenizer_path or config.init.path)
+  return hub.tokenizer_file(config.data.tokenizer_path or config.init.path)
 
 
 def from_file(path: pathlib.Path) -> TrainedTokenizer:

@@ -12,7 +12,7 @@ import shutil
 from typing import Any
 
 from ddiloco.config import Config, ConfigError
-from ddiloco.lm import _hub
+from ddiloco.lm._hf import hub
 
 FORMATS = ("orbax", "safetensors", "transformers")
 RELEASED = "config.json"  # of a checkpoint as `transformers` has it
@@ -28,8 +28,8 @@ def pinned(config: Config) -> Config:
   """The config with the digest of what it starts from, if it has none yet."""
   if not config.init.path or config.init.sha256:
     return config
-  path = _hub.pinned(config.init.path)
-  return config.with_keys("init", path=path, sha256=digest(_hub.folder(path)))
+  path = hub.pinned(config.init.path)
+  return config.with_keys("init", path=path, sha256=digest(hub.folder(path)))
 
 
 def digest(path: pathlib.Path) -> str:
@@ -114,7 +114,7 @@ def write_beside(folder: pathlib.Path, start: str) -> None:
   """
   ours, theirs = (pathlib.Path(x) / TOKENIZER for x in (folder, start))
   if start and theirs.is_file() and theirs.read_bytes() == ours.read_bytes():
-    for name in _hub.TOKENIZER_SETTINGS:
+    for name in hub.TOKENIZER_SETTINGS:
       if theirs.with_name(name).is_file():
         shutil.copyfile(theirs.with_name(name), folder / name)
   if not (folder / _ABOUT_TOKENIZER).exists():

@@ -18,9 +18,15 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ddiloco.config import Config, ConfigError, DataConfig
-from ddiloco.engine import _data_record
-from ddiloco.lm import _chat, _manifest, _stream_writer, _token_files, documents
-from ddiloco.lm._manifest import MANIFEST, digest  # noqa: F401
+from ddiloco.engine._data import data_record
+from ddiloco.lm import documents
+from ddiloco.lm._hf import chat
+from ddiloco.lm._tokens import manifest as manifest_lib
+from ddiloco.lm._tokens import stream_writer, token_files
+from ddiloco.lm._tokens.manifest import (
+  MANIFEST,
+  digest,  # noqa: F401
+)
 from ddiloco.lm.tokenizer import (
   Tokenizer,
   _of_definition,
@@ -53,8 +59,8 @@ def _recipe_of(config: Config) -> _Recipe:
   if config.data.tokenizer != "file":
     return _Recipe("" if config.data.tokenizer == "byte" else None)
   definition = read_tokenizer(config).definition
-  template = _chat.read_template(tokenizer_file(config).parent)
-  own = "" if template == _chat.DEFAULT else template.to_json()
+  template = chat.read_template(tokenizer_file(config).parent)
+  own = "" if template == chat.DEFAULT else template.to_json()
   return _Recipe(definition, own)
 
 
@@ -64,7 +70,7 @@ def text_key(config: Config, recipe: _Recipe | None = None) -> str:
   files = documents.stamps(config, legacy=recipe.legacy)
   # The path and the options are for functions that bring documents.
   facts = [data.source, data.path, options(data), documents.label_kind(data)]
-  facts += [files, config.to_dict()["options"], recipe, _manifest.VERSION]
+  facts += [files, config.to_dict()["options"], recipe, manifest_lib.VERSION]
   return hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:32]
 
 
@@ -133,7 +139,7 @@ class Bucket:
     """
     self._url, self._folder = url, folder
     with self._explained():
-      self._store = _token_files.open_store(url)
+      self._store = token_files.open_store(url)
       if self._store.read(folder + MANIFEST).result().value:
         raise ValueError("it has tokens already")
       self._store[folder + _MADE_OF] = b"trial"
@@ -143,9 +149,9 @@ class Bucket:
     """Moves tokens there, in pieces; nobody reads them without the manifest."""
     manifest = (folder / MANIFEST).read_bytes()
     files = json.loads(manifest)["about"]["files"]
-    if about := _manifest.decode(manifest, str(folder), MANIFEST):
+    if about := manifest_lib.decode(manifest, str(folder), MANIFEST):
       about = msgspec.structs.replace(about, piece_bytes=PIECE_BYTES)
-      manifest = _manifest.encode(about)
+      manifest = manifest_lib.encode(about)
     with self._explained():
       for name, facts in files.items():
         with open(folder / name, "rb") as file:
@@ -186,11 +192,11 @@ def write_tokens(
   numbers = {name: i for i, name in enumerate(survey.labels)}
   with (_kept_directory if resumable else new_tokens)(folder) as draft:
     tokenizer = _tokenizer(draft, config, survey, recipe, key)
-    template = recipe.template or _chat.DEFAULT.to_json()
+    template = recipe.template or chat.DEFAULT.to_json()
     with (
-      _stream_writer.Encoder(tokenizer, template) as encoder,
-      _stream_writer.Writer(draft, "train", encoder) as train,
-      _stream_writer.Writer(draft, "heldout", encoder) as heldout,
+      stream_writer.Encoder(tokenizer, template) as encoder,
+      stream_writer.Writer(draft, "train", encoder) as train,
+      stream_writer.Writer(draft, "heldout", encoder) as heldout,
     ):
       for group in _groups(documents.split(config, survey)):
         for part, trained in ((train, True), (heldout, False)):
@@ -198,12 +204,12 @@ def write_tokens(
           part.add(batch, [numbers.get(x.labels.get(kind), 0) for x in batch])
     has_chats = train.has_chats or heldout.has_chats
     if has_chats or recipe.template:
-      (draft / _chat.FILE).write_text(template, encoding="utf-8")
+      (draft / chat.FILE).write_text(template, encoding="utf-8")
     sources = json.dumps(documents.fingerprint(config, **which), sort_keys=True)
-    (draft / _manifest.SOURCES).write_text(sources, encoding="utf-8")
-    files, largest = _stream_writer.finish(draft, encoder.dtype)
-    about = _manifest.About(
-      version=_manifest.VERSION,
+    (draft / manifest_lib.SOURCES).write_text(sources, encoding="utf-8")
+    files, largest = stream_writer.finish(draft, encoder.dtype)
+    about = manifest_lib.About(
+      version=manifest_lib.VERSION,
       options=options(data),
       labelled_by=kind if survey.labels else "",
       labels=survey.labels,
@@ -211,7 +217,7 @@ def write_tokens(
       itemsize=token_dtype(len(tokenizer.token_bytes)).itemsize,
       ids=max(_text_ids(tokenizer), largest + 1),
       has_chats=has_chats,
-      tokenizer=_data_record.digest(tokenizer.definition),
+      tokenizer=data_record.digest(tokenizer.definition),
       summary=survey.summary.to_dict(),
       shared=_shared(config, recipe),
     )
@@ -219,7 +225,7 @@ def write_tokens(
     for path in draft.iterdir():
       if path.name not in files:
         path.unlink()
-    (draft / MANIFEST).write_bytes(_manifest.encode(about))
+    (draft / MANIFEST).write_bytes(manifest_lib.encode(about))
 
 
 def _shared(config: Config, recipe: _Recipe) -> dict[str, Any]:
@@ -231,8 +237,8 @@ def _shared(config: Config, recipe: _Recipe) -> dict[str, Any]:
     "the number of parts": recipe.part.count,
     **{f"data.{key}": value for key, value in options(config.data).items()},
     "the kind of labels": documents.label_kind(config.data),
-    "the tokenizer's digest": _data_record.digest(recipe.definition)[:16],
-    "the chat template's digest": _data_record.digest(recipe.template)[:16],
+    "the tokenizer's digest": data_record.digest(recipe.definition)[:16],
+    "the chat template's digest": data_record.digest(recipe.template)[:16],
     "the digest of the input's file names and sizes": documents.listing_key(
       config
     ),
@@ -313,7 +319,7 @@ def prepare(
   `output` is a folder or a URL. Tokens for a URL are first written into
   `scratch`. Parts need no coordination, and a finished one is not made again.
   """
-  folder = _manifest.Folder(output)
+  folder = manifest_lib.Folder(output)
   recipe = _recipe_of(config)._replace(part=part)
   missing = ()
   if part.count == 1:
@@ -322,7 +328,7 @@ def prepare(
     corpus = _join_corpus(config, recipe, folder)
     about = folder.finished(corpus, [part.index]).get(part.index)
     if about is None:
-      name = _manifest.part_folder(*part)
+      name = manifest_lib.part_folder(*part)
       about = _prepare_folder(config, recipe, folder, name, scratch)
     # Each part looks after it has finished, so the last one sees them all.
     found = folder.finished(corpus, range(part.count))
@@ -330,12 +336,12 @@ def prepare(
     if not missing:
       folder.write(msgspec.structs.replace(corpus, parts=(*found.values(),)))
   summary = documents.Summary.from_dict(about.summary)
-  return _Prepared(*map(about.tokens, _manifest.STREAMS), summary, missing)
+  return _Prepared(*map(about.tokens, manifest_lib.STREAMS), summary, missing)
 
 
 def _join_corpus(
-  config: Config, recipe: _Recipe, folder: _manifest.Folder
-) -> _manifest.Parted:
+  config: Config, recipe: _Recipe, folder: manifest_lib.Folder
+) -> manifest_lib.Parted:
   """Starts a corpus in parts, or checks that this part fits the one begun."""
   if recipe.definition is None:
     raise ConfigError(
@@ -345,16 +351,16 @@ def _join_corpus(
     )
   shared = _shared(config, recipe)
   del shared["part"]
-  ours = _manifest.Parted(_manifest.VERSION, recipe.part.count, shared)
+  ours = manifest_lib.Parted(manifest_lib.VERSION, recipe.part.count, shared)
   if folder.find([""]) == [None]:
     folder.write(ours)
     return ours
   theirs = folder.read()
-  if not isinstance(theirs, _manifest.Parted):
+  if not isinstance(theirs, manifest_lib.Parted):
     raise ConfigError(
       f"--output={folder.where} has tokens already. Name another folder."
     )
-  if what := _manifest.difference(shared, theirs.shared):
+  if what := manifest_lib.difference(shared, theirs.shared):
     raise ConfigError(
       f"this part does not fit the others in {folder.where}: {what}. Give all "
       "parts the same files and flags, or name another --output."
@@ -365,10 +371,10 @@ def _join_corpus(
 def _prepare_folder(
   config: Config,
   recipe: _Recipe,
-  output: _manifest.Folder,
+  output: manifest_lib.Folder,
   name: str,
   scratch: pathlib.Path,
-) -> _manifest.About:
+) -> manifest_lib.About:
   """Writes the token folder `name` within `output`; returns its manifest."""
   bucket, path = None, pathlib.Path(output.where, name).absolute()
   if not output.is_local:
@@ -377,7 +383,7 @@ def _prepare_folder(
   # A finished folder in `scratch` is what an interrupted upload has left.
   if bucket is None or not (path / MANIFEST).exists():
     write_tokens(config, path, resumable=True, recipe=recipe)
-  about = _manifest.Folder(str(path)).read()
+  about = manifest_lib.Folder(str(path)).read()
   if bucket is not None:
     bucket.take(path)
   return about

@@ -4,7 +4,7 @@ import dataclasses
 import math
 
 from ddiloco.config import Config
-from ddiloco.engine import _sizes
+from ddiloco.engine._run import sizes
 from ddiloco.planning.assumptions import Assumptions
 
 
@@ -28,7 +28,7 @@ class Route:
       # So few requests are in flight that their round trips limit the rate.
       part_s = self.part_bytes / request_rate + self.trip_s
       request_rate = self.part_bytes / part_s
-    most = _sizes.URGENT_REQUESTS if urgent else self.background_requests
+    most = sizes.URGENT_REQUESTS if urgent else self.background_requests
     return min(
       self.link_rate, min(values * self.parts(size), most) * request_rate
     )
@@ -41,7 +41,7 @@ class Route:
 
   def is_split(self, size: float) -> bool:
     """Whether a value is stored as parts and a manifest."""
-    return size > _sizes.THRESHOLD_PARTS * self.part_bytes
+    return size > sizes.THRESHOLD_PARTS * self.part_bytes
 
   def parts(self, size: float) -> int:
     """The number of requests that carry a value's bytes."""
@@ -51,11 +51,11 @@ class Route:
 def of_island(config: Config, assumed: Assumptions) -> Route:
   """An island's link to the exchange."""
   return Route(
-    link_rate=assumed.wan_gbps * _sizes.BYTES_PER_GIGABIT,
-    request_rate=assumed.request_gbps * _sizes.BYTES_PER_GIGABIT,
+    link_rate=assumed.wan_gbps * sizes.BYTES_PER_GIGABIT,
+    request_rate=assumed.request_gbps * sizes.BYTES_PER_GIGABIT,
     trip_s=2 * assumed.latency_s,
     part_bytes=config.live.part_bytes,
-    background_requests=_sizes.BACKGROUND_REQUESTS,
+    background_requests=sizes.BACKGROUND_REQUESTS,
   )
 
 
@@ -63,7 +63,7 @@ def of_syncer(config: Config, assumed: Assumptions) -> Route:
   """The link of each shard of the syncer."""
   return dataclasses.replace(
     of_island(config, assumed),
-    link_rate=assumed.syncer_gbps * _sizes.BYTES_PER_GIGABIT,
+    link_rate=assumed.syncer_gbps * sizes.BYTES_PER_GIGABIT,
     trip_s=2 * assumed.syncer_latency_s,
-    background_requests=_sizes.NEAR_FACTOR * _sizes.BACKGROUND_REQUESTS,
+    background_requests=sizes.NEAR_FACTOR * sizes.BACKGROUND_REQUESTS,
   )

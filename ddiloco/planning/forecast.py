@@ -10,8 +10,10 @@ import statistics
 from collections.abc import Sequence
 
 from ddiloco.config import Config, ConfigError, codecs
-from ddiloco.engine import _extensions, _sizes, loading
-from ddiloco.engine._sizes import BYTES_PER_GIGABIT
+from ddiloco.engine import loading
+from ddiloco.engine._run import sizes as sizes_lib
+from ddiloco.engine._run.sizes import BYTES_PER_GIGABIT
+from ddiloco.engine._user_code import extension_checks
 from ddiloco.planning import _route, plan
 from ddiloco.planning.assumptions import Assumptions
 from ddiloco.planning.chips import Slice
@@ -133,7 +135,9 @@ def syncer_link_busy(setting: Setting) -> float:
 def _state_bytes(setting: Setting) -> int:
   config, first = setting.config, setting.islands[0]
   if loading.takes(config, "abstract"):
-    return _sizes.state_bytes(on_slice(config, first.slice, first.batch_unit))
+    return sizes_lib.state_bytes(
+      on_slice(config, first.slice, first.batch_unit)
+    )
   return _ADAMW_COPIES * _F32_BYTES * setting.model.parameters
 
 
@@ -143,7 +147,7 @@ class _Run:
   def __init__(self, setting: Setting, state_bytes: int = 0):
     """Only checkpoints and rejoins need the size of the training state."""
     self.setting, self.config = setting, setting.config
-    self.sizes = _sizes.of_shapes(
+    self.sizes = sizes_lib.of_shapes(
       setting.config, setting.model.params, state_bytes
     )
     self.island = _route.of_island(setting.config, setting.assumed)
@@ -151,7 +155,7 @@ class _Run:
     self.learners = len(setting.islands)
     self.shards = self.config.syncer.shards
     self.has_steps = self.config.codec.down != codecs.NONE
-    self.large = _sizes.is_large(self.config, self.sizes.model)
+    self.large = sizes_lib.is_large(self.config, self.sizes.model)
     # Every so many versions of a fragment are stored in full.
     self.full_every = self.config.codec.down_full_every if self.has_steps else 1
     # An interval of H steps, if rounds keep up with them.
@@ -232,7 +236,7 @@ class _Run:
     moments = max(sum(sizes.outer) - has_residual * sizes.model, 0)
     held = (_SYNCER_BYTES * parameters + moments) // self.shards
     layout = loading.lay_out(self.config, self.setting.model.params)
-    held += _extensions.merging_bytes(self.config, layout, self.learners)
+    held += extension_checks.merging_bytes(self.config, layout, self.learners)
     return SyncerLoad(
       shards=self.shards,
       in_gbps=read / per_gbps,
@@ -260,7 +264,7 @@ class _Run:
   def spare_rate(self, sizes: Sequence[int]) -> float:
     """What values that move once an interval leave of an island's link."""
     link_rate = self.island.link_rate
-    share = _sizes.YIELDING_REQUESTS / _sizes.URGENT_REQUESTS
+    share = sizes_lib.YIELDING_REQUESTS / sizes_lib.URGENT_REQUESTS
     return max(link_rate - sum(sizes) / self.cycle_s(), share * link_rate)
 
   # --- Starting and joining ---------------------------------------------------
@@ -317,7 +321,7 @@ class _Run:
     if not island.is_split(statistics.fmean(self.sizes.step)):
       return 0.0
     yielding = dataclasses.replace(
-      island, background_requests=_sizes.YIELDING_REQUESTS
+      island, background_requests=sizes_lib.YIELDING_REQUESTS
     )
     sizes = self.sizes.params
     slowed = yielding.rate(

@@ -11,7 +11,7 @@ import jax
 from scipy.special import bdtrc
 
 from ddiloco import config as config_lib
-from ddiloco.algo import _matrices, _spectral
+from ddiloco.algo._kernels import matrices, spectral
 from ddiloco.algo.fragments import Layout
 from ddiloco.config import (
   Config,
@@ -20,7 +20,8 @@ from ddiloco.config import (
   island_mesh,
   learner_value,
 )
-from ddiloco.engine import _sizes, loading
+from ddiloco.engine import loading
+from ddiloco.engine._run import sizes as sizes_lib
 from ddiloco.planning import _route
 from ddiloco.planning.assumptions import Assumptions
 from ddiloco.planning.bandwidth import Traffic
@@ -174,7 +175,7 @@ class Setting:
     usual_s, _, _, usual = statistics.median_low(rounds)
     longest_s, sent, fetched, longest = max(rounds)
     model_bytes = sum(map(layout.fragment_bytes, range(layout.num_fragments)))
-    if encoded and _sizes.is_large(self.config, model_bytes):
+    if encoded and sizes_lib.is_large(self.config, model_bytes):
       # Merges and commits are each in series. Steps are stored beside them,
       # for as many rounds at once as may be uncommitted.
       closed_s = usual.merge_s + usual.store_s + serial_s
@@ -214,9 +215,9 @@ def _spectral_s(
   """How long one core takes for the spectral step of these fragments."""
   nanoseconds = sum(
     math.prod(x.shape) * _SPECTRAL_COPY_NS
-    + _spectral.flops(x) * _SPECTRAL_FLOP_NS
+    + spectral.flops(x) * _SPECTRAL_FLOP_NS
     for p in fragments
-    for x in _matrices.of_fragment(config, layout, p)
+    for x in matrices.of_fragment(config, layout, p)
     if x is not None
   )
   return nanoseconds / 1e9

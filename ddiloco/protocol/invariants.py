@@ -6,7 +6,8 @@ transition that broke it.
 
 from typing import Any
 
-from ddiloco.protocol import _course, learner_types, syncer_types
+from ddiloco.protocol import learner_types, syncer_types
+from ddiloco.protocol._steering import course
 from ddiloco.protocol.learner_types import LearnerState
 from ddiloco.protocol.quorum import slack_ns
 from ddiloco.protocol.rules import PERMILLE, Rules
@@ -161,7 +162,7 @@ def _broken_by_closing(
     previous = rules.schedule.previous_owned(view.round, rules.shards)
     if previous > before.committed and previous not in closed:
       return f"round {view.round} must close after round {previous}"
-    due_ns, final = 0, _course.is_closing(after.course.closing, view.round)
+    due_ns, final = 0, course.is_closing(after.course.closing, view.round)
     if last_ns and rules.paced and not final:
       due_ns = paced_ns + (view.round - previous) * step_ns
     if now_ns < due_ns:

@@ -9,8 +9,9 @@ besides, is in `learner_options`.
 
 from msgspec.structs import replace
 
-from ddiloco.protocol import _closing, _reading
 from ddiloco.protocol import learner_options as options
+from ddiloco.protocol._data_order import positions
+from ddiloco.protocol._steering import closing
 from ddiloco.protocol.learner_types import (
   AnswerFailed,
   AnswerWritten,
@@ -75,9 +76,9 @@ def start(
       samples=event.samples,
       reading=event.reading,
     )
-  if _closing.is_over(state, event.bearing, rules):
+  if closing.is_over(state, event.bearing, rules):
     return _finish(replace(state, stopping=COMPLETED), turn), turn.out
-  state = _closing.follow(state, event.bearing)
+  state = closing.follow(state, event.bearing)
   for answer in state.answers:
     # The bytes that were on their way: parameters have moved on since.
     again = replace(answer, attempts=answer.attempts + 1, sent_ns=now_ns)
@@ -174,7 +175,7 @@ def _stepped(state: LearnerState, event: StepDone, now_ns: int) -> LearnerState:
   ]
   if event.dealt is not None:
     first = state.next_sample + event.samples  # of the prefetched batch
-    reading = _reading.after_claim(state.reading, event.dealt, first, kept=1)
+    reading = positions.after_claim(state.reading, event.dealt, first, kept=1)
     state = replace(state, reading=reading, announced=False)
   return replace(
     state,
@@ -207,9 +208,9 @@ def _saw_commit(
     heard_permille=(15 * state.heard_permille + 1000 * counted) // 16,
     answers=tuple([a for a in state.answers if a.round != t]),
   )
-  if _closing.is_over(state, event.bearing, rules):
+  if closing.is_over(state, event.bearing, rules):
     return replace(state, stopping=state.stopping or COMPLETED)
-  state = _closing.follow(state, event.bearing)
+  state = closing.follow(state, event.bearing)
   state = replace(state, marked=rules.marks(t))
   if rules.apply is Apply.OWN and not counted:
     # A version that could not be fetched may be gone for good by now. This one
@@ -245,9 +246,9 @@ def _boundary(state: LearnerState, turn: Turn) -> LearnerState:
     return _finish(state, turn)
   state = _refetch(_apply(state, turn), turn)
   state = options.record_itself(options.give(state, turn), turn)
-  if _closing.has_begun(state, rules):
-    held = _closing.has_trained(state, rules)
-    rounds = _closing.due(state, rules) if held else []
+  if closing.has_begun(state, rules):
+    held = closing.has_trained(state, rules)
+    rounds = closing.due(state, rules) if held else []
     held = held or (not rules.paced and options.exact_closing(state, rules))
   elif rules.paced:
     rounds, held = _due(state, turn), False
@@ -285,12 +286,12 @@ def _boundary(state: LearnerState, turn: Turn) -> LearnerState:
 
 def _announce(
   state: LearnerState, count: int
-) -> tuple[LearnerState, _reading.Reading | None]:
+) -> tuple[LearnerState, positions.Reading | None]:
   """The reading for a step of `count` samples, if the program must be told."""
   if (old := state.reading) is None:
     return state, None
   where = state.learner, state.next_sample, count or old.batch
-  new = _reading.for_step(old, state.mixture, *where)
+  new = positions.for_step(old, state.mixture, *where)
   if new is old and state.announced:
     return state, None
   return replace(state, reading=new, announced=True), new
@@ -476,7 +477,7 @@ def _offer(state: LearnerState, answer: OpenAnswer, turn: Turn) -> LearnerState:
       fetch_ns=state.fetch_ns,
       life_steps=state.step,
       life_tokens=state.tokens,
-      final=_closing.has_trained(state, turn.rules),
+      final=closing.has_trained(state, turn.rules),
     )
   )
   others = [a for a in state.answers if a.round != answer.round]

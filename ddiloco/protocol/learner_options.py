@@ -6,8 +6,9 @@ its state for a peer that starts, snapshots, and going on after a long stall.
 
 from msgspec.structs import replace
 
-from ddiloco.protocol import _closing, learner_types
-from ddiloco.protocol._reading import Reading
+from ddiloco.protocol import learner_types
+from ddiloco.protocol._data_order.positions import Reading
+from ddiloco.protocol._steering import closing
 from ddiloco.protocol.learner_types import (
   Bearing,
   FragmentView,
@@ -127,9 +128,9 @@ def caught_up(state: LearnerState, event: CaughtUp, turn: Turn) -> LearnerState:
     # What is newer than its anchor is fetched at the next boundary.
     fragments=_with_versions(state, event.versions),
   )
-  if _closing.is_over(state, event.bearing, turn.rules):
+  if closing.is_over(state, event.bearing, turn.rules):
     return replace(state, stopping=state.stopping or COMPLETED)
-  return _closing.follow(state, event.bearing)
+  return closing.follow(state, event.bearing)
 
 
 def _with_versions(

@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ddiloco.protocol._reading import Dealt, Reading
+from ddiloco.protocol._data_order.positions import Dealt, Reading
 from ddiloco.protocol.messages import Closing, Contribution, Settings
 from ddiloco.protocol.rules import Rules, Stop, StopRequested, Tick
 from ddiloco.protocol.wire import Frozen

@@ -9,7 +9,7 @@ its reason.
 import enum
 from collections.abc import Sequence
 
-from ddiloco.protocol import _course
+from ddiloco.protocol._steering import course
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import AnswerHeader, FragmentState
 from ddiloco.protocol.rules import PERMILLE, Rules
@@ -143,7 +143,7 @@ def due_ns(
   """
   if not (rules.paced and state.last_closed_ns):
     return 0
-  if _course.is_closing(state.course.closing, view.round):
+  if course.is_closing(state.course.closing, view.round):
     return 0  # nobody trains any more
   gap = view.round - rules.schedule.previous_owned(view.round, rules.shards)
   steps_ns = gap * state.step_ns(now_ns, rules)
@@ -165,7 +165,7 @@ def decide(
   at_ns = due_ns(state, view, now_ns, rules)
   if now_ns < at_ns:
     return Verdict(False, Why.PACED, at_ns)
-  closing = _course.is_closing(state.course.closing, view.round)
+  closing = course.is_closing(state.course.closing, view.round)
   if closing:  # what was sent before the end of training will be replaced
     answered = {x.id.learner for x in view.answers if x.checked_ns and x.final}
   if answered.issuperset(state.live(now_ns, rules)):

@@ -57,7 +57,7 @@ class Rules:
   snapshot_every: int = 0  # global steps between snapshots; 0: none
   shards: int = 1  # of the syncer, each with its own offsets t_p
   everybody: bool = False  # a round waits for all who are alive
-  merge_all: bool = False  # the run ends with closing rounds; see `_course`
+  merge_all: bool = False  # the run ends with closing rounds; see `course`
   # Whether rounds are a step apart; else learners wait, and set the pace.
   paced: bool = dataclasses.field(init=False)
 
@@ -89,7 +89,7 @@ class Rules:
     return every > 0 and t // every > self.schedule.previous_round(t) // every
 
   def ended(self, t: int, tokens: int) -> bool:
-    """Whether round t reaches a limit of the config; see `_course.ended`."""
+    """Whether round t reaches a limit of the config; see `course.ended`."""
     return (0 < self.stop_rounds <= t) or (0 < self.stop_tokens <= tokens)
 
 

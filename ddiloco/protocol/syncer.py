@@ -11,7 +11,8 @@ import operator
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
-from ddiloco.protocol import _course, quorum
+from ddiloco.protocol import quorum
+from ddiloco.protocol._steering import course as course_lib
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import (
   Commit,
@@ -78,11 +79,11 @@ def start(
       LearnerView(changed_ns=now_ns, **asdict(item)) for item in commit.progress
     ),
     norms=((),) * rules.schedule.num_fragments,
-    course=_course.of(commit),
+    course=course_lib.of(commit),
     requested=event.requested,
   )
   waiting = event.requested.changes if event.requested else ()
-  if _course.ended(rules, commit, _course.settings(waiting)):
+  if course_lib.ended(rules, commit, course_lib.settings(waiting)):
     return replace(state, done=True), [Stop(COMPLETED)]
   turn = Turn(now_ns, rules, [])
   # The life before may have died of it; a restored run begins with its own.
@@ -303,7 +304,7 @@ def _close(state: SyncerState, turn: Turn) -> SyncerState:
     state = replace(state, last_closed_ns=closed_ns, paced_ns=paced_ns)
     counted = _counted(state.round_view(t))
     missed = ()
-    if _course.is_closing(state.course.closing, t):
+    if course_lib.is_closing(state.course.closing, t):
       present = {item.learner for item in counted}
       missed = tuple(m for m in state.live(now_ns, rules) if m not in present)
     state = replace(state, missed=missed)
@@ -318,7 +319,7 @@ def _commit(state: SyncerState, turn: Turn) -> SyncerState:
   if view.round != rules.schedule.next_round(state.committed):
     return state  # other shards' commits come first
   tokens = sum(v.tokens + v.earlier_tokens for v in state.learners)
-  course = _course.following(
+  course = course_lib.following(
     state.course, state.requested, view.round, tokens, rules
   )
   commit = Commit(
@@ -367,7 +368,7 @@ def _committed(state: SyncerState, event: Committed, turn: Turn) -> SyncerState:
 
 def _go_on(state: SyncerState, turn: Turn) -> SyncerState:
   """Stops if the newest commit ends the run; else takes a snapshot if due."""
-  if _course.ends(turn.rules, state.course, state.committed, state.tokens):
+  if course_lib.ends(turn.rules, state.course, state.committed, state.tokens):
     return replace(state, stopping=state.stopping or COMPLETED)
   _mark(state, turn)
   return state
@@ -420,7 +421,7 @@ def _follow(state: SyncerState, event: Followed, turn: Turn) -> SyncerState:
     tokens=commit.tokens,
     fragments=commit.fragments,
     followed_ns=turn.now_ns,
-    course=_course.of(commit),
+    course=course_lib.of(commit),
   )
   return _go_on(state, turn)
 

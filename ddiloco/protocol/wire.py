@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 import xxhash
 
-from ddiloco.protocol import _formats
+from ddiloco.protocol._versions import formats
 from ddiloco.types import WIRE_FORMAT, Refusal
 
 MAGIC = b"ddiloco"
@@ -106,7 +106,7 @@ def _framed(number: int, kind: str, body: bytes) -> bytes:
 
 def frame_earlier_commit(number: int, commit: Any) -> bytes:
   """The bytes that a commit had in an earlier format."""
-  plain = _formats.downgraded_commit(number, to_plain(commit))
+  plain = formats.downgraded_commit(number, to_plain(commit))
   # Format 4 escaped characters outside of ASCII.
   body = canonical_json(plain) if number == 4 else _json(plain)
   return _framed(number, "commit", body)
@@ -144,7 +144,7 @@ def unframe(kind: str, data: bytes, hint: Any = Any) -> Any:
     raise WireError(Refusal.MALFORMED, f"{kind}: not a ddiloco record")
   _, version, stated, length, digest = fields
   number = format_of(data)
-  if number not in _formats.RELEASES:
+  if number not in formats.RELEASES:
     raise WireError(Refusal.MALFORMED, f"{kind}: {_unknown(version, number)}")
   if stated != kind:
     raise WireError(Refusal.MALFORMED, f"expected a {kind}, found a {stated}")
@@ -157,7 +157,7 @@ def unframe(kind: str, data: bytes, hint: Any = Any) -> Any:
   try:
     if number == WIRE_FORMAT:
       return msgspec.json.decode(body, type=hint)
-    plain = _formats.upgraded(number, kind, msgspec.json.decode(body))
+    plain = formats.upgraded(number, kind, msgspec.json.decode(body))
     return msgspec.convert(plain, hint)
   except (ValueError, RecursionError) as error:
     raise WireError(Refusal.MALFORMED, f"{kind}: {error!s:.200}") from error
@@ -166,8 +166,8 @@ def unframe(kind: str, data: bytes, hint: Any = Any) -> Any:
 def _unknown(version: str, number: int | None) -> str:
   """Explains why a record of this format cannot be read."""
   if number is not None and number > WIRE_FORMAT:
-    return _formats.too_new(number)
-  released = ", ".join(map(str, _formats.RELEASES))
+    return formats.too_new(number)
+  released = ", ".join(map(str, formats.RELEASES))
   return (
     f"wire format {version:.20} belongs to no release; this code reads "
     f"{released}. Use the code that wrote it"

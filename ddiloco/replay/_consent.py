@@ -3,7 +3,7 @@
 import dataclasses
 
 from ddiloco.config import Config, _functions
-from ddiloco.engine import _importing
+from ddiloco.engine._user_code import importing
 from ddiloco.replay.history import History
 
 
@@ -28,7 +28,7 @@ def allowed(
       found = {}
     elif decisions_only:  # These depend on the size of an update.
       found = {key: x for key, x in found.items() if key == "codec.up"}
-    _importing.require_consent(found, *own, how="give the run's --config")
+    importing.require_consent(found, *own, how="give the run's --config")
   return history
 
 

@@ -11,9 +11,11 @@ from typing import NamedTuple
 
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError
-from ddiloco.engine import _search, snapshots
+from ddiloco.engine import snapshots
+from ddiloco.engine._run import search
 from ddiloco.engine.ports import run_calls
-from ddiloco.protocol import _formats, keys, messages, tape, wire
+from ddiloco.protocol import keys, messages, tape, wire
+from ddiloco.protocol._versions import formats
 from ddiloco.protocol.learner_options import Resumed
 from ddiloco.protocol.learner_types import Joined
 from ddiloco.protocol.messages import Commit, Genesis
@@ -62,7 +64,7 @@ class Life:
   @property
   def decided_alike(self) -> bool:
     """Whether this release's machines decide as its release's did."""
-    return self.header.format >= _formats.SAME_DECISIONS_SINCE
+    return self.header.format >= formats.SAME_DECISIONS_SINCE
 
   @property
   def died(self) -> bool:
@@ -114,8 +116,8 @@ def load(exchange: Exchange, since: int | None = None) -> History:
   first = read_first(exchange, "this exchange")
   genesis = first.genesis
   started = _parsed(genesis.config, "the run")
-  schedule, known = make_schedule(started.sync), _search.first_round(first)
-  t = run_calls(_search.newest_round(schedule, known), exchange)
+  schedule, known = make_schedule(started.sync), search.first_round(first)
+  t = run_calls(search.newest_round(schedule, known), exchange)
   newest = _commit(exchange, t)
   base = None
   if since is not None:

@@ -19,7 +19,7 @@ import jax
 from msgspec.structs import replace
 
 from ddiloco.config import Config
-from ddiloco.engine import _run_data
+from ddiloco.engine._data import run_data
 from ddiloco.engine.actor import TapeWriter, Work
 from ddiloco.engine.compute import JaxCompute, facts
 from ddiloco.engine.learner_bytes import copied
@@ -36,7 +36,8 @@ from ddiloco.engine.records import read_commit, read_params
 from ddiloco.engine.snapshots import check_learner
 from ddiloco.engine.syncer_plane import SyncerPlane
 from ddiloco.engine.version import code_version
-from ddiloco.protocol import _formats, keys, messages
+from ddiloco.protocol import keys, messages
+from ddiloco.protocol._versions import formats
 from ddiloco.protocol.learner_options import CaughtUp, Give, Resumed, Snapshot
 from ddiloco.protocol.learner_types import (
   ApplyFragments,
@@ -102,8 +103,8 @@ def _other_rounding(lives: Sequence[Life]) -> str:
   del current["threads"], current["devices"]  # A replay takes the tape's.
   for life in lives:
     number = life.header.format
-    if number < _formats.SAME_ROUNDING_SINCE:
-      return f"{_formats.described(number)}, which summed in another order"
+    if number < formats.SAME_ROUNDING_SINCE:
+      return f"{formats.described(number)}, which summed in another order"
     if _is_of_another_release(life) and (odd := _differences(life, current)):
       return odd[0]
   if _has_compiler_flags() and any(map(_is_of_another_release, lives)):
@@ -176,7 +177,7 @@ class Replay:
     self._exchange.delete(script.progress_key)
 
   def _compute(self, config: Config, life: Life) -> JaxCompute:
-    cache_dir, data = _run_data.for_life(
+    cache_dir, data = run_data.for_life(
       self._cache_dir, life.learner, life.incarnation, config
     )
     if (key := config.digest + data) not in self._computes:

@@ -15,11 +15,11 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from ddiloco.engine import _run_data
+from ddiloco.engine._data import run_data
 from ddiloco.engine.ports import Exchange
 from ddiloco.live import compiled
 from ddiloco.live.exchange import TensorStoreExchange
-from ddiloco.protocol import _formats
+from ddiloco.protocol._versions import formats
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.replay import script as script_lib
 from ddiloco.replay.history import BadTape, Differs, History, Shape
@@ -100,8 +100,8 @@ def replay(
       return result | {"matched": len(commits)}
     scripts = script_lib.write(history, commits)
     if exchange is not None:
-      data = _run_data.Recorded.read(exchange, history.first)
-      cache_dir = _run_data.cache_dir(cache_dir, data)
+      data = run_data.Recorded.read(exchange, history.first)
+      cache_dir = run_data.cache_dir(cache_dir, data)
     with tempfile.TemporaryDirectory(prefix="replay-") as folder:
       _compare(history, scripts, (folder, cache_dir), exchange, result, say)
   except Differs as difference:
@@ -122,7 +122,7 @@ def _notes(history: History, decisions_only: bool) -> list[str]:
     )
   return [
     f"The replay did not decide again: {len(lives)} of {len(history.lives)} "
-    f"event logs have {_formats.described(lives[0].header.format)}, whose "
+    f"event logs have {formats.described(lives[0].header.format)}, whose "
     f"decision rules have changed since. {instead}"
   ]
 

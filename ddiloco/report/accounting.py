@@ -15,10 +15,10 @@ from collections.abc import Iterable, Iterator, Mapping
 
 import numpy as np
 
-from ddiloco.protocol._totals import STALL_FACTOR, STALL_MIN_NS
+from ddiloco.protocol._tapes.totals import STALL_FACTOR, STALL_MIN_NS
 from ddiloco.protocol.learner import DIVERGED
 from ddiloco.protocol.schedule import make_schedule
-from ddiloco.report._bounds import ALWAYS, Bounds
+from ddiloco.report._reading.bounds import ALWAYS, Bounds
 from ddiloco.report.lives import LearnerLife
 from ddiloco.report.run import Run
 from ddiloco.report.workdir import Process

@@ -10,7 +10,8 @@ import numpy as np
 
 from ddiloco import config as config_lib
 from ddiloco.config import ConfigError
-from ddiloco.report import _scope, charts
+from ddiloco.report import charts
+from ddiloco.report._windows import scope
 from ddiloco.report.formats import columns, count
 from ddiloco.report.page import Section, document, table
 from ddiloco.report.run import Run
@@ -26,7 +27,7 @@ class _LongRun(Run):
 
 
 def _load(exchange: Exchange, workdir: pathlib.Path) -> Run:
-  run, _, whole = _scope.load(exchange, workdir)
+  run, _, whole = scope.load(exchange, workdir)
   if run.window is None:
     return run
   if whole is None or not whole.has_bytes:

@@ -13,7 +13,7 @@ from ddiloco import config as config_lib
 from ddiloco.protocol import learner_types as lt
 from ddiloco.protocol import ledger, tape
 from ddiloco.protocol import syncer_types as sy
-from ddiloco.protocol._totals import HUGE_LOSS, Totals
+from ddiloco.protocol._tapes.totals import HUGE_LOSS, Totals
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.learner_options import Resumed
 from ddiloco.protocol.messages import Commit, Refused

@@ -222,8 +222,7 @@ def _warnings(warnings: list[str]) -> str:
   more = len(warnings) - 50
   shown += f"<li>and {more} more</li>" if more > 0 else ""
   return (
-    f'<section class="warnings"><h2>Warnings</h2><ul>{shown}</ul>'
-    "</section>\n"
+    f'<section class="warnings"><h2>Warnings</h2><ul>{shown}</ul></section>\n'
   )
 
 

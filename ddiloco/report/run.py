@@ -10,14 +10,16 @@ from typing import Any
 
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError
-from ddiloco.protocol import _course, _coverage, keys, ledger, messages, wire
+from ddiloco.protocol import keys, ledger, messages, wire
+from ddiloco.protocol._data_order import coverage as coverage_lib
+from ddiloco.protocol._steering import course as course_lib
 from ddiloco.protocol.messages import Commit, Course, Member
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import COMPLETED, Rules, make_rules
 from ddiloco.protocol.schedule import Schedule
-from ddiloco.report import _format4, _stored
 from ddiloco.report import workdir as workdir_lib
-from ddiloco.report._bounds import Window
+from ddiloco.report._reading import format4, stored_tapes
+from ddiloco.report._reading.bounds import Window
 from ddiloco.report.lives import LearnerLife, Life, SyncerLife, SyncerRecords
 from ddiloco.report.tapes import Exchange, TapeReader, _open_all
 from ddiloco.report.workdir import Session, merges
@@ -55,7 +57,7 @@ class Run:
   # As the newest commit counts them, like `stop.tokens` and evaluations.
   tokens: int | None = None
   course: Course = Course()  # of the newest commit
-  coverage: _coverage.Coverage | None = None  # of the training data
+  coverage: coverage_lib.Coverage | None = None  # of the training data
 
   def hits(self) -> Iterator[tuple[int, str, Any]]:
     """Faults that took effect: when, in Unix ns, whose row, and what."""
@@ -154,10 +156,10 @@ def _load(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
     newest = config
   verdicts = _verdicts(syncer, itertools.chain(*learners.values()))
   last = _commit_at(exchange, verdicts.committed)
-  course = _course.of(last or first)
+  course = course_lib.of(last or first)
   changes = config_lib.differences(config, newest)
   if first.genesis.origin:  # its genesis has the old run's settings
-    told = _course.settings(course.changes)
+    told = course_lib.settings(course.changes)
     changes = {key: pair for key, pair in changes.items() if key not in told}
   members, order = _members(exchange), exchange.get(keys.DATA_ORDER)
   return Run(
@@ -173,7 +175,7 @@ def _load(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
     status=status,
     reason=reason,
     unheard={x.learner: x.unheard for x in members if x.unheard},
-    coverage=_coverage.read(order and order.value, members),
+    coverage=coverage_lib.read(order and order.value, members),
     tokens=last and last.tokens,
     course=course,
   )
@@ -235,7 +237,7 @@ def _lives_of(
 ) -> _Lives:
   syncer, learners = SyncerRecords(rules), {}
   processes = [p for session in sessions for p in session.processes]
-  completion = _format4.Completion(rules)
+  completion = format4.Completion(rules)
   for reader in readers:
     life = reader.life
     if reader.header.format == 4:
@@ -259,7 +261,9 @@ def _newest_round(exchange: Exchange, schedule: Schedule, known: int) -> int:
   def round_after(i: int) -> int:  # the known one, with i others between
     return rounds[i % len(rounds)] + i // len(rounds) * interval
 
-  end = _stored.find_end(exchange, lambda i: keys.commit(round_after(i)), 0)
+  end = stored_tapes.find_end(
+    exchange, lambda i: keys.commit(round_after(i)), 0
+  )
   if not end:
     exchange.get(keys.commit(known))  # It refuses one of a newer release.
   return round_after(end - 1) if end else known
@@ -278,7 +282,7 @@ def _read_commits(
   syncer.committed = _newest_round(exchange, schedule, known)
 
   def read(rounds: list[int]) -> list[bytes | None]:
-    stored = _stored.read_all(exchange, map(keys.commit, rounds))
+    stored = stored_tapes.read_all(exchange, map(keys.commit, rounds))
     return [None if data == SWEPT else data for data in stored]
 
   undecided = [round_.commit.round for round_ in syncer.undecided]

@@ -5,7 +5,7 @@ import signal
 from collections.abc import Iterator
 from typing import Any
 
-from ddiloco.protocol import _course
+from ddiloco.protocol._steering import course
 from ddiloco.protocol.ledger import Account
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report.accounting import Accounting, Death
@@ -52,7 +52,7 @@ def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
   if origin := run.first.genesis.origin:
     source = f"round {origin.round:,} of run {origin.run_id[:8]}"
     yield f"It continues from the snapshot of {source}."
-  yield from _course.sentences(run.course.changes)
+  yield from course.sentences(run.course.changes)
   if run.reason and run.status is not Status.COMPLETED and not endless:
     yield f"Reason: {run.reason.splitlines()[0].rstrip('.')}."
   if not run.first.genesis.has_arrays:
@@ -78,7 +78,7 @@ def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
 
 def _closing_rounds(run: Run) -> Iterator[str]:
   """A sentence on why a run has more rounds than `stop.rounds`."""
-  closing, changed = run.course.closing, _course.settings(run.course.changes)
+  closing, changed = run.course.closing, course.settings(run.course.changes)
   limit = int(changed.get("stop.rounds", run.config.stop.rounds))
   if closing and 0 < limit < run.verdicts.committed == closing.last:
     yield (

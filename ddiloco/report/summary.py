@@ -14,7 +14,10 @@ import numpy as np
 
 from ddiloco.config import OWN_LOOP
 from ddiloco.protocol import ledger
-from ddiloco.report import _bounds, _long, _scope, page, story, timeline
+from ddiloco.report import page, story, timeline
+from ddiloco.report._reading import bounds
+from ddiloco.report._windows import long_runs
+from ddiloco.report._windows import scope as scope_lib
 from ddiloco.report.accounting import Accounting
 from ddiloco.report.formats import _cause_name, percent
 from ddiloco.report.run import Run
@@ -42,13 +45,13 @@ def write(
   default it is the whole run, or the newest rounds of a long one. Raises
   `NoRun` if there is no run.
   """
-  window = None if rounds is None else _bounds.parse(rounds)
-  scope = _scope.load(exchange, workdir, window)
+  window = None if rounds is None else bounds.parse(rounds)
+  scope = scope_lib.load(exchange, workdir, window)
   run, accounting, leading = scope.run, scope.accounting, []
   summary = summarise(run, accounting, workdir)
   if run.window:
-    summary = _long.summary(scope, summary)
-    leading = _long.sections(scope)
+    summary = long_runs.summary(scope, summary)
+    leading = long_runs.sections(scope)
   numbers = json.dumps(summary, indent=2) + "\n"
   _replace(workdir / "summary.json", numbers.encode())
   source = page._render(run, accounting, summary, leading)

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Protocol
 
 from ddiloco.protocol import tape
-from ddiloco.report import _stored
+from ddiloco.report._reading import stored_tapes
 
 
 class Exchange(Protocol):
@@ -42,7 +42,7 @@ class LifeKeys:
 
 def find_lives(exchange: Exchange) -> list[LifeKeys]:
   """The tapes in an exchange: the syncer's lives, then the learners'."""
-  tapes = _stored.find_tapes(exchange)
+  tapes = stored_tapes.find_tapes(exchange)
   return [
     LifeKeys(None if learner < 0 else learner, incarnation, segments)
     for (learner, incarnation), segments in tapes.items()
@@ -56,7 +56,7 @@ class TapeReader:
     """Reads the first segment; `header` is None if that is unreadable."""
     self._exchange, self.life, self._warnings = exchange, life, warnings
     found = life.segments
-    if not isinstance(found, _stored.StoredTape):
+    if not isinstance(found, stored_tapes.StoredTape):
       found = _GivenKeys.of(life)
     self._stored = found
     self._first = self.header = None
@@ -65,9 +65,11 @@ class TapeReader:
     try:
       if item is not None:
         self._first = self._stored.decode(0, item.value)
-    except _stored.Unreadable:
+    except stored_tapes.Unreadable:
       pass  # the first pack has a copy; if not, this is reported next
-    self._first = self._first or next(self._segments(_stored.Position()), None)
+    self._first = self._first or next(
+      self._segments(stored_tapes.Position()), None
+    )
     if self._first:
       self.header = self._first.header
       if self.header is None:
@@ -75,10 +77,10 @@ class TapeReader:
 
   def records(self) -> Iterator[tape.Record]:
     """The records up to the first damage."""
-    return self._complete(self._records(_stored.Position(), 0))
+    return self._complete(self._records(stored_tapes.Position(), 0))
 
   def _records(
-    self, start: _stored.Position, index: int | None
+    self, start: stored_tapes.Position, index: int | None
   ) -> Iterator[tape.Record]:
     """The same from a segment on, whose first record is `index`, if known."""
     if self._first is None:
@@ -95,10 +97,10 @@ class TapeReader:
         yield record
         index = record.index + 1
 
-  def _segments(self, start: _stored.Position) -> Iterator[tape.Segment]:
+  def _segments(self, start: stored_tapes.Position) -> Iterator[tape.Segment]:
     try:
       yield from self._stored.segments(self._exchange, start)
-    except _stored.Unreadable as error:
+    except stored_tapes.Unreadable as error:
       self._warn(error.number, str(error))
 
   def _warn(
@@ -123,7 +125,7 @@ class _Reopened(TapeReader):
 
 def _open_all(exchange: Exchange, warnings: list[str]) -> list[TapeReader]:
   """A reader for every tape that has a header, opened in parallel."""
-  readers = _stored.in_parallel(
+  readers = stored_tapes.in_parallel(
     lambda life: TapeReader(exchange, life, []), find_lives(exchange)
   )
   for reader in readers:
@@ -133,7 +135,7 @@ def _open_all(exchange: Exchange, warnings: list[str]) -> list[TapeReader]:
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class _GivenKeys(_stored.StoredTape):
+class _GivenKeys(stored_tapes.StoredTape):
   """A tape whose keys a caller has put together."""
 
   given: Mapping[int, str] = dataclasses.field(default_factory=dict)

@@ -10,7 +10,7 @@ from typing import Any
 
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError, NewerFormat
-from ddiloco.protocol import _formats
+from ddiloco.protocol._versions import formats
 from ddiloco.protocol.tape import Header
 from ddiloco.types import SECOND_NS, Exit
 
@@ -96,7 +96,7 @@ def read_config(workdir: pathlib.Path) -> Config:
   try:
     stored = json.loads(path.read_text())
     values = stored["config"]
-    _formats.refuse_newer(str(path), stored.get("format"))
+    formats.refuse_newer(str(path), stored.get("format"))
     return config_lib.from_dict(values)
   except NewerFormat:
     raise

@@ -19,9 +19,11 @@ from msgspec.structs import replace
 
 from ddiloco.config import Config, ConfigError, seconds_to_ns
 from ddiloco.engine.ports import Item
-from ddiloco.protocol import _packs, _totals, keys, messages, tape, wire
+from ddiloco.protocol import keys, messages, tape, wire
 from ddiloco.protocol import learner_types as lt
 from ddiloco.protocol import syncer_types as sy
+from ddiloco.protocol._tapes import packs as packs_lib
+from ddiloco.protocol._tapes import totals as totals_lib
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.sim.clock import EPOCH_NS
@@ -67,7 +69,7 @@ class AgedExchange:
     self._config_json = wire.canonical_json(config.to_dict()).decode()
     # Whole intervals, so that every pack adds the same to the totals.
     interval = config.sync.interval_steps
-    self._pack_rounds = max(_packs.SEGMENTS // _SEGMENTS // interval, 1)
+    self._pack_rounds = max(packs_lib.SEGMENTS // _SEGMENTS // interval, 1)
     self._pack_rounds *= interval
     packs = -(-(life_rounds or rounds) // self._pack_rounds)
     self._life_rounds = packs * self._pack_rounds
@@ -115,10 +117,12 @@ class AgedExchange:
     *_, name, number = key.split("/")
     actor, _, incarnation = name.partition(".")
     life = int(actor.partition("-")[2] or -1), int(incarnation)
-    if key == _packs.closed_key(actor, life[1]):
+    if key == packs_lib.closed_key(actor, life[1]):
       closed = self.packed and life[0] >= 0 and self._span(life[0], life[1] + 1)
-      return _packs.encode_closed(self._pack_count(*life)) if closed else None
-    if key == _packs.key(actor, life[1], int(number)):
+      return (
+        packs_lib.encode_closed(self._pack_count(*life)) if closed else None
+      )
+    if key == packs_lib.key(actor, life[1], int(number)):
       there = int(number) < self._pack_count(*life)
       return self._pack(*life, int(number)) if there else None
     packed = self._pack_count(*life) * self._pack_rounds * _SEGMENTS
@@ -148,22 +152,26 @@ class AgedExchange:
     segments = list(self._segments(learner, life, number))
     where = segments[0].actor, life, number, segments[0].segment
     data = [tape.encode_segment(segment) for segment in segments]
-    return _packs.encode(*where, data, self._totals_at(learner, life, number))
+    return packs_lib.encode(
+      *where, data, self._totals_at(learner, life, number)
+    )
 
-  def _add_up(self, learner: int, life: int, pack: int) -> _totals.Totals:
+  def _add_up(self, learner: int, life: int, pack: int) -> totals_lib.Totals:
     if pack < 0:
-      return _totals.empty(self._config_json, learner=learner >= 0)
+      return totals_lib.empty(self._config_json, learner=learner >= 0)
     segments = self._segments(learner, life, pack)
     records = (record for segment in segments for record in segment.records)
-    return _totals.advance(self._early_totals(learner, life, pack - 1), records)
+    return totals_lib.advance(
+      self._early_totals(learner, life, pack - 1), records
+    )
 
-  def _totals_at(self, learner: int, life: int, pack: int) -> _totals.Totals:
+  def _totals_at(self, learner: int, life: int, pack: int) -> totals_lib.Totals:
     """Totals by extrapolation: from the second pack on they grow evenly."""
     if pack <= 2:
       return self._early_totals(learner, life, pack)
     second, third = (self._early_totals(learner, life, i) for i in (1, 2))
     plain = _extrapolate(wire.to_plain(second), wire.to_plain(third), pack - 2)
-    totals = msgspec.convert(plain, _totals.Totals)
+    totals = msgspec.convert(plain, totals_lib.Totals)
     before = self._span(learner, life).start - 1
     loss_sum = _loss_sum(before + totals.steps) - _loss_sum(before)
     return replace(totals, loss_sum=loss_sum)

@@ -11,8 +11,8 @@ from typing import Protocol
 from ddiloco.engine.actor import Lane
 from ddiloco.engine.compute import Restored
 from ddiloco.engine.null_arrays import _words
-from ddiloco.sim._network import DOWN, UP, Network
-from ddiloco.sim._stand_ins import SizedStateBytes
+from ddiloco.sim._links.network import DOWN, UP, Network
+from ddiloco.sim._links.stand_ins import SizedStateBytes
 from ddiloco.sim.process import Process
 
 _Save = Callable[[object, dict[str, object]], None]

@@ -10,10 +10,11 @@ import pathlib
 import statistics
 from typing import NamedTuple
 
-from ddiloco.protocol import _course, keys, messages, wire
+from ddiloco.protocol import keys, messages, wire
+from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Commit, Lease
 from ddiloco.report.formats import columns, size
-from ddiloco.sim._network import Network
+from ddiloco.sim._links.network import Network
 from ddiloco.sim.world import World
 from ddiloco.types import SECOND_NS
 
@@ -172,7 +173,7 @@ class Meter:
       x
       for x in self._samples
       if x.commit.round >= settled
-      and not _course.is_closing(_course.of(x.commit).closing, x.commit.round)
+      and not course.is_closing(course.of(x.commit).closing, x.commit.round)
     ]
     if not window:
       return None, None

@@ -4,7 +4,8 @@ import itertools
 import re
 from collections.abc import Iterator
 
-from ddiloco.protocol import _packs, keys, tape, wire
+from ddiloco.protocol import keys, tape, wire
+from ddiloco.protocol._tapes import packs
 from ddiloco.sim.exchange import SimExchange
 
 _SEGMENT = re.compile(r"tape/([^/]+)\.(\d+)/(\d+)")
@@ -16,7 +17,7 @@ def stored_records(
   """A life's records, up to a segment that was torn as its writer died."""
   segments: list[bytes] = []
   for head, data in _packs_of(exchange, actor, incarnation):
-    segments += _packs.decode_segments(data, head)
+    segments += packs.decode_segments(data, head)
   while loose := exchange.peek(keys.tape(actor, incarnation, len(segments))):
     segments.append(loose)
   records: list[tape.Record] = []
@@ -33,10 +34,10 @@ def may_delete(exchange: SimExchange, key: str) -> bool:
   if not (match := _SEGMENT.fullmatch(key)):
     return not key.startswith(keys.TAPES)
   actor, incarnation, segment = match[1], int(match[2]), int(match[3])
-  folder = _packs.key(actor, incarnation, 0).rstrip("0")
+  folder = packs.key(actor, incarnation, 0).rstrip("0")
   for name in reversed(exchange.list(f"{folder}0")):
     data, number = exchange.peek(name) or b"", int(name.removeprefix(folder))
-    head = _packs.decode_head(data, actor, incarnation, number)
+    head = packs.decode_head(data, actor, incarnation, number)
     if head.first <= segment < head.end:
       return True
   return False
@@ -44,9 +45,9 @@ def may_delete(exchange: SimExchange, key: str) -> bool:
 
 def _packs_of(
   exchange: SimExchange, actor: str, incarnation: int
-) -> Iterator[tuple[_packs.Head, bytes]]:
+) -> Iterator[tuple[packs.Head, bytes]]:
   for number in itertools.count():
-    data = exchange.peek(_packs.key(actor, incarnation, number))
+    data = exchange.peek(packs.key(actor, incarnation, number))
     if data is None:
       return
-    yield _packs.decode_head(data, actor, incarnation, number), data
+    yield packs.decode_head(data, actor, incarnation, number), data

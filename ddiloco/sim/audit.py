@@ -8,7 +8,8 @@ what another did, and that the store holds what the protocol says it does.
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
-from ddiloco.protocol import _course, keys, messages, tape, wire
+from ddiloco.protocol import keys, messages, tape, wire
+from ddiloco.protocol._steering import course
 from ddiloco.protocol.invariants import InvariantError
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.learner_options import Resumed
@@ -87,7 +88,7 @@ class Audit:
       self._hold(histories.check_commit(commit, *before, self.rules))
       self._check_offered(commit)
     self.adopt(commit, wire.sha256(value))
-    self.ended = _course.ended(self.rules, commit)
+    self.ended = course.ended(self.rules, commit)
     self.on_commit(t)
 
   def adopt(self, commit: Commit, digest: str) -> None:

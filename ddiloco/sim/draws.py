@@ -10,7 +10,7 @@ from typing import Any
 
 from ddiloco import config as config_lib
 from ddiloco.config import Config, seconds_to_ns
-from ddiloco.engine._sizes import BYTES_PER_GIGABIT, Sizes
+from ddiloco.engine._run.sizes import BYTES_PER_GIGABIT, Sizes
 from ddiloco.protocol import faults as script
 from ddiloco.protocol.faults import Fault
 from ddiloco.sim.clock import stream

@@ -22,7 +22,7 @@ import msgspec
 
 from ddiloco.engine.ports import Call, ExchangeError, Item
 from ddiloco.protocol import keys
-from ddiloco.sim._network import DOWN, UP, Network
+from ddiloco.sim._links.network import DOWN, UP, Network
 from ddiloco.sim.clock import Heap, spread
 from ddiloco.types import MILLISECOND_NS, SECOND_NS
 

@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterator, Sequence
 from rich.console import Console
 
 from ddiloco.config import Config, learner_value
-from ddiloco.engine import _run_data, _sizes
+from ddiloco.engine._data import run_data
+from ddiloco.engine._run import sizes as sizes_lib
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.ports import Exchange
 from ddiloco.engine.version import code_version
@@ -50,8 +51,8 @@ def simulate(
   The `seed` is of all chance that is not in the training itself. `store` gets
   the run's exchange once it is over. Without `arrays` only the protocol runs.
   """
-  data = _run_data.Simulated()
-  cache_dir = _run_data.cache_dir(str(workdir / "cache"), data, config)
+  data = run_data.Simulated()
+  cache_dir = run_data.cache_dir(str(workdir / "cache"), data, config)
   compute = (
     JaxCompute(config, cache_dir)
     if arrays
@@ -133,7 +134,9 @@ class _Training:
     self.meter = None
     self._transfers_s = 0.0
     if network := self.world.exchange.network:
-      sizes = network.sizes or _sizes.of_config(config, str(workdir / "cache"))
+      sizes = network.sizes or sizes_lib.of_config(
+        config, str(workdir / "cache")
+      )
       self.meter = _measures.Meter(self.world, network, sizes.model)
       self._transfers_s = network.longest_start_s(sizes)
     self._faults = FaultRunner(self.world, faults)

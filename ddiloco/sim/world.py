@@ -14,8 +14,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ddiloco.config import Config, ConfigError, learner_value, seconds_to_ns
-from ddiloco.engine import _sizes
-from ddiloco.engine._sizes import Sizes
+from ddiloco.engine._run import sizes as sizes_lib
+from ddiloco.engine._run.sizes import Sizes
 from ddiloco.engine.actor import Place, TapeWriter
 from ddiloco.engine.compute import _model_bytes
 from ddiloco.engine.learner_life import LearnerLife
@@ -30,7 +30,7 @@ from ddiloco.protocol.learner_options import Resized
 from ddiloco.protocol.messages import Commit, Lease
 from ddiloco.protocol.rules import COMPLETED, Rules, make_rules
 from ddiloco.sim._charged import ChargedCompute
-from ddiloco.sim._network import Network, is_charged
+from ddiloco.sim._links.network import Network, is_charged
 from ddiloco.sim.audit import Audit
 from ddiloco.sim.clock import EPOCH_NS, Clock, Heap, spread, stream
 from ddiloco.sim.exchange import Link, SimExchange, Weather
@@ -78,7 +78,7 @@ class World:
       )
     if is_charged(config):
       if sizes is None and compute.layout_json == messages.NO_LAYOUT:
-        sizes = _sizes.of_config(config)
+        sizes = sizes_lib.of_config(config)
       self.exchange.network = Network(self.heap, config, sizes)
     self.exchange.deadline_ns = seconds_to_ns(config.live.store_deadline_s)
     self.rules: Rules = make_rules(

@@ -11,7 +11,8 @@ a folder. Without data.path, it trains on the State of the Union addresses.
 import ml_collections
 
 from ddiloco import configs
-from ddiloco.lm import _hub, families
+from ddiloco.lm import families
+from ddiloco.lm._hf import hub
 
 TOKENS = 2_000_000
 # For --config and configs.get, but not for files that import get_config.
@@ -21,7 +22,7 @@ _DEFAULT_RECIPE = "auto"
 def get_config(folder: str) -> ml_collections.ConfigDict:
   """The config for a folder or hub name, with its shape and tokenizer."""
   config = configs.get("quickstart", recipe="none")
-  path = _hub.config_folder(folder)
+  path = hub.config_folder(folder)
   config.init.path = folder
   config.model.update(families.model_keys(path))
   config.data.vocab_size = families.read(path)[1]["vocab_size"]

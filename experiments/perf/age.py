@@ -21,7 +21,8 @@ from concurrent.futures import ProcessPoolExecutor
 from absl import app, flags
 
 from ddiloco.config import from_dict
-from ddiloco.report import _scope, summary
+from ddiloco.report import summary
+from ddiloco.report._windows import scope
 from ddiloco.report.formats import columns
 from ddiloco.report.workdir import EVALUATIONS
 from ddiloco.sim._aged import STEP_TOKENS, AgedExchange
@@ -52,7 +53,7 @@ def _measure(
       store.read_bytes = 0
       begun_s, begun_cpu_s = time.monotonic(), time.process_time()
       if what == "status":
-        _scope.goodput(store, workdir)
+        scope.goodput(store, workdir)
       else:
         summary.write(
           store, workdir, rounds=middle if what == "window" else None

@@ -24,7 +24,8 @@ from ddiloco._rehearsal import server as store_server
 from ddiloco._rehearsal.links import Link
 from ddiloco.chaos import s3
 from ddiloco.config import Config, DataConfig
-from ddiloco.lm import _windows, corpus, writing
+from ddiloco.lm import corpus, writing
+from ddiloco.lm._tokens import windows
 from ddiloco.lm.documents import Document
 from ddiloco.report.formats import columns
 
@@ -72,8 +73,8 @@ def _first_batch(
 def _later_batch_ms(config: Config) -> float:
   """The median time that a step spends on data, once it reads ahead."""
   train = corpus.open_data(config, None).train
-  assert isinstance(train, _windows.StoredWindows)
-  ahead, times = _windows.LookAhead(train), []
+  assert isinstance(train, windows.StoredWindows)
+  ahead, times = windows.LookAhead(train), []
   for first in range(0, _STEPS * _ROWS, _ROWS):
     begun_s = time.monotonic()
     train.batch(_samples(len(train), first, _ROWS), _ROWS)

@@ -20,7 +20,7 @@ WALL_CLOCK = {
   "ddiloco/live/doctor.py": "compares the clock with the store's",
   "ddiloco/live/evaluator.py": "dates evaluations",
   "ddiloco/live/setup.py": "dates a life, in its tape's header",
-  "ddiloco/lm/_sandbox.py": "gives chat templates a fixed date",
+  "ddiloco/lm/_hf/sandbox.py": "gives chat templates a fixed date",
   "ddiloco/planning/failures.py": "reads the dates that a log states",
   "ddiloco/report/summary.py": "shows a date",
   "launch/tpu_vm.py": "names a launch",

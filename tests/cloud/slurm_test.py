@@ -11,7 +11,7 @@ import sys
 
 import pytest
 
-from ddiloco.live import _slurm
+from ddiloco.live._launcher import slurm as slurm_lib
 from tests.live import processes
 from tests.live.processes import wait_for
 
@@ -29,7 +29,9 @@ SCRIPT = processes.ROOT / "launch/scripts/slurm.sbatch"
   ],
 )
 def test_a_task_gets_all_of_its_gpus(variables, ids):
-  assert _slurm.local_devices(variables, 4).get("JAX_LOCAL_DEVICE_IDS") == ids
+  assert (
+    slurm_lib.local_devices(variables, 4).get("JAX_LOCAL_DEVICE_IDS") == ids
+  )
 
 
 VISIBLE = """

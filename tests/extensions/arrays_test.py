@@ -5,13 +5,15 @@ import numpy as np
 import pytest
 from jax.sharding import NamedSharding, PartitionSpec
 
-from ddiloco.algo import _flat, codecs, merge
+from ddiloco.algo import codecs, merge
+from ddiloco.algo._kernels import flat
 from ddiloco.algo.downlink import step_adder
 from ddiloco.config import ConfigError
-from ddiloco.engine import _extensions, loading
+from ddiloco.engine import loading
+from ddiloco.engine._user_code import extension_checks
 from ddiloco.engine.learner_arrays import encoder
 from ddiloco.protocol.keys import AnswerId
-from tests.engine.syncer_arrays_test import (
+from tests.engine.syncer.syncer_arrays_test import (
   SHAPES,
   history,
   make_arrays,
@@ -34,7 +36,7 @@ def merged(rules, updates, weights):
     merge={"rule": rule, "embedding_rule": embedding_rule}, codec={"up": "f32"}
   )
   codec, shapes = loading.make_codec(config), tuple(SHAPES.values())
-  loaded = [_extensions.merge_rule(config.merge, path) for path in SHAPES]
+  loaded = [extension_checks.merge_rule(config.merge, path) for path in SHAPES]
   payloads = [codec.encode((), x, WORDS)[0] for x in updates]
   answers = [merge.Answer(x, codecs.norms(codec, shapes, x)) for x in payloads]
   return merge.Merger(codec, shapes, loaded).merge(answers, weights)
@@ -90,7 +92,7 @@ def test_a_rule_gets_the_weights_and_also_a_single_update(weights):
 )
 def test_large_fragments_get_the_same_bits(groups, monkeypatch):
   expected = history(groups)
-  monkeypatch.setattr(_flat, "LARGE", 0)
+  monkeypatch.setattr(flat, "LARGE", 0)
   arrays, leaves = make_arrays(**groups)
   assert arrays._rounds[0]._flat
   arrays.warm_up()
@@ -116,7 +118,7 @@ def test_a_rule_needs_memory_for_one_tensor_of_each_update():
     config = make_config(sync={"num_fragments": 1}, merge={"rule": rule})
     params = codecs.f32_specs(((1024, 1024),) * tensors)
     layout = loading.lay_out(config, params)
-    return _extensions.merging_bytes(config, layout, updates) / (4 << 20)
+    return extension_checks.merging_bytes(config, layout, updates) / (4 << 20)
 
   assert 4 <= needed(1, 4) == needed(9, 4) <= 12
   assert 16 <= needed(9, 16) <= 48

@@ -11,9 +11,10 @@ import ddiloco
 from ddiloco import configs
 from ddiloco.config import Config, ConfigError, _functions, from_dict
 from ddiloco.config.keys import KEYS
-from ddiloco.engine import _importing, loading
+from ddiloco.engine import loading
+from ddiloco.engine._user_code import importing
 from ddiloco.engine.learner_arrays import LearnerArrays
-from ddiloco.live import _loop_place
+from ddiloco.live._loop import place as place_lib
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.protocol import keys, messages
 from ddiloco.replay import _consent, history
@@ -32,7 +33,7 @@ NAMED = {
   "live.metrics": f"{MODULE}:metrics",
 }
 SCHEDULE = f"{MODULE}:schedule"
-ALLOW = _importing.ALLOW_VARIABLE
+ALLOW = importing.ALLOW_VARIABLE
 
 
 @pytest.fixture(scope="module")
@@ -79,9 +80,9 @@ def test_every_key_that_takes_a_function_is_on_the_list():
 def test_every_key_needs_consent(key, monkeypatch):
   found = _functions.among({key: "mine:f"})
   with pytest.raises(ConfigError, match=f"{key} = 'mine:f'") as refusal:
-    _importing.require_consent(found, Config(), how="say so")
+    importing.require_consent(found, Config(), how="say so")
   monkeypatch.setenv(ALLOW, advised(refusal.value))
-  _importing.require_consent(found, how="say so")
+  importing.require_consent(found, how="say so")
 
 
 @pytest.mark.parametrize(
@@ -96,7 +97,7 @@ def test_every_key_needs_consent(key, monkeypatch):
 )
 def test_a_name_that_only_looks_harmless_is_refused(key, name):
   with pytest.raises(ConfigError, match="the exchange names") as refusal:
-    _importing.require_consent(_functions.among({key: name}), how="say so")
+    importing.require_consent(_functions.among({key: name}), how="say so")
   assert advised(refusal.value) == repr(name)[1:-1]
 
 
@@ -109,7 +110,7 @@ def test_the_shipped_configs_need_no_consent(name):
     "program": values["program"],
     "data.source": values["data"]["source"],
   }
-  assert not _importing.not_allowed(_functions.among(found))
+  assert not importing.not_allowed(_functions.among(found))
 
 
 # --- Commands -----------------------------------------------------------------
@@ -208,7 +209,7 @@ def test_a_loop_does_not_take_names_into_its_workdir(run, tmp_path, imported):
     "live": {"metrics": ""},
     "stop": {"rounds": 9},
   }
-  place, exchange = _loop_place.find(url, workdir, None, settings)
+  place, exchange = place_lib.find(url, workdir, None, settings)
   exchange.close()
   assert place.config.merge.rule == NAMED["merge.rule"]
 

@@ -6,26 +6,28 @@ import json
 import pytest
 
 import ddiloco
-from ddiloco.protocol import _formats, tape
+from ddiloco.protocol import tape
+from ddiloco.protocol._versions import formats
 from ddiloco.types import WIRE_FORMAT
 from tests.formats import make, runs
 
 ADVICE = (
   "The stored format has changed. Follow the steps at the top of "
-  "ddiloco/protocol/_formats.py, then run `python -m tests.formats.make`."
+  "ddiloco/protocol/_versions/formats.py, then run "
+  "`python -m tests.formats.make`."
 )
 
 
 def test_every_format_has_a_release_a_conversion_and_a_stored_run():
-  *earlier, current = _formats.RELEASES
+  *earlier, current = formats.RELEASES
   assert current == WIRE_FORMAT, ADVICE
-  assert list(_formats._CONVERSIONS) == earlier, ADVICE
+  assert list(formats._CONVERSIONS) == earlier, ADVICE
   assert list(runs.EXPECTED) == [*earlier, current], ADVICE
   assert earlier[:2] == [4, 9]
 
 
 def test_releases_of_different_formats_have_different_versions():
-  versions = [tuple(map(int, x.split("."))) for x in _formats.RELEASES.values()]
+  versions = [tuple(map(int, x.split("."))) for x in formats.RELEASES.values()]
   assert versions == sorted(set(versions))
   assert tuple(map(int, ddiloco.__version__.split("."))) >= versions[-1]
 

@@ -15,7 +15,8 @@ import tempfile
 import typing
 
 from ddiloco.live import restore
-from ddiloco.protocol import _packs, tape, wire
+from ddiloco.protocol import tape, wire
+from ddiloco.protocol._tapes import packs
 from ddiloco.types import WIRE_FORMAT
 from tests.formats import runs
 
@@ -54,7 +55,7 @@ def records():
   taped = [
     x for names in (*tape._LEARNER, *tape._SYNCER) for x in names.values()
   ]
-  for root in (*with_kind, *taped, tape.Segment, _packs.Head, _packs._Closed):
+  for root in (*with_kind, *taped, tape.Segment, packs.Head, packs._Closed):
     if root.__module__.startswith("ddiloco."):
       visit(root)
   return dict(sorted(found.items()))

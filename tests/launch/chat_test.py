@@ -6,10 +6,10 @@ import sys
 
 import pytest
 
-from ddiloco.lm import _chat
+from ddiloco.lm._hf import chat
 from tests.launch.commands import assert_user_error, done, launch
 from tests.live import processes
-from tests.lm import chats
+from tests.lm.hf import chats
 
 pytestmark = pytest.mark.soak
 
@@ -49,7 +49,7 @@ def test_a_released_model_learns_to_answer_and_to_stop(tmp_path):
 
   output = tmp_path / "export"
   done("export", workdir, "--format=Transformers", f"--output={output}")
-  assert _chat.read_template(output) == _chat.read_template(original)
+  assert chat.read_template(output) == chat.read_template(original)
   assert_answers(f"--config=finetune:{output}")
 
   command = [sys.executable, "-m", "launch.sample", workdir, "--chat"]

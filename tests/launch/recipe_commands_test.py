@@ -7,8 +7,8 @@ import pytest
 
 from ddiloco.chaos import harness
 from ddiloco.config import _recipe, _recipe_rule, from_dict
-from ddiloco.live import _loop_place
 from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._loop import place as place_lib
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.report.workdir import read_config
 from tests.cloud.tpu_vm_test import DRY, UNPLANNED
@@ -70,9 +70,9 @@ def test_a_loop_gets_the_outer_side(monkeypatch, tmp_path):
 
   said = []
   monkeypatch.setattr(_recipe_rule, "choose", choose)
-  monkeypatch.setattr(_loop_place, "announce", said.append)
+  monkeypatch.setattr(place_lib, "announce", said.append)
   settings = {"recipe": "auto", "outer": {"momentum": 0.0}}
-  _, exchange = _loop_place.find(str(tmp_path), None, None, settings)
+  _, exchange = place_lib.find(str(tmp_path), None, None, settings)
   exchange.close()
   config = read_config(tmp_path)
   assert _recipe.choices(config) == {"outer.learning_rate": 0.2}
@@ -85,7 +85,7 @@ def test_a_loop_that_joins_a_run_keeps_its_values(began, tmp_path):
   shutil.copytree(simulated(began)[0], tmp_path, dirs_exist_ok=True)
   before = read_config(tmp_path)
   settings = {"recipe": "auto", "stop": {"rounds": 6000}}
-  place, exchange = _loop_place.find(str(tmp_path), None, None, settings)
+  place, exchange = place_lib.find(str(tmp_path), None, None, settings)
   exchange.close()
   assert place.config == before.with_keys("stop", rounds=6000)
 

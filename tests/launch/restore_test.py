@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from ddiloco.live import _loop_ties
+from ddiloco.live._loop import ties
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.live.workdir import settle_config
 from ddiloco.protocol import keys, messages, wire
@@ -75,11 +75,11 @@ def test_a_run_goes_on_from_its_newest_whole_commit(
 def test_a_restored_run_keeps_its_tied_weights(simulated, tmp_path):
   run, into = tmp_path / "run", tmp_path / "new"
   shutil.copytree(simulated, run)
-  _loop_ties.write(TensorStoreExchange(str(run / "exchange")), [("a", "b")])
+  ties.write(TensorStoreExchange(str(run / "exchange")), [("a", "b")])
   flags = (f"--workdir={run}", "--round=20", f"--into={into}")
   done("restore", *flags, "--start=false")
   restored = TensorStoreExchange(str(into / "exchange"))
-  assert _loop_ties.read(restored, {"a": (2,), "b": (2,)}) == [("a", "b")]
+  assert ties.read(restored, {"a": (2,), "b": (2,)}) == [("a", "b")]
 
 
 def check_params(workdir, t):

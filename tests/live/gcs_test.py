@@ -8,7 +8,7 @@ import pytest
 from ddiloco.chaos import proxy as proxies
 from ddiloco.config import ConfigError, LiveConfig
 from ddiloco.engine.ports import ExchangeError, ExchangeRefused
-from ddiloco.live import _requests
+from ddiloco.live._store import requests
 from ddiloco.live.checkpoint import Checkpoints
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.live.workdir import checkpoints_of
@@ -36,7 +36,7 @@ def proxy(monkeypatch):
   ],
 )
 def test_an_operation_outlasts_what_goes_wrong(monkeypatch, proxy, act):
-  monkeypatch.setattr(_requests, "_BACKOFF_MIN_S", 0.004)
+  monkeypatch.setattr(requests, "_BACKOFF_MIN_S", 0.004)
   exchange = TensorStoreExchange(stores.new_gs_url(), deadline_s=60.0)
 
   def outlasts(operation):
@@ -75,7 +75,7 @@ LISTING = r"GET \S*/o(\?|$)"
 
 @pytest.mark.parametrize("key", ["lease/0", "state/000000001.0.1.step"])
 def test_credentials_that_stay_rejected_are_a_refusal(monkeypatch, proxy, key):
-  monkeypatch.setattr(_requests, "_BACKOFF_MAX_S", 0.05)
+  monkeypatch.setattr(requests, "_BACKOFF_MAX_S", 0.05)
   url = stores.new_gs_url()
   exchange = TensorStoreExchange(url, deadline_s=0.4)
   told = proxy.inject(json_error(401))
@@ -100,7 +100,7 @@ def test_an_outage_is_no_refusal(proxy):
 
 @pytest.mark.parametrize("status", [401, 403, 404])
 def test_a_listing_that_fails_once_is_not_empty(monkeypatch, proxy, status):
-  monkeypatch.setattr(_requests, "_BACKOFF_MIN_S", 0.004)
+  monkeypatch.setattr(requests, "_BACKOFF_MIN_S", 0.004)
   exchange = TensorStoreExchange(stores.new_gs_url(), deadline_s=60.0)
   for key in ("commit/000000000", "members/0.1"):
     exchange.put(key, b"v")

@@ -70,7 +70,7 @@ def test_answers_and_checkpoints_are_those_of_one_process():
 
 @pytest.mark.soak
 def test_an_island_holds_one_copy_and_its_other_host_gets_its_half(tmp_path):
-  first, other = printed_by(2, 2, "island_streams", str(tmp_path))
+  first, other = printed_by(2, 2, "hosts.island_streams", str(tmp_path))
   assert first["held"] == [7] * 8
   # One anchor is not the version that the snapshot's commit names.
   assert first["held after a snapshot"] == [7, 7, 7, None, 7, 7, 7, 7]
@@ -83,8 +83,8 @@ def test_an_island_holds_one_copy_and_its_other_host_gets_its_half(tmp_path):
 
 @pytest.mark.soak
 def test_one_process_streams_the_same_bytes_in_half_a_copy(tmp_path):
-  first, _ = printed_by(2, 2, "island_streams", str(tmp_path))
-  (alone,) = printed_by(1, 2, "island_streams", str(tmp_path))
+  first, _ = printed_by(2, 2, "hosts.island_streams", str(tmp_path))
+  (alone,) = printed_by(1, 2, "hosts.island_streams", str(tmp_path))
   peaks, _ = alone.pop("peaks"), first.pop("peaks")
   assert alone == first
   assert peaks.pop("join") < 1.5 and max(peaks.values()) < 0.5, peaks
@@ -92,7 +92,7 @@ def test_one_process_streams_the_same_bytes_in_half_a_copy(tmp_path):
 
 @pytest.mark.soak
 def test_what_one_process_cannot_read_no_process_uses(tmp_path):
-  printed = printed_by(2, 2, "island_damage", str(tmp_path))
+  printed = printed_by(2, 2, "hosts.island_damage", str(tmp_path))
   assert printed == [{"restored": [10, 15, None], "kept": ["5"]}] * 2
 
 

@@ -10,7 +10,8 @@ from ddiloco.chaos import proxy as proxies
 from ddiloco.chaos import s3
 from ddiloco.config import ConfigError
 from ddiloco.engine.ports import ExchangeError, ExchangeRefused
-from ddiloco.live import _requests, workdir
+from ddiloco.live import workdir
+from ddiloco.live._store import requests
 from ddiloco.live.exchange import TensorStoreExchange
 from tests.live import processes, stores
 
@@ -98,7 +99,7 @@ def contents(exchange):
 def test_operations_outlast_what_goes_wrong(
   monkeypatch, exchange, proxy, fault
 ):
-  monkeypatch.setattr(_requests, "_BACKOFF_MIN_S", 0.004)
+  monkeypatch.setattr(requests, "_BACKOFF_MIN_S", 0.004)
   for operation, result, after, request in OPERATIONS:
     exchange.put("x", b"old")
     told = proxy.inject(FAULTS[fault], request, times=2)

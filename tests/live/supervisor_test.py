@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from ddiloco.engine import _data_record
+from ddiloco.engine._data import data_record
 from ddiloco.engine.ports import Item
 from ddiloco.live import supervisor as supervisor_lib
 from ddiloco.live.children import Child, Journal, is_stopped
@@ -455,7 +455,7 @@ def test_an_evaluator_that_fails_at_the_end_is_reported(world, capsys):
 
 def test_what_the_run_has_read_is_said_once(world, capsys, monkeypatch):
   summary = {"lines": ["Read 3 files."], "warnings": ["One is held out too."]}
-  monkeypatch.setattr(_data_record, "summary_of", lambda exchange: summary)
+  monkeypatch.setattr(data_record, "summary_of", lambda exchange: summary)
   world, looks = world(), []
 
   def watch():

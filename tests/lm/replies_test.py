@@ -6,10 +6,11 @@ import jax
 import jax.numpy as jnp
 import pytest
 
-from ddiloco.lm import _chat, _replies
+from ddiloco.lm import _replies
+from ddiloco.lm._hf import chat as chat_lib
 from ddiloco.lm.scoring import Scorer
 from ddiloco.lm.tokenizer import ByteTokenizer, TrainedTokenizer
-from tests.lm import chats
+from tests.lm.hf import chats
 
 LENGTH = 128
 
@@ -32,7 +33,7 @@ def test_a_reply_stops_at_the_end_of_its_turn_or_after_its_tokens(in_bytes):
   if not in_bytes:
     tokenizer = TrainedTokenizer(chats.definition())
   chat = chats.turns("When?", "At six.\n\nDaily.", "More", "text")
-  with _chat.Encoder(tokenizer.definition, _chat.DEFAULT) as encoder:
+  with chat_lib.Encoder(tokenizer.definition, chat_lib.DEFAULT) as encoder:
     ids = encoder.encode([chat])[0].ids.tolist()
     scorer = Scorer(reciting(tokenizer, ids), {}, rows=1)
     whole, cut = (

@@ -126,7 +126,9 @@ def test_what_a_row_lacks_is_named(tmp_path):
     with pytest.raises(ConfigError, match=words):
       open_data(config_of(tmp_path / suffix), None)
   (tmp_path / "a.jsonl").write_text("{")
-  with pytest.raises(ConfigError, match="line 1 of .*a.jsonl is not valid JSON"):
+  with pytest.raises(
+    ConfigError, match="line 1 of .*a.jsonl is not valid JSON"
+  ):
     open_data(config_of(tmp_path), None)
 
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from ddiloco.protocol import messages, wire
-from ddiloco.protocol._reading import Held, Reading
+from ddiloco.protocol._data_order.positions import Held, Reading
 from ddiloco.protocol.learner_types import StepDone
 from ddiloco.protocol.messages import (
   AnswerHeader,

@@ -10,7 +10,7 @@ import pytest
 from ddiloco._rehearsal import server, stage
 from ddiloco._rehearsal.bucket import Bucket
 from ddiloco._rehearsal.links import Link, Pipe
-from ddiloco.engine import _search
+from ddiloco.engine._run import search
 from ddiloco.engine.ports import Together, drive
 from ddiloco.live import store_check
 from ddiloco.live.exchange import TensorStoreExchange
@@ -84,7 +84,7 @@ def test_the_search_finds_the_end_of_a_history():
   def answer(request: Together):
     return [bucket.get(call.args[0]) for call in request.calls]
 
-  assert drive(_search.newest_round(schedule, 0), answer) == 3_000_000
+  assert drive(search.newest_round(schedule, 0), answer) == 3_000_000
 
 
 def test_a_port_is_no_faster_than_its_link(store):

@@ -20,7 +20,7 @@ from ddiloco._selftest import (
 )
 from ddiloco._selftest.hosts import Hosts
 from ddiloco.config import from_dict
-from ddiloco.engine import _sizes
+from ddiloco.engine._run import sizes as sizes_lib
 from ddiloco.live.checkpoint import Checkpoints
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.lm import attention
@@ -32,7 +32,7 @@ from tests.sim import program
 from tests.sim.small import make_config
 
 CONFIG = make_config(codec={"down": "int4"}, live={"part_bytes": 4096})
-SIZES = _sizes.Sizes((40_000, 9), (0, 0), (20_000, 9), (5_000, 9), 0, 0, 0)
+SIZES = sizes_lib.Sizes((40_000, 9), (0, 0), (20_000, 9), (5_000, 9), 0, 0, 0)
 
 
 def language_model(**model):
@@ -203,7 +203,7 @@ def test_steps_are_timed_with_rounds(tmp_path, no_codecs, monkeypatch, down):
   report, checks, _ = run_suite(tmp_path, config, url=str(tmp_path))
   assert report.failed == [] and checks["checkpoint"].status != "skip"
   assert report.with_exchange.rounds == report.with_exchange.steps > 0
-  assert len(uploads[0]) in _sizes.of_config(config).answer
+  assert len(uploads[0]) in sizes_lib.of_config(config).answer
   assert list(tmp_path.iterdir()) == []
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from ddiloco.config import ConfigError
-from ddiloco.engine import _dealer
+from ddiloco.engine._data import claims
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.ports import run_calls
 from ddiloco.live import restore
@@ -133,4 +133,4 @@ def test_a_run_of_an_earlier_release_keeps_its_shards(number, tmp_path):
 
 def is_shared(store, config, learner=0):
   genesis = messages.decode(Commit, store.get(keys.commit(0)).value).genesis
-  return run_calls(_dealer.is_shared(config, genesis, learner), store)
+  return run_calls(claims.is_shared(config, genesis, learner), store)

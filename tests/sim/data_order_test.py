@@ -4,10 +4,10 @@ import collections
 
 import pytest
 
-from ddiloco.engine import _steering
+from ddiloco.engine._run import steering
 from ddiloco.engine.ports import drive
 from ddiloco.protocol import keys, messages
-from ddiloco.protocol._dealing import DataOrder
+from ddiloco.protocol._data_order.claims import DataOrder
 from ddiloco.protocol.learner_types import Step
 from tests.sim.reading import LABELS, Run, before_repeat, make_config
 from tests.steering import worlds
@@ -170,7 +170,7 @@ def steer(world, mixture):
   """Requests a mixture; returns the round of the commit that adopts it."""
   commit, before = world.commits[world.committed], len(worlds.changes(world))
   where = world.config, world.commits[0].genesis, commit
-  job = _steering.post(*where, "steer", lambda _: {"data.mixture": mixture}, "")
+  job = steering.post(*where, "steer", lambda _: {"data.mixture": mixture}, "")
   drive(job, world.exchange.at_once)
   assert world.run(lambda: worlds.changes(world)[before:], events_max=10**4)
   return worlds.changes(world)[-1].round

@@ -6,7 +6,8 @@ import json
 import pytest
 
 from ddiloco.algo.fragments import Layout
-from ddiloco.engine import _background, records
+from ddiloco.engine import records
+from ddiloco.engine._syncer import background
 from ddiloco.engine.loading import make_codec
 from ddiloco.engine.ports import Call, Pause, run_calls
 from ddiloco.engine.syncer_arrays import SyncerArrays
@@ -54,7 +55,7 @@ def recover(store, p):
   ref, config = commits[max(commits)].fragments[p], large()
   layout = Layout.from_json(json.loads(commits[0].genesis.layout))
   scratch = SyncerArrays(config, layout, make_codec(config))
-  return ref, run_calls(_background.read_fragment(p, ref, scratch), store)
+  return ref, run_calls(background.read_fragment(p, ref, scratch), store)
 
 
 def unstored(store):
@@ -168,7 +169,7 @@ def calls(monkeypatch):
 
 
 def test_rounds_do_not_wait_for_full_versions(monkeypatch):
-  store, waits = _background.Writer._store, []
+  store, waits = background.Writer._store, []
 
   def slowly(self, waiting):
     waits.append(waiting.round)
@@ -176,7 +177,7 @@ def test_rounds_do_not_wait_for_full_versions(monkeypatch):
     yield from store(self, waiting)
 
   quick, _ = worlds.play(large(stop={"rounds": 200}))
-  monkeypatch.setattr(_background.Writer, "_store", slowly)
+  monkeypatch.setattr(background.Writer, "_store", slowly)
   slow, _ = worlds.play(large(stop={"rounds": 200}), "at round 150 kill syncer")
   assert {t % 3 for t in waits} == {0, 1, 2}  # None of them starves.
   assert slow.heap.now_ns < quick.heap.now_ns + 3 * SECOND_NS

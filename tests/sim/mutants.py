@@ -13,7 +13,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ddiloco.engine import _background, _download, _takeover
+from ddiloco.engine._learner import download as download_lib
+from ddiloco.engine._syncer import background, takeover
 from ddiloco.engine.actor import TapeWriter
 from ddiloco.engine.learner_plane import LearnerPlane
 from ddiloco.engine.null_arrays import NORM, NullSyncerArrays
@@ -234,25 +235,25 @@ def decides_by_more_than_its_inputs(real, *given):
 
 
 # All of the above.
-@instead_of(_background.Writer, "_store")
+@instead_of(background.Writer, "_store")
 def pruned_without_being_stored(real, writer, waiting):
   for p, ref in waiting.refs.items():
     yield Call("delete_prefix", (keys.answers(ref.version),))
     writer.found(p, ref.version)
 
 
-@instead_of(_background, "sweep_answers")
+@instead_of(background, "sweep_answers")
 def a_start_sweeps_merged_answers(real, committed):
   for t in range(1, committed + 1):
     yield Call("delete_prefix", (keys.answers(t),))
 
 
-@instead_of(_takeover.Loader, "wait_for")
+@instead_of(takeover.Loader, "wait_for")
 def merged_before_it_is_loaded(real, loader, p):
   yield from ()
 
 
-@instead_of(_download.Download, "_behind")
+@instead_of(download_lib.Download, "_behind")
 def a_join_ignores_new_steps(real, download):
   return []
 

@@ -8,11 +8,12 @@ from typing import NamedTuple
 import numpy as np
 
 from ddiloco.config import Config
-from ddiloco.engine._feed import Feed
-from ddiloco.lm._order import Reader
+from ddiloco.engine._data.feed import Feed
+from ddiloco.lm._tokens.order import Reader
 from ddiloco.lm.data import Data, Labels
-from ddiloco.protocol import _coverage, keys, messages
 from ddiloco.protocol import faults as fault_script
+from ddiloco.protocol import keys, messages
+from ddiloco.protocol._data_order import coverage
 from ddiloco.sim.compute import NullCompute
 from ddiloco.sim.faults import FaultRunner
 from ddiloco.sim.world import STOPPED, World
@@ -127,7 +128,7 @@ class Run:
     lives = keys.newest_lives(exchange.list(keys.MEMBERS)).items()
     records = [exchange.peek(keys.member(*life)) for life in lives]
     members = [messages.decode(messages.Member, data) for data in records]
-    return _coverage.read(exchange.peek(keys.DATA_ORDER), members)
+    return coverage.read(exchange.peek(keys.DATA_ORDER), members)
 
 
 def before_repeat(samples):

@@ -9,7 +9,8 @@ import pytest
 
 from ddiloco.algo import codecs
 from ddiloco.algo.fragments import take
-from ddiloco.engine import _transfer, records, startup
+from ddiloco.engine import records, startup
+from ddiloco.engine._learner import transfer
 from ddiloco.engine.compute import JaxCompute, KeptCheckpoint
 from ddiloco.engine.loading import lay_out
 from ddiloco.engine.recovery import in_turn
@@ -180,7 +181,7 @@ def test_a_state_of_many_parts_is_given_and_replayed(tmp_path, monkeypatch):
   monkeypatch.setattr(startup, "commit_at", gone)
   store, history = play(tmp_path, arrays=True, params="peer")
   state = Regression(1).init()
-  assert codecs.num_bytes(state) > 2 * 32 * _transfer.AHEAD
+  assert codecs.num_bytes(state) > 2 * 32 * transfer.AHEAD
   life = life_of(history, "learner-1, start 2")
   assert asked and life.header.donor and not joined(life).borrowed
   assert store.list(keys.TRANSFERS) == []

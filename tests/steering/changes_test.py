@@ -7,11 +7,13 @@ import pytest
 
 from ddiloco.algo import codecs
 from ddiloco.config import ConfigError, _steerable
-from ddiloco.engine import _steering
+from ddiloco.engine._run import steering
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.ports import drive
-from ddiloco.live import _steer, restore, workdir
-from ddiloco.protocol import _course, keys, messages
+from ddiloco.live import restore, workdir
+from ddiloco.live._run import steer
+from ddiloco.protocol import keys, messages
+from ddiloco.protocol._steering import course
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import ChangeRequest, Contribution, Counted
 from tests.configs import override
@@ -61,7 +63,7 @@ def test_a_look_for_requests_is_one_read_however_many_there_were():
   store, calls = worlds.finish(world), []
   assert len(worlds.changes(world)) == 8
   where = world.config, world.commits[0].genesis, world.commits[100]
-  drive(_steering.read(*where), lambda x: calls.append(x) or x.on(store))
+  drive(steering.read(*where), lambda x: calls.append(x) or x.on(store))
   assert len(calls) == 1
 
 
@@ -119,7 +121,7 @@ def test_the_command_refuses_what_cannot_work(finished, word, why):
   _, store = finished
   before = dict(store.objects)
   with pytest.raises(ConfigError, match=why):
-    _steer.Helm(store, worlds.NO_WORKDIR).request(_steer.parse([word]))
+    steer.Helm(store, worlds.NO_WORKDIR).request(steer.parse([word]))
   assert store.objects == before
 
 
@@ -156,14 +158,14 @@ def test_resuming_changes_what_the_config_changes_and_keeps_the_rest(finished):
     assert {dict(x.settings)[RATE] for x in worlds.steps(life)} == {0.5}
   # And back to the value that the run began with.
   again = resumed(worlds.store_of(world), built_in(stop={"rounds": 70}))
-  values = _course.settings(worlds.changes(again))
+  values = course.settings(worlds.changes(again))
   assert (again.committed, values["outer.learning_rate"]) == (70, 0.7)
 
 
 def test_a_finished_run_goes_on_once_its_budget_is_steered(finished):
   config, store = finished
   store = type(store)(store.objects)
-  helm = _steer.Helm(store, worlds.NO_WORKDIR)
+  helm = steer.Helm(store, worlds.NO_WORKDIR)
   change = helm.request({"stop.rounds": 45, RATE: 0.25})
   assert helm.is_over() and helm.follow(change, 60.0).round == 0
   assert not workdir.if_over(store, config)
@@ -233,6 +235,6 @@ def test_take_overs_of_a_large_sharded_run_follow_outer_changes_and_replay():
   values = _steerable.values_of(config, ["outer.learning_rate"])
   started = json.loads(runs.commits(target)[0].genesis.config)
   assert started["outer"]["learning_rate"] == values["outer.learning_rate"]
-  overview = _steer.Helm(target, worlds.NO_WORKDIR).overview()
+  overview = steer.Helm(target, worlds.NO_WORKDIR).overview()
   assert "outer.schedule = 'linear'" in overview
   assert "Restored with outer.learning_rate = 0.1 (was 0.3)" in overview

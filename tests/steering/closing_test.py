@@ -3,7 +3,7 @@
 import pytest
 
 from ddiloco.config import algorithms, from_dict
-from ddiloco.protocol import _course
+from ddiloco.protocol._steering import course
 from ddiloco.protocol.learner_types import Encode
 from ddiloco.protocol.syncer_types import Committed
 from ddiloco.report import summary
@@ -129,7 +129,7 @@ def test_a_limit_that_is_raised_near_the_end_is_the_new_end(kind, t):
   worlds.steer(world, t, "stop.rounds=70")
   worlds.finish(world)
   assert world.committed == 70
-  closed_at_40 = _course.is_closing(_course.of(world.commits[40]).closing, 40)
+  closed_at_40 = course.is_closing(course.of(world.commits[40]).closing, 40)
   assert closed_at_40 == (t == 31)
   assert not any(unmerged(world, life) for life in worlds.learners(world))
 

@@ -2,8 +2,9 @@
 
 import pytest
 
-from ddiloco.live import _steer, workdir
-from ddiloco.live._refused_resume import BeforeResume
+from ddiloco.live import workdir
+from ddiloco.live._run import steer
+from ddiloco.live._run.refused_resume import BeforeResume
 from ddiloco.protocol import keys, messages
 from tests.sim.small import make_config
 from tests.steering import worlds
@@ -26,7 +27,7 @@ def test_its_request_is_withdrawn_unless_others_may_know_it(
   assert store.list("steer/") and path.read_bytes() != stored
 
   if meanwhile == "steer":
-    _steer.Helm(store, tmp_path).request({"outer.learning_rate": 0.5})
+    steer.Helm(store, tmp_path).request({"outer.learning_rate": 0.5})
   elif meanwhile == "lease":
     lease = messages.Lease(2, "nonce", "elsewhere", 7, 0)
     store.put(keys.lease(0), messages.encode(lease))

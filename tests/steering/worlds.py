@@ -3,8 +3,9 @@
 import pathlib
 
 from ddiloco.engine.compute import JaxCompute
-from ddiloco.live import _steer
-from ddiloco.protocol import _course, faults
+from ddiloco.live._run import steer as steer_lib
+from ddiloco.protocol import faults
+from ddiloco.protocol._steering import course
 from ddiloco.protocol.learner_types import Step
 from ddiloco.sim.compute import NullCompute
 from ddiloco.sim.faults import FaultRunner
@@ -36,7 +37,7 @@ def steer(world, t, *assignments, workdir=NO_WORKDIR):
   """Does what `ddiloco steer` does, once round t is committed."""
   run_to(world, t)
   store = store_of(world)
-  change = _steer.Helm(store, workdir).request(_steer.parse(assignments))
+  change = steer_lib.Helm(store, workdir).request(steer_lib.parse(assignments))
   for name in store.list("steer/"):
     world.exchange.put(name, store.objects[name])
   return change
@@ -52,7 +53,7 @@ def finish(world):
 
 
 def changes(world):
-  return _course.of(world.commits[world.committed]).changes
+  return course.of(world.commits[world.committed]).changes
 
 
 def steps(life):

@@ -11,4 +11,8 @@ heldout   which documents are held out if there are no validation files
 surveys   counting, splitting and finding duplicates
 summary   what users are told about all this
 legacy    the reader of the runs that began in formats 4 and 9
+
+It also owns the public module `documents`.
+
+Within its layer, it may import nothing else.
 """

@@ -1,0 +1,4 @@
+"""A run's data: its record, and the learners' claims on the shared order.
+
+Within its layer, it may import `_run`, `ports` and `records`.
+"""

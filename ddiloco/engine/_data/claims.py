@@ -1,0 +1,385 @@
+"""Claims a learner's ranges of the shared data order, ahead of their use.
+
+The first claim is part of joining. Later ones run beside the training, which
+never waits for them. `protocol._data_order.claims` decides what a claim gets.
+"""
+
+import json
+from collections.abc import Callable
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from ddiloco.config import Config, ConfigError
+from ddiloco.engine import records
+from ddiloco.engine._data.feed import Order
+from ddiloco.engine.actor import Place
+from ddiloco.engine.ports import (
+  Await,
+  Call,
+  DamagedRun,
+  Exchange,
+  ExchangeError,
+  Job,
+  Pause,
+  Together,
+)
+from ddiloco.protocol import keys, messages, shares
+from ddiloco.protocol._data_order import claims, positions
+from ddiloco.protocol._data_order.claims import DataOrder, Holder, Position
+from ddiloco.protocol._data_order.positions import Dealt, Reading
+from ddiloco.protocol.learner_types import LearnerState
+from ddiloco.protocol.messages import Commit, Genesis, Member
+from ddiloco.protocol.rules import Rules, average_wait
+from ddiloco.types import SECOND_NS
+
+# A claim is due when no more than this is held: the running step, the
+# prefetched one, and twice the steps that a claim takes.
+_LATENCIES_AHEAD = 2
+_RESTORED = keys.data_order_copy(keys.ORIGIN, 0)
+
+
+def _call(method: str, *args: object) -> Call:
+  return Call(method, args, aside=True)
+
+
+def is_shared(config: Config, genesis: Genesis, learner: int = 0) -> Job:
+  """Whether the learners of a run share one order.
+
+  A run keeps the order that it began with. Earlier releases had no key
+  `data.order`, and a restored run has the order of the run that it continues.
+
+  Raises:
+    ConfigError: they do not, and there is no shard for this learner.
+  """
+  data = config.data
+  shared = data.order == "shared" and data.partition == "iid"
+  if shared and genesis.origin is None:
+    shared = "order" in json.loads(genesis.config).get("data", {})
+  elif shared:
+    item = yield _call("get", _RESTORED)
+    shared = item is not None
+  if not shared and config._shares_data and learner >= data.shards:
+    raise ConfigError(
+      f"--learner={learner}, but data.shards = {data.shards}, and this run was "
+      "started by a release in which learner i reads only shard i. Use a "
+      f"number from 0 to {data.shards - 1}, or start a new run."
+    )
+  return shared
+
+
+def record_shards(place: Place, order: Order, run_id: str) -> Job:
+  """Stores the sizes of the shards, from which reports compute the coverage."""
+  samples = order.size(positions.ALL)
+  item = yield _call("get", keys.DATA_ORDER)
+  stored = records.read_record(DataOrder, item)
+  if stored is None or stored.samples != samples:
+    mixed = bool(place.config.data.mixture)
+    record = DataOrder(run_id, samples, shards=order.shard_sizes(), mixed=mixed)
+    data = messages.encode(record)
+    yield _call("compare_and_swap", keys.DATA_ORDER, data, _generation(item))
+
+
+def carry_over(source: Exchange, t: int, target: Exchange, run_id: str) -> bool:
+  """Gives a restored run the shared order of its source, as it was in round t.
+
+  Without a snapshot of that round it gets the current one, and so skips the
+  samples that have been read since until the next epoch.
+
+  Returns:
+    False if no record can be read. The order then starts from its beginning.
+  """
+  copies = source.list(keys.data_order_copies(keys.snapshot(t)))
+  found: list[DataOrder] = []
+  for names in (copies, [keys.DATA_ORDER], [_RESTORED]):
+    if not found:
+      orders = (records.read_record(DataOrder, source.get(x)) for x in names)
+      found = [order for order in orders if order is not None]
+  # The first claim replaces a record whose number of samples is wrong.
+  newest = max(found, key=lambda x: x.serial, default=DataOrder(run_id, 1))
+  data = messages.encode(replace(newest, run_id=run_id))
+  target.put(_RESTORED, data, durable=True)
+  target.put(keys.DATA_ORDER, data, durable=True)
+  return bool(found)
+
+
+def _generation(item: records.Item | None) -> bytes | None:
+  return item.generation if item else None
+
+
+class _Attempt(NamedTuple):
+  """A claim that has been sent, and may have succeeded without an answer."""
+
+  holder: Holder | None
+  event: Dealt
+
+
+class Dealer:
+  """Keeps one process of a learner supplied with positions."""
+
+  def __init__(
+    self, place: Place, order: Order, rules: Rules, member: Member
+  ) -> None:
+    """Takes the program's order, and the record of the process that joins."""
+    self._place, self._order, self._rules = place, order, rules
+    self._learner, self._incarnation = member.learner, member.incarnation
+    self.known: DataOrder | None = None  # The newest record that it has seen.
+    self._mine: Holder | None = None  # Its entry after its last claim.
+    self._attempt: _Attempt | None = None
+    self._claim_ns = 0  # The average time that a claim takes.
+    self._superseded = False
+    self._waiting: Dealt | None = None  # For the end of the running step.
+    self._handed_at = 0  # The step at whose end the last one was handed over.
+
+  def join(self, reading: Reading, first: int, step: int, seen: int) -> Job:
+    """Adds ranges to the reading of a process that starts at sample `first`."""
+    block = max(*self._place.config.learners.batch_size, self._order.batch_size)
+    batch = self._order.batch_size
+    reading = replace(reading, batch=batch, first=first, block=block)
+    state = LearnerState(
+      learner=self._learner,
+      incarnation=self._incarnation,
+      base=seen,
+      next_sample=first,
+      seen=seen,
+      run_tokens=0,
+      newest_ns=0,
+      fragments=(),
+      step=step,
+      reading=reading,
+    )
+    event = yield from self._claim(lambda: state)
+    return positions.after_claim(reading, event, first)
+
+  def keep_supplied(self, current: Callable[[], LearnerState]) -> Job:
+    """Claims whenever the learner runs low, or has lost its ranges."""
+    every_ns = self._place.ns("heartbeat_s")
+    looked_ns = now_ns = yield Pause(0)
+    while not self._superseded:
+      try:
+        # The machine's state must include the last claim before the next one.
+        if self._waiting is None and current().step >= self._handed_at:
+          due = self._is_low(current()) or self._attempt is not None
+          if not due and now_ns - looked_ns >= every_ns:
+            looked_ns = now_ns
+            due = yield from self._is_revoked()
+          if due:
+            self._waiting = yield from self._claim(current)
+      except ExchangeError as error:
+        self._place.log.warning(
+          "the next range of data could not be claimed, and will be tried "
+          "again: %s",
+          error,
+        )
+        yield Pause(every_ns)
+      now_ns = yield Await(None, every_ns)
+
+  def hand_over(self, step: int) -> Dealt | None:
+    """What has been claimed since the last call, for the end of this step.
+
+    It is part of that step's event, so claims add no records to the tape.
+    """
+    if (dealt := self._waiting) is not None:
+      self._handed_at = step
+      self._waiting = None
+    return dealt
+
+  # --- When to claim, and how much ------------------------------------------
+
+  def _steps_per_claim(self, state: LearnerState) -> int:
+    return self._claim_ns // state.step_ns if state.step_ns else 0
+
+  def _samples(self, state: LearnerState, steps: int) -> dict[str, int]:
+    """The most samples of each label that so many steps can read."""
+    weights = positions.weights(_reading_of(state).mixture)
+    total, count = sum(weights.values()), steps * self._order.batch_size
+    rounding = len(weights) - 1
+    return {
+      label: -(-count * weight // total) + min(i + 1, rounding)
+      for i, (label, weight) in enumerate(weights.items())
+    }
+
+  def _low_steps(self, state: LearnerState) -> int:
+    return positions.KEPT_STEPS + _LATENCIES_AHEAD * self._steps_per_claim(
+      state
+    )
+
+  def _is_low(self, state: LearnerState) -> bool:
+    """Whether a claim is due.
+
+    That is long before the positions run out, so that they last through an
+    outage of the store. A new mixture must be recorded too.
+    """
+    reading, mine = _reading_of(state), self._mine
+    if mine is None or mine.reading.mixture != reading.mixture:
+      return True
+    for label, low in self._samples(state, self._low_steps(state)).items():
+      claimed = positions.unread(mine.reading, label, mine.reading.first)
+      left = positions.unread(reading, label, state.next_sample)
+      if left <= max(low, claimed // 2):
+        return True
+    return False
+
+  def _is_revoked(self) -> Job:
+    """Whether the record lacks this learner's entry, or cannot be read."""
+    item = yield _call("get", keys.DATA_ORDER)
+    order = records.read_record(DataOrder, item)
+    if order is None or order.run_id != self._rules.run_id:
+      return True
+    if self.known is not None and order.serial > self.known.serial:
+      self.known = order
+    return order.holder(self._learner) != self._mine
+
+  def _entry(self, state: LearnerState) -> Holder:
+    rules, reading = self._rules, _reading_of(state)
+    share = shares.samples(
+      rules.shares, rules.global_batch, state.learner, state.seen
+    )
+    samples = min(x for x in (reading.batch, state.samples, share) if x)
+    return Holder(
+      learner=self._learner,
+      incarnation=self._incarnation,
+      step=state.step,
+      samples=samples,
+      speed=state.step_ns and samples * 10**6 * SECOND_NS // state.step_ns,
+      reading=positions.advanced(reading, state.next_sample),
+    )
+
+  # --- One claim ------------------------------------------------------------
+
+  def _claim(self, current: Callable[[], LearnerState]) -> Job:
+    """Tries until a claim succeeds; its `Dealt`, or None if superseded."""
+    begun_ns = yield Pause(0)
+    while True:
+      item = yield _call("get", keys.DATA_ORDER)
+      order = yield from self._usable(item)
+      entry = order.holder(self._learner)
+      if self._mine and entry and entry.incarnation > self._incarnation:
+        self._superseded = True
+        return None
+      if self._attempt is not None and entry == self._attempt.holder:
+        event = self._attempt.event
+        break
+      order, event = yield from self._dealt(order, current)
+      self._attempt = _Attempt(order.holder(self._learner), event)
+      swap = keys.DATA_ORDER, messages.encode(order), _generation(item)
+      if (yield _call("compare_and_swap", *swap)) is not None:
+        break
+    self.known, self._attempt = order, None
+    self._mine = order.holder(self._learner)
+    took_ns = (yield Pause(0)) - begun_ns
+    self._claim_ns = average_wait(self._claim_ns, took_ns, current().step_ns)
+    return event
+
+  def _usable(self, item: records.Item | None) -> Job:
+    """The stored record, or the best replacement if it is lost or damaged."""
+    run_id = self._rules.run_id
+    order = records.read_record(DataOrder, item)
+    if order is not None and order.run_id != run_id:
+      order = None
+    if self.known is not None:
+      lost = order is None or order.serial < self.known.serial
+      return self.known if lost else order
+    if order is not None:
+      return order
+    if item is not None:
+      self._place.log.warning(
+        "%s is damaged. Unless a running learner still has a copy, the data "
+        "order starts again from its beginning.",
+        keys.DATA_ORDER,
+      )
+    restored = records.read_record(DataOrder, (yield _call("get", _RESTORED)))
+    return restored or DataOrder(run_id, self._order.size(positions.ALL))
+
+  def _dealt(
+    self, order: DataOrder, current: Callable[[], LearnerState]
+  ) -> Job:
+    """The record after a claim, and what the learner gets."""
+    state = current()
+    me = self._entry(state)
+    steps = self._low_steps(state) + max(self._steps_per_claim(state), 1)
+    least = self._samples(state, steps)
+    sizes = {label: self._order.size(label) for label in least}
+    order = claims.with_sizes(order, self._order.size(positions.ALL), sizes)
+    order = claims.with_borrowed(order, me)
+    entry, inherited = order.holder(self._learner), Dealt((), 1)
+    listed = entry is not None and entry.incarnation == self._incarnation
+    revoked = self._mine is not None and not listed
+    if self._mine is not None and revoked:
+      order = claims.withdraw(order, self._mine.reading, me.reading)
+    if entry is not None and not listed:
+      # The learner's previous process left it.
+      ((position, _),) = yield from self._positions([entry], state.seen)
+      order, unread = claims.take_back(order, entry, position)
+      inherited = Dealt(unread, 1)
+    inherited = replace(inherited, revoked=revoked)
+    reading = positions.after_claim(me.reading, inherited, me.reading.first)
+    me = replace(me, reading=reading)
+    if claims.is_short(order, me, least):
+      order = yield from self._reclaimed(order, state.seen)
+    learners = self._place.config.learners.count
+    order, event = claims.claim(order, me, least, learners)
+    added = (*inherited.added, *event.added)
+    return order, Dealt(added, event.lanes, revoked)
+
+  def _reclaimed(self, order: DataOrder, seen: int) -> Job:
+    """Takes back the positions of learners that have left or are behind."""
+    since = self._mine.serial if self._mine else order.serial + 1
+    quiet = [
+      x
+      for x in order.holders
+      if x.learner != self._learner
+      and (x.serial < since or claims.is_behind(order, x))
+    ]
+    if not quiet:
+      return order
+    behind = {x.learner for x in quiet if claims.is_behind(order, x)}
+    found = yield from self._positions(quiet, seen)
+    for holder, (position, left) in zip(quiet, found, strict=True):
+      if left or holder.learner in behind:
+        order = claims.revoke(order, holder, position)
+    return order
+
+  def _positions(self, holders: list[Holder], seen: int) -> Job:
+    """For each holder, its `Position` and whether it has left."""
+    names = [keys.member(x.learner, x.incarnation) for x in holders]
+    calls = [_call("get", name) for name in (keys.commit(seen), *names)]
+    item, *items = yield Together(tuple(calls))
+    try:
+      commit, _ = records.read_commit(item.value if item else b"", seen, None)
+    except DamagedRun:
+      commit = None  # It has expired.
+    heartbeat_ns = self._place.ns("heartbeat_s")
+    found = []
+    for holder, item in zip(holders, items, strict=True):
+      member = records.read_record(Member, item)
+      left = member is not None and member.left
+      found.append((_position(holder, member, commit, heartbeat_ns), left))
+    return found
+
+
+def _reading_of(state: LearnerState) -> Reading:
+  assert state.reading is not None
+  return state.reading
+
+
+def _position(
+  holder: Holder,
+  member: Member | None,
+  commit: Commit | None,
+  heartbeat_ns: int,
+) -> Position:
+  """How far a holder has read, by its heartbeat and by its last update."""
+  first = holder.reading.first
+  read = max(first, member.next_sample if member else 0)
+  if member is not None and member.left:
+    return Position(read, 0)
+  life = holder.learner, holder.incarnation
+  for item in commit.progress if commit else ():
+    if (item.learner, item.incarnation) == life:
+      read = max(read, first + (item.steps - holder.step) * holder.samples)
+  if commit is None or not commit.step_ns:
+    return Position(read, None)
+  # It may have trained, as fast as the fastest learner, for two heartbeats.
+  steps = 2 * heartbeat_ns // commit.step_ns + positions.KEPT_STEPS
+  return Position(read, steps * holder.reading.batch)

@@ -1,0 +1,8 @@
+"""The learner: its arrays, its updates, and how it joins and recovers.
+
+It also owns the public modules `learner_arrays`, `learner_life`,
+`learner_plane`, `lowering` and `recovery`.
+
+Within its layer, it may import `_data`, `_run`, `_streaming`, `_user_code`,
+`ports`, `records` and `snapshots`.
+"""

@@ -1,0 +1,210 @@
+"""Both ends of the transfer of a learner's state to a peer that starts.
+
+The recipient writes a request. The donor writes its state in parts, and then a
+header with their checksums. The recipient reads each part as it appears and
+deletes it, and the donor stays at most `AHEAD` parts ahead. So a recipient that
+was killed stops its donor without saying anything. Either end gives up by
+deleting the request, and does so when the other has made no progress for
+`recovery.donor_timeout_s`.
+"""
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
+
+from ddiloco.config import seconds_to_ns
+from ddiloco.engine import records
+from ddiloco.engine._streaming import state_parts
+from ddiloco.engine.actor import Place
+from ddiloco.engine.ports import Call, ExchangeError, Item, Job, Pause
+from ddiloco.protocol import keys, messages, wire
+from ddiloco.protocol.messages import Commit, Member, PartRef, TransferHeader
+from ddiloco.types import SECOND_NS
+
+Ends = tuple[int, int, str]  # donor, recipient, nonce
+AHEAD = 12  # parts
+_LOOK_EVERY_NS = SECOND_NS // 20
+_SILENT_BEATS = 3  # without a sign of life, and the next peer is asked
+
+
+def clear(ends: Ends) -> Job:
+  """Deletes a transfer if it can; else the recipient's next life does."""
+  with contextlib.suppress(ExchangeError):
+    yield Call("delete_prefix", (keys.transfer(*ends),))
+
+
+def _is_wanted(ends: Ends) -> Job:
+  return (yield Call("get", (keys.transfer_request(*ends),))) is not None
+
+
+# --- The donor ----------------------------------------------------------------
+
+
+def give(
+  ends: Ends,
+  parts: Iterator[bytes],
+  num_bytes: int,
+  header: Callable[[tuple[PartRef, ...]], TransferHeader],
+  *,
+  timeout_ns: int,
+  ended: Callable[[], bool],
+) -> Job:
+  """Writes a state while it is wanted; returns whether it still is at the end.
+
+  A donor that has `ended` stops too, unless the whole state is one batch: its
+  last checkpoint waits for this job.
+  """
+  name = functools.partial(keys.transfer_part, *ends)
+  refs: list[PartRef] = []
+  for numbers in state_parts.batches(len(state_parts.sizes(num_bytes))):
+    if refs and ended():
+      return False
+    if not (yield from _wait_for_room(ends, numbers[-1], timeout_ns)):
+      return False
+    refs += yield from state_parts.write_batch(name, numbers, parts)
+  data = messages.encode(header(tuple(refs)))
+  yield Call("put", (keys.transfer_header(*ends), data))
+  # A recipient that has given up has deleted only what was there by then.
+  return (yield from _is_wanted(ends))
+
+
+def _wait_for_room(ends: Ends, number: int, timeout_ns: int) -> Job:
+  """Waits until a part may be written; False if nobody will read it."""
+  if number < AHEAD:
+    return (yield from _is_wanted(ends))
+  oldest = keys.transfer_part(*ends, number - AHEAD)
+  begun_ns = None
+  while (yield from _is_wanted(ends)):
+    if oldest not in (yield Call("list", (keys.transfer(*ends),))):
+      return True
+    now_ns = yield Pause(_LOOK_EVERY_NS)
+    begun_ns = now_ns if begun_ns is None else begun_ns
+    if now_ns - begun_ns > timeout_ns:
+      break
+  return False
+
+
+# --- The recipient ------------------------------------------------------------
+
+
+class Recipient:
+  """Asks one peer for its state, and takes the parts as they arrive."""
+
+  def __init__(self, place: Place, donor: Member, learner: int, commit: Commit):
+    """Takes the peer's newest record, and the commit it must have seen."""
+    self.ends: Ends = donor.learner, learner, place.nonce
+    self._place, self._donor, self._commit = place, donor, commit
+    self._travel = place.compute.travel(learner)
+    self.num_bytes: int = self._travel.num_bytes
+    self._sizes = state_parts.sizes(self.num_bytes)
+    self._into = state_parts.state_receiver(place.compute, learner)
+    self._refs: list[PartRef] = []  # of the parts that were taken
+    self._header: TransferHeader | None = None
+    # When it last saw a part and a heartbeat, and last looked for a heartbeat.
+    self._part_ns = self._beat_ns = self._looked_ns = 0
+
+  def ask(self) -> Job:
+    """Returns (the header, the state); `ValueError` says why not.
+
+    Parts go to the devices before their checksums are known, but the state is
+    not returned unless every one of them matches the header.
+    """
+    request = messages.TransferRequest(self._commit.run_id, self._commit.round)
+    data = messages.encode(request)
+    yield Call("put", (keys.transfer_request(*self.ends), data))
+    for numbers in state_parts.batches(len(self._sizes)):
+      yield from self._take(numbers)
+    yield from self._note_progress()
+    while (header := (yield from self._read_header())) is None:
+      yield from self._wait()
+    pairs = zip(self._refs, header.parts, strict=True)
+    for number, (taken, named) in enumerate(pairs):
+      if taken != named:
+        raise ValueError(
+          f"the {state_parts.describe(number)} are damaged: their checksum is "
+          f"{taken.checksum[:12]}, where the record names {named.checksum[:12]}"
+        )
+    return header, self._into.result()
+
+  def _take(self, numbers: range) -> Job:
+    """Waits for some parts, passes them on, and makes room for later ones."""
+    name = functools.partial(keys.transfer_part, *self.ends)
+    parts: dict[int, bytes] = {}
+    yield from self._note_progress()
+    while True:
+      # First, because all parts must be there once the header is.
+      header = yield from self._read_header()
+      missing = [number for number in numbers if number not in parts]
+      items = yield from state_parts.together(
+        Call("get", (name(number),)) for number in missing
+      )
+      for number, item in zip(missing, items, strict=True):
+        if header is not None:
+          named, what = header.parts[number], state_parts.describe(number)
+          records.check_object(item and item.value, named, what)
+        if self._is_whole(number, item):
+          parts[number] = item.value
+      if len(parts) == len(numbers):
+        break
+      if any(number in parts for number in missing):
+        yield from self._note_progress()
+      yield from self._wait()
+    # No part waits for the last ones to go: they go with the whole transfer.
+    if read := [n for n in numbers if n + AHEAD < len(self._sizes)]:
+      yield from state_parts.together(Call("delete", (name(n),)) for n in read)
+    for number in numbers:
+      self._refs.append(records.part_ref(parts[number]))
+      self._into.feed(parts[number])
+
+  def _is_whole(self, number: int, item: Item | None) -> bool:
+    """Whether a part is there; a torn one may yet be written again."""
+    if item is None or isinstance(item.value, wire.Unauthentic):
+      return False
+    return len(item.value) == self._sizes[number]
+
+  def _read_header(self) -> Job:
+    """The header, checked; None while there is none."""
+    if self._header is None:
+      item = yield Call("get", (keys.transfer_header(*self.ends),))
+      self._header = None if item is None else self._checked(item.value)
+    return self._header
+
+  def _checked(self, data: bytes) -> TransferHeader:
+    try:
+      header = messages.decode(TransferHeader, data)
+    except wire.WireError as error:
+      raise ValueError(f"its record cannot be read: {error}") from error
+    commit = self._commit
+    if (header.run_id, header.learner) != (commit.run_id, self._donor.learner):
+      raise ValueError("its record belongs to another run or learner")
+    if header.seen < commit.round:
+      raise ValueError(f"it had seen round {header.seen}, not {commit.round}")
+    if header.state != self._travel.digest:
+      raise ValueError("its state has other shapes than this program's")
+    records.check_sizes(header.parts, self.num_bytes)
+    return header
+
+  def _note_progress(self) -> Job:
+    self._part_ns = self._beat_ns = self._looked_ns = yield Pause(0)
+
+  def _wait(self) -> Job:
+    """Pauses; raises `ValueError` if nothing more will come."""
+    place, donor = self._place, self._donor
+    now_ns = yield Pause(_LOOK_EVERY_NS)
+    timeout_s = place.config.recovery.donor_timeout_s
+    if now_ns - self._part_ns > seconds_to_ns(timeout_s):
+      more = " more" if self._refs else ""
+      raise ValueError(f"it sent nothing{more} in {timeout_s} s")
+    if now_ns - self._looked_ns < place.ns("heartbeat_s"):
+      return
+    self._looked_ns = now_ns
+    name = keys.member(donor.learner, donor.incarnation)
+    newer = records.read_record(Member, (yield Call("get", (name,))))
+    if newer is not None and newer.left:
+      raise ValueError("it left meanwhile")
+    if not (yield from _is_wanted(self.ends)):
+      raise ValueError("it has abandoned the transfer")
+    if newer is not None and newer.beat != donor.beat:
+      self._donor, self._beat_ns = newer, now_ns
+    elif now_ns - self._beat_ns > _SILENT_BEATS * place.ns("heartbeat_s"):
+      raise ValueError("it sends no heartbeat")

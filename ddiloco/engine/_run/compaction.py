@@ -1,0 +1,211 @@
+"""Joins a life's tape segments into packs, in a job beside its rounds.
+
+A pack is created, durably and only if it is absent, before any of its segments
+is deleted. So whenever the process is killed, every segment is in the exchange
+by itself, in a pack, or both. A life packs its own segments from memory. After
+its first pack it also packs what earlier lives of its actor left behind.
+"""
+
+import collections
+import itertools
+import logging
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from ddiloco.engine.ports import Call, ExchangeError, Job, Pause, Together
+from ddiloco.protocol import keys, tape
+from ddiloco.protocol._tapes import packs as packs_lib
+from ddiloco.protocol._tapes import totals as totals_lib
+from ddiloco.types import SECOND_NS
+
+_LOOK_NS = SECOND_NS // 2
+_RETRY_NS = 5 * SECOND_NS
+_AT_ONCE = 8  # requests; few, so that those of rounds never queue behind them
+_EARLIER_LIVES_MAX = 1024
+# A life that left more was written by a release that did not compact. To pack
+# it would take a learner's process as long as that life lasted.
+_LEFT_SEGMENTS_MAX = 16 * packs_lib.SEGMENTS
+
+
+class Written(NamedTuple):
+  """A segment that is in the exchange."""
+
+  data: bytes
+  records: Sequence[tape.Record]
+
+
+class _Tape(NamedTuple):
+  """A life's tape, and how far it is packed."""
+
+  actor: str
+  incarnation: int
+  totals: totals_lib.Totals
+  packs: int = 0
+  end: int = 0  # the first segment that is in no pack
+
+
+class _Outrun(Exception):
+  """Somebody else has created the pack that was to be written."""
+
+
+class Compactor:
+  """Compacts one life's tape, and those of the lives before it."""
+
+  def __init__(
+    self, header: tape.Header, log: logging.Logger, *, stride: int, size: int
+  ):
+    """Lives of this actor are `stride` apart; a pack has `size` segments."""
+    self._header, self._log = header, log
+    self._stride, self._size = stride, size
+    # Appended to by the thread that writes the tape.
+    self.backlog: collections.deque[Written] = collections.deque()
+
+  def compact(self) -> Job:
+    """Goes on for as long as the life lasts."""
+    try:
+      own = _unpacked(self._header)
+      while True:
+        while len(self.backlog) < self._size:
+          yield Pause(_LOOK_NS)
+        batch = [self.backlog.popleft() for _ in range(self._size)]
+        first = not own.packs
+        own = yield from self._pack(own, batch)
+        if first:
+          yield from self._close_earlier_lives()
+    except _Outrun:
+      self._log.info("a newer process has begun to compact this event log")
+    except ValueError as error:
+      self._log.warning(
+        "this process's event log is no longer compacted: %s", error
+      )
+    self.backlog = collections.deque(maxlen=0)
+
+  # --- Packs ----------------------------------------------------------------
+
+  def _pack(self, life: _Tape, segments: Sequence[Written]) -> Job:
+    """Stores the segments that follow in packs; returns the life after it."""
+    while segments:
+      sizes = itertools.accumulate(len(x.data) for x in segments[:-1])
+      count = 1 + sum(size < packs_lib.FULL_BYTES for size in sizes)
+      batch, segments = segments[:count], segments[count:]
+      records = itertools.chain.from_iterable(x.records for x in batch)
+      totals = totals_lib.advance(life.totals, records)
+      where = life.actor, life.incarnation, life.packs
+      data = packs_lib.encode(*where, life.end, [x.data for x in batch], totals)
+      create = Call(
+        "put_if_absent", (packs_lib.key(*where), data), durable=True
+      )
+      if not (yield from self._ask([create]))[0]:
+        raise _Outrun
+      first, end = life.end, life.end + count
+      life = life._replace(totals=totals, packs=life.packs + 1, end=end)
+      yield from self._delete(life, first)
+    return life
+
+  def _delete(self, life: _Tape, first: int) -> Job:
+    """Deletes packed segments. Segment 0 stays: it shows that a tape exists."""
+    numbers = range(max(first, 1), life.end)
+    names = (keys.tape(life.actor, life.incarnation, n) for n in numbers)
+    yield from self._ask([Call("delete", (name,)) for name in names])
+
+  # --- Earlier lives --------------------------------------------------------
+
+  def _close_earlier_lives(self) -> Job:
+    """Packs what they left, oldest first: a note then covers all before it."""
+    actor, stride = self._header.actor, self._stride
+    earlier = range(self._header.incarnation - stride, 0, -stride)
+    unclosed = []
+    for incarnation in earlier[:_EARLIER_LIVES_MAX]:
+      if (yield from self._read([packs_lib.closed_key(actor, incarnation)]))[0]:
+        break
+      unclosed.append(incarnation)
+    for incarnation in reversed(unclosed):
+      try:
+        packs = yield from self._pack_remains(incarnation)
+      except _Outrun:
+        continue  # it is still at work, or another life is closing it
+      except ValueError as error:
+        message = "the event log of %s, start %d, is not compacted: %s"
+        self._log.warning(message, actor, incarnation, error)
+        continue
+      note = (
+        packs_lib.closed_key(actor, incarnation),
+        packs_lib.encode_closed(packs),
+      )
+      yield from self._ask([Call("put_if_absent", note)])
+
+  def _pack_remains(self, incarnation: int) -> Job:
+    """Finishes the compaction of an earlier life; returns its packs' number."""
+    who = self._header.actor, incarnation
+    packs = yield from self._find_end(lambda n: packs_lib.key(*who, n), 0)
+    if packs:
+      (data,) = yield from self._read([packs_lib.key(*who, packs - 1)])
+      head = packs_lib.decode_head(data or b"", *who, packs - 1)
+      packs_lib.decode_segments(data, head)  # nothing goes unless this holds it
+      life = _Tape(*who, head.totals, packs, head.end)
+      yield from self._delete(life, head.first)  # it may have died in between
+    else:
+      (data,) = yield from self._read([keys.tape(*who, 0)])
+      header = data and tape.decode_segment(data).header
+      if not header or (header.actor, header.incarnation) != who:
+        return 0
+      life = _unpacked(header)
+    end = yield from self._find_end(lambda n: keys.tape(*who, n), life.end)
+    if end - life.end > _LEFT_SEGMENTS_MAX:
+      return packs
+    while life.end < end:
+      numbers = range(life.end, min(life.end + self._size, end))
+      stored = yield from self._read([keys.tape(*who, n) for n in numbers])
+      whole = _up_to_damage(life, stored)
+      life = yield from self._pack(life, whole)
+      if len(whole) < len(numbers):
+        break  # what is damaged, and all after it, stays as it is
+    return life.packs
+
+  def _find_end(self, name: Callable[[int], str], start: int) -> Job:
+    search = packs_lib.find_end(start)
+    numbers = next(search)
+    while True:
+      stored = yield from self._read([name(n) for n in numbers])
+      try:
+        numbers = search.send([data is not None for data in stored])
+      except StopIteration as stop:
+        return stop.value
+
+  # --- The exchange ---------------------------------------------------------
+
+  def _read(self, names: Sequence[str]) -> Job:
+    items = yield from self._ask([Call("get", (name,)) for name in names])
+    return [item and item.value for item in items]
+
+  def _ask(self, calls: Sequence[Call]) -> Job:
+    """The results of calls, a few at a time; waits while the store is away."""
+    results: list[object] = []
+    while batch := tuple(calls[len(results) : len(results) + _AT_ONCE]):
+      yield Pause(0)  # a life that ends does not wait for the rest
+      try:
+        results += yield Together(batch)
+      except ExchangeError as error:
+        self._log.info("the event log will be compacted later: %s", error)
+        yield Pause(_RETRY_NS)
+    return results
+
+
+def _unpacked(header: tape.Header) -> _Tape:
+  totals = totals_lib.empty(header.config, learner=header.actor != tape.SYNCER)
+  return _Tape(header.actor, header.incarnation, totals)
+
+
+def _up_to_damage(life: _Tape, stored: Sequence[bytes | None]) -> list[Written]:
+  """The segments that follow a life's packs, as far as they are intact."""
+  whole: list[Written] = []
+  for number, data in enumerate(stored, life.end):
+    try:
+      segment = tape.decode_segment(data or b"")
+    except ValueError:
+      break
+    stated = segment.actor, segment.incarnation, segment.segment
+    if data is None or stated != (life.actor, life.incarnation, number):
+      break
+    whole.append(Written(data, segment.records))
+  return whole

@@ -1,0 +1,6 @@
+"""A learner's Orbax checkpoints.
+
+It also owns the public module `checkpoint`.
+
+Within its layer, it may import `log`.
+"""

@@ -1,0 +1,6 @@
+"""The communication between the processes of one learner.
+
+It also owns the public modules `island` and `led`.
+
+Within its layer, it may import `_checkpoints`, `_launcher` and `log`.
+"""

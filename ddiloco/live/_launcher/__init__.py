@@ -1,0 +1,7 @@
+"""Starts, watches and restarts the processes of a run.
+
+It also owns the public modules `accelerators`, `children`, `cluster`,
+`compiled`, `console`, `doctor`, `faults`, `supervisor` and `warm`.
+
+Within its layer, it may import `_run`, `_store` and `log`.
+"""

@@ -1,0 +1,69 @@
+"""Completes what a finished run lacks because its launcher was killed."""
+
+import contextlib
+import json
+import pathlib
+import sys
+from collections.abc import Sequence
+
+from ddiloco.config import Config
+from ddiloco.engine.ports import Exchange
+from ddiloco.live._run.eval_queue import Queue
+from ddiloco.live.children import Journal, start_here
+from ddiloco.live.monitor import Monitor
+from ddiloco.live.supervisor import roles
+from ddiloco.report.formats import _printable
+from ddiloco.report.summary import REPORT
+from ddiloco.report.workdir import _evaluated_rounds, read_evaluations
+from ddiloco.types import Exit
+
+
+def evaluate(
+  exchange: Exchange,
+  config: Config,
+  workdir: pathlib.Path,
+  arguments: Sequence[str],
+) -> bool:
+  """Runs the evaluator if queued rounds, or the last one, are not evaluated.
+
+  Returns whether it did.
+  """
+  monitor = Monitor(exchange, config)
+  monitor.poll()
+  queue = Queue(exchange, config, workdir)
+  due = {monitor.view.round, *queue.rounds()}
+  if due <= _evaluated_rounds(workdir) or _cannot_evaluate(workdir):
+    return False
+  with contextlib.suppress(OSError):  # a full disk
+    queue.fill()
+  print("making the evaluations that the run lacks", file=sys.stderr)
+  (evaluator,) = (
+    role
+    for role in roles(config, workdir, arguments)
+    if role.name == "evaluator"
+  )
+  evaluator.arguments.remove("--follow")
+  if start_here(evaluator).wait() != Exit.OK:
+    failure = f"the evaluator failed: {evaluator.last_words(1)}"
+    print(_printable(failure), file=sys.stderr)
+  return True
+
+
+def _cannot_evaluate(workdir: pathlib.Path) -> bool:
+  """Whether the evaluator has refused the run: it has nothing to evaluate."""
+  exits = Journal(workdir).lines("exit")
+  codes = [x.get("code") for x in exits if x.get("who") == "evaluator"]
+  return codes[-1:] == [Exit.USER_ERROR]
+
+
+def report_is_outdated(workdir: pathlib.Path) -> bool:
+  """Whether the report is missing, or lacks the newest evaluation."""
+  if not (workdir / REPORT).exists():
+    return True
+  evaluations = read_evaluations(workdir, [])
+  try:
+    summary = json.loads((workdir / "summary.json").read_text())
+    shown = summary["eval"]["round"]
+  except (OSError, ValueError, KeyError, TypeError):
+    return True
+  return bool(evaluations) and shown != evaluations[-1]["round"]

@@ -1,0 +1,92 @@
+"""The files in which a user's loop leaves its model for its syncer.
+
+The shapes are always there. The values are needed only to create the run, and
+for frozen parameters, which the exchange does not store.
+"""
+
+import json
+import pathlib
+import uuid
+import zipfile
+from collections.abc import Mapping
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from ddiloco.config import ConfigError
+from ddiloco.engine._streaming import blocks, streams
+
+_VALUES, _SHAPES = "initial.npz", "initial.json"
+
+
+def save_shapes(tensors: Mapping[str, jax.Array], folder: pathlib.Path) -> None:
+  """Writes the shape and the type of each tensor."""
+  folder.mkdir(parents=True, exist_ok=True)
+  specs = {name: (x.shape, x.dtype.name) for name, x in tensors.items()}
+  path = folder / f"{_SHAPES}.{uuid.uuid4().hex}"
+  path.write_text(json.dumps(specs))
+  path.replace(folder / _SHAPES)
+
+
+def save_values(
+  tensors: Mapping[str, jax.Array],
+  folder: pathlib.Path,
+  fetch: blocks.Fetch = blocks.fetch_here,
+) -> None:
+  """Writes the tensors; only a small part is on the host at any time."""
+  path = folder / f"{_VALUES}.{uuid.uuid4().hex}"
+  try:
+    with zipfile.ZipFile(path, "w") as archive:
+      for name, tensor in tensors.items():
+        # NumPy's files know no bfloat16; the file of shapes has the true type.
+        dtype = tensor.dtype
+        descr = dtype.str if dtype.isbuiltin == 1 else f"|V{dtype.itemsize}"
+        header = {"descr": descr, "fortran_order": False, "shape": tensor.shape}
+        with archive.open(f"{name}.npy", "w", force_zip64=True) as file:
+          np.lib.format.write_array_header_2_0(file, header)
+          for chunk in streams.chunks([streams.Source.of(tensor)], fetch):
+            file.write(chunk)
+    path.replace(folder / _VALUES)
+  finally:
+    path.unlink(missing_ok=True)
+
+
+def shapes(folder: pathlib.Path) -> dict[str, jax.ShapeDtypeStruct]:
+  """The tensors without their values; `ConfigError`."""
+  if not (folder / _SHAPES).exists():  # release 0.2.0 wrote only the values
+    return jax.tree.map(
+      lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), _read(folder)
+    )
+  try:
+    specs = json.loads((folder / _SHAPES).read_text())
+    return {
+      name: jax.ShapeDtypeStruct(tuple(shape), jnp.dtype(dtype))
+      for name, (shape, dtype) in specs.items()
+    }
+  except (OSError, ValueError, TypeError) as error:
+    raise _unreadable(folder / _SHAPES, error) from error
+
+
+def values(folder: pathlib.Path) -> dict[str, jax.Array]:
+  """The tensors; `ConfigError`."""
+  arrays = _read(folder)
+  if untyped := [name for name, x in arrays.items() if x.dtype.kind == "V"]:
+    specs = shapes(folder)
+    arrays |= {name: arrays[name].view(specs[name].dtype) for name in untyped}
+  return {name: jnp.asarray(arrays.pop(name)) for name in list(arrays)}
+
+
+def _read(folder: pathlib.Path) -> dict[str, np.ndarray]:
+  try:
+    with np.load(folder / _VALUES, allow_pickle=False) as file:
+      return {name: file[name] for name in file}
+  except (OSError, ValueError, zipfile.BadZipFile) as error:
+    raise _unreadable(folder / _VALUES, error) from error
+
+
+def _unreadable(path: pathlib.Path, error: Exception) -> ConfigError:
+  return ConfigError(
+    f"{path} cannot be read ({error}). ddiloco.join writes it: start the "
+    "script that joins this run on this machine first."
+  )

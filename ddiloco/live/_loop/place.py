@@ -1,0 +1,209 @@
+"""Opens the run that a user's loop joins: its workdir, exchange and config."""
+
+import dataclasses
+import hashlib
+import logging
+import pathlib
+import re
+import sys
+import threading
+import time
+import urllib.parse
+from collections.abc import Mapping
+from typing import Any
+
+from ddiloco import config as config_lib
+from ddiloco.config import Config, ConfigError, _recipe
+from ddiloco.config.schema import flatten
+from ddiloco.engine.sealing import RunKey, SealedExchange
+from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._run import consent
+from ddiloco.live.log import logger
+from ddiloco.report.workdir import RESOLVED, read_config
+
+Settings = Mapping[str, Any]
+# Of a run that a loop starts: its end is the loops' affair.
+_DEFAULTS: Settings = {
+  "program": config_lib.OWN_LOOP,
+  "data": {"shards": 1000},
+  "learners": {"count": 1},
+}
+# Of each loop: so are its data, its checkpoints, and where it goes on from.
+OWN: Settings = {
+  "live": {"checkpoint_every_steps": 0},
+  "recovery": {"donors_max": 0},
+}
+_UNUSED = re.compile(
+  r"(inner|model|init|eval|sim|elastic|recovery)\..*|faults"
+  r"|data\.(?!shards$).*|learners\.(?!count$|threads$).*"
+  r"|live\.(checkpoint.*|profile|standbys)"
+)
+# Temporary files in a workdir are named after the process, and loops may be
+# threads of one.
+WRITING = threading.Lock()
+_OWNER = "exchange.sha256"  # in a workdir: the digest of its exchange's URL
+
+
+def changed(config: Config, *changes: Settings) -> Config:
+  """The config with these groups of keys changed; `ConfigError`."""
+  values = config.to_dict()
+  for groups in changes:
+    for name, value in groups.items():
+      group = values.get(name)
+      if isinstance(group, dict) and isinstance(value, dict):
+        value = group | value
+      values[name] = value
+  return config_lib.from_dict(values)
+
+
+def new_config(settings: Settings) -> Config:
+  """The config of a run that a loop creates; `ConfigError`."""
+  return changed(Config(), _DEFAULTS, _recipe.all_set(settings))
+
+
+def warn_of_unused(settings: Settings) -> None:
+  """Warns of the settings that a loop has no use for."""
+  if unused := [key for key in flatten(settings) if _UNUSED.fullmatch(key)]:
+    logger.warning(
+      "these settings of ddiloco.join have no effect on your loop, which has "
+      "its own model, optimizer, data, devices and checkpoints: %s",
+      ", ".join(unused),
+    )
+
+
+def announce(text: str) -> None:
+  """Logs a line that is shown unless the level of the logger was raised.
+
+  Most scripts configure no logging, and would never see a line at level INFO.
+  """
+  if logger.level != logging.NOTSET or logger.isEnabledFor(logging.INFO):
+    logger.info("%s", text)
+  elif logger.hasHandlers():
+    place = logger.name, logging.INFO, __file__, 0
+    logger.handle(logger.makeRecord(*place, "%s", (text,), None))
+  else:
+    print(text, file=sys.stderr, flush=True)
+
+
+@dataclasses.dataclass(frozen=True)
+class Place:
+  """A run as a loop finds it."""
+
+  config: Config
+  workdir: pathlib.Path
+  url: str
+  key: RunKey | None
+
+  def open(self) -> SealedExchange:
+    """Opens the exchange."""
+    options = workdir_lib.store_options(self.config.live)
+    return workdir_lib.open_exchange(self.url, self.key, **options)
+
+  @property
+  def syncer_flags(self) -> list[str]:
+    """The flags that bring a syncer to the run."""
+    flags = [f"--workdir={self.workdir}", f"--exchange={self.url}"]
+    return flags + ([f"--run_key_file={self.key.source}"] if self.key else [])
+
+
+def find(
+  place: str,
+  workdir: str | pathlib.Path | None,
+  run_key_file: str | None,
+  settings: Settings,
+) -> tuple[Place, SealedExchange]:
+  """Checks the place and the settings, and opens the run; `ConfigError`."""
+  config, is_url = new_config(settings), "://" in place
+  key = None if run_key_file is None else workdir_lib.read_key(run_key_file)
+  folder = pathlib.Path(workdir or place).absolute()
+  url = place
+  if not is_url:
+    home = _directory_of_run(place, folder)
+    home.mkdir(parents=True, exist_ok=True)
+    url = workdir_lib.exchange_url(home, "")
+  exchange = Place(config, folder, url, key).open()
+  started = workdir_lib.has_run(exchange)
+  workdir_lib.check_exchange(exchange, config.live)
+  if is_url or home != folder:
+    stored = workdir_lib.read_start(exchange)[1] if started else None
+    folder = workdir_of(url, workdir, stored)
+  if started:  # The recipe applies only to new runs.
+    settings = {k: v for k, v in settings.items() if k != "recipe"}
+    given = config
+    config = changed(workdir_lib.config_of_run(folder, exchange), settings)
+    consent.require(config, folder, given, how="pass the same to ddiloco.join")
+  elif recipe := _recipe.described(config):
+    announce(recipe)
+  with WRITING:
+    config = workdir_lib.settle_config(folder, config, started=started)
+  return Place(config, folder, url, key), exchange
+
+
+def _directory_of_run(place: str, workdir: pathlib.Path) -> pathlib.Path:
+  """The directory that holds the exchange, if `place` is not a URL."""
+  home = pathlib.Path(place).absolute()
+  if home.resolve() == workdir.resolve():
+    return workdir
+  # Release 0.2.0 put the exchange into the workdir, and its runs must continue.
+  if pathlib.Path(workdir_lib.exchange_url(workdir, "")).is_dir():
+    logger.warning(
+      "the workdir %s has an exchange of its own, which is used instead of %s. "
+      "To join the run there, name a new workdir",
+      workdir,
+      home,
+    )
+    return workdir
+  return home
+
+
+def workdir_of(
+  url: str, given: str | pathlib.Path | None, stored: Config | None
+) -> pathlib.Path:
+  """Claims a workdir that no other URL has; `stored` is the run's config."""
+  parts = urllib.parse.urlsplit(url)
+  parts = parts._replace(path=parts.path.rstrip("/"))
+  digest = hashlib.sha256(parts.geturl().encode()).hexdigest()
+  name = parts.path.rpartition("/")[2].lstrip(".") or parts.netloc or "run"
+  first = pathlib.Path(given or f"runs/{name}").absolute()
+  # A workdir that the user names may well be that of the run's launcher.
+  is_free = (first / _OWNER).exists() or given or _may_be_of(first, stored)
+  if is_free and _claim(first, digest):
+    return first
+  folder = (first if given else first.parent) / f"{name}-{digest[:12]}"
+  if given:
+    logger.warning(
+      "the workdir %s belongs to another URL, so %s is used", first, folder
+    )
+  if not _claim(folder, digest):
+    raise ConfigError(f"{folder} belongs to another URL. Name a new workdir.")
+  return folder
+
+
+def _may_be_of(folder: pathlib.Path, stored: Config | None) -> bool:
+  """Whether a folder that nobody has claimed is new, or fits this run."""
+  if not (folder / RESOLVED).exists():
+    return True
+  if (
+    stored is None
+    or pathlib.Path(workdir_lib.exchange_url(folder, "")).exists()
+  ):
+    return False
+  try:
+    config_lib.check_resumable(stored, read_config(folder))
+  except ConfigError:
+    return False
+  return True
+
+
+def _claim(folder: pathlib.Path, digest: str) -> bool:
+  folder.mkdir(parents=True, exist_ok=True)
+  path = folder / _OWNER
+  try:
+    with path.open("x") as file:
+      file.write(digest)
+  except FileExistsError:
+    for _ in range(100):  # its creator may not have written it yet
+      if path.stat().st_size:
+        break
+      time.sleep(0.02)
+  return path.read_text() == digest

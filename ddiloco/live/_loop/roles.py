@@ -1,0 +1,458 @@
+"""What each process of a user's loop does to join, to step and to leave.
+
+The first process, which is often the only one, speaks to the exchange. Each
+method of `First` has its counterpart in `Other`: the one tells the lines that
+the other expects, and both start the same programs in the same order.
+"""
+
+import abc
+import contextlib
+import json
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from ddiloco import config as config_lib
+from ddiloco.algo.fragments import Layout
+from ddiloco.config import Config, ConfigError
+from ddiloco.engine import loading, startup
+from ddiloco.engine._streaming import blocks, fragment_bytes
+from ddiloco.engine._streaming.streams import Plan
+from ddiloco.engine.ports import ExchangeError
+from ddiloco.engine.sealing import SealedExchange
+from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._hosts.spread import Gather, Scatter, send_shares
+from ddiloco.live._loop import average as average_lib
+from ddiloco.live._loop import hosts as hosts_lib
+from ddiloco.live._loop import initial, life, place, ties
+from ddiloco.live._loop import leaves as leaves_lib
+from ddiloco.live._loop.hosts import Follower, Hosts, expect
+from ddiloco.live._loop.leaves import Leaves, Tree
+from ddiloco.live._loop.life import LoopLife
+from ddiloco.live._loop.ties import Group, Ties
+from ddiloco.live.led import LedCompute
+from ddiloco.live.log import logger
+from ddiloco.live.own_loop import OwnCompute, Tensors
+from ddiloco.live.setup import Setup
+from ddiloco.protocol import wire
+from ddiloco.protocol.messages import Genesis
+
+
+class Role(abc.ABC):
+  """A process's part of the island; `leaves` are the loop's parameters."""
+
+  tree: Tree
+  config: Config
+  _compute: OwnCompute
+
+  def __init__(
+    self, params: Any, learner: int | None, hosts: Hosts | None
+  ) -> None:
+    self._params, self.hosts = params, hosts
+    self.leaves = leaves_lib.numeric_leaves(params)
+    self.learner, self.round, self.tokens, self.over = learner, 0, 0, ""
+    self.replaced = False  # whether the run had other parameters
+    self.run = ""  # the name of the run, for people
+    self._ties = Ties(())
+
+  @abc.abstractmethod
+  def start(self) -> None:
+    """Joins the run, or creates it; returns when it is the loop's turn."""
+
+  @abc.abstractmethod
+  def step(
+    self, leaves: Leaves, tokens: int, metrics: dict[str, float]
+  ) -> None:
+    """Hands in a step; returns when it is the loop's turn again."""
+
+  @abc.abstractmethod
+  def leave(self, reason: str) -> None:
+    """Leaves the run, and takes its newest parameters."""
+
+  @abc.abstractmethod
+  def abort(self, reason: str) -> None:
+    """Leaves the run after an error; it starts nothing on the devices."""
+
+  @abc.abstractmethod
+  def await_end(self, timeout_s: float | None) -> None:
+    """After `leave`, waits for all other learners and takes the parameters."""
+
+  @abc.abstractmethod
+  def average(self, digest: str, values: np.ndarray) -> np.ndarray:
+    """The mean of these values and those of the other learners."""
+
+  def _make_tree(self, replicated: bool) -> None:
+    params, self._params = self._params, None
+    self.tree = Tree(
+      params,
+      self.config.sync.frozen,
+      replicated=replicated,
+      collective=self.hosts is not None,
+    )
+
+  def _description(self) -> dict[str, Any]:
+    """What all processes must agree on, by what is wrong if they do not."""
+    forms = self.tree.forms(self.leaves)
+    specs = {name: [x.shape, str(x.dtype)] for name, x in forms.items()}
+    digest = wire.sha256(wire.canonical_json(specs))[:12]
+    return {"learner": self.learner, "the digest of params' shapes": digest}
+
+  def _tensors(self) -> Tensors:
+    return self.tree.tensors(self.leaves, self.tree.homes(self.leaves))
+
+  def _make_compute(self, learner: int, tensors: Tensors) -> None:
+    loop = self.tree, self.leaves, self._ties
+    self._compute = OwnCompute(self.config, learner, tensors, loop)
+
+  def _take_first_leaves(self, recorded: list[Group]) -> bool:
+    """Takes the run's parameters; returns whether they are new to the loop."""
+    before = self.leaves
+    self._ties.adopt(recorded)
+    self.leaves = self._tied(self._compute.leaves, recorded)
+    # No comparison is skipped: some may need all processes.
+    equal = [
+      ties.are_equal(before[name], self.leaves[name])
+      for name in self.tree.merged
+    ]
+    return not all(map(bool, equal))
+
+  def _tied(self, leaves: Leaves, groups: list[Group]) -> Leaves:
+    """The leaves, where all of a group have the values of its first."""
+    if not groups:
+      return leaves
+    forms, homes = self.tree.forms(leaves), self.tree.homes(leaves)
+    leaves = dict(leaves)
+    for first, *others in groups:
+      tensor = leaves_lib.to_home(leaves[first], forms[first], homes[first])
+      for name in others:
+        copy = leaves_lib.moved(jnp.copy(tensor), homes[name])
+        leaves[name] = leaves_lib.in_form(copy, forms[name])
+    return leaves
+
+  def _hand_in(
+    self, leaves: Leaves, tokens: int, metrics: dict[str, float]
+  ) -> None:
+    # The old ones are freed before any thread is woken: each array that goes
+    # lets other threads run first.
+    self.leaves = leaves
+    turn = self._compute.turn
+    turn.tensors, turn.tokens, turn.metrics = leaves, tokens, metrics
+
+  def _plan(self) -> Plan:
+    """How to make the run's tensors for the loop's present leaves."""
+    specs = {
+      name: jax.ShapeDtypeStruct(self.tree.shapes[name], "f4", sharding=home)
+      for name, home in self.tree.homes(self.leaves).items()
+    }
+    return fragment_bytes.plan(self._compute.model.layout, specs)
+
+  def _take_assembled(
+    self, plan: Plan, assembly: blocks.Assembly, groups: list[Group]
+  ) -> None:
+    leaves = self.tree.with_tensors(self.leaves, plan.build(assembly.arrays()))
+    self.leaves = self._tied(leaves, groups)
+
+  @contextlib.contextmanager
+  def _meeting(self) -> Iterator[None]:
+    """Links the processes again, once the island has left the run."""
+    if not self.tree.collective:
+      yield
+      return
+    hosts = self.hosts = Hosts()
+    try:
+      yield
+      hosts.close()
+    except BaseException as error:
+      hosts.fail(error)
+      raise
+    finally:
+      self.hosts = None
+
+  def _part(self) -> None:
+    """Closes the links in good order."""
+    if self.hosts is not None:
+      self.hosts.close()
+      self.hosts = None
+
+
+class First(Role):
+  """The process that lives the learner's life."""
+
+  def __init__(
+    self,
+    setup: Setup,
+    params: Any,
+    learner: int | None,
+    syncer: list[str] | None,
+    hosts: Hosts | None,
+    reopen: Callable[[], SealedExchange] | None,
+  ) -> None:
+    """Takes the flags of a syncer to keep, and how to open the run again."""
+    super().__init__(params, learner, hosts)
+    self._setup, self._syncer_flags, self._reopen = setup, syncer, reopen
+    self.config = setup.config
+    self._life = LoopLife(setup, hosts.raise_failure if hosts else lambda: None)
+    self._recorded: list[Group] = []
+    self._averaged: dict[str, int] = {}  # the round, by the state's digest
+    self._joined_round, self._is_open = 0, True
+
+  def _tell(self, what: str, *values: Any) -> None:
+    if self.hosts is not None:
+      self.hosts.tell(what, *values)
+
+  def _answers(self) -> list[Any]:
+    return [result for result, _ in self.hosts.answers()] if self.hosts else []
+
+  def start(self) -> None:
+    """See `Role`."""
+    setup, claimed = self._setup, None
+    tensors = self._prepare()
+    if self._syncer_flags is not None:
+      self._life.keep_syncer(self._syncer_flags)
+    if self.learner is None:
+      claimed = self._life.claim()
+      self.learner = claimed.learner
+    setup.config = place.changed(setup.config, place.OWN)
+    self.config = setup.config
+    self._tell("learner", self.learner, self.config.to_dict())
+    self._make_compute(self.learner, tensors)
+    compute: Any = self._compute
+    if self.hosts is not None:
+      compute = LedCompute(compute, self.learner, self.hosts)
+    setup.compute = compute
+    self._life.begin(self.learner, claimed)
+    self._recorded = self._read_ties()
+    first, _ = workdir_lib.read_start(setup.exchange)
+    self.run = f"run {first.run_id[:8]} in {setup.exchange.url}"
+    self._tell("joined", self.run, self._recorded)
+    replaced = self._take_first_leaves(self._recorded)
+    self.replaced = any([replaced, *self._answers()])
+    self._end_turn()
+    self._joined_round = self.round
+
+  def _prepare(self) -> Tensors:
+    """Checks the parameters, and leaves what a syncer needs of them."""
+    exchange, config = self._setup.exchange, self.config
+    genesis: Genesis | None = None
+    stored = None
+    if workdir_lib.has_run(exchange):
+      genesis = workdir_lib.read_start(exchange)[0].genesis
+    if genesis is not None:
+      specs = Layout.from_json(json.loads(genesis.layout)).tensors
+      stored = {spec.path: spec.shape for spec in specs}
+    replicated = leaves_lib.is_replicated(self.leaves, stored)
+    self._make_tree(replicated)
+    self._ties = Ties(ties.shared(self.leaves, self.tree.merged))
+    facts = replicated, self._ties.groups, self._description()
+    self._tell("run", config.to_dict(), *facts)
+    self._answers()
+    tensors = self._tensors()
+    layout = loading.lay_out(config, tensors)
+    if genesis is not None:
+      startup.check_genesis(genesis, config, layout)
+    cache = self._setup.workdir / "cache"
+    initial.save_shapes(tensors, cache)
+    if genesis is None or config.sync.frozen:
+      if self.hosts is None:
+        initial.save_values(tensors, cache)
+      else:
+        gather = Gather(self.hosts, 0, tensors)
+        initial.save_values(gather.tree, cache, gather)
+    return tensors
+
+  def _read_ties(self) -> list[Group]:
+    shapes = {name: self.tree.shapes[name] for name in self.tree.merged}
+    return ties.read(self._setup.exchange, shapes)
+
+  def _end_turn(self) -> None:
+    self.over = self._life.over
+    self.round, self.tokens = self._life.position
+    self._tell("turn", self.over, self.round, self.tokens, self.replaced)
+
+  def step(
+    self, leaves: Leaves, tokens: int, metrics: dict[str, float]
+  ) -> None:
+    """See `Role`."""
+    self._tell("step")
+    self._hand_in(leaves, tokens, metrics)
+    self._life.step()
+    self.leaves = self._compute.leaves
+    self._end_turn()
+    if self._ties.known != self._recorded:
+      try:
+        ties.write(self._setup.exchange, self._ties.known)
+      except ExchangeError as error:  # It is tried again when they change.
+        logger.warning("the tied weights could not be recorded: %s", error)
+      self._recorded = self._ties.known
+
+  def leave(self, reason: str) -> None:
+    """See `Role`."""
+    self._tell("close island")
+    self._answers()
+    self._life.leave(reason)
+    self.over = self._life.over
+    self._life.await_merges()
+    self._let_go()
+    self._tell("left", self.over)
+    self._take_newest()
+    self._part()
+    life.write_report(self._setup)
+    self._close_exchange()
+
+  def abort(self, reason: str) -> None:
+    """See `Role`."""
+    self._life.abort(reason, patient=self.hosts is None)
+    self.over = self._life.over or reason
+    self._let_go()
+    self._close_exchange()
+
+  def _let_go(self) -> None:
+    self._life.close()
+    if hasattr(self, "_compute"):
+      self._setup.compute = self._compute
+      self._compute.close()
+
+  def _close_exchange(self) -> None:
+    self._is_open = False
+    self._setup.exchange.close()
+
+  def _take_newest(self) -> None:
+    commit, data = life.read_newest(self._setup)
+    self.round, self.tokens = commit.round, commit.tokens
+    plan, groups = self._plan(), self._read_ties()
+    assembly = blocks.Assembly(plan.slots)
+    sink = Scatter(self.hosts, assembly) if self.hosts else assembly
+    fragment_bytes.write(self._compute.model.layout, data, sink)
+    self._tell("newest", self.round, self.tokens, groups)
+    self._take_assembled(plan, assembly, groups)
+
+  @contextlib.contextmanager
+  def _opened(self) -> Iterator[None]:
+    """The exchange and the links, also after the island has left the run."""
+    if self._is_open:
+      yield
+      return
+    if self._reopen is None:
+      raise RuntimeError("this island was not made by ddiloco.join.")
+    with self._meeting(), contextlib.closing(self._reopen()) as exchange:
+      self._setup.exchange = exchange
+      yield
+
+  def await_end(self, timeout_s: float | None) -> None:
+    """See `Role`."""
+    with self._opened():
+      life.await_end(self._setup, timeout_s)
+      self._take_newest()
+      life.write_report(self._setup)
+
+  def average(self, digest: str, values: np.ndarray) -> np.ndarray:
+    """See `Role`."""
+    assert self.learner is not None
+    before = self._averaged.get(digest, self._joined_round)
+    self._averaged[digest] = self.round
+    rounds = range(before - self.config.sync.interval_steps, self.round + 1)
+    with self._opened():
+      exchange = self._setup.exchange
+      mean = average_lib.mean(exchange, digest, self.learner, values, rounds)
+      if self.hosts is not None:
+        self.hosts.tell("average", digest, blobs=[mean.tobytes()])
+    return mean
+
+
+class Other(Role):
+  """A process that follows the first one."""
+
+  hosts: Hosts
+  _follower: Follower | None = None
+
+  def _until(self, *words: str) -> hosts_lib.Line:
+    if self._follower is None:
+      return expect(self.hosts.next(), *words)
+    return self._follower.until(*words)
+
+  def start(self) -> None:
+    """See `Role`."""
+    config, replicated, groups, theirs = self._until("run").values
+    self.config = config_lib.from_dict(config)
+    self._make_tree(replicated)
+    self._ties = Ties(map(tuple, groups))
+    for what, ours in self._description().items():
+      if ours != theirs[what]:
+        raise ConfigError(
+          f"{what} is {ours} here, but {theirs[what]} in process 0. All "
+          "processes of an island must join with the same arguments."
+        )
+    self.hosts.say(None)
+    tensors = self._tensors()
+    while (line := self._until("learner", "gather")).what == "gather":
+      send_shares(self.hosts, tensors, line.values[1])
+    learner, config = line.values
+    self.learner, self.config = learner, config_lib.from_dict(config)
+    self._make_compute(learner, tensors)
+    self._follower = Follower(self.hosts, self._compute, learner)
+    self.run, recorded = self._until("joined").values
+    self.hosts.say(self._take_first_leaves(list(map(tuple, recorded))))
+    self._end_turn()
+
+  def _end_turn(self) -> None:
+    values = self._until("turn").values
+    self.over, self.round, self.tokens, self.replaced = values
+
+  def step(
+    self, leaves: Leaves, tokens: int, metrics: dict[str, float]
+  ) -> None:
+    """See `Role`."""
+    assert self._follower is not None
+    self._until("step")
+    self._hand_in(leaves, tokens, metrics)
+    self._follower.finish(self._compute.turn)
+    self._end_turn()
+    self.leaves = self._compute.leaves
+
+  def leave(self, reason: str) -> None:
+    """See `Role`."""
+    self._until("close island")
+    self.hosts.say(None)
+    (self.over,) = self._until("left").values
+    self._let_go()
+    self._take_newest()
+    self._part()
+
+  def abort(self, reason: str) -> None:
+    """See `Role`."""
+    self.over = self.over or reason
+    self._let_go()
+
+  def _let_go(self) -> None:
+    if self._follower is not None:
+      self._follower.close()
+      self._compute.close()
+    self._follower = None
+
+  def _take_newest(self) -> None:
+    plan = self._plan()
+    assembly = blocks.Assembly(plan.slots)
+    while (line := self._until("newest", "block")).what == "block":
+      slot, box = line.values
+      assembly.write_share(slot, tuple(map(tuple, box)), line.blobs)
+    self.round, self.tokens, groups = line.values
+    self._take_assembled(plan, assembly, list(map(tuple, groups)))
+
+  def await_end(self, timeout_s: float | None) -> None:
+    """See `Role`."""
+    with self._meeting():
+      self._take_newest()
+
+  def average(self, digest: str, values: np.ndarray) -> np.ndarray:
+    """See `Role`."""
+    with contextlib.nullcontext() if self._follower else self._meeting():
+      line = self._until("average")
+      if line.values != (digest,):
+        raise ValueError(
+          "this process and process 0 passed different states to be averaged. "
+          "Pass the same structure and shapes in all processes."
+        )
+    return np.frombuffer(line.blobs[0], values.dtype)

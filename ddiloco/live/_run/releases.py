@@ -1,0 +1,195 @@
+"""Keeps processes of different releases from training in one run.
+
+This release reads the records of earlier ones, but they cannot read its
+records. So it writes to an exchange only once their processes have stopped, and
+never to one that a newer release has written to.
+"""
+
+import json
+import os
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from ddiloco.config import Config, ConfigError, LiveConfig
+from ddiloco.engine.ports import Exchange
+from ddiloco.engine.records import read_record
+from ddiloco.engine.sealing import RunKey, SealedExchange
+from ddiloco.live.log import logger
+from ddiloco.protocol import keys, wire
+from ddiloco.protocol._versions import formats
+from ddiloco.protocol.messages import Commit, Lease, Member
+from ddiloco.types import WIRE_FORMAT
+
+_LOOK_EVERY_S = 0.2
+
+
+class GuardedExchange(SealedExchange):
+  """An exchange that calls `check_peers` before its first write."""
+
+  def __init__(self, exchange: Exchange, key: RunKey | None, url: str) -> None:
+    """See `SealedExchange`."""
+    super().__init__(exchange, key, url)
+    self._checking = threading.Lock()
+    self._checked = False
+
+  def check_peers(self) -> None:
+    """Runs `check_peers` unless it has passed already."""
+    with self._checking:
+      if not self._checked:
+        check_peers(self)
+        self._checked = True
+
+  def delete(self, key: str) -> None:
+    """See `Exchange`."""
+    self.check_peers()
+    super().delete(key)
+
+  def delete_prefix(self, prefix: str) -> None:
+    """See `Exchange`."""
+    self.check_peers()
+    super().delete_prefix(prefix)
+
+  def _seal(self, name: str, value: bytes) -> bytes:
+    """Every write passes through here."""
+    self.check_peers()
+    return super()._seal(name, value)
+
+
+class _Peer(NamedTuple):
+  """A syncer's lease or a learner's heartbeat, as it is stored."""
+
+  who: str
+  key: str
+  value: bytes
+  format: int | None
+  record: Lease | Member | None  # None: it cannot be read
+
+  @property
+  def may_be_running(self) -> bool:
+    """Whether its process has neither signed off nor is known to have ended."""
+    record = self.record
+    if record is None or not record.pid:
+      return False
+    if isinstance(record, Member) and record.left:
+      return False
+    return not has_ended(record.host, record.pid)
+
+
+def has_ended(host: str, pid: int) -> bool:
+  """Whether a process ran on this machine and no longer exists."""
+  try:
+    if host == socket.gethostname():
+      os.kill(pid, 0)
+  except PermissionError:
+    pass  # It belongs to another user.
+  except (ProcessLookupError, OverflowError):
+    return True
+  return False
+
+
+def check_peers(exchange: SealedExchange) -> None:
+  """Refuses a run that another release is working on. It only reads.
+
+  A process of an earlier release that has not signed off is watched for as long
+  as the run's config lets a live process be silent.
+
+  Raises:
+    NewerFormat: a newer release has written to the run.
+    ConfigError: a process of an earlier release is still running.
+  """
+  first = read_record(Commit, exchange.get(keys.commit(0)))
+  peers = peers_unless_newer(exchange)
+  if any(
+    isinstance(x.record, Lease) and x.format == WIRE_FORMAT for x in peers
+  ):
+    return  # A syncer of this release has made the same check.
+  earlier = [x for x in peers if x.format != WIRE_FORMAT and x.may_be_running]
+  if earlier:
+    _watch(exchange, earlier, _longest_silence_s(first))
+
+
+def peers_unless_newer(exchange: SealedExchange) -> list[_Peer]:
+  """The run's processes; `NewerFormat` if one is from a newer release."""
+  peers = list(_peers(exchange))
+  for peer in peers:
+    formats.refuse_newer(f"{peer.who} in {exchange.url}", peer.format)
+  return peers
+
+
+def _peers(exchange: SealedExchange) -> Iterator[_Peer]:
+  named: list[tuple[str, str, type[Lease] | type[Member]]] = [
+    ("the syncer", key, Lease) for key in exchange.list(keys.LEASES)
+  ]
+  for life in keys.newest_lives(exchange.list(keys.MEMBERS)).items():
+    named.append((f"learner {life[0]}", keys.member(*life), Member))
+  for who, key, kind in named:
+    if (item := exchange.get(key)) is not None:
+      stated = wire.format_of(item.value)
+      yield _Peer(who, key, item.value, stated, read_record(kind, item))
+
+
+def _longest_silence_s(first: Commit | None) -> float:
+  live = _stored_group(first, "live")
+  default = LiveConfig()
+  silences = (
+    live.get("dead_after_s", default.dead_after_s),
+    live.get("lease_s", default.lease_s),
+  )
+  return float(max(silences))
+
+
+def _stored_group(first: Commit | None, name: str) -> dict[str, float | str]:
+  """A group of the config that the run was started with; empty if unknown."""
+  if first is None or first.genesis is None:
+    return {}
+  group: dict[str, float | str] = json.loads(first.genesis.config).get(name, {})
+  return group
+
+
+def _watch(exchange: SealedExchange, peers: list[_Peer], for_s: float) -> None:
+  """Raises `ConfigError` if one of these processes shows a sign of life."""
+  logger.info(
+    "An earlier release worked on this run. Waiting %.0f s to make sure that "
+    "its processes have stopped.",
+    for_s,
+  )
+  end_s = time.monotonic() + for_s
+  while peers and time.monotonic() < end_s:
+    time.sleep(_LOOK_EVERY_S)
+    now = {peer.key: peer for peer in _peers(exchange)}
+    for before in peers:
+      peer = now.get(before.key, before)
+      if peer.format == WIRE_FORMAT and isinstance(peer.record, Lease):
+        return  # A syncer of this release has watched for long enough.
+      if peer.value != before.value and peer.may_be_running:
+        raise _still_running(exchange.url, peer)
+    peers = [x for x in peers if now.get(x.key, x).may_be_running]
+
+
+def _still_running(url: str, peer: _Peer) -> ConfigError:
+  assert peer.record is not None and peer.format is not None
+  return ConfigError(
+    f"an earlier release is still training in {url}: {peer.who} (process "
+    f"{peer.record.pid} on {peer.record.host}) writes "
+    f"{formats.described(peer.format)}, and this release writes "
+    f"{formats.described(WIRE_FORMAT)}. Stop all processes of the run, then "
+    "start this command again. Nothing was written."
+  )
+
+
+def with_earlier_defaults(config: Config, first: Commit | None) -> Config:
+  """Keeps the default that a run began with, where that has changed since.
+
+  A config file that leaves `codec.down` alone meant `none` in release 0.1.0. It
+  must still resume the runs that it started.
+  """
+  if first is None or first.stored is None or first.stored.format != 4:
+    return config
+  began_with = _stored_group(first, "codec").get("down")
+  if began_with != "none" or config.codec.down != Config().codec.down:
+    return config
+  logger.info("This run keeps codec.down = 'none', the default it began with.")
+  return config.with_keys("codec", down="none")

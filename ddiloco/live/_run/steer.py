@@ -1,0 +1,174 @@
+"""Steers a run from outside: checks a change, requests it and follows it."""
+
+import pathlib
+import time
+import uuid
+from collections.abc import Sequence
+
+from ddiloco import config as config_lib
+from ddiloco.config import (
+  Config,
+  ConfigError,
+  _functions,
+  _spelling,
+  _steerable,
+)
+from ddiloco.config._steerable import Value, Values
+from ddiloco.config.keys import KEYS
+from ddiloco.engine import startup
+from ddiloco.engine._data import run_data
+from ddiloco.engine._run import steering
+from ddiloco.engine.ports import run_calls
+from ddiloco.engine.sealing import SealedExchange
+from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._run import consent
+from ddiloco.protocol._steering import course
+from ddiloco.protocol.messages import Change
+from ddiloco.protocol.rules import _rules_without_run
+from ddiloco.protocol.schedule import make_schedule
+
+_LOOK_S = 0.2
+
+
+def parse(assignments: Sequence[str]) -> dict[str, Value]:
+  """The values of `KEY=VALUE` words; raises `ConfigError`."""
+  values: dict[str, Value] = {}
+  for word in assignments:
+    key, equals, text = word.partition("=")
+    if not equals:
+      raise ConfigError(
+        f"{word[:80]!r} sets nothing. Write KEY=VALUE, as in "
+        "inner.learning_rate=1e-3."
+      )
+    key = key.lstrip("-").removeprefix("config.")
+    _steerable.check_key(key)
+    if key in values:
+      raise ConfigError(f"{key} is given twice.")
+    kind = type(KEYS[key].default)
+    try:
+      values[key] = _spelling.whole_number(text) if kind is int else kind(text)
+    except ValueError as error:
+      expected = "a whole number" if kind is int else "a number"
+      raise ConfigError(f"{key} = {text[:80]!r} is not {expected}.") from error
+  return values
+
+
+class Helm:
+  """A run, as somebody who steers it sees it."""
+
+  def __init__(self, exchange: SealedExchange, workdir: pathlib.Path) -> None:
+    """Finds the run's newest commit; `ConfigError` if there is no run."""
+    self._exchange, self._workdir = exchange, workdir
+    self._config = workdir_lib.config_of_run(workdir, exchange)
+    self._schedule = make_schedule(self._config.sync)
+    self._newest = run_calls(startup.find_newest(self._schedule), exchange)
+    if self._newest is None:
+      workdir_lib.read_start(exchange)  # says that there is none
+
+  @property
+  def round(self) -> int:
+    """The newest commit that was seen."""
+    return int(self._newest.commit.round)
+
+  def _standing(self) -> steering.Standing:
+    commit, _, genesis = self._newest
+    job = steering.read(self._config, genesis, commit)
+    standing: steering.Standing = run_calls(job, self._exchange)
+    return standing
+
+  def is_over(self) -> bool:
+    """Whether the newest commit that was seen ends the run."""
+    rules = _rules_without_run(self._config)
+    return course.ended(rules, self._newest.commit)
+
+  def overview(self) -> str:
+    """The run's settings, and the changes that have led to them."""
+    standing, commit = self._standing(), self._newest.commit
+    lines = [f"The run is at commit {self.round:,}, {commit.tokens:,} tokens."]
+    values = _steerable.values_of(standing.config)
+    lines += [f"  {key} = {value!r}" for key, value in values.items()]
+    return "\n".join([*lines, *map(course.sentence, standing.changes)])
+
+  def request(self, values: Values) -> Change | None:
+    """Requests these values; None if the run has them already.
+
+    Raises:
+      ConfigError: the run cannot have them. Nothing is written then.
+    """
+
+    def wanted(standing: steering.Standing) -> Values:
+      before = _steerable.values_of(standing.config)
+      config = _steerable.checked(standing.config, values)
+      changed = course.differing(_steerable.values_of(config), before)
+      self._check_program(config, changed)
+      return changed
+
+    commit, _, genesis = self._newest
+    if not wanted(self._standing()):
+      return None
+    job = steering.post(
+      self._config, genesis, commit, "steer", wanted, uuid.uuid4().hex
+    )
+    change: Change = run_calls(job, self._exchange).changes[-1]
+    return change
+
+  def _check_program(self, config: Config, changed: Values) -> None:
+    """Raises `ConfigError` if the learners could not follow these values."""
+    theirs = [
+      x for x in changed if x in (*_steerable.INNER, _steerable.MIXTURE)
+    ]
+    if not theirs:
+      return
+    if config.program == config_lib.OWN_LOOP:
+      raise ConfigError(
+        f"{theirs[0]} has no effect on this run: its learners are loops that "
+        "call ddiloco.join, and have their own optimizers and data. Change the "
+        "script, and restart one learner at a time."
+      )
+    built_in = config.program == Config().program
+    own_schedule = _functions.is_function(config.inner.schedule)
+    if built_in and not own_schedule and _steerable.MIXTURE not in changed:
+      return
+    # The user has typed what has changed.
+    keys = [key for key in _functions.KEYS if key not in changed]
+    how = "name the run's --workdir"
+    consent.require(config, self._workdir, how=how, keys=keys)
+    from ddiloco.engine.loading import load_program  # imports JAX
+
+    data = run_data.RunData(config, self._exchange)
+    cache_dir = run_data.cache_dir(str(self._workdir / "cache"), data)
+    try:
+      program = load_program(config, None, cache_dir)
+      if _steerable.MIXTURE in changed and hasattr(program, "check"):
+        program.check()
+    except ConfigError as error:
+      raise ConfigError(
+        f"{error} (A change of {theirs[0]} is checked with the run's program "
+        "and data, which this machine must be able to read.)"
+      ) from error
+    if not hasattr(program, "steer"):
+      raise ConfigError(
+        f"{theirs[0]} cannot change while this run is on, because its program "
+        f"{config.program} has no method steer(config). Stop the run and "
+        f"resume it with --config.{theirs[0]}={changed[theirs[0]]}."
+      )
+
+  def follow(self, change: Change, wait_s: float) -> Change:
+    """The change once a commit has named its round, or as it was if none did.
+
+    Raises:
+      ConfigError: the syncer has refused it.
+    """
+    end_s = time.monotonic() + wait_s
+    while course.of(self._newest.commit).requests < change.request:
+      if self.is_over() or time.monotonic() >= end_s:
+        return change
+      time.sleep(_LOOK_S)
+      job = startup.find_newer(self._newest, self._schedule)
+      self._newest = run_calls(job, self._exchange)
+    for named in course.of(self._newest.commit).changes:
+      if named.request == change.request:
+        return named
+    raise ConfigError(
+      f"the syncer has refused request {change.request}; its log says why."
+    )

@@ -1,0 +1,204 @@
+"""Schedules the parts of bulk transfers in one direction of a link.
+
+TensorStore limits the number of requests, but it has no priorities and no limit
+on bytes, and it cannot cancel a request that has started. So parts wait here,
+and a part counts as in flight until its request has really ended, even if its
+caller has given up.
+"""
+
+import bisect
+import collections
+import threading
+import time
+from collections.abc import Callable, Collection
+
+from ddiloco.live._store.parts import Split
+from ddiloco.live._store.pauses import Pauses
+
+REQUESTS_MAX = 32  # in flight, for each of the two priorities
+_YIELD_FACTOR = 4  # Urgent transfers divide the background's limit by this.
+_LOOK_S = 0.25  # between looks at the interrupt
+
+
+class Stalled(Exception):
+  """A transfer was given up; the message says why."""
+
+
+class Transfer:
+  """The progress of one value. It can be started again after a failure."""
+
+  def __init__(self, split: Split, *, urgent: bool):
+    self.split, self.urgent = split, urgent
+    self.since_s = time.monotonic()  # its place in the queue
+    self.wanted = False  # whether a caller is waiting for it
+    self.cause = ""  # why a request for it last failed
+    self.done: set[int] = set()
+    # The link's lock guards `done` and everything below.
+    self._active: set[int] = set()
+    self._pending: collections.deque[int] = collections.deque()
+    self._move: Callable[[int], None] | None = None
+    self._error: Exception | None = None
+    self._ended = threading.Event()
+    self._started_s = self.since_s
+    self._daemon = False
+
+  @property
+  def begun(self) -> bool:
+    """Whether any part has been moved or is in flight."""
+    return bool(self._active or self.done)
+
+
+class Link:
+  """Moves parts in parallel: urgent ones first, each kind in order of arrival.
+
+  One part of each priority may always be in flight, so neither can starve.
+  """
+
+  def __init__(
+    self,
+    *,
+    in_flight_bytes: int,
+    background_bytes: int,
+    deadline_s: float,
+    interrupt: threading.Event,
+  ):
+    self._in_flight_bytes = in_flight_bytes
+    self._background_bytes = background_bytes
+    self._deadline_s, self._interrupt = deadline_s, interrupt
+    self._lock = threading.Lock()
+    # These three are indexed by `Transfer.urgent`.
+    self._queues: tuple[list[Transfer], list[Transfer]] = ([], [])
+    self._bytes, self._requests = [0, 0], [0, 0]
+    self._progress_s = 0.0  # when a part last completed
+
+  def start(
+    self,
+    transfer: Transfer,
+    move: Callable[[int], None],
+    lost: Collection[int] = (),
+  ) -> None:
+    """Queues the missing parts. Follow this with `wait` or `withdraw`.
+
+    Args:
+      transfer: A new transfer, or one that has failed.
+      move: Moves the part with the given index. It runs in a thread of its own.
+      lost: Parts to move again although they were completed earlier.
+    """
+    with self._lock:
+      transfer.done.difference_update(lost)
+      begun = transfer.done | transfer._active
+      missing = (i for i in range(transfer.split.count) if i not in begun)
+      transfer._pending = collections.deque(missing)
+      transfer._move, transfer._error, transfer.wanted = move, None, True
+      transfer._started_s = time.monotonic()
+      transfer._daemon = threading.current_thread().daemon
+      transfer._ended.clear()
+      queue = self._queues[transfer.urgent]
+      bisect.insort(queue, transfer, key=lambda each: each.since_s)
+      self._settle(transfer)
+
+  def wait(self, transfer: Transfer) -> None:
+    """Returns when all parts have been moved.
+
+    Raises what `move` raised, or `Stalled` if no part of any transfer has
+    completed for the deadline. After an interrupt, progress no longer extends
+    the deadline.
+    """
+    end_s = transfer._started_s + self._deadline_s
+    pauses = Pauses(since_s=transfer._started_s)
+    try:
+      while not transfer._ended.wait(min(_LOOK_S, end_s - time.monotonic())):
+        end_s += pauses.after_waiting(_LOOK_S)
+        interrupted = self._interrupt.is_set()
+        if not interrupted:
+          end_s = max(end_s, self._progress_s + self._deadline_s)
+        if time.monotonic() >= end_s:
+          raise Stalled(self._describe(transfer, interrupted))
+      if transfer._error is not None:
+        raise transfer._error
+    finally:
+      self.withdraw(transfer)
+
+  def withdraw(self, transfer: Transfer) -> None:
+    """Starts no further part of a transfer. Those in flight go on."""
+    with self._lock:
+      self._dequeue(transfer)
+      # Both can refer to the value, which must not outlive the call.
+      transfer._move = transfer._error = None
+      self._dispatch()
+
+  def _describe(self, transfer: Transfer, interrupted: bool) -> str:
+    why = "interrupted" if interrupted else "no reply"
+    before = f"; before that: {transfer.cause}" if transfer.cause else ""
+    done, count = len(transfer.done), transfer.split.count
+    return f"{why}, with {done} of {count} parts done{before}"
+
+  def _dequeue(self, transfer: Transfer) -> None:
+    if transfer.wanted:
+      transfer.wanted = False
+      self._queues[transfer.urgent].remove(transfer)
+
+  def _settle(self, transfer: Transfer) -> None:
+    """Wakes the caller if the transfer has ended, and fills the link."""
+    if transfer._error or len(transfer.done) == transfer.split.count:
+      self._dequeue(transfer)
+      transfer._ended.set()
+    self._dispatch()
+
+  def _dispatch(self) -> None:
+    for urgent in (True, False):
+      for transfer in self._queues[urgent]:
+        pending = transfer._pending
+        while pending and self._fits(urgent, transfer.split, pending[0]):
+          self._launch(transfer, pending.popleft())
+        if pending:
+          break
+
+  def _fits(self, urgent: bool, split: Split, index: int) -> bool:
+    if not self._requests[urgent]:
+      return True
+    size = split.part_size(index)
+    if self._requests[urgent] >= REQUESTS_MAX:
+      return False
+    if sum(self._bytes) + size > self._in_flight_bytes:
+      return False
+    if urgent:
+      return True
+    if any(transfer._pending for transfer in self._queues[True]):
+      return False
+    divisor = _YIELD_FACTOR if self._queues[True] else 1
+    return self._bytes[False] + size <= self._background_bytes // divisor
+
+  def _launch(self, transfer: Transfer, index: int) -> None:
+    threading.Thread(
+      target=self._work,
+      args=(transfer, index, transfer._move),
+      name="transfer",
+      daemon=transfer._daemon,
+    ).start()
+    transfer._active.add(index)
+    self._bytes[transfer.urgent] += transfer.split.part_size(index)
+    self._requests[transfer.urgent] += 1
+
+  def _work(
+    self, transfer: Transfer, index: int, move: Callable[[int], None]
+  ) -> None:
+    failure = None
+    try:
+      move(index)
+    except Exception as error:  # noqa: BLE001 - raised again by `wait`
+      failure = error
+    with self._lock:
+      transfer._active.remove(index)
+      self._bytes[transfer.urgent] -= transfer.split.part_size(index)
+      self._requests[transfer.urgent] -= 1
+      if failure is None:
+        transfer.done.add(index)
+        self._progress_s = time.monotonic()
+      elif move is not transfer._move:
+        # It belongs to an earlier call. The current one gets its own tries.
+        transfer._pending.appendleft(index)
+      elif transfer._error is None:
+        transfer._error = failure
+      self._settle(transfer)
+    del failure  # Its traceback refers to this frame, and so to the value.

@@ -1,0 +1,377 @@
+"""Turns chats into token IDs, with the tokenizer's own chat template.
+
+The IDs are those of `apply_chat_template` in `transformers`. Few templates mark
+the assistant's text, so each chat is rendered a second time with marks around
+that text, which shows where the template puts it.
+"""
+
+import dataclasses
+import functools
+import json
+import pathlib
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, Self
+
+import numpy as np
+
+from ddiloco.config import ConfigError
+from ddiloco.lm._hf import sandbox
+
+FILE = "chat.json"  # a `Template`, beside a run's tokenizer
+TEMPLATE_FILE = "chat_template.jinja"
+SETTINGS_FILE = "tokenizer_config.json"
+_OLD_SETTINGS_FILE = "special_tokens_map.json"
+_ASSISTANT = ("assistant", "model")  # Gemma's templates also take the latter.
+# Unicode reserves these noncharacters for a program's internal use.
+_MARKS = [chr(code) for code in range(0xFDD0, 0xFDF0)]
+
+Turns = Sequence[Mapping[str, str]]  # each has a role and a content
+Span = tuple[int, int]
+
+
+class ChatError(ConfigError):
+  """The chat at position `index` of a batch cannot be encoded."""
+
+  def __init__(self, message: str, index: int = 0):
+    """The caller knows the file and line that the position stands for."""
+    super().__init__(message)
+    self.index = index
+
+
+@dataclasses.dataclass(frozen=True)
+class Template:
+  """A Jinja template, and the special tokens that it may use by name."""
+
+  source: str
+  special_tokens: Mapping[str, str] = dataclasses.field(default_factory=dict)
+
+  def to_json(self) -> str:
+    """A text that is the same for equal templates."""
+    return json.dumps(dataclasses.asdict(self), sort_keys=True)
+
+  @classmethod
+  def from_json(cls, text: str | bytes) -> Self:
+    """The inverse of `to_json`; raises `ValueError`."""
+    match json.loads(text):
+      case {"source": str(source), "special_tokens": dict(tokens)} if all(
+        isinstance(token, str) for token in tokens.values()
+      ):
+        return cls(source, tokens)
+    raise ValueError("it is not a chat template")
+
+
+# ChatML, for tokenizers without a template. Many base models have tokens for
+# its two markers; other tokenizers encode them as text.
+DEFAULT = Template(
+  "{% for message in messages %}"
+  "{{ '<|im_start|>' + message['role'] + '\\n' }}"
+  "{{ message['content'] + '<|im_end|>\\n' }}"
+  "{% endfor %}"
+  "{% if add_generation_prompt %}{{ '<|im_start|>assistant\\n' }}{% endif %}"
+)
+
+
+def read_template(folder: pathlib.Path) -> Template:
+  """The template of the tokenizer in a folder, or `DEFAULT`; `ConfigError`."""
+  settings = _read_settings(folder / SETTINGS_FILE)
+  source = _read_text(folder / TEMPLATE_FILE) or settings.get("chat_template")
+  if not source:
+    return DEFAULT
+  match source:
+    case [*named] if all(isinstance(x, dict) for x in named):
+      source = {str(x.get("name")): x.get("template") for x in named}
+  if isinstance(source, dict):
+    source = source.get("default")
+  if not isinstance(source, str):
+    raise ConfigError(
+      f"{folder / SETTINGS_FILE} has no default chat template. Save the "
+      f"template that you want as {folder / TEMPLATE_FILE}."
+    )
+  if "added_tokens_decoder" not in settings:  # as older releases saved them
+    settings |= _read_settings(folder / _OLD_SETTINGS_FILE)
+  if isinstance(extra := settings.get("extra_special_tokens"), dict):
+    settings |= extra
+  tokens = {}
+  for name, value in settings.items():
+    token = value.get("content") if isinstance(value, dict) else value
+    if name.endswith("_token") and isinstance(token, str):
+      tokens[name] = token
+  return Template(source, tokens)
+
+
+def _read_text(file: pathlib.Path) -> str:
+  """The text of a file; empty if there is no such file."""
+  try:
+    return file.read_text(encoding="utf-8-sig")
+  except FileNotFoundError:
+    return ""
+  except (OSError, ValueError) as error:
+    raise ConfigError(
+      f"{file} cannot be read: {error}. Copy it again."
+    ) from error
+
+
+def _read_settings(file: pathlib.Path) -> dict[str, Any]:
+  text = _read_text(file)
+  try:
+    settings = json.loads(text or "{}")
+  except (ValueError, RecursionError) as error:
+    raise ConfigError(f"{file} is not JSON: {error}. Copy it again.") from error
+  if not isinstance(settings, dict):
+    raise ConfigError(f"{file} is not a JSON object. Copy it again.")
+  return settings
+
+
+class Chat(NamedTuple):
+  """The tokens of a chat."""
+
+  ids: np.ndarray
+  trained: np.ndarray  # whether each token is part of an assistant's turn
+
+
+class Stop(NamedTuple):
+  """What ends a generated turn: any of these tokens, or this text."""
+
+  ids: frozenset[int]
+  text: str
+
+
+class _Frame(NamedTuple):
+  """What a template writes around the assistant's text."""
+
+  header: str  # the generation prompt
+  endings: tuple[str, ...]  # each up to and including the end-of-turn token
+  between: str  # all of the text from there to the user's next words
+
+
+class Encoder:
+  """Renders and tokenizes chats. Use it in a `with` block, in one thread.
+
+  As in `transformers`, text that spells a special token becomes that token.
+  Methods raise `ChatError`.
+  """
+
+  def __init__(self, definition: str, template: Template):
+    """Takes the text of a tokenizer.json; an empty one stands for bytes."""
+    self._template = template
+    self._sandbox = sandbox.Sandbox(template.source)
+    self._tokenizer: Any = None
+    self._added: dict[str, int] = {}
+    if definition:
+      import tokenizers
+
+      self._tokenizer = tokenizer = tokenizers.Tokenizer.from_str(definition)
+      tokenizer.no_truncation()
+      tokenizer.no_padding()
+      # The template adds the special tokens. Without its post-processor, the
+      # tokenizer also leaves white space in the offsets.
+      tokenizer.post_processor = tokenizers.processors.Sequence([])
+      self._added = self._with_named_tokens()
+
+  def _with_named_tokens(self) -> dict[str, int]:
+    """The IDs of tokens that are never split, the template's among them."""
+    decoder = self._tokenizer.get_added_tokens_decoder()
+    added = {token.content: i for i, token in decoder.items()}
+    for token in self._template.special_tokens.values():
+      known = self._tokenizer.token_to_id(token)
+      if known is not None and token not in added:
+        self._tokenizer.add_special_tokens([token])
+        added[token] = known
+    return added
+
+  def __enter__(self) -> Self:
+    """The encoder itself."""
+    return self
+
+  def __exit__(self, *_: object) -> None:
+    """Closes the encoder."""
+    self.close()
+
+  def close(self) -> None:
+    """Ends the process that renders the template."""
+    self._sandbox.close()
+
+  def render(self, chats: Sequence[Turns], *, reply: bool = False) -> list[str]:
+    """The text of each chat; with `reply`, up to the assistant's next words."""
+    shared = {
+      **self._template.special_tokens,
+      "tools": None,
+      "documents": None,
+      "add_generation_prompt": reply,
+    }
+    inputs = [{**shared, "messages": list(map(dict, x))} for x in chats]
+    try:
+      return self._sandbox.render(inputs)
+    except sandbox.RenderError as error:
+      raise ChatError(
+        f"the tokenizer's chat template {error}. Correct the chat, or save "
+        f"another template as {TEMPLATE_FILE} beside the tokenizer.",
+        error.index,
+      ) from error
+
+  def encode(self, chats: Sequence[Turns]) -> list[Chat]:
+    """The tokens of each chat, and which of them the assistant wrote."""
+    texts = self.render(chats)
+    marks = [_unused_marks(text, i) for i, text in enumerate(texts)]
+    marked = self.render(list(map(_with_marks, chats, marks)))
+    encoded = []
+    for i, (ids, offsets) in enumerate(self._tokenize(texts)):
+      bounds = _marked_bounds(marked[i], marks[i], texts[i])
+      if bounds is None:
+        bounds = self._ends_alone(chats[i], marks[i], texts[i], i)
+      trained = np.zeros(len(ids), bool)
+      for start, end in self._turn_spans(texts[i], bounds):
+        trained |= (offsets[:, 1] > start) & (offsets[:, 0] < end)
+      encoded.append(Chat(ids, trained))
+    return encoded
+
+  def prompts(self, chats: Sequence[Turns]) -> list[list[int]]:
+    """The IDs after which the assistant's reply to each chat is generated."""
+    texts = self.render(chats, reply=True)
+    return [ids.tolist() for ids, _ in self._tokenize(texts)]
+
+  def stop(self) -> Stop:
+    """What ends the assistant's turn."""
+    frame, eos = self._frame, self._template.special_tokens.get("eos_token")
+    ids = frozenset(
+      i
+      for token, i in self._added.items()
+      if token.strip()
+      and (token == eos or any(x.endswith(token) for x in frame.endings))
+    )
+    if self._through_token(frame.endings[0]):
+      return Stop(ids, "")
+    return Stop(ids, frame.endings[0].strip() or frame.between.rstrip())
+
+  def _tokenize(
+    self, texts: Sequence[str]
+  ) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+    """The IDs of each text, and the span of characters that each ID covers."""
+    if self._tokenizer is None:
+      for text in texts:
+        data = np.frombuffer(text.encode(), np.uint8)
+        ends = np.cumsum(data & 0xC0 != 0x80)  # counts UTF-8's leading bytes
+        yield data.astype(np.uint32), np.stack([ends - 1, ends], axis=1)
+      return
+    for one in self._tokenizer.encode_batch(texts, add_special_tokens=False):
+      offsets = np.array(one.offsets, np.int64).reshape(-1, 2)
+      yield np.array(one.ids, np.uint32), offsets
+
+  def _ends_alone(
+    self, turns: Turns, marks: tuple[str, str], text: str, index: int
+  ) -> list[Span]:
+    """For templates that look at how the assistant's text begins."""
+    try:
+      (marked,) = self.render([_with_marks(turns, ("", marks[1]))])
+    except ChatError as error:
+      raise ChatError(str(error), index) from error
+    bounds = _marked_bounds(marked, marks, text)
+    if bounds is None or not self._frame.header:
+      raise ChatError(
+        "the tokenizer's chat template rewrites the assistant's text, so its "
+        "turns cannot be found. Remove the chat, or save another template as "
+        f"{TEMPLATE_FILE} beside the tokenizer.",
+        index,
+      )
+    return bounds
+
+  def _turn_spans(self, text: str, bounds: Sequence[Span]) -> Iterator[Span]:
+    """Widens each of the assistant's texts to all that a model generates.
+
+    That is from the generation prompt to the end-of-turn token, and includes
+    what the template inserts, such as an empty block of reasoning.
+    """
+    header, endings, _ = self._frame
+    ending = re.compile("|".join(rf"\s*?{re.escape(x)}" for x in endings if x))
+    previous = 0
+    for start, end in bounds:
+      if header and (found := text.rfind(header, previous, start)) >= 0:
+        inserted = text[found + len(header) : start]
+        if not any(x.strip() and x in inserted for x in endings):
+          start -= len(inserted)
+      closed = ending.match(text, end)
+      previous = closed.end() if closed else end
+      yield start, previous
+
+  @functools.cached_property
+  def _frame(self) -> _Frame:
+    """Finds the frame by rendering short chats."""
+    question, answer = _MARKS[:2]
+    user = {"role": "user", "content": question}
+    assistant = {"role": "assistant", "content": answer}
+    asked, answered, continued = self.render(
+      [[user], [user, assistant], [user, assistant, user]]
+    )
+    (prompted,) = self.render([[user]], reply=True)
+    if answer not in answered:
+      raise ChatError(
+        "the tokenizer's chat template leaves out the assistant's text. Save "
+        f"another template as {TEMPLATE_FILE} beside the tokenizer."
+      )
+    header = prompted.removeprefix(asked) if prompted.startswith(asked) else ""
+    last = answered.rpartition(answer)[2]
+    between = continued.rpartition(answer)[2].partition(question)[0]
+    # The last turn may end with another token than the others.
+    endings = [x for x in map(self._through_token, (last, between)) if x]
+    return _Frame(header, tuple(endings) or (last.rstrip() or last,), between)
+
+  def _through_token(self, text: str) -> str:
+    """The text up to the end of its first added token; empty without one."""
+    found = [(text.find(x), -len(x)) for x in self._added if x.strip()]
+    start, minus_size = min((x for x in found if x[0] >= 0), default=(0, 0))
+    return text[: start - minus_size]
+
+
+def _unused_marks(text: str, index: int) -> tuple[str, str]:
+  """Two characters that a text does not contain."""
+  unused = (mark for mark in _MARKS if mark not in text)
+  opening, closing = next(unused, ""), next(unused, "")
+  if not closing:
+    raise ChatError(
+      "the chat contains the noncharacters U+FDD0 to U+FDEF. Remove them.",
+      index,
+    )
+  return opening, closing
+
+
+def _with_marks(turns: Turns, marks: tuple[str, str]) -> Turns:
+  """The chat with the assistant's texts between the marks.
+
+  White space stays outside of them, where a template can still trim it.
+  """
+
+  def marked(content: str) -> str:
+    words = content.strip()
+    end = len(content.rstrip())
+    before, after = content[: end - len(words)], content[end:]
+    return f"{before}{marks[0]}{words}{marks[1]}{after}"
+
+  return [
+    {**turn, "content": marked(turn["content"])}
+    if turn["role"] in _ASSISTANT
+    else turn
+    for turn in turns
+  ]
+
+
+def _marked_bounds(
+  marked: str, marks: tuple[str, str], text: str
+) -> list[Span] | None:
+  """Where the marks stand in `text`; None if they changed the rendering.
+
+  A template may drop the beginning of a turn, such as earlier reasoning, and
+  with it the opening mark. The span is then empty, at the turn's end.
+  """
+  opening, closing = marks
+  if marked.replace(opening, "").replace(closing, "") != text:
+    return None
+  bounds, start = [], None
+  for count, mark in enumerate(re.finditer(f"[{opening}{closing}]", marked)):
+    position = mark.start() - count
+    if mark[0] == opening:
+      start = position
+    else:
+      bounds.append((position if start is None else start, position))
+      start = None
+  return bounds

@@ -1,0 +1,181 @@
+"""Writes documents into a token folder, and can continue after a stop.
+
+While a stream is written, NAME.untrained lists the ranges of its tokens that
+are not trained on. `finish` moves them into the stream's index.
+"""
+
+import contextlib
+import itertools
+import pathlib
+from collections.abc import Sequence
+from typing import NamedTuple, Self
+
+import blake3
+import numpy as np
+
+from ddiloco.config import ConfigError
+from ddiloco.lm._hf import chat as chat_lib
+from ddiloco.lm._tokens import block_index, manifest
+from ddiloco.lm.documents import Document
+from ddiloco.lm.tokenizer import Tokenizer, token_dtype
+
+_READ_BYTES = 1 << 20
+_ROWS = 1 << 16  # of a table, that are looked at together
+
+
+class Encoded(NamedTuple):
+  """Consecutive documents as tokens."""
+
+  tokens: np.ndarray
+  starts: np.ndarray  # [D]
+  prompts: np.ndarray  # [D]: how many tokens each one's prompt has
+  untrained: np.ndarray  # [S, 2]: start and stop
+
+
+class Encoder(contextlib.ExitStack):
+  """Encodes texts and chats; raises `ConfigError`."""
+
+  def __init__(self, tokenizer: Tokenizer, template: str):
+    """Takes the chat template as JSON."""
+    super().__init__()
+    self._tokenizer, self._template = tokenizer, template
+    self._chats: chat_lib.Encoder | None = None
+    self.dtype = token_dtype(len(tokenizer.token_bytes))
+
+  def __enter__(self) -> Self:
+    """The encoder itself."""
+    return self
+
+  def texts(self, batch: Sequence[Document]) -> Encoded:
+    """Each is a separator, its prompt and its text.
+
+    The separator is trained on, as the end of the text before it.
+    """
+    parts = [part for x in batch for part in (x.prompt, x.text)]
+    tokens = self._tokenizer.encode(parts)
+    begins = np.flatnonzero(tokens == self._tokenizer.separator)
+    starts, texts = begins[::2], begins[1::2]
+    prompts = texts - starts - 1
+    tokens = np.delete(tokens, texts)  # one separator is enough
+    starts = starts - np.arange(len(batch))
+    untrained = np.stack([starts + 1, starts + 1 + prompts], axis=1)
+    return Encoded(tokens, starts, prompts, untrained[prompts > 0])
+
+  def chats(self, batch: Sequence[Document]) -> Encoded:
+    """Each has the template's IDs, after a separator unless they start with it.
+
+    Only the assistant's turns are trained on.
+    """
+    if self._chats is None:
+      template = chat_lib.Template.from_json(self._template)
+      encoder = chat_lib.Encoder(self._tokenizer.definition, template)
+      self._chats = self.enter_context(encoder)
+    try:
+      chats = self._chats.encode([x.turns for x in batch])
+    except chat_lib.ChatError as error:
+      raise ConfigError(f"{batch[error.index].name}: {error}") from error
+    separator, ids, trained = self._tokenizer.separator, [], []
+    for chat in chats:
+      skip = int(len(chat.ids) > 0 and chat.ids[0] == separator)
+      ids.append(np.insert(chat.ids[skip:], 0, separator))
+      trained.append(np.insert(chat.trained[skip:], 0, False))
+    starts = np.cumsum([0, *map(len, ids)])[:-1]
+    mask = np.concatenate(trained)
+    # A range ends with its document, so that writing can go on from any.
+    begins, ends = ~mask, ~mask
+    begins[1:] &= mask[:-1]
+    begins[starts] = True
+    ends[:-1] &= mask[1:] | begins[1:]
+    untrained = np.stack([np.flatnonzero(begins), np.flatnonzero(ends) + 1], 1)
+    return Encoded(
+      np.concatenate(ids), starts, np.zeros_like(starts), untrained
+    )
+
+
+class Writer(contextlib.ExitStack):
+  """A stream on its way to the disk, and the table of its documents."""
+
+  def __init__(self, folder: pathlib.Path, name: str, encoder: Encoder):
+    """Goes on at the last document that is there: it may be incomplete."""
+    super().__init__()
+    self._encoder, self.has_chats = encoder, False
+    paths = [folder / f"{name}.{x}" for x in ("bin", "untrained", "documents")]
+    self._files = [self.enter_context(open(path, "ab")) for path in paths]
+    starts = block_index.rows_of(paths[2], 3)[:, 0]
+    self._done = max(len(starts) - 1, 0)
+    self._written = int(starts[-1]) if len(starts) else 0
+    ranges = block_index.position(
+      block_index.rows_of(paths[1], 2)[:, 0], self._written
+    )
+    tokens, untrained, table = self._files
+    table.truncate(self._done * 3 * 8)
+    untrained.truncate(ranges * 2 * 8)
+    tokens.truncate(self._written * encoder.dtype.itemsize)
+
+  def __enter__(self) -> Self:
+    """The writer itself."""
+    return self
+
+  def add(self, batch: Sequence[Document], labels: Sequence[int]) -> None:
+    """Appends documents, but for those that an interrupted process wrote."""
+    self.has_chats |= any(x.turns for x in batch)
+    done = min(self._done, len(batch))
+    self._done -= done
+    pairs = zip(batch[done:], labels[done:], strict=True)
+    for are_chats, run in itertools.groupby(pairs, lambda x: bool(x[0].turns)):
+      alike, their_labels = zip(*run, strict=True)
+      encode = self._encoder.chats if are_chats else self._encoder.texts
+      self._append(encode(alike), their_labels)
+
+  def _append(self, encoded: Encoded, labels: Sequence[int]) -> None:
+    columns = encoded.starts + self._written, encoded.prompts, np.array(labels)
+    arrays = (
+      encoded.tokens.astype(self._encoder.dtype, copy=False),
+      (encoded.untrained + self._written).astype(np.int64),
+      np.stack(columns, axis=1).astype(np.int64),
+    )
+    self._written += len(encoded.tokens)
+    # The table comes last, so that it names nothing that is not there.
+    for file, array in zip(self._files, arrays, strict=True):
+      file.write(array.tobytes())
+      file.flush()
+
+
+def finish(
+  folder: pathlib.Path, dtype: np.dtype
+) -> tuple[dict[str, manifest.File], int]:
+  """Indexes the written streams.
+
+  Returns the files that belong into the manifest, and the largest token ID.
+  """
+  files, largest = {}, 0
+  for name in manifest.STREAMS:
+    path = folder / f"{name}.bin"
+    files[path.name] = facts = _file_facts(path)
+    starts = block_index.rows_of(path.with_suffix(".documents"), 3)[:, 0]
+    untrained = block_index.rows_of(path.with_suffix(".untrained"), 2)
+    most = block_index.write_index(path, dtype, facts.blake3, starts, untrained)
+    largest = max(largest, most)
+  _write_label_runs(folder / "train.documents", folder / "train.labels")
+  for path in folder.iterdir():
+    if path.suffix in (".index", ".documents", ".labels", ".json"):
+      files[path.name] = _file_facts(path)
+  return dict(sorted(files.items())), largest
+
+
+def _write_label_runs(documents: pathlib.Path, output: pathlib.Path) -> None:
+  """Writes the start and label of each document whose label is a new one."""
+  table, before = block_index.rows_of(documents, 3), -1
+  with open(output, "wb") as file:
+    for first in range(0, len(table), _ROWS):
+      rows = table[first : first + _ROWS, ::2]
+      file.write(rows[np.diff(rows[:, 1], prepend=before) != 0].tobytes())
+      before = rows[-1, 1]
+
+
+def _file_facts(path: pathlib.Path) -> manifest.File:
+  digest = blake3.blake3()
+  with open(path, "rb") as file:
+    while block := file.read(_READ_BYTES):
+      digest.update(block)
+  return manifest.File(path.stat().st_size, digest.hexdigest(16))

@@ -1,0 +1,4 @@
+"""Changes to the settings of a running job, and its closing rounds.
+
+Within its layer, it may import `learner_types`, `messages` and `rules`.
+"""

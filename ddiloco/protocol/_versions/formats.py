@@ -1,0 +1,87 @@
+"""The released formats of a stored run, and how to read the earlier ones.
+
+Nothing is ever migrated. Every record names its format in its first line and is
+converted when it is read, so one exchange may hold records of several formats.
+
+To change what is stored: raise `WIRE_FORMAT`, add the new format to `RELEASES`,
+add a conversion from the format before it to `_CONVERSIONS`, and add a stored
+run to tests/formats/stored/. The tests fail until all of that is done.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import ddiloco
+from ddiloco.config import NewerFormat
+from ddiloco.protocol._versions import format4, format9
+from ddiloco.types import WIRE_FORMAT
+
+# The first release that wrote each format.
+RELEASES: Mapping[int, str] = {4: "0.1.0", 9: "0.2.0", 10: "0.3.0"}
+# The state machines make the same decisions as they did in this format.
+SAME_DECISIONS_SINCE = 9
+# The train step and the merge give the same bits as they did in this format.
+SAME_ROUNDING_SINCE = 9
+
+Json = Any  # what `json.loads` returns
+
+
+class _Conversion(NamedTuple):
+  """Converts between a format and the next one in `RELEASES`."""
+
+  # Takes a record's kind and its JSON value, and returns the next format's.
+  upgraded: Callable[[str, Json], Json]
+  # The inverse for commits, which are named by the digest of their bytes.
+  downgraded_commit: Callable[[Json], Json]
+
+
+_CONVERSIONS: Mapping[int, _Conversion] = {
+  4: _Conversion(format4.upgraded, format4.downgraded_commit),
+  9: _Conversion(format9.upgraded, format9.downgraded_commit),
+}
+
+
+def upgraded(stored_format: int, kind: str, value: Json) -> Json:
+  """Converts the JSON value of an earlier record to the current format.
+
+  Raises:
+    ValueError: the value does not have the shape of such a record.
+  """
+  try:
+    for number in _formats_since(stored_format):
+      value = _CONVERSIONS[number].upgraded(kind, value)
+  except (AttributeError, LookupError, TypeError) as error:
+    raise ValueError(f"no record of format {stored_format}: {error}") from error
+  return value
+
+
+def downgraded_commit(stored_format: int, value: Json) -> Json:
+  """Converts a commit's JSON value back to the format it was stored in."""
+  for number in reversed(_formats_since(stored_format)):
+    value = _CONVERSIONS[number].downgraded_commit(value)
+  return value
+
+
+def _formats_since(first: int) -> list[int]:
+  return [number for number in RELEASES if first <= number < WIRE_FORMAT]
+
+
+def described(number: int) -> str:
+  """Names a format and, if it is known, its release."""
+  release = f" (ddiloco {RELEASES[number]})" if number in RELEASES else ""
+  return f"format {number}{release}"
+
+
+def too_new(number: int) -> str:
+  """Says that a format is newer than this release's, and what to do."""
+  return (
+    f"wire format {number} is from a newer release: ddiloco "
+    f"{ddiloco.__version__} reads {WIRE_FORMAT} and earlier formats. Upgrade "
+    "ddiloco on this machine"
+  )
+
+
+def refuse_newer(what: str, number: int | None) -> None:
+  """Raises `NewerFormat` if `what` has a format that is too new."""
+  if number is not None and number > WIRE_FORMAT:
+    raise NewerFormat(f"{what} cannot be used, because {too_new(number)}.")

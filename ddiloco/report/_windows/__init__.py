@@ -1,0 +1,7 @@
+"""Reports on a window of rounds, whose cost does not grow with the run.
+
+It also owns the public modules `compare` and `summary`.
+
+Within its layer, it may import `_reading`, `accounting`, `charts`, `formats`,
+`lives`, `page`, `run`, `story`, `tapes`, `timeline` and `workdir`.
+"""

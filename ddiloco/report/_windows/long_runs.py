@@ -1,0 +1,98 @@
+"""What the summary and the page of a window say beyond those of a whole run."""
+
+import math
+from typing import Any
+
+from ddiloco.report import charts
+from ddiloco.report._windows.scope import Scope
+from ddiloco.report.charts import Figure
+from ddiloco.report.formats import count, duration, learner_count, percent
+from ddiloco.report.page import Section
+from ddiloco.report.run import _first_round, _has_arrays
+from ddiloco.types import SECOND_NS
+
+# The keys of summary.json whose values depend on the rounds that are covered.
+_FIGURES = (
+  "wall_s participants_mean tokens_processed tokens_merged tokens_pending "
+  "tokens_lost goodput uptime badput bytes ledger learners"
+).split()
+_EVALUATIONS_MAX = 1000  # points of the held-out curve
+
+
+def summary(scope: Scope, of_window: dict[str, Any]) -> dict[str, Any]:
+  """The summary: the window's figures in `window`, the whole run's around it.
+
+  So a key never changes its meaning with the length of a run.
+  """
+  run, newest = scope.run, of_window["rounds"]
+  assert run.window is not None
+  first = max(run.window.first, _first_round(run.first) + 1)
+  last = newest if run.window.last is None else run.window.last
+  window = {"first_round": first, "last_round": last}
+  window |= {key: of_window[key] for key in _FIGURES}
+  whole = scope.whole.figures() if scope.whole else dict.fromkeys(_FIGURES)
+  beginning = of_window["story"][0].partition(":")[0]
+  if scope.whole:
+    in_brief = _in_brief(whole, run.tokens)
+    headline = f"{beginning}: {newest:,} rounds, {in_brief}."
+  else:
+    headline = (
+      f"{beginning}: {newest:,} rounds. There are no totals of the whole run, "
+      "because too much of its event logs is not compacted."
+    )
+  notice = (
+    f"This report covers only rounds {first:,} to {last:,}: "
+    f"{_in_brief(window)}. Choose others with --rounds=FIRST:LAST."
+  )
+  story = [headline, notice, *of_window["story"][1:]]
+  return of_window | whole | {"story": story, "window": window}
+
+
+def _in_brief(figures: dict[str, Any], tokens: int | None = None) -> str:
+  processed = figures["tokens_processed"]
+  merged = figures["tokens_merged"] / processed if processed else None
+  tokens = processed if tokens is None else tokens
+  return (
+    f"{count(tokens)} tokens in {duration(figures['wall_s'] * SECOND_NS)} by "
+    f"{learner_count(len(figures['learners']))}, {percent(merged)} merged, "
+    f"goodput {percent(figures['goodput'])}"
+  )
+
+
+def sections(scope: Scope) -> list[Section]:
+  """The sections of the page that show the whole run."""
+  if not _has_arrays(scope.run.first):
+    return []
+  text = (
+    "Above: each learner's mean training loss, where the event logs have "
+    "totals. Below: the merged model's loss on held-out text. All other "
+    "charts show only the chosen rounds."
+  )
+  return [Section("Loss of the whole run", text, _whole_loss(scope))]
+
+
+def _whole_loss(scope: Scope) -> Figure:
+  learners = scope.whole.samples() if scope.whole else {}
+  traces = [
+    charts.line(
+      f"learner {learner}, training",
+      [x.run_tokens for x in samples],
+      [x.loss if math.isfinite(x.loss) else None for x in samples],
+      charts.learner_colour(learner),
+      width=1.2,
+      opacity=0.8,
+    )
+    for learner, samples in learners.items()
+  ]
+  evaluations = scope.run.evaluations
+  every = max(-(-len(evaluations) // _EVALUATIONS_MAX), 1)
+  shown = evaluations[:-1:every] + evaluations[-1:]
+  held_out = charts.line(
+    "merged model, held out",
+    [e["tokens"] for e in shown],
+    [e["loss"] for e in shown],
+    charts.BLACK,
+    dash="dot",
+    text=[f"round {e['round']}" for e in shown],
+  )
+  return charts._loss_panels(traces, held_out, "tokens")

@@ -1,0 +1,157 @@
+"""Decides how much of a run a report or a status reads, and reads it."""
+
+import functools
+import pathlib
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from ddiloco.config import ConfigError
+from ddiloco.protocol.schedule import Schedule, make_schedule
+from ddiloco.report._reading import stored_tapes
+from ddiloco.report._reading.bounds import Window
+from ddiloco.report._windows import whole as whole_lib
+from ddiloco.report._windows import window as window_lib
+from ddiloco.report._windows.excerpts import Excerpt
+from ddiloco.report.accounting import Accounting, account
+from ddiloco.report.run import (
+  Run,
+  _first_round,
+  _load,
+  _newest_round,
+  _reading_all,
+  _start,
+)
+from ddiloco.report.tapes import Exchange, TapeReader, _open_all
+
+# Segments. A report reads a run whole if it has no more than the first number,
+# and else a window of half as many. Status reads at most the second number.
+REPORT_SEGMENTS = 60_000
+STATUS_SEGMENTS = 10_000
+_LEAD_ROUNDS = 16  # beyond two intervals, on either side of a window
+_LEADS = 1, 4, 16  # tried until every fragment's versions are within them
+
+
+class Scope(NamedTuple):
+  """What a report is made of."""
+
+  run: Run  # whole, or within `run.window`
+  accounting: Accounting
+  whole: whole_lib.Whole | None = None  # beside a window, if there are totals
+
+
+class _Survey:
+  """A run's tapes, found and opened, and its newest round."""
+
+  def __init__(self, exchange: Exchange, workdir: pathlib.Path):
+    self.exchange, self.workdir = exchange, workdir
+    first, config = _start(exchange, workdir)
+    self.schedule: Schedule = make_schedule(config.sync)
+    self.since = _first_round(first)
+    self.warnings: list[str] = []
+    self.readers: Sequence[TapeReader] = _open_all(exchange, self.warnings)
+    self.segments = sum(len(reader.life.segments) for reader in self.readers)
+    self.unpacked = whole_lib.unpacked_segments(self.readers)
+
+  @functools.cached_property
+  def excerpts(self) -> list[Excerpt]:
+    return stored_tapes.in_parallel(Excerpt, self.readers)
+
+  def newest_round(self) -> int:
+    told = (excerpt.ending.round or 0 for excerpt in self.excerpts)
+    return _newest_round(self.exchange, self.schedule, max([self.since, *told]))
+
+  def everything(self) -> Scope:
+    read = _reading_all(self.exchange, self.readers, self.warnings)
+    run = _load(self.exchange, self.workdir, read)
+    return Scope(run, account(run))
+
+  def totals(self) -> whole_lib.Whole:
+    return whole_lib.load(self.exchange, self.workdir, self.readers)
+
+  def window(self, window: Window, lead: int) -> tuple[Run, Accounting]:
+    excerpts = self.excerpts
+    for factor in _LEADS:
+      self._aim(excerpts, window, factor * lead)
+      run = window_lib.read(self.exchange, self.workdir, excerpts, window)
+      if not window_lib.read_too_little(run, window):
+        break
+    return self._crop(run, window)
+
+  def recent(self, segments: int, lead: int) -> tuple[Run, Accounting]:
+    """The newest rounds, as many as have about so many segments."""
+    excerpts = self.excerpts
+    newest = self.newest_round()
+    rounds = (newest - self.since) * segments // max(self.segments, 1)
+    while True:
+      window = Window(newest - max(rounds, 1) + 1)
+      self._aim(excerpts, window, lead)
+      needed = sum(excerpt.segments for excerpt in excerpts)
+      if needed <= 1.5 * segments or rounds <= lead:
+        break
+      rounds //= 2
+    if needed > 2 * segments:  # learners have long stepped without a commit
+      for excerpt in excerpts:
+        excerpt.keep_to(max(2 * segments * excerpt.segments // needed, 8))
+    run = window_lib.read(self.exchange, self.workdir, excerpts, window)
+    return self._crop(run, window)
+
+  def _aim(self, excerpts: list[Excerpt], window: Window, lead: int) -> None:
+    where = window.first, window.last, lead, self.schedule.num_fragments
+    stored_tapes.in_parallel(lambda excerpt: excerpt.aim(*where), excerpts)
+
+  def _crop(self, run: Run, window: Window) -> tuple[Run, Accounting]:
+    run.warnings[:0] = self.warnings
+    run.warnings += (
+      f"event log of {name}: the versions of some fragments reach beyond what "
+      "was read, so its tokens at the window's edges may be attributed to the "
+      "wrong cause. A wider window with --rounds corrects that"
+      for name in window_lib.read_too_little(run, window)
+    )
+    return window_lib.crop(run, window)
+
+
+def load(
+  exchange: Exchange, workdir: pathlib.Path, window: Window | None = None
+) -> Scope:
+  """A run within a window; by default all of it, or what fits the limits."""
+  survey = _Survey(exchange, workdir)
+  if window is not None:
+    newest = survey.newest_round()
+    window = _fit(window, survey.since, newest)
+  small = window is None and survey.segments <= REPORT_SEGMENTS
+  if small or window == Window():
+    return survey.everything()
+  whole = survey.totals() if survey.unpacked <= REPORT_SEGMENTS // 2 else None
+  lead = 2 * survey.schedule.interval + _LEAD_ROUNDS
+  if window is None:
+    run, accounting = survey.recent(REPORT_SEGMENTS // 2, lead)
+  else:
+    run, accounting = survey.window(window, lead)
+  if whole is not None:
+    run.warnings += [x for x in whole.run.warnings if x not in run.warnings]
+  return Scope(run, accounting, whole)
+
+
+def _fit(window: Window, since: int, newest: int) -> Window:
+  """The window with its ends open where they are those of the run."""
+  too_early = window.last is not None and window.last <= since
+  if window.first > max(newest, 1) or too_early:
+    has = f"rounds {since + 1} to {newest}" if newest > since else "no round"
+    raise ConfigError(
+      f"--rounds={window.first or ''}:{window.last or ''} is outside of the "
+      f"run, which has {has}. Choose rounds that it has, or leave --rounds out."
+    )
+  last = None if window.last is None or window.last >= newest else window.last
+  return Window(window.first if window.first > since + 1 else 0, last)
+
+
+def goodput(
+  exchange: Exchange, workdir: pathlib.Path
+) -> tuple[float | None, str]:
+  """A run's goodput, and in words the time that it is of."""
+  survey = _Survey(exchange, workdir)
+  if survey.unpacked <= STATUS_SEGMENTS:
+    return survey.totals().accounting.goodput, "so far"
+  run, accounting = survey.recent(STATUS_SEGMENTS // 4, _LEAD_ROUNDS)
+  assert run.window is not None
+  return accounting.goodput, f"since round {run.window.first:,}"

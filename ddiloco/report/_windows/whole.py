@@ -1,0 +1,265 @@
+"""A whole run from its running totals: a few requests a life, at any age."""
+
+import bisect
+import dataclasses
+import itertools
+import pathlib
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from ddiloco.protocol import ledger, tape
+from ddiloco.protocol._tapes import totals as totals_lib
+from ddiloco.protocol._tapes.totals import Totals
+from ddiloco.protocol.rules import Rules
+from ddiloco.report._reading import stored_tapes
+from ddiloco.report.accounting import Accounting, account
+from ddiloco.report.lives import LearnerLife, SyncerLife, SyncerRecords
+from ddiloco.report.run import Run, _has_arrays, _lives_of, _load, _newest_round
+from ddiloco.report.tapes import Exchange, TapeReader, _Reopened
+from ddiloco.report.workdir import Process, Session
+from ddiloco.types import SECOND_NS
+
+_SAMPLES = 128  # of a learner's packs, for curves
+
+
+class Sample(NamedTuple):
+  """A learner at some point of the run."""
+
+  round: int
+  run_tokens: int
+  loss: float  # the mean since the sample before; NaN if there is none
+  bytes: int  # up and down, so far
+
+
+class _Summed(_Reopened):
+  """A tape of which only the totals are read."""
+
+  def __init__(self, reader: TapeReader):
+    super().__init__(reader)
+    last = self._stored.last
+    self.totals = self._after(last.totals if last else None, self._stored.loose)
+
+  def records(self) -> Iterator[tape.Record]:
+    return iter(())
+
+  def until(self, now_ns: int) -> Totals:
+    """The totals as they were at a time of the life's own clock."""
+
+    def reaches(number: int) -> bool:
+      head = self._stored.head(self._exchange, number)
+      return head is None or head.totals.now_ns > now_ns
+
+    packs = bisect.bisect_left(range(self._stored.packs), True, key=reaches)
+    head = self._stored.head(self._exchange, packs - 1) if packs else None
+    if head is None:
+      return self._after(None, stored_tapes.Position(), now_ns)
+    return self._after(
+      head.totals, stored_tapes.Position(head.end, packs), now_ns
+    )
+
+  def at_every(self, packs: int) -> list[Totals]:
+    """The totals after every so many packs, and at the end."""
+    numbers = range(packs - 1, self._stored.packs - 1, packs)
+    heads = stored_tapes.in_parallel(
+      lambda number: self._stored.head(self._exchange, number), numbers
+    )
+    return [*(head.totals for head in heads if head), self.totals]
+
+  def _after(
+    self,
+    totals: Totals | None,
+    start: stored_tapes.Position,
+    until_ns: float = float("inf"),
+  ) -> Totals:
+    if totals is None:
+      learner = self.life.learner is not None
+      totals = totals_lib.empty(self.header.config, learner=learner)
+    records = self._records(start, totals.records)
+    wanted = itertools.takewhile(lambda x: x.now_ns <= until_ns, records)
+    try:
+      return totals_lib.advance(totals, wanted)
+    except ValueError as error:
+      self._warn(start.segment, f"or a later one cannot be added up: {error}")
+      return totals
+
+
+def _unix_ns(life: LearnerLife | SyncerLife, reader: _Summed, ns: int) -> int:
+  """A time of a life's own clock."""
+  return life.started_ns + max(ns - reader.header.started_ns, 0)
+
+
+class _Learner(LearnerLife):
+  """A life whose steps are known as one stretch, and by their sums."""
+
+  def __init__(self, reader: _Summed, processes: list[Process]):
+    super().__init__(reader, processes)
+    self.reader, self.totals = reader, reader.totals
+    totals = reader.totals
+    self.stopped = totals.stopped
+    self.last_ns = _unix_ns(self, reader, totals.now_ns)
+    if totals.joined_ns is not None:
+      self.joined_ns = _unix_ns(self, reader, totals.joined_ns)
+    self.sent_bytes[0] = totals.up_bytes
+    self.fetched_bytes[0] = totals.down_bytes
+    self.busy_ns = totals.samples * reader.header.least_sample_ns
+    self._count(totals)
+
+  def give_way(self, joined_ns: int) -> None:
+    """Leaves out the time of the steps that ended after a later life joined."""
+    if self.steps and self.end_ns[0] > joined_ns:
+      own_ns = self.reader.header.started_ns + joined_ns - self.started_ns
+      self._count(self.reader.until(own_ns))
+
+  def _count(self, totals: Totals) -> None:
+    self._sums, stretches = totals, min(totals.steps, 1)
+    begin_ns = _unix_ns(self, self.reader, totals.first_begin_ns)
+    end_ns = _unix_ns(self, self.reader, totals.last_end_ns)
+    self.begin_ns = np.array([begin_ns] * stretches, np.int64)
+    self.end_ns = np.array([end_ns] * stretches, np.int64)
+
+
+class _Syncer(SyncerLife):
+  def __init__(
+    self, reader: _Summed, processes: list[Process], whole: SyncerRecords
+  ):
+    super().__init__(reader, processes, whole)
+    self.totals, self.stopped = reader.totals, reader.totals.stopped
+    self.last_ns = _unix_ns(self, reader, reader.totals.now_ns)
+    whole.committed = max(whole.committed, reader.totals.round)
+
+
+@dataclasses.dataclass(frozen=True)
+class Whole:
+  """What running totals tell of a run."""
+
+  run: Run  # without single steps and rounds
+  accounting: Accounting  # of it only the sums hold
+
+  @property
+  def has_bytes(self) -> bool:
+    """Whether the totals tell the traffic; tapes of format 4 do not."""
+    lives = itertools.chain(*map(self._lives, self.run.learners))
+    recorded = all(life.reader.header.format != 4 for life in lives)
+    return recorded and _has_arrays(self.run.first)
+
+  def figures(self) -> dict[str, Any]:
+    """The keys of summary.json that add up over a run; None: they do not."""
+    run, accounting = self.run, self.accounting
+    accounts = {i: self._account(i) for i in accounting.learners}
+    total = ledger.total(accounts.values())
+    fragments = run.config.sync.num_fragments
+    head = ledger.headline(total, fragments)
+    up, down = run.traffic()
+    traffic = {"up": up.total(), "down": down.total(), "up_round_max": None}
+    syncers = [x.totals for x in run.syncer.lives if isinstance(x, _Syncer)]
+    merges = sum(x.merges for x in syncers)
+    answers = sum(x.merged_answers for x in syncers)
+    return {
+      "wall_s": round(accounting.wall_ns / SECOND_NS, 3),
+      "participants_mean": round(answers / merges, 3) if merges else None,
+      "tokens_processed": head.processed,
+      "tokens_merged": head.merged,
+      "tokens_pending": head.pending,
+      "tokens_lost": dict(sorted(head.lost.items())),
+      "goodput": accounting.goodput,
+      "uptime": None,
+      "badput": accounting.badput,
+      "bytes": traffic if self.has_bytes else None,
+      "ledger": {
+        "fragments": fragments,
+        "total": dataclasses.asdict(total),
+        "learners": {
+          str(i): dataclasses.asdict(x) for i, x in accounts.items()
+        },
+      },
+      "learners": {str(i): self._learner(i) for i in accounting.learners},
+    }
+
+  def samples(self) -> dict[int, list[Sample]]:
+    """Each learner at points spread over the whole run."""
+    return {i: list(self._samples(i)) for i in self.run.learners}
+
+  def _lives(self, learner: int) -> list[_Learner]:
+    lives = self.run.learners.get(learner, [])
+    return [life for life in lives if isinstance(life, _Learner)]
+
+  def _account(self, learner: int) -> ledger.Account:
+    return ledger.total(
+      totals_lib.account(life.totals, died=self.run.died(life))
+      for life in self._lives(learner)
+    )
+
+  def _learner(self, learner: int) -> dict[str, Any]:
+    lives, sums = self._lives(learner), Counter[str]()
+    for life in lives:
+      names = "steps", "tokens", "answers", "accepted", "dispatched_sum_ns"
+      sums.update({name: getattr(life.totals, name) for name in names})
+    stepping_ns = max(sums["dispatched_sum_ns"], 1)
+    busy_ns = sum(life.busy_ns for life in lives)
+    return {
+      "steps": sums["steps"],
+      "tokens": sums["tokens"],
+      "tokens_per_s": round(sums["tokens"] * SECOND_NS / stepping_ns, 1),
+      "mfu": round(busy_ns / stepping_ns, 4) if busy_ns else None,
+      "answers": sums["answers"],
+      "accepted": sums["accepted"],
+      "rejected": None,
+      "fragments_never_merged": None,
+      "incarnations": len(lives),
+      "blocked_ms_per_round": None,
+      "blocked_ms_p99": None,
+      "step_ms_median": None,
+    }
+
+  def _samples(self, learner: int) -> Iterator[Sample]:
+    lives, earlier_bytes = self._lives(learner), 0
+    packs = sum(life.reader._stored.packs for life in lives)
+    every = max(-(-packs // _SAMPLES), 1)
+    model_bytes = sum(x.params_bytes for x in self.run.first.fragments)
+    for points in stored_tapes.in_parallel(
+      lambda x: x.reader.at_every(every), lives
+    ):
+      earlier_bytes += model_bytes  # a life begins by fetching the model
+      for before, now in itertools.pairwise([Totals(), *points]):
+        losses = now.losses - before.losses
+        loss = (now.loss_sum - before.loss_sum) / losses if losses else np.nan
+        moved = earlier_bytes + now.up_bytes + now.down_bytes
+        if now.steps > before.steps:
+          yield Sample(now.round, now.run_tokens, loss, moved)
+      earlier_bytes += points[-1].up_bytes + points[-1].down_bytes
+
+
+def unpacked_segments(readers: Sequence[TapeReader]) -> int:
+  """How many segments have to be read for the totals of these tapes."""
+  return sum(x._stored.end - x._stored.loose.segment for x in readers)
+
+
+def load(
+  exchange: Exchange, workdir: pathlib.Path, readers: Sequence[TapeReader]
+) -> Whole:
+  """Reads the totals of these tapes, which have headers."""
+
+  def read(
+    rules: Rules, since: int, sessions: list[Session], warnings: list[str]
+  ) -> tuple[SyncerRecords, dict[int, list[LearnerLife]]]:
+    summed = stored_tapes.in_parallel(_Summed, readers)
+    syncer, learners = _lives_of(
+      summed, rules, sessions, warnings, _Syncer, _Learner
+    )
+    for lives in learners.values():
+      joined_ns = None
+      for life in reversed([x for x in lives if x.steps]):
+        assert isinstance(life, _Learner)
+        if joined_ns is not None:
+          life.give_way(joined_ns)
+        joined_ns = min(joined_ns or life.joined_ns, life.joined_ns)
+    warnings += (line for reader in summed for line in reader._warnings)
+    known = max(since, syncer.committed)
+    syncer.committed = _newest_round(exchange, rules.schedule, known)
+    return syncer, learners
+
+  run = _load(exchange, workdir, read)
+  return Whole(run, account(run))

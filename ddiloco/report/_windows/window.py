@@ -1,0 +1,286 @@
+"""A run within a window of rounds.
+
+A step belongs to the window if its learner had seen the commit before the first
+round, and not yet that of the last one, when the step was dispatched. Its
+tokens are booked to whatever became of them, also after the window. So the
+ledgers of adjacent windows add up to that of both together.
+"""
+
+import dataclasses
+import itertools
+import pathlib
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from ddiloco.protocol import learner_types as lt
+from ddiloco.protocol import ledger, tape
+from ddiloco.protocol._tapes.totals import round_of
+from ddiloco.protocol.rules import Rules
+from ddiloco.report import accounting as accounting_lib
+from ddiloco.report._reading.bounds import ALWAYS, Bounds, Window
+from ddiloco.report._windows.excerpts import Excerpt
+from ddiloco.report.accounting import Accounting
+from ddiloco.report.lives import LearnerLife, Life, SyncerLife, SyncerRecords
+from ddiloco.report.run import Run, _lives_of, _load, _read_commits
+from ddiloco.report.tapes import Exchange, TapeReader
+from ddiloco.report.workdir import Process, Session
+
+_COLUMNS = (
+  "begin_ns end_ns tokens exchange_ns losses with_exchange gap_ns "
+  "exchange_in_gap exchange_in_step run_tokens"
+).split()
+
+
+class _Step(NamedTuple):
+  """What places a step in a window."""
+
+  seen: int  # the newest commit, when it was dispatched
+  run_tokens: int
+  samples: int
+  tokens_before: int  # that the life's ledger had
+  tokens_after: int
+
+
+class _Piece(NamedTuple):
+  """The tokens of a ledger's segment that were stepped in the window."""
+
+  segment: ledger.Segment
+  skipped: int
+  tokens: int
+
+
+class _WindowLedger:
+  """The part of a `ledger.LifeTape` that lies in a window."""
+
+  def __init__(
+    self, whole: ledger.LifeTape, tokens: range, window: Window, *, died: bool
+  ):
+    self._whole, self._tokens, self._window = whole, tokens, window
+    self._died = died  # as judged while all lives were there
+    self.tokens = len(tokens)
+
+  def segments(self, *, died: bool) -> Iterator[_Piece]:
+    ends: Counter[int] = Counter()
+    for segment in self._whole.segments(died=self._died):
+      begin = ends[segment.fragment]
+      ends[segment.fragment] = end = begin + segment.tokens
+      low, high = max(begin, self._tokens.start), min(end, self._tokens.stop)
+      if low < high:
+        yield _Piece(segment, low - begin, high - low)
+
+  def shares(self, piece: _Piece, verdicts: ledger.Verdicts) -> dict[str, int]:
+    shares, end = {}, 0
+    # Shares come in the order in which their tokens were stepped.
+    for where, share in self._whole.shares(piece.segment, verdicts).items():
+      begin, end = end, end + share
+      inside = min(end, piece.skipped + piece.tokens) - max(
+        begin, piece.skipped
+      )
+      shares[where] = max(inside, 0)
+    return shares
+
+  def answer_fates(
+    self, verdicts: ledger.Verdicts, *, died: bool
+  ) -> dict[int, str]:
+    fates = self._whole.answer_fates(verdicts, died=self._died)
+    return {t: fate for t, fate in fates.items() if t in self._window}
+
+  def fragments_counted(self, verdicts: ledger.Verdicts) -> frozenset[int]:
+    counted = {
+      k: v for k, v in verdicts.counted.items() if k[0] in self._window
+    }
+    return self._whole.fragments_counted(verdicts._replace(counted=counted))
+
+
+def _end_as_the_tape_does(life: Life, reader: Excerpt) -> None:
+  if reader.cut:
+    lived_ns = reader.ending.now_ns - reader.header.started_ns
+    life.last_ns = max(life.last_ns, life.started_ns + lived_ns)
+    life.stopped = life.stopped or reader.ending.stopped
+
+
+class _Syncer(SyncerLife):
+  def __init__(
+    self, reader: Excerpt, processes: list[Process], whole: SyncerRecords
+  ):
+    super().__init__(reader, processes, whole)
+    _end_as_the_tape_does(self, reader)
+
+
+class _Learner(LearnerLife):
+  """A life of which a part was read."""
+
+  def __init__(self, reader: Excerpt, processes: list[Process]):
+    self.reader = reader
+    self.places: list[_Step] = []
+    self._seen = 0
+    self._dispatched = 0, 0
+    super().__init__(reader, processes)
+    _end_as_the_tape_does(self, reader)
+
+  def _read(self, reader: TapeReader) -> Iterator[tape.Record]:
+    for record in super()._read(reader):
+      self._seen = max(self._seen, round_of(record) or 0)
+      yield record
+
+  def _take(self, entry: Any) -> None:
+    if type(entry) is lt.StepDone and self._dispatched_ns:
+      after = self.ledger.tokens
+      tokens = after - entry.tokens, after
+      self.places.append(_Step(*self._dispatched, entry.samples, *tokens))
+    elif type(entry) is lt.Step:
+      self._dispatched = self._seen, entry.run_tokens
+    super()._take(entry)
+
+  def steps_before(self, t: int | None) -> int:
+    """How many of its steps began before it had seen commit t (None: all)."""
+    return sum(t is None or step.seen < t for step in self.places)
+
+  def is_read_far_enough(self, window: Window) -> bool:
+    """Whether each fragment's versions around the window's steps are known."""
+    tokens = self._tokens(self._inside(window))
+    if not tokens:
+      return True
+    applied: list[list[int]] = [[] for _ in self.ledger._base]
+    for segment in self.ledger._closed:
+      ends = applied[segment.fragment]
+      ends.append(segment.tokens + (ends[-1] if ends else 0))
+    before = all(ends and ends[0] <= tokens.start for ends in applied)
+    after = all(ends and ends[-1] >= tokens.stop for ends in applied)
+    reader = self.reader
+    return (before or not reader.start.segment) and (after or not reader.cut)
+
+  def crop(self, window: Window, *, died: bool) -> None:
+    """Keeps only what lies in the window."""
+    inside = self._inside(window)
+    self.ledger = _WindowLedger(  # type: ignore[assignment]
+      self.ledger,
+      self._tokens(inside),
+      window,
+      died=died and not self.reader.cut,
+    )
+    self.places = self.places[inside]
+    self.busy_ns = sum(step.samples for step in self.places) * self._least_ns
+    for name in _COLUMNS:
+      setattr(self, name, getattr(self, name)[inside])
+    for sizes in (self.sent_bytes, self.fetched_bytes):
+      for t in [t for t in sizes if t not in window]:
+        del sizes[t]
+    if not window.holds_step(self.joined_round):
+      self.joined_ns = 0  # it fetched the model at another time
+
+  def _inside(self, window: Window) -> slice:
+    return slice(
+      self.steps_before(window.first - 1), self.steps_before(window.last)
+    )
+
+  def _tokens(self, inside: slice) -> range:
+    steps = self.places[inside]
+    if not steps:
+      return range(0)
+    return range(steps[0].tokens_before, steps[-1].tokens_after)
+
+
+def _lives(run: Run) -> list[_Learner]:
+  lives = itertools.chain(*run.learners.values())
+  return [life for life in lives if isinstance(life, _Learner)]
+
+
+def read(
+  exchange: Exchange,
+  workdir: pathlib.Path,
+  excerpts: Sequence[Excerpt],
+  window: Window,
+) -> Run:
+  """The run as these excerpts tell it, with what lies around the window."""
+
+  def read_tapes(
+    rules: Rules, since: int, sessions: list[Session], warnings: list[str]
+  ) -> tuple[SyncerRecords, dict[int, list[LearnerLife]]]:
+    syncer, learners = _lives_of(
+      excerpts, rules, sessions, warnings, _Syncer, _Learner
+    )
+    warnings += dict.fromkeys(x for each in excerpts for x in each._warnings)
+    known = max([since, *(each.ending.round or 0 for each in excerpts)])
+    _read_commits(exchange, syncer, warnings, known, window)
+    return syncer, learners
+
+  return _load(exchange, workdir, read_tapes)
+
+
+def read_too_little(run: Run, window: Window) -> list[str]:
+  """The lives whose ledger needs more of their tape than was read."""
+  short = (life for life in _lives(run) if not life.is_read_far_enough(window))
+  return [life.reader.life.name for life in short]
+
+
+def crop(run: Run, window: Window) -> tuple[Run, Accounting]:
+  """Drops what lies around the window; returns the run and its accounting."""
+  bounds = Bounds(
+    _committed_ns(run, window.first - 1) if window.first > 1 else ALWAYS.begin,
+    ALWAYS.end if window.last is None else _committed_ns(run, window.last),
+  )
+  own = {
+    learner: Bounds(
+      _crossed_ns(lives, window.first - 1, bounds.begin),
+      _crossed_ns(lives, window.last, bounds.end),
+    )
+    for learner, lives in run.learners.items()
+  }
+  accounting = accounting_lib._account(run, bounds, own)
+  for life, died in [(life, run.died(life)) for life in _lives(run)]:
+    life.crop(window, died=died)
+  learners = {
+    learner: [
+      life
+      for life in lives
+      if life.steps
+      or bounds.within(life.started_ns, life.last_ns)
+      or life.ledger.answer_fates(run.verdicts, died=False)
+    ]
+    for learner, lives in run.learners.items()
+    if learner in accounting.learners
+  }
+  rounds = run.syncer.rounds
+  run.syncer.rounds = {t: x for t, x in rounds.items() if t in window}
+  begun = (life.places[0].run_tokens for life in _lives(run) if life.places)
+  window = dataclasses.replace(
+    window, bounds=bounds, tokens_before=min(begun, default=0)
+  )
+  return dataclasses.replace(run, learners=learners, window=window), accounting
+
+
+def _committed_ns(run: Run, t: int) -> int:
+  """When the first round from t on was committed, or seen to be. Unix ns."""
+  for u, round_ in run.syncer.rounds.items():
+    if u >= t and round_.committed_ns:
+      if u - t < run.config.sync.interval_steps:
+        return round_.committed_ns
+      break
+  lives = _lives(run)
+  begun = (life.begin_ns[life.steps_before(t) :][:1] for life in lives)
+  begun_ns = np.concatenate([np.zeros(0, np.int64), *begun]).tolist()
+  last_ns = max((x.last_ns for x in (*lives, *run.syncer.lives)), default=0)
+  return min(begun_ns, default=last_ns)
+
+
+def _crossed_ns(lives: list[LearnerLife], t: int | None, at_ns: int) -> int:
+  """When a learner passed commit t, which was made at `at_ns`.
+
+  That is between two of its steps, if it was at work then.
+  """
+  if at_ns in (ALWAYS.begin, ALWAYS.end):
+    return at_ns
+  for life, kept in accounting_lib._stepped(lives):
+    assert isinstance(life, _Learner)
+    before = min(life.steps_before(t), kept)
+    if not before:
+      begin_ns = int(life.begin_ns[0])
+      return begin_ns if life.reader.start.segment else min(at_ns, begin_ns)
+    if before < kept:
+      return int(life.end_ns[before - 1])
+    at_ns = max(at_ns, int(life.end_ns[before - 1]))
+  return at_ns

@@ -1,0 +1,4 @@
+"""Simulated network links, which charge for bytes and requests.
+
+Within its layer, it may import `clock`.
+"""

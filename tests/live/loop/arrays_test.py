@@ -1,0 +1,238 @@
+"""A loop's leaves go through updates and commits as they are."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from flax import jax_utils
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from ddiloco.algo import codecs
+from ddiloco.config import ConfigError
+from ddiloco.live import own_loop
+from ddiloco.live._loop import initial, place, ties
+from ddiloco.live._loop.leaves import Tree, is_replicated, numeric_leaves
+from ddiloco.live._loop.pace import Pace, metrics_of
+from ddiloco.protocol.learner_types import ApplyFragments, Encode, Step
+from ddiloco.protocol.messages import Contribution
+
+FRAGMENTS = 3  # of two tensors, so both are cut
+VALUES = {
+  "a": np.arange(32, dtype=np.float32).reshape(4, 8) / 8,
+  "b": np.arange(32, dtype=np.float32).reshape(4, 8) / -4,
+}
+
+
+class Learner:
+  """A loop's arrays, and a syncer that is done by hand."""
+
+  def __init__(self, params, fragments=FRAGMENTS, **sync):
+    config = place.new_config(
+      {
+        "sync": {"num_fragments": fragments, **sync},
+        "codec": {"up": "f32", "down": "none"},
+      }
+    )
+    leaves = numeric_leaves(params)
+    replicated = is_replicated(leaves, None)
+    self.tree = tree = Tree(params, "", replicated=replicated, collective=False)
+    self.ties = ties.Ties(ties.shared(leaves, tree.merged))
+    tensors = tree.tensors(leaves, tree.homes(leaves))
+    state = jax.tree.map(jnp.copy, tensors)
+    loop = tree, leaves, self.ties
+    self.compute = own_loop.OwnCompute(config, 0, tensors, loop)
+    self.arrays = self.compute.learner_arrays(0, state)
+    self.fragments, self.steps, self.round = range(fragments), 0, 0
+    self.arrays.warm_up(0)
+
+  @property
+  def params(self):
+    return self.tree.build(self.compute.leaves)
+
+  def step(self, train):
+    self.steps += 1
+    turn = self.arrays.step(Step(self.steps, 0, 0, 0))
+    turn.tensors, turn.metrics = self.tree.leaves(train(self.params)), {}
+    self.arrays.finish(turn)
+
+  def gradient(self, p):
+    self.round += 1
+    command = Encode(self.round, 1, (Contribution(p, 0, 1, 1),), 0, 0, 0, 0)
+    data = self.arrays.part(self.arrays.encode(command))
+    return codecs.unpack(codecs.f32_specs(self.arrays.shapes(p)), data)
+
+  def merge(self, rate, fragments=None):
+    for p in fragments or self.fragments:
+      pairs = zip(self.gradient(p), self.arrays.anchors[p], strict=True)
+      new = [np.asarray(a) - np.float32(rate) * g for g, a in pairs]
+      self.arrays.receive(self.round, p, new)
+      self.arrays.apply(ApplyFragments(self.round, (p,)))
+
+
+def add(amount):
+  return lambda params: jax.tree.map(lambda x: x + amount, params)
+
+
+def rows(mesh):
+  return jax.device_put(VALUES, NamedSharding(mesh, P("x")))
+
+
+def auto_mesh():
+  return Mesh(jax.devices()[:2], "x")
+
+
+FORMS = {
+  "uncommitted": lambda: jax.tree.map(jnp.array, VALUES),
+  "another device": lambda: jax.device_put(VALUES, jax.devices()[1]),
+  "bf16": lambda: jax.tree.map(jnp.bfloat16, rows(auto_mesh())),
+  "numpy": lambda: {"a": VALUES["a"], "b": VALUES["b"].astype(np.float64)},
+  "explicit": lambda: rows(jax.make_mesh((2,), ("x",))),
+  "pmap": lambda: jax_utils.replicate(VALUES, jax.devices()[:2]),
+  "mixed": lambda: {"a": rows(auto_mesh())["a"], "b": jnp.array(VALUES["b"])},
+}
+
+
+def forms(params):
+  return [
+    (type(x), x.shape, x.dtype)
+    + ((x.sharding, x.committed) if isinstance(x, jax.Array) else ())
+    for x in jax.tree.leaves(params)
+  ]
+
+
+def assert_values(params, offset):
+  for name, values in VALUES.items():
+    found = np.asarray(params[name], np.float32)
+    expected = np.broadcast_to(values + offset, found.shape)
+    np.testing.assert_array_equal(found, expected)
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_leaves_come_back_as_they_were(form):
+  params = FORMS[form]()
+  learner = Learner(params)
+  assert forms(learner.params) == forms(params)
+  assert learner.tree.shapes == {"a": (4, 8), "b": (4, 8)}
+  learner.step(add(1))
+  stepped = forms(learner.params)
+  learner.merge(0.5)
+  assert forms(learner.params) == stepped
+  assert_values(learner.params, 0.5)
+
+
+@pytest.mark.parametrize("then", ["explicit", "pmap"])
+def test_a_step_may_move_the_parameters(then):
+  learner = Learner(FORMS["uncommitted"]())
+  early = [np.asarray(x) + 0.5 for x in learner.arrays.anchors[0]]
+  learner.arrays.receive(100, 0, early)  # fetched before the move
+  learner.step(lambda _: add(1)(FORMS[then]()))
+  stepped = forms(learner.params)
+  learner.arrays.apply(ApplyFragments(100, (0,)))
+  learner.merge(0.5)
+  assert forms(learner.params) == stepped
+  assert_values(learner.params, 0.5)
+  anchors = jax.tree.leaves(learner.arrays.anchors)
+  assert {x.sharding.num_devices for x in anchors} == {2}
+
+
+def test_layers_may_be_stacked_on_the_second_axis():
+  stack = {"layer_pattern": "^[ab]()", "fragmentation": "layer_sequential"}
+  learner = Learner(FORMS["bf16"](), 2, layer_axis=1, **stack)
+  learner.step(add(1))
+  learner.merge(0.5, [1])
+  moved = np.float32(learner.params["a"]) - VALUES["a"]
+  assert moved.tolist() == [[1] * 4 + [0.5] * 4] * 4
+
+
+def test_outer_steps_too_small_for_bf16_add_up():
+  learner = Learner({"w": jnp.ones(4, jnp.bfloat16)}, fragments=1)
+  for _ in range(16):  # 2**-7 is the spacing of bfloat16 above 1.
+    learner.step(add(2**-7))
+    learner.merge(1 / 8)
+  assert learner.arrays.anchors[0][0].tolist() == [1 + 2**-6] * 4
+  assert learner.params["w"].tolist() == [1 + 2**-6] * 4
+
+
+def test_counters_and_keys_are_passed_through():
+  others = {"n": jnp.zeros((), jnp.int32), "i": 0, "key": jax.random.key(0)}
+  learner = Learner(FORMS["uncommitted"]() | others)
+  new = {"n": others["n"] + 1, "i": 1, "key": jax.random.key(1)}
+  learner.step(lambda params: params | new)
+  learner.merge(0.5)
+  assert all(learner.params[name] is leaf for name, leaf in new.items())
+  assert list(learner.tree.shapes) == ["a", "b"]
+  with pytest.raises(ValueError, match="'a' as .*int32.* as floats"):
+    learner.tree.leaves(learner.params | {"a": jnp.zeros((4, 8), int)})
+  with pytest.raises(ConfigError, match="'z' as complex64.*sync.frozen"):
+    Learner({"z": jnp.zeros(4, jnp.complex64)})
+
+
+def test_tied_weights_stay_equal_after_every_commit():
+  shared = jnp.array(VALUES["a"])
+  learner = Learner({"a": shared, "b": shared})
+  for p in learner.fragments:
+    learner.step(lambda params: dict.fromkeys("ab", params["a"] + 1))
+    learner.merge(0.5, [p])
+    assert np.array_equal(learner.params["a"], learner.params["b"])
+  assert 0 < np.min(learner.params["a"] - shared) < 3  # merged in part
+  assert learner.ties.known == [("a", "b")]
+
+
+def test_a_shared_initial_value_ties_nothing():
+  shared = jnp.array(VALUES["a"])
+  learner = Learner({"a": shared, "b": shared})
+  for _ in range(2):  # as weight decay does while gradients are zero
+    learner.step(add(1))
+  learner.step(lambda params: params | {"b": params["b"] + 2})
+  learner.merge(0.5)
+  assert np.array_equal(learner.params["a"], shared + 1)
+  assert np.array_equal(learner.params["b"], shared + 2)
+  learner.step(add(1))
+  learner.gradient(0)
+  assert learner.ties.known == learner.ties.groups == []
+
+
+def test_rows_of_a_sharded_model_are_not_taken_for_replicas():
+  where = NamedSharding(auto_mesh(), P("x"))
+  for values in (np.zeros((2, 8), np.float32), VALUES["a"][:2]):
+    assert not is_replicated({"w": jax.device_put(values, where)}, None)
+  replicas = FORMS["pmap"]()
+  assert is_replicated(replicas, dict.fromkeys("ab", (4, 8)))
+  assert not is_replicated(replicas, dict.fromkeys("ab", (2, 4, 8)))
+
+
+def test_a_syncer_reads_what_a_loop_has_saved(tmp_path):
+  tensors = rows(auto_mesh()) | {"x/y": jnp.full(3, 1.5, jnp.bfloat16)}
+  own_loop.save(tensors, tmp_path)
+  read = own_loop.build(None, None, cache_dir=str(tmp_path)).init()
+  assert jax.tree.all(jax.tree.map(np.array_equal, read, tensors))
+  assert read["x/y"].dtype == jnp.bfloat16
+  (tmp_path / "initial.npz").unlink()
+  program = own_loop.build(None, None, cache_dir=str(tmp_path))
+  assert program.abstract_params()["a"].shape == (4, 8)
+  with pytest.raises(ConfigError, match="ddiloco.join writes it"):
+    program.init()
+  (tmp_path / "initial.json").unlink()
+  np.savez(tmp_path / "initial.npz", **VALUES)  # as release 0.2.0 did
+  assert initial.shapes(tmp_path)["b"].shape == (4, 8)
+
+
+def test_a_loop_waits_for_the_step_before_even_if_that_is_donated():
+  awaited = []
+  pace = Pace(lambda marker: awaited.append(marker.item()))
+  step = jax.jit(lambda leaves: {"w": leaves["w"] + 1}, donate_argnums=0)
+  leaves = {"w": jnp.zeros(4)}
+  for _ in range(8):
+    before, leaves = leaves, step(leaves)
+    pace.step(before, leaves, {})
+  assert awaited == [1, 2, 3, 4, 5, 5, 6, 7]
+
+
+def test_losses_of_a_scan_are_averaged():
+  pace = Pace(jax.block_until_ready)
+  loss = {"loss": jnp.array([1, 2], jnp.bfloat16), "tokens": np.int64(3)}
+  assert pace.step({}, {}, metrics_of(loss)) == {"loss": 1.5, "tokens": 3}
+  for bad in ("low", {"loss": {"a": 1}}, np.zeros(0)):
+    with pytest.raises(TypeError, match="loss has 'loss' as"):
+      metrics_of(bad)
