@@ -67,12 +67,22 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
   eight, both_ways = Round(16, 8, "none"), Round(16, 8, "int4")
   millions, tensors = eight.size / 1e6, (eight.tensor,)
   checked = 8 * millions / median_s(eight.check)
-  yield Target("check of answers, M values/s", checked, 2500, before=438)
+  yield Target(
+    "check of answers, M values/s",
+    checked,
+    2500,
+    before=438,
+    title="checking updates, M values/s",
+  )
   name = "merge of 8 answers and outer step, M parameters/s"
-  yield Target(name, millions / median_s(eight.merge), 300, before=32)
+  title = "merging 8 updates and taking the outer step, M parameters/s"
+  yield Target(
+    name, millions / median_s(eight.merge), 300, before=32, title=title
+  )
   both_ways.check()
   name = "the same, and the step encoded for the way down"
-  yield Target(name, millions / median_s(both_ways.merge))
+  title = "the same, and encoding the outer step as int4, M parameters/s"
+  yield Target(name, millions / median_s(both_ways.merge), title=title)
   encode = jax.jit(eight.codec.encode)
   residual = eight.codec.init((eight.tensor.shape,))
   seconds = median_s(lambda: jax.block_until_ready(encode(residual, tensors)))
@@ -82,6 +92,10 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
   data, store = codecs.to_bytes(tensors), TensorStoreExchange(str(folder))
   store.put("object", data)
   key = RunKey(bytes(32), "zeros")
+  titles = {
+    "MAC of a run key": "message authentication code, GB/s",
+    "a plain copy": "a plain copy in memory, GB/s",
+  }
   for name, job, at_least, before in (
     ("read of 64 MiB from a file store", lambda: store.get("object"), 2, 0.69),
     ("a plain read of that file", (folder / "object").read_bytes, None, 5.4),
@@ -90,7 +104,9 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
     ("a plain copy", np.asarray(eight.tensor).copy, None, 11),
   ):
     rate = len(data) / 1e9 / median_s(job)
-    yield Target(f"{name}, GB/s", rate, at_least, before=before)
+    yield Target(
+      f"{name}, GB/s", rate, at_least, before=before, title=titles.get(name, "")
+    )
 
 
 if __name__ == "__main__":

@@ -100,7 +100,12 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
   small = run(folder / "first", 900)
   for who in ("syncer", "learner 0"):
     slope, _ = np.polyfit(*small[who], 1)
-    yield Target(f"{who} grows in 500 rounds, MB", slope / 2e3, at_most=20)
+    yield Target(
+      f"{who} grows in 500 rounds, MB",
+      slope / 2e3,
+      at_most=20,
+      title=f"{who}: memory growth in 500 rounds, MB",
+    )
 
   seconds = np.median([start_s(folder / f"again-{i}") for i in range(3)])
   name = "from the command to the end of the first step, s"
@@ -116,11 +121,13 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
   size = sum(path.stat().st_size for path in first)
   held = min(large["learner 0"][1]) - min(small["learner 0"][1])
   name = "copies of the model in a learner"
-  yield Target(name, held / size, at_most=5.7, before=10.6)
+  title = "a learner's memory, in model copies"
+  yield Target(name, held / size, at_most=5.7, before=10.6, title=title)
   for way, joining, before in ("up", 0, 4.3), ("down", size, 32):
     bits = 32 * (summary["bytes"][way] - joining) / size / _INTERVALS
     name = f"bits {way}, a parameter and interval"
-    yield Target(name, bits, at_most=4.3, before=before)
+    title = f"{way}load, bits per parameter and sync interval"
+    yield Target(name, bits, at_most=4.3, before=before, title=title)
 
 
 if __name__ == "__main__":

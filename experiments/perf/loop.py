@@ -198,8 +198,19 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
         step_s, turn_s, cpu_s, commits = timed(train, workdir, _STEPS)
         name = f"{size} M parameters, {train.__name__}: steps of "
         name += f"{1e3 * step_s:.0f} ms, {commits:.0%} with a commit"
-        yield Target(name, turn_s / step_s, at_most=bound, before=was)
-        yield Target("… with one core for all", cpu_s / step_s, at_most=bound)
+        title = (
+          f"{size} M parameters, {train.__name__}: wall time (steps of "
+          f"{1e3 * step_s:.0f} ms; {commits:.0%} apply a commit)"
+        )
+        yield Target(
+          name, turn_s / step_s, at_most=bound, before=was, title=title
+        )
+        yield Target(
+          "… with one core for all",
+          cpu_s / step_s,
+          at_most=bound,
+          title="the same run: CPU time",
+        )
       if size < 1:  # the larger one would take an hour
         yield from in_turn(workdir, bound)
 
@@ -213,8 +224,11 @@ def in_turn(workdir: pathlib.Path, bound: float) -> Iterator[Target]:
   first_s, off_s, last_s = np.transpose(turns)
   for name, ratios in ("launched", first_s / off_s), ("joined", last_s / off_s):
     error = ratios.std() / _TURNS**0.5
+    title = (
+      f"0.5 M parameters, {name}: wall time vs. a plain loop (± {error:.3f})"
+    )
     name = f"0.5 M, in turn with a plain loop, {name} (± {error:.3f})"
-    yield Target(name, ratios.mean(), at_most=bound)
+    yield Target(name, ratios.mean(), at_most=bound, title=title)
 
 
 if __name__ == "__main__":

@@ -123,13 +123,21 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
   ]
   plain_s, joined_s, commits = np.mean(turns, axis=0)
   error = np.std([joined / plain for plain, joined, _ in turns]) / _TURNS**0.5
-  yield Target("plain loop, ms a step", 1e3 * plain_s)
+  yield Target(
+    "plain loop, ms a step", 1e3 * plain_s, title="plain loop, ms per step"
+  )
   name = f"joined loop, ms a step ({commits:.0%} with a commit)"
-  yield Target(name, 1e3 * joined_s)
+  title = f"joined loop, ms per step (commits per step: {commits:.0%})"
+  yield Target(name, 1e3 * joined_s, title=title)
   name = f"joined over plain (± {error:.3f})"
-  yield Target(name, joined_s / plain_s, at_most=1.05)
+  title = f"ratio of the joined loop to the plain loop (± {error:.3f})"
+  yield Target(name, joined_s / plain_s, at_most=1.05, title=title)
   waiting_s, _ = _joined(folder / "waiting", work, waits=True)
-  yield Target("… if the loop waits for each step", waiting_s / plain_s)
+  yield Target(
+    "… if the loop waits for each step",
+    waiting_s / plain_s,
+    title="the same ratio if the loop waits for each step",
+  )
 
 
 if __name__ == "__main__":

@@ -44,7 +44,7 @@ import numpy as np
 
 from ddiloco.chaos import proxy, s3
 from experiments.perf import peer_loops as loops
-from experiments.perf.targets import Table, command
+from experiments.perf.targets import Label, Table, command
 
 _PACKAGES = "ddiloco", "gradientmail", "torchft-nightly", "drjax"
 _STRETCH_S = 4 * loops.INTERVAL * loops.STEP_S
@@ -168,6 +168,27 @@ def _longest_gap_s(steps: np.ndarray) -> float:
   return np.diff([end_s - _STRETCH_S, *seen_s, end_s]).max()
 
 
+# The titles of the keys that `observe` returns.
+_TITLES = {
+  "tokens/s of all": "tokens/s of all learners",
+  "syncs in an interval": "syncs per 24 steps",
+  "held between steps, median, ms": "pause between steps, median, ms",
+  "held, 99th percentile, ms": "pause between steps, 99th percentile, ms",
+  "held for each sync, ms": "total pause per sync, ms",
+  "bits up, a synced value": "upload, bits per synced parameter",
+  "bits down": "download, bits per synced parameter",
+  "a learner dies: steps that another loses": (
+    "a learner is killed: steps that another learner loses"
+  ),
+  "a learner dies: no commit for, s": (
+    "a learner is killed: longest time without a commit, s"
+  ),
+  "the syncer dies: no commit for, s": (
+    "the syncer is killed: longest time without a commit, s"
+  ),
+}
+
+
 def observe(run: Run) -> dict[str, Any]:
   """What a system shows when all is calm, and after each death."""
   before, calm = run.traffic(), run.stretch()
@@ -208,7 +229,10 @@ def measure(folder: pathlib.Path) -> Iterator[Table]:
       run.start()
       columns.append(observe(run))
     print(package, "is measured", file=sys.stderr)
-  rows = [[what, *(x.get(what) for x in columns)] for what in columns[0]]
+  rows = [
+    [Label(what, _TITLES.get(what, what)), *(x.get(what) for x in columns)]
+    for what in columns[0]
+  ]
   yield [["", *names], *rows]
 
 

@@ -34,7 +34,7 @@ from ddiloco.live import memory
 from ddiloco.planning import plan
 from experiments.perf.arrays import Round
 from experiments.perf.simulator import calm_world
-from experiments.perf.targets import Table, Target, command, median_s
+from experiments.perf.targets import Label, Table, Target, command, median_s
 
 _LEARNERS = 1, 4, 16, 64
 _MEBI = 1, 16, 96, 384  # parameters of a fragment
@@ -70,7 +70,11 @@ def shard_rates() -> Table:
       ready = manager.Barrier(shards)
       rates = pool.starmap(shard_rate, [(x, ready) for x in cores[:shards]])
     rows.append([shards, sum(rates)])
-  return [["shards", "rounds/s of 17 M parameters, M = 16"], *rows]
+  rate = Label(
+    "rounds/s of 17 M parameters, M = 16",
+    "total rounds/s, with 16 updates of 17 M parameters",
+  )
+  return [["shards", rate], *rows]
 
 
 def rounds_a_step(merge_s: float, learners: int, shards: int) -> float:
@@ -96,13 +100,28 @@ def measure(folder: pathlib.Path) -> Iterator[Target | Table]:
   yield shard_rates()
   os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
   rows = [[n * 2**20, *(round_s(n, m) for m in _LEARNERS)] for n in _MEBI]
-  yield [["parameters", *(f"M = {m}, s" for m in _LEARNERS)], *rows]
+  head = [
+    Label(
+      f"M = {m}, s", f"{m} updates, s" if m > 1 else "round with 1 update, s"
+    )
+    for m in _LEARNERS
+  ]
+  yield [["parameters", *head], *rows]
   size, *seconds = rows[2]
   fitted_ns = np.polyfit(_LEARNERS, np.array(seconds) / size * 1e9, 1)
-  planned = {"an answer's value": plan.VALUE_NS, "a parameter": plan.STEP_NS}
-  for (what, cost_ns), fit_ns in zip(planned.items(), fitted_ns, strict=True):
-    yield Target(f"ns for {what} (the planner takes {cost_ns})", fit_ns)
-  rows = [["model", "learners", "merge, s", "rounds a step, by shards"]]
+  planned = (
+    ("an answer's value", "ns per parameter and update", plan.VALUE_NS),
+    ("a parameter", "fixed cost, ns per parameter", plan.STEP_NS),
+  )
+  for (what, title, cost_ns), fit_ns in zip(planned, fitted_ns, strict=True):
+    yield Target(
+      f"ns for {what} (the planner takes {cost_ns})",
+      fit_ns,
+      title=f"{title} (the simulation assumes {cost_ns})",
+    )
+  merge = Label("merge, s", "merge time with one shard, s")
+  by_shards = Label("rounds a step, by shards", "shards: rounds per step")
+  rows = [["model", "learners", merge, by_shards]]
   for billions in (12, 30, 100):
     for learners in _LEARNERS[1:]:
       merge_s = plan.merging_s(billions * 1e9 / _FRAGMENTS, learners, _CORES)

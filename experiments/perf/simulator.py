@@ -58,11 +58,22 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
     turns.append([seconds, world.heap.count, *map(float, old.split())])
   seconds, events, old_s, old_events = np.median(turns, axis=0).tolist()
   name, before = "events a second of one core", old_events / old_s
-  yield Target(name, events / seconds, 2 * before, before=before)
-  yield Target("rounds a second", _ROUNDS / seconds, before=_ROUNDS / old_s)
+  title = "events per second on one core"
+  yield Target(name, events / seconds, 2 * before, before=before, title=title)
+  yield Target(
+    "rounds a second",
+    _ROUNDS / seconds,
+    before=_ROUNDS / old_s,
+    title="rounds per second",
+  )
   tapes = map(world.exchange.peek, world.exchange.list(keys.TAPES))
   size = sum(map(len, tapes)) / _ROUNDS
-  yield Target("bytes of all tapes a round", size, at_most=8192)
+  yield Target(
+    "bytes of all tapes a round",
+    size,
+    at_most=8192,
+    title="bytes of all event logs per round",
+  )
 
 
 if __name__ == "__main__":

@@ -29,8 +29,8 @@ from ddiloco.engine import loading
 from ddiloco.engine.syncer_arrays import SyncerArrays
 from ddiloco.live import memory
 from experiments.flagship import config as flagship
-from experiments.perf import syncer
-from experiments.perf.targets import Table, Target, command
+from experiments.perf import _rounds
+from experiments.perf.targets import Label, Table, Target, command
 
 BLOCK = flags.DEFINE_integer(
   "block", OuterConfig().spectral_block, "outer.spectral_block.", lower_bound=2
@@ -59,11 +59,11 @@ def cpu_ns(shape: Shape, block: int) -> list[tuple[float, float]]:
     _arrays(config.with_keys("outer", spectral=on), shape)
     for on in (False, True)
   )
-  update = syncer._update(loading.make_codec(config), (shape,))
+  update = _rounds.make_update(loading.make_codec(config), (shape,))
 
   def timed(arrays: SyncerArrays, t: int) -> float:
     begun = time.process_time_ns()
-    syncer._round(arrays, t, 0, update)
+    _rounds.run_round(arrays, t, 0, update)
     return (time.process_time_ns() - begun) / math.prod(shape)
 
   rounds = range(1, _WARM_ROUNDS + _TIMED_ROUNDS + 1)
@@ -73,12 +73,16 @@ def cpu_ns(shape: Shape, block: int) -> list[tuple[float, float]]:
 def measure(folder: pathlib.Path) -> Iterator[Target | Table]:
   """The ratio for each shape, and the times behind it."""
   memory.keep()
-  head = f"CPU ns a parameter, blocks of {BLOCK.value}"
+  head = Label(
+    f"CPU ns a parameter, blocks of {BLOCK.value}",
+    f"CPU ns per parameter, with blocks of {BLOCK.value} columns",
+  )
   times: Table = [[head, "without", "with"]]
   for shape in _SHAPES:
-    pairs, name = cpu_ns(shape, BLOCK.value), syncer._name([shape])
+    pairs, name = cpu_ns(shape, BLOCK.value), _rounds.format_shapes([shape])
     ratio = statistics.median(on / off for off, on in pairs)
-    yield Target(f"{name}, with over without", ratio, at_most=2)
+    title = f"{name}: ratio of CPU time with the step to without"
+    yield Target(f"{name}, with over without", ratio, at_most=2, title=title)
     times.append([name, *map(statistics.median, zip(*pairs, strict=True))])
   yield times
 

@@ -44,16 +44,13 @@ from ddiloco.algo import codecs
 from ddiloco.config import Config, from_dict
 from ddiloco.engine import loading
 from ddiloco.engine.compute import JaxCompute
-from ddiloco.engine.syncer_arrays import Fragment, SyncerArrays
+from ddiloco.engine.syncer_arrays import SyncerArrays
 from ddiloco.live import memory
-from ddiloco.protocol import wire
-from ddiloco.protocol.keys import AnswerId
-from ddiloco.protocol.messages import Contribution, Counted
 from experiments.flagship import config as flagship
-from experiments.perf.targets import Table, Target, command
+from experiments.perf import _rounds
+from experiments.perf.targets import Label, Table, Target, command
 
 ALL_SHAPES = flags.DEFINE_bool("all_shapes", False, "Time every shape.")
-_UPDATES = 4
 _SHARDS = 4
 _WARM_ROUNDS, _TIMED_ROUNDS = 4, 5
 _REAL_FRAGMENT = ((48, 15360, 166),)
@@ -74,34 +71,7 @@ _CASES = (
   (f"one of {_SHARDS} shards creates a run", 0.0, _SHARDS, "create", 10),
   (f"one of {_SHARDS} shards takes over", 0.0, _SHARDS, "load", 10),
 )
-
-
-def _update(codec: codecs.Codec, shapes: codecs.Shapes) -> bytes:
-  """An encoded update with random codes."""
-  random = np.random.default_rng(0)
-  return codecs.to_bytes(
-    [
-      (
-        random.integers(0, 256, codes.shape, np.uint8),
-        np.full(scales.shape, 1e-3, scales.dtype),
-      )
-      for codes, scales in codec.payload_spec(shapes)
-    ]
-  )
-
-
-def _round(arrays: SyncerArrays, t: int, p: int, update: bytes) -> Fragment:
-  """Does all that a round computes; returns the new version."""
-  for m in range(_UPDATES):
-    wire.checksum(update)
-    arrays.inspect(AnswerId(t, m, 1, 1), [p], update)
-  offer = (Contribution(p, 0, 1, 1),)
-  counted = [Counted(m, 1, 1, offer) for m in range(_UPDATES)]
-  fragment = arrays.merge(t, p, 0, counted)
-  arrays.checksums(fragment)
-  wire.checksum(arrays.pack_step(fragment) or b"")
-  arrays.close(t, True)
-  return fragment
+_CASE_TITLES = {"a standby has compiled": "an idle standby"}
 
 
 def cpu_ns(config: Config, shapes: codecs.Shapes) -> tuple[float, float]:
@@ -113,10 +83,10 @@ def cpu_ns(config: Config, shapes: codecs.Shapes) -> tuple[float, float]:
   arrays.initialise(tensors)
   del tensors
   arrays.warm_up()
-  update, rounds, additions = _update(codec, shapes), [], []
+  update, rounds, additions = _rounds.make_update(codec, shapes), [], []
   for t in range(1, _WARM_ROUNDS + _TIMED_ROUNDS + 1):
     begun = time.process_time_ns()
-    _round(arrays, t, 0, update)
+    _rounds.run_round(arrays, t, 0, update)
     rounds.append(time.process_time_ns() - begun)
   assert arrays.downlink is not None
   params = codecs.to_bytes(arrays.capture()[0].params)
@@ -125,9 +95,8 @@ def cpu_ns(config: Config, shapes: codecs.Shapes) -> tuple[float, float]:
     params = arrays.downlink.add(0, params, update)
     additions.append(time.process_time_ns() - begun)
   size = sum(map(math.prod, shapes))
-  print(
-    f"{_name(shapes)}: {min(rounds) / size:.1f} ns at best", file=sys.stderr
-  )
+  name = _rounds.format_shapes(shapes)
+  print(f"{name}: {min(rounds) / size:.1f} ns at best", file=sys.stderr)
   # The first ones run on memory that the kernel has yet to provide.
   return (
     statistics.median(rounds[_WARM_ROUNDS:]) / size,
@@ -177,8 +146,8 @@ def peak_bytes(config: Config, shards: int, role: str) -> tuple[int, int]:
   first_rounds = memory._FirstRounds(layout.num_fragments)
   if role != "wait":
     for t, p in enumerate([*owned, *owned], 1):
-      update = _update(compute.model.codec, layout.shapes(p))
-      arrays.pack(_round(arrays, t, p, update))
+      update = _rounds.make_update(compute.model.codec, layout.shapes(p))
+      arrays.pack(_rounds.run_round(arrays, t, p, update))
       first_rounds.committed()
   status = pathlib.Path("/proc/self/status").read_text("utf-8")
   (kibibytes,) = re.findall(r"VmHWM:\s*(\d+)", status)
@@ -193,10 +162,6 @@ def _peak(width: int, case: int) -> tuple[int, int]:
   return peak
 
 
-def _name(shapes: Sequence[tuple[int, ...]]) -> str:
-  return ", ".join(" x ".join(map(str, shape)) for shape in shapes)
-
-
 def measure_cpu() -> Iterator[Target | Table]:
   """The CPU time for the flagship's fragments."""
   config = from_dict(flagship.get_config().to_dict())
@@ -208,13 +173,30 @@ def measure_cpu() -> Iterator[Target | Table]:
     x: cpu_ns(config, x) for x in (shapes if ALL_SHAPES.value else chosen)
   }
   rounds, additions = zip(*times.values(), strict=True)
-  name = f"a round of {_name(_REAL_FRAGMENT)}, CPU ns a parameter"
-  yield Target(name, times[_REAL_FRAGMENT][0], at_most=10)
-  yield Target("… of the slowest shape", max(rounds), at_most=10)
-  yield Target("adding a stored step, the slowest shape", max(additions))
+  real = _rounds.format_shapes(_REAL_FRAGMENT)
+  name = f"a round of {real}, CPU ns a parameter"
+  title = f"a round with a fragment of {real}, CPU ns per parameter"
+  yield Target(name, times[_REAL_FRAGMENT][0], at_most=10, title=title)
+  yield Target(
+    "… of the slowest shape",
+    max(rounds),
+    at_most=10,
+    title="the same, for the slowest shape",
+  )
+  yield Target(
+    "adding a stored step, the slowest shape",
+    max(additions),
+    title="applying a stored outer step, slowest shape, CPU ns per parameter",
+  )
   yield [
-    ["fragment", "round, CPU ns", "adding a step, CPU ns"],
-    *([_name(x), *pair] for x, pair in times.items()),
+    [
+      "fragment",
+      Label("round, CPU ns", "round, CPU ns per parameter"),
+      Label(
+        "adding a step, CPU ns", "applying a stored step, CPU ns per parameter"
+      ),
+    ],
+    *([_rounds.format_shapes(x), *pair] for x, pair in times.items()),
   ]
 
 
@@ -222,13 +204,20 @@ def _memory_results(
   smaller: Sequence[tuple[int, int]], larger: Sequence[tuple[int, int]]
 ) -> Iterator[Target | Table]:
   """The figures from the peaks of both models."""
-  peaks: Table = [["peak size, MB", "18 M parameters", "184 M parameters"]]
+  head = Label("peak size, MB", "peak memory, MB")
+  peaks: Table = [[head, "18 M parameters", "184 M parameters"]]
   for (name, *_, target), (small, few), (large, many) in zip(
     _CASES, smaller, larger, strict=True
   ):
-    peaks.append([name, small / 1e6, large / 1e6])
+    title = _CASE_TITLES.get(name, name)
+    peaks.append([Label(name, title), small / 1e6, large / 1e6])
     slope = (large - small) / (many - few)
-    yield Target(f"bytes a parameter: {name}", slope, at_most=target)
+    yield Target(
+      f"bytes a parameter: {name}",
+      slope,
+      at_most=target,
+      title=f"bytes per parameter: {title}",
+    )
   yield peaks
 
 

@@ -14,7 +14,6 @@ from absl import app, flags
 
 from ddiloco.engine.version import code_version
 from experiments.pages import table
-from experiments.perf import _labels
 
 OUTPUT = flags.DEFINE_string("output", "", "File for the results, as JSON.")
 PUBLISH = flags.DEFINE_bool(
@@ -31,6 +30,7 @@ class Target(NamedTuple):
   at_least: float | None = None
   at_most: float | None = None
   before: float | None = None
+  title: str = ""  # shown in place of `name`, which is the key in the results
 
   def row(self) -> tuple[str, ...]:
     """Its line of a table."""
@@ -41,6 +41,13 @@ class Target(NamedTuple):
       bound, met = f"≤ {shown(self.at_most)}", self.value <= self.at_most
     verdict = {True: "met", False: "**missed**", None: ""}[met]
     return self.name, shown(self.before), shown(self.value), bound, verdict
+
+
+class Label(NamedTuple):
+  """A cell that names a row or column of a table."""
+
+  key: str  # in the JSON results; stable, so that programs can look it up
+  title: str  # on the page
 
 
 Table = list[list[Any]]  # the first row is its head
@@ -65,14 +72,32 @@ def median_s(job: Callable[[], Any], times: int = 7) -> float:
   return statistics.median(seconds[1:])
 
 
+def _collect(measured: Iterable[Target | Table]) -> dict[str, Any]:
+  """The results as they are stored: figures by key, and the keys' titles."""
+  targets, tables, titles = [], [], {}
+  for item in measured:
+    if isinstance(item, Target):
+      fields = item._asdict()
+      if title := fields.pop("title"):
+        titles[item.name] = title
+      targets.append(fields)
+    else:
+      titles.update(x for row in item for x in row if isinstance(x, Label))
+      tables.append(
+        [[x.key if isinstance(x, Label) else x for x in row] for row in item]
+      )
+  return {"targets": targets, "tables": tables, "titles": titles}
+
+
 def text(results: dict[str, Any]) -> str:
   """The tables of a benchmark's results."""
   tables = list(results["tables"])
   if rows := [Target(**target).row() for target in results["targets"]]:
     current = [(name, *rest) for name, _, *rest in rows]
     tables.insert(0, [("", "measured", "target", "verdict"), *current])
+  titles = results.get("titles", {})
   shown_tables = (
-    [[_labels.displayed(shown(cell)) for cell in row] for row in x]
+    [[shown(titles.get(cell, cell)) for cell in row] for row in x]
     for x in tables
   )
   return "\n".join(table(head, rows) for head, *rows in shown_tables)
@@ -111,11 +136,7 @@ def command(name: str, measure: Measure) -> None:
       raise app.UsageError("give --output=FILE, in an existing folder")
     with tempfile.TemporaryDirectory() as folder:
       measured = list(measure(pathlib.Path(folder)))
-    results = {
-      "code_version": code_version(),
-      "targets": [x._asdict() for x in measured if isinstance(x, Target)],
-      "tables": [x for x in measured if not isinstance(x, Target)],
-    }
+    results = {"code_version": code_version(), **_collect(measured)}
     print(text(results))
     written = json.dumps(results, indent=1) + "\n"
     if OUTPUT.value:

@@ -10,8 +10,12 @@ PROGRAM = """
 from experiments.perf import live, loop, peers, scale, targets
 assert targets.page() == (targets.HERE / "README.md").read_text("utf-8")
 assert "| checking updates, M values/s | " in targets.page()
-for word in "answer", "tapes", "way down", "over without", "…", "held":
-  assert word not in targets.page(), word
+results = targets._collect([
+  targets.Target("a", 1, title="first"), [[targets.Label("b", "second")], [2]]
+])
+assert results["targets"][0]["name"] == "a"
+assert results["tables"] == [[["b"], [2]]]
+assert all(f"| {x} |" in targets.text(results) for x in ("first", "second"))
 assert "missed" in targets.Target("", 2, at_most=1).row()[-1]
 assert scale.round_s(1, 2) > 0
 print(*(scale.rounds_a_step(1.5, 2, shards) for shards in (1, 2)))
