@@ -49,7 +49,7 @@ def main() -> int:
 
   workdir = common.workdir()
   config = common.config(workdir)
-  common._print_recipe(harness._with_snapshots(config))
+  common.print_recipe(harness._with_snapshots(config))
   plan = kinds.draw_plan(
     config,
     seed=SEED.value,

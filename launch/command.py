@@ -18,7 +18,7 @@ from ddiloco import _flag_spelling, _shipped
 from ddiloco.config import ConfigError, check_key
 from ddiloco.engine.ports import DamagedCommit, DamagedRun, ExchangeError
 from ddiloco.live import children, log
-from ddiloco.report.formats import _printable
+from ddiloco.report.formats import printable
 from ddiloco.types import Exit
 
 _PACKAGES = ("launch.", "ddiloco._launch.")  # the two names of this folder
@@ -26,7 +26,7 @@ _PACKAGES = ("launch.", "ddiloco._launch.")  # the two names of this folder
 
 def _complain(text: str) -> None:
   """Prints an error; a user's path in it cannot steer the terminal."""
-  print(_printable(text), file=sys.stderr)
+  print(printable(text), file=sys.stderr)
 
 
 def run(main: Callable[[], int | None]) -> None:

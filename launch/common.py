@@ -176,7 +176,7 @@ def optional_workdir() -> pathlib.Path:
   return pathlib.Path(WORKDIR.value or "")
 
 
-def _set_learner_keys(keys: dict[str, object]) -> None:
+def set_learner_keys(keys: dict[str, object]) -> None:
   """Overrides keys of the group `learners`, which a config file may omit."""
   with CONFIG.value.unlocked() as values:
     values.update({"learners": keys})
@@ -189,10 +189,10 @@ def any_config() -> Config:
   is left alone.
   """
   os.environ["JAX_PLATFORMS"] = "cpu"
-  return _config_alone()
+  return config_alone()
 
 
-def _config_alone() -> Config:
+def config_alone() -> Config:
   """The config of --config or --workdir, without a look at any exchange."""
   if CONFIG.value is None and not WORKDIR.value:
     raise ConfigError("name a run with --workdir, or give --config.")
@@ -218,9 +218,9 @@ def _config_for(workdir: pathlib.Path, *, creates: bool) -> Config:
   if config.recipe == "none":
     return config
   if (stored := _stored_config(config, workdir, creates)) is not None:
-    return _with_recipe_of(stored, config)
+    return with_recipe_of(stored, config)
   if creates and CONFIG.value is not None:  # Otherwise its launcher has.
-    _print_recipe(config)
+    print_recipe(config)
   return config
 
 
@@ -243,7 +243,7 @@ def _stored_config(
   return workdir_lib.read_config(workdir) if has_file else None
 
 
-def _with_recipe_of(stored: Config, config: Config) -> Config:
+def with_recipe_of(stored: Config, config: Config) -> Config:
   """The config with the values that the recipe gave the stored run."""
   if stored.recipe == config.recipe == "none":
     return config
@@ -253,7 +253,7 @@ def _with_recipe_of(stored: Config, config: Config) -> Config:
   return resumed_recipe.continued(config, stored)
 
 
-def _with_recipe_for(learners: int, config: Config) -> Config:
+def with_recipe_for(learners: int, config: Config) -> Config:
   """The config with the recipe's values for a plan, which it prints.
 
   A plan has its own number of learners, and perhaps its own budget.
@@ -265,11 +265,11 @@ def _with_recipe_for(learners: int, config: Config) -> Config:
     planned = from_dict(values)
   except ConfigError:  # The planner says why these learners cannot work.
     planned = config
-  _print_recipe(planned)
+  print_recipe(planned)
   return _recipe.kept(config, planned)
 
 
-def _print_recipe(config: Config) -> None:
+def print_recipe(config: Config) -> None:
   """Says what the recipe chose for a new run, if the config uses it."""
   if text := _recipe.described(config):
     print(text, file=sys.stderr, flush=True)

@@ -11,7 +11,7 @@ fails; a warning is no failure.
 import pathlib
 
 from ddiloco.live._store import bucket
-from ddiloco.report.formats import _printable
+from ddiloco.report.formats import printable
 from ddiloco.types import Exit
 
 from . import command, common
@@ -36,7 +36,7 @@ def main() -> int:
   if not has_exchange:
     print("skip store, clock and versions: no --exchange was given")
   elif common.EXCHANGE.value.startswith("gs://"):
-    print(_printable(_bucket_lines(common.EXCHANGE.value)))
+    print(printable(_bucket_lines(common.EXCHANGE.value)))
   return Exit.OK if well else Exit.FAILED
 
 

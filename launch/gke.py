@@ -130,7 +130,7 @@ def commands(slices: list[chips.Slice]) -> list[list[str]]:
       place.append(f"--{flag.name}={value}")
     locations += values * (flag.name == "location")
   per_island = placement.learner_keys(slices)
-  common._set_learner_keys(per_island)
+  common.set_learner_keys(per_island)
   config = common.any_config()  # whose errors are told here
   given = config.live.checkpoints
   checkpoints = placement.checkpoints(given, url, locations)

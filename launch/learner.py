@@ -57,14 +57,14 @@ def main() -> int:
     learner = claimed.learner
   check_learner(config, learner)
   common.prepare_role(config, workdir, learner)
-  island = _join_island(config, learner)
+  island = join_island(config, learner)
   setup = common.open_setup(config, workdir, learner)
   from ddiloco.live.roles import run_learner  # imports JAX
 
   return run_learner(setup, learner, claimed, island)
 
 
-def _join_island(config: Config, learner: int) -> Any:
+def join_island(config: Config, learner: int) -> Any:
   """The links to the island's other processes; None: there are none."""
   processes = learner_value(config.learners.processes, learner)
   which, coordinator = PROCESS.value, COORDINATOR.value

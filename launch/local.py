@@ -22,7 +22,7 @@ from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._launcher import terminal
 from ddiloco.protocol.faults import Fault
-from ddiloco.report.formats import _printable
+from ddiloco.report.formats import printable
 from ddiloco.types import Exit, Status
 
 from . import command, common, faults
@@ -85,15 +85,15 @@ def train(
       )
       if evaluated or finished.report_is_outdated(workdir):
         report.write(exchange, workdir)
-      print(_printable(f"{over}\nreport: {workdir / report.REPORT}"))
+      print(printable(f"{over}\nreport: {workdir / report.REPORT}"))
       return Exit.OK
     workdir_lib.check_releases(exchange)
     if started:
       before = refused_resume.BeforeResume(exchange, config, workdir)
       for sentence in workdir_lib._request_changes(exchange, config):
-        print(_printable(sentence))
+        print(printable(sentence))
     else:
-      common._print_recipe(config)
+      common.print_recipe(config)
     workdir_lib.settle_config(workdir, config, started=started)
     supervisor = Supervisor(
       config,

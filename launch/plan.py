@@ -50,7 +50,7 @@ def main() -> None:
   from ddiloco.planning import aot, pages, planner  # imports JAX
 
   slices = chips.parse_islands(ISLANDS.value)
-  config = common._with_recipe_for(len(slices), config)
+  config = common.with_recipe_for(len(slices), config)
   compiling = COMPILE.value
   if compiling is None:
     compiling = aot.available() and loading.takes(config, "devices")

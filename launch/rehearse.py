@@ -63,7 +63,7 @@ def main() -> int:
   begin_s, config = time.monotonic(), common.any_config()
   _measured.apply(config)
   slices, assumed = chips.parse_islands(str(ISLANDS.value)), ASSUMPTIONS()
-  config = common._with_recipe_for(len(slices), config)
+  config = common.with_recipe_for(len(slices), config)
   from ddiloco._rehearsal import report, scale, script  # imports JAX
   from ddiloco.planning import plan, planner
 

@@ -17,7 +17,7 @@ from absl import flags
 from ddiloco.config import ConfigError
 from ddiloco.live import restore
 from ddiloco.live import workdir as workdir_lib
-from ddiloco.report.formats import _printable
+from ddiloco.report.formats import printable
 from ddiloco.report.workdir import EVALUATIONS
 from ddiloco.types import Exit
 
@@ -101,16 +101,16 @@ def main() -> int:
       raise
     workdir_lib.settle_config(into, config, started=True)
   t = cut.manifest.commit.round
-  print(_printable(f"{into} holds a run that continues from round {t}."))
+  print(printable(f"{into} holds a run that continues from round {t}."))
   if config.live.checkpoints != given.live.checkpoints:
     print(
       "Its checkpoints are kept apart from the original run's. If you resume "
       "it with --config, add --config.live.checkpoints="
-      + _printable(shlex.quote(config.live.checkpoints))
+      + printable(shlex.quote(config.live.checkpoints))
     )
   if not START.value:
     where = f" --exchange={url}" if INTO_EXCHANGE.value else ""
-    print(_printable(f"To train: ddiloco local --workdir={into}{where}"))
+    print(printable(f"To train: ddiloco local --workdir={into}{where}"))
     return Exit.OK
   return local.train(into, config, (), target)
 

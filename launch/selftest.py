@@ -41,7 +41,7 @@ def main() -> int:
   workdir = common.workdir() if common.WORKDIR.value else pathlib.Path()
   if not common.WORKDIR.value:
     command.need("config")
-  config, number = common._config_alone(), learner.LEARNER.value or 0
+  config, number = common.config_alone(), learner.LEARNER.value or 0
   check_learner(config, number)
   platforms = os.environ.get("JAX_PLATFORMS")
   if platforms and "cpu" not in platforms.split(","):
@@ -50,7 +50,7 @@ def main() -> int:
   from ddiloco._selftest import record, suite  # imports JAX
   from ddiloco._selftest.hosts import Hosts
 
-  hosts = Hosts(learner._join_island(config, number))
+  hosts = Hosts(learner.join_island(config, number))
 
   def say(line: str) -> None:
     if hosts.leads:

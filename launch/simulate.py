@@ -48,7 +48,7 @@ def simulate(workdir: pathlib.Path, config: Config) -> int:
         "choose another --workdir."
       )
     workdir_lib.settle_config(workdir, config, started=False)
-    common._print_recipe(config)
+    common.print_recipe(config)
     return train.simulate(
       config,
       workdir=workdir,

@@ -32,7 +32,7 @@ from ddiloco.config import Config, ConfigError
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._run import releases
 from ddiloco.planning import chips
-from ddiloco.report.formats import _printable
+from ddiloco.report.formats import printable
 from ddiloco.report.workdir import JOURNAL
 from ddiloco.types import Exit
 
@@ -184,7 +184,7 @@ def _start(exchange: str) -> int:
   )
   say(f"{design.text(deployment, config, files, sized)}\n")
   if _DRY_RUN.value:
-    common._print_recipe(config)
+    common.print_recipe(config)
     say(design.commands(deployment))
     return Exit.OK
   launch = Launch(deployment)
@@ -210,7 +210,7 @@ def _config(
   exchange: str, islands: list[chips.Slice], zones: list[str]
 ) -> Config:
   """The config, with the keys that the hardware decides."""
-  common._set_learner_keys(placement.learner_keys(islands))
+  common.set_learner_keys(placement.learner_keys(islands))
   config = common.any_config()
   if config.quorum > len(islands):
     raise ConfigError(
@@ -264,14 +264,14 @@ def _as_resumed(url: str, config: Config) -> tuple[Config, str]:
   """The config that continues the exchange's run, and whether that is over."""
   with contextlib.closing(common.open_exchange_at(url)) as exchange:
     if not workdir_lib.has_run(exchange):
-      common._print_recipe(config)
+      common.print_recipe(config)
       return config, ""
     first, began_with = workdir_lib.read_start(exchange)
     if not any("config.codec.down" in word for word in sys.argv):
       config = releases.with_earlier_defaults(config, first)
     if config.recipe != "none":
-      stored = workdir_lib._launched_config(exchange)
-      config = common._with_recipe_of(stored, config)
+      stored = workdir_lib.launched_config(exchange)
+      config = common.with_recipe_of(stored, config)
     config_lib.check_resumable(began_with, config)
     if not (over := workdir_lib.if_over(exchange, config)):
       for sentence in resume.check_changes(exchange, config):
@@ -300,7 +300,7 @@ def _follow(launch: Launch) -> int:
   if outcome is Outcome.COMPLETED:
     return Exit.OK
   print(
-    f"the run cannot go on: {_printable(reason)}. "
+    f"the run cannot go on: {printable(reason)}. "
     f"See `ddiloco tpu_vm logs {flag}`.",
     file=sys.stderr,
   )

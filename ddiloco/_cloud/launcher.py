@@ -16,7 +16,7 @@ from ddiloco._cloud.deployment import (
 from ddiloco._cloud.gcloud import Gcloud, GcloudError
 from ddiloco.config import ConfigError
 from ddiloco.engine.ports import ExchangeError
-from ddiloco.report.formats import _printable, columns
+from ddiloco.report.formats import columns, printable
 
 _SILENCE_S = 3600.0  # of the keeper; longer than its longest task, the report
 _DELETE_S = 1800.0
@@ -24,7 +24,7 @@ _DELETE_S = 1800.0
 
 def say(text: str) -> None:
   """Prints a line at once, even into a pipe. It may come from the bucket."""
-  print(_printable(text), flush=True)
+  print(printable(text), flush=True)
 
 
 def event_line(unix_s: float, text: str) -> str:

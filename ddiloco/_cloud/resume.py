@@ -17,7 +17,7 @@ def check_changes(exchange: SealedExchange, config: Config) -> list[str]:
 
   Raises `ConfigError` if the syncer could not request the config's changes.
   """
-  newest = workdir_lib._newest(exchange, config)
+  newest = workdir_lib.read_newest(exchange, config)
   first, _ = workdir_lib.read_start(exchange)
   if newest is None or first.genesis is None:
     return []

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from ddiloco._selftest import record
 from ddiloco.config import Config, ConfigError
 from ddiloco.live.log import logger
-from ddiloco.report.formats import _printable
+from ddiloco.report.formats import printable
 
 
 def measured(paths: Sequence[str], config: Config) -> dict[str, float]:
@@ -26,7 +26,7 @@ def _of_file(path: str, config: Config) -> Iterator[tuple[str, float]]:
   if report.failed:
     raise ConfigError(
       f"--selftest={path} has failed checks: "
-      f"{_printable(', '.join(report.failed))}. Fix them, and run ddiloco "
+      f"{printable(', '.join(report.failed))}. Fix them, and run ddiloco "
       "selftest again."
     )
   if store := report.store:

@@ -11,7 +11,7 @@ from etils import epath
 from ddiloco._selftest.hosts import Hosts
 from ddiloco._selftest.record import Checkpoint, Outcome
 from ddiloco.config import Config
-from ddiloco.engine._run.sizes import _tree_bytes
+from ddiloco.engine._run.sizes import tree_bytes
 from ddiloco.live.checkpoint import Checkpoints, checksums
 from ddiloco.live.workdir import checkpoints_of
 from ddiloco.report.formats import size
@@ -84,9 +84,7 @@ def _save_and_restore(
   if not hosts.all(is_same):
     text = "the state was not restored as it was saved; the log says why"
     return Outcome("fail", text, REMEDY), None
-  found = Checkpoint(
-    _tree_bytes(state), saved_s - begun_s, restored_s - saved_s
-  )
+  found = Checkpoint(tree_bytes(state), saved_s - begun_s, restored_s - saved_s)
   text = (
     f"{size(found.bytes)} saved in {found.save_s:.3g} s and restored in "
     f"{found.restore_s:.3g} s"

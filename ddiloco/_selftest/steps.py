@@ -52,7 +52,7 @@ class Trainer:
   def alone(self, steps_max: int) -> tuple[Outcome, Steps | None]:
     """Compiles the step, and times a series of them."""
     program, losses = self._program, []
-    model = loading._initialised(self._config, program, self._learner)
+    model = loading.initialise_model(self._config, program, self._learner)
     self.state, self._model = model.state, model._replace(state=None)
     del model
 

@@ -30,7 +30,7 @@ from ddiloco.config import Config, ConfigError, learner_value
 from ddiloco.engine._run import sizes
 from ddiloco.engine.ports import ExchangeError
 from ddiloco.live.log import logger
-from ddiloco.report.formats import _printable
+from ddiloco.report.formats import printable
 from ddiloco.types import Exit
 
 _MARKS = {"ok": "ok  ", "skip": "skip", "warn": "WARN", "fail": "FAIL"}
@@ -135,7 +135,7 @@ class _Suite:
     line = f"{_MARKS[outcome.status]} {name}: {outcome.text}"
     line += f" ({detail})" if detail else ""
     line += f". {outcome.remedy}" if outcome.remedy else ""
-    self._say(_printable(line))
+    self._say(printable(line))
 
   def _worst(self, name: str, own: Outcome) -> Outcome:
     # If only this host has failed, the others may wait for it on the devices.

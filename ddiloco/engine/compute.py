@@ -155,7 +155,7 @@ class JaxCompute:
   @functools.cached_property
   def model(self) -> Model:
     """The program, its initial state and its layout; `ConfigError`."""
-    return loading._initialised(self._config, self._program, None)
+    return loading.initialise_model(self._config, self._program, None)
 
   @property
   def program(self) -> Any:
@@ -175,7 +175,7 @@ class JaxCompute:
     if loading._draws(config, program):
       params = program.abstract_params()
     elif creates:
-      self.model = loading._initialised(config, program, None)
+      self.model = loading.initialise_model(config, program, None)
       return
     else:
       params, program = loading._traced_params(program), None

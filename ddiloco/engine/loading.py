@@ -36,10 +36,14 @@ class Model(NamedTuple):
 
 def load_model(config: Config, learner: int | None, cache_dir: str) -> Model:
   """A learner's model, or (None) any other role's; raises `ConfigError`."""
-  return _initialised(config, load_program(config, learner, cache_dir), learner)
+  return initialise_model(
+    config, load_program(config, learner, cache_dir), learner
+  )
 
 
-def _initialised(config: Config, program: Any, learner: int | None) -> Model:
+def initialise_model(
+  config: Config, program: Any, learner: int | None
+) -> Model:
   """The model of a program, with its initial state; raises `ConfigError`."""
   state = program.init()
   params = program.params(state)

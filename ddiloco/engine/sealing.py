@@ -97,6 +97,11 @@ class SealedExchange:
     self._run: str | None = None  # until commit 0 was read or written
     self._new_run = secrets.token_hex(16)  # if the run is started from here
 
+  @property
+  def unsigned(self) -> Exchange:
+    """The store itself, which neither signs nor checks. Only for probes."""
+    return self._exchange
+
   def put(self, key: str, value: bytes, *, durable: bool = False) -> None:
     """See `Exchange`."""
     self._exchange.put(key, self._seal(key, value), durable=durable)

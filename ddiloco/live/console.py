@@ -14,7 +14,7 @@ from ddiloco.config import Config
 from ddiloco.live.children import Child
 from ddiloco.live.monitor import RUNNING, STARTING, View
 from ddiloco.protocol._steering import course
-from ddiloco.report.formats import _printable, learner_count
+from ddiloco.report.formats import learner_count, printable
 
 _PLAIN_EVERY_S = 5.0
 _QUIET_S = 10.0  # without a commit before somebody is named
@@ -47,7 +47,7 @@ class Progress:
 
   def say(self, text: str) -> None:
     """Prints a line that stays on the screen."""
-    text = _printable(text)
+    text = printable(text)
     if self._live is not None:
       self._console.print(Text(text), soft_wrap=True)
     else:
@@ -137,7 +137,7 @@ class Progress:
     return at_work and is_member and view.is_live(child.learner)
 
   def _table(self, view: View) -> Table:
-    table = Table(title=Text(_printable(self._headline(view))))
+    table = Table(title=Text(printable(self._headline(view))))
     for column in ("", "state", "starts", "steps", "tokens", "restarts"):
       table.add_column(column, justify="left" if not column else "right")
     rows = [
@@ -152,7 +152,7 @@ class Progress:
       if member := view.members.get(learner):
         numbers = member.incarnation, f"{member.steps:,}", f"{member.tokens:,}"
       cells = name, state, *numbers, restarts
-      table.add_row(*(Text(_printable(str(cell))) for cell in cells))
+      table.add_row(*(Text(printable(str(cell))) for cell in cells))
     return table
 
   def _elsewhere(self, view: View) -> dict[int, str]:

@@ -75,7 +75,7 @@ def _store(exchange: SealedExchange, other: SealedExchange) -> Finding:
     exchange.get("check")
     answer = duration((time.monotonic() - begun_s) * SECOND_NS)
     # Unsigned: before a run exists, handles reject each other's signatures.
-    if fault := store_check.fault_of(exchange._exchange, other._exchange):
+    if fault := store_check.fault_of(exchange.unsigned, other.unsigned):
       return Finding("store", False, f"{fault}. Choose another store")
   except ExchangeError as error:
     return Finding("store", False, str(error))

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from absl import logging as absl_logging
 
 from ddiloco.engine.ports import ExchangeError
-from ddiloco.report.formats import _printable
+from ddiloco.report.formats import printable
 
 logger = logging.getLogger("ddiloco")
 _OUTAGE_S = 10.0  # between two lines of one kind about the same outage
@@ -41,7 +41,7 @@ class _PlainFormatter(logging.Formatter):
   """Keeps terminal escapes in paths and other users' text out of the log."""
 
   def format(self, record: logging.LogRecord) -> str:
-    return _printable(super().format(record))
+    return printable(super().format(record))
 
 
 def configure() -> None:

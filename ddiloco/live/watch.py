@@ -15,11 +15,11 @@ from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Lease, Member
 from ddiloco.protocol.rules import _rules_without_run
 from ddiloco.report.formats import (
-  _printable,
   columns,
   count,
   duration,
   learner_count,
+  printable,
 )
 from ddiloco.report.tapes import LifeKeys, TapeReader
 from ddiloco.types import SECOND_NS
@@ -105,7 +105,7 @@ class Watch:
     self.healthy = not troubles
     changes = course.sentences(course.of(view.commit).changes)
     lines = [self._headline(), *changes, *_table(learners), *troubles]
-    return _printable("\n".join(lines))
+    return printable("\n".join(lines))
 
   def _leases(self) -> list[bytes | None]:
     """Every shard's lease; a syncer at work keeps changing its own."""

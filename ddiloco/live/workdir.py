@@ -230,18 +230,18 @@ def config_of_run(workdir: pathlib.Path, exchange: SealedExchange) -> Config:
   """
   if (workdir / RESOLVED).exists():
     return read_config(workdir)
-  return _launched_config(exchange)
+  return launched_config(exchange)
 
 
-def _launched_config(exchange: SealedExchange) -> Config:
+def launched_config(exchange: SealedExchange) -> Config:
   """The config of a run's start, with the schedules of its last resume."""
   first, config = read_start(exchange)
-  changes = course.of(_newest(exchange, config) or first).changes
+  changes = course.of(read_newest(exchange, config) or first).changes
   launched = course.launched(first.genesis, changes)
   return _steerable.with_values(config, launched)
 
 
-def _newest(exchange: SealedExchange, config: Config) -> Commit | None:
+def read_newest(exchange: SealedExchange, config: Config) -> Commit | None:
   """The newest commit that can be read."""
   monitor = Monitor(exchange, config)
   monitor.poll()
@@ -256,7 +256,7 @@ def _request_changes(exchange: SealedExchange, config: Config) -> list[str]:
   sentences about the config's values that steering overrides.
   """
   lease = read_record(messages.Lease, exchange.get(keys.lease(0)))
-  if (lease and lease.pid) or (newest := _newest(exchange, config)) is None:
+  if (lease and lease.pid) or (newest := read_newest(exchange, config)) is None:
     return []
   first, started = read_start(exchange)
   config_lib.check_resumable(started, config)
@@ -266,7 +266,7 @@ def _request_changes(exchange: SealedExchange, config: Config) -> list[str]:
 
 def if_over(exchange: SealedExchange, config: Config) -> str:
   """Says that the run is over by this config, and how to go on; else ""."""
-  if (newest := _newest(exchange, config)) is None:
+  if (newest := read_newest(exchange, config)) is None:
     return ""  # whoever starts names the damage
   genesis = read_first(exchange, exchange.url).genesis
   if genesis is None:  # It records no settings, so the config's hold.

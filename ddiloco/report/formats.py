@@ -64,7 +64,7 @@ def percent(share: float | None) -> str:
   return f"{share:.1%}" if share <= 1 else f"{share:,.0%}"
 
 
-def _printable(text: str) -> str:
+def printable(text: str) -> str:
   """The text with "?" for each character that a terminal would act on."""
   return "".join(c if c.isprintable() or c in "\n\t" else "?" for c in text)
 
@@ -81,7 +81,7 @@ def columns(
 
   Columns are aligned right, but for those in `words`, which are aligned left.
   """
-  lines = [[_printable(str(cell)) for cell in row] for row in (head, *rows)]
+  lines = [[printable(str(cell)) for cell in row] for row in (head, *rows)]
   widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
   return [
     "  ".join(

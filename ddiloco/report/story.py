@@ -11,12 +11,12 @@ from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report.accounting import Accounting, Death
 from ddiloco.report.formats import (
   _cause_name,
-  _printable,
   columns,
   count,
   duration,
   learner_count,
   percent,
+  printable,
   size,
 )
 from ddiloco.report.run import Run
@@ -310,4 +310,4 @@ def screen(summary: dict[str, Any]) -> str:
       lines.append(f"... and {len(summary['warnings']) - 8} more warnings")
   lines += ["", f"report: {summary['report']}"]
   # A terminal obeys control characters, wherever they came from.
-  return "\n".join(_printable(line.replace("\n", "?")) for line in lines)
+  return "\n".join(printable(line.replace("\n", "?")) for line in lines)

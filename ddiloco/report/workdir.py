@@ -200,7 +200,7 @@ def plain(measured: Mapping[str, Any]) -> dict[str, float | str]:
   }
 
 
-def _evaluated_rounds(workdir: pathlib.Path) -> set[int]:
+def evaluated_rounds(workdir: pathlib.Path) -> set[int]:
   """The rounds whose merged model was evaluated, whatever the result."""
   return {
     line["round"]

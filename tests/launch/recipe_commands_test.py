@@ -125,6 +125,6 @@ def test_a_live_run_is_extended_from_other_workdirs_and_replays(tmp_path):
       role.finish()
       assert "chose: " not in role.stderr
   store = TensorStoreExchange(str(workdir / "exchange"))
-  last = workdir_lib._launched_config(store)
+  last = workdir_lib.launched_config(store)
   assert last == first.with_keys("stop", rounds=12_000)
   assert replayed(workdir)["commits"] >= 30

@@ -69,11 +69,11 @@ def _program(config: Config, cache_dir: str) -> Program:
 
 def _state_bytes(program: Program) -> int:
   if hasattr(program, "abstract_state"):
-    return _tree_bytes(program.abstract_state())
+    return tree_bytes(program.abstract_state())
   try:
-    return _tree_bytes(jax.eval_shape(program.init))
+    return tree_bytes(jax.eval_shape(program.init))
   except jax.errors.JAXTypeError:  # The program needs concrete values.
-    return _tree_bytes(program.init())
+    return tree_bytes(program.init())
 
 
 def of_shapes(config: Config, params: object, state_bytes: int) -> Sizes:
@@ -89,15 +89,15 @@ def of_shapes(config: Config, params: object, state_bytes: int) -> Sizes:
   def residual_bytes(codec: codecs.Codec | None, shapes: codecs.Shapes) -> int:
     if codec is None:
       return 0
-    return _tree_bytes(jax.eval_shape(lambda: codec.init(shapes)))
+    return tree_bytes(jax.eval_shape(lambda: codec.init(shapes)))
 
   @functools.cache
   def outer_bytes(shapes: codecs.Shapes) -> int:
     state = jax.eval_shape(optimizer.init, codecs.f32_specs(shapes))
-    return _tree_bytes(state) + residual_bytes(down, shapes)
+    return tree_bytes(state) + residual_bytes(down, shapes)
 
   residuals = sum(residual_bytes(up, layout.shapes(p)) for p in fragments)
-  left_out = 0 if config.recovery.params == "peer" else _tree_bytes(params)
+  left_out = 0 if config.recovery.params == "peer" else tree_bytes(params)
   return Sizes(
     params=full,
     outer=tuple(outer_bytes(layout.shapes(p)) for p in fragments),
@@ -109,7 +109,7 @@ def of_shapes(config: Config, params: object, state_bytes: int) -> Sizes:
   )
 
 
-def _tree_bytes(tree: object) -> int:
+def tree_bytes(tree: object) -> int:
   """The bytes of a tree's arrays; plain Python numbers are not counted."""
   arrays = (x for x in jax.tree.leaves(tree) if hasattr(x, "dtype"))
   return sum(int(x.size) * x.dtype.itemsize for x in arrays)

@@ -12,9 +12,9 @@ from ddiloco.live._run.eval_queue import Queue
 from ddiloco.live.children import Journal, start_here
 from ddiloco.live.monitor import Monitor
 from ddiloco.live.supervisor import roles
-from ddiloco.report.formats import _printable
+from ddiloco.report.formats import printable
 from ddiloco.report.summary import REPORT
-from ddiloco.report.workdir import _evaluated_rounds, read_evaluations
+from ddiloco.report.workdir import evaluated_rounds, read_evaluations
 from ddiloco.types import Exit
 
 
@@ -32,7 +32,7 @@ def evaluate(
   monitor.poll()
   queue = Queue(exchange, config, workdir)
   due = {monitor.view.round, *queue.rounds()}
-  if due <= _evaluated_rounds(workdir) or _cannot_evaluate(workdir):
+  if due <= evaluated_rounds(workdir) or _cannot_evaluate(workdir):
     return False
   with contextlib.suppress(OSError):  # a full disk
     queue.fill()
@@ -45,7 +45,7 @@ def evaluate(
   evaluator.arguments.remove("--follow")
   if start_here(evaluator).wait() != Exit.OK:
     failure = f"the evaluator failed: {evaluator.last_words(1)}"
-    print(_printable(failure), file=sys.stderr)
+    print(printable(failure), file=sys.stderr)
   return True
 
 

@@ -25,7 +25,7 @@ from ddiloco.protocol import keys, messages
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.retention import PARAMS, STEP
 from ddiloco.protocol.schedule import make_schedule
-from ddiloco.report.workdir import _evaluated_rounds
+from ddiloco.report.workdir import evaluated_rounds
 
 FOLDER = "eval-queue"
 # Beyond these limits, the evaluator takes the newest commit when it is free.
@@ -101,7 +101,7 @@ class Queue:
     if self._first is None:
       return None
     # In this order: an evaluation is recorded before its copy is removed.
-    last = max([*self.rounds(), *_evaluated_rounds(self._workdir)], default=0)
+    last = max([*self.rounds(), *evaluated_rounds(self._workdir)], default=0)
     if last < (start := search_lib.first_round(self._first)):
       return start
     if not self._every:

@@ -29,7 +29,7 @@ class BeforeResume:
     self._exchange, self._config = exchange, config
     self._path = workdir / RESOLVED
     self._stored = self._path.read_bytes() if self._path.exists() else None
-    self._commit = workdir_lib._newest(exchange, config)
+    self._commit = workdir_lib.read_newest(exchange, config)
     self._requests = set(exchange.list(_REQUESTS))
 
   def restore(self) -> None:
@@ -47,7 +47,7 @@ class BeforeResume:
   def _withdraw(self) -> bool:
     exchange = self._exchange
     lease = read_record(messages.Lease, exchange.get(keys.lease(0)))
-    newest = workdir_lib._newest(exchange, self._config)
+    newest = workdir_lib.read_newest(exchange, self._config)
     if (lease and lease.pid) or newest != self._commit:
       return False
     added = sorted(set(exchange.list(_REQUESTS)) - self._requests)

@@ -26,7 +26,7 @@ def stored_config(exchange: SealedExchange) -> Config | None:
   if first is None or first.genesis is None:
     return None
   releases.peers_unless_newer(exchange)
-  return workdir_lib._launched_config(exchange)
+  return workdir_lib.launched_config(exchange)
 
 
 def continued(config: Config, stored: Config) -> Config:

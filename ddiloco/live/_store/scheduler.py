@@ -34,18 +34,18 @@ class Transfer:
     self.cause = ""  # why a request for it last failed
     self.done: set[int] = set()
     # The link's lock guards `done` and everything below.
-    self._active: set[int] = set()
-    self._pending: collections.deque[int] = collections.deque()
-    self._move: Callable[[int], None] | None = None
-    self._error: Exception | None = None
-    self._ended = threading.Event()
-    self._started_s = self.since_s
-    self._daemon = False
+    self.active: set[int] = set()
+    self.pending: collections.deque[int] = collections.deque()
+    self.move: Callable[[int], None] | None = None
+    self.error: Exception | None = None
+    self.ended = threading.Event()
+    self.started_s = self.since_s
+    self.daemon = False
 
   @property
   def begun(self) -> bool:
     """Whether any part has been moved or is in flight."""
-    return bool(self._active or self.done)
+    return bool(self.active or self.done)
 
 
 class Link:
@@ -86,13 +86,13 @@ class Link:
     """
     with self._lock:
       transfer.done.difference_update(lost)
-      begun = transfer.done | transfer._active
+      begun = transfer.done | transfer.active
       missing = (i for i in range(transfer.split.count) if i not in begun)
-      transfer._pending = collections.deque(missing)
-      transfer._move, transfer._error, transfer.wanted = move, None, True
-      transfer._started_s = time.monotonic()
-      transfer._daemon = threading.current_thread().daemon
-      transfer._ended.clear()
+      transfer.pending = collections.deque(missing)
+      transfer.move, transfer.error, transfer.wanted = move, None, True
+      transfer.started_s = time.monotonic()
+      transfer.daemon = threading.current_thread().daemon
+      transfer.ended.clear()
       queue = self._queues[transfer.urgent]
       bisect.insort(queue, transfer, key=lambda each: each.since_s)
       self._settle(transfer)
@@ -104,18 +104,18 @@ class Link:
     completed for the deadline. After an interrupt, progress no longer extends
     the deadline.
     """
-    end_s = transfer._started_s + self._deadline_s
-    pauses = Pauses(since_s=transfer._started_s)
+    end_s = transfer.started_s + self._deadline_s
+    pauses = Pauses(since_s=transfer.started_s)
     try:
-      while not transfer._ended.wait(min(_LOOK_S, end_s - time.monotonic())):
+      while not transfer.ended.wait(min(_LOOK_S, end_s - time.monotonic())):
         end_s += pauses.after_waiting(_LOOK_S)
         interrupted = self._interrupt.is_set()
         if not interrupted:
           end_s = max(end_s, self._progress_s + self._deadline_s)
         if time.monotonic() >= end_s:
           raise Stalled(self._describe(transfer, interrupted))
-      if transfer._error is not None:
-        raise transfer._error
+      if transfer.error is not None:
+        raise transfer.error
     finally:
       self.withdraw(transfer)
 
@@ -124,7 +124,7 @@ class Link:
     with self._lock:
       self._dequeue(transfer)
       # Both can refer to the value, which must not outlive the call.
-      transfer._move = transfer._error = None
+      transfer.move = transfer.error = None
       self._dispatch()
 
   def _describe(self, transfer: Transfer, interrupted: bool) -> str:
@@ -140,15 +140,15 @@ class Link:
 
   def _settle(self, transfer: Transfer) -> None:
     """Wakes the caller if the transfer has ended, and fills the link."""
-    if transfer._error or len(transfer.done) == transfer.split.count:
+    if transfer.error or len(transfer.done) == transfer.split.count:
       self._dequeue(transfer)
-      transfer._ended.set()
+      transfer.ended.set()
     self._dispatch()
 
   def _dispatch(self) -> None:
     for urgent in (True, False):
       for transfer in self._queues[urgent]:
-        pending = transfer._pending
+        pending = transfer.pending
         while pending and self._fits(urgent, transfer.split, pending[0]):
           self._launch(transfer, pending.popleft())
         if pending:
@@ -164,7 +164,7 @@ class Link:
       return False
     if urgent:
       return True
-    if any(transfer._pending for transfer in self._queues[True]):
+    if any(transfer.pending for transfer in self._queues[True]):
       return False
     divisor = _YIELD_FACTOR if self._queues[True] else 1
     return self._bytes[False] + size <= self._background_bytes // divisor
@@ -172,11 +172,11 @@ class Link:
   def _launch(self, transfer: Transfer, index: int) -> None:
     threading.Thread(
       target=self._work,
-      args=(transfer, index, transfer._move),
+      args=(transfer, index, transfer.move),
       name="transfer",
-      daemon=transfer._daemon,
+      daemon=transfer.daemon,
     ).start()
-    transfer._active.add(index)
+    transfer.active.add(index)
     self._bytes[transfer.urgent] += transfer.split.part_size(index)
     self._requests[transfer.urgent] += 1
 
@@ -189,16 +189,16 @@ class Link:
     except Exception as error:  # noqa: BLE001 - raised again by `wait`
       failure = error
     with self._lock:
-      transfer._active.remove(index)
+      transfer.active.remove(index)
       self._bytes[transfer.urgent] -= transfer.split.part_size(index)
       self._requests[transfer.urgent] -= 1
       if failure is None:
         transfer.done.add(index)
         self._progress_s = time.monotonic()
-      elif move is not transfer._move:
+      elif move is not transfer.move:
         # It belongs to an earlier call. The current one gets its own tries.
-        transfer._pending.appendleft(index)
-      elif transfer._error is None:
-        transfer._error = failure
+        transfer.pending.appendleft(index)
+      elif transfer.error is None:
+        transfer.error = failure
       self._settle(transfer)
     del failure  # Its traceback refers to this frame, and so to the value.

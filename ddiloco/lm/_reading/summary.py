@@ -132,13 +132,13 @@ class Summary:
 
   def warnings(self) -> list[str]:
     """What may make the results wrong."""
-    found = [_printable(note) for note in self.notes]
+    found = [printable(note) for note in self.notes]
     if self.duplicates:
       pairs = "; ".join(map(" = ".join, self.duplicate_examples))
       found.append(
         "Held-out documents also occur verbatim in the training data "
         f"({_count(self.duplicates, 'duplicates')}), so the held-out loss will "
-        f"be too low. Remove the copies: {_printable(pairs)}."
+        f"be too low. Remove the copies: {printable(pairs)}."
       )
     if self.heldout_unchecked:
       found.append(
@@ -161,7 +161,7 @@ def describe(entry: Skipped) -> str:
   if entry.count > len(entry.examples):
     names += ", ..."
   count = _count(entry.count, entry.what)
-  return _printable(f"Skipped {count} ({entry.reason}): {names}")
+  return printable(f"Skipped {count} ({entry.reason}): {names}")
 
 
 def _count(number: int, plural: str) -> str:
@@ -175,6 +175,6 @@ def _size(num_bytes: int) -> str:
   return _count(num_bytes, "bytes")
 
 
-def _printable(text: str) -> str:
+def printable(text: str) -> str:
   """Escapes what a terminal would take for a command or a new line."""
   return "".join(x if x.isprintable() else repr(x)[1:-1] for x in text)
