@@ -1,7 +1,8 @@
 """What a compiled program moves: to and from memory, and between chips.
 
 Reads the text of an optimised HLO module. XLA's own cost analysis takes the
-body of a loop once; here it counts as often as the loop runs it.
+body of a loop once; here it counts as often as the loop runs it. Syntax that
+is not understood raises `ConfigError`, so that it never counts as zero bytes.
 """
 
 import collections
@@ -10,10 +11,14 @@ import math
 import re
 from collections.abc import Iterator, Mapping
 
+from ddiloco.config import ConfigError
+
 _ARRAY = re.compile(r"([a-z]+)(\d*)\w*\[([\d,]*)\](?:\{([^}]*)\})?")
 _INSTRUCTION = re.compile(
   r"\s+(ROOT )?%(\S+) = (\(.*?\)|\S+) ([a-z][\w-]*)\((.*)"
 )
+# Other lines are tables of source locations, or continue a kernel's metadata.
+_ASSIGNMENT = re.compile(r"\s+(ROOT )?%?[\w.-]+ = ")
 _COMPUTATION = re.compile(r"(ENTRY )?%(\S+) \(.*\{$")
 _CALLED = re.compile(
   r"(?:body|condition|calls|to_apply|_computations?)=(%[\w.-]+|\{[^}]*\})"
@@ -30,6 +35,12 @@ COLLECTIVES = (
   "all-to-all",
   "collective-permute",
 )
+_COMMUNICATES = re.compile(r"(ragged-)?all-|collective-|send$|recv$")
+_MESH_GROUPS = re.compile(
+  r"replica_groups=mesh\[([^\]]*)\](?:, device_ids=\([^{}]*\))? \{([^}]*)\}"
+)
+_AXIS = re.compile(r"'?(\w+)'?(?::\(\d+\)(\d+))?")  # 'a', or 4 of it: 'a':(2)4
+_UNNUMBERED_BITS = {"pred": 8, "token": 0, "opaque": 0}
 _SLICES = ("dynamic-slice", "slice", "gather")
 # They compute nothing.
 _FREE = frozenset(
@@ -75,6 +86,7 @@ class Traffic:
   memory_bytes: int  # read and written
   sent_bytes: int  # to other chips
   collectives: tuple[Collective, ...]
+  unknown_loops: int = 0  # of unknown length, whose bodies are counted once
 
 
 def traffic(text: str) -> Traffic:
@@ -85,7 +97,9 @@ def traffic(text: str) -> Traffic:
   partitions = _PARTITIONS.search(text.partition("\n")[0])
   everybody = int(partitions[1]) if partitions else 1
   memory, counts, sent = 0.0, collections.Counter(), collections.Counter()
+  unknown_loops = 0
   for instruction, times, fusion in _executed(_parse(text), 1):
+    unknown_loops += _trips(instruction) is None
     if instruction.kind in COLLECTIVES:
       kind, group, size = _collective(instruction, fusion, everybody)
       counts[kind, group] += times
@@ -98,7 +112,15 @@ def traffic(text: str) -> Traffic:
     for kind, group in sorted(counts)
   )
   sent_bytes = sum(item.sent_bytes for item in collectives)
-  return Traffic(round(memory), sent_bytes, collectives)
+  return Traffic(round(memory), sent_bytes, collectives, unknown_loops)
+
+
+def _unknown(what: str, text: str) -> ConfigError:
+  return ConfigError(
+    f"the compiled program has {what} that ddiloco cannot read, so its traffic "
+    f"cannot be counted: {text.strip()[:200]!r}. Report this with your version "
+    "of JAX; ddiloco plan --nocompile works without it."
+  )
 
 
 def _parse(text: str) -> Computation:
@@ -114,14 +136,24 @@ def _parse(text: str) -> Computation:
       root, name, shape, op, rest = match.groups()
       operands = _NAME.findall(rest.partition("), ")[0])
       called = _NAME.findall(" ".join(_CALLED.findall(rest)))
+      if set(operands) - current.keys() or set(called) - computations.keys():
+        raise _unknown("a reference", line)
+      communicates = _COMMUNICATES.match(op) or "replica_groups=" in rest
+      is_known = re.sub("-(start|update|done)$", "", op) in COLLECTIVES
+      if communicates and not is_known and "is_host_transfer=true" not in rest:
+        raise _unknown("a collective", f"{op}({rest}")
       current[name] = Instruction(
         bool(root),
         shape,
         op,
         rest,
         tuple(current[x] for x in operands),
-        {x: computations[x] for x in called if x in computations},
+        {x: computations[x] for x in called},
       )
+    elif _ASSIGNMENT.match(line):
+      raise _unknown("an instruction", line)
+  if not entry:
+    raise _unknown("an entry computation", text)
   return entry
 
 
@@ -150,19 +182,21 @@ def _executed(
       for name, called in instruction.called.items():
         yield from _executed(called, times, name, channels)
     elif instruction.op in ("while", "call", "conditional"):
+      trips = _trips(instruction)
       for called in instruction.called.values():
-        yield from _executed(called, times * _trips(instruction))
+        yield from _executed(called, times if trips is None else times * trips)
 
 
-def _trips(instruction: Instruction) -> int:
-  """How often an instruction runs what it calls; 1 if that is unknown."""
+def _trips(instruction: Instruction) -> int | None:
+  """How often an instruction runs what it calls; None if that is unknown."""
   if match := _TRIPS.search(instruction.rest):
     return int(match[1])
   if instruction.op == "while":  # it may count from 0 up to a constant
     condition, *_ = instruction.called.values()
     for operand in _root(condition).operands:
-      if operand.op == "constant" and "[]" in operand.shape:
+      if operand.op == "constant" and re.match(r"[su]\d+\[\]", operand.shape):
         return int(operand.rest.split(")")[0])
+    return None
   return 1
 
 
@@ -181,11 +215,12 @@ def _collective(
   scatters = "all-reduce-scatter" in fusion
   kind = "reduce-scatter" if scatters else instruction.kind
   size = sum(_bytes(operand.shape) for operand in instruction.operands)
+  if kind == "collective-permute":  # It has pairs instead of groups.
+    return kind, 1, size
   group = _group(instruction.rest, everybody)
   share = {
     "all-reduce": 2 * (group - 1) / group,
     "all-gather": group - 1,
-    "collective-permute": 1,
   }.get(kind, (group - 1) / group)
   return kind, group, size * share
 
@@ -198,11 +233,12 @@ def _group(rest: str, everybody: int) -> int:
     return match[1].count(",") + 1
   if match := re.search(r"replica_groups=\[\d+,(\d+)\]", rest):
     return int(match[1])
-  if match := re.search(r"replica_groups=mesh\[([^\]]*)\] \{([^}]*)\}", rest):
-    sizes = dict(re.findall(r"'(\w+)'=(\d+)", match[1]))
-    names = re.findall(r"'(\w+)'", match[2])
-    return math.prod(int(sizes[name]) for name in names)
-  return 1
+  if match := _MESH_GROUPS.search(rest):
+    sizes = dict(re.findall(r"(\w+)'?=(\d+)", match[1]))
+    axes = [_AXIS.fullmatch(x.strip()) for x in match[2].split(",") if x]
+    if all(axis and axis[1] in sizes for axis in axes):
+      return math.prod(int(axis[2] or sizes[axis[1]]) for axis in axes)
+  raise _unknown("replica groups", rest[max(rest.find("replica_"), 0) :])
 
 
 # --- To and from memory -----------------------------------------------------
@@ -210,11 +246,15 @@ def _group(rest: str, everybody: int) -> int:
 
 def _bytes(shape: str, *, beside: bool = False) -> float:
   """The bytes of all arrays of a shape; `beside`: only of those in HBM."""
-  total = 0.0
-  for kind, bits, sides, layout in _ARRAY.findall(shape):
+  total, arrays = 0.0, _ARRAY.findall(shape)
+  if re.search(r"[\[<]", _ARRAY.sub("", shape)):
+    raise _unknown("a shape", shape)
+  for kind, bits, sides, layout in arrays:
+    if not bits and kind not in _UNNUMBERED_BITS:
+      raise _unknown("an element type", shape)
     if not (beside and _ELSEWHERE.search(layout)):
       count = math.prod(int(side) for side in sides.split(",") if side)
-      total += count * (1 if kind == "pred" else int(bits or 0) / 8)
+      total += count * int(bits or _UNNUMBERED_BITS[kind]) / 8
   return total
 
 

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from ddiloco.config import ConfigError
 from ddiloco.planning import hlo
 from ddiloco.planning.hlo import Collective
 
@@ -90,7 +91,9 @@ def test_collectives_of_a_loop():
     ("replica_groups=mesh['a'=16,'b'=4] {'a'}, use", 16),
     ("replica_groups=mesh['a'=16,'b'=4] {'a','b'}, use", 64),
     ("replica_groups={}, use_global", 128),
-    ("channel_id=3", 1),
+    ("replica_groups=mesh['a'=4,'b'=2], device_ids=([2,4]T(1,0)) {'a'}", 4),
+    ("replica_groups=mesh[a=2,b=2], device_ids=(0,2,1,3) {b}, use", 2),
+    ("replica_groups=mesh['a'=16,'b'=3] {'a':(2)4,'b'}, use", 12),
   ],
 )
 def test_members_of_a_group(text, members):
@@ -111,3 +114,31 @@ def test_what_stays_on_the_chip_is_not_moved():
   assert hlo._bytes(near, beside=True) == 0
   assert hlo._bytes(far, beside=True) == hlo._bytes(near) == 2048
   assert hlo._bytes(f"({near}, {far}, u32[]{{:S(2)}})", beside=True) == 2048
+
+
+@pytest.mark.parametrize(
+  "known, unknown, what",
+  [
+    ("replica_groups=mesh[", "replica_groups=torus[", "replica groups"),
+    ("{'axis_0'}", "{'axis_9'}", "replica groups"),
+    ("replica_groups=", "groups=", "replica groups"),
+    (" all-gather(", " ragged-all-to-all(", "a collective"),
+    (" all-gather(", " multicast(", "a collective"),
+    ("%all-gather.24 = ", "all-gather.24 = ", "an instruction"),
+    ("bf16[1,256,1024]", "bf16[1,<=256,1024]", "a shape"),
+    ("bf16[", "half[", "an element type"),
+    ("body=%", "body=%other.", "a reference"),
+    ("ENTRY ", "", "an entry computation"),
+  ],
+)
+def test_unknown_syntax_is_an_error(known, unknown, what):
+  with pytest.raises(ConfigError, match=what):
+    hlo.traffic(COMPILED_FOR_TPU.read_text().replace(known, unknown))
+
+
+def test_a_loop_of_unknown_length_is_reported():
+  def function(x):
+    return jax.lax.while_loop(lambda x: x.sum() > 0.5, jnp.sin, x)
+
+  assert compiled(function, (256,)).unknown_loops == 1
+  assert hlo.traffic(COMPILED_FOR_TPU.read_text()).unknown_loops == 0
