@@ -43,12 +43,13 @@ class Sizes(NamedTuple):
 
 def of_plan(config: Config, slices: Sequence[Slice]) -> Sizes:
   """The needs by the planner's formulas; `ConfigError` if it cannot plan."""
-  from ddiloco.planning import forecast, plan  # imports JAX
+  from ddiloco.planning import plan  # imports JAX
+  from ddiloco.planning._forecast import formulas
 
   model = plan.model_of(config)
   # The islands' links do not enter into the syncer's load.
   setting = plan.balance(config, slices, model, Assumptions(wan_gbps=2), {})
-  load = forecast._Run(setting.as_configured()).syncer_load()
+  load = formulas.Run(setting.as_configured()).syncer_load()
   cores = _CORE_MARGIN * load.cores + 1
   memory = _MEMORY_MARGIN * load.memory_bytes + _SYSTEM_BYTES
   gbps = _LINK_MARGIN * max(load.in_gbps, load.out_gbps)

@@ -16,11 +16,12 @@ from ddiloco import config as config_lib
 from ddiloco._rehearsal import program
 from ddiloco._rehearsal.links import Link
 from ddiloco.config import Config, ConfigError, LiveConfig
-from ddiloco.engine import actor, records
+from ddiloco.engine import records
 from ddiloco.engine._run import sizes as sizes_lib
 from ddiloco.engine._run.sizes import BYTES_PER_GIGABIT, Sizes
 from ddiloco.live._store import parts
 from ddiloco.planning import forecast
+from ddiloco.planning._forecast import formulas
 from ddiloco.planning.forecast import Forecast
 from ddiloco.planning.plan import Setting
 from ddiloco.protocol.schedule import make_schedule
@@ -100,17 +101,12 @@ class Scale:
   @property
   def merge_s(self) -> float:
     """How long the planned syncer takes to merge an average fragment."""
-    setting = self.setting
-    core_s = setting._merging_core_s / len(self.rows)
-    return core_s / setting.assumed.syncer_cores / self.speed
+    return self.setting.merging_wall_s / len(self.rows) / self.speed
 
   @property
   def is_large(self) -> bool:
     """Whether the planned model takes the engine's paths for large ones."""
-    if (choice := self.setting.config.syncer.large) != "auto":
-      return choice == "on"
-    least = actor._LARGE_FRAGMENT_BYTES * len(self.rows)
-    return self.forecast.model_bytes >= least
+    return sizes_lib.is_large(self.setting.config, self.forecast.model_bytes)
 
   def island_link(self) -> Link:
     """Each island's link to the exchange."""
@@ -166,6 +162,7 @@ class Scale:
       "rows": list(self.rows),
       "moment_rows": _rows(moment_bytes / _F32_BYTES),
       "step_s": [x.step_s / self.speed for x in islands],
+      "compile_s": self.forecast.compile_s / self.speed,
       "tokens": [x.batch * true.data.sequence_length for x in islands],
     }
     return config_lib.from_dict(values)
@@ -239,7 +236,7 @@ def make_scale(setting: Setting, minutes: float) -> Scale:
     made = forecast.make_forecast(setting)
   except ConfigError as error:
     raise ConfigError(f"this run cannot work: {error}") from error
-  state_bytes = forecast._state_bytes(setting)
+  state_bytes = formulas.count_state_bytes(setting)
   true = sizes_lib.of_shapes(setting.config, setting.model.params, state_bytes)
   rows = _stand_in_rows(true.params)
   factor = true.model / (sum(rows) * program.ROW * _F32_BYTES)
@@ -334,7 +331,8 @@ def _true_duration_s(setting: Setting, made: Forecast) -> float:
     slowest_s = max(island.step_s for island in setting.islands)
     first_s = _checkpoint_steps(setting.config) * slowest_s + saved.write_s
     before_kill_s = max(before_kill_s, first_s)
-  return made.start_s + before_kill_s + made.rejoin_s + interval_s
+  joins_s = made.start_s + made.rejoin_s + 2 * made.compile_s
+  return joins_s + before_kill_s + interval_s
 
 
 def _speed(

@@ -85,6 +85,14 @@ class Assumptions(Checked):
     "Gbit/s between an island and its checkpoints; 0: they share its link",
     "x == 0 or 1e-9 < x < inf",
   )
+  syncer_serial_share: float = key(
+    0.05,
+    "share of a merge's CPU time during which only one core works",
+    "0 <= x <= 1",
+  )
+  compile_s: float = key(
+    60.0, "seconds that an island compiles when it starts", "0 <= x < inf"
+  )
 
 
 @dataclasses.dataclass(frozen=True)

@@ -22,7 +22,7 @@ from ddiloco.config import (
 )
 from ddiloco.engine import loading
 from ddiloco.engine._run import sizes as sizes_lib
-from ddiloco.planning import _route
+from ddiloco.planning._forecast import merging, route
 from ddiloco.planning.assumptions import Assumptions
 from ddiloco.planning.bandwidth import Traffic
 from ddiloco.planning.chips import Slice
@@ -136,13 +136,22 @@ class Setting:
     return self.with_batches(_own_batches(self.config, len(self.islands)))
 
   @functools.cached_property
-  def _merging_core_s(self) -> float:
+  def merging_core_s(self) -> float:
     """How long one core computes to merge every fragment once."""
     layout = loading.lay_out(self.config, self.model.params)
     fragments = range(layout.num_fragments)
     values = sum(map(layout.fragment_bytes, fragments)) / 4
     spectral_s = _spectral_s(self.config, layout, fragments)
     return merging_s(values, len(self.islands), 1) + spectral_s
+
+  @property
+  def merging_wall_s(self) -> float:
+    """How long the planned syncer takes to merge every fragment once."""
+    return self._on_all_cores(self.merging_core_s)
+
+  def _on_all_cores(self, core_s: float) -> float:
+    cores, serial = self.assumed.syncer_cores, self.assumed.syncer_serial_share
+    return core_s / merging.speedup(cores, serial)
 
   @functools.cached_property
   def exchange(self) -> Exchange:
@@ -151,8 +160,8 @@ class Setting:
     layout = loading.lay_out(self.config, self.model.params)
     up, down = loading.traffic_bytes(self.config, layout)
     schedule = make_schedule(sync)
-    island = _route.of_island(self.config, assumed)
-    syncer = _route.of_syncer(self.config, assumed)
+    island = route.of_island(self.config, assumed)
+    syncer = route.of_syncer(self.config, assumed)
     count, encoded = len(self.islands), self.config.codec.down != codecs.NONE
     rounds = []
     for t in range(schedule.interval, 2 * schedule.interval):
@@ -163,8 +172,7 @@ class Setting:
         times = _Round(
           send_s=island.seconds(sent, urgent=True),
           read_s=syncer.seconds(sent, urgent=True, values=count),
-          merge_s=merging_s(values, count, assumed.syncer_cores)
-          + spectral_s / assumed.syncer_cores,
+          merge_s=self._on_all_cores(merging_s(values, count, 1) + spectral_s),
           store_s=syncer.seconds(fetched, urgent=encoded),
           fetch_s=island.seconds(fetched, urgent=encoded),
         )
@@ -205,8 +213,9 @@ class Setting:
 
 
 def merging_s(parameters: float, answers: int, cores: float) -> float:
-  """How long a syncer computes for a round, if all cores share the work."""
-  return parameters * (answers * VALUE_NS + STEP_NS) / 1e9 / cores
+  """How long a syncer computes for a round, with the usual serial share."""
+  core_s = parameters * (answers * VALUE_NS + STEP_NS) / 1e9
+  return core_s / merging.speedup(cores, Assumptions.syncer_serial_share)
 
 
 def _spectral_s(

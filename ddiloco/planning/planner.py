@@ -15,8 +15,9 @@ from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError, learner_value
 from ddiloco.config.algorithms import ALGORITHMS
 from ddiloco.config.keys import KEYS, evaluate, scope
-from ddiloco.planning import _outlook, aot, forecast, island, plan
-from ddiloco.planning._outlook import Outlook
+from ddiloco.planning import aot, forecast, island, plan
+from ddiloco.planning._forecast import outlook as outlook_lib
+from ddiloco.planning._forecast.outlook import Outlook
 from ddiloco.planning.assumptions import PRICES_SOURCE, Assumptions, Prices
 from ddiloco.planning.chips import Slice
 from ddiloco.planning.goodput import Row
@@ -382,7 +383,9 @@ def make_plan(
   asked = setting.as_configured()
   samples = sum(each.batch for each in setting.islands)
   prices = prices or Prices()
-  outlook, advised = (_outlook.of(each, prices) for each in (asked, suggested))
+  outlook, advised = (
+    outlook_lib.of(each, prices) for each in (asked, suggested)
+  )
   return Plan(
     parameters=model.parameters,
     islands=_placed(setting),
@@ -394,7 +397,7 @@ def make_plan(
     quorum_up=plan.quorum_up(len(slices), suggested.config.quorum, up),
     budget=plan.budget(setting, up),
     suggestions=suggestions,
-    warnings=[*misfits, *warnings(setting, up), *_outlook.warnings(outlook)],
+    warnings=[*misfits, *warnings(setting, up), *outlook_lib.warnings(outlook)],
     assumptions=[
       *_assumptions(assumed, compiling),
       *_described(prices),
@@ -557,7 +560,7 @@ def _outlook_table(plan: Plan) -> list[str]:
   if plan.outlook is None or plan.suggested_outlook is None:
     return []
   outlooks = {"asked": plan.outlook, "suggested": plan.suggested_outlook}
-  lines = _outlook.table(outlooks)
+  lines = outlook_lib.table(outlooks)
   return [*lines, ""] if lines else []
 
 

@@ -11,7 +11,8 @@ import ddiloco
 from ddiloco._selftest import bits
 from ddiloco.config import ConfigError
 from ddiloco.live import workdir as workdir_lib
-from ddiloco.planning import chips, forecast, plan
+from ddiloco.planning import chips, plan
+from ddiloco.planning._forecast import formulas
 from ddiloco.planning.assumptions import Assumptions
 from experiments.flagship import config as flagship
 from tests.configs import override
@@ -160,7 +161,7 @@ def test_the_plan_counts_the_bytes_of_a_codec_and_the_memory_of_a_rule():
   assumed = Assumptions(wan_gbps=10.0)
   usual = plan.balance(config, slices, plan.model_of(config), assumed, {})
   own = dataclasses.replace(usual, config=override(values, EXCHANGED))
-  before, after = forecast._Run(usual), forecast._Run(own)
+  before, after = formulas.Run(usual), formulas.Run(own)
   assert 1 < sum(after.sizes.answer) / usual.model.parameters < 1.05
   added = after.syncer_load().memory_bytes - before.syncer_load().memory_bytes
   assert 1 <= added / max(after.sizes.params) <= 3 * 4

@@ -5,7 +5,9 @@ import dataclasses
 import pytest
 
 from ddiloco.config import ConfigError
-from ddiloco.planning import _costs, _outlook, chips, forecast, plan, planner
+from ddiloco.planning import chips, forecast, plan, planner
+from ddiloco.planning._forecast import costs as costs_lib
+from ddiloco.planning._forecast import outlook as outlook_lib
 from ddiloco.planning.assumptions import Assumptions, Prices
 from experiments.flagship import config as flagship
 from tests.configs import override
@@ -81,12 +83,12 @@ def test_a_slow_syncer_slows_rounds_and_gets_shards(base, assumed):
 
 def test_a_slow_uplink_loses_tokens_and_gets_a_warning(base):
   fast_syncer = {"syncer_gbps": 1000.0, "request_gbps": 100.0}
-  outlook = _outlook.of(
+  outlook = outlook_lib.of(
     varied(base, fast_syncer, codec={"up": "f32"}), Prices()
   )
   carried = 250e6 * INTERVAL_S / MODEL_BYTES
   assert 0.9 * carried < outlook.forecast.prediction.merged_share < carried
-  assert "of the tokens are merged" in " ".join(_outlook.warnings(outlook))
+  assert "of the tokens are merged" in " ".join(outlook_lib.warnings(outlook))
 
 
 def test_checkpoints_take_a_bounded_share_of_the_time(base):
@@ -105,7 +107,7 @@ def test_checkpoints_take_a_bounded_share_of_the_time(base):
 def test_daily_costs(base):
   def paid(setting, **prices):
     made = forecast.make_forecast(setting)
-    return _costs.per_day(setting, made, Prices(**prices))
+    return costs_lib.per_day(setting, made, Prices(**prices))
 
   intervals = 86_400 / INTERVAL_S
   costs = paid(base, local_islands=1)
@@ -147,3 +149,24 @@ def test_a_plan_is_refused_only_if_its_suggestions_fail_too(gbps, refused):
   assert "the config as it is cannot work" in text
   assert ("a join never ends" in made.refusal) == refused
   assert ("a day: total" in text) != refused
+
+
+def test_cores_do_not_shorten_the_serial_part_of_a_merge(base):
+  def merge_s(cores):
+    assumed = {"syncer_cores": cores, "syncer_serial_share": 0.25}
+    return varied(base, assumed).exchange.merge_s
+
+  assert merge_s(3) == near(merge_s(1) / 2)
+  assert merge_s(1000) == near(merge_s(1) / 4)
+  assert merge_s(0.5) == near(2 * merge_s(1))
+
+
+def test_a_serial_merge_gets_shards_and_a_longer_overlap(base):
+  def advise(share):
+    assumed = {"syncer_serial_share": share}
+    return planner.advise(varied(base, assumed, outer={"spectral": True}))[0]
+
+  parallel, serial = advise(0.0), advise(1.0)
+  assert parallel.config.syncer.shards == 1 < serial.config.syncer.shards
+  assert parallel.config.sync.overlap_steps < serial.config.sync.overlap_steps
+  assert forecast.make_forecast(serial).prediction.rounds_per_step == 1

@@ -17,7 +17,11 @@ def planned(delay_s):
   config = from_dict(quickstart.get_config().to_dict())
   # Links and merges take no time in this simulation, operations do.
   assumed = Assumptions(
-    wan_gbps=1e6, syncer_cores=1e6, latency_s=delay_s, syncer_latency_s=delay_s
+    wan_gbps=1e6,
+    syncer_cores=1e6,
+    syncer_serial_share=0.0,
+    latency_s=delay_s,
+    syncer_latency_s=delay_s,
   )
   of = chips.parse_slice("v5e:1x1")
   islands = [plan.Island(of, 8, 1, STEP_S, 0, False)] * 3

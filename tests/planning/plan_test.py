@@ -82,6 +82,7 @@ def test_a_round_is_what_its_fragments_take(fragments, interval):
       latency_s=0.02,
       syncer_latency_s=0.005,
       syncer_cores=2,
+      syncer_serial_share=0.0,
       syncer_gbps=16.0,
       request_gbps=1e6,
     ),

@@ -59,6 +59,15 @@ def test_the_exchange_is_the_planned_one(scaled):
   assert scaled.part_bytes * scaled.bytes_factor == pytest.approx(8 << 20, 1e-3)
 
 
+def test_merging_and_compiling_take_their_planned_times(scaled, setting):
+  merge_s = scaled.merge_s * scaled.speed
+  assert merge_s == pytest.approx(setting.exchange.merge_s, rel=0.02)
+  serial_s = setting.assumed.syncer_serial_share * setting.merging_core_s / 96
+  assert merge_s > serial_s + setting.merging_core_s / 96 / 128
+  compile_s = scaled.config("folder").options["compile_s"] * scaled.speed
+  assert compile_s == pytest.approx(setting.assumed.compile_s)
+
+
 def test_records_are_not_magnified(scaled):
   weigh, link_bytes = scale.Weigher(scaled), 1500
   assert weigh(keys.commit(7), 20_000) == 20_000
@@ -96,7 +105,10 @@ def test_too_little_time_is_refused_with_enough_time(setting):
   assert "Parts are" in report.introduction(hurried)
 
 
-def test_more_time_slows_the_clock(setting, scaled):
+def test_more_time_slows_the_clock(setting):
+  # On these links, the rehearsal has time to spare.
+  setting = on_links(setting, 5.0)
+  scaled = scale.make_scale(setting, 15)
   assert scale.make_scale(setting, 30).speed == pytest.approx(scaled.speed / 2)
 
 

@@ -4,8 +4,10 @@ import dataclasses
 from collections.abc import Callable, Iterator, Mapping
 
 from ddiloco.config import ConfigError
-from ddiloco.planning import _costs, forecast
-from ddiloco.planning._costs import Costs
+from ddiloco.planning import forecast
+from ddiloco.planning._forecast import costs
+from ddiloco.planning._forecast.costs import Costs
+from ddiloco.planning._forecast.formulas import Checkpoints
 from ddiloco.planning.assumptions import Prices
 from ddiloco.planning.forecast import Forecast
 from ddiloco.planning.plan import Setting
@@ -31,7 +33,7 @@ def of(setting: Setting, prices: Prices) -> Outlook:
     made = forecast.make_forecast(setting)
   except ConfigError as error:
     return Outlook(None, None, str(error))
-  return Outlook(made, _costs.per_day(setting, made, prices))
+  return Outlook(made, costs.per_day(setting, made, prices))
 
 
 def warnings(outlook: Outlook) -> Iterator[str]:
@@ -78,7 +80,7 @@ def _cells(outlook: Outlook) -> dict[str, str]:
   def copies(seconds: float) -> str:
     return f"{_time(seconds)} ({seconds / made.copy_s:.2f} copies)"
 
-  def of_saved(text: Callable[[forecast.Checkpoints], str]) -> str:
+  def of_saved(text: Callable[[Checkpoints], str]) -> str:
     return text(saved) if saved else "none"
 
   return {
@@ -87,6 +89,7 @@ def _cells(outlook: Outlook) -> dict[str, str]:
     "copy time": f"{_time(made.copy_s)} for {size(made.model_bytes)}",
     "cold start": copies(made.start_s),
     "rejoin": copies(made.rejoin_s),
+    "compiling, in addition to either": _time(made.compile_s),
     "rejoin: download": size(made.rejoin_bytes),
     "rejoin: optimizer state from": made.optimizer_from,
     "take-over: first commit": f"{predicted.takeover_steps:.1f} steps",

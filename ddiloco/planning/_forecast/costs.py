@@ -8,8 +8,9 @@ import math
 
 from ddiloco.config import seconds_to_ns
 from ddiloco.engine.actor import SELDOM_NS
+from ddiloco.planning._forecast.formulas import Run
 from ddiloco.planning.assumptions import Prices
-from ddiloco.planning.forecast import Forecast, _Run
+from ddiloco.planning.forecast import Forecast
 from ddiloco.planning.plan import Setting
 
 _DAY_S = 86_400.0
@@ -36,7 +37,7 @@ class Costs:
 
 def per_day(setting: Setting, forecast: Forecast, prices: Prices) -> Costs:
   """The daily costs of a setting that has this forecast."""
-  run = _Run(setting)
+  run = Run(setting)
   cycles = _DAY_S / run.cycle_s()
   writes, reads = _requests_per_cycle(run)
   writes_per_s, reads_per_s = _requests_per_second(setting)
@@ -66,7 +67,7 @@ def per_day(setting: Setting, forecast: Forecast, prices: Prices) -> Costs:
   )
 
 
-def _requests_per_cycle(run: _Run) -> tuple[float, float]:
+def _requests_per_cycle(run: Run) -> tuple[float, float]:
   """The writes and reads for one version of every fragment."""
   route = run.island
 

@@ -1,0 +1,346 @@
+"""Closed forms of what the simulator does with limited links."""
+
+import dataclasses
+import math
+import statistics
+from collections.abc import Sequence
+
+from ddiloco.config import ConfigError, codecs
+from ddiloco.engine import loading
+from ddiloco.engine._run import sizes as sizes_lib
+from ddiloco.engine._run.sizes import BYTES_PER_GIGABIT
+from ddiloco.engine._user_code import extension_checks
+from ddiloco.planning._forecast import route
+from ddiloco.planning.island import on_slice
+from ddiloco.planning.plan import Setting
+from ddiloco.report.formats import size
+
+_F32_BYTES = 4
+_ADAMW_COPIES = 3  # of the parameters, where a program cannot tell its state
+_SYNCER_BYTES = 10  # per parameter, without the outer optimizer's own state
+_QUICK_CHECKPOINT_S = 5.0  # Longer ones obey live.checkpoint_share.
+_LOADED_AT_ONCE = 3  # fragments, by a syncer that takes over
+# The first of them waits less for the link and the cores than the others do.
+# These two factors are fitted to simulations.
+_FIRST_SHARE, _FIRST_MERGES = 2, 1.5
+_JOIN_TRIPS = 12  # small requests in sequence before and after the download
+_TAKEOVER_TRIPS = 20  # the same for a syncer, mostly to find the newest commit
+
+
+@dataclasses.dataclass(frozen=True)
+class SyncerLoad:
+  """What each shard of the syncer needs, at one round per step."""
+
+  shards: int
+  in_gbps: float
+  out_gbps: float
+  memory_bytes: int
+  cores: float  # that merging keeps busy
+  reload_s: float  # to load all of its fragments after a take-over
+
+
+@dataclasses.dataclass(frozen=True)
+class Checkpoints:
+  """The checkpoints of each island."""
+
+  bytes: int
+  write_s: float
+  interval_s: float
+  where: str
+  over_wan: bool  # whether they share the island's link to the exchange
+
+
+def count_state_bytes(setting: Setting) -> int:
+  """The size of a learner's whole training state."""
+  config, first = setting.config, setting.islands[0]
+  if loading.takes(config, "abstract"):
+    return sizes_lib.state_bytes(
+      on_slice(config, first.slice, first.batch_unit)
+    )
+  return _ADAMW_COPIES * _F32_BYTES * setting.model.parameters
+
+
+class Run:
+  """A setting with its sizes and links. Rates are in bytes per second."""
+
+  def __init__(self, setting: Setting, state_bytes: int = 0):
+    """Only checkpoints and rejoins need the size of the training state."""
+    self.setting, self.config = setting, setting.config
+    self.sizes = sizes_lib.of_shapes(
+      setting.config, setting.model.params, state_bytes
+    )
+    self.island = route.of_island(setting.config, setting.assumed)
+    self.syncer = route.of_syncer(setting.config, setting.assumed)
+    self.learners = len(setting.islands)
+    self.shards = self.config.syncer.shards
+    self.has_steps = self.config.codec.down != codecs.NONE
+    self.large = sizes_lib.is_large(self.config, self.sizes.model)
+    # Every so many versions of a fragment are stored in full.
+    self.full_every = self.config.codec.down_full_every if self.has_steps else 1
+    # An interval of H steps, if rounds keep up with them.
+    self.interval_s = self.config.sync.interval_steps * setting.step_s
+
+  # --- The steady state -------------------------------------------------------
+
+  def syncer_bytes(self) -> tuple[float, float, float]:
+    """What all shards read, write urgently and write later, per interval."""
+    sizes = self.sizes
+    full = (sizes.model + sum(sizes.outer)) / self.full_every
+    steps = sum(sizes.step) if self.has_steps else 0
+    return self.learners * sum(sizes.answer), steps, full
+
+  def syncer_link_busy(self, *, with_full: bool = True) -> float:
+    """The share of time for a shard's transfers, with full versions or not."""
+    sizes, syncer = self.sizes, self.syncer
+    read, steps, full = self.syncer_bytes()
+    full *= with_full
+    busy_s = max(
+      read / syncer.rate(max(sizes.answer), urgent=True, values=self.learners),
+      (steps + full) / syncer.link_rate,
+      full / syncer.rate(max(sizes.params), urgent=False, values=2),
+    )
+    return busy_s / self.interval_s / self.shards
+
+  def pace(self) -> float:
+    """Global steps per inner step, as the slowest resource allows."""
+    exchange = self.setting.exchange
+    in_series = self.shards * exchange.between_s / exchange.serial_s
+    # An answer needs the fragment's last commit, and a step since then.
+    answered = self.interval_s / (exchange.usual_s + 2 * self.setting.step_s)
+    # A large syncer that is short of time stores full versions less often.
+    waits = not (self.large and self.has_steps)
+    busy = self.syncer_link_busy(with_full=waits)
+    return min(1.0, in_series, answered, 1 / busy)
+
+  def cycle_s(self) -> float:
+    """The time between two versions of a fragment."""
+    return self.interval_s / self.pace()
+
+  def island_rate(self, sizes: Sequence[int], *, urgent: bool) -> float:
+    """An island's rate while values of these sizes queue on its link."""
+    mean = statistics.fmean(sizes)
+    return self.island.rate(mean, urgent=urgent, values=len(sizes))
+
+  def step_rates(self) -> tuple[float, float]:
+    """The rate at which new versions appear, and at which an island reads."""
+    steps = self.sizes.step
+    rate = self.island_rate(steps, urgent=self.has_steps)
+    return sum(steps) / self.cycle_s(), rate
+
+  def merged_share(self) -> float:
+    """What an island steps between an answer and its commit is overwritten."""
+    cycle_s, exchange = self.cycle_s(), self.setting.exchange
+    answers = self.sizes.answer
+    answered = self.island_rate(answers, urgent=True) * cycle_s / sum(answers)
+    # Where rounds fall behind, closed ones queue for the syncer. Islands count
+    # on one round per step, so the lost share is that of a nominal interval.
+    queued = max(self.config.sync.overlap_steps - 1, 0) * (self.pace() < 1)
+    trip_s = exchange.usual_s + queued * exchange.serial_s
+    merged = processed = 0.0
+    for island in self.setting.islands:
+      speed = island.batch / island.step_s
+      lost = (island.step_s + trip_s) / self.interval_s
+      least = min(island.step_s / cycle_s, 1.0)  # An answer has a step.
+      merged += speed * max(1 - lost, least) * min(answered, 1.0)
+      processed += speed
+    return merged / processed
+
+  def syncer_load(self) -> SyncerLoad:
+    """The needs of each shard."""
+    sizes, codec = self.sizes, self.config.codec
+    read, steps, full = self.syncer_bytes()
+    per_gbps = self.shards * self.interval_s * BYTES_PER_GIGABIT
+    parameters = sizes.model // _F32_BYTES
+    has_residual = self.has_steps and codec.down_error_feedback
+    moments = max(sum(sizes.outer) - has_residual * sizes.model, 0)
+    held = (_SYNCER_BYTES * parameters + moments) // self.shards
+    layout = loading.lay_out(self.config, self.setting.model.params)
+    held += extension_checks.merging_bytes(self.config, layout, self.learners)
+    return SyncerLoad(
+      shards=self.shards,
+      in_gbps=read / per_gbps,
+      out_gbps=(steps + full) / per_gbps,
+      memory_bytes=held,
+      cores=self.setting.merging_core_s / self.interval_s / self.shards,
+      reload_s=self.reload_s(),
+    )
+
+  def checkpoints(self) -> Checkpoints | None:
+    """Their size and interval; None if there are none."""
+    live, gbps = self.config.live, self.setting.assumed.checkpoint_gbps
+    if not live.checkpoint_every_steps:
+      return None
+    rate = gbps * BYTES_PER_GIGABIT or self.spare_rate(self.sizes.answer)
+    write_s = self.sizes.checkpoint / rate
+    interval_s = max(live.checkpoint_every_steps * self.setting.step_s, write_s)
+    if write_s > _QUICK_CHECKPOINT_S:
+      interval_s = max(interval_s, write_s / live.checkpoint_share)
+    where = live.checkpoints or "the workdir"
+    return Checkpoints(
+      self.sizes.checkpoint, write_s, interval_s, where, not gbps
+    )
+
+  def spare_rate(self, sizes: Sequence[int]) -> float:
+    """What values that move once an interval leave of an island's link."""
+    link_rate = self.island.link_rate
+    share = sizes_lib.YIELDING_REQUESTS / sizes_lib.URGENT_REQUESTS
+    return max(link_rate - sum(sizes) / self.cycle_s(), share * link_rate)
+
+  # --- Starting and joining ---------------------------------------------------
+
+  def first_merge_s(self) -> float:
+    """From having the parameters until a commit counts the first answer."""
+    exchange = self.setting.exchange
+    step_s = max(island.step_s for island in self.setting.islands)
+    waiting_s = step_s + exchange.between_s / 2
+    return _JOIN_TRIPS * self.island.trip_s + waiting_s + exchange.usual_s
+
+  def start_s(self) -> float:
+    """The syncer stores version 0 fragment by fragment; then islands join."""
+    sizes, syncer = self.sizes, self.syncer
+    storing_s = sum(
+      syncer.trip_s + syncer.seconds(params + outer, urgent=False)
+      for params, outer in zip(sizes.params, sizes.outer, strict=True)
+    )
+    # Islands draw version 0 of a large model themselves.
+    reading_s = 0.0 if self.large else self.model_s()
+    return storing_s + reading_s + self.first_merge_s()
+
+  def model_s(self) -> float:
+    """The time in which an island reads a full version of every fragment."""
+    return self.sizes.model / self.island_rate(self.sizes.params, urgent=False)
+
+  def download(self) -> tuple[float, float]:
+    """The seconds and bytes until a joining island has the newest versions."""
+    sizes, (appearing, reading) = self.sizes, self.step_rates()
+    chains = sum(sizes.step) * (self.full_every - 1) / 2
+    if not self.large:  # It reads one commit, and catches up while it steps.
+      return self.model_s() + chains / reading, sizes.model + chains
+    # Each fragment follows its steps for half of the download, on average.
+    following = appearing / reading
+    left = 1 - (following + self.idle_share(1 - following)) / 2
+    # Short chains go first, so those fragments that are stored anew during the
+    # download need no chain at all.
+    stored_every_s = self.full_every * self.cycle_s()
+    chains_s = chains / reading
+    seconds = max(
+      (self.model_s() + chains_s) / (left + chains_s / stored_every_s),
+      self.model_s() / left,
+    )
+    chains *= max(1 - seconds / stored_every_s, 0.0)
+    return seconds, sizes.model + chains + appearing * seconds / 2
+
+  def idle_share(self, most: float) -> float:
+    """The share of a link that is unused because downloads yield to steps.
+
+    While a step is read, full versions get fewer requests. Those cannot fill
+    the link for one round trip before the step's bytes, and for one after them.
+    """
+    island = self.island
+    if not island.is_split(statistics.fmean(self.sizes.step)):
+      return 0.0
+    yielding = dataclasses.replace(
+      island, background_requests=sizes_lib.YIELDING_REQUESTS
+    )
+    sizes = self.sizes.params
+    slowed = yielding.rate(
+      statistics.fmean(sizes), urgent=False, values=len(sizes)
+    )
+    # The round trips of steps that follow each other closely overlap.
+    waiting = 1 - math.exp(-2 * island.trip_s * len(sizes) / self.cycle_s())
+    usual = self.island_rate(sizes, urgent=False)
+    return min(waiting, most) * (1 - slowed / usual)
+
+  def optimizer(self) -> tuple[str, float]:
+    """The source of a restarted island's optimizer state, and its time."""
+    recovery, sizes = self.config.recovery, self.sizes
+    saved = self.checkpoints() if recovery.checkpoint_rounds_max else None
+    has_peer = recovery.donors_max > 0 and self.learners > 1
+    if saved is not None:
+      age_s = saved.write_s + saved.interval_s / 2
+      rounds = age_s * self.pace() / self.setting.step_s
+      recent = rounds < recovery.checkpoint_rounds_max
+      cheap = has_peer and sizes.transfer <= recovery.prefer_peer_bytes_max
+      if recent or not cheap:
+        over_wan_s = saved.bytes / self.island.link_rate
+        return "checkpoint", over_wan_s if saved.over_wan else saved.write_s
+    if not has_peer:
+      return "nowhere", 0.0
+    rate = self.island.rate(sizes.transfer, urgent=False)
+    upload_s = sizes.transfer / min(rate, self.spare_rate(sizes.answer))
+    return "peer", upload_s + sizes.transfer / rate
+
+  # --- Taking over ------------------------------------------------------------
+
+  def load_s(self, share: int, merges: float) -> float:
+    """A syncer reads full versions, and merges their answers again.
+
+    `share` fragments share the link, and a merge takes the time of `merges`.
+    """
+    sizes, syncer = self.sizes, self.syncer
+    params, answer = map(statistics.fmean, (sizes.params, sizes.answer))
+    stored = params + statistics.fmean(sizes.outer)
+    share, versions = min(share, len(sizes.params)), (self.full_every - 1) / 2
+    moving_s = syncer.seconds(stored, urgent=False, values=share) + versions * (
+      syncer.seconds(statistics.fmean(sizes.step), urgent=True, values=share)
+      + syncer.seconds(answer, urgent=True, values=share * self.learners)
+    )
+    # The answers to the open rounds keep arriving, and take their part.
+    moving_s /= 1 - min(self.syncer_link_busy(with_full=False), 0.5)
+    merging_s = merges * self.setting.merging_wall_s / len(sizes.params)
+    # Each version takes a look for its outer state, its step and its answers.
+    trips = 3 + 4 * versions
+    return trips * syncer.trip_s + moving_s + versions * merging_s
+
+  def reload_s(self) -> float:
+    """The time in which a shard loads all of its fragments."""
+    count = len(self.sizes.params) / self.shards
+    return self.load_s(_LOADED_AT_ONCE, _LOADED_AT_ONCE) * max(
+      count / _LOADED_AT_ONCE, 1.0
+    )
+
+  def takeover_s(self) -> float:
+    """From claiming the lease to the first commit."""
+    exchange = self.setting.exchange
+    first_s = self.load_s(_FIRST_SHARE, _FIRST_MERGES)
+    loading_s = first_s if self.large else self.reload_s()
+    searching_s = _TAKEOVER_TRIPS * self.syncer.trip_s
+    return searching_s + loading_s + exchange.merge_s + exchange.syncer_s
+
+  # --- What cannot work -------------------------------------------------------
+
+  def check(self) -> None:
+    """Raises `ConfigError` for the first reason why the run cannot work."""
+    if self.config.quorum > self.learners:
+      raise ConfigError(
+        f"no round can close: the quorum is {self.config.quorum}, and there "
+        f"are {self.learners} islands. Lower sync.quorum_min."
+      )
+    remedy = (
+      "Raise sync.interval_steps, choose a lighter codec.down, or use faster "
+      "links."
+    )
+    appearing, reading = self.step_rates()
+    if appearing >= reading:
+      raise ConfigError(
+        f"new versions appear at {appearing / BYTES_PER_GIGABIT:.3g} Gbit/s, "
+        f"and an island reads at most {reading / BYTES_PER_GIGABIT:.3g} "
+        f"Gbit/s, so islands fall behind and a join never ends. {remedy}"
+      )
+    kept_s = 2 * self.full_every * self.cycle_s()
+    if not self.large and (download_s := self.download()[0]) > kept_s:
+      raise ConfigError(
+        f"a joining island downloads for {download_s:.3g} s, but the versions "
+        f"that it reads are deleted after {kept_s:.3g} s, so a join never "
+        "ends. Set syncer.large='on' to join fragment by fragment, or use "
+        "faster links."
+      )
+    needed = self.syncer_load().memory_bytes
+    available = self.setting.assumed.syncer_memory_gb * 1e9
+    if 0 < available < needed:
+      raise ConfigError(
+        f"each shard of the syncer needs {size(needed)} of memory and has "
+        f"{size(available)}. Set syncer.shards to at least "
+        f"{math.ceil(self.shards * needed / available)}, or use a larger "
+        "machine."
+      )
