@@ -85,6 +85,7 @@ setuptools.setup(
   install_requires=[
     "absl-py>=2.5.1",
     "blake3>=1.0.12",
+    "etils[epath]>=1.15.0",
     "flax>=0.12.8",
     "fsspec>=2026.9.0",
     "grain>=0.2.18",
@@ -101,6 +102,7 @@ setuptools.setup(
     "orbax-checkpoint>=0.12.8",
     "plotly>=7.1.0",
     "rich>=15.0.0",
+    "scipy>=1.17.1",
     # Exact, because the bytes of the default corpus decide every result. Only
     # its text files are read; the pandas it asks for is never imported, and
     # is accepted (10 s, 96 MB) so that every installer does the same.
@@ -114,7 +116,8 @@ setuptools.setup(
   extras_require={
     "cuda": ["jax[cuda]>=0.10.2"],
     "docs": ["mkdocs>=1.6.1"],
-    "gcs": ["gcsfs>=2026.10.2"],  # for checkpoints and text there
+    # For checkpoints and text there, and to read a bucket's settings.
+    "gcs": ["gcsfs>=2026.10.2", "google-auth", "requests"],
     # Brings datasets and scikit-learn (0.4 GB), but neither torch nor models.
     "lm-eval": [_LM_EVAL],
     # What MaxText imports to pre-train on a CPU; it declares nothing without
@@ -144,6 +147,7 @@ setuptools.setup(
       "drjax>=0.2.1",
       "gradientmail[s3,torch]",
       "opentelemetry-sdk<1.40",  # torchft imports its LoggingHandler
+      "torch",
       "torchft-nightly",
       "flask",
       "flask-cors",
@@ -156,6 +160,7 @@ setuptools.setup(
     # Exact, because the questions decide every result.
     "vqa": ["easy-vqa==1.0", "pillow>=13.0.0"],
     "test": [
+      "array-record>=0.10.0",
       "easy-vqa==1.0",
       # Servers to try object stores on. moto[server] would bring what all of
       # its services need (docker, sympy, ...); S3 needs these alone.
@@ -171,6 +176,7 @@ setuptools.setup(
       "pyarrow>=25.0.0",
       "pytest>=9.2.0",
       "pytest-xdist>=3.8.0",
+      "pyyaml>=6.0.5",
       "ray>=2.61.0",
       "ruff>=0.17.6",
       "safetensors>=0.8.0",
