@@ -99,8 +99,16 @@ def frame(kind: str, value: Any) -> bytes:
   return _framed(WIRE_FORMAT, kind, _json(value))
 
 
+def _digest(number: int, body: bytes) -> str:
+  """A record's checksum, which covers its format from format 11 on.
+
+  Otherwise one flipped bit would turn a record of format 11 into one of 10.
+  """
+  return sha256(body if number < 11 else b"%d\n" % number + body)
+
+
 def _framed(number: int, kind: str, body: bytes) -> bytes:
-  head = f" {number} {kind} {len(body)} {sha256(body)}\n".encode()
+  head = f" {number} {kind} {len(body)} {_digest(number, body)}\n".encode()
   return MAGIC + head + body
 
 
@@ -152,7 +160,7 @@ def unframe(kind: str, data: bytes, hint: Any = Any) -> Any:
     raise WireError(
       Refusal.SIZE, f"{kind}: {len(body)} bytes where {length} were announced"
     )
-  if sha256(body) != digest:
+  if _digest(number, body) != digest:
     raise WireError(Refusal.CHECKSUM, f"{kind}: checksum differs")
   try:
     if number == WIRE_FORMAT:

@@ -110,7 +110,9 @@ def test_a_resumed_run_keeps_its_state_and_history(
 
 
 @soak
-@pytest.mark.parametrize("number, which", [(4, "--round=48"), (9, "--newest")])
+@pytest.mark.parametrize(
+  "number, which", [(4, "--round=48"), (9, "--newest"), (10, "--round=48")]
+)
 def test_a_run_is_restored(number, which, tmp_path):
   run = runs.unpack(number, tmp_path, keyed=True)
   into = runs.Stored(tmp_path / "new", str(tmp_path / "new/exchange"))
@@ -138,8 +140,7 @@ def test_a_replay_by_distance_finds_a_wrong_history(tmp_path):
       for step in (x for x in commands if x[0] == "Step"):
         step[2] += 1000
     body = json.dumps(segment).encode()
-    head = f"ddiloco 4 tape {len(body)} {wire.sha256(body)}\n"
-    raw.put(name, head.encode() + body)
+    raw.put(name, runs.framed(4, "tape", body))
     assert tape.decode_segment(raw.get(name).value).actor == "learner-0"
   result = launch("replay", *run.flags)
   assert result.code == 1
@@ -150,8 +151,8 @@ def test_a_replay_by_distance_finds_a_wrong_history(tmp_path):
 
 
 def with_format(data, number):
-  magic, _, rest = data.split(b" ", 2)
-  return b"%s %d %s" % (magic, number, rest)
+  head, _, body = data.partition(b"\n")
+  return runs.framed(number, head.split()[2].decode(), body)
 
 
 def make_newer(run, name):

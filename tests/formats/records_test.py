@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from ddiloco.config import NewerFormat
 from ddiloco.engine import records, snapshots
+from ddiloco.engine._data import data_record
 from ddiloco.engine.ports import run_calls
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.protocol import keys, messages, tape, wire
@@ -34,6 +35,12 @@ def test_commits_keep_their_bytes_and_their_chain(stored):
   assert len(commits) > 5
   for before, commit in zip(commits[1:], commits[2:], strict=False):
     assert commit.previous == before.digest
+
+
+def test_only_formats_before_10_read_files_in_the_earlier_way(stored):
+  number, objects = stored
+  first = messages.decode(Commit, objects[keys.commit(0)])
+  assert data_record.Record.assume(first).legacy == (number < 10)
 
 
 def test_commits_inside_other_records_keep_their_digests(stored):
@@ -95,9 +102,8 @@ def test_a_malformed_record_of_any_format_is_a_wire_error(stored, data):
   else:
     inner[last] = odd
   body, kind = json.dumps(value).encode(), head.split()[2].decode()
-  head = f"ddiloco {number} {kind} {len(body)} {wire.sha256(body)}\n"
   try:
-    record = readers[name](records.Item(head.encode() + body, b""))
+    record = readers[name](records.Item(runs.framed(number, kind, body), b""))
   except wire.WireError:
     record = None
   assert record is None or isinstance(record, wire.Frozen)

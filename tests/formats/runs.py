@@ -1,6 +1,7 @@
 """Unpacks the stored runs, with or without a run key, to a disk or a bucket."""
 
 import dataclasses
+import hashlib
 import hmac
 import json
 import pathlib
@@ -69,6 +70,13 @@ def key_file(folder):
   path.write_bytes(SECRET)
   path.chmod(0o600)
   return path
+
+
+def framed(number, kind, body):
+  """Frames JSON as the release of a format did, without our own code."""
+  covered = body if number < 11 else b"%d\n" % number + body
+  digest = hashlib.sha256(covered).hexdigest()
+  return f"ddiloco {number} {kind} {len(body)} {digest}\n".encode() + body
 
 
 def sealed(number, name, value):

@@ -24,6 +24,7 @@ from ddiloco.protocol.messages import (
 )
 from ddiloco.protocol.snapshots import LearnerSnapshot, Manifest
 from ddiloco.types import WIRE_FORMAT, Refusal
+from tests.formats.runs import framed
 from tests.protocol.scenario import first_commit, make_rules
 
 HEAD = b"ddiloco %d" % WIRE_FORMAT
@@ -84,8 +85,7 @@ PLAIN = wire.to_plain(EXAMPLE)
 
 def forged(body: bytes, kind: str = "thing") -> bytes:
   """A frame whose head fits its body, whatever that is."""
-  head = f" {WIRE_FORMAT} {kind} {len(body)} {wire.sha256(body)}\n".encode()
-  return wire.MAGIC + head + body
+  return framed(WIRE_FORMAT, kind, body)
 
 
 def reason_of(data: bytes, kind: str = "thing", hint: Any = Any) -> Refusal:

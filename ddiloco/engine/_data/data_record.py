@@ -41,6 +41,11 @@ class Record(wire.Frozen, frozen=True):
   # The newest life of each learner at the change. Later ones use this data.
   lives: tuple[tuple[int, int], ...] = ()
 
+  @classmethod
+  def assume(cls, first: Commit) -> "Record":
+    """What holds for a run that has no record, given its commit 0."""
+    return cls(legacy=first.stored is not None and first.stored.format < 10)
+
 
 def fingerprint(facts: object) -> str:
   """The fingerprint of a JSON value, in the form that `data.accept` takes."""
@@ -136,7 +141,7 @@ def copy(
 ) -> None:
   """Gives a restored run the newest record of the run that began at `first`."""
   old = Records(source, first.run_id)
-  found = old.read() or [Record(legacy=first.stored is not None)]
+  found = old.read() or [Record.assume(first)]
   if (record := replace(found[-1], lives=())) != Record():
     texts = old.text(record.tokenizer), old.text(record.sources)
     Records(target, run_id).begin(record, texts)

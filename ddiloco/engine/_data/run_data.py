@@ -208,7 +208,7 @@ class RunData:
     assert self._first is not None
     if self._found:
       return self._found[-1]
-    return Record(legacy=self._first.stored is not None)
+    return Record.assume(self._first)
 
   def _settle(self) -> None:
     """Compares the opened data with the run's; records an allowed change."""
@@ -324,7 +324,7 @@ class Recorded:
     found = tuple(x for x in records.read() if x.fingerprint)
     if found:
       return cls(found, records.text(found[0].tokenizer))
-    unknown = records.read() or [Record(legacy=first.stored is not None)]
+    unknown = records.read() or [Record.assume(first)]
     return cls(tuple(unknown), None)
 
   def of_life(

@@ -4,28 +4,12 @@ Format 10 only adds fields that have defaults. The conversion notes the stored
 format in commits and tape headers, because digests and replays depend on it.
 """
 
-from typing import Any
-
-Json = Any  # what `json.loads` returns
+from ddiloco.protocol._versions.marking import Json, mark_format
 
 
 def upgraded(kind: str, value: Json) -> Json:
   """Returns a record's JSON value as format 10 has it."""
-  if kind == "commit":
-    _mark_commit(value)
-  elif kind == "snapshot":
-    _mark_commit(value["commit"])
-  elif kind == "tape":
-    if value["header"] is not None:
-      value["header"].setdefault("format", 9)
-    for _, _, event, _ in value["records"]:
-      if event[0] in ("Opened", "Followed"):
-        _mark_commit(event[-2])
-  return value
-
-
-def _mark_commit(commit: Json) -> None:
-  commit.setdefault("stored", {"format": 9})
+  return mark_format(9, kind, value)
 
 
 def downgraded_commit(commit: Json) -> Json:

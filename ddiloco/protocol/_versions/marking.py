@@ -1,0 +1,29 @@
+"""Notes the stored format in the commits and tape headers of a record.
+
+A commit's digest depends on its stored bytes, and a replay on the release that
+wrote the tape, so both must remember their format after a conversion.
+"""
+
+from typing import Any
+
+Json = Any  # what `json.loads` returns
+
+
+def mark_format(number: int, kind: str, value: Json) -> Json:
+  """Marks whatever an earlier conversion has not marked, in place."""
+  if kind == "commit":
+    _mark_commit(number, value)
+  elif kind == "snapshot":
+    _mark_commit(number, value["commit"])
+  elif kind == "tape":
+    if value["header"] is not None:
+      value["header"].setdefault("format", number)
+    for _, _, event, _ in value["records"]:
+      if event[0] in ("Opened", "Followed"):
+        _mark_commit(number, event[-2])
+  return value
+
+
+def _mark_commit(number: int, commit: Json) -> None:
+  if commit.get("stored") is None:
+    commit["stored"] = {"format": number}
