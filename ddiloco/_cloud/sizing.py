@@ -4,15 +4,17 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from ddiloco.config import Config, ConfigError
+from ddiloco.planning._forecast import merging
 from ddiloco.planning.assumptions import Assumptions
 from ddiloco.planning.chips import Slice
 from ddiloco.report.formats import GIB, size
 
 _SYSTEM_BYTES = 6 * GIB  # for the system, Python and transfers in flight
 _MEMORY_MARGIN = 1.25
-# With this many times the cores that merging keeps busy, a merge takes a
-# quarter of the time between two rounds.
-_CORE_MARGIN = 4
+# A merge may take this share of the time between two rounds. If the plan's
+# merge takes longer, because of its serial part, it may be this much slower.
+_MERGE_SHARE, _MERGE_SLOWDOWN = 0.25, 1.25
+_QUICK_MERGE_S = 0.01  # Less than a request to a bucket, so always enough.
 _LINK_MARGIN = 1.5
 # The evaluator holds a training state, and the newest parameters twice.
 _EVALUATOR_BYTES = 20  # per parameter
@@ -49,8 +51,11 @@ def of_plan(config: Config, slices: Sequence[Slice]) -> Sizes:
   model = plan.model_of(config)
   # The islands' links do not enter into the syncer's load.
   setting = plan.balance(config, slices, model, Assumptions(wan_gbps=2), {})
-  load = formulas.Run(setting.as_configured()).syncer_load()
-  cores = _CORE_MARGIN * load.cores + 1
+  setting = setting.as_configured()
+  load = formulas.Run(setting).syncer_load()
+  between_s = setting.exchange.between_s
+  core_s = load.cores * load.shards * between_s
+  cores = _count_merging_cores(core_s, between_s, load.shards) + 1
   memory = _MEMORY_MARGIN * load.memory_bytes + _SYSTEM_BYTES
   gbps = _LINK_MARGIN * max(load.in_gbps, load.out_gbps)
   evaluating = _EVALUATOR_BYTES * model.parameters
@@ -59,6 +64,16 @@ def of_plan(config: Config, slices: Sequence[Slice]) -> Sizes:
     evaluator=Needs(_EVALUATOR_CORES, evaluating + _SYSTEM_BYTES, 0),
     both=Needs(cores + _EVALUATOR_CORES, memory + evaluating, gbps),
   )
+
+
+def _count_merging_cores(core_s: float, between_s: float, shards: int) -> float:
+  """The cores of each shard, for merges that take one core `core_s` each."""
+  serial = Assumptions.syncer_serial_share
+  planned_s = core_s / merging.speedup(Assumptions.syncer_cores, serial)
+  # Shards take turns, so each has the time of `shards` rounds for a merge.
+  slower_s = min(_MERGE_SLOWDOWN * planned_s, shards * between_s)
+  allowed_s = max(_MERGE_SHARE * between_s, _QUICK_MERGE_S, planned_s, slower_s)
+  return merging.count_cores(core_s / allowed_s, serial)
 
 
 def _offers() -> dict[str, Needs]:

@@ -39,8 +39,7 @@ def gcloud_commands(printed):
 def test_a_dry_run_prints_the_plan_and_calls_nothing(cloud):
   printed = done("tpu_vm", *FIRST_RUN, *DRY).out
   head, *slices = gcloud_commands(printed)
-  # The plan counts 19 cores with the spectral step, and 7 without.
-  assert head["machine-type"] == "n2-standard-32"
+  assert head["machine-type"] == "n2-standard-8"  # A merge takes 2 ms.
   assert [x["accelerator-type"] for x in slices] == ["v6e-4"] * 2
   assert "gs://bucket/run-checkpoints" in printed and not cloud.get("calls")
 
@@ -58,7 +57,7 @@ def test_the_flagship_has_a_zone_for_each_island_and_large_syncers():
   head, other, *slices = gcloud_commands(printed)
   # A shard holds 82 GB with outer momentum, and the evaluator 235 GB more.
   assert head["machine-type"] == "n2-highmem-48"
-  assert other["machine-type"] == "n2-highmem-16"
+  assert other["machine-type"] == "n2-standard-32"
   assert [
     (x["zone"], x["accelerator-type"], x["runtime-version"], "spot" in x)
     for x in slices
