@@ -159,8 +159,9 @@ def _jobs(config: Config, per_island: dict[str, object]) -> jobs_lib.Jobs:
   source = source.partition("=")[2]
   is_file = os.path.isfile(source.partition(":")[0])
   has_config = _config_flag.shipped_name(source) and not is_file
-  given += [f"--config.learners.{k}={v}" for k, v in per_island.items()]
-  given.append(f"--config.live.checkpoints={config.live.checkpoints}")
+  values = {f"learners.{key}": value for key, value in per_island.items()}
+  values["live.checkpoints"] = config.live.checkpoints
+  given = _config_flag.replace_overrides(given, values)
   account = _SERVICE_ACCOUNT.value
   return jobs_lib.Jobs(
     exchange=common.EXCHANGE.value,

@@ -15,6 +15,7 @@ import shlex
 
 from absl import flags
 
+from ddiloco import _config_flag
 from ddiloco.config import ConfigError
 from ddiloco.planning import chips
 from ddiloco.planning.assumptions import Assumptions, Prices
@@ -60,7 +61,9 @@ def main() -> None:
   if measured:
     plan.assumptions.append(f"measured by the self-test: {', '.join(measured)}")
   text = planner.text(plan)
-  print(text if plan.refusal else f"{text}\n\n{_commands()}")
+  if not plan.refusal:
+    text += f"\n\n{_commands(plan.overrides, slices, measured)}"
+  print(text)
   OUTPUT.write(dataclasses.asdict(plan))
   PAGE.write(pages.plan(plan, text))
   if plan.refusal:
@@ -69,17 +72,39 @@ def main() -> None:
     )
 
 
-def _commands() -> str:
-  """The commands that start such a run."""
-  config = shlex.join(command.config_flags())
+def _commands(
+  overrides: dict[str, object], slices: list[chips.Slice], measured: list[str]
+) -> str:
+  """The commands that rehearse and start the run with the suggestions."""
+  if TOKENS.value is not None:
+    overrides = overrides | {"stop.tokens": TOKENS.value}
+  # The suggestions for the run of a workdir need a new run.
+  given = command.config_flags() or ["--config=CONFIG"]
+  config = shlex.join(_config_flag.replace_overrides(given, overrides))
   run = f"{config} --exchange=gs://BUCKET/RUN"
-  islands = shlex.quote(ISLANDS.value)
-  return f"""to start it on Cloud TPU VMs, or on Google Kubernetes Engine
-  ddiloco tpu_vm {run} --islands={islands} --zones=ZONE
-  ddiloco gke {run} --islands={islands} --image=IMAGE
-or elsewhere: the first on one machine, the other on each host of each island
-  ddiloco syncer {run} --workdir=DIR
-  ddiloco learner {run} --workdir=DIR --learner=I --process=auto"""
+  islands = f"--islands={shlex.quote(ISLANDS.value)}"
+  assumed = " ".join(
+    f"--{name}={value}"
+    for name, value in dataclasses.asdict(ASSUMPTIONS()).items()
+    if flags.FLAGS[name].present or name in measured
+  )
+  lines = [
+    "to rehearse the run on this machine",
+    f"  ddiloco rehearse {config} {islands} {assumed}",
+  ]
+  if all(slice_.generation.is_tpu for slice_ in slices):
+    lines += [
+      "to start it on Cloud TPU VMs",
+      f"  ddiloco tpu_vm {run} {islands} --zones=ZONE",
+    ]
+  lines += [
+    "to start it on Google Kubernetes Engine",
+    f"  ddiloco gke {run} {islands} --image=IMAGE",
+    "or elsewhere: the first for each syncer shard, the other on each host",
+    f"  ddiloco syncer {run} --workdir=DIR --standby",
+    f"  ddiloco learner {run} --workdir=DIR --learner=I --process=auto",
+  ]
+  return "\n".join(lines)
 
 
 if __name__ == "__main__":

@@ -21,6 +21,7 @@ from collections.abc import Iterator
 
 from absl import flags
 
+from ddiloco._cloud import placement
 from ddiloco.config import ConfigError
 from ddiloco.planning import chips
 from ddiloco.planning.assumptions import Assumptions
@@ -60,9 +61,11 @@ def main() -> int:
     )
   if not 0 < MINUTES.value < math.inf:
     raise ConfigError(f"--minutes={MINUTES.value}: give a positive number.")
+  slices = chips.parse_islands(str(ISLANDS.value))
+  common.set_learner_keys(placement.learner_keys(slices))
   begin_s, config = time.monotonic(), common.any_config()
   _measured.apply(config)
-  slices, assumed = chips.parse_islands(str(ISLANDS.value)), ASSUMPTIONS()
+  assumed = ASSUMPTIONS()
   config = common.with_recipe_for(len(slices), config)
   from ddiloco._rehearsal import report, scale, script  # imports JAX
   from ddiloco.planning import plan, planner

@@ -16,7 +16,7 @@ def measured(paths: Sequence[str], config: Config) -> dict[str, float]:
   values: dict[str, float] = {}
   for path in paths:
     for name, value in _of_file(path, config):
-      worst = max if name == "latency_s" else min
+      worst = max if name in ("latency_s", "compile_s") else min
       values[name] = worst(value, values.get(name, value))
   return values
 
@@ -35,12 +35,16 @@ def _of_file(path: str, config: Config) -> Iterator[tuple[str, float]]:
     yield "request_gbps", store.request_gbps
   if report.model != record.model_digest(config):
     logger.warning(
-      "%s was measured with another model or sequence length, so its MFU and "
-      "its checkpoint rate are not used",
+      "%s was measured with another model or sequence length, so its MFU, "
+      "compile time and checkpoint rate are not used",
       path,
     )
     return
   if report.with_exchange and report.with_exchange.mfu:
     yield "mfu", report.with_exchange.mfu
+  if report.without_exchange and report.with_exchange:
+    # The first compiles the step, and the second the exchange's programs.
+    series = report.without_exchange, report.with_exchange
+    yield "compile_s", sum(steps.compile_s for steps in series)
   if (saved := report.checkpoint) and saved.bytes:
     yield "checkpoint_gbps", 8 * saved.bytes / saved.save_s / 1e9

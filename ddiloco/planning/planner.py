@@ -32,6 +32,7 @@ _TAU_HARMLESS = 5  # Streaming DiLoCo, arXiv 2501.18512
 _UNLIKE = 1.15  # step times further apart than this are told
 _MERGES_FEW = 50
 _WEIGHTS_APART = 10
+_HARDWARE_KEYS = ("learners.count", "learners.devices", "learners.processes")
 
 
 def findings(
@@ -166,12 +167,17 @@ class Suggestion:
   value: Any
   why: str
 
-  def __str__(self) -> str:
+  @property
+  def is_change(self) -> bool:
+    """Whether the value means something else than the config's."""
     now, value = self.now, self.value
     if isinstance(value, tuple):  # an entry for each learner
       now = tuple(learner_value(now, i) for i in range(len(value)))
-    change = "" if now == value else f" (now {self.now})"
-    return f"{self.key} = {value}{change}: {self.why}"
+    return now != value
+
+  def __str__(self) -> str:
+    change = f" (now {self.now})" if self.is_change else ""
+    return f"{self.key} = {self.value}{change}: {self.why}"
 
 
 def advise(asked: Setting) -> tuple[Setting, list[Suggestion]]:
@@ -355,6 +361,8 @@ class Plan:
   outlook: Outlook | None = None  # of the config as it is
   suggested_outlook: Outlook | None = None
   refusal: str = ""  # why the run cannot work even as suggested
+  # The keys to change when the run is started, with their values.
+  overrides: dict[str, Any] = dataclasses.field(default_factory=dict)
 
 
 def make_plan(
@@ -386,6 +394,13 @@ def make_plan(
   outlook, advised = (
     outlook_lib.of(each, prices) for each in (asked, suggested)
   )
+  overrides = {x.key: x.value for x in suggestions if x.is_change}
+  if advised.refusal and not outlook.refusal:
+    overrides = {k: x for k, x in overrides.items() if k in _HARDWARE_KEYS}
+    misfits.append(
+      "the start commands leave out the suggested settings, which cannot work: "
+      f"{advised.refusal.rstrip('.')}"
+    )
   return Plan(
     parameters=model.parameters,
     islands=_placed(setting),
@@ -407,6 +422,7 @@ def make_plan(
     outlook=outlook,
     suggested_outlook=advised,
     refusal=advised.refusal if outlook.refusal else "",
+    overrides=overrides,
   )
 
 

@@ -147,5 +147,5 @@ def test_a_plan_that_cannot_work_is_refused(tmp_path):
   flags = tiny_config("--nocompile", "--islands=2*v5e:1x1", "--wan_gbps=1e-6")
   result = launch("plan", *flags, "--egress_usd=0.5", f"--output={output}")
   assert result.code == 2 and "a join never ends" in result.err
-  assert "egress_usd = 0.5" in result.out and "launch.gke" not in result.out
+  assert "egress_usd = 0.5" in result.out and "ddiloco gke" not in result.out
   assert "a join never ends" in json.loads(output.read_text())["refusal"]

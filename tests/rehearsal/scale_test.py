@@ -106,8 +106,9 @@ def test_too_little_time_is_refused_with_enough_time(setting):
 
 
 def test_more_time_slows_the_clock(setting):
-  # On these links, the rehearsal has time to spare.
-  setting = on_links(setting, 5.0)
+  # Without compiling, the rehearsal has time to spare.
+  assumed = Assumptions(wan_gbps=2.0, compile_s=0.0, syncer_serial_share=0.0)
+  setting = dataclasses.replace(setting, assumed=assumed)
   scaled = scale.make_scale(setting, 15)
   assert scale.make_scale(setting, 30).speed == pytest.approx(scaled.speed / 2)
 

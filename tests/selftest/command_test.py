@@ -29,6 +29,7 @@ def test_the_worst_of_several_islands_is_assumed(tmp_path):
     "latency_s": 0.1,
     "request_gbps": 0.5,
     "mfu": 0.31,
+    "compile_s": 120.0,
     "checkpoint_gbps": 4.0,
   }
 

@@ -23,6 +23,7 @@ def write(path, config, **changes):
     "model": record.model_digest(config),
     "checks": [record.Check("store", "ok", "")],
     "store": STORE,
+    "without_exchange": STEPS,
     "with_exchange": STEPS,
     "checkpoint": record.Checkpoint(10**9, 2.0, 1.0),
   }
