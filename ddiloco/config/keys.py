@@ -140,6 +140,10 @@ CONDITIONS: Mapping[str, str] = {
     "the fused attention kernels need bfloat16. Set "
     "model.compute_dtype='bfloat16'."
   ),
+  "'fused' not in learners.attention or model.compute_dtype == 'bfloat16'": (
+    "the fused attention kernels need bfloat16. Use 'plain', or set "
+    "model.compute_dtype='bfloat16'."
+  ),
   "model.experts == 0 or model.experts_per_token <= model.experts": (
     "a token cannot go to more experts than there are. Lower "
     "model.experts_per_token."
@@ -475,6 +479,14 @@ def _check_island(config: Config, learner: int) -> None:
     raise ConfigError(
       f"learners.batch_size = {batch}, but learner {learner}'s mesh splits a "
       f"batch {ways} ways. Use a multiple of {ways}, or another mesh."
+    )
+  microbatches = learner_value(config.learners.microbatches, learner)
+  if batch // ways % microbatches:
+    raise ConfigError(
+      f"learners.microbatches = {microbatches}, but each device of learner "
+      f"{learner} has {batch // ways} of its {batch} sequences. Use a divisor "
+      f"of {batch // ways}, or a learners.batch_size that is a multiple of "
+      f"{ways * microbatches}."
     )
 
 

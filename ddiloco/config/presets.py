@@ -15,6 +15,8 @@ vocabulary has 262,144 entries:
 gemma3_270m to gemma3_27b and gemma4_12b and gemma4_31b are the text models of
 Gemma 3 and 4, whose released weights they can start from (`init.path`).
 
+The large presets use the fused attention kernel where the device has one.
+
 The small ones are for bytes: 0.1 M, 0.8 M and, of experts, 0.3 M parameters,
 0.1 M of them active.
 """
@@ -99,4 +101,8 @@ def with_preset(values: Mapping[str, Any]) -> Mapping[str, Any]:
       f"preset ({', '.join(preset)}) with its default or another value. Leave "
       "the preset out, or set the keys to None."
     )
-  return {**values, "model": {**preset, **explicit}}
+  filled = {**preset, **explicit}
+  # The kernels need bfloat16, and a config may override a preset's data type.
+  if preset.get("compute_dtype") == filled.get("compute_dtype") == "bfloat16":
+    filled.setdefault("fused_attention", True)
+  return {**values, "model": filled}

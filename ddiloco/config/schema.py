@@ -84,6 +84,7 @@ def _codecs_with(option: str) -> str:
 # A module:function may read any key of the group that it is given.
 _OWN_CODEC = "':' in codec.up or ':' in codec.down"
 _OWN_INNER = "':' in inner.name"
+_NO_OWN_LOOP = f"program != {OWN_LOOP!r}"
 _DOWN = "codec.down != 'none'"
 _MEANS = "inner.name != 'sgd'"
 _MOE = "model.experts > 0"
@@ -135,6 +136,31 @@ class LearnersConfig:
     "XLA threads per process; 0: ddiloco local divides the cores among the "
     "learners, and a simulation uses 2",
     "x >= 0",
+  )
+  microbatches: tuple[int, ...] = key(
+    (1,),
+    "gradient accumulation: the built-in model computes each learner's batch "
+    "in this many parts, to save memory",
+    "x >= 1",
+    when=_NO_OWN_LOOP,
+  )
+  remat: tuple[Literal["model", "none", "products", "full"], ...] = key(
+    ("model",),
+    "each learner's rematerialisation: none; products, which saves the "
+    "products with weight matrices; full; or model, which follows model.remat",
+    when=_NO_OWN_LOOP,
+  )
+  attention: tuple[Literal["model", "plain", "fused"], ...] = key(
+    ("model",),
+    "each learner's attention kernel: plain; fused, where its devices have "
+    "one; or model, which follows model.fused_attention",
+    when=_NO_OWN_LOOP,
+  )
+  step_version: int = key(
+    2,
+    "1: the loss of a large vocabulary and sharded Muon round as in release "
+    "0.3.0, and move more bytes; replays of such runs set it themselves",
+    "1 <= x <= 2",
   )
 
 
@@ -597,15 +623,20 @@ class ModelConfig:
     False, "stack the layers' parameters and scan over them"
   )
   remat: bool = key(
-    False, "recompute activations in the backward pass to save memory"
+    False,
+    "recompute activations in the backward pass to save memory",
+    resumable=True,
   )
   remat_keeps: Literal["nothing", "products"] = key(
     "nothing",
     "what remat saves: nothing, or the products with weight matrices",
     when="model.remat",
+    resumable=True,
   )
   fused_attention: bool = key(
-    False, "use JAX's fused attention kernel for GPUs or TPUs"
+    False,
+    "use JAX's fused attention kernel where the GPU or TPU has one",
+    resumable=True,
   )
   experts: int = key(
     0, "number of experts in each layer; 0: a dense model", "x == 0 or x >= 2"
@@ -872,12 +903,12 @@ class LiveConfig:
   )
   restart_limit: int = key(
     5,
-    "most restarts of a failing process; the count is reset once it has run "
-    "for a minute",
+    "most restarts of a failing process; the count is reset by progress: a "
+    "merged update, a commit or an evaluation",
     "x >= 0",
   )
   restart_backoff_s: float = key(
-    0.5, "delay before the first restart; it doubles each time", "x >= 0"
+    0.5, "delay before the first restart; it doubles up to 60 s", "x >= 0"
   )
   checkpoint_share: float = key(
     0.1,

@@ -4,6 +4,7 @@ Shape letters are those of `ddiloco.lm.model`.
 """
 
 import functools
+import math
 from collections.abc import Callable
 
 import jax
@@ -82,18 +83,32 @@ def fused(
     return functools.partial(jax.lax.cond, window == 0, of_global, of_local)
   if not isinstance(rows.mesh, Mesh):
     return None
-  device, (length, width) = rows.mesh.devices.flat[0], shape
-  if device.platform == "tpu" and length % min(_BLOCKS) == 0:
+  device = rows.mesh.devices.flat[0]
+  kernel = _choose_kernel(device, *shape, documents_BxL is not None)
+  if kernel == "splash":
     return splash(window, documents_BxL, rows)
+  if kernel == "cudnn":
+    attend = causal(window, documents_BxL)
+    return functools.partial(attend, implementation="cudnn")
+  return None
+
+
+def _choose_kernel(
+  device: jax.Device, length: int, width: int, has_documents: bool
+) -> str | None:
+  """The fused kernel that a device has for these sequences and heads."""
+  if device.platform == "tpu" and length % min(_BLOCKS) == 0:
+    return "splash"
   if device.platform != "gpu":
     return None
-  if width % 8:  # cuDNN refuses other widths.
+  # cuDNN's kernel needs Ampere or later. AMD's GPUs give a name, as in gfx90a.
+  major = str(device.compute_capability).partition(".")[0]
+  if not major.isdigit() or int(major) < 8:
+    return None
+  if width % 8 or (has_documents and length % 2):  # cuDNN refuses these.
     return None
   # Of heads this wide cuDNN has a backward pass from Hopper on.
-  if width > (256 if float(device.compute_capability) >= 9 else 128):
-    return None
-  attend = causal(window, documents_BxL)
-  return functools.partial(attend, implementation="cudnn")
+  return "cudnn" if width <= (256 if int(major) >= 9 else 128) else None
 
 
 def splash(
@@ -142,6 +157,10 @@ def splash(
     return jax.vmap(of_sequence)(query, key, value, documents_BxL)
 
   def attend(query, key, value):
+    axes = jax.tree.leaves(rows.spec[0])
+    if len(query) % math.prod(rows.mesh.shape[axis] for axis in axes):
+      # The kernel needs equal shards, which a few prompts may not fill.
+      return causal(window, documents_BxL)(query, key, value)
     documents = documents_BxL
     if documents is None:
       documents = jnp.zeros(query.shape[:2], jnp.int32)

@@ -320,6 +320,11 @@ def embedding_scale(config: ModelConfig) -> float:
   return math.sqrt(config.width) if config.scaled_embedding else 1.0
 
 
+def soft_cap(logits: jax.Array, cap: float) -> jax.Array:
+  """Squashes logits to between -cap and cap; a cap of 0 changes nothing."""
+  return cap * jnp.tanh(logits / cap) if cap else logits
+
+
 def stacked(module: nnx.Module, layers: int) -> nnx.Module:
   """The module with all layers' tensors, along a new first axis."""
 
@@ -414,8 +419,7 @@ class Decoder(nnx.Module):
     logits = jnp.einsum(
       "bld,vd->blv", x_BxLxD, table_VxD, preferred_element_type=jnp.float32
     )
-    cap = self.config.logit_soft_cap
-    return cap * jnp.tanh(logits / cap) if cap else logits
+    return soft_cap(logits, self.config.logit_soft_cap)
 
   def _place(self, x_BxLxD: jax.Array) -> jax.Array:
     return jax.lax.with_sharding_constraint(x_BxLxD, self.activations)

@@ -7,7 +7,8 @@ expert's places go to earlier tokens first, so no token sees a later one, and
 rows of a batch do not compete.
 
 The load-balance loss is that of one learner's batch: learners balance their
-experts on their own (paper, Sec. 4.1).
+experts on their own (paper, Sec. 4.1). With gradient accumulation, it is the
+mean of the microbatches' losses, weighted by their tokens.
 
 Shape letters are those of `model`, but K: the experts that a token goes to.
 """
@@ -79,7 +80,8 @@ def measured(
 ) -> Routing:
   """How the counted tokens spread; `full` are choices that found no place."""
   num_experts, k = logits_BxLxE.shape[-1], experts_BxLxK.shape[-1]
-  share_BxL = counted_BxL / jnp.sum(counted_BxL)
+  # A microbatch may hold only masked rows, and a batch only prompts.
+  share_BxL = counted_BxL / jnp.maximum(jnp.sum(counted_BxL), 1.0)
 
   def mean(x_BxL_):
     return jnp.einsum("bl...,bl->...", x_BxL_, share_BxL)

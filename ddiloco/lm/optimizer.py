@@ -19,6 +19,7 @@ from ddiloco.algo import _schedules
 from ddiloco.algo.fragments import Piece
 from ddiloco.config import ConfigError, InnerConfig, _functions
 from ddiloco.lm import _extensions
+from ddiloco.lm._step import sharded_muon
 
 # Like the parameters: the names of a tensor's axes, as in "layer width hidden".
 Axes = Any
@@ -75,16 +76,17 @@ def _host_learning_rate(config: InnerConfig, clock: int) -> float:
 
 
 def make_optimizer(
-  config: InnerConfig, axes: Axes
+  config: InnerConfig, axes: Axes, shardings: Any = None
 ) -> optax.GradientTransformation:
   """The inner optimizer without its learning rate.
 
   Gradients are clipped by their global norm first; weights of matrices decay.
+  Given the parameters' `shardings`, Muon divides the layers among the devices.
   """
   clip = optax.clip_by_global_norm(config.clip_norm)
   return optax.chain(
     clip if config.clip_norm else optax.identity(),
-    _direction(config, axes),
+    _direction(config, axes, shardings),
     optax.add_decayed_weights(
       config.weight_decay, mask=jax.tree.map(_is_matrix, axes)
     ),
@@ -102,11 +104,13 @@ def _check_functions(config: InnerConfig, axes: Axes, params: Any) -> None:
       _check_moments(config, state, params)
 
 
-def _direction(config: InnerConfig, axes: Axes) -> optax.GradientTransformation:
+def _direction(
+  config: InnerConfig, axes: Axes, shardings: Any = None
+) -> optax.GradientTransformation:
   if _functions.is_function(config.name):
     return _extensions.direction(config, axes)
   if config.name == "muon":
-    return _muon(config, axes)
+    return _muon(config, axes, shardings)
   if config.name == "sgd":
     return optax.trace(config.momentum) if config.momentum else optax.identity()
   if config.name == "lion":
@@ -114,7 +118,9 @@ def _direction(config: InnerConfig, axes: Axes) -> optax.GradientTransformation:
   return optax.scale_by_adam(config.b1, config.b2, config.eps)
 
 
-def _muon(config: InnerConfig, axes: Axes) -> optax.GradientTransformation:
+def _muon(
+  config: InnerConfig, axes: Axes, shardings: Any
+) -> optax.GradientTransformation:
   """Muon (arXiv 2502.16982) on operators between activations, Adam on others.
 
   Not `optax.contrib.muon`, whose other half is NAdam, with a rate of its own.
@@ -127,12 +133,18 @@ def _muon(config: InnerConfig, axes: Axes) -> optax.GradientTransformation:
     fans = [math.prod(update.shape[i] for i in axes) for axes in dimensions]
     return update * (_ADAM_RMS * max(fans) ** 0.5)
 
-  matrices = optax.chain(
-    optax.contrib.scale_by_muon(
+  if all(x.is_fully_replicated for x in jax.tree.leaves(shardings)):
+    muon = optax.contrib.scale_by_muon(
       beta=config.momentum,
       eps=config.eps,
       weight_dimension_numbers=operators,
-    ),
+    )
+  else:
+    muon = sharded_muon.scale_by_muon(
+      config.momentum, config.eps, operators, shardings
+    )
+  matrices = optax.chain(
+    muon,
     optax.stateless(
       lambda updates, _: jax.tree.map(scaled, updates, operators)
     ),

@@ -12,7 +12,13 @@ from jax.experimental import mesh_utils
 from jax.sharding import AbstractMesh, AxisType, Mesh
 
 from ddiloco.algo.fragments import Piece
-from ddiloco.config import Config, ConfigError, island_mesh, learner_value
+from ddiloco.config import (
+  Config,
+  ConfigError,
+  _step,
+  island_mesh,
+  learner_value,
+)
 from ddiloco.engine._data.data_record import Record
 from ddiloco.engine.placing import put
 from ddiloco.lm import export, flops, partition
@@ -90,12 +96,16 @@ class LanguageModel:
     self._scorers: dict[int, Scorer] = {}  # by their rows; compiled once
     self._look_ahead: windows_lib.LookAhead | None = None
     self._has_stepped = False
+    own = config if learner is None else _step.for_learner(config, learner)
+    self._step_config = own
     self._trainer = make_trainer(
-      config.model,
+      own.model,
       config.inner,
       vocab_size(config.data),
       mesh,
       config.sync.frozen,
+      microbatches=1 if learner is None else own.learners.microbatches[0],
+      version=config.learners.step_version,
     )
     self.samples_per_step = 0  # whoever only merges or evaluates takes no step
     if learner is not None:
@@ -219,7 +229,7 @@ class LanguageModel:
 
   def flops_per_sample(self) -> flops.Flops:
     """The operations of an inner step for each sample."""
-    return flops.per_sequence(self._config)
+    return flops.per_sequence(self._step_config)
 
   def evaluate(self, params: dict[str, Any]) -> dict[str, float | str]:
     """Held-out "loss" in nats per byte and more: see `scoring.evaluate`.

@@ -10,10 +10,12 @@ import optax
 from flax import nnx
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from ddiloco.config import InnerConfig, ModelConfig
+from ddiloco.config import InnerConfig, LearnersConfig, ModelConfig
 from ddiloco.lm import moe
+from ddiloco.lm._step import tiled_loss
+from ddiloco.lm._step.accumulation import accumulate
 from ddiloco.lm.data import Batch
-from ddiloco.lm.model import Decoder, batch_axes
+from ddiloco.lm.model import Decoder, batch_axes, num_patches
 from ddiloco.lm.optimizer import (
   _check_functions,
   learning_rate,
@@ -28,7 +30,8 @@ from ddiloco.lm.params import (
   logical_axes,
 )
 
-_LOGITS_MAX = 1 << 24  # of a sequence at once, 64 MiB
+_LOGITS_MAX = 1 << 24  # of a sequence at once in version 1, 64 MiB
+_VERSION = LearnersConfig().step_version
 
 
 class State(NamedTuple):
@@ -76,7 +79,7 @@ def _abstract_state(
 
 
 def logit_pieces(length: int, vocab: int) -> int:
-  """The number of pieces in which a sequence's logits are computed.
+  """The number of pieces of a sequence's logits, in version 1 of the step.
 
   A divisor of its length; 1 unless the vocabulary is large: those of 262,144
   tokens take 2 GB for a sequence of 2,048.
@@ -88,10 +91,21 @@ def logit_pieces(length: int, vocab: int) -> int:
   )
 
 
-def sum_nats(decoder: Decoder, x_BxLxD: jax.Array, batch: Batch) -> jax.Array:
-  """The cross entropy of a batch, from what `decoder.decode` has computed."""
+def sum_nats(
+  decoder: Decoder, x_BxLxD: jax.Array, batch: Batch, version: int = _VERSION
+) -> jax.Array:
+  """The cross entropy of a batch, from what `decoder.decode` has computed.
+
+  A large vocabulary is computed in tiles. Version 1 of the step cuts the
+  sequences instead, and rewrites the table's whole gradient for every piece. It
+  remains so that stored runs replay bit for bit.
+  """
   targets_BxL, counts_BxL = batch.tokens[:, 1:], batch.counts
-  pieces = logit_pieces(targets_BxL.shape[1], decoder.embedding.shape[0])
+  sizes = targets_BxL.shape[1], decoder.embedding.shape[0]
+  if version > 1 and tiled_loss.count_tiles(*sizes) > 1:
+    nats_BxL = tiled_loss.compute_nats(decoder, x_BxLxD, targets_BxL)
+    return jnp.sum(nats_BxL * counts_BxL)
+  pieces = logit_pieces(*sizes) if version == 1 else 1
   table_VxD = decoder.logits_table(gathered=pieces > 1)
 
   def of_piece(x_BxLxD, table_VxD, targets_BxL, counts_BxL):
@@ -142,12 +156,23 @@ def _summed(of_piece: Any, fixed: tuple[jax.Array, ...]) -> Any:
 # --- Steps --------------------------------------------------------------------
 
 
+def _routed_tokens(batch: Batch) -> jax.Array:
+  """[B, L] f32: 1 for each token that counts in the experts' routing."""
+  # What follows the last target fills the row up.
+  return jax.lax.cummax(batch.counts, 1, reverse=True)
+
+
+def _count_routed(model: ModelConfig, batch: Batch) -> jax.Array:
+  """The number of tokens and patches that the routing's means are over."""
+  counted_BxL = _routed_tokens(batch)
+  return jnp.sum(counted_BxL) + num_patches(model) * jnp.sum(counted_BxL[:, 0])
+
+
 def _decode(
   decoder: Decoder, batch: Batch
 ) -> tuple[jax.Array, moe.Routing | None, jax.Array]:
   """The decoder's results, and which tokens count in the experts' routing."""
-  # What follows the last target fills the row up.
-  counted_BxL = jax.lax.cummax(batch.counts, 1, reverse=True)
+  counted_BxL = _routed_tokens(batch)
   x_BxLxD, routing = decoder.decode(
     batch.tokens[:, :-1], counted_BxL, batch.images, batch.documents
   )
@@ -162,16 +187,34 @@ def objective(
   "loss" is the mean over the targets, without what routing adds: models with
   and without experts compare.
   """
-  x_BxLxD, routing, _ = _decode(decoder, batch)
+  value, sums = _share(model, decoder, batch, batch, _VERSION)
+  return value, _metrics(*sums)
+
+
+def _share(
+  model: ModelConfig, decoder: Decoder, part: Batch, batch: Batch, version: int
+) -> tuple[jax.Array, tuple[jax.Array, moe.Routing | None]]:
+  """What a part of a batch adds to its objective, its loss and its routing."""
+  x_BxLxD, routing, _ = _decode(decoder, part)
   # All of a batch may be prompts.
   num_targets = jnp.maximum(jnp.sum(batch.counts), 1.0)
-  loss = sum_nats(decoder, x_BxLxD, batch) / num_targets
+  loss = sum_nats(decoder, x_BxLxD, part, version) / num_targets
   if routing is None:
-    return loss, {"loss": loss}
+    return loss, (loss, None)
+  if part is not batch:
+    total = jnp.maximum(_count_routed(model, batch), 1.0)
+    weight = _count_routed(model, part) / total
+    routing = jax.tree.map(lambda mean: weight * mean, routing)
   routed = moe.metrics(routing)
   added = model.balance_loss * routed["balance_loss"]
   added += model.router_z_loss * routed["router_z_loss"]
-  return loss + added, {"loss": loss, **routed}
+  return loss + added, (loss, routing)
+
+
+def _metrics(
+  loss: jax.Array, routing: moe.Routing | None
+) -> dict[str, jax.Array]:
+  return {"loss": loss} | ({} if routing is None else moe.metrics(routing))
 
 
 def measure(decoder: Decoder, batch: Batch) -> dict[str, jax.Array]:
@@ -203,6 +246,16 @@ def _rate(inner: InnerConfig, clock: jax.Array) -> jax.Array:
   return jnp.where(clock[1] < 0, learning_rate(inner, clock[0]), clock[1])
 
 
+def _trained_of(is_frozen: Any, tree: Any) -> Any:
+  """The tree with None in place of the frozen parameters."""
+  return jax.tree.map(lambda fixed, x: None if fixed else x, is_frozen, tree)
+
+
+def _joined(is_frozen: Any, trained: Any, params: Any) -> Any:
+  both = is_frozen, params, trained
+  return jax.tree.map(lambda fixed, old, new: old if fixed else new, *both)
+
+
 # Learners of one process (a simulation) that are built alike share programs.
 @functools.lru_cache(maxsize=8)
 def make_trainer(
@@ -211,37 +264,36 @@ def make_trainer(
   vocab_size: int,
   mesh: Mesh,
   frozen: str = "",
+  *,
+  microbatches: int = 1,
+  version: int = _VERSION,
 ) -> Trainer:
   """Builds the functions; `ConfigError` if the mesh does not fit the model."""
   graph, variables = abstract_decoder(model, vocab_size, mesh)
   params = abstract_params(variables, mesh)
   is_frozen = frozen_params(params, frozen)
-
-  def trained_of(tree):  # None takes the place of frozen ones
-    return jax.tree.map(lambda fixed, x: None if fixed else x, is_frozen, tree)
-
-  def joined(trained, params):
-    both = is_frozen, params, trained
-    return jax.tree.map(lambda fixed, old, new: old if fixed else new, *both)
-
-  axes = trained_of(logical_axes(variables))
-  _check_functions(inner, axes, trained_of(params))
-  optimizer = make_optimizer(inner, axes)
-  moments = jax.eval_shape(optimizer.init, trained_of(params))
+  trained_of = functools.partial(_trained_of, is_frozen)
+  joined = functools.partial(_joined, is_frozen)
+  axes, like = trained_of(logical_axes(variables)), trained_of(params)
+  _check_functions(inner, axes, like)
+  shardings = jax.tree.map(lambda x: x.sharding, like)
+  optimizer = make_optimizer(inner, axes, shardings if version > 1 else None)
+  moments = jax.eval_shape(optimizer.init, like)
   abstract, owner_of = _abstract_state(params, moments, mesh)
   state_sharding = jax.tree.map(lambda x: x.sharding, abstract)
   replicated = NamedSharding(mesh, PartitionSpec())
   rows = NamedSharding(mesh, PartitionSpec(batch_axes(mesh)))
   init_inner = jax.jit(optimizer.init, out_shardings=state_sharding.inner)
 
-  def minimised(trained, params, batch):
-    decoder = nnx.merge(graph, joined(trained, params))
-    return objective(model, decoder, batch)
-
   def step(state, batch, clock):
+    def minimised(trained, part):
+      decoder = nnx.merge(graph, joined(trained, state.params))
+      return _share(model, decoder, part, batch, version)
+
     trained = trained_of(state.params)
-    gradient = jax.grad(minimised, has_aux=True)
-    grads, metrics = gradient(trained, state.params, batch)
+    gradient = functools.partial(jax.grad(minimised, has_aux=True), trained)
+    grads, sums = accumulate(gradient, batch, microbatches, rows, like)
+    metrics = _metrics(*sums)
     updates, inner_state = optimizer.update(grads, state.inner, trained)
     rate = _rate(inner, clock)
     trained = jax.tree.map(lambda p, u: p - rate * u, trained, updates)

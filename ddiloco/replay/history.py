@@ -213,4 +213,6 @@ def _config(where: LifeKeys, header: tape.Header, started: Config) -> Config:
       f"event log of {where.name} was recorded with a config that differs "
       f"from the run's: {error}"
     ) from error
+  if "step_version" not in json.loads(header.config)["learners"]:
+    return config.with_keys("learners", step_version=1)  # 0.3.0 or earlier
   return config

@@ -163,10 +163,10 @@ def test_patterns_that_cannot_be_meant_are_refused(path, pattern, words):
 
 
 def test_logits_in_pieces_give_the_same_step_in_less_memory(monkeypatch):
-  """As large vocabularies have them."""
+  """As large vocabularies have them in version 1 of the step."""
 
   data = {"sequence_length": 64, "tokenizer": "bpe", "vocab_size": 2000}
-  config = tiny_config("unread", data=data)
+  config = tiny_config("unread", data=data, learners={"step_version": 1})
   tokens = np.random.default_rng(0).integers(0, 2000, (8, 65), np.int32)
 
   def train(pieces):

@@ -1,0 +1,114 @@
+"""Muon for sharded parameters, distributed by layer.
+
+The Newton-Schulz iteration needs whole matrices. Left to the compiler, every
+device gathers all layers in every iteration. Here one all-to-all exchange gives
+each device a few whole matrices, and a second one returns the results.
+"""
+
+import functools
+import math
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax.sharding import NamedSharding
+from optax.contrib import MuonDimensionNumbers, MuonState
+
+Tree = Any  # has the structure of the parameters
+
+
+class _Kind(NamedTuple):
+  """What the tensors of one role, such as all layers' gates, have in common."""
+
+  name: str
+  shape: tuple[int, ...]
+  sharding: NamedSharding
+  dimensions: MuonDimensionNumbers
+
+
+def scale_by_muon(
+  beta: float, eps: float, dimensions: Tree, shardings: Tree
+) -> optax.GradientTransformation:
+  """`optax.contrib.scale_by_muon` up to rounding, with the same state.
+
+  Args:
+    beta: the decay rate of the momentum.
+    eps: added to the norm that a matrix is divided by.
+    dimensions: each operator's `MuonDimensionNumbers`, as tuples of axes. The
+      axes that count layers and experts must come first.
+    shardings: each parameter's `NamedSharding`.
+  """
+
+  def update(
+    grads: Tree, state: MuonState, params: Tree = None
+  ) -> tuple[Tree, MuonState]:
+    mu = optax.tree.update_moment(grads, state.mu, beta, 1)
+    count = optax.safe_increment(state.count)
+    nesterov = jax.tree.map(
+      lambda m, g: beta * m + (1 - beta) * g,
+      optax.tree.bias_correction(mu, beta, optax.safe_increment(count)),
+      optax.tree.bias_correction(grads, beta, count),
+    )
+    updates = _orthogonalize_tree(nesterov, dimensions, shardings, eps)
+    return updates, state._replace(count=count, mu=mu)
+
+  init = optax.contrib.scale_by_muon().init
+  return optax.GradientTransformation(init, update)
+
+
+def _orthogonalize_tree(
+  tree: Tree, dimensions: Tree, shardings: Tree, eps: float
+) -> Tree:
+  """Layers that are separate tensors are distributed together."""
+  leaves, structure = jax.tree.flatten_with_path(tree)
+  sharding_of = dict(jax.tree.leaves_with_path(shardings))
+  groups: dict[_Kind, dict[jax.tree_util.KeyPath, jax.Array]] = {}
+  numbers = structure.flatten_up_to(dimensions)
+  for (path, x), axes in zip(leaves, numbers, strict=True):
+    kind = _Kind(str(path[-1]), x.shape, sharding_of[path], axes)
+    groups.setdefault(kind, {})[path] = x
+  results: dict[jax.tree_util.KeyPath, jax.Array] = {}
+  for kind, group in groups.items():
+    orthogonalize = jax.shard_map(
+      functools.partial(_orthogonalize_shards, kind, eps),
+      mesh=kind.sharding.mesh,
+      in_specs=kind.sharding.spec,
+      out_specs=kind.sharding.spec,
+    )
+    results.update(zip(group, orthogonalize(*group.values()), strict=True))
+  return structure.unflatten([results[path] for path, _ in leaves])
+
+
+def _orthogonalize_shards(
+  kind: _Kind, eps: float, *shards: jax.Array
+) -> list[jax.Array]:
+  """Runs on each device, with its shard of every tensor of one kind."""
+  inputs = kind.dimensions.reduction_axis
+  first = inputs[0]  # the first axis of a matrix
+  names = tuple(kind.sharding.spec)[first:]
+  splits = [(axis, name) for axis, name in enumerate(names, 1) if name]
+  devices = math.prod(kind.sharding.mesh.shape[name] for _, name in splits)
+
+  x = jnp.stack(shards).reshape(-1, *shards[0].shape[first:])
+  count = len(x)
+  x = jnp.pad(x, [(0, -count % devices)] + [(0, 0)] * (x.ndim - 1))
+  for axis, name in splits:
+    x = jax.lax.all_to_all(x, name, 0, axis, tiled=True)
+  fan_in = math.prod(kind.shape[axis] for axis in inputs)
+  x = _orthogonalize(x.reshape(len(x), fan_in, -1), eps).reshape(x.shape)
+  for axis, name in reversed(splits):
+    x = jax.lax.all_to_all(x, name, axis, 0, tiled=True)
+  return list(x[:count].reshape(len(shards), *shards[0].shape))
+
+
+def _orthogonalize(matrices: jax.Array, eps: float) -> jax.Array:
+  """Optax's iteration, which it offers only as Muon without momentum."""
+  muon = optax.contrib.scale_by_muon(
+    beta=0.0,
+    eps=eps,
+    nesterov=False,
+    weight_dimension_numbers=MuonDimensionNumbers(1, 2),
+  )
+  result: jax.Array = muon.update(matrices, muon.init(matrices))[0]
+  return result

@@ -1,0 +1,130 @@
+"""The cross entropy of a large vocabulary, one tile of it at a time.
+
+The forward pass keeps only each position's log-partition, and the backward pass
+computes a tile's logits again. A step thus writes each row of the table's
+gradient once, and no device holds all logits or the whole table for the loss.
+
+Shape letters are those of `ddiloco.lm.model`, and: N tiles, T shards of the
+vocabulary along the tensor axis, R rows of a tile in one shard.
+"""
+
+import functools
+import math
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
+
+from ddiloco.lm import model
+
+LOGITS_MAX = 1 << 24  # of a sequence on a device at once, 64 MiB
+# Every tile adds to the activations' gradient. With fewer rows, that traffic
+# would take longer than the tile's products.
+ROWS_MIN = 2048
+_ROWS_MULTIPLE = 128  # Matrix units work on blocks of this size.
+_PADDING = -1  # the token ID of rows that only fill up a tile
+
+_Mesh = Mesh | AbstractMesh
+_Pair = tuple[jax.Array, jax.Array]
+_Arrays = tuple[jax.Array, ...]
+
+
+def count_tiles(length: int, vocab: int) -> int:
+  """The number of tiles for sequences of this length; 1: none are needed."""
+  return math.ceil(vocab / max(LOGITS_MAX // length, ROWS_MIN))
+
+
+def compute_nats(
+  decoder: model.Decoder, x_BxLxD: jax.Array, targets_BxL: jax.Array
+) -> jax.Array:
+  """The cross entropy at each position, [B, L] in f32."""
+  mesh, cap = decoder.activations.mesh, decoder.config.logit_soft_cap
+  tiles, ids = _cut(decoder.logits_table(), x_BxLxD.shape[1], mesh)
+  return _nats(mesh, cap, x_BxLxD, tiles, ids, targets_BxL)
+
+
+def _place(x: jax.Array, mesh: _Mesh, *axes: str | None) -> jax.Array:
+  spec = PartitionSpec(*(a if a in mesh.axis_names else None for a in axes))
+  placed: jax.Array = jax.lax.with_sharding_constraint(
+    x, NamedSharding(mesh, spec)
+  )
+  return placed
+
+
+def _cut(table_VxD: jax.Array, length: int, mesh: _Mesh) -> _Pair:
+  """The tiles [N, T, R, D] and their token IDs [N, T, R].
+
+  A tile takes rows from every shard, so no row leaves its device.
+  """
+  (vocab, width), shards = table_VxD.shape, mesh.shape.get("tensor", 1)
+  own = vocab // shards
+  rows = math.ceil(own / count_tiles(length, own))
+  rows += -rows % _ROWS_MULTIPLE
+  padding = (0, 0), (0, -own % rows)
+  table = jnp.pad(table_VxD.reshape(shards, own, width), (*padding, (0, 0)))
+  ids = jnp.arange(vocab).reshape(shards, own)
+  ids = jnp.pad(ids, padding, constant_values=_PADDING)
+  tiles = table.reshape(shards, -1, rows, width).swapaxes(0, 1)
+  tiles = _place(tiles, mesh, None, "tensor", None, "fsdp")
+  return tiles, ids.reshape(shards, -1, rows).swapaxes(0, 1)
+
+
+def _multiply(subscripts: str, a: jax.Array, b: jax.Array) -> jax.Array:
+  return jnp.einsum(subscripts, a, b, preferred_element_type=jnp.float32)
+
+
+def _to_logits(products: jax.Array, cap: float, ids: jax.Array) -> jax.Array:
+  logits_BxLxTxR = model.soft_cap(products, cap)
+  return jnp.where(ids[None, None] == _PADDING, -jnp.inf, logits_BxLxTxR)
+
+
+def _is_target(ids_TxR: jax.Array, targets_BxL: jax.Array) -> jax.Array:
+  return ids_TxR[None, None] == targets_BxL[:, :, None, None]
+
+
+@functools.partial(jax.custom_vjp, nondiff_argnums=(0, 1))
+def _nats(mesh: _Mesh, cap: float, *inputs: jax.Array) -> jax.Array:
+  return _forward(mesh, cap, *inputs)[0]
+
+
+def _forward(
+  mesh: _Mesh, cap: float, *inputs: jax.Array
+) -> tuple[jax.Array, _Arrays]:
+  x_BxLxD, tiles, ids, targets_BxL = inputs
+
+  def reduce_tile(tile: _Pair) -> _Pair:
+    table_TxRxD, ids_TxR = _place(tile[0], mesh, "tensor"), tile[1]
+    products = _multiply("bld,trd->bltr", x_BxLxD, table_TxRxD)
+    logits = _to_logits(products, cap, ids_TxR)
+    target = jnp.where(_is_target(ids_TxR, targets_BxL), logits, 0.0)
+    return jax.nn.logsumexp(logits, (2, 3)), jnp.sum(target, (2, 3))
+
+  partitions_NxBxL, target_NxBxL = jax.lax.map(reduce_tile, (tiles, ids))
+  partition_BxL = jax.nn.logsumexp(partitions_NxBxL, 0)
+  return partition_BxL - jnp.sum(target_NxBxL, 0), (*inputs, partition_BxL)
+
+
+def _backward(
+  mesh: _Mesh, cap: float, saved: _Arrays, weights_BxL: jax.Array
+) -> tuple[jax.Array, jax.Array, None, None]:
+  x_BxLxD, tiles, ids, targets_BxL, partition_BxL = saved
+
+  def add_tile(of_x_TxBxLxD: jax.Array, tile: _Pair) -> _Pair:
+    table_TxRxD, ids_TxR = _place(tile[0], mesh, "tensor"), tile[1]
+    products = _multiply("bld,trd->bltr", x_BxLxD, table_TxRxD)
+    logits, pull_back = jax.vjp(lambda x: _to_logits(x, cap, ids_TxR), products)
+    softmax = jnp.exp(logits - partition_BxL[:, :, None, None])
+    error = softmax - _is_target(ids_TxR, targets_BxL)
+    (of_products,) = pull_back(error * weights_BxL[:, :, None, None])
+    of_products = of_products.astype(x_BxLxD.dtype)
+    of_x_TxBxLxD += _multiply("bltr,trd->tbld", of_products, table_TxRxD)
+    of_table = jnp.einsum("bltr,bld->trd", of_products, x_BxLxD)
+    return of_x_TxBxLxD, _place(of_table, mesh, "tensor", None, "fsdp")
+
+  # Each shard keeps its own sum, so that they are reduced once, after the loop.
+  zeros = jnp.zeros((tiles.shape[1], *x_BxLxD.shape), jnp.float32)
+  of_x, of_tiles = jax.lax.scan(add_tile, zeros, (tiles, ids))
+  return jnp.sum(of_x, 0).astype(x_BxLxD.dtype), of_tiles, None, None
+
+
+_nats.defvjp(_forward, _backward)
