@@ -13,6 +13,7 @@ from jax.experimental import multihost_utils
 
 from ddiloco.algo.fragments import named_leaves
 from ddiloco.config import ConfigError
+from ddiloco.engine._streaming.device_sums import sum_arrays
 from ddiloco.engine.compute import Restored
 from ddiloco.engine.learner_bytes import plain_as
 from ddiloco.live._checkpoints import format4
@@ -255,7 +256,7 @@ def checksums(state: Any) -> list[Any]:
   leaves = jax.tree.leaves(state)
   arrays = [leaf for leaf in leaves if isinstance(leaf, jax.Array)]
   plain = [np.asarray(x) for x in leaves if not isinstance(x, jax.Array)]
-  return [_sums(arrays), *(zlib.crc32(x.tobytes()) for x in plain)]
+  return [sum_arrays(arrays), *(zlib.crc32(x.tobytes()) for x in plain)]
 
 
 def _checksum(sums: list[Any], position: dict[str, Any]) -> int:
@@ -267,28 +268,3 @@ def _checksum(sums: list[Any], position: dict[str, Any]) -> int:
 
 def _position_checksum(position: dict[str, Any]) -> int:
   return zlib.crc32(repr(sorted(position.items())).encode())
-
-
-@jax.jit
-def _sums(arrays: list[jax.Array]) -> jax.Array:
-  return jnp.array([_sum(x) for x in arrays], jnp.uint32)
-
-
-def _sum(array: jax.Array) -> jax.Array:
-  """The sum of an array's bits as integers, each times an odd weight.
-
-  A changed bit changes the sum, and so do numbers that have changed places.
-  """
-  if jnp.issubdtype(array.dtype, jax.dtypes.prng_key):
-    array = jax.random.key_data(array)
-  if jnp.iscomplexobj(array):
-    array = jnp.stack([array.real, array.imag])
-  if array.dtype != bool:
-    bits = min(8 * array.dtype.itemsize, 32)
-    array = jax.lax.bitcast_convert_type(array, f"uint{bits}")
-  places, stride = jnp.uint32(1), 2
-  for axis in reversed(range(array.ndim)):
-    along = jax.lax.broadcasted_iota(jnp.uint32, array.shape, axis)
-    places += along * jnp.uint32(stride % 2**32)
-    stride *= array.shape[axis]
-  return jnp.sum(array.astype(jnp.uint32) * places, dtype=jnp.uint32)
