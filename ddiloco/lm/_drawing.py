@@ -10,7 +10,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-Index = tuple[slice, ...]  # contiguous ranges; missing axes are whole
+from ddiloco.lm._tensors.boxes import Index, from_index
+
 Seed = Sequence[int]
 
 _TASK_VALUES = 1 << 17  # drawn at once: their raw bits stay in the cache
@@ -28,7 +29,7 @@ def draw(
   `shape` is that of the stack, and has at least two axes. Rows that no part
   needs are not drawn, and the others once.
   """
-  boxes = [box(index, shape) for index in indices]
+  boxes = [from_index(index, shape) for index in indices]
   parts = [np.zeros(tuple(map(len, axes)), np.float32) for axes in boxes]
   if not deviation:
     return parts
@@ -58,12 +59,6 @@ def draw(
     with concurrent.futures.ThreadPoolExecutor() as pool:
       list(pool.map(fill, *zip(*tasks, strict=True)))
   return parts
-
-
-def box(index: Index, shape: tuple[int, ...]) -> tuple[range, ...]:
-  """The range of an index along every axis."""
-  whole = (*index, *[slice(None)] * (len(shape) - len(index)))
-  return tuple(range(size)[cut] for size, cut in zip(shape, whole, strict=True))
 
 
 def _uniform(

@@ -18,6 +18,7 @@ from ddiloco.algo.fragments import (
 )
 from ddiloco.config import ConfigError, ModelConfig
 from ddiloco.lm import _drawing
+from ddiloco.lm._tensors import boxes, sharded
 from ddiloco.lm.model import Decoder, is_variable
 
 # Tensors name what their dimensions mean, and this one table says which mesh
@@ -97,7 +98,7 @@ def initial_value(
 
 
 def _initial_parts(
-  variable: Any, name: str, seed: int, indices: Sequence[_drawing.Index]
+  variable: Any, name: str, seed: int, indices: Sequence[boxes.Index]
 ) -> list[np.ndarray]:
   """Parts of a variable's initial value, drawn from the seed and its path."""
   about, shape = variable.get_metadata(), variable.shape
@@ -121,16 +122,11 @@ def initial_params(
   """
 
   def place(path, variable, struct):
-    shape, sharding = variable.shape, struct.sharding
-    own = sharding.addressable_devices_indices_map(shape).values()
-    indices = {_drawing.box(index, shape): index for index in own}
-    parts = _initial_parts(
-      variable, tensor_path(path), seed, list(indices.values())
-    )
-    values = dict(zip(indices, parts, strict=True))
-    return jax.make_array_from_callback(
-      shape, sharding, lambda index: values[_drawing.box(index, shape)]
-    )
+    def draw(shards):
+      indices = [boxes.to_index(box) for box in shards]
+      return _initial_parts(variable, tensor_path(path), seed, indices)
+
+    return sharded.make_array(struct, draw)
 
   return jax.tree_util.tree_map_with_path(
     place, variables, abstract, is_leaf=is_variable

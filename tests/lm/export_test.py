@@ -10,6 +10,7 @@ from safetensors.numpy import load_file
 
 from ddiloco.config import ConfigError
 from ddiloco.lm import export, weights
+from ddiloco.lm._tensors import orbax_folder
 from ddiloco.lm.program import build
 from tests.configs import override
 from tests.launch.commands import contents
@@ -218,12 +219,12 @@ def test_nothing_is_overwritten_or_left_behind(tmp_path, trained, format):
 
 
 def test_one_that_is_stopped_leaves_nothing(tmp_path, trained, monkeypatch):
-  def stopped(path, params):
+  def stopped(path, tree, tensors):
     path.mkdir()
     (path / "half").write_text("written")
     raise SystemExit(1)
 
-  monkeypatch.setattr(export, "_write_orbax", stopped)
+  monkeypatch.setattr(orbax_folder, "write", stopped)
   with pytest.raises(SystemExit):
     write(tmp_path / "x", trained, "orbax")
   assert list(tmp_path.iterdir()) == []

@@ -1,0 +1,145 @@
+"""Reads parts of the parameters at `init.path`, in any of the formats."""
+
+import dataclasses
+import functools
+import pathlib
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+
+from ddiloco.algo.fragments import Piece, named_leaves, tensor_path
+from ddiloco.config import ConfigError, InitConfig, ModelConfig
+from ddiloco.lm import families, weights
+from ddiloco.lm._exports import manifest
+from ddiloco.lm._families import mapping
+from ddiloco.lm._hf import hub
+from ddiloco.lm._tensors import boxes, orbax_folder, safetensors_file, sharded
+
+# What may differ between a model and its continuation.
+_FREE = frozenset(
+  ["preset", "compute_dtype", "remat", "remat_keeps", "fused_attention"]
+)
+# Where one of these keys is 0, the model uses the other key's value.
+_FALLBACKS = {
+  "rope_base_global": "rope_base",
+  "head_width_global": "head_width",
+}
+
+
+class Checkpoint:
+  """The parameters that a run starts from. Methods raise `ConfigError`."""
+
+  def __init__(
+    self, init: InitConfig, model: ModelConfig, like: Any, *, verify: bool
+  ):
+    """Checks that it holds this model, with the shapes of the tree `like`.
+
+    With `verify` it also compares checksums, which reads all of the files.
+    """
+    self._path = path = hub.folder(init.path)
+    if verify and init.sha256:
+      _check_unchanged(path, init)
+    shapes = {name: leaf.shape for name, leaf in named_leaves(like)}
+    self._shapes = shapes
+    self._tensors: boxes.Tensors
+    if weights.is_released(path):
+      theirs = families.model_keys(path) | {"scan_layers": model.scan_layers}
+      _check_model(path, theirs, model)
+      self._tensors = mapping.Imported(path, *families.read(path), shapes)
+      self._check_shapes(shapes)
+      return
+    about = manifest.read(path)
+    _check_model(path, about["model"], model)
+    if (path / weights.SAFETENSORS).is_file():
+      self._tensors = safetensors_file.Reader(path / weights.SAFETENSORS)
+    else:
+      self._tensors = orbax_folder.Reader(path / weights.ORBAX)
+    self._check_shapes(shapes)
+    if verify:
+      self._check_digests(about["sha256"])
+
+  def read(self, name: str, box: boxes.Box) -> np.ndarray:
+    """A box of one parameter as f32, in memory of its own."""
+    values = self._tensors.read(name, box).astype(np.float32, copy=False)
+    # The extremes show any NaN or infinity, without a temporary array.
+    if not np.isfinite([values.min(), values.max()]).all():
+      raise ConfigError(
+        f"init.path = {str(self._path)!r} has numbers in {name} that are not "
+        "finite, and a run cannot start from them. Export an earlier state."
+      )
+    return values
+
+  def place(self, like: Any) -> Any:
+    """The parameters with the shardings of `like`, from this host's slices."""
+
+    def load(
+      path: jax.tree_util.KeyPath, leaf: jax.ShapeDtypeStruct
+    ) -> jax.Array:
+      read = functools.partial(self.read_shards, tensor_path(path))
+      return sharded.make_array(leaf, read)
+
+    return jax.tree.map_with_path(load, like)
+
+  def read_pieces(self, pieces: Sequence[Piece]) -> list[np.ndarray]:
+    """Pieces of fragments, each in memory of its own."""
+    tensors, values = list(self._shapes.items()), []
+    for piece in pieces:
+      name, shape = tensors[piece.tensor]
+      values.append(self.read(name, boxes.from_index(piece.index, shape)))
+    return values
+
+  def read_shards(
+    self, name: str, shards: Sequence[boxes.Box]
+  ) -> list[np.ndarray]:
+    """Disjoint boxes of one parameter. Adjacent ones are read together."""
+    outer = boxes.enclose(shards)
+    if boxes.count_values(outer) != sum(map(boxes.count_values, shards)):
+      return [self.read(name, box) for box in shards]
+    values = self.read(name, outer)
+    return [values[boxes.to_index(boxes.locate(x, outer))] for x in shards]
+
+  def _check_shapes(self, ours: Mapping[str, boxes.Shape]) -> None:
+    theirs = {name: spec.shape for name, spec in self._tensors.specs.items()}
+    for name in sorted(theirs.keys() | ours.keys()):
+      if theirs.get(name) != ours.get(name):
+        raise ConfigError(
+          f"init.path = {str(self._path)!r} does not fit the model: the shape "
+          f"of {name} is {theirs.get(name)} there and {ours.get(name)} here. "
+          "Set data.tokenizer and data.vocab_size to those of the exported run."
+        )
+
+  def _check_digests(self, digests: Mapping[str, str]) -> None:
+    for name in self._tensors.specs:
+      if digests.get(name) != manifest.hash_tensor(self._tensors, name):
+        raise ConfigError(
+          f"init.path = {str(self._path)!r} is damaged: {name} is not what was "
+          f"exported (its SHA-256 should be {digests.get(name)}). Export again."
+        )
+
+
+def _check_unchanged(path: pathlib.Path, init: InitConfig) -> None:
+  if (digest := weights.digest(path)) != init.sha256:
+    raise ConfigError(
+      f"init.path = {init.path!r} has changed: its SHA-256 is {digest[:12]}, "
+      f"but the run was started with {init.sha256[:12]}. Restore it, or start "
+      "a new run."
+    )
+
+
+def _check_model(
+  path: pathlib.Path, exported: Mapping[str, Any], model: ModelConfig
+) -> None:
+  defaults = dataclasses.asdict(ModelConfig())
+  for key, ours in dataclasses.asdict(model).items():
+    theirs = exported.get(key, defaults[key])  # it may be older than the key
+    if key in _FALLBACKS:
+      fallback = getattr(model, _FALLBACKS[key])
+      if (theirs or fallback) == (ours or fallback):
+        continue
+    if key not in _FREE and theirs != ours:
+      raise ConfigError(
+        f"model.{key} = {ours!r}, but init.path = {str(path)!r} holds a model "
+        f"with {theirs!r}. Set it to that."
+      )

@@ -1,0 +1,83 @@
+"""What describes a family, and the conversions that several families share."""
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from ddiloco.config import ConfigError, ModelConfig
+
+Keys = Mapping[str, Any]  # of a config.json, or of `ModelConfig`
+
+LOCAL, GLOBAL = "sliding_attention", "full_attention"
+# This key of an export's config.json says that the embedding's scale is folded
+# into the weights. `transformers` ignores it, and loading undoes the folding.
+FOLDED = "ddiloco_scaled_embedding"
+LAYER = {
+  "attention_norm/scale": "input_layernorm",
+  "attention/query": "self_attn.q_proj",
+  "attention/key": "self_attn.k_proj",
+  "attention/value": "self_attn.v_proj",
+  "attention/query_norm/scale": "self_attn.q_norm",
+  "attention/key_norm/scale": "self_attn.k_norm",
+  "attention/out": "self_attn.o_proj",
+  "mlp_norm/scale": "post_attention_layernorm",
+  "mlp/gate": "mlp.gate_proj",
+  "mlp/up": "mlp.up_proj",
+  "mlp/down": "mlp.down_proj",
+}
+
+
+class Family(NamedTuple):
+  """How the models of a family differ from the decoder's other shapes."""
+
+  kinds: tuple[str, ...]  # values of model_type; exports have the first
+  architecture: str
+  says: Mapping[str, Any]  # what a config.json may leave out, and then means
+  only: Mapping[str, Any]  # what the decoder computes in one way only
+  model: Mapping[str, Any]  # keys of `ModelConfig` that all of them share
+  layer: Mapping[str, str]  # names of a layer's tensors, by ours
+  # The family's other keys of `ModelConfig`, from a config.json, and back.
+  read_keys: Callable[[Keys], Keys] = lambda spec: {}
+  write_keys: Callable[[ModelConfig], Keys] = lambda model: {}
+  # The settings that a model lacks to be of this family, besides `model`.
+  list_needs: Callable[[ModelConfig], list[str]] = lambda model: []
+  norm_offset: float = 1.0  # a norm's stored weight minus our scale
+
+
+def check_rope(scaling: Keys, supported: tuple[str, ...]) -> None:
+  """Raises `ConfigError` for another kind of RoPE scaling."""
+  kind = scaling.get("rope_type", scaling.get("type", "default"))
+  if kind not in supported:
+    raise ConfigError(
+      f"rope_type = {kind!r} of the checkpoint is not supported. Supported for "
+      f"this model family: {' and '.join(supported)}."
+    )
+
+
+def read_windows(spec: Keys) -> dict[str, Any]:
+  """The `ModelConfig` keys that say which layers are local; `ConfigError`."""
+  types = spec.get("layer_types", [])
+  if GLOBAL in types:
+    pattern = types.index(GLOBAL) + 1
+  else:  # older checkpoints, and models without a global layer
+    pattern = spec.get("sliding_window_pattern", len(types) + 1)
+  keys = {
+    "local_window": spec["sliding_window"],
+    "local_per_global": pattern - 1,
+  }
+  model = ModelConfig(layers=spec["num_hidden_layers"], **keys)
+  if types and types != write_windows(model)["layer_types"]:
+    raise ConfigError(
+      "the checkpoint's config.json has an order of local and global layers "
+      f"that is not supported: the last of every {pattern} layers must be the "
+      "global one."
+    )
+  return keys
+
+
+def write_windows(model: ModelConfig) -> dict[str, Any]:
+  """The inverse of `read_windows`."""
+  return {
+    "sliding_window": model.local_window,
+    "sliding_window_pattern": model.local_per_global + 1,
+    "layer_types": [LOCAL if window else GLOBAL for window in model.windows],
+  }
