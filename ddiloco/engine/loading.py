@@ -74,7 +74,10 @@ def _offers(program: Any, method: str) -> bool:
 def _draws(config: Config, program: Any) -> bool:
   """Whether a run can be created from the program's `initial_pieces`."""
   methods = "abstract_params", "initial_pieces"
-  return not config.init.path and all(_offers(program, x) for x in methods)
+  if config.init.path:
+    if not (_offers(program, "pieces_read_init") and program.pieces_read_init):
+      return False
+  return all(_offers(program, x) for x in methods)
 
 
 def _traced_params(program: Any) -> Any | None:

@@ -21,7 +21,8 @@ from ddiloco.config import (
 )
 from ddiloco.engine._data.data_record import Record
 from ddiloco.engine.placing import put
-from ddiloco.lm import export, flops, partition
+from ddiloco.lm import export, families, flops, partition
+from ddiloco.lm._exports.loading import Checkpoint
 from ddiloco.lm._hf import chat
 from ddiloco.lm._tokens import order
 from ddiloco.lm._tokens import windows as windows_lib
@@ -114,14 +115,13 @@ class LanguageModel:
     self.eval_batch_size: int = config.eval.batch_size
 
   reads_init = True  # `init.path`
+  pieces_read_init = True  # So does `initial_pieces`.
 
   def init(self) -> State:
     """The initial state: the same bits in every process and on every mesh."""
     config, trainer = self._config, self._trainer
     if config.init.path:
-      like = self.abstract_params()
-      loaded = export.load(config.init, config.model, like)
-      params = jax.tree.map(_place, loaded, like)
+      params = self._open_checkpoint().place(self.abstract_params())
     else:
       params = trainer.init(config.seed)
     # Who takes no step needs the shapes alone: the rest is twice as large.
@@ -131,8 +131,39 @@ class LanguageModel:
     return State(params, inner)
 
   def initial_pieces(self, pieces: Sequence[Piece]) -> list[np.ndarray]:
-    """These pieces of the parameters that `init` draws without `init.path`."""
+    """These pieces of the parameters that `init` draws or loads."""
+    if self._config.init.path:
+      return self._checkpoint.read_pieces(pieces)
     return _initial_pieces(self._variables, self._config.seed, pieces)
+
+  def _open_checkpoint(self) -> Checkpoint:
+    # A checksum needs every byte, but one host of many reads only its slices.
+    # That is safe: the syncer verifies the files, and a learner takes or checks
+    # its parameters at the exchange. Only frozen ones are not stored there.
+    config = self._config
+    verify = bool(config.sync.frozen) or not (
+      isinstance(self.mesh, Mesh) and self.mesh.is_multi_process
+    )
+    like = self.abstract_params()
+    return Checkpoint(config.init, config.model, like, verify=verify)
+
+  @functools.cached_property
+  def _checkpoint(self) -> Checkpoint:
+    return self._open_checkpoint()
+
+  def lower_init(self) -> dict[str, jax.stages.Lowered]:
+    """The device programs of `init` before compilation.
+
+    Parameters need none: each host draws or reads its own devices' shards.
+    """
+    state = self._trainer.abstract
+    where = jax.tree.map(lambda x: x.sharding, state.inner)
+    init_inner = jax.jit(self._trainer.init_inner, out_shardings=where)
+    return {"optimizer state": init_inner.lower(state.params)}
+
+  def export_refusal(self) -> str:
+    """Why the model cannot be exported to `transformers`; empty if it can."""
+    return families.export_obstacle(self._config.model)
 
   def abstract_params(self) -> dict[str, Any]:
     """What `params` returns, as `jax.ShapeDtypeStruct`s with shardings."""
@@ -351,4 +382,8 @@ class LanguageModel:
 def _place(tensor: Any, abstract: jax.ShapeDtypeStruct) -> jax.Array:
   if getattr(tensor, "sharding", None) == abstract.sharding:
     return tensor
+  is_local = not isinstance(tensor, jax.Array) or tensor.is_fully_addressable
+  if is_local and not abstract.sharding.is_fully_addressable:
+    # `device_put` would gather the copies of all hosts to compare them.
+    return put([np.asarray(tensor)], [abstract.sharding])[0]
   return jax.device_put(tensor, abstract.sharding)
