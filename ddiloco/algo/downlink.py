@@ -14,6 +14,7 @@ from collections.abc import Callable
 import jax
 
 from ddiloco.algo import codecs
+from ddiloco.algo._block_rows import BlockRows
 from ddiloco.algo._kernels import flat
 from ddiloco.algo.codecs import Codec, Payload, Residual
 from ddiloco.algo.coders import Array, flushed
@@ -45,7 +46,7 @@ def step_adder(
   @functools.partial(jax.jit, out_shardings=shardings)
   def add(params, payload):
     shapes = tuple(x.shape for x in params)
-    steps = codecs.by_rows(codec, codec.decode(payload, shapes), shardings)
+    steps = BlockRows(codec, shapes, shardings).decode(payload)
     pairs = zip(params, steps, strict=True)
     return tuple(flushed(flushed(x) + flushed(y)) for x, y in pairs)
 
@@ -53,7 +54,7 @@ def step_adder(
 
 
 class Downlink:
-  """How steps are added to parameters, on this process's default device."""
+  """How steps are added to parameters, on this host's CPU."""
 
   def __init__(self, codec: Codec, layout: Layout):
     """Takes how steps are encoded and what the fragments are."""
@@ -72,6 +73,17 @@ class Downlink:
     """The version after a step; `ValueError` if that does not fit."""
     tensors = codecs.unpack(codecs.f32_specs(self._shapes[p]), params)
     step = self.unpack(p, payload)
-    if flat.suits(self._shapes[p]) and not self.codec.coder.needs_shape:
-      return codecs.to_bytes(flat.added(self.codec, tensors, step))
-    return codecs.to_bytes(step_adder(self.codec)(tensors, step))
+    # An accelerator would queue this behind a train step.
+    with jax.default_device(_host_device()):
+      large = sum(x.size for x in tensors) >= flat.LARGE
+      if large and not self.codec.coder.needs_shape:
+        return codecs.to_bytes(flat.added(self.codec, tensors, step))
+      return codecs.to_bytes(step_adder(self.codec)(tensors, step))
+
+
+def _host_device() -> jax.Device:
+  """This process's CPU device, unless JAX_PLATFORMS leaves the CPU out."""
+  try:
+    return jax.local_devices(backend="cpu")[0]
+  except RuntimeError:
+    return jax.local_devices()[0]

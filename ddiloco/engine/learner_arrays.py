@@ -13,12 +13,13 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 
 from ddiloco.algo import codecs
 from ddiloco.algo.downlink import step_adder
 from ddiloco.config import Config, _functions, _steerable
 from ddiloco.engine._data.feed import Feed
+from ddiloco.engine._learner import updates
+from ddiloco.engine._learner.updates import blender
 from ddiloco.engine._streaming import streams
 from ddiloco.engine._streaming.streams import Source
 from ddiloco.engine._user_code import importing
@@ -74,8 +75,9 @@ class LearnerArrays:
     for p, where in enumerate(self._pieces.shardings):
       if captured is None:
         self._anchors.append(self._pieces.copy(p, leaves))
-        residual = codec.init(layout.shapes(p))  # perhaps none
-        self._residuals.append(put(residual, where))
+        shapes = layout.shapes(p) if updates.has_residual(codec) else ()
+        zeros = [np.broadcast_to(np.float32(0), shape) for shape in shapes]
+        self._residuals.append(put(zeros, where))
       else:
         self._anchors.append(_placed(captured.anchors[p], where))
         self._residuals.append(_placed(captured.residuals[p], where))
@@ -112,7 +114,7 @@ class LearnerArrays:
       self._pieces.put(p, leaves, self._pieces.take(p, leaves))
       if self._config.sync.keep_progress:
         copies = [self._pieces.copy(p, leaves) for _ in range(3)]
-        _progress_adder(self.shardings(p))(*copies)
+        updates.progress_adder(self.shardings(p))(*copies)
       if self.downlink is not None:
         nothing = bytes(self.downlink.payload_bytes(p))
         jax.block_until_ready(copied(self._added(p, self._anchors[p], nothing)))
@@ -326,7 +328,7 @@ class LearnerArrays:
         params = blend(self._pieces.take(p, leaves), params)
       t, answered = self._counted.pop(p, (None, None))
       if t == command.round:
-        add = _progress_adder(self.shardings(p))
+        add = updates.progress_adder(self.shardings(p))
         params = add(params, self._pieces.take(p, leaves), answered)
       self._pieces.put(p, leaves, params)
     for round_, p in list(self._fetched):
@@ -403,7 +405,7 @@ class LearnerArrays:
     """Goes on as if the own outer gradients were the merged ones."""
     for p in due:
       params = self._pieces.take(p, leaves)
-      step = _eager_step(self._outer, self.shardings(p))
+      step = updates.eager_step(self._outer, self.shardings(p))
       stepped = step(self._anchors[p], params, np.int32(t))
       self._pieces.put(p, leaves, stepped)
     self._take(leaves)
@@ -439,60 +441,7 @@ def encoder(
   The residual stays sharded as its tensors are, so that the second use of a
   residual compiles nothing the first one has not.
   """
-  read = readable(shardings[0])
-  out = (read, shardings if has_residual else (), read)
-
-  @functools.partial(jax.jit, out_shardings=out)
-  def encode(residual, anchors, params, words):
-    gradient = tuple(a - p for a, p in zip(anchors, params, strict=True))
-    norms = jnp.stack([codecs.length(g) for g in gradient])
-    residual = residual and codecs.by_rows(codec, residual, shardings)
-    gradient = codecs.by_rows(codec, gradient, shardings)
-    payload, residual = codec.encode(residual, gradient, words)
-    return payload, residual, norms
-
-  return encode
-
-
-@functools.cache
-def blender(
-  alpha: float, shardings: tuple[Any, ...]
-) -> Callable[[Leaves, Leaves], Leaves]:
-  """Jitted: alpha own + (1 - alpha) global."""
-
-  @functools.partial(jax.jit, out_shardings=shardings, donate_argnums=1)
-  def blend(own, placed):
-    pairs = zip(own, placed, strict=True)
-    return tuple(alpha * x + (1.0 - alpha) * y for x, y in pairs)
-
-  return blend
-
-
-@functools.cache
-def _progress_adder(shardings: tuple[Any, ...]) -> Callable[..., Leaves]:
-  """Jitted: (global, own, own when it answered) -> global + the steps since."""
-
-  @functools.partial(jax.jit, out_shardings=shardings, donate_argnums=0)
-  def add(*three):
-    return jax.tree.map(lambda new, own, old: new + (own - old), *three)
-
-  return add
-
-
-@functools.cache
-def _eager_step(
-  outer: optax.GradientTransformationExtraArgs, shardings: tuple[Any, ...]
-) -> Callable[..., Leaves]:
-  """Jitted: (anchors, params, round) -> the outer step of their difference."""
-
-  @functools.partial(jax.jit, out_shardings=shardings)
-  def step(anchors, params, round):
-    gradient = tuple(a - p for a, p in zip(anchors, params, strict=True))
-    state = outer.init(anchors)
-    updates, _ = outer.update(gradient, state, anchors, round=round)
-    return optax.apply_updates(anchors, updates)
-
-  return step
+  return updates.encoder(codec, shardings, has_residual, readable(shardings[0]))
 
 
 def all_finite(tree: Any) -> jax.Array:

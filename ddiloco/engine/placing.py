@@ -13,13 +13,15 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec, Sharding
+from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
 from ddiloco.algo import codecs, fragments
+from ddiloco.algo._meshes import automatic
 from ddiloco.algo.fragments import Layout, Piece
 from ddiloco.config import ConfigError
-from ddiloco.engine._streaming import fragment_bytes, streams
+from ddiloco.engine._streaming import fragment_bytes, slicing, streams
 from ddiloco.engine._streaming.blocks import Assembly
+from ddiloco.engine._streaming.programs import Program
 
 Index = tuple[slice, ...]
 Leaves = tuple[jax.Array, ...]
@@ -73,13 +75,17 @@ class Parts:
   """An array of which only some parts are here."""
 
   def __init__(
-    self, shape: tuple[int, ...], where: Sharding, data: Iterator[bytes]
+    self,
+    shape: tuple[int, ...],
+    where: Sharding,
+    data: Iterator[bytes],
+    dtype: Any = np.float32,
   ):
-    """Takes the f32 parts that this process's devices have, in their order."""
+    """Takes the parts that this process's devices have, in their order."""
     self.shape, self._parts = shape, {}
     size = where.shard_shape(shape)
     for index in parts_of(jax.process_index(), shape, where):
-      part = np.frombuffer(next(data), np.float32)
+      part = np.frombuffer(next(data), dtype)
       self._parts[_key(index)] = part.reshape(size)
 
   def __getitem__(self, index: Index) -> np.ndarray:
@@ -147,31 +153,67 @@ class DevicePieces:
 
   def __init__(self, layout: Layout, leaves: Sequence[jax.Array]):
     """Takes parameters that lie as they always will; `ConfigError`."""
+    self._layout = layout
     self._pieces = [layout.pieces(p) for p in range(layout.num_fragments)]
     self._theirs = [leaf.sharding for leaf in leaves]
-    self._ours = list(map(_automatic, self._theirs))
+    self._ours = list(map(automatic, self._theirs))
     # The sharding of every piece of every fragment.
     self.shardings: list[tuple[Sharding, ...]] = [
       tuple(_piece_sharding(self._ours[q.tensor], q, layout) for q in pieces)
       for pieces in self._pieces
     ]
     self._cut: list[tuple[Piece, ...]] = []
-    self._takers, self._putters = [], []
-    for pieces, where in zip(self._pieces, self.shardings, strict=True):
-      pairs = zip(pieces, where, strict=True)
-      parts = {q: w for q, w in pairs if q.axis is not None}
-      cut = tuple(parts)
-      wholes = tuple((i, self._ours[i]) for i in _tensors(cut))
+    self._starts, self._takers, self._putters = [], [], []
+    for p, pieces in enumerate(self._pieces):
+      cut = tuple(q for q in pieces if q.axis is not None)
+      triples = zip(pieces, layout.shapes(p), self.shardings[p], strict=True)
+      cuts = tuple(
+        (q.tensor, slicing.Cut(q.axis, shape, self._ours[q.tensor], where))
+        for q, shape, where in triples
+        if q.axis is not None
+      )
       self._cut.append(cut)
-      self._takers.append(_taker(cut, tuple(parts.values())))
-      self._putters.append(_putter(cut, wholes))
+      # Fragments that differ only in their starts share their programs.
+      self._starts.append(np.array([q.start for q in cut], np.int32))
+      self._takers.append(_taker(cuts))
+      self._putters.append(_putter(cuts))
+
+  def specs(self, p: int) -> tuple[jax.ShapeDtypeStruct, ...]:
+    """The shapes and shardings of the f32 pieces of fragment p."""
+    pairs = zip(self._layout.shapes(p), self.shardings[p], strict=True)
+    return tuple(
+      jax.ShapeDtypeStruct(shape, np.float32, sharding=where)
+      for shape, where in pairs
+    )
+
+  def programs(self, p: int, leaves: Sequence[Any]) -> list[Program]:
+    """The programs of `take` and `put`; none if fragment p cuts no tensor."""
+    if not self._cut[p]:
+      return []
+    tensors = {
+      i: jax.ShapeDtypeStruct(
+        leaves[i].shape, leaves[i].dtype, sharding=self._ours[i]
+      )
+      for i in _tensors(self._cut[p])
+    }
+    parts = tuple(
+      spec.update(dtype=leaves[q.tensor].dtype)
+      for q, spec in zip(self._pieces[p], self.specs(p), strict=True)
+      if q.axis is not None
+    )
+    starts = jax.ShapeDtypeStruct((len(parts),), np.int32)
+    return [
+      Program("take", self._takers[p], (tensors, starts)),
+      Program("put", self._putters[p], (tensors, parts, starts)),
+    ]
 
   def take(self, p: int, leaves: Sequence[jax.Array]) -> Leaves:
     """The pieces of fragment p; whole tensors are the leaves themselves."""
     pieces, cut, parts = self._pieces[p], self._cut[p], iter(())
     whole = self._own(pieces, leaves)
     if cut:
-      parts = iter(self._takers[p]({i: whole[i] for i in _tensors(cut)}))
+      tensors = {i: whole[i] for i in _tensors(cut)}
+      parts = iter(self._takers[p](tensors, self._starts[p]))
     return tuple(
       whole[q.tensor] if q.axis is None else next(parts) for q in pieces
     )
@@ -203,20 +245,11 @@ class DevicePieces:
     new = {q.tensor: value for q, value in pairs if q.axis is None}
     if cut := self._cut[p]:
       parts = tuple(value for q, value in pairs if q.axis is not None)
-      new |= self._putters[p](self._own(cut, leaves), parts)
+      new |= self._putters[p](self._own(cut, leaves), parts, self._starts[p])
     for i, value in new.items():
       if self._ours[i] is not self._theirs[i]:
         value = jax.device_put(value, self._theirs[i])
       leaves[i] = value
-
-
-def _automatic(sharding: Sharding) -> Sharding:
-  """The same sharding on a mesh whose axes are not explicit."""
-  types = getattr(getattr(sharding, "mesh", None), "axis_types", ())
-  if AxisType.Explicit not in types:
-    return sharding
-  mesh = Mesh(sharding.mesh.devices, sharding.mesh.axis_names)
-  return NamedSharding(mesh, sharding.spec, memory_kind=sharding.memory_kind)
 
 
 def _tensors(pieces: Sequence[Piece]) -> list[int]:
@@ -225,24 +258,27 @@ def _tensors(pieces: Sequence[Piece]) -> list[int]:
 
 
 @functools.cache
-def _taker(
-  pieces: tuple[Piece, ...], shardings: tuple[Sharding, ...]
-) -> Callable[[dict[int, jax.Array]], Leaves]:
-  return jax.jit(
-    functools.partial(fragments.take, pieces), out_shardings=shardings
-  )
+def _taker(cuts: tuple[tuple[int, slicing.Cut], ...]) -> Callable[..., Leaves]:
+  def taker(leaves, starts):
+    return tuple(
+      slicing.take(cut, leaves[i], starts[n]) for n, (i, cut) in enumerate(cuts)
+    )
+
+  return jax.jit(taker, out_shardings=tuple(cut.piece for _, cut in cuts))
 
 
 @functools.cache
 def _putter(
-  pieces: tuple[Piece, ...], shardings: tuple[tuple[int, Sharding], ...]
-) -> Callable[[dict[int, jax.Array], Leaves], dict[int, jax.Array]]:
+  cuts: tuple[tuple[int, slicing.Cut], ...],
+) -> Callable[..., dict[int, jax.Array]]:
   """Writes in place: a fragment is a small part of a stack of all layers."""
+  shardings = {i: cut.tensor for i, cut in cuts}
 
-  @functools.partial(jax.jit, out_shardings=dict(shardings), donate_argnums=0)
-  def putter(leaves, values):
+  @functools.partial(jax.jit, out_shardings=shardings, donate_argnums=0)
+  def putter(leaves, values, starts):
     leaves = dict(leaves)
-    fragments.put(pieces, leaves, values)
+    for n, (i, cut) in enumerate(cuts):
+      leaves[i] = slicing.put(cut, leaves[i], values[n], starts[n])
     return leaves
 
   return putter
@@ -251,18 +287,13 @@ def _putter(
 def _piece_sharding(
   sharding: Sharding, piece: Piece, layout: Layout
 ) -> Sharding:
-  """The tensor's sharding, replicated on an axis the piece does not divide."""
+  """The sharding of a piece; see `slicing.piece_sharding`."""
+  if piece.axis is None:
+    return sharding
   spec = layout.tensors[piece.tensor]
   try:
-    sharding.shard_shape(piece.shape(spec.shape))
-    return sharding
+    return slicing.piece_sharding(sharding, piece.shape(spec.shape), piece.axis)
   except ValueError as error:
-    if isinstance(sharding, NamedSharding):
-      axes = list(sharding.spec)
-      axes[piece.axis] = None
-      return NamedSharding(
-        sharding.mesh, PartitionSpec(*axes), memory_kind=sharding.memory_kind
-      )
     raise ConfigError(
       f"sync.fragmentation = {layout.strategy!r} cuts {spec.path!r} along axis "
       f"{piece.axis} from {piece.start} to {piece.stop}, which its sharding "

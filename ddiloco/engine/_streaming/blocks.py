@@ -14,6 +14,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Sharding, SingleDeviceSharding
 
+from ddiloco.engine._streaming.programs import Program
+
 Shape = tuple[int, ...]
 Box = tuple[tuple[int, int], ...]  # (start, stop) along each axis
 Block = tuple[jax.Array, Box]
@@ -254,3 +256,20 @@ def join_shares(
 def fetch_here(blocks: Sequence[Block]) -> list[np.ndarray]:
   """The values of blocks that this process holds in full; a `Fetch`."""
   return join_shares(blocks, [(jax.process_index(), own_shares(blocks))])
+
+
+def programs(slot: Slot, size_max: int) -> list[Program]:
+  """The programs that move up to `size_max` values of one shard of a slot."""
+  shape, where = slot.shape, None
+  if slot.sharding is not None:
+    shape = slot.sharding.shard_shape(shape)
+    device = min(slot.sharding.device_set, key=lambda device: device.id)
+    where = SingleDeviceSharding(device)
+  sizes = shape_of(next(cut(whole(shape), size_max)))
+  shard = jax.ShapeDtypeStruct(shape, slot.dtype, sharding=where)
+  block = jax.ShapeDtypeStruct(sizes, slot.dtype, sharding=where)
+  starts = (0,) * len(shape)
+  return [
+    Program("read block", _slice, (shard, starts, sizes)),
+    Program("write block", _update, (shard, block, starts)),
+  ]

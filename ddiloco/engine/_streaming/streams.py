@@ -13,6 +13,7 @@ import numpy as np
 
 from ddiloco.engine._streaming import blocks as blocks_lib
 from ddiloco.engine._streaming.blocks import Assembly, Box, Fetch, Sink, Slot
+from ddiloco.engine._streaming.programs import Program
 
 # A window is a small share of its stream, within these bounds. The upper one
 # is about what a link of 2 Gbit/s carries during a train step of a large model.
@@ -29,6 +30,11 @@ def _cut(box: Box, dtype: np.dtype, window_bytes: int) -> Iterator[Box]:
   return blocks_lib.cut(
     box, min(window_bytes, _BLOCK_BYTES_MAX) // dtype.itemsize
   )
+
+
+def block_programs(slot: Slot) -> list[Program]:
+  """The programs that move the largest block that a stream of a slot has."""
+  return blocks_lib.programs(slot, _BLOCK_BYTES_MAX // slot.dtype.itemsize)
 
 
 class Source(NamedTuple):

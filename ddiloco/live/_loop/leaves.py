@@ -16,9 +16,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec, Sharding
 
+from ddiloco.algo._meshes import automatic
 from ddiloco.algo.fragments import frozen_paths, named_leaves
 from ddiloco.config import ConfigError
-from ddiloco.engine.placing import _automatic, put
+from ddiloco.engine.placing import put
 
 Leaf = Any  # a JAX or NumPy array, or a number
 Leaves = dict[str, Leaf]  # by their paths
@@ -91,7 +92,7 @@ def _own_home(form: Form, collective: bool) -> Sharding | None:
   sharding = form.sharding
   if sharding is None or (collective and sharding.is_fully_addressable):
     return None
-  return _replicated(sharding) if form.replicas else _automatic(sharding)
+  return _replicated(sharding) if form.replicas else automatic(sharding)
 
 
 def _devices(sharding: Sharding) -> tuple[Any, ...]:
@@ -111,7 +112,7 @@ def _on(devices: Sequence[Any]) -> Sharding:
 
 def _replicated(sharding: Sharding) -> Sharding:
   if isinstance(sharding, NamedSharding):
-    return _automatic(NamedSharding(sharding.mesh, PartitionSpec()))
+    return automatic(NamedSharding(sharding.mesh, PartitionSpec()))
   return sharding if sharding.num_devices == 1 else _on(_devices(sharding))
 
 
@@ -120,7 +121,7 @@ def to_home(leaf: Leaf, form: Form, home: Sharding) -> jax.Array:
   if form.sharding is None:
     return put([np.array(leaf, form.device_dtype)], [home])[0]
   if form.replicas:
-    leaf = jax.device_put(leaf, _automatic(form.sharding))
+    leaf = jax.device_put(leaf, automatic(form.sharding))
     leaf = _first_replica(_replicated(form.sharding))(leaf)
   return moved(leaf, home)
 
@@ -151,7 +152,7 @@ def from_home(array: jax.Array, form: Form) -> Leaf:
     values = np.array(array, form.dtype)
     return values if form.kind is np.ndarray else form.kind(values)
   if form.replicas:
-    stack = _stacker(form.replicas, _automatic(where))
+    stack = _stacker(form.replicas, automatic(where))
     array = stack(moved(array, _replicated(where)))
   array = moved(array, where)
   return array if form.committed else _uncommitted(array)

@@ -1,0 +1,141 @@
+"""Lists a learner's arrays and programs, without allocating anything.
+
+Shardings come from the `DevicePieces` that `LearnerArrays` builds, and programs
+are the jitted functions that it calls. The train step belongs to the model.
+"""
+
+import math
+from typing import Any
+
+import jax
+import numpy as np
+from jax.sharding import NamedSharding, PartitionSpec
+
+from ddiloco.algo import codecs
+from ddiloco.algo.coders import Specs
+from ddiloco.algo.downlink import step_adder
+from ddiloco.algo.fragments import Layout
+from ddiloco.config import Config
+from ddiloco.engine import learner_arrays, learner_bytes, loading
+from ddiloco.engine._learner import updates
+from ddiloco.engine._streaming import step_shares, streams
+from ddiloco.engine._streaming.blocks import Slot
+from ddiloco.engine._streaming.programs import Program
+from ddiloco.engine.placing import DevicePieces
+
+Arrays = dict[str, list[jax.ShapeDtypeStruct]]  # by their purpose
+
+_copy = jax.jit(learner_bytes.copied)
+_check = jax.jit(learner_arrays.all_finite)
+
+
+def device_bytes(tree: object) -> int:
+  """The bytes on one device; an array without a sharding counts in full."""
+  return sum(
+    math.prod(x.sharding.shard_shape(x.shape) if x.sharding else x.shape)
+    * x.dtype.itemsize
+    for x in jax.tree.leaves(tree)
+  )
+
+
+class Inventory:
+  """What a learner, built in or joined, adds to its model on the devices."""
+
+  def __init__(
+    self,
+    config: Config,
+    layout: Layout,
+    params: object,
+    several_hosts: bool = False,
+  ) -> None:
+    """Takes parameters as sharded `jax.ShapeDtypeStruct`s; `ConfigError`.
+
+    With `several_hosts`, the programs are those of an island of several
+    processes, even if this process has all devices of the mesh.
+    """
+    self._config, self._layout = config, layout
+    self._leaves = jax.tree.leaves(params)
+    self._pieces = DevicePieces(layout, self._leaves)
+    self._up = loading.make_codec(config)
+    self._down = loading.make_down_codec(config)
+    self._has_residual = updates.has_residual(self._up)
+    self._several_hosts = several_hosts
+
+  def resident(self) -> Arrays:
+    """The arrays that stay on the devices, besides the model's state."""
+    fragments = range(self._layout.num_fragments)
+    anchors = [x for p in fragments for x in self._pieces.specs(p)]
+    return {"anchors": anchors, "residuals": anchors * self._has_residual}
+
+  def in_flight(self, p: int) -> Arrays:
+    """At most what an open round of fragment p adds to the resident arrays."""
+    pieces = list(self._pieces.specs(p))
+    return {
+      "update": jax.tree.leaves(self._up.payload_spec(self._layout.shapes(p))),
+      "next residual": pieces * self._has_residual,
+      "sent parameters": pieces * self._config.sync.keep_progress,
+      "new version": pieces * 2,
+    }
+
+  def fragment_programs(self, p: int) -> list[Program]:
+    """The programs that send an update of fragment p and apply a commit."""
+    sync, where = self._config.sync, self._pieces.shardings[p]
+    pieces: Specs = self._pieces.specs(p)
+    residual = pieces * self._has_residual
+    words = jax.eval_shape(lambda: codecs.rounding_words(0, 0, 0, 0, p))
+    encode = updates.encoder(
+      self._up, where, self._has_residual, self._everywhere(p)
+    )
+    programs: list[Program] = self._pieces.programs(p, self._leaves)
+    programs += [Program("encode", encode, (residual, pieces, pieces, words))]
+    programs += self._step_programs(p)
+    if sync.blend:
+      blend = updates.blender(sync.blend, where)
+      programs.append(Program("blend", blend, (pieces,) * 2))
+    if sync.keep_progress:
+      add = updates.progress_adder(where)
+      programs.append(Program("keep progress", add, (pieces,) * 3))
+    if sync.eager:
+      step = updates.eager_step(loading.make_outer(self._config.outer), where)
+      t = jax.ShapeDtypeStruct((), np.int32)
+      programs.append(Program("eager step", step, (pieces, pieces, t)))
+    return programs
+
+  def _everywhere(self, p: int) -> NamedSharding | None:
+    """The sharding of arrays that every host reads; None for a single host."""
+    if not self._several_hosts:
+      return None
+    like = self._pieces.shardings[p][0]
+    assert isinstance(like, NamedSharding)
+    return NamedSharding(like.mesh, PartitionSpec())
+
+  def _step_programs(self, p: int) -> list[Program]:
+    if self._down is None:
+      return []
+    where, pieces = self._pieces.shardings[p], self._pieces.specs(p)
+    step = self._down.payload_spec(self._layout.shapes(p))
+    programs = []
+    if everywhere := self._everywhere(p):
+      gather = step_shares.gatherer(step, where[0])
+      shares = step_shares.specs(step, where[0])
+      programs.append(Program("gather step", gather, (shares,)))
+      step = jax.tree.map(lambda x: x.update(sharding=everywhere), step)
+    add: Any = step_adder(self._down, where)
+    programs.append(Program("add step", add, (pieces, step)))
+    return [*programs, Program("copy version", _copy, (pieces,))]
+
+  def state_programs(self, state: object) -> list[Program]:
+    """The programs of joins, checkpoints, snapshots and transfers to a peer.
+
+    `state` is the model's abstract state. Blocks are moved by one device at a
+    time, and their programs are listed for the largest shard only.
+    """
+    leaves = jax.tree.leaves(state)
+    arrays = [x for x in leaves if isinstance(x, jax.ShapeDtypeStruct)]
+    largest = max(arrays, key=device_bytes)
+    slot = Slot(largest.shape, largest.dtype, largest.sharding)
+    return [
+      Program("copy state", _copy, (arrays,)),
+      Program("check state", _check, (arrays,)),
+      *streams.block_programs(slot),
+    ]

@@ -1,0 +1,81 @@
+"""The jitted programs that make a learner's updates and apply its commits."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax.sharding import Sharding
+
+from ddiloco.algo import codecs
+from ddiloco.algo._block_rows import BlockRows
+from ddiloco.algo.codecs import Codec, Payload
+
+Pieces = tuple[jax.Array, ...]  # of one fragment, in f32
+Shardings = tuple[Sharding, ...]
+
+
+@functools.cache
+def has_residual(codec: Codec) -> bool:
+  """Whether a codec has error feedback."""
+  return bool(jax.eval_shape(lambda: codec.init(((1,),))))
+
+
+@functools.cache
+def encoder(
+  codec: Codec, shardings: Shardings, feedback: bool, read: Sharding | None
+) -> jax.stages.Wrapped:
+  """Jitted: (residual, anchors, params, words) -> payload, residual, norms.
+
+  `read` is the sharding of the payload and the norms; None allows any.
+  """
+
+  def encode(
+    residual: Pieces, anchors: Pieces, params: Pieces, words: jax.Array
+  ) -> tuple[Payload, Pieces, jax.Array]:
+    gradient = tuple(a - p for a, p in zip(anchors, params, strict=True))
+    norms = jnp.stack([codecs.length(g) for g in gradient])
+    rows = BlockRows(codec, tuple(g.shape for g in gradient), shardings)
+    payload, rest = codec.encode(
+      rows.join(residual), rows.join(gradient), words
+    )
+    return payload, rows.split([jnp.asarray(x) for x in rest]), norms
+
+  out = read, shardings if feedback else (), read
+  return jax.jit(encode, out_shardings=out)
+
+
+@functools.cache
+def blender(alpha: float, shardings: Shardings) -> jax.stages.Wrapped:
+  """Jitted: alpha own + (1 - alpha) global."""
+
+  def blend(own: Pieces, placed: Pieces) -> Pieces:
+    pairs = zip(own, placed, strict=True)
+    return tuple(alpha * x + (1.0 - alpha) * y for x, y in pairs)
+
+  return jax.jit(blend, out_shardings=shardings, donate_argnums=1)
+
+
+@functools.cache
+def progress_adder(shardings: Shardings) -> jax.stages.Wrapped:
+  """Jitted: (global, own, own at the update) -> global + the steps since."""
+
+  def add_progress(merged: Pieces, own: Pieces, sent: Pieces) -> Pieces:
+    triples = zip(merged, own, sent, strict=True)
+    return tuple(new + (now - old) for new, now, old in triples)
+
+  return jax.jit(add_progress, out_shardings=shardings, donate_argnums=0)
+
+
+@functools.cache
+def eager_step(
+  outer: optax.GradientTransformationExtraArgs, shardings: Shardings
+) -> jax.stages.Wrapped:
+  """Jitted: (anchors, params, round) -> the outer step of their difference."""
+
+  def step(anchors: Pieces, params: Pieces, t: jax.Array) -> optax.Params:
+    gradient = tuple(a - p for a, p in zip(anchors, params, strict=True))
+    updates, _ = outer.update(gradient, outer.init(anchors), anchors, round=t)
+    return optax.apply_updates(anchors, updates)
+
+  return jax.jit(step, out_shardings=shardings)

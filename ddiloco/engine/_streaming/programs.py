@@ -1,0 +1,24 @@
+"""Describes a learner's jitted programs, so that they can be compiled early."""
+
+from collections.abc import Hashable
+from typing import Any, NamedTuple
+
+import jax
+
+
+class Program(NamedTuple):
+  """A jitted function of a learner, and abstract arguments for it."""
+
+  name: str
+  function: jax.stages.Wrapped
+  args: tuple[Any, ...]
+
+  @property
+  def key(self) -> Hashable:
+    """Programs with equal keys share one compilation."""
+    leaves, structure = jax.tree.flatten(self.args)
+    return self.function, structure, tuple(leaves)
+
+  def lower(self) -> jax.stages.Lowered:
+    """Lowers the program without allocating an array."""
+    return self.function.lower(*self.args)
