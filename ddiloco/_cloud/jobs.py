@@ -7,6 +7,7 @@ import signal
 from collections.abc import Sequence
 
 from ddiloco._cloud import placement
+from ddiloco.live._restarts.policy import FINAL_CODES
 from ddiloco.report.workdir import RESOLVED
 from ddiloco.types import Exit
 
@@ -15,8 +16,7 @@ _ROLE_MAX = len("-learner-999")
 # gcluster makes every other exit code final. 128 is a container that could not
 # start, and 255 one whose node has restarted.
 RESTART_CODES = (
-  int(Exit.FAILED),
-  int(Exit.STOPPED),
+  *(int(code) for code in Exit if code not in FINAL_CODES),
   *range(128, 128 + signal.SIGSYS + 1),
   255,
 )

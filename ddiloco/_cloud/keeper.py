@@ -20,10 +20,10 @@ from ddiloco._cloud.deployment import (
 )
 from ddiloco._cloud.gcloud import Gcloud, GcloudError
 from ddiloco.engine.ports import ExchangeError
+from ddiloco.live._restarts.policy import FINAL_CODES
 from ddiloco.live.log import logger
 from ddiloco.types import Exit
 
-FINAL_CODES = (Exit.USER_ERROR, Exit.SUPERSEDED, Exit.DAMAGED)
 _FAILURES_MAX = 3  # in a row, of an island's slices
 _BACKOFF_POLLS, _BACKOFF_MAX_S = 4, 1800.0
 _LAST_CHECKPOINT_S = 600.0  # for learners to exit after the last round

@@ -11,17 +11,14 @@ from ddiloco._cloud import staging
 from ddiloco._cloud.deployment import EVALUATOR, Ending, Record
 from ddiloco._cloud.gcloud import Gcloud
 from ddiloco._cloud.host import Host, tolerant
-from ddiloco._cloud.keeper import FINAL_CODES
+from ddiloco._cloud.shared_progress import SharedProgress
 from ddiloco.config import learner_value
+from ddiloco.live._restarts.policy import FINAL_CODES, Policy
 from ddiloco.live.children import PARENT_VARIABLE
 from ddiloco.live.log import logger
 from ddiloco.report.workdir import EVALUATIONS
 from ddiloco.types import Exit
 
-# A process that has run for this long has got past compiling its step.
-_HEALTHY_S = 900.0
-# The hosts of an island must meet again within live.start_deadline_s.
-_BACKOFF_MAX_S = 60.0
 _ORPHAN_POLLS = 80  # without a sign of the keeper: 20 minutes by default
 _ORPHAN_LEAST_S = 60.0
 _LOOK_S = 0.2
@@ -34,6 +31,7 @@ class Service:
     self._host, self._deployment = host, host.deployment
     self._stopping = threading.Event()
     self._ending: Ending | None = None
+    self._progress = SharedProgress(host)
     self._reported = False
     self._beat_s = 0.0  # by the keeper's clock
     self._heard_s = self._tended_s = time.monotonic()
@@ -50,24 +48,22 @@ class Service:
 
   def _supervise(self) -> Ending | None:
     """Restarts the process with back-off; None if the machine shuts down."""
-    live, failures = self._host.config.live, 0
+    live, restarts = self._host.config.live, 0
+    policy = Policy(live.restart_limit, live.restart_backoff_s)
     while not self._stopping.is_set():
-      started_s = time.monotonic()
       code = self._run_once()
       if self._stopping.is_set():
         break
       if code == Exit.OK:
         return Ending(code, "it has finished")
-      if time.monotonic() - started_s > _HEALTHY_S:
-        failures = 0
-      failures += 1
-      if code in FINAL_CODES or failures > live.restart_limit:
+      restart = policy.decide(restarts, progressed=self._progress.collect())
+      if code in FINAL_CODES or restart is None:
+        failures = restarts + 1 if restart is None else restart.number
         lines = self._host.log_tail().decode(errors="replace").splitlines()
         last = lines[-1][:1000] if lines else ""
         times = f" ({failures} failures in a row)" * (failures > 1)
         return Ending(code, f"it exited with code {code}{times}: {last}")
-      delay_s = live.restart_backoff_s * 2 ** min(failures - 1, 20)
-      delay_s = min(delay_s, _BACKOFF_MAX_S)
+      restarts, delay_s = restart
       logger.warning("exit code %d; restarting in %g s", code, delay_s)
       self._pause(delay_s)
     return None
@@ -88,6 +84,7 @@ class Service:
     # With tpu named, JAX fails where it would fall back to the CPU.
     environment = {"JAX_PLATFORMS": "tpu,cpu", **os.environ}
     environment[PARENT_VARIABLE] = str(os.getpid())
+    environment |= self._progress.marker.environment
     with subprocess.Popen(self._command(), env=environment) as process:
       while process.poll() is None and not self._stopping.is_set():
         self._pause(_LOOK_S)
@@ -102,8 +99,9 @@ class Service:
         self._tend()
 
   def _tend(self) -> None:
-    """Uploads the log and the ending, and looks for the keeper."""
+    """Uploads progress, the log and the ending, and looks for the keeper."""
     host = self._host
+    self._progress.publish()
     host.upload_log()
     if host.service == EVALUATOR:
       host.upload_result(EVALUATIONS)

@@ -35,6 +35,11 @@ def ending_key(launch: str, role: str, attempt: int) -> str:
   return f"{launch}/endings/{role}.{attempt}.json"
 
 
+def progress_key(launch: str, role: str, attempt: int) -> str:
+  """The key of a value that changes when a new process makes progress."""
+  return f"{launch}/progress/{role}.{attempt}"
+
+
 def logs_key(launch: str) -> str:
   """The prefix of a launch's logs, which are named SERVICE.ATTEMPT.HOST.log."""
   return f"{launch}/logs/"

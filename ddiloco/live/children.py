@@ -15,6 +15,8 @@ from typing import Any
 
 from ddiloco import _shipped
 from ddiloco.config import LiveConfig
+from ddiloco.live._restarts import progress
+from ddiloco.live._restarts.policy import FINAL_CODES, Policy
 from ddiloco.live.log import logger
 from ddiloco.report.workdir import JOURNAL, append_line, merges, read_lines
 from ddiloco.types import Exit
@@ -23,8 +25,6 @@ PARENT_VARIABLE = "DDILOCO_PARENT_PID"
 STOP_S = 8.0  # for a graceful end; then SIGKILL
 _LOOK_S = 0.05
 _KEEP_S = 0.5  # between looks that take time from a learner
-_HEALTHY_S = 60.0  # alive this long, earlier restarts are forgiven
-_FINAL = (Exit.OK, Exit.USER_ERROR, Exit.DAMAGED)  # the next would end alike
 
 
 class Journal:
@@ -89,6 +89,12 @@ class Child:
   ended_s: float = 0.0  # when that was
   ready: bool = False
   stopping: bool = False  # its end was asked for
+  progressed: bool = False  # whether the process that ended last made progress
+
+  @property
+  def marker(self) -> progress.Marker:
+    """Where its process reports progress."""
+    return progress.Marker(self.log.with_suffix(".progress"))
 
   @property
   def learner(self) -> int | None:
@@ -108,6 +114,8 @@ class Child:
 
   def start(self, journal: Journal) -> None:
     """Starts a process."""
+    self.marker.clear()  # A launcher that was killed may have left it.
+    self.environment = self.environment | self.marker.environment
     self.process = self.begin(self)
     self.started_s, self.restart_s = time.monotonic(), None
     self.ready = self.stopping = False
@@ -123,6 +131,7 @@ class Child:
     if self.process is None or self.process.poll() is None:
       return None
     self.code, self.ended_s = self.process.returncode, time.monotonic()
+    self.progressed = self.marker.clear()
     journal.write(
       "exit",
       who=self.name,
@@ -134,8 +143,8 @@ class Child:
     return self.code
 
   def forgive(self) -> None:
-    """Forgets earlier restarts if the last process has lived long enough."""
-    if self.started_s and time.monotonic() - self.started_s > _HEALTHY_S:
+    """Forgets earlier restarts if the last process made progress."""
+    if self.progressed:
       self.restarts = 0
 
   def count_restart(self, live: LiveConfig) -> float | None:
@@ -143,11 +152,12 @@ class Child:
 
     None means that the limit is reached, and the role is to be given up.
     """
-    self.forgive()
-    if self.restarts >= live.restart_limit:
+    policy = Policy(live.restart_limit, live.restart_backoff_s)
+    restart = policy.decide(self.restarts, progressed=self.progressed)
+    if restart is None:
       return None
-    self.restarts += 1
-    return live.restart_backoff_s * 2 ** (self.restarts - 1)
+    self.restarts = restart.number
+    return restart.delay_s
 
   def send(self, number: signal.Signals) -> None:
     """Sends a signal, if there is a process to get it."""
@@ -220,7 +230,7 @@ class OwnSyncer:
         if self._stop.wait(_KEEP_S):
           end_all([child], self._journal, STOP_S)
           return
-      delay_s = None if code in _FINAL else child.count_restart(live)
+      delay_s = None if code in FINAL_CODES else child.count_restart(live)
       if delay_s is None:
         if code != Exit.OK:
           self.error = (

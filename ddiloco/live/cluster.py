@@ -5,11 +5,13 @@ the supervisor's affair, as on one machine. An actor on a node starts our
 ordinary process there and waits for its end.
 """
 
+import contextlib
 import functools
 import os
 import signal
 import socket
 import threading
+import time
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -25,6 +27,7 @@ from ddiloco.report.workdir import RESOLVED
 _CPU, _GPU, _TPU = "CPU", "GPU", "TPU"
 _PLATFORMS = {_GPU: "cuda,cpu", _TPU: "tpu,cpu"}
 _SLICE, _WORKER = "ray.io/tpu-slice-name", "ray.io/tpu-worker-id"  # labels
+_PROGRESS_POLL_S, _PROGRESS_REPLY_S = 0.1, 2.0
 
 
 class Need(NamedTuple):
@@ -183,10 +186,20 @@ class _Host:
       (folder / RESOLVED).write_text(config)
     if os.environ.get("JAX_PLATFORMS"):  # The node's own choice wins.
       role.environment.pop("JAX_PLATFORMS", None)
+    role.marker.clear()
+    role.environment |= role.marker.environment
     role.process = start_here(role)
     self._role = role
     self._started.set()
     return role.process.wait(), role.last_words()
+
+  def wait_for_progress(self) -> bool:
+    """True as soon as the process makes progress; False if it ends first."""
+    self._started.wait()
+    process, path = self._role.process, self._role.marker.path
+    while process.returncode is None and not path.exists():
+      time.sleep(_PROGRESS_POLL_S)
+    return path.exists()
 
   def pid(self) -> int:
     """The process's id, once it has started."""
@@ -207,6 +220,7 @@ class RemoteProcess:
     self._cluster, self._config, self._role = cluster, config, role
     self._hosts: list[Any] = []
     self._ended: list[Any] = []  # of each, what `_Host.run` returns
+    self._progress: ray.ObjectRef | None = None
     self.pid = 0  # unknown yet
     self.returncode: int | None = None
     self._look_for_room()
@@ -242,6 +256,8 @@ class RemoteProcess:
       arguments = [*role.arguments, *which]
       copy = Child(role.name, arguments, role.log, role.niceness, environment)
       self._ended.append(host.run.remote(copy, config))
+    # It is asked for now, so that the reply outlives a node that is lost.
+    self._progress = self._hosts[0].wait_for_progress.remote()
     self.pid = _result(self._hosts[0].pid.remote(), 0)
 
   def poll(self) -> int | None:
@@ -266,6 +282,10 @@ class RemoteProcess:
 
   def _end(self, code: int) -> None:
     self.returncode = code
+    if self._progress is not None:
+      with contextlib.suppress(ray.exceptions.RayError):
+        if ray.get(self._progress, timeout=_PROGRESS_REPLY_S):
+          self._role.marker.set()
     for host in self._hosts:
       ray.kill(host)
     self._hosts, self._ended = [], []

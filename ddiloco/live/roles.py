@@ -15,6 +15,7 @@ from ddiloco.engine.learner_life import LearnerLife
 from ddiloco.engine.syncer_life import LeaseTaken, SyncerLife
 from ddiloco.engine.telemetry import LearnerTelemetry, SyncerTelemetry
 from ddiloco.live import memory
+from ddiloco.live._restarts import progress
 from ddiloco.live.children import on_signals
 from ddiloco.live.island import Island, describe
 from ddiloco.live.led import Follower, LedCompute
@@ -25,7 +26,7 @@ from ddiloco.protocol import keys
 from ddiloco.protocol import learner as learner_machine
 from ddiloco.protocol import syncer as syncer_machine
 from ddiloco.protocol.learner import DIVERGED, SUPERSEDED
-from ddiloco.protocol.learner_types import FetchFailed, StepDone
+from ddiloco.protocol.learner_types import CommitSeen, FetchFailed, StepDone
 from ddiloco.protocol.messages import Member
 from ddiloco.protocol.rules import COMPLETED
 from ddiloco.protocol.schedule import make_schedule
@@ -106,6 +107,8 @@ def _live_learner(setup: Setup, learner: int, claimed: Member | None) -> Exit:
 
   def observe(actor: Actor, event: object, busy_ns: int) -> None:
     telemetry.observe(actor, event, busy_ns)
+    if isinstance(event, CommitSeen) and event.counted_attempt:
+      progress.report()
     if isinstance(event, FetchFailed):
       say_seldom(f"round {event.round} was not downloaded: {event.reason}")
     if count and isinstance(event, StepDone):
@@ -186,6 +189,8 @@ def _live_syncer(setup: Setup, life: SyncerLife) -> SyncerState | None:
     nonlocal telemetry
     if isinstance(event, Committed):
       first_rounds.committed()
+      if event.won:
+        progress.report()
     if telemetry is None:
       shard = actor.rules.shard_of(actor.state.epoch)
       telemetry = SyncerTelemetry(setup.config.live, setup.workdir, shard)

@@ -188,8 +188,8 @@ class Supervisor:
 
   def _restart(self, child: Child, code: int) -> Status | None:
     live = self.config.live
-    child.forgive()
     if child.back_s is not None:
+      child.forgive()
       child.restart_s, child.back_s = child.back_s, None
       self.say(f"{child.name} {_cause(code)}, as scripted; the others continue")
       return None

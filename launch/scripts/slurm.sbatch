@@ -19,8 +19,8 @@ CONFIG=${CONFIG:-tpu:first_run}
 WORKDIR=${WORKDIR:-$HOME/runs/run} # on a disk that all nodes see
 EXCHANGE=${EXCHANGE:-$WORKDIR/exchange}
 LEARNERS=${LEARNERS:-4}
-RESTARTS=${RESTARTS:-5}    # after failures in a row
-BACKOFF_S=${BACKOFF_S:-10} # before the first restart; it doubles each time
+RESTARTS=${RESTARTS:-5}    # in a row without progress
+BACKOFF_S=${BACKOFF_S:-10} # before the first restart; it doubles up to 60 s
 
 flags=(
   "--config=$CONFIG" "--exchange=$EXCHANGE" "--workdir=$WORKDIR"
@@ -33,17 +33,8 @@ fi
 
 # Runs a job step until it has finished, is stopped (4), or cannot go on.
 supervise() {
-  local failures=0 started code
-  while true; do
-    started=$SECONDS
+  python -m ddiloco.live._restarts.loop "$RESTARTS" "$BACKOFF_S" "$WORKDIR" \
     srun "$@"
-    code=$?
-    case $code in 0 | 2 | 3 | 4 | 5) return "$code" ;; esac
-    ((SECONDS - started > 900)) && failures=0
-    ((failures >= RESTARTS)) && return "$code"
-    echo "Exit code $code; restarting in $((BACKOFF_S << failures)) s." >&2
-    sleep $((BACKOFF_S << failures++))
-  done
 }
 
 if [ "$SLURM_ARRAY_TASK_ID" = 0 ]; then

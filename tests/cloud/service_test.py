@@ -2,9 +2,12 @@
 
 import io
 import os
+import shutil
 import signal
 import tarfile
 import threading
+import time
+import types
 
 import pytest
 
@@ -12,6 +15,7 @@ from ddiloco._cloud import bundle, service, staging
 from ddiloco._cloud.deployment import Deployment, Ending, Machine
 from ddiloco._cloud.gcloud import Gcloud
 from ddiloco._cloud.host import Host
+from ddiloco._cloud.shared_progress import SharedProgress
 from ddiloco.config import Config
 from tests.live.processes import wait_for
 
@@ -75,6 +79,34 @@ def test_restarts_back_off_and_end(host, caplog, end, code, starts):
   assert ending(host).code == code
   assert len((host.root / "starts").read_text()) == starts
   assert ("restarting in 0.02 s" in caplog.text) == (starts == 3)
+
+
+def test_progress_resets_the_count_and_age_does_not(host, monkeypatch):
+  starts = host.root / "starts"
+  starts.touch()
+  # By the service's clock, each process runs for an hour.
+  clock = types.SimpleNamespace(
+    monotonic=lambda: time.monotonic() + 3600 * starts.stat().st_size,
+    sleep=time.sleep,
+  )
+  monkeypatch.setattr(service, "time", clock)
+  monkeypatch.setattr(service, "_ORPHAN_LEAST_S", 1e9)
+  script = 'echo >> starts; [ "$(wc -l < starts)" -le 4 ]'
+  script += ' && touch "$DDILOCO_PROGRESS_FILE"; kill -9 $$'
+  serve(host, script, lambda: ending(host))
+  assert starts.stat().st_size == 4 + 2
+  assert ending(host).code == -9 and "3 failures" in ending(host).reason
+
+
+def test_all_hosts_of_an_island_learn_of_its_progress_once(host):
+  root = host.root / "other"
+  shutil.copytree(host.workdir, root / "workdir")
+  shutil.copy(host.root / "deployment.json", root)
+  hosts = [SharedProgress(x) for x in (host, Host(root, "learner-1", 1))]
+  for _ in range(2):
+    assert [x.collect() for x in hosts] == [False, False]
+    hosts[0].marker.set()
+    assert [x.collect() for x in hosts] == [True, True]
 
 
 def test_a_shutdown_stops_the_role_and_is_no_ending(host):

@@ -69,11 +69,17 @@ def test_jax_is_told_of_all_gpus(tmp_path):
     ("5", 1, False),
     ("139 1 4", 3, True),
     ("1 1 1 1 1 1 1", 6, False),
+    ("1 1 1 9 1 1 1 1 1 1", 9, False),
+    ("9 9 9 9 9 9 9 0", 8, False),
   ],
 )
 def test_exit_codes(tmp_path, codes, starts, requeued):
+  # A step that exits with 9 has made progress before.
+  report = "from ddiloco.live._restarts import progress; progress.report()"
   programs = {
-    "srun": f'set -- {codes}; shift "$(wc -l <runs)"; echo >>runs; exit "$1"',
+    "srun": f'set -- {codes}; shift "$(wc -l <runs)"; echo >>runs\n'
+    f'[ "$1" = 9 ] && python -c "{report}"; exit "$1"',
+    "python": f'PYTHONPATH="{processes.ROOT}" exec "{sys.executable}" "$@"',
     "scontrol": 'echo "$@"',
   }
   for name, text in programs.items():

@@ -159,24 +159,19 @@ def test_a_role_looks_for_its_launcher(parent, code):
   assert done.returncode == code
 
 
-@pytest.mark.parametrize("healthy_s", [0.0, 1e6])
+@pytest.mark.parametrize("progresses", [True, False])
 def test_a_loops_syncer_is_given_up_only_for_failures_in_a_row(
-  tmp_path, monkeypatch, healthy_s
+  tmp_path, monkeypatch, progresses
 ):
-  failing = [
-    sys.executable,
-    "-S",
-    "-c",
-    "print('no luck'); raise SystemExit(9)",
-  ]
+  script = 'touch "$DDILOCO_PROGRESS_FILE"; ' * progresses
+  failing = ["sh", "-c", f"{script}echo no luck; exit 9"]
   monkeypatch.setattr(children._shipped, "python", lambda: failing)
-  monkeypatch.setattr(children, "_HEALTHY_S", healthy_s)
   monkeypatch.setattr(children, "_KEEP_S", 0.005)
   live = LiveConfig(restart_limit=2, restart_backoff_s=0.0)
   journal = Journal(tmp_path)
   with contextlib.closing(children.OwnSyncer(live, tmp_path, [])) as syncer:
     wait_for("ends", lambda: syncer.error or len(journal.lines("exit")) > 5)
-  if healthy_s:
+  if not progresses:
     assert len(journal.lines("exit")) == 3
     assert "exit code 9" in syncer.error and "no luck" in syncer.error
   else:

@@ -376,10 +376,27 @@ def test_the_second_learner_waits_for_the_first_ones_programs(world):
   assert order.index(("start", "evaluator")) > last
 
 
-def test_restarts_are_forgiven_after_a_healthy_while(world, monkeypatch):
-  monkeypatch.setattr("ddiloco.live.children._HEALTHY_S", 0.0)
+def test_a_learner_that_runs_for_hours_without_progress_is_given_up(world):
   world = world(quorum=2)
-  world.scripts["learner 1"] = fails(1)
+  child_name = "learner 1"
+  (world.workdir / f"{child_name}.progress").touch()  # of an earlier launcher
+
+  def crash_when_old():
+    child = world.child(child_name)
+    if child.running and child.ready:  # It has even taken steps.
+      child.started_s -= 3 * 3600
+      child.send(signal.SIGKILL)
+
+  world.watch = crash_when_old
+  assert world.run() == (Status.FAILED, Exit.FAILED)
+  assert [x["code"] for x in world.lines("exit", child_name)] == [-9] * 3
+  assert world.lines("give_up", child_name)
+
+
+def test_restarts_are_forgiven_after_progress(world):
+  world = world(quorum=2)
+  report = "import os; open(os.environ['DDILOCO_PROGRESS_FILE'], 'w').close()"
+  world.scripts["learner 1"] = f"{report}; {fails(1)}"
   world.when(lambda: len(world.lines("exit", "learner 1")) > 4, world.complete)
   assert world.run() == (Status.COMPLETED, Exit.OK)
   assert world.lines("give_up") == []
