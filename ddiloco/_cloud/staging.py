@@ -11,6 +11,7 @@ import msgspec
 import tensorstore
 
 from ddiloco._cloud import placement
+from ddiloco.engine._stores import errors, opening
 from ddiloco.engine.ports import ExchangeError
 
 CODE, DEPLOYMENT = "code.tar.gz", "deployment.json"
@@ -52,7 +53,7 @@ class Staging:
     self.url = url_of(exchange)
     bucket = f"gs://{placement.bucket_of(exchange)}/"
     self._prefix = f"{self.url.removeprefix(bucket)}/"
-    self._store = tensorstore.KvStore.open(bucket).result()
+    self._store = opening.open_store(bucket)
 
   def get(self, key: str) -> bytes | None:
     """An object's bytes; None if there is no such object."""
@@ -93,7 +94,7 @@ class Staging:
       return future.result(timeout=_DEADLINE_S + size / _LEAST_BYTES_PER_S)
     except (ValueError, OSError) as error:
       future.cancel()
-      reason = str(error).partition(" [")[0] or "no response"
+      reason = errors.describe(error)
       raise ExchangeError(
         f"{self.url} cannot be used: {reason}. Check your permissions on the "
         "bucket. On your own machine, run `gcloud auth application-default "

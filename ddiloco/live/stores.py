@@ -22,9 +22,9 @@ from typing import Any
 
 import tensorstore as ts
 
-from ddiloco.engine import _s3
+from ddiloco.engine._stores import errors, opening, s3
 
-FORMS = _s3.FORMS
+FORMS = s3.FORMS
 LOCK_TIMEOUT_S = 2.0  # then a lock of `lockfile` is looked at ...
 LOCK_STALE_S = 10.0  # ... and broken, if nothing has changed for so long
 LOCK_SUFFIX = ".__lock"  # of an object's file while it is being written
@@ -37,24 +37,8 @@ _SETTINGS = {
   "s3_request_retries": _NO_RETRIES,
 }
 _CONTEXT = ts.Context(_SETTINGS)
-# Without an explicit limit, all contexts of a process share one queue.
-_QUEUES = (
-  "gcs_request_concurrency",
-  "s3_request_concurrency",
-  "file_io_concurrency",
-  "data_copy_concurrency",
-)
 _RECORD_REQUESTS = 64
 _BULK_REQUESTS = 256  # above the limit of `scheduler`, which alone decides
-
-# A connection on which nothing moves for so long is given up and tried anew.
-_STALLED = {
-  "TENSORSTORE_CURL_LOW_SPEED_LIMIT_BYTES": "1",
-  "TENSORSTORE_CURL_LOW_SPEED_TIME_SECONDS": "10",
-}
-# HTTP/2 would put up to four requests on one connection, where a record waits
-# behind parts, and parts share the bandwidth of a single stream.
-_UNSHARED = {"TENSORSTORE_HTTP2_MAX_CONCURRENT_STREAMS": "1"}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -76,20 +60,16 @@ class Address:
 
     The pair has request queues of its own, sized for records or for `bulk`.
     """
-    for name, value in (_STALLED | _UNSHARED).items():
-      os.environ.setdefault(name, value)
     # One of its own, or TensorStore would hand out the driver that is open,
     # with the credentials it has.
     parent = ts.Context(_SETTINGS) if self.is_remote else _CONTEXT
-    limit = {"limit": _BULK_REQUESTS if bulk else _RECORD_REQUESTS}
-    context = ts.Context(dict.fromkeys(_QUEUES, limit), parent)
+    limit = _BULK_REQUESTS if bulk else _RECORD_REQUESTS
     try:
-      fast, durable = (
-        ts.KvStore.open(spec, context=context).result()
-        for spec in (self.fast, self.durable)
+      fast, durable = opening.open_specs(
+        self.fast, self.durable, requests=limit, parent=parent
       )
     except ValueError as error:
-      reason = str(error).partition(" [")[0]
+      reason = errors.describe(error)
       raise ValueError(
         f"{self.url!r} names no exchange ({reason}); use {FORMS}"
       ) from error
@@ -108,18 +88,14 @@ def parse(url: str, locking: str, sync: str) -> Address:
       lock["acquire_timeout"] = f"{LOCK_TIMEOUT_S}s"
     fast, durable = (
       {
-        "driver": "file",
-        "path": directory.rstrip("/") + "/",
+        **opening.make_spec(directory),
         "file_io_sync": forced,
         "file_io_locking": lock,
       }
       for forced in (sync == "all", sync != "none")
     )
     return Address(url, directory, fast, durable)
-  if url.startswith("s3:"):
-    spec = _s3.spec(url)
-  else:
-    spec = url.rstrip("/") + "/"
+  spec = opening.make_spec(url)
   return Address(url, None, spec, spec)
 
 

@@ -19,10 +19,11 @@ import msgspec
 
 from ddiloco.config import Config, ConfigError, DataConfig
 from ddiloco.engine._data import data_record
+from ddiloco.engine._stores import errors, opening
 from ddiloco.lm import documents
 from ddiloco.lm._hf import chat
 from ddiloco.lm._tokens import manifest as manifest_lib
-from ddiloco.lm._tokens import stream_writer, token_files
+from ddiloco.lm._tokens import stream_writer
 from ddiloco.lm._tokens.manifest import (
   MANIFEST,
   digest,  # noqa: F401
@@ -139,7 +140,7 @@ class Bucket:
     """
     self._url, self._folder = url, folder
     with self._explained():
-      self._store = token_files.open_store(url)
+      self._store = opening.open_store(url)
       if self._store.read(folder + MANIFEST).result().value:
         raise ValueError("it has tokens already")
       self._store[folder + _MADE_OF] = b"trial"
@@ -166,7 +167,7 @@ class Bucket:
     try:
       yield
     except ValueError as error:  # whatever TensorStore has to say
-      cause = str(error).partition(" [")[0]
+      cause = errors.describe(error)
       raise ConfigError(
         f"--output={self._url} cannot be written: {cause}. Check the bucket "
         "and your rights, or name another folder."

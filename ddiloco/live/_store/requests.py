@@ -14,13 +14,14 @@ from typing import Protocol, TypeVar
 
 import tensorstore as ts
 
+from ddiloco.engine._stores import errors as store_errors
+from ddiloco.engine._stores.errors import Remedy
 from ddiloco.engine.ports import ExchangeError, ExchangeRefused, Item
-from ddiloco.live import store_errors, stores
+from ddiloco.live import stores
 from ddiloco.live._store import bulk as bulk_lib
 from ddiloco.live._store import parts
 from ddiloco.live._store.pauses import Pauses
 from ddiloco.live._store.scheduler import Transfer
-from ddiloco.live.store_errors import Remedy
 from ddiloco.live.stores import Locks, Place
 from ddiloco.protocol import keys
 
@@ -235,7 +236,7 @@ class _Operation:
         before = f"; before that: {self._cause}" if self._cause else ""
         raise self._expired(f"no reply{before}") from error
       except store_errors.STORE_ERRORS as error:
-        if self._ranged and store_errors._is_bad_range(str(error)):
+        if self._ranged and store_errors.is_bad_range(str(error)):
           raise bulk_lib.NoSuchRange from error
         self.heal(str(error))
 
@@ -272,7 +273,7 @@ class _Operation:
     if remedy is Remedy.NONE:
       raise self._error(f"{cause} (retrying cannot help)", ExchangeRefused)
     now_s = time.monotonic()
-    if store_errors._is_unauthorized(message):
+    if store_errors.is_unauthorized(message):
       self._rejected_s.append(now_s)
     else:
       self._rejected_s.clear()

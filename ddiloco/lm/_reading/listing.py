@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import IO, Any, NamedTuple, Protocol
 
 from ddiloco.config import ConfigError, DataConfig
-from ddiloco.engine import _s3
+from ddiloco.engine._stores import errors, opening, s3
 from ddiloco.lm._reading import splits
 from ddiloco.lm._reading.summary import Note, Skip, Summary, describe
 
@@ -121,7 +121,8 @@ class _Remote:
       return Entry(path, "missing")
 
   def children(self, path: str) -> list[Entry]:
-    own = self._files._strip_protocol(path).rstrip("/")
+    # fsspec has no public method for this.
+    own = self._files._strip_protocol(path).rstrip("/")  # noqa: SLF001
     return [
       self._entry(posixpath.join(path, posixpath.basename(name)), facts)
       for facts in self._files.ls(path, detail=True)
@@ -181,7 +182,7 @@ def locate(path: str) -> tuple[Store, str]:
     return Disk(), os.path.expanduser(path)
   if not re.match(r"s3://[^?]*\?\w+=", path):
     return _Remote(path), path
-  spec = _s3.spec(path)  # the options that an exchange's URL may have
+  spec = s3.spec(path)  # the options that an exchange's URL may have
   store = _Remote(
     path,
     endpoint_url=spec.get("endpoint"),
@@ -198,10 +199,8 @@ def has_tokens(path: str) -> bool:
     except ImportError:
       if not path.startswith(("gs://", "s3://")):
         raise
-      import tensorstore as ts  # Tokens need no client of fsspec.
-
-      spec = _s3.spec(path) if path[0] == "s" else f"{path.rstrip('/')}/"
-      start = ts.KvStore.open(spec).result().read(_MANIFEST).result().value
+      # Tokens need no client of fsspec.
+      start = opening.open_store(path).read(_MANIFEST).result().value
     else:
       manifest = posixpath.join(folder, _MANIFEST)
       if store.entry(manifest).kind != "file":
@@ -229,8 +228,8 @@ def explained(path: str) -> Iterator[None]:
     ) from error
   except Exception as error:  # each client has kinds of its own
     raise ConfigError(
-      f"data.path = {path!r} cannot be read: {error}. Check the path and your "
-      "permissions."
+      f"data.path = {path!r} cannot be read: {errors.describe(error)}. Check "
+      "the path and your permissions."
     ) from error
 
 

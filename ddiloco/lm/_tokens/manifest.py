@@ -20,6 +20,7 @@ import msgspec
 
 from ddiloco.config import ConfigError
 from ddiloco.engine._data import data_record
+from ddiloco.engine._stores import errors, opening
 from ddiloco.lm._tokens import token_files
 from ddiloco.protocol.wire import Frozen
 
@@ -141,9 +142,9 @@ class Folder:
     """The folder as a TensorStore."""
     if self._store is None:
       try:
-        self._store = token_files.open_store(self.where)
+        self._store = opening.open_store(self.where)
       except ValueError as error:
-        raise self._unreadable(token_files.cause(error)) from error
+        raise self._unreadable(errors.describe(error)) from error
     return self._store
 
   def find(self, folders: Sequence[str]) -> list[bytes | None]:
@@ -156,7 +157,7 @@ class Folder:
       reads = [store.read(name) for name in names]
       return [read.result().value or None for read in reads]
     except ValueError as error:
-      raise self._unreadable(token_files.cause(error)) from error
+      raise self._unreadable(errors.describe(error)) from error
 
   def _read_local(self, name: str) -> bytes | None:
     try:

@@ -13,11 +13,10 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from ddiloco.config import ConfigError
-from ddiloco.engine import _s3
+from ddiloco.engine._stores import errors
 
 CACHE_BYTES = 256 << 20  # of memory, for the ranges of one folder
 _ENTRY_BYTES = 2048  # that a cached range takes besides its bytes, at most
-_REQUESTS = 64  # in flight at once
 
 Pending = Callable[[], bytes]  # waits for a read, and returns its bytes
 
@@ -78,25 +77,6 @@ class Mapped:
     return lambda: mapped[start:stop]
 
 
-def open_store(where: str) -> Any:
-  """The TensorStore of a folder or a URL; raises `ValueError`."""
-  import tensorstore as ts
-
-  spec: str | dict[str, Any] = where.rstrip("/") + "/"
-  if where.startswith("s3:"):
-    spec = _s3.spec(where)
-  elif "://" not in where:
-    spec = {"driver": "file", "path": os.path.abspath(where) + "/"}
-  queues = "gcs_request", "s3_request", "file_io"
-  limits = {f"{name}_concurrency": {"limit": _REQUESTS} for name in queues}
-  return ts.KvStore.open(spec, context=ts.Context(limits)).result()
-
-
-def cause(error: ValueError) -> str:
-  """TensorStore's message without its source locations."""
-  return str(error).partition(" [")[0]
-
-
 class Remote:
   """A folder that TensorStore reads, with a cache of the last ranges used."""
 
@@ -151,7 +131,8 @@ class Remote:
       if str(error).startswith("OUT_OF_RANGE"):
         return b""
       where = shown(self.where, key[0])
-      raise OSError(f"{where} cannot be read: {cause(error)}") from error
+      cause = errors.describe(error)
+      raise OSError(f"{where} cannot be read: {cause}") from error
 
 
 def _cost(key: tuple[str, int, int]) -> int:

@@ -1,0 +1,112 @@
+"""What a store's error message means: TensorStore has no error classes.
+
+The status code opens the message, and an INVALID_ARGUMENT has none.
+"""
+
+import enum
+import errno
+import re
+
+STORE_ERRORS = (ValueError, OSError, RuntimeError, LookupError)
+
+
+class Remedy(enum.Enum):
+  """What may help after an error."""
+
+  RETRY = "retry"
+  RENEW = "renew"  # retry with fresh credentials
+  RENEW_ONCE = "renew once"  # they may be fresher by now; else nothing
+  NONE = "none"
+
+
+_ERRNO = re.compile(r"os_error_code='(\d+)'")
+_STATUS = re.compile(r"http_response_code='(\d+)'")
+# Details of a reply, in no order; some have tokens in them.
+_DETAILS = re.compile(r" \[(?:http_response|x-amz)[\w-]*='.*", re.DOTALL)
+_ATTACHMENTS = re.compile(r" \[[\w -]+(?:\[\d+\])?='.*", re.DOTALL)
+_DRIVER_RETRIES = re.compile(r"All 0 retry attempts failed: ")
+
+# ABORTED: a server or the network has failed, to gs and s3; RESOURCE_EXHAUSTED:
+# a full disk, too many requests; UNKNOWN: EIO among others.
+_TRANSIENT_CODES = frozenset(
+  "ABORTED CANCELLED DATA_LOSS DEADLINE_EXCEEDED INTERNAL RESOURCE_EXHAUSTED"
+  " UNAVAILABLE UNKNOWN".split()
+)
+# Of a directory that another process cleans meanwhile.
+_CLEANED = {errno.ENOENT, errno.EBUSY, errno.ENOTEMPTY}
+# Of a file system that is away, or takes no writes for now: as a disk can be
+# freed, a limit (EFBIG, of ulimit -f) can be lifted.
+_AWAY = {errno.EFBIG, errno.EROFS, errno.ENOTCONN, errno.ESTALE}
+_EXPIRED = re.compile(
+  r"\b(ExpiredToken|RequestExpired|TokenRefreshRequired|UNAUTHENTICATED)"
+)
+# Amazon is asked where a bucket is before the first request; any failure of
+# that says this.
+_NO_REGION = "Failed to resolve aws_region"
+_LOCK_HELD = "Failed to open lock file"  # of file_locking=lockfile, in time
+_CANNOT_LOCK = re.compile(
+  r"lock.*os_error_code='(?:22|37|38|95)'",  # EINVAL ENOLCK ENOSYS EOPNOTSUPP
+  re.DOTALL | re.IGNORECASE,
+)
+
+
+def remedy(message: str) -> Remedy:
+  """What may help after an error with this message."""
+  if _EXPIRED.search(message) or _status(message) == "401":
+    return Remedy.RENEW
+  match = _ERRNO.search(message)
+  number = int(match[1]) if match else 0
+  if number in _CLEANED | _AWAY or _NO_REGION in message:
+    return Remedy.RETRY
+  code = message.partition(":")[0]
+  if code in _TRANSIENT_CODES:
+    return Remedy.RETRY
+  if code == "PERMISSION_DENIED" and not number:
+    return Remedy.RENEW_ONCE
+  return Remedy.NONE
+
+
+def is_unauthorized(message: str) -> bool:
+  """Whether the server did not accept the credentials at all."""
+  return _status(message) == "401" or message.startswith("UNAUTHENTICATED")
+
+
+def is_bad_range(message: str) -> bool:
+  """Whether a byte range exceeds the object, or the server ignored it."""
+  if _ERRNO.search(message):
+    return False
+  return (
+    message.startswith("OUT_OF_RANGE")
+    or _status(message) == "416"
+    or "was ignored by server" in message
+  )
+
+
+def is_held_lock(message: str) -> bool:
+  """Whether somebody, perhaps dead, holds the lock of the key."""
+  return _LOCK_HELD in message and message.startswith("DEADLINE_EXCEEDED")
+
+
+def cannot_lock(message: str) -> bool:
+  """Whether the file system has no such locks."""
+  return _CANNOT_LOCK.search(message) is not None
+
+
+def readable(message: str) -> str:
+  """The message without what only a debugger wants, and without tokens."""
+  text = _DRIVER_RETRIES.sub("", _DETAILS.sub("", message))
+  status = _status(message)
+  return f"{text} (HTTP {status})" if status else text
+
+
+def describe(error: Exception) -> str:
+  """The cause for a user's message, without TensorStore's attachments."""
+  message = str(error)
+  text = readable(_ATTACHMENTS.sub("", message)) or "no response"
+  status = _status(message)
+  return f"{text} (HTTP {status})" if status else text
+
+
+def _status(message: str) -> str | None:
+  match = _STATUS.search(message)
+  return match[1] if match else None
