@@ -220,7 +220,7 @@ class RemoteProcess:
     self._cluster, self._config, self._role = cluster, config, role
     self._hosts: list[Any] = []
     self._ended: list[Any] = []  # of each, what `_Host.run` returns
-    self._progress: ray.ObjectRef | None = None
+    self._progress: Any = None  # what `_Host.wait_for_progress` returns
     self.pid = 0  # unknown yet
     self.returncode: int | None = None
     self._look_for_room()

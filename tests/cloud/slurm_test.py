@@ -92,7 +92,7 @@ def test_exit_codes(tmp_path, codes, starts, requeued):
   result = subprocess.run(
     ["bash", SCRIPT],
     cwd=tmp_path,
-    env=variables | {"BACKOFF_S": "0"},
+    env=variables | {"BACKOFF_S": "0", "WORKDIR": str(tmp_path / "work")},
     capture_output=True,
     text=True,
   )

@@ -17,10 +17,10 @@ def test_a_path_and_its_url_name_the_exchanges_folder(tmp_path):
 def test_a_cause_keeps_a_path_with_brackets(tmp_path):
   file = tmp_path / "notes [1]"
   file.touch()
-  with pytest.raises(ValueError, match="source locations") as caught:
+  with pytest.raises(ValueError, match="os_error_code") as caught:
     opening.open_store(f"{file}/folder")["key"] = b"value"
   cause = errors.describe(caught.value)
-  assert str(file) in cause and "source locations" not in cause
+  assert str(file) in cause and "os_error_code" not in cause
 
 
 def test_a_cause_has_the_status_of_a_reply_but_not_its_body():

@@ -1,0 +1,51 @@
+"""Progress on a Ray node, with a real process and threads in Ray's place."""
+
+import dataclasses
+import types
+from concurrent import futures
+from unittest import mock
+
+import pytest
+
+from ddiloco.config import Config
+from ddiloco.live import cluster
+from ddiloco.live.children import Child, Journal
+from tests.live.processes import wait_for
+
+
+@pytest.mark.live
+@pytest.mark.parametrize("progresses", [True, False])
+def test_progress_reaches_a_launcher_with_another_disk(
+  tmp_path, monkeypatch, progresses
+):
+  host = cluster._Host.__ray_actor_class__()
+  pool = futures.ThreadPoolExecutor(4)
+
+  def run(role, config):
+    log = tmp_path / "node/logs/syncer.log"
+    return host.run(dataclasses.replace(role, log=log), config)
+
+  actor = mock.Mock()
+  handle = actor.options().remote()
+  handle.run.remote = lambda *args: pool.submit(run, *args)
+  handle.pid.remote = lambda: pool.submit(host.pid)
+  handle.wait_for_progress.remote = lambda: pool.submit(host.wait_for_progress)
+  node = {"NodeID": "a" * 56, "NodeManagerHostname": "a", "Alive": True}
+  ray = types.SimpleNamespace(
+    init=lambda **_: None,
+    nodes=lambda: [node | {"Resources": {"CPU": 1}}],
+    get=lambda future, timeout=None: future.result(),
+    wait=lambda pending, **_: futures.wait(pending, timeout=0),
+    kill=lambda _: pool.shutdown(),
+    exceptions=cluster.ray.exceptions,
+  )
+  monkeypatch.setattr(cluster, "_Host", actor)
+  monkeypatch.setattr(cluster, "ray", ray)
+  (tmp_path / "config.json").write_text("{}")
+  script = "from ddiloco.live._restarts import progress; "
+  script += "progress.report(); " * progresses + "raise SystemExit(9)"
+  child = Child("syncer", ["-c", script], tmp_path / "logs/syncer.log")
+  cluster.Cluster(Config(), "auto").share_out([child])
+  child.start(Journal(tmp_path))
+  assert wait_for("its end", lambda: child.poll(Journal(tmp_path))) == 9
+  assert child.progressed == progresses
