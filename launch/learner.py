@@ -14,6 +14,7 @@ and --process; --process=auto works on Cloud TPUs, GKE and Slurm. Without
 """
 
 import os
+from collections.abc import Callable
 from typing import Any
 
 from absl import flags
@@ -41,8 +42,11 @@ COORDINATOR = flags.DEFINE_string(
 )
 
 
-def main() -> int:
-  """Joins the run and trains until it ends."""
+def main(adapt: Callable[[Any], Any] = lambda setup: setup) -> int:
+  """Joins the run and trains until it ends.
+
+  `adapt` returns the `Setup` to use. A rehearsal passes one that takes longer.
+  """
   workdir, learner, claimed = common.workdir(), LEARNER.value, None
   config = common.config(workdir)
   if learner is None:
@@ -58,7 +62,7 @@ def main() -> int:
   check_learner(config, learner)
   common.prepare_role(config, workdir, learner)
   island = join_island(config, learner)
-  setup = common.open_setup(config, workdir, learner)
+  setup = adapt(common.open_setup(config, workdir, learner))
   from ddiloco.live.roles import run_learner  # imports JAX
 
   return run_learner(setup, learner, claimed, island)

@@ -7,6 +7,9 @@ the newest commit. If syncer.shards is above 1, start one process for each shard
 with --shard, or at least as many standbys.
 """
 
+from collections.abc import Callable
+from typing import Any
+
 from absl import flags
 
 from ddiloco.config import ConfigError
@@ -22,8 +25,11 @@ SHARD = flags.DEFINE_integer(
 )
 
 
-def main() -> int:
-  """Starts or resumes the run and merges until it ends."""
+def main(adapt: Callable[[Any], Any] = lambda setup: setup) -> int:
+  """Starts or resumes the run and merges until it ends.
+
+  `adapt` returns the `Setup` to use. A rehearsal passes one that takes longer.
+  """
   memory.keep()  # first: to read the config may start threads
   workdir = common.workdir()
   config = common._config_for(workdir, creates=True)
@@ -34,7 +40,7 @@ def main() -> int:
       f"are 0 to {config.syncer.shards - 1}."
     )
   common.prepare_role(config, workdir)
-  setup = common.open_setup(config, workdir)
+  setup = adapt(common.open_setup(config, workdir))
   from ddiloco.live.roles import run_syncer
 
   return run_syncer(setup, standby=STANDBY.value, shard=shard)

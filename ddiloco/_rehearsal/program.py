@@ -2,8 +2,12 @@
 
 A step changes a few values and waits, which leaves the cores to the exchange.
 On an island of several processes it includes a collective.
+
+The planned compile time passes while JAX traces the step. So it falls wherever
+the engine first needs the compiled step, as it does for a real program.
 """
 
+import functools
 import pathlib
 import time
 from collections.abc import Sequence
@@ -75,7 +79,8 @@ class _Loss:
     return float(np.asarray(self._results)[0])
 
 
-def _step(state: State) -> tuple[State, jax.Array]:
+def _step(compile_s: float, state: State) -> tuple[State, jax.Array]:
+  time.sleep(compile_s)  # Only tracing runs this line.
   # In place, and only in one column: a whole pass would cost too much CPU.
   params = {name: x.at[:, 0].add(-1e-3) for name, x in state.params.items()}
   loss, steps = jnp.mean(next(iter(params.values())) ** 2), state.steps + 1
@@ -99,11 +104,11 @@ class Program:
     self._split = split = NamedSharding(mesh, PartitionSpec("rows"))
     self._whole = whole = NamedSharding(mesh, PartitionSpec())
     shardings = State(split, split, whole)  # type: ignore[arg-type]
+    # The stored configs of earlier releases have no compile time.
+    step = functools.partial(_step, options.get("compile_s", 0.0))
     self._step = jax.jit(
-      _step, out_shardings=(shardings, whole), donate_argnums=0
+      step, out_shardings=(shardings, whole), donate_argnums=0
     )
-    if learner is not None:  # Compiling is kept out of the measured times.
-      jax.block_until_ready(self._step(self.init()))
 
   def init(self) -> State:
     """The initial state, which is the same in every process."""

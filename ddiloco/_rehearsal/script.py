@@ -1,8 +1,8 @@
 """The stages of a rehearsal, in their order.
 
 Times run from a process's first request to the store. By then it has imported
-its libraries, met the rest of its island and compiled its train step. The
-time in which it compiles later is left out of a start and a rejoin.
+its libraries and met the rest of its island. The time in which it compiles is
+reported apart from a start and a rejoin, as in the plan.
 """
 
 import contextlib

@@ -254,7 +254,7 @@ class Stage:
     return self.wait_for(what, find)
 
   def wait_until_up(self, actor: Actor) -> float:
-    """The time of an actor's first request: it has imported and compiled."""
+    """The time of an actor's first request: it has done its imports."""
     what = f"{actor.name} to start"
     return self.wait_for_request(actor, what, lambda _: True).time_s
 

@@ -1,0 +1,22 @@
+"""The stand-in compiles when a real program does."""
+
+import dataclasses
+import time
+import types
+
+from ddiloco._rehearsal import program as program_lib
+from ddiloco.config import Config
+
+
+def test_only_the_first_step_takes_the_compile_time(tmp_path, monkeypatch):
+  slept = []
+  clock = types.SimpleNamespace(sleep=slept.append, monotonic=time.monotonic)
+  monkeypatch.setattr(program_lib, "time", clock)
+  options = {"rows": [48], "moment_rows": 48, "step_s": [0], "tokens": [1]}
+  options |= {"folder": str(tmp_path), "compile_s": 300}
+  program = program_lib.build(dataclasses.replace(Config(), options=options), 0)
+  state = program.init()
+  assert slept == []
+  for number in range(3):
+    state, _ = program.step(state, 2, number)
+    assert slept == [300]
