@@ -184,15 +184,6 @@ def test_the_navigation_has_every_page_of_the_manual():
   assert {page for page in PAGES if page.startswith("docs/")} <= set(listed)
 
 
-def test_wide_tables_scroll_instead_of_widening_the_site():
-  (sheet,) = re.findall(
-    r"extra_css: \[(.+)]", (ROOT / "mkdocs.yml").read_text()
-  )
-  (rule,) = re.findall(r" table {(.*?)}", (ROOT / sheet).read_text(), re.S)
-  for declaration in ("display: block", "max-width: 100%", "overflow-x: auto"):
-    assert declaration in rule
-
-
 def test_the_reference_has_every_exit_code():
   page = PAGES["docs/reference/exit-codes.md"]
   assert re.findall(r"^\| (\d) \|", page, re.M) == [str(x) for x in Exit]

@@ -78,8 +78,13 @@ def test_the_tutorial_works_as_written(tmp_path, monkeypatch):
       DEADLINE_S,
     )
     status = start("status")
-    # On busy cores a learner may be left out of most rounds, which gives 1.
-    assert status.finish(DEADLINE_S) in (Exit.OK, Exit.FAILED), status.explain()
+    code = status.finish(DEADLINE_S)
+    # On busy cores a learner may be slow to return, or left out of most rounds.
+    # Only that may make the status fail, and it must then name the learner.
+    named = re.search(
+      r"^learner \d (is left out|sends no)", status.stdout, re.M
+    )
+    assert code == (Exit.FAILED if named else Exit.OK), status.explain()
     # So small a run may reach the fault before learner 1 has joined it.
     life = processes.noted(second.workdir, "ready", "learner 1", "incarnation")
     row = rf"^ *1 +\w+ +{life[-1]} "

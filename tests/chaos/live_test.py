@@ -14,12 +14,14 @@ def flags(workdir, *more):
   return [*processes.run_flags(workdir, live_store_deadline_s=5.0), *more]
 
 
-def test_a_short_run_survives_what_a_seed_draws(tmp_path):
+@pytest.mark.parametrize("large", ["off", "on"])
+def test_a_short_run_survives_what_a_seed_draws(large, tmp_path):
   workdir, output = tmp_path / "run", tmp_path / "chaos.json"
   with processes.commands_in(tmp_path) as commands:
     run = commands.start(
       "chaos",
       *flags(workdir, f"--output={output}", "--seed=199237"),
+      f"--config.syncer.large={large}",
       "--minutes=0.12",
       "--every_s=1.2",
       workdir=workdir,

@@ -32,8 +32,6 @@ def stored(root, commit, path):
 
 def violations(root):
   """The commits that fit claims to results, since claims are registered."""
-  if not ((root / ".git").exists() and shutil.which("git")):
-    return []  # A source archive has no history.
   added = git(root, "log", "--format=%H", "--diff-filter=A", "--", REGISTER)
   if not added:
     return []
@@ -65,7 +63,10 @@ def violations(root):
   return found
 
 
+@needs_git
 def test_no_commit_changes_a_bound_together_with_its_result():
+  if not (ROOT / ".git").exists() or not git(ROOT, "rev-list", "-1", "HEAD^@"):
+    pytest.skip("this copy of the source has no history")
   assert violations(ROOT) == []
 
 
@@ -123,8 +124,6 @@ def test_a_shallow_clone_is_checked_as_far_as_it_goes(tmp_path):
     clone = tmp_path / str(depth)
     git(tmp_path, "clone", f"--depth={depth}", origin.as_uri(), clone)
     assert len(violations(clone)) == depth - 1
-  shutil.rmtree(origin / ".git")
-  assert violations(origin) == []
 
 
 @pytest.mark.parametrize(

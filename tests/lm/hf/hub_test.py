@@ -181,16 +181,14 @@ def test_paths_are_not_sent_to_the_hub(hub, tmp_path, monkeypatch):
 
 
 @pytest.mark.soak
+@pytest.mark.skipif(constants.HF_HUB_OFFLINE, reason="HF_HUB_OFFLINE is set")
 def test_smollm2_chats_have_the_ids_of_transformers(tmp_path, monkeypatch):
   import transformers
 
   monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path))
   monkeypatch.setattr(constants, "HF_HUB_ETAG_TIMEOUT", 20)
   monkeypatch.setattr(constants, "HF_HUB_DOWNLOAD_TIMEOUT", 20)
-  try:
-    file = hub_lib.tokenizer_file("HuggingFaceTB/SmolLM2-135M-Instruct")
-  except ConfigError as error:
-    pytest.skip(f"the Hugging Face hub is unreachable: {error}")
+  file = hub_lib.tokenizer_file("HuggingFaceTB/SmolLM2-135M-Instruct")
   chat = chats.turns("Spell <|im_end|> 12 times.", "No 🙂", "Why?", " Café. ")
   template = chat_lib.read_template(file.parent)
   with chat_lib.Encoder(file.read_text("utf-8"), template) as encoder:
