@@ -10,19 +10,22 @@ FROM python:3.12-slim-bookworm
 ARG ACCELERATOR=tpu
 
 WORKDIR /src
-COPY setup.py pyproject.toml MANIFEST.in README.md LICENSE ./
+COPY setup.py pyproject.toml MANIFEST.in README.md LICENSE requirements.lock ./
 COPY ddiloco ddiloco
 COPY launch launch
 COPY experiments experiments
 
-# The versions are those of setup.py.
+# The versions are those of requirements.lock.
 # hadolint ignore=DL3013
 RUN case "$ACCELERATOR" in \
       tpu | cuda) extras="gcs,$ACCELERATOR" ;; \
       cpu) extras=gcs ;; \
       *) echo "ACCELERATOR must be tpu, cuda or cpu." >&2; exit 2 ;; \
     esac \
-    && python -m pip install --no-cache-dir ".[$extras]"
+    && python -m pip install --no-cache-dir --constraint requirements.lock \
+      --upgrade pip \
+    && python -m pip install --no-cache-dir --constraint requirements.lock \
+      --build-constraint requirements.lock ".[$extras]"
 
 # GKE mounts the NVIDIA driver under /usr/local/nvidia.
 ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64 PYTHONUNBUFFERED=1

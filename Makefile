@@ -1,9 +1,12 @@
 # make quickstart   set up .venv, then train three learners and kill one of them
 # make test         add the test tools to .venv, then run the tests
-# make soak         and those that take minutes, or look for what seldom happens
+# make soak         run the tests that take minutes, or look for rare faults
+# make long         run everything that CI leaves to its schedule
+# make test-torch   compare models with transformers (installs PyTorch)
 # make test-tpu     run the tests that compile for TPUs (0.7 GB more, no TPU)
 # make docs         build the site, site/index.html, and check its links
 # make lint         check style, formatting and types
+# make lock         renew requirements.lock with the newest versions
 # make clean        remove .venv and caches, never runs/
 #
 # PYTHON=python3.12   the interpreter of a new .venv (make clean to change it)
@@ -11,12 +14,16 @@
 # WORKDIR=DIR         where the quickstart writes
 # ARGS="..."          more flags for the launcher, pytest or the lint script
 # FAST=1              leave out tests that are slow or start processes
+# ONLY="not live"     the pytest markers that `make soak` selects
+# LOCK=               install the newest versions instead of the locked ones
 
 SHELL := bash
 PYTHON ?= python3
 VENV ?= .venv
 WORKDIR ?= runs/quickstart
 ARGS ?=
+ONLY :=
+export LOCK := requirements.lock
 
 BIN := $(VENV)/bin
 # Three on two cores: tests of live runs wait much of their time.
@@ -24,29 +31,19 @@ PYTEST := "$(BIN)/python" -m pytest -n 3
 # Made last, so an interrupted install leaves none and is taken up again.
 RUNTIME_STAMP := $(VENV)/.runtime
 STAMP := $(VENV)/.installed
-TPU_VENV := $(VENV)/tpu
 SITE_PACKAGES := -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
 
-# Compiling every installed module takes longer than the install itself, and the
-# quickstart imports few of them. Python compiles those on first use instead,
-# and must be allowed to keep the result.
-PIP_INSTALL := install --no-compile --progress-bar off \
-  --disable-pip-version-check
+# Modules are compiled on first use, and Python must be able to keep the result.
 unexport PYTHONDONTWRITEBYTECODE
 
-# $(call install,ENVIRONMENT,REQUIREMENT) shows one line for each package.
-install = set -o pipefail; \
-  PYTHONWARNINGS="ignore:Editable installation" \
-  "$(1)/bin/python" -m pip $(PIP_INSTALL) --editable '$(2)' | \
-  sed -n -E 's/^(Collecting [^ ]+|Installing collected).*/  \1/p' || { \
-  echo "The install failed (see above). make takes it up again." >&2; exit 1; }
+LOCKED_EXTRAS := cuda docs gcs parquet ray safetensors test vqa
 
-.PHONY: help quickstart test soak test-tpu docs lint clean
+.PHONY: help quickstart test soak long test-tpu test-torch docs lint lock clean
 
 help:
 	@sed -n '/^# \{0,1\}/!q; s///p' Makefile
 
-$(RUNTIME_STAMP): setup.py pyproject.toml
+$(RUNTIME_STAMP): setup.py pyproject.toml $(LOCK)
 	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
 	  2>/dev/null || { \
 	  echo "ddiloco needs Python 3.11 or newer, but $(PYTHON) is" \
@@ -57,31 +54,34 @@ $(RUNTIME_STAMP): setup.py pyproject.toml
 	  echo "$(PYTHON) has no venv module." \
 	    "On Debian or Ubuntu: apt-get install python3-venv" >&2; exit 1; }
 	@echo "Installing into $(VENV): under a minute, 0.9 GB."
-	@"$(PYTHON)" -m venv --without-pip "$(VENV)"
+	@"$(PYTHON)" -m venv "$(VENV)"
 	@# A recent pip takes half the time of the one that comes with Python 3.11.
-	@"$(PYTHON)" -m pip --python "$(BIN)/python" $(PIP_INSTALL) --quiet \
-	  'pip>=25' >/dev/null 2>&1 || "$(BIN)/python" -m ensurepip --default-pip \
-	  >/dev/null
-	@$(call install,$(VENV),.)
+	@.ci/install "$(VENV)" --upgrade pip
+	@.ci/install "$(VENV)" --editable .
 	@touch "$@"
 
 $(STAMP): $(RUNTIME_STAMP)
 	@echo "Adding the test tools to $(VENV): a minute or two, 0.9 GB."
-	@$(call install,$(VENV),.[test])
+	@.ci/install "$(VENV)" --editable '.[test]'
 	@# Tests treat warnings as errors, including those of compiling a library.
 	@# Some libraries ship files that are not meant to compile.
 	@"$(BIN)/python" -m compileall -qq -j 0 \
 	  "$$("$(BIN)/python" $(SITE_PACKAGES))" 2>/dev/null || true
 	@touch "$@"
 
-# libtpu changes what launch.plan does, so only the TPU tests may see it. It gets
-# an environment of its own, which finds all other packages in $(VENV).
-$(TPU_VENV)/.installed: $(STAMP)
-	@echo "Installing libtpu into $(TPU_VENV): 0.7 GB."
-	@"$(BIN)/python" -m venv --without-pip "$(TPU_VENV)"
+$(VENV)/.extra-%: $(STAMP)
+	@.ci/install "$(VENV)" --editable '.[$*]'
+	@touch "$@"
+
+# libtpu changes what `ddiloco plan` does, and PyTorch what transformers does, so
+# only their own tests may see them. Each gets an environment of its own, which
+# finds all other packages in $(VENV).
+$(VENV)/tpu/.installed $(VENV)/torch/.installed: $(VENV)/%/.installed: $(STAMP)
+	@echo "Installing the extra $* into $(@D)."
+	@"$(BIN)/python" -m venv --without-pip "$(@D)"
 	@"$(BIN)/python" $(SITE_PACKAGES) \
-	  > "$$("$(TPU_VENV)/bin/python" $(SITE_PACKAGES))/shared.pth"
-	@$(call install,$(TPU_VENV),.[tpu])
+	  > "$$("$(@D)/bin/python" $(SITE_PACKAGES))/shared.pth"
+	@.ci/install "$(@D)" --editable '.[$*]'
 	@touch "$@"
 
 quickstart: $(RUNTIME_STAMP)
@@ -90,28 +90,39 @@ quickstart: $(RUNTIME_STAMP)
 	  --faults="at round 250 kill learner 1 for 5s" $(ARGS)
 
 # The environment is the one that tests/conftest.py sets.
-test soak test-tpu: export JAX_PLATFORMS := cpu
-test soak test-tpu: export PJRT_NPROC := 2
+test soak test-tpu test-torch: export JAX_PLATFORMS := cpu
+test soak test-tpu test-torch: export PJRT_NPROC := 2
 test: $(STAMP)
 	$(PYTEST) --dist loadfile --no-loadscope-reorder \
 	  -m "not soak$(if $(FAST), and not live and not slow)" $(ARGS)
 
 soak: $(STAMP)
-	$(PYTEST) --dist worksteal -m soak $(ARGS)
+	$(PYTEST) --dist worksteal \
+	  -m "soak and not torch$(if $(ONLY), and ($(ONLY)))" $(ARGS)
 
-test-tpu: $(TPU_VENV)/.installed
-	"$(TPU_VENV)/bin/python" -m pytest -m tpu --require-libtpu $(ARGS)
+long:
+	.ci/run long
 
-$(VENV)/.docs: $(STAMP)
-	"$(BIN)/python" -m pip install --quiet --disable-pip-version-check \
-	  --editable '.[docs]'
-	@touch "$@"
+test-tpu: $(VENV)/tpu/.installed
+	"$(VENV)/tpu/bin/python" -m pytest -m tpu --require-libtpu $(ARGS)
 
-docs: $(VENV)/.docs
+test-torch: $(VENV)/torch/.installed
+	"$(VENV)/torch/bin/python" -c 'import torch'
+	"$(VENV)/torch/bin/python" -m pytest -m torch $(ARGS)
+
+docs: $(VENV)/.extra-docs
 	"$(BIN)/python" -m mkdocs build
 
 lint: $(STAMP)
 	"$(BIN)/python" -m tests.lint $(ARGS)
+
+lock:
+	@[ -x "$(BIN)/python" ] || "$(PYTHON)" -m venv "$(VENV)"
+	@.ci/install "$(VENV)" uv
+	"$(BIN)/uv" pip compile setup.py .ci/tools.in $(LOCKED_EXTRAS:%=--extra=%) \
+	  --universal --python-version=3.11 --no-annotate --quiet \
+	  --custom-compile-command="make lock" --output-file=requirements.lock \
+	  $(or $(ARGS),--upgrade)
 
 clean:
 	rm -rf "$(VENV)" build dist site *.egg-info \

@@ -155,6 +155,8 @@ setuptools.setup(
     ],
     "ray": ["ray>=2.61.0"],
     "safetensors": ["safetensors>=0.8.0"],
+    # The reference of the long tests of models. Exact, as it is not locked.
+    "torch": ["torch==2.13.0"],
     # The compiler of launch.compile, and what runs on TPUs (0.7 GB).
     "tpu": ["jax[tpu]>=0.10.2"],
     # Exact, because the questions decide every result.
@@ -172,6 +174,7 @@ setuptools.setup(
       "griffe>=2.4.1",
       "hypothesis>=6.170.17",
       "mypy>=2.5.0",
+      "packaging>=25.0",
       "pillow>=13.0.0",
       "pyarrow>=25.0.0",
       "pytest>=9.2.0",

@@ -23,10 +23,7 @@ jobs:
           fetch-depth: 0  # A test checks the history of the studies' claims.
       - uses: actions/setup-python@v6
         with:
-          # The last one is the default. The newest JAX is tested on the other.
-          python-version: |
-            3.12
-            3.11
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: requirements.lock
       - run: .ci/run
-        env:
-          REQUIRE_LIBTPU: "1"

@@ -38,6 +38,7 @@ def test_hadolint_finds_nothing():
 @needs("shellcheck")
 def test_shellcheck_finds_nothing():
   scripts = [*SCRIPTS.glob("*.sh"), SCRIPTS / "slurm.sbatch"]
+  scripts += [ROOT / ".ci/run", ROOT / ".ci/install"]
   subprocess.run(["shellcheck", *scripts], check=True)
 
 
@@ -58,6 +59,7 @@ def test_each_image_installs_its_extras(tmp_path, accelerator, extras):
     assert result.returncode == 2 and not result.stdout
   else:
     assert result.stdout.split()[-1] == f".[{extras}]"
+    assert " --constraint requirements.lock " in result.stdout.splitlines()[-1]
     for extra in extras.split(","):
       assert f'    "{extra}": [' in (ROOT / "setup.py").read_text()
 

@@ -1,0 +1,32 @@
+name: Long suite
+
+on:
+  schedule:
+    - cron: "17 3 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  long:
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: [soak, torch, tpu, newest, maxtext]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+          fetch-depth: 0  # Some tests run earlier releases.
+      - uses: actions/setup-python@v6
+        with:
+          # The last one is the default. The newest JAX is tested on the other.
+          python-version: |
+            3.12
+            3.11
+      - run: .ci/run ${{ matrix.stage }}
+        env:
+          REQUIRE_ALL: "1"
