@@ -1,27 +1,32 @@
 """How many floating-point operations an inner step takes, from the config.
 
-Only matrix products count, two operations for each multiply-add; what the
-program computes and then masks (attention to what comes later, places of
-experts that nobody takes) counts too, and so do gradients of parameters that
-`sync.frozen` names, though nobody needs them. A compiler's own count is no use
-here: it takes the body of a scan over layers once.
+Only the model's matrix products count, two operations for each multiply-add. A
+compiler's own count is no use here: it takes the body of a scan over layers
+once.
+
+Utilisation counts only useful operations. That leaves out attention beyond the
+causal mask and the window, empty places of experts, padding of the vocabulary,
+gradients of frozen parameters, and all recomputation. What depends on the data
+is not subtracted: masks between documents, and choices that experts drop.
 """
 
 from typing import NamedTuple
 
+from jax.sharding import AbstractMesh
+
+from ddiloco.algo.fragments import named_leaves
 from ddiloco.config import Config, ModelConfig
-from ddiloco.lm import moe
+from ddiloco.lm import moe, params
+from ddiloco.lm._step import tiled_loss
 from ddiloco.lm.model import CHANNELS, num_patches
 from ddiloco.lm.tokenizer import padded_vocab, vocab_size
-
-_FORWARD_AND_BACKWARD = 3  # a product's gradients are two products
 
 
 class Flops(NamedTuple):
   """The operations for one sequence."""
 
-  model: int  # forward and backward, once: what counts in utilisation
-  recomputed: int  # on top of it, if `model.remat`
+  model: int  # useful ones, forward and backward: what counts in utilisation
+  recomputed: int  # all others: those computed again, masked or for padding
 
   @property
   def all(self) -> int:
@@ -29,56 +34,121 @@ class Flops(NamedTuple):
     return self.model + self.recomputed
 
 
+class _Product(NamedTuple):
+  """The forward operations of a matrix product, for one sequence."""
+
+  weights: str  # their path; empty for a product of two activations
+  useful: int
+  wasted: int = 0
+  recomputed: bool = False
+
+
 def per_sequence(config: Config) -> Flops:
   """The operations for one sequence of a config, with its image if any."""
-  model, length = config.model, config.data.sequence_length
-  width, positions = model.width, length + num_patches(model)
-  layers = sum(_layer(model, window, positions) for window in model.windows)
-  vocab = padded_vocab(vocab_size(config.data))
-  forward = layers + 2 * length * width * vocab
-  patch = 2 * model.patch_size**2 * CHANNELS * width
-  # Nobody asks for the gradient of an image.
-  images = (_FORWARD_AND_BACKWARD - 1) * num_patches(model) * patch
-  # A gated layer's last result is in the next layer's input, so no gradient
-  # asks for it again.
-  kept = model.layers * 2 * width * _dense(model) * positions
-  again = layers - kept if model.remat else 0
-  if model.remat_keeps == "products":  # experts have one for each sequence
-    mixing = sum(_mixing(model, w, positions) for w in model.windows)
-    again = mixing + model.layers * _experts(model, positions)
-  return Flops(_FORWARD_AND_BACKWARD * forward + images, again)
+  trained = _trained_paths(config)
+
+  def trains(*prefixes: str) -> bool:
+    return trained is None or any(x.startswith(prefixes) for x in trained)
+
+  model = config.model
+  # Each product, and whether the backward pass goes on to its input.
+  patches = 2 * num_patches(model) * model.patch_size**2 * CHANNELS
+  images = _Product("image_embedding/projection", patches * model.width)
+  products = [(images, False)]
+  backward = trains("embedding", "image_embedding/")
+  for i, window in enumerate(model.windows):
+    path = f"blocks/{'stacked' if model.scan_layers else i}/"
+    backward = backward or trains(path)
+    layer = _layer(model, path, window, config.data.sequence_length)
+    products += [(product, backward) for product in layer]
+  products.append((_logits(config), backward or trains("final_norm/")))
+
+  useful = executed = 0
+  for product, backward in products:
+    # Each operand's gradient is one more product of the same size.
+    gradients = backward + (
+      trains(product.weights) if product.weights else backward
+    )
+    again = product.recomputed and gradients > 0
+    useful += (1 + gradients) * product.useful
+    executed += (1 + gradients + again) * (product.useful + product.wasted)
+  return Flops(useful, executed - useful)
 
 
-def _layer(model: ModelConfig, window: int, positions: int) -> int:
-  """A sequence's forward operations in a layer with that window."""
-  width, (kv_heads, head_width) = model.width, model.attention(window)
-  # Queries and what they mix; keys and values, which may be the same.
-  projected = 2 * model.heads + kv_heads
-  projected += kv_heads if window or not model.kv_heads_global else 0
-  layer = positions * 2 * width * projected * head_width
-  layer += _mixing(model, window, positions)
-  layer += 3 * 2 * width * _dense(model) * positions  # a gated layer's matrices
-  layer += 2 * width * model.experts * positions  # the router
-  return layer + _experts(model, positions)
+def _trained_paths(config: Config) -> list[str] | None:
+  """The paths of the parameters that are trained; None if all are."""
+  if not config.sync.frozen:
+    return None
+  _, variables = params.abstract_decoder(
+    config.model, vocab_size(config.data), AbstractMesh((1,), ("data",))
+  )
+  tree = params.logical_axes(variables)
+  frozen = params.frozen_params(tree, config.sync.frozen)
+  return [path for path, is_frozen in named_leaves(frozen) if not is_frozen]
 
 
-def _experts(model: ModelConfig, positions: int) -> int:
-  """A sequence's forward operations in experts: three matrices a place."""
+def _logits(config: Config) -> _Product:
+  length, vocab = config.data.sequence_length, vocab_size(config.data)
+  row, padded = 2 * length * config.model.width, padded_vocab(vocab)
+  tiled = tiled_loss.count_tiles(length, padded) > 1
+  return _Product(
+    "embedding" if config.model.tied_embedding else "head",
+    useful=row * vocab,
+    wasted=row * (padded - vocab),
+    recomputed=tiled and config.learners.step_version > 1,
+  )
+
+
+def _layer(
+  model: ModelConfig, path: str, window: int, length: int
+) -> list[_Product]:
+  """The products of the layer at a path, which has that window."""
+  positions = length + num_patches(model)
+  kv_heads, head_width = model.attention(window)
+  dense, hidden = "mlp", model.hidden  # the layer that every token passes
+  if model.experts:
+    dense, hidden = "moe/shared", model.shared_hidden
+  # Each of these matrices has the model's width on its other side.
+  sizes = {
+    "attention/query": model.heads * head_width,
+    "attention/key": kv_heads * head_width,
+    "attention/out": model.heads * head_width,
+    "moe/router": model.experts,
+    **{f"{dense}/{name}": hidden for name in ("gate", "up", "down")},
+  }
+  if window or not model.kv_heads_global:  # else keys are values, too
+    sizes["attention/value"] = kv_heads * head_width
+  again = set(sizes if model.remat and model.remat_keeps == "nothing" else ())
+  if not (model.post_norms or model.layer_scale):
+    again.discard(f"{dense}/down")  # No gradient needs a layer's last result.
+  products = [
+    _Product(path + name, 2 * positions * model.width * size, 0, name in again)
+    for name, size in sizes.items()
+  ]
+  products.append(_mixing(model, window, positions))
+  return products + _experts(model, path, positions)
+
+
+def _experts(model: ModelConfig, path: str, positions: int) -> list[_Product]:
+  """The experts' three products, which are computed for empty places too."""
   if not model.experts:
-    return 0
+    return []
   places = model.experts * moe.capacity(model, positions)
-  return 3 * 2 * model.width * model.hidden * places
+  taken = min(places, positions * model.experts_per_token)
+  place = 2 * model.width * model.hidden
+  useful, wasted = place * taken, place * (places - taken)
+  return [
+    _Product(f"{path}moe/{name}", useful, wasted, model.remat)
+    for name in ("gate", "up", "down")
+  ]
 
 
-def _mixing(model: ModelConfig, window: int, positions: int) -> int:
-  """A sequence's forward operations between queries, keys and values."""
-  _, head_width = model.attention(window)
-  seen = positions
-  if model.fused_attention and window:  # it leaves out what is far away
-    seen = min(window, positions)
-  return 2 * 2 * positions * seen * model.heads * head_width
-
-
-def _dense(model: ModelConfig) -> int:
-  """The hidden units of the feed-forward layer that every token passes."""
-  return model.shared_hidden if model.experts else model.hidden
+def _mixing(model: ModelConfig, window: int, positions: int) -> _Product:
+  """The two products between queries, keys and values."""
+  reach, patches = min(window or positions, positions), num_patches(model)
+  seen = reach * positions - reach * (reach - 1) // 2
+  seen += patches * (patches - 1) // 2  # Patches also see the later ones.
+  # A fused kernel skips masked blocks. Partly masked ones are neglected here.
+  masked = 0 if model.fused_attention and not patches else positions**2 - seen
+  pair = 2 * 2 * model.heads * model.attention(window)[1]
+  return _Product("", pair * seen, pair * masked, model.remat)
