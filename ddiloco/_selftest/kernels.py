@@ -9,7 +9,10 @@ from ddiloco._selftest.record import Outcome
 from ddiloco.config import Config
 from ddiloco.lm import attention
 
-REMEDY = "Set --config.model.fused_attention=False, and report this as a bug."
+REMEDY = (
+  "Set --config.model.fused_attention=False, or this learner's entry of "
+  "learners.attention to plain, and report this as a bug."
+)
 _LENGTH_MAX = 4096  # Plain attention holds all logits at once.
 _ERROR_MAX = 0.03  # relative; rounding to bfloat16 gives less than 0.01
 _RESULTS = ("output", "query gradient", "key gradient", "value gradient")

@@ -25,8 +25,8 @@ from ddiloco.report.formats import gib
 from ddiloco.types import SECOND_NS
 
 REMEDY = (
-  "If memory ran out, lower learners.batch_size, set model.remat, or split the "
-  "model over more devices with learners.mesh."
+  "If memory ran out, raise learners.microbatches, lower learners.batch_size, "
+  "set model.remat, or split the model over more devices with learners.mesh."
 )
 _SERIES_S = 45.0  # A series has fewer steps if they would take longer.
 _STEPS_MIN = 2

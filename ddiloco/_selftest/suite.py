@@ -26,7 +26,7 @@ from ddiloco._selftest import (
 )
 from ddiloco._selftest.hosts import Hosts
 from ddiloco._selftest.record import Outcome, Report
-from ddiloco.config import Config, ConfigError, learner_value
+from ddiloco.config import Config, ConfigError, _step, learner_value
 from ddiloco.engine._run import sizes
 from ddiloco.engine.ports import ExchangeError
 from ddiloco.live.log import logger
@@ -187,8 +187,9 @@ class _Suite:
     return bits.check(self._config, jax.devices()[:count])
 
   def _attention(self) -> Outcome:
-    outcome = _guarded(lambda: kernels.check(self._config), kernels.REMEDY)
-    if outcome.status == "fail" and not self._config.model.fused_attention:
+    config = _step.for_learner(self._config, self._options.learner)
+    outcome = _guarded(lambda: kernels.check(config), kernels.REMEDY)
+    if outcome.status == "fail" and not config.model.fused_attention:
       remedy = "Leave model.fused_attention off, and report this as a bug."
       return dataclasses.replace(outcome, status="warn", remedy=remedy)
     return outcome

@@ -1,5 +1,7 @@
 """Who sees whom, and that a TPU's kernel computes what XLA does."""
 
+from types import SimpleNamespace
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -47,3 +49,32 @@ def test_patches_see_the_ones_after_them():
     [1, 1, 1, 1, 1],
   ]
   assert (np.asarray(seen)[0, :, 0] > 0).astype(int).tolist() == expected
+
+
+@pytest.mark.parametrize(
+  "platform, capability, length, width, kernel",
+  [
+    ("tpu", None, 2048, 256, "splash"),
+    ("tpu", None, 2000, 256, None),
+    ("gpu", "9.0", 2000, 256, "cudnn"),
+    ("gpu", "10.0", 2047, 256, None),
+    ("gpu", "8.0", 2048, 128, "cudnn"),
+    ("gpu", "8.0", 2048, 256, None),
+    ("gpu", "7.5", 2048, 128, None),
+    ("gpu", "gfx90a", 2048, 128, None),
+    ("cpu", None, 2048, 128, None),
+  ],
+)
+def test_which_devices_have_a_kernel(
+  platform, capability, length, width, kernel
+):
+  device = SimpleNamespace(platform=platform, compute_capability=capability)
+  assert attention._choose_kernel(device, length, width, True) == kernel
+
+
+def test_fewer_rows_than_devices_get_plain_attention():
+  mesh = jax.make_mesh((2,), ("data",), (AxisType.Auto,))
+  attend = attention.splash(3, None, NamedSharding(mesh, PartitionSpec("data")))
+  x = np.random.default_rng(0).standard_normal((1, 128, 1, 8), np.float32)
+  found, plain = (jax.jit(f)(x, x, x) for f in (attend, attention.causal(3)))
+  np.testing.assert_array_equal(found, plain)

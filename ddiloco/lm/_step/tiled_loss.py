@@ -17,7 +17,7 @@ from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from ddiloco.lm import model
 
-LOGITS_MAX = 1 << 24  # of a sequence on a device at once, 64 MiB
+LOGITS_MAX = 1 << 25  # of a sequence on a device at once, 128 MiB
 # Every tile adds to the activations' gradient. With fewer rows, that traffic
 # would take longer than the tile's products.
 ROWS_MIN = 2048
