@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import logging
 import os
 import pathlib
 import tempfile
@@ -16,12 +17,13 @@ from ddiloco.algo import codecs, fragments
 from ddiloco.algo.fragments import Layout
 from ddiloco.config import OWN_LOOP, Config, ConfigError
 from ddiloco.engine import loading, startup
-from ddiloco.engine.ports import DamagedCommit, Exchange, run_calls
-from ddiloco.engine.records import read_params
+from ddiloco.engine.ports import Exchange, run_calls
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._loop import leaves as leaves_lib
 from ddiloco.live._loop import ties
+from ddiloco.live._model import reader
 from ddiloco.live._run import consent
+from ddiloco.live.log import logger
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report.workdir import RESOLVED
 
@@ -35,7 +37,9 @@ def load_params(
 ) -> Any:
   """The parameters of a run's newest commit.
 
-  The exchange is only read, so the run may be finished or still training.
+  The exchange is only read, so the run may be finished or still training. All
+  parameters are those of one commit, whose round goes to the logger "ddiloco".
+  A download that takes more than 30 s reports its progress.
 
   Args:
     run: the run's workdir, or the URL or directory of its exchange.
@@ -52,7 +56,8 @@ def load_params(
 
   Raises:
     ConfigError: there is no such run, the key is wrong, or `like` does not fit.
-    ExchangeError: the exchange cannot be read.
+    ExchangeError: the exchange cannot be read, or the link to it is too slow
+      for a run that is training.
     DamagedRun: the stored parameters are damaged.
   """
   workdir, url = _locate(os.fspath(run), exchange)
@@ -117,26 +122,18 @@ def _newest_tensors(
   store: Exchange, config: Config, layout: Layout
 ) -> list[np.ndarray | None]:
   """The tensors of the newest commit, in layout order; None if frozen."""
-  schedule, failed = make_schedule(config.sync), None
+  newest = run_calls(startup.find_newest(make_schedule(config.sync)), store)
   downlink = loading.make_downlink(config, layout)
-  while True:
-    commit = run_calls(startup.find_newest(schedule), store).commit
-    try:
-      pieces = []
-      for p, ref in enumerate(commit.fragments):
-        data = run_calls(read_params(p, ref, downlink), store)
-        arrays = codecs.unpack(codecs.f32_specs(layout.shapes(p)), data)
-        pieces.append([np.array(array) for array in arrays])  # writable
-      return list(fragments.join(layout, pieces))
-    except ValueError as error:
-      # A running syncer deletes the versions that newer commits replace.
-      if commit == failed:
-        raise DamagedCommit(
-          commit.round,
-          f"the parameters of round {commit.round}, the newest commit, cannot "
-          f"be read: {error}",
-        ) from error
-      failed = commit
+  data: dict[int, bytes] = {}
+  # A script that has not configured logging shows only warnings.
+  say = logger.info if logger.isEnabledFor(logging.INFO) else logger.warning
+  commit = reader.read_model(store, config, newest, downlink, data, say=say)
+  logger.info("loaded the parameters of round %d", commit.round)
+  pieces = []
+  for p in range(layout.num_fragments):
+    arrays = codecs.unpack(codecs.f32_specs(layout.shapes(p)), data.pop(p))
+    pieces.append([np.array(array) for array in arrays])  # writable
+  return list(fragments.join(layout, pieces))
 
 
 def _check_fit(layout: Layout, params: Any, name: str) -> None:

@@ -57,6 +57,8 @@ def main() -> None:
   _check(program, config)
   setup.compute.check(setup.wait_for_run().genesis)
   commit, params = newest_params(setup)
+  if params is None:
+    raise KeyboardInterrupt
   (_chat_with if CHAT.value else _continue)(program, params)
   print(f"round {commit.round}, {commit.tokens:,} tokens")
 

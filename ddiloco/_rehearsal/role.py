@@ -103,14 +103,12 @@ def _apply(settings: Settings) -> None:
   # The process that only writes settings can do without these imports.
   import jax
 
-  from ddiloco.engine import records
   from ddiloco.engine.syncer_arrays import SyncerArrays
   from ddiloco.live import island
   from ddiloco.live.checkpoint import Checkpoints
 
   listener = functools.partial(_log_compiling, settings.compile_log)
   jax.monitoring.register_event_duration_secs_listener(listener)
-  _replace(records, "_PART_BYTES", settings.piece_bytes)
   _replace(island, "_own_address", lambda: server.HOST)
   _replace(SyncerArrays, "merge", _taking(settings.merge_s, SyncerArrays.merge))
   if settings.checkpoint_bytes:

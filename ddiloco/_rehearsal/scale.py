@@ -16,7 +16,7 @@ from ddiloco import config as config_lib
 from ddiloco._rehearsal import program
 from ddiloco._rehearsal.links import Link
 from ddiloco.config import Config, ConfigError, LiveConfig
-from ddiloco.engine import records
+from ddiloco.engine._objects.parts import STATE_PART_BYTES
 from ddiloco.engine._run import sizes as sizes_lib
 from ddiloco.engine._run.sizes import BYTES_PER_GIGABIT, Sizes
 from ddiloco.live._store import parts
@@ -95,8 +95,8 @@ class Scale:
 
   @property
   def piece_bytes(self) -> int:
-    """The size into which the engine cuts updates and states."""
-    return math.ceil(records._PART_BYTES / self.bytes_factor)
+    """The size into which the engine cuts states."""
+    return math.ceil(STATE_PART_BYTES / self.bytes_factor)
 
   @property
   def merge_s(self) -> float:

@@ -13,8 +13,11 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from ddiloco.config import Config, ConfigError, LiveConfig, seconds_to_ns
+from ddiloco.engine._interfaces.compute import Compute
+from ddiloco.engine._objects.parts import STATE_PART_BYTES
 from ddiloco.engine._run import update_limit
 from ddiloco.engine._run.compaction import Compactor, Written
+from ddiloco.engine._run.model_size import is_large
 from ddiloco.engine.ports import Call, ExchangeError, Job
 from ddiloco.protocol import keys, tape, wire
 from ddiloco.protocol._tapes import packs
@@ -27,7 +30,6 @@ _WAITING_FOR_RUN = (
   "waiting for a syncer to create the run in %s. If none is starting, start "
   "one (ddiloco syncer), or check --exchange"
 )
-_LARGE_FRAGMENT_BYTES = 8 << 20  # takes 0.1 s in one request to a bucket
 
 
 class Lane(enum.StrEnum):
@@ -167,7 +169,7 @@ class Place:
   """A life's surroundings: all that differs between live and simulated runs."""
 
   config: Config
-  compute: Any  # a `Compute`, or a `NullCompute`
+  compute: Compute
   nonce: str  # of this life alone
   host: str
   pid: int
@@ -181,14 +183,12 @@ class Place:
   now_ns: Callable[[], int]  # that own-thread time is measured by
   writer: Callable[..., TapeWriter] = TapeWriter
   model_bytes: int = 0  # of the exchanged parameters in f32
+  state_part_bytes: int = STATE_PART_BYTES  # the same for all learners
 
   @property
   def large(self) -> bool:
     """Whether fragments take too long to move within a round."""
-    config = self.config
-    if config.syncer.large != "auto":
-      return config.syncer.large == "on"
-    return self.model_bytes >= _LARGE_FRAGMENT_BYTES * config.sync.num_fragments
+    return is_large(self.config, self.model_bytes)
 
   def rules(self, run_id: str) -> Rules:
     """The machine's rules."""

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from ddiloco.config._steerable import MIXTURE
 from ddiloco.engine import recovery, startup
 from ddiloco.engine._data import claims
-from ddiloco.engine._learner.download import Download
-from ddiloco.engine._run.steering import Pilot
+from ddiloco.engine._run.download import Download
+from ddiloco.engine._run.steering import SettingsTracker
 from ddiloco.engine.actor import SELDOM_NS, Actor, Place
 from ddiloco.engine.learner_plane import LearnerPlane
 from ddiloco.engine.ports import (
@@ -20,9 +20,7 @@ from ddiloco.engine.ports import (
   Job,
   Pause,
   Tell,
-  side_by_side,
 )
-from ddiloco.engine.records import read_params
 from ddiloco.engine.startup import Newest
 from ddiloco.protocol import invariants, keys, messages, status, tape
 from ddiloco.protocol._data_order.positions import Reading
@@ -59,7 +57,7 @@ class LearnerLife:
     self._member: Member | None = None
     self._advice = status._Advice()
     self._shared = False  # whether the run's learners share one data order
-    self._dealer: claims.Dealer | None = None
+    self._claimer: claims.DataClaimer | None = None
 
   # --- Entering the run -----------------------------------------------------
 
@@ -94,14 +92,14 @@ class LearnerLife:
     place, commit = self._place, newest.commit
     self._member, incarnation = member, member.incarnation
     rules = place.rules(commit.run_id)
-    pilot = Pilot(place.config, newest.genesis, rules)
-    event = replace(event, bearing=(yield from pilot.join(commit)))
+    settings = SettingsTracker(place.config, newest.genesis, rules)
+    event = replace(event, bearing=(yield from settings.join(commit)))
     actor = tape.learner_actor(self.learner)
     writer = place.tape(rules.run_id, actor, incarnation, **came_from)
     yield Beside(writer._compaction(place.log))
-    order = getattr(arrays, "data_order", None)
+    order = arrays.data_order
     if order is not None and self._shared:
-      self._dealer = claims.Dealer(place, order, rules, member)
+      self._claimer = claims.DataClaimer(place, order, rules, member)
     self._plane = LearnerPlane(
       arrays=arrays,
       rules=rules,
@@ -114,8 +112,9 @@ class LearnerLife:
       ended=lambda: self.actor.state.done,
       checkpoint_share=place.config.live.checkpoint_share,
       donor_timeout_s=place.config.recovery.donor_timeout_s,
-      pilot=pilot,
-      dealer=self._dealer,
+      pilot=settings,
+      dealer=self._claimer,
+      state_part_bytes=place.state_part_bytes,
     )
     first = event.state if isinstance(event, Resumed) else event
     arrays.warm_up(first.next_sample)
@@ -139,20 +138,20 @@ class LearnerLife:
     yield Tell(event)
     yield Beside(self._look_for_commits())
     yield Beside(self._show_life())
-    if self._dealer is not None:
-      yield Beside(self._dealer.keep_supplied(lambda: self.actor.state))
+    if self._claimer is not None:
+      yield Beside(self._claimer.keep_supplied(lambda: self.actor.state))
 
   def _first_reading(self, order: Any, rules: Any, event: Any) -> Job:
     """Claims the first samples, unless the learner reads its own shard."""
     place = self._place
     steered = dict(event.bearing.settings if event.bearing else ())
     reading = Reading(steered.get(MIXTURE, place.config.data.mixture))
-    if self._dealer is None:
+    if self._claimer is None:
       yield from claims.record_shards(place, order, rules.run_id)
       return reading
     first = event.state if isinstance(event, Resumed) else event
     where = first.next_sample, getattr(first, "step", 0), first.seen
-    return (yield from self._dealer.join(reading, *where))
+    return (yield from self._claimer.join(reading, *where))
 
   def _enter(self, newest: Newest) -> Job:
     """Joins at the newest commit, or at the one that a peer's state is of."""
@@ -181,29 +180,22 @@ class LearnerLife:
     return arrays, newest, member, joined, source.came_from
 
   def _take_params(self, newest: Newest, state: Any) -> Job:
-    """The newest commit, and a state with its parameters.
-
-    An unreadable version is no damage yet: retention may have deleted it.
-    """
-    place, begun_ns = self._place, (yield Pause(0))
+    """A recent commit, and a state with its parameters."""
+    place, compute, fragments = self._place, self._place.compute, {}
+    download = Download(
+      place.config,
+      newest,
+      compute.downlink,
+      fragments,
+      large=place.large,
+      waits_for_repair=True,
+      say=place.log.info,
+    )
     if place.large:
-      initial = getattr(place.compute, "initial", None)
-      initial = initial and functools.partial(initial, self.learner)
-      newest, params = yield from Download(place, newest, initial).run()
-      return newest, place.compute.placed(self.learner, state, params)
-    while True:
-      jobs = [
-        read_params(p, ref, place.compute.downlink)
-        for p, ref in enumerate(newest.commit.fragments)
-      ]
-      try:
-        params = yield from side_by_side(jobs)
-        return newest, place.compute.placed(self.learner, state, params)
-      except ValueError as error:
-        if (yield Pause(0)) - begun_ns > place.ns("start_deadline_s"):
-          raise
-        place.log.info("reading the newest commit again: %s", error)
-      newest = yield from self._wait_for_run()
+      download.take_initial(functools.partial(compute.initial, self.learner))
+    newest = yield from download.run()
+    params = [fragments.pop(p) for p in range(len(fragments))]
+    return newest, compute.placed(self.learner, state, params)
 
   # --- What to look for -----------------------------------------------------
 

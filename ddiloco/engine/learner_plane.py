@@ -15,12 +15,13 @@ from msgspec import UNSET
 from ddiloco.config import seconds_to_ns
 from ddiloco.config.schema import LiveConfig, RecoveryConfig
 from ddiloco.engine import records
-from ddiloco.engine._data.claims import Dealer
+from ddiloco.engine._data.claims import DataClaimer
+from ddiloco.engine._interfaces.arrays import LearnerArrays
 from ddiloco.engine._learner import transfer
 from ddiloco.engine._learner.pacing import CheckpointPace
+from ddiloco.engine._objects import parts as parts_lib
 from ddiloco.engine._run import search
-from ddiloco.engine._run.steering import Pilot
-from ddiloco.engine._streaming import state_parts
+from ddiloco.engine._run.steering import SettingsTracker
 from ddiloco.engine.actor import Lane, TapeWriter, Work
 from ddiloco.engine.ports import (
   Call,
@@ -69,7 +70,7 @@ class LearnerPlane:
   def __init__(
     self,
     *,
-    arrays: Any,
+    arrays: LearnerArrays,
     rules: Rules,
     learner: int,
     incarnation: int,
@@ -80,8 +81,9 @@ class LearnerPlane:
     ended: Callable[[], bool] = lambda: False,
     checkpoint_share: float = _LIVE.checkpoint_share,
     donor_timeout_s: float = _RECOVERY.donor_timeout_s,
-    pilot: Pilot | None = None,
-    dealer: Dealer | None = None,
+    pilot: SettingsTracker | None = None,
+    dealer: DataClaimer | None = None,
+    state_part_bytes: int = parts_lib.STATE_PART_BYTES,
   ):
     """Takes a `LearnerArrays` or a `NullLearnerArrays` of a life that starts.
 
@@ -93,11 +95,11 @@ class LearnerPlane:
     A `dealer` claims the learner's samples from the shared data order.
     """
     self.arrays = arrays
-    self._rules, self._pilot = rules, pilot
+    self._rules, self._settings = rules, pilot
     self._learner, self._incarnation = learner, incarnation
     self._tape, self._now_ns = tape, now_ns
     self._save_checkpoint, self._ended = save_checkpoint, ended
-    self._dealer = dealer
+    self._claimer, self._part_bytes = dealer, state_part_bytes
     self._previous, commit = newest
     self._refs = {p: {s.version: s} for p, s in enumerate(commit.fragments)}
     self._fetched = dict.fromkeys(self._refs, 0)  # or asked for
@@ -154,7 +156,7 @@ class LearnerPlane:
       case Snapshot() if not self._snapshotting:
         # Where the store is too slow for it, the next one has this learner.
         self._snapshotting = True
-        order = self._dealer and self._dealer.known
+        order = self._claimer and self._claimer.known
         snapshot = self._snapshot(command, self.arrays.capture(), order)
         work = self._after_tape(Lane.CHECKPOINT, snapshot, self._no_snapshot)
     self._exchange_ns += self._now_ns() - begin_ns
@@ -164,7 +166,7 @@ class LearnerPlane:
     self.arrays.prefetch(command.first_sample + result.samples)
     yield Ready(result.metrics)
     loss = self.arrays.finish(result)
-    dealt = self._dealer and self._dealer.hand_over(command.step)
+    dealt = self._claimer and self._claimer.hand_over(command.step)
     return StepDone(
       command.step, result.tokens, result.samples, loss, exchange_ns, dealt
     )
@@ -264,9 +266,10 @@ class LearnerPlane:
       with contextlib.suppress(ExchangeError):  # the next one is asked
         wanted = yield from transfer.give(
           ends,
-          state_parts.cut(travel, copy),
+          travel.chunks(copy),
           travel.num_bytes,
           header,
+          part_bytes=self._part_bytes,
           timeout_ns=self._donor_timeout_ns,
           ended=self._ended,
         )
@@ -287,15 +290,16 @@ class LearnerPlane:
           key = keys.data_order_copy(*where[:2])
           copy = key, messages.encode(order)
           yield Call("put", copy, durable=True, aside=True)
-        parts = state_parts.cut(layout, captured)
+        data = layout.chunks(captured)
         size = layout.num_bytes(captured.attempts)
+        parts = yield from parts_lib.write(name, data, size, self._part_bytes)
         header = LearnerSnapshot(
           run_id=self._rules.run_id,
           round=command.round,
           state=command.state,
           attempts=captured.attempts,
           shapes=layout.digest,
-          parts=(yield from state_parts.write(name, parts, size)),
+          parts=parts,
         )
         data = messages.encode(header)
         yield Call("put", (keys.snapshot_header(*where), data), durable=True)
@@ -322,10 +326,9 @@ class LearnerPlane:
     return AnswerWritten(t, n, written)
 
   def _put_answer(self, command: Encode, data: bytes) -> Job:
-    """Writes an answer, as one object unless it is large; returns its size."""
+    """Writes an answer as one value; returns its size."""
     t, n = command.round, command.attempt
     life = (t, self._learner, self._incarnation, n)
-    parts = records.cut(data)
     header = messages.AnswerHeader(
       run_id=self._rules.run_id,
       round=t,
@@ -335,19 +338,16 @@ class LearnerPlane:
       contributions=command.contributions,
       layout=self._rules.layout,
       codec=self._rules.codec,
-      parts=tuple(map(records.part_ref, parts)),
+      parts=(records.part_ref(data),),
       step_ns=command.step_ns,
       fetch_ns=command.fetch_ns,
       life_steps=command.life_steps,
       life_tokens=command.life_tokens,
       final=command.final or UNSET,
     )
-    for number, part in enumerate(parts[1:], 1):
-      yield Call("put", (keys.answer_part(*life, number), part))
-    # The header makes the answer visible, so it comes last.
-    value = messages.encode_answer(header, b"".join(parts[:1]))
+    value = messages.encode_answer(header, data)
     yield Call("put", (keys.answer_header(*life), value))
-    return len(value) + sum(map(len, parts[1:]))
+    return len(value)
 
   # --- Commits --------------------------------------------------------------
 
@@ -387,7 +387,7 @@ class LearnerPlane:
       step_ns=commit.step_ns,
       late_ns=commit.late_ns,
       waited_ns=counted.waited_ns if counted else 0,
-      bearing=self._pilot and self._pilot.bearing(commit),
+      bearing=self._settings and self._settings.bearing(commit),
     )
 
   def catch_up(self, t: int) -> Job:
@@ -408,7 +408,7 @@ class LearnerPlane:
     self._previous = digest
     for p, ref in enumerate(commit.fragments):
       self._refs[p][ref.version] = ref
-    bearing = self._pilot and self._pilot.bearing(commit)
+    bearing = self._settings and self._settings.bearing(commit)
     return CaughtUp(t, commit.versions, commit.tokens, bearing)
 
   def _fetch(self, t: int, refs: dict[int, FragmentState]) -> Job:

@@ -56,6 +56,8 @@ class NullStateBytes:
     """A fixed placeholder for the state."""
     return STATE
 
+  chunks = pack
+
 
 class NullLearnerBytes:
   """Stands in for `LearnerBytes`."""
@@ -73,11 +75,14 @@ class NullLearnerBytes:
     """The placeholder, and a byte for each open answer."""
     return STATE + bytes(len(captured.encoded))
 
+  chunks = pack
+
 
 class NullLearnerArrays:
   """Stands in for `LearnerArrays`."""
 
   travel = NullStateBytes()
+  data_order = None
 
   def __init__(
     self,
@@ -128,7 +133,7 @@ class NullLearnerArrays:
 
   def hold(self, refs: Sequence[FragmentState]) -> None:
     """Says which versions the first anchors are."""
-    if self.downlink is not None:
+    if self.downlink is not None and self._params:  # a snapshot has none
       for p, ref in enumerate(refs):
         assert self._params[p] == _words(p, ref.version), (p, ref)
         self._held[p] = Held(ref, self._params[p])

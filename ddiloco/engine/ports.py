@@ -11,7 +11,7 @@ a role is a job too (`actor`), and also yields `Await`, `Tell` and `Beside`.
 """
 
 from collections.abc import Callable, Generator, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
 from ddiloco.protocol.wire import Frozen
 
@@ -93,7 +93,15 @@ class Call(Frozen):
   A simulation times a call that is `aside` without moving any other event.
   """
 
-  method: str
+  method: Literal[
+    "put",
+    "put_if_absent",
+    "compare_and_swap",
+    "get",
+    "list",
+    "delete",
+    "delete_prefix",
+  ]
   args: tuple[Any, ...]
   durable: bool = False
   vital: bool = False

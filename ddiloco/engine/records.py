@@ -11,8 +11,11 @@ import contextlib
 import functools
 import itertools
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
+from ddiloco.engine._interfaces.arrays import Held as Held
+from ddiloco.engine._objects import parts as parts_lib
+from ddiloco.engine._objects.steps import open_step
 from ddiloco.engine.ports import (
   Call,
   DamagedCommit,
@@ -29,7 +32,6 @@ _Record = TypeVar("_Record")
 Name = Callable[[int], str]  # the key of a part by its number
 READ_AHEAD_MAX = 32  # commits
 _STEPS_MAX = 12  # that are smaller than a version in full and the steps since
-_PART_BYTES = 64 * 1024 * 1024
 
 
 # --- Records ----------------------------------------------------------------
@@ -98,16 +100,7 @@ def read_members(run_id: str) -> Job:
 
 def check_object(data: bytes | None, ref: PartRef | StepRef, what: str) -> None:
   """`ValueError` unless these are the bytes that a record names."""
-  if data is None:
-    raise ValueError(f"the {what} are gone")
-  if isinstance(data, wire.Unauthentic):
-    raise ValueError(f"the {what} are refused: {data.why}")
-  digest = wire.checksum_like(data, ref.checksum)
-  if (len(data), digest) != (ref.bytes, ref.checksum):
-    raise ValueError(
-      f"the {what} are damaged: {len(data)} bytes with checksum {digest[:12]}, "
-      f"where the record names {ref.bytes} bytes with {ref.checksum[:12]}"
-    )
+  parts_lib.verify(data, ref, what)
 
 
 def read_object(key: str, ref: PartRef | StepRef, what: str) -> Job:
@@ -124,44 +117,28 @@ def part_ref(part: bytes) -> PartRef:
 
 def cut(data: bytes) -> tuple[bytes, ...]:
   """The parts of some bytes, in order: objects are of bounded size."""
-  starts = range(0, len(data), _PART_BYTES)
-  return tuple(data[start : start + _PART_BYTES] for start in starts)
+  return tuple(parts_lib.cut(data, parts_lib.STATE_PART_BYTES))
 
 
 def write_parts(name: Name, data: bytes, *, durable: bool = False) -> Job:
   """Writes bytes in parts; returns the parts' records."""
-  refs = []
-  for number, part in enumerate(cut(data)):
-    yield Call("put", (name(number), part), durable=durable)
-    refs.append(part_ref(part))
-  return tuple(refs)
+  sizes = len(data), parts_lib.STATE_PART_BYTES
+  return parts_lib.write(name, data, *sizes, durable=durable)
 
 
 def read_parts(name: Name, refs: Sequence[PartRef]) -> Job:
   """Reads and joins parts; `ValueError` if one is gone, torn or damaged."""
   parts = []
-  for number, ref in enumerate(refs):
-    what = f"bytes of part {number} of its state"
-    parts.append((yield from read_object(name(number), ref, what)))
+  yield from parts_lib.read(name, refs, parts.append)
   return b"".join(parts)
 
 
 def check_sizes(refs: Sequence[PartRef], num_bytes: int) -> None:
   """`ValueError` unless these are the parts of so many bytes."""
-  sizes = [ref.bytes for ref in refs]
-  whole, rest = divmod(num_bytes, _PART_BYTES)
-  if sizes != [_PART_BYTES] * whole + [rest] * (rest > 0):
-    raise ValueError(f"its parts have {sum(sizes)} bytes, not {num_bytes}")
+  parts_lib.check_sizes(refs, num_bytes, parts_lib.STATE_PART_BYTES)
 
 
 # --- Versions of fragments --------------------------------------------------
-
-
-class Held(NamedTuple):
-  """A version that its holder can add steps to."""
-
-  ref: FragmentState
-  tensors: Any
 
 
 def read_params(p: int, ref: FragmentState, downlink: Any) -> Job:
@@ -253,26 +230,10 @@ def _read_chain(
         _check_params(item and item.value, ref)
         return item.value, payloads[::-1], read_bytes + len(item.value)
     read_bytes += ref.step.bytes
-    payload, link = _open_step(p, ref, step and step.value, downlink)
+    payload, link = open_step(p, ref, step and step.value, downlink)
     payloads.append(payload)
     ref = link.previous
   return None, payloads[::-1], read_bytes
-
-
-def _open_step(
-  p: int, ref: FragmentState, data: bytes | None, downlink: Any
-) -> tuple[bytes, messages.StepLink]:
-  """A step's payload, and its link to the version before; `ValueError`."""
-  what = f"step to version {ref.version} of fragment {p}"
-  check_object(data, ref.step, what)
-  size = downlink.payload_bytes(p)
-  try:
-    link = messages.decode(messages.StepLink, data[size:])
-  except wire.WireError as error:
-    raise ValueError(f"the {what} names no version before: {error}") from error
-  if link.fragment != p or link.previous.version >= ref.version:
-    raise ValueError(f"the {what} does not lead to it: {link}")
-  return data[:size], link
 
 
 def _check_params(data: bytes | None, ref: FragmentState) -> None:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from ddiloco.config import ConfigError
 from ddiloco.engine import records, snapshots, startup
 from ddiloco.engine._learner import transfer
-from ddiloco.engine._streaming import state_parts
+from ddiloco.engine._objects import parts as parts_lib
 from ddiloco.engine.actor import Place
 from ddiloco.engine.ports import Call, ExchangeError, Job
 from ddiloco.engine.startup import Newest
@@ -39,7 +39,7 @@ class _OwnCheckpoint:
   def __init__(self, place: Place, learner: int, newest: Newest, restored: Any):
     self._place, self._learner, self._commit = place, learner, newest.commit
     position = {}  # none that can be trusted without the arrays
-    if restored is _UNREAD and hasattr(place.compute, "position"):
+    if restored is _UNREAD:
       position = place.compute.position(learner)
     self._restored = restored
     self._take(position)
@@ -212,10 +212,10 @@ def resume(place: Place, learner: int, newest: Newest) -> Job:
     if at is None:
       raise ValueError(f"the run is beyond round {origin.round} already")
     name = snapshots.part_name(keys.ORIGIN, header)
-    into = state_parts.arrays_receiver(place.compute, learner, header)
-    arrays = yield from state_parts.read(name, header.parts, into)
-    if hasattr(arrays, "anchors"):  # a stand-in has none to add steps to
-      arrays.hold(at.commit.fragments)
+    into = place.compute.arrays_receiver(learner, header)
+    yield from parts_lib.read(name, header.parts, into.feed)
+    arrays = into.result()
+    arrays.hold(at.commit.fragments)
   except ValueError as error:
     why = f"its snapshot cannot be used: {error}"
   who = learner, place.nonce, place.host, place.pid

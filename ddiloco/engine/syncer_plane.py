@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from ddiloco.config import SnapshotConfig, _steerable
 from ddiloco.engine import records, snapshots
+from ddiloco.engine._objects import updates
 from ddiloco.engine._syncer import background, takeover
 from ddiloco.engine.actor import Lane, TapeWriter, Work
 from ddiloco.engine.ports import (
@@ -235,25 +236,14 @@ class SyncerPlane:
     self, key: AnswerId, header: AnswerHeader, data: bytes | None
   ) -> Job:
     """Inspects an answer; `data` is its first part, if the header had it."""
-    parts = [data] if header.parts and data is not None else []
-    for number in range(len(parts), len(header.parts)):
-      try:
-        # A round may wait for an answer that it has seen; it is not refused
-        # because the store is away.
-        item = yield Call("get", (keys.answer_part(*key, number),), vital=True)
-      except ExchangeError:
-        item = None
-      if item is None:
-        return AnswerChecked(key, Refusal.MISSING_PART, ())
-      if isinstance(item.value, wire.Unauthentic):
-        return AnswerChecked(key, Refusal.UNAUTHENTIC, ())
-      parts.append(item.value)
-    for part, ref in zip(parts, header.parts, strict=True):
-      if len(part) != ref.bytes or not wire.matches(part, ref.checksum):
-        reason = Refusal.SIZE if len(part) != ref.bytes else Refusal.CHECKSUM
-        return AnswerChecked(key, reason, ())
+    try:
+      update = yield from updates.read(key, header.parts, data)
+    except ExchangeError:
+      update = Refusal.MISSING_PART
+    if isinstance(update, Refusal):
+      return AnswerChecked(key, update, ())
     due = [item.fragment for item in header.contributions]
-    norms = self.arrays.inspect(key, due, b"".join(parts))
+    norms = self.arrays.inspect(key, due, update)
     if norms is None:
       return AnswerChecked(key, Refusal.NON_FINITE, ())
     self._parts[key] = header.parts
@@ -416,11 +406,10 @@ class SyncerPlane:
       return None
     self._note_newer(key.learner, item.value)
     try:
-      header, part = messages.decode_answer(item.value)
+      header, part = updates.decode(item.value)
     except wire.WireError as error:
       return AnswerGarbled(key, error.reason)
-    apart = wire.format_of(item.value) == 4  # it stored the first part apart
-    self._answers[key] = header, None if apart else part
+    self._answers[key] = header, part
     return AnswerSeen(key, header)
 
   def _note_newer(self, learner: int, data: bytes) -> None:

@@ -16,9 +16,9 @@ import numpy as np
 from ddiloco.config import ConfigError
 from ddiloco.engine import startup
 from ddiloco.engine._run import steering
+from ddiloco.engine._run.download import SlowLinkError
 from ddiloco.engine.placing import params_digest, place_params
 from ddiloco.engine.ports import (
-  DamagedCommit,
   ExchangeError,
   ExchangeRefused,
   run_calls,
@@ -98,6 +98,7 @@ class _Evaluator:
     self._path = setup.workdir / EVALUATIONS
     self._telemetry = Telemetry(setup.config.live, setup.workdir, "evaluator")
     self.queue = Queue(setup.exchange, setup.config, setup.workdir)
+    self._skipped_until = 0  # a round
     self.results = [
       result
       for result in read_lines(self._path, [])
@@ -127,12 +128,21 @@ class _Evaluator:
         if self.queue.rounds():
           self.evaluate_queued(commit.run_id)
         elif self._is_overdue(commit):
-          self.evaluate_newest()
+          self._evaluate_or_skip()
       except ExchangeRefused:
         raise
       except ExchangeError as error:
         logger.warning("the evaluator will try again: %s", error)
       setup.interrupt.wait(_POLL_S)
+
+  def _evaluate_or_skip(self) -> None:
+    """Evaluates the newest commit; a link that is too slow skips this turn."""
+    try:
+      self.evaluate_newest()
+    except SlowLinkError as error:
+      logger.warning("an evaluation is skipped: %s", error)
+      t = self._setup.wait_for_run().commit.round
+      self._skipped_until = t + self._setup.config.eval.every_rounds
 
   def _is_overdue(self, newest: Commit) -> bool:
     """Whether an evaluation is due that will not come through the queue."""
@@ -140,7 +150,7 @@ class _Evaluator:
       return False
     if self.queue.has_room(newest):  # Its copy may be under way.
       due += self._setup.config.eval.every_rounds // 2
-    return newest.round >= due
+    return newest.round >= max(due, self._skipped_until)
 
   def evaluate_queued(self, run_id: str) -> None:
     """Evaluates the commits that are in the queue now, oldest first."""
@@ -265,24 +275,17 @@ def _say(result: Mapping[str, Any]) -> None:
 
 
 def newest_params(setup: Setup) -> tuple[Commit, Any]:
-  """The newest commit and its parameters; None for them if interrupted."""
-  failed = None
-  while True:
-    commit = setup.wait_for_run().commit
-    try:
-      return commit, setup.load_params(commit)
-    except ValueError as error:
-      if setup.interrupt.is_set():
-        return commit, None
-      if commit == failed:  # retention deletes what a newer commit replaced
-        raise DamagedCommit(
-          commit.round,
-          f"the parameters of round {commit.round}, the newest commit, cannot "
-          f"be read: {error}",
-        ) from error
-      failed = commit
-      logger.info("reading the newest commit again: %s", error)
-      setup.interrupt.wait(_POLL_S)
+  """A recent commit and its parameters; None for them if interrupted."""
+  fragments = {}
+  try:
+    commit = setup.read_model(fragments)
+  except KeyboardInterrupt:
+    if not setup.interrupt.is_set():
+      raise
+    return setup.wait_for_run().commit, None
+  program, state, layout = setup.model[:3]
+  data = [fragments.pop(p) for p in range(len(fragments))]
+  return commit, place_params(layout, program.params(state), data)
 
 
 def mean(trees: list[Any]) -> Any:

@@ -14,6 +14,8 @@ from typing import Any
 from ddiloco.config import Config
 from ddiloco.engine import startup
 from ddiloco.engine._data import run_data
+from ddiloco.engine._objects.parts import STATE_PART_BYTES
+from ddiloco.engine._run.download import Fragments
 from ddiloco.engine.actor import Life, Place
 from ddiloco.engine.compute import JaxCompute, _model_bytes
 from ddiloco.engine.loading import Model
@@ -22,6 +24,7 @@ from ddiloco.engine.ports import Job
 from ddiloco.engine.records import read_params
 from ddiloco.engine.sealing import RunKey, SealedExchange
 from ddiloco.engine.version import code_version
+from ddiloco.live._model import reader
 from ddiloco.live._run.releases import has_ended
 from ddiloco.live.checkpoint import Checkpoints
 from ddiloco.live.children import on_signals
@@ -47,6 +50,7 @@ class Setup:
   interrupt: threading.Event
   compute: JaxCompute
   data: run_data.RunData | None = None  # None: the program has its own data
+  state_part_bytes: int = STATE_PART_BYTES  # see `Place`
 
   @property
   def model(self) -> Model:
@@ -89,6 +93,11 @@ class Setup:
     program, state, layout = self.model[:3]
     return place_params(layout, program.params(state), params)
 
+  def read_model(self, into: Fragments) -> Commit:
+    """Reads the fragments of a recent commit; see `reader.read_model`."""
+    run = self.exchange, self.config, self.wait_for_run()
+    return reader.read_model(*run, self.compute.downlink, into, self.interrupt)
+
   def wait_for_run(self) -> startup.Newest:
     """See `startup.wait_for_run`."""
     url = self.exchange.url
@@ -127,6 +136,7 @@ class Setup:
       log=logger,
       now_ns=time.monotonic_ns,
       model_bytes=_model_bytes(self.compute),
+      state_part_bytes=self.state_part_bytes,
     )
 
 

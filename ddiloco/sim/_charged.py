@@ -5,9 +5,11 @@ once. These wrappers record the time as owed, and the process lets it pass
 before it serves the job's next request.
 """
 
+import functools
 from collections.abc import Callable
 from typing import Protocol
 
+from ddiloco.engine._streaming.streams import Collector
 from ddiloco.engine.actor import Lane
 from ddiloco.engine.compute import Restored
 from ddiloco.engine.null_arrays import _words
@@ -72,6 +74,10 @@ class ChargedCompute:
   def resumed_arrays(self, learner: int, *args: object) -> _LearnerArrays:
     """The arrays of a life that goes on from a snapshot."""
     return self._sized(learner, self._compute.resumed_arrays(learner, *args))
+
+  def arrays_receiver(self, learner: int, header: object) -> Collector:
+    """Does what `resumed_arrays` does with bytes that arrive in pieces."""
+    return Collector(functools.partial(self.resumed_arrays, learner, header))
 
   def _sized(self, learner: int, arrays: _LearnerArrays) -> _LearnerArrays:
     if self._network.sizes is not None:

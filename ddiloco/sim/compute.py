@@ -1,10 +1,12 @@
 """What a simulated run computes: nothing, or the real thing."""
 
 import collections
+import functools
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ddiloco.config import Config, codecs, learner_value
+from ddiloco.engine._streaming.streams import Collector
 from ddiloco.engine.compute import KeptCheckpoint, Restored
 from ddiloco.engine.learner_plane import SaveCheckpoint
 from ddiloco.engine.loading import load_program
@@ -91,6 +93,18 @@ class NullCompute:
   def donated(self, learner: int, data: bytes) -> None:
     """No state: a peer has none to give."""
 
+  def state_receiver(self, learner: int) -> Collector:
+    """Does what `donated` does with bytes that arrive in pieces."""
+    return Collector(functools.partial(self.donated, learner))
+
+  def initial(self, learner: int, p: int) -> None:
+    """No initial parameters: they are read from the exchange."""
+
+  def position(self, learner: int) -> dict[str, Any] | None:
+    """The position of the learner's own checkpoint."""
+    restored = self.restore(learner)
+    return restored and restored.position
+
   def restore(self, learner: int) -> Restored | None:
     """The position of the learner's own checkpoint, without a state."""
     return self._checkpoints[learner].restore(None)
@@ -123,6 +137,10 @@ class NullCompute:
     arrays = self.learner_arrays(learner, None)
     arrays.resume(header.attempts)
     return arrays
+
+  def arrays_receiver(self, learner: int, header: LearnerSnapshot) -> Collector:
+    """Does what `resumed_arrays` does with bytes that arrive in pieces."""
+    return Collector(functools.partial(self.resumed_arrays, learner, header))
 
   def check(self, genesis: Genesis) -> Mapping[str, tuple[Any, Any]]:
     """Accepts any run, and finds no changes."""

@@ -1,13 +1,12 @@
 """Deaths of learners and syncers, and what goes on afterwards."""
 
 import itertools
-import re
 
 import jax
 import numpy as np
 import pytest
 
-from ddiloco.engine import records, recovery, startup
+from ddiloco.engine import recovery, startup
 from ddiloco.engine.ports import ExchangeError, Pause, drive
 from ddiloco.protocol import keys, learner, learner_types, syncer, wire
 from ddiloco.protocol.learner_options import CaughtUp, TransferAsked
@@ -110,23 +109,15 @@ def answered(world):
   return {key[:3] for key in map(keys.answer_of_header, names) if key}
 
 
-def test_a_half_written_answer_is_no_answer(monkeypatch):
-  """A further part came, its header never will; the sweep takes it."""
-  monkeypatch.setattr(records, "_PART_BYTES", 16)
+def test_a_half_written_answer_is_no_answer():
+  """An earlier release wrote a part but no header; the sweep takes it."""
   world = free_world()
   world.run_to_round(5)
-  die = Killed("between a part and the header")
-  fault = world.exchange.once("after", "put", "answer/.*part-1", die)
-  world.run_until(lambda: fault.happened)
-  dead = [m for m, node in world.learners.items() if node.dead]
-  assert len(dead) == 1
-  left = [n for n in world.exchange.names(keys.ANSWERS) if "part" in n]
-  there = world.exchange.objects
-  half = [n for n in left if re.sub("part-.*", "header", n) not in there]
-  assert len(half) == 1
-  world.join(dead[0])
+  half = keys.answer_part(7, 0, 1, 99, 1)
+  world.exchange.plant(half, b"a part")
+  assert half in world.exchange.objects
   world.run()
-  assert half[0] not in world.exchange.objects
+  assert half not in world.exchange.objects
   assert_one_history(world)
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ddiloco.engine._learner import download as download_lib
+from ddiloco.engine._run import download as download_lib
 from ddiloco.engine._syncer import background, takeover
 from ddiloco.engine.actor import TapeWriter
 from ddiloco.engine.learner_plane import LearnerPlane

@@ -1,6 +1,7 @@
 """Learners that come back, or join late, and what they go on from."""
 
 import dataclasses
+import functools
 import types
 
 import jax
@@ -9,8 +10,9 @@ import pytest
 
 from ddiloco.algo import codecs
 from ddiloco.algo.fragments import take
-from ddiloco.engine import records, startup
+from ddiloco.engine import startup
 from ddiloco.engine._learner import transfer
+from ddiloco.engine.actor import Place
 from ddiloco.engine.compute import JaxCompute, KeptCheckpoint
 from ddiloco.engine.loading import lay_out
 from ddiloco.engine.recovery import in_turn
@@ -171,7 +173,8 @@ def test_arrays_of_a_checkpoint_that_is_passed_over_stay_unread(
 
 def test_a_state_of_many_parts_is_given_and_replayed(tmp_path, monkeypatch):
   """The commit that the peer had seen is gone when the last part arrives."""
-  monkeypatch.setattr(records, "_PART_BYTES", 32)
+  small_parts = functools.partial(Place, state_part_bytes=32)
+  monkeypatch.setattr("ddiloco.sim.world.Place", small_parts)
   asked = []
 
   def gone(t, newest):

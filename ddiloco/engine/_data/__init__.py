@@ -1,4 +1,4 @@
 """A run's data: its record, and the learners' claims on the shared order.
 
-Within its layer, it may import `_run`, `ports` and `records`.
+Within its layer, it may import `_interfaces`, `_run`, `ports` and `records`.
 """

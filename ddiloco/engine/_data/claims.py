@@ -12,17 +12,16 @@ from msgspec.structs import replace
 
 from ddiloco.config import Config, ConfigError
 from ddiloco.engine import records
-from ddiloco.engine._data.feed import Order
+from ddiloco.engine._interfaces import store
+from ddiloco.engine._interfaces.arrays import SampleOrder
+from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine.actor import Place
 from ddiloco.engine.ports import (
   Await,
-  Call,
   DamagedRun,
   Exchange,
   ExchangeError,
-  Job,
   Pause,
-  Together,
 )
 from ddiloco.protocol import keys, messages, shares
 from ddiloco.protocol._data_order import claims, positions
@@ -39,11 +38,7 @@ _LATENCIES_AHEAD = 2
 _RESTORED = keys.data_order_copy(keys.ORIGIN, 0)
 
 
-def _call(method: str, *args: object) -> Call:
-  return Call(method, args, aside=True)
-
-
-def is_shared(config: Config, genesis: Genesis, learner: int = 0) -> Job:
+def is_shared(config: Config, genesis: Genesis, learner: int = 0) -> Job[bool]:
   """Whether the learners of a run share one order.
 
   A run keeps the order that it began with. Earlier releases had no key
@@ -57,7 +52,7 @@ def is_shared(config: Config, genesis: Genesis, learner: int = 0) -> Job:
   if shared and genesis.origin is None:
     shared = "order" in json.loads(genesis.config).get("data", {})
   elif shared:
-    item = yield _call("get", _RESTORED)
+    item = yield from store.get(_RESTORED, aside=True)
     shared = item is not None
   if not shared and config._shares_data and learner >= data.shards:
     raise ConfigError(
@@ -68,16 +63,18 @@ def is_shared(config: Config, genesis: Genesis, learner: int = 0) -> Job:
   return shared
 
 
-def record_shards(place: Place, order: Order, run_id: str) -> Job:
+def record_shards(place: Place, order: SampleOrder, run_id: str) -> Job[None]:
   """Stores the sizes of the shards, from which reports compute the coverage."""
   samples = order.size(positions.ALL)
-  item = yield _call("get", keys.DATA_ORDER)
+  item = yield from store.get(keys.DATA_ORDER, aside=True)
   stored = records.read_record(DataOrder, item)
   if stored is None or stored.samples != samples:
     mixed = bool(place.config.data.mixture)
     record = DataOrder(run_id, samples, shards=order.shard_sizes(), mixed=mixed)
     data = messages.encode(record)
-    yield _call("compare_and_swap", keys.DATA_ORDER, data, _generation(item))
+    yield from store.compare_and_swap(
+      keys.DATA_ORDER, data, _generation(item), aside=True
+    )
 
 
 def carry_over(source: Exchange, t: int, target: Exchange, run_id: str) -> bool:
@@ -114,11 +111,11 @@ class _Attempt(NamedTuple):
   event: Dealt
 
 
-class Dealer:
+class DataClaimer:
   """Keeps one process of a learner supplied with positions."""
 
   def __init__(
-    self, place: Place, order: Order, rules: Rules, member: Member
+    self, place: Place, order: SampleOrder, rules: Rules, member: Member
   ) -> None:
     """Takes the program's order, and the record of the process that joins."""
     self._place, self._order, self._rules = place, order, rules
@@ -131,7 +128,9 @@ class Dealer:
     self._waiting: Dealt | None = None  # For the end of the running step.
     self._handed_at = 0  # The step at whose end the last one was handed over.
 
-  def join(self, reading: Reading, first: int, step: int, seen: int) -> Job:
+  def join(
+    self, reading: Reading, first: int, step: int, seen: int
+  ) -> Job[Reading]:
     """Adds ranges to the reading of a process that starts at sample `first`."""
     block = max(*self._place.config.learners.batch_size, self._order.batch_size)
     batch = self._order.batch_size
@@ -149,9 +148,10 @@ class Dealer:
       reading=reading,
     )
     event = yield from self._claim(lambda: state)
+    assert event is not None  # Only a later claim can be superseded.
     return positions.after_claim(reading, event, first)
 
-  def keep_supplied(self, current: Callable[[], LearnerState]) -> Job:
+  def keep_supplied(self, current: Callable[[], LearnerState]) -> Job[None]:
     """Claims whenever the learner runs low, or has lost its ranges."""
     every_ns = self._place.ns("heartbeat_s")
     looked_ns = now_ns = yield Pause(0)
@@ -220,9 +220,9 @@ class Dealer:
         return True
     return False
 
-  def _is_revoked(self) -> Job:
+  def _is_revoked(self) -> Job[bool]:
     """Whether the record lacks this learner's entry, or cannot be read."""
-    item = yield _call("get", keys.DATA_ORDER)
+    item = yield from store.get(keys.DATA_ORDER, aside=True)
     order = records.read_record(DataOrder, item)
     if order is None or order.run_id != self._rules.run_id:
       return True
@@ -247,11 +247,11 @@ class Dealer:
 
   # --- One claim ------------------------------------------------------------
 
-  def _claim(self, current: Callable[[], LearnerState]) -> Job:
+  def _claim(self, current: Callable[[], LearnerState]) -> Job[Dealt | None]:
     """Tries until a claim succeeds; its `Dealt`, or None if superseded."""
     begun_ns = yield Pause(0)
     while True:
-      item = yield _call("get", keys.DATA_ORDER)
+      item = yield from store.get(keys.DATA_ORDER, aside=True)
       order = yield from self._usable(item)
       entry = order.holder(self._learner)
       if self._mine and entry and entry.incarnation > self._incarnation:
@@ -263,7 +263,7 @@ class Dealer:
       order, event = yield from self._dealt(order, current)
       self._attempt = _Attempt(order.holder(self._learner), event)
       swap = keys.DATA_ORDER, messages.encode(order), _generation(item)
-      if (yield _call("compare_and_swap", *swap)) is not None:
+      if (yield from store.compare_and_swap(*swap, aside=True)) is not None:
         break
     self.known, self._attempt = order, None
     self._mine = order.holder(self._learner)
@@ -271,7 +271,7 @@ class Dealer:
     self._claim_ns = average_wait(self._claim_ns, took_ns, current().step_ns)
     return event
 
-  def _usable(self, item: records.Item | None) -> Job:
+  def _usable(self, item: records.Item | None) -> Job[DataOrder]:
     """The stored record, or the best replacement if it is lost or damaged."""
     run_id = self._rules.run_id
     order = records.read_record(DataOrder, item)
@@ -288,12 +288,14 @@ class Dealer:
         "order starts again from its beginning.",
         keys.DATA_ORDER,
       )
-    restored = records.read_record(DataOrder, (yield _call("get", _RESTORED)))
+    restored = records.read_record(
+      DataOrder, (yield from store.get(_RESTORED, aside=True))
+    )
     return restored or DataOrder(run_id, self._order.size(positions.ALL))
 
   def _dealt(
     self, order: DataOrder, current: Callable[[], LearnerState]
-  ) -> Job:
+  ) -> Job[tuple[DataOrder, Dealt]]:
     """The record after a claim, and what the learner gets."""
     state = current()
     me = self._entry(state)
@@ -322,7 +324,7 @@ class Dealer:
     added = (*inherited.added, *event.added)
     return order, Dealt(added, event.lanes, revoked)
 
-  def _reclaimed(self, order: DataOrder, seen: int) -> Job:
+  def _reclaimed(self, order: DataOrder, seen: int) -> Job[DataOrder]:
     """Takes back the positions of learners that have left or are behind."""
     since = self._mine.serial if self._mine else order.serial + 1
     quiet = [
@@ -340,11 +342,13 @@ class Dealer:
         order = claims.revoke(order, holder, position)
     return order
 
-  def _positions(self, holders: list[Holder], seen: int) -> Job:
+  def _positions(
+    self, holders: list[Holder], seen: int
+  ) -> Job[list[tuple[Position, bool]]]:
     """For each holder, its `Position` and whether it has left."""
     names = [keys.member(x.learner, x.incarnation) for x in holders]
-    calls = [_call("get", name) for name in (keys.commit(seen), *names)]
-    item, *items = yield Together(tuple(calls))
+    names = [keys.commit(seen), *names]
+    item, *items = yield from store.get_all(names, aside=True)
     try:
       commit, _ = records.read_commit(item.value if item else b"", seen, None)
     except DamagedRun:

@@ -4,26 +4,10 @@ A program takes part by having the attribute `_data_order`, as the language
 model does. Any other program chooses its samples itself.
 """
 
-from typing import Protocol
-
+from ddiloco.engine._interfaces.arrays import SampleOrder
 from ddiloco.protocol._data_order import positions
 from ddiloco.protocol._data_order.positions import Reading
 from ddiloco.protocol.learner_types import Step
-
-
-class Order(Protocol):
-  """The part of a program that decides which samples `batch` returns."""
-
-  batch_size: int
-
-  def size(self, label: str) -> int:
-    """The number of samples with a label, or of all; raises `ConfigError`."""
-
-  def shard_sizes(self) -> tuple[int, ...]:
-    """The number of samples in each shard."""
-
-  def follow(self, reading: Reading | None) -> None:
-    """Makes `batch` return this reading's samples; None: the own shard's."""
 
 
 class Feed:
@@ -34,7 +18,7 @@ class Feed:
   """
 
   def __init__(self, program: object) -> None:
-    self.order: Order | None = getattr(program, "_data_order", None)
+    self.order: SampleOrder | None = getattr(program, "_data_order", None)
     self._reading: Reading | None = None
     self._stepped = False
 

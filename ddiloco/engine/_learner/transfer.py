@@ -14,9 +14,11 @@ from collections.abc import Callable, Iterator
 
 from ddiloco.config import seconds_to_ns
 from ddiloco.engine import records
-from ddiloco.engine._streaming import state_parts
+from ddiloco.engine._interfaces import store
+from ddiloco.engine._interfaces.jobs import Job
+from ddiloco.engine._objects import parts as parts_lib
 from ddiloco.engine.actor import Place
-from ddiloco.engine.ports import Call, ExchangeError, Item, Job, Pause
+from ddiloco.engine.ports import ExchangeError, Item, Pause, State
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol.messages import Commit, Member, PartRef, TransferHeader
 from ddiloco.types import SECOND_NS
@@ -27,14 +29,14 @@ _LOOK_EVERY_NS = SECOND_NS // 20
 _SILENT_BEATS = 3  # without a sign of life, and the next peer is asked
 
 
-def clear(ends: Ends) -> Job:
+def clear(ends: Ends) -> Job[None]:
   """Deletes a transfer if it can; else the recipient's next life does."""
   with contextlib.suppress(ExchangeError):
-    yield Call("delete_prefix", (keys.transfer(*ends),))
+    yield from store.delete_prefix(keys.transfer(*ends))
 
 
-def _is_wanted(ends: Ends) -> Job:
-  return (yield Call("get", (keys.transfer_request(*ends),))) is not None
+def _is_wanted(ends: Ends) -> Job[bool]:
+  return (yield from store.get(keys.transfer_request(*ends))) is not None
 
 
 # --- The donor ----------------------------------------------------------------
@@ -42,13 +44,14 @@ def _is_wanted(ends: Ends) -> Job:
 
 def give(
   ends: Ends,
-  parts: Iterator[bytes],
+  state: Iterator[memoryview] | bytes,
   num_bytes: int,
   header: Callable[[tuple[PartRef, ...]], TransferHeader],
   *,
+  part_bytes: int,
   timeout_ns: int,
   ended: Callable[[], bool],
-) -> Job:
+) -> Job[bool]:
   """Writes a state while it is wanted; returns whether it still is at the end.
 
   A donor that has `ended` stops too, unless the whole state is one batch: its
@@ -56,26 +59,27 @@ def give(
   """
   name = functools.partial(keys.transfer_part, *ends)
   refs: list[PartRef] = []
-  for numbers in state_parts.batches(len(state_parts.sizes(num_bytes))):
+  parts = parts_lib.cut(state, part_bytes)
+  for numbers in parts_lib.batches(num_bytes, part_bytes):
     if refs and ended():
       return False
     if not (yield from _wait_for_room(ends, numbers[-1], timeout_ns)):
       return False
-    refs += yield from state_parts.write_batch(name, numbers, parts)
+    refs += yield from parts_lib.write_batch(name, numbers, parts)
   data = messages.encode(header(tuple(refs)))
-  yield Call("put", (keys.transfer_header(*ends), data))
+  yield from store.put(keys.transfer_header(*ends), data)
   # A recipient that has given up has deleted only what was there by then.
   return (yield from _is_wanted(ends))
 
 
-def _wait_for_room(ends: Ends, number: int, timeout_ns: int) -> Job:
+def _wait_for_room(ends: Ends, number: int, timeout_ns: int) -> Job[bool]:
   """Waits until a part may be written; False if nobody will read it."""
   if number < AHEAD:
     return (yield from _is_wanted(ends))
   oldest = keys.transfer_part(*ends, number - AHEAD)
   begun_ns = None
   while (yield from _is_wanted(ends)):
-    if oldest not in (yield Call("list", (keys.transfer(*ends),))):
+    if oldest not in (yield from store.list_keys(keys.transfer(*ends))):
       return True
     now_ns = yield Pause(_LOOK_EVERY_NS)
     begun_ns = now_ns if begun_ns is None else begun_ns
@@ -96,14 +100,15 @@ class Recipient:
     self._place, self._donor, self._commit = place, donor, commit
     self._travel = place.compute.travel(learner)
     self.num_bytes: int = self._travel.num_bytes
-    self._sizes = state_parts.sizes(self.num_bytes)
-    self._into = state_parts.state_receiver(place.compute, learner)
+    self._part_bytes = place.state_part_bytes
+    self._sizes = parts_lib.sizes(self.num_bytes, self._part_bytes)
+    self._into = place.compute.state_receiver(learner)
     self._refs: list[PartRef] = []  # of the parts that were taken
     self._header: TransferHeader | None = None
     # When it last saw a part and a heartbeat, and last looked for a heartbeat.
     self._part_ns = self._beat_ns = self._looked_ns = 0
 
-  def ask(self) -> Job:
+  def ask(self) -> Job[tuple[TransferHeader, State]]:
     """Returns (the header, the state); `ValueError` says why not.
 
     Parts go to the devices before their checksums are known, but the state is
@@ -111,8 +116,8 @@ class Recipient:
     """
     request = messages.TransferRequest(self._commit.run_id, self._commit.round)
     data = messages.encode(request)
-    yield Call("put", (keys.transfer_request(*self.ends), data))
-    for numbers in state_parts.batches(len(self._sizes)):
+    yield from store.put(keys.transfer_request(*self.ends), data)
+    for numbers in parts_lib.batches(self.num_bytes, self._part_bytes):
       yield from self._take(numbers)
     yield from self._note_progress()
     while (header := (yield from self._read_header())) is None:
@@ -121,12 +126,12 @@ class Recipient:
     for number, (taken, named) in enumerate(pairs):
       if taken != named:
         raise ValueError(
-          f"the {state_parts.describe(number)} are damaged: their checksum is "
+          f"the {parts_lib.describe(number)} are damaged: their checksum is "
           f"{taken.checksum[:12]}, where the record names {named.checksum[:12]}"
         )
     return header, self._into.result()
 
-  def _take(self, numbers: range) -> Job:
+  def _take(self, numbers: range) -> Job[None]:
     """Waits for some parts, passes them on, and makes room for later ones."""
     name = functools.partial(keys.transfer_part, *self.ends)
     parts: dict[int, bytes] = {}
@@ -135,14 +140,12 @@ class Recipient:
       # First, because all parts must be there once the header is.
       header = yield from self._read_header()
       missing = [number for number in numbers if number not in parts]
-      items = yield from state_parts.together(
-        Call("get", (name(number),)) for number in missing
-      )
+      items = yield from store.get_all(map(name, missing))
       for number, item in zip(missing, items, strict=True):
         if header is not None:
-          named, what = header.parts[number], state_parts.describe(number)
-          records.check_object(item and item.value, named, what)
-        if self._is_whole(number, item):
+          named, what = header.parts[number], parts_lib.describe(number)
+          parts_lib.verify(item.value if item else None, named, what)
+        if item is not None and self._is_whole(number, item):
           parts[number] = item.value
       if len(parts) == len(numbers):
         break
@@ -151,21 +154,21 @@ class Recipient:
       yield from self._wait()
     # No part waits for the last ones to go: they go with the whole transfer.
     if read := [n for n in numbers if n + AHEAD < len(self._sizes)]:
-      yield from state_parts.together(Call("delete", (name(n),)) for n in read)
+      yield from store.delete_all(map(name, read))
     for number in numbers:
       self._refs.append(records.part_ref(parts[number]))
       self._into.feed(parts[number])
 
-  def _is_whole(self, number: int, item: Item | None) -> bool:
-    """Whether a part is there; a torn one may yet be written again."""
-    if item is None or isinstance(item.value, wire.Unauthentic):
+  def _is_whole(self, number: int, item: Item) -> bool:
+    """Whether a part is complete; a torn one may yet be written again."""
+    if isinstance(item.value, wire.Unauthentic):
       return False
     return len(item.value) == self._sizes[number]
 
-  def _read_header(self) -> Job:
+  def _read_header(self) -> Job[TransferHeader | None]:
     """The header, checked; None while there is none."""
     if self._header is None:
-      item = yield Call("get", (keys.transfer_header(*self.ends),))
+      item = yield from store.get(keys.transfer_header(*self.ends))
       self._header = None if item is None else self._checked(item.value)
     return self._header
 
@@ -181,13 +184,13 @@ class Recipient:
       raise ValueError(f"it had seen round {header.seen}, not {commit.round}")
     if header.state != self._travel.digest:
       raise ValueError("its state has other shapes than this program's")
-    records.check_sizes(header.parts, self.num_bytes)
+    parts_lib.check_sizes(header.parts, self.num_bytes, self._part_bytes)
     return header
 
-  def _note_progress(self) -> Job:
+  def _note_progress(self) -> Job[None]:
     self._part_ns = self._beat_ns = self._looked_ns = yield Pause(0)
 
-  def _wait(self) -> Job:
+  def _wait(self) -> Job[None]:
     """Pauses; raises `ValueError` if nothing more will come."""
     place, donor = self._place, self._donor
     now_ns = yield Pause(_LOOK_EVERY_NS)
@@ -199,7 +202,7 @@ class Recipient:
       return
     self._looked_ns = now_ns
     name = keys.member(donor.learner, donor.incarnation)
-    newer = records.read_record(Member, (yield Call("get", (name,))))
+    newer = records.read_record(Member, (yield from store.get(name)))
     if newer is not None and newer.left:
       raise ValueError("it left meanwhile")
     if not (yield from _is_wanted(self.ends)):

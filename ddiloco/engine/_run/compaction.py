@@ -7,17 +7,21 @@ its first pack it also packs what earlier lives of its actor left behind.
 """
 
 import collections
+import functools
 import itertools
 import logging
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
-from ddiloco.engine.ports import Call, ExchangeError, Job, Pause, Together
+from ddiloco.engine._interfaces import store
+from ddiloco.engine._interfaces.jobs import Job
+from ddiloco.engine.ports import ExchangeError, Item, Pause
 from ddiloco.protocol import keys, tape
 from ddiloco.protocol._tapes import packs as packs_lib
 from ddiloco.protocol._tapes import totals as totals_lib
 from ddiloco.types import SECOND_NS
 
+_T = TypeVar("_T")
 _LOOK_NS = SECOND_NS // 2
 _RETRY_NS = 5 * SECOND_NS
 _AT_ONCE = 8  # requests; few, so that those of rounds never queue behind them
@@ -44,7 +48,7 @@ class _Tape(NamedTuple):
   end: int = 0  # the first segment that is in no pack
 
 
-class _Outrun(Exception):
+class _PackConflict(Exception):
   """Somebody else has created the pack that was to be written."""
 
 
@@ -60,7 +64,7 @@ class Compactor:
     # Appended to by the thread that writes the tape.
     self.backlog: collections.deque[Written] = collections.deque()
 
-  def compact(self) -> Job:
+  def compact(self) -> Job[None]:
     """Goes on for as long as the life lasts."""
     try:
       own = _unpacked(self._header)
@@ -72,7 +76,7 @@ class Compactor:
         own = yield from self._pack(own, batch)
         if first:
           yield from self._close_earlier_lives()
-    except _Outrun:
+    except _PackConflict:
       self._log.info("a newer process has begun to compact this event log")
     except ValueError as error:
       self._log.warning(
@@ -82,7 +86,7 @@ class Compactor:
 
   # --- Packs ----------------------------------------------------------------
 
-  def _pack(self, life: _Tape, segments: Sequence[Written]) -> Job:
+  def _pack(self, life: _Tape, segments: Sequence[Written]) -> Job[_Tape]:
     """Stores the segments that follow in packs; returns the life after it."""
     while segments:
       sizes = itertools.accumulate(len(x.data) for x in segments[:-1])
@@ -92,25 +96,24 @@ class Compactor:
       totals = totals_lib.advance(life.totals, records)
       where = life.actor, life.incarnation, life.packs
       data = packs_lib.encode(*where, life.end, [x.data for x in batch], totals)
-      create = Call(
-        "put_if_absent", (packs_lib.key(*where), data), durable=True
-      )
-      if not (yield from self._ask([create]))[0]:
-        raise _Outrun
+      key = packs_lib.key(*where)
+      if not (yield from self._create(key, data, durable=True)):
+        raise _PackConflict
       first, end = life.end, life.end + count
       life = life._replace(totals=totals, packs=life.packs + 1, end=end)
       yield from self._delete(life, first)
     return life
 
-  def _delete(self, life: _Tape, first: int) -> Job:
+  def _delete(self, life: _Tape, first: int) -> Job[None]:
     """Deletes packed segments. Segment 0 stays: it shows that a tape exists."""
     numbers = range(max(first, 1), life.end)
-    names = (keys.tape(life.actor, life.incarnation, n) for n in numbers)
-    yield from self._ask([Call("delete", (name,)) for name in names])
+    names = [keys.tape(life.actor, life.incarnation, n) for n in numbers]
+    for batch in _batches(names):
+      yield from self._retry(functools.partial(store.delete_all, batch))
 
   # --- Earlier lives --------------------------------------------------------
 
-  def _close_earlier_lives(self) -> Job:
+  def _close_earlier_lives(self) -> Job[None]:
     """Packs what they left, oldest first: a note then covers all before it."""
     actor, stride = self._header.actor, self._stride
     earlier = range(self._header.incarnation - stride, 0, -stride)
@@ -122,7 +125,7 @@ class Compactor:
     for incarnation in reversed(unclosed):
       try:
         packs = yield from self._pack_remains(incarnation)
-      except _Outrun:
+      except _PackConflict:
         continue  # it is still at work, or another life is closing it
       except ValueError as error:
         message = "the event log of %s, start %d, is not compacted: %s"
@@ -132,16 +135,16 @@ class Compactor:
         packs_lib.closed_key(actor, incarnation),
         packs_lib.encode_closed(packs),
       )
-      yield from self._ask([Call("put_if_absent", note)])
+      yield from self._create(*note, durable=False)
 
-  def _pack_remains(self, incarnation: int) -> Job:
+  def _pack_remains(self, incarnation: int) -> Job[int]:
     """Finishes the compaction of an earlier life; returns its packs' number."""
     who = self._header.actor, incarnation
     packs = yield from self._find_end(lambda n: packs_lib.key(*who, n), 0)
     if packs:
       (data,) = yield from self._read([packs_lib.key(*who, packs - 1)])
       head = packs_lib.decode_head(data or b"", *who, packs - 1)
-      packs_lib.decode_segments(data, head)  # nothing goes unless this holds it
+      packs_lib.decode_segments(data or b"", head)  # verifies the pack
       life = _Tape(*who, head.totals, packs, head.end)
       yield from self._delete(life, head.first)  # it may have died in between
     else:
@@ -162,7 +165,7 @@ class Compactor:
         break  # what is damaged, and all after it, stays as it is
     return life.packs
 
-  def _find_end(self, name: Callable[[int], str], start: int) -> Job:
+  def _find_end(self, name: Callable[[int], str], start: int) -> Job[int]:
     search = packs_lib.find_end(start)
     numbers = next(search)
     while True:
@@ -174,21 +177,28 @@ class Compactor:
 
   # --- The exchange ---------------------------------------------------------
 
-  def _read(self, names: Sequence[str]) -> Job:
-    items = yield from self._ask([Call("get", (name,)) for name in names])
-    return [item and item.value for item in items]
+  def _read(self, names: Sequence[str]) -> Job[list[bytes | None]]:
+    items: list[Item | None] = []
+    for batch in _batches(names):
+      items += yield from self._retry(functools.partial(store.get_all, batch))
+    return [item.value if item else None for item in items]
 
-  def _ask(self, calls: Sequence[Call]) -> Job:
-    """The results of calls, a few at a time; waits while the store is away."""
-    results: list[object] = []
-    while batch := tuple(calls[len(results) : len(results) + _AT_ONCE]):
+  def _create(self, key: str, data: bytes, *, durable: bool) -> Job[bool]:
+    return self._retry(lambda: store.put_if_absent(key, data, durable=durable))
+
+  def _retry(self, request: Callable[[], Job[_T]]) -> Job[_T]:
+    """The result of a request; waits while the store is away."""
+    while True:
       yield Pause(0)  # a life that ends does not wait for the rest
       try:
-        results += yield Together(batch)
+        return (yield from request())
       except ExchangeError as error:
         self._log.info("the event log will be compacted later: %s", error)
         yield Pause(_RETRY_NS)
-    return results
+
+
+def _batches(names: Sequence[str]) -> list[Sequence[str]]:
+  return [names[i : i + _AT_ONCE] for i in range(0, len(names), _AT_ONCE)]
 
 
 def _unpacked(header: tape.Header) -> _Tape:

@@ -11,7 +11,7 @@ import jax
 from ddiloco.algo import codecs
 from ddiloco.config import Config
 from ddiloco.engine import loading
-from ddiloco.engine.actor import _LARGE_FRAGMENT_BYTES
+from ddiloco.engine._run.model_size import is_large as is_large
 from ddiloco.engine.ports import Program
 
 BYTES_PER_GIGABIT = 1e9 / 8
@@ -41,13 +41,6 @@ class Sizes:
   def model(self) -> int:
     """One f32 copy of the exchanged parameters."""
     return sum(self.params)
-
-
-def is_large(config: Config, model_bytes: int) -> bool:
-  """Whether a run stores state in the background; see `syncer.large`."""
-  if config.syncer.large != "auto":
-    return config.syncer.large == "on"
-  return model_bytes >= _LARGE_FRAGMENT_BYTES * config.sync.num_fragments
 
 
 def of_config(config: Config, cache_dir: str = "") -> Sizes:

@@ -11,8 +11,9 @@ from typing import Literal, NamedTuple
 
 from ddiloco.config import Config, ConfigError, _functions, _steerable
 from ddiloco.config._steerable import Value, Values
+from ddiloco.engine._interfaces import store
+from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._user_code import importing
-from ddiloco.engine.ports import Call, Job
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol._steering import course as course_lib
 from ddiloco.protocol.learner_types import Bearing
@@ -42,7 +43,7 @@ class Standing(NamedTuple):
     return course_lib.settings(self.requested.changes if self.requested else ())
 
 
-def read(config: Config, genesis: Genesis, commit: Commit) -> Job:
+def read(config: Config, genesis: Genesis, commit: Commit) -> Job[Standing]:
   """Reads and checks the requests that a commit has not dealt with.
 
   `config` is any that may continue the run. Returns a `Standing`.
@@ -53,7 +54,7 @@ def read(config: Config, genesis: Genesis, commit: Commit) -> Job:
   config = _steerable.with_values(config, values)
   changes, refusals, last = course.changes, [], course.requests
   while last < course.requests + _AT_ONCE_MAX:
-    item = yield Call("get", (keys.change_request(last + 1),))
+    item = yield from store.get(keys.change_request(last + 1))
     if item is None:
       break
     last += 1
@@ -118,7 +119,7 @@ def post(
   source: Source,
   wanted: Callable[[Standing], Values],
   nonce: str,
-) -> Job:
+) -> Job[Standing]:
   """Requests the values that are `wanted`, if any; returns the `Standing`.
 
   They are asked for again if somebody else's request comes first.
@@ -147,7 +148,7 @@ def post(
     except wire.WireError as error:
       raise ConfigError(f"these values cannot be requested: {error}") from error
     where = keys.change_request(number), data
-    if (yield Call("put_if_absent", where, durable=True)):
+    if (yield from store.put_if_absent(*where, durable=True)):
       before = standing.requested or Requested(standing.last, number, ())
       requested = Requested(before.after, number, (*before.changes, change))
       changes = (*standing.changes, change)
@@ -173,7 +174,7 @@ def _is_over(
   return course_lib.ended(rules, commit, waiting)
 
 
-def is_over(config: Config, genesis: Genesis, commit: Commit) -> Job:
+def is_over(config: Config, genesis: Genesis, commit: Commit) -> Job[bool]:
   """Whether the run is over for a process that starts with this config.
 
   It is not if that config or a request that waits raises the limit.
@@ -185,7 +186,9 @@ def is_over(config: Config, genesis: Genesis, commit: Commit) -> Job:
   return _is_over(config, genesis, commit, standing)
 
 
-def resumed_config(config: Config, genesis: Genesis, commit: Commit) -> Job:
+def resumed_config(
+  config: Config, genesis: Genesis, commit: Commit
+) -> Job[Config]:
   """The config that a run would have if it were resumed with this one."""
   standing = yield from read(config, genesis, commit)
   values = _steerable.values_of(config, _steerable.LIMITS)
@@ -200,7 +203,7 @@ def resume(
   commit: Commit,
   nonce: str,
   source: Source = "resume",
-) -> Job:
+) -> Job[Standing]:
   """Requests what a config changes about the run; returns the `Standing`."""
 
   def wanted(standing: Standing) -> Values:
@@ -234,7 +237,7 @@ def overridden(config: Config, standing: Standing) -> list[str]:
 # --- Learners -----------------------------------------------------------------
 
 
-class Pilot:
+class SettingsTracker:
   """Tells one life of a learner what commits say about the run's course."""
 
   def __init__(self, config: Config, genesis: Genesis, rules: Rules) -> None:
@@ -246,7 +249,7 @@ class Pilot:
     self._early: tuple[Change, ...] = ()
     self._announced: int | None = None  # changes that were logged
 
-  def join(self, commit: Commit) -> Job:
+  def join(self, commit: Commit) -> Job[Bearing | None]:
     """The bearing of the commit at which the life starts.
 
     Requests that wait count from the life's first step. Otherwise a learning

@@ -1,14 +1,15 @@
 """Refuses a run whose updates are larger than the syncer accepts."""
 
 from ddiloco.config import ConfigError
-from ddiloco.engine import records
-from ddiloco.protocol.quorum import PARTS_MAX
 from ddiloco.protocol.rules import Rules
+
+# The syncer holds one from each learner, and each is one value in the store.
+_UPDATE_BYTES_MAX = 16 << 30
 
 
 def check(rules: Rules) -> None:
-  """Raises `ConfigError` if the updates of some round would all be rejected."""
-  schedule, limit = rules.schedule, PARTS_MAX * records._PART_BYTES
+  """Raises `ConfigError` if the updates of some round would be too large."""
+  schedule, limit = rules.schedule, _UPDATE_BYTES_MAX
   if sum(rules.answer_bytes) <= limit:
     return
   largest = max(

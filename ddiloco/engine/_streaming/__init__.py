@@ -2,5 +2,6 @@
 
 It also owns the public modules `learner_bytes` and `placing`.
 
-Within its layer, it may import `ports` and `records`.
+Within its layer, it may import `_interfaces`, `_objects`, `ports` and
+`records`.
 """

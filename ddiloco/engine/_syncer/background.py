@@ -13,64 +13,28 @@ the same bits.
 import contextlib
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from ddiloco.engine import records
-from ddiloco.engine.ports import Call, ExchangeError, Job, Together
-from ddiloco.protocol import keys, messages, wire
+from ddiloco.engine._interfaces import store
+from ddiloco.engine._interfaces.arrays import Downlink, SyncerArrays
+from ddiloco.engine._interfaces.jobs import Job
+from ddiloco.engine._objects import steps, updates
+from ddiloco.engine._objects.parts import verify
+from ddiloco.engine.ports import ExchangeError, Item
+from ddiloco.protocol import keys, wire
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import (
-  Counted,
   FragmentState,
   PartRef,
-  Settings,
   StepLink,
 )
 from ddiloco.protocol.rules import Rules
 from ddiloco.protocol.schedule import Schedule
+from ddiloco.types import Refusal
 
 _ROUNDS_A_PREFIX = 100  # of `answer/`; their updates fit one page of a listing
 _TRIES = 3
-
-
-class Downlink(Protocol):
-  """Adds encoded steps to parameters."""
-
-  def payload_bytes(self, p: int) -> int:
-    """The size of an encoded step of fragment p."""
-
-
-class Arrays(Protocol):
-  """The part of `SyncerArrays` that is needed here; a fragment is opaque."""
-
-  @property
-  def downlink(self) -> Downlink | None:
-    """None if the run has no encoded steps."""
-
-  def load(self, p: int, params: bytes, outer: bytes) -> None:
-    """Takes a stored version of a fragment."""
-
-  def inspect(
-    self, key: AnswerId, due: Sequence[int], data: bytes
-  ) -> tuple[int, ...] | None:
-    """Holds an update for a merge."""
-
-  def steer(self, settings: Settings) -> None:
-    """Takes the outer settings of the next merge."""
-
-  def merge(
-    self, t: int, p: int, index: int, counted: Sequence[Counted]
-  ) -> object:
-    """Computes round t's version of a fragment."""
-
-  def close(self, t: int, won: bool) -> None:
-    """Adopts round t's versions."""
-
-  def capture(self) -> Mapping[int, object]:
-    """The newest version of each fragment that is held."""
-
-  def pack(self, fragment: object) -> tuple[bytes, bytes, bytes | None]:
-    """The bytes of the parameters, the outer state and the step."""
 
 
 def answer_prefixes(committed: int, schedule: Schedule) -> list[str]:
@@ -95,7 +59,7 @@ class Writer:
   """Stores committed versions in full, one round after the other."""
 
   def __init__(
-    self, arrays: Arrays, rules: Rules, say: Callable[[str], None]
+    self, arrays: SyncerArrays, rules: Rules, say: Callable[[str], None]
   ) -> None:
     """Takes the arrays of the syncer's life; `say` gets news for the log."""
     self._arrays, self._rules, self._say = arrays, rules, say
@@ -126,7 +90,7 @@ class Writer:
           t, {p: refs[p] for p in due}, {p: held[p] for p in due}
         )
 
-  def write(self) -> Job:
+  def write(self) -> Job[None]:
     """Stores what is queued, unless another job is doing that."""
     with self._lock:
       if self._writing:
@@ -146,23 +110,23 @@ class Writer:
       first = next(iter(self._waiting), None)
       return None if first is None else self._waiting.pop(first)
 
-  def _store(self, waiting: _Waiting) -> Job:
+  def _store(self, waiting: _Waiting) -> Job[None]:
     for p, ref in waiting.refs.items():
       params, outer, _ = self._arrays.pack(waiting.fragments[p])
       where = ref.version, p, ref.epoch
       # Readers look for the outer state first, so it comes last.
-      yield Call("put", (keys.params(*where), params), durable=True)
-      yield Call("put", (keys.outer_state(*where), outer), durable=True)
+      yield from store.put(keys.params(*where), params, durable=True)
+      yield from store.put(keys.outer_state(*where), outer, durable=True)
       self._stored[p] = ref.version
 
 
-def _prune(t: int, due: Collection[int]) -> Job:
+def _prune(t: int, due: Collection[int]) -> Job[None]:
   """Deletes what is older than the stored versions before round t's.
 
   Keeping those gives a joining learner at least R intervals for its download,
   and lets a reader get around one damaged object.
   """
-  names = yield Call("list", (keys.STATES,))
+  names = yield from store.list_keys(keys.STATES)
   objects = {x: parts for x in names if (parts := keys.state_parts(x))}
   objects = {x: parts for x, parts in objects.items() if parts[1] in due}
   present = set(objects.values())
@@ -175,20 +139,20 @@ def _prune(t: int, due: Collection[int]) -> Job:
   old = [name for name, parts in objects.items() if parts[0] < oldest_kept]
   # The updates go first: their states are how a later life finds them.
   for version in sorted({objects[name][0] for name in old} - {0}):
-    yield Call("delete_prefix", (keys.answers(version),))
+    yield from store.delete_prefix(keys.answers(version))
   for name in old:
-    yield Call("delete", (name,))
+    yield from store.delete(name)
 
 
-def sweep_answers(committed: int) -> Job:
+def sweep_answers(committed: int) -> Job[None]:
   """Deletes the updates of committed rounds whose versions are gone."""
-  answers = yield Call("list", (keys.ANSWERS,))
-  states = map(keys.state_parts, (yield Call("list", (keys.STATES,))))
+  answers = yield from store.list_keys(keys.ANSWERS)
+  states = map(keys.state_parts, (yield from store.list_keys(keys.STATES)))
   versions = {parts[0] for parts in states if parts}
   for name in answers:
     t = keys.answer_round(name)
     if t is None or (t <= committed and t not in versions):
-      yield Call("delete", (name,))
+      yield from store.delete(name)
 
 
 # --- Reading ------------------------------------------------------------------
@@ -204,7 +168,9 @@ class Recovered(NamedTuple):
   lost_update: bool = False
 
 
-def read_fragment(p: int, ref: FragmentState, scratch: Arrays) -> Job:
+def read_fragment(
+  p: int, ref: FragmentState, scratch: SyncerArrays
+) -> Job[Recovered]:
   """Returns a version as `Recovered`, using `scratch` to merge again.
 
   The parameters are always the committed ones.
@@ -222,7 +188,9 @@ def read_fragment(p: int, ref: FragmentState, scratch: Arrays) -> Job:
   return (yield from _recover(p, ref, scratch))
 
 
-def _recover(p: int, ref: FragmentState, scratch: Arrays) -> Job:
+def _recover(
+  p: int, ref: FragmentState, scratch: SyncerArrays
+) -> Job[Recovered]:
   base, links, outer = yield from _find_outer_state(p, ref, scratch.downlink)
   params = yield from records.read_params(p, base, scratch.downlink)
   if not links:
@@ -251,7 +219,7 @@ def _recover(p: int, ref: FragmentState, scratch: Arrays) -> Job:
 
 def _find_outer_state(
   p: int, ref: FragmentState, downlink: Downlink | None
-) -> Job:
+) -> Job[tuple[FragmentState, list[tuple[int, StepLink]], bytes]]:
   """Walks back to the newest version whose outer state is stored.
 
   Returns it, the rounds since then with their links, and that outer state.
@@ -259,31 +227,31 @@ def _find_outer_state(
   links: list[tuple[int, StepLink]] = []
   while True:
     where = ref.version, p, ref.epoch
-    item = yield Call("get", (keys.outer_state(*where),), vital=True)
+    item = yield from store.get(keys.outer_state(*where), vital=True)
     named = PartRef(ref.outer_bytes, ref.outer_checksum)
     what = f"outer state of fragment {p}, version {ref.version}"
     try:
-      records.check_object(item and item.value, named, what)
-      return ref, links[::-1], item.value
+      outer = verify(item.value if item else None, named, what)
+      return ref, links[::-1], outer
     except ValueError:
       if ref.step is None or not ref.step.deferred:
         raise
-    item = yield Call("get", (keys.step(*where),), vital=True)
-    _, link = records._open_step(p, ref, item and item.value, downlink)
+    item = yield from store.get(keys.step(*where), vital=True)
+    _, link = steps.open_step(p, ref, item.value if item else None, downlink)
     links.append((ref.version, link))
     ref = link.previous
 
 
-def _merge_again(t: int, link: StepLink, scratch: Arrays) -> Job:
+def _merge_again(t: int, link: StepLink, scratch: SyncerArrays) -> Job[None]:
   """Takes a fragment to round t's version; `ValueError` for a lost update."""
   ids = [AnswerId.of(t, item) for item in link.counted]
   if not ids or len(ids) != len(link.parts):
     raise ValueError("its step does not name the updates")
   due = [item.fragment for item in link.counted[0].contributions]
-  headers = (Call("get", (keys.answer_header(*x),), vital=True) for x in ids)
-  items = yield Together(tuple(headers))
+  headers = [keys.answer_header(*key) for key in ids]
+  items = yield from store.get_all(headers, vital=True)
   for key, item, refs in zip(ids, items, link.parts, strict=True):
-    data = yield from _read_update(key, item and item.value, refs)
+    data = yield from _read_update(key, item, refs)
     scratch.inspect(key, due, data)
   scratch.steer(link.outer)
   scratch.merge(t, link.fragment, due.index(link.fragment), link.counted)
@@ -291,17 +259,13 @@ def _merge_again(t: int, link: StepLink, scratch: Arrays) -> Job:
 
 
 def _read_update(
-  key: AnswerId, stored: bytes | None, refs: Sequence[PartRef]
-) -> Job:
-  """Verifies and joins an update's parts; `stored` is its header's object."""
-  what = f"bytes of {keys.answer_header(*key)}"
-  parts: list[bytes] = []
-  with contextlib.suppress(wire.WireError):  # `check_object` reports it.
-    if stored is not None and wire.format_of(stored) != 4:
-      parts.append(messages.decode_answer(stored)[1])
-  for number in range(len(parts), len(refs)):
-    item = yield Call("get", (keys.answer_part(*key, number),), vital=True)
-    parts.append(item and item.value)
-  for part, ref in zip(parts, refs, strict=True):
-    records.check_object(part, ref, what)
-  return b"".join(parts)
+  key: AnswerId, item: Item | None, refs: Sequence[PartRef]
+) -> Job[bytes]:
+  """Returns a merged update's bytes; `item` is the object with its header."""
+  first = None
+  with contextlib.suppress(wire.WireError):  # Its first part is then missing.
+    first = updates.decode(item.value)[1] if item else None
+  data = yield from updates.read(key, refs, first)
+  if isinstance(data, Refusal):
+    raise ValueError(f"{keys.answer_header(*key)} is gone or damaged ({data})")
+  return data

@@ -8,12 +8,12 @@ merge waits only for its own.
 import collections
 from collections.abc import Callable, Collection
 
+from ddiloco.engine._interfaces import store
+from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine.actor import SELDOM_NS
 from ddiloco.engine.ports import (
-  Call,
   DamagedCommit,
   ExchangeError,
-  Job,
   Pause,
   Tell,
 )
@@ -37,7 +37,7 @@ class Loader:
     commit: Commit,
     owned: Collection[int],
     schedule: Schedule,
-    load: Callable[[int, FragmentState], Job],
+    load: Callable[[int, FragmentState], Job[None]],
   ) -> None:
     """Takes the job that loads one fragment, or raises `ValueError`."""
     self._commit, self._schedule, self._load = commit, schedule, load
@@ -47,16 +47,16 @@ class Loader:
     self._queue = collections.deque(p for p in due if p in owned)
     self.missing = set(self._queue)
 
-  def jobs(self) -> list[Job]:
+  def jobs(self) -> list[Job[None]]:
     """The jobs to run beside the rounds."""
     return [self._load_queued() for _ in range(_AT_ONCE)]
 
-  def wait_for(self, p: int) -> Job:
+  def wait_for(self, p: int) -> Job[None]:
     """Returns once a fragment is loaded."""
     while p in self.missing:
       yield Pause(_LOOK_EVERY_NS)
 
-  def _load_queued(self) -> Job:
+  def _load_queued(self) -> Job[None]:
     while True:
       yield Pause(0)  # A life that has ended stops here.
       try:
@@ -72,14 +72,14 @@ class Loader:
         self._queue.appendleft(p)
         yield Pause(SELDOM_NS)
 
-  def _load_one(self, p: int) -> Job:
+  def _load_one(self, p: int) -> Job[bool]:
     """Returns False if another syncer has moved on and deleted the version."""
     t, ref = self._commit.round, self._commit.fragments[p]
     try:
       yield from self._load(p, ref)
     except ValueError as error:
       newer = keys.commit(version_after(ref.version, p, self._schedule))
-      if (yield Call("get", (newer,))) is not None:
+      if (yield from store.get(newer)) is not None:
         return False
       why = f"cannot continue from commit {t}: {error}"
       raise DamagedCommit(t, why) from error

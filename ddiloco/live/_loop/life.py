@@ -14,8 +14,7 @@ from typing import Any, NamedTuple
 from ddiloco.config import Config
 from ddiloco.engine.actor import Work
 from ddiloco.engine.learner_life import LearnerLife
-from ddiloco.engine.ports import DamagedCommit, Exchange, ExchangeError
-from ddiloco.engine.records import read_params
+from ddiloco.engine.ports import Exchange, ExchangeError
 from ddiloco.engine.telemetry import LearnerTelemetry
 from ddiloco.live import free_number
 from ddiloco.live import workdir as workdir_lib
@@ -282,18 +281,7 @@ def await_end(setup: Setup, timeout_s: float | None) -> None:
 
 
 def read_newest(setup: Setup) -> tuple[Commit, list[bytes]]:
-  """The run's newest commit, and the f32 bytes of each fragment."""
-  failed, downlink = None, setup.compute.downlink
-  while True:
-    commit = setup.wait_for_run().commit
-    try:
-      refs = enumerate(commit.fragments)
-      return commit, [setup.run(read_params(*ref, downlink)) for ref in refs]
-    except ValueError as error:
-      # A running syncer deletes the versions that newer commits replace.
-      if commit == failed:
-        raise DamagedCommit(
-          commit.round,
-          f"the parameters of round {commit.round} cannot be read: {error}",
-        ) from error
-      failed = commit
+  """A recent commit of the run, and the f32 bytes of each of its fragments."""
+  fragments: dict[int, bytes] = {}
+  commit = setup.read_model(fragments)
+  return commit, [fragments.pop(p) for p in range(len(fragments))]

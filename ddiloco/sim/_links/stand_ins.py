@@ -35,6 +35,6 @@ class SizedStateBytes:
   def __init__(self, num_bytes: int):
     self.num_bytes = num_bytes
 
-  def pack(self, state: None) -> bytes:
+  def chunks(self, state: None) -> bytes:
     """A stand-in for the state's bytes."""
     return SizedBytes(self.num_bytes)

@@ -5,9 +5,8 @@ import types
 import pytest
 
 from ddiloco.config import from_dict
-from ddiloco.engine import records
 from ddiloco.engine._learner import transfer
-from ddiloco.engine._streaming import state_parts
+from ddiloco.engine._streaming.streams import Collector
 from ddiloco.engine.ports import Call, Pause, Together
 from ddiloco.protocol import keys, messages
 from ddiloco.protocol.messages import TransferHeader
@@ -20,11 +19,6 @@ ENDS = 0, 1, "nonce"
 TIMEOUT_S = 5
 
 
-@pytest.fixture(autouse=True)
-def small_parts(monkeypatch):
-  monkeypatch.setattr(records, "_PART_BYTES", PART_BYTES)
-
-
 class Pair:
   """Runs both ends. Writing parts takes the donor a second."""
 
@@ -32,16 +26,15 @@ class Pair:
     self.exchange, self.now_ns = MemoryExchange(), 0
     self.ended = False  # the donor's life
     self.results, self.read, self.most_stored = {}, [], 0
-    layout = types.SimpleNamespace(
-      num_bytes=len(STATE), digest="shapes", pack=bytes
-    )
+    layout = types.SimpleNamespace(num_bytes=len(STATE), digest="shapes")
     place = types.SimpleNamespace(
       nonce="nonce",
+      state_part_bytes=PART_BYTES,
       config=from_dict(
         {"stop": {"rounds": 1}, "recovery": {"donor_timeout_s": TIMEOUT_S}}
       ),
       compute=types.SimpleNamespace(
-        travel=lambda m: layout, donated=lambda m, data: data
+        travel=lambda m: layout, state_receiver=lambda m: Collector(bytes)
       ),
       ns=lambda key: 2 * SECOND_NS,
     )
@@ -51,9 +44,10 @@ class Pair:
       "recipient": transfer.Recipient(place, donor, 1, commit).ask(),
       "donor": transfer.give(
         ENDS,
-        state_parts.cut(layout, STATE),
+        STATE,
         len(STATE),
         lambda parts: TransferHeader("run", 0, 1, 9, 7, "shapes", parts),
+        part_bytes=PART_BYTES,
         timeout_ns=TIMEOUT_S * SECOND_NS,
         ended=lambda: self.ended,
       ),

@@ -3,7 +3,6 @@
 import pytest
 
 from ddiloco.config import ConfigError
-from ddiloco.engine import records
 from ddiloco.engine._run import update_limit
 from ddiloco.protocol import keys
 from ddiloco.protocol.rules import make_rules
@@ -26,8 +25,7 @@ def test_the_limit_is_16_gib_for_each_round():
 
 
 def test_a_run_over_the_limit_ends_at_once(tmp_path, monkeypatch, capsys):
-  monkeypatch.setattr(records, "_PART_BYTES", 1)
-  monkeypatch.setattr(update_limit, "PARTS_MAX", 2)
+  monkeypatch.setattr(update_limit, "_UPDATE_BYTES_MAX", 2)
   code, store = runs.run(tmp_path, make_config(), seed=0)
   assert code is Exit.FAILED and not store.list(keys.COMMITS)
   assert "the syncer accepts at most 2" in capsys.readouterr().err

@@ -17,8 +17,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from ddiloco.algo import codecs
-from ddiloco.engine import records
-from ddiloco.engine._streaming import state_parts
+from ddiloco.engine._objects import parts as parts_lib
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.loading import Model, lay_out, make_codec
 from ddiloco.engine.ports import Item, run_calls
@@ -116,7 +115,7 @@ def lead(compute, folder):
 
   def write(layout, copy, size):
     return run_calls(
-      state_parts.write(name, state_parts.cut(layout, copy), size), Files()
+      parts_lib.write(name, layout.chunks(copy), size, 1 << 18), Files()
     )
 
   def versions(arrays):
@@ -151,8 +150,9 @@ def lead(compute, folder):
     gift = write(travel, copy, travel.num_bytes)
   del arrays, copy  # a life that starts holds no versions
   with peak("receive"):
-    into = state_parts.state_receiver(compute, 0)
-    state = run_calls(state_parts.read(name, gift, into), Files())
+    into = compute.state_receiver(0)
+    run_calls(parts_lib.read(name, gift, into.feed), Files())
+    state = into.result()
   arrays = join(state)[0]
   assert write(travel, arrays.copy_state(), travel.num_bytes) == gift
 
@@ -170,8 +170,9 @@ def lead(compute, folder):
     8, 1, refs[3].params_bytes, refs[2].params_checksum, 0, ""
   )
   with peak("resume"):
-    into = state_parts.arrays_receiver(compute, 0, header)
-    arrays = run_calls(state_parts.read(name, parts, into), Files())
+    into = compute.arrays_receiver(0, header)
+    run_calls(parts_lib.read(name, parts, into.feed), Files())
+    arrays = into.result()
     arrays.hold(refs)
   found["held after a snapshot"] = versions(arrays)
   assert write(layout, arrays.capture(), size) == parts
@@ -198,7 +199,6 @@ def follow(joined, compute):
 
 
 def main(folder, where, processes, process):
-  records._PART_BYTES = 1 << 18
   if where:
     joined = island.join(where, int(processes), int(process), 2, 120.0)
   checkpoints = Checkpoints(pathlib.Path(folder) / "checkpoints")

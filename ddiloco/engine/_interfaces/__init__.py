@@ -1,0 +1,4 @@
+"""The typed interfaces between the engine, the store and the arrays.
+
+Within its layer, it may import `ports`.
+"""

@@ -1,0 +1,24 @@
+"""Decodes the object of an encoded outer step."""
+
+from ddiloco.engine._interfaces.arrays import Downlink
+from ddiloco.engine._objects.parts import verify
+from ddiloco.protocol import messages, wire
+from ddiloco.protocol.messages import FragmentState
+
+
+def open_step(
+  p: int, ref: FragmentState, data: bytes | None, downlink: Downlink | None
+) -> tuple[bytes, messages.StepLink]:
+  """A step's payload, and its link to the version before; `ValueError`."""
+  what = f"step to version {ref.version} of fragment {p}"
+  if ref.step is None or downlink is None:
+    raise ValueError(f"the run has no encoded {what}")
+  data = verify(data, ref.step, what)
+  size = downlink.payload_bytes(p)
+  try:
+    link = messages.decode(messages.StepLink, data[size:])
+  except wire.WireError as error:
+    raise ValueError(f"the {what} names no version before: {error}") from error
+  if link.fragment != p or link.previous.version >= ref.version:
+    raise ValueError(f"the {what} does not lead to it: {link}")
+  return data[:size], link
