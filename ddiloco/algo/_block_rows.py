@@ -92,7 +92,7 @@ def _join_rows(shape: Shape, blocks: int, where: NamedSharding) -> _Rows | None:
   of them divides, the devices along that mesh axis do the same work.
   """
   names = meshes.names_of(where, len(shape))
-  route, previous = [where], None
+  route, previous = [meshes.with_names(where, names)], None
   while any(names):
     last = max(axis for axis, entry in enumerate(names) if entry)
     outer = (*shape[:last], meshes.ways(where, names[last]))
