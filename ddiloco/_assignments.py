@@ -1,70 +1,136 @@
-"""Records which keys of a `ConfigDict` are assigned, for the recipe.
+"""Writes the assignments to a `ConfigDict` into its key `recipe_keeps`.
 
 Configs begin with every key at its default, so a value alone does not show
-whether the user set it: `config.outer.momentum = 0.0` changes nothing. A
-tracked config remembers the assignment, and `to_dict` reports it in the key
-`recipe_keeps`.
+whether the user set it: `config.outer.momentum = 0.0` changes nothing. In a
+tracked config, it also adds "outer.momentum" to `recipe_keeps`. That is an
+ordinary key, so every kind of copy has it.
+
+Only groups that list all of their keys need this. In any other group, each key
+that is present counts as set.
 """
 
 import contextlib
+import dataclasses
 import functools
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
-from ml_collections import ConfigDict, FrozenConfigDict
+from ml_collections import ConfigDict, FieldReference, FrozenConfigDict
 
-from ddiloco.config import _recipe, _recipe_rule
+from ddiloco.config import Config, _recipe, _recipe_rule
 
-# Attributes of a ConfigDict. Its own __setattr__ would make keys of them.
-_ASSIGNED, _FALLBACKS = "_ddiloco_assigned", "_ddiloco_fallbacks"
-_PLAIN = dict(vars(ConfigDict))
+_KEEPS = "recipe_keeps"
+# An attribute of a group. Its own __setattr__ would make a key of it.
+_LINK = "_ddiloco_link"
+# All keys of each group in which the recipe chooses some.
+_GROUPS = {
+  name: tuple(x.name for x in dataclasses.fields(getattr(Config(), name)))
+  for name in sorted({key.partition(".")[0] for key in _recipe_rule.KEYS})
+}
+_set_untracked = ConfigDict.__setitem__
 
 
-def _assigned(group: ConfigDict) -> frozenset[str]:
-  names: frozenset[str] = vars(group).get(_ASSIGNED, frozenset())
-  return names
+class _Link:
+  """Leads from a group to the configs that contain it."""
+
+  def __init__(self, assigned: Iterable[str] = ()):
+    self.configs: list[ConfigDict] = []
+    self.assigned = set(assigned)  # for a config that takes the group later
+
+  def __reduce__(self) -> tuple[type, tuple[list[str]]]:
+    """A copy of a group belongs to no config yet."""
+    return _Link, (sorted(self.assigned),)
 
 
-def _copy_records(source: Mapping[str, Any], target: ConfigDict) -> None:
-  names = source.keys() & {_ASSIGNED, _FALLBACKS}
-  vars(target).update({name: source[name] for name in names})
+def _get_link(group: ConfigDict) -> _Link:
+  link: _Link = vars(group).setdefault(_LINK, _Link())
+  return link
+
+
+def _is_whole_group(name: str, value: Any) -> bool:
+  return can_track(value) and all(key in value for key in _GROUPS[name])
+
+
+def _read_keeps(config: ConfigDict) -> list[str]:
+  keeps = config.get(_KEEPS)
+  return keeps.split() if isinstance(keeps, str) else []
+
+
+def _update_keeps(
+  config: ConfigDict, add: Iterable[str] = (), remove: Collection[str] = ()
+) -> None:
+  if isinstance(config.get(_KEEPS, ""), str):  # `from_dict` refuses others.
+    keeps = {*_read_keeps(config), *add}.difference(remove)
+    with contextlib.nullcontext() if _KEEPS in config else config.unlocked():
+      _set_untracked(config, _KEEPS, " ".join(sorted(keeps)))
+
+
+def _attach(config: ConfigDict, name: str) -> None:
+  """Makes a config record the assignments to a group, also the earlier ones."""
+  link = _get_link(config[name])
+  earlier = (key for other in link.configs for key in _read_keeps(other))
+  link.assigned.update(key for key in earlier if key.startswith(f"{name}."))
+  if all(other is not config for other in link.configs):
+    link.configs.append(config)
+  _update_keeps(config, add=link.assigned)
+
+
+def _set_group(config: ConfigDict, name: str, group: Any) -> None:
+  old = config[name] if name in config else None
+  if isinstance(group, ConfigDict) and isinstance(old, _Tracked):
+    # A group can be replaced only by one of its own class.
+    group = group if can_track(group) else ConfigDict(group)
+    _make_tracked(group)
+  _set_untracked(config, name, group)
+  new = config[name]
+  if old and _is_whole_group(name, old) and isinstance(new, ConfigDict):
+    link = _get_link(old)
+    link.configs = [other for other in link.configs if other is not config]
+    undone = [f"{name}.{key}" for key in old if new.get(key) != old[key]]
+    _update_keeps(config, remove=undone)
+  if _is_whole_group(name, new):
+    _attach(config, name)
 
 
 def _set_item(self: ConfigDict, key: str, value: Any) -> None:
-  existed = key in self
-  if isinstance(value, ConfigDict) and isinstance(self.get(key), _Tracked):
-    # A group can be replaced only by one of its own class.
-    value = value if can_track(value) else ConfigDict(value)
-    _make_tracked(value)
-  _PLAIN["__setitem__"](self, key, value)
-  if existed:
-    vars(self)[_ASSIGNED] = _assigned(self) | {key}
+  if key in _GROUPS and isinstance(value, ConfigDict | dict):
+    _set_group(self, key, value)
+  elif key == _KEEPS:  # The user's list adds to the recorded assignments.
+    recorded = _read_keeps(self)
+    if isinstance(value, FieldReference):  # It may be another config's.
+      value = FieldReference(value.get(), value.get_type())
+    _set_untracked(self, key, value)
+    _update_keeps(self, add=recorded)
+  else:
+    existed = key in self
+    _set_untracked(self, key, value)
+    if existed:
+      _record(self, key)
 
 
-def _set_state(self: ConfigDict, state: Mapping[str, Any]) -> None:
-  _PLAIN["__setstate__"](self, state)
-  _copy_records(state, self)
-
-
-def _resolved_copy(self: ConfigDict, visit_map: Any = None) -> ConfigDict:
-  copy = _PLAIN["copy_and_resolve_references"](self, visit_map)
-  _copy_records(vars(self), copy)
-  return copy
-
-
-_RECORDING = {
-  "__setitem__": _set_item,
-  "__setstate__": _set_state,
-  "copy_and_resolve_references": _resolved_copy,
-}
+def _record(part: ConfigDict, key: str) -> None:
+  """Records an assignment to a config or a group, if it concerns the recipe."""
+  if key == "recipe" and _KEEPS in part and not part.get("recipe_chose"):
+    _update_keeps(part, add=[key])  # for `set_default_recipe`
+  for name in _GROUPS:
+    dotted = f"{name}.{key}"
+    if dotted in _recipe_rule.KEYS and _is_whole_group(name, part):
+      link = _get_link(part)
+      link.assigned.add(dotted)
+      for config in link.configs:
+        _update_keeps(config, add=[dotted])
 
 
 class _Tracked(ConfigDict):  # type: ignore[misc]
   """A config, or one of its groups, that records assignments."""
 
   __setitem__ = _set_item
-  __setstate__ = _set_state
-  copy_and_resolve_references = _resolved_copy
+
+  def __setstate__(self, state: Mapping[str, Any]) -> None:
+    """Keeps the assignments to a group that is copied without its config."""
+    super().__setstate__(state)
+    if _LINK in state:
+      _get_link(self).assigned.update(state[_LINK].assigned)
 
   def __eq__(self, other: object) -> bool:
     """Compares as a plain `ConfigDict` does, also with a plain one."""
@@ -74,26 +140,6 @@ class _Tracked(ConfigDict):  # type: ignore[misc]
     )
 
   __hash__ = None  # type: ignore[assignment]
-
-  def to_dict(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
-    """The plain values; with the recipe, also which of its keys were set."""
-    values: dict[str, Any] = super().to_dict(*args, **kwargs)
-    keeps = values.get("recipe_keeps", "")
-    if str(values.get("recipe")).lower() != "auto" or type(keeps) is not str:
-      return values
-    assigned, fallbacks = keeps.split(), []
-    for key in _recipe_rule.KEYS:
-      group_name, _, name = key.partition(".")
-      if not isinstance(group := self.get(group_name), ConfigDict):
-        continue
-      if name in _assigned(group):
-        assigned.append(key)
-      elif name in vars(group).get(_FALLBACKS, ()):
-        fallbacks.append([key, group[name]])
-    values["recipe_keeps"] = " ".join(assigned)
-    if fallbacks:
-      values[_recipe.FALLBACKS] = fallbacks
-    return values
 
 
 @functools.cache
@@ -114,10 +160,11 @@ def track(config: ConfigDict) -> None:
 
   It changes in place, because a config file may hold references into it.
   """
-  names = {key.partition(".")[0] for key in _recipe_rule.KEYS}
-  for part in (config, *map(config.get, names)):
-    if can_track(part):
-      _make_tracked(part)
+  _make_tracked(config)
+  for name in _GROUPS:
+    if _is_whole_group(name, config.get(name)):
+      _make_tracked(config[name])
+      _attach(config, name)
 
 
 def _make_tracked(part: ConfigDict) -> None:
@@ -133,27 +180,27 @@ def recording() -> Iterator[None]:
   A file may build its own `ConfigDict`, which cannot be tracked until the file
   has returned it.
   """
-  before = {name: vars(ConfigDict)[name] for name in _RECORDING}
+  before = ConfigDict.__setitem__
+  ConfigDict.__setitem__ = _set_item
   try:
-    for name, method in _RECORDING.items():
-      setattr(ConfigDict, name, method)
     yield
   finally:
-    for name, method in before.items():
-      setattr(ConfigDict, name, method)
+    ConfigDict.__setitem__ = before
 
 
 def set_default_recipe(config: ConfigDict, recipe: str) -> None:
   """Sets `recipe`, unless it has been assigned. This is no assignment."""
-  if "recipe" not in _assigned(config):
+  if "recipe" not in _read_keeps(config):
     with config.unlocked():
-      _PLAIN["__setitem__"](config, "recipe", recipe)
+      _set_untracked(config, "recipe", recipe)
 
 
 def set_fallbacks(config: ConfigDict, values: Mapping[str, Any]) -> None:
   """Sets dotted keys to values that the recipe may replace."""
+  fallbacks = dict(config.get(_recipe.FALLBACKS, ()))
   for key, value in values.items():
-    group_name, _, name = key.partition(".")
-    group = config[group_name]
-    _PLAIN["__setitem__"](group, name, value)
-    vars(group)[_FALLBACKS] = {*vars(group).get(_FALLBACKS, ()), name}
+    group, _, name = key.partition(".")
+    _set_untracked(config[group], name, value)
+    fallbacks[key] = config[group][name]
+  with config.unlocked(), config.ignore_type():  # JSON makes a list of them.
+    config[_recipe.FALLBACKS] = tuple(fallbacks.items())

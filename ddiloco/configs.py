@@ -56,6 +56,8 @@ def defaults() -> ml_collections.ConfigDict:
   for key, value in values["model"].items():
     if key != "preset":
       values["model"][key] = ml_collections.config_dict.placeholder(type(value))
+  # ConfigDict(config) shares the groups, so it must share their record too.
+  values["recipe_keeps"] = ml_collections.FieldReference("")
   config = ml_collections.ConfigDict(values)
   _assignments.track(config)
   return config

@@ -185,6 +185,9 @@ def test_a_key_at_its_default_wins_in_a_dict_and_as_a_flag(key):
     "config = copy.deepcopy(config)",
     "config = config.copy_and_resolve_references()",
     "config = ml_collections.ConfigDict(config)",
+    "config = ml_collections.ConfigDict(config.to_dict())",
+    "config = ml_collections.FrozenConfigDict(config).as_configdict()",
+    "config.outer = copy.deepcopy(config.outer)",
   ],
 )
 def test_an_assignment_of_the_default_wins_in_a_file(start, end, tmp_path):
@@ -204,6 +207,62 @@ def test_assignments_win_in_a_script():
   values["outer"]["warmup"] = 7
   changed = {"inner.b1": 0.9, "outer.warmup": 7}
   assert values_of(from_dict(values)) == CHOICES | changed
+
+
+TRACKED_COPIES = {
+  "ConfigDict": ml_collections.ConfigDict,
+  "copy": copy.copy,
+  "deepcopy": copy.deepcopy,
+  "resolved": lambda x: x.copy_and_resolve_references(),
+}
+COPIES = TRACKED_COPIES | {
+  "frozen": ml_collections.FrozenConfigDict,
+  "json": lambda x: ml_collections.ConfigDict(json.loads(x.to_json())),
+  "to_dict": lambda x: ml_collections.ConfigDict(x.to_dict()),
+}
+
+
+def keeps_of(config):
+  return from_dict(config.to_dict()).recipe_keeps
+
+
+@pytest.mark.parametrize("name", ["quickstart", "parity"])  # with fallbacks
+@pytest.mark.parametrize("how", COPIES)
+def test_a_copy_keeps_the_keys_that_were_set(how, name, monkeypatch):
+  monkeypatch.setattr(_recipe_rule, "choose", REAL_RULE)
+  config = configs.get(name)
+  assert from_dict(COPIES[how](config).to_dict()).outer.spectral
+  config.outer.spectral, config.outer.momentum = False, 0.0
+  copied = from_dict(COPIES[how](config).to_dict())
+  assert (copied.outer.spectral, copied.outer.momentum) == (False, 0.0)
+  assert copied.recipe_keeps == "outer.spectral outer.momentum"
+  assert copied == from_dict(config.to_dict())
+
+
+@pytest.mark.parametrize("how", TRACKED_COPIES)
+def test_a_copy_records_later_assignments(how):
+  config = configs.get("quickstart").lock()
+  copied = TRACKED_COPIES[how](config)
+  copied.outer.momentum = 0.0
+  assert keeps_of(copied) == "outer.momentum"
+  assert bool(keeps_of(config)) == (copied.outer is config.outer)
+
+
+def test_assignments_come_and_go_with_their_group():
+  config, other = configs.get("quickstart"), configs.get("quickstart")
+  config.outer.warmup, other.outer.momentum = 7, 0.0
+  replaced, config.outer = config.outer, copy.deepcopy(other.outer)
+  replaced.spectral = other.outer.spectral = False
+  config.recipe_keeps = "inner.b2"
+  assert keeps_of(config) == "outer.momentum inner.b2"
+
+
+def test_an_assignment_wins_over_the_default_recipe_of_its_file(tmp_path):
+  mine = tmp_path / "mine.py"
+  source = configs.path("quickstart").read_text()
+  end = "  return config"
+  mine.write_text(source.replace(end, f"  config.recipe = 'none'\n{end}"))
+  assert config_of([f"--config={mine}"]).recipe == "none"
 
 
 def test_recipe_keeps_protects_a_default_in_a_whole_dict():
