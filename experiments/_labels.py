@@ -180,13 +180,12 @@ def worded(name: str, claim: Claim) -> Claim:
     return claim
   (axis,) = axes
   among = {k: x for k, x in claim.of.items() if k != axis}
-  usual = loss_over(axis, claim.of[axis], over[axis], among).text
-  before, _, after = map(re.escape, usual.partition("loss"))
-  # `Claim.about` puts another measure in the place of the loss.
-  if not (measure := re.fullmatch(f"{before}(.+){after}", claim.text)):
+  usual = loss_over(axis, claim.of[axis], over[axis], among)
+  if claim.text != usual.about(claim.what, claim.measure).text:
     return claim
   ours, theirs = (
     described(_renamed(name, {axis: x[axis]})) for x in (claim.of, over)
   )
   where = f" ({described(_renamed(name, among))})" if among else ""
-  return claim._replace(text=f'{measure[1]} of "{ours}" vs. "{theirs}"{where}')
+  text = f'{claim.measure} of "{ours}" vs. "{theirs}"{where}'
+  return claim._replace(text=text)

@@ -8,6 +8,7 @@ from typing import Any
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.ledger import Account
 from ddiloco.protocol.schedule import make_schedule
+from ddiloco.report import _status
 from ddiloco.report.accounting import Accounting, Death
 from ddiloco.report.formats import (
   _cause_name,
@@ -24,24 +25,12 @@ from ddiloco.types import SECOND_NS, Exit, Status
 
 _DEATHS_MAX = 4
 _COLUMNS = 8  # of the learners' table, on a terminal
-_BEGINNINGS = {
-  Status.COMPLETED: "Completed",
-  Status.STOPPED: "Not completed (stopped, or still running)",
-  Status.FAILED: "Failed",
-}
 
 
 def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
   """What happened, each sentence true by the tapes."""
   rounds = run.verdicts.committed
-  stop = run.config.stop
-  endless = run.status is Status.STOPPED and not (stop.rounds or stop.tokens)
-  beginning = _BEGINNINGS[run.status]
-  if endless:
-    beginning = "Stopped" if _all_stopped(run) else "So far"
-  elif run.status is Status.STOPPED and run.sessions:
-    if run.sessions[-1].ended_ns:
-      beginning = "Not completed (stopped)"
+  beginning, endless = _status.describe(run), _status.is_endless(run)
   tokens = head.processed if run.tokens is None else run.tokens
   yield (
     f"{beginning}: {rounds:,} rounds, "
@@ -103,12 +92,6 @@ def _skipped_evaluations(run: Run) -> Iterator[str]:
       f"The evaluator was busy or not running for {skipped:,} of the "
       "evaluations that eval.every_rounds asks for."
     )
-
-
-def _all_stopped(run: Run) -> bool:
-  """Whether every learner has ended its newest start in good order."""
-  newest = [lives[-1] for lives in run.learners.values() if lives]
-  return bool(newest) and all(life.stopped for life in newest)
 
 
 def _never_stepped(run: Run) -> Iterator[str]:

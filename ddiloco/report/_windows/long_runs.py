@@ -3,7 +3,7 @@
 import math
 from typing import Any
 
-from ddiloco.report import charts
+from ddiloco.report import _status, charts
 from ddiloco.report._windows.scope import Scope
 from ddiloco.report.charts import Figure
 from ddiloco.report.formats import count, duration, learner_count, percent
@@ -31,7 +31,7 @@ def summary(scope: Scope, of_window: dict[str, Any]) -> dict[str, Any]:
   window = {"first_round": first, "last_round": last}
   window |= {key: of_window[key] for key in _FIGURES}
   whole = scope.whole.figures() if scope.whole else dict.fromkeys(_FIGURES)
-  beginning = of_window["story"][0].partition(":")[0]
+  beginning = _status.describe(run)
   if scope.whole:
     in_brief = _in_brief(whole, run.tokens)
     headline = f"{beginning}: {newest:,} rounds, {in_brief}."

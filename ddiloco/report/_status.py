@@ -1,0 +1,32 @@
+"""The status of a run, as the headline of its report gives it."""
+
+from ddiloco.report.run import Run
+from ddiloco.types import Status
+
+_TITLES = {
+  Status.COMPLETED: "Completed",
+  Status.STOPPED: "Not completed (stopped, or still running)",
+  Status.FAILED: "Failed",
+}
+
+
+def is_endless(run: Run) -> bool:
+  """Whether a run is incomplete only because it has no limit to reach."""
+  stop = run.config.stop
+  return run.status is Status.STOPPED and not (stop.rounds or stop.tokens)
+
+
+def describe(run: Run) -> str:
+  """The status in a few words."""
+  if is_endless(run):
+    return "Stopped" if _all_stopped(run) else "So far"
+  has_ended = run.sessions and run.sessions[-1].ended_ns
+  if run.status is Status.STOPPED and has_ended:
+    return "Not completed (stopped)"
+  return _TITLES[run.status]
+
+
+def _all_stopped(run: Run) -> bool:
+  """Whether every learner has ended its newest start in good order."""
+  newest = [lives[-1] for lives in run.learners.values() if lives]
+  return bool(newest) and all(life.stopped for life in newest)
