@@ -3,7 +3,7 @@
   python -m experiments.perf.age [--rounds=3000095] [--latency_s=0.02]
 
 The code that reads, adds up and renders is real, and so are the formats. The
-run is synthetic (`ddiloco.sim._aged`), and its store is in memory: each request
+run is synthetic (see `_aged.py`), and its store is in memory: each request
 sleeps for the latency. Every case runs in a process of its own, twice. The
 first pass makes the objects that are read, and the second is measured. Peak
 memory is that of the process, so it includes those objects.
@@ -25,7 +25,7 @@ from ddiloco.report import summary
 from ddiloco.report._windows import scope
 from ddiloco.report.formats import columns
 from ddiloco.report.workdir import EVALUATIONS
-from ddiloco.sim._aged import STEP_TOKENS, AgedExchange
+from experiments.perf._aged import STEP_TOKENS, AgedExchange
 
 from ..flagship import config as flagship
 

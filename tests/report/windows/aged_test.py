@@ -9,7 +9,7 @@ from ddiloco.report import compare, summary
 from ddiloco.report._windows import scope
 from ddiloco.report._windows import whole as whole_lib
 from ddiloco.report.tapes import TapeReader, find_lives
-from ddiloco.sim._aged import STEP_TOKENS, AgedExchange
+from experiments.perf._aged import STEP_TOKENS, AgedExchange
 from tests.report.whole_page import Page
 from tests.sim.small import make_config
 
