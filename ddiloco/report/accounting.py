@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 import numpy as np
 
-from ddiloco.protocol._tapes.totals import STALL_FACTOR, STALL_MIN_NS
+from ddiloco.protocol._tapes import step_time
 from ddiloco.protocol.learner import DIVERGED
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report._reading.bounds import ALWAYS, Bounds
@@ -288,11 +288,8 @@ def _excess_ns(life: LearnerLife) -> np.ndarray:
   """Each step's time, `[steps]`, that went to compilation or a stall."""
   if life._sums is not None:
     return np.array([life._sums.first_excess_ns])
-  steps_ns = life.step_ns
-  median = int(np.median(steps_ns[1:] if life.steps > 1 else steps_ns))
-  excess = np.maximum(steps_ns - median, 0)
-  long = (steps_ns > STALL_FACTOR * median) & (excess > STALL_MIN_NS)
-  return np.where(long, excess, 0)
+  steps_ns = life.step_ns.tolist()
+  return np.array(step_time.find_excess_ns(steps_ns, steps_ns[1:]), np.int64)
 
 
 def _step_spans(

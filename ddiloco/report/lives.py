@@ -13,6 +13,7 @@ from ddiloco import config as config_lib
 from ddiloco.protocol import learner_types as lt
 from ddiloco.protocol import ledger, tape
 from ddiloco.protocol import syncer_types as sy
+from ddiloco.protocol._tapes import step_time
 from ddiloco.protocol._tapes.totals import HUGE_LOSS, Totals
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.learner_options import Resumed
@@ -28,6 +29,7 @@ _STEP = np.dtype(
     ("loss", "d"),
     ("with_exchange", "?"),  # whether its dispatch followed work of that kind
     ("run_tokens", "q"),  # by the newest commit seen at its dispatch
+    *((name, "q") for name in step_time.StepTime._fields),
   ]
 )
 # What a round takes, one after the other, and what of `Round` ends each.
@@ -97,6 +99,7 @@ class LearnerLife(Life):
     self._least_ns = reader.header.least_sample_ns
     self._steps = bytearray()  # rows of `_STEP`
     self._dispatched_ns = 0  # 0: no step is under way
+    self._ended_ns = None  # of the last step
     self._exchange_work = self._work_of_step = False
     self._run_tokens = 0
     for record in self._read(reader):
@@ -124,6 +127,10 @@ class LearnerLife(Life):
         row = (self._dispatched_ns, self.last_ns, entry.tokens)
         row += (entry.exchange_ns, entry.loss, self._work_of_step)
         row += (self._run_tokens,)
+        row += step_time.split(
+          self._ended_ns, self._dispatched_ns, self.last_ns, entry.exchange_ns
+        )
+        self._ended_ns = self.last_ns
         self._steps += np.array([row], _STEP).tobytes()
         self.busy_ns += entry.samples * self._least_ns
         self._dispatched_ns = 0
@@ -149,14 +156,9 @@ class LearnerLife(Life):
     self.losses = np.where(steps["loss"] < HUGE_LOSS, steps["loss"], np.nan)
     self.with_exchange = steps["with_exchange"]
     self.run_tokens = steps["run_tokens"]
-    self.gap_ns = np.zeros_like(self.begin_ns)
-    self.gap_ns[1:] = np.maximum(self.begin_ns[1:] - self.end_ns[:-1], 0)
-    # Work done while the learner is held comes before work at the dispatch.
-    exchange_ns = np.maximum(self.exchange_ns, 0)
-    self.exchange_in_gap = np.minimum(exchange_ns, self.gap_ns)
-    self.exchange_in_step = np.minimum(
-      exchange_ns - self.exchange_in_gap, self.end_ns - self.begin_ns
-    )
+    self.exchange_in_gap = steps["exchange_in_gap_ns"]
+    self.exchange_in_step = steps["exchange_in_step_ns"]
+    self.gap_ns = steps["waiting_ns"] + self.exchange_in_gap
 
 
 # --- The syncer ---------------------------------------------------------------

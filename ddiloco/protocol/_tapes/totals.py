@@ -1,11 +1,10 @@
 """Running totals of a tape, so that nobody has to read an old one whole.
 
 `advance` adds records to the totals of the records before them. Times are on
-the life's own clock. Durations are split as `report.accounting` splits them.
+the life's own clock. Durations are split by `step_time`.
 """
 
-import statistics
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Annotated
 
 import msgspec
@@ -14,18 +13,17 @@ from msgspec.structs import asdict
 from ddiloco.protocol import learner_types as lt
 from ddiloco.protocol import ledger, wire
 from ddiloco.protocol import syncer_types as sy
+from ddiloco.protocol._tapes import step_time
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.learner_options import CaughtUp, Resumed
 from ddiloco.protocol.rules import Stop
 from ddiloco.protocol.tape import Record
-from ddiloco.types import SECOND_NS, Refusal
+from ddiloco.types import Refusal
 
 Count = Annotated[int, msgspec.Meta(ge=0)]
 
 # A learner sees that its answer was not counted, but not the syncer's reason.
 LATE_OR_REFUSED = "late_or_refused"
-STALL_FACTOR = 10
-STALL_MIN_NS = SECOND_NS
 HUGE_LOSS = 1e30  # how a tape records a loss that is not finite
 _RECENT_STEPS = 31
 
@@ -199,11 +197,10 @@ class _Adder:
   def _step(self, done: lt.StepDone) -> None:
     sums = self._sums
     begin_ns, end_ns = sums["dispatched_ns"], sums["now_ns"]
-    gap_ns = max(begin_ns - sums["last_end_ns"], 0) if sums["steps"] else 0
-    exchange_ns = max(done.exchange_ns, 0)
-    in_gap_ns = min(exchange_ns, gap_ns)
-    in_step_ns = min(exchange_ns - in_gap_ns, end_ns - begin_ns)
-    step_ns = end_ns - begin_ns - in_step_ns
+    previous_ns = sums["last_end_ns"] if sums["steps"] else None
+    waiting_ns, in_gap_ns, in_step_ns, step_ns = step_time.split(
+      previous_ns, begin_ns, end_ns, done.exchange_ns
+    )
     if sums["steps"]:
       self._steps_ns.append(step_ns)
     else:
@@ -213,7 +210,7 @@ class _Adder:
     sums["dispatched_sum_ns"] += end_ns - begin_ns
     sums["step_sum_ns"] += step_ns
     sums["exchange_ns"] += in_gap_ns + in_step_ns
-    sums["waiting_ns"] += gap_ns - in_gap_ns
+    sums["waiting_ns"] += waiting_ns
     sums["last_end_ns"], sums["dispatched_ns"] = end_ns, None
     if abs(done.loss) < HUGE_LOSS:
       sums["losses"] += 1
@@ -224,21 +221,17 @@ class _Adder:
     if self._steps_ns:
       # The median of a whole life is not known yet; that of these steps is.
       recent_ns = (*sums["recent_ns"], *self._steps_ns)
-      median_ns = int(statistics.median(recent_ns))
-      sums["stall_ns"] += _excess_ns(self._steps_ns, median_ns)
+      first_ns, *stalls_ns = step_time.find_excess_ns(
+        [sums["first_step_ns"], *self._steps_ns], recent_ns
+      )
+      sums["stall_ns"] += sum(stalls_ns)
       if len(sums["recent_ns"]) < _RECENT_STEPS:
-        sums["first_excess_ns"] = _excess_ns([sums["first_step_ns"]], median_ns)
+        sums["first_excess_ns"] = first_ns
       sums["recent_ns"] = recent_ns[-_RECENT_STEPS:]
     if self._ledger:
       sums["ledger"] = self._ledger.settle(sums["round"])
     # Through plain values, so that every bound is checked as a reader will.
     return msgspec.convert(msgspec.to_builtins(Totals(**sums)), Totals)
-
-
-def _excess_ns(steps_ns: Sequence[int], median_ns: int) -> int:
-  """How much of these steps went to compilation or stalls."""
-  usual_ns = max(STALL_FACTOR * median_ns, median_ns + STALL_MIN_NS)
-  return sum(step_ns - median_ns for step_ns in steps_ns if step_ns > usual_ns)
 
 
 class _Ledger(ledger.LifeTape):
