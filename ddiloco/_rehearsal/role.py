@@ -7,54 +7,49 @@ the size of the pieces of a state, and the times of merges and checkpoints. It
 also logs when JAX compiles.
 """
 
+import dataclasses
 import functools
 import http.client
+import importlib
 import os
-import runpy
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import ParamSpec, TypeVar
+from typing import TYPE_CHECKING, cast
 
 import msgspec
 
 from ddiloco import _shipped
 from ddiloco._rehearsal import server
+from ddiloco.engine._interfaces.arrays import Fragment, SyncerArrays
+from ddiloco.engine._interfaces.compute import Checkpoint
+from ddiloco.protocol.messages import Counted
 from ddiloco.types import Exit
+
+if TYPE_CHECKING:
+  from ddiloco.engine.compute import JaxCompute
+  from ddiloco.live.setup import Setup
 
 _BALLAST_REQUESTS = 8  # at once, as for other large values
 _BALLAST_PIECES = 64
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
 
 class Settings(msgspec.Struct, frozen=True):
   """What a process is told besides its config."""
 
   compile_log: str  # gets a line with the begin and end of each compilation
-  piece_bytes: int  # into which updates, transfers and snapshots are cut
+  piece_bytes: int  # into which transfers and snapshots are cut
   merge_s: float  # of one fragment, at least
   checkpoint_bytes: int = 0  # at true size; 0: another process carries them
   checkpoint_port: int = 0
 
 
-def _taking(seconds: float, function: Callable[_P, _T]) -> Callable[_P, _T]:
-  """Makes a function take at least so long."""
-
-  @functools.wraps(function)
-  def slowed(*args: _P.args, **kwargs: _P.kwargs) -> _T:
-    end_s = time.monotonic() + seconds
-    result = function(*args, **kwargs)
-    time.sleep(max(end_s - time.monotonic(), 0))
-    return result
-
-  return slowed
-
-
 def _carry_checkpoint(settings: Settings, method: str) -> None:
   """Loads the link to the checkpoints with one of them, at its true size."""
+  if not settings.checkpoint_bytes:
+    return
   target = f"{server.BALLAST}{settings.checkpoint_bytes // _BALLAST_PIECES}"
 
   def carry(_: int) -> None:
@@ -69,26 +64,51 @@ def _carry_checkpoint(settings: Settings, method: str) -> None:
     list(pool.map(carry, range(_BALLAST_PIECES)))
 
 
-def _charged_save(
-  settings: Settings, save: Callable[_P, None]
-) -> Callable[_P, None]:
-  def charged(*args: _P.args, **kwargs: _P.kwargs) -> None:
-    _carry_checkpoint(settings, "PUT")
-    save(*args, **kwargs)
+class _TimedArrays:
+  """A syncer's arrays, whose merges take at least the planned time."""
 
-  return charged
+  def __init__(self, arrays: SyncerArrays, merge_s: float) -> None:
+    self._arrays, self._merge_s = arrays, merge_s
+
+  def __getattr__(self, name: str) -> object:
+    return getattr(self._arrays, name)
+
+  def merge(
+    self, t: int, p: int, index: int, counted: Sequence[Counted]
+  ) -> Fragment:
+    end_s = time.monotonic() + self._merge_s
+    fragment = self._arrays.merge(t, p, index, counted)
+    time.sleep(max(end_s - time.monotonic(), 0))
+    return fragment
 
 
-def _charged_restore(
-  settings: Settings, restore: Callable[_P, _T]
-) -> Callable[_P, _T]:
-  def charged(*args: _P.args, **kwargs: _P.kwargs) -> _T:
-    restored = restore(*args, **kwargs)
+class _TimedCompute:
+  """A role's compute, whose merges and checkpoints take their planned times."""
+
+  def __init__(self, compute: "JaxCompute", settings: Settings) -> None:
+    self._compute, self._settings = compute, settings
+
+  def __getattr__(self, name: str) -> object:
+    return getattr(self._compute, name)
+
+  def syncer_arrays(self, *, new: bool) -> _TimedArrays:
+    arrays = self._compute.syncer_arrays(new=new)
+    return _TimedArrays(arrays, self._settings.merge_s)
+
+  def restore(self, learner: int) -> Checkpoint | None:
+    restored = self._compute.restore(learner)
     if restored is not None:
-      _carry_checkpoint(settings, "GET")
+      _carry_checkpoint(self._settings, "GET")
     return restored
 
-  return charged
+  def saver(self, learner: int) -> Callable[..., None]:
+    save: Callable[..., None] = self._compute.saver(learner)
+
+    def carry_and_save(*args: object, **options: object) -> None:
+      _carry_checkpoint(self._settings, "PUT")
+      save(*args, **options)
+
+    return carry_and_save
 
 
 def _log_compiling(path: str, event: str, seconds: float, **_: object) -> None:
@@ -99,27 +119,12 @@ def _log_compiling(path: str, event: str, seconds: float, **_: object) -> None:
       file.write(f"{now_s - seconds} {now_s}\n")
 
 
-def _apply(settings: Settings) -> None:
-  # The process that only writes settings can do without these imports.
-  import jax
-
-  from ddiloco.engine.syncer_arrays import SyncerArrays
-  from ddiloco.live import island
-  from ddiloco.live.checkpoint import Checkpoints
-
-  listener = functools.partial(_log_compiling, settings.compile_log)
-  jax.monitoring.register_event_duration_secs_listener(listener)
-  _replace(island, "_own_address", lambda: server.HOST)
-  _replace(SyncerArrays, "merge", _taking(settings.merge_s, SyncerArrays.merge))
-  if settings.checkpoint_bytes:
-    _replace(Checkpoints, "save", _charged_save(settings, Checkpoints.save))
-    restore = _charged_restore(settings, Checkpoints.restore)
-    _replace(Checkpoints, "restore", restore)
-
-
-def _replace(owner: object, name: str, value: object) -> None:
-  getattr(owner, name)  # A name that has gone must not be skipped in silence.
-  setattr(owner, name, value)
+def _adapt(settings: Settings, setup: "Setup") -> "Setup":
+  """Returns the command's setup with the rehearsal's settings."""
+  compute = cast("JaxCompute", _TimedCompute(setup.compute, settings))
+  return dataclasses.replace(
+    setup, compute=compute, state_part_bytes=settings.piece_bytes
+  )
 
 
 def _end_with_parent() -> None:
@@ -129,13 +134,18 @@ def _end_with_parent() -> None:
 
 
 def main() -> None:
-  """Applies the settings and runs the command."""
-  _, settings, command, *flags = sys.argv
+  """Runs the command with the settings."""
+  _, encoded, name, *flags = sys.argv
   threading.Thread(target=_end_with_parent, daemon=True).start()
-  _apply(msgspec.json.decode(settings, type=Settings))
+  import jax  # The process that only writes settings can do without it.
+
+  settings = msgspec.json.decode(encoded, type=Settings)
+  listener = functools.partial(_log_compiling, settings.compile_log)
+  jax.monitoring.register_event_duration_secs_listener(listener)
   sys.argv[1:] = flags
-  module = _shipped.command_module(command)
-  runpy.run_module(module, run_name="__main__", alter_sys=True)
+  role = importlib.import_module(_shipped.command_module(name))
+  command = importlib.import_module(_shipped.command_module("command"))
+  command.run(lambda: role.main(functools.partial(_adapt, settings)))
 
 
 if __name__ == "__main__":

@@ -41,9 +41,9 @@ class NullDownlink:
     """See `Downlink`."""
     half = STEP_BYTES // 2
     start, end = int.from_bytes(payload[:half]), int.from_bytes(payload[half:])
-    if params != _words(p, start):
-      raise ValueError(f"{params} is not {_words(p, start)}")
-    return _words(p, end)
+    if params != encode_version(p, start):
+      raise ValueError(f"{params} is not {encode_version(p, start)}")
+    return encode_version(p, end)
 
 
 class NullStateBytes:
@@ -135,7 +135,7 @@ class NullLearnerArrays:
     """Says which versions the first anchors are."""
     if self.downlink is not None and self._params:  # a snapshot has none
       for p, ref in enumerate(refs):
-        assert self._params[p] == _words(p, ref.version), (p, ref)
+        assert self._params[p] == encode_version(p, ref.version), (p, ref)
         self._held[p] = Held(ref, self._params[p])
 
   def held(self, p: int) -> Held | None:
@@ -224,7 +224,7 @@ class NullSyncerArrays:
   ) -> tuple[bytes, bytes, bytes | None]:
     """The fragment and its version, in words; no outer state; the step."""
     p, version, step = fragment
-    return _words(p, version), b"", step
+    return encode_version(p, version), b"", step
 
   def pack_step(self, fragment: tuple[int, int, bytes | None]) -> bytes | None:
     """The last item of `pack`."""
@@ -272,5 +272,6 @@ class NullSyncerArrays:
     self._answers = {key for key in self._answers if key.round > t}
 
 
-def _words(p: int, version: int) -> bytes:
+def encode_version(p: int, version: int) -> bytes:
+  """Returns the bytes that stand for a version of a fragment."""
   return b"%d of %d" % (p, version)

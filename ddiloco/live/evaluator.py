@@ -25,6 +25,7 @@ from ddiloco.engine.ports import (
 )
 from ddiloco.engine.records import read_params
 from ddiloco.engine.telemetry import Telemetry
+from ddiloco.live._restarts import progress
 from ddiloco.live._run.eval_queue import Queue
 from ddiloco.live.checkpoint import Checkpoints, Restored
 from ddiloco.live.log import logger
@@ -259,6 +260,7 @@ class _Evaluator:
     else:
       result |= {"sequences": self._setup.config.eval.sequences, **numbers}
     append_line(self._path, result)
+    progress.report()
     if about["of"] == SYNCER:
       self.results.append(result)
       kind = "tasks" if self._measure else "heldout"

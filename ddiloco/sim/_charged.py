@@ -12,7 +12,7 @@ from typing import Protocol
 from ddiloco.engine._streaming.streams import Collector
 from ddiloco.engine.actor import Lane
 from ddiloco.engine.compute import Restored
-from ddiloco.engine.null_arrays import _words
+from ddiloco.engine.null_arrays import encode_version
 from ddiloco.sim._links.network import DOWN, UP, Network
 from ddiloco.sim._links.stand_ins import SizedStateBytes
 from ddiloco.sim.process import Process
@@ -51,6 +51,36 @@ class _Compute(Protocol):
     """Only needed where the arrays are real."""
 
 
+class _SizedArrays:
+  """A learner's arrays, whose state goes to a peer at its true size."""
+
+  def __init__(self, arrays: _LearnerArrays, travel: _Sized):
+    self._arrays, self.travel = arrays, travel
+
+  def __getattr__(self, name: str) -> object:
+    return getattr(self._arrays, name)
+
+
+class _ChargedArrays:
+  """A syncer's arrays, whose process owes the time of each merge."""
+
+  def __init__(self, arrays: _SyncerArrays, process: Process):
+    self._arrays, self._process = arrays, process
+
+  def __getattr__(self, name: str) -> object:
+    return getattr(self._arrays, name)
+
+  def merge(self, *args: object, **options: object) -> object:
+    self._process.owed.append(self._wait)
+    return self._arrays.merge(*args, **options)
+
+  def _wait(self, lane: Lane, go_on: Callable[[], None]) -> None:
+    if lane is Lane.COMPUTE:  # There the job's `Ready` takes the time.
+      go_on()
+    else:
+      self._process.heap.after(self._process.compute_ns(), go_on)
+
+
 class ChargedCompute:
   """A world's compute, as one life uses it."""
 
@@ -81,14 +111,14 @@ class ChargedCompute:
 
   def _sized(self, learner: int, arrays: _LearnerArrays) -> _LearnerArrays:
     if self._network.sizes is not None:
-      arrays.travel = self.travel(learner)
+      return _SizedArrays(arrays, self.travel(learner))
     return arrays
 
   def initial(self, learner: int, p: int) -> bytes:
     """Version 0 of a fragment, which a learner draws instead of reading it."""
     if self._network.sizes is None:
       return self._compute.initial(learner, p)
-    return _words(p, 0)
+    return encode_version(p, 0)
 
   def position(self, learner: int) -> object:
     """A checkpoint's position, which is read without its arrays."""
@@ -111,23 +141,10 @@ class ChargedCompute:
 
     return charged
 
-  def syncer_arrays(self, **options: object) -> _SyncerArrays:
+  def syncer_arrays(self, **options: object) -> _ChargedArrays:
     """A syncer's arrays, whose merges also take time during a take-over."""
     arrays = self._compute.syncer_arrays(**options)
-    merge, process = arrays.merge, self._process
-
-    def wait(lane: Lane, go_on: Callable[[], None]) -> None:
-      if lane is Lane.COMPUTE:  # There the job's `Ready` takes the time.
-        go_on()
-      else:
-        process.heap.after(process.compute_ns(), go_on)
-
-    def charged(*args: object, **more: object) -> object:
-      process.owed.append(wait)
-      return merge(*args, **more)
-
-    arrays.merge = charged
-    return arrays
+    return _ChargedArrays(arrays, self._process)
 
   def _owe_checkpoint(
     self, learner: int, direction: str, done: Callable[[], None]

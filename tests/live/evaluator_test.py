@@ -155,6 +155,12 @@ def test_parameters_that_are_gone_or_damaged_end_it(world, damage, tmp_path):
     evaluate((copy, config, states))
 
 
+def test_a_result_is_reported_as_progress(world, tmp_path, monkeypatch):
+  monkeypatch.setenv("DDILOCO_PROGRESS_FILE", str(tmp_path / "marker"))
+  evaluate(world, measure=lambda program, params: {"local/acc": 0.5})
+  assert (tmp_path / "marker").exists()
+
+
 def test_other_measures_are_kept_apart(world):
   workdir, _, _ = world
   measured = {"local/acc": np.float64(0.5), "local/n": 3}
