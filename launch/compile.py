@@ -1,11 +1,12 @@
-r"""Compiles a learner's train step for a TPU slice, without needing a TPU.
+r"""Compiles a learner's programs for a TPU slice, without needing a TPU.
 
   ddiloco compile --config=tpu:dense_2b \
     --topology=v5p:4x4x4 [--output=compile.json]
 
-It reports whether the step fits, the largest batch that does, its FLOPs and
-traffic, and its least time at the chip's published peaks. It exits with 1 if
-the step does not fit. It needs pip install 'ddiloco[tpu]'.
+It reports a chip's resident arrays, the memory and the collectives of every
+program, the largest batch that fits, and the step's least time at the chip's
+published peaks. It exits with 1 if a program does not fit. With pip install
+'ddiloco[tpu]' it uses the TPU's compiler, and otherwise the CPU's.
 """
 
 import dataclasses
@@ -22,7 +23,7 @@ TOPOLOGY = flags.DEFINE_string(
   "topology", None, "The TPU slice, such as v5e:4x4, v5p:4x4x4 or v6e:8x8."
 )
 LEARNER = flags.DEFINE_integer(
-  "learner", 0, "The learner whose batch size is used."
+  "learner", 0, "The learner whose batch size and step settings are used."
 )
 LARGEST = flags.DEFINE_boolean(
   "largest_batch",
@@ -37,10 +38,11 @@ def main() -> int:
   command.need("topology")
   tpu = chips.parse_slice(TOPOLOGY.value)
   config = common.any_config()
-  from ddiloco.planning import island  # imports JAX
+  from ddiloco.planning import aot, island  # imports JAX
 
+  aot.emulate(tpu.chips)
   batch = learner_value(config.learners.batch_size, LEARNER.value)
-  config = island.on_slice(config, tpu, batch)
+  config = island.on_slice(config, tpu, batch, LEARNER.value)
   study = island.study(config, tpu, search=LARGEST.value)
   remedies = island.remedies(study, config)
   print(island.text(study, remedies))

@@ -20,7 +20,7 @@ import subprocess
 from absl import flags
 
 from ddiloco import _config_flag
-from ddiloco._cloud import bundle, gcloud, placement, sizing
+from ddiloco._cloud import bundle, fit, gcloud, placement, sizing
 from ddiloco._cloud import jobs as jobs_lib
 from ddiloco.config import Config, ConfigError, _recipe
 from ddiloco.planning import chips
@@ -92,8 +92,9 @@ _DEFAULT_CORES = 32  # of --syncers
 def main() -> None:
   """Submits the jobs, or prints how."""
   command.need("config", "islands", *([] if DRY_RUN.value else ["image"]))
-  jobs = commands(chips.parse_islands(ISLANDS.value))
-  note = _checkpoint_note() + _recipe_note()
+  slices = chips.parse_islands(ISLANDS.value)
+  jobs = commands(slices)
+  note = _checkpoint_note() + _recipe_note() + _memory_note(slices)
   if DRY_RUN.value:
     print(note + "\n\n".join(map(_shown, jobs)))
     return
@@ -194,6 +195,12 @@ def _secret() -> str:
 def _recipe_note() -> str:
   """What the recipe chooses if the run is new, as comments for a shell."""
   lines = _recipe.described(common.any_config()).splitlines()
+  return "".join(f"# {line}\n" for line in lines)
+
+
+def _memory_note(slices: list[chips.Slice]) -> str:
+  """The chips' memory, as comments; `ConfigError` if the model cannot fit."""
+  lines = fit.check_islands(common.any_config(), slices).splitlines()
   return "".join(f"# {line}\n" for line in lines)
 
 

@@ -29,7 +29,8 @@ COMPILE = flags.DEFINE_boolean(
   "compile",
   None,
   "Compile the step for every kind of TPU slice. By default it is compiled if "
-  "libtpu is installed and the program supports it.",
+  "libtpu is installed and the program supports it. Without libtpu, the CPU's "
+  "compiler estimates the memory.",
 )
 ASSUMPTIONS = command.options(Assumptions)
 PRICES = command.options(Prices)
@@ -55,6 +56,8 @@ def main() -> None:
   compiling = COMPILE.value
   if compiling is None:
     compiling = aot.available() and loading.takes(config, "devices")
+  if compiling:
+    aot.emulate(max(slice_.chips for slice_ in slices))
   plan = planner.make_plan(
     config, slices, ASSUMPTIONS(), compiling=compiling, prices=PRICES()
   )

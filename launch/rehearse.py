@@ -68,12 +68,17 @@ def main() -> int:
   assumed = ASSUMPTIONS()
   config = common.with_recipe_for(len(slices), config)
   from ddiloco._rehearsal import report, scale, script  # imports JAX
-  from ddiloco.planning import plan, planner
+  from ddiloco.planning import aot, plan, planner
 
+  if COMPILE.value and not aot.available():
+    raise ConfigError(
+      f"--compile needs libtpu for a TPU's step time. Run {aot.INSTALL}, or "
+      "leave the flag out."
+    )
   model = plan.model_of(config)
   setting = plan.balance(config, slices, model, assumed, {})
   if COMPILE.value:
-    floors_s, _ = planner._compiled(config, setting.islands)
+    floors_s, _ = planner.compile_steps(config, setting.islands)
     setting = plan.balance(config, slices, model, assumed, floors_s)
     begin_s = time.monotonic()
   scaled = scale.make_scale(setting.as_configured(), MINUTES.value)

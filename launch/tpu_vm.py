@@ -25,7 +25,15 @@ import time
 from absl import flags
 
 from ddiloco import config as config_lib
-from ddiloco._cloud import bundle, design, gcloud, placement, resume, staging
+from ddiloco._cloud import (
+  bundle,
+  design,
+  fit,
+  gcloud,
+  placement,
+  resume,
+  staging,
+)
 from ddiloco._cloud.deployment import Deployment, Outcome
 from ddiloco._cloud.launcher import Launch, say
 from ddiloco.config import Config, ConfigError
@@ -159,6 +167,7 @@ def _start(exchange: str) -> int:
   files = bundle.user_files(config, _INCLUDE.value, common.RUN_KEY_FILE.value)
   requirements = _more_requirements()
   zone = design.check_zone("syncer_zone", _SYNCER_ZONE.value or slices[0].zone)
+  memory = fit.check_islands(config, islands)
   syncers, sized = design.syncers(
     exchange, config, islands, zone, _SYNCER_MACHINE.value
   )
@@ -182,7 +191,7 @@ def _start(exchange: str) -> int:
     poll_s=_POLL_S.value,
     stall_s=60 * _STALL_MINUTES.value,
   )
-  say(f"{design.text(deployment, config, files, sized)}\n")
+  say(f"{design.text(deployment, config, files, sized)}\n{memory}\n")
   if _DRY_RUN.value:
     common.print_recipe(config)
     say(design.commands(deployment))

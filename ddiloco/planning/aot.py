@@ -1,9 +1,11 @@
 """Compiles for TPU slices that are not there (ahead of time).
 
-The `libtpu` wheel has the compiler; no TPU is needed, nor looked for.
+The `libtpu` wheel has the compiler; no TPU is needed, nor looked for. Without
+it, XLA's CPU compiler stands in, with one emulated device for each chip.
 """
 
 import dataclasses
+import importlib.metadata
 import importlib.util
 import os
 import re
@@ -31,6 +33,13 @@ _SIZES = re.compile(r"\b(\d[\d.]*)([KMGT])")  # as 81.08G
 _UNITS = {"K": 1 << 10, "M": 1 << 20, "G": GIB, "T": GIB << 10}
 # A third of the time, and memory within 2% (BUILD_NOTES.md).
 _LESS_EFFORT = {"exec_time_optimization_effort": -1.0}
+# No program is run, so machine code may be slow. Like a TPU's compiler, the
+# scheduler should save memory.
+_ON_CPU = {
+  "xla_backend_optimization_level": 0,
+  "xla_llvm_disable_expensive_passes": True,
+  "xla_cpu_scheduler_type": "CPU_SCHEDULER_TYPE_MEMORY_OPTIMIZED",
+}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -40,7 +49,7 @@ class Memory:
   fits: bool
   usable: int  # by a program
   kept: int  # by anchors and residuals, which the compiler knows nothing of
-  needed: int | None  # with them, at the peak; None: the compiler does not say
+  needed: int | None  # at the peak, with all resident arrays; None: unknown
   what: str = "the step"  # that needs it
   arguments: int = 0
   temporaries: int = 0
@@ -52,18 +61,39 @@ def available() -> bool:
   return importlib.util.find_spec("libtpu") is not None
 
 
+def name_compiler() -> str:
+  """The compiler that is used, with its release."""
+  if not available():
+    return f"XLA for CPUs, jaxlib {importlib.metadata.version('jaxlib')}"
+  found = importlib.metadata.packages_distributions().get("libtpu")
+  version = importlib.metadata.version(found[0]) if found else "(no version)"
+  return f"libtpu {version}, jax {jax.__version__}"
+
+
+def emulate(chips: int) -> None:
+  """Asks for the CPU devices that stand in without libtpu.
+
+  Call it before JAX first uses a device.
+  """
+  if not available():
+    jax.config.update("jax_num_cpu_devices", chips)
+
+
 def devices(tpu: Slice) -> Sequence[jax.Device]:
-  """The chips of a slice, to compile for; `ConfigError` without a compiler."""
+  """The chips of a slice, or CPU devices without libtpu; `ConfigError`."""
   if not tpu.generation.is_tpu:
     raise ConfigError(
       f"{tpu} is not a TPU slice, and only TPU slices can be compiled for. "
       "Name one, such as v5p:4x4x4."
     )
   if not available():
-    raise ConfigError(
-      "compiling for a TPU slice needs libtpu, which is not installed. Run "
-      f"{INSTALL} (0.7 GB); no TPU is needed."
-    )
+    if len(emulated := jax.devices("cpu")) < tpu.chips:
+      raise ConfigError(
+        f"without libtpu, {tpu} needs {tpu.chips} CPU devices, and JAX has "
+        f"{len(emulated)}. Set JAX_NUM_CPU_DEVICES={tpu.chips}, or run "
+        f"{INSTALL} (0.7 GB); no TPU is needed."
+      )
+    return emulated[: tpu.chips]
   for name, value in _ENVIRONMENT.items():
     os.environ.setdefault(name, value)
   options = {"chips_per_host_bounds": (1, 1, 1)} if tpu.chips == 1 else {}
@@ -91,8 +121,9 @@ def compile_lowered(
   `quickly`, to see whether it fits, runs more slowly.
   """
   usable = tpu.generation.usable_bytes
+  on_tpu = _LESS_EFFORT if quickly else None
   try:
-    program = lowered.compile(_LESS_EFFORT if quickly else None)
+    program = lowered.compile(on_tpu if available() else _ON_CPU)
   except jax.errors.JaxRuntimeError as error:
     if _TOO_MUCH not in str(error) or "hbm" not in str(error).lower():
       raise
@@ -100,6 +131,9 @@ def compile_lowered(
     return Memory(False, room or usable, kept, needed and needed + kept), None
   memory = program.memory_analysis()
   needed = memory.peak_memory_in_bytes + kept
+  if not available():  # The CPU compiler's peak leaves out the temporaries.
+    needed = kept + memory.argument_size_in_bytes + memory.temp_size_in_bytes
+    needed += memory.output_size_in_bytes - memory.alias_size_in_bytes
   return Memory(
     needed <= usable,
     usable,

@@ -1,4 +1,4 @@
-"""An island's real train step on a TPU slice: memory, time, what it moves."""
+"""A learner's real programs on a TPU slice: memory, time, what they move."""
 
 import dataclasses
 import logging
@@ -10,10 +10,20 @@ from typing import Any
 import jax
 
 from ddiloco import config as config_lib
-from ddiloco.config import Config, ConfigError, island_mesh
+from ddiloco.config import (
+  Config,
+  ConfigError,
+  _step,
+  island_mesh,
+  learner_value,
+)
 from ddiloco.engine import loading
-from ddiloco.engine.lowering import lower_exchange
+from ddiloco.engine._learner.inventory import device_bytes
 from ddiloco.planning import aot
+from ddiloco.planning._island import programs as programs_lib
+from ddiloco.planning._island import resident as resident_lib
+from ddiloco.planning._island.programs import Compiled
+from ddiloco.planning._island.resident import Resident
 from ddiloco.planning.aot import Memory
 from ddiloco.planning.chips import Roofline, Slice
 from ddiloco.planning.hlo import Traffic
@@ -21,7 +31,12 @@ from ddiloco.report.formats import count, duration, gib, percent, size
 from ddiloco.types import SECOND_NS
 
 _LOGGER = logging.getLogger("ddiloco")
-_EXCHANGE = "the exchange's work"  # what did not fit, if not the step
+_STEP = Memory.what
+_ON_CPU = (
+  "Shardings and resident arrays are exact. Temporaries and traffic are those "
+  "of a CPU,\nwhich computes bfloat16 in float32 and has no fused attention, "
+  f"so a TPU usually needs less.\nFor a TPU's figures, run {aot.INSTALL}."
+)
 _WIDTH = 19  # of what a line of the report is about
 _TRIES = 7  # of a search for the largest batch
 _PATIENCE = 3  # refusals
@@ -77,20 +92,31 @@ class Study:
   exchange: tuple[Work, ...] = ()
   exchange_share: float | None = None  # of a step's time
   largest_batch: Found | None = None  # None: nobody has looked
+  compiler: str = ""
+  for_tpu: bool = True  # False: compiled for CPUs, which tells no TPU's times
+  resident: Resident | None = None
+  programs: tuple[programs_lib.Summary, ...] = ()
 
 
-def on_slice(config: Config, tpu: Slice, batch: int) -> Config:
-  """The config with every island on this slice; `ConfigError` if invalid."""
-  values = config.to_dict()
+def on_slice(
+  config: Config, tpu: Slice, batch: int, learner: int = 0
+) -> Config:
+  """The config with every island on this slice; `ConfigError` if invalid.
+
+  All have that learner's accumulation, rematerialisation and attention kernel.
+  """
+  values = _step.for_learner(config, learner).to_dict()
+  values["learners"]["processes"] = [tpu.hosts]
   values["learners"] |= {"devices": [tpu.chips], "batch_size": [batch]}
   return config_lib.from_dict(values)
 
 
-def batch_unit(config: Config, tpu: Slice) -> int:
+def batch_unit(config: Config, tpu: Slice, learner: int = 0) -> int:
   """The number that an island's batch size must be a multiple of."""
   mesh = island_mesh(config.with_keys("learners", devices=(tpu.chips,)), 0)
   data, fsdp, _, *expert = mesh
   ways = math.prod((data, fsdp, *expert))
+  ways *= learner_value(config.learners.microbatches, learner)
   return ways * -(-config.elastic.slices // ways)  # each slice needs a sample
 
 
@@ -99,25 +125,24 @@ def study(
 ) -> Study:
   """Compiles the step of a config that is `on_slice`.
 
-  With `exchange` it also compiles the exchange's work; with `search`, further
-  steps, to find the largest batch that fits.
+  With `exchange` it also compiles the learner's other programs; with `search`,
+  further steps, to find the largest batch that fits.
   """
   batch = config.learners.batch_size[0]
   program = _program(config, tpu)
-  kept = kept_bytes(config, program)
+  shapes = resident_lib.read_shapes(program)
+  resident = resident_lib.count(config, shapes, tpu.hosts)
   _LOGGER.info("compiling the train step, %d samples, for %s", batch, tpu)
-  memory, moved = aot.compile_lowered(program.lower(), tpu, kept=kept)
-  step, speed, works, share = memory, None, (), None
-  if memory.fits:
-    speed = _speed(program, batch, tpu, moved)
-    if exchange:
-      _LOGGER.info("compiling what the exchange does on the chips")
-      works, refused = _exchange(config, tpu, program)
-      if refused:
-        memory = dataclasses.replace(refused, kept=kept, what=_EXCHANGE)
-      else:
-        total_s = sum(work.stands_for * work.least_s for work in works)
-        share = total_s / config.sync.interval_steps / speed.least.step_s
+  beside = resident.total - resident.state  # The state is the step's argument.
+  step, moved = aot.compile_lowered(program.lower(), tpu, kept=beside)
+  compiled = [Compiled("training", "step", step, moved)]
+  speed = _speed(program, batch, tpu, moved) if step.fits else None
+  works, share = (), None
+  if exchange:
+    compiled += programs_lib.compile_all(config, program, tpu, resident.total)
+    if aot.available() and all(x.memory.fits for x in compiled):
+      works, total_s = _exchange(config, tpu, program, compiled)
+      share = total_s / config.sync.interval_steps / speed.least.step_s
   params = program.abstract_params()
   return Study(
     topology=str(tpu),
@@ -127,11 +152,15 @@ def study(
     state_bytes=state_bytes(program),
     batch=batch,
     tokens_per_step=batch * config.data.sequence_length,
-    memory=memory,
+    memory=_peak(compiled, resident),
     speed=speed,
     exchange=works,
     exchange_share=share,
     largest_batch=_largest(config, tpu, program, step) if search else None,
+    compiler=aot.name_compiler(),
+    for_tpu=aot.available(),
+    resident=resident,
+    programs=programs_lib.summarise(compiled),
   )
 
 
@@ -152,7 +181,11 @@ def _program(config: Config, tpu: Slice) -> Any:
 
 def _speed(program: Any, batch: int, tpu: Slice, moved: Traffic) -> Speed:
   flops = program.flops_per_sample()
-  least = tpu.generation.least_time(moved, flops=batch * flops.all / tpu.chips)
+  # What a CPU's program moves is no lower bound for a TPU.
+  bounding = moved if aot.available() else Traffic(0, 0, ())
+  least = tpu.generation.least_time(
+    bounding, flops=batch * flops.all / tpu.chips
+  )
   peak = tpu.chips * tpu.generation.flops
   return Speed(
     batch * flops.model,
@@ -163,13 +196,22 @@ def _speed(program: Any, batch: int, tpu: Slice, moved: Traffic) -> Speed:
   )
 
 
-def _exchange(
-  config: Config, tpu: Slice, program: Any
-) -> tuple[tuple[Work, ...], Memory | None]:
-  """The exchange's work, estimated from the largest and a median fragment.
+def _peak(compiled: list[Compiled], resident: Resident) -> Memory:
+  """The memory of the program that needs the most."""
+  worst = max(compiled, key=lambda x: (not x.memory.fits, x.memory.needed or 0))
+  what = _STEP if worst is compiled[0] else f"{worst.name} ({worst.purpose})"
+  kept = resident.anchors + resident.residuals
+  return dataclasses.replace(worst.memory, kept=kept, what=what)
 
-  If some of it does not fit: no work, and the memory that it needs.
-  """
+
+def _exchange(
+  config: Config, tpu: Slice, program: Any, compiled: list[Compiled]
+) -> tuple[tuple[Work, ...], float]:
+  """The work for the largest and a median fragment, and the time for all."""
+
+  def least_s(each: Compiled) -> float:
+    return tpu.generation.least_time(each.moved).step_s
+
   params = program.abstract_params()
   layout = loading.lay_out(config, params)
   count = layout.num_fragments
@@ -181,14 +223,12 @@ def _exchange(
     stands_for[middling] = stands_for.get(middling, 0) + count - 1
   works = []
   for p, times in stands_for.items():
-    for name, lowered in lower_exchange(config, layout, params, p).items():
-      # With little effort, as the work is little: a third of the time.
-      memory, moved = aot.compile_lowered(lowered, tpu, quickly=True)
-      if not memory.fits:
-        return (), memory
-      least_s = tpu.generation.least_time(moved).step_s
-      works.append(Work(name, p, sizes[p], times, memory.needed, least_s))
-  return tuple(works), None
+    for name, purpose in (("encode", "update"), ("apply", "commit")):
+      used = [x for x in compiled if p in x.fragments and x.purpose == purpose]
+      peak = max((x.memory.needed for x in used), default=0)
+      seconds = sum(map(least_s, used))
+      works.append(Work(name, p, sizes[p], times, peak, seconds))
+  return tuple(works), sum(len(x.fragments) * least_s(x) for x in compiled)
 
 
 def _largest(config: Config, tpu: Slice, program: Any, first: Memory) -> Found:
@@ -253,21 +293,13 @@ def largest_batch(
 
 def state_bytes(program: Any) -> int:
   """A chip's bytes of the training state, or of the parameters alone."""
-  tree = getattr(program, "abstract_state", program.abstract_params)()
-  return sum(map(_share_bytes, jax.tree.leaves(tree)))
+  return device_bytes(resident_lib.read_shapes(program).state)
 
 
 def kept_bytes(config: Config, program: Any) -> int:
   """A chip's bytes of anchors and residuals, beside the training state."""
-  copies = 1 + (config.codec.error_feedback and config.codec.up != "f32")
-  params = program.abstract_params()
-  fragments = loading.lay_out(config, params).assignment
-  leaves = zip(jax.tree.leaves(params), fragments, strict=True)
-  return copies * sum(_share_bytes(x) for x, p in leaves if p is not None)
-
-
-def _share_bytes(leaf: jax.ShapeDtypeStruct) -> int:
-  return leaf.dtype.itemsize * math.prod(leaf.sharding.shard_shape(leaf.shape))
+  resident = resident_lib.count(config, resident_lib.read_shapes(program), 1)
+  return resident.anchors + resident.residuals
 
 
 # --- For a terminal ----------------------------------------------------------
@@ -279,7 +311,7 @@ def remedies(study: Study, config: Config) -> list[str]:
     return []
   remedies, searched = [], study.largest_batch
   data, fsdp, tensor, *rest = study.mesh
-  if study.memory.what != _EXCHANGE:
+  if study.memory.what == _STEP:
     if searched and searched.batch:
       remedies.append(
         f"--config.learners.batch_size='({searched.batch},)' fits"
@@ -288,8 +320,19 @@ def remedies(study: Study, config: Config) -> list[str]:
       remedies.append(
         "a smaller batch, if one fits; search with --largest_batch"
       )
-    if not config.model.remat:
-      remedies.append("--config.model.remat=True keeps fewer activations")
+    rows = study.batch // (data * fsdp * math.prod(rest))
+    if rows > config.learners.microbatches[0]:
+      remedies.append(
+        f"--config.learners.microbatches={rows} keeps the batch, and computes "
+        "one sequence on a chip at a time"
+      )
+    if not config.model.remat or config.model.remat_keeps != "nothing":
+      remedies.append("--config.learners.remat=full keeps fewer activations")
+  elif study.memory.what.endswith(("(update)", "(commit)")):
+    remedies.append(
+      "smaller fragments: raise sync.num_fragments, with "
+      "--config.sync.fragmentation=balanced_sub_tensor"
+    )
   if data > 1:
     split = (1, data * fsdp, tensor, *rest)
     remedies.append(
@@ -313,7 +356,10 @@ def text(study: Study, remedies: list[str]) -> str:
     f"chips, mesh {mesh}), {study.batch} sequences, "
     f"{count(study.tokens_per_step)} tokens a step"
   )
-  rows = {"memory of a chip": "\n".join([_of_memory(study.memory), *remedies])}
+  rows = {"compiler": study.compiler + f"\n{_ON_CPU}" * (not study.for_tpu)}
+  rows["memory of a chip"] = "\n".join([_of_memory(study.memory), *remedies])
+  if resident := study.resident:
+    rows["resident arrays"] = f"{gib(resident.total)}: {resident}"
   if largest := study.largest_batch:
     fits = f"none found: even {largest.refused} sequences do not fit"
     if largest.batch:
@@ -321,7 +367,7 @@ def text(study: Study, remedies: list[str]) -> str:
       fits = f"{largest.batch} sequences fit, {more} (checked by compiling)"
     rows["largest batch"] = fits
   if study.speed:
-    rows |= _of_speed(study.speed, study.chips)
+    rows |= _of_speed(study.speed, study.chips, study.for_tpu)
   if study.exchange_share is not None:
     rows["exchange"] = (
       f"{percent(study.exchange_share)} of a step's time, at the same peaks, "
@@ -336,7 +382,7 @@ def text(study: Study, remedies: list[str]) -> str:
   lines = [head, ""]
   for about, text in rows.items():
     lines.append(about.ljust(_WIDTH) + text.replace("\n", "\n" + " " * _WIDTH))
-  return "\n".join(lines)
+  return "\n".join([*lines, "", *programs_lib.tabulate(study.programs)])
 
 
 def _of_memory(memory: Memory) -> str:
@@ -344,7 +390,7 @@ def _of_memory(memory: Memory) -> str:
     return (
       f"fits: {gib(memory.needed)} of {gib(memory.usable)} at its peak, "
       f"{gib(memory.kept)} of it anchors and residuals\n"
-      f"arguments {gib(memory.arguments)}, temporaries "
+      f"{memory.what}: arguments {gib(memory.arguments)}, temporaries "
       f"{gib(memory.temporaries)} reserved, program {gib(memory.code)}"
     )
   needs = f"more than the {gib(memory.usable)} that a program can use"
@@ -354,7 +400,7 @@ def _of_memory(memory: Memory) -> str:
   return f"DOES NOT FIT: {memory.what} needs {needs}"
 
 
-def _of_speed(speed: Speed, chips: int) -> dict[str, str]:
+def _of_speed(speed: Speed, chips: int, for_tpu: bool) -> dict[str, str]:
   least, moved = speed.least, speed.moved
   chip = (speed.model_flops + speed.recomputed_flops) / chips
   sent = [
@@ -363,15 +409,20 @@ def _of_speed(speed: Speed, chips: int) -> dict[str, str]:
     for item in moved.collectives
     if item.sent_bytes >= 0.01 * moved.sent_bytes
   ]
+  if moved.unknown_loops:
+    sent.append(f"\n{moved.unknown_loops} loops of unknown length count once")
+  parts = (
+    f": compute {_s(least.compute_s)}, memory {_s(least.memory_s)}, network "
+    f"{_s(least.network_s)}"
+  )
   return {
     "operations": (
       f"{speed.model_flops:.3g} a step forward and backward, "
-      f"{speed.recomputed_flops:.3g} recomputed; {chip:.3g} a chip"
+      f"{speed.recomputed_flops:.3g} recomputed or masked; {chip:.3g} a chip"
     ),
     "no step shorter": (
-      f"than {_s(least.step_s)}, which {least.bound} takes at published peaks: "
-      f"compute {_s(least.compute_s)}, memory {_s(least.memory_s)}, network "
-      f"{_s(least.network_s)}\n"
+      f"than {_s(least.step_s)}, which {least.bound} takes at published peaks"
+      f"{parts * for_tpu}\n"
       f"at best {percent(speed.utilisation_most)} of the chips' peak in model "
       "operations"
     ),

@@ -16,6 +16,7 @@ from ddiloco.algo.fragments import Layout
 from ddiloco.config import (
   Config,
   ConfigError,
+  _step,
   codecs,
   island_mesh,
   learner_value,
@@ -23,15 +24,14 @@ from ddiloco.config import (
 from ddiloco.engine import loading
 from ddiloco.engine._run import sizes as sizes_lib
 from ddiloco.planning._forecast import merging, route
+from ddiloco.planning._island import resident
 from ddiloco.planning.assumptions import Assumptions
 from ddiloco.planning.bandwidth import Traffic
 from ddiloco.planning.chips import Slice
 from ddiloco.planning.goodput import Cluster, Row, describe, simulate
 from ddiloco.planning.island import (
   batch_unit,
-  kept_bytes,
   on_slice,
-  state_bytes,
 )
 from ddiloco.protocol.schedule import make_schedule
 
@@ -53,7 +53,7 @@ _ISLAND_LATENCIES = 8
 _SYNCER_LATENCIES = 10
 _SYNCER_LATENCIES_SERIAL = 6
 _TOTAL_WITHIN = 1.5  # of the config's, for batches that fit the meshes
-_ADAMW_BYTES = 12  # parameters and two moments, in f32
+_ADAMW_BYTES = 20  # parameters, two moments, anchors and residuals, in f32
 
 
 class Island(NamedTuple):
@@ -63,7 +63,7 @@ class Island(NamedTuple):
   batch: int
   batch_unit: int  # batches are multiples of it
   step_s: float
-  state_bytes: int  # of a chip between steps: training state, anchors, ...
+  state_bytes: int  # of a chip: all resident arrays
   compiled: bool  # whether a compiler's roofline was asked
 
 
@@ -117,6 +117,18 @@ class Setting:
   model: Model
   islands: Sequence[Island]
   assumed: Assumptions
+  # The sharded arrays on each kind of slice, if the program describes them.
+  shapes: Mapping[Slice, resident.Shapes] = dataclasses.field(
+    default_factory=dict
+  )
+
+  @functools.cached_property
+  def residents(self) -> dict[Slice, resident.Resident]:
+    """A chip's resident arrays with this config, for the slices of `shapes`."""
+    return {
+      slice_: resident.count(self.config, shapes, slice_.hosts)
+      for slice_, shapes in self.shapes.items()
+    }
 
   @property
   def step_s(self) -> float:
@@ -259,23 +271,25 @@ def balance(
 ) -> Setting:
   """Islands whose steps end together, with about the config's samples in all.
 
-  `floors_s` are least seconds per sample by slice, where it was compiled.
+  `floors_s` are least seconds per sample by slice, where it was compiled. An
+  entry such as "island 2" is for that island alone.
   """
+  setting = Setting(config, model, [], assumed, _shapes(config, slices))
   islands = []  # each with a batch of one, to begin with
-  for slice_ in slices:
-    name, peak = str(slice_), slice_.chips * slice_.generation.flops
-    step_s = model.flops_per_sample / (peak * assumed.mfu)
-    step_s = max(step_s, floors_s.get(name, 0.0))
-    unit = batch_unit(config, slice_)
-    state = _state_bytes(on_slice(config, slice_, unit), model)
-    islands.append(Island(slice_, 1, unit, step_s, state, name in floors_s))
+  for i, slice_ in enumerate(slices):
+    peak = slice_.chips * slice_.generation.flops
+    step_s = model.flops_per_sample / (peak * assumed.mfu) * _effort(config, i)
+    floor_s = floors_s.get(f"island {i}", floors_s.get(str(slice_)))
+    step_s = max(step_s, floor_s or 0.0)
+    unit, state = batch_unit(config, slice_, i), _state_bytes(setting, slice_)
+    islands.append(Island(slice_, 1, unit, step_s, state, floor_s is not None))
   total = config.learners.global_batch
   batches = _batches(
     total or sum(_own_batches(config, len(slices))),
     [island.batch_unit for island in islands],
     [island.step_s for island in islands],
   )
-  return Setting(config, model, islands, assumed).with_batches(batches)
+  return dataclasses.replace(setting, islands=islands).with_batches(batches)
 
 
 def _batches(
@@ -300,16 +314,34 @@ def _batches(
   return best[-1]
 
 
-def _state_bytes(config: Config, model: Model) -> int:
-  """The bytes a chip holds between steps, for a config `on_slice`.
+def _shapes(
+  config: Config, slices: Sequence[Slice]
+) -> dict[Slice, resident.Shapes]:
+  """`Setting.shapes`; `ConfigError` where a mesh does not fit the model."""
+  found = {}
+  for slice_ in dict.fromkeys(slices):
+    placed = on_slice(config, slice_, batch_unit(config, slice_))
+    if shapes := resident.load_shapes(placed, 0):
+      found[slice_] = shapes
+  return found
 
-  Raises `ConfigError` where the mesh does not fit the model.
-  """
-  if loading.takes(config, "abstract"):
-    program = loading.load_program(config, 0, "", abstract=True)
-    return state_bytes(program) + kept_bytes(config, program)
+
+def _state_bytes(setting: Setting, slice_: Slice) -> int:
+  """A chip's resident bytes; estimated if the program does not tell them."""
+  if slice_ in setting.residents:
+    return setting.residents[slice_].total
+  config = setting.config.with_keys("learners", devices=(slice_.chips,))
   _, *ways = island_mesh(config, 0)
-  return math.ceil(_ADAMW_BYTES * model.parameters / math.prod(ways))
+  return math.ceil(_ADAMW_BYTES * setting.model.parameters / math.prod(ways))
+
+
+def _effort(config: Config, learner: int) -> float:
+  """The operations with a learner's remat and kernel, relative to `model`'s."""
+  own = _step.for_learner(config, learner)
+  if own.model == config.model:
+    return 1.0
+  its, usual = (loading.load_program(x, None, "") for x in (own, config))
+  return its.flops_per_sample().all / usual.flops_per_sample().all
 
 
 def failures(setting: Setting) -> tuple[Row, Row]:

@@ -9,12 +9,13 @@ import dataclasses
 import functools
 import math
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError, learner_value
 from ddiloco.config.algorithms import ALGORITHMS
 from ddiloco.config.keys import KEYS, evaluate, scope
+from ddiloco.engine import loading
 from ddiloco.planning import aot, forecast, island, plan
 from ddiloco.planning._forecast import outlook as outlook_lib
 from ddiloco.planning._forecast.outlook import Outlook
@@ -94,6 +95,17 @@ def warnings(setting: Setting, share_up: float) -> list[str]:
   ]
 
 
+@runtime_checkable
+class _Exports(Protocol):
+  def export_refusal(self) -> str: ...
+
+
+def _of_export(config: Config) -> Iterator[str]:
+  program = loading.load_program(config, None, "")
+  if isinstance(program, _Exports) and (reason := program.export_refusal()):
+    yield f"the result cannot be exported to transformers: {reason.rstrip('.')}"
+
+
 def _of_learners(setting: Setting, share_up: float) -> Iterator[str]:
   config, count = setting.config, len(setting.islands)
   quorum = config.quorum
@@ -149,7 +161,7 @@ def _of_islands(setting: Setting) -> Iterator[str]:
     usable = each.slice.generation.usable_bytes
     if each.state_bytes > usable:
       yield (
-        f"{each.slice}: training state, anchors and residuals alone take "
+        f"{each.slice}: resident arrays alone take "
         f"{gib(each.state_bytes)} of a chip's {gib(usable)}. Split them over "
         "more chips (learners.mesh), or take a larger slice"
       )
@@ -383,7 +395,7 @@ def make_plan(
   setting, misfits = place({}), []
   if compiling:
     advise(setting)  # what cannot be is refused before minutes pass
-    floors_s, misfits = _compiled(config, setting.islands)
+    floors_s, misfits = compile_steps(config, setting.islands)
     setting = place(floors_s)
   suggested, suggestions = advise(setting)
   decoupled, data_parallel = plan.failures(setting)
@@ -412,7 +424,12 @@ def make_plan(
     quorum_up=plan.quorum_up(len(slices), suggested.config.quorum, up),
     budget=plan.budget(setting, up),
     suggestions=suggestions,
-    warnings=[*misfits, *warnings(setting, up), *outlook_lib.warnings(outlook)],
+    warnings=[
+      *misfits,
+      *warnings(setting, up),
+      *outlook_lib.warnings(outlook),
+      *_of_export(config),
+    ],
     assumptions=[
       *_assumptions(assumed, compiling),
       *_described(prices),
@@ -426,24 +443,29 @@ def make_plan(
   )
 
 
-def _compiled(
+def compile_steps(
   config: Config, islands: Sequence[Island]
 ) -> tuple[dict[str, float], list[str]]:
-  """Least seconds of a sample by slice, and what does not fit."""
-  floors_s, misfits = {}, []
-  slices = {str(x.slice): x for x in islands if x.slice.generation.is_tpu}
-  for each in slices.values():
-    placed = island.on_slice(config, each.slice, each.batch)
-    study = island.study(placed, each.slice, exchange=False, search=False)
-    if study.speed:
-      floors_s[str(each.slice)] = study.speed.least.step_s / each.batch
-    if not study.memory.fits:
-      needed = study.memory.needed
-      size = f" ({gib(needed)} needed)" if needed else ""
-      misfits.append(
-        f"{each.slice} has no room for {each.batch} sequences{size}. ddiloco "
-        f"compile --topology={each.slice} shows what would fit"
-      )
+  """The `floors_s` for `plan.balance`, and which steps do not fit."""
+  floors_s, misfits, studies = {}, [], {}
+  for i, each in enumerate(islands):
+    if not each.slice.generation.is_tpu:
+      continue
+    placed = island.on_slice(config, each.slice, each.batch, i)
+    kind = each.slice, placed.model, placed.learners
+    if kind not in studies:
+      study = island.study(placed, each.slice, exchange=False, search=False)
+      studies[kind] = study
+      if not study.memory.fits:
+        needed = study.memory.needed
+        size = f" ({gib(needed)} needed)" if needed else ""
+        misfits.append(
+          f"{each.slice} has no room for {each.batch} sequences{size}. Raise "
+          f"learners.microbatches; ddiloco compile --topology={each.slice} "
+          f"--learner={i} shows what would fit"
+        )
+    if speed := studies[kind].speed:
+      floors_s[f"island {i}"] = speed.least.step_s / each.batch
   return floors_s, misfits
 
 
@@ -466,12 +488,15 @@ def _placed(setting: Setting) -> list[dict[str, Any]]:
 
 def _assumptions(assumed: Assumptions, compiling: bool) -> list[str]:
   if compiling:
-    speed = "step times are at least the roofline estimate of the compiled step"
+    speed = (
+      "step times are at least the roofline estimate of the compiled step "
+      f"({aot.name_compiler()})"
+    )
   elif aot.available():
     speed = "steps were not compiled (--compile)"
   else:
     why = f"without libtpu no step was compiled ({aot.INSTALL})"
-    speed = f"analytic step times: {why}"
+    speed = f"analytic step times: {why}; --compile uses the CPU's compiler"
   return [speed, *_described(assumed)]
 
 
@@ -549,7 +574,7 @@ def _islands_table(islands: Sequence[dict[str, Any]]) -> list[str]:
     for i, island in enumerate(islands)
   ]
   head = ("island", "slice", "chips", "hosts", "batch", "step, s", "tokens/s")
-  return columns((*head, "weight", "state"), rows, words=[1])
+  return columns((*head, "weight", "resident"), rows, words=[1])
 
 
 def _exchange_table(plan: Plan) -> list[str]:

@@ -15,7 +15,7 @@ from tests.configs import override
 SLICES = chips.parse_islands("2*v5p:4x4x4,2*v6e:8x8")
 MODEL_BYTES, PARAMETERS = 47.06e9, 11.765e9
 STEP_BYTES = 6.25e9  # int4 codes and their scales, of all fragments
-INTERVAL_S = 96 * 0.84
+INTERVAL_S = 96 * 0.809
 AT_ONCE = {"codec": {"down_full_every": 2}, "syncer": {"large": "off"}}
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from ddiloco import config as config_lib
 from ddiloco.config import ConfigError
+from ddiloco.lm import flops
 from ddiloco.planning import aot, chips, hlo, island
 from ddiloco.planning.island import Found
 from tests.lm.tiny import tiny_config
@@ -37,15 +38,16 @@ def emulated_fixture(monkeypatch):
   """
   emulated = types.SimpleNamespace(limit=2**60, compiles=False)
   monkeypatch.setattr(aot, "devices", lambda of: jax.devices()[: of.chips])
+  monkeypatch.setattr(aot, "available", lambda: True)
   real = aot.compile_lowered
 
   def compile_lowered(lowered, of, *, kept=0, quickly=False):
-    needed = int(lowered.cost_analysis()["bytes accessed"])
+    needed = int(lowered.cost_analysis().get("bytes accessed", 0))
     limit = emulated.limit
     if emulated.compiles:
-      told, moved = real(lowered, of, kept=kept)
+      told, moved = real(lowered, of, kept=kept, quickly=quickly)
       return dataclasses.replace(told, fits=True, needed=needed + kept), moved
-    memory = aot.Memory(needed <= limit, limit, kept, needed + kept)
+    memory = aot.Memory(needed + kept <= limit, limit, kept, needed + kept)
     return memory, hlo.Traffic(0, 0, ())
 
   monkeypatch.setattr(aot, "compile_lowered", compile_lowered)
@@ -64,7 +66,7 @@ def test_a_step_is_described(emulated):
   assert made.state_bytes * 4 >= 3 * 4 * made.parameters
   assert made.state_bytes * 4 < 1.2 * 3 * 4 * made.parameters
   assert speed.moved.sent_bytes > 0 and speed.moved.memory_bytes > 0
-  assert 0 < speed.recomputed_flops < speed.model_flops / 3
+  assert speed.recomputed_flops == 8 * flops.per_sequence(config).recomputed > 0
   least = speed.least
   assert least.step_s == getattr(least, f"{least.bound}_s") > 0
   works = [(work.work, work.stands_for) for work in made.exchange]
@@ -89,7 +91,7 @@ def test_what_does_not_fit_says_by_how_much_and_what_would(emulated):
   config = small(learners={"batch_size": (64,), "mesh": (2, -1, 1)})
   whole = island.study(config, SLICE, exchange=False, search=False)
   emulated.limit = 0.6 * (whole.memory.needed - whole.memory.kept)
-  made = island.study(config, SLICE)
+  made = island.study(config, SLICE, exchange=False)
   assert not made.memory.fits and made.speed is None
   batch = made.largest_batch.batch
   assert 0 < batch < 64
@@ -98,6 +100,7 @@ def test_what_does_not_fit_says_by_how_much_and_what_would(emulated):
     "DOES NOT FIT: the step needs",
     "more than the",
     f"--config.learners.batch_size='({batch},)' fits",
+    "--config.learners.microbatches=16 ",
     "--config.learners.mesh='(1, 4, 1)'",
   ):
     assert words in text
@@ -109,18 +112,25 @@ def test_what_does_not_fit_says_by_how_much_and_what_would(emulated):
 def test_nothing_fits(emulated):
   emulated.limit = 1000
   config = small(model={"remat": False})
-  made = island.study(config, SLICE)
+  made = island.study(config, SLICE, exchange=False)
   assert made.largest_batch == Found(0, 2)
   remedies = " ".join(island.remedies(made, config))
-  assert "model.remat=True" in remedies and "a larger slice" in remedies
+  assert "learners.remat=full" in remedies and "a larger slice" in remedies
 
 
 def test_an_exchange_that_does_not_fit(emulated, monkeypatch):
-  refused = (), aot.Memory(False, 2**33, 0, 2**34)
-  monkeypatch.setattr(island, "_exchange", lambda *args: refused)
+  usual = aot.compile_lowered
+
+  def compile_lowered(lowered, of, **options):
+    if "@jit_encode" in lowered.as_text():
+      return aot.Memory(False, 2**33, 0, 2**34), None
+    return usual(lowered, of, **options)
+
+  monkeypatch.setattr(aot, "compile_lowered", compile_lowered)
   found = island.study(small(), SLICE, search=False)
   assert found.speed and not found.memory.fits
-  assert "the exchange's work needs 16 GiB" in island.text(found, [])
+  text = island.text(found, island.remedies(found, small()))
+  assert "encode (update) needs 16 GiB" in text and "num_fragments" in text
 
 
 def test_a_mesh_that_does_not_fit_the_slice():
@@ -138,10 +148,11 @@ def test_a_program_of_ones_own_needs_more(emulated):
 
 def test_without_the_compiler(monkeypatch):
   monkeypatch.setattr(aot, "available", lambda: False)
+  assert aot.devices(SLICE) == jax.devices()[:4]
   with pytest.raises(
     ConfigError, match=r"install 'ddiloco\[tpu\]'.*no TPU is needed"
   ):
-    aot.devices(SLICE)
+    aot.devices(chips.parse_slice("v5e:4x4"))
 
 
 @pytest.mark.parametrize(

@@ -64,6 +64,25 @@ def test_a_compiled_step_can_only_be_slower(model):
   assert same[2].step_s == placed(large(), model).islands[2].step_s
 
 
+def test_each_island_has_its_own_step_settings(model):
+  learners = {
+    "microbatches": (1, 1, 1, 4),
+    "remat": ("model", "none", "model", "model"),
+    "attention": ("model", "model", "plain", "model"),
+    "batch_size": (256,),
+  }
+  slices = chips.parse_islands("4*v5p:4x4x4")
+  setting = placed(large(learners=learners), model, slices=slices)
+  assert [x.batch_unit for x in setting.islands] == [64, 64, 64, 256]
+  usual, saving, plain, accumulating = setting.as_configured().islands
+  assert 0.75 * usual.step_s < saving.step_s < 0.9 * usual.step_s
+  assert plain.step_s > usual.step_s == pytest.approx(accumulating.step_s)
+  advised, _ = planner.advise(setting)
+  assert advised.config.learners.batch_size[3] % 256 == 0
+  own = island.on_slice(setting.config, slices[3], 256, learner=3)
+  assert own.learners.microbatches == (4,)
+
+
 # --- Rounds -----------------------------------------------------------------
 
 
@@ -277,7 +296,7 @@ def test_data_parallel_training_has_one_island():
     (
       {"learners": {"mesh": (-1, 1, 1)}, "model": {"preset": "dense_12b"}},
       {},
-      "training state, anchors and residuals alone",
+      "resident arrays alone",
     ),
   ],
 )
@@ -334,6 +353,13 @@ def test_slices_are_compiled_once_each(monkeypatch):
   expected = slow["batch"] * 100.0 / asked[1][1][0]
   assert slow["step_s"] == pytest.approx(expected)
   assert any("128 GiB needed" in line for line in made.warnings)
+
+
+@pytest.mark.parametrize("preset, told", [("dense_2b", 0), ("moe_a3.8b", 1)])
+def test_a_model_that_cannot_be_exported_is_told(preset, told):
+  config = large(model={"preset": preset})
+  made = planner.make_plan(config, TWO_KINDS[:2], FAST, compiling=False)
+  assert sum("cannot be exported" in line for line in made.warnings) == told
 
 
 def test_more_islands_than_shards():

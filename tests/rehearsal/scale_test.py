@@ -42,8 +42,8 @@ def test_a_copy_takes_as_many_steps_as_planned(scaled):
   sizes = enumerate(scaled.sizes.params)
   charged = sum(weigh(keys.params(0, p, 1), size) for p, size in sizes)
   assert charged == pytest.approx(MODEL_BYTES, rel=1e-3)
-  assert charged / link.rate / step_s == pytest.approx(188.2 / 0.841, rel=2e-3)
-  assert link.latency_s / step_s == pytest.approx(0.05 / 0.841, rel=2e-3)
+  assert charged / link.rate / step_s == pytest.approx(188.2 / 0.809, rel=2e-3)
+  assert link.latency_s / step_s == pytest.approx(0.05 / 0.809, rel=2e-3)
   assert scaled.sizes.model < 30e6 and scaled.planned_s < 15 * 60
 
 

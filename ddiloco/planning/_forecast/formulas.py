@@ -11,7 +11,7 @@ from ddiloco.engine._run import sizes as sizes_lib
 from ddiloco.engine._run.sizes import BYTES_PER_GIGABIT
 from ddiloco.engine._user_code import extension_checks
 from ddiloco.planning._forecast import route
-from ddiloco.planning.island import on_slice
+from ddiloco.planning._island import resident
 from ddiloco.planning.plan import Setting
 from ddiloco.report.formats import size
 
@@ -52,11 +52,8 @@ class Checkpoints:
 
 def count_state_bytes(setting: Setting) -> int:
   """The size of a learner's whole training state."""
-  config, first = setting.config, setting.islands[0]
-  if loading.takes(config, "abstract"):
-    return sizes_lib.state_bytes(
-      on_slice(config, first.slice, first.batch_unit)
-    )
+  if shapes := setting.shapes.get(setting.islands[0].slice):
+    return sizes_lib.tree_bytes(shapes.state)
   return _ADAMW_COPIES * _F32_BYTES * setting.model.parameters
 
 
@@ -311,6 +308,9 @@ class Run:
 
   def check(self) -> None:
     """Raises `ConfigError` for the first reason why the run cannot work."""
+    for hardware, arrays in self.setting.residents.items():
+      if reason := resident.explain_misfit(arrays, hardware):
+        raise ConfigError(reason)
     if self.config.quorum > self.learners:
       raise ConfigError(
         f"no round can close: the quorum is {self.config.quorum}, and there "

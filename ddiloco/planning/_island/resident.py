@@ -1,0 +1,119 @@
+"""Counts the arrays that a learner holds on each chip, besides temporaries.
+
+`ddiloco compile`, `plan`, `rehearse`, `tpu_vm` and `gke` all use this count. It
+needs neither devices nor a compiler.
+"""
+
+import dataclasses
+from typing import NamedTuple, Protocol, runtime_checkable
+
+from ddiloco.config import Config
+from ddiloco.engine import loading
+from ddiloco.engine._learner.inventory import Inventory, device_bytes
+from ddiloco.planning.chips import Slice
+from ddiloco.protocol.schedule import make_schedule
+from ddiloco.report.formats import gib
+
+
+class HasParams(Protocol):
+  """A program that describes its parameters without allocating them."""
+
+  def abstract_params(self) -> object:
+    """A tree of `jax.ShapeDtypeStruct`s with shardings."""
+
+
+@runtime_checkable
+class _HasState(Protocol):
+  def abstract_state(self) -> object: ...
+
+
+class Shapes(NamedTuple):
+  """A program's arrays, as trees of sharded `jax.ShapeDtypeStruct`s."""
+
+  params: object
+  state: object  # only the parameters, if the program describes no more
+
+
+@dataclasses.dataclass(frozen=True)
+class Resident:
+  """The bytes on one chip, by their purpose."""
+
+  state: int  # parameters and optimizer state
+  anchors: int
+  residuals: int
+  open_rounds: int  # updates and new versions, for the largest tau rounds
+  copy: int  # while a checkpoint, a snapshot or a peer's state is written
+
+  @property
+  def total(self) -> int:
+    """All of them together."""
+    return sum(dataclasses.astuple(self))
+
+  def __str__(self) -> str:
+    return (
+      f"training state {gib(self.state)}, anchors {gib(self.anchors)}, "
+      f"residuals {gib(self.residuals)}, open rounds {gib(self.open_rounds)}, "
+      f"a copy for saving {gib(self.copy)}"
+    )
+
+
+def read_shapes(program: HasParams) -> Shapes:
+  """The arrays that a program describes."""
+  params = program.abstract_params()
+  if isinstance(program, _HasState):
+    return Shapes(params, program.abstract_state())
+  return Shapes(params, params)
+
+
+def load_shapes(config: Config, learner: int) -> Shapes | None:
+  """A learner's arrays; None if its program cannot be built without devices.
+
+  Raises `ConfigError` if the learner's mesh does not divide the model.
+  """
+  if not loading.takes(config, "abstract"):
+    return None
+  return read_shapes(loading.load_program(config, learner, "", abstract=True))
+
+
+def count(config: Config, shapes: Shapes, hosts: int) -> Resident:
+  """The resident arrays of an island with that many hosts."""
+  layout = loading.lay_out(config, shapes.params)
+  inventory = Inventory(config, layout, shapes.params, hosts > 1)
+  kept = {name: device_bytes(x) for name, x in inventory.resident().items()}
+  whole = sum(map(layout.fragment_bytes, range(layout.num_fragments)))
+  in_flight = []
+  for p in range(layout.num_fragments):
+    sizes = {k: device_bytes(x) for k, x in inventory.in_flight(p).items()}
+    if hosts == 1:  # An update is replicated only if several hosts read it.
+      sizes["update"] = sizes["update"] * kept["anchors"] // whole
+    in_flight.append(sum(sizes.values()))
+  state, copy = device_bytes(shapes.state), 0
+  has_peers = config.recovery.donors_max > 0 and config.learners.count > 1
+  if config.snapshot.every_rounds:  # It keeps arrays that commits replace.
+    copy = state + sum(kept.values())
+  elif config.live.checkpoint_every_steps or has_peers:
+    copy = state
+  open_rounds = _count_open_rounds(config, in_flight)
+  return Resident(state=state, **kept, open_rounds=open_rounds, copy=copy)
+
+
+def _count_open_rounds(config: Config, fragment_bytes: list[int]) -> int:
+  """The most bytes of the fragments that are due within tau steps."""
+  schedule = make_schedule(config.sync)
+  steps = range(schedule.interval, 2 * schedule.interval)
+  due = [sum(fragment_bytes[p] for p in schedule.fragments(t)) for t in steps]
+  tau = min(max(config.sync.overlap_steps, 1), len(due))
+  twice = due * 2
+  return max(sum(twice[t : t + tau]) for t, size in enumerate(due) if size)
+
+
+def explain_misfit(resident: Resident, hardware: Slice) -> str:
+  """Why a chip cannot hold these arrays; empty if it can."""
+  usable = hardware.generation.usable_bytes
+  if resident.total <= usable:
+    return ""
+  return (
+    f"{hardware} cannot hold the model: resident arrays alone take "
+    f"{gib(resident.total)} of a chip's {gib(usable)} ({resident}). Split them "
+    "over more chips with learners.mesh, or take a larger slice."
+  )
