@@ -135,7 +135,7 @@ class SyncerLife:
 
   def _poll_requests(self) -> Job:
     """Looks for requests to change settings: `Requested`, or None."""
-    where = self._place.config, self._genesis, self._plane._newest
+    where = self._place.config, self._genesis, self._plane.newest
     standing = yield from steering.read(*where)
     self._log_requests(standing)
     known = standing.requested == self.actor.state.requested
@@ -183,15 +183,12 @@ class SyncerLife:
       fragments = yield from self._plane.initialise()
       what = rules.run_id, self.epoch, fragments, place.compute.layout_json
       newest = yield from startup.create_run(config, *what, rules)
-      self._plane._follow(newest.genesis)
-      self._plane._know(newest.commit, newest.digest)
+      self._plane.start_run(newest.commit, newest.digest)
     elif large:
-      self._loaders = self._plane._load_later(newest.commit, newest.digest)
+      self._loaders = self._plane.load_later(newest.commit, newest.digest)
     else:
       yield from self._plane.load(newest.commit, newest.digest)
-    first = rules.schedule.next_round(newest.commit.round)
-    self._plane.arrays.steer(self._plane._outer_settings(first))
-    self._plane.arrays.warm_up()
+    self._plane.warm_up()
     self.actor = Actor(
       machine=place.machine,
       check=invariants.check_syncer,

@@ -1,15 +1,13 @@
 """Carries out the syncer's commands: inspects, merges, stores, commits."""
 
-import contextlib
 from collections.abc import Callable
 from typing import Any
 
-from msgspec.structs import replace
-
 from ddiloco.config import SnapshotConfig, _steerable
 from ddiloco.engine import records, snapshots
+from ddiloco.engine._interfaces.arrays import SyncerArrays
 from ddiloco.engine._objects import updates
-from ddiloco.engine._syncer import background, takeover
+from ddiloco.engine._syncer import background, storage, takeover
 from ddiloco.engine.actor import Lane, TapeWriter, Work
 from ddiloco.engine.ports import (
   Call,
@@ -17,17 +15,15 @@ from ddiloco.engine.ports import (
   ExchangeError,
   Job,
   Ready,
-  Together,
   side_by_side,
 )
-from ddiloco.protocol import keys, messages, retention, wire
+from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol._steering import course
 from ddiloco.protocol._versions import formats
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import (
   AnswerHeader,
   Commit,
-  Counted,
   FragmentState,
   Genesis,
   PartRef,
@@ -46,7 +42,6 @@ from ddiloco.protocol.syncer_types import (
   Followed,
   MemberSeen,
   Merge,
-  Merged,
   Snapshot,
   Sweep,
   WriteCommit,
@@ -60,13 +55,13 @@ class SyncerPlane:
   def __init__(
     self,
     *,
-    arrays: Any,
+    arrays: SyncerArrays,
     rules: Rules,
     epoch: int,
     tape: TapeWriter,
     snapshot: SnapshotConfig,
     say: Callable[[str], None] = lambda line: None,
-    scratch: Callable[[], Any] | None = None,
+    scratch: Callable[[], SyncerArrays] | None = None,
     genesis: Genesis | None = None,
   ):
     """Takes a `SyncerArrays`, or a `NullSyncerArrays`; `say` gets news.
@@ -87,12 +82,15 @@ class SyncerPlane:
     self._commits: dict[int, tuple[Commit, str]] = {}  # the newest ones
     self._snapshot_options, self._say = snapshot, say
     self._snapshotting = False  # one is on its way
-    self._scratch, self._writer = scratch, None
+    self._scratch = scratch
+    self._storage: storage.Storage
     if scratch is not None and rules.full_every:
-      self._writer = background.Writer(arrays, rules, say)
+      self._storage = storage.BackgroundStorage(arrays, rules, epoch, say)
+    else:
+      self._storage = storage.InlineStorage(arrays, rules, epoch)
     self._parts: dict[AnswerId, tuple[PartRef, ...]] = {}  # of checked answers
     self._loader: takeover.Loader | None = None
-    self._newest: Commit | None = None
+    self.newest: Commit | None = None
     self._started = {}  # the settings that the run began with
     if genesis is not None:
       self._follow(genesis)
@@ -103,8 +101,8 @@ class SyncerPlane:
   def _outer_settings(self, t: int) -> Settings:
     """The outer learning rate and schedule of round t."""
     values = dict(self._started)
-    if self._newest is not None:
-      values |= course.in_force(course.of(self._newest), t)
+    if self.newest is not None:
+      values |= course.in_force(course.of(self.newest), t)
     return tuple((x, values[x]) for x in _steerable.OUTER if x in values)
 
   # --- State ----------------------------------------------------------------
@@ -112,10 +110,22 @@ class SyncerPlane:
   def initialise(self) -> Job:
     """Stores round 0's fragments; returns their records."""
     states = []
+    inline = storage.InlineStorage(self.arrays, self._rules, self._epoch)
     for p, fragment in self.arrays.create(self._owned):
-      states.append((yield from self._store(0, p, fragment)))
+      states.append((yield from inline.store_version(0, p, fragment, None)))
     self._fragments = tuple(states)
     return self._fragments
+
+  def start_run(self, first: Commit, digest: str) -> None:
+    """Goes on from the commit 0 that names the fragments of `initialise`."""
+    self._follow(first.genesis)
+    self._know(first, digest)
+
+  def warm_up(self) -> None:
+    """Compiles the merge with the settings of the next round."""
+    t = self._rules.schedule.next_round(self.newest.round)
+    self.arrays.steer(self._outer_settings(t))
+    self.arrays.warm_up()
 
   def load(self, commit: Commit, digest: str) -> Job:
     """Goes on from a commit: parameters and outer states."""
@@ -135,7 +145,7 @@ class SyncerPlane:
     self._fragments = commit.fragments
     self._know(commit, digest)
 
-  def _load_later(self, commit: Commit, digest: str) -> list[Job]:
+  def load_later(self, commit: Commit, digest: str) -> list[Job]:
     """Goes on from a commit at once; returns the jobs that load its arrays."""
     self.arrays.keep(self._owned)
     self._fragments = commit.fragments
@@ -147,8 +157,7 @@ class SyncerPlane:
   def _load_fragment(self, p: int, ref: FragmentState) -> Job:
     found = yield from self._recover(p, ref)
     self.arrays.load(p, found.params, found.outer)
-    if self._writer is not None:
-      self._writer.found(p, found.stored)
+    self._storage.note_stored(p, found.stored)
 
   def _recover(self, p: int, ref: FragmentState) -> Job:
     """Reads a version, recomputing its outer state if that is not stored."""
@@ -156,44 +165,6 @@ class SyncerPlane:
     if found.warning:
       self._say(f"warning: {found.warning}")
     return found
-
-  def _store_step(
-    self, t: int, p: int, fragment: Any, counted: tuple[Counted, ...]
-  ) -> Job:
-    """Stores only the encoded step to the version that round t will commit."""
-    parts = tuple(self._parts[AnswerId.of(t, item)] for item in counted)
-    before = self._fragments[p]
-    merged = counted, parts, self._outer_settings(t)
-    link = messages.StepLink(self._rules.run_id, p, before, *merged)
-    data = self.arrays.pack_step(fragment) + messages.encode(link)
-    yield _vital("put", keys.step(t, p, self._epoch), data)
-    step = messages.StepRef(len(data), wire.checksum(data), False, True)
-    params, outer = self.arrays.checksums(fragment)
-    return FragmentState(t, self._epoch, *params, *outer, step)
-
-  def _store(self, t: int, p: int, fragment: Any) -> Job:
-    """Stores a fragment: version 0, or the one that round t will commit."""
-    params, outer, payload = self.arrays.pack(fragment)
-    where, step = (t, p, self._epoch), None
-    calls = [_vital("put", keys.outer_state(*where), outer)]
-    if payload is not None:
-      link = messages.StepLink(self._rules.run_id, p, self._fragments[p])
-      data = payload + messages.encode(link)
-      calls.append(_vital("put", keys.step(*where), data))
-      full = retention.last_full(t, self._rules) == t
-      step = messages.StepRef(len(data), wire.checksum(data), full)
-    if step is None or step.full:
-      calls.append(_vital("put", keys.params(*where), params))
-    yield Together(tuple(calls))
-    return FragmentState(
-      version=t,
-      epoch=self._epoch,
-      params_bytes=len(params),
-      params_checksum=wire.checksum(params),
-      outer_bytes=len(outer),
-      outer_checksum=wire.checksum(outer),
-      step=step,
-    )
 
   # --- Commands -------------------------------------------------------------
 
@@ -211,11 +182,9 @@ class SyncerPlane:
         return Work(Lane.COMPUTE, self._merge(command))
       case WriteCommit():
         return Work(Lane.ORDERED, self._commit(command.commit))
-      case Sweep() if self._writer is not None:
-        self._writer.committed(command.answers[-1], self._fragments)
-        return Work(Lane.PARALLEL, self._sweep_and_store(command))
       case Sweep():
-        return Work(Lane.PARALLEL, self._sweep(command))
+        job = self._storage.after_commit(command, self._fragments)
+        return Work(Lane.PARALLEL, job)
       case Snapshot() if self._snapshotting:
         self._say(
           f"no snapshot of round {command.round}: the one before is still "
@@ -250,32 +219,29 @@ class SyncerPlane:
     return AnswerChecked(key, None, norms)
 
   def _merge(self, command: Merge) -> Job:
-    t, counted, states = command.round, command.counted, []
-    due, fragments = [item.fragment for item in counted[0].contributions], []
-    self.arrays.steer(self._outer_settings(t))
-    for index, p in enumerate(due):
-      if self._loader is not None:
-        yield from self._loader.wait_for(p)
-      fragment = self.arrays.merge(t, p, index, counted)
-      yield Ready(fragment)
-      fragments.append((p, fragment))
-      if self._writer is None:
-        states.append((yield from self._store(t, p, fragment)))
-    if self._writer is None:
-      return Merged(t, tuple(states))
-    # The next merge need not wait for this upload.
-    return Work(Lane.PARALLEL, self._store_steps(command, fragments))
+    self.arrays.steer(self._outer_settings(command.round))
+    due = enumerate(command.counted[0].contributions)
+    merges = [self._merge_fragment(command, i, x.fragment) for i, x in due]
+    return (yield from self._storage.store_round(command.round, merges))
 
-  def _store_steps(self, command: Merge, fragments: list[Any]) -> Job:
+  def _merge_fragment(self, command: Merge, index: int, p: int) -> Job:
+    """Computes the `index`-th fragment of a round: a `storage.Version`."""
     t, counted = command.round, command.counted
-    jobs = [self._store_step(t, *item, counted) for item in fragments]
-    return Merged(t, (yield from side_by_side(jobs)))
+    if self._loader is not None:
+      yield from self._loader.wait_for(p)
+    fragment = self.arrays.merge(t, p, index, counted)
+    yield Ready(fragment)
+    parts = tuple(self._parts[AnswerId.of(t, item)] for item in counted)
+    merged = counted, parts, self._outer_settings(t)
+    link = messages.StepLink(self._rules.run_id, p, self._fragments[p], *merged)
+    return storage.Version(fragment, link)
 
   def _commit(self, commit: Commit) -> Job:
     t, data = commit.round, messages.encode(commit)
     digest = wire.sha256(data)
     yield from self._tape.flush(vital=True)
-    won = yield _vital("put_if_absent", keys.commit(t), data)
+    record = keys.commit(t), data
+    won = yield Call("put_if_absent", record, durable=True, vital=True)
     self.arrays.close(t, won)
     if won:
       self._fragments = commit.fragments
@@ -312,53 +278,14 @@ class SyncerPlane:
       return found.params, found.outer
     return (yield from records.read_fragment(p, ref, self.arrays.downlink))
 
-  def _sweep_and_store(self, command: Sweep) -> Job:
-    """Empties old commits; the writer deletes states and answers."""
-    yield from self._sweep(replace(command, states=(), answers=()))
-    yield from self._writer.write()
-
-  def _sweep(self, command: Sweep) -> Job:
-    """Deletes; what an outage leaves behind goes at the next start."""
-    with contextlib.suppress(ExchangeError):
-      for t in command.answers:
-        yield Call("delete_prefix", (keys.answers(t),))
-      for version, p in command.states:
-        yield from self._sweep_states(version, p)
-      for t in command.commits:
-        yield from _sweep_commit(keys.commit(t))
-
-  def _sweep_states(self, version: int, p: int) -> Job:
-    versions, kinds = retention.outlived(version, p, self._rules)
-    for old in versions:
-      prefix = keys.states(old, p)
-      if not kinds:
-        yield Call("delete_prefix", (prefix,))
-        continue
-      for name in (yield Call("list", (prefix,))):
-        if name.endswith(kinds):
-          yield Call("delete", (name,))
-
   def sweep_all(self, commit: Commit) -> Job:
     """Deletes what earlier lives left that this commit does not need."""
-    if self._writer is None:
-      yield from self._sweep_arrays(commit)
-    else:
-      yield from background.sweep_answers(commit.round)
+    yield from self._storage.delete_leftovers(commit)
     # Those of an interval: a life leaves no older one unswept.
     schedule = self._rules.schedule
     oldest = commit.round - 2 * schedule.interval
-    for t in schedule.ahead(oldest - schedule.interval):
-      if t > 0:
-        yield from _sweep_commit(keys.commit(t))
-
-  def _sweep_arrays(self, commit: Commit) -> Job:
-    for name in (yield Call("list", (keys.STATES,))):
-      if not retention.needs(name, commit, self._owned, self._rules):
-        yield Call("delete", (name,))
-    for name in (yield Call("list", (keys.ANSWERS,))):
-      t = keys.answer_round(name)
-      if t is None or t <= commit.round:
-        yield Call("delete", (name,))
+    rounds = schedule.ahead(oldest - schedule.interval)
+    yield from storage.empty_commits(t for t in rounds if t > 0)
 
   # --- What to look for -----------------------------------------------------
 
@@ -367,14 +294,7 @@ class SyncerPlane:
 
     One listing finds them all, of learners never heard of too.
     """
-    if self._writer is None:
-      names = yield Call("list", (keys.ANSWERS,))
-    else:
-      prefixes = background.answer_prefixes(
-        max(self._commits, default=0), self._rules.schedule
-      )
-      pages = yield Together(tuple(Call("list", (x,)) for x in prefixes))
-      names = [name for page in pages for name in page]
+    names = yield from self._storage.list_updates(max(self._commits, default=0))
     # Taken after the listing: a round that was committed during it has
     # forgotten its answers, which would be read again.
     committed, new = max(self._commits, default=0), []
@@ -443,7 +363,7 @@ class SyncerPlane:
     before = self._rules.schedule.previous_round(commit.round)
     kept = {t: entry for t, entry in self._commits.items() if t == before}
     self._commits = kept | {commit.round: (commit, digest)}
-    self._newest = commit
+    self.newest = commit
 
   def list_members(self) -> Job:
     """The newest life of every learner that ever joined."""
@@ -470,15 +390,3 @@ def _newest_attempts(
   """The new answers after which their life has made no further attempt."""
   newest = {key[:3]: key for key in sorted([*new, *known])}
   return [key for key in new if newest[key[:3]] == key]
-
-
-def _vital(method: str, key: str, value: bytes) -> Call:
-  """A durable, vital write: no round closes without it."""
-  return Call(method, (key, value), durable=True, vital=True)
-
-
-def _sweep_commit(key: str) -> Job:
-  """Empties a commit atomically: a torn one would be a damaged run."""
-  item = yield Call("get", (key,))
-  if item is not None and item.value != SWEPT:
-    yield Call("compare_and_swap", (key, SWEPT, item.generation))

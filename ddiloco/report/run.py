@@ -11,6 +11,7 @@ from typing import Any
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError
 from ddiloco.protocol import keys, ledger, messages, wire
+from ddiloco.protocol._commits import search as search_lib
 from ddiloco.protocol._data_order import coverage as coverage_lib
 from ddiloco.protocol._steering import course as course_lib
 from ddiloco.protocol.messages import Commit, Course, Member
@@ -256,17 +257,17 @@ def _lives_of(
 
 def _newest_round(exchange: Exchange, schedule: Schedule, known: int) -> int:
   """The newest commit's round, searched from one that is known to be there."""
-  interval, rounds = schedule.interval, list(schedule.ahead(known))
-
-  def round_after(i: int) -> int:  # the known one, with i others between
-    return rounds[i % len(rounds)] + i // len(rounds) * interval
-
-  end = stored_tapes.find_end(
-    exchange, lambda i: keys.commit(round_after(i)), 0
-  )
-  if not end:
-    exchange.get(keys.commit(known))  # It refuses one of a newer release.
-  return round_after(end - 1) if end else known
+  search = search_lib.newest_round(schedule, known)
+  rounds = next(search)
+  while True:
+    stored = stored_tapes.read_all(exchange, map(keys.commit, rounds))
+    pairs = zip(rounds, stored, strict=True)
+    try:
+      rounds = search.send([t for t, data in pairs if data is not None])
+    except StopIteration as stop:
+      if stop.value == known:
+        exchange.get(keys.commit(known))  # It refuses one of a newer release.
+      return stop.value
 
 
 def _read_commits(

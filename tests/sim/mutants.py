@@ -14,7 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from ddiloco.engine._run import download as download_lib
-from ddiloco.engine._syncer import background, takeover
+from ddiloco.engine._syncer import background, storage, takeover
 from ddiloco.engine.actor import TapeWriter
 from ddiloco.engine.learner_plane import LearnerPlane
 from ddiloco.engine.null_arrays import NORM, NullSyncerArrays
@@ -137,9 +137,9 @@ def retention_of_commits_too_early(real, t, schedule):
   return replace(real(t, schedule), commits=(old,) if old else ())
 
 
-@instead_of(SyncerPlane, "_sweep")
-def swept_commits_vanish(real, plane, command):
-  job, answer = real(plane, command), None
+@instead_of(storage, "empty_commits")
+def swept_commits_vanish(real, rounds):
+  job, answer = real(rounds), None
   for _ in itertools.count():
     try:
       call = job.send(answer)

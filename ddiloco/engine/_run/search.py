@@ -1,21 +1,13 @@
-"""Finds a run's newest commit without listing `commit/`.
+"""Runs the search for the newest commit as a job."""
 
-A run of 3 million rounds has 3,000 pages of commit keys. Every round up to the
-newest has a key, because old commits are emptied but never deleted. So point
-reads find the newest one, in a number that grows with the logarithm of the
-distance. The reads of one level of the search are made in parallel.
-"""
+import itertools
 
-from collections.abc import Sequence
-
-from ddiloco.engine.ports import Call, Job, Together
+from ddiloco.engine._interfaces import store
+from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.protocol import keys
+from ddiloco.protocol._commits import search as search_lib
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.schedule import Schedule
-
-_WAYS = 8  # by which one level of the search divides the range
-_NEXT = 6  # rounds that are all tried, so that a near one needs no bisection
-_ROUND_MAX = 999_999_999  # a key has nine digits
 
 
 def first_round(first: Commit) -> int:
@@ -24,56 +16,13 @@ def first_round(first: Commit) -> int:
   return origin.round if origin else 0
 
 
-def newest_round(schedule: Schedule, known: int) -> Job:
-  """Returns the newest round that has a commit key, which may be `known`.
-
-  In a run that is under way, it is at least the one that was the newest when
-  the search began.
-
-  `known` is `first_round` or any later round that exists. Keys that were
-  deleted by accident do not end the search, unless they are all that it tries
-  beyond the gap.
-  """
-  searched = False
+def newest_round(schedule: Schedule, known: int) -> Job[int]:
+  """Returns the newest round; `known` is `first_round` or a later one."""
+  search = search_lib.newest_round(schedule, known)
+  rounds = next(search)
   while True:
-    ahead = _exponentially_ahead(schedule, known, 2 if searched else _NEXT)
-    found = yield from _existing(ahead)
-    if not found:
-      return known
-    missing = min((t for t in ahead if t > found[-1]), default=_ROUND_MAX + 1)
-    # A distant reader would never catch up with a run that has moved on.
-    moved_on = searched and found[0] == ahead[0]
-    near = len(found) < _NEXT - 1 and found == ahead[: len(found)]
-    if moved_on or near:
-      return found[-1]
-    known, searched = (yield from _bisect(schedule, found[-1], missing)), True
-
-
-def _exponentially_ahead(
-  schedule: Schedule, known: int, count: int
-) -> list[int]:
-  """The next `count` rounds, and those 8, 64, 512, ... steps ahead."""
-  rounds, distance = {schedule.next_round(known)}, _WAYS
-  while len(rounds) < count:
-    rounds.add(schedule.next_round(max(rounds)))
-  while known + distance <= _ROUND_MAX:
-    rounds.add(schedule.next_round(known + distance - 1))
-    distance *= _WAYS
-  return sorted(t for t in rounds if t <= _ROUND_MAX)
-
-
-def _bisect(schedule: Schedule, found: int, missing: int) -> Job:
-  """Returns the last round before `missing` that exists, as `found` does."""
-  while schedule.next_round(found) < missing:
-    span = missing - found
-    cuts = (found + span * way // _WAYS for way in range(_WAYS))
-    rounds = sorted({schedule.next_round(t) for t in cuts})
-    between = [t for t in rounds if t < missing]
-    found = max((yield from _existing(between)), default=found)
-    missing = min((t for t in between if t > found), default=missing)
-  return found
-
-
-def _existing(rounds: Sequence[int]) -> Job:
-  items = yield Together(tuple(Call("get", (keys.commit(t),)) for t in rounds))
-  return [t for t, item in zip(rounds, items, strict=True) if item is not None]
+    items = yield from store.get_all(map(keys.commit, rounds))
+    try:
+      rounds = search.send(list(itertools.compress(rounds, items)))
+    except StopIteration as stop:
+      return stop.value

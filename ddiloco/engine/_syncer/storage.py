@@ -1,0 +1,199 @@
+"""The two ways in which a syncer keeps its state in the exchange.
+
+`InlineStorage` writes the outer state before each commit. `BackgroundStorage`
+writes only the encoded step by then, as a large model needs (`background`).
+"""
+
+import contextlib
+from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple, Protocol
+
+from ddiloco.engine._interfaces import store
+from ddiloco.engine._interfaces.arrays import Fragment, SyncerArrays
+from ddiloco.engine._interfaces.jobs import Job
+from ddiloco.engine._syncer import background
+from ddiloco.engine.actor import Lane, Work
+from ddiloco.engine.ports import ExchangeError, side_by_side
+from ddiloco.protocol import keys, messages, retention, wire
+from ddiloco.protocol.messages import Commit, FragmentState, StepLink, StepRef
+from ddiloco.protocol.rules import Rules
+from ddiloco.protocol.syncer_types import Merged, Sweep
+
+
+class Version(NamedTuple):
+  """A fragment after a merge, and what it was computed from."""
+
+  fragment: Fragment
+  link: StepLink
+
+
+class Storage(Protocol):
+  """Decides when versions are written, and when objects are deleted."""
+
+  def store_round(
+    self, t: int, merges: Iterable[Job[Version]]
+  ) -> Job[Merged | Work]:
+    """Runs a round's merges, and writes what its commit needs."""
+
+  def after_commit(
+    self, sweep: Sweep, refs: Sequence[FragmentState]
+  ) -> Job[None]:
+    """Returns the job that follows the commit of these versions."""
+
+  def note_stored(self, p: int, version: int) -> None:
+    """Takes the newest version that an earlier syncer has stored in full."""
+
+  def delete_leftovers(self, commit: Commit) -> Job[None]:
+    """Deletes the arrays of earlier syncers that a commit does not need."""
+
+  def list_updates(self, committed: int) -> Job[list[str]]:
+    """Returns keys that include those of all updates for open rounds."""
+
+
+class InlineStorage:
+  """A `Storage` in which a round waits until its whole state is written."""
+
+  def __init__(self, arrays: SyncerArrays, rules: Rules, epoch: int) -> None:
+    self._arrays, self._rules, self._epoch = arrays, rules, epoch
+
+  def store_round(self, t: int, merges: Iterable[Job[Version]]) -> Job[Merged]:
+    """See `Storage`."""
+    states = []
+    for merge in merges:
+      fragment, link = yield from merge
+      write = self.store_version(t, link.fragment, fragment, link.previous)
+      states.append((yield from write))
+    return Merged(t, tuple(states))
+
+  def store_version(
+    self, t: int, p: int, fragment: Fragment, previous: FragmentState | None
+  ) -> Job[FragmentState]:
+    """Writes round t's version of a fragment; version 0 has no `previous`."""
+    params, outer, payload = self._arrays.pack(fragment)
+    where, step = (t, p, self._epoch), None
+    values = {keys.outer_state(*where): outer}
+    if payload is not None and previous is not None:
+      link = StepLink(self._rules.run_id, p, previous)
+      data = values[keys.step(*where)] = payload + messages.encode(link)
+      full = retention.last_full(t, self._rules) == t
+      step = StepRef(len(data), wire.checksum(data), full)
+    if step is None or step.full:
+      values[keys.params(*where)] = params
+    yield from store.put_all(values, durable=True, vital=True)
+    return FragmentState(
+      version=t,
+      epoch=self._epoch,
+      params_bytes=len(params),
+      params_checksum=wire.checksum(params),
+      outer_bytes=len(outer),
+      outer_checksum=wire.checksum(outer),
+      step=step,
+    )
+
+  def after_commit(
+    self, sweep: Sweep, refs: Sequence[FragmentState]
+  ) -> Job[None]:
+    """Deletes old objects. What an outage leaves goes at the next start."""
+    with contextlib.suppress(ExchangeError):
+      for t in sweep.answers:
+        yield from store.delete_prefix(keys.answers(t))
+      for version, p in sweep.states:
+        yield from self._delete_version(version, p)
+      yield from empty_commits(sweep.commits)
+
+  def _delete_version(self, version: int, p: int) -> Job[None]:
+    versions, kinds = retention.outlived(version, p, self._rules)
+    for old in versions:
+      prefix = keys.states(old, p)
+      if not kinds:
+        yield from store.delete_prefix(prefix)
+        continue
+      for name in (yield from store.list_keys(prefix)):
+        if name.endswith(kinds):
+          yield from store.delete(name)
+
+  def note_stored(self, p: int, version: int) -> None:
+    """Does nothing: the schedule alone decides what is stored in full."""
+
+  def delete_leftovers(self, commit: Commit) -> Job[None]:
+    """See `Storage`."""
+    owned = self._rules.owned(self._epoch)
+    for name in (yield from store.list_keys(keys.STATES)):
+      if not retention.needs(name, commit, owned, self._rules):
+        yield from store.delete(name)
+    for name in (yield from store.list_keys(keys.ANSWERS)):
+      t = keys.answer_round(name)
+      if t is None or t <= commit.round:
+        yield from store.delete(name)
+
+  def list_updates(self, committed: int) -> Job[list[str]]:
+    """Lists all updates, because merged ones are deleted."""
+    return store.list_keys(keys.ANSWERS)
+
+
+class BackgroundStorage:
+  """A `Storage` in which a round waits only for its encoded steps."""
+
+  def __init__(
+    self,
+    arrays: SyncerArrays,
+    rules: Rules,
+    epoch: int,
+    say: Callable[[str], None],
+  ) -> None:
+    self._arrays, self._rules, self._epoch = arrays, rules, epoch
+    self._writer = background.Writer(arrays, rules, say)
+
+  def store_round(self, t: int, merges: Iterable[Job[Version]]) -> Job[Work]:
+    """Uploads in another lane, so that the next merge need not wait."""
+    versions = []
+    for merge in merges:
+      versions.append((yield from merge))
+    return Work(Lane.PARALLEL, self._store_steps(t, versions))
+
+  def _store_steps(self, t: int, versions: Sequence[Version]) -> Job[Merged]:
+    jobs = [self._store_step(t, version) for version in versions]
+    return Merged(t, (yield from side_by_side(jobs)))
+
+  def _store_step(self, t: int, version: Version) -> Job[FragmentState]:
+    data = self._arrays.pack_step(version.fragment)
+    assert data is not None  # This storage is only for runs with steps.
+    data += messages.encode(version.link)
+    key = keys.step(t, version.link.fragment, self._epoch)
+    yield from store.put(key, data, durable=True, vital=True)
+    step = StepRef(len(data), wire.checksum(data), full=False, deferred=True)
+    params, outer = self._arrays.checksums(version.fragment)
+    return FragmentState(t, self._epoch, *params, *outer, step)
+
+  def after_commit(
+    self, sweep: Sweep, refs: Sequence[FragmentState]
+  ) -> Job[None]:
+    """Queues due versions at once, before the next commit replaces them."""
+    self._writer.committed(sweep.answers[-1], refs)
+    return self._sweep_and_write(sweep)
+
+  def _sweep_and_write(self, sweep: Sweep) -> Job[None]:
+    with contextlib.suppress(ExchangeError):
+      yield from empty_commits(sweep.commits)
+    yield from self._writer.write()  # It deletes old versions and updates.
+
+  def note_stored(self, p: int, version: int) -> None:
+    """See `Storage`."""
+    self._writer.found(p, version)
+
+  def delete_leftovers(self, commit: Commit) -> Job[None]:
+    """See `Storage`."""
+    return background.sweep_answers(commit.round)
+
+  def list_updates(self, committed: int) -> Job[list[str]]:
+    """Lists only recent rounds, because merged updates are kept."""
+    prefixes = background.answer_prefixes(committed, self._rules.schedule)
+    return store.list_all(prefixes)
+
+
+def empty_commits(rounds: Iterable[int]) -> Job[None]:
+  """Empties commits atomically: a torn one would be a damaged run."""
+  for key in map(keys.commit, rounds):
+    item = yield from store.get(key)
+    if item is not None and item.value != retention.SWEPT:
+      yield from store.compare_and_swap(key, retention.SWEPT, item.generation)

@@ -1,0 +1,4 @@
+"""The search for a run's newest commit.
+
+Within its layer, it may import `schedule`.
+"""

@@ -1,0 +1,68 @@
+"""Finds a run's newest commit without listing `commit/`.
+
+A run of 3 million rounds has 3,000 pages of commit keys. Every round up to the
+newest has a key, because old commits are emptied but never deleted. So point
+reads find the newest one, in a number that grows with the logarithm of the
+distance. The reads of one level of the search are made in parallel.
+"""
+
+from collections.abc import Generator
+
+from ddiloco.protocol.schedule import Schedule
+
+# It yields rounds to look up, is sent those that exist, and returns the newest.
+Search = Generator[list[int], list[int], int]
+
+_WAYS = 8  # by which one level of the search divides the range
+_NEXT = 6  # rounds that are all tried, so that a near one needs no bisection
+_ROUND_MAX = 999_999_999  # a key has nine digits
+
+
+def newest_round(schedule: Schedule, known: int) -> Search:
+  """Returns the newest round that has a commit key, which may be `known`.
+
+  In a run that is under way, it is at least the one that was the newest when
+  the search began.
+
+  `known` is the run's first round, or a later one that exists. Keys that were
+  deleted by accident do not end the search, unless they are all that it tries
+  beyond the gap.
+  """
+  searched = False
+  while True:
+    ahead = _exponentially_ahead(schedule, known, 2 if searched else _NEXT)
+    found = yield ahead
+    if not found:
+      return known
+    missing = min((t for t in ahead if t > found[-1]), default=_ROUND_MAX + 1)
+    # A distant reader would never catch up with a run that has moved on.
+    moved_on = searched and found[0] == ahead[0]
+    near = len(found) < _NEXT - 1 and found == ahead[: len(found)]
+    if moved_on or near:
+      return found[-1]
+    known, searched = (yield from _bisect(schedule, found[-1], missing)), True
+
+
+def _exponentially_ahead(
+  schedule: Schedule, known: int, count: int
+) -> list[int]:
+  """The next `count` rounds, and those 8, 64, 512, ... steps ahead."""
+  rounds, distance = {schedule.next_round(known)}, _WAYS
+  while len(rounds) < count:
+    rounds.add(schedule.next_round(max(rounds)))
+  while known + distance <= _ROUND_MAX:
+    rounds.add(schedule.next_round(known + distance - 1))
+    distance *= _WAYS
+  return sorted(t for t in rounds if t <= _ROUND_MAX)
+
+
+def _bisect(schedule: Schedule, found: int, missing: int) -> Search:
+  """Returns the last round before `missing` that exists, as `found` does."""
+  while schedule.next_round(found) < missing:
+    span = missing - found
+    cuts = (found + span * way // _WAYS for way in range(_WAYS))
+    rounds = sorted({schedule.next_round(t) for t in cuts})
+    between = [t for t in rounds if t < missing]
+    found = max((yield between), default=found)
+    missing = min((t for t in between if t > found), default=missing)
+  return found
