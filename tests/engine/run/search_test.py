@@ -15,7 +15,8 @@ def search(schedule, known, newest, lost=()):
   batches = []
 
   def answer(request):
-    assert isinstance(request, Together)
+    if not isinstance(request, Together):
+      return answer(Together((request,)))[0]
     rounds = [keys.commit_round(call.args[0]) for call in request.calls]
     assert all(map(schedule.is_round, rounds))
     batches.append(len(rounds))

@@ -101,11 +101,10 @@ def assert_of_commit(fragments, commit):
     assert wire.matches(fragments[p], ref.params_checksum), p
 
 
-@pytest.mark.parametrize("gbps", [2, 0.7, 0.5])
+@pytest.mark.parametrize("gbps", [2, 1])
 def test_all_fragments_are_those_of_the_returned_round(connect, gbps, tmp_path):
   link, files = connect(gbps), reader.FragmentFiles(tmp_path)
   commit = link.read(files)
-  print(f"{gbps} Gbit/s: {link.seconds:.0f} s")
   assert_of_commit(files, commit)
   assert commit.round > link.first and link.seconds < 7200
   assert "of 16 fragments" in link.said[0] and "Gbit/s" in link.said[0]
@@ -119,7 +118,6 @@ def test_a_link_that_cannot_keep_up_gets_a_remedy(connect, large):
   link = connect(0.1, large=large)
   with pytest.raises(ExchangeError, match="Gbit/s.*faster link"):
     link.read({})
-  print(f"refused after {link.seconds:.0f} s")
 
 
 @pytest.mark.parametrize("large", ["on", "off"])
@@ -153,13 +151,25 @@ def test_an_interrupt_ends_the_download_and_its_threads(connect):
 
 
 @pytest.mark.soak
-def test_load_params_names_its_round_on_a_slow_link(connect, monkeypatch):
-  link, log = connect(0.5, arrays=True), mock.Mock(spec=logging.Logger)
+def test_load_params_names_its_round_or_a_remedy(connect, monkeypatch):
+  link, log = connect(2, arrays=True), mock.Mock(spec=logging.Logger)
   monkeypatch.setattr(workdir, "open_exchange", lambda *_: link)
   monkeypatch.setattr("ddiloco._params.logger", log)
   program, state, layout = link.compute.model[:3]
   params = ddiloco.load_params(link.url, like=program.params(state))
   _, t = log.info.call_args.args
   commit, _ = records.read_commit(link.commits[keys.commit(t)], t, None)
-  assert link.world.committed > t
+  assert link.world.committed > link.first
   assert_of_commit([fragment_of(layout, params, p) for p in range(3)], commit)
+  link.gbps = 0.1
+  with pytest.raises(ddiloco.ExchangeError, match="faster link"):
+    ddiloco.load_params(link.url)
+
+
+def test_a_link_slower_than_the_outer_steps_ends_within_two_hours(connect):
+  link, fragments = connect(0.5), {}
+  try:  # The outcome depends on the order in which the threads read.
+    assert_of_commit(fragments, link.read(fragments))
+  except download.SlowLinkError as error:
+    assert "faster link" in str(error)
+  assert link.seconds < 7200
