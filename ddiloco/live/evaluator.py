@@ -34,7 +34,7 @@ from ddiloco.live.workdir import checkpoints_of
 from ddiloco.protocol import keys
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Commit
-from ddiloco.protocol.rules import _rules_without_run
+from ddiloco.protocol.rules import rules_without_run
 from ddiloco.report.workdir import EVALUATIONS, append_line, plain, read_lines
 from ddiloco.types import Exit
 
@@ -109,7 +109,7 @@ class _Evaluator:
   def follow(self) -> None:
     """Evaluates every so many rounds until the run ends or is interrupted."""
     setup = self._setup
-    rules = _rules_without_run(setup.config)
+    rules = rules_without_run(setup.config)
     newest, quiet, first = None, 0, None
     while not setup.interrupt.is_set():
       try:

@@ -13,7 +13,7 @@ from ddiloco.live.workdir import read_start
 from ddiloco.protocol import keys
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Lease, Member
-from ddiloco.protocol.rules import _rules_without_run
+from ddiloco.protocol.rules import rules_without_run
 from ddiloco.report.formats import (
   columns,
   count,
@@ -55,7 +55,7 @@ class Watch:
 
   def _adopt(self, config: Config) -> None:
     self.config, self._monitor.view.live = config, config.live
-    self._rules = _rules_without_run(config)
+    self._rules = rules_without_run(config)
 
   def _follow_config(self) -> None:
     """Takes the config of the newest syncer: a resume may have changed it."""

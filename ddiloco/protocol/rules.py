@@ -122,7 +122,7 @@ def average_wait(usual_ns: int, wait_ns: int, step_ns: int) -> int:
   return min(average(usual_ns, wait_ns), 2 * wait_ns + step_ns)
 
 
-def _rules_without_run(config: Config) -> Rules:
+def rules_without_run(config: Config) -> Rules:
   """A config's rules for what needs no run or model, such as its end."""
   return make_rules(config, run_id="", layout="", answer_bytes=())
 

@@ -81,7 +81,9 @@ def test_the_search_finds_the_end_of_a_history():
   bucket, schedule = Bucket(), Schedule(96, 96, 2)
   bucket.add_history(schedule, 3_000_001)
 
-  def answer(request: Together):
+  def answer(request):
+    if not isinstance(request, Together):
+      return bucket.get(request.args[0])
     return [bucket.get(call.args[0]) for call in request.calls]
 
   assert drive(search.newest_round(schedule, 0), answer) == 3_000_000

@@ -18,7 +18,7 @@ from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol._steering import course as course_lib
 from ddiloco.protocol.learner_types import Bearing
 from ddiloco.protocol.messages import Change, ChangeRequest, Commit, Genesis
-from ddiloco.protocol.rules import Rules, _rules_without_run
+from ddiloco.protocol.rules import Rules, rules_without_run
 from ddiloco.protocol.syncer_types import Requested
 
 Source = Literal["steer", "resume", "restore"]
@@ -169,7 +169,7 @@ def _relaunched(
 def _is_over(
   config: Config, genesis: Genesis, commit: Commit, standing: Standing
 ) -> bool:
-  rules = _rules_without_run(config)
+  rules = rules_without_run(config)
   waiting = standing.waiting | _relaunched(config, genesis, standing)
   return course_lib.ended(rules, commit, waiting)
 
@@ -179,7 +179,7 @@ def is_over(config: Config, genesis: Genesis, commit: Commit) -> Job[bool]:
 
   It is not if that config or a request that waits raises the limit.
   """
-  rules = _rules_without_run(config)
+  rules = rules_without_run(config)
   if not course_lib.ended(rules, commit):
     return False
   standing = yield from read(config, genesis, commit)

@@ -24,7 +24,7 @@ from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._run import consent
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Change
-from ddiloco.protocol.rules import _rules_without_run
+from ddiloco.protocol.rules import rules_without_run
 from ddiloco.protocol.schedule import make_schedule
 
 _LOOK_S = 0.2
@@ -78,7 +78,7 @@ class Helm:
 
   def is_over(self) -> bool:
     """Whether the newest commit that was seen ends the run."""
-    rules = _rules_without_run(self._config)
+    rules = rules_without_run(self._config)
     return course.ended(rules, self._newest.commit)
 
   def overview(self) -> str:
