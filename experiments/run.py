@@ -27,6 +27,7 @@ from typing import Any, NoReturn
 from absl import app, flags
 
 from ddiloco import _shipped
+from ddiloco.config import ConfigError
 from ddiloco.config._spelling import whole_number
 from ddiloco.engine.version import code_version
 from ddiloco.live.workdir import cores
@@ -197,9 +198,11 @@ def _explained(error: Exception) -> str:
       "spelling. A file that starts from ddiloco.configs.get('quickstart') has "
       "all keys."
     )
-  if "inner.warmup = " in str(error) and "inner.decay = " in str(error):
+  values = dict(error.conflict) if isinstance(error, ConfigError) else {}
+  if "inner.warmup" in values and "inner.decay" in values:
+    given = " and ".join(f"{key} = {x!r}" for key, x in values.items())
     return (
-      f"{str(error).partition(': ')[0]}: a study's learning-rate schedule ends "
+      f"{given}: a study's learning-rate schedule ends "
       "at its token budget, which must leave room for the warm-up. Raise "
       "--tokens, or set a shorter inner.warmup in the study's keys."
     )

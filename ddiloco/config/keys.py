@@ -296,7 +296,11 @@ def from_dict(nested: Mapping[str, Any]) -> Config:
   algorithms.check(config)
   for condition, why in CONDITIONS.items():
     if not evaluate(condition, names):
-      raise ConfigError(f"{values(condition, names)}: {why}")
+      error = ConfigError(f"{values(condition, names)}: {why}")
+      error.conflict = tuple(
+        (key, evaluate(key, names)) for key in _keys_in(condition)
+      )
+      raise error
   for learner in range(config.learners.count):
     _check_island(config, learner)
   return config

@@ -28,6 +28,9 @@ OWN_LOOP = "ddiloco.live.own_loop:build"
 class ConfigError(ValueError):
   """A configuration that cannot work: the key, the value, the remedy."""
 
+  # If a condition between keys is broken: those keys, with their values.
+  conflict: tuple[tuple[str, Any], ...] = ()
+
 
 class NewerFormat(ConfigError):
   """A run, or one of its processes, is from a newer release of ddiloco."""
