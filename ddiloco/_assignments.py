@@ -204,3 +204,19 @@ def set_fallbacks(config: ConfigDict, values: Mapping[str, Any]) -> None:
     fallbacks[key] = config[group][name]
   with config.unlocked(), config.ignore_type():  # JSON makes a list of them.
     config[_recipe.FALLBACKS] = tuple(fallbacks.items())
+
+
+def prepare(config: object, module: object, recipe: str | None = None) -> None:
+  """Prepares what the `get_config` of a config's file has returned.
+
+  A file that declares `_DEFAULT_RECIPE = "auto"` uses the recipe when it is
+  loaded as a config. Files that import its `get_config` do not: they may be
+  older than the recipe, and keep their meaning.
+  """
+  if not can_track(config):
+    return
+  assert isinstance(config, ConfigDict)
+  track(config)
+  recipe = recipe or getattr(module, "_DEFAULT_RECIPE", None)
+  if recipe or "recipe" not in config:  # --config.recipe needs the key
+    set_default_recipe(config, recipe or "none")

@@ -93,7 +93,7 @@ class _Parser(ConfigFileFlagParser):
     sys.modules.pop(module, None)
     with _assignments.recording():
       config = super().parse(path)
-    configs._prepare(config, sys.modules.get(module))
+    _assignments.prepare(config, sys.modules.get(module))
     return config
 
 

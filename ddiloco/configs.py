@@ -96,7 +96,7 @@ def get(name: str, *, recipe: str | None = None) -> ml_collections.ConfigDict:
     raise
   except ValueError as error:
     raise ConfigError(f"the config {name}: {error}") from error
-  _prepare(config, module, recipe)
+  _assignments.prepare(config, module, recipe)
   return config
 
 
@@ -113,19 +113,3 @@ def set_fallbacks(
   """
   _assignments.track(config)
   _assignments.set_fallbacks(config, values)
-
-
-def _prepare(config: object, module: object, recipe: str | None = None) -> None:
-  """Prepares what the `get_config` of a config's file has returned.
-
-  A file that declares `_DEFAULT_RECIPE = "auto"` uses the recipe when it is
-  loaded as a config. Files that import its `get_config` do not: they may be
-  older than the recipe, and keep their meaning.
-  """
-  if not _assignments.can_track(config):
-    return
-  assert isinstance(config, ml_collections.ConfigDict)
-  _assignments.track(config)
-  recipe = recipe or getattr(module, "_DEFAULT_RECIPE", None)
-  if recipe or "recipe" not in config:  # --config.recipe needs the key
-    _assignments.set_default_recipe(config, recipe or "none")

@@ -248,7 +248,7 @@ RESUMABLE: tuple[str, ...] = tuple(
 def scope(config: Config) -> dict[str, Any]:
   """What the names in expressions stand for."""
   groups = {name: getattr(config, name) for name in _GROUPS}
-  return {"re": re, "shares_data": config._shares_data} | groups
+  return {"re": re, "shares_data": config.shares_data} | groups
 
 
 @functools.cache
@@ -497,7 +497,7 @@ def _check_island(config: Config, learner: int) -> None:
 def check_learner(config: Config, learner: int) -> None:
   """Raises `ConfigError` if a learner of that number can have no part."""
   count, shards = config.learners.count, config.data.shards
-  if config._shares_data and learner >= config._learner_ids:
+  if config.shares_data and learner >= config._learner_ids:
     raise ConfigError(
       f"--learner={learner}, but learners are numbered from 0 to "
       f"{config._learner_ids - 1}."

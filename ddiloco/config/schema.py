@@ -1144,7 +1144,7 @@ class Config:
     return max(self.sync.quorum_min or self.learners.count, 1)
 
   @property
-  def _shares_data(self) -> bool:
+  def shares_data(self) -> bool:
     """Whether a new run's learners are known to need no shards of their own."""
     data, built_in = self.data, self.program == Config().program
     return built_in and (data.partition, data.order) == ("iid", "shared")
@@ -1152,7 +1152,7 @@ class Config:
   @property
   def _learner_ids(self) -> int:
     """Learners are numbered from 0 to one less than this."""
-    return max(self.data.shards, _LEARNERS_MAX if self._shares_data else 0)
+    return max(self.data.shards, _LEARNERS_MAX if self.shares_data else 0)
 
   @property
   def digest(self) -> str:

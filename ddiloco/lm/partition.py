@@ -55,10 +55,10 @@ class SampleReader:
       grain.MapDataset.source(samples).shuffle(seed=int(seed)).repeat()
       for samples, _ in parts
     ]
-    self._order = orders[0]
+    self.order = orders[0]
     if len(orders) > 1:
       weights = [weight for _, weight in parts]
-      self._order = grain.MapDataset.mix(orders, weights)
+      self.order = grain.MapDataset.mix(orders, weights)
 
   def batch(self, first_sample: int, count: int) -> Batch:
     """Samples first_sample .. first_sample + count - 1, in a full-size batch.
@@ -70,7 +70,7 @@ class SampleReader:
         f"batch({first_sample}, {count}): the first sample must be at least 0 "
         f"and the count between 1 and the batch size {self._rows}."
       )
-    samples = [self._order[first_sample + i] for i in range(count)]
+    samples = [self.order[first_sample + i] for i in range(count)]
     return self._samples.batch(samples, self._rows)
 
 

@@ -89,10 +89,12 @@ class Accounting:
 
 def account(run: Run) -> Accounting:
   """The accounting of a run."""
-  return _account(run, ALWAYS, {})
+  return account_within(run, ALWAYS, {})
 
 
-def _account(run: Run, bounds: Bounds, own: Mapping[int, Bounds]) -> Accounting:
+def account_within(
+  run: Run, bounds: Bounds, own: Mapping[int, Bounds]
+) -> Accounting:
   """The same within some bounds; a learner's `own` lie between its steps."""
   ends = [_session_end(run, i) for i in range(len(run.sessions))]
   times, deaths = {}, list(_syncer_deaths(run))
@@ -179,7 +181,7 @@ def _account_session(
   started = [p.started_ns for p in (*processes, *(x.process for x in lives))]
   if not started:
     return
-  begin_ns, stepped = min(started), _stepped(lives)
+  begin_ns, stepped = min(started), count_steps(lives)
   last, early = None, False
   if stepped:
     last = stepped[-1][0]
@@ -231,7 +233,7 @@ def _death(
   )
 
 
-def _stepped(lives: list[LearnerLife]) -> list[tuple[LearnerLife, int]]:
+def count_steps(lives: list[LearnerLife]) -> list[tuple[LearnerLife, int]]:
   """The lives that stepped, and how many steps of each count.
 
   Once a later life has joined, an earlier one that is still there does not.

@@ -194,10 +194,10 @@ def _loss(run: Run, axis: str, where: _Where, points: list[float]) -> Figure:
         y += [*binned(life.losses, bins), None]
     name, colour = f"learner {learner}, training", learner_colour(learner)
     training.append(line(name, x, y, colour, width=1.2, opacity=0.8))
-  return _loss_panels(training, held_out, axis)
+  return loss_panels(training, held_out, axis)
 
 
-def _loss_panels(training: list[Trace], held_out: Trace, x: str) -> Figure:
+def loss_panels(training: list[Trace], held_out: Trace, x: str) -> Figure:
   """Training loss above held-out loss: their units differ, so do their axes."""
   per_token = "training loss (nats/token)"
   if not held_out["x"]:

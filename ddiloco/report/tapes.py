@@ -54,17 +54,17 @@ class TapeReader:
 
   def __init__(self, exchange: Exchange, life: LifeKeys, warnings: list[str]):
     """Reads the first segment; `header` is None if that is unreadable."""
-    self._exchange, self.life, self._warnings = exchange, life, warnings
+    self._exchange, self.life, self.warnings = exchange, life, warnings
     found = life.segments
     if not isinstance(found, stored_tapes.StoredTape):
       found = _GivenKeys.of(life)
-    self._stored = found
+    self.stored = found
     self._first = self.header = None
     self._complete = iter  # may fill in what an earlier format did not record
     item = exchange.get(life.segments[0]) if 0 in life.segments else None
     try:
       if item is not None:
-        self._first = self._stored.decode(0, item.value)
+        self._first = self.stored.decode(0, item.value)
     except stored_tapes.Unreadable:
       pass  # the first pack has a copy; if not, this is reported next
     self._first = self._first or next(
@@ -99,7 +99,7 @@ class TapeReader:
 
   def _segments(self, start: stored_tapes.Position) -> Iterator[tape.Segment]:
     try:
-      yield from self._stored.segments(self._exchange, start)
+      yield from self.stored.segments(self._exchange, start)
     except stored_tapes.Unreadable as error:
       self._warn(error.number, str(error))
 
@@ -107,10 +107,10 @@ class TapeReader:
     self, number: int, what: str, then: str = "read up to there"
   ) -> None:
     where = f"event log of {self.life.name}: segment {number}"
-    self._warnings.append(f"{where} {what}; {then}")
+    self.warnings.append(f"{where} {what}; {then}")
 
 
-class _Reopened(TapeReader):
+class ReopenedTape(TapeReader):
   """Another reader of a tape that has a header, with warnings of its own."""
 
   header: tape.Header
@@ -118,9 +118,9 @@ class _Reopened(TapeReader):
 
   def __init__(self, reader: TapeReader):
     self._exchange, self.life = reader._exchange, reader.life
-    self._stored, self._first = reader._stored, reader._first
+    self.stored, self._first = reader.stored, reader._first
     self.header, self._complete = reader.header, reader._complete
-    self._warnings = []
+    self.warnings = []
 
 
 def _open_all(exchange: Exchange, warnings: list[str]) -> list[TapeReader]:
@@ -129,8 +129,8 @@ def _open_all(exchange: Exchange, warnings: list[str]) -> list[TapeReader]:
     lambda life: TapeReader(exchange, life, []), find_lives(exchange)
   )
   for reader in readers:
-    warnings += reader._warnings
-    reader._warnings = warnings
+    warnings += reader.warnings
+    reader.warnings = warnings
   return [reader for reader in readers if reader.header is not None]
 
 

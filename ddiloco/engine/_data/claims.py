@@ -54,7 +54,7 @@ def is_shared(config: Config, genesis: Genesis, learner: int = 0) -> Job[bool]:
   elif shared:
     item = yield from store.get(_RESTORED, aside=True)
     shared = item is not None
-  if not shared and config._shares_data and learner >= data.shards:
+  if not shared and config.shares_data and learner >= data.shards:
     raise ConfigError(
       f"--learner={learner}, but data.shards = {data.shards}, and this run was "
       "started by a release in which learner i reads only shard i. Use a "

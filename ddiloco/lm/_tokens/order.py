@@ -55,7 +55,7 @@ class Reader:
 
   def check(self) -> None:
     """Raises `ConfigError` if the data is too small, or lacks a label."""
-    if not self._config._shares_data:
+    if not self._config.shares_data:
       self._of_shard(self._config.data.mixture)
       return
     samples, learners = len(self._data.train), self._config.learners.count
@@ -85,9 +85,9 @@ class Reader:
     reading = self._reading
     mixture = self._config.data.mixture if reading is None else reading.mixture
     try:
-      order = self._of_shard(mixture)._order
+      order = self._of_shard(mixture).order
     except ConfigError:
-      if not self._config._shares_data:
+      if not self._config.shares_data:
         raise
       # Training does not use this shard. Callers only want some fixed samples.
       order = self._order(positions.ALL)[1]

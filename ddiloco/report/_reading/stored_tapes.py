@@ -109,7 +109,7 @@ class StoredTape(Mapping[int, str]):
 
   def head(self, store: Store, number: int) -> packs_lib.Head | None:
     """The head of one of its packs; None if that is missing or damaged."""
-    (data,) = read_all(store, [self._pack_key(number)])
+    (data,) = read_all(store, [self.pack_key(number)])
     try:
       who = self.actor, self.incarnation
       return packs_lib.decode_head(data or b"", *who, number)
@@ -133,7 +133,7 @@ class StoredTape(Mapping[int, str]):
       raise Unreadable(number, f"is segment {segment.segment} of {life}")
     return segment
 
-  def _pack_key(self, number: int) -> str:
+  def pack_key(self, number: int) -> str:
     return packs_lib.key(self.actor, self.incarnation, number)
 
   def _bytes(self, store: Store, start: Position) -> Iterator[bytes]:
@@ -142,7 +142,7 @@ class StoredTape(Mapping[int, str]):
     while number < self.end:
       if pack < packs:
         numbers = range(pack, min(pack + min(count, _PACKS_AT_ONCE), packs))
-        for data in read_all(store, map(self._pack_key, numbers)):
+        for data in read_all(store, map(self.pack_key, numbers)):
           for segment in self._unpack(data, pack, number)[: self.end - number]:
             yield segment
             number += 1
@@ -153,7 +153,7 @@ class StoredTape(Mapping[int, str]):
         numbers = range(number, min(number + count, self.end))
         for data in read_all(store, map(self.__getitem__, numbers)):
           if data is None:
-            if store.get(self._pack_key(pack)) is None:
+            if store.get(self.pack_key(pack)) is None:
               raise Unreadable(number, "is missing")
             packs = pack + 1
             break
@@ -163,7 +163,7 @@ class StoredTape(Mapping[int, str]):
 
   def _unpack(self, data: bytes | None, pack: int, number: int) -> list[bytes]:
     """The segments of a pack from segment `number` on."""
-    name = self._pack_key(pack)
+    name = self.pack_key(pack)
     if data is None:
       raise Unreadable(number, f"is missing, with {name}")
     try:
@@ -181,7 +181,7 @@ def find_tape(store: Store, actor: str, incarnation: int) -> StoredTape:
   noted = _noted_packs(store, actor, incarnation)
   while True:
     if noted is None:
-      packs = find_end(store, found._pack_key, found.packs)
+      packs = find_end(store, found.pack_key, found.packs)
     else:
       packs = noted
     heads = (found.head(store, n) for n in reversed(range(packs)))
@@ -192,7 +192,7 @@ def find_tape(store: Store, actor: str, incarnation: int) -> StoredTape:
       end = max(end, 1) + 1  # so that a reader comes upon the damage
     elif noted is None or store.get(keys.tape(actor, incarnation, end)):
       end = find_end(store, lambda n: keys.tape(actor, incarnation, n), end)
-    if store.get(found._pack_key(packs)) is None:
+    if store.get(found.pack_key(packs)) is None:
       return dataclasses.replace(found, end=end)
     noted = None  # segments were packed, and may have gone, during the search
 

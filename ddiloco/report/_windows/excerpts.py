@@ -16,7 +16,7 @@ from ddiloco.protocol._tapes.totals import round_of
 from ddiloco.protocol.rules import Stop
 from ddiloco.report._reading import stored_tapes
 from ddiloco.report._reading.stored_tapes import Position
-from ddiloco.report.tapes import TapeReader, _Reopened
+from ddiloco.report.tapes import ReopenedTape, TapeReader
 
 _OPENING_STEPS = 8  # enough for a median, which tells the time of compiling
 _OPENING_RECORDS_MAX = 5000
@@ -31,7 +31,7 @@ class Ending(NamedTuple):
   round: int | None  # None: its last segment does not tell
 
 
-class Excerpt(_Reopened):
+class Excerpt(ReopenedTape):
   """A tape whose `records` are those from `start` until round `until`.
 
   Of a life that lies outside of the window only the opening is read: with its
@@ -69,13 +69,13 @@ class Excerpt(_Reopened):
   @property
   def segments(self) -> int:
     """How many there are from `start` to the tape's end; 0 outside."""
-    return 0 if self._outside else self._stored.end - self.start.segment
+    return 0 if self._outside else self.stored.end - self.start.segment
 
   def keep_to(self, segments: int) -> None:
     """Reads no more than about so many segments, at the tape's end."""
     if self.segments <= segments:
       return
-    stored, wanted = self._stored, self._stored.end - segments
+    stored, wanted = self.stored, self.stored.end - segments
 
     def reaches(number: int) -> bool:
       head = stored.head(self._exchange, number)
@@ -129,7 +129,7 @@ class Excerpt(_Reopened):
         return
 
   def _ending(self) -> Ending:
-    stored = self._stored
+    stored = self.stored
     for number in range(stored.end - 1, stored.loose.segment - 1, -1)[:3]:
       if records := self._loose(number):  # the last one may be torn
         commands = (x for record in records for x in record.commands)
@@ -144,7 +144,7 @@ class Excerpt(_Reopened):
 
   def _find(self, t: int) -> tuple[Position, int]:
     """A late place at which the life knew only of a round before t; that."""
-    stored, place, known = self._stored, Position(), 0
+    stored, place, known = self.stored, Position(), 0
     low, high = 0, stored.loose.pack
     while low < high:
       middle = (low + high) // 2
@@ -180,9 +180,9 @@ class Excerpt(_Reopened):
 
   def _loose(self, number: int) -> tuple[tape.Record, ...]:
     """The records of a segment that was in no pack; none if it is damaged."""
-    start = Position(number, self._stored.loose.pack)
+    start = Position(number, self.stored.loose.pack)
     try:
-      return next(self._stored.segments(self._exchange, start)).records
+      return next(self.stored.segments(self._exchange, start)).records
     except stored_tapes.Unreadable:
       return ()
 

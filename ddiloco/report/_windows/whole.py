@@ -18,7 +18,7 @@ from ddiloco.report._reading import stored_tapes
 from ddiloco.report.accounting import Accounting, account
 from ddiloco.report.lives import LearnerLife, SyncerLife, SyncerRecords
 from ddiloco.report.run import Run, _has_arrays, _lives_of, _load, _newest_round
-from ddiloco.report.tapes import Exchange, TapeReader, _Reopened
+from ddiloco.report.tapes import Exchange, ReopenedTape, TapeReader
 from ddiloco.report.workdir import Process, Session
 from ddiloco.types import SECOND_NS
 
@@ -34,13 +34,13 @@ class Sample(NamedTuple):
   bytes: int  # up and down, so far
 
 
-class _Summed(_Reopened):
+class _Summed(ReopenedTape):
   """A tape of which only the totals are read."""
 
   def __init__(self, reader: TapeReader):
     super().__init__(reader)
-    last = self._stored.last
-    self.totals = self._after(last.totals if last else None, self._stored.loose)
+    last = self.stored.last
+    self.totals = self._after(last.totals if last else None, self.stored.loose)
 
   def records(self) -> Iterator[tape.Record]:
     return iter(())
@@ -49,11 +49,11 @@ class _Summed(_Reopened):
     """The totals as they were at a time of the life's own clock."""
 
     def reaches(number: int) -> bool:
-      head = self._stored.head(self._exchange, number)
+      head = self.stored.head(self._exchange, number)
       return head is None or head.totals.now_ns > now_ns
 
-    packs = bisect.bisect_left(range(self._stored.packs), True, key=reaches)
-    head = self._stored.head(self._exchange, packs - 1) if packs else None
+    packs = bisect.bisect_left(range(self.stored.packs), True, key=reaches)
+    head = self.stored.head(self._exchange, packs - 1) if packs else None
     if head is None:
       return self._after(None, stored_tapes.Position(), now_ns)
     return self._after(
@@ -62,9 +62,9 @@ class _Summed(_Reopened):
 
   def at_every(self, packs: int) -> list[Totals]:
     """The totals after every so many packs, and at the end."""
-    numbers = range(packs - 1, self._stored.packs - 1, packs)
+    numbers = range(packs - 1, self.stored.packs - 1, packs)
     heads = stored_tapes.in_parallel(
-      lambda number: self._stored.head(self._exchange, number), numbers
+      lambda number: self.stored.head(self._exchange, number), numbers
     )
     return [*(head.totals for head in heads if head), self.totals]
 
@@ -216,7 +216,7 @@ class Whole:
 
   def _samples(self, learner: int) -> Iterator[Sample]:
     lives, earlier_bytes = self._lives(learner), 0
-    packs = sum(life.reader._stored.packs for life in lives)
+    packs = sum(life.reader.stored.packs for life in lives)
     every = max(-(-packs // _SAMPLES), 1)
     model_bytes = sum(x.params_bytes for x in self.run.first.fragments)
     for points in stored_tapes.in_parallel(
@@ -234,7 +234,7 @@ class Whole:
 
 def unpacked_segments(readers: Sequence[TapeReader]) -> int:
   """How many segments have to be read for the totals of these tapes."""
-  return sum(x._stored.end - x._stored.loose.segment for x in readers)
+  return sum(x.stored.end - x.stored.loose.segment for x in readers)
 
 
 def load(
@@ -256,7 +256,7 @@ def load(
         if joined_ns is not None:
           life.give_way(joined_ns)
         joined_ns = min(joined_ns or life.joined_ns, life.joined_ns)
-    warnings += (line for reader in summed for line in reader._warnings)
+    warnings += (line for reader in summed for line in reader.warnings)
     known = max(since, syncer.committed)
     syncer.committed = _newest_round(exchange, rules.schedule, known)
     return syncer, learners

@@ -144,10 +144,11 @@ class _Learner(LearnerLife):
     tokens = self._tokens(self._inside(window))
     if not tokens:
       return True
-    applied: list[list[int]] = [[] for _ in self.ledger._base]
-    for segment in self.ledger._closed:
-      ends = applied[segment.fragment]
+    by_fragment: dict[int, list[int]] = {}
+    for segment in self.ledger.segments(died=False):
+      ends = by_fragment.setdefault(segment.fragment, [])
       ends.append(segment.tokens + (ends[-1] if ends else 0))
+    applied = [ends[:-1] for ends in by_fragment.values()]  # The last is open.
     before = all(ends and ends[0] <= tokens.start for ends in applied)
     after = all(ends and ends[-1] >= tokens.stop for ends in applied)
     reader = self.reader
@@ -203,7 +204,7 @@ def read(
     syncer, learners = _lives_of(
       excerpts, rules, sessions, warnings, _Syncer, _Learner
     )
-    warnings += dict.fromkeys(x for each in excerpts for x in each._warnings)
+    warnings += dict.fromkeys(x for each in excerpts for x in each.warnings)
     known = max([since, *(each.ending.round or 0 for each in excerpts)])
     _read_commits(exchange, syncer, warnings, known, window)
     return syncer, learners
@@ -230,7 +231,7 @@ def crop(run: Run, window: Window) -> tuple[Run, Accounting]:
     )
     for learner, lives in run.learners.items()
   }
-  accounting = accounting_lib._account(run, bounds, own)
+  accounting = accounting_lib.account_within(run, bounds, own)
   for life, died in [(life, run.died(life)) for life in _lives(run)]:
     life.crop(window, died=died)
   learners = {
@@ -274,7 +275,7 @@ def _crossed_ns(lives: list[LearnerLife], t: int | None, at_ns: int) -> int:
   """
   if at_ns in (ALWAYS.begin, ALWAYS.end):
     return at_ns
-  for life, kept in accounting_lib._stepped(lives):
+  for life, kept in accounting_lib.count_steps(lives):
     assert isinstance(life, _Learner)
     before = min(life.steps_before(t), kept)
     if not before:
