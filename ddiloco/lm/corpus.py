@@ -18,20 +18,14 @@ Text is tokenised once, into a directory of its own:
 The directory is made in a run's cache, or written anywhere by `launch.prepare`
 and named by `data.path`. Whoever needs some tokens reads just their blocks, and
 compares their checksums. A directory of release 0.2.0 has no index: it is read
-by `Stream` and `Windows`, and from a bucket it is copied into the cache first.
+by `_tokens.unindexed`, and from a bucket it is copied into the cache first.
 """
 
 import contextlib
-import hashlib
 import json
 import logging
 import pathlib
 import tempfile
-import zlib
-from collections.abc import Sequence
-from typing import Any, NamedTuple
-
-import numpy as np
 
 from ddiloco.config import Config, ConfigError, DataConfig
 from ddiloco.engine._data import data_record, run_data
@@ -39,30 +33,27 @@ from ddiloco.engine._data.data_record import Record
 from ddiloco.engine._data.run_data import Opened, Pin
 from ddiloco.engine.loading import load_function
 from ddiloco.lm import documents
-from ddiloco.lm._hf import chat, hub
-from ddiloco.lm._tokens import earlier_cache, token_store
+from ddiloco.lm._hf import chat
+from ddiloco.lm._tokens import (
+  config_checks,
+  earlier_cache,
+  token_store,
+  unindexed,
+)
 from ddiloco.lm._tokens import manifest as manifest_lib
+from ddiloco.lm._tokens.unindexed import Corpus, Windows, window_labels
+from ddiloco.lm._tokens.unindexed import Stream as Stream
 from ddiloco.lm._tokens.windows import StoredWindows
-from ddiloco.lm.data import Batch, Data, Labels, optional_arrays
+from ddiloco.lm.data import Data, optional_arrays
 from ddiloco.lm.tokenizer import (
-  ByteTokenizer,
   Tokenizer,
-  TrainedTokenizer,
   _of_definition,
-  _text_ids,
-  token_dtype,
+  count_text_ids,
   vocab_size,
 )
-from ddiloco.lm.weights import TOKENIZER
 from ddiloco.lm.writing import (
-  BLOCK_BYTES,
-  MANIFEST,
-  PIECE_BYTES,
   _Recipe,
   _recipe_of,
-  digest,
-  new_tokens,
-  options,
   text_key,
   write_tokens,
 )
@@ -87,7 +78,7 @@ def _open_data(config: Config, cache_dir: str | None) -> tuple[Data, Record]:
   if ":" in source:
     data = load_function("data.source", source)(config)
     if isinstance(data, Data):
-      ids, limit = _text_ids(data.tokenizer), vocab_size(config.data)
+      ids, limit = count_text_ids(data.tokenizer), vocab_size(config.data)
       if ids > limit:
         raise ConfigError(
           f"data.source = {source!r} has {ids} token ids, but the model has "
@@ -131,111 +122,7 @@ def _describe_samples(data: Data) -> Opened:
   )
 
 
-class Windows:
-  """The samples of a token stream; neighbours share one token, no target."""
-
-  def __init__(
-    self,
-    stream: Sequence[int],
-    length: int,
-    documents: np.ndarray | None = None,
-    arrays: Sequence[str] = (),
-  ):
-    """A window has `length` targets.
-
-    `arrays` names the optional ones of a batch. They are made of `documents`,
-    [D, 2+]: where each starts, and the length of its prompt.
-    """
-    self._stream, self._length = stream, length
-    self._documents, self._arrays = documents, arrays
-
-  def __len__(self) -> int:
-    return max(0, (len(self._stream) - 1) // self._length)
-
-  def batch(self, samples: Sequence[int], rows: int) -> Batch:
-    """The given windows in a batch of `rows` rows."""
-    tokens = np.zeros((rows, self._length + 1), np.int32)
-    for row, window in enumerate(samples):
-      start = window * self._length
-      tokens[row] = self._stream[start : start + self._length + 1]
-    mask = (np.arange(rows) < len(samples)).astype(np.float32)
-    if not self._arrays:
-      return Batch(tokens, mask)
-    positions = np.zeros((rows, 1), int)
-    positions[: len(samples), 0] = np.multiply(samples, self._length)
-    positions = positions + np.arange(self._length + 1)
-    starts, prompts, *_ = self._documents.T
-    document = np.searchsorted(starts, positions, side="right") - 1
-    inside = positions - starts[document]  # 0: the separator
-    # A text's end is its last target: the next one's separator.
-    trained = (inside == 0) | (inside > prompts[document])
-    optional = {
-      "targets": trained[:, 1:].astype(np.float32),
-      "documents": (document - document[:, :1])[:, :-1].astype(np.int32),
-    }
-    return Batch(tokens, mask, **{x: optional[x] for x in self._arrays})
-
-
-def window_labels(corpus: "Corpus", length: int) -> Labels | None:
-  """A window has the label of the document of its first target."""
-  if not corpus.labels:
-    return None
-  starts, _, labels = corpus.documents.T
-  targets = np.arange(len(Windows(corpus.train, length))) * length + 1
-  document = np.searchsorted(starts, targets, side="right") - 1
-  # Without the labels of documents in which no window begins.
-  present, of_window = np.unique(labels[document], return_inverse=True)
-  return Labels(tuple(corpus.labels[i] for i in present), of_window)
-
-
 # --- Tokens -------------------------------------------------------------------
-
-
-class Stream:
-  """A mapped file of numbers, of which slices are read.
-
-  Raises `ConfigError` where the file is not what was written.
-  """
-
-  def __init__(self, path: pathlib.Path, dtype: Any, facts: dict[str, Any]):
-    """`facts` is what the manifest says of the file."""
-    self._path, self._crc32 = path, facts["crc32"]
-    size = path.stat().st_size if path.is_file() else 0
-    if size != facts["bytes"]:
-      raise _damaged(path, f"it has {size} bytes, not {facts['bytes']}")
-    self._bytes = np.asarray(np.memmap(path, np.uint8, "r"))
-    self._numbers = self._bytes.view(dtype)
-    self._sound = bytearray(len(self._crc32))  # 1: the block was compared
-
-  def __len__(self) -> int:
-    return len(self._numbers)
-
-  def __getitem__(self, part: slice) -> np.ndarray:
-    start, stop, step = part.indices(len(self))
-    size = self._numbers.itemsize
-    for block in range(
-      start * size // BLOCK_BYTES, -(-stop * size // BLOCK_BYTES)
-    ):
-      first = block * BLOCK_BYTES
-      if not self._sound[block]:
-        crc32 = zlib.crc32(self._bytes[first : first + BLOCK_BYTES])
-        if crc32 != self._crc32[block]:
-          raise _damaged(self._path, f"its bytes from {first} on were altered")
-        self._sound[block] = 1
-    return self._numbers[start:stop:step]
-
-
-class Corpus(NamedTuple):
-  """Token streams (unsigned integers) with a separator before each document."""
-
-  train: Stream
-  heldout: Stream
-  tokenizer: Tokenizer
-  # [D, 3] int64 of training documents: where one starts, the length of its
-  # prompt, the index of its label.
-  documents: np.ndarray
-  heldout_documents: np.ndarray  # the same
-  labels: tuple[str, ...] = ()  # sorted; none if some document has none
 
 
 def load_corpus(
@@ -388,10 +275,10 @@ def _open_folder(
       where,
       cache,
     )
-    path = _fetched(where, cache)
-  corpus = _open_without_index(path, data)
+    path = unindexed.fetch(where, cache)
+  corpus = unindexed.open_folder(path, data)
   return corpus, Record(
-    fingerprint=data_record.fingerprint(_read_manifest(path)["files"]),
+    fingerprint=data_record.fingerprint(unindexed.read_manifest(path)["files"]),
     tokenizer=data_record.digest(corpus.tokenizer.definition),
     legacy=pin.record.legacy,
     size=_size(corpus),
@@ -412,7 +299,7 @@ def _check_store(
   if pin.tokenizer is not None:  # The run compares the tokenizers themselves.
     theirs["tokenizer"] = data.tokenizer
   about = {"options": theirs, "labelled_by": store.labelled_by}
-  _check_options(store.where, about, data)
+  config_checks.check_options(store.where, about, data)
   is_ours = pin.tokenizer is None or store.tokenizer == pin.record.tokenizer
   if is_ours and store.ids > vocab_size(data):
     raise ConfigError(
@@ -439,121 +326,5 @@ def _tokenizer_of(
   if definition is None:
     definition = store.definition()
     if pin.tokenizer is None and documents.is_prepared(data):
-      _check_tokenizer_file(store.where, definition, data)
+      config_checks.check_tokenizer_file(store.where, definition, data)
   return _of_definition(definition, vocab_size(data))
-
-
-def _check_tokenizer_file(
-  folder: pathlib.Path | str, definition: str, data: DataConfig
-) -> None:
-  if not data.tokenizer_path:
-    return
-  file = hub.tokenizer_file(data.tokenizer_path)
-  if file.is_file() and file.read_text("utf-8") != definition:
-    raise ConfigError(
-      f"the tokens of {folder} were made with another tokenizer than "
-      f"data.tokenizer_path = {str(file)!r}. Leave that out, or tokenize the "
-      "text again."
-    )
-
-
-def _open_without_index(folder: pathlib.Path, data: DataConfig) -> Corpus:
-  """Maps a directory that release 0.2.0 wrote."""
-  about = _read_manifest(folder)
-  _check_options(folder, about, data)
-
-  def stream(name: str, dtype: Any) -> Stream:
-    return Stream(folder / name, dtype, about["files"][name])
-
-  tokenizer = ByteTokenizer()
-  if data.tokenizer != "byte":
-    definition = stream(TOKENIZER, np.uint8)[:].tobytes().decode()
-    _check_tokenizer_file(folder, definition, data)
-    tokenizer = TrainedTokenizer(definition, data.vocab_size)
-  dtype = token_dtype(_text_ids(tokenizer))
-  return Corpus(
-    stream("train.bin", dtype),
-    stream("heldout.bin", dtype),
-    tokenizer,
-    stream("train.documents", np.int64)[:].reshape(-1, 3),
-    stream("heldout.documents", np.int64)[:].reshape(-1, 3),
-    tuple(about["labels"]),
-  )
-
-
-def _read_manifest(folder: pathlib.Path) -> dict[str, Any]:
-  """What a directory's manifest says of it; raises `ConfigError`."""
-  path = folder / MANIFEST
-  try:
-    manifest = json.loads(path.read_text(encoding="utf-8"))
-    if manifest["sha256"] == digest(manifest["about"]):
-      return manifest["about"]
-  except OSError as error:
-    raise ConfigError(
-      f"{folder} holds no tokens: {path} cannot be read ({error.strerror}). "
-      "Name a directory that ddiloco prepare wrote."
-    ) from error
-  except (ValueError, KeyError, TypeError):
-    pass
-  raise _damaged(path, "its SHA-256 does not match")
-
-
-def _check_options(
-  folder: pathlib.Path | str, about: dict[str, Any], data: DataConfig
-) -> None:
-  for key, ours in options(data).items():
-    theirs = about["options"].get(key)
-    # A released embedding has more rows than its tokenizer has ids.
-    roomy = key == "vocab_size" and data.tokenizer == "file" and ours > theirs
-    if ours != theirs and not roomy:
-      raise ConfigError(
-        f"data.{key} = {ours!r}, but {folder} was tokenized with {theirs!r}. "
-        "Set it to that, or tokenize the text again."
-      )
-  kind, theirs = documents.label_kind(data), about["labelled_by"]
-  if data.partition != "iid" and kind != theirs:
-    raise ConfigError(
-      f"data.partition = {data.partition!r} needs documents labelled by "
-      f"{kind}, but those of {folder} are labelled by {theirs or 'nothing'}. "
-      "Tokenize the text again, with this partition."
-    )
-
-
-def _damaged(path: pathlib.Path, what: str) -> ConfigError:
-  return ConfigError(
-    f"{path} is damaged: {what}. Remove {path.parent}: tokens in a run's cache "
-    "are rebuilt automatically; others must be written again by ddiloco "
-    "prepare."
-  )
-
-
-def _fetched(url: str, cache: pathlib.Path) -> pathlib.Path:
-  """The copy of a bucket's directory, which is made if there is none."""
-  try:
-    store = manifest_lib.Folder(url).store
-    manifest = store.read(MANIFEST).result().value
-    if not manifest:
-      raise ValueError(f"there is no {MANIFEST}")
-    folder = cache / f"tokens-{hashlib.sha256(manifest).hexdigest()[:32]}"
-    if not folder.is_dir():
-      with new_tokens(folder) as draft:
-        (draft / MANIFEST).write_bytes(manifest)
-        for name, facts in _read_manifest(draft)["files"].items():
-          _copy(store, draft / pathlib.Path(name).name, facts["bytes"])
-    return folder
-  except ConfigError:
-    raise
-  except ValueError as error:  # whatever TensorStore has to say
-    raise ConfigError(
-      f"data.path = {url!r} cannot be read: {error}. Name a folder that "
-      "ddiloco prepare wrote."
-    ) from error
-
-
-def _copy(store: Any, path: pathlib.Path, size: int) -> None:
-  """Fetches a file that the store holds in pieces, or whole."""
-  with open(path, "wb") as file:
-    for start in range(0, size, PIECE_BYTES):
-      part = slice(start, min(start + PIECE_BYTES, size))
-      piece = store.read(f"{path.name}.{start}").result().value
-      file.write(piece or store.read(path.name, byte_range=part).result().value)

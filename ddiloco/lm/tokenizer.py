@@ -109,7 +109,7 @@ def _num_bytes(name: str) -> int:
 Tokenizer = ByteTokenizer | TrainedTokenizer
 
 
-def _text_ids(tokenizer: Tokenizer) -> int:
+def count_text_ids(tokenizer: Tokenizer) -> int:
   """How many IDs a model needs for plain text with this tokenizer."""
   return getattr(tokenizer, "_text_ids", len(tokenizer.token_bytes))
 
@@ -139,7 +139,7 @@ def read_tokenizer(config: Config) -> TrainedTokenizer:
   """The tokenizer of a config's file; `ConfigError` if it does not fit."""
   path, limit = tokenizer_file(config), config.data.vocab_size
   tokenizer = from_file(path)
-  if (size := _text_ids(tokenizer)) > limit:
+  if (size := count_text_ids(tokenizer)) > limit:
     raise ConfigError(
       f"data.vocab_size = {limit}, but the tokenizer {path} has {size} ids. "
       "Set it to that, or to the size of the checkpoint's embedding."

@@ -31,7 +31,7 @@ from ddiloco.lm._tokens.manifest import (
 from ddiloco.lm.tokenizer import (
   Tokenizer,
   _of_definition,
-  _text_ids,
+  count_text_ids,
   read_tokenizer,
   token_dtype,
   tokenizer_file,
@@ -216,7 +216,7 @@ def write_tokens(
       labels=survey.labels,
       files=files,
       itemsize=token_dtype(len(tokenizer.token_bytes)).itemsize,
-      ids=max(_text_ids(tokenizer), largest + 1),
+      ids=max(count_text_ids(tokenizer), largest + 1),
       has_chats=has_chats,
       tokenizer=data_record.digest(tokenizer.definition),
       summary=survey.summary.to_dict(),
