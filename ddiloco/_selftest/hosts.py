@@ -1,5 +1,6 @@
 """Keeps the hosts of an island in step while they run the checks."""
 
+from ddiloco.live._hosts import messages
 from ddiloco.live.island import Island
 
 
@@ -18,9 +19,9 @@ class Hosts:
       return [text]
     if not self.leads:
       island.say(text)
-      return list(island.next().values)
+      return messages.decode(island.next(), messages.Gathered).texts
     texts = [text, *(answer for answer, _ in island.answers())]
-    island.tell("gathered", *texts)
+    island.send(messages.Gathered(texts))
     return texts
 
   def first(self, text: str) -> str:

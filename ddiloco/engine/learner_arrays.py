@@ -16,12 +16,12 @@ import numpy as np
 
 from ddiloco.algo import codecs
 from ddiloco.algo.downlink import step_adder
+from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config, _functions, _steerable
 from ddiloco.engine._data.feed import Feed
-from ddiloco.engine._learner import updates
+from ddiloco.engine._learner import checks, updates
 from ddiloco.engine._learner.updates import blender
-from ddiloco.engine._streaming import streams
-from ddiloco.engine._streaming.streams import Source
+from ddiloco.engine._streaming import blocks, step_shares
 from ddiloco.engine._user_code import importing
 from ddiloco.engine.learner_bytes import (
   Captured,
@@ -35,13 +35,10 @@ from ddiloco.engine.loading import Model, make_downlink, make_outer
 from ddiloco.engine.placing import DevicePieces, Leaves, put, readable
 from ddiloco.engine.ports import StepResult
 from ddiloco.engine.records import Held
-from ddiloco.protocol import wire
 from ddiloco.protocol.learner_types import ApplyFragments, Encode, Settle, Step
 from ddiloco.protocol.messages import FragmentState, Settings
 
 _ALWAYS_CHECKED_BYTES = 1 << 20  # of a held fragment
-_CHECK_EVERY = 8  # versions of a larger one, at least
-_CHECKED_BYTES_MAX = 1 << 25  # for each version, on average
 
 
 class LearnerArrays:
@@ -64,6 +61,7 @@ class LearnerArrays:
     program, layout, codec = model.program, model.layout, model.codec
     self._program, self._state = program, state
     self._layout, self._codec = layout, codec
+    self.interval_steps = config.sync.interval_steps
     self._config, self._learner = config, model.learner
     self._settings: Settings | None = None  # of the last step
     self._clock = config.inner.clock
@@ -88,7 +86,7 @@ class LearnerArrays:
     self._counted: dict[int, tuple[int, Leaves]] = {}
     self.downlink = make_downlink(config, layout)
     self._held: dict[int, Held] = {}  # the newest anchors; where steps come
-    self._unchecked: dict[int, int] = {}  # uses until its next check
+    self._checks = checks.CheckSchedule(layout)
     self._samples = program.samples_per_step  # of the last step
     self._prefetched: tuple[Any, ...] = ()  # sample, count, batch, tokens
     self._feed = Feed(program)
@@ -116,7 +114,7 @@ class LearnerArrays:
         copies = [self._pieces.copy(p, leaves) for _ in range(3)]
         updates.progress_adder(self.shardings(p))(*copies)
       if self.downlink is not None:
-        nothing = bytes(self.downlink.payload_bytes(p))
+        nothing = self._open_step(p, bytes(self.downlink.payload_bytes(p)))
         jax.block_until_ready(copied(self._added(p, self._anchors[p], nothing)))
     self._take(leaves)
 
@@ -234,6 +232,11 @@ class LearnerArrays:
     self._fetched[t, p] = params, anchors
     return anchors
 
+  @property
+  def layout(self) -> Layout:
+    """The assignment of the parameters to fragments."""
+    return self._layout
+
   def shapes(self, p: int) -> codecs.Shapes:
     """The shapes of the pieces of fragment p."""
     return self._layout.shapes(p)
@@ -253,7 +256,7 @@ class LearnerArrays:
     """Says which versions the first anchors are."""
     for p, ref in enumerate(refs):
       self._hold(p, ref, self._anchors[p])
-    self._unchecked.clear()
+    self._checks = checks.CheckSchedule(self._layout)
 
   def held(self, p: int) -> Held | None:
     """The version that steps can be added to; None: fetch one in full.
@@ -266,23 +269,15 @@ class LearnerArrays:
     if held is None:
       return None
     if self._is_cheap_to_check(p):
-      data = codecs.to_bytes(held.tensors)  # computed by now: no wait
-    elif self._unchecked.get(p):
-      self._unchecked[p] -= 1
-      return held
+      values = held.tensors  # computed by now: no wait
+    elif self._checks.count_use(p):
+      # All at once, because each fetch waits for a train step.
+      whole = [(x, blocks.whole(x.shape)) for x in held.tensors]
+      values = blocks.fetch_here(whole)
     else:
-      # After the first check, fragments take turns.
-      again = p in self._unchecked
-      size = self._layout.fragment_bytes(p)
-      every = max(_CHECK_EVERY, size // _CHECKED_BYTES_MAX)
-      self._unchecked[p] = every - 1 if again else p % every
-      data = b"".join(streams.chunks(list(map(Source.of, held.tensors))))
-    if not wire.matches(data, held.ref.params_checksum):
-      logging.getLogger("ddiloco").warning(
-        "fragment %d has other bits than the syncer's, and is downloaded in "
-        "full. If this repeats, run ddiloco selftest on this island.",
-        p,
-      )
+      return held
+    if not checks.matches(values, held.ref):
+      checks.warn_of_damage(p)
       del self._held[p]
       return None
     return held
@@ -304,13 +299,39 @@ class LearnerArrays:
     """Makes version t of a fragment from what is held; `ValueError` if bad."""
     anchors = held.tensors
     for payload in payloads:
-      anchors = self._added(p, anchors, payload)
+      anchors = self._added(p, anchors, self._open_step(p, payload))
     self._hold(p, ref, anchors)
     self._fetched[t, p] = copied(anchors), anchors
 
-  def _added(self, p: int, anchors: Leaves, payload: bytes) -> Leaves:
-    adder = step_adder(self.downlink.codec, self.shardings(p))
-    return adder(anchors, self.downlink.unpack(p, payload))
+  def step_specs(self, p: int, placement: int | None = None) -> codecs.Specs:
+    """The arrays in which several processes share a step of fragment p."""
+    payload = self.downlink.codec.payload_spec(self.shapes(p))
+    return step_shares.specs(payload, self.shardings(p, placement)[0])
+
+  def add_shares(self, t: int, p: int, steps: Sequence[Leaves]) -> None:
+    """Makes version t from the anchors, and steps as in `step_specs`.
+
+    All processes of an island must call this at the same point.
+    """
+    anchors = self._anchors[p]
+    for shares in steps:
+      anchors = self._added(p, anchors, self._gather_step(p, shares))
+    self._fetched[t, p] = copied(anchors), anchors
+
+  def _open_step(self, p: int, payload: bytes) -> codecs.Payload:
+    """The arrays of an encoded step whose bytes every process has."""
+    step, like = self.downlink.unpack(p, payload), self.shardings(p)[0]
+    if like.is_fully_addressable:
+      return step
+    where = [spec.sharding for spec in self.step_specs(p)]
+    return self._gather_step(p, put(step_shares.flatten(step, like), where))
+
+  def _gather_step(self, p: int, shares: Leaves) -> codecs.Payload:
+    payload = self.downlink.codec.payload_spec(self.shapes(p))
+    return step_shares.gatherer(payload, self.shardings(p)[0])(shares)
+
+  def _added(self, p: int, anchors: Leaves, step: codecs.Payload) -> Leaves:
+    return step_adder(self.downlink.codec, self.shardings(p))(anchors, step)
 
   def _hold(self, p: int, ref: FragmentState, anchors: Leaves) -> None:
     held = self._held.get(p)

@@ -17,16 +17,17 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from queue import SimpleQueue
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import numpy as np
-from jax._src import distributed
 from jax.experimental import multihost_utils
 
 from ddiloco.config import Config, ConfigError, from_dict
 from ddiloco.config.keys import differences
 from ddiloco.engine.version import code_version
+from ddiloco.live._hosts import coordination, messages
+from ddiloco.live._hosts.messages import Line, Record
 from ddiloco.live.children import PARENT_VARIABLE
 from ddiloco.live.log import logger
 from ddiloco.protocol import wire
@@ -40,14 +41,6 @@ _KIND = "island"
 _LOOPBACK = "127.0.0.1"
 _SIZE = struct.Struct("!I")
 _PIECE_BYTES = 16 * 1024 * 1024  # what a link carries long before a silence
-
-
-class Line(NamedTuple):
-  """A message between processes: a word, plain values, and bytes."""
-
-  what: str
-  values: tuple[Any, ...]
-  blobs: Sequence[Any] = ()
 
 
 class Link:
@@ -68,6 +61,11 @@ class Link:
       for view in views:
         for start in range(0, len(view), _PIECE_BYTES):
           self._socket.sendall(view[start : start + _PIECE_BYTES])
+
+  def send_record(self, message: Record) -> None:
+    """Sends a record; `OSError`."""
+    what, values, blobs = messages.encode(message)
+    self.send(what, *values, blobs=blobs)
 
   def receive(self, bytes_max: float = math.inf) -> Line:
     """The next line, no part of it larger than this; `OSError`, `WireError`."""
@@ -229,6 +227,7 @@ class Island:
     self.arrays: dict[int, Link] = {}  # what goes beside it, by process
     self._lines: dict[int, SimpleQueue[Line]] = {}  # what has come, by sender
     self._hosts: dict[int, str] = {}
+    self.gathering = threading.Lock()  # from a read of arrays to its answers
     if self.leads:
       self._meet()
     else:
@@ -245,8 +244,10 @@ class Island:
       while len(self.arrays) < self.processes - 1:
         link = self._accept(server)
         try:
-          word, (process, host), _ = link.receive(_GREETING_BYTES)
-          if not hmac.compare_digest(word.encode(), secret.encode()):
+          line = link.receive(_GREETING_BYTES)
+          greeting = messages.decode(line, messages.Greeting)
+          process, host = greeting.process, greeting.host
+          if not hmac.compare_digest(greeting.secret.encode(), secret.encode()):
             continue  # a stranger
         except (OSError, ValueError):
           continue  # a stranger too
@@ -286,7 +287,7 @@ class Island:
           "hosts."
         ) from error
       links[0] = Link(connection)
-      links[0].send(secret, self.process, name)
+      links[0].send_record(messages.Greeting(secret, self.process, name))
     self.arrays[0].wait()
     self._listen(0, self._script[0])
 
@@ -297,15 +298,17 @@ class Island:
     link.beat()
 
   def _take(self, process: int, line: Line) -> None:
-    match line:
-      case Line("end", (code, True)):  # whatever it waits for
-        os._exit(self.leave(code))
-      case Line("signal", (number,)):
-        name = signal.Signals(number).name
-        logger.info("process %d of the island was sent %s", process, name)
-        os.kill(os.getpid(), number)
-      case _:
-        self._lines[process].put(line)
+    if messages.carries(line, messages.End):
+      end = messages.decode(line, messages.End)
+      if end.at_once:  # whatever it waits for
+        os._exit(self.leave(end.code))
+    if messages.carries(line, messages.Signal):
+      number = messages.decode(line, messages.Signal).number
+      name = signal.Signals(number).name
+      logger.info("process %d of the island was sent %s", process, name)
+      os.kill(os.getpid(), number)
+    else:
+      self._lines[process].put(line)
 
   def abandon(self, process: int, why: Exception) -> None:
     """Ends this process: another one is lost."""
@@ -323,6 +326,26 @@ class Island:
     for child in self.children:
       child.kill()
     os._exit(Exit.FAILED)
+
+  # --- Records ----------------------------------------------------------------
+
+  def send(self, message: Record) -> None:
+    """Sends a record to all followers, or from a follower to the leader."""
+    what, values, blobs = messages.encode(message)
+    self.tell(what, *values, blobs=blobs)
+
+  def send_to(self, process: int, message: Record) -> None:
+    """Sends a record to one process; it must start no collective."""
+    what, values, blobs = messages.encode(message)
+    self.tell_one(process, what, *values, blobs=blobs)
+
+  def receive(self) -> Record:
+    """Waits for the leader's next record; `WireError` if it is invalid."""
+    return messages.decode(self.next(), Record)
+
+  def line_from(self, process: int) -> Line:
+    """Waits for the next line of a process."""
+    return self._lines[process].get()
 
   # --- The first process ------------------------------------------------------
 
@@ -342,12 +365,14 @@ class Island:
 
   def answers(self) -> list[tuple[Any, str]]:
     """Waits for what each of the others has to `say`; in process order."""
-    return [lines.get().values for lines in self._lines.values()]
+    lines = map(self.line_from, self._lines)
+    replies = [messages.decode(line, messages.Reply) for line in lines]
+    return [(reply.result, reply.error) for reply in replies]
 
   def end(self, code: int, *, at_once: bool = False) -> None:
     """Ends all processes, in good order unless `at_once`."""
     self._over = True
-    self.tell("end", code, at_once)
+    self.send(messages.End(code, at_once))
     jax.distributed.shutdown()
 
   def check(self, config: dict[str, Any], facts: dict[str, Any]) -> None:
@@ -367,15 +392,15 @@ class Island:
 
   def next(self) -> Line:
     """The next line of the script."""
-    return self._lines[0].get()
+    return self.line_from(0)
 
   def say(self, result: Any, error: str = "") -> None:
     """Answers the first process: a result, or what was wrong."""
-    self._script[0].send("answer", result, error)
+    self.send(messages.Reply(result, error))
 
   def pass_on(self, number: int) -> None:
     """Tells of a signal: what it means is for the first process to decide."""
-    self._script[0].send("signal", int(number))
+    self._script[0].send_record(messages.Signal(int(number)))
 
   def leave(self, code: int) -> Exit:
     """Ends as the first process says."""
@@ -393,7 +418,7 @@ def _broadcast(value: Any) -> Any:
 
 def _is_one_machine() -> bool:
   """Whether the processes have met at a loopback address."""
-  host = (distributed.global_state.coordinator_address or "").rpartition(":")[0]
+  host = coordination.address().rpartition(":")[0]
   try:
     return ipaddress.ip_address(host.strip("[]")).is_loopback
   except ValueError:

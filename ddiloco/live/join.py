@@ -19,7 +19,7 @@ from ddiloco.live._loop import leaves as leaves_lib
 from ddiloco.live._loop import place as place_lib
 from ddiloco.live._loop.hosts import Hosts
 from ddiloco.live._loop.pace import Pace, metrics_of
-from ddiloco.live._loop.roles import First, Other, Role
+from ddiloco.live._loop.roles import FollowerRole, LeaderRole, Role
 from ddiloco.live.log import logger
 from ddiloco.live.setup import Setup
 from ddiloco.protocol.learner_options import LEFT
@@ -111,9 +111,9 @@ class Island:
     """Takes what `join` has checked; `syncer`: flags of one to keep, if any."""
     self._setup = setup
     self._role: Role = (
-      Other(params, learner, hosts)
+      FollowerRole(params, learner, hosts)
       if setup is None
-      else First(setup, params, learner, syncer, hosts, reopen)
+      else LeaderRole(setup, params, learner, syncer, hosts, reopen)
     )
     self._pace = Pace(hosts.wait if hosts else jax.block_until_ready)
     self._thread_id: int | None = None  # of the loop, once it has started

@@ -10,7 +10,8 @@ import sys
 import pytest
 
 from ddiloco.config import ConfigError
-from ddiloco.live import island, led
+from ddiloco.live import island
+from ddiloco.live._hosts import follower
 from ddiloco.types import Exit
 from tests.launch.commands import assert_user_error, launch, replayed
 from tests.live import processes, stores
@@ -76,8 +77,13 @@ def test_an_island_holds_one_copy_and_its_other_host_gets_its_half(tmp_path):
   assert first["held after a snapshot"] == [7, 7, 7, None, 7, 7, 7, 7]
   assert max(first["peaks"].values()) < 1.5, first["peaks"]
   assert first["peaks"]["receive"] < 0.5
+  assert first["peaks"]["give"] < 1  # After the join, the host holds no model.
   # The snapshot has five copies, and one open answer of an eighth of the model.
-  halves = {"placed": 1 / 2, "donated": 2 / 2, "resumed": 5 / 2 + 1 / 10}
+  halves = {
+    "ExpectParams": 1 / 2,
+    "ExpectPeerState": 2 / 2,
+    "ExpectSnapshot": 5 / 2 + 1 / 10,
+  }
   assert other == pytest.approx(halves, rel=0.01)
 
 
@@ -255,7 +261,7 @@ def test_what_keeps_an_island_apart_is_named(tmp_path, changes, env, says):
 def test_a_follower_that_fails_in_a_thread_ends(monkeypatch, caplog):
   monkeypatch.setattr(os, "_exit", sys.exit)
   with pytest.raises(SystemExit, match=str(Exit.FAILED.value)):
-    led._or_end(bytearray, 1 << 60)
+    follower.run_or_exit(bytearray, 1 << 60)
   assert "MemoryError" in caplog.text
 
 

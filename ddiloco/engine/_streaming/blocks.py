@@ -74,7 +74,8 @@ def cut(box: Box, size_max: int) -> Iterator[Box]:
       yield ((row, min(row + rows, stop)), *rest)
 
 
-def _box_of(index: Sequence[slice], shape: Shape) -> Box:
+def box_of(index: Sequence[slice], shape: Shape) -> Box:
+  """The box that a shard's index selects."""
   pairs = zip(index, shape, strict=True)
   return tuple(part.indices(size)[:2] for part, size in pairs)
 
@@ -84,7 +85,7 @@ def _holders(shape: Shape, sharding: Sharding) -> dict[Box, list[Any]]:
   """The shards of an array, each with the devices that hold it."""
   holders: dict[Box, list[Any]] = {}
   for device, index in sharding.devices_indices_map(shape).items():
-    holders.setdefault(_box_of(index, shape), []).append(device)
+    holders.setdefault(box_of(index, shape), []).append(device)
   return holders
 
 
@@ -218,7 +219,7 @@ def own_shares(blocks: Sequence[Block]) -> list[memoryview]:
   slices = []
   for array, box in blocks:
     here = {
-      _box_of(x.index, array.shape): x.data for x in array.addressable_shards
+      box_of(x.index, array.shape): x.data for x in array.addressable_shards
     }
     process = jax.process_index()
     for shard, overlap in _overlaps(process, slot_of(array), box, once=True):

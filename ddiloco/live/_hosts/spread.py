@@ -11,7 +11,10 @@ import numpy as np
 
 from ddiloco.engine._streaming import blocks as blocks_lib
 from ddiloco.engine._streaming.blocks import Assembly, Block, Box
+from ddiloco.live._hosts import messages
+from ddiloco.live._hosts.messages import Shares
 from ddiloco.live.island import Island
+from ddiloco.protocol import wire
 
 
 class Scatter:
@@ -25,18 +28,17 @@ class Scatter:
     for process in self._island.arrays:
       share = blocks_lib.share_of(process, self._own.slots[slot], box, values)
       if blobs := [blocks_lib.as_bytes(part) for part in share if part.size]:
-        self._island.tell_one(process, "block", slot, box, blobs=blobs)
+        self._island.send_to(process, messages.WriteBlock(slot, box, blobs))
     self._own.write(slot, box, values)
 
 
 class Gather:
   """The first process's `Fetch` for arrays that lie on all processes.
 
-  The others send only what is asked for, so a reader can stop at any time. Only
-  one thread may gather at a time.
+  The others send only what is asked for, so a reader can stop at any time.
   """
 
-  def __init__(self, island: Island, number: int, tree: Any):
+  def __init__(self, island: Island, number: int | None, tree: Any):
     """Takes arrays, and the number under which the others keep theirs."""
     self._island, self._number = island, number
     self.tree = jax.tree.map(_raw, tree)  # blocks must be of these arrays
@@ -46,18 +48,64 @@ class Gather:
   def __call__(self, blocks: Sequence[Block]) -> list[np.ndarray]:
     """The values of the blocks."""
     wanted = [(self._places[id(array)], box) for array, box in blocks]
-    self._island.tell("gather", self._number, wanted)
-    shares: list[tuple[int, Any]] = [(0, blocks_lib.own_shares(blocks))]
-    for process, link in self._island.arrays.items():
-      shares.append((process, link.receive().blobs))
-    return blocks_lib.join_shares(blocks, shares)
+    with self._island.gathering:
+      self._island.send(messages.ReadBlocks(self._number, wanted))
+      own = Shares(blobs=blocks_lib.own_shares(blocks))
+      shares = [own, *_receive_shares(self._island)]
+    return _join(blocks, shares)
 
 
-def send_shares(island: Island, tree: Any, wanted: Sequence[Any]) -> None:
+def send_shares(
+  island: Island, tree: Any, wanted: Sequence[tuple[int, Box]]
+) -> None:
   """Answers a `Gather` with this process's shares of the blocks it wants."""
   leaves = jax.tree.leaves(tree)
-  blocks = [(_raw(leaves[i]), tuple(map(tuple, box))) for i, box in wanted]
-  island.arrays[0].send("parts", blobs=blocks_lib.own_shares(blocks))
+  blocks = [(_raw(leaves[i]), box) for i, box in wanted]
+  island.arrays[0].send_record(Shares(blobs=blocks_lib.own_shares(blocks)))
+
+
+def send_anchors(island: Island, anchors: Sequence[jax.Array]) -> None:
+  """Answers `ReadAnchors`."""
+  island.arrays[0].send_record(_anchor_shares(anchors))
+
+
+def receive_anchors(
+  island: Island, anchors: Sequence[jax.Array]
+) -> list[np.ndarray] | None:
+  """The values that `ReadAnchors` asked for; None if two replicas differ."""
+  shares = [_anchor_shares(anchors), *_receive_shares(island)]
+  replicas = {replica for share in shares for replica in share.replicas}
+  if len(replicas) > len({(piece, box) for piece, box, _ in replicas}):
+    return None
+  return _join(_whole(anchors), shares)
+
+
+def _anchor_shares(anchors: Sequence[jax.Array]) -> Shares:
+  replicas = tuple(
+    (
+      piece,
+      blocks_lib.box_of(shard.index, x.shape),
+      wire.checksum(blocks_lib.as_bytes(np.asarray(shard.data))),
+    )
+    for piece, x in enumerate(anchors)
+    for shard in x.addressable_shards
+    if shard.data.size * x.sharding.num_devices > x.size
+  )
+  return Shares(replicas, blocks_lib.own_shares(_whole(anchors)))
+
+
+def _whole(arrays: Sequence[jax.Array]) -> list[Block]:
+  return [(x, blocks_lib.whole(x.shape)) for x in arrays]
+
+
+def _receive_shares(island: Island) -> list[Shares]:
+  """The answer of each follower, in the order of the processes."""
+  links = island.arrays.values()
+  return [messages.decode(link.receive(), Shares) for link in links]
+
+
+def _join(blocks: Sequence[Block], shares: list[Shares]) -> list[np.ndarray]:
+  return blocks_lib.join_shares(blocks, enumerate(x.blobs for x in shares))
 
 
 def _raw(leaf: Any) -> Any:

@@ -14,6 +14,7 @@ import jax
 import numpy as np
 from jax.sharding import Sharding
 
+from ddiloco.algo.codecs import Payload
 from ddiloco.algo.downlink import step_adder
 from ddiloco.algo.fragments import Layout
 from ddiloco.engine.learner_arrays import LearnerArrays
@@ -219,12 +220,19 @@ class LoopArrays(LearnerArrays):
   def _is_cheap_to_check(self, p: int) -> bool:
     return False  # The version may wait behind a step that runs ahead.
 
-  def _added(self, p: int, anchors: Arrays, payload: bytes) -> Arrays:
+  def add_shares(self, t: int, p: int, steps: Sequence[Arrays]) -> None:
+    """See `LearnerArrays`. The shardings may have changed since a delivery."""
+    self._look()
+    where = [spec.sharding for spec in self.step_specs(p)]
+    moved = [tuple(map(forms.moved, shares, where)) for shares in steps]
+    super().add_shares(t, p, moved)
+
+  def _added(self, p: int, anchors: Arrays, step: Payload) -> Arrays:
     assert self.downlink is not None
     where = self.shardings(p)  # another thread may change them
     anchors = tuple(map(forms.moved, anchors, where))
     adder = step_adder(self.downlink.codec, where)
-    return adder(anchors, self.downlink.unpack(p, payload))
+    return adder(anchors, step)
 
   def apply(self, command: ApplyFragments) -> None:
     """See `LearnerArrays`."""

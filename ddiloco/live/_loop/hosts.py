@@ -14,22 +14,24 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
-from jax._src import distributed
 
 from ddiloco.config import ConfigError
-from ddiloco.live import island, led
-from ddiloco.live.island import Line
+from ddiloco.engine.compute import JaxCompute
+from ddiloco.live import island
+from ddiloco.live._hosts import coordination, messages
+from ddiloco.live._hosts.follower import Follower
+from ddiloco.live._hosts.messages import Line
 from ddiloco.live.log import logger
 from ddiloco.types import Exit
 
 _ASK_S = 60  # for the other processes to call join, if they may never do so
 _EXIT_S = 10.0  # for the exit handlers of a process whose island has failed
 _POLL_S = 0.001
-_WAKE_S = 0.1
+_LOST = messages.encode(messages.LinkLost())
 _joins = itertools.count()
 _failed = threading.Event()  # the newest island of this process has
 
@@ -55,7 +57,7 @@ def _all_join_alike(place: str, learner: int | None) -> bool:
   They may be one learner, as under pmap. They may also be a learner each, or
   never join, so this must not be a collective operation.
   """
-  client: Any = distributed.global_state.client
+  client = coordination.client()
   prefix, ours = f"ddiloco/join/{next(_joins)}/", json.dumps([place, learner])
   client.key_value_set(f"{prefix}{jax.process_index()}", ours)
   deadline_s, theirs = time.monotonic() + _ASK_S, []
@@ -122,7 +124,7 @@ class Hosts(island.Island):
       text = f"{self._name(process)} {reason}: {why}. Restart all its processes"
       self._fail(RuntimeError, text, say=True)
     self._script[process].close()
-    self._lines[process].put(Line("lost", ()))
+    self._lines[process].put(_LOST)
 
   def fail(self, error: BaseException) -> None:
     """Tells the others that this process cannot go on."""
@@ -145,21 +147,21 @@ class Hosts(island.Island):
       logger.error("%s", text)
     self.failed.set()
     for lines in list(self._lines.values()):
-      lines.put(Line("lost", ()))
+      lines.put(_LOST)
     for link in self.arrays.values():
       link.close()
     for link in self._script.values():
       with contextlib.suppress(OSError):
-        link.send("failed", kind is ConfigError, text)
+        link.send_record(messages.Failed(kind is ConfigError, text))
       link.hang_up()
 
   def _take(self, process: int, line: Line) -> None:
-    match line:
-      case Line("failed", (is_config, text)):
-        kind = ConfigError if is_config else RuntimeError
-        self._fail(kind, str(text), say=not is_config)
-      case _:
-        self._lines[process].put(line)
+    if messages.carries(line, messages.Failed):
+      failed = messages.decode(line, messages.Failed)
+      kind = ConfigError if failed.is_config_error else RuntimeError
+      self._fail(kind, failed.text, say=not failed.is_config_error)
+    else:
+      self._lines[process].put(line)
 
   # --- Lines ----------------------------------------------------------------
 
@@ -171,21 +173,10 @@ class Hosts(island.Island):
     super().tell_one(process, what, *values, blobs=blobs)
     self.raise_failure()
 
-  def say(self, result: Any, error: str = "") -> None:
+  def line_from(self, process: int) -> Line:
     """See `Island`."""
-    self.tell_one(0, "answer", result, error)
-
-  def answers(self) -> list[tuple[Any, str]]:
-    """See `Island`."""
-    return [self._get(process).values for process in self._lines]
-
-  def next(self) -> Line:
-    """See `Island`."""
-    return self._get(0)
-
-  def _get(self, process: int) -> Line:
     self.raise_failure()
-    line = self._lines[process].get()
+    line = super().line_from(process)
     self.raise_failure()
     return line
 
@@ -200,12 +191,12 @@ class Hosts(island.Island):
     """Closes the links in good order; all processes must call it."""
     if self.leads:
       self._over = True
-      self.tell("close")
+      self.send(messages.Close())
       for lines in self._lines.values():
-        while lines.get().what != "lost":  # Each has read all by then.
+        while lines.get() is not _LOST:  # Each has read all by then.
           pass
     else:
-      while self.next().what != "close":
+      while not isinstance(self.receive(), messages.Close):
         pass
       self._over = True
     for link in (*self._script.values(), *self.arrays.values()):
@@ -222,46 +213,31 @@ def _end_with_the_script() -> None:
     os._exit(Exit.FAILED)
 
 
-def expect(line: Line, *words: str) -> Line:
-  """The line, if it is one of these; else the processes' calls differ."""
-  if line.what not in words:
+def expect(message: messages.Record, kind: type[messages.R]) -> messages.R:
+  """The message, if it is of this kind; else the processes' calls differ."""
+  if not isinstance(message, kind):
     raise RuntimeError(
-      f"process {jax.process_index()} is at {words[0]!r}, but process 0 at "
-      f"{line.what!r}. All processes of an island must call the island's "
-      "methods in the same order."
+      f"process {jax.process_index()} expects {kind.__name__}, but process 0 "
+      f"sent {type(message).__name__}. All processes of an island must call "
+      "the island's methods in the same order."
     )
-  return line
+  return message
 
 
-class Follower(led.Follower):
-  """Follows the first process's script while the loop is in the island."""
+class LoopFollower(Follower):
+  """A follower whose failures are raised in the user's loop."""
 
-  _island: Hosts
+  def __init__(self, hosts: Hosts, compute: JaxCompute, learner: int) -> None:
+    self._hosts = hosts
+    super().__init__(hosts, compute, learner)
 
-  def until(self, *words: str) -> Line:
-    """Follows the script up to a line for the loop, which must be of these."""
-    while self._follow(line := self._island.next()):
-      pass
-    return expect(line, *words)
-
-  def finish(self, turn: Any) -> None:
-    """Takes this process's part of the loop's step."""
-    assert self._part.arrays is not None
-    self._part.arrays.finish(turn)
-
-  def close(self) -> None:
-    """Frees the arrays."""
-    self._beside.shutdown(wait=False)
-    self._part.arrays = None
-    self._copies.clear()
-
-  def _await(self, wanted: set[tuple[int, int]]) -> None:
-    while not self._news.wait_for(lambda: wanted <= self._here, _WAKE_S):
-      self._island.raise_failure()
-
-  def _take_fragment(self, line: Line) -> None:
+  def guard(self, job: Callable[..., None], *arguments: object) -> None:
+    """See `Follower`."""
     try:
-      if self._part.arrays is not None:
-        super()._take_fragment(line)
+      job(*arguments)
     except Exception as error:  # The main thread raises it.
-      self._island.fail(error)
+      self._hosts.fail(error)
+
+  def raise_failure(self) -> None:
+    """Raises what has ended the island, if anything has."""
+    self._hosts.raise_failure()

@@ -1,8 +1,8 @@
 """What each process of a user's loop does to join, to step and to leave.
 
 The first process, which is often the only one, speaks to the exchange. Each
-method of `First` has its counterpart in `Other`: the one tells the lines that
-the other expects, and both start the same programs in the same order.
+method of `LeaderRole` has its counterpart in `FollowerRole`: the one sends the
+records that the other expects, and both start the same programs in order.
 """
 
 import abc
@@ -24,12 +24,13 @@ from ddiloco.engine._streaming.streams import Plan
 from ddiloco.engine.ports import ExchangeError
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._hosts import messages
 from ddiloco.live._hosts.spread import Gather, Scatter, send_shares
 from ddiloco.live._loop import average as average_lib
-from ddiloco.live._loop import hosts as hosts_lib
 from ddiloco.live._loop import initial, life, place, ties
 from ddiloco.live._loop import leaves as leaves_lib
-from ddiloco.live._loop.hosts import Follower, Hosts, expect
+from ddiloco.live._loop.arrays import LoopArrays
+from ddiloco.live._loop.hosts import Hosts, LoopFollower, expect
 from ddiloco.live._loop.leaves import Leaves, Tree
 from ddiloco.live._loop.life import LoopLife
 from ddiloco.live._loop.ties import Group, Ties
@@ -178,7 +179,7 @@ class Role(abc.ABC):
       self.hosts = None
 
 
-class First(Role):
+class LeaderRole(Role):
   """The process that lives the learner's life."""
 
   def __init__(
@@ -199,9 +200,9 @@ class First(Role):
     self._averaged: dict[str, int] = {}  # the round, by the state's digest
     self._joined_round, self._is_open = 0, True
 
-  def _tell(self, what: str, *values: Any) -> None:
+  def _send(self, message: messages.Record) -> None:
     if self.hosts is not None:
-      self.hosts.tell(what, *values)
+      self.hosts.send(message)
 
   def _answers(self) -> list[Any]:
     return [result for result, _ in self.hosts.answers()] if self.hosts else []
@@ -217,7 +218,7 @@ class First(Role):
       self.learner = claimed.learner
     setup.config = place.changed(setup.config, place.OWN)
     self.config = setup.config
-    self._tell("learner", self.learner, self.config.to_dict())
+    self._send(messages.StartLearner(self.learner, self.config.to_dict()))
     self._make_compute(self.learner, tensors)
     compute: Any = self._compute
     if self.hosts is not None:
@@ -227,7 +228,7 @@ class First(Role):
     self._recorded = self._read_ties()
     first, _ = workdir_lib.read_start(setup.exchange)
     self.run = f"run {first.run_id[:8]} in {setup.exchange.url}"
-    self._tell("joined", self.run, self._recorded)
+    self._send(messages.Joined(self.run, self._recorded))
     replaced = self._take_first_leaves(self._recorded)
     self.replaced = any([replaced, *self._answers()])
     self._end_turn()
@@ -247,7 +248,7 @@ class First(Role):
     self._make_tree(replicated)
     self._ties = Ties(ties.shared(self.leaves, self.tree.merged))
     facts = replicated, self._ties.groups, self._description()
-    self._tell("run", config.to_dict(), *facts)
+    self._send(messages.Join(config.to_dict(), *facts))
     self._answers()
     tensors = self._tensors()
     layout = loading.lay_out(config, tensors)
@@ -259,7 +260,7 @@ class First(Role):
       if self.hosts is None:
         initial.save_values(tensors, cache)
       else:
-        gather = Gather(self.hosts, 0, tensors)
+        gather = Gather(self.hosts, None, tensors)
         initial.save_values(gather.tree, cache, gather)
     return tensors
 
@@ -270,13 +271,15 @@ class First(Role):
   def _end_turn(self) -> None:
     self.over = self._life.over
     self.round, self.tokens = self._life.position
-    self._tell("turn", self.over, self.round, self.tokens, self.replaced)
+    self._send(
+      messages.ResumeLoop(self.over, self.round, self.tokens, self.replaced)
+    )
 
   def step(
     self, leaves: Leaves, tokens: int, metrics: dict[str, float]
   ) -> None:
     """See `Role`."""
-    self._tell("step")
+    self._send(messages.StepTaken())
     self._hand_in(leaves, tokens, metrics)
     self._life.step()
     self.leaves = self._compute.leaves
@@ -290,13 +293,13 @@ class First(Role):
 
   def leave(self, reason: str) -> None:
     """See `Role`."""
-    self._tell("close island")
+    self._send(messages.Leave())
     self._answers()
     self._life.leave(reason)
     self.over = self._life.over
     self._life.await_merges()
     self._let_go()
-    self._tell("left", self.over)
+    self._send(messages.Left(self.over))
     self._take_newest()
     self._part()
     life.write_report(self._setup)
@@ -326,7 +329,7 @@ class First(Role):
     assembly = blocks.Assembly(plan.slots)
     sink = Scatter(self.hosts, assembly) if self.hosts else assembly
     fragment_bytes.write(self._compute.model.layout, data, sink)
-    self._tell("newest", self.round, self.tokens, groups)
+    self._send(messages.NewestParams(self.round, self.tokens, groups))
     self._take_assembled(plan, assembly, groups)
 
   @contextlib.contextmanager
@@ -357,28 +360,28 @@ class First(Role):
     with self._opened():
       exchange = self._setup.exchange
       mean = average_lib.mean(exchange, digest, self.learner, values, rounds)
-      if self.hosts is not None:
-        self.hosts.tell("average", digest, blobs=[mean.tobytes()])
+      self._send(messages.Average(digest, [mean.tobytes()]))
     return mean
 
 
-class Other(Role):
+class FollowerRole(Role):
   """A process that follows the first one."""
 
   hosts: Hosts
-  _follower: Follower | None = None
+  _follower: LoopFollower | None = None
 
-  def _until(self, *words: str) -> hosts_lib.Line:
+  def _until(self, kind: type[messages.R]) -> messages.R:
+    """Follows the leader up to its loop's next call, which must be this."""
     if self._follower is None:
-      return expect(self.hosts.next(), *words)
-    return self._follower.until(*words)
+      return expect(self.hosts.receive(), kind)
+    return expect(self._follower.follow(), kind)
 
   def start(self) -> None:
     """See `Role`."""
-    config, replicated, groups, theirs = self._until("run").values
-    self.config = config_lib.from_dict(config)
-    self._make_tree(replicated)
-    self._ties = Ties(map(tuple, groups))
+    join = self._until(messages.Join)
+    self.config, theirs = config_lib.from_dict(join.config), join.description
+    self._make_tree(join.replicated)
+    self._ties = Ties(join.ties)
     for what, ours in self._description().items():
       if ours != theirs[what]:
         raise ConfigError(
@@ -387,36 +390,41 @@ class Other(Role):
         )
     self.hosts.say(None)
     tensors = self._tensors()
-    while (line := self._until("learner", "gather")).what == "gather":
-      send_shares(self.hosts, tensors, line.values[1])
-    learner, config = line.values
-    self.learner, self.config = learner, config_lib.from_dict(config)
+    while isinstance(message := self.hosts.receive(), messages.ReadBlocks):
+      send_shares(self.hosts, tensors, message.wanted)
+    start = expect(message, messages.StartLearner)
+    self.learner = learner = start.learner
+    self.config = config_lib.from_dict(start.config)
     self._make_compute(learner, tensors)
-    self._follower = Follower(self.hosts, self._compute, learner)
-    self.run, recorded = self._until("joined").values
-    self.hosts.say(self._take_first_leaves(list(map(tuple, recorded))))
+    self._follower = LoopFollower(self.hosts, self._compute, learner)
+    joined = self._until(messages.Joined)
+    self.run = joined.run
+    self.hosts.say(self._take_first_leaves(joined.ties))
     self._end_turn()
 
   def _end_turn(self) -> None:
-    values = self._until("turn").values
-    self.over, self.round, self.tokens, self.replaced = values
+    turn = self._until(messages.ResumeLoop)
+    self.over, self.replaced = turn.over, turn.replaced
+    self.round, self.tokens = turn.round, turn.tokens
 
   def step(
     self, leaves: Leaves, tokens: int, metrics: dict[str, float]
   ) -> None:
     """See `Role`."""
     assert self._follower is not None
-    self._until("step")
+    self._until(messages.StepTaken)
     self._hand_in(leaves, tokens, metrics)
-    self._follower.finish(self._compute.turn)
+    arrays = self._follower.arrays
+    assert isinstance(arrays, LoopArrays)
+    arrays.finish(self._compute.turn)
     self._end_turn()
     self.leaves = self._compute.leaves
 
   def leave(self, reason: str) -> None:
     """See `Role`."""
-    self._until("close island")
+    self._until(messages.Leave)
     self.hosts.say(None)
-    (self.over,) = self._until("left").values
+    self.over = self._until(messages.Left).over
     self._let_go()
     self._take_newest()
     self._part()
@@ -435,11 +443,13 @@ class Other(Role):
   def _take_newest(self) -> None:
     plan = self._plan()
     assembly = blocks.Assembly(plan.slots)
-    while (line := self._until("newest", "block")).what == "block":
-      slot, box = line.values
-      assembly.write_share(slot, tuple(map(tuple, box)), line.blobs)
-    self.round, self.tokens, groups = line.values
-    self._take_assembled(plan, assembly, list(map(tuple, groups)))
+    # A download that outlives the learner may still ask for anchors.
+    while isinstance(message := self.hosts.receive(), messages.Command):
+      if isinstance(message, messages.WriteBlock):
+        assembly.write_share(message.slot, message.box, message.blobs)
+    newest = expect(message, messages.NewestParams)
+    self.round, self.tokens = newest.round, newest.tokens
+    self._take_assembled(plan, assembly, newest.ties)
 
   def await_end(self, timeout_s: float | None) -> None:
     """See `Role`."""
@@ -449,10 +459,10 @@ class Other(Role):
   def average(self, digest: str, values: np.ndarray) -> np.ndarray:
     """See `Role`."""
     with contextlib.nullcontext() if self._follower else self._meeting():
-      line = self._until("average")
-      if line.values != (digest,):
+      average = self._until(messages.Average)
+      if average.digest != digest:
         raise ValueError(
           "this process and process 0 passed different states to be averaged. "
           "Pass the same structure and shapes in all processes."
         )
-    return np.frombuffer(line.blobs[0], values.dtype)
+    return np.frombuffer(average.blobs[0], values.dtype)

@@ -78,8 +78,8 @@ def test_every_bit_of_a_piece_is_moved(mesh, spec, shape, axis, width, shards):
 def test_rows_that_blocks_do_not_divide_keep_their_bytes(name, rounding, capfd):
   options = CodecConfig(block_size=16, rounding=rounding)
   codec = codecs.make_codec(name, options, True)
-  shapes = (6, 32, 5), (2, 6, 32, 3), (8, 7)
-  specs = P(None, "a"), P(None, None, "a"), P("a")
+  shapes = (6, 32, 5), (2, 6, 32, 3), (2, 32, 4, 3), (8, 7)
+  specs = P(None, "a"), P(None, None, "a"), P(None, "a", "b", None), P("a")
   where = tuple(sharding((8, 1), spec) for spec in specs)
   random, words = np.random.default_rng(0), np.arange(5, dtype=np.uint32)
   trees = [

@@ -2,7 +2,7 @@
 
 Run it in each process of an island of two devices, with a folder, where to
 meet (or nothing), the number of processes and this one's number. Memory is
-in copies of the model, and includes the versions that the host holds.
+in copies of the model.
 """
 
 import contextlib
@@ -22,6 +22,7 @@ from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.loading import Model, lay_out, make_codec
 from ddiloco.engine.ports import Item, run_calls
 from ddiloco.live import island, led
+from ddiloco.live._hosts import messages
 from ddiloco.live.checkpoint import Checkpoints
 from ddiloco.protocol import learner, wire
 from ddiloco.protocol.learner_types import Encode, Joined, Step
@@ -138,8 +139,6 @@ def lead(compute, folder):
   with peak("join"):
     arrays, refs, params = join(compute.fresh(0))
   found["held"] = versions(arrays)
-  if isinstance(compute, led.LedCompute):
-    assert all(arrays.held(p).tensors is params[p] for p in range(FRAGMENTS))
   del params
   arrays.step(Step(1, 0, 0, 0))
   arrays.encode(Encode(8, 1, (Contribution(0, 7, 1, 1),), 0, 0, 1, 1))
@@ -148,7 +147,7 @@ def lead(compute, folder):
   next(travel.chunks(copy))  # one that is given up must leave nothing behind
   with peak("give"):
     gift = write(travel, copy, travel.num_bytes)
-  del arrays, copy  # a life that starts holds no versions
+  del arrays, copy
   with peak("receive"):
     into = compute.state_receiver(0)
     run_calls(parts_lib.read(name, gift, into.feed), Files())
@@ -182,18 +181,18 @@ def lead(compute, folder):
 
 def follow(joined, compute):
   """What another process does; returns the copies it got for each purpose."""
-  received, take, now = {}, joined.next, [None]
+  received, take, now = {}, joined.receive, [None]
 
   def counting():
-    line = take()
-    if line.what == "begin" and line.values[0] == "expect":
-      now[0] = line.values[1][0]
+    message = take()
+    if isinstance(message, messages.Expect):
+      now[0] = type(message).__name__
       received[now[0]] = 0
-    elif line.blobs:
-      received[now[0]] += sum(map(len, line.blobs)) / COPY_BYTES
-    return line
+    elif isinstance(message, messages.WriteBlock):
+      received[now[0]] += sum(map(len, message.blobs)) / COPY_BYTES
+    return message
 
-  joined.next = counting
+  joined.receive = counting
   led.Follower(joined, compute, 0).run()
   return received
 
