@@ -1,0 +1,71 @@
+"""The language model, with steps that end when an accelerator's would.
+
+Each process notes when it dispatched a step, and when that step ended.
+"""
+
+import pathlib
+import time
+from typing import Any
+
+import jax
+import numpy as np
+
+from ddiloco.config import Config
+from ddiloco.lm import program
+from ddiloco.lm.data import Batch
+from ddiloco.lm.train_step import State
+
+STEP_S = 0.25
+
+
+class _LateLoss:
+  """A step's loss that is not ready before a given time."""
+
+  def __init__(self, loss: jax.Array, ready_s: float):
+    self._loss, self._ready_s = loss, ready_s
+
+  def block_until_ready(self) -> "_LateLoss":
+    self._loss.block_until_ready()
+    time.sleep(max(self._ready_s - time.monotonic(), 0.0))
+    return self
+
+  def __float__(self) -> float:
+    return float(self._loss)
+
+
+class _Paced:
+  def __init__(self, model: program.LanguageModel, file: pathlib.Path):
+    self._model, self._file = model, file
+
+  def __getattr__(self, name: str) -> Any:
+    return getattr(self._model, name)
+
+  def evaluate(self, params: Any) -> dict[str, float | str]:
+    return self._model.evaluate(params)
+
+  def step(
+    self, state: State, batch: Batch, clock: int
+  ) -> tuple[State, dict[str, Any]]:
+    called_s = time.monotonic()
+    state, metrics = self._model.step(state, batch, clock)
+    dispatched_s = time.monotonic()
+    ready_s = dispatched_s + STEP_S
+    with self._file.open("a") as file:
+      print(called_s, dispatched_s, ready_s, time.thread_time(), file=file)
+    return state, {**metrics, "loss": _LateLoss(metrics["loss"], ready_s)}
+
+
+def build(config: Config, learner: int | None, *, cache_dir: str) -> _Paced:
+  """The program, which writes its times into the cache folder."""
+  file = pathlib.Path(cache_dir, f"step_times.{jax.process_index()}.txt")
+  return _Paced(program.build(config, learner, cache_dir=cache_dir), file)
+
+
+def read_times(workdir: pathlib.Path) -> np.ndarray:
+  """The noted times in seconds, [4, steps, processes].
+
+  They are when a step was called, dispatched and ended, and the CPU time of the
+  dispatching thread until then.
+  """
+  files = sorted(workdir.rglob("step_times.*.txt"))
+  return np.stack([np.loadtxt(file) for file in files]).T
