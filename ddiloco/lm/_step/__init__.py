@@ -3,5 +3,5 @@
 They are the cross entropy of a large vocabulary, gradient accumulation, and
 Muon on sharded parameters.
 
-Within its layer, it may import `data` and `model`.
+Within its layer, it may import `_tokens` and `model`.
 """

@@ -61,12 +61,15 @@ def _orthogonalize_tree(
   tree: Tree, dimensions: Tree, shardings: Tree, eps: float
 ) -> Tree:
   """Layers that are separate tensors are distributed together."""
-  leaves, structure = jax.tree.flatten_with_path(tree)
+  axes_of = dict(
+    jax.tree.leaves_with_path(
+      dimensions, is_leaf=lambda x: isinstance(x, MuonDimensionNumbers)
+    )
+  )
   sharding_of = dict(jax.tree.leaves_with_path(shardings))
   groups: dict[_Kind, dict[jax.tree_util.KeyPath, jax.Array]] = {}
-  numbers = structure.flatten_up_to(dimensions)
-  for (path, x), axes in zip(leaves, numbers, strict=True):
-    kind = _Kind(str(path[-1]), x.shape, sharding_of[path], axes)
+  for path, x in jax.tree.leaves_with_path(tree):
+    kind = _Kind(str(path[-1]), x.shape, sharding_of[path], axes_of[path])
     groups.setdefault(kind, {})[path] = x
   results: dict[jax.tree_util.KeyPath, jax.Array] = {}
   for kind, group in groups.items():
@@ -77,7 +80,7 @@ def _orthogonalize_tree(
       out_specs=kind.sharding.spec,
     )
     results.update(zip(group, orthogonalize(*group.values()), strict=True))
-  return structure.unflatten([results[path] for path, _ in leaves])
+  return jax.tree.map_with_path(lambda path, _: results[path], tree)
 
 
 def _orthogonalize_shards(
