@@ -277,9 +277,10 @@ class DataClaimer:
     order = records.read_record(DataOrder, item)
     if order is not None and order.run_id != run_id:
       order = None
-    if self.known is not None:
-      lost = order is None or order.serial < self.known.serial
-      return self.known if lost else order
+    if self.known is not None and (
+      order is None or order.serial < self.known.serial
+    ):
+      return self.known
     if order is not None:
       return order
     if item is not None:
