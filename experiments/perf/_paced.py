@@ -22,11 +22,13 @@ class _LateLoss:
   """A step's loss that is not ready before a given time."""
 
   def __init__(self, loss: jax.Array, ready_s: float):
-    self._loss, self._ready_s = loss, ready_s
+    self._loss, self.ready_s = loss, ready_s
 
   def block_until_ready(self) -> "_LateLoss":
     self._loss.block_until_ready()
-    time.sleep(max(self._ready_s - time.monotonic(), 0.0))
+    now_s = time.monotonic()
+    self.ready_s = max(self.ready_s, now_s)  # The real step may take longer.
+    time.sleep(self.ready_s - now_s)
     return self
 
   def __float__(self) -> float:
@@ -36,6 +38,7 @@ class _LateLoss:
 class _Paced:
   def __init__(self, model: program.LanguageModel, file: pathlib.Path):
     self._model, self._file = model, file
+    self._loss: _LateLoss | None = None
 
   def __getattr__(self, name: str) -> Any:
     return getattr(self._model, name)
@@ -49,10 +52,11 @@ class _Paced:
     called_s = time.monotonic()
     state, metrics = self._model.step(state, batch, clock)
     dispatched_s = time.monotonic()
-    ready_s = dispatched_s + STEP_S
+    ended_s = self._loss.ready_s if self._loss else called_s
+    self._loss = _LateLoss(metrics["loss"], dispatched_s + STEP_S)
     with self._file.open("a") as file:
-      print(called_s, dispatched_s, ready_s, time.thread_time(), file=file)
-    return state, {**metrics, "loss": _LateLoss(metrics["loss"], ready_s)}
+      print(ended_s, called_s, dispatched_s, time.thread_time(), file=file)
+    return state, {**metrics, "loss": self._loss}
 
 
 def build(config: Config, learner: int | None, *, cache_dir: str) -> _Paced:
@@ -64,8 +68,8 @@ def build(config: Config, learner: int | None, *, cache_dir: str) -> _Paced:
 def read_times(workdir: pathlib.Path) -> np.ndarray:
   """The noted times in seconds, [4, steps, processes].
 
-  They are when a step was called, dispatched and ended, and the CPU time of the
-  dispatching thread until then.
+  They are when the previous step ended, when this one was called and
+  dispatched, and the CPU time of the dispatching thread until then.
   """
   files = sorted(workdir.rglob("step_times.*.txt"))
   return np.stack([np.loadtxt(file) for file in files]).T

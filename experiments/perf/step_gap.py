@@ -67,10 +67,10 @@ def _run(workdir: pathlib.Path, hosts: int) -> None:
 def measure(folder: pathlib.Path) -> Iterator[Target]:
   """The gaps between a run's last steps."""
   _run(folder / "run", _HOSTS.value)
-  times_ms = 1e3 * _paced.read_times(folder)[:, -_MEASURED_STEPS - 1 :]
-  called, dispatched, ended, cpu = times_ms
-  gaps = dispatched[1:].max(1) - ended[:-1, 0]
-  until_called = called[1:].max(1) - ended[:-1, 0]
+  times_ms = 1e3 * _paced.read_times(folder)[:, -_MEASURED_STEPS:]
+  ended, called, dispatched, cpu = times_ms
+  gaps = dispatched.max(1) - ended[:, 0]
+  until_called = called.max(1) - ended[:, 0]
   yield Target("processes", called.shape[1])
   yield Target("mean gap, ms", gaps.mean())
   yield Target("of that, before the step is called, ms", until_called.mean())
