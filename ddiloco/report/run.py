@@ -22,7 +22,7 @@ from ddiloco.report import workdir as workdir_lib
 from ddiloco.report._reading import format4, stored_tapes
 from ddiloco.report._reading.bounds import Window
 from ddiloco.report.lives import LearnerLife, Life, SyncerLife, SyncerRecords
-from ddiloco.report.tapes import Exchange, TapeReader, _open_all
+from ddiloco.report.tapes import Exchange, TapeReader, open_all
 from ddiloco.report.workdir import Session, merges
 from ddiloco.types import Status
 
@@ -112,10 +112,13 @@ class Run:
 
 def load(exchange: Exchange, workdir: pathlib.Path) -> Run:
   """Reads a whole run, however long it is; `NoRun` if there is none."""
-  return _load(exchange, workdir, _reading_all(exchange))
+  return load_with(exchange, workdir, make_full_reader(exchange))
 
 
-def _start(exchange: Exchange, workdir: pathlib.Path) -> tuple[Commit, Config]:
+def read_start(
+  exchange: Exchange, workdir: pathlib.Path
+) -> tuple[Commit, Config]:
+  """Commit 0 and the config that the run began with; raises `NoRun`."""
   first = read_first(exchange, workdir)
   try:
     config = config_lib.from_dict(json.loads(first.genesis.config))
@@ -127,22 +130,24 @@ def _start(exchange: Exchange, workdir: pathlib.Path) -> tuple[Commit, Config]:
   return first, config
 
 
-def _first_round(first: Commit) -> int:
+def get_first_round(first: Commit) -> int:
   """The round that a run began at: 0, unless it was restored."""
   return first.genesis.origin.round if first.genesis.origin else 0
 
 
-def _has_arrays(first: Commit) -> bool:
+def has_arrays(first: Commit) -> bool:
+  """Whether the run trains a model, and not only the protocol."""
   return first.genesis.has_arrays
 
 
-def _load(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
+def load_with(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
+  """Reads a run, taking its lives from `read`."""
   warnings: list[str] = []
-  first, config = _start(exchange, workdir)
+  first, config = read_start(exchange, workdir)
   # What answers hold is no matter here.
   rules = make_rules(config, run_id=first.run_id, layout="", answer_bytes=())
   sessions = workdir_lib.read_sessions(workdir, warnings)
-  syncer, learners = read(rules, _first_round(first), sessions, warnings)
+  syncer, learners = read(rules, get_first_round(first), sessions, warnings)
   lives = [*syncer.lives, *itertools.chain(*learners.values())]
   sessions = sessions or _sessions_of_tapes(lives)
   for life in lives:
@@ -209,7 +214,7 @@ def read_first(exchange: Exchange, where: pathlib.Path | str) -> Commit:
 # --- Tapes and commits ------------------------------------------------------
 
 
-def _reading_all(
+def make_full_reader(
   exchange: Exchange,
   opened: Sequence[TapeReader] | None = None,
   said: Sequence[str] = (),
@@ -219,16 +224,16 @@ def _reading_all(
   def read(
     rules: Rules, since: int, sessions: list[Session], warnings: list[str]
   ) -> _Lives:
-    readers = _open_all(exchange, warnings) if opened is None else opened
-    syncer, learners = _lives_of(readers, rules, sessions, warnings)
+    readers = open_all(exchange, warnings) if opened is None else opened
+    syncer, learners = read_lives(readers, rules, sessions, warnings)
     warnings += said
-    _read_commits(exchange, syncer, warnings, since, Window())
+    read_commits(exchange, syncer, warnings, since, Window())
     return syncer, learners
 
   return read
 
 
-def _lives_of(
+def read_lives(
   readers: Iterable[TapeReader],
   rules: Rules,
   sessions: list[Session],
@@ -236,6 +241,7 @@ def _lives_of(
   syncer_life: type[SyncerLife] = SyncerLife,
   learner_life: type[LearnerLife] = LearnerLife,
 ) -> _Lives:
+  """The lives of the syncer and of each learner on these tapes."""
   syncer, learners = SyncerRecords(rules), {}
   processes = [p for session in sessions for p in session.processes]
   completion = format4.Completion(rules)
@@ -255,7 +261,9 @@ def _lives_of(
   return syncer, learners
 
 
-def _newest_round(exchange: Exchange, schedule: Schedule, known: int) -> int:
+def find_newest_round(
+  exchange: Exchange, schedule: Schedule, known: int
+) -> int:
   """The newest commit's round, searched from one that is known to be there."""
   search = search_lib.newest_round(schedule, known)
   rounds = next(search)
@@ -270,7 +278,7 @@ def _newest_round(exchange: Exchange, schedule: Schedule, known: int) -> int:
       return stop.value
 
 
-def _read_commits(
+def read_commits(
   exchange: Exchange,
   syncer: SyncerRecords,
   warnings: list[str],
@@ -280,7 +288,7 @@ def _read_commits(
   """Fills in what no tape tells; round `known` is committed."""
   schedule = syncer.rules.schedule
   known = max(known, syncer.committed)
-  syncer.committed = _newest_round(exchange, schedule, known)
+  syncer.committed = find_newest_round(exchange, schedule, known)
 
   def read(rounds: list[int]) -> list[bytes | None]:
     stored = stored_tapes.read_all(exchange, map(keys.commit, rounds))

@@ -123,7 +123,7 @@ class ReopenedTape(TapeReader):
     self.warnings = []
 
 
-def _open_all(exchange: Exchange, warnings: list[str]) -> list[TapeReader]:
+def open_all(exchange: Exchange, warnings: list[str]) -> list[TapeReader]:
   """A reader for every tape that has a header, opened in parallel."""
   readers = stored_tapes.in_parallel(
     lambda life: TapeReader(exchange, life, []), find_lives(exchange)

@@ -8,7 +8,7 @@ from ddiloco.report._windows.scope import Scope
 from ddiloco.report.charts import Figure
 from ddiloco.report.formats import count, duration, learner_count, percent
 from ddiloco.report.page import Section
-from ddiloco.report.run import _first_round, _has_arrays
+from ddiloco.report.run import get_first_round, has_arrays
 from ddiloco.types import SECOND_NS
 
 # The keys of summary.json whose values depend on the rounds that are covered.
@@ -26,7 +26,7 @@ def summary(scope: Scope, of_window: dict[str, Any]) -> dict[str, Any]:
   """
   run, newest = scope.run, of_window["rounds"]
   assert run.window is not None
-  first = max(run.window.first, _first_round(run.first) + 1)
+  first = max(run.window.first, get_first_round(run.first) + 1)
   last = newest if run.window.last is None else run.window.last
   window = {"first_round": first, "last_round": last}
   window |= {key: of_window[key] for key in _FIGURES}
@@ -61,7 +61,7 @@ def _in_brief(figures: dict[str, Any], tokens: int | None = None) -> str:
 
 def sections(scope: Scope) -> list[Section]:
   """The sections of the page that show the whole run."""
-  if not _has_arrays(scope.run.first):
+  if not has_arrays(scope.run.first):
     return []
   text = (
     "Above: each learner's mean training loss, where the event logs have "

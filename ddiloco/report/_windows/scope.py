@@ -15,13 +15,13 @@ from ddiloco.report._windows.excerpts import Excerpt
 from ddiloco.report.accounting import Accounting, account
 from ddiloco.report.run import (
   Run,
-  _first_round,
-  _load,
-  _newest_round,
-  _reading_all,
-  _start,
+  find_newest_round,
+  get_first_round,
+  load_with,
+  make_full_reader,
+  read_start,
 )
-from ddiloco.report.tapes import Exchange, TapeReader, _open_all
+from ddiloco.report.tapes import Exchange, TapeReader, open_all
 
 # Segments. A report reads a run whole if it has no more than the first number,
 # and else a window of half as many. Status reads at most the second number.
@@ -44,11 +44,11 @@ class _Survey:
 
   def __init__(self, exchange: Exchange, workdir: pathlib.Path):
     self.exchange, self.workdir = exchange, workdir
-    first, config = _start(exchange, workdir)
+    first, config = read_start(exchange, workdir)
     self.schedule: Schedule = make_schedule(config.sync)
-    self.since = _first_round(first)
+    self.since = get_first_round(first)
     self.warnings: list[str] = []
-    self.readers: Sequence[TapeReader] = _open_all(exchange, self.warnings)
+    self.readers: Sequence[TapeReader] = open_all(exchange, self.warnings)
     self.segments = sum(len(reader.life.segments) for reader in self.readers)
     self.unpacked = whole_lib.unpacked_segments(self.readers)
 
@@ -58,11 +58,13 @@ class _Survey:
 
   def newest_round(self) -> int:
     told = (excerpt.ending.round or 0 for excerpt in self.excerpts)
-    return _newest_round(self.exchange, self.schedule, max([self.since, *told]))
+    return find_newest_round(
+      self.exchange, self.schedule, max([self.since, *told])
+    )
 
   def everything(self) -> Scope:
-    read = _reading_all(self.exchange, self.readers, self.warnings)
-    run = _load(self.exchange, self.workdir, read)
+    read = make_full_reader(self.exchange, self.readers, self.warnings)
+    run = load_with(self.exchange, self.workdir, read)
     return Scope(run, account(run))
 
   def totals(self) -> whole_lib.Whole:

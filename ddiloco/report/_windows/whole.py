@@ -17,7 +17,13 @@ from ddiloco.protocol.rules import Rules
 from ddiloco.report._reading import stored_tapes
 from ddiloco.report.accounting import Accounting, account
 from ddiloco.report.lives import LearnerLife, SyncerLife, SyncerRecords
-from ddiloco.report.run import Run, _has_arrays, _lives_of, _load, _newest_round
+from ddiloco.report.run import (
+  Run,
+  find_newest_round,
+  has_arrays,
+  load_with,
+  read_lives,
+)
 from ddiloco.report.tapes import Exchange, ReopenedTape, TapeReader
 from ddiloco.report.workdir import Process, Session
 from ddiloco.types import SECOND_NS
@@ -143,7 +149,7 @@ class Whole:
     """Whether the totals tell the traffic; tapes of format 4 do not."""
     lives = itertools.chain(*map(self._lives, self.run.learners))
     recorded = all(life.reader.header.format != 4 for life in lives)
-    return recorded and _has_arrays(self.run.first)
+    return recorded and has_arrays(self.run.first)
 
   def figures(self) -> dict[str, Any]:
     """The keys of summary.json that add up over a run; None: they do not."""
@@ -246,7 +252,7 @@ def load(
     rules: Rules, since: int, sessions: list[Session], warnings: list[str]
   ) -> tuple[SyncerRecords, dict[int, list[LearnerLife]]]:
     summed = stored_tapes.in_parallel(_Summed, readers)
-    syncer, learners = _lives_of(
+    syncer, learners = read_lives(
       summed, rules, sessions, warnings, _Syncer, _Learner
     )
     for lives in learners.values():
@@ -258,8 +264,8 @@ def load(
         joined_ns = min(joined_ns or life.joined_ns, life.joined_ns)
     warnings += (line for reader in summed for line in reader.warnings)
     known = max(since, syncer.committed)
-    syncer.committed = _newest_round(exchange, rules.schedule, known)
+    syncer.committed = find_newest_round(exchange, rules.schedule, known)
     return syncer, learners
 
-  run = _load(exchange, workdir, read)
+  run = load_with(exchange, workdir, read)
   return Whole(run, account(run))

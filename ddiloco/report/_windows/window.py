@@ -24,7 +24,7 @@ from ddiloco.report._reading.bounds import ALWAYS, Bounds, Window
 from ddiloco.report._windows.excerpts import Excerpt
 from ddiloco.report.accounting import Accounting
 from ddiloco.report.lives import LearnerLife, Life, SyncerLife, SyncerRecords
-from ddiloco.report.run import Run, _lives_of, _load, _read_commits
+from ddiloco.report.run import Run, load_with, read_commits, read_lives
 from ddiloco.report.tapes import Exchange, TapeReader
 from ddiloco.report.workdir import Process, Session
 
@@ -201,15 +201,15 @@ def read(
   def read_tapes(
     rules: Rules, since: int, sessions: list[Session], warnings: list[str]
   ) -> tuple[SyncerRecords, dict[int, list[LearnerLife]]]:
-    syncer, learners = _lives_of(
+    syncer, learners = read_lives(
       excerpts, rules, sessions, warnings, _Syncer, _Learner
     )
     warnings += dict.fromkeys(x for each in excerpts for x in each.warnings)
     known = max([since, *(each.ending.round or 0 for each in excerpts)])
-    _read_commits(exchange, syncer, warnings, known, window)
+    read_commits(exchange, syncer, warnings, known, window)
     return syncer, learners
 
-  return _load(exchange, workdir, read_tapes)
+  return load_with(exchange, workdir, read_tapes)
 
 
 def read_too_little(run: Run, window: Window) -> list[str]:
