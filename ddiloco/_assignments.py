@@ -17,7 +17,8 @@ from typing import Any
 
 from ml_collections import ConfigDict, FieldReference, FrozenConfigDict
 
-from ddiloco.config import Config, _recipe, _recipe_rule
+from ddiloco.config import Config
+from ddiloco.config._recipe import resolve, rule
 
 _KEEPS = "recipe_keeps"
 # An attribute of a group. Its own __setattr__ would make a key of it.
@@ -25,7 +26,7 @@ _LINK = "_ddiloco_link"
 # All keys of each group in which the recipe chooses some.
 _GROUPS = {
   name: tuple(x.name for x in dataclasses.fields(getattr(Config(), name)))
-  for name in sorted({key.partition(".")[0] for key in _recipe_rule.KEYS})
+  for name in sorted({key.partition(".")[0] for key in rule.KEYS})
 }
 _set_untracked = ConfigDict.__setitem__
 
@@ -114,7 +115,7 @@ def _record(part: ConfigDict, key: str) -> None:
     _update_keeps(part, add=[key])  # for `set_default_recipe`
   for name in _GROUPS:
     dotted = f"{name}.{key}"
-    if dotted in _recipe_rule.KEYS and _is_whole_group(name, part):
+    if dotted in rule.KEYS and _is_whole_group(name, part):
       link = _get_link(part)
       link.assigned.add(dotted)
       for config in link.configs:
@@ -197,13 +198,13 @@ def set_default_recipe(config: ConfigDict, recipe: str) -> None:
 
 def set_fallbacks(config: ConfigDict, values: Mapping[str, Any]) -> None:
   """Sets dotted keys to values that the recipe may replace."""
-  fallbacks = dict(config.get(_recipe.FALLBACKS, ()))
+  fallbacks = dict(config.get(resolve.FALLBACKS, ()))
   for key, value in values.items():
     group, _, name = key.partition(".")
     _set_untracked(config[group], name, value)
     fallbacks[key] = config[group][name]
   with config.unlocked(), config.ignore_type():  # JSON makes a list of them.
-    config[_recipe.FALLBACKS] = tuple(fallbacks.items())
+    config[resolve.FALLBACKS] = tuple(fallbacks.items())
 
 
 def prepare(config: object, module: object, recipe: str | None = None) -> None:

@@ -35,7 +35,8 @@ from typing import Any, NamedTuple
 from absl import flags
 
 from ddiloco import _config_flag, _shipped, configs
-from ddiloco.config import Config, ConfigError, _recipe, from_dict
+from ddiloco.config import Config, ConfigError, from_dict
+from ddiloco.config._recipe import resolve
 from ddiloco.engine.version import code_version
 from ddiloco.live import children
 from ddiloco.lm import weights
@@ -419,7 +420,7 @@ def _measure(
   if run.seconds:
     facts["budget"] = _budget(workdir, run)
     arguments = _with_budget(arguments, facts["budget"])
-  if chosen := _recipe.choices(_resolved(arguments)):
+  if chosen := resolve.choices(_resolved(arguments)):
     facts["recipe"] = chosen
   if run.then:
     first, start = workdir / "before", workdir / "start"

@@ -13,11 +13,11 @@ from ddiloco import _config_flag, _flag_spelling, configs
 from ddiloco.config import (
   Config,
   ConfigError,
-  _recipe,
   from_dict,
   learner_value,
   with_threads,
 )
+from ddiloco.config._recipe import resolve
 from ddiloco.engine.ports import ExchangeError
 from ddiloco.engine.records import read_record
 from ddiloco.engine.sealing import RunKey, SealedExchange
@@ -260,18 +260,18 @@ def with_recipe_for(learners: int, config: Config) -> Config:
   """
   if config.recipe == "none" or CONFIG.value is None:
     return config
-  values = _recipe.reopened(config.with_keys("learners", count=learners))
+  values = resolve.reopened(config.with_keys("learners", count=learners))
   try:
     planned = from_dict(values)
   except ConfigError:  # The planner says why these learners cannot work.
     planned = config
   print_recipe(planned)
-  return _recipe.kept(config, planned)
+  return resolve.kept(config, planned)
 
 
 def print_recipe(config: Config) -> None:
   """Says what the recipe chose for a new run, if the config uses it."""
-  if text := _recipe.described(config):
+  if text := resolve.described(config):
     print(text, file=sys.stderr, flush=True)
 
 

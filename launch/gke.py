@@ -22,7 +22,8 @@ from absl import flags
 from ddiloco import _config_flag
 from ddiloco._cloud import bundle, fit, gcloud, placement, sizing
 from ddiloco._cloud import jobs as jobs_lib
-from ddiloco.config import Config, ConfigError, _recipe
+from ddiloco.config import Config, ConfigError
+from ddiloco.config._recipe import resolve
 from ddiloco.planning import chips
 
 from . import command, common
@@ -194,7 +195,7 @@ def _secret() -> str:
 
 def _recipe_note() -> str:
   """What the recipe chooses if the run is new, as comments for a shell."""
-  lines = _recipe.described(common.any_config()).splitlines()
+  lines = resolve.described(common.any_config()).splitlines()
   return "".join(f"# {line}\n" for line in lines)
 
 

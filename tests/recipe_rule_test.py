@@ -5,7 +5,8 @@ import pathlib
 import pytest
 
 from ddiloco import configs
-from ddiloco.config import _recipe, from_dict
+from ddiloco.config import from_dict
+from ddiloco.config._recipe import resolve
 
 SETTINGS = pathlib.Path(__file__).parents[1] / "docs/how-to/settings.md"
 
@@ -17,7 +18,7 @@ def resolved(name, keys=()):
 
 
 def test_the_manual_shows_what_the_quickstart_prints():
-  for line in _recipe.described(resolved("quickstart")).splitlines():
+  for line in resolve.described(resolved("quickstart")).splitlines():
     assert f"    {line}\n" in SETTINGS.read_text("utf-8")
 
 
@@ -57,4 +58,4 @@ def test_the_flagship_has_momentum_and_the_usual_betas():
   ],
 )
 def test_what_was_not_measured_keeps_its_defaults(keys, chosen):
-  assert _recipe.choices(resolved("quickstart", keys)).keys() == chosen
+  assert resolve.choices(resolved("quickstart", keys)).keys() == chosen

@@ -15,17 +15,16 @@ from ddiloco.config import (
   OWN_LOOP,
   Config,
   ConfigError,
-  _recipe,
-  _recipe_rule,
   _steerable,
   algorithms,
   from_dict,
 )
+from ddiloco.config._recipe import resolve, rule
 from ddiloco.config.schema import flatten
 from experiments.quickstart import config as quickstart
 from experiments.study import config_of
 
-REAL_RULE = _recipe_rule.choose
+REAL_RULE = rule.choose
 CHOICES = {
   "outer.spectral": True,
   "outer.learning_rate": 0.25,
@@ -57,7 +56,7 @@ def asked(monkeypatch):
     momentum = facts.fixed.get("outer.momentum", CHOICES["outer.momentum"])
     return CHOICES | {"outer.learning_rate": 1 - momentum}
 
-  monkeypatch.setattr(_recipe_rule, "choose", choose)
+  monkeypatch.setattr(rule, "choose", choose)
   return seen
 
 
@@ -86,14 +85,14 @@ def file_with(folder, body):
 
 def test_the_choices_are_applied_and_recorded():
   config = make()
-  assert values_of(config) == _recipe.choices(config) == CHOICES
+  assert values_of(config) == resolve.choices(config) == CHOICES
   assert "outer.momentum=0.75 " in config.recipe_chose
 
 
 def test_without_the_recipe_the_rule_is_not_asked(asked):
   config = from_dict({"stop": {"rounds": 1}})
   assert values_of(config) == values_of(Config()) and not asked
-  assert config.recipe == "none" and not _recipe.described(config)
+  assert config.recipe == "none" and not resolve.described(config)
 
 
 @pytest.mark.parametrize("keys", [{}, {key: DEFAULTS[key] for key in CHOICES}])
@@ -118,7 +117,7 @@ def test_the_facts(asked):
     }
   )
   assert asked == [
-    _recipe_rule.Facts(
+    rule.Facts(
       learners=4,
       merges=20,
       interval_steps=50,
@@ -167,7 +166,7 @@ def test_a_key_at_its_default_wins_in_a_dict_and_as_a_flag(key):
     config_of(["--config=tests/sim/small.py", flag, AUTO]),
   ):
     assert values_of(config)[key] == DEFAULTS[key]
-    assert config.recipe_keeps == key and _recipe.choices(config)
+    assert config.recipe_keeps == key and resolve.choices(config)
 
 
 @pytest.mark.parametrize(
@@ -229,7 +228,7 @@ def keeps_of(config):
 @pytest.mark.parametrize("name", ["quickstart", "parity"])  # with fallbacks
 @pytest.mark.parametrize("how", COPIES)
 def test_a_copy_keeps_the_keys_that_were_set(how, name, monkeypatch):
-  monkeypatch.setattr(_recipe_rule, "choose", REAL_RULE)
+  monkeypatch.setattr(rule, "choose", REAL_RULE)
   config = configs.get(name)
   assert from_dict(COPIES[how](config).to_dict()).outer.spectral
   config.outer.spectral, config.outer.momentum = False, 0.0
@@ -320,8 +319,8 @@ def test_a_shipped_config_uses_the_recipe_unless_it_is_imported(name, tmp_path):
     given = f"--config={source}", *flags
     assert config_of([*given, "--config.recipe=none"]) == imported
     config = config_of(given)
-    assert bool(_recipe.choices(config)) == (base != "perf")
-    assert "your values" not in _recipe.described(config)
+    assert bool(resolve.choices(config)) == (base != "perf")
+    assert "your values" not in resolve.described(config)
 
 
 def test_a_file_can_turn_off_the_recipe_of_its_base(tmp_path):
@@ -367,7 +366,7 @@ def test_fallbacks_hold_only_where_the_recipe_chooses_nothing():
 )
 def test_choices_that_the_config_excludes_are_left_out(keys, left_out):
   config, plain = make(keys), values_of(make(keys, "none"))
-  assert CHOICES.keys() - _recipe.choices(config).keys() == left_out
+  assert CHOICES.keys() - resolve.choices(config).keys() == left_out
   assert values_of(config) == CHOICES | {key: plain[key] for key in left_out}
 
 
@@ -393,14 +392,14 @@ def test_a_bad_key_gets_its_usual_error(key, value):
 @pytest.mark.parametrize("rule", ["stand-in", "real"])
 def test_every_algorithm_takes_the_recipe(algorithm, rule, monkeypatch):
   if rule == "real":
-    monkeypatch.setattr(_recipe_rule, "choose", REAL_RULE)
+    monkeypatch.setattr(rule, "choose", REAL_RULE)
   config = config_of([f"--config=quickstart:{algorithm}", AUTO])
   assert rule == "real" or config.inner.b1 == CHOICES["inner.b1"]
-  assert config.recipe_chose and "your values" not in _recipe.described(config)
+  assert config.recipe_chose and "your values" not in resolve.described(config)
 
 
 def test_the_real_rule_gives_a_valid_config_at_any_size(monkeypatch):
-  monkeypatch.setattr(_recipe_rule, "choose", REAL_RULE)
+  monkeypatch.setattr(rule, "choose", REAL_RULE)
   others = [{}, {"init.path": "x"}, {"outer.momentum": 0.9999}]
   others.append({"program": OWN_LOOP, "stop.rounds": 0, "data.shards": 1000})
   for learners, rounds, keys in itertools.product(
@@ -412,7 +411,7 @@ def test_the_real_rule_gives_a_valid_config_at_any_size(monkeypatch):
 
 def test_what_is_printed():
   keys = {"outer.momentum": 0.0, "outer.schedule": "constant"}
-  assert _recipe.described(make(keys)).splitlines() == [
+  assert resolve.described(make(keys)).splitlines() == [
     "recipe=auto for pre-training, 3 learners, 1,536 tokens per step, H=24, "
     "tau=2, 2,400 steps, 100 merges per fragment",
     "  chose: outer.spectral=True outer.learning_rate=1.0 outer.warmup=2 "
@@ -424,12 +423,12 @@ def test_what_is_printed():
 
 def test_a_run_keeps_its_values_under_another_rule(monkeypatch):
   stored = make()
-  monkeypatch.setattr(_recipe_rule, "choose", lambda _: {"inner.b1": 0.1})
+  monkeypatch.setattr(rule, "choose", lambda _: {"inner.b1": 0.1})
   later = {"stop.rounds": 9000, "learners.count": 5}
-  kept = _recipe.kept(make(later), stored)
+  kept = resolve.kept(make(later), stored)
   assert values_of(kept) == CHOICES
   assert (kept.stop.rounds, kept.learners.count) == (9000, 5)
-  kept = _recipe.kept(make({"outer.learning_rate": 0.7}), stored)
+  kept = resolve.kept(make({"outer.learning_rate": 0.7}), stored)
   assert values_of(kept) == CHOICES | {"outer.learning_rate": 0.7}
 
 
@@ -437,7 +436,7 @@ def test_a_stored_run_cannot_give_a_function_or_other_keys():
   stored = make({"merge.embedding_rule": "theirs:rule", "live.metrics": "a:b"})
   stored = stored.with_keys("data", path="/theirs")
   record = f"{stored.recipe_chose} live.metrics=a:b data.path=/theirs"
-  kept = _recipe.kept(make(), dataclasses.replace(stored, recipe_chose=record))
+  kept = resolve.kept(make(), dataclasses.replace(stored, recipe_chose=record))
   assert kept.merge.embedding_rule == CHOICES["merge.embedding_rule"]
   assert (kept.live.metrics, kept.data.path) == ("", "")
 
@@ -445,10 +444,10 @@ def test_a_stored_run_cannot_give_a_function_or_other_keys():
 def test_an_edit_of_a_resolved_config_counts_as_set():
   stored = make()
   edited = stored.with_keys("outer", learning_rate=0.1)
-  assert _recipe.kept(edited, stored) == edited
+  assert resolve.kept(edited, stored) == edited
 
 
 def test_a_reopened_config_is_resolved_for_its_new_keys():
   config = make({"inner.b1": 0.9}).with_keys("snapshot", every_rounds=5)
   expected = make({"inner.b1": 0.9, "snapshot.every_rounds": 5})
-  assert from_dict(_recipe.reopened(config)) == expected
+  assert from_dict(resolve.reopened(config)) == expected

@@ -16,13 +16,8 @@ from ddiloco.chaos.kinds import Plan
 from ddiloco.chaos.proxy import Proxy, proxy_of
 from ddiloco.chaos.runner import ChaosRunner
 from ddiloco.chaos.stage import Stage
-from ddiloco.config import (
-  Config,
-  ConfigError,
-  StopConfig,
-  _recipe,
-  seconds_to_ns,
-)
+from ddiloco.config import Config, ConfigError, StopConfig, seconds_to_ns
+from ddiloco.config._recipe import resolve
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live import restore
 from ddiloco.live import workdir as workdir_lib
@@ -75,7 +70,7 @@ def _with_snapshots(config: Config) -> Config:
   """The config with snapshots, and without the choices that they exclude."""
   every = config.snapshot.every_rounds or _SNAPSHOTS_EVERY
   config = config.with_keys("snapshot", every_rounds=every)
-  return config_lib.from_dict(_recipe.reopened(config))
+  return config_lib.from_dict(resolve.reopened(config))
 
 
 def endless(config: Config) -> Config:

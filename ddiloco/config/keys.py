@@ -15,7 +15,8 @@ import typing
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Literal, NamedTuple
 
-from ddiloco.config import _functions, _recipe, _spelling, algorithms
+from ddiloco.config import _functions, _spelling, algorithms
+from ddiloco.config._recipe import resolve
 from ddiloco.config.presets import PRESETS, with_preset
 from ddiloco.config.schema import (
   OWN_LOOP,
@@ -309,13 +310,13 @@ def from_dict(nested: Mapping[str, Any]) -> Config:
 def _with_recipe(config: Config, nested: Mapping[str, Any]) -> Config:
   if config.recipe == "none":
     return dataclasses.replace(config, recipe_keeps="", recipe_chose="")
-  if not _recipe.is_pending(config):
+  if not resolve.is_pending(config):
     return config
   names = scope(config)
   for key in KEYS.values():
     _check_bounds(key, names)
   named("algorithm", config.algorithm, algorithms.ALGORITHMS)
-  return _recipe.applied(config, nested, _conflicts)
+  return resolve.applied(config, nested, _conflicts)
 
 
 def _conflicts(config: Config, chosen: Collection[str]) -> Iterator[list[str]]:
@@ -355,7 +356,7 @@ def _build(cls: type, group: Any, prefix: str) -> Any:
     )
   kinds, converted = typing.get_type_hints(cls), {}
   for key, value in group.items():
-    if cls is Config and key == _recipe.FALLBACKS:
+    if cls is Config and key == resolve.FALLBACKS:
       continue
     if key not in kinds:
       raise _unknown_key(f"{prefix}{key}", f" = {value!r}")

@@ -6,7 +6,8 @@ import textwrap
 import pytest
 
 from ddiloco.chaos import harness
-from ddiloco.config import _recipe, _recipe_rule, from_dict
+from ddiloco.config import from_dict
+from ddiloco.config._recipe import resolve, rule
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._loop import place as place_lib
 from ddiloco.live.exchange import TensorStoreExchange
@@ -57,10 +58,10 @@ def test_chaos_leaves_out_what_its_snapshots_exclude(monkeypatch):
   def choose(facts):
     return {"sync.keep_progress": True, "outer.momentum": facts.merges / 100}
 
-  monkeypatch.setattr(_recipe_rule, "choose", choose)
+  monkeypatch.setattr(rule, "choose", choose)
   config = from_dict({"recipe": "auto", "stop": {"rounds": 240}})
   assert config.sync.keep_progress
-  assert _recipe.choices(harness.endless(config)) == {"outer.momentum": 0.1}
+  assert resolve.choices(harness.endless(config)) == {"outer.momentum": 0.1}
 
 
 def test_a_loop_gets_the_outer_side(monkeypatch, tmp_path):
@@ -69,13 +70,13 @@ def test_a_loop_gets_the_outer_side(monkeypatch, tmp_path):
     return {"outer.learning_rate": 0.2, "outer.momentum": 0.3, "inner.b1": 0.1}
 
   said = []
-  monkeypatch.setattr(_recipe_rule, "choose", choose)
+  monkeypatch.setattr(rule, "choose", choose)
   monkeypatch.setattr(place_lib, "announce", said.append)
   settings = {"recipe": "auto", "outer": {"momentum": 0.0}}
   _, exchange = place_lib.find(str(tmp_path), None, None, settings)
   exchange.close()
   config = read_config(tmp_path)
-  assert _recipe.choices(config) == {"outer.learning_rate": 0.2}
+  assert resolve.choices(config) == {"outer.learning_rate": 0.2}
   assert (config.outer.momentum, config.inner.b1) == (0.0, 0.9)
   assert "unknown number of steps" in said[0] and len(said) == 1
 
@@ -103,7 +104,7 @@ def test_a_live_run_is_extended_from_other_workdirs_and_replays(tmp_path):
     assert run.stderr.count("  chose: ") == 1
     assert "chose: " not in processes.logs(workdir)
     first = read_config(workdir)
-    assert _recipe.choices(first)
+    assert resolve.choices(first)
 
     # The budget grows a thousandfold, and the run is stopped on the way.
     roles = {}

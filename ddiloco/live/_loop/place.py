@@ -13,7 +13,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from ddiloco import config as config_lib
-from ddiloco.config import Config, ConfigError, _recipe
+from ddiloco.config import Config, ConfigError
+from ddiloco.config._recipe import resolve
 from ddiloco.config.schema import flatten
 from ddiloco.engine.sealing import RunKey, SealedExchange
 from ddiloco.live import workdir as workdir_lib
@@ -58,7 +59,7 @@ def changed(config: Config, *changes: Settings) -> Config:
 
 def new_config(settings: Settings) -> Config:
   """The config of a run that a loop creates; `ConfigError`."""
-  return changed(Config(), _DEFAULTS, _recipe.all_set(settings))
+  return changed(Config(), _DEFAULTS, resolve.all_set(settings))
 
 
 def warn_of_unused(settings: Settings) -> None:
@@ -132,7 +133,7 @@ def find(
     given = config
     config = changed(workdir_lib.config_of_run(folder, exchange), settings)
     consent.require(config, folder, given, how="pass the same to ddiloco.join")
-  elif recipe := _recipe.described(config):
+  elif recipe := resolve.described(config):
     announce(recipe)
   with WRITING:
     config = workdir_lib.settle_config(folder, config, started=started)

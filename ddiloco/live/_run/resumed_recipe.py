@@ -5,7 +5,8 @@ the one that created it, and a later release may have another rule.
 """
 
 from ddiloco import config as config_lib
-from ddiloco.config import Config, ConfigError, _recipe
+from ddiloco.config import Config, ConfigError
+from ddiloco.config._recipe import resolve
 from ddiloco.engine.records import read_record
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live import workdir as workdir_lib
@@ -33,7 +34,7 @@ def continued(config: Config, stored: Config) -> Config:
   """The config with the stored values for all that it leaves to the recipe."""
   if config.recipe == "none":
     return config
-  kept = _recipe.kept(config, stored)
+  kept = resolve.kept(config, stored)
   changes = config_lib.differences(config, kept)
   values = " ".join(f"{x}={new}" for x, (_, new) in changes.items() if "." in x)
   if not values:

@@ -1,6 +1,6 @@
 """The rule of `recipe = "auto"`: from facts about a run to its settings.
 
-`_recipe` collects the facts and applies the result. It leaves out every choice
+`resolve` collects the facts and applies the result. It leaves out every choice
 that the user has set or that the rest of the config excludes, so the rule need
 not check for either.
 """

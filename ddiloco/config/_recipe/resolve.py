@@ -1,4 +1,4 @@
-"""Applies `recipe = "auto"` to a config, once; the rule is in `_recipe_rule`.
+"""Applies `recipe = "auto"` to a config, once; the rule is in `rule`.
 
 The result has plain values and two records. `recipe_keeps` names the keys that
 the user set. `recipe_chose` holds the choices, as in "outer.momentum=0.5
@@ -9,8 +9,9 @@ import dataclasses
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
-from ddiloco.config import _recipe_rule, algorithms
-from ddiloco.config._recipe_rule import Facts, Value
+from ddiloco.config import algorithms
+from ddiloco.config._recipe import rule
+from ddiloco.config._recipe.rule import Facts, Value
 from ddiloco.config.schema import (
   OWN_LOOP,
   Config,
@@ -48,13 +49,13 @@ def applied(
     conflicts: called with a config and the keys that were chosen for it.
   """
   keeps = _set_keys(config, nested)
-  closed = keeps | {x for x in _recipe_rule.KEYS if not _applies(config, x)}
+  closed = keeps | {x for x in rule.KEYS if not _applies(config, x)}
   while True:
     fixed = {key: _value(config, key) for key in sorted(closed)}
-    choices = _recipe_rule.choose(facts(config, fixed))
+    choices = rule.choose(facts(config, fixed))
     chosen = {
       key: _converted(key, choices[key])
-      for key in sorted(choices, key=_recipe_rule.KEYS.index)
+      for key in sorted(choices, key=rule.KEYS.index)
       if key not in closed
     }
     result = _with_values(config, chosen)
@@ -66,7 +67,7 @@ def applied(
   record = " ".join(f"{key}={value}" for key, value in chosen.items())
   return dataclasses.replace(
     result,
-    recipe_keeps=" ".join(key for key in _recipe_rule.KEYS if key in keeps),
+    recipe_keeps=" ".join(key for key in rule.KEYS if key in keeps),
     recipe_chose=record or _NOTHING,
   )
 
@@ -129,20 +130,20 @@ def _set_keys(config: Config, nested: Mapping[str, Any]) -> set[str]:
   """
   keeps = set(config.recipe_keeps.split())
   for key in sorted(keeps - flatten(config.to_dict()).keys()):
-    hint = did_you_mean(key, _recipe_rule.KEYS)
+    hint = did_you_mean(key, rule.KEYS)
     raise ConfigError(
       f"recipe_keeps names {key!r}, which is no key. {hint + ' ' * bool(hint)}"
-      f"Separate keys by spaces: {' '.join(_recipe_rule.KEYS)}."
+      f"Separate keys by spaces: {' '.join(rule.KEYS)}."
     )
   fallbacks, defaults = dict(nested.get(FALLBACKS, ())), Config()
-  for key in _recipe_rule.KEYS:
+  for key in rule.KEYS:
     group, _, name = key.partition(".")
     given = nested.get(group, {})
     is_whole = len(given) == len(dataclasses.fields(getattr(config, group)))
     unset = fallbacks.get(key, _value(defaults, key))
     if name in given and (not is_whole or _value(config, key) != unset):
       keeps.add(key)
-  return keeps.intersection(_recipe_rule.KEYS)
+  return keeps.intersection(rule.KEYS)
 
 
 def all_set(groups: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -150,7 +151,7 @@ def all_set(groups: Mapping[str, Any]) -> Mapping[str, Any]:
   keeps = groups.get("recipe_keeps", "")
   if "recipe" not in groups or not isinstance(keeps, str):
     return groups
-  given = [key for key in flatten(groups) if key in _recipe_rule.KEYS]
+  given = [key for key in flatten(groups) if key in rule.KEYS]
   return {**groups, "recipe_keeps": " ".join([keeps, *given])}
 
 
@@ -185,7 +186,7 @@ def choices(config: Config) -> dict[str, Value]:
 def _recorded(config: Config) -> dict[str, str]:
   """The record's choices, as text. A stored record can name no other keys."""
   pairs = (word.partition("=") for word in config.recipe_chose.split())
-  return {key: text for key, _, text in pairs if key in _recipe_rule.KEYS}
+  return {key: text for key, _, text in pairs if key in rule.KEYS}
 
 
 def _changed_since(config: Config) -> set[str]:
@@ -233,7 +234,7 @@ def described(config: Config) -> str:
   lines = [f"recipe=auto for {_described_facts(config)}", f"chose: {chose}"]
   fixed = algorithms.ALGORITHMS[config.algorithm].fixed
   keeps = set(config.recipe_keeps.split()) - fixed.keys()
-  yours = [f"{x}={_value(config, x)}" for x in _recipe_rule.KEYS if x in keeps]
+  yours = [f"{x}={_value(config, x)}" for x in rule.KEYS if x in keeps]
   if yours:
     lines.append(f"kept your values: {' '.join(yours)}")
   return "\n  ".join(lines)

@@ -1,0 +1,4 @@
+"""The recipe: the rule that chooses settings, and its use on a config.
+
+Within its layer, it may import `algorithms` and `schema`.
+"""
