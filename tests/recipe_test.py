@@ -389,12 +389,12 @@ def test_a_bad_key_gets_its_usual_error(key, value):
 
 
 @pytest.mark.parametrize("algorithm", algorithms.ALGORITHMS)
-@pytest.mark.parametrize("rule", ["stand-in", "real"])
-def test_every_algorithm_takes_the_recipe(algorithm, rule, monkeypatch):
-  if rule == "real":
+@pytest.mark.parametrize("chooser", ["stand-in", "real"])
+def test_every_algorithm_takes_the_recipe(algorithm, chooser, monkeypatch):
+  if chooser == "real":
     monkeypatch.setattr(rule, "choose", REAL_RULE)
   config = config_of([f"--config=quickstart:{algorithm}", AUTO])
-  assert rule == "real" or config.inner.b1 == CHOICES["inner.b1"]
+  assert chooser == "real" or config.inner.b1 == CHOICES["inner.b1"]
   assert config.recipe_chose and "your values" not in resolve.described(config)
 
 

@@ -119,7 +119,7 @@ class Stream:
     ):
       first = block * BLOCK_BYTES
       if not self._sound[block]:
-        crc32 = zlib.crc32(self._bytes[first : first + BLOCK_BYTES])
+        crc32 = zlib.crc32(self._bytes[first : first + BLOCK_BYTES].data)
         if crc32 != self._crc32[block]:
           raise _damaged(self._path, f"its bytes from {first} on were altered")
         self._sound[block] = 1
