@@ -6,55 +6,35 @@ before it serves the job's next request.
 """
 
 import functools
-from collections.abc import Callable
-from typing import Protocol
+from collections.abc import Callable, Sequence
+from typing import cast
 
+from ddiloco.engine._interfaces.arrays import (
+  Fragment,
+  LearnerArrays,
+  SyncerArrays,
+  TransferLayout,
+)
+from ddiloco.engine._interfaces.compute import Checkpoint
 from ddiloco.engine._streaming.streams import Collector
 from ddiloco.engine.actor import Lane
-from ddiloco.engine.compute import Restored
+from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.null_arrays import encode_version
+from ddiloco.engine.ports import State
+from ddiloco.protocol.messages import Counted
+from ddiloco.protocol.snapshots import LearnerSnapshot
 from ddiloco.sim._links.network import DOWN, UP, Network
 from ddiloco.sim._links.stand_ins import SizedStateBytes
+from ddiloco.sim.compute import NullCompute
 from ddiloco.sim.process import Process
 
 _Save = Callable[[object, dict[str, object]], None]
 
 
-class _Sized(Protocol):
-  num_bytes: int
-
-
-class _LearnerArrays(Protocol):
-  travel: _Sized
-
-
-class _SyncerArrays(Protocol):
-  merge: Callable[..., object]
-
-
-class _Compute(Protocol):
-  """The methods of `JaxCompute` and `NullCompute` that are charged for."""
-
-  restore: Callable[..., Restored | None]
-  learner_arrays: Callable[..., _LearnerArrays]
-  resumed_arrays: Callable[..., _LearnerArrays]
-  syncer_arrays: Callable[..., _SyncerArrays]
-
-  def travel(self, learner: int) -> _Sized: ...
-
-  def saver(self, learner: int) -> _Save: ...
-
-  def state_bytes(self, learner: int) -> _Sized:
-    """Only needed where the arrays are real."""
-
-  def initial(self, learner: int, p: int) -> bytes:
-    """Only needed where the arrays are real."""
-
-
 class _SizedArrays:
   """A learner's arrays, whose state goes to a peer at its true size."""
 
-  def __init__(self, arrays: _LearnerArrays, travel: _Sized):
+  def __init__(self, arrays: LearnerArrays, travel: TransferLayout):
     self._arrays, self.travel = arrays, travel
 
   def __getattr__(self, name: str) -> object:
@@ -64,15 +44,17 @@ class _SizedArrays:
 class _ChargedArrays:
   """A syncer's arrays, whose process owes the time of each merge."""
 
-  def __init__(self, arrays: _SyncerArrays, process: Process):
+  def __init__(self, arrays: SyncerArrays, process: Process):
     self._arrays, self._process = arrays, process
 
   def __getattr__(self, name: str) -> object:
     return getattr(self._arrays, name)
 
-  def merge(self, *args: object, **options: object) -> object:
+  def merge(
+    self, t: int, p: int, index: int, counted: Sequence[Counted]
+  ) -> Fragment:
     self._process.owed.append(self._wait)
-    return self._arrays.merge(*args, **options)
+    return self._arrays.merge(t, p, index, counted)
 
   def _wait(self, lane: Lane, go_on: Callable[[], None]) -> None:
     if lane is Lane.COMPUTE:  # There the job's `Ready` takes the time.
@@ -84,50 +66,50 @@ class _ChargedArrays:
 class ChargedCompute:
   """A world's compute, as one life uses it."""
 
-  def __init__(self, compute: _Compute, process: Process, network: Network):
+  def __init__(
+    self, compute: JaxCompute | NullCompute, process: Process, network: Network
+  ):
     self._compute, self._process, self._network = compute, process, network
 
   def __getattr__(self, name: str) -> object:
     return getattr(self._compute, name)
 
-  def travel(self, learner: int) -> _Sized:
+  def travel(self, learner: int) -> TransferLayout:
     """The layout of a state that goes to a peer, with its true size."""
     sizes = self._network.sizes
     if sizes is None:
       return self._compute.travel(learner)
     return SizedStateBytes(sizes.transfer)
 
-  def learner_arrays(self, learner: int, *args: object) -> _LearnerArrays:
+  def learner_arrays(self, learner: int, state: State) -> LearnerArrays:
     """The arrays of a life that begins."""
-    return self._sized(learner, self._compute.learner_arrays(learner, *args))
+    return self._sized(learner, self._compute.learner_arrays(learner, state))
 
-  def resumed_arrays(self, learner: int, *args: object) -> _LearnerArrays:
+  def resumed_arrays(
+    self, learner: int, header: LearnerSnapshot, data: bytes
+  ) -> LearnerArrays:
     """The arrays of a life that goes on from a snapshot."""
-    return self._sized(learner, self._compute.resumed_arrays(learner, *args))
+    arrays = self._compute.resumed_arrays(learner, header, data)
+    return self._sized(learner, arrays)
 
-  def arrays_receiver(self, learner: int, header: object) -> Collector:
+  def arrays_receiver(self, learner: int, header: LearnerSnapshot) -> Collector:
     """Does what `resumed_arrays` does with bytes that arrive in pieces."""
     return Collector(functools.partial(self.resumed_arrays, learner, header))
 
-  def _sized(self, learner: int, arrays: _LearnerArrays) -> _LearnerArrays:
+  def _sized(self, learner: int, arrays: LearnerArrays) -> LearnerArrays:
     if self._network.sizes is not None:
-      return _SizedArrays(arrays, self.travel(learner))
+      return cast(LearnerArrays, _SizedArrays(arrays, self.travel(learner)))
     return arrays
 
-  def initial(self, learner: int, p: int) -> bytes:
+  def initial(self, learner: int, p: int) -> bytes | None:
     """Version 0 of a fragment, which a learner draws instead of reading it."""
     if self._network.sizes is None:
       return self._compute.initial(learner, p)
     return encode_version(p, 0)
 
-  def position(self, learner: int) -> object:
-    """A checkpoint's position, which is read without its arrays."""
-    restored = self._compute.restore(learner)
-    return restored and restored.position
-
-  def restore(self, learner: int, *args: object, **options: object) -> object:
+  def restore(self, learner: int) -> Checkpoint | None:
     """Restores a checkpoint, which takes the time of reading it."""
-    restored = self._compute.restore(learner, *args, **options)
+    restored = self._compute.restore(learner)
     if restored is not None:
       self._owe_checkpoint(learner, DOWN, lambda: None)
     return restored
@@ -141,9 +123,9 @@ class ChargedCompute:
 
     return charged
 
-  def syncer_arrays(self, **options: object) -> _ChargedArrays:
+  def syncer_arrays(self, *, new: bool) -> _ChargedArrays:
     """A syncer's arrays, whose merges also take time during a take-over."""
-    arrays = self._compute.syncer_arrays(**options)
+    arrays = self._compute.syncer_arrays(new=new)
     return _ChargedArrays(arrays, self._process)
 
   def _owe_checkpoint(
@@ -151,6 +133,7 @@ class ChargedCompute:
   ) -> None:
     network, process = self._network, self._process
     if network.sizes is None:
+      assert not isinstance(self._compute, NullCompute)  # It comes with sizes.
       size = self._compute.state_bytes(learner).num_bytes
     else:
       size = network.sizes.checkpoint

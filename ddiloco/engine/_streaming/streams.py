@@ -5,12 +5,13 @@ of it is on the host at any time.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ddiloco.engine._interfaces.compute import Receiver as Receiver
 from ddiloco.engine._streaming import blocks as blocks_lib
 from ddiloco.engine._streaming.blocks import Assembly, Box, Fetch, Sink, Slot
 from ddiloco.engine._streaming.programs import Program
@@ -94,16 +95,6 @@ class Plan(NamedTuple):
   slots: Sequence[Slot]
   build: Callable[[list[Any]], Any]  # of the slots' arrays; `ValueError`
   finite: Sequence[str] = ()  # names of the first slots, which must be finite
-
-
-class Receiver(Protocol):
-  """Makes something of a stream that arrives in pieces of any size."""
-
-  def feed(self, data: bytes) -> None:
-    """Takes the next bytes; `ValueError` if they cannot be right."""
-
-  def result(self) -> Any:
-    """What the bytes stand for; `ValueError` if they are not that."""
 
 
 class Feeder:

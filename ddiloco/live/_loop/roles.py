@@ -9,7 +9,7 @@ import abc
 import contextlib
 import json
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, cast
 
 import jax
 import jax.numpy as jnp
@@ -19,8 +19,10 @@ from ddiloco import config as config_lib
 from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config, ConfigError
 from ddiloco.engine import loading, startup
+from ddiloco.engine._interfaces.compute import Compute
 from ddiloco.engine._streaming import blocks, fragment_bytes
 from ddiloco.engine._streaming.streams import Plan
+from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.ports import ExchangeError
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live import workdir as workdir_lib
@@ -220,10 +222,10 @@ class LeaderRole(Role):
     self.config = setup.config
     self._send(messages.StartLearner(self.learner, self.config.to_dict()))
     self._make_compute(self.learner, tensors)
-    compute: Any = self._compute
+    compute: Compute = self._compute
     if self.hosts is not None:
-      compute = LedCompute(compute, self.learner, self.hosts)
-    setup.compute = compute
+      compute = LedCompute(self._compute, self.learner, self.hosts)
+    setup.compute = cast(JaxCompute, compute)
     self._life.begin(self.learner, claimed)
     self._recorded = self._read_ties()
     first, _ = workdir_lib.read_start(setup.exchange)
