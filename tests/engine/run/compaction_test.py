@@ -92,8 +92,10 @@ class Life:
       answer = []
       if request == Pause(compaction._LOOK_NS):
         yield None
-      for call in getattr(request, "calls", ()):
-        answer.append(call.on(self.store))
+      single = isinstance(request, Call)
+      for call in [request] if single else getattr(request, "calls", ()):
+        reply = call.on(self.store)
+        answer = reply if single else [*answer, reply]
         yield call
         if self.failing():
           answer = ExchangeError("no reply")
