@@ -9,10 +9,12 @@ Another run starts from them with `--config.init.path=DIR`.
 import pathlib
 import signal
 import sys
+import tempfile
 
 from absl import flags
 
 from ddiloco.config import ConfigError
+from ddiloco.live import memory
 from ddiloco.lm import weights
 from ddiloco.lm._hf import origin
 from ddiloco.types import Exit
@@ -44,32 +46,71 @@ def main() -> None:
   config = common.config(workdir)
   output = pathlib.Path(OUTPUT.value).absolute()
   common.prepare_role(config, workdir)
-  from ddiloco.engine.placing import params_digest  # imports JAX
-  from ddiloco.live.evaluator import newest_params
-  from ddiloco.lm import export
+  memory.spare()
+  from ddiloco.lm import export  # imports JAX
 
   export.check(output, FORMAT.value, config.model)
-  setup = common.open_setup(config, workdir)
+  commit = _export(common.open_setup(config, workdir), output)
+  print(f"round {commit.round}, {commit.tokens} tokens: {output}")
+
+
+def _export(setup, output: pathlib.Path):
+  """Downloads the fragments to disk and converts them; returns their commit."""
+  from ddiloco.live._model.reader import FragmentFiles
+  from ddiloco.lm._exports import saving, spool
+
+  tree, make_pieces = _open_initial_params(setup)
   setup.compute.check(setup.wait_for_run().genesis)
-  commit, params = newest_params(setup)
-  # What is half-written is removed on the way out.
-  for number in (signal.SIGINT, signal.SIGTERM):
-    signal.signal(number, lambda *_: sys.exit(Exit.STOPPED))
-  export.write(
-    output,
-    params,
+  program, layout = setup.model.program, setup.model.layout
+  writer = saving.Writer(
+    tree,
     format=FORMAT.value,
-    config=config,
-    tokenizer=getattr(setup.model.program, "tokenizer", None),
-    facts={
+    config=setup.config,
+    tokenizer=getattr(program, "tokenizer", None),
+    dtype=DTYPE.value,
+    chat_template=getattr(program, "chat_template", None),
+  )
+
+  def stop(*_):  # What is half-written is removed on the way out.
+    setup.interrupt.set()
+    sys.exit(Exit.STOPPED)
+
+  for number in (signal.SIGINT, signal.SIGTERM):
+    signal.signal(number, stop)
+  if setup.interrupt.is_set():
+    stop()
+  with (
+    saving.open_draft(output) as draft,
+    tempfile.TemporaryDirectory(dir=draft) as scratch,
+  ):
+    files = FragmentFiles(pathlib.Path(scratch))
+    commit = setup.read_model(files)
+    paths = [files.path(p) for p in range(layout.num_fragments)]
+    tensors = spool.Spool(layout, paths)
+    tensors.add_frozen(pathlib.Path(scratch, "frozen"), make_pieces)
+    facts = {
       "round": commit.round,
       "tokens": commit.tokens,
-      "params_digest": params_digest(setup.model.layout, params),
-    },
-    dtype=DTYPE.value,
-    chat_template=getattr(setup.model.program, "chat_template", None),
-  )
-  print(f"round {commit.round}, {commit.tokens} tokens: {output}")
+      "params_digest": tensors.hash_fragments(),
+    }
+    writer.write(draft, tensors, facts)
+  return commit
+
+
+def _open_initial_params(setup):
+  """The parameters' tree, and a function that makes pieces of frozen ones.
+
+  Only a program without `initial_pieces` has to build its whole state.
+  """
+  import jax
+
+  setup.compute.without_state(creates=True)
+  program, state = setup.model.program, setup.model.state
+  if state is None:
+    return program.abstract_params(), program.initial_pieces
+  params = program.params(state)
+  leaves = jax.tree.leaves(params)
+  return params, lambda pieces: [leaves[x.tensor][x.index] for x in pieces]
 
 
 if __name__ == "__main__":

@@ -53,6 +53,13 @@ def check_rope(scaling: Keys, supported: tuple[str, ...]) -> None:
     )
 
 
+def list_width_needs(model: ModelConfig) -> list[str]:
+  """For families whose config refuses a width that the heads do not divide."""
+  if model.width % model.heads:
+    return ["model.width to be a multiple of model.heads"]
+  return []
+
+
 def read_windows(spec: Keys) -> dict[str, Any]:
   """The `ModelConfig` keys that say which layers are local; `ConfigError`."""
   types = spec.get("layer_types", [])

@@ -80,6 +80,6 @@ FAMILY = base.Family(
   },
   read_keys=read_keys,
   write_keys=_write_keys,
-  list_needs=list_needs,
+  list_needs=lambda model: list_needs(model) + base.list_width_needs(model),
   norm_offset=0.0,
 )

@@ -54,4 +54,5 @@ FAMILY = base.Family(
   layer=base.LAYER,
   read_keys=read_keys,
   write_keys=write_keys,
+  list_needs=base.list_width_needs,
 )

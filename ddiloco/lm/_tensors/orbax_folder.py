@@ -4,6 +4,7 @@ Orbax saves only arrays that are in memory. It keeps each as a Zarr array under
 its dotted path, so TensorStore can read and write their parts directly.
 """
 
+import logging
 import math
 import pathlib
 from collections.abc import Iterator
@@ -94,6 +95,7 @@ def write(folder: pathlib.Path, tree: Any, tensors: boxes.Tensors) -> None:
     return np.zeros(1, dtype)
 
   outline = jax.tree.map_with_path(make_leaf, tree)
+  logging.getLogger("absl").addFilter(_is_relevant)
   try:
     handler = ocp.StandardCheckpointHandler(use_ocdbt=False)
     with ocp.Checkpointer(handler) as checkpointer:
@@ -102,6 +104,13 @@ def write(folder: pathlib.Path, tree: Any, tensors: boxes.Tensors) -> None:
       _replace_array(folder / dotted, name, tensors)
   except ValueError as error:  # TensorStore's error for a full disk
     raise OSError(_summarize(error)) from error
+  finally:
+    logging.getLogger("absl").removeFilter(_is_relevant)
+
+
+def _is_relevant(record: logging.LogRecord) -> bool:
+  """Orbax warns of missing OCDBT files even if it was told to write none."""
+  return "Skipping merge of OCDBT" not in str(record.msg)
 
 
 def _replace_array(
