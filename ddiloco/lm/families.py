@@ -20,6 +20,7 @@ from ddiloco.lm._hf import origin
 from ddiloco.lm._tensors import boxes, safetensors_file
 
 _NEEDED = {"hidden_size", "num_hidden_layers", "intermediate_size"}
+_SIZES = _NEEDED | {"num_attention_heads", "num_key_value_heads", "head_dim"}
 # What a config.json says, by the names of `ModelConfig`.
 _KEYS = {
   "width": "hidden_size",
@@ -54,7 +55,7 @@ def read(path: pathlib.Path) -> tuple[Family, dict[str, Any]]:
       "Hugging Face hub as hf:OWNER/NAME."
     )
   try:
-    stored = json.loads(file.read_text(encoding="utf-8"))
+    stored = json.loads(file.read_text(encoding="utf-8-sig"))
     kind = stored.get("model_type")
     stored = stored.get("text_config", stored)
   except (OSError, ValueError, AttributeError) as error:
@@ -78,6 +79,11 @@ def read(path: pathlib.Path) -> tuple[Family, dict[str, Any]]:
       raise ConfigError(
         f"{file} has {key} = {spec[key]!r}, but the built-in model supports "
         f"only {only!r}."
+      )
+  for key in sorted(_SIZES & spec.keys()):
+    if not isinstance(spec[key], int) or spec[key] < 1:
+      raise ConfigError(
+        f"{file} has {key} = {spec[key]!r}. Write it as a positive integer."
       )
   heads = spec["num_attention_heads"]
   spec.setdefault("num_key_value_heads", heads)

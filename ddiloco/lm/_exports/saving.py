@@ -114,7 +114,7 @@ class Writer:
 
 def _check_is_decoder(config: Config, tree: Any) -> None:
   """Refuses the parameters of a program that `config.model` does not define."""
-  mesh = jax.sharding.AbstractMesh((1,), ("data",))
+  mesh = jax.sharding.Mesh(jax.local_devices()[:1], ("data",))
   size = vocab_size(config.data)
   _, variables = params.abstract_decoder(config.model, size, mesh)
   expected, found = (

@@ -28,7 +28,7 @@ def read_keys(spec: base.Keys) -> dict[str, Any]:
   return {
     "activation": ours,
     "scaled_embedding": bool(spec.get(base.FOLDED)),
-    "rope_base": float(rope.get("rope_theta", spec["rope_theta"])),
+    "rope_base": float(rope.get("rope_theta") or spec["rope_theta"]),
   }
 
 

@@ -26,7 +26,7 @@ def released_config(config: Config) -> dict[str, Any]:
   is_released = weights.is_released(folder)
   file = folder / (weights.RELEASED if is_released else weights.ABOUT)
   try:
-    stored = json.loads(file.read_text(encoding="utf-8"))
+    stored = json.loads(file.read_text(encoding="utf-8-sig"))
     return dict(stored if is_released else stored.get(KEY, {}))
   except (OSError, ValueError, TypeError, AttributeError) as error:
     raise ConfigError(

@@ -65,7 +65,7 @@ class Reader(boxes.Tensors):
     """Whole rows of chunks, so that no chunk is read twice."""
     array = self._arrays[name]
     chunk = array.chunk_layout.read_chunk.shape or array.shape
-    sides = (*chunk[:1], *array.shape[1:])
+    sides = (*(x or 1 for x in chunk[:1]), *array.shape[1:])
     for block in boxes.tile(boxes.whole(array.shape), sides):
       yield self.read(name, block)
 

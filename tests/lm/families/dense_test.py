@@ -69,7 +69,7 @@ def test_an_export_has_the_stored_logits_and_starts_a_run(tmp_path):
   file = tmp_path / "x/config.json"
   about = json.loads(file.read_text())
   assert about.pop("ddiloco_scaled_embedding")
-  file.write_text(json.dumps(about))
+  file.write_text(json.dumps(about), "utf-8-sig")  # as some editors save it
   plain = finetune(tmp_path / "x").with_keys("model", scan_layers=True)
   with np.load(dense.STORED) as stored:
     for logits in (*results, compute_logits(plain)):
@@ -106,6 +106,14 @@ def test_auto_tokenizer_gives_the_ids_of_training(path, tmp_path, data):
   again = read_tokenizer(finetune(folder))
   assert again.encode([TEXT.encode()]).tolist() == ids
   assert list(again.token_bytes) == list(program.tokenizer.token_bytes)
+
+
+@pytest.mark.parametrize("heads", ["4", 4.0, 0])
+def test_a_size_must_be_a_positive_integer(tmp_path, heads):
+  about = families.describe(ModelConfig(), 257) | {"num_attention_heads": heads}
+  (tmp_path / "config.json").write_text(json.dumps(about))
+  with pytest.raises(ConfigError, match=f"num_attention_heads = {heads!r}"):
+    families.model_keys(tmp_path)
 
 
 def test_another_programs_parameters_are_refused(path, tmp_path):
