@@ -18,7 +18,7 @@ from ddiloco.live._loop import hosts as hosts_lib
 from ddiloco.live._loop import leaves as leaves_lib
 from ddiloco.live._loop import place as place_lib
 from ddiloco.live._loop.hosts import Hosts
-from ddiloco.live._loop.pace import Pace, metrics_of
+from ddiloco.live._loop.pace import DispatchLimiter, metrics_of
 from ddiloco.live._loop.roles import FollowerRole, LeaderRole, Role
 from ddiloco.live.log import logger
 from ddiloco.live.setup import Setup
@@ -115,7 +115,7 @@ class Island:
       if setup is None
       else LeaderRole(setup, params, learner, syncer, hosts, reopen)
     )
-    self._pace = Pace(hosts.wait if hosts else jax.block_until_ready)
+    self._pace = DispatchLimiter(hosts.wait if hosts else jax.block_until_ready)
     self._thread_id: int | None = None  # of the loop, once it has started
     self._entered = self._closed = self._failed = self._told_of_end = False
     self._foreign = False  # the loop may begin with other parameters

@@ -264,8 +264,8 @@ def programs(slot: Slot, size_max: int) -> list[Program]:
   shape, where = slot.shape, None
   if slot.sharding is not None:
     shape = slot.sharding.shard_shape(shape)
-    device = min(slot.sharding.device_set, key=lambda device: device.id)
-    where = SingleDeviceSharding(device)
+    holders = next(iter(_holders(slot.shape, slot.sharding).values()))
+    where = SingleDeviceSharding(holders[0])
   sizes = shape_of(next(cut(whole(shape), size_max)))
   shard = jax.ShapeDtypeStruct(shape, slot.dtype, sharding=where)
   block = jax.ShapeDtypeStruct(sizes, slot.dtype, sharding=where)

@@ -1,6 +1,5 @@
 """Describes a learner's jitted programs, so that they can be compiled early."""
 
-from collections.abc import Hashable
 from typing import Any, NamedTuple
 
 import jax
@@ -14,7 +13,7 @@ class Program(NamedTuple):
   args: tuple[Any, ...]
 
   @property
-  def key(self) -> Hashable:
+  def key(self) -> tuple[object, ...]:
     """Programs with equal keys share one compilation."""
     leaves, structure = jax.tree.flatten(self.args)
     return self.function, structure, tuple(leaves)

@@ -36,14 +36,14 @@ _LOOK_S = 0.1
 _ABORT_S = 5.0  # for a life that may be waiting for a lost process
 
 
-class _Over(NamedTuple):
+class _Outcome(NamedTuple):
   """The learner's life has ended."""
 
   why: str
   error: BaseException | None = None
 
 
-class _Leases:
+class _LeaseMonitor:
   """Tells whether any syncer is at work, by the renewals of its lease."""
 
   def __init__(self, exchange: Exchange, config: Config) -> None:
@@ -81,11 +81,11 @@ class LoopLife:
     """Takes a function that raises if waiting has become pointless."""
     self._setup, self._check = setup, check
     self._syncer: OwnSyncer | None = None
-    self._leases = _Leases(setup.exchange, setup.config)
+    self._leases = _LeaseMonitor(setup.exchange, setup.config)
     self._life: Any = None
     self._driver: Driver | None = None
     self._telemetry: LearnerTelemetry | None = None
-    self._turns: queue.SimpleQueue[Work | _Over] = queue.SimpleQueue()
+    self._turns: queue.SimpleQueue[Work | _Outcome] = queue.SimpleQueue()
     self._step: Work | None = None  # tells the machine of the loop's step
     self.over = ""
 
@@ -124,9 +124,9 @@ class LoopLife:
 
   def _live(self, driver: Driver) -> None:
     try:
-      end = _Over(driver.run(self._life).stopping)
+      end = _Outcome(driver.run(self._life).stopping)
     except BaseException as error:  # The loop raises it again.
-      end = _Over(f"{type(error).__name__}: {error}", error)
+      end = _Outcome(f"{type(error).__name__}: {error}", error)
     self._turns.put(end)
 
   # --- Steps ----------------------------------------------------------------

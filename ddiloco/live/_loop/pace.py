@@ -41,7 +41,7 @@ def metrics_of(loss: Any) -> dict[str, Leaf]:
   return {str(name): value for name, value in named.items()}
 
 
-class Pace:
+class DispatchLimiter:
   """Waits for the step before the one that is handed in."""
 
   def __init__(self, wait: Callable[[jax.Array], Any]) -> None:

@@ -87,7 +87,7 @@ def announce(text: str) -> None:
 
 
 @dataclasses.dataclass(frozen=True)
-class Place:
+class RunLocation:
   """A run as a loop finds it."""
 
   config: Config
@@ -112,7 +112,7 @@ def find(
   workdir: str | pathlib.Path | None,
   run_key_file: str | None,
   settings: Settings,
-) -> tuple[Place, SealedExchange]:
+) -> tuple[RunLocation, SealedExchange]:
   """Checks the place and the settings, and opens the run; `ConfigError`."""
   config, is_url = new_config(settings), "://" in place
   key = None if run_key_file is None else workdir_lib.read_key(run_key_file)
@@ -122,7 +122,7 @@ def find(
     home = _directory_of_run(place, folder)
     home.mkdir(parents=True, exist_ok=True)
     url = workdir_lib.exchange_url(home, "")
-  exchange = Place(config, folder, url, key).open()
+  exchange = RunLocation(config, folder, url, key).open()
   started = workdir_lib.has_run(exchange)
   workdir_lib.check_exchange(exchange, config.live)
   if is_url or home != folder:
@@ -137,7 +137,7 @@ def find(
     announce(recipe)
   with WRITING:
     config = workdir_lib.settle_config(folder, config, started=started)
-  return Place(config, folder, url, key), exchange
+  return RunLocation(config, folder, url, key), exchange
 
 
 def _directory_of_run(place: str, workdir: pathlib.Path) -> pathlib.Path:

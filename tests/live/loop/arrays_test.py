@@ -13,7 +13,7 @@ from ddiloco.config import ConfigError
 from ddiloco.live import own_loop
 from ddiloco.live._loop import initial, place, ties
 from ddiloco.live._loop.leaves import Tree, is_replicated, numeric_leaves
-from ddiloco.live._loop.pace import Pace, metrics_of
+from ddiloco.live._loop.pace import DispatchLimiter, metrics_of
 from ddiloco.protocol.learner_types import ApplyFragments, Encode, Step
 from ddiloco.protocol.messages import Contribution
 
@@ -220,7 +220,7 @@ def test_a_syncer_reads_what_a_loop_has_saved(tmp_path):
 
 def test_a_loop_waits_for_the_step_before_even_if_that_is_donated():
   awaited = []
-  pace = Pace(lambda marker: awaited.append(marker.item()))
+  pace = DispatchLimiter(lambda marker: awaited.append(marker.item()))
   step = jax.jit(lambda leaves: {"w": leaves["w"] + 1}, donate_argnums=0)
   leaves = {"w": jnp.zeros(4)}
   for _ in range(8):
@@ -230,7 +230,7 @@ def test_a_loop_waits_for_the_step_before_even_if_that_is_donated():
 
 
 def test_losses_of_a_scan_are_averaged():
-  pace = Pace(jax.block_until_ready)
+  pace = DispatchLimiter(jax.block_until_ready)
   loss = {"loss": jnp.array([1, 2], jnp.bfloat16), "tokens": np.int64(3)}
   assert pace.step({}, {}, metrics_of(loss)) == {"loss": 1.5, "tokens": 3}
   for bad in ("low", {"loss": {"a": 1}}, np.zeros(0)):
