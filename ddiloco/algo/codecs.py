@@ -94,7 +94,7 @@ def make_codec(name: str, options: CodecConfig, error_feedback: bool) -> Codec:
   """
   feedback = error_feedback and name != "f32"
   stochastic = options.rounding == "stochastic" and uses(name, "rounding")
-  return _fragment_codec(
+  return fragment_codec(
     name, coders.CODERS[name](options), feedback, stochastic
   )
 
@@ -166,7 +166,7 @@ def norms(codec: Codec, shapes: Shapes, payload: Payload) -> np.ndarray:
   could not be merged either. No decoded copy outlives the call.
   """
   pairs = zip(shapes, payload, strict=True)
-  lengths = [_norm(codec, shape)(part) for shape, part in pairs]
+  lengths = [jit_norm(codec, shape)(part) for shape, part in pairs]
   return np.array([float(norm) for norm in lengths], np.float32)
 
 
@@ -180,7 +180,9 @@ def fragment_norm(lengths: np.ndarray) -> int | None:
 
 
 @functools.cache
-def _norm(codec: Codec, shape: tuple[int, ...]) -> Callable[[Part], jax.Array]:
+def jit_norm(
+  codec: Codec, shape: tuple[int, ...]
+) -> Callable[[Part], jax.Array]:
   """The jitted norm of a tensor's part, shared by all tensors of a shape."""
   return jax.jit(lambda part: length(codec.coder.lengths(part, shape)))
 
@@ -257,7 +259,7 @@ def _names(entry: str | tuple[str, ...] | None) -> tuple[str, ...]:
 # --- Fragments --------------------------------------------------------------
 
 
-def _fragment_codec(
+def fragment_codec(
   name: str, coder: Coder, feedback: bool, stochastic: bool
 ) -> Codec:
   """Applies a coder to every tensor of a fragment, with error feedback."""

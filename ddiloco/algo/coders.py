@@ -250,8 +250,8 @@ def _squares(grid: _Grid, packed: jax.Array, last: int) -> jax.Array:
       row = jax.lax.broadcasted_iota(jnp.int32, packed.shape, 0)
       place = jax.lax.broadcasted_iota(jnp.int32, packed.shape, 1) + k * count
       level = jnp.where((row < blocks - 1) | (place < last), level, 0)
-    total += jnp.sum(level * level, axis=1)
-  return total.astype(jnp.float32)
+    total += level * level
+  return jnp.sum(total, axis=1).astype(jnp.float32)
 
 
 def _block_shape(shape: Shape, blocks: int, width: int) -> Shape:

@@ -75,8 +75,7 @@ class Downlink:
     step = self.unpack(p, payload)
     # An accelerator would queue this behind a train step.
     with jax.default_device(_host_device()):
-      large = sum(x.size for x in tensors) >= flat.LARGE
-      if large and not self.codec.coder.needs_shape:
+      if not self.codec.coder.needs_shape:
         return codecs.to_bytes(flat.added(self.codec, tensors, step))
       return codecs.to_bytes(step_adder(self.codec)(tensors, step))
 

@@ -6,6 +6,8 @@ with the number of answers M, and neither M nor who answered recompiles. Adding
 answers, four in one pass, is fused with decoding them, as their norms are known
 since they were inspected; only the rows of RDA's scope "row" have theirs taken
 here. A user's rule sees all answers of a tensor at once; see `own_rules`.
+
+The syncer calls `Merger.merge` on whole tensors, for fragments of every size.
 """
 
 import functools
@@ -20,7 +22,6 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddiloco.algo import codecs, coders
-from ddiloco.algo._kernels import flat as flat_lib
 from ddiloco.algo._kernels import own_rules
 from ddiloco.config import MergeConfig, _functions
 
@@ -93,8 +94,9 @@ class Merger:
     """Takes the shape and the rule of every tensor of the fragment."""
     if any(map(_functions.is_function, rules)):
       raise ValueError(f"the functions among {set(rules)} must be loaded first")
+    self._codec, self._shapes = codec, shapes
     self._own = {
-      i: functools.partial(own_rules.merged, rule, codec, shapes[i])
+      i: (rule, codec, shapes[i])
       for i, rule in enumerate(rules)
       if not isinstance(rule, str)
     }
@@ -118,18 +120,39 @@ class Merger:
     """Merges counted answers, in order, to f32 tensors; weights sum to 1."""
     merged = list(self._sums(self._summed_parts(answers), weights))
     for i, own in self._own.items():
-      merged.insert(i, own([x.payload[i] for x in answers], weights))
+      parts = [x.payload[i] for x in answers]
+      merged.insert(i, own_rules.merged(*own, parts, weights))
     return tuple(merged)
 
-  def _scaled(
-    self, answers: Sequence[Answer], weights: Sequence[float], run: flat_lib.Run
-  ) -> list[flat_lib.Scaled]:
-    """`merge` of finite answers without its last pass, for `flat`."""
-    merged = self._scaled_sums(self._summed_parts(answers), weights, run)
-    for i, own in self._own.items():
-      parts = [x.payload[i] for x in answers]
-      merged.insert(i, flat_lib.Scaled(own(parts, weights, run)))
-    return merged
+  def compile(self) -> None:
+    """Compiles the answers' norms and `merge`, without allocating tensors.
+
+    A user's rule is compiled again for each new number of answers.
+    """
+    payload = self._codec.payload_spec(self._shapes)
+    for shape, part in zip(self._shapes, payload, strict=True):
+      _compile(codecs.jit_norm(self._codec, shape), part)
+    for own in self._own.values():
+      own_rules.compile_rule(*own, 1)
+    number = np.float32(0)
+    for i, part in enumerate(self._summed(payload)):
+      kernel = self._kernels[i]
+      _compile(kernel.join, _compile(kernel.values, part))
+      radius = jax.ShapeDtypeStruct(kernel.radii, np.float32)
+      parts = [(part, number)] * PASS
+      if kernel.radii:
+        total = _compile(kernel.zeros)
+        _compile(kernel.add, total, radius, parts[:1])
+      else:
+        total, _ = _compile(kernel.start, number, radius, parts)
+      _compile(kernel.add, total, radius, parts)
+      _compile(kernel.join, total)
+      if kernel.finish:
+        _compile(kernel.finish, total, radius, number, number)
+      if i in self._joint:
+        _compile(kernel.length, total)
+    if self._joint:
+      _compile(_norm, (number,) * len(self._joint))
 
   def _summed(self, by_tensor: Iterable[_T]) -> tuple[_T, ...]:
     """The items of the tensors that have a built-in rule."""
@@ -150,67 +173,25 @@ class Merger:
     if len(weights) == 1:  # Any rule, without its rounding.
       (coded,) = payloads
       pairs = zip(self._kernels, coded, strict=True)
-      return tuple(kernel.decode(part) for kernel, part in pairs)
+      return tuple(kernel.join(kernel.values(part)) for kernel, part in pairs)
     norms = np.array([answer.norms for answer in answers], np.float64)
     factors, radii, sizes = self._vectors(norms, weights)
     sums = []
     for i, kernel in enumerate(self._kernels):
-      total = kernel.zeros()
-      radius = np.full(kernel.radii, radii[i], np.float32)
       parts = [(coded[i], factors[m, i]) for m, coded in enumerate(payloads)]
-      while parts:
-        count = PASS if len(parts) >= PASS else 1
-        total, radius = kernel.add(total, radius, parts[:count])
-        del parts[:count]
-      sums.append((total, radius))
+      sums.append(_weighted_sum(kernel, parts, radii[i]))
     joint = np.float32(0)
     if self._joint:
       lengths = [self._kernels[i].length(sums[i][0]) for i in self._joint]
       joint = _norm(tuple(lengths))
-    return tuple(
-      kernel.finish(*pair, joint, size)
-      for kernel, pair, size in zip(self._kernels, sums, sizes, strict=True)
-    )
-
-  def _scaled_sums(
-    self, answers: Sequence[Answer], weights: Sequence[float], run: flat_lib.Run
-  ) -> list[flat_lib.Scaled]:
-    payloads = [answer.payload for answer in answers]
-    if len(weights) == 1:
-      pairs = zip(self._kernels, payloads[0], strict=True)
-      return [
-        flat_lib.Scaled(run(kernel.values, part)) for kernel, part in pairs
-      ]
-    norms = np.array([answer.norms for answer in answers], np.float64)
-    factors, radii, sizes = self._vectors(norms, weights)
-    sums = []
-    for i, kernel in enumerate(self._kernels):
-      radius = np.full(kernel.radii, radii[i], np.float32)
-      parts = [(coded[i], factors[m, i]) for m, coded in enumerate(payloads)]
-      if (
-        kernel.radii
-      ):  # The norms of rows are sums: the passes must not change.
-        total = run(kernel.zeros)
-      else:
-        # The first pass is filled up in front, where zeros change no bit.
-        parts = [(parts[0][0], np.float32(0))] * (-len(parts) % PASS) + parts
-        total, radius = run(kernel.start, np.float32(0), radius, parts[:PASS])
-        del parts[:PASS]
-      while parts:
-        count = PASS if len(parts) >= PASS else 1
-        total, radius = run(kernel.add, total, radius, parts[:count])
-        del parts[:count]
-      sums.append((total, radius))
-    joint = np.float32(0)
-    if self._joint:
-      lengths = [run(self._kernels[i].length, sums[i][0]) for i in self._joint]
-      joint = run(_norm, tuple(lengths))
-    return [
-      flat_lib.Scaled(run(kernel.finish, *pair, joint, size))
-      if kernel.radii
-      else flat_lib.Scaled(pair[0], run(kernel.factors, *pair, joint, size))
-      for kernel, pair, size in zip(self._kernels, sums, sizes, strict=True)
-    ]
+    merged = []
+    for kernel, (total, radius), size in zip(
+      self._kernels, sums, sizes, strict=True
+    ):
+      if kernel.finish:
+        total = kernel.finish(total, radius, joint, size)
+      merged.append(kernel.join(total))
+    return tuple(merged)
 
   def _vectors(
     self, norms: np.ndarray, weights: Sequence[float]
@@ -249,13 +230,42 @@ class _Kernels(NamedTuple):
 
   radii: tuple[int, ...]
   zeros: Callable[[], jax.Array]
-  decode: Callable[..., jax.Array]
   length: Callable[..., jax.Array]
   add: Callable[..., tuple[jax.Array, jax.Array]]
-  finish: Callable[..., jax.Array]
-  values: Callable[..., jax.Array]  # `decode`, as the codes lie
+  finish: Callable[..., jax.Array] | None  # None: the sum is the result
+  values: Callable[..., jax.Array]  # of one answer, as the codes lie
+  join: Callable[..., jax.Array]  # the tensor of such values
   start: Callable[..., tuple[jax.Array, jax.Array]]  # `add`, to a scalar
-  factors: Callable[..., Arrays]  # what `finish` multiplies by
+
+
+def _weighted_sum(
+  kernel: _Kernels,
+  parts: list[tuple[coders.Part, np.float32]],
+  radius: np.float32,
+) -> tuple[jax.Array, jax.Array]:
+  """The sum of factor * decoded part over the answers, and RDA's radii."""
+  radii = np.full(kernel.radii, radius, np.float32)
+  if kernel.radii:  # The norms of rows are sums: the passes must not change.
+    total = kernel.zeros()
+  else:
+    # The first pass is filled up in front, where zeros change no bit.
+    parts = [(parts[0][0], np.float32(0))] * (-len(parts) % PASS) + parts
+    total, radii = kernel.start(np.float32(0), radii, parts[:PASS])
+    parts = parts[PASS:]
+  while parts:
+    count = PASS if len(parts) >= PASS else 1
+    total, radii = kernel.add(total, radii, parts[:count])
+    parts = parts[count:]
+  return total, radii
+
+
+def _compile(kernel, *args):
+  """Compiles a jitted function; returns the shapes of its results."""
+  lowered = kernel.lower(*args)
+  lowered.compile()
+  return jax.tree.map(
+    lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), lowered.out_info
+  )
 
 
 @functools.cache
@@ -286,13 +296,11 @@ def _kernels(
       total += jnp.where(jnp.isnan(product), jnp.nan, product)
     return total, radius
 
-  def factors(total, radius, joint, size):
-    if scope == "average":
-      return ()
-    total = coders.joined(total, shape)
+  def finish(total, radius, joint, size):
+    """RDA's sum of directions, scaled to the mean norm; in place."""
     # A mean of vectors of that size: no pass has to look for the largest value.
     scale = jnp.clip(1 / size, coders.F32_TINY, 1 / coders.F32_TINY)
-    squares = jnp.square(total * scale)
+    squares = jnp.square(coders.joined(total, shape) * scale)
     norm = jnp.sqrt(squares.sum(-1, keepdims=True) if radii else squares.sum())
     if scope == "fragment":
       norm = joint * scale
@@ -300,28 +308,23 @@ def _kernels(
     # Two factors, as their product may leave the range of f32.
     first = jnp.where(cancelled, 1 / size, scale)
     second = jnp.where(cancelled, radius, radius * _inverse(norm))
-    return first, second
-
-  def finish(total, radius, joint, size):
-    total = coders.joined(total, shape)
-    for factor in factors(total, radius, joint, size):
-      total = total * factor
-    return total
+    return total * first * second
 
   (part,) = codec.payload_spec((shape,))
   values = jax.eval_shape(value, part).shape
-  fits = math.prod(values) == math.prod(shape)
-  flat = shape if codec.coder.needs_shape else (math.prod(shape),)
+  alone = jax.jit(functools.partial(codec.coder.values, shape=shape))
+  unpadded = jax.eval_shape(alone, part).size == math.prod(shape)
   return _Kernels(
     radii,
     jax.jit(lambda: jnp.zeros(values, jnp.float32)),
-    jax.jit(decode),
     jax.jit(lambda x: codecs.length(coders.joined(x, shape))),
     jax.jit(add, donate_argnums=(0, 1)),
-    jax.jit(finish, donate_argnums=(0,) if fits else ()),
-    jax.jit(functools.partial(codec.coder.values, shape=flat)),
+    None if scope == "average" else jax.jit(finish, donate_argnums=0),
+    alone,
+    jax.jit(
+      lambda x: coders.joined(x, shape), donate_argnums=(0,) if unpadded else ()
+    ),
     jax.jit(add),
-    jax.jit(factors),
   )
 
 

@@ -178,7 +178,7 @@ class OuterStep:
     `ConfigError` if it cannot step on these, or if its state could not be
     stored: a step must not change its shapes and dtypes.
     """
-    self.init, self._apply = tx.init, _compiled(tx)
+    self.init, self._apply = tx.init, jit_step(tx)
     # The shapes and dtypes of a state, for `codecs.unpack`.
     self.template: optax.OptState = _check_steps(
       tx, self._apply, codecs.f32_specs(shapes)
@@ -195,9 +195,10 @@ class OuterStep:
 
 
 @functools.cache
-def _compiled(
+def jit_step(
   tx: optax.GradientTransformation,
 ) -> Callable[..., tuple[Params, optax.OptState]]:
+  """Jitted: (params, state, merged, round) -> (params, state)."""
   tx = optax.with_extra_args_support(tx)
 
   @jax.jit

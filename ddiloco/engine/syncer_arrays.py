@@ -11,16 +11,24 @@ import xxhash
 
 from ddiloco.algo import codecs, merge
 from ddiloco.algo import outer as outer_lib
-from ddiloco.algo._kernels import flat, matrices
+from ddiloco.algo._kernels import matrices
 from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config, ConfigError, OuterConfig, _steerable
 from ddiloco.engine._syncer import buffers as buffers_lib
-from ddiloco.engine._syncer import initial
-from ddiloco.engine._syncer.fragment_round import FragmentRound, fragment_round
+from ddiloco.engine._syncer import initial, parallel
+from ddiloco.engine._syncer.fragment_round import (
+  FragmentKind,
+  FragmentRound,
+  Round,
+  fragment_round,
+)
+from ddiloco.engine._syncer.stepper import Version
 from ddiloco.engine._user_code import extension_checks
 from ddiloco.engine.loading import make_down_codec, make_downlink
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import Counted, Settings
+
+_THREADS_FROM_BYTES = 1 << 23  # Less is hashed sooner than a thread starts.
 
 
 class Fragment(NamedTuple):
@@ -37,6 +45,13 @@ def _other_count(outer: OuterConfig) -> OuterConfig:
   if outer_lib._counts_merges(outer):
     return dataclasses.replace(outer, clock="round")
   return dataclasses.replace(outer, clock="merges", warmup=outer.warmup or 1)
+
+
+def _checksum(tree: Any) -> tuple[int, str]:
+  buffers, digest = codecs._buffers(tree), xxhash.xxh3_128()
+  for buffer in buffers:
+    digest.update(buffer)
+  return sum(map(len, buffers)), digest.hexdigest()
 
 
 class SyncerArrays:
@@ -63,26 +78,26 @@ class SyncerArrays:
     self._source: initial.Source | None = None  # of a run yet to be created
     # Never replaced: other threads load fragments meanwhile.
     self._fragments: dict[int, Fragment] = {}
-    self._homes: dict[int, buffers_lib.Home] = {}
     model_bytes = sum(map(layout.fragment_bytes, range(layout.num_fragments)))
-    self._has_homes = model_bytes >= buffers_lib.MODEL_BYTES_MIN
+    self._buffers = buffers_lib.BufferPool(model_bytes)
     self._candidates: dict[int, dict[int, Fragment]] = {}
     self._answers: dict[AnswerId, dict[int, merge.Answer]] = {}
 
   def _round(self, p: int, outer: OuterConfig | None = None) -> FragmentRound:
     config, layout = self._config, self._layout
     paths = [layout.tensors[piece.tensor].path for piece in layout.pieces(p)]
-    return fragment_round(
-      self._shapes[p],
-      tuple(extension_checks.merge_rule(config.merge, path) for path in paths),
-      config.merge.rda_scope,
-      self._codec,
-      make_down_codec(config),
-      config.codec,
-      outer or config.outer,
-      flat.suits(self._shapes[p]),
-      matrices.of_fragment(config, layout, p),
+    kind = FragmentKind(
+      shapes=self._shapes[p],
+      rules=tuple(extension_checks.merge_rule(config.merge, x) for x in paths),
+      matrices=matrices.of_fragment(config, layout, p),
+      rda_scope=config.merge.rda_scope,
+      up=self._codec,
+      down=make_down_codec(config),
+      codec=config.codec,
+      outer=outer or config.outer,
+      device=self._device,
     )
+    return fragment_round(kind)
 
   def steer(self, settings: Settings) -> None:
     """Takes the outer learning rate and schedule of the merges to come."""
@@ -96,7 +111,7 @@ class SyncerArrays:
 
     A new schedule may add the count of merges to the state, or drop it.
     """
-    like, structure = jax.tree.flatten(self._rounds[p].specs[1])
+    like, structure = jax.tree.flatten(self._rounds[p].specs.outer)
     leaves = jax.tree.leaves(state)
     if len(leaves) < len(like):
       leaves.append(np.int32((t - 1) // self._config.sync.interval_steps))
@@ -151,7 +166,7 @@ class SyncerArrays:
       # It was stored under another schedule; see `_fitted`.
       other = self._round(p, _other_count(self._config.outer)).specs
       specs = other if len(outer) == codecs.num_bytes(other[1:]) else specs
-    tensors = codecs.unpack(specs[0], params)
+    tensors = codecs.unpack(specs.params, params)
     self._fragments[p] = Fragment(tensors, *codecs.unpack(specs[1:], outer))
 
   def capture(self) -> dict[int, Fragment]:
@@ -176,20 +191,16 @@ class SyncerArrays:
 
   def checksums(self, fragment: Fragment) -> tuple[tuple[int, str], ...]:
     """Size and `wire.checksum` of the first two items of `pack`; no copies."""
-    found = []
-    for tree in fragment.params, (fragment.outer, fragment.residual):
-      buffers, digest = codecs._buffers(tree), xxhash.xxh3_128()
-      for buffer in buffers:
-        digest.update(buffer)
-      found.append((sum(map(len, buffers)), digest.hexdigest()))
-    return tuple(found)
+    trees = fragment.params, (fragment.outer, fragment.residual)
+    large = codecs.num_bytes(fragment.params) >= _THREADS_FROM_BYTES
+    threads = parallel.count_threads() if large else 1
+    return tuple(parallel.map_in_threads(_checksum, trees, threads))
 
   def keep(self, fragments: Collection[int]) -> None:
     """Drops all fragments but these, which need not have been loaded yet."""
     self._kept = frozenset(fragments)
     for p in set(self._fragments) - self._kept:
       del self._fragments[p]
-      self._homes.pop(p, None)
 
   def warm_up(self) -> None:
     """Compiles inspecting, merging and stepping before the first answer.
@@ -198,7 +209,7 @@ class SyncerArrays:
     has named (all, before it is called). No fragment has to be held.
     """
     for p in sorted(self._kept):
-      self._rounds[p].warm_up(self._device)
+      self._rounds[p].warm_up()
 
   # --- Answers --------------------------------------------------------------
 
@@ -228,7 +239,7 @@ class SyncerArrays:
   def merge(
     self, t: int, p: int, index: int, counted: Sequence[Counted]
   ) -> Fragment:
-    """Dispatches one fragment's merge and outer step, as round t's candidate.
+    """Computes one fragment's merge and outer step, as round t's candidate.
 
     It is the `index`-th of the round; answers are folded in their order.
     """
@@ -237,11 +248,11 @@ class SyncerArrays:
     answers = [self._answers[AnswerId.of(t, item)][p] for item in counted]
     self._create_all()
     params, state, residual, _ = self._fragments[p]
-    old = params, self._fitted(state, p, t), residual
+    old = Version(params, self._fitted(state, p, t), residual)
     words = codecs.rounding_words(self._config.seed, None, t, 0, p)
-    with jax.default_device(self._device):
-      stepped = self._rounds[p].step(old, answers, weights, t, words)
-    fragment = Fragment(*stepped)
+    inputs = Round(t, answers, weights, words)
+    new, payload = self._rounds[p].step(old, inputs, self._buffers)
+    fragment = Fragment(*new, payload)
     self._candidates.setdefault(t, {})[p] = fragment
     return fragment
 
@@ -250,12 +261,7 @@ class SyncerArrays:
     fragments = self._candidates.pop(t)
     if won:
       for p, fragment in fragments.items():
-        fragment = fragment._replace(payload=None)
-        self._fragments[p] = jax.tree.map(np.asarray, fragment)
-        if self._has_homes:  # Only now are the old version's arrays unused.
-          leaves, tree = jax.tree.flatten(self._fragments[p])
-          home = self._homes.setdefault(p, buffers_lib.Home())
-          self._fragments[p] = tree.unflatten(home.take(leaves))
+        self._fragments[p] = fragment._replace(payload=None)
     # A copy of the keys: other threads add answers meanwhile.
     for key in [key for key in list(self._answers) if key.round <= t]:
       self._answers.pop(key, None)

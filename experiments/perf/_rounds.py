@@ -1,16 +1,46 @@
-"""The syncer's round that the benchmarks `syncer` and `spectral` time."""
+"""The syncer's round that the benchmarks time.
 
+The benchmark `cores` also runs this file as a script with release 0.3.0, so it
+may use only names that that release has.
+"""
+
+import json
+import sys
+import time
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 
 from ddiloco.algo import codecs
+from ddiloco.config import Config, from_dict
+from ddiloco.engine import loading
 from ddiloco.engine.syncer_arrays import Fragment, SyncerArrays
+from ddiloco.live import memory
 from ddiloco.protocol import wire
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import Contribution, Counted
+from experiments.flagship import config as flagship
 
 _UPDATES = 4
+
+
+class Timing(NamedTuple):
+  """One timed round."""
+
+  wall_s: float
+  cpu_s: float  # of all threads
+  checksum: str  # of the parameters and the outer state after it
+
+
+def make_arrays(config: Config, shape: tuple[int, ...]) -> SyncerArrays:
+  """A syncer's arrays for one stack of layers."""
+  stack = np.full(shape, 0.02, np.float32)
+  layout = loading.lay_out(config, {"blocks/stacked/weight": stack})
+  arrays = SyncerArrays(config, layout, loading.make_codec(config))
+  arrays.initialise([stack])
+  arrays.warm_up()
+  return arrays
 
 
 def make_update(codec: codecs.Codec, shapes: codecs.Shapes) -> bytes:
@@ -44,3 +74,23 @@ def run_round(arrays: SyncerArrays, t: int, p: int, update: bytes) -> Fragment:
 def format_shapes(shapes: Sequence[tuple[int, ...]]) -> str:
   """The shapes of a fragment, as tables show them."""
   return ", ".join(" x ".join(map(str, shape)) for shape in shapes)
+
+
+def serve_rounds(shape: tuple[int, ...]) -> None:
+  """Times a round of the flagship for each line of standard input."""
+  memory.keep()
+  config = from_dict(flagship.get_config().to_dict())
+  config = config.with_keys("sync", num_fragments=1)
+  config = config.with_keys("outer", momentum=0.79, spectral=True)
+  arrays = make_arrays(config, shape)
+  update = make_update(loading.make_codec(config), (shape,))
+  for t, _ in enumerate(sys.stdin, 1):
+    wall_s, cpu_s = time.perf_counter(), time.process_time()
+    run_round(arrays, t, 0, update)
+    wall_s, cpu_s = time.perf_counter() - wall_s, time.process_time() - cpu_s
+    checksum = str(arrays.checksums(arrays.capture()[0]))
+    print(json.dumps(Timing(wall_s, cpu_s, checksum)), flush=True)
+
+
+if __name__ == "__main__":
+  serve_rounds(tuple(map(int, sys.argv[1:])))

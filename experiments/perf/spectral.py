@@ -20,16 +20,18 @@ import statistics
 import time
 from collections.abc import Iterator
 
-import numpy as np
 from absl import flags
 
 from ddiloco.algo.coders import Shape
-from ddiloco.config import Config, OuterConfig, from_dict
+from ddiloco.config import OuterConfig, from_dict
 from ddiloco.engine import loading
 from ddiloco.engine.syncer_arrays import SyncerArrays
 from ddiloco.live import memory
 from experiments.flagship import config as flagship
-from experiments.perf import _rounds
+from experiments.perf import (
+  _rounds,
+  syncer,  # noqa: F401 - It defines --all_shapes, which this command accepts.
+)
 from experiments.perf.targets import Label, Table, Target, command
 
 BLOCK = flags.DEFINE_integer(
@@ -40,23 +42,13 @@ _WARM_ROUNDS, _TIMED_ROUNDS = 2, 3
 _SHAPES = (48, 15360, 166), (48, 3840, 665), (48, 3840, 8, 83)
 
 
-def _arrays(config: Config, shape: Shape) -> SyncerArrays:
-  """A syncer's arrays for one stack of layers."""
-  stack = np.full(shape, 0.02, np.float32)
-  layout = loading.lay_out(config, {"blocks/stacked/weight": stack})
-  arrays = SyncerArrays(config, layout, loading.make_codec(config))
-  arrays.initialise([stack])
-  arrays.warm_up()
-  return arrays
-
-
 def cpu_ns(shape: Shape, block: int) -> list[tuple[float, float]]:
   """CPU ns a parameter, for pairs of rounds without and with the step."""
   config = from_dict(flagship.get_config().to_dict())
   config = config.with_keys("sync", num_fragments=1)
   config = config.with_keys("outer", momentum=0.9, spectral_block=block)
   plain, spectral = (
-    _arrays(config.with_keys("outer", spectral=on), shape)
+    _rounds.make_arrays(config.with_keys("outer", spectral=on), shape)
     for on in (False, True)
   )
   update = _rounds.make_update(loading.make_codec(config), (shape,))

@@ -27,7 +27,7 @@ def _answer(merger, payload):
   if not isinstance(payload[0], tuple):  # f32 tensors
     payload = tuple((x,) for x in payload)
   pairs = zip(merger._kernels, payload, strict=True)
-  tensors = [np.asarray(k.decode(x), np.float64) for k, x in pairs]
+  tensors = [np.asarray(k.join(k.values(x)), np.float64) for k, x in pairs]
   return merge.Answer(payload, np.float32(list(map(np.linalg.norm, tensors))))
 
 

@@ -6,7 +6,6 @@ import pytest
 from jax.sharding import NamedSharding, PartitionSpec
 
 from ddiloco.algo import codecs, merge
-from ddiloco.algo._kernels import flat
 from ddiloco.algo.downlink import step_adder
 from ddiloco.config import ConfigError
 from ddiloco.engine import loading
@@ -15,6 +14,7 @@ from ddiloco.engine.learner_arrays import encoder
 from ddiloco.protocol.keys import AnswerId
 from tests.engine.syncer.syncer_arrays_test import (
   SHAPES,
+  cut_finely,
   history,
   make_arrays,
   normal,
@@ -92,9 +92,8 @@ def test_a_rule_gets_the_weights_and_also_a_single_update(weights):
 )
 def test_large_fragments_get_the_same_bits(groups, monkeypatch):
   expected = history(groups)
-  monkeypatch.setattr(flat, "LARGE", 0)
+  cut_finely(monkeypatch)
   arrays, leaves = make_arrays(**groups)
-  assert arrays._rounds[0]._flat
   arrays.warm_up()
   arrays.initialise(leaves)
   update = updates_for(arrays)[:1]

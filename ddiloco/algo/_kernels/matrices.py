@@ -31,6 +31,12 @@ class Matrices(NamedTuple):
     """The number of matrices."""
     return 1 if self.layer_axis is None else self.shape[self.layer_axis]
 
+  def with_layers(self, count: int) -> "Matrices":
+    """A stack of that many of its layers."""
+    axis = self.layer_axis
+    shape = (count if i == axis else n for i, n in enumerate(self.shape))
+    return self._replace(shape=tuple(shape))
+
   @property
   def blocks(self) -> list[tuple[int, int]]:
     """A matrix's blocks along its shorter side, as runs of (count, width).

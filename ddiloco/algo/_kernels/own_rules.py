@@ -13,7 +13,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ddiloco.algo._kernels import flat
 from ddiloco.algo.codecs import Codec
 from ddiloco.algo.coders import Array, Part, Shape
 from ddiloco.config import ConfigError
@@ -32,7 +31,6 @@ def merged(
   shape: Shape,
   parts: Sequence[Part],
   weights: Sequence[float],
-  run: flat.Run = flat.call,
 ) -> jax.Array:
   """A tensor's outer gradient; `ConfigError` if the rule makes it infinite.
 
@@ -40,25 +38,30 @@ def merged(
   """
   shares = np.array(weights, np.float32)
   result: jax.Array
-  result, finite = run(_kernel(rule, codec, shape), tuple(parts), shares)
-  if isinstance(finite, jax.Array) and not finite:  # else it is only compiled
-    # A warm-up merges zero bytes, which need not decode to numbers.
-    if all(np.isfinite(codec.coder.decode(x, shape)).all() for x in parts):
-      raise ConfigError(
-        f"{rule.setting} gives values that are not finite for {len(parts)} "
-        f"finite updates of shape {shape}. The round is not committed. Correct "
-        "the rule, and resume the run."
-      )
+  result, finite = _kernel(rule, codec, shape)(tuple(parts), shares)
+  decoded = (codec.coder.decode(part, shape) for part in parts)
+  if not finite and all(np.isfinite(x).all() for x in decoded):
+    raise ConfigError(
+      f"{rule.setting} gives values that are not finite for {len(parts)} "
+      f"finite updates of shape {shape}. The round is not committed. Correct "
+      "the rule, and resume the run."
+    )
   return result
+
+
+def compile_rule(
+  rule: OwnRule, codec: Codec, shape: Shape, count: int
+) -> jax.stages.Compiled:
+  """Compiles the merge of `count` updates."""
+  parts = codec.payload_spec((shape,)) * count
+  weights = jax.ShapeDtypeStruct((count,), np.float32)
+  return _kernel(rule, codec, shape).lower(parts, weights).compile()
 
 
 @functools.cache
 def working_bytes(rule: OwnRule, codec: Codec, shape: Shape, count: int) -> int:
   """The temporary memory for merging `count` updates, as XLA allocates it."""
-  parts = codec.payload_spec((shape,)) * count
-  weights = jax.ShapeDtypeStruct((count,), np.float32)
-  compiled = _kernel(rule, codec, shape).lower(parts, weights).compile()
-  analysis = compiled.memory_analysis()
+  analysis = compile_rule(rule, codec, shape, count).memory_analysis()
   return int(analysis.temp_size_in_bytes) if analysis else 0
 
 

@@ -10,23 +10,24 @@ decomposition would depend on the library and on its number of threads.
 
 import functools
 import math
-from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
-from ddiloco.algo._kernels import flat
-from ddiloco.algo._kernels.flat import Scaled
+from ddiloco.algo._kernels import partition
 from ddiloco.algo._kernels.matrices import Matrices
-from ddiloco.algo.coders import F32_TINY
+from ddiloco.algo.coders import F32_TINY, Array, Shape
 
 # Singular values of at least this share of (sum of s^4)^(1/4) are made equal.
 # That norm is 1 to width^(1/4) times the block's largest singular value.
 _FLOOR = 0.01
 _ITERATIONS = 7  # enough to bring the floor to within 0.2% of the others
 
-# Blocks are computed in groups of at most this many values, or one by one. That
-# is enough work for many cores, and keeps temporary arrays small.
+# Equally wide blocks are computed in groups of at most this many values, or one
+# by one. XLA orders sums by the shape of a group, so stored runs replay only
+# with these values of `_GROUP` and `_TILE`.
 _GROUP = 1 << 22
 _TILE = 512  # A block is transposed in tiles of at most this length, in cache.
 
@@ -34,16 +35,48 @@ _TILE = 512  # A block is transposed in tiles of at most this length, in cache.
 _matmul = functools.partial(jnp.matmul, precision=jax.lax.Precision.HIGHEST)
 
 
-def applied(
-  merged: Sequence[Scaled],
-  matrices: Sequence[Matrices | None],
-  run: flat.Run = flat.call,
-) -> list[Scaled]:
-  """A fragment's merged gradient after the spectral step; consumes `merged`."""
-  return [
-    x if of is None else Scaled(run(_program(of), x.values, x.factors))
-    for x, of in zip(merged, matrices, strict=True)
-  ]
+def equalize(gradient: Array, matrices: Matrices | None) -> Array:
+  """A merged tensor after the spectral step; unchanged if it has no matrix."""
+  return gradient if matrices is None else _program(matrices)(gradient)
+
+
+def compile_step(matrices: Matrices) -> jax.stages.Compiled:
+  """Compiles `equalize` for such a tensor."""
+  gradient = jax.ShapeDtypeStruct(matrices.shape, np.float32)
+  return _program(matrices).lower(gradient).compile()
+
+
+class Slab(NamedTuple):
+  """A part of a tensor that takes the step independently of the rest."""
+
+  within: Shape  # the shape in which `where` addresses the tensor
+  where: tuple[slice, ...]
+  matrices: Matrices
+
+  def view(self, tensor: np.ndarray) -> np.ndarray:
+    """The slab's values, which need not be contiguous."""
+    return tensor.reshape(self.within)[self.where]
+
+
+def cut_slabs(matrices: Matrices) -> list[Slab]:
+  """Cuts a tensor into layers, and contiguous layers into groups of blocks."""
+  shape, axis, rows, columns, _ = matrices
+  layers = [slice(i, i + 1) for i in range(matrices.layers)]
+  everything = slice(None)
+  if axis:
+    one = matrices.with_layers(1)
+    return [Slab(shape, (everything,) * axis + (x,), one) for x in layers]
+  slabs, start, within = [], 0, (len(layers), rows, columns)
+  for count, width in matrices.blocks:
+    span = width * _group_size(count, width, max(rows, columns))
+    sides = (rows, span) if rows >= columns else (span, columns)
+    group = Matrices((1, *sides), 0, *sides, width)
+    for first in range(start, start + count * width, span):
+      cut = slice(first, first + span)
+      where = (everything, cut) if rows >= columns else (cut, everything)
+      slabs += [Slab(within, (x, *where), group) for x in layers]
+    start += count * width
+  return slabs
 
 
 def flops(matrices: Matrices) -> int:
@@ -111,49 +144,38 @@ def _equalized(tiles: jax.Array) -> jax.Array:
 
 
 @functools.cache
-def _program(matrices: Matrices) -> Callable[..., jax.Array]:
-  """Jitted: the step for a `Scaled` piece, in the place of its values."""
-  shape, axis, rows, columns, _ = matrices
-  size = math.prod(shape)
+def _program(matrices: Matrices) -> jax.stages.Wrapped:
+  """Jitted: the step for a piece of a tensor."""
+  _, axis, rows, columns, _ = matrices
 
-  def step(values: jax.Array, factors: Sequence[jax.Array]) -> jax.Array:
-    tensor = values.reshape(-1)[:size].reshape(shape)
-    tensor = jnp.moveaxis(tensor, axis or 0, 0)
+  def step(gradient: jax.Array) -> jax.Array:
+    tensor = jnp.moveaxis(gradient, axis or 0, 0)
     stack = tensor.reshape(matrices.layers, rows, columns)
     peaks = jnp.max(jnp.abs(stack), axis=1 if rows >= columns else 2)
-    peaks = jnp.abs(math.prod(factors, start=peaks))
     start = 0
     for count, width in matrices.blocks:
-      stack = _with_new_blocks(stack, factors, peaks, start, count, width)
+      stack = _with_new_blocks(stack, peaks, start, count, width)
       start += count * width
-    tensor = jnp.moveaxis(stack.reshape(tensor.shape), 0, axis or 0)
-    padded = jnp.pad(tensor.reshape(-1), (0, values.size - size))
-    return padded.reshape(values.shape)
+    return jnp.moveaxis(stack.reshape(tensor.shape), 0, axis or 0)
 
-  return jax.jit(step, donate_argnums=0)
+  return jax.jit(step, compiler_options=partition.COMPILER_OPTIONS)
 
 
 def _with_new_blocks(
-  stack: jax.Array,
-  factors: Sequence[jax.Array],
-  peaks: jax.Array,
-  start: int,
-  count: int,
-  width: int,
+  stack: jax.Array, peaks: jax.Array, start: int, count: int, width: int
 ) -> jax.Array:
   """Takes the step for a run of equally wide blocks, in every layer.
 
   Args:
     stack: The matrices, as [layer, row, column].
-    factors: What their values are multiplied by first.
-    peaks: The largest magnitude of the products, as [layer, shorter side].
+    peaks: Their largest magnitudes, as [layer, shorter side].
     start: Where the run starts on the shorter side.
     count: Its number of blocks.
     width: Their width.
   """
   layers, rows, columns = stack.shape
   tall, length = rows >= columns, max(rows, columns)
-  together = _divisor(count, _GROUP // (length * width))
+  together = _group_size(count, width, length)
   groups, span = count // together, together * width
   tile = _divisor(length, _TILE)
   if tile < width:  # The Gram matrices of tiles would be larger than the block.
@@ -172,13 +194,18 @@ def _with_new_blocks(
     largest = largest.reshape(together, width).max(1).repeat(width)
     scale = jnp.clip(largest, F32_TINY, 1 / F32_TINY).reshape(1, span, 1)
     group = jax.lax.dynamic_slice(stack, corner, sizes)
-    group = math.prod(factors, start=group).reshape(parts).transpose(order)
+    group = group.reshape(parts).transpose(order)
     tiles = (group * (1 / scale)).reshape(-1, together, width, tile)
     group = _equalized(tiles).reshape(group.shape) * scale
     group = group.transpose(order).reshape(sizes)
     return jax.lax.dynamic_update_slice(stack, group, corner)
 
   return jax.lax.fori_loop(0, layers * groups, replace, stack)
+
+
+def _group_size(count: int, width: int, length: int) -> int:
+  """The number of blocks in each group of a run."""
+  return _divisor(count, _GROUP // (length * width))
 
 
 def _divisor(number: int, limit: int) -> int:

@@ -1,63 +1,85 @@
-"""Keeps each fragment of a large model at a fixed place, outside the heap.
+"""Memory for the versions of fragments, outside the heap if they are large.
 
-Every round allocates a new version of a fragment and frees the old one. In the
-C library's heap, small allocations split the freed blocks, which then fit no
+Every round makes a new version of a fragment and frees the old one. In the C
+library's heap, small allocations split the freed blocks, which then fit no
 later version: within a few intervals the process is half as large again as its
-arrays. Taking new pages for every version would double a round's CPU time.
-Copying the version to a place of its own costs about a tenth.
+arrays. Taking new pages for every version would double a round's CPU time. So
+a round writes its version to the pages of one that is no longer used.
 """
 
-import concurrent.futures
+import contextlib
 import gc
 import itertools
 import mmap
+import sys
 import weakref
 from collections.abc import Sequence
+from typing import NamedTuple
 
+import jax
 import numpy as np
 
 MODEL_BYTES_MIN = 1 << 26  # The heap's waste does not matter for smaller ones.
 _ALIGNMENT = 64  # at which XLA reads an array without copying it
-_TASK_BYTES = 1 << 25
+_SPARES_MAX = 1  # unused mappings that are kept, for rounds that overlap
 
 
-class Home:
-  """The place of one fragment's arrays."""
+class _Mapping(NamedTuple):
+  memory: mmap.mmap
+  # Every view of the memory has this array as its base, and keeps it alive.
+  base: weakref.ref[np.ndarray]
 
-  def __init__(self) -> None:
-    self._memory: mmap.mmap | None = None
-    self._block: weakref.ref[np.ndarray] | None = None
 
-  def take(self, arrays: Sequence[np.ndarray]) -> list[np.ndarray]:
-    """Returns read-only copies of the arrays.
+class BufferPool:
+  """Allocates the versions of one syncer, for one thread at a time."""
 
-    They replace the previous copies in place only if nothing refers to those
-    any more. A version that is still being uploaded is therefore left intact.
+  def __init__(self, model_bytes: int) -> None:
+    """Takes the size of the model's parameters."""
+    self._in_heap = model_bytes < MODEL_BYTES_MIN
+    self._mappings: list[_Mapping] = []
+
+  def allocate(self, specs: Sequence[jax.ShapeDtypeStruct]) -> list[np.ndarray]:
+    """Returns uninitialised arrays.
+
+    Their memory is used again only when nothing refers to any of them. A
+    version that is still being uploaded is therefore left intact.
     """
-    sizes = (-(-x.nbytes // _ALIGNMENT) * _ALIGNMENT for x in arrays)
-    *starts, end = itertools.accumulate(sizes, initial=0)
-    block = self._free_block(max(end, 1))
-    copies, targets, sources = [], [], []
-    for start, array in zip(starts, arrays, strict=True):
-      target = block[start : start + array.nbytes]
-      source = array.reshape(-1).view(np.uint8)
-      for first in range(0, array.nbytes, _TASK_BYTES):
-        targets.append(target[first : first + _TASK_BYTES])
-        sources.append(source[first : first + _TASK_BYTES])
-      copies.append(target.view(array.dtype).reshape(array.shape))
-      copies[-1].flags.writeable = False
-    with concurrent.futures.ThreadPoolExecutor(
-      -(-len(block) // _TASK_BYTES)
-    ) as pool:
-      list(pool.map(np.copyto, targets, sources))
-    return copies
+    sizes = [x.size * x.dtype.itemsize for x in specs]
+    padded = (size + -size % _ALIGNMENT for size in sizes)
+    *starts, end = itertools.accumulate(padded, initial=0)
+    memory = _take_heap(end) if self._in_heap else self._take_pages(max(end, 1))
+    return [
+      memory[start : start + size].view(x.dtype).reshape(x.shape)
+      for x, start, size in zip(specs, starts, sizes, strict=True)
+    ]
 
-  def _free_block(self, size: int) -> np.ndarray:
+  def _take_pages(self, size: int) -> np.ndarray:
     gc.collect(0)  # JAX drops the inputs of finished programs at a collection.
-    in_use = self._block is not None and self._block() is not None
-    if self._memory is None or len(self._memory) != size or in_use:
-      self._memory = mmap.mmap(-1, size, mmap.MAP_PRIVATE)
-    # Every view of the memory has this array as its base, and keeps it alive.
-    block = np.frombuffer(self._memory, np.uint8)
-    self._block = weakref.ref(block)
-    return block
+    used: list[_Mapping] = []
+    free: list[_Mapping] = []
+    for mapping in self._mappings:
+      (free if mapping.base() is None else used).append(mapping)
+    free.sort(key=lambda x: abs(len(x.memory) - size))
+    memory = _map_pages(size, free.pop(0).memory if free else None)
+    base = np.frombuffer(memory, np.uint8)
+    taken = _Mapping(memory, weakref.ref(base))
+    self._mappings = [*used, taken, *free[:_SPARES_MAX]]
+    return base
+
+
+def _take_heap(size: int) -> np.ndarray:
+  memory = np.empty(size + _ALIGNMENT, np.uint8)
+  return memory[-memory.ctypes.data % _ALIGNMENT :]
+
+
+def _map_pages(size: int, unused: mmap.mmap | None) -> mmap.mmap:
+  """A mapping of this size, with the pages of an unused one if possible."""
+  if sys.platform != "linux":  # Other systems cannot resize a mapping.
+    return mmap.mmap(-1, size, mmap.MAP_PRIVATE)
+  if unused is not None:
+    unused.resize(size)
+    return unused
+  memory = mmap.mmap(-1, size, mmap.MAP_PRIVATE)
+  with contextlib.suppress(OSError):  # a kernel without huge pages
+    memory.madvise(mmap.MADV_HUGEPAGE)
+  return memory

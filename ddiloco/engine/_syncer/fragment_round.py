@@ -1,168 +1,224 @@
-"""What the syncer computes for one fragment: norms, merge, outer step.
+"""What the syncer computes for one fragment in a round, at every size.
+
+  1. `merge` decodes the updates and merges them into the outer gradient.
+  2. `spectral` equalizes the singular values of its matrices, if that is on.
+  3. `stepper` takes the outer step and encodes it for the learners.
+
+A merge rule sees whole tensors: RDA needs the norm of a sum before it can scale
+any value. XLA divides that work among its threads. Steps 2 and 3 then run block
+by block, in parallel; see `partition`. No bit depends on the number of threads.
 
 Fragments with the same shapes and merge rules share one `FragmentRound`, and
 with it the compiled programs.
 """
 
 import functools
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, TypeVar
 
 import jax
-import jax.numpy as jnp
 import numpy as np
-import optax
 
-from ddiloco.algo import codecs, downlink, merge
-from ddiloco.algo._kernels import flat as flat_lib
-from ddiloco.algo._kernels import spectral
-from ddiloco.algo._kernels.flat import Run, Tensors
+from ddiloco.algo import merge
+from ddiloco.algo._kernels import partition, spectral
+from ddiloco.algo._kernels.flat import Tensors
 from ddiloco.algo._kernels.matrices import Matrices
 from ddiloco.algo._kernels.own_rules import OwnRule
-from ddiloco.algo.codecs import Codec, Payload, Residual, Shapes
-from ddiloco.algo.outer import OuterStep
+from ddiloco.algo._kernels.partition import Block, Chunk
+from ddiloco.algo.codecs import Codec, Payload, Shapes
+from ddiloco.algo.coders import Array
 from ddiloco.config import CodecConfig, OuterConfig
+from ddiloco.config.codecs import uses
+from ddiloco.engine._syncer import parallel
+from ddiloco.engine._syncer.buffers import BufferPool
+from ddiloco.engine._syncer.stepper import Stepper, Version
 from ddiloco.engine.loading import make_outer
 
-# Parameters, outer state and residual: arrays, or their shapes when compiling.
-Version = tuple[tuple[Any, ...], optax.OptState, tuple[Any, ...]]
-Stepped = tuple[Tensors, optax.OptState, Residual, Payload | None]
+_Task = TypeVar("_Task")
+
+# The outer optimizers that may run block by block. Any other one is given all
+# tensors of a fragment at once. That includes Adam, whose divisions XLA rounds
+# differently in a program with only one tensor.
+_BLOCKWISE = ("sgd", "delayed_nesterov")
+
+
+class FragmentKind(NamedTuple):
+  """Everything that decides which programs a fragment's round runs."""
+
+  shapes: Shapes
+  rules: tuple[str | OwnRule, ...]  # of each tensor
+  matrices: tuple[Matrices | None, ...]  # of each; None: no spectral step
+  rda_scope: str
+  up: Codec
+  down: Codec | None
+  codec: CodecConfig
+  outer: OuterConfig
+  device: jax.Device | None  # None: JAX's default
+
+
+class Round(NamedTuple):
+  """The inputs of one round."""
+
+  number: int
+  answers: Sequence[merge.Answer]
+  weights: Sequence[float]  # of the answers
+  words: np.ndarray  # the seed of stochastic rounding
 
 
 class FragmentRound:
   """The computations for fragments of one kind. It holds no arrays."""
 
-  def __init__(
-    self,
-    shapes: Shapes,
-    rules: tuple[str | OwnRule, ...],
-    scope: str,
-    up: Codec,
-    down: Codec | None,
-    options: CodecConfig,
-    outer: OuterConfig,
-    flat: bool,
-    matrices: tuple[Matrices | None, ...],
-  ) -> None:
-    """With `flat`, see `algo._kernels.flat`: the same bits, faster if large.
-
-    `matrices` says which tensors take the spectral step, and how.
-    """
-    self._matrices = matrices
-    self._shapes, self._up, self._down, self._flat = shapes, up, down, flat
-    self._options, self._tx = options, make_outer(outer)
-    self._merger = merge.Merger(up, shapes, rules, scope)
-    self._outer = _outer_step(self._tx, shapes)
-    self._plain_sgd = (outer.name, outer.schedule) == ("sgd", "constant") and (
-      not (outer.warmup or outer.restart_every)
-    )
-    self._warm: set[jax.Device | None] = set()
-    residual = jax.eval_shape(lambda: down.init(shapes)) if down else ()
-    # The shapes and dtypes of a version.
-    self.specs = codecs.f32_specs(shapes), self._outer.template, residual
+  def __init__(self, kind: FragmentKind) -> None:
+    """Raises `ConfigError` if the outer optimizer cannot step on it."""
+    self._kind, shapes = kind, kind.shapes
+    unit = _find_unit(kind)
+    self._tx = make_outer(kind.outer)
+    self._merger = merge.Merger(kind.up, shapes, kind.rules, kind.rda_scope)
+    self._stepper = _make_stepper(self._tx, kind.down, kind.codec, bool(unit))
+    self._partition = partition.divide(shapes, kind.matrices, unit)
+    self._warm = False
+    self.specs = self._stepper.specs(shapes)
 
   def first(self, params: Tensors) -> Version:
     """Version 0, with these parameters."""
-    return params, self._outer.init(params), _zeros(self.specs[2])
+    params = tuple(np.asarray(x, order="C") for x in params)  # for flat views
+    residual = tuple(np.zeros(x.shape, x.dtype) for x in self.specs.residual)
+    return Version(params, self._tx.init(params), residual)
 
   def step(
-    self,
-    old: Version,
-    answers: Sequence[merge.Answer],
-    weights: Sequence[float],
-    t: int,
-    words: np.ndarray,
-  ) -> Stepped:
-    """The version after round t, and the encoded step to it, if any."""
-    if self._flat:
-      return self._flat_step(old, answers, weights, t, words, flat_lib.call)
-    params, state, residual = old
-    merged = self._merger.merge(answers, weights)
-    if any(self._matrices):
-      scaled = spectral.applied([*map(flat_lib.Scaled, merged)], self._matrices)
-      merged = tuple(jnp.asarray(x.values) for x in scaled)
-    new, state = self._outer.apply(params, state, merged, t)
-    if self._down is None:
-      return new, state, (), None
-    encode = downlink.step_encoder(self._down)
-    payload, residual = encode(residual, params, new, words)
-    new = downlink.step_adder(self._down)(params, payload)
-    return new, state, residual, payload
+    self, old: Version, inputs: Round, buffers: BufferPool
+  ) -> tuple[Version, Payload | None]:
+    """The version after a round, and the encoded step to it, if any.
 
-  def _flat_step(
-    self,
-    old: Version,
-    answers: Sequence[merge.Answer],
-    weights: Sequence[float],
-    t: int,
-    words: np.ndarray,
-    run: Run,
-  ) -> Stepped:
-    (params, state, residual), shapes = old, self._shapes
-    merged = self._merger._scaled(answers, weights, run)
-    merged = spectral.applied(merged, self._matrices, run)
-    flattens = self._down and not self._down.coder.needs_shape
-    if flattens and self._plain_sgd and flat_lib.fuses_exactly(self._tx):
-      steps, state = flat_lib.sgd_differences(
-        self._tx, merged, params, state, residual, run
-      )
-    else:
-      tensors = flat_lib.multiplied(merged, shapes, run)
-      del merged  # each of these is as large as the fragment
-      new, state = run(self._outer._apply, params, state, tensors, np.int32(t))
-      del tensors
-      if self._down is None:
-        return new, state, (), None
-      if not flattens:
-        encode = downlink.step_encoder(self._down)
-        payload, residual = run(encode, residual, params, new, words)
-        del new
-        new = run(downlink.step_adder(self._down), params, payload)
-        return new, state, residual, payload
-      steps = flat_lib.differences(residual, params, new, run)
-      del new
-    assert self._down is not None
-    codec = codecs.make_codec(self._down.name, self._options, False)
-    payload = flat_lib.encoded(codec, steps, shapes, words, run)
-    if residual:
-      residual = flat_lib.remainder(codec, steps, shapes, payload, run)
-    new = flat_lib.added(self._down, params, payload, run)
-    return new, state, residual, payload
-
-  def warm_up(self, device: jax.Device | None) -> None:
-    """Compiles all that a round needs on a device, once in a process.
-
-    Large fragments are compiled from their shapes. Small ones are merged with
-    zeros, which also prepares the dispatch of their programs.
+    It leaves `old` as it is, because another syncer may win the commit.
     """
-    if device in self._warm:
+    with jax.default_device(self._kind.device):
+      merged: list[Array] = [
+        *self._merger.merge(inputs.answers, inputs.weights)
+      ]
+    for i, matrices in self._partition.ahead.items():
+      merged[i] = self._equalize_in_slabs(merged[i], matrices)
+    new, payload = self._allocate(buffers)
+
+    def step_block(block: Block) -> None:
+      gradient = [span.view(merged[span.tensor]) for span in block.spans]
+      equalized = list(map(spectral.equalize, gradient, block.matrices))
+      for chunk in block.chunks:
+        step_chunk(chunk, block.select(equalized, chunk))
+
+    def step_chunk(chunk: Chunk, gradient: Tensors) -> None:
+      before = self._select(old, chunk)
+      after = self._stepper.step(before, gradient, inputs.number, inputs.words)
+      targets = self._select(new, chunk), self._select_codes(payload, chunk)
+      jax.tree.map(_copy, targets, after)
+
+    self._run(step_block, self._partition.blocks)
+    for array in jax.tree.leaves(new):
+      array.flags.writeable = False
+    return new, payload if self._kind.down else None
+
+  def warm_up(self) -> None:
+    """Compiles all that a round needs, from shapes and once in a process."""
+    if self._warm:
       return
-    words = codecs.rounding_words(0, None, 1, 0, 0)
-    payload: Any = self._up.payload_spec(self._shapes)
-    several = merge.PASS + 1  # in one pass, and one more
-    rounds = [1.0], [1 / several] * several
-    with jax.default_device(device):  # else all is compiled again there
-      if self._flat:
-        run = flat_lib.compile_only
-        for shape, part in zip(self._shapes, payload, strict=True):
-          run(codecs._norm(self._up, shape), part)
-        answer = merge.Answer(payload, np.zeros(len(payload), np.float32))
-        for weights in rounds:
-          answers = [answer] * len(weights)
-          self._flat_step(self.specs, answers, weights, 1, words, run)
-      else:
-        payload, old = _zeros(payload), _zeros(self.specs)
-        norms = codecs.norms(self._up, self._shapes, payload)
-        for weights in rounds:
-          answers = [merge.Answer(payload, norms)] * len(weights)
-          jax.block_until_ready(self.step(old, answers, weights, 1, words))
-    self._warm.add(device)
+    ahead, blocks = self._partition
+    matrices = {x for block in blocks for x in block.matrices if x}
+    for stack in ahead.values():
+      matrices.update(slab.matrices for slab in spectral.cut_slabs(stack))
+    chunks = (chunk for block in blocks for chunk in block.chunks)
+    with jax.default_device(self._kind.device):
+      self._merger.compile()
+      for stack in matrices:
+        spectral.compile_step(stack)
+      for shapes in {tuple(span.shape for span in x) for x in chunks}:
+        self._stepper.compile(shapes)
+    self._warm = True
+
+  def _equalize_in_slabs(self, gradient: Array, matrices: Matrices) -> Array:
+    """The spectral step of a tensor whose matrices fit no block."""
+    values, result = np.asarray(gradient), np.empty(gradient.shape, np.float32)
+
+    def compute(slab: spectral.Slab) -> None:
+      equalized = spectral.equalize(slab.view(values), slab.matrices)
+      _copy(slab.view(result), equalized)
+
+    self._run(compute, spectral.cut_slabs(matrices))
+    return result
+
+  def _run(
+    self, compute: Callable[[_Task], None], tasks: Sequence[_Task]
+  ) -> None:
+    def on_device(task: _Task) -> None:
+      with jax.default_device(self._kind.device):  # Each thread has its own.
+        compute(task)
+
+    parallel.map_in_threads(on_device, tasks, parallel.count_threads())
+
+  def _allocate(self, buffers: BufferPool) -> tuple[Version, Payload]:
+    """Uninitialised arrays for a round's results."""
+    leaves, structure = jax.tree.flatten(self.specs)
+    version = Version(*structure.unflatten(buffers.allocate(leaves)))
+    down = self._kind.down
+    specs = down.payload_spec(self._kind.shapes) if down else ()
+    return version, jax.tree.map(lambda x: np.empty(x.shape, x.dtype), specs)
+
+  def _is_whole(self, chunk: Chunk) -> bool:
+    return tuple(span.shape for span in chunk) == self._kind.shapes
+
+  def _select(self, version: Version, chunk: Chunk) -> Version:
+    """Views of a chunk's values. All chunks share the optimizer's counters."""
+    if self._is_whole(chunk):
+      return version
+
+    def select(node: Tensors | Array) -> Tensors | Array:
+      if isinstance(node, tuple):
+        return tuple(span.view(node[span.tensor]) for span in chunk)
+      return node
+
+    return jax.tree.map(select, version, is_leaf=_is_tensors)
+
+  def _select_codes(self, payload: Payload, chunk: Chunk) -> Payload:
+    """Views of the codes and scales of a chunk's values."""
+    down = self._kind.down
+    if down is None or self._is_whole(chunk):
+      return payload
+    parts = []
+    for span in chunk:
+      # They follow the codes that the values before the span would have alone.
+      before, own = down.payload_spec(((span.start,), (span.size,)))
+      arrays = zip(payload[span.tensor], before, own, strict=True)
+      parts.append(
+        tuple(
+          array.reshape(-1)[skipped.size : skipped.size + taken.size]
+          for array, skipped, taken in arrays
+        )
+      )
+    return tuple(parts)
 
 
-def _zeros(specs: optax.OptState) -> optax.OptState:
-  return jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), specs)
+def _find_unit(kind: FragmentKind) -> int | None:
+  """The number of values that must stay together; None: all of them."""
+  if kind.outer.name not in _BLOCKWISE:
+    return None
+  if kind.down is None:
+    return 1
+  # Random bits are drawn for a whole tensor, by its place in the fragment.
+  if kind.down.coder.needs_shape or (
+    kind.codec.rounding == "stochastic" and uses(kind.down.name, "rounding")
+  ):
+    return None
+  return kind.codec.block_size
+
+
+def _is_tensors(node: object) -> bool:
+  """Whether a node of a version has one array for each tensor."""
+  return type(node) is tuple and bool(node) and not isinstance(node[0], tuple)
+
+
+def _copy(target: np.ndarray, values: Array) -> None:
+  np.copyto(target, np.asarray(values).reshape(target.shape), casting="no")
 
 
 # Made once for all the syncer's lives that one process runs.
-_outer_step = functools.cache(OuterStep)
+_make_stepper = functools.cache(Stepper)
 fragment_round = functools.cache(FragmentRound)

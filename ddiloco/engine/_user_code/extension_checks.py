@@ -125,7 +125,7 @@ def own_codec(
   """A user's codec; raises `ConfigError`."""
   own = _OwnCoder(key, name, options)
   coder = Coder(own.encode, own.decode, own.spec, own.decode, needs_shape=True)
-  return codecs._fragment_codec(name, coder, feedback, stochastic=True)
+  return codecs.fragment_codec(name, coder, feedback, stochastic=True)
 
 
 class _OwnCoder:

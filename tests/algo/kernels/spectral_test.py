@@ -8,7 +8,6 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from ddiloco.algo._kernels import flat
 from ddiloco.algo._kernels import matrices as matrices_lib
 from ddiloco.algo._kernels import spectral as spectral_lib
 from ddiloco.algo._kernels.matrices import Matrices
@@ -22,10 +21,8 @@ def stepped(x, layer_axis=None, block=64):
   """The step for a matrix, or for a stack of them."""
   sides = [n for axis, n in enumerate(x.shape) if axis != layer_axis]
   matrices = Matrices(x.shape, layer_axis, *sides, block)
-  (result,) = spectral_lib.applied(
-    [flat.Scaled(jnp.array(x, "f4"))], [matrices]
-  )
-  return np.asarray(result.values, np.float64)
+  result = spectral_lib.equalize(jnp.array(x, "f4"), matrices)
+  return np.asarray(result, np.float64)
 
 
 def reference(x, blocks=1):
@@ -105,13 +102,10 @@ def test_layers_may_be_stacked_on_another_axis():
     assert_close(found[:, layer], reference(x[:, layer]))
 
 
-def test_a_flagship_fragment_needs_little_memory_beside_itself():
-  matrices = Matrices((48, 15360, 166), 0, 15360, 166, 64)
-  values = jax.ShapeDtypeStruct((48 * 240 * 166, 2, 32), np.float32)
-  program = spectral_lib._program(matrices).lower(values, ()).compile()
-  memory = program.memory_analysis()
-  assert memory.alias_size_in_bytes == 4 * values.size
-  assert memory.temp_size_in_bytes < 0.1 * 4 * values.size
+def test_a_thread_needs_less_than_two_layers_of_temporary_memory():
+  matrices = Matrices((1, 3840, 665), 0, 3840, 665, 64)
+  memory = spectral_lib.compile_step(matrices).memory_analysis()
+  assert memory.temp_size_in_bytes < 2 * 4 * 3840 * 665
 
 
 _DIGEST = """

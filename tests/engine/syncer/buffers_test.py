@@ -1,4 +1,4 @@
-"""A large model's fragments stay at one place, unless somebody reads them."""
+"""Versions reuse the memory of earlier ones, unless somebody reads those."""
 
 import gc
 
@@ -15,59 +15,60 @@ def address(array):
   return array.__array_interface__["data"][0]
 
 
-def test_copies_have_the_values_and_are_aligned(monkeypatch):
-  monkeypatch.setattr(buffers, "_TASK_BYTES", 100)
-  arrays = [
-    np.arange(77, dtype=np.float32).reshape(7, 11).T,
-    np.array(5, np.int32),
-    np.zeros((0, 3), np.float32),
-    np.arange(9).astype(jax.numpy.bfloat16),
-  ]
-  for copy, array in zip(buffers.Home().take(arrays), arrays, strict=True):
-    np.testing.assert_array_equal(copy, array, strict=True)
-    assert not copy.flags.writeable
-    assert not copy.size or address(copy) % 64 == 0
+def filled(pool, value, size=4096):
+  (array,) = pool.allocate([jax.ShapeDtypeStruct((size,), np.float32)])
+  array[:] = value
+  return array
+
+
+@pytest.mark.parametrize("model_bytes", [0, buffers.MODEL_BYTES_MIN])
+def test_arrays_are_separate_and_aligned(model_bytes):
+  kinds = ((7, 11), "f4"), ((), "i4"), ((0, 3), "f4"), ((9,), "bfloat16")
+  specs = [jax.ShapeDtypeStruct(*kind) for kind in kinds]
+  arrays = buffers.BufferPool(model_bytes).allocate(specs)
+  for i, array in enumerate(arrays):
+    array[...] = i
+  for i, (array, kind) in enumerate(zip(arrays, kinds, strict=True)):
+    assert (array.shape, array.dtype) == kind and (array == i).all()
+    assert not array.size or address(array) % 64 == 0
 
 
 @pytest.mark.parametrize("hold", [lambda x: x[3:], memoryview, jax.device_put])
 def test_a_version_that_is_held_is_not_overwritten(hold):
-  home = buffers.Home()
-  held = hold(home.take([np.full(4096, 1, np.float32)])[0])
-  (new,) = home.take([np.full(4096, 2, np.float32)])
+  pool = buffers.BufferPool(buffers.MODEL_BYTES_MIN)
+  held = hold(filled(pool, 1))
+  new = filled(pool, 2)
   assert set(np.asarray(held)) == {1} and set(new) == {2}
 
 
-class PatientHome(buffers.Home):
-  """Waits for XLA, which drops its inputs just after a result is ready.
-
-  A syncer computes checksums and writes a commit in the meantime. The rounds
-  of this test close at once.
-  """
-
-  def take(self, arrays):
-    processes.wait_for("release of the old version", self.is_free, 30)
-    return super().take(arrays)
-
-  def is_free(self):
-    gc.collect(0)
-    return self._block is None or self._block() is None
+def test_unused_pages_serve_another_size_and_few_are_kept():
+  pool = buffers.BufferPool(buffers.MODEL_BYTES_MIN)
+  versions = [filled(pool, 7) for _ in range(5)]
+  versions.clear()
+  (larger,) = pool.allocate([jax.ShapeDtypeStruct((9000,), np.float32)])
+  assert set(larger[:4096]) == {7} and set(larger[4096:]) == {0}
+  assert len(pool._mappings) == 2
 
 
-def test_rounds_reuse_one_place_and_give_the_same_bits(monkeypatch):
+def test_rounds_reuse_their_memory_and_give_the_same_bits(monkeypatch):
   def play():
     arrays, params = rounds.make_arrays(outer={"momentum": 0.9})
     arrays.initialise(params)
-    updates, versions, places = rounds.updates_for(arrays), [], []
-    for t in range(1, 5):
-      rounds.play_round(arrays, t, updates[:3])
-      versions.append(arrays.pack(arrays.capture()[0]))
-      places += [home._memory for home in arrays._homes.values()]
+    updates, versions, places = rounds.updates_for(arrays), [], set()
+
+    def only_one_is_held():  # XLA drops its inputs after a result is ready.
+      gc.collect(0)
+      return sum(x.base() is not None for x in arrays._buffers._mappings) <= 1
+
+    for t in range(1, 7):
+      versions.append(arrays.pack(rounds.play_round(arrays, t, updates[:3])))
+      processes.wait_for("release of the old version", only_one_is_held, 30)
+      places.update(x.memory for x in arrays._buffers._mappings)
     return versions, places
 
   in_heap, places = play()
   assert not places
   monkeypatch.setattr(buffers, "MODEL_BYTES_MIN", 0)
-  monkeypatch.setattr(buffers, "Home", PatientHome)
-  at_home, places = play()
-  assert at_home == in_heap and len(set(at_home)) == 4
-  assert len(places) == 4 and all(place is places[0] for place in places)
+  mapped, places = play()
+  assert mapped == in_heap and len(set(mapped)) == 6
+  assert len(places) == 3  # the committed version, and two candidates

@@ -4,12 +4,12 @@ import numpy as np
 import pytest
 
 from ddiloco.algo import codecs
-from ddiloco.algo._kernels import flat
 from ddiloco.algo.fragments import join
 from ddiloco.engine import loading
 from ddiloco.engine.syncer_arrays import SyncerArrays
 from tests.algo.kernels.spectral_test import assert_close, reference
 from tests.engine.syncer.syncer_arrays_test import (
+  cut_finely,
   history,
   make_arrays,
   normal,
@@ -59,12 +59,10 @@ def test_a_round_steps_along_the_equalized_pieces_of_a_cut_stack():
   ],
   ids=str,
 )
-def test_the_programs_for_large_fragments_give_the_same_bits(
-  groups, monkeypatch
-):
+def test_blocks_give_the_bits_of_a_whole_fragment(groups, monkeypatch):
   spectral = groups | {"outer": groups["outer"] | {"spectral": True}}
   expected = history(spectral)
-  monkeypatch.setattr(flat, "LARGE", 0)
+  cut_finely(monkeypatch)
   assert history(spectral) == expected
   assert history(groups)[1] != expected[1]
 
@@ -73,7 +71,7 @@ def test_the_programs_for_large_fragments_give_the_same_bits(
 @pytest.mark.parametrize("large", [False, True])
 def test_neither_rounds_nor_steering_compile_the_step_again(large, monkeypatch):
   if large:
-    monkeypatch.setattr(flat, "LARGE", 0)
+    cut_finely(monkeypatch)
   shapes = {"a": (5, 64 + large)}  # compiled by no other test
   arrays, leaves = make_arrays(shapes, codec=INT4, outer={"spectral": True})
   arrays.initialise(leaves)
@@ -83,10 +81,10 @@ def test_neither_rounds_nor_steering_compile_the_step_again(large, monkeypatch):
     for count in range(1, 7):
       play_round(arrays, count, updates[:count])
   assert not compiled
-  matrices = arrays._rounds[0]._matrices
+  matrices = arrays._rounds[0]._kind.matrices
   arrays.steer([("outer.learning_rate", 0.1)])
   assert arrays._config.outer.learning_rate == 0.1
-  assert all(matrices) and arrays._rounds[0]._matrices == matrices
+  assert all(matrices) and arrays._rounds[0]._kind.matrices == matrices
 
 
 def checksums(store):
@@ -95,7 +93,7 @@ def checksums(store):
 
 
 @pytest.mark.soak
-def test_a_run_with_a_take_over_is_replayed_bit_for_bit(tmp_path):
+def test_a_run_with_a_take_over_is_replayed_bit_for_bit(tmp_path, monkeypatch):
   # The new syncer of a large model computes the outer state again.
   config = make_config(
     syncer={"large": "on"},
@@ -104,7 +102,9 @@ def test_a_run_with_a_take_over_is_replayed_bit_for_bit(tmp_path):
     stop={"rounds": 24, "merge_all": False},
   )
   faults = "at round 11 kill syncer for 0.5s"
-  store = runs.train(tmp_path, config, seed=1, faults=faults)
+  with monkeypatch.context() as patch:  # The replay computes whole fragments.
+    cut_finely(patch, 16)
+    store = runs.train(tmp_path, config, seed=1, faults=faults)
   assert runs.commits(store)[24].epoch == 2
   result = runs.replay(store)
   assert (result["matched"], result["first_mismatch"]) == (24, None)

@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import dataclasses
+import functools
 import gc
 import weakref
 
@@ -10,10 +11,10 @@ import numpy as np
 import pytest
 
 from ddiloco.algo import codecs
-from ddiloco.algo._kernels import flat
+from ddiloco.algo._kernels import partition
 from ddiloco.algo.fragments import take
 from ddiloco.config import ConfigError
-from ddiloco.engine import loading
+from ddiloco.engine import loading, syncer_arrays
 from ddiloco.engine._syncer import fragment_round
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.syncer_arrays import SyncerArrays
@@ -68,6 +69,14 @@ def play_round(arrays, t, updates, p=0):
   return fragment
 
 
+def cut_finely(monkeypatch, values=64):
+  """Divides small fragments as large ones are."""
+  monkeypatch.setattr(partition, "CHUNK_VALUES", values)
+  monkeypatch.setattr(syncer_arrays, "_THREADS_FROM_BYTES", 0)
+  fresh = functools.cache(fragment_round.FragmentRound)
+  monkeypatch.setattr(syncer_arrays, "fragment_round", fresh)
+
+
 def history(groups):
   """All bytes of rounds with different numbers of updates."""
   arrays, leaves = make_arrays(**groups)
@@ -97,6 +106,7 @@ def soak(groups):
   [
     {"codec": {"up": "int4", "down": "int4"}, "outer": {"momentum": 0.0}},
     soak({"codec": {"up": "int4", "down": "int4"}, "outer": {"momentum": 0.9}}),
+    soak({"codec": {"down": "int4"}, "outer": {"momentum": 0.9, "warmup": 3}}),
     soak({"codec": {"up": "f32", "down": "sign1"}}),
     soak({"codec": {"up": "int2", "down": "topk"}}),
     soak({"codec": {"up": "topk", "down": "f32"}}),
@@ -114,27 +124,12 @@ def soak(groups):
   ],
   ids=str,
 )
-def test_the_programs_for_large_fragments_give_the_same_bits(
-  groups, monkeypatch
-):
+def test_blocks_give_the_bits_of_a_whole_fragment(groups, monkeypatch):
   expected = history(groups)
-  monkeypatch.setattr(flat, "LARGE", 0)
-  assert make_arrays(**groups)[0]._rounds[0]._flat
+  cut_finely(monkeypatch)
+  blocks = make_arrays(**groups)[0]._rounds[0]._partition.blocks
+  assert (len(blocks) == 1) == ("rounding" in groups["codec"])
   assert history(groups) == expected
-
-
-@pytest.mark.parametrize("momentum", [0.0, 0.9])
-def test_a_compiler_that_rounds_otherwise_is_noticed(momentum, monkeypatch):
-  tx = loading.make_outer(small.make_config(outer={"momentum": momentum}).outer)
-  assert flat.fuses_exactly(tx)
-  fused = flat.sgd_differences
-
-  def off_by_one_bit(*args):
-    (step,), state = fused(*args)
-    return (np.nextafter(step, np.inf),), state
-
-  monkeypatch.setattr(flat, "sgd_differences", off_by_one_bit)
-  assert not flat.fuses_exactly.__wrapped__(tx)
 
 
 # --- Compiling ----------------------------------------------------------------
@@ -145,7 +140,7 @@ def test_warm_up_needs_no_fragment_and_compiles_once_a_shape(
   large, monkeypatch
 ):
   if large:
-    monkeypatch.setattr(flat, "LARGE", 0)
+    cut_finely(monkeypatch)
   shape = (3, 64 + large)  # compiled by no other test
   shapes, steps = dict.fromkeys("abc", shape), []
   groups = {"codec": {"up": "int4", "down": "int4"}}
@@ -159,7 +154,7 @@ def test_warm_up_needs_no_fragment_and_compiles_once_a_shape(
   with count_compilations() as compiled:
     standby.warm_up()
   assert compiled and not standby.capture()
-  assert len(steps) == (0 if large else 2)  # of one update, and of several
+  assert not steps
 
   syncer, leaves = make_arrays(shapes, 3, **groups)
   syncer.initialise(leaves)

@@ -1,0 +1,139 @@
+"""Times a syncer's round on all cores, beside release 0.3.0 and a memory copy.
+
+  python -m experiments.perf.cores [--baseline=CHECKOUT] [--layers=48]
+
+The fragment is the most frequent one of `experiments/flagship`, with
+48 x 3840 x 665 parameters. A round checks four int4 updates, merges them by
+RDA, takes the spectral step and an outer step with momentum, encodes it as
+int4, and computes all checksums.
+
+The baseline is commit 3b38fda from the git history, or another checkout. The
+two versions run in processes of their own, and take turns with one thread that
+copies the fragment. Figures are medians of nine turns, after three warm-up
+turns. Both versions should compute the same bits.
+
+The serial share s follows from Amdahl's law on n cores:
+wall time = CPU time x (s + (1 - s) / n). Any time in which a core is idle or
+runs another process counts as serial, so the machine must be otherwise idle.
+The benchmark needs Linux, at least two cores and 10 GB of memory.
+"""
+
+import contextlib
+import json
+import math
+import os
+import pathlib
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+
+import numpy as np
+from absl import app, flags
+
+from ddiloco.algo.coders import Shape
+from experiments.perf import _rounds
+from experiments.perf._rounds import Timing
+from experiments.perf.targets import HERE, Table, Target, command
+
+BASELINE = flags.DEFINE_string(
+  "baseline", "", "Checkout to compare with; by default, release 0.3.0."
+)
+LAYERS = flags.DEFINE_integer(
+  "layers", 48, "Number of layers in the fragment.", lower_bound=1
+)
+_RELEASE = "3b38fda"
+_ROOT = HERE.parents[1]
+_WARM_TURNS, _TIMED_TURNS = 3, 9
+
+
+def _find_baseline(folder: pathlib.Path) -> pathlib.Path:
+  """The checkout that was given, or the release, unpacked into `folder`."""
+  if BASELINE.value:
+    given = pathlib.Path(BASELINE.value).resolve()
+    if not (given / "ddiloco" / "__init__.py").is_file():
+      raise app.UsageError(f"--baseline={given} is no checkout of ddiloco.")
+    return given
+  try:
+    archive = subprocess.check_output(["git", "archive", _RELEASE], cwd=_ROOT)
+  except (OSError, subprocess.CalledProcessError) as error:
+    raise app.UsageError(
+      f"git cannot read commit {_RELEASE}. Give a checkout of release 0.3.0 "
+      "as --baseline."
+    ) from error
+  subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
+  return folder
+
+
+@contextlib.contextmanager
+def _start_syncer(
+  checkout: pathlib.Path, shape: Shape
+) -> Iterator[Callable[[], Timing]]:
+  """Yields a function that times the next round of a checkout's syncer."""
+  with subprocess.Popen(
+    [sys.executable, "-B", "-P", _rounds.__file__, *map(str, shape)],
+    env={**os.environ, "PYTHONPATH": str(checkout), "JAX_PLATFORMS": "cpu"},
+    stdin=subprocess.PIPE,
+    stdout=subprocess.PIPE,
+    text=True,
+  ) as process:
+
+    def time_round() -> Timing:
+      assert process.stdout is not None
+      print(file=process.stdin, flush=True)
+      if not (line := process.stdout.readline()):
+        raise RuntimeError(f"the syncer of {checkout} failed; see above")
+      return Timing(*json.loads(line))
+
+    yield time_round
+
+
+def _time_copy(target: np.ndarray, source: np.ndarray) -> Timing:
+  wall_s, cpu_s = time.perf_counter(), time.process_time()
+  np.copyto(target, source)
+  return Timing(time.perf_counter() - wall_s, time.process_time() - cpu_s, "")
+
+
+def _serial_percent(timings: Sequence[Timing], cores: int) -> float:
+  shares = ((cores * x.wall_s / x.cpu_s - 1) / (cores - 1) for x in timings)
+  return 100 * statistics.median(shares)
+
+
+def _wall_ratio(above: Sequence[Timing], below: Sequence[Timing]) -> float:
+  pairs = zip(above, below, strict=True)
+  return statistics.median(x.wall_s / y.wall_s for x, y in pairs)
+
+
+def measure(folder: pathlib.Path) -> Iterator[Target | Table]:
+  """The ratios and the serial shares, and the times behind them."""
+  shape, cores = (LAYERS.value, 3840, 665), len(os.sched_getaffinity(0))
+  if cores < 2:
+    raise app.UsageError("The serial share needs at least two cores.")
+  copied = np.ones((2, *shape), np.float32)
+  with (
+    _start_syncer(_find_baseline(folder), shape) as time_baseline,
+    _start_syncer(_ROOT, shape) as time_current,
+  ):
+    turns = [
+      (time_baseline(), time_current(), _time_copy(*copied))
+      for _ in range(_WARM_TURNS + _TIMED_TURNS)
+    ]
+  old, new, copies = zip(*turns[_WARM_TURNS:], strict=True)
+  differing = sum(x.checksum != y.checksum for x, y, _ in turns)
+  yield Target("speed-up over the baseline", _wall_ratio(old, new), 1.7)
+  yield Target("serial share, %", _serial_percent(new, cores), at_most=10)
+  yield Target("serial share of the baseline, %", _serial_percent(old, cores))
+  yield Target("rounds with other bits than the baseline", differing, at_most=0)
+  head = f"{_rounds.format_shapes([shape])} on {cores} cores"
+  table: Table = [[head, "wall s", "CPU s", "CPU ns per parameter", "copies"]]
+  for name, timings in ("round", new), ("baseline", old), ("copy", copies):
+    wall_s = statistics.median(x.wall_s for x in timings)
+    cpu_s = statistics.median(x.cpu_s for x in timings)
+    cpu_ns = 1e9 * cpu_s / math.prod(shape)
+    table.append([name, wall_s, cpu_s, cpu_ns, _wall_ratio(timings, copies)])
+  yield table
+
+
+if __name__ == "__main__":
+  command("cores", measure)

@@ -1,0 +1,126 @@
+"""Fragments of every size run one code path, on any number of threads."""
+
+import json
+import subprocess
+import sys
+import threading
+
+import numpy as np
+import optax
+import pytest
+
+from ddiloco.algo import codecs, merge
+from ddiloco.algo._kernels import spectral
+from ddiloco.engine import loading
+from ddiloco.engine._syncer.stepper import Stepper
+from ddiloco.engine.syncer_arrays import SyncerArrays
+from tests.engine.syncer.syncer_arrays_test import (
+  cut_finely,
+  normal,
+  play_round,
+)
+from tests.live.processes import environment
+from tests.sim.small import make_config
+
+PLAIN = {"learning_rate": 1.0, "momentum": 0.0}
+
+
+def start(shape, layer_axis=0, **outer):
+  """A syncer with one tensor of zeros, and an update for it."""
+  sync = {"num_fragments": 1, "fragmentation": "balanced_sub_tensor"}
+  config = make_config(
+    sync=sync | {"layer_axis": layer_axis},
+    codec={"up": "f32", "down": "none"},
+    outer=PLAIN | outer,
+  )
+  zeros = np.zeros(shape, np.float32)
+  layout = loading.lay_out(config, {"blocks/stacked/w": zeros})
+  arrays = SyncerArrays(config, layout, loading.make_codec(config))
+  arrays.initialise([zeros])
+  return arrays, normal(1, [shape])[0]
+
+
+def step(arrays, update):
+  return play_round(arrays, 1, [codecs.to_bytes(update)]).params[0]
+
+
+@pytest.mark.parametrize("shape, blocks", [((8, 32), 1), ((2048, 1024), 2)])
+def test_an_edit_to_the_merge_has_effect_at_every_size(
+  shape, blocks, monkeypatch
+):
+  original = merge.Merger.merge
+
+  def upside_down(*args):  # It needs whole tensors, as many rules do.
+    return tuple(x[::-1] for x in original(*args))
+
+  monkeypatch.setattr(merge.Merger, "merge", upside_down)
+  arrays, update = start(shape)
+  assert len(arrays._rounds[0]._partition.blocks) == blocks
+  np.testing.assert_array_equal(step(arrays, update), -update[::-1])
+
+
+def clipped(config):
+  return optax.chain(optax.clip_by_global_norm(1.0), optax.sgd(1.0))
+
+
+def test_a_users_optimizer_sees_the_whole_fragment(monkeypatch):
+  cut_finely(monkeypatch)
+  name = "tests.engine.syncer.fragment_round_test:clipped"
+  params = step(*start((8, 32), name=name))
+  assert np.linalg.norm(params) == pytest.approx(1, rel=1e-5)
+
+
+def test_blocks_run_at_once_and_a_failed_one_changes_nothing(monkeypatch):
+  cut_finely(monkeypatch)
+  arrays, update = start((8, 32))
+  meeting = threading.Barrier(4, timeout=60)
+
+  def fail(*args):
+    meeting.wait()
+    raise MemoryError
+
+  with monkeypatch.context() as patch, pytest.raises(MemoryError):
+    patch.setenv("PJRT_NPROC", "4")
+    patch.setattr(Stepper, "step", fail)
+    step(arrays, update)
+  np.testing.assert_array_equal(step(arrays, update), -update)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+  "shape, layer_axis, slabs",
+  [
+    ((5, 20, 6), 0, 0),
+    ((20, 3, 6), 1, 3),
+    ((2, 90, 23), 0, 4),
+    ((1, 23, 90), 0, 2),
+  ],
+)
+def test_parts_of_a_stack_get_the_bits_of_the_whole(
+  shape, layer_axis, slabs, monkeypatch
+):
+  outer = {"spectral": True, "spectral_block": 8}
+  expected = step(*start(shape, layer_axis, **outer))
+  cut_finely(monkeypatch)
+  arrays, update = start(shape, layer_axis, **outer)
+  ahead, blocks = arrays._rounds[0]._partition
+  assert sum(len(spectral.cut_slabs(x)) for x in ahead.values()) == slabs
+  assert len(blocks) > 1
+  np.testing.assert_array_equal(step(arrays, update), expected)
+
+
+@pytest.mark.soak
+@pytest.mark.live
+def test_the_bits_of_large_rounds_do_not_depend_on_the_number_of_threads():
+  def checksums(threads):
+    # With the optimizing compiler, and no programs for other thread counts.
+    env = environment(PJRT_NPROC=str(threads), XLA_FLAGS="")
+    env["JAX_ENABLE_COMPILATION_CACHE"] = "false"
+    script = [sys.executable, "-m", "experiments.perf._rounds"]
+    output = subprocess.check_output(
+      [*script, "8", "3840", "305"], env=env, input=b"\n\n"
+    )
+    return [json.loads(line)[-1] for line in output.splitlines()]
+
+  one = checksums(1)
+  assert len(set(one)) == 2 and checksums(16) == one
