@@ -32,6 +32,7 @@ nav:
       - Testing an island: docs/how-to/selftest.md
       - Choosing settings: docs/how-to/settings.md
       - Steering a run: docs/how-to/steering.md
+      - Evaluating a run: docs/how-to/evaluating.md
       - Recovering a run: docs/how-to/recovering.md
       - Extending: docs/how-to/extending.md
       - Upgrading: docs/how-to/upgrading.md

@@ -2,16 +2,17 @@
 
   ddiloco evaluate --workdir=... [--follow]
   ddiloco evaluate --workdir=... --of=learner:0
-  ddiloco evaluate --workdir=... --tasks=arc_easy,piqa
+  ddiloco evaluate --workdir=... --tasks=arc_easy,piqa [--mesh=1,8,1]
 
-Without --config it uses the workdir's config.json.
+Without --config it uses the workdir's config.json. With eval.where=islands,
+--follow loads no model, and collects the results of the islands.
 """
 
 from absl import flags
 
 from ddiloco.config import ConfigError
 
-from . import command, common
+from . import _mesh, command, common
 
 FOLLOW = flags.DEFINE_boolean(
   "follow", False, "Evaluate every eval.every_rounds rounds until the end."
@@ -60,8 +61,14 @@ def main() -> int:
       "--task_dir, --limit and --fewshot need --tasks. Name the tasks, as in "
       "--tasks=piqa."
     )
-  common.prepare_role(config, workdir)
-  setup = common.open_setup(config, workdir)
+  if FOLLOW.value and _mesh.MESH.value and config.eval.where == "islands":
+    raise ConfigError(
+      "with eval.where = 'islands', --follow only collects the islands' "
+      "results. Leave out --mesh or --follow."
+    )
+  setup = _mesh.open_setup(config, workdir)
+  if of == "syncer" and _mesh.MESH.value:
+    setup.compute.skip_initial_params()
   from ddiloco.live.evaluator import run_evaluator  # imports JAX
 
   measure = None

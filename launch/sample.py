@@ -9,6 +9,7 @@
 standard input. --config without a run uses the parameters of its init.path.
 """
 
+import pathlib
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -18,7 +19,7 @@ from absl import flags
 
 from ddiloco.config import Config, ConfigError
 
-from . import command, common
+from . import _mesh, command, common
 
 PROMPT = flags.DEFINE_multi_string("prompt", [], "The text to continue.")
 TOKENS = flags.DEFINE_integer(
@@ -43,14 +44,14 @@ def main() -> None:
     if SYSTEM.value is not None:
       raise ConfigError("--system is the first message of a chat: add --chat.")
   if common.CONFIG.value is not None and not common.WORKDIR.value:
-    config = common.any_config()
+    config = common.config_alone()
     if config.init.path and not common.EXCHANGE.value:
       _sample_initial(config)
       return
   workdir = common.workdir()
   config = common.config(workdir)
-  common.prepare_role(config, workdir)
-  setup = common.open_setup(config, workdir)
+  setup = _mesh.open_setup(config, workdir)
+  setup.compute.skip_initial_params()
   from ddiloco.live.evaluator import newest_params  # imports JAX
 
   program = setup.model.program
@@ -65,10 +66,11 @@ def main() -> None:
 
 def _sample_initial(config: Config) -> None:
   """Samples from the checkpoint that a run would start from."""
-  from ddiloco.engine import loading  # imports JAX
-
   with tempfile.TemporaryDirectory() as cache:
-    program = loading.load_program(config, None, cache)
+    options = _mesh.prepare(config, pathlib.Path(cache))
+    from ddiloco.engine import loading  # imports JAX
+
+    program = loading.load_program(config, None, cache, **options)
     _check(program, config)
     params = program.params(program.init())
     (_chat_with if CHAT.value else _continue)(program, params)

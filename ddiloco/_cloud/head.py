@@ -12,6 +12,7 @@ from ddiloco._cloud.gcloud import Gcloud
 from ddiloco._cloud.host import Host, tolerant
 from ddiloco._cloud.keeper import Keeper, Progress
 from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._run import final_loss
 from ddiloco.live.monitor import Monitor
 from ddiloco.report.workdir import EVALUATIONS, RESOLVED
 
@@ -32,6 +33,7 @@ class Head:
     self._keeper = Keeper(host.deployment, code_digest, config.quorum, record)
     key = workdir_lib.read_key(host.key_file) if host.key_file else None
     exchange = workdir_lib.open_exchange(host.deployment.exchange, key)
+    self._exchange = exchange
     self._monitor = Monitor(exchange, config)
 
   def run(self) -> None:
@@ -54,12 +56,15 @@ class Head:
   def _progress(self) -> Progress:
     self._monitor.poll()
     view = self._monitor.view
-    if (commit := view.commit) is None:
-      return Progress()
+    commit, config = view.commit, self._host.config
+    awaited = final_loss.is_awaited(self._exchange, config, commit)
+    if commit is None:
+      return Progress(awaits_final_loss=awaited)
     return Progress(
       round=commit.round,
       merged=frozenset(counted.learner for counted in commit.counted),
       steps={i: member.steps for i, member in view.members.items()},
+      awaits_final_loss=awaited,
     )
 
   def _pause(self) -> None:

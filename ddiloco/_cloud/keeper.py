@@ -38,6 +38,7 @@ class Progress(NamedTuple):
   round: int = -1  # -1: it has not been created
   merged: frozenset[int] = frozenset()  # the learners in the newest commit
   steps: Mapping[int, int] = {}  # by learner
+  awaits_final_loss: bool = False  # which an island has yet to measure
 
 
 class Keeper:
@@ -120,7 +121,8 @@ class Keeper:
       if ending is not None and ending.code != Exit.OK:
         self._end(Outcome.FAILED, f"{role}: {ending.reason}")
     if None not in endings.values():
-      self._end(Outcome.COMPLETED, "the syncer has committed its last round")
+      self._complete(progress)
+      return
     left = sum(x.finished or not x.closed for x in record.islands)
     if left < self._quorum:
       self._end(
@@ -133,6 +135,17 @@ class Keeper:
         Outcome.FAILED,
         f"no round was committed for {self._stall} while slices were billed",
       )
+
+  def _complete(self, progress: Progress) -> None:
+    """Ends a run whose last round is committed, once no island is needed."""
+    record, reason = self.record, "the syncer has committed its last round"
+    if progress.awaits_final_loss:
+      stalled = self._now() - record.advanced_s > self._deployment.stall_s
+      if not stalled and not all(x.closed for x in record.islands):
+        self.note("waiting for an island to measure the final loss")
+        return
+      reason += ", but no island has measured the final loss"
+    self._end(Outcome.COMPLETED, reason)
 
   @property
   def _stall(self) -> str:

@@ -58,9 +58,12 @@ def of_plan(config: Config, slices: Sequence[Slice]) -> Sizes:
   cores = _count_merging_cores(core_s, between_s, load.shards) + 1
   memory = _MEMORY_MARGIN * load.memory_bytes + _SYSTEM_BYTES
   gbps = _LINK_MARGIN * max(load.in_gbps, load.out_gbps)
+  syncer = Needs(cores, memory, gbps)
+  if config.eval.where == "islands":  # The evaluator only collects results.
+    return Sizes(syncer, evaluator=Needs(1, _SYSTEM_BYTES, 0), both=syncer)
   evaluating = _EVALUATOR_BYTES * model.parameters
   return Sizes(
-    syncer=Needs(cores, memory, gbps),
+    syncer=syncer,
     evaluator=Needs(_EVALUATOR_CORES, evaluating + _SYSTEM_BYTES, 0),
     both=Needs(cores + _EVALUATOR_CORES, memory + evaluating, gbps),
   )

@@ -814,8 +814,18 @@ class EvalConfig:
   sequences: int = key(
     512, "largest number of held-out sequences to evaluate", "x >= 1"
   )
-  batch_size: int = key(64, "sequences per evaluation batch", "x >= 1")
+  batch_size: int = key(
+    64,
+    "sequences per evaluation batch; adjusted to the mesh, and lowered for "
+    "long sequences",
+    "x >= 1",
+  )
   prompt: str = key("", "text that the model continues for the report")
+  where: Literal["cpu", "islands"] = key(
+    "cpu",
+    "who evaluates a live run: a CPU process, or the learners, in at most 2% "
+    "of their time",
+  )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

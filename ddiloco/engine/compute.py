@@ -127,19 +127,21 @@ class JaxCompute:
     load: Callable[[Config, int | None, str], Model] = load_model,
     *,
     lazy: bool = False,
+    build_options: Mapping[str, object] | None = None,
   ):
     """Builds a program; raises `ConfigError`.
 
     `learner` is the one whose only life this process runs, if there is one.
     `checkpoints` opens those of a learner. With `lazy`, for a process without
     a learner, the initial state is made when it is first needed, if at all
-    (see `without_state`).
+    (see `without_state`), and the build function gets `build_options`.
     """
     self._config, self.facts = config, facts()
     self._load = functools.partial(load, config, cache_dir=cache_dir)
     self._lazy = lazy
     if lazy:
-      self._program = loading.load_program(config, None, cache_dir)
+      options = build_options or {}
+      self._program = loading.load_program(config, None, cache_dir, **options)
     else:
       self.model = self._load(learner)
     self._learners = {} if learner is None else {learner: self.model}
@@ -184,6 +186,12 @@ class JaxCompute:
     else:
       layout = loading.lay_out(config, params)
     self.model = Model(program, None, layout, loading.make_codec(config))
+
+  def skip_initial_params(self) -> None:
+    """Makes no initial state for a `lazy` model, if commits replace it all."""
+    config = self._config
+    if not config.sync.frozen and loading._draws(config, self.program):
+      self.without_state(creates=False)
 
   @functools.cached_property
   def layout_digest(self) -> str:

@@ -19,7 +19,7 @@ from ddiloco.algo.downlink import step_adder
 from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config, _functions, _steerable
 from ddiloco.engine._data.feed import Feed
-from ddiloco.engine._learner import checks, updates
+from ddiloco.engine._learner import checks, measuring, updates
 from ddiloco.engine._learner.updates import blender
 from ddiloco.engine._streaming import blocks, step_shares
 from ddiloco.engine._user_code import importing
@@ -89,6 +89,7 @@ class LearnerArrays:
     self._checks = checks.CheckSchedule(layout)
     self._samples = program.samples_per_step  # of the last step
     self._prefetched: tuple[Any, ...] = ()  # sample, count, batch, tokens
+    self._measurement = measuring.Measurement(program)
     self._feed = Feed(program)
     self.data_order = self._feed.order
     if overwritten:
@@ -182,6 +183,19 @@ class LearnerArrays:
   def is_finite(self, state: Any) -> bool:
     """Whether all numbers of a copied state are; waits for it."""
     return bool(all_finite(state))
+
+  # --- Evaluation -----------------------------------------------------------
+
+  def evaluate(self, action: measuring.Action) -> str | None:
+    """Evaluates the anchors in parts; see `Measurement.perform`."""
+    return self._measurement.perform(action, self._assemble_anchors)
+
+  def _assemble_anchors(self) -> Any:
+    """The anchors as parameters, which later steps and commits leave alone."""
+    leaves = copied(self._leaves())  # Frozen parameters keep these values.
+    for p, anchors in enumerate(self._anchors):
+      self._pieces.put(p, leaves, anchors)
+    return jax.block_until_ready(self._treedef.unflatten(leaves))
 
   # --- Snapshots ------------------------------------------------------------
 

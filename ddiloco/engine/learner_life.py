@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from ddiloco.config._steerable import MIXTURE
 from ddiloco.engine import recovery, startup
 from ddiloco.engine._data import claims
+from ddiloco.engine._learner.evaluation import IslandEvaluator
 from ddiloco.engine._run.download import Download
 from ddiloco.engine._run.steering import SettingsTracker
 from ddiloco.engine.actor import SELDOM_NS, Actor, Place
@@ -24,11 +25,12 @@ from ddiloco.engine.ports import (
 from ddiloco.engine.startup import Newest
 from ddiloco.protocol import invariants, keys, messages, status, tape
 from ddiloco.protocol._data_order.positions import Reading
+from ddiloco.protocol._evaluation import timing
 from ddiloco.protocol.learner import SUPERSEDED
 from ddiloco.protocol.learner_options import Resumed
 from ddiloco.protocol.learner_types import Joined
 from ddiloco.protocol.messages import Member
-from ddiloco.protocol.rules import StopRequested
+from ddiloco.protocol.rules import COMPLETED, StopRequested
 from ddiloco.types import SECOND_NS
 
 _CATCH_UP_AFTER_NS = SECOND_NS  # without the next commit; then look past it
@@ -44,14 +46,18 @@ class LearnerLife:
     *,
     claimed: Member | None = None,
     samples: Callable[[], int] = lambda: 0,
+    make_evaluator: Callable[[Member, Any], IslandEvaluator] | None = None,
   ):
     """Takes a learner's number.
 
     `claimed` is this life, if it is the number's first and claimed already;
     `samples` are those of an inner step as its island is when it joins; 0: all.
+    `make_evaluator` takes the member and its arrays, if this island evaluates.
     """
     self._place, self.learner = place, learner
     self._claimed, self._samples = claimed, samples
+    self._make_evaluator = make_evaluator
+    self._evaluator: IslandEvaluator | None = None
     self.actor: Actor | None = None
     self._plane: LearnerPlane | None = None
     self._member: Member | None = None
@@ -115,9 +121,11 @@ class LearnerLife:
       pilot=settings,
       dealer=self._claimer,
       state_part_bytes=place.state_part_bytes,
+      before_step=self._before_step,
     )
     first = event.state if isinstance(event, Resumed) else event
     arrays.warm_up(first.next_sample)
+    yield from self._start_evaluator(arrays, newest, event, rules)
     if order is not None:
       reading = yield from self._first_reading(order, rules, event)
       event = replace(event, reading=reading)
@@ -140,6 +148,25 @@ class LearnerLife:
     yield Beside(self._show_life())
     if self._claimer is not None:
       yield Beside(self._claimer.keep_supplied(lambda: self.actor.state))
+
+  def _start_evaluator(
+    self, arrays: Any, newest: Newest, event: Joined | Resumed, rules: Any
+  ) -> Job:
+    if self._make_evaluator is None:
+      return
+    self._evaluator = self._make_evaluator(self._member, arrays)
+    commit, origin = newest.commit, newest.genesis.origin
+    if isinstance(event, Resumed):
+      held = timing.find_commit(event.state.fragments, rules.schedule)
+    else:
+      held = None if event.borrowed else commit.round
+    is_first = held == commit.round == (origin.round if origin else 0)
+    self._evaluator.warm_up(commit if is_first else None)
+    yield Beside(self._evaluator.keep_in_touch())
+
+  def _before_step(self) -> None:
+    if self._evaluator is not None:
+      self._evaluator.before_step(self.actor.state)
 
   def _first_reading(self, order: Any, rules: Any, event: Any) -> Job:
     """Claims the first samples, unless the learner reads its own shard."""
@@ -219,6 +246,8 @@ class LearnerLife:
       in_a_row = 0 if event is None else in_a_row + 1
       if event is not None:
         last_commit_ns = now_ns
+        if self._evaluator is not None:
+          self._evaluator.note_commit(event.round, event.run_tokens)
         yield Tell(event)
 
   # --- What others see of it ------------------------------------------------
@@ -252,9 +281,15 @@ class LearnerLife:
       yield Tell(asked)
 
   def leave(self) -> Job:
-    """Says good-bye, so that nobody waits for this learner."""
+    """Says good-bye, so that nobody waits, and evaluates a finished run."""
     if not self.actor.state.stopping.startswith(SUPERSEDED):
       yield from self._place.patient(self._write_member(left=True))
+    if self._evaluator is None:
+      return
+    if (state := self.actor.state).stopping == COMPLETED:
+      yield from self._evaluator.finish(state, self._plane.apply_last(state))
+    else:
+      yield from self._place.patient(self._evaluator.store_results())
 
   def _write_member(self, *, left: bool) -> Job:
     state, member = self.actor.state, self._member

@@ -49,6 +49,7 @@ from ddiloco.protocol.learner_types import (
   Fetch,
   Fetched,
   FetchFailed,
+  LearnerState,
   Settle,
   Step,
   StepDone,
@@ -84,6 +85,7 @@ class LearnerPlane:
     pilot: SettingsTracker | None = None,
     dealer: DataClaimer | None = None,
     state_part_bytes: int = parts_lib.STATE_PART_BYTES,
+    before_step: Callable[[], None] = lambda: None,
   ):
     """Takes a `LearnerArrays` or a `NullLearnerArrays` of a life that starts.
 
@@ -93,6 +95,7 @@ class LearnerPlane:
     `checkpoint_share` and `donor_timeout_s` are the config's keys. Without a
     `pilot`, events say nothing about the run's course.
     A `dealer` claims the learner's samples from the shared data order.
+    `before_step` may use the devices between two steps.
     """
     self.arrays = arrays
     self._rules, self._settings = rules, pilot
@@ -100,6 +103,7 @@ class LearnerPlane:
     self._tape, self._now_ns = tape, now_ns
     self._save_checkpoint, self._ended = save_checkpoint, ended
     self._claimer, self._part_bytes = dealer, state_part_bytes
+    self._before_step = before_step
     self._previous, commit = newest
     self._refs = {p: {s.version: s} for p, s in enumerate(commit.fragments)}
     self._fetched = dict.fromkeys(self._refs, 0)  # or asked for
@@ -126,6 +130,7 @@ class LearnerPlane:
     work = None
     match command:
       case Step():
+        self._before_step()
         result = self.arrays.step(command)
         exchange_ns, self._exchange_ns = self._exchange_ns, 0
         step = self._finish_step(command, result, exchange_ns)
@@ -410,6 +415,22 @@ class LearnerPlane:
       self._refs[p][ref.version] = ref
     bearing = self._settings and self._settings.bearing(commit)
     return CaughtUp(t, commit.versions, commit.tokens, bearing)
+
+  def apply_last(self, state: LearnerState) -> Job:
+    """Makes the anchors the newest commit seen, after the machine has ended."""
+    t = state.seen
+    item = yield Call("get", (keys.commit(t),))
+    data = item.value if item else b""
+    commit, _ = records.read_commit(data, t, self._rules.run_id)
+    for p, ref in enumerate(commit.fragments):
+      view = state.fragments[p]
+      if view.borrowed or view.anchor != ref.version:
+        event = yield from self._fetch(t, {p: ref})
+        if isinstance(event, FetchFailed):
+          raise ExchangeError(
+            f"round {t} cannot be read for its evaluation: {event.reason}"
+          )
+        self.arrays.apply(ApplyFragments(t, (p,)))
 
   def _fetch(self, t: int, refs: dict[int, FragmentState]) -> Job:
     arrays, downlink, read_bytes = self.arrays, self.arrays.downlink, 0

@@ -1,13 +1,14 @@
 """Evaluates a run's parameters on held-out data; only reads.
 
-Neither the syncer nor a learner spends time on it. Results are appended to
-`eval.jsonl` in the workdir, each with whose parameters they are of; those of
-the syncer are written for TensorBoard too.
+Results are appended to `eval.jsonl` in the workdir, each with whose parameters
+they are of; those of the syncer are written for TensorBoard too. If the islands
+evaluate (`eval.where`), following a run only collects their results.
 """
 
 import contextlib
+import json
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import jax
@@ -15,6 +16,7 @@ import numpy as np
 
 from ddiloco.config import ConfigError
 from ddiloco.engine import startup
+from ddiloco.engine._learner.measuring import can_evaluate
 from ddiloco.engine._run import steering
 from ddiloco.engine._run.download import SlowLinkError
 from ddiloco.engine.placing import params_digest, place_params
@@ -26,6 +28,7 @@ from ddiloco.engine.ports import (
 from ddiloco.engine.records import read_params
 from ddiloco.engine.telemetry import Telemetry
 from ddiloco.live._restarts import progress
+from ddiloco.live._run import final_loss
 from ddiloco.live._run.eval_queue import Queue
 from ddiloco.live.checkpoint import Checkpoints, Restored
 from ddiloco.live.log import logger
@@ -35,12 +38,20 @@ from ddiloco.protocol import keys
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.rules import rules_without_run
-from ddiloco.report.workdir import EVALUATIONS, append_line, plain, read_lines
+from ddiloco.report._reading import island_results
+from ddiloco.report.workdir import (
+  EVALUATIONS,
+  append_line,
+  evaluated_rounds,
+  plain,
+  read_lines,
+)
 from ddiloco.types import Exit
 
 SYNCER, MEAN, LEARNER = "syncer", "mean", "learner:"
 _POLL_S = 0.5
 _QUIET_POLLS = 60  # without a commit; then it checks that the run is there
+_COLLECT_BEATS = 2  # heartbeats between two listings of the islands' results
 _TRIES = 3  # to read a checkpoint that its learner may be replacing
 
 # (program, params) -> numbers by name.
@@ -59,12 +70,15 @@ def run_evaluator(
   The parameters are those `of` "syncer", "learner:i" or "mean". `measure` takes
   the place of the program's own `evaluate`.
   """
-  if measure is None and not hasattr(setup.model.program, "evaluate"):
+  if measure is None and not can_evaluate(setup.compute.program):
     Queue(setup.exchange, setup.config, setup.workdir).clear()
     raise ConfigError(
       f"program = {setup.config.program!r} has no evaluate(params) -> dict of "
       "numbers, so there is nothing to evaluate."
     )
+  on_islands = setup.config.eval.where == "islands"
+  if on_islands and follow and of == SYNCER and measure is None:
+    return _collect(setup)
   newest = setup.wait_for_run()
   setup.compute.check(newest.genesis)
   evaluator = _Evaluator(setup, measure)
@@ -74,7 +88,7 @@ def run_evaluator(
       return Exit.OK
     with evaluator.queue.filled() if follow else contextlib.nullcontext():
       # A restored run began with other parameters; they are in the queue.
-      fresh = newest.genesis.origin is None
+      fresh = newest.genesis.origin is None and not on_islands
       if measure is None and fresh and not evaluator.results:
         evaluator.initial()
       if follow:
@@ -88,6 +102,70 @@ def run_evaluator(
   finally:
     evaluator.close()
   return Exit.STOPPED if follow and setup.interrupt.is_set() else Exit.OK
+
+
+@contextlib.contextmanager
+def _tolerate_outage() -> Iterator[None]:
+  try:
+    yield
+  except ExchangeRefused:
+    raise
+  except ExchangeError as error:
+    logger.warning("the evaluator will try again: %s", error)
+
+
+def _watch(setup: Setup, poll_s: float) -> Iterator[tuple[Commit, bool]]:
+  """Yields the newest commit and whether it ends the run, until interrupted."""
+  rules = rules_without_run(setup.config)
+  newest, quiet, first = None, 0, None
+  while not setup.interrupt.is_set():
+    with _tolerate_outage():
+      before = newest
+      if before is None or quiet >= _QUIET_POLLS:
+        newest, quiet = setup.wait_for_run(), 0
+      else:  # onwards from there: the run's age does not matter
+        newest = setup.run(startup.find_newer(before, rules.schedule))
+        quiet = quiet + 1 if newest.digest == before.digest else 0
+      commit = newest.commit
+      first = commit.round if first is None else first
+      # A finished run may be about to continue with a higher limit.
+      stays = steering.is_over(setup.config, newest.genesis, commit)
+      ended = course.ended(rules, commit)
+      yield commit, ended and (commit.round > first or setup.run(stays))
+    setup.interrupt.wait(poll_s)
+
+
+def _collect(setup: Setup) -> Exit:
+  """Records the islands' results, until that of the last round is there."""
+  live, known = setup.config.live, evaluated_rounds(setup.workdir)
+  telemetry = Telemetry(live, setup.workdir, "evaluator")
+  training_s = time.monotonic()
+  with contextlib.closing(setup.exchange), contextlib.closing(telemetry):
+    # Creating a large run takes many minutes.
+    where = setup.config, setup.exchange.url, logger
+    setup.run(startup.wait_for_run(*where, takes_part=True))
+    for commit, over in _watch(setup, _COLLECT_BEATS * live.heartbeat_s):
+      results = []
+      with _tolerate_outage():
+        results = island_results.read_new(setup.exchange, commit.run_id, known)
+      for result in results:
+        line = island_results.to_line(result)
+        append_line(setup.workdir / EVALUATIONS, line)
+        known.add(result.round)
+        progress.report()
+        numbers = json.loads(result.measured)
+        telemetry.scalars(numbers, result.tokens, "heldout/")
+        _say(line)
+      if not over:
+        training_s = time.monotonic()
+      elif commit.round in known:
+        return Exit.OK
+      elif time.monotonic() - training_s > final_loss.PATIENCE_S:
+        raise ConfigError(
+          f"no island has evaluated round {commit.round}, the run's last. "
+          f"{final_loss.REMEDY}."
+        )
+  return Exit.STOPPED
 
 
 class _Evaluator:
@@ -108,33 +186,14 @@ class _Evaluator:
 
   def follow(self) -> None:
     """Evaluates every so many rounds until the run ends or is interrupted."""
-    setup = self._setup
-    rules = rules_without_run(setup.config)
-    newest, quiet, first = None, 0, None
-    while not setup.interrupt.is_set():
-      try:
-        before = newest
-        if before is None or quiet >= _QUIET_POLLS:
-          newest, quiet = setup.wait_for_run(), 0
-        else:  # onwards from there: the run's age does not matter
-          newest = setup.run(startup.find_newer(before, rules.schedule))
-          quiet = quiet + 1 if newest.digest == before.digest else 0
-        commit = newest.commit
-        first = commit.round if first is None else first
-        # A finished run may be about to continue with a higher limit.
-        stays = steering.is_over(setup.config, newest.genesis, commit)
-        if course.ended(rules, commit):
-          if commit.round > first or setup.run(stays):
-            return
+    for commit, over in _watch(self._setup, _POLL_S):
+      if over:
+        return
+      with _tolerate_outage():
         if self.queue.rounds():
           self.evaluate_queued(commit.run_id)
         elif self._is_overdue(commit):
           self._evaluate_or_skip()
-      except ExchangeRefused:
-        raise
-      except ExchangeError as error:
-        logger.warning("the evaluator will try again: %s", error)
-      setup.interrupt.wait(_POLL_S)
 
   def _evaluate_or_skip(self) -> None:
     """Evaluates the newest commit; a link that is too slow skips this turn."""
@@ -178,8 +237,7 @@ class _Evaluator:
         run_calls(read_params(p, ref, downlink), copy)
         for p, ref in enumerate(copy.commit.fragments)
       ]
-    initial = self._program.params(self._state)
-    return copy.commit, place_params(self._layout, initial, fragments)
+    return copy.commit, _place(self._setup, fragments)
 
   def close(self) -> None:
     """Ends the event file and the connection to the exchange."""
@@ -188,7 +246,8 @@ class _Evaluator:
 
   def initial(self) -> None:
     """Evaluates the parameters that every run of this seed starts from."""
-    params = self._program.params(self._state)
+    state = self._program.init() if self._state is None else self._state
+    params = self._program.params(state)
     self._record(params, {"of": SYNCER, "round": 0, "tokens": 0})
 
   def evaluate_newest(self) -> None:
@@ -251,8 +310,10 @@ class _Evaluator:
     return None
 
   def _record(self, params: Any, about: dict[str, Any]) -> None:
-    measure = self._measure or type(self._program).evaluate
-    numbers = plain(measure(self._program, params))
+    if self._measure:
+      numbers = plain(self._measure(self._program, params))
+    else:
+      numbers = plain(self._program.evaluate(params))
     digest = params_digest(self._layout, params)
     result = {"unix_ns": time.time_ns(), **about, "params_digest": digest}
     if self._measure:
@@ -285,9 +346,14 @@ def newest_params(setup: Setup) -> tuple[Commit, Any]:
     if not setup.interrupt.is_set():
       raise
     return setup.wait_for_run().commit, None
-  program, state, layout = setup.model[:3]
   data = [fragments.pop(p) for p in range(len(fragments))]
-  return commit, place_params(layout, program.params(state), data)
+  return commit, _place(setup, data)
+
+
+def _place(setup: Setup, fragments: list[bytes]) -> Any:
+  program, state, layout = setup.model[:3]
+  like = program.abstract_params() if state is None else program.params(state)
+  return place_params(layout, like, fragments)
 
 
 def mean(trees: list[Any]) -> Any:

@@ -4,12 +4,16 @@ A learner's process lives one life, a syncer's several in a row.
 """
 
 import contextlib
+import functools
+import time
 from collections.abc import Collection
 
 import jax
 
 from ddiloco.config import ConfigError, learner_value
 from ddiloco.engine import startup
+from ddiloco.engine._learner.evaluation import IslandEvaluator
+from ddiloco.engine._learner.measuring import can_evaluate
 from ddiloco.engine.actor import Actor
 from ddiloco.engine.learner_life import LearnerLife
 from ddiloco.engine.syncer_life import LeaseTaken, SyncerLife
@@ -99,7 +103,10 @@ def run_learner(
 
 def _live_learner(setup: Setup, learner: int, claimed: Member | None) -> Exit:
   config, place = setup.config, setup.place(learner_machine)
-  life = LearnerLife(place, learner, claimed=claimed)
+  evaluator = None
+  if config.eval.where == "islands" and can_evaluate(setup.compute.program):
+    evaluator = functools.partial(IslandEvaluator, place, unix_ns=time.time_ns)
+  life = LearnerLife(place, learner, claimed=claimed, make_evaluator=evaluator)
   name, (first, count) = f"learner-{learner}", config.live.profile
   least_ns = setup.compute.facts["least_sample_ns"]
   telemetry = LearnerTelemetry(config.live, setup.workdir, name, least_ns)

@@ -165,11 +165,13 @@ def open_setup(
   exchange: str = "",
   run_key: RunKey | None = None,
   interrupt: threading.Event | None = None,
+  build_options: Mapping[str, object] | None = None,
 ) -> Setup:
   """Builds the program and opens the exchange; raises `ConfigError`.
 
   The process is that of `learner`, or (None) another role's. `interrupt` asks
-  it to stop; without one, signals do.
+  it to stop; without one, signals do. `build_options` go to the program of a
+  role that is no learner.
   """
   if interrupt is None:
     interrupt = threading.Event()
@@ -187,6 +189,7 @@ def open_setup(
     learner,
     lambda learner: Checkpoints(checkpoints_of(config.live, workdir, learner)),
     lazy=learner is None,
+    build_options=build_options,
   )
   compute.data = data
   return Setup(config, workdir, store, interrupt, compute, data)

@@ -18,6 +18,7 @@ from ddiloco.engine._data import data_record
 from ddiloco.engine.ports import DamagedRun, ExchangeError
 from ddiloco.live import accelerators
 from ddiloco.live._launcher import terminal
+from ddiloco.live._run import final_loss
 from ddiloco.live.children import (
   STOP_S,
   Child,
@@ -36,6 +37,7 @@ from ddiloco.report.workdir import EVALUATIONS
 from ddiloco.types import Exit, Status
 
 _TICK_S = 0.02
+_FINAL_LOSS_TICK_S = 0.2
 _EVALUATOR_S = 300.0  # for each evaluation after the run's end
 _SAVED_BYTES_PER_S = 20e6  # by a slow disk, or one that learners share
 
@@ -335,12 +337,35 @@ class Supervisor:
 
   # --- Ending ---------------------------------------------------------------
 
+  def _wait_for_final_loss(self) -> bool:
+    """Restarts learners while one has yet to evaluate; False if none did."""
+    give_up_s = time.monotonic() + final_loss.PATIENCE_S
+    hopeless = False
+    while final_loss.is_awaited(self._exchange, self.config, self.view.commit):
+      if hopeless or self._stop.wait(_FINAL_LOSS_TICK_S) or self._hung_up:
+        return False
+      for child in self._learners:
+        code = child.poll(self.journal)
+        if code is not None and self._ended(child, code):
+          return False
+      self._start_due()
+      self._monitor.poll()
+      self._note_ready()
+      self._faults.tick(self.view.round)
+      hopeless = all(child.over for child in self._learners)
+      hopeless = hopeless or time.monotonic() > give_up_s
+    return True
+
   def _let_finish(self) -> None:
     """Waits until learners and the evaluator have seen the last commit."""
     self.say("the run is complete; waiting for the evaluator")
     evaluator = self.children["evaluator"]
     if not evaluator.running and not evaluator.over:
       evaluator.start(self.journal)
+    if not self._wait_for_final_loss():
+      if evaluator.code != Exit.USER_ERROR:  # else there is nothing to measure
+        self.say(f"the final loss is missing. {final_loss.REMEDY}")
+      return
     stop_s = time.monotonic() + STOP_S
     kill_s = stop_s + STOP_S + self._save_s
     patience_s, written = _EVALUATOR_S + self._save_s, -1

@@ -1,13 +1,16 @@
 """The language model as a `Program`: what the engine runs."""
 
+import dataclasses
 import functools
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Generator, Sequence
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
+from flax import nnx
 from jax.experimental import mesh_utils
 from jax.sharding import AbstractMesh, AxisType, Mesh
 
@@ -21,14 +24,14 @@ from ddiloco.config import (
 )
 from ddiloco.engine._data.data_record import Record
 from ddiloco.engine.placing import put
-from ddiloco.lm import export, families, flops, partition
+from ddiloco.lm import export, families, flops, partition, scoring
 from ddiloco.lm._exports.loading import Checkpoint
 from ddiloco.lm._hf import chat
 from ddiloco.lm._tokens import order
 from ddiloco.lm._tokens import windows as windows_lib
 from ddiloco.lm.corpus import _open_data, _run_tokenizer
 from ddiloco.lm.data import Batch, Data, optional_arrays
-from ddiloco.lm.model import CHANNELS
+from ddiloco.lm.model import CHANNELS, batch_axes
 from ddiloco.lm.optimizer import (
   _host_learning_rate,
   overwrite_scale,
@@ -41,6 +44,7 @@ from ddiloco.lm.train_step import State, make_trainer
 
 _logger = logging.getLogger("ddiloco")
 _AXES = ("data", "fsdp", "tensor", "expert")
+_EVAL_TOKENS_MAX = 1 << 14  # of an evaluation batch on one device
 
 
 def build(
@@ -50,21 +54,27 @@ def build(
   devices: Sequence[jax.Device] | None = None,
   abstract: bool = False,
   cache_dir: str | None = None,
+  mesh_shape: tuple[int, ...] = (1, 1, 1),
 ) -> "LanguageModel":
   """The program of one learner, or (None) of the syncer or an evaluator.
 
   A learner takes the first of `devices` (default: all) that its island needs,
-  the others take one. An `abstract` one has none: it can tell shapes and
-  shardings alone. Text is opened when it is first needed, and what is made from
-  it is kept under `cache_dir`. Raises `ConfigError`.
+  the others as many as `mesh_shape` has. An `abstract` one has none: it can
+  tell shapes and shardings alone. Text is opened when it is first needed, and
+  what is made from it is kept under `cache_dir`. Raises `ConfigError`.
   """
-  shape = (1, 1, 1) if learner is None else island_mesh(config, learner)
+  shape = mesh_shape if learner is None else island_mesh(config, learner)
   axes, types = _AXES[: len(shape)], (AxisType.Auto,) * len(shape)
   if abstract:
     mesh = AbstractMesh(shape, axes, axis_types=types)
     return LanguageModel(config, learner, mesh, cache_dir)
   needed = math.prod(shape)
   devices = list(jax.devices() if devices is None else devices)
+  if len(devices) < needed and learner is None:
+    raise ConfigError(
+      f"the mesh {shape} needs {needed} devices, but {len(devices)} are "
+      "present. Choose a smaller --mesh."
+    )
   if len(devices) < needed:
     raise ConfigError(
       f"learner {learner} needs {needed} devices (mesh {shape}), but "
@@ -112,7 +122,21 @@ class LanguageModel:
     if learner is not None:
       self.samples_per_step = learner_value(config.learners.batch_size, learner)
     self.sequence_length: int = config.data.sequence_length
-    self.eval_batch_size: int = config.eval.batch_size
+    self._row_shards = math.prod(mesh.shape[x] for x in batch_axes(mesh))
+    self.eval_batch_size: int = self._count_eval_rows()
+    self._eval = dataclasses.replace(
+      config.eval, batch_size=self.eval_batch_size
+    )
+
+  def _count_eval_rows(self) -> int:
+    """`eval.batch_size`, as far as the devices can share and hold it."""
+    shards = self._row_shards
+    most = _EVAL_TOKENS_MAX // self.sequence_length
+    if self._learner is not None:  # Only a train step is known to fit.
+      microbatches = self._step_config.learners.microbatches[0]
+      most = min(most, self.samples_per_step // microbatches // shards)
+    wanted = math.ceil(self._config.eval.batch_size / shards)
+    return shards * max(min(wanted, most), 1)
 
   reads_init = True  # `init.path`
   pieces_read_init = True  # So does `initial_pieces`.
@@ -243,20 +267,41 @@ class LanguageModel:
 
   def lower(self) -> jax.stages.Lowered:
     """The train step before compilation, of a model that need not exist."""
-    rows, length = self.samples_per_step, self._config.data.sequence_length
-    size = self._config.model.image_size
+    batch = self._abstract_batch(self.samples_per_step)
+    clock = jax.ShapeDtypeStruct((2,), np.float32)
+    return self._trainer.step.lower(self._trainer.abstract, batch, clock)
+
+  def lower_evaluation(self) -> dict[str, jax.stages.Lowered]:
+    """The programs with which an island evaluates, before compilation."""
+    if self._eval.where != "islands":
+      return {}
+    params = self.abstract_params()
+    batch = self._abstract_batch(self.eval_batch_size)
+    programs = {"held-out loss": self._trainer.measure.lower(params, batch)}
+    if self._eval.prompt:
+      num_ids = vocab_size(self._config.data)
+      draw = jax.jit(functools.partial(scoring.draw_tokens, self, num_ids))
+      programs["sample"] = draw.lower(
+        params,
+        jax.ShapeDtypeStruct((1, self.sequence_length), np.int32),
+        jax.ShapeDtypeStruct((1,), np.int32),
+        jax.ShapeDtypeStruct((), np.float32),
+        jax.eval_shape(jax.random.key, 0),
+      )
+    return programs
+
+  def _abstract_batch(self, rows: int) -> Batch:
+    length, size = self.sequence_length, self._config.model.image_size
     optional = {
       "images": jax.ShapeDtypeStruct((rows, size, size, CHANNELS), np.uint8),
       "targets": jax.ShapeDtypeStruct((rows, length), np.float32),
       "documents": jax.ShapeDtypeStruct((rows, length), np.int32),
     }
-    batch = Batch(
+    return Batch(
       tokens=jax.ShapeDtypeStruct((rows, length + 1), np.int32),
       mask=jax.ShapeDtypeStruct((rows,), np.float32),
       **{name: optional[name] for name in optional_arrays(self._config)},
     )
-    clock = jax.ShapeDtypeStruct((2,), np.float32)
-    return self._trainer.step.lower(self._trainer.abstract, batch, clock)
 
   def flops_per_sample(self) -> flops.Flops:
     """The operations of an inner step for each sample."""
@@ -267,12 +312,21 @@ class LanguageModel:
 
     With `eval.prompt` there is also the "text" that it is continued to.
     """
-    options = self._config.eval
+    options = self._eval
     result = evaluate(self._trainer, params, self._data, options)
     if options.prompt:
       continuations = self.sample(params, [options.prompt])
       result["text"] = options.prompt + continuations[0]
     return result
+
+  def evaluate_in_parts(
+    self, params: dict[str, Any]
+  ) -> Generator[None, None, dict[str, Any]]:
+    """`evaluate` without the text, for an island that trains between parts."""
+    if type(self).evaluate is not LanguageModel.evaluate:  # in a subclass
+      return self.evaluate(params)
+    arguments = self._trainer, params, self._data, self._eval
+    return (yield from scoring.evaluate_in_parts(*arguments))
 
   def sample(
     self,
@@ -301,6 +355,20 @@ class LanguageModel:
   def logits(self, params: dict[str, Any], tokens_BxL: jax.Array) -> jax.Array:
     """Next-token logits [B, L, V]; ids from the vocabulary's size on pad V."""
     return self._trainer.logits(params, tokens_BxL)
+
+  def split_logits(
+    self, params: dict[str, Any], tokens_BxL: jax.Array
+  ) -> tuple[jax.Array, Callable[[jax.Array], jax.Array]]:
+    """The last activations [B, L, D], and a function for logits from them."""
+    if type(self).logits is not LanguageModel.logits:  # in a subclass
+      return self.logits(params, tokens_BxL), lambda logits: logits
+    model, data = self._step_config.model, self._config.data
+    graph = abstract_decoder(model, vocab_size(data), self.mesh)[0]
+    decoder, rows = nnx.merge(graph, params), len(tokens_BxL)
+    padded = jnp.pad(tokens_BxL, ((0, -rows % self._row_shards), (0, 0)))
+    x_BxLxD = decoder.decode(padded, jnp.ones(padded.shape, jnp.float32))[0]
+    table_VxD = decoder.logits_table(gathered=True)
+    return x_BxLxD[:rows], lambda x: decoder.logits(x, table_VxD)
 
   @property
   def tokenizer(self) -> Tokenizer:

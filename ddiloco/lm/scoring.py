@@ -4,19 +4,23 @@ The model sees at most `sequence_length` tokens, those before the target. Every
 sequence starts with the separator, as every document does in training.
 """
 
+import functools
 import itertools
 import math
-from collections.abc import Callable, Collection, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Collection, Generator, Sequence
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
 from ddiloco.config import ConfigError, EvalConfig
+from ddiloco.engine.placing import put, readable
 from ddiloco.lm.data import Data
 from ddiloco.lm.moe import load_entropy
-from ddiloco.lm.train_step import Trainer
+from ddiloco.lm.train_step import Trainer, logit_pieces
+
+_Head = Callable[[jax.Array], jax.Array]  # activations to logits
 
 
 def spread(available: int, wanted: int) -> list[int]:
@@ -34,6 +38,22 @@ def evaluate(
   encode the text and its ends. Of answers to images, the "accuracy" is the
   share of those that are exact; of experts there is the "load_entropy".
   """
+  parts = evaluate_in_parts(trainer, params, data, config)
+  while True:
+    try:
+      next(parts)
+    except StopIteration as end:
+      return end.value
+
+
+def evaluate_in_parts(
+  trainer: Trainer, params: Any, data: Data, config: EvalConfig
+) -> Generator[None, None, dict[str, float]]:
+  """Does what `evaluate` does, in parts between which it yields.
+
+  A part either reads or computes. So if one host of an island cannot read, the
+  others learn of it before they wait for that host's devices.
+  """
   samples = spread(len(data.heldout), config.sequences)
   if not samples:
     raise ConfigError(
@@ -42,15 +62,18 @@ def evaluate(
     )
   where = jax.tree.map(lambda x: x.sharding, trainer.abstract.params)
   params = jax.device_put(params, where)
-  measured, num_bytes = [], 0
+  host, num_bytes = [], 0
   for first in range(0, len(samples), config.batch_size):
+    if first:
+      yield
     chunk = samples[first : first + config.batch_size]
     batch = data.heldout.batch(chunk, config.batch_size)
     target_bytes = data.tokenizer.token_bytes[batch.tokens[:, 1:]]
     num_bytes += int((target_bytes * batch.counts).sum())
-    placed = jax.device_put(batch, trainer.rows)
-    measured.append(trainer.measure(params, placed))
-  host = jax.device_get(measured)
+    yield
+    arrays, treedef = jax.tree.flatten(batch)
+    placed = treedef.unflatten(put(arrays, [trainer.rows] * len(arrays)))
+    host.append(jax.device_get(trainer.measure(params, placed)))
   sums = {
     name: np.sum([np.float64(one[name]) for one in host], 0) for name in host[0]
   }
@@ -88,6 +111,67 @@ def windows(first: int, end: int, length: int, most: int) -> list[Window]:
   return [Window(max(0, b - 1 - length), a, b) for a, b in bounds]
 
 
+@runtime_checkable
+class _SplitsLogits(Protocol):
+  def split_logits(
+    self, params: Any, tokens_BxL: jax.Array
+  ) -> tuple[jax.Array, _Head]: ...
+
+
+def _split_logits(
+  program: Any, params: Any, tokens_BxL: jax.Array
+) -> tuple[jax.Array, _Head]:
+  if issubclass(type(program), _SplitsLogits):
+    return program.split_logits(params, tokens_BxL)
+  return program.logits(params, tokens_BxL), lambda logits: logits
+
+
+def score_rows(
+  program: Any, num_ids: int, params: Any, tokens: jax.Array, mask: jax.Array
+) -> tuple[jax.Array, jax.Array]:
+  """Each row's log-probability, and whether its targets are the likeliest.
+
+  Logits are computed for a few positions at a time. Those of a whole batch
+  would take 137 GB for 64 sequences of 2,048 and 262,144 token IDs.
+  """
+  x_BxLxD, head = _split_logits(program, params, tokens[:, :-1])
+  pieces = logit_pieces(mask.shape[1], num_ids)
+
+  def cut(x):
+    return x.reshape(len(x), pieces, -1, *x.shape[2:]).swapaxes(0, 1)
+
+  def score_piece(piece):
+    x, targets, counted = piece
+    logits = head(x)
+    every = jax.nn.log_softmax(logits)
+    chosen = jnp.take_along_axis(every, targets[..., None], -1)[..., 0]
+    likeliest = jnp.argmax(logits[..., :num_ids], -1)
+    right = (likeliest == targets) | (counted == 0)
+    return jnp.sum(chosen * counted, -1), jnp.all(right, -1)
+
+  inputs = cut(x_BxLxD), cut(tokens[:, 1:]), cut(mask)
+  nats, greedy = jax.lax.map(score_piece, inputs)
+  return jnp.sum(nats, 0), jnp.all(greedy, 0)
+
+
+def draw_tokens(
+  program: Any,
+  num_ids: int,
+  params: Any,
+  tokens: jax.Array,
+  sizes: jax.Array,
+  temperature: jax.Array,
+  key: jax.Array,
+) -> jax.Array:
+  """The token that follows the first `sizes` tokens of each row."""
+  x_BxLxD, head = _split_logits(program, params, tokens)
+  last_Bx1xD = jnp.take_along_axis(x_BxLxD, (sizes - 1)[:, None, None], 1)
+  logits = head(last_Bx1xD)[:, 0, :num_ids]
+  # The largest of logits with Gumbel noise is drawn by their softmax.
+  noise = jax.random.gumbel(key, logits.shape)
+  return jnp.argmax(logits + temperature * noise, -1)
+
+
 class Scorer:
   """Scores and continues token ids with a program's parameters."""
 
@@ -102,23 +186,11 @@ class Scorer:
     self._program = program
     self.take(params)
     num_ids = len(self.tokenizer.token_bytes)
-
-    def score(params, tokens, mask):
-      logits, targets = program.logits(params, tokens[:, :-1]), tokens[:, 1:]
-      every = jax.nn.log_softmax(logits)
-      chosen = jnp.take_along_axis(every, targets[..., None], -1)[..., 0]
-      likeliest = jnp.argmax(logits[..., :num_ids], -1)
-      right = (likeliest == targets) | (mask == 0)
-      return jnp.sum(chosen * mask, -1), jnp.all(right, -1)
-
-    def draw(params, tokens, sizes, temperature, key):
-      logits = program.logits(params, tokens)[..., :num_ids]
-      last = jnp.take_along_axis(logits, (sizes - 1)[:, None, None], 1)[:, 0]
-      # The largest of logits with Gumbel noise is drawn by their softmax.
-      noise = jax.random.gumbel(key, last.shape)
-      return jnp.argmax(last + temperature * noise, -1)
-
-    self._score, self._draw = jax.jit(score), jax.jit(draw)
+    where = readable(jax.tree.leaves(self._params)[0].sharding)
+    self._score, self._draw = (
+      jax.jit(functools.partial(f, program, num_ids), out_shardings=where)
+      for f in (score_rows, draw_tokens)
+    )
 
   def take(self, params: Any) -> None:
     """Goes on with other parameters of the same program."""

@@ -17,6 +17,7 @@ from ddiloco.config.algorithms import ALGORITHMS
 from ddiloco.config.keys import KEYS, evaluate, scope
 from ddiloco.engine import loading
 from ddiloco.planning import aot, forecast, island, plan
+from ddiloco.planning._forecast import evaluation as evaluation_lib
 from ddiloco.planning._forecast import outlook as outlook_lib
 from ddiloco.planning._forecast.outlook import Outlook
 from ddiloco.planning.assumptions import PRICES_SOURCE, Assumptions, Prices
@@ -92,6 +93,7 @@ def warnings(setting: Setting, share_up: float) -> list[str]:
     *_of_learners(setting, share_up),
     *_of_steps(asked),
     *_of_islands(setting),
+    *evaluation_lib.warn(evaluation_lib.estimate(asked)),
   ]
 
 
@@ -375,6 +377,7 @@ class Plan:
   refusal: str = ""  # why the run cannot work even as suggested
   # The keys to change when the run is started, with their values.
   overrides: dict[str, Any] = dataclasses.field(default_factory=dict)
+  evaluation: evaluation_lib.Cost | None = None
 
 
 def make_plan(
@@ -440,6 +443,7 @@ def make_plan(
     suggested_outlook=advised,
     refusal=advised.refusal if outlook.refusal else "",
     overrides=overrides,
+    evaluation=evaluation_lib.estimate(asked),
   )
 
 
@@ -546,6 +550,7 @@ def text(plan: Plan) -> str:
       f"available {100 * plan.quorum_up:.4g}% of the time",
       f"data-parallel  {_up(plan.data_parallel)}",
       f"speed          {speed}",
+      *([f"evaluation     {plan.evaluation}"] if plan.evaluation else []),
       "",
       "suggested",
       *(f"  {item}" for item in plan.suggestions),

@@ -19,7 +19,7 @@ from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import COMPLETED, Rules, make_rules
 from ddiloco.protocol.schedule import Schedule
 from ddiloco.report import workdir as workdir_lib
-from ddiloco.report._reading import format4, stored_tapes
+from ddiloco.report._reading import format4, island_results, stored_tapes
 from ddiloco.report._reading.bounds import Window
 from ddiloco.report.lives import LearnerLife, Life, SyncerLife, SyncerRecords
 from ddiloco.report.tapes import Exchange, TapeReader, open_all
@@ -174,7 +174,7 @@ def load_with(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
     learners=learners,
     syncer=syncer,
     sessions=sessions,
-    evaluations=workdir_lib.read_evaluations(workdir, warnings),
+    evaluations=_evaluations(exchange, first.run_id, workdir, warnings),
     changes=changes,
     warnings=warnings,
     verdicts=verdicts,
@@ -185,6 +185,16 @@ def load_with(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
     tokens=last and last.tokens,
     course=course,
   )
+
+
+def _evaluations(
+  exchange: Exchange, run_id: str, workdir: pathlib.Path, warnings: list[str]
+) -> list[dict[str, Any]]:
+  """The workdir's evaluations, and those of islands that it lacks."""
+  known = workdir_lib.evaluated_rounds(workdir)
+  results = island_results.read_new(exchange, run_id, known)
+  lines = map(island_results.to_line, results)
+  return workdir_lib.read_evaluations(workdir, warnings, lines)
 
 
 def _commit_at(exchange: Exchange, t: int) -> Commit | None:

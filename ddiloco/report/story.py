@@ -88,9 +88,12 @@ def _skipped_evaluations(run: Run) -> Iterator[str]:
   wait = max(schedule.next_round(t) - t - 1 for t in range(schedule.interval))
   rounds = itertools.pairwise(line["round"] for line in run.evaluations)
   if skipped := sum(max((b - a) // (every + wait) - 1, 0) for a, b in rounds):
+    cause = "The evaluator was busy or not running"
+    if "island" in run.evaluations[-1]:
+      cause = "No island had time"
     yield (
-      f"The evaluator was busy or not running for {skipped:,} of the "
-      "evaluations that eval.every_rounds asks for."
+      f"{cause} for {skipped:,} of the evaluations that eval.every_rounds asks "
+      "for."
     )
 
 

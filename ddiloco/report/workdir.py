@@ -5,7 +5,7 @@ import json
 import math
 import os
 import pathlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from ddiloco import config as config_lib
@@ -212,14 +212,18 @@ def evaluated_rounds(workdir: pathlib.Path) -> set[int]:
 
 
 def read_evaluations(
-  workdir: pathlib.Path, warnings: list[str]
+  workdir: pathlib.Path,
+  warnings: list[str],
+  more: Iterable[dict[str, Any]] = (),
 ) -> list[dict[str, Any]]:
   """The evaluations of the syncer's parameters, by round; the newest of each.
 
-  Evaluations of learners, and scores on tasks, are left out.
+  Evaluations of learners, and scores on tasks, are left out. `more` are lines
+  that the workdir's file lacks.
   """
   by_round = {}
-  for line in read_lines(workdir / EVALUATIONS, warnings):
+  finite = [json.loads(json.dumps(x), parse_constant=_finite) for x in more]
+  for line in (*finite, *read_lines(workdir / EVALUATIONS, warnings)):
     if line.get("of", "syncer") != "syncer" or "tasks" in line:
       continue
     numbers = [line.get(name) for name in ("round", "tokens", "loss")]

@@ -51,6 +51,10 @@ def get_config(preset: str = "dense_2b") -> ml_collections.ConfigDict:
   config.inner.decay = TOKENS
   config.inner.weight_decay = 0.1
   config.stop.tokens = TOKENS
+
+  config.eval.where = "islands"
+  config.eval.every_rounds = 1_000
+  config.eval.prompt = ""
   return config
 
 

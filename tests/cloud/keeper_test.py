@@ -175,3 +175,28 @@ def test_a_keeper_without_rights_gives_up(cloud):
   run = Run(cloud)
   assert run.look(4, after_s=200) and run.record.outcome is Outcome.FAILED
   assert run.said("gcloud is broken")
+
+
+def test_a_slice_is_kept_until_the_final_loss_is_measured(cloud):
+  run = Run(cloud)
+  run.look(5)
+  run.end("syncer-0", 0)
+  assert not run.look(4, after_s=300, awaits_final_loss=True)
+  assert run.record.outcome is Outcome.RUNNING
+  assert run.record.islands[0].state == "ACTIVE"
+  run.end("learner-0", 0)
+  assert run.look(5) and run.record.outcome is Outcome.COMPLETED
+  assert "final loss" not in run.record.reason
+
+
+def test_an_island_that_is_lost_before_the_final_loss_is_replaced(cloud):
+  run = Run(cloud)
+  run.look(5)
+  run.end("syncer-0", 0)
+  run.end("learner-0", 1)
+  run.look(15, awaits_final_loss=True)
+  assert run.record.islands[0].attempt == 2
+  # The replacement is stuck, and must not be paid for without end.
+  assert run.look(12, after_s=600, awaits_final_loss=True)
+  assert run.record.outcome is Outcome.COMPLETED
+  assert "final loss" in run.record.reason

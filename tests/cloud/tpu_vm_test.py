@@ -55,8 +55,8 @@ def test_the_flagship_has_a_zone_for_each_island_and_large_syncers():
     *("--config.syncer.shards=2", "--tpu_flags=--network=mine --internal-ips"),
   ).out
   head, other, *slices = gcloud_commands(printed)
-  # A shard holds 82 GB with outer momentum, and the evaluator 235 GB more.
-  assert head["machine-type"] == "n2-highmem-48"
+  # A shard holds 82 GB with outer momentum. The islands evaluate.
+  assert head["machine-type"] == "n2-standard-32"
   assert other["machine-type"] == "n2-standard-32"
   assert [
     (x["zone"], x["accelerator-type"], x["runtime-version"], "spot" in x)

@@ -103,7 +103,7 @@ def test_each_island_has_its_cluster_and_its_checkpoints():
 def test_the_plan_sizes_the_flagships_machines():
   found = jobs(*FLAGS, "--config=flagship", "--islands=4*v6e:8x8")
   assert found["syncer-0"]["compute-type"] == "n2-highmem-32"
-  assert found["evaluator"]["compute-type"] == "n2-highmem-32"
+  assert found["evaluator"]["compute-type"] == "n2-standard-32"
 
 
 def test_a_pod_gets_the_config_of_a_file_and_the_users_text(tmp_path):

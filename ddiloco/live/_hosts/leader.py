@@ -16,6 +16,7 @@ import numpy as np
 from ddiloco.algo import codecs
 from ddiloco.engine._interfaces.arrays import Held, LearnerArrays
 from ddiloco.engine._learner import checks
+from ddiloco.engine._learner.measuring import Action
 from ddiloco.engine._streaming import step_shares, streams
 from ddiloco.engine.learner_bytes import (
   Captured,
@@ -122,6 +123,13 @@ class IslandArrays:
     for key in [x for x in self._sent if x[1] == p and x[0] <= t]:
       del self._sent[key]
     return messages.NewVersion(header.number, skipped)
+
+  def evaluate(self, action: Action) -> str | None:
+    """Computes a part of an evaluation; `ValueError` if any process fails."""
+    with self._order:
+      results = ask_all(self._island, self._part, messages.Evaluate(action))
+    measured: str | None = results[0]
+    return measured
 
   def copy_state(self, last: bool = False) -> Copy:
     """A state that survives the next step."""

@@ -11,6 +11,7 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
+from ddiloco.engine._learner.measuring import Action
 from ddiloco.engine._streaming.blocks import Box
 from ddiloco.protocol import wire
 from ddiloco.protocol.learner_types import ApplyFragments, Encode, Settle, Step
@@ -134,6 +135,12 @@ class WarmUp(Record, frozen=True):
   first_sample: int
 
 
+class Evaluate(Record, frozen=True):
+  """Compute one part of an evaluation of the anchors."""
+
+  action: Action
+
+
 class NamedRequest(Record, frozen=True, tag="begin"):
   """Call `Part.begin`. Only programs of releases up to 0.3.0 send this."""
 
@@ -151,6 +158,7 @@ Request = (
   | ShowInitialParams
   | CreateArrays
   | WarmUp
+  | Evaluate
 )
 
 

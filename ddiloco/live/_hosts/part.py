@@ -76,6 +76,9 @@ class Part:
         self._states.clear()
       case messages.WarmUp(first_sample):
         self._warm_up(first_sample)
+      case messages.Evaluate(action):
+        assert self.arrays is not None
+        return self.arrays.evaluate(action)
       case _:
         assert_never(request)
     return None

@@ -8,8 +8,9 @@ from collections.abc import Sequence
 
 from ddiloco.config import Config
 from ddiloco.engine.ports import Exchange
+from ddiloco.live._run import final_loss
 from ddiloco.live._run.eval_queue import Queue
-from ddiloco.live.children import Journal, start_here
+from ddiloco.live.children import Child, Journal, start_here
 from ddiloco.live.monitor import Monitor
 from ddiloco.live.supervisor import roles
 from ddiloco.report.formats import printable
@@ -26,7 +27,8 @@ def evaluate(
 ) -> bool:
   """Runs the evaluator if queued rounds, or the last one, are not evaluated.
 
-  Returns whether it did.
+  If islands evaluate, a learner first measures a missing final loss. Returns
+  whether anything was run.
   """
   monitor = Monitor(exchange, config)
   monitor.poll()
@@ -37,16 +39,21 @@ def evaluate(
   with contextlib.suppress(OSError):  # a full disk
     queue.fill()
   print("making the evaluations that the run lacks", file=sys.stderr)
-  (evaluator,) = (
-    role
-    for role in roles(config, workdir, arguments)
-    if role.name == "evaluator"
-  )
-  evaluator.arguments.remove("--follow")
-  if start_here(evaluator).wait() != Exit.OK:
-    failure = f"the evaluator failed: {evaluator.last_words(1)}"
-    print(printable(failure), file=sys.stderr)
+  by_name = {role.name: role for role in roles(config, workdir, arguments)}
+  if config.eval.where == "cpu":
+    by_name["evaluator"].arguments.remove("--follow")
+  if final_loss.is_awaited(exchange, config, monitor.view.commit):
+    _run(by_name["learner 0"], "learner 0")
+  if final_loss.is_awaited(exchange, config, monitor.view.commit):
+    print(f"the final loss is missing. {final_loss.REMEDY}.", file=sys.stderr)
+  else:
+    _run(by_name["evaluator"], "the evaluator")
   return True
+
+
+def _run(role: Child, who: str) -> None:
+  if start_here(role).wait() != Exit.OK:
+    print(printable(f"{who} failed: {role.last_words(1)}"), file=sys.stderr)
 
 
 def _cannot_evaluate(workdir: pathlib.Path) -> bool:

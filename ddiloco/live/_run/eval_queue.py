@@ -59,6 +59,7 @@ class Queue:
     self._exchange, self._workdir = exchange, workdir
     self._folder = workdir / FOLDER
     self._every = config.eval.every_rounds
+    self._on_islands = config.eval.where == "islands"
     self._schedule = make_schedule(config.sync)
     self._first: Commit | None = None
     self._due = 0  # no evaluation is due before this round
@@ -98,7 +99,7 @@ class Queue:
     round that a restored run starts from.
     """
     self._first = self._first or self._commit(0)
-    if self._first is None:
+    if self._first is None or self._on_islands:
       return None
     # In this order: an evaluation is recorded before its copy is removed.
     last = max([*self.rounds(), *evaluated_rounds(self._workdir)], default=0)
@@ -203,6 +204,8 @@ class Queue:
 
   def _never(self) -> bool:
     """Whether nothing of this run will ever be copied."""
+    if self._on_islands:
+      return True
     if self._first is None:
       return False
     model_bytes = sum(ref.params_bytes for ref in self._first.fragments)

@@ -43,6 +43,7 @@ class Resident:
   residuals: int
   open_rounds: int  # updates and new versions, for the largest tau rounds
   copy: int  # while a checkpoint, a snapshot or a peer's state is written
+  evaluated: int = 0  # the merged model, while the island evaluates it
 
   @property
   def total(self) -> int:
@@ -50,10 +51,11 @@ class Resident:
     return sum(dataclasses.astuple(self))
 
   def __str__(self) -> str:
+    evaluated = f", a copy for evaluating {gib(self.evaluated)}"
     return (
       f"training state {gib(self.state)}, anchors {gib(self.anchors)}, "
       f"residuals {gib(self.residuals)}, open rounds {gib(self.open_rounds)}, "
-      f"a copy for saving {gib(self.copy)}"
+      f"a copy for saving {gib(self.copy)}{evaluated * bool(self.evaluated)}"
     )
 
 
@@ -94,7 +96,10 @@ def count(config: Config, shapes: Shapes, hosts: int) -> Resident:
   elif config.live.checkpoint_every_steps or has_peers:
     copy = state
   open_rounds = _count_open_rounds(config, in_flight)
-  return Resident(state=state, **kept, open_rounds=open_rounds, copy=copy)
+  evaluated = device_bytes(shapes.params) * (config.eval.where == "islands")
+  return Resident(
+    state=state, **kept, open_rounds=open_rounds, copy=copy, evaluated=evaluated
+  )
 
 
 def _count_open_rounds(config: Config, fragment_bytes: list[int]) -> int:

@@ -93,7 +93,7 @@ def test_the_flagship_fits_its_smallest_chips(tmp_path):
 
   by_name = {program["name"]: program for program in study["programs"]}
   purposes = {program["purpose"] for program in study["programs"]}
-  assert purposes >= {"training", "initialisation", "loading"}
+  assert purposes >= {"training", "initialisation", "loading", "evaluation"}
   for name in OF_ROUNDS | OF_STATE:
     assert by_name[name]["temporary_bytes"] <= FRAGMENT_BYTES, name
     assert by_name[name]["peak_bytes"] >= sum(held.values()), name

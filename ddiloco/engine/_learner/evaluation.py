@@ -1,0 +1,257 @@
+"""Evaluates the merged model on an island, from the learner's anchors.
+
+The learner's state machine knows nothing of this, and training's arrays are
+only read, so a replay needs no record of it. The main thread computes at most
+one part before each step. A job beside it does all work at the exchange.
+"""
+
+import collections
+import dataclasses
+from collections.abc import Callable
+from typing import Protocol
+
+from ddiloco.engine._interfaces import store
+from ddiloco.engine._interfaces.jobs import Job
+from ddiloco.engine._learner.measuring import Action
+from ddiloco.engine.actor import Place
+from ddiloco.engine.ports import Pause
+from ddiloco.engine.records import read_record
+from ddiloco.protocol import messages
+from ddiloco.protocol._evaluation import records, timing
+from ddiloco.protocol._evaluation.records import Claim, Result
+from ddiloco.protocol.learner_types import LearnerState
+from ddiloco.protocol.schedule import make_schedule
+from ddiloco.types import SECOND_NS
+
+_WARM_UP_PARTS = 2  # The first reads a batch, and the second compiles.
+_UNSTORED_MAX = 64  # results that wait for the exchange
+_COMMITS_MAX = 1024  # whose token counts are remembered
+_NEXT_PART_STEPS = 3  # that may pass after a pause, before the next part
+_NEXT_PART_MAX_NS = 600 * SECOND_NS
+_FINAL_TRIES = 3
+
+
+class EvaluatingArrays(Protocol):
+  """The arrays of an island of one process or several."""
+
+  def evaluate(self, action: Action) -> str | None:
+    """See `Measurement.perform`."""
+
+
+@dataclasses.dataclass
+class _Running:
+  round: int
+  tokens: int
+  busy_ns: int = 0
+
+
+class IslandEvaluator:
+  """One learner's share in the evaluations of a run."""
+
+  def __init__(
+    self,
+    place: Place,
+    member: messages.Member,
+    arrays: EvaluatingArrays,
+    unix_ns: Callable[[], int],
+  ) -> None:
+    self._place, self._arrays, self._unix_ns = place, arrays, unix_ns
+    self._run_id, self._learner = member.run_id, member.learner
+    self._life = member.learner, member.incarnation
+    self._schedule = make_schedule(place.config.sync)
+    self._tokens: dict[int, int] = {}  # of recent commits, by their rounds
+    # Only the main thread changes these.
+    self._running: _Running | None = None
+    self._begun = 0  # the newest round that this island has tried
+    self._parts = self._next_part_ns = self._pause_end_ns = 0
+    # The two threads hand these to each other.
+    self._offered = 0  # a due round that the anchors were since the last look
+    self._granted = False  # whether the next evaluation is this island's
+    self._unstored: collections.deque[Result] = collections.deque()
+    # Only the job changes these.
+    self._evaluated = 0  # the newest round that any island has a result for
+    self._holds_claim = False
+    self._watched: tuple[Claim | None, int] = None, 0  # and since when
+
+  def note_commit(self, t: int, tokens: int) -> None:
+    """Remembers a commit's token count, before its fragments are applied."""
+    self._tokens[t] = tokens
+    if len(self._tokens) > _COMMITS_MAX:
+      del self._tokens[next(iter(self._tokens))]
+
+  # --- The main thread --------------------------------------------------------
+
+  def warm_up(self, first: messages.Commit | None) -> None:
+    """Compiles, or evaluates the run's `first` commit if the anchors are it."""
+    if first is not None:
+      self._begin(first.round, first.tokens)
+      self._complete()
+    else:
+      try:
+        self._arrays.evaluate("begin")
+        for _ in range(_WARM_UP_PARTS):
+          if self._arrays.evaluate("continue") is not None:
+            break
+      except ValueError as error:
+        self._place.log.warning("this island cannot evaluate: %s", error)
+      self._arrays.evaluate("cancel")
+
+  def before_step(self, state: LearnerState) -> None:
+    """Computes one part, if one is due and the island can afford it."""
+    begin_ns = self._place.now_ns()
+    if begin_ns < self._pause_end_ns:
+      return
+    steps_ns = _NEXT_PART_STEPS * state.step_ns
+    if self._running is not None:
+      self._perform("continue")
+    else:
+      t = timing.find_commit(state.fragments, self._schedule)
+      if t is None or not self._is_due(t):
+        return
+      if (tokens := self._tokens.get(t)) is None:
+        return
+      if not self._granted:
+        self._offered, self._next_part_ns = t, steps_ns
+        return
+      self._begin(t, tokens)
+      self._granted = False
+    end_ns = self._place.now_ns()
+    pause_ns = timing.count_pause_ns(end_ns - begin_ns)
+    self._pause_end_ns = end_ns + pause_ns
+    self._next_part_ns = pause_ns + steps_ns
+
+  def _is_due(self, t: int) -> bool:
+    every = self._place.config.eval.every_rounds
+    return timing.is_due(t, max(self._begun, self._evaluated), every)
+
+  def _begin(self, t: int, tokens: int, action: Action = "begin") -> None:
+    self._running, self._begun = _Running(t, tokens), t
+    self._perform(action)
+
+  def _complete(self) -> None:
+    while self._running is not None:
+      self._perform("continue")
+
+  def _perform(self, action: Action) -> None:
+    running, place = self._running, self._place
+    assert running is not None
+    begin_ns = place.now_ns()
+    try:
+      measured = self._arrays.evaluate(action)
+    except ValueError as error:
+      place.log.warning("round %d is not evaluated: %s", running.round, error)
+      self._arrays.evaluate("cancel")  # Other hosts may not have failed.
+      self._running = None
+      return
+    running.busy_ns += place.now_ns() - begin_ns
+    self._parts += 1
+    if measured is None:
+      return
+    place.log.info("evaluated round %d: %s", running.round, measured)
+    result = Result(
+      run_id=self._run_id,
+      learner=self._learner,
+      sequences=place.config.eval.sequences,
+      unix_ns=self._unix_ns(),
+      measured=measured,
+      **dataclasses.asdict(running),
+    )
+    if len(self._unstored) < _UNSTORED_MAX:
+      self._unstored.append(result)
+    self._running = None
+
+  # --- The exchange -----------------------------------------------------------
+
+  def keep_in_touch(self) -> Job[None]:
+    """Calls `look` as often as the learner writes its heartbeat."""
+    while True:
+      yield from self._place.patient(self.look())
+      yield Pause(self._place.ns("heartbeat_s"))
+
+  def look(self) -> Job[None]:
+    """Stores results, and takes, renews or releases the claim.
+
+    The claim changes only when the main thread has computed a part. So an
+    island that is stuck loses it, even though this job still runs.
+    """
+    # In this order, a claim is never released before its result is stored.
+    busy = self._granted or self._running is not None
+    yield from self.store_results()
+    offered, self._offered = self._offered, 0
+    if not (offered or self._holds_claim):
+      return
+    item = yield from store.get(records.CLAIM)
+    old = read_record(Claim, item)
+    if old is None or old.run_id != self._run_id:
+      old = Claim(self._run_id)
+    self._evaluated = max(self._evaluated, old.evaluated)
+    self._holds_claim = old.holder == self._life
+    wanted = not busy and self._is_due(offered)
+    if not self._holds_claim:
+      self._granted = False
+      if not (wanted and self._is_free(old)):
+        return
+    new = Claim(self._run_id, self._evaluated)
+    if busy or wanted:
+      progress = self._parts, self._next_part_ns
+      new = Claim(self._run_id, self._evaluated, self._life, *progress)
+    if new != old:
+      swap = messages.encode(new), item.generation if item else None
+      if (yield from store.compare_and_swap(records.CLAIM, *swap)) is None:
+        return
+    self._holds_claim = new.holder is not None
+    if wanted:
+      self._granted = True
+
+  def _is_free(self, claim: Claim) -> bool:
+    """Whether nobody holds a claim, or its holder's next part is overdue."""
+    if claim.holder is None:
+      return True
+    now_ns = self._place.now_ns()
+    if claim != self._watched[0]:
+      self._watched = claim, now_ns
+    patience_ns = min(claim.next_part_ns, _NEXT_PART_MAX_NS)
+    if now_ns - self._watched[1] <= patience_ns + self._place.ns(
+      "dead_after_s"
+    ):
+      return False
+    self._place.log.info(
+      "taking over the evaluation from learner %d", claim.holder[0]
+    )
+    return True
+
+  def store_results(self) -> Job[None]:
+    """Stores the results that wait. A round's first valid result stays."""
+    while self._unstored:
+      result = self._unstored[0]
+      key, data = records.result_key(result.round), messages.encode(result)
+      created = yield from store.put_if_absent(key, data, durable=True)
+      if not created and not (yield from self._has_result(result.round)):
+        yield from store.put(key, data, durable=True)
+      self._evaluated = max(self._evaluated, result.round)
+      self._unstored.popleft()
+
+  def _has_result(self, t: int) -> Job[bool]:
+    key = records.result_key(t)
+    item = yield from store.get(key)
+    return bool(item and records.decode_result(key, item.value, self._run_id))
+
+  # --- The end of the run -----------------------------------------------------
+
+  def finish(self, state: LearnerState, apply_last: Job[None]) -> Job[None]:
+    """Evaluates the run's last commit, unless another island has done so.
+
+    No island has anything else to do, so all of them try without a claim, and
+    any one that survives is enough. `apply_last` makes the anchors that commit.
+    """
+    self._complete()
+    yield from self.store_results()
+    if (yield from self._has_result(state.seen)):
+      return
+    yield from apply_last
+    for _ in range(_FINAL_TRIES):
+      self._begin(state.seen, state.run_tokens, "begin final")
+      self._complete()
+      if self._unstored:
+        break
+    yield from self.store_results()
