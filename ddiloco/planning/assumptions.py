@@ -86,8 +86,9 @@ class Assumptions(Checked):
     "x == 0 or 1e-9 < x < inf",
   )
   syncer_serial_share: float = key(
-    0.05,
-    "share of a merge's CPU time during which only one core works",
+    0.1,
+    "share of a merge's CPU time during which only one core works, which "
+    "experiments.perf.cores measures",
     "0 <= x <= 1",
   )
   compile_s: float = key(

@@ -41,9 +41,9 @@ _BF16_BITS = 16  # of a gradient's number between data-parallel sites
 _HOURS = 24 * 90  # of failures: an island of 64 chips fails every few days
 _SEEDS = range(10)
 # What a core takes for each value of an answer, and for each parameter of the
-# outer step. With four answers that is 10 ns a parameter, the bound that the
-# syncer is designed for; experiments.perf.scale measures both terms.
-VALUE_NS, STEP_NS = 1.0, 6.0
+# outer step. With four answers that is 11.5 ns a parameter.
+# experiments.perf.scale measures both terms.
+VALUE_NS, STEP_NS = 1.0, 7.5
 # The spectral step copies each value of a matrix, and multiplies blocks. These
 # costs give the ratios to such a round that experiments.perf.spectral measures.
 _SPECTRAL_COPY_NS, _SPECTRAL_FLOP_NS = 5.0, 0.02

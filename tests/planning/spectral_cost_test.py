@@ -21,5 +21,5 @@ def test_the_spectral_step_about_doubles_the_time_for_matrices():
   before, after = formulas.Run(plain), formulas.Run(spectral)
   cores = after.syncer_load().cores / before.syncer_load().cores
   embedding = plain.model.params["embedding"].size / plain.model.parameters
-  assert cores == pytest.approx(1 + 1.15 * (1 - embedding), rel=0.05)
+  assert cores == pytest.approx(1 + (1 - embedding), rel=0.05)
   assert after.reload_s() > before.reload_s()
