@@ -35,7 +35,7 @@ _STEP = Memory.what
 _ON_CPU = (
   "Shardings and resident arrays are exact. Temporaries and traffic are those "
   "of a CPU,\nwhich computes bfloat16 in float32 and has no fused attention, "
-  f"so a TPU usually needs less.\nFor a TPU's figures, run {aot.INSTALL}."
+  f"so a TPU's differ.\nFor those, run {aot.INSTALL}."
 )
 _WIDTH = 19  # of what a line of the report is about
 _TRIES = 7  # of a search for the largest batch
