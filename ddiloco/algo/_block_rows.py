@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import jax
 from jax.lax import with_sharding_constraint
-from jax.sharding import NamedSharding, Sharding
+from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
 from ddiloco.algo import _meshes as meshes
 from ddiloco.algo import codecs
@@ -38,7 +38,7 @@ class BlockRows:
     self, codec: Codec, shapes: Shapes, shardings: Sequence[Sharding] | None
   ) -> None:
     """Takes the tensors' shardings, or None if they are on one device."""
-    self._codec, self._shapes = codec, shapes
+    self._codec, self._shapes, self._shardings = codec, shapes, shardings or ()
     if shardings is None or not blocked(codec.name):
       self._rows = [_Rows(shape, ()) for shape in shapes]
     else:
@@ -62,7 +62,20 @@ class BlockRows:
   def decode(self, payload: Payload) -> Tensors:
     """The tensors of a payload; each device decodes its own blocks."""
     shapes = tuple(rows.shape for rows in self._rows)
-    return self.split(self._codec.decode(payload, shapes))
+    return self.split(self._codec.decode(self.pin(payload), shapes))
+
+  def pin(self, payload: Payload) -> Payload:
+    """Replicates a jit's encoded argument or result, if meshes are mixed.
+
+    Otherwise XLA may split it along one factor of a mesh axis. JAX then fails,
+    because it cannot express that sharding on the first tensor's mesh.
+    """
+    used = [*self._shardings, *(x for rows in self._rows for x in rows.route)]
+    found = [x.mesh for x in used if isinstance(x, NamedSharding)]
+    if any(mesh != found[0] for mesh in found):
+      everywhere = NamedSharding(found[0], PartitionSpec())
+      payload = with_sharding_constraint(payload, everywhere)
+    return payload
 
 
 def _follow(x: jax.Array, route: Sequence[Sharding]) -> jax.Array:

@@ -39,7 +39,7 @@ def encoder(
     payload, rest = codec.encode(
       rows.join(residual), rows.join(gradient), words
     )
-    return payload, rows.split([jnp.asarray(x) for x in rest]), norms
+    return rows.pin(payload), rows.split([jnp.asarray(x) for x in rest]), norms
 
   out = read, shardings if feedback else (), read
   return jax.jit(encode, out_shardings=out)

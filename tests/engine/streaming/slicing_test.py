@@ -101,3 +101,17 @@ def test_rows_that_blocks_do_not_divide_keep_their_bytes(name, rounding, capfd):
   alone = step_adder(codec)(tuple(map(jnp.asarray, anchors)), step)
   assert codecs.to_bytes(added) == codecs.to_bytes(alone)
   assert "rematerialization" not in capfd.readouterr().err
+
+
+def test_blocks_that_only_a_part_of_a_mesh_axis_divides_are_exchanged():
+  codec = codecs.make_codec("int4", CodecConfig(block_size=16), False)
+  shapes, where = ((4, 8), (4, 24)), (sharding((4, 1), P("a")),) * 2
+  random, words = np.random.default_rng(0), np.arange(5, dtype=np.uint32)
+  anchors = tuple(random.normal(size=shape).astype("f4") for shape in shapes)
+  placed, zeros = put(anchors, where), put([0 * x for x in anchors], where)
+  step = jax.device_get(jax.jit(codec.encode)((), anchors, words)[0])
+  found = encoder(codec, where, False)((), placed, zeros, words)[0]
+  assert codecs.to_bytes(found) == codecs.to_bytes(step)
+  added = step_adder(codec, where)(placed, step)
+  alone = step_adder(codec)(anchors, step)
+  assert codecs.to_bytes(added) == codecs.to_bytes(alone)
