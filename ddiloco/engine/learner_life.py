@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from ddiloco.config._steerable import MIXTURE
 from ddiloco.engine import recovery, startup
 from ddiloco.engine._data import claims
+from ddiloco.engine._learner import older_computes
 from ddiloco.engine._learner.evaluation import IslandEvaluator
 from ddiloco.engine._run.download import Download
 from ddiloco.engine._run.steering import SettingsTracker
@@ -54,7 +55,7 @@ class LearnerLife:
     `samples` are those of an inner step as its island is when it joins; 0: all.
     `make_evaluator` takes the member and its arrays, if this island evaluates.
     """
-    self._place, self.learner = place, learner
+    self._place, self.learner = older_computes.complete(place), learner
     self._claimed, self._samples = claimed, samples
     self._make_evaluator = make_evaluator
     self._evaluator: IslandEvaluator | None = None
@@ -103,7 +104,7 @@ class LearnerLife:
     actor = tape.learner_actor(self.learner)
     writer = place.tape(rules.run_id, actor, incarnation, **came_from)
     yield Beside(writer._compaction(place.log))
-    order = arrays.data_order
+    order = older_computes.get_data_order(arrays)
     if order is not None and self._shared:
       self._claimer = claims.DataClaimer(place, order, rules, member)
     self._plane = LearnerPlane(

@@ -17,7 +17,7 @@ from ddiloco.config.schema import LiveConfig, RecoveryConfig
 from ddiloco.engine import records
 from ddiloco.engine._data.claims import DataClaimer
 from ddiloco.engine._interfaces.arrays import LearnerArrays
-from ddiloco.engine._learner import transfer
+from ddiloco.engine._learner import older_computes, transfer
 from ddiloco.engine._learner.pacing import CheckpointPace
 from ddiloco.engine._objects import parts as parts_lib
 from ddiloco.engine._run import search
@@ -271,7 +271,7 @@ class LearnerPlane:
       with contextlib.suppress(ExchangeError):  # the next one is asked
         wanted = yield from transfer.give(
           ends,
-          travel.chunks(copy),
+          older_computes.serialize(travel, copy),
           travel.num_bytes,
           header,
           part_bytes=self._part_bytes,
@@ -295,7 +295,7 @@ class LearnerPlane:
           key = keys.data_order_copy(*where[:2])
           copy = key, messages.encode(order)
           yield Call("put", copy, durable=True, aside=True)
-        data = layout.chunks(captured)
+        data = older_computes.serialize(layout, captured)
         size = layout.num_bytes(captured.attempts)
         parts = yield from parts_lib.write(name, data, size, self._part_bytes)
         header = LearnerSnapshot(

@@ -1,0 +1,105 @@
+"""Supplies the members that a user's compute could omit up to release 0.3.0.
+
+Only this module asks whether they exist. The rest of the engine relies on the
+complete interfaces.
+"""
+
+import dataclasses
+import functools
+from collections.abc import Iterator, Sequence
+from typing import Protocol, cast
+
+from ddiloco.engine._interfaces.arrays import (
+  ByteLayout,
+  LearnerArrays,
+  SampleOrder,
+  Tensors,
+)
+from ddiloco.engine._interfaces.compute import Compute, Position
+from ddiloco.engine._streaming.streams import Collector
+from ddiloco.engine.actor import Place
+from ddiloco.engine.ports import State
+from ddiloco.protocol.messages import FragmentState
+from ddiloco.protocol.snapshots import LearnerSnapshot
+
+_OPTIONAL = ("initial", "position", "state_receiver", "arrays_receiver")
+
+
+class _TakesWholeValues(Protocol):
+  def donated(self, learner: int, data: bytes) -> State: ...
+
+  def resumed_arrays(
+    self, learner: int, header: LearnerSnapshot, data: bytes
+  ) -> LearnerArrays: ...
+
+
+class _Packs(Protocol):
+  def pack(self, arrays: Tensors, /) -> bytes: ...
+
+
+def complete(place: Place) -> Place:
+  """Returns the place, with a compute that has every member of `Compute`."""
+  if all(hasattr(place.compute, name) for name in _OPTIONAL):
+    return place
+  compute = _CompletedCompute(cast(_TakesWholeValues, place.compute))
+  return dataclasses.replace(place, compute=cast(Compute, compute))
+
+
+def get_data_order(arrays: LearnerArrays) -> SampleOrder | None:
+  """Returns the arrays' data order, or None if they have none."""
+  return getattr(arrays, "data_order", None)
+
+
+def serialize(
+  layout: ByteLayout, arrays: Tensors
+) -> Iterator[memoryview] | bytes:
+  """Returns the bytes of arrays, as a stream if the layout can make one."""
+  if hasattr(layout, "chunks"):
+    return layout.chunks(arrays)
+  return cast(_Packs, layout).pack(arrays)
+
+
+class _CompletedCompute:
+  """A compute's own members, and the defaults for those that it lacks."""
+
+  def __init__(self, compute: _TakesWholeValues) -> None:
+    self._compute, self._defaults = compute, _Defaults(compute)
+
+  def __getattr__(self, name: str) -> object:
+    omitted = name in _OPTIONAL and not hasattr(self._compute, name)
+    return getattr(self._defaults if omitted else self._compute, name)
+
+
+class _Defaults:
+  def __init__(self, compute: _TakesWholeValues) -> None:
+    self._compute = compute
+
+  def initial(self, learner: int, p: int) -> None:
+    """Draws nothing, so version 0 is downloaded."""
+
+  def position(self, learner: int) -> Position:
+    """An empty position makes the learner read its whole checkpoint."""
+    return {}
+
+  def state_receiver(self, learner: int) -> Collector:
+    return Collector(functools.partial(self._compute.donated, learner))
+
+  def arrays_receiver(self, learner: int, header: LearnerSnapshot) -> Collector:
+    def resume(data: bytes) -> object:
+      arrays = self._compute.resumed_arrays(learner, header, data)
+      return arrays if hasattr(arrays, "anchors") else _WithoutAnchors(arrays)
+
+    return Collector(resume)
+
+
+class _WithoutAnchors:
+  """A stand-in's arrays after a snapshot, to which no step can be added."""
+
+  def __init__(self, arrays: LearnerArrays) -> None:
+    self._arrays = arrays
+
+  def __getattr__(self, name: str) -> object:
+    return getattr(self._arrays, name)
+
+  def hold(self, refs: Sequence[FragmentState]) -> None:
+    """Holds nothing, so each fragment is next downloaded in full."""
