@@ -3,19 +3,24 @@
 import numpy as np
 
 from ddiloco.config import Config
+from ddiloco.engine.ports import Program
 from ddiloco.lm.data import Batch, optional_arrays
 from ddiloco.lm.model import CHANNELS
 from ddiloco.lm.tokenizer import vocab_size
 
 
-class RandomBatches:
-  """Batches with the shapes of a config's, and the same on every host."""
+class WithRandomBatches:
+  """A program whose batches are random, and the same on every host."""
 
-  def __init__(self, config: Config) -> None:
-    """Takes the config of a run of the built-in model."""
+  def __init__(self, program: Program, config: Config) -> None:
+    """Takes the built-in model and its config."""
+    self._program = program
     self._config, self._vocabulary = config, vocab_size(config.data)
 
-  def __call__(self, first_sample: int, count: int) -> Batch:
+  def __getattr__(self, name: str) -> object:
+    return getattr(self._program, name)
+
+  def batch(self, first_sample: int, count: int) -> Batch:
     """See `Program.batch`."""
     random = np.random.default_rng(first_sample)
     length = self._config.data.sequence_length

@@ -11,7 +11,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 import jax
 import numpy as np
 
-from ddiloco._selftest.batches import RandomBatches
+from ddiloco._selftest.batches import WithRandomBatches
 from ddiloco._selftest.hosts import Hosts
 from ddiloco._selftest.record import Outcome, Steps
 from ddiloco.config import Config, learner_value
@@ -44,7 +44,7 @@ class Trainer:
     self._config, self._learner, self._hosts = config, learner, hosts
     self._program = loading.load_program(config, learner, cache_dir)
     if config.program == Config().program:
-      self._program.batch = RandomBatches(config)
+      self._program = WithRandomBatches(self._program, config)
     self._samples: int = self._program.samples_per_step
     self._program.batch(0, self._samples)
     self.state: object = None  # after the last series
