@@ -16,6 +16,7 @@ import tensorstore as ts
 
 from ddiloco.algo.fragments import tensor_path
 from ddiloco.config import ConfigError
+from ddiloco.engine._stores import errors
 from ddiloco.lm._tensors import boxes
 
 _ARRAY_FILE = "/.zarray"
@@ -72,7 +73,7 @@ class Reader(boxes.Tensors):
   def _unreadable(self, error: ValueError) -> ConfigError:
     return ConfigError(
       f"{self._folder} cannot be read as an Orbax checkpoint: "
-      f"{_summarize(error)}. Export again."
+      f"{errors.describe(error)}. Export again."
     )
 
 
@@ -103,7 +104,7 @@ def write(folder: pathlib.Path, tree: Any, tensors: boxes.Tensors) -> None:
     for name, dotted in matrices.items():
       _replace_array(folder / dotted, name, tensors)
   except ValueError as error:  # TensorStore's error for a full disk
-    raise OSError(_summarize(error)) from error
+    raise OSError(errors.describe(error)) from error
   finally:
     logging.getLogger("absl").removeFilter(_is_relevant)
 
@@ -133,9 +134,3 @@ def _replace_array(
   array = ts.open(spec, create=True, delete_existing=True).result()
   for block in boxes.tile(boxes.whole(shape), (*chunk[:-1], shape[-1])):
     array[boxes.to_index(block)].write(tensors.read(name, block)).result()
-
-
-def _summarize(error: ValueError) -> str:
-  """TensorStore's message without its source locations and its spec."""
-  line = str(error).partition("\n")[0]
-  return line.partition(" [source locations")[0].partition(" [tensorstore")[0]
