@@ -373,7 +373,7 @@ def test_a_loop_that_is_left_without_a_syncer_raises(trained, monkeypatch):
   workdir, _ = trained
   failing = [sys.executable, "-S", "-c", "raise SystemExit('no luck')"]
   monkeypatch.setattr(children._shipped, "python", lambda: failing)
-  monkeypatch.setattr(children, "_FINAL", (1,))
+  monkeypatch.setattr(children, "FINAL_CODES", (1,))
   live = {"dead_after_s": 0.5, "heartbeat_s": 0.1, "lease_s": 0.5}
   with (
     pytest.raises(RuntimeError, match="(?s)has no syncer.*no luck"),
