@@ -1,10 +1,12 @@
 """Checks style, formatting and types: `python -m tests.lint`.
 
 Files added after release 0.2.0 get all the ruff rules of pyproject.toml and the
-formatter. Those that are not tests also get mypy. The files of that release are
-listed in lint_older_files.txt, so the check needs no git history and sees files
-that are not committed yet. They get ruff and the formatter but never mypy;
-`--new_only`, which CI passes, leaves them to tests/tidy_test.py.
+formatter. Those that are not tests also get mypy, and may not use the private
+members of other objects or modules (SLF001).
+
+The files of that release are listed in lint_older_files.txt, so the check needs
+no git history and sees files that are not committed yet. They get only ruff and
+the formatter; `--new_only`, which CI passes, leaves them to tests/tidy_test.py.
 """
 
 import argparse
@@ -41,10 +43,12 @@ def failed_checks(root: pathlib.Path, *, new_only: bool = False) -> list[str]:
   files = python_files(root)
   new = [path for path in files if path not in older]
   styled = new if new_only else files
+  new_source = [path for path in new if not path.startswith("tests/")]
   checks = {
     "ruff check": styled,
     "ruff format --check": styled,
-    "mypy": [path for path in new if not path.startswith("tests/")],
+    "ruff check --select SLF001": new_source,
+    "mypy": new_source,
   }
   failed = []
   for check, paths in checks.items():

@@ -18,6 +18,7 @@ UNTYPED = GOOD.replace("x: int) -> int", "x)")
 MISTYPED = GOOD.replace("-> int", "-> str")
 UNFORMATTED = GOOD.replace("2 * x", "2*x")
 UNUSED_IMPORT = GOOD.replace("\n\n\n", "\n\nimport os\n\n\n")
+PRIVATE_ACCESS = GOOD.replace("2 * x", "x._twice  # type: ignore")
 OLDER = "ddiloco/types.py"
 
 
@@ -43,6 +44,17 @@ def test_older_files_keep_their_checks(tmp_path):
   files = {OLDER: UNTYPED.replace("2 * x", "2*x")}
   assert failed(tmp_path, files) == ["ruff format --check"]
   assert failed(tmp_path, files, new_only=True) == []
+
+
+def test_tests_and_older_files_may_use_private_members(tmp_path):
+  files = {"tests/a_test.py": PRIVATE_ACCESS, OLDER: PRIVATE_ACCESS}
+  assert failed(tmp_path, files) == []
+
+
+@pytest.mark.soak
+def test_new_source_files_may_not_use_private_members(tmp_path):
+  files = {"launch/_new.py": PRIVATE_ACCESS}
+  assert failed(tmp_path, files) == ["ruff check --select SLF001"]
 
 
 @pytest.mark.soak

@@ -41,7 +41,7 @@ def release() -> None:
     ctypes.CDLL(None).malloc_trim(0)
 
 
-class _FirstRounds:
+class FirstRounds:
   """Releases memory after a syncer's rounds, until each fragment has had one.
 
   A first round frees the arrays that its fragment was created or loaded with.

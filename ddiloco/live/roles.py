@@ -190,7 +190,7 @@ def _live_syncers(setup: Setup, standby: bool, shards: Collection[int]) -> Exit:
 def _live_syncer(setup: Setup, life: SyncerLife) -> SyncerState | None:
   """Lives a life; returns its machine's last state, None if it had none."""
   telemetry = None
-  first_rounds = memory._FirstRounds(setup.config.sync.num_fragments)
+  first_rounds = memory.FirstRounds(setup.config.sync.num_fragments)
 
   def observe(actor: Actor, event: object, busy_ns: int) -> None:
     nonlocal telemetry

@@ -143,7 +143,7 @@ def peak_bytes(config: Config, shards: int, role: str) -> tuple[int, int]:
   arrays.keep(owned)
   arrays.warm_up()
   memory.release()  # as the driver does when a life has begun
-  first_rounds = memory._FirstRounds(layout.num_fragments)
+  first_rounds = memory.FirstRounds(layout.num_fragments)
   if role != "wait":
     for t, p in enumerate([*owned, *owned], 1):
       update = _rounds.make_update(compute.model.codec, layout.shapes(p))

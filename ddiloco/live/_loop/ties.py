@@ -19,7 +19,7 @@ from ddiloco.protocol import keys, wire
 
 Group = tuple[str, ...]  # of paths
 Sums = Callable[[list[str]], jax.Array]  # a checksum of each of these tensors
-_KEY, _KIND = keys._TIED, "tied"
+_KEY, _KIND = keys.TIED, "tied"
 _LOOK_EVERY = 256  # steps; before that, at each power of two
 
 
