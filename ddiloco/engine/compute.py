@@ -4,6 +4,7 @@ A simulated run's learners share this process's devices, learner i the first
 ones that its island needs.
 """
 
+import contextlib
 import functools
 import os
 import pathlib
@@ -18,6 +19,7 @@ from ddiloco.algo import codecs
 from ddiloco.algo.downlink import Downlink
 from ddiloco.config import Config, learner_value
 from ddiloco.engine import loading
+from ddiloco.engine._data.handover import Handover
 from ddiloco.engine._streaming import streams
 from ddiloco.engine._syncer import initial as initial_lib
 from ddiloco.engine.learner_arrays import LearnerArrays
@@ -115,6 +117,21 @@ class KeptCheckpoint:
     """Does nothing: no file is open."""
 
 
+class _CheckedArrays(LearnerArrays):
+  """Checks the data of a program that opens it as late as its first batch."""
+
+  def __init__(self, config: Config, model: Model, state: Any, **options: Any):
+    self._checking_data = model.checking_data
+    with self._checking_data():
+      super().__init__(config, model, state, **options)
+
+  def prefetch(self, first_sample: int) -> None:
+    with self._checking_data():
+      super().prefetch(first_sample)
+    if self._prefetched:
+      self._checking_data = contextlib.nullcontext
+
+
 class JaxCompute:
   """Real programs and arrays for lives; `NullCompute` stands in for it."""
 
@@ -127,6 +144,7 @@ class JaxCompute:
     load: Callable[[Config, int | None, str], Model] = load_model,
     *,
     lazy: bool = False,
+    handover: Handover | None = None,
     build_options: Mapping[str, object] | None = None,
   ):
     """Builds a program; raises `ConfigError`.
@@ -135,12 +153,17 @@ class JaxCompute:
     `checkpoints` opens those of a learner. With `lazy`, for a process without
     a learner, the initial state is made when it is first needed, if at all
     (see `without_state`), and the build function gets `build_options`.
+    A `handover` takes the place of `load`.
     """
     self._config, self.facts = config, facts()
     self._load = functools.partial(load, config, cache_dir=cache_dir)
-    self._lazy = lazy
-    if lazy:
-      options = build_options or {}
+    if handover is not None:
+      self._load = handover.load_model
+    self._lazy, self._handover = lazy, handover
+    options = build_options or {}
+    if lazy and handover is not None:
+      self._program = handover.load_program(None, **options)
+    elif lazy:
       self._program = loading.load_program(config, None, cache_dir, **options)
     else:
       self.model = self._load(learner)
@@ -268,7 +291,7 @@ class JaxCompute:
     """The arrays of a life that begins with a state."""
     if self._shared:
       state = copied(state)
-    return LearnerArrays(self._config, self._learner(learner), state)
+    return _CheckedArrays(self._config, self._learner(learner), state)
 
   def bytes(self, learner: int) -> LearnerBytes:
     """The byte layout of the learner in a snapshot."""
@@ -301,7 +324,9 @@ class JaxCompute:
 
   def captured_arrays(self, learner: int, captured: Captured) -> LearnerArrays:
     """The arrays of a life that takes over those of a snapshot."""
-    return LearnerArrays.resumed(self._config, self._learner(learner), captured)
+    return _CheckedArrays.resumed(
+      self._config, self._learner(learner), captured
+    )
 
   def let_go(self) -> None:
     """Frees the initial state; it is made anew if it is needed again."""

@@ -14,6 +14,7 @@ from typing import Any
 from ddiloco.config import Config
 from ddiloco.engine import startup
 from ddiloco.engine._data import run_data
+from ddiloco.engine._data.handover import Handover, checking
 from ddiloco.engine._objects.parts import STATE_PART_BYTES
 from ddiloco.engine._run.download import Fragments
 from ddiloco.engine.actor import Life, Place
@@ -51,6 +52,7 @@ class Setup:
   compute: JaxCompute
   data: run_data.RunData | None = None  # None: the program has its own data
   state_part_bytes: int = STATE_PART_BYTES  # see `Place`
+  handover: Handover | None = None  # of `data` to the program
 
   @property
   def model(self) -> Model:
@@ -109,13 +111,16 @@ class Setup:
     Raises `ConfigError` if the data is not the run's.
     """
     run_id = uuid.uuid4().hex
+    if self.handover is not None:
+      self.handover.collect()
     if self.data is not None:
       self.data.take_part()
       if machine is syncer_machine:
         self.data.offer(run_id)
       elif self.data.has_run():
         # Opens the data now, so that a learner with other data never joins.
-        getattr(self.compute.program, "data_fingerprint", None)
+        with checking(self.handover):
+          getattr(self.compute.program, "data_fingerprint", None)
     return Place(
       config=self.config,
       compute=self.compute,
@@ -148,7 +153,9 @@ class _CheckedCompute(JaxCompute):
   def check(self, genesis: Genesis) -> Mapping[str, tuple[Any, Any]]:
     """See `JaxCompute.check`."""
     changes = super().check(genesis)
+    self._handover.collect()
     self.data.enter()
+    self._handover.publish()
     return changes
 
 
@@ -183,13 +190,18 @@ def open_setup(
     interrupt=interrupt,
   )
   data = run_data.RunData(config, store, interrupt)
+  cache_dir = str(workdir / "cache")
+  handover = Handover(config, cache_dir, data)
   compute = _CheckedCompute(
     config,
-    run_data.cache_dir(str(workdir / "cache"), data, config),
+    cache_dir,
     learner,
     lambda learner: Checkpoints(checkpoints_of(config.live, workdir, learner)),
     lazy=learner is None,
+    handover=handover,
     build_options=build_options,
   )
   compute.data = data
-  return Setup(config, workdir, store, interrupt, compute, data)
+  return Setup(
+    config, workdir, store, interrupt, compute, data, handover=handover
+  )

@@ -28,9 +28,9 @@ import pathlib
 import tempfile
 
 from ddiloco.config import Config, ConfigError, DataConfig
-from ddiloco.engine._data import data_record, run_data
+from ddiloco.engine._data import data_record, handover
 from ddiloco.engine._data.data_record import Record
-from ddiloco.engine._data.run_data import Opened, Pin
+from ddiloco.engine._data.run_data import Opened, Pin, Run, refusal
 from ddiloco.engine.loading import load_function
 from ddiloco.lm import documents
 from ddiloco.lm._hf import chat
@@ -63,16 +63,21 @@ _logger = logging.getLogger("ddiloco")
 # --- Samples ------------------------------------------------------------------
 
 
-def open_data(config: Config, cache_dir: str | None) -> Data:
+def open_data(
+  config: Config, cache_dir: str | None, *, run_data: Run | None = None
+) -> Data:
   """Opens the data of `config.data`; raises `ConfigError`.
 
-  What is made from text is kept under `cache_dir`. If that is the one which a
-  run gave to its program, the data must be the run's, and has its tokenizer.
+  What is made from text is kept under `cache_dir`. With the `cache_dir` or the
+  `run_data` that a run gave to its program, the data must be the run's, and has
+  its tokenizer.
   """
-  return _open_data(config, cache_dir)[0]
+  return _open_data(config, cache_dir, run_data)[0]
 
 
-def _open_data(config: Config, cache_dir: str | None) -> tuple[Data, Record]:
+def _open_data(
+  config: Config, cache_dir: str | None, run: Run | None
+) -> tuple[Data, Record]:
   """The data, and what a run records of it."""
   source = config.data.source
   if ":" in source:
@@ -85,7 +90,7 @@ def _open_data(config: Config, cache_dir: str | None) -> tuple[Data, Record]:
           f"{limit}. Set data.tokenizer='bpe' and data.vocab_size={ids}."
         )
       opened = _describe_samples(data)
-      if run := run_data.run_of(cache_dir, config):
+      if run := run or handover.find_run(config, cache_dir):
         run.pin()
         run.report(opened)
       return data, opened.record
@@ -94,7 +99,7 @@ def _open_data(config: Config, cache_dir: str | None) -> tuple[Data, Record]:
       f"model.image_size = {config.model.image_size}, but data.source = "
       f"{source!r} has no images. Set it to 0, or name a data set with images."
     )
-  found, tokenizer, record = _load(config, cache_dir)
+  found, tokenizer, record = _load(config, cache_dir, run)
   length, arrays = config.data.sequence_length, optional_arrays(config)
   if isinstance(found, Corpus):
     train = Windows(found.train, length, found.documents, arrays)
@@ -126,7 +131,10 @@ def _describe_samples(data: Data) -> Opened:
 
 
 def load_corpus(
-  config: Config | DataConfig, cache_dir: str | None = None
+  config: Config | DataConfig,
+  cache_dir: str | None = None,
+  *,
+  run_data: Run | None = None,
 ) -> Corpus:
   """Opens the tokens of `config.data`, which are made if they are not there.
 
@@ -136,9 +144,9 @@ def load_corpus(
   arrays.
   """
   if isinstance(config, DataConfig):
-    corpus = load_corpus(Config(data=config), cache_dir)
+    corpus = load_corpus(Config(data=config), cache_dir, run_data=run_data)
     return corpus._replace(train=corpus.train[:], heldout=corpus.heldout[:])
-  return _corpus_of(*_load(config, cache_dir)[:2])
+  return _corpus_of(*_load(config, cache_dir, run_data)[:2])
 
 
 def _corpus_of(
@@ -151,14 +159,14 @@ def _corpus_of(
 
 
 def _load(
-  config: Config, cache_dir: str | None
+  config: Config, cache_dir: str | None, run: Run | None
 ) -> tuple["Corpus | token_store.Store", Tokenizer, Record]:
   """The tokens, checked against the run that `cache_dir` may belong to."""
   if not cache_dir:
     with tempfile.TemporaryDirectory() as scratch:
-      return _load(config, scratch)  # what is mapped may be deleted
+      return _load(config, scratch, run)  # what is mapped may be deleted
   data, cache = config.data, pathlib.Path(cache_dir)
-  run = run_data.run_of(cache_dir, config)
+  run = run or handover.find_run(config, cache_dir)
   pin = run and run.pin() or Pin(Record(), None)
   found = None
   if pin.any_copy:
@@ -199,10 +207,10 @@ def _run_recipe(
 
 
 def _run_tokenizer(
-  config: Config, cache_dir: str | None
+  config: Config, cache_dir: str | None, run: Run | None
 ) -> tuple[Tokenizer, str] | None:
   """A run's tokenizer and chat template, if they are known without its data."""
-  run = run_data.run_of(cache_dir, config)
+  run = run or handover.find_run(config, cache_dir)
   data = config.data
   if not run and data.source == "sotu" and data.tokenizer == "file":
     # Sampling from a checkpoint must not tokenize the default corpus first.
@@ -210,7 +218,7 @@ def _run_tokenizer(
     tokenizer = _of_definition(given.definition or "", vocab_size(data))
     return tokenizer, given.template
   pin = run and run.pin()
-  if not pin or pin.record.custom:
+  if not pin or pin.record.custom or not cache_dir:
     return None
   recipe, _ = _run_recipe(config, pathlib.Path(cache_dir), pin)
   if recipe is None:
@@ -243,7 +251,7 @@ def _tokenized(
   store = opened(folder)
   if earlier is not None and config.data.accept != store.fingerprint:
     if change := earlier.change(folder):
-      raise run_data.refusal(config, change, store.fingerprint)
+      raise refusal(config, change, store.fingerprint)
   return store
 
 

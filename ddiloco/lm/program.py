@@ -23,6 +23,7 @@ from ddiloco.config import (
   learner_value,
 )
 from ddiloco.engine._data.data_record import Record
+from ddiloco.engine._data.run_data import Run
 from ddiloco.engine.placing import put
 from ddiloco.lm import export, families, flops, partition, scoring
 from ddiloco.lm._exports.loading import Checkpoint
@@ -54,6 +55,7 @@ def build(
   devices: Sequence[jax.Device] | None = None,
   abstract: bool = False,
   cache_dir: str | None = None,
+  run_data: Run | None = None,
   mesh_shape: tuple[int, ...] = (1, 1, 1),
 ) -> "LanguageModel":
   """The program of one learner, or (None) of the syncer or an evaluator.
@@ -62,12 +64,14 @@ def build(
   the others as many as `mesh_shape` has. An `abstract` one has none: it can
   tell shapes and shardings alone. Text is opened when it is first needed, and
   what is made from it is kept under `cache_dir`. Raises `ConfigError`.
+
+  A run passes `run_data`, against which the data is checked.
   """
   shape = mesh_shape if learner is None else island_mesh(config, learner)
   axes, types = _AXES[: len(shape)], (AxisType.Auto,) * len(shape)
   if abstract:
     mesh = AbstractMesh(shape, axes, axis_types=types)
-    return LanguageModel(config, learner, mesh, cache_dir)
+    return LanguageModel(config, learner, mesh, cache_dir, run_data)
   needed = math.prod(shape)
   devices = list(jax.devices() if devices is None else devices)
   if len(devices) < needed and learner is None:
@@ -87,7 +91,7 @@ def build(
     shape, devices[:needed], allow_split_physical_axes=True
   )
   mesh = Mesh(placed, axes, axis_types=types)
-  return LanguageModel(config, learner, mesh, cache_dir)
+  return LanguageModel(config, learner, mesh, cache_dir, run_data)
 
 
 class LanguageModel:
@@ -99,10 +103,11 @@ class LanguageModel:
     learner: int | None,
     mesh: Mesh | AbstractMesh,
     cache_dir: str | None,
+    run_data: Run | None = None,
   ):
     self.mesh = mesh
     self._config, self._learner = config, learner
-    self._cache_dir = cache_dir
+    self._cache_dir, self._run_data = cache_dir, run_data
     self._steered = config.inner
     self._scorers: dict[int, Scorer] = {}  # by their rows; compiled once
     self._look_ahead: windows_lib.LookAhead | None = None
@@ -418,13 +423,13 @@ class LanguageModel:
   @functools.cached_property
   def _tokenizer_and_template(self) -> tuple[Tokenizer, str]:
     if "_opened" not in vars(self):
-      if known := _run_tokenizer(self._config, self._cache_dir):
+      if known := _run_tokenizer(self._config, self._cache_dir, self._run_data):
         return known
     return self._data.tokenizer, self._opened[1].template
 
   @functools.cached_property
   def _opened(self) -> tuple[Data, Record]:
-    return _open_data(self._config, self._cache_dir)
+    return _open_data(self._config, self._cache_dir, self._run_data)
 
   @functools.cached_property
   def _data(self) -> Data:

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from ddiloco.config import Config
 from ddiloco.engine._data import run_data
+from ddiloco.engine._data.handover import Handover
 from ddiloco.engine.actor import TapeWriter, Work
 from ddiloco.engine.compute import JaxCompute, facts
 from ddiloco.engine.learner_bytes import copied
@@ -144,12 +145,13 @@ class Replay:
     scripts: Sequence[Script],
     exchange: Exchange,
     cache_dir: str,
+    data: run_data.Recorded | None = None,
   ):
     """Takes all lives' scripts, and where they meet."""
     self._history, self._exchange = history, exchange
     self._offered = offered(history, scripts)
     self._wanted = {script.start_key for script in scripts}
-    self._cache_dir = cache_dir
+    self._cache_dir, self._data = cache_dir, data
     self._exact = not _other_rounding(history.lives)
     self._computes: dict[str, JaxCompute] = {}  # by config and data
     self._sweeps: collections.deque[tuple[int, Job]] = collections.deque()
@@ -177,11 +179,15 @@ class Replay:
     self._exchange.delete(script.progress_key)
 
   def _compute(self, config: Config, life: Life) -> JaxCompute:
-    cache_dir, data = run_data.for_life(
-      self._cache_dir, life.learner, life.incarnation, config
-    )
-    if (key := config.digest + data) not in self._computes:
-      self._computes[key] = JaxCompute(config, cache_dir)
+    key, data = config.digest, self._data
+    if data is not None:
+      data = data.of_life(life.learner, life.incarnation, config.data.accept)
+      key += data.versions[-1].fingerprint
+    if key not in self._computes:
+      handover = data and Handover(config, self._cache_dir, data)
+      self._computes[key] = JaxCompute(
+        config, self._cache_dir, handover=handover
+      )
     return self._computes[key]
 
   # --- The exchange ---------------------------------------------------------

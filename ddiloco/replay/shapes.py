@@ -99,9 +99,6 @@ def replay(
     if decisions_only:
       return result | {"matched": len(commits)}
     scripts = script_lib.write(history, commits)
-    if exchange is not None:
-      data = run_data.Recorded.read(exchange, history.first)
-      cache_dir = run_data.cache_dir(cache_dir, data)
     with tempfile.TemporaryDirectory(prefix="replay-") as folder:
       _compare(history, scripts, (folder, cache_dir), exchange, result, say)
   except Differs as difference:
@@ -142,7 +139,10 @@ def _compare(
   why, differences = planes._other_rounding(history.lives), []
   if why and exchange is not None:
     _deviation.keep_stored(history, exchange, scratch)
-  with contextlib.closing(_run(history, scripts, *folders)) as rounds:
+  data = None
+  if exchange is not None:
+    data = run_data.Recorded.read(exchange, history.first)
+  with contextlib.closing(_run(history, scripts, *folders, data)) as rounds:
     for news in rounds:
       if not isinstance(news, Differs):
         result["matched"] += news > 0
@@ -177,7 +177,11 @@ def _count(history: History) -> int:
 
 
 def _run(
-  history: History, scripts: Sequence[Script], folder: str, cache_dir: str
+  history: History,
+  scripts: Sequence[Script],
+  folder: str,
+  cache_dir: str,
+  data: run_data.Recorded | None,
 ) -> Iterator[int | Differs]:
   """Yields the round of every commit that has the same bits again.
 
@@ -188,9 +192,9 @@ def _run(
   for script in scripts:  # so that nobody deletes what it will read
     exchange.put(script.progress_key, b"%d" % script.begins)
   if len(shapes) > 1:
-    yield from _run_processes(history, scripts, shapes, folder, cache_dir)
+    yield from _run_processes(history, scripts, shapes, folder, cache_dir, data)
     return
-  for news in _replay(history, scripts, folder, cache_dir):
+  for news in _replay(history, scripts, folder, cache_dir, data):
     if isinstance(news, str):
       raise BadTape(
         f"the replay cannot continue, because no event log provides {news}"
@@ -203,6 +207,7 @@ def _replay(
   scripts: Sequence[Script],
   folder: str,
   cache_dir: str,
+  data: run_data.Recorded | None,
   shape: Shape | None = None,
 ) -> Iterator[Any]:
   """The news of the lives of one shape; None: all have the same."""
@@ -211,7 +216,7 @@ def _replay(
   of_shape = [s for s in scripts if shape in (None, s.life.shape)]
   planes.check_facts([script.life for script in of_shape])
   exchange = TensorStoreExchange(folder, file_sync="none")
-  replay = planes.Replay(history, scripts, exchange, cache_dir)
+  replay = planes.Replay(history, scripts, exchange, cache_dir, data)
   if scripts[0] is of_shape[0]:
     yield from replay.begin()
   yield from replay.run(of_shape)
@@ -223,12 +228,13 @@ def _run_processes(
   shapes: Sequence[Shape],
   folder: str,
   cache_dir: str,
+  data: run_data.Recorded | None,
 ) -> Iterator[int]:
   context = multiprocessing.get_context("spawn")
   results, processes = context.Queue(), []
   try:
     for shape in shapes:
-      arguments = (results, history, scripts, folder, cache_dir, shape)
+      arguments = (results, history, scripts, folder, cache_dir, data, shape)
       process = context.Process(target=_child, args=arguments, daemon=True)
       process.start()
       processes.append(process)

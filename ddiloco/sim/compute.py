@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ddiloco.config import Config, codecs, learner_value
+from ddiloco.engine._data.handover import Handover
 from ddiloco.engine._streaming.streams import Collector
 from ddiloco.engine.compute import KeptCheckpoint, Restored
 from ddiloco.engine.learner_plane import SaveCheckpoint
@@ -26,7 +27,9 @@ _TOKENS_PER_SAMPLE = 64  # where no program is asked
 _LANGUAGE_MODEL = Config().program
 
 
-def intakes(config: Config, cache_dir: str) -> list[Intake]:
+def intakes(
+  config: Config, cache_dir: str, handover: Handover | None = None
+) -> list[Intake]:
   """The samples and tokens of each learner's steps, by the config's program.
 
   The language model on text is not built for this: its devices may not be
@@ -36,6 +39,8 @@ def intakes(config: Config, cache_dir: str) -> list[Intake]:
   if text:
     return _alike(config, config.data.sequence_length)
   learners = range(config.learners.count)
+  if handover is not None:
+    return [_of_program(handover.load_program(i)) for i in learners]
   return [_of_program(load_program(config, i, cache_dir)) for i in learners]
 
 

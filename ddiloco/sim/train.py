@@ -15,6 +15,7 @@ from rich.console import Console
 
 from ddiloco.config import Config, learner_value
 from ddiloco.engine._data import run_data
+from ddiloco.engine._data.handover import Handover
 from ddiloco.engine._run import sizes as sizes_lib
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.ports import Exchange
@@ -52,15 +53,17 @@ def simulate(
   the run's exchange once it is over. Without `arrays` only the protocol runs.
   """
   data = run_data.Simulated()
-  cache_dir = run_data.cache_dir(str(workdir / "cache"), data, config)
+  cache_dir = str(workdir / "cache")
+  handover = Handover(config, cache_dir, data)
   compute = (
-    JaxCompute(config, cache_dir)
+    JaxCompute(config, cache_dir, handover=handover)
     if arrays
-    else NullCompute(config, intakes(config, cache_dir))
+    else NullCompute(config, intakes(config, cache_dir, handover))
   )
   training = _Training(config, compute, workdir, seed, faults)
   with _interruptible(training.request_stop):
     exit_ = training.run(store)
+  handover.collect()
   data.record(store)
   if training.world.commits:
     # Studies need exact figures, and reading is quicker than simulating.

@@ -250,7 +250,7 @@ def test_a_bad_tape_is_refused_by_those_processes_too(
   history = history_lib.load(store)
   scripts = script.write(history, script.redecide(history))
   results = multiprocessing.get_context("spawn").Queue()
-  arguments = history, scripts, str(tmp_path), "", history.shapes[0]
+  arguments = history, scripts, str(tmp_path), "", None, history.shapes[0]
   shapes._child(results, *arguments)
   with pytest.raises(BadTape, match="devices = 2, here it is 8"):
     list(shapes._gather(results, [None]))

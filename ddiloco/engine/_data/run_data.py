@@ -1,9 +1,8 @@
 """Holds each process of a run to the run's tokenizer and data.
 
-A program is given a `cache_dir`, and passes it on to the code that opens its
-data. Within a run that string is a `CacheDir`, through which that code learns
-the run's tokenizer and reports what it has opened. Programs of users therefore
-get the same protection without a change.
+The code that opens a program's data takes a `Run`, from which it learns the
+run's tokenizer, and to which it reports what it has opened. `handover` brings
+the `Run` to that code.
 
 No learner trains before its data has matched the run's newest record.
 """
@@ -28,16 +27,6 @@ from ddiloco.protocol.messages import Commit
 _logger = logging.getLogger("ddiloco")
 _NAMES_SHOWN = 5
 _RETRY_S = 1.0
-_DATA_KEYS = (
-  "source",
-  "path",
-  "fields",
-  "tokenizer",
-  "tokenizer_path",
-  "vocab_size",
-  "partition",
-  "heldout_documents",
-)
 
 
 class Pin(NamedTuple):
@@ -72,32 +61,6 @@ class Run(Protocol):
 
   def report(self, opened: Opened) -> None:
     """Raises `ConfigError` unless the run may use this data."""
-
-
-class CacheDir(str):
-  """The path of a run's cache, and the run."""
-
-  run: Run
-  config: Config | None
-
-
-def cache_dir(path: str, run: Run, config: Config | None = None) -> str:
-  """The `cache_dir` for the programs that a run builds from a config."""
-  result = CacheDir(path)
-  result.run, result.config = run, config
-  return result
-
-
-def run_of(path: str | None, config: Config) -> Run | None:
-  """The run that a `cache_dir` belongs to, if this config names its data.
-
-  A program may open further corpora, with configs of its own making.
-  """
-  if not isinstance(path, CacheDir):
-    return None
-  theirs = (path.config or config).data
-  same = all(getattr(config.data, x) == getattr(theirs, x) for x in _DATA_KEYS)
-  return path.run if same else None
 
 
 class RunData:
@@ -217,7 +180,7 @@ class RunData:
       if ours.fingerprint == theirs.fingerprint:
         return
       if theirs.fingerprint:
-        _check_tokenizer(ours, theirs)
+        check_tokenizer(ours, theirs)
         change = self._change(self._opened, theirs)
         if self._config.data.accept != ours.fingerprint:
           raise refusal(self._config, change, ours.fingerprint)
@@ -270,7 +233,8 @@ def refusal(config: Config, change: str, fingerprint: str) -> ConfigError:
   )
 
 
-def _check_tokenizer(ours: Record, theirs: Record) -> None:
+def check_tokenizer(ours: Record, theirs: Record) -> None:
+  """Raises `ConfigError` unless our data has the run's tokenizer."""
   if ours.tokenizer != theirs.tokenizer:
     raise ConfigError(
       "the data comes with another tokenizer than the one that this run was "
@@ -359,14 +323,3 @@ class Recorded:
         "are not in the workdir's cache. Put the data back, or replay with "
         "--decisions_only, or with --from_round after the change."
       )
-
-
-def for_life(
-  path: str, learner: int | None, incarnation: int, config: Config
-) -> tuple[str, str]:
-  """The `cache_dir` of a life in a replay, and the fingerprint of its data."""
-  run = run_of(path, config)
-  if not isinstance(run, Recorded):
-    return path, ""
-  run = run.of_life(learner, incarnation, config.data.accept)
-  return cache_dir(path, run, config), run.versions[-1].fingerprint

@@ -133,12 +133,12 @@ class Helm:
     keys = [key for key in _functions.KEYS if key not in changed]
     how = "name the run's --workdir"
     consent.require(config, self._workdir, how=how, keys=keys)
-    from ddiloco.engine.loading import load_program  # imports JAX
+    from ddiloco.engine._data.handover import Handover  # imports JAX
 
     data = run_data.RunData(config, self._exchange)
-    cache_dir = run_data.cache_dir(str(self._workdir / "cache"), data)
+    cache_dir = str(self._workdir / "cache")
     try:
-      program = load_program(config, None, cache_dir)
+      program = Handover(config, cache_dir, data).load_program(None)
       if _steerable.MIXTURE in changed and hasattr(program, "check"):
         program.check()
     except ConfigError as error:

@@ -40,17 +40,17 @@ class Run:
     return workdir_lib.open_exchange(str(self.folder / name), self.key)
 
   def process(self, host="a", exchange=None, **data):
-    """A process's config, its `cache_dir`, and its view of the run."""
+    """A process's config, its build arguments, and its view of the run."""
     config = self.config.with_keys("data", **data)
     run = run_data.RunData(config, exchange or self.exchange())
-    cache = run_data.cache_dir(str(self.folder / host), run, config)
+    cache = {"cache_dir": str(self.folder / host), "run_data": run}
     return config, cache, run
 
   def start(self, run_id="1", creates=True):
     """Does what a syncer does."""
     exchange = self.exchange()
     config, cache, run = self.process(exchange=exchange)
-    data = corpus.open_data(config, cache)
+    data = corpus.open_data(config, **cache)
     run.take_part()
     run.offer(run_id)
     if creates:
@@ -65,7 +65,7 @@ class Run:
     config, cache, run = self.process(host, **data)
     if trains:
       run.take_part()
-    opened = corpus.open_data(config, cache)
+    opened = corpus.open_data(config, **cache)
     run.enter()
     return opened
 
@@ -133,23 +133,11 @@ def test_a_learner_that_was_early_is_checked_when_the_run_begins(tmp_path):
   other = shutil.copytree(run.text, tmp_path / "other")
   (other / "02.txt").write_text(OTHER_TEXT)
   config, cache, early = run.process("b", path=str(other))
-  corpus.load_corpus(config, cache)  # as a user's program does
+  corpus.load_corpus(config, **cache)  # as a user's program does
   early.take_part()
   run.start()
   with pytest.raises(ConfigError, match="modified '02.txt'"):
     early.enter()
-
-
-def test_a_program_may_open_a_second_corpus(tmp_path):
-  run = Run(tmp_path)
-  expected = tokens(run.start())
-  config, cache, process = run.process()
-  process.take_part()
-  other = config.with_keys("data", path=write_text(tmp_path / "other", 5))
-  assert tokens(corpus.open_data(other, cache)) != expected
-  process.enter()
-  assert tokens(corpus.open_data(config, cache)) == expected
-  assert len(run.records()) == 1
 
 
 def test_a_start_that_failed_binds_nobody(tmp_path):
@@ -177,7 +165,7 @@ def test_the_tokenizer_needs_neither_its_file_nor_the_data(tmp_path):
   file.unlink()
   shutil.rmtree(run.text)
   config, cache, _ = run.process("c")
-  program = build(config, None, cache_dir=cache)
+  program = build(config, None, **cache)
   assert program.tokenizer.definition == definition
   assert program.chat_template.source == "{{ messages }}"
 
@@ -259,10 +247,9 @@ def test_a_replay_gives_each_life_the_data_that_it_had(tmp_path):
   recorded = run_data.Recorded.read(exchange, first)
 
   def replayed(host, *life):
-    cache = run_data.cache_dir(str(tmp_path / host), recorded)
-    cache, _ = run_data.for_life(cache, *life, run.config)
-    cache = copy.deepcopy(cache)  # as it is sent to the process of a shape
-    return tokens(corpus.open_data(run.config, cache))
+    sent = copy.deepcopy(recorded)  # as it is sent to the process of a shape
+    data, cache = sent.of_life(*life, ""), str(tmp_path / host)
+    return tokens(corpus.open_data(run.config, cache, run_data=data))
 
   assert replayed("a", 0, 1) == before != after
   assert replayed("a", 0, 2) == replayed("b", 1, 1) == after
@@ -297,7 +284,7 @@ def test_a_run_of_an_earlier_release_keeps_its_tokenizer(tmp_path, number):
 
   (run.text / "00-new.txt").write_text(OTHER_TEXT)
   config, cache, _ = run.process()
-  assert build(config, None, cache_dir=cache).tokenizer.definition == definition
+  assert build(config, None, **cache).tokenizer.definition == definition
   said = run.refusal()
   assert f"not the last ones of the run, in {old}" in said
   run.open(accept=accepting(said))
