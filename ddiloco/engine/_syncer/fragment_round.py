@@ -157,7 +157,7 @@ class FragmentRound:
   def _allocate(self, buffers: BufferPool) -> tuple[Version, Payload]:
     """Uninitialised arrays for a round's results."""
     leaves, structure = jax.tree.flatten(self.specs)
-    version = Version(*structure.unflatten(buffers.allocate(leaves)))
+    version = Version(*jax.tree.unflatten(structure, buffers.allocate(leaves)))
     down = self._kind.down
     specs = down.payload_spec(self._kind.shapes) if down else ()
     return version, jax.tree.map(lambda x: np.empty(x.shape, x.dtype), specs)
