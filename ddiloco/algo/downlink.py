@@ -65,6 +65,11 @@ class Downlink:
     """Size of an encoded step of fragment p."""
     return codecs.num_bytes(self.codec.payload_spec(self._shapes[p]))
 
+  def count_cheap_steps(self, p: int) -> int:
+    """How many steps of fragment p are no larger than a version in full."""
+    full_bytes = codecs.num_bytes(codecs.f32_specs(self._shapes[p]))
+    return full_bytes // max(self.payload_bytes(p), 1)
+
   def unpack(self, p: int, payload: bytes) -> Payload:
     """The arrays of an encoded step; `ValueError` if it is none."""
     return codecs.unpack(self.codec.payload_spec(self._shapes[p]), payload)

@@ -207,10 +207,14 @@ class LearnerArrays:
     state = captured.state
     arrays = cls(config, model, state, overwritten=False, captured=captured)
     where = arrays._pieces.shardings
-    for key, item in captured.encoded.items():
-      arrays._encoded[key] = item._replace(
-        residuals={p: _placed(r, where[p]) for p, r in item.residuals.items()}
-      )
+    for item in captured.attempts:
+      key = item.round, item.attempt
+      if item.repeats:
+        arrays._encoded[key] = arrays._encoded[item.round, item.attempt - 1]
+        continue
+      encoded = captured.encoded[key]
+      placed = {p: _placed(r, where[p]) for p, r in encoded.residuals.items()}
+      arrays._encoded[key] = encoded._replace(residuals=placed)
     return arrays
 
   @property
@@ -220,6 +224,9 @@ class LearnerArrays:
 
   def capture(self) -> Captured:
     """All of the learner's arrays now; later steps change none of them."""
+    # The processes of an island must agree on which arrays are on the devices.
+    for encoded in self._encoded.values():
+      _move_to_host(encoded)
     return Captured(
       self.copy_state(),
       self.anchors,
@@ -391,9 +398,16 @@ class LearnerArrays:
     """Dispatches the encoding of a round's outer gradients.
 
     An attempt that states the counters of the one before offers its bytes
-    again: parameters may have moved on since (wait = exact).
+    again: parameters may have moved on since.
     """
     t, attempt = command.round, command.attempt
+    if command.replaces:
+      del self._encoded[t, attempt - 1]
+    # Only an island's leader writes updates. The other processes keep the
+    # newest tau payloads on the devices, and so copy none in a healthy run.
+    kept = max(self._config.sync.overlap_steps, 1)
+    if len(self._encoded) >= kept:
+      _move_to_host(list(self._encoded.values())[-kept])
     held = self._encoded.get((t, attempt - 1))
     if held is not None and held.contributions == command.contributions:
       self._encoded[t, attempt] = held
@@ -422,7 +436,8 @@ class LearnerArrays:
 
   def part(self, encoded: Encoded) -> bytes:
     """The bytes of computed encodings, as an answer has them."""
-    return codecs.to_bytes(jax.device_get(encoded.payloads))
+    _move_to_host(encoded)
+    return codecs.to_bytes(encoded.payloads)
 
   def settle(self, command: Settle) -> None:
     """Adopts the counted attempt's residuals, and forgets the round."""
@@ -457,6 +472,11 @@ class LearnerArrays:
   def _origin(self, p: int, leaves: Sequence[jax.Array]) -> Leaves:
     """What the outer gradient of fragment p is measured from."""
     return self._anchors[p]
+
+
+def _move_to_host(encoded: Encoded) -> None:
+  """Frees the devices of an update's payloads; waits until they are ready."""
+  encoded.payloads.update(jax.device_get(encoded.payloads))
 
 
 def _placed(values: Sequence[Any], where: Sequence[Any]) -> Leaves:

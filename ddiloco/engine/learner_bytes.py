@@ -201,10 +201,13 @@ class Captured(NamedTuple):
   @property
   def attempts(self) -> tuple[Attempt, ...]:
     """The open answers, as `LearnerBytes.unpack` needs to know them."""
-    return tuple(
-      Attempt(*key, self.encoded[key].contributions)
-      for key in sorted(self.encoded)
-    )
+    attempts = []
+    for t, attempt in sorted(self.encoded):
+      contributions = self.encoded[t, attempt].contributions
+      before = self.encoded.get((t, attempt - 1))
+      repeats = before is not None and before.contributions == contributions
+      attempts.append(Attempt(t, attempt, contributions, repeats=repeats))
+    return tuple(attempts)
 
 
 class LearnerBytes:
@@ -236,7 +239,8 @@ class LearnerBytes:
   def sources(self, captured: Captured) -> list[Source]:
     """Where the bytes lie, in their order."""
     state, anchors, residuals, encoded = captured
-    answers = [encoded[key][1:] for key in sorted(encoded)]
+    stored = [item for item in captured.attempts if not item.repeats]
+    answers = [encoded[item.round, item.attempt][1:] for item in stored]
     rest = jax.tree.leaves((anchors, residuals, answers))
     return [*self._state.sources(state), *map(Source.of, rest)]
 
@@ -283,6 +287,9 @@ class LearnerBytes:
     residuals = anchors if self._codec.init(((1,),)) else ((),) * len(anchors)
     answers = []
     for item in attempts:
+      if item.repeats:
+        answers.append(())
+        continue
       due = [part.fragment for part in item.contributions]
       payloads = {p: self._codec.payload_spec(self._shapes[p]) for p in due}
       norms = list(codecs.f32_specs([(len(self._shapes[p]),) for p in due]))
@@ -298,10 +305,12 @@ class LearnerBytes:
 def _captured(state: Any, rest: Any, attempts: Sequence[Attempt]) -> Captured:
   """A learner's arrays, from its state and a tree like its `_specs`."""
   anchors, residuals, answers = rest
-  encoded = {
-    (item.round, item.attempt): _encoded(item, answer)
-    for item, answer in zip(attempts, answers, strict=True)
-  }
+  encoded: dict[tuple[int, int], Encoded] = {}
+  for item, answer in zip(attempts, answers, strict=True):
+    key, before = (item.round, item.attempt), (item.round, item.attempt - 1)
+    if item.repeats and before not in encoded:
+      raise ValueError(f"{item} repeats an attempt that the snapshot lacks")
+    encoded[key] = encoded[before] if item.repeats else _encoded(item, answer)
   return Captured(state, anchors, residuals, encoded)
 
 

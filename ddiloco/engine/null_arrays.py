@@ -37,6 +37,10 @@ class NullDownlink:
     """See `Downlink`."""
     return STEP_BYTES
 
+  def count_cheap_steps(self, p: int) -> int:
+    """As many as with the default codec, int4 with its scales."""
+    return 7
+
   def add(self, p: int, params: bytes, payload: bytes) -> bytes:
     """See `Downlink`."""
     half = STEP_BYTES // 2
@@ -166,6 +170,8 @@ class NullLearnerArrays:
 
   def encode(self, command: Encode) -> Encode:
     """The command itself stands for its arrays."""
+    if command.replaces:
+      del self._encoded[command.round, command.attempt - 1]
     self._encoded[command.round, command.attempt] = command
     return command
 

@@ -31,7 +31,6 @@ from ddiloco.protocol.schedule import Schedule
 _Record = TypeVar("_Record")
 Name = Callable[[int], str]  # the key of a part by its number
 READ_AHEAD_MAX = 32  # commits
-_STEPS_MAX = 12  # that are smaller than a version in full and the steps since
 
 
 # --- Records ----------------------------------------------------------------
@@ -188,16 +187,28 @@ def read_version(
   there in full. `schedule` has to be known where a version is held.
   """
   if held is not None and _is_deferred(ref):
-    behind = -((held - ref.version) // schedule.interval)
-    if behind <= _STEPS_MAX:
-      with contextlib.suppress(ValueError):  # a step may have been deleted
-        return (yield from _read_chain(p, ref, downlink, held, schedule))
+    with contextlib.suppress(ValueError):  # a step may have been deleted
+      return (yield from _read_chain(p, ref, downlink, held, schedule))
     held = None
   return (yield from _read_chain(p, ref, downlink, held, schedule))
 
 
 def _is_deferred(ref: FragmentState) -> bool:
   return ref.step is not None and ref.step.deferred
+
+
+def _prefers_full(
+  p: int,
+  ref: FragmentState,
+  downlink: Any,
+  held: int | None,
+  schedule: Schedule | None,
+) -> bool:
+  """Whether a version in full is smaller than the steps from the one held."""
+  if held is None:
+    return True
+  behind = -((held - ref.version) // schedule.interval)
+  return behind > 1 and behind > downlink.count_cheap_steps(p)
 
 
 def _read_chain(
@@ -211,7 +222,7 @@ def _read_chain(
   payloads: list[bytes] = []
   read_bytes = 0
   while ref.version != held:
-    if held is None and _is_deferred(ref):
+    if _is_deferred(ref) and _prefers_full(p, ref, downlink, held, schedule):
       # Nothing records whether the syncer has stored it yet.
       item = yield Call("get", (keys.params(ref.version, p, ref.epoch),))
       with contextlib.suppress(ValueError):

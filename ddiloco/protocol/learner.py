@@ -10,6 +10,7 @@ besides, is in `learner_options`.
 from msgspec.structs import replace
 
 from ddiloco.protocol import learner_options as options
+from ddiloco.protocol._backlog import attempts, downloads
 from ddiloco.protocol._data_order import positions
 from ddiloco.protocol._steering import closing
 from ddiloco.protocol.learner_types import (
@@ -30,7 +31,6 @@ from ddiloco.protocol.learner_types import (
   Step,
   StepDone,
 )
-from ddiloco.protocol.messages import Contribution
 from ddiloco.protocol.rules import (
   COMPLETED,
   Rules,
@@ -81,8 +81,7 @@ def start(
   state = closing.follow(state, event.bearing)
   for answer in state.answers:
     # The bytes that were on their way: parameters have moved on since.
-    again = replace(answer, attempts=answer.attempts + 1, sent_ns=now_ns)
-    state = _offer(state, again, turn)
+    state = _offer(state, attempts.repeat(answer, now_ns), turn)
   return _boundary(state, turn), turn.out
 
 
@@ -100,6 +99,8 @@ def step(
       state = _saw_commit(state, event, turn)
     case Fetched():
       state = _fetched(state, event.round, now_ns)
+      if rules.bounded_backlog and state.stepping and not state.stopping:
+        state = _refetch(state, turn)  # The link need not wait for the step.
     case AnswerWritten() | AnswerFailed():
       state = _written(state, event, now_ns)
     case FetchFailed():
@@ -219,7 +220,7 @@ def _saw_commit(
     if missing.issubset(state.coming):
       return state
   due = rules.schedule.fragments(t)
-  return _fetch(state.change(due, seen=t, epoch=event.epoch), t, turn)
+  return _fetch(state.change(due, seen=t, epoch=event.epoch), {t}, turn)
 
 
 def _fetched(state: LearnerState, t: int, now_ns: int) -> LearnerState:
@@ -315,12 +316,14 @@ def _checkpoint(state: LearnerState, turn: Turn) -> None:
 # --- The way in: commits' fragments are fetched, then applied ---------------
 
 
-def _fetch(state: LearnerState, t: int, turn: Turn) -> LearnerState:
-  """Asks for the fragments whose newest version is round t's."""
-  wanted = tuple([p for p, v in enumerate(state.fragments) if v.seen == t])
-  turn.out.append(Fetch(t, state.fragments[wanted[0]].epoch, wanted))
-  fetching = sorted((*state.fetching, (t, turn.now_ns)))
-  return replace(state, fetching=tuple(fetching))
+def _fetch(state: LearnerState, rounds: set[int], turn: Turn) -> LearnerState:
+  """Asks for the newest versions of these rounds, as far as there is room."""
+  for t in downloads.choose(state, rounds, turn.rules):
+    wanted = tuple([p for p, v in enumerate(state.fragments) if v.seen == t])
+    turn.out.append(Fetch(t, state.fragments[wanted[0]].epoch, wanted))
+    fetching = sorted((*state.fetching, (t, turn.now_ns)))
+    state = replace(state, fetching=tuple(fetching))
+  return state
 
 
 def _apply(state: LearnerState, turn: Turn) -> LearnerState:
@@ -345,7 +348,7 @@ def _apply(state: LearnerState, turn: Turn) -> LearnerState:
 
 
 def _refetch(state: LearnerState, turn: Turn) -> LearnerState:
-  """Asks again for what could not be fetched, or whose object was gone.
+  """Asks for what had to wait, could not be fetched, or was gone.
 
   Also for fragments still borrowed after an interval: their round may be
   waiting for this very learner.
@@ -356,10 +359,8 @@ def _refetch(state: LearnerState, turn: Turn) -> LearnerState:
     for v in state.fragments
     if v.seen > v.anchor or (v.borrowed and not patient)
   }
-  for t in sorted(missing):
-    if t not in state.coming:
-      state = _fetch(state, t, turn)
-  return state
+  missing.difference_update(state.coming)
+  return _fetch(state, missing, turn) if missing else state
 
 
 # --- The way out: which round is answered, and when again -------------------
@@ -446,22 +447,11 @@ def _retry(state: LearnerState, turn: Turn) -> LearnerState:
 
 def _answer(state: LearnerState, t: int, turn: Turn) -> LearnerState:
   """Offers an answer to round t: the first, or the next attempt."""
-  due = turn.rules.schedule.fragments(t)
-  before = state.answered(t)
-  attempt = before.attempts + 1 if before else 1
-  if before and turn.rules.wait is Wait.EXACT:
-    # A round merges what learners had after that very step.
-    contributions = before.contributions
-  else:
-    contributions = tuple(
-      Contribution(p, view.anchor, view.steps, view.tokens)
-      for p, view in enumerate(state.fragments)
-      if p in due
-    )
-  answer = OpenAnswer(t, attempt, turn.now_ns, contributions)
+  answer = attempts.make_next(state, t, turn)
   state = _offer(state, answer, turn)
-  if attempt > 1:
+  if answer.attempts > 1:
     return state
+  due = turn.rules.schedule.fragments(t)
   state = state.change(due, answered_step=state.step)
   return replace(state, paced_step=state.step)
 
@@ -478,6 +468,7 @@ def _offer(state: LearnerState, answer: OpenAnswer, turn: Turn) -> LearnerState:
       life_steps=state.step,
       life_tokens=state.tokens,
       final=closing.has_trained(state, turn.rules),
+      replaces=attempts.replaces_previous(state, answer),
     )
   )
   others = [a for a in state.answers if a.round != answer.round]
@@ -500,6 +491,8 @@ def _written(
   writing = tuple([x for x in state.writing if x[:2] != which])
   state = replace(state, writing=writing)
   if isinstance(event, AnswerFailed):  # perhaps never written
+    if event.refusal is not None:
+      state = attempts.withhold(state, *which)
     if event.refusal is not Refusal.NON_FINITE:
       return state
     # Nothing heals parameters that are no numbers; a new life may.

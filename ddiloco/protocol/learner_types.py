@@ -37,6 +37,8 @@ class OpenAnswer(Frozen):
   attempts: int
   sent_ns: int  # when the newest one was offered
   contributions: tuple[Contribution, ...]  # of the newest attempt
+  held: tuple[int, ...] = ()  # the attempts that encoded an update still kept
+  withheld: bool = False  # the learner refused the newest, and never sent it
 
 
 class LearnerState(Frozen):
@@ -256,7 +258,7 @@ class ApplyFragments(Frozen):
 class Encode(Frozen):
   """Encode the outer gradients of a round and publish the answer."""
 
-  OPTIONAL = ("final",)
+  OPTIONAL = ("final", "replaces")
   round: int
   attempt: int
   contributions: tuple[Contribution, ...]
@@ -265,6 +267,7 @@ class Encode(Frozen):
   life_steps: int
   life_tokens: int
   final: bool = False  # it holds the learner's last step of the run
+  replaces: bool = False  # the attempt before was never sent; forget it
 
 
 class Settle(Frozen):

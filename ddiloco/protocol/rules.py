@@ -58,6 +58,9 @@ class Rules:
   shards: int = 1  # of the syncer, each with its own offsets t_p
   everybody: bool = False  # a round waits for all who are alive
   merge_all: bool = False  # the run ends with closing rounds; see `course`
+  # Whether a learner limits its downloads and the updates that it holds. It
+  # did not in the event logs of earlier formats.
+  bounded_backlog: bool = True
   # Whether rounds are a step apart; else learners wait, and set the pace.
   paced: bool = dataclasses.field(init=False)
 

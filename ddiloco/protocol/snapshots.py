@@ -28,6 +28,7 @@ class Attempt(Frozen):
   # Format 4 stored the payload, norms and residual of one fragment after
   # another. Later formats store all payloads, all norms, then all residuals.
   interleaved: bool = False
+  repeats: bool = False  # the attempt before, whose arrays are stored only once
 
 
 class LearnerSnapshot(Frozen):

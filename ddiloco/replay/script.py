@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from ddiloco.protocol import tape, wire
+from ddiloco.protocol._versions import formats
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.learner_options import CaughtUp, Give, Resumed, Snapshot
 from ddiloco.protocol.learner_types import (
@@ -60,6 +61,8 @@ def rules_of(history: History, life: Life) -> Rules:
   rules = make_rules(
     config, run_id=history.first.run_id, layout=digest, answer_bytes=sizes
   )
+  if life.header.format < formats.BOUNDED_BACKLOG_SINCE:
+    rules = dataclasses.replace(rules, bounded_backlog=False)
   if "merge_all" not in json.loads(life.header.config).get("stop", {}):
     return dataclasses.replace(rules, merge_all=False)  # an earlier release's
   return rules

@@ -175,6 +175,8 @@ def _check_cut(
       return
     if isinstance(command, Encode) and command.round > t:
       offered.add((command.round, command.attempt))
+      if command.replaces:
+        offered.discard((command.round, command.attempt - 1))
   yield f"{who} must have the snapshot in its event log"
 
 

@@ -3,8 +3,9 @@
 Every seed draws which kinds of trouble exist at all, then how often each
 happens. A run has two phases: in the first anything may happen and nothing
 may break (safety); then the troubles end, and with at least K learners the
-run must go on within a bounded number of events (liveness). At the end the
-tapes are read, every decision is made again and the ledger is balanced.
+run must go on within a bounded number of events (liveness): every learner
+catches up, and is merged again if it is fast enough. At the end the tapes are
+read, every decision is made again and the ledger is balanced.
 """
 
 import collections
@@ -21,6 +22,7 @@ from typing import Any
 from ddiloco.config import Config
 from ddiloco.engine.version import code_version
 from ddiloco.protocol.invariants import InvariantError
+from ddiloco.sim import _liveness
 from ddiloco.sim.clock import stream
 from ddiloco.sim.compute import NullCompute
 from ddiloco.sim.draws import Plan, draw
@@ -80,9 +82,11 @@ class _Run:
       events_max=_EVENTS_MAX,
     )
     self._heal()
+    goals = _liveness.make_goals(world, self._alive())
     goal = world.committed + _LIVENESS_ROUNDS
     self._expect({f"commit {goal}": lambda: world.committed >= goal})
     self._expect({f"a step of {m}": self._steps(m) for m in self._alive()})
+    self._expect(goals)
     world.audit.finish(world.lives)
 
   def _expect(self, goals: dict[str, Callable[[], bool]]) -> None:
@@ -129,6 +133,7 @@ class _Run:
     world = self.world
     if world.events == self.until - 1:
       raise _Reached
+    _liveness.check_backlog(world, process)
     if not self._healed and self._rng.random() < self.plan.crash_chance:
       # Anywhere in what follows from the event.
       delay_ns = self._rng.randrange(6 * self.plan.weather.delay_ns)

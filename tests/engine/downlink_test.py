@@ -133,7 +133,7 @@ def test_a_copy_that_went_bad_is_replaced_by_a_full_one():
 SCHEDULE = Schedule(1, 2, 1)  # versions 0, 2, 4, …
 
 
-def chain(length, full=()):
+def chain(length, full=(), deferred=False):
   """A store with versions of fragment 0, and their records by version."""
   store, refs, before = {}, {}, None
   for version in range(0, 2 * length + 1, 2):
@@ -143,8 +143,9 @@ def chain(length, full=()):
       payload = before.version.to_bytes(4) + version.to_bytes(4)
       data = payload + messages.encode(StepLink("run", 0, before))
       store[keys.step(version, 0, 1)] = data
-      step = StepRef(len(data), wire.checksum(data), version in full)
-    if step is None or step.full:
+      named = version in full and not deferred
+      step = StepRef(len(data), wire.checksum(data), named, deferred)
+    if step is None or version in full:
       store[keys.params(version, 0, 1)] = words
     before = refs[version] = FragmentState(
       version, 1, len(words), wire.checksum(words), 0, "", step
@@ -158,6 +159,8 @@ def read(store, ref, held=None):
 
   def get(call):
     (key,) = call.args
+    if key not in store:
+      return None
     names.append(key[len("state/0000000") :])
     sizes.append(len(store[key]))
     return Item(store[key], b"")
@@ -189,6 +192,15 @@ def test_what_a_version_is_put_together_from(held, version, expected):
   assert names == expected
   assert steps == sum(name.endswith("step") for name in expected)
   assert (params is None) == all(name.endswith("step") for name in expected)
+
+
+@pytest.mark.parametrize("behind", [1, 7, 8, 11, 12, 20])
+@pytest.mark.parametrize("since_full", [0, 1, 4, 7])
+def test_a_large_version_is_read_in_the_cheapest_way(behind, since_full):
+  store, refs = chain(20, full={40 - 2 * since_full}, deferred=True)
+  params, steps, _ = read(store, refs[40], held=40 - 2 * behind)
+  full = 7.5  # int4 steps
+  assert steps + full * (params is not None) == min(behind, full + since_full)
 
 
 @pytest.mark.parametrize(

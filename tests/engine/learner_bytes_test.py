@@ -109,6 +109,45 @@ def test_a_resumed_learner_computes_the_same():
   assert resumed.part(resumed.encode(again)) == resumed.part(second)
 
 
+def test_a_repeated_update_is_held_and_stored_once():
+  config, model, arrays = make_learner()
+  before, layout = arrays.capture(), layout_of(model)
+  sent = before.encoded[2, 2]
+  step(arrays, 4)
+  for attempt in range(3, 20):
+    arrays.encode(Encode(2, attempt, sent.contributions, 0, 0, 4, 48))
+  captured = arrays.capture()
+  data = layout.pack(captured)
+  assert len(data) == layout.num_bytes(before.attempts)
+  read = layout.unpack(model.state, captured.attempts, data)
+  for one in (arrays, LearnerArrays.resumed(config, model, read)):
+    held = one.capture().encoded
+    assert len({id(item.residuals) for item in held.values()}) == 3
+    assert one.part(held[2, 19]) == arrays.part(sent)
+    one.settle(Settle(2, 11))
+    assert_same(one.capture().residuals[2], sent.residuals[2])
+
+
+def test_a_replaced_update_is_forgotten(learner):
+  _, arrays, _, _ = learner
+  due = (Contribution(0, 0, 2, 24),)
+  arrays.encode(Encode(3, 2, due, 0, 0, 3, 36, replaces=True))
+  assert set(arrays.capture().encoded) == {(2, 1), (2, 2), (3, 2)}
+
+
+def test_payloads_leave_the_devices():
+  def is_on_devices(encoded):
+    leaves = jax.tree.leaves(encoded.payloads)
+    return any(isinstance(x, jax.Array) for x in leaves)
+
+  config, _, arrays = make_learner()
+  unwritten = [encode(arrays, t, 1, t % 3) for t in range(4, 12)]
+  assert sum(map(is_on_devices, unwritten)) == config.sync.overlap_steps
+  assert is_on_devices(unwritten[-1])
+  arrays.part(unwritten[-1])
+  assert not is_on_devices(unwritten[-1])
+
+
 def test_bytes_of_another_learner_and_what_is_not_finite_are_refused(learner):
   model, _, captured, layout = learner
   data, attempts = layout.pack(captured), captured.attempts

@@ -198,9 +198,9 @@ def test_at_overlap_a_newer_version_waits_for_one_on_its_way():
   learner.written(2)
   learner.step()
   learner.sees(2, attempt=1)
-  learner.sees(4)
-  assert learner.fetched(4).applies == []
-  assert learner.fetched(2).applies == [(2, (0,))]
+  assert learner.sees(4).fetches == []
+  commands = learner.fetched(2)
+  assert commands.applies == [(2, (0,))] and commands.fetches == [4]
 
 
 def test_own_takes_the_next_commit_if_its_own_cannot_be_fetched():

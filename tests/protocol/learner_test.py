@@ -85,7 +85,8 @@ def test_a_counted_answer_is_settled_fetched_and_applied():
 
 
 def test_of_several_fetched_versions_only_the_newest_is_applied():
-  learner = Learner(make_rules(2, 2, 1))
+  # Only in earlier event logs can one version overtake another.
+  learner = Learner(make_rules(2, 2, 1, bounded_backlog=False))
   for t in (1, 2, 3):
     learner.gets(t)
   commands = learner.step()
@@ -279,7 +280,7 @@ def test_a_gone_version_is_replaced_by_the_newest_one():
   learner.sees(1)
   learner.sees(2)
   learner.fetch_failed(1)  # swept: commit 2 replaced it
-  assert learner.step().fetches == []
+  assert learner.step().fetches == [2]
   learner.fetched(2)
   assert learner.step().applies == [(2, (0,))]
 

@@ -72,9 +72,9 @@ def test_it_waits_for_what_is_older_than_the_marker():
   learner.sees(1, attempt=1)
   learner.step()
   learner.sees(2)
-  assert learner.state.coming == (1, 2)
+  assert learner.state.coming == (1,)
   assert not learner.step().of(Snapshot)
-  learner.fetched(1)
+  assert learner.fetched(1).fetches == [2]
   commands = learner.step()
   assert commands.applies == [(1, (0,))]
   assert [c.round for c in commands.of(Snapshot)] == [2]

@@ -21,6 +21,7 @@ from ddiloco.engine.null_arrays import NORM, NullSyncerArrays
 from ddiloco.engine.ports import Call
 from ddiloco.engine.syncer_plane import SyncerPlane
 from ddiloco.protocol import keys, learner, quorum, retention, syncer
+from ddiloco.protocol._backlog import attempts, downloads
 from ddiloco.protocol.learner_types import LearnerState, Settle, StepDone
 from ddiloco.protocol.schedule import Schedule
 from ddiloco.protocol.syncer_types import SyncerState
@@ -256,6 +257,29 @@ def merged_before_it_is_loaded(real, loader, p):
 @instead_of(download_lib.Download, "_behind")
 def a_join_ignores_new_steps(real, download):
   return []
+
+
+@instead_of(downloads, "choose")
+def every_commit_starts_a_download(real, state, wanted, rules):
+  return real(state, wanted, dataclasses.replace(rules, bounded_backlog=False))
+
+
+@instead_of(downloads, "choose")
+def skipped_versions_are_never_downloaded(real, state, wanted, rules):
+  following = {x.anchor + rules.schedule.interval for x in state.fragments}
+  wanted = [t for t in wanted if t in following or t <= rules.schedule.interval]
+  return real(state, wanted, rules)
+
+
+@instead_of(attempts, "make_next")
+def every_attempt_is_encoded_anew(real, state, t, turn):
+  return replace(real(state, t, turn), held=())
+
+
+@instead_of(learner, "_due")
+def a_late_learner_gives_up(real, state, turn):
+  spare = state.learner >= turn.rules.quorum_min
+  return [] if spare and state.came_late else real(state, turn)
 
 
 MUTANTS = [x for x in list(vars().values()) if hasattr(x, "__wrapped__")]

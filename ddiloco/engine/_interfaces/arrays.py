@@ -27,6 +27,9 @@ class Downlink(Protocol):
   def payload_bytes(self, p: int) -> int:
     """Returns the size of an encoded step of fragment p."""
 
+  def count_cheap_steps(self, p: int) -> int:
+    """Returns how many steps are no larger than a version in full."""
+
   def add(self, p: int, params: bytes, payload: bytes) -> bytes:
     """Returns the f32 bytes after a step; `ValueError` if it does not fit."""
 

@@ -11,8 +11,10 @@ from ddiloco.config import Config
 from ddiloco.engine import loading
 from ddiloco.engine._learner.inventory import Inventory, device_bytes
 from ddiloco.planning.chips import Slice
+from ddiloco.protocol._backlog import attempts
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report.formats import gib
+from ddiloco.types import Apply, Wait
 
 
 class HasParams(Protocol):
@@ -41,7 +43,7 @@ class Resident:
   state: int  # parameters and optimizer state
   anchors: int
   residuals: int
-  open_rounds: int  # updates and new versions, for the largest tau rounds
+  open_rounds: int  # updates and new versions, also while commits stop
   copy: int  # while a checkpoint, a snapshot or a peer's state is written
   evaluated: int = 0  # the merged model, while the island evaluates it
 
@@ -88,7 +90,7 @@ def count(config: Config, shapes: Shapes, hosts: int) -> Resident:
     sizes = {k: device_bytes(x) for k, x in inventory.in_flight(p).items()}
     if hosts == 1:  # An update is replicated only if several hosts read it.
       sizes["update"] = sizes["update"] * kept["anchors"] // whole
-    in_flight.append(sum(sizes.values()))
+    in_flight.append(sizes)
   state, copy = device_bytes(shapes.state), 0
   has_peers = config.recovery.donors_max > 0 and config.learners.count > 1
   if config.snapshot.every_rounds:  # It keeps arrays that commits replace.
@@ -102,14 +104,30 @@ def count(config: Config, shapes: Shapes, hosts: int) -> Resident:
   )
 
 
-def _count_open_rounds(config: Config, fragment_bytes: list[int]) -> int:
-  """The most bytes of the fragments that are due within tau steps."""
+def _count_open_rounds(config: Config, in_flight: list[dict[str, int]]) -> int:
+  """The bytes of a healthy run or, if more, of one whose commits stop."""
+  sync, tau = config.sync, max(config.sync.overlap_steps, 1)
+  healthy = _count_due(config, [sum(x.values()) for x in in_flight], tau)
+  if sync.wait is not Wait.NEVER or sync.apply is Apply.OWN:
+    return healthy  # The learner waits, and encodes nothing new.
+  # It sends the next round, tau more, and two round trips of up to tau each.
+  kept = [x["next residual"] + x["sent parameters"] for x in in_flight]
+  held = attempts.HELD_MAX * _count_due(config, kept, 1 + 3 * tau)
+  payloads = tau * _count_due(config, [x["update"] for x in in_flight], 1)
+  if sync.num_fragments < sync.interval_steps:  # Fewer rounds than steps.
+    updates = [attempts.HELD_MAX * x["update"] for x in in_flight]
+    payloads = min(payloads, _count_due(config, updates, 1 + 3 * tau))
+  return max(healthy, held + payloads)
+
+
+def _count_due(config: Config, fragment_bytes: list[int], window: int) -> int:
+  """The most bytes of the fragments that are due within `window` steps."""
   schedule = make_schedule(config.sync)
   steps = range(schedule.interval, 2 * schedule.interval)
   due = [sum(fragment_bytes[p] for p in schedule.fragments(t)) for t in steps]
-  tau = min(max(config.sync.overlap_steps, 1), len(due))
+  window = min(window, len(due))
   twice = due * 2
-  return max(sum(twice[t : t + tau]) for t, size in enumerate(due) if size)
+  return max(sum(twice[t : t + window]) for t in range(len(due)))
 
 
 def explain_misfit(resident: Resident, hardware: Slice) -> str:

@@ -1,0 +1,71 @@
+"""Decides whether an attempt encodes a new update or repeats the last one.
+
+The syncer may merge any attempt that was sent, so the learner must keep the
+residual of each until the round is decided. A repetition needs no memory.
+"""
+
+from msgspec.structs import replace
+
+from ddiloco.protocol._steering import closing
+from ddiloco.protocol.learner_types import LearnerState, OpenAnswer
+from ddiloco.protocol.messages import Contribution
+from ddiloco.protocol.rules import Rules, Turn
+from ddiloco.types import Wait
+
+# Different updates for one round. The run's last step adds one, and so does a
+# new anchor, which only `sync.anchor=any` allows.
+HELD_MAX = 2
+
+
+def make_next(state: LearnerState, t: int, turn: Turn) -> OpenAnswer:
+  """Returns the next attempt for round t, which may be the first."""
+  due = turn.rules.schedule.fragments(t)
+  current = tuple(
+    Contribution(p, view.anchor, view.steps, view.tokens)
+    for p, view in enumerate(state.fragments)
+    if p in due
+  )
+  before = state.answered(t)
+  if before is None:
+    before = OpenAnswer(t, 0, 0, ())
+  elif current == before.contributions or _repeats(state, before, turn.rules):
+    return repeat(before, turn.now_ns)
+  attempt = before.attempts + 1
+  held = before.held[:-1] if before.withheld else before.held
+  if turn.rules.bounded_backlog:
+    held = (*held, attempt)
+  return OpenAnswer(t, attempt, turn.now_ns, current, held)
+
+
+def repeat(answer: OpenAnswer, now_ns: int) -> OpenAnswer:
+  """Returns an attempt that sends the bytes of the one before."""
+  attempt = answer.attempts + 1
+  return replace(answer, attempts=attempt, sent_ns=now_ns, withheld=False)
+
+
+def replaces_previous(state: LearnerState, answer: OpenAnswer) -> bool:
+  """Whether a new attempt lets the learner forget the one before."""
+  before = state.answered(answer.round)
+  return bool(before and before.withheld and before.attempts not in answer.held)
+
+
+def withhold(state: LearnerState, t: int, attempt: int) -> LearnerState:
+  """Records that the learner has refused an attempt instead of sending it."""
+  answer = state.answered(t)
+  if answer is None or attempt != answer.attempts or attempt not in answer.held:
+    return state  # Another attempt may have sent the same update.
+  withheld = replace(answer, withheld=True)
+  answers = tuple(withheld if x is answer else x for x in state.answers)
+  return replace(state, answers=answers)
+
+
+def _repeats(state: LearnerState, before: OpenAnswer, rules: Rules) -> bool:
+  if rules.wait is Wait.EXACT:
+    return True  # A round merges what learners had after that very step.
+  if before.withheld or len(before.held) < HELD_MAX:
+    return False
+  same_anchors = all(
+    item.anchor == state.fragments[item.fragment].anchor
+    for item in before.contributions
+  )
+  return same_anchors and not closing.has_trained(state, rules)

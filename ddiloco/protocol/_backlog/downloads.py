@@ -1,0 +1,51 @@
+"""Chooses the versions that a learner downloads next.
+
+A download reads everything between the version that is held and a newer one.
+Two downloads of one fragment would read the same steps twice, and a learner
+that is far enough behind would then never catch up.
+"""
+
+from collections.abc import Iterable
+
+from ddiloco.protocol.learner_types import LearnerState
+from ddiloco.protocol.rules import Rules
+
+# Far from the store, one download is open for each round of latency.
+OPEN_MAX = 32
+# Of downloads that skip versions. A few fill the link, and still leave a share
+# of it to the fragments that have caught up.
+LONG_MAX = 4
+
+
+def choose(
+  state: LearnerState, wanted: Iterable[int], rules: Rules
+) -> list[int]:
+  """Returns those of the wanted rounds whose downloads may begin now.
+
+  The oldest goes first, because its fragments are the next to be merged.
+  """
+  if not rules.bounded_backlog:
+    return sorted(wanted)
+  running = [t for t, _ in state.fetching]
+  busy = {rules.schedule.fragments(t) for t in running}
+  long_count = sum(_skips_versions(state, t, rules) for t in running)
+  chosen: list[int] = []
+  for t in sorted(wanted):
+    if len(running) + len(chosen) >= OPEN_MAX:
+      break
+    if rules.schedule.fragments(t) in busy:
+      continue
+    if _skips_versions(state, t, rules):
+      if long_count >= LONG_MAX:
+        continue
+      long_count += 1
+    chosen.append(t)
+  return chosen
+
+
+def _skips_versions(state: LearnerState, t: int, rules: Rules) -> bool:
+  """Whether the learner lacks the version before round t's."""
+  previous = t - rules.schedule.interval
+  return previous not in state.fetched and any(
+    state.fragments[p].anchor < previous for p in rules.schedule.fragments(t)
+  )
