@@ -9,6 +9,8 @@ SEEDS = 100
 # Where to begin, for those that few seeds notice.
 FIRST = {
   mutants.a_join_ignores_new_steps: 203,
+  mutants.a_late_learner_gives_up: 13,
+  mutants.every_commit_starts_a_download: 19,
   mutants.a_start_sweeps_merged_answers: 26,
   mutants.merged_before_it_is_loaded: 28,
   mutants.pruned_without_being_stored: 26,
