@@ -7,7 +7,9 @@ import signal
 import string
 import time
 
+import numpy as np
 import pytest
+import safetensors.numpy
 import tokenizers
 
 from ddiloco.config import algorithms
@@ -25,6 +27,9 @@ from tests.live.processes import noted, wait_for
 pytestmark = [pytest.mark.live, pytest.mark.soak]
 
 DEADLINE_S = 3 * processes.DEADLINE_S
+# A multiple of 32. Otherwise the decoder trains rows of padding, which count in
+# its loss but are left out of an export for transformers.
+VOCAB = 96
 
 
 def config_flags(values):
@@ -41,6 +46,12 @@ def summary(workdir):
 
 def write_released(folder):
   shutil.copytree(processes.ROOT / "tests/lm/released/llama", folder)
+  tensors = safetensors.numpy.load_file(folder / "model.safetensors")
+  for name in ("model.embed_tokens.weight", "lm_head.weight"):
+    tensors[name] = np.resize(tensors[name], (VOCAB, tensors[name].shape[1]))
+  safetensors.numpy.save_file(tensors, folder / "model.safetensors")
+  shape = json.loads((folder / "config.json").read_text())
+  (folder / "config.json").write_text(json.dumps(shape | {"vocab_size": VOCAB}))
   letters = string.ascii_letters + string.digits + " .:\n"
   model = tokenizers.models.BPE({x: i for i, x in enumerate(letters)}, [])
   tokenizer = tokenizers.Tokenizer(model)
@@ -55,7 +66,7 @@ def fine_tuning_flags(workdir, released):
     workdir,
     init_path=released,
     data_tokenizer="file",
-    data_vocab_size=70,
+    data_vocab_size=VOCAB,
     learners_devices=(4, 2),
     learners_processes=(1, 2),
     learners_mesh=(1, -1, 1),
@@ -159,7 +170,8 @@ def test_losses_are_exact_although_the_only_island_dies_at_the_end(tmp_path):
   same = config_flags(algorithms.preset("streaming_diloco"))
   options = {"learners_count": 1, "stop_rounds": 90, "eval_every_rounds": 1}
   options |= {"inner_clock": "round", "inner_warmup": 0}
-  options |= {"sync_frozen": "final_norm"}
+  options |= {"inner_schedule": "constant", "sync_frozen": "final_norm"}
+  options |= {"eval_batch_size": 2}  # as on the island, for the same rounding
   flags = processes.run_flags(
     workdir,
     **options,
