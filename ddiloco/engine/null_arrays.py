@@ -60,7 +60,9 @@ class NullStateBytes:
     """A fixed placeholder for the state."""
     return STATE
 
-  chunks = pack
+  def chunks(self, state: None) -> bytes:
+    """The bytes of `pack`, as one value."""
+    return self.pack(state)
 
 
 class NullLearnerBytes:
@@ -79,7 +81,9 @@ class NullLearnerBytes:
     """The placeholder, and a byte for each open answer."""
     return STATE + bytes(len(captured.encoded))
 
-  chunks = pack
+  def chunks(self, captured: Captured) -> bytes:
+    """The bytes of `pack`, as one value."""
+    return self.pack(captured)
 
 
 class NullLearnerArrays:

@@ -4,6 +4,7 @@ import collections
 from collections.abc import Callable
 
 from ddiloco.config import learner_value
+from ddiloco.engine.learner_plane import LearnerPlane
 from ddiloco.protocol._backlog import attempts, downloads
 from ddiloco.protocol.invariants import InvariantError
 from ddiloco.protocol.learner_types import LearnerState
@@ -28,6 +29,7 @@ def check_backlog(world: World, process: Process) -> None:
     )
   if all(answer.attempts <= attempts.HELD_MAX for answer in state.answers):
     return
+  assert isinstance(actor.plane, LearnerPlane)
   held = collections.defaultdict(set)
   for item in actor.plane.arrays.capture().attempts:
     held[item.round, item.contributions[0].anchor].add(item.contributions)

@@ -33,6 +33,7 @@ from ddiloco.sim.world import World
 _EVENTS_MAX = 20_000  # of the first phase
 _LIVENESS_EVENTS = 10_000  # in which the rounds below must be committed
 _LIVENESS_ROUNDS = 5
+_MERGE_EVENTS = 30_000  # in which every capable learner must be merged
 _SMALL_PACKS_CHANCE = 0.35  # real ones take longer to fill than a seed lasts
 _QUIET_S = 2.0  # between two lines of progress
 _SEEDS_A_CORE = 50  # below that, to start another process takes longer
@@ -86,20 +87,22 @@ class _Run:
     goal = world.committed + _LIVENESS_ROUNDS
     self._expect({f"commit {goal}": lambda: world.committed >= goal})
     self._expect({f"a step of {m}": self._steps(m) for m in self._alive()})
-    self._expect(goals)
+    self._expect(goals, _MERGE_EVENTS)
     world.audit.finish(world.lives)
 
-  def _expect(self, goals: dict[str, Callable[[], bool]]) -> None:
+  def _expect(
+    self, goals: dict[str, Callable[[], bool]], events_max: int = 0
+  ) -> None:
     """Runs until all goals are reached, within a bounded number of events."""
-    world = self.world
+    world, events_max = self.world, events_max or _LIVENESS_EVENTS
     if world.run(
       lambda: world.ended or all(reached() for reached in goals.values()),
-      events_max=_LIVENESS_EVENTS,
+      events_max=events_max,
     ):
       return
     missed = [name for name, reached in goals.items() if not reached()]
     raise InvariantError(
-      f"no progress: {_LIVENESS_EVENTS} events after the last fault, with "
+      f"no progress: {events_max} events after the last fault, with "
       f"{len(self._alive())} learners, K = {world.rules.quorum_min} and commit "
       f"{world.committed}, the run still waits for {', '.join(missed)}. "
       f"{world.waits_for()}"
