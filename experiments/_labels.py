@@ -181,11 +181,14 @@ def worded(name: str, claim: Claim) -> Claim:
   (axis,) = axes
   among = {k: x for k, x in claim.of.items() if k != axis}
   usual = loss_over(axis, claim.of[axis], over[axis], among)
-  if claim.text != usual.about(claim.what, claim.measure).text:
+  # `Claim.about` puts the name of another measure in place of "loss".
+  before, _, after = usual.text.partition("loss")
+  measure = claim.text.removeprefix(before).removesuffix(after)
+  if claim.text != usual.about(claim.what, measure).text:
     return claim
   ours, theirs = (
     described(_renamed(name, {axis: x[axis]})) for x in (claim.of, over)
   )
   where = f" ({described(_renamed(name, among))})" if among else ""
-  text = f'{claim.measure} of "{ours}" vs. "{theirs}"{where}'
+  text = f'{measure} of "{ours}" vs. "{theirs}"{where}'
   return claim._replace(text=text)

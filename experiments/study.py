@@ -74,12 +74,10 @@ class Claim(NamedTuple):
   what: str = "loss"  # of what is kept of a run
   # With this, the value is our gap to these runs, in % of the gap of `over`.
   gap_to: Labels | None = None
-  measure: str = "loss"  # the title of `what`
 
   def about(self, what: str, name: str) -> "Claim":
     """The same claim about another value than the loss, called `name`."""
-    text = self.text.replace("loss", name, 1)
-    return self._replace(what=what, measure=name, text=text)
+    return self._replace(what=what, text=self.text.replace("loss", name, 1))
 
 
 def loss_over(

@@ -4,7 +4,6 @@ A simulated run's learners share this process's devices, learner i the first
 ones that its island needs.
 """
 
-import contextlib
 import functools
 import os
 import pathlib
@@ -19,7 +18,7 @@ from ddiloco.algo import codecs
 from ddiloco.algo.downlink import Downlink
 from ddiloco.config import Config, learner_value
 from ddiloco.engine import loading
-from ddiloco.engine._data.handover import Handover
+from ddiloco.engine._data.handover import Handover, checking
 from ddiloco.engine._streaming import streams
 from ddiloco.engine._syncer import initial as initial_lib
 from ddiloco.engine.learner_arrays import LearnerArrays
@@ -120,16 +119,24 @@ class KeptCheckpoint:
 class _CheckedArrays(LearnerArrays):
   """Checks the data of a program that opens it as late as its first batch."""
 
-  def __init__(self, config: Config, model: Model, state: Any, **options: Any):
-    self._checking_data = model.checking_data
-    with self._checking_data():
+  def __init__(
+    self,
+    config: Config,
+    model: Model,
+    state: Any,
+    *,
+    handover: Handover | None,
+    **options: Any,
+  ):
+    self._handover = handover  # None once the data has been checked
+    with checking(self._handover):
       super().__init__(config, model, state, **options)
 
   def prefetch(self, first_sample: int) -> None:
-    with self._checking_data():
+    with checking(self._handover):
       super().prefetch(first_sample)
     if self._prefetched:
-      self._checking_data = contextlib.nullcontext
+      self._handover = None
 
 
 class JaxCompute:
@@ -291,7 +298,9 @@ class JaxCompute:
     """The arrays of a life that begins with a state."""
     if self._shared:
       state = copied(state)
-    return _CheckedArrays(self._config, self._learner(learner), state)
+    return _CheckedArrays(
+      self._config, self._learner(learner), state, handover=self._handover
+    )
 
   def bytes(self, learner: int) -> LearnerBytes:
     """The byte layout of the learner in a snapshot."""
@@ -325,7 +334,7 @@ class JaxCompute:
   def captured_arrays(self, learner: int, captured: Captured) -> LearnerArrays:
     """The arrays of a life that takes over those of a snapshot."""
     return _CheckedArrays.resumed(
-      self._config, self._learner(learner), captured
+      self._config, self._learner(learner), captured, handover=self._handover
     )
 
   def let_go(self) -> None:

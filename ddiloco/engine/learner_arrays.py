@@ -201,11 +201,16 @@ class LearnerArrays:
 
   @classmethod
   def resumed(
-    cls, config: Config, model: Model, captured: Captured
+    cls, config: Config, model: Model, captured: Captured, **options: Any
   ) -> "LearnerArrays":
-    """The arrays of a life that goes on where a snapshot was taken."""
+    """The arrays of a life that goes on where a snapshot was taken.
+
+    `options` go to the constructor of a subclass.
+    """
     state = captured.state
-    arrays = cls(config, model, state, overwritten=False, captured=captured)
+    arrays = cls(
+      config, model, state, overwritten=False, captured=captured, **options
+    )
     where = arrays._pieces.shardings
     for item in captured.attempts:
       key = item.round, item.attempt

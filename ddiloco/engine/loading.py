@@ -3,8 +3,6 @@
 import functools
 import inspect
 import re
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple
 
 import jax
@@ -34,8 +32,6 @@ class Model(NamedTuple):
   layout: Layout
   codec: codecs.Codec
   learner: int | None = None  # whose it is
-  # Surrounds the first batch, for which the program may open its data.
-  checking_data: Callable[[], AbstractContextManager[None]] = nullcontext
 
 
 def load_model(config: Config, learner: int | None, cache_dir: str) -> Model:

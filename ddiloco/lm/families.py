@@ -14,7 +14,7 @@ import numpy as np
 
 from ddiloco.config import ConfigError, ModelConfig
 from ddiloco.lm import weights
-from ddiloco.lm._families import gemma3, gemma4, llama, mapping, qwen3
+from ddiloco.lm._families import gemma3, gemma4, llama, mapping, qwen3, registry
 from ddiloco.lm._families.base import Family
 from ddiloco.lm._hf import origin
 from ddiloco.lm._tensors import boxes, safetensors_file
@@ -37,7 +37,7 @@ GEMMA3 = gemma3.FAMILY
 GEMMA4 = gemma4.FAMILY
 LLAMA = llama.FAMILY
 QWEN3 = qwen3.FAMILY
-FAMILIES = (GEMMA3, GEMMA4, LLAMA, QWEN3)
+FAMILIES = registry.FAMILIES
 
 
 # --- In -----------------------------------------------------------------------
@@ -95,7 +95,7 @@ def model_keys(path: pathlib.Path) -> dict[str, Any]:
   """The model of a folder, as keys of `ModelConfig`; `ConfigError`."""
   family, spec = read(path)
   model = {ours: spec[theirs] for ours, theirs in _KEYS.items()} | family.model
-  return model | family.read_keys(spec)
+  return model | registry.get_conversion(family).read_keys(spec)
 
 
 def read_tensors(
@@ -122,7 +122,7 @@ def _list_needs(family: Family, model: ModelConfig) -> list[str]:
     f"model.{key} = {only!r}"
     for key, only in fixed.items()
     if getattr(model, key) != only
-  ] + family.list_needs(model)
+  ] + registry.get_conversion(family).list_needs(model)
 
 
 def _find_nearest(model: ModelConfig) -> Family:
@@ -158,7 +158,7 @@ def describe(model: ModelConfig, vocab_size: int) -> dict[str, Any]:
     **{theirs: getattr(model, ours) for ours, theirs in _KEYS.items()},
     "rope_theta": model.rope_base_global or model.rope_base,
     **family.only,
-    **family.write_keys(model),
+    **registry.get_conversion(family).write_keys(model),
   }
 
 

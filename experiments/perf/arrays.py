@@ -23,7 +23,7 @@ from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.protocol import wire
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import Contribution, Counted
-from experiments.perf.targets import Target, command, median_s
+from experiments.perf.targets import Target, TitledTarget, command, median_s
 
 _WIDTH = 4096
 
@@ -67,7 +67,7 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
   eight, both_ways = Round(16, 8, "none"), Round(16, 8, "int4")
   millions, tensors = eight.size / 1e6, (eight.tensor,)
   checked = 8 * millions / median_s(eight.check)
-  yield Target(
+  yield TitledTarget(
     "check of answers, M values/s",
     checked,
     2500,
@@ -76,13 +76,13 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
   )
   name = "merge of 8 answers and outer step, M parameters/s"
   title = "merging 8 updates and taking the outer step, M parameters/s"
-  yield Target(
+  yield TitledTarget(
     name, millions / median_s(eight.merge), 300, before=32, title=title
   )
   both_ways.check()
   name = "the same, and the step encoded for the way down"
   title = "the same, and encoding the outer step as int4, M parameters/s"
-  yield Target(name, millions / median_s(both_ways.merge), title=title)
+  yield TitledTarget(name, millions / median_s(both_ways.merge), title=title)
   encode = jax.jit(eight.codec.encode)
   residual = eight.codec.init((eight.tensor.shape,))
   seconds = median_s(lambda: jax.block_until_ready(encode(residual, tensors)))
@@ -104,7 +104,7 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
     ("a plain copy", np.asarray(eight.tensor).copy, None, 11),
   ):
     rate = len(data) / 1e9 / median_s(job)
-    yield Target(
+    yield TitledTarget(
       f"{name}, GB/s", rate, at_least, before=before, title=titles.get(name, "")
     )
 

@@ -27,7 +27,7 @@ from absl import app, flags
 from ddiloco.live.children import Journal
 from ddiloco.live.workdir import exchange_url, open_exchange
 from ddiloco.report import run as run_lib
-from experiments.perf.targets import Target, command
+from experiments.perf.targets import Target, TitledTarget, command
 
 _QUICKSTART = flags.DEFINE_string(
   "quickstart", "", "The workdir of a finished quickstart, to check it too."
@@ -100,7 +100,7 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
   small = run(folder / "first", 900)
   for who in ("syncer", "learner 0"):
     slope, _ = np.polyfit(*small[who], 1)
-    yield Target(
+    yield TitledTarget(
       f"{who} grows in 500 rounds, MB",
       slope / 2e3,
       at_most=20,
@@ -122,12 +122,12 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
   held = min(large["learner 0"][1]) - min(small["learner 0"][1])
   name = "copies of the model in a learner"
   title = "a learner's memory, in model copies"
-  yield Target(name, held / size, at_most=5.7, before=10.6, title=title)
+  yield TitledTarget(name, held / size, at_most=5.7, before=10.6, title=title)
   for way, joining, before in ("up", 0, 4.3), ("down", size, 32):
     bits = 32 * (summary["bytes"][way] - joining) / size / _INTERVALS
     name = f"bits {way}, a parameter and interval"
     title = f"{way}load, bits per parameter and sync interval"
-    yield Target(name, bits, at_most=4.3, before=before, title=title)
+    yield TitledTarget(name, bits, at_most=4.3, before=before, title=title)
 
 
 if __name__ == "__main__":

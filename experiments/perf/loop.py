@@ -51,7 +51,7 @@ from ddiloco.live.workdir import read_config, settle_config
 from ddiloco.protocol import learner as machine
 from ddiloco.protocol.learner_types import StepDone
 from experiments.own_loop import flax_loop
-from experiments.perf.targets import Target, command
+from experiments.perf.targets import Target, TitledTarget, command
 
 _CORES = sorted(os.sched_getaffinity(0))
 _TOKENS = flax_loop.BATCH * flax_loop.LENGTH
@@ -202,10 +202,10 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
           f"{size} M parameters, {train.__name__}: wall time (steps of "
           f"{1e3 * step_s:.0f} ms; {commits:.0%} apply a commit)"
         )
-        yield Target(
+        yield TitledTarget(
           name, turn_s / step_s, at_most=bound, before=was, title=title
         )
-        yield Target(
+        yield TitledTarget(
           "… with one core for all",
           cpu_s / step_s,
           at_most=bound,
@@ -228,7 +228,7 @@ def in_turn(workdir: pathlib.Path, bound: float) -> Iterator[Target]:
       f"0.5 M parameters, {name}: wall time vs. a plain loop (± {error:.3f})"
     )
     name = f"0.5 M, in turn with a plain loop, {name} (± {error:.3f})"
-    yield Target(name, ratios.mean(), at_most=bound, title=title)
+    yield TitledTarget(name, ratios.mean(), at_most=bound, title=title)
 
 
 if __name__ == "__main__":

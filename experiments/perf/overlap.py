@@ -31,7 +31,7 @@ import jax.numpy as jnp
 import numpy as np
 
 import ddiloco
-from experiments.perf.targets import Target, command, median_s
+from experiments.perf.targets import Target, TitledTarget, command, median_s
 
 Params = list[jax.Array]
 _STEP_S = _LOAD_S = 0.061
@@ -123,17 +123,17 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
   ]
   plain_s, joined_s, commits = np.mean(turns, axis=0)
   error = np.std([joined / plain for plain, joined, _ in turns]) / _TURNS**0.5
-  yield Target(
+  yield TitledTarget(
     "plain loop, ms a step", 1e3 * plain_s, title="plain loop, ms per step"
   )
   name = f"joined loop, ms a step ({commits:.0%} with a commit)"
   title = f"joined loop, ms per step (commits per step: {commits:.0%})"
-  yield Target(name, 1e3 * joined_s, title=title)
+  yield TitledTarget(name, 1e3 * joined_s, title=title)
   name = f"joined over plain (± {error:.3f})"
   title = f"ratio of the joined loop to the plain loop (± {error:.3f})"
-  yield Target(name, joined_s / plain_s, at_most=1.05, title=title)
+  yield TitledTarget(name, joined_s / plain_s, at_most=1.05, title=title)
   waiting_s, _ = _joined(folder / "waiting", work, waits=True)
-  yield Target(
+  yield TitledTarget(
     "… if the loop waits for each step",
     waiting_s / plain_s,
     title="the same ratio if the loop waits for each step",

@@ -34,7 +34,14 @@ from ddiloco.live import memory
 from ddiloco.planning import plan
 from experiments.perf.arrays import Round
 from experiments.perf.simulator import calm_world
-from experiments.perf.targets import Label, Table, Target, command, median_s
+from experiments.perf.targets import (
+  Label,
+  Table,
+  Target,
+  TitledTarget,
+  command,
+  median_s,
+)
 
 _LEARNERS = 1, 4, 16, 64
 _MEBI = 1, 16, 96, 384  # parameters of a fragment
@@ -114,7 +121,7 @@ def measure(folder: pathlib.Path) -> Iterator[Target | Table]:
     ("a parameter", "fixed cost, ns per parameter", plan.STEP_NS),
   )
   for (what, title, cost_ns), fit_ns in zip(planned, fitted_ns, strict=True):
-    yield Target(
+    yield TitledTarget(
       f"ns for {what} (the planner takes {cost_ns})",
       fit_ns,
       title=f"{title} (the simulation assumes {cost_ns})",

@@ -22,7 +22,7 @@ from ddiloco.config import Config, from_dict
 from ddiloco.protocol import keys
 from ddiloco.sim.compute import NullCompute
 from ddiloco.sim.world import World
-from experiments.perf.targets import HERE, Target, command
+from experiments.perf.targets import HERE, Target, TitledTarget, command
 
 _ROUNDS = 1000
 _BEFORE = f"""
@@ -59,8 +59,10 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
   seconds, events, old_s, old_events = np.median(turns, axis=0).tolist()
   name, before = "events a second of one core", old_events / old_s
   title = "events per second on one core"
-  yield Target(name, events / seconds, 2 * before, before=before, title=title)
-  yield Target(
+  yield TitledTarget(
+    name, events / seconds, 2 * before, before=before, title=title
+  )
+  yield TitledTarget(
     "rounds a second",
     _ROUNDS / seconds,
     before=_ROUNDS / old_s,
@@ -68,7 +70,7 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
   )
   tapes = map(world.exchange.peek, world.exchange.list(keys.TAPES))
   size = sum(map(len, tapes)) / _ROUNDS
-  yield Target(
+  yield TitledTarget(
     "bytes of all tapes a round",
     size,
     at_most=8192,

@@ -32,7 +32,7 @@ from experiments.perf import (
   _rounds,
   syncer,  # noqa: F401 - It defines --all_shapes, which this command accepts.
 )
-from experiments.perf.targets import Label, Table, Target, command
+from experiments.perf.targets import Label, Table, Target, TitledTarget, command
 
 BLOCK = flags.DEFINE_integer(
   "block", OuterConfig().spectral_block, "outer.spectral_block.", lower_bound=2
@@ -74,7 +74,9 @@ def measure(folder: pathlib.Path) -> Iterator[Target | Table]:
     pairs, name = cpu_ns(shape, BLOCK.value), _rounds.format_shapes([shape])
     ratio = statistics.median(on / off for off, on in pairs)
     title = f"{name}: ratio of CPU time with the step to without"
-    yield Target(f"{name}, with over without", ratio, at_most=2, title=title)
+    yield TitledTarget(
+      f"{name}, with over without", ratio, at_most=2, title=title
+    )
     times.append([name, *map(statistics.median, zip(*pairs, strict=True))])
   yield times
 

@@ -48,7 +48,7 @@ from ddiloco.engine.syncer_arrays import SyncerArrays
 from ddiloco.live import memory
 from experiments.flagship import config as flagship
 from experiments.perf import _rounds
-from experiments.perf.targets import Label, Table, Target, command
+from experiments.perf.targets import Label, Table, Target, TitledTarget, command
 
 ALL_SHAPES = flags.DEFINE_bool("all_shapes", False, "Time every shape.")
 _SHARDS = 4
@@ -176,14 +176,14 @@ def measure_cpu() -> Iterator[Target | Table]:
   real = _rounds.format_shapes(_REAL_FRAGMENT)
   name = f"a round of {real}, CPU ns a parameter"
   title = f"a round with a fragment of {real}, CPU ns per parameter"
-  yield Target(name, times[_REAL_FRAGMENT][0], at_most=10, title=title)
-  yield Target(
+  yield TitledTarget(name, times[_REAL_FRAGMENT][0], at_most=10, title=title)
+  yield TitledTarget(
     "… of the slowest shape",
     max(rounds),
     at_most=10,
     title="the same, for the slowest shape",
   )
-  yield Target(
+  yield TitledTarget(
     "adding a stored step, the slowest shape",
     max(additions),
     title="applying a stored outer step, slowest shape, CPU ns per parameter",
@@ -212,7 +212,7 @@ def _memory_results(
     title = _CASE_TITLES.get(name, name)
     peaks.append([Label(name, title), small / 1e6, large / 1e6])
     slope = (large - small) / (many - few)
-    yield Target(
+    yield TitledTarget(
       f"bytes a parameter: {name}",
       slope,
       at_most=target,

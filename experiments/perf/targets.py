@@ -8,7 +8,7 @@ import statistics
 import tempfile
 import time
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 from absl import app, flags
 
@@ -30,7 +30,6 @@ class Target(NamedTuple):
   at_least: float | None = None
   at_most: float | None = None
   before: float | None = None
-  title: str = ""  # shown in place of `name`, which is the key in the results
 
   def row(self) -> tuple[str, ...]:
     """Its line of a table."""
@@ -41,6 +40,18 @@ class Target(NamedTuple):
       bound, met = f"≤ {shown(self.at_most)}", self.value <= self.at_most
     verdict = {True: "met", False: "**missed**", None: ""}[met]
     return self.name, shown(self.before), shown(self.value), bound, verdict
+
+
+class TitledTarget(Target):
+  """A target whose title is shown in place of `name`, its key in the JSON."""
+
+  title: str = ""
+
+  def __new__(cls, *args: Any, title: str = "", **fields: Any) -> Self:
+    """Takes the fields of a `Target`. The title is not part of the tuple."""
+    target = super().__new__(cls, *args, **fields)
+    target.title = title
+    return target
 
 
 class Label(NamedTuple):
@@ -77,10 +88,9 @@ def _collect(measured: Iterable[Target | Table]) -> dict[str, Any]:
   targets, tables, titles = [], [], {}
   for item in measured:
     if isinstance(item, Target):
-      fields = item._asdict()
-      if title := fields.pop("title"):
-        titles[item.name] = title
-      targets.append(fields)
+      if isinstance(item, TitledTarget) and item.title:
+        titles[item.name] = item.title
+      targets.append(item._asdict())
     else:
       titles.update(x for row in item for x in row if isinstance(x, Label))
       tables.append(

@@ -11,7 +11,8 @@ from experiments.perf import live, loop, peers, scale, targets
 assert targets.page() == (targets.HERE / "README.md").read_text("utf-8")
 assert "| checking updates, M values/s | " in targets.page()
 results = targets._collect([
-  targets.Target("a", 1, title="first"), [[targets.Label("b", "second")], [2]]
+  targets.TitledTarget("a", 1, title="first"),
+  [[targets.Label("b", "second")], [2]],
 ])
 assert results["targets"][0]["name"] == "a"
 assert results["tables"] == [[["b"], [2]]]

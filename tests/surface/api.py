@@ -6,6 +6,7 @@ module imports is public only if that module is a package's `__init__`.
 
 import ast
 import pathlib
+import re
 from collections.abc import Iterator
 
 import griffe
@@ -30,8 +31,13 @@ def read(root: pathlib.Path) -> Api:
   return api
 
 
-def breaks(released: Api, root: pathlib.Path) -> Iterator[str]:
-  """Names what the source tree at `root` no longer offers of a release."""
+def breaks(
+  released: Api, root: pathlib.Path, *, tuple_lengths: bool = True
+) -> Iterator[str]:
+  """Names what the source tree at `root` no longer offers of a release.
+
+  With `tuple_lengths`, a `NamedTuple` may not gain even an optional field.
+  """
   modules = _modules(root)
   for module, names in released.items():
     if module not in modules:
@@ -44,7 +50,10 @@ def breaks(released: Api, root: pathlib.Path) -> Iterator[str]:
     for name, old in names.items():
       owner = name.rpartition(".")[0]
       if name in current:
-        for change in _changes(old, current[name]):
+        changes = list(_changes(old, current[name]))
+        if tuple_lengths and not changes:
+          changes += _find_added_fields(old, current[name])
+        for change in changes:
           yield f"{module}.{name}: {change}"
       elif not owner or owner in current:
         yield f"{module}.{name} was removed"
@@ -237,3 +246,13 @@ def _changes(old: str, new: str) -> Iterator[str]:
   for change in griffe.find_breaking_changes(*stubs):
     parameter = change.old_value or change.new_value
     yield f"{change.kind.value.lower()}: {parameter.name}"
+
+
+def _find_added_fields(old: str, new: str) -> Iterator[str]:
+  """Names the fields that a `NamedTuple` has gained at its end."""
+  if "NamedTuple" in old.partition(")")[2].split():
+    before, after = (
+      re.findall(r"\w+", x.partition(")")[0]) for x in (old, new)
+    )
+    for field in after[len(before) :]:
+      yield f"can no longer be unpacked, because it gained a field: {field}"

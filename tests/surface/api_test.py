@@ -44,6 +44,7 @@ def breaks(folder, old, new):
     ("class E(ValueError): ...", "class E(OSError): ...", "from ValueError"),
     (DATACLASS, DATACLASS + "  y: int", "A: parameter was added as required"),
     (RECORD + "  x: int", RECORD + "  x: int\n  y: int", "as required: y"),
+    (RECORD + "  x: int", RECORD + "  x: int\n  y: int = 0", "a field: y"),
   ],
 )
 def test_a_break_is_named(tmp_path, old, new, message):

@@ -23,7 +23,11 @@ def assert_no_breaks(version, breaks):
 
 @pytest.mark.parametrize("version", RELEASED)
 def test_public_names_and_signatures_are_kept(version):
-  assert_no_breaks(version, api.breaks(RELEASED[version]["api"], ROOT))
+  # Some tuples grew in 0.3.0, and cannot have the lengths of both releases.
+  found = api.breaks(
+    RELEASED[version]["api"], ROOT, tuple_lengths=version != "0.2.0"
+  )
+  assert_no_breaks(version, found)
 
 
 @pytest.mark.soak

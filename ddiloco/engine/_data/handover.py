@@ -96,7 +96,7 @@ class Handover:
     program = self.load_program(learner)
     model = loading.initialise_model(self._config, program, learner)
     self.collect()
-    return model._replace(checking_data=lambda: checking(self))
+    return model
 
   def publish(self) -> None:
     """Writes what the run expects now."""

@@ -1,7 +1,7 @@
 """How the decoder maps to the model families of `transformers`.
 
-Each family has a file that defines its `base.Family`, and is listed in
-`families.FAMILIES`. Nothing here needs JAX.
+Each family has a file that defines its `base.Family` and `base.Conversion`, and
+is listed in `registry`. Nothing here needs JAX.
 
 It also owns the public module `families`.
 

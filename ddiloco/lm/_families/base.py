@@ -35,11 +35,16 @@ class Family(NamedTuple):
   only: Mapping[str, Any]  # what the decoder computes in one way only
   model: Mapping[str, Any]  # keys of `ModelConfig` that all of them share
   layer: Mapping[str, str]  # names of a layer's tensors, by ours
+
+
+class Conversion(NamedTuple):
+  """How a family's config and norms convert to and from the decoder's."""
+
   # The family's other keys of `ModelConfig`, from a config.json, and back.
-  read_keys: Callable[[Keys], Keys] = lambda spec: {}
-  write_keys: Callable[[ModelConfig], Keys] = lambda model: {}
-  # The settings that a model lacks to be of this family, besides `model`.
-  list_needs: Callable[[ModelConfig], list[str]] = lambda model: []
+  read_keys: Callable[[Keys], Keys]
+  write_keys: Callable[[ModelConfig], Keys]
+  # The settings that a model lacks to be of the family, besides `Family.model`.
+  list_needs: Callable[[ModelConfig], list[str]]
   norm_offset: float = 1.0  # a norm's stored weight minus our scale
 
 

@@ -78,6 +78,8 @@ FAMILY = base.Family(
     "mlp_norm/scale": "pre_feedforward_layernorm",
     "mlp_post_norm/scale": "post_feedforward_layernorm",
   },
+)
+CONVERSION = base.Conversion(
   read_keys=read_keys,
   write_keys=_write_keys,
   list_needs=lambda model: list_needs(model) + base.list_width_needs(model),

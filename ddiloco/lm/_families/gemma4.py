@@ -83,6 +83,8 @@ FAMILY = base.Family(
   model=gemma3.SHARED
   | {"value_norm": True, "layer_scale": True, "rope_stretch": 1.0},
   layer={**gemma3.FAMILY.layer, "scale": "layer_scalar"},
+)
+CONVERSION = base.Conversion(
   read_keys=_read_keys,
   write_keys=_write_keys,
   list_needs=_list_needs,

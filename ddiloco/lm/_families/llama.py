@@ -52,6 +52,8 @@ FAMILY = base.Family(
   only={"attention_bias": False, "mlp_bias": False, "sliding_window": None},
   model=SHARED | {"qk_norm": False, "local_window": 0},
   layer=base.LAYER,
+)
+CONVERSION = base.Conversion(
   read_keys=read_keys,
   write_keys=write_keys,
   list_needs=base.list_width_needs,

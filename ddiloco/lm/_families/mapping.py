@@ -15,7 +15,7 @@ import ml_dtypes
 import numpy as np
 
 from ddiloco.config import ConfigError
-from ddiloco.lm._families import base
+from ddiloco.lm._families import base, registry
 from ddiloco.lm._tensors import boxes, safetensors_file
 from ddiloco.lm.tokenizer import padded_vocab
 
@@ -80,9 +80,9 @@ def _make_links(
   if name in _TABLES:
     factor = folded if name == "embedding" else 1.0
     return [_Link(_TABLES[name], shape, factor=factor)]
+  offset = registry.get_conversion(family).norm_offset
   if name == "final_norm/scale":
     factor = 1 / folded if spec["tie_word_embeddings"] else 1.0
-    offset = family.norm_offset
     return [_Link("norm.weight", shape, offset=offset, factor=factor)]
   _, which, ours = name.split("/", 2)
   if name.startswith(_STACKED):
@@ -93,9 +93,9 @@ def _make_links(
   if ours == "attention/query_norm/scale":
     # Our attention always divides by the root of the head's width.
     gain = math.sqrt(shape[0] / spec.get("query_pre_attn_scalar", shape[0]))
-    link = _Link(theirs, shape, offset=family.norm_offset, gain=gain)
+    link = _Link(theirs, shape, offset=offset, gain=gain)
   elif ours.endswith("scale"):
-    link = _Link(theirs, shape, offset=family.norm_offset)
+    link = _Link(theirs, shape, offset=offset)
   else:
     link = _Link(theirs, shape, inputs=2 if ours == "attention/out" else 1)
   return [

@@ -58,6 +58,8 @@ FAMILY = base.Family(
     "kv_heads_global": 0,
   },
   layer=base.LAYER,
+)
+CONVERSION = base.Conversion(
   read_keys=_read_keys,
   write_keys=_write_keys,
   list_needs=_list_needs,
