@@ -29,6 +29,8 @@ _GROUPS = {
   for name in sorted({key.partition(".")[0] for key in rule.KEYS})
 }
 _set_untracked = ConfigDict.__setitem__
+_set_state_untracked = ConfigDict.__setstate__
+_resolve_untracked = ConfigDict.copy_and_resolve_references
 
 
 class _Link:
@@ -122,16 +124,32 @@ def _record(part: ConfigDict, key: str) -> None:
         _update_keeps(config, add=[dotted])
 
 
+def _copy_assignments(group: ConfigDict, state: Mapping[str, Any]) -> None:
+  """Keeps the assignments to a group that is copied without its config."""
+  if _LINK in state:
+    _get_link(group).assigned.update(state[_LINK].assigned)
+
+
+def _set_state(self: ConfigDict, state: Mapping[str, Any]) -> None:
+  _set_state_untracked(self, state)
+  _copy_assignments(self, state)
+
+
+def _copy_resolved(self: ConfigDict, visit_map: Any = None) -> ConfigDict:
+  copied = _resolve_untracked(self, visit_map)
+  _copy_assignments(copied, vars(self))
+  return copied
+
+
 class _Tracked(ConfigDict):  # type: ignore[misc]
   """A config, or one of its groups, that records assignments."""
 
   __setitem__ = _set_item
+  copy_and_resolve_references = _copy_resolved
 
   def __setstate__(self, state: Mapping[str, Any]) -> None:
-    """Keeps the assignments to a group that is copied without its config."""
     super().__setstate__(state)
-    if _LINK in state:
-      _get_link(self).assigned.update(state[_LINK].assigned)
+    _copy_assignments(self, state)
 
   def __eq__(self, other: object) -> bool:
     """Compares as a plain `ConfigDict` does, also with a plain one."""
@@ -181,12 +199,19 @@ def recording() -> Iterator[None]:
   A file may build its own `ConfigDict`, which cannot be tracked until the file
   has returned it.
   """
-  before = ConfigDict.__setitem__
-  ConfigDict.__setitem__ = _set_item
+  methods = {
+    "__setitem__": _set_item,
+    "__setstate__": _set_state,
+    "copy_and_resolve_references": _copy_resolved,
+  }
+  before = {name: getattr(ConfigDict, name) for name in methods}
+  for name, method in methods.items():
+    setattr(ConfigDict, name, method)
   try:
     yield
   finally:
-    ConfigDict.__setitem__ = before
+    for name, method in before.items():
+      setattr(ConfigDict, name, method)
 
 
 def set_default_recipe(config: ConfigDict, recipe: str) -> None:

@@ -199,6 +199,27 @@ def test_an_assignment_of_the_default_wins_in_a_file(start, end, tmp_path):
   assert vars(ml_collections.ConfigDict)["__setitem__"] is before["__setitem__"]
 
 
+@pytest.mark.parametrize(
+  "how",
+  ["copy.copy({})", "copy.deepcopy({})", "{}.copy_and_resolve_references()"],
+)
+@pytest.mark.parametrize("start", ["plain()", "quickstart.get_config()"])
+def test_a_plain_group_takes_its_assignments_to_another_config(
+  start, how, tmp_path
+):
+  body = (
+    "plain = lambda: ml_collections.ConfigDict(ddiloco.Config().to_dict())\n"
+    f"config, other = {start}, plain()\n"
+    "config.stop.rounds = 9\n"
+    "other.outer.momentum = 0.0\n"
+    f"config.outer = {how.format('other.outer')}"
+  )
+  before = ml_collections.ConfigDict.__setstate__
+  config = config_of([file_with(tmp_path, body), AUTO])
+  assert (config.outer.momentum, config.recipe_keeps) == (0.0, "outer.momentum")
+  assert ml_collections.ConfigDict.__setstate__ is before
+
+
 def test_assignments_win_in_a_script():
   config = configs.get("quickstart", recipe="auto")
   config.inner.b1 = config.inner.b1
