@@ -19,6 +19,7 @@ WALL_CLOCK = {
   "ddiloco/live/children.py": "dates the journal's lines",
   "ddiloco/live/doctor.py": "compares the clock with the store's",
   "ddiloco/live/evaluator.py": "dates evaluations",
+  "ddiloco/live/roles.py": "dates an island's evaluations",
   "ddiloco/live/setup.py": "dates a life, in its tape's header",
   "ddiloco/lm/_hf/sandbox.py": "gives chat templates a fixed date",
   "ddiloco/planning/failures.py": "reads the dates that a log states",
