@@ -70,6 +70,7 @@ def final_params(folder):
 @pytest.mark.live
 @pytest.mark.soak
 @pytest.mark.skipif(not INSTALLED, reason="pip install 'ddiloco[maxtext]'")
+@pytest.mark.long
 def test_two_islands_train_and_a_killed_one_joins_again(tmp_path):
   run = tmp_path / "run"
   tiny = PAGE.read_text().split("TINY='")[1].split("'")[0].split()

@@ -66,6 +66,7 @@ def test_each_image_installs_its_extras(tmp_path, accelerator, extras):
 
 @pytest.mark.soak
 @pytest.mark.live
+@pytest.mark.long
 def test_the_images_install_steps_in_a_clean_environment(tmp_path):
   source, allowed = tmp_path / "src", (ROOT / ".dockerignore").read_text()
   source.mkdir()

@@ -80,6 +80,7 @@ def test_a_run_is_refused_while_it_trains_and_resumed_after_a_kill(
 
 
 @pytest.mark.parametrize("number", EARLIER)
+@pytest.mark.long
 def test_a_snapshot_keeps_its_open_updates(number, tmp_path):
   run = runs.Stored(tmp_path / "run", str(tmp_path / "run/exchange"))
   slow = "--config.sim.merge_s=0.5", "--config.stop.rounds=24"

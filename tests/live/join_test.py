@@ -261,6 +261,7 @@ def test_the_readmes_loop_trains_as_written(tmp_path, monkeypatch):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", ["flax_loop", "jax_loop"])
+@pytest.mark.long
 def test_a_loop_trains_with_and_without_its_five_lines(name, tmp_path):
   lines = (ROOT / f"experiments/own_loop/{name}.py").read_text().splitlines()
   ours = re.compile(r"ddiloco|island|^RUN = ")

@@ -198,6 +198,7 @@ def test_paths_become_the_tree_again(tree):
 
 @pytest.mark.soak
 @pytest.mark.live
+@pytest.mark.long
 def test_the_examples_of_the_page_run(tmp_path):
   page = (ROOT / "docs/reference/api.md").read_text()
   examples = re.findall(r"```python\n(.*?)```", page, re.DOTALL)

@@ -14,7 +14,7 @@ from ddiloco.engine.version import code_version
 from tests.live.processes import DEADLINE_S, ROOT, environment
 from tests.package.shadowing_test import HOSTILE, write
 
-pytestmark = [pytest.mark.soak, pytest.mark.live]
+pytestmark = [pytest.mark.soak, pytest.mark.live, pytest.mark.long]
 SOURCES = "setup.py pyproject.toml MANIFEST.in README.md LICENSE".split()
 TINY = (
   "--config.model.preset=dense_tiny --config.learners.count=2 "

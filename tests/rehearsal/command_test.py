@@ -42,6 +42,7 @@ def test_a_plan_that_cannot_work_is_refused(rehearse, tmp_path):
 
 
 @pytest.mark.soak
+@pytest.mark.long
 def test_the_short_form_gets_through_every_fault(rehearse, tmp_path):
   output, report = tmp_path / "out.json", tmp_path / "out.txt"
   flags = f"--output={output}", f"--report={report}", "--minutes=20"

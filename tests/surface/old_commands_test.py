@@ -128,6 +128,7 @@ def test_outer_lr(tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.live
+@pytest.mark.long
 def test_perf_recovery(tmp_path):
   with_config(tmp_path, "quickstart", TOY | {"sync.interval_steps": 3})
   found = targets("recovery", tmp_path, "--kills=1")
@@ -140,6 +141,7 @@ def test_perf_recovery(tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.live
+@pytest.mark.long
 def test_perf_steady(tmp_path):
   sleeping = {"program": "experiments.perf.sleeping:build"}
   keys = {"sync.num_fragments": 2, "sync.interval_steps": 3}
@@ -167,6 +169,7 @@ def quickstart_fixture(tmp_path_factory):
 
 @pytest.mark.soak
 @pytest.mark.live
+@pytest.mark.long
 def test_perf_sim(tmp_path, quickstart):
   keys = {"model.width": 16, "model.layers": 1, "model.hidden": 32}
   keys |= {"sync.interval_steps": 4, "stop.rounds": 120, "eval.prompt": ""}
@@ -182,6 +185,7 @@ def test_perf_sim(tmp_path, quickstart):
 
 @pytest.mark.soak
 @pytest.mark.live
+@pytest.mark.long
 def test_perf_live_checks_a_quickstart_before_its_own_runs(quickstart):
   program = """
 import itertools, json, sys

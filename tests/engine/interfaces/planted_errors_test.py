@@ -19,6 +19,7 @@ PLANTED = {
 
 @pytest.mark.soak
 @pytest.mark.live
+@pytest.mark.long
 def test_mypy_finds_each_planted_error(tmp_path):
   source, lines = (ROOT / TRANSFER).read_text(), set()
   for right, wrong in PLANTED.items():

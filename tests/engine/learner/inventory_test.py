@@ -108,6 +108,7 @@ def test_no_piece_of_a_model_laid_out_as_by_maxtext_is_replicated(fsdp, tensor):
 
 @pytest.mark.soak
 @pytest.mark.live
+@pytest.mark.long
 def test_the_flagships_programs_need_less_memory_than_a_fragment():
   (found,) = printed_by(1, 256, "hosts.flagship_programs")
   assert found.keys() == {"8", "64", "256"}

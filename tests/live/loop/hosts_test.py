@@ -121,6 +121,7 @@ def test_a_lost_process_is_named_and_its_island_joins_again(tmp_path, start):
   evidence.check_never_waited("learner-1")
 
 
+@pytest.mark.long
 def test_the_nnx_example_trains(tmp_path, start):
   told = f"--run={tmp_path / 'run'}", "--steps=300"
   output = start("experiments.own_loop.nnx_loop", *told).succeed()

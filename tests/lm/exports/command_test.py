@@ -113,6 +113,7 @@ def large_fixture(tmp_path_factory):
 
 
 @pytest.mark.parametrize("format", weights.FORMATS)
+@pytest.mark.long
 def test_it_needs_less_than_half_a_copy(small, large, tmp_path, format):
   peaks = []
   for workdir in (small, large):
