@@ -9,7 +9,7 @@ import importlib.metadata
 import importlib.util
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import jax
 from jax.experimental import topologies
@@ -114,16 +114,19 @@ def compile_lowered(
   *,
   kept: int = 0,
   quickly: bool = False,
+  cpu_options: Mapping[str, bool] | None = None,
 ) -> tuple[Memory, hlo.Traffic | None]:
   """Whether a program fits on a slice's chips, and if so what it moves.
 
   `kept` bytes of each chip are taken already. A program that is compiled
-  `quickly`, to see whether it fits, runs more slowly.
+  `quickly`, to see whether it fits, runs more slowly. `cpu_options` are further
+  options for the CPU compiler.
   """
   usable = tpu.generation.usable_bytes
   on_tpu = _LESS_EFFORT if quickly else None
+  on_cpu = {**_ON_CPU, **(cpu_options or {})}
   try:
-    program = lowered.compile(on_tpu if available() else _ON_CPU)
+    program = lowered.compile(on_tpu if available() else on_cpu)
   except jax.errors.JaxRuntimeError as error:
     if _TOO_MUCH not in str(error) or "hbm" not in str(error).lower():
       raise

@@ -41,7 +41,7 @@ def emulated_fixture(monkeypatch):
   monkeypatch.setattr(aot, "available", lambda: True)
   real = aot.compile_lowered
 
-  def compile_lowered(lowered, of, *, kept=0, quickly=False):
+  def compile_lowered(lowered, of, *, kept=0, quickly=False, cpu_options=None):
     needed = int(lowered.cost_analysis().get("bytes accessed", 0))
     limit = emulated.limit
     if emulated.compiles:

@@ -20,7 +20,7 @@ from ddiloco.planning.hlo import Traffic
 from ddiloco.report.formats import columns, gib, size
 
 _LOGGER = logging.getLogger("ddiloco")
-_PROGRESS_EVERY = 20  # programs
+_PROGRESS_EVERY = 5  # programs
 SENDING = ("take", "encode", "eager step")  # Others of a round apply a commit.
 _PURPOSES = {
   "copy state": "checkpoint, snapshot",
@@ -92,23 +92,47 @@ def compile_all(
     of_model["evaluation"] = model.lower_evaluation()
   for purpose, by_name in of_model.items():
     for name, lowered in by_name.items():
+      _LOGGER.info("compiling %s (%s)", name, purpose)
       yield Compiled(purpose, name, *_compile(lowered, tpu, resident_bytes))
   shapes = resident.read_shapes(model)
   of_engine = list(list_engine_programs(config, shapes, tpu.hosts))
+  round_options = _choose_round_options()
   for i, (program, fragments) in enumerate(of_engine):
     if i % _PROGRESS_EVERY == 0:
       _LOGGER.info("compiling program %d of %d", i + 1, len(of_engine))
     in_round = "update" if program.name in SENDING else "commit"
     purpose = in_round if fragments else _PURPOSES[program.name]
-    memory, moved = _compile(program.lower(), tpu, resident_bytes)
+    options = round_options if fragments else None
+    memory, moved = _compile(program.lower(), tpu, resident_bytes, options)
     yield Compiled(purpose, program.name, memory, moved, fragments)
 
 
+def _choose_round_options() -> dict[str, bool]:
+  """Returns options that speed up the CPU compiler on a round's programs.
+
+  It splits each all-to-all into one piece per chip, and generates a kernel for
+  every piece. Its older code generator does that in a third of the time.
+  """
+  if aot.available():
+    return {}
+  options = {"xla_cpu_use_fusion_emitters": False}
+  try:
+    jax.jit(lambda: 0).lower().compile({**options})
+  except jax.errors.JaxRuntimeError:  # This jaxlib has no such option.
+    return {}
+  return options
+
+
 def _compile(
-  lowered: jax.stages.Lowered, tpu: Slice, resident_bytes: int
+  lowered: jax.stages.Lowered,
+  tpu: Slice,
+  resident_bytes: int,
+  cpu_options: Mapping[str, bool] | None = None,
 ) -> tuple[aot.Memory, Traffic | None]:
   """Compiles a program whose arguments and results are resident arrays."""
-  memory, moved = aot.compile_lowered(lowered, tpu, quickly=True)
+  memory, moved = aot.compile_lowered(
+    lowered, tpu, quickly=True, cpu_options=cpu_options
+  )
   if moved is None or memory.needed is None:
     return memory, moved
   # libtpu reserves more for temporaries than is ever live at once.
