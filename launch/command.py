@@ -18,7 +18,7 @@ from ddiloco import _flag_spelling, _shipped
 from ddiloco.config import ConfigError, check_key
 from ddiloco.engine.ports import DamagedCommit, DamagedRun, ExchangeError
 from ddiloco.live import children, log
-from ddiloco.report.formats import printable
+from ddiloco.report._terminal import printable
 from ddiloco.types import Exit
 
 _PACKAGES = ("launch.", "ddiloco._launch.")  # the two names of this folder

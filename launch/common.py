@@ -176,12 +176,6 @@ def optional_workdir() -> pathlib.Path:
   return pathlib.Path(WORKDIR.value or "")
 
 
-def set_learner_keys(keys: dict[str, object]) -> None:
-  """Overrides keys of the group `learners`, which a config file may omit."""
-  with CONFIG.value.unlocked() as values:
-    values.update({"learners": keys})
-
-
 def any_config() -> Config:
   """The config of --config, else of the run in --workdir.
 
@@ -251,22 +245,6 @@ def with_recipe_of(stored: Config, config: Config) -> Config:
     # The run began without the recipe, so the config means what it did then.
     stored = from_dict(CONFIG.value.to_dict() | {"recipe": "none"})
   return resumed_recipe.continued(config, stored)
-
-
-def with_recipe_for(learners: int, config: Config) -> Config:
-  """The config with the recipe's values for a plan, which it prints.
-
-  A plan has its own number of learners, and perhaps its own budget.
-  """
-  if config.recipe == "none" or CONFIG.value is None:
-    return config
-  values = resolve.reopened(config.with_keys("learners", count=learners))
-  try:
-    planned = from_dict(values)
-  except ConfigError:  # The planner says why these learners cannot work.
-    planned = config
-  print_recipe(planned)
-  return resolve.kept(config, planned)
 
 
 def print_recipe(config: Config) -> None:

@@ -11,7 +11,7 @@ fails; a warning is no failure.
 import pathlib
 
 from ddiloco.live._store import bucket
-from ddiloco.report.formats import printable
+from ddiloco.report._terminal import printable
 from ddiloco.types import Exit
 
 from . import command, common

@@ -27,6 +27,7 @@ from ddiloco.config._recipe import resolve
 from ddiloco.planning import chips
 
 from . import command, common
+from ._islands import set_learner_keys
 
 ISLANDS = flags.DEFINE_string(
   "islands", None, "The learners' hardware, such as 2*v5p:4x4x4,v6e-64."
@@ -132,7 +133,7 @@ def commands(slices: list[chips.Slice]) -> list[list[str]]:
       place.append(f"--{flag.name}={value}")
     locations += values * (flag.name == "location")
   per_island = placement.learner_keys(slices)
-  common.set_learner_keys(per_island)
+  set_learner_keys(per_island)
   config = common.any_config()  # whose errors are told here
   given = config.live.checkpoints
   checkpoints = placement.checkpoints(given, url, locations)

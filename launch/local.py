@@ -22,7 +22,7 @@ from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._launcher import terminal
 from ddiloco.protocol.faults import Fault
-from ddiloco.report.formats import printable
+from ddiloco.report._terminal import printable
 from ddiloco.types import Exit, Status
 
 from . import command, common, faults

@@ -21,6 +21,7 @@ from ddiloco.planning import chips
 from ddiloco.planning.assumptions import Assumptions, Prices
 
 from . import _measured, command, common
+from ._islands import with_recipe_for
 
 ISLANDS = flags.DEFINE_string(
   "islands", None, "The learners' hardware, such as 2*v5p:4x4x4,h100:8."
@@ -52,7 +53,7 @@ def main() -> None:
   from ddiloco.planning import aot, pages, planner  # imports JAX
 
   slices = chips.parse_islands(ISLANDS.value)
-  config = common.with_recipe_for(len(slices), config)
+  config = with_recipe_for(len(slices), config)
   compiling = COMPILE.value
   if compiling is None:
     compiling = aot.available() and loading.takes(config, "devices")

@@ -28,6 +28,7 @@ from ddiloco.planning.assumptions import Assumptions
 from ddiloco.types import Exit
 
 from . import _measured, command, common
+from ._islands import set_learner_keys, with_recipe_for
 
 ISLANDS = flags.DEFINE_string(
   "islands", None, "The learners' hardware, such as 2*v5p:4x4x4,h100:8."
@@ -62,11 +63,11 @@ def main() -> int:
   if not 0 < MINUTES.value < math.inf:
     raise ConfigError(f"--minutes={MINUTES.value}: give a positive number.")
   slices = chips.parse_islands(str(ISLANDS.value))
-  common.set_learner_keys(placement.learner_keys(slices))
+  set_learner_keys(placement.learner_keys(slices))
   begin_s, config = time.monotonic(), common.any_config()
   _measured.apply(config)
   assumed = ASSUMPTIONS()
-  config = common.with_recipe_for(len(slices), config)
+  config = with_recipe_for(len(slices), config)
   from ddiloco._rehearsal import report, scale, script  # imports JAX
   from ddiloco.planning import aot, plan, planner
 

@@ -17,7 +17,7 @@ from absl import flags
 from ddiloco.config import ConfigError
 from ddiloco.live import restore
 from ddiloco.live import workdir as workdir_lib
-from ddiloco.report.formats import printable
+from ddiloco.report._terminal import printable
 from ddiloco.report.workdir import EVALUATIONS
 from ddiloco.types import Exit
 

@@ -40,11 +40,12 @@ from ddiloco.config import Config, ConfigError
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._run import releases
 from ddiloco.planning import chips
-from ddiloco.report.formats import printable
+from ddiloco.report._terminal import printable
 from ddiloco.report.workdir import JOURNAL
 from ddiloco.types import Exit
 
 from . import command, common
+from ._islands import set_learner_keys
 
 _ISLANDS = flags.DEFINE_string(
   "islands", "", "The learners' TPU slices, such as 2*v5p:4x4x4,v6e-64."
@@ -219,7 +220,7 @@ def _config(
   exchange: str, islands: list[chips.Slice], zones: list[str]
 ) -> Config:
   """The config, with the keys that the hardware decides."""
-  common.set_learner_keys(placement.learner_keys(islands))
+  set_learner_keys(placement.learner_keys(islands))
   config = common.any_config()
   if config.quorum > len(islands):
     raise ConfigError(

@@ -16,7 +16,8 @@ from ddiloco._cloud.deployment import (
 from ddiloco._cloud.gcloud import Gcloud, GcloudError
 from ddiloco.config import ConfigError
 from ddiloco.engine.ports import ExchangeError
-from ddiloco.report.formats import columns, printable
+from ddiloco.report._terminal import printable
+from ddiloco.report.formats import columns
 
 _SILENCE_S = 3600.0  # of the keeper; longer than its longest task, the report
 _DELETE_S = 1800.0

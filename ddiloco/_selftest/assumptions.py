@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from ddiloco._selftest import record
 from ddiloco.config import Config, ConfigError
 from ddiloco.live.log import logger
-from ddiloco.report.formats import printable
+from ddiloco.report._terminal import printable
 
 
 def measured(paths: Sequence[str], config: Config) -> dict[str, float]:

@@ -30,7 +30,7 @@ from ddiloco.config import Config, ConfigError, _step, learner_value
 from ddiloco.engine._run import sizes
 from ddiloco.engine.ports import ExchangeError
 from ddiloco.live.log import logger
-from ddiloco.report.formats import printable
+from ddiloco.report._terminal import printable
 from ddiloco.types import Exit
 
 _MARKS = {"ok": "ok  ", "skip": "skip", "warn": "WARN", "fail": "FAIL"}

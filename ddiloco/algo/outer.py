@@ -19,6 +19,7 @@ import numpy as np
 import optax
 
 from ddiloco.algo import _schedules, codecs
+from ddiloco.algo._kernels.outer_step import jit_step
 from ddiloco.config import ConfigError, OuterConfig
 
 Params = tuple[jax.Array, ...]
@@ -192,21 +193,6 @@ class OuterStep:
     Rounds count from 1.
     """
     return self._apply(params, state, merged, np.int32(round))
-
-
-@functools.cache
-def jit_step(
-  tx: optax.GradientTransformation,
-) -> Callable[..., tuple[Params, optax.OptState]]:
-  """Jitted: (params, state, merged, round) -> (params, state)."""
-  tx = optax.with_extra_args_support(tx)
-
-  @jax.jit
-  def step(params, state, merged, round):
-    updates, state = tx.update(merged, state, params, round=round)
-    return optax.apply_updates(params, updates), state
-
-  return step
 
 
 def _check_steps(

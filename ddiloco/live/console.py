@@ -14,7 +14,8 @@ from ddiloco.config import Config
 from ddiloco.live.children import Child
 from ddiloco.live.monitor import RUNNING, STARTING, View
 from ddiloco.protocol._steering import course
-from ddiloco.report.formats import learner_count, printable
+from ddiloco.report._terminal import printable
+from ddiloco.report.formats import learner_count
 
 _PLAIN_EVERY_S = 5.0
 _QUIET_S = 10.0  # without a commit before somebody is named

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from absl import logging as absl_logging
 
 from ddiloco.engine.ports import ExchangeError
-from ddiloco.report.formats import printable
+from ddiloco.report._terminal import printable
 
 logger = logging.getLogger("ddiloco")
 _OUTAGE_S = 10.0  # between two lines of one kind about the same outage

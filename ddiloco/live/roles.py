@@ -20,6 +20,7 @@ from ddiloco.engine.syncer_life import LeaseTaken, SyncerLife
 from ddiloco.engine.telemetry import LearnerTelemetry, SyncerTelemetry
 from ddiloco.live import memory
 from ddiloco.live._restarts import progress
+from ddiloco.live._run.first_rounds import FirstRounds
 from ddiloco.live.children import on_signals
 from ddiloco.live.island import Island, describe
 from ddiloco.live.led import Follower, LedCompute
@@ -190,7 +191,7 @@ def _live_syncers(setup: Setup, standby: bool, shards: Collection[int]) -> Exit:
 def _live_syncer(setup: Setup, life: SyncerLife) -> SyncerState | None:
   """Lives a life; returns its machine's last state, None if it had none."""
   telemetry = None
-  first_rounds = memory.FirstRounds(setup.config.sync.num_fragments)
+  first_rounds = FirstRounds(setup.config.sync.num_fragments)
 
   def observe(actor: Actor, event: object, busy_ns: int) -> None:
     nonlocal telemetry

@@ -86,7 +86,8 @@ class Setup:
   def load_params(self, commit: Commit) -> Any:
     """The parameters as of a commit; `ValueError` if one is gone or damaged.
 
-    Frozen ones are the program's initial ones.
+    Frozen ones are the program's initial ones. For a run that is training, use
+    `read_model`, which moves on to a later commit if this one's data is gone.
     """
     params = [
       self.run(read_params(p, ref, self.compute.downlink))

@@ -14,13 +14,8 @@ from ddiloco.protocol import keys
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Lease, Member
 from ddiloco.protocol.rules import rules_without_run
-from ddiloco.report.formats import (
-  columns,
-  count,
-  duration,
-  learner_count,
-  printable,
-)
+from ddiloco.report._terminal import printable
+from ddiloco.report.formats import columns, count, duration, learner_count
 from ddiloco.report.tapes import LifeKeys, TapeReader
 from ddiloco.types import SECOND_NS
 

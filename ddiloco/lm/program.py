@@ -28,6 +28,7 @@ from ddiloco.engine.placing import put
 from ddiloco.lm import export, families, flops, partition, scoring
 from ddiloco.lm._exports.loading import Checkpoint
 from ddiloco.lm._hf import chat
+from ddiloco.lm._scoring_programs import draw_tokens
 from ddiloco.lm._tokens import order
 from ddiloco.lm._tokens import windows as windows_lib
 from ddiloco.lm.corpus import _open_data, _run_tokenizer
@@ -285,7 +286,7 @@ class LanguageModel:
     programs = {"held-out loss": self._trainer.measure.lower(params, batch)}
     if self._eval.prompt:
       num_ids = vocab_size(self._config.data)
-      draw = jax.jit(functools.partial(scoring.draw_tokens, self, num_ids))
+      draw = jax.jit(functools.partial(draw_tokens, self, num_ids))
       programs["sample"] = draw.lower(
         params,
         jax.ShapeDtypeStruct((1, self.sequence_length), np.int32),

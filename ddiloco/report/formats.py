@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from ddiloco.report._terminal import printable
 from ddiloco.types import SECOND_NS
 
 GIB = 1 << 30
@@ -62,11 +63,6 @@ def percent(share: float | None) -> str:
   if share is None:
     return "none"
   return f"{share:.1%}" if share <= 1 else f"{share:,.0%}"
-
-
-def printable(text: str) -> str:
-  """The text with "?" for each character that a terminal would act on."""
-  return "".join(c if c.isprintable() or c in "\n\t" else "?" for c in text)
 
 
 def _cause_name(key: str) -> str:

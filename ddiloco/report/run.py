@@ -21,6 +21,7 @@ from ddiloco.protocol.schedule import Schedule
 from ddiloco.report import workdir as workdir_lib
 from ddiloco.report._reading import format4, island_results, stored_tapes
 from ddiloco.report._reading.bounds import Window
+from ddiloco.report._reading.genesis import get_first_round
 from ddiloco.report.lives import LearnerLife, Life, SyncerLife, SyncerRecords
 from ddiloco.report.tapes import Exchange, TapeReader, open_all
 from ddiloco.report.workdir import Session, merges
@@ -128,16 +129,6 @@ def read_start(
       "release that the run was made with."
     ) from error
   return first, config
-
-
-def get_first_round(first: Commit) -> int:
-  """The round that a run began at: 0, unless it was restored."""
-  return first.genesis.origin.round if first.genesis.origin else 0
-
-
-def has_arrays(first: Commit) -> bool:
-  """Whether the run trains a model, and not only the protocol."""
-  return first.genesis.has_arrays
 
 
 def load_with(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:

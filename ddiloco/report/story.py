@@ -9,6 +9,7 @@ from ddiloco.protocol._steering import course
 from ddiloco.protocol.ledger import Account
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report import _status
+from ddiloco.report._terminal import printable
 from ddiloco.report.accounting import Accounting, Death
 from ddiloco.report.formats import (
   _cause_name,
@@ -17,7 +18,6 @@ from ddiloco.report.formats import (
   duration,
   learner_count,
   percent,
-  printable,
   size,
 )
 from ddiloco.report.run import Run

@@ -46,6 +46,7 @@ from ddiloco.engine import loading
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.syncer_arrays import SyncerArrays
 from ddiloco.live import memory
+from ddiloco.live._run.first_rounds import FirstRounds
 from experiments.flagship import config as flagship
 from experiments.perf import _rounds
 from experiments.perf.targets import Label, Table, Target, TitledTarget, command
@@ -143,7 +144,7 @@ def peak_bytes(config: Config, shards: int, role: str) -> tuple[int, int]:
   arrays.keep(owned)
   arrays.warm_up()
   memory.release()  # as the driver does when a life has begun
-  first_rounds = memory.FirstRounds(layout.num_fragments)
+  first_rounds = FirstRounds(layout.num_fragments)
   if role != "wait":
     for t, p in enumerate([*owned, *owned], 1):
       update = _rounds.make_update(compute.model.codec, layout.shapes(p))

@@ -8,7 +8,8 @@ import pytest
 
 from ddiloco import configs
 from ddiloco.config import from_dict
-from ddiloco.lm import scoring
+from ddiloco.lm import _scoring_programs, scoring
+from ddiloco.lm._scoring_programs import score_rows
 from ddiloco.lm.program import build
 from tests.lm.tiny import tiny_config, write_text
 
@@ -26,7 +27,9 @@ def measure(config, shape):
 def test_a_mesh_and_pieces_give_what_one_device_does(tmp_path, monkeypatch):
   config = tiny_config(write_text(tmp_path), eval={"batch_size": 3})
   numbers, texts = measure(config, (1, 1, 1))
-  monkeypatch.setattr(scoring, "logit_pieces", lambda length, vocab: 4)
+  monkeypatch.setattr(
+    _scoring_programs, "logit_pieces", lambda length, vocab: 4
+  )
   assert measure(config, (1, 2, 2)) == (pytest.approx(numbers, 1e-5), texts)
 
 
@@ -37,7 +40,7 @@ def test_the_flagship_is_scored_without_all_its_logits(devices):
   assert (config.eval.where, config.eval.prompt) == ("islands", "")
   program = build(config, None, mesh_shape=(1, devices, 1))
   rows, length = program.eval_batch_size, program.sequence_length
-  score = functools.partial(scoring.score_rows, program, config.data.vocab_size)
+  score = functools.partial(score_rows, program, config.data.vocab_size)
   lowered = jax.jit(score).lower(
     program.abstract_params(),
     jax.ShapeDtypeStruct((rows, length + 1), np.int32),

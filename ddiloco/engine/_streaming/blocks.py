@@ -14,6 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Sharding, SingleDeviceSharding
 
+from ddiloco.engine._streaming.host_bytes import as_bytes
 from ddiloco.engine._streaming.programs import Program
 
 Shape = tuple[int, ...]
@@ -106,11 +107,6 @@ def _overlaps(
       overlap = tuple((max(a, c), min(b, d)) for (a, b), (c, d) in pairs)
       if all(start < stop for start, stop in overlap):
         yield shard, overlap
-
-
-def as_bytes(values: np.ndarray) -> memoryview:
-  """An array's bytes in row-major order; a view if they lie that way."""
-  return np.ascontiguousarray(values).reshape(-1).view(np.uint8).data
 
 
 def _starts(outer: Box, box: Box) -> tuple[int, ...]:

@@ -14,6 +14,7 @@ import numpy as np
 from ddiloco.engine._interfaces.compute import Receiver as Receiver
 from ddiloco.engine._streaming import blocks as blocks_lib
 from ddiloco.engine._streaming.blocks import Assembly, Box, Fetch, Sink, Slot
+from ddiloco.engine._streaming.host_bytes import as_bytes
 from ddiloco.engine._streaming.programs import Program
 
 # A window is a small share of its stream, within these bounds. The upper one
@@ -83,7 +84,7 @@ def _read(window: Sequence[Source], fetch: Fetch) -> Iterator[memoryview]:
       values = next(fetched)
     else:
       values = array[blocks_lib.index_in(blocks_lib.whole(array.shape), box)]
-    yield blocks_lib.as_bytes(values.astype(dtype, copy=False))
+    yield as_bytes(values.astype(dtype, copy=False))
 
 
 # --- The way back -------------------------------------------------------------

@@ -21,6 +21,7 @@ import optax
 from ddiloco.algo import codecs, downlink, outer
 from ddiloco.algo._kernels import flat, partition
 from ddiloco.algo._kernels.flat import Tensors
+from ddiloco.algo._kernels.outer_step import jit_step
 from ddiloco.algo.codecs import Codec, Payload, Residual, Shapes
 from ddiloco.algo.coders import Array, Specs
 from ddiloco.config import CodecConfig
@@ -58,7 +59,7 @@ class Stepper:
     """
     self._tx, self._down = tx, down
     # A program of its own: what XLA fuses with it can change its rounding.
-    self._optimize = _jit(outer.jit_step(tx), in_blocks)
+    self._optimize = _jit(jit_step(tx), in_blocks)
     self._compress: jax.stages.Wrapped | None = None
     if down is not None and not down.coder.needs_shape:
       plain = codecs.make_codec(down.name, options, error_feedback=False)

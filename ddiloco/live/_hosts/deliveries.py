@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from ddiloco.algo.coders import Specs
 from ddiloco.engine import placing
-from ddiloco.engine._streaming import blocks
+from ddiloco.engine._streaming.host_bytes import as_bytes
 from ddiloco.engine.learner_arrays import LearnerArrays
 from ddiloco.live._hosts.messages import ApplyCommit, Delivery
 from ddiloco.live.island import Island
@@ -45,7 +45,7 @@ class Deliveries:
     specs = self._specs(header)
     for process, link in island.arrays.items():
       blobs = [
-        blocks.as_bytes(x[index])
+        as_bytes(x[index])
         for x, spec in zip(values, specs, strict=True)
         for index in placing.parts_of(process, spec.shape, spec.sharding)
       ]

@@ -11,6 +11,7 @@ import numpy as np
 
 from ddiloco.engine._streaming import blocks as blocks_lib
 from ddiloco.engine._streaming.blocks import Assembly, Block, Box
+from ddiloco.engine._streaming.host_bytes import as_bytes
 from ddiloco.live._hosts import messages
 from ddiloco.live._hosts.messages import Shares
 from ddiloco.live.island import Island
@@ -27,7 +28,7 @@ class Scatter:
     """Gives each process its share of a box."""
     for process in self._island.arrays:
       share = blocks_lib.share_of(process, self._own.slots[slot], box, values)
-      if blobs := [blocks_lib.as_bytes(part) for part in share if part.size]:
+      if blobs := [as_bytes(part) for part in share if part.size]:
         self._island.send_to(process, messages.WriteBlock(slot, box, blobs))
     self._own.write(slot, box, values)
 
@@ -85,7 +86,7 @@ def _anchor_shares(anchors: Sequence[jax.Array]) -> Shares:
     (
       piece,
       blocks_lib.box_of(shard.index, x.shape),
-      wire.checksum(blocks_lib.as_bytes(np.asarray(shard.data))),
+      wire.checksum(as_bytes(np.asarray(shard.data))),
     )
     for piece, x in enumerate(anchors)
     for shard in x.addressable_shards

@@ -13,7 +13,7 @@ from ddiloco.live._run.eval_queue import Queue
 from ddiloco.live.children import Child, Journal, start_here
 from ddiloco.live.monitor import Monitor
 from ddiloco.live.supervisor import roles
-from ddiloco.report.formats import printable
+from ddiloco.report._terminal import printable
 from ddiloco.report.summary import REPORT
 from ddiloco.report.workdir import evaluated_rounds, read_evaluations
 from ddiloco.types import Exit

@@ -3,5 +3,5 @@
 It also owns the public modules `free_number`, `monitor`, `restore`, `watch` and
 `workdir`.
 
-Within its layer, it may import `_store` and `log`.
+Within its layer, it may import `_store`, `log` and `memory`.
 """

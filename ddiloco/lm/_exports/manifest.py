@@ -6,6 +6,7 @@ import pathlib
 from typing import Any
 
 from ddiloco.config import Config, ConfigError
+from ddiloco.engine._streaming.host_bytes import as_bytes
 from ddiloco.lm import weights
 from ddiloco.lm._tensors import boxes
 from ddiloco.lm.tokenizer import Tokenizer
@@ -40,5 +41,5 @@ def hash_tensor(tensors: boxes.Scanned, name: str) -> str:
   """The SHA-256 of a tensor's values as f32."""
   sha256 = hashlib.sha256()
   for block in tensors.scan(name):
-    sha256.update(boxes.as_bytes(block.astype("<f4", copy=False)))
+    sha256.update(as_bytes(block.astype("<f4", copy=False)))
   return sha256.hexdigest()

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from ddiloco.algo.fragments import Layout, Piece
+from ddiloco.engine._streaming.host_bytes import as_bytes
 from ddiloco.lm._tensors import boxes
 
 MakePieces = Callable[[Sequence[Piece]], Sequence[np.ndarray]]
@@ -53,9 +54,7 @@ class Spool(boxes.Tensors):
         self._register(Piece(i), (file, content.tell()))
         for piece in _cut_rows(i, tensor.shape):
           values = np.asarray(make([piece])[0], tensor.dtype)
-          content.write(
-            boxes.as_bytes(values.reshape(piece.shape(tensor.shape)))
-          )
+          content.write(as_bytes(values.reshape(piece.shape(tensor.shape))))
 
   def hash_fragments(self) -> str:
     """The run's `params_digest`: the SHA-256 of all fragments, in order."""

@@ -8,6 +8,8 @@ from typing import NamedTuple, Protocol
 
 import numpy as np
 
+from ddiloco.engine._streaming.host_bytes import as_bytes
+
 Shape = tuple[int, ...]
 Box = tuple[range, ...]  # a contiguous range along every axis
 Index = tuple[slice, ...]  # contiguous ranges; missing axes are whole
@@ -119,11 +121,6 @@ def split(box: Box) -> Iterator[Box]:
   """Cuts a box into blocks that follow each other in row-major order."""
   inner = (max(1, count_values(box[i + 1 :])) for i in range(len(box)))
   return tile(box, tuple(max(1, BLOCK_VALUES // size) for size in inner))
-
-
-def as_bytes(values: np.ndarray) -> memoryview:
-  """An array's bytes in row-major order; a view if it is contiguous."""
-  return np.ascontiguousarray(values).reshape(-1).view(np.uint8).data
 
 
 def read_box(descriptor: int, offset: int, spec: Spec, box: Box) -> np.ndarray:

@@ -15,6 +15,7 @@ import ml_dtypes
 import numpy as np
 
 from ddiloco.config import ConfigError
+from ddiloco.engine._streaming.host_bytes import as_bytes
 from ddiloco.lm._tensors import boxes
 
 _LENGTH_BYTES = 8
@@ -160,4 +161,4 @@ def write(file: pathlib.Path, tensors: boxes.Scanned, **metadata: str) -> None:
     content.write(encode_header(dict(specs), **metadata))
     for name, _ in specs:
       for block in tensors.scan(name):
-        content.write(boxes.as_bytes(block))
+        content.write(as_bytes(block))

@@ -4,11 +4,11 @@ import math
 from typing import Any
 
 from ddiloco.report import _status, charts
+from ddiloco.report._reading.genesis import get_first_round, has_arrays
 from ddiloco.report._windows.scope import Scope
 from ddiloco.report.charts import Figure
 from ddiloco.report.formats import count, duration, learner_count, percent
 from ddiloco.report.page import Section
-from ddiloco.report.run import get_first_round, has_arrays
 from ddiloco.types import SECOND_NS
 
 # The keys of summary.json whose values depend on the rounds that are covered.

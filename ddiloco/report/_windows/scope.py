@@ -9,6 +9,7 @@ from ddiloco.config import ConfigError
 from ddiloco.protocol.schedule import Schedule, make_schedule
 from ddiloco.report._reading import stored_tapes
 from ddiloco.report._reading.bounds import Window
+from ddiloco.report._reading.genesis import get_first_round
 from ddiloco.report._windows import whole as whole_lib
 from ddiloco.report._windows import window as window_lib
 from ddiloco.report._windows.excerpts import Excerpt
@@ -16,7 +17,6 @@ from ddiloco.report.accounting import Accounting, account
 from ddiloco.report.run import (
   Run,
   find_newest_round,
-  get_first_round,
   load_with,
   make_full_reader,
   read_start,

@@ -15,15 +15,10 @@ from ddiloco.protocol._tapes import totals as totals_lib
 from ddiloco.protocol._tapes.totals import Totals
 from ddiloco.protocol.rules import Rules
 from ddiloco.report._reading import stored_tapes
+from ddiloco.report._reading.genesis import has_arrays
 from ddiloco.report.accounting import Accounting, account
 from ddiloco.report.lives import LearnerLife, SyncerLife, SyncerRecords
-from ddiloco.report.run import (
-  Run,
-  find_newest_round,
-  has_arrays,
-  load_with,
-  read_lives,
-)
+from ddiloco.report.run import Run, find_newest_round, load_with, read_lives
 from ddiloco.report.tapes import Exchange, ReopenedTape, TapeReader
 from ddiloco.report.workdir import Process, Session
 from ddiloco.types import SECOND_NS

@@ -1,0 +1,28 @@
+"""Adapts the config of --config to the slices that --islands names."""
+
+from ddiloco.config import Config, ConfigError, from_dict
+from ddiloco.config._recipe import resolve
+
+from . import common
+
+
+def set_learner_keys(keys: dict[str, object]) -> None:
+  """Overrides keys of the group `learners`, which a config file may omit."""
+  with common.CONFIG.value.unlocked() as values:
+    values.update({"learners": keys})
+
+
+def with_recipe_for(learners: int, config: Config) -> Config:
+  """The config with the recipe's values for a plan, which it prints.
+
+  A plan has its own number of learners, and perhaps its own budget.
+  """
+  if config.recipe == "none" or common.CONFIG.value is None:
+    return config
+  values = resolve.reopened(config.with_keys("learners", count=learners))
+  try:
+    planned = from_dict(values)
+  except ConfigError:  # The planner says why these learners cannot work.
+    planned = config
+  common.print_recipe(planned)
+  return resolve.kept(config, planned)
