@@ -195,8 +195,7 @@ def _explained(error: Exception) -> str:
   if isinstance(error, LookupError | AttributeError):
     return (
       f"the config file lacks a key that the study sets: {error}\nCheck its "
-      "spelling. A file that starts from ddiloco.configs.get('quickstart') has "
-      "all keys."
+      "spelling."
     )
   values = dict(error.conflict) if isinstance(error, ConfigError) else {}
   if "inner.warmup" in values and "inner.decay" in values:

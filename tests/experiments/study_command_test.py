@@ -14,6 +14,7 @@ import pytest
 from ddiloco.config.schema import flatten
 from ddiloco.live.workdir import read_config
 from experiments import pages
+from experiments.study import config_of
 from tests.live import processes
 
 ROOT = pathlib.Path(__file__).parents[2]
@@ -76,8 +77,7 @@ BAD_FILES = {
   source(tuned='"b1"'): "must be an axis of the grid",
   source(config='"absent.py"'): "'absent.py' is neither a file nor a shipped",
   source(config='"broken.py"'): "broken.py.*NameError",
-  source(config='"partial.py"'): "lacks a key that the study sets",
-  source(grid='{"inner.b9": (1,)}'): "(?s)run 1.0: .*b9",
+  source(grid='{"inner.b9": (1,)}'): "(?s)run 1.0: .*lacks a key.*b9",
   source(grid='{"inner.b1": (0.5, 2)}'): "run 2.0: inner.b1 = 2.0, but",
   source(grid='{"x": {"a b": {}, "a_b": {}}}'): "kept in the folder a_b.0",
   source(keys='{"outer.name": "absent:make"}'): "there is no module absent",
@@ -106,10 +106,6 @@ def test_bad_input_is_explained_before_anything_is_written(tmp_path):
   write(tmp_path / "good.py", source())
   write(tmp_path / "timed.py", source(keys='{"seconds": 5}'))
   write(tmp_path / "broken.py", "def get_config():\n  return typo")
-  write(
-    tmp_path / "partial.py",
-    "import ml_collections\nget_config = lambda: ml_collections.ConfigDict()",
-  )
   expected = dict(BAD_COMMANDS)
   for i, (text, message) in enumerate(BAD_FILES.items()):
     write(tmp_path / f"bad{i}.py", text)
@@ -122,6 +118,14 @@ def test_bad_input_is_explained_before_anything_is_written(tmp_path):
   }
   assert not wrong
   assert not (tmp_path / "out").exists()
+
+
+def test_a_study_sets_keys_that_its_config_file_omits(tmp_path):
+  path = tmp_path / "partial.py"
+  write(path, "from ml_collections import ConfigDict as get_config")
+  given = "--config.inner.b1=0.6", "--config.stop.rounds=48"
+  config = config_of([f"--config={path}", *given])
+  assert (config.inner.b1, config.stop.rounds) == (0.6, 48)
 
 
 def test_a_study_does_not_start_twice_in_one_folder(tmp_path):

@@ -218,13 +218,14 @@ def test_three_loops_of_which_one_is_killed_and_started_again(tmp_path):
 
 INTERRUPTED = """
 import sys
-from ddiloco.live import _loop_ties, join
+from ddiloco.live import join
+from ddiloco.live._loop import ties
 from tests.live import own_loop
 
 def interrupt(*args):
   raise KeyboardInterrupt
 
-_loop_ties.are_equal = interrupt  # called once the learner's life has begun
+ties.are_equal = interrupt  # called once the learner's life has begun
 try:
   with join.join(sys.argv[1], own_loop.params(1.0), **own_loop.SETTINGS):
     print("entered")
