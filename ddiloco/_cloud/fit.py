@@ -33,7 +33,7 @@ def check_islands(config: Config, slices: Sequence[Slice]) -> str:
     if reason := resident.explain_misfit(arrays, hardware):
       raise ConfigError(reason)
     lines.append(
-      f"On {hardware}, resident arrays take {gib(arrays.total)} of a chip's "
-      f"{gib(hardware.generation.usable_bytes)}."
+      f"On {hardware}, resident arrays take {gib(arrays.total)} of the "
+      f"{gib(hardware.generation.usable_bytes)} on a chip."
     )
   return "\n".join([*lines, "ddiloco compile also counts the temporaries."])

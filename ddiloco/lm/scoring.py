@@ -123,7 +123,8 @@ class Scorer:
     self._program = program
     self.take(params)
     num_ids = len(self.tokenizer.token_bytes)
-    where = readable(jax.tree.leaves(self._params)[0].sharding)
+    leaves = jax.tree.leaves(self._params)
+    where = readable(leaves[0].sharding) if leaves else None
     self._score, self._draw = (
       jax.jit(functools.partial(f, program, num_ids), out_shardings=where)
       for f in (score_rows, draw_tokens)
