@@ -2,7 +2,7 @@
 
 A block holds whole matrices, for the spectral step. Its values then take the
 outer step in chunks, which are small enough to stay in a processor's cache.
-Cuts fall between a codec's blocks, so they change no bit of any result. They
+Cuts fall between a codec's blocks, so they do not change the encoding. They
 depend on shapes alone, and a small fragment is one block of one chunk.
 """
 
@@ -33,7 +33,7 @@ class Span(NamedTuple):
 
   tensor: int
   start: int
-  shape: Shape  # the tensor's own, if these are all its values
+  shape: Shape
 
   @property
   def size(self) -> int:
@@ -99,9 +99,13 @@ def divide(
       groups.append([whole])
     else:
       groups[-1].append(whole)
+  # XLA's rounding can depend on a tensor's shape. Stored runs took the outer
+  # step of a large fragment on flat arrays, also for its small tensors.
+  flatten = unit and sum(map(math.prod, shapes)) >= CHUNK_VALUES
   for spans in map(tuple, filter(None, groups)):
+    flat = tuple(Span(x.tensor, 0, (x.size,)) for x in spans)
     left = (None if x.tensor in ahead else matrices[x.tensor] for x in spans)
-    blocks.append(Block(spans, tuple(left), (spans,)))
+    blocks.append(Block(spans, tuple(left), (flat if flatten else spans,)))
   return Partition(ahead, tuple(blocks))
 
 

@@ -27,7 +27,9 @@ from tests.sim import small
 
 HERE = "tests.engine.syncer.syncer_arrays_test"
 # Blocks that cross rows; a padded last block, in a tensor that is averaged.
-SHAPES = {"a": (4, 16, 7), "embed": (151,)}
+# JAX 0.12 rounds a + b * c differently in rows of 7 than in a flat array, so
+# that width has a test of its own.
+SHAPES = {"a": (4, 16, 9), "embed": (151,)}
 
 
 def normal(seed, shapes):
@@ -130,6 +132,20 @@ def test_blocks_give_the_bits_of_a_whole_fragment(groups, monkeypatch):
   blocks = make_arrays(**groups)[0]._rounds[0]._partition.blocks
   assert (len(blocks) == 1) == ("rounding" in groups["codec"])
   assert history(groups) == expected
+
+
+def test_a_large_fragments_bits_do_not_depend_on_its_shapes(monkeypatch):
+  def play(shape):
+    arrays, leaves = make_arrays(
+      {"a": shape, "b": (1024,)},
+      codec={"up": "f32", "down": "int4"},
+      outer={"momentum": 0.0},
+    )
+    arrays.initialise(leaves)
+    return arrays.pack(play_round(arrays, 1, updates_for(arrays)[:1]))
+
+  cut_finely(monkeypatch, 512)
+  assert play((4, 16, 7)) == play((448,))
 
 
 # --- Compiling ----------------------------------------------------------------
