@@ -52,7 +52,9 @@ def replay(run, *flags):
   "number, keyed, store",
   [*CASES, pytest.param(WIRE_FORMAT, True, "file", marks=soak)],
 )
-def test_commands_that_read_find_the_whole_run(number, keyed, store, tmp_path):
+def test_commands_that_read_find_the_whole_run(
+  number, keyed, store, tmp_path, monkeypatch
+):
   run = runs.unpack(number, tmp_path, keyed=keyed, store=store)
   expected, workdir = runs.EXPECTED[number], run.workdir
   before = run.objects(), (workdir / "config.json").read_bytes()
@@ -80,6 +82,10 @@ def test_commands_that_read_find_the_whole_run(number, keyed, store, tmp_path):
   for tokens in expected["snapshot_tokens"].values():
     assert f"{tokens:,}" in table
 
+  if number >= 10:
+    # Without the tests' compiler flags, a replay must have the run's own bits,
+    # unless the processor or the libraries differ.
+    monkeypatch.setenv("XLA_FLAGS", "")
   told, said = replay(run)
   assert (told["commits"], told["records"]) == (60, expected["records"])
   assert told["decided_again"] == (number != 4)
