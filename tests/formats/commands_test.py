@@ -34,6 +34,15 @@ def last_evaluation(workdir):
   return json.loads((workdir / "eval.jsonl").read_text().splitlines()[-1])
 
 
+def use_the_runs_compiler_flags(number, monkeypatch):
+  """Makes replays exact, unless the processor or the libraries differ.
+
+  The runs of earlier formats keep the tests' flags, to be compared by distance.
+  """
+  if number >= 10:
+    monkeypatch.setenv("XLA_FLAGS", "")
+
+
 def replay(run, *flags):
   result = done("replay", *run.flags, *flags)
   told = json.loads(result.out)
@@ -82,10 +91,7 @@ def test_commands_that_read_find_the_whole_run(
   for tokens in expected["snapshot_tokens"].values():
     assert f"{tokens:,}" in table
 
-  if number >= 10:
-    # Without the tests' compiler flags, a replay must have the run's own bits,
-    # unless the processor or the libraries differ.
-    monkeypatch.setenv("XLA_FLAGS", "")
+  use_the_runs_compiler_flags(number, monkeypatch)
   told, said = replay(run)
   assert (told["commits"], told["records"]) == (60, expected["records"])
   assert told["decided_again"] == (number != 4)
@@ -98,8 +104,9 @@ def test_commands_that_read_find_the_whole_run(
 @soak
 @pytest.mark.parametrize("number, keyed, store", CASES)
 def test_a_resumed_run_keeps_its_state_and_history(
-  number, keyed, store, tmp_path
+  number, keyed, store, tmp_path, monkeypatch
 ):
+  use_the_runs_compiler_flags(number, monkeypatch)
   run = runs.unpack(number, tmp_path, keyed=keyed, store=store)
   last = messages.decode(Commit, run.open().get(keys.commit(60)).value)
   flags = (*runs.EXPECTED[number].get("flags", ()), "--config.stop.rounds=70")
