@@ -110,6 +110,9 @@ def test_a_resumed_run_keeps_its_state_and_history(
   run = runs.unpack(number, tmp_path, keyed=keyed, store=store)
   last = messages.decode(Commit, run.open().get(keys.commit(60)).value)
   flags = (*runs.EXPECTED[number].get("flags", ()), "--config.stop.rounds=70")
+  # At full speed, the learners starve an emulated store of CPU time and take
+  # thousands of steps in ten rounds, over which rounding differences grow.
+  flags += ("--config.learners.slowdown=(24.0,)",)
   if number != 4:  # It has encoded steps, and goes on as a large model.
     flags += ("--config.syncer.large=on",)
   assert "70 rounds" in done("local", *run.flags, *QUICKSTART, *flags).out
