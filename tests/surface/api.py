@@ -32,7 +32,7 @@ def read(root: pathlib.Path) -> Api:
 
 
 def breaks(
-  released: Api, root: pathlib.Path, *, tuple_lengths: bool = True
+  released: Api, root: pathlib.Path, *, tuple_lengths: bool = False
 ) -> Iterator[str]:
   """Names what the source tree at `root` no longer offers of a release.
 

@@ -19,7 +19,9 @@ def breaks(folder, old, new):
       path = folder / side / "ddiloco" / f"{name}.py"
       path.parent.mkdir(parents=True, exist_ok=True)
       path.write_text(source)
-  return list(api.breaks(api.read(folder / "old"), folder / "new"))
+  return list(
+    api.breaks(api.read(folder / "old"), folder / "new", tuple_lengths=True)
+  )
 
 
 @pytest.mark.parametrize(
