@@ -5,6 +5,10 @@ and the paper's method, and with eight such learners that lose slices at the
 failure rate of a cluster of 1.2 M chips. Each model is then fine-tuned with the
 same data-parallel settings, to complete sentences from speeches that it has not
 seen. All columns of the table describe the fine-tuning run.
+
+Fine-tuning does not close the gap that [pretraining leaves](paper_failures.md)
+at this size: the learners' models end 7 to 8% behind. The failures add nothing
+to that.
 """
 
 from ..study import Study, loss_over

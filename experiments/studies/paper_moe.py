@@ -3,6 +3,9 @@
 The model has eight experts, of which each token uses two, and one shared
 expert. Eight learners use the paper's method. In the last run, they lose slices
 at the failure rate of a cluster of 1.2 M chips.
+
+The learners end 6.6% behind data-parallel training, which is no more than [with
+a dense model](paper_failures.md). The failures do not raise their loss.
 """
 
 from ..study import Study, loss_over

@@ -4,6 +4,9 @@ A model of 0.1 M parameters trains on 2.5, 10 and 40 tokens per parameter, alone
 or as four learners with the paper's method. Each bound is half of the one
 before. The paper's runs have 13 to 650 tokens per parameter, and its gap is
 gone from 130 on.
+
+The gap shrinks from 6.4% to 2.4%, but is still there at 40 tokens per
+parameter.
 """
 
 from ..study import loss_over
