@@ -292,8 +292,17 @@ def fragment_codec(
 ) -> Codec:
   """Applies a coder to every tensor of a fragment, with error feedback."""
   spec_of = functools.cache(coder.spec)
+
+  def encode_tensor(x: jax.Array, key: jax.Array | None) -> Part:
+    part = coder.encode(x, key)
+    if not feedback or coder.needs_shape:  # A user's codec keeps its rounding.
+      return part
+    # Without the barrier, XLA's CPU compiler encodes every value again for the
+    # residual, in a loop that it cannot vectorize. JAX 0.10 does so regardless.
+    return jax.lax.optimization_barrier(part)
+
   # Traced once for each shape, not once for each tensor of every fragment.
-  encode_one = jax.jit(coder.encode, inline=True)
+  encode_one = jax.jit(encode_tensor, inline=True)
   decode_one = jax.jit(coder.decode, static_argnums=1, inline=True)
 
   def payload_spec(shapes: Shapes) -> tuple[Specs, ...]:
