@@ -17,8 +17,7 @@ otherwise. The clusters differ as follows:
 - Learners of different speeds take 1, 1.3, 1.7 and 2.5 times as long for a
   step.
 
-The bounds were recorded together with the results, so rely on the measured
-values.
+The bounds were chosen with the results known, so rely on the measured values.
 """
 
 from ..study import Claim, Study
