@@ -5,6 +5,11 @@
 The fragment has 17 M parameters. Updates are int4 and are merged by RDA. As in
 the syncer, the allocator keeps freed memory for reuse. Each figure is the
 median of seven repetitions.
+
+The targets were set on an AMD EPYC that copies memory at 11 GB/s. The published
+figures are with JAX 0.10, whose compiler encodes every value a second time for
+the error feedback. With JAX 0.12 it does not, and a learner's encoder is more
+than twice as fast.
 """
 
 import pathlib
@@ -91,6 +96,7 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
 
   data, store = codecs.to_bytes(tensors), TensorStoreExchange(str(folder))
   store.put("object", data)
+  (folder / "plain").write_bytes(data)  # The store keeps its object in parts.
   key = RunKey(bytes(32), "zeros")
   titles = {
     "MAC of a run key": "message authentication code, GB/s",
@@ -98,7 +104,7 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
   }
   for name, job, at_least, before in (
     ("read of 64 MiB from a file store", lambda: store.get("object"), 2, 0.69),
-    ("a plain read of that file", (folder / "object").read_bytes, None, 5.4),
+    ("a plain read of that file", (folder / "plain").read_bytes, None, 5.4),
     ("checksum", lambda: wire.checksum(data), None, 1.15),
     ("MAC of a run key", lambda: key.mac(b"", data), None, None),
     ("a plain copy", np.asarray(eight.tensor).copy, None, 11),

@@ -12,13 +12,12 @@ before it calls `island.step`, which shows what the overlap is worth.
 The model has 0.1 M parameters and the default sync settings, so nearly every
 step sends an update and applies a commit. The step spends its time in a chain
 of dependent square roots. Matrix products would be too noisy: on a shared core,
-their time changes by half from one second to the next. These figures are from
-two cores of a Xeon at 2.6 GHz, which also run the syncer.
+their time changes by half from one second to the next.
 
-The target is missed. In a profile, `island.step` itself takes 1.9 ms, or 3% of
-a step. For the rest of the overhead, the loop waits for its previous step,
-which shares the two cores with the exchange's threads and the syncer. A step on
-an accelerator would not share them, but that has not been measured.
+The target is missed. Besides the work of `island.step`, the loop waits for its
+previous step, which shares the cores with the exchange's threads and the
+syncer. A step on an accelerator would not share them, but that has not been
+measured.
 """
 
 import functools

@@ -3,12 +3,21 @@
   pip install '.[peers]'  # with Python 3.12 or newer
   python -m experiments.perf.peers [--output=peers.json]
 
-Three learners train 0.5 M parameters in 8 fragments, with H = 24. Every step is
-padded to 0.2 s, so that the speed of JAX and PyTorch does not matter. Leases
-last 3 s. ddiloco and gradientmail poll an S3 emulator (moto) ten times a
-second. The benchmark observes three periods of 19 s: without faults, after
-killing a learner, and after killing the syncer just after it has renewed its
-lease.
+Three learners synchronize 0.5 M or 52 M parameters in 8 fragments, with H = 24
+and an outer step without momentum. ddiloco has the defaults of `ddiloco.join`.
+It and gradientmail poll an S3 emulator (moto) ten times a second. A step only
+adds noise to a sixteenth of the parameters and then sleeps, so that the speed
+of JAX and PyTorch does not matter.
+
+- With the small model, a step lasts 0.2 s and a lease 3 s. The benchmark
+  observes three periods of 19 s: without faults, after killing a learner, and
+  after killing the syncer just after it has renewed its lease.
+- With the large model, a step lasts 2 s and a lease 30 s, so that two cores can
+  keep up. The benchmark observes 96 s without faults.
+
+A pause lasts until the next step's parameters are ready. CPU time is that of
+all learners, syncers, standbys and coordinators, with their steps but without
+the store. It is divided by the parameters that all learners synchronize.
 
 Not all figures are comparable:
 
@@ -19,13 +28,19 @@ Not all figures are comparable:
   loopback interface.
 - With drjax, all learners are one process, which sends nothing and fails as a
   whole. It merges the whole model once in 24 steps.
-- Step counts are accurate to one step, so a loss of -1 steps means none.
+- Step counts are accurate to two steps, so a negative loss means none.
 
-ddiloco sees a commit one step later than gradientmail. It sends an update or
-applies a commit in two of every three steps. gradientmail synchronizes less
-often, so more of its steps have no such work, and its median pause is shorter
-in every run. Which of the two is better in the 99th percentile, and per sync,
-varies between runs.
+The published figures are from one run, with JAX 0.12:
+
+- ddiloco needs less CPU time than gradientmail, but more than torchft, which
+  compresses nothing and sends ten times the bytes. With the large model, its
+  learners use most of that time, above all to encode their updates.
+- Its pause is the shortest with the large model, but that figure favours it.
+  JAX encodes asynchronously while the next step sleeps, whereas on an
+  accelerator the encoding would delay that step.
+- gradientmail completes fewer than the 8 syncs that are due in 24 steps, which
+  raises its costs per sync. With the large model, drjax's figures rest on a
+  single sync.
 """
 
 import collections
@@ -44,18 +59,24 @@ import numpy as np
 
 from ddiloco.chaos import proxy, s3
 from experiments.perf import peer_loops as loops
-from experiments.perf.targets import Label, Table, command
+from experiments.perf.targets import Label, Table, Target, command
 
 _PACKAGES = "ddiloco", "gradientmail", "torchft-nightly", "drjax"
-_STRETCH_S = 4 * loops.INTERVAL * loops.STEP_S
-_START_S = 120
+_FAULT_TOLERANT = "gradientmail", "torchft-nightly"
+_START_S = 300
+_PAUSE, _CPU = "held for each sync, ms", "CPU per synced parameter, ns"
 
 
 class Run(contextlib.ExitStack):
   """The processes of one system, which end with the block."""
 
-  def __init__(self, system: str, folder: pathlib.Path):
+  def __init__(
+    self, system: str, folder: pathlib.Path, case: loops.Case = loops.SMALL
+  ):
     super().__init__()
+    self.case = case
+    self.stretch_s = case.intervals * loops.INTERVAL * case.step_s
+    self._processes: list[subprocess.Popen] = []
     self._system, self._folder = system, folder
     self._bodies = collections.Counter()
     self.learners: list[subprocess.Popen] = []
@@ -63,13 +84,13 @@ class Run(contextlib.ExitStack):
 
   def start(self) -> None:
     """Starts them, and returns once all learners have seen commits."""
-    self._folder.mkdir()
+    self._folder.mkdir(parents=True)
     if self._system == "drjax":
       self.learners = [self._loop(0)]
     elif self._system == "torchft":
       from torchft.coordination import LighthouseServer
 
-      dead_ms = round(1e3 * loops.DEAD_S)
+      dead_ms = round(1e3 * self.case.lease_s)
       lighthouse = LighthouseServer("[::]:0", 2, dead_ms, 10, dead_ms)
       self.callback(lighthouse.shutdown)
       self._start_learners(lighthouse.address())
@@ -77,7 +98,7 @@ class Run(contextlib.ExitStack):
       self._start_on_a_store()
     for m in range(len(self.learners)):
       self._await(lambda m=m: len(set(self.steps(m)[2])) > 3)
-    time.sleep(_STRETCH_S / 2)  # every fragment has had its turn
+    time.sleep(self.stretch_s / 2)  # every fragment has had its turn
 
   def _start_on_a_store(self) -> None:
     server = self.enter_context(contextlib.closing(s3.Server()))
@@ -94,8 +115,9 @@ class Run(contextlib.ExitStack):
     url = server.url(bucket, port=self._to_syncers.port)
     where = f"--workdir={self._folder}/0", f"--exchange={url}"
     self.syncer = self._python("syncer", "launch.syncer", *where)
-    self._await(lambda: self.steps(0).size)
-    self._python("standby", "launch.syncer", "--standby", *where)
+    if self.case.has_faults:
+      self._await(lambda: self.steps(0).size)
+      self._python("standby", "launch.syncer", "--standby", *where)
 
   def _start_learners(self, *where: Any) -> None:
     self.learners = [self._loop(m, *where) for m in range(loops.LEARNERS)]
@@ -106,11 +128,13 @@ class Run(contextlib.ExitStack):
   def _python(self, name: Any, *arguments: Any) -> subprocess.Popen:
     out = self.enter_context(open(self._folder / f"{name}.txt", "w"))
     threads = os.environ | {"OMP_NUM_THREADS": "1", "PJRT_NPROC": "1"}
+    threads[loops.CASE_VARIABLE] = self.case.name
     line = [sys.executable, "-m", *map(str, arguments)]
     process = self.enter_context(
       subprocess.Popen(line, stdout=out, env=threads)
     )
     self.callback(process.kill)
+    self._processes.append(process)
     return process
 
   def _await(self, condition: Callable[[], Any]) -> None:
@@ -131,6 +155,16 @@ class Run(contextlib.ExitStack):
       return np.array([self._bodies["up"], self._bodies["down"]])
     devices = pathlib.Path("/proc/net/dev").read_text()
     return np.full(2, int(devices.split("lo:")[1].split()[0]))
+
+  def _measure_cpu_s(self) -> float:
+    """The CPU time so far of all of the system's processes, without a store."""
+    ticks = 0
+    for process in self._processes:
+      stat = pathlib.Path(f"/proc/{process.pid}/stat").read_text()
+      user, system = stat.rpartition(")")[2].split()[11:13]
+      ticks += int(user) + int(system)
+    lighthouse_s = time.process_time() if self._system == "torchft" else 0
+    return ticks / os.sysconf("SC_CLK_TCK") + lighthouse_s
 
   def steps(self, learner: int, since_s: float = 0.0) -> np.ndarray:
     """What a learner has printed, [3, steps]."""
@@ -158,14 +192,14 @@ class Run(contextlib.ExitStack):
       if victim.poll() is not None:
         sys.exit(f"error: a process of {self._system} has ended by itself")
       victim.kill()  # not waited for, or our standby would know at once
-    time.sleep(_STRETCH_S)
+    time.sleep(self.stretch_s)
     return self.steps(0, begun_s)
 
 
-def _longest_gap_s(steps: np.ndarray) -> float:
+def _longest_gap_s(run: Run, steps: np.ndarray) -> float:
   """The longest time without a commit, in a stretch that has just ended."""
   end_s, seen_s = time.monotonic(), steps[1, 1:][np.diff(steps[2]) > 0]
-  return np.diff([end_s - _STRETCH_S, *seen_s, end_s]).max()
+  return np.diff([end_s - run.stretch_s, *seen_s, end_s]).max()
 
 
 # The titles of the keys that `observe` returns.
@@ -191,49 +225,69 @@ _TITLES = {
 
 def observe(run: Run) -> dict[str, Any]:
   """What a system shows when all is calm, and after each death."""
-  before, calm = run.traffic(), run.stretch()
+  before, cpu_s, calm = run.traffic(), run._measure_cpu_s(), run.stretch()
+  cpu_s = run._measure_cpu_s() - cpu_s
   held_ms, count = 1e3 * (calm[0, 1:] - calm[1, :-1]), calm.shape[1]
   syncs = np.count_nonzero(np.diff(calm[2]))
+  fragments = loops.LAYERS if len(run.learners) == 1 else 1  # in a sync
+  values = syncs * fragments * loops.LEARNERS * run.case.width**2
   speed = loops.LEARNERS * loops.TOKENS / np.diff(calm[0]).mean()
   column = {
     "tokens/s of all": speed,
     "syncs in an interval": syncs * loops.INTERVAL / count,
     "held between steps, median, ms": np.median(held_ms),
     "held, 99th percentile, ms": np.percentile(held_ms, 99),
-    "held for each sync, ms": held_ms.sum() / syncs,
-    "longest time without a commit, s": _longest_gap_s(calm),
+    _PAUSE: held_ms.sum() / syncs,
+    _CPU: 1e9 * cpu_s / values,
+    "longest time without a commit, s": _longest_gap_s(run, calm),
   }
   if len(run.learners) > 1:
-    values = syncs * loops.LEARNERS * loops.WIDTH**2
     up, down = 8 * (run.traffic() - before) / values
     column |= {"bits up, a synced value": up, "bits down": down}
+  if len(run.learners) > 1 and run.case.has_faults:
     steps = run.stretch(run.learners[-1])
     column["a learner dies: steps that another loses"] = count - steps.shape[1]
-    column["a learner dies: no commit for, s"] = _longest_gap_s(steps)
-  if run.syncer:
+    column["a learner dies: no commit for, s"] = _longest_gap_s(run, steps)
+  if run.syncer and run.case.has_faults:
     run.await_renewal()
     steps = run.stretch(run.syncer)
-    column["the syncer dies: no commit for, s"] = _longest_gap_s(steps)
+    column["the syncer dies: no commit for, s"] = _longest_gap_s(run, steps)
   return column
 
 
-def measure(folder: pathlib.Path) -> Iterator[Table]:
-  """One table, with a column for each system."""
+def _compare(
+  case: loops.Case, columns: dict[str, dict[str, Any]]
+) -> Iterator[Target]:
+  """ddiloco's costs, as multiples of the lowest of a fault-tolerant peer."""
+  for what, name in (_PAUSE, "pause per sync"), (_CPU, "CPU time"):
+    lowest = min(columns[peer][what] for peer in _FAULT_TOLERANT)
+    yield Target(
+      f"{case.name}: {name}, relative to the best fault-tolerant peer",
+      columns["ddiloco"][what] / lowest,
+      at_most=1,
+    )
+
+
+def measure(folder: pathlib.Path) -> Iterator[Target | Table]:
+  """A table for each case, with a column for each system."""
   try:
     names = [f"{x} {importlib.metadata.version(x)}" for x in _PACKAGES]
   except importlib.metadata.PackageNotFoundError as error:
     sys.exit(f"error: {error}. With Python 3.12+: pip install '.[peers]'")
-  columns = []
-  for package in _PACKAGES:
-    with Run(package.partition("-")[0], folder / package) as run:
-      run.start()
-      columns.append(observe(run))
-    print(package, "is measured", file=sys.stderr)
-  rows = [
-    [Label(what, _TITLES.get(what, what)), *(x.get(what) for x in columns)]
-    for what in columns[0]
-  ]
-  yield [["", *names], *rows]
+  for case in loops.CASES.values():
+    columns = {}
+    for package in _PACKAGES:
+      place = folder / str(case.width) / package
+      with Run(package.partition("-")[0], place, case) as run:
+        run.start()
+        columns[package] = observe(run)
+      print(f"{package} is measured with {case.name}", file=sys.stderr)
+    rows = [
+      [Label(x, _TITLES.get(x, x)), *(y.get(x) for y in columns.values())]
+      for x in columns["ddiloco"]
+    ]
+    yield [[case.name, *names], *rows]
+    yield from _compare(case, columns)
 
 
 if __name__ == "__main__":

@@ -7,7 +7,8 @@ step. Figures are medians of five runs of 1,000 rounds on one core. `ddiloco
 swarm` uses more cores by running a different seed on each.
 
 The target is twice the speed of release 0.1.0. The benchmark takes that release
-from the git history, and times it alternately with the current code.
+from the git history, and times it alternately with the current code. The target
+is missed: the simulator is no faster than that release.
 """
 
 import pathlib

@@ -3,6 +3,7 @@
 import ast
 import json
 import pathlib
+import platform
 import re
 import statistics
 import tempfile
@@ -13,6 +14,7 @@ from typing import Any, NamedTuple, Self
 from absl import app, flags
 
 from ddiloco.engine.version import code_version
+from ddiloco.live.workdir import cores
 from experiments.pages import table
 
 OUTPUT = flags.DEFINE_string("output", "", "File for the results, as JSON.")
@@ -130,12 +132,22 @@ def page() -> str:
     about = ast.get_docstring(ast.parse(source))
     about = re.sub(r"\n  (?=python |pip )", "\n    ", about)
     results = json.loads(path.read_text("utf-8"))
+    where = f" on {results['machine']}" if "machine" in results else ""
     version = (
-      f"Measured with version `{results['code_version']}` "
+      f"Measured with version `{results['code_version']}`{where} "
       f"([raw results](results/{path.name}))."
     )
     parts.append(f"## {path.stem}\n\n{about}\n\n{text(results)}\n{version}\n")
   return "\n".join(parts)
+
+
+def _describe_machine() -> str:
+  """The number and the model of this process's processors."""
+  info = pathlib.Path("/proc/cpuinfo")
+  text = info.read_text() if info.exists() else ""
+  found = re.search(r"^model name\s*: (.+)$", text, re.MULTILINE)
+  model = found[1] if found else platform.machine()
+  return f"{cores()} logical CPUs of {model}"
 
 
 def command(name: str, measure: Measure) -> None:
@@ -146,7 +158,8 @@ def command(name: str, measure: Measure) -> None:
       raise app.UsageError("give --output=FILE, in an existing folder")
     with tempfile.TemporaryDirectory() as folder:
       measured = list(measure(pathlib.Path(folder)))
-    results = {"code_version": code_version(), **_collect(measured)}
+    results = {"code_version": code_version(), "machine": _describe_machine()}
+    results |= _collect(measured)
     print(text(results))
     written = json.dumps(results, indent=1) + "\n"
     if OUTPUT.value:
