@@ -146,5 +146,5 @@ def test_a_page_marks_a_claim_that_changed_after_its_run(
 
 
 def test_bounds_that_came_with_their_results_are_marked():
-  for name, count in ("participation", 10), ("longer", 1), ("compression", 0):
+  for name, count in ("open_questions", 4), ("longer", 1), ("compression", 0):
     assert pages.page(name, pages.published(name)).count(pages._LATE) == count

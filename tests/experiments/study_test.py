@@ -177,7 +177,7 @@ def test_claims_are_worded_from_their_labels_unless_they_have_a_text():
 
 def test_old_results_have_no_published_page_but_keep_their_commands(tmp_path):
   text = "".join(x.read_text("utf-8") for x in pages.RESULTS.glob("*.md"))
-  assert "`ddiloco study tuning`" in text
+  assert "`ddiloco study heterogeneity`" in text
   for name in "gap", "tuning", "compression", "scavenging":
     assert name in STUDIES and f"({name}.md" not in text
     assert not (pages.RESULTS / f"{name}.md").exists()
