@@ -258,7 +258,7 @@ def observe(run: Run) -> dict[str, Any]:
 def _compare(
   case: loops.Case, columns: dict[str, dict[str, Any]]
 ) -> Iterator[Target]:
-  """ddiloco's costs, as multiples of the lowest of a fault-tolerant peer."""
+  """Our costs, as multiples of the lowest of a fault-tolerant peer."""
   for what, name in (_PAUSE, "pause per sync"), (_CPU, "CPU time"):
     lowest = min(columns[peer][what] for peer in _FAULT_TOLERANT)
     yield Target(
