@@ -36,7 +36,6 @@ LARGE = Case("52 M parameters", 2560, 2.0, 30.0, 2, has_faults=False)
 CASES = {case.name: case for case in (SMALL, LARGE)}
 CASE_VARIABLE = "PEER_LOOPS_CASE"  # names the case of a loop's process
 _CASE = CASES[os.environ.get(CASE_VARIABLE, SMALL.name)]
-_LEASE_S = _CASE.lease_s
 _BLOCKS = 16  # A step changes one block of each matrix's rows.
 _ROWS = _CASE.width // _BLOCKS
 
@@ -118,14 +117,14 @@ def ddiloco(learner: int, endpoint: str, bucket: str, workdir: str) -> None:
     workdir=f"{workdir}/{learner}",
     syncer=False,
     sync={"interval_steps": INTERVAL, "num_fragments": LAYERS},
-    live={"poll_min_s": POLL_S, "poll_max_s": POLL_S, "lease_s": _LEASE_S},
+    live={"poll_min_s": POLL_S, "poll_max_s": POLL_S, "lease_s": _CASE.lease_s},
   ) as island:
     params = island.params
     for i in itertools.count():
       begun_s = time.monotonic()
       params = jax.block_until_ready(step(params, noise, i))
       _computed(begun_s, island.tokens)
-      # Work that is left on the device would delay the next step.
+      # The pause includes applying a commit, but not encoding an update.
       params = jax.block_until_ready(island.step(params, TOKENS))
 
 
@@ -144,8 +143,8 @@ def gradientmail(learner: int, endpoint: str, bucket: str, *_: str) -> None:
     mailbox=gm.S3Mailbox(bucket, "run", endpoint_url=endpoint),
     role="syncer" if learner == SYNCER else "both",
     poll_interval=POLL_S,
-    lease_every=_LEASE_S / 2,
-    lease_timeout=_LEASE_S,
+    lease_every=_CASE.lease_s / 2,
+    lease_timeout=_CASE.lease_s,
     callbacks=[lambda event: events.append(type(event).__name__)],
   )
   session.run(step, itertools.count())
@@ -160,7 +159,7 @@ def torchft(learner: int, lighthouse: str, *_: str) -> None:
   model, inner, step = _torch_model(learner, lambda: manager.current_step())
   store = torch.distributed.TCPStore("localhost", 0, is_master=True)
   manager = torchft.Manager(
-    torchft.ProcessGroupGloo(datetime.timedelta(seconds=_LEASE_S)),
+    torchft.ProcessGroupGloo(datetime.timedelta(seconds=_CASE.lease_s)),
     model.load_state_dict,
     model.state_dict,
     min_replica_size=1,

@@ -28,7 +28,8 @@ Not all figures are comparable:
   loopback interface.
 - With drjax, all learners are one process, which sends nothing and fails as a
   whole. It merges the whole model once in 24 steps.
-- Step counts are accurate to two steps, so a negative loss means none.
+- Lost steps are the difference between two periods. A negative number means
+  that the period without faults had fewer steps.
 
 The published figures are from one run, with JAX 0.12:
 
