@@ -25,7 +25,14 @@ from ddiloco.engine.version import code_version
 from ddiloco.protocol._health import admission
 from ddiloco.protocol.invariants import InvariantError
 from ddiloco.protocol.syncer_types import AnswerChecked
-from ddiloco.sim._swarm import bounds, damage, goals, hangs, restoring
+from ddiloco.sim._swarm import (
+  bounds,
+  close_rule,
+  damage,
+  goals,
+  hangs,
+  restoring,
+)
 from ddiloco.sim._swarm.features import Features
 from ddiloco.sim._swarm.stand_ins import SwarmCompute
 from ddiloco.sim._swarm.steering import Operator
@@ -136,6 +143,8 @@ class _Run:
     if world.ended:
       self._expect(goals.make_exit_goals(world), while_training=False)
     world.audit.finish(world.lives)
+    if world.config.sync.close_rule == close_rule.NAME:
+      self._effects["close_rule"] += close_rule.check_states(world.commits)
 
   def effects(self) -> dict[str, int]:
     """Every kind of trouble and every feature that took effect; how often."""

@@ -11,6 +11,7 @@ from typing import Any
 from ddiloco.config import Config, seconds_to_ns
 from ddiloco.engine._run.sizes import BYTES_PER_GIGABIT, Sizes
 from ddiloco.protocol.faults import Fault
+from ddiloco.sim._swarm import close_rule
 from ddiloco.sim._swarm.stand_ins import METRICS
 from ddiloco.sim._swarm.steering import KINDS, NEW_INTERVAL
 from ddiloco.sim._swarm.wrong_numbers import GARBAGE_FACTOR, Defect
@@ -27,6 +28,7 @@ SHARES = {
   "wrong_numbers": 0.15,
   "steering": 0.2,
   "new_interval": 0.06,
+  "close_rule": 0.06,
   "data_order": 0.2,
   "calm_raise": 0.08,
   "lost_object": 0.08,
@@ -84,6 +86,9 @@ def vary_config(seed: int, values: dict[str, Any]) -> None:
     values["live"]["lease_s"] = max(10 * values["sim"]["step_s"], 1.0)
   if choose(seed, "everybody") and _is_paced(values):
     values["sync"]["quorum_min"] = -1
+  if choose(seed, "close_rule"):
+    values["sync"]["close_rule"] = close_rule.NAME
+    values["options"] = {"seed": seed}
   if choose(seed, "wrong_numbers") or choose(seed, "calm_raise"):
     del values["sync"]["outlier_factor"]  # The default turns the guard on.
   if (chosen := choose(seed, "restore")) and not has_full_link(seed, values):

@@ -3,6 +3,7 @@
 import pytest
 
 from ddiloco.engine._run.model_size import is_large
+from ddiloco.protocol._close_rule import asking
 from ddiloco.sim import swarm
 from ddiloco.sim._swarm import features
 from ddiloco.sim._swarm.steering import KINDS
@@ -19,6 +20,7 @@ EFFECTS = {
   ("wrong_numbers",): {"wrong_numbers", "exclusion", "readmit"},
   ("steering", "data_order"): {*KINDS, "data_order"},
   ("new_interval",): {"new_interval"},
+  ("close_rule",): {"close_rule"},
   ("calm_raise",): {"raise_rate"},
   ("lost_object",): {"lost_object"},
   ("stuck",): {"stuck_syncer", "stuck_process"},
@@ -63,3 +65,10 @@ def test_a_long_outage_lasts_many_intervals_and_is_not_cut_short(monkeypatch):
   interval_s = config.sync.interval_steps * config.sim.step_s
   assert outage.for_ns / 1e9 >= 7.99 * interval_s
   assert outage.at_ns + outage.for_ns <= plan.horizon_ns
+
+
+def test_a_syncer_that_forgets_the_close_rules_state_is_found(monkeypatch):
+  draw_only(monkeypatch, "close_rule", "standbys")
+  monkeypatch.setattr(asking, "get_own_state", lambda *_: "")
+  violations = (swarm.run_seed(seed).violation for seed in range(SEEDS))
+  assert "the close rule's state in commit" in next(filter(None, violations))
