@@ -4,6 +4,10 @@ Each rule is compared at its own best outer learning rate. "RDA" averages the
 embeddings, as the paper and the defaults do. The runs with 8 and 16 learners
 use the paper's method. Those with 4 learners use the defaults, and both rules
 then have the recipe's spectral step and momentum.
+
+RDA is ahead by 0.3 to 0.9% in all three settings, but each difference is within
+the noise. The plain average needs an outer learning rate that is 1.4 to 2 times
+as high. As in the paper, RDA only for embeddings is the worst rule.
 """
 
 from ..study import loss_over
