@@ -9,7 +9,7 @@ from ._recipe import Axis
 INTERVAL = 6
 RATE = "inner.learning_rate"
 DATA_PARALLEL, RECIPE = "data-parallel", "recipe"
-_SHORT, _PAPER = "recipe of short runs", "paper's outer step"
+SHORT_RECIPE, PAPER_STEP = "recipe of short runs", "paper's outer step"
 _SEQUENCE_LENGTH = 16
 _FOUR = {
   "learners.count": 4,
@@ -20,19 +20,26 @@ _FOUR = {
 _NESTEROV = {"outer.momentum": 0.9, "outer.learning_rate": 0.3}
 
 
-def build(merges: int, rates: Sequence[float], of_learners: float = 0) -> Study:
+def build(
+  merges: int,
+  rates: Sequence[float],
+  of_learners: float = 0,
+  rivals: Sequence[str] = (PAPER_STEP, SHORT_RECIPE),
+) -> Study:
   """The study of runs that merge each fragment so many times.
 
   The inner learning rate is tuned among `rates`, unless `of_learners` fixes it
-  for the learners.
+  for the learners. `rivals` are the outer steps that the recipe should beat.
   """
   four = _FOUR | ({RATE: of_learners} if of_learners else {})
   methods: Axis = {
     DATA_PARALLEL: ALONE,
     RECIPE: four,
-    _SHORT: four | {"outer.momentum": 0.6, "outer.learning_rate": 1.0},
-    _PAPER: four | _NESTEROV | {"outer.spectral": False},
+    SHORT_RECIPE: four | {"outer.momentum": 0.6, "outer.learning_rate": 1.0},
+    PAPER_STEP: four | _NESTEROV | {"outer.spectral": False},
   }
+  compared = (DATA_PARALLEL, RECIPE, *rivals)
+  methods = {name: keys for name, keys in methods.items() if name in compared}
   return BASE._replace(
     grid={RATE: rates, "method": methods},
     keys={"data.sequence_length": _SEQUENCE_LENGTH, "eval.sequences": 8192},
@@ -41,7 +48,6 @@ def build(merges: int, rates: Sequence[float], of_learners: float = 0) -> Study:
     baseline={"method": DATA_PARALLEL},
     claims=[
       loss_over("method", RECIPE, DATA_PARALLEL, below=1),
-      loss_over("method", RECIPE, _PAPER, below=0),
-      loss_over("method", RECIPE, _SHORT, below=0),
+      *(loss_over("method", RECIPE, rival, below=0) for rival in rivals),
     ],
   )

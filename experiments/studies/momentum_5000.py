@@ -9,5 +9,8 @@ inner learning rate of 0.004, whichever rate their row names.
 from . import _long_runs
 
 STUDY = _long_runs.build(
-  5000, rates=(1e-3, 2e-3, 4e-3, 8e-3, 1.6e-2), of_learners=4e-3
+  5000,
+  rates=(1e-3, 2e-3, 4e-3, 8e-3, 1.6e-2),
+  of_learners=4e-3,
+  rivals=[_long_runs.PAPER_STEP],
 )._replace(seeds=1)
