@@ -46,3 +46,11 @@ def build(config, learner, *, cache_dir):
 
 def track(actor):
   return lambda values, step: hang_if_told("metrics")
+
+
+def make_close_rule(options):
+  def close_or_hang(round):
+    hang_if_told("rule")
+    return round.would_close
+
+  return close_or_hang

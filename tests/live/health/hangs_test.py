@@ -121,6 +121,25 @@ def test_status_shows_checkpoints_and_hangs_and_sigterm_ends_a_hang(tmp_path):
 
 
 @pytest.mark.long
+def test_a_hung_rule_for_closing_rounds_costs_only_its_syncer(tmp_path):
+  with processes.commands_in(tmp_path) as commands:
+    rule = f"{MODULE}:make_close_rule"
+    run = Run(commands, tmp_path, stall_s=4.0, sync_close_rule=rule)
+    syncer, learner = run.start("syncer"), run.start("learner", "--learner=0")
+    run.advance()
+    standby = run.start("syncer", "--standby")
+    wait_for("standby", lambda: "waits for the lease" in standby.stderr)
+
+    run.hang("rule", syncer)
+    assert syncer.finish() == Exit.FAILED
+    assert "in close_or_hang" in syncer.stderr
+    assert "stuck, and exits to be replaced" in syncer.stderr
+    run.advance()
+    assert "(start 2) continues from" in standby.stderr
+    assert learner.process.poll() is None
+
+
+@pytest.mark.long
 def test_a_second_host_that_hangs_ends_its_island(tmp_path):
   with processes.commands_in(tmp_path) as commands:
     hosts = {"learners_processes": "(2,)", "learners_devices": "(2,)"}
