@@ -48,7 +48,7 @@ QUICK_NOTE = (
 _OLDEST_VERSION = (0, 4, 0)
 # The manual still cites these studies, so they keep their pages until they are
 # run again. Each page names the release that it describes.
-_STILL_CITED = ("geo", "learners")
+_STILL_CITED = ("geo",)
 Results = Mapping[str, Any]  # what `experiments.run` writes
 Point = tuple[tuple[str, str], ...]  # labels by axis
 _COLUMNS: dict[str, tuple[str, Callable[[float], str]]] = {

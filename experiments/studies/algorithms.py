@@ -16,6 +16,11 @@ The claims compare each algorithm at its best.
   learning rate is 0.032 times the rate. The first choice has the betas 0.6 and
   0.995, and the second 0.8 and 0.99. Learners always have the first betas, and
   an inner learning rate of 0.016.
+
+Data-parallel training has the lowest loss. Decoupled DiLoCo is 1.2% behind it,
+and DiLoCo, Streaming DiLoCo and Asynchronous Local-SGD are 3.1%, 6.1% and 6.7%
+behind. The spectral step lowers the loss of all four. Without it, Decoupled
+DiLoCo is 4.5% behind.
 """
 
 from ..study import loss_over
