@@ -35,6 +35,8 @@ _TAU_HARMLESS = 5  # Streaming DiLoCo, arXiv 2501.18512
 _UNLIKE = 1.15  # step times further apart than this are told
 _MERGES_FEW = 50
 _WEIGHTS_APART = 10
+_SHORTEST_STEP_S = 1e-3  # below this, FLOP/s do not decide a step's time
+_MERGED_SHARE_TOLERANCE = 0.1  # that a shorter interval may cost
 _HARDWARE_KEYS = ("learners.count", "learners.devices", "learners.processes")
 
 
@@ -132,6 +134,12 @@ def _of_learners(setting: Setting, share_up: float) -> Iterator[str]:
 def _of_steps(asked: Setting) -> Iterator[str]:
   config, sync = asked.config, asked.config.sync
   steps_s = [island.step_s for island in asked.islands]
+  if min(steps_s) < _SHORTEST_STEP_S:
+    yield (
+      f"a step is calculated to take only {min(steps_s):.3g} s. Launching it "
+      "probably takes longer, so the forecast and the suggestions are "
+      "unreliable. Measure the step with ddiloco selftest, or lower --mfu"
+    )
   ratio = max(steps_s) / min(steps_s)
   if ratio > _UNLIKE:
     what = "the suggested batch sizes make them equal"
@@ -275,8 +283,8 @@ def _share_out(draft: _Draft) -> None:
 def _begin(draft: _Draft) -> None:
   """Chooses what suits most runs: int4, the paper's schedule, K = 1."""
   why = (
-    "within 0.1% of f32 in our runs (experiments/results), with an eighth of "
-    "the bytes"
+    "an eighth of the bytes of f32, for a loss that is within the noise in "
+    "ddiloco study paper_compression"
   )
   draft.choose("codec.up", "int4", why)
   draft.choose("codec.down", "none", "")
@@ -323,7 +331,17 @@ def _heal(draft: _Draft, key: str, what: str) -> bool:
   shards = draft.now.config.syncer.shards
   now = shards if key == "syncer.shards" else getattr(sync, key.split(".")[1])
   rounds = min(sync.num_fragments, sync.interval_steps)
-  if key == "sync.interval_steps" and now < _INTERVAL_MAX:
+  steps = exchange.round_s / draft.now.step_s
+  # A commit overwrites the steps that a learner took during the round.
+  mostly_overwritten = steps > sync.interval_steps / 2
+  if (
+    key == "sync.overlap_steps"
+    and mostly_overwritten
+    and sync.interval_steps < _INTERVAL_MAX
+  ):
+    why = f"a round takes {steps:.2g} steps, over half of {sync.interval_steps}"
+    draft.choose("sync.interval_steps", 2 * sync.interval_steps, why)
+  elif key == "sync.interval_steps" and now < _INTERVAL_MAX:
     draft.choose(key, 2 * now, f"at {now}, {what}")
     draft.cut(2 * now)
   elif key == "syncer.shards" and now < rounds:
@@ -331,7 +349,6 @@ def _heal(draft: _Draft, key: str, what: str) -> bool:
   elif key == "sync.num_fragments" and now // 2 >= shards:
     draft.choose(key, now // 2, f"with {now}, {what}")
   elif key == "sync.overlap_steps" and now < sync.interval_steps - 1:
-    steps = exchange.round_s / draft.now.step_s
     why = f"a round takes {steps:.2g} steps"
     # Half a step more, for the grace window.
     tau = min(math.ceil(steps + 0.5), sync.interval_steps - 1)
@@ -382,6 +399,19 @@ class Plan:
   restore_points: str = ""  # what they cost; "": the run takes none
 
 
+def _describe_drawback(asked: Outlook, suggested: Outlook) -> str:
+  """Why the suggestions are worse than the config, or "" if they are not."""
+  if asked.forecast is None:
+    return ""
+  if suggested.forecast is None:
+    return f"cannot work: {suggested.refusal.rstrip('.')}"
+  before = asked.forecast.prediction.merged_share
+  after = suggested.forecast.prediction.merged_share
+  if after < before - _MERGED_SHARE_TOLERANCE:
+    return f"merge {percent(after)} of the tokens instead of {percent(before)}"
+  return ""
+
+
 def make_plan(
   config: Config,
   slices: Sequence[Slice],
@@ -412,11 +442,10 @@ def make_plan(
     outlook_lib.of(each, prices) for each in (asked, suggested)
   )
   overrides = {x.key: x.value for x in suggestions if x.is_change}
-  if advised.refusal and not outlook.refusal:
+  if drawback := _describe_drawback(outlook, advised):
     overrides = {k: x for k, x in overrides.items() if k in _HARDWARE_KEYS}
     misfits.append(
-      "the start commands leave out the suggested settings, which cannot work: "
-      f"{advised.refusal.rstrip('.')}"
+      f"the start commands leave out the suggested settings, which {drawback}"
     )
   budget = plan.budget(setting, up)
   return Plan(

@@ -205,6 +205,35 @@ def test_what_is_suggested_works_and_is_less_with_less_bandwidth(model):
   assert [config.codec.down for config in kept] == ["int4", "int4", "none"]
 
 
+def plan_first_run(mfu):
+  return planner.make_plan(
+    from_dict(tpu.get_config("first_run").to_dict()),
+    chips.parse_islands("2*v6e:2x2"),
+    Assumptions(wan_gbps=2, mfu=mfu),
+    compiling=False,
+  )
+
+
+def test_a_round_of_many_steps_raises_the_interval():
+  made = plan_first_run(mfu=0.0003)  # a round takes 43 steps of 10 ms
+  values = {item.key: item.value for item in made.suggestions}
+  assert values["sync.interval_steps"] == 96
+  assert values["sync.overlap_steps"] == 44
+
+
+def test_suggestions_that_merge_less_are_left_out_of_the_commands():
+  made = plan_first_run(mfu=0.0003)
+  assert made.outlook.forecast.prediction.merged_share > 0.9
+  assert set(made.overrides) <= {"learners.devices", "learners.processes"}
+  (warning,) = made.warnings
+  assert "leave out the suggested settings, which merge" in warning
+
+
+def test_a_step_of_microseconds_is_called_unreliable():
+  made = plan_first_run(mfu=0.4)
+  assert any("to take only 7.41e-06 s" in line for line in made.warnings)
+
+
 def test_only_a_change_is_told_with_what_is_set_now(model):
   """Learner i takes entry i modulo the length: (64,) is (64, 64, 64, 64)."""
   _, suggestions = planner.advise(placed(large(), model))
