@@ -368,7 +368,12 @@ def _recipe_table(results: Results) -> str:
     else:
       rows += [(f"{name}, seed {seed}", *x) for seed, x in seeds.items()]
   head = ["run", *(f"`{key}`" for key in keys)]
-  return f"\nThe recipe chose:\n\n{table(head, rows)}" if rows else ""
+  if not rows:
+    return ""
+  text = f"\nThe recipe chose:\n\n{table(head, rows)}"
+  if any("" in row[1:] for row in rows):
+    text += "\nWhere a cell is empty, the settings above apply instead.\n"
+  return text
 
 
 def _time_note(results: Results) -> str:
