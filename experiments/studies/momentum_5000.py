@@ -4,6 +4,9 @@ This study repeats [momentum_500](momentum_500.md) with ten times the tokens,
 for which the recipe chooses a momentum of 0.88. It has one seed. Only
 data-parallel training is tuned, which favours it. The learners always have an
 inner learning rate of 0.004, whichever rate their row names.
+
+The recipe meets the target of 1%: it ends 0.2% ahead of data-parallel training,
+which one seed cannot tell from a tie. The paper's outer step ends 1.5% behind.
 """
 
 from . import _long_runs
