@@ -4,7 +4,7 @@
 
 Memory growth is a linear fit over the last 600 of 900 rounds of the quickstart.
 The start-up time is the median of three quickstart runs with a warm compilation
-cache. None of the runs uses the recipe.
+cache.
 
 Traffic and model copies are measured on one learner with 48 M parameters. The
 copies are its lowest resident memory, minus that of a quickstart learner,
@@ -43,7 +43,7 @@ def run(
 
   The first third of the run is left out.
   """
-  keys = ("recipe=none", "stop.tokens=0", f"stop.rounds={rounds}", *keys)
+  keys = ("stop.tokens=0", f"stop.rounds={rounds}", *keys)
   launcher = subprocess.Popen(
     [sys.executable, "-m", "launch.local", f"--workdir={workdir}"]
     + ["--config=experiments/quickstart/config.py"]
