@@ -4,10 +4,10 @@
 
 The model of `experiments/own_loop/flax_loop.py` is trained in two ways: by
 ddiloco's own learner ("launched"), and by that script's loop through
-`ddiloco.join` ("joined"). Both send an update and apply a commit in nearly
-every step. A step without a commit is usually followed by one with two. The
-steps run on one core, and the exchange's threads and the syncer run on the
-other.
+`ddiloco.join` ("joined"). Both have one round for each step. The steps run on
+one core, and the exchange's threads and the syncer run on the other. The rows
+with a share of commits time the first 340 steps of a run. Where that share is
+low, the syncer did not keep up yet, and the row understates the cost.
 
 Every figure is a ratio, and 1 means no overhead. On a shared machine, two
 measurements of the same work can differ by 10%, so the benchmark uses three
@@ -22,8 +22,8 @@ methods:
   effects that slow the step itself, such as a busy neighbouring core. It takes
   too long for the larger model.
 
-The "joined" rows measure release 0.2.0, whose `island.step` waited for the step
-to finish. The benchmark `overlap` measures the current `island.step`.
+The joined loop waits for each step to finish, so that it can time it. The
+benchmark `overlap` measures a loop that does not wait.
 """
 
 import contextlib

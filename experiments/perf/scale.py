@@ -8,16 +8,13 @@ outer momentum nor the spectral step. The third table has these times. The first
 table has a fixed cost and a cost per update, fitted to the times for 100 M
 parameters.
 
-The second table shows that shards on neighbouring cores slow each other. With
-16 updates, one shard takes 12 ns per parameter, and each of two takes 14 ns.
-The planner therefore assumes higher costs than the fitted ones.
+The second table shows whether shards on neighbouring cores slow each other.
 
 The last table simulates the protocol with steps of 1 s, P = H = 24, and a tau
-that covers a round. A syncer keeps up if it completes 0.9 rounds per step. Each
-shard has 64 cores, which are assumed to be 64 times as fast as one. The
-simulation leaves out the links, which `ddiloco plan` includes. The published
-simulation assumes the costs that the first table names. `ddiloco plan` assumes
-1.0 ns per parameter and update, so it can ask for more shards.
+that covers a round. A syncer keeps up if it completes 0.9 rounds per step.
+Numbers of shards whose merge time alone rules that out are not simulated. Each
+shard has 64 cores, and the costs and the serial share that `ddiloco plan`
+assumes. The simulation leaves out the links, which the plan includes.
 """
 
 import math
@@ -48,6 +45,7 @@ _MEBI = 1, 16, 96, 384  # parameters of a fragment
 _ANSWERS_MEBI_MAX = 8192  # values: 4.6 GB
 _SHARDS = 1, 2, 3, 4, 6, 8, 12, 24
 _CORES, _FRAGMENTS, _ROUNDS = 64, 24, 24
+_PACE_MIN = 0.9  # rounds per step of a syncer that keeps up
 
 
 def round_s(mebi: int, learners: int) -> float | None:
@@ -133,12 +131,13 @@ def measure(folder: pathlib.Path) -> Iterator[Target | Table]:
     for learners in _LEARNERS[1:]:
       merge_s = plan.merging_s(billions * 1e9 / _FRAGMENTS, learners, _CORES)
       paces = []
-      for shards in _SHARDS:
+      for shards in (n for n in _SHARDS if n / merge_s >= _PACE_MIN):
         pace = rounds_a_step(merge_s, learners, shards)
         paces.append(f"{shards}: {pace:.2f}")
-        if pace >= 0.9:
+        if pace >= _PACE_MIN:
           break
-      rows.append([f"{billions} B", learners, merge_s, "; ".join(paces)])
+      found = "; ".join(paces) or f"{_SHARDS[-1]} are too few"
+      rows.append([f"{billions} B", learners, merge_s, found])
   yield rows
 
 

@@ -122,9 +122,7 @@ def page() -> str:
     "cores of an AMD EPYC,\nwithout an accelerator. The machine is shared, so "
     "times differ by up to a quarter\nbetween runs. The targets are the "
     "project's own goals.\n\n"
-    "Each section gives the version of the code that it measured. Version "
-    "0.1.0 stands for\nrelease 0.2.0 or earlier code, because that release "
-    "reported itself as 0.1.0. The\n"
+    "Each section gives the version of the code that it measured. The\n"
     "[glossary](../../docs/explanation/glossary.md) explains the terms.\n"
   ]
   for path in sorted(HERE.glob("results/*.json")):
