@@ -154,9 +154,10 @@ def command(name: str, measure: Measure) -> None:
   def main(argv: list[str]) -> None:
     if argv[1:] or not pathlib.Path(OUTPUT.value).parent.is_dir():
       raise app.UsageError("give --output=FILE, in an existing folder")
+    # A benchmark may bind this process to one core, so the machine comes first.
+    results = {"code_version": code_version(), "machine": _describe_machine()}
     with tempfile.TemporaryDirectory() as folder:
       measured = list(measure(pathlib.Path(folder)))
-    results = {"code_version": code_version(), "machine": _describe_machine()}
     results |= _collect(measured)
     print(text(results))
     written = json.dumps(results, indent=1) + "\n"
