@@ -46,9 +46,6 @@ QUICK_NOTE = (
 # Results of earlier code have no published page. Their commands work, and their
 # raw results are kept.
 _OLDEST_VERSION = (0, 4, 0)
-# The manual still cites these studies, so they keep their pages until they are
-# run again. Each page names the release that it describes.
-_STILL_CITED = ("geo",)
 Results = Mapping[str, Any]  # what `experiments.run` writes
 Point = tuple[tuple[str, str], ...]  # labels by axis
 _COLUMNS: dict[str, tuple[str, Callable[[float], str]]] = {
@@ -576,9 +573,9 @@ Intel Xeon. Except in [geo](geo.md), time is simulated, so the machine affects
 only the core minutes and floating-point rounding.
 
 **Code.** The JSON files give each run's `code_version`, which is 0.1.0 or
-missing for release 0.2.0 and earlier. Results of earlier releases have a page
-only where the table names their release. `ddiloco study --list` has all
-studies, and their commands repeat their settings with the current code.
+missing for release 0.2.0 and earlier. Results of earlier releases have no
+page. `ddiloco study --list` has all studies, and their commands repeat their
+settings with the current code.
 """
 
 
@@ -594,8 +591,6 @@ def index() -> str:
       late += states[-1:] * _is_late(results, claim)
       single += states[-1:] * ("one seed" in measured)
       link = f"[{name}]({name}.md)" if results else name
-      if results and _is_outdated(results):
-        link += f", {describe_code(results)}"
       first = (link, study.paper, cost(results)) if not i else ("", "", "")
       told = f"{claim.text}: {bound(claim)}"
       rows.append((*first[:2], told, measured, state, first[2]))
@@ -679,7 +674,7 @@ def _is_outdated(results: Results | None) -> bool:
 
 def _is_withdrawn(name: str) -> bool:
   """Whether a study has results that the published pages leave out."""
-  return name not in _STILL_CITED and _is_outdated(published(name))
+  return _is_outdated(published(name))
 
 
 def _replace_links(text: str, studies: Iterable[str]) -> str:

@@ -7,7 +7,8 @@ ddiloco's own learner ("launched"), and by that script's loop through
 `ddiloco.join` ("joined"). Both have one round for each step. The steps run on
 one core, and the exchange's threads and the syncer run on the other. The rows
 with a share of commits time the first 340 steps of a run. Where that share is
-low, the syncer did not keep up yet, and the row understates the cost.
+low, the syncer did not keep up yet, and the row understates the cost. These
+rows also include single long pauses early in a run.
 
 Every figure is a ratio, and 1 means no overhead. On a shared machine, two
 measurements of the same work can differ by 10%, so the benchmark uses three

@@ -16,10 +16,10 @@ job. Without a limit, they are four times as fast. The paper reports a factor of
 more than 10 to 20, and calls its comparison contrived. The bound of 1900% is a
 factor of 20.
 
-The published runs used two cores of an AMD EPYC, which they shared with
-low-priority work. Each seed is a repetition. The learners' speed varied between
-12 and 18 sequences per second, which is too noisy to show whether slow links
-affect it.
+The published runs used two cores of an AMD EPYC, without the recipe. Each seed
+is a repetition. The learners' speed varied between 14 and 19 sequences per
+second, which is too noisy to show whether slow links affect it. On the slowest
+link, a round merges three of the four learners on average.
 
 The study needs Linux, root and iproute2.
 """

@@ -38,7 +38,7 @@ def test_a_row_says_where_its_result_comes_from(monkeypatch, tmp_path):
   monkeypatch.setattr(pages, "published", only_geo.get)
   rows = rows_of(index.render())
   *_, ours, trend = rows["Figures 14 and 15"]
-  assert ours.startswith("[geo](geo.md), release 0.2.0 or earlier:")
+  assert ours.startswith("[geo](geo.md), version 0.4.0:")
   assert trend == "holds: 2; within noise: 2"
   assert rows["Figure 12"][2::3] == ["not measured", "not run"]
 

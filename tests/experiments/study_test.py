@@ -186,7 +186,7 @@ def test_old_results_have_no_published_page_but_keep_their_commands(tmp_path):
 
 
 def test_only_a_page_of_old_results_names_their_release():
-  old = pages.page("geo", pages.published("geo"))
+  old = pages.page("tuning", pages.published("tuning"))
   assert "measured with release 0.2.0 or earlier" in old
   assert "measured with" not in pages.page("health", pages.published("health"))
 
