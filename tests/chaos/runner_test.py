@@ -33,7 +33,8 @@ def end(*_):
   sys.exit(1)
 signal.signal(signal.SIGUSR1, end)
 print("ready", flush=True)
-time.sleep(600)
+for _ in range(6000):
+  time.sleep(0.1)
 """
 
 

@@ -4,12 +4,14 @@ from ddiloco.live.children import Child, Journal
 from tests.live.processes import wait_for
 
 IDLE = "import time; time.sleep(600)"
-# Says when it can be told to end, and ends as a role does then.
+# Says when it can be told to end, and ends as a role does then. Its sleeps are
+# short: Python handles a signal that arrives just before a sleep only after it.
 POLITE = """
 import signal, sys, time
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(4))
 print("ready", flush=True)
-time.sleep(600)
+for _ in range(6000):
+  time.sleep(0.1)
 """
 
 

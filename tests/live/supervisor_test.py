@@ -28,7 +28,8 @@ SAVING = """
 import signal, sys, time
 signal.signal(signal.SIGTERM, lambda *_: (time.sleep(2), sys.exit(4)))
 print("stepping", flush=True)
-time.sleep(600)
+for _ in range(6000):
+  time.sleep(0.1)
 """
 DONE = ""
 # A syncer whose run is complete once the test says so.
