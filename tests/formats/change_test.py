@@ -23,7 +23,7 @@ def test_every_format_has_a_release_a_conversion_and_a_stored_run():
   assert current == WIRE_FORMAT, ADVICE
   assert list(formats._CONVERSIONS) == earlier, ADVICE
   assert list(runs.EXPECTED) == [*earlier, current], ADVICE
-  assert earlier[:3] == [4, 9, 10]
+  assert earlier[:4] == [4, 9, 10, 11]
 
 
 def test_releases_of_different_formats_have_different_versions():

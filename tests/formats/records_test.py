@@ -55,6 +55,17 @@ def test_commits_inside_other_records_keep_their_digests(stored):
   assert segment.header.format == number
 
 
+@pytest.mark.parametrize("number", [10, 11])
+def test_a_syncer_that_started_with_a_pending_request_is_read(number, tmp_path):
+  data = runs.unpack(number, tmp_path).open().get(keys.tape("syncer", 1, 0))
+  segment = json.loads(data.value.partition(b"\n")[2])
+  _, _, event, _ = segment["records"][0]
+  event.append({"after": 0, "last": 1, "changes": []})
+  data = runs.framed(number, "tape", json.dumps(segment).encode())
+  opened = tape.decode_segment(data).records[0].event
+  assert opened.requested.last == 1 and opened.commit.digest == opened.digest
+
+
 @pytest.mark.parametrize("number", sorted(runs.EXPECTED))
 def test_old_checksums_and_seals_still_find_damage(number, tmp_path):
   run = runs.unpack(number, tmp_path, keyed=True)

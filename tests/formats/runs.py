@@ -93,10 +93,10 @@ def sealed(number, name, value):
   return f"{head} {tag} {name}\n".encode() + value
 
 
-def unpack(number, folder, *, keyed=False, store="file"):
-  with tarfile.open(FOLDER / f"format{number}.tar.gz") as archive:
+def unpack(number, folder, *, keyed=False, store="file", variant=""):
+  with tarfile.open(FOLDER / f"format{number}{variant}.tar.gz") as archive:
     archive.extractall(folder, filter="data")
-  workdir = folder / f"format{number}_run"
+  workdir = folder / f"format{number}{variant}_run"
   run = Stored(workdir, str(workdir / "exchange"))
   if not keyed and store == "file":
     return run

@@ -13,11 +13,17 @@ from typing import Any, NamedTuple
 
 import ddiloco
 from ddiloco.config import NewerFormat
-from ddiloco.protocol._versions import format4, format9, format10
+from ddiloco.protocol._versions import format4, format9, format10, format11
 from ddiloco.types import WIRE_FORMAT
 
 # The first release that wrote each format.
-RELEASES: Mapping[int, str] = {4: "0.1.0", 9: "0.2.0", 10: "0.3.0", 11: "0.4.0"}
+RELEASES: Mapping[int, str] = {
+  4: "0.1.0",
+  9: "0.2.0",
+  10: "0.3.0",
+  11: "0.4.0",
+  12: "0.5.0",
+}
 # The state machines make the same decisions as they did in this format.
 SAME_DECISIONS_SINCE = 9
 # Earlier event logs are decided without `Rules.bounded_backlog`.
@@ -43,6 +49,7 @@ _CONVERSIONS: Mapping[int, _Conversion] = {
   4: _Conversion(format4.upgraded, format4.downgraded_commit),
   9: _Conversion(format9.upgraded, format9.downgraded_commit),
   10: _Conversion(format10.upgraded, format10.downgraded_commit),
+  11: _Conversion(format11.upgraded, format11.downgraded_commit),
 }
 
 

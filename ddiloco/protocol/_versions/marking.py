@@ -7,6 +7,8 @@ wrote the tape, so both must remember their format after a conversion.
 from typing import Any
 
 Json = Any  # what `json.loads` returns
+# Where the commit is in a stored event, whose last fields may be left out.
+_COMMIT_INDEX = {"Opened": 2, "Followed": 1}
 
 
 def mark_format(number: int, kind: str, value: Json) -> Json:
@@ -19,8 +21,8 @@ def mark_format(number: int, kind: str, value: Json) -> Json:
     if value["header"] is not None:
       value["header"].setdefault("format", number)
     for _, _, event, _ in value["records"]:
-      if event[0] in ("Opened", "Followed"):
-        _mark_commit(number, event[-2])
+      if event[0] in _COMMIT_INDEX:
+        _mark_commit(number, event[_COMMIT_INDEX[event[0]]])
   return value
 
 
