@@ -31,6 +31,12 @@ def read(root: pathlib.Path) -> Api:
   return api
 
 
+def list_names(api: Api) -> set[str]:
+  """Returns the dotted names of all modules and of their members."""
+  members = {f"{module}.{name}" for module in api for name in api[module]}
+  return api.keys() | members
+
+
 def breaks(
   released: Api, root: pathlib.Path, *, tuple_lengths: bool = False
 ) -> Iterator[str]:

@@ -1,4 +1,7 @@
-"""Whatever a release offered to programs is still offered."""
+"""Whatever a release offered to programs is still offered.
+
+A new name is public only if it has been listed on purpose.
+"""
 
 import json
 import shutil
@@ -14,6 +17,7 @@ RELEASED = {
   for path in sorted(RELEASES.glob("*.json"))
 }
 REMEDY = "Programs written for {} would break. Keep an alias for:\n  {}"
+NEW_NAMES = "tests/surface/new_names.txt"
 
 
 def assert_no_breaks(version, breaks):
@@ -28,6 +32,58 @@ def test_public_names_and_signatures_are_kept(version):
     RELEASED[version]["api"], ROOT, tuple_lengths=version != "0.2.0"
   )
   assert_no_breaks(version, found)
+
+
+def assert_new_names_are_listed(root, releases):
+  new = api.list_names(api.read(root))
+  new = new.difference(*map(api.list_names, releases))
+  lines = (root / NEW_NAMES).read_text("utf-8").splitlines()
+  listed = {line.partition("#")[0].strip() for line in lines} - {""}
+  message = []
+  if unlisted := sorted(new - listed):
+    advice = (
+      "These names are new and public, so every later release would have to "
+      "keep them. Start each with an underscore, or move it into a private "
+      f"package. If it has to be public, add its line to {NEW_NAMES}:"
+    )
+    message += [advice, *unlisted]
+  if stale := sorted(listed - new):
+    advice = f"These are not new public names. Remove them from {NEW_NAMES}:"
+    message += [advice, *stale]
+  if message:
+    pytest.fail("\n".join(message), pytrace=False)
+
+
+def test_new_public_names_are_listed():
+  assert_new_names_are_listed(ROOT, [x["api"] for x in RELEASED.values()])
+
+
+@pytest.mark.parametrize(
+  "module, source, name",
+  [
+    ("m", "class A: ...\ndef f(): ...\ndef _g(): ...", "ddiloco.m.f"),
+    ("m", "class A:\n  field: int", "ddiloco.m.A.field"),
+    ("other", "from ddiloco.m import A", "ddiloco.other"),
+    ("__init__", "from ddiloco.m import A", "ddiloco.A"),
+  ],
+)
+def test_a_name_is_listed_until_it_is_released(module, source, name, tmp_path):
+  def write(path, text):
+    (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+    (tmp_path / path).write_text(text)
+
+  write("ddiloco/__init__.py", "")
+  write("ddiloco/m.py", "class A: ...")
+  write(NEW_NAMES, "# A comment.\n")
+  releases = [api.read(tmp_path)]
+  write(f"ddiloco/{module}.py", source)
+  write("ddiloco/_private/m.py", "def f(): ...")
+  with pytest.raises(pytest.fail.Exception, match=f"add its line.*\n{name}$"):
+    assert_new_names_are_listed(tmp_path, releases)
+  write(NEW_NAMES, name)
+  assert_new_names_are_listed(tmp_path, releases)
+  with pytest.raises(pytest.fail.Exception, match=f"Remove them.*\n{name}$"):
+    assert_new_names_are_listed(tmp_path, [*releases, api.read(tmp_path)])
 
 
 @pytest.mark.soak
