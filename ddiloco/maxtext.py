@@ -43,6 +43,7 @@ _METRICS = {
 # How far a learner's schedule may be ahead of the newest round. Commits can be
 # an interval apart, and take some steps to arrive.
 _LEAD_INTERVALS = 2
+_PATHS_NAMED = 3  # in a warning, for each type of variable
 
 _Values = dict[str, Any]  # MaxText keeps its loop's variables in three of these
 
@@ -118,6 +119,7 @@ class _JoinedIteration:
     config = fixed["config"]
     if self._island is None:  # MaxText has restored its checkpoint by now.
       self._check(fixed)
+      _warn_of_local_state(device["state"]["model"])
       self._island = self._stack.enter_context(self._join(_params(device)))
       _set_params(device, self._island.params)
       self._correct_logged_rate(host)
@@ -214,6 +216,30 @@ def _explain_end(taken: int, position: int, steps: int) -> None:
       "higher.",
       steps,
       position,
+    )
+
+
+def _warn_of_local_state(model: nnx.State) -> None:
+  """Names the model's variables that the run does not merge.
+
+  No single rule could merge them: MaxText has routing biases, tables of expert
+  IDs and quantization scales. Random number streams are meant to be local.
+  """
+  local = nnx.filter_state(model, nnx.Not((nnx.Param, nnx.RngState)))
+  by_type: dict[str, list[str]] = {}
+  for path, variable in nnx.to_flat_state(local):
+    paths = by_type.setdefault(type(variable).__name__, [])
+    paths.append("/".join(map(str, path)))
+  for kind, paths in by_type.items():
+    more = len(paths) - _PATHS_NAMED
+    logger.warning(
+      "the model's variables of type %s are not merged, because they are not "
+      "nnx.Param: %s%s. Each learner keeps its own values, and "
+      "ddiloco.load_params lacks them. For the whole model, use a learner's "
+      "final MaxText checkpoint.",
+      kind,
+      ", ".join(paths[:_PATHS_NAMED]),
+      f" and {more} more" if more > 0 else "",
     )
 
 

@@ -65,15 +65,7 @@ def test_the_schedule_stays_near_the_runs_round(step, run_round, position):
   assert maxtext._schedule_position(island, step, 1000) == position
 
 
-@pytest.mark.parametrize(
-  ("step", "run_round", "words"),
-  [(5, 999, "after 6 steps of its own"), (999, 480, "only at step 529")],
-)
-def test_an_end_far_from_the_schedules_is_explained(
-  step, run_round, words, caplog
-):
-  island = mock.Mock(round=run_round, interval_steps=24, over="")
-  model = nnx.Dict(w=nnx.Param(jnp.zeros(2)))
+def iterate_once(model, island, step):
   optimizer = nnx.Optimizer(model, optax.sgd(lambda _: 0.1), wrt=nnx.Param)
   state = {"model": nnx.state(model), "optimizer": nnx.state(optimizer)}
   island.params = island.step.return_value = state["model"]
@@ -87,6 +79,36 @@ def test_an_end_far_from_the_schedules_is_explained(
   host = {"step": step, "metric_logger_instance": mock.Mock()}
   fixed = {"config": config, "steps": 1000}
   iterate({"state": state}, host, fixed)
+  return fixed
+
+
+def test_model_state_that_is_not_merged_is_named(caplog):
+  class RouterBias(nnx.Variable):
+    pass
+
+  island = mock.Mock(round=0, interval_steps=24, over="")
+  usual = {"w": nnx.Param(jnp.zeros(2)), "rngs": nnx.Rngs(0)}
+  iterate_once(nnx.Dict(usual), island, 0)
+  assert "not merged" not in caplog.text
+  gates = nnx.List([RouterBias(jnp.zeros(2)) for _ in range(5)])
+  others = {"gates": gates, "mean": nnx.BatchStat(jnp.zeros(2))}
+  iterate_once(nnx.Dict(usual | others), island, 0)
+  biases, statistics = caplog.messages
+  assert "RouterBias are not merged" in biases
+  assert "gates/0, gates/1, gates/2 and 2 more." in biases
+  assert "BatchStat" in statistics and ": mean." in statistics
+
+
+@pytest.mark.parametrize(
+  ("step", "run_round", "words"),
+  [(5, 999, "after 6 steps of its own"), (999, 480, "only at step 529")],
+)
+def test_an_end_far_from_the_schedules_is_explained(
+  step, run_round, words, caplog
+):
+  island = mock.Mock(round=run_round, interval_steps=24, over="")
+  model = nnx.Dict(w=nnx.Param(jnp.zeros(2)))
+  fixed = iterate_once(model, island, step)
   assert fixed["steps"] == step + 1 and island.close.called
   assert words in caplog.text
 
