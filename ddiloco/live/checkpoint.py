@@ -2,7 +2,7 @@
 
 import contextlib
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -17,7 +17,7 @@ from ddiloco.engine._stores import outages
 from ddiloco.engine._streaming.device_sums import sum_arrays
 from ddiloco.engine.compute import Restored
 from ddiloco.engine.learner_bytes import plain_as
-from ddiloco.live._checkpoints import format4, joint_save
+from ddiloco.live._checkpoints import format4, format9, joint_save
 from ddiloco.live.log import logger
 
 _KEEP = 2
@@ -101,6 +101,7 @@ class Checkpoints:
       "position": position,
       "arrays": arrays,
       "checksum": _checksum(sums, position),
+      "checksum_version": 2,
       "position_checksum": _position_checksum(position),
     }
     try:
@@ -211,7 +212,8 @@ class Checkpoints:
       specs = jax.tree.unflatten(jax.tree.structure(like), specs)
       state = self._read(number, state=ocp.args.StandardRestore(specs))
     # Orbax itself takes a flipped bit for a number.
-    sums = checksums(state)
+    summer = sum_arrays if "checksum_version" in about else format9.sum_arrays
+    sums = _sum_leaves(state, summer)
     with _together():
       if _checksum(sums, about["position"]) != about["checksum"]:
         raise ValueError("it is not what was saved: its files are damaged")
@@ -299,10 +301,16 @@ def checksums(state: Any) -> list[Any]:
 
   So it is the same on any devices, and of any number of processes.
   """
+  return _sum_leaves(state, sum_arrays)
+
+
+def _sum_leaves(
+  state: Any, summer: Callable[[list[jax.Array]], jax.Array]
+) -> list[Any]:
   leaves = jax.tree.leaves(state)
   arrays = [leaf for leaf in leaves if isinstance(leaf, jax.Array)]
   plain = [np.asarray(x) for x in leaves if not isinstance(x, jax.Array)]
-  return [sum_arrays(arrays), *(zlib.crc32(x.tobytes()) for x in plain)]
+  return [summer(arrays), *(zlib.crc32(x.tobytes()) for x in plain)]
 
 
 def _checksum(sums: list[Any], position: dict[str, Any]) -> int:

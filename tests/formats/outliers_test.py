@@ -1,16 +1,20 @@
 """A run keeps the verdicts that the outlier guard of release 0.4.0 gave."""
 
+import contextlib
 import hashlib
 import json
 
 import pytest
 
+from ddiloco.config import LiveConfig
+from ddiloco.live.checkpoint import Checkpoints
+from ddiloco.live.workdir import checkpoints_of
 from ddiloco.protocol import keys, messages
 from ddiloco.protocol.syncer_types import AnswerChecked, Merge
 from ddiloco.protocol.tape import CommitDigest
 from ddiloco.replay import history
 from ddiloco.types import WIRE_FORMAT, Refusal
-from tests.formats import runs
+from tests.formats import outliers, runs
 from tests.formats.commands_test import replay, use_the_runs_compiler_flags
 from tests.launch.commands import done
 from tests.sim import runs as sim_runs
@@ -53,6 +57,12 @@ def test_it_opens_with_its_verdicts(run):
     if x.learner == 1
   )
   assert list(verdicts)[:3] == [(0, ""), (1, ""), (2, "syncer")]
+
+
+def test_its_checkpoints_pass_their_earlier_checksum(run):
+  folder = checkpoints_of(LiveConfig(), run.workdir, 0)
+  with contextlib.closing(Checkpoints(folder, writes=False)) as saved:
+    assert saved.restore(outliers.Program(0).init()).position["step"] == 587
 
 
 def test_its_decisions_are_replayed(run):

@@ -14,7 +14,7 @@ import pytest
 from jax.sharding import NamedSharding, PartitionSpec
 
 from ddiloco.config import LiveConfig
-from ddiloco.live.checkpoint import Checkpoints
+from ddiloco.live.checkpoint import Checkpoints, checksums
 from ddiloco.live.workdir import checkpoints_of
 from tests.launch.commands import cut, flip
 from tests.live.processes import (
@@ -264,3 +264,12 @@ def test_a_full_disk_costs_one_checkpoint(open_checkpoints, warnings, tmp_path):
     assert_same(again.restore(make_state()).state, make_state(6))
     for opened in (checkpoints, again):
       opened.close()
+
+
+@pytest.mark.parametrize("factor", [0, -1])
+def test_zeroed_or_negated_values_are_damage(factor, open_checkpoints, caplog):
+  state = {"scale": jnp.ones(1024)}
+  damaged = {"scale": factor * state["scale"]}
+  open_checkpoints().save(damaged, position(8), checksums(state))
+  assert open_checkpoints().restore(state) is None
+  assert "its files are damaged" in caplog.text

@@ -24,7 +24,6 @@ from ddiloco.live._loop import leaves as forms
 from ddiloco.live._loop import ties as ties_lib
 from ddiloco.live._loop.leaves import Form, Leaf, Leaves, Tree
 from ddiloco.live._loop.ties import Ties
-from ddiloco.live.checkpoint import checksums
 from ddiloco.protocol.learner_types import ApplyFragments, Encode, Step
 
 Arrays = tuple[jax.Array, ...]
@@ -140,7 +139,7 @@ class LoopArrays(LearnerArrays):
     if command.settings != self._settings:
       self._steer(command.settings)
     self._look()
-    self._ties.before_step(command.step, self._sums)
+    self._ties.before_step(command.step, self._at_home)
     self._turn.tensors, self._turn.run_tokens = self._state, command.run_tokens
     return self._turn
 
@@ -165,7 +164,7 @@ class LoopArrays(LearnerArrays):
     if shardings != self._shardings:
       self._shardings = shardings
       self._follow_shardings()
-    self._ties.after_step(self._sums)
+    self._ties.after_step(self._at_home)
 
   def _separate(self) -> None:
     """Copies an array that has several paths, if one of them is donated."""
@@ -275,11 +274,6 @@ class LoopArrays(LearnerArrays):
 
   def _at_home(self, name: str) -> jax.Array:
     return self._pieces.at_home(self._index[name], self._state[name])
-
-  def _sums(self, names: list[str]) -> jax.Array:
-    tensors = forms.cast(list(map(self._at_home, names)), [_F32] * len(names))
-    sums: jax.Array = checksums(tensors)[0]
-    return sums
 
   # --- Updates --------------------------------------------------------------
 

@@ -11,9 +11,9 @@ from collections.abc import Mapping
 import numpy as np
 
 from ddiloco.config import ConfigError
+from ddiloco.engine._streaming.device_sums import hash_on_host
 from ddiloco.engine.ports import Exchange
 from ddiloco.live._loop import initial
-from ddiloco.live._loop.checksums import hash_on_host
 from ddiloco.live.log import logger
 from ddiloco.protocol import keys, wire
 

@@ -17,7 +17,7 @@ import numpy as np
 
 from ddiloco.config import ConfigError
 from ddiloco.engine._streaming import blocks, streams
-from ddiloco.live._loop.checksums import hash_on_host
+from ddiloco.engine._streaming.device_sums import hash_on_host
 
 _VALUES, _SHAPES = "initial.npz", "initial.json"
 

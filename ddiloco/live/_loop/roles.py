@@ -20,7 +20,7 @@ from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config, ConfigError
 from ddiloco.engine import loading, startup
 from ddiloco.engine._interfaces.compute import Compute
-from ddiloco.engine._streaming import blocks, fragment_bytes
+from ddiloco.engine._streaming import blocks, device_sums, fragment_bytes
 from ddiloco.engine._streaming.streams import Plan
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.ports import ExchangeError
@@ -29,7 +29,7 @@ from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._hosts import messages
 from ddiloco.live._hosts.spread import Gather, Scatter, send_shares
 from ddiloco.live._loop import average as average_lib
-from ddiloco.live._loop import checksums, frozen, initial, life, place, ties
+from ddiloco.live._loop import frozen, initial, life, place, ties
 from ddiloco.live._loop import leaves as leaves_lib
 from ddiloco.live._loop.arrays import LoopArrays
 from ddiloco.live._loop.hosts import Hosts, LoopFollower, expect
@@ -61,6 +61,7 @@ class Role(abc.ABC):
     self.replaced = False  # whether the run had other parameters
     self.run = ""  # the name of the run, for people
     self._ties = Ties(())
+    self._has_stepped = False
     self._frozen_checksums: dict[str, int] = {}
 
   @abc.abstractmethod
@@ -111,7 +112,7 @@ class Role(abc.ABC):
   def _hash_frozen(self, tensors: Tensors) -> None:
     """Computes the frozen tensors' checksums; all processes take part."""
     for name in sorted(tensors.keys() - set(self.tree.merged)):
-      checksum = checksums.hash_on_devices(tensors[name])
+      checksum = device_sums.hash_on_devices(tensors[name])
       if self.hosts is not None:
         self.hosts.wait(checksum)
       self._frozen_checksums[name] = int(checksum)
@@ -145,12 +146,29 @@ class Role(abc.ABC):
         leaves[name] = leaves_lib.in_form(copy, forms[name])
     return leaves
 
+  def _compare_ties(self) -> None:
+    """Drops the ties that the last steps have ended; all processes take part.
+
+    It does nothing if the loop has left within a step that donated its leaves.
+    """
+    if not self._ties.groups or not self._has_stepped:
+      return
+    leaves = self.leaves
+    tied = [leaves[name] for group in self._ties.groups for name in group]
+    if any(isinstance(x, jax.Array) and x.is_deleted() for x in tied):
+      return
+    forms, homes = self.tree.forms(leaves), self.tree.homes(leaves)
+    self._ties.compare(
+      lambda name: leaves_lib.to_home(leaves[name], forms[name], homes[name])
+    )
+
   def _hand_in(
     self, leaves: Leaves, tokens: int, metrics: dict[str, float]
   ) -> None:
     # The old ones are freed before any thread is woken: each array that goes
     # lets other threads run first.
     self.leaves = leaves
+    self._has_stepped = True
     turn = self._compute.turn
     turn.tensors, turn.tokens, turn.metrics = leaves, tokens, metrics
 
@@ -311,6 +329,9 @@ class LeaderRole(Role):
     self._life.step()
     self.leaves = self._compute.leaves
     self._end_turn()
+    self._record_ties()
+
+  def _record_ties(self) -> None:
     if self._ties.known != self._recorded:
       try:
         ties.write(self._setup.exchange, self._ties.known)
@@ -325,8 +346,11 @@ class LeaderRole(Role):
     self._life.leave(reason)
     self.over = self._life.over
     self._life.await_merges()
+    self.leaves = self._compute.leaves
     self._let_go()
     self._send(messages.Left(self.over))
+    self._compare_ties()
+    self._record_ties()
     self._take_newest()
     self._part()
     life.write_report(self._setup)
@@ -454,7 +478,9 @@ class FollowerRole(Role):
     self._until(messages.Leave)
     self.hosts.say(None)
     self.over = self._until(messages.Left).over
+    self.leaves = self._compute.leaves
     self._let_go()
+    self._compare_ties()
     self._take_newest()
     self._part()
 

@@ -13,12 +13,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ddiloco.engine._streaming.device_sums import hash_on_devices
 from ddiloco.engine.ports import Exchange
 from ddiloco.live.log import logger
 from ddiloco.protocol import keys, wire
 
 Group = tuple[str, ...]  # of paths
-Sums = Callable[[list[str]], jax.Array]  # a checksum of each of these tensors
+GetTensor = Callable[[str], jax.Array]  # by its path
 _KEY, _KIND = keys.TIED, "tied"
 _LOOK_EVERY = 256  # steps; before that, at each power of two
 
@@ -63,7 +64,7 @@ class Ties:
   def __init__(self, groups: Iterable[Group]) -> None:
     self.groups = list(groups)
     self.known: list[Group] = []
-    self._before: jax.Array | None = None
+    self._before: dict[str, jax.Array] | None = None
 
   def adopt(self, recorded: list[Group]) -> None:
     """Takes the groups that the run has recorded as known."""
@@ -73,38 +74,56 @@ class Ties:
       self.groups, self.known = [*recorded, *others], recorded
       self._before = None
 
-  def before_step(self, step: int, sums: Sums) -> None:
+  def before_step(self, step: int, get: GetTensor) -> None:
     """Notes the values that a step begins with, if it is to be looked at."""
     if self.groups and (step.bit_count() == 1 or step % _LOOK_EVERY == 0):
-      self._before = sums(self._names())
+      self._before = self._hash(get)
 
-  def after_step(self, sums: Sums) -> None:
+  def after_step(self, get: GetTensor) -> None:
     """Drops what the step has untied. It waits for a step that it looks at."""
-    before, self._before = self._before, None
-    if before is None:
-      return
-    names = self._names()
-    old = dict(zip(names, np.asarray(before), strict=True))
-    new = dict(zip(names, np.asarray(sums(names)), strict=True))
+    if self._before is not None:
+      self.compare(get)
+
+  def compare(self, get: GetTensor) -> None:
+    """Splits the groups into the parts whose tensors are equal now."""
+    new = {name: int(x) for name, x in self._hash(get).items()}
+    # The step may have donated its inputs, so only their hashes are left.
+    before, self._before = self._before or {}, None
+    changed = {name for name, x in before.items() if int(x) != new[name]}
     groups, known = [], []
     for group in self.groups:
-      equal = collections.defaultdict(list)
-      for name in group:
-        equal[new[name]].append(name)
-      for part in (tuple(x) for x in equal.values() if len(x) > 1):
+      for part in _find_equal(group, new, get):
         groups.append(part)
-        if group in self.known or new[part[0]] != old[part[0]]:
+        if group in self.known or part[0] in changed:
           known.append(part)
     self.groups, self.known = groups, known
 
-  def _names(self) -> list[str]:
-    return [name for group in self.groups for name in group]
+  def _hash(self, get: GetTensor) -> dict[str, jax.Array]:
+    return {x: hash_on_devices(get(x)) for group in self.groups for x in group}
+
+
+def _find_equal(
+  group: Group, hashes: Mapping[str, int], get: GetTensor
+) -> list[Group]:
+  """Returns the sets of two or more paths whose tensors are equal.
+
+  The hashes only save the comparisons of tensors that certainly differ.
+  """
+  parts: list[list[str]] = []
+  for name in group:
+    for part in parts:
+      if hashes[part[0]] == hashes[name] and are_equal(get(part[0]), get(name)):
+        part.append(name)
+        break
+    else:
+      parts.append([name])
+  return [tuple(part) for part in parts if len(part) > 1]
 
 
 @jax.jit
 def are_equal(first: jax.Array, other: jax.Array) -> jax.Array:
   """Whether two tensors are equal in f32, as a scalar on their devices."""
-  return jnp.array_equal(jnp.float32(first), jnp.float32(other))
+  return jnp.array_equal(jnp.float32(first), jnp.float32(other), equal_nan=True)
 
 
 @jax.jit

@@ -193,6 +193,17 @@ def test_a_shared_initial_value_ties_nothing():
   assert learner.ties.known == learner.ties.groups == []
 
 
+@pytest.mark.parametrize("hashes_collide", [False, True])
+def test_a_tensor_is_not_tied_to_its_negative(hashes_collide, monkeypatch):
+  if hashes_collide:
+    monkeypatch.setattr(ties, "hash_on_devices", lambda x: jnp.any(x != 0))
+  learner = Learner(dict.fromkeys("abc", jnp.zeros((4, 8))))
+  values = jnp.array(VALUES["a"]) + 0.1
+  learner.step(lambda _: {"a": values, "b": -values, "c": -values})
+  learner.gradient(0)
+  assert learner.ties.known == learner.ties.groups == [("b", "c")]
+
+
 def test_rows_of_a_sharded_model_are_not_taken_for_replicas():
   where = NamedSharding(auto_mesh(), P("x"))
   for values in (np.zeros((2, 8), np.float32), VALUES["a"][:2]):

@@ -10,7 +10,8 @@ import pytest
 from jax.sharding import NamedSharding, PartitionSpec
 
 import ddiloco
-from ddiloco.live._loop import checksums, frozen, initial
+from ddiloco.engine._streaming import device_sums
+from ddiloco.live._loop import frozen, initial
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.protocol import keys
 from tests.live.island_test import free_port
@@ -32,20 +33,20 @@ NUMBERS = np.arange(-24, 24).reshape(8, 6)
   ids=lambda tensor: tensor.dtype.name,
 )
 def test_a_checksum_is_the_same_on_the_host_and_on_a_mesh(tensor, monkeypatch):
-  monkeypatch.setattr(checksums, "_CHUNK", 7)
+  monkeypatch.setattr(device_sums, "_CHUNK", 7)
   mesh = jax.sharding.Mesh(np.array(jax.devices()[:2]), "x")
   sharded = jax.device_put(
     tensor, NamedSharding(mesh, PartitionSpec(None, "x"))
   )
-  expected = checksums.hash_on_host(tensor)
-  assert int(checksums.hash_on_devices(sharded)) == expected
+  expected = device_sums.hash_on_host(tensor)
+  assert int(device_sums.hash_on_devices(sharded)) == expected
 
 
 def test_a_checksum_gathers_nothing():
   mesh = jax.sharding.Mesh(np.array(jax.devices()[:2]), "x")
   where = NamedSharding(mesh, PartitionSpec(None, "x"))
   tensor = jax.ShapeDtypeStruct((64, 64), np.float32, sharding=where)
-  text = checksums.hash_on_devices.lower(tensor).compile().as_text()
+  text = device_sums.hash_on_devices.lower(tensor).compile().as_text()
   moved = re.findall(r"= (\S+) (all-\w+|collective-\w+)[\w-]*\(", text)
   assert moved == [("u32[]", "all-reduce")]
 
@@ -56,7 +57,7 @@ def test_similar_tensors_have_different_checksums():
   nudged[3, 4] = np.nextafter(base[3, 4], np.float32(9))
   similar = [base, -base, 2 * base, base.T, base[::-1], nudged]
   similar += [np.full_like(base, value) for value in (0, 1, 2)]
-  assert len(set(map(checksums.hash_on_host, similar))) == len(similar)
+  assert len(set(map(device_sums.hash_on_host, similar))) == len(similar)
 
 
 def test_values_that_another_loop_has_written_meanwhile_stay(tmp_path):
