@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from ddiloco.config import Config, ConfigError, LiveConfig, seconds_to_ns
+from ddiloco.engine._interfaces import older_arrays
 from ddiloco.engine._interfaces.compute import Compute
 from ddiloco.engine._objects.parts import STATE_PART_BYTES
 from ddiloco.engine._progress.watchdog import Task, Watchdog
@@ -243,6 +244,10 @@ class Place:
   writer: Callable[..., TapeWriter] = TapeWriter
   model_bytes: int = 0  # of the exchanged parameters in f32
   state_part_bytes: int = STATE_PART_BYTES  # the same for all learners
+
+  def __post_init__(self) -> None:
+    compute = older_arrays.with_complete_arrays(self.compute)
+    object.__setattr__(self, "compute", compute)
 
   @property
   def large(self) -> bool:

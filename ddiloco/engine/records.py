@@ -13,6 +13,7 @@ import itertools
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
+from ddiloco.engine._interfaces import older_arrays
 from ddiloco.engine._interfaces.arrays import Held as Held
 from ddiloco.engine._objects import commit_copies
 from ddiloco.engine._objects import parts as parts_lib
@@ -219,7 +220,9 @@ def _prefers_full(
   if held is None:
     return True
   behind = -((held - ref.version) // schedule.interval)
-  return behind > 1 and behind > downlink.count_cheap_steps(p)
+  if behind <= 1:
+    return False
+  return behind > older_arrays.count_cheap_steps(downlink, p, ref.params_bytes)
 
 
 def _read_chain(

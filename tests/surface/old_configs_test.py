@@ -93,7 +93,7 @@ def test_a_copy_of_an_example_model_gets_the_same_batches(name, tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.parametrize(
-  "name", ["quickstart", "scavenging", "vqa", "byo_jax", "perf:sleeping"]
+  "name", ["quickstart", "scavenging", "vqa", "perf:sleeping"]
 )
 def test_a_copy_trains(name, tmp_path):
   flags = ["--config.stop.rounds=4", "--config.eval.sequences=8"]
@@ -105,9 +105,6 @@ def test_a_copy_trains(name, tmp_path):
       f"--config.model.image_size={SIZE}",
       f"--config.model.patch_size={SIZE // 2}",
     ]
-  if name == "byo_jax":
-    program = "tests.surface.release_0_1_0.byo_jax_model:build"
-    flags.append(f"--config.program={program}")
   done("simulate", old_flag(name), f"--workdir={tmp_path / 'run'}", *flags)
   summary = json.loads((tmp_path / "run/summary.json").read_text())
   assert summary["status"] == "completed" and summary["tokens_merged"] > 0

@@ -1,7 +1,7 @@
 """Supplies the members that a user's compute could omit up to release 0.3.0.
 
-Only this module asks whether they exist. The rest of the engine relies on the
-complete interfaces.
+Only this module and `_interfaces.older_arrays` ask whether they exist. The rest
+of the engine relies on the complete interfaces.
 """
 
 import contextlib
@@ -17,13 +17,12 @@ from ddiloco.engine._interfaces.arrays import (
   Tensors,
 )
 from ddiloco.engine._interfaces.compute import Compute, Position
+from ddiloco.engine._interfaces.older_arrays import with_defaults
 from ddiloco.engine._streaming.streams import Collector
 from ddiloco.engine.actor import Place
 from ddiloco.engine.ports import State
 from ddiloco.protocol.messages import FragmentState
 from ddiloco.protocol.snapshots import LearnerSnapshot
-
-_OPTIONAL = ("initial", "position", "state_receiver", "arrays_receiver")
 
 
 class _TakesWholeValues(Protocol):
@@ -46,10 +45,11 @@ class _Packs(Protocol):
 
 def complete(place: Place) -> Place:
   """Returns the place, with a compute that has every member of `Compute`."""
-  if all(hasattr(place.compute, name) for name in _OPTIONAL):
+  defaults = _Defaults(cast(_TakesWholeValues, place.compute))
+  compute = with_defaults(place.compute, defaults)
+  if compute is place.compute:
     return place
-  compute = _CompletedCompute(cast(_TakesWholeValues, place.compute))
-  return dataclasses.replace(place, compute=cast(Compute, compute))
+  return dataclasses.replace(place, compute=compute)
 
 
 @contextlib.contextmanager
@@ -89,17 +89,6 @@ def serialize(
   if hasattr(layout, "chunks"):
     return layout.chunks(arrays)
   return cast(_Packs, layout).pack(arrays)
-
-
-class _CompletedCompute:
-  """A compute's own members, and the defaults for those that it lacks."""
-
-  def __init__(self, compute: _TakesWholeValues) -> None:
-    self._compute, self._defaults = compute, _Defaults(compute)
-
-  def __getattr__(self, name: str) -> object:
-    omitted = name in _OPTIONAL and not hasattr(self._compute, name)
-    return getattr(self._defaults if omitted else self._compute, name)
 
 
 class _Defaults:
