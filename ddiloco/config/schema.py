@@ -258,8 +258,8 @@ class SyncConfig:
   )
   outlier_factor: float = key(
     20.0,
-    "refuse an update that is this many times as large as usual, if no other "
-    "learner confirms it and the loss has risen; 0: refuse no outliers at all",
+    "an update that is scaled down loses its weight as it nears this many "
+    "times the usual size; 0: merge every finite update as it is",
     "x >= 0",
     resumable=True,
   )
@@ -268,8 +268,8 @@ class SyncConfig:
   )
   peer_factor: float = key(
     3.0,
-    "refuse an update that is this many times as large as both the merged "
-    "history and the other learners' updates",
+    "above this many times the usual size, an update may be scaled down, and "
+    "is left out if its learner's loss has risen",
     "x >= 1",
     resumable=True,
   )
@@ -278,6 +278,12 @@ class SyncConfig:
     "a module:function that decides when a round closes; empty: the quorum and "
     "the grace window decide",
     "x == '' or ':' in x",
+  )
+  dismiss_loops: bool = key(
+    False,
+    "end a loop of your own with a RuntimeError if its updates keep doing "
+    "harm; otherwise it gets a warning",
+    resumable=True,
   )
 
 

@@ -263,7 +263,9 @@ class Place:
       answer_bytes=self.compute.answer_bytes,
     )
     update_limit.check(rules)
-    return rules
+    is_loop = self.compute.facts.get("processes") == 0  # see `tape.Header`
+    exempt = is_loop and not self.config.sync.dismiss_loops
+    return dataclasses.replace(rules, exempt=exempt)
 
   def tape(
     self,

@@ -279,6 +279,8 @@ class LearnerLife:
       in_a_row = 0 if event is None else in_a_row + 1
       if event is not None:
         last_commit_ns = now_ns
+        if warning := self._plane.dismissal.take_warning():
+          place.log.warning("%s", warning)
         if self._evaluator is not None:
           self._evaluator.note_commit(event.round, event.run_tokens)
         yield Tell(event)
@@ -326,8 +328,6 @@ class LearnerLife:
 
   def _write_member(self, *, left: bool) -> Job:
     state, member = self.actor.state, self._member
-    if self._plane.dismissal.reason:
-      member = replace(member, dismissed_life=member.incarnation)
     self._member = replace(
       member,
       beat=member.beat + 1,

@@ -400,6 +400,7 @@ class LearnerPlane:
       life_tokens=command.life_tokens,
       final=command.final or UNSET,
       training=UNSET if training == Training() else training,
+      exempt=self._rules.exempt or UNSET,
     )
     value = messages.encode_answer(header, data)
     yield Call("put", (keys.answer_header(*life), value))

@@ -51,10 +51,6 @@ class _OwnCheckpoint:
     if restored is not _UNREAD or position == {}:
       self._read()
 
-  @property
-  def exists(self) -> bool:
-    return bool(self._position)
-
   def _read(self) -> None:
     if self._restored is _UNREAD:
       # If the newest one is damaged, this is the one before it.
@@ -103,9 +99,6 @@ def find_source(
   place = older_computes.complete(place)
   options, schedule = place.config.recovery, make_schedule(place.config.sync)
   own = _OwnCheckpoint(place, learner, newest, restored)
-  if own.exists:
-    gave_up = yield from _read_dismissed_life(learner)
-    own.dismissed_life = max(own.dismissed_life, gave_up)
   asks = newest.commit.round >= schedule.interval and options.donors_max
   small = (
     place.compute.travel(learner).num_bytes <= options.prefer_peer_bytes_max
@@ -124,18 +117,6 @@ def find_source(
     place.log.info("starts with a fresh inner optimizer")
     source = Source(newest, place.compute.fresh(learner), {})
   return source._replace(next_sample=own.next_sample)
-
-
-def _read_dismissed_life(learner: int) -> Job:
-  """Returns the newest life that has ended for its outliers, or 0.
-
-  If the rounds need that learner, no commit can record this.
-  """
-  names = yield Call("list", (keys.MEMBERS,), aside=True)
-  life = keys.newest_lives(names).get(learner, 0)
-  item = yield Call("get", (keys.member(learner, life),), aside=True)
-  member = records.read_record(Member, item)
-  return (member and member.dismissed_life) or 0
 
 
 def _peer_source(place: Place, learner: int, newest: Newest) -> Job:
@@ -183,7 +164,7 @@ def _can_give(member: Member, commit: Commit) -> bool:
   record = conduct.find(conduct.read(commit), member.learner)
   if conduct.is_barred(record, member.incarnation):
     return False
-  is_sound = not (record.strikes or record.probation)
+  is_sound = not (conduct.is_suspect(record) or conduct.was_unusual(record))
   return is_sound and member.steps > 0 and not member.left
 
 

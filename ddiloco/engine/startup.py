@@ -249,8 +249,6 @@ def claim_member(
       pid=pid,
       next_sample=last.next_sample if last else 0,
     )
-    if last is not None:
-      member = replace(member, dismissed_life=last.dismissed_life)
     key, data = keys.member(learner, n), messages.encode(member)
     if (yield Call("put_if_absent", (key, data))):
       return member

@@ -259,8 +259,7 @@ class SyncerArrays:
 
     It is the `index`-th of the round; answers are folded in their order.
     """
-    offers = [item.contributions[index] for item in counted]
-    weights = merge.token_weights([(x.tokens, x.steps) for x in offers])
+    weights, scales = merging.compute_factors(index, counted)
     answers = [self._answers[AnswerId.of(t, item)][p] for item in counted]
     self._create_all()
     params, state, residual, _ = self._fragments[p]
@@ -268,7 +267,7 @@ class SyncerArrays:
     words = codecs.rounding_words(self._config.seed, None, t, 0, p)
     interval = self._config.sync.interval_steps
     facts = merging.collect_facts(t, index, counted, interval)
-    inputs = Round(t, answers, weights, words, facts)
+    inputs = Round(t, answers, weights, words, facts, scales)
     new, payload, sums = self._rounds[p].step(old, inputs, self._buffers)
     fragment = Fragment(*new, payload)
     self._candidates.setdefault(t, {})[p] = fragment

@@ -27,6 +27,7 @@ _SHORT = {
   "excluded": "is excluded",
   "restarted": "restarts because of outliers",
   "outliers": "sends outliers",
+  "limited": "has its updates scaled down",
   "loss": "has a high loss",
   "stalled": "is stalled",
   "checkpoint": "cannot write checkpoints",

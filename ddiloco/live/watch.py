@@ -14,6 +14,7 @@ from ddiloco.live.monitor import RUNNING, STARTING, Monitor, Speed
 from ddiloco.live.workdir import read_start
 from ddiloco.protocol import keys
 from ddiloco.protocol._health.findings import NORM_UNIT
+from ddiloco.protocol._health.losses import is_known
 from ddiloco.protocol._health.scales import LOSS_UNIT
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Conduct, Lease, Member
@@ -267,7 +268,7 @@ def _describe_updates(conduct: Conduct | None) -> tuple[str, str, str]:
   """The loss and the norm of a learner's newest update, and its refusals."""
   if conduct is None:
     return "", "", ""
-  loss = f"{conduct.loss / LOSS_UNIT:.4g}" if conduct.loss else ""
+  loss = f"{conduct.loss / LOSS_UNIT:.4g}" if is_known(conduct) else ""
   return loss, f"{conduct.norm / NORM_UNIT:.3g}", f"{conduct.refused:,}"
 
 

@@ -5,9 +5,9 @@ durations (two machines' clocks are never compared).
 """
 
 import functools
-from typing import Any, Literal, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, Meta, UnsetType
 
 from ddiloco.protocol import wire
 from ddiloco.protocol.wire import Frozen
@@ -16,6 +16,7 @@ from ddiloco.types import Refusal
 NO_LAYOUT = "{}"
 # Values of config keys, by their dotted names.
 Settings = tuple[tuple[str, int | float | str], ...]
+_Share = Annotated[float, Meta(gt=0, le=1)]
 
 
 class PartRef(Frozen):
@@ -37,13 +38,16 @@ class Contribution(Frozen):
 class Training(Frozen, omit_defaults=True):
   """What a learner reports with an update; None: its program does not say."""
 
-  # The mean over its steps, or over those since the round's previous attempt.
-  loss: float | None = None
+  loss: float | None = None  # the mean over its steps
   gradient_norm: float | None = None  # the mean over its steps
   # The mean inner learning rate of the steps in the update.
   learning_rate: float | None = None
   # The norm of what the codec left out, divided by the norm of the update.
   compression_error: float | None = None
+  recent_loss: float | None = None  # the mean over the learner's last few steps
+  # The largest rise of that mean within as many steps, during this update.
+  loss_jump: float | None = None
+  loss_noise: float | None = None  # the median change from one step to the next
 
 
 class AnswerHeader(Frozen):
@@ -65,6 +69,9 @@ class AnswerHeader(Frozen):
   life_tokens: int
   final: bool | UnsetType = UNSET  # it holds the learner's last step of the run
   training: Training | UnsetType = UNSET
+  exempt: bool | UnsetType = UNSET  # The syncer must not dismiss its learner.
+  # The factor by which a simulated fault has multiplied it, for replays.
+  fault_permille: int | UnsetType = UNSET
 
 
 class Counted(Frozen):
@@ -77,6 +84,9 @@ class Counted(Frozen):
   waited_ns: int = 0  # from when it was found valid until its round closed
   # Of its `Training`; only in runs whose merge is a user's function.
   loss: float | UnsetType = UNSET
+  # If the update was too large, the factors of its values and of its weight.
+  scale: _Share | UnsetType = UNSET
+  weight: _Share | UnsetType = UNSET
 
 
 class Refused(Frozen):
@@ -223,19 +233,29 @@ class Conduct(Frozen, omit_defaults=True):
   learner: int
   round: int = 0  # the newest that judged one of them
   norm: int = 0  # of that update, in 1e-9
-  loss: int = 0  # reported with it, in 1e-6; 0: unknown
-  best_loss: int = 0  # the lowest moving average of those losses
-  usual_loss: int = 0  # that moving average
+  loss: int = 0  # reported with it, in 1e-6; see `loss_count`
+  best_loss: int = 0  # the lowest of those losses
+  usual_loss: int = 0  # It follows them, down at once and up slowly.
   merged: int = 0  # updates, in all of its lives
-  refused: int = 0  # as outliers
-  refused_round: int = 0  # the newest round that refused one
-  excess_permille: int = 0  # that update's size over the expected size
+  refused: int = 0  # harmful ones, including those that a quorum needed
+  refused_round: int = 0  # the newest round that had one
+  # The size of the newest harmful or limited update, over the expected size.
+  excess_permille: int = 0
   by_peak: bool = False  # one value was too large, rather than the norm
-  strikes: int = 0  # rises with each outlier, and falls with each merge
+  strikes: int = 0  # gravely harmful updates, less the others since
   # This life and earlier ones must restart, and their state is not to be used.
   dismissed_life: int = 0
   probation: int = 0  # merges until a dismissal is forgiven
   excluded: Literal["", "syncer", "steer"] = ""  # by whom
+  life: int = 0  # that sent the newest update
+  loss_count: int = 0  # the updates that the figures of the loss rest on
+  first_loss: int = 0
+  loss_jump: int = 0  # the rise that recent jumps of the loss explain
+  has_new_data: bool = False  # Its loss has recovered from a jump.
+  spread: int = 0  # updates above the ceiling, less the others since
+  limited: int = 0  # harmless updates that were scaled down
+  limited_round: int = 0  # the newest round that had one
+  outvoted_round: int = 0  # the newest that preferred other learners' updates
 
 
 class Health(Frozen):
@@ -244,6 +264,9 @@ class Health(Frozen):
   scales: tuple[Scale | None, ...] = ()  # of merged updates, for each fragment
   learners: tuple[Conduct, ...] = ()  # ascending
   requests: int = 0  # up to this number, their exclusions have been applied
+  # The largest figures that any fragment's history has had: the norm for one
+  # encoded byte, the peak and the learning rate.
+  ceiling: tuple[int, int, int] | UnsetType = UNSET
 
 
 class Commit(Frozen):
@@ -320,7 +343,7 @@ class Member(Frozen):
   now_ns: int = 0  # on its own clock
   least_sample_ns: int = 0  # of its chips at their peak; 0: unknown
   vitals: Vitals | UnsetType = UNSET
-  # The newest life that has ended for its outliers, which no commit may say.
+  # Only in format 11, whose learners could dismiss themselves.
   dismissed_life: int | UnsetType = UNSET
 
 

@@ -67,6 +67,9 @@ class Rules:
   judges_by_peers: bool = True
   peer_permille: int = 3 * PERMILLE
   has_close_rule: bool = False  # a user's rule replaces the pace and the grace
+  # Whether large updates are scaled down. Format 11 refused them.
+  limits_updates: bool = True
+  exempt: bool = False  # This learner is a user's script, which is never ended.
   # Whether rounds are a step apart; else learners wait, and set the pace.
   paced: bool = dataclasses.field(init=False)
 

@@ -77,8 +77,7 @@ def waiting_for(
     parts.append(f"refused: {', '.join(refused)}")
   if held:
     parts.append(
-      f"held as outliers until another learner confirms them: {_names(held)} "
-      "(if such updates are right, resume with sync.outlier_factor=0)"
+      f"unusually large, and held until others can answer: {_names(held)}"
     )
   if excluded := {x.learner for x in state.health.learners if x.excluded}:
     parts.append(

@@ -7,13 +7,14 @@ shards does this for the rounds it owns, and follows the others' commits.
 """
 
 import operator
+import types
 
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from ddiloco.protocol import quorum
 from ddiloco.protocol._close_rule import asking
-from ddiloco.protocol._health import admission, conduct, scales
+from ddiloco.protocol._health import admission, conduct, format11, scales
 from ddiloco.protocol._interval import pace as pace_lib
 from ddiloco.protocol._steering import course as course_lib
 from ddiloco.protocol.keys import AnswerId
@@ -220,6 +221,7 @@ def _saw_answer(
     arrived_ns=turn.now_ns,
     final=bool(header.final),
     training=header.training or Training(),
+    exempt=bool(header.exempt),
   )
   turn.out.append(Check(key))
   return state.change_round(
@@ -265,7 +267,7 @@ def _checked(
   answer = next(a for a in view.answers if a.id == key)
   if rules.judges_by_peers:
     sizes = answer.contributions, event.norms, event.peaks, answer.training
-    loss = scales.read_loss(answer.training)
+    loss = max(scales.to_integer(answer.training.loss, scales.LOSS_UNIT), 0)
     answer = replace(answer, scales=scales.measure(*sizes), loss=loss)
   for other in tuple(answers):
     if other.id.learner == key.learner and (other.checked_ns or other.scales):
@@ -275,20 +277,28 @@ def _checked(
       turn.out.append(Drop(loser.id))
       if loser.id.incarnation != answer.id.incarnation:
         state = _refuse(state, loser.id, Refusal.SUPERSEDED, rules)
-      elif admission.is_disproved(loser, answer, state.health, rules):
+      elif not rules.limits_updates and format11.is_disproved(
+        loser, answer, state.health, rules
+      ):
         state = _refuse(state, loser.id, Refusal.OUTLIER, rules)
-  if answer.checked_ns or admission.is_usual(answer, state.health, rules):
+  if answer.checked_ns or _guard(rules).is_usual(answer, state.health, rules):
     answer = replace(answer, checked_ns=max(turn.now_ns, 1))
   answers.append(answer)
   state = state.change_round(t, answers=tuple(sorted(answers, key=_id)))
   return _reach_quorum(state, t, turn)
 
 
+def _guard(rules: Rules) -> types.ModuleType:
+  """The module that judges the sizes of updates."""
+  return admission if rules.limits_updates else format11
+
+
 def _review(state: SyncerState, turn: Turn) -> SyncerState:
   """Judges the updates that are held: a peer may have answered, or gone."""
+  guard = _guard(turn.rules)
   for view in state.rounds:
     if not view.closed_ns and admission.list_held(view):
-      state = admission.review(state, view.round, turn.now_ns, turn.rules)
+      state = guard.review(state, view.round, turn.now_ns, turn.rules)
       state = _reach_quorum(state, view.round, turn, is_typical=False)
   return state
 
@@ -381,7 +391,8 @@ def _close(state: SyncerState, turn: Turn) -> SyncerState:
 
 
 def _refuse_outliers(state: SyncerState, t: int, turn: Turn) -> SyncerState:
-  state = admission.separate_outliers(state, t, turn.now_ns, turn.rules)
+  guard = _guard(turn.rules)
+  state = guard.separate_outliers(state, t, turn.now_ns, turn.rules)
   for answer in state.round_view(t).outliers:
     turn.out.append(Drop(answer.id))
     state = _refuse(state, answer.id, Refusal.OUTLIER, turn.rules)
@@ -399,7 +410,7 @@ def _commit(state: SyncerState, turn: Turn) -> SyncerState:
     state.course, state.requested, view.round, tokens, rules
   )
   if rules.judges_by_peers:
-    health = conduct.record_round(state.health, view, rules)
+    health = _guard(rules).record_round(state.health, view, rules)
     lives = {x.learner: x.incarnation for x in state.learners}
     state = replace(state, health=conduct.dismiss_excluded(health, lives))
   rule_states = asking.list_states(state, view, rules)
@@ -487,6 +498,8 @@ def _counted(view: RoundView, rules: Rules) -> tuple[Counted, ...]:
       a.training.loss
       if rules.records_losses and a.training.loss is not None
       else UNSET,
+      scale=a.verdict.scale if a.verdict.scale < 1 else UNSET,
+      weight=a.verdict.weight if a.verdict.weight < 1 else UNSET,
     )
     for a in view.answers
     if a.checked_ns

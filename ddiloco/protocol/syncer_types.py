@@ -10,6 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from ddiloco.protocol._health.verdict import Verdict
 from ddiloco.protocol._interval.pace import STEADY, Pace
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import (
@@ -58,9 +59,11 @@ class Answer(Frozen):
   training: Training = Training()
   # Of each fragment, once it has been inspected. It is held until it is valid.
   scales: tuple[Scale, ...] = ()
-  loss: int = 0  # in 1e-6; 0: unknown
+  loss: int = 0  # as format 11 judged it: in 1e-6, and 0 unless positive
   excess_permille: int = 0  # of an outlier; see `Conduct`
   by_peak: bool = False
+  exempt: bool = False  # see `AnswerHeader`
+  verdict: Verdict = Verdict()  # once its round has closed
 
 
 class RoundView(Frozen):
@@ -80,6 +83,7 @@ class RoundView(Frozen):
   outliers: tuple[Answer, ...] = ()  # that were refused when it closed
   representative: bool = False  # it merges most of the trusted learners
   rule_state: str = ""  # of a user's rule, when the round closed
+  held_ns: int = 0  # since when its held updates have waited for others
 
 
 _round, _learner = operator.attrgetter("round"), operator.attrgetter("learner")

@@ -4,10 +4,6 @@ Each command goes to its life's own `LearnerPlane` or `SyncerPlane`. These meet
 in an exchange of their own, where a reader waits for what it found in the run.
 The replay writes commits of its own, whose parameters and outer state must have
 the checksums that the run's commits name.
-
-What a simulated fault did to an answer on its way is on no tape: if it was
-counted all the same (an `outlier` before there is a median), its commit comes
-out differently.
 """
 
 import collections
@@ -33,7 +29,7 @@ from ddiloco.engine.ports import (
   Ready,
   Together,
 )
-from ddiloco.engine.records import read_commit, read_params
+from ddiloco.engine.records import part_ref, read_commit, read_params
 from ddiloco.engine.snapshots import check_learner
 from ddiloco.engine.syncer_plane import SyncerPlane
 from ddiloco.engine.version import code_version
@@ -292,6 +288,7 @@ class Replay:
           newest, digest = yield from self._read_commit(item.commit.round)
           yield from self._do(plane.load(newest, digest))
         case AnswerSeen() if item.key in self._offered:
+          yield from self._repeat_fault(script.life, item)
           yield from self._do(plane.read_answer(item.key))
         case Check() if item.key in self._offered:
           yield from self._do(plane.perform(item).job)
@@ -312,6 +309,19 @@ class Replay:
         case Sweep():
           self._sweeps.append((t, plane.perform(item).job))
           yield from self._sweep()
+
+  def _repeat_fault(self, life: Life, seen: AnswerSeen) -> Iterator[str]:
+    """Multiplies an update as a simulated fault did on its way to the store."""
+    if not (permille := seen.header.fault_permille):
+      return
+    key = keys.answer_header(*seen.key)
+    item = yield from self._answer(Call("get", (key,)))
+    header, part = messages.decode_answer(item.value)
+    if not header.fault_permille:  # Another syncer may have read it before.
+      due = tuple(x.fragment for x in header.contributions)
+      part = self._compute(life.config, life).scaled(part, due, permille / 1000)
+      header = replace(header, parts=(part_ref(part),), fault_permille=permille)
+      self._exchange.put(key, messages.encode_answer(header, part))
 
   # --- Learners -------------------------------------------------------------
 

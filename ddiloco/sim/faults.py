@@ -273,6 +273,7 @@ class FaultRunner:
         due = schedule.fragments(header.round)
         factor = fault.factor_permille / 1000
         part = self._world.compute.scaled(part, due, factor)
+        header = replace(header, fault_permille=fault.factor_permille)
       case "layout":
         header = replace(header, layout="another")
       case "outdated":

@@ -191,8 +191,7 @@ class _Run:
       defect.in_hardware
       and world.rules.quorum_min <= len(others) < len(self._present)
       and goals.is_capable(world, m)
-      and self.referee.must_refuse()
-      and self.referee.is_model_clean
+      and self.referee.must_exclude(m)
     ):
       self._expect(goals.make_exclusion_goal(world, m), _MERGE_EVENTS)
       self._effects["exclusion"] += not world.ended

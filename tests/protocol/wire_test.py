@@ -39,8 +39,10 @@ def values(hint: Any) -> st.SearchStrategy:
     rest = st.lists(held, max_size=3).map(tuple), counts, counts
     return st.builds(Reading, mixtures, counts, counts, *rest)
   if hasattr(hint, "__struct_fields__"):
-    fields = typing.get_type_hints(hint)
+    fields = typing.get_type_hints(hint, include_extras=True)
     return st.builds(hint, **{name: values(x) for name, x in fields.items()})
+  if origin is typing.Annotated:
+    return st.floats(args[1].gt, args[1].le, exclude_min=True)
   if origin is tuple and args[-1] is Ellipsis:
     return st.lists(values(args[0]), max_size=3).map(tuple)
   if origin is tuple:

@@ -34,7 +34,7 @@ EXPOSED = {
   mutants.refused_updates_move_the_history: ("wrong_numbers", "too large"),
   mutants.nobody_is_ever_excluded: ("wrong_numbers", "the exclusion of"),
   mutants.the_learning_rate_is_ignored: ("calm_raise", "sound"),
-  mutants.a_new_scale_is_never_accepted: ("calm_raise", "held as outliers"),
+  mutants.a_new_scale_is_never_accepted: ("calm_raise", "held until others"),
   mutants.a_stuck_syncer_renews_its_lease: ("stuck", "no standby has taken"),
   mutants.a_stuck_process_never_exits: ("stuck", "to exit"),
   mutants.a_lost_object_is_not_repaired: ("lost_object", "no progress"),

@@ -291,13 +291,13 @@ def history_lost_at_a_restart(real, *given):
   return replace(state, health=replace(state.health, scales=())), commands
 
 
-@instead_of(conduct, "record_round")
+@instead_of(admission, "record_round")
 def refused_updates_move_the_history(real, health, view, rules):
   health = real(health, view, rules)
   history = list(health.scales)
   for i, p in enumerate(rules.schedule.fragments(view.round)):
     for answer in view.outliers:
-      history[p] = scales.follow(history[p], [answer.scales[i]])
+      history[p] = answer.scales[i]
   return replace(health, scales=tuple(history))
 
 
@@ -311,7 +311,7 @@ def a_new_scale_is_never_accepted(real, state, *others):
   return state
 
 
-@instead_of(conduct, "_record_outlier")
+@instead_of(conduct, "_record_harm")
 def nobody_is_ever_excluded(real, *given):
   return replace(real(*given), excluded="")
 

@@ -80,17 +80,21 @@ def merge(
   weights: Sequence[float],
   state: State,
   facts: Facts,
+  scales: Sequence[float] = (),
 ) -> tuple[jax.Array, State]:
   """Returns a tensor's outer gradient and the rule's next state.
 
-  It waits for the result, so that only one tensor is decoded at a time.
+  It waits for the result, so that only one tensor is decoded at a time. The
+  rule gets the updates multiplied by their `scales`, if there are any.
 
   Raises:
     ConfigError: The rule turns finite updates into values that are not.
   """
   shares = np.array(weights, np.float32)
   result: tuple[jax.Array, State]
-  result, finite = _kernel(rule, codec)(tuple(parts), shares, state, facts)
+  factors = tuple(map(np.float32, scales))
+  kernel = _kernel(rule, codec)
+  result, finite = kernel(tuple(parts), shares, state, facts, factors)
   decoded = (codec.coder.decode(part, rule.shape) for part in parts)
   if not finite and all(np.isfinite(x).all() for x in decoded):
     raise ConfigError(
@@ -106,7 +110,7 @@ def compile_rule(
   """Compiles the merge of `count` updates."""
   parts = codec.payload_spec((rule.shape,)) * count
   weights = jax.ShapeDtypeStruct((count,), np.float32)
-  inputs = parts, weights, rule.state, make_trial_facts(count)
+  inputs = parts, weights, rule.state, make_trial_facts(count), ()
   return _kernel(rule, codec).lower(*inputs).compile()
 
 
@@ -122,9 +126,15 @@ def _kernel(rule: OwnRule, codec: Codec) -> jax.stages.Wrapped:
   """Jitted: the results of `merge`, and whether they are finite."""
 
   def merge(
-    parts: Sequence[Part], weights: Array, state: State, facts: Facts
+    parts: Sequence[Part],
+    weights: Array,
+    state: State,
+    facts: Facts,
+    scales: Sequence[Array],
   ) -> tuple[tuple[Array, State], Array]:
     decoded = [codec.coder.decode(part, rule.shape) for part in parts]
+    for m, scale in enumerate(scales):
+      decoded[m] *= scale
     result = rule.update(jnp.stack(decoded), weights, state, facts)
     return result, is_finite(result)
 

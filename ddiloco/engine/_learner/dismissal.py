@@ -1,4 +1,4 @@
-"""Ends the life of a faulty learner, and keeps an excluded one out."""
+"""Tells a learner the syncer's verdicts, and keeps an excluded one out."""
 
 from collections.abc import Sequence
 
@@ -18,12 +18,10 @@ from ddiloco.protocol.schedule import make_schedule
 from ddiloco.protocol.syncer_types import Answer
 from ddiloco.types import SECOND_NS
 
-# Without a commit, nothing tells a learner what the syncer has decided. So it
-# gives up by itself if it sends an implausible update this often.
-_ATTEMPTS_MAX = 4
 _LOOK_EVERY_NS = SECOND_NS
 _REQUEST_READ_NS = 2 * SECOND_NS
 _SAY_EVERY_NS = 600 * SECOND_NS
+_QUIET_INTERVALS = 100
 
 
 class DismissalWatch:
@@ -32,6 +30,7 @@ class DismissalWatch:
   def __init__(self, learner: int, incarnation: int, rules: Rules) -> None:
     self._learner, self._incarnation, self._rules = learner, incarnation, rules
     self._health = Health()
+    self._quiet_until: dict[str, int] = {}  # a round, for each kind of warning
     self.reason = ""  # for its `Stop`
     # Whether its newest update was larger than usual. Without commits, nobody
     # else can know that its state is unfit for a peer.
@@ -44,6 +43,19 @@ class DismissalWatch:
     # A readmitted learner may join at a commit that still calls it excluded.
     if self._incarnation <= record.dismissed_life:
       self.reason = f"{DISMISSED}, because {_explain(record)}"
+
+  def take_warning(self) -> str:
+    """Returns what to tell the user about this life's updates, if it is due."""
+    record = conduct.find(self._health, self._learner)
+    is_own = record.life == self._incarnation and not self.reason
+    if not is_own or not conduct.was_unusual(record):
+      return ""
+    interval = self._rules.schedule.interval
+    finding = findings.judge_updates(record, record.round, interval)
+    if finding is None or record.round < self._quiet_until.get(finding.kind, 0):
+      return ""
+    self._quiet_until[finding.kind] = record.round + _QUIET_INTERVALS * interval
+    return finding.text
 
   def note_update(
     self,
@@ -58,22 +70,9 @@ class DismissalWatch:
       command.contributions,
       arrived_ns=0,
       scales=scales.measure(command.contributions, norms, (), training),
-      loss=scales.read_loss(training),
+      training=training,
     )
     self.is_doubtful = not admission.is_usual(answer, self._health, self._rules)
-    if command.attempt < _ATTEMPTS_MAX:
-      return
-    if not admission.is_plausible(answer, self._health, self._rules):
-      self.reason = (
-        f"{DISMISSED}, because that for round {command.round:,} exceeds the "
-        "usual size by more than sync.outlier_factor, its loss has risen or is "
-        "unknown, and no other learner has confirmed it"
-      )
-    elif self.is_doubtful and admission.is_from_suspect(answer, self._health):
-      self.reason = (
-        f"{DISMISSED}, because that for round {command.round:,} is an outlier "
-        "like earlier ones, and no other learner has confirmed it"
-      )
 
 
 def wait_until_admitted(

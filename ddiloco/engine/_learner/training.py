@@ -1,10 +1,13 @@
 """Sums up the metrics of the steps that each update contains."""
 
+import collections
 import math
+import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, SupportsFloat
 
 import numpy as np
+from msgspec.structs import replace
 
 from ddiloco.protocol.learner_types import Encode
 from ddiloco.protocol.messages import Contribution, Training
@@ -12,15 +15,15 @@ from ddiloco.protocol.messages import Contribution, Training
 # The metrics of a step, in the order of the fields of `Training`.
 _METRICS = ("loss", "grad_norm", "learning_rate")
 _LARGEST = float(np.finfo(np.float32).max)
+_RECENT_STEPS = 4
+_NOISE_STEPS = 32
 
 
 class _Sent(NamedTuple):
-  """An update for an open round, and the losses up to it."""
+  """An update for an open round."""
 
   contributions: tuple[Contribution, ...]
   training: Training
-  loss_sum: float
-  loss_count: int
 
 
 class TrainingMeter:
@@ -30,6 +33,11 @@ class TrainingMeter:
     self._sums = np.zeros((num_fragments, len(_METRICS)))
     self._counts = np.zeros((num_fragments, len(_METRICS)), np.int64)
     self._newest: list[float | None] = [None] * len(_METRICS)
+    self._losses = collections.deque[float](maxlen=_RECENT_STEPS)
+    # The mean of those losses, as it was after each of those steps.
+    self._recent = collections.deque[float](maxlen=_RECENT_STEPS)
+    self._changes = collections.deque[float](maxlen=_NOISE_STEPS)
+    self._jumps = np.zeros(num_fragments)
     self._sent: dict[int, _Sent] = {}
 
   def add_step(self, metrics: Mapping[str, float]) -> None:
@@ -40,18 +48,25 @@ class TrainingMeter:
         self._newest[i] = value = min(max(value, -_LARGEST), _LARGEST)
         self._sums[:, i] += value
         self._counts[:, i] += 1
+        if name == "loss":
+          self._add_loss(value)
+
+  def _add_loss(self, loss: float) -> None:
+    if self._losses:
+      self._changes.append(abs(loss - self._losses[-1]))
+    self._losses.append(loss)
+    recent = statistics.fmean(self._losses)
+    if self._recent:
+      np.maximum(self._jumps, recent - self._recent[0], out=self._jumps)
+    self._recent.append(recent)
 
   def restart(self, fragments: Iterable[int]) -> None:
     """Forgets the steps of fragments that a commit has overwritten."""
     for p in fragments:
-      self._sums[p], self._counts[p] = 0.0, 0
+      self._sums[p], self._counts[p], self._jumps[p] = 0.0, 0, 0.0
 
   def describe(self, command: Encode) -> Training:
-    """Returns the figures of an update; a repeated one keeps its own.
-
-    A round's second update has the loss of the steps since the first. That
-    tells the syncer whether an unusually large first one has harmed the model.
-    """
+    """Returns the figures of an update; a repeated one keeps its own."""
     sent = self._sent.get(command.round)
     if sent is not None and sent.contributions == command.contributions:
       return sent.training
@@ -59,14 +74,15 @@ class TrainingMeter:
     columns = zip(self._sums[p], self._counts[p], self._newest, strict=True)
     # The metrics of an update's only step may not have arrived yet.
     means = [_round(x / n) if n else newest for x, n, newest in columns]
-    total, count = float(self._sums[p, 0]), int(self._counts[p, 0])
-    anchor = command.contributions[0].anchor
-    if sent and sent.contributions[0].anchor == anchor:
-      if steps := count - sent.loss_count:
-        means[0] = _round((total - sent.loss_sum) / steps)
     training = Training(*means)
-    sent = _Sent(command.contributions, training, total, count)
-    self._sent[command.round] = sent
+    if self._changes:
+      training = replace(
+        training,
+        recent_loss=_round(self._recent[-1]),
+        loss_jump=_round(self._jumps[p]),
+        loss_noise=_round(statistics.median(self._changes)),
+      )
+    self._sent[command.round] = _Sent(command.contributions, training)
     return training
 
   def settle(self, t: int) -> None:

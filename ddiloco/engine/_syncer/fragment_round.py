@@ -72,6 +72,7 @@ class Round(NamedTuple):
   weights: Sequence[float]  # of the answers
   words: np.ndarray  # the seed of stochastic rounding
   facts: Facts  # for users' weights and rules
+  scales: Sequence[float] = ()  # of the answers' values; (): all are 1
 
 
 class FragmentRound:
@@ -116,7 +117,7 @@ class FragmentRound:
     old = old._replace(outer=outer)
     with jax.default_device(self._kind.device):
       merged, merge_state = self._merger.merge(
-        inputs.answers, inputs.weights, merge_state, inputs.facts
+        inputs.answers, inputs.weights, merge_state, inputs.facts, inputs.scales
       )
       payloads = [answer.payload for answer in inputs.answers]
       sums = self.meter.compare(inputs.number, payloads, merged)

@@ -14,7 +14,7 @@ from ddiloco.algo._kernels import own_rules
 from ddiloco.algo._kernels.own_rules import Facts, OwnRule, OwnWeights
 from ddiloco.algo.codecs import Codec, Shapes
 from ddiloco.algo.coders import Array
-from ddiloco.algo.merge import Answer, Merger, compile_norms
+from ddiloco.algo.merge import Answer, Merger, compile_norms, token_weights
 from ddiloco.protocol.messages import Counted
 
 _F32_MAX = float(np.finfo(np.float32).max)
@@ -26,6 +26,19 @@ class MergeState(NamedTuple):
 
   weights: tuple[Any, ...]  # arrays or their specs, by tensor
   rules: tuple[Any, ...]  # the same, by tensor that has a user's rule
+
+
+def compute_factors(
+  index: int, counted: Sequence[Counted]
+) -> tuple[Sequence[float], Sequence[float]]:
+  """Returns the updates' default weights, and their scales unless all are 1."""
+  offers = [item.contributions[index] for item in counted]
+  weights = token_weights([(x.tokens, x.steps) for x in offers])
+  if not any(item.scale for item in counted):
+    return weights, ()
+  lowered = np.multiply(weights, [item.weight or 1.0 for item in counted])
+  scales = [item.scale or 1.0 for item in counted]
+  return (lowered / lowered.sum()).tolist(), scales
 
 
 def collect_facts(
@@ -92,6 +105,7 @@ class FragmentMerger:
     defaults: Sequence[float],
     state: MergeState,
     facts: Facts,
+    scales: Sequence[float] = (),
   ) -> tuple[list[Array], MergeState]:
     """Returns the outer gradient and the next state; raises `ConfigError`."""
     shares = np.repeat(np.array(defaults)[:, None], len(self._shapes), axis=1)
@@ -101,15 +115,12 @@ class FragmentMerger:
       weights, weight_states = own_rules.weigh(*inputs)
       totals = weights.sum(axis=0)
       np.divide(weights, totals, out=shares, where=totals > 0)
-    built_in = list(map(self._select_built_in, answers))
-    merged: list[Array] = [
-      *self._merger.merge(built_in, shares[:, self._built_in])
-    ]
+    merged = self._merge_built_in(answers, shares[:, self._built_in], scales)
     rule_states = []
     for (i, rule), old in zip(self._own.items(), state.rules, strict=True):
       parts = [answer.payload[i] for answer in answers]
       tensor, new = own_rules.merge(
-        rule, self._codec, parts, shares[:, i].tolist(), old, facts
+        rule, self._codec, parts, shares[:, i].tolist(), old, facts, scales
       )
       merged.insert(i, tensor)
       rule_states.append(new)
@@ -128,6 +139,19 @@ class FragmentMerger:
       own_rules.compile_rule(rule, self._codec, 1)
     if self._weights:
       own_rules.compile_weights(self._weights, self._shapes)
+
+  def _merge_built_in(
+    self, answers: Sequence[Answer], shares: np.ndarray, scales: Sequence[float]
+  ) -> list[Array]:
+    """Scales updates through their weights, which needs no pass over them."""
+    answers = list(map(self._select_built_in, answers))
+    if not scales:
+      return [*self._merger.merge(answers, shares)]
+    shares = shares * np.array(scales)[:, None]
+    totals = shares.sum(axis=0)
+    merged = self._merger.merge(answers, shares / totals)
+    pairs = zip(merged, totals.astype(np.float32), strict=True)
+    return [np.asarray(np.asarray(tensor) * total) for tensor, total in pairs]
 
   def _select_built_in(self, answer: Answer) -> Answer:
     payload = tuple(answer.payload[i] for i in self._built_in)

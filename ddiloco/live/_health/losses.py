@@ -4,6 +4,7 @@ import math
 import pathlib
 
 from ddiloco.live._health import problems
+from ddiloco.protocol._health.losses import is_known
 from ddiloco.protocol._health.scales import LOSS_UNIT
 from ddiloco.protocol.messages import Commit
 from ddiloco.report._health import losses
@@ -44,7 +45,7 @@ class LossTracker:
   def note(self, commit: Commit | None) -> None:
     """Remembers the training losses that a commit reports."""
     for m, conduct in problems.get_conduct(commit).items():
-      if conduct.loss:
+      if is_known(conduct):
         curve = self._curves.setdefault(m, _Curve())
         curve.add(conduct.round, conduct.loss / LOSS_UNIT)
 
@@ -56,10 +57,15 @@ class LossTracker:
     if held_out := self._read_held_out():
       self._has_held_out, last = True, max(t for t, _ in held_out)
       return self._keep_new(None, last, losses.check_held_out(held_out))
+    if self._has_held_out:
+      return []
+    curves = {
+      m: losses.check_training(m, curve.rounds, curve.losses)
+      for m, curve in self._curves.items()
+    }
     texts = []
-    for m, curve in () if self._has_held_out else self._curves.items():
-      found = losses.check_training(m, curve.rounds, curve.losses)
-      texts += self._keep_new(m, curve.rounds[-1], found)
+    for m, found in losses.combine(curves).items():
+      texts += self._keep_new(m, self._curves[m].rounds[-1], found)
     return texts
 
   def _keep_new(

@@ -1,28 +1,19 @@
-"""Decides which updates of a round are merged, by their sizes.
+"""Decides when a round has enough updates to judge them, and applies `limits`.
 
-An update of the usual size is valid at once. A larger one is held, and becomes
-valid if other learners confirm the new size. If the round needs it and nobody
-can be asked, it only has to be plausible. What is still held when the round
-closes is refused as an outlier, and so is what a far smaller attempt replaces.
+An update that would be merged as it is counts for the quorum at once. Any other
+is held, so that it does not close a round before sound updates can arrive. That
+wait is bounded, and every update is judged when its round closes.
 """
-
-import statistics
-from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from ddiloco.protocol._health import conduct, scales
-from ddiloco.protocol._health.scales import Excess
-from ddiloco.protocol.messages import Health
-from ddiloco.protocol.rules import PERMILLE, Rules
-from ddiloco.protocol.syncer_types import (
-  Answer,
-  LearnerView,
-  RoundView,
-  SyncerState,
-)
+from ddiloco.protocol._health import conduct, limits
+from ddiloco.protocol.messages import Conduct, Health
+from ddiloco.protocol.rules import Rules
+from ddiloco.protocol.syncer_types import Answer, RoundView, SyncerState
 
-_RAISED_LOSS_PERMILLE = 1500  # of the loss that came with its merged updates
+# In units of `live.dead_after_s`, so that a peer has the time to restart.
+_PATIENCE = 3
 
 
 def list_held(view: RoundView) -> list[Answer]:
@@ -31,222 +22,89 @@ def list_held(view: RoundView) -> list[Answer]:
 
 
 def is_usual(answer: Answer, health: Health, rules: Rules) -> bool:
-  """Whether an update is no larger than the merged ones before it allow."""
-  if not rules.outlier_permille:
-    return True
-  return _compare_with_history(answer, health).permille <= _limit(rules)
-
-
-def is_plausible(answer: Answer, health: Health, rules: Rules) -> bool:
-  """Whether an update may be merged although no other learner confirms it."""
-  excess = _compare_with_history(answer, health)
-  if not rules.outlier_permille or excess.permille <= rules.outlier_permille:
-    return True
-  if excess.by_peak:
-    return False  # A higher learning rate would enlarge all values alike.
-  if answer.id.attempt == 1:
-    return False  # Only the loss of later steps shows what it has done.
-  usual = conduct.find(health, answer.id.learner).usual_loss or max(
-    (x.usual_loss for x in health.learners), default=0
-  )
-  if answer.loss and usual:
-    return answer.loss * PERMILLE <= usual * _RAISED_LOSS_PERMILLE
-  # Without a loss, only a run's sole learner is believed.
-  return all(x.learner == answer.id.learner for x in health.learners)
-
-
-def is_disproved(
-  answer: Answer, successor: Answer, health: Health, rules: Rules
-) -> bool:
-  """Whether the attempt that replaces an update shows it to be an outlier.
-
-  A later attempt includes the steps of the earlier one. So if a held update was
-  sound, its successor is about as large.
-  """
-  if answer.checked_ns or is_usual(answer, health, rules):
-    return False
-  excess = scales.compare(answer.scales, successor.scales)
-  return excess.permille > _limit(rules)
-
-
-def is_from_suspect(answer: Answer, health: Health) -> bool:
-  """Whether an update's learner has sent outliers lately."""
-  return conduct.is_suspect(conduct.find(health, answer.id.learner))
+  """Whether the history alone lets an update be merged as it is."""
+  return limits.judge(answer, (), health, rules).verdict.is_ordinary
 
 
 def review(
   state: SyncerState, t: int, now_ns: int, rules: Rules
 ) -> SyncerState:
-  """Makes those held updates of round t valid that have become acceptable."""
+  """Lets the held updates of round t count, once nobody else is awaited.
+
+  This needs no timer, because heartbeats and repeated updates are events.
+  """
   view = state.round_view(t)
   assert view is not None
-  health, held = state.health, list_held(view)
-  valid = [x for x in view.answers if x.checked_ns]
-  witnesses = _list_witnesses(state, now_ns, rules)
-  inspected = [*valid, *held]
-  admitted = [
-    x
-    for x in held
-    if _agrees_with_most(x, valid, _limit(rules))
-    or _is_confirmed(x, inspected, witnesses, health, rules)
-  ]
-  lacking = rules.quorum_min - len(valid) - len(admitted)
-  if lacking > 0:
-    answered = {x.id.learner for x in inspected}
-    awaited = [x for x in witnesses if x.learner not in answered]
-    if not awaited or _has_waited(state, view, awaited, now_ns, rules):
-      absent = sorted({*state.absent, *(x.learner for x in awaited)})
-      state = replace(state, absent=tuple(absent))
-      others = [x for x in held if x not in admitted]
-      if not _follows_new_rate(state, t, rules):
-        others = [x for x in others if not is_from_suspect(x, health)]
-      admitted += _choose_plausible(others, health, rules)[:lacking]
-  if not admitted:
+  held = list_held(view)
+  if sum(x.checked_ns > 0 for x in view.answers) >= rules.quorum_min:
     return state
-  # The round may close before the next review.
-  peers, limit = [*valid, *admitted], _limit(rules)
-  admitted += [x for x in held if _agrees_with_most(x, peers, limit)]
-  answers = tuple(
-    replace(x, checked_ns=max(now_ns, 1)) if x in admitted else x
-    for x in view.answers
-  )
-  return state.change_round(t, answers=answers)
+  answered, awaited = _list_voters(state, view, now_ns, rules)
+  if awaited and len(answered) <= len(awaited):
+    since_ns = max(
+      state.last_closed_ns, state.followed_ns, view.held_ns or now_ns
+    )
+    unit_ns = rules.dead_after_ns + state.step_ns(now_ns, rules)
+    if now_ns - since_ns < _PATIENCE * unit_ns:
+      return state.change_round(t, held_ns=view.held_ns or now_ns)
+    state = replace(state, absent=tuple(sorted({*state.absent, *awaited})))
+  answers = [_admit(x, now_ns) if x in held else x for x in view.answers]
+  return state.change_round(t, answers=tuple(answers))
 
 
 def separate_outliers(
   state: SyncerState, t: int, now_ns: int, rules: Rules
 ) -> SyncerState:
-  """Takes the outliers out of the updates of a round that closes."""
+  """Judges the updates of a round that closes, and takes out harmful ones."""
   view = state.round_view(t)
   assert view is not None
-  valid = [x for x in view.answers if x.checked_ns]
-  found = [(x, _compare_with_history(x, state.health)) for x in list_held(view)]
-  if rules.outlier_permille and not _has_history(valid[0], state.health):
-    # Learners may be at different points of a warm-up, so the limit is wide.
-    first = [(x, _compare_with_most(x, valid)) for x in valid]
-    first = [
-      pair for pair in first if pair[1].permille > rules.outlier_permille
-    ]
-    if len(valid) - len(first) >= rules.quorum_min:
-      found += first
-  outliers = tuple(
-    replace(
-      x, checked_ns=0, excess_permille=excess.measured, by_peak=excess.by_peak
-    )
-    for x, excess in found
-  )
-  refused = {x.id for x in outliers}
-  merged_count = sum(x.id not in refused for x in valid)
-  witness_count = len(_list_witnesses(state, now_ns, rules))
+  answered, awaited = _list_voters(state, view, now_ns, rules)
+  is_majority = len(answered) > len(awaited)
+  inspected = [x for x in view.answers if x.scales]
+  judged = limits.judge_round(inspected, is_majority, state.health, rules)
+  harmful = [x for x in judged if x.verdict.harmful]
+  harmful.sort(key=lambda x: -x.excess_permille)
+  outliers = harmful[: len(judged) - rules.quorum_min]
+  merged = [_admit(x, now_ns) for x in judged if x not in outliers]
   return state.change_round(
     t,
-    answers=tuple([x for x in view.answers if x.id not in refused]),
-    outliers=outliers,
-    representative=2 * merged_count > witness_count,
+    answers=tuple(merged),
+    outliers=tuple([replace(x, checked_ns=0) for x in outliers]),
+    representative=is_majority,
   )
 
 
-def _limit(rules: Rules) -> int:
-  return min(rules.peer_permille, rules.outlier_permille)
+def record_round(health: Health, view: RoundView, rules: Rules) -> Health:
+  """Returns the health that the commit of a closed round carries."""
+  health = limits.follow(health, view.answers, view.representative, rules)
+  records = {record.learner: record for record in health.learners}
+  for answer in (*view.answers, *view.outliers):
+    m = answer.id.learner
+    record = records.get(m) or Conduct(m)
+    records[m] = conduct.record_update(record, answer, health, rules)
+  return replace(health, learners=tuple([records[m] for m in sorted(records)]))
 
 
-def _has_history(answer: Answer, health: Health) -> bool:
-  due = answer.contributions
-  return bool(health.scales) and any(health.scales[x.fragment] for x in due)
+def _admit(answer: Answer, now_ns: int) -> Answer:
+  return replace(answer, checked_ns=answer.checked_ns or max(now_ns, 1))
 
 
-def _compare_with_history(answer: Answer, health: Health) -> Excess:
-  if not health.scales:
-    return Excess(0)
-  history = [health.scales[item.fragment] for item in answer.contributions]
-  return scales.compare(answer.scales, history)
-
-
-def _compare_with_most(answer: Answer, others: Sequence[Answer]) -> Excess:
-  """The excess that an update has over more than half of the others."""
-  excesses = [
-    scales.compare(answer.scales, x.scales) for x in others if x is not answer
+def _list_voters(
+  state: SyncerState, view: RoundView, now_ns: int, rules: Rules
+) -> tuple[list[int], list[int]]:
+  """Returns the trusted learners that have answered, and those that may yet."""
+  since_ns = now_ns - _PATIENCE * rules.dead_after_ns
+  arrived = {x.id.learner for x in view.answers if x.scales}
+  distrusted = {
+    x.learner
+    for x in state.health.learners
+    if x.excluded
+    or limits.is_doubted(x.learner, view.round, state.health, rules)
+  }
+  trusted = [x for x in state.learners if x.learner not in distrusted]
+  awaited = [
+    x.learner
+    for x in trusted
+    if not (x.learner in arrived or x.learner in state.absent or x.left)
+    and x.changed_ns > since_ns
   ]
-  return statistics.median_low(excesses) if excesses else Excess(0)
-
-
-def _agrees(answer: Answer, other: Answer, limit: int) -> bool:
-  """Whether another update is about as large. One of zero confirms nothing."""
-  has_size = any(scale.norm > 0 for scale in other.scales)
-  excess = scales.compare(answer.scales, other.scales)
-  return has_size and excess.permille <= limit
-
-
-def _agrees_with_most(
-  answer: Answer, valid: Sequence[Answer], limit: int
-) -> bool:
-  return 2 * sum(_agrees(answer, x, limit) for x in valid) > len(valid)
-
-
-def _is_confirmed(
-  answer: Answer,
-  inspected: Sequence[Answer],
-  witnesses: Sequence[LearnerView],
-  health: Health,
-  rules: Rules,
-) -> bool:
-  """Whether two or more learners, and most of all, have sent such an update."""
-  votes = {x.learner: False for x in witnesses}
-  for other in inspected:
-    if not conduct.is_suspect(conduct.find(health, other.id.learner)):
-      votes[other.id.learner] = _agrees(answer, other, _limit(rules))
-  votes[answer.id.learner] = True
-  agreeing = sum(votes.values())
-  return agreeing >= 2 and 2 * agreeing > len(votes)
-
-
-def _list_witnesses(
-  state: SyncerState, now_ns: int, rules: Rules
-) -> list[LearnerView]:
-  """The learners whose updates can be expected, and can be trusted."""
-  suspects = [x.learner for x in state.health.learners if conduct.is_suspect(x)]
-  return [
-    view
-    for view in state.live_views(now_ns, rules)
-    if (view.steps or view.beat)
-    and view.learner not in suspects
-    and view.learner not in state.absent
-  ]
-
-
-def _has_waited(
-  state: SyncerState,
-  view: RoundView,
-  awaited: Sequence[LearnerView],
-  now_ns: int,
-  rules: Rules,
-) -> bool:
-  """Whether live learners have left the run's next round unanswered for long.
-
-  This needs no timer, because their heartbeats are events.
-  """
-  if view.round != rules.schedule.next_round(state.committed):
-    return False
-  arrived_ns = min(answer.arrived_ns for answer in list_held(view))
-  since_ns = max(arrived_ns, state.last_closed_ns, state.followed_ns)
-  pace_ns = state.step_ns(now_ns, rules)
-  slowest_ns = max(learner.step_ns for learner in awaited)
-  slowest_ns = min(slowest_ns, rules.schedule.interval * pace_ns)
-  return now_ns - since_ns >= rules.dead_after_ns + 2 * slowest_ns
-
-
-def _follows_new_rate(state: SyncerState, t: int, rules: Rules) -> bool:
-  """Whether steering may explain a new size in round t, even a suspect's."""
-  oldest = t - 2 * rules.schedule.interval
-  recent = [x for x in state.course.changes if x.round >= oldest]
-  # A learner that starts follows the requests that wait, too.
-  recent += state.requested.changes if state.requested else ()
-  return any(key.startswith("inner.") for x in recent for key, _ in x.settings)
-
-
-def _choose_plausible(
-  held: Sequence[Answer], health: Health, rules: Rules
-) -> list[Answer]:
-  """The updates that a round may take if it has no others, smallest first."""
-  chosen = [x for x in held if is_plausible(x, health, rules)]
-  return sorted(chosen, key=lambda x: _compare_with_history(x, health))
+  return [x.learner for x in trusted if x.learner in arrived], awaited

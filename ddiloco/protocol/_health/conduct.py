@@ -1,8 +1,11 @@
 """Keeps the record of each learner: strikes, dismissals and exclusions.
 
-A learner that keeps sending outliers is dismissed: its process ends, and the
-next one starts from the merged model without its own optimizer state. If that
-one goes on alike, the learner is excluded until somebody readmits it.
+One event reaches the syncer once with each fragment, so a whole interval of
+grave verdicts is one strike. Each other verdict cancels a grave one. After
+three strikes a learner is dismissed: its process ends, and the next one starts
+from the merged model without its own optimizer state. If that one goes on
+alike, the learner is excluded until somebody readmits it, unless the quorum
+needs it.
 """
 
 import math
@@ -10,17 +13,14 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from ddiloco.protocol._health import scales
+from ddiloco.protocol._health import losses
 from ddiloco.protocol.messages import Change, Commit, Conduct, Health
 from ddiloco.protocol.rules import Rules
-from ddiloco.protocol.syncer_types import Answer, RoundView
+from ddiloco.protocol.syncer_types import Answer
 
-# An outlier adds `_STRIKE`, and a merged update takes 1 away. So six outliers
-# in a row dismiss a learner, and so do more than one in five for long.
-_STRIKE = 4
-_DISMISSED_AT = 6 * _STRIKE
+_STRIKES_MAX = 3
+_HARM_STEPS_MIN = 12  # before a dismissal, where intervals are very short
 _PROBATION_INTERVALS = 8
-_LOSS_AVERAGED = 16  # updates, roughly
 _NO_HEALTH = Health()
 
 
@@ -38,8 +38,18 @@ def find(health: Health, learner: int) -> Conduct:
 
 
 def is_suspect(conduct: Conduct) -> bool:
-  """Whether a learner has sent more than one outlier lately."""
-  return conduct.strikes > _STRIKE or conduct.probation > 0
+  """Whether a learner has sent harmful updates lately."""
+  return conduct.strikes > 0 or conduct.probation > 0
+
+
+def count_rounds(rules: Rules) -> int:
+  """Returns the number of rounds in an interval."""
+  return min(rules.schedule.num_fragments, rules.schedule.interval)
+
+
+def was_unusual(conduct: Conduct) -> bool:
+  """Whether a learner's newest update was harmful, or was scaled down."""
+  return 0 < conduct.round == max(conduct.refused_round, conduct.limited_round)
 
 
 def is_barred(conduct: Conduct, incarnation: int) -> bool:
@@ -62,7 +72,8 @@ def apply_requests(health: Health, changes: Iterable[Change]) -> Health:
       changed.append(replace(find(health, m), excluded="steer"))
     for m in change.readmit or ():
       old = find(health, m)
-      changed.append(replace(old, excluded="", strikes=0, probation=0))
+      cleared = replace(old, strikes=0, probation=0, outvoted_round=0, life=0)
+      changed.append(replace(cleared, excluded=""))
     learners = _replace_records(health, changed)
     health = replace(health, learners=learners, requests=change.request)
   return health
@@ -84,61 +95,56 @@ def dismiss_excluded(health: Health, lives: Mapping[int, int]) -> Health:
   return replace(health, learners=_replace_records(health, changed))
 
 
-def record_round(health: Health, view: RoundView, rules: Rules) -> Health:
-  """Returns the health that the commit of a closed round carries."""
-  t, merged = view.round, [x for x in view.answers if x.checked_ns]
-  history = list(health.scales) or [None] * rules.schedule.num_fragments
-  for i, p in enumerate(rules.schedule.fragments(t)):
-    if view.representative or history[p] is None:
-      history[p] = scales.follow(history[p], [x.scales[i] for x in merged])
-  records = {conduct.learner: conduct for conduct in health.learners}
-  for answer in (*merged, *view.outliers):
-    m = answer.id.learner
-    conduct = records.get(m) or Conduct(m)
-    norm = math.isqrt(sum([scale.norm**2 for scale in answer.scales]))
-    conduct = replace(conduct, round=t, norm=norm, loss=answer.loss)
-    if answer.checked_ns:
-      records[m] = _record_merge(conduct)
-    else:
-      records[m] = _record_outlier(conduct, answer, rules)
-  learners = tuple([records[m] for m in sorted(records)])
-  return Health(tuple(history), learners, health.requests)
-
-
-def _record_merge(conduct: Conduct) -> Conduct:
-  usual = conduct.usual_loss or conduct.loss
-  if conduct.loss:
-    usual += (conduct.loss - usual) // min(conduct.merged + 1, _LOSS_AVERAGED)
+def record_update(
+  record: Conduct, answer: Answer, health: Health, rules: Rules
+) -> Conduct:
+  """Returns a learner's record after a round has judged one of its updates."""
+  t, verdict, life = answer.id.round, answer.verdict, answer.id.incarnation
+  if not record.life:  # Format 11 counted strikes for size alone.
+    record = replace(record, strikes=0, probation=0)
+  rounds = count_rounds(rules)
+  spread = record.spread + (1 if verdict.above_ceiling else -1)
+  record = replace(
+    losses.follow(record, answer, health, rounds),
+    spread=min(max(spread, 0), rounds),
+    life=life,
+    round=t,
+    norm=math.isqrt(sum([scale.norm**2 for scale in answer.scales])),
+    merged=record.merged + bool(answer.checked_ns),
+  )
+  if not verdict.is_ordinary:
+    record = replace(
+      record, excess_permille=answer.excess_permille, by_peak=answer.by_peak
+    )
+  if verdict.outvoted:
+    record = replace(record, outvoted_round=t)
+  if verdict.harmful:
+    record = replace(record, refused=record.refused + 1, refused_round=t)
+  elif verdict.scale < 1:
+    record = replace(record, limited=record.limited + 1, limited_round=t)
+  if verdict.grave:
+    return _record_harm(record, answer, rules)
   return replace(
-    conduct,
-    merged=conduct.merged + 1,
-    strikes=max(conduct.strikes - 1, 0),
-    probation=max(conduct.probation - 1, 0),
-    usual_loss=usual,
-    best_loss=min(conduct.best_loss or usual, usual),
+    record,
+    strikes=max(record.strikes - 1, 0),
+    probation=max(record.probation - 1, 0),
   )
 
 
-def _record_outlier(conduct: Conduct, answer: Answer, rules: Rules) -> Conduct:
-  conduct = replace(
-    conduct,
-    refused=conduct.refused + 1,
-    refused_round=conduct.round,
-    excess_permille=answer.excess_permille,
-    by_peak=answer.by_peak,
-  )
-  life = answer.id.incarnation
-  if is_barred(conduct, life):
-    return conduct  # The update was on its way when the learner was dismissed.
-  if conduct.strikes + _STRIKE < _DISMISSED_AT:
-    return replace(conduct, strikes=conduct.strikes + _STRIKE)
-  rounds = min(rules.schedule.num_fragments, rules.schedule.interval)
+def _record_harm(record: Conduct, answer: Answer, rules: Rules) -> Conduct:
+  life, schedule = answer.id.incarnation, rules.schedule
+  if is_barred(record, life):
+    return record  # The update was on its way when the learner was dismissed.
+  rounds = count_rounds(rules)
+  limit = rounds * max(_STRIKES_MAX, _HARM_STEPS_MIN // schedule.interval)
+  if record.strikes + 1 < limit or answer.exempt:
+    return replace(record, strikes=min(record.strikes + 1, limit))
   return replace(
-    conduct,
+    record,
     strikes=0,
     dismissed_life=life,
     probation=_PROBATION_INTERVALS * rounds,
-    excluded="syncer" if conduct.probation else "",
+    excluded="syncer" if record.probation and not answer.checked_ns else "",
   )
 
 

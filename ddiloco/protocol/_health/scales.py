@@ -4,11 +4,8 @@ Everything is computed in integers, so that every processor decides alike.
 """
 
 import math
-import statistics
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
-
-from msgspec.structs import replace
 
 from ddiloco.protocol.messages import Contribution, Scale, Training
 from ddiloco.protocol.rules import PERMILLE
@@ -45,17 +42,12 @@ def measure(
   training: Training,
 ) -> tuple[Scale, ...]:
   """Returns the scale of each fragment of an update; `peaks` may be empty."""
-  rate = _to_integer(training.learning_rate, _RATE_UNIT)
+  rate = max(to_integer(training.learning_rate, _RATE_UNIT), 0)
   sizes = zip(contributions, norms, peaks or [0] * len(norms), strict=True)
   return tuple(
     Scale(norm, peak, item.steps, item.tokens, rate)
     for item, norm, peak in sizes
   )
-
-
-def read_loss(training: Training) -> int:
-  """Returns the loss in units of 1e-6, or 0 unless it is known and positive."""
-  return _to_integer(training.loss, LOSS_UNIT)
 
 
 def compare(
@@ -70,7 +62,7 @@ def compare(
   for scale, reference in zip(update, references, strict=True):
     if reference is None or reference.norm <= 0:
       continue
-    norm, peak = _expect(reference, scale)
+    norm, peak = expect(reference, scale)
     largest = max(largest, Excess(scale.norm * PERMILLE // max(norm, 1)))
     if peak > 0:
       excess = scale.peak * PERMILLE // (peak * _PEAK_TOLERANCE)
@@ -78,32 +70,7 @@ def compare(
   return largest
 
 
-def follow(history: Scale | None, merged: Sequence[Scale]) -> Scale | None:
-  """Returns a fragment's history after a round that has merged these updates.
-
-  It moves only as far as more than half of them agree. So one of two learners
-  can neither raise the limit for itself nor lower it for the other.
-  """
-  merged = [scale for scale in merged if scale.norm > 0]
-  if not merged:
-    return history
-  work = sorted(merged, key=lambda scale: scale.steps)[len(merged) // 2]
-  norms, peaks = zip(*[_expect(scale, work) for scale in merged], strict=True)
-  if history is None or history.norm <= 0:
-    norm, peak = statistics.median_high(norms), statistics.median_high(peaks)
-  else:
-    old_norm, old_peak = _expect(history, work)
-    norm, peak = _move(old_norm, norms), _move(old_peak, peaks)
-  return replace(work, norm=norm, peak=peak)
-
-
-def _move(old: int, values: Sequence[int]) -> int:
-  """Moves between the two medians, but down by no more than half."""
-  low, high = statistics.median_low(values), statistics.median_high(values)
-  return max(min(old, high), low, old // 2)
-
-
-def _expect(reference: Scale, work: Scale) -> tuple[int, int]:
+def expect(reference: Scale, work: Scale) -> tuple[int, int]:
   """The norm and the peak that a reference would have with that work."""
   growth = _estimate_growth(reference, work)
   return (
@@ -131,7 +98,6 @@ def _estimate_growth(reference: Scale, work: Scale) -> int:
   return max(growth, _GROWTH_MIN)
 
 
-def _to_integer(value: float | None, unit: int) -> int:
-  if value is None or not value > 0:
-    return 0
-  return round(min(value, _REPORTED_MAX) * unit)
+def to_integer(value: float | None, unit: int) -> int:
+  """Returns a reported figure in a unit; 0 if it is missing."""
+  return round(min(max(value or 0.0, -_REPORTED_MAX), _REPORTED_MAX) * unit)

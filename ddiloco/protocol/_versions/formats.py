@@ -30,6 +30,8 @@ SAME_DECISIONS_SINCE = 9
 BOUNDED_BACKLOG_SINCE = 11
 # Earlier event logs are decided without `Rules.judges_by_peers`.
 PEER_JUDGEMENT_SINCE = 11
+# Earlier event logs are decided without `Rules.limits_updates`.
+LIMITED_UPDATES_SINCE = 12
 # The train step and the merge give the same bits as they did in this format.
 SAME_ROUNDING_SINCE = 9
 

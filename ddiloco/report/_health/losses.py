@@ -5,7 +5,7 @@ the loss itself, beside the progress so far, and beside the curve's own noise.
 """
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple
 
 import numpy as np
@@ -91,6 +91,24 @@ def check_training(
     noise=1.25 * scatter / math.sqrt(length),  # that of a median
   )
   return list(_check(curve))
+
+
+def combine(
+  curves: Mapping[int, list[LossWarning]],
+) -> Mapping[int, list[LossWarning]]:
+  """Tells of one learner only, if all their losses end above their starts."""
+  kinds = [{x.kind: x for x in found} for found in curves.values()]
+  if len(kinds) < 2 or not all("above_start" in found for found in kinds):
+    return curves
+  first = kinds[0]["above_start"]
+  text = (
+    f"{first.text.removesuffix(_ADVICE)}The losses of all other learners have "
+    "risen too. Unless the loss is meant to rise, check the data and the "
+    "learning rates."
+  )
+  learner = next(iter(curves))
+  jumps = [x for x in curves[learner] if x is not first]
+  return {learner: [*jumps, first._replace(text=text)]}
 
 
 def _check(curve: _Curve) -> Iterator[LossWarning]:

@@ -14,7 +14,7 @@ from ddiloco.types import Refusal
 
 _JUMPS_MAX = 3  # that are told of one curve
 # The text of each of these findings includes the cause of those before it.
-_ESCALATION = ("outliers", "restarted", "excluded")
+_ESCALATION = ("limited", "outliers", "restarted", "excluded")
 # These refusals come from delays and restarts, not from an update's content.
 _DELAYS = (Refusal.STALE_ANCHOR, Refusal.SUPERSEDED)
 _REFUSED_SHARE_MIN = 0.05  # Rarer refusals cannot explain much lost work.
@@ -32,7 +32,7 @@ def describe_learners(run: Run) -> Iterator[str]:
     else:
       rounds = f"between rounds {episode.first:,} and {episode.last:,}"
       yield f"{rounds}, but no longer: {episode.text}"
-  # A learner may stop itself before the syncer has refused anything.
+  # In format 11, a learner could stop itself before any refusal.
   named = {x.learner for x in episodes if x.kind in _ESCALATION}
   for learner, lives in run.learners.items():
     reasons = [x.stopped for x in lives if x.stopped.startswith(DISMISSED)]
@@ -82,6 +82,7 @@ def describe_losses(run: Run) -> Iterator[str]:
     points = [(x["round"], x["loss"]) for x in run.evaluations]
     yield from abridge(losses.check_held_out(points))
     return
+  curves = {}
   for learner, lives in run.learners.items():
     if not lives:
       continue
@@ -90,6 +91,8 @@ def describe_losses(run: Run) -> Iterator[str]:
     found = losses.check_training(learner, rounds, values)
     if run.window:  # The run's totals tell where the loss starts and ends.
       found = [x for x in found if x.kind == "jump"]
+    curves[learner] = found
+  for found in losses.combine(curves).values():
     yield from abridge(found)
 
 

@@ -58,12 +58,15 @@ def _judge_earlier_losses(scope: Scope) -> Iterator[str]:
   assert window is not None
   if scope.whole is None or problems.has_held_out(run):
     return
+  curves = {}
   for learner, samples in scope.whole.samples().items():
     rounds, values = [x.round for x in samples], [x.loss for x in samples]
     found = losses.check_training(learner, rounds, values, averaged=True)
-    yield from problems.abridge(
-      [x for x in found if x.kind != "jump" or x.at not in window]
-    )
+    curves[learner] = [
+      x for x in found if x.kind != "jump" or x.at not in window
+    ]
+  for found in losses.combine(curves).values():
+    yield from problems.abridge(found)
 
 
 def _in_brief(figures: dict[str, Any], tokens: int | None = None) -> str:

@@ -22,6 +22,7 @@ from ddiloco.types import Refusal
 
 # No difference in steps or batches explains an update of this size.
 GARBAGE_FACTOR = 1000.0
+_HARMLESS_WEIGHT = 0.01
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -47,9 +48,8 @@ class Referee:
     """Takes the learners whose updates a fault script multiplies, too."""
     self._world, self._compute, self._spoilt = world, compute, spoilt
     self._defect = defect  # until it begins
-    self._tainted: set[int] = set()  # fragments that wrong updates have entered
-    self._sound_refusals = 0  # rounds
-    self.refusals = 0  # of learners with the defect
+    self._tainted = False  # A wrong update has entered the model.
+    self.refusals = 0  # and limited updates, of learners with the defect
 
   def repair(self) -> None:
     """Ends a defect of the hardware. One of the state is for the run to end."""
@@ -92,20 +92,18 @@ class Referee:
     does not report may explain any size.
     """
     world, compute = self._world, self._compute
-    commit = world.commits[world.committed]
-    has_peers = len(conduct.read(commit).learners) > 1
     return (
       compute.factor >= GARBAGE_FACTOR
       and len(compute.unsound) == 1
       and not self._spoilt
-      and not self._count_rate_changes(commit)
-      and (has_peers or "loss" in compute.metrics)
+      and not self._count_rate_changes(world.commits[world.committed])
     )
 
-  @property
-  def is_model_clean(self) -> bool:
-    """Whether no wrong update has been merged."""
-    return not self._tainted
+  def must_exclude(self, learner: int) -> bool:
+    """Whether the guard has also seen the learner's loss rise."""
+    health = conduct.read(self._world.commits[self._world.committed])
+    has_evidence = conduct.is_suspect(conduct.find(health, learner))
+    return has_evidence and self.must_refuse() and not self._tainted
 
   def _is_sound(self, learner: int) -> bool:
     return learner not in self._compute.unsound and learner not in self._spoilt
@@ -118,33 +116,41 @@ class Referee:
     for item in commit.counted if self._compute.wrong else ():
       key = keys.answer_header(*AnswerId.of(commit.round, item))
       _, data = messages.decode_answer(self._world.exchange.peek(key) or b"")
-      for i, part in enumerate(item.contributions):
+      # The history follows an update that has no peer, however it is scaled.
+      effect = (item.weight or 1) if len(commit.counted) > 1 else 1
+      for i in range(len(item.contributions)):
         norm = data[i * ANSWER_BYTES : (i + 1) * ANSWER_BYTES]
         share = self._compute.wrong.get(norm, 0.0)
-        is_first = part.fragment not in self._tainted
-        if share == 1 and is_first and self.must_refuse():
+        if not share or effect <= _HARMLESS_WEIGHT:
+          continue
+        if (
+          share == 1
+          and not (item.scale or self._tainted)
+          and self.must_refuse()
+        ):
           raise InvariantError(
-            f"commit {commit.round} must not merge learner {item.learner}, "
+            f"commit {commit.round} must scale down learner {item.learner}, "
             f"whose update is {self._compute.factor:g} times too large"
           )
-        if share:  # A few wrong steps among many may pass, and move the limit.
-          self._tainted.add(part.fragment)
+        # A few wrong steps among many may pass, and move the limit.
+        self._tainted = True
 
   def _check_refused(self, commit: Commit) -> None:
-    """Allows an interval of refusals for each change of an unreported rate."""
     refused = [x.learner for x in commit.refused if x.reason is Refusal.OUTLIER]
-    self.refusals += sum(m in self._compute.unsound for m in refused)
-    if not (sound := [m for m in refused if self._is_sound(m)]):
-      return
-    self._sound_refusals += 1
-    allowed = 0
-    if "learning_rate" not in self._compute.metrics:
-      rounds = len(list(self._world.rules.schedule.ahead(0)))
-      allowed = rounds * self._count_rate_changes(commit)
-    if self._sound_refusals > allowed:
+    limited = [x.learner for x in commit.counted if x.scale]
+    self.refusals += sum(m in self._compute.unsound for m in refused + limited)
+    sound = [m for m in limited if self._is_sound(m)]
+    is_explained = "learning_rate" in self._compute.metrics
+    if sound and (is_explained or not self._count_rate_changes(commit)):
       raise InvariantError(
-        f"at most {allowed} rounds may refuse sound updates as outliers, but "
-        f"commit {commit.round} refuses that of learner {sound[0]}"
+        f"commit {commit.round} must not scale down the sound update of "
+        f"learner {sound[0]}"
+      )
+    # A fault script multiplies updates, but does not raise the loss.
+    if sound := [m for m in refused if m not in self._compute.unsound]:
+      raise InvariantError(
+        f"commit {commit.round} must not refuse the update of learner "
+        f"{sound[0]} as an outlier, because its loss has not risen"
       )
 
   def _check_excluded(self, commit: Commit) -> None:

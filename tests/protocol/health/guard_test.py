@@ -1,4 +1,4 @@
-"""Which updates the syncer refuses, and what happens to their learners."""
+"""Which updates the syncer limits or refuses, and what their learners get."""
 
 import pytest
 from msgspec.structs import replace
@@ -14,15 +14,15 @@ USUAL = 1_000_000
 
 
 class Run:
-  """A syncer of one fragment, and learners whose updates a test chooses."""
+  """A syncer and learners whose updates a test chooses."""
 
-  def __init__(self, count, **changes):
-    self.rules = make_rules(1, 1, 2, **changes)
+  def __init__(self, count, fragments=1, loss=2.0, **changes):
+    self.rules, self.loss = make_rules(fragments, fragments, 2, **changes), loss
     self.lives = dict.fromkeys(range(count), 1)
     self.syncer, self.commit = Syncer(self.rules), None
     self.beats = 0
     self.beat(*self.lives)
-    for _ in range(3):
+    for _ in range(3 * fragments):
       self.round(*[USUAL] * count)
 
   @property
@@ -34,8 +34,9 @@ class Run:
     for m in learners:
       self.syncer.member(m, self.beats, incarnation=self.lives[m])
 
-  def send(self, m, norm, *, peak=None, loss=2.0, rate=None, **header):
-    header |= {"training": Training(loss, None, rate)}
+  def send(self, m, norm, *, peak=None, rise=0, jump=None, rate=None, **header):
+    loss = None if self.loss is None else self.loss + rise
+    header |= {"training": Training(loss, None, rate, loss_jump=jump)}
     life, attempt = self.lives[m], header.get("attempt", 1)
     commands = self.syncer.offers(self.t, m, incarnation=life, **header)
     if commands.of(syncer_types.Check):
@@ -61,8 +62,16 @@ class Run:
         self.send(m, norm, **options)
     return self.close()
 
+  def harm(self, **options):
+    """A round of two learners, in which the second one sends garbage."""
+    self.send(1, 100 * USUAL, rise=50, **options)
+    return self.round(USUAL)
+
+  def scales(self):
+    return [round(x.scale or 1, 3) for x in self.commit.counted]
+
   def lose(self, *learners):
-    self.syncer.wait(self.rules.dead_after_ns)
+    self.syncer.wait(3 * self.rules.dead_after_ns)
     self.beat(*(m for m in self.lives if m not in learners))
 
   def restart_syncer(self):
@@ -82,166 +91,244 @@ class Run:
 
 
 @pytest.mark.parametrize("count", [2, 3, 4, 8])
-@pytest.mark.parametrize(("factor", "is_merged"), [(2.9, True), (3.1, False)])
-def test_an_update_is_compared_with_its_peers(count, factor, is_merged):
+@pytest.mark.parametrize(("factor", "scale"), [(2.9, 1), (6, 0.5), (300, 0.01)])
+def test_size_alone_only_scales_an_update_down(count, factor, scale):
   run = Run(count)
-  merged = run.round(*[USUAL] * (count - 1), round(factor * USUAL))
-  assert merged == list(range(count - 1 + is_merged))
-  reasons = [(x.learner, x.reason) for x in run.commit.refused]
-  assert reasons == ([] if is_merged else [(count - 1, Refusal.OUTLIER)])
+  for _ in range(30):
+    run.round(*[USUAL] * (count - 1), round(factor * USUAL))
+    assert run.scales() == [1] * (count - 1) + [scale]
+    assert (run.commit.counted[-1].weight or 1) == pytest.approx(scale**4)
+  record = run.record(count - 1)
+  assert (record.refused, record.strikes, record.dismissed_life) == (0, 0, 0)
 
 
-def test_one_wrong_value_is_refused_although_the_norm_is_usual():
+@pytest.mark.parametrize("loss", [2.0, 0.0, -8.0, None])
+@pytest.mark.parametrize("rise", [0, -3, 3])
+@pytest.mark.parametrize("factor", [2, 5])
+def test_harm_is_a_large_update_with_a_risen_loss(loss, rise, factor):
+  run = Run(2, loss=loss)
+  run.send(1, factor * USUAL, rise=rise)
+  is_harmful = loss is not None and rise > 0 and factor > 3
+  assert run.round(USUAL) == ([0] if is_harmful else [0, 1])
+  assert [x.reason for x in run.commit.refused] == [
+    Refusal.OUTLIER
+  ] * is_harmful
+
+
+def decay(run):
+  """Lets all updates shrink a hundredfold, as at the end of a schedule."""
+  for _ in range(8 * run.rules.schedule.interval):
+    run.round(*[USUAL // 100] * len(run.lives))
+
+
+@pytest.mark.parametrize("rise", [6, 2])
+def test_a_loss_that_has_only_jumped_is_no_evidence(rise):
+  run = Run(3)
+  decay(run)
+  for jump in [6] + [0] * 30:
+    run.send(2, USUAL, rise=rise, jump=jump)
+    run.round(USUAL // 100, USUAL // 100)
+    assert run.scales() == [1, 1, 1]
+
+
+@pytest.mark.parametrize(("rise", "merged"), [(6, [0]), (2, [0, 1])])
+def test_far_above_the_ceiling_a_jump_must_recover(rise, merged):
   run = Run(2)
-  run.send(1, USUAL, peak=USUAL)
-  assert run.round(USUAL) == [0]
+  run.send(1, 30 * USUAL, rise=rise, jump=6)
+  assert run.round(USUAL) == merged
+
+
+def test_a_refusal_below_the_ceiling_ends_by_itself():
+  run, merged = Run(2), []
+  decay(run)
+  for _ in range(20):
+    run.send(1, USUAL, rise=2)
+    merged.append(1 in run.round(USUAL // 100))
+    assert not run.record(1).strikes
+  assert not merged[0] and all(merged[4:])
+
+
+def test_a_new_process_may_have_another_loss():
+  run = Run(2)
+  run.lives[1] = 2
+  for _ in range(20):
+    run.send(1, 5 * USUAL, rise=6)
+    assert run.round(USUAL) == [0, 1]
+
+
+@pytest.mark.parametrize("loss", [2.0, None])
+def test_a_size_that_was_once_usual_is_merged_as_it_is(loss):
+  run = Run(2, loss=loss)
+  decay(run)
+  run.round(USUAL // 100, USUAL)
+  assert run.scales() == [1, 1] and not run.findings()
+
+
+def test_a_fragment_that_one_learner_trains_is_merged_as_it_is():
+  run = Run(3, fragments=4)
+  for _ in range(40):
+    others = USUAL if run.t % 4 else USUAL // 1000
+    run.round(others, others, 2 * USUAL)
+    assert run.scales() == [1, 1, 1]
+
+
+def test_a_reported_rate_lowers_the_ceiling():
+  run = Run(2)
+  for share in 1, 2, 4, 8, 16:
+    run.round(*[USUAL // share] * 2, rate=1e-3 / share)
+  run.round(USUAL // 16, USUAL * 6 // 16, rate=1e-3 / 16)
+  assert run.scales() == [1, 0.5]
+
+
+def test_one_wrong_value_is_limited_although_the_norm_is_usual():
+  run = Run(2)
+  run.send(1, USUAL, peak=9 * USUAL)
+  run.round(USUAL)
+  assert run.scales() == [1, 0.1]
   (finding,) = run.findings()
-  assert finding.learner == 1 and "largest value was 10.0 times" in finding.text
+  assert finding.learner == 1 and "largest value was 90.0 times" in finding.text
+  assert "sync.peer_factor" in finding.text and "exclude" not in finding.text
 
 
 @pytest.mark.parametrize(
   ("work", "factor"),
   [({"steps": 16, "life_steps": 16}, 4), ({"rate": 3e-2}, 30)],
 )
-def test_more_steps_and_a_higher_rate_explain_a_larger_update(work, factor):
+@pytest.mark.parametrize(("more", "scale"), [(1, 1), (4, 0.75)])
+def test_more_steps_and_a_higher_rate_explain_a_size(work, factor, more, scale):
   run = Run(2)
   run.round(USUAL, USUAL, rate=1e-3)
-  run.send(1, factor * USUAL, **{"rate": 1e-3} | work)
-  assert run.round(USUAL, rate=1e-3) == [0, 1]
-  run.send(1, 4 * factor * USUAL, **{"rate": 1e-3} | work)
-  assert run.round(USUAL, rate=1e-3) == [0]
+  run.send(1, more * factor * USUAL, **{"rate": 1e-3} | work)
+  run.round(USUAL, rate=1e-3)
+  assert run.scales() == [1, scale]
 
 
 @pytest.mark.parametrize("count", [2, 4])
 def test_a_new_scale_of_all_learners_loses_no_round(count):
   run = Run(count)
   for _ in range(3):
-    assert run.round(*[30 * USUAL] * count) == list(range(count))
+    run.round(*[30 * USUAL] * count, rise=5)
+    assert run.scales() == [1] * count
   assert run.commit.health.scales[0].norm == 30 * USUAL
   assert not run.findings()
 
 
 def test_half_of_the_learners_cannot_confirm_each_other():
   run = Run(4)
-  assert run.round(USUAL, USUAL, 9 * USUAL, 9 * USUAL) == [0, 1]
+  run.round(USUAL, USUAL, 6 * USUAL, 6 * USUAL)
+  assert run.scales() == [1, 1, 0.5, 0.5]
 
 
-def test_the_history_survives_a_restart_of_the_syncer():
+def test_a_large_update_waits_for_its_peer_after_a_restart_of_the_syncer():
   run = Run(2)
   run.restart_syncer()
-  assert run.round(None, 5 * USUAL) is None
-  assert run.round(USUAL) == [0]
-
-
-def test_refused_updates_do_not_move_the_history():
-  run = Run(2)
-  history = run.commit.health.scales
-  run.lose(0)
-  for attempt in range(1, 20):
-    assert run.round(None, 1000 * USUAL, loss=70.0, attempt=attempt) is None
+  assert run.round(None, 6 * USUAL) is None
   why = status.waiting_for(run.syncer.state, run.syncer.now_ns, run.rules)
-  assert (
-    "held as outliers until another learner confirms them: learner 1" in why
-  )
-  assert run.round(USUAL) == [0]
-  assert run.commit.health.scales == history
+  assert "held until others can answer: learner 1" in why
+  run.round(USUAL)
+  assert run.scales() == [1, 0.5]
 
 
-def test_one_of_two_learners_moves_the_limit_in_neither_direction():
+def test_one_of_two_learners_cannot_move_the_limit():
   run = Run(2)
-  for norm in (2 * USUAL, 2 * USUAL, USUAL // 100, 0, USUAL // 100):
-    assert run.round(USUAL, norm) == [0, 1]
+  ceiling = run.commit.health.ceiling
+  for norm in (2 * USUAL, 2 * USUAL, 0, *[USUAL // 100] * 9):
+    run.round(USUAL, norm)
+    assert run.scales() == [1, 1] and run.commit.health.ceiling == ceiling
     assert run.round(None, norm) == [1]
-    assert run.commit.health.scales[0].norm == USUAL
 
 
-@pytest.mark.parametrize(
-  ("factor", "options", "is_merged"),
-  [
-    (19, {"loss": 70.0}, True),
-    (30, {"loss": 2.0}, False),
-    (30, {"loss": 2.5, "attempt": 2}, True),
-    (30, {"loss": 3.5, "attempt": 2}, False),
-    (30, {"loss": None, "attempt": 2}, False),
-    (2, {"loss": 2.0, "attempt": 2, "peak": 10 * USUAL}, False),
-  ],
-)
-def test_without_peers_an_update_must_be_plausible(factor, options, is_merged):
-  run = Run(2)
+@pytest.mark.parametrize("loss", [2.0, -2.0, None])
+def test_the_history_follows_a_learner_that_is_left_alone(loss):
+  run, scales = Run(2, loss=loss), []
   run.lose(0)
-  assert bool(run.round(None, factor * USUAL, **options)) == is_merged
+  for _ in range(5):
+    assert run.round(None, 100 * USUAL) == [1]
+    scales += run.scales()
+  assert scales == pytest.approx([0.03, 0.09, 0.27, 0.81, 1], abs=0.002)
 
 
-@pytest.mark.parametrize(
-  ("first", "second", "reasons"),
-  [(900, 1, [Refusal.OUTLIER]), (4, 1, [Refusal.OUTLIER]), (5, 5, [])],
-)
-def test_a_replaced_update_is_an_outlier_if_the_next_is_far_smaller(
-  first, second, reasons
-):
-  run = Run(2)
-  run.send(1, first * USUAL)
-  run.send(1, second * USUAL, attempt=2)
-  assert run.round(second * USUAL) == [0, 1]
-  assert run.commit.counted[1].attempt == 2
-  assert [item.reason for item in run.commit.refused] == reasons
-
-
-def test_the_only_learner_of_a_run_is_believed_the_second_time():
+def test_a_lone_warm_restart_may_raise_the_loss():
   run = Run(1)
-  assert run.round(30 * USUAL, loss=None) is None
-  assert run.round(30 * USUAL, loss=None, attempt=2) == [0]
+  decay(run)
+  for _ in range(30):
+    run.round(USUAL, rise=3)
+    assert run.scales() == [1]
+  assert not run.record(0).dismissed_life
 
 
-def test_a_suspect_is_not_believed_while_its_peer_is_away():
-  run = Run(2)
-  for _ in range(2):
-    assert run.round(USUAL, 5 * USUAL) == [0]
-  run.restart_syncer()
-  run.lose(0)
-  assert run.round(None, 5 * USUAL) is None
-  run.steer(readmit=(1,))
-  assert run.close() == [1]
+def test_garbage_without_a_loss_is_not_believed_as_soon_as_its_peer_leaves():
+  run = Run(2, fragments=4, loss=None)
+  run.round(USUAL, 100 * USUAL)
+  run.syncer.member(0, 99, left=True)
+  for _ in range(15):
+    run.round(None, 100 * USUAL)
+    assert run.scales() == [0]
+  for _ in range(24):
+    run.round(None, 100 * USUAL)
+  assert run.scales() == [1]
 
 
 def test_a_peer_that_never_answers_is_waited_for_only_once():
   run = Run(2)
   assert run.round(None, 5 * USUAL) is None
-  for _ in range(3):
+  for _ in range(7):
     run.syncer.now_ns += run.rules.dead_after_ns // 2
     run.beat(0, 1)
   assert run.close() == [1]
   assert run.round(None, 25 * USUAL) == [1]
 
 
-def test_a_quorum_of_all_learners_takes_a_mild_outlier_but_no_garbage():
+def test_a_learner_that_the_quorum_needs_is_restarted_but_not_excluded():
   run = Run(2, quorum_min=2)
-  assert run.round(USUAL, 5 * USUAL) == [0, 1]
-  assert run.round(USUAL, 1000 * USUAL, loss=70.0) is None
+  for run.lives[1] in (1, 2, 3):
+    for _ in range(12):
+      assert run.harm() == [0, 1]
+      assert run.commit.counted[1].weight < 1e-5
+    assert run.record(1).dismissed_life == run.lives[1]
+  assert not run.record(1).excluded
 
 
 def test_a_round_that_waits_for_everybody_does_not_wait_for_an_outlier():
-  run = Run(3, everybody=True)
-  assert run.round(USUAL, USUAL, 5 * USUAL) == [0, 1]
-  run.steer(exclude=(2,))
-  assert run.round(USUAL, USUAL) == [0, 1]
+  run = Run(2, everybody=True)
+  assert run.harm() == [0]
+  run.steer(exclude=(1,))
+  assert run.round(USUAL) == [0]
 
 
-def test_a_first_round_refuses_garbage_but_not_another_point_of_a_warm_up():
-  for factor, merged in (15, [0, 1]), (25, [0]):
+def test_a_first_round_limits_garbage_but_not_another_point_of_a_warm_up():
+  for factor, scale in (15, 1), (200, 0.1):
     run = Run(2)
     run.commit = replace(run.commit, health=messages.Health())
     run.restart_syncer()
-    assert run.round(USUAL, factor * USUAL) == merged
+    run.round(USUAL, factor * USUAL)
+    assert run.scales() == [1, scale]
+
+
+@pytest.mark.parametrize("fragments", [4, 24])
+def test_an_interval_of_harm_is_one_strike_of_three(fragments):
+  run = Run(2, fragments)
+  for _ in range(3 * fragments):
+    assert not run.record(1).dismissed_life
+    assert run.harm() == [0]
+  assert run.record(1).dismissed_life == 1
+
+
+def test_a_users_loop_is_never_dismissed_and_is_merged_once_it_is_sound():
+  run = Run(2)
+  for _ in range(50):
+    assert run.harm(exempt=True) == [0]
+  assert [x.kind for x in run.findings()] == ["outliers"]
+  assert run.round(USUAL, USUAL) == [0, 1]
 
 
 def test_a_learner_is_dismissed_then_excluded_then_readmitted():
   run = Run(2)
   for life in 1, 2:
     run.lives[1] = life
-    for _ in range(6):
+    for _ in range(12):
       assert run.record(1).dismissed_life == life - 1
-      assert run.round(USUAL, 5 * USUAL) == [0]
+      assert run.harm() == [0]
     assert run.record(1).dismissed_life == life
     assert [x.kind for x in run.findings()] == [
       "excluded" if life == 2 else "restarted"
@@ -270,9 +357,10 @@ def test_an_exclusion_that_no_commit_has_announced_dismisses_nobody():
 def test_an_old_readmission_does_not_undo_a_later_exclusion():
   run = Run(2)
   run.steer(readmit=(1,))
+  run.round(USUAL, USUAL)
   for run.lives[1] in (1, 2):
-    for _ in range(6):
-      run.round(USUAL, 5 * USUAL)
+    for _ in range(12):
+      run.harm()
   run.restart_syncer()
   run.round(USUAL)
   assert run.record(1).excluded == "syncer"
@@ -281,32 +369,45 @@ def test_an_old_readmission_does_not_undo_a_later_exclusion():
 def test_rare_outliers_never_dismiss_a_learner():
   run = Run(2)
   for t in range(100):
-    run.round(USUAL, 5 * USUAL if t % 6 == 0 else USUAL)
+    run.round(USUAL, USUAL) if t % 6 else run.harm()
   assert (run.record(1).refused, run.record(1).dismissed_life) == (17, 0)
 
 
 def test_a_factor_of_zero_refuses_nothing():
   run = Run(2, outlier_permille=0)
-  assert run.round(USUAL, 10**6 * USUAL, loss=70.0) == [0, 1]
+  assert run.round(USUAL, 10**6 * USUAL, rise=70) == [0, 1]
+  assert run.scales() == [1, 1]
 
 
 @pytest.mark.parametrize("value", [-1.0, 0.0, 1e308, -1e308, 5e-324])
 def test_any_reported_figure_is_survived(value):
   run = Run(2)
   for _ in range(2):
-    run.send(1, USUAL, loss=value, rate=value)
+    run.send(1, 9 * USUAL, rise=value, jump=value, rate=value)
     assert 0 in run.round(USUAL, rate=1e-3)
 
 
 def test_a_learner_with_junk_data_is_named_beside_the_others():
   run = Run(3)
   for _ in range(20):
-    run.send(2, USUAL, loss=5.5)
-    run.send(1, USUAL, loss=2.6)
+    run.send(2, USUAL, rise=3.5)
+    run.send(1, USUAL, rise=0.6)
     assert run.round(USUAL) == [0, 1, 2]
   (finding,) = run.findings()
   assert (finding.learner, finding.kind) == (2, "loss")
-  assert "loss of 5.08, and the others have 2 to 2.53" in finding.text
+  assert "loss of 5.5, and the others have 2 to 2.6" in finding.text
+  assert "exclude" not in finding.text
+
+
+@pytest.mark.parametrize(
+  "ends", [(1.0, 2.5, 2.5), (1.0, 1.0, 3.5), (0, 0, 0.5)]
+)
+def test_learners_that_learn_harder_data_are_not_named(ends):
+  run = Run(3, loss=5.5)
+  for _ in range(20):
+    for m, loss in enumerate(ends):
+      run.send(m, USUAL, rise=loss - 5.5)
+    assert run.close() == [0, 1, 2] and not run.findings()
 
 
 def test_a_refused_update_is_not_taken_for_a_late_one():

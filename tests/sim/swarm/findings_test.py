@@ -43,8 +43,7 @@ def begin(count, metrics=METRICS, factor=1000.0, **groups):
   return world, compute
 
 
-def test_a_learner_that_gives_up_by_itself_drops_its_checkpoint():
-  """No commit can dismiss a learner without which no round closes."""
+def test_a_learner_without_peers_is_dismissed_and_drops_its_checkpoint():
   world, compute = begin(1, live={"checkpoint_every_steps": 2})
   worlds.run_to(world, 12)
   compute.corrupt_state(0)
