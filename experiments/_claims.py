@@ -12,11 +12,17 @@ from typing import Any
 from .study import Claim
 
 
+class WorstSeedClaim(Claim):
+  """A comparison whose upper bound must hold for every seed by itself."""
+
+
 def record(claim: Claim) -> dict[str, Any]:
   """What decides a claim's verdict, as JSON values. Its text does not."""
   terms = {"of": dict(claim.of), "what": claim.what}
   bounds = {"above": claim.above, "below": claim.below}
   over = {} if claim.over is None else {"over": dict(claim.over)}
+  if isinstance(claim, WorstSeedClaim):
+    terms["seeds"] = "each"
   if claim.gap_to is not None:
     over["gap_to"] = dict(claim.gap_to)
   return terms | over | {k: x for k, x in bounds.items() if math.isfinite(x)}

@@ -26,6 +26,8 @@ def measure(workdir: pathlib.Path) -> dict[str, float]:
   judged = refused + sum(x.merged for x in health.learners)
   return {
     "refused": refused / max(judged, 1),
+    "limited": sum(x.limited for x in health.learners) / max(judged, 1),
+    "dismissed": sum(bool(x.dismissed_life) for x in health.learners),
     "excluded": sum(bool(x.excluded) for x in health.learners),
     "named": int(bool(findings.find(health, t, config.sync.interval_steps))),
   }

@@ -65,11 +65,20 @@ _COLUMNS: dict[str, tuple[str, Callable[[float], str]]] = {
   "copy_s": ("one copy of the model, s", "{:.1f}".format),
   "rejoin_s": ("time to rejoin, s", "{:.1f}".format),
   "refused": ("updates refused", "{:.2%}".format),
+  "limited": ("updates scaled down", "{:.2%}".format),
+  "dismissed": ("learners restarted", "{:.2g}".format),
   "excluded": ("learners excluded", "{:.2g}".format),
   "named": ("runs that name a learner", "{:.0%}".format),
 }
 # They are shown only for a study that has a claim about them.
-_RARE_COLUMNS = ("peak_bytes", "refused", "excluded", "named")
+_RARE_COLUMNS = (
+  "peak_bytes",
+  "refused",
+  "limited",
+  "dismissed",
+  "excluded",
+  "named",
+)
 
 
 class Interval(NamedTuple):
@@ -225,6 +234,9 @@ def judge(results: Results | None, claim: Claim) -> tuple[str, str]:
   if claim.over is None:
     value = interval(ours.values())
     shown = _COLUMNS[claim.what][1](value.mean)
+  elif isinstance(claim, _claims.WorstSeedClaim):
+    gap, seed = max((100 * (ours[x] / theirs[x] - 1), x) for x in seeds)
+    value, shown = interval([gap]), f"{gap:.2f}% (seed {seed})"
   elif claim.gap_to is not None:
     if any(theirs[x] <= base[x] for x in seeds):
       return "no gap to compare with", NOISE

@@ -7,6 +7,8 @@ outlasts restarts, as a broken chip would:
   value   One step sets one value of the embedding to `options.size`.
   junk    The learner reads random tokens.
   rate    No fault: every learner's rate is `options.size` times lower before.
+
+Without `options.reports`, the faulty learner reports no loss and no rate.
 """
 
 from collections.abc import Iterator
@@ -31,7 +33,7 @@ def get_config() -> ml_collections.ConfigDict:
   """The quickstart's config with this program."""
   config = configs.get("quickstart")
   config.program = "experiments.studies._faulty:build"
-  config.options = {"fault": "", "onset": 0, "size": 0.0}
+  config.options = {"fault": "", "onset": 0, "size": 0.0, "reports": True}
   return config
 
 
@@ -74,7 +76,7 @@ class _FaultyStep:
       table = np.array(state.params[name])
       table[ord("e"), 0] = self._size
       state = self._model.with_params(state, state.params | {name: table})
-    return state, metrics
+    return state, metrics if self._config.options["reports"] else {}
 
   def _add_noise(self, tensor: jax.Array) -> np.ndarray:
     noise = self._rng.standard_normal(tensor.shape, np.float32)

@@ -32,6 +32,21 @@ _CASES: dict[str, dict[str, object]] = {
   **_FAULTS,
   _JUNK: _fault("junk"),
 }
+# With the default fragments, and from the middle of an interval.
+_MIDWAY, _MIDWAY_ONSET = "3 learners, midway", 108
+_MIDWAY_KEYS = {
+  "learners.count": 3,
+  "sync.num_fragments": 24,
+  "options.onset": _MIDWAY_ONSET,
+}
+_SILENT = {"options.reports": False}
+_MIDWAY_FAULTS = {  # and what each may cost, in percent
+  "garbage": (_fault("noise", 1.0), 2.0),
+  "noise 0.05": (_fault("noise", 0.05), 2.0),
+  "noise 0.02": (_fault("noise", 0.02), 2.0),
+  "garbage without a loss": (_fault("noise", 1.0) | _SILENT, 5.0),
+  "noise 0.05 without a loss": (_fault("noise", 0.05) | _SILENT, 5.0),
+}
 _SOUND: dict[str, dict[str, object]] = {
   "unequal speeds and batches": {
     "learners.slowdown": (1.0, 1.3, 2.5, 5.0),
@@ -58,6 +73,10 @@ def list_runs() -> dict[str, dict[str, object]]:
     for count in _COUNTS
     for case, keys in _CASES.items()
   }
+  leaves = {"faults": f"at round {_MIDWAY_ONSET} stop learner 1"}
+  runs[f"{_MIDWAY}, {_WITHOUT}"] = {**_MIDWAY_KEYS, **leaves}
+  for case, (keys, _) in _MIDWAY_FAULTS.items():
+    runs[f"{_MIDWAY}, {case}"] = {**_MIDWAY_KEYS, **keys}
   for name, keys in _SOUND.items():
     runs[name] = {"learners.count": 4, **keys}
     runs[f"{name}, {_UNCHECKED}"] = runs[name] | {"sync.outlier_factor": 0.0}
@@ -76,6 +95,10 @@ def list_claims() -> list[Claim]:
     name = f"{count} learners, {_JUNK}"
     text = f"{name}: learner 1 is named"
     claims.append(Claim(text, {"run": name}, what="named", above=0.99))
+  for case, (_, bound) in _MIDWAY_FAULTS.items():
+    name, other = (f"{_MIDWAY}, {x}" for x in (case, _WITHOUT))
+    text = f"{name}: loss vs. the run {_WITHOUT}"
+    claims.append(Claim(text, {"run": name}, {"run": other}, below=bound))
   for name in _SOUND:
     of, unchecked = {"run": name}, {"run": f"{name}, {_UNCHECKED}"}
     claims += [

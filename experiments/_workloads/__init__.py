@@ -1,0 +1,7 @@
+"""Healthy training that is unlike the quickstart, for trying defaults on.
+
+`draws` chooses a workload from a seed, `tasks` has its models and data, and
+`program` trains it. To simulate the workload of seed 7:
+
+  ddiloco simulate --config=experiments/_workloads/config.py:7 --workdir=runs/7
+"""

@@ -1,0 +1,30 @@
+"""The config of a workload. Everything about synchronization is the default."""
+
+import dataclasses
+
+import ml_collections
+
+from ddiloco import configs
+from experiments._workloads import draws
+
+
+def get_config(seed: str = "0") -> ml_collections.ConfigDict:
+  """Returns the config of the workload that a seed draws."""
+  return make_config(draws.draw(int(seed)))
+
+
+def make_config(workload: draws.Workload) -> ml_collections.ConfigDict:
+  """Returns the config of a workload."""
+  config = configs.defaults()
+  config.program = "experiments._workloads.program:build"
+  config.options = dataclasses.asdict(workload)
+  config.recipe = workload.recipe
+  config.faults = workload.write_script()
+  config.learners.count = len(workload.slowdowns)
+  config.learners.slowdown = workload.slowdowns
+  config.inner.clock = "round"
+  config.stop.rounds, config.stop.tokens = draws.ROUNDS, 0
+  config.eval.every_rounds = 0
+  if not workload.keeps_state:
+    config.recovery.donors_max = config.recovery.checkpoint_rounds_max = 0
+  return config

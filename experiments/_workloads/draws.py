@@ -1,0 +1,112 @@
+"""Chooses a combination of ordinary training practices from a seed."""
+
+import dataclasses
+import math
+import random
+
+ROUNDS = 288  # twelve intervals at the default H
+MODELS = ("text", "images", "sparse", "adapters")
+OPTIMIZERS = ("adamw", "sgd", "lion", "adagrad", "accumulating")
+SCHEDULES = ("constant", "warmup", "cosine", "drop", "restarts", "unfreeze")
+REPORTS = ("nothing", "loss", "loss and rate", "negative loss")
+DATA = ("alike", "one differs", "all differ", "one changes", "all change")
+EVENTS = ("none", "joins", "leaves", "restarts", "replaced", "syncer away")
+
+
+@dataclasses.dataclass(frozen=True)
+class Workload:
+  """One healthy run. Where one learner differs, it is the last one."""
+
+  model: str = "text"
+  optimizer: str = "adamw"
+  schedule: str = "constant"
+  reports: str = "loss"
+  data: str = "alike"
+  event: str = "none"
+  slowdowns: tuple[float, ...] = (1.0, 1.0, 1.0)  # one for each learner
+  schedule_step: int = 120  # at which the rate drops or restarts, for example
+  data_round: int = 150  # at which the data changes
+  event_round: int = 100
+  keeps_state: bool = False  # A learner that starts gets an optimizer state.
+  recipe: str = "none"
+
+  @property
+  def last(self) -> int:
+    """The ID of the last learner."""
+    return len(self.slowdowns) - 1
+
+  def compute_rate(self, step: int) -> float:
+    """Returns the share of the peak rate, at an optimizer's own step count."""
+    turn = self.schedule_step
+    match self.schedule:
+      case "warmup":
+        return min(step / turn, 1.0)
+      case "cosine":
+        return _decay(min(step / (2 * turn), 1.0))
+      case "drop":
+        return 1.0 if step < turn else 0.1
+      case "restarts":
+        return _decay(step % turn / turn)
+    return 1.0
+
+  def is_frozen(self, step: int) -> bool:
+    """Whether only the output layer trains at that step."""
+    return self.schedule == "unfreeze" and step < self.schedule_step
+
+  def choose_domain(self, learner: int, t: int) -> int:
+    """Returns which kind of data a learner reads in round t."""
+    has_changed, is_last = t >= self.data_round, learner == self.last
+    return {
+      "alike": 0,
+      "one differs": int(is_last),
+      "all differ": learner,
+      "one changes": int(is_last and has_changed),
+      "all change": int(has_changed),
+    }[self.data]
+
+  def list_remaining(self) -> range:
+    """Returns the learners that train until the end."""
+    return range(self.event in ("leaves", "replaced"), self.last + 1)
+
+  def write_script(self) -> str:
+    """Returns the fault script that makes learners come and go."""
+    when = f"at round {self.event_round}"
+    joins, leaves = (
+      f"{when} start learner {self.last}",
+      f"{when} stop learner 0",
+    )
+    return {
+      "none": "",
+      "joins": joins,
+      "leaves": leaves,
+      "restarts": f"{when} kill learner {self.last} for 2s",
+      "replaced": f"{joins}; {leaves}",
+      "syncer away": f"{when} kill syncer for 3s",
+    }[self.event]
+
+
+def draw(seed: int) -> Workload:
+  """Returns the workload of a seed."""
+  rng = random.Random(seed)
+  count = rng.choice((2, 2, 3, 3, 4))
+  slowdowns = [1.0, *rng.choices((1.0, 1.0, 1.25, 2.0, 3.0), k=count - 1)]
+  rng.shuffle(slowdowns)
+  return Workload(
+    model=rng.choice(MODELS),
+    optimizer=rng.choice(OPTIMIZERS),
+    schedule=rng.choice(SCHEDULES),
+    reports=rng.choice(REPORTS),
+    data=rng.choice(DATA),
+    event=rng.choice(EVENTS),
+    slowdowns=tuple(slowdowns),
+    schedule_step=rng.randrange(72, 144),
+    data_round=rng.randrange(72, 168),
+    event_round=rng.randrange(12, 192),
+    keeps_state=rng.random() < 0.5,
+    recipe=rng.choice(("none", "auto")),
+  )
+
+
+def _decay(progress: float) -> float:
+  """A cosine from 1 to 0.01."""
+  return 0.01 + 0.99 * math.cos(math.pi * progress / 2) ** 2

@@ -1,0 +1,130 @@
+"""The models of the workloads, and their data in several domains.
+
+  text      The next byte of Python's manual. Each domain has its own alphabet.
+  images    The class of a noisy pattern. Each domain has its own patterns.
+  sparse    A rating from four IDs, most of which are rare. Each domain has its
+            own rows of the embedding.
+  adapters  Like `text`, with an adapter for each learner that only it trains.
+
+All models share a residual trunk, whose tensors differ in shape and in scale.
+"""
+
+import functools
+import pydoc_data.topics
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+Params = dict[str, jax.Array]
+
+_WIDTH, _BLOCKS, _CONTEXT = 32, 6, 4
+_DOMAINS = 4  # and learners, at most
+_ALPHABETS = ("a", "\N{CYRILLIC SMALL LETTER A}", "A", "\N{HEBREW LETTER ALEF}")
+_SIDE, _PATCH, _CLASSES = 8, 4, 10
+_ROWS = 256  # of the sparse embedding, for each domain
+_HELD_OUT = 0.1  # of the text
+
+
+class Batch(NamedTuple):
+  """Examples, and the learner whose adapter they pass through."""
+
+  inputs: np.ndarray
+  targets: np.ndarray
+  learner: int
+
+
+def initialize(model: str, seed: int) -> Params:
+  """Returns the initial parameters."""
+  rng = np.random.default_rng(seed)
+
+  def draw(rows: int, columns: int, gain: float = 1.0) -> np.ndarray:
+    return rng.normal(0, gain / rows**0.5, (rows, columns))
+
+  outputs = {"images": _CLASSES, "sparse": 1}.get(model, 256)
+  params = {"head": draw(_WIDTH, outputs, 0.3)}
+  if model == "images":
+    params["patches"] = draw(_PATCH**2, _WIDTH // _CONTEXT)
+  else:
+    rows = _DOMAINS * _ROWS if model == "sparse" else 256
+    params["embedding"] = rng.normal(0, 0.3, (rows, _WIDTH // _CONTEXT))
+  for i in range(_BLOCKS):
+    params[f"gain{i}"], params[f"bias{i}"] = np.ones(_WIDTH), np.zeros(_WIDTH)
+    params[f"up{i}"] = draw(_WIDTH, _WIDTH)
+    params[f"down{i}"] = draw(_WIDTH, _WIDTH, 0.2)
+  for m in range(_DOMAINS if model == "adapters" else 0):
+    params[f"adapter{m}"] = draw(_WIDTH, _WIDTH, 0.1)
+  return {name: jnp.asarray(x.astype("f")) for name, x in params.items()}
+
+
+def compute_loss(model: str, params: Params, batch: Batch) -> jax.Array:
+  """Returns the mean loss of a batch."""
+
+  def stack(name: str, count: int) -> jax.Array:
+    return jnp.stack([params[f"{name}{i}"] for i in range(count)])
+
+  if model == "images":
+    side = _SIDE // _PATCH
+    patches = batch.inputs.reshape(-1, side, _PATCH, side, _PATCH).swapaxes(
+      2, 3
+    )
+    x = jnp.dot(patches.reshape(-1, _PATCH**2), params["patches"])
+  else:
+    x = params["embedding"][batch.inputs]
+  blocks = [stack(name, _BLOCKS) for name in ("gain", "up", "bias", "down")]
+  x, _ = jax.lax.scan(_apply_block, x.reshape(-1, _WIDTH), blocks)
+  if model == "adapters":
+    x += _normalize(x) @ stack("adapter", _DOMAINS)[batch.learner]
+  outputs = _normalize(x) @ params["head"]
+  if model == "sparse":
+    return jnp.mean(optax.huber_loss(outputs[:, 0], batch.targets))
+  entropy = optax.softmax_cross_entropy_with_integer_labels
+  return jnp.mean(entropy(outputs, batch.targets))
+
+
+def _apply_block(
+  x: jax.Array, tensors: list[jax.Array]
+) -> tuple[jax.Array, None]:
+  gain, up, bias, down = tensors
+  hidden = jax.nn.relu((_normalize(x) * gain[None]) @ up + bias[None])
+  return x + hidden @ down, None
+
+
+def _normalize(x: jax.Array) -> jax.Array:
+  return x * jax.lax.rsqrt(jnp.mean(x * x, -1, keepdims=True) + 1e-6)
+
+
+def draw_examples(
+  model: str,
+  domain: int,
+  rng: np.random.Generator,
+  count: int,
+  *,
+  held_out: bool = False,
+) -> tuple[np.ndarray, np.ndarray]:
+  """Returns inputs and their targets. Only the text is finite."""
+  truth = np.random.default_rng(domain)
+  if model == "images":
+    patterns = truth.normal(0, 0.3, (_CLASSES, _SIDE, _SIDE))
+    labels = rng.integers(_CLASSES, size=count, dtype=np.int32)
+    images = rng.normal(patterns[labels] + 0.3 * domain)
+    return images.astype("f"), labels
+  if model == "sparse":
+    ids = (_ROWS ** rng.random((count, _CONTEXT))).astype(np.int32)
+    ratings = rng.normal(truth.normal(0, 0.5, _ROWS)[ids].sum(axis=1), 0.7)
+    return ids + domain * _ROWS, ratings.astype("f")
+  text = _read_text(domain)
+  split = round(_HELD_OUT * len(text))
+  text = text[:split] if held_out else text[split:]
+  starts = rng.integers(len(text) - _CONTEXT, size=count)
+  return text[starts[:, None] + np.arange(_CONTEXT)], text[starts + _CONTEXT]
+
+
+@functools.cache
+def _read_text(domain: int) -> np.ndarray:
+  prose = " ".join(" ".join(pydoc_data.topics.topics.values()).split())
+  letters = {ord("a") + i: ord(_ALPHABETS[domain]) + i for i in range(26)}
+  data = prose.translate(letters).encode()
+  return np.frombuffer(data, np.uint8).astype(np.int32)
