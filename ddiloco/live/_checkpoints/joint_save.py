@@ -17,7 +17,10 @@ from etils import epath
 
 from ddiloco.live._distributed import coordination
 
-_WAIT_S = 300  # for another process, as long as Orbax waits
+# How long to wait for another process while the checkpoint does not grow. A
+# bucket shows a file only when it is complete, and a file can have gigabytes.
+# The island's links notice a lost process much sooner.
+_WAIT_S = 3600
 _attempts = itertools.count()  # All processes save in the same order.
 
 
@@ -32,7 +35,7 @@ class Attempt:
   def __init__(self, state: object) -> None:
     self._client = coordination.client()
     self._state, self._number = state, next(_attempts)
-    self._has_folder = False
+    self._folder: epath.Path | None = None
 
   @contextlib.contextmanager
   def lead(self) -> Iterator[ocp.args.CheckpointArgs]:
@@ -44,7 +47,7 @@ class Attempt:
       failure = first_line(error)
       raise
     finally:
-      if not self._has_folder:
+      if self._folder is None:
         self._tell("folder", "")
       self._tell("result", failure)
 
@@ -53,7 +56,8 @@ class Attempt:
     failure = ""
     try:
       if folder := self._wait_for("folder", 0):
-        self._write_shards(epath.Path(folder))
+        self._folder = epath.Path(folder)
+        self._write_shards(self._folder)
     except Exception as error:  # Each file system has errors of its own.
       failure = f"process {jax.process_index()}: {first_line(error)}"
     self._tell("written", failure)
@@ -67,7 +71,7 @@ class Attempt:
     (folder / "array_metadatas").mkdir(exist_ok=True)
     (folder / "array_metadatas" / "begun").write_text("")
     self._tell("folder", str(folder))
-    self._has_folder = True
+    self._folder = folder
     try:
       self._write_shards(folder)
     finally:
@@ -88,12 +92,27 @@ class Attempt:
 
   def _wait_for(self, what: str, process: int) -> str:
     key = f"{_prefix(self._number)}{what}/{process}"
-    try:
-      return self._client.blocking_key_value_get(key, 1000 * _WAIT_S)
-    except jax.errors.JaxRuntimeError as error:
-      raise TimeoutError(
-        f"process {process} has not answered within {_WAIT_S} s"
-      ) from error
+    written = 0
+    while True:
+      try:
+        return self._client.blocking_key_value_get(key, 1000 * _WAIT_S)
+      except jax.errors.JaxRuntimeError as error:
+        before = written
+        written = _count_bytes(self._folder) if self._folder else 0
+        if written == before:
+          raise TimeoutError(
+            f"process {process} has not answered, and the checkpoint has not "
+            f"grown for {_WAIT_S} s"
+          ) from error
+
+
+def _count_bytes(path: epath.Path) -> int:
+  try:
+    if path.is_dir():
+      return sum(map(_count_bytes, path.iterdir()))
+    return int(path.stat().length)
+  except FileNotFoundError:  # Its writer has renamed it.
+    return 0
 
 
 def _prefix(attempt: int) -> str:
