@@ -24,6 +24,7 @@ from ddiloco import _config_flag, _shipped
 from ddiloco.config import Config, ConfigError, _functions, from_dict
 from ddiloco.engine._stores import outages
 from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._activity import meter, patience
 from ddiloco.live.children import PARENT_VARIABLE, STOP_S
 from ddiloco.report import run as run_lib
 from ddiloco.report._health.tables import Tables, make_tables
@@ -164,13 +165,18 @@ def _run(arguments: list[str], quiet: bool) -> None:
 
 
 def _stop(child: "subprocess.Popen[str]") -> None:
-  """Lets the child write what it has trained so far, then kills it."""
+  """Lets the child save its work, until it is idle or interrupted again."""
   child.terminate()
   try:
-    with contextlib.suppress(subprocess.TimeoutExpired):
-      child.communicate(timeout=STOP_S)
+    activity, idle = meter.Meter(child.pid, STOP_S), patience.Patience()
+    while idle.look(progressed=activity.is_active()) <= STOP_S:
+      with contextlib.suppress(subprocess.TimeoutExpired):
+        child.communicate(timeout=1.0)
+        return
   finally:
-    child.kill()
+    if child.poll() is None:
+      child.kill()
+      sys.stderr.write("The simulation was killed, and may not be saved.\n")
     child.wait()
 
 

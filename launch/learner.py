@@ -21,6 +21,7 @@ from absl import flags
 
 from ddiloco.config import Config, ConfigError, check_learner, learner_value
 from ddiloco.live import free_number
+from ddiloco.live._health import patrol
 from ddiloco.live._launcher import slurm
 from ddiloco.live.workdir import store_options
 
@@ -61,11 +62,14 @@ def main(adapt: Callable[[Any], Any] = lambda setup: setup) -> int:
     learner = claimed.learner
   check_learner(config, learner)
   common.prepare_role(config, workdir, learner)
-  island = join_island(config, learner)
-  setup = adapt(common.open_setup(config, workdir, learner))
-  from ddiloco.live.roles import run_learner  # imports JAX
+  with patrol.guard_role(config.live) as guard:
+    island = join_island(config, learner)  # It has its own deadline.
+    if island is None or island.leads:  # The leader ends the others too.
+      guard.time_start_up()
+    setup = adapt(common.open_setup(config, workdir, learner))
+    from ddiloco.live.roles import run_learner  # imports JAX
 
-  return run_learner(setup, learner, claimed, island)
+    return run_learner(setup, learner, claimed, island)
 
 
 def join_island(config: Config, learner: int) -> Any:

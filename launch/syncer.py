@@ -14,6 +14,7 @@ from absl import flags
 
 from ddiloco.config import ConfigError
 from ddiloco.live import memory
+from ddiloco.live._health import patrol
 
 from . import command, common
 
@@ -40,10 +41,12 @@ def main(adapt: Callable[[Any], Any] = lambda setup: setup) -> int:
       f"are 0 to {config.syncer.shards - 1}."
     )
   common.prepare_role(config, workdir)
-  setup = adapt(common.open_setup(config, workdir))
-  from ddiloco.live.roles import run_syncer
+  with patrol.guard_role(config.live) as guard:
+    guard.time_start_up()
+    setup = adapt(common.open_setup(config, workdir))
+    from ddiloco.live.roles import run_syncer
 
-  return run_syncer(setup, standby=STANDBY.value, shard=shard)
+    return run_syncer(setup, standby=STANDBY.value, shard=shard)
 
 
 if __name__ == "__main__":

@@ -15,6 +15,7 @@ from typing import Any
 
 from ddiloco import _shipped
 from ddiloco.config import LiveConfig
+from ddiloco.live._launcher import stopping
 from ddiloco.live._restarts import progress
 from ddiloco.live._restarts.policy import FINAL_CODES, Policy
 from ddiloco.live.log import logger
@@ -23,7 +24,6 @@ from ddiloco.types import Exit
 
 PARENT_VARIABLE = "DDILOCO_PARENT_PID"
 STOP_S = 8.0  # for a graceful end; then SIGKILL
-_LOOK_S = 0.05
 _KEEP_S = 0.5  # between looks that take time from a learner
 
 
@@ -114,8 +114,9 @@ class Child:
 
   def start(self, journal: Journal) -> None:
     """Starts a process."""
-    self.marker.clear()  # A launcher that was killed may have left it.
-    self.environment = self.environment | self.marker.environment
+    for marker in (self.marker, progress.get_saving_marker(self.log)):
+      marker.clear()  # A launcher that was killed may have left it.
+      self.environment = self.environment | marker.environment
     self.process = self.begin(self)
     self.started_s, self.restart_s = time.monotonic(), None
     self.ready = self.stopping = False
@@ -132,6 +133,7 @@ class Child:
       return None
     self.code, self.ended_s = self.process.returncode, time.monotonic()
     self.progressed = self.marker.clear()
+    progress.get_saving_marker(self.log).clear()
     journal.write(
       "exit",
       who=self.name,
@@ -181,17 +183,11 @@ class Child:
 def end_all(
   children: Collection[Child], journal: Journal, stop_s: float
 ) -> None:
-  """SIGTERM, a while to write checkpoints, then SIGKILL."""
-  for child in children:
-    child.send(signal.SIGCONT)
-    child.stop()
-  deadline_s = time.monotonic() + stop_s
-  while any(child.running for child in children):
-    for child in children:
-      child.poll(journal)
-      if time.monotonic() > deadline_s:
-        child.send(signal.SIGKILL)
-    time.sleep(_LOOK_S)
+  """Sends SIGTERM, and SIGKILL after `stop_s` unless a process is saving."""
+  stopper = stopping.Stopper(lambda line: logger.warning("%s", line))
+  stopper.stop_all(
+    children, lambda: [child.poll(journal) for child in children], stop_s
+  )
 
 
 class OwnSyncer:

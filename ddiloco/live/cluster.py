@@ -20,6 +20,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ddiloco import _shipped
 from ddiloco.config import Config, ConfigError, learner_value
+from ddiloco.live._restarts import progress
 from ddiloco.live.children import Child, start_here
 from ddiloco.live.log import logger
 from ddiloco.report.workdir import RESOLVED
@@ -169,6 +170,7 @@ class _Host:
 
   def __init__(self):
     self._role: Child | None = None
+    self._saving: progress.Marker | None = None
     self._started = threading.Event()
 
   def address(self) -> str:
@@ -186,8 +188,11 @@ class _Host:
       (folder / RESOLVED).write_text(config)
     if os.environ.get("JAX_PLATFORMS"):  # The node's own choice wins.
       role.environment.pop("JAX_PLATFORMS", None)
-    role.marker.clear()
-    role.environment |= role.marker.environment
+    # The launcher keeps a copy of this marker, possibly on the same disk.
+    self._saving = progress.get_saving_marker(role.log, ".node-saving")
+    for marker in (role.marker, self._saving):
+      marker.clear()
+      role.environment |= marker.environment
     role.process = start_here(role)
     self._role = role
     self._started.set()
@@ -200,6 +205,10 @@ class _Host:
     while process.returncode is None and not path.exists():
       time.sleep(_PROGRESS_POLL_S)
     return path.exists()
+
+  def is_saving(self) -> bool:
+    """Whether the process asks for time to save its state."""
+    return self._started.is_set() and self._saving.is_set()
 
   def pid(self) -> int:
     """The process's id, once it has started."""
@@ -221,6 +230,7 @@ class RemoteProcess:
     self._hosts: list[Any] = []
     self._ended: list[Any] = []  # of each, what `_Host.run` returns
     self._progress: Any = None  # what `_Host.wait_for_progress` returns
+    self._saving: Any = None  # what `_Host.is_saving` returns
     self.pid = 0  # unknown yet
     self.returncode: int | None = None
     self._look_for_room()
@@ -267,6 +277,8 @@ class RemoteProcess:
     if not self._hosts:
       self._look_for_room()
       return None
+    if self._role.stopping:
+      self._copy_saving_marker()
     count = len(self._ended)
     over, _ = ray.wait(self._ended, num_returns=count, timeout=0)
     for ended in over:
@@ -279,6 +291,13 @@ class RemoteProcess:
         self._end(code)
         break
     return self.returncode
+
+  def _copy_saving_marker(self) -> None:
+    if self._saving is None:
+      self._saving = self._hosts[0].is_saving.remote()
+    if ray.wait([self._saving], timeout=0)[0]:
+      is_saving, self._saving = _result(self._saving, False), None
+      progress.get_saving_marker(self._role.log).update(is_saving)
 
   def _end(self, code: int) -> None:
     self.returncode = code

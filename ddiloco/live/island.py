@@ -26,6 +26,7 @@ from jax.experimental import multihost_utils
 from ddiloco.config import Config, ConfigError, from_dict
 from ddiloco.config.keys import differences
 from ddiloco.engine.version import code_version
+from ddiloco.live._activity import signs
 from ddiloco.live._distributed import coordination
 from ddiloco.live._hosts import messages
 from ddiloco.live._hosts.messages import Line, Record
@@ -78,6 +79,7 @@ class Link:
       line = Line(what, values, [take(size) for size in sizes])
       if what != _BEAT:
         return line
+      signs.counts.island += any(values)
 
   def _take(self, size: int, bytes_max: float) -> bytearray:
     if size > bytes_max:
@@ -123,12 +125,17 @@ class Link:
     threading.Thread(target=receive, name="receive", daemon=True).start()
 
   def beat(self) -> None:
-    """Sends heartbeats from a thread, for silence counts as a loss."""
+    """Sends heartbeats from a thread, for silence counts as a loss.
+
+    Each says whether this process has been active, as others may wait for it.
+    """
 
     def beat() -> None:
+      seen = 0
       try:
         while True:
-          self.send(_BEAT)
+          before, seen = seen, signs.counts.own
+          self.send(_BEAT, seen > before)
           time.sleep(_BEAT_S)
       except OSError:
         return  # who receives says so

@@ -17,14 +17,14 @@ from ddiloco.config import Config, ConfigError
 from ddiloco.engine._data import data_record
 from ddiloco.engine.ports import DamagedRun, ExchangeError
 from ddiloco.live import accelerators
+from ddiloco.live._activity import meter, patience, sentinel
 from ddiloco.live._health import problems
-from ddiloco.live._launcher import terminal
+from ddiloco.live._launcher import stopping, terminal
 from ddiloco.live._run import final_loss
 from ddiloco.live.children import (
   STOP_S,
   Child,
   Journal,
-  end_all,
   on_signals,
   start_here,
 )
@@ -39,7 +39,7 @@ from ddiloco.types import Exit, Status
 
 _TICK_S = 0.02
 _FINAL_LOSS_TICK_S = 0.2
-_EVALUATOR_S = 300.0  # for each evaluation after the run's end
+_EVALUATOR_S = 300.0  # for which it may be idle after the run's end
 _SAVED_BYTES_PER_S = 20e6  # by a slow disk, or one that learners share
 
 
@@ -78,6 +78,8 @@ class Supervisor:
     self.view = self._monitor.view  # what an onlooker knows of the run
     self._progress = Progress(config, self.children, workdir)
     self.say = self._progress.say
+    self._stopper = stopping.Stopper(lambda line: self.say(line))
+    self._is_local = cluster is None
     self._elsewhere: dict[int, bool] = {}  # learners of others: who is live
     self._stop = threading.Event()
     self.reason = ""
@@ -99,7 +101,7 @@ class Supervisor:
 
   @property
   def _save_s(self) -> float:
-    """How long a last checkpoint may take: parameters and two moments."""
+    """Extra time for a large model: that of writing three copies of it."""
     fragments = self.view.commit.fragments if self.view.commit else ()
     return 3 * sum(ref.params_bytes for ref in fragments) / _SAVED_BYTES_PER_S
 
@@ -107,6 +109,7 @@ class Supervisor:
     """Runs the session to its end; leaves no process behind.
 
     Processes have `stop_s` for a graceful end, and more for a large model.
+    The time in which they write a checkpoint does not count.
     """
     with terminal.on_hangup(self._hang_up):
       return self._run(faults, stop_s)
@@ -114,9 +117,26 @@ class Supervisor:
   def _hang_up(self) -> None:
     self._hung_up = True
 
+  def _take_signal(self, number: signal.Signals) -> None:
+    if number == signal.SIGINT:
+      self._stopper.force()
+    self.stop(f"{number.name} received")
+
+  def _poll_all(self) -> None:
+    """Notes the exits of processes that are not restarted any more."""
+    for child in self.children.values():
+      if child.poll(self.journal):
+        self._report_hang(child)
+
+  def _report_hang(self, child: Child) -> None:
+    """Says so if the process was ended by its watchdog or its sentinel."""
+    _, found, rest = child.last_words(1).partition(sentinel.STUCK)
+    if found:
+      self.say(f"{child.name} was stuck: {rest.partition(': ')[2]}")
+
   def _run(self, faults: Runner, stop_s: float) -> Status:
     self._faults = faults
-    on_signals(lambda number: self.stop(f"{number.name} received"))
+    on_signals(self._take_signal)
     status = Status.FAILED
     try:
       with self._progress:
@@ -131,7 +151,8 @@ class Supervisor:
       try:
         idle = faults.finish()
       finally:
-        end_all(self.children.values(), self.journal, stop_s + self._save_s)
+        grace_s = stop_s + self._save_s
+        self._stopper.stop_all(self.children.values(), self._poll_all, grace_s)
         self._warm.close()
       self.journal.write("end", status=status, reason=self.reason)
     if idle and status is Status.COMPLETED:
@@ -170,6 +191,7 @@ class Supervisor:
     if code == Exit.OK:
       child.over = True
       return Status.COMPLETED if child.merges else None
+    self._report_hang(child)
     if code == Exit.USER_ERROR and child.name == "evaluator":
       child.over = True
       self.say(f"nothing is evaluated: {words}")
@@ -345,7 +367,7 @@ class Supervisor:
 
   def _wait_for_final_loss(self) -> bool:
     """Restarts learners while one has yet to evaluate; False if none did."""
-    give_up_s = time.monotonic() + final_loss.PATIENCE_S
+    waited = patience.Patience()
     hopeless = False
     while final_loss.is_awaited(self._exchange, self.config, self.view.commit):
       if hopeless or self._stop.wait(_FINAL_LOSS_TICK_S) or self._hung_up:
@@ -359,7 +381,7 @@ class Supervisor:
       self._note_ready()
       self._faults.tick(self.view.round)
       hopeless = all(child.over for child in self._learners)
-      hopeless = hopeless or time.monotonic() > give_up_s
+      hopeless = hopeless or waited.look() > final_loss.PATIENCE_S
     return True
 
   def _let_finish(self) -> None:
@@ -372,26 +394,24 @@ class Supervisor:
       if evaluator.code != Exit.USER_ERROR:  # else there is nothing to measure
         self.say(f"the final loss is missing. {final_loss.REMEDY}")
       return
-    stop_s = time.monotonic() + STOP_S
-    kill_s = stop_s + STOP_S + self._save_s
+    waited, idle, activity = patience.Patience(), patience.Patience(), None
     patience_s, written = _EVALUATOR_S + self._save_s, -1
+    if self._is_local and evaluator.running:
+      activity = meter.Meter(evaluator.process.pid, patience_s)
     while not (self._stop.is_set() or self._hung_up):
-      if written != (written := _size(self._evaluations)):
-        give_up_s = time.monotonic() + patience_s
-      for child in self.children.values():
-        child.poll(self.journal)
+      progressed = written != (written := _size(self._evaluations))
+      if activity and evaluator.running and activity.is_active():
+        progressed = True
+      self._poll_all()
       running = [c for c in self.children.values() if c.running]
       self._monitor.poll()
       self._note_ready()
       self._faults.tick(self.view.round)
-      if not running or time.monotonic() > give_up_s:
+      if not running or idle.look(progressed=progressed) > patience_s:
         break
       for child in running:  # still starting, perhaps
-        if child is not evaluator and time.monotonic() > stop_s:
-          if time.monotonic() > kill_s:
-            child.stop(signal.SIGKILL)
-          elif not child.stopping:
-            child.stop()
+        if child is not evaluator and waited.look() > STOP_S:
+          self._stopper.advance(child, STOP_S + self._save_s)
       self._stop.wait(_TICK_S)
     if evaluator.running or evaluator.code not in (Exit.OK, Exit.USER_ERROR):
       self.say(

@@ -279,7 +279,7 @@ def test_a_complete_run_is_evaluated_at_last(world, capsys):
   assert "the run is complete" in capsys.readouterr().err
 
 
-def test_processes_that_miss_the_end_are_stopped(world):
+def test_processes_that_miss_the_end_are_stopped(world, capsys):
   world = world()
   world.scripts |= {"learner 0": POLITE, "learner 1": STUBBORN}
   world.when(
@@ -293,6 +293,9 @@ def test_processes_that_miss_the_end_are_stopped(world):
   codes = {e["who"]: e["code"] for e in world.lines("exit")}
   assert codes["learner 0"] in (4, -signal.SIGTERM)
   assert codes["learner 1"] == -signal.SIGKILL
+  said = capsys.readouterr().err
+  assert said.count("learner 1 is killed because it still ran") == 1
+  assert "its last checkpoint may be missing" in said
 
 
 def test_a_signal_stops_everything(world, capsys):
@@ -486,3 +489,38 @@ def test_what_the_run_has_read_is_said_once(world, capsys, monkeypatch):
   assert world.run()[0] is Status.COMPLETED
   said = capsys.readouterr().err
   assert said.count("Read 3 files.\nwarning: One is held out too.\n") == 1
+
+
+def test_ctrl_c_kills_a_learner_that_is_saving_and_says_so(world):
+  world, said = world(learners=1), []
+  mark = "import os; open(os.environ['DDILOCO_SAVING_FILE'], 'w').close()"
+  world.scripts["learner 0"] = mark + STUBBORN
+
+  def say(line):
+    said.append(line)
+    if line.startswith("waiting for learner 0"):
+      os.kill(os.getpid(), signal.SIGINT)
+
+  def stop():
+    world.supervisor.say = say
+    os.kill(os.getpid(), signal.SIGINT)
+
+  world.when(lambda: "deaf" in world.child("learner 0").last_words(), stop)
+  assert world.run() == (Status.STOPPED, Exit.STOPPED)
+  assert world.child("learner 0").code == -signal.SIGKILL
+  assert "learner 0 is killed on request" in "".join(said)
+
+
+@pytest.mark.soak
+@pytest.mark.live
+@pytest.mark.parametrize("works", [True, False])
+def test_only_an_idle_evaluator_is_given_up(world, capsys, monkeypatch, works):
+  monkeypatch.setattr(supervisor_lib, "_EVALUATOR_S", 3.0)
+  world = world()
+  world.ready = set()
+  busy = "from time import time\nend = time() + 6\nwhile time() < end: pass"
+  world.scripts |= {"syncer": DONE, "learner 0": DONE}
+  world.scripts["evaluator"] = busy if works else IDLE
+  assert world.run() == (Status.COMPLETED, Exit.OK)
+  assert world.child("evaluator").code == (0 if works else -signal.SIGTERM)
+  assert ("did not finish" in capsys.readouterr().err) != works

@@ -7,6 +7,9 @@ not, because those have their own deadlines and a restart would not end them.
 The watchdog reads no clock. Its time advances when somebody calls `look`, and
 by no more than that caller meant to wait. So time in which the process was
 suspended, or its machine too busy to run it, does not count.
+
+A start-up or a last checkpoint may take any time, as long as the process is
+active. The watchdog is told of that by `note_activity`.
 """
 
 import contextlib
@@ -98,6 +101,7 @@ class Watchdog:
     self._peak_ns = 0  # of recent steps or merges
     self._longest_ns = dict.fromkeys(Task, 0)
     self._hurried = False
+    self._active_ns: int | None = None  # when it last was; None: unknown
     self.stall: Stall | None = None  # as of the last look
 
   # --- What the process does --------------------------------------------------
@@ -170,12 +174,45 @@ class Watchdog:
       for stretch in () if self._hurried else self._open:
         stretch.since_ns = self._now_ns
 
+  def note_activity(self, is_active: bool | None) -> None:
+    """Notes whether the process does any work; None: that cannot be told."""
+    with self._lock:
+      if is_active is None:
+        self._active_ns = None
+      elif is_active or self._active_ns is None:
+        self._active_ns = self._now_ns
+
   # --- Whether it is stuck ----------------------------------------------------
 
   @property
   def is_busy(self) -> bool:
     """Whether any work is under way."""
     return bool(self._open)
+
+  @property
+  def is_starting(self) -> bool:
+    """Whether a start-up is being timed."""
+    with self._lock:
+      return any(stretch.task is Task.START for stretch in self._open)
+
+  @property
+  def is_saving(self) -> bool:
+    """Whether a stop waits for a checkpoint, or for the step before it."""
+    with self._lock:
+      tasks = {stretch.task for stretch in self._open}
+    is_stepping = self._steps > 0 and bool(tasks & _FOREGROUND)
+    return self._hurried and (is_stepping or Task.CHECKPOINT in tasks)
+
+  def find_frozen_deadlines(self) -> tuple[int, int | None]:
+    """Returns how long native code may keep every thread from running.
+
+    The first deadline is for an idle process, and the second for an active one.
+    """
+    with self._lock:
+      tasks = {stretch.task for stretch in self._open}
+      limits = [self._find_limits(x, tasks)[1] for x in (Task.STEP, *tasks)]
+    idle_ns = max(self._deadline_ns, *(x or 0 for x in limits))
+    return idle_ns, max(idle_ns, self._unmeasured_ns) if self._steps else None
 
   def look(self, now_ns: int, waited_ns: int) -> Stall | None:
     """Returns the worst stall, if there is one.
@@ -210,14 +247,24 @@ class Watchdog:
 
   def _judge(self, stretch: Stretch, tasks: set[Task]) -> Stall | None:
     task, waited_ns = stretch.task, self._now_ns - stretch.since_ns
-    late_ns, deadline_ns = self._find_limits(task, Task.SHUTDOWN in tasks)
+    late_ns, deadline_ns = self._find_limits(task, tasks)
+    if self._active_ns is not None:
+      idle_ns = min(waited_ns, self._now_ns - self._active_ns)
+      if task is Task.CHECKPOINT and idle_ns <= self._deadline_ns:
+        deadline_ns = None
+      if task is Task.START and idle_ns > self._deadline_ns:
+        fatal = self._hurried or idle_ns > self._unmeasured_ns
+        return Stall(task, waited_ns, fatal)
     if waited_ns <= late_ns:
       return None
     fatal = deadline_ns is not None and waited_ns > deadline_ns
     return Stall(task, waited_ns, fatal)
 
-  def _find_limits(self, task: Task, leaving: bool) -> tuple[int, int | None]:
+  def _find_limits(
+    self, task: Task, tasks: set[Task]
+  ) -> tuple[int, int | None]:
     """Returns when work is late, and when it is fatal; None: never."""
+    leaving = Task.SHUTDOWN in tasks
     measured_ns = _MARGIN * self._longest_ns[task]
     patient_ns = max(self._unmeasured_ns, measured_ns)
     if task in (Task.START, Task.PROFILE):
@@ -227,7 +274,7 @@ class Watchdog:
       return self._unmeasured_ns, None
     if task is Task.CHECKPOINT:
       # Training goes on, and a restart would need the same disk.
-      return patient_ns, patient_ns if leaving else None
+      return patient_ns, patient_ns if leaving or self._hurried else None
     if leaving and task in (Task.SHUTDOWN, Task.EVALUATION):
       return patient_ns, patient_ns
     # A program may have to be compiled again.
@@ -245,7 +292,9 @@ class Watchdog:
       late_ns = max(self._late_ns, _LATE_STEPS * self._peak_ns)
     if self._steps < _WARM:
       late_ns, deadline_ns = deadline_ns, max(deadline_ns, patient_ns)
-    return late_ns, late_ns if self._hurried else deadline_ns
+    # A checkpoint can slow other work down, and an exit would lose it.
+    hurried = self._hurried and Task.CHECKPOINT not in tasks
+    return late_ns, late_ns if hurried else deadline_ns
 
 
 def _rank(stall: Stall) -> tuple[bool, bool, int]:

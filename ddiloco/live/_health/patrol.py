@@ -6,12 +6,28 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 
+from ddiloco.config import LiveConfig
 from ddiloco.engine._progress import stacks
 from ddiloco.engine._progress.watchdog import Stall, Task, Watchdog
+from ddiloco.live._activity.sentinel import STUCK
+from ddiloco.live._health.guard import Guard
 from ddiloco.live.log import logger
 from ddiloco.types import SECOND_NS, Exit
 
 _LOG_S = 5.0  # The log may be on the disk that hangs.
+_guards: list[Guard] = []  # that of this process, if it is a built-in role
+
+
+@contextlib.contextmanager
+def guard_role(live: LiveConfig) -> Iterator[Guard]:
+  """Also ends the process if it hangs at start-up, or with the global lock."""
+  watchdog = Watchdog(live)
+  with patrol(watchdog), contextlib.closing(Guard(live, watchdog)) as guard:
+    _guards.append(guard)
+    try:
+      yield guard
+    finally:
+      _guards.remove(guard)
 
 
 @contextlib.contextmanager
@@ -26,6 +42,8 @@ def patrol(
   Python does not exit while a lane's thread hangs, so that must be found too.
   Without `may_exit`, stalls are only logged.
   """
+  for guard in _guards:
+    guard.follow(watchdog)
   left = threading.Event()
   interval_s = watchdog.interval_ns / SECOND_NS
 
@@ -68,7 +86,8 @@ def _log_end(stall: Stall) -> None:
   # The cause comes last, because launchers quote the end of a log.
   logger.error("the stacks of this process:\n%s", stacks.format_stacks())
   logger.error(
-    "this process is stuck, and exits to be replaced: %s. If that work needs "
-    "more time, raise live.stall_s.",
+    "%s, and exits to be replaced: %s. If that work needs more time, raise "
+    "live.stall_s.",
+    STUCK,
     stall.describe(),
   )

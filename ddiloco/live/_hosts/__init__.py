@@ -2,6 +2,6 @@
 
 It also owns the public modules `island` and `led`.
 
-Within its layer, it may import `_checkpoints`, `_distributed`, `_launcher` and
-`log`.
+Within its layer, it may import `_activity`, `_checkpoints`, `_distributed`,
+`_launcher` and `log`.
 """

@@ -3,6 +3,6 @@
 It also owns the public modules `accelerators`, `children`, `cluster`,
 `compiled`, `console`, `doctor`, `faults`, `supervisor` and `warm`.
 
-Within its layer, it may import `_health`, `_restarts`, `_run`, `_store` and
-`log`.
+Within its layer, it may import `_activity`, `_health`, `_restarts`, `_run`,
+`_store` and `log`.
 """

@@ -3,5 +3,5 @@
 It also owns the public modules `exchange`, `store_check`, `store_errors` and
 `stores`.
 
-Within its layer, it may import `log`.
+Within its layer, it may import `_activity` and `log`.
 """

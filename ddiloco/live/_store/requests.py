@@ -18,6 +18,7 @@ from ddiloco.engine._stores import errors as store_errors
 from ddiloco.engine._stores.errors import Remedy
 from ddiloco.engine.ports import ExchangeError, ExchangeRefused, Item
 from ddiloco.live import stores
+from ddiloco.live._activity import signs
 from ddiloco.live._store import bulk as bulk_lib
 from ddiloco.live._store import parts
 from ddiloco.live._store.pauses import Pauses
@@ -242,6 +243,7 @@ class _Operation:
 
   def _result(self, future: _Future[_T]) -> _T:
     while True:
+      signs.note_store_wait()
       wait_s = _LOOK_S
       if self._transfer is None:
         wait_s = min(wait_s, max(0.0, self._deadline_s - time.monotonic()))

@@ -129,3 +129,44 @@ def test_a_job_is_timed_except_while_it_waits_for_others():
   with pytest.raises(StopIteration, match="result"):
     next(timed)
   assert not bench.dog.is_busy
+
+
+def stay_active(bench, hours):
+  for _ in range(60 * hours):
+    stall = bench.wait(60)
+    assert not (stall and stall.fatal)
+    bench.dog.note_activity(True)
+
+
+def test_a_start_is_ended_only_after_an_idle_hour():
+  bench = Bench()
+  bench.dog.note_activity(False)
+  assert bench.hang(Task.START) == (180, 3600)
+  with bench.dog.watch(Task.START):
+    stay_active(bench, hours=5)
+    assert not bench.wait(3600).fatal
+    assert bench.wait(1).fatal
+
+
+def test_a_last_checkpoint_may_take_as_long_as_it_is_written():
+  bench = warm()
+  with bench.dog.watch(Task.SHUTDOWN), bench.dog.watch(Task.CHECKPOINT):
+    stay_active(bench, hours=5)
+    assert bench.wait(181).fatal
+
+
+def test_a_stop_does_not_hurry_other_work_during_a_checkpoint():
+  bench = warm()
+  with bench.dog.watch(Task.CHECKPOINT):
+    assert not bench.dog.is_saving
+    bench.dog.hurry()
+    assert bench.dog.is_saving
+    assert bench.hang(Task.STEP) == (10, 180)
+  assert not bench.dog.is_saving
+
+
+def test_native_code_has_the_deadline_of_a_step_and_more_if_it_computes():
+  hour_ns = 3600 * SECOND_NS
+  assert Bench().dog.find_frozen_deadlines() == (hour_ns, None)
+  assert warm().dog.find_frozen_deadlines() == (180 * SECOND_NS, hour_ns)
+  assert warm(30).dog.find_frozen_deadlines() == (600 * SECOND_NS, hour_ns)

@@ -9,15 +9,12 @@ import pytest
 
 from ddiloco.config import Config
 from ddiloco.live import cluster
-from ddiloco.live.children import Child, Journal
+from ddiloco.live.children import Child, Journal, end_all
 from tests.live.processes import wait_for
 
 
-@pytest.mark.live
-@pytest.mark.parametrize("progresses", [True, False])
-def test_progress_reaches_a_launcher_with_another_disk(
-  tmp_path, monkeypatch, progresses
-):
+@pytest.fixture(autouse=True)
+def node(tmp_path, monkeypatch):
   host = cluster._Host.__ray_actor_class__()
   pool = futures.ThreadPoolExecutor(4)
 
@@ -30,6 +27,8 @@ def test_progress_reaches_a_launcher_with_another_disk(
   handle.run.remote = lambda *args: pool.submit(run, *args)
   handle.pid.remote = lambda: pool.submit(host.pid)
   handle.wait_for_progress.remote = lambda: pool.submit(host.wait_for_progress)
+  handle.is_saving.remote = lambda: pool.submit(host.is_saving)
+  handle.send.remote = host.send
   node = {"NodeID": "a" * 56, "NodeManagerHostname": "a", "Alive": True}
   ray = types.SimpleNamespace(
     init=lambda **_: None,
@@ -42,6 +41,11 @@ def test_progress_reaches_a_launcher_with_another_disk(
   monkeypatch.setattr(cluster, "_Host", actor)
   monkeypatch.setattr(cluster, "ray", ray)
   (tmp_path / "config.json").write_text("{}")
+
+
+@pytest.mark.live
+@pytest.mark.parametrize("progresses", [True, False])
+def test_progress_reaches_a_launcher_with_another_disk(tmp_path, progresses):
   script = "from ddiloco.live._restarts import progress; "
   script += "progress.report(); " * progresses + "raise SystemExit(9)"
   child = Child("syncer", ["-c", script], tmp_path / "logs/syncer.log")
@@ -49,3 +53,21 @@ def test_progress_reaches_a_launcher_with_another_disk(
   child.start(Journal(tmp_path))
   assert wait_for("its end", lambda: child.poll(Journal(tmp_path))) == 9
   assert child.progressed == progresses
+
+
+@pytest.mark.live
+@pytest.mark.soak
+def test_a_process_that_saves_on_another_node_is_not_killed(tmp_path):
+  script = """
+import os, signal, time
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+open(os.environ["DDILOCO_SAVING_FILE"], "w").close()
+signal.sigwait([signal.SIGTERM])
+time.sleep(4)
+"""
+  child = Child("syncer", ["-c", script], tmp_path / "logs/syncer.log")
+  cluster.Cluster(Config(), "auto").share_out([child])
+  child.start(Journal(tmp_path))
+  wait_for("marker", lambda: list(tmp_path.glob("node/logs/*saving")))
+  end_all([child], Journal(tmp_path), 2.0)
+  assert child.code == 0
