@@ -1,5 +1,6 @@
 """Turns an s3:// URL into the spec with which TensorStore opens it."""
 
+import configparser
 import os
 import urllib.parse
 from typing import Any
@@ -42,11 +43,7 @@ def spec(url: str) -> dict[str, Any]:
     # Else every conditional write would cost a second request, which is no
     # safer. A server that ignores conditions fails the check at the start.
     "use_conditional_write": True,
-    # Left to itself, TensorStore 0.1.86 reads no credentials file.
-    "aws_credentials": {
-      "type": "default",
-      "profile": os.environ.get("AWS_PROFILE", "default"),
-    },
+    "aws_credentials": _choose_credentials(),
   }
   if endpoint := options.get("endpoint"):
     server = urllib.parse.urlsplit(endpoint)
@@ -58,3 +55,32 @@ def spec(url: str) -> dict[str, Any]:
   if region := options.get("region"):
     result["aws_region"] = region
   return result
+
+
+def _choose_credentials() -> dict[str, str]:
+  """Names the source that the default chain would use, where that is certain.
+
+  The chain logs errors for every source that it cannot set up, even if an
+  earlier one works, and TensorStore has no setting that hides them.
+  """
+  environ = os.environ
+  if environ.get("AWS_ACCESS_KEY_ID") and environ.get("AWS_SECRET_ACCESS_KEY"):
+    return {"type": "environment"}
+  # Without a profile's name, TensorStore 0.1.86 reads no credentials file.
+  profile = environ.get("AWS_PROFILE", "default")
+  config = os.path.expanduser(environ.get("AWS_CONFIG_FILE", "~/.aws/config"))
+  if not os.path.exists(config) and _has_permanent_keys(profile):
+    return {"type": "profile", "profile": profile, "config_file": os.devnull}
+  return {"type": "default", "profile": profile}
+
+
+def _has_permanent_keys(profile: str) -> bool:
+  """Temporary keys need the chain, which reads the file again periodically."""
+  path = os.environ.get("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials")
+  parser = configparser.RawConfigParser()
+  try:
+    parser.read(os.path.expanduser(path), encoding="utf-8")
+    names = set(parser.options(profile)) - {"region"}
+  except (configparser.Error, UnicodeError):
+    return False
+  return names == {"aws_access_key_id", "aws_secret_access_key"}
