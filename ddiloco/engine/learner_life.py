@@ -103,7 +103,7 @@ class LearnerLife:
   def _wait_for_run(self) -> Job:
     place = self._place
     where = place.config, place.store, place.log
-    return startup.wait_for_run(*where, takes_part=True)
+    return startup._wait_until_found(startup._find_recent, *where, True)
 
   def _start(
     self,

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 from ddiloco.engine._interfaces import older_arrays
 from ddiloco.engine._interfaces.arrays import Held as Held
+from ddiloco.engine._interfaces import store
 from ddiloco.engine._objects import commit_copies
 from ddiloco.engine._objects import parts as parts_lib
 from ddiloco.engine._objects.steps import open_step
@@ -93,8 +94,8 @@ def read_members(run_id: str) -> Job:
   """The newest record of every learner that ever joined a run."""
   members = []
   lives = yield from list_lives()
-  for life in lives.items():
-    item = yield Call("get", (keys.member(*life),))
+  names = [keys.member(*life) for life in lives.items()]
+  for item in (yield from store.get_all(names)):
     member = read_record(messages.Member, item)
     if member is not None and member.run_id == run_id:
       members.append(member)

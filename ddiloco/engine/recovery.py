@@ -108,9 +108,7 @@ def find_source(
     source = yield from _peer_source(place, learner, newest)
     if source is None or not source.borrowed:
       # Asking takes a while, and versions do not wait.
-      newer = yield from startup.find_newest(schedule)
-      if newer is not None and newer.commit.round >= newest.commit.round:
-        newest = newer  # else the read lags behind what is known already
+      newest = yield from startup._find_recent(schedule, newest)
       source = source and source._replace(newest=newest)
     source = source or own.source(newest, old_too=True)
   if source is None:

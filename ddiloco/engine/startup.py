@@ -3,7 +3,7 @@
 import contextlib
 import json
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -40,6 +40,8 @@ from ddiloco.types import SECOND_NS
 
 _LOOK_EVERY_NS = SECOND_NS // 10  # for a run that is not there yet
 _SAY_AFTER_NS = 10 * SECOND_NS  # and again after twice as long each time
+_WALKS_MAX = 6  # batches of consecutive commits; then a search skips ahead
+_SEARCHES_MAX = 8  # whose result is swept before it is read
 
 
 class Newest(NamedTuple):
@@ -52,6 +54,29 @@ class Newest(NamedTuple):
 
 def find_newest(schedule: Schedule) -> Job:
   """The newest commit, or None if the exchange holds no run yet."""
+  first = yield from _read_first()
+  return first and (yield from _search_from(first, schedule))
+
+
+def _find_recent(schedule: Schedule, known: Newest | None = None) -> Job:
+  """A commit for a learner to join at; None if the exchange holds no run yet.
+
+  A learner catches up while it trains, so it need not chase the newest commit.
+  The name of the newest copy leads to a recent one in two requests.
+  """
+  known = known or (yield from _read_first())
+  if known is None:
+    return None
+  if t := max((yield from commit_copies.list_rounds()), default=0):
+    t = max(t, known.commit.round)
+    items = yield from records.read_ahead(t, records.READ_AHEAD_MAX, schedule)
+    if items and (data := items[max(items)].value) != SWEPT:
+      found = records.read_commit(data, max(items), known.commit.run_id)
+      return Newest(*found, known.genesis)
+  return (yield from _search_from(known, schedule))
+
+
+def _read_first() -> Job:
   item = yield Call("get", (keys.commit(0),))
   if not commit_copies.is_intact(item):
     item = (yield from commit_copies.read(0)) or item
@@ -62,15 +87,26 @@ def find_newest(schedule: Schedule) -> Job:
     raise DamagedRun(
       "commit 0 lacks the run's config, so this is not a ddiloco run"
     )
-  newest = Newest(commit, digest, commit.genesis)
-  t = yield from search.newest_round(schedule, search.first_round(commit))
-  while t:
+  return Newest(commit, digest, commit.genesis)
+
+
+def _search_from(newest: Newest, schedule: Schedule) -> Job:
+  known = newest.commit.round or search.first_round(newest.commit)
+  t = yield from search.newest_round(schedule, known)
+  for _ in range(_SEARCHES_MAX):
+    if not t:
+      break
     if found := (yield from commit_at(t, newest)):
       return (yield from find_newer(found, schedule))
     # It was swept meanwhile, so there are newer ones.
     known, t = t, (yield from search.newest_round(schedule, t))
     if t == known:
       break
+  else:
+    raise ExchangeError(
+      "the run's commits expire before this process can read them. Use a "
+      "machine nearer to the exchange, or raise sync.interval_steps"
+    )
   return (yield from find_newer(newest, schedule))
 
 
@@ -91,7 +127,7 @@ def find_newer(newest: Newest, schedule: Schedule) -> Job:
 
 def _walk_forward(newest: Newest, schedule: Schedule) -> Job:
   run_id, t, count = newest.commit.run_id, newest.commit.round, 1
-  while True:
+  for _ in range(_WALKS_MAX):
     items = yield from records.read_ahead(
       schedule.next_round(t), count, schedule
     )
@@ -102,6 +138,9 @@ def _walk_forward(newest: Newest, schedule: Schedule) -> Job:
     if len(items) < count:
       return newest
     count = min(2 * count, records.READ_AHEAD_MAX)
+  # The run is far ahead, or it advances faster than this process reads.
+  t = yield from search.newest_round(schedule, t)
+  return (yield from commit_at(t, newest)) or newest
 
 
 def wait_for_run(
@@ -116,13 +155,23 @@ def wait_for_run(
   `store` is the exchange's name in messages. A process that `takes_part` in the
   run has no deadline by default: creating a large run takes many minutes.
   """
+  return _wait_until_found(find_newest, config, store, log, takes_part)
+
+
+def _wait_until_found(
+  find: Callable[[Schedule], Job],
+  config: config_lib.Config,
+  store: str,
+  log: logging.Logger,
+  takes_part: bool,
+) -> Job:
   schedule, begun_ns = make_schedule(config.sync), 0
   deadline_ns = config_lib.seconds_to_ns(config.live.start_deadline_s)
   patient, say_ns = takes_part and config.live._waits_for_run, _SAY_AFTER_NS
   while True:
     newest, cause, outage = None, "", None
     try:
-      newest = yield from find_newest(schedule)
+      newest = yield from find(schedule)
     except ExchangeRefused:
       raise
     except ExchangeError as error:

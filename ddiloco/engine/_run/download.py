@@ -11,24 +11,28 @@ of that commit before they are read, the download fails.
 """
 
 import collections
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import NamedTuple, Protocol
 
 from ddiloco.config import Config, seconds_to_ns
 from ddiloco.engine import records, startup
+from ddiloco.engine._interfaces import store
 from ddiloco.engine._interfaces.arrays import Downlink
 from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine.ports import (
   Beside,
+  Call,
   DamagedCommit,
   ExchangeError,
   ExchangeRefused,
+  Item,
   Pause,
   side_by_side,
 )
 from ddiloco.engine.startup import Newest
-from ddiloco.protocol import wire
+from ddiloco.protocol import keys, retention, wire
 from ddiloco.protocol.messages import Commit
+from ddiloco.protocol.rules import rules_without_run
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.types import SECOND_NS
 
@@ -62,6 +66,20 @@ class _Failure(NamedTuple):
   fragment: int
   commit: Commit
   error: Exception
+
+
+def _answer_from(items: dict[str, Item | None], job: Job[None]) -> Job[None]:
+  """Runs a job, without repeating the reads whose results are in `items`."""
+  reply = None
+  while True:
+    try:
+      call = job.send(reply)
+    except StopIteration:
+      return
+    if isinstance(call, Call) and call.args[0] in items:
+      reply = items.pop(call.args[0])
+    else:
+      reply = yield call
 
 
 class Download:
@@ -264,10 +282,29 @@ class Download:
         yield Beside(read)
       return
     try:
-      yield from side_by_side(reads)
+      names = [name for p in due for name in self._predict_keys(p, commit)]
+      items = dict(zip(names, (yield from store.get_all(names)), strict=True))
+      yield from side_by_side([_answer_from(items, read) for read in reads])
     except ExchangeError as error:
       self._failures.append(_Failure(min(self._reading), commit, error))
       self._reading.clear()
+
+  def _predict_keys(self, p: int, commit: Commit) -> Iterator[str]:
+    """Yields the objects that the first read of a fragment will ask for.
+
+    Each step names the one before it, so finding them takes a request each.
+    The prediction misses those that an earlier syncer wrote.
+    """
+    ref = commit.fragments[p]
+    if p in self._versions or (ref.step and ref.step.deferred):
+      return
+    version = ref.version
+    if ref.step and not ref.step.full:
+      full = retention.last_full(version, rules_without_run(self._config))
+      while version > full:
+        yield keys.step(version, p, ref.epoch)
+        version = self._schedule.version_before(p, version)
+    yield keys.params(version, p, ref.epoch)
 
   def _next(self) -> list[int]:
     """The fragments of a large model whose reads begin now."""

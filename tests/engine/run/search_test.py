@@ -4,9 +4,10 @@ import hypothesis
 import pytest
 from hypothesis import strategies as st
 
+from ddiloco.engine import startup
 from ddiloco.engine._run import search as search_lib
 from ddiloco.engine.ports import Item, Together, drive
-from ddiloco.protocol import keys
+from ddiloco.protocol import keys, messages
 from ddiloco.protocol.schedule import Schedule
 
 
@@ -62,3 +63,29 @@ def test_the_search_ends_although_the_run_is_faster_than_it():
     return tuple(Item(b"", b"") if t <= newest else None for t in rounds)
 
   assert drive(search_lib.newest_round(Schedule(4, 4, 1), 0), answer) >= 1050
+
+
+@pytest.mark.parametrize("rounds_per_request", [0, 50])
+def test_the_walk_to_a_newer_commit_is_bounded(rounds_per_request):
+  trips = []
+
+  def commit(t):
+    return messages.Commit("run", t, 1, "", ())
+
+  def perform(call):
+    if call.method == "list":
+      return []
+    t = keys.commit_round(call.args[0])
+    exists = t <= 5000 + rounds_per_request * len(trips)
+    return Item(messages.encode(commit(t)), b"") if exists else None
+
+  def answer(request):
+    trips.append(request)
+    assert len(trips) <= 20
+    if isinstance(request, Together):
+      return tuple(map(perform, request.calls))
+    return perform(request)
+
+  known = startup.Newest(commit(1), "", None)
+  found = drive(startup.find_newer(known, Schedule(4, 4, 1)), answer)
+  assert found.commit.round >= 5000
