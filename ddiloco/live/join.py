@@ -228,9 +228,9 @@ class Island:
     Args:
       params: as the step has left them; they may be donated afterwards.
       tokens: how many it has trained on, in all processes together.
-      loss: for the report: a number, an array of numbers to average, or a dict
-        of these with the key "loss". Add "learning_rate" and "grad_norm" to the
-        dict, so that the syncer can tell a raised rate from a fault.
+      loss: for the report and the guard: a number, an array of numbers to
+        average, or a dict of these with the key "loss". Add "learning_rate"
+        and "grad_norm" to it, so that a raised rate can be told from a fault.
     """
     role = self.start()._role
     if threading.get_ident() != self._thread_id:

@@ -68,8 +68,8 @@ class Forgery:
     """What became of it: counted, or why not."""
     self.world.run_to_round(self.round)
     commit = self.world.commit(self.round)
-    if any(item.learner == FORGER for item in commit.counted):
-      return "counted"
+    if item := commit.counted_of(FORGER, 1):
+      return "scaled down" if item.scale else "counted"
     found = [
       str(r.reason)
       for r in commit.refused
@@ -113,7 +113,7 @@ SPOILED = {
   "part altered": ("checksum", flip),
   "part absent": ("missing_part", lambda f: halve(f, lose=True)),
   "a NaN": ("non_finite", value(math.nan)),
-  "an outlier": ("outlier", value(1e6)),
+  "an outlier": ("scaled down", value(1e6)),
   "nothing wrong": ("counted", lambda f: None),
   "nothing wrong, in parts": ("counted", halve),
 }
@@ -129,7 +129,7 @@ def test_answer_is_judged(quorate, what):
   before = quorate.committed
   quorate.run_to_round(before + 2)
   for params in quorate.params_at(quorate.committed):
-    assert np.all(np.isfinite(params))
+    assert np.all(np.abs(params) < 100)
   assert_one_history(quorate)
 
 

@@ -32,7 +32,7 @@ MISTAKES = "tests.extensions.mistakes"
 WORDS = codecs.rounding_words(0, 0, 1, 0, 0)
 
 
-def merged(rules, updates, weights):
+def merged(rules, updates, weights, scales=()):
   """The merge of these updates, by the rules for `a` and for `embed`."""
   rule, embedding_rule = rules
   config = make_config(
@@ -45,7 +45,21 @@ def merged(rules, updates, weights):
   answers = [merge.Answer(x, codecs.norms(codec, shapes, x)) for x in payloads]
   merger = FragmentMerger(codec, shapes, loaded, (), "tensor")
   facts = own_rules.make_trial_facts(len(answers))
-  return merger.merge(answers, weights, merger.init(), facts)[0]
+  return merger.merge(answers, weights, merger.init(), facts, scales)[0]
+
+
+@pytest.mark.parametrize("weights", [(1.0,), (0.25, 0.75)])
+def test_every_rule_merges_a_limited_update_at_its_scale(weights):
+  updates = [normal(m, SHAPES.values()) for m in range(len(weights))]
+  scales = (1e-3, 1.0)[: len(weights)]
+  sent = [tuple(1e3 * x for x in updates[0]), *updates[1:]]
+  found = merged((MEDIAN, "average"), sent, weights, scales)
+  expected = merged((MEDIAN, "average"), updates, weights)
+  for ours, theirs in zip(found, expected, strict=True):
+    np.testing.assert_allclose(ours, theirs, atol=1e-5)
+  by_rda, _ = merged(("rda", "rda"), sent, weights, scales)
+  norm = np.dot(weights, [np.linalg.norm(x[0]) for x in updates])
+  assert np.linalg.norm(by_rda) == pytest.approx(norm, rel=1e-5)
 
 
 def test_the_median_ignores_a_stray_update_and_leaves_other_tensors_alone():

@@ -36,9 +36,11 @@ def test_a_bad_answer_is_refused_by_its_cause():
   assert list(dict.fromkeys(item.reason for item in refused)) == [
     Refusal.NON_FINITE,
     Refusal.LAYOUT,
-    Refusal.OUTLIER,
     Refusal.STALE_ANCHOR,
   ]
+  limited = [y for x in world.commits.values() for y in x.counted if y.scale]
+  assert {item.learner for item in limited} == {1}
+  assert all(item.scale < 0.01 for item in limited)
 
 
 def test_faults_that_hit_nobody_wait():

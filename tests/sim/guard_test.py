@@ -43,3 +43,16 @@ def test_an_answer_far_too_large_is_refused_by_the_syncer(tmp_path):
   (life,) = lives
   assert any(event.refused for event in runs.events(life, CommitSeen))
   assert summary["tokens_lost"]["refused:outlier"] > 0
+
+
+def test_a_multiplied_update_is_scaled_down_and_replays(tmp_path):
+  config = make_config(learners={"slowdown": (1.0,)}, stop={"rounds": 40})
+  script = "at round 20 outlier learner 1 by 1000x"
+  store = runs.train(tmp_path, config, seed=2, faults=script)
+  record = runs.commits(store)[40].health.learners[1]
+  assert (record.limited, record.refused) == (1, 0)
+  runs.train(tmp_path / "sound", config, seed=2)
+  sound = runs.summary(tmp_path / "sound")["eval"]["loss"]
+  assert runs.summary(tmp_path)["eval"]["loss"] < 1.02 * sound
+  result = runs.replay(store)
+  assert (result["matched"], result["first_mismatch"]) == (40, None)

@@ -1,4 +1,8 @@
-"""Which updates are outliers, and what happens to the learners that send them.
+"""The guard: which updates are limited or refused, and who is dismissed.
 
-Within its layer, it may import `messages`, `rules` and `syncer_types`.
+The syncer calls `admission`. `limits` gives each update its verdict, from its
+size (`scales`) and its learner's loss (`losses`). `conduct` keeps the learners'
+records, and `findings` puts them into words. Only replays use `format11`.
+
+Within its layer, it may import `messages`, `rules`, `syncer_types` and `wire`.
 """

@@ -123,7 +123,7 @@ def record_update(
   elif verdict.scale < 1:
     record = replace(record, limited=record.limited + 1, limited_round=t)
   if verdict.grave:
-    return _record_harm(record, answer, rules)
+    return _record_harm(record, answer, health, rules)
   return replace(
     record,
     strikes=max(record.strikes - 1, 0),
@@ -131,14 +131,23 @@ def record_update(
   )
 
 
-def _record_harm(record: Conduct, answer: Answer, rules: Rules) -> Conduct:
+def _record_harm(
+  record: Conduct, answer: Answer, health: Health, rules: Rules
+) -> Conduct:
   life, schedule = answer.id.incarnation, rules.schedule
   if is_barred(record, life):
     return record  # The update was on its way when the learner was dismissed.
   rounds = count_rounds(rules)
   limit = rounds * max(_STRIKES_MAX, _HARM_STEPS_MIN // schedule.interval)
-  if record.strikes + 1 < limit or answer.exempt:
-    return replace(record, strikes=min(record.strikes + 1, limit))
+  if record.strikes + 1 < limit:
+    return replace(record, strikes=record.strikes + 1)
+  is_alone = answer.checked_ns and not record.outvoted_round
+  has_retried = record.probation and len(health.learners) == 1
+  if is_alone and (answer.exempt or has_retried):
+    # Nobody contradicts it, so it may have changed its objective.
+    return replace(record, strikes=0, loss_count=0)
+  if answer.exempt:
+    return record
   return replace(
     record,
     strikes=0,

@@ -82,9 +82,11 @@ def judge_round(
 ) -> list[Answer]:
   """Returns all updates of a round with their verdicts."""
   peers = [x for x in answers if not _is_doubted(x, health, rules)]
-  if not is_majority or len(peers) < 2:
-    peers = []
-  judged = [judge(x, peers, health, rules) for x in answers]
+  if len(peers) == 1:  # It may have made the change that another made first.
+    peers += [x for x in answers if x is not peers[0]][:1]
+  judged = [
+    judge(x, peers if is_majority else (), health, rules) for x in answers
+  ]
   has_ordinary = any(x.verdict.is_ordinary for x in judged)
   for i, answer in enumerate(judged):
     verdict = answer.verdict
@@ -110,9 +112,14 @@ def follow(
   """Returns the history after a round, which follows the merged sizes."""
   history = list(health.scales) or [None] * rules.schedule.num_fragments
   norm, peak, rate = health.ceiling or (0, 0, 0)
+  trusted = [
+    x
+    for x in merged
+    if not (x.verdict.outvoted or _is_doubted(x, health, rules))
+  ]
   for i, item in enumerate(merged[0].contributions):
     p, old = item.fragment, history[item.fragment]
-    sizes = [_scale_down(x, i) for x in merged]
+    sizes = [_scale_down(x, i) for x in trusted]
     # Of two ordinary updates, neither is known to be the usual one at first.
     is_open = old is None and all(x.verdict.is_ordinary for x in merged)
     usual = _find_usual(sizes, high=is_open)
@@ -137,20 +144,24 @@ def _measure(
   factor = rules.outlier_permille
   if history:  # At first, learners may be at different points of a warm-up.
     factor = min(factor, rules.peer_permille)
+  norm, peak, rate = health.ceiling or (0, 0, 0)
+  norm *= _count_units(p, rules)
+  if not history and norm and answer.id.round > rules.schedule.interval:
+    history = replace(own, norm=norm, peak=peak)  # Nobody has trained it yet.
   excess = scales.compare([own], [history])
   if not history or excess.permille > factor:
-    if usual := _find_usual([x.scales[index] for x in peers]):
-      by_peers = scales.compare([own], [usual])
+    sizes = [x.scales[index] for x in peers if x.scales[index].norm > 0]
+    if len(sizes) > 1:
+      by_peers = scales.compare([own], [_find_usual(sizes)])
       excess = min(excess, by_peers) if history else by_peers
   over = excess.permille * PERMILLE // factor
   if over <= PERMILLE or not health.ceiling:
     return _Size(excess, over, over, over)
 
   def compare(norm: int, peak: int) -> int:
-    limit = replace(own, norm=max(norm, 1) * _count_units(p, rules), peak=peak)
+    limit = replace(own, norm=max(norm, 1), peak=peak)
     return min(over, scales.compare([own], [limit]).permille)
 
-  norm, peak, rate = health.ceiling
   wide = compare(norm * factor // PERMILLE, peak)
   if 0 < own.rate < rate:
     norm, peak = norm * own.rate // rate, peak * own.rate // rate

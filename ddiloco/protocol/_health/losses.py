@@ -45,6 +45,7 @@ def find_trend(record: Conduct, answer: Answer) -> Trend:
   rise, margin = highest - record.usual_loss, compute_margin(record)
   jump = max(record.loss_jump, to_integer(training.loss_jump, LOSS_UNIT))
   noise = max(to_integer(training.loss_noise, LOSS_UNIT), 0)
+  noise = min(noise, record.loss_jump + margin)  # Garbage is noisy, too.
   if rise > jump + margin:
     return Trend.CLIMBED
   if jump > _JUMP_OVER_NOISE * noise + margin:

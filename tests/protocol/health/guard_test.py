@@ -248,6 +248,33 @@ def test_the_history_follows_a_learner_that_is_left_alone(loss):
   assert scales == pytest.approx([0.03, 0.09, 0.27, 0.81, 1], abs=0.002)
 
 
+@pytest.mark.parametrize("exempt", [True, False])
+def test_the_only_learner_may_change_its_rate_and_objective_at_once(exempt):
+  run = Run(1)
+  for _ in range(40):
+    run.lives[0] = run.record(0).dismissed_life + 1
+    run.round(100 * USUAL, rise=50, exempt=exempt)
+  assert run.scales() == [1] and run.lives[0] == (1 if exempt else 2)
+
+
+def test_a_learner_is_believed_as_soon_as_its_peer_makes_the_same_change():
+  run = Run(2)
+  assert run.harm() == [0]
+  run.round(100 * USUAL, 100 * USUAL, rise=50)
+  assert run.scales() == [1, 1]
+
+
+@pytest.mark.parametrize(("factor", "scale"), [(10, 1), (2000, 0.01)])
+def test_a_frozen_fragment_takes_training_but_no_garbage(factor, scale):
+  run = Run(2)
+  health = replace(run.commit.health, scales=(None,))
+  run.commit = replace(run.commit, health=health)
+  run.restart_syncer()
+  run.round(0, factor * USUAL)
+  assert run.scales() == [1, scale]
+  assert (run.commit.health.ceiling == health.ceiling) == (scale < 1)
+
+
 def test_a_lone_warm_restart_may_raise_the_loss():
   run = Run(1)
   decay(run)

@@ -89,3 +89,11 @@ def test_a_training_loss_jumps_with_junk_data_but_not_with_one_batch():
   (warning,) = losses.check_training(1, STEPS, values, "step")
   assert warning.kind == "jump" and 1500 < warning.at <= 1516
   assert warning.text.startswith("the training loss of learner 1 jumped")
+
+
+def test_losses_that_rise_together_are_told_for_one_learner():
+  rising = {m: losses.check_training(m, STEPS, STEPS / 100) for m in range(3)}
+  ((*_, end),) = losses.combine(rising).values()
+  assert "all other learners have risen too" in end.text
+  mixed = rising | {2: []}
+  assert losses.combine(mixed) == mixed

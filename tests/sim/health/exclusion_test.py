@@ -50,7 +50,8 @@ def test_garbage_costs_only_its_own_work(tmp_path, fault):
   assert summary["eval"]["loss"] < summary["eval"]["initial_loss"] / 2
   syncers = [x for x in history.load(store).lives if x.learner is None]
   merges = [x for life in syncers for x in runs.commands_of(life, Merge)]
-  last = max(x.round for x in merges if any(y.learner for y in x.counted))
+  own = [(x.round, y) for x in merges for y in x.counted if y.learner]
+  last = max(t for t, item in own if (item.weight or 1) > 1e-9)
   assert 25 < last <= 33  # The steps before round 30 may still be merged.
   assert record.excluded == "syncer" and record.refused >= 12
   assert reasons(lives)[0].startswith(DISMISSED)
@@ -68,7 +69,7 @@ def test_garbage_costs_only_its_own_work(tmp_path, fault):
 
 
 def test_a_restart_without_its_checkpoint_cures_a_passing_fault(tmp_path):
-  _, (first, second), record, _ = train(tmp_path, (30, 42))
+  _, (first, second), record, _ = train(tmp_path, (30, 50))
   assert reasons([first])[0].startswith(DISMISSED)
   assert second.header.restored is None
   assert (record.dismissed_life, record.excluded, record.probation) == (
