@@ -1,4 +1,4 @@
-"""A joined loop that the run dismisses for its outliers, and then excludes."""
+"""A joined loop whose updates do harm is warned, or dismissed if it asks."""
 
 import signal
 import threading
@@ -57,20 +57,38 @@ def shifted(tree, distance):
   return jax.tree.map(lambda x: x + distance, tree)
 
 
-def join(run):
-  return ddiloco.join(run, params(1.0), learner=1, syncer=False)
+def join(run, **settings):
+  return ddiloco.join(run, params(1.0), learner=1, syncer=False, **settings)
+
+
+def diverge(island, until):
+  tree, loss = island.params, 1.0
+  while not until():
+    time.sleep(0.02)
+    tree = island.step(shifted(tree, 100.0), tokens=3, loss=loss)
+    loss += 5
 
 
 def send_outliers(run):
   """Returns the error that ends a faulty loop."""
   end_s = time.monotonic() + DEADLINE_S
-  with pytest.raises(RuntimeError) as raised, join(run) as island:
-    tree = island.params
-    while time.monotonic() < end_s:
-      time.sleep(0.02)
-      tree = island.step(shifted(tree, 100.0), tokens=3, loss=50.0)
+  sync = {"dismiss_loops": True}
+  with pytest.raises(RuntimeError) as raised, join(run, sync=sync) as island:
+    diverge(island, lambda: time.monotonic() > end_s)
   assert island.over.startswith("its updates are not accepted")
   return str(raised.value)
+
+
+def test_by_default_a_faulty_loop_is_only_warned(run, caplog):
+  with join(run) as island:
+    last = island.round + 16 * island.interval_steps
+    diverge(island, lambda: island.round > last)
+    assert not island.over
+  (warning,) = (x for x in caplog.messages if "its loss had risen" in x)
+  assert "learning rate" in warning and "sync.peer_factor" in warning
+  updates = ddiloco.load_tables(run).updates
+  assert sum(updates["refusal"] == "outlier") > 12
+  assert all(abs(x).max() < 100 for x in jax.tree.leaves(island.params))
 
 
 def test_a_faulty_loop_is_told_why_and_waits_while_excluded(

@@ -1,0 +1,178 @@
+"""Ordinary training keeps its learners and its loss under the defaults."""
+
+import dataclasses
+import itertools
+import re
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax.training.train_state import TrainState
+
+import ddiloco
+from ddiloco.config import from_dict
+from experiments import pages
+from experiments._claims import WorstSeedClaim
+from experiments._workloads import config as workload_config
+from experiments._workloads import draws
+from experiments._workloads.draws import Workload
+from experiments._workloads.program import Program
+from tests.live.processes import DEADLINE_S
+from tests.readme_test import code_with
+from tests.sim import runs
+
+TWO = (1.0, 1.25)
+# Each is a kind of run that a guard can mistake for a fault.
+CASES = {
+  "another alphabet joins": Workload(
+    data="one differs", event="joins", event_round=144, recipe="auto"
+  ),
+  "new data under SGD": Workload(optimizer="sgd", data="one changes"),
+  "a new schedule joins": Workload(
+    schedule="drop", event="joins", event_round=190
+  ),
+  "warm-up without a syncer": Workload(
+    schedule="warmup",
+    reports="nothing",
+    event="syncer away",
+    event_round=22,
+    slowdowns=TWO,
+  ),
+  "lone warm restart": Workload(
+    schedule="restarts", reports="nothing", event="leaves", slowdowns=TWO
+  ),
+  "unfreezing below zero": Workload(
+    schedule="unfreeze", reports="negative loss", slowdowns=TWO
+  ),
+}
+
+
+def test_the_published_seeds_draw_every_practice_with_every_model():
+  drawn = [draws.draw(seed) for seed in range(100)]
+  assert len(set(drawn)) == 100 and drawn[7] == draws.draw(7)
+  axes = {
+    "optimizer": draws.OPTIMIZERS,
+    "schedule": draws.SCHEDULES,
+    "reports": draws.REPORTS,
+    "data": draws.DATA,
+    "event": draws.EVENTS,
+  }
+  for axis, values in axes.items():
+    pairs = {(x.model, getattr(x, axis)) for x in drawn}
+    assert pairs == set(itertools.product(draws.MODELS, values))
+
+
+def test_one_bad_seed_fails_a_claim_about_the_worst():
+  losses = {"a": [1.0, 1.04, 0.96], "b": [1.0, 1.0, 1.0]}
+  kept = [
+    {"labels": {"x": label}, "seed": seed, "loss": loss}
+    for label, values in losses.items()
+    for seed, loss in enumerate(values)
+  ]
+  claim = WorstSeedClaim("", {"x": "a"}, {"x": "b"}, below=3)
+  assert pages.judge({"runs": kept}, claim) == ("4.00% (seed 1)", "fails")
+  assert pages.judge({"runs": kept}, claim._replace(below=5))[1] == "holds"
+
+
+def simulate(workload, workdir, **sync):
+  config = from_dict(workload_config.make_config(workload).to_dict())
+  config = config.with_keys("sync", **sync)
+  assert config.sync.num_fragments == 24
+  workdir.mkdir()
+  store = runs.train(workdir, config, seed=0, faults=config.faults)
+  return runs.commits(store)[draws.ROUNDS].health, runs.summary(workdir)
+
+
+def check_simulated(workload, tmp_path):
+  health, summary = simulate(workload, tmp_path / "on")
+  assert len(health.learners) == len(workload.slowdowns)
+  assert not any(x.dismissed_life or x.excluded for x in health.learners)
+  assert not any("exclude" in text for text in summary["warnings"])
+  assert summary["eval"]["loss"] < 0.9 * summary["eval"]["initial_loss"]
+  if any(x.limited or x.refused for x in health.learners):
+    _, unguarded = simulate(workload, tmp_path / "off", outlier_factor=0.0)
+    assert summary["eval"]["loss"] < 1.03 * unguarded["eval"]["loss"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [28, 39])
+def test_a_drawn_workload_is_left_alone(seed, tmp_path):
+  check_simulated(draws.draw(seed), tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("case", CASES)
+def test_a_difficult_workload_is_left_alone(case, tmp_path):
+  check_simulated(CASES[case], tmp_path)
+
+
+@pytest.mark.live
+@pytest.mark.soak
+@pytest.mark.parametrize(
+  "case", ["unfreezing below zero", "new data under SGD"]
+)
+def test_joined_loops_are_left_alone(case, tmp_path):
+  workload = dataclasses.replace(
+    CASES[case], slowdowns=(1.0, 1.5), schedule_step=60, data_round=48
+  )
+  joined = threading.Barrier(2, timeout=3 * DEADLINE_S)
+
+  def train(m):
+    program = Program(workload, 0, m)
+    state = program.init()
+    program.step(state, range(64), 0)  # It compiles.
+    options = {"learner": m, "syncer": m == 0, "stop": {"rounds": 144}}
+    with ddiloco.join(tmp_path, state.params, **options) as island:
+      state = program.with_params(state, island.params)
+      joined.wait()
+      for first in itertools.count(0, 64):
+        time.sleep(0.05 * workload.slowdowns[m])
+        batch = program.batch(first, 64)
+        state, metrics = program.step(state, batch, island.round)
+        params = island.step(state.params, tokens=64, loss=metrics)
+        state = program.with_params(state, params)
+    assert island.over == "completed"
+    assert state.steps > workload.schedule_step
+    return program.evaluate(island.params)["loss"]
+
+  with ThreadPoolExecutor(2) as threads:
+    assert max(threads.map(train, range(2))) < 4.5  # It starts at 5.6.
+  updates = ddiloco.load_tables(tmp_path).updates
+  assert set(updates["learner"][updates["round"] > 120]) == {0, 1}
+  assert np.mean(updates["refusal"] == "outlier") < 0.05
+
+
+@pytest.mark.live
+@pytest.mark.soak
+def test_the_readmes_loop_runs_twice_with_a_cosine_schedule(tmp_path):
+  code = code_with("ddiloco.join")
+  code = re.sub('"gs://.*?"', lambda _: repr(str(tmp_path)), code)
+  optimizer = optax.adam(optax.cosine_decay_schedule(0.05, 150, alpha=0.01))
+
+  @jax.jit
+  def train_step(state, batch):
+    def compute_loss(params):
+      return jnp.mean((jnp.stack(params) - batch) ** 2)
+
+    loss, grads = jax.value_and_grad(compute_loss)(state.params["w"])
+    return state.apply_gradients(grads={"w": grads}), loss
+
+  def read(mean):
+    rng = np.random.default_rng(mean)
+    for _ in range(240):
+      time.sleep(0.03)
+      yield rng.normal(mean, 0.3, (24, 32)).astype("f")
+
+  for mean in 1, 2:
+    params = {"w": [jnp.zeros(32) for _ in range(24)]}
+    state = TrainState.create(apply_fn=None, params=params, tx=optimizer)
+    names = {"state": state, "data": read(mean), "train_step": train_step}
+    exec(code, names)
+    assert names["state"].step == 240
+    assert np.mean(names["island"].params["w"]) > mean - 0.7
+  assert "outlier" not in ddiloco.load_tables(tmp_path).updates["refusal"]
