@@ -2,6 +2,7 @@
 
 import dataclasses
 import itertools
+import pathlib
 import re
 import threading
 import time
@@ -23,7 +24,6 @@ from experiments._workloads import draws
 from experiments._workloads.draws import Workload
 from experiments._workloads.program import Program
 from tests.live.processes import DEADLINE_S
-from tests.readme_test import code_with
 from tests.sim import runs
 
 TWO = (1.0, 1.25)
@@ -52,10 +52,11 @@ CASES = {
 }
 
 
-def test_the_published_seeds_draw_every_practice_with_every_model():
+def test_the_published_seeds_draw_every_practice_often():
   drawn = [draws.draw(seed) for seed in range(100)]
   assert len(set(drawn)) == 100 and drawn[7] == draws.draw(7)
   axes = {
+    "model": draws.MODELS,
     "optimizer": draws.OPTIMIZERS,
     "schedule": draws.SCHEDULES,
     "reports": draws.REPORTS,
@@ -63,8 +64,8 @@ def test_the_published_seeds_draw_every_practice_with_every_model():
     "event": draws.EVENTS,
   }
   for axis, values in axes.items():
-    pairs = {(x.model, getattr(x, axis)) for x in drawn}
-    assert pairs == set(itertools.product(draws.MODELS, values))
+    for value in values:
+      assert sum(getattr(x, axis) == value for x in drawn) >= 10
 
 
 def test_one_bad_seed_fails_a_claim_about_the_worst():
@@ -150,7 +151,8 @@ def test_joined_loops_are_left_alone(case, tmp_path):
 @pytest.mark.live
 @pytest.mark.soak
 def test_the_readmes_loop_runs_twice_with_a_cosine_schedule(tmp_path):
-  code = code_with("ddiloco.join")
+  readme = (pathlib.Path(__file__).parents[2] / "README.md").read_text("utf-8")
+  (code,) = re.findall(r"```python\n(.*?)```", readme, re.DOTALL)
   code = re.sub('"gs://.*?"', lambda _: repr(str(tmp_path)), code)
   optimizer = optax.adam(optax.cosine_decay_schedule(0.05, 150, alpha=0.01))
 

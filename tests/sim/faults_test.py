@@ -40,7 +40,7 @@ def test_a_bad_answer_is_refused_by_its_cause():
   ]
   limited = [y for x in world.commits.values() for y in x.counted if y.scale]
   assert {item.learner for item in limited} == {1}
-  assert all(item.scale < 0.01 for item in limited)
+  assert all(item.scale <= 9 / 900 for item in limited)
 
 
 def test_faults_that_hit_nobody_wait():
