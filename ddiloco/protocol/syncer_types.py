@@ -10,8 +10,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from ddiloco.protocol._health.verdict import Verdict
 from ddiloco.protocol._interval.pace import STEADY, Pace
+from ddiloco.protocol._verdict import Verdict
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import (
   AnswerHeader,

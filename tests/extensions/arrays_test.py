@@ -49,10 +49,11 @@ def merged(rules, updates, weights, scales=()):
 
 
 @pytest.mark.parametrize("weights", [(1.0,), (0.25, 0.75)])
-def test_every_rule_merges_a_limited_update_at_its_scale(weights):
+@pytest.mark.parametrize("factor", [1e3, 1e30])
+def test_every_rule_merges_a_limited_update_at_its_scale(weights, factor):
   updates = [normal(m, SHAPES.values()) for m in range(len(weights))]
-  scales = (1e-3, 1.0)[: len(weights)]
-  sent = [tuple(1e3 * x for x in updates[0]), *updates[1:]]
+  scales = (1 / factor, 1.0)[: len(weights)]
+  sent = [tuple(factor * x for x in updates[0]), *updates[1:]]
   found = merged((MEDIAN, "average"), sent, weights, scales)
   expected = merged((MEDIAN, "average"), updates, weights)
   for ours, theirs in zip(found, expected, strict=True):

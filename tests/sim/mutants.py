@@ -11,6 +11,7 @@ import itertools
 from collections.abc import Callable
 from typing import Any
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from ddiloco.engine._progress.watchdog import Watchdog
@@ -288,7 +289,8 @@ def a_late_learner_gives_up(real, state, turn):
 @instead_of(syncer, "start")
 def history_lost_at_a_restart(real, *given):
   state, commands = real(*given)
-  return replace(state, health=replace(state.health, scales=())), commands
+  health = replace(state.health, scales=(), ceiling=UNSET)
+  return replace(state, health=health), commands
 
 
 @instead_of(admission, "record_round")

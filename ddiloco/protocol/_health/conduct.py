@@ -8,7 +8,9 @@ alike, the learner is excluded until somebody readmits it, unless the quorum
 needs it.
 """
 
+import bisect
 import math
+import operator
 from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
@@ -31,9 +33,10 @@ def read(commit: Commit) -> Health:
 
 def find(health: Health, learner: int) -> Conduct:
   """Returns a learner's record; an empty one if it has none yet."""
-  for conduct in health.learners:
-    if conduct.learner == learner:
-      return conduct
+  records = health.learners
+  i = bisect.bisect_left(records, learner, key=operator.attrgetter("learner"))
+  if i < len(records) and records[i].learner == learner:
+    return records[i]
   return Conduct(learner)
 
 

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from ddiloco.protocol._health import conduct, losses, scales
 from ddiloco.protocol._health.losses import Trend
 from ddiloco.protocol._health.scales import Excess
-from ddiloco.protocol._health.verdict import Verdict
+from ddiloco.protocol._verdict import Verdict
 from ddiloco.protocol.messages import Health, Scale
 from ddiloco.protocol.rules import PERMILLE, Rules
 from ddiloco.protocol.syncer_types import Answer
