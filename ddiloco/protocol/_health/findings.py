@@ -93,7 +93,8 @@ def judge_updates(conduct: Conduct, t: int, interval: int) -> Finding | None:
 
 def _judge_limited(conduct: Conduct, t: int, interval: int) -> Finding | None:
   """A few updates that were scaled down a little are not worth a warning."""
-  if not conduct.outvoted_round and conduct.limited < _LIMITED_MIN:
+  is_severe = conduct.outvoted_round or conduct.by_peak
+  if not is_severe and conduct.limited < _LIMITED_MIN:
     return None
   m = conduct.learner
   text = (

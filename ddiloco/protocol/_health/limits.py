@@ -28,6 +28,7 @@ from ddiloco.protocol.syncer_types import Answer
 _WEIGHT_MIN = 1e-12
 _OUTVOTED_WEIGHT = 0.25
 _DOUBT_INTERVALS = 4
+_FROZEN_RATIO = 10
 
 
 class _Size(NamedTuple):
@@ -162,10 +163,23 @@ def _measure(
     limit = replace(own, norm=max(norm, 1), peak=peak)
     return min(over, scales.compare([own], [limit]).permille)
 
-  wide = compare(norm * factor // PERMILLE, peak)
+  # Only a peak that stands out from its own update suggests a wrong value.
+  wide_peak = peak if excess.by_peak else peak * factor // PERMILLE
+  wide = compare(norm * factor // PERMILLE, wide_peak)
+  if _is_frozen(p, health, rules):
+    return _Size(excess, over, wide, wide)
   if 0 < own.rate < rate:
     norm, peak = norm * own.rate // rate, peak * own.rate // rate
   return _Size(excess, over, compare(norm, peak), wide)
+
+
+def _is_frozen(fragment: int, health: Health, rules: Rules) -> bool:
+  """Whether most learners hardly train a fragment, beside another one."""
+  norms = [
+    size.norm // _count_units(p, rules) if size else 0
+    for p, size in enumerate(health.scales)
+  ]
+  return bool(norms) and _FROZEN_RATIO * norms[fragment] < max(norms)
 
 
 def _is_doubted(answer: Answer, health: Health, rules: Rules) -> bool:

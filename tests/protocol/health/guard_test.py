@@ -172,6 +172,23 @@ def test_a_fragment_that_one_learner_trains_is_merged_as_it_is():
     assert run.scales() == [1, 1, 1]
 
 
+def test_layers_that_one_learner_unfreezes_get_the_wide_limit():
+  run = Run(3, fragments=4)
+  for step in range(80):
+    others = USUAL // 1000 if run.t % 4 else USUAL
+    run.round(others, others, 2 * USUAL if step > 40 else others)
+    assert run.scales() == [1, 1, 1]
+
+
+def test_a_peak_may_grow_with_the_norm_up_to_the_wide_limit():
+  run = Run(3, fragments=4)
+  for _ in range(8):
+    run.round(*[USUAL // 2] * 3, peak=USUAL // 10)
+  run.send(2, 5 * USUAL // 2, peak=USUAL // 2)
+  run.round(USUAL // 2, USUAL // 2)
+  assert run.scales() == [1, 1, 1]
+
+
 def test_a_reported_rate_lowers_the_ceiling():
   run = Run(2)
   for share in 1, 2, 4, 8, 16:
