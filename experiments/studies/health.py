@@ -11,11 +11,16 @@ The sound runs have four learners, and each is repeated without the checks
 every learner's rate rises thirtyfold at round 96. The run with four languages
 reads Django's translations, so install Django first.
 
-With one seed, no fault ends more than 0.5% above the run without that learner.
-The wrong value 3 is not detected, and noise of 0.01 on one of eight learners is
-refused only at times. Junk is merged and named: it costs 7.6% with two
-learners, and 0.5% with eight. The checks refuse one update of a late joiner,
-and nothing in the other sound runs, whose losses are therefore identical.
+The *midway* runs have the default 24 fragments, and their fault begins at round
+108, in the middle of an interval.
+
+With one seed, no fault from round 96 ends more than 0.7% above the run without
+that learner. Those from round 108 cost up to 1.1%, or 1.4% without a reported
+loss. Every fault is named, except the wrong value 3. Only garbage with a
+reported loss leads to an exclusion. Junk is merged: it costs 7.6% with two
+learners, and 0.5% with eight. The checks change nothing in the sound runs. The
+raw results have two code versions, and the later one makes the same decisions
+in the earlier one's runs.
 """
 
 from ..study import WITH_RECIPE, Study
