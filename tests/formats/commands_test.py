@@ -19,14 +19,15 @@ from tests.launch.commands import assert_user_error, contents, done, launch
 
 pytestmark = pytest.mark.live
 soak = pytest.mark.soak
+LONG = [soak, pytest.mark.long]
 EARLIER = [number for number in sorted(runs.EXPECTED) if number < WIRE_FORMAT]
 QUICKSTART = ("--config=experiments/quickstart/config.py", *runs.TINY)
-# `make test` reads the oldest format on a disk; `make soak` has the others.
+# `make test` reads the oldest format on a disk; the long suite has buckets.
 # releases_test.py adds runs with a key on a disk.
 CASES = [
   (4, False, "file"),
-  pytest.param(4, True, "s3", marks=soak),
-  *(pytest.param(n, False, "gs", marks=soak) for n in EARLIER[1:]),
+  pytest.param(4, True, "s3", marks=LONG),
+  *(pytest.param(n, False, "gs", marks=LONG) for n in EARLIER[1:]),
 ]
 
 
@@ -59,7 +60,11 @@ def replay(run, *flags):
 @pytest.mark.slow
 @pytest.mark.parametrize(
   "number, keyed, store",
-  [*CASES, pytest.param(WIRE_FORMAT, True, "file", marks=soak)],
+  [
+    *CASES,
+    *(pytest.param(n, False, "file", marks=soak) for n in EARLIER[1:]),
+    pytest.param(WIRE_FORMAT, True, "file", marks=soak),
+  ],
 )
 def test_commands_that_read_find_the_whole_run(
   number, keyed, store, tmp_path, monkeypatch

@@ -48,7 +48,13 @@ def start(number, folder, command, *flags):
   )
 
 
-@pytest.mark.parametrize("number", EARLIER)
+@pytest.mark.parametrize(
+  "number",
+  [
+    *(pytest.param(n, marks=pytest.mark.long) for n in EARLIER[:-1]),
+    EARLIER[-1],
+  ],
+)
 def test_a_run_is_refused_while_it_trains_and_resumed_after_a_kill(
   number, tmp_path
 ):

@@ -83,6 +83,7 @@ def cluster():
 
 @pytest.mark.live
 @pytest.mark.soak
+@pytest.mark.long
 def test_a_node_is_killed_and_its_roles_go_on_elsewhere(cluster, tmp_path):
   """One of them is an island with a process on each node."""
   address, tell = cluster

@@ -1,5 +1,6 @@
 """A joined loop whose updates do harm is warned, or dismissed if it asks."""
 
+import itertools
 import signal
 import threading
 import time
@@ -80,14 +81,22 @@ def send_outliers(run):
 
 
 def test_by_default_a_faulty_loop_is_only_warned(run, caplog):
+  steps, end_s = itertools.count(1), time.monotonic() + DEADLINE_S
+
+  def count_refusals():
+    return sum(ddiloco.load_tables(run).updates["refusal"] == "outlier")
+
+  def has_lasted():
+    if next(steps) % 50:
+      return False
+    return count_refusals() > 12 or time.monotonic() > end_s
+
   with join(run) as island:
-    last = island.round + 16 * island.interval_steps
-    diverge(island, lambda: island.round > last)
+    diverge(island, has_lasted)
     assert not island.over
   (warning,) = (x for x in caplog.messages if "its loss had risen" in x)
   assert "learning rate" in warning and "sync.peer_factor" in warning
-  updates = ddiloco.load_tables(run).updates
-  assert sum(updates["refusal"] == "outlier") > 12
+  assert count_refusals() > 12
   assert all(abs(x).max() < 100 for x in jax.tree.leaves(island.params))
 
 
