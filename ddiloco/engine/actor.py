@@ -83,6 +83,7 @@ class TapeWriter:
     self.recorded = 0  # records so far
     self._written = 0  # of them, those in the exchange
     self._segment = 0
+    self._idle_segment = 0  # the next one after the last periodic flush
     self._unwritten: Written | None = None
     self._compactor: Compactor | None = None
     self._incomplete: collections.deque[tuple[Any, Job]] = collections.deque()
@@ -140,6 +141,15 @@ class TapeWriter:
     self._unwritten = Written(tape.encode_segment(segment), segment.records)
     self._header = None
     yield from self._write(vital)
+
+  def _flush_if_idle(self) -> Job:
+    """The periodic flush; does nothing if another was made since the last.
+
+    Updates and commits flush the tape, and would have to wait for this write.
+    """
+    if self._segment == self._idle_segment or self._is_full:
+      yield from self.flush()
+    self._idle_segment = self._segment
 
   def _write(self, vital: bool) -> Job:
     key = keys.tape(self._actor, self._incarnation, self._segment)

@@ -141,6 +141,7 @@ class LearnerLife:
       pilot=settings,
       dealer=self._claimer,
       state_part_bytes=place.state_part_bytes,
+      prefetch=not place.large,
       before_step=self._before_step,
       # A learner that waits for commits has no next step to dispatch.
       may_end_early=self._ends_early if early and rules.paced else None,

@@ -18,11 +18,17 @@ from ddiloco.config.schema import LiveConfig, RecoveryConfig
 from ddiloco.engine import records
 from ddiloco.engine._data.claims import DataClaimer
 from ddiloco.engine._interfaces.arrays import LearnerArrays
-from ddiloco.engine._learner import early_dispatch, older_computes, transfer
+from ddiloco.engine._learner import (
+  early_dispatch,
+  next_versions,
+  older_computes,
+  transfer,
+)
 from ddiloco.engine._learner.dismissal import DismissalWatch
 from ddiloco.engine._learner.pacing import CheckpointPace
 from ddiloco.engine._learner.training import TrainingMeter, relate_errors
 from ddiloco.engine._objects import parts as parts_lib
+from ddiloco.engine._objects import prefetching
 from ddiloco.engine._run import search
 from ddiloco.engine._run.steering import SettingsTracker
 from ddiloco.engine.actor import Lane, TapeWriter, Work
@@ -62,7 +68,7 @@ from ddiloco.protocol.messages import Commit, FragmentState, PartRef, Training
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import Rules
 from ddiloco.protocol.snapshots import LearnerSnapshot
-from ddiloco.types import Refusal
+from ddiloco.types import Apply, Refusal
 
 # Called with the state and its position; returns once both are on disk.
 SaveCheckpoint = Callable[[Any, dict[str, Any]], str | None]  # why it failed
@@ -91,6 +97,7 @@ class LearnerPlane:
     state_part_bytes: int = parts_lib.STATE_PART_BYTES,
     before_step: Callable[[], None] = lambda: None,
     may_end_early: Callable[[int], bool] | None = None,
+    prefetch: bool = False,
   ):
     """Takes a `LearnerArrays` or a `NullLearnerArrays` of a life that starts.
 
@@ -102,6 +109,7 @@ class LearnerPlane:
     A `dealer` claims the learner's samples from the shared data order.
     `before_step` may use the devices between two steps. With `may_end_early`,
     which needs a real clock, the steps that it allows are reported early.
+    With `prefetch`, a poll for a commit may read the round's versions too.
     """
     self.arrays = arrays
     self._rules, self._settings = rules, pilot
@@ -115,6 +123,9 @@ class LearnerPlane:
       self._watcher = early_dispatch.StepWatcher(now_ns, may_end_early)
     self.last_computed: tuple[int, Any] = 0, {}  # a step, and its metrics
     self._previous, commit = newest
+    self._newest = commit
+    self._prefetch = prefetch and rules.apply is not Apply.OWN
+    self._next_versions = next_versions.NextVersions(rules)
     self._refs = {p: {s.version: s} for p, s in enumerate(commit.fragments)}
     self._fetched = dict.fromkeys(self._refs, 0)  # or asked for
     self._arrived: dict[int, int] = {}  # the newest download, by fragment
@@ -153,7 +164,8 @@ class LearnerPlane:
         refs = {p: self._refs[p][command.round] for p in command.fragments}
         self._fetched |= dict.fromkeys(refs, command.round)
         self._drop_replaced(command)
-        work = Work(Lane.PARALLEL, self._fetch(command.round, refs))
+        found = self._next_versions.get_found()
+        work = Work(Lane.PARALLEL, self._fetch(command.round, refs, found))
       case ApplyFragments():
         self.arrays.apply(command)
         self._meter.restart(command.fragments)
@@ -411,9 +423,10 @@ class LearnerPlane:
   def poll(self, t: int) -> Job:
     """Looks for the commit of round t: `CommitSeen`, or None."""
     if t not in self._read_ahead:
-      self._read_ahead = yield from records.read_ahead(
-        t, self._at_once, self._rules.schedule
-      )
+      job = records.read_ahead(t, self._at_once, self._rules.schedule)
+      if self._prefetch:
+        job = self._next_versions.poll(job, t, self._newest)
+      self._read_ahead = yield from job
       read_count = len(self._read_ahead)
       next_count = 2 * read_count if read_count == self._at_once else read_count
       self._at_once = min(max(next_count, 1), records.READ_AHEAD_MAX)
@@ -428,7 +441,7 @@ class LearnerPlane:
         "two histories. Was it restored from a copy? Start from one history "
         "or use a new exchange."
       )
-    self._previous = digest
+    self._previous, self._newest = digest, commit
     for p in self._rules.schedule.fragments(t):
       self._add_ref(p, commit.fragments[p])
     self.dismissal.note_commit(commit)
@@ -471,7 +484,7 @@ class LearnerPlane:
     if item is None or item.value == SWEPT:
       return None
     commit, digest = records.read_commit(item.value, t, self._rules.run_id)
-    self._previous = digest
+    self._previous, self._newest = digest, commit
     for p, ref in enumerate(commit.fragments):
       self._add_ref(p, ref)
     self.dismissal.note_commit(commit)
@@ -487,7 +500,7 @@ class LearnerPlane:
     for p, ref in enumerate(commit.fragments):
       view = state.fragments[p]
       if view.borrowed or view.anchor != ref.version:
-        event = yield from self._fetch(t, {p: ref})
+        event = yield from self._fetch(t, {p: ref}, {})
         if isinstance(event, FetchFailed):
           raise ExchangeError(
             f"round {t} cannot be read for its evaluation: {event.reason}"
@@ -505,14 +518,21 @@ class LearnerPlane:
         if (t := self._arrived.get(p, 0)) < command.round:
           older_computes.drop_versions(self.arrays, p, before=t)
 
-  def _fetch(self, t: int, refs: dict[int, FragmentState]) -> Job:
+  def _fetch(
+    self, t: int, refs: dict[int, FragmentState], found: dict[str, Item]
+  ) -> Job:
+    if found:
+      yield Ready({})  # A simulation must finish the current transition first.
     arrays, downlink, read_bytes = self.arrays, self.arrays.downlink, 0
     try:
       for p, ref in refs.items():
         held = arrays.held(p)
-        params, payloads, size = yield from records.read_version(
+        read = records.read_version(
           p, ref, downlink, held and held.ref.version, self._rules.schedule
         )
+        prefetched = next_versions.select(found, p, ref)
+        read = prefetching.read_with(read, prefetched)
+        params, payloads, size = yield from read
         if params is None:
           arrays.add(t, p, ref, held, payloads)
         else:

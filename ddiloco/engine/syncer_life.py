@@ -190,6 +190,7 @@ class SyncerLife:
       scratch=scratch if large else None,
       genesis=newest and newest.genesis,
       ask_rule=self._ask_rule,
+      prefetch=not large,
     )
     if newest is None:
       fragments = yield from self._plane.initialise()

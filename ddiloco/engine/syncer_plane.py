@@ -9,7 +9,7 @@ from ddiloco.config import SnapshotConfig, _steerable
 from ddiloco.engine import records, snapshots
 from ddiloco.engine._interfaces import store
 from ddiloco.engine._interfaces.arrays import SyncerArrays
-from ddiloco.engine._objects import commit_copies, updates
+from ddiloco.engine._objects import commit_copies, prefetching, updates
 from ddiloco.engine._syncer import (
   background,
   repair,
@@ -77,6 +77,7 @@ class SyncerPlane:
     scratch: Callable[[], SyncerArrays] | None = None,
     genesis: Genesis | None = None,
     ask_rule: Callable[[int], Job] | None = None,
+    prefetch: bool = False,
   ):
     """Takes a `SyncerArrays`, or a `NullSyncerArrays`; `say` gets news.
 
@@ -84,6 +85,7 @@ class SyncerPlane:
     stores its state in the background (see `background`). With the run's
     `genesis`, merges follow the run's settings instead of the arrays' config.
     `ask_rule` makes the job that asks `sync.close_rule` about a round.
+    With `prefetch`, a listing of updates may read the expected ones too.
     """
     self.arrays = arrays
     self._rules, self._epoch, self._tape = rules, epoch, tape
@@ -91,6 +93,10 @@ class SyncerPlane:
     # Of those found, until they are checked; None: taken care of.
     self._answers: dict[AnswerId, tuple[AnswerHeader, bytes | None] | None] = {}
     self._looks = 0  # for answers
+    self._senders: dict[int, AnswerId] = {}  # each learner's newest update
+    self._prefetcher = None
+    if prefetch:
+      self._prefetcher = prefetching.Prefetcher(rules.schedule)
     self._newer: set[int] = set()  # learners reported as of a newer release
     self._members: dict[int, tuple[int, int, bool]] = {}
     self._fragments: tuple[FragmentState, ...] = ()  # the newest versions
@@ -102,7 +108,10 @@ class SyncerPlane:
     if scratch is not None and rules.full_every:
       self._storage = storage.BackgroundStorage(arrays, rules, epoch, say)
     else:
-      self._storage = storage.InlineStorage(arrays, rules, epoch)
+      # Commits are made one at a time. Long uploads, and those of different
+      # shards, must not wait for that.
+      with_log = scratch is None and rules.shards == 1
+      self._storage = storage.InlineStorage(arrays, rules, epoch, with_log)
     self._parts: dict[AnswerId, tuple[PartRef, ...]] = {}  # of checked answers
     self._loader: takeover.Loader | None = None
     self.newest: Commit | None = None
@@ -303,7 +312,9 @@ class SyncerPlane:
   def _commit(self, commit: Commit) -> Job:
     t, data = commit.round, messages.encode(commit)
     digest = wire.sha256(data)
-    yield from self._tape.flush(vital=True)
+    # The commit is created only once its versions and its log are stored.
+    flush = self._tape.flush(vital=True)
+    yield from side_by_side([*self._storage.take_writes(t), flush])
     record = keys.commit(t), data
     won = yield Call("put_if_absent", record, durable=True, vital=True)
     self.arrays.close(t, won)
@@ -364,15 +375,21 @@ class SyncerPlane:
 
     One listing finds them all, of learners never heard of too.
     """
-    names = yield from self._storage.list_updates(max(self._commits, default=0))
+    listing = self._storage.list_updates(max(self._commits, default=0))
+    if self._prefetcher is None:
+      names, found = (yield from listing), {}
+    else:
+      poll = self._prefetcher.poll(listing, self.newest, self._expect_answers)
+      names, found = yield from poll
     # Taken after the listing: a round that was committed during it has
     # forgotten its answers, which would be read again.
     committed, new = max(self._commits, default=0), []
-    for name in names:
+    for name in sorted({*names, *found}):
       key = keys.answer_of_header(name)
-      if key is None or key.round <= committed or key in self._answers:
+      if key is None or not self._rules.owns(self._epoch, key.round):
         continue
-      if self._rules.owns(self._epoch, key.round):
+      self._senders[key.learner] = key  # The names are sorted by round.
+      if key.round > committed and key not in self._answers:
         new.append(key)
     if self.is_loading() or len(new) > _PILED_ANSWERS:
       # Learners have renewed their answers while no syncer read them. Reading
@@ -383,7 +400,23 @@ class SyncerPlane:
     self._looks += 1
     first = self._looks % len(new) if new else 0
     order = new[first:] + new[:first]
-    return tuple(Work(Lane.PARALLEL, self.read_answer(key)) for key in order)
+    reads = [prefetching.read_with(self.read_answer(x), found) for x in order]
+    return tuple(Work(Lane.PARALLEL, job) for job in reads)
+
+  def _expect_answers(self) -> list[str]:
+    """Returns the key of the next update of each recently active learner."""
+    newest, rules = self.newest, self._rules
+    # Every learner that keeps sending is included, even if it is always late.
+    # Otherwise the others would gain a round trip on it.
+    oldest = newest.round - rules.schedule.interval
+    self._senders = {m: x for m, x in self._senders.items() if x.round > oldest}
+    ahead = rules.schedule.ahead(newest.round)
+    rounds = [t for t in ahead if rules.owns(self._epoch, t)]
+    names = []
+    for last in self._senders.values():
+      if t := next((t for t in rounds if t > last.round), None):
+        names.append(keys.answer_header(t, last.learner, last.incarnation, 1))
+    return names
 
   def read_answer(self, key: AnswerId) -> Job:
     """Reads a new answer: `AnswerSeen`, or None if it is gone already."""

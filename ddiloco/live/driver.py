@@ -422,13 +422,16 @@ class Driver:
       yield Pause(seconds_to_ns(self._live.tape_flush_s))
       if not self._flushing:  # else they pile up where the store is slow
         self._flushing = True
-        self._submit(Work(Lane.ORDERED, self._flush(actor)))
+        self._submit(Work(Lane.ORDERED, self._flush(actor, periodic=True)))
 
-  def _flush(self, actor: Actor) -> Job:
+  def _flush(self, actor: Actor, *, periodic: bool = False) -> Job:
     self._flushing = False  # before it looks: what comes next needs a flush
     held = actor._is_held
+    flush = actor.tape.flush
+    if periodic:
+      flush = getattr(actor.tape, "_flush_if_idle", flush)
     try:
-      yield from actor.tape.flush()
+      yield from flush()
       if held:
         self.post(None)  # The main thread has set no timer meanwhile.
     except ExchangeError as error:

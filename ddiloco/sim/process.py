@@ -344,12 +344,12 @@ class Process:
       self.heap.after(0, self._next_turn.pop(0))
 
   def _leave(self) -> Job:
-    yield from self._flush()
+    yield from self._flush(self.actor.tape.flush())
     yield from self.life.leave()
 
-  def _flush(self) -> Job:
+  def _flush(self, flush: Job) -> Job:
     try:
-      yield from self.actor.tape.flush()
+      yield from flush
     except ExchangeError:
       pass  # the tape is kept in memory for now
     self._flushing = False
@@ -360,7 +360,8 @@ class Process:
     def flush() -> None:
       if not self._flushing:  # else the store is slower than the interval
         self._flushing = True
-        self._run(self._flush(), lane=Lane.ORDERED)
+        job = self._flush(self.actor.tape._flush_if_idle())
+        self._run(job, lane=Lane.ORDERED)
       self._flush_later()
 
     self.heap.after(self._flush_every_ns, self.guard(flush))

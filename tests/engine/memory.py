@@ -6,7 +6,7 @@ from typing import Any
 
 import jax
 
-from ddiloco.engine.ports import Call, Item, Job, Ready, Together, drive
+from ddiloco.engine.ports import Call, Item, Job, Pause, Ready, Together, drive
 from ddiloco.protocol import keys
 from ddiloco.protocol.retention import SWEPT
 
@@ -129,9 +129,11 @@ def run_job(job: Job, exchange: MemoryExchange) -> Any:
 
 
 def run_request(
-  request: Call | Together | Ready, exchange: MemoryExchange
+  request: Call | Together | Ready | Pause, exchange: MemoryExchange
 ) -> Any:
   """Answers a request at once."""
   if isinstance(request, Ready):
     return jax.block_until_ready(request.arrays)
+  if request == Pause(0):
+    return 0  # No request takes any time.
   return request.on(exchange)

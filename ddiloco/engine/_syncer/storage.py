@@ -33,7 +33,10 @@ class Storage(Protocol):
   def store_round(
     self, t: int, merges: Iterable[Job[Version]]
   ) -> Job[Merged | Work]:
-    """Runs a round's merges, and writes what its commit needs."""
+    """Runs a round's merges, and may write what its commit needs."""
+
+  def take_writes(self, t: int) -> list[Job[None]]:
+    """Returns the remaining writes that must succeed before commit t."""
 
   def after_commit(
     self, sweep: Sweep, refs: Sequence[FragmentState]
@@ -61,8 +64,13 @@ class Storage(Protocol):
 class InlineStorage:
   """A `Storage` in which a round waits until its whole state is written."""
 
-  def __init__(self, arrays: SyncerArrays, rules: Rules, epoch: int) -> None:
+  def __init__(
+    self, arrays: SyncerArrays, rules: Rules, epoch: int, with_log: bool = False
+  ) -> None:
+    """With `with_log`, versions are written in parallel with the event log."""
     self._arrays, self._rules, self._epoch = arrays, rules, epoch
+    self._with_log = with_log
+    self._unwritten: dict[int, dict[str, bytes]] = {}  # of at most tau rounds
 
   def store_round(self, t: int, merges: Iterable[Job[Version]]) -> Job[Merged]:
     """See `Storage`."""
@@ -73,10 +81,18 @@ class InlineStorage:
       states.append((yield from write))
     return Merged(t, tuple(states), self._arrays.measure(t))
 
+  def take_writes(self, t: int) -> list[Job[None]]:
+    """See `Storage`."""
+    values = self._unwritten.pop(t, {})
+    return [store.put(*x, durable=True, vital=True) for x in values.items()]
+
   def store_version(
     self, t: int, p: int, fragment: Fragment, previous: FragmentState | None
   ) -> Job[FragmentState]:
-    """Writes round t's version of a fragment; version 0 has no `previous`."""
+    """Writes round t's version of a fragment, or leaves that to `take_writes`.
+
+    Version 0 has no `previous`.
+    """
     params, outer, payload = self._arrays.pack(fragment)
     where, step = (t, p, self._epoch), None
     values = {keys.outer_state(*where): outer}
@@ -87,7 +103,10 @@ class InlineStorage:
       step = StepRef(len(data), wire.checksum(data), full)
     if step is None or step.full:
       values[keys.params(*where)] = params
-    yield from store.put_all(values, durable=True, vital=True)
+    if self._with_log:
+      self._unwritten.setdefault(t, {}).update(values)
+    else:
+      yield from store.put_all(values, durable=True, vital=True)
     return FragmentState(
       version=t,
       epoch=self._epoch,
@@ -168,6 +187,10 @@ class BackgroundStorage:
     for merge in merges:
       versions.append((yield from merge))
     return Work(Lane.PARALLEL, self._store_steps(t, versions))
+
+  def take_writes(self, t: int) -> list[Job[None]]:
+    """Returns none, because `store_round` has written the steps."""
+    return []
 
   def _store_steps(self, t: int, versions: Sequence[Version]) -> Job[Merged]:
     jobs = [self._store_step(t, version) for version in versions]

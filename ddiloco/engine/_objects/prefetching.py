@@ -1,0 +1,124 @@
+"""Reads the objects that a poll is expected to announce, along with the poll.
+
+The keys of the next updates and of the next version are predictable. Reading
+them in parallel with the listing or the commit saves one round trip each. Every
+poll that comes too early wastes these reads, so they are made only where the
+latency of the store matters. A prefetched object is verified like any other.
+"""
+
+import collections
+import statistics
+from collections.abc import Callable, Mapping, Sequence
+from typing import TypeVar
+
+from ddiloco.engine._interfaces.jobs import Job, Request
+from ddiloco.engine.ports import Call, ExchangeError, Item, Pause, Together
+from ddiloco.protocol.messages import Commit
+from ddiloco.protocol.schedule import Schedule
+from ddiloco.types import MILLISECOND_NS
+
+_T = TypeVar("_T")
+
+_KEYS_MAX = 32  # With more, the slowest read would use up the time saved.
+_LATENCY_MIN_NS = 8 * MILLISECOND_NS
+# Where more polls fit between two rounds, one round trip hardly matters. A
+# round that takes more than these is overdue, and is not prefetched any longer.
+_POLLS_MAX = 16
+_SAMPLES = 4
+_SUSPENDED_POLLS = 1024
+
+
+class Prefetcher:
+  """Times one job's polls, and adds reads to them while that saves time."""
+
+  def __init__(self, schedule: Schedule) -> None:
+    self._schedule = schedule
+    # The durations of recent polls, without and with prefetched bytes.
+    self._empty_ns = collections.deque([0] * _SAMPLES, _SAMPLES)
+    self._loaded_ns = collections.deque([0] * _SAMPLES, _SAMPLES)
+    self._round = 0
+    self._polls = 0  # since the commit of that round
+    self._suspended = 0  # polls until prefetching is tried again
+
+  def poll(
+    self, job: Job[_T], newest: Commit, expect: Callable[[], Sequence[str]]
+  ) -> Job[tuple[_T, dict[str, Item]]]:
+    """Runs a poll; returns its result and the expected objects that exist.
+
+    Args:
+      job: The poll. It must begin with a request to the store.
+      newest: The newest commit that the caller knows.
+      expect: Returns the keys that are expected next.
+    """
+    self._polls = self._polls + 1 if newest.round == self._round else 1
+    self._round = newest.round
+    self._suspended = max(self._suspended - 1, 0)
+    names = expect() if self._is_useful(newest) else ()
+    if len(names) > _KEYS_MAX:
+      names = ()
+    begin_ns = yield Pause(0)
+    reply, found = yield from _request_with_reads(next(job), names)
+    end_ns = yield Pause(0)
+    self._note_duration(end_ns - begin_ns, is_loaded=bool(found))
+    return (yield from _resume(job, reply, {})), found
+
+  def _is_useful(self, newest: Commit) -> bool:
+    latency_ns = statistics.median_low(self._empty_ns)
+    if latency_ns < _LATENCY_MIN_NS:
+      return False
+    if self._suspended or self._polls > _POLLS_MAX:
+      return False
+    steps = self._schedule.next_round(newest.round) - newest.round
+    return latency_ns * _POLLS_MAX >= steps * newest.step_ns
+
+  def _note_duration(self, took_ns: int, *, is_loaded: bool) -> None:
+    latency_ns = statistics.median_high(self._empty_ns)
+    # The second case notices that the store has become faster.
+    if not is_loaded or 2 * took_ns < latency_ns:
+      self._empty_ns.append(took_ns)
+      return
+    self._loaded_ns.append(took_ns)
+    if min(self._loaded_ns) > 2 * latency_ns:
+      # The bandwidth is the limit. Such downloads must not hold up the polls,
+      # and the protocol has to see how long they take.
+      self._suspended = _SUSPENDED_POLLS
+
+
+def read_with(job: Job[_T], prefetched: Mapping[str, Item]) -> Job[_T]:
+  """Runs a job, answering its reads of the prefetched keys from memory."""
+  return _resume(job, None, prefetched) if prefetched else job
+
+
+def _request_with_reads(
+  request: Request, names: Sequence[str]
+) -> Job[tuple[object, dict[str, Item]]]:
+  if not names:
+    return (yield request), {}
+  assert isinstance(request, Call | Together), request
+  calls = request.calls if isinstance(request, Together) else (request,)
+  replies = yield Together((*calls, *(Call("get", (x,)) for x in names)))
+  own, items = replies[: len(calls)], replies[len(calls) :]
+  found = {x: item for x, item in zip(names, items, strict=True) if item}
+  return (own if isinstance(request, Together) else own[0]), found
+
+
+def _resume(
+  job: Job[_T], reply: object, prefetched: Mapping[str, Item]
+) -> Job[_T]:
+  """Sends a reply to a job, and runs the job to its end."""
+  try:
+    request = job.send(reply)
+    while True:
+      try:
+        match request:
+          case Call(method="get", args=(key,)) if key in prefetched:
+            reply = prefetched[key]
+          case _:
+            reply = yield request
+      except ExchangeError as error:
+        request = job.throw(error)
+      else:
+        request = job.send(reply)
+  except StopIteration as stop:
+    result: _T = stop.value
+    return result
