@@ -1,9 +1,10 @@
 """Opens the store that a path or URL names."""
 
+import contextlib
 import os
 from typing import TYPE_CHECKING
 
-from ddiloco.engine._stores import s3
+from ddiloco.engine._stores import aws_log, s3
 
 if TYPE_CHECKING:
   import tensorstore as ts
@@ -73,4 +74,7 @@ def open_specs(
 
   configure_connections()
   context = ts.Context({x: {"limit": requests} for x in _QUEUES}, parent)
-  return [ts.KvStore.open(spec, context=context).result() for spec in specs]
+  with contextlib.ExitStack() as stack:
+    if any(map(s3.uses_default_chain, specs)):
+      stack.enter_context(aws_log.hide_unused_sources())
+    return [ts.KvStore.open(spec, context=context).result() for spec in specs]

@@ -57,11 +57,17 @@ def spec(url: str) -> dict[str, Any]:
   return result
 
 
+def uses_default_chain(store: str | dict[str, object]) -> bool:
+  """Whether a spec leaves the search for credentials to the AWS library."""
+  source = store.get("aws_credentials") if isinstance(store, dict) else None
+  return isinstance(source, dict) and source["type"] == "default"
+
+
 def _choose_credentials() -> dict[str, str]:
   """Names the source that the default chain would use, where that is certain.
 
   The chain logs errors for every source that it cannot set up, even if an
-  earlier one works, and TensorStore has no setting that hides them.
+  earlier one works. Where the chain is needed, `aws_log` has to filter them.
   """
   environ = os.environ
   if environ.get("AWS_ACCESS_KEY_ID") and environ.get("AWS_SECRET_ACCESS_KEY"):
