@@ -964,7 +964,7 @@ class LiveConfig:
     0.002, "shortest interval between polls of the exchange", "x >= 0.0005"
   )
   poll_max_s: float = key(
-    0.05, "longest interval between polls of the exchange"
+    0.05, "longest interval between polls while an update or commit is expected"
   )
   store_deadline_s: float = key(
     30.0,

@@ -131,6 +131,7 @@ class LearnerPlane:
     self._arrived: dict[int, int] = {}  # the newest download, by fragment
     self._read_ahead: dict[int, Item] = {}  # commits not looked for yet
     self._at_once = 1  # commits to read together next time
+    self._misses = 0  # polls in a row that have found no commit
     self._exchange_ns = 0
     self._meter = TrainingMeter(len(commit.fragments))
     self.dismissal = DismissalWatch(learner, incarnation, rules)
@@ -429,6 +430,9 @@ class LearnerPlane:
       self._read_ahead = yield from job
       read_count = len(self._read_ahead)
       next_count = 2 * read_count if read_count == self._at_once else read_count
+      if self._misses > 1:
+        next_count = 1  # A learner that had to wait is not behind.
+      self._misses = 0 if read_count else self._misses + 1
       self._at_once = min(max(next_count, 1), records.READ_AHEAD_MAX)
     item = self._read_ahead.pop(t, None)
     if item is None or item.value == SWEPT:

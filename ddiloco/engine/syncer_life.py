@@ -274,11 +274,14 @@ class SyncerLife:
   def _look_around(self) -> Job:
     """Looks for what is not urgent: members, other syncers, requests."""
     place, plane = self._place, self._plane
+    previous = contested(self.actor.state, self.actor.rules)
     while True:
       jobs = []
       t = contested(self.actor.state, self.actor.rules)
-      if t is not None:
+      # A syncer that is still committing has not been overtaken.
+      if t is not None and t == previous:
         jobs.append(plane.poll_commit(t))
+      previous = t
       for life in (yield from place.patient(plane.list_members())) or ():
         jobs.append(plane.poll_member(*life))
       for job in (*jobs, self._poll_requests()):

@@ -110,8 +110,8 @@ class SyncerPlane:
     else:
       # Commits are made one at a time. Long uploads, and those of different
       # shards, must not wait for that.
-      with_log = scratch is None and rules.shards == 1
-      self._storage = storage.InlineStorage(arrays, rules, epoch, with_log)
+      is_lean = scratch is None and rules.shards == 1
+      self._storage = storage.InlineStorage(arrays, rules, epoch, is_lean)
     self._parts: dict[AnswerId, tuple[PartRef, ...]] = {}  # of checked answers
     self._loader: takeover.Loader | None = None
     self.newest: Commit | None = None

@@ -61,6 +61,7 @@ from ddiloco.types import SECOND_NS, Exit
 _PARALLEL_THREADS = 1 << 16
 _FAILURES_EVERY_S = 10.0  # between two warnings about one kind of failure
 _PAUSE_S = 0.2  # before a vital request is tried again; it has backed off
+_QUIET_SHARE = 0.8  # of the shortest recent gap, in which no event is expected
 _WATCH_EVERY_NS = 5 * SECOND_NS
 # As many threads as were ever needed at once: each may wait for long.
 _TOGETHER = ThreadPoolExecutor(1 << 16, "together")
@@ -499,21 +500,33 @@ class Pace:
 
   Once it has waited for longer than that, a tenth of its wait: what is rare is
   looked for seldom, and found within a tenth of its own period.
+
+  While events come regularly, it sleeps through most of the gap after each,
+  even beyond `max_s`. After an early event, it polls until it has caught up.
   """
 
   def __init__(self, min_s: float, max_s: float):
     self._min_s, self._max_s = min_s, max_s
     self._last_s = time.monotonic()
     self._gaps_s: collections.deque[float] = collections.deque([0.0] * 8, 8)
+    self._polls = 0  # since the last event, or since the quiet time after it
+    self._quiet_s = 0.0
 
   def found(self) -> None:
     """Notes that a poll found something, so the next ones come sooner."""
     now_s = time.monotonic()
     self._gaps_s.append(now_s - self._last_s)
     self._last_s = now_s
+    has_waited = self._polls > (0 if self._quiet_s else 1)
+    quiet_s = _QUIET_SHARE * min(self._gaps_s)
+    self._quiet_s = quiet_s if has_waited and quiet_s > self._max_s else 0.0
+    self._polls = 0
 
   def sleep_s(self, due_s: float = 0.0) -> float:
     """The next sleep, in seconds; longer if nothing comes before `due_s`."""
     now_s = time.monotonic()
+    if (left_s := self._last_s + self._quiet_s - now_s) > 0:
+      return max(left_s, self._min_s)
+    self._polls += 1
     gap_s = max(statistics.median(self._gaps_s), now_s - self._last_s)
     return min(max(gap_s / 10, due_s - now_s, self._min_s), self._max_s)

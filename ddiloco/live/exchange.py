@@ -102,6 +102,8 @@ class TensorStoreExchange:
     """See `Exchange`."""
     _check(key)
     self._store.delete(key)
+    if self._store.address.is_remote and self._bulk.plain_keys.remove([key]):
+      return
     if parts.kind_of(key) is not parts.Kind.RECORD:
       self._store.delete_parts(parts.prefix_of(key), None)
 
@@ -116,6 +118,9 @@ class TensorStoreExchange:
     store = self._store
     names = self.list(prefix) if store.address.is_remote else []
     store.delete_all(prefix, names)
+    is_one_round = prefix.endswith(".")
+    if self._bulk.plain_keys.remove(names) and is_one_round:
+      return  # Whatever else was written for that round is just as small.
     # Parts go last, so that a reader never finds a manifest without them.
     if not parts.only_records(prefix):
       deadlines = 1 + len(names) / _KEYS_PER_DEADLINE

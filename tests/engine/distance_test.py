@@ -4,13 +4,15 @@ In these simulations every request takes the same time, and merging takes none.
 So a duration, divided by that time, is a number of requests in sequence.
 """
 
+import collections
 import statistics
 
 import pytest
 
-from ddiloco.protocol.learner_types import Encode, Fetched
+from ddiloco.protocol import keys
+from ddiloco.protocol.learner_types import Encode, Fetched, FetchFailed
 from ddiloco.protocol.syncer_types import Committed, Merge
-from ddiloco.sim.exchange import Weather
+from ddiloco.sim.exchange import SimExchange, Weather
 from ddiloco.types import MILLISECOND_NS
 from tests.configs import override
 from tests.sim import worlds
@@ -78,3 +80,65 @@ def test_a_commit_takes_two_requests():
   committed = list_times(world, "syncer", Committed)
   for begin, end in zip(closed, committed, strict=True):
     assert count_requests([begin], [end]) == 2
+
+
+def test_a_prefetched_version_that_was_torn_is_read_again(monkeypatch):
+  get, torn = SimExchange.get, set()
+
+  def tear_first_read(exchange, key):
+    item = get(exchange, key)
+    if item and key.endswith(".step") and key not in torn:
+      t = keys.state_parts(key)[0]
+      if t in _STEADY and get(exchange, keys.commit(t)):
+        torn.add(key)
+        return item._replace(value=item.value[:-1])
+    return item
+
+  monkeypatch.setattr(SimExchange, "get", tear_first_read)
+  world = play()
+  assert len(torn) == len(list_times(world, "learner", Fetched))
+  events = {type(record.event) for life in world.lives for record in life.log}
+  assert FetchFailed not in events
+
+
+def test_the_operations_of_a_round(monkeypatch):
+  """Counts all but the periodic ones; simulated polls never come too early."""
+  submit, counts = SimExchange.submit, collections.Counter()
+
+  def count(exchange, actor, call, *args):
+    if exchange.get(keys.commit(30)) and not exchange.get(keys.commit(46)):
+      counts[f"{call.method} {call.args[0].partition('/')[0]}"] += 1
+    submit(exchange, actor, call, *args)
+
+  monkeypatch.setattr(SimExchange, "submit", count)
+  play(sync={"num_fragments": 2, "interval_steps": 2, "overlap_steps": 1})
+  periodic = ("members", "steer", "lease", "transfer")
+  assert {x: n / 16 for x, n in counts.items() if not x.endswith(periodic)} == {
+    "put tape": 2,
+    "put answer": 1,
+    "list answer": 1,
+    "get answer": 1,
+    "put state": 2 + 1 / 8,
+    "put_if_absent commit": 1,
+    "get commit": 2.5,  # this one, an old one, and sometimes the next one
+    "get state": 1,
+    "put copy": 1,
+    "delete copy": 1,
+    "delete_prefix answer": 1,
+    "delete state": 1,
+    "delete_prefix state": 1,
+    "compare_and_swap commit": 1,
+  }
+
+
+def test_what_no_listing_shows_is_deleted_later(monkeypatch):
+  delete_prefix, prefixes = SimExchange.delete_prefix, []
+
+  def note(exchange, prefix):
+    prefixes.append(prefix)
+    delete_prefix(exchange, prefix)
+
+  monkeypatch.setattr(SimExchange, "delete_prefix", note)
+  play(stop={"rounds": 230})
+  for t in range(1, 200):
+    assert sum(keys.answers(t).startswith(x) for x in prefixes) == 2

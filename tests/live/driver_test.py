@@ -523,6 +523,25 @@ def test_a_store_that_is_away_has_not_lost_the_run(no_pauses):
   assert driver.go().done
 
 
+def test_regular_events_take_few_polls_and_a_burst_is_not_slowed(monkeypatch):
+  now_s = [0.0]
+  monkeypatch.setattr(time, "monotonic", lambda: now_s[0])
+  pace = Pace(0.002, 0.05)
+
+  def poll_until(event_s):
+    polls = 0
+    while not polls or now_s[0] < event_s:
+      now_s[0] += pace.sleep_s() + 1e-6
+      polls += 1
+    pace.found()
+    return polls, now_s[0] - event_s
+
+  for polls, late_s in [poll_until(0.6 * i) for i in range(1, 31)][10:]:
+    assert polls <= 5 and late_s < 0.051
+  burst = [poll_until(18.1) for _ in range(10)]
+  assert burst[-1][1] - burst[0][1] < 9 * 0.05
+
+
 def test_pace_follows_what_it_waits_for(monkeypatch):
   now_s = [100.0]
   monkeypatch.setattr(time, "monotonic", lambda: now_s[0])

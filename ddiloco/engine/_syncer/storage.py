@@ -19,6 +19,8 @@ from ddiloco.protocol.messages import Commit, FragmentState, StepLink, StepRef
 from ddiloco.protocol.rules import Rules
 from ddiloco.protocol.syncer_types import Merged, Sweep
 
+_BLOCK_ROUNDS = 100  # The keys of their updates share a prefix.
+
 
 class Version(NamedTuple):
   """A fragment after a merge, and what it was computed from."""
@@ -65,15 +67,23 @@ class InlineStorage:
   """A `Storage` in which a round waits until its whole state is written."""
 
   def __init__(
-    self, arrays: SyncerArrays, rules: Rules, epoch: int, with_log: bool = False
+    self, arrays: SyncerArrays, rules: Rules, epoch: int, is_lean: bool = False
   ) -> None:
-    """With `with_log`, versions are written in parallel with the event log."""
+    """`is_lean` saves requests, and is for the only shard of a small model.
+
+    Versions are then written in parallel with the event log, and the store is
+    searched less often for what other processes have left behind.
+    """
     self._arrays, self._rules, self._epoch = arrays, rules, epoch
-    self._with_log = with_log
+    self._is_lean = is_lean
+    self._first_round = 0  # that this life has merged
+    self._listed: list[str] | None = None  # by the newest listing of updates
+    self._swept_block = -1
     self._unwritten: dict[int, dict[str, bytes]] = {}  # of at most tau rounds
 
   def store_round(self, t: int, merges: Iterable[Job[Version]]) -> Job[Merged]:
     """See `Storage`."""
+    self._first_round = self._first_round or t
     states = []
     for merge in merges:
       fragment, link = yield from merge
@@ -103,7 +113,7 @@ class InlineStorage:
       step = StepRef(len(data), wire.checksum(data), full)
     if step is None or step.full:
       values[keys.params(*where)] = params
-    if self._with_log:
+    if self._is_lean:
       self._unwritten.setdefault(t, {}).update(values)
     else:
       yield from store.put_all(values, durable=True, vital=True)
@@ -122,18 +132,41 @@ class InlineStorage:
   ) -> Job[None]:
     """Deletes old objects. What an outage leaves goes at the next start."""
     with contextlib.suppress(ExchangeError):
-      for t in sweep.answers:
-        yield from store.delete_prefix(keys.answers(t))
+      for prefix in self._choose_update_prefixes(sweep):
+        yield from store.delete_prefix(prefix)
       for version, p in sweep.states:
         yield from self._delete_version(version, p)
       yield from empty_commits(sweep.commits)
+
+  def _choose_update_prefixes(self, sweep: Sweep) -> list[str]:
+    """Leaves out an earlier round for which no late update has been listed."""
+    if not self._is_lean or self._listed is None:
+      return [keys.answers(t) for t in sweep.answers]
+    *earlier, newest = sweep.answers
+    listed = set(map(keys.answer_round, self._listed))
+    prefixes = [keys.answers(t) for t in earlier if t in listed]
+    # No listing shows the parts and lock files of a writer that was killed.
+    block = min(earlier, default=0) // _BLOCK_ROUNDS - 1
+    if block > self._swept_block:
+      first = max(self._swept_block + 1, self._first_round // _BLOCK_ROUNDS - 1)
+      blocks = range(first, block + 1)
+      prefixes += [f"{keys.ANSWERS}{number:07d}" for number in blocks]
+      self._swept_block = block
+    return [*prefixes, keys.answers(newest)]
 
   def _delete_version(self, version: int, p: int) -> Job[None]:
     versions, kinds = retention.outlived(version, p, self._rules)
     whole = () if kinds else versions
     for old in whole:
       yield from store.delete_prefix(keys.states(old, p))
-    if version not in whole:
+    if version in whole:
+      return
+    # The syncer before this one may have stored the first versions too. What a
+    # later rival leaves is deleted with the version's step.
+    contested = self._first_round + self._rules.schedule.interval
+    if self._is_lean and version > contested:
+      yield from store.delete(keys.outer_state(version, p, self._epoch))
+    else:
       for name in (yield from store.list_keys(keys.states(version, p))):
         if name.endswith(retention.OUTER):
           yield from store.delete(name)
@@ -165,7 +198,8 @@ class InlineStorage:
 
   def list_updates(self, committed: int) -> Job[list[str]]:
     """Lists all updates, because merged ones are deleted."""
-    return store.list_keys(keys.ANSWERS)
+    self._listed = names = yield from store.list_keys(keys.ANSWERS)
+    return names
 
 
 class BackgroundStorage:

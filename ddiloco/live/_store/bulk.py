@@ -22,6 +22,7 @@ import xxhash
 from ddiloco.engine.ports import ExchangeError, Item
 from ddiloco.live._store import parts
 from ddiloco.live._store.parts import Damaged, Kind, Manifest, Split
+from ddiloco.live._store.plain_keys import PlainKeys
 from ddiloco.live._store.scheduler import Link, Stalled, Transfer
 from ddiloco.live.log import logger
 
@@ -175,6 +176,7 @@ class Bulk:
     interrupt: threading.Event,
   ):
     self._objects, self._limits = objects, limits
+    self.plain_keys = PlainKeys()
     self._up, self._down = (
       Link(
         in_flight_bytes=limits.in_flight_bytes,
@@ -201,7 +203,9 @@ class Bulk:
       elif kind in (Kind.RECORD, Kind.OTHER) or not self._may_have_parts():
         self._write_plain(key, value, None, durable)
       # Arrays are normally written once, and then this is the only request.
-      elif not self._write_plain(key, value, ABSENT, durable):
+      elif self._write_plain(key, value, ABSENT, durable):
+        self.plain_keys.add(key)
+      else:
         self._replace_with_plain(key, value, None, durable)
 
   def put_if(
@@ -302,6 +306,7 @@ class Bulk:
   ) -> bytes:
     """Writes parts and manifest; returns the generation, or b"" if it lost."""
     objects, manifest = self._objects, upload.manifest
+    self.plain_keys.remove([key])
     try:
       listed = self._write_parts(key, value, upload, durable)
       generation = objects.write(
@@ -372,6 +377,10 @@ class Bulk:
     since_s = time.monotonic()
     with self._reporting("get", key):
       head = self._read_first(key, since_s)
+      if isinstance(head, Item):
+        self.plain_keys.add(key)
+      else:
+        self.plain_keys.remove([key])
       for _ in range(_READS_MAX):
         if not isinstance(head, _Head):
           return head
