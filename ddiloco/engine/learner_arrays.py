@@ -87,6 +87,7 @@ class LearnerArrays:
     self._fetched: dict[tuple[int, int], tuple[Leaves, Leaves]] = {}
     # By fragment: the round that has counted it last, and what it was then.
     self._counted: dict[int, tuple[int, Leaves]] = {}
+    self._copies: dict[int, Leaves] = {}  # of fragments with overdue versions
     self.downlink = make_downlink(config, layout)
     self._held: dict[int, Held] = {}  # the newest anchors; where steps come
     self._checks = checks.CheckSchedule(layout)
@@ -129,6 +130,7 @@ class LearnerArrays:
     """Dispatches an inner step on the batch at `first_sample`."""
     if command.settings != self._settings:
       self._steer(command.settings)
+    self._copy_overdue(command)
     samples = command.samples or self._program.samples_per_step
     stale = self._feed.changed_by(command, samples)
     if stale or self._prefetched[:2] != (command.first_sample, samples):
@@ -139,6 +141,10 @@ class LearnerArrays:
     clock = command.run_tokens if by_tokens else command.seen
     self._state, metrics = self._program.step(self._state, batch, clock)
     return StepResult(_detach(metrics, self._state), tokens, samples)
+
+  def _copy_overdue(self, command: Step) -> None:
+    for p in command.copies:
+      self._copies[p] = self._pieces.copy(p, self._leaves())
 
   def _steer(self, settings: Settings) -> None:
     """Follows the run's settings where they differ from this life's config."""
@@ -375,13 +381,17 @@ class LearnerArrays:
     leaves = self._leaves()
     for p in command.fragments:
       params, self._anchors[p] = self._fetched.pop((command.round, p))
+      since = self._copies[p] if command.kept_steps else None
+      self._copies.pop(p, None)
       if alpha := self._config.sync.blend:
         blend = blender(alpha, self.shardings(p))
-        params = blend(self._pieces.take(p, leaves), params)
+        params = blend(since or self._pieces.take(p, leaves), params)
       t, answered = self._counted.pop(p, (None, None))
       if t == command.round:
+        since = answered
+      if since is not None:
         add = updates.progress_adder(self.shardings(p))
-        params = add(params, self._pieces.take(p, leaves), answered)
+        params = add(params, self._pieces.take(p, leaves), since)
       self._pieces.put(p, leaves, params)
       self.drop_versions(p, command.round)
     self._take(leaves)

@@ -4,6 +4,7 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from ddiloco.config._steerable import MIXTURE
@@ -29,6 +30,7 @@ from ddiloco.engine.startup import Newest
 from ddiloco.protocol import invariants, keys, messages, status, tape
 from ddiloco.protocol._data_order.positions import Reading
 from ddiloco.protocol._evaluation import timing
+from ddiloco.protocol._interval import timing
 from ddiloco.protocol.learner import SUPERSEDED
 from ddiloco.protocol.learner_options import Resumed
 from ddiloco.protocol.learner_types import Joined
@@ -328,6 +330,7 @@ class LearnerLife:
 
   def _write_member(self, *, left: bool) -> Job:
     state, member = self.actor.state, self._member
+    merged = timing.compute_merged_permille(state)
     self._member = replace(
       member,
       beat=member.beat + 1,
@@ -340,6 +343,8 @@ class LearnerLife:
       now_ns=self.actor.now_ns,
       least_sample_ns=self._place.compute.facts.get("least_sample_ns", 0),
       vitals=self._vitals.read(),
+      timing=state.timing if state.timing.upload_ns else UNSET,
+      merged_permille=UNSET if merged is None else merged,
     )
     key = keys.member(self.learner, member.incarnation)
     yield Call("put", (key, messages.encode(self._member)))

@@ -156,7 +156,8 @@ class LearnerPlane:
         work = Work(Lane.PARALLEL, self._fetch(command.round, refs))
       case ApplyFragments():
         self.arrays.apply(command)
-        self._meter.restart(command.fragments)
+        if not command.kept_steps:
+          self._meter.restart(command.fragments)
       case Encode():
         offer = self.offer(command, self.arrays.encode(command))
         failed = functools.partial(AnswerFailed, command.round, command.attempt)
@@ -401,6 +402,7 @@ class LearnerPlane:
       final=command.final or UNSET,
       training=UNSET if training == Training() else training,
       exempt=self._rules.exempt or UNSET,
+      timing=command.timing or UNSET,
     )
     value = messages.encode_answer(header, data)
     yield Call("put", (keys.answer_header(*life), value))

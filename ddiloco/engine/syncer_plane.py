@@ -452,7 +452,7 @@ class SyncerPlane:
     if self._members.get(learner) == news:
       return None
     self._members[learner] = news
-    return MemberSeen(learner, *news)
+    return MemberSeen(learner, *news, member.timing or None)
 
 
 def _newest_attempts(

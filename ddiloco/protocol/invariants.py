@@ -44,7 +44,8 @@ def check_learner(
       raise broken(f"fragment {p}'s anchor must not decrease")
     if new.seen < old.seen:
       raise broken(f"fragment {p}'s version must not decrease")
-    if new.anchor != old.anchor and new.steps:
+    kept = after.step - old.copied[0] if old.copied else 0
+    if new.anchor != old.anchor and new.steps not in (0, kept):
       raise broken(f"applying fragment {p} must reset its counters")
     if new.anchor and p not in rules.schedule.fragments(new.anchor):
       raise broken(f"fragment {p}'s version must be a round in which it is due")
@@ -120,10 +121,12 @@ def check_syncer(
     xi_ns = after.pace_ns(now_ns, rules)
     slack = slack_ns(rules, xi_ns, after.xi_quorum_ns, after.xi_sync_ns)
     limit = max(0, slack * rules.grace_margin_permille // PERMILLE)
-    if not 0 <= view.grace_ns <= min(limit, xi_ns):
+    least_ns = max(before.least_grace_ns, after.least_grace_ns)
+    if not 0 <= view.grace_ns <= max(min(limit, xi_ns), least_ns):
       raise broken(
         "the grace window must be between 0 and the smaller of gamma * slack = "
-        f"{limit} ns and one step = {xi_ns} ns"
+        f"{limit} ns and one step = {xi_ns} ns, or {least_ns} ns "
+        "on a slow network"
       )
   for command in commands:
     if type(command) is syncer_types.Merge:
@@ -177,7 +180,8 @@ def _broken_by_closing(
     grace_ns = 0 if everybody or final else view.grace_ns
     if built_in and now_ns < max(view.quorum_ns, due_ns) + grace_ns:
       return f"round {view.round} must stay open for its grace window"
-    paced_ns = max(due_ns or now_ns, now_ns - 2 * after.pace_ns(now_ns, rules))
+    late_ns = 2 * max(after.pace_ns(now_ns, rules), before.least_grace_ns)
+    paced_ns = max(due_ns or now_ns, now_ns - late_ns)
     last_ns = now_ns
     closed.add(view.round)
   return None

@@ -10,8 +10,9 @@ besides, is in `learner_options`.
 from msgspec.structs import replace
 
 from ddiloco.protocol import learner_options as options
-from ddiloco.protocol._backlog import attempts, downloads
+from ddiloco.protocol._backlog import attempts, downloads, overdue
 from ddiloco.protocol._data_order import positions
+from ddiloco.protocol._interval import timing
 from ddiloco.protocol._steering import closing
 from ddiloco.protocol.learner_types import (
   AnswerFailed,
@@ -95,7 +96,7 @@ def step(
   turn = Turn(now_ns, rules, [])
   match event:
     case StepDone():
-      state = _stepped(state, event, now_ns)
+      state = _stepped(state, event, turn)
     case CommitSeen():
       state = _saw_commit(state, event, turn)
     case Fetched():
@@ -103,7 +104,7 @@ def step(
       if rules.bounded_backlog and state.stepping and not state.stopping:
         state = _refetch(state, turn)  # The link need not wait for the step.
     case AnswerWritten() | AnswerFailed():
-      state = _written(state, event, now_ns)
+      state = _written(state, event, turn)
     case FetchFailed():
       state = _drop_fetch(state, event.round)
     case StopRequested():
@@ -163,9 +164,11 @@ def wake_ns(state: LearnerState, now_ns: int, rules: Rules) -> int | None:
 # --- What events tell -------------------------------------------------------
 
 
-def _stepped(state: LearnerState, event: StepDone, now_ns: int) -> LearnerState:
+def _stepped(state: LearnerState, event: StepDone, turn: Turn) -> LearnerState:
   assert state.stepping and event.step == state.step + 1, event
-  elapsed_ns = now_ns - state.step_started_ns
+  elapsed_ns = turn.now_ns - state.step_started_ns
+  if turn.rules.finds_pace:  # One long step must not slow the later rounds.
+    elapsed_ns = without_outage(state.step_ns, elapsed_ns, state.step_ns)
   # A life's first step compiles; it says nothing about the island's speed.
   step_ns = 0 if state.step == 0 else average(state.step_ns, elapsed_ns)
   if state.step <= _COMPILING_MAX and 2 * elapsed_ns < step_ns:
@@ -200,7 +203,7 @@ def _saw_commit(
     turn.out.append(Settle(t, event.counted_attempt))
     came_late = not in_time
   state = replace(
-    state,
+    timing.note_commit(state, event, turn),
     seen=t,
     trip_ns=_trip_ns(state, event, turn),
     newest_ns=turn.now_ns - event.late_ns,
@@ -227,7 +230,7 @@ def _saw_commit(
 def _fetched(state: LearnerState, t: int, turn: Turn) -> LearnerState:
   took_ns = turn.now_ns - dict(state.fetching)[t]
   return replace(
-    _drop_fetch(state, t),
+    _drop_fetch(timing.note_download(state, t, took_ns, turn), t),
     fetched=downloads.add_fetched(state, t, turn.rules),
     fetch_ns=average(state.fetch_ns, took_ns),
   )
@@ -270,6 +273,7 @@ def _boundary(state: LearnerState, turn: Turn) -> LearnerState:
   share = samples(rules.shares, rules.global_batch, state.learner, state.seen)
   count = min(state.samples or share, share or state.samples)
   state, reading = _announce(state, count)
+  state, copies = overdue.choose_copies(state, rules)
   turn.out.append(
     Step(
       step=state.step + 1,
@@ -279,6 +283,7 @@ def _boundary(state: LearnerState, turn: Turn) -> LearnerState:
       samples=count,
       settings=state.settings,
       reading=reading,
+      copies=copies,
     )
   )
   return replace(
@@ -342,8 +347,17 @@ def _apply(state: LearnerState, turn: Turn) -> LearnerState:
         newest[p] = t
   for t in sorted(set(newest.values())):
     applied = tuple([p for p in sorted(newest) if newest[p] == t])
-    turn.out.append(ApplyFragments(t, applied))
-    state = state.change(applied, anchor=t, steps=0, tokens=0, borrowed=False)
+    steps, tokens = overdue.count_kept(state, t, applied, turn.rules)
+    turn.out.append(ApplyFragments(t, applied, steps, tokens))
+    state = timing.note_overwrite(state, applied, tokens, turn).change(
+      applied,
+      anchor=t,
+      steps=steps,
+      tokens=tokens,
+      borrowed=False,
+      merged_tokens=0,
+      copied=None,
+    )
   fetched = tuple([t for t in state.fetched if t not in ready])
   return replace(state, fetched=fetched)
 
@@ -398,14 +412,17 @@ def _urgent(state: LearnerState, turn: Turn) -> list[int]:
   arrival_ns = now_ns + (state.trip_ns or state.step_ns)
   # Nobody minds an eighth of a step: rounds stay open for their grace.
   next_ns = arrival_ns + state.step_ns * 7 // 8
+  doubt_ns = state.step_ns or passed_ns
+  if turn.rules.finds_pace:  # The time of a round trip varies by many steps.
+    doubt_ns = max(doubt_ns, state.pace.least_ns, state.trip_ns // 2)
   for t in schedule.ahead(state.seen):
     commit_ns = _expected_ns(state, t, passed_ns)
     if commit_ns > next_ns or (state.closing and t > state.closing.after):
       break
     # It comes too late for some rounds; one that is overdue waits for it.
-    overdue = now_ns - commit_ns >= state.trip_ns
-    hopeless = commit_ns < arrival_ns - (state.step_ns or passed_ns)
-    if state.answered(t) or (hopeless and not overdue):
+    is_overdue = now_ns - commit_ns >= state.trip_ns
+    hopeless = commit_ns < arrival_ns - doubt_ns
+    if state.answered(t) or (hopeless and not is_overdue):
       continue
     if state.can_answer(t, turn.rules):
       rounds.append(t)
@@ -433,6 +450,8 @@ def _retry(state: LearnerState, turn: Turn) -> LearnerState:
   gap_max = max(rules.schedule.interval, _GAP_MAX)
   # The grace window grows with the global steps, and an answer must outwait it.
   unit_ns = max(step_ns, state.pace.scale(state.seen, step_ns))
+  if overdue.is_enabled(rules):  # So it does with the round trip.
+    unit_ns = max(unit_ns, state.timing.trip_ns // 2)
   for answer in state.answers:
     since_ns = max(
       answer.sent_ns,
@@ -440,10 +459,10 @@ def _retry(state: LearnerState, turn: Turn) -> LearnerState:
       state.waiting_since_ns,
     )
     gap_ns = min(2**answer.attempts, gap_max) * unit_ns
-    overdue = turn.now_ns - since_ns >= gap_ns
+    is_overdue = turn.now_ns - since_ns >= gap_ns
     # A step that is waited for would be in a later attempt too.
     waits = rules.wait is Wait.EXACT and not state.waiting_since_ns
-    if overdue and not waits and state.can_answer(answer.round, rules):
+    if is_overdue and not waits and state.can_answer(answer.round, rules):
       return _answer(state, answer.round, turn)
   return state
 
@@ -452,15 +471,18 @@ def _answer(state: LearnerState, t: int, turn: Turn) -> LearnerState:
   """Offers an answer to round t: the first, or the next attempt."""
   answer = attempts.make_next(state, t, turn)
   state = _offer(state, answer, turn)
+  due = turn.rules.schedule.fragments(t)
+  if answer.attempts in answer.held:  # It contains the steps since any copy.
+    state = state.change(due, copied=None)
   if answer.attempts > 1:
     return state
-  due = turn.rules.schedule.fragments(t)
   state = state.change(due, answered_step=state.step)
   return replace(state, paced_step=state.step)
 
 
 def _offer(state: LearnerState, answer: OpenAnswer, turn: Turn) -> LearnerState:
   """Sends an attempt on its way, in place of the one before."""
+  life_steps, life_tokens = attempts.count_work(state, answer, turn.rules)
   turn.out.append(
     Encode(
       round=answer.round,
@@ -468,10 +490,11 @@ def _offer(state: LearnerState, answer: OpenAnswer, turn: Turn) -> LearnerState:
       contributions=answer.contributions,
       step_ns=state.step_ns,
       fetch_ns=state.fetch_ns,
-      life_steps=state.step,
-      life_tokens=state.tokens,
+      life_steps=life_steps,
+      life_tokens=life_tokens,
       final=closing.has_trained(state, turn.rules),
       replaces=attempts.replaces_previous(state, answer),
+      timing=state.timing if state.timing.upload_ns else None,
     )
   )
   others = [a for a in state.answers if a.round != answer.round]
@@ -483,13 +506,13 @@ def _offer(state: LearnerState, answer: OpenAnswer, turn: Turn) -> LearnerState:
 
 
 def _written(
-  state: LearnerState, event: AnswerWritten | AnswerFailed, now_ns: int
+  state: LearnerState, event: AnswerWritten | AnswerFailed, turn: Turn
 ) -> LearnerState:
   """Notes that an answer's write has ended, and adapts how many may overlap.
 
   That number grows by one until writes slow each other down; then it is halved.
   """
-  which = event.round, event.attempt
+  now_ns, which = turn.now_ns, (event.round, event.attempt)
   (since_ns,) = [x[2] for x in state.writing if x[:2] == which]
   writing = tuple([x for x in state.writing if x[:2] != which])
   state = replace(state, writing=writing)
@@ -504,6 +527,7 @@ def _written(
       stopping = stopping or DIVERGED
     return replace(state, diverged=diverged, stopping=stopping)
   took_ns = now_ns - since_ns
+  state = timing.note_upload(state, took_ns, turn)
   alone_ns = min(took_ns, state.write_ns or took_ns)
   if state.at_once == 1:
     alone_ns = took_ns

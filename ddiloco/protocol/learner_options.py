@@ -271,16 +271,18 @@ def give(state: LearnerState, turn: Turn) -> LearnerState:
 def record_itself(state: LearnerState, turn: Turn) -> LearnerState:
   """Takes a pending snapshot, once no older version is still on its way in.
 
-  A snapshot holds only the versions that its commit names.
+  A snapshot holds only the versions that its commit names. It holds no
+  copies of overdue fragments, so it also waits for the versions that use one.
   """
   if not state.marked or any(
-    state.fragments[p].seen > t
+    state.fragments[p].seen > t or state.fragments[p].copied is not None
     for t in state.coming
     for p in turn.rules.schedule.fragments(t)
   ):
     return state
   # A replay may begin here, so the next step announces the reading again.
   state = replace(state, marked=False, announced=False)
+  state = state.change(range(len(state.fragments)), copied=None)
   if state.step and not state.diverged:
     turn.out.append(Snapshot(state.seen, at_rest(state, turn.now_ns)))
   return state

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from ddiloco.protocol._data_order.positions import Dealt, Reading
 from ddiloco.protocol._interval.pace import STEADY, Pace
-from ddiloco.protocol.messages import Closing, Contribution, Settings
+from ddiloco.protocol.messages import Closing, Contribution, Settings, Timing
 from ddiloco.protocol.rules import Rules, Stop, StopRequested, Tick
 from ddiloco.protocol.wire import Frozen
 from ddiloco.types import Anchor, Refusal
@@ -29,6 +29,9 @@ class FragmentView(Frozen):
   # A peer's parameters: offering what they are away from its anchor would
   # count the peer's work twice. Until the next commit overwrites them.
   borrowed: bool = False
+  merged_tokens: int = 0  # those of `tokens` that a commit has merged
+  # The life's steps and tokens when it was copied; see `_backlog.overdue`.
+  copied: tuple[int, int] | None = None
 
 
 class OpenAnswer(Frozen):
@@ -90,6 +93,9 @@ class LearnerState(Frozen):
   reading: Reading | None = None  # None: the program chooses its samples
   announced: bool = False  # a step has told the program of that reading
   pace: Pace = STEADY  # as the newest commit has announced it
+  timing: Timing = Timing()
+  # Decaying sums, in 1/1000: the tokens merged, and those merged or lost.
+  recent_tokens: tuple[int, int] = (0, 0)
 
   @property
   def clock(self) -> int:
@@ -247,7 +253,7 @@ Event = (
 class Step(Frozen):
   """Dispatch the next inner step."""
 
-  OPTIONAL = ("settings", "reading")
+  OPTIONAL = ("settings", "reading", "copies")
   step: int
   first_sample: int
   seen: int  # the global step, one of the schedule's clocks
@@ -255,6 +261,7 @@ class Step(Frozen):
   samples: int = 0  # to take; 0: as many as the program does
   settings: Settings = ()  # that replace those of the life's config
   reading: Reading | None = None  # from this step on; None: as before
+  copies: tuple[int, ...] = ()  # fragments to copy first; see `ApplyFragments`
 
 
 class Fetch(Frozen):
@@ -268,14 +275,18 @@ class Fetch(Frozen):
 class ApplyFragments(Frozen):
   """Overwrite parameters and anchors with a fetched round's fragments."""
 
+  OPTIONAL = ("kept_steps", "kept_tokens")
   round: int
   fragments: tuple[int, ...]
+  # If not 0, the steps since the fragments were copied are added to them.
+  kept_steps: int = 0
+  kept_tokens: int = 0
 
 
 class Encode(Frozen):
   """Encode the outer gradients of a round and publish the answer."""
 
-  OPTIONAL = ("final", "replaces")
+  OPTIONAL = ("final", "replaces", "timing")
   round: int
   attempt: int
   contributions: tuple[Contribution, ...]
@@ -285,6 +296,7 @@ class Encode(Frozen):
   life_tokens: int
   final: bool = False  # it holds the learner's last step of the run
   replaces: bool = False  # the attempt before was never sent; forget it
+  timing: Timing | None = None  # None: nothing has been measured yet
 
 
 class Settle(Frozen):

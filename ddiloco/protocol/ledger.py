@@ -126,8 +126,11 @@ class LifeTape:
       match command:
         case ApplyFragments():
           for p in command.fragments:
-            self._closed.append(self._segment(p, APPLIED))
-            self._base[p], self._answers[p] = self.tokens, []
+            segment = self._segment(p, APPLIED)
+            # Kept tokens move on to the next segment.
+            ended = max(segment.tokens - command.kept_tokens, 0)
+            self._closed.append(segment._replace(tokens=ended))
+            self._base[p], self._answers[p] = self._base[p] + ended, []
         case Encode():
           for item in command.contributions:
             answer = self._key(command), item.tokens

@@ -17,6 +17,7 @@ NO_LAYOUT = "{}"
 # Values of config keys, by their dotted names.
 Settings = tuple[tuple[str, int | float | str], ...]
 _Share = Annotated[float, Meta(gt=0, le=1)]
+_Duration = Annotated[int, Meta(ge=0, le=2**62)]
 
 
 class PartRef(Frozen):
@@ -50,6 +51,24 @@ class Training(Frozen, omit_defaults=True):
   loss_noise: float | None = None  # the median change from one step to the next
 
 
+class Timing(Frozen, array_like=True):
+  """How long a learner's synchronizations take on average; 0: unknown."""
+
+  upload_ns: _Duration = 0  # from sending an update until it is stored
+  # From sending an update to seeing its commit, less its wait for the round.
+  trip_ns: _Duration = 0
+  download_ns: _Duration = 0  # of one version
+  crowded: bool = False  # Its uploads have slowed each other down.
+
+
+class Throttle(Frozen, array_like=True):
+  """Says that rounds are slower than the configured H asks for, and why."""
+
+  step_ns: _Duration  # the time of a global step
+  cause: Literal["store", "link", "syncer"]
+  learner: int | None = None  # whose link is much slower than the others'
+
+
 class AnswerHeader(Frozen):
   """What one learner offers for one round; written after its parts."""
 
@@ -72,6 +91,7 @@ class AnswerHeader(Frozen):
   exempt: bool | UnsetType = UNSET  # The syncer must not dismiss its learner.
   # The factor by which a simulated fault has multiplied it, for replays.
   fault_permille: int | UnsetType = UNSET
+  timing: Timing | UnsetType = UNSET
 
 
 class Counted(Frozen):
@@ -290,6 +310,7 @@ class Commit(Frozen):
   health: Health | UnsetType = UNSET  # from format 11 on
   # Of `sync.close_rule`, for each shard of the syncer; "": it has none yet.
   rule_states: tuple[str, ...] | UnsetType = UNSET
+  throttle: Throttle | UnsetType = UNSET
 
   @property
   def digest(self) -> str:
@@ -339,12 +360,16 @@ class Member(Frozen):
   tokens: int = 0
   next_sample: int = 0
   left: bool = False
-  unheard: str = ""  # why most of its work is not merged; "": it is
+  unheard: str = ""  # why much of its work is not merged; "": it is
   now_ns: int = 0  # on its own clock
   least_sample_ns: int = 0  # of its chips at their peak; 0: unknown
   vitals: Vitals | UnsetType = UNSET
   # Only in format 11, whose learners could dismiss themselves.
   dismissed_life: int | UnsetType = UNSET
+  # As in its updates, which the syncer does not read if they come too late.
+  timing: Timing | UnsetType = UNSET
+  # The share of its work in the last two intervals that was merged.
+  merged_permille: Annotated[int, Meta(ge=0, le=1000)] | UnsetType = UNSET
 
 
 class TransferRequest(Frozen):

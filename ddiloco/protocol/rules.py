@@ -70,6 +70,9 @@ class Rules:
   # Whether large updates are scaled down. Format 11 refused them.
   limits_updates: bool = True
   exempt: bool = False  # This learner is a user's script, which is never ended.
+  # Whether the pace follows the network, and steps outlast an outage. Up to
+  # format 11, the pace was that of the fastest learner.
+  finds_pace: bool = True
   # Whether rounds are a step apart; else learners wait, and set the pace.
   paced: bool = dataclasses.field(init=False)
 

@@ -16,6 +16,7 @@ from ddiloco.protocol import quorum
 from ddiloco.protocol._close_rule import asking
 from ddiloco.protocol._health import admission, conduct, format11, scales
 from ddiloco.protocol._interval import pace as pace_lib
+from ddiloco.protocol._interval import throttle
 from ddiloco.protocol._steering import course as course_lib
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import (
@@ -30,6 +31,7 @@ from ddiloco.protocol.messages import (
 from ddiloco.protocol.retention import sweep
 from ddiloco.protocol.rules import (
   COMPLETED,
+  PERMILLE,
   Rules,
   Stop,
   StopRequested,
@@ -93,7 +95,8 @@ def start(
     health=conduct.read(commit),
     rule_state=asking.get_own_state(rule_states, event.epoch, rules),
     rule_states=rule_states,
-    pace=pace_lib.read(course_lib.of(commit), commit.round),
+    pace=pace_lib.read_commit(commit),
+    throttle=commit.throttle or None,
   )
   state = _apply_requests(state)
   waiting = event.requested.changes if event.requested else ()
@@ -214,6 +217,7 @@ def _saw_answer(
     fetch_ns=header.fetch_ns,
     steps=header.life_steps,
     tokens=header.life_tokens,
+    timing=header.timing or None,
   )
   answer = Answer(
     key,
@@ -328,16 +332,17 @@ def _reach_quorum(
     xi_quorum_ns = average(xi_quorum_ns, now_ns - first_ns)
   state = replace(state, xi_quorum_ns=xi_quorum_ns)
   fetches_ns = [view.fetch_ns for view in state.live_views(now_ns, rules)]
+  grace_ns = quorum.grace_ns(
+    rules,
+    state.pace_ns(now_ns, rules),
+    xi_quorum_ns,
+    state.xi_sync_ns + max(fetches_ns, default=0),
+  )
   return state.change_round(
     t,
     first_ns=first_ns,
     quorum_ns=max(now_ns, 1),
-    grace_ns=quorum.grace_ns(
-      rules,
-      state.pace_ns(now_ns, rules),
-      xi_quorum_ns,
-      state.xi_sync_ns + max(fetches_ns, default=0),
-    ),
+    grace_ns=max(grace_ns, state.least_grace_ns),
   )
 
 
@@ -352,6 +357,8 @@ def _saw_member(
   if not new_life and learner.beat == event.beat and learner.left == event.left:
     return state
   news = {"beat": event.beat, "left": event.left}
+  if event.timing:
+    news["timing"] = event.timing
   return state.heard(event.learner, event.incarnation, now_ns, **news)
 
 
@@ -369,7 +376,8 @@ def _close(state: SyncerState, turn: Turn) -> SyncerState:
         state = asking.ask(state, view, turn)
       break  # rounds close in order
     t, closed_ns = view.round, max(now_ns, 1)
-    late_max_ns = LATE_STEPS_MAX * state.pace_ns(now_ns, rules)
+    unit_ns = max(state.pace_ns(now_ns, rules), state.least_grace_ns)
+    late_max_ns = LATE_STEPS_MAX * unit_ns
     paced_ns = quorum.due_ns(state, view, now_ns, rules) or closed_ns
     paced_ns = max(paced_ns, closed_ns - late_max_ns)
     paced_ns = min(paced_ns, closed_ns)  # A user's rule may close it early.
@@ -413,6 +421,7 @@ def _commit(state: SyncerState, turn: Turn) -> SyncerState:
     health = _guard(rules).record_round(state.health, view, rules)
     lives = {x.learner: x.incarnation for x in state.learners}
     state = replace(state, health=conduct.dismiss_excluded(health, lives))
+  state = _set_pace(state, turn)
   rule_states = asking.list_states(state, view, rules)
   commit = Commit(
     run_id=rules.run_id,
@@ -432,10 +441,38 @@ def _commit(state: SyncerState, turn: Turn) -> SyncerState:
     course=UNSET if course == Course() else course,
     health=state.health if rules.judges_by_peers else UNSET,
     rule_states=rule_states or UNSET,
+    throttle=state.throttle or UNSET,
   )
   turn.out.append(WriteCommit(commit))
   state = replace(state, tokens=tokens, course=course, rule_states=rule_states)
   return state.change_round(view.round, writing_ns=max(turn.now_ns, 1))
+
+
+def _set_pace(state: SyncerState, turn: Turn) -> SyncerState:
+  """Decides on the next commit's throttle, from what has been measured."""
+  now_ns, rules = turn.now_ns, turn.rules
+  if not (rules.finds_pace and rules.paced):
+    return state
+  own = throttle.SyncerTiming(state.xi_sync_ns, state.commit_ns)
+  needs = {
+    view.learner: throttle.compute_need(view.timing, own, rules.schedule)
+    for view in state.live_views(now_ns, rules)
+    if view.timing
+  }
+  step_ns = state.step_ns(now_ns, rules)
+  usual_ns = state.pace.scale_unthrottled(state.committed, step_ns)
+  if not (needs and usual_ns):
+    return state
+  need = throttle.combine(needs, usual_ns, rules)
+  # Eq. 3 leaves no slack on a slow network, where arrivals vary the most.
+  is_slow = need.sync_ns > max(rules.schedule.overlap, 1) * usual_ns
+  grace_ns = need.sync_ns * rules.grace_margin_permille // (3 * PERMILLE)
+  before_ns = state.pace_ns(now_ns, rules)
+  return replace(
+    state,
+    throttle=throttle.announce(need, own, usual_ns, before_ns),
+    least_grace_ns=grace_ns if is_slow else 0,
+  )
 
 
 def _committed(state: SyncerState, event: Committed, turn: Turn) -> SyncerState:
@@ -462,7 +499,8 @@ def _committed(state: SyncerState, event: Committed, turn: Turn) -> SyncerState:
 
 def _go_on(state: SyncerState, turn: Turn) -> SyncerState:
   """Stops if the newest commit ends the run; else takes a snapshot if due."""
-  state = replace(state, pace=pace_lib.read(state.course, state.committed))
+  pace = pace_lib.read(state.course, state.committed, state.throttle)
+  state = replace(state, pace=pace)
   if course_lib.ends(turn.rules, state.course, state.committed, state.tokens):
     return replace(state, stopping=state.stopping or COMPLETED)
   _mark(state, turn)
@@ -528,6 +566,7 @@ def _follow(state: SyncerState, event: Followed, turn: Turn) -> SyncerState:
     course=course_lib.of(commit),
     health=conduct.read(commit),
     rule_states=commit.rule_states or (),
+    throttle=commit.throttle or None,
   )
   return _go_on(_apply_requests(state), turn)
 

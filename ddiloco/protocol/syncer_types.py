@@ -24,6 +24,8 @@ from ddiloco.protocol.messages import (
   Health,
   Refused,
   Scale,
+  Throttle,
+  Timing,
   Training,
 )
 from ddiloco.protocol.rules import Rules, Stop, StopRequested, Tick
@@ -44,6 +46,7 @@ class LearnerView(Frozen):
   steps: int = 0
   tokens: int = 0
   earlier_tokens: int = 0
+  timing: Timing | None = None
 
 
 class Answer(Frozen):
@@ -149,6 +152,8 @@ class SyncerState(Frozen):
   rule_state: str = ""  # as of that reply; "": the initial one
   rule_states: tuple[str, ...] = ()  # of all shards, as of the newest commit
   pace: Pace = STEADY  # as the newest commit has announced it
+  throttle: Throttle | None = None  # of the newest commit, or the one underway
+  least_grace_ns: int = 0  # 0 unless a synchronization takes over tau steps
 
   def live_views(self, now_ns: int, rules: Rules) -> list[LearnerView]:
     """The learners whose objects changed within `dead_after`.
@@ -173,7 +178,7 @@ class SyncerState(Frozen):
     return min(known) if known else 0
 
   def pace_ns(self, now_ns: int, rules: Rules) -> int:
-    """The time of a global step: xi_step, unless H has changed."""
+    """The time of a global step: xi_step, unless H is changed or throttled."""
     return self.pace.scale(self.committed, self.step_ns(now_ns, rules))
 
   def round_view(self, t: int) -> RoundView | None:
@@ -259,10 +264,12 @@ class AnswerChecked(Frozen):
 class MemberSeen(Frozen):
   """A member's record is new or has changed."""
 
+  OPTIONAL = ("timing",)
   learner: int
   incarnation: int
   beat: int
   left: bool
+  timing: Timing | None = None
 
 
 class Measures(Frozen, omit_defaults=True):

@@ -67,6 +67,8 @@ def rules_of(history: History, life: Life) -> Rules:
     rules = dataclasses.replace(rules, judges_by_peers=False)
   if life.header.format < formats.LIMITED_UPDATES_SINCE:
     rules = dataclasses.replace(rules, limits_updates=False)
+  if life.header.format < formats.MEASURED_PACE_SINCE:
+    rules = dataclasses.replace(rules, finds_pace=False)
   if "merge_all" not in json.loads(life.header.config).get("stop", {}):
     return dataclasses.replace(rules, merge_all=False)  # an earlier release's
   return rules

@@ -332,7 +332,7 @@ class SettingsTracker:
       if values[key] != own or (key == _steerable.MIXTURE and key in changed)
     )
     plain = over == self._rules.ended(t, commit.tokens)
-    pace = pace_lib.read(course, t)
-    if plain and not (settings or course.closing or pace.stretches):
+    pace = pace_lib.read_commit(commit)
+    if plain and pace == pace_lib.STEADY and not (settings or course.closing):
       return None
     return Bearing(over, course.closing, settings, pace)

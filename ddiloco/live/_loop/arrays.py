@@ -139,6 +139,7 @@ class LoopArrays(LearnerArrays):
     if command.settings != self._settings:
       self._steer(command.settings)
     self._look()
+    self._copy_overdue(command)
     self._ties.before_step(command.step, self._at_home)
     self._turn.tensors, self._turn.run_tokens = self._state, command.run_tokens
     return self._turn
@@ -243,6 +244,8 @@ class LoopArrays(LearnerArrays):
       if p in self._counted:
         t, answered = self._counted[p]
         self._counted[p] = t, self._here(p, answered)
+      if p in self._copies:
+        self._copies[p] = self._here(p, self._copies[p])
     with self._keeping_ties(command.fragments):
       super().apply(command)
 

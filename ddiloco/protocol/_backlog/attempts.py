@@ -1,19 +1,22 @@
 """Decides whether an attempt encodes a new update or repeats the last one.
 
 The syncer may merge any attempt that was sent, so the learner must keep the
-residual of each until the round is decided. A repetition needs no memory.
+residual of each until the round is decided. A repetition needs no memory, and
+`overdue` keeps the steps that it leaves out.
 """
 
 from msgspec.structs import replace
 
+from ddiloco.protocol._backlog import overdue
 from ddiloco.protocol._steering import closing
 from ddiloco.protocol.learner_types import LearnerState, OpenAnswer
 from ddiloco.protocol.messages import Contribution
 from ddiloco.protocol.rules import Rules, Turn
 from ddiloco.types import Wait
 
-# Different updates for one round. The run's last step adds one, and so does a
-# new anchor, which only `sync.anchor=any` allows.
+# Different updates for one round; the second only replaces one without tokens.
+# The run's last step adds one, and so does a new anchor, which only
+# `sync.anchor=any` allows.
 HELD_MAX = 2
 
 
@@ -43,6 +46,24 @@ def repeat(answer: OpenAnswer, now_ns: int) -> OpenAnswer:
   return replace(answer, attempts=attempt, sent_ns=now_ns, withheld=False)
 
 
+def count_work(
+  state: LearnerState, answer: OpenAnswer, rules: Rules
+) -> tuple[int, int]:
+  """Returns the life's steps and tokens that an attempt reports.
+
+  A repetition leaves out the steps that it does not contain. They could end the
+  run at its token limit before any update had carried them.
+  """
+  sent = answer.contributions[0]
+  view = state.fragments[sent.fragment]
+  if not overdue.is_enabled(rules) or view.anchor != sent.anchor:
+    return state.step, state.tokens
+  return (
+    state.step - (view.steps - sent.steps),
+    state.tokens - (view.tokens - sent.tokens),
+  )
+
+
 def replaces_previous(state: LearnerState, answer: OpenAnswer) -> bool:
   """Whether a new attempt lets the learner forget the one before."""
   before = state.answered(answer.round)
@@ -62,7 +83,10 @@ def withhold(state: LearnerState, t: int, attempt: int) -> LearnerState:
 def _repeats(state: LearnerState, before: OpenAnswer, rules: Rules) -> bool:
   if rules.wait is Wait.EXACT:
     return True  # A round merges what learners had after that very step.
-  if before.withheld or len(before.held) < HELD_MAX:
+  # The syncer refuses an update without tokens, however often it is sent.
+  has_tokens = all(item.tokens for item in before.contributions)
+  held_max = 1 if overdue.is_enabled(rules) and has_tokens else HELD_MAX
+  if before.withheld or len(before.held) < held_max:
     return False
   same_anchors = all(
     item.anchor == state.fragments[item.fragment].anchor

@@ -3,12 +3,15 @@
 Round numbers name the objects in the store, so they keep the schedule of the H
 with which the run began, H0. After a change to H, a global step lasts H / H0
 inner steps, and a fragment is therefore merged every H inner steps.
+
+A throttle sets the least time of a global step. It changes all times here, but
+no count of steps: those are the steps that the run's settings ask for.
 """
 
 from collections.abc import Sequence
 
 from ddiloco.config._steerable import INTERVAL
-from ddiloco.protocol.messages import Change, Course
+from ddiloco.protocol.messages import Change, Commit, Course, Throttle
 from ddiloco.protocol.wire import Frozen
 
 
@@ -25,6 +28,12 @@ class Pace(Frozen, frozen=True):
 
   first_interval: int = 1  # H0
   stretches: tuple[Stretch, ...] = ()  # ascending; none: H has never changed
+  throttle: Throttle | None = None
+
+  @property
+  def least_ns(self) -> int:
+    """The least time of a global step."""
+    return self.throttle.step_ns if self.throttle else 0
 
   def find_interval(self, t: int, default: int) -> int:
     """Returns the H after round t; `default` if H has never changed."""
@@ -32,6 +41,10 @@ class Pace(Frozen, frozen=True):
 
   def scale(self, t: int, step_ns: int) -> int:
     """Returns the time of a global step after round t, given an inner one's."""
+    return max(self.scale_unthrottled(t, step_ns), self.least_ns)
+
+  def scale_unthrottled(self, t: int, step_ns: int) -> int:
+    """Like `scale`, but as if the network kept up."""
     if not self.stretches:
       return step_ns
     return step_ns * self._find(t).interval // self.first_interval
@@ -39,13 +52,15 @@ class Pace(Frozen, frozen=True):
   def measure(self, first: int, last: int, step_ns: int) -> int:
     """Returns the time from one global step to another, across any changes."""
     if not self.stretches:
-      return (last - first) * step_ns
+      return (last - first) * max(step_ns, self.least_ns)
+    least_ns = (last - first) * self.least_ns
     scaled = 0  # in 1 / H0 of an inner step
     for stretch in reversed(self.stretches):
       is_oldest = stretch is self.stretches[0]
       begin = first if is_oldest else min(max(first, stretch.after), last)
       scaled, last = scaled + (last - begin) * stretch.interval, begin
-    return scaled * step_ns // self.first_interval
+    usual_ns = scaled * step_ns // self.first_interval
+    return max(usual_ns, least_ns) if self.throttle else usual_ns
 
   def count_steps(self, t: int) -> int:
     """Returns the inner steps from the run's start until t is reached."""
@@ -72,7 +87,12 @@ class Pace(Frozen, frozen=True):
 STEADY = Pace()
 
 
-def read(course: Course, since: int) -> Pace:
+def read_commit(commit: Commit) -> Pace:
+  """Returns the pace from a commit on."""
+  return read(commit.course or Course(), commit.round, commit.throttle or None)
+
+
+def read(course: Course, since: int, throttle: Throttle | None = None) -> Pace:
   """Returns the pace that a course announces.
 
   It is exact from one interval before round `since`. Older changes are left
@@ -80,7 +100,7 @@ def read(course: Course, since: int) -> Pace:
   """
   changes = [x for x in course.changes if INTERVAL in dict(x.settings)]
   if not changes:
-    return STEADY
+    return Pace(throttle=throttle) if throttle else STEADY
   first = int(dict(changes[0].before)[INTERVAL])
   stretches = [Stretch(0, 0, first)]
   for change in changes:
@@ -88,7 +108,7 @@ def read(course: Course, since: int) -> Pace:
     interval = int(dict(change.settings)[INTERVAL])
     stretches.append(Stretch(change.round, steps, interval))
   outdated = sum(x.after <= since - first for x in stretches[1:])
-  return Pace(first, tuple(stretches[outdated:]))
+  return Pace(first, tuple(stretches[outdated:]), throttle)
 
 
 def find_newest_interval(changes: Sequence[Change], first: int) -> int:

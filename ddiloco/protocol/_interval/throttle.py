@@ -1,0 +1,103 @@
+"""Slows the rounds down to what the network and the syncer can carry.
+
+A commit overwrites the steps that a learner takes while its update travels. If
+rounds kept the pace of the steps on a slow network, that would be most steps.
+So the configured H is a lower bound, and a global step lasts long enough that
+
+- a synchronization takes at most a tenth of an interval, or 1.2 tau global
+  steps if that is more (with the defaults, these are equal), and
+- the syncer and the uplinks keep up with the rounds.
+
+A downlink that is too slow builds a queue, which the first condition sees.
+"""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from ddiloco.protocol.messages import Throttle, Timing
+from ddiloco.protocol.rules import Rules
+from ddiloco.protocol.schedule import Schedule
+
+_HEADROOM_PERCENT = 110  # A stage that is always busy would build a queue.
+# The most by which a minority of the learners lengthens everybody's interval.
+MINORITY_MAX = 3
+# From one commit to the next. A first measurement may have met an outage.
+_GROWTH_MAX = 2
+
+
+class SyncerTiming(NamedTuple):
+  """How long a syncer's part of a round takes, on average."""
+
+  round_ns: int  # from closing the round to its commit
+  commit_ns: int  # the last part of that, which rounds take one after another
+
+
+class Need(NamedTuple):
+  """What the network and the syncer ask of the pace."""
+
+  step_ns: int  # the shortest global step
+  sync_ns: int  # from sending an update to having the new version
+  learner: int | None = None  # set if it needs much more than the others
+  timing: Timing = Timing()  # of the learner that needs the most
+
+
+def count_allowed_tenths(schedule: Schedule) -> int:
+  """Returns the tenths of a global step that a synchronization may take."""
+  return max(schedule.interval, 12 * max(schedule.overlap, 1))
+
+
+def compute_need(
+  timing: Timing, syncer: SyncerTiming, schedule: Schedule
+) -> Need:
+  """Returns what one learner needs."""
+  interval, tau = schedule.interval, max(schedule.overlap, 1)
+  rounds = min(schedule.num_fragments, interval)
+  # Only a merged update measures the whole round trip.
+  trip_ns = max(timing.trip_ns, timing.upload_ns + syncer.round_ns)
+  sync_ns = trip_ns + timing.download_ns
+  latency_ns = 10 * sync_ns // count_allowed_tenths(schedule)
+  in_parallel = -(-tau * rounds // interval)
+  busy_ns = max(
+    syncer.round_ns // in_parallel,
+    syncer.commit_ns,
+    # Uploads that have never slowed each other down can overlap.
+    timing.upload_ns if timing.crowded else 0,
+  )
+  throughput_ns = busy_ns * rounds * _HEADROOM_PERCENT // (100 * interval)
+  return Need(max(latency_ns, throughput_ns), sync_ns, None, timing)
+
+
+def combine(needs: Mapping[int, Need], usual_ns: int, rules: Rules) -> Need:
+  """Returns what a run grants of its learners' needs, of which there are some.
+
+  `usual_ns` is the global step that the configured H asks for.
+  """
+  ranked = sorted(needs, key=lambda m: needs[m].step_ns)
+  # Half of the learners get all that they need, and so does the quorum.
+  quorum = len(ranked) if rules.everybody else rules.quorum_min
+  served = min(max((len(ranked) + 1) // 2, quorum), len(ranked))
+  limit_ns = MINORITY_MAX * max(needs[ranked[served - 1]].step_ns, usual_ns)
+  median, most = needs[ranked[(len(ranked) - 1) // 2]], needs[ranked[-1]]
+  if 2 * most.step_ns > 3 * median.step_ns:
+    most = most._replace(learner=ranked[-1])
+  if most.step_ns <= limit_ns:
+    return most
+  sync_ns = most.sync_ns * limit_ns // most.step_ns
+  return most._replace(step_ns=limit_ns, sync_ns=sync_ns)
+
+
+def announce(
+  need: Need, syncer: SyncerTiming, usual_ns: int, before_ns: int
+) -> Throttle | None:
+  """Returns the next commit's throttle, or None if the network keeps up.
+
+  `before_ns` is the time of a global step so far.
+  """
+  if need.step_ns <= usual_ns:
+    return None
+  step_ns = min(need.step_ns, _GROWTH_MAX * before_ns)
+  moving_ns = need.timing.upload_ns + need.timing.download_ns
+  if need.learner is not None or 3 * moving_ns > 2 * need.sync_ns:
+    return Throttle(step_ns, "link", need.learner)
+  is_merging = 2 * (syncer.round_ns - syncer.commit_ns) > need.sync_ns
+  return Throttle(step_ns, "syncer" if is_merging else "store")

@@ -1,0 +1,79 @@
+"""What a learner measures: how long synchronizing takes, and what is merged.
+
+The syncer sets the pace from these times, so an outage must not enter them.
+"""
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from ddiloco.protocol.learner_types import CommitSeen, LearnerState
+from ddiloco.protocol.rules import PERMILLE, Turn, average_wait
+
+_VERSIONS_LEAST = 8  # that the merged share remembers; else two intervals
+
+
+def note_upload(state: LearnerState, took_ns: int, turn: Turn) -> LearnerState:
+  """Takes the time from sending an update until it was in the exchange."""
+  if state.crowded_ns and turn.rules.finds_pace:
+    state = replace(state, timing=replace(state.timing, crowded=True))
+  return _add(state, "upload_ns", took_ns, turn)
+
+
+def note_commit(
+  state: LearnerState, event: CommitSeen, turn: Turn
+) -> LearnerState:
+  """Takes the round trip and the tokens of an update that was merged."""
+  answer = state.answered(event.round)
+  if not (turn.rules.finds_pace and answer and event.counted_attempt):
+    return state
+  for item in answer.contributions:
+    state = state.change([item.fragment], merged_tokens=item.tokens)
+  if answer.attempts > 1:
+    return state  # Its commit was overdue.
+  took_ns = turn.now_ns - answer.sent_ns - event.waited_ns
+  return _add(state, "trip_ns", took_ns, turn)
+
+
+def note_download(
+  state: LearnerState, t: int, took_ns: int, turn: Turn
+) -> LearnerState:
+  """Takes the time of round t's download, which may have spanned versions."""
+  schedule = turn.rules.schedule
+  behind = t - state.fragments[schedule.fragments(t)[0]].anchor
+  versions = min(behind // schedule.interval, turn.rules.full_every)
+  return _add(state, "download_ns", took_ns // max(versions, 1), turn)
+
+
+def note_overwrite(
+  state: LearnerState, fragments: Iterable[int], kept_tokens: int, turn: Turn
+) -> LearnerState:
+  """Counts the tokens of fragments that are about to get a new version."""
+  if not turn.rules.finds_pace:
+    return state
+  memory = max(2 * len(state.fragments), _VERSIONS_LEAST)
+  merged, decided = state.recent_tokens
+  for p in fragments:
+    view = state.fragments[p]
+    tokens = view.tokens - kept_tokens
+    merged += PERMILLE * min(view.merged_tokens, tokens) - merged // memory
+    decided += PERMILLE * tokens - decided // memory
+  return replace(state, recent_tokens=(merged, decided))
+
+
+def compute_merged_permille(state: LearnerState) -> int | None:
+  """Returns the share of its recent work that was merged, if it is known."""
+  merged, decided = state.recent_tokens
+  return min(PERMILLE * merged // decided, PERMILLE) if decided else None
+
+
+def _add(
+  state: LearnerState, field: str, took_ns: int, turn: Turn
+) -> LearnerState:
+  if not turn.rules.finds_pace:
+    return state
+  # A slow learner's own step would let much of an outage through.
+  step_ns = state.fastest_ns or state.step_ns
+  usual_ns = getattr(state.timing, field)
+  value = average_wait(usual_ns, max(took_ns, 1), step_ns)
+  return replace(state, timing=replace(state.timing, **{field: value}))
