@@ -51,6 +51,7 @@ Point = tuple[tuple[str, str], ...]  # labels by axis
 _COLUMNS: dict[str, tuple[str, Callable[[float], str]]] = {
   "loss": ("loss", "{:.4f}".format),
   "merged": ("tokens merged", "{:.1%}".format),
+  "real_h": ("real H, if the network raised it", "{:.0f}".format),
   "participants": ("updates per round", "{:.2f}".format),
   "rounds": ("rounds", "{:.0f}".format),
   "rounds_per_step": ("rounds per step", "{:.2f}".format),

@@ -653,6 +653,7 @@ def _kept(workdir: pathlib.Path, run: Run) -> dict[str, Any]:
   steps = [learner["steps"] for learner in summary["learners"].values()]
   traffic = summary["bytes"] or {}
   links = _read(workdir / "links.json")  # of a run with limited links
+  is_throttled = summary.get("throttled_because")
   return {
     **head,
     "loss": summary["eval"]["loss"],  # held-out nats per byte at the end
@@ -668,6 +669,7 @@ def _kept(workdir: pathlib.Path, run: Run) -> dict[str, Any]:
     "goodput": summary["goodput"],
     "cpu_s": facts["cpu_s"],
     **facts.get("health", {}),
+    **({"real_h": summary["interval_steps"]} if is_throttled else {}),
     **{key: links[key] for key in ("copy_s", "rejoin_s") if key in links},
     **({"seconds": run.seconds} if run.seconds else {}),
     **chosen,

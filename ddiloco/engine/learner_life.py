@@ -289,6 +289,11 @@ class LearnerLife:
 
   # --- What others see of it ------------------------------------------------
 
+  @property
+  def advice(self) -> str:
+    """Why much of its work is not merged, as its newest heartbeat says."""
+    return self._member.unheard
+
   def _show_life(self) -> Job:
     place = self._place
     # The first beat says that the first step is done: programs are compiled.

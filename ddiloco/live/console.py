@@ -15,6 +15,7 @@ from ddiloco.live._health import problems
 from ddiloco.live._health.losses import LossTracker
 from ddiloco.live.children import Child
 from ddiloco.live.monitor import RUNNING, STARTING, View
+from ddiloco.protocol._interval import wording
 from ddiloco.protocol._steering import course
 from ddiloco.report._terminal import printable
 from ddiloco.report.formats import learner_count
@@ -23,6 +24,7 @@ _PLAIN_EVERY_S = 5.0
 _QUIET_S = 10.0  # without a commit before somebody is named
 _LONG_S = 60.0  # the same where nobody is missing: a step may take long
 _FULL_BYTES = 1 << 20  # with less space than this left, a disk counts as full
+_SHARES_MAX = 4  # that a line lists one by one
 _SHORT = {
   "excluded": "is excluded",
   "restarted": "restarts because of outliers",
@@ -113,15 +115,30 @@ class Progress:
     faulty = "".join(f"; learner {x.learner} {_shorten(x)}" for x in found)
     explained = {x.learner for x in found if x.kind != "checkpoint"}
     unheard = "".join(
-      f"; learner {i} is left out of most rounds: {member.unheard}"
+      f"; {wording.describe_waste(member)}"
       for i, member in sorted(view.members.items())
       if member.unheard and not member.left and i not in explained
     )
     return (
       f"round {view.round}{rounds}, {tokens:,}{share} tokens, "
-      f"{learner_count(counted)} merged{speed}{data}"
+      f"{learner_count(counted)} merged{self._describe_pace(view)}"
+      f"{speed}{data}"
       f"{self._missing(view)}{faulty}{unheard}"
     )
+
+  def _describe_pace(self, view: View) -> str:
+    """The merged share of each learner's work, and the real H, once known."""
+    members = [x for _, x in sorted(view.members.items()) if not x.left]
+    shares = [x for x in map(wording.read_share, members) if x is not None]
+    if view.commit is None or not shares:
+      return ""
+    listed = ", ".join(f"{share:.0%}" for share in shares)
+    if len(shares) > _SHARES_MAX:
+      listed = f"{min(shares):.0%} to {max(shares):.0%}"
+    pace = wording.describe_commit(
+      view.commit, self._config.sync.interval_steps
+    )
+    return f" ({listed} of the work), {pace}"
 
   def _missing(self, view: View) -> str:
     """Names who or what is missing when rounds stop closing."""
@@ -185,7 +202,8 @@ class Progress:
 
   def _table(self, view: View) -> Table:
     table = Table(title=Text(printable(self._headline(view))))
-    for column in ("", "state", "starts", "steps", "tokens", "restarts"):
+    columns = "", "state", "starts", "steps", "tokens", "merged", "restarts"
+    for column in columns:
       table.add_column(column, justify="left" if not column else "right")
     rows = [
       (child.name, _state(child), child.learner, child.restarts)
@@ -197,9 +215,10 @@ class Progress:
     excluded = problems.get_excluded(view.commit)
     for name, state, learner, restarts in rows:
       state = "excluded" if learner in excluded else state
-      numbers = ("", "", "")
+      numbers = ("", "", "", "")
       if member := view.members.get(learner):
         numbers = member.incarnation, f"{member.steps:,}", f"{member.tokens:,}"
+        numbers += (wording.describe_share(member),)
       cells = name, state, *numbers, restarts
       table.add_row(*(Text(printable(str(cell))) for cell in cells))
     return table

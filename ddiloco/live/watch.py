@@ -16,6 +16,7 @@ from ddiloco.protocol import keys
 from ddiloco.protocol._health.findings import NORM_UNIT
 from ddiloco.protocol._health.losses import is_known
 from ddiloco.protocol._health.scales import LOSS_UNIT
+from ddiloco.protocol._interval import pace, wording
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Conduct, Lease, Member
 from ddiloco.protocol.rules import rules_without_run
@@ -156,9 +157,7 @@ class Watch:
       return Learner(member, state)
     if member.vitals and member.vitals.stall:
       return Learner(member, "stalled")
-    trouble = member.unheard and (
-      f"learner {member.learner} is left out of most rounds: {member.unheard}"
-    )
+    trouble = member.unheard and wording.describe_waste(member)
     speed = self._monitor.view.speed(member.learner)
     return Learner(member, RUNNING, trouble, speed)
 
@@ -183,7 +182,9 @@ class Watch:
       if state == "silent":
         found.append(Problem("silent", trouble, member.learner))
       elif trouble and member.learner not in explained:
-        found.append(Problem("left_out", trouble, member.learner))
+        # While most of its work is merged, this is a warning and no alarm.
+        is_mild = 0.5 <= (wording.read_share(member) or 0) < wording.LOW_SHARE
+        found.append(Problem("left_out", trouble, member.learner, not is_mild))
     found += problems.find_in_heartbeats(active)
     if any(problem.kind == "syncer_stuck" for problem in told) or not idle:
       found += told
@@ -220,9 +221,13 @@ class Watch:
     commit = self._monitor.view.commit
     stop = course.steered(self.config, commit).stop
     speed = self._monitor.view.speed_of_all()
+    first = self.config.sync.interval_steps
+    interval = wording.compute_interval(
+      pace.read_commit(commit), commit.round, commit.step_ns, first
+    )
     parts, left_s = [], []
     for name, done, end, rate in (
-      ("rounds", commit.round, stop.rounds, speed.steps),  # one a step
+      ("rounds", commit.round, stop.rounds, speed.steps * first / interval),
       ("tokens", commit.tokens, stop.tokens, speed.tokens),
     ):
       parts.append(f"{count(done)}{f' of {count(end)}' if end else ''} {name}")
@@ -231,6 +236,7 @@ class Watch:
     parts.append(f"{learner_count(len(commit.counted))} in the last merge")
     if self.over:
       return f"finished: {', '.join(parts)}"
+    parts.append(wording.describe_commit(commit, first))
     parts.append(self._describe_age(leases))
     if speed.tokens:
       parts.append(str(speed))
@@ -252,7 +258,7 @@ def _config_of(exchange: SealedExchange, epoch: int) -> Config | None:
 
 
 def _table(learners: list[Learner], judged: dict[int, Conduct]) -> list[str]:
-  head = ("learner", "state", "starts", "steps", "steps/s")
+  head = ("learner", "state", "starts", "steps", "steps/s", "merged")
   head += ("loss", "norm", "refused", "checkpoint", "host")
   rows = []
   for member, state, _, speed in learners:
@@ -260,8 +266,9 @@ def _table(learners: list[Learner], judged: dict[int, Conduct]) -> list[str]:
     life, steps = member.incarnation, f"{member.steps:,}"
     updates = _describe_updates(judged.get(member.learner))
     rest = *updates, _describe_checkpoint(member), member.host
-    rows.append((member.learner, state, life, steps, rate, *rest))
-  return columns(head, rows, words=(1, 9))
+    share = wording.describe_share(member)
+    rows.append((member.learner, state, life, steps, rate, share, *rest))
+  return columns(head, rows, words=(1, 10))
 
 
 def _describe_updates(conduct: Conduct | None) -> tuple[str, str, str]:

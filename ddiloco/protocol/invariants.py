@@ -4,6 +4,8 @@ Programmer errors, not operating errors: a violation stops the actor with the
 transition that broke it.
 """
 
+import itertools
+import operator
 from typing import Any
 
 from ddiloco.protocol import learner_types, syncer_types
@@ -144,9 +146,11 @@ def check_syncer(
   if promise:
     raise broken(promise)
   if after.learners is not before.learners:
-    newest = {view.learner: view.incarnation for view in after.learners}
-    for view in before.learners:
-      if newest.get(view.learner, 0) < view.incarnation:
+    padded = itertools.chain(after.learners, itertools.repeat(None))
+    changed = map(operator.is_not, before.learners, padded)
+    for view in itertools.compress(before.learners, changed):
+      newest = after.learner_view(view.learner)
+      if newest is None or newest.incarnation < view.incarnation:
         raise broken(f"learner {view.learner}'s start number must not decrease")
 
 

@@ -6,13 +6,13 @@ An answer passes the checks of its header here, and those of its size in
 """
 
 import enum
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import AnswerHeader, FragmentState
 from ddiloco.protocol.rules import PERMILLE, Rules
-from ddiloco.protocol.syncer_types import RoundView, SyncerState
+from ddiloco.protocol.syncer_types import LearnerView, RoundView, SyncerState
 from ddiloco.protocol.wire import Frozen
 from ddiloco.types import Anchor, Refusal
 
@@ -168,8 +168,7 @@ def decide(
     return verdict
   if verdict.why in (Why.AFTER_EARLIER_ROUND, Why.QUORUM_MISSING):
     return verdict
-  answered = {x.id.learner for x in view.answers if x.checked_ns or x.scales}
-  if rules.everybody and not answered.issuperset(state.live(now_ns, rules)):
+  if rules.everybody and any(_find_missing(state, view, now_ns, rules)):
     return Verdict(False, Why.SOMEBODY_MISSING)
   reply = state.reply
   close = reply is not None and reply.round == view.round and reply.close
@@ -187,26 +186,18 @@ def decide_built_in(
   """Whether the built-in rule closes an open round now, and why."""
   if not _in_turn(state, view.round, rules):
     return Verdict(False, Why.AFTER_EARLIER_ROUND)
-  answered = {answer.id.learner for answer in view.answers if answer.checked_ns}
-  if len(answered) < rules.quorum_min:
+  if not view.has_valid(rules.quorum_min):
     return Verdict(False, Why.QUORUM_MISSING)
   at_ns = due_ns(state, view, now_ns, rules)
   if now_ns < at_ns:
     return Verdict(False, Why.PACED, at_ns)
   closing = course.is_closing(state.course.closing, view.round)
-  # A learner whose update is held as an outlier has nothing better to send.
-  answered = {
-    x.id.learner
-    for x in view.answers
-    # What was sent before the end of training will be replaced.
-    if (x.checked_ns or x.scales) and (x.final or not closing)
-  }
-  if answered.issuperset(state.live(now_ns, rules)):
+  if not any(_find_missing(state, view, now_ns, rules)):
     return Verdict(True, Why.EVERYBODY_ANSWERED)
   if rules.everybody:
     return Verdict(False, Why.SOMEBODY_MISSING)
   if closing:
-    end_ns = _closing_end_ns(state, view, answered, now_ns, rules)
+    end_ns = _closing_end_ns(state, view, now_ns, rules)
     if now_ns < end_ns:
       return Verdict(False, Why.SOMEBODY_MISSING, end_ns)
     return Verdict(True, Why.GRACE_OVER)
@@ -218,12 +209,25 @@ def decide_built_in(
   return Verdict(True, Why.GRACE_OVER)
 
 
+def _find_missing(
+  state: SyncerState, view: RoundView, now_ns: int, rules: Rules
+) -> Iterator[LearnerView]:
+  """Yields the live learners whose updates a round lacks."""
+  closing = course.is_closing(state.course.closing, view.round)
+  # Updates are read in the order of the IDs, so this finds the first one soon.
+  for learner in reversed(state.learners):
+    # A learner whose update is held as an outlier has nothing better to send.
+    has_answered = any(
+      # What was sent before the end of training will be replaced.
+      (x.checked_ns or x.scales) and (x.final or not closing)
+      for x in view.list_answers(learner.learner)
+    )
+    if not has_answered and state.is_live(learner, now_ns, rules):
+      yield learner
+
+
 def _closing_end_ns(
-  state: SyncerState,
-  view: RoundView,
-  answered: set[int],
-  now_ns: int,
-  rules: Rules,
+  state: SyncerState, view: RoundView, now_ns: int, rules: Rules
 ) -> int:
   """Until when a closing round waits for the learners that it lacks.
 
@@ -233,8 +237,8 @@ def _closing_end_ns(
   """
   absent = [
     learner
-    for learner in state.live_views(now_ns, rules)
-    if learner.learner not in answered and learner.learner not in state.missed
+    for learner in _find_missing(state, view, now_ns, rules)
+    if learner.learner not in state.missed
   ]
   if not absent:
     return 0

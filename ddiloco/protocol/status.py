@@ -2,6 +2,7 @@
 
 from ddiloco.protocol._close_rule import asking
 from ddiloco.protocol._health import admission
+from ddiloco.protocol._interval import throttle, timing, wording
 from ddiloco.protocol.learner_types import LearnerState
 from ddiloco.protocol.quorum import Why, decide
 from ddiloco.protocol.rules import PERMILLE, Rules
@@ -11,6 +12,7 @@ from ddiloco.types import MILLISECOND_NS, SECOND_NS
 
 _PERSISTS_STEPS = 96  # global steps for which a learner is left out, at least
 _STALL_STEPS = 10  # a step that takes as long as so many has stalled
+_NOTABLE_PART = 8  # A cause is named if it costs an eighth of the work.
 
 
 def enough(state: SyncerState, now_ns: int, rules: Rules) -> bool:
@@ -87,38 +89,57 @@ def waiting_for(
 
 
 def unheard(state: LearnerState, rules: Rules) -> str:
-  """Why rounds leave a learner out more often than not, and what helps."""
-  if state.heard_permille >= PERMILLE // 2:
+  """Why much of a learner's work is not merged, and what helps."""
+  merged = timing.compute_merged_permille(state)
+  is_low = merged is not None and merged < wording.LOW_SHARE * PERMILLE
+  if state.heard_permille >= PERMILLE // 2 and not is_low:
     return ""
-  interval, pace_ns = state.get_interval(rules), state.fastest_ns
-  step = _milliseconds(state.step_ns)
+  schedule, step = rules.schedule, _milliseconds(state.step_ns)
+  pace_ns = state.pace.scale(state.seen, state.fastest_ns)
+  interval_ns = schedule.interval * pace_ns
   if state.diverged:
     return "its parameters are not finite; it will restart from a commit"
-  if state.step_ns >= interval * pace_ns:
+  is_slower = 2 * state.step_ns > 3 * state.fastest_ns
+  if is_slower and _NOTABLE_PART * state.step_ns > interval_ns:
     return (
-      f"too slow: a step takes {step}, in which every fragment is overwritten. "
-      "Give it a smaller batch, or use a larger sync.interval_steps"
+      f"too slow: a step takes {step}, and every fragment is overwritten "
+      f"within {_milliseconds(interval_ns)}. Give it a smaller batch, or use a "
+      "larger sync.interval_steps"
     )
-  if state.at_once == 1 and state.write_ns > state.step_ns:
+  round_ns = interval_ns // min(schedule.num_fragments, schedule.interval)
+  if state.at_once == 1 and state.write_ns > round_ns:
     return (
       f"slow uplink: an update takes {_milliseconds(state.write_ns)}, a step "
-      f"{step}. Use a smaller codec.up or a larger sync.interval_steps"
+      f"{step}. Use a smaller codec.up or a faster link"
     )
-  if state.fetch_ns > interval * pace_ns // 2:
-    return (
-      f"slow reads: a fragment takes {_milliseconds(state.fetch_ns)}, a step "
-      f"{step}. Use a smaller codec.down or a larger sync.interval_steps"
-    )
-  if state.trip_ns > interval * pace_ns // 2:
+  trip_ns = state.timing.trip_ns or state.trip_ns
+  sync_ns = trip_ns + state.fetch_ns
+  # The rounds slow down for a link, but only so far for that of a minority.
+  if (
+    _NOTABLE_PART * sync_ns > throttle.count_allowed_tenths(schedule) * pace_ns
+  ):
+    if 2 * state.fetch_ns > trip_ns:
+      return (
+        f"slow reads: a fragment takes {_milliseconds(state.fetch_ns)}, a step "
+        f"{step}. Use a smaller codec.down or a faster link"
+      )
     return (
       "high latency: the round trip from an update to its commit takes "
-      f"{_milliseconds(state.trip_ns)}, a step {step}. Use a larger "
-      "sync.interval_steps"
+      f"{_milliseconds(trip_ns)}, a step {step}. Use a store that is nearer "
+      "to it, or a larger sync.interval_steps"
     )
-  return (
-    "rounds close before its updates arrive. Resume with a higher "
-    "sync.quorum_min, or use a larger sync.overlap_steps in a new run"
-  )
+  if _NOTABLE_PART * (PERMILLE - state.heard_permille) > PERMILLE:
+    return (
+      "rounds close before its updates arrive. Resume with a higher "
+      "sync.quorum_min"
+    )
+  if merged and _NOTABLE_PART * (state.step_ns + sync_ns) > interval_ns:
+    lost = 1 + sync_ns / max(state.step_ns, 1)
+    return (
+      f"short interval: each commit overwrites about {lost:.1f} steps. Use a "
+      "larger sync.interval_steps"
+    )
+  return ""  # The guard reports refused updates.
 
 
 class _Advice:

@@ -228,10 +228,9 @@ def _saw_answer(
     exempt=bool(header.exempt),
   )
   turn.out.append(Check(key))
-  return state.change_round(
-    view.round,
-    answers=(*view.answers, answer),
-    tried=(*view.tried, key)[-_ATTEMPTS_MAX:],
+  own = (*view.list_answers(key.learner), answer)
+  return state.with_answers(view, key.learner, own).change_round(
+    view.round, tried=(*view.tried, key)[-_ATTEMPTS_MAX:]
   )
 
 
@@ -263,18 +262,19 @@ def _checked(
     norms, due = dict(enumerate(state.norms)), rules.schedule.fragments(t)
     reason = quorum.judge(due, event.norms, norms, rules)
     state = replace(state, norms=tuple(norms.values()))
-  answers = [a for a in view.answers if a.id != key]
+  own = view.list_answers(key.learner)
+  answers = [a for a in own if a.id != key]
   if reason is not None:
     turn.out.append(Drop(key))
-    state = state.change_round(t, answers=tuple(answers))
+    state = state.with_answers(view, key.learner, answers)
     return _refuse(state, key, reason, rules)
-  answer = next(a for a in view.answers if a.id == key)
+  answer = next(a for a in own if a.id == key)
   if rules.judges_by_peers:
     sizes = answer.contributions, event.norms, event.peaks, answer.training
     loss = max(scales.to_integer(answer.training.loss, scales.LOSS_UNIT), 0)
     answer = replace(answer, scales=scales.measure(*sizes), loss=loss)
   for other in tuple(answers):
-    if other.id.learner == key.learner and (other.checked_ns or other.scales):
+    if other.checked_ns or other.scales:
       # The newest attempt of the highest incarnation stands for its learner.
       answers.remove(other)
       loser, answer = sorted((other, answer), key=_id)
@@ -288,7 +288,7 @@ def _checked(
   if answer.checked_ns or _guard(rules).is_usual(answer, state.health, rules):
     answer = replace(answer, checked_ns=max(turn.now_ns, 1))
   answers.append(answer)
-  state = state.change_round(t, answers=tuple(sorted(answers, key=_id)))
+  state = state.with_answers(view, key.learner, answers)
   return _reach_quorum(state, t, turn)
 
 
@@ -299,10 +299,12 @@ def _guard(rules: Rules) -> types.ModuleType:
 
 def _review(state: SyncerState, turn: Turn) -> SyncerState:
   """Judges the updates that are held: a peer may have answered, or gone."""
-  guard = _guard(turn.rules)
+  rules = turn.rules
   for view in state.rounds:
+    if rules.limits_updates and view.has_valid(rules.quorum_min):
+      continue  # They are judged when the round closes.
     if not view.closed_ns and admission.list_held(view):
-      state = guard.review(state, view.round, turn.now_ns, turn.rules)
+      state = _guard(rules).review(state, view.round, turn.now_ns, rules)
       state = _reach_quorum(state, view.round, turn, is_typical=False)
   return state
 
@@ -321,6 +323,8 @@ def _reach_quorum(
   view, now_ns, rules = state.round_view(t), turn.now_ns, turn.rules
   if view.quorum_ns:
     return state  # reached before
+  if view.first_ns and not view.has_valid(rules.quorum_min):
+    return state
   valid = [answer for answer in view.answers if answer.checked_ns]
   if not valid:
     return state

@@ -5,11 +5,14 @@ that no float decides control flow.
 """
 
 import bisect
+import itertools
 import operator
+from collections.abc import Iterable
 from typing import Any
 
 from msgspec.structs import replace
 
+from ddiloco.protocol import _sorted
 from ddiloco.protocol._interval.pace import STEADY, Pace
 from ddiloco.protocol._verdict import Verdict
 from ddiloco.protocol.keys import AnswerId
@@ -88,8 +91,20 @@ class RoundView(Frozen):
   rule_state: str = ""  # of a user's rule, when the round closed
   held_ns: int = 0  # since when its held updates have waited for others
 
+  def list_answers(self, learner: int) -> tuple[Answer, ...]:
+    """Returns one learner's attempts."""
+    return _sorted.find(self.answers, learner, _sender)
+
+  def has_valid(self, count: int) -> bool:
+    """Whether so many learners have valid updates."""
+    valid = filter(_checked_ns, self.answers)
+    return len(list(itertools.islice(valid, count))) == count
+
 
 _round, _learner = operator.attrgetter("round"), operator.attrgetter("learner")
+_speed = operator.attrgetter("step_ns", "learner")
+_id, _sender = operator.attrgetter("id"), operator.attrgetter("id.learner")
+_checked_ns = operator.attrgetter("checked_ns")
 
 
 class Requested(Frozen):
@@ -154,19 +169,22 @@ class SyncerState(Frozen):
   pace: Pace = STEADY  # as the newest commit has announced it
   throttle: Throttle | None = None  # of the newest commit, or the one underway
   least_grace_ns: int = 0  # 0 unless a synchronization takes over tau steps
+  # `learners`, and the same from the fastest on, so that no event scans them.
+  speed_index: tuple[tuple[LearnerView, ...], tuple[LearnerView, ...]] = (), ()
 
   def live_views(self, now_ns: int, rules: Rules) -> list[LearnerView]:
     """The learners whose objects changed within `dead_after`.
 
     Nobody waits for an excluded learner, so it does not count as live.
     """
-    since_ns = now_ns - rules.dead_after_ns
-    excluded = [x.learner for x in self.health.learners if x.excluded]
-    return [
-      v
-      for v in self.learners
-      if not v.left and v.changed_ns > since_ns and v.learner not in excluded
-    ]
+    return [v for v in self.learners if self.is_live(v, now_ns, rules)]
+
+  def is_live(self, view: LearnerView, now_ns: int, rules: Rules) -> bool:
+    """Whether a learner is among `live_views`."""
+    if view.left or view.changed_ns <= now_ns - rules.dead_after_ns:
+      return False
+    records = _sorted.find(self.health.learners, view.learner, _learner)
+    return not (records and records[0].excluded)
 
   def live(self, now_ns: int, rules: Rules) -> tuple[int, ...]:
     """The live learners by their numbers."""
@@ -174,8 +192,16 @@ class SyncerState(Frozen):
 
   def step_ns(self, now_ns: int, rules: Rules) -> int:
     """xi_step: the fastest live learner's step time; 0 if unknown."""
-    known = [v.step_ns for v in self.live_views(now_ns, rules) if v.step_ns]
-    return min(known) if known else 0
+    for view in self._sort_by_speed():
+      if view.step_ns and self.is_live(view, now_ns, rules):
+        return view.step_ns
+    return 0
+
+  def _sort_by_speed(self) -> tuple[LearnerView, ...]:
+    learners, by_speed = self.speed_index
+    if learners is self.learners:
+      return by_speed
+    return tuple(sorted(self.learners, key=_speed))
 
   def pace_ns(self, now_ns: int, rules: Rules) -> int:
     """The time of a global step: xi_step, unless H is changed or throttled."""
@@ -190,10 +216,8 @@ class SyncerState(Frozen):
 
   def learner_view(self, learner: int) -> LearnerView | None:
     """A learner, if it was ever heard of."""
-    for view in self.learners:
-      if view.learner == learner:
-        return view
-    return None
+    found = _sorted.find(self.learners, learner, _learner)
+    return found[0] if found else None
 
   def change_round(self, t: int, **changes: Any) -> "SyncerState":
     """The state with one round changed, or begun."""
@@ -204,11 +228,22 @@ class SyncerState(Frozen):
     rounds[i] = replace(rounds[i], **changes)
     return replace(self, rounds=tuple(rounds))
 
+  def with_answers(
+    self, view: RoundView, learner: int, answers: Iterable[Answer]
+  ) -> "SyncerState":
+    """The state with one learner's attempts at a round replaced."""
+    own = tuple(sorted(answers, key=_id))
+    answers = _sorted.put(view.answers, learner, _sender, own)
+    return self.change_round(view.round, answers=answers)
+
   def with_learner(self, view: LearnerView) -> "SyncerState":
     """The state with one learner's view replaced, or added."""
-    learners = [x for x in self.learners if x.learner != view.learner]
-    bisect.insort(learners, view, key=_learner)
-    return replace(self, learners=tuple(learners))
+    by_speed = self._sort_by_speed()
+    if old := self.learner_view(view.learner):
+      by_speed = _sorted.put(by_speed, _speed(old), _speed, ())
+    by_speed = _sorted.put(by_speed, _speed(view), _speed, (view,))
+    learners = _sorted.put(self.learners, view.learner, _learner, (view,))
+    return replace(self, learners=learners, speed_index=(learners, by_speed))
 
   def heard(
     self, learner: int, incarnation: int, now_ns: int, **changes: Any

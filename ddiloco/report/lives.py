@@ -13,6 +13,7 @@ from ddiloco import config as config_lib
 from ddiloco.protocol import learner_types as lt
 from ddiloco.protocol import ledger, tape
 from ddiloco.protocol import syncer_types as sy
+from ddiloco.protocol._interval import wording
 from ddiloco.protocol._tapes import episodes, step_time
 from ddiloco.protocol._tapes.figures import Collector, RoundFigures
 from ddiloco.protocol._tapes.totals import HUGE_LOSS, Totals
@@ -97,6 +98,8 @@ class LearnerLife(Life):
     self.sent_bytes: collections.Counter[int] = collections.Counter()
     self.fetched_bytes: collections.Counter[int] = collections.Counter()
     self.counted: dict[int, int] = {}  # attempt, by round whose commit was seen
+    # How many commits were throttled, by the cause in words.
+    self.throttles: collections.Counter[str] = collections.Counter()
     self.busy_ns = 0  # that its steps would take at its chips' peak speed
     self._least_ns = reader.header.least_sample_ns
     self._steps = bytearray()  # rows of `_STEP`
@@ -140,6 +143,8 @@ class LearnerLife(Life):
         self.sent_bytes[entry.round] += entry.bytes
       case lt.CommitSeen():
         self.counted[entry.round] = entry.counted_attempt
+        if throttle := entry.bearing and entry.bearing.pace.throttle:
+          self.throttles[wording.describe_cause(throttle)] += 1
       case lt.Fetched():
         self.fetched_bytes[entry.round] += entry.bytes
       case lt.Step():

@@ -8,7 +8,7 @@ from typing import Any
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.ledger import Account
 from ddiloco.protocol.schedule import make_schedule
-from ddiloco.report import _status
+from ddiloco.report import _interval, _status
 from ddiloco.report._terminal import printable
 from ddiloco.report.accounting import Accounting, Death
 from ddiloco.report.formats import (
@@ -42,6 +42,7 @@ def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
     source = f"round {origin.round:,} of run {origin.run_id[:8]}"
     yield f"It continues from the snapshot of {source}."
   yield from course.sentences(run.course.changes)
+  yield from _interval.describe(run)
   if run.reason and run.status is not Status.COMPLETED and not endless:
     yield f"Reason: {run.reason.splitlines()[0].rstrip('.')}."
   if not run.first.genesis.has_arrays:
@@ -245,6 +246,7 @@ def facts(summary: dict[str, Any]) -> list[tuple[str, str, str]]:
     (percent(summary["goodput"]), "goodput: time in steps", badput),
     (percent(summary["uptime"]), "uptime: time with any learner in a step", ""),
     (f"{participants:.2f}", "learners merged per round", ""),
+    (_number(summary.get("interval_steps")), "steps between merges (H)", ""),
     (duration(summary["wall_s"] * SECOND_NS), "wall-clock time", ""),
     (str(restarts), "learner restarts", ""),
     (blocked, "median sync overhead per step, slowest learner", ""),
@@ -267,13 +269,16 @@ _LEARNER = {  # column: key of a learner's summary
 
 def learners(summary: dict[str, Any]) -> list[tuple[str, ...]]:
   """A table of the learners: the column names, then a row for each."""
-  rows = [("", *_LEARNER, "updates not merged")]
+  rows = [("", "work merged", *_LEARNER, "updates not merged")]
+  accounts = _covered(summary)["ledger"]["learners"]
   for learner, facts in _covered(summary)["learners"].items():
     numbers = (_number(facts[key]) for key in _LEARNER.values())
     rejected = ", ".join(
       f"{_cause_name(cause)} {n:,}" for cause, n in facts["rejected"].items()
     )
-    rows.append((f"learner {learner}", *numbers, rejected or "none"))
+    merged, processed = (accounts[learner][x] for x in ("merged", "processed"))
+    share = percent(merged / processed if processed else None)
+    rows.append((f"learner {learner}", share, *numbers, rejected or "none"))
   return rows
 
 

@@ -14,9 +14,11 @@ import numpy as np
 
 from ddiloco.config import OWN_LOOP
 from ddiloco.protocol import ledger
-from ddiloco.report import page, story, timeline
+from ddiloco.protocol._interval import wording
+from ddiloco.report import _interval, page, story, timeline
 from ddiloco.report._health import problems
 from ddiloco.report._reading import bounds
+from ddiloco.report._reading.genesis import get_first_round
 from ddiloco.report._windows import long_runs
 from ddiloco.report._windows import scope as scope_lib
 from ddiloco.report.accounting import Accounting
@@ -28,11 +30,12 @@ from ddiloco.types import MILLISECOND_NS, SECOND_NS, Status
 text = story.screen  # of a summary, for a terminal
 REPORT = "report.html"
 _TRACE_BYTES_MAX = 20_000_000  # beyond, it is compressed
+_SETTLING_INTERVALS = 4
 _CAUSES = {  # where a learner has not said more itself
-  ledger.LATE: "most of its updates arrived late. Raise sync.quorum_min",
-  ledger.UNANSWERED: "most rounds closed before it sent an update. Raise "
-  "sync.interval_steps or sync.quorum_min",
-  ledger.OVERWRITTEN: "most of its steps fell between an update and its "
+  ledger.LATE: "many of its updates arrived late. Raise sync.quorum_min",
+  ledger.UNANSWERED: "many rounds closed before it sent an update, as when "
+  "it pauses or catches up",
+  ledger.OVERWRITTEN: "many of its steps fell between an update and its "
   "commit. Raise sync.interval_steps",
 }
 
@@ -127,6 +130,8 @@ def summarise(
     "wall_s": round(accounting.wall_ns / SECOND_NS, 3),
     "rounds": run.verdicts.committed,
     "participants_mean": mean,
+    "interval_steps": _interval.measure(run),
+    "throttled_because": _interval.find_cause(run),
     "tokens": run.tokens,
     "tokens_processed": head.processed,
     "tokens_merged": head.merged,
@@ -233,16 +238,20 @@ def _percentile_ms(parts: list[np.ndarray], q: int) -> float | None:
 
 
 def _unheard(run: Run, accounts: dict[int, ledger.Account]) -> Iterator[str]:
-  """Warnings about learners whose work was mostly lost while they lived."""
+  """Warnings about learners that lost much of their work while they lived."""
+  # The first updates are short, and are sent before the pace is known.
+  rounds = run.verdicts.committed - get_first_round(run.first)
+  is_short = rounds < _SETTLING_INTERVALS * run.config.sync.interval_steps
+  least = 0.5 if is_short else wording.LOW_SHARE
   for learner, account in accounts.items():
     lost = {c: n for c, n in account.lost.items() if c != ledger.DIED}
     decided = account.merged + sum(lost.values())
     if not (account.processed and run.verdicts.committed):
       continue  # there was nothing to merge, or nobody merged
-    if account.merged and 2 * account.merged >= decided:
+    if account.merged and account.merged >= least * decided:
       continue
     cause = max(sorted(lost), key=lost.__getitem__, default="not sent yet")
-    other = f"most was {_cause_name(cause)}"
+    other = f"most of the rest was {_cause_name(cause)}"
     why = run.unheard.get(learner) or _CAUSES.get(cause, other)
     why = problems.explain_refusals(run, learner) or why
     share = percent(account.merged / (decided or 1))

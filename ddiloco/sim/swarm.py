@@ -4,8 +4,8 @@ Every seed draws which kinds of trouble exist at all, then how often each
 happens. A run has two phases: in the first anything may happen and nothing
 may break (safety); then the troubles end, and with at least K learners the
 run must go on within a bounded number of events (liveness): every learner
-catches up, and is merged again if it is fast enough. At the end the tapes are
-read, every decision is made again and the ledger is balanced.
+catches up, and keeps a least share of its work if it is fast enough. At the end
+the tapes are read, every decision is made again and the ledger is balanced.
 """
 
 import collections
@@ -201,10 +201,13 @@ class _Run:
     """Requires commits, and that every learner steps and is merged again."""
     world = self.world
     merges = goals.make_merge_goals(world, self._present)
+    shares = goals.make_share_goals(world, self._present)
     self._expect_commit(world.committed + _LIVENESS_ROUNDS)
     self._expect(goals.make_step_goals(world, self._present))
     obeyed = {"the steering requests": self.operator.is_obeyed}
     self._expect(obeyed | merges, _MERGE_EVENTS)
+    self._expect(shares, _MERGE_EVENTS)
+    self._effects["least_share"] += bool(shares) and not world.ended
     if self.plan.features.full_link and not world.ended:
       self._effects["full_link"] += f"a merge of {world.learners[-1]}" in merges
 

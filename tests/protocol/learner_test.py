@@ -245,8 +245,8 @@ def test_the_gaps_between_attempts_stop_growing():
   assert gaps[:6] == [2, 4, 8, 16, 32, 32] and max(gaps) == 32
 
 
-def test_a_later_attempt_carries_the_steps_since():
-  learner = Learner(make_rules(1, 1, 1))
+def test_a_later_attempt_of_format_11_carries_the_steps_since():
+  learner = Learner(make_rules(1, 1, 1, finds_pace=False))
   learner.step()
   learner.written(1)
   learner.step()

@@ -41,6 +41,8 @@ def values(hint: Any) -> st.SearchStrategy:
   if hasattr(hint, "__struct_fields__"):
     fields = typing.get_type_hints(hint, include_extras=True)
     return st.builds(hint, **{name: values(x) for name, x in fields.items()})
+  if origin is typing.Annotated and args[0] is int:
+    return st.integers(args[1].ge, args[1].le)
   if origin is typing.Annotated:
     return st.floats(args[1].gt, args[1].le, exclude_min=True)
   if origin is tuple and args[-1] is Ellipsis:

@@ -232,7 +232,7 @@ def test_what_somebody_should_look_at(tmp_path):
     "learner 3 failed repeatedly",
     "had no effect: {'what': 'kill'} (too late)",
     "resumed with faults = 'at 5s stop learner 1', was ''",
-    "learner 2: 0.0% of its work was merged; most was not sent yet",
+    "learner 2: 0.0% of its work was merged; most of the rest was not sent yet",
     "no evaluation ran",
   ):
     assert any(part in warning for warning in warnings), part

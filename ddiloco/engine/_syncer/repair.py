@@ -23,6 +23,7 @@ from ddiloco.engine._objects import commit_copies
 from ddiloco.engine.ports import ExchangeError, Pause
 from ddiloco.protocol import keys, retention
 from ddiloco.protocol._data_order.claims import DataOrder
+from ddiloco.protocol._interval import pace
 from ddiloco.protocol.messages import Commit, FragmentState
 from ddiloco.protocol.rules import Rules
 from ddiloco.types import SECOND_NS
@@ -140,8 +141,9 @@ class Repairer:
 
   def _stalled_after_ns(self) -> int:
     commit = self._syncer.newest
-    steps = self._rules.schedule.next_round(commit.round) - commit.round
-    return max(_ROUNDS_MISSED * steps * commit.step_ns, _LOOK_EVERY_NS)
+    span = commit.round, self._rules.schedule.next_round(commit.round)
+    round_ns = pace.read_commit(commit).measure(*span, commit.step_ns)
+    return max(_ROUNDS_MISSED * round_ns, _LOOK_EVERY_NS)
 
   def _check_stall(self, stalled_ns: int) -> Job[None]:
     """Reads one round's fragments; a longer stall gets fewer reads."""

@@ -59,6 +59,7 @@ class PointWriter:
     self._syncer, self._schedule, self._ages = syncer, schedule, ages
     self._first_round, self._log = first_round, log
     self._points: dict[int, int] | None = None  # training times, by round
+    self._last_look: dict[int, int] = {}  # likewise; empty before the first
 
   def keep_points(self) -> Job[None]:
     """Takes a point whenever one is due, for as long as the life lasts."""
@@ -82,9 +83,7 @@ class PointWriter:
     if self._points is None:
       self._points = yield from store.aside(_read_points())
     commit = self._syncer.newest
-    now_ns = ages_lib.compute_trained_ns(
-      self._points, self._first_round, commit
-    )
+    now_ns = self._advance_clock(self._points, commit)
     if not ages_lib.is_due(self._points, now_ns, self._ages):
       return
     # A syncer that keeps dying must not fill the exchange with unfinished ones.
@@ -102,6 +101,18 @@ class PointWriter:
       now_ns / SECOND_NS / 3600,
       ", ".join(map(str, self._points)),
     )
+
+  def _advance_clock(self, points: Mapping[int, int], commit: Commit) -> int:
+    """Returns the training time, which is summed up from look to look.
+
+    A momentary pace must not age the points, or they would be deleted early.
+    """
+    known = self._last_look or points
+    now_ns = ages_lib.compute_trained_ns(known, self._first_round, commit)
+    if not self._last_look:  # The life before took a point in every period.
+      now_ns = min(now_ns, max(points.values(), default=0) + self._ages[0])
+    self._last_look = {commit.round: now_ns}
+    return now_ns
 
   def _write(self, commit: Commit, trained_ns: int) -> Job[None]:
     prefix, stored = keys.restore_point(commit.round), {}

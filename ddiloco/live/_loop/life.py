@@ -19,6 +19,7 @@ from ddiloco.engine.telemetry import LearnerTelemetry
 from ddiloco.live import free_number
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._loop.place import WRITING
+from ddiloco.live._loop.share_log import ShareLog
 from ddiloco.live.children import OwnSyncer
 from ddiloco.live.driver import Driver
 from ddiloco.live.log import logger
@@ -87,6 +88,7 @@ class LoopLife:
     self._telemetry: LearnerTelemetry | None = None
     self._turns: queue.SimpleQueue[Work | _Outcome] = queue.SimpleQueue()
     self._step: Work | None = None  # tells the machine of the loop's step
+    self._share_log = ShareLog()
     self.over = ""
 
   # --- Entering -------------------------------------------------------------
@@ -149,6 +151,8 @@ class LoopLife:
     self._check_all()
     self._driver.run_here(self._step)
     self._await_turn()
+    actor = self._life.actor
+    self._share_log.update(actor.state, actor.rules, self._life.advice)
 
   def _await_turn(self) -> None:
     while True:

@@ -31,13 +31,11 @@ def review(
 ) -> SyncerState:
   """Lets the held updates of round t count, once nobody else is awaited.
 
-  This needs no timer, because heartbeats and repeated updates are events.
+  The round must lack its quorum. This needs no timer, because heartbeats and
+  repeated updates are events.
   """
   view = state.round_view(t)
   assert view is not None
-  held = list_held(view)
-  if sum(x.checked_ns > 0 for x in view.answers) >= rules.quorum_min:
-    return state
   answered, awaited = _list_voters(state, view, now_ns, rules)
   if awaited and len(answered) <= len(awaited):
     since_ns = max(
@@ -47,7 +45,7 @@ def review(
     if now_ns - since_ns < _PATIENCE * unit_ns:
       return state.change_round(t, held_ns=view.held_ns or now_ns)
     state = replace(state, absent=tuple(sorted({*state.absent, *awaited})))
-  answers = [_admit(x, now_ns) if x in held else x for x in view.answers]
+  answers = [_admit(x, now_ns) if x.scales else x for x in view.answers]
   return state.change_round(t, answers=tuple(answers))
 
 
@@ -64,7 +62,8 @@ def separate_outliers(
   harmful = [x for x in judged if x.verdict.harmful]
   harmful.sort(key=lambda x: -x.excess_permille)
   outliers = harmful[: len(judged) - rules.quorum_min]
-  merged = [_admit(x, now_ns) for x in judged if x not in outliers]
+  left_out = {x.id for x in outliers}
+  merged = [_admit(x, now_ns) for x in judged if x.id not in left_out]
   return state.change_round(
     t,
     answers=tuple(merged),
@@ -97,8 +96,7 @@ def _list_voters(
   distrusted = {
     x.learner
     for x in state.health.learners
-    if x.excluded
-    or limits.is_doubted(x.learner, view.round, state.health, rules)
+    if x.excluded or limits.is_doubted(x, view.round, rules)
   }
   trusted = [x for x in state.learners if x.learner not in distrusted]
   awaited = [

@@ -8,13 +8,13 @@ alike, the learner is excluded until somebody readmits it, unless the quorum
 needs it.
 """
 
-import bisect
 import math
 import operator
 from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from ddiloco.protocol import _sorted
 from ddiloco.protocol._health import losses
 from ddiloco.protocol.messages import Change, Commit, Conduct, Health
 from ddiloco.protocol.rules import Rules
@@ -33,11 +33,8 @@ def read(commit: Commit) -> Health:
 
 def find(health: Health, learner: int) -> Conduct:
   """Returns a learner's record; an empty one if it has none yet."""
-  records = health.learners
-  i = bisect.bisect_left(records, learner, key=operator.attrgetter("learner"))
-  if i < len(records) and records[i].learner == learner:
-    return records[i]
-  return Conduct(learner)
+  found = _sorted.find(health.learners, learner, operator.attrgetter("learner"))
+  return found[0] if found else Conduct(learner)
 
 
 def is_suspect(conduct: Conduct) -> bool:

@@ -21,7 +21,7 @@ from ddiloco.protocol._health import conduct, losses, scales
 from ddiloco.protocol._health.losses import Trend
 from ddiloco.protocol._health.scales import Excess
 from ddiloco.protocol._verdict import Verdict
-from ddiloco.protocol.messages import Health, Scale
+from ddiloco.protocol.messages import Conduct, Health, Scale
 from ddiloco.protocol.rules import PERMILLE, Rules
 from ddiloco.protocol.syncer_types import Answer
 
@@ -41,9 +41,12 @@ class _Size(NamedTuple):
 
 
 def judge(
-  answer: Answer, peers: Sequence[Answer], health: Health, rules: Rules
+  answer: Answer, peers: Sequence[Scale | None], health: Health, rules: Rules
 ) -> Answer:
-  """Returns an update with its verdict; `peers` may confirm its size."""
+  """Returns an update with its verdict.
+
+  `peers` has the usual size of each fragment in its round, or is empty.
+  """
   if not rules.outlier_permille:
     return answer
   sizes = [
@@ -85,9 +88,11 @@ def judge_round(
   peers = [x for x in answers if not _is_doubted(x, health, rules)]
   if len(peers) == 1:  # It may have made the change that another made first.
     peers += [x for x in answers if x is not peers[0]][:1]
-  judged = [
-    judge(x, peers if is_majority else (), health, rules) for x in answers
+  usual = [
+    _find_usual(sizes) if sum(x.norm > 0 for x in sizes) > 1 else None
+    for sizes in zip(*[x.scales for x in peers if is_majority], strict=True)
   ]
+  judged = [judge(x, usual, health, rules) for x in answers]
   has_ordinary = any(x.verdict.is_ordinary for x in judged)
   for i, answer in enumerate(judged):
     verdict = answer.verdict
@@ -101,9 +106,9 @@ def judge_round(
   return judged
 
 
-def is_doubted(learner: int, t: int, health: Health, rules: Rules) -> bool:
+def is_doubted(record: Conduct, t: int, rules: Rules) -> bool:
   """Whether a learner was outvoted too shortly before round t to set a size."""
-  last = conduct.find(health, learner).outvoted_round
+  last = record.outvoted_round
   return 0 < last > t - _DOUBT_INTERVALS * rules.schedule.interval
 
 
@@ -136,7 +141,7 @@ def follow(
 def _measure(
   answer: Answer,
   index: int,
-  peers: Sequence[Answer],
+  peers: Sequence[Scale | None],
   health: Health,
   rules: Rules,
 ) -> _Size:
@@ -150,11 +155,9 @@ def _measure(
   if not history and norm and answer.id.round > rules.schedule.interval:
     history = replace(own, norm=norm, peak=peak)  # Nobody has trained it yet.
   excess = scales.compare([own], [history])
-  if not history or excess.permille > factor:
-    sizes = [x.scales[index] for x in peers if x.scales[index].norm > 0]
-    if len(sizes) > 1:
-      by_peers = scales.compare([own], [_find_usual(sizes)])
-      excess = min(excess, by_peers) if history else by_peers
+  if peers and peers[index] and (not history or excess.permille > factor):
+    by_peers = scales.compare([own], [peers[index]])
+    excess = min(excess, by_peers) if history else by_peers
   over = excess.permille * PERMILLE // factor
   if over <= PERMILLE or not health.ceiling:
     return _Size(excess, over, over, over)
@@ -183,7 +186,8 @@ def _is_frozen(fragment: int, health: Health, rules: Rules) -> bool:
 
 
 def _is_doubted(answer: Answer, health: Health, rules: Rules) -> bool:
-  return is_doubted(answer.id.learner, answer.id.round, health, rules)
+  record = conduct.find(health, answer.id.learner)
+  return is_doubted(record, answer.id.round, rules)
 
 
 def _find_usual(sizes: Sequence[Scale], *, high: bool = False) -> Scale | None:

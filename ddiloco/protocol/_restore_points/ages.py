@@ -1,7 +1,7 @@
 """Spaces restore points by age.
 
-Ages are in training time: global steps, multiplied by the step time that
-commits record. So no clocks are compared, and a run that was stopped for a week
+Ages are in training time: the sum of the global steps' times, as commits
+announce them. So no clocks are compared, and a run that was stopped for a week
 still has the points from before.
 
 Each age divides the run into periods of that length. The first point of the
@@ -40,12 +40,12 @@ def compute_trained_ns(
 ) -> int:
   """Returns the training time at a commit.
 
-  `points` has the training time of each restore point, by its round. Counting
-  from the newest one keeps a change of pace from aging all of them at once.
+  `points` has known training times, by round. The rounds since the newest of
+  them are assumed to have had the commit's pace.
   """
   t = max(points, default=first_round)
-  count = pace.read(course.of(commit), t).count_steps
-  return points.get(t, 0) + (count(commit.round) - count(t)) * commit.step_ns
+  since = pace.read(course.of(commit), t, commit.throttle or None)
+  return points.get(t, 0) + since.measure(t, commit.round, commit.step_ns)
 
 
 def is_due(

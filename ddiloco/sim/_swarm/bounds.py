@@ -4,7 +4,7 @@ import collections
 
 from ddiloco.engine.learner_bytes import Captured
 from ddiloco.engine.learner_plane import LearnerPlane
-from ddiloco.protocol._backlog import attempts, downloads
+from ddiloco.protocol._backlog import attempts, downloads, overdue
 from ddiloco.protocol.invariants import InvariantError
 from ddiloco.protocol.learner_types import LearnerState
 from ddiloco.sim.process import Process
@@ -24,6 +24,7 @@ def check(world: World, process: Process) -> None:
     assert isinstance(actor.plane, LearnerPlane)
     _check_downloads(world, process.name, actor.state)
     _check_updates(process.name, actor.state, actor.plane)
+    _check_copies(world, process.name, actor.state)
   else:  # It may read every learner's updates of an interval at once.
     limit += len(world.learners) * world.rules.schedule.interval
   if process.open_jobs > limit:
@@ -42,6 +43,14 @@ def _check_downloads(world: World, name: str, state: LearnerState) -> None:
     raise InvariantError(
       f"{name} must have at most one open download for each fragment and "
       f"{downloads.OPEN_MAX} in all, but downloads rounds {rounds}"
+    )
+
+
+def _check_copies(world: World, name: str, state: LearnerState) -> None:
+  count = sum(view.copied is not None for view in state.fragments)
+  if count > (limit := overdue.count_copies_max(world.rules.schedule)):
+    raise InvariantError(
+      f"{name} must have copies of at most {limit} fragments, not {count}"
     )
 
 

@@ -4,16 +4,19 @@ A goal follows a learner through its restarts, so a process that keeps exiting
 does not satisfy one. A goal that has been reached stays reached.
 """
 
+import collections
 import functools
 from collections.abc import Callable
 
 from ddiloco.config import learner_value, seconds_to_ns
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol._health import conduct
+from ddiloco.protocol._interval import throttle
 from ddiloco.protocol.messages import Lease
 from ddiloco.sim._swarm.steering import list_intervals
 from ddiloco.sim.process import Process
 from ddiloco.sim.world import World
+from ddiloco.types import Apply
 
 Goal = Callable[[], bool]
 Goals = dict[str, Goal]  # by description
@@ -37,6 +40,17 @@ def make_merge_goals(world: World, learners: list[str]) -> Goals:
     if is_capable(world, number):
       goals[f"a merge of {name}"] = _is_merged(world, number)
   return goals
+
+
+def make_share_goals(world: World, learners: list[str]) -> Goals:
+  """Returns the goals that these learners get enough of their work merged."""
+  numbers = [world.processes[name].number for name in learners]
+  shares = {m: _compute_least_share(world, m) for m in numbers}
+  return {
+    f"{share:.0%} of learner {m}'s work to be merged": _keeps(world, m, share)
+    for m, share in shares.items()
+    if share > 0 and is_capable(world, m)
+  }
 
 
 def make_exclusion_goal(world: World, learner: int) -> Goals:
@@ -93,7 +107,10 @@ def estimate_round_ns(world: World) -> int:
   count = world.config.learners.count
   turn_s = max(_estimate_turn_s(world, m) for m in range(count))
   stretch = max(list_intervals(world)) / world.config.sync.interval_steps
-  return seconds_to_ns(turn_s * stretch)
+  announced = world.commits[world.committed].throttle
+  return max(
+    seconds_to_ns(turn_s * stretch), announced.step_ns if announced else 0
+  )
 
 
 def _exits(world: World, name: str) -> Goal:
@@ -148,6 +165,50 @@ def _is_merged(world: World, learner: int) -> Goal:
     return merged
 
   return is_merged
+
+
+def _compute_least_share(world: World, learner: int) -> float:
+  """Returns the merged share that a learner must reach, on any network.
+
+  A commit may overwrite one of its steps, the time that the pace allows for a
+  synchronization, and a grace window.
+  """
+  config, schedule = world.config, world.rules.schedule
+  if config.sync.close_rule or world.rules.apply is not Apply.ON_ARRIVAL:
+    return 0.0
+  slowdowns = config.learners.slowdown
+  step = learner_value(slowdowns, learner) / min(slowdowns)
+  waiting = throttle.count_allowed_tenths(schedule) / 10 + 1
+  lost = step / min(list_intervals(world)) + waiting / schedule.interval
+  return float(1 - lost)
+
+
+def _keeps(world: World, learner: int, share: float) -> Goal:
+  """Tests whether a share of a learner's steps in two intervals is merged."""
+  schedule, name = world.rules.schedule, world.learners[learner]
+  rounds = 2 * min(schedule.num_fragments, schedule.interval)
+  # The learner's steps and its merged steps, both in all, at recent commits.
+  totals = collections.deque[tuple[int, int]](maxlen=rounds + 1)
+  merged, reached, life = 0, False, world.processes[name]
+
+  def note_commit(key: str, value: bytes) -> None:
+    nonlocal merged, reached, life
+    t = keys.commit_round(key)
+    if reached or not t or world.exchange.peek(key) is not None:
+      return
+    if life is not world.processes[name] or life.actor is None:
+      life = world.processes[name]
+      totals.clear()
+      return
+    state = life.actor.state
+    if item := world.commits[t].counted_of(learner, state.incarnation):
+      merged += sum(x.steps for x in item.contributions)
+    totals.append((state.step * schedule.num_fragments, merged))
+    taken, kept = (b - a for a, b in zip(totals[0], totals[-1], strict=True))
+    reached = len(totals) > rounds and kept >= share * taken > 0
+
+  world.exchange.on_write.append(note_commit)
+  return lambda: reached
 
 
 def is_capable(world: World, learner: int) -> bool:

@@ -150,6 +150,7 @@ class _LearnerArrays(NullLearnerArrays):
     self._compute, self._learner = compute, learner
     self.corrupt = state.corrupt
     self._work = [_Work() for _ in range(count)]
+    self._since_copy: dict[int, _Work] = {}  # of overdue fragments
     self._norms: dict[Contribution, int] = {}  # Repeated updates are the same.
     if compute.corpus:
       self.data_order = compute.corpus.open(learner, intake.samples_per_step)
@@ -163,7 +164,8 @@ class _LearnerArrays(NullLearnerArrays):
     is_wrong = self.corrupt or self._learner in compute.broken
     if is_wrong:
       compute.unsound.add(self._learner)
-    for work in self._work:
+    self._since_copy |= {p: _Work() for p in command.copies}
+    for work in (*self._work, *self._since_copy.values()):
       work.steps += 1
       work.wrong_steps += is_wrong
       work.rates += compute.rate
@@ -181,7 +183,11 @@ class _LearnerArrays(NullLearnerArrays):
   def apply(self, command: ApplyFragments) -> None:
     super().apply(command)
     for p in command.fragments:
-      self._work[p] = _Work()
+      since_copy = self._since_copy.pop(p, None)
+      self._work[p] = (
+        since_copy if since_copy and command.kept_steps else _Work()
+      )
+      assert self._work[p].steps == command.kept_steps
 
   def encode(self, command: Encode) -> Encode:
     for item in command.contributions:

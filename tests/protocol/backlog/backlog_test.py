@@ -46,19 +46,24 @@ def send(learner, count, refusal=None):
 
 
 @pytest.mark.parametrize(
-  "bounded, steps", [(True, [1, 3, 3, 3]), (False, [1, 3, 7, 15])]
+  "rules, steps",
+  [
+    ({}, [1, 1, 1, 1]),
+    ({"finds_pace": False}, [1, 3, 3, 3]),
+    ({"finds_pace": False, "bounded_backlog": False}, [1, 3, 7, 15]),
+  ],
 )
-def test_later_attempts_repeat_the_second(bounded, steps):
-  sent = send(Learner(make_rules(1, 1, 1, bounded_backlog=bounded)), 4)
+def test_later_attempts_repeat_an_update(rules, steps):
+  sent = send(Learner(make_rules(1, 1, 1, **rules)), 4)
   assert [x.contributions[0].steps for x in sent] == steps
   assert not any(x.replaces for x in sent)
 
 
 def test_an_update_that_was_never_sent_is_replaced():
   learner = Learner(make_rules(1, 1, 1))
-  sent = send(learner, 1) + send(learner, 2, Refusal.OUTLIER) + send(learner, 2)
+  sent = send(learner, 3, Refusal.OUTLIER) + send(learner, 2)
   assert [x.contributions[0].steps for x in sent] == [1, 3, 7, 15, 15]
-  assert [x.attempt for x in sent if x.replaces] == [3, 4]
+  assert [x.attempt for x in sent if x.replaces] == [2, 3, 4]
 
 
 def test_an_update_that_was_sent_once_is_kept():

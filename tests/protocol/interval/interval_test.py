@@ -136,8 +136,9 @@ def test_restarted_processes_and_late_joiners_keep_the_new_h(algorithm, h):
 
 
 def test_a_larger_h_lets_a_slow_uplink_keep_up():
-  config = config_of(rounds=110, sim={"uplink_s": (0.0, 0.25)})
-  world = worlds.begin(config, script_of((40, 32)))
+  config = config_of(rounds=110, sim={"uplink_s": (0.0, 0.75)})
+  # The throttle gives one learner no more than three times the H of 8.
+  world = worlds.begin(config, script_of((40, 96)))
   worlds.finish(world)
   before, after = list_steps(world, 10, 40, 1), list_steps(world, 70, 100, 1)
   assert len(before) <= 15 and len(after) == 30

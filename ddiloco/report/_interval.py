@@ -1,0 +1,54 @@
+"""Measures a run's real H, and says why it differs from the configured one."""
+
+import itertools
+from collections.abc import Iterator
+
+import numpy as np
+
+from ddiloco.protocol._interval import pace, wording
+from ddiloco.report.lives import LearnerLife
+from ddiloco.report.run import Run
+
+
+def measure(run: Run) -> int | None:
+  """Returns the median steps that the busiest learner took in an interval.
+
+  It is None if no learner has trained through a whole one.
+  """
+  life = _find_busiest(run)
+  if life is None:
+    return None
+  rounds, begins = np.unique(life.seen, return_index=True)
+  ends = np.searchsorted(life.seen, rounds + run.config.sync.interval_steps)
+  # The life has joined at some point between two commits.
+  steps = (ends - begins)[(ends < len(life.seen)) & (begins > 0)]
+  return round(float(np.median(steps))) if len(steps) else None
+
+
+def find_cause(run: Run) -> str | None:
+  """Returns what has stretched H, or None if it is as configured."""
+  life, real = _find_busiest(run), measure(run)
+  if life is None or real is None or not life.throttles:
+    return None
+  if not wording.is_stretched(real, _get_configured(run)):
+    return None
+  return life.throttles.most_common(1)[0][0]
+
+
+def describe(run: Run) -> Iterator[str]:
+  """Yields a sentence if the network has stretched H."""
+  if cause := find_cause(run):
+    yield (
+      f"Each fragment was merged every {measure(run):,} steps instead of every "
+      f"{_get_configured(run):,}, because {cause}."
+    )
+
+
+def _get_configured(run: Run) -> int:
+  first = run.config.sync.interval_steps
+  return pace.find_newest_interval(run.course.changes, first)
+
+
+def _find_busiest(run: Run) -> LearnerLife | None:
+  lives = itertools.chain(*run.learners.values())
+  return max(lives, key=lambda life: life.steps, default=None)
