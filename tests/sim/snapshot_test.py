@@ -101,7 +101,9 @@ def test_a_snapshot_lacking_anything_is_found_out(tmp_path, monkeypatch, lost):
     return captured._replace(**{lost: none[lost]})
 
   monkeypatch.setattr(LearnerArrays, "capture", partly)
-  store = play(tmp_path, snapped(stop={"rounds": 24}))
+  # At this distance, some update is always on its way.
+  config = snapped(stop={"rounds": 24}, sim={"distance_s": (0.025,)})
+  store = play(tmp_path, config)
   monkeypatch.undo()
   if lost == "encoded":
     with pytest.raises(BadTape, match="lacks that update: it is from before"):

@@ -64,12 +64,14 @@ class Prefetcher:
 
   def _is_useful(self, newest: Commit) -> bool:
     latency_ns = statistics.median_low(self._empty_ns)
-    if latency_ns < _LATENCY_MIN_NS:
-      return False
-    if self._suspended or self._polls > _POLLS_MAX:
+    if self._suspended or latency_ns < _LATENCY_MIN_NS:
       return False
     steps = self._schedule.next_round(newest.round) - newest.round
-    return latency_ns * _POLLS_MAX >= steps * newest.step_ns
+    if newest.throttle:  # Every round trip lengthens the interval.
+      due_polls = steps * newest.throttle.step_ns // latency_ns
+      return self._polls <= due_polls + _POLLS_MAX
+    is_far = latency_ns * _POLLS_MAX >= steps * newest.step_ns
+    return is_far and self._polls <= _POLLS_MAX
 
   def _note_duration(self, took_ns: int, *, is_loaded: bool) -> None:
     latency_ns = statistics.median_high(self._empty_ns)
