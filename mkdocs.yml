@@ -66,6 +66,7 @@ nav:
   - Explanation:
       - The protocol: docs/protocol.md
       - Large models and long runs: docs/explanation/large_models.md
+      - Slow networks: docs/explanation/networks.md
       - Faulty learners: docs/explanation/faulty_learners.md
       - The order of the data: docs/explanation/data_order.md
       - The spectral outer step: docs/explanation/spectral_step.md

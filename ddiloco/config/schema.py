@@ -197,7 +197,9 @@ class SyncConfig:
     "re.compile(x)",
   )
   interval_steps: int = key(
-    24, "H, the steps between two merges of a fragment", "x >= 1"
+    24,
+    "H, the steps between two merges of a fragment; a slow network raises it",
+    "x >= 1",
   )
   overlap_steps: int = key(
     2, "tau, the steps that a round may take while training continues", "x >= 0"

@@ -553,7 +553,8 @@ def _trip_ns(state: LearnerState, event: CommitSeen, turn: Turn) -> int:
     if event.counted_attempt:
       return max(average_wait(*trips), 1)
     # It was late, so it takes longer than this.
-    return max(state.trip_ns, without_outage(*trips) + state.step_ns)
+    least_ns = timing.limit_trip(state, without_outage(*trips), turn.rules)
+    return max(state.trip_ns, least_ns + state.step_ns)
   if not state.writing and state.can_answer(event.round, turn.rules):
     # It was to be answered at the next boundary, or nothing seems to be in
     # time any more: so nothing would tell that it takes less.

@@ -161,6 +161,7 @@ class _Run:
       for commit in world.commits.values()
       for ref in commit.fragments
     )
+    counts["throttle"] += any(x.throttle for x in world.commits.values())
     counts["standby"] += sum(
       life.who not in world.syncers and life.who in world.mergers
       for life in world.lives

@@ -112,6 +112,21 @@ def test_a_difficult_workload_is_left_alone(case, tmp_path):
   check_simulated(CASES[case], tmp_path)
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", [28, 39, 5, 11])
+def test_a_drawn_workload_keeps_its_work_on_a_slow_store(seed, tmp_path):
+  config = from_dict(workload_config.make_config(draws.draw(seed)).to_dict())
+  config = config.with_keys("sim", delay_s=config.sim.step_s / 2)
+  store = runs.train(tmp_path, config, seed=0, faults=config.faults)
+  health, summary = (
+    runs.commits(store)[draws.ROUNDS].health,
+    runs.summary(tmp_path),
+  )
+  assert summary["throttled_because"]
+  assert not any(x.dismissed_life or x.excluded for x in health.learners)
+  assert summary["tokens_merged"] >= 0.8 * summary["tokens_processed"]
+
+
 @pytest.mark.live
 @pytest.mark.soak
 @pytest.mark.parametrize(

@@ -5,6 +5,9 @@ is held, so that it does not close a round before sound updates can arrive. That
 wait is bounded, and every update is judged when its round closes.
 """
 
+import itertools
+from operator import attrgetter
+
 from msgspec.structs import replace
 
 from ddiloco.protocol._health import conduct, limits
@@ -18,7 +21,8 @@ _PATIENCE = 3
 
 def list_held(view: RoundView) -> list[Answer]:
   """Returns the updates that have been inspected, but are not valid yet."""
-  return [x for x in view.answers if x.scales and not x.checked_ns]
+  unchecked = itertools.filterfalse(attrgetter("checked_ns"), view.answers)
+  return [x for x in unchecked if x.scales]
 
 
 def is_usual(answer: Answer, health: Health, rules: Rules) -> bool:
@@ -45,7 +49,7 @@ def review(
     if now_ns - since_ns < _PATIENCE * unit_ns:
       return state.change_round(t, held_ns=view.held_ns or now_ns)
     state = replace(state, absent=tuple(sorted({*state.absent, *awaited})))
-  answers = [_admit(x, now_ns) if x.scales else x for x in view.answers]
+  answers = [_admit(x) if x.scales else x for x in view.answers]
   return state.change_round(t, answers=tuple(answers))
 
 
@@ -63,7 +67,7 @@ def separate_outliers(
   harmful.sort(key=lambda x: -x.excess_permille)
   outliers = harmful[: len(judged) - rules.quorum_min]
   left_out = {x.id for x in outliers}
-  merged = [_admit(x, now_ns) for x in judged if x.id not in left_out]
+  merged = [_admit(x) for x in judged if x.id not in left_out]
   return state.change_round(
     t,
     answers=tuple(merged),
@@ -83,8 +87,13 @@ def record_round(health: Health, view: RoundView, rules: Rules) -> Health:
   return replace(health, learners=tuple([records[m] for m in sorted(records)]))
 
 
-def _admit(answer: Answer, now_ns: int) -> Answer:
-  return replace(answer, checked_ns=answer.checked_ns or max(now_ns, 1))
+def _admit(answer: Answer) -> Answer:
+  """Makes an update valid as of its arrival.
+
+  Its learner would otherwise take the wait for latency, and send ever earlier.
+  """
+  checked_ns = answer.checked_ns or max(answer.arrived_ns, 1)
+  return replace(answer, checked_ns=checked_ns)
 
 
 def _list_voters(

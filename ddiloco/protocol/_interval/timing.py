@@ -7,8 +7,9 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from ddiloco.protocol._interval import throttle
 from ddiloco.protocol.learner_types import CommitSeen, LearnerState
-from ddiloco.protocol.rules import PERMILLE, Turn, average_wait
+from ddiloco.protocol.rules import PERMILLE, Rules, Turn, average_wait
 
 _VERSIONS_LEAST = 8  # that the merged share remembers; else two intervals
 
@@ -59,6 +60,18 @@ def note_overwrite(
     merged += PERMILLE * min(view.merged_tokens, tokens) - merged // memory
     decided += PERMILLE * tokens - decided // memory
   return replace(state, recent_tokens=(merged, decided))
+
+
+def limit_trip(state: LearnerState, trip_ns: int, rules: Rules) -> int:
+  """Cuts a late update's round trip to what its link and the pace explain.
+
+  After an outage several updates are late, and each would double the estimate.
+  """
+  if not (state.timing.upload_ns and state.fastest_ns):
+    return trip_ns
+  pace_ns = state.pace.scale(state.seen, state.fastest_ns)
+  allowed_ns = pace_ns * throttle.count_allowed_tenths(rules.schedule) // 10
+  return min(trip_ns, 2 * state.timing.upload_ns + allowed_ns)
 
 
 def compute_merged_permille(state: LearnerState) -> int | None:

@@ -24,6 +24,7 @@ SHARES = {
   "standbys": 0.1,
   "everybody": 0.08,
   "full_link": 0.05,
+  "slow_store": 0.04,
   "long_outage": 0.06,
   "wrong_numbers": 0.15,
   "steering": 0.2,
@@ -86,6 +87,8 @@ def vary_config(seed: int, values: dict[str, Any]) -> None:
     values["live"]["lease_s"] = max(10 * values["sim"]["step_s"], 1.0)
   if choose(seed, "everybody") and _is_paced(values):
     values["sync"]["quorum_min"] = -1
+  if (chosen := choose(seed, "slow_store")) and _is_paced(values):
+    _slow_down_store(chosen, values)
   if choose(seed, "close_rule"):
     values["sync"]["close_rule"] = close_rule.NAME
     values["options"] = {"seed": seed}
@@ -93,6 +96,15 @@ def vary_config(seed: int, values: dict[str, Any]) -> None:
     del values["sync"]["outlier_factor"]  # The default turns the guard on.
   if (chosen := choose(seed, "restore")) and not has_full_link(seed, values):
     values["snapshot"]["every_rounds"] = chosen.choice((3, 10))
+
+
+def _slow_down_store(rng: random.Random, values: dict[str, Any]) -> None:
+  """Gives a run the default H and tau, and requests that take about a step."""
+  values["sync"] |= {"interval_steps": 24, "overlap_steps": 2}
+  delay_s = values["sim"]["step_s"] * rng.choice((0.5, 1.0))
+  values["sim"]["delay_s"] = delay_s
+  for key in "store_deadline_s", "dead_after_s":
+    values["live"][key] = max(values["live"][key], 20 * delay_s)
 
 
 def has_full_link(seed: int, values: dict[str, Any]) -> bool:

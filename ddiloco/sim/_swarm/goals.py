@@ -174,7 +174,7 @@ def _compute_least_share(world: World, learner: int) -> float:
   synchronization, and a grace window.
   """
   config, schedule = world.config, world.rules.schedule
-  if config.sync.close_rule or world.rules.apply is not Apply.ON_ARRIVAL:
+  if config.sync.close_rule or world.rules.apply is not Apply.WHEN_SEEN:
     return 0.0
   slowdowns = config.learners.slowdown
   step = learner_value(slowdowns, learner) / min(slowdowns)

@@ -67,6 +67,20 @@ def assert_holds_merged_versions(run, manifest):
     assert wire.matches(outer, merged.outer_checksum)
 
 
+def test_one_long_step_does_not_age_the_points():
+  run = Run(config_of("small", 110, snapshot=EVERY_SECOND), arrays=False)
+  run.start_all().run_until(lambda: run.committed >= 75)
+  before, begun_ns = points_of(run), run.heap.now_ns
+  for name in run.learners:
+    run.processes[name].pause()
+    run.heap.after(60 * SECOND_NS, run.processes[name].resume)
+  run.run_until(lambda: run.committed >= 85)
+  assert run.heap.now_ns - begun_ns > 60 * SECOND_NS
+  after = points_of(run)
+  assert max(x.trained_ns for x in after.values()) < 10 * SECOND_NS
+  assert sorted(before)[-2] in after
+
+
 @pytest.mark.parametrize("mode, shards", [("small", 1), ("large", 2)])
 def test_points_outlive_restarts_and_snapshots(mode, shards):
   options = EVERY_SECOND | {"every_rounds": 25, "keep": 1}

@@ -454,6 +454,20 @@ def test_learners_that_learn_harder_data_are_not_named(ends):
     assert run.close() == [0, 1, 2] and not run.findings()
 
 
+def test_the_wait_of_a_held_update_is_not_taken_for_latency():
+  syncer = Syncer(make_rules(1, 1, 1))
+  syncer.member(1)
+  for t in range(1, 4):
+    syncer.offers(t, 0)
+    syncer.checked(t, 0, norm=1000 if t < 3 else 10**6)
+    assert bool(syncer.round(t).answers[0].checked_ns) == (t < 3)
+    syncer.now_ns += STEP_NS if t == 3 else 0
+    syncer.answers(t, 1)
+    commit = syncer.finish(t)
+    syncer.wait(STEP_NS)
+  assert [x.waited_ns for x in commit.counted] == [STEP_NS, 0]
+
+
 def test_a_refused_update_is_not_taken_for_a_late_one():
   rules = make_rules(1, 1, 1)
   for refused in True, False:

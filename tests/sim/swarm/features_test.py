@@ -16,6 +16,7 @@ EFFECTS = {
   (): {"large", "hang"},
   ("standbys",): {"standby"},
   ("full_link",): {"full_link"},
+  ("slow_store",): {"throttle", "least_share"},
   ("long_outage",): {"long_outage"},
   ("wrong_numbers",): {"wrong_numbers", "exclusion", "readmit"},
   ("steering", "data_order"): {*KINDS, "data_order"},

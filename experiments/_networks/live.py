@@ -1,0 +1,63 @@
+"""Measures a cell with `ddiloco.join` and a delaying S3 server on loopback."""
+
+import concurrent.futures
+import contextlib
+import os
+import pathlib
+import threading
+import time
+from unittest import mock
+
+import numpy as np
+
+import ddiloco
+from ddiloco._rehearsal import server, stage
+from ddiloco._rehearsal.links import Link
+from ddiloco.protocol import keys, messages
+from ddiloco.protocol.retention import SWEPT
+
+from . import cells
+
+_SETTLING_INTERVALS, _MEASURED_INTERVALS = 3, 3
+_JOIN_S = 600
+
+
+def measure(cell: cells.Cell, folder: pathlib.Path) -> cells.Result:
+  """Runs a thread for each learner. Their steps sleep, and change all values."""
+  first = _SETTLING_INTERVALS * cell.interval
+  last = first + _MEASURED_INTERVALS * cell.interval
+  joined = threading.Barrier(cell.learners, timeout=_JOIN_S)
+
+  def train(learner: int, url: str) -> None:
+    rng = np.random.default_rng(learner)
+    params = [np.zeros(256, np.float32) for _ in range(cell.fragments)]
+    with ddiloco.join(
+      url,
+      params,
+      learner=learner,
+      workdir=folder / f"learner-{learner}",
+      syncer=learner == 0,
+      sync={"num_fragments": cell.fragments, "interval_steps": cell.interval},
+    ) as island:
+      joined.wait()
+      while island.round < last and not island.over:
+        time.sleep(cell.step_s)
+        change = rng.standard_normal(256, np.float32) / 100
+        params = island.step([x + change for x in params], tokens=1)
+
+  inherited = {k: x for k, x in os.environ.items() if not k.startswith("AWS_")}
+  with (
+    mock.patch.dict(os.environ, inherited | stage._ENVIRONMENT, clear=True),
+    contextlib.closing(server.Server()) as store,
+    concurrent.futures.ThreadPoolExecutor(cell.learners) as pool,
+  ):
+    url = server.url(store.open_port("all", Link(cell.request_s / 2)))
+    for future in [pool.submit(train, m, url) for m in range(cell.learners)]:
+      future.result()
+  commits = [
+    messages.decode(messages.Commit, item.data)
+    for item in store.written
+    if first <= (keys.commit_round(item.name) or 0) <= last
+    and item.data != SWEPT
+  ]
+  return cells.measure(commits, cell)

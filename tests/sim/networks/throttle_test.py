@@ -1,0 +1,129 @@
+"""The defaults keep the learners' work on ordinary networks, and say how."""
+
+import dataclasses
+import logging
+
+import pytest
+
+from ddiloco.live._loop.share_log import ShareLog
+from ddiloco.protocol import keys, messages, status
+from ddiloco.protocol._interval import throttle, wording
+from ddiloco.report import summary as summary_lib
+from ddiloco.sim.exchange import Link
+from ddiloco.types import SECOND_NS
+from experiments._networks import cells
+from experiments._networks.cells import Cell
+from tests.sim import runs
+from tests.sim.small import make_config
+
+BUCKET = Cell(step_s=0.1, request_s=0.1, learners=2)
+
+
+def measure(world, cell, first, last):
+  cells.run_to(world, last)
+  commits = [x for t, x in world.commits.items() if first <= t <= last]
+  return cells.measure(commits, cell)
+
+
+def in_long_suite(*values):
+  return pytest.param(*values, marks=pytest.mark.soak)
+
+
+@pytest.mark.parametrize(
+  "changes, interval_max",
+  [
+    ({}, 80),
+    ({"step_s": 1, "request_s": 0.02, "load": 1.1, "slow_links": 1}, 36),
+    ({"request_s": 0.02, "merge_s": 0.3}, 90),
+    in_long_suite({"request_s": 0.3}, 240),
+    in_long_suite({"step_s": 0.01, "request_s": 0.02}, 170),
+    in_long_suite({"fragments": 1, "interval": 100}, 102),
+    in_long_suite({"fragments": 96}, 80),
+    in_long_suite({"learners": 16}, 80),
+  ],
+  ids=str,
+)
+def test_work_is_merged_and_h_stays_small(changes, interval_max):
+  result = cells.simulate(dataclasses.replace(BUCKET, **changes))
+  assert min(result.shares) >= 0.85 and result.interval <= interval_max
+
+
+def test_a_network_that_keeps_up_changes_nothing():
+  world = cells.start(Cell(learners=2))
+  copies = []
+  world.on_event = lambda process, _: copies.extend(
+    getattr(x, "copied", None) for x in process.life.actor.state.fragments
+  )
+  cells.run_to(world, 24)
+  copies.clear()
+  cells.run_to(world, 60)
+  assert not any(x.throttle for x in world.commits.values())
+  assert copies and not any(copies)
+
+
+def test_one_bad_link_is_capped_and_named_and_h_returns(caplog):
+  cell = Cell(learners=2, fragments=8)
+  world, log = cells.start(cell), ShareLog()
+  cells.run_to(world, 24)
+  actor = world.processes["learner-1"].actor
+  log.update(actor.state, actor.rules, "")
+  world.exchange.links["learner-1"] = Link(SECOND_NS * 4 // 10, 0)
+  slow = measure(world, cell, 144, 240)
+  assert slow.interval == pytest.approx(24 * throttle.MINORITY_MAX, rel=0.05)
+  assert slow.shares[0] > 0.9 and 0.3 < slow.shares[1] < 0.8
+  pace = "H = 72 (set to 24; the link of learner 1 is slow)"
+  assert wording.describe_commit(world.commits[240], 24) == pace
+  beat = world.exchange.peek(keys.member(1, 1))
+  member = messages.decode(messages.Member, beat)
+  assert wording.read_share(member) == pytest.approx(slow.shares[1], abs=0.1)
+  assert "of its work merged: high latency" in wording.describe_waste(member)
+  with caplog.at_level(logging.INFO, "ddiloco"):
+    for _ in range(2):
+      log.update(actor.state, actor.rules, member.unheard)
+  (line,) = caplog.records
+  assert line.levelname == "WARNING" and f"{pace}: high latency" in line.message
+
+  world.exchange.links["learner-1"] = Link(0, 0)
+  healed = measure(world, cell, 312, 384)
+  assert healed.interval < 25 and min(healed.shares) >= 0.85
+  assert status.unheard(actor.state, actor.rules) == ""
+
+
+def test_a_new_syncer_keeps_the_pace():
+  world = cells.start(BUCKET, "at round 30 kill syncer for 1s")
+  cells.run_to(world, 60)
+  paces = [world.commits[t].throttle.step_ns for t in range(25, 61)]
+  assert world.commits[60].epoch == 2 and max(paces) < 1.5 * min(paces)
+
+
+def test_one_long_step_does_not_slow_later_rounds():
+  cell = Cell(learners=2)
+  script = "; ".join(f"at round 48 hang learner {m} for 60s" for m in (0, 1))
+  world = cells.start(cell, script)
+  result = measure(world, cell, 30, 102)
+  assert world.heap.now_ns > 70 * SECOND_NS
+  assert min(result.shares) >= 0.85 and result.interval < 26
+
+
+def test_the_report_names_the_real_h_and_its_cause(tmp_path):
+  config = make_config(
+    sync={"interval_steps": 24},
+    sim={"delay_s": 0.05},
+    stop={"rounds": 144},
+    live={"checkpoint_every_steps": 0},
+  )
+  runs.train(tmp_path, config, seed=0, arrays=False)
+  summary = runs.summary(tmp_path)
+  assert 50 < summary["interval_steps"] < 80 and summary["warnings"] == []
+  said = f"every {summary['interval_steps']} steps instead of every 24, because"
+  assert f"{said} the store's requests are slow" in summary_lib.text(summary)
+
+
+@pytest.mark.live
+@pytest.mark.soak
+@pytest.mark.long
+def test_joined_loops_keep_their_work_on_a_delaying_s3_server(tmp_path):
+  from experiments._networks import live
+
+  result = live.measure(BUCKET, tmp_path)
+  assert min(result.shares) >= 0.85 and result.interval > 48
