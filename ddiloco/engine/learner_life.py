@@ -30,7 +30,7 @@ from ddiloco.engine.startup import Newest
 from ddiloco.protocol import invariants, keys, messages, status, tape
 from ddiloco.protocol._data_order.positions import Reading
 from ddiloco.protocol._evaluation import timing
-from ddiloco.protocol._interval import timing
+from ddiloco.protocol._interval.timing import compute_merged_permille
 from ddiloco.protocol.learner import SUPERSEDED
 from ddiloco.protocol.learner_options import Resumed
 from ddiloco.protocol.learner_types import Joined
@@ -336,7 +336,7 @@ class LearnerLife:
 
   def _write_member(self, *, left: bool) -> Job:
     state, member = self.actor.state, self._member
-    merged = timing.compute_merged_permille(state)
+    merged = compute_merged_permille(state)
     self._member = replace(
       member,
       beat=member.beat + 1,

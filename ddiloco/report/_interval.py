@@ -35,6 +35,11 @@ def find_cause(run: Run) -> str | None:
   return life.throttles.most_common(1)[0][0]
 
 
+def summarise(run: Run) -> dict[str, int | str | None]:
+  """Returns the keys of summary.json."""
+  return {"interval_steps": measure(run), "throttled_because": find_cause(run)}
+
+
 def describe(run: Run) -> Iterator[str]:
   """Yields a sentence if the network has stretched H."""
   if cause := find_cause(run):
