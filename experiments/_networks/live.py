@@ -23,7 +23,7 @@ _JOIN_S = 600
 
 
 def measure(cell: cells.Cell, folder: pathlib.Path) -> cells.Result:
-  """Runs a thread for each learner. Their steps sleep, and change all values."""
+  """Runs a thread for each learner, whose steps sleep and add noise."""
   first = _SETTLING_INTERVALS * cell.interval
   last = first + _MEASURED_INTERVALS * cell.interval
   joined = threading.Barrier(cell.learners, timeout=_JOIN_S)

@@ -26,6 +26,12 @@ _SHARED = {
   "live.checkpoint_every_steps": 0,
   "learners.threads": 1,
 }
+# In int4, this model's updates are hardly larger than the run's records.
+_SLOW_LINK = {
+  "sim.link_gbps": "1,1,0.000348",
+  "codec.up": "f32",
+  "codec.down": "none",
+}
 
 
 class Place(NamedTuple):
@@ -46,7 +52,11 @@ PLACES = {
   "steps of 10 ms, requests of 20 ms": Place(
     {"sim.step_s": 0.01, "sim.delay_s": 0.01}, (48, 96, 192)
   ),
-  "one link is 10% too slow": Place(
+  "one link is 10% too slow, 24 fragments": Place(
+    {**_SLOW_LINK, "sync.num_fragments": 24}, (24, 48, 96)
+  ),
+  "one link is 10% too slow": Place(_SLOW_LINK, (24, 48, 96)),
+  "one link has 46 kbit/s": Place(
     {"sim.link_gbps": "1,1,0.000046"}, (24, 48, 96)
   ),
   "all learners pause for a minute": Place(
