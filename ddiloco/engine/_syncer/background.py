@@ -260,16 +260,19 @@ def _find_outer_state(
   links: list[tuple[int, StepLink]] = []
   while True:
     where = ref.version, p, ref.epoch
-    item = yield from store.get(keys.outer_state(*where), vital=True)
+    names = [keys.outer_state(*where)]
+    if ref.step is not None and ref.step.deferred:
+      names.append(keys.step(*where))  # Most versions have only their step.
+    item, *step_items = yield from store.get_all(names, vital=True)
     named = PartRef(ref.outer_bytes, ref.outer_checksum)
     what = f"outer state of fragment {p}, version {ref.version}"
     try:
       outer = verify(item.value if item else None, named, what)
       return ref, links[::-1], outer
     except ValueError:
-      if ref.step is None or not ref.step.deferred:
+      if not step_items:
         raise
-    item = yield from store.get(keys.step(*where), vital=True)
+    (item,) = step_items
     _, link = steps.open_step(p, ref, item.value if item else None, downlink)
     links.append((ref.version, link))
     ref = link.previous

@@ -2,7 +2,8 @@
 
 A syncer that takes over a 12 B model reads about 200 GB. Its first round needs
 only one fragment, so fragments are loaded in the order of their rounds, and a
-merge waits only for its own.
+merge waits only for its own. What the first round needs is loaded alone, so
+that it has the whole link and all cores.
 """
 
 import collections
@@ -46,15 +47,26 @@ class Loader:
     )
     self._queue = collections.deque(p for p in due if p in owned)
     self.missing = set(self._queue)
+    rounds = map(schedule.fragments, schedule.ahead(commit.round))
+    needs = (self.missing.intersection(fragments) for fragments in rounds)
+    self._first = next(filter(None, needs), set[int]())
 
   def jobs(self) -> list[Job[None]]:
     """The jobs to run beside the rounds."""
-    return [self._load_queued() for _ in range(_AT_ONCE)]
+    return [
+      self._load_queued() if i < len(self._first) else self._load_after_first()
+      for i in range(_AT_ONCE)
+    ]
 
   def wait_for(self, p: int) -> Job[None]:
     """Returns once a fragment is loaded."""
     while p in self.missing:
       yield Pause(_LOOK_EVERY_NS)
+
+  def _load_after_first(self) -> Job[None]:
+    for p in sorted(self._first):
+      yield from self.wait_for(p)
+    yield from self._load_queued()
 
   def _load_queued(self) -> Job[None]:
     while True:
