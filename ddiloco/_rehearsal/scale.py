@@ -156,7 +156,11 @@ class Scale:
     }
     values["data"]["shards"] = len(islands)
     values["stop"]["rounds"] = 10**8
-    moment_bytes = self.sizes.checkpoint - self.sizes.model
+    # The stand-in's moments are sent exactly, so they have the size that the
+    # true ones have in a transfer. Checkpoints are charged at their true size.
+    moment_bytes = self.sizes.transfer
+    if true.recovery.params == "peer":
+      moment_bytes -= self.sizes.model
     values["options"] = {
       "folder": folder,
       "rows": list(self.rows),
@@ -236,15 +240,16 @@ def make_scale(setting: Setting, minutes: float) -> Scale:
     made = forecast.make_forecast(setting)
   except ConfigError as error:
     raise ConfigError(f"this run cannot work: {error}") from error
-  state_bytes = formulas.count_state_bytes(setting)
-  true = sizes_lib.of_shapes(setting.config, setting.model.params, state_bytes)
+  state = formulas.measure_state(setting)
+  true = sizes_lib.of_shapes(setting.config, setting.model.params, *state)
   rows = _stand_in_rows(true.params)
   factor = true.model / (sum(rows) * program.ROW * _F32_BYTES)
   sizes = sizes_lib.of_shapes(
     _stand_in_config(setting.config),
     program.abstract_params(rows),
-    round(state_bytes / factor),
+    round(true.checkpoint / factor),
   )
+  sizes = dataclasses.replace(sizes, transfer=round(true.transfer / factor))
   true_s = _true_duration_s(setting, made)
   requests_per_s = _part_requests(setting, true) / _round_s(setting, made)
   speed = _speed(setting, made, true_s, requests_per_s, minutes)

@@ -16,10 +16,12 @@ import jax
 
 from ddiloco.algo import codecs
 from ddiloco.algo.downlink import Downlink
+from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config, learner_value
 from ddiloco.engine import loading
 from ddiloco.engine._data.handover import Handover, checking
 from ddiloco.engine._learner.precompiling import Precompiler
+from ddiloco.engine._run import model_size
 from ddiloco.engine._streaming import streams
 from ddiloco.engine._syncer import initial as initial_lib
 from ddiloco.engine.learner_arrays import LearnerArrays
@@ -27,6 +29,7 @@ from ddiloco.engine.learner_bytes import (
   Captured,
   LearnerBytes,
   StateBytes,
+  _ReducedStateBytes,
   copied,
   plain_as,
 )
@@ -86,8 +89,19 @@ def _cpu_features() -> str:
 
 def _model_bytes(compute: "JaxCompute") -> int:
   """The size of the exchanged parameters in f32."""
-  layout = compute.model.layout
+  return _count_bytes(compute.model.layout)
+
+
+def _count_bytes(layout: Layout) -> int:
   return sum(map(layout.fragment_bytes, range(layout.num_fragments)))
+
+
+def _lay_out_transfer(config: Config, model: Model, state: Any) -> StateBytes:
+  """Returns the layout of a state that goes to a peer, for both ends."""
+  if model_size.reduces_moments(config, _count_bytes(model.layout)):
+    return _ReducedStateBytes(model.program, state, whole=False)
+  whole = config.recovery.params == "peer"
+  return StateBytes(model.program, state, whole=whole)
 
 
 class Restored(NamedTuple):
@@ -132,6 +146,8 @@ class _CheckedArrays(LearnerArrays):
     self._handover = handover  # None once the data has been checked
     with checking(self._handover):
       super().__init__(config, model, state, **options)
+    # Not in the base class, because a user's own compute expects exact states.
+    self.travel = _lay_out_transfer(config, model, state)
 
   def prefetch(self, first_sample: int) -> None:
     with checking(self._handover):
@@ -269,8 +285,8 @@ class JaxCompute:
 
   def travel(self, learner: int) -> StateBytes:
     """The byte layout in which the learner's state goes to a peer."""
-    whole = self._config.recovery.params == "peer"
-    return self.state_bytes(learner, whole=whole)
+    model = self._learner(learner)
+    return _lay_out_transfer(self._config, model, model.state)
 
   def fresh(self, learner: int) -> Any:
     """The program's initial state."""

@@ -21,6 +21,7 @@ from ddiloco.algo.fragments import Layout
 from ddiloco.engine._streaming import residuals as residuals_lib
 from ddiloco.engine._streaming import streams
 from ddiloco.engine._streaming.blocks import Slot
+from ddiloco.engine._streaming.moments import Treatment, choose_treatments
 from ddiloco.engine._streaming.programs import copy_arrays
 from ddiloco.engine._streaming.streams import Plan, Source
 from ddiloco.engine.placing import DevicePieces
@@ -45,11 +46,27 @@ class StateBytes:
     exchanged = set()
     if not whole:
       exchanged = {id(leaf) for leaf in jax.tree.leaves(program.params(state))}
-    self._chosen = [id(leaf) not in exchanged for leaf in leaves]
+    treatments = self._choose_treatments(state)
+    self._chosen = [
+      id(leaf) not in exchanged and treatment is not Treatment.OMITTED
+      for leaf, treatment in zip(leaves, treatments, strict=True)
+    ]
+    self._rounded = frozenset(
+      i
+      for i, x in enumerate(itertools.compress(treatments, self._chosen))
+      if x is Treatment.ROUNDED
+    )
     self._specs = list(map(_spec, itertools.compress(leaves, self._chosen)))
-    shapes = [[list(x.shape), str(x.dtype)] for x in self._specs]
+    sent = [
+      x.update(dtype=np.uint8) if i in self._rounded else x
+      for i, x in enumerate(self._specs)
+    ]
+    shapes = [[list(x.shape), str(x.dtype)] for x in sent]
     self.digest = wire.sha256(wire.canonical_json(shapes))
-    self.num_bytes = codecs.num_bytes(self._specs)
+    self.num_bytes = codecs.num_bytes(sent)
+
+  def _choose_treatments(self, state: Any) -> list[Treatment]:
+    return [Treatment.EXACT] * len(jax.tree.leaves(state))
 
   def pack(self, state: Any) -> bytes:
     """The bytes of a state; waits for its arrays."""
@@ -62,7 +79,10 @@ class StateBytes:
   def sources(self, state: Any) -> list[Source]:
     """Where the bytes of a state lie, in their order."""
     chosen = itertools.compress(jax.tree.leaves(state), self._chosen)
-    return list(map(_source, chosen, self._specs))
+    return [
+      source._replace(rounded=i in self._rounded)
+      for i, source in enumerate(map(_source, chosen, self._specs))
+    ]
 
   def unpack(self, state: Any, data: bytes) -> Any:
     """`state` with its leaves replaced by those in `data`, sharded alike.
@@ -85,7 +105,14 @@ class StateBytes:
       return jax.tree.unflatten(treedef, new)
 
     slots = map(_slot, (leaves[i] for i in chosen), self._specs)
-    return Plan(list(slots), build, names)
+    return Plan(list(slots), build, names, self._rounded)
+
+
+class _ReducedStateBytes(StateBytes):
+  """The layout of a state whose optimizer moments are omitted or rounded."""
+
+  def _choose_treatments(self, state: Any) -> list[Treatment]:
+    return choose_treatments(state)
 
 
 def copied(tree: Any) -> Any:

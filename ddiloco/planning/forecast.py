@@ -61,7 +61,7 @@ def predict(
 
 def make_forecast(setting: Setting) -> Forecast:
   """The forecast for a setting; `ConfigError` if the run cannot work."""
-  run = formulas.Run(setting, formulas.count_state_bytes(setting))
+  run = formulas.Run(setting, *formulas.measure_state(setting))
   run.check()
   pace, copy_s = run.pace(), run.sizes.model / run.island.link_rate
   start_s, takeover_s = run.start_s(), run.takeover_s()

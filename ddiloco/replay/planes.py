@@ -371,6 +371,7 @@ class Replay:
     if script.start_key:
       item = yield from self._answer(Call("get", (script.start_key,)))
       state = compute.state_bytes(m).unpack(copied(state), item.value)
+      state = _as_received(compute, life, state)
     if not event.borrowed:
       params = []
       for p, ref in enumerate(commit.fragments):
@@ -414,6 +415,15 @@ class Replay:
       now_ns=lambda: 0,
       save_checkpoint=None,  # what is needed again is kept here
     )
+
+
+def _as_received(compute: JaxCompute, life: Life, state: Any) -> Any:
+  """Returns a life's first state as its transfer from a peer left it."""
+  header, m = life.header, life.learner
+  if header.donor is None or header.format < formats.REDUCED_MOMENTS_SINCE:
+    return state
+  travel = compute.travel(m)
+  return travel.unpack(copied(compute.fresh(m)), travel.pack(state))
 
 
 def _own_commit(

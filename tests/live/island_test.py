@@ -97,6 +97,13 @@ def test_one_process_streams_the_same_bytes_in_half_a_copy(tmp_path):
 
 
 @pytest.mark.soak
+def test_an_island_sends_and_receives_reduced_moments(tmp_path):
+  first, other = printed_by(2, 2, "hosts.island_moments", str(tmp_path))
+  assert first == pytest.approx({"sent": 1 / 4}, rel=0.01)
+  assert other == pytest.approx({"ExpectPeerState": 1 / 2}, rel=0.01)
+
+
+@pytest.mark.soak
 def test_what_one_process_cannot_read_no_process_uses(tmp_path):
   printed = printed_by(2, 2, "hosts.island_damage", str(tmp_path))
   assert printed == [{"restored": [10, 15, None], "kept": ["5"]}] * 2

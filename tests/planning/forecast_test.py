@@ -111,7 +111,9 @@ def test_checkpoints_take_a_bounded_share_of_the_time(base):
     varied(base, live={"checkpoint_every_steps": 0})
   )
   assert none.checkpoints is None and none.optimizer_from == "peer"
-  assert none.rejoin_s > made.rejoin_s + 3 * made.copy_s
+  # A quarter of a copy shares the donor's link with its updates.
+  transfer_s = none.rejoin_s - (made.rejoin_s - saved.write_s)
+  assert transfer_s == near(MODEL_BYTES / 4 / (250e6 - STEP_BYTES / INTERVAL_S))
 
 
 def test_daily_costs(base):

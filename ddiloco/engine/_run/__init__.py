@@ -3,5 +3,5 @@
 It also owns the public modules `actor`, `startup` and `telemetry`.
 
 Within its layer, it may import `_interfaces`, `_objects`, `_progress`,
-`_user_code`, `ports`, `records` and `version`.
+`_streaming`, `_user_code`, `ports`, `records` and `version`.
 """

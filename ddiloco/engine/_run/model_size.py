@@ -10,3 +10,8 @@ def is_large(config: Config, model_bytes: int) -> bool:
   if config.syncer.large != "auto":
     return config.syncer.large == "on"
   return model_bytes >= _LARGE_FRAGMENT_BYTES * config.sync.num_fragments
+
+
+def reduces_moments(config: Config, model_bytes: int) -> bool:
+  """Whether a run reduces the moments that its learners send to peers."""
+  return config.recovery.params == "commit" and is_large(config, model_bytes)

@@ -12,6 +12,8 @@ from ddiloco.algo import codecs
 from ddiloco.config import Config
 from ddiloco.engine import loading
 from ddiloco.engine._run.model_size import is_large as is_large
+from ddiloco.engine._run.model_size import reduces_moments
+from ddiloco.engine._streaming import moments
 from ddiloco.engine._user_code import merges
 from ddiloco.engine.ports import Program
 
@@ -48,12 +50,17 @@ def of_config(config: Config, cache_dir: str = "") -> Sizes:
   """The sizes for a config's program; raises `ConfigError`."""
   program = _program(config, cache_dir)
   params = loading.abstract_params(program)
-  return of_shapes(config, params, _state_bytes(program))
+  return of_shapes(config, params, *measure_state(_abstract_state(program)))
 
 
 def state_bytes(config: Config) -> int:
   """The size of a learner's training state; raises `ConfigError`."""
-  return _state_bytes(_program(config, ""))
+  return tree_bytes(_abstract_state(_program(config, "")))
+
+
+def measure_state(state: object) -> tuple[int, int]:
+  """Returns a state's size, and how much of it reduced moments would save."""
+  return tree_bytes(state), moments.count_saved_bytes(state)
 
 
 def _program(config: Config, cache_dir: str) -> Program:
@@ -61,17 +68,19 @@ def _program(config: Config, cache_dir: str) -> Program:
   return loading.load_program(config, 0, cache_dir, **options)
 
 
-def _state_bytes(program: Program) -> int:
+def _abstract_state(program: Program) -> object:
   if hasattr(program, "abstract_state"):
-    return tree_bytes(program.abstract_state())
+    return program.abstract_state()
   try:
-    return tree_bytes(jax.eval_shape(program.init))
+    return jax.eval_shape(program.init)
   except jax.errors.JAXTypeError:  # The program needs concrete values.
-    return tree_bytes(program.init())
+    return program.init()
 
 
-def of_shapes(config: Config, params: object, state_bytes: int) -> Sizes:
-  """The sizes for abstract parameters and a training state of a given size."""
+def of_shapes(
+  config: Config, params: object, state_bytes: int, saved_bytes: int = 0
+) -> Sizes:
+  """The sizes for abstract parameters and the results of `measure_state`."""
   layout = loading.lay_out(config, params)
   answer, step = loading.traffic_bytes(config, layout)
   fragments = range(layout.num_fragments)
@@ -92,6 +101,8 @@ def of_shapes(config: Config, params: object, state_bytes: int) -> Sizes:
 
   residuals = sum(residual_bytes(up, layout.shapes(p)) for p in fragments)
   left_out = 0 if config.recovery.params == "peer" else tree_bytes(params)
+  if reduces_moments(config, sum(full)):
+    left_out += saved_bytes
   return Sizes(
     params=full,
     outer=tuple(

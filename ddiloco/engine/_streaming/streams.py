@@ -13,6 +13,7 @@ import numpy as np
 
 from ddiloco.engine._interfaces.compute import Receiver as Receiver
 from ddiloco.engine._streaming import blocks as blocks_lib
+from ddiloco.engine._streaming import moments
 from ddiloco.engine._streaming.blocks import Assembly, Box, Fetch, Sink, Slot
 from ddiloco.engine._streaming.host_bytes import as_bytes
 from ddiloco.engine._streaming.programs import Program
@@ -26,6 +27,10 @@ _BLOCK_BYTES_MAX = 1 << 25
 
 def _window_bytes(num_bytes: int) -> int:
   return min(max(num_bytes // _WINDOWS, _WINDOW_BYTES_MIN), _WINDOW_BYTES_MAX)
+
+
+def _count_bytes(box: Box, dtype: np.dtype, rounded: bool = False) -> int:
+  return blocks_lib.size_of(box) * (1 if rounded else dtype.itemsize)
 
 
 def _cut(box: Box, dtype: np.dtype, window_bytes: int) -> Iterator[Box]:
@@ -45,6 +50,7 @@ class Source(NamedTuple):
   array: Any
   box: Box
   dtype: np.dtype
+  rounded: bool = False  # to one byte for each value; see `moments`
 
   @classmethod
   def of(cls, array: Any, dtype: Any = None) -> "Source":
@@ -55,14 +61,17 @@ class Source(NamedTuple):
   @property
   def num_bytes(self) -> int:
     """Its size in a stream."""
-    return blocks_lib.size_of(self.box) * self.dtype.itemsize
+    return _count_bytes(self.box, self.dtype, self.rounded)
 
 
 def chunks(
   sources: Sequence[Source], fetch: Fetch = blocks_lib.fetch_here
 ) -> Iterator[memoryview]:
   """The bytes of the sources in order; waits for their arrays."""
-  window_bytes = _window_bytes(sum(source.num_bytes for source in sources))
+  # Each window may wait for a train step. So rounding must make the windows
+  # fewer and not smaller, or it would save no time.
+  unrounded = sum(_count_bytes(x.box, x.dtype) for x in sources)
+  window_bytes = _window_bytes(unrounded)
   window: list[Source] = []
   size = 0
   for source in sources:
@@ -79,12 +88,13 @@ def chunks(
 def _read(window: Sequence[Source], fetch: Fetch) -> Iterator[memoryview]:
   blocks = [(x.array, x.box) for x in window if isinstance(x.array, jax.Array)]
   fetched = iter(fetch(blocks) if blocks else ())
-  for array, box, dtype in window:
+  for array, box, dtype, rounded in window:
     if isinstance(array, jax.Array):
       values = next(fetched)
     else:
       values = array[blocks_lib.index_in(blocks_lib.whole(array.shape), box)]
-    yield as_bytes(values.astype(dtype, copy=False))
+    values = values.astype(dtype, copy=False)
+    yield as_bytes(moments.encode(values) if rounded else values)
 
 
 # --- The way back -------------------------------------------------------------
@@ -96,6 +106,7 @@ class Plan(NamedTuple):
   slots: Sequence[Slot]
   build: Callable[[list[Any]], Any]  # of the slots' arrays; `ValueError`
   finite: Sequence[str] = ()  # names of the first slots, which must be finite
+  rounded: frozenset[int] = frozenset()  # slots whose `Source` is rounded
 
 
 class Feeder:
@@ -105,8 +116,8 @@ class Feeder:
     """Takes where blocks go, and what gives the result after the last one."""
     self._plan, self._sink, self._finish = plan, sink, finish
     self._expected = sum(
-      blocks_lib.size_of(blocks_lib.whole(slot.shape)) * slot.dtype.itemsize
-      for slot in plan.slots
+      _count_bytes(blocks_lib.whole(slot.shape), slot.dtype, i in plan.rounded)
+      for i, slot in enumerate(plan.slots)
     )
     window_bytes = _window_bytes(self._expected)
     self._boxes = (
@@ -124,15 +135,17 @@ class Feeder:
     self._fed += len(view)
     while view and self._next is not None:
       i, box = self._next
-      dtype = self._plan.slots[i].dtype
-      missing = blocks_lib.size_of(box) * dtype.itemsize - len(self._begun)
+      dtype, rounded = self._plan.slots[i].dtype, i in self._plan.rounded
+      missing = _count_bytes(box, dtype, rounded) - len(self._begun)
       self._begun += view[:missing]
       if len(view) < missing:
         return
       view = view[missing:]
-      values = np.frombuffer(self._begun, dtype).reshape(
-        blocks_lib.shape_of(box)
-      )
+      if rounded:
+        values = moments.decode(self._begun, dtype)
+      else:
+        values = np.frombuffer(self._begun, dtype)
+      values = values.reshape(blocks_lib.shape_of(box))
       self._begun, self._next = bytearray(), next(self._boxes, None)
       if i < len(self._plan.finite) and jnp.issubdtype(dtype, jnp.inexact):
         if not np.isfinite(values).all():

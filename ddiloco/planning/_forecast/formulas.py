@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from ddiloco.config import ConfigError, codecs
 from ddiloco.engine import loading
+from ddiloco.engine._objects.parts import STATE_PART_BYTES
 from ddiloco.engine._run import sizes as sizes_lib
 from ddiloco.engine._run.sizes import BYTES_PER_GIGABIT
 from ddiloco.engine._user_code import extension_checks
@@ -17,12 +18,10 @@ from ddiloco.report.formats import size
 
 _F32_BYTES = 4
 _ADAMW_COPIES = 3  # of the parameters, where a program cannot tell its state
+_ADAMW_SAVED_BYTES = 7  # per parameter, if its moments are reduced
 _SYNCER_BYTES = 10  # per parameter, without the outer optimizer's own state
 _QUICK_CHECKPOINT_S = 5.0  # Longer ones obey live.checkpoint_share.
 _LOADED_AT_ONCE = 3  # fragments, by a syncer that takes over
-# The first of them waits less for the link and the cores than the others do.
-# These two factors are fitted to simulations.
-_FIRST_SHARE, _FIRST_MERGES = 2, 1.5
 _JOIN_TRIPS = 12  # small requests in sequence before and after the download
 _TAKEOVER_TRIPS = 20  # the same for a syncer, mostly to find the newest commit
 
@@ -50,21 +49,24 @@ class Checkpoints:
   over_wan: bool  # whether they share the island's link to the exchange
 
 
-def count_state_bytes(setting: Setting) -> int:
-  """The size of a learner's whole training state."""
+def measure_state(setting: Setting) -> tuple[int, int]:
+  """Returns the size of a training state, and what reduced moments save."""
   if shapes := setting.shapes.get(setting.islands[0].slice):
-    return sizes_lib.tree_bytes(shapes.state)
-  return _ADAMW_COPIES * _F32_BYTES * setting.model.parameters
+    return sizes_lib.measure_state(shapes.state)
+  count = setting.model.parameters
+  return _ADAMW_COPIES * _F32_BYTES * count, _ADAMW_SAVED_BYTES * count
 
 
 class Run:
   """A setting with its sizes and links. Rates are in bytes per second."""
 
-  def __init__(self, setting: Setting, state_bytes: int = 0):
+  def __init__(
+    self, setting: Setting, state_bytes: int = 0, saved_bytes: int = 0
+  ):
     """Only checkpoints and rejoins need the size of the training state."""
     self.setting, self.config = setting, setting.config
     self.sizes = sizes_lib.of_shapes(
-      setting.config, setting.model.params, state_bytes
+      setting.config, setting.model.params, state_bytes, saved_bytes
     )
     self.island = route.of_island(setting.config, setting.assumed)
     self.syncer = route.of_syncer(setting.config, setting.assumed)
@@ -269,14 +271,15 @@ class Run:
       return "nowhere", 0.0
     rate = self.island.rate(sizes.transfer, urgent=False)
     upload_s = sizes.transfer / min(rate, self.spare_rate(sizes.answer))
-    return "peer", upload_s + sizes.transfer / rate
+    # The recipient reads each part while the donor writes the next one.
+    return "peer", upload_s + min(sizes.transfer, STATE_PART_BYTES) / rate
 
   # --- Taking over ------------------------------------------------------------
 
-  def load_s(self, share: int, merges: float) -> float:
+  def load_s(self, share: int) -> float:
     """A syncer reads full versions, and merges their answers again.
 
-    `share` fragments share the link, and a merge takes the time of `merges`.
+    `share` fragments share the link and the cores.
     """
     sizes, syncer = self.sizes, self.syncer
     params, answer = map(statistics.fmean, (sizes.params, sizes.answer))
@@ -288,23 +291,21 @@ class Run:
     )
     # The answers to the open rounds keep arriving, and take their part.
     moving_s /= 1 - min(self.syncer_link_busy(with_full=False), 0.5)
-    merging_s = merges * self.setting.merging_wall_s / len(sizes.params)
-    # Each version takes a look for its outer state, its step and its answers.
-    trips = 3 + 4 * versions
+    merging_s = share * self.setting.merging_wall_s / len(sizes.params)
+    # Each version takes requests for its step and for its answers.
+    trips = 3 + 3 * versions
     return trips * syncer.trip_s + moving_s + versions * merging_s
 
   def reload_s(self) -> float:
     """The time in which a shard loads all of its fragments."""
     count = len(self.sizes.params) / self.shards
-    return self.load_s(_LOADED_AT_ONCE, _LOADED_AT_ONCE) * max(
-      count / _LOADED_AT_ONCE, 1.0
-    )
+    return self.load_s(_LOADED_AT_ONCE) * max(count / _LOADED_AT_ONCE, 1.0)
 
   def takeover_s(self) -> float:
     """From claiming the lease to the first commit."""
     exchange = self.setting.exchange
-    first_s = self.load_s(_FIRST_SHARE, _FIRST_MERGES)
-    loading_s = first_s if self.large else self.reload_s()
+    # The first fragment of a large model is loaded alone.
+    loading_s = self.load_s(1) if self.large else self.reload_s()
     searching_s = _TAKEOVER_TRIPS * self.syncer.trip_s
     return searching_s + loading_s + exchange.merge_s + exchange.syncer_s
 

@@ -32,6 +32,8 @@ BOUNDED_BACKLOG_SINCE = 11
 PEER_JUDGEMENT_SINCE = 11
 # Earlier event logs are decided without `Rules.limits_updates`.
 LIMITED_UPDATES_SINCE = 12
+# Earlier learners received a peer's exact moments, even those of a large model.
+REDUCED_MOMENTS_SINCE = 12
 # The train step and the merge give the same bits as they did in this format.
 SAME_ROUNDING_SINCE = 9
 

@@ -231,7 +231,7 @@ def test_the_flagship_has_its_true_sizes():
   assert sizes.model == pytest.approx(47.06e9, rel=1e-3)
   assert max(sizes.answer) == pytest.approx(65.8e6, rel=0.02)
   assert sizes.checkpoint == pytest.approx(3 * sizes.model, rel=1e-3)
-  assert sizes.transfer == pytest.approx(2 * sizes.model, rel=1e-3)
+  assert sizes.transfer == pytest.approx(sizes.model / 4, rel=1e-3)
 
 
 def test_computed_sizes_are_those_of_real_arrays():
