@@ -1,12 +1,14 @@
 """Measures what a peer's reduced moments cost in held-out loss.
 
-  python -m tests.sim.links.peer_loss
+  python -m tests.sim.links.peer_loss "MODEL OPTIMIZER" SEED REJOINS
 
-Each of three learners is killed once in 288 rounds, and has no checkpoint. The
-runs with exact and with reduced moments have the same events and data.
+MODEL is "decoder" or a model of `experiments._workloads`. Up to three learners
+are killed once in 288 rounds, and have no checkpoint. The runs with exact and
+with reduced moments have the same faults and data.
 """
 
 import pathlib
+import sys
 import tempfile
 from unittest import mock
 
@@ -18,16 +20,10 @@ from experiments._workloads import draws
 from tests.configs import override
 from tests.sim import runs
 
-CASES = (
-  "decoder adamw",
-  "text adamw",
-  "sparse adamw",
-  "text lion",
-  "images sgd",
-  "decoder muon",
-)
-_KILLS = "; ".join(
-  f"at round {70 * (m + 1)} kill learner {m} for 1s" for m in range(3)
+_KILLS = (
+  "at round 140 kill learner 1 for 1s",
+  "at round 70 kill learner 0 for 1s",
+  "at round 210 kill learner 2 for 1s",
 )
 
 
@@ -52,23 +48,24 @@ def _make_config(case, seed):
   return override(values.to_dict(), groups)
 
 
-def _train(config):
+def _train(config, rejoins):
+  faults = "; ".join(_KILLS[:rejoins])
   with tempfile.TemporaryDirectory() as name:
     workdir = pathlib.Path(name)
-    store = runs.train(workdir, config, seed=config.seed, faults=_KILLS)
-    assert sum(bool(x.header.donor) for x in history.load(store).lives) == 3
+    store = runs.train(workdir, config, seed=config.seed, faults=faults)
+    lives = history.load(store).lives
+    assert sum(bool(life.header.donor) for life in lives) == rejoins
     return runs.lines(workdir)[-1]["loss"]
 
 
-def measure_cost(case, seed):
+def measure_cost(case, seed, rejoins):
   """Returns the relative change of the loss that reduced moments cause."""
   config = _make_config(case, seed)
   with mock.patch.object(model_size, "reduces_moments", return_value=False):
-    exact = _train(config)
-  return _train(config) / exact - 1
+    exact = _train(config, rejoins)
+  return _train(config, rejoins) / exact - 1
 
 
 if __name__ == "__main__":
-  for case in CASES:
-    costs = [f"{measure_cost(case, seed):+.2%}" for seed in range(2)]
-    print(f"cost for {case}:", *costs, flush=True)
+  cost = measure_cost(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]))
+  print(f"Reduced moments change the loss by {cost:+.2%}.")

@@ -57,8 +57,9 @@ def test_a_flagship_island_is_merged_within_two_and_a_half_copy_times():
 
 
 @pytest.mark.soak
-def test_reduced_moments_cost_under_half_a_percent_of_the_loss():
-  assert 0 < abs(peer_loss.measure_cost("text adamw", seed=0)) < 0.005
+def test_reduced_moments_cost_a_decoder_under_half_a_percent_of_its_loss():
+  cost = peer_loss.measure_cost("decoder adamw", seed=0, rejoins=3)
+  assert 0 < abs(cost) < 0.005
 
 
 @pytest.mark.parametrize("reduced", [True, False])
