@@ -27,11 +27,26 @@ def figures(measured: Measures) -> dict[str, float | None]:
   }
 
 
+def _list_shown(
+  scale: Scale, measured: Measures
+) -> tuple[dict[str, float | None], dict[str, float]]:
+  """Returns the measured and the predicted figures, with the real H first."""
+  made, real = scale.forecast, None
+  if steady := measured.steady:
+    real = scale.setting.config.sync.interval_steps / steady.rounds_per_step
+  predicted = dataclasses.asdict(made.prediction)
+  return (
+    {"real_interval_steps": real, **figures(measured)},
+    {"real_interval_steps": made.real_interval_steps, **predicted},
+  )
+
+
 def to_json(scale: Scale, measured: Measures, took_s: float) -> object:
   """All results, as plain values."""
+  found, predicted = _list_shown(scale, measured)
   return {
-    **figures(measured),
-    "predicted": dataclasses.asdict(scale.forecast.prediction),
+    **found,
+    "predicted": predicted,
     **dataclasses.asdict(measured),
     "warnings": list(warnings(scale, measured)),
     "scale": {
@@ -65,7 +80,7 @@ def introduction(scale: Scale) -> str:
 
 def text(scale: Scale, measured: Measures) -> str:
   """The report for a terminal."""
-  predicted = dataclasses.asdict(scale.forecast.prediction)
+  found, predicted = _list_shown(scale, measured)
   rows = [
     (
       name,
@@ -73,7 +88,7 @@ def text(scale: Scale, measured: Measures) -> str:
       f"{predicted[name]:.2f}",
       "" if value is None else _difference(value, predicted[name]),
     )
-    for name, value in figures(measured).items()
+    for name, value in found.items()
   ]
   table = columns(("", "measured", "plan", "difference"), rows, words=[0])
   paragraphs = [

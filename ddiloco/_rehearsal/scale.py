@@ -246,7 +246,7 @@ def make_scale(setting: Setting, minutes: float) -> Scale:
     round(state_bytes / factor),
   )
   true_s = _true_duration_s(setting, made)
-  requests_per_s = _part_requests(setting, true) / _round_s(setting, made)
+  requests_per_s = _part_requests(setting, true) / _round_s(setting)
   speed = _speed(setting, made, true_s, requests_per_s, minutes)
   return Scale(
     setting=setting,
@@ -308,8 +308,8 @@ def _checkpoint_steps(config: Config) -> int:
   return min(config.live.checkpoint_every_steps, most)
 
 
-def _round_s(setting: Setting, made: Forecast) -> float:
-  return setting.exchange.between_s / made.prediction.rounds_per_step
+def _round_s(setting: Setting) -> float:
+  return formulas.Run(setting).cycle_s() / len(setting.rounds)
 
 
 def _part_requests(setting: Setting, true: Sizes) -> float:
@@ -324,8 +324,7 @@ def _part_requests(setting: Setting, true: Sizes) -> float:
 
 def _true_duration_s(setting: Setting, made: Forecast) -> float:
   """How long the stages of `script` would take at true size."""
-  steps = setting.config.sync.interval_steps / made.prediction.rounds_per_step
-  interval_s, saved = steps * setting.step_s, made.checkpoints
+  interval_s, saved = formulas.Run(setting).cycle_s(), made.checkpoints
   before_kill_s = 2 * interval_s + max(interval_s, made.syncer.reload_s)
   if saved and made.optimizer_from == "checkpoint":
     slowest_s = max(island.step_s for island in setting.islands)
@@ -346,7 +345,7 @@ def _speed(
   """A clock that leaves the machine time to spare, if that ends in time."""
   processes = len(setting.islands) + 1 + setting.config.syncer.shards
   fastest = min(
-    _round_s(setting, made) / (_ROUND_S_PER_PROCESS * processes),
+    _round_s(setting) / (_ROUND_S_PER_PROCESS * processes),
     setting.step_s / _STEP_S_MIN,
   )
   available_s = _PLANNED_SHARE * (60 * minutes - _UNSCALED_S)

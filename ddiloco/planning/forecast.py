@@ -45,6 +45,8 @@ class Forecast:
   syncer: SyncerLoad
   checkpoints: Checkpoints | None  # None: the config has none
   compile_s: float = 0.0  # assumed; it passes during a start or a rejoin
+  # The real H: the fastest island's steps between two versions of a fragment.
+  real_interval_steps: float = 0.0
 
 
 def predict(
@@ -63,14 +65,15 @@ def make_forecast(setting: Setting) -> Forecast:
   """The forecast for a setting; `ConfigError` if the run cannot work."""
   run = formulas.Run(setting, formulas.count_state_bytes(setting))
   run.check()
-  pace, copy_s = run.pace(), run.sizes.model / run.island.link_rate
+  real_interval = run.pace.real_interval_steps
+  copy_s = run.sizes.model / run.island.link_rate
   start_s, takeover_s = run.start_s(), run.takeover_s()
   download_s, download_bytes = run.download()
   source, optimizer_s = run.optimizer()
   rejoin_s = run.join_s(optimizer_s + download_s)
   return Forecast(
     prediction=Prediction(
-      rounds_per_step=pace,
+      rounds_per_step=setting.config.sync.interval_steps / real_interval,
       merged_share=run.merged_share(),
       start_copies=start_s / copy_s,
       rejoin_copies=rejoin_s / copy_s,
@@ -86,6 +89,7 @@ def make_forecast(setting: Setting) -> Forecast:
     syncer=run.syncer_load(),
     checkpoints=run.checkpoints(),
     compile_s=setting.assumed.compile_s,
+    real_interval_steps=real_interval,
   )
 
 

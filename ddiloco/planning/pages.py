@@ -130,7 +130,7 @@ def plan(plan: "Plan", text: str) -> str:
     Section(
       "The longest round against bandwidth",
       "The time from sending an update to downloading its commit. Above the "
-      "dashed line, that is longer than sync.overlap_steps allows.",
+      "dashed line, that is longer than sync.overlap_steps steps.",
       _rounds(plan.curves),
     ),
     Section(

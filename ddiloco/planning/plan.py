@@ -17,13 +17,12 @@ from ddiloco.config import (
   Config,
   ConfigError,
   _step,
-  codecs,
   island_mesh,
   learner_value,
 )
 from ddiloco.engine import loading
 from ddiloco.engine._run import sizes as sizes_lib
-from ddiloco.planning._forecast import merging, route
+from ddiloco.planning._forecast import merging, stages
 from ddiloco.planning._island import resident
 from ddiloco.planning.assumptions import Assumptions
 from ddiloco.planning.bandwidth import Traffic
@@ -48,11 +47,6 @@ VALUE_NS, STEP_NS = 1.0, 7.5
 # costs give the ratios to such a round that experiments.perf.spectral measures,
 # and the CPU time of a whole round in experiments.perf.cores.
 _SPECTRAL_COPY_NS, _SPECTRAL_FLOP_NS = 5.3, 0.02
-# One-way delays of a round, one after the other (docs/protocol.md, "Distance"),
-# and of the syncer's between two commits, as simulated.
-_ISLAND_LATENCIES = 8
-_SYNCER_LATENCIES = 10
-_SYNCER_LATENCIES_SERIAL = 6
 _TOTAL_WITHIN = 1.5  # of the config's, for batches that fit the meshes
 _ADAMW_BYTES = 20  # parameters, two moments, anchors and residuals, in f32
 
@@ -78,16 +72,6 @@ class Model(NamedTuple):
   def parameters(self) -> int:
     """The number of parameters."""
     return sum(leaf.size for leaf in jax.tree.leaves(self.params))
-
-
-class _Round(NamedTuple):
-  """The stages of a round that take time by its size."""
-
-  send_s: float
-  read_s: float
-  merge_s: float
-  store_s: float
-  fetch_s: float
 
 
 @dataclasses.dataclass(frozen=True)
@@ -167,61 +151,51 @@ class Setting:
     return core_s / merging.speedup(cores, serial)
 
   @functools.cached_property
+  def rounds(self) -> list[stages.Round]:
+    """The rounds of an interval; `ConfigError` if the model cannot be cut."""
+    config, count = self.config, len(self.islands)
+    layout = loading.lay_out(config, self.model.params)
+    up, down = loading.traffic_bytes(config, layout)
+    model_bytes = sum(map(layout.fragment_bytes, range(layout.num_fragments)))
+    predictor = stages.Stages(
+      config,
+      self.assumed,
+      learners=count,
+      step_s=self.step_s,
+      is_large=sizes_lib.is_large(config, model_bytes),
+    )
+    schedule, rounds = make_schedule(config.sync), []
+    for due in map(schedule.fragments, schedule.ahead(0)):
+      values = sum(layout.fragment_bytes(p) for p in due) / 4
+      core_s = merging_s(values, count, 1) + _spectral_s(config, layout, due)
+      sizes = sum(up[p] for p in due), sum(down[p] for p in due)
+      rounds.append(predictor.predict(*sizes, self._on_all_cores(core_s)))
+    return rounds
+
+  @functools.cached_property
   def exchange(self) -> Exchange:
     """What rounds take; `ConfigError` where the model cannot be cut so."""
-    sync, assumed, step_s = self.config.sync, self.assumed, self.step_s
-    layout = loading.lay_out(self.config, self.model.params)
-    up, down = loading.traffic_bytes(self.config, layout)
-    schedule = make_schedule(sync)
-    island = route.of_island(self.config, assumed)
-    syncer = route.of_syncer(self.config, assumed)
-    count, encoded = len(self.islands), self.config.codec.down != codecs.NONE
-    rounds = []
-    for t in range(schedule.interval, 2 * schedule.interval):
-      if due := schedule.fragments(t):
-        values = sum(layout.fragment_bytes(p) for p in due) / 4
-        sent, fetched = sum(up[p] for p in due), sum(down[p] for p in due)
-        spectral_s = _spectral_s(self.config, layout, due)
-        times = _Round(
-          send_s=island.seconds(sent, urgent=True),
-          read_s=syncer.seconds(sent, urgent=True, values=count),
-          merge_s=self._on_all_cores(merging_s(values, count, 1) + spectral_s),
-          store_s=syncer.seconds(fetched, urgent=encoded),
-          fetch_s=island.seconds(fetched, urgent=encoded),
-        )
-        rounds.append((sum(times), sent, fetched, times))
-    latency_s = _ISLAND_LATENCIES * assumed.latency_s
-    latency_s += _SYNCER_LATENCIES * assumed.syncer_latency_s
-    serial_s = _SYNCER_LATENCIES_SERIAL * assumed.syncer_latency_s
-    usual_s, _, _, usual = statistics.median_low(rounds)
-    longest_s, sent, fetched, longest = max(rounds)
-    model_bytes = sum(map(layout.fragment_bytes, range(layout.num_fragments)))
-    if encoded and sizes_lib.is_large(self.config, model_bytes):
-      # Merges and commits are each in series. Steps are stored beside them,
-      # for as many rounds at once as may be uncommitted.
-      closed_s = usual.merge_s + usual.store_s + serial_s
-      at_once = max(sync.overlap_steps * len(rounds) // schedule.interval, 1)
-      serial_s = max(usual.merge_s, serial_s, closed_s / at_once)
-    else:
-      serial_s += usual.merge_s + usual.store_s
-    round_s, cycle_s = longest_s + latency_s, schedule.interval * step_s
+    sync, step_s, rounds = self.config.sync, self.step_s, self.rounds
+    usual, longest = statistics.median_low(rounds), max(rounds)
+    up, down = [x.up_bytes for x in rounds], [x.down_bytes for x in rounds]
+    round_s, cycle_s = longest.total_s, sync.interval_steps * step_s
     slack_s = sync.overlap_steps * step_s - round_s
     grace_s = min(max(sync.grace_margin * slack_s, 0.0), step_s)
     return Exchange(
-      up_bytes=sent,
-      down_bytes=fetched,
+      up_bytes=longest.up_bytes,
+      down_bytes=longest.down_bytes,
       send_s=longest.send_s,
       merge_s=longest.merge_s,
       fetch_s=longest.fetch_s,
-      latency_s=latency_s,
-      usual_s=usual_s + latency_s,
-      serial_s=serial_s,
+      latency_s=longest.latency_s,
+      usual_s=usual.total_s,
+      serial_s=usual.serial_s,
       between_s=cycle_s / len(rounds),
       mean_gbps=max(sum(up), sum(down)) * _BITS / 1e9 / cycle_s,
       slack_s=slack_s,
       grace_s=grace_s if sync.grace else 0.0,
       round_s=round_s,
-      syncer_s=longest.read_s + longest.store_s,
+      syncer_s=longest.syncer_s,
     )
 
 

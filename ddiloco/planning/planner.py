@@ -18,8 +18,8 @@ from ddiloco.config.keys import KEYS, evaluate, scope
 from ddiloco.engine import loading
 from ddiloco.planning import aot, forecast, island, plan
 from ddiloco.planning._forecast import evaluation as evaluation_lib
+from ddiloco.planning._forecast import formulas, pace, restore_points, stages
 from ddiloco.planning._forecast import outlook as outlook_lib
-from ddiloco.planning._forecast import restore_points
 from ddiloco.planning._forecast.outlook import Outlook
 from ddiloco.planning.assumptions import PRICES_SOURCE, Assumptions, Prices
 from ddiloco.planning.chips import Slice
@@ -31,7 +31,10 @@ from ddiloco.types import Anchor, Apply, Wait
 
 _BUSY = 0.5  # of a link, on average, by what is suggested
 _INTERVAL, _INTERVAL_MAX = 24, 192  # H: the paper's, and the last tried
-_TAU_HARMLESS = 5  # Streaming DiLoCo, arXiv 2501.18512
+_REAL_INTERVAL_MAX = 4800  # the longest real H that is suggested as H
+# H / tau, as in the paper. With a longer tau, the pace rule would let commits
+# overwrite more than a tenth of the steps.
+_INTERVAL_PER_TAU = 12
 _UNLIKE = 1.15  # step times further apart than this are told
 _MERGES_FEW = 50
 _WEIGHTS_APART = 10
@@ -51,11 +54,17 @@ def findings(
   sync, exchange, step_s = setting.config.sync, setting.exchange, setting.step_s
   busy = exchange.mean_gbps / setting.assumed.wan_gbps
   if busy > busy_max:
-    behind = ": rounds fall ever further behind" if busy > 1 else ""
     yield (
       "sync.interval_steps",
-      f"the exchange takes {percent(busy)} of each link{behind}",
-      "Raise sync.interval_steps, use lighter codecs or faster links",
+      f"the exchange needs {percent(busy)} of each link",
+      "Use lighter codecs or faster links",
+    )
+  is_paced = stages.is_paced(sync)
+  if is_paced and pace.compute_least_interval(setting) > sync.interval_steps:
+    yield (
+      "sync.interval_steps",
+      f"a round takes {exchange.usual_s / step_s:.3g} steps, which lengthens H",
+      "Use a nearer store, lighter codecs or more fragments",
     )
   if (busy := forecast.syncer_link_busy(setting)) > busy_max:
     yield (
@@ -69,18 +78,14 @@ def findings(
     yield (
       "syncer.shards" if by_size else "sync.num_fragments",
       f"a syncer takes {exchange.serial_s:.3g} s for a round and one is due "
-      f"every {exchange.between_s:.3g} s: fragments are merged less often than "
-      "sync.interval_steps says",
+      f"every {exchange.between_s:.3g} s",
       "Lower sync.num_fragments, or raise syncer.shards",
     )
-  if exchange.slack_s < step_s / 2:
-    late = "all learners wait for it"
-    if sync.wait is not Wait.EXACT:
-      late = "slightly late updates are left out"
+  if not is_paced and exchange.slack_s < step_s / 2:
     yield (
       "sync.overlap_steps",
       f"a round takes {exchange.round_s / step_s:.3g} steps and "
-      f"sync.overlap_steps = {sync.overlap_steps}: {late}",
+      f"sync.overlap_steps = {sync.overlap_steps}: all learners wait for it",
       "Raise sync.overlap_steps, or give islands a faster link",
     )
 
@@ -140,18 +145,19 @@ def _of_steps(asked: Setting) -> Iterator[str]:
       "probably takes longer, so the forecast and the suggestions are "
       "unreliable. Measure the step with ddiloco selftest, or lower --mfu"
     )
+  interval = formulas.Run(asked).pace.real_interval_steps
   ratio = max(steps_s) / min(steps_s)
   if ratio > _UNLIKE:
     what = "the suggested batch sizes make them equal"
-    if sync.anchor is not Anchor.ANY and ratio >= sync.interval_steps:
-      what = f"the slowest finishes no step within H = {sync.interval_steps}"
+    if sync.anchor is not Anchor.ANY and ratio >= interval:
+      what = f"the slowest finishes no step within H = {interval:.0f}"
     yield (
       f"with learners.batch_size = {config.learners.batch_size} steps take "
       f"{min(steps_s):.3g} to {max(steps_s):.3g} s; {what}"
     )
   samples = sum(island.batch for island in asked.islands)
   tokens = samples * config.data.sequence_length
-  merges = config.stop.tokens / tokens / sync.interval_steps
+  merges = config.stop.tokens / tokens / interval
   if 0 < merges < _MERGES_FEW:
     yield (
       f"stop.tokens gives each fragment {merges:.0f} merges; with so few, "
@@ -216,8 +222,12 @@ def advise(asked: Setting) -> tuple[Setting, list[Suggestion]]:
     _begin(draft)
     healed = True
     while healed:  # after each change everything is looked at again
+      _cover_round(draft)
       problems = findings(draft.now, _BUSY)
       healed = any(_heal(draft, key, what) for key, what, _ in problems)
+      if not healed:
+        real = formulas.Run(draft.now).pace.real_interval_steps
+        healed = _adopt_interval(draft, real, "the syncer lengthens H")
   shares.make_shares(config_lib.from_dict(draft.now.config.to_dict()))
   return draft.now, list(draft.suggestions.values())
 
@@ -325,36 +335,46 @@ def _begin(draft: _Draft) -> None:
   draft.choose("sync.quorum_min", 1, why)
 
 
+def _cover_round(draft: _Draft) -> None:
+  """Chooses a tau with which the syncer can overlap consecutive rounds."""
+  sync = draft.now.config.sync
+  steps = draft.now.exchange.round_s / draft.now.step_s
+  # Half a step more, for the grace window.
+  tau = max(math.ceil(steps + 0.5), _INTERVAL // _INTERVAL_PER_TAU)
+  why = f"a round takes {steps:,.1f} steps"
+  if tau > (most := sync.interval_steps // _INTERVAL_PER_TAU):
+    tau, why = most, f"{why}, but tau should not exceed H / {_INTERVAL_PER_TAU}"
+  draft.choose("sync.overlap_steps", tau, why)
+
+
+def _adopt_interval(draft: _Draft, real: float, cause: str) -> bool:
+  """Raises H to the real H, and returns whether that changed it."""
+  now = draft.now.config.sync.interval_steps
+  interval = min(_INTERVAL * math.ceil(real / _INTERVAL), _REAL_INTERVAL_MAX)
+  if interval <= now:
+    return False
+  why = f"at {now}, {cause} to {real:,.0f}; the recipe needs the real H"
+  draft.choose("sync.interval_steps", interval, why)
+  return True
+
+
 def _heal(draft: _Draft, key: str, what: str) -> bool:
   """Sets the key that heals a finding to its next value, if there is one."""
   sync, exchange = draft.now.config.sync, draft.now.exchange
   shards = draft.now.config.syncer.shards
   now = shards if key == "syncer.shards" else getattr(sync, key.split(".")[1])
   rounds = min(sync.num_fragments, sync.interval_steps)
-  steps = exchange.round_s / draft.now.step_s
-  # A commit overwrites the steps that a learner took during the round.
-  mostly_overwritten = steps > sync.interval_steps / 2
-  if (
-    key == "sync.overlap_steps"
-    and mostly_overwritten
-    and sync.interval_steps < _INTERVAL_MAX
-  ):
-    why = f"a round takes {steps:.2g} steps, over half of {sync.interval_steps}"
-    draft.choose("sync.interval_steps", 2 * sync.interval_steps, why)
-  elif key == "sync.interval_steps" and now < _INTERVAL_MAX:
+  is_busy = exchange.mean_gbps > _BUSY * draft.now.assumed.wan_gbps
+  if key == "sync.interval_steps" and is_busy and now < _INTERVAL_MAX:
     draft.choose(key, 2 * now, f"at {now}, {what}")
     draft.cut(2 * now)
+  elif key == "sync.interval_steps":
+    real = pace.compute_least_interval(draft.now)
+    return _adopt_interval(draft, real, "slow rounds lengthen H")
   elif key == "syncer.shards" and now < rounds:
     draft.choose(key, min(2 * now, rounds), f"with {now}, {what}")
   elif key == "sync.num_fragments" and now // 2 >= shards:
     draft.choose(key, now // 2, f"with {now}, {what}")
-  elif key == "sync.overlap_steps" and now < sync.interval_steps - 1:
-    why = f"a round takes {steps:.2g} steps"
-    # Half a step more, for the grace window.
-    tau = min(math.ceil(steps + 0.5), sync.interval_steps - 1)
-    if tau > _TAU_HARMLESS:
-      why += f"; more than {_TAU_HARMLESS} may cost quality"
-    draft.choose(key, tau, why)
   else:
     draft.choose(key, now, f"even so {what}")
     return False

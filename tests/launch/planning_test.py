@@ -144,8 +144,9 @@ def test_a_plan(tmp_path):
 
 def test_a_plan_that_cannot_work_is_refused(tmp_path):
   output = tmp_path / "plan.json"
-  flags = tiny_config("--nocompile", "--islands=2*v5e:1x1", "--wan_gbps=1e-6")
+  flags = tiny_config("--nocompile", "--islands=2*v5e:1x1", "--wan_gbps=2")
+  flags = *flags, "--syncer_memory_gb=1e-8"
   result = launch("plan", *flags, "--egress_usd=0.5", f"--output={output}")
-  assert result.code == 2 and "a join never ends" in result.err
+  assert result.code == 2 and "of memory" in result.err
   assert "egress_usd = 0.5" in result.out and "ddiloco gke" not in result.out
-  assert "a join never ends" in json.loads(output.read_text())["refusal"]
+  assert "of memory" in json.loads(output.read_text())["refusal"]

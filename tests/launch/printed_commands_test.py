@@ -25,16 +25,18 @@ def config_flags(words):
 
 
 @pytest.mark.soak
-def test_the_commands_repair_a_config_that_cannot_work(tmp_path):
+def test_the_commands_repair_a_config_that_is_throttled(tmp_path):
   given = "--config=tpu:dense_2b", "--config.learners.batch_size=(64,)"
   given += "--config.data.source=tokens", "--config.data.path=gs://bucket/data"
   first, commands = plan(tmp_path, *given, *SLOW, "--tokens=50000000000")
-  assert first["outlook"]["refusal"] and first["overrides"]
+  assert first["outlook"]["forecast"]["prediction"]["rounds_per_step"] < 1
+  assert first["overrides"]
   assert commands.keys() == {"rehearse", "tpu_vm", "gke", "syncer", "learner"}
   assert len({tuple(config_flags(x)) for x in commands.values()}) == 1
 
   second, _ = plan(tmp_path, *commands["rehearse"])
-  assert not second["outlook"]["refusal"] and not second["overrides"]
+  assert second["outlook"]["forecast"]["prediction"]["rounds_per_step"] == 1
+  assert not second["overrides"]
   assert second["exchange"] == pytest.approx(first["suggested_exchange"])
   assert second["budget"]["tokens"] == 50_000_000_000
 

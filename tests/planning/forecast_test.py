@@ -9,6 +9,7 @@ from ddiloco.planning import chips, forecast, plan, planner
 from ddiloco.planning._forecast import costs as costs_lib
 from ddiloco.planning._forecast import outlook as outlook_lib
 from ddiloco.planning.assumptions import Assumptions, Prices
+from ddiloco.protocol._interval import throttle
 from experiments.flagship import config as flagship
 from tests.configs import override
 
@@ -91,14 +92,41 @@ def test_a_slow_syncer_slows_rounds_and_gets_shards(base, assumed):
   assert forecast.make_forecast(advised).prediction.rounds_per_step == 1
 
 
-def test_a_slow_uplink_loses_tokens_and_gets_a_warning(base):
+def test_a_slow_uplink_lengthens_the_interval_and_gets_a_warning(base):
   fast_syncer = {"syncer_gbps": 1000.0, "request_gbps": 100.0}
   outlook = outlook_lib.of(
     varied(base, fast_syncer, codec={"up": "f32"}), Prices()
   )
-  carried = 250e6 * INTERVAL_S / MODEL_BYTES
-  assert 0.9 * carried < outlook.forecast.prediction.merged_share < carried
-  assert "of the tokens are merged" in " ".join(outlook_lib.warnings(outlook))
+  made, least = outlook.forecast, MODEL_BYTES / 250e6 / 0.809
+  assert least < made.real_interval_steps < 1.3 * least
+  assert made.prediction.merged_share > 0.95
+  (warning,) = outlook_lib.warnings(outlook)
+  assert f"the real H is about {made.real_interval_steps:.0f}," in warning
+
+
+def test_a_full_downlink_sets_the_pace_and_its_queue_costs_a_tenth(base):
+  made = forecast.make_forecast(varied(base, codec={"down": "none"}))
+  assert made.real_interval_steps == near(MODEL_BYTES / 250e6 / 0.809)
+  assert made.prediction.merged_share == near(0.9)
+
+
+def test_the_forecast_follows_the_syncers_rule(base, monkeypatch):
+  need = throttle.Need(step_ns=round(3 * base.step_s * 1e9), sync_ns=0)
+  monkeypatch.setattr(throttle, "compute_need", lambda *_: need)
+  assert forecast.make_forecast(base).real_interval_steps == near(3 * 96)
+
+
+def test_a_long_overlap_loses_tokens_and_gets_a_warning(base):
+  setting = varied(base, {"latency_s": 2.0}, sync={"overlap_steps": 48})
+  warnings = outlook_lib.warnings(outlook_lib.of(setting, Prices()))
+  assert "lower sync.overlap_steps" in " ".join(warnings)
+
+
+def test_learners_that_wait_keep_the_configured_interval(base):
+  sync = {"wait": "exact", "grace": False}
+  made = forecast.make_forecast(varied(base, {"wan_gbps": 0.3}, sync=sync))
+  assert made.real_interval_steps == 96
+  assert made.prediction.merged_share == pytest.approx(1 - 3 / 96)
 
 
 def test_checkpoints_take_a_bounded_share_of_the_time(base):
@@ -138,7 +166,6 @@ def test_daily_costs(base):
 @pytest.mark.parametrize(
   "assumed, groups, words",
   [
-    ({"wan_gbps": 0.6}, {}, "new versions appear at 0.6.* join never ends"),
     ({"wan_gbps": 1.0}, AT_ONCE, "are deleted after"),
     ({"syncer_memory_gb": 64}, {}, "needs 118 GB .*shards to at least 2"),
     ({}, {"learners": {"count": 5}, "sync": {"quorum_min": 5}}, "no round"),
@@ -150,14 +177,15 @@ def test_what_cannot_work_is_refused(base, assumed, groups, words):
     forecast.make_forecast(setting)
 
 
-@pytest.mark.parametrize("gbps, refused", [(0.6, False), (0.01, True)])
-def test_a_plan_is_refused_only_if_its_suggestions_fail_too(gbps, refused):
-  assumed = Assumptions(wan_gbps=gbps)
-  made = planner.make_plan(make_config(), SLICES, assumed, compiling=False)
-  assert "a join never ends" in made.outlook.refusal
+@pytest.mark.parametrize("memory_gb, refused", [(0, False), (1, True)])
+def test_a_plan_is_refused_only_if_its_suggestions_fail_too(memory_gb, refused):
+  assumed = Assumptions(wan_gbps=2, syncer_memory_gb=memory_gb)
+  config = make_config(learners={"count": 5}, sync={"quorum_min": 5})
+  made = planner.make_plan(config, SLICES, assumed, compiling=False)
+  assert "no round can close" in made.outlook.refusal
   text = planner.text(made)
   assert "the config as it is cannot work" in text
-  assert ("a join never ends" in made.refusal) == refused
+  assert ("of memory" in made.refusal) == refused
   assert ("a day: total" in text) != refused
 
 

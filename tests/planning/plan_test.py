@@ -9,7 +9,7 @@ import pytest
 
 from ddiloco.config import ConfigError, from_dict
 from ddiloco.engine import loading
-from ddiloco.planning import aot, chips, island, pages, plan, planner
+from ddiloco.planning import aot, chips, forecast, island, pages, plan, planner
 from ddiloco.planning._forecast import restore_points
 from ddiloco.planning.assumptions import Assumptions, Prices
 from ddiloco.planning.bandwidth import Link
@@ -192,7 +192,8 @@ def test_what_is_suggested_works_and_is_less_with_less_bandwidth(model):
     link = {"wan_gbps": gbps, "latency_s": 0.05 if gbps < 300 else 0.001}
     setting = placed(large(), model, link | fast_store)
     made, suggestions = planner.advise(setting)
-    assert made.exchange.slack_s > 0 and made.exchange.grace_s > 0
+    predicted = forecast.make_forecast(made).prediction
+    assert predicted.rounds_per_step == 1 and predicted.merged_share > 0.85
     assert made.exchange.mean_gbps <= gbps
     assert planner.warnings(made, 0.999) == []
     assert "sync.overlap_steps" in {item.key for item in suggestions}
@@ -214,15 +215,25 @@ def plan_first_run(mfu):
   )
 
 
-def test_a_round_of_many_steps_raises_the_interval():
-  made = plan_first_run(mfu=0.0003)  # a round takes 43 steps of 10 ms
+def test_the_real_interval_is_suggested():
+  made = plan_first_run(mfu=0.0003)  # a round takes 33 steps of 10 ms
   values = {item.key: item.value for item in made.suggestions}
-  assert values["sync.interval_steps"] == 96
-  assert values["sync.overlap_steps"] == 44
+  assert values["sync.interval_steps"] == 336
+  assert values["sync.overlap_steps"] == 336 / 12
+  assert made.suggested_outlook.forecast.real_interval_steps == 336
+
+
+def test_a_token_budget_is_divided_by_the_real_interval(model):
+  def has_few_merges(latency_s):
+    config = large(stop={"tokens": 10**10})
+    found = planner.warnings(placed(config, model, {"latency_s": latency_s}), 1)
+    return any("merges; with so few" in line for line in found)
+
+  assert has_few_merges(latency_s=5.0) and not has_few_merges(latency_s=0.001)
 
 
 def test_suggestions_that_merge_less_are_left_out_of_the_commands():
-  made = plan_first_run(mfu=0.0003)
+  made = plan_first_run(mfu=0.00002)
   assert made.outlook.forecast.prediction.merged_share > 0.9
   assert set(made.overrides) <= {"learners.devices", "learners.processes"}
   (warning,) = made.warnings
@@ -275,8 +286,12 @@ def test_any_valid_config_gets_valid_advice(groups, assumed):
   total = sum(found["learners.batch_size"].value)
   if "global_batch" in groups.get("learners", {}):
     assert found["learners.global_batch"].value == total
-  if made.exchange.slack_s <= 0 and "sync.overlap_steps" in found:
-    assert "even so" in found["sync.overlap_steps"].why
+  if "sync.overlap_steps" in found:
+    sync = made.config.sync
+    assert (
+      made.exchange.slack_s > 0 or "H / 12" in found["sync.overlap_steps"].why
+    )
+    assert 12 * sync.overlap_steps <= sync.interval_steps
 
 
 def test_a_small_model_has_fewer_fragments():
@@ -315,10 +330,10 @@ def test_data_parallel_training_has_one_island():
     (
       {"learners": {"batch_size": (64,)}, "sync": {"overlap_steps": 23}},
       {"wan_gbps": 3.0},
-      "rounds fall ever further behind",
+      "of each link",
     ),
     ({}, {"syncer_latency_s": 0.5}, "a syncer takes"),
-    ({}, {"latency_s": 5.0}, "late updates are left out"),
+    ({}, {"latency_s": 5.0}, "which lengthens H"),
     (
       {"sync": {"wait": Wait.EXACT, "grace": False}},
       {"latency_s": 5.0},
@@ -329,7 +344,7 @@ def test_data_parallel_training_has_one_island():
       {},
       "a quorum of 4 of 4 islands is available",
     ),
-    ({"learners": {"batch_size": (64, 6400)}}, {}, "finishes no step"),
+    ({"learners": {"batch_size": (64, 64000)}}, {}, "finishes no step"),
     ({"learners": {"batch_size": (64, 128)}}, {}, "steps take"),
     ({"learners": {"count": 3}}, {}, "learners.count = 3"),
     ({"stop": {"tokens": 10**8}}, {}, "merges; with so few"),
@@ -367,6 +382,7 @@ def test_a_plan_is_json_text_and_page(monkeypatch):
     "analytic step times: without libtpu no step was compiled",
     "sync.overlap_steps",
     "tokens a day",
+    "real H",
   ):
     assert words in text
   page = Page(pages.plan(made, planner.text(made)))

@@ -36,9 +36,10 @@ def rehearse_fixture(tmp_path):
 
 
 def test_a_plan_that_cannot_work_is_refused(rehearse, tmp_path):
-  command = rehearse(*FLAGSHIP, "--wan_gbps=0.1", f"--output={tmp_path}/out")
+  flags = "--wan_gbps=2", "--syncer_memory_gb=1"
+  command = rehearse(*FLAGSHIP, *flags, f"--output={tmp_path}/out")
   assert command.finish() == 2
-  assert "cannot work" in command.stderr and "never ends" in command.stderr
+  assert "cannot work" in command.stderr and "of memory" in command.stderr
   assert not (tmp_path / "out").exists()
 
 

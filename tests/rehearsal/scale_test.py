@@ -92,8 +92,15 @@ def test_fragments_keep_their_proportions():
 
 
 def test_a_run_that_cannot_work_is_refused(setting):
-  with pytest.raises(ConfigError, match=r"cannot work.*a join never ends"):
-    scale.make_scale(on_links(setting, 0.5), 15)
+  assumed = Assumptions(wan_gbps=2.0, syncer_memory_gb=1)
+  with pytest.raises(ConfigError, match=r"cannot work.*of memory"):
+    scale.make_scale(dataclasses.replace(setting, assumed=assumed), 15)
+
+
+def test_a_slow_link_is_rehearsed_with_the_configured_interval(setting):
+  slow = scale.make_scale(on_links(setting, 0.5), 15)
+  assert slow.forecast.real_interval_steps > STEP_BYTES / 62.5e6 / 0.809 > 96
+  assert slow.config("folder").sync.interval_steps == 96
 
 
 def test_too_little_time_is_refused_with_enough_time(setting):
@@ -148,6 +155,8 @@ def test_the_report_shows_misses_and_failures(scaled):
   )
   assert (result["rounds_per_step"], result["rejoin_copies"]) == (0.5, None)
   assert result["predicted"]["rounds_per_step"] == 1
+  assert result["real_interval_steps"] == 192 and "192.00" in text
+  assert result["predicted"]["real_interval_steps"] == 96
   differs, busy = result["warnings"]
   assert "rounds_per_step differs" in differs and "steady" in busy
   assert "-50%" in text and "not reached" in text

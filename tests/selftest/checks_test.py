@@ -239,6 +239,9 @@ def test_a_link_that_is_too_slow_is_a_warning():
   slow = replace(STORE, up_gbps=20_009 * 8 / 6 / 1e9)  # 6 s for 3 steps of 1 s
   found = pace.check(CONFIG, SIZES, slow, STEPS)
   assert found.status == "warn" and "busy 200%" in found.text
+  assert "real H about 6." in found.remedy
+  far = pace.check(CONFIG, SIZES, replace(STORE, round_trip_s=1.3), STEPS)
+  assert far.status == "warn" and "real H" in far.remedy
 
 
 def test_a_damaged_checkpoint_fails(tmp_path, monkeypatch):

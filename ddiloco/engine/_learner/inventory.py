@@ -76,6 +76,19 @@ class Inventory:
       "new version": pieces * 2,
     }
 
+  def list_overdue_copy(self, p: int) -> Specs:
+    """Returns what a learner copies when fragment p's version is overdue."""
+    return self._pieces.specs(p)
+
+  def make_outage_program(self) -> Program:
+    """Returns the program that adds the steps since such a copy.
+
+    A learner compiles it on first use. This one is for the largest fragment.
+    """
+    p = max(range(self._layout.num_fragments), key=self._layout.fragment_bytes)
+    add = updates.progress_adder(self._pieces.shardings[p])
+    return Program("keep steps", add, (self._pieces.specs(p),) * 3)
+
   def fragment_programs(self, p: int) -> list[Program]:
     """The programs that send an update of fragment p and apply a commit."""
     sync, where = self._config.sync, self._pieces.shardings[p]

@@ -28,6 +28,11 @@ _SAMPLES = 4
 _SUSPENDED_POLLS = 1024
 
 
+def saves_time(latency_ns: int, between_ns: int) -> bool:
+  """Whether a request's latency matters for rounds that are so far apart."""
+  return latency_ns >= _LATENCY_MIN_NS and latency_ns * _POLLS_MAX >= between_ns
+
+
 class Prefetcher:
   """Times one job's polls, and adds reads to them while that saves time."""
 
@@ -64,12 +69,10 @@ class Prefetcher:
 
   def _is_useful(self, newest: Commit) -> bool:
     latency_ns = statistics.median_low(self._empty_ns)
-    if latency_ns < _LATENCY_MIN_NS:
-      return False
     if self._suspended or self._polls > _POLLS_MAX:
       return False
     steps = self._schedule.next_round(newest.round) - newest.round
-    return latency_ns * _POLLS_MAX >= steps * newest.step_ns
+    return saves_time(latency_ns, steps * newest.step_ns)
 
   def _note_duration(self, took_ns: int, *, is_loaded: bool) -> None:
     latency_ns = statistics.median_high(self._empty_ns)

@@ -3,6 +3,7 @@
 import dataclasses
 from collections.abc import Iterator
 
+from ddiloco.planning._forecast.formulas import Run
 from ddiloco.planning.plan import Setting
 from ddiloco.protocol._evaluation.timing import PERCENT_MAX
 
@@ -38,7 +39,7 @@ class Cost:
 def estimate(setting: Setting) -> Cost:
   """The cost of the config's evaluations on these islands."""
   options = setting.config.eval
-  between_s = options.every_rounds * setting.step_s
+  between_s = options.every_rounds * Run(setting).global_step_s()
   if options.where == "cpu":
     passes = options.sequences + _PROMPT_PASSES * bool(options.prompt)
     sample_s = setting.model.flops_per_sample / _CORE_FLOPS

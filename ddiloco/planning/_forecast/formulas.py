@@ -1,6 +1,7 @@
 """Closed forms of what the simulator does with limited links."""
 
 import dataclasses
+import functools
 import math
 import statistics
 from collections.abc import Sequence
@@ -10,7 +11,8 @@ from ddiloco.engine import loading
 from ddiloco.engine._run import sizes as sizes_lib
 from ddiloco.engine._run.sizes import BYTES_PER_GIGABIT
 from ddiloco.engine._user_code import extension_checks
-from ddiloco.planning._forecast import route
+from ddiloco.planning._forecast import pace as pace_lib
+from ddiloco.planning._forecast import route, stages
 from ddiloco.planning._island import resident
 from ddiloco.planning.plan import Setting
 from ddiloco.report.formats import size
@@ -98,20 +100,27 @@ class Run:
     )
     return busy_s / self.interval_s / self.shards
 
-  def pace(self) -> float:
-    """Global steps per inner step, as the slowest resource allows."""
-    exchange = self.setting.exchange
-    in_series = self.shards * exchange.between_s / exchange.serial_s
-    # An answer needs the fragment's last commit, and a step since then.
-    answered = self.interval_s / (exchange.usual_s + 2 * self.setting.step_s)
+  @functools.cached_property
+  def pace(self) -> pace_lib.Pace:
+    """The pace that the run finds."""
+    sizes = self.sizes
     # A large syncer that is short of time stores full versions less often.
     waits = not (self.large and self.has_steps)
-    busy = self.syncer_link_busy(with_full=waits)
-    return min(1.0, in_series, answered, 1 / busy)
+    busiest_s = max(
+      sum(sizes.answer) / self.island_rate(sizes.answer, urgent=True),
+      sum(sizes.step) / self.island_rate(sizes.step, urgent=self.has_steps),
+      sum(x.serial_s for x in self.setting.rounds) / self.shards,
+      self.syncer_link_busy(with_full=waits) * self.interval_s,
+    )
+    return pace_lib.predict(self.setting, busiest_s)
 
   def cycle_s(self) -> float:
     """The time between two versions of a fragment."""
-    return self.interval_s / self.pace()
+    return self.pace.cycle_s
+
+  def global_step_s(self) -> float:
+    """The time of a global step."""
+    return self.cycle_s() / self.config.sync.interval_steps
 
   def island_rate(self, sizes: Sequence[int], *, urgent: bool) -> float:
     """An island's rate while values of these sizes queue on its link."""
@@ -126,19 +135,16 @@ class Run:
 
   def merged_share(self) -> float:
     """What an island steps between an answer and its commit is overwritten."""
-    cycle_s, exchange = self.cycle_s(), self.setting.exchange
-    answers = self.sizes.answer
-    answered = self.island_rate(answers, urgent=True) * cycle_s / sum(answers)
-    # Where rounds fall behind, closed ones queue for the syncer. Islands count
-    # on one round per step, so the lost share is that of a nominal interval.
-    queued = max(self.config.sync.overlap_steps - 1, 0) * (self.pace() < 1)
-    trip_s = exchange.usual_s + queued * exchange.serial_s
+    sync, pace = self.config.sync, self.pace
     merged = processed = 0.0
     for island in self.setting.islands:
       speed = island.batch / island.step_s
-      lost = (island.step_s + trip_s) / self.interval_s
-      least = min(island.step_s / cycle_s, 1.0)  # An answer has a step.
-      merged += speed * max(1 - lost, least) * min(answered, 1.0)
+      steps = pace.cycle_s / island.step_s
+      lost = 1 + pace.sync_s / island.step_s
+      if not stages.is_paced(sync):  # It waits after tau steps at the latest.
+        steps, lost = sync.interval_steps, min(lost, sync.overlap_steps)
+      least = min(1 / steps, 1.0)  # An answer has a step.
+      merged += speed * max(1 - lost / steps, least)
       processed += speed
     return merged / processed
 
@@ -187,9 +193,9 @@ class Run:
 
   def first_merge_s(self) -> float:
     """From having the parameters until a commit counts the first answer."""
-    exchange = self.setting.exchange
+    exchange, rounds = self.setting.exchange, len(self.setting.rounds)
     step_s = max(island.step_s for island in self.setting.islands)
-    waiting_s = step_s + exchange.between_s / 2
+    waiting_s = step_s + self.cycle_s() / rounds / 2
     return _JOIN_TRIPS * self.island.trip_s + waiting_s + exchange.usual_s
 
   def start_s(self) -> float:
@@ -259,7 +265,7 @@ class Run:
     has_peer = recovery.donors_max > 0 and self.learners > 1
     if saved is not None:
       age_s = saved.write_s + saved.interval_s / 2
-      rounds = age_s * self.pace() / self.setting.step_s
+      rounds = age_s / self.global_step_s()
       recent = rounds < recovery.checkpoint_rounds_max
       cheap = has_peer and sizes.transfer <= recovery.prefer_peer_bytes_max
       if recent or not cheap:
@@ -287,7 +293,8 @@ class Run:
       + syncer.seconds(answer, urgent=True, values=share * self.learners)
     )
     # The answers to the open rounds keep arriving, and take their part.
-    moving_s /= 1 - min(self.syncer_link_busy(with_full=False), 0.5)
+    busy_s = self.syncer_link_busy(with_full=False) * self.interval_s
+    moving_s /= 1 - min(busy_s / self.cycle_s(), 0.5)
     merging_s = merges * self.setting.merging_wall_s / len(sizes.params)
     # Each version takes a look for its outer state, its step and its answers.
     trips = 3 + 4 * versions
@@ -319,17 +326,6 @@ class Run:
       raise ConfigError(
         f"no round can close: the quorum is {self.config.quorum}, and there "
         f"are {self.learners} islands. Lower sync.quorum_min."
-      )
-    remedy = (
-      "Raise sync.interval_steps, choose a lighter codec.down, or use faster "
-      "links."
-    )
-    appearing, reading = self.step_rates()
-    if appearing >= reading:
-      raise ConfigError(
-        f"new versions appear at {appearing / BYTES_PER_GIGABIT:.3g} Gbit/s, "
-        f"and an island reads at most {reading / BYTES_PER_GIGABIT:.3g} "
-        f"Gbit/s, so islands fall behind and a join never ends. {remedy}"
       )
     kept_s = 2 * self.full_every * self.cycle_s()
     if not self.large and (download_s := self.download()[0]) > kept_s:

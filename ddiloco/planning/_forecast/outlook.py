@@ -15,7 +15,7 @@ from ddiloco.report.formats import columns, count, duration, percent, size
 from ddiloco.types import SECOND_NS
 
 _PACE_MIN = 0.95  # rounds per step, below which the plan warns
-_MERGED_MIN = 0.5  # the same for the share of tokens that is merged
+_MERGED_MIN = 0.8  # the same for the share of tokens that is merged
 
 
 @dataclasses.dataclass(frozen=True)
@@ -44,13 +44,15 @@ def warnings(outlook: Outlook) -> Iterator[str]:
     return
   if (pace := made.prediction.rounds_per_step) < _PACE_MIN:
     yield (
-      f"there are only {pace:.2g} rounds per step, so fragments are merged "
-      "less often than sync.interval_steps says"
+      f"the real H is about {made.real_interval_steps:,.0f}, or "
+      f"{1 / pace:,.1f} times sync.interval_steps. The recipe assumes the "
+      "configured H, so remove the cause or configure the real H"
     )
   if (share := made.prediction.merged_share) < _MERGED_MIN:
     yield (
-      f"only {percent(share)} of the tokens are merged. Raise "
-      "sync.interval_steps, choose a lighter codec.up, or use faster links"
+      f"only {percent(share)} of the tokens are merged, because a commit "
+      "overwrites the steps since its update. Raise sync.interval_steps, or "
+      "lower sync.overlap_steps"
     )
   if made.checkpoints and made.checkpoints.over_wan:
     yield (
@@ -84,6 +86,7 @@ def _cells(outlook: Outlook) -> dict[str, str]:
     return text(saved) if saved else "none"
 
   return {
+    "real H": f"{made.real_interval_steps:,.0f}",
     "rounds per step": f"{predicted.rounds_per_step:.2f}",
     "tokens merged": percent(predicted.merged_share),
     "copy time": f"{_time(made.copy_s)} for {size(made.model_bytes)}",

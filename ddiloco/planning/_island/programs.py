@@ -14,6 +14,7 @@ from ddiloco.engine._learner.inventory import Inventory
 from ddiloco.engine._streaming.device_sums import sum_arrays
 from ddiloco.engine._streaming.programs import Program
 from ddiloco.planning import aot
+from ddiloco.planning._forecast import stages
 from ddiloco.planning._island import resident
 from ddiloco.planning.chips import Slice
 from ddiloco.planning.hlo import Traffic
@@ -23,6 +24,7 @@ _LOGGER = logging.getLogger("ddiloco")
 _PROGRESS_EVERY = 5  # programs
 SENDING = ("take", "encode", "eager step")  # Others of a round apply a commit.
 _PURPOSES = {
+  "keep steps": "outage",
   "copy state": "checkpoint, snapshot",
   "check state": "checkpoint",
   "checksum state": "checkpoint",
@@ -75,6 +77,8 @@ def list_engine_programs(
       distinct.setdefault(program.key, (program, []))[1].append(p)
   for program, fragments in distinct.values():
     yield program, tuple(fragments)
+  if stages.is_paced(config.sync):
+    yield inventory.make_outage_program(), ()
   for program in inventory.state_programs(shapes.state):
     yield program, ()
   arrays = jax.tree.leaves(shapes.state)

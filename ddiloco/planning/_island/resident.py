@@ -10,11 +10,11 @@ from typing import NamedTuple, Protocol, runtime_checkable
 from ddiloco.config import Config
 from ddiloco.engine import loading
 from ddiloco.engine._learner.inventory import Inventory, device_bytes
+from ddiloco.planning._forecast import stages
 from ddiloco.planning.chips import Slice
-from ddiloco.protocol._backlog import attempts
+from ddiloco.protocol._backlog import overdue
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report.formats import gib
-from ddiloco.types import Apply, Wait
 
 
 class HasParams(Protocol):
@@ -43,7 +43,7 @@ class Resident:
   state: int  # parameters and optimizer state
   anchors: int
   residuals: int
-  open_rounds: int  # updates and new versions, also while commits stop
+  open_rounds: int  # updates and new versions, or what an outage holds
   copy: int  # while a checkpoint, a snapshot or a peer's state is written
   evaluated: int = 0  # the merged model, while the island evaluates it
 
@@ -97,25 +97,31 @@ def count(config: Config, shapes: Shapes, hosts: int) -> Resident:
     copy = state + sum(kept.values())
   elif config.live.checkpoint_every_steps or has_peers:
     copy = state
-  open_rounds = _count_open_rounds(config, in_flight)
+  fragments = range(layout.num_fragments)
+  copies = [device_bytes(inventory.list_overdue_copy(p)) for p in fragments]
+  open_rounds = _count_open_rounds(config, in_flight, copies)
   evaluated = device_bytes(shapes.params) * (config.eval.where == "islands")
   return Resident(
     state=state, **kept, open_rounds=open_rounds, copy=copy, evaluated=evaluated
   )
 
 
-def _count_open_rounds(config: Config, in_flight: list[dict[str, int]]) -> int:
+def _count_open_rounds(
+  config: Config, in_flight: list[dict[str, int]], copy_bytes: list[int]
+) -> int:
   """The bytes of a healthy run or, if more, of one whose commits stop."""
   sync, tau = config.sync, max(config.sync.overlap_steps, 1)
   healthy = _count_due(config, [sum(x.values()) for x in in_flight], tau)
-  if sync.wait is not Wait.NEVER or sync.apply is Apply.OWN:
+  if not stages.is_paced(sync):
     return healthy  # The learner waits, and encodes nothing new.
   # It sends the next round, tau more, and two round trips of up to tau each.
   kept = [x["next residual"] + x["sent parameters"] for x in in_flight]
-  held = attempts.HELD_MAX * _count_due(config, kept, 1 + 3 * tau)
+  held = _count_due(config, kept, 1 + 3 * tau)
+  copies = overdue.count_copies_max(make_schedule(sync))
+  held += sum(sorted(copy_bytes, reverse=True)[:copies])
   payloads = tau * _count_due(config, [x["update"] for x in in_flight], 1)
   if sync.num_fragments < sync.interval_steps:  # Fewer rounds than steps.
-    updates = [attempts.HELD_MAX * x["update"] for x in in_flight]
+    updates = [x["update"] for x in in_flight]
     payloads = min(payloads, _count_due(config, updates, 1 + 3 * tau))
   return max(healthy, held + payloads)
 

@@ -18,7 +18,7 @@ from tests.planning.island_test import SLICE, small
 pytestmark = pytest.mark.skipif(aot.available(), reason="libtpu is installed")
 OF_ROUNDS = {"take", "encode", "gather step", "add step", "copy version", "put"}
 OF_STATE = {"copy state", "check state", "checksum state"}
-OF_STATE |= {"read block", "write block"}
+OF_STATE |= {"read block", "write block", "keep steps"}
 FRAGMENT_BYTES, STEP_BYTES = 490e6, 65.5e6  # the flagship's
 
 

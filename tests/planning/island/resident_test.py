@@ -76,6 +76,14 @@ def test_copies_and_open_rounds_follow_the_config():
   assert later.open_rounds == pytest.approx(2 * usual.open_rounds, rel=0.1)
 
 
+@pytest.mark.parametrize("codec, held", [("int4", 2), ("f32", 1)])
+def test_an_outage_holds_a_copy_and_any_residual_of_each_round(codec, held):
+  counted = count(flagship(codec={"up": codec}), hosts=1)
+  rounds, updates = 1 + 3 * 3, 3 if codec == "f32" else 3 / 7.5  # tau is 3
+  expected = (held * rounds + updates) * counted.anchors / 96
+  assert counted.open_rounds == pytest.approx(expected, rel=0.03)
+
+
 @pytest.mark.parametrize("module", ["experiments.byo_jax.model", "in_an_image"])
 def test_a_program_that_cannot_be_counted_is_not_refused(module):
   config = override(small().to_dict() | {"program": f"{module}:build"}, {})

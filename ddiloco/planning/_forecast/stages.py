@@ -1,0 +1,114 @@
+"""Predicts the stages of a round, from its sizes and its store requests.
+
+The requests are those of "Distance" in docs/protocol.md.
+"""
+
+from typing import NamedTuple
+
+from ddiloco.config import Config, SyncConfig, codecs, seconds_to_ns
+from ddiloco.engine._objects import prefetching
+from ddiloco.planning._forecast import route
+from ddiloco.planning.assumptions import Assumptions
+from ddiloco.types import Apply, Wait
+
+_UPLOAD_REQUESTS = 2  # the learner's event log, and the update
+_COMMIT_REQUESTS = 2  # the syncer's event log, and the commit
+_POLL_REQUESTS = 1  # that finds an update or a commit
+
+
+class Round(NamedTuple):
+  """One round's bytes on an island's link, and its times without queues."""
+
+  total_s: float  # from sending an update to having the new version
+  up_bytes: int
+  down_bytes: int
+  # The parts of the total. All but the latency grow with the round's size.
+  send_s: float
+  syncer_s: float  # to read the updates and to store the new version
+  merge_s: float
+  fetch_s: float
+  latency_s: float
+  # What the run itself measures, with the latency.
+  upload_s: float
+  download_s: float
+  closed_s: float  # from closing the round to its commit
+  commit_s: float
+  serial_s: float  # until the same shard can commit another round
+
+
+def is_paced(sync: SyncConfig) -> bool:
+  """Whether a slow exchange lengthens H. Otherwise, learners wait for it."""
+  return sync.wait is Wait.NEVER and sync.apply is not Apply.OWN
+
+
+def count_at_once(sync: SyncConfig) -> int:
+  """Returns how many rounds may be under way together."""
+  rounds = min(sync.num_fragments, sync.interval_steps)
+  return -(-max(sync.overlap_steps, 1) * rounds // sync.interval_steps)
+
+
+class Stages:
+  """Predicts the rounds of one config on some links."""
+
+  def __init__(
+    self,
+    config: Config,
+    assumed: Assumptions,
+    *,
+    learners: int,
+    step_s: float,
+    is_large: bool,
+  ) -> None:
+    """`step_s` is an inner step of the fastest island."""
+    self._island = route.of_island(config, assumed)
+    self._syncer = route.of_syncer(config, assumed)
+    self._learners, self._is_large = learners, is_large
+    self._has_steps = config.codec.down != codecs.NONE
+    self._stores_with_log = not is_large and config.syncer.shards == 1
+    sync = config.sync
+    rounds = min(sync.num_fragments, sync.interval_steps)
+    self._between_s = sync.interval_steps * step_s / rounds
+    self._at_once = count_at_once(sync)
+
+  def predict(self, up_bytes: int, down_bytes: int, merge_s: float) -> Round:
+    """Returns the round with updates and a new version of these sizes."""
+    island, syncer = self._island, self._syncer
+    send_s = island.seconds(up_bytes, urgent=True)
+    read_s = syncer.seconds(up_bytes, urgent=True, values=self._learners)
+    store_s = syncer.seconds(down_bytes, urgent=self._has_steps)
+    fetch_s = island.seconds(down_bytes, urgent=self._has_steps)
+    fetches = self._count_reads(island, fetch_s)
+    writes = _COMMIT_REQUESTS + (not self._stores_with_log)
+    of_syncer = _POLL_REQUESTS + self._count_reads(syncer, read_s) + writes
+    of_island = _UPLOAD_REQUESTS + _POLL_REQUESTS + fetches
+    latency_s = of_island * island.trip_s + of_syncer * syncer.trip_s
+    closed_s = merge_s + store_s + writes * syncer.trip_s
+    commit_s = _COMMIT_REQUESTS * syncer.trip_s
+    if self._stores_with_log:
+      commit_s += store_s
+    # Merges are in series, and so are commits. A large syncer stores its steps
+    # beside both.
+    stores_aside = self._is_large and self._has_steps
+    computing_s = merge_s if stores_aside else closed_s - commit_s
+    return Round(
+      total_s=send_s + read_s + merge_s + store_s + fetch_s + latency_s,
+      up_bytes=up_bytes,
+      down_bytes=down_bytes,
+      send_s=send_s,
+      syncer_s=read_s + store_s,
+      merge_s=merge_s,
+      fetch_s=fetch_s,
+      latency_s=latency_s,
+      upload_s=send_s + _UPLOAD_REQUESTS * island.trip_s,
+      download_s=fetch_s + fetches * island.trip_s,
+      closed_s=closed_s,
+      commit_s=commit_s,
+      serial_s=max(computing_s, commit_s, closed_s / self._at_once),
+    )
+
+  def _count_reads(self, link: route.Route, moving_s: float) -> int:
+    """Returns the requests in sequence after a poll: 0 if it prefetches."""
+    if self._is_large or moving_s > link.trip_s:
+      return 1
+    times_ns = map(seconds_to_ns, (link.trip_s, self._between_s))
+    return 0 if prefetching.saves_time(*times_ns) else 1
