@@ -39,7 +39,7 @@ _UNLIKE = 1.15  # step times further apart than this are told
 _MERGES_FEW = 50
 _WEIGHTS_APART = 10
 _SHORTEST_STEP_S = 1e-3  # below this, FLOP/s do not decide a step's time
-_MERGED_SHARE_TOLERANCE = 0.1  # that a shorter interval may cost
+_MERGED_SHARE_TOLERANCE = 0.05  # that a shorter interval may cost
 _HARDWARE_KEYS = ("learners.count", "learners.devices", "learners.processes")
 
 
@@ -425,6 +425,8 @@ def _describe_drawback(asked: Outlook, suggested: Outlook) -> str:
     return ""
   if suggested.forecast is None:
     return f"cannot work: {suggested.refusal.rstrip('.')}"
+  if asked.forecast.prediction.rounds_per_step < 1:
+    return ""  # Its merged share comes from an H that nobody asked for.
   before = asked.forecast.prediction.merged_share
   after = suggested.forecast.prediction.merged_share
   if after < before - _MERGED_SHARE_TOLERANCE:

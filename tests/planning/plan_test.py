@@ -216,7 +216,7 @@ def plan_first_run(mfu):
 
 
 def test_the_real_interval_is_suggested():
-  made = plan_first_run(mfu=0.0003)  # a round takes 33 steps of 10 ms
+  made = plan_first_run(mfu=0.0003)  # a round takes 32 steps of 10 ms
   values = {item.key: item.value for item in made.suggestions}
   assert values["sync.interval_steps"] == 336
   assert values["sync.overlap_steps"] == 336 / 12
@@ -233,11 +233,24 @@ def test_a_token_budget_is_divided_by_the_real_interval(model):
 
 
 def test_suggestions_that_merge_less_are_left_out_of_the_commands():
-  made = plan_first_run(mfu=0.00002)
+  made = plan_first_run(mfu=0.0003)
   assert made.outlook.forecast.prediction.merged_share > 0.9
   assert set(made.overrides) <= {"learners.devices", "learners.processes"}
   (warning,) = made.warnings
   assert "leave out the suggested settings, which merge" in warning
+
+
+def test_a_lengthened_interval_does_not_displace_the_suggestions():
+  sync = {"num_fragments": 96, "interval_steps": 96}
+  config = large(codec={"up": "f32"}, sync=sync)
+  assumed = Assumptions(wan_gbps=5)
+  made = planner.make_plan(config, TWO_KINDS, assumed, compiling=False)
+  asked, suggested = (
+    x.forecast.prediction for x in (made.outlook, made.suggested_outlook)
+  )
+  assert asked.rounds_per_step < suggested.rounds_per_step == 1
+  assert asked.merged_share > suggested.merged_share + 0.05
+  assert made.overrides["codec.up"] == "int4"
 
 
 def test_a_step_of_microseconds_is_called_unreliable():

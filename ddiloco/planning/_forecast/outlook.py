@@ -46,7 +46,7 @@ def warnings(outlook: Outlook) -> Iterator[str]:
     yield (
       f"the real H is about {made.real_interval_steps:,.0f}, or "
       f"{1 / pace:,.1f} times sync.interval_steps. The recipe assumes the "
-      "configured H, so remove the cause or configure the real H"
+      "configured H, so remove the cause or use the suggested settings"
     )
   if (share := made.prediction.merged_share) < _MERGED_MIN:
     yield (
