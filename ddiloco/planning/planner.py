@@ -249,7 +249,7 @@ class _Draft:
 
   def cut(self, fragments: int) -> Exchange:
     """Chooses this many fragments, or fewer if tensors are too few."""
-    why = "one for each step, as in the paper"
+    why = f"one for each step at H = {fragments}, as in the paper"
     while True:
       self.choose("sync.num_fragments", fragments, why)
       try:

@@ -243,7 +243,7 @@ def test_suggestions_that_merge_less_are_left_out_of_the_commands():
 def test_a_lengthened_interval_does_not_displace_the_suggestions():
   sync = {"num_fragments": 96, "interval_steps": 96}
   config = large(codec={"up": "f32"}, sync=sync)
-  assumed = Assumptions(wan_gbps=5)
+  assumed = Assumptions(wan_gbps=2)
   made = planner.make_plan(config, TWO_KINDS, assumed, compiling=False)
   asked, suggested = (
     x.forecast.prediction for x in (made.outlook, made.suggested_outlook)
