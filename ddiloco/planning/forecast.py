@@ -63,7 +63,7 @@ def predict(
 
 def make_forecast(setting: Setting) -> Forecast:
   """The forecast for a setting; `ConfigError` if the run cannot work."""
-  run = formulas.Run(setting, formulas.count_state_bytes(setting))
+  run = formulas.Run(setting, *formulas.measure_state(setting))
   run.check()
   real_interval = run.pace.real_interval_steps
   copy_s = run.sizes.model / run.island.link_rate
