@@ -54,10 +54,16 @@ def test_everybody_is_merged_and_loses_what_the_planner_says(delay_s, tmp_path):
   assert lost * 24 == pytest.approx(1 + round_s, abs=0.6)
 
 
-@pytest.mark.parametrize("delay_s, tau", [(0.3, 8), (0.5, 2)])
-def test_rounds_slow_down_as_the_planner_says(delay_s, tau, tmp_path):
-  """The commits set the pace in the first case, the round trip in the other."""
-  config = make_config(delay_s, overlap_steps=tau)
+@pytest.mark.parametrize(
+  "delay_s, tau, fragments", [(0.3, 8, 24), (0.5, 2, 24), (0.3, 2, 2)]
+)
+def test_rounds_slow_down_as_the_planner_says(
+  delay_s, tau, fragments, tmp_path
+):
+  """The commits set the pace in the first case, and otherwise the latency."""
+  config = make_config(delay_s, overlap_steps=tau, num_fragments=fragments)
+  rounds = max(config.stop.rounds, 40 * 24 // fragments)  # 40 commits at least
+  config = config.with_keys("stop", rounds=rounds)
   predicted = forecast.make_forecast(planned(config)).prediction
   summary = simulated(config, tmp_path / "run")
   steps = [learner["steps"] for learner in summary["learners"].values()]

@@ -19,7 +19,7 @@ _GIB = 2**30
 _REQUESTS = 1_000  # that a price is for
 # The syncer's tape, the commit and its copy, and emptying an old commit.
 _ROUND_WRITES = 4
-_ROUND_LISTINGS = 4  # to delete old answers and versions, and their parts
+_ROUND_LISTINGS = 2  # to delete old answers and versions; as many for any parts
 
 
 @dataclasses.dataclass(frozen=True)
@@ -84,7 +84,8 @@ def _requests_per_cycle(run: Run) -> tuple[float, float]:
   writes = written(sizes.params + sizes.outer) / run.full_every
   writes += written(sizes.step) if run.has_steps else 0
   writes += learners * (written(sizes.answer) + rounds)  # a tape before each
-  writes += rounds * (_ROUND_WRITES + _ROUND_LISTINGS)
+  listings = _ROUND_LISTINGS * (1 + route.is_split(max(sizes.params)))
+  writes += rounds * (_ROUND_WRITES + listings)
   reads = learners * (read(sizes.answer) + read(sizes.step))
   return writes, reads + rounds * (learners + run.shards)  # and the commits
 

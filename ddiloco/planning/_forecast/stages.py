@@ -3,12 +3,15 @@
 The requests are those of "Distance" in docs/protocol.md.
 """
 
+import math
 from typing import NamedTuple
 
 from ddiloco.config import Config, SyncConfig, codecs, seconds_to_ns
 from ddiloco.engine._objects import prefetching
 from ddiloco.planning._forecast import route
 from ddiloco.planning.assumptions import Assumptions
+from ddiloco.protocol._interval import throttle
+from ddiloco.protocol.schedule import make_schedule
 from ddiloco.types import Apply, Wait
 
 _UPLOAD_REQUESTS = 2  # the learner's event log, and the update
@@ -69,17 +72,29 @@ class Stages:
     rounds = min(sync.num_fragments, sync.interval_steps)
     self._between_s = sync.interval_steps * step_s / rounds
     self._at_once = count_at_once(sync)
+    allowed = throttle.count_allowed_tenths(make_schedule(sync)) / 10
+    self._allowed_s = allowed * step_s if is_paced(sync) else math.inf
 
   def predict(self, up_bytes: int, down_bytes: int, merge_s: float) -> Round:
     """Returns the round with updates and a new version of these sizes."""
+    # A throttled run prefetches however far apart its rounds are.
+    shortest = self._add_up(up_bytes, down_bytes, merge_s, between_s=0.0)
+    if shortest.total_s > self._allowed_s:
+      return shortest
+    return self._add_up(up_bytes, down_bytes, merge_s, self._between_s)
+
+  def _add_up(
+    self, up_bytes: int, down_bytes: int, merge_s: float, between_s: float
+  ) -> Round:
     island, syncer = self._island, self._syncer
     send_s = island.seconds(up_bytes, urgent=True)
     read_s = syncer.seconds(up_bytes, urgent=True, values=self._learners)
     store_s = syncer.seconds(down_bytes, urgent=self._has_steps)
     fetch_s = island.seconds(down_bytes, urgent=self._has_steps)
-    fetches = self._count_reads(island, fetch_s)
+    fetches = self._count_reads(island, fetch_s, between_s)
+    reads = self._count_reads(syncer, read_s, between_s)
     writes = _COMMIT_REQUESTS + (not self._stores_with_log)
-    of_syncer = _POLL_REQUESTS + self._count_reads(syncer, read_s) + writes
+    of_syncer = _POLL_REQUESTS + reads + writes
     of_island = _UPLOAD_REQUESTS + _POLL_REQUESTS + fetches
     latency_s = of_island * island.trip_s + of_syncer * syncer.trip_s
     closed_s = merge_s + store_s + writes * syncer.trip_s
@@ -106,9 +121,11 @@ class Stages:
       serial_s=max(computing_s, commit_s, closed_s / self._at_once),
     )
 
-  def _count_reads(self, link: route.Route, moving_s: float) -> int:
+  def _count_reads(
+    self, link: route.Route, moving_s: float, between_s: float
+  ) -> int:
     """Returns the requests in sequence after a poll: 0 if it prefetches."""
     if self._is_large or moving_s > link.trip_s:
       return 1
-    times_ns = map(seconds_to_ns, (link.trip_s, self._between_s))
+    times_ns = map(seconds_to_ns, (link.trip_s, between_s))
     return 0 if prefetching.saves_time(*times_ns) else 1
