@@ -28,6 +28,11 @@ _SAMPLES = 4
 _SUSPENDED_POLLS = 1024
 
 
+def saves_time(latency_ns: int, between_ns: int) -> bool:
+  """Whether a request's latency matters for rounds that are so far apart."""
+  return latency_ns >= _LATENCY_MIN_NS and latency_ns * _POLLS_MAX >= between_ns
+
+
 class Prefetcher:
   """Times one job's polls, and adds reads to them while that saves time."""
 
@@ -70,7 +75,7 @@ class Prefetcher:
     if newest.throttle:  # Every round trip lengthens the interval.
       due_polls = steps * newest.throttle.step_ns // latency_ns
       return self._polls <= due_polls + _POLLS_MAX
-    is_far = latency_ns * _POLLS_MAX >= steps * newest.step_ns
+    is_far = saves_time(latency_ns, steps * newest.step_ns)
     return is_far and self._polls <= _POLLS_MAX
 
   def _note_duration(self, took_ns: int, *, is_loaded: bool) -> None:
