@@ -58,7 +58,7 @@ class Timing(Frozen, array_like=True):
   # From sending an update to seeing its commit, less its wait for the round.
   trip_ns: _Duration = 0
   download_ns: _Duration = 0  # of one version
-  crowded: bool = False  # Its uploads have slowed each other down.
+  crowded: bool = False  # Its uploads have slowed each other down lately.
 
 
 class Throttle(Frozen, array_like=True):

@@ -27,10 +27,19 @@ _SHARED = {
   "learners.threads": 1,
 }
 # In int4, this model's updates are hardly larger than the run's records.
-_SLOW_LINK = {
+_SLOW_LINK: dict[str, float | str] = {
   "sim.link_gbps": "1,1,0.000348",
   "codec.up": "f32",
   "codec.down": "none",
+}
+# One fragment, two learners, 600 steps, and `byo_jax`'s own model.
+_SHORT_RUN = {
+  "sync.num_fragments": 1,
+  "learners.count": 2,
+  "stop.tokens": 2 * 600 * 256,
+  "options.batch_size": 256,
+  "options.hidden": 128,
+  "options.learning_rate": 0.05,
 }
 
 
@@ -68,6 +77,16 @@ PLACES = {
     {"sync.num_fragments": 1}, (24, 48, 96), "at 30s kill syncer for 60s"
   ),
   "one fragment; no fault": Place({"sync.num_fragments": 1}, ()),
+  "short run; no syncer for half of it": Place(
+    _SHORT_RUN, (), "at round 120 kill syncer for 30s"
+  ),
+  "short run; no fault": Place(_SHORT_RUN, ()),
+  "short run without the recipe; no syncer for half of it": Place(
+    {**_SHORT_RUN, "recipe": "none"}, (), "at round 120 kill syncer for 30s"
+  ),
+  "short run without the recipe; no fault": Place(
+    {**_SHORT_RUN, "recipe": "none"}, ()
+  ),
 }
 
 

@@ -12,8 +12,9 @@ So it loses max(0, 4 c - H) steps if a copy takes c, which is none up to c = 6.
 The other learners lose nothing. Data-parallel training stops for 3 c steps,
 which is the bound of the last claims.
 
-The other learners do keep their speed. But the new learner takes about four
-copy times until it is merged, also where the paper's learner loses nothing.
+The other learners do keep their speed. But the new learner takes about two
+copy times on slow links until it is merged, and it also loses steps where the
+paper's learner loses none.
 """
 
 from ..study import Claim, loss_over

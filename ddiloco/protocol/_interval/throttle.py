@@ -60,7 +60,7 @@ def compute_need(
   busy_ns = max(
     syncer.round_ns // in_parallel,
     syncer.commit_ns,
-    # Uploads that have never slowed each other down can overlap.
+    # Uploads that do not slow each other down can overlap.
     timing.upload_ns if timing.crowded else 0,
   )
   throughput_ns = busy_ns * rounds * _HEADROOM_PERCENT // (100 * interval)
@@ -99,5 +99,5 @@ def announce(
   moving_ns = need.timing.upload_ns + need.timing.download_ns
   if need.learner is not None or 3 * moving_ns > 2 * need.sync_ns:
     return Throttle(step_ns, "link", need.learner)
-  is_merging = 2 * (syncer.round_ns - syncer.commit_ns) > need.sync_ns
+  is_merging = 4 * (syncer.round_ns - syncer.commit_ns) > need.sync_ns
   return Throttle(step_ns, "syncer" if is_merging else "store")

@@ -12,12 +12,16 @@ from ddiloco.protocol.learner_types import CommitSeen, LearnerState
 from ddiloco.protocol.rules import PERMILLE, Rules, Turn, average_wait
 
 _VERSIONS_LEAST = 8  # that the merged share remembers; else two intervals
+_CROWDED_INTERVALS = 16  # until overlapping uploads are tried again
 
 
 def note_upload(state: LearnerState, took_ns: int, turn: Turn) -> LearnerState:
   """Takes the time from sending an update until it was in the exchange."""
   if state.crowded_ns and turn.rules.finds_pace:
-    state = replace(state, timing=replace(state.timing, crowded=True))
+    pace_ns = state.pace.scale(state.seen, state.fastest_ns)
+    memory_ns = _CROWDED_INTERVALS * turn.rules.schedule.interval * pace_ns
+    crowded = turn.now_ns - state.crowded_ns < memory_ns
+    state = replace(state, timing=replace(state.timing, crowded=crowded))
   return _add(state, "upload_ns", took_ns, turn)
 
 
