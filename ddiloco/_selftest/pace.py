@@ -3,7 +3,7 @@
 from ddiloco._selftest.record import Outcome, Steps, Store
 from ddiloco.config import Config, seconds_to_ns
 from ddiloco.engine._run.sizes import BYTES_PER_GIGABIT, Sizes
-from ddiloco.protocol._interval import throttle
+from ddiloco.protocol._pacing import throttle
 from ddiloco.protocol.messages import Timing
 from ddiloco.protocol.rules import rules_without_run
 from ddiloco.types import SECOND_NS

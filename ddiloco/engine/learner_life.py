@@ -30,7 +30,7 @@ from ddiloco.engine.startup import Newest
 from ddiloco.protocol import invariants, keys, messages, status, tape
 from ddiloco.protocol._data_order.positions import Reading
 from ddiloco.protocol._evaluation import timing
-from ddiloco.protocol._interval.timing import compute_merged_permille
+from ddiloco.protocol._pacing.timing import compute_merged_permille
 from ddiloco.protocol.learner import SUPERSEDED
 from ddiloco.protocol.learner_options import Resumed
 from ddiloco.protocol.learner_types import Joined

@@ -15,7 +15,7 @@ from ddiloco.live._health import problems
 from ddiloco.live._health.losses import LossTracker
 from ddiloco.live.children import Child
 from ddiloco.live.monitor import RUNNING, STARTING, View
-from ddiloco.protocol._interval import wording
+from ddiloco.protocol._pacing import wording
 from ddiloco.protocol._steering import course
 from ddiloco.report._terminal import printable
 from ddiloco.report.formats import learner_count

@@ -16,7 +16,8 @@ from ddiloco.protocol import keys
 from ddiloco.protocol._health.findings import NORM_UNIT
 from ddiloco.protocol._health.losses import is_known
 from ddiloco.protocol._health.scales import LOSS_UNIT
-from ddiloco.protocol._interval import pace, wording
+from ddiloco.protocol._interval import pace
+from ddiloco.protocol._pacing import wording
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Conduct, Lease, Member
 from ddiloco.protocol.rules import rules_without_run

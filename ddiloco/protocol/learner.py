@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from ddiloco.protocol import learner_options as options
 from ddiloco.protocol._backlog import attempts, downloads, overdue
 from ddiloco.protocol._data_order import positions
-from ddiloco.protocol._interval import timing
+from ddiloco.protocol._pacing import timing
 from ddiloco.protocol._steering import closing
 from ddiloco.protocol.learner_types import (
   AnswerFailed,

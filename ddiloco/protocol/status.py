@@ -2,7 +2,7 @@
 
 from ddiloco.protocol._close_rule import asking
 from ddiloco.protocol._health import admission
-from ddiloco.protocol._interval import throttle, timing, wording
+from ddiloco.protocol._pacing import throttle, timing, wording
 from ddiloco.protocol.learner_types import LearnerState
 from ddiloco.protocol.quorum import Why, decide
 from ddiloco.protocol.rules import PERMILLE, Rules

@@ -16,7 +16,7 @@ from ddiloco.protocol import quorum
 from ddiloco.protocol._close_rule import asking
 from ddiloco.protocol._health import admission, conduct, format11, scales
 from ddiloco.protocol._interval import pace as pace_lib
-from ddiloco.protocol._interval import throttle
+from ddiloco.protocol._pacing import throttle
 from ddiloco.protocol._steering import course as course_lib
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import (

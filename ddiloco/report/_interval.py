@@ -5,7 +5,8 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from ddiloco.protocol._interval import pace, wording
+from ddiloco.protocol._interval import pace
+from ddiloco.protocol._pacing import wording
 from ddiloco.report.lives import LearnerLife
 from ddiloco.report.run import Run
 

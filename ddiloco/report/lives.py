@@ -13,7 +13,7 @@ from ddiloco import config as config_lib
 from ddiloco.protocol import learner_types as lt
 from ddiloco.protocol import ledger, tape
 from ddiloco.protocol import syncer_types as sy
-from ddiloco.protocol._interval import wording
+from ddiloco.protocol._pacing import wording
 from ddiloco.protocol._tapes import episodes, step_time
 from ddiloco.protocol._tapes.figures import Collector, RoundFigures
 from ddiloco.protocol._tapes.totals import HUGE_LOSS, Totals

@@ -14,7 +14,7 @@ import numpy as np
 
 from ddiloco.config import OWN_LOOP
 from ddiloco.protocol import ledger
-from ddiloco.protocol._interval import wording
+from ddiloco.protocol._pacing import wording
 from ddiloco.report import _interval, page, story, timeline
 from ddiloco.report._health import problems
 from ddiloco.report._reading import bounds

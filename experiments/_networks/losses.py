@@ -105,7 +105,7 @@ def train(place: Place, workdir: pathlib.Path, interval: int = 0) -> str:
     stack.enter_context(contextlib.redirect_stdout(log))
     stack.enter_context(contextlib.redirect_stderr(log))
     if interval:
-      rule = "ddiloco.protocol._interval.throttle.announce"
+      rule = "ddiloco.protocol._pacing.throttle.announce"
       stack.enter_context(mock.patch(rule, return_value=None))
     if code := simulate.simulate(workdir, config):
       raise RuntimeError(f"a run ended with {code}; see {log.name}")

@@ -9,7 +9,7 @@ from ddiloco.planning import chips, forecast, plan, planner
 from ddiloco.planning._forecast import costs as costs_lib
 from ddiloco.planning._forecast import outlook as outlook_lib
 from ddiloco.planning.assumptions import Assumptions, Prices
-from ddiloco.protocol._interval import throttle
+from ddiloco.protocol._pacing import throttle
 from experiments.flagship import config as flagship
 from tests.configs import override
 

@@ -2,7 +2,7 @@
 
 from ddiloco.live._loop.place import announce
 from ddiloco.live.log import logger
-from ddiloco.protocol._interval import timing, wording
+from ddiloco.protocol._pacing import timing, wording
 from ddiloco.protocol.learner_types import LearnerState
 from ddiloco.protocol.rules import PERMILLE, Rules
 

@@ -10,7 +10,7 @@ from ddiloco.config import seconds_to_ns
 from ddiloco.planning._forecast import route
 from ddiloco.planning._forecast.stages import Round, count_at_once, is_paced
 from ddiloco.planning.plan import Setting
-from ddiloco.protocol._interval import throttle
+from ddiloco.protocol._pacing import throttle
 from ddiloco.protocol.messages import Timing
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.types import SECOND_NS

@@ -10,7 +10,7 @@ from ddiloco.config import Config, SyncConfig, codecs, seconds_to_ns
 from ddiloco.engine._objects import prefetching
 from ddiloco.planning._forecast import route
 from ddiloco.planning.assumptions import Assumptions
-from ddiloco.protocol._interval import throttle
+from ddiloco.protocol._pacing import throttle
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.types import Apply, Wait
 

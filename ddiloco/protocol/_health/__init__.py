@@ -4,6 +4,6 @@ The syncer calls `admission`. `limits` gives each update its verdict, from its
 size (`scales`) and its learner's loss (`losses`). `conduct` keeps the learners'
 records, and `findings` puts them into words. Only replays use `format11`.
 
-Within its layer, it may import `_verdict`, `messages`, `rules` and
+Within its layer, it may import `_sorted`, `_verdict`, `messages`, `rules` and
 `syncer_types`.
 """

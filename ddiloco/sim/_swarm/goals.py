@@ -11,7 +11,7 @@ from collections.abc import Callable
 from ddiloco.config import learner_value, seconds_to_ns
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol._health import conduct
-from ddiloco.protocol._interval import throttle
+from ddiloco.protocol._pacing import throttle
 from ddiloco.protocol.messages import Lease
 from ddiloco.sim._swarm.steering import list_intervals
 from ddiloco.sim.process import Process

@@ -7,7 +7,7 @@ import pytest
 
 from ddiloco.live._loop.share_log import ShareLog
 from ddiloco.protocol import keys, messages, status
-from ddiloco.protocol._interval import throttle, wording
+from ddiloco.protocol._pacing import throttle, wording
 from ddiloco.report import summary as summary_lib
 from ddiloco.sim.exchange import Link
 from ddiloco.types import SECOND_NS

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from ddiloco.protocol._interval import throttle
+from ddiloco.protocol._pacing import throttle
 from ddiloco.protocol.learner_types import CommitSeen, LearnerState
 from ddiloco.protocol.rules import PERMILLE, Rules, Turn, average_wait
 
