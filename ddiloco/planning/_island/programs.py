@@ -14,10 +14,10 @@ from ddiloco.engine._learner.inventory import Inventory
 from ddiloco.engine._streaming.device_sums import sum_arrays
 from ddiloco.engine._streaming.programs import Program
 from ddiloco.planning import aot
-from ddiloco.planning._forecast import stages
 from ddiloco.planning._island import resident
 from ddiloco.planning.chips import Slice
 from ddiloco.planning.hlo import Traffic
+from ddiloco.protocol.rules import rules_without_run
 from ddiloco.report.formats import columns, gib, size
 
 _LOGGER = logging.getLogger("ddiloco")
@@ -77,7 +77,7 @@ def list_engine_programs(
       distinct.setdefault(program.key, (program, []))[1].append(p)
   for program, fragments in distinct.values():
     yield program, tuple(fragments)
-  if stages.is_paced(config.sync):
+  if rules_without_run(config).paced:
     yield inventory.make_outage_program(), ()
   for program in inventory.state_programs(shapes.state):
     yield program, ()

@@ -10,9 +10,9 @@ from typing import NamedTuple, Protocol, runtime_checkable
 from ddiloco.config import Config
 from ddiloco.engine import loading
 from ddiloco.engine._learner.inventory import Inventory, device_bytes
-from ddiloco.planning._forecast import stages
 from ddiloco.planning.chips import Slice
 from ddiloco.protocol._backlog import overdue
+from ddiloco.protocol.rules import rules_without_run
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report.formats import gib
 
@@ -112,7 +112,7 @@ def _count_open_rounds(
   """The bytes of a healthy run or, if more, of one whose commits stop."""
   sync, tau = config.sync, max(config.sync.overlap_steps, 1)
   healthy = _count_due(config, [sum(x.values()) for x in in_flight], tau)
-  if not stages.is_paced(sync):
+  if not rules_without_run(config).paced:
     return healthy  # The learner waits, and encodes nothing new.
   # It sends the next round, tau more, and two round trips of up to tau each.
   kept = [x["next residual"] + x["sent parameters"] for x in in_flight]
