@@ -13,6 +13,10 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 # Queries, keys and values, each [B, L, heads, H], to [B, L, N, H].
 Attend = Callable[[jax.Array, jax.Array, jax.Array], jax.Array]
+# The same for one device's rows and heads, with their documents if any.
+_Kernel = Callable[
+  [jax.Array, jax.Array, jax.Array, jax.Array | None], jax.Array
+]
 _BLOCKS = 512, 256, 128  # positions that a TPU's kernel takes at once
 
 
@@ -88,8 +92,7 @@ def fused(
   if kernel == "splash":
     return splash(window, documents_BxL, rows)
   if kernel == "cudnn":
-    attend = causal(window, documents_BxL)
-    return functools.partial(attend, implementation="cudnn")
+    return _cudnn(window, documents_BxL, rows)
   return None
 
 
@@ -111,6 +114,18 @@ def _choose_kernel(
   return "cudnn" if width <= (256 if int(major) >= 9 else 128) else None
 
 
+def _cudnn(
+  window: int, documents_BxL: jax.Array | None, rows: NamedSharding
+) -> Attend:
+  """NVIDIA's kernel for GPUs."""
+
+  def attend_here(query, key, value, documents_BxL):
+    attend = causal(window, documents_BxL)
+    return attend(query, key, value, implementation="cudnn")
+
+  return _shard(attend_here, window, documents_BxL, rows)
+
+
 def splash(
   window: int,
   documents_BxL: jax.Array | None,
@@ -125,9 +140,6 @@ def splash(
   from jax.experimental.pallas.ops.tpu.splash_attention import (
     splash_attention_mask as masks,
   )
-
-  tensor = "tensor" if "tensor" in rows.mesh.axis_names else None
-  by_heads = PartitionSpec(rows.spec[0], None, tensor)
 
   def attend_here(query, key, value, documents_BxL):
     _, length, heads, width = query.shape
@@ -153,8 +165,21 @@ def splash(
       heads_first = (x.swapaxes(0, 1) for x in (query, key, value))
       return attend(*heads_first, segment_ids=ids).swapaxes(0, 1)
 
+    if documents_BxL is None:
+      documents_BxL = jnp.zeros(query.shape[:2], jnp.int32)
     query = query * jnp.asarray(width**-0.5, query.dtype)
     return jax.vmap(of_sequence)(query, key, value, documents_BxL)
+
+  return _shard(attend_here, window, documents_BxL, rows)
+
+
+def _shard(
+  kernel: _Kernel,
+  window: int,
+  documents_BxL: jax.Array | None,
+  rows: NamedSharding,
+) -> Attend:
+  """Runs a kernel on each device, for that device's rows and heads."""
 
   def attend(query, key, value):
     axes = jax.tree.leaves(rows.spec[0])
@@ -164,15 +189,14 @@ def splash(
     shards = rows.mesh.shape.get("tensor", 1)
     if (copies := shards // key.shape[2]) > 1:  # Each shard needs a head.
       key, value = (jnp.repeat(x, copies, axis=2) for x in (key, value))
-    documents = documents_BxL
-    if documents is None:
-      documents = jnp.zeros(query.shape[:2], jnp.int32)
+    tensor = "tensor" if "tensor" in rows.mesh.axis_names else None
+    by_heads = PartitionSpec(rows.spec[0], None, tensor)
     return jax.shard_map(
-      attend_here,
+      kernel,
       mesh=rows.mesh,
       in_specs=(by_heads, by_heads, by_heads, rows.spec),
       out_specs=by_heads,
       check_vma=False,
-    )(query, key, value, documents)
+    )(query, key, value, documents_BxL)
 
   return attend
