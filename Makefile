@@ -5,6 +5,7 @@
 # make test-torch   compare models with transformers (installs PyTorch)
 # make test-tpu     run the tests that compile for TPUs (0.7 GB more, no TPU)
 # make test-s3      test against a real S3 server (needs micromamba or conda)
+# make test-gcloud  test the launcher with the real gcloud (likewise; Linux)
 # make docs         build the site, site/index.html, and check its links
 # make lint         check style, formatting and types
 # make lock         renew requirements.lock with the newest versions
@@ -39,7 +40,8 @@ unexport PYTHONDONTWRITEBYTECODE
 
 LOCKED_EXTRAS := cuda docs gcs parquet ray safetensors test vqa
 
-.PHONY: help quickstart test soak long test-tpu test-torch test-s3 docs lint lock clean
+.PHONY: help quickstart test soak long test-tpu test-torch test-s3 test-gcloud
+.PHONY: docs lint lock clean
 
 help:
 	@sed -n '/^# \{0,1\}/!q; s///p' Makefile
@@ -88,12 +90,12 @@ $(VENV)/tpu/.installed $(VENV)/torch/.installed: $(VENV)/%/.installed: $(STAMP)
 # The tests pass flags of this release to the server.
 SEAWEEDFS := $(VENV)/seaweedfs
 $(SEAWEEDFS)/bin/weed: | $(STAMP)
-	@installer=$$(type -P micromamba mamba conda | head -n 1); \
-	  [ -n "$$installer" ] || { echo "SeaweedFS comes from conda-forge." \
-	    "Install micromamba, mamba or conda, and try again." >&2; exit 1; }; \
-	  echo "Installing SeaweedFS into $(SEAWEEDFS)."; \
-	  "$$installer" create --yes --quiet --prefix "$(abspath $(SEAWEEDFS))" \
-	    --override-channels --channel conda-forge seaweedfs=4.18
+	@.ci/install-conda "$(abspath $(SEAWEEDFS))" seaweedfs=4.18
+
+# The tests compare the flags and messages of this release with their records.
+GCLOUD := $(VENV)/gcloud
+$(GCLOUD)/bin/gcloud: | $(STAMP)
+	@.ci/install-conda "$(abspath $(GCLOUD))" google-cloud-sdk=588
 
 quickstart: $(RUNTIME_STAMP)
 	"$(BIN)/python" -m launch.local \
@@ -126,6 +128,12 @@ test-s3: $(STAMP) $(SEAWEEDFS)/bin/weed
 	  -k "s3 and not slow_link and not in_memory" \
 	  tests/live/exchange_test.py tests/live/store_check_test.py \
 	  tests/live/store/bulk_test.py tests/live/store/large_s3_test.py $(ARGS)
+
+# The new network namespace has only loopback, so gcloud cannot reach Google.
+test-gcloud: $(STAMP) $(GCLOUD)/bin/gcloud
+	TEST_GCLOUD="$(abspath $(GCLOUD))" unshare --map-root-user --net \
+	  sh -c 'ip link set lo up && exec "$$@"' sh \
+	  $(PYTEST) --dist worksteal tests/cloud/real $(ARGS)
 
 docs: $(VENV)/.extra-docs
 	"$(BIN)/python" -m mkdocs build

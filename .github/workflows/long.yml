@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [soak, s3, torch, tpu, newest, maxtext]
+        stage: [soak, s3, gcloud, torch, tpu, newest, maxtext]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
@@ -27,6 +27,9 @@ jobs:
           python-version: |
             3.12
             3.11
+      # Ubuntu 24.04 keeps ordinary users from creating a network namespace.
+      - if: matrix.stage == 'gcloud'
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run ${{ matrix.stage }}
         env:
           REQUIRE_ALL: "1"

@@ -2,7 +2,6 @@
 
 import json
 import pathlib
-import re
 import shlex
 import shutil
 import subprocess
@@ -11,7 +10,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from ddiloco._cloud import gcloud_errors
 from ddiloco._cloud.deployment import Amendment, Deployment, Machine
+from ddiloco._cloud.gcloud_errors import Code, GcloudError
 from ddiloco.config import ConfigError
 from ddiloco.planning import chips
 
@@ -26,25 +27,8 @@ _RUNTIMES = {
   "v5p": "v2-alpha-tpuv5",
   "v6e": "v2-alpha-tpuv6e",
 }
-# The values of google.rpc.Code that say that a request itself is wrong.
-_REJECTIONS = {
-  3: "INVALID_ARGUMENT",
-  5: "NOT_FOUND",
-  7: "PERMISSION_DENIED",
-  9: "FAILED_PRECONDITION",
-  11: "OUT_OF_RANGE",
-  12: "UNIMPLEMENTED",
-}
-_USAGE_ERRORS = ("unrecognized arguments", "Invalid choice", "argument --")
-_OUTAGE = re.compile(
-  r"took over|timed out|ConnectionError|TransportError|network connection"
-  r"|UNAVAILABLE|DEADLINE_EXCEEDED|RESOURCE_EXHAUSTED|INTERNAL\b|Internal error"
-  r"|(?:HTTPError|[Cc]ode|[Ss]tatus)\W{1,5}(?:408|429|5\d\d)\b"
-)
-
-
-class GcloudError(OSError):
-  """A `gcloud` command has failed."""
+# Where an older gcloud, such as that of a TPU image, has these commands.
+_EARLIER_TRACKS = {"queued-resources": "alpha", "quotas": "beta"}
 
 
 class State(NamedTuple):
@@ -53,24 +37,7 @@ class State(NamedTuple):
   name: str = ""  # "": there is no such machine
   failure: str = ""  # why its request has failed
   initiator: str = ""  # of a slice's suspension: USER or SERVICE
-
-
-def is_outage(error: GcloudError) -> bool:
-  """Whether an error is one of the network, or of a service that is busy."""
-  text = str(error)
-  return bool(_OUTAGE.search(text.partition("` ")[2] or text))
-
-
-def is_rejection(error: str) -> bool:
-  """Whether an error calls a request wrong, so that waiting will not help.
-
-  Google also reports a lack of quota or capacity as an internal error, so every
-  unknown error is taken to pass.
-  """
-  said = error.partition("` failed: ")[2] or error  # without the run's name
-  if re.search(r"quota|capacity|RESOURCE_EXHAUSTED", said, re.IGNORECASE):
-    return False
-  return any(x in said for x in (*_REJECTIONS.values(), *_USAGE_ERRORS))
+  code: Code = Code.UNKNOWN  # of the failure
 
 
 def require() -> None:
@@ -126,11 +93,15 @@ def create_command(
   ]
 
 
+def count_cores(slice_: chips.Slice) -> int:
+  """A slice's TensorCores, in which Google states its size and its quota."""
+  return slice_.chips * (2 if slice_.generation.name == "v5p" else 1)
+
+
 def accelerator_type(slice_: chips.Slice) -> str:
   """Google's name of a slice; `ConfigError` if that means another shape."""
   name = slice_.generation.name
-  size = slice_.chips * (2 if name == "v5p" else 1)  # v5p is counted in cores.
-  kind = f"{'v5litepod' if name == 'v5e' else name}-{size}"
+  kind = f"{'v5litepod' if name == 'v5e' else name}-{count_cores(slice_)}"
   if (usual := chips.parse_slice(kind)) != slice_:
     # gcloud takes --topology only for TPUs up to v4.
     raise ConfigError(
@@ -163,10 +134,10 @@ class Gcloud:
     try:
       return _run(words, timeout_s)
     except GcloudError as error:
-      # The gcloud of a TPU image may be older than queued resources are stable.
-      if "Invalid choice: 'queued-resources'" not in str(error):
-        raise
-    return _run(["alpha", *words], timeout_s)
+      for group, track in _EARLIER_TRACKS.items():
+        if f"Invalid choice: '{group}'" in str(error):
+          return _run([track, *words], timeout_s)
+      raise
 
   def read(self, *arguments: str) -> Any:
     """The result of a command that changes nothing."""
@@ -198,18 +169,21 @@ class Gcloud:
         state = found.get("state", {})
         error = state.get("failedData", {}).get("error", {})
         failure = error.get("message", "")
-        if error.get("code") in _REJECTIONS:
-          failure = f"{_REJECTIONS[error['code']]}: {failure}"
+        code = gcloud_errors.find_code(error.get("code", 0))
+        if code.is_rejection:
+          failure = f"{code.name}: {failure}"
         name = state.get("state", "CREATING")
-        return State(name, failure, state.get("stateInitiator", ""))
+        return State(name, failure, state.get("stateInitiator", ""), code)
     return State()
 
   def _describe(self, vm: Machine) -> Any:
     """A VM's resource, which is empty if there is no such VM."""
     # Unlike a listing of instances, this fails if the zone does not answer.
+    describe = *_INSTANCES, "describe", vm.name, f"--zone={vm.zone}"
     try:
-      return self.read(*_INSTANCES, "describe", vm.name, f"--zone={vm.zone}")
+      return self.read(*describe, "--verbosity=debug")  # for an error's status
     except GcloudError as error:
+      # A project or a zone that does not exist has the same status.
       if f"/instances/{vm.name}' was not found" in str(error):
         return {}
       raise
@@ -257,7 +231,7 @@ class Gcloud:
     try:
       self.read("secrets", "describe", name)
     except GcloudError as error:
-      if "NOT_FOUND" in str(error):
+      if error.code is Code.NOT_FOUND:
         return False
       raise
     return True
@@ -292,7 +266,8 @@ def _run(arguments: list[str], timeout_s: float = _TIMEOUT_S) -> str:
       check=False,
     )
   except subprocess.TimeoutExpired as error:
-    raise GcloudError(f"`{shown}` took over {timeout_s:.0f} s") from error
+    text = f"`{shown}` took over {timeout_s:.0f} s"
+    raise GcloudError(text, Code.DEADLINE_EXCEEDED) from error
   if done.returncode:
-    raise GcloudError(f"`{shown}` failed: {' '.join(done.stderr.split())}")
+    raise gcloud_errors.parse(shown, done.returncode, done.stderr)
   return done.stdout

@@ -18,7 +18,7 @@ from ddiloco._cloud.deployment import (
   Outcome,
   Record,
 )
-from ddiloco._cloud.gcloud import Gcloud, GcloudError, is_outage
+from ddiloco._cloud.gcloud import Gcloud, GcloudError
 from ddiloco._cloud.preflight import access, problems, quotas
 from ddiloco.config import Config, ConfigError
 from ddiloco.engine.ports import ExchangeError
@@ -106,7 +106,7 @@ class Launch:
           self._check_bucket(machine, buckets[machine])
     except GcloudError as error:
       text = f"nothing was created, because {error}"
-      if is_outage(error):
+      if error.code.is_outage:
         raise GcloudError(f"{text} Try again later.") from error
       raise ConfigError(text) from error
 
@@ -135,7 +135,7 @@ class Launch:
     try:
       location = self._gcloud.bucket_location(bucket)
     except GcloudError as error:
-      if is_outage(error):
+      if error.code.is_outage:
         raise
       raise ConfigError(
         f"the bucket gs://{bucket} cannot be used: {error} If it does not "
@@ -224,9 +224,9 @@ class Launch:
     vm = self.deployment.head
     try:
       console = self._gcloud.read_console(vm)
-    except GcloudError:  # It is still booting, or the user may not read it.
-      return [], ""
-    lines = re.findall(r"startup-script: (.*\S)", console)
+    except GcloudError as error:  # It is booting, or the user may not read it.
+      return [f"The serial console cannot be read: {error}"], ""
+    lines = re.findall(rf"{startup.CONSOLE_MARK}(.*\S)", console)
     failure = ""
     for i, line in enumerate(lines):
       if line.startswith("The start-up script could not "):

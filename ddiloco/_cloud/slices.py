@@ -15,6 +15,7 @@ from ddiloco._cloud.deployment import (
   Machine,
   Outcome,
 )
+from ddiloco._cloud.gcloud_errors import read_code
 from ddiloco._cloud.ledger import Ledger
 from ddiloco.live._restarts.policy import FINAL_CODES
 from ddiloco.types import Exit
@@ -101,13 +102,14 @@ class SliceKeeper:
       elif island.state not in ("", *_NOT_DELETABLE) and island.discard:
         yield lambda: self._gcloud.delete(machine)
     except OSError as error:
-      self._take_error(str(error))
+      self._take_error(error)
     if record.outcome is not Outcome.RUNNING and not self.is_done:
       self._give_up_after(OUTAGE_MAX_S)
 
-  def _take_error(self, text: str) -> None:
+  def _take_error(self, error: OSError) -> None:
     """Handles a failure to read or delete the slice."""
-    island, rejected = self.island, gcloud_lib.is_rejection(text)
+    island, text = self.island, str(error)
+    rejected = read_code(error).is_rejection
     if self._ledger.record.outcome is not Outcome.RUNNING:
       self.is_done = not island.attempt
       if rejected and not self.is_done:
@@ -179,7 +181,7 @@ class SliceKeeper:
     """Judges a request whose slice has not been seen active."""
     if state.name == "FAILED":
       reason = f"its request failed: {state.failure or 'no reason was given'}"
-      rejected = gcloud_lib.is_rejection(state.failure)
+      rejected = state.code.is_rejection
     elif state.name in ("SUSPENDED", "DELETING", ""):
       # A slice can come and go between two looks.
       if self._take_ending():
@@ -236,7 +238,7 @@ class SliceKeeper:
     self._retry(reason, 2 * (island.failures - 1), _FAILURE_DELAY_MAX_S)
 
   def _back_off(self, reason: str, *, rejected: bool) -> None:
-    """Handles a failed request. Those are free, so most are repeated for ever.
+    """Handles a failed request. Those are free, so most are repeated.
 
     Only a request that Google rejects as invalid, and that has never led to
     training, is given up.
@@ -273,7 +275,7 @@ class SliceKeeper:
       yield lambda: self._gcloud.create(ledger.deployment, machine, script)
     except OSError as error:
       # If Google has accepted the request after all, the next look finds it.
-      self._back_off(str(error), rejected=gcloud_lib.is_rejection(str(error)))
+      self._back_off(str(error), rejected=read_code(error).is_rejection)
       return
     island.state = "CREATING"
     self._note(

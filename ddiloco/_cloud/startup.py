@@ -8,6 +8,9 @@ from ddiloco import _shipped
 from ddiloco._cloud import gcloud, requirements, staging
 from ddiloco._cloud.deployment import Amendment, Deployment, Machine
 
+# Starts each line that the script writes to the serial console. The prefix that
+# Google's guest agent adds differs between its releases.
+CONSOLE_MARK = "ddiloco-startup: "
 _BODY = _shipped.LAUNCH / "scripts" / "tpu_vm_startup.sh"
 
 
@@ -23,6 +26,7 @@ def script(
   ending = staging.ending_key(launch, machine.role, attempt)
   is_added = machine not in deployment.machines
   values = {
+    "CONSOLE_MARK": CONSOLE_MARK,
     "PROJECT": deployment.project,
     "ROLE": machine.role,
     "ATTEMPT": str(attempt),

@@ -12,7 +12,7 @@ export HOME=$root PATH=$PATH:/snap/bin
 export CLOUDSDK_CORE_DISABLE_FILE_LOGGING=true
 mkdir -p "$root/logs" && cd "$root" || exit 1
 log=$root/logs/startup.log
-exec > >(tee -a "$log") 2>&1
+exec > >(tee -a "$log" | sed -u "s/^/$CONSOLE_MARK/") 2>&1
 
 # Networks, package indexes and new permissions all fail now and then.
 retry() {

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from ddiloco._cloud import gcloud
+from ddiloco._cloud import gcloud, gcloud_errors
 from tests.cloud import standin
 from tests.live import processes, stores
 
@@ -105,6 +105,11 @@ class Cloud:
     return "\n".join(f"== {x}\n{x.read_text()[-1500:]}" for x in files)
 
 
+def parse_failure(failure):
+  """The error that the launcher makes of a failure of the stand-in."""
+  return gcloud_errors.parse("gcloud", failure.exit_code, str(failure))
+
+
 def role_of(name):
   return "-".join(name.split("-")[-2:])
 
@@ -129,8 +134,8 @@ def gcloud_in_this_process(monkeypatch):
     with contextlib.redirect_stdout(io.StringIO()) as printed:
       try:
         standin.main("gcloud", *arguments)
-      except SystemExit as error:
-        raise gcloud.GcloudError(error.code) from error
+      except standin.Failure as failure:
+        raise parse_failure(failure) from failure
     return printed.getvalue()
 
   monkeypatch.setattr(gcloud, "_run", run)

@@ -130,6 +130,13 @@ def test_requests_that_google_rejects_end_the_run(cloud):
   assert run.said("tpu.nodes.create") and run.said("subnetwork does not exist")
 
 
+def test_a_forbidden_operation_is_a_rejection_whatever_it_says(cloud):
+  cloud.set(answers={"0": ["FORBIDDEN"] * 6})
+  run = Run(cloud)
+  assert run.look(10, after_s=600) and run.record.outcome is Outcome.FAILED
+  assert run.record.islands[0].attempt == 5 and run.said("has no quota")
+
+
 def test_an_island_that_has_trained_outlasts_rejections(cloud):
   cloud.set(answers={"0": ["ACTIVE"] + ["DENIED"] * 6})
   run = Run(cloud)

@@ -9,9 +9,7 @@ import pathlib
 import runpy
 import sys
 
-COMMANDS = """beta quotas info describe
-beta quotas preferences create
-config get
+COMMANDS = """config get
 compute instances add-metadata
 compute instances create
 compute instances delete
@@ -32,6 +30,8 @@ iam service-accounts get-iam-policy
 projects add-iam-policy-binding
 projects get-ancestors-iam-policy
 projects get-iam-policy
+quotas info describe
+quotas preferences create
 secrets add-iam-policy-binding
 secrets create
 secrets delete
@@ -52,7 +52,7 @@ def flags_of(node):
   return " ".join(name + "=" * (kind != "bool") for name, kind in kinds)
 
 
-def main(sdk):
+def read_reference(sdk):
   completions = runpy.run_path(str(sdk / "data/cli/gcloud_completions.py"))
   tree = completions["STATIC_COMPLETION_CLI_TREE"]
   reference = {"version": (sdk / "VERSION").read_text().strip()}
@@ -62,8 +62,12 @@ def main(sdk):
     for word in command.split():
       node = node["commands"][word]
     reference[command] = flags_of(node)
+  return reference
+
+
+def main(sdk):
   path = pathlib.Path(__file__).with_name("gcloud_flags.json")
-  path.write_text(json.dumps(reference, indent=1) + "\n")
+  path.write_text(json.dumps(read_reference(sdk), indent=1) + "\n")
 
 
 if __name__ == "__main__":

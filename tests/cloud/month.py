@@ -18,6 +18,7 @@ from ddiloco._cloud.keeper import Keeper, Progress
 from ddiloco._cloud.watchdog import Watchdog
 from ddiloco.engine.ports import ExchangeError
 from tests.cloud import standin
+from tests.cloud.conftest import parse_failure
 
 MINUTE, HOUR, DAY = 60, 3600, 86400
 STEP = 2 * MINUTE  # The keeper looks once in each step.
@@ -66,10 +67,10 @@ class Zone:
 
   def create(self):
     if self.request:
-      raise gcloud.GcloudError("ERROR: ALREADY_EXISTS")
+      raise parse_failure(standin.Failure("exists"))
     self.month.seen["request"] += 1
     if self.month.now in self.shortage and self.rng.random() < 0.3:
-      raise gcloud.GcloudError(standin.REFUSALS["REFUSED"])
+      raise parse_failure(standin.Failure(*standin.REFUSALS["REFUSED"]))
     self.request = {"attempt": self.month.attempts[self.machine.role]}
     waits = self.month.now in self.shortage and self.rng.random() < 0.1
     self.become("WAITING_FOR_RESOURCES" if waits else "ACCEPTED")
@@ -77,7 +78,7 @@ class Zone:
   def delete(self):
     state = self.request["state"] if self.request else "DELETING"
     if state in standin.NOT_DELETABLE:
-      raise gcloud.GcloudError(f"ERROR: FAILED_PRECONDITION: it is {state}")
+      raise parse_failure(standin.Failure("precondition", f"it is {state}"))
     self.request["initiator"] = "USER"
     self.become(*["SUSPENDING"] * (state == "ACTIVE"), "DELETING", "")
 

@@ -10,6 +10,7 @@ from ddiloco._cloud.launcher import Launch
 from ddiloco.config import Config, ConfigError
 from ddiloco.planning import chips
 from tests.cloud import standin
+from tests.cloud.conftest import parse_failure
 
 pytestmark = pytest.mark.usefixtures("gcloud_in_this_process")
 MEMBER = f"serviceAccount:{standin.ACCOUNT}"
@@ -101,8 +102,23 @@ def test_a_short_quota_comes_with_its_request(
 ):
   cloud.set(chips={CHIPS: limit})
   refused, _, [(command, _, flags)] = check(**changes)
-  assert refused == fatal and command == "beta quotas preferences create"
+  assert refused == fatal and command == "quotas preferences create"
   assert (flags["quota-id"], flags["preferred-value"]) == (quota, str(value))
+
+
+@pytest.mark.parametrize("old_gcloud", [False, True])
+def test_the_region_needs_quota_too(cloud, check, old_gcloud):
+  regional = CHIPS.replace("Zone", "Region")
+  cloud.set(chips={CHIPS: 16, regional: 0}, old_gcloud=old_gcloud)
+  refused, _, [(_, _, flags)] = check()
+  assert refused and flags["quota-id"] == regional
+  assert flags["dimensions"] == "region=us-east5"
+
+
+def test_a_v5p_chip_counts_as_two_cores(cloud, check):
+  cloud.set(chips={"TPUV5PPerProjectPerZoneForTPUAPI": 4})
+  refused, text, [(_, _, flags)] = check("v5p:2x2x1")
+  assert refused and "8 v5p cores" in text and flags["preferred-value"] == "8"
 
 
 def test_cores_that_others_use_are_not_free(cloud, check):
@@ -132,20 +148,23 @@ def test_internal_addresses_need_a_route_and_no_quota(cloud, check):
 
 @pytest.mark.parametrize("call", ["state", "bucket_location"])
 @pytest.mark.parametrize(
-  "said, passes",
+  "form, passes",
   [
-    ("ERROR: gcloud crashed (ConnectionError): Max retries exceeded", True),
-    ("ERROR: HTTPError 503: Backend Error", True),
-    ("ERROR: UNAVAILABLE: try again", True),
-    ("ERROR: gs://near-503 not found: 404.", False),
-    ("ERROR: PERMISSION_DENIED: Location us-east5-z is not found", False),
+    ("no response", True),
+    ("bucket unavailable", True),
+    ("VM unavailable", True),
+    ("unavailable", True),
+    ("bucket not found", False),
+    ("denied", False),
   ],
 )
 def test_an_outage_is_not_the_users_error(
-  check, monkeypatch, call, said, passes
+  check, monkeypatch, call, form, passes
 ):
+  error = parse_failure(standin.Failure(form, "status 503"))
+
   def fail(*_):
-    raise gcloud.GcloudError(f"`gcloud describe` failed: {said}")
+    raise error
 
   monkeypatch.setattr(gcloud.Gcloud, call, fail)
   if passes:
@@ -153,4 +172,4 @@ def test_an_outage_is_not_the_users_error(
       check()
   else:
     refused, text, _ = check()
-    assert refused and said in text
+    assert refused and str(error) in text

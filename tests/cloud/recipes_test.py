@@ -38,7 +38,7 @@ def test_hadolint_finds_nothing():
 @needs("shellcheck")
 def test_shellcheck_finds_nothing():
   scripts = [*SCRIPTS.glob("*.sh"), SCRIPTS / "slurm.sbatch"]
-  scripts += [ROOT / ".ci/run", ROOT / ".ci/install"]
+  scripts += [ROOT / ".ci/run", *ROOT.glob(".ci/install*")]
   subprocess.run(["shellcheck", *scripts], check=True)
 
 

@@ -1,8 +1,9 @@
 """Stand-ins for gcloud, and for the programs that a start-up script calls.
 
 `standin.py PROGRAM ARGUMENTS...` keeps its project in the folder $STANDIN. Its
-gcloud accepts only the commands and flags of gcloud_flags.json. Each host is a
-process group that runs the real start-up script in a folder of its own.
+gcloud accepts only the commands and flags of gcloud_flags.json, and prints the
+errors of gcloud_errors.json. The tests in real/ compare both with the real one.
+Each host is a process group that runs the real start-up script in its folder.
 Nothing is installed, and the only server is the bucket emulator on loopback.
 
 States and fields follow the Cloud TPU API's reference (QueuedResourceState) and
@@ -36,13 +37,19 @@ FAILURES = {
 }
 # The errors with which it is refused at once.
 REFUSALS = {
-  "REFUSED": "ERROR: RESOURCE_EXHAUSTED: Quota limit exceeded",
-  "DENIED": "ERROR: PERMISSION_DENIED: Permission 'tpu.nodes.create' denied",
+  "REFUSED": ("exhausted", "Quota limit exceeded"),
+  "DENIED": ("denied", "Permission 'tpu.nodes.create' denied"),
+  "FORBIDDEN": ("operation denied", "This queue has no quota for the project"),
 }
+# What Google's guest agent puts before a script's lines, now and formerly.
+CONSOLE_PREFIXES = (
+  'Metadata key("startup-script"), command("/bin/bash"): ',
+  "startup-script: ",
+)
 NOT_DELETABLE = ("CREATING", "PROVISIONING", "SUSPENDING", "DELETING")
 REQUIRED = {
-  "beta quotas info describe": "service",
-  "beta quotas preferences create": "service quota-id preferred-value",
+  "quotas info describe": "service",
+  "quotas preferences create": "service quota-id preferred-value",
   "compute instances add-metadata": "zone",
   "compute instances get-serial-port-output": "zone",
   "compute networks subnets describe": "region",
@@ -60,6 +67,15 @@ REQUIRED = {
 }
 # A host lives until it is killed, or until the test's process has ended.
 HOST = 'bash "$1"; tail --pid="$STANDIN_OWNER" -s 1 -f /dev/null; kill -9 0'
+
+
+class Failure(Exception):
+  """An error in one of the real gcloud's forms, with this message in it."""
+
+  def __init__(self, form, message=""):
+    recorded = json.loads((HERE / "gcloud_errors.json").read_text())[form]
+    self.exit_code = recorded["exit_code"]
+    super().__init__(recorded["stderr"].replace("MESSAGE", message))
 
 
 @contextlib.contextmanager
@@ -105,34 +121,33 @@ def boot(folder, state, machine):
 
 
 def parse(argv):
-  """The command, its operands and its flags; exits unless gcloud has them."""
+  """The command, its operands and its flags; fails unless gcloud has them."""
   reference = json.loads((HERE / "gcloud_flags.json").read_text())
   words = [word for word in argv if not word.startswith("-")]
   starts = [" ".join(words[:n]) for n in range(2, 5)]
   command = next((start for start in starts if start in reference), None)
   if command is None:
-    sys.exit(f"ERROR: (gcloud) Invalid choice: {words}")
+    raise Failure("unknown command", " ".join(words))
   known, flags = f"{reference['']} {reference[command]}".split(), {}
   for word in (word for word in argv if word.startswith("-")):
     name, equals, value = word.partition("=")
     if name + equals not in known:
-      sys.exit(f"ERROR: (gcloud) unrecognized arguments: {word}")
+      raise Failure("unknown flag", word.removeprefix("--"))
     flags[name[2:]] = value
   for name in REQUIRED.get(command, "").split():
-    if name not in flags:
-      sys.exit(f"ERROR: (gcloud) argument --{name}: Must be specified.")
+    assert name in flags, f"{command} needs --{name}"
   return command, words[len(command.split()) :], flags
 
 
 def create(state, name, flags, *, tpu):
   if name in state["machines"]:
-    sys.exit(f"ERROR: ALREADY_EXISTS: {name}")
+    raise Failure("exists", name)
   key, _, file = flags["metadata-from-file"].partition("=")
   assert key == "startup-script"
   answers = state["answers"].get(name.partition("-learner-")[2], [])
   answer = answers.pop(0) if tpu and answers else "ACTIVE"
   if answer in REFUSALS:
-    sys.exit(REFUSALS[answer])
+    raise Failure(*REFUSALS[answer])
   machine = state["machines"][name] = {
     "name": name,
     "serial": len(state["created"]),
@@ -174,11 +189,11 @@ def list_requests(state, machines):
 
 def read_console(machine):
   if machine["state"] != "RUNNING":
-    sys.exit("ERROR: Could not fetch serial port output: not ready")
+    raise Failure("console not ready", "The resource is not ready")
   host = f"{machine['name']}-{machine['serial']}"
   path = pathlib.Path(os.environ["STANDIN"], "hosts", host, "console")
   lines = path.read_text().splitlines() if path.exists() else []
-  prefix = "google_metadata_script_runner[7]: startup-script: "
+  prefix = f"google_metadata_script_runner[7]: {CONSOLE_PREFIXES[0]}"
   return {"contents": "".join(f"{prefix}{line}\r\n" for line in lines)}
 
 
@@ -196,7 +211,8 @@ def compute(state, command, operands, flags):
     return create(state, name, flags, tpu=tpu)
   if name not in here:
     path = f"projects/p/zones/{flags['zone']}/instances/{name}"
-    sys.exit(f"ERROR: The resource '{path}' was not found")
+    form = "not found" if tpu else "VM not found"
+    raise Failure(form, f"The resource '{path}' was not found")
   machine, now = here[name], here[name]["state"]
   if verb == "describe":
     items = [{"key": k, "value": v} for k, v in machine["metadata"].items()]
@@ -207,7 +223,7 @@ def compute(state, command, operands, flags):
     key, _, file = flags["metadata-from-file"].partition("=")
     return machine["metadata"].update({key: pathlib.Path(file).read_text()})
   if now in NOT_DELETABLE or (now == "ACTIVE" and "force" not in flags):
-    sys.exit(f"ERROR: FAILED_PRECONDITION: cannot be deleted in state {now}")
+    raise Failure("precondition", f"cannot be deleted in state {now}")
   if not tpu:
     del state["machines"][name]
   elif now == "ACTIVE":
@@ -230,12 +246,15 @@ def read_project(state, command, operands):
     return policy
   if command == "compute regions describe":
     return {"quotas": [{"metric": k, **v} for k, v in state["quotas"].items()]}
-  if command == "beta quotas info describe":
+  if command == "quotas info describe":
     if "cloudquotas" not in state["apis"]:
-      sys.exit("ERROR: PERMISSION_DENIED: Cloud Quotas API has not been used.")
+      raise Failure("denied", "Cloud Quotas API has not been used")
+    if "PerRegion" in name and name not in state["chips"]:
+      raise Failure("not found", name)
     value = state["chips"].get(name, 0)  # JSON omits a zero, and quotes others.
     details = {"value": str(value)} if value else {}
-    info = {"applicableLocations": ["us-east5-b"], "details": details}
+    place = "us-east5" if "PerRegion" in name else "us-east5-b"
+    info = {"applicableLocations": [place], "details": details}
     return {"quotaId": name, "dimensionsInfos": [info]}
   if command == "compute networks subnets describe":
     return {"privateIpGoogleAccess": state["nat"]}
@@ -262,7 +281,7 @@ def secrets(state, verb, operands, flags):
     assert name not in state["secrets"]
     state["secrets"][name] = {"readers": []}
   if name not in state["secrets"]:
-    sys.exit(f"ERROR: NOT_FOUND: Secret [{name}] not found.")
+    raise Failure("not found", f"Secret [{name}] not found")
   secret = state["secrets"][name]
   if verb in ("create", "add"):
     secret["hex"] = pathlib.Path(flags["data-file"]).read_bytes().hex()
@@ -271,7 +290,7 @@ def secrets(state, verb, operands, flags):
     secret["readers"].append(flags["member"])
   elif verb == "access":
     if f"serviceAccount:{ACCOUNT}" not in secret["readers"]:
-      sys.exit("ERROR: PERMISSION_DENIED")
+      raise Failure("denied", "The secret may not be read")
     pathlib.Path(flags["out-file"]).write_bytes(bytes.fromhex(secret["hex"]))
   elif verb == "delete":
     del state["secrets"][name]
@@ -298,10 +317,11 @@ def copy(source, target):
 
 
 def gcloud(state, argv):
-  if argv[0] == "alpha":
-    argv = argv[1:]
-  elif state["old_gcloud"] and "queued-resources" in argv:
-    sys.exit("ERROR: (gcloud.compute.tpus) Invalid choice: 'queued-resources'.")
+  for group, track in (("queued-resources", "alpha"), ("quotas", "beta")):
+    if state["old_gcloud"] and group in argv:
+      if argv[0] != track:
+        raise Failure("unknown command", group)
+      argv = argv[1:]
   command, operands, flags = parse(argv)
   if command == "config get":
     return print("mine")
@@ -352,10 +372,10 @@ def main(program, *argv):
     line = " ".join([program, *argv])
     state["calls"][line] = state["calls"].get(line, 0) + 1
     if any(words in line for words in state["broken"]):
-      sys.exit(f"ERROR: {program} is broken")
+      raise Failure("unavailable", f"{program} is broken")
     on_host = "DDILOCO_ROOT" in os.environ
     if on_host and any(words in line for words in state["denied_on_hosts"]):
-      sys.exit("ERROR: PERMISSION_DENIED: the service account has no role")
+      raise Failure("denied", "the service account has no role")
     if program == "shutdown":
       return power_off(state, argv)
     if program == "gcloud":
@@ -375,4 +395,8 @@ def main(program, *argv):
 
 
 if __name__ == "__main__":
-  main(*sys.argv[1:])
+  try:
+    main(*sys.argv[1:])
+  except Failure as failure:
+    print(failure, file=sys.stderr)
+    sys.exit(failure.exit_code)

@@ -132,7 +132,7 @@ def test_the_results_of_a_local_run_are_not_overwritten(tmp_path):
 )
 def test_the_stand_in_refuses_what_gcloud_lacks(flag):
   create = "compute tpus queued-resources create a".split()
-  with pytest.raises(SystemExit, match="unrecognized arguments"):
+  with pytest.raises(standin.Failure, match="unrecognized arguments"):
     standin.parse([*create, flag])
 
 

@@ -6,7 +6,8 @@ from typing import Any, NamedTuple
 
 from ddiloco._cloud import placement
 from ddiloco._cloud.deployment import Deployment, Machine
-from ddiloco._cloud.gcloud import Gcloud, GcloudError
+from ddiloco._cloud.gcloud import Gcloud, count_cores
+from ddiloco._cloud.gcloud_errors import Code, GcloudError
 from ddiloco._cloud.preflight.problems import Problem
 from ddiloco.planning import chips
 
@@ -28,6 +29,7 @@ class Quota(NamedTuple):
   name: str  # Compute Engine's metric, or the TPU API's quota ID
   location: str
   unit: str
+  scope: str = "region"  # or "zone"
 
 
 class _Limit(NamedTuple):
@@ -46,7 +48,8 @@ def count_needs(
       slice_ = chips.parse_slice(machine.hardware)
       hosts = slice_.hosts
       if "--reserved" not in deployment.tpu_flags:
-        needs.setdefault(_name_chips(machine), {})[machine] = slice_.chips
+        for quota in _name_chips(machine):
+          needs.setdefault(quota, {})[machine] = count_cores(slice_)
     elif match := re.fullmatch(r"(\w+)-[a-z]+-(\d+)", machine.hardware):
       family = match[1].upper()
       metric = "CPUS" if family in ("N1", "E2") else f"{family}_CPUS"
@@ -58,15 +61,20 @@ def count_needs(
   return needs
 
 
-def _name_chips(machine: Machine) -> Quota:
+def _name_chips(machine: Machine) -> Iterator[Quota]:
+  """Google limits a slice's cores both in its zone and in its region."""
   slice_ = chips.parse_slice(machine.hardware)
   generation = slice_.generation.name
   start, end = _CHIP_QUOTAS[generation]
   if generation == "v5e" and slice_.chips <= _SERVING_CHIPS_MAX:
     end += "Serving"
   name = f"TPU{start}{'Preemptible' * machine.spot}{end}"
-  unit = f"{'spot ' * machine.spot}{generation} chips"
-  return Quota(_TPU, f"{name}PerProjectPerZoneForTPUAPI", machine.zone, unit)
+  counted = "chips" if count_cores(slice_) == slice_.chips else "cores"
+  unit = f"{'spot ' * machine.spot}{generation} {counted}"
+  region = placement.region_of(machine.zone)
+  for scope, location in (("zone", machine.zone), ("region", region)):
+    quota_id = f"{name}PerProjectPer{scope.title()}ForTPUAPI"
+    yield Quota(_TPU, quota_id, location, unit, scope)
 
 
 def _is_internal(deployment: Deployment, machine: Machine) -> bool:
@@ -85,8 +93,9 @@ def check_quotas(
   gcloud = Gcloud(deployment.project)
   short: list[Problem] = []
   unread: dict[str, GcloudError] = {}
-  left_out: set[Machine] = set()
-  for quota, needs in count_needs(deployment, machines).items():
+  free: dict[Quota, float] = {}
+  all_needs = count_needs(deployment, machines)
+  for quota, needs in all_needs.items():
     try:
       limit = _read_limit(gcloud, quota)
     except GcloudError as error:
@@ -95,12 +104,8 @@ def check_quotas(
     if limit is None or limit.used + sum(needs.values()) <= limit.total:
       continue
     short.append(_describe_shortage(quota, sum(needs.values()), limit))
-    free = limit.total - limit.used
-    for machine in sorted(needs, key=lambda x: (x.is_slice, needs[x])):
-      if needs[machine] > free:
-        left_out.add(machine)
-      elif machine not in left_out:
-        free -= needs[machine]
+    free[quota] = limit.total - limit.used
+  left_out = _find_left_out(machines, all_needs, free)
   fitting = sum(x.is_slice and x not in left_out for x in machines)
   fatal = fitting < least_slices or any(not x.is_slice for x in left_out)
   yield from (problem._replace(fatal=fatal) for problem in short)
@@ -108,10 +113,34 @@ def check_quotas(
     yield Problem(f"cores and addresses were not checked: {unread[_COMPUTE]}")
   if _TPU in unread:
     yield Problem(
-      f"the quota of chips was not checked: {unread[_TPU]} That needs gcloud's "
-      "beta commands, and:",
+      f"the quota of chips was not checked: {unread[_TPU]} That needs a recent "
+      "gcloud, and:",
       (("services", "enable", "cloudquotas.googleapis.com"),),
     )
+
+
+def _find_left_out(
+  machines: Sequence[Machine],
+  needs: dict[Quota, dict[Machine, int]],
+  free: dict[Quota, float],
+) -> set[Machine]:
+  """The machines without room, if the VMs and small slices come first."""
+  takes = {
+    machine: {quota: needs[quota].get(machine, 0) for quota in free}
+    for machine in machines
+  }
+  left_out = set()
+  for machine in sorted(takes, key=lambda x: (x.is_slice, _count_chips(x))):
+    taken = takes[machine]
+    if any(taken[quota] > max(free[quota], 0) for quota in free):
+      left_out.add(machine)
+    else:
+      free = {quota: free[quota] - taken[quota] for quota in free}
+  return left_out
+
+
+def _count_chips(machine: Machine) -> int:
+  return chips.parse_slice(machine.hardware).chips if machine.is_slice else 0
 
 
 def _read_limit(gcloud: Gcloud, quota: Quota) -> _Limit | None:
@@ -122,10 +151,16 @@ def _read_limit(gcloud: Gcloud, quota: Quota) -> _Limit | None:
       if found["metric"] == quota.name:
         return _Limit(found["limit"], found.get("usage", 0))
     return None
-  describe = ("beta", "quotas", "info", "describe", quota.name)
-  info = gcloud.read(*describe, f"--service={_TPU}")
+  describe = ("quotas", "info", "describe", quota.name)
+  try:
+    info = gcloud.read(*describe, f"--service={_TPU}")
+  except GcloudError as error:
+    # Google's documentation promises only the quota of each zone.
+    if error.code is Code.NOT_FOUND and quota.scope == "region":
+      return None
+    raise
   for found in info.get("dimensionsInfos", ()):  # the most specific first
-    named = found.get("dimensions", {}).get("zone")
+    named = found.get("dimensions", {}).get(quota.scope)
     if quota.location in (named, *found.get("applicableLocations", ())):
       total = int(found.get("details", {}).get("value", 0))
       return _Limit(total) if total >= 0 else None
@@ -133,18 +168,16 @@ def _read_limit(gcloud: Gcloud, quota: Quota) -> _Limit | None:
 
 
 def _describe_shortage(quota: Quota, needed: int, limit: _Limit) -> Problem:
+  quota_id = quota.name
   if quota.service == _COMPUTE:
-    dimension = "region"
     quota_id = f"{quota.name.replace('_', '-')}-per-project-region"
-  else:
-    dimension, quota_id = "zone", quota.name
   used = f", of which {limit.used:.0f} are in use" if limit.used else ""
   remedy = "Add --internal_ips, or ask" if quota.name == _ADDRESSES else "Ask"
   command = (
-    *("beta", "quotas", "preferences", "create"),
+    *("quotas", "preferences", "create"),
     f"--service={quota.service}",
     f"--quota-id={quota_id}",
-    f"--dimensions={dimension}={quota.location}",
+    f"--dimensions={quota.scope}={quota.location}",
     f"--preferred-value={limit.used + needed:.0f}",
     "--email=YOUR_EMAIL",
   )
