@@ -76,6 +76,9 @@ _RESTARTS = flags.DEFINE_integer(
   "Maximum number of restarts of a job, preemptions included.",
   lower_bound=0,
 )
+_ENV = flags.DEFINE_multi_string(
+  "env", [], "An environment variable of the learners, as NAME=VALUE"
+)
 _GCLUSTER_FLAGS = flags.DEFINE_string(
   "gcluster_flags", "", "More flags for each `gcluster job submit`."
 )
@@ -173,6 +176,7 @@ def _jobs(config: Config, per_island: dict[str, object]) -> jobs_lib.Jobs:
     config_flags=given if has_config else (),
     resolved_config=b"" if has_config else bundle.resolved(config),
     secret=_secret(),
+    env=placement.parse_env(_ENV.value),
     options=[
       *[f"--service-account={account}"] * bool(account),
       f"--restarts={_RESTARTS.value}",

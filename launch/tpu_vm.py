@@ -16,6 +16,7 @@ This has never run on Google Cloud: see docs/how-to/tpu-vms.md.
 """
 
 import contextlib
+import math
 import os
 import pathlib
 import secrets
@@ -100,6 +101,9 @@ _SELFTEST = flags.DEFINE_boolean(
   False,
   "Run ddiloco selftest on each new slice, and replace a slice that fails it.",
 )
+_ENV = flags.DEFINE_multi_string(
+  "env", [], "An environment variable of the learners, as NAME=VALUE"
+)
 _INCLUDE = flags.DEFINE_list(
   "include",
   [],
@@ -114,6 +118,13 @@ _STALL_MINUTES = flags.DEFINE_float(
   "Minutes without a step after which a slice is replaced, and of training "
   "without a commit after which the run fails.",
   lower_bound=1,
+)
+_IDLE_HOURS = flags.DEFINE_float(
+  "idle_hours",
+  24.0,
+  "Hours without a commit, for any reason, after which the run fails and its "
+  "machines are deleted; 0: no limit. It can be changed while the run goes on.",
+  lower_bound=0,
 )
 _POLL_S = flags.DEFINE_float(
   "poll_s", 15.0, "Seconds between checks of the machines.", lower_bound=0.05
@@ -140,6 +151,7 @@ _SOURCES = {
   "python": "the Python version",
   "secret": "--run_key_file",
   "stall_s": "--stall_minutes",
+  "idle_s": "--idle_hours",
 }
 _OF_THE_FIRST_COMMAND = ("launch", "packages_before", "first_islands")
 
@@ -220,6 +232,10 @@ def _describe(
 ) -> Deployment:
   """The launch that the flags ask for."""
   has_key, now = common.RUN_KEY_FILE.value is not None, time.gmtime()
+  if not math.isfinite(idle_s := 3600 * _IDLE_HOURS.value):
+    raise ConfigError(
+      f"--idle_hours={_IDLE_HOURS.value}: give a number, or 0 for no limit."
+    )
   return Deployment(
     launch=f"{time.strftime('%Y%m%d-%H%M%S', now)}-{secrets.token_hex(2)}",
     project=_PROJECT.value
@@ -241,15 +257,22 @@ def _describe(
     selftest=_SELFTEST.value,
     packages_before=time.strftime("%Y-%m-%dT%H:%M:%SZ", now),
     first_islands=len(slices),
+    idle_s=idle_s,
+    env=placement.parse_env(_ENV.value),
   )
 
 
 def _attach(
   launch: Launch, asked: Deployment, islands: list[chips.Slice]
 ) -> Launch:
-  """Reopens a running launch's islands, and adds those that it lacks."""
+  """Reopens a running launch's islands, adds new ones, and sets its limit."""
   running, zones = launch.deployment, [x.zone for x in asked.slices]
   known, first = len(running.slices), running.first_islands
+  if not _IDLE_HOURS.present:
+    asked = msgspec.structs.replace(asked, idle_s=running.idle_s)
+  elif running.idle_s is not None:
+    running = msgspec.structs.replace(running, idle_s=asked.idle_s)
+    launch = Launch(running)
   if not first or len(islands) < known:
     _check_same(running, asked)
   # Added islands join as learners beyond learners.count.
@@ -266,6 +289,7 @@ def _attach(
     config_lib.check_learner(config, machine.number)
   _check_same(running, comparable)
   say("This run already has machines. They keep the code they started with.")
+  say(design.describe_idle_limit(running.idle_s or 0.0))
   if added:
     launch = Launch(
       msgspec.structs.replace(
@@ -278,9 +302,8 @@ def _attach(
     roles = ", ".join(machine.role for machine in added)
     say(f"adding {roles}; the syncers keep their machine types")
   record = launch.record()
-  if len(islands) > first or (
-    record and any(x.problem for x in record.islands)
-  ):
+  has_problems = record and any(x.problem for x in record.islands)
+  if len(islands) > first or has_problems or _IDLE_HOURS.present:
     launch.amend(config)
   return launch
 

@@ -53,6 +53,10 @@ class Deployment(msgspec.Struct, frozen=True):
   # The islands at the start. 0: it is a launch of release 0.3.0, whose keeper
   # reads no amendments.
   first_islands: int = 0
+  # The time without a commit after which the run fails. 0: there is no limit.
+  # None: it is a launch of release 0.4.0 or earlier, whose keeper has none.
+  idle_s: float | None = None
+  env: tuple[tuple[str, str], ...] = ()  # the learners' environment variables
 
   @property
   def head(self) -> Machine:
@@ -80,6 +84,7 @@ class Amendment(msgspec.Struct, frozen=True):
   slices: tuple[Machine, ...]  # the launch's, followed by added ones
   # The config keys of the group `learners` that have a value for each learner.
   learners: dict[str, tuple[int | float | str, ...]]
+  idle_s: float | None = None  # replaces the launch's
 
 
 class Ending(msgspec.Struct, frozen=True):
@@ -145,3 +150,10 @@ class Record(msgspec.Struct):
   ended_s: float = 0.0
   cleaned_up: bool = False  # only the head is left, and it is being deleted
   events: list[tuple[int, float, str]] = []  # number, Unix time and text
+
+
+def find_idle_limit(deployment: Deployment, record: Record | None) -> float:
+  """The seconds without a commit that the keeper allows; 0: any number."""
+  if record and record.amendment and record.amendment.idle_s is not None:
+    return record.amendment.idle_s
+  return deployment.idle_s or 0.0

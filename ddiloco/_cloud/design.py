@@ -142,6 +142,7 @@ def text(
     "shipped": ", ".join(shipped),
     "Python": deployment.python,
     "run key": key,
+    "environment": shlex.join(map("=".join, deployment.env)) or "the default",
     "ends after": " or ".join(ends) or "NO LIMIT: it runs until you delete it",
   }
   return "\n".join(
@@ -153,9 +154,17 @@ def text(
       sized,
       "All machines are deleted when the run ends or fails. A slice is deleted "
       f"if it cannot train for {deployment.stall_s / 60:g} minutes.",
-      "The run waits for slices without limit, and the syncers' VMs are billed "
-      "meanwhile.",
+      describe_idle_limit(deployment.idle_s or 0.0),
     ]
+  )
+
+
+def describe_idle_limit(limit_s: float) -> str:
+  """Says for how long a run that does not train is billed."""
+  limit = f"for up to {limit_s / 3600:g} hours" if limit_s else "WITHOUT LIMIT"
+  return (
+    f"While no round is committed, the syncers' VMs are billed {limit} "
+    "(--idle_hours)."
   )
 
 

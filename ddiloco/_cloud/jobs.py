@@ -38,6 +38,7 @@ class Jobs:
   resolved_config: bytes  # for any other; empty if there are flags
   secret: str  # the run key's resource name in Secret Manager; "": no key
   options: Sequence[str]  # for gcluster
+  env: Sequence[tuple[str, str]] = ()  # the learners' environment variables
 
   def submit(
     self, role: str, place: Sequence[str], command: Sequence[str]
@@ -69,6 +70,8 @@ class Jobs:
       fetch = ["python", "-m", "ddiloco._cloud.pod_key", self.secret, "run.key"]
       steps.append(shlex.join(fetch))
       words.append("--run_key_file=run.key")
+    if name == "learner" and self.env:
+      words = ["env", *map("=".join, self.env), *words]
     # bash must not stay in front of the process, which needs the SIGTERM. It
     # replaces itself with a single command anyway.
     steps.append(shlex.join(["exec"] * bool(steps) + words + flags))

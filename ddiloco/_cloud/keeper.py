@@ -1,8 +1,8 @@
 """Keeps a run's slices, and decides when the run has ended.
 
 The keeper runs on the first syncer's VM, so it does not depend on the user's
-machine. It requests slices only once the run exists. It waits for capacity
-without limit, but does not let slices be billed for long without training.
+machine. It requests slices only once the run exists. It waits for capacity up
+to the idle limit, and does not let slices be billed for long without training.
 """
 
 import time
@@ -19,6 +19,7 @@ from ddiloco._cloud.deployment import (
   Island,
   Outcome,
   Record,
+  find_idle_limit,
 )
 from ddiloco._cloud.gcloud import Gcloud
 from ddiloco._cloud.ledger import Ledger, Progress
@@ -148,7 +149,15 @@ class Keeper:
       self._complete(progress)
     else:
       self._judge_islands(elapsed_s)
-    self._remind_of_idleness(elapsed_s)
+    if self._is_idle_for_too_long():
+      hours = find_idle_limit(self._deployment, record) / 3600
+      self._end(
+        Outcome.FAILED,
+        f"no round was committed for {hours:g} hours (--idle_hours). Repeat "
+        "the start command to resume the run",
+      )
+    if record.outcome is Outcome.RUNNING:
+      self._remind_of_idleness(elapsed_s)
 
   def _judge_islands(self, elapsed_s: float) -> None:
     """Finds out why no round was committed in the time since the last look."""
@@ -203,6 +212,14 @@ class Keeper:
       elif slice_.island.is_training:  # Its learner may be unable to step.
         slice_.island.stepped_s = self._now()
 
+  def _is_idle_for_too_long(self) -> bool:
+    """Whether the idle limit has passed, whatever has kept rounds away."""
+    record = self.record
+    limit_s = find_idle_limit(self._deployment, record)
+    if limit_s and sum(x.is_working for x in record.islands) >= self._quorum:
+      limit_s += self._deployment.stall_s  # Slices that came late may start up.
+    return 0 < limit_s < self._now() - record.committed_s
+
   def _remind_of_idleness(self, elapsed_s: float) -> None:
     idle_s = self._now() - self.record.committed_s
     if idle_s // _IDLE_REMINDER_S > (idle_s - elapsed_s) // _IDLE_REMINDER_S:
@@ -218,7 +235,7 @@ class Keeper:
     if progress.awaits_final_loss:
       stalled = self._now() - record.advanced_s > self._deployment.stall_s
       usable = [x for x in record.islands if not (x.closed or x.excluded_s)]
-      if usable and not stalled:
+      if usable and not stalled and not self._is_idle_for_too_long():
         for island in usable:
           island.parked = False
         self.ledger.remind("waiting for an island to measure the final loss")

@@ -17,6 +17,7 @@ from ddiloco._cloud.deployment import (
   Machine,
   Outcome,
   Record,
+  find_idle_limit,
 )
 from ddiloco._cloud.gcloud import Gcloud, GcloudError
 from ddiloco._cloud.preflight import access, problems, quotas
@@ -171,12 +172,14 @@ class Launch:
       raise
 
   def amend(self, config: Config) -> None:
-    """Makes the running keeper reopen its islands, and add this launch's."""
+    """Makes the running keeper reopen its islands, and adopt the changes."""
     deployment = self.deployment
     # First, so that `delete` finds the added slices.
     self._staging.write(staging.DEPLOYMENT, deployment)
     values = design.list_learner_values(config, len(deployment.slices))
-    amendment = Amendment(secrets.token_hex(8), deployment.slices, values)
+    amendment = Amendment(
+      secrets.token_hex(8), deployment.slices, values, deployment.idle_s
+    )
     self._gcloud.amend(deployment.head, amendment)
 
   # --- Watching ---------------------------------------------------------------
@@ -276,7 +279,8 @@ class Launch:
     if alive:
       begun = record is not None and record.round >= 0
       state = f"at round {record.round:,}" if record and begun else "starting"
-      lines += ["", f"The run is {state}."]
+      limit_s = find_idle_limit(self.deployment, record)
+      lines += ["", design.describe_idle_limit(limit_s), f"The run is {state}."]
       healthy = record is None or record.outcome is not Outcome.FAILED
       return "\n".join(lines), healthy
     outcome, reason = self._outcome(record)

@@ -61,6 +61,25 @@ def words(flag: str, value: str) -> tuple[str, ...]:
     raise ConfigError(f"--{flag}={value} cannot be split: {error}.") from error
 
 
+def parse_env(entries: Sequence[str]) -> tuple[tuple[str, str], ...]:
+  """The names and values of --env. A name's last value counts."""
+  variables = {}
+  for entry in entries:
+    name, equals, value = entry.partition("=")
+    if not equals or not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name):
+      raise ConfigError(
+        f"--env={entry!r} does not set a variable. Write --env=NAME=VALUE, "
+        "with a name of letters, digits and underscores."
+      )
+    if re.search("[\0\ud800-\udfff]", value):
+      raise ConfigError(
+        f"--env: the value of {name} has a null byte or is not UTF-8. Give it "
+        "as plain text."
+      )
+    variables[name] = value
+  return tuple(sorted(variables.items()))
+
+
 def learner_keys(slices: Sequence[Slice]) -> dict[str, object]:
   """The keys of the group `learners` that the hardware decides."""
   return {

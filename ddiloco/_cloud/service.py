@@ -138,6 +138,8 @@ class Service:
     # files of libtpu grow without limit, and its errors also go to stderr.
     defaults = {"JAX_PLATFORMS": "tpu,cpu", "TPU_LOG_DIR": "disabled"}
     environment = {**defaults, **os.environ}
+    if self._machine is not None and self._machine.is_slice:
+      environment.update(self._deployment.env)
     environment[PARENT_VARIABLE] = str(os.getpid())
     environment |= self._progress.marker.environment
     self._must_restart = False

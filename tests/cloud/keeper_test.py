@@ -32,7 +32,7 @@ def call_at_once(call):
 
 
 class Run:
-  def __init__(self, cloud, islands=1, quorum=1):
+  def __init__(self, cloud, islands=1, quorum=1, idle_s=None):
     slices = chips.parse_islands(f"{islands}*v6e:2x2")
     self.deployment = Deployment(
       "launch",
@@ -42,6 +42,7 @@ class Run:
       (Machine("syncer-0", "a-syncer-0", "us-east5-b", "n2-standard-8"),),
       design.slices(cloud.exchange, slices, "us-east5-b", spot=True),
       "3.12",
+      idle_s=idle_s,
     )
     self.now_s, self.round, self.quorum = 1e6, 0, quorum
     self.submit, self.steps = call_at_once, 0
@@ -66,12 +67,14 @@ class Run:
     merged = frozenset(learners)
     self.look(after_s=after_s, merged=merged, steps=steps, **progress)
 
-  def repeat_start_command(self, slices=()):
+  def repeat_start_command(self, slices=(), idle_s=None):
     """The head is created only here, so that other tests see slices alone."""
     project, head = gcloud.Gcloud("mine"), self.deployment.head
     project.create(self.deployment, head, "")
     slices = slices or self.deployment.slices
-    project.amend(head, Amendment("token", slices, {"devices": (4, 16)}))
+    project.amend(
+      head, Amendment("token", slices, {"devices": (4, 16)}, idle_s)
+    )
 
   def end(self, role, code):
     key = staging.ending_key("launch", role, 1)
@@ -354,3 +357,54 @@ def test_an_island_that_is_lost_before_the_final_loss_is_replaced(cloud):
   assert run.look(12, after_s=600, awaits_final_loss=True)
   assert run.record.outcome is Outcome.COMPLETED
   assert "final loss" in run.record.reason
+
+
+@pytest.mark.parametrize(
+  "trouble, commit",
+  [
+    ({"answers": {"0": ["WAITING_FOR_RESOURCES"]}}, 0),
+    ({"answers": {"0": ["REFUSED", "INTERNAL"] * 9}}, 0),
+    ({"broken": ["queued-resources"]}, 0),
+    ({}, -1),  # The syncer never creates the run.
+  ],
+)
+def test_a_run_that_does_not_train_ends_at_its_limit(cloud, trouble, commit):
+  cloud.set(**trouble)
+  run = Run(cloud, idle_s=7200)
+  run.look(3, after_s=2000, round=commit)
+  assert run.record.outcome is Outcome.RUNNING
+  run.restart(msgspec.convert(msgspec.to_builtins(run.record), Record))
+  run.look(2, after_s=2000, round=commit)
+  assert "for 2 hours (--idle_hours)" in run.record.reason
+  assert run.look(5) and not cloud.get("machines")
+
+
+def test_a_slice_that_comes_just_before_the_limit_may_start_up(cloud):
+  cloud.set(answers={"0": ["WAITING_FOR_RESOURCES"]})
+  run = Run(cloud, idle_s=7200)
+  run.look()
+  cloud.change("learner-0", "ACTIVE")
+  run.look(after_s=7100)
+  run.look(after_s=900)
+  for _ in range(4):
+    run.train(0, after_s=3000)
+  assert run.record.outcome is Outcome.RUNNING
+
+
+@pytest.mark.parametrize("idle_s, outcome", [(0, "running"), (9000, "failed")])
+def test_the_idle_limit_can_be_changed(cloud, idle_s, outcome):
+  run = Run(cloud, idle_s=3600)
+  run.repeat_start_command(idle_s=idle_s)
+  run.look(after_s=8000, round=-1)
+  assert run.record.outcome is Outcome.RUNNING
+  run.look(after_s=2000, round=-1)
+  assert run.record.outcome == outcome
+
+
+def test_the_wait_for_a_slice_to_measure_the_final_loss_ends(cloud):
+  cloud.set(answers={"0": ["WAITING_FOR_RESOURCES"]})
+  run = Run(cloud, idle_s=7200)
+  run.end("syncer-0", 0)
+  assert not run.look(3, after_s=3000, awaits_final_loss=True)
+  assert run.look(3, after_s=3000, awaits_final_loss=True)
+  assert run.record.outcome is Outcome.COMPLETED

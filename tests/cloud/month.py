@@ -262,7 +262,7 @@ class Month:
       self.seen["start of the keeper"] += 1
       self.record = msgspec.convert(msgspec.to_builtins(self.record), Record)
       deployment = Deployment(
-        "launch", "p", "gs://b/r", "", (HEAD,), SLICES, ""
+        "launch", "p", "gs://b/r", "", (HEAD,), SLICES, "", idle_s=DAY
       )
       self.keeper = Keeper(
         deployment, "", self.quorum, self.record, lambda: self.now, self.submit

@@ -94,6 +94,18 @@ def test_restarts_back_off_and_end(host, caplog, end, code, starts):
   assert ("restarting in 0.02 s" in caplog.text) == (starts == 3)
 
 
+@pytest.mark.parametrize("role", ["learner-1", "syncer-0"])
+def test_only_learners_get_the_users_variables(host, role):
+  text = "--a=007 --b='$(id)' %n\n~é"
+  env = (("LIBTPU_INIT_ARGS", text), ("TPU_LOG_DIR", "logs"))
+  host.service = role
+  host.deployment = msgspec.structs.replace(host.deployment, env=env)
+  script = 'printf %s "$LIBTPU_INIT_ARGS$TPU_LOG_DIR" > new; mv new seen'
+  serve(host, script, (host.root / "seen").exists)
+  expected = f"{text}logs" if role == "learner-1" else "disabled"
+  assert (host.root / "seen").read_text("utf-8") == expected
+
+
 def test_progress_resets_the_count_and_age_does_not(host, monkeypatch):
   starts = host.root / "starts"
   starts.touch()

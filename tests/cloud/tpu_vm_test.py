@@ -10,6 +10,7 @@ import sys
 import tarfile
 import time
 
+import msgspec
 import pytest
 
 from ddiloco._cloud import placement, staging
@@ -44,6 +45,7 @@ def test_a_dry_run_prints_the_plan_and_calls_nothing(cloud):
   assert [x["accelerator-type"] for x in slices] == ["v6e-4"] * 2
   for need in ("8 N2 cores in us-east5", "3 external addresses", "8 v6e chips"):
     assert need in printed
+  assert "billed for up to 24 hours (--idle_hours)" in printed
   assert "gs://bucket/run-checkpoints" in printed and not cloud.get("calls")
 
 
@@ -87,6 +89,8 @@ def test_the_flagship_has_a_zone_for_each_island_and_large_syncers():
     ("--include=../other", "--include=../other"),
     ("--requirements=nowhere.txt", "--requirements cannot be read"),
     ("--run_key_file=nowhere.key", "nowhere.key"),
+    ("--idle_hours=inf", "0 for no limit"),
+    ("--env=XLA_FLAGS", "--env=NAME=VALUE"),
     ("stop", "unexpected arguments: stop"),
   ],
 )
@@ -200,6 +204,26 @@ def test_starting_again_with_more_islands_adds_them(cloud):
   for other in (start, (*start, more[0])):
     assert "other settings" in launch("tpu_vm", *other).err
   assert len(cloud.get("created")) == 1
+
+
+@pytest.mark.soak
+def test_starting_again_changes_the_idle_limit_but_no_variable(cloud):
+  where = f"--exchange={cloud.exchange}"
+  start = ("tpu_vm", *UNPLANNED, where, "--nowait", "--env=A=~/1e3,b=$c")
+  done(*start)
+  done(*start, "--idle_hours=72")
+  (text,) = cloud.machine("syncer-0")["metadata"].values()
+  assert json.loads(text)["idle_s"] == 72 * 3600
+  done(*start)
+  assert "up to 72 hours" in done("tpu_vm", "status", where).out
+  assert "--env differs" in launch(*start, "--env=A=1").err
+  deployment = Launch.newest(cloud.exchange).deployment
+  assert deployment.env == (("A", "~/1e3,b=$c"),)
+
+  of_0_4_0 = msgspec.structs.replace(deployment, idle_s=None)
+  staging.Staging(cloud.exchange).write(staging.DEPLOYMENT, of_0_4_0)
+  assert "WITHOUT LIMIT" in done(*start).out
+  assert "--idle_hours differs" in launch(*start, "--idle_hours=1").err
 
 
 @pytest.mark.soak

@@ -181,3 +181,16 @@ def test_a_dry_run_does_not_contact_the_exchange(monkeypatch):
     server.setblocking(False)
     with pytest.raises(BlockingIOError):
       server.accept()
+
+
+def test_only_learners_get_the_users_variables(tmp_path):
+  standin.executable(tmp_path / "python", "printenv XLA_FLAGS #")
+  text = "--a=1e3,b --c='$(id)' $$ ~"
+  found = jobs(*SHIPPED, f"--env=XLA_FLAGS={text}")
+  assert "XLA_FLAGS" not in found["syncer-0"]["command"]
+  printed = subprocess.check_output(
+    ["/bin/bash", "-c", found["learner-0"]["command"].replace("$$", "$")],
+    env={"PATH": f"{tmp_path}:{os.defpath}"},
+    text=True,
+  )
+  assert printed == f"{text}\n"
