@@ -38,8 +38,9 @@ IMAGE = flags.DEFINE_string(
 SYNCERS = flags.DEFINE_string(
   "syncers",
   "n2-standard-32",
-  "The machine type of the syncers and the evaluator. The default is raised if "
-  "the plan needs more.",
+  "The machine type of the syncers and the evaluator. Without this flag, each "
+  "gets the smallest N2 type that meets the planner's estimate, or the default "
+  "if the program cannot be planned.",
 )
 SPOT = flags.DEFINE_boolean("spot", False, "Run the learners on spot machines.")
 DRY_RUN = flags.DEFINE_boolean("dry_run", False, "Only print the commands.")
@@ -91,7 +92,6 @@ _MACHINES = {
   "h100": "a3-highgpu-{}g",
   "h200": "a3-ultragpu-{}g",
 }
-_DEFAULT_CORES = 32  # of --syncers
 
 
 def main() -> None:
@@ -100,6 +100,7 @@ def main() -> None:
   slices = chips.parse_islands(ISLANDS.value)
   jobs = commands(slices)
   note = _checkpoint_note() + _recipe_note() + _memory_note(slices)
+  note += jobs_lib.describe_node_pools(jobs, [x.hosts for x in slices])
   if DRY_RUN.value:
     print(note + "\n\n".join(map(_shown, jobs)))
     return
@@ -228,7 +229,7 @@ def _cpu_machines(config: Config, slices: list[chips.Slice]) -> list[str]:
   except ConfigError:  # The program is only in the image, or tells no FLOPs.
     return [SYNCERS.value] * 2
   return [
-    sizing.machine_type(needs, "syncers", _DEFAULT_CORES)
+    sizing.machine_type(needs, "syncers")
     for needs in (sizes.syncer, sizes.evaluator)
   ]
 

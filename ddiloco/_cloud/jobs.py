@@ -1,6 +1,7 @@
 """Builds the `gcluster job submit` commands of a run on GKE."""
 
 import base64
+import collections
 import dataclasses
 import shlex
 import signal
@@ -25,6 +26,29 @@ RESTART_CODES = (
 def name_of(exchange: str) -> str:
   """The start of the names of all of a run's jobs."""
   return placement.run_name(exchange, _NAME_MAX - _ROLE_MAX)
+
+
+def describe_node_pools(
+  commands: Sequence[Sequence[str]], hosts: Sequence[int]
+) -> str:
+  """The nodes that a run's jobs need, as comments for a shell.
+
+  The last commands are those of the islands, which have so many `hosts`.
+  """
+  nodes: collections.Counter[str] = collections.Counter()
+  counts = [1] * (len(commands) - len(hosts)) + list(hosts)
+  for words, count in zip(commands, counts, strict=True):
+    flags = dict(word.split("=", 1) for word in words if "=" in word)
+    details = [
+      f"{name} {flags[f'--{name}']}"
+      for name in ("topology", "cluster", "location")
+      if f"--{name}" in flags
+    ]
+    nodes[", ".join([flags["--compute-type"], *details])] += count
+  lines = ["The jobs need node pools with these nodes:"]
+  lines += [f"  {count} x {pool}" for pool, count in nodes.items()]
+  lines.append("To use an existing pool of CPUs, name its type with --syncers.")
+  return "".join(f"# {line}\n" for line in lines)
 
 
 @dataclasses.dataclass(frozen=True)

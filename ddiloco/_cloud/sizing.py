@@ -104,13 +104,13 @@ def _suffices(offer: Needs, needs: Needs) -> bool:
   )
 
 
-def machine_type(needs: Needs, flag: str, least_cores: int = 0) -> str:
+def machine_type(needs: Needs, flag: str) -> str:
   """The smallest machine type that has enough; `flag` would override it.
 
   A link that is too slow only slows the rounds, so it is no reason to refuse.
   """
   for name, offer in _offers().items():
-    if offer.cores >= least_cores and _suffices(offer, needs):
+    if _suffices(offer, needs):
       return name
   raise ConfigError(
     f"no N2 machine has the {needs} that the planner estimates. Raise "

@@ -103,7 +103,14 @@ def test_each_island_has_its_cluster_and_its_checkpoints():
 def test_the_plan_sizes_the_flagships_machines():
   found = jobs(*FLAGS, "--config=flagship", "--islands=4*v6e:8x8")
   assert found["syncer-0"]["compute-type"] == "n2-highmem-32"
-  assert found["evaluator"]["compute-type"] == "n2-standard-32"
+  assert found["evaluator"]["compute-type"] == "n2-standard-8"
+
+
+def test_the_trial_needs_small_nodes_and_names_them():
+  flags = "--config=tpu:first_run", "--islands=2*v6e:2x2", "--cluster=a"
+  printed = done(*FLAGS, *flags).out
+  assert "#   3 x n2-standard-8, cluster a\n" in printed
+  assert "#   2 x ct6e-standard-4t, topology 2x2, cluster a\n" in printed
 
 
 def test_a_pod_gets_the_config_of_a_file_and_the_users_text(tmp_path):
