@@ -31,7 +31,8 @@ _ENVIRONMENT = {
 _TOO_MUCH = "RESOURCE_EXHAUSTED"
 _SIZES = re.compile(r"\b(\d[\d.]*)([KMGT])")  # as 81.08G
 _UNITS = {"K": 1 << 10, "M": 1 << 20, "G": GIB, "T": GIB << 10}
-# A third of the time, and memory within 2% (BUILD_NOTES.md).
+# A third of the time, and memory within 2% (BUILD_NOTES.md). A JAX without this
+# option gets full effort, as the memory at its lower levels was never measured.
 _LESS_EFFORT = {"exec_time_optimization_effort": -1.0}
 # No program is run, so machine code may be slow. Like a TPU's compiler, the
 # scheduler should save memory.
@@ -123,7 +124,8 @@ def compile_lowered(
   options for the CPU compiler.
   """
   usable = tpu.generation.usable_bytes
-  on_tpu = _LESS_EFFORT if quickly else None
+  has_option = "jax_exec_time_optimization_effort" in jax.config.values
+  on_tpu = _LESS_EFFORT if quickly and has_option else None
   on_cpu = {**_ON_CPU, **(cpu_options or {})}
   try:
     program = lowered.compile(on_tpu if available() else on_cpu)
