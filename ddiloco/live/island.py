@@ -25,6 +25,7 @@ from jax.experimental import multihost_utils
 
 from ddiloco.config import Config, ConfigError, from_dict
 from ddiloco.config.keys import differences
+from ddiloco.engine._learner.precompiling import compiles_jointly
 from ddiloco.engine.version import code_version
 from ddiloco.live._activity import signs
 from ddiloco.live._distributed import coordination
@@ -203,12 +204,23 @@ def join(
   )
   count = jax.device_count()  # here, too, all of them wait for each other
   timer.cancel()
+  _keep_compilations_equal()
   if count != devices:
     raise ConfigError(
       f"learners.devices = {devices}, but the {jax.process_count()} processes "
       f"of this island have {count}. Set learners.devices to {count}."
     )
   return Island()
+
+
+def _keep_compilations_equal() -> None:
+  """Turns JAX's cache off where hosts compile jointly; the environment wins.
+
+  A host that loaded a program would leave the others waiting for its share of
+  the autotuning. Even a shared folder does not ensure that all of them load it.
+  """
+  if compiles_jointly() and "JAX_ENABLE_COMPILATION_CACHE" not in os.environ:
+    jax.config.update("jax_enable_compilation_cache", False)
 
 
 def _give_up(where: str | None, processes: int | None, meet_s: float) -> None:

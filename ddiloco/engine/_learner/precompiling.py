@@ -3,6 +3,7 @@
 A learner that compiled afterwards would fall behind the run meanwhile. JAX
 keeps what is compiled from shapes, and uses it for the first real call. Nothing
 runs on the devices here, so the processes of an island need no common order.
+The exception is an island that `compiles_jointly`, which compiles nothing here.
 """
 
 import logging
@@ -27,10 +28,21 @@ class _Lowers(Protocol):
   def lower_evaluation(self) -> Mapping[str, jax.stages.Lowered]: ...
 
 
+def compiles_jointly() -> bool:
+  """Whether a process that compiles waits for the island's other processes.
+
+  On GPUs, XLA divides a program's autotuning among them. So all must compile
+  the same programs in the same order, which a second thread cannot promise.
+  """
+  return jax.process_count() > 1 and jax.default_backend() == "gpu"
+
+
 def _lower_all(
   config: Config, program: object, layout: Layout, params: list[object]
 ) -> Iterator[jax.stages.Lowered]:
   """A learner's programs in the order of their use, the train step first."""
+  if compiles_jointly():
+    return
   if hasattr(program, "lower"):
     yield cast(_Lowers, program).lower()
   several_hosts = jax.process_count() > 1
