@@ -129,8 +129,10 @@ def prepare_role(
   else:
     devices = learner_value(config.learners.devices, learner)
     devices //= learner_value(config.learners.processes, learner)
+    found = accelerators.find()
+    accelerators._claim_gpu_memory(found)
     # Compiled programs are code, and a run with a key distrusts its buckets.
-    if RUN_KEY_FILE.value is None and accelerators.find().numbers:
+    if RUN_KEY_FILE.value is None and found.numbers:
       compiled._keep_with_checkpoints(config.live.checkpoints, learner)
   prepare_jax(devices, config.learners.threads, workdir / "cache")
 

@@ -107,16 +107,15 @@ class Trainer:
     devices = learner_value(self._config.learners.devices, self._learner)
     kind = jax.devices()[0].device_kind
     least_ns = peaks.least_sample_ns(self._program, kind, devices)
-    memory = [device.memory_stats() or {} for device in jax.local_devices()]
-    fullest = max(memory, key=lambda x: x.get("peak_bytes_in_use", 0))
+    peak, limit = max(map(_read_memory, jax.local_devices()))
     return Steps(
       steps=steps,
       rounds=rounds,
       compile_s=compile_s,
       step_s=step_s,
       mfu=least_ns * self._samples / SECOND_NS / step_s or None,
-      device_peak_bytes=fullest.get("peak_bytes_in_use"),
-      device_limit_bytes=fullest.get("bytes_limit"),
+      device_peak_bytes=peak or None,
+      device_limit_bytes=limit or None,
       host_peak_bytes=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
     )
 
@@ -174,6 +173,15 @@ class _Rounds:
         step = bytes(arrays.downlink.payload_bytes(p))
         arrays.add(t, p, version, Held(version, arrays.anchors[p]), [step])
     arrays.apply(ApplyFragments(t, due))
+
+
+def _read_memory(device: jax.Device) -> tuple[int, int]:
+  """The bytes of a device's peak use and of its limit; 0: unknown."""
+  stats = device.memory_stats() or {}
+  peak = stats.get("peak_bytes_in_use", 0)
+  if device.platform == "tpu":  # It counts a program's temporaries separately.
+    peak += stats.get("peak_bytes_reserved", 0)
+  return peak, stats.get("bytes_limit", 0)
 
 
 def _time(step: Callable[[int], object], steps: int) -> float:

@@ -59,6 +59,14 @@ def _is_usable(kind: str) -> bool:
   return any(plugin.name.startswith("xla_cuda") for plugin in plugins)
 
 
+def _claim_gpu_memory(found: Found) -> None:
+  """Gives JAX the share of each GPU that plans assume, instead of its 75%."""
+  # JAX refuses to start if both of its names for the share are set.
+  is_set = os.environ.get("XLA_CLIENT_MEM_FRACTION")
+  if found.kind == GPU and found.numbers and not is_set:
+    os.environ.setdefault("XLA_PYTHON_CLIENT_MEM_FRACTION", str(_MEMORY))
+
+
 def deal(config: Config, found: Found) -> list[tuple[int, ...]]:
   """The accelerators of each learner of a config; none: it has the CPU.
 
