@@ -18,6 +18,7 @@ from ddiloco._selftest import (
   bits,
   checkpoints,
   devices,
+  experts,
   kernels,
   pace,
   record,
@@ -111,6 +112,8 @@ class _Suite:
     check(
       "checkpoint", self._checkpoint, checkpoints.REMEDY, after=("exchange",)
     )
+    # It comes last, so that its arrays do not count in the steps' peak memory.
+    check("experts", self._experts, experts.REMEDY, after=machine)
     text = self._hosts.first(record.to_json(self._report))
     return msgspec.json.decode(text, type=Report)
 
@@ -193,6 +196,9 @@ class _Suite:
       remedy = "Leave model.fused_attention off, and report this as a bug."
       return dataclasses.replace(outcome, status="warn", remedy=remedy)
     return outcome
+
+  def _experts(self) -> Outcome:
+    return experts.check(self._config, self._options.learner)
 
   def _store(self) -> Outcome:
     if self._scratch is None:

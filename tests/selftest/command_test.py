@@ -107,7 +107,7 @@ def test_an_island_of_two_processes_passes_and_leaves_nothing(tmp_path):
   assert result.returncode == 0, result.stdout + result.stderr
   report = record.read(str(output))
   skipped = [x.name for x in report.checks if x.status == "skip"]
-  assert skipped == ["attention"] and report.machine.hosts == 2
+  assert skipped == ["attention", "experts"] and report.machine.hosts == 2
   assert result.stdout.count("ok   codecs: ") == 1
   assert report.with_exchange.rounds > 0 and report.checkpoint.bytes > 0
   assert str(tmp_path) not in json.dumps(json.loads(output.read_text()))

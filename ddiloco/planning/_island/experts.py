@@ -1,0 +1,51 @@
+"""What a device's experts multiply, and what that may cost on GPUs."""
+
+import math
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from ddiloco.config import Config, island_mesh, learner_value
+from ddiloco.planning.chips import Slice
+
+
+class Share(NamedTuple):
+  """One device's part of a layer's experts."""
+
+  experts: int
+  rows: int  # of all of them, for one microbatch and a balanced router
+  hidden: int
+
+
+def are_grouped(config: Config) -> bool:
+  """Whether the config's model has experts that use `ragged_dot`."""
+  model, is_built_in = config.model, config.program == Config().program
+  return is_built_in and model.experts > 0 and not model.capacity_factor
+
+
+def find_share(config: Config, learner: int) -> Share:
+  """The share of each of a learner's devices."""
+  model, learners = config.model, config.learners
+  data, fsdp, tensor, *expert = island_mesh(config, learner)
+  sequences = learner_value(learners.batch_size, learner)
+  rows = sequences * config.data.sequence_length * model.experts_per_token
+  parts = learner_value(learners.microbatches, learner)
+  return Share(
+    experts=model.experts // math.prod(expert),
+    rows=rows // math.prod((parts, data, fsdp, *expert)),
+    hidden=model.hidden // tensor,
+  )
+
+
+def warn(config: Config, slices: Sequence[Slice]) -> Iterator[str]:
+  """Warns of islands whose experts may take far longer than planned."""
+  if not are_grouped(config):
+    return
+  for gpus in dict.fromkeys(x for x in slices if not x.generation.is_tpu):
+    placed = config.with_keys("learners", devices=(gpus.chips,))
+    if (count := find_share(placed, 0).experts) > 1:
+      yield (
+        f"on {gpus}, XLA may multiply every token by all {count} experts of a "
+        f"GPU, which takes at least {count} times their planned operations and "
+        "more memory. Measure it with ddiloco selftest and plan with "
+        "--selftest, or set model.capacity_factor=1.25, which drops some tokens"
+      )

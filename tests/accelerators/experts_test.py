@@ -1,0 +1,57 @@
+"""The experts on accelerators: their lowering, their check and the warning."""
+
+import functools
+
+import jax
+import pytest
+
+from ddiloco._selftest import experts as selftest
+from ddiloco.lm.data import Batch
+from ddiloco.lm.program import build
+from ddiloco.planning import chips
+from ddiloco.planning._island import experts
+from tests.lm.tiny import tiny_config
+
+CONFIG = tiny_config(
+  "unread",
+  model={"layers": 1, "experts": 6, "capacity_factor": 0.0},
+  data={"sequence_length": 12},
+  learners={"devices": (2,), "mesh": (1, -1, 1, 2), "batch_size": (8,)},
+)
+
+
+@functools.cache
+def lower_step(platform):
+  trainer, array = build(CONFIG, 0)._trainer, jax.ShapeDtypeStruct
+  batch = Batch(array((8, 13), "int32"), array((8,), "float32"))
+  traced = trainer.step.trace(trainer.abstract, batch, array((2,), "float32"))
+  return traced.lower(lowering_platforms=(platform,)).as_text()
+
+
+@pytest.mark.parametrize("platform", ["tpu", "cuda"])
+def test_jax_leaves_grouped_products_to_the_compiler(platform):
+  assert "chlo.ragged_dot" in lower_step(platform)
+
+
+def test_only_grouped_experts_on_gpus_get_a_warning():
+  slices = chips.parse_islands("2*h100:8,v6e:2x2")
+  (warning,) = experts.warn(CONFIG, slices)
+  assert "h100:8" in warning and "all 3 experts" in warning
+  for keys in ({"capacity_factor": 1.25}, {"experts": 0}, {"experts": 2}):
+    assert not list(experts.warn(CONFIG.with_keys("model", **keys), slices))
+
+
+@pytest.mark.parametrize("slowdown, status", [(1.5, "ok"), (24.0, "warn")])
+def test_the_self_test_compares_the_times(monkeypatch, slowdown, status):
+  times_s, real = iter([slowdown, 1.0]), selftest._time
+  monkeypatch.setattr(
+    selftest, "_time", lambda *x: (next(times_s), real(*x)[1])
+  )
+  found = selftest.check(CONFIG, 0)
+  assert found.status == status and f"{slowdown} times" in found.text
+  assert "3 experts with 32 rows each" in found.text
+
+
+def test_the_self_test_finds_a_wrong_kernel(monkeypatch):
+  monkeypatch.setattr(jax.lax, "ragged_dot", lambda x, w, _: x @ w[0])
+  assert selftest.check(CONFIG, 0).status == "fail"
