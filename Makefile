@@ -2,6 +2,7 @@
 # make test         add the test tools to .venv, then run the tests
 # make soak         run the tests that take minutes, or look for rare faults
 # make long         run everything that CI leaves to its schedule
+# make test-jax     run a few tests that a new JAX is most likely to break
 # make test-torch   compare models with transformers (installs PyTorch)
 # make test-tpu     run the tests that compile for TPUs (0.7 GB more, no TPU)
 # make test-s3      test against a real S3 server (needs micromamba or conda)
@@ -41,7 +42,7 @@ unexport PYTHONDONTWRITEBYTECODE
 LOCKED_EXTRAS := cuda docs gcs parquet ray safetensors test vqa
 
 .PHONY: help quickstart test soak long test-tpu test-torch test-s3 test-gcloud
-.PHONY: docs lint lock clean
+.PHONY: test-jax docs lint lock clean
 
 help:
 	@sed -n '/^# \{0,1\}/!q; s///p' Makefile
@@ -70,6 +71,10 @@ $(STAMP): $(RUNTIME_STAMP)
 	@# Some libraries ship files that are not meant to compile.
 	@"$(BIN)/python" -m compileall -qq -j 0 \
 	  "$$("$(BIN)/python" $(SITE_PACKAGES))" 2>/dev/null || true
+	@touch "$@"
+
+$(VENV)/.pytest: $(RUNTIME_STAMP)
+	@.ci/install "$(VENV)" hypothesis pytest pytest-xdist
 	@touch "$@"
 
 $(VENV)/.extra-%: $(STAMP)
@@ -112,6 +117,16 @@ test: $(STAMP)
 soak: $(STAMP)
 	$(PYTEST) --dist worksteal \
 	  -m "soak and not torch$(if $(ONLY), and ($(ONLY)))" $(ARGS)
+
+# These need only pytest, so that a second environment is quick to install.
+JAX_TESTS := tests/live/live_run_test.py::test_a_run_completes_and_resumes \
+  tests/accelerators \
+  tests/planning/island_test.py::test_a_step_is_described \
+  "tests/lm/attention_test.py::test_the_kernel_for_tpus_sees_what_others_do[True-40]" \
+  tests/lm/train_step_test.py::test_golden_metrics \
+  tests/lm/train_step_test.py::test_golden_initial_bits
+test-jax: $(VENV)/.pytest
+	$(PYTEST) -n 2 --dist worksteal -m "not soak" $(JAX_TESTS) $(ARGS)
 
 long:
 	.ci/run long

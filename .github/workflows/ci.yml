@@ -23,7 +23,10 @@ jobs:
           fetch-depth: 0  # A test checks the history of the studies' claims.
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          # The last one is the default. The lock has another JAX for the other.
+          python-version: |
+            3.12
+            3.11
           cache: pip
           cache-dependency-path: requirements.lock
       - run: .ci/run
