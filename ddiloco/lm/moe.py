@@ -103,7 +103,7 @@ def measured(
   share_BxL = counted_BxL / jnp.maximum(jnp.sum(counted_BxL), 1.0)
 
   def mean(x_BxL_):
-    return jnp.einsum("bl...,bl->...", x_BxL_, share_BxL)
+    return jnp.einsum("bl...,bl->...", x_BxL_, share_BxL, precision="highest")
 
   chosen = jax.nn.one_hot(experts_BxLxK, num_experts, dtype=jnp.float32)
   load = mean(jnp.sum(chosen, 2)) / k
