@@ -121,12 +121,12 @@ soak: $(STAMP)
 # These need only pytest, so that a second environment is quick to install.
 JAX_TESTS := tests/live/live_run_test.py::test_a_run_completes_and_resumes \
   tests/accelerators \
-  tests/planning/island_test.py::test_a_step_is_described \
   "tests/lm/attention_test.py::test_the_kernel_for_tpus_sees_what_others_do[True-40]" \
   tests/lm/train_step_test.py::test_golden_metrics \
   tests/lm/train_step_test.py::test_golden_initial_bits
 test-jax: $(VENV)/.pytest
-	$(PYTEST) -n 2 --dist worksteal -m "not soak" $(JAX_TESTS) $(ARGS)
+	"$(BIN)/python" -m pytest -n 2 --dist worksteal -m "not soak" \
+	  $(JAX_TESTS) $(ARGS)
 
 long:
 	.ci/run long
