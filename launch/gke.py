@@ -78,7 +78,7 @@ _RESTARTS = flags.DEFINE_integer(
   lower_bound=0,
 )
 _ENV = flags.DEFINE_multi_string(
-  "env", [], "An environment variable of the learners, as NAME=VALUE"
+  "env", [], "An environment variable of the learners, as NAME=VALUE."
 )
 _GCLUSTER_FLAGS = flags.DEFINE_string(
   "gcluster_flags", "", "More flags for each `gcluster job submit`."

@@ -102,7 +102,7 @@ _SELFTEST = flags.DEFINE_boolean(
   "Run ddiloco selftest on each new slice, and replace a slice that fails it.",
 )
 _ENV = flags.DEFINE_multi_string(
-  "env", [], "An environment variable of the learners, as NAME=VALUE"
+  "env", [], "An environment variable of the learners, as NAME=VALUE."
 )
 _INCLUDE = flags.DEFINE_list(
   "include",
