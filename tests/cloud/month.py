@@ -135,7 +135,8 @@ class Zone:
 class Month:
   """The run ends with its first commit after 30 days."""
 
-  def __init__(self, seed, monkeypatch):
+  def __init__(self, seed, monkeypatch, idle_s=None):
+    self.idle_s = idle_s
     self.rng, self.now = random.Random(seed), START
     self.quorum = 1 + seed % 3
     self.zones = {x.zone: Zone(self, x) for x in SLICES}
@@ -262,7 +263,7 @@ class Month:
       self.seen["start of the keeper"] += 1
       self.record = msgspec.convert(msgspec.to_builtins(self.record), Record)
       deployment = Deployment(
-        "launch", "p", "gs://b/r", "", (HEAD,), SLICES, "", idle_s=DAY
+        "launch", "p", "gs://b/r", "", (HEAD,), SLICES, "", idle_s=self.idle_s
       )
       self.keeper = Keeper(
         deployment, "", self.quorum, self.record, lambda: self.now, self.submit

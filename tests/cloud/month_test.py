@@ -6,7 +6,7 @@ import pytest
 
 from ddiloco._cloud import keeper
 from ddiloco._cloud.slices import SliceKeeper
-from tests.cloud.month import STEP, Month
+from tests.cloud.month import DAY, STEP, Month
 
 pytestmark = [pytest.mark.soak, pytest.mark.long]
 FAULTS = (
@@ -28,7 +28,7 @@ def quiet(caplog):
 def test_the_run_finishes_uses_its_capacity_and_leaves_nothing(
   seed, monkeypatch
 ):
-  month = Month(seed, monkeypatch)
+  month = Month(seed, monkeypatch, idle_s=DAY)
   month.run()
   assert all(month.seen[fault] for fault in FAULTS), month.seen
   assert month.seen["start of the keeper"] > 1
