@@ -2,9 +2,11 @@
 # make test         add the test tools to .venv, then run the tests
 # make soak         run the tests that take minutes, or look for rare faults
 # make long         run everything that CI leaves to its schedule
+# make test-jax     run a few tests that a new JAX is most likely to break
 # make test-torch   compare models with transformers (installs PyTorch)
 # make test-tpu     run the tests that compile for TPUs (0.7 GB more, no TPU)
 # make test-s3      test against a real S3 server (needs micromamba or conda)
+# make test-gcloud  test the launcher with the real gcloud (likewise; Linux)
 # make docs         build the site, site/index.html, and check its links
 # make lint         check style, formatting and types
 # make lock         renew requirements.lock with the newest versions
@@ -39,7 +41,8 @@ unexport PYTHONDONTWRITEBYTECODE
 
 LOCKED_EXTRAS := cuda docs gcs parquet ray safetensors test vqa
 
-.PHONY: help quickstart test soak long test-tpu test-torch test-s3 docs lint lock clean
+.PHONY: help quickstart test soak long test-tpu test-torch test-s3 test-gcloud
+.PHONY: test-jax docs lint lock clean
 
 help:
 	@sed -n '/^# \{0,1\}/!q; s///p' Makefile
@@ -70,6 +73,10 @@ $(STAMP): $(RUNTIME_STAMP)
 	  "$$("$(BIN)/python" $(SITE_PACKAGES))" 2>/dev/null || true
 	@touch "$@"
 
+$(VENV)/.pytest: $(RUNTIME_STAMP)
+	@.ci/install "$(VENV)" hypothesis pytest pytest-xdist
+	@touch "$@"
+
 $(VENV)/.extra-%: $(STAMP)
 	@.ci/install "$(VENV)" --editable '.[$*]'
 	@touch "$@"
@@ -88,12 +95,12 @@ $(VENV)/tpu/.installed $(VENV)/torch/.installed: $(VENV)/%/.installed: $(STAMP)
 # The tests pass flags of this release to the server.
 SEAWEEDFS := $(VENV)/seaweedfs
 $(SEAWEEDFS)/bin/weed: | $(STAMP)
-	@installer=$$(type -P micromamba mamba conda | head -n 1); \
-	  [ -n "$$installer" ] || { echo "SeaweedFS comes from conda-forge." \
-	    "Install micromamba, mamba or conda, and try again." >&2; exit 1; }; \
-	  echo "Installing SeaweedFS into $(SEAWEEDFS)."; \
-	  "$$installer" create --yes --quiet --prefix "$(abspath $(SEAWEEDFS))" \
-	    --override-channels --channel conda-forge seaweedfs=4.18
+	@.ci/install-conda "$(abspath $(SEAWEEDFS))" seaweedfs=4.18
+
+# The tests compare the flags and messages of this release with their records.
+GCLOUD := $(VENV)/gcloud
+$(GCLOUD)/bin/gcloud: | $(STAMP)
+	@.ci/install-conda "$(abspath $(GCLOUD))" google-cloud-sdk=588
 
 quickstart: $(RUNTIME_STAMP)
 	"$(BIN)/python" -m launch.local \
@@ -111,6 +118,16 @@ soak: $(STAMP)
 	$(PYTEST) --dist worksteal \
 	  -m "soak and not torch$(if $(ONLY), and ($(ONLY)))" $(ARGS)
 
+# These need only pytest, so that a second environment is quick to install.
+JAX_TESTS := tests/live/live_run_test.py::test_a_run_completes_and_resumes \
+  tests/accelerators \
+  "tests/lm/attention_test.py::test_the_kernel_for_tpus_sees_what_others_do[True-40]" \
+  tests/lm/train_step_test.py::test_golden_metrics \
+  tests/lm/train_step_test.py::test_golden_initial_bits
+test-jax: $(VENV)/.pytest
+	"$(BIN)/python" -m pytest -n 2 --dist worksteal -m "not soak" \
+	  $(JAX_TESTS) $(ARGS)
+
 long:
 	.ci/run long
 
@@ -126,6 +143,12 @@ test-s3: $(STAMP) $(SEAWEEDFS)/bin/weed
 	  -k "s3 and not slow_link and not in_memory" \
 	  tests/live/exchange_test.py tests/live/store_check_test.py \
 	  tests/live/store/bulk_test.py tests/live/store/large_s3_test.py $(ARGS)
+
+# The new network namespace has only loopback, so gcloud cannot reach Google.
+test-gcloud: $(STAMP) $(GCLOUD)/bin/gcloud
+	TEST_GCLOUD="$(abspath $(GCLOUD))" unshare --map-root-user --net \
+	  sh -c 'ip link set lo up && exec "$$@"' sh \
+	  $(PYTEST) --dist worksteal tests/cloud/real $(ARGS)
 
 docs: $(VENV)/.extra-docs
 	"$(BIN)/python" -m mkdocs build

@@ -1,6 +1,7 @@
 """Builds the `gcluster job submit` commands of a run on GKE."""
 
 import base64
+import collections
 import dataclasses
 import shlex
 import signal
@@ -27,6 +28,29 @@ def name_of(exchange: str) -> str:
   return placement.run_name(exchange, _NAME_MAX - _ROLE_MAX)
 
 
+def describe_node_pools(
+  commands: Sequence[Sequence[str]], hosts: Sequence[int]
+) -> str:
+  """The nodes that a run's jobs need, as comments for a shell.
+
+  The last commands are those of the islands, which have so many `hosts`.
+  """
+  nodes: collections.Counter[str] = collections.Counter()
+  counts = [1] * (len(commands) - len(hosts)) + list(hosts)
+  for words, count in zip(commands, counts, strict=True):
+    flags = dict(word.split("=", 1) for word in words if "=" in word)
+    details = [
+      f"{name} {flags[f'--{name}']}"
+      for name in ("topology", "cluster", "location")
+      if f"--{name}" in flags
+    ]
+    nodes[", ".join([flags["--compute-type"], *details])] += count
+  lines = ["The jobs need node pools with these nodes:"]
+  lines += [f"  {count} x {pool}" for pool, count in nodes.items()]
+  lines.append("To use an existing pool of CPUs, name its type with --syncers.")
+  return "".join(f"# {line}\n" for line in lines)
+
+
 @dataclasses.dataclass(frozen=True)
 class Jobs:
   """What all jobs of a run have in common."""
@@ -38,6 +62,7 @@ class Jobs:
   resolved_config: bytes  # for any other; empty if there are flags
   secret: str  # the run key's resource name in Secret Manager; "": no key
   options: Sequence[str]  # for gcluster
+  env: Sequence[tuple[str, str]] = ()  # the learners' environment variables
 
   def submit(
     self, role: str, place: Sequence[str], command: Sequence[str]
@@ -69,6 +94,8 @@ class Jobs:
       fetch = ["python", "-m", "ddiloco._cloud.pod_key", self.secret, "run.key"]
       steps.append(shlex.join(fetch))
       words.append("--run_key_file=run.key")
+    if name == "learner" and self.env:
+      words = ["env", *map("=".join, self.env), *words]
     # bash must not stay in front of the process, which needs the SIGTERM. It
     # replaces itself with a single command anyway.
     steps.append(shlex.join(["exec"] * bool(steps) + words + flags))

@@ -17,8 +17,9 @@ from ddiloco._cloud.deployment import (
   Machine,
   Outcome,
   Record,
+  find_idle_limit,
 )
-from ddiloco._cloud.gcloud import Gcloud, GcloudError, is_outage
+from ddiloco._cloud.gcloud import Gcloud, GcloudError
 from ddiloco._cloud.preflight import access, problems, quotas
 from ddiloco.config import Config, ConfigError
 from ddiloco.engine.ports import ExchangeError
@@ -106,7 +107,7 @@ class Launch:
           self._check_bucket(machine, buckets[machine])
     except GcloudError as error:
       text = f"nothing was created, because {error}"
-      if is_outage(error):
+      if error.code.is_outage:
         raise GcloudError(f"{text} Try again later.") from error
       raise ConfigError(text) from error
 
@@ -135,7 +136,7 @@ class Launch:
     try:
       location = self._gcloud.bucket_location(bucket)
     except GcloudError as error:
-      if is_outage(error):
+      if error.code.is_outage:
         raise
       raise ConfigError(
         f"the bucket gs://{bucket} cannot be used: {error} If it does not "
@@ -171,12 +172,14 @@ class Launch:
       raise
 
   def amend(self, config: Config) -> None:
-    """Makes the running keeper reopen its islands, and add this launch's."""
+    """Makes the running keeper reopen its islands, and adopt the changes."""
     deployment = self.deployment
     # First, so that `delete` finds the added slices.
     self._staging.write(staging.DEPLOYMENT, deployment)
     values = design.list_learner_values(config, len(deployment.slices))
-    amendment = Amendment(secrets.token_hex(8), deployment.slices, values)
+    amendment = Amendment(
+      secrets.token_hex(8), deployment.slices, values, deployment.idle_s
+    )
     self._gcloud.amend(deployment.head, amendment)
 
   # --- Watching ---------------------------------------------------------------
@@ -224,9 +227,9 @@ class Launch:
     vm = self.deployment.head
     try:
       console = self._gcloud.read_console(vm)
-    except GcloudError:  # It is still booting, or the user may not read it.
-      return [], ""
-    lines = re.findall(r"startup-script: (.*\S)", console)
+    except GcloudError as error:  # It is booting, or the user may not read it.
+      return [f"The serial console cannot be read: {error}"], ""
+    lines = re.findall(rf"{startup.CONSOLE_MARK}(.*\S)", console)
     failure = ""
     for i, line in enumerate(lines):
       if line.startswith("The start-up script could not "):
@@ -276,7 +279,8 @@ class Launch:
     if alive:
       begun = record is not None and record.round >= 0
       state = f"at round {record.round:,}" if record and begun else "starting"
-      lines += ["", f"The run is {state}."]
+      limit_s = find_idle_limit(self.deployment, record)
+      lines += ["", design.describe_idle_limit(limit_s), f"The run is {state}."]
       healthy = record is None or record.outcome is not Outcome.FAILED
       return "\n".join(lines), healthy
     outcome, reason = self._outcome(record)

@@ -18,6 +18,7 @@ from ddiloco._cloud.keeper import Keeper, Progress
 from ddiloco._cloud.watchdog import Watchdog
 from ddiloco.engine.ports import ExchangeError
 from tests.cloud import standin
+from tests.cloud.conftest import parse_failure
 
 MINUTE, HOUR, DAY = 60, 3600, 86400
 STEP = 2 * MINUTE  # The keeper looks once in each step.
@@ -66,10 +67,10 @@ class Zone:
 
   def create(self):
     if self.request:
-      raise gcloud.GcloudError("ERROR: ALREADY_EXISTS")
+      raise parse_failure(standin.Failure("exists"))
     self.month.seen["request"] += 1
     if self.month.now in self.shortage and self.rng.random() < 0.3:
-      raise gcloud.GcloudError(standin.REFUSALS["REFUSED"])
+      raise parse_failure(standin.Failure(*standin.REFUSALS["REFUSED"]))
     self.request = {"attempt": self.month.attempts[self.machine.role]}
     waits = self.month.now in self.shortage and self.rng.random() < 0.1
     self.become("WAITING_FOR_RESOURCES" if waits else "ACCEPTED")
@@ -77,7 +78,7 @@ class Zone:
   def delete(self):
     state = self.request["state"] if self.request else "DELETING"
     if state in standin.NOT_DELETABLE:
-      raise gcloud.GcloudError(f"ERROR: FAILED_PRECONDITION: it is {state}")
+      raise parse_failure(standin.Failure("precondition", f"it is {state}"))
     self.request["initiator"] = "USER"
     self.become(*["SUSPENDING"] * (state == "ACTIVE"), "DELETING", "")
 
@@ -134,7 +135,8 @@ class Zone:
 class Month:
   """The run ends with its first commit after 30 days."""
 
-  def __init__(self, seed, monkeypatch):
+  def __init__(self, seed, monkeypatch, idle_s=None):
+    self.idle_s = idle_s
     self.rng, self.now = random.Random(seed), START
     self.quorum = 1 + seed % 3
     self.zones = {x.zone: Zone(self, x) for x in SLICES}
@@ -261,7 +263,7 @@ class Month:
       self.seen["start of the keeper"] += 1
       self.record = msgspec.convert(msgspec.to_builtins(self.record), Record)
       deployment = Deployment(
-        "launch", "p", "gs://b/r", "", (HEAD,), SLICES, ""
+        "launch", "p", "gs://b/r", "", (HEAD,), SLICES, "", idle_s=self.idle_s
       )
       self.keeper = Keeper(
         deployment, "", self.quorum, self.record, lambda: self.now, self.submit
