@@ -13,8 +13,8 @@ import numpy as np
 import ddiloco
 from ddiloco._rehearsal import server, stage
 from ddiloco._rehearsal.links import Link
+from ddiloco.live._store import parts
 from ddiloco.protocol import keys, messages
-from ddiloco.protocol.retention import SWEPT
 
 from . import cells
 
@@ -55,9 +55,8 @@ def measure(cell: cells.Cell, folder: pathlib.Path) -> cells.Result:
     for future in [pool.submit(train, m, url) for m in range(cell.learners)]:
       future.result()
   commits = [
-    messages.decode(messages.Commit, item.data)
+    messages.decode(messages.Commit, parts.unframe(item.data))
     for item in store.written
     if first <= (keys.commit_round(item.name) or 0) <= last
-    and item.data != SWEPT
   ]
   return cells.measure(commits, cell)
