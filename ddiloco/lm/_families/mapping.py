@@ -10,6 +10,7 @@ import functools
 import itertools
 import math
 import pathlib
+import zlib
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple, TypeVar
 
@@ -17,7 +18,7 @@ import ml_dtypes
 import numpy as np
 
 from ddiloco.config import ConfigError, ModelConfig
-from ddiloco.lm._families import base, registry, tensor_files
+from ddiloco.lm._families import base, registry, rounding, tensor_files
 from ddiloco.lm._tensors import boxes
 from ddiloco.lm.tokenizer import padded_vocab
 
@@ -248,22 +249,35 @@ class Exported(boxes.Scanned):
     matrices = [whole]
     if link.experts:
       matrices = [(range(i, i + 1), *whole[1:]) for i in whole[0]]
+    random = np.random.default_rng(zlib.crc32(name.encode()))
     for matrix, source in itertools.product(matrices, sources):
       for block in boxes.split(matrix):
-        yield self._read(name, source, block)
+        yield self._read(name, source, block, random)
 
-  def _read(self, name: str, source: _Source, block: boxes.Box) -> np.ndarray:
+  def _read(
+    self,
+    name: str,
+    source: _Source,
+    block: boxes.Box,
+    random: np.random.Generator,
+  ) -> np.ndarray:
     """A block of their tensor, or of one of its parts."""
     link, dtype = source.link, self.specs[name].dtype
     box = tuple(block[link.axes.index(axis)] for axis in range(len(block)))
     values = self._ours.read(source.name, source.layer + box)
-    values = values.reshape(boxes.shape_of(box))
+    values = values.reshape(boxes.shape_of(box)).transpose(link.axes)
     try:
       with np.errstate(over="raise"):
-        values = link.to_theirs(values).astype(dtype, copy=False)
+        exact = link.to_theirs(values)
+        nearest = exact.astype(dtype, copy=False)
     except FloatingPointError as error:
       raise ConfigError(
         f"{name} has values that are too large for {dtype}. Use "
         "--dtype=float32."
       ) from error
-    return values.transpose(link.axes)
+    if dtype == np.float32:
+      return nearest
+    # The conversion itself rounds, which must not move an unchanged weight.
+    is_unchanged = link.to_ours(nearest) == values
+    rounded = rounding.round_stochastically(exact, nearest, random)
+    return np.where(is_unchanged, nearest, rounded)
