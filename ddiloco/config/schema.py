@@ -884,6 +884,12 @@ class DataConfig:
     "with the iid partition: all learners share one shuffle of the data, or "
     "learner i reads only shard i; runs of earlier releases keep their shards",
   )
+  pack_examples: bool = key(
+    True,
+    "keep each chat, or prompt with its reply, in one sequence and mask "
+    "attention between them; otherwise, and in runs of earlier releases, they "
+    "are cut like running text",
+  )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -2,7 +2,7 @@
 
 Text is tokenised once, into a directory of its own:
 
-  train.bin, heldout.bin   token ids, a separator before each document
+  train.bin, heldout.bin   token ids of one document after another
   train.index, heldout.index
                            checksums and marks of each block (`block_index`)
   train.documents, heldout.documents
@@ -26,6 +26,8 @@ import logging
 import pathlib
 import tempfile
 
+import msgspec
+
 from ddiloco.config import Config, ConfigError, DataConfig
 from ddiloco.engine._data import data_record, handover
 from ddiloco.engine._data.data_record import Record
@@ -37,6 +39,7 @@ from ddiloco.lm._hf import chat
 from ddiloco.lm._tokens import (
   config_checks,
   earlier_cache,
+  packing,
   token_store,
   unindexed,
 )
@@ -100,12 +103,20 @@ def _open_data(
       f"model.image_size = {config.model.image_size}, but data.source = "
       f"{source!r} has no images. Set it to 0, or name a data set with images."
     )
-  found, tokenizer, record = _load(config, cache_dir, run)
+  found, tokenizer, record, packed = _load(config, cache_dir, run, packs=True)
   length, arrays = config.data.sequence_length, optional_arrays(config)
   if isinstance(found, Corpus):
     train = Windows(found.train, length, found.documents, arrays)
     heldout = Windows(found.heldout, length, found.heldout_documents, arrays)
     data = Data(tokenizer, train, heldout, lambda: window_labels(found, length))
+    return data, record
+  if packed.train is not None:
+    arrays, starts = ("targets", "documents"), packed.train[:, 0]
+    train = StoredWindows(found.train, length, arrays, ranges=packed.train)
+    heldout = StoredWindows(
+      found.heldout, length, arrays, ranges=packed.heldout
+    )
+    data = Data(tokenizer, train, heldout, lambda: found.find_labels(starts))
     return data, record
   if found.has_chats and "targets" not in arrays:
     arrays = (*arrays, "targets")
@@ -160,12 +171,12 @@ def _corpus_of(
 
 
 def _load(
-  config: Config, cache_dir: str | None, run: Run | None
-) -> tuple["Corpus | token_store.Store", Tokenizer, Record]:
+  config: Config, cache_dir: str | None, run: Run | None, packs: bool = False
+) -> tuple["Corpus | token_store.Store", Tokenizer, Record, packing.Packed]:
   """The tokens, checked against the run that `cache_dir` may belong to."""
   if not cache_dir:
     with tempfile.TemporaryDirectory() as scratch:
-      return _load(config, scratch, run)  # what is mapped may be deleted
+      return _load(config, scratch, run, packs)  # Mapped files may be deleted.
   data, cache = config.data, pathlib.Path(cache_dir)
   run = run or handover.find_run(config, cache_dir)
   pin = run and run.pin() or _UNPINNED
@@ -179,15 +190,27 @@ def _load(
   else:
     found = found or _tokenized(config, cache, pin)
     record = _check_store(found, data, pin)
+  packed, lines, warnings = packing.Packed(), [], []
   if isinstance(found, Corpus):
     tokenizer, sources = found.tokenizer, dict
   else:
     tokenizer, sources = _tokenizer_of(found, data, pin), found.sources
+    if packs and record.reading >= 3:
+      packed = packing.pack(found, data)
+    summary = found.summary.to_dict()
+    lines, warnings = summary["lines"], summary["warnings"]
+    lines += packed.lines
+    warnings += packed.warnings
+    record = msgspec.structs.replace(record, summary=json.dumps(summary))
   if run:
     run.report(Opened(record, tokenizer.definition, sources))
-  if not (isinstance(found, Corpus) or pin.any_copy):
-    found.summary.announce()
-  return found, tokenizer, record
+  if not pin.any_copy:
+    for line in lines:
+      _logger.info("%s", line)
+    faults = data_record.describe_earlier_faults(record, data)
+    for line in filter(None, (*warnings, faults)):
+      _logger.warning("%s", line)
+  return found, tokenizer, record, packed
 
 
 def _run_recipe(
@@ -197,13 +220,13 @@ def _run_recipe(
   if pin.tokenizer is not None:
     template = pin.record.template
     own = "" if template == chat.DEFAULT.to_json() else template
-    return _Recipe(pin.tokenizer, own), None
+    return _Recipe(pin.tokenizer, own, special=pin.record.special or ""), None
   earlier = pin.record.legacy and earlier_cache.find(cache, config)
   if not earlier:
     return None, None
   try:
     if (recipe := _recipe_of(config)).definition == earlier.definition:
-      return recipe, earlier
+      return recipe.with_reading(pin.record.reading), earlier
   except ConfigError as error:  # The file may be gone by now.
     if outages.is_outage(error):
       raise
@@ -219,7 +242,9 @@ def _run_tokenizer(
   if not run and data.source == "sotu" and data.tokenizer == "file":
     # Sampling from a checkpoint must not tokenize the default corpus first.
     given = _recipe_of(config)
-    tokenizer = _of_definition(given.definition or "", vocab_size(data))
+    tokenizer = _of_definition(
+      given.definition or "", vocab_size(data), given.special
+    )
     return tokenizer, given.template
   pin = run and run.pin()
   if not pin or pin.record.custom or not cache_dir:
@@ -227,7 +252,9 @@ def _run_tokenizer(
   recipe, _ = _run_recipe(config, pathlib.Path(cache_dir), pin)
   if recipe is None:
     return None
-  tokenizer = _of_definition(recipe.definition, vocab_size(config.data))
+  tokenizer = _of_definition(
+    recipe.definition, vocab_size(config.data), recipe.special
+  )
   return tokenizer, pin.record.template or recipe.template
 
 
@@ -236,9 +263,8 @@ def _tokenized(
 ) -> token_store.Store:
   """The text's tokens in the cache, made with the run's tokenizer, if any."""
   recipe, earlier = _run_recipe(config, cache, pin)
-  recipe = (recipe or _recipe_of(config))._replace(
-    legacy=pin.record.legacy, reading=pin.record.reading
-  )
+  recipe = (recipe or _recipe_of(config)).with_reading(pin.record.reading)
+  recipe = recipe._replace(legacy=pin.record.legacy)
 
   def opened(folder: pathlib.Path) -> token_store.Store:
     place = manifest_lib.Folder(str(folder))
@@ -295,7 +321,7 @@ def _open_folder(
     fingerprint=data_record.fingerprint(unindexed.read_manifest(path)["files"]),
     tokenizer=data_record.digest(corpus.tokenizer.definition),
     legacy=pin.record.legacy,
-    reading=pin.record.reading,
+    reading=min(pin.record.reading, 2),
     size=_size(corpus),
   )
 
@@ -322,15 +348,24 @@ def _check_store(
       f"need {store.ids} IDs. Set it to that, or to the size of the "
       "checkpoint's embedding."
     )
+  reading, special = _choose_reading(store, pin)
   return Record(
     fingerprint=store.fingerprint,
     tokenizer=store.tokenizer,
     template=store.template() or pin.record.template,
     legacy=pin.record.legacy,
-    reading=pin.record.reading,
+    reading=reading,
+    special=special or msgspec.UNSET,
     size=_size(store),
-    summary=json.dumps(store.summary.to_dict()),
   )
+
+
+def _choose_reading(store: token_store.Store, pin: Pin) -> tuple[int, str]:
+  """The reading and the special tokens: the run's, if this is its data."""
+  record = pin.record
+  if record.fingerprint == store.fingerprint:
+    return record.reading, record.special or ""
+  return min(record.reading, store.reading), store.special
 
 
 def _tokenizer_of(
@@ -343,4 +378,5 @@ def _tokenizer_of(
     definition = store.definition()
     if pin.tokenizer is None and documents.is_prepared(data):
       config_checks.check_tokenizer_file(store.where, definition, data)
-  return _of_definition(definition, vocab_size(data))
+  _, special = _choose_reading(store, pin)
+  return _of_definition(definition, vocab_size(data), special)

@@ -44,8 +44,13 @@ class Model(TemplateLM):
 
   @property
   def eot_token_id(self) -> int:
-    """The separator: documents start with it, and so does every context."""
-    return self._scorer.tokenizer.separator
+    """The token that ends a text."""
+    return self._scorer._special.end
+
+  @property
+  def prefix_token_id(self) -> int:
+    """The token that stands for an empty context."""
+    return self._scorer._special.empty_context[0]
 
   @property
   def max_length(self) -> int:
@@ -60,14 +65,16 @@ class Model(TemplateLM):
   def tok_encode(
     self, string: str, add_special_tokens: bool | None = None, **kwargs: Any
   ) -> list[int]:
-    """Token ids; the separator comes first unless told otherwise."""
-    ids = self._scorer.encode(string)
-    return ids if add_special_tokens is False else [self.eot_token_id, *ids]
+    """Token ids; the model's BOS comes first unless told otherwise."""
+    if add_special_tokens is False:
+      return self._scorer.encode(string)
+    return [*self._scorer._special.begin, *self._scorer.encode(string)]
 
   def _loglikelihood_tokens(
     self, requests: Sequence[Any], **kwargs: Any
   ) -> list[tuple[float, bool]]:
-    scores = self._scorer.continuations([request[1:3] for request in requests])
+    pairs = [(x[1] or [self.prefix_token_id], x[2]) for x in requests]
+    scores = self._scorer.continuations(pairs)
     return [tuple(score) for score in scores]
 
   def loglikelihood_rolling(
@@ -92,7 +99,7 @@ class Model(TemplateLM):
       until = options.get("until", [])
       stops.append([until] if isinstance(until, str) else list(until))
       limits.append(int(options.get("max_gen_toks", _NEW_TOKENS)))
-      contexts.append(self.tok_encode(context))
+      contexts.append(self._scorer._encode_prompt(context))
 
     def done(i: int, text: str, size: int) -> bool:
       return size >= limits[i] or any(stop in text for stop in stops[i])

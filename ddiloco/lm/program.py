@@ -310,10 +310,15 @@ class LanguageModel:
       "targets": jax.ShapeDtypeStruct((rows, length), np.float32),
       "documents": jax.ShapeDtypeStruct((rows, length), np.int32),
     }
+    # Only the data can tell whether it has examples, which need more arrays.
+    windows = self._data.train if "_opened" in vars(self) else None
+    names = optional_arrays(self._config)
+    if isinstance(windows, windows_lib.StoredWindows):
+      names = windows.arrays
     batch = Batch(
       tokens=jax.ShapeDtypeStruct((rows, length + 1), np.int32),
       mask=jax.ShapeDtypeStruct((rows,), np.float32),
-      **{name: optional[name] for name in optional_arrays(self._config)},
+      **{name: optional[name] for name in names},
     )
     return jax.tree.map(lambda x: x.update(sharding=self._trainer.rows), batch)
 
@@ -368,7 +373,7 @@ class LanguageModel:
     scorer = self._scorers[rows]
     scorer.take(params)
     return scorer.generate(
-      [[scorer.tokenizer.separator, *scorer.encode(p)] for p in prompts],
+      [scorer._encode_prompt(prompt) for prompt in prompts],
       is_done,
       temperature=temperature,
       seed=seed,

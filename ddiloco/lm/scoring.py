@@ -19,6 +19,7 @@ from ddiloco.lm._sampling.kv_cache import CachedDrawer
 from ddiloco.lm._scoring_programs import draw_tokens, score_rows
 from ddiloco.lm.data import Data
 from ddiloco.lm.moe import load_entropy
+from ddiloco.lm.tokenizer import _get_special
 from ddiloco.lm.train_step import Trainer
 
 
@@ -119,6 +120,7 @@ class Scorer:
     A program needs what `harness.Model` names.
     """
     self.tokenizer = program.tokenizer
+    self._special = _get_special(self.tokenizer)
     self.length = program.sequence_length
     self._rows = rows or program.eval_batch_size
     self._program = program
@@ -149,6 +151,11 @@ class Scorer:
     """The ids of a text, without a separator."""
     return self.tokenizer.encode([text.encode()])[1:].tolist()
 
+  def _encode_prompt(self, text: str) -> list[int]:
+    """The ids of a text that begins a document; at least one."""
+    ids = [*self._special.begin, *self.encode(text)]
+    return ids or list(self._special.empty_context)
+
   def decode(self, tokens: Sequence[int]) -> str:
     """The text of ids; invalid UTF-8, such as half a letter, is U+FFFD."""
     return self.tokenizer.decode(np.array(tokens, int)).decode(errors="replace")
@@ -171,8 +178,10 @@ class Scorer:
     """The log-probability of each whole text, in windows as in training."""
     jobs = []
     for text in texts:
-      tokens = [self.tokenizer.separator, *text]
-      parts = windows(1, len(tokens), self.length, self.length)
+      tokens = [*self._special.empty_context, *text]
+      parts = windows(
+        len(tokens) - len(text), len(tokens), self.length, self.length
+      )
       jobs.append((tokens, parts))
     return [score.nats for score in self._run(jobs)]
 
@@ -203,7 +212,7 @@ class Scorer:
     seed: int = 0,
     stop_ids: Collection[int] = (),
   ) -> list[str]:
-    """Continuations, each until `done(which, text, tokens)` or a separator.
+    """Continuations, each until `done(which, text, tokens)` or an end token.
 
     `done` is asked after each token, with the text and their number so far. At
     temperature 0 it is always the likeliest one, at 1 they come as the model
@@ -213,6 +222,7 @@ class Scorer:
     The built-in model has a key-value cache. Once a text is longer than the
     model's sequences, its window is computed anew for every token.
     """
+    stop_ids = {*stop_ids, *self._special.stop}
     sequences = [list(context) for context in contexts]
     texts = [""] * len(contexts)
     for begin in range(0, len(contexts), self._rows):
@@ -243,7 +253,6 @@ class Scorer:
           sequences[i].append(int(chosen[i - begin]))
           generated = sequences[i][len(contexts[i]) :]
           texts[i] = self.decode(generated)  # which leaves separators out
-          ended = generated[-1] == self.tokenizer.separator
-          if ended or done(i, texts[i], len(generated)):
+          if done(i, texts[i], len(generated)):
             active.remove(i)
     return texts

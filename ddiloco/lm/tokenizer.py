@@ -8,7 +8,8 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 
 from ddiloco.config import Config, ConfigError, DataConfig
-from ddiloco.lm._hf import hub
+from ddiloco.lm._hf import hub, special_tokens
+from ddiloco.lm._hf.special_tokens import SpecialTokens
 
 _BYTE_SEPARATOR = 256
 
@@ -50,10 +51,12 @@ class ByteTokenizer:
 class TrainedTokenizer:
   """Any `tokenizer.json`: the one that `train_bpe` returns, or a released one.
 
-  Documents begin with the token that it puts in front of every text, else with
-  its first special one, else with an id that is no entry of the vocabulary. A
-  text cannot spell a special token.
+  Its separator is the token that it puts in front of every text, else its first
+  special one, else an id that is no entry of the vocabulary. Runs use it only
+  if no checkpoint states its own tokens. A text cannot spell a special token.
   """
+
+  _stated: SpecialTokens | None = None  # by a checkpoint
 
   def __init__(self, definition: str, limit: int | None = None):
     """Special tokens from the ID `limit` on are left out of `token_bytes`."""
@@ -114,9 +117,27 @@ def count_text_ids(tokenizer: Tokenizer) -> int:
   return getattr(tokenizer, "_text_ids", len(tokenizer.token_bytes))
 
 
-def _of_definition(definition: str, limit: int | None = None) -> Tokenizer:
-  """The tokenizer that has this `definition`."""
-  return TrainedTokenizer(definition, limit) if definition else ByteTokenizer()
+def _of_definition(
+  definition: str, limit: int | None = None, special: str = ""
+) -> Tokenizer:
+  """The tokenizer that has this `definition`, and these `special` tokens."""
+  if not definition:
+    return ByteTokenizer()
+  tokenizer = TrainedTokenizer(definition, limit)
+  if special:
+    tokenizer._stated = SpecialTokens.from_json(special)
+  return tokenizer
+
+
+def _get_stated(tokenizer: Tokenizer) -> SpecialTokens | None:
+  """A checkpoint's special tokens; None if the separator serves instead."""
+  return getattr(tokenizer, "_stated", None)
+
+
+def _get_special(tokenizer: Tokenizer) -> SpecialTokens:
+  """The tokens that begin and end a text."""
+  separator = SpecialTokens.from_separator(tokenizer.separator)
+  return _get_stated(tokenizer) or separator
 
 
 def tokenizer_file(config: Config) -> pathlib.Path:
@@ -144,6 +165,9 @@ def read_tokenizer(config: Config) -> TrainedTokenizer:
       f"data.vocab_size = {limit}, but the tokenizer {path} has {size} ids. "
       "Set it to that, or to the size of the checkpoint's embedding."
     )
+  stated = special_tokens.read(path.parent, tokenizer._tokenizer)
+  if stated != SpecialTokens.from_separator(tokenizer.separator):
+    tokenizer._stated = stated
   return tokenizer
 
 

@@ -23,8 +23,8 @@ from ddiloco.engine._data import data_record
 from ddiloco.engine._stores import errors, opening
 from ddiloco.lm import documents
 from ddiloco.lm._hf import chat
+from ddiloco.lm._tokens import chat_remarks, stream_writer
 from ddiloco.lm._tokens import manifest as manifest_lib
-from ddiloco.lm._tokens import stream_writer
 from ddiloco.lm._tokens.manifest import (
   MANIFEST,
   digest,  # noqa: F401
@@ -57,16 +57,23 @@ class _Recipe(NamedTuple):
   legacy: bool = False  # see `documents`
   part: documents.Part = documents.WHOLE
   reading: int = data_record.READING
+  special: str = ""  # the checkpoint's special tokens as JSON, if it has any
+
+  def with_reading(self, reading: int) -> "_Recipe":
+    """The recipe for a run or a corpus that began with this reading."""
+    special = self.special if reading >= 3 else ""
+    return self._replace(reading=reading, special=special)
 
 
 def _recipe_of(config: Config) -> _Recipe:
   """The recipe that the config alone gives; raises `ConfigError`."""
   if config.data.tokenizer != "file":
     return _Recipe("" if config.data.tokenizer == "byte" else None)
-  definition = read_tokenizer(config).definition
+  tokenizer = read_tokenizer(config)
   template = chat.read_template(tokenizer_file(config).parent)
   own = "" if template == chat.DEFAULT else template.to_json()
-  return _Recipe(definition, own)
+  special = tokenizer._stated.to_json() if tokenizer._stated else ""
+  return _Recipe(tokenizer.definition, own, special=special)
 
 
 def text_key(config: Config, recipe: _Recipe | None = None) -> str:
@@ -77,8 +84,8 @@ def text_key(config: Config, recipe: _Recipe | None = None) -> str:
   facts = [data.source, data.path, options(data), documents.label_kind(data)]
   is_own = ":" in data.source or config.program != Config().program
   own_options = config.to_dict()["options"] if is_own else {}
-  # The tokens that release 0.3.0 has cached keep their keys.
-  how = recipe[:-1] if recipe.reading == 1 else recipe
+  # The tokens that releases 0.3.0 and 0.4.0 have cached keep their keys.
+  how = {1: recipe[:4], 2: recipe[:5]}.get(recipe.reading, recipe)
   facts += [files, own_options, how, manifest_lib.VERSION]
   return hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:32]
 
@@ -203,7 +210,7 @@ def write_tokens(
     tokenizer = _tokenizer(draft, config, survey, recipe, key)
     template = recipe.template or chat.DEFAULT.to_json()
     with (
-      stream_writer.Encoder(tokenizer, template) as encoder,
+      stream_writer.Encoder(tokenizer, template, recipe.reading) as encoder,
       stream_writer.Writer(draft, "train", encoder) as train,
       stream_writer.Writer(draft, "heldout", encoder) as heldout,
     ):
@@ -211,6 +218,7 @@ def write_tokens(
         for part, trained in ((train, True), (heldout, False)):
           batch = [x for x, is_train in group if is_train == trained]
           part.add(batch, [numbers.get(x.labels.get(kind), 0) for x in batch])
+    chat_remarks.add_to_summary(draft, survey)
     has_chats = train.has_chats or heldout.has_chats
     if has_chats or recipe.template:
       (draft / chat.FILE).write_text(template, encoding="utf-8")
@@ -229,6 +237,8 @@ def write_tokens(
       tokenizer=data_record.digest(tokenizer.definition),
       summary=survey.summary.to_dict(),
       shared=_shared(config, recipe),
+      reading=recipe.reading,
+      special=recipe.special,
     )
     (draft / _MADE_OF).unlink()
     for path in draft.iterdir():
@@ -243,6 +253,7 @@ def _shared(config: Config, recipe: _Recipe) -> dict[str, Any]:
     return {}
   return {
     **({_READING: recipe.reading} if recipe.reading > 1 else {}),
+    **({"the set of special tokens": recipe.special} if recipe.special else {}),
     "part": recipe.part.index,
     "the number of parts": recipe.part.count,
     **{f"data.{key}": value for key, value in options(config.data).items()},
@@ -279,7 +290,7 @@ def _tokenizer(
   if definition and not goes_on:
     path.write_bytes(definition.encode())
   made_of.write_text(key)
-  return _of_definition(definition)
+  return _of_definition(definition, special=recipe.special)
 
 
 def _train_bpe(config: Config, survey: documents.Survey) -> str:
@@ -353,17 +364,19 @@ def prepare(
 def _as_the_corpus_began(
   recipe: _Recipe, folder: manifest_lib.Folder
 ) -> _Recipe:
-  """The recipe for a part of a corpus that release 0.3.0 may have begun."""
+  """The recipe for a part of a corpus that an earlier release began."""
   begun = None if folder.find([""]) == [None] else folder.read()
-  if not isinstance(begun, manifest_lib.Parted) or _READING in begun.shared:
+  if not isinstance(begun, manifest_lib.Parted):
+    return recipe
+  if (reading := begun.shared.get(_READING, 1)) not in range(1, recipe.reading):
     return recipe
   _logger.warning(
-    "Release 0.3.0 began %s, so this part is read as it read the others, "
-    "without the later corrections for chats and TSV files. To get those, "
-    "name another --output.",
+    "An earlier release began %s, so this part is read as it read the others, "
+    "without the later corrections for special tokens, chats and tables. To "
+    "get those, name another --output.",
     folder.where,
   )
-  return recipe._replace(reading=1)
+  return recipe.with_reading(reading)
 
 
 def _join_corpus(

@@ -21,6 +21,7 @@ from ddiloco import configs
 from ddiloco.config import from_dict
 from ddiloco.engine import loading
 from ddiloco.lm import weights
+from ddiloco.lm.tokenizer import _get_special
 from experiments.perf.targets import Target, command
 
 _MODEL = flags.DEFINE_string(
@@ -29,8 +30,10 @@ _MODEL = flags.DEFINE_string(
 _PROMPT, _TOKENS, _TURNS = "The history of the railway begins", 100, 5
 
 
-def _open_ddiloco(folder: pathlib.Path) -> tuple[Callable[[], str], int]:
-  """A function that samples, and the token with which its prompt begins."""
+def _open_ddiloco(
+  folder: pathlib.Path,
+) -> tuple[Callable[[], str], tuple[int, ...]]:
+  """A function that samples, and the tokens with which its prompt begins."""
   values = configs.get(f"finetune:{_MODEL.value}").to_dict()
   config = weights.pinned(from_dict(values))
   program = loading.load_program(config, None, str(folder))
@@ -42,10 +45,10 @@ def _open_ddiloco(folder: pathlib.Path) -> tuple[Callable[[], str], int]:
     )
     return texts[0]
 
-  return sample, program.tokenizer.separator
+  return sample, _get_special(program.tokenizer).begin
 
 
-def _open_transformers(separator: int) -> Callable[[], str]:
+def _open_transformers(begin: tuple[int, ...]) -> Callable[[], str]:
   import torch
   import transformers
 
@@ -54,7 +57,7 @@ def _open_transformers(separator: int) -> Callable[[], str]:
     _MODEL.value, dtype=torch.float32
   )
   words = tokenizer.encode(_PROMPT, add_special_tokens=False)
-  prompt = torch.tensor([[separator, *words]])
+  prompt = torch.tensor([[*begin, *words]])
 
   def sample() -> str:
     (tokens,) = model.generate(
@@ -62,7 +65,7 @@ def _open_transformers(separator: int) -> Callable[[], str]:
       attention_mask=torch.ones_like(prompt),
       max_new_tokens=_TOKENS,
       do_sample=False,
-      pad_token_id=separator,
+      pad_token_id=tokenizer.eos_token_id,
     )
     added = tokens[prompt.shape[1] :]
     if len(added) < _TOKENS:
@@ -80,8 +83,8 @@ def _time(sample: Callable[[], str]) -> float:
 
 def measure(folder: pathlib.Path) -> Iterator[Target]:
   """The times of both libraries, and whether their texts agree."""
-  ours, separator = _open_ddiloco(folder)
-  theirs = _open_transformers(separator)
+  ours, begin = _open_ddiloco(folder)
+  theirs = _open_transformers(begin)
   is_same = ours() == theirs()
   turns = [(_time(ours), _time(theirs)) for _ in range(_TURNS)]
   ours_s, theirs_s = map(statistics.median, zip(*turns, strict=True))

@@ -29,6 +29,7 @@ STUDY = Study(
     "data.source": "experiments.finetune.data:replies",
     "data.fields": ("prompt", "text"),
     "data.heldout_documents": 500,
+    "data.pack_examples": False,  # as when the results were measured
     "inner.learning_rate": 2e-3,
     "inner.warmup": 10_000,
     "tokens": 100_000,

@@ -116,6 +116,8 @@ def earlier_key(run):
   for arguments in filter(None, (run.arguments, run.then)):
     keys = flatten(study._resolved(arguments).to_dict())
     assert study.AS_PUBLISHED.items() <= keys.items()
+    if len(keys["data.fields"]) > 1:  # That version did not pack examples.
+      assert not keys.pop("data.pack_examples")
     changes += sorted(x for x in keys.items() if x[1] != defaults.get(x[0]))
     changes += [x for x in arguments if not x.startswith("--config")]
   return hashlib.sha256(json.dumps(changes).encode()).hexdigest()[:12]

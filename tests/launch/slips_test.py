@@ -154,8 +154,9 @@ def test_prepare_shows_documents_with_their_masked_parts(tmp_path):
   write(tmp_path, {"a.jsonl": jsonl(rows + [{"messages": x} for x in chats])})
   folder = write_tokenizer(tmp_path / "tokenizer", TEMPLATES["chatml"])
   given = f"--input={tmp_path / 'a.jsonl'}", f"--tokenizer={folder}"
+  given += "--config=quickstart", "--config.data.sequence_length=100"
   first, second, rest = done("prepare", *given, "--show=2").out.split("\n\n")
-  assert first.startswith("line 2 of a.jsonl: ")
+  assert first.splitlines()[1] == "line 2 of a.jsonl:"
   assert "  masked  | No.<|im_end|>\\n\n" in first
   trained = [x for x in second.splitlines() if x.startswith("  trained")]
   assert trained == ["  trained | 2<|im_end|>"]
@@ -167,10 +168,11 @@ def test_prepare_shows_no_document_that_is_held_out(tmp_path):
   write(tmp_path, {"a.jsonl": jsonl(rows)})
   given = f"--input={tmp_path / 'a.jsonl'}", "--fields=q,a", "--show=9"
   result = done("prepare", *given, f"--output={tmp_path / 'tokens'}")
-  *shown, rest = result.out.split("\n\n")
-  assert len(shown) == 4 and rest.startswith("28 tokens, 7 held out")
-  assert shown[3].splitlines() == [
-    "line 4 of a.jsonl: 7 tokens, 5 of them trained on",
+  shown, rest = result.out.split("\n\n")
+  assert shown.count("a.jsonl") == 4
+  assert rest.startswith("28 tokens, 7 held out")
+  assert shown.splitlines()[-5:] == [
+    "line 4 of a.jsonl:",
     "  trained | <separator>",
     "  masked  | 3?",
     "  trained | \\x1b3\\n",

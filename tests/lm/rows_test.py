@@ -42,7 +42,7 @@ def test_prompts_are_read_and_not_trained_on(tmp_path, suffix, tokenizer):
   for window in range(len(data.train)):
     batch = data.train.batch([window], 2)
     targets = batch.tokens[0, 1:]
-    read += data.tokenizer.decode(targets)
+    read += data.tokenizer.decode(targets[: batch.targets[0].nonzero()[0][-1]])
     trained += data.tokenizer.decode(targets[batch.targets[0] == 1])
   whole = "".join(row["ask"] + row["say"] for row in PAIRS)
   answers = "".join(row["say"] for row in PAIRS)
@@ -90,6 +90,7 @@ def test_separate_documents_do_not_see_each_other(tmp_path, scan_layers):
     rows = [{"ask": before, "say": "x"}, {"ask": "h", "say": "ello"}] * 40
     write(tmp_path, rows)
     config = config_of(tmp_path, fields=("ask", "say"), separate=separate)
+    config = config.with_keys("data", pack_examples=False)
     config = override(config.to_dict(), {"model": {"scan_layers": scan_layers}})
     program = build(config, 0)
     batch = open_data(config, None).train.batch([0], 8)

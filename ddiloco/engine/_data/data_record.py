@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from ddiloco.config import DataConfig, from_dict
 from ddiloco.engine import records
 from ddiloco.engine.ports import DamagedRun, Exchange
 from ddiloco.protocol import keys, messages, wire
@@ -26,7 +27,8 @@ PREFIX = "corpus/"
 # changes tokens needs a new one, because a run keeps the one it began with.
 #   1: formats up to 10
 #   2: masked turns, chats about images, chats as JSON text, the quoting of TSV
-READING = 2
+#   3: a checkpoint's special tokens, all fields of a chat, packed examples
+READING = 3
 
 
 class Record(wire.Frozen, frozen=True):
@@ -46,12 +48,16 @@ class Record(wire.Frozen, frozen=True):
   # The newest life of each learner at the change. Later ones use this data.
   lives: tuple[tuple[int, int], ...] = ()
   reading: int = 1  # see `READING`; the records of format 10 lack it
+  # JSON: the checkpoint's special tokens. Without them, a separator is used.
+  special: str | msgspec.UnsetType = msgspec.UNSET
 
   @classmethod
   def assume(cls, first: Commit) -> "Record":
     """What holds for a run that has no record, given its commit 0."""
-    if first.stored is None or first.stored.format > 10:
+    if first.stored is None or first.stored.format > 11:
       return cls(reading=READING)
+    if first.stored.format == 11:
+      return cls(reading=2)
     return cls(legacy=first.stored.format < 10)
 
 
@@ -159,10 +165,40 @@ def summary_of(exchange: Exchange) -> dict[str, Any] | None:
   """What the run has read, held out and skipped; None if that is unknown."""
   first = first_commit(exchange)
   found = Records(exchange, first.run_id).read() if first else []
-  if not found or not found[-1].summary:
+  if not (first and first.genesis and found):
     return None
+  summary = _parse_summary(found[-1])
+  data = from_dict(json.loads(first.genesis.config)).data
+  if warning := describe_earlier_faults(found[-1], data):
+    others = summary.get("warnings")
+    summary["warnings"] = [*(others if type(others) is list else ()), warning]
+  return summary or None
+
+
+def _parse_summary(record: Record) -> dict[str, Any]:
   try:
-    summary = json.loads(found[-1].summary)
+    summary = json.loads(record.summary)
   except ValueError:
-    return None
-  return summary if isinstance(summary, dict) else None
+    return {}
+  return summary if isinstance(summary, dict) else {}
+
+
+def describe_earlier_faults(record: Record, data: DataConfig) -> str:
+  """A warning if the data keeps faults of an earlier release; else empty."""
+  if record.reading >= 3 or record.custom:
+    return ""
+  has_chats = bool(_parse_summary(record).get("documents_chat"))
+  faults = []
+  if data.tokenizer == "file":
+    faults.append("one guessed token stands for the checkpoint's BOS and EOS")
+  if has_chats or len(data.fields) > 1:
+    faults.append("examples are cut where a sequence ends")
+  if has_chats:
+    faults.append("any reasoning and tool calls are left out")
+  if not faults:
+    return ""
+  return (
+    "This data keeps the tokens and the order that an earlier release gave it: "
+    f"{'; '.join(faults)}. To correct that, start a new run from the text, or "
+    "from tokens that are prepared again."
+  )

@@ -14,9 +14,14 @@ from ddiloco.algo.fragments import named_leaves
 from ddiloco.config import Config, ConfigError
 from ddiloco.lm import families, params, weights
 from ddiloco.lm._exports import manifest
-from ddiloco.lm._hf import chat, origin, portable
+from ddiloco.lm._hf import chat, origin, portable, special_tokens
 from ddiloco.lm._tensors import boxes, orbax_folder, safetensors_file
-from ddiloco.lm.tokenizer import Tokenizer, vocab_size
+from ddiloco.lm.tokenizer import (
+  Tokenizer,
+  TrainedTokenizer,
+  _get_stated,
+  vocab_size,
+)
 from ddiloco.lm.writing import new_directory
 
 
@@ -110,6 +115,10 @@ class Writer:
       origin.write_template(folder, self._template)
     if self._format == "transformers":
       weights.write_beside(folder, "")
+    if isinstance(tokenizer, TrainedTokenizer) and tokenizer._stated:
+      special_tokens.write(
+        folder, tokenizer._stated, tokenizer._tokenizer, self._original
+      )
 
 
 def _check_is_decoder(config: Config, tree: Any) -> None:
@@ -136,10 +145,12 @@ def _first_config(
 
   Without these keys, `transformers` would assume those of the model's family.
   """
-  separator = getattr(tokenizer, "separator", None)
+  begin = end = getattr(tokenizer, "separator", None)
+  if tokenizer and (stated := _get_stated(tokenizer)):
+    begin, end = next(iter(stated.begin), None), stated.end
   return families.describe(config.model, vocab_size(config.data)) | {
     "max_position_embeddings": config.data.sequence_length,
-    "bos_token_id": separator,
-    "eos_token_id": separator,
+    "bos_token_id": begin,
+    "eos_token_id": end,
     "pad_token_id": None,
   }

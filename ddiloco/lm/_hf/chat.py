@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, Self
 import numpy as np
 
 from ddiloco.config import ConfigError
-from ddiloco.lm._hf import sandbox
+from ddiloco.lm._hf import chat_fields, sandbox
 
 FILE = "chat.json"  # a `Template`, beside a run's tokenizer
 TEMPLATE_FILE = "chat_template.jinja"
@@ -25,8 +25,9 @@ _OLD_SETTINGS_FILE = "special_tokens_map.json"
 _ASSISTANT = ("assistant", "model")  # Gemma's templates also take the latter.
 # Unicode reserves these noncharacters for a program's internal use.
 _MARKS = [chr(code) for code in range(0xFDD0, 0xFDF0)]
+_NO_CALLS = "conversations with tool calls that the chat template cannot show"
 
-Turns = Sequence[Mapping[str, str]]  # each has a role and a content
+Turns = chat_fields.Turns
 Span = tuple[int, int]
 
 
@@ -74,7 +75,7 @@ DEFAULT = Template(
 
 def read_template(folder: pathlib.Path) -> Template:
   """The template of the tokenizer in a folder, or `DEFAULT`; `ConfigError`."""
-  settings = _read_settings(folder / SETTINGS_FILE)
+  settings = read_tokenizer_settings(folder)
   source = _read_text(folder / TEMPLATE_FILE) or settings.get("chat_template")
   if not source:
     return DEFAULT
@@ -88,16 +89,27 @@ def read_template(folder: pathlib.Path) -> Template:
       f"{folder / SETTINGS_FILE} has no default chat template. Save the "
       f"template that you want as {folder / TEMPLATE_FILE}."
     )
+  return Template(source, find_named_tokens(settings))
+
+
+def read_tokenizer_settings(folder: pathlib.Path) -> dict[str, Any]:
+  """The settings beside a tokenizer.json; raises `ConfigError`."""
+  settings = read_settings(folder / SETTINGS_FILE)
   if "added_tokens_decoder" not in settings:  # as older releases saved them
-    settings |= _read_settings(folder / _OLD_SETTINGS_FILE)
+    settings |= read_settings(folder / _OLD_SETTINGS_FILE)
   if isinstance(extra := settings.get("extra_special_tokens"), dict):
     settings |= extra
+  return settings
+
+
+def find_named_tokens(settings: Mapping[str, object]) -> dict[str, str]:
+  """The text of each token that has a name, such as eos_token."""
   tokens = {}
   for name, value in settings.items():
     token = value.get("content") if isinstance(value, dict) else value
     if name.endswith("_token") and isinstance(token, str):
       tokens[name] = token
-  return Template(source, tokens)
+  return tokens
 
 
 def _read_text(file: pathlib.Path) -> str:
@@ -112,7 +124,8 @@ def _read_text(file: pathlib.Path) -> str:
     ) from error
 
 
-def _read_settings(file: pathlib.Path) -> dict[str, Any]:
+def read_settings(file: pathlib.Path) -> dict[str, Any]:
+  """The keys of a JSON file, if it exists; raises `ConfigError`."""
   text = _read_text(file)
   try:
     settings = json.loads(text or "{}")
@@ -128,6 +141,8 @@ class Chat(NamedTuple):
 
   ids: np.ndarray
   trained: np.ndarray  # whether each token is part of an assistant's turn
+  unused: tuple[str, ...] = ()  # fields with text that the template leaves out
+  refusal: str = ""  # why the chat is skipped; it then has no tokens
 
 
 class Stop(NamedTuple):
@@ -168,9 +183,14 @@ class Encoder:
   Methods raise `ChatError`.
   """
 
-  def __init__(self, definition: str, template: Template):
-    """Takes the text of a tokenizer.json; an empty one stands for bytes."""
-    self._template = template
+  def __init__(
+    self, definition: str, template: Template, *, is_earlier: bool = False
+  ):
+    """Takes the text of a tokenizer.json; an empty one stands for bytes.
+
+    With `is_earlier`, the loss masks are those of release 0.4.0, for its runs.
+    """
+    self._template, self._is_earlier = template, is_earlier
     self._sandbox = sandbox.Sandbox(template.source)
     self._tokenizer: Any = None
     self._added: dict[str, int] = {}
@@ -214,9 +234,13 @@ class Encoder:
       **self._template.special_tokens,
       "tools": None,
       "documents": None,
-      "add_generation_prompt": reply,
     }
-    inputs = [{**shared, "messages": list(map(dict, x))} for x in chats]
+    inputs = []
+    for turns in chats:
+      messages = list(map(dict, turns))
+      own = messages[0].pop(chat_fields.VARIABLES, {}) if messages else {}
+      fixed = {"messages": messages, "add_generation_prompt": reply}
+      inputs.append(shared | own | fixed)
     try:
       return self._sandbox.render(inputs)
     except sandbox.RenderError as error:
@@ -234,19 +258,83 @@ class Encoder:
     Those are the assistant's turns, except for each chat's `masked` positions.
     """
     masked = masked or [()] * len(chats)
+    # A template may refuse tool calls, which must not affect the other chats.
+    encoded = {
+      i: self._encode_calls(turns, masked[i], i)
+      for i, turns in enumerate(chats)
+      if chat_fields.has_calls(turns) and not self._is_earlier
+    }
+    others = [i for i in range(len(chats)) if i not in encoded]
+    try:
+      batch = [chats[i] for i in others], [masked[i] for i in others]
+      encoded.update(zip(others, self._encode(*batch), strict=True))
+    except ChatError as error:
+      raise ChatError(str(error), others[error.index]) from error
+    return [encoded[i] for i in range(len(chats))]
+
+  def _encode_calls(
+    self, turns: Turns, masked: Collection[int], index: int
+  ) -> Chat:
+    refusal = _NO_CALLS
+    if chat_fields.CALLS in self._template.source:
+      try:
+        return self._encode([turns], [masked])[0]
+      except ChatError as error:
+        if isinstance(cause := error.__cause__, sandbox.RenderError):
+          if cause.is_fatal:
+            raise ChatError(str(error), index) from error
+          refusal += f", because it {str(cause)[:100]}"
+    return Chat(np.zeros(0, np.uint32), np.zeros(0, bool), refusal=refusal)
+
+  def _encode(
+    self, chats: Sequence[Turns], masked: Sequence[Collection[int]]
+  ) -> list[Chat]:
     texts = self.render(chats)
     marks = [_unused_marks(text, i) for i, text in enumerate(texts)]
-    marked = self.render(list(map(_with_marks, chats, masked, marks)))
+    marked = self.render(list(map(self._with_marks, chats, masked, marks)))
     encoded = []
     for i, (ids, offsets) in enumerate(self._tokenize(texts)):
-      bounds = _marked_bounds(marked[i], marks[i], texts[i])
+      turns, text = chats[i], texts[i]
+      bounds = _marked_bounds(marked[i], marks[i], text)
       if bounds is None:
-        bounds = self._ends_alone(chats[i], masked[i], marks[i], texts[i], i)
-      trained = np.zeros(len(ids), bool)
-      for start, end in self._turn_spans(texts[i], bounds):
-        trained |= (offsets[:, 1] > start) & (offsets[:, 0] < end)
-      encoded.append(Chat(ids, trained))
+        bounds = self._ends_alone(turns, masked[i], marks[i], text, i)
+      located = self._locate_turns(turns, marks[i], text, i)
+      trained, (firsts, lasts) = np.zeros(len(ids), bool), offsets.T
+      for start, end in self._turn_spans(text, bounds, located.values()):
+        trained |= (lasts > start) & (firsts < end)
+      for position, (start, end, is_whole) in located.items():
+        if position not in masked[i]:
+          has_begun = lasts > start if is_whole else firsts >= start
+          trained |= has_begun & (firsts < end)
+      unused = chat_fields.list_unused(turns, self._template.source, text)
+      encoded.append(Chat(ids, trained, unused))
     return encoded
+
+  def _locate_turns(
+    self, turns: Turns, marks: _Marks, text: str, index: int
+  ) -> dict[int, chat_fields.Generated]:
+    """Finds the assistant's turns that have more than a content."""
+    located = {}
+    for i, turn in enumerate(turns):
+      if self._is_earlier or turn["role"] not in _ASSISTANT:
+        continue
+      calls = turn.get(chat_fields.CALLS)
+      if calls or chat_fields.shows_reasoning(turn, text):
+        if found := chat_fields.locate(self.render, turns, i, text, marks[:2]):
+          located[i] = found
+        elif calls:
+          raise ChatError("the chat template leaves out a tool call.", index)
+    return located
+
+  def _with_marks(
+    self, turns: Turns, masked: Collection[int], marks: _Marks
+  ) -> Turns:
+    """Leaves a call without words alone, because templates test for that."""
+    marked = list(_with_marks(turns, masked, marks))
+    for i, turn in enumerate(() if self._is_earlier else turns):
+      if turn.get(chat_fields.CALLS) and not turn["content"].strip():
+        marked[i] = turn
+    return marked
 
   def prompts(self, chats: Sequence[Turns]) -> list[list[int]]:
     """The IDs after which the assistant's reply to each chat is generated."""
@@ -289,7 +377,7 @@ class Encoder:
     index: int,
   ) -> list[_Reply]:
     """For templates that look at how the assistant's text begins."""
-    closed = _with_marks(turns, masked, marks._replace(opening=""))
+    closed = self._with_marks(turns, masked, marks._replace(opening=""))
     try:
       (marked,) = self.render([closed])
     except ChatError as error:
@@ -304,7 +392,12 @@ class Encoder:
       )
     return bounds
 
-  def _turn_spans(self, text: str, bounds: Sequence[_Reply]) -> Iterator[Span]:
+  def _turn_spans(
+    self,
+    text: str,
+    bounds: Sequence[_Reply],
+    located: Collection[chat_fields.Generated],
+  ) -> Iterator[Span]:
     """Widens each text that is trained on to all that a model generates.
 
     That is from the generation prompt to the end-of-turn token, and includes
@@ -316,7 +409,10 @@ class Encoder:
     for start, end, is_trained in bounds:
       if header and (found := text.rfind(header, previous, start)) >= 0:
         inserted = text[found + len(header) : start]
-        if not any(x.strip() and x in inserted for x in endings):
+        # Gemma 4 goes on after a tool's response without a new header.
+        follows_call = any(found < x.end <= start for x in located)
+        is_closed = any(x.strip() and x in inserted for x in endings)
+        if not (follows_call or is_closed):
           start -= len(inserted)
       closed = ending.match(text, end)
       previous = closed.end() if closed else end

@@ -75,7 +75,7 @@ def tokenizer_file(source: str) -> pathlib.Path:
     path = _local(source)
     return path / _TOKENIZER if path.is_dir() else path
   snapshot = _Snapshot(source, _TOKENIZER)
-  for name in TOKENIZER_SETTINGS:
+  for name in (*TOKENIZER_SETTINGS, _CONFIG):
     snapshot.get(name)
   return snapshot.folder / _TOKENIZER
 

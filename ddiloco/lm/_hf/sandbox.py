@@ -27,10 +27,11 @@ _TODAY = datetime.datetime(2025, 1, 1)
 class RenderError(Exception):
   """The template failed on the input at position `index`."""
 
-  def __init__(self, reason: str, index: int):
+  def __init__(self, reason: str, index: int, *, is_fatal: bool = True):
     """The reason completes the sentence "The template ..."."""
     super().__init__(reason)
     self.index = index
+    self.is_fatal = is_fatal  # Its process has ended.
 
 
 class Sandbox:
@@ -53,6 +54,10 @@ class Sandbox:
       )
     try:
       return self._ask(self._child, inputs)
+    except RenderError as error:
+      if error.is_fatal or error.index < len(inputs) - 1:
+        self.close()
+      raise
     except BaseException:
       self.close()  # Replies that were not read must not reach the next call.
       raise
@@ -81,7 +86,7 @@ class Sandbox:
         raise RenderError(f"ended with exit code {child.returncode}", index)
       reply = json.loads(line)
       if "error" in reply:
-        raise RenderError(reply["error"], index)
+        raise RenderError(reply["error"], index, is_fatal=False)
       texts.append(reply["text"])
     return texts
 

@@ -6,7 +6,8 @@ streams   a file's characters: decompression, encodings and byte ranges
 rows      the rows of JSON, CSV, Parquet and Arrow files
 quoting   whether a TSV file quotes its cells
 fields    the text, prompt or conversation of a row, with `chat_text` for chats
-          that are stored as text, and `chat_marks` for masks and images
+          that are stored as text, `chat_marks` for masks and images, and
+          `chat_extras` for reasoning and tools
 units     the documents of a file or of a byte range
 sources   the documents of any `data.source`
 heldout   which documents are held out if there are no validation files
@@ -16,5 +17,5 @@ legacy    the reader of the runs that began in formats 4 and 9
 
 It also owns the public module `documents`.
 
-Within its layer, it may import nothing else.
+Within its layer, it may import `_hf`.
 """

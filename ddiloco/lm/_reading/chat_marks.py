@@ -20,6 +20,7 @@ _EXCLUDING = {
   "masked": 1,
 }
 _RANGE_KEYS = "train_detail", "training_detail"  # list ranges of characters
+KEYS = MASKED, *_EXCLUDING, *_RANGE_KEYS
 _WORDS = {"true": 1, "yes": 1, "false": 0, "no": 0}
 _MEDIA = "image|img|picture|photo|video|audio"
 _MEDIA_FIELD = re.compile(
@@ -55,7 +56,7 @@ def _is_marked(turn: Mapping[str, object]) -> bool:
   is_marked = False
   for key, value in turn.items():
     name = str(key).strip().casefold()
-    if name in _EXCLUDING and not _is_empty(value):
+    if name in _EXCLUDING and not is_empty(value):
       if (number := _to_number(value)) not in (0, 1):
         raise Unsupported(
           f"conversations with a turn whose {name} is neither 0 nor 1"
@@ -84,7 +85,7 @@ def has_media(fields: Mapping[str, object]) -> bool:
   if "text" in fields and isinstance(kind, str) and _MEDIA_TYPE.search(kind):
     return True  # A table gives every part a text, if only an empty one.
   values = (x for name, x in fields.items() if is_media_field(name))
-  return any(not (_is_empty(x) or _is_zero(x)) for x in values)
+  return any(not (is_empty(x) or _is_zero(x)) for x in values)
 
 
 def _is_zero(value: object) -> bool:
@@ -97,11 +98,12 @@ def has_placeholder(text: str) -> bool:
   return "<" in text and bool(_PLACEHOLDER.search(text))
 
 
-def _is_empty(value: object) -> bool:
+def is_empty(value: object) -> bool:
+  """Whether a value holds nothing, also as a cell of a table spells it."""
   if isinstance(value, Mapping):
-    return all(map(_is_empty, value.values()))
+    return all(map(is_empty, value.values()))
   if isinstance(value, list):
-    return all(map(_is_empty, value))
+    return all(map(is_empty, value))
   if isinstance(value, str):
     return value.strip().casefold() in _NOTHING
   if isinstance(value, bytes):

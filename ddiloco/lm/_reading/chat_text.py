@@ -15,19 +15,28 @@ _SPEAKER = re.compile(
   r"(system|user|human|assistant|gpt|model)\b",
   re.IGNORECASE,
 )
-# NumPy prints no commas between the entries of an array.
-_BETWEEN_ENTRIES = re.compile(r"\}\r?\n *\{")
+# NumPy prints no commas between the entries of an array, and it wraps inner
+# arrays in array(...). Strings are matched too, so that they stay as they are.
+_NUMPY_TOKEN = re.compile(
+  r"""(?P<string>'(?:[^'\\]|\\.)*+'?|"(?:[^"\\]|\\.)*+"?)"""
+  r"|(?P<entry>\}(?=\s*\{))|\barray(?=\()|,\s*dtype=\w+",
+  re.DOTALL,
+)
+_BETWEEN_LINES = re.compile(r"\}\r?\n *\{")  # all that release 0.4.0 knew of it
 _DECODER = json.JSONDecoder(strict=False)  # allows line breaks in strings
 _ERRORS = ValueError, SyntaxError, TypeError, RecursionError, MemoryError
 
 
-def parse(value: object, *, is_expected: bool) -> object:
+def parse(
+  value: object, *, is_expected: bool, is_earlier: bool = False
+) -> object:
   """The list or object that a text spells, if it may be a chat; else None.
 
   Args:
     value: a text, or a list with a text for each turn.
     is_expected: whether the field's name says that it holds a chat. Otherwise
       the text must name one of the usual roles.
+    is_earlier: whether to parse only what release 0.4.0 did, for its runs.
 
   Raises:
     ValueError: the text begins as a chat does, but cannot be parsed.
@@ -46,9 +55,11 @@ def parse(value: object, *, is_expected: bool) -> object:
   if not (is_expected or _SPEAKER.search(value)):
     return None
   try:
-    parsed = _decode(value)
+    parsed = decode(value, is_earlier)
     if isinstance(parsed, list):
-      return [_decode(x) if isinstance(x, str) else x for x in parsed]
+      return [
+        decode(x, is_earlier) if isinstance(x, str) else x for x in parsed
+      ]
   except ValueError:
     if is_list or is_expected:
       raise
@@ -56,13 +67,22 @@ def parse(value: object, *, is_expected: bool) -> object:
   return parsed
 
 
-def _decode(text: str) -> object:
+def decode(text: str, is_earlier: bool = False) -> object:
+  """Reads JSON, or the notation of Python or NumPy; raises `ValueError`."""
   try:
     return _DECODER.decode(text)
   except (ValueError, RecursionError) as error:
     reason = str(error)
+  if is_earlier:
+    text = _BETWEEN_LINES.sub("}, {", text)
+  else:
+    text = _NUMPY_TOKEN.sub(_to_python, text)
   try:
     with warnings.catch_warnings(action="ignore"):  # of unknown escapes
-      return ast.literal_eval(_BETWEEN_ENTRIES.sub("}, {", text.strip()))
+      return ast.literal_eval(text.strip())
   except _ERRORS:
     raise ValueError(reason) from None
+
+
+def _to_python(token: re.Match[str]) -> str:
+  return "}," if token["entry"] else token["string"] or ""

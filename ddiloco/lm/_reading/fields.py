@@ -1,15 +1,18 @@
 """Takes the text, the prompt or the conversation out of a row."""
 
 import difflib
+import json
 import math
 import string
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ddiloco.config import ConfigError
-from ddiloco.lm._reading import chat_marks, chat_text
+from ddiloco.engine._data.data_record import READING
+from ddiloco.lm._hf.chat_fields import CALLS, VARIABLES
+from ddiloco.lm._reading import chat_extras, chat_marks, chat_text
 
-Turns = tuple[dict[str, str], ...]
+Turns = tuple[dict[str, Any], ...]
 # Where a conversation is looked for if a row has no field "text".
 _CHAT_FIELDS = "messages", "conversations", "conversation"
 _TURN_KEYS = ("role", "content"), ("from", "value")  # OpenAI's and ShareGPT's
@@ -31,6 +34,7 @@ _USUAL = (
 _ABSENT = object()
 _MAY_START_CHAT = "[{ \t\r\n"
 _MEDIA = "conversations about images, video or audio"
+_OTHER_CALLS = "conversations with tool calls outside of a field 'tool_calls'"
 
 
 class Content(NamedTuple):
@@ -61,17 +65,21 @@ def folded(name: object) -> str:
 class Fields:
   """`data.fields`: names, paths such as `doc.text`, or templates."""
 
-  def __init__(self, fields: Sequence[str], is_earlier: bool = False) -> None:
+  def __init__(self, fields: Sequence[str], reading: int = READING) -> None:
     """Raises `ConfigError` for a template that cannot be parsed.
 
-    With `is_earlier`, rows are read as release 0.3.0 read them, for its runs.
-    It ignored marks and images, and took chats in JSON text for prose.
+    Runs keep the `reading` that they began with. The first ignored marks and
+    images, and took chats in JSON text for prose. The second kept only the
+    role and the content of a turn.
     """
-    self.is_earlier = is_earlier
+    self._reading = reading
+    self.is_earlier = is_earlier = reading < 2
     self._fields = [_parse(field) for field in fields]
     self._parses = [not is_earlier and "{" not in field for field in fields]
     self._is_default = [folded(field) for field in fields] == ["text"]
     self._only = fields[0] if len(fields) == 1 else None
+    if reading >= 3 and _is_chat_field(fields[0]):
+      self._only = None  # It is never plain text.
     self.names = [name for field in self._fields for _, name in field if name]
 
   def columns(self, names: Iterable[str]) -> list[str]:
@@ -84,12 +92,17 @@ class Fields:
       if any(f"{x}.".startswith(f"{folded(name)}.") for x in wanted)
     ]
 
-  def media_columns(self, names: Sequence[str]) -> list[str]:
-    """The further columns that decide whether a chat can be used."""
+  def chat_columns(self, names: Sequence[str]) -> list[str]:
+    """The further columns that matter only if a row has a chat."""
     if self.is_earlier:
       return []
     read = self.columns(names)
-    return [x for x in names if chat_marks.is_media_field(x) and x not in read]
+    return [
+      x
+      for x in names
+      if x not in read
+      and (chat_marks.is_media_field(x) or folded(x) in chat_extras.ROW_FIELDS)
+    ]
 
   def list_headers(self) -> list[set[str]]:
     """The sets of plain columns that a table may have, the best one first."""
@@ -123,7 +136,7 @@ class Fields:
     if any(isinstance(value, tuple) for value in values):
       if not self.is_earlier and chat_marks.has_media(row):
         raise Unusable(_MEDIA)
-      return _conversation(row, values)
+      return _conversation(row, values, self._reading)
     *prompts, text = (x for x in values if isinstance(x, bytes))
     if len(prompts) > 1:  # as in Alpaca, where the input is often empty
       prompts = [prompt + b"\n\n" for prompt in prompts if prompt]
@@ -135,15 +148,28 @@ class Fields:
     if len(field) == 1 and not field[0][0]:
       name = field[0][1]
       value = self._find(row, name)
-      turns = _turns(value, self.is_earlier)
+      turns = _turns(value, self._reading)
       if parses and not turns:
-        turns = _parse_turns(value, name)
+        turns = _parse_turns(value, name, self._reading)
+        if not turns and self._reading >= 3:
+          self._refuse_other_than_chat(row, name, value)
       return turns or _text(value, name)
     values = [_text(self._find(row, x), x) if x else b"" for _, x in field]
     if field is self._fields[-1] and not any(values):
       return b""  # Only the template's own words would be trained on.
     literals = (_encoded(literal) for literal, _ in field)
     return b"".join(x + y for x, y in zip(literals, values, strict=True))
+
+  def _refuse_other_than_chat(
+    self, row: Mapping[str, object], name: str, value: object
+  ) -> None:
+    """Raises `BadValue` if a value that is no chat is from a field of chats."""
+    if self._is_default and isinstance(value, list):
+      name = next((x for x in _CHAT_FIELDS if _lookup(row, x) is value), name)
+    if _is_chat_field(name):
+      if chat_marks.is_empty(value):
+        raise Unusable("empty")
+      raise BadValue(_describe_no_chat(name))
 
   def _find(self, row: Mapping[str, object], name: str) -> object:
     value = _lookup(row, name)
@@ -157,11 +183,22 @@ class Fields:
         if isinstance(chat, str | bytes) and not self.is_earlier:
           if chat.strip() in ("", "[]"):
             return None
-          if (parsed := _parse_chat(chat, other)) is not None:
+          if (parsed := _parse_chat(chat, other, self._reading)) is not None:
             return parsed
+      for other in _CHAT_FIELDS if value is _ABSENT else ():
+        if _lookup(row, other) is not _ABSENT:
+          raise MissingField(_describe_no_chat(other))
     if value is _ABSENT:
       raise missing(name, row)
     return value
+
+
+def _describe_no_chat(name: str) -> str:
+  return (
+    f"has no conversation in {name!r}. Write it as a list of turns, each with "
+    "'role' and 'content', or 'from' and 'value'. To read the field as plain "
+    f"text, put its name in braces in data.fields: {{{name}}}."
+  )
 
 
 def missing(name: str, row: Mapping[str, object]) -> MissingField:
@@ -267,11 +304,13 @@ def _is_chat_field(name: str) -> bool:
   return folded(name).rpartition(".")[2] in _CHAT_FIELDS
 
 
-def _parse_chat(value: object, name: str) -> list[object] | None:
+def _parse_chat(value: object, name: str, reading: int) -> list[object] | None:
   """The turns that a text spells; None if it is something else."""
   is_expected = _is_chat_field(name)
   try:
-    chat = chat_text.parse(value, is_expected=is_expected)
+    chat = chat_text.parse(
+      value, is_expected=is_expected, is_earlier=reading < 3
+    )
   except ValueError as error:
     if not is_expected:  # A corpus of any text may have such a document.
       raise Unusable("conversations in text that is not valid JSON") from None
@@ -287,32 +326,36 @@ def _parse_chat(value: object, name: str) -> list[object] | None:
     if chat and (keys := _find_turn_keys(chat)) and row.get("system"):
       if _lookup(chat[0], keys[0]) != "system":
         chat = [dict(zip(keys, ("system", row["system"]), strict=True)), *chat]
+    if chat and reading >= 3 and _find_turn_keys(chat):
+      chat = [{**chat[0], VARIABLES: _read_variables(row)}, *chat[1:]]
   if not (isinstance(chat, list) and (keys := _find_turn_keys(chat))):
     return None
   has_content = _lookup(chat[0], keys[1]) is not _ABSENT
   return chat if is_expected or has_content else None
 
 
-def _parse_turns(value: object, name: str) -> Turns:
+def _parse_turns(value: object, name: str, reading: int) -> Turns:
   """The turns of a conversation that is stored as text; none if it is not."""
   if _is_chat_field(name) and isinstance(value, str) and value.strip() == "[]":
     raise Unusable("empty")
-  chat = _parse_chat(value, name)
+  chat = _parse_chat(value, name, reading)
   try:
-    return _turns(chat, is_earlier=False)
+    return _turns(chat, reading)
   except BadValue:
     if _is_chat_field(name):
       raise
     raise Unusable("conversations with content other than text") from None
 
 
-def _turns(value: object, is_earlier: bool) -> Turns:
+def _turns(value: object, reading: int) -> Turns:
   """The turns of a conversation; none if the value is something else."""
   if not (isinstance(value, list) and (keys := _find_turn_keys(value))):
     return ()
-  turns = tuple(_turn(turn, *keys) for turn in value)
-  if is_earlier:
+  turns = tuple(_turn(turn, *keys, reading) for turn in value)
+  if reading < 2:
     return turns
+  if reading >= 3 and isinstance(variables := value[0].get(VARIABLES), dict):
+    _add_variables(turns[0], variables)
   for turn, given in zip(turns, value, strict=True):
     content = _lookup(given, keys[1])
     parts = [given, *content] if isinstance(content, list) else [given]
@@ -334,8 +377,8 @@ def _find_turn_keys(chat: Sequence[object]) -> tuple[str, str] | None:
 
 
 def mask_if_marked(
-  turn: dict[str, str], given: Mapping[str, object]
-) -> dict[str, str]:
+  turn: dict[str, Any], given: Mapping[str, object]
+) -> dict[str, Any]:
   """The turn, masked if its source says so; raises `Unusable`."""
   try:
     if turn["role"] in ("assistant", "model") and chat_marks.is_excluded(given):
@@ -345,10 +388,22 @@ def mask_if_marked(
   return turn
 
 
-def _turn(turn: object, role_key: str, content_key: str) -> dict[str, str]:
+def _turn(
+  turn: object, role_key: str, content_key: str, reading: int
+) -> dict[str, Any]:
   role, content = _lookup(turn, role_key), _lookup(turn, content_key)
-  if isinstance(turn, Mapping) and any(turn.get(x) for x in _TOOL_KEYS):
-    raise Unusable("conversations with tool calls")
+  extras: dict[str, Any] = {}
+  if isinstance(turn, Mapping):
+    if reading < 3 and any(turn.get(x) for x in _TOOL_KEYS):
+      raise Unusable("conversations with tool calls")
+    if turn.get("function_call"):
+      raise Unusable(_OTHER_CALLS)
+    if reading >= 3:
+      extras = chat_extras.read_turn(turn, (role_key, content_key))
+  if CALLS in extras and (content is None or content is _ABSENT):
+    content = ""
+  if reading >= 3 and role == "tool" and isinstance(content, Mapping):
+    content = json.dumps(content, ensure_ascii=False, default=str)
   if isinstance(content, list):  # of typed parts
     parts = [x if isinstance(x, str) else _lookup(x, "text") for x in content]
     texts = [part for part in parts if isinstance(part, str)]
@@ -364,15 +419,28 @@ def _turn(turn: object, role_key: str, content_key: str) -> dict[str, str]:
     )
   role = _ROLES.get(folded(role), folded(role))
   if role in _TOOL_KEYS:
-    raise Unusable("conversations with tool calls")
+    raise Unusable(_OTHER_CALLS)
   return {
     "role": _encoded(role).decode(),
     "content": _encoded(content).decode(),
+    **extras,
   }
 
 
+def _read_variables(row: Mapping[str, object]) -> dict[str, Any]:
+  try:
+    return chat_extras.read_row(row)
+  except ValueError as error:
+    raise BadValue(f"has a field {error}. Correct or rename it.") from None
+
+
+def _add_variables(turn: dict[str, Any], variables: Mapping[str, Any]) -> None:
+  if variables:
+    turn[VARIABLES] = {**turn.get(VARIABLES, {}), **variables}
+
+
 def _conversation(
-  row: Mapping[str, object], values: list[bytes | Turns]
+  row: Mapping[str, object], values: list[bytes | Turns], reading: int
 ) -> Content:
   if any(isinstance(value, bytes) and value for value in values):
     raise BadValue(
@@ -383,7 +451,19 @@ def _conversation(
   system = _lookup(row, "system")  # ShareGPT keeps it beside the turns.
   if isinstance(system, str) and system and turns[0]["role"] != "system":
     turns.insert(0, {"role": "system", "content": _encoded(system).decode()})
-  replies = [x for x in turns if x["role"] == "assistant" and x["content"]]
+  if reading >= 3:
+    for turn in turns[1:]:
+      _add_variables(turns[0], turn.pop(VARIABLES, {}))
+    _add_variables(turns[0], _read_variables(row))
+    # All fields but the last are the prompt.
+    for turn in turns[: len(turns) - len(values[-1])]:
+      if turn["role"] == "assistant":
+        turn[chat_marks.MASKED] = "yes"
+  replies = [
+    x
+    for x in turns
+    if x["role"] == "assistant" and (x["content"] or CALLS in x)
+  ]
   if not replies:
     raise Unusable("conversations in which the assistant says nothing")
   if all(chat_marks.MASKED in reply for reply in replies):

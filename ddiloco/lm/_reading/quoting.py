@@ -9,10 +9,13 @@ import csv
 import dataclasses
 import io
 import posixpath
+import re
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from ddiloco.lm._reading import streams
+
+_ESCAPED_CELL = re.compile(r'"(?:[^"\\]|\\.)*+"\s*')
 
 
 class Choice(NamedTuple):
@@ -20,6 +23,7 @@ class Choice(NamedTuple):
 
   is_quoted: bool
   doubtful_line: int = 0  # the first that the other reading would change
+  escaped_line: int = 0  # the first with a quoted cell that has a \" in it
 
 
 @dataclasses.dataclass
@@ -68,6 +72,15 @@ def describe_doubt(name: str, choice: Choice) -> str:
   )
 
 
+def describe_escapes(name: str, choice: Choice) -> str:
+  """Says that backslashes were not taken for escapes."""
+  return (
+    f"{name} seems to escape quotation marks with backslashes, first at line "
+    f"{choice.escaped_line}. The backslashes were read as text. If they are "
+    "escapes, save the file with doubled quotation marks, or as JSON lines."
+  )
+
+
 def _ending(is_quoted: bool) -> str:
   return ".quoted.tsv" if is_quoted else ".unquoted.tsv"
 
@@ -76,10 +89,12 @@ def examine(
   lines: Iterable[tuple[int, str]], delimiter: str, width: int
 ) -> Choice:
   """Chooses a reading for the numbered lines of a table, from its header on."""
-  evidence, rest = _Evidence(), iter(lines)
+  evidence, rest, escaped_line = _Evidence(), iter(lines), 0
   for index, (number, line) in enumerate(rest):
     if '"' not in line:
       continue
+    if not escaped_line and any(map(_is_escaped, line.split(delimiter))):
+      escaped_line = number
     used = [line]
     cells = _read_row(used, rest, delimiter)
     if cells is None or _count_cells(cells) > width:
@@ -92,7 +107,11 @@ def examine(
     else:
       evidence.has_quoted_header = True
     evidence.first_line = evidence.first_line or number
-  return evidence.choose()
+  return evidence.choose()._replace(escaped_line=escaped_line)
+
+
+def _is_escaped(cell: str) -> bool:
+  return '\\"' in cell and bool(_ESCAPED_CELL.fullmatch(cell))
 
 
 def _read_row(

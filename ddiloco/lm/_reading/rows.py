@@ -14,7 +14,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import IO, Any, NamedTuple
 
-from ddiloco.lm._reading import quoting, streams
+from ddiloco.lm._reading import chat_extras, quoting, streams
 from ddiloco.lm._reading.fields import Fields, folded, may_hold_chat, missing
 from ddiloco.lm._reading.listing import File
 from ddiloco.lm._reading.streams import BadFile, BadRow, Span, Text
@@ -352,7 +352,7 @@ def _batch_rows(
   if fields.lacks(blank):
     yield blank  # The error then lists all columns, not only those read.
   wanted = fields.columns(schema.names)
-  media = fields.media_columns(schema.names)
+  media = fields.chat_columns(schema.names)
   for read in readers:
     for number, row in enumerate(_convert(read(wanted))):
       # Images are large, so they are read only if there are chats.
@@ -367,7 +367,8 @@ def _batch_rows(
 def _convert(batches: Iterable[Any]) -> Iterator[dict[str, object]]:
   for batch in batches:
     for start in range(0, len(batch), _BATCH_ROWS):
-      yield from batch.slice(start, _BATCH_ROWS).to_pylist()
+      rows = batch.slice(start, _BATCH_ROWS).to_pylist()
+      yield from map(chat_extras.drop_padding, rows)
 
 
 def library_rows(library: str, name: str) -> Rows:
@@ -378,6 +379,7 @@ def library_rows(library: str, name: str) -> Rows:
       rows = datasets.load_dataset(
         *name.split(":"), split="train", streaming=True
       )
+      rows = map(chat_extras.drop_padding, rows)
     else:
       tfds = importlib.import_module("tensorflow_datasets")
       rows = tfds.data_source(name, split="train")

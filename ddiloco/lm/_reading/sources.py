@@ -51,7 +51,7 @@ class Source:
   ) -> None:
     """Lists the files, but reads none; raises `ConfigError`."""
     self.config, data = config, config.data
-    self._is_earlier = reading < READING
+    self._reading = reading
     self.is_legacy = is_legacy and data.source != "files"
     self.listing = _listing(data, self.is_legacy)
     self._units = units.divide(self.listing)
@@ -138,7 +138,7 @@ class Source:
     data = self.config.data
     if ":" in data.source:
       documents = _of_function(self.config)
-      yield from documents if self._is_earlier else map(_with_masks, documents)
+      yield from documents if self._reading < 2 else map(_with_masks, documents)
       return
     group, path = self.group(unit), data.path
     if self._units:
@@ -165,7 +165,7 @@ class Source:
 
   @functools.cached_property
   def _fields(self) -> Fields:
-    return Fields(self.config.data.fields, self._is_earlier)
+    return Fields(self.config.data.fields, self._reading)
 
 
 def _listing(data: DataConfig, is_legacy: bool) -> Listing:
@@ -212,7 +212,10 @@ def _of_function(config: Config) -> Iterator[Document]:
 def _with_masks(document: Document) -> Document | Skip:
   """A function's document, whose turns may be marked as those of a file are."""
   try:
-    turns = tuple(mask_if_marked(dict(x), x) for x in document.turns)
+    turns = tuple(
+      mask_if_marked({**x, "content": x.get("content") or ""}, x)
+      for x in document.turns
+    )
   except Unusable as reason:
     return Skip("documents", str(reason), document.name)
   return document._replace(turns=turns)

@@ -105,6 +105,16 @@ class Summary:
     self.documents_skipped += event.what == "documents"
     self._merge(Skipped(event.what, event.reason, 1, [event.name]))
 
+  def remove_chat(self, num_bytes: int, *, is_train: bool) -> None:
+    """Takes back the count of a conversation that turns out to be unusable."""
+    self.documents_chat -= 1
+    if is_train:
+      self.documents_train -= 1
+      self.bytes_train -= num_bytes
+    else:
+      self.documents_heldout -= 1
+      self.bytes_heldout -= num_bytes
+
   def _merge(self, new: Skipped) -> None:
     for entry in self.skipped:
       if (entry.what, entry.reason) == (new.what, new.reason):

@@ -159,6 +159,8 @@ def _events(unit: Unit, fields: Fields) -> Events:
         numbered = rows.table_rows(text, fields, is_tsv, choice.is_quoted)
         if choice.doubtful_line:
           yield Note(quoting.describe_doubt(file.name, choice))
+        if choice.escaped_line:
+          yield Note(quoting.describe_escapes(file.name, choice))
       else:
         numbered = rows.unwrapped(rows.json_rows(text), fields)
       if span.start:  # To count the lines before it, all would be read.

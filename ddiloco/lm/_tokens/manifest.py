@@ -62,6 +62,8 @@ class About(Frozen, frozen=True):
   summary: dict[str, Any]
   shared: dict[str, Any]  # what all parts agree on; empty for a whole corpus
   piece_bytes: _Size = 0  # If not 0, files are stored as NAME.OFFSET.
+  reading: int = 2  # see `data_record.READING`; earlier folders lack it
+  special: str = ""  # see `data_record.Record`
 
   def __post_init__(self) -> None:
     """Refuses a folder that lacks a file."""

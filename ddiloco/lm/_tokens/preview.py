@@ -1,12 +1,13 @@
-"""Shows the first documents of a corpus as they will be trained on.
+"""Shows the first sequences of a corpus as they will be trained on.
 
-They go through the encoder that writes a run's tokens, and the tokens are
+Documents go through the encoder and the packer of a run, and the tokens are
 decoded again, so that the text shown is the text that the model sees.
 """
 
 import collections
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
 
 import numpy as np
 
@@ -15,30 +16,120 @@ from ddiloco.lm import documents
 from ddiloco.lm._hf import chat
 from ddiloco.lm._reading.sources import Document, Source
 from ddiloco.lm._reading.summary import Summary, describe, printable
-from ddiloco.lm._tokens import stream_writer
+from ddiloco.lm._tokens import chat_remarks, packing, stream_writer
 from ddiloco.lm.tokenizer import _of_definition
 from ddiloco.lm.writing import _recipe_of
 
 _SEPARATOR = "<separator>"  # stands for a separator that has no name
+_DOCUMENTS_MAX = 1 << 14  # that are searched for examples that fit
+
+
+class _Tokenized(NamedTuple):
+  """A document, or the part of it that is in one sequence."""
+
+  name: str
+  tokens: np.ndarray
+  trained: np.ndarray
 
 
 def describe_first(config: Config, count: int) -> Iterator[str]:
-  """Lines about the first `count` training documents; raises `ConfigError`."""
-  source = Source(config)
-  first, summary = _find_first(source, count)
-  recipe = _recipe_of(config)
+  """Lines about the first `count` training sequences; raises `ConfigError`."""
+  source, recipe = Source(config), _recipe_of(config)
   if recipe.definition is None:
     yield "The BPE is not trained yet, so the tokens here are bytes.\n"
-  tokenizer = _of_definition(recipe.definition or "")
+  tokenizer = _of_definition(recipe.definition or "", special=recipe.special)
   decode = _make_decoder(tokenizer.definition, tokenizer.separator)
-  template = recipe.template or chat.DEFAULT.to_json()
+  template, wanted = recipe.template or chat.DEFAULT.to_json(), count + 2
   with stream_writer.Encoder(tokenizer, template) as encoder:
-    for document in first:
-      encode = encoder.chats if document.turns else encoder.texts
-      name = printable(source.relative(document.name))
-      yield from _describe_tokens(name, encode([document]), decode)
+    while True:
+      first, summary = _find_first(source, wanted)
+      tokenized = _tokenize(first, source, encoder, summary)
+      ranges, warnings = _cut(config, first, tokenized)
+      # The last sequence may take further documents.
+      is_enough = len(ranges) > count or wanted > _DOCUMENTS_MAX + count
+      if is_enough or len(first) < wanted:
+        break
+      wanted *= 4
+  length = config.data.sequence_length
+  has_masks = _has_examples(config, first)
+  for number, (start, stop) in enumerate(ranges[:count], 1):
+    parts = _take_range(tokenized, start, stop, has_masks)
+    yield (
+      f"Sequence {number} (data.sequence_length = {length:,}): "
+      f"{sum(x.trained.sum() for x in parts):,} tokens trained on, "
+      f"{start + length + 1 - stop:,} of padding"
+    )
+    for part in parts:
+      yield from _describe_tokens(part, decode)
+    yield ""
   yield from map(describe, summary.skipped)
   yield from summary.warnings()
+  yield from warnings
+
+
+def _tokenize(
+  first: Sequence[Document],
+  source: Source,
+  encoder: stream_writer.Encoder,
+  summary: Summary,
+) -> list[_Tokenized]:
+  """Also tells the summary what the chat template leaves out."""
+  tokenized, remarks = [], list[chat_remarks.Remark]()
+  for document in first:
+    encoded = (encoder.chats if document.turns else encoder.texts)([document])
+    named = document._replace(name=source.relative(document.name))
+    remarks += chat_remarks.make_remarks([named], encoded.chats)
+    trained = np.ones(len(encoded.tokens), bool)
+    for start, stop in encoded.untrained:
+      trained[start:stop] = False
+    tokenized.append(_Tokenized(named.name, encoded.tokens, trained))
+  chat_remarks.record(remarks, summary)
+  return tokenized
+
+
+def _has_examples(config: Config, first: Sequence[Document]) -> bool:
+  return len(config.data.fields) > 1 or any(x.turns for x in first)
+
+
+def _cut(
+  config: Config, first: Sequence[Document], tokenized: Sequence[_Tokenized]
+) -> tuple[list[list[int]], list[str]]:
+  """The start and stop of each sequence, and warnings about long examples."""
+  data, warnings = config.data, []
+  length, kind = data.sequence_length, documents.label_kind(data)
+  *starts, size = np.cumsum([0, *(len(x.tokens) for x in tokenized)]).tolist()
+  if data.pack_examples and _has_examples(config, first):
+    labels = itertools.pairwise(x.labels.get(kind) for x in first)
+    breaks = {starts[i] for i, (a, b) in enumerate(labels, 1) if a != b}
+    packer = packing.Packer(data, breaks)
+    packer.add_all(x.trained for x in tokenized if len(x.trained))
+    warnings = packer.describe_too_long("examined")
+    if packer.is_usable:
+      return packer.ranges.tolist(), warnings
+  if size <= length:
+    warnings.append("The text is shorter than one sequence.")
+    return [[0, size]] if size else [], warnings
+  return [
+    [i, i + length + 1] for i in range(0, size - length, length)
+  ], warnings
+
+
+def _take_range(
+  tokenized: Sequence[_Tokenized], start: int, stop: int, has_masks: bool
+) -> list[_Tokenized]:
+  """The parts of the documents in a range of their stream."""
+  parts, position = [], 0
+  for name, tokens, trained in tokenized:
+    first, last = max(start - position, 0), min(stop - position, len(tokens))
+    if first < last:
+      if first or trained[last:].any():
+        name += f", tokens {first + 1:,} to {last:,} of {len(tokens):,}"
+      mask = trained[first:last] | (not has_masks)
+      parts.append(_Tokenized(name, tokens[first:last], mask))
+    if (position := position + len(tokens)) >= stop:
+      break
+  parts[0].trained[0] = False  # It is only an input.
+  return parts
 
 
 def _find_first(source: Source, count: int) -> tuple[list[Document], Summary]:
@@ -97,16 +188,13 @@ def _make_decoder(
 
 
 def _describe_tokens(
-  name: str, encoded: stream_writer.Encoded, decode: Callable[[list[int]], str]
+  part: _Tokenized, decode: Callable[[list[int]], str]
 ) -> Iterator[str]:
   """A heading, and each line of the document with whether it is trained on."""
-  trained = np.ones(len(encoded.tokens), bool)
-  for start, stop in encoded.untrained:
-    trained[start:stop] = False
-  yield f"{name}: {len(trained):,} tokens, {trained.sum():,} of them trained on"
+  name, tokens, trained = part
+  yield f"{printable(name)}:"
   starts = [0, *np.flatnonzero(np.diff(trained)) + 1, len(trained)]
   for start, stop in itertools.pairwise(starts):
     label = "trained" if trained[start] else "masked"
-    for line in decode(encoded.tokens[start:stop].tolist()).splitlines(True):
+    for line in decode(tokens[start:stop].tolist()).splitlines(True):
       yield f"  {label:<7} | {printable(line)}"
-  yield ""

@@ -14,11 +14,18 @@ import blake3
 import numpy as np
 
 from ddiloco.config import ConfigError
+from ddiloco.engine._data.data_record import READING
 from ddiloco.lm._hf import chat as chat_lib
+from ddiloco.lm._hf.special_tokens import SpecialTokens
 from ddiloco.lm._reading.chat_marks import MASKED
-from ddiloco.lm._tokens import block_index, manifest
+from ddiloco.lm._tokens import block_index, chat_remarks, manifest
 from ddiloco.lm.documents import Document
-from ddiloco.lm.tokenizer import Tokenizer, token_dtype
+from ddiloco.lm.tokenizer import (
+  Tokenizer,
+  TrainedTokenizer,
+  _get_stated,
+  token_dtype,
+)
 
 _READ_BYTES = 1 << 20
 _ROWS = 1 << 16  # of a table, that are looked at together
@@ -31,15 +38,19 @@ class Encoded(NamedTuple):
   starts: np.ndarray  # [D]
   prompts: np.ndarray  # [D]: how many tokens each one's prompt has
   untrained: np.ndarray  # [S, 2]: start and stop
+  chats: Sequence[chat_lib.Chat] = ()  # if the documents are chats
 
 
 class Encoder(contextlib.ExitStack):
   """Encodes texts and chats; raises `ConfigError`."""
 
-  def __init__(self, tokenizer: Tokenizer, template: str):
+  def __init__(
+    self, tokenizer: Tokenizer, template: str, reading: int = READING
+  ):
     """Takes the chat template as JSON."""
     super().__init__()
     self._tokenizer, self._template = tokenizer, template
+    self._is_earlier = reading < 3
     self._chats: chat_lib.Encoder | None = None
     self.dtype = token_dtype(len(tokenizer.token_bytes))
 
@@ -50,8 +61,11 @@ class Encoder(contextlib.ExitStack):
   def texts(self, batch: Sequence[Document]) -> Encoded:
     """Each is a separator, its prompt and its text.
 
-    The separator is trained on, as the end of the text before it.
+    The separator is trained on, as the end of the text before it. If a
+    checkpoint states its special tokens, they enclose each document instead.
     """
+    if stated := _get_stated(self._tokenizer):
+      return self._enclose(batch, stated)
     parts = [part for x in batch for part in (x.prompt, x.text)]
     tokens = self._tokenizer.encode(parts)
     begins = np.flatnonzero(tokens == self._tokenizer.separator)
@@ -62,14 +76,42 @@ class Encoder(contextlib.ExitStack):
     untrained = np.stack([starts + 1, starts + 1 + prompts], axis=1)
     return Encoded(tokens, starts, prompts, untrained[prompts > 0])
 
+  def _enclose(
+    self, batch: Sequence[Document], special: SpecialTokens
+  ) -> Encoded:
+    """Encodes each prompt and its text as one string, as trainers do.
+
+    On its own, a text may get a leading space or other merges.
+    """
+    wholes = self._encode_each([x.prompt + x.text for x in batch])
+    prompts = self._encode_each([x.prompt for x in batch])
+    begin = np.array(special.begin, self.dtype)
+    end = np.array([special.end], self.dtype)
+    ids = [np.concatenate([begin, whole, end]) for whole in wholes]
+    starts = np.cumsum([0, *map(len, ids)])[:-1]
+    sizes = np.array(list(map(_count_common, prompts, wholes)))
+    # Nothing in a document predicts its first token.
+    stops = starts + np.maximum(len(begin) + sizes, 1)
+    untrained = np.stack([starts, stops], axis=1)
+    return Encoded(np.concatenate(ids), starts, sizes, untrained)
+
+  def _encode_each(self, texts: Sequence[bytes]) -> list[np.ndarray]:
+    assert isinstance(self._tokenizer, TrainedTokenizer)
+    encoded = self._tokenizer._tokenizer.encode_batch_fast(
+      [text.decode() for text in texts], add_special_tokens=False
+    )
+    return [np.array(x.ids, self.dtype) for x in encoded]
+
   def chats(self, batch: Sequence[Document]) -> Encoded:
-    """Each has the template's IDs, after a separator unless they start with it.
+    """Each has the template's IDs, or none if the template cannot show it.
 
     Only the assistant's turns are trained on, unless they are masked.
     """
     if self._chats is None:
       template = chat_lib.Template.from_json(self._template)
-      encoder = chat_lib.Encoder(self._tokenizer.definition, template)
+      encoder = chat_lib.Encoder(
+        self._tokenizer.definition, template, is_earlier=self._is_earlier
+      )
       self._chats = self.enter_context(encoder)
     masked = [
       {i for i, turn in enumerate(x.turns) if MASKED in turn} for x in batch
@@ -84,20 +126,30 @@ class Encoder(contextlib.ExitStack):
       raise ConfigError(f"{batch[error.index].name}: {error}") from error
     separator, ids, trained = self._tokenizer.separator, [], []
     for chat in chats:
-      skip = int(len(chat.ids) > 0 and chat.ids[0] == separator)
-      ids.append(np.insert(chat.ids[skip:], 0, separator))
-      trained.append(np.insert(chat.trained[skip:], 0, False))
+      own_ids, own_mask = chat.ids, chat.trained.copy()
+      if self._is_earlier and separator not in own_ids[:1]:
+        own_ids = np.insert(own_ids, 0, separator)
+        own_mask = np.insert(own_mask, 0, False)
+      own_mask[:1] = False
+      ids.append(own_ids)
+      trained.append(own_mask)
     starts = np.cumsum([0, *map(len, ids)])[:-1]
     mask = np.concatenate(trained)
     # A range ends with its document, so that writing can go on from any.
     begins, ends = ~mask, ~mask
     begins[1:] &= mask[:-1]
-    begins[starts] = True
+    begins[starts[starts < len(mask)]] = True
     ends[:-1] &= mask[1:] | begins[1:]
     untrained = np.stack([np.flatnonzero(begins), np.flatnonzero(ends) + 1], 1)
     return Encoded(
-      np.concatenate(ids), starts, np.zeros_like(starts), untrained
+      np.concatenate(ids), starts, np.zeros_like(starts), untrained, chats
     )
+
+
+def _count_common(one: np.ndarray, other: np.ndarray) -> int:
+  """The number of tokens with which both begin."""
+  size = min(len(one), len(other))
+  return int(np.append(one[:size] != other[:size], True).argmax())
 
 
 class Writer(contextlib.ExitStack):
@@ -111,6 +163,9 @@ class Writer(contextlib.ExitStack):
     self._files = [self.enter_context(open(path, "ab")) for path in paths]
     starts = block_index.rows_of(paths[2], 3)[:, 0]
     self._done = max(len(starts) - 1, 0)
+    self._remarks = self.enter_context(
+      chat_remarks.Log(folder, name, self._done)
+    )
     self._written = int(starts[-1]) if len(starts) else 0
     ranges = block_index.position(
       block_index.rows_of(paths[1], 2)[:, 0], self._written
@@ -133,7 +188,9 @@ class Writer(contextlib.ExitStack):
     for are_chats, run in itertools.groupby(pairs, lambda x: bool(x[0].turns)):
       alike, their_labels = zip(*run, strict=True)
       encode = self._encoder.chats if are_chats else self._encoder.texts
-      self._append(encode(alike), their_labels)
+      encoded = encode(alike)
+      self._remarks.add(alike, encoded.chats)
+      self._append(encoded, their_labels)
 
   def _append(self, encoded: Encoded, labels: Sequence[int]) -> None:
     columns = encoded.starts + self._written, encoded.prompts, np.array(labels)

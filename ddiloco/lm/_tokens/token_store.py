@@ -45,6 +45,7 @@ class Store:
       self._files = Remote(folder.where, folder.store)
     parts = list(self._parts.values())
     self.options, self.tokenizer = parts[0].options, parts[0].tokenizer
+    self.reading, self.special = parts[0].reading, parts[0].special
     self.ids = max(part.ids for part in parts)
     self.has_chats = any(part.has_chats for part in parts)
     self.train, self.heldout = map(self._stream, manifest.STREAMS)
@@ -150,6 +151,23 @@ class Store:
   @functools.cached_property
   def _label_runs(self) -> np.ndarray:
     return self._joined("train", "labels", 2)
+
+  @property
+  def label_starts(self) -> np.ndarray:
+    """Where each run of training documents with the same label begins."""
+    if len(self.labels) < 2:
+      return np.zeros(1, np.int64)
+    starts, labels = self._label_runs.T
+    return np.asarray(starts[np.diff(labels, prepend=-1) != 0])
+
+  def find_labels(self, positions: np.ndarray) -> Labels | None:
+    """The labels of samples that begin at these training tokens."""
+    if not self.labels:
+      return None
+    starts, labels = self._label_runs.T
+    runs = np.searchsorted(starts, positions, side="right") - 1
+    present, of_sample = np.unique(labels[runs], return_inverse=True)
+    return Labels(tuple(self.labels[i] for i in present), of_sample)
 
   def window_labels(self, windows: int, length: int) -> Labels | None:
     """A window has the label of the document of its first target."""

@@ -23,9 +23,14 @@ class StoredWindows:
   # The rows that this host's devices train on; None: all. The others get no
   # tokens, but they do get `targets`, because every host counts those.
   own_rows: Collection[int] | None = None
+  # [N, 2]: the start and stop of each window, if examples are packed. The rest
+  # of its row is padding. None: the stream is cut at multiples of `length`.
+  ranges: np.ndarray | None = None
 
   def __len__(self) -> int:
     """The number of windows."""
+    if self.ranges is not None:
+      return len(self.ranges)
     return max(0, (len(self.stream) - 1) // self.length)
 
   def prefetch(self, samples: Sequence[int]) -> dict[int, Callable[[], Range]]:
@@ -36,6 +41,8 @@ class StoredWindows:
       if is_own or "targets" in self.arrays:
         start = int(window) * self.length
         stop, marks = start + self.length + 1, bool(self.arrays)
+        if self.ranges is not None:
+          start, stop = self.ranges[window].tolist()
         pending[row] = self.stream.read(start, stop, tokens=is_own, marks=marks)
     return pending
 
@@ -45,11 +52,11 @@ class StoredWindows:
     marks = np.zeros((2, rows, self.length + 1), bool)
     for row, wait in self.prefetch(samples).items():
       found = wait()
-      if len(found.tokens):
-        tokens[row] = found.tokens
+      tokens[row, : len(found.tokens)] = found.tokens
       if self.arrays:
-        marks[:, row] = found.marks
-    if self.arrays and len(samples) < rows:  # as `corpus.Windows` fills them
+        marks[:, row, : found.marks.shape[1]] = found.marks
+    if self.arrays and len(samples) < rows and self.ranges is None:
+      # The other rows are filled as `corpus.Windows` fills them.
       first = self.stream.read(0, self.length + 1, tokens=False, marks=True)
       marks[:, len(samples) :] = first().marks[:, None]
     mask = (np.arange(rows) < len(samples)).astype(np.float32)

@@ -46,7 +46,8 @@ def test_a_masked_turn_stays_in_the_chat_but_is_not_trained_on(tmp_path, style):
 
 
 def trained_texts(chat, decode=spelled):
-  runs = itertools.groupby(zip(*chat, strict=True), key=lambda x: x[1])
+  pairs = zip(chat.ids, chat.trained, strict=True)
+  runs = itertools.groupby(pairs, key=lambda x: x[1])
   return [decode([i for i, _ in run]) for trained, run in runs if trained]
 
 

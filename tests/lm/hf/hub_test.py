@@ -127,7 +127,11 @@ def test_a_tokenizer_comes_with_its_template_and_no_weights(hub, is_mirror):
   file = hub_lib.tokenizer_file("owner/tiny")
   assert file.read_text("utf-8") == chats.definition()
   assert chat_lib.read_template(file.parent).source == chats.TEMPLATES["chatml"]
-  assert downloaded(hub) == {"tokenizer.json", "tokenizer_config.json"}
+  assert downloaded(hub) == {
+    "config.json",
+    "tokenizer.json",
+    "tokenizer_config.json",
+  }
 
 
 def test_weights_in_several_files(hub):

@@ -96,14 +96,14 @@ def test_a_system_prompt_beside_the_turns_comes_first(first):
 
 
 def test_conversations_that_cannot_be_rendered_are_counted(tmp_path):
-  call = {"role": "assistant", "content": None, "tool_calls": [{"id": "1"}]}
+  call = {"role": "assistant", "content": None, "function_call": {"name": "f"}}
   image = {"role": "user", "content": [{"type": "image_url"}]}
   chats = [TURNS] * 5 + [[TURNS[0], call], [image, TURNS[1]], TURNS[:1], []]
   write(tmp_path, {"a.jsonl": jsonl({"messages": chat} for chat in chats)})
   found = read(tmp_path)
   assert len(found.documents) == found.summary.documents_chat == 5
   assert found.skipped == {
-    "conversations with tool calls": 1,
+    "conversations with tool calls outside of a field 'tool_calls'": 1,
     "conversations with content other than text": 1,
     "conversations in which the assistant says nothing": 1,
     "empty": 1,

@@ -81,6 +81,7 @@ def test_a_new_run_records_the_corrected_reading(tmp_path):
   run = Run(tmp_path)
   name = "masked.jsonl"
   run.config = config_of(write(tmp_path / "data", {name: MISREAD[name][0]}))
+  run.config = run.config.with_keys("data", sequence_length=256)
   begun = describe(run.start())
   shutil.rmtree(tmp_path / "a")
   assert describe(run.open()) == begun

@@ -27,7 +27,7 @@ LENGTH = 100
 
 def config_of(path, source="files", **keys):
   keys = {"sequence_length": LENGTH, "heldout_documents": 4} | keys
-  return Config(data=DataConfig(source, str(path), **keys))
+  return Config(data=DataConfig(source, str(path), pack_examples=False, **keys))
 
 
 def prepared(config, path):
@@ -366,7 +366,7 @@ def test_the_targets_of_chats_are_the_turns_of_the_assistant(tmp_path, start):
   config = config_of(tmp_path / "text", sequence_length=2, **keys)
   data = corpus.open_data(config, None)
   text = "".join(
-    "<s>" + "".join(f"<turn>{x['role']}:{x['content']}<end>" for x in chat)
+    start + "".join(f"<turn>{x['role']}:{x['content']}<end>" for x in chat)
     for chat in turns
   )
   assert data.train.stream[:].tolist() == tokenizer.encode(text).ids

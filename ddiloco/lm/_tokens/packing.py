@@ -1,0 +1,182 @@
+"""Packs whole examples, which are chats and pairs, into sequences.
+
+A sequence takes consecutive examples for as long as they fit. So it is one
+range of the stream, and costs the same two reads as any other. The ranges
+follow from the stream's index, so prepared tokens suit every sequence length.
+"""
+
+import array
+import dataclasses
+from collections.abc import Collection, Iterable, Iterator
+from typing import NamedTuple
+
+import numpy as np
+
+from ddiloco.config import DataConfig
+from ddiloco.lm._tokens.block_index import BlockStream
+from ddiloco.lm._tokens.token_store import Store
+
+_CHUNK_TOKENS = 1 << 22  # whose marks are read at once
+# Packing reads the whole index. That is too slow for a corpus for pre-training
+# that has a few chats in it.
+_MIXED_TOKENS_MAX = 1 << 30
+
+
+@dataclasses.dataclass
+class Packer:
+  """Divides one stream into sequences, and counts what does not fit."""
+
+  data: DataConfig
+  breaks: Collection[int] = ()  # documents that must begin a sequence
+  examples: int = 0
+  too_long: int = 0
+  longest: int = 0  # the length that every example would fit
+  targets: int = 0
+  lost_targets: int = 0
+
+  def __post_init__(self) -> None:
+    """There are no sequences yet."""
+    self.length = self.data.sequence_length  # in targets
+    self._bounds = array.array("q")  # the start and stop of each
+    self._position = 0
+    self._is_open = False  # whether the last sequence may take more
+
+  def __len__(self) -> int:
+    """The number of sequences."""
+    return len(self._bounds) // 2
+
+  @property
+  def ranges(self) -> np.ndarray:
+    """[N, 2]: the start and stop of each sequence in the stream."""
+    return np.array(self._bounds, np.int64).reshape(-1, 2)
+
+  @property
+  def is_usable(self) -> bool:
+    """Whether these sequences are better than cuts at fixed offsets.
+
+    A released model knows how a reply ends. A model with its own tokenizer
+    would never learn that if most examples lost their ends.
+    """
+    most_fit = 2 * self.too_long <= self.examples
+    return len(self) > 0 and (most_fit or self.data.tokenizer == "file")
+
+  def add_all(self, masks: Iterable[np.ndarray]) -> None:
+    """Takes the loss mask of each document of the stream."""
+    last = None
+    for mask in masks:
+      if last is not None:
+        # A separator that is trained on is the end of the document before it.
+        self._add(np.append(last, True) if mask[0] else last)
+        self._position += len(last)
+      last = mask
+    if last is not None:
+      self._add(last)
+
+  def _add(self, mask: np.ndarray) -> None:
+    start, targets = self._position, np.flatnonzero(mask[1:]) + 1
+    if not len(targets):
+      self._is_open = False
+      return
+    needed = int(targets[-1])  # What follows the last target has no effect.
+    is_example = len(self.data.fields) > 1 or len(targets) < needed
+    if is_example:
+      self.examples += 1
+      self.longest = max(self.longest, needed)
+    if is_example and needed > self.length:
+      self._truncate(start, targets)
+      return
+    self.targets += len(targets)
+    stop = start + needed + 1
+    may_join = self._is_open and start not in self.breaks
+    if may_join and stop - self._bounds[-2] <= self.length + 1:
+      self._bounds[-1] = stop
+      return
+    for first in range(start, stop - 1, self.length):  # Plain text may be long.
+      self._bounds.extend((first, min(first + self.length + 1, stop)))
+    self._is_open = True
+
+  def _truncate(self, start: int, targets: np.ndarray) -> None:
+    kept = int(np.count_nonzero(targets <= self.length))
+    self.too_long += 1
+    self.targets += kept
+    self.lost_targets += len(targets) - kept
+    self._is_open = False
+    if kept:
+      self._bounds.extend((start, start + self.length + 1))
+
+  def describe_too_long(self, kind: str) -> list[str]:
+    """A warning if some examples do not fit; `kind` says which they are."""
+    if not self.too_long:
+      return []
+    share = self.lost_targets / (self.targets + self.lost_targets)
+    outcome = (
+      f"Their ends are left out, with {share:.1%} of the tokens in the loss."
+      if self.is_usable
+      else "That leaves too little, so all are cut into pieces like running "
+      "text, and replies lose their prompts."
+    )
+    return [
+      f"{self.too_long:,} of {self.examples:,} {kind} examples are longer than "
+      f"data.sequence_length = {self.length}. {outcome} All would fit with "
+      f"data.sequence_length = {self.longest}."
+    ]
+
+
+class Packed(NamedTuple):
+  """The sequences of a corpus. A stream without any is cut at fixed offsets."""
+
+  train: np.ndarray | None = None  # see `Packer.ranges`
+  heldout: np.ndarray | None = None
+  targets: int = 0  # in the training sequences
+  lines: tuple[str, ...] = ()  # for the summary of the data
+  warnings: tuple[str, ...] = ()
+
+
+def pack(store: Store, data: DataConfig) -> Packed:
+  """Packs a corpus if it has examples; raises `ConfigError`."""
+  has_prompts, summary = len(data.fields) > 1, store.summary
+  if not (data.pack_examples and (has_prompts or summary.documents_chat)):
+    return Packed()
+  documents = summary.documents_train + summary.documents_heldout
+  is_mixed = not has_prompts and summary.documents_chat < documents
+  if is_mixed and len(store.train) > _MIXED_TOKENS_MAX:
+    warning = (
+      "This large corpus has both plain text and conversations, so all of it "
+      "is cut into sequences like running text. To keep the conversations "
+      "whole, train on them separately."
+    )
+    return Packed(warnings=(warning,))
+  length, breaks = data.sequence_length, set(store.label_starts.tolist())
+  train = Packer(data, breaks)
+  heldout = Packer(data)
+  train.add_all(_read_masks(store.train))
+  heldout.add_all(_read_masks(store.heldout))
+  warnings = train.describe_too_long("training")
+  warnings += heldout.describe_too_long("held-out")
+  if not train.is_usable:
+    return Packed(warnings=tuple(warnings[:1]))
+  padding = 1 - (np.diff(train.ranges) - 1).mean() / length
+  line = (
+    f"Packed {train.examples:,} training examples into {len(train):,} "
+    f"sequences of {length:,} tokens, with {padding:.0%} padding and "
+    f"{train.targets:,} tokens in the loss."
+  )
+  of_heldout = heldout.ranges if heldout.is_usable else None
+  return Packed(train.ranges, of_heldout, train.targets, (line,), (*warnings,))
+
+
+def _read_masks(stream: BlockStream) -> Iterator[np.ndarray]:
+  """The loss mask of each document."""
+  pending: list[np.ndarray] = []
+  for first in range(0, len(stream), _CHUNK_TOKENS):
+    stop = min(first + _CHUNK_TOKENS, len(stream))
+    starts, trained = stream.read(first, stop, tokens=False, marks=True)().marks
+    rest, *begun = np.split(trained, np.flatnonzero(starts))
+    if len(rest):
+      pending.append(rest)
+    for mask in begun:
+      if pending:
+        yield np.concatenate(pending)
+      pending = [mask]
+  if pending:
+    yield np.concatenate(pending)
