@@ -28,7 +28,7 @@ from ddiloco.engine._data.run_data import Run
 from ddiloco.engine.placing import put
 from ddiloco.lm import export, families, flops, partition, scoring
 from ddiloco.lm._exports.loading import Checkpoint
-from ddiloco.lm._hf import chat
+from ddiloco.lm._hf import chat, origin
 from ddiloco.lm._scoring_programs import draw_tokens
 from ddiloco.lm._tokens import order
 from ddiloco.lm._tokens import windows as windows_lib
@@ -410,6 +410,17 @@ class LanguageModel:
     ):
       return None
     return model
+
+  @functools.cached_property
+  def _context_length(self) -> int:
+    """The most tokens that the model may see when it scores or samples."""
+    if self._learner is not None:  # See `lower_evaluation`.
+      return self.sequence_length
+    try:
+      released = origin.released_config(self._config)
+    except ConfigError:  # A run outlives its checkpoint. Any cut is reported.
+      released = {}
+    return max(origin.count_positions(released), self.sequence_length)
 
   def open_decoder(self, params: dict[str, Any]) -> Decoder:
     """The Flax module with these parameters."""

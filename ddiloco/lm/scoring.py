@@ -1,13 +1,14 @@
 """How well parameters do: the held-out loss, and scores of token sequences.
 
-The model sees at most `sequence_length` tokens, those before the target. Every
-sequence starts with the separator, as every document does in training.
+A released model sees as many tokens before a target as its config allows, and
+any other at most `sequence_length`. Texts begin as documents do in training.
 """
 
 import functools
 import itertools
+import logging
 import math
-from collections.abc import Callable, Collection, Generator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -22,6 +23,11 @@ from ddiloco.lm.moe import load_entropy
 from ddiloco.lm.tokenizer import _get_special
 from ddiloco.lm.train_step import Trainer
 
+_logger = logging.getLogger("ddiloco")
+# Whole documents are scored in windows of at most this many tokens, or of the
+# training length. Plain attention needs memory for the square of it.
+_DOCUMENT_WINDOW = 8192
+
 
 def spread(available: int, wanted: int) -> list[int]:
   """`wanted` of `available` samples, evenly spread; all, if there are fewer."""
@@ -34,6 +40,7 @@ def evaluate(
 ) -> dict[str, float]:
   """Nats per byte ("loss") and "bits_per_byte" of the held-out targets.
 
+  "loss_per_token" is the mean over these targets, as the training loss is.
   Separators are predicted too and count no bytes: `loss` is what it takes to
   encode the text and its ends. Of answers to images, the "accuracy" is the
   share of those that are exact; of experts there is the "load_entropy".
@@ -62,7 +69,7 @@ def evaluate_in_parts(
     )
   where = jax.tree.map(lambda x: x.sharding, trainer.abstract.params)
   params = jax.device_put(params, where)
-  host, num_bytes = [], 0
+  host, num_bytes, num_tokens = [], 0, 0
   for first in range(0, len(samples), config.batch_size):
     if first:
       yield
@@ -70,6 +77,7 @@ def evaluate_in_parts(
     batch = data.heldout.batch(chunk, config.batch_size)
     target_bytes = data.tokenizer.token_bytes[batch.tokens[:, 1:]]
     num_bytes += int((target_bytes * batch.counts).sum())
+    num_tokens += int(np.count_nonzero(batch.counts))
     yield
     arrays, treedef = jax.tree.flatten(batch)
     placed = treedef.unflatten(put(arrays, [trainer.rows] * len(arrays)))
@@ -79,6 +87,7 @@ def evaluate_in_parts(
   }
   loss = float(sums["nats"]) / max(num_bytes, 1)
   result = {"loss": loss, "bits_per_byte": loss / math.log(2.0)}
+  result["loss_per_token"] = float(sums["nats"]) / max(num_tokens, 1)
   if "exact" in sums:
     result["accuracy"] = float(sums["exact"]) / len(samples)
   if "load" in sums:
@@ -96,6 +105,9 @@ class Window(NamedTuple):
   start: int
   first: int
   end: int
+
+
+_Row = tuple[int, list[int], Window]  # a job's index, its tokens, and a part
 
 
 class Score(NamedTuple):
@@ -121,7 +133,9 @@ class Scorer:
     """
     self.tokenizer = program.tokenizer
     self._special = _get_special(self.tokenizer)
-    self.length = program.sequence_length
+    self._shortest = program.sequence_length  # of the compiled shapes
+    self.length = getattr(program, "_context_length", self._shortest)
+    self._warnings: set[str] = set()
     self._rows = rows or program.eval_batch_size
     self._program = program
     self.take(params)
@@ -134,10 +148,7 @@ class Scorer:
     )
     self._cached = None
     if model := getattr(program, "cacheable_model", None):
-      shape = self._rows, self.length
-      self._cached = CachedDrawer(
-        program.open_decoder, model, shape, num_ids, where
-      )
+      self._cached = CachedDrawer(program.open_decoder, model, num_ids, where)
 
   def take(self, params: Any) -> None:
     """Goes on with other parameters of the same program."""
@@ -146,6 +157,29 @@ class Scorer:
       params,
       self._program.abstract_params(),
     )
+
+  def _fit_width(self, tokens: int) -> int:
+    """The width of a batch for so many inputs. Few widths get compiled."""
+    width = self._shortest
+    while width < tokens:
+      width *= 2
+    return min(width, self.length)
+
+  def _count_rows(self, width: int) -> int:
+    """The rows whose attention takes no more memory than an evaluation's."""
+    return max(self._rows * self._shortest**2 // width**2, 1)
+
+  def _report_cuts(self, sizes: Sequence[int], limit: int, what: str) -> None:
+    if too_long := sum(size > limit for size in sizes):
+      self._warn_once(
+        f"{too_long:,} of {len(sizes):,} {what} are cut: the longest has "
+        f"{max(sizes):,} tokens, and the model sees {limit:,} at once."
+      )
+
+  def _warn_once(self, warning: str) -> None:
+    if warning not in self._warnings:
+      self._warnings.add(warning)
+      _logger.warning("%s", warning)
 
   def encode(self, text: str) -> list[int]:
     """The ids of a text, without a separator."""
@@ -172,26 +206,26 @@ class Scorer:
       most = self.length if fits else max(self.length // 2, 1)
       parts = windows(first, end, self.length, most)
       jobs.append(([*context, *continuation], parts))
+    sizes = [len(tokens) - 1 for tokens, _ in jobs]
+    self._report_cuts(sizes, self.length, "requests")
     return self._run(jobs)
 
   def documents(self, texts: Sequence[Sequence[int]]) -> list[float]:
-    """The log-probability of each whole text, in windows as in training."""
-    jobs = []
+    """The log-probability of each whole text, in consecutive windows."""
+    jobs, length = [], min(self.length, max(self._shortest, _DOCUMENT_WINDOW))
+    self._report_cuts([len(text) for text in texts], length, "documents")
     for text in texts:
       tokens = [*self._special.empty_context, *text]
-      parts = windows(
-        len(tokens) - len(text), len(tokens), self.length, self.length
-      )
+      parts = windows(len(tokens) - len(text), len(tokens), length, length)
       jobs.append((tokens, parts))
     return [score.nats for score in self._run(jobs)]
 
   def _run(self, jobs: list[tuple[list[int], list[Window]]]) -> list[Score]:
     scores = [Score(0.0, True)] * len(jobs)
     rows = [(i, job[0], part) for i, job in enumerate(jobs) for part in job[1]]
-    for begin in range(0, len(rows), self._rows):
-      batch = rows[begin : begin + self._rows]
-      tokens = np.zeros((self._rows, self.length + 1), np.int32)
-      mask = np.zeros((self._rows, self.length), np.float32)
+    for shape, batch in self._group_by_width(rows):
+      tokens = np.zeros((shape[0], shape[1] + 1), np.int32)
+      mask = np.zeros(shape, np.float32)
       for row, (_, sequence, (start, first, end)) in enumerate(batch):
         tokens[row, : end - start] = sequence[start:end]
         mask[row, first - 1 - start : end - 1 - start] = 1.0
@@ -202,6 +236,19 @@ class Scorer:
           scores[i].greedy and bool(greedy[row]),
         )
     return scores
+
+  def _group_by_width(
+    self, rows: Sequence[_Row]
+  ) -> Iterator[tuple[tuple[int, int], list[_Row]]]:
+    """Batches of rows, each with the shape of its inputs."""
+    groups: dict[int, list[_Row]] = {}
+    for row in rows:
+      width = self._fit_width(row[2].end - 1 - row[2].start)
+      groups.setdefault(width, []).append(row)
+    for width, group in groups.items():
+      count = self._count_rows(width)
+      for begin in range(0, len(group), count):
+        yield (count, width), group[begin : begin + count]
 
   def generate(
     self,
@@ -220,32 +267,23 @@ class Scorer:
     is not part of it.
 
     The built-in model has a key-value cache. Once a text is longer than the
-    model's sequences, its window is computed anew for every token.
+    model's context, its window is computed anew for every token.
     """
     stop_ids = {*stop_ids, *self._special.stop}
     sequences = [list(context) for context in contexts]
     texts = [""] * len(contexts)
-    for begin in range(0, len(contexts), self._rows):
+    sizes = [len(context) for context in contexts]
+    self._report_cuts(sizes, self.length, "prompts")
+    rows = self._count_rows(self._fit_width(max(sizes, default=0)))
+    for begin in range(0, len(contexts), rows):
       key = jax.random.fold_in(jax.random.key(seed), begin)
-      active = list(range(len(contexts))[begin : begin + self._rows])
+      active = list(range(len(contexts))[begin : begin + rows])
       if self._cached:
         self._cached.forget()
       while active:
-        tokens = np.zeros((self._rows, self.length), np.int32)
-        sizes = np.ones(self._rows, np.int32)
-        for i in active:
-          seen = sequences[i][-self.length :]
-          tokens[i - begin, : len(seen)], sizes[i - begin] = seen, len(seen)
         key, now = jax.random.split(key)
-        inputs = self._params, tokens, sizes, np.float32(temperature), now
-        if self._cached and all(
-          len(sequences[i]) <= self.length for i in active
-        ):
-          chosen = self._cached.draw(*inputs)
-        else:
-          chosen = jax.device_get(self._draw(*inputs))
-          if self._cached:  # It misses this token.
-            self._cached.forget()
+        by_row = {i - begin: sequences[i] for i in active}
+        chosen = self._draw_next(by_row, rows, temperature, now)
         for i in active.copy():
           if int(chosen[i - begin]) in stop_ids:
             active.remove(i)
@@ -255,4 +293,33 @@ class Scorer:
           texts[i] = self.decode(generated)  # which leaves separators out
           if done(i, texts[i], len(generated)):
             active.remove(i)
+    if self._cached:
+      self._cached.forget()
     return texts
+
+  def _draw_next(
+    self,
+    sequences: dict[int, list[int]],
+    rows: int,
+    temperature: float,
+    key: jax.Array,
+  ) -> Sequence[int]:
+    """The next token of each row; arbitrary for rows without a sequence."""
+    longest = max(map(len, sequences.values()))
+    tokens = np.zeros((rows, self._fit_width(longest)), np.int32)
+    sizes = np.ones(rows, np.int32)
+    for row, sequence in sequences.items():
+      seen = sequence[-self.length :]
+      tokens[row, : len(seen)], sizes[row] = seen, len(seen)
+    inputs = self._params, tokens, sizes, np.float32(temperature), key
+    if self._cached and longest <= self.length:
+      return self._cached.draw(*inputs)
+    # A small model of one's own routinely writes more than it sees.
+    if longest > self.length > self._shortest:
+      self._warn_once(
+        f"A text has outgrown the model's {self.length:,} positions, so the "
+        "model no longer sees its beginning."
+      )
+    if self._cached:  # It misses this token.
+      self._cached.forget()
+    return jax.device_get(self._draw(*inputs))

@@ -33,6 +33,8 @@ def test_loss_equals_a_direct_computation(path, tokenizer):
   result = program.evaluate(state.params)
   assert result["loss"] == pytest.approx(loss, rel=1e-5)
   assert result["bits_per_byte"] == pytest.approx(loss / math.log(2), rel=1e-5)
+  per_token = (log_z - chosen).mean()
+  assert result["loss_per_token"] == pytest.approx(per_token, rel=1e-5)
 
 
 def test_an_evaluator_agrees_with_the_learner(path):

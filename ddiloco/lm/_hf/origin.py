@@ -16,6 +16,8 @@ _DTYPE_KEYS = ("dtype", "torch_dtype")  # The second is the older name.
 _TOKEN_KEYS = ("bos_token_id", "eos_token_id", "pad_token_id")
 # These describe files that an export does not have.
 _STALE_KEYS = ("auto_map", "quantization_config")
+# The defaults of max_position_embeddings in `transformers`, by model_type.
+_POSITIONS = {"gemma": 131072, "llama": 2048, "mistral": 131072, "qwen": 32768}
 
 
 def released_config(config: Config) -> dict[str, Any]:
@@ -33,6 +35,15 @@ def released_config(config: Config) -> dict[str, Any]:
       f"{file} cannot be read: {error}. The export takes settings from it, so "
       "restore init.path."
     ) from error
+
+
+def count_positions(original: Mapping[str, Any]) -> int:
+  """The longest context of a checkpoint's model; 0 if that is unknown."""
+  stated = original.get("text_config", original).get("max_position_embeddings")
+  if type(stated) is int:
+    return stated
+  kind = str(original.get("model_type"))
+  return next((n for name, n in _POSITIONS.items() if kind.startswith(name)), 0)
 
 
 def dtype_of(original: Mapping[str, Any]) -> str:
