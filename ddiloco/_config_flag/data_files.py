@@ -1,8 +1,8 @@
 """Reads a config from JSON or YAML, such as the config.json of a workdir."""
 
 import json
+import logging
 import pathlib
-import re
 from collections.abc import Hashable, Iterable, Mapping
 from typing import Any
 
@@ -10,19 +10,17 @@ import yaml  # type: ignore[import-untyped]
 from ml_collections import ConfigDict
 
 from ddiloco import _flag_spelling
-from ddiloco.config import ConfigError
+from ddiloco._config_flag import yaml_files
+from ddiloco._config_flag.yaml_files import Word
+from ddiloco.config import ConfigError, check_key
 from ddiloco.config.keys import KEYS
 from ddiloco.protocol._versions import formats
 
 SUFFIXES = ".json", ".yaml", ".yml"
 _BYTES_MAX = 16 << 20
-_TAG = "tag:yaml.org,2002:"
-# PyYAML follows YAML 1.1, where 1e-3 is text, 010 is 8 and 1:30 is 90.
-_NUMBERS = {
-  "int": r"[-+]?(0|[1-9][0-9_]*)$",
-  "float": r"[-+]?(([0-9][0-9_]*\.[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?"
-  r"|[0-9]+[eE][-+]?[0-9]+)$",
-}
+_GROUPS = {key.partition(".")[0] for key in KEYS if "." in key} | {"options"}
+_OF_WORKDIR = "config", "format", "sha256", "version"  # its config.json's keys
+_logger = logging.getLogger("ddiloco")
 
 
 def is_data(path: str) -> bool:
@@ -39,8 +37,13 @@ def read(path: str) -> ConfigDict:
       '{"rounds": 100}}.'
     )
   if isinstance(values.get("config"), dict):  # as a workdir has it
-    number = values.get("format")
+    number = _unwrap(values.get("format"), "format")
     formats.refuse_newer(path, number if isinstance(number, int) else None)
+    if others := [name for name in values if name not in _OF_WORKDIR]:
+      raise ConfigError(
+        f"{path} has the key {others[0]!r} beside 'config', where it would "
+        "have no effect. Move it into 'config', or remove it."
+      )
     values = values["config"]
   try:
     groups = _convert_group(_nest(values.items()), "")
@@ -59,7 +62,7 @@ def _load(path: pathlib.Path) -> object:
     # Both parsers find the encoding of bytes themselves.
     if kind == "JSON":
       return json.loads(data, object_pairs_hook=_refuse_repeats)
-    return yaml.load(data, _Loader)
+    return yaml_files.load(data)
   except ConfigError:
     raise
   except OSError as error:
@@ -79,7 +82,7 @@ def _describe(error: Exception) -> str:
 
 
 def _refuse_repeats(pairs: Iterable[tuple[Hashable, Any]]) -> dict[Any, Any]:
-  """A dict of pairs. Both parsers would silently drop a repeated key."""
+  """A dict of pairs. The parser would silently drop a repeated key."""
   values = {}
   for name, value in pairs:
     if name in values:
@@ -88,35 +91,14 @@ def _refuse_repeats(pairs: Iterable[tuple[Hashable, Any]]) -> dict[Any, Any]:
   return values
 
 
-class _Loader(yaml.SafeLoader):  # type: ignore[misc]
-  """Reads numbers as JSON does, and dates as text."""
-
-  def construct_mapping(self, node: Any, deep: bool = False) -> Any:
-    names = (x.value for x, _ in node.value if isinstance(x, yaml.ScalarNode))
-    _refuse_repeats((name, None) for name in names)
-    return super().construct_mapping(node, deep)
-
-
-_Loader.yaml_implicit_resolvers = {
-  first: [
-    (tag, pattern)
-    for tag, pattern in resolvers
-    if tag.removeprefix(_TAG) not in (*_NUMBERS, "timestamp")
-  ]
-  for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
-}
-for _name, _pattern in _NUMBERS.items():
-  _Loader.add_implicit_resolver(
-    _TAG + _name, re.compile(_pattern), list("+-.0123456789")
-  )
-
-
 def _nest(pairs: Iterable[tuple[object, Any]]) -> dict[str, Any]:
   """Moves keys that are written as `group.key` into their groups."""
   values: dict[str, Any] = {}
   for dotted, value in pairs:
     name, dot, key = str(dotted).partition(".")
     value = {key: value} if dot else value
+    if value is None and name in _GROUPS:  # Its keys are commented out.
+      value = {}
     if name in values:
       if not (isinstance(value, dict) and isinstance(values[name], dict)):
         raise ValueError(f"the key {name!r} is given twice. Remove one.")
@@ -131,6 +113,7 @@ def _convert_group(group: Mapping[Any, Any], prefix: str) -> dict[str, Any]:
   for name, value in group.items():
     key = f"{prefix}{name}"
     if value is None and prefix == "model.":
+      check_key(key, "")
       continue  # The preset gives it.
     if key in KEYS:
       try:
@@ -139,15 +122,35 @@ def _convert_group(group: Mapping[Any, Any], prefix: str) -> dict[str, Any]:
         raise ValueError(f"{key} = {value!r}: {error}") from error
     elif isinstance(value, dict) and not prefix:
       value = _convert_group(value, f"{key}.")
-    converted[str(name)] = value
+    converted[str(name)] = _unwrap(value, key)
   return converted
 
 
+def _unwrap(value: Any, key: str) -> Any:
+  """Gives words YAML's meaning where no key has a type, as in `options`."""
+  if isinstance(value, dict):
+    return {name: _unwrap(x, f"{key}.{name}") for name, x in value.items()}
+  if isinstance(value, list | tuple):
+    return type(value)(_unwrap(entry, key) for entry in value)
+  if not isinstance(value, Word):
+    return value
+  if value.text.lower() in ("yes", "no", "on", "off"):
+    _logger.warning(
+      "%s = %s is read as %s. Write true or false, or put a text in quotes.",
+      key,
+      value.text,
+      value.value,
+    )
+  return value.value
+
+
 def _convert(value: Any, default: object) -> Any:
+  if isinstance(value, Word) and not isinstance(default, tuple):
+    value = value.text if isinstance(default, str) else value.value
   if isinstance(value, str):
     return _flag_spelling.read_text(value, default)
   if isinstance(default, tuple) and value is not None:
-    entries = value if isinstance(value, list) else [value]
+    entries = value if isinstance(value, list | tuple) else [value]
     return tuple(_convert(entry, default[0]) for entry in entries)
   if type(default) is float and type(value) is int:
     return float(value)

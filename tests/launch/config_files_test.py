@@ -6,7 +6,7 @@ import pytest
 import yaml
 from absl import flags
 
-from ddiloco import _config_flag
+from ddiloco import _config_flag, configs
 from ddiloco.config import ConfigError, from_dict
 from ddiloco.live import workdir as workdir_lib
 from tests.launch.spelling_test import config_of
@@ -57,6 +57,43 @@ def test_the_recipe_keeps_what_a_file_sets(tmp_path):
   assert "outer.learning_rate=" in config.recipe_chose
 
 
+def test_the_key_decides_what_a_word_means(tmp_path, caplog):
+  (file := tmp_path / "a.yaml").write_text(
+    "program: mine:build\n"
+    "syncer: {large: off}\n"
+    "sync:\n  # interval_steps: 48\n"
+    "stop: {rounds: &n 2, merge_all: off}\n"
+    "data: {path: 1.10, fields: [no, *n]}\n"
+    "options: {on: 1, yes: 2, 1: no, a: &a {b: 1}, c: {<<: *a, d: 2}}\n"
+  )
+  config = config_of(config=file)
+  assert (config.syncer.large, config.stop.merge_all) == ("off", False)
+  assert (config.data.path, config.data.fields) == ("1.10", ("no", "2"))
+  assert config.options.items() >= {"on": 1, "yes": 2, "1": False}.items()
+  assert config.options["c"] == {"b": 1, "d": 2}
+  assert "options.1 = no is read as False" in caplog.text
+
+
+@pytest.mark.parametrize(
+  "name", ["quickstart", "flagship", "byo_jax", "parity"]
+)
+def test_a_printed_config_is_read_back(tmp_path, name):
+  config, file = configs.get(name), tmp_path / "a.yaml"
+  for text in str(config), yaml.dump(config.to_dict()):
+    file.write_text(text)
+    assert config_of(config=file) == from_dict(config.to_dict())
+
+
+@pytest.mark.parametrize("form", ["[{}]", "{{<<: [{}]}}"])
+def test_aliases_that_expand_without_bound_are_refused(tmp_path, form):
+  lines = ["options:", "  a0: &a0 {x: y}"]
+  for i in range(1, 9):
+    lines.append(f"  a{i}: &a{i} " + form.format(f"*a{i - 1}," * 5))
+  (file := tmp_path / "a.yaml").write_text("\n".join(lines))
+  with pytest.raises(ConfigError, match="aliases expand to more than"):
+    _config_flag.read(str(file))
+
+
 def store(config, workdir):
   return workdir_lib.settle_config(workdir, config, started=False)
 
@@ -87,6 +124,10 @@ def test_another_preset_replaces_that_of_a_stored_config(tmp_path):
     ("a.yaml", "stop: {rounds: 1:30}", "stop.rounds = '1:30'"),
     ("a.yaml", "stop: {round: 1}", "did you mean stop.rounds"),
     ("a.yaml", "seed: !!python/name:os.getpid", "not valid YAML"),
+    ("a.yaml", "options: &a {b: *a}", "an alias of itself"),
+    ("a.yaml", "stop: {<<: {rounds: 1, rounds: 2}}", "'rounds' is given twice"),
+    ("a.yaml", "config: {}\nseed: 1", "'seed' beside 'config'"),
+    ("a.yaml", "model: {widht: }", "did you mean model.width"),
     ("a.toml", "seed = 1", "neither Python .* JSON or YAML"),
   ],
 )
