@@ -53,7 +53,11 @@ def test_the_schema_describes_every_key_and_names_no_other():
     ("eval.every", "did you mean eval.every_rounds?"),
     ("outr.momentum", "did you mean outer.momentum?"),
     ("momentum", "did you mean outer.momentum or inner.momentum?"),
-    ("stop.lr", "known keys are: stop.rounds, stop.tokens, stop.merge_all."),
+    (
+      "stop.lr",
+      "known keys are: stop.rounds, stop.tokens, stop.merge_all, "
+      "stop.epochs, stop.epoch_tokens.",
+    ),
     ("seed.x", "known keys are: seed, algorithm, "),
   ],
 )

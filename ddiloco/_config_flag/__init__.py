@@ -11,7 +11,7 @@ from ml_collections import ConfigDict, config_flags
 from ml_collections.config_flags.config_flags import ConfigFileFlagParser
 
 from ddiloco import _assignments, _flag_spelling, configs
-from ddiloco._config_flag import data_files
+from ddiloco._config_flag import data_files, implied
 from ddiloco.config import Config, ConfigError
 from ddiloco.config.keys import KEYS
 from ddiloco.config.presets import PRESETS, with_preset
@@ -148,7 +148,29 @@ class _OverridableParser(_Parser):
       _remove_preset(config)
     for key in keys:
       _make_overridable(config, key)
+    _set_implied(config, words, keys)
     return config
+
+
+def _set_implied(
+  config: ConfigDict, words: Sequence[str], keys: Sequence[str]
+) -> None:
+  """Sets the keys that follow from the flags, unless they have flags too."""
+  texts = {}
+  for word, following in zip(words, [*words[1:], ""], strict=False):
+    _, equals, text = word.partition("=")
+    texts[overridden_key(word)] = text if equals else following
+  if not texts.get("stop.epochs", "").strip("0."):  # This turns epochs off.
+    keys = [key for key in keys if key != "stop.epochs"]
+  values = config.to_dict()
+  changes = implied.list_for_length(values, keys)
+  if "algorithm" in keys:
+    changes |= implied.list_for_algorithm(values, texts["algorithm"], keys)
+  for key, value in changes.items():
+    if key not in keys:
+      _make_overridable(config, key)
+      with config.ignore_type():
+        config.update_from_flattened_dict({key: value})
 
 
 def _remove_preset(config: ConfigDict) -> None:

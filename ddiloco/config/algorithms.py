@@ -133,7 +133,7 @@ def check(config: Config) -> None:
       raise ConfigError(
         f"{key} = {values[key]!r}, but algorithm = {config.algorithm!r} "
         f"({algorithm.summary}) has {key} = {only!r}. Use that value, or "
-        "choose another algorithm. A config's variant, such as "
-        f"--config=quickstart:{config.algorithm}, sets all keys that its "
-        "algorithm needs."
+        "choose another algorithm. The flag "
+        f"--config.algorithm={config.algorithm} sets all keys that the "
+        "algorithm needs, except those that other flags set."
       )

@@ -44,7 +44,8 @@ _NAME_OR_FUNCTION = ("outer.name", "data.source")
 
 # What must be true of a config, and why, with the remedy.
 CONDITIONS: Mapping[str, str] = {
-  f"stop.rounds > 0 or stop.tokens > 0 or program == {OWN_LOOP!r}": (
+  f"stop.rounds > 0 or stop.tokens > 0 or program == {OWN_LOOP!r}"
+  " or (stop.epochs > 0 and stop.epoch_tokens == 0)": (
     "the run would never end. Set one of them."
   ),
   "learners.count <= data.shards or shares_data": (

@@ -946,6 +946,21 @@ class StopConfig:
     "merge every fragment after the last step; otherwise the run ends at the "
     "first commit that reaches a limit",
   )
+  epochs: float = key(
+    0.0,
+    "passes over the built-in model's training data; unless stop.tokens is "
+    "lower, this sets it and inner.decay, and limits inner.warmup to a tenth; "
+    "0: no limit",
+    "0 <= x <= 1e6",
+    when="program == 'ddiloco.lm.program:build' or stop.tokens > 0"
+    " or stop.rounds > 0",
+  )
+  epoch_tokens: int = key(
+    0,
+    "tokens in the loss of one epoch; filled in when a run with stop.epochs "
+    "starts",
+    "x >= 0",
+  )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -1204,8 +1219,8 @@ class Config:
   algorithm: str = key(
     "decoupled_diloco",
     "decoupled_diloco, streaming_diloco, diloco, async_local_sgd, "
-    "data_parallel or elastic_data_parallel; a config's variant, such as "
-    "quickstart:diloco, sets the keys that it needs",
+    "data_parallel or elastic_data_parallel; as a flag, or as a variant such "
+    "as quickstart:diloco, it also sets the keys that it needs",
   )
   program: str = key(
     "ddiloco.lm.program:build",

@@ -13,7 +13,7 @@ from typing import Any
 
 from ddiloco.config import Config
 from ddiloco.engine import startup
-from ddiloco.engine._data import run_data
+from ddiloco.engine._data import epochs, run_data
 from ddiloco.engine._data.handover import Handover, checking
 from ddiloco.engine._objects.parts import STATE_PART_BYTES
 from ddiloco.engine._run.download import Fragments
@@ -186,6 +186,7 @@ def open_setup(
   it to stop; without one, signals do. `build_options` go to the program of a
   role that is no learner.
   """
+  config = epochs.count(config, workdir)  # for a role without a launcher
   if interrupt is None:
     interrupt = threading.Event()
     on_signals(lambda number: interrupt.set())

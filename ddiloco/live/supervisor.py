@@ -14,7 +14,7 @@ from typing import Any
 
 from ddiloco import _shipped
 from ddiloco.config import Config, ConfigError
-from ddiloco.engine._data import data_record
+from ddiloco.engine._data import data_record, epochs
 from ddiloco.engine.ports import DamagedRun, ExchangeError
 from ddiloco.live import accelerators
 from ddiloco.live._activity import meter, patience, sentinel
@@ -74,6 +74,8 @@ class Supervisor:
     else:
       self._where = cluster.share_out(self.children.values())
     self._exchange, self._data_told = exchange, False
+    self._phase = ""  # of the start-up, as last announced
+    self._has_begun = False
     self._monitor = Monitor(exchange, config)
     self.view = self._monitor.view  # what an onlooker knows of the run
     self._progress = Progress(config, self.children, workdir)
@@ -170,6 +172,7 @@ class Supervisor:
     self._monitor.poll()
     self._note_ready()
     self._note_elsewhere()
+    self._note_phase()
     self._note_data()
     self._faults.tick(self.view.round)
     self._progress.update(self.view)
@@ -328,12 +331,26 @@ class Supervisor:
         for other in fresh or [self.children["evaluator"]]:
           other.restart_s = time.monotonic()
 
+  def _note_phase(self) -> None:
+    """Names the phases of a start from a checkpoint, which may take minutes."""
+    self._has_begun |= any(child.ready for child in self._learners)
+    if not self.config.init.path or self._has_begun:
+      return
+    phase = "the first learner is loading the model and compiling its step"
+    if self.view.commit is None:
+      phase = "the syncer is checking the checkpoint and storing the model"
+    if phase != self._phase:
+      self._phase = phase
+      self.say(f"start-up: {phase}")
+
   def _note_data(self) -> None:
     """Says once what the run has read, held out and skipped.
 
     The record is up to date once a learner of this launcher has stepped.
     """
     stepped = any(child.ready for child in self._learners)
+    if self._is_local and self.view.commit is None:
+      self._data_told = epochs.is_announced(self.config)
     if self._data_told or not stepped or self.view.commit is None:
       return
     try:

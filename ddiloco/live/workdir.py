@@ -12,6 +12,7 @@ from typing import IO, Any
 import ddiloco
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError, LiveConfig, _steerable
+from ddiloco.engine._data import epochs
 from ddiloco.engine._run import steering
 from ddiloco.engine.ports import ExchangeError, run_calls
 from ddiloco.engine.records import read_record
@@ -287,7 +288,10 @@ def _how_to_go_on(given: Config, config: Config, newest: Commit) -> str:
     later.append(f"stop.rounds={2 * t}")
   if 0 < config.stop.tokens <= tokens:
     later.append(f"stop.tokens={2 * tokens}")
+  in_epochs = False
   if (given.stop, given.inner) == (config.stop, inner):
+    if in_epochs := bool(config.stop.epochs and config.stop.epoch_tokens):
+      later = [f"stop.epochs={2 * tokens / config.stop.epoch_tokens:.2g}"]
     how, flag = (
       "start it with its --config and a higher limit, such as",
       "--config.",
@@ -300,7 +304,7 @@ def _how_to_go_on(given: Config, config: Config, newest: Commit) -> str:
   )
   end = 2 * (tokens if inner.clock == "tokens" else t)
   falls = inner.schedule in ("cosine", "wsd") and inner.decay < end
-  if falls and config.program == Config().program:
+  if falls and not in_epochs and config.program == Config().program:
     advice += (
       " Its learning rate reaches its final value at inner.decay = "
       f"{inner.decay:,}; add {flag}inner.decay={end} to extend the schedule."
@@ -331,7 +335,9 @@ def settle_config(
   Raises `ConfigError` if the workdir holds a run that this config does not
   continue; nothing is written then.
   """
-  config = resolve_config(workdir, config, started=started)
+  if not started:
+    config = epochs.count(config, workdir, quiet=True)
+  config = _with_threads(workdir, config, started)
   path = workdir / RESOLVED
   stored = {
     "config": config.to_dict(),
@@ -359,7 +365,17 @@ def settle_config(
 def resolve_config(
   workdir: pathlib.Path, config: Config, *, started: bool
 ) -> Config:
-  """The config that `settle_config` would write; this writes nothing."""
+  """The config that `settle_config` would write. It may fill the cache."""
+  if not started:
+    epochs.announce(config, workdir)
+    config = epochs.count(config, workdir)
+  return _with_threads(workdir, config, started)
+
+
+def _with_threads(
+  workdir: pathlib.Path, config: Config, started: bool
+) -> Config:
+  """Also checks that the config continues the workdir's run."""
   if started and (workdir / RESOLVED).exists():
     old = read_config(workdir)
     config_lib.check_resumable(old, config)

@@ -80,7 +80,7 @@ def open_data(
 
 
 def _open_data(
-  config: Config, cache_dir: str | None, run: Run | None
+  config: Config, cache_dir: str | None, run: Run | None, quiet: bool = False
 ) -> tuple[Data, Record]:
   """The data, and what a run records of it."""
   source = config.data.source
@@ -103,7 +103,9 @@ def _open_data(
       f"model.image_size = {config.model.image_size}, but data.source = "
       f"{source!r} has no images. Set it to 0, or name a data set with images."
     )
-  found, tokenizer, record, packed = _load(config, cache_dir, run, packs=True)
+  found, tokenizer, record, packed = _load(
+    config, cache_dir, run, packs=True, quiet=quiet
+  )
   length, arrays = config.data.sequence_length, optional_arrays(config)
   if isinstance(found, Corpus):
     train = Windows(found.train, length, found.documents, arrays)
@@ -112,7 +114,9 @@ def _open_data(
     return data, record
   if packed.train is not None:
     arrays, starts = ("targets", "documents"), packed.train[:, 0]
-    train = StoredWindows(found.train, length, arrays, ranges=packed.train)
+    train = StoredWindows(
+      found.train, length, arrays, ranges=packed.train, targets=packed.targets
+    )
     heldout = StoredWindows(
       found.heldout, length, arrays, ranges=packed.heldout
     )
@@ -171,12 +175,18 @@ def _corpus_of(
 
 
 def _load(
-  config: Config, cache_dir: str | None, run: Run | None, packs: bool = False
+  config: Config,
+  cache_dir: str | None,
+  run: Run | None,
+  *,
+  packs: bool = False,
+  quiet: bool = False,
 ) -> tuple["Corpus | token_store.Store", Tokenizer, Record, packing.Packed]:
   """The tokens, checked against the run that `cache_dir` may belong to."""
   if not cache_dir:
     with tempfile.TemporaryDirectory() as scratch:
-      return _load(config, scratch, run, packs)  # Mapped files may be deleted.
+      # What is mapped may be deleted.
+      return _load(config, scratch, run, packs=packs, quiet=quiet)
   data, cache = config.data, pathlib.Path(cache_dir)
   run = run or handover.find_run(config, cache_dir)
   pin = run and run.pin() or _UNPINNED
@@ -204,7 +214,7 @@ def _load(
     record = msgspec.structs.replace(record, summary=json.dumps(summary))
   if run:
     run.report(Opened(record, tokenizer.definition, sources))
-  if not pin.any_copy:
+  if not (quiet or pin.any_copy):
     for line in lines:
       _logger.info("%s", line)
     faults = data_record.describe_earlier_faults(record, data)

@@ -48,6 +48,7 @@ from ddiloco.lm.train_step import State, make_trainer
 _logger = logging.getLogger("ddiloco")
 _AXES = ("data", "fsdp", "tensor", "expert")
 _EVAL_TOKENS_MAX = 1 << 14  # of an evaluation batch on one device
+_COUNTED_SAMPLES_MAX = 4096  # from which the size of an epoch is estimated
 # Parameters times positions. Below that, compiling the programs of a key-value
 # cache takes longer than it saves.
 _CACHE_WORK_MIN = 1 << 28
@@ -507,6 +508,24 @@ class LanguageModel:
     return order.Reader(
       lambda: self._data, self._config, self._learner, self.samples_per_step
     )
+
+
+def _count_epoch_tokens(config: Config, cache_dir: str, quiet: bool) -> int:
+  """The targets of all training samples, or an estimate if that is costly.
+
+  Launchers call this, so it must not touch a device.
+  """
+  train = _open_data(config, cache_dir, None, quiet)[0].train
+  if isinstance(train, windows_lib.StoredWindows):
+    if train.targets or "targets" not in train.arrays:
+      return train.targets or len(train) * train.length
+  samples = scoring.spread(len(train), _COUNTED_SAMPLES_MAX)
+  rows = config.eval.batch_size
+  tokens = sum(
+    int(np.count_nonzero(train.batch(samples[i : i + rows], rows).counts))
+    for i in range(0, len(samples), rows)
+  )
+  return tokens * len(train) // max(len(samples), 1)
 
 
 def _masks_padding(config: Config) -> bool:

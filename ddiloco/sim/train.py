@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from rich.console import Console
 
 from ddiloco.config import Config, learner_value
-from ddiloco.engine._data import run_data
+from ddiloco.engine._data import epochs, run_data
 from ddiloco.engine._data.handover import Handover
 from ddiloco.engine._run import sizes as sizes_lib
 from ddiloco.engine._syncer import close_rule
@@ -56,6 +56,7 @@ def simulate(
   close_rule.load(
     config
   )  # A simulated syncer would restart instead of failing.
+  config = epochs.count(config, workdir)
   data = run_data.Simulated()
   cache_dir = str(workdir / "cache")
   handover = Handover(config, cache_dir, data)

@@ -6,7 +6,7 @@ After the colon, name a model on the Hugging Face hub, or a folder with
 config.json, tokenizer.json and safetensors files. The model must be Gemma 3 or
 4, Llama, Mistral, or Qwen 2.5 or 3. `ddiloco export --format=transformers`
 writes such a folder. Without data.path, it trains on the State of the Union
-addresses.
+addresses. It ends after three epochs or 2 M tokens, whichever comes first.
 """
 
 import ml_collections
@@ -16,13 +16,15 @@ from ddiloco.lm import families
 from ddiloco.lm._hf import hub
 
 TOKENS = 2_000_000
+_EPOCHS = 3.0
 # For --config and configs.get, but not for files that import get_config.
 _DEFAULT_RECIPE = "auto"
 
 
 def get_config(folder: str) -> ml_collections.ConfigDict:
   """The config for a folder or hub name, with its shape and tokenizer."""
-  config = configs.get("quickstart", recipe="none")
+  config = configs.defaults()
+  config.stop.epochs = _EPOCHS
   path = hub.config_folder(folder)
   config.init.path = folder
   config.model.update(families.model_keys(path))

@@ -8,7 +8,7 @@ tokenizer (`data.tokenizer_path`). See experiments/finetune/config.py.
 """
 
 import ml_collections
-from ddiloco._experiments.finetune.config import small_steps
+from ddiloco._experiments.finetune.config import _EPOCHS, small_steps
 
 from ddiloco import configs
 
@@ -18,7 +18,8 @@ _DEFAULT_RECIPE = "auto"
 
 def get_config(preset: str = "gemma3_270m") -> ml_collections.ConfigDict:
   """Two islands, small steps, and the checkpoint's own tokenizer."""
-  config = configs.get("quickstart", recipe="none")
+  config = configs.defaults()
+  config.stop.epochs = _EPOCHS
   config.model.preset = preset
   sees_images = preset in ("gemma3_4b", "gemma3_12b", "gemma3_27b")
   config.data.vocab_size = 262_208 if sees_images else 262_144

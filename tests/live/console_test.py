@@ -13,7 +13,15 @@ from ddiloco.live import console as console_lib
 from ddiloco.live.children import Child
 from ddiloco.live.console import Progress
 from ddiloco.live.monitor import View
-from ddiloco.protocol.messages import Conduct, Health, Lease, Member, Vitals
+from ddiloco.protocol.messages import (
+  Closing,
+  Conduct,
+  Course,
+  Health,
+  Lease,
+  Member,
+  Vitals,
+)
 from ddiloco.report.workdir import EVALUATIONS, append_line
 from tests.live.monitor_test import make_commit
 from tests.live.processes import fill, small_disk
@@ -343,3 +351,16 @@ def test_a_loss_that_jumps_is_warned_of_once(
   (warning,) = (line for line in lines if line.startswith("warning"))
   curve = "held-out loss" if held_out else "training loss of learner 0"
   assert f"the {curve} jumped from 2 to 3" in warning
+
+
+def test_closing_rounds_do_not_turn_one_hard_batch_into_a_jump(
+  clock, progress, capsys
+):
+  course = Course(closing=Closing(after=33, until=33, last=57))
+  with progress:
+    for t, loss in enumerate([4.0] * 8 + [2.0] * 24 + [3.0] * 24, 1):
+      health = Health(learners=(Conduct(0, t, loss=round(loss * 1e6)),))
+      commit = make_commit(t, health=health, course=course)
+      clock[0] += 5
+      progress.update(View(commit=commit, commit_s=1e9))
+  assert "warning" not in capsys.readouterr().err

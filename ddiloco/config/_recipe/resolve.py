@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
-from ddiloco.config import algorithms
+from ddiloco.config import _epochs, algorithms
 from ddiloco.config._recipe import presence, rule
 from ddiloco.config._recipe.rule import Facts, Value
 from ddiloco.config.schema import (
@@ -277,6 +277,8 @@ def described(config: Config) -> str:
   """What the recipe chose for a new run and why; empty without the recipe."""
   if config.recipe != "auto":
     return ""
+  if _epochs.is_pending(config):
+    return "recipe=auto chooses once the data is counted; see the run's config."
   chose = config.recipe_chose
   lines = [f"recipe=auto for {_described_facts(config)}", f"chose: {chose}"]
   fixed = algorithms.ALGORITHMS[config.algorithm].fixed
@@ -336,4 +338,8 @@ def _described_facts(config: Config) -> str:
   else:
     merges = f"{run.merges:,} merge{'s' * (run.merges != 1)}"
     parts.append(f"{run.steps:,} steps, {merges} per fragment")
+    data = config.data
+    may_mask = data.fields != ("text",) or (run.fine_tuning and data.path)
+    if may_mask and run.steps != config.stop.rounds:
+      parts[-1] = f"at least {parts[-1]} (prompts and padding add steps)"
   return ", ".join(parts)

@@ -166,7 +166,9 @@ class Download:
       now_ns = yield Pause(_LOOK_EVERY_NS)
       if now_ns - said_ns >= _SAY_EVERY_NS:
         said_ns = now_ns
-        self._say(f"downloading the model: {self._describe(now_ns - begun_ns)}")
+        if self._reading or self._missing():  # Otherwise it is only held.
+          progress = self._describe(now_ns - begun_ns)
+          self._say(f"downloading the model: {progress}")
 
   # --- Following the run ------------------------------------------------------
 

@@ -6,6 +6,7 @@ import pathlib
 from ddiloco.live._health import problems
 from ddiloco.protocol._health.losses import is_known
 from ddiloco.protocol._health.scales import LOSS_UNIT
+from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Commit
 from ddiloco.report._health import losses
 from ddiloco.report.workdir import EVALUATIONS, read_lines
@@ -44,6 +45,9 @@ class LossTracker:
 
   def note(self, commit: Commit | None) -> None:
     """Remembers the training losses that a commit reports."""
+    # Closing rounds repeat the last loss, which would look like a lasting rise.
+    if commit and course.is_closing(course.of(commit).closing, commit.round):
+      return
     for m, conduct in problems.get_conduct(commit).items():
       if is_known(conduct):
         curve = self._curves.setdefault(m, _Curve())

@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from ddiloco.config import Config, ConfigError, LiveConfig
+from ddiloco.engine._data import epochs
 from ddiloco.engine.ports import Exchange
 from ddiloco.engine.records import read_record
 from ddiloco.engine.sealing import RunKey, SealedExchange
@@ -202,8 +203,10 @@ def with_earlier_defaults(
   """Keeps the defaults that a run began with, where they have changed since.
 
   A config file must still resume the runs that it started. A key that a flag in
-  `command` sets stays as it is.
+  `command` sets stays as it is. The run also keeps the size of its epoch.
   """
+  if first is not None and first.genesis is not None:
+    config = epochs.recall(config, first.genesis)
   if first is None or first.stored is None:
     return config
   changed = list(_CHANGED_DEFAULTS)

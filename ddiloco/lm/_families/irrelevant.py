@@ -8,6 +8,7 @@ _ORIGIN = (
   "architectures",  # model_type decides, and another head has other tensors.
   "exported",
   "is_llama_config",
+  "internal_version",
   "model_name",
   "name_or_path",
   "transformers.js_config",

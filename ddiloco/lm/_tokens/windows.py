@@ -26,6 +26,7 @@ class StoredWindows:
   # [N, 2]: the start and stop of each window, if examples are packed. The rest
   # of its row is padding. None: the stream is cut at multiples of `length`.
   ranges: np.ndarray | None = None
+  targets: int = 0  # in all of these ranges, if they have been counted
 
   def __len__(self) -> int:
     """The number of windows."""

@@ -1,0 +1,46 @@
+"""`--config.algorithm` turns any config into that algorithm."""
+
+import pytest
+
+from ddiloco import configs
+from ddiloco.config import ConfigError, differences
+from ddiloco.config._comparing import count_batch
+from ddiloco.config.algorithms import ALGORITHMS
+from tests.launch.spelling_test import config_of
+from tests.lm.hf import chats
+
+
+@pytest.mark.parametrize("name", configs.names())
+def test_every_config_has_a_baseline(tmp_path, name):
+  flags = ["init.path=released"] * (name == "gemma")
+  if name == "finetune":
+    name += f":{chats.write_model(tmp_path / 'model')}"
+  run = config_of(*flags, config=name)
+  baseline = config_of(*flags, "algorithm=data_parallel", config=name)
+  assert (baseline.algorithm, baseline.learners.count) == ("data_parallel", 1)
+  assert count_batch(baseline) == count_batch(run)
+  assert (baseline.stop, baseline.model) == (run.stop, run.model)
+  assert baseline.inner.learning_rate == run.inner.learning_rate
+
+
+def test_the_flag_gives_the_baseline_of_the_variant():
+  variant = config_of(config="quickstart:data_parallel")
+  flagged = config_of("algorithm=data_parallel")
+  assert differences(variant, flagged).keys() <= {"recipe_keeps"}
+
+
+@pytest.mark.parametrize("name", ALGORITHMS)
+def test_keys_that_lose_their_effect_are_reset(tmp_path, name):
+  (file := tmp_path / "a.yaml").write_text(
+    "stop.rounds: 9\ncodec.block_size: 32\nsync.grace_margin: 0.5\n"
+  )
+  config = config_of(f"algorithm={name}", config=file)
+  assert (config.sync.grace_margin == 0.5) == (name == "decoupled_diloco")
+  assert (config.codec.block_size == 32) == ("data_parallel" not in name)
+
+
+def test_other_flags_are_never_overridden():
+  flags = "learners.batch_size=6", "algorithm=data_parallel"
+  assert config_of(*flags).learners.batch_size == (6,)
+  with pytest.raises(ConfigError, match="codec.up = 'int4', but algorithm"):
+    config_of("codec.up=int4", *flags)

@@ -1,0 +1,122 @@
+"""A run's length may be given in epochs, and its schedule follows."""
+
+import json
+import re
+import subprocess
+import sys
+
+import pytest
+
+from ddiloco.config import ConfigError
+from ddiloco.config._recipe import resolve
+from ddiloco.engine._data import epochs
+from ddiloco.protocol.messages import NO_LAYOUT, Genesis
+from ddiloco.report.workdir import read_config
+from tests.launch.commands import done
+from tests.launch.spelling_test import config_of
+from tests.live import processes
+from tests.lm.finetuning import layouts
+from tests.lm.hf import chats
+from tests.lm.reading.corpora import jsonl
+
+EPOCH = 100 * 10  # replies of nine characters and an end token
+
+
+@pytest.fixture(name="make")
+def make_fixture(tmp_path):
+  model = layouts.write_model(tmp_path / "model", "gemma4")
+  rows = ({"messages": chats.turns(f"{i}?", "At seven.")} for i in range(120))
+  (file := tmp_path / "a.jsonl").write_text(jsonl(rows))
+  given = f"data.path={file}", "data.sequence_length=80"
+  return lambda *flags: config_of(*given, *flags, config=f"finetune:{model}")
+
+
+def get_length(config):
+  return config.stop.tokens, config.inner.warmup, config.inner.decay
+
+
+def begin(config):
+  return Genesis(json.dumps(config.to_dict()), config.digest, NO_LAYOUT, "")
+
+
+@pytest.mark.parametrize(
+  "flags, expected",
+  [
+    ("", (3 * EPOCH, 300, 3 * EPOCH)),
+    ("stop.epochs=0.5 inner.warmup=7", (500, 7, 500)),
+    ("stop.epochs=3000", (3_000_000, 100_000, 3_000_000)),
+    ("stop.epochs=2 stop.tokens=90", (90, 100_000, 2_000_000)),
+    ("stop.tokens=9000", (9000, 100_000, 2_000_000)),
+    ("stop.epochs=0", (2_000_000, 100_000, 2_000_000)),
+  ],
+)
+def test_a_resume_gets_the_length_of_the_start(tmp_path, make, flags, expected):
+  given = make(*flags.split())
+  config = epochs.count(given, tmp_path)
+  assert get_length(config) == expected and not config.eval.prompt
+  assert "at least" in resolve.described(config)
+  (tmp_path / "a.jsonl").unlink()
+  assert epochs.recall(given, begin(config)) == config
+
+
+def test_unpacked_data_is_counted_too(tmp_path, make):
+  config = epochs.count(make("data.pack_examples=False"), tmp_path)
+  assert EPOCH - 30 <= config.stop.epoch_tokens <= EPOCH
+
+
+def test_a_run_that_began_without_epochs_keeps_its_length(make):
+  began = make("stop.epochs=0")
+  assert epochs.recall(make(), begin(began)) == began
+  with pytest.raises(ConfigError, match="Set stop.tokens instead"):
+    epochs.recall(make("stop.epochs=2"), begin(began))
+
+
+def list_flags(tmp_path):
+  keys = (
+    f"data.path={tmp_path / 'a.jsonl'} data.sequence_length=80"
+    " inner.learning_rate=3e-3"
+  )
+  return [
+    f"--config=finetune:{tmp_path / 'model'}",
+    f"--workdir={tmp_path / 'run'}",
+    *(f"--config.{key}" for key in keys.split()),
+  ]
+
+
+def check_trained(workdir):
+  assert get_length(read_config(workdir)) == (3 * EPOCH, 300, 3 * EPOCH)
+  lines = (workdir / "eval.jsonl").read_text().splitlines()
+  first, *_, last = map(json.loads, lines)
+  assert last["tokens"] >= 3 * EPOCH
+  assert last["loss_per_token"] < first["loss_per_token"]
+  return last["tokens"]
+
+
+@pytest.mark.soak
+@pytest.mark.usefixtures("make")
+def test_the_baseline_trains_for_three_epochs(tmp_path):
+  done("simulate", *list_flags(tmp_path), "--config.algorithm=data_parallel")
+  assert check_trained(tmp_path / "run") < 3.2 * EPOCH
+
+
+@pytest.mark.soak
+@pytest.mark.usefixtures("make")
+def test_a_live_run_tells_of_its_data_before_its_start_up(tmp_path):
+  def run_local():
+    flags = *list_flags(tmp_path), "--config.sync.num_fragments=2"
+    return subprocess.check_output(
+      [sys.executable, "-m", "ddiloco", "local", *flags],
+      env=processes.environment(),
+      cwd=processes.ROOT,
+      stderr=subprocess.STDOUT,
+      text=True,
+    )
+
+  said = run_local()
+  print(said)
+  order = "Packed 100.*An epoch.*start-up: the syncer.*start-up: the first"
+  assert re.search(order, said, re.DOTALL) and said.count("Packed") == 1
+  check_trained(tmp_path / "run")
+  again = run_local()
+  assert re.search(r"This run is over.*--config\.stop\.epochs=", again)
+  assert "no effect" not in again
