@@ -4,6 +4,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from ddiloco.config import Config, ConfigError, _comparing, algorithms, keys
+from ddiloco.config.keys import _build
 from ddiloco.config.presets import with_preset
 from ddiloco.config.schema import flatten, named
 
@@ -31,7 +32,7 @@ def list_for_algorithm(
   """The least changes with which a config's values run another algorithm."""
   algorithm = named("algorithm", name.strip(), algorithms.ALGORITHMS)
   # The config need not be valid before its flags are applied.
-  config = keys._build(Config, with_preset(values), "")
+  config = _build(Config, with_preset(values), "")
   wanted = {"algorithm": name.strip().lower(), **algorithm.fixed}
   if algorithm.all_learners and config.quorum != config.learners.count:
     wanted["sync.quorum_min"] = 0

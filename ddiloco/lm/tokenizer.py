@@ -129,6 +129,18 @@ def _of_definition(
   return tokenizer
 
 
+def _encode_each(
+  tokenizer: Tokenizer, texts: Sequence[bytes]
+) -> list[np.ndarray]:
+  """The ids of each text, without any special token."""
+  assert isinstance(tokenizer, TrainedTokenizer)
+  encoded = tokenizer._tokenizer.encode_batch_fast(
+    [text.decode() for text in texts], add_special_tokens=False
+  )
+  dtype = token_dtype(len(tokenizer.token_bytes))
+  return [np.array(text.ids, dtype) for text in encoded]
+
+
 def _get_stated(tokenizer: Tokenizer) -> SpecialTokens | None:
   """A checkpoint's special tokens; None if the separator serves instead."""
   return getattr(tokenizer, "_stated", None)

@@ -30,7 +30,8 @@ def announce(config: Config, workdir: pathlib.Path) -> None:
 def _read(config: Config, workdir: pathlib.Path, *, quiet: bool) -> int:
   """Asks the built-in program's module for the tokens of an epoch."""
   module = importlib.import_module(config.program.partition(":")[0])
-  return int(module._count_epoch_tokens(config, str(workdir / "cache"), quiet))
+  count_tokens = module._count_epoch_tokens  # noqa: SLF001
+  return int(count_tokens(config, str(workdir / "cache"), quiet))
 
 
 def count(

@@ -18,7 +18,6 @@ from ddiloco.lm._hf import chat, origin, portable, special_tokens
 from ddiloco.lm._tensors import boxes, orbax_folder, safetensors_file
 from ddiloco.lm.tokenizer import (
   Tokenizer,
-  TrainedTokenizer,
   _get_stated,
   vocab_size,
 )
@@ -115,10 +114,8 @@ class Writer:
       origin.write_template(folder, self._template)
     if self._format == "transformers":
       weights.write_beside(folder, "")
-    if isinstance(tokenizer, TrainedTokenizer) and tokenizer._stated:
-      special_tokens.write(
-        folder, tokenizer._stated, tokenizer._tokenizer, self._original
-      )
+    if stated := _get_stated(tokenizer):
+      special_tokens.write(folder, stated, tokenizer.definition, self._original)
 
 
 def _check_is_decoder(config: Config, tree: Any) -> None:

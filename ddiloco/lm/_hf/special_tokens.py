@@ -89,13 +89,16 @@ def read(
 def write(
   folder: pathlib.Path,
   special: SpecialTokens,
-  tokenizer: "tokenizers.Tokenizer",
+  definition: str,
   model: Mapping[str, object],
 ) -> None:
   """Makes an export state these tokens. Files that do so stay as they are.
 
-  `model` has the keys of the export's config.json.
+  `definition` is its tokenizer.json, and `model` has its config.json's keys.
   """
+  import tokenizers
+
+  tokenizer = tokenizers.Tokenizer.from_str(definition)
   named = chat.find_named_tokens(chat.read_tokenizer_settings(folder))
   tokens = {"eos_token": tokenizer.id_to_token(special.end)}
   if special.begin and "bos_token" not in named:

@@ -22,7 +22,7 @@ from ddiloco.lm._tokens import block_index, chat_remarks, manifest
 from ddiloco.lm.documents import Document
 from ddiloco.lm.tokenizer import (
   Tokenizer,
-  TrainedTokenizer,
+  _encode_each,
   _get_stated,
   token_dtype,
 )
@@ -83,8 +83,8 @@ class Encoder(contextlib.ExitStack):
 
     On its own, a text may get a leading space or other merges.
     """
-    wholes = self._encode_each([x.prompt + x.text for x in batch])
-    prompts = self._encode_each([x.prompt for x in batch])
+    wholes = _encode_each(self._tokenizer, [x.prompt + x.text for x in batch])
+    prompts = _encode_each(self._tokenizer, [x.prompt for x in batch])
     begin = np.array(special.begin, self.dtype)
     end = np.array([special.end], self.dtype)
     ids = [np.concatenate([begin, whole, end]) for whole in wholes]
@@ -94,13 +94,6 @@ class Encoder(contextlib.ExitStack):
     stops = starts + np.maximum(len(begin) + sizes, 1)
     untrained = np.stack([starts, stops], axis=1)
     return Encoded(np.concatenate(ids), starts, sizes, untrained)
-
-  def _encode_each(self, texts: Sequence[bytes]) -> list[np.ndarray]:
-    assert isinstance(self._tokenizer, TrainedTokenizer)
-    encoded = self._tokenizer._tokenizer.encode_batch_fast(
-      [text.decode() for text in texts], add_special_tokens=False
-    )
-    return [np.array(x.ids, self.dtype) for x in encoded]
 
   def chats(self, batch: Sequence[Document]) -> Encoded:
     """Each has the template's IDs, or none if the template cannot show it.
