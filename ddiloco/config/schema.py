@@ -886,6 +886,12 @@ class DataConfig:
     "with the iid partition: all learners share one shuffle of the data, or "
     "learner i reads only shard i; runs of earlier releases keep their shards",
   )
+  pack_examples: bool = key(
+    True,
+    "keep each chat, or prompt with its reply, in one sequence and mask "
+    "attention between them; otherwise, and in runs of earlier releases, they "
+    "are cut like running text",
+  )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -941,6 +947,21 @@ class StopConfig:
     True,
     "merge every fragment after the last step; otherwise the run ends at the "
     "first commit that reaches a limit",
+  )
+  epochs: float = key(
+    0.0,
+    "passes over the built-in model's training data; unless stop.tokens is "
+    "lower, this sets it and inner.decay, and limits inner.warmup to a tenth; "
+    "0: no limit",
+    "0 <= x <= 1e6",
+    when="program == 'ddiloco.lm.program:build' or stop.tokens > 0"
+    " or stop.rounds > 0",
+  )
+  epoch_tokens: int = key(
+    0,
+    "tokens in the loss of one epoch; filled in when a run with stop.epochs "
+    "starts",
+    "x >= 0",
   )
 
 
@@ -1200,8 +1221,8 @@ class Config:
   algorithm: str = key(
     "decoupled_diloco",
     "decoupled_diloco, streaming_diloco, diloco, async_local_sgd, "
-    "data_parallel or elastic_data_parallel; a config's variant, such as "
-    "quickstart:diloco, sets the keys that it needs",
+    "data_parallel or elastic_data_parallel; as a flag, or as a variant such "
+    "as quickstart:diloco, it also sets the keys that it needs",
   )
   program: str = key(
     "ddiloco.lm.program:build",

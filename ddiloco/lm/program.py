@@ -28,7 +28,7 @@ from ddiloco.engine._data.run_data import Run
 from ddiloco.engine.placing import put
 from ddiloco.lm import export, families, flops, partition, scoring
 from ddiloco.lm._exports.loading import Checkpoint
-from ddiloco.lm._hf import chat
+from ddiloco.lm._hf import chat, origin
 from ddiloco.lm._scoring_programs import draw_tokens
 from ddiloco.lm._tokens import order
 from ddiloco.lm._tokens import windows as windows_lib
@@ -48,6 +48,7 @@ from ddiloco.lm.train_step import State, make_trainer
 _logger = logging.getLogger("ddiloco")
 _AXES = ("data", "fsdp", "tensor", "expert")
 _EVAL_TOKENS_MAX = 1 << 14  # of an evaluation batch on one device
+_COUNTED_SAMPLES_MAX = 4096  # from which the size of an epoch is estimated
 # Parameters times positions. Below that, compiling the programs of a key-value
 # cache takes longer than it saves.
 _CACHE_WORK_MIN = 1 << 28
@@ -310,10 +311,15 @@ class LanguageModel:
       "targets": jax.ShapeDtypeStruct((rows, length), np.float32),
       "documents": jax.ShapeDtypeStruct((rows, length), np.int32),
     }
+    # Only the data can tell whether it has examples, which need more arrays.
+    windows = self._data.train if "_opened" in vars(self) else None
+    names = optional_arrays(self._config)
+    if isinstance(windows, windows_lib.StoredWindows):
+      names = windows.arrays
     batch = Batch(
       tokens=jax.ShapeDtypeStruct((rows, length + 1), np.int32),
       mask=jax.ShapeDtypeStruct((rows,), np.float32),
-      **{name: optional[name] for name in optional_arrays(self._config)},
+      **{name: optional[name] for name in names},
     )
     return jax.tree.map(lambda x: x.update(sharding=self._trainer.rows), batch)
 
@@ -368,7 +374,7 @@ class LanguageModel:
     scorer = self._scorers[rows]
     scorer.take(params)
     return scorer.generate(
-      [[scorer.tokenizer.separator, *scorer.encode(p)] for p in prompts],
+      [scorer._encode_prompt(prompt) for prompt in prompts],
       is_done,
       temperature=temperature,
       seed=seed,
@@ -405,6 +411,17 @@ class LanguageModel:
     ):
       return None
     return model
+
+  @functools.cached_property
+  def _context_length(self) -> int:
+    """The most tokens that the model may see when it scores or samples."""
+    if self._learner is not None:  # See `lower_evaluation`.
+      return self.sequence_length
+    try:
+      released = origin.released_config(self._config)
+    except ConfigError:  # A run outlives its checkpoint. Any cut is reported.
+      released = {}
+    return max(origin.count_positions(released), self.sequence_length)
 
   def open_decoder(self, params: dict[str, Any]) -> Decoder:
     """The Flax module with these parameters."""
@@ -491,6 +508,24 @@ class LanguageModel:
     return order.Reader(
       lambda: self._data, self._config, self._learner, self.samples_per_step
     )
+
+
+def _count_epoch_tokens(config: Config, cache_dir: str, quiet: bool) -> int:
+  """The targets of all training samples, or an estimate if that is costly.
+
+  Launchers call this, so it must not touch a device.
+  """
+  train = _open_data(config, cache_dir, None, quiet)[0].train
+  if isinstance(train, windows_lib.StoredWindows):
+    if train.targets or "targets" not in train.arrays:
+      return train.targets or len(train) * train.length
+  samples = scoring.spread(len(train), _COUNTED_SAMPLES_MAX)
+  rows = config.eval.batch_size
+  tokens = sum(
+    int(np.count_nonzero(train.batch(samples[i : i + rows], rows).counts))
+    for i in range(0, len(samples), rows)
+  )
+  return tokens * len(train) // max(len(samples), 1)
 
 
 def _masks_padding(config: Config) -> bool:
