@@ -274,7 +274,9 @@ class Experts(nnx.Module):
       scale_E = 1.0 + self.scale[...]
     else:
       exact_BxLxD = x_BxLxD.astype(jnp.float32)
-    logits_BxLxE = jnp.einsum("bld,de->ble", exact_BxLxD, self.router[...])
+    logits_BxLxE = jnp.einsum(
+      "bld,de->ble", exact_BxLxD, self.router[...], precision="highest"
+    )
     mix = self._mix_with_capacity if config.capacity_factor else self._mix_all
     mixed_BxLxD, experts_BxLxK, full = mix(inputs_BxLxD, logits_BxLxE, scale_E)
     if config.expert_norms:

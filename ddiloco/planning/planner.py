@@ -21,6 +21,7 @@ from ddiloco.planning._forecast import evaluation as evaluation_lib
 from ddiloco.planning._forecast import formulas, pace, restore_points, stages
 from ddiloco.planning._forecast import outlook as outlook_lib
 from ddiloco.planning._forecast.outlook import Outlook
+from ddiloco.planning._island import experts
 from ddiloco.planning.assumptions import PRICES_SOURCE, Assumptions, Prices
 from ddiloco.planning.chips import Slice
 from ddiloco.planning.goodput import Row
@@ -101,6 +102,7 @@ def warnings(setting: Setting, share_up: float) -> list[str]:
     *_of_learners(setting, share_up),
     *_of_steps(asked),
     *_of_islands(setting),
+    *experts.warn(setting.config, [x.slice for x in setting.islands]),
     *evaluation_lib.warn(evaluation_lib.estimate(asked)),
   ]
 

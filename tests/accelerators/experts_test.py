@@ -8,9 +8,10 @@ import pytest
 from ddiloco._selftest import experts as selftest
 from ddiloco.lm.data import Batch
 from ddiloco.lm.program import build
-from ddiloco.planning import chips
+from ddiloco.planning import chips, planner
 from ddiloco.planning._island import experts
 from tests.lm.tiny import tiny_config
+from tests.planning.plan_test import placed
 
 CONFIG = tiny_config(
   "unread",
@@ -33,10 +34,19 @@ def test_jax_leaves_grouped_products_to_the_compiler(platform):
   assert "chlo.ragged_dot" in lower_step(platform)
 
 
+@pytest.mark.parametrize("platform", ["tpu", "cuda"])
+def test_the_router_is_not_rounded(platform):
+  lines = lower_step(platform).splitlines()
+  products = [x for x in lines if "dot_general" in x and "x12x6xf32" in x]
+  assert len(products) >= 3  # the logits, their gradients and statistics
+  assert all("[HIGHEST, HIGHEST]" in x for x in products)
+
+
 def test_only_grouped_experts_on_gpus_get_a_warning():
   slices = chips.parse_islands("2*h100:8,v6e:2x2")
   (warning,) = experts.warn(CONFIG, slices)
   assert "h100:8" in warning and "all 3 experts" in warning
+  assert warning in planner.warnings(placed(CONFIG, slices=slices), 1.0)
   for keys in ({"capacity_factor": 1.25}, {"experts": 0}, {"experts": 2}):
     assert not list(experts.warn(CONFIG.with_keys("model", **keys), slices))
 
