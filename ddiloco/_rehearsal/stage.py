@@ -29,7 +29,7 @@ _LOOK_S = 0.1
 _LAST_LINES = 6
 _NOWHERE = f"{server.HOST}:9"
 # No process reads the user's credentials, or looks for a cloud's metadata.
-_ENVIRONMENT = {
+ENVIRONMENT = {
   "AWS_ACCESS_KEY_ID": "rehearsal",
   "AWS_SECRET_ACCESS_KEY": "rehearsal",
   "AWS_CONFIG_FILE": os.devnull,
@@ -193,7 +193,7 @@ class Stage:
           stdin=subprocess.PIPE,  # Its end tells them that this process died.
           stdout=log,
           stderr=log,
-          env=inherited | _ENVIRONMENT | (variables or {}),
+          env=inherited | ENVIRONMENT | (variables or {}),
           start_new_session=True,  # Ctrl-C is for this process alone.
         )
         actor.processes.append(process)

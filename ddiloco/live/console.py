@@ -105,7 +105,8 @@ class Progress:
   def _headline(self, view: View) -> str:
     """How far the run is, and what is wrong with it."""
     stop, commit = course.steered(self._config, view.commit).stop, view.commit
-    rounds = f"/{stop.rounds}" if stop.rounds else ""
+    # A short run's closing rounds exceed its limit.
+    rounds = f"/{stop.rounds}" if max(view.round, 1) <= stop.rounds else ""
     share = f" of {stop.tokens:,}" if stop.tokens else ""
     tokens, counted = (commit.tokens, len(commit.counted)) if commit else (0, 0)
     speed = view.speed_of_all()

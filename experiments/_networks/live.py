@@ -47,7 +47,7 @@ def measure(cell: cells.Cell, folder: pathlib.Path) -> cells.Result:
 
   inherited = {k: x for k, x in os.environ.items() if not k.startswith("AWS_")}
   with (
-    mock.patch.dict(os.environ, inherited | stage._ENVIRONMENT, clear=True),
+    mock.patch.dict(os.environ, inherited | stage.ENVIRONMENT, clear=True),
     contextlib.closing(server.Server()) as store,
     concurrent.futures.ThreadPoolExecutor(cell.learners) as pool,
   ):

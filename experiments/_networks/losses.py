@@ -12,9 +12,9 @@ from typing import NamedTuple
 from unittest import mock
 
 from ddiloco import _shipped
-from ddiloco._launch import common, simulate
+from ddiloco._launch import common, simulate  # type: ignore[attr-defined]
 
-from .. import study
+from ..study import _set_flags, config_of
 
 _SHARED = {
   "stop.rounds": 0,
@@ -98,8 +98,8 @@ def train(place: Place, workdir: pathlib.Path, interval: int = 0) -> str:
   command = ["--config=byo_jax", f"--faults={place.faults}"]
   command += [f"--config.{key}={value}" for key, value in keys.items()]
   workdir.mkdir(parents=True)
-  config = study.config_of(command)
-  study._set_flags(command)
+  config = config_of(command)
+  _set_flags(command)
   with contextlib.ExitStack() as stack:
     log = stack.enter_context((workdir / "log.txt").open("w"))
     stack.enter_context(contextlib.redirect_stdout(log))
@@ -119,8 +119,8 @@ def list_rows(folder: pathlib.Path, *, by_hand: bool) -> Iterator[list[str]]:
   """Yields a row for each place."""
   _shipped.prepare_imports()
   flags = ["--config=byo_jax", "--config.learners.threads=1"]
-  study._set_flags(flags)
-  common.prepare_simulation(study.config_of(flags), folder)
+  _set_flags(flags)
+  common.prepare_simulation(config_of(flags), folder)
   for i, (name, place) in enumerate(PLACES.items()):
     intervals = (0, *place.intervals) if by_hand else (0,)
     yield [name, *(train(place, folder / f"{i}-{h}", h) for h in intervals)]

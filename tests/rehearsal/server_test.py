@@ -23,7 +23,7 @@ SMALL_PARTS = {"part_bytes": 1000, "threshold_bytes": 2000}
 
 @pytest.fixture(name="store")
 def store_fixture(monkeypatch):
-  for name, value in stage._ENVIRONMENT.items():
+  for name, value in stage.ENVIRONMENT.items():
     monkeypatch.setenv(name, value)
   monkeypatch.delenv("AWS_PROFILE", raising=False)
   with contextlib.closing(server.Server()) as store:
