@@ -58,7 +58,7 @@ PART = flags.DEFINE_string(
 SHOW = flags.DEFINE_integer(
   "show",
   None,
-  "Print the first N documents as they will be trained on, with the masked "
+  "Print the first N sequences as they will be trained on, with the masked "
   "parts marked. Without --output, nothing is written.",
   lower_bound=1,
 )

@@ -572,7 +572,24 @@ def _follow(state: SyncerState, event: Followed, turn: Turn) -> SyncerState:
     rule_states=commit.rule_states or (),
     throttle=commit.throttle or None,
   )
-  return _go_on(_apply_requests(state), turn)
+  return _align(_go_on(_apply_requests(state), turn), commit, turn)
+
+
+def _align(state: SyncerState, commit: Commit, turn: Turn) -> SyncerState:
+  """Delays this shard's next round if it would follow another's too soon.
+
+  Each shard keeps its own time, and a changing throttle moves them apart. But
+  learners expect a round one gap after the commit before it.
+  """
+  rules, t = turn.rules, turn.rules.schedule.next_round(commit.round)
+  if not (commit.throttle and state.paced_ns and rules.owns(state.epoch, t)):
+    return state
+  if any(view.closed_ns for view in state.rounds):
+    return state
+  due_ns = turn.now_ns - commit.late_ns - state.xi_sync_ns - state.commit_ns
+  span = rules.schedule.previous_owned(t, rules.shards), commit.round
+  paced_ns = due_ns - state.pace.measure(*span, commit.step_ns)
+  return replace(state, paced_ns=max(state.paced_ns, paced_ns))
 
 
 def _heard_from(state: SyncerState, item: Progress, now_ns: int) -> SyncerState:

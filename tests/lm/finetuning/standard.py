@@ -14,7 +14,7 @@ from tests.lm.hf import chats
 
 STORED = pathlib.Path(__file__).with_name("standard.json")
 PAIR = {"prompt": "When?", "reply": "At six."}
-STEPS, BATCH, RATE, WARMUP, WEIGHT_DECAY = 20, 4, 3e-3, 4, 0.1
+STEPS, BATCH, RATE, WARMUP, WEIGHT_DECAY = 20, 4, 2e-2, 4, 0.1
 
 
 def list_chats(name):
