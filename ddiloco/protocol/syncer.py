@@ -586,7 +586,7 @@ def _align(state: SyncerState, commit: Commit, turn: Turn) -> SyncerState:
     return state
   if any(view.closed_ns for view in state.rounds):
     return state
-  due_ns = turn.now_ns - commit.late_ns - state.xi_sync_ns - state.commit_ns
+  due_ns = turn.now_ns - commit.late_ns - state.xi_sync_ns
   span = rules.schedule.previous_owned(t, rules.shards), commit.round
   paced_ns = due_ns - state.pace.measure(*span, commit.step_ns)
   return replace(state, paced_ns=max(state.paced_ns, paced_ns))
