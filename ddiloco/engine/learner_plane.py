@@ -169,8 +169,7 @@ class LearnerPlane:
         work = Work(Lane.PARALLEL, self._fetch(command.round, refs, found))
       case ApplyFragments():
         self.arrays.apply(command)
-        if not command.kept_steps:
-          self._meter.restart(command.fragments)
+        self._meter.restart(command.fragments, command.kept_steps)
       case Encode():
         offer = self.offer(command, self.arrays.encode(command))
         failed = functools.partial(AnswerFailed, command.round, command.attempt)

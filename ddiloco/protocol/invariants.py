@@ -11,7 +11,11 @@ from typing import Any
 from ddiloco.protocol import learner_types, syncer_types
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.learner_types import LearnerState
-from ddiloco.protocol.quorum import is_for_rule, slack_ns
+from ddiloco.protocol.quorum import (
+  _compute_least_grace_ns,
+  is_for_rule,
+  slack_ns,
+)
 from ddiloco.protocol.rules import PERMILLE, Rules
 from ddiloco.protocol.syncer_types import SyncerState
 from ddiloco.types import Anchor
@@ -123,12 +127,14 @@ def check_syncer(
     xi_ns = after.pace_ns(now_ns, rules)
     slack = slack_ns(rules, xi_ns, after.xi_quorum_ns, after.xi_sync_ns)
     limit = max(0, slack * rules.grace_margin_permille // PERMILLE)
-    least_ns = max(before.least_grace_ns, after.least_grace_ns)
+    least_ns = max(
+      before.least_grace_ns, _compute_least_grace_ns(after, view, now_ns, rules)
+    )
     if not 0 <= view.grace_ns <= max(min(limit, xi_ns), least_ns):
       raise broken(
         "the grace window must be between 0 and the smaller of gamma * slack = "
         f"{limit} ns and one step = {xi_ns} ns, or {least_ns} ns "
-        "on a slow network"
+        "on a slow network or after an outage"
       )
   for command in commands:
     if type(command) is syncer_types.Merge:

@@ -131,6 +131,26 @@ def grace_ns(
   return min(max(slack * rules.grace_margin_permille // PERMILLE, 0), step_ns)
 
 
+def _compute_least_grace_ns(
+  state: SyncerState, view: RoundView, now_ns: int, rules: Rules
+) -> int:
+  """Returns the grace window that a round gets, whatever Eq. 3 says.
+
+  After an outage, updates hold many steps and their learners are out of phase.
+  Such a round may wait for a quarter of the time since the round before.
+  """
+  if not (rules.finds_pace and rules.paced):
+    return 0
+  schedule, pace_ns = rules.schedule, state.pace_ns(now_ns, rules)
+  inspected = [x for x in (*view.answers, *view.outliers) if x.scales]
+  steps = max((x.contributions[0].steps for x in inspected), default=0)
+  if steps * state.step_ns(now_ns, rules) <= 4 * schedule.interval * pace_ns:
+    return state.least_grace_ns
+  gap_ns = (view.round - schedule.previous_round(view.round)) * pace_ns
+  wait_ns = gap_ns * rules.grace_margin_permille // (4 * PERMILLE)
+  return max(state.least_grace_ns, wait_ns)
+
+
 def due_ns(
   state: SyncerState, view: RoundView, now_ns: int, rules: Rules
 ) -> int:

@@ -28,6 +28,7 @@ from ddiloco.protocol.messages import (
   Refused,
   Training,
 )
+from ddiloco.protocol.quorum import _compute_least_grace_ns
 from ddiloco.protocol.retention import sweep
 from ddiloco.protocol.rules import (
   COMPLETED,
@@ -68,6 +69,7 @@ from ddiloco.types import Refusal
 LATE_STEPS_MAX = 2  # more than a grace window; so much later rounds catch up
 # Attempts that a round remembers. Learners retry for as long as it stays open.
 _ATTEMPTS_MAX = 4096
+_OUTAGE_FACTOR = 8  # A commit that takes so many times as long has met one.
 LEASE_LOST = "the lease was taken over"
 OVERTAKEN = "another syncer has committed this round"
 ANOTHER_CHAIN = "another shard's commit does not follow the newest one known"
@@ -346,7 +348,7 @@ def _reach_quorum(
     t,
     first_ns=first_ns,
     quorum_ns=max(now_ns, 1),
-    grace_ns=max(grace_ns, state.least_grace_ns),
+    grace_ns=max(grace_ns, _compute_least_grace_ns(state, view, now_ns, rules)),
   )
 
 
@@ -489,6 +491,12 @@ def _committed(state: SyncerState, event: Committed, turn: Turn) -> SyncerState:
   # Another shard's delay is none of this one's.
   begun_ns, now_ns = max(view.closed_ns, state.followed_ns), turn.now_ns
   step_ns = state.step_ns(now_ns, turn.rules)
+  usual_ns = state.xi_sync_ns + state.pace_ns(now_ns, turn.rules)
+  is_delayed = now_ns - begun_ns > _OUTAGE_FACTOR * usual_ns
+  if turn.rules.finds_pace and state.xi_sync_ns and is_delayed:
+    # Learners time their next updates from this commit, however late it is.
+    due_ns = now_ns - state.xi_sync_ns - view.late_ns
+    state = replace(state, paced_ns=max(state.paced_ns, due_ns))
   state = replace(
     state,
     committed=event.round,

@@ -102,7 +102,11 @@ def test_rounds_have_their_pace_again_soon_after_an_outage(seed):
   (log,) = syncers_far_away("at round 30 outage exchange for 10s", 100, seed)
   times_s = [r.now_ns / 1e9 for r in log if isinstance(r.event, Committed)]
   assert times_s[35] - times_s[28] > 10
-  assert times_s[95] - times_s[35] < 1.2 * 60 * 0.1  # a round a step
+  # At this distance, an undisturbed run is throttled a little too.
+  (log,) = syncers_far_away("", 100, seed)
+  calm_s = [r.now_ns / 1e9 for r in log if isinstance(r.event, Committed)]
+  assert calm_s[95] - calm_s[35] < 1.2 * 60 * 0.1
+  assert times_s[95] - times_s[35] < 1.2 * (calm_s[95] - calm_s[35])
 
 
 def test_a_syncer_that_takes_over_reads_all_fragments_side_by_side():

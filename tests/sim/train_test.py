@@ -80,7 +80,7 @@ def test_a_seed_gives_the_same_bits_again(tmp_path, deaths):
     (
       {"slowdown": (1.0,)},
       {"delay_s": 0.05},
-      "most of its steps fell between an update and its commit",
+      "short interval: each commit overwrites",
     ),
   ],
 )

@@ -14,6 +14,7 @@ from ddiloco.protocol.messages import Contribution, Training
 
 # The metrics of a step, in the order of the fields of `Training`.
 _METRICS = ("loss", "grad_norm", "learning_rate")
+_RATE = _METRICS.index("learning_rate")
 _LARGEST = float(np.finfo(np.float32).max)
 _RECENT_STEPS = 4
 _NOISE_STEPS = 32
@@ -60,10 +61,17 @@ class TrainingMeter:
       np.maximum(self._jumps, recent - self._recent[0], out=self._jumps)
     self._recent.append(recent)
 
-  def restart(self, fragments: Iterable[int]) -> None:
-    """Forgets the steps of fragments that a commit has overwritten."""
+  def restart(self, fragments: Iterable[int], kept_steps: int = 0) -> None:
+    """Forgets the steps of fragments that a commit has overwritten.
+
+    Steps that are kept still explain the next update's size by their rate.
+    """
     for p in fragments:
+      total, count = self._sums[p, _RATE], self._counts[p, _RATE]
       self._sums[p], self._counts[p], self._jumps[p] = 0.0, 0, 0.0
+      if kept_steps and count:
+        self._sums[p, _RATE] = total / count * kept_steps
+        self._counts[p, _RATE] = kept_steps
 
   def describe(self, command: Encode) -> Training:
     """Returns the figures of an update; a repeated one keeps its own."""

@@ -12,6 +12,8 @@ from ddiloco.protocol.learner_types import CommitSeen, LearnerState
 from ddiloco.protocol.rules import PERMILLE, Rules, Turn, average_wait
 
 _VERSIONS_LEAST = 8  # that the merged share remembers; else two intervals
+_OUTAGE_FACTOR = 16
+_CROWDED_UPLOADS = 4
 _CROWDED_INTERVALS = 16  # until overlapping uploads are tried again
 
 
@@ -20,7 +22,9 @@ def note_upload(state: LearnerState, took_ns: int, turn: Turn) -> LearnerState:
   if state.crowded_ns and turn.rules.finds_pace:
     pace_ns = state.pace.scale(state.seen, state.fastest_ns)
     memory_ns = _CROWDED_INTERVALS * turn.rules.schedule.interval * pace_ns
-    crowded = turn.now_ns - state.crowded_ns < memory_ns
+    # An outage halves the uploads in parallel once, and a full link often.
+    is_full = state.timing.crowded or state.at_once <= _CROWDED_UPLOADS
+    crowded = is_full and turn.now_ns - state.crowded_ns < memory_ns
     state = replace(state, timing=replace(state.timing, crowded=crowded))
   return _add(state, "upload_ns", took_ns, turn)
 
@@ -92,5 +96,8 @@ def _add(
   # A slow learner's own step would let much of an outage through.
   step_ns = state.fastest_ns or state.step_ns
   usual_ns = getattr(state.timing, field)
+  if usual_ns and step_ns and took_ns > _OUTAGE_FACTOR * (usual_ns + step_ns):
+    # Only if this lasts is it the network's new speed.
+    took_ns = usual_ns + (usual_ns + step_ns) // 8
   value = average_wait(usual_ns, max(took_ns, 1), step_ns)
   return replace(state, timing=replace(state.timing, **{field: value}))

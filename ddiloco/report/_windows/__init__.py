@@ -2,7 +2,7 @@
 
 It also owns the public modules `compare` and `summary`.
 
-Within its layer, it may import `_health`, `_reading`, `_reloading`, `_status`,
-`accounting`, `charts`, `formats`, `lives`, `page`, `run`, `story`, `tapes`,
-`timeline` and `workdir`.
+Within its layer, it may import `_health`, `_interval`, `_reading`,
+`_reloading`, `_status`, `accounting`, `charts`, `formats`, `lives`, `page`,
+`run`, `story`, `tapes`, `timeline` and `workdir`.
 """

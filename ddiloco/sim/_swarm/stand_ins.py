@@ -85,6 +85,7 @@ class SwarmCompute(NullCompute):
     self.corpus = Corpus(samples, config.data.shards) if samples else None
     self.rate = config.inner.learning_rate  # of anybody's newest step
     self.broken: set[int] = set()  # learners whose hardware has the defect
+    self.steady: set[int] = set()  # learners whose loss has no noise
     self.unsound: set[int] = set()  # learners that have taken a wrong step
     # The share of wrong steps in each update that has any, by its bytes.
     self.wrong: dict[bytes, float] = {}
@@ -170,6 +171,8 @@ class _LearnerArrays(NullLearnerArrays):
       work.wrong_steps += is_wrong
       work.rates += compute.rate
     loss = (_WRONG_LOSS if is_wrong else _LOSS) * self._draw_noise()
+    if self._learner in compute.steady and not is_wrong:
+      loss = _LOSS
     values = {"loss": loss, "learning_rate": compute.rate}
     self.last_metrics = {name: values[name] for name in compute.metrics}
     return result

@@ -14,7 +14,7 @@ from ddiloco.protocol._steering import course
 from ddiloco.protocol.invariants import InvariantError
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.learner import DISMISSED
-from ddiloco.protocol.messages import Change, ChangeRequest, Commit
+from ddiloco.protocol.messages import Change, ChangeRequest, Commit, Counted
 from ddiloco.sim._swarm.stand_ins import SwarmCompute
 from ddiloco.sim.process import Process
 from ddiloco.sim.world import World
@@ -47,6 +47,9 @@ class Referee:
   ) -> None:
     """Takes the learners whose updates a fault script multiplies, too."""
     self._world, self._compute, self._spoilt = world, compute, spoilt
+    # Beside a size that nothing explains, noise would be a rise of the loss.
+    has_rate = "learning_rate" in compute.metrics
+    compute.steady.update(spoilt if has_rate else range(len(world.learners)))
     self._defect = defect  # until it begins
     self._tainted = False  # A wrong update has entered the model.
     self.refusals = 0  # and limited updates, of learners with the defect
@@ -71,15 +74,10 @@ class Referee:
 
   def note_end(self, process: Process, reason: str) -> None:
     """Checks that no sound learner is dismissed, except by the operator."""
-    world, m = self._world, process.number
+    m = process.number
     if not reason.startswith(DISMISSED) or not self._is_sound(m):
       return
-    # A shard may follow a request before any commit lists it.
-    stored = map(world.exchange.peek, world.exchange.list("steer/"))
-    changes: tuple[Change | ChangeRequest, ...] = (
-      *course.of(world.commits[world.committed]).changes,
-      *(messages.decode(ChangeRequest, data or b"") for data in stored),
-    )
+    changes = self._list_changes()
     if not any(m in (change.exclude or ()) for change in changes):
       raise InvariantError(
         f"{process.name} is sound and must not be dismissed, but {reason}"
@@ -139,9 +137,12 @@ class Referee:
     refused = [x.learner for x in commit.refused if x.reason is Refusal.OUTLIER]
     limited = [x.learner for x in commit.counted if x.scale]
     self.refusals += sum(m in self._compute.unsound for m in refused + limited)
-    sound = [m for m in limited if self._is_sound(m)]
-    is_explained = "learning_rate" in self._compute.metrics
-    if sound and (is_explained or not self._count_rate_changes(commit)):
+    sound = [
+      x.learner
+      for x in commit.counted
+      if x.scale and self._is_sound(x.learner) and self._knows_rate(commit, x)
+    ]
+    if sound:
       raise InvariantError(
         f"commit {commit.round} must not scale down the sound update of "
         f"learner {sound[0]}"
@@ -152,6 +153,27 @@ class Referee:
         f"commit {commit.round} must not refuse the update of learner "
         f"{sound[0]} as an outlier, because its loss has not risen"
       )
+
+  def _knows_rate(self, commit: Commit, item: Counted) -> bool:
+    """Whether an update reports its rate, or nobody has asked for another.
+
+    An update from a snapshot has no metrics.
+    """
+    key = keys.answer_header(*AnswerId.of(commit.round, item))
+    header, _ = messages.decode_answer(self._world.exchange.peek(key) or b"")
+    if header.training and header.training.learning_rate is not None:
+      return True
+    changes = self._list_changes()
+    return not any("inner.learning_rate" in dict(x.settings) for x in changes)
+
+  def _list_changes(self) -> list[Change | ChangeRequest]:
+    """A process may follow a request before any commit lists it."""
+    world = self._world
+    stored = map(world.exchange.peek, world.exchange.list("steer/"))
+    return [
+      *course.of(world.commits[world.committed]).changes,
+      *(messages.decode(ChangeRequest, data or b"") for data in stored),
+    ]
 
   def _check_excluded(self, commit: Commit) -> None:
     """Allows for the updates that had been accepted before an exclusion."""

@@ -154,8 +154,9 @@ def test_faulty_learners_are_named_with_their_figures(run):
 
   run.health = health
   assert run.look() == {("outliers", 1)} and not run.healthy
-  assert run.row(0)[5:8] == ["2.087", "0.25", "0"]
-  assert run.row(1)[5:8] == ["2.1", "9", "12"]
+  assert run.row(0)[6:9] == ["2.087", "0.25", "0"]
+  assert run.row(0)[5].endswith("%")
+  assert run.row(1)[6:9] == ["2.1", "9", "12"]
   run.health = lambda t: health(t, refused_round=1)
   assert run.look() == set() and "12 of its updates were refused" in run.text
   run.world.processes["learner-1"].pause()

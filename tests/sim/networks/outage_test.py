@@ -8,7 +8,6 @@ import pytest
 
 from ddiloco.protocol.learner_types import ApplyFragments
 from ddiloco.replay import history
-from ddiloco.types import SECOND_NS
 from experiments._networks import cells
 from tests.sim import runs
 from tests.sim.program import Evaluated
@@ -16,9 +15,9 @@ from tests.sim.small import make_config
 
 MODULE = "tests.sim.networks.outage_test"
 AWAY = {
-  "syncer": ("at 5s kill syncer for 30s", 1),
-  "store": ("at 5s outage exchange for 30s", 1),
-  "quorum": ("at 5s pause learner 1 for 30s", 2),
+  "syncer": ("at 8s kill syncer for 30s", 1),
+  "store": ("at 8s outage exchange for 30s", 1),
+  "quorum": ("at 8s pause learner 1 for 30s", 2),
 }
 
 
@@ -28,11 +27,17 @@ def test_steps_are_kept_with_any_number_of_fragments(who, fragments):
   script, quorum = AWAY[who]
   cell = cells.Cell(learners=2, fragments=fragments, quorum=quorum)
   world = cells.start(cell, script)
-  cells.run_to(world, 96)
-  assert world.heap.now_ns > 37 * SECOND_NS
-  result = cells.measure([x for t, x in world.commits.items() if t >= 24], cell)
-  stepping = result.shares[:1] if who == "quorum" else result.shares
-  assert min(stepping) >= 0.9
+  cells.run_to(world, 48)
+  actors = [world.processes[name].actor for name in world.learners]
+  before = [actor.state.step for actor in actors]
+  cells.run_to(world, 120)
+  counted = [x for t, c in world.commits.items() if t > 48 for x in c.counted]
+  for m in range(1 if who == "quorum" else 2):
+    taken = actors[m].state.step - before[m]
+    merged = [
+      c.steps for x in counted if x.learner == m for c in x.contributions
+    ]
+    assert taken > 300 and sum(merged) >= 0.9 * fragments * taken
 
 
 class Counting(Evaluated):

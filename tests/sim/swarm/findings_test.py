@@ -108,6 +108,7 @@ def test_a_suspect_that_is_left_alone_with_a_mild_fault_restarts():
   "seed",
   [
     5000242,  # Two held updates reached their quorums at one event.
+    1375,  # Throttled shards drifted apart, so every other round came too soon.
     5000874,  # A round waited for a life that was dismissed without a commit.
     5001236,  # The same, with a quorum of all learners.
     5001729,  # A held attempt that a later one replaced counted as an outlier.
