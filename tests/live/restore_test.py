@@ -27,6 +27,9 @@ def test_a_run_is_restored_with_one_learner_more(tmp_path, monkeypatch):
   sealed = f"--run_key_file={key}"
   flags = live_flags(old, stop_rounds=90, snapshot_every_rounds=30)
   flags = (*flags, f"--config.live.checkpoints={tmp_path / 'saved'}")
+  # A learner's record waits for its first checkpoint, which may outlast so
+  # short a run. So only the last checkpoint is written.
+  flags = (*flags, "--config.live.checkpoint_every_steps=1000000")
   done("local", *flags, sealed)
 
   header, *rows = done("restore", f"--workdir={old}", sealed).out.splitlines()
