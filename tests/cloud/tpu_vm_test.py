@@ -325,6 +325,7 @@ SMALL = {
 
 @pytest.mark.soak
 @pytest.mark.live
+@pytest.mark.long
 def test_from_nothing_to_a_run_and_back_to_nothing(cloud, key, tmp_path):
   """No round can close until island 1's second request is granted, so island 0
   is certainly preempted before the run ends."""

@@ -142,7 +142,12 @@ def test_a_resumed_run_keeps_its_state_and_history(
 @soak
 @pytest.mark.parametrize(
   "number, which",
-  [(4, "--round=48"), (9, "--newest"), (10, "--round=48"), (11, "--round=48")],
+  [
+    (4, "--round=48"),
+    pytest.param(9, "--newest", marks=pytest.mark.long),
+    pytest.param(10, "--round=48", marks=pytest.mark.long),
+    (11, "--round=48"),
+  ],
 )
 def test_a_run_is_restored(number, which, tmp_path):
   run = runs.unpack(number, tmp_path, keyed=True)

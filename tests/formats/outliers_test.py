@@ -88,6 +88,7 @@ def test_it_is_reported_and_recomputed(run, monkeypatch):
 
 @pytest.mark.soak
 @pytest.mark.live
+@pytest.mark.long
 def test_a_resumed_run_excludes_the_learner_until_it_is_readmitted(run):
   def find_merged_learners(rounds):
     done("local", *run.flags, f"--config.stop.rounds={rounds}")

@@ -62,6 +62,7 @@ def printed_by(count, devices, script, *arguments):
 
 
 @pytest.mark.soak
+@pytest.mark.long
 def test_answers_and_checkpoints_are_those_of_one_process():
   bucket = stores.new_gs_url()
   together, (alone,) = answers(2, bucket), answers(1, bucket)
@@ -88,6 +89,7 @@ def test_an_island_holds_one_copy_and_its_other_host_gets_its_half(tmp_path):
 
 
 @pytest.mark.soak
+@pytest.mark.long
 def test_one_process_streams_the_same_bytes_in_half_a_copy(tmp_path):
   first, _ = printed_by(2, 2, "hosts.island_streams", str(tmp_path))
   (alone,) = printed_by(1, 2, "hosts.island_streams", str(tmp_path))
