@@ -50,6 +50,8 @@ Results = Mapping[str, Any]  # what `experiments.run` writes
 Point = tuple[tuple[str, str], ...]  # labels by axis
 _COLUMNS: dict[str, tuple[str, Callable[[float], str]]] = {
   "loss": ("loss", "{:.4f}".format),
+  "loss_per_token": ("loss per token", "{:.4f}".format),
+  "gain": ("gain", "{:.4f}".format),
   "merged": ("tokens merged", "{:.1%}".format),
   "real_h": ("real H, if the network raised it", "{:.0f}".format),
   "participants": ("updates per round", "{:.2f}".format),
@@ -58,6 +60,7 @@ _COLUMNS: dict[str, tuple[str, Callable[[float], str]]] = {
   "up_bytes": ("upload, MB", lambda value: f"{value / 1e6:.0f}"),
   "down_bytes": ("download, MB", lambda value: f"{value / 1e6:.0f}"),
   "peak_bytes": ("peak upload, kB", lambda value: f"{value / 1e3:.0f}"),
+  "memory_bytes": ("peak memory, GB", lambda value: f"{value / 1e9:.1f}"),
   "sequences_per_s": ("sequences per second", "{:.3g}".format),
   "mbps": ("link, Mbit/s", "{:,.1f}".format),
   "tokens": ("tokens, M", lambda value: f"{value / 1e6:.3f}"),
@@ -582,8 +585,9 @@ train on State of the Union addresses. The preset `dense_tiny` has 0.1 M
 parameters, and `dense_small` has 0.8 M.
 
 **Hardware.** All studies ran on two shared CPU cores, of an AMD EPYC or an
-Intel Xeon. Except in [geo](geo.md), time is simulated, so the machine affects
-only the core minutes and floating-point rounding.
+Intel Xeon. Except in [geo](geo.md) and [smollm2](smollm2.md), time is
+simulated, so the machine affects only the core minutes and floating-point
+rounding.
 
 **Code.** The JSON files give each run's `code_version`, which is 0.1.0 or
 missing for release 0.2.0 and earlier. Results of earlier releases have no

@@ -444,7 +444,8 @@ def _time(of: study.Study, folder: pathlib.Path) -> Iterator[list[Kept]]:
       print(", ".join(done["labels"].values()), "is done", file=sys.stderr)
       took_s, begun_s = time.monotonic() - begun_s, time.monotonic()
       # Nothing else may use a core meanwhile.
-      runs.append(done | {"seed": seed, "cpu_s": round(took_s * cores(), 1)})
+      cpu_s = done.get("cpu_s", round(took_s * cores(), 1))
+      runs.append(done | {"seed": seed, "cpu_s": cpu_s})
       yield runs
 
 
