@@ -24,7 +24,7 @@ BYTES_PER_GIGABIT = 1e9 / 8
 THRESHOLD_PARTS = 2
 URGENT_REQUESTS = 32  # in flight for answers and encoded steps
 BACKGROUND_REQUESTS = 8  # in flight for all other arrays
-YIELDING_REQUESTS = 2  # the same, while an urgent transfer is under way
+YIELDING_REQUESTS = 2  # the same, for uploads beside an urgent one
 NEAR_FACTOR = 4  # A syncer has so many times these two.
 
 

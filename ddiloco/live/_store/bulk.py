@@ -183,8 +183,9 @@ class Bulk:
         background_bytes=limits.background_bytes,
         deadline_s=deadline_s,
         interrupt=interrupt,
+        yields=is_uplink,
       )
-      for _ in range(2)
+      for is_uplink in (True, False)
     )
     keep_s = _KEPT_DEADLINES * deadline_s
     # Uploads are kept with the `_identity` of the call that began them.

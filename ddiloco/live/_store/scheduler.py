@@ -61,7 +61,14 @@ class Link:
     background_bytes: int,
     deadline_s: float,
     interrupt: threading.Event,
+    yields: bool,
   ):
+    """If it `yields`, urgent transfers lower the background's limit.
+
+    That suits uploads. A joiner downloads the model together with every step of
+    the run, and yielding to those would leave a fifth of its link unused.
+    """
+    self._yields = yields
     self._in_flight_bytes = in_flight_bytes
     self._background_bytes = background_bytes
     self._deadline_s, self._interrupt = deadline_s, interrupt
@@ -166,7 +173,7 @@ class Link:
       return True
     if any(transfer.pending for transfer in self._queues[True]):
       return False
-    divisor = _YIELD_FACTOR if self._queues[True] else 1
+    divisor = _YIELD_FACTOR if self._yields and self._queues[True] else 1
     return self._bytes[False] + size <= self._background_bytes // divisor
 
   def _launch(self, transfer: Transfer, index: int) -> None:

@@ -226,8 +226,7 @@ class Run:
     if not self.large:  # It reads one commit, and catches up while it steps.
       return self.model_s() + chains / reading, sizes.model + chains
     # Each fragment follows its steps for half of the download, on average.
-    following = appearing / reading
-    left = 1 - (following + self.idle_share(1 - following)) / 2
+    left = 1 - appearing / reading / 2
     # Short chains go first, so those fragments that are stored anew during the
     # download need no chain at all.
     stored_every_s = self.full_every * self.cycle_s()
@@ -238,27 +237,6 @@ class Run:
     )
     chains *= max(1 - seconds / stored_every_s, 0.0)
     return seconds, sizes.model + chains + appearing * seconds / 2
-
-  def idle_share(self, most: float) -> float:
-    """The share of a link that is unused because downloads yield to steps.
-
-    While a step is read, full versions get fewer requests. Those cannot fill
-    the link for one round trip before the step's bytes, and for one after them.
-    """
-    island = self.island
-    if not island.is_split(statistics.fmean(self.sizes.step)):
-      return 0.0
-    yielding = dataclasses.replace(
-      island, background_requests=sizes_lib.YIELDING_REQUESTS
-    )
-    sizes = self.sizes.params
-    slowed = yielding.rate(
-      statistics.fmean(sizes), urgent=False, values=len(sizes)
-    )
-    # The round trips of steps that follow each other closely overlap.
-    waiting = 1 - math.exp(-2 * island.trip_s * len(sizes) / self.cycle_s())
-    usual = self.island_rate(sizes, urgent=False)
-    return min(waiting, most) * (1 - slowed / usual)
 
   def optimizer(self) -> tuple[str, float]:
     """The source of a restarted island's optimizer state, and its time."""

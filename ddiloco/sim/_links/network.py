@@ -184,6 +184,8 @@ class Network:
   def _pipe(self, actor: str, direction: str) -> Pipe:
     if (actor, direction) not in self._pipes:
       near = not actor.startswith("learner")
-      pipe = Pipe(self._heap, self.rate(actor), near=near)
+      pipe = Pipe(
+        self._heap, self.rate(actor), near=near, yields=direction == UP
+      )
       self._pipes[actor, direction] = pipe
     return self._pipes[actor, direction]

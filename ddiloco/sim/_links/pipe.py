@@ -31,12 +31,15 @@ class Flow:
 class Pipe:
   """Moves flows in virtual time."""
 
-  def __init__(self, heap: Heap, rate: float, *, near: bool = False):
+  def __init__(
+    self, heap: Heap, rate: float, *, near: bool = False, yields: bool = True
+  ):
     """Takes the rate in bytes per second, which may be infinite.
 
-    A link `near` the store has more background requests in flight.
+    A link `near` the store has more background requests in flight. One that
+    `yields` has fewer while an urgent flow is under way.
     """
-    self._heap, self.rate = heap, rate
+    self._heap, self.rate, self._yields = heap, rate, yields
     self._factor = sizes.NEAR_FACTOR if near else 1
     self.flows: list[Flow] = []
     self._since_ns = 0  # when the flows were last brought up to date
@@ -106,7 +109,7 @@ class Pipe:
 
   def _requests(self) -> list[tuple[Flow, int]]:
     """The flows that have requests in flight, each with their number."""
-    busy = any(flow.urgent for flow in self.flows)
+    busy = self._yields and any(flow.urgent for flow in self.flows)
     others = sizes.YIELDING_REQUESTS if busy else sizes.BACKGROUND_REQUESTS
     free = {True: sizes.URGENT_REQUESTS, False: self._factor * others}
     granted = []

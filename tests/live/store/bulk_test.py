@@ -528,6 +528,20 @@ def test_updates_go_first_and_the_background_yields(remote, pool):
   assert wire.peak == 8
 
 
+def test_a_download_keeps_its_requests_while_a_step_is_read(remote, pool):
+  url, wire = remote
+  exchange = opened(url)
+  exchange.put(STEP, value_of(3))
+  exchange.put(PARAMS, value_of(7))
+  with wire.holding(DOWNLOAD):
+    step = pool.submit(exchange.get, STEP)
+    wire.wait_until_held(3)
+    params = pool.submit(exchange.get, PARAMS)
+    wire.wait_until_held(3 + 4)
+  assert step.result().value == value_of(3)
+  assert params.result().value == value_of(7)
+
+
 # --- At scale -----------------------------------------------------------------
 
 
