@@ -160,11 +160,14 @@ def modules() -> list[tuple[str, pathlib.Path]]:
   return found
 
 
-@pytest.mark.parametrize(
-  "module, path", [pytest.param(m, p, id=m) for m, p in modules()]
-)
-def test_imports_go_one_way(module, path):
-  assert violations(module, path.read_text(encoding="utf-8")) == []
+def test_imports_go_one_way():
+  files = list(modules())
+  found = [
+    f"{module}: {violation}"
+    for module, path in files
+    for violation in violations(module, path.read_text(encoding="utf-8"))
+  ]
+  assert files and not found, "\n".join(found)
 
 
 def test_subjects_import_only_what_their_docstrings_allow():

@@ -69,12 +69,14 @@ def violations(path: str, source: str) -> list[str]:
   return found
 
 
-@pytest.mark.parametrize(
-  "path", [path.relative_to(ROOT).as_posix() for _, path in modules()]
-)
-def test_file_is_tidy(path):
-  source = (ROOT / path).read_text(encoding="utf-8")
-  assert violations(path, source) == []
+def test_files_are_tidy():
+  paths = [path.relative_to(ROOT).as_posix() for _, path in modules()]
+  found = [
+    f"{path}:{violation}"
+    for path in paths
+    for violation in violations(path, (ROOT / path).read_text("utf-8"))
+  ]
+  assert paths and not found, "\n".join(found)
 
 
 def function(lines: int) -> str:
