@@ -20,10 +20,11 @@ from ddiloco.protocol.messages import (
   Health,
   Lease,
   Member,
+  Throttle,
   Vitals,
 )
 from ddiloco.report.workdir import EVALUATIONS, append_line
-from tests.live.monitor_test import make_commit
+from tests.live.monitor_test import make_commit, make_member
 from tests.live.processes import fill, small_disk
 from tests.lm.tiny import tiny_config
 
@@ -84,6 +85,20 @@ def test_plain_lines_come_every_few_seconds(clock, progress, capsys):
     "[    5 s] round 7/50, 700 of 9,000 tokens, 0 lear"
   )
   assert said == "learner 1 [bold]failed[/bold] in /tmp/[x]"
+
+
+def test_a_line_has_the_merged_shares_and_the_real_h(clock, progress, capsys):
+  commit = make_commit(7, step_ns=100, throttle=Throttle(300, "link", 1))
+  members = {
+    m: make_member(m, 1, merged_permille=950 - 100 * m) for m in (0, 1)
+  }
+  clock[0] += 5
+  progress.update(View(commit=commit, commit_s=clock[0], members=members))
+  interval = config().sync.interval_steps
+  assert (
+    f"(95%, 85% of the work), H = {3 * interval} (set to {interval}; the link "
+    "of learner 1 is slow)"
+  ) in capsys.readouterr().err
 
 
 def test_limits_not_set_are_not_shown(clock, children, capsys, tmp_path):

@@ -38,6 +38,7 @@ def test_a_run_that_loses_a_learner_and_ends(tmp_path):
     )
     assert "running" in output and "of 100 k rounds" in output
     assert not output.startswith("0 of")
+    assert ", H = " in output and " merged " in output
     (stopped,) = processes.noted(workdir, "start", "learner 1")
     os.kill(stopped, signal.SIGSTOP)
     t = newest_round(workdir)

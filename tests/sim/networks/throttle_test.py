@@ -11,6 +11,7 @@ from ddiloco.protocol._pacing import throttle, wording
 from ddiloco.report import summary as summary_lib
 from ddiloco.sim.exchange import Link
 from ddiloco.types import SECOND_NS
+from experiments import pages, study
 from experiments._networks import cells
 from experiments._networks.cells import Cell
 from tests.sim import runs
@@ -117,6 +118,16 @@ def test_the_report_names_the_real_h_and_its_cause(tmp_path):
   assert 50 < summary["interval_steps"] < 80 and summary["warnings"] == []
   said = f"every {summary['interval_steps']} steps instead of every 24, because"
   assert f"{said} the store's requests are slow" in summary_lib.text(summary)
+
+  (tmp_path / "study.json").write_text('{"cpu_s": 1}')
+  run = study.Run({"store": "slow"}, 0, ("--config=quickstart",))
+  results = {"runs": [study._kept(tmp_path, run)]}
+  head, _, row = pages.numbers(
+    study.Study("", {}, claims=[]), results
+  ).splitlines()
+  shown = dict(zip(head.split(" | "), row.split(" | "), strict=True))
+  real = shown["real H, if the network raised it"]
+  assert int(real) == summary["interval_steps"]
 
 
 @pytest.mark.live
