@@ -56,12 +56,26 @@ def test_the_flagship_has_momentum_and_the_usual_betas():
 @pytest.mark.parametrize(
   "keys, chosen",
   [
-    ({"init.path": "released"}, set()),
+    ({"init.path": "released"}, {"outer.learning_rate", "outer.momentum"}),
+    ({"init.path": "released", "outer.momentum": 0.9}, set()),
     ({"merge.rule": "average"}, {"inner.b1", "inner.b2"}),
   ],
 )
 def test_what_was_not_measured_keeps_its_defaults(keys, chosen):
   assert resolve.choices(resolved("quickstart", keys)).keys() == chosen
+
+
+@pytest.mark.parametrize("name", ["quickstart", "parity"])
+def test_fine_tuning_applies_the_learners_whole_change(name):
+  outer = resolved(name, {"init.path": "released"}).outer
+  assert (outer.learning_rate, outer.momentum, outer.spectral) == (1, 0, False)
+
+
+def test_a_stored_fine_tuning_keeps_its_outer_rate():
+  given = resolved("quickstart", {"init.path": "released"})
+  stored = dataclasses.replace(given, recipe_chose="nothing")
+  stored = stored.with_keys("outer", learning_rate=0.7)
+  assert resolve.kept(given, stored) == stored
 
 
 JOINS = "at round 100 start learner 2; at round 300 stop learner 2"

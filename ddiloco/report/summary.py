@@ -140,6 +140,7 @@ def summarise(
     "eval": {
       "initial_loss": first.get("loss") if first.get("round") == 0 else None,
       **{key: last.get(key) for key in ("loss", "bits_per_byte", "round")},
+      "loss_per_token": last.get("loss_per_token"),
     },
     "params_digest": digests.get(run.verdicts.committed),
     "goodput": accounting.goodput,

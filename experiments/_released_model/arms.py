@@ -9,9 +9,9 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from ddiloco import config as config_lib
 from ddiloco.config import Config
 from ddiloco.engine.version import code_version
+from ddiloco.report.workdir import read_config
 
 MODEL = "HuggingFaceTB/SmolLM2-135M"
 _LENGTH = 128
@@ -79,7 +79,7 @@ def _measure_arm(arm: str, folder: pathlib.Path) -> Result:
   begun_s, own = time.process_time(), _locate(arm, folder)
   run = _locate(arm if arm in _FLAGS else DEFAULTS, folder) / "run"
   result = _run_learners(arm, folder) if arm in _FLAGS else {"cpu_s": 0.0}
-  config = config_lib.from_dict(json.loads((run / "config.json").read_text()))
+  config = read_config(run)
   name = MODEL
   if arm not in (RELEASED, BASELINE):
     name = str(own / "export")

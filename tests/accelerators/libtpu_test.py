@@ -1,6 +1,7 @@
 """The planner's branches for libtpu, with the CPU's compiler in its place."""
 
 import os
+import re
 import subprocess
 import sys
 from unittest import mock
@@ -72,3 +73,22 @@ def test_the_plan_compiles_by_default():
     text=True,
   )
   assert "roofline estimate of the compiled step (libtpu" in printed
+
+
+@pytest.mark.soak
+def test_a_rehearsal_takes_the_time_of_the_compiled_step():
+  def count_copy_steps(*more):
+    flags = "--config=tpu:first_run", "--islands=2*v6e:1x1", "--wan_gbps=2"
+    flags += "--mfu=1", "--minutes=3.01", *more  # too short, so it only plans
+    done = subprocess.run(
+      [sys.executable, "-c", _COMMAND, "rehearse", *flags],
+      cwd=processes.ROOT,
+      env=processes.environment(),
+      capture_output=True,
+      text=True,
+    )
+    found = re.search(r"takes ([\d,]+) steps\. Give --minutes", done.stderr)
+    assert found, done.stderr
+    return int(found[1].replace(",", ""))
+
+  assert count_copy_steps("--compile") < count_copy_steps()

@@ -66,8 +66,18 @@ class Facts:
 def choose(facts: Facts) -> dict[str, Value]:
   """The settings for a run, by their dotted keys."""
   if facts.fine_tuning:
-    return {}
+    return _choose_plain_step(facts)
   return _inner_betas(facts) | _outer_step(facts)
+
+
+def _choose_plain_step(facts: Facts) -> dict[str, Value]:
+  """Applies the learners' whole change at each merge, and no more.
+
+  The inner learning rate then means what it does in a standard trainer.
+  """
+  if facts.fixed.get("outer.momentum"):
+    return {}
+  return {"outer.learning_rate": 1.0, "outer.momentum": 0.0}
 
 
 def _inner_betas(facts: Facts) -> dict[str, Value]:

@@ -89,6 +89,8 @@ def check_trained(workdir):
   first, *_, last = map(json.loads, lines)
   assert last["tokens"] >= 3 * EPOCH
   assert last["loss_per_token"] < first["loss_per_token"]
+  summary = json.loads((workdir / "summary.json").read_text())
+  assert summary["eval"]["loss_per_token"] == last["loss_per_token"]
   return last["tokens"]
 
 
@@ -120,3 +122,30 @@ def test_a_live_run_tells_of_its_data_before_its_start_up(tmp_path):
   again = run_local()
   assert re.search(r"This run is over.*--config\.stop\.epochs=", again)
   assert "no effect" not in again
+
+
+@pytest.mark.soak
+@pytest.mark.usefixtures("make")
+def test_roles_and_a_restored_run_get_the_same_length(tmp_path):
+  config, _, *keys = list_flags(tmp_path)
+  flags = config, *keys, "--config.sync.num_fragments=2"
+  exchange = f"--exchange={tmp_path / 'exchange'}"
+  with processes.commands_in(tmp_path) as commands:
+    roles = [
+      commands.start(
+        *role,
+        *flags,
+        exchange,
+        f"--workdir={tmp_path / role[0]}",
+        workdir=tmp_path,
+      )
+      for role in (["syncer"], ["learner", "--learner=0"])
+    ]
+    for role in roles:
+      assert role.finish() == 0, role.explain()
+  assert "of 3,000 tokens" in done("status", exchange).out
+  where = f"--workdir={tmp_path / 'syncer'}", f"--into={tmp_path / 'longer'}"
+  done(
+    "restore", *flags, exchange, *where, "--newest", "--config.stop.epochs=20"
+  )
+  assert read_config(tmp_path / "longer").stop.tokens == 20 * EPOCH
