@@ -21,10 +21,12 @@ from ddiloco.report._terminal import printable
 from ddiloco.report.formats import learner_count
 
 _PLAIN_EVERY_S = 5.0
+_STARTING_EVERY_S = 60.0  # between plain lines until the first step
 _QUIET_S = 10.0  # without a commit before somebody is named
 _LONG_S = 60.0  # the same where nobody is missing: a step may take long
 _FULL_BYTES = 1 << 20  # with less space than this left, a disk counts as full
 _SHARES_MAX = 4  # that a line lists one by one
+_COMING = "; starting: "
 _SHORT = {
   "excluded": "is excluded",
   "restarted": "restarts because of outliers",
@@ -48,6 +50,7 @@ class Progress:
     self._begun_s = self._line_s = time.monotonic()
     self._losses, self._losses_s = LossTracker(workdir), self._begun_s
     self._said: set[tuple[str, int | None]] = set()  # problems that still hold
+    self._said_starting = False
     self._live: Live | None = None
     if self._console.is_terminal:
       self._live = Live(console=self._console, refresh_per_second=4)
@@ -78,11 +81,28 @@ class Progress:
     if now_s - self._losses_s >= _PLAIN_EVERY_S:
       self._losses_s = now_s
       self._warn_of_losses()
-    if self._live is not None:
+    if self._is_starting(view):
+      self._show_start(now_s)
+    elif self._live is not None:
       self._live.update(self._table(view))
     elif now_s - self._line_s >= _PLAIN_EVERY_S:
       self._line_s = now_s
       self.say(f"[{now_s - self._begun_s:5.0f} s] {self._headline(view)}")
+
+  def _is_starting(self, view: View) -> bool:
+    """Whether a new run has yet to take a step, and nothing is overdue."""
+    if view.round or any(member.steps for member in view.members.values()):
+      return False
+    return self._missing(view).startswith(_COMING)
+
+  def _show_start(self, now_s: float) -> None:
+    """Shows one line instead of figures that are all zero."""
+    line = f"[{now_s - self._begun_s:5.0f} s] starting and compiling"
+    if self._live is not None:
+      self._live.update(Text(line))
+    elif not self._said_starting or now_s - self._line_s >= _STARTING_EVERY_S:
+      self._said_starting, self._line_s = True, now_s
+      self.say(line)
 
   def _problems(self, view: View) -> list[problems.Problem]:
     """What is wrong with the learners now."""
@@ -147,7 +167,7 @@ class Progress:
     excluded = problems.get_excluded(view.commit)
     children = [c for c in self._children.values() if c.learner not in excluded]
     coming = [c.name for c in children if _is_coming(c)]
-    calm = f"; starting: {', '.join(coming)}" if coming else ""
+    calm = _COMING + ", ".join(coming) if coming else ""
     if quiet_s < _QUIET_S or view.commit is None:
       return calm
     if shutil.disk_usage(self._workdir).free < _FULL_BYTES:

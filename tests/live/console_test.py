@@ -86,6 +86,21 @@ def test_plain_lines_come_every_few_seconds(clock, progress, capsys):
   assert said == "learner 1 [bold]failed[/bold] in /tmp/[x]"
 
 
+def test_a_start_takes_one_line_unless_it_is_overdue(
+  clock, children, progress, capsys
+):
+  for child in children.values():
+    running(child, ready=child.name == "syncer")
+  view = View(commit=make_commit(0), commit_s=clock[0])
+  for _ in range(50):
+    clock[0] += 1
+    progress.update(view)
+  assert capsys.readouterr().err == "[    1 s] starting and compiling\n"
+  clock[0] += 200
+  progress.update(view)
+  assert "waiting for learner 0 (starting for" in capsys.readouterr().err
+
+
 def test_limits_not_set_are_not_shown(clock, children, capsys, tmp_path):
   progress = Progress(config(rounds=0), children, tmp_path)
   clock[0] += 5

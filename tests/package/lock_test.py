@@ -112,6 +112,7 @@ def test_only_a_missing_version_makes_an_install_leave_the_lock(
   found = importlib.metadata.distributions(path=[str(packages)])
   assert [x.version for x in found] == installed, result.stderr
   assert result.returncode == (0 if installed else 1)
+  assert result.stdout == "  pip: packages installed: 1\n" * len(installed)
   assert (f"the locked example=={locked}" in result.stderr) == warned
 
 
