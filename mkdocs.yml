@@ -7,7 +7,6 @@ use_directory_urls: false  # The site can be read from the disk, without a serve
 strict: true
 not_in_nav: |  # Other pages link to these.
   results
-  launch/scripts/README.md
 validation:
   omitted_files: warn
   absolute_links: warn
@@ -15,6 +14,7 @@ validation:
   anchors: warn
 nav:
   - Home: README.md
+  - Index: docs/index.md
   - Tutorial: docs/tutorial.md
   - Try an idea:
       - Try an idea: docs/how-to/try-an-idea.md
@@ -37,25 +37,26 @@ nav:
       - Large corpora: docs/how-to/large-corpora.md
       - Several machines: docs/how-to/several-machines.md
       - GKE, Slurm, SkyPilot and Ray: docs/how-to/clusters.md
+      - Scripts for clusters: launch/scripts/README.md
       - MaxText: docs/how-to/maxtext.md
       - Steering a run: docs/how-to/steering.md
       - Recovering a run: docs/how-to/recovering.md
       - Large presets on slices: experiments/tpu/README.md
       - 12 B on four islands: experiments/flagship/README.md
   - Reference:
-      - Troubleshooting: docs/how-to/troubleshooting.md
+      - Troubleshooting and exit codes: docs/how-to/troubleshooting.md
       - Upgrading: docs/how-to/upgrading.md
       - Commands: docs/reference/commands.md
       - Config keys: docs/reference/config.md
       - Metrics: docs/reference/metrics.md
       - Python API: docs/reference/api.md
+      - Signatures: docs/reference/signatures.md
       - ddiloco.join: docs/reference/join.md
       - Extensions: docs/how-to/extending.md
       - Studies: docs/studies.md
       - Data: docs/reference/data.md
       - Models: docs/reference/models.md
       - Workdir and summary.json: docs/reference/workdir.md
-      - Exit codes: docs/reference/exit-codes.md
       - Fault scripts: docs/reference/faults.md
       - Plans, rehearsals and self-tests: docs/reference/planning.md
       - The launcher for TPU VMs: docs/reference/tpu-vms.md

@@ -7,6 +7,9 @@ ordinary key, so every kind of copy has it.
 
 Only groups that list all of their keys need this. In any other group, each key
 that is present counts as set.
+
+While a `--config` file runs, all `ConfigDict`s are tracked, since the file may
+build its own. Placeholders for unset keys would break files that read them.
 """
 
 import contextlib

@@ -3,6 +3,7 @@
 import difflib
 import runpy
 import sys
+import textwrap
 from typing import NoReturn
 
 import ddiloco
@@ -10,33 +11,37 @@ from ddiloco import _shipped
 from ddiloco.live._launcher import terminal
 from ddiloco.types import Exit
 
-# What each command does, by purpose.
+# What each command does, by purpose. The help and the reference both begin with
+# the first group and with `MAIN_KEYS`, which are what most users need.
 COMMANDS = {
-  "Train": {
+  "The main commands": {
     "local": "Train on this machine: learners, a syncer and an evaluator.",
     "simulate": "Train in one process, in virtual time.",
+    "study": "List the studies, or run one.",
+    "status": "Show the progress and health of a run.",
+    "report": "Write a run's report, or compare several runs.",
+    "export": "Write a run's newest parameters to a folder.",
+    "plan": "Estimate speed and traffic on given TPUs or GPUs.",
+    "tpu_vm": "Train on Cloud TPU VMs, and delete them at the end.",
+  },
+  "Prepare and change a run": {
     "prepare": "Tokenize text once, for many runs or machines.",
-    "steer": "Change a run's learning rates, budget or data mixture.",
+    "steer": "Change a run's learning rates, budget, H or data mixture.",
     "restore": "List a run's snapshots, or start a new run from one.",
   },
   "Train on several machines": {
     "learner": "Run one learner.",
     "syncer": "Run the syncer, or a standby for it.",
     "ray": "Train on a Ray cluster.",
-    "tpu_vm": "Train on Cloud TPU VMs, and delete them at the end.",
     "gke": "Submit a run to Google Kubernetes Engine.",
     "doctor": "Check that this machine can take part in a run.",
     "selftest": "Test an island's devices, store and checkpoints.",
   },
-  "Inspect and use a run": {
-    "status": "Show the progress and health of a run.",
-    "report": "Write a run's report, or compare several runs.",
+  "Use a run's model": {
     "evaluate": "Measure the held-out loss, or run benchmark tasks.",
     "sample": "Generate text with a run's newest parameters.",
-    "export": "Write a run's newest parameters to a folder.",
   },
-  "Plan a run": {
-    "plan": "Estimate speed and traffic on given TPUs or GPUs.",
+  "Plan in detail": {
     "rehearse": "Try a planned run on this machine, scaled down.",
     "compile": "Check whether a model fits a TPU slice, without a TPU.",
     "bandwidth": "Estimate the bandwidth needed between sites.",
@@ -44,12 +49,40 @@ COMMANDS = {
     "fragments": "Show how the model is split into fragments.",
     "shards": "Show how the data shards differ.",
   },
-  "Test and study the method": {
-    "study": "List the studies, or run one.",
+  "Test the protocol": {
     "replay": "Recompute a run and check that every bit is the same.",
     "chaos": "Train under random faults and check that nothing is lost.",
     "swarm": "Test the protocol in many small simulations.",
   },
+}
+MAIN_KEYS = {
+  "Learners": (
+    "learners.count",
+    "learners.batch_size",
+    "learners.devices",
+    "learners.mesh",
+  ),
+  "Model": ("model.preset", "init.path"),
+  "Data": (
+    "data.path",
+    "data.fields",
+    "data.tokenizer",
+    "data.sequence_length",
+  ),
+  "Training": (
+    "stop.tokens",
+    "inner.learning_rate",
+    "inner.warmup",
+    "inner.decay",
+  ),
+  "Merging": (
+    "sync.interval_steps",
+    "sync.num_fragments",
+    "sync.overlap_steps",
+    "sync.quorum_min",
+    "codec.up",
+  ),
+  "Storage": ("live.checkpoints",),
 }
 NAMES = tuple(name for group in COMMANDS.values() for name in group)
 # Words that users try first, and that resemble no command's name.
@@ -65,10 +98,16 @@ def module_of(command: str) -> str:
 
 def usage() -> str:
   """The text of `ddiloco --help`."""
+  main_commands, *other_commands = COMMANDS.items()
+  keys = {topic: ", ".join(names) for topic, names in MAIN_KEYS.items()}
+  main_keys = "The main config keys, as in --config.learners.count=4", keys
   lines = ["Usage: ddiloco COMMAND [FLAGS]"]
-  for purpose, group in COMMANDS.items():
-    lines += ["", f"{purpose}:"]
-    lines += [f"  {name:<11}{about}" for name, about in group.items()]
+  for title, group in (main_commands, main_keys, *other_commands):
+    lines += ["", f"{title}:"]
+    for name, text in group.items():
+      lines += textwrap.wrap(
+        f"  {name:<11}{text}", 80, subsequent_indent=" " * 13
+      )
   lines += [
     "",
     "Start with: ddiloco local --config=quickstart --workdir=runs/a",

@@ -41,6 +41,10 @@ def load_params(
   parameters are those of one commit, whose round goes to the logger "ddiloco".
   A download that takes more than 30 s reports its progress.
 
+  Use `like` for tuples, dataclasses and modules. It must not have `pmap`'s
+  device axis. The whole model passes through host memory, at 4 bytes per
+  parameter.
+
   Args:
     run: the run's workdir, or the URL or directory of its exchange.
     like: a pytree of the same parameters, as arrays or `jax.ShapeDtypeStruct`s.

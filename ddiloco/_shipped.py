@@ -5,6 +5,9 @@ other packages use these names too, so the project imports both folders by
 location, as `ddiloco._launch` and `ddiloco._experiments`. A wheel has copies of
 them in `_ddiloco_bundled/` (see setup.py). That folder is outside the package,
 so that `code_version` is the same for a wheel and for its checkout.
+
+`launch.X` is the same module object as its private twin, so its flags are
+defined once.
 """
 
 import contextlib

@@ -42,7 +42,10 @@ _LAST_LINES = 12  # of the child's messages, for an error
 
 @dataclasses.dataclass(frozen=True)
 class LossCurve:
-  """Losses against the tokens that all learners together had trained on."""
+  """Losses against the tokens that all learners together had trained on.
+
+  Its attributes `tokens` and `loss` are NumPy arrays.
+  """
 
   tokens: np.ndarray
   loss: np.ndarray
@@ -77,6 +80,10 @@ def simulate(
   quiet: bool = False,
 ) -> Simulation:
   """Trains a whole run in virtual time on the CPU, as `ddiloco simulate` does.
+
+  The run takes place in a child process. So `simulate` works after you have
+  used JAX, can be called any number of times, and gives the same bits as the
+  command. Each call spends a few seconds on imports.
 
   Args:
     config: a `Config`, a `ConfigDict`, or what `--config` takes: the name of a

@@ -16,6 +16,28 @@ arrays is traced by `jax.jit`, and must have no side effects.
 
 A state is a pytree of finite integer or float arrays, whose structure, shapes
 and dtypes never change. Later releases may add fields to the contexts.
+
+Before a run is created, code that takes arrays is traced for the model's
+shapes, and merges and codecs are tried on a small tensor. An exception, a wrong
+shape or dtype, or a value that is not finite is an error that names the key.
+Every key of the group that a function gets can be set for it to read.
+
+The state of weights, rules and `codec.down` is kept with the outer optimizer's,
+and continues after a restart or take-over. That of `codec.up` is kept with each
+learner's error feedback. It starts again from `init` after a restart, unless
+the run is restored from a snapshot. A state advances only when its round is
+committed, and that of `codec.up` only if the update was merged. `ddiloco plan`
+counts the memory of states and rules and the bytes of payloads, but not your
+code's time.
+
+A `CloseRule` replaces the pace and the grace window. Rounds still close in
+order and need `sync.quorum_min` valid updates, and the built-in rule decides a
+run's closing rounds. A NamedTuple or dataclass in its state must be typed.
+
+An exception in that rule, or a result of another type, stops the syncer with an
+error that names the key. If the rule keeps a round open, the warning about the
+overdue commit says so. A replay takes the rule's decisions from the event log,
+and does not import it.
 """
 
 import dataclasses
@@ -77,6 +99,10 @@ class Tensor:
 class MergeContext:
   """What is known about the M updates of one tensor in a round.
 
+  M may be 1 and differs between rounds. Your code is compiled for each M when
+  it first occurs. If a result or a state is not finite, the syncer stops with
+  an error and does not commit the round.
+
   Attributes:
     path: The tensor's path. It is a plain string, so Python may branch on it.
     round: i32[], the round's number.
@@ -110,7 +136,11 @@ class CodecContext:
 
 
 class MergeWeights(Protocol[_State]):
-  """Weights a round's updates of one tensor, for any merge rule."""
+  """Weights a round's updates of one tensor, for any merge rule.
+
+  The default weights are proportional to tokens squared over steps. Because
+  yours may have any sum, a round's only update can be discounted too.
+  """
 
   def init(self, tensor: Tensor, /) -> _State:
     """The tensor's state before its first merge; () if none is needed."""
@@ -131,7 +161,12 @@ class MergeWeights(Protocol[_State]):
 
 
 class MergeRule(Protocol):
-  """Merges a round's updates of one tensor into its outer gradient."""
+  """Merges a round's updates of one tensor into its outer gradient.
+
+  The syncer needs memory for M decoded copies of the largest tensor and for
+  your rule's temporary arrays. For `flagship`, with 12 B parameters and four
+  learners, the median adds 2.1 GB.
+  """
 
   def __call__(self, updates: jax.Array, weights: jax.Array, /) -> jax.Array:
     """The outer gradient f32[*shape], which must be finite.
@@ -144,7 +179,10 @@ class MergeRule(Protocol):
 
 
 class StatefulMergeRule(Protocol[_State]):
-  """A merge rule that has a context, and a state for each tensor."""
+  """A merge rule that has a context, and a state for each tensor.
+
+  It is compiled for each tensor, and a plain rule for each shape.
+  """
 
   def init(self, tensor: Tensor, /) -> _State:
     """The tensor's state before its first merge; () if none is needed."""
@@ -170,7 +208,21 @@ class MergeFactory(Protocol):
 
 
 class TensorCodec(Protocol[_Payload]):
-  """Compresses one tensor. Error feedback is applied around it."""
+  """Compresses one tensor. Error feedback is applied around it.
+
+  - The payload's arrays have 8 bits or more. Use `jnp.packbits` for smaller
+    codes.
+  - If `decode` needs the same random draws as `encode`, put a seed into the
+    payload.
+  - The codec does not see the tensor's name.
+  - The syncer refuses an update that has the wrong size or does not decode to
+    finite values.
+
+  As `codec.down`, `decode` must give the same bits on every device, or learners
+  have to download the parameters again in full. Integer operations and a single
+  product are safe. Sums of products, as in PowerSGD, are not.
+  `ddiloco selftest` compares a learner's devices with the CPU.
+  """
 
   def encode(self, x: jax.Array, key: jax.Array, /) -> _Payload:
     """The payload of an f32 tensor: a pytree of integer or float arrays.
@@ -189,7 +241,11 @@ class TensorCodec(Protocol[_Payload]):
 
 
 class StatefulCodec(Protocol[_Payload, _State]):
-  """A codec whose encoder has a state for each tensor. It has no `encode`."""
+  """A codec whose encoder has a state for each tensor. It has no `encode`.
+
+  Arrays of the state with the tensor's shape are sharded like it, and others
+  are replicated.
+  """
 
   def init(self, shape: tuple[int, ...], /) -> _State:
     """The state of a tensor of this shape before its first update."""
@@ -225,7 +281,21 @@ class CodecFactoryWithOptions(Protocol):
 
 
 class InnerOptimizer(Protocol):
-  """Builds the built-in model's optimizer."""
+  """Builds the built-in model's optimizer.
+
+  - To use a complete optimizer, return
+    `optax.chain(optax.adafactor(1.0), optax.scale(-1.0))`. An optimizer with
+    the wrong sign is refused.
+  - The state must keep its shapes and dtypes. It is saved in checkpoints and
+    sent to recovering peers.
+  - A moment is an array of the state that has its parameter's shape, in a tree
+    like the parameters. Moments are sharded like their parameters, and all
+    other arrays are replicated.
+  - With `inner.on_overwrite=zero` or `scale`, a commit that overwrites a
+    parameter also scales its moments, and no other state. These values are
+    refused if the optimizer has no moments, or if a parameter has state but no
+    moment, as with Adafactor.
+  """
 
   def __call__(
     self, inner: InnerConfig, axes: optax.Params, /
@@ -243,7 +313,16 @@ class InnerOptimizer(Protocol):
 
 
 class Schedule(Protocol):
-  """The built-in model's learning rate over time."""
+  """The built-in model's learning rate over time.
+
+  - The rate is checked from 0 to `inner.decay`, where it must be finite and not
+    negative. Later, a negative rate counts as 0.
+  - The clock stays at 0 until the first commit, so return a positive rate
+    there.
+  - When you steer the `inner` keys, your function gets the new values. You can
+    also steer between the built-in schedules and the function in the run's
+    config. For another function, stop the run and resume it with that function.
+  """
 
   def __call__(self, inner: InnerConfig, clock: jax.Array, /) -> jax.Array:
     """The learning rate itself, a finite scalar that is not negative.
@@ -256,7 +335,19 @@ class Schedule(Protocol):
 
 
 class OuterOptimizer(Protocol):
-  """Builds the optimizer that the syncer applies to each fragment."""
+  """Builds the optimizer that the syncer applies to each fragment.
+
+  - It is applied to each fragment separately, with a state for each. The
+    parameters are a tuple of that fragment's tensors, without names.
+  - Its `update` gets the argument `round` if it accepts one.
+  - The gradient is the merged update: the fragment's previous version minus the
+    learners' parameters.
+  - The state must consist of integer or floating-point arrays whose shapes and
+    types never change.
+  - `outer.schedule`, `outer.warmup` and `outer.restart_every` are applied on
+    top of your transformation. `outer.spectral` is applied before it.
+  - The recipe chooses no outer settings for your optimizer.
+  """
 
   def __call__(self, outer: OuterConfig, /) -> optax.GradientTransformation:
     """A transformation like `optax.sgd`, with its learning rate."""

@@ -5,6 +5,16 @@ r"""Runs MaxText's pre-training loop as one learner of a run.
 
 Everything after the flags goes to MaxText. On a slice of several hosts, run the
 same command on each. This needs `pip install 'ddiloco[maxtext]'`.
+
+MaxText's pre-training loop has no callback. The adapter therefore wraps its
+public function `training_loop_iteration` while the job runs, and passes the
+model's `nnx.Param` leaves to `island.step` after each iteration, with the loss,
+the gradient norm and the learning rate. Before each iteration, it sets the
+schedule's counter in the optimizer state. Another MaxText release may change
+that function, so the extra pins the version.
+
+MaxText state that is no `nnx.Param` is named instead of averaged, because no
+one rule suits biases, index tables and quantization scales.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""Writes the reference pages of config keys, commands and metrics.
+"""Writes the reference pages of config keys, commands, metrics and the API.
 
   python -m docs.generate [FOLDER]
 
@@ -9,12 +9,13 @@ from what this writes.
 import pathlib
 import sys
 
-from docs._reference import commands, config_keys, metrics
+from docs._reference import commands, config_keys, metrics, signatures
 
 PAGES = {
   "commands.md": commands.make_page,
   "config.md": config_keys.make_page,
   "metrics.md": metrics.make_page,
+  "signatures.md": signatures.make_page,
 }
 _NOTICE = "<!-- Written by `python -m docs.generate`. Do not edit. -->\n\n"
 

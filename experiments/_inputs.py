@@ -2,6 +2,24 @@
 
 They are part of a run's cache key, so that editing one of these files makes a
 study repeat its runs. Each is computed once in a process.
+
+A run's cache key covers:
+
+- every key of the resolved config, including defaults and the recipe's choices;
+- the code version, which is a digest of the source files in `ddiloco/`;
+- the source of each module that the config names as `module:function`, and of
+  the modules beside it that it imports;
+- the content of the corpus, the tokenizer, the initial checkpoint and a fault
+  script's file. A corpus that is remote or larger than 1 GiB counts by its
+  files' sizes and versions, and a dataset of a library (`hf:`, `tfds:`) only by
+  its name.
+
+Later studies in a folder keep their runs in `runs/NAME/`. Any change to the
+code in `ddiloco/` changes every key. So `--extend` reuses published runs only
+with the code that made them, and otherwise says why it repeats them.
+
+The code version is part of a study's cache key, although any edit then repeats
+all runs. A reused run of other code would be a silent wrong result.
 """
 
 import ast

@@ -1,7 +1,7 @@
 r"""Runs a study: a grid of simulated runs that tests claims about the method.
 
-  ddiloco study --list
-  ddiloco study merge_rule --output=runs/merge_rule \
+  ddiloco study --list [NAME]
+  ddiloco study learners --output=runs/learners \
     [--seeds=3] [--tokens=1000000] [--jobs=2]
   ddiloco study path/to/mine.py --output=runs/mine [--only=AXIS=LABEL]
   ddiloco study paper --output=runs/paper [--quick]
@@ -50,7 +50,11 @@ from . import (
 from ._paper import index, items
 from .studies._paper import QUICK_TOKENS
 
-LIST = flags.DEFINE_bool("list", False, "Show all studies and their claims.")
+LIST = flags.DEFINE_bool(
+  "list",
+  False,
+  "Show the published studies, or those named, with their claims.",
+)
 OUTPUT = flags.DEFINE_string(
   "output", "", "Directory for the runs and results."
 )
@@ -84,24 +88,38 @@ Kept = dict[str, Any]  # of a run
 
 
 def overview() -> str:
-  """A line for each study, and for each of its claims."""
-  lines = []
+  """A line for each study with a published page, and for each of its claims."""
+  lines, others = [], []
   for name in pages.names():
-    of, docstring = pages.load(name)
-    results = pages.published(name)
-    minutes = pages.cost(results)
-    cost = f"{minutes} minutes of a core" if minutes else ""
-    about = ", ".join(filter(None, (of.paper, cost)))
-    lines.append(f"{name}: {docstring.strip().splitlines()[0]} [{about}]")
-    for claim in of.claims:
-      measured, state = pages.judge(results, claim)
-      if pages._is_late(results, claim):
-        measured = f"{measured}; {pages._LATE}"
-      told = f"{claim.text}: {pages.bound(claim)}"
-      lines.append(f"  {state:12}  {told}{measured and f' ({measured})'}")
-  lines.append(f"{_PAPER}: runs {', '.join(items.STUDIES)}")
+    if pages.published(name) and not pages._is_withdrawn(name):
+      lines.append(_describe(name))
+    else:
+      others.append(name)
+  lines.append(_describe(_PAPER))
   lines.append(f"{pages.CANNOT}:")
   lines += [f"  {what} [{item}]" for item, what in pages.UNTESTED.items()]
+  lines.append(
+    f"Without a published page (see --list NAME): {', '.join(others)}"
+  )
+  return "\n".join(lines)
+
+
+def _describe(name: str) -> str:
+  """A line for a shipped study, and one for each of its claims."""
+  if name == _PAPER:
+    return f"{_PAPER}: runs {', '.join(items.STUDIES)}"
+  of, docstring = pages.load(name)
+  results = pages.published(name)
+  minutes = pages.cost(results)
+  cost = f"{minutes} minutes of a core" if minutes else ""
+  about = ", ".join(filter(None, (of.paper, cost)))
+  lines = [f"{name}: {docstring.strip().splitlines()[0]} [{about}]"]
+  for claim in of.claims:
+    measured, state = pages.judge(results, claim)
+    if pages._is_late(results, claim):
+      measured = f"{measured}; {pages._LATE}"
+    told = f"{claim.text}: {pages.bound(claim)}"
+    lines.append(f"  {state:12}  {told}{measured and f' ({measured})'}")
   return "\n".join(lines)
 
 
@@ -497,7 +515,8 @@ def main(argv: list[str]) -> None:
   """Lists the studies, runs one, or makes the pages of all."""
   _shipped.prepare_imports()
   if LIST.value:
-    print(overview())
+    named = [x for x in argv[1:] if x in (*pages.names(), _PAPER)]
+    print("\n".join(map(_describe, named)) or overview())
     return
   is_file = any(map(_study_file.is_path, argv[1:]))
 

@@ -111,16 +111,47 @@ def _named(axis: str, value: Any) -> str:
 class Study(NamedTuple):
   """What a study varies, and what should come of it.
 
-  The values of an axis are those of the config key it is named after, or each
-  has a name and gives several keys. Beside keys there are `variant`, what
-  follows the colon of the config file's name; `more_tokens`, a share of the
-  budget; `seconds`, a simulated time that replaces the token budget; and flags
-  of `ddiloco simulate` (`--compute`). A value may be a function of the seed.
-  With `then`, a run's last parameters start a second run of these keys, and
-  that one is measured.
+  - `paper`: The table or section of a paper that the study tests. It may be
+    empty.
+  - `grid`: The axes, whose points are run in every combination. An axis is a
+    config key with its values, or a name with a dict of keys for each point:
+    `"codec": {"int8": {"codec.up": "int8"}, "default": {}}`.
+  - `config`: A config file beside the study or in the current directory, or a
+    shipped config. The default is `parity`, which has four learners and 0.8 M
+    parameters.
+  - `keys`: Overrides for all runs. They win over the grid.
+  - `defaults`: Overrides for all runs that the grid and `keys` win over.
+  - `tokens`: The budgets, 1 M tokens by default. A budget sets `stop.tokens`
+    and `inner.decay`; `(0,)` leaves both to the config.
+  - `seeds`, `first_seed`: The number of seeds (3) and the first one (0). To
+    confirm the result of a search, use seeds that took no part in it.
+  - `claims`: A list of claims. It may be empty.
+  - `baseline`: The runs with which the page's table compares the others, such
+    as `{"codec": "default"}`.
+  - `tuned`: The name of an axis with ascending values. The first seed starts in
+    its middle, and goes on until the neighbours of the best value have been
+    run. Later seeds use only that value.
+  - `timeline_s`: A start and an end in seconds, between which the page draws
+    the first seed's steps and waits.
+  - `then`: The keys of a second run, which starts from the first run's
+    parameters and is measured instead of it. It gets `defaults`, but not
+    `grid`, `keys` or the budget.
 
-  The runs of one budget share their global batch and the recipe's choices. The
-  key `derived` names what a run does not share: "batch", "outer" or "inner".
+  The value of a key may be a function of the seed. These keys have a special
+  meaning in a study:
+
+  - `variant`: What follows the colon of the config's name, such as
+    `data_parallel`.
+  - `learners.count`: It also gives each learner a data shard, and 32 // count
+    sequences unless the batch that the runs share differs. `data.shards` and
+    `learners.batch_size` override that.
+  - `derived`: What the run does not share with the others: some of
+    `("batch", "outer", "inner")`.
+  - `more_tokens`: A share by which this run's budget is larger, such as 0.1 for
+    10%.
+  - `seconds`: A simulated time that replaces the token budget.
+  - `--compute`: With `none`, the run simulates only the protocol. Other flags
+    of `ddiloco simulate` work as keys too.
   """
 
   paper: str  # the items of it that are studied

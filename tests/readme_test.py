@@ -185,8 +185,13 @@ def test_the_navigation_has_every_page_of_the_manual():
   assert {page for page in PAGES if page.startswith("docs/")} <= set(listed)
 
 
+def test_the_index_has_every_page_of_the_manual():
+  listed = {"docs/index.md", *SITE["linked"]("docs/index.md")}
+  assert {page for page in PAGES if page.startswith("docs/")} <= listed
+
+
 def test_the_reference_has_every_exit_code():
-  page = PAGES["docs/reference/exit-codes.md"]
+  page = PAGES["docs/how-to/troubleshooting.md"]
   assert re.findall(r"^\| (\d) \|", page, re.M) == [str(x) for x in Exit]
 
 

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from ddiloco import configs
+from ddiloco import _cli, configs
 from ddiloco.config import from_dict
 from ddiloco.config.keys import KEYS
 from docs import generate
@@ -37,6 +37,24 @@ def test_the_pages_are_current(tmp_path):
 
 def test_every_config_key_has_one_row():
   assert sorted(list_names(read_page("config.md"))) == sorted(KEYS)
+
+
+def test_the_help_and_the_reference_begin_with_the_same_commands_and_keys():
+  _, commands, keys, *_ = _cli.usage().split("\n\n")
+  commands = re.findall(r"^  (\w+)", commands, re.MULTILINE)
+  keys = re.findall(r" (\w+\.\w+)", keys)
+  assert len(commands) == 8 and len(keys) == 20 and set(keys) <= set(KEYS)
+  first = read_page("commands.md").split("\n## ")[1]
+  assert re.findall(r"### ddiloco (\w+)", first) == commands
+  first = read_page("config.md").split("\n## ")[1]
+  assert re.findall(r"^\| \[`(.+?)`", first, re.MULTILINE) == keys
+
+
+def test_the_reference_gives_the_capacity_that_an_unset_key_gets():
+  config = configs.get("quickstart")
+  config.model.preset = "moe_tiny"
+  factor = from_dict(config.to_dict()).model.capacity_factor
+  assert f"| `model.capacity_factor` | `{factor}` |" in read_page("config.md")
 
 
 @pytest.mark.parametrize("command", ["swarm", "plan"])

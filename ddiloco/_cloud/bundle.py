@@ -5,6 +5,9 @@ user/                  the user's modules and files; the working directory
 workdir/config.json    the resolved config
 requirements-*.txt     the packages for TPU hosts and for CPU machines
 deployment.json        the machines of this launch
+
+The code travels through the bucket as an archive. Each host checks the archive
+against a digest in its start-up script, and refuses an altered one.
 """
 
 import io

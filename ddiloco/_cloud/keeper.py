@@ -3,6 +3,63 @@
 The keeper runs on the first syncer's VM, so it does not depend on the user's
 machine. It requests slices only once the run exists. It waits for capacity up
 to the idle limit, and does not let slices be billed for long without training.
+
+It requests the slices as queued resources, and checks them every 15 s. A zone
+that does not answer delays no other. These are the reactions to all failures.
+The stall time is `--stall_minutes`, and an abandoned island gets no slice until
+the start command is repeated.
+
+- A process fails or is killed. It is restarted up to `live.restart_limit` times
+  without progress. If the evaluator is given up, the keeper reports that, and
+  training goes on.
+- An active slice is preempted. It is deleted and requested again, without
+  limit.
+- A request fails for lack of quota or capacity, or for an unknown reason.
+  Google's reason is shown. The request is repeated after a delay that doubles
+  from 1 to 10 minutes. The syncers' VMs are billed meanwhile.
+- Google rejects a request with the status `INVALID_ARGUMENT`, `NOT_FOUND`,
+  `PERMISSION_DENIED`, `OUT_OF_RANGE` or `UNIMPLEMENTED`, or gcloud refuses its
+  flags. The island is abandoned after five rejections in a row, unless it has
+  trained since you started or resumed the run.
+- A learner runs out of restarts, cannot be installed, fails the self-test, or
+  takes no step for the stall time. Its slice is replaced, after a delay that
+  grows from 1 minute to 2 hours. The island is abandoned after three failures
+  without a merge between them, or six if it has trained.
+- A learner exits with code 2, 3 or 5. Its slice is deleted, and the island is
+  abandoned.
+- A learner is excluded. Its slice is deleted after 10 minutes, and requested
+  again once you readmit it.
+- Too few slices for a quorum wait for the stall time. They are deleted, and
+  requested again when another island gets its slice.
+- A quorum trains, but no round is committed. The syncers are restarted after a
+  third of the stall time. After all of it, the run fails.
+- No round is committed for `--idle_hours` (24; 0 means no limit), whatever the
+  cause. The run fails, and all machines are deleted. Repeat the start command
+  to resume it. If a quorum has slices by then, it gets the stall time in
+  addition. If Google does not answer, the VM stays for up to 12 more hours to
+  delete the slices. The start command and `status` show the limit.
+- A syncer runs out of restarts or exits with one of those codes, or fewer
+  islands than the quorum are left. The run fails. All machines are deleted, and
+  the command exits with 1.
+- The bucket is unreachable. Slices delete themselves after 20 minutes, and are
+  requested again when it answers. After 12 hours, the run fails.
+- The keeper or its VM is lost. Each machine deletes itself after 20 minutes.
+  Run the start command again.
+- A VM cannot start, or may not delete itself. It powers off, after which only
+  its disk is billed. The start command and `status` show the reason from its
+  serial console, for the 15 minutes that a failed start-up waits.
+- The run ends. If the islands evaluate, slices are kept and replaced until one
+  has measured the final loss. Learners get 10 minutes for their last
+  checkpoint, and the slices are deleted. The VM waits up to the stall time for
+  the last evaluation, and then deletes itself.
+
+The keeper never waits for gcloud. Each island is a generator whose calls run on
+threads, so the same code runs in the simulated month. Unknown errors of a
+request count as passing, since Google also reports a lack of addresses as an
+internal error.
+
+A repeated start command reaches the keeper through its VM's metadata, because
+whoever can write to the bucket must not be able to order slices.
 """
 
 import time

@@ -1,4 +1,8 @@
-"""Keeps a host's logs from filling its boot disk."""
+"""Keeps a host's logs from filling its boot disk.
+
+The services' logs and the system's logs are cut when they reach 256 MiB. libtpu
+writes no log files.
+"""
 
 import os
 import pathlib

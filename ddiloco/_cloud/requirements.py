@@ -1,4 +1,8 @@
-"""The Python packages that a run's machines install."""
+"""The Python packages that a run's machines install.
+
+Machines get the packages as of the launch, so a slice that is created weeks
+later is the same.
+"""
 
 import ast
 import importlib.metadata

@@ -1,6 +1,14 @@
 """What a rehearsal measures, and the arithmetic on its observations.
 
 Steps and copy times are the plan's, on the scaled clock. Bytes are true sizes.
+
+Times run from a process's first request to the store. By then it has imported
+its libraries and met the rest of its island. The train step compiles as in
+production, in the background while the island waits for the run or downloads
+the model. It takes the planned `--compile_s`, and counts as far as it delays
+the island. `start` and `rejoin` report that background time as
+`precompiling_copies`. Any other compiling takes this machine's unscaled time,
+so it is left out and reported as `compiling_copies`.
 """
 
 import bisect

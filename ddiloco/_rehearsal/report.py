@@ -1,4 +1,20 @@
-"""The results of a rehearsal, as JSON and as text."""
+"""The results of a rehearsal, as JSON and as text.
+
+Each stage has these keys in the JSON:
+
+- a cold start: `start_copies`.
+- H steps without faults, after a warm-up of H steps: `real_interval_steps` (the
+  real H), `rounds_per_step`, `merged_share`.
+- SIGKILL to the syncer, while a standby waits: `takeover_steps`.
+- SIGKILL to island 0, which is then restarted: `rejoin_copies`; `rejoin` has
+  whether its optimizer state was restored, the share of rounds that merged it
+  in the next H steps, and the steps that other islands lost.
+- a restart of the run, and another after 3 million simulated rounds: `young`
+  and `aged` have the requests to the store per start and per round, which
+  should not grow with the run's age.
+
+`predicted` holds the plan's six figures under the same keys.
+"""
 
 import dataclasses
 import textwrap

@@ -3,6 +3,30 @@
 Arrays are `bytes_factor` times smaller, and links are charged for them at their
 true size. The clock runs `speed` times as fast. So a copy of the model takes as
 many steps on a link as in the plan.
+
+- The model is a stand-in of about 25 MB or less, unless there are more than 384
+  fragments. It has one tensor for each fragment, in about the planned
+  proportions. Its step waits for the island's planned step time. It counts as
+  large if the real model does.
+- The settings for P, H, tau, the quorum, codecs, syncer shards, the outer
+  optimizer and snapshots are the config's.
+- The store is an S3 server on loopback. Each island and each syncer has a port
+  with its own latency, total rate and rate per request. The limits allow no
+  initial burst. An array takes as long as it would at its true size. Small
+  records, such as commits, have their true size already.
+- The parts of large values shrink with the model, so a value takes as many
+  requests as at true size. If that would exceed 500 requests a second, parts
+  are larger, and the report says so.
+- Time is sped up or slowed down by one factor, which the report states. The
+  factor leaves the machine spare CPU time, unless `--minutes` needs a higher
+  one. Leases, heartbeats and deadlines become at most 4 times shorter, and
+  polling intervals at most 2 times. A few fixed pauses in the engine, mostly of
+  10 to 500 ms, are not scaled.
+- Merges take at least as long as the plan estimates for `--syncer_cores` and
+  `--syncer_serial_share`.
+- Checkpoints are written to a local directory. They take as long as their true
+  size needs at `--checkpoint_gbps`, or on the island's link if that is 0. They
+  are due after at most 200 steps, or 2 H if that is more.
 """
 
 import collections

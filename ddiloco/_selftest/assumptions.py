@@ -1,4 +1,15 @@
-"""Turns the results of self-tests into a plan's assumptions."""
+"""Turns the results of self-tests into a plan's assumptions.
+
+- `--wan_gbps`: the rate of a transfer of up to 512 MiB, in the slower
+  direction.
+- `--latency_s`: half of the median time to read a small record.
+- `--request_gbps`: the rate of one request of `live.part_bytes`, in the slower
+  direction.
+- `--mfu`: the MFU in the check `exchange`, if the device's peak is known.
+- `--compile_s`: the compile times of the checks `steps` and `exchange`
+  together.
+- `--checkpoint_gbps`: the rate at which the checkpoint was saved.
+"""
 
 from collections.abc import Iterator, Sequence
 

@@ -12,7 +12,7 @@ from ddiloco.protocol.faults import KINDS, PRESENCE
 from ddiloco.sim.clock import stream
 
 _UNABLE = proxy.error(503, "ServiceUnavailable")
-# docs/chaos.md says what each does. Those of scripts are here by
+# `__init__` says what each does. Those of scripts are here by
 # themselves, but for who joins and leaves.
 PERFORM: dict[str, Callable[[Stage, Job], Steps]] = {
   what: processes.scripted(what)

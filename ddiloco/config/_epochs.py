@@ -2,6 +2,8 @@
 
 The size of an epoch is counted once, when a run is created. It is stored as
 `stop.epoch_tokens`, so that later commands get the same limit without the data.
+
+The protocol therefore knows only tokens.
 """
 
 from ddiloco.config.schema import Config

@@ -4,7 +4,9 @@ Every object of a run that has a key begins with one line,
 
   ddiloco-sealed 2 <fingerprint of the key> <run> <MAC> <name>
 
-whose MAC, HMAC-SHA256, covers the other fields and the BLAKE3 of what follows.
+whose MAC, HMAC-SHA256, covers the other fields, a newline and the BLAKE3 of
+what follows.
+
 `name` is where the object belongs, so none can be moved; `run` is a number
 that the line of commit 0 draws for its run, so none can be brought from a
 run with the same key. (The lease is there before commit 0, and is anybody's.)

@@ -1,6 +1,9 @@
 """Finds a number for a learner that was given none.
 
 This comes before JAX: a learner's devices and data depend on its number.
+
+A learner without an ID takes the lowest unused one from `learners.count`
+upwards, and a lower one only if none is left.
 """
 
 import math

@@ -2,6 +2,8 @@
 
 A tensor's values are consecutive outputs of a counter-based generator, so any
 range of them can be drawn by itself, with the same bits.
+
+Each process therefore draws only what it holds.
 """
 
 import concurrent.futures

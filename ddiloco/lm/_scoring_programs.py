@@ -1,4 +1,9 @@
-"""The device programs that score token sequences and continue them."""
+"""The device programs that score token sequences and continue them.
+
+A batch has at most 16,384 tokens, or one sequence, on each device. At the
+flagship's shapes, scoring it takes 9.5 GB of temporaries on a device (compiled
+for CPUs by `tests/lm/mesh_scoring_test.py`).
+"""
 
 from collections.abc import Callable
 from typing import Any, Protocol, runtime_checkable

@@ -2,6 +2,19 @@
 
 The formulas are closed forms of what the simulator does with limited links.
 They leave out the time to start a process.
+
+  from ddiloco import configs
+  from ddiloco.config import from_dict
+  from ddiloco.planning import chips, forecast
+  from ddiloco.planning.assumptions import Assumptions
+
+  config = from_dict(configs.get("flagship").to_dict())
+  slices = chips.parse_islands("2*v5p:4x4x4,2*v6e:8x8")
+  print(forecast.predict(config, slices, Assumptions(wan_gbps=2)))
+
+The result has the fields `rounds_per_step`, `merged_share`, `start_copies`,
+`rejoin_copies` and `takeover_steps`. `predict` raises `ConfigError` for a run
+that cannot work.
 """
 
 import dataclasses

@@ -1,8 +1,95 @@
 """Where each object of a run lives in the exchange.
 
 Names are flat: on a file system, deleting a round's answers then leaves no
-empty directory behind. Everything is write-once but `members/`, `lease/` and
-`data/`.
+empty directory behind.
+
+The names below have these placeholders:
+
+- `<t>`, `<n>`: a round and a sequence number, each with nine digits.
+- `<p>`, `<m>`, `<i>`: a fragment, a learner ID and an index.
+- `<life>`, `<epoch>`: the number of a process's start; for the syncer, it is
+  also called the epoch.
+- `<attempt>`: the number of an update's transmission, which rises if the
+  learner sends it again.
+- `<run>`: the run's ID.
+
+These are all keys, each with its writer:
+
+- `commit/<t>` (syncer): The merged and rejected updates, the newest version and
+  checksums of every fragment, the previous commit's digest, the tokens
+  processed, all changes of settings and the closing rounds. Commit 0 also has
+  the config, the assignment of tensors to fragments and the code version.
+- `copy/<t>` (syncer): A second copy of commit 0, and of the newest commit of
+  each shard. It is written after the commit.
+- `state/<t>.<p>.<epoch>.params` (syncer): A full version of a fragment: its
+  parameters in f32. One version in `codec.down_full_every` (8) is stored in
+  full, or every version with `codec.down=none`. So are a run's last versions,
+  and repaired ones.
+- `state/<t>.<p>.<epoch>.outer` (syncer): A version's outer state: the outer
+  optimizer's state and the error-feedback residual of `codec.down`.
+- `state/<t>.<p>.<epoch>.step` (syncer): The encoded outer step to that version,
+  followed by a record of the previous version.
+- `answer/<t>.<m>.<life>.<attempt>.header` (learner): An update: a record,
+  followed by the encoded outer gradients. Formats 9 and 10 have the bytes
+  beyond 64 MiB in keys that end in `.part-1`, `.part-2`, … instead of
+  `.header`.
+- `members/<m>.<life>` (learner): The registration of this start of the learner,
+  and then its heartbeat.
+- `corpus/<run>.<i>` (syncer, or a learner): The fingerprint of the data and the
+  chat template. Record 0 is written before commit 0, and one more for each
+  accepted change.
+- `corpus/<run>.<sha256>` (syncer, or a learner): The `tokenizer.json`, or the
+  digests of the data files, that such a record names.
+- `data/order` (learners): The ranges of the data order that each learner holds,
+  or the sizes of the shards. Each learner adds its copy to a snapshot, as
+  `snapshot/<t>.order-<m>.header`.
+- `data/order-copy` (syncer): A copy of the data order, made every 30 s and at
+  the end of the run.
+- `eval/result-<t>`, `eval/claim` (learners): The evaluation of commit t, which
+  is kept, and the island that is evaluating now.
+- `lease/<shard>` (syncer): The process that is active for this syncer shard.
+- `steer/<n>` (`ddiloco steer`, a resume or a restore): A request to change
+  settings. It is kept, unless `ddiloco local` made it for a resume that was
+  then refused.
+- `loop/tied` (a learner of `ddiloco.join`): The paths of tied weights. Readers
+  give each group the values of its first path.
+- `loop/frozen` (the first learner of `ddiloco.join`): A checksum of each frozen
+  leaf. It is never replaced.
+- `loop/average.<digest>.<m>` (a learner of `ddiloco.join`): The round and the
+  f32 values of the learner's last call of `island.average`. `<digest>` is a
+  hash of that state's paths and shapes.
+- `transfer/<donor>.<recipient>.<nonce>.request` (the learner that starts): A
+  request for a peer's state. The peer (the donor) adds `.part-<i>` and then
+  `.header`.
+- `snapshot/<t>.<p>.params`, `.outer` (syncer): A fragment as of commit t.
+- `snapshot/<t>.learner-<m>.<life>.part-<i>`, `.header` (learner): The learner's
+  state as of commit t.
+- `snapshot/<t>.complete` (syncer): The list of the snapshot's contents, which
+  is written last.
+- `snapshot/point-<t>.…` (syncer): A restore point. It has the objects of a
+  snapshot, without those of learners.
+- `origin/…` (`ddiloco restore`): The snapshot from which this run was restored.
+- `tape/<actor>.<life>/<n>` (each process): A segment of the event log of
+  `syncer` or `learner-<m>`. It is written before any update or commit that
+  depends on it.
+- `tape/packs/<actor>.<life>/<n>`, `/closed` (each process): Up to 256 segments,
+  compressed into one pack. They are then deleted, except for segment 0.
+  `closed` says that a later process has finished packing this log.
+- `check-<random ID>/…` (syncer, or another process that tests the store):
+  Objects that test the requirements. They are deleted at once.
+- `~parts/<key>~<token>.<i>` (the writer of `<key>`): The parts of a value above
+  16 MiB. `<key>` then holds their manifest.
+
+These objects are overwritten. All others are written once.
+
+- heartbeat: every `live.heartbeat_s` (2 s).
+- data order: by compare-and-swap, at each claim; its copy every 30 s.
+- `loop/…`: when the tied paths change, and at each `island.average`.
+- lease: every 1.5 s (half of `live.lease_s`); a longer lease is renewed at
+  least every 3 s.
+- commit: once, when it is 2 H global steps old: the five bytes `swept` replace
+  it. Commit 0 is never replaced.
+- a damaged commit or version: with the bytes that it should have.
 """
 
 import functools

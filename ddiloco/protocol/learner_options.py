@@ -2,6 +2,26 @@
 
 Waiting for commits (`sync.wait`, `sync.apply`), fewer steps on slower islands,
 its state for a peer that starts, snapshots, and going on after a long stall.
+
+These keys change how a learner waits for commits and applies them:
+
+- `sync.wait=exact`: The learner's step s is the global step. After it, the
+  learner waits until all rounds up to s - max(tau, 1) are applied, and then
+  sends its update for round s. With tau = 0 it also waits for round s.
+- `sync.anchor=any`: An update may be measured from an older version.
+- `sync.apply=at_overlap`: Commit t is applied at the first boundary with s >=
+  t + tau.
+- `sync.apply=own`: The learner waits for the commit that merges its own update,
+  and applies only that one.
+- `sync.dynamic_steps`: With `apply = own`, a learner sends after H × (fastest
+  step time / its own) steps, at least one. This is DyLU of arXiv 2401.09135.
+- `sync.blend`: The learner keeps this share of its own parameters when it
+  applies a commit. The anchor is still the committed version.
+- `sync.keep_progress`: If its update was merged, the learner adds the steps
+  that it has taken since to the committed version. This cannot be combined with
+  snapshots.
+- `sync.eager`: With `wait = exact`, the learner applies an outer step of its
+  own gradient, with a fresh optimizer state, until the commit replaces it.
 """
 
 from msgspec.structs import replace

@@ -1,11 +1,36 @@
 """What the exchange keeps, and what a commit makes deletable.
 
-docs/protocol.md, "Retention", says what is kept, and its size. Of old commits
+docs/reference/store.md, "Retention", says what is kept. Of old commits
 the content goes, but not the key: a syncer that has slept through its round
 could create it again, and the round would have two commits.
 
 Where versions are encoded steps, a fragment keeps its two newest full versions
 and the steps since the older one, so that either of them may be lost.
+
+A reader that finds a version deleted takes the one that the newest commit
+names.
+
+For a model that is not large, the following terms add up to about the largest
+size of the exchange, without event logs.
+
+- F is the size of the parameters in f32.
+- S is the size of the outer state. The residual of `codec.down` takes F, and
+  outer momentum takes another F.
+- A is the encoded size of one update for every fragment.
+- C is the size of a commit.
+
+The terms are:
+
+- two versions: 2 (F + S).
+- encoded steps: up to 2 × `codec.down_full_every` steps of each fragment.
+- versions of rounds in progress: max(tau, 1) × the largest fragment with its
+  outer state.
+- updates: M A × the number of attempts.
+- commits: 2 H C.
+- transfers: one for each learner that is recovering.
+- snapshots: `snapshot.keep` + 1 of them. Each has F + S and, for every learner,
+  its program state, F of anchors, F of residuals and its pending updates.
+- restore points: up to 7 (F + S), after the first hour.
 """
 
 from collections.abc import Collection

@@ -3,6 +3,13 @@
 Learners join and leave at rounds of the config's fault script (`start`,
 `stop`). Whoever is there by it shares `learners.global_batch` in proportion
 to the batch sizes, exactly: no sample is left over, none is taken twice.
+
+Presence follows from that script and from the newest commit seen, so all
+learners compute the same shares. An unplanned failure does not change them.
+
+In a simulation, an island that has lost some of its `elastic.slices` takes a
+smaller batch, and pauses while it resizes. In both cases the batch keeps its
+shape, and the missing samples are masked.
 """
 
 from collections.abc import Sequence

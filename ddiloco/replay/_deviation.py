@@ -6,6 +6,24 @@ Another processor, library or release rounds differently. Two distances remain:
   them. The run has only checksums of older ones. Training amplifies rounding
   differences, so this distance grows with the length of the replay.
 - The loss of every inner step, which the tapes record. It stays close.
+
+A comparison by distance passes if one of these holds:
+
+- The replayed parameters differ from the run's newest ones by at most 5% of the
+  distance that training moved them.
+- The losses of the inner steps differ by at most 1% on average.
+
+The result has both figures under `deviation`. `recomputed` counts the rounds,
+and `matched` counts those with the same bits.
+
+For another release's event logs of format 9 and later, the decisions are made
+again and compared. The arrays must match bit for bit if the processor type and
+the libraries are the same, and `XLA_FLAGS` has no compiler flags. Otherwise
+they are compared by distance.
+
+The rules have changed since format 4, so its recorded decisions are used
+unchecked. The replay says so. Its arrays are compared by distance, because
+0.1.0 summed gradients in another order.
 """
 
 import json

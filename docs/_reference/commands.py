@@ -32,7 +32,7 @@ _INTRODUCTION = """\
 `ddiloco COMMAND --help` prints a command's part of this page.
 `python -m ddiloco COMMAND` is the same as `ddiloco COMMAND`. See also the
 [config keys](config.md), [fault scripts](faults.md) and
-[exit codes](exit-codes.md)."""
+[exit codes](../how-to/troubleshooting.md#exit-codes)."""
 
 
 class _Flag(NamedTuple):

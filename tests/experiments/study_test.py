@@ -195,7 +195,7 @@ def test_only_a_page_of_old_results_names_their_release():
 SEVERAL = """
 from absl import app, flags
 from experiments import run
-for given in [], ["parrity"], ["--list"]:
+for given in [], ["parrity"], ["--list"], ["--list", *run.pages.names()]:
   try:
     run.main(flags.FLAGS(["run", *given]))
   except app.UsageError as error:
@@ -214,7 +214,11 @@ def test_the_command_says_what_studies_there_are():
     "no study 'parrity'; there are algorithms, async_",
   ):
     assert words in told
-  assert all(f"\n{name}: " in told for name in STUDIES)
+  default, _, named = told.partition("Without a published page")
+  for name in STUDIES:
+    has_page = (pages.RESULTS / f"{name}.md").exists()
+    assert (f"\n{name}: " in default) == has_page, name
+    assert f"\n{name}: " in named
   assert all(claim in told for claim in pages.UNTESTED.values())
   refused = python("-m", "experiments.run", "parity")
   assert refused.returncode == 1

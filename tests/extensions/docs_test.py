@@ -41,6 +41,6 @@ def test_the_code_that_is_shown_is_the_code_that_is_tested(name):
 
 
 def test_every_key_and_protocol_is_listed():
-  reference = (ROOT / "docs/reference/api.md").read_text("utf-8")
+  reference = (ROOT / "docs/reference/signatures.md").read_text("utf-8")
   assert all(f"`{key}`" in PAGE for key in _functions.KEYS)
-  assert all(f"| `{name}` |" in reference for name in extensions.__all__)
+  assert all(f"### `{name}`\n" in reference for name in extensions.__all__)

@@ -55,6 +55,7 @@ def test_editors_see_the_names_that_exist():
   assert sorted(names) == sorted(ddiloco.__all__)
   assert set(ddiloco.__all__) <= set(dir(ddiloco))
   page = (ROOT / "docs/reference/api.md").read_text()
+  page += (ROOT / "docs/reference/signatures.md").read_text()
   for name in ddiloco.__all__:
     assert getattr(ddiloco, name).__doc__ and f"`{name}`" in page, name
   with pytest.raises(AttributeError, match="no attribute 'joim'"):

@@ -1,5 +1,6 @@
 """The `ddiloco` command, and configs by name."""
 
+import re
 import runpy
 import shlex
 import subprocess
@@ -49,7 +50,7 @@ def test_help_has_a_line_for_each_command_and_imports_no_library():
     check=True,
   )
   lines = result.stdout.splitlines()
-  listed = [line.split()[0] for line in lines if line.startswith("  ")]
+  listed = [line.split()[0] for line in lines if re.match("  [a-z]", line)]
   assert listed == list(_cli.NAMES)
   assert max(map(len, lines)) <= 80
   imported = {line.split()[-1] for line in result.stderr.splitlines()}

@@ -132,7 +132,7 @@ def test_a_loop_joins(installed, home):
 def test_studies_are_listed_and_run(installed, home):
   command = installed.with_name("ddiloco")
   listed = run(home, command, "study", "--list")
-  assert "\nmerge_rule: " in listed and "  holds  " in listed
+  assert "\npaper_merge_rule: " in listed and "  holds  " in listed
   assert "needs a checkout" in run(home, command, "study", "--publish", code=1)
   short = ("--seeds=1", "--tokens=60000", "--jobs=2", "--output=runs/study")
   run(home, command, "study", "parity", *short)

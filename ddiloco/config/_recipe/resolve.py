@@ -3,6 +3,18 @@
 The result has plain values and two records. `recipe_keeps` names the keys that
 the user set. `recipe_chose` holds the choices, as in "outer.momentum=0.5
 inner.b1=0.6", and a config that has it is never resolved again.
+
+Copies of a config keep its recorded assignments. A plain dict of all keys
+records nothing new, nor does a `ConfigDict` that a script makes from one: to
+set a default value there, add its key to `recipe_keeps`.
+
+The number of steps, S, comes from `stop.tokens` or `stop.rounds`. Without S,
+the recipe assumes 100 merges of each fragment and leaves `inner.b1` alone. With
+images, it also leaves `inner.b2` alone. A learner counts only between the
+rounds at which the text of `config.faults` starts and stops it. The recipe does
+not see starts and stops at a time, in a file or in `--faults`.
+
+A run that does not get the outer step says so, and which keys would add it.
 """
 
 import dataclasses

@@ -3,6 +3,12 @@
 `resolve` collects the facts and applies the result. It leaves out every choice
 that the user has set or that the rest of the config excludes, so the rule need
 not check for either.
+
+The recipe's outer step does not depend on the number of learners, because RDA
+keeps the norm of the merged update.
+
+The recipe leaves the inner learning rate alone, because only the user knows the
+model.
 """
 
 import dataclasses

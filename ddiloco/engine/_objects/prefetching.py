@@ -4,6 +4,23 @@ The keys of the next updates and of the next version are predictable. Reading
 them in parallel with the listing or the commit saves one round trip each. Every
 poll that comes too early wastes these reads, so they are made only where the
 latency of the store matters. A prefetched object is verified like any other.
+
+A round then takes six requests in sequence (`tests/engine/distance_test.py`
+counts them):
+
+1. The learner writes its event log.
+2. It writes the update.
+3. The syncer lists the updates and reads the expected ones.
+4. It writes the new version and its event log.
+5. It creates the commit.
+6. The learner reads the commit and the expected version.
+
+A process reads expected objects along with its polls if a request takes at
+least 8 ms, and either the run is throttled or a request takes at least a
+sixteenth of the time between rounds. It stops if bandwidth is the limit, or if
+it expects more than 32 objects. A round then takes up to eight requests.
+Several shards add one. A large model takes nine, or 13 if its values travel in
+parts.
 """
 
 import collections

@@ -1,4 +1,11 @@
-"""Decodes the object of an encoded outer step."""
+"""Decodes the object of an encoded outer step.
+
+The syncer applies the decoded step to its own parameters too. Decoding is exact
+and subnormals count as zero, so the only rounding is one f32 addition, and
+every holder of a version has the same bits. The encoding error is stored with
+the outer optimizer state. Each step names the checksums of the previous
+version, so a commit verifies the whole chain.
+"""
 
 from ddiloco.engine._interfaces.arrays import Downlink
 from ddiloco.engine._objects.parts import verify

@@ -1,4 +1,9 @@
-"""Calls a user's receiver of metrics in a thread, behind a bounded queue."""
+"""Calls a user's receiver of metrics in a thread, behind a bounded queue.
+
+Up to 10,000 calls are queued, and beyond that the oldest are dropped. If a call
+takes over 10 s, its stack is logged. At its end, a process waits up to a minute
+for the queue. An exception turns the callback off, with a warning.
+"""
 
 import collections
 import logging

@@ -10,6 +10,32 @@ suspended, or its machine too busy to run it, does not count.
 
 A start-up or a last checkpoint may take any time, as long as the process is
 active. The watchdog is told of that by `note_activity`.
+
+These are the times for each kind of work:
+
+- A step with its data loader, a merge, or handling an event is late after 10 s,
+  or 5 times the longest recent step. Its deadline is 3 minutes, 20 times the
+  longest recent step, or 3 times the longest compilation (up to an hour).
+- The first six steps or so may compile. They are late after 3 minutes, and
+  their deadline is an hour.
+- An evaluation on an island, and encoding, checking or loading a fragment, have
+  the deadline of a step, or 3 times the longest such work. They are not late
+  before it.
+- A checkpoint is late after an hour, or 3 times the longest one. That is its
+  deadline only during shutdown, and once the process has been idle for 3
+  minutes.
+- Shutdown, including the final evaluation, has a deadline of an hour.
+- Start-up is late after 3 idle minutes, or an hour in all. Its deadline is an
+  idle hour.
+- Native code that holds Python's global lock makes the process show as silent.
+  Its deadline is that of a step if it is idle. Otherwise it is an hour, and
+  there is none before the first step or merge.
+
+The longest of the listed times applies. `live.stall_s` replaces the 3 minutes,
+and the hour is 20 times that value. After SIGTERM, work that is late ends the
+process at once, unless a checkpoint is being written. Waiting for readmission
+does not count. If another host of an island hangs, the first host's step does
+not finish, and all of them exit.
 """
 
 import contextlib

@@ -1,4 +1,8 @@
-"""Writes the objects of a restored run, for live and for simulated runs."""
+"""Writes the objects of a restored run, for live and for simulated runs.
+
+A restore works on any type of processor. It verifies everything that it copies.
+If the snapshot is damaged, it removes the copies and names the other snapshots.
+"""
 
 import contextlib
 from collections.abc import Callable, Iterator

@@ -4,6 +4,11 @@ A pack is created, durably and only if it is absent, before any of its segments
 is deleted. So whenever the process is killed, every segment is in the exchange
 by itself, in a pack, or both. A life packs its own segments from memory. After
 its first pack it also packs what earlier lives of its actor left behind.
+
+A pack holds up to 256 segments. If an earlier process is still running, it
+finds its next pack taken, and continues with plain segments. A log with more
+than 4,096 segments outside of packs, such as a long one of release 0.2.0, is
+not packed afterwards.
 """
 
 import collections

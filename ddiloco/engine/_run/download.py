@@ -8,6 +8,22 @@ A failed read costs only its own fragment.
 The download settles on one commit when every fragment has arrived, or when
 following the run takes the whole link. If the run keeps deleting the versions
 of that commit before they are read, the download fails.
+
+A learner downloads four fragments at a time. For each, it reads the newest full
+parameters and the outer steps since. Fragments with few such steps go first. It
+downloads a fragment again only if that is smaller than its missing steps.
+Fragments that have never been merged are not downloaded if the learner's own
+initial parameters match the commit's checksums. Training starts once the
+learner has all fragments of one recent commit. Failed reads are repeated until
+none has succeeded for `live.start_deadline_s` (180 s). Creating a large run
+takes minutes, so learners and further syncer shards wait for that without a
+deadline, unless you change this key.
+
+`load_params`, `evaluate`, `export` and `sample` use the same download, so all
+their fragments are of the round that they name. If it gains nothing on the run
+for three intervals, it stops following and completes the commit that it has. It
+fails once three commits have expired under it and `live.start_deadline_s` has
+passed. Then use a faster link, or read the model while the run is stopped.
 """
 
 import collections

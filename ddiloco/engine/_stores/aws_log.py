@@ -5,6 +5,11 @@ It logs errors for those that are not configured, although a later one, such as
 the machine's role, may work. TensorStore writes them directly to the standard
 error stream, and has no setting for this. Failures to obtain credentials are
 logged later, at the first request, and are not affected.
+
+The filter drops the AWS library's errors about default files, the default
+profile and a web identity that do not exist. Errors about a source that an
+environment variable names are kept. So is the line that says that no
+credentials were found, which anonymous access prints too.
 """
 
 import contextlib

@@ -7,6 +7,31 @@ is rounded to a power of two and sent as one byte.
 
 Moments are recognized by the classes of Optax. Any other array may hold weights
 or counters, and is sent exactly.
+
+The momentum is that of Adam, Lion, Muon and SGD, and the recipient starts it
+from its initial value. The rounding changes a weight's step size by at most
+19%.
+
+A copy time is the time of the f32 model on the island's link. These times from
+a restart until the first merge are simulated, with one seed, 1.5 B parameters
+and steps of 1 s. `tests/sim/links/peer_state_test.py` holds the last two below
+2.5.
+
+  steps for one copy        6     12     24
+  rejoin, in copy times  2.56   2.09   2.00
+
+About five steps of that do not depend on the link, so faster links need more
+copy times. An island of the flagship takes 2.06.
+
+The table below compares the held-out loss with that after exact transfers.
+Three learners train a small model for 288 rounds, with seed 0. For example,
+`python -m tests.sim.links.peer_loss "decoder adamw" 0 3` gives the first row.
+The effect on a large model is unmeasured.
+
+  model and optimizer   rejoins   change of the loss
+  decoder adamw               3   +0.01%
+  sparse adamw                1   +0.37%
+  sparse adamw                3   +1.09%
 """
 
 import enum

@@ -3,6 +3,14 @@
 Each array of the step is flattened and divided evenly among all devices, so the
 hosts together receive the step once, whatever the mesh and the codec are. The
 devices then exchange these shares over their own interconnect.
+
+Each device decodes the blocks of its own shard. If a piece is not a whole
+number of the codec's blocks, a device may decode all of it. With
+`codec.down=none`, or after a failed check, each host receives its shards in
+f32.
+
+Devices gather the step before they decode it. Gathering is a collective, so
+decoding waits until the commit is applied.
 """
 
 import functools

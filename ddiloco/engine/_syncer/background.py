@@ -8,6 +8,20 @@ outer state follow in the background, for every R-th version of a fragment.
 The parameters of any version are the newest stored ones plus the steps since.
 Its outer state is recomputed by merging the stored updates again, which gives
 the same bits.
+
+Once a run has stored its state in the background, its syncer keeps doing so,
+even with `syncer.large=off`. For a small model, or with `codec.down=none`, the
+syncer stores the outer state before each commit.
+
+R is `codec.down_full_every`, 8 by default. Fragments take turns, so one round
+in R has such a write. If the store is too slow, a newer version replaces the
+one that is waiting, and rounds are not delayed. When the run ends, the last
+version of every fragment is stored in full.
+
+After it has stored a full version, the syncer deletes whatever is older than
+the previous one. So each fragment has two full versions, and the steps and
+merged updates of its last R to 2 R rounds. The syncer lists updates in blocks
+of 100 rounds, so the kept ones do not slow its search for new ones.
 """
 
 import contextlib

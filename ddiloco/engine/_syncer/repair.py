@@ -7,6 +7,28 @@ readers use that instead of the broken chain of steps.
 Reading a 12 B model takes minutes. So while rounds are committed, one listing
 checks that the objects exist. Their bytes are read only when commits stop,
 beginning with the fragments that the next round needs.
+
+Every 30 s the syncer checks commit 0, its newest commit and their copies, and
+lists `state/`. If commits stop for three rounds (at least 2 s), it reads the
+fragments of the next round, and after a minute all of them.
+
+A run survives the loss of these objects even without a repair:
+
+- commit 0, or the newest commit: Its copy is used, and the next syncer writes
+  the commit again. Runs of earlier releases have copies once they are resumed.
+- an older commit: Readers skip it.
+- full version: It is computed from the previous full version and the steps
+  since.
+- update: The round goes on without it, or the learner sends it again. A large
+  model's merged update leaves an approximate outer state.
+- data order: A running learner writes it again. Otherwise the syncer's copy is
+  used, and the samples since that copy are read again.
+- heartbeat or lease: It is ignored until it is rewritten.
+- a peer's state, or a checkpoint: The learner uses its next source.
+
+A finished run has its last versions both in full and as steps, so its
+parameters survive the loss of either. With `codec.down=none` there are no
+steps, and a restore takes the damaged fragment back by one version.
 """
 
 import collections

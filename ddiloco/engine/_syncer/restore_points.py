@@ -5,6 +5,14 @@ long could double the syncer's memory. So each fragment is copied as it is when
 its turn comes, in the order of the coming rounds. A writer that keeps up with
 the rounds gets exactly the first commit's versions. A slower one gets some
 later versions, and the manifest names them.
+
+The first shard writes the point, and reads the fragments of other shards as in
+a take-over. `ddiloco restore` lists the last round whose merge a point
+includes. Fragments are always of different rounds, so training continues from
+such a point as from any commit.
+
+The syncer writes a point every hour, reads it back, and only then deletes an
+older one. Learners take no part, and nothing crosses their links.
 """
 
 import logging

@@ -4,6 +4,18 @@ A syncer that takes over a 12 B model reads about 200 GB. Its first round needs
 only one fragment, so fragments are loaded in the order of their rounds, and a
 merge waits only for its own. What the first round needs is loaded alone, so
 that it has the whole link and all cores.
+
+The other fragments follow three at a time. For each fragment, the syncer reads
+the newest full version and repeats the merges since then from the stored
+updates. With `codec.down_full_every` = 8, those are 3.5 merges on average. That
+gives the outer state bit for bit, and the commit's checksums confirm it.
+
+The parameters never depend on the stored updates, because they follow from the
+steps. If an update is lost, only the outer state is approximate. Snapshots and
+restores accept such a state too, and record the checksum of what they store.
+
+The lease is renewed every 3 s and lasts at least `live.large_lease_s`, so
+several late renewals in a row cause no take-over.
 """
 
 import collections

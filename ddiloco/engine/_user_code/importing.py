@@ -3,6 +3,21 @@
 Importing a module runs it, and anybody with access to an exchange may have
 written the config in it. So whoever takes a name from an exchange calls
 `require_consent` before that name is imported or written to a workdir.
+
+Without the run's workdir or config, these commands must be allowed to import:
+
+- `ddiloco restore`, `ddiloco.join`: all functions, because their names are
+  written to your workdir.
+- `ddiloco replay`: all functions but `live.metrics`; with `--decisions_only`,
+  only `codec.up`.
+- `ddiloco steer`: all functions, if it must build the program to check the
+  change.
+- `ddiloco.load_params`: `codec.down`.
+- `ddiloco status`, `report`, `doctor`: nothing, because they import nothing.
+
+The other commands never take their config from an exchange. A syncer refuses a
+steering request for a function that it may not import, and a learner stops if a
+commit announces one.
 """
 
 import contextlib

@@ -1,4 +1,9 @@
-"""Loads and checks users' merge weights and merge rules."""
+"""Loads and checks users' merge weights and merge rules.
+
+A user's merge rule gets the stacked updates of one tensor. A median needs all
+of them, and decoding one tensor at a time limits the extra memory to M copies
+of the largest piece.
+"""
 
 import functools
 import inspect

@@ -1,4 +1,9 @@
-"""Loads and checks users' codecs."""
+"""Loads and checks users' codecs.
+
+A user's codec is never flattened, because the syncer's flat arrays rely on
+codecs that ignore shapes. The sizes of its payload are traced from the
+receiver's own code, never read from a peer.
+"""
 
 import contextlib
 import functools

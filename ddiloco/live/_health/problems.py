@@ -1,4 +1,18 @@
-"""What commits, heartbeats and leases say is wrong with a run."""
+"""What commits, heartbeats and leases say is wrong with a run.
+
+`ddiloco status` reports these kinds:
+
+- `no_commit`: Nothing was committed for 30 s and five times the expected length
+  of a round. Compiling and the closing rounds get more time.
+- `no_syncer`, `syncer_stuck`, `no_quorum`, `stopped`: Rounds cannot close.
+- `limited`, `outliers`, `restarted`, `excluded`, `loss`: A learner's updates
+  lose most of their weight or are refused, or its loss is far above the
+  others'.
+- `stalled`, `silent`, `left_out`: A learner hangs, sends no heartbeat, or loses
+  most of its work.
+- `checkpoint`: A learner's last checkpoint failed.
+- `exchange`: With `--follow`: the store does not respond.
+"""
 
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -2,6 +2,9 @@
 
 A process is not killed while it says that it is saving its state. Its own
 watchdog ends it if that work hangs.
+
+`ddiloco local` and `ray` stop a process with SIGTERM. They kill it 8 s later,
+plus 150 s for each GB of parameters.
 """
 
 import pathlib

@@ -1,5 +1,33 @@
 """A user's own training loop as a learner: `ddiloco.join`.
 
+The checksums of `frozen` leaves are computed on the devices, without gathering
+a tensor. They are those of the first loop that joins. A workdir keeps the
+frozen values of its first loop for `load_params`, and later loops do not
+replace them.
+
+For a learner's first five steps, `Island.step` waits for the step that is
+handed in, and afterwards only for the one before. A loss that is not ready when
+its step is handed in is recorded one step late. After four intervals, the
+learner logs the real H and the share of its work that is merged. It logs them
+again when H has halved or doubled, and warns if the share stays below 80%.
+
+Leaves stay in the user's form. Only a fragment's pieces are converted, when it
+is sent or replaced. Converting the whole model would cost a float32 copy in
+every step.
+
+An update of bfloat16 leaves is measured from the rounded master copy. Otherwise
+rounding would count as training, and undo small outer steps.
+
+In `ties`, a hash can rule a tie out, but only equal values confirm it.
+
+JAX's key-value store decides whether processes with their own parameters are
+one learner. A collective would hang scripts in which each process is a learner.
+This uses the private `jax._src.distributed.global_state`.
+
+`average` exchanges states in float32, and leaves old ones out. A state is old
+if it was written more than one sync interval before the caller's previous call.
+For its first call, the time at which it joined counts as the previous call.
+
 It also owns the public modules `join` and `own_loop`.
 
 Within its layer, it may import `_distributed`, `_checkpoints`, `_hosts`,

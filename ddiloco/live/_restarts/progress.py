@@ -7,6 +7,8 @@ because the run gains nothing from a learner that crashes before it is merged.
 The launcher names a file in the environment, and the process creates it. Unlike
 an exit code, that survives SIGKILL, and unlike a pipe, it works through `srun`.
 A second file exists while a process that was asked to stop saves its state.
+
+Time spent compiling, downloading or waiting as a standby is not progress.
 """
 
 import contextlib

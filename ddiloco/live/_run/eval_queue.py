@@ -4,6 +4,15 @@ The exchange keeps a version for about two sync intervals. An evaluator that is
 still compiling, busy or dead would miss it. So each due commit is copied to a
 file in the workdir, as the objects that the exchange has for it. That needs
 neither JAX nor the codec, so the launcher can do it from the first round on.
+
+An evaluation is due at the first round from each multiple of
+`eval.every_rounds` on. If everything was killed after the run's last commit,
+`ddiloco local` makes the missing evaluations and writes the report. The queue
+holds at most 64 rounds and 8 GiB, and only while ten copies of the model would
+fit on the disk.
+
+Large models are not queued for evaluation, because a copy takes longer to read
+than its versions live.
 """
 
 import contextlib

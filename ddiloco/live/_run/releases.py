@@ -3,6 +3,12 @@
 This release reads the records of earlier ones, but they cannot read its
 records. So it writes to an exchange only once their processes have stopped, and
 never to one that a newer release has written to.
+
+If processes of the old release were killed on another machine, the first start
+waits to see whether they are still alive. That takes `live.dead_after_s` of the
+run's first config, 10 s by default. An old learner that has not yet taken a
+step has no heartbeat and is not noticed; it stops when it reads the first new
+commit.
 """
 
 import json

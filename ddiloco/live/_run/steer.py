@@ -1,4 +1,28 @@
-"""Steers a run from outside: checks a change, requests it and follows it."""
+"""Steers a run from outside: checks a change, requests it and follows it.
+
+Each learner uses the new values for every step that it starts after it has seen
+the commit at which they take effect. The syncer uses them from that round on. A
+new budget counts as soon as it is announced, tau rounds earlier.
+
+After a resume with new values, learners use the new inner rate and mixture from
+their first step. A new outer rate starts at the commit that the report names,
+tau rounds after the first new one. A restored run inherits the changes that
+were made up to its snapshot.
+
+A learner that starts while a change is waiting uses it from its first step, so
+you can lower a rate at which no update is finite any more.
+
+A program's method `steer(config)` is called with the whole new config before
+the first step that uses it, and before a process's first step. It must not
+change the structure of the state. To check for the method, the command builds
+your program on the CPU, so it must be able to import it. To avoid compiling
+again, compute the rate in Python and pass it to your jitted step as an
+argument. Your own outer optimizer is built again from the changed `outer`
+group, and must keep the shapes of its state.
+
+The `inner` keys and `data.mixture` are refused for a program without that
+method, and for a joined loop, which has its own optimizer and data.
+"""
 
 import pathlib
 import re

@@ -6,6 +6,38 @@ A writer may therefore delete all parts that it listed before its own write
 succeeded: their writers can no longer publish them.
 
 `parts` defines the layout, and `scheduler` decides when each part travels.
+
+Listings show no parts. Beyond one request for each part, a read takes one for
+the manifest, and a write takes two or three. A transfer needs memory for one
+copy of the value, plus about three times the bytes in flight.
+
+Of two concurrent writers, one wins and the other removes its parts. Deleting or
+overwriting a key removes its parts, including those of a killed writer. There
+are two exceptions:
+
+- Outside `answer/`, `state/`, `transfer/`, `snapshot/` and `origin/`, a small
+  value that overwrites a large one leaves the old parts until the key is
+  deleted.
+- A process does not look for parts when it deletes updates or versions that it
+  has read or written as single objects.
+
+If a part is missing or damaged, the cause is logged and the value reads as
+empty, which fails the checksum of the record that names it. This also happens
+to a value whose key was deleted during its upload.
+
+An upload fails when the process has completed no part of any upload for
+`live.store_deadline_s`, and the same holds for downloads. A transfer also fails
+when one of its own parts has returned errors for that long. Its duration and
+its time in the queue do not matter.
+
+After SIGTERM or SIGINT, progress no longer extends the deadline. If the process
+itself is paused for more than a second, as by SIGSTOP, that time does not count
+against any of the store's deadlines.
+
+If a failed transfer is repeated within ten deadlines (5 minutes), only the
+missing parts travel. A repeated call waits for an abandoned part instead of
+sending it again. A connection on which nothing moves for 10 s is closed and the
+part is retried.
 """
 
 import contextlib

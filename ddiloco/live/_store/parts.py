@@ -1,8 +1,21 @@
-"""How values are laid out in a store. Nothing here does I/O.
+r"""How values are laid out in a store. Nothing here does I/O.
 
-A small value is one object: its length in 8 bytes, then the value. A large
-value is a fixed-size manifest under its key, and parts under `ROOT`. See
-docs/reference/store.md.
+A value of up to 16 MiB is one object: its length in 8 little-endian bytes, then
+the value. In a bucket, 8 random bytes follow, so that S3 gives every write a
+new ETag. Keys of the class "record" (see `scheduler`) always have this form. So
+do all values that releases 0.1.0 and 0.2.0 wrote; their large background values
+are read in parallel byte ranges.
+
+A larger value consists of these objects:
+
+- `<key>`: The manifest, 40 bytes: `parts/1\xff`, a random token of 8 bytes, the
+  value's size and the part size (8 little-endian bytes each), and the XXH3-64
+  of these 32 bytes.
+- `~parts/<key>~<token in hex>.<i>`: Part i: the XXH3-64 of its bytes, then the
+  bytes. The checksum's seed is the XXH3-64 of the manifest with seed i.
+
+The XXH3-64 checksums are big-endian. A value has at most 64 GiB and 65,536
+parts.
 """
 
 import dataclasses

@@ -1,6 +1,12 @@
 """Single requests to a TensorStore key-value store, with retries.
 
 Records and bulk data use separate handles, so they never share a queue.
+
+TensorStore has one connection pool for the whole process, and with HTTP/2 a
+record could share a connection with parts. The exchange therefore sets
+`TENSORSTORE_HTTP2_MAX_CONCURRENT_STREAMS=1`, which gives each request in flight
+its own connection. This has no effect if the variable is already set, or if the
+process has already used TensorStore over HTTP.
 """
 
 import contextlib

@@ -4,6 +4,27 @@ TensorStore limits the number of requests, but it has no priorities and no limit
 on bytes, and it cannot cancel a request that has started. So parts wait here,
 and a part counts as in flight until its request has really ended, even if its
 caller has given up.
+
+Keys fall into three classes:
+
+- record: `commit/`, `data/order`, `lease/`, `members/`, `tape/`, and the
+  `.request`, `.header` and `.complete` keys of peer transfers and snapshots.
+  Never split, and never queued behind parts. Listings and other small values,
+  such as those in `steer/`, are not queued either.
+- urgent: updates (`answer/`) and encoded outer steps (`state/….step`). A round
+  waits for these, so their parts start first.
+- background: the rest of `state/`, `transfer/`, `snapshot/` and `origin/`;
+  large values elsewhere. Limited to 8 parts in flight, and to a quarter of that
+  while an urgent transfer runs in the same direction.
+
+Each class is served in order of arrival, so a learner that joins gets its first
+fragments early. One urgent and one background part may always be in flight, and
+at most 32 of each. With `codec.down=none`, rounds wait for `.params` objects,
+which are still background transfers.
+
+All sizes scale with `live.part_bytes`, and processes need not agree on it. The
+syncer is expected to be near the store, so it gets twice the bytes in flight,
+and four times as many for background transfers.
 """
 
 import bisect

@@ -8,6 +8,9 @@ exchanges of a fixed size. One exchange suffices for a balanced router. Further
 ones follow for as long as any device has choices left, so an unbalanced router
 costs time, but neither memory nor tokens.
 
+An exchange holds 1.5 times an even load. The model's other weights are sharded
+over the expert axis too.
+
 Rows move only by gathers of distinct rows, so no gradient depends on the order
 of a sum.
 

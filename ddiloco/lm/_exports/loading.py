@@ -1,4 +1,13 @@
-"""Reads parts of the parameters at `init.path`, in any of the formats."""
+"""Reads parts of the parameters at `init.path`, in any of the formats.
+
+On an island of several hosts, each host loads only its own slices. For
+`gemma3_12b` on 16 hosts, one reads 1.47 GB of 23.5 GB (read calls on a sparse
+file, in `tests/lm/exports/slices_test.py`). The disk may deliver more, because
+it reads whole pages. The syncer verifies the checksum. A host also reads
+everything once for that checksum if the run has frozen parameters, or if it is
+started with `--config` but without `init.sha256`. A model on the hub is
+downloaded whole.
+"""
 
 import dataclasses
 import functools

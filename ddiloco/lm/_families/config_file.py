@@ -1,6 +1,11 @@
 """Reads a checkpoint's config.json, and accounts for each of its keys.
 
 A key is used by the family, known to be irrelevant, or refused by name.
+
+`finetune:` refuses unknown keys before it downloads the weights. With another
+config and `init.path`, or when a run resumes without `--config`, they only
+cause a warning. `attention_dropout` is ignored, because the decoder has no
+dropout.
 """
 
 import json

@@ -3,6 +3,9 @@
 The IDs are those of `apply_chat_template` in `transformers`. Few templates mark
 the assistant's text, so each chat is rendered a second time with marks around
 that text, which shows where the template puts it.
+
+Comparing the renderings of prefixes would fail for templates that move the
+system message or drop earlier reasoning.
 """
 
 import dataclasses

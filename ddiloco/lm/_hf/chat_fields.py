@@ -3,6 +3,12 @@
 Such a turn is rendered as the end of its chat, and compared with the prompt
 from which a model would generate it. The difference is the model's own text. A
 mark then shows where that text stands in the whole chat.
+
+The template gets every field of a turn, such as `reasoning_content` and
+`tool_calls`, and the row's `tools`, `documents`, `enable_thinking` and
+`chat_template_kwargs`. Tools and arguments that are JSON text are parsed first.
+Conversations with tool calls that it refuses or ignores are skipped and
+counted. If the tokenizer has several named templates, `default` is used.
 """
 
 import json

@@ -4,6 +4,8 @@ A name is `owner/model`, optionally followed by `@revision`. A local path wins
 over a name; the prefix `hf:` always means the hub. Files are downloaded one by
 one into the cache of `huggingface_hub`, so that a repository's other formats
 stay where they are, and a pinned commit that is cached needs no network.
+
+A hub name is stored with its commit, so that all machines get the same files.
 """
 
 import http

@@ -4,6 +4,9 @@ Jinja's sandbox keeps a template away from Python's objects, but bounds neither
 its time nor its memory: one expression such as `9 ** 9 ** 9` cannot be
 interrupted. So the template runs in a child process, which the kernel limits.
 The child runs this file as a script, and exchanges lines of JSON.
+
+A template that prints today's date gets 1 January 2025, so that the tokens do
+not depend on when they are made.
 """
 
 import contextlib

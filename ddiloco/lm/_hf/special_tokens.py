@@ -2,6 +2,17 @@
 
 They come from the files beside its tokenizer.json. A tokenizer for which these
 state no end token, such as bytes or a trained BPE, has one separator instead.
+
+- A document begins with what `tokenizer.json` puts before a text. If that is
+  nothing, it is the BOS for Gemma and for templates that use `bos_token`, and
+  otherwise nothing.
+- It ends with the tokenizer's `eos_token`, or else the first `eos_token_id`.
+- Generation stops at that token, and at every `eos_token_id` of
+  `generation_config.json`, or else of `config.json`.
+
+A prompt and its reply are then tokenized as one string. With bytes, a trained
+BPE, or a `tokenizer.json` without those files, one separator stands before each
+document and also ends the previous one.
 """
 
 import json

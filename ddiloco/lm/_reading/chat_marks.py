@@ -1,4 +1,15 @@
-"""Recognizes what data sets say about a chat besides its roles and texts."""
+"""Recognizes what data sets say about a chat besides its roles and texts.
+
+A reply stays in the conversation but is masked if it has `masked: true`, or 0
+or false in `weight`, `loss`, `loss_weight`, `loss_scale`, `loss_mask`,
+`step_loss_mask`, `train`, `training` or `trainable`.
+
+Conversations are skipped and counted if they have a `function_call` instead of
+`tool_calls`, no reply to train on, a fractional weight, or a mask on part of a
+turn. So are those with images, video or audio: in a field such as `images`, in
+a part of a turn, or as a tag such as `<image>` that begins or ends a line of a
+question.
+"""
 
 import math
 import re

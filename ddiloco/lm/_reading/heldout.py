@@ -2,6 +2,17 @@
 
 They are the last ones of each group. The decision needs only the end of each
 group, so that every part of a corpus can make it without reading the others.
+
+`data.heldout_documents` says how many are held out in all:
+
+- The default, 20, is an upper limit. At most a fifth of the documents and a
+  quarter of the bytes are held out. A single document may be held out if it has
+  at most 35% of the bytes.
+- Any other value is an exact number. It must be at least the number of
+  subdirectories.
+- If there is only one document, or none fits the default's limits, the last
+  tenth of the text is held out, up to 1 MiB. Documents with a prompt and
+  conversations are never cut, so one of them is held out whole instead.
 """
 
 import collections

@@ -3,6 +3,12 @@
 Spreadsheets and pandas quote cells as in CSV. Most other programs write each
 row on one line, as it is. Nothing in a file says which kind it is, so the whole
 file is examined.
+
+Backslashes are always text, with a warning if they seem to escape quotation
+marks.
+
+A name that ends in `.quoted.tsv` or `.unquoted.tsv` settles the quoting, and
+saves the pass over the file.
 """
 
 import csv

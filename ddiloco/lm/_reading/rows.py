@@ -2,6 +2,9 @@
 
 Each row comes with its number: its first line in a text format, and its index
 in the others.
+
+JSON and CSV are read by the standard library. Unlike pyarrow, it reports true
+lines, accepts rows of differing types and needs no extra.
 """
 
 import csv

@@ -1,4 +1,25 @@
-"""What was read, held out and skipped, for people and as JSON."""
+"""What was read, held out and skipped, for people and as JSON.
+
+`ddiloco prepare --summary=FILE` writes these keys as JSON:
+
+- `files_read`, `files_heldout`, `files_skipped`: Validation files count as read
+  and as held out. A skipped directory counts as one file.
+- `documents_train`, `documents_heldout`, `documents_skipped`: Each piece of a
+  text that was cut counts as a document.
+- `documents_chat`: Conversations among the documents that were read.
+- `bytes_train`, `bytes_heldout`: The size of the text, without prompts.
+- `tokens_train`, `tokens_heldout`: The number of tokens, with prompts and
+  separators.
+- `skipped`: For each reason: `what` (files or documents), `reason`, `count` and
+  up to three `examples`.
+- `duplicates`, `duplicate_examples`: Training documents that equal a held-out
+  one, and up to three pairs of names.
+- `heldout_unchecked`: Held-out documents beyond the first 500,000, which are
+  not looked for in the training data.
+- `notes`: Warnings about the encodings, quoting and names of files, and about
+  text that the chat template leaves out.
+- `lines`, `warnings`: The report that the command prints, as text.
+"""
 
 import dataclasses
 import logging

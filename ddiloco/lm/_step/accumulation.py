@@ -1,4 +1,8 @@
-"""Gradient accumulation: a batch's gradient as a sum over microbatches."""
+"""Gradient accumulation: a batch's gradient as a sum over microbatches.
+
+With gradient accumulation, the balance loss of experts is a mean over the
+microbatches. The exact one would need a second forward pass.
+"""
 
 from collections.abc import Callable
 from typing import TypeVar

@@ -1,4 +1,13 @@
-"""Decides on the devices whether a step is skipped."""
+"""Decides on the devices whether a step is skipped.
+
+The built-in step skips a gradient that is not finite. After eight such steps in
+a row, or if no step has been finite yet, the learner treats its updates as
+non-finite, because they would dilute the merge with zeros.
+
+A step is skipped with `lax.cond`, with the update as its true branch.
+`jnp.where` and the swapped branches both need more temporary memory. The
+history for spikes is optimizer state, so that a replay skips the same steps.
+"""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar

@@ -6,6 +6,9 @@ gradient once, and no device holds all logits or the whole table for the loss.
 
 Shape letters are those of `ddiloco.lm.model`, and: N tiles, T shards of the
 vocabulary along the tensor axis, R rows of a tile in one shard.
+
+Tiling the sequence instead would take slightly fewer operations, but would
+write the table's gradient many times.
 """
 
 import functools

@@ -3,6 +3,11 @@
 A sequence takes consecutive examples for as long as they fit. So it is one
 range of the stream, and costs the same two reads as any other. The ranges
 follow from the stream's index, so prepared tokens suit every sequence length.
+
+Examples are cut like plain text, with a warning, in three cases: no reply
+begins within one sequence; most examples are too long and the tokenizer is
+bytes or a trained BPE; or chats are mixed with plain text in a corpus of more
+than 2^30 tokens.
 """
 
 import array

@@ -2,6 +2,14 @@
 
 A read is started by one call and awaited by another, so that all the ranges of
 a batch travel in parallel. Nothing is copied to the disk.
+
+Sequences are fetched as byte ranges, not as large pieces. Pieces would need a
+sample order with locality, which mixtures, label partitions and stored runs do
+not have, and every host of an island would fetch every piece. An index saves a
+start the pass over the data.
+
+Local token files are memory-mapped, because reading a sequence from a
+TensorStore array takes far longer.
 """
 
 import collections

@@ -1,4 +1,26 @@
-"""An open token folder. Opening reads nothing that grows with the tokens."""
+"""An open token folder. Opening reads nothing that grows with the tokens.
+
+Each process reads only what it needs:
+
+- syncer: the manifest, the tokenizer and the list of input files, but no
+  tokens.
+- learner: the manifest and the tokenizer, and then two byte ranges for each
+  sequence: its tokens and their index entries.
+- each host of a multi-host learner: the same, but only for the rows of the
+  batch on its own devices; with prompts or chats, also the index entries of the
+  other rows.
+- evaluator: the held-out sequences that it evaluates.
+
+A learner normally waits for the store only for its first two batches, and for
+one batch after its position in the data or its batch size changes. All hosts of
+a learner read the first batch whole, to check that they have the same data.
+Each range is checked against its checksums before it is used.
+
+Your own program can read the tokens with `ddiloco.lm.corpus`. Each slice of
+`load_corpus(config, cache_dir).train` that is not cached waits for one round
+trip. `open_data(config, cache_dir).train.batch(samples, rows)` reads the
+sequences of a batch in parallel.
+"""
 
 import functools
 import json

@@ -1,5 +1,44 @@
 """Formulas for a whole run: its rounds, starts, take-overs and costs.
 
+A run keeps its work without the plan's suggestions. They aim at a short H that
+the run does not have to lengthen:
+
+- H and the fragments: Both start at 24. They are doubled, up to 192, until half
+  of each link is free for joins.
+- H: If the run would still lengthen it, it is raised to the real H, in
+  multiples of 24 up to 4,800. The recipe then counts the right number of
+  merges.
+- tau: It covers a round, so that the syncer can overlap rounds. It is at most H
+  / 12, because a longer tau lets commits overwrite more steps.
+- syncer shards: They are doubled until the syncer keeps up. If its latency is
+  the limit, the fragments are halved instead.
+
+If the suggestions cannot work while the user's config can, the printed commands
+keep its settings and the plan says so. They also keep settings that run at
+their configured H and merge over 5 points more of the tokens.
+
+The formulas also make these assumptions:
+
+- An island with its own `learners.remat` or `learners.attention` is slower or
+  faster in proportion to the operations that it executes.
+  `learners.microbatches` constrains its batch, and costs no time. Launching a
+  step costs no time either, so the plan warns of steps below 1 ms.
+- Start and rejoin times leave out starting a process and initializing the
+  parameters. At a cold start, islands initialize a large model themselves
+  instead of downloading it.
+- An island compiles for 60 s (`--compile_s`) while it waits for the run or
+  downloads the model, so the longer of the two counts. If compiling takes
+  longer, it keeps a large model up to date meanwhile. A program of your own
+  compiles its step afterwards, unless it has the method `lower`.
+- The planner gives all islands the same link, and reports the mean time of a
+  rejoin or take-over. A single one can be faster or slower, depending on when
+  each fragment was last stored in full.
+- The real H is that of the steady state. It can be longer in a run's first
+  intervals and after a take-over. If a downlink is full, it swings around the
+  predicted value.
+- The simulator restarts a syncer on the same machine, so it measures a
+  take-over from the moment the lease is claimed.
+
 It also owns the public modules `forecast` and `plan`.
 
 Within its layer, it may import `_island`, `assumptions`, `bandwidth` and

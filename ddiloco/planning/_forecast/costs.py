@@ -1,6 +1,15 @@
 """What a run's exchange and checkpoints cost per day on an object store.
 
 Accelerators, the syncer's machine and the storage of live objects are left out.
+
+The default prices were read on 2026-12-26 from undated copies of Google's
+pricing examples and its page on soft delete, so check them before you set a
+budget. Soft-deleted objects are assumed to be billed as storage. The price of
+egress is typical within a continent, and not confirmed in Google's list; other
+continents cost more.
+
+  https://cloud.google.com/storage/pricing-examples
+  https://cloud.google.com/storage/docs/soft-delete
 """
 
 import dataclasses

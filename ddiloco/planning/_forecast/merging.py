@@ -1,4 +1,9 @@
-"""How a merge speeds up with the syncer's cores, by Amdahl's law."""
+"""How a merge speeds up with the syncer's cores, by Amdahl's law.
+
+For the spectral step, the plan counts 5 ns of one core for each value of a
+matrix, and 0.02 ns for each floating-point operation. That is about 10 ns a
+parameter with the default blocks.
+"""
 
 import math
 

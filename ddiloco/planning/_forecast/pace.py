@@ -1,6 +1,9 @@
 """Predicts the real H, by giving the syncer's own rule the predicted times.
 
 All islands of a plan have the same link, so they all need the same pace.
+
+The costs, the time between evaluations and the merges in a token budget follow
+from the real H.
 """
 
 import statistics

@@ -1,6 +1,6 @@
 """Predicts the stages of a round, from its sizes and its store requests.
 
-The requests are those of "Distance" in docs/protocol.md.
+The requests are those that `engine._objects.prefetching` lists.
 """
 
 import math

@@ -1,4 +1,20 @@
-"""What a device's experts multiply, and what that may cost on GPUs."""
+"""What a device's experts multiply, and what that may cost on GPUs.
+
+This is what is known about the cost of `jax.lax.ragged_dot`:
+
+- CPU: JAX multiplies every row by all of the device's experts.
+- GPU: JAX 0.10.2 and 0.12.1 leave the product to XLA, which by default expands
+  it in the same way. With 16 experts on a GPU and exchanges of 1.5 times the
+  load, that is 24 times the experts' planned operations. XLA has a cuDNN kernel
+  for some cases, which `--xla_gpu_experimental_use_ragged_dot_fusion` in
+  `XLA_FLAGS` controls. The plan warns about such islands.
+- TPU: JAX leaves the product to libtpu, and ddiloco sets no tile sizes.
+
+The expansion and the kernel are described in:
+
+  https://github.com/openxla/xla/pull/46002
+  https://github.com/openxla/xla/pull/40189
+"""
 
 import math
 from collections.abc import Iterator, Sequence

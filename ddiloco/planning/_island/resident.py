@@ -2,6 +2,18 @@
 
 `ddiloco compile`, `plan`, `rehearse`, `tpu_vm` and `gke` all use this count. It
 needs neither devices nor a compiler.
+
+The shardings come from the learner's own code. These arrays are counted:
+
+- training state: parameters and optimizer state.
+- anchors, residuals: the last merged parameters, and the codec's error
+  feedback.
+- open rounds: the updates and new versions of tau steps or, if larger, what is
+  held while commits stop: one residual and one copy of the fragment for each
+  open round, with round trips of up to tau steps.
+- a copy for saving: one copy of the state for a checkpoint or a peer; with
+  snapshots, also of the anchors and residuals.
+- a copy for evaluating: the merged model, with `eval.where=islands`.
 """
 
 import dataclasses

@@ -3,6 +3,13 @@
 The syncer may merge any attempt that was sent, so the learner must keep the
 residual of each until the round is decided. A repetition needs no memory, and
 `overdue` keeps the steps that it leaves out.
+
+An update whose commit is overdue is sent again after 2, 4, 8, ... steps, with
+gaps of at most max(H, 32) steps. Later attempts repeat the first. An update
+that has no tokens, or that the learner's own guards refuse, is replaced, and
+the run's last step or a new anchor is always encoded. A written payload moves
+from the devices to the host. An island's other hosts keep at most tau payloads
+on their devices.
 """
 
 from msgspec.structs import replace

@@ -3,6 +3,14 @@
 A download reads everything between the version that is held and a newer one.
 Two downloads of one fragment would read the same steps twice, and a learner
 that is far enough behind would then never catch up.
+
+A learner has at most one download open for each fragment, and 32 in all. At
+most four of them skip versions, which leaves room on the link for the fragments
+that are current again. The fragment whose round is next goes first, and each is
+merged again as soon as it has arrived. A download never reads more than the
+newest full version and the steps since. A learner whose next commit has expired
+continues from the newest commit. While a step outlasts several commits, it
+keeps at most two versions of each fragment.
 """
 
 from collections.abc import Iterable

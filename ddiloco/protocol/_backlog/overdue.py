@@ -5,6 +5,19 @@ outage of the syncer, the store or the quorum, these may be most of a run. So a
 learner copies a fragment whose version is overdue. When the version arrives, it
 adds what the parameters have moved since the copy, and its next update contains
 those steps. A healthy run makes no copies.
+
+While the syncer, the store or the quorum is away, a learner sends only for the
+rounds within tau + 1 global steps and two round trips. Its other fragments
+accumulate their steps. A fragment is copied when its version is two global
+steps overdue, and the copy is used if eight or more steps pass until the
+version arrives.
+
+A learner holds copies of at most the fragments that are due in 1 + 3 tau global
+steps. It discards a copy if the run has merged that fragment twice without it,
+or if it records a snapshot before the fragment's round is committed.
+
+An overdue fragment is copied instead of encoded again. After an outage of the
+store, the oldest attempt may still be the one that is merged.
 """
 
 from collections.abc import Sequence

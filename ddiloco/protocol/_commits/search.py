@@ -4,6 +4,18 @@ A run of 3 million rounds has 3,000 pages of commit keys. Every round up to the
 newest has a key, because old commits are emptied but never deleted. So point
 reads find the newest one, in a number that grows with the logarithm of the
 distance. The reads of one level of the search are made in parallel.
+
+A process finds the newest commit by reading single keys at growing distances,
+and then by an eight-way search. At 3 million rounds that takes fewer than 90
+reads, in at most 10 parallel batches (`tests/engine/run/search_test.py`).
+Readers find the event logs through `members/` and the epochs of the leases, and
+the end of each by a doubling search.
+
+A learner that joins needs only a recent commit, which it finds in two requests
+by listing `copy/`. With a small model, a new learner takes a peer's state,
+downloads the parameters and joins in at most 20 requests in sequence
+(`tests/sim/far_join_test.py`). Opening and claiming its data, a slow peer and a
+recent change of syncer add to that.
 """
 
 from collections.abc import Generator

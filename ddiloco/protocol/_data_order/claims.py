@@ -3,7 +3,46 @@
 Claims are large at the start of an epoch and shrink towards its end, so that
 all learners finish the epoch together. Before the next epoch is opened, the
 ranges of learners that have left, died or fallen behind are dealt again.
-See docs/explanation/data_order.md.
+
+One record in the exchange, `data/order`, lists the ranges that each learner
+holds. Learners update it by compare-and-swap, and the syncer takes no part. A
+learner makes its first claim when it joins. It claims again in the background
+when it has read half of what it holds.
+
+The unclaimed rest of the epoch is divided in proportion to the learners'
+speeds. After a claim, a learner holds half of its share, or a quarter while its
+speed is unknown.
+
+This is what happens to unread samples:
+
+- A learner restarts. The new process continues with them.
+- A learner leaves, dies, hangs or falls far behind. The others take them before
+  they begin the next epoch.
+- A process crashes. It may have read for up to two heartbeat intervals beyond
+  its last known position. Those samples are read last in the epoch.
+- The store is unreachable until a learner has read all that it holds. The
+  learner does not wait. It reads unclaimed samples from the end of the epoch,
+  and records them with its next claim.
+- The record is damaged or deleted. A running learner writes its latest copy. If
+  none is running, the order continues from the syncer's copy, which is made
+  every 30 s.
+- The data changes to another number of samples. The order starts from its
+  beginning.
+- A run is restored. The order continues from the snapshot's copy of the record.
+  `ddiloco restore --newest` uses the current record.
+
+Take eight learners, an epoch of a trillion tokens and steps of a million
+tokens. The record then stays below 3 kB, and a learner makes fewer than 60
+claims on average (`tests/protocol/data_order/claims_test.py`). A claim takes
+two requests, and more after a conflict or near the end of an epoch. A learner
+also reads the record once per heartbeat.
+
+Each crash adds the range that may have been read to the record. The record
+keeps the 256 longest of these ranges for each label. Samples in the others are
+skipped until the next epoch.
+
+Reading a crashed learner's last samples at once would repeat samples early, and
+skipping them would lose data.
 """
 
 from collections.abc import Mapping

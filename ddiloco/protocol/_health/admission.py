@@ -3,6 +3,11 @@
 An update that would be merged as it is counts for the quorum at once. Any other
 is held, so that it does not close a round before sound updates can arrive. That
 wait is bounded, and every update is judged when its round closes.
+
+An update is held until the round has its quorum without it, or most learners
+have answered. A silent learner is waited for once, for three times
+`live.dead_after_s` and three steps. If the quorum needs a harmful update, the
+round merges it with its scale and its low weight.
 """
 
 import itertools

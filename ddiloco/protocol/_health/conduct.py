@@ -6,6 +6,16 @@ three strikes a learner is dismissed: its process ends, and the next one starts
 from the merged model without its own optimizer state. If that one goes on
 alike, the learner is excluded until somebody readmits it, unless the quorum
 needs it.
+
+A verdict is grave if the update is harmful and beyond the wide limit. A
+dismissal also needs at least 12 steps. No round waits for an excluded learner,
+and nobody takes its state. The commits record the history and every decision,
+so they survive take-overs, and a replay repeats them.
+
+A user's loop is not dismissed by default. If no other learner has contradicted
+it, its new loss becomes the usual one after three strikes, because its
+objective may have changed. The same holds for a run's only learner after one
+restart.
 """
 
 import math

@@ -8,6 +8,34 @@ largest size that has been usual for any fragment. Layers that are unfrozen and
 schedules that start again stay below that. New data can exceed it, so the limit
 is wider for a few fragments, and for a learner that has recovered from a jump
 of its loss. Only harm beyond that wide limit can lead to a dismissal.
+
+The reference in a round is its lower median. A fragment's first round has no
+history, and uses `sync.outlier_factor` (20). The ceiling is a size for each
+parameter. An update above it is scaled down to one of two limits:
+
+- The wide limit is `sync.peer_factor` times the ceiling, except for a peak that
+  stands out. It applies if few of the learner's updates exceed the ceiling, or
+  its loss has recovered from a jump. The update's weight falls linearly, until
+  it meets that of the next case near `sync.outlier_factor` times the expected
+  size.
+- Otherwise the limit is the ceiling, which falls with a reported learning rate.
+  It applies if most of the learner's updates have exceeded it for a quarter of
+  an interval, or if an interval has fewer than four rounds. The weight is
+  multiplied by the fourth power of the scale.
+
+A fragment whose history is below a tenth of another's counts as frozen, and
+always has the wide limit.
+
+Scaling alone would not contain garbage, because noise of an ordinary size still
+spoils a merge. RDA also weights a scaled update's direction by its scale. Your
+own merge rule gets the scaled updates and the lowered weights, and your own
+`merge.weights` gets those weights as its defaults.
+
+The history follows the merged sizes, in rounds that have most of the learners.
+So a learner that is alone raises its limit with every merge. One whose update
+was left out or lost three quarters of its weight, beside an ordinary one, has
+no say in this for four intervals. Its garbage then does no harm when its peer
+leaves.
 """
 
 import math

@@ -3,6 +3,20 @@
 New data makes the loss jump once, and sound updates then lower it. Wrong ones
 make it climb. So a rise is judged beside the largest recent jump, which also
 covers the noise between batches. A loss may have any sign and unit.
+
+A large update is refused as an `outlier` in two cases:
+
+- Its learner's loss has risen by more than its largest recent jump, plus a
+  margin. Below the wide limit, this does not apply to a learner that has
+  recovered from a jump.
+- The update exceeds the wide limit, and the loss has jumped and not come back
+  by half.
+
+The margin is a tenth of the loss, or a twentieth of its fall so far if that is
+more. A missing loss is no evidence, and a new process is not compared with its
+predecessor unless that was dismissed. Below the wide limit, the usual loss
+follows the new one over about two intervals, so those refusals end by
+themselves.
 """
 
 import enum

@@ -1,6 +1,20 @@
 """Compares the sizes of updates that rest on different amounts of work.
 
 Everything is computed in integers, so that every processor decides alike.
+
+The syncer measures an update's norm and its peak. With a block codec the peak
+is the largest norm of a block, and otherwise the largest value. A peak may be
+three times as far above its reference as a norm.
+
+The expected size of an update allows for the work behind it, but is never below
+half:
+
+- steps: It is linear up to four times as many steps, and follows their square
+  root beyond that and for fewer steps.
+- inner learning rate: It is linear, if the step reports the metric
+  `learning_rate`, as the built-in step does.
+- tokens per step: It rises with the fourth root of the ratio, in either
+  direction, to at most twice.
 """
 
 import math

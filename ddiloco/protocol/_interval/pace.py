@@ -6,6 +6,9 @@ inner steps, and a fragment is therefore merged every H inner steps.
 
 A throttle sets the least time of a global step. It changes all times here, but
 no count of steps: those are the steps that the run's settings ask for.
+
+The length of a global step applies to the pace, to the grace window and to the
+clock of `sync.wait=exact`.
 """
 
 from collections.abc import Sequence

@@ -9,6 +9,17 @@ So the configured H is a lower bound, and a global step lasts long enough that
 - the syncer and the uplinks keep up with the rounds.
 
 A downlink that is too slow builds a queue, which the first condition sees.
+
+Learners report their uploads, round trips and downloads in their updates and
+heartbeats. The throttle at most doubles from one commit to the next, and ends
+when the times fall again. Learners that wait for commits are never throttled.
+The faster half of the learners, and the quorum, get the pace that they need.
+The others can lengthen that by a factor of at most three, and the commit names
+the slowest.
+
+The pace follows measured times, not the merged share. The share also falls for
+a slow island or a refused update, where slower rounds would only harm the
+others.
 """
 
 from collections.abc import Mapping

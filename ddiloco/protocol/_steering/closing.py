@@ -2,6 +2,31 @@
 
 It answers no closing round while it trains. Once it has taken its last step it
 answers all of them, a few at a time, and waits for their commits.
+
+Four of these updates travel at a time, and the syncer commits the closing
+rounds as fast as it can. When they begin depends on the limit:
+
+- With `stop.rounds` = N, at least H, the last commit is N. The rounds of the
+  last interval wait until the learners have trained through it. Their updates
+  hold H to 2 H steps.
+- With `stop.rounds` = N, below H, the last commit is H. Learners take N steps,
+  and the first interval's rounds follow.
+- With `stop.tokens`, or `ddiloco steer --finish`, the last commit is about H +
+  tau later. The closing rounds begin tau global steps after the commit that
+  reaches the limit. Training exceeds the budget by those steps and two round
+  trips.
+
+If `stop.rounds` is set to fewer than H + tau rounds ahead of a run's newest
+commit, it is still the last round, and only the fragments that are due until
+then are merged again. Runs with one round in an interval, such as DiLoCo and
+data-parallel training, need no closing rounds.
+
+A closing round needs K updates like any other. It then waits for every live
+learner, but no longer than `live.dead_after_s` plus twice the time of that
+learner's remaining steps. A learner that missed one closing round is not waited
+for in the next, so a dead or stuck learner delays the end only once for each
+syncer shard. If a limit is raised, closing rounds that have begun are completed
+first.
 """
 
 from msgspec.structs import replace

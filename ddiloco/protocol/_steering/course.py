@@ -6,6 +6,15 @@ knows the settings of every round, and needs no further request to the store.
 A run with several rounds in an interval ends with closing rounds. Learners stop
 training, and then answer one round for each fragment, so that their last steps
 are merged too.
+
+The commit that follows a request announces the change and names the round at
+which it takes effect, tau global steps later (at least one). No shard can close
+that round before it knows the announcement. A learner records the settings of
+each step in its event log. A large model's encoded steps name their outer
+settings, so that they can be merged again.
+
+A request to exclude or readmit a learner holds as soon as a syncer has read it,
+because there may be no commit without that learner.
 """
 
 from collections.abc import Iterable, Sequence

@@ -3,7 +3,7 @@
 A life's packs are numbered from 0 without gaps, and each begins with the
 segment after the last one of the pack before. A pack is a record (`Head`)
 followed by the zlib stream of its segments, byte for byte as they were written.
-See docs/explanation/large_models.md.
+`engine._run.compaction` writes them.
 """
 
 import itertools

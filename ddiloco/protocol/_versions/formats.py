@@ -6,6 +6,25 @@ converted when it is read, so one exchange may hold records of several formats.
 To change what is stored: raise `WIRE_FORMAT`, add the new format to `RELEASES`,
 add a conversion from the format before it to `_CONVERSIONS`, and add a stored
 run to tests/formats/stored/. The tests fail until all of that is done.
+
+Metadata, such as a commit or a heartbeat, is stored as a record. A record is
+one header line followed by JSON with sorted keys. The line gives the size of
+the JSON, and the SHA-256 of the format number, a newline and the JSON (before
+format 11, of the JSON alone):
+
+  ddiloco <format> <kind> <bytes> <sha256>
+
+Arrays are raw little-endian bytes, whose size and XXH3-128 checksum are in a
+record. Nothing is pickled. `messages` defines the fields of the main records.
+
+Sizes are checked against these limits before anything is decoded:
+
+- a request to change settings: 16 KiB.
+- a heartbeat or a lease: 64 KiB.
+- the record of an update, or of a learner in a snapshot: 1 MiB.
+- any other record: 64 MiB.
+- an update's outer gradients: 16 GiB; the size must be exactly that of the
+  round's encoded fragments.
 """
 
 from collections.abc import Callable, Mapping

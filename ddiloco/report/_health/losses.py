@@ -2,6 +2,10 @@
 
 A loss may have any unit and sign. A rise is a jump only if it is large beside
 the loss itself, beside the progress so far, and beside the curve's own noise.
+
+A loss has jumped if it exceeds its earlier minimum by 20%, and by 5% of its
+descent to that minimum. It is above its start if the last value exceeds the
+first by 2%. In both cases the rise must also be eight times the curve's noise.
 """
 
 import math

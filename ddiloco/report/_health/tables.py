@@ -1,4 +1,8 @@
-"""A run's rounds, updates and evaluations, as tables of NumPy columns."""
+"""A run's rounds, updates and evaluations, as tables of NumPy columns.
+
+A learner's drift is derived from the logged norms and cosine. It then costs the
+syncer nothing, and needs no field in the event log.
+"""
 
 import dataclasses
 import math
@@ -50,6 +54,47 @@ class Tables:
 
   Each table is a dict of NumPy arrays of one length, which `pandas.DataFrame`
   takes as it is. Rows are ordered by round. A figure that is unknown is NaN.
+
+  `rounds` has these columns:
+
+  - `round`, `participants`: a committed round, and the number of updates that
+    it merged.
+  - `fragment`, `fragments`: the first fragment that it merged, and their
+    number; its figures treat them as one vector.
+  - `merged_norm`: the norm of the merge, before the spectral step.
+  - `outer_step_norm`: the norm of the new minus the old parameters.
+  - `drift`: the root mean square of its merged updates' drifts.
+  - `sampled`: whether these three figures, and its updates' cosines and drifts,
+    are estimates from a sample.
+
+  `updates` has these:
+
+  - `round`, `learner`, `incarnation`, `attempt`: an update that the round
+    merged or refused; `incarnation` counts the learner's starts.
+  - `merged`, `refusal`: whether it was merged, and otherwise the reason.
+  - `steps`, `tokens`: the training that went into it.
+  - `norm`: how far the learner had moved from the merged model that it started
+    from.
+  - `cosine`, `drift`: its cosine with the merge, and its distance from the
+    merge.
+  - `loss`, `gradient_norm`, `learning_rate`: means over the learner's steps, if
+    its program reports them.
+  - `compression_error`: the norm of what the codec left out, divided by the
+    update's norm.
+
+  `evaluations` has `round`, `tokens` and `loss`.
+
+  A learner's drift is ‖Δ − g‖, where Δ is its decoded update and g is the
+  round's merge. For learners that started from the same version, that is the
+  distance between a learner's parameters and their merge, before the outer
+  optimizer acts. It is computed from the two norms and the cosine, which are
+  logged with six digits, so a drift below a thousandth of the norm is rounding
+  error.
+
+  Of the updates' figures, runs of releases up to 0.3.0 have only `steps`,
+  `tokens` and `norm`. If an event log is damaged, the rounds after the damage
+  lack figures or rows; `tables.warnings` says so, and so does the logger
+  `ddiloco`.
 
   Attributes:
     rounds: a row for each committed round.

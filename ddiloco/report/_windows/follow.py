@@ -1,4 +1,11 @@
-"""Keeps the report of a run current until the run ends."""
+"""Keeps the report of a run current until the run ends.
+
+`ddiloco report --follow` replaces the page and the summary every 5 to 60
+seconds, and less often if reading the run would take more than a tenth of its
+time. An open page reloads itself and keeps your zoom. During an outage of up to
+a day, the last page stays and shows that it is out of date. The command ends
+when the run is complete, or when this workdir's launcher has ended it.
+"""
 
 import dataclasses
 import itertools

@@ -1,4 +1,24 @@
-"""A whole run from its running totals: a few requests a life, at any age."""
+"""A whole run from its running totals: a few requests a life, at any age.
+
+Each pack of an event log holds the log's running totals: steps, tokens, bytes,
+losses, time by cause and the ledger. `ddiloco status` adds the segments after
+each log's last pack to them. If more than 10,000 segments are outside of packs,
+it gives the goodput of the newest rounds instead. Totals differ from a full
+reading of the logs in two ways:
+
+- A stall is judged against the median step of its pack, not of the whole log.
+- The ledger is what each learner saw. It cannot tell why an update was not
+  merged, so `late` and the syncer's refusals are one cause, `late_or_refused`.
+  An update whose commit the learner never saw, because it died or stalled,
+  counts as lost.
+
+In a report on a window, the top-level figures of `summary.json` come from the
+totals. Those that totals cannot give are `null`: `uptime`,
+`bytes.up_round_max`, and each learner's percentiles, `rejected` and
+`fragments_never_merged`. If more than 30,000 segments are outside of packs
+there are no totals, and every figure that the key `window` has is `null` at the
+top level.
+"""
 
 import bisect
 import dataclasses

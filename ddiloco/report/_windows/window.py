@@ -4,6 +4,9 @@ A step belongs to the window if its learner had seen the commit before the first
 round, and not yet that of the last one, when the step was dispatched. Its
 tokens are booked to whatever became of them, also after the window. So the
 ledgers of adjacent windows add up to that of both together.
+
+Two intervals are read on either side, so that each token gets its real outcome.
+If that margin is too short for some log, the report warns.
 """
 
 import dataclasses

@@ -2,6 +2,22 @@
 
 Each feature has its own random stream, so a new one changes no other. Those
 that make a run much longer are drawn in few seeds.
+
+Half of the seeds are in large mode. These shares of the seeds draw more:
+
+- 20%: steering, with rates up and down thirtyfold, budgets, the data mixture,
+  exclusion and readmission.
+- 20%: the shared data order.
+- 15%: an island whose updates are 5 to 1,000 times too large, through its
+  hardware or its optimizer state.
+- 10% each: standby syncers; up to five learners and longer faults.
+- 8% each: a thirtyfold rate after the faults; a lost or corrupt version; a
+  restore from a snapshot; `sync.quorum_min=-1`.
+- 6% each: an outage of 8 to 30 intervals; changes of H; an erratic rule for
+  closing rounds.
+- 5% each: a process that hangs for good; a link that the outer steps fill by up
+  to 74%.
+- 4%: the default H and tau, with store requests of one or two steps.
 """
 
 import dataclasses

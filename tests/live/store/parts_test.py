@@ -16,7 +16,7 @@ EXAMPLES = settings(max_examples=60, database=None)
 
 
 def manifest_bytes(size, part_bytes, token=b"12345678"):
-  """A manifest as docs/reference/store.md describes it."""
+  """A manifest as the docstring of `parts` describes it."""
   fields = b"parts/1\xff" + token + struct.pack("<QQ", size, part_bytes)
   return fields + xxhash.xxh3_64_digest(fields)
 

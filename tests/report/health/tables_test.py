@@ -166,7 +166,7 @@ def test_what_cannot_be_read_is_explained(tmp_path):
 
 def test_the_reference_describes_every_column(tmp_path):
   tables = ddiloco.load_tables(stored.unpack(11, tmp_path).workdir)
-  page = (stored.FOLDER.parents[2] / "docs/reference/api.md").read_text()
-  section = page.partition("## load_tables")[2].partition("\n## ")[0]
+  page = (stored.FOLDER.parents[2] / "docs/reference/signatures.md").read_text()
+  section = page.partition("### `Tables`")[2].partition("\n#")[0]
   for name in (*tables.rounds, *tables.updates, *tables.evaluations):
     assert f"`{name}`" in section, name
