@@ -21,7 +21,7 @@ from ddiloco.report._terminal import printable
 from ddiloco.report.formats import learner_count
 
 _PLAIN_EVERY_S = 5.0
-_STARTING_EVERY_S = 60.0  # between plain lines until the first step
+_STARTING_EVERY_S = 60.0  # between plain lines while a new run starts
 _QUIET_S = 10.0  # without a commit before somebody is named
 _LONG_S = 60.0  # the same where nobody is missing: a step may take long
 _FULL_BYTES = 1 << 20  # with less space than this left, a disk counts as full
@@ -90,10 +90,8 @@ class Progress:
       self.say(f"[{now_s - self._begun_s:5.0f} s] {self._headline(view)}")
 
   def _is_starting(self, view: View) -> bool:
-    """Whether a new run has yet to take a step, and nothing is overdue."""
-    if view.round or any(member.steps for member in view.members.values()):
-      return False
-    return self._missing(view).startswith(_COMING)
+    """Whether a new run's processes are coming up, and nothing is overdue."""
+    return view.round == 0 and self._missing(view).startswith(_COMING)
 
   def _show_start(self, now_s: float) -> None:
     """Shows one line instead of figures that are all zero."""
