@@ -16,6 +16,8 @@ bytes that have no such digest. So all readers treat it as they treat garbage.
 
 Release 0.1.0 wrote seals of format 1, whose MAC covers the bytes themselves
 instead of their BLAKE3. They are still accepted.
+
+The report counts the tokens of an unauthentic update as `refused:unauthentic`.
 """
 
 import hmac

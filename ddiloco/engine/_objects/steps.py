@@ -5,6 +5,10 @@ and subnormals count as zero, so the only rounding is one f32 addition, and
 every holder of a version has the same bits. The encoding error is stored with
 the outer optimizer state. Each step names the checksums of the previous
 version, so a commit verifies the whole chain.
+
+Every R-th version (`codec.down_full_every`, 8) is also stored in f32. A learner
+that holds the previous version reads only the step. One that does not, or whose
+copy fails its checksum, reads the newest full version and the steps since.
 """
 
 from ddiloco.engine._interfaces.arrays import Downlink

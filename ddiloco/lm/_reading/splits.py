@@ -1,4 +1,9 @@
-"""Recognizes training, validation and test files by their names."""
+"""Recognizes training, validation and test files by their names.
+
+In the name of a text file or a directory, a keyword among other words counts
+only if there is a training file to match, as with `wiki.train.txt` and
+`wiki.test.txt`. So `blood test.txt` is trained on.
+"""
 
 import re
 from collections.abc import Sequence

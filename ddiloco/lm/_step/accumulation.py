@@ -2,6 +2,9 @@
 
 With gradient accumulation, the balance loss of experts is a mean over the
 microbatches. The exact one would need a second forward pass.
+
+That loss is computed for each part and weighted by its tokens, so it asks for
+balance within fewer sequences.
 """
 
 from collections.abc import Callable

@@ -4,6 +4,10 @@ All islands of a plan have the same link, so they all need the same pace.
 
 The costs, the time between evaluations and the merges in a token budget follow
 from the real H.
+
+With `sync.wait=exact` or `sync.apply=own`, H stays as configured and learners
+wait instead. The plan suggests no schedule for these, and warns if tau does not
+cover a round. The duration of the run leaves out that waiting.
 """
 
 import statistics

@@ -1,4 +1,9 @@
-"""What the summary and the page of a window say beyond those of a whole run."""
+"""What the summary and the page of a window say beyond those of a whole run.
+
+`python -m experiments.perf.age` measures `ddiloco status` and a report on a
+synthetic run of 3 M rounds, whose store is in memory and delays each request by
+20 ms. The targets are 10 s for status, and 60 s and 2 GB for a report.
+"""
 
 import math
 from collections.abc import Iterator
