@@ -95,9 +95,10 @@ def _of_shared(order: DataOrder, members: dict[int, Member]) -> Coverage:
   readings, counts = [], {i: x.next_sample for i, x in members.items()}
   for holder in order.holders:
     reading, member = holder.reading, members.get(holder.learner)
+    # Until it claims, a restarted learner reports its predecessor's position.
+    if member is not None and member.incarnation >= holder.incarnation:
+      reading = positions.advanced(reading, member.next_sample)
     if member is None or member.incarnation <= holder.incarnation:
-      if member is not None and member.incarnation == holder.incarnation:
-        reading = positions.advanced(reading, member.next_sample)
       counts[holder.learner] = reading.first
     readings.append(reading)
   covered, epochs = {}, {}

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from ddiloco.protocol import messages, wire
-from ddiloco.protocol._data_order import claims, positions, ranges
+from ddiloco.protocol._data_order import claims, coverage, positions, ranges
 from ddiloco.protocol._data_order.claims import DataOrder, Holder, Position
 from ddiloco.protocol._data_order.positions import ALL, Held, Reading
 
@@ -90,3 +90,13 @@ def test_a_record_that_makes_no_sense_is_refused(change):
   plain["pools"][0] |= change
   with pytest.raises(wire.WireError):
     messages.decode(DataOrder, wire.frame(DataOrder.KIND, plain))
+
+
+def test_the_coverage_does_not_fall_while_a_learner_restarts():
+  order, read = claimed(started(), 0, Reading("", BATCH), 1), 50 * BATCH
+  member = messages.Member("run", 0, 1, "n", "host", 7, next_sample=read)
+  before = coverage.read(messages.encode(order), [member])
+  assert before.coverage == read / SAMPLES
+  # The next process has registered, but has not claimed yet.
+  restarted = replace(member, incarnation=2)
+  assert coverage.read(messages.encode(order), [restarted]) == before
