@@ -450,7 +450,10 @@ def _retry(state: LearnerState, turn: Turn) -> LearnerState:
   gap_max = max(rules.schedule.interval, _GAP_MAX)
   # The grace window grows with the global steps, and an answer must outwait it.
   unit_ns = max(step_ns, state.pace.scale(state.seen, step_ns))
+  least_ns = 0
   if overdue.is_enabled(rules):  # So it does with the round trip.
+    # Only a first attempt measures that, so it gets all that the pace allows.
+    least_ns = rules.schedule.interval // 10 * unit_ns
     unit_ns = max(unit_ns, state.timing.trip_ns // 2)
   for answer in state.answers:
     since_ns = max(
@@ -458,7 +461,7 @@ def _retry(state: LearnerState, turn: Turn) -> LearnerState:
       _expected_ns(state, answer.round, step_ns),
       state.waiting_since_ns,
     )
-    gap_ns = min(2**answer.attempts, gap_max) * unit_ns
+    gap_ns = max(min(2**answer.attempts, gap_max) * unit_ns, least_ns)
     is_overdue = turn.now_ns - since_ns >= gap_ns
     # A step that is waited for would be in a later attempt too.
     waits = rules.wait is Wait.EXACT and not state.waiting_since_ns

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from .cells import Cell, simulate
 
 _BUCKET = Cell(step_s=0.1, request_s=0.1)
+_ONE_FRAGMENT = dataclasses.replace(_BUCKET, fragments=1)
 _REQUESTS_S = (0.001, 0.02, 0.1, 0.3)
 _LOADS = (0.5, 0.8, 0.95, 1.1, 1.5, 2.0)
 # The name of a row, its cell, and the field that it varies.
@@ -27,6 +28,7 @@ _ROWS = [
   ("all links slow", Cell(1, slow_links=4), "load", _LOADS),
   ("merge, s", Cell(), "merge_s", (0.03, 0.1, 0.3, 1)),
   ("fragments", _BUCKET, "fragments", (1, 4, 12, 96)),
+  ("H", _ONE_FRAGMENT, "interval", (48, 100, 200, 500)),
   ("learners", _BUCKET, "learners", (2, 8, 16, 32)),
 ]
 _LIVE = (0.1, 0.1), (0.1, 0.3), (0.01, 0.02)  # steps and requests, in seconds

@@ -19,7 +19,10 @@ _CROWDED_INTERVALS = 16  # until overlapping uploads are tried again
 
 def note_upload(state: LearnerState, took_ns: int, turn: Turn) -> LearnerState:
   """Takes the time from sending an update until it was in the exchange."""
-  if state.crowded_ns and turn.rules.finds_pace:
+  # A life begins with few uploads in parallel, so one slow upload at its start
+  # would look like a full link.
+  has_settled = state.step > turn.rules.schedule.interval
+  if state.crowded_ns and has_settled and turn.rules.finds_pace:
     pace_ns = state.pace.scale(state.seen, state.fastest_ns)
     memory_ns = _CROWDED_INTERVALS * turn.rules.schedule.interval * pace_ns
     # An outage halves the uploads in parallel once, and a full link often.

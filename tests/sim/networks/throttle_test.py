@@ -38,7 +38,8 @@ def in_long_suite(*values):
     ({"request_s": 0.02, "merge_s": 0.3}, 90),
     in_long_suite({"request_s": 0.3}, 240),
     in_long_suite({"step_s": 0.01, "request_s": 0.02}, 170),
-    in_long_suite({"fragments": 1, "interval": 100}, 102),
+    ({"fragments": 1, "interval": 100}, 102),
+    in_long_suite({"fragments": 4, "interval": 240, "request_s": 0.3}, 245),
     in_long_suite({"fragments": 96}, 80),
     in_long_suite({"learners": 16}, 80),
   ],
@@ -60,6 +61,13 @@ def test_a_network_that_keeps_up_changes_nothing():
   cells.run_to(world, 60)
   assert not any(x.throttle for x in world.commits.values())
   assert copies and not any(copies)
+
+
+def test_one_slow_upload_at_the_start_is_no_full_link():
+  world = cells.start(Cell(learners=2), "at round 3 clog learner 1 for 1s")
+  cells.run_to(world, 60)
+  state = world.processes["learner-1"].actor.state
+  assert state.crowded_ns and not state.timing.crowded
 
 
 def test_one_bad_link_is_capped_and_named_and_h_returns(caplog):
