@@ -1,5 +1,6 @@
 """Trains and evaluates with `transformers` and PyTorch, on a run's own data."""
 
+import jax.numpy as jnp
 import numpy as np
 import torch
 import transformers
@@ -31,7 +32,8 @@ def train(model: torch.nn.Module, config: Config, steps: int) -> None:
   )
   for step in range(steps):
     ids = np.concatenate([x.batch(step * rows, rows).tokens for x in learners])
-    rate = optimizer._host_learning_rate(inner, step * ids[:, 1:].size)
+    clock = jnp.float32(step * ids[:, 1:].size)
+    rate = float(optimizer.learning_rate(inner, clock))
     for group in adamw.param_groups:
       group["lr"] = rate
     adamw.zero_grad()

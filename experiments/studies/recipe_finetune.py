@@ -8,7 +8,7 @@ memory, so use `--jobs=1`.
 Nothing hurts here. The spectral step lowers the loss by 0.1%, and the momentum
 and betas of the rule for pre-training add nothing to that. One seed cannot
 establish so small a gain, and the step doubles the syncer's CPU time. The
-[recipe](../../docs/how-to/settings.md#the-recipe) therefore changes nothing for
+[recipe](../../docs/how-to/settings.md#the-recipe) therefore leaves it out of
 fine-tuning.
 """
 

@@ -14,8 +14,8 @@ Keys fall into three classes:
 - urgent: updates (`answer/`) and encoded outer steps (`state/….step`). A round
   waits for these, so their parts start first.
 - background: the rest of `state/`, `transfer/`, `snapshot/` and `origin/`;
-  large values elsewhere. Limited to 8 parts in flight, and to a quarter of that
-  while an urgent transfer runs in the same direction.
+  large values elsewhere. Limited to 8 parts in flight. Uploads get a quarter of
+  that while an urgent upload runs.
 
 Each class is served in order of arrival, so a learner that joins gets its first
 fragments early. One urgent and one background part may always be in flight, and
