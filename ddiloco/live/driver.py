@@ -143,7 +143,11 @@ class Driver:
     self._life: Life | None = None
     self._events: queue.SimpleQueue[_Envelope] = queue.SimpleQueue()
     threads = dict.fromkeys(Lane, 1) | {Lane.PARALLEL: _PARALLEL_THREADS}
-    self._lanes = {x: ThreadPoolExecutor(n, x) for x, n in threads.items()}
+    # All threads of a joined loop clear their mesh; see `_loop.meshes`.
+    prepare = None if compute is None else lambda: jax.set_mesh(None)
+    self._lanes = {
+      x: ThreadPoolExecutor(n, x, prepare) for x, n in threads.items()
+    }
     self._threads: list[threading.Thread] = []
     self._flushing = False  # a flush is on its way, or waits for its turn
     self._turned = threading.Condition()  # held for a transition, then told

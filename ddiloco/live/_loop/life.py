@@ -18,6 +18,7 @@ from ddiloco.engine.ports import Exchange, ExchangeError
 from ddiloco.engine.telemetry import LearnerTelemetry
 from ddiloco.live import free_number
 from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._loop import meshes
 from ddiloco.live._loop.place import WRITING
 from ddiloco.live._loop.share_log import ShareLog
 from ddiloco.live.children import OwnSyncer
@@ -126,7 +127,8 @@ class LoopLife:
 
   def _live(self, driver: Driver) -> None:
     try:
-      end = _Outcome(driver.run(self._life).stopping)
+      with meshes.cleared():
+        end = _Outcome(driver.run(self._life).stopping)
     except BaseException as error:  # The loop raises it again.
       end = _Outcome(f"{type(error).__name__}: {error}", error)
     self._turns.put(end)

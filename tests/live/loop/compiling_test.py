@@ -1,0 +1,60 @@
+"""A joined loop compiles nothing again that it compiled while it joined."""
+
+import contextlib
+import time
+
+import jax
+import numpy as np
+import pytest
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
+
+import ddiloco
+from tests.live.processes import DEADLINE_S
+
+pytestmark = [pytest.mark.soak, pytest.mark.live]
+
+
+@pytest.fixture
+def compiled():
+  names = []
+
+  def note(event, seconds, fun_name="", **_):
+    if event.endswith("backend_compile_duration"):
+      names.append(fun_name)
+
+  jax.monitoring.register_event_duration_secs_listener(note)
+  yield names
+  jax.monitoring.unregister_event_duration_listener(note)
+
+
+@pytest.mark.filterwarnings("ignore:`with mesh:DeprecationWarning")
+def test_no_program_is_compiled_twice_under_any_mesh(compiled, tmp_path):
+  mesh = Mesh(jax.devices()[:2], "x")
+  rows = NamedSharding(mesh, PartitionSpec("x"))
+  params = [jax.device_put(np.ones((n, 67), "f4"), rows) for n in (62, 66)]
+  contexts = {
+    "no mesh": contextlib.nullcontext,
+    "jax.set_mesh": lambda: jax.set_mesh(mesh),
+    "with mesh": lambda: mesh,
+  }
+
+  @jax.jit
+  def train(params):
+    return [0.99 * x for x in params]
+
+  sync = {"num_fragments": 3, "interval_steps": 3, "overlap_steps": 1}
+  deadline_s = time.monotonic() + DEADLINE_S
+  with ddiloco.join(tmp_path, params, learner=0, sync=sync) as island:
+    params, warmed_up = island.params, set(compiled)
+    assert any("encode" in name for name in warmed_up), warmed_up
+    for name, enter in contexts.items():
+      compiled.clear()
+      last_round = island.round + 9
+      with enter():
+        while island.round < last_round:
+          assert time.monotonic() < deadline_s
+          time.sleep(0.02)
+          params = island.step(train(params), tokens=1)
+        if name != "no mesh":  # This fails unless the loop has its mesh back.
+          jax.lax.with_sharding_constraint(params[0], rows.spec)
+      assert warmed_up.isdisjoint(compiled), (name, compiled)
