@@ -216,7 +216,12 @@ def test_whoever_runs_lives_does_not_conduct_them(folder):
 def test_engine_conducts_them():
   found = [
     conduct(ast.parse((ROOT / "ddiloco/engine" / name).read_text()))
-    for name in ("learner_life.py", "syncer_life.py")
+    for name in (
+      "_learner/joining.py",
+      "_learner/running.py",
+      "_syncer/running.py",
+      "syncer_life.py",
+    )
   ]
   names = {item.partition(" ")[2] for items in found for item in items}
   assert names == CONDUCT

@@ -34,7 +34,7 @@ def spoil(arrays: Any) -> None:
   def spoilt(self, command):
     kind.step = step
     # The moments too: commits would heal a learner that skips its NaN steps.
-    self._state = jax.tree.map(spoil_leaf, self._state)
+    self._trainer.state = jax.tree.map(spoil_leaf, self._trainer.state)
     return step(self, command)
 
   kind.step = spoilt

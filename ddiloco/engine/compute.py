@@ -21,6 +21,7 @@ from ddiloco.config import Config, learner_value
 from ddiloco.engine import loading
 from ddiloco.engine._data.handover import Handover, checking
 from ddiloco.engine._learner.precompiling import Precompiler
+from ddiloco.engine._learner.trainer import ProgramTrainer
 from ddiloco.engine._run import model_size
 from ddiloco.engine._streaming import streams
 from ddiloco.engine._syncer import initial as initial_lib
@@ -129,31 +130,6 @@ class KeptCheckpoint:
 
   def close(self) -> None:
     """Does nothing: no file is open."""
-
-
-class _CheckedArrays(LearnerArrays):
-  """Checks the data of a program that opens it as late as its first batch."""
-
-  def __init__(
-    self,
-    config: Config,
-    model: Model,
-    state: Any,
-    *,
-    handover: Handover | None,
-    **options: Any,
-  ):
-    self._handover = handover  # None once the data has been checked
-    with checking(self._handover):
-      super().__init__(config, model, state, **options)
-    # Not in the base class, because a user's own compute expects exact states.
-    self.travel = _lay_out_transfer(config, model, state)
-
-  def prefetch(self, first_sample: int) -> None:
-    with checking(self._handover):
-      super().prefetch(first_sample)
-    if self._prefetched:
-      self._handover = None
 
 
 class JaxCompute:
@@ -332,9 +308,7 @@ class JaxCompute:
     """The arrays of a life that begins with a state."""
     if self._shared:
       state = copied(state)
-    return _CheckedArrays(
-      self._config, self._learner(learner), state, handover=self._handover
-    )
+    return self._create_arrays(learner, state)
 
   def bytes(self, learner: int) -> LearnerBytes:
     """The byte layout of the learner in a snapshot."""
@@ -367,9 +341,23 @@ class JaxCompute:
 
   def captured_arrays(self, learner: int, captured: Captured) -> LearnerArrays:
     """The arrays of a life that takes over those of a snapshot."""
-    return _CheckedArrays.resumed(
-      self._config, self._learner(learner), captured, handover=self._handover
-    )
+    return self._create_arrays(learner, captured.state, captured)
+
+  def _create_arrays(
+    self, learner: int, state: Any, captured: Captured | None = None
+  ) -> LearnerArrays:
+    config, model = self._config, self._learner(learner)
+    trainer = functools.partial(ProgramTrainer, handover=self._handover)
+    with checking(self._handover):
+      if captured is None:
+        arrays = LearnerArrays(config, model, state, make_trainer=trainer)
+      else:
+        arrays = LearnerArrays.resumed(
+          config, model, captured, make_trainer=trainer
+        )
+    # Not in `LearnerArrays`, because a user's own compute expects exact states.
+    arrays.travel = _lay_out_transfer(config, model, state)
+    return arrays
 
   def let_go(self) -> None:
     """Frees the initial state; it is made anew if it is needed again."""

@@ -1,19 +1,18 @@
 """The life of a syncer, or of one of its shards: how it begins, looks, ends."""
 
-import functools
 from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
 
 from ddiloco.config import ConfigError
 from ddiloco.engine import startup
-from ddiloco.engine._progress.silence import Silence, SilenceMeter
+from ddiloco.engine._progress.silence import Silence
 from ddiloco.engine._progress.watchdog import Task, Watchdog
 from ddiloco.engine._run import steering
 from ddiloco.engine._syncer import close_rule
-from ddiloco.engine.actor import SELDOM_NS, Actor, Place
+from ddiloco.engine._syncer.running import RunningSyncer, open_run
+from ddiloco.engine.actor import Actor, Place
 from ddiloco.engine.ports import (
-  Await,
   Beside,
   Call,
   ExchangeError,
@@ -25,18 +24,14 @@ from ddiloco.engine.ports import (
 )
 from ddiloco.engine.records import read_record
 from ddiloco.engine.startup import Newest
-from ddiloco.engine.syncer_plane import SyncerPlane
-from ddiloco.protocol import invariants, keys, messages, tape
-from ddiloco.protocol._close_rule.view import make_view
+from ddiloco.protocol import keys, messages, tape
 from ddiloco.protocol._steering import course
-from ddiloco.protocol.messages import Commit, Genesis, Lease
+from ddiloco.protocol.messages import Lease
 from ddiloco.protocol.rules import StopRequested
 from ddiloco.protocol.schedule import make_schedule
-from ddiloco.protocol.syncer import LEASE_LOST, awaited, contested
-from ddiloco.protocol.syncer_types import Opened
+from ddiloco.protocol.syncer import LEASE_LOST
 from ddiloco.types import SECOND_NS
 
-_QUIET_NS = 10 * SECOND_NS  # between two log lines about an overdue commit
 _RENEW_MAX_NS = 3 * SECOND_NS
 _NOBODY = 0  # the process of a lease that was given back
 _EPOCHS_AT_ONCE = 32  # more lives in a row than ever die without a tape
@@ -57,14 +52,8 @@ class SyncerLife:
     self._lost = False
     self._seen: Newest | None = None  # by a standby
     self._first_seen = 0  # the round that it saw first
-    self._genesis: Genesis | None = None
-    self._requests = 0  # to change settings, that the machine was told of
-    self._plane: SyncerPlane | None = None
-    self._rule: close_rule.RuleRunner | None = None
-    self._loaders: list[Job] = []  # of a large model's fragments
+    self._running: RunningSyncer | None = None
     self.watchdog = Watchdog(place.config.live)
-    self._meter: SilenceMeter | None = None
-    self._silence = Silence()  # as of the last turn to renew the lease
 
   @property
   def epoch(self) -> int:
@@ -79,39 +68,30 @@ class SyncerLife:
     A standby that sees the run end begins nothing.
     """
     place = self._place
-    self._rule = close_rule.load(place.config)  # A standby must fail early too.
+    rule = close_rule.load(place.config)  # A standby must fail early too.
     is_over = self._is_over if self._standby else None
     self._lease = yield from take_lease(place, self._shards, is_over)
     if self._lease is None:
       return
     # From now on: loading and compiling may take longer than a lease lasts.
     yield Beside(self._keep_lease())
-    newest = yield from self._open()
-    rules = self.actor.rules
+    self._running = running = yield from self._open(rule)
+    self.actor = running.actor
+    rules, t = self.actor.rules, running.first.commit.round
     place.log.info(
       "syncer%s (start %d) continues from round %d of run %s",
       f", shard {self._lease.shard}" if rules.shards > 1 else "",
       self.epoch,
-      newest.commit.round,
+      t,
       rules.run_id,
     )
-    self._genesis = newest.genesis
-    requested = yield from self._resume(newest.commit)
-    yield Tell(Opened(self.epoch, newest.commit, newest.digest, requested))
-    self._meter = SilenceMeter(place.config, rules, newest.commit.step_ns)
+    # A standby that has seen the run advance takes it over as it is: its config
+    # may be older than the run's.
+    has_advanced = self._seen is not None and t > self._first_seen
+    yield from running.start_machine(keeps_settings=has_advanced)
     if self._lost:
       yield Tell(StopRequested(LEASE_LOST))
-    for loader in self._loaders:
-      yield Beside(self.watchdog.watch_job(Task.BACKGROUND, loader))
-    for job in self._plane.upkeep(place.log):
-      yield Beside(job)
-    yield Beside(self._look_for_answers())
-    yield Beside(self._look_around())
-    if rules.shards > 1:
-      yield Beside(self._look_for_others())
-    yield Beside(self._explain_silence())
-    # Beside the first rounds: the more there is to list, the longer it takes.
-    yield Beside(place.patient(self._plane.sweep_all(newest.commit)))
+    yield from running.start_jobs()
 
   def _is_over(self) -> Job:
     """Whether the run has ended; asked while somebody else merges."""
@@ -128,43 +108,8 @@ class SyncerLife:
       return course.ended(place.rules(commit.run_id), commit)
     return (yield from steering.is_over(place.config, genesis, commit))
 
-  def _resume(self, commit: Commit) -> Job:
-    """Requests what this life's config changes; returns the requests that wait.
-
-    A standby that has seen the run advance takes it over as it is: its config
-    may be older than the run's.
-    """
-    place, where = self._place, (self._place.config, self._genesis, commit)
-    if self._seen is not None and commit.round > self._first_seen:
-      standing = yield from steering.read(*where)
-    else:
-      standing = yield from steering.resume(*where, place.nonce)
-    for sentence in steering.overridden(place.config, standing):
-      place.log.info("%s", sentence)
-    self._log_requests(standing)
-    return standing.requested
-
-  def _poll_requests(self) -> Job:
-    """Looks for requests to change settings: `Requested`, or None."""
-    where = self._place.config, self._genesis, self._plane.newest
-    standing = yield from steering.read(*where)
-    self._log_requests(standing)
-    known = standing.requested == self.actor.state.requested
-    return None if known else standing.requested
-
-  def _log_requests(self, standing: steering.Standing) -> None:
-    if standing.requested is None or standing.last <= self._requests:
-      return
-    for change in standing.requested.changes:
-      if change.request > self._requests:
-        news = change.request, change.source, course.describe(change)
-        self._place.log.info("request %d (%s) is accepted: %s", *news)
-    for refusal in standing.refusals:
-      self._place.log.warning("%s", refusal)
-    self._requests = standing.last
-
-  def _open(self) -> Job:
-    """Makes the actor; returns the commit that it goes on from."""
+  def _open(self, rule: close_rule.RuleRunner | None) -> Job:
+    """Finds the run, if there is one; returns a `RunningSyncer`."""
     place, config = self._place, self._place.config
     if self._lease.shard:  # the first one makes the run
       where = config, place.store, place.log
@@ -176,47 +121,16 @@ class SyncerLife:
     rules = place.rules(newest.commit.run_id if newest else place.run_id)
     writer = place.tape(rules.run_id, tape.SYNCER, self.epoch, durable=True)
     yield Beside(writer._compaction(place.log, stride=rules.shards))
-    # Once state has been deferred, only this mode keeps what recovers it.
-    refs = newest.commit.fragments if newest else ()
-    large = place.large or any(x.step and x.step.deferred for x in refs)
-    scratch = functools.partial(place.compute.syncer_arrays, new=False)
-    self._plane = SyncerPlane(
-      arrays=place.compute.syncer_arrays(new=newest is None),
+    opening = open_run(
+      place,
+      newest,
       rules=rules,
       epoch=self.epoch,
-      tape=writer,
-      snapshot=config.snapshot,
-      say=place.log.info,
-      scratch=scratch if large else None,
-      genesis=newest and newest.genesis,
-      ask_rule=self._ask_rule,
-      prefetch=not large,
-    )
-    if newest is None:
-      fragments = yield from self._plane.initialise()
-      what = rules.run_id, self.epoch, fragments, place.compute.layout_json
-      newest = yield from startup.create_run(config, *what, rules)
-      self._plane.start_run(newest.commit, newest.digest)
-    elif large:
-      self._loaders = self._plane.load_later(newest.commit, newest.digest)
-    else:
-      yield from self._plane.load(newest.commit, newest.digest)
-    self._plane.warm_up()
-    self.actor = Actor(
-      machine=place.machine,
-      check=invariants.check_syncer,
-      rules=rules,
-      plane=self._plane,
-      tape=writer,
+      event_log=writer,
+      close_rule=rule,
       watchdog=self.watchdog,
     )
-    return newest
-
-  def _ask_rule(self, t: int) -> Job:
-    """Makes the job that shows round t, as it is now, to the user's rule."""
-    state, now_ns, rules = self.actor.state, self.actor.now_ns, self.actor.rules
-    view = make_view(state, state.round_view(t), now_ns, rules)
-    return self._rule.ask(view, state.rule_state)
+    return (yield from opening)
 
   # --- The lease ------------------------------------------------------------
 
@@ -230,8 +144,8 @@ class SyncerLife:
     wait_ns = min(place.ns("lease_s") // 2, _RENEW_MAX_NS)
     while not self._lost:
       now_ns = yield Pause(wait_ns)
-      if self._meter is not None:
-        self._silence = self._meter.look(self.actor.state, now_ns)
+      running = self._running
+      silence = running.measure_silence(now_ns) if running else Silence()
       stall = self.watchdog.look(now_ns, wait_ns)
       # Rounds do not wait for a snapshot.
       stuck = stall is not None and stall.task is not Task.CHECKPOINT
@@ -240,7 +154,7 @@ class SyncerLife:
       if stuck:
         place.log.warning("the lease is left to expire: %s", stall.describe())
       cause = stall.describe() if stuck else ""
-      renewal = self._lease.renew(stall=cause, **self._silence._asdict())
+      renewal = self._lease.renew(stall=cause, **silence._asdict())
       self._lost, was_stuck = (yield from place.patient(renewal)), stuck
     if self.actor is not None and self.actor.state is not None:
       yield Tell(StopRequested(LEASE_LOST))
@@ -248,56 +162,6 @@ class SyncerLife:
   def leave(self) -> Job:
     """Gives the lease back, so that nobody waits for it to expire."""
     yield from self._place.patient(self._lease.release())
-
-  # --- What to look for -----------------------------------------------------
-
-  def _look_for_answers(self) -> Job:
-    while True:
-      looked = self._place.patient(self._plane.poll_answers())
-      for work in (yield from looked) or ():
-        yield Tell(work)
-      yield Await(keys.ANSWERS, SELDOM_NS)
-
-  def _look_for_others(self) -> Job:
-    """Looks for the commits of other shards, whenever one is awaited."""
-    place, rules = self._place, self.actor.rules
-    while True:
-      t = awaited(self.actor.state, rules)
-      event = None
-      if t is not None:
-        event = yield from place.patient(self._plane.poll_commit(t))
-      if event is not None:
-        yield Tell(event)
-      else:
-        yield Await(None if t is None else keys.commit(t), SELDOM_NS)
-
-  def _look_around(self) -> Job:
-    """Looks for what is not urgent: members, other syncers, requests."""
-    place, plane = self._place, self._plane
-    previous = contested(self.actor.state, self.actor.rules)
-    while True:
-      jobs = []
-      t = contested(self.actor.state, self.actor.rules)
-      # A syncer that is still committing has not been overtaken.
-      if t is not None and t == previous:
-        jobs.append(plane.poll_commit(t))
-      previous = t
-      for life in (yield from place.patient(plane.list_members())) or ():
-        jobs.append(plane.poll_member(*life))
-      for job in (*jobs, self._poll_requests()):
-        event = yield from place.patient(job)
-        if event is not None:
-          yield Tell(event)
-      yield Pause(SELDOM_NS)
-
-  def _explain_silence(self) -> Job:
-    """Says why there has been no commit for a while."""
-    while True:
-      yield Pause(_QUIET_NS)
-      t, quiet_ns, why = self._silence
-      if why and t == self.actor.state.committed:
-        quiet_s = quiet_ns // SECOND_NS
-        self._place.log.warning("no commit for %d s: %s", quiet_s, why)
 
 
 # --- Leases -----------------------------------------------------------------

@@ -11,14 +11,15 @@ from typing import Any
 import jax
 
 from ddiloco.config import Config, ConfigError
+from ddiloco.engine._learner.trainer import Trainer
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.learner_arrays import LearnerArrays
 from ddiloco.engine.learner_bytes import Captured
 from ddiloco.engine.loading import Model, lay_out, make_codec
 from ddiloco.live._loop import initial
-from ddiloco.live._loop.arrays import LoopArrays, Turn
 from ddiloco.live._loop.leaves import Leaves, Tree
 from ddiloco.live._loop.ties import Ties
+from ddiloco.live._loop.trainer import LoopTrainer, Turn
 
 Tensors = dict[str, jax.Array]  # by their paths
 
@@ -107,32 +108,37 @@ class OwnCompute(JaxCompute):
       loop = tree, dict(tensors), Ties(())
     self._tree, leaves, self._ties = loop
     self.turn = Turn(leaves)
-    self._arrays: LoopArrays | None = None
+    self._trainer: LoopTrainer | None = None
 
   @property
   def leaves(self) -> Leaves:
     """The loop's leaves as the learner has them now."""
-    return self._arrays.leaves
+    return self._trainer.state
 
   def close(self) -> None:
     """Frees the arrays."""
-    self._arrays = self.turn.tensors = None
+    self._trainer = self.turn.tensors = None
 
   def learner_arrays(self, learner: int, state: Any) -> LearnerArrays:
     """The arrays of the only life in this process."""
     self.let_go()
-    return self._attached(LoopArrays(self._config, self.model, state))
+    return LearnerArrays(
+      self._config, self.model, state, make_trainer=self._make_trainer
+    )
 
   def captured_arrays(self, learner: int, captured: Captured) -> LearnerArrays:
     """The arrays of that life, if it goes on from a snapshot."""
-    return self._attached(
-      LoopArrays.resumed(self._config, self.model, captured)
+    return LearnerArrays.resumed(
+      self._config, self.model, captured, make_trainer=self._make_trainer
     )
 
-  def _attached(self, arrays: LoopArrays) -> LoopArrays:
-    arrays.attach(self.turn, self._tree, self._ties)
-    self._arrays = arrays
-    return arrays
+  def _make_trainer(
+    self, config: Config, model: Model, tensors: Tensors
+  ) -> Trainer:
+    self._trainer = LoopTrainer(
+      config, model.layout, tensors, self.turn, self._tree, self._ties
+    )
+    return self._trainer
 
   def saver(self, learner: int) -> None:
     """Checkpoints are the loop's affair."""

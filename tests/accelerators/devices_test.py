@@ -8,7 +8,7 @@ import pytest
 from jax._src.lib import xla_client
 
 from ddiloco._selftest import steps
-from ddiloco.engine.learner_arrays import LearnerArrays
+from ddiloco.engine._learner.version_applier import VersionApplier
 from ddiloco.live import accelerators
 from ddiloco.live.accelerators import GPU, TPU, Found
 from ddiloco.planning import chips
@@ -51,5 +51,6 @@ def test_the_libraries_for_accelerators_are_found(tmp_path, monkeypatch):
 def test_only_a_cpu_checks_every_version_of_a_small_fragment(platform):
   arrays, device = mock.Mock(), mock.Mock(platform=platform)
   arrays._layout.fragment_bytes.return_value = 4
-  arrays.shardings.return_value = [mock.Mock(device_set=[device])]
-  assert LearnerArrays._is_cheap_to_check(arrays, 0) == (platform == "cpu")
+  arrays._params.runs_ahead = False
+  arrays._params.get_shardings.return_value = [mock.Mock(device_set=[device])]
+  assert VersionApplier._is_cheap_to_check(arrays, 0) == (platform == "cpu")

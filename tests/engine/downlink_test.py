@@ -40,9 +40,9 @@ def assert_one_truth(world):
   for node in world.lives:
     for p in range(len(newest.fragments)):
       arrays = node.plane.arrays
-      if hasattr(arrays, "_anchors"):
+      if hasattr(arrays, "anchors"):
         version = node.state.fragments[p].anchor
-        found = digest(arrays._anchors[p])
+        found = digest(arrays.anchors[p])
       else:
         version = node.state.fragments[p].version
         found = digest(arrays._fragments[p].params)
@@ -118,10 +118,10 @@ def test_a_copy_that_went_bad_is_replaced_by_a_full_one():
   world = make_world(free_config(2, 3, 3, codec=INT4))
   world.run_to_round(7)
   arrays = world.learners[0].plane.arrays
-  held = arrays._held[1]
+  held = arrays._fragments[1].held
   bad = tuple(x + 1 for x in held.tensors)
-  arrays._held[1] = held._replace(tensors=bad)
-  arrays._anchors[1] = bad
+  arrays._fragments[1].held = held._replace(tensors=bad)
+  arrays._fragments[1].anchors = bad
   reads = watch_reads(world)
   world.run()
   assert reads["params"] == 1

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from ddiloco.algo import codecs
-from ddiloco.engine import learner_arrays
+from ddiloco.engine._learner import version_applier
 from ddiloco.engine.learner_arrays import LearnerArrays
 from ddiloco.engine.learner_bytes import LearnerBytes
 from ddiloco.engine.loading import Model, lay_out, make_codec
@@ -171,7 +171,7 @@ def test_other_codecs_and_layouts_have_other_digests():
 
 
 def test_a_large_held_fragment_is_checked_first_and_then_seldom(monkeypatch):
-  monkeypatch.setattr(learner_arrays, "_ALWAYS_CHECKED_BYTES", 0)
+  monkeypatch.setattr(version_applier, "_ALWAYS_CHECKED_BYTES", 0)
   *_, arrays = make_learner(down="int8")
   stored = [codecs.to_bytes(anchors) for anchors in arrays.anchors]
   stored[2] = b"another version"
@@ -180,6 +180,8 @@ def test_a_large_held_fragment_is_checked_first_and_then_seldom(monkeypatch):
   )
   assert arrays.held(2) is None
   assert all(arrays.held(0) for _ in range(2))
-  held = arrays._held[0]
-  arrays._held[0] = held._replace(tensors=[x + 1 for x in held.tensors])
+  held = arrays._fragments[0].held
+  arrays._fragments[0].held = held._replace(
+    tensors=[x + 1 for x in held.tensors]
+  )
   assert [bool(arrays.held(0)) for _ in range(8)] == [True] * 7 + [False]

@@ -126,19 +126,19 @@ class Learner(Node):
 
   def beat(self, *, left: bool = False) -> None:
     """Rewrites the record of this life; with `left`, says good-bye."""
-    run_job(self.life._write_member(left=left), self.world.exchange)
+    run_job(self.life._running._write_heartbeat(left=left), self.world.exchange)
 
   @property
   def params(self) -> list[np.ndarray]:
     """Copies: the next step donates the arrays."""
     arrays = self.plane.arrays
-    leaves = jax.tree.leaves(arrays._program.params(arrays._state))
+    leaves = arrays._trainer.read()
     return [np.array(leaf) for leaf in leaves]
 
   @property
   def anchors(self) -> list[np.ndarray]:
     arrays = self.plane.arrays
-    anchors = join(arrays._layout, jax.device_get(arrays._anchors))
+    anchors = join(arrays._layout, jax.device_get(arrays.anchors))
     return [anchor for anchor in anchors if anchor is not None]
 
   def _is_held(self, work: Work) -> bool:

@@ -169,5 +169,5 @@ def test_frozen_parameters_and_other_state_stay_where_they_are():
     scale, table = (node.params[i] for i in frozen)
     np.testing.assert_array_equal(table, np.arange(5))
     np.testing.assert_array_equal(scale, 1 + m * node.state.step)
-    assert node.plane.arrays._state[1] == node.state.step
+    assert node.plane.arrays._trainer.state[1] == node.state.step
   assert_one_history(world)

@@ -160,7 +160,7 @@ def test_of_two_syncers_one_wins_and_the_other_stops(loser, undisturbed):
   world.run_to_round(5)
   world.start_syncer()
   held, other = world.syncers[loser], world.syncers[1 - loser]
-  held.hold = frozenset({"_commit"})
+  held.hold = frozenset({"commit"})
   world.run_until(lambda: world.committed > 5)
   held.hold = frozenset()
   assert_same_run(world.run(), undisturbed)
@@ -174,7 +174,8 @@ def test_of_two_syncers_one_wins_and_the_other_stops(loser, undisturbed):
 
 
 def residual(node, p):
-  return np.concatenate([np.ravel(x) for x in node.plane.arrays._residuals[p]])
+  residual = node.plane.arrays._fragments[p].residual
+  return np.concatenate([np.ravel(x) for x in residual])
 
 
 def test_what_int4_left_out_is_kept_only_if_the_answer_counts():
@@ -185,7 +186,7 @@ def test_what_int4_left_out_is_kept_only_if_the_answer_counts():
   before = [residual(world.learners[m], p) for m in (0, 1)]
   # Both have encoded an answer, one of them is on its way for too long.
   late, slow = 1, world.learners[1]
-  slow.hold = frozenset({"_offer"})
+  slow.hold = frozenset({"_upload"})
   world.run_until(
     lambda: (
       (t, 0, 1) in answered(world)
@@ -290,7 +291,7 @@ def test_a_donation_outlives_a_failed_clean_up():
 def test_of_checkpoints_that_wait_for_a_slow_disk_the_newest_is_saved():
   world = make_world(free_config(live={"checkpoint_every_steps": 1})).start()
   node, saved = world.learners[0], []
-  node.plane._save_checkpoint = lambda state, at: saved.append(at["step"])
+  node.plane._checkpoints._save = lambda state, at: saved.append(at["step"])
   node.hold = frozenset({"_checkpoint"})
   world.run_until(lambda: node.state.step == 5)
   assert not saved
@@ -303,7 +304,7 @@ def test_one_job_waits_for_a_slow_disk_however_many_checkpoints_are_due():
   """A transfer or a snapshot waits behind each of them."""
   world = make_world(free_config(live={"checkpoint_every_steps": 1})).start()
   node = world.learners[0]
-  node.plane._save_checkpoint = lambda state, at: None
+  node.plane._checkpoints._save = lambda state, at: None
   node.hold = frozenset({"_checkpoint"})
   world.run_until(lambda: node.state.step == 5)
   assert [work.job.__name__ for work in node.jobs].count("_checkpoint") == 1
@@ -325,8 +326,10 @@ def test_long_checkpoints_are_spaced_out_but_the_last_is_written(
     saved.append(position["step"])
     written_s[0] += write_s
 
-  node.plane._save_checkpoint = save
-  node.plane._now_ns = lambda: (10 * node.state.step + written_s[0]) * 10**9
+  node.plane._checkpoints._save = save
+  node.plane._checkpoints._now_ns = lambda: (
+    (10 * node.state.step + written_s[0]) * 10**9
+  )
   while node.state.step < 11:
     world.step(0)
   node.take(StopRequested("a test"))

@@ -8,10 +8,10 @@ import pytest
 from ddiloco.algo.fragments import Layout
 from ddiloco.engine import records
 from ddiloco.engine._syncer import background
+from ddiloco.engine._syncer.commit_writer import CommitWriter
 from ddiloco.engine.loading import make_codec
 from ddiloco.engine.ports import Call, Pause, run_calls, side_by_side
 from ddiloco.engine.syncer_arrays import SyncerArrays
-from ddiloco.engine.syncer_plane import SyncerPlane
 from ddiloco.live import restore
 from ddiloco.protocol import keys, wire
 from ddiloco.protocol.learner_types import Joined
@@ -43,7 +43,7 @@ def trained(tmp_path_factory):
   # Closing rounds would end the run before the last old versions are deleted.
   config = large(stop={"merge_all": False})
   with pytest.MonkeyPatch.context() as patch:  # as if it had been stopped
-    patch.setattr(SyncerPlane, "_finish", lambda plane: side_by_side(()))
+    patch.setattr(CommitWriter, "_finish", lambda plane: side_by_side(()))
     return runs.train(folder, config, seed=1, faults=DEATHS)
 
 

@@ -17,11 +17,11 @@ from msgspec.structs import replace
 from ddiloco.engine._progress.watchdog import Watchdog
 from ddiloco.engine._run import download as download_lib
 from ddiloco.engine._syncer import background, repair, storage, takeover
+from ddiloco.engine._syncer.commit_writer import CommitWriter
 from ddiloco.engine.actor import TapeWriter
 from ddiloco.engine.learner_plane import LearnerPlane
 from ddiloco.engine.null_arrays import NORM, NullSyncerArrays
 from ddiloco.engine.ports import Call
-from ddiloco.engine.syncer_plane import SyncerPlane
 from ddiloco.protocol import keys, learner, quorum, retention, syncer
 from ddiloco.protocol._backlog import attempts, downloads
 from ddiloco.protocol._data_order import claims
@@ -124,7 +124,7 @@ def commit_out_of_order(real, state, turn):
   return replace(after, committed=state.committed, rounds=rounds)
 
 
-@instead_of(SyncerPlane, "_commit")
+@instead_of(CommitWriter, "commit")
 def lost_create_taken_for_won(real, plane, record):
   event = yield from real(plane, record)
   return replace(event, won=True)

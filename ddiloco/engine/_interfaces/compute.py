@@ -16,6 +16,8 @@ from ddiloco.protocol.snapshots import LearnerSnapshot
 
 _T_co = TypeVar("_T_co", covariant=True)
 Position = dict[str, Any]  # of a checkpoint in its run, as JSON
+# Returns when the checkpoint is on disk, or returns why it could not be saved.
+SaveCheckpoint = Callable[[State, Position], str | None]
 
 
 class Receiver(Protocol[_T_co]):
@@ -81,7 +83,7 @@ class Compute(Protocol):
   def restore(self, learner: int) -> Checkpoint | None:
     """Reads the newest checkpoint."""
 
-  def saver(self, learner: int) -> Callable[[State, Position], None] | None:
+  def saver(self, learner: int) -> SaveCheckpoint | None:
     """Returns the function that saves checkpoints, if there are any."""
 
   def placed(

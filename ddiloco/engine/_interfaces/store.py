@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from ddiloco.engine._interfaces.jobs import Job
-from ddiloco.engine.ports import Call, ExchangeError, Item, Together
+from ddiloco.engine._interfaces.jobs import Job, Request, intercept
+from ddiloco.engine.ports import Call, Item, Together
 
 _T = TypeVar("_T")
 
@@ -32,10 +32,10 @@ def put(
 
 
 def put_if_absent(
-  key: str, value: bytes, *, durable: bool = False
+  key: str, value: bytes, *, durable: bool = False, vital: bool = False
 ) -> Job[bool]:
   """Creates an object; returns whether the stored one is the caller's."""
-  return (yield Call("put_if_absent", (key, value), durable=durable))
+  return (yield Call("put_if_absent", (key, value), durable, vital))
 
 
 def compare_and_swap(
@@ -62,22 +62,15 @@ def delete_prefix(prefix: str) -> Job[None]:
 
 def aside(job: Job[_T]) -> Job[_T]:
   """Runs a job with the option `aside` on each of its operations."""
-  try:
-    request = next(job)
-    while True:
-      if isinstance(request, Call):
-        request = replace(request, aside=True)
-      elif isinstance(request, Together):
-        request = Together(tuple(replace(x, aside=True) for x in request.calls))
-      try:
-        reply = yield request
-      except ExchangeError as error:
-        request = job.throw(error)
-      else:
-        request = job.send(reply)
-  except StopIteration as stop:
-    result: _T = stop.value
-    return result
+  return intercept(job, _request_aside)
+
+
+def _request_aside(request: Request) -> Job[object]:
+  if isinstance(request, Call):
+    request = replace(request, aside=True)
+  elif isinstance(request, Together):
+    request = Together(tuple(replace(x, aside=True) for x in request.calls))
+  return (yield request)
 
 
 # --- In parallel --------------------------------------------------------------

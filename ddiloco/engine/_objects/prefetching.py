@@ -7,12 +7,13 @@ latency of the store matters. A prefetched object is verified like any other.
 """
 
 import collections
+import functools
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from typing import TypeVar
 
-from ddiloco.engine._interfaces.jobs import Job, Request
-from ddiloco.engine.ports import Call, ExchangeError, Item, Pause, Together
+from ddiloco.engine._interfaces.jobs import Job, Request, intercept
+from ddiloco.engine.ports import Call, Item, Pause, Together
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.schedule import Schedule
 from ddiloco.types import MILLISECOND_NS
@@ -65,7 +66,8 @@ class Prefetcher:
     reply, found = yield from _request_with_reads(next(job), names)
     end_ns = yield Pause(0)
     self._note_duration(end_ns - begin_ns, is_loaded=bool(found))
-    return (yield from _resume(job, reply, {})), found
+    rest = intercept(job, functools.partial(_answer, {}), reply)
+    return (yield from rest), found
 
   def _is_useful(self, newest: Commit) -> bool:
     latency_ns = statistics.median_low(self._empty_ns)
@@ -93,7 +95,9 @@ class Prefetcher:
 
 def read_with(job: Job[_T], prefetched: Mapping[str, Item]) -> Job[_T]:
   """Runs a job, answering its reads of the prefetched keys from memory."""
-  return _resume(job, None, prefetched) if prefetched else job
+  if not prefetched:
+    return job
+  return intercept(job, functools.partial(_answer, prefetched))
 
 
 def _request_with_reads(
@@ -109,23 +113,8 @@ def _request_with_reads(
   return (own if isinstance(request, Together) else own[0]), found
 
 
-def _resume(
-  job: Job[_T], reply: object, prefetched: Mapping[str, Item]
-) -> Job[_T]:
-  """Sends a reply to a job, and runs the job to its end."""
-  try:
-    request = job.send(reply)
-    while True:
-      try:
-        match request:
-          case Call(method="get", args=(key,)) if key in prefetched:
-            reply = prefetched[key]
-          case _:
-            reply = yield request
-      except ExchangeError as error:
-        request = job.throw(error)
-      else:
-        request = job.send(reply)
-  except StopIteration as stop:
-    result: _T = stop.value
-    return result
+def _answer(prefetched: Mapping[str, Item], request: Request) -> Job[object]:
+  match request:
+    case Call(method="get", args=(key,)) if key in prefetched:
+      return prefetched[key]
+  return (yield request)

@@ -9,10 +9,10 @@ import queue
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ddiloco.config import Config
-from ddiloco.engine.actor import Work
+from ddiloco.engine.actor import Actor, Work
 from ddiloco.engine.learner_life import LearnerLife
 from ddiloco.engine.ports import Exchange, ExchangeError
 from ddiloco.engine.telemetry import LearnerTelemetry
@@ -30,6 +30,7 @@ from ddiloco.protocol import keys
 from ddiloco.protocol import learner as machine
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.learner_options import LoopLeft
+from ddiloco.protocol.learner_types import LearnerState
 from ddiloco.protocol.messages import Commit, Member
 from ddiloco.protocol.rules import COMPLETED
 from ddiloco.report import summary
@@ -84,7 +85,7 @@ class LoopLife:
     self._setup, self._check = setup, check
     self._syncer: OwnSyncer | None = None
     self._leases = _LeaseMonitor(setup.exchange, setup.config)
-    self._life: Any = None
+    self._life: LearnerLife | None = None
     self._driver: Driver | None = None
     self._telemetry: LearnerTelemetry | None = None
     self._turns: queue.SimpleQueue[Work | _Outcome] = queue.SimpleQueue()
@@ -121,14 +122,14 @@ class LoopLife:
       compute=self._turns.put,
     )
     threading.Thread(
-      target=self._live, args=[self._driver], daemon=True
+      target=self._live, args=[self._driver, self._life], daemon=True
     ).start()
     self._await_turn()
 
-  def _live(self, driver: Driver) -> None:
+  def _live(self, driver: Driver, life: LearnerLife) -> None:
     try:
       with meshes.cleared():
-        end = _Outcome(driver.run(self._life).stopping)
+        end = _Outcome(driver.run(life).stopping)
     except BaseException as error:  # The loop raises it again.
       end = _Outcome(f"{type(error).__name__}: {error}", error)
     self._turns.put(end)
@@ -136,16 +137,24 @@ class LoopLife:
   # --- Steps ----------------------------------------------------------------
 
   @property
+  def _actor(self) -> Actor:
+    assert self._life is not None and self._life.actor is not None
+    return self._life.actor
+
+  @property
+  def _state(self) -> LearnerState:
+    return self._actor.state
+
+  @property
   def position(self) -> tuple[int, int]:
     """The newest round that the learner has seen, and the run's tokens then."""
-    state = self._life.actor.state
+    state = self._state
     return state.seen, state.run_tokens
 
   @property
   def interval_steps(self) -> int:
     """H, as of that round."""
-    actor = self._life.actor
-    return int(actor.state.get_interval(actor.rules))
+    return int(self._state.get_interval(self._actor.rules))
 
   def step(self) -> None:
     """Tells of the loop's step; returns when it is the loop's turn again."""
@@ -153,8 +162,8 @@ class LoopLife:
     self._check_all()
     self._driver.run_here(self._step)
     self._await_turn()
-    actor = self._life.actor
-    self._share_log.update(actor.state, actor.rules, self._life.advice)
+    assert self._life is not None
+    self._share_log.update(self._state, self._actor.rules, self._life.advice)
 
   def _await_turn(self) -> None:
     while True:
@@ -171,11 +180,11 @@ class LoopLife:
       raise turn.error
     if turn.why == machine.DIVERGED:
       raise FloatingPointError(
-        f"learner {self._life.learner} has left the run: {turn.why}. The run "
+        f"learner {self._state.learner} has left the run: {turn.why}. The run "
         "has merged none of them. Join again with a lower learning rate."
       )
     if turn.why.startswith(machine.DISMISSED):
-      learner = self._life.learner
+      learner = self._state.learner
       raise RuntimeError(
         f"learner {learner} has left the run: {turn.why}. Check this island's "
         "data, and run ddiloco selftest on it. Then join again with "
@@ -228,8 +237,8 @@ class LoopLife:
     if self.over == COMPLETED:
       return
     setup, live = self._setup, self._setup.config.live
-    actor, learner = self._life.actor, self._life.learner
-    last = max((answer.round for answer in actor.state.answers), default=0)
+    actor, learner = self._actor, self._state.learner
+    last = max((answer.round for answer in self._state.answers), default=0)
     monitor, lease = Monitor(setup.exchange, setup.config), None
     monitor.poll()
     view, begun_s = monitor.view, time.monotonic()

@@ -23,7 +23,7 @@ from ddiloco.engine._interfaces.compute import Compute
 from ddiloco.engine._streaming import blocks, device_sums, fragment_bytes
 from ddiloco.engine._streaming.streams import Plan
 from ddiloco.engine.compute import JaxCompute
-from ddiloco.engine.ports import ExchangeError
+from ddiloco.engine.ports import ExchangeError, StepResult
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._hosts import messages
@@ -31,7 +31,6 @@ from ddiloco.live._hosts.spread import Gather, Scatter, send_shares
 from ddiloco.live._loop import average as average_lib
 from ddiloco.live._loop import frozen, initial, life, place, ties
 from ddiloco.live._loop import leaves as leaves_lib
-from ddiloco.live._loop.arrays import LoopArrays
 from ddiloco.live._loop.hosts import Hosts, LoopFollower, expect
 from ddiloco.live._loop.leaves import Leaves, Tree
 from ddiloco.live._loop.life import LoopLife
@@ -467,9 +466,7 @@ class FollowerRole(Role):
     assert self._follower is not None
     self._until(messages.StepTaken)
     self._hand_in(leaves, tokens, metrics)
-    arrays = self._follower.arrays
-    assert isinstance(arrays, LoopArrays)
-    arrays.finish(self._compute.turn)
+    self._follower.arrays.finish(cast(StepResult, self._compute.turn))
     self._end_turn()
     self.leaves = self._compute.leaves
 

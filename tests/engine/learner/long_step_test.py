@@ -1,7 +1,5 @@
 """What a learner holds stays bounded while one step outlasts many commits."""
 
-import collections
-
 import numpy as np
 import pytest
 
@@ -19,13 +17,14 @@ def test_a_paused_learner_keeps_two_versions_and_applies_the_newest(down):
   for _ in range(24):
     world.step(0)
   assert world.committed >= 16 and paused.state.step == 0
-  held = collections.Counter(p for _, p in paused.plane.arrays._fetched)
+  fragments = paused.plane.arrays._fragments
+  held = {p: len(x.downloads) for p, x in enumerate(fragments)}
   assert held == {0: 2, 1: 2} and len(paused.state.fetched) == 2
   newest = world.params_at(world.committed)
   paused.finish_step()
   for anchor, expected in zip(paused.anchors, newest, strict=True):
     np.testing.assert_array_equal(anchor, expected)
-  assert not paused.plane.arrays._fetched
+  assert not any(x.downloads for x in fragments)
 
 
 def test_versions_that_wait_for_their_step_are_bounded_too():

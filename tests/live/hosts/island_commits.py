@@ -133,7 +133,7 @@ def lead(compute, links):
     else:
       arrays.place(syncer.t, 1, syncer.ref, syncer.data)
   found["kept in a pause"] = len(arrays._deliveries._received)
-  assert len(arrays._arrays._fetched) == 1
+  assert sum(len(x.downloads) for x in arrays._arrays._fragments) == 1
   arrays.apply(ApplyFragments(syncer.t, (1,)))
   found["exact"].append(is_exact())
 
@@ -175,8 +175,8 @@ def main(kind, where, processes, process):
   follower = led.Follower(links, compute, 0)
   # Here, any record that is no command asks for damage.
   while not isinstance(follower.follow(), messages.End):
-    anchors = follower.arrays._anchors
-    anchors[1] = tuple(map(damage, anchors[1]))
+    fragment = follower.arrays._fragments[1]
+    fragment.anchors = tuple(map(damage, fragment.anchors))
   return links.leave(0)
 
 

@@ -1,0 +1,121 @@
+"""Reads a run's commits in order, and turns them into a learner's events."""
+
+from collections.abc import Iterable
+
+from ddiloco.engine import records
+from ddiloco.engine._interfaces import store
+from ddiloco.engine._interfaces.jobs import Job
+from ddiloco.engine._learner.context import LearnerContext
+from ddiloco.engine._learner.version_loader import VersionLoader
+from ddiloco.engine._run import search
+from ddiloco.engine._run.steering import SettingsTracker
+from ddiloco.engine.ports import DamagedRun, Item
+from ddiloco.protocol import keys
+from ddiloco.protocol.learner_options import CaughtUp
+from ddiloco.protocol.learner_types import CommitSeen
+from ddiloco.protocol.messages import Commit
+from ddiloco.protocol.retention import SWEPT
+from ddiloco.types import Apply, Refusal
+
+
+class CommitFollower:
+  """Follows the chain of commits, and announces their versions to a loader."""
+
+  def __init__(
+    self,
+    context: LearnerContext,
+    loader: VersionLoader,
+    commit: Commit,
+    digest: str,
+    settings: SettingsTracker | None,
+    *,
+    prefetch: bool,
+  ) -> None:
+    """Starts at a commit. With `prefetch`, polls may read versions too."""
+    self._context, self._rules = context, context.rules
+    self._loader, self._settings = loader, settings
+    self._prefetch = prefetch and context.rules.apply is not Apply.OWN
+    self._newest, self._digest = commit, digest
+    self._batch: dict[int, Item] = {}  # commits that were read ahead, by round
+    self._batch_size = 1
+    self._misses = 0  # polls in a row that have found no commit
+    context.dismissal.note_commit(commit)
+
+  def poll(self, t: int) -> Job[CommitSeen | None]:
+    """Looks for the commit of round t, which follows the newest one."""
+    if t not in self._batch:
+      yield from self._read_batch(t)
+    item = self._batch.pop(t, None)
+    if item is None or item.value == SWEPT:
+      return None
+    commit, digest = records.read_commit(item.value, t, self._rules.run_id)
+    if commit.previous != self._digest:
+      raise DamagedRun(
+        f"commit {t} follows a commit with digest {commit.previous[:12]}, "
+        f"but this learner has seen {self._digest[:12]}: the exchange holds "
+        "two histories. Was it restored from a copy? Start from one history "
+        "or use a new exchange."
+      )
+    self._advance(commit, digest, self._rules.schedule.fragments(t))
+    return self._make_event(commit)
+
+  def catch_up(self, t: int) -> Job[CaughtUp | None]:
+    """Skips to the newest commit, if one exists after the missing commit t."""
+    schedule = self._rules.schedule
+    after = schedule.next_round(t)
+    if (yield from store.get(keys.commit(after))) is None:
+      return None
+    newest = yield from search.newest_round(schedule, after)
+    return (yield from self.skip_to(newest))
+
+  def skip_to(self, t: int) -> Job[CaughtUp | None]:
+    """Continues from commit t, without reading those before it."""
+    item = yield from store.get(keys.commit(t))
+    if item is None or item.value == SWEPT:
+      return None
+    commit, digest = records.read_commit(item.value, t, self._rules.run_id)
+    self._advance(commit, digest, range(len(commit.fragments)))
+    bearing = self._settings.bearing(commit) if self._settings else None
+    return CaughtUp(t, commit.versions, commit.tokens, bearing)
+
+  def _read_batch(self, t: int) -> Job[None]:
+    """Reads commits from round t on. Batches grow while the learner lags."""
+    job = records.read_ahead(t, self._batch_size, self._rules.schedule)
+    if self._prefetch:
+      job = self._loader.next_versions.poll(job, t, self._newest)
+    self._batch = yield from job
+    found = len(self._batch)
+    size = 2 * found if found == self._batch_size else found
+    if self._misses > 1:
+      size = 1  # A learner that had to wait is not behind.
+    self._misses = 0 if found else self._misses + 1
+    self._batch_size = min(max(size, 1), records.READ_AHEAD_MAX)
+
+  def _advance(
+    self, commit: Commit, digest: str, changed: Iterable[int]
+  ) -> None:
+    self._newest, self._digest = commit, digest
+    for p in changed:
+      self._loader.announce(p, commit.fragments[p])
+    self._context.dismissal.note_commit(commit)
+
+  def _make_event(self, commit: Commit) -> CommitSeen:
+    learner, incarnation = self._context.learner, self._context.incarnation
+    merged = commit.counted_of(learner, incarnation)
+    refusals = {
+      x.reason
+      for x in commit.refused
+      if (x.learner, x.incarnation) == (learner, incarnation)
+    }
+    first = self._rules.schedule.fragments(commit.round)[0]
+    return CommitSeen(
+      round=commit.round,
+      epoch=commit.fragments[first].epoch,
+      counted_attempt=merged.attempt if merged else 0,
+      run_tokens=commit.tokens,
+      step_ns=commit.step_ns,
+      late_ns=commit.late_ns,
+      waited_ns=merged.waited_ns if merged else 0,
+      bearing=self._settings.bearing(commit) if self._settings else None,
+      refused=not merged and Refusal.OUTLIER in refusals,
+    )

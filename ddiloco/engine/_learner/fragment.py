@@ -1,0 +1,80 @@
+"""Everything that a learner keeps for one fragment, beside its parameters."""
+
+import dataclasses
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import jax
+
+from ddiloco.algo.coders import Array
+from ddiloco.engine._interfaces.arrays import Held
+from ddiloco.engine._learner.updates import Pieces, Shardings
+from ddiloco.engine._streaming import residuals
+from ddiloco.engine._user_code import extension_checks
+from ddiloco.engine.learner_bytes import Captured
+from ddiloco.engine.loading import Model
+from ddiloco.engine.placing import DevicePieces, put
+
+
+class Version(NamedTuple):
+  """Two copies of a downloaded version, because steps donate the parameters."""
+
+  params: Pieces
+  anchors: Pieces
+
+
+class Sent(NamedTuple):
+  """A fragment's parameters when its update for a round was computed."""
+
+  round: int
+  params: Pieces
+
+
+@dataclasses.dataclass(slots=True)
+class Fragment:
+  """A fragment's state. Download threads change `downloads` and `held`."""
+
+  # The last applied version, from which the outer gradient is measured.
+  anchors: Pieces
+  # The codec's error feedback and state, as of the last merged update.
+  residual: Pieces
+  # The versions that wait to be applied, by their rounds.
+  downloads: dict[int, Version] = dataclasses.field(default_factory=dict)
+  # The newest version on the devices, to which outer steps are added.
+  held: Held | None = None
+  # Training since one of these two copies is kept when a version is applied.
+  merged: Sent | None = None  # with sync.keep_progress
+  overdue: Pieces | None = None  # from the step at which a version was due
+
+  def drop_downloads(self, before: int) -> None:
+    """Frees the downloads of earlier rounds; for any thread."""
+    for t in list(self.downloads):
+      if t < before:
+        self.downloads.pop(t, None)
+
+
+def create_fragments(
+  model: Model, leaves: Sequence[jax.Array], captured: Captured | None
+) -> list[Fragment]:
+  """Starts from these parameters, or from a snapshot that is sharded alike."""
+  pieces, fragments = DevicePieces(model.layout, leaves), []
+  for p, shardings in enumerate(pieces.shardings):
+    shapes = model.layout.shapes(p)
+    kept = residuals.list_shardings(model.codec, shapes, shardings)
+    if captured is None:
+      anchors = pieces.copy(p, leaves)
+      with jax.default_device(extension_checks.host_device()):
+        first = residuals.make_first(model.codec, shapes)
+      residual = put(first, kept)
+    else:
+      anchors = place(captured.anchors[p], shardings)
+      residual = place(captured.residuals[p], kept)
+    fragments.append(Fragment(anchors, residual))
+  return fragments
+
+
+def place(values: Sequence[Array], shardings: Shardings) -> Pieces:
+  """Puts values on the devices, unless all of them are there already."""
+  pairs = zip(values, shardings, strict=False)  # A codec may have no residual.
+  there = [x for x, s in pairs if isinstance(x, jax.Array) and x.sharding == s]
+  return tuple(there) if len(there) == len(values) else put(values, shardings)

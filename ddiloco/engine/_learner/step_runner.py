@@ -1,0 +1,79 @@
+"""Dispatches a learner's inner steps, and reports each one when it is done."""
+
+import functools
+from collections.abc import Callable, Mapping
+
+from ddiloco.engine._data.claims import DataClaimer
+from ddiloco.engine._interfaces.jobs import Job
+from ddiloco.engine._learner import early_dispatch
+from ddiloco.engine._learner.context import LearnerContext
+from ddiloco.engine.actor import Lane, Work
+from ddiloco.engine.ports import Ready, StepResult
+from ddiloco.protocol.learner_types import Step, StepDone
+
+
+class StepRunner:
+  """Runs inner steps, and counts the time that is lost between them."""
+
+  def __init__(
+    self,
+    context: LearnerContext,
+    claimer: DataClaimer | None,
+    now_ns: Callable[[], int],
+    may_end_early: Callable[[int], bool] | None,
+  ) -> None:
+    """With `may_end_early`, the steps that it allows are reported early."""
+    self._context, self._claimer, self._now_ns = context, claimer, now_ns
+    self._watcher: early_dispatch.StepWatcher | None = None
+    if may_end_early is not None:
+      self._watcher = early_dispatch.StepWatcher(now_ns, may_end_early)
+    self._overhead_ns = 0  # since the last step was dispatched
+    # The newest computed step, and its metrics.
+    self.last_computed: tuple[int, Mapping[str, float]] = 0, {}
+
+  def start(self, command: Step) -> Work:
+    """Dispatches a step; returns the work of waiting for it."""
+    result = self._context.arrays.step(command)
+    overhead_ns, self._overhead_ns = self._overhead_ns, 0
+    job = self._finish(command, result, overhead_ns, self._now_ns())
+    return Work(Lane.COMPUTE, job)
+
+  def count_overhead(self, begin_ns: int) -> None:
+    """Counts the time since `begin_ns`, unless the devices were still busy."""
+    if not (self._watcher and self._watcher.is_ahead):
+      self._overhead_ns += self._now_ns() - begin_ns
+
+  def _finish(
+    self,
+    command: Step,
+    result: StepResult,
+    overhead_ns: int,
+    dispatched_ns: int,
+  ) -> Job[StepDone]:
+    step = command.step
+    self._context.arrays.prefetch(command.first_sample + result.samples)
+    read_loss = functools.partial(self._read_loss, step, result)
+    if self._watcher is None:
+      yield Ready(result.metrics)
+      loss, late_loss = read_loss(), None
+    else:
+      dispatched = early_dispatch.Dispatched(
+        step, dispatched_ns, result.metrics, read_loss
+      )
+      loss, late_loss = yield from self._watcher.wait(dispatched)
+    claimed = self._claimer.hand_over(step) if self._claimer else None
+    done = StepDone(
+      step, result.tokens, result.samples, loss, overhead_ns, claimed
+    )
+    if late_loss is not None:
+      completion = early_dispatch.add_loss(done, late_loss)
+      self._context.event_log.complete_later(done, completion)
+    return done
+
+  def _read_loss(self, step: int, result: StepResult) -> float:
+    """Takes the metrics of each step once, in order, when it is computed."""
+    arrays = self._context.arrays
+    loss = arrays.finish(result)
+    self.last_computed = step, arrays.last_metrics
+    self._context.meter.add_step(arrays.last_metrics)
+    return loss

@@ -1,0 +1,246 @@
+"""The training state, as the synchronization reads and writes it.
+
+`ProgramTrainer` runs a program's steps. A joined loop brings another `Trainer`,
+whose leaves may have any type and sharding.
+"""
+
+import contextlib
+import logging
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+import jax
+
+from ddiloco.config import Config, _functions
+from ddiloco.engine._data.feed import Feed
+from ddiloco.engine._data.handover import Handover, checking
+from ddiloco.engine._interfaces.arrays import SampleOrder
+from ddiloco.engine._learner.updates import Pieces, Shardings
+from ddiloco.engine._user_code import importing
+from ddiloco.engine.learner_bytes import compile_copy, copied
+from ddiloco.engine.loading import Model
+from ddiloco.engine.placing import DevicePieces
+from ddiloco.engine.ports import Batch, Program, State, StepResult
+from ddiloco.protocol.learner_types import Step
+from ddiloco.protocol.messages import Settings
+
+
+class Parameters(Protocol):
+  """Reads and writes the leaves of the parameters that are being trained."""
+
+  @property
+  def pieces(self) -> DevicePieces:
+    """Takes fragments out of the leaves in f32, and puts them back."""
+
+  @property
+  def placement(self) -> int:
+    """How often the leaves have changed their shardings."""
+
+  @property
+  def runs_ahead(self) -> bool:
+    """Whether a copy to the host may have to wait for steps that are queued."""
+
+  def get_shardings(self, p: int, placement: int | None = None) -> Shardings:
+    """Returns the shardings of a fragment's pieces, by default the newest."""
+
+  def read(self) -> list[jax.Array]:
+    """Returns the leaves, which the next step may donate."""
+
+  def edit(
+    self, fragments: Iterable[int]
+  ) -> contextlib.AbstractContextManager[list[jax.Array]]:
+    """Lends the leaves out, so that these fragments can be replaced in them."""
+
+  def move(self, arrays: Pieces, shardings: Shardings) -> Pieces:
+    """Gives arrays from an earlier placement their present shardings."""
+
+  def round_like(
+    self, p: int, pieces: Pieces, leaves: Sequence[jax.Array]
+  ) -> Pieces:
+    """Rounds the f32 pieces of fragment p to the precision of the leaves."""
+
+
+class Trainer(Parameters, Protocol):
+  """Owns the training state, and takes the inner steps."""
+
+  state: State
+
+  @property
+  def data_order(self) -> SampleOrder | None:
+    """None if the trainer chooses its samples itself."""
+
+  def steer(self, config: Config, settings: Settings) -> None:
+    """Follows the `config` that results from the run's changed `settings`."""
+
+  def prefetch(self, first_sample: int) -> None:
+    """Prepares the next step's batch."""
+
+  def step(self, command: Step) -> StepResult:
+    """Dispatches an inner step."""
+
+  def finish_step(self) -> None:
+    """Takes the state that the step has produced."""
+
+  def refresh(self) -> bool:
+    """Adapts to the last step's leaves; returns whether they have moved.
+
+    All processes of an island must call this at the same point.
+    """
+
+  def note_overwritten(self, fragments: Iterable[int]) -> None:
+    """Tells the inner optimizer that commits have replaced these fragments."""
+
+  def copy_state(self, last: bool) -> State:
+    """Returns a state that survives the next step, unless it is the `last`."""
+
+  def compile_copy(self) -> None:
+    """Compiles `copy_state` ahead of the first checkpoint."""
+
+
+class _Prefetched(NamedTuple):
+  samples: range
+  batch: Batch
+  tokens: int
+
+
+class ProgramTrainer:
+  """The `Trainer` of a `Program`, whose leaves are f32 and never move."""
+
+  placement = 0
+  runs_ahead = False
+
+  def __init__(
+    self,
+    config: Config,
+    model: Model,
+    state: State,
+    handover: Handover | None = None,
+  ) -> None:
+    """A `handover` checks data that is opened as late as the first batch."""
+    self._config, self._layout = config, model.layout
+    self._program: Program = model.program
+    self.state = state
+    leaves, self._treedef = jax.tree.flatten(self._program.params(state))
+    self.pieces = DevicePieces(model.layout, leaves)
+    self._clock = config.inner.clock
+    self._handover = handover  # None once the data has been checked
+    self._feed = Feed(self._program)
+    self.data_order = self._feed.order
+    self._batch_size = self._program.samples_per_step  # of the last step
+    self._prefetched: _Prefetched | None = None
+
+  # --- Steps ----------------------------------------------------------------
+
+  def steer(self, config: Config, settings: Settings) -> None:
+    """See `Trainer`."""
+    if not hasattr(self._program, "steer"):
+      warn_unless_followed(self._config, config)
+      return
+    importing.require_consent(
+      _functions.among(dict(settings)),
+      self._config,
+      how="restart this learner with that value in its config",
+    )
+    # Even an unchanged config: an earlier start may have steered the program.
+    self._program.steer(config)
+    self._clock = config.inner.clock
+
+  def prefetch(self, first_sample: int) -> None:
+    """See `Trainer`."""
+    with checking(self._handover):
+      if not self._feed.select(first_sample, self._batch_size):
+        self._prefetched = None
+        return
+      samples = range(first_sample, first_sample + self._batch_size)
+      batch = self._program.batch(first_sample, self._batch_size)
+      tokens = self._program.tokens(batch)
+      self._prefetched = _Prefetched(samples, batch, tokens)
+    self._handover = None
+
+  def step(self, command: Step) -> StepResult:
+    """See `Trainer`."""
+    samples, batch, tokens = self._take_batch(command)
+    clock = command.run_tokens if self._clock == "tokens" else command.seen
+    self.state, metrics = self._program.step(self.state, batch, clock)
+    return StepResult(_detach(metrics, self.state), tokens, len(samples))
+
+  def _take_batch(self, command: Step) -> _Prefetched:
+    size = command.samples or self._program.samples_per_step
+    samples = range(command.first_sample, command.first_sample + size)
+    is_stale = self._feed.changed_by(command, size)
+    if is_stale or not self._prefetched or self._prefetched.samples != samples:
+      self._batch_size = size
+      self.prefetch(command.first_sample)
+    assert self._prefetched is not None, "The step's samples are not claimed."
+    return self._prefetched
+
+  def finish_step(self) -> None:
+    """Does nothing, because `step` has returned the state."""
+
+  def refresh(self) -> bool:
+    """See `Trainer`."""
+    return False
+
+  def note_overwritten(self, fragments: Iterable[int]) -> None:
+    """See `Trainer`."""
+    if hasattr(self._program, "overwritten"):
+      pieces = [q for p in fragments for q in self._layout.pieces(p)]
+      self.state = self._program.overwritten(self.state, pieces)
+
+  def copy_state(self, last: bool) -> State:
+    """See `Trainer`."""
+    return self.state if last else copied(self.state)
+
+  def compile_copy(self) -> None:
+    """See `Trainer`."""
+    compile_copy(self.state)
+
+  # --- Parameters -----------------------------------------------------------
+
+  def get_shardings(self, p: int, placement: int | None = None) -> Shardings:
+    """See `Parameters`."""
+    return self.pieces.shardings[p]
+
+  def read(self) -> list[jax.Array]:
+    """See `Parameters`."""
+    return jax.tree.leaves(self._program.params(self.state))
+
+  @contextlib.contextmanager
+  def edit(self, fragments: Iterable[int]) -> Iterator[list[jax.Array]]:
+    """See `Parameters`."""
+    leaves = self.read()
+    yield leaves
+    params = jax.tree.unflatten(self._treedef, leaves)
+    self.state = self._program.with_params(self.state, params)
+
+  def move(self, arrays: Pieces, shardings: Shardings) -> Pieces:
+    """See `Parameters`."""
+    return arrays
+
+  def round_like(
+    self, p: int, pieces: Pieces, leaves: Sequence[jax.Array]
+  ) -> Pieces:
+    """See `Parameters`."""
+    return pieces
+
+
+def warn_unless_followed(own: Config, steered: Config) -> None:
+  """Warns a learner that cannot be steered, if its inner settings differ."""
+  if steered.inner != own.inner:
+    logging.getLogger("ddiloco").warning(
+      "the run's inner settings differ from this learner's config, but its "
+      "program has no method steer(config). Restart it with the new config."
+    )
+
+
+def _detach(metrics: dict[str, object], state: State) -> dict[str, object]:
+  """Copies the metrics that are arrays of the state, such as a step count.
+
+  The next step may donate the state before the metrics are read.
+  """
+  donated = {id(x) for x in jax.tree.leaves(state) if isinstance(x, jax.Array)}
+  return {k: copied(x) if id(x) in donated else x for k, x in metrics.items()}
+
+
+if TYPE_CHECKING:
+  _IMPLEMENTATION: type[Trainer] = ProgramTrainer

@@ -1,0 +1,168 @@
+"""Computes a learner's updates on its devices: the compressed outer gradients.
+
+Everything is dispatched and not waited for. An update is kept until its round
+is decided, because its residual counts only if the syncer has merged it.
+"""
+
+from collections.abc import Collection, Sequence
+from typing import cast
+
+import jax
+import numpy as np
+
+from ddiloco.algo import codecs
+from ddiloco.config import Config
+from ddiloco.engine._learner import updates
+from ddiloco.engine._learner.fragment import Fragment, Sent, place
+from ddiloco.engine._learner.trainer import Parameters
+from ddiloco.engine._learner.updates import Pieces, Shardings
+from ddiloco.engine._streaming import residuals as residuals_lib
+from ddiloco.engine.learner_bytes import Captured, Encoded
+from ddiloco.engine.loading import Model, make_outer
+from ddiloco.engine.placing import readable
+from ddiloco.protocol.learner_types import Encode, Settle
+
+
+class UpdateEncoder:
+  """Encodes updates, and holds those whose rounds are open."""
+
+  def __init__(
+    self,
+    config: Config,
+    model: Model,
+    params: Parameters,
+    fragments: Sequence[Fragment],
+  ) -> None:
+    self._config, self._learner = config, model.learner
+    self._layout, self._codec = model.layout, model.codec
+    self._params, self._fragments = params, fragments
+    self._eager_outer = make_outer(config.outer) if config.sync.eager else None
+    self._pending: dict[tuple[int, int], Encoded] = {}  # by round and attempt
+    self._errors: dict[int, list[jax.Array]] = {}  # of a round's newest update
+
+  def encode(self, command: Encode) -> Encoded:
+    """Dispatches the encoding of a round's outer gradients.
+
+    An attempt with the contributions of the previous one repeats its bytes,
+    although the parameters may have changed since.
+    """
+    t, attempt = command.round, command.attempt
+    if command.replaces:
+      del self._pending[t, attempt - 1]
+    # Only an island's leader writes updates. The other processes keep the
+    # newest tau payloads on the devices, and so copy none in a healthy run.
+    kept = max(self._config.sync.overlap_steps, 1)
+    if len(self._pending) >= kept:
+      _move_to_host(list(self._pending.values())[-kept])
+    encoded = self._pending.get((t, attempt - 1))
+    if encoded is None or encoded.contributions != command.contributions:
+      encoded = self._encode_anew(command)
+    self._pending[t, attempt] = encoded
+    return encoded
+
+  def _encode_anew(self, command: Encode) -> Encoded:
+    t, leaves = command.round, self._params.read()
+    encoded, errors = Encoded(command.contributions, {}, [], {}), []
+    due = [item.fragment for item in command.contributions]
+    for p in due:
+      payload, residual, norms, error = self._encode_fragment(
+        p, leaves, t, command.attempt
+      )
+      encoded.payloads[p], encoded.residuals[p] = payload, residual
+      encoded.norms.append(norms)
+      errors.append(error)
+    self._errors[t] = errors
+    if self._eager_outer is not None:
+      leaves = self._step_eagerly(t, due)
+    if self._config.sync.keep_progress:
+      sent = {p: self._params.pieces.copy(p, leaves) for p in due}
+      encoded = encoded._replace(params=sent)
+    return encoded
+
+  def _encode_fragment(
+    self, p: int, leaves: Sequence[jax.Array], t: int, attempt: int
+  ) -> tuple[codecs.Payload, Pieces, jax.Array, jax.Array]:
+    """Returns the payload, the next residual, the norms and the error."""
+    params, fragment = self._params, self._fragments[p]
+    where, kept = params.get_shardings(p), self._get_residual_shardings(p)
+    fragment.residual = params.move(fragment.residual, kept)
+    trained = params.pieces.take(p, leaves)
+    # Otherwise the rounding to a narrower type would count as training, and
+    # would undo every outer step that is too small for that type.
+    anchors = params.round_like(p, fragment.anchors, leaves)
+    encode = updates.encoder(
+      self._codec, where, kept, readable(where[0]), with_error=True
+    )
+    seed = self._config.seed
+    words = codecs.rounding_words(seed, self._learner, t, attempt, p)
+    return encode(fragment.residual, anchors, trained, words)
+
+  def _step_eagerly(self, t: int, due: Collection[int]) -> list[jax.Array]:
+    """Takes an outer step with the own outer gradients; returns the leaves."""
+    pieces = self._params.pieces
+    with self._params.edit(due) as leaves:
+      for p in due:
+        step = updates.eager_step(self._eager_outer, pieces.shardings[p])
+        anchors, trained = self._fragments[p].anchors, pieces.take(p, leaves)
+        pieces.put(p, leaves, step(anchors, trained, np.int32(t)))
+    return leaves
+
+  def _get_residual_shardings(self, p: int) -> Shardings:
+    shapes, where = self._layout.shapes(p), self._params.get_shardings(p)
+    return residuals_lib.list_shardings(self._codec, shapes, where)
+
+  def get_errors(self, t: int) -> Sequence[jax.Array]:
+    """Returns the norms of what round t's newest update leaves out."""
+    return self._errors.get(t, ())
+
+  def settle(self, command: Settle) -> None:
+    """Adopts the residuals of the merged attempt, and forgets the round."""
+    t = command.round
+    if (merged := self._pending.get((t, command.attempt))) is not None:
+      for p, residual in merged.residuals.items():
+        self._fragments[p].residual = cast(Pieces, residual)
+        if merged.params:
+          self._fragments[p].merged = Sent(t, merged.params[p])
+    self._pending = {k: x for k, x in self._pending.items() if k[0] != t}
+    self._errors.pop(t, None)
+
+  def steer(self, config: Config) -> None:
+    """Follows the outer settings of a steered config."""
+    if self._eager_outer is not None:
+      self._eager_outer = make_outer(config.outer)
+
+  def warm_up(self, p: int, leaves: Sequence[jax.Array]) -> None:
+    """Runs the programs that encode fragment p, to no effect."""
+    jax.block_until_ready(self._encode_fragment(p, leaves, 0, 0))
+
+  def capture(self) -> dict[tuple[int, int], Encoded]:
+    """Returns the pending updates, for a snapshot."""
+    # The processes of an island must agree on which arrays are on the devices.
+    for encoded in self._pending.values():
+      _move_to_host(encoded)
+    return dict(self._pending)
+
+  def restore(self, captured: Captured) -> None:
+    """Takes over the pending updates of a snapshot."""
+    for item in captured.attempts:
+      key = item.round, item.attempt
+      if item.repeats:
+        self._pending[key] = self._pending[item.round, item.attempt - 1]
+        continue
+      self._pending[key] = captured.encoded[key]._replace(
+        residuals={
+          p: place(residual, self._get_residual_shardings(p))
+          for p, residual in captured.encoded[key].residuals.items()
+        }
+      )
+
+
+def serialize(encoded: Encoded) -> bytes:
+  """Returns the bytes of an update's payloads."""
+  _move_to_host(encoded)
+  return codecs.to_bytes(encoded.payloads)
+
+
+def _move_to_host(encoded: Encoded) -> None:
+  """Frees the devices of an update's payloads; waits until they are ready."""
+  encoded.payloads.update(jax.device_get(encoded.payloads))

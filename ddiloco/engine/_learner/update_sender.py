@@ -1,0 +1,107 @@
+"""Sends a learner's updates to the store."""
+
+import functools
+from collections.abc import Sequence
+from typing import SupportsFloat
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from ddiloco.engine import records
+from ddiloco.engine._interfaces import store
+from ddiloco.engine._interfaces.arrays import EncodedUpdate
+from ddiloco.engine._interfaces.jobs import Job
+from ddiloco.engine._learner.context import LearnerContext
+from ddiloco.engine._learner.training import relate_errors
+from ddiloco.engine.actor import Lane, Work
+from ddiloco.engine.ports import ExchangeError, Ready
+from ddiloco.protocol import keys, messages
+from ddiloco.protocol.learner_types import (
+  AnswerFailed,
+  AnswerWritten,
+  Encode,
+  Settle,
+)
+from ddiloco.protocol.messages import Training
+from ddiloco.types import Refusal
+
+
+class UpdateSender:
+  """Has updates encoded, and uploads those that are finite."""
+
+  def __init__(self, context: LearnerContext) -> None:
+    self._context = context
+
+  def send(self, command: Encode) -> Work:
+    """Dispatches an update's encoding; returns the work of uploading it."""
+    upload = self.upload(command, self._context.arrays.encode(command))
+    failed = functools.partial(AnswerFailed, command.round, command.attempt)
+    return self._context.run_after_log(Work(Lane.PARALLEL, upload), failed)
+
+  def upload(
+    self, command: Encode, encoded: EncodedUpdate
+  ) -> Job[AnswerWritten | AnswerFailed]:
+    """Returns the job that uploads an update whose encoding is dispatched."""
+    # Both are read now, because later steps and commits change them.
+    training = self._context.meter.describe(command)
+    errors = self._context.arrays.get_errors(command)
+    return self._upload(command, encoded, training, errors)
+
+  def settle(self, command: Settle) -> None:
+    """Forgets the updates for a round that has been decided."""
+    self._context.arrays.settle(command)
+    self._context.meter.settle(command.round)
+
+  def _upload(
+    self,
+    command: Encode,
+    encoded: EncodedUpdate,
+    training: Training,
+    errors: Sequence[SupportsFloat],
+  ) -> Job[AnswerWritten | AnswerFailed]:
+    arrays, t, attempt = self._context.arrays, command.round, command.attempt
+    try:
+      yield Ready(encoded)
+      norms = arrays.norms(encoded)
+      if norms is None:
+        reason = "refused by its learner"
+        return AnswerFailed(t, attempt, reason, Refusal.NON_FINITE)
+      relative_error = relate_errors(errors, norms)
+      training = replace(training, compression_error=relative_error)
+      self._context.dismissal.note_update(command, norms, training)
+      data = arrays.part(encoded)
+      written = yield from self._write(command, data, training)
+    except ExchangeError as error:
+      return AnswerFailed(t, attempt, str(error))
+    return AnswerWritten(t, attempt, written)
+
+  def _write(
+    self, command: Encode, data: bytes, training: Training
+  ) -> Job[int]:
+    """Writes an update and its header as one object; returns its size."""
+    context, rules = self._context, self._context.rules
+    header = messages.AnswerHeader(
+      run_id=rules.run_id,
+      round=command.round,
+      learner=context.learner,
+      incarnation=context.incarnation,
+      attempt=command.attempt,
+      contributions=command.contributions,
+      layout=rules.layout,
+      codec=rules.codec,
+      parts=(records.part_ref(data),),
+      step_ns=command.step_ns,
+      fetch_ns=command.fetch_ns,
+      life_steps=command.life_steps,
+      life_tokens=command.life_tokens,
+      final=command.final or UNSET,
+      training=UNSET if training == Training() else training,
+      exempt=rules.exempt or UNSET,
+      timing=command.timing or UNSET,
+    )
+    key = keys.answer_header(
+      header.round, header.learner, header.incarnation, header.attempt
+    )
+    value = messages.encode_answer(header, data)
+    yield from store.put(key, value)
+    return len(value)

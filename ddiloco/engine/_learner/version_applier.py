@@ -1,0 +1,230 @@
+"""Builds committed versions on a learner's devices, and applies them.
+
+A version arrives in full, or as encoded outer steps that are added to an
+earlier one. It then waits in its `Fragment` until a step boundary.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+
+from ddiloco.algo import codecs
+from ddiloco.algo.coders import Array
+from ddiloco.algo.downlink import step_adder
+from ddiloco.algo.fragments import Layout
+from ddiloco.config import Config
+from ddiloco.engine._interfaces.arrays import Held
+from ddiloco.engine._learner import checks, updates
+from ddiloco.engine._learner.fragment import Fragment, Version
+from ddiloco.engine._learner.trainer import Parameters
+from ddiloco.engine._learner.updates import Pieces
+from ddiloco.engine._streaming import blocks, step_shares
+from ddiloco.engine.learner_bytes import copied
+from ddiloco.engine.loading import make_downlink
+from ddiloco.engine.placing import Parts, put
+from ddiloco.protocol.learner_types import ApplyFragments
+from ddiloco.protocol.messages import FragmentState
+
+_ALWAYS_CHECKED_BYTES = 1 << 20  # of a held fragment
+
+
+class VersionApplier:
+  """Turns downloaded bytes into anchors and parameters."""
+
+  def __init__(
+    self,
+    config: Config,
+    layout: Layout,
+    params: Parameters,
+    fragments: Sequence[Fragment],
+  ) -> None:
+    self._sync, self._layout = config.sync, layout
+    self._params, self._fragments = params, fragments
+    self._checks = checks.CheckSchedule(layout)
+    self.downlink = make_downlink(config, layout)
+
+  # --- At a step boundary ---------------------------------------------------
+
+  def apply(self, command: ApplyFragments) -> None:
+    """Sets anchors to the downloaded version, and parameters to it or a mix."""
+    with self._params.edit(command.fragments) as leaves:
+      for p in command.fragments:
+        fragment = self._fragments[p]
+        version = fragment.downloads.pop(command.round)
+        fragment.anchors = self._move(p, version.anchors)
+        params = self._mix(command, p, self._move(p, version.params), leaves)
+        self._params.pieces.put(p, leaves, params)
+        fragment.merged = fragment.overdue = None
+        fragment.drop_downloads(before=command.round)
+
+  def _mix(
+    self,
+    command: ApplyFragments,
+    p: int,
+    params: Pieces,
+    leaves: Sequence[jax.Array],
+  ) -> Pieces:
+    """Adds to a version whatever the learner keeps of its own training."""
+    fragment, pieces = self._fragments[p], self._params.pieces
+    since = None  # the parameters before the steps that are kept
+    if command.kept_steps:
+      assert fragment.overdue is not None
+      since = self._move(p, fragment.overdue)
+    if self._sync.blend:
+      blend = updates.blender(self._sync.blend, pieces.shardings[p])
+      params = blend(since or pieces.take(p, leaves), params)
+    if fragment.merged and fragment.merged.round == command.round:
+      since = self._move(p, fragment.merged.params)
+    if since is None:
+      return params
+    add_progress = updates.progress_adder(pieces.shardings[p])
+    return add_progress(params, pieces.take(p, leaves), since)
+
+  def copy_overdue(self, fragments: Sequence[int]) -> None:
+    """Copies fragments whose versions are late, to keep the coming steps."""
+    for p in fragments:
+      leaves = self._params.read()
+      self._fragments[p].overdue = self._params.pieces.copy(p, leaves)
+
+  def assemble_anchors(self) -> list[jax.Array]:
+    """Returns the anchors as leaves that no step or commit will change."""
+    leaves = copied(self._params.read())  # Frozen ones keep these values.
+    for p, fragment in enumerate(self._fragments):
+      self._params.pieces.put(p, leaves, fragment.anchors)
+    return jax.block_until_ready(leaves)
+
+  def move_anchors(self) -> None:
+    """Follows parameters whose shardings have changed."""
+    for p, fragment in enumerate(self._fragments):
+      old, fragment.anchors = fragment.anchors, self._move(p, fragment.anchors)
+      if (held := fragment.held) and held.tensors is old:
+        fragment.held = held._replace(tensors=fragment.anchors)
+
+  def _move(self, p: int, pieces: Pieces) -> Pieces:
+    return self._params.move(pieces, self._params.get_shardings(p))
+
+  def warm_up(self, p: int, leaves: list[jax.Array]) -> None:
+    """Runs the programs that commits of fragment p need, to no effect."""
+    pieces = self._params.pieces
+    pieces.put(p, leaves, pieces.take(p, leaves))
+    if self._sync.keep_progress:
+      copies = [pieces.copy(p, leaves) for _ in range(3)]
+      updates.progress_adder(pieces.shardings[p])(*copies)
+    if self.downlink is not None:
+      zero = self._unpack_step(p, bytes(self.downlink.payload_bytes(p)))
+      anchors = self._add_step(p, self._fragments[p].anchors, zero)
+      jax.block_until_ready(copied(anchors))
+
+  # --- Versions in full -----------------------------------------------------
+
+  def place(self, t: int, p: int, ref: FragmentState, data: bytes) -> None:
+    """Takes round t's version of a fragment as verified f32 bytes."""
+    tensors = codecs.unpack(codecs.f32_specs(self._layout.shapes(p)), data)
+    self._hold(p, ref, self.receive(t, p, tensors))
+
+  def receive(
+    self,
+    t: int,
+    p: int,
+    tensors: Sequence[Array | Parts],
+    placement: int | None = None,
+  ) -> Pieces:
+    """Puts round t's version on the devices; returns the new anchors."""
+    where = self._params.get_shardings(p, placement)
+    version = Version(put(tensors, where), put(tensors, where))
+    self._fragments[p].downloads[t] = version
+    return version.anchors
+
+  # --- Versions from outer steps --------------------------------------------
+
+  def add_steps(
+    self, t: int, p: int, ref: FragmentState, held: Held, steps: Sequence[bytes]
+  ) -> None:
+    """Computes round t's version from a held one; `ValueError` if it cannot."""
+    anchors = held.tensors
+    for step in steps:
+      anchors = self._add_step(p, anchors, self._unpack_step(p, step))
+    self._hold(p, ref, anchors)
+    self._fragments[p].downloads[t] = Version(copied(anchors), anchors)
+
+  def add_shares(self, t: int, p: int, steps: Sequence[Pieces]) -> None:
+    """Computes round t's version from the anchors and shares of steps."""
+    anchors = self._fragments[p].anchors
+    where = tuple(spec.sharding for spec in self.get_share_specs(p))
+    for shares in steps:
+      step = self._gather_step(p, self._params.move(shares, where))
+      anchors = self._add_step(p, anchors, step)
+    self._fragments[p].downloads[t] = Version(copied(anchors), anchors)
+
+  def get_share_specs(
+    self, p: int, placement: int | None = None
+  ) -> codecs.Specs:
+    """Returns the arrays in which several processes share an outer step."""
+    payload = self._codec.payload_spec(self._layout.shapes(p))
+    like = self._params.get_shardings(p, placement)[0]
+    return step_shares.specs(payload, like)
+
+  @property
+  def _codec(self) -> codecs.Codec:
+    assert self.downlink is not None
+    return self.downlink.codec
+
+  def _unpack_step(self, p: int, data: bytes) -> codecs.Payload:
+    """Returns the arrays of an outer step whose bytes every process has."""
+    assert self.downlink is not None
+    step, like = self.downlink.unpack(p, data), self._params.get_shardings(p)[0]
+    if like.is_fully_addressable:
+      return step
+    where = [spec.sharding for spec in self.get_share_specs(p)]
+    return self._gather_step(p, put(step_shares.flatten(step, like), where))
+
+  def _gather_step(self, p: int, shares: Pieces) -> codecs.Payload:
+    payload = self._codec.payload_spec(self._layout.shapes(p))
+    like = self._params.get_shardings(p)[0]
+    return step_shares.gatherer(payload, like)(shares)
+
+  def _add_step(self, p: int, anchors: Pieces, step: codecs.Payload) -> Pieces:
+    where = self._params.get_shardings(p)  # Another thread may change them.
+    anchors = self._params.move(anchors, where)
+    return step_adder(self._codec, where)(anchors, step)
+
+  # --- The versions that steps are added to ---------------------------------
+
+  def hold_anchors(self, refs: Sequence[FragmentState]) -> None:
+    """Records which versions the first anchors are."""
+    for p, ref in enumerate(refs):
+      self._hold(p, ref, self._fragments[p].anchors)
+    self._checks = checks.CheckSchedule(self._layout)
+
+  def _hold(self, p: int, ref: FragmentState, anchors: Pieces) -> None:
+    held = self._fragments[p].held
+    is_newer = held is None or ref.version >= held.ref.version
+    if self.downlink is not None and is_newer:
+      self._fragments[p].held = Held(ref, anchors)
+
+  def check_held(self, p: int) -> Held | None:
+    """Returns the held version, unless a check is due and finds it damaged."""
+    if (held := self._fragments[p].held) is None:
+      return None
+    if self._is_cheap_to_check(p):
+      values = held.tensors
+    elif self._checks.count_use(p):
+      # All at once, because each fetch waits for a train step.
+      whole = [(x, blocks.whole(x.shape)) for x in held.tensors]
+      values = blocks.fetch_here(whole)
+    else:
+      return held
+    if checks.matches(values, held.ref):
+      return held
+    checks.warn_of_damage(p)
+    self._fragments[p].held = None
+    return None
+
+  def _is_cheap_to_check(self, p: int) -> bool:
+    """Whether fragment p is small, computed, and in the host's memory."""
+    is_small = self._layout.fragment_bytes(p) <= _ALWAYS_CHECKED_BYTES
+    # JAX ships no type for a device.
+    devices: set[Any] = self._params.get_shardings(p)[0].device_set
+    is_on_host = all(device.platform == "cpu" for device in devices)
+    return is_small and is_on_host and not self._params.runs_ahead

@@ -1,0 +1,125 @@
+"""Takes a closed round through its merge, its commit and the clean-up."""
+
+import contextlib
+from collections.abc import Callable
+
+from ddiloco.engine._interfaces import store
+from ddiloco.engine._interfaces.jobs import Job
+from ddiloco.engine._objects import commit_copies
+from ddiloco.engine._syncer import repair, storage
+from ddiloco.engine._syncer.commit_history import CommitHistory
+from ddiloco.engine._syncer.global_model import GlobalModel
+from ddiloco.engine._syncer.update_inbox import UpdateInbox
+from ddiloco.engine.actor import Lane, TapeWriter, Work
+from ddiloco.engine.ports import ExchangeError, Ready, side_by_side
+from ddiloco.protocol import keys, messages, wire
+from ddiloco.protocol.keys import AnswerId
+from ddiloco.protocol.messages import Commit, StepLink
+from ddiloco.protocol.rules import Rules
+from ddiloco.protocol.syncer_types import Committed, Merge, Merged, Sweep
+
+
+class CommitWriter:
+  """Computes the versions of one shard's rounds, and publishes them."""
+
+  def __init__(
+    self,
+    rules: Rules,
+    epoch: int,
+    model: GlobalModel,
+    history: CommitHistory,
+    inbox: UpdateInbox,
+    event_log: TapeWriter,
+    say: Callable[[str], None],
+  ) -> None:
+    self._rules, self._epoch = rules, epoch
+    self._model, self._history, self._inbox = model, history, inbox
+    self._event_log, self._say = event_log, say
+    self._record = b""  # of the last commit that this writer has made
+
+  def warm_up(self) -> None:
+    """Compiles the merge with the settings of the next round."""
+    t = self._rules.schedule.next_round(self._history.round)
+    self._model.arrays.steer(self._history.get_outer_settings(t))
+    self._model.arrays.warm_up()
+
+  def merge(self, command: Merge) -> Job[Merged | Work]:
+    """Computes a round's versions, and hands them to the storage."""
+    self._model.arrays.steer(self._history.get_outer_settings(command.round))
+    due = enumerate(command.counted[0].contributions)
+    merges = [self._merge_fragment(command, i, x.fragment) for i, x in due]
+    return (yield from self._model.storage.store_round(command.round, merges))
+
+  def _merge_fragment(
+    self, command: Merge, index: int, p: int
+  ) -> Job[storage.Version]:
+    """Computes fragment p, which is the `index`-th one of its round."""
+    t, merged = command.round, command.counted
+    yield from self._model.wait_for(p)
+    fragment = self._model.arrays.merge(t, p, index, merged)
+    yield Ready(fragment)
+    parts = tuple(self._inbox.get_parts(AnswerId.of(t, x)) for x in merged)
+    previous, settings = (
+      self._model.refs[p],
+      self._history.get_outer_settings(t),
+    )
+    link = StepLink(self._rules.run_id, p, previous, merged, parts, settings)
+    return storage.Version(fragment, link)
+
+  def commit(self, commit: Commit) -> Job[Committed]:
+    """Creates a commit, unless another syncer has committed its round."""
+    t, record = commit.round, messages.encode(commit)
+    digest = wire.sha256(record)
+    # The commit is created only once its versions and its log are stored.
+    flush = self._event_log.flush(vital=True)
+    yield from side_by_side([*self._model.storage.take_writes(t), flush])
+    won = yield from store.put_if_absent(
+      keys.commit(t), record, durable=True, vital=True
+    )
+    self._model.arrays.close(t, won)
+    if won:
+      self._record = record
+      self._model.advance(commit, digest)
+    self._inbox.forget(t)
+    return Committed(t, won, digest)
+
+  def clean_up(self, command: Sweep) -> Work:
+    """Returns the work of copying the last commit and deleting old objects."""
+    deletion = self._model.storage.after_commit(command, self._model.refs)
+    job = self._clean_up(command.answers[-1], self._record, deletion)
+    return Work(Lane.PARALLEL, job)
+
+  def _clean_up(self, t: int, record: bytes, deletion: Job[None]) -> Job[None]:
+    before = self._rules.schedule.previous_owned(t, self._rules.shards)
+    with contextlib.suppress(ExchangeError):  # `repair` makes up for it.
+      yield from commit_copies.write(t, record)
+      yield from commit_copies.delete([before])
+    yield from deletion
+
+  def delete_leftovers(self, commit: Commit) -> Job[None]:
+    """Deletes what earlier syncers have left, unless this commit needs it."""
+    yield from self._model.storage.delete_leftovers(commit)
+    # A syncer leaves at most one interval of expired commits behind.
+    schedule = self._rules.schedule
+    oldest = commit.round - 2 * schedule.interval
+    rounds = schedule.ahead(oldest - schedule.interval)
+    yield from storage.empty_commits(t for t in rounds if t > 0)
+
+  def finish(self) -> Work | None:
+    """Returns the work of storing a completed run's last versions in full."""
+    return Work(Lane.ORDERED, self._finish()) if self._record else None
+
+  def _finish(self) -> Job[None]:
+    model, missing = self._model, self._model.list_missing()
+    try:
+      yield from self._event_log.flush()
+      for p, fragment in model.arrays.capture().items():
+        if p not in missing:
+          yield from model.storage.finish(p, model.refs[p], fragment)
+      if self._rules.shard_of(self._epoch) == 0:
+        yield from store.aside(repair.copy_data_order(keys.DATA_ORDER_COPY))
+    except ExchangeError as error:
+      self._say(
+        "warning: the final parameters are stored as encoded steps, but not "
+        f"all of them in full: {error}"
+      )

@@ -1,0 +1,209 @@
+"""Starts a syncer that holds a lease, and runs the jobs that poll the store."""
+
+import functools
+from collections.abc import Sequence
+
+from ddiloco.engine import startup
+from ddiloco.engine._interfaces.jobs import Job
+from ddiloco.engine._progress.silence import Silence, SilenceMeter
+from ddiloco.engine._progress.watchdog import Task, Watchdog
+from ddiloco.engine._run import steering
+from ddiloco.engine._syncer.close_rule import RuleRunner
+from ddiloco.engine.actor import SELDOM_NS, Actor, Place, TapeWriter
+from ddiloco.engine.ports import Await, Beside, Pause, Tell
+from ddiloco.engine.startup import Newest
+from ddiloco.engine.syncer_plane import SyncerPlane
+from ddiloco.protocol import invariants, keys
+from ddiloco.protocol._close_rule.view import make_view
+from ddiloco.protocol._steering import course
+from ddiloco.protocol.rules import Rules
+from ddiloco.protocol.syncer import awaited, contested
+from ddiloco.protocol.syncer_types import Opened, Requested, SyncerState
+from ddiloco.types import SECOND_NS
+
+_QUIET_NS = 10 * SECOND_NS  # between two log lines about an overdue commit
+
+
+def open_run(
+  place: Place,
+  newest: Newest | None,
+  *,
+  rules: Rules,
+  epoch: int,
+  event_log: TapeWriter,
+  close_rule: RuleRunner | None,
+  watchdog: Watchdog,
+) -> Job["RunningSyncer"]:
+  """Loads the newest commit, or creates the run if there is none."""
+
+  def ask_rule(t: int) -> Job[object]:
+    """Shows round t, as it is now, to the user's rule."""
+    assert close_rule is not None
+    state = actor.state
+    view = make_view(state, state.round_view(t), actor.now_ns, rules)
+    return close_rule.ask(view, state.rule_state)
+
+  # Once state has been deferred, only the large mode keeps what recovers it.
+  refs = newest.commit.fragments if newest else ()
+  is_large = place.large or any(x.step and x.step.deferred for x in refs)
+  scratch = functools.partial(place.compute.syncer_arrays, new=False)
+  plane = SyncerPlane(
+    arrays=place.compute.syncer_arrays(new=newest is None),
+    rules=rules,
+    epoch=epoch,
+    tape=event_log,
+    snapshot=place.config.snapshot,
+    say=place.log.info,
+    scratch=scratch if is_large else None,
+    genesis=newest.genesis if newest else None,
+    ask_rule=ask_rule,
+    prefetch=not is_large,
+  )
+  loaders = []
+  if newest is None:
+    refs = yield from plane.initialise()
+    newest = yield from startup.create_run(
+      place.config, rules.run_id, epoch, refs, place.compute.layout_json, rules
+    )
+    plane.start_run(newest.commit, newest.digest)
+  elif is_large:
+    loaders = plane.load_later(newest.commit, newest.digest)
+  else:
+    yield from plane.load(newest.commit, newest.digest)
+  plane.warm_up()
+  actor = Actor(
+    machine=place.machine,
+    check=invariants.check_syncer,
+    rules=rules,
+    plane=plane,
+    tape=event_log,
+    watchdog=watchdog,
+  )
+  loaders = [watchdog.watch_job(Task.BACKGROUND, job) for job in loaders]
+  return RunningSyncer(place, epoch, newest, actor, plane, loaders)
+
+
+class RunningSyncer:
+  """Feeds a syncer's state machine with what appears in the store."""
+
+  def __init__(
+    self,
+    place: Place,
+    epoch: int,
+    first: Newest,
+    actor: Actor,
+    plane: SyncerPlane,
+    loaders: Sequence[Job[None]],
+  ) -> None:
+    """Takes the `first` commit, and the jobs that load a large model."""
+    self.first, self.actor = first, actor
+    self._place, self._epoch = place, epoch
+    self._plane, self._loaders = plane, loaders
+    self._logged_requests = 0
+    self._meter = SilenceMeter(place.config, actor.rules, first.commit.step_ns)
+    self._silence = Silence()
+
+  @property
+  def _state(self) -> SyncerState:
+    return self.actor.state
+
+  def start_machine(self, *, keeps_settings: bool) -> Job[None]:
+    """Requests what the config changes, unless it `keeps_settings`; starts."""
+    place, (commit, digest, genesis) = self._place, self.first
+    if keeps_settings:
+      standing = yield from steering.read(place.config, genesis, commit)
+    else:
+      standing = yield from steering.resume(
+        place.config, genesis, commit, place.nonce
+      )
+    for sentence in steering.overridden(place.config, standing):
+      place.log.info("%s", sentence)
+    self._log_requests(standing)
+    yield Tell(Opened(self._epoch, commit, digest, standing.requested))
+
+  def start_jobs(self) -> Job[None]:
+    """Starts the jobs that run beside the state machine."""
+    for job in (*self._loaders, *self._plane.upkeep(self._place.log)):
+      yield Beside(job)
+    yield Beside(self._watch_updates())
+    yield Beside(self._watch_run())
+    if self.actor.rules.shards > 1:
+      yield Beside(self._watch_other_shards())
+    yield Beside(self._explain_silence())
+    # The first rounds do not wait for this, because it may list many objects.
+    yield Beside(self._place.patient(self._plane.sweep_all(self.first.commit)))
+
+  def _watch_updates(self) -> Job[None]:
+    while True:
+      reads = yield from self._place.patient(self._plane.poll_answers())
+      for work in reads or ():
+        yield Tell(work)
+      yield Await(keys.ANSWERS, SELDOM_NS)
+
+  def _watch_other_shards(self) -> Job[None]:
+    """Polls for another shard's commit, whenever one is awaited."""
+    while True:
+      t = awaited(self._state, self.actor.rules)
+      if t is None:
+        yield Await(None, SELDOM_NS)
+        continue
+      event = yield from self._place.patient(self._plane.poll_commit(t))
+      yield Await(keys.commit(t), SELDOM_NS) if event is None else Tell(event)
+
+  def _watch_run(self) -> Job[None]:
+    """Polls for what is not urgent: rivals, heartbeats and requests."""
+    place, plane = self._place, self._plane
+    previous = contested(self._state, self.actor.rules)
+    while True:
+      polls: list[Job[object]] = []
+      t = contested(self._state, self.actor.rules)
+      # A syncer that is still committing has not been overtaken.
+      if t is not None and t == previous:
+        polls.append(plane.poll_commit(t))
+      previous = t
+      members = yield from place.patient(plane.list_members())
+      for learner, incarnation in members or ():
+        polls.append(plane.poll_member(learner, incarnation))
+      for poll in (*polls, self._poll_requests()):
+        if (event := (yield from place.patient(poll))) is not None:
+          yield Tell(event)
+      yield Pause(SELDOM_NS)
+
+  def _poll_requests(self) -> Job[Requested | None]:
+    newest = self._plane.newest
+    assert newest is not None
+    standing = yield from steering.read(
+      self._place.config, self.first.genesis, newest
+    )
+    self._log_requests(standing)
+    is_known = standing.requested == self._state.requested
+    return None if is_known else standing.requested
+
+  def _log_requests(self, standing: steering.Standing) -> None:
+    if standing.requested is None or standing.last <= self._logged_requests:
+      return
+    for change in standing.requested.changes:
+      if change.request > self._logged_requests:
+        self._place.log.info(
+          "request %d (%s) is accepted: %s",
+          change.request,
+          change.source,
+          course.describe(change),
+        )
+    for refusal in standing.refusals:
+      self._place.log.warning("%s", refusal)
+    self._logged_requests = standing.last
+
+  def measure_silence(self, now_ns: int) -> Silence:
+    """Returns for how long no round has been committed, and why."""
+    if self.actor.state is not None:
+      self._silence = self._meter.look(self._state, now_ns)
+    return self._silence
+
+  def _explain_silence(self) -> Job[None]:
+    while True:
+      yield Pause(_QUIET_NS)
+      t, quiet_ns, why = self._silence
+      if why and t == self._state.committed:
+        quiet_s = quiet_ns // SECOND_NS
+        self._place.log.warning("no commit for %d s: %s", quiet_s, why)

@@ -1,0 +1,272 @@
+"""Reads and writes the leaves of a user's loop, for a learner's arrays.
+
+Only the pieces of a fragment that is sent or replaced are converted. Anchors
+are f32 whatever the leaves are, so they serve as the master copy.
+"""
+
+import contextlib
+import dataclasses
+import threading
+from collections.abc import Iterable, Iterator, MutableSequence, Sequence
+from typing import TYPE_CHECKING, Any, cast
+
+import jax
+import numpy as np
+from jax.sharding import Sharding
+
+from ddiloco.algo.fragments import Layout
+from ddiloco.config import Config
+from ddiloco.engine._learner.trainer import Trainer, warn_unless_followed
+from ddiloco.engine.learner_bytes import copied
+from ddiloco.engine.placing import DevicePieces
+from ddiloco.engine.ports import StepResult
+from ddiloco.live._loop import leaves as forms
+from ddiloco.live._loop import ties as ties_lib
+from ddiloco.live._loop.leaves import Form, Leaf, Leaves, Tree
+from ddiloco.live._loop.ties import Ties
+from ddiloco.protocol.learner_types import Step
+from ddiloco.protocol.messages import Settings
+
+Arrays = tuple[jax.Array, ...]
+_F32 = np.dtype(np.float32)
+
+
+@dataclasses.dataclass(slots=True)
+class Turn:
+  """The inputs of a loop's step, and afterwards its results."""
+
+  tensors: Leaves | None = None
+  run_tokens: int = 0
+  tokens: int = 0
+  metrics: dict[str, Any] | None = None
+  samples: int = 1
+
+
+class _Pieces(DevicePieces):
+  """`DevicePieces` of leaves in any form; the pieces are f32."""
+
+  def __init__(self, layout: Layout, homes: Sequence[Sharding]) -> None:
+    self.homes = homes
+    self._shapes = [spec.shape for spec in layout.tensors]
+    specs: list[Any] = [
+      jax.ShapeDtypeStruct(shape, _F32, sharding=home)
+      for shape, home in zip(self._shapes, homes, strict=True)
+    ]
+    super().__init__(layout, specs)
+
+  def form(self, i: int, leaf: Leaf) -> Form:
+    """The form of tensor i."""
+    return Form.of(leaf, self._shapes[i])
+
+  def at_home(self, i: int, leaf: Leaf) -> jax.Array:
+    """Tensor i at its home."""
+    return forms.to_home(leaf, self.form(i, leaf), self.homes[i])
+
+  def dtypes(self, p: int, leaves: Sequence[Leaf]) -> list[np.dtype]:
+    """The types that the pieces of fragment p have in the leaves."""
+    tensors = [piece.tensor for piece in self._pieces[p]]
+    return [self.form(i, leaves[i]).device_dtype for i in tensors]
+
+  def _own(
+    self, pieces: Sequence[Any], leaves: Sequence[Leaf]
+  ) -> dict[int, jax.Array]:
+    tensors = sorted({piece.tensor for piece in pieces})
+    return {i: self.at_home(i, leaves[i]) for i in tensors}
+
+  def take(self, p: int, leaves: Sequence[Leaf]) -> Arrays:
+    """See `DevicePieces`."""
+    pieces = super().take(p, leaves)
+    return forms.cast(pieces, [_F32] * len(pieces))
+
+  def put(
+    self, p: int, leaves: MutableSequence[Leaf], values: Sequence[jax.Array]
+  ) -> None:
+    """See `DevicePieces`."""
+    tensors = [piece.tensor for piece in self._pieces[p]]
+    before = {i: self.form(i, leaves[i]) for i in tensors}
+    super().put(p, leaves, forms.cast(values, self.dtypes(p, leaves)))
+    for i, form in before.items():
+      leaves[i] = forms.from_home(leaves[i], form)
+
+
+class LoopTrainer:
+  """A `Trainer` whose steps the loop takes; its state is the loop's leaves."""
+
+  data_order = None
+  runs_ahead = True
+
+  def __init__(
+    self,
+    config: Config,
+    layout: Layout,
+    tensors: dict[str, jax.Array],
+    turn: Turn,
+    tree: Tree,
+    ties: Ties,
+  ) -> None:
+    """Consumes f32 tensors, and gives them the forms of the turn's leaves."""
+    assert turn.tensors is not None
+    self._config, self._layout = config, layout
+    self._turn, self._tree, self._ties = turn, tree, ties
+    self._index = {spec.path: i for i, spec in enumerate(layout.tensors)}
+    self._cut = {
+      layout.tensors[piece.tensor].path
+      for p in range(layout.num_fragments)
+      for piece in layout.pieces(p)
+      if piece.axis is not None
+    }
+    homes = [tensors[name].sharding for name in self._index]
+    self._placements = [_Pieces(layout, homes)]
+    self._moved = threading.Condition()
+    self._shardings: list[Sharding | None] = []  # of the last step's leaves
+    self._is_new = False  # whether the step's leaves are yet to be looked at
+    self.state: Leaves = tree.with_tensors(turn.tensors, tensors)
+    turn.tensors = None
+
+  # --- Steps ----------------------------------------------------------------
+
+  def steer(self, config: Config, settings: Settings) -> None:
+    """Only warns, because the inner optimizer is the loop's."""
+    warn_unless_followed(self._config, config)
+
+  def prefetch(self, first_sample: int) -> None:
+    """Does nothing, because the data is the loop's."""
+
+  def step(self, command: Step) -> StepResult:
+    """Prepares the loop's turn, in which the loop fills in the result."""
+    self._ties.before_step(command.step, self._at_home)
+    self._turn.tensors, self._turn.run_tokens = self.state, command.run_tokens
+    return cast(StepResult, self._turn)
+
+  def finish_step(self) -> None:
+    """Takes the leaves that the loop has handed in."""
+    assert self._turn.tensors is not None
+    self.state, self._is_new = self._turn.tensors, True
+
+  def refresh(self) -> bool:
+    """See `Trainer`."""
+    if not self._is_new:
+      return False
+    self._is_new = False
+    self._separate()
+    has_moved = self._follow_shardings()
+    self._ties.after_step(self._at_home)
+    return has_moved
+
+  def _separate(self) -> None:
+    """Copies an array that has several paths, if one of them is donated."""
+    leaves = self.state.values()
+    if not self._cut or len(set(map(id, leaves))) == len(leaves):
+      return
+    for group in ties_lib.shared(self.state, self.state):
+      copies = {x: copied(self.state[x]) for x in group if x in self._cut}
+      self.state = self.state | copies
+
+  def note_overwritten(self, fragments: Iterable[int]) -> None:
+    """Does nothing, because the inner optimizer is the loop's."""
+
+  def copy_state(self, last: bool) -> dict[str, jax.Array]:
+    """Returns the run's tensors, as a snapshot or a peer takes them."""
+    homes = dict(zip(self._index, self.pieces.homes, strict=True))
+    return copied(self._tree.tensors(self.state, homes))
+
+  def compile_copy(self) -> None:
+    """Does nothing, because the checkpoints are the loop's."""
+
+  # --- Shardings that change ------------------------------------------------
+
+  def _follow_shardings(self) -> bool:
+    """Adds a placement if the leaves need one; returns whether they did."""
+    shardings = [getattr(x, "sharding", None) for x in self.read()]
+    if shardings == self._shardings:
+      return False
+    self._shardings = shardings
+    homes = list(self._tree.homes(self.state).values())
+    old = zip(self.pieces.homes, self._layout.tensors, strict=True)
+    if all(
+      new.is_equivalent_to(home, len(spec.shape))
+      for new, (home, spec) in zip(homes, old, strict=True)
+    ):
+      return False
+    with self._moved:
+      self._placements.append(_Pieces(self._layout, homes))
+      self._moved.notify_all()
+    return True
+
+  @property
+  def pieces(self) -> _Pieces:
+    """See `Parameters`."""
+    return self._placements[-1]
+
+  @property
+  def placement(self) -> int:
+    """See `Parameters`."""
+    return len(self._placements) - 1
+
+  def get_shardings(
+    self, p: int, placement: int | None = None
+  ) -> tuple[Sharding, ...]:
+    """See `Parameters`; waits for a placement that is yet to come."""
+    if placement is None:
+      return self.pieces.shardings[p]
+    with self._moved:
+      self._moved.wait_for(lambda: placement < len(self._placements))
+    return self._placements[placement].shardings[p]
+
+  def move(self, arrays: Arrays, shardings: Sequence[Sharding]) -> Arrays:
+    """See `Parameters`."""
+    return tuple(map(forms.moved, arrays, shardings))
+
+  # --- Leaves ---------------------------------------------------------------
+
+  def read(self) -> list[Leaf]:
+    """See `Parameters`."""
+    return [self.state[name] for name in self._index]
+
+  @contextlib.contextmanager
+  def edit(self, fragments: Iterable[int]) -> Iterator[list[Leaf]]:
+    """See `Parameters`."""
+    with self._keeping_ties(fragments):
+      leaves = self.read()
+      yield leaves
+      self.state = self.state | dict(zip(self._index, leaves, strict=True))
+
+  def round_like(
+    self, p: int, pieces: Arrays, leaves: Sequence[Leaf]
+  ) -> Arrays:
+    """See `Parameters`."""
+    rounded = forms.cast(pieces, self.pieces.dtypes(p, leaves))
+    return forms.cast(rounded, [_F32] * len(pieces))
+
+  @contextlib.contextmanager
+  def _keeping_ties(self, fragments: Iterable[int]) -> Iterator[None]:
+    """Tied tensors that are equal before these fragments change stay equal."""
+    if not self._ties.groups:
+      yield
+      return
+    layout = self._layout
+    changed = {
+      layout.tensors[piece.tensor].path
+      for p in fragments
+      for piece in layout.pieces(p)
+    }
+    equal = {
+      (first, other): ties_lib.are_equal(*map(self._at_home, (first, other)))
+      for first, *others in self._ties.groups
+      for other in others
+      if first in changed or other in changed
+    }
+    yield
+    for (first, other), flag in equal.items():
+      i = self._index[other]
+      form = self.pieces.form(i, self.state[other])
+      tensor = ties_lib.following(flag, *map(self._at_home, (first, other)))
+      tensor = forms.moved(tensor, self.pieces.homes[i])
+      self.state = self.state | {other: forms.from_home(tensor, form)}
+
+  def _at_home(self, name: str) -> jax.Array:
+    return self.pieces.at_home(self._index[name], self.state[name])
+
+
+if TYPE_CHECKING:
+  _IMPLEMENTATION: type[Trainer] = LoopTrainer
