@@ -143,7 +143,7 @@ class Driver:
     self._life: Life | None = None
     self._events: queue.SimpleQueue[_Envelope] = queue.SimpleQueue()
     threads = dict.fromkeys(Lane, 1) | {Lane.PARALLEL: _PARALLEL_THREADS}
-    # All threads of a joined loop clear their mesh; see `_loop.meshes`.
+    # A joined loop's threads all clear their mesh, to share compiled programs.
     prepare = None if compute is None else lambda: jax.set_mesh(None)
     self._lanes = {
       x: ThreadPoolExecutor(n, x, prepare) for x, n in threads.items()
@@ -483,7 +483,7 @@ class _FailureLog:
   def note(self, event: object) -> None:
     """Warns if the event is a failure, unless one like it was just logged."""
     if isinstance(event, FetchFailed):
-      what = f"the parameters of round {event.round} could not be fetched"
+      what = f"round {event.round} was not downloaded"
     elif isinstance(event, AnswerFailed) and event.refusal is None:
       what = f"the update for round {event.round} could not be written"
     else:

@@ -16,7 +16,6 @@ from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live._loop import average as average_lib
 from ddiloco.live._loop import hosts as hosts_lib
 from ddiloco.live._loop import leaves as leaves_lib
-from ddiloco.live._loop import meshes
 from ddiloco.live._loop import place as place_lib
 from ddiloco.live._loop.hosts import Hosts
 from ddiloco.live._loop.pace import DispatchLimiter, metrics_of
@@ -72,7 +71,7 @@ def join(
   leaves = list(leaves_lib.numeric_leaves(params).values())
   hosts = None
   if hosts_lib.is_collective(leaves, str(place), learner, collective):
-    with meshes.cleared():
+    with jax.set_mesh(None):
       hosts = Hosts()
     if not hosts.leads:
       return Island(None, params, learner, None, hosts=hosts)
@@ -357,7 +356,7 @@ class Island:
   def _working(self, harmless: tuple[type, ...] = ()) -> Iterator[None]:
     """Around the island's own work: an error in it ends the island."""
     try:
-      with meshes.cleared():
+      with jax.set_mesh(None):  # The loop's mesh may have explicit axes.
         yield
     except BaseException as error:
       if self._closed or isinstance(error, harmless):

@@ -28,14 +28,14 @@ from ddiloco.live._run.first_rounds import FirstRounds
 from ddiloco.live.children import on_signals
 from ddiloco.live.island import Island, describe
 from ddiloco.live.led import Follower, LedCompute
-from ddiloco.live.log import logger, seldom
+from ddiloco.live.log import logger
 from ddiloco.live.setup import Setup
 from ddiloco.live.workdir import check_exchange
 from ddiloco.protocol import keys
 from ddiloco.protocol import learner as learner_machine
 from ddiloco.protocol import syncer as syncer_machine
 from ddiloco.protocol.learner import DISMISSED, DIVERGED, SUPERSEDED
-from ddiloco.protocol.learner_types import CommitSeen, FetchFailed, StepDone
+from ddiloco.protocol.learner_types import CommitSeen, StepDone
 from ddiloco.protocol.messages import Member
 from ddiloco.protocol.rules import COMPLETED
 from ddiloco.protocol.schedule import make_schedule
@@ -43,7 +43,6 @@ from ddiloco.protocol.syncer import ANOTHER_CHAIN, LEASE_LOST, OVERTAKEN
 from ddiloco.protocol.syncer_types import Committed, SyncerState
 from ddiloco.types import Exit
 
-_FETCH_LOG_S = 10.0  # between two lines about failed downloads
 _LARGE_BYTES = 1 << 27  # of a model whose memory counts for more than new pages
 
 
@@ -163,14 +162,11 @@ def _live_learner(setup: Setup, learner: int, claimed: Member | None) -> Exit:
   )
   least_ns = setup.compute.facts["least_sample_ns"]
   telemetry = LearnerTelemetry(config.live, setup.workdir, name, least_ns)
-  say_seldom = seldom(lambda line: logger.info("%s", line), _FETCH_LOG_S)
 
   def observe(actor: Actor, event: object, busy_ns: int) -> None:
     telemetry.observe(actor, event, busy_ns)
     if isinstance(event, CommitSeen) and event.counted_attempt:
       progress.report()
-    if isinstance(event, FetchFailed):
-      say_seldom(f"round {event.round} was not downloaded: {event.reason}")
     if count and isinstance(event, StepDone):
       if event.step == first:
         jax.profiler.start_trace(setup.workdir / "profile" / name)

@@ -410,9 +410,9 @@ def test_failed_fetches_and_updates_are_logged_without_flooding(
   driver._failures._next_s.clear()
   driver._run(Work(Lane.PARALLEL, ends_with(FetchFailed(10, "it is gone"))))
   assert warnings == [
-    "the parameters of round 7 could not be fetched: the step is damaged",
+    "round 7 was not downloaded: the step is damaged",
     "the update for round 7 could not be written: no reply",
-    "the parameters of round 10 could not be fetched (and 2 more since the "
+    "round 10 was not downloaded (and 2 more since the "
     "last warning): it is gone",
   ]
 

@@ -11,6 +11,8 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
+import jax
+
 from ddiloco.config import Config
 from ddiloco.engine.actor import Actor, Work
 from ddiloco.engine.learner_life import LearnerLife
@@ -18,7 +20,6 @@ from ddiloco.engine.ports import Exchange, ExchangeError
 from ddiloco.engine.telemetry import LearnerTelemetry
 from ddiloco.live import free_number
 from ddiloco.live import workdir as workdir_lib
-from ddiloco.live._loop import meshes
 from ddiloco.live._loop.place import WRITING
 from ddiloco.live._loop.share_log import ShareLog
 from ddiloco.live.children import OwnSyncer
@@ -128,7 +129,10 @@ class LoopLife:
 
   def _live(self, driver: Driver, life: LearnerLife) -> None:
     try:
-      with meshes.cleared():
+      # The loop's thread clears its mesh for the island's programs. For JAX's
+      # caches that differs from never having set one, so this thread, which
+      # compiles them, must do the same.
+      with jax.set_mesh(None):
         end = _Outcome(driver.run(life).stopping)
     except BaseException as error:  # The loop raises it again.
       end = _Outcome(f"{type(error).__name__}: {error}", error)

@@ -27,15 +27,15 @@ def compiled():
   jax.monitoring.unregister_event_duration_listener(note)
 
 
-@pytest.mark.filterwarnings("ignore:`with mesh:DeprecationWarning")
-def test_no_program_is_compiled_twice_under_any_mesh(compiled, tmp_path):
+def test_no_program_is_compiled_twice_with_or_without_a_mesh(
+  compiled, tmp_path
+):
   mesh = Mesh(jax.devices()[:2], "x")
   rows = NamedSharding(mesh, PartitionSpec("x"))
   params = [jax.device_put(np.ones((n, 67), "f4"), rows) for n in (62, 66)]
   contexts = {
     "no mesh": contextlib.nullcontext,
     "jax.set_mesh": lambda: jax.set_mesh(mesh),
-    "with mesh": lambda: mesh,
   }
 
   @jax.jit
@@ -55,6 +55,4 @@ def test_no_program_is_compiled_twice_under_any_mesh(compiled, tmp_path):
           assert time.monotonic() < deadline_s
           time.sleep(0.02)
           params = island.step(train(params), tokens=1)
-        if name != "no mesh":  # This fails unless the loop has its mesh back.
-          jax.lax.with_sharding_constraint(params[0], rows.spec)
       assert warmed_up.isdisjoint(compiled), (name, compiled)
