@@ -35,3 +35,38 @@ def test_mypy_finds_each_planted_error(tmp_path):
   done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
   errors = [x for x in done.stdout.splitlines() if ": error:" in x]
   assert {int(x.split(":")[1]) for x in errors} == lines, done
+
+
+# For each file, a text in it whose last name is to be misspelt.
+JOBS = {
+  "engine/_learner/checkpoint_writer.py": "copy.command.next_sample",
+  "engine/_learner/commit_follower.py": "merged.waited_ns",
+  "engine/_learner/joining.py": "arrays.hold",
+  "engine/_learner/running.py": "place.compute.saver",
+  "engine/_learner/snapshot_writer.py": "yield from store.put",
+  "engine/_learner/state_donor.py": "layout.num_bytes",
+  "engine/_learner/update_encoder.py": "params.round_like",
+  "engine/_learner/update_sender.py": "arrays.part",
+  "engine/_learner/version_applier.py": "fragment.merged.round",
+  "engine/_syncer/commit_writer.py": "arrays.close",
+  "engine/_syncer/running.py": "plane.load_later",
+  "engine/_syncer/update_inbox.py": "arrays.get_peaks",
+  "live/_loop/life.py": "state.run_tokens",
+}
+
+
+@pytest.mark.soak
+@pytest.mark.live
+@pytest.mark.long
+def test_mypy_finds_a_misspelt_name_in_each_job(tmp_path):
+  paths, flags = [f"ddiloco/{name}" for name in JOBS], []
+  for path, text in zip(paths, JOBS.values(), strict=True):
+    source = (ROOT / path).read_text()
+    assert text in source, path
+    shadow = tmp_path / path.replace("/", "-")
+    shadow.write_text(source.replace(text, f"{text}_misspelt", 1))
+    flags += ["--shadow-file", path, shadow]
+  command = sys.executable, "-m", "mypy", *flags, *paths
+  done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+  errors = [x for x in done.stdout.splitlines() if "_misspelt" in x]
+  assert {x.split(":")[0] for x in errors} == set(paths), done
