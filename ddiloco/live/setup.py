@@ -26,7 +26,6 @@ from ddiloco.engine.records import read_params
 from ddiloco.engine.sealing import RunKey, SealedExchange
 from ddiloco.engine.version import code_version
 from ddiloco.live._model import reader
-from ddiloco.live._run.releases import has_ended
 from ddiloco.live.checkpoint import Checkpoints
 from ddiloco.live.children import on_signals
 from ddiloco.live.driver import Driver, Observe, run_job
@@ -39,6 +38,7 @@ from ddiloco.live.workdir import (
 )
 from ddiloco.protocol import syncer as syncer_machine
 from ddiloco.protocol.messages import Commit, Genesis, Lease
+from ddiloco.report._peers import has_ended
 
 
 @dataclasses.dataclass

@@ -10,6 +10,7 @@ import optax
 
 from ddiloco import extensions
 from ddiloco.config import ConfigError, InnerConfig
+from ddiloco.engine._user_code import adapting
 from ddiloco.engine._user_code.extension_checks import host_device
 from ddiloco.engine._user_code.importing import Misfit, blamed, load_function
 
@@ -57,9 +58,9 @@ def check_optimizer(
     updates, after = jax.eval_shape(
       transformation.update, params, state, params
     )
-    _check_alike("the gradient", params, updates)
-    _check_alike("its state", state, after)
-    for name, leaf in _described(state).items():
+    adapting.require_alike("the gradient", params, updates)
+    adapting.require_alike("its state", state, after)
+    for name, leaf in adapting.list_specs(state).items():
       if 0 in leaf.shape:
         raise Misfit(f"its state{name} is empty, which no checkpoint can hold")
   if _climbs(inner):
@@ -69,26 +70,6 @@ def check_optimizer(
       "rate out, as optax.scale_by_adam does; for a complete optimizer, write "
       "optax.chain(optax.adafactor(1.0), optax.scale(-1.0))."
     )
-
-
-def _described(tree: object) -> dict[str, jax.ShapeDtypeStruct]:
-  return {
-    jax.tree_util.keystr(path): jax.ShapeDtypeStruct(x.shape, x.dtype)
-    for path, x in jax.tree.leaves_with_path(tree)
-  }
-
-
-def _check_alike(what: str, before: object, after: object) -> None:
-  structures: set[object] = {jax.tree.structure(x) for x in (before, after)}
-  if len(structures) > 1:
-    raise Misfit(f"update changes the structure of {what}")
-  new = _described(after)
-  for name, old in _described(before).items():
-    if old != new[name]:
-      raise Misfit(
-        f"update turns {what}{name} from {old.dtype}{list(old.shape)} into "
-        f"{new[name].dtype}{list(new[name].shape)}"
-      )
 
 
 def _climbs(inner: InnerConfig) -> bool:

@@ -32,13 +32,12 @@ A simulation's script can also change H, as `ddiloco steer` does in a live run:
 
 import dataclasses
 import itertools
-import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from fractions import Fraction
 from typing import Any
 
-from ddiloco.config import _spelling
+from ddiloco.config import _fault_script, _spelling
 from ddiloco.types import SECOND_NS
 
 PRESENCE = ("start", "stop")  # the kinds that change who is there
@@ -181,7 +180,6 @@ _TEXT = re.compile(
   r"(?: to (?:sync\.)?interval_steps ?= ?(\S+))?"
 )
 # From # or // to the end of the line, unless that is inside a JSON string.
-_COMMENT = re.compile(r'("[^"\n]*")|(?:#|//)[^\r\n]*')
 # Bounded, as exponents could be huge.
 _NUMBER = re.compile(r"-?[0-9]{1,20}(\.[0-9]{1,20})?([eE][+-]?[0-9]{1,2})?")
 
@@ -195,29 +193,14 @@ def parse(text: str) -> tuple[Fault, ...]:
   Comments, a byte order mark and letter case are ignored.
   `ValueError` names the record, counted from 1, and the accepted forms.
   """
-  text = _COMMENT.sub(lambda x: x[1] or "", text.removeprefix("\ufeff"))
-  in_json = text.lstrip().startswith(("[", "{"))
-  if in_json:
-    try:
-      # Numbers stay text, as in the other form, so that none is rounded.
-      records = json.loads(
-        text,
-        parse_float=str,
-        parse_int=str,
-        object_hook=lambda x: {key.strip().lower(): x[key] for key in x},
-      )
-    except (ValueError, RecursionError) as error:
-      raise ValueError(
-        f"the fault script is not valid JSON: {error}. Accepted: {FORMS}"
-      ) from error
-    records = [records] if isinstance(records, dict) else records
-  else:
-    lines = [" ".join(line.split()) for line in re.split(r"[;\r\n]", text)]
-    records = [line.lower() for line in lines if line]
+  try:
+    records, to_line = _fault_script.split(text)
+  except ValueError as error:
+    raise ValueError(f"{error}. Accepted: {FORMS}") from error
   faults = []
   for number, record in enumerate(records, 1):
     try:
-      faults.append(_fault(_line(record) if in_json else record))
+      faults.append(_fault(to_line(record)))
     except ValueError as error:
       raise ValueError(
         f"fault {number} ({record!r}): {error}. Accepted: {FORMS}"
@@ -227,7 +210,7 @@ def parse(text: str) -> tuple[Fault, ...]:
 
 def to_text(faults: Iterable[Fault]) -> str:
   """The script's text form; `parse` gives the same records back."""
-  return "; ".join(map(_line, to_json(faults)))
+  return "; ".join(map(_fault_script.to_line, to_json(faults)))
 
 
 def to_json(faults: Iterable[Fault]) -> list[dict[str, Any]]:
@@ -245,35 +228,6 @@ def to_json(faults: Iterable[Fault]) -> list[dict[str, Any]]:
       record["interval_steps"] = fault.interval_steps
     records.append(record)
   return records
-
-
-def _line(record: Any) -> str:
-  """The text form of a JSON object."""
-  if not isinstance(record, dict):
-    raise ValueError("it is not a JSON object")
-  known = {"at", "who", "what", "for", "factor", "interval_steps"}
-  if unknown := record.keys() - known:
-    raise ValueError(f"unknown fields {', '.join(sorted(unknown))}")
-  if missing := {"at", "who", "what"} - record.keys():
-    raise ValueError(f"it lacks {' and '.join(sorted(missing))}")
-  at = record["at"]
-  by_round = isinstance(at, dict) and list(at) == ["round"]
-  when = f"round {at['round']}" if by_round else _time(at)
-  line = f"at {when} {record['what']} {record['who']}"
-  if "factor" in record:
-    line += f" by {record['factor']}x"
-  if "for" in record:
-    line += f" for {_time(record['for'])}"
-  if "interval_steps" in record:
-    line += f" to interval_steps={record['interval_steps']}"
-  return line
-
-
-def _time(value: Any) -> str:
-  if isinstance(value, dict) and len(value) == 1:
-    ((unit, amount),) = value.items()
-    return f"{amount}{unit}"
-  raise ValueError(f'{value!r} is not a time; write {{"s": 12.5}}')
 
 
 def _fault(line: str) -> Fault:

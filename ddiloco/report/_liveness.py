@@ -2,12 +2,10 @@
 
 import os
 import pathlib
-import socket
 import time
 from collections.abc import Sequence
 
-from ddiloco.protocol import keys, messages, wire
-from ddiloco.protocol.messages import Lease, Member
+from ddiloco.report._peers import read_peers
 from ddiloco.report.tapes import Exchange
 from ddiloco.report.workdir import Session
 
@@ -53,25 +51,10 @@ def _works_in(workdir: pathlib.Path, pid: object) -> bool:
 
 def _read_signs(exchange: Exchange) -> set[bytes]:
   """The leases and heartbeats of the processes that may still exist."""
-  lives = keys.newest_lives(exchange.list(keys.MEMBERS)).items()
-  kinds: dict[str, type[Lease | Member]] = {}
-  kinds |= dict.fromkeys(exchange.list(keys.LEASES), Lease)
-  kinds |= dict.fromkeys((keys.member(*life) for life in lives), Member)
-  signs = set()
-  for key, kind in kinds.items():
-    item = exchange.get(key)
-    try:
-      record = item and messages.decode(kind, item.value)
-    except wire.WireError:
-      continue
-    if record and _may_exist(record):
-      signs.add(bytes(item.value))
-  return signs
-
-
-def _may_exist(record: Lease | Member) -> bool:
-  if not record.pid or (isinstance(record, Member) and record.left):
-    return False
-  if record.host == socket.gethostname():
-    return os.path.exists(f"/proc/{record.pid}")
-  return record.host != _SIMULATED_HOST
+  return {
+    bytes(peer.value)
+    for peer in read_peers(exchange)
+    if peer.may_be_running
+    and peer.record
+    and peer.record.host != _SIMULATED_HOST
+  }

@@ -5,13 +5,11 @@ layer may not import. This module only picks out the starts and stops, and
 ignores whatever it cannot read.
 """
 
-import json
 import re
 from collections.abc import Iterator
 
-from ddiloco.config import _spelling
+from ddiloco.config import _fault_script, _spelling
 
-_COMMENT = re.compile(r'("[^"\n]*")|(?:#|//)[^\r\n]*')
 _CHANGE = re.compile(r"at (?:round (\S+)|\S+) (start|stop) learner (\S+)")
 
 
@@ -57,19 +55,8 @@ def _read_changes(script: str) -> Iterator[tuple[int, int | None, bool]]:
 
 def _read_lines(script: str) -> list[str]:
   """The script's records in their text form."""
-  text = _COMMENT.sub(lambda x: x[1] or "", script.removeprefix("\ufeff"))
-  text = text.lower().strip()
-  if not text.startswith(("[", "{")):
-    return re.split(r"[;\r\n]", text)
   try:
-    records = json.loads(
-      text, object_hook=lambda x: {key.strip(): x[key] for key in x}
-    )
-    lines = []
-    for record in [records] if isinstance(records, dict) else records:
-      at = record["at"]
-      when = f"round {at['round']}" if "round" in at else "time"
-      lines.append(f"at {when} {record['what']} {record['who']}")
-  except (ValueError, LookupError, TypeError, RecursionError):
+    records, to_line = _fault_script.split(script)
+    return [to_line(record).lower() for record in records]
+  except ValueError:
     return []
-  return lines

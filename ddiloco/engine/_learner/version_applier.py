@@ -19,7 +19,7 @@ from ddiloco.engine._learner import checks, updates
 from ddiloco.engine._learner.fragment import Fragment, Version
 from ddiloco.engine._learner.trainer import Parameters
 from ddiloco.engine._learner.updates import Pieces
-from ddiloco.engine._streaming import blocks, step_shares
+from ddiloco.engine._streaming import blocks, boxes, step_shares
 from ddiloco.engine.learner_bytes import copied
 from ddiloco.engine.loading import make_downlink
 from ddiloco.engine.placing import Parts, put
@@ -211,7 +211,7 @@ class VersionApplier:
       values = held.tensors
     elif self._checks.count_use(p):
       # All at once, because each fetch waits for a train step.
-      whole = [(x, blocks.whole(x.shape)) for x in held.tensors]
+      whole = [(x, boxes.whole(x.shape)) for x in held.tensors]
       values = blocks.fetch_here(whole)
     else:
       return held

@@ -5,7 +5,6 @@ it may be called from any thread, and by each process of an island on its own.
 """
 
 import functools
-import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
 
@@ -14,11 +13,22 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Sharding, SingleDeviceSharding
 
+from ddiloco.engine._streaming.boxes import (
+  Bounds,
+  Box,
+  Shape,
+  cut,
+  from_bounds,
+  from_index,
+  intersect,
+  locate,
+  shape_of,
+  to_index,
+  whole,
+)
 from ddiloco.engine._streaming.host_bytes import as_bytes
 from ddiloco.engine._streaming.programs import Program
 
-Shape = tuple[int, ...]
-Box = tuple[tuple[int, int], ...]  # (start, stop) along each axis
 Block = tuple[jax.Array, Box]
 Fetch = Callable[[Sequence[Block]], list[np.ndarray]]
 
@@ -41,44 +51,9 @@ class Sink(Protocol):
 # --- Boxes --------------------------------------------------------------------
 
 
-def whole(shape: Shape) -> Box:
-  """The box that covers an array."""
-  return tuple((0, size) for size in shape)
-
-
-def shape_of(box: Box) -> Shape:
-  """The shape of a box's values."""
-  return tuple(stop - start for start, stop in box)
-
-
-def size_of(box: Box) -> int:
-  """The number of a box's values."""
-  return math.prod(shape_of(box))
-
-
 def index_in(outer: Box, box: Box) -> tuple[Any, ...]:
-  """The NumPy index of `box` among the values of `outer`."""
-  pairs = zip(outer, box, strict=True)
-  return (*(slice(a - zero, b - zero) for (zero, _), (a, b) in pairs), ...)
-
-
-def cut(box: Box, size_max: int) -> Iterator[Box]:
-  """Cuts a box into boxes whose values follow each other in row-major order."""
-  if size_of(box) <= max(size_max, 1):
-    if size_of(box):
-      yield box
-    return
-  (start, stop), inner = box[0], box[1:]
-  rows = max(size_max // size_of(inner), 1)
-  for row in range(start, stop, rows):
-    for rest in cut(inner, size_max):
-      yield ((row, min(row + rows, stop)), *rest)
-
-
-def box_of(index: Sequence[slice], shape: Shape) -> Box:
-  """The box that a shard's index selects."""
-  pairs = zip(index, shape, strict=True)
-  return tuple(part.indices(size)[:2] for part, size in pairs)
+  """The index of `box` within `outer`; it gives a view even of a scalar."""
+  return (*to_index(locate(box, outer)), ...)
 
 
 @functools.lru_cache(maxsize=1024)
@@ -86,7 +61,7 @@ def _holders(shape: Shape, sharding: Sharding) -> dict[Box, list[Any]]:
   """The shards of an array, each with the devices that hold it."""
   holders: dict[Box, list[Any]] = {}
   for device, index in sharding.devices_indices_map(shape).items():
-    holders.setdefault(box_of(index, shape), []).append(device)
+    holders.setdefault(from_index(index, shape), []).append(device)
   return holders
 
 
@@ -103,14 +78,12 @@ def _overlaps(
   for shard, devices in _holders(slot.shape, slot.sharding).items():
     processes = [device.process_index for device in devices]
     if min(processes) == process if once else process in processes:
-      pairs = zip(shard, box, strict=True)
-      overlap = tuple((max(a, c), min(b, d)) for (a, b), (c, d) in pairs)
-      if all(start < stop for start, stop in overlap):
+      if all(overlap := intersect(shard, box)):
         yield shard, overlap
 
 
 def _starts(outer: Box, box: Box) -> tuple[int, ...]:
-  return tuple(part.start for part in index_in(outer, box)[:-1])
+  return tuple(part.start for part in locate(box, outer))
 
 
 # --- From a host to devices ---------------------------------------------------
@@ -137,9 +110,11 @@ class Assembly:
     share = share_of(jax.process_index(), self.slots[slot], box, values)
     self._write(slot, box, share)
 
-  def write_share(self, slot: int, box: Box, blobs: Sequence[bytes]) -> None:
+  def write_share(
+    self, slot: int, bounds: Bounds, blobs: Sequence[bytes]
+  ) -> None:
     """Takes the bytes of what `share_of` has chosen for this process."""
-    dtype = self.slots[slot].dtype
+    box, dtype = from_bounds(bounds), self.slots[slot].dtype
     self._write(slot, box, [np.frombuffer(blob, dtype) for blob in blobs])
 
   def _write(self, i: int, box: Box, share: Iterable[np.ndarray]) -> None:
@@ -215,7 +190,7 @@ def own_shares(blocks: Sequence[Block]) -> list[memoryview]:
   slices = []
   for array, box in blocks:
     here = {
-      box_of(x.index, array.shape): x.data for x in array.addressable_shards
+      from_index(x.index, array.shape): x.data for x in array.addressable_shards
     }
     process = jax.process_index()
     for shard, overlap in _overlaps(process, slot_of(array), box, once=True):

@@ -8,8 +8,9 @@ import numpy as np
 
 from ddiloco.algo import codecs
 from ddiloco.algo.fragments import Layout, Piece
-from ddiloco.engine._streaming import blocks
-from ddiloco.engine._streaming.blocks import Box, Sink, Slot
+from ddiloco.engine._streaming import boxes
+from ddiloco.engine._streaming.blocks import Sink, Slot
+from ddiloco.engine._streaming.boxes import Box
 from ddiloco.engine._streaming.streams import Plan, Source
 
 _F32 = np.dtype(np.float32)
@@ -61,7 +62,7 @@ def _exchanged(layout: Layout) -> list[int]:
 
 
 def _box(layout: Layout, piece: Piece) -> Box:
-  box = list(blocks.whole(layout.tensors[piece.tensor].shape))
+  box = list(boxes.whole(layout.tensors[piece.tensor].shape))
   if piece.axis is not None:
-    box[piece.axis] = piece.start, piece.stop
+    box[piece.axis] = range(piece.start, piece.stop)
   return tuple(box)

@@ -13,8 +13,9 @@ import numpy as np
 
 from ddiloco.engine._interfaces.compute import Receiver as Receiver
 from ddiloco.engine._streaming import blocks as blocks_lib
-from ddiloco.engine._streaming import moments
-from ddiloco.engine._streaming.blocks import Assembly, Box, Fetch, Sink, Slot
+from ddiloco.engine._streaming import boxes, moments
+from ddiloco.engine._streaming.blocks import Assembly, Fetch, Sink, Slot
+from ddiloco.engine._streaming.boxes import Box
 from ddiloco.engine._streaming.host_bytes import as_bytes
 from ddiloco.engine._streaming.programs import Program
 
@@ -30,13 +31,11 @@ def _window_bytes(num_bytes: int) -> int:
 
 
 def _count_bytes(box: Box, dtype: np.dtype, rounded: bool = False) -> int:
-  return blocks_lib.size_of(box) * (1 if rounded else dtype.itemsize)
+  return boxes.count_values(box) * (1 if rounded else dtype.itemsize)
 
 
 def _cut(box: Box, dtype: np.dtype, window_bytes: int) -> Iterator[Box]:
-  return blocks_lib.cut(
-    box, min(window_bytes, _BLOCK_BYTES_MAX) // dtype.itemsize
-  )
+  return boxes.cut(box, min(window_bytes, _BLOCK_BYTES_MAX) // dtype.itemsize)
 
 
 def block_programs(slot: Slot) -> list[Program]:
@@ -56,7 +55,7 @@ class Source(NamedTuple):
   def of(cls, array: Any, dtype: Any = None) -> "Source":
     """All of an array, by default in its own type."""
     dtype = array.dtype if dtype is None else dtype
-    return cls(array, blocks_lib.whole(array.shape), np.dtype(dtype))
+    return cls(array, boxes.whole(array.shape), np.dtype(dtype))
 
   @property
   def num_bytes(self) -> int:
@@ -92,7 +91,7 @@ def _read(window: Sequence[Source], fetch: Fetch) -> Iterator[memoryview]:
     if isinstance(array, jax.Array):
       values = next(fetched)
     else:
-      values = array[blocks_lib.index_in(blocks_lib.whole(array.shape), box)]
+      values = array[blocks_lib.index_in(boxes.whole(array.shape), box)]
     values = values.astype(dtype, copy=False)
     yield as_bytes(moments.encode(values) if rounded else values)
 
@@ -116,14 +115,14 @@ class Feeder:
     """Takes where blocks go, and what gives the result after the last one."""
     self._plan, self._sink, self._finish = plan, sink, finish
     self._expected = sum(
-      _count_bytes(blocks_lib.whole(slot.shape), slot.dtype, i in plan.rounded)
+      _count_bytes(boxes.whole(slot.shape), slot.dtype, i in plan.rounded)
       for i, slot in enumerate(plan.slots)
     )
     window_bytes = _window_bytes(self._expected)
     self._boxes = (
       (i, box)
       for i, slot in enumerate(plan.slots)
-      for box in _cut(blocks_lib.whole(slot.shape), slot.dtype, window_bytes)
+      for box in _cut(boxes.whole(slot.shape), slot.dtype, window_bytes)
     )
     self._next = next(self._boxes, None)
     self._begun = bytearray()  # of the next block
@@ -145,7 +144,7 @@ class Feeder:
         values = moments.decode(self._begun, dtype)
       else:
         values = np.frombuffer(self._begun, dtype)
-      values = values.reshape(blocks_lib.shape_of(box))
+      values = values.reshape(boxes.shape_of(box))
       self._begun, self._next = bytearray(), next(self._boxes, None)
       if i < len(self._plan.finite) and jnp.issubdtype(dtype, jnp.inexact):
         if not np.isfinite(values).all():

@@ -106,25 +106,41 @@ class StateTree:
     return returned[0], self._flatten(returned[1])
 
   def _flatten(self, state: object) -> State:
-    leaves = list(map(jnp.asarray, jax.tree.leaves(state)))
-    found = jax.tree.structure(state), _to_specs(leaves)
-    if found != (self._structure, self.specs):
-      raise Misfit(
-        f"update returns the state {_describe(*found)}, but it must keep the "
-        f"structure, shapes and dtypes of "
-        f"{_describe(self._structure, self.specs)}"
-      )
+    state = jax.tree.map(jnp.asarray, state)
+    first = jax.tree.unflatten(self._structure, self.specs)
+    require_alike("its state", first, state)
     # Without weak types, or a stored state would need a program of its own.
-    return tuple(jnp.asarray(x, x.dtype) for x in leaves)
+    return tuple(jnp.asarray(x, x.dtype) for x in jax.tree.leaves(state))
 
 
 def _to_specs(arrays: Iterable[jax.Array]) -> Specs:
   return tuple(jax.ShapeDtypeStruct(x.shape, x.dtype) for x in arrays)
 
 
-def _describe(structure: jax.tree_util.PyTreeDef, specs: Specs) -> str:
-  names = [f"{x.dtype}{list(x.shape)}" for x in specs]
-  return repr(jax.tree.unflatten(structure, names))
+def list_specs(tree: object) -> dict[str, jax.ShapeDtypeStruct]:
+  """Returns the shape and dtype of each leaf, by its path."""
+  return {
+    jax.tree_util.keystr(path): jax.ShapeDtypeStruct(x.shape, x.dtype)
+    for path, x in jax.tree.leaves_with_path(tree)
+  }
+
+
+def require_alike(what: str, before: object, after: object) -> None:
+  """Raises `Misfit` if `update` has changed a structure, shape or dtype."""
+  structures: list[object] = [jax.tree.structure(x) for x in (before, after)]
+  if structures[0] != structures[1]:
+    raise Misfit(
+      f"update turns {what} from {structures[0]} into {structures[1]}, but it "
+      "must keep the structure"
+    )
+  new = list_specs(after)
+  for name, old in list_specs(before).items():
+    if old != new[name]:
+      raise Misfit(
+        f"update turns {what}{name} from {old.dtype}{list(old.shape)} into "
+        f"{new[name].dtype}{list(new[name].shape)}, but it must keep shapes "
+        "and dtypes"
+      )
 
 
 # --- Trials -------------------------------------------------------------------

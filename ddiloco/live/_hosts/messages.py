@@ -12,7 +12,7 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 
 from ddiloco.engine._learner.measuring import Action
-from ddiloco.engine._streaming.blocks import Box
+from ddiloco.engine._streaming.boxes import Bounds
 from ddiloco.protocol import wire
 from ddiloco.protocol.learner_types import ApplyFragments, Encode, Settle, Step
 from ddiloco.protocol.snapshots import Attempt
@@ -226,7 +226,7 @@ class WriteBlock(Record, frozen=True):
   """One process's share of a block of the expected arrays."""
 
   slot: int
-  box: Box
+  box: Bounds
   blobs: Blobs = ()
 
 
@@ -234,7 +234,7 @@ class ReadBlocks(Record, frozen=True):
   """Send the `Shares` of some blocks, each given by its leaf and its box."""
 
   number: int | None  # of a copy; None: the initial parameters
-  wanted: list[tuple[int, Box]]
+  wanted: list[tuple[int, Bounds]]
 
 
 class ReadAnchors(Record, frozen=True):
@@ -276,7 +276,7 @@ class Shares(Record, frozen=True):
   """The values that a follower is the first to hold, of those asked for."""
 
   # For anchors: the piece, box and checksum of each replicated shard.
-  replicas: tuple[tuple[int, Box, str], ...] = ()
+  replicas: tuple[tuple[int, Bounds, str], ...] = ()
   blobs: Blobs = ()
 
 

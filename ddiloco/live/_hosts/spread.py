@@ -10,7 +10,9 @@ import jax
 import numpy as np
 
 from ddiloco.engine._streaming import blocks as blocks_lib
-from ddiloco.engine._streaming.blocks import Assembly, Block, Box
+from ddiloco.engine._streaming import boxes
+from ddiloco.engine._streaming.blocks import Assembly, Block
+from ddiloco.engine._streaming.boxes import Box
 from ddiloco.engine._streaming.host_bytes import as_bytes
 from ddiloco.live._hosts import messages
 from ddiloco.live._hosts.messages import Shares
@@ -29,7 +31,8 @@ class Scatter:
     for process in self._island.arrays:
       share = blocks_lib.share_of(process, self._own.slots[slot], box, values)
       if blobs := [as_bytes(part) for part in share if part.size]:
-        self._island.send_to(process, messages.WriteBlock(slot, box, blobs))
+        message = messages.WriteBlock(slot, boxes.to_bounds(box), blobs)
+        self._island.send_to(process, message)
     self._own.write(slot, box, values)
 
 
@@ -48,7 +51,9 @@ class Gather:
 
   def __call__(self, blocks: Sequence[Block]) -> list[np.ndarray]:
     """The values of the blocks."""
-    wanted = [(self._places[id(array)], box) for array, box in blocks]
+    wanted = [
+      (self._places[id(array)], boxes.to_bounds(box)) for array, box in blocks
+    ]
     with self._island.gathering:
       self._island.send(messages.ReadBlocks(self._number, wanted))
       own = Shares(blobs=blocks_lib.own_shares(blocks))
@@ -57,11 +62,11 @@ class Gather:
 
 
 def send_shares(
-  island: Island, tree: Any, wanted: Sequence[tuple[int, Box]]
+  island: Island, tree: Any, wanted: Sequence[tuple[int, boxes.Bounds]]
 ) -> None:
   """Answers a `Gather` with this process's shares of the blocks it wants."""
   leaves = jax.tree.leaves(tree)
-  blocks = [(_raw(leaves[i]), box) for i, box in wanted]
+  blocks = [(_raw(leaves[i]), boxes.from_bounds(box)) for i, box in wanted]
   island.arrays[0].send_record(Shares(blobs=blocks_lib.own_shares(blocks)))
 
 
@@ -85,7 +90,7 @@ def _anchor_shares(anchors: Sequence[jax.Array]) -> Shares:
   replicas = tuple(
     (
       piece,
-      blocks_lib.box_of(shard.index, x.shape),
+      boxes.to_bounds(boxes.from_index(shard.index, x.shape)),
       wire.checksum(as_bytes(np.asarray(shard.data))),
     )
     for piece, x in enumerate(anchors)
@@ -96,7 +101,7 @@ def _anchor_shares(anchors: Sequence[jax.Array]) -> Shares:
 
 
 def _whole(arrays: Sequence[jax.Array]) -> list[Block]:
-  return [(x, blocks_lib.whole(x.shape)) for x in arrays]
+  return [(x, boxes.whole(x.shape)) for x in arrays]
 
 
 def _receive_shares(island: Island) -> list[Shares]:

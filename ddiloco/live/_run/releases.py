@@ -6,11 +6,9 @@ never to one that a newer release has written to.
 """
 
 import json
-import os
-import socket
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from ddiloco.config import Config, ConfigError, LiveConfig
@@ -19,9 +17,10 @@ from ddiloco.engine.ports import Exchange
 from ddiloco.engine.records import read_record
 from ddiloco.engine.sealing import RunKey, SealedExchange
 from ddiloco.live.log import logger
-from ddiloco.protocol import keys, wire
+from ddiloco.protocol import keys
 from ddiloco.protocol._versions import formats
-from ddiloco.protocol.messages import Commit, Lease, Member
+from ddiloco.protocol.messages import Commit, Lease
+from ddiloco.report._peers import Peer, read_peers
 from ddiloco.types import WIRE_FORMAT
 
 _LOOK_EVERY_S = 0.2
@@ -59,38 +58,6 @@ class GuardedExchange(SealedExchange):
     return super()._seal(name, value)
 
 
-class _Peer(NamedTuple):
-  """A syncer's lease or a learner's heartbeat, as it is stored."""
-
-  who: str
-  key: str
-  value: bytes
-  format: int | None
-  record: Lease | Member | None  # None: it cannot be read
-
-  @property
-  def may_be_running(self) -> bool:
-    """Whether its process has neither signed off nor is known to have ended."""
-    record = self.record
-    if record is None or not record.pid:
-      return False
-    if isinstance(record, Member) and record.left:
-      return False
-    return not has_ended(record.host, record.pid)
-
-
-def has_ended(host: str, pid: int) -> bool:
-  """Whether a process ran on this machine and no longer exists."""
-  try:
-    if host == socket.gethostname():
-      os.kill(pid, 0)
-  except PermissionError:
-    pass  # It belongs to another user.
-  except (ProcessLookupError, OverflowError):
-    return True
-  return False
-
-
 def check_peers(exchange: SealedExchange) -> None:
   """Refuses a run that another release is working on. It only reads.
 
@@ -112,24 +79,12 @@ def check_peers(exchange: SealedExchange) -> None:
     _watch(exchange, earlier, _longest_silence_s(first))
 
 
-def peers_unless_newer(exchange: SealedExchange) -> list[_Peer]:
+def peers_unless_newer(exchange: SealedExchange) -> list[Peer]:
   """The run's processes; `NewerFormat` if one is from a newer release."""
-  peers = list(_peers(exchange))
+  peers = list(read_peers(exchange))
   for peer in peers:
     formats.refuse_newer(f"{peer.who} in {exchange.url}", peer.format)
   return peers
-
-
-def _peers(exchange: SealedExchange) -> Iterator[_Peer]:
-  named: list[tuple[str, str, type[Lease] | type[Member]]] = [
-    ("the syncer", key, Lease) for key in exchange.list(keys.LEASES)
-  ]
-  for life in keys.newest_lives(exchange.list(keys.MEMBERS)).items():
-    named.append((f"learner {life[0]}", keys.member(*life), Member))
-  for who, key, kind in named:
-    if (item := exchange.get(key)) is not None:
-      stated = wire.format_of(item.value)
-      yield _Peer(who, key, item.value, stated, read_record(kind, item))
 
 
 def _longest_silence_s(first: Commit | None) -> float:
@@ -150,7 +105,7 @@ def _stored_group(first: Commit | None, name: str) -> dict[str, float | str]:
   return group
 
 
-def _watch(exchange: SealedExchange, peers: list[_Peer], for_s: float) -> None:
+def _watch(exchange: SealedExchange, peers: list[Peer], for_s: float) -> None:
   """Raises `ConfigError` if one of these processes shows a sign of life."""
   logger.info(
     "An earlier release worked on this run. Waiting %.0f s to make sure that "
@@ -160,7 +115,7 @@ def _watch(exchange: SealedExchange, peers: list[_Peer], for_s: float) -> None:
   end_s = time.monotonic() + for_s
   while peers and time.monotonic() < end_s:
     time.sleep(_LOOK_EVERY_S)
-    now = {peer.key: peer for peer in _peers(exchange)}
+    now = {peer.key: peer for peer in read_peers(exchange)}
     for before in peers:
       peer = now.get(before.key, before)
       if peer.format == WIRE_FORMAT and isinstance(peer.record, Lease):
@@ -170,7 +125,7 @@ def _watch(exchange: SealedExchange, peers: list[_Peer], for_s: float) -> None:
     peers = [x for x in peers if now.get(x.key, x).may_be_running]
 
 
-def _still_running(url: str, peer: _Peer) -> ConfigError:
+def _still_running(url: str, peer: Peer) -> ConfigError:
   assert peer.record is not None and peer.format is not None
   return ConfigError(
     f"an earlier release is still training in {url}: {peer.who} (process "

@@ -1,18 +1,24 @@
-"""Rectangular parts of tensors, and the interface for reading them."""
+"""Reads rectangular parts of tensors, and passes on their geometry."""
 
-import itertools
-import math
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 import numpy as np
 
+from ddiloco.engine._streaming.boxes import Box as Box
+from ddiloco.engine._streaming.boxes import Index as Index
+from ddiloco.engine._streaming.boxes import Shape as Shape
+from ddiloco.engine._streaming.boxes import count_values as count_values
+from ddiloco.engine._streaming.boxes import cut
+from ddiloco.engine._streaming.boxes import from_index as from_index
+from ddiloco.engine._streaming.boxes import intersect as intersect
+from ddiloco.engine._streaming.boxes import locate as locate
+from ddiloco.engine._streaming.boxes import shape_of as shape_of
+from ddiloco.engine._streaming.boxes import tile as tile
+from ddiloco.engine._streaming.boxes import to_index as to_index
+from ddiloco.engine._streaming.boxes import whole as whole
 from ddiloco.engine._streaming.host_bytes import as_bytes
-
-Shape = tuple[int, ...]
-Box = tuple[range, ...]  # a contiguous range along every axis
-Index = tuple[slice, ...]  # contiguous ranges; missing axes are whole
 
 BLOCK_VALUES = 1 << 20  # the most that are converted or copied at once
 
@@ -58,48 +64,6 @@ class Arrays(Tensors):
     return np.asarray(self._arrays[name][to_index(box)])
 
 
-def whole(shape: Shape) -> Box:
-  """The box that covers a tensor."""
-  return tuple(map(range, shape))
-
-
-def shape_of(box: Box) -> Shape:
-  """The shape of a box's values."""
-  return tuple(map(len, box))
-
-
-def count_values(box: Box) -> int:
-  """The number of values in a box."""
-  return math.prod(shape_of(box))
-
-
-def from_index(index: Index, shape: Shape) -> Box:
-  """The box that an index selects from a tensor."""
-  cuts = (*index, *[slice(None)] * (len(shape) - len(index)))
-  return tuple(range(size)[cut] for size, cut in zip(shape, cuts, strict=True))
-
-
-def to_index(box: Box) -> Index:
-  """The index that selects a box."""
-  return tuple(slice(axis.start, axis.stop) for axis in box)
-
-
-def locate(inner: Box, outer: Box) -> Box:
-  """A box relative to the first corner of one that contains it."""
-  return tuple(
-    range(a.start - b.start, a.stop - b.start)
-    for a, b in zip(inner, outer, strict=True)
-  )
-
-
-def intersect(first: Box, second: Box) -> Box:
-  """The box that two have in common, which may be empty."""
-  return tuple(
-    range(max(a.start, b.start), min(a.stop, b.stop))
-    for a, b in zip(first, second, strict=True)
-  )
-
-
 def enclose(boxes: Sequence[Box]) -> Box:
   """The smallest box that contains all of these."""
   return tuple(
@@ -108,19 +72,9 @@ def enclose(boxes: Sequence[Box]) -> Box:
   )
 
 
-def tile(box: Box, sides: Shape) -> Iterator[Box]:
-  """Cuts a box into tiles with at most these sides, in row-major order."""
-  cuts = [
-    [axis[i : i + side] for i in range(0, len(axis), side)]
-    for axis, side in zip(box, sides, strict=True)
-  ]
-  return itertools.product(*cuts)
-
-
 def split(box: Box) -> Iterator[Box]:
   """Cuts a box into blocks that follow each other in row-major order."""
-  inner = (max(1, count_values(box[i + 1 :])) for i in range(len(box)))
-  return tile(box, tuple(max(1, BLOCK_VALUES // size) for size in inner))
+  return cut(box, BLOCK_VALUES)
 
 
 def read_box(descriptor: int, offset: int, spec: Spec, box: Box) -> np.ndarray:

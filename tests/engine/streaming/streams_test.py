@@ -10,7 +10,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from ddiloco.algo import codecs
 from ddiloco.engine._streaming import blocks as blocks_lib
-from ddiloco.engine._streaming import streams
+from ddiloco.engine._streaming import boxes, streams
 from ddiloco.engine._streaming.streams import Plan, Source
 from tests.lm.tiny import mesh_of
 
@@ -19,19 +19,19 @@ from tests.lm.tiny import mesh_of
 @pytest.mark.parametrize("size_max", [0, 1, 3, 9, 20, 1000])
 def test_blocks_are_bounded_and_in_row_major_order(shape, size_max):
   values = np.arange(math.prod(shape)).reshape(shape)
-  whole = blocks_lib.whole(shape)
+  whole = boxes.whole(shape)
   blocks = [
     values[blocks_lib.index_in(whole, box)].ravel().tolist()
-    for box in blocks_lib.cut(whole, size_max)
+    for box in boxes.cut(whole, size_max)
   ]
   assert sum(blocks, []) == values.ravel().tolist()
   assert all(0 < len(block) <= max(size_max, 1) for block in blocks)
 
 
 def test_a_tensor_of_more_elements_than_int32_counts_is_cut():
-  boxes = list(blocks_lib.cut(blocks_lib.whole((48, 3840, 15360)), 1 << 23))
-  assert sum(map(blocks_lib.size_of, boxes)) == 48 * 3840 * 15360 > 2**31
-  assert len(boxes) == 48 * 8
+  cuts = list(boxes.cut(boxes.whole((48, 3840, 15360)), 1 << 23))
+  assert sum(map(boxes.count_values, cuts)) == 48 * 3840 * 15360 > 2**31
+  assert len(cuts) == 48 * 8
 
 
 def arrays():

@@ -13,7 +13,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from ddiloco.algo import codecs
-from ddiloco.engine._streaming import blocks
+from ddiloco.engine._streaming import blocks, boxes
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.loading import Model, lay_out, make_codec
 from ddiloco.engine.placing import put
@@ -153,7 +153,7 @@ def damage(anchor):
   for shard in anchor.addressable_shards:
     values = np.array(shard.data)
     values[0, 0, 0] += 1
-    assembly.write(0, blocks.box_of(shard.index, anchor.shape), values)
+    assembly.write(0, boxes.from_index(shard.index, anchor.shape), values)
   return assembly.arrays()[0]
 
 
