@@ -13,7 +13,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from ddiloco.algo import codecs
-from ddiloco.engine._streaming import blocks
+from ddiloco.engine._streaming import blocks, boxes
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.loading import Model, lay_out, make_codec
 from ddiloco.engine.placing import put
@@ -133,7 +133,7 @@ def lead(compute, links):
     else:
       arrays.place(syncer.t, 1, syncer.ref, syncer.data)
   found["kept in a pause"] = len(arrays._deliveries._received)
-  assert len(arrays._arrays._fetched) == 1
+  assert sum(len(x.downloads) for x in arrays._arrays._fragments) == 1
   arrays.apply(ApplyFragments(syncer.t, (1,)))
   found["exact"].append(is_exact())
 
@@ -153,7 +153,7 @@ def damage(anchor):
   for shard in anchor.addressable_shards:
     values = np.array(shard.data)
     values[0, 0, 0] += 1
-    assembly.write(0, blocks.box_of(shard.index, anchor.shape), values)
+    assembly.write(0, boxes.from_index(shard.index, anchor.shape), values)
   return assembly.arrays()[0]
 
 
@@ -175,8 +175,8 @@ def main(kind, where, processes, process):
   follower = led.Follower(links, compute, 0)
   # Here, any record that is no command asks for damage.
   while not isinstance(follower.follow(), messages.End):
-    anchors = follower.arrays._anchors
-    anchors[1] = tuple(map(damage, anchors[1]))
+    fragment = follower.arrays._fragments[1]
+    fragment.anchors = tuple(map(damage, fragment.anchors))
   return links.leave(0)
 
 
