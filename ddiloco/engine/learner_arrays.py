@@ -44,6 +44,8 @@ class LearnerArrays:
   fragment.
   """
 
+  keeps_steps = True
+
   def __init__(
     self,
     config: Config,

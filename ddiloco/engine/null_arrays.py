@@ -91,6 +91,7 @@ class NullLearnerArrays:
 
   travel = NullStateBytes()
   data_order = None
+  keeps_steps = True
 
   def __init__(
     self,

@@ -78,6 +78,7 @@ def start(
       samples=event.samples,
       reading=event.reading,
     )
+  state = replace(state, drops_overdue=event.drops_overdue)
   if closing.is_over(state, event.bearing, rules):
     return _finish(replace(state, stopping=COMPLETED), turn), turn.out
   state = closing.follow(state, event.bearing)

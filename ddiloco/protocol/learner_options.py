@@ -47,13 +47,14 @@ _ASKED_MAX = 64  # requests of peers that wait for this learner's state
 class Resumed(Frozen):
   """A life starts in a restored run, as its learner's snapshot has it."""
 
-  OPTIONAL = ("bearing", "reading")
+  OPTIONAL = ("bearing", "reading", "drops_overdue")
   incarnation: int
   run_tokens: int
   versions: tuple[tuple[int, int], ...]  # (version, epoch) per fragment
   state: LearnerState
   bearing: Bearing | None = None
   reading: Reading | None = None  # what it reads first
+  drops_overdue: bool = False  # Its arrays cannot keep the steps of an outage.
 
   @property
   def learner(self) -> int:

@@ -96,6 +96,7 @@ class LearnerState(Frozen):
   timing: Timing = Timing()
   # Decaying sums, in 1/1000: the tokens merged, and those merged or lost.
   recent_tokens: tuple[int, int] = (0, 0)
+  drops_overdue: bool = False  # as its first event says
 
   @property
   def clock(self) -> int:
@@ -153,7 +154,7 @@ class Bearing(Frozen):
 class Joined(Frozen):
   """A life starts: parameters and anchors come from the newest commits."""
 
-  OPTIONAL = ("bearing", "reading")
+  OPTIONAL = ("bearing", "reading", "drops_overdue")
   learner: int
   incarnation: int
   seen: int
@@ -164,6 +165,7 @@ class Joined(Frozen):
   borrowed: bool = False  # parameters are a peer's own, not the commit's
   bearing: Bearing | None = None
   reading: Reading | None = None  # what it reads first
+  drops_overdue: bool = False  # Its arrays cannot keep the steps of an outage.
 
 
 class StepDone(Frozen):

@@ -4,6 +4,7 @@ import pytest
 
 from ddiloco.protocol import faults
 from ddiloco.protocol.learner_options import Resumed
+from ddiloco.protocol.learner_types import Step
 from ddiloco.replay import history
 from ddiloco.sim.faults import FaultRunner
 from ddiloco.sim.world import World
@@ -49,6 +50,9 @@ def test_learners_and_the_syncer_recover(release, large, checkpoint_every):
   assert (past.newest.round, past.newest.epoch) == (60, 2)
   _, second = (life.header for life in past.lives if life.learner == 1)
   assert second.restored if checkpoint_every else second.donor
+  learners = [life for life in past.lives if life.learner is not None]
+  steps = [x for life in learners for x in runs.commands_of(life, Step)]
+  assert steps and not any(x.copies for x in steps)  # They would be ignored.
 
 
 @each_release

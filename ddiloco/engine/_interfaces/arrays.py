@@ -111,6 +111,10 @@ class LearnerArrays(Protocol):
     """None if the program chooses its samples itself."""
 
   @property
+  def keeps_steps(self) -> bool:
+    """Whether they follow `Step.copies` and `ApplyFragments.kept_steps`."""
+
+  @property
   def last_metrics(self) -> Mapping[str, float]:
     """The metrics of the last finished step."""
 

@@ -77,7 +77,11 @@ def join_run(
   arrays, newest, member, event, came_from = found
   rules = place.rules(newest.commit.run_id)
   settings = SettingsTracker(place.config, newest.genesis, rules)
-  event = replace(event, bearing=(yield from settings.join(newest.commit)))
+  event = replace(
+    event,
+    bearing=(yield from settings.join(newest.commit)),
+    drops_overdue=not older_computes.keeps_steps(arrays),
+  )
   return Entry(
     arrays,
     newest,

@@ -1,4 +1,4 @@
-"""Supplies the members that a user's compute could omit up to release 0.3.0.
+"""Supplies the members that a user's compute could omit up to release 0.4.0.
 
 Only this module and `_interfaces.older_arrays` ask whether they exist. The rest
 of the engine relies on the complete interfaces.
@@ -74,6 +74,11 @@ def is_compiling(compute: Compute) -> bool:
 def get_data_order(arrays: LearnerArrays) -> SampleOrder | None:
   """Returns the arrays' data order, or None if they have none."""
   return getattr(arrays, "data_order", None)
+
+
+def keeps_steps(arrays: LearnerArrays) -> bool:
+  """Returns whether the arrays can keep the steps of an outage."""
+  return getattr(arrays, "keeps_steps", False)
 
 
 def drop_versions(arrays: LearnerArrays, p: int, before: int) -> None:

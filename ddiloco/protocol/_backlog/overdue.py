@@ -48,7 +48,7 @@ def choose_copies(
   state: LearnerState, rules: Rules
 ) -> tuple[LearnerState, tuple[int, ...]]:
   """Returns the state, and the fragments to copy before the next step."""
-  if not (is_enabled(rules) and state.step_ns):
+  if state.drops_overdue or not (is_enabled(rules) and state.step_ns):
     return state, ()
   sync_ns = state.timing.trip_ns + state.timing.download_ns
   unit_ns = max(state.step_ns, state.pace.scale(state.seen, state.fastest_ns))
