@@ -107,11 +107,14 @@ def prepare_jax(devices: int, threads: int, cache: pathlib.Path) -> None:
 def prepare_simulation(config: Config, cache: pathlib.Path) -> Config:
   """Gives JAX the devices of the largest island, and one for the syncer.
 
+  With one thread the syncer shares a device, because XLA starts a thread for
+  each, and two threads on one core slow the train step down.
+
   Returns the config with a number of threads that is the same on any machine.
   """
   memory.keep()
   config = with_threads(config, 2)
-  devices = max(config.learners.devices) + 1
+  devices = max(config.learners.devices) + (config.learners.threads > 1)
   prepare_jax(devices, config.learners.threads, cache)
   return config
 

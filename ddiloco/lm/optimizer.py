@@ -5,6 +5,7 @@ the optimizer's own count: learners that start late or step slowly then share
 one schedule.
 """
 
+import dataclasses
 import functools
 import math
 from collections.abc import Callable, Sequence
@@ -58,6 +59,16 @@ def learning_rate(config: InnerConfig, clock: jax.Array) -> jax.Array:
     start = float(_schedules.fall_start(config))
     top = 1.0 - (1.0 - low) * jnp.clip((clock - start) / (decay - start), 0, 1)
   return config.learning_rate * jnp.where(clock < warmup, rise, top)
+
+
+def _factor_out_rate(config: InnerConfig) -> tuple[InnerConfig, float]:
+  """Returns the config to compile, and the factor of its learning rate.
+
+  A user's optimizer or schedule may use the rate in any way, so it stays in.
+  """
+  if any(map(_functions.is_function, (config.name, config.schedule))):
+    return config, 1.0
+  return dataclasses.replace(config, learning_rate=1.0), config.learning_rate
 
 
 def _host_learning_rate(config: InnerConfig, clock: int) -> float:

@@ -36,6 +36,7 @@ from ddiloco.lm.corpus import _open_data, _run_tokenizer
 from ddiloco.lm.data import Batch, Data, optional_arrays
 from ddiloco.lm.model import CHANNELS, Decoder, batch_axes
 from ddiloco.lm.optimizer import (
+  _factor_out_rate,
   _host_learning_rate,
   overwrite_scale,
   scale_moments,
@@ -120,9 +121,10 @@ class LanguageModel:
     self._has_stepped = False
     own = config if learner is None else _step.for_learner(config, learner)
     self._step_config = own
+    compiled, self._rate_factor = _factor_out_rate(config.inner)
     self._trainer = make_trainer(
       own.model,
-      config.inner,
+      compiled,
       vocab_size(config.data),
       mesh,
       config.sync.frozen,
@@ -254,7 +256,7 @@ class LanguageModel:
       self._read_as_needed()
     arrays, treedef = jax.tree.flatten(batch)
     where = [self._trainer.rows] * len(arrays) + [self._trainer.replicated]
-    rate = -1.0  # the compiled schedule's
+    rate = -self._rate_factor  # times the compiled schedule
     if self._steered != self._config.inner:
       rate = _host_learning_rate(self._steered, clock)
     *placed, now = put([*arrays, np.array([clock, rate], np.float32)], where)

@@ -239,11 +239,13 @@ def _rate(inner: InnerConfig, clock: jax.Array) -> jax.Array:
   """The learning rate at a clock, or at a pair of a clock and a rate.
 
   A rate that is not negative replaces the compiled schedule, so that a run can
-  be steered without compiling its step again.
+  be steered without compiling its step again. A negative one multiplies the
+  schedule by its magnitude, so that all peak rates share one program.
   """
   if clock.ndim == 0:
     return learning_rate(inner, clock)
-  return jnp.where(clock[1] < 0, learning_rate(inner, clock[0]), clock[1])
+  scheduled = -clock[1] * learning_rate(inner, clock[0])
+  return jnp.where(clock[1] < 0, scheduled, clock[1])
 
 
 def _trained_of(is_frozen: Any, tree: Any) -> Any:

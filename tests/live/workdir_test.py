@@ -60,6 +60,19 @@ print(config.learners.threads, os.environ["PJRT_NPROC"])
   assert run_python(program, env={}).split() == ["2", "2"]
 
 
+@pytest.mark.parametrize("threads, devices", [(1, 1), (2, 2)])
+def test_a_simulation_has_no_more_devices_than_threads(threads, devices):
+  program = f"""
+import os, pathlib
+from ddiloco.config import Config
+from launch import common
+config = Config().with_keys("learners", threads={threads})
+common.prepare_simulation(config, pathlib.Path())
+print(os.environ["XLA_FLAGS"])
+"""
+  assert run_python(program, env={}).strip().endswith(f"count={devices}")
+
+
 def test_another_runs_config_is_refused_and_nothing_changes(tmp_path):
   workdir_lib.settle_config(tmp_path, tiny_config("x"), started=False)
   before = contents(tmp_path)

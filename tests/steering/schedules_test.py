@@ -60,6 +60,21 @@ def test_a_new_rate_compiles_nothing(tmp_path):
   assert float(after["learning_rate"]) == float(before["learning_rate"])
 
 
+def test_runs_with_different_rates_share_their_step(tmp_path):
+  config = tiny_config(write_text(tmp_path))
+
+  def take_step(peak):
+    program = build(config.with_keys("inner", learning_rate=peak), 0)
+    _, metrics = program.step(program.init(), program.batch(0, 8), 100)
+    return float(metrics["learning_rate"])
+
+  first = take_step(0.0123)
+  with count_compilations() as compiled:
+    second = take_step(0.0246)
+  assert not compiled
+  assert second == 2 * first > 0
+
+
 @pytest.fixture
 def rates(monkeypatch):
   """The learning rate of each step that is taken, by its clock."""
