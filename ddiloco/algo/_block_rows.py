@@ -1,23 +1,28 @@
-"""Arranges sharded tensors so that each device has whole blocks of a codec.
+"""Arranges tensors so that their rows are whole blocks of a codec.
 
 A codec's blocks follow the flattened tensor. If a row is not a whole number of
 blocks, as in most pieces of a cut tensor, XLA gathers the tensor and every
 device encodes or decodes all of it. Joining several rows into one avoids that,
 and changes no byte of the encoding.
+
+On one CPU device, such rows make XLA divide to find the block of every value.
+There each block becomes a row, behind a barrier that `cpu.jit` keeps.
 """
 
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import jax
+import jax.numpy as jnp
 from jax.lax import with_sharding_constraint
 from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
 from ddiloco.algo import _meshes as meshes
 from ddiloco.algo import codecs
-from ddiloco.algo.codecs import Codec, Payload, Shapes
+from ddiloco.algo._kernels import cpu
+from ddiloco.algo.codecs import Codec, Payload, Residual, Shapes
 from ddiloco.algo.coders import Shape
 from ddiloco.config.codecs import blocked
 
@@ -29,6 +34,18 @@ class _Rows(NamedTuple):
   # The shardings that the tensor takes in turn; the last is that of the joined
   # rows too. XLA gathers a tensor whose sharding changes in two ways at once.
   route: tuple[Sharding, ...]
+  has_barrier: bool = False  # between the tensor and the joined rows
+
+  def join(self, x: jax.Array) -> jax.Array:
+    return self._hold(_follow(x, self.route).reshape(self.shape))
+
+  def split(self, x: jax.Array, shape: Shape) -> jax.Array:
+    return _follow(self._hold(x).reshape(shape), self.route[::-1])
+
+  def _hold(self, x: jax.Array) -> jax.Array:
+    if self.has_barrier:
+      x = jax.lax.optimization_barrier(x)
+    return _follow(x, self.route[-1:])
 
 
 class BlockRows:
@@ -39,30 +56,54 @@ class BlockRows:
   ) -> None:
     """Takes the tensors' shardings, or None if they are on one device."""
     self._codec, self._shapes, self._shardings = codec, shapes, shardings or ()
-    if shardings is None or not blocked(codec.name):
+    self._is_local = all(map(cpu.is_one_cpu, self._shardings))
+    if not blocked(codec.name):
       self._rows = [_Rows(shape, ()) for shape in shapes]
+    elif self._is_local:
+      self._rows = [_arrange_as_codes(codec, shape) for shape in shapes]
     else:
-      pairs = zip(shapes, shardings, strict=True)
+      pairs = zip(shapes, self._shardings, strict=True)
       self._rows = [_arrange(codec, *pair) for pair in pairs]
 
   def join(self, tensors: Sequence[jax.Array]) -> Tensors:
     """The tensors with joined rows. An empty residual stays empty."""
-    return tuple(
-      _follow(_follow(x, rows.route).reshape(rows.shape), rows.route[-1:])
-      for x, rows in zip(tensors, self._rows, strict=False)
-    )
+    return tuple(map(_Rows.join, self._rows, tensors))
 
   def split(self, tensors: Sequence[jax.Array]) -> Tensors:
     """The inverse of `join`."""
-    return tuple(
-      _follow(_follow(x, rows.route[-1:]).reshape(shape), rows.route[::-1])
-      for x, shape, rows in zip(tensors, self._shapes, self._rows, strict=False)
-    )
+    return tuple(map(_Rows.split, self._rows, tensors, self._shapes))
 
-  def decode(self, payload: Payload) -> Tensors:
-    """The tensors of a payload; each device decodes its own blocks."""
+  def subtract(self, left: Tensors, right: Tensors) -> Tensors:
+    """The differences, with joined rows. Only they move between devices."""
+    if self._is_local:
+      return tuple(map(jnp.subtract, self.join(left), self.join(right)))
+    return self.join(tuple(map(jnp.subtract, left, right)))
+
+  def encode(
+    self, residual: Residual, joined: Tensors, words: jax.Array
+  ) -> tuple[Payload, Residual]:
+    """`Codec.encode` of joined tensors. The residual keeps its own shapes."""
+    if not blocked(self._codec.name):  # Its residual may hold a user's state.
+      return self._codec.encode(residual, joined, words)
+    before = self.join([jnp.asarray(x) for x in residual])
+    payload, after = self._codec.encode(before, joined, words)
+    return payload, self.split([jnp.asarray(x) for x in after])
+
+  def combine(
+    self,
+    function: Callable[[jax.Array, jax.Array], jax.Array],
+    tensors: Tensors,
+    payload: Payload,
+  ) -> Tensors:
+    """An elementwise function of each tensor and its decoded part.
+
+    Each device decodes its own blocks, and only those move between devices.
+    """
     shapes = tuple(rows.shape for rows in self._rows)
-    return self.split(self._codec.decode(self.pin(payload), shapes))
+    decoded = self._codec.decode(self.pin(payload), shapes)
+    if self._is_local:
+      return self.split(tuple(map(function, self.join(tensors), decoded)))
+    return tuple(map(function, tensors, self.split(decoded)))
 
   def pin(self, payload: Payload) -> Payload:
     """Replicates a jit's encoded argument or result, if meshes are mixed.
@@ -82,6 +123,16 @@ def _follow(x: jax.Array, route: Sequence[Sharding]) -> jax.Array:
   for where in route:
     x = with_sharding_constraint(x, where)
   return x
+
+
+@functools.lru_cache(maxsize=1024)
+def _arrange_as_codes(codec: Codec, shape: Shape) -> _Rows:
+  """The shape in which a codec decodes, or one axis if it pads the tensor."""
+  flat = (math.prod(shape),)
+  decode = functools.partial(codec.coder.values, shape=flat)
+  values = jax.eval_shape(decode, codec.coder.spec(flat))
+  is_padded = values.size != math.prod(shape)
+  return _Rows(flat if is_padded else values.shape, (), has_barrier=True)
 
 
 @functools.lru_cache(maxsize=1024)

@@ -298,7 +298,7 @@ def fragment_codec(
     if not feedback or coder.needs_shape:  # A user's codec keeps its rounding.
       return part
     # Without the barrier, XLA's CPU compiler encodes every value again for the
-    # residual, in a loop that it cannot vectorize. JAX 0.10 does so regardless.
+    # residual, in a loop that it cannot vectorize. See `_kernels.cpu`.
     return jax.lax.optimization_barrier(part)
 
   # Traced once for each shape, not once for each tensor of every fragment.

@@ -209,7 +209,7 @@ def _scaled(grid: _Grid, options: CodecConfig, *, mean: bool = False) -> Coder:
     scale = jnp.where(usable, scale, 0.0)
     scale = jnp.where(largest <= F32_MAX, scale, jnp.nan)
     codes = grid.to_codes(x, None if key is None else _uniform(key, x.shape))
-    codes = jnp.where(usable, codes, 0).astype(jnp.int8)
+    codes = jnp.where(usable, codes, 0).astype(jnp.int32)
     scale = scale.astype(_DTYPES[options.scale])
     codes = _pack(codes, bits).reshape(blocks, width // per_byte)
     return codes, scale.reshape(blocks)
@@ -275,9 +275,9 @@ def _in_blocks(x: jax.Array, blocks: int, width: int) -> jax.Array:
 
 
 def _pack(codes: jax.Array, bits: int) -> jax.Array:
-  """int8[..., width] -> [..., width * bits / 8]; codes keep their low bits."""
+  """i32[..., width] -> [..., width * bits / 8]; codes keep their low bits."""
   if bits == 8:
-    return codes
+    return codes.astype(jnp.int8)
   piece = codes.shape[-1] * bits // 8
   packed = 0
   for k in range(8 // bits):

@@ -15,7 +15,7 @@ import jax
 
 from ddiloco.algo import codecs
 from ddiloco.algo._block_rows import BlockRows
-from ddiloco.algo._kernels import flat
+from ddiloco.algo._kernels import cpu
 from ddiloco.algo.codecs import Codec, Payload, Residual
 from ddiloco.algo.coders import Array, flushed
 from ddiloco.algo.fragments import Layout
@@ -29,12 +29,11 @@ def step_encoder(
 ) -> Callable[[Residual, Params, Params, Array], tuple[Payload, Residual]]:
   """Jitted: (residual, old, new, words) -> (payload, next residual)."""
 
-  @jax.jit
   def encode(residual, old, new, words):
-    step = tuple(y - x for x, y in zip(old, new, strict=True))
-    return codec.encode(residual, step, words)
+    rows = BlockRows(codec, tuple(x.shape for x in old), None)
+    return rows.encode(residual, rows.subtract(new, old), words)
 
-  return encode
+  return cpu.choose_jit(codec)(encode)
 
 
 @functools.cache
@@ -43,14 +42,15 @@ def step_adder(
 ) -> Callable[[Params, Payload], tuple[jax.Array, ...]]:
   """Jitted: (parameters, payload) -> the parameters after that step."""
 
-  @functools.partial(jax.jit, out_shardings=shardings)
   def add(params, payload):
-    shapes = tuple(x.shape for x in params)
-    steps = BlockRows(codec, shapes, shardings).decode(payload)
-    pairs = zip(params, steps, strict=True)
-    return tuple(flushed(flushed(x) + flushed(y)) for x, y in pairs)
+    rows = BlockRows(codec, tuple(x.shape for x in params), shardings)
+    return rows.combine(_add_flushed, params, payload)
 
-  return add
+  return cpu.choose_jit(codec)(add, out_shardings=shardings)
+
+
+def _add_flushed(x: jax.Array, y: jax.Array) -> jax.Array:
+  return flushed(flushed(x) + flushed(y))
 
 
 class Downlink:
@@ -80,8 +80,6 @@ class Downlink:
     step = self.unpack(p, payload)
     # An accelerator would queue this behind a train step.
     with jax.default_device(_host_device()):
-      if not self.codec.coder.needs_shape:
-        return codecs.to_bytes(flat.added(self.codec, tensors, step))
       return codecs.to_bytes(step_adder(self.codec)(tensors, step))
 
 

@@ -19,7 +19,6 @@ import numpy as np
 import optax
 
 from ddiloco.algo import _schedules, codecs
-from ddiloco.algo._kernels.outer_step import jit_step
 from ddiloco.config import ConfigError, OuterConfig
 
 Params = tuple[jax.Array, ...]
@@ -179,20 +178,41 @@ class OuterStep:
     `ConfigError` if it cannot step on these, or if its state could not be
     stored: a step must not change its shapes and dtypes.
     """
-    self.init, self._apply = tx.init, jit_step(tx)
+    self.init, self._apply = tx.init, _jit_step(tx)
     # The shapes and dtypes of a state, for `codecs.unpack`.
     self.template: optax.OptState = _check_steps(
       tx, self._apply, codecs.f32_specs(shapes)
     )
 
   def apply(
-    self, params: Params, state: optax.OptState, merged: Params, round: int
+    self,
+    params: Params,
+    state: optax.OptState,
+    merged: Params,
+    round: int | jax.Array,
+    factor: jax.Array | None = None,
   ) -> tuple[Params, optax.OptState]:
     """The parameters and the state after a step along a merged gradient.
 
-    Rounds count from 1.
+    Rounds count from 1. A `factor` multiplies the step. The syncer calls this
+    in a jit, and for SGD and delayed Nesterov on parts of large tensors.
     """
-    return self._apply(params, state, merged, np.int32(round))
+    t = round if isinstance(round, jax.Array) else np.int32(round)
+    return self._apply(params, state, merged, t, factor)
+
+
+@functools.cache
+def _jit_step(tx: optax.GradientTransformation) -> jax.stages.Wrapped:
+  tx = optax.with_extra_args_support(tx)
+
+  @jax.jit
+  def step(params, state, merged, round, factor):
+    updates, state = tx.update(merged, state, params, round=round)
+    if factor is not None:
+      updates = jax.tree.map(lambda update: factor * update, updates)
+    return optax.apply_updates(params, updates), state
+
+  return step
 
 
 def _check_steps(
@@ -201,7 +221,7 @@ def _check_steps(
   """The shapes and dtypes of its state; `ConfigError` if it is unusable."""
   try:
     before = jax.eval_shape(tx.init, params)
-    _, after = jax.eval_shape(step, params, before, params, np.int32(1))
+    _, after = jax.eval_shape(step, params, before, params, np.int32(1), None)
   except Exception as error:  # it may be a user's, and raise anything
     raise ConfigError(
       f"the outer optimizer (outer.name) cannot step on tensors of shapes "

@@ -26,6 +26,7 @@ from ddiloco.engine._syncer.fragment_round import (
 from ddiloco.engine._syncer.stepper import Version
 from ddiloco.engine._user_code import merges
 from ddiloco.engine.loading import make_down_codec, make_downlink
+from ddiloco.protocol._versions import formats
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import Counted, Settings
 from ddiloco.protocol.syncer_types import Measures
@@ -91,6 +92,7 @@ class SyncerArrays:
     self._sums: dict[int, dict[int, agreement.Sums]] = {}  # of the candidates
     self._answers: dict[AnswerId, dict[int, merge.Answer]] = {}
     self._peaks: dict[AnswerId, tuple[int, ...]] = {}  # of those answers
+    self._earlier_rounding = False
 
   def _round(self, p: int, outer: OuterConfig | None = None) -> FragmentRound:
     config, layout = self._config, self._layout
@@ -115,6 +117,10 @@ class SyncerArrays:
     if config.outer != self._config.outer:
       self._config = config
       self._rounds = list(map(self._round, range(len(self._rounds))))
+
+  def use_arithmetic_of(self, wire_format: int) -> None:
+    """Makes later merges round as they did in runs of that format."""
+    self._earlier_rounding = wire_format < formats.BLAS_SPECTRAL_SINCE
 
   def _fitted(self, state: Any, p: int, t: int) -> Any:
     """An outer state as the optimizer of round t needs it.
@@ -267,7 +273,9 @@ class SyncerArrays:
     words = codecs.rounding_words(self._config.seed, None, t, 0, p)
     interval = self._config.sync.interval_steps
     facts = merging.collect_facts(t, index, counted, interval)
-    inputs = Round(t, answers, weights, words, facts, scales)
+    inputs = Round(
+      t, answers, weights, words, facts, scales, self._earlier_rounding
+    )
     new, payload, sums = self._rounds[p].step(old, inputs, self._buffers)
     fragment = Fragment(*new, payload)
     self._candidates.setdefault(t, {})[p] = fragment

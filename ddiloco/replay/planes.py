@@ -270,8 +270,10 @@ class Replay:
   def _syncer_plane(
     self, config: Config, life: Life, *, new: bool = False
   ) -> SyncerPlane:
+    arrays = self._compute(config, life).syncer_arrays(new=new)
+    arrays.use_arithmetic_of(life.header.format)
     return SyncerPlane(
-      arrays=self._compute(config, life).syncer_arrays(new=new),
+      arrays=arrays,
       rules=rules_of(self._history, life),
       epoch=self._history.first.epoch if new else life.incarnation,
       tape=TapeWriter(life.header),

@@ -1,22 +1,22 @@
 """The spectral outer step: equal singular values for each block of a matrix.
 
 A block X = U S V^T becomes c U V^T, where c keeps its Frobenius norm. With the
-short side first, that is c G^(-1/2) X for the Gram matrix G = X X^T. Blocks are
+long side first, that is c X G^(-1/2) for the Gram matrix G = X^T X. Blocks are
 narrow, so G is small, and the cost is linear in the number of parameters.
 
 The step is a fixed number of matrix products. The bits of a LAPACK
 decomposition would depend on the library and on its number of threads.
+
+NumPy's BLAS computes the products, because it reads a block's columns in place.
+XLA would have to transpose them, and to compile a program for every shape.
 """
 
 import functools
 import math
 from typing import NamedTuple
 
-import jax
-import jax.numpy as jnp
 import numpy as np
 
-from ddiloco.algo._kernels import partition
 from ddiloco.algo._kernels.matrices import Matrices
 from ddiloco.algo.coders import F32_TINY, Array, Shape
 
@@ -25,25 +25,41 @@ from ddiloco.algo.coders import F32_TINY, Array, Shape
 _FLOOR = 0.01
 _ITERATIONS = 7  # enough to bring the floor to within 0.2% of the others
 
-# Equally wide blocks are computed in groups of at most this many values, or one
-# by one. XLA orders sums by the shape of a group, so stored runs replay only
-# with these values of `_GROUP` and `_TILE`.
+# A slab has equally wide blocks of at most this many values, or one block. The
+# bits of `spectral_format11` depend on it.
 _GROUP = 1 << 22
-_TILE = 512  # A block is transposed in tiles of at most this length, in cache.
 
-# Accelerators would otherwise multiply with fewer bits than the floor needs.
-_matmul = functools.partial(jnp.matmul, precision=jax.lax.Precision.HIGHEST)
+# OpenBLAS computes a product of up to this many multiplications in the calling
+# thread. No product here is larger, so no bit depends on BLAS's threads.
+_PRODUCT_MAX = 1 << 18
+_GRAM_TILE, _RESULT_TILE = 128, 24  # rows of a block in one product
+_BAND = 3 * _GRAM_TILE  # rows that stay in the cache between two products
+
+# Outside this range of a Gram matrix's trace, squares may leave that of f32.
+_TRACE_MIN, _TRACE_MAX = 1e-15, 1e15
+_ALIGNMENT = 64  # bytes, at which XLA reads an array without copying it
 
 
 def equalize(gradient: Array, matrices: Matrices | None) -> Array:
   """A merged tensor after the spectral step; unchanged if it has no matrix."""
-  return gradient if matrices is None else _program(matrices)(gradient)
-
-
-def compile_step(matrices: Matrices) -> jax.stages.Compiled:
-  """Compiles `equalize` for such a tensor."""
-  gradient = jax.ShapeDtypeStruct(matrices.shape, np.float32)
-  return _program(matrices).lower(gradient).compile()
+  if matrices is None:
+    return gradient
+  _, axis, rows, columns, _ = matrices
+  tensor = np.moveaxis(np.asarray(gradient), axis or 0, 0)
+  stack = np.ascontiguousarray(tensor).reshape(-1, rows, columns)
+  result = _allocate(stack.shape)
+  tall = (stack, result) if rows >= columns else (stack.mT, result.mT)
+  start = 0
+  for count, width in matrices.blocks:
+    run = slice(start, start + count * width)
+    blocks, out = (
+      x[..., run].reshape(len(x), -1, count, width).swapaxes(1, 2) for x in tall
+    )
+    with np.errstate(all="ignore"):
+      _equalize_blocks(blocks, out)
+    start = run.stop
+  result = np.moveaxis(result.reshape(tensor.shape), 0, axis or 0)
+  return np.ascontiguousarray(result)
 
 
 class Slab(NamedTuple):
@@ -68,7 +84,7 @@ def cut_slabs(matrices: Matrices) -> list[Slab]:
     return [Slab(shape, (everything,) * axis + (x,), one) for x in layers]
   slabs, start, within = [], 0, (len(layers), rows, columns)
   for count, width in matrices.blocks:
-    span = width * _group_size(count, width, max(rows, columns))
+    span = width * count_grouped(count, width, max(rows, columns))
     sides = (rows, span) if rows >= columns else (span, columns)
     group = Matrices((1, *sides), 0, *sides, width)
     for first in range(start, start + count * width, span):
@@ -91,7 +107,8 @@ def flops(matrices: Matrices) -> int:
 # --- Blocks -----------------------------------------------------------------
 
 
-def _coefficients() -> list[tuple[float, float]]:
+@functools.cache
+def list_coefficients() -> list[tuple[float, float]]:
   """The (a, b) of each Newton-Schulz iteration s <- a s - b s^3.
 
   Each maps [low, 1] into [new low, 1], with the largest possible new low.
@@ -105,110 +122,107 @@ def _coefficients() -> list[tuple[float, float]]:
   return pairs
 
 
-def _equalizer(gram: jax.Array) -> jax.Array:
-  """W for G = X X^T, such that W X has equal singular values and X's norm.
+def _equalize_blocks(blocks: np.ndarray, out: np.ndarray) -> None:
+  """Writes the step of blocks, which are [layer, block, length, width]."""
+  gram, scale = _compute_gram(blocks), None
+  trace = _trace(gram)
+  is_safe = (trace > _TRACE_MIN) & (trace < _TRACE_MAX)
+  if not is_safe.all():
+    largest = np.abs(blocks).max((-2, -1), keepdims=True)
+    scale = np.where(is_safe, 1, np.clip(largest, F32_TINY, 1 / F32_TINY))
+    blocks = blocks / scale
+    gram = _compute_gram(blocks)
+  equalizer = _compute_equalizer(gram)[:, None]
+  parts = _cut_tiles(blocks, _RESULT_TILE), _cut_tiles(out, _RESULT_TILE)
+  for tiles, target in zip(*parts, strict=True):
+    _multiply(tiles, equalizer, target)
+  if scale is not None:
+    out *= scale
+
+
+def _compute_gram(blocks: np.ndarray) -> np.ndarray:
+  """The Gram matrix of each block. Symmetry saves a quarter of the products."""
+  length, width = blocks.shape[-2:]
+  half = width // 2
+  gram = np.zeros((*blocks.shape[:2], width, width), np.float32)
+  bands = (blocks[:, :, i : i + _BAND] for i in range(0, length, _BAND))
+  for tiles in (x for band in bands for x in _cut_tiles(band, _GRAM_TILE)):
+    gram[..., half:, :] += _multiply(tiles[..., half:].mT, tiles).sum(1)
+    # With equal operands NumPy would call syrk, which is slow for small tiles.
+    corner = _multiply(tiles[..., : half + 1].mT, tiles[..., :half]).sum(1)
+    gram[..., :half, :half] += corner[..., :half, :]
+  gram[..., :half, half:] = gram[..., half:, :half].mT
+  return gram
+
+
+def _compute_equalizer(gram: np.ndarray) -> np.ndarray:
+  """W for G = X^T X, such that X W has equal singular values and X's norm.
 
   The iterations act on G instead of X, and W is the product of their factors.
   """
-
-  def iterate(
-    carry: tuple[jax.Array, jax.Array], pair: jax.Array
-  ) -> tuple[tuple[jax.Array, jax.Array], None]:
-    gram, product = carry
-    factor = pair[0] * identity - pair[1] * gram
-    gram = _matmul(factor, _matmul(gram, factor))
-    return (gram, _matmul(factor, product)), None
-
-  identity = jnp.eye(len(gram), dtype=gram.dtype)
-  norm = jnp.sqrt(jnp.sum(jnp.square(gram)))
+  identity = np.eye(gram.shape[-1], dtype=np.float32)
+  norm = np.sqrt(np.square(gram).sum((-2, -1), keepdims=True))
   # The margin keeps rounding from lifting an eigenvalue above 1.
-  first = jnp.where(norm > 0, gram / (1.001 * norm), identity)
-  pairs = jnp.array(_coefficients(), gram.dtype)
-  (last, product), _ = jax.lax.scan(iterate, (first, identity), pairs)
-  return product * jnp.sqrt(jnp.trace(first) / jnp.trace(last))
+  gram = first = np.where(norm > 0, gram / (1.001 * norm), identity)
+  product = identity
+  for a, b in list_coefficients():
+    factor = a * identity - b * gram
+    gram = _multiply(factor, _multiply(gram, factor))
+    product = _multiply(product, factor)
+  equalizer: np.ndarray = product * np.sqrt(_trace(first) / _trace(gram))
+  return equalizer
 
 
-def _equalized(tiles: jax.Array) -> jax.Array:
-  """The step for blocks as [tile, block, width, length], scaled to about 1."""
-  # Products must sum along the last axis of their left side. XLA's CPU code for
-  # other products divides a sum among its threads, whose number would then
-  # change the bits. The barriers keep the transposes out of the products.
-  tiles = jax.lax.optimization_barrier(tiles)
-  grams = _matmul(tiles, tiles.mT).sum(0)
-  equalizers = jax.vmap(_equalizer)(grams)
-  equalizers = jnp.broadcast_to(equalizers, (len(tiles), *grams.shape))
-  return jax.lax.optimization_barrier(_matmul(equalizers, tiles))
+def _trace(matrices: np.ndarray) -> np.ndarray:
+  return np.expand_dims(np.linalg.trace(matrices), (-2, -1))
 
 
-# --- Tensors ----------------------------------------------------------------
+def _cut_tiles(blocks: np.ndarray, rows: int) -> list[np.ndarray]:
+  """Views of the whole tiles and the rest: [layer, tile, block, row, width]."""
+  layers, count, length, width = blocks.shape
+  end = length - length % rows
+  whole = blocks[:, :, :end].reshape(layers, count, end // rows, rows, width)
+  parts = whole.swapaxes(1, 2), blocks[:, None, :, end:]
+  return [part for part in parts if part.size]
 
 
-@functools.cache
-def _program(matrices: Matrices) -> jax.stages.Wrapped:
-  """Jitted: the step for a piece of a tensor."""
-  _, axis, rows, columns, _ = matrices
-
-  def step(gradient: jax.Array) -> jax.Array:
-    tensor = jnp.moveaxis(gradient, axis or 0, 0)
-    stack = tensor.reshape(matrices.layers, rows, columns)
-    peaks = jnp.max(jnp.abs(stack), axis=1 if rows >= columns else 2)
-    start = 0
-    for count, width in matrices.blocks:
-      stack = _with_new_blocks(stack, peaks, start, count, width)
-      start += count * width
-    return jnp.moveaxis(stack.reshape(tensor.shape), 0, axis or 0)
-
-  return jax.jit(step, compiler_options=partition.COMPILER_OPTIONS)
-
-
-def _with_new_blocks(
-  stack: jax.Array, peaks: jax.Array, start: int, count: int, width: int
-) -> jax.Array:
-  """Takes the step for a run of equally wide blocks, in every layer.
-
-  Args:
-    stack: The matrices, as [layer, row, column].
-    peaks: Their largest magnitudes, as [layer, shorter side].
-    start: Where the run starts on the shorter side.
-    count: Its number of blocks.
-    width: Their width.
-  """
-  layers, rows, columns = stack.shape
-  tall, length = rows >= columns, max(rows, columns)
-  together = _group_size(count, width, length)
-  groups, span = count // together, together * width
-  tile = _divisor(length, _TILE)
-  if tile < width:  # The Gram matrices of tiles would be larger than the block.
-    tile = length
-  # From a group as it lies to [tile, shorter side, length], and back.
-  if tall:
-    sizes, parts, order = (1, length, span), (-1, tile, span), (0, 2, 1)
+def _multiply(
+  left: np.ndarray, right: np.ndarray, out: np.ndarray | None = None
+) -> np.ndarray:
+  """Multiplies stacks of matrices, in halves if the products are large."""
+  (rows, inner), columns = left.shape[-2:], right.shape[-1]
+  if rows * inner * columns <= _PRODUCT_MAX:
+    return np.asarray(np.matmul(left, right, out=out))
+  if out is None:
+    stack = np.broadcast_shapes(left.shape[:-2], right.shape[:-2])
+    out = np.empty((*stack, rows, columns), np.float32)
+  longest = max(rows, inner, columns)
+  first, second = slice(longest // 2), slice(longest // 2, None)
+  if longest == rows:
+    for half in first, second:
+      _multiply(left[..., half, :], right, out[..., half, :])
+  elif longest == columns:
+    for half in first, second:
+      _multiply(left, right[..., half], out[..., half])
   else:
-    sizes, parts, order = (1, span, length), (span, -1, tile), (1, 0, 2)
-
-  def replace(index: jax.Array, stack: jax.Array) -> jax.Array:
-    layer, offset = index // groups, start + index % groups * span
-    corner = (layer, 0, offset) if tall else (layer, offset, 0)
-    # Each block is scaled, so that its squares stay within the range of f32.
-    largest = jax.lax.dynamic_slice(peaks, (layer, offset), (1, span))
-    largest = largest.reshape(together, width).max(1).repeat(width)
-    scale = jnp.clip(largest, F32_TINY, 1 / F32_TINY).reshape(1, span, 1)
-    group = jax.lax.dynamic_slice(stack, corner, sizes)
-    group = group.reshape(parts).transpose(order)
-    tiles = (group * (1 / scale)).reshape(-1, together, width, tile)
-    group = _equalized(tiles).reshape(group.shape) * scale
-    group = group.transpose(order).reshape(sizes)
-    return jax.lax.dynamic_update_slice(stack, group, corner)
-
-  return jax.lax.fori_loop(0, layers * groups, replace, stack)
+    _multiply(left[..., first], right[..., first, :], out)
+    out += _multiply(left[..., second], right[..., second, :])
+  return out
 
 
-def _group_size(count: int, width: int, length: int) -> int:
+def _allocate(shape: Shape) -> np.ndarray:
+  size = 4 * math.prod(shape)
+  memory = np.empty(size + _ALIGNMENT, np.uint8)
+  start = -memory.ctypes.data % _ALIGNMENT
+  return memory[start : start + size].view(np.float32).reshape(shape)
+
+
+def count_grouped(count: int, width: int, length: int) -> int:
   """The number of blocks in each group of a run."""
-  return _divisor(count, _GROUP // (length * width))
+  return find_divisor(count, _GROUP // (length * width))
 
 
-def _divisor(number: int, limit: int) -> int:
+def find_divisor(number: int, limit: int) -> int:
   """The largest divisor of a number up to a limit; at least 1."""
   candidates = range(1, min(number, limit) + 1)
   return max((n for n in candidates if number % n == 0), default=1)

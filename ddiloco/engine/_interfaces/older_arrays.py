@@ -122,6 +122,9 @@ class _SyncerDefaults:
       )
     self._settings = settings
 
+  def use_arithmetic_of(self, wire_format: int) -> None:
+    """Arrays without this method have only one arithmetic."""
+
   def pack_step(self, fragment: Fragment) -> bytes | None:
     return self._arrays.pack(fragment)[2]
 

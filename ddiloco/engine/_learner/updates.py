@@ -9,11 +9,16 @@ from jax.sharding import Sharding
 
 from ddiloco.algo import codecs
 from ddiloco.algo._block_rows import BlockRows
+from ddiloco.algo._kernels import cpu
 from ddiloco.algo.codecs import Codec, Payload, Residual
 from ddiloco.engine._streaming import residuals
 
 Pieces = tuple[jax.Array, ...]  # of one fragment, in f32
 Shardings = tuple[Sharding, ...]
+
+# A smaller tensor stays in a CPU's cache, where a second pass costs little.
+_ONE_PASS_VALUES_MIN = 1 << 18
+_SQUARES_MIN = 1e-20  # Below this sum, squares that underflow would matter.
 
 
 @functools.cache
@@ -36,14 +41,12 @@ def encoder(
   def encode(
     residual: Pieces, anchors: Pieces, params: Pieces, words: jax.Array
   ) -> tuple[Payload | Residual | jax.Array, ...]:
-    gradient = tuple(a - p for a, p in zip(anchors, params, strict=True))
-    norms = jnp.stack([codecs.length(g) for g in gradient])
-    rows = BlockRows(codec, tuple(g.shape for g in gradient), shardings)
-    joined = rows.join(gradient)
-    before = *rows.join(residual[:count]), *residual[count:]
-    payload, after = codec.encode(before, joined, words)
+    rows = BlockRows(codec, tuple(x.shape for x in params), shardings)
+    joined = rows.subtract(anchors, params)
+    norms = jnp.stack(list(map(_measure_distance, anchors, params, shardings)))
+    payload, after = rows.encode(residual, joined, words)
     errors = [jnp.asarray(x) for x in after[:count]]
-    results = rows.pin(payload), (*rows.split(errors), *after[count:]), norms
+    results = rows.pin(payload), after, norms
     if not with_error:
       return results
     if not count:
@@ -52,7 +55,20 @@ def encoder(
     return *results, jnp.sqrt(sum(jnp.sum(jnp.square(x)) for x in errors))
 
   out = read, kept, read, *[read] * with_error
-  return jax.jit(encode, out_shardings=out)
+  return cpu.choose_jit(codec)(encode, out_shardings=out)
+
+
+def _measure_distance(x: jax.Array, y: jax.Array, where: Sharding) -> jax.Array:
+  """The norm of x - y. A CPU first tries one pass, without scaling."""
+  if x.size < _ONE_PASS_VALUES_MIN or not cpu.is_one_cpu(where):
+    return jnp.asarray(codecs.length(x - y))
+  squares = jnp.sum(jnp.square(x - y))
+  norm: jax.Array = jax.lax.cond(
+    jnp.isfinite(squares) & (squares > _SQUARES_MIN),
+    lambda: jnp.sqrt(squares),
+    lambda: codecs.length(x - y),
+  )
+  return norm
 
 
 @functools.cache

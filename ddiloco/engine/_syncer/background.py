@@ -231,7 +231,8 @@ def _recover(
   scratch.load(p, params, outer)
   del params, outer
   lost = ""
-  for t, link in links:
+  for t, link, wire_format in links:
+    scratch.use_arithmetic_of(wire_format)
     try:
       yield from _merge_again(t, link, scratch)
     except ValueError as error:
@@ -252,12 +253,13 @@ def _recover(
 
 def _find_outer_state(
   p: int, ref: FragmentState, downlink: Downlink | None
-) -> Job[tuple[FragmentState, list[tuple[int, StepLink]], bytes]]:
+) -> Job[tuple[FragmentState, list[tuple[int, StepLink, int]], bytes]]:
   """Walks back to the newest version whose outer state is stored.
 
-  Returns it, the rounds since then with their links, and that outer state.
+  Returns it, the rounds since then with their links and formats, and that
+  outer state.
   """
-  links: list[tuple[int, StepLink]] = []
+  links: list[tuple[int, StepLink, int]] = []
   while True:
     where = ref.version, p, ref.epoch
     names = [keys.outer_state(*where)]
@@ -273,8 +275,11 @@ def _find_outer_state(
       if not step_items:
         raise
     (item,) = step_items
-    _, link = steps.open_step(p, ref, item.value if item else None, downlink)
-    links.append((ref.version, link))
+    data = item.value if item else None
+    payload, link = steps.open_step(p, ref, data, downlink)
+    wire_format = wire.format_of(data[len(payload) :]) if data else None
+    assert wire_format is not None  # The link has been decoded.
+    links.append((ref.version, link, wire_format))
     ref = link.previous
 
 

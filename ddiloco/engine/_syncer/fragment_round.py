@@ -27,7 +27,6 @@ import optax
 from ddiloco.algo import merge
 from ddiloco.algo._kernels import agreement, partition, spectral
 from ddiloco.algo._kernels.codec_state import CodecWithState
-from ddiloco.algo._kernels.flat import Tensors
 from ddiloco.algo._kernels.matrices import Matrices
 from ddiloco.algo._kernels.own_rules import Facts, OwnRule, OwnWeights
 from ddiloco.algo._kernels.partition import Block, Chunk
@@ -38,10 +37,10 @@ from ddiloco.config.codecs import uses
 from ddiloco.engine._syncer import parallel
 from ddiloco.engine._syncer.buffers import BufferPool
 from ddiloco.engine._syncer.merging import FragmentMerger, MergeState
-from ddiloco.engine._syncer.stepper import Stepper, Version
-from ddiloco.engine.loading import make_outer
+from ddiloco.engine._syncer.stepper import Stepper, Tensors, Version
 
 _Task = TypeVar("_Task")
+_Equalize = Callable[[Array, Matrices | None], Array]
 
 # The outer optimizers that may run block by block. Any other one is given all
 # tensors of a fragment at once. That includes Adam, whose divisions XLA rounds
@@ -73,6 +72,7 @@ class Round(NamedTuple):
   words: np.ndarray  # the seed of stochastic rounding
   facts: Facts  # for users' weights and rules
   scales: Sequence[float] = ()  # of the answers' values; (): all are 1
+  earlier_rounding: bool = False  # that of runs up to format 11
 
 
 class FragmentRound:
@@ -82,11 +82,10 @@ class FragmentRound:
     """Raises `ConfigError` if the outer optimizer cannot step on it."""
     self._kind, shapes = kind, kind.shapes
     unit = _find_unit(kind)
-    self._tx = make_outer(kind.outer)
     self._merger = FragmentMerger(
       kind.up, shapes, kind.rules, kind.weights, kind.rda_scope
     )
-    self._stepper = _make_stepper(self._tx, kind.down, kind.codec, bool(unit))
+    self._stepper = Stepper(kind.outer, kind.down, bool(unit))
     self._partition = partition.divide(shapes, kind.matrices, unit)
     self.meter = agreement.Meter(kind.up, shapes, kind.codec.block_size)
     self._warm = False
@@ -103,7 +102,7 @@ class FragmentRound:
       if isinstance(down := self._kind.down, CodecWithState):
         residual = jax.device_get(down.init(self._kind.shapes))
       merge_state = jax.device_get(self._merger.init())
-    outer = self._join_states(merge_state, self._tx.init(params))
+    outer = self._join_states(merge_state, self._stepper.init(params))
     return Version(params, outer, residual)
 
   def step(
@@ -121,13 +120,14 @@ class FragmentRound:
       )
       payloads = [answer.payload for answer in inputs.answers]
       sums = self.meter.compare(inputs.number, payloads, merged)
+    equalize = _choose_spectral_step(inputs.earlier_rounding)
     for i, matrices in self._partition.ahead.items():
-      merged[i] = self._equalize_in_slabs(merged[i], matrices)
+      merged[i] = self._equalize_in_slabs(equalize, merged[i], matrices)
     new, payload = self._allocate(buffers)
 
     def step_block(block: Block) -> None:
       gradient = [span.view(merged[span.tensor]) for span in block.spans]
-      equalized = list(map(spectral.equalize, gradient, block.matrices))
+      equalized = list(map(equalize, gradient, block.matrices))
       for chunk in block.chunks:
         step_chunk(chunk, block.select(equalized, chunk))
 
@@ -150,16 +150,11 @@ class FragmentRound:
     """Compiles all that a round needs, from shapes and once in a process."""
     if self._warm:
       return
-    ahead, blocks = self._partition
-    matrices = {x for block in blocks for x in block.matrices if x}
-    for stack in ahead.values():
-      matrices.update(slab.matrices for slab in spectral.cut_slabs(stack))
+    blocks = self._partition.blocks
     chunks = (chunk for block in blocks for chunk in block.chunks)
     with jax.default_device(self._kind.device):
       self._merger.compile()
       self.meter.compile()
-      for stack in matrices:
-        spectral.compile_step(stack)
       for shapes in {tuple(span.shape for span in x) for x in chunks}:
         self._stepper.compile(shapes)
     self._warm = True
@@ -176,12 +171,14 @@ class FragmentRound:
     merge_state, outer = joined
     return merge_state, outer
 
-  def _equalize_in_slabs(self, gradient: Array, matrices: Matrices) -> Array:
+  def _equalize_in_slabs(
+    self, equalize: _Equalize, gradient: Array, matrices: Matrices
+  ) -> Array:
     """The spectral step of a tensor whose matrices fit no block."""
     values, result = np.asarray(gradient), np.empty(gradient.shape, np.float32)
 
     def compute(slab: spectral.Slab) -> None:
-      equalized = spectral.equalize(slab.view(values), slab.matrices)
+      equalized = equalize(slab.view(values), slab.matrices)
       _copy(slab.view(result), equalized)
 
     self._run(compute, spectral.cut_slabs(matrices))
@@ -238,6 +235,14 @@ class FragmentRound:
     return tuple(parts)
 
 
+def _choose_spectral_step(earlier_rounding: bool) -> _Equalize:
+  if not earlier_rounding:
+    return spectral.equalize
+  from ddiloco.algo._kernels import spectral_format11
+
+  return spectral_format11.equalize
+
+
 def _find_unit(kind: FragmentKind) -> int | None:
   """The number of values that must stay together; None: all of them."""
   if kind.outer.name not in _BLOCKWISE:
@@ -262,5 +267,4 @@ def _copy(target: np.ndarray, values: Array) -> None:
 
 
 # Made once for all the syncer's lives that one process runs.
-_make_stepper = functools.cache(Stepper)
 fragment_round = functools.cache(FragmentRound)

@@ -8,10 +8,12 @@ With the merged gradient D, the parameters theta and the residual r:
   theta   <- theta + decode(payload)
 
 Without a downlink codec, theta <- outer(theta, D).
+
+The mathematics is in `algo.outer` and `algo.downlink`. This module compiles it.
 """
 
+import dataclasses
 import functools
-from collections.abc import Callable
 from typing import NamedTuple
 
 import jax
@@ -19,12 +21,13 @@ import numpy as np
 import optax
 
 from ddiloco.algo import codecs, downlink, outer
-from ddiloco.algo._kernels import flat, partition
-from ddiloco.algo._kernels.flat import Tensors
-from ddiloco.algo._kernels.outer_step import jit_step
+from ddiloco.algo._kernels import cpu, partition
 from ddiloco.algo.codecs import Codec, Payload, Residual, Shapes
 from ddiloco.algo.coders import Array, Specs
-from ddiloco.config import CodecConfig
+from ddiloco.config import OuterConfig
+from ddiloco.engine.loading import make_outer
+
+Tensors = tuple[Array, ...]
 
 
 class Version(NamedTuple):
@@ -47,40 +50,36 @@ class Stepper:
   """Takes tensors from one version to the next. It holds no arrays."""
 
   def __init__(
-    self,
-    tx: optax.GradientTransformation,
-    down: Codec | None,
-    options: CodecConfig,
-    in_blocks: bool,
+    self, config: OuterConfig, down: Codec | None, in_blocks: bool
   ) -> None:
-    """Takes the outer optimizer, and the downlink's codec with its options.
+    """Takes the outer optimizer's settings and the downlink's codec.
 
     Unless it runs `in_blocks`, XLA divides each step among its threads.
     """
-    self._tx, self._down = tx, down
+    compiled, self._rate = _factor_out_rate(config)
+    self._tx, self._down = make_outer(compiled), down
     # A program of its own: what XLA fuses with it can change its rounding.
-    self._optimize = _jit(jit_step(tx), in_blocks)
+    self._optimize = _jit_optimizer(self._tx, in_blocks)
     self._compress: jax.stages.Wrapped | None = None
+    # A user's codec may round as it decodes, so it runs the learners' program.
     if down is not None and not down.coder.needs_shape:
-      plain = codecs.make_codec(down.name, options, error_feedback=False)
-      self._compress = _make_compressor(plain, in_blocks)
+      self._compress = _jit_compressor(down, in_blocks)
+
+  def init(self, params: Tensors) -> optax.OptState:
+    """The outer optimizer's first state."""
+    return self._tx.init(params)
 
   def step(
     self, old: Version, gradient: Tensors, t: int, words: Array
   ) -> tuple[Version, Payload]:
-    """The version after round t, and the encoded step to it, or ().
-
-    The results have their values in order, but may have any shapes.
-    """
-    new, state = self._optimize(old.params, old.outer, gradient, np.int32(t))
+    """The version after round t, and the encoded step to it, or ()."""
+    new, state = self._optimize(
+      old.params, old.outer, gradient, np.int32(t), self._rate
+    )
     if self._down is None:
       return Version(new, state, ()), ()
-    inputs = old.residual, old.params, new, words
-    if self._compress is not None:
-      params, residual, payload = self._compress(*inputs, np.True_)
-    else:  # A user's codec may round as it decodes: use the learners' program.
-      payload, residual = downlink.step_encoder(self._down)(*inputs)
-      params = downlink.step_adder(self._down)(old.params, payload)
+    compress = self._compress or functools.partial(_compress, self._down)
+    params, residual, payload = compress(old.residual, old.params, new, words)
     return Version(params, state, residual), payload
 
   def specs(self, shapes: Shapes) -> VersionSpecs:
@@ -95,38 +94,58 @@ class Stepper:
   def compile(self, shapes: Shapes) -> None:
     """Compiles what `step` runs for such tensors, without allocating them."""
     params, state, residual = self.specs(shapes)
-    _compile(self._optimize, params, state, params, np.int32(1))
+    _compile(self._optimize, params, state, params, np.int32(1), self._rate)
     inputs = residual, params, params, codecs.rounding_words(0, None, 1, 0, 0)
     if self._compress is not None:
-      _compile(self._compress, *inputs, np.True_)
+      _compile(self._compress, *inputs)
     elif (down := self._down) is not None:
       _compile(downlink.step_encoder(down), *inputs)
       _compile(downlink.step_adder(down), params, down.payload_spec(shapes))
 
 
+def _factor_out_rate(
+  config: OuterConfig,
+) -> tuple[OuterConfig, np.float32 | None]:
+  """Returns the config to compile, and its rate if that can be an argument.
+
+  All rates then share their programs. With a schedule or another optimizer, XLA
+  may fold the rate into other factors, and stored runs have that rounding.
+  """
+  if config.name != "sgd" or config.schedule != "constant" or config.warmup:
+    return config, None
+  rate = np.float32(config.learning_rate)
+  return dataclasses.replace(config, learning_rate=1.0), rate
+
+
 @functools.cache
-def _make_compressor(codec: Codec, in_blocks: bool) -> jax.stages.Wrapped:
-  """Jitted: the equations above after `outer`, for a built-in codec."""
-
-  def compress(
-    residual: Residual, old: Tensors, new: Tensors, words: Array, true: Array
-  ) -> tuple[Tensors, Residual, Payload]:
-    steps = tuple(y - x for x, y in zip(old, new, strict=True))
-    if residual:
-      steps = tuple(r + x for r, x in zip(residual, steps, strict=True))
-    payload = flat.encode(codec, steps, words, true)
-    fed_back = steps if residual else ()
-    params, residual = flat.apply_payload(codec, old, payload, fed_back)
-    return params, residual, payload
-
-  return _jit(compress, in_blocks)
-
-
-def _jit(
-  function: Callable[..., object], in_blocks: bool
+def _jit_optimizer(
+  tx: optax.GradientTransformation, in_blocks: bool
 ) -> jax.stages.Wrapped:
+  def optimize(
+    params: outer.Params,
+    state: optax.OptState,
+    gradient: outer.Params,
+    t: jax.Array,
+    rate: jax.Array | None,
+  ) -> tuple[outer.Params, optax.OptState]:
+    step = _outer_step(tx, tuple(x.shape for x in params))
+    return step.apply(params, state, gradient, t, rate)
+
   options = partition.COMPILER_OPTIONS if in_blocks else None
-  return jax.jit(function, compiler_options=options)
+  return jax.jit(optimize, compiler_options=options)
+
+
+def _compress(
+  codec: Codec, residual: Residual, old: Tensors, new: Tensors, words: Array
+) -> tuple[Tensors, Residual, Payload]:
+  """The equations above after `outer`."""
+  payload, residual = downlink.step_encoder(codec)(residual, old, new, words)
+  return downlink.step_adder(codec)(old, payload), residual, payload
+
+
+@functools.cache
+def _jit_compressor(codec: Codec, in_blocks: bool) -> jax.stages.Wrapped:
+  return cpu.jit(functools.partial(_compress, codec), threaded=not in_blocks)
 
 
 def _compile(program: object, *args: object) -> None:

@@ -36,6 +36,8 @@ LIMITED_UPDATES_SINCE = 12
 MEASURED_PACE_SINCE = 12
 # Earlier learners received a peer's exact moments, even those of a large model.
 REDUCED_MOMENTS_SINCE = 12
+# Earlier rounds are computed again with `spectral_format11`.
+BLAS_SPECTRAL_SINCE = 12
 # The train step and the merge give the same bits as they did in this format.
 SAME_ROUNDING_SINCE = 9
 

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import tracemalloc
 
 import jax
 import jax.numpy as jnp
@@ -10,6 +11,7 @@ import pytest
 
 from ddiloco.algo._kernels import matrices as matrices_lib
 from ddiloco.algo._kernels import spectral as spectral_lib
+from ddiloco.algo._kernels import spectral_format11
 from ddiloco.algo._kernels.matrices import Matrices
 from ddiloco.config import ConfigError
 from ddiloco.engine import loading
@@ -82,9 +84,9 @@ def test_the_ends_of_the_range_give_finite_results(size):
 
 @pytest.mark.parametrize("tall", [True, False])
 def test_each_block_of_each_layer_keeps_its_own_norm(tall, monkeypatch):
-  # Three tiles; blocks of 4, 4, 4, 4, 3 and 3 columns, two at a time.
-  monkeypatch.setattr(spectral_lib, "_TILE", 10)
-  monkeypatch.setattr(spectral_lib, "_GROUP", 250)
+  # Two bands with ragged tiles; blocks of 4, 4, 4, 4, 3 and 3 columns.
+  monkeypatch.setattr(spectral_lib, "_GRAM_TILE", 8)
+  monkeypatch.setattr(spectral_lib, "_BAND", 16)
   x = normal(3, 30, 22) * np.array([1e-30, 1, 1e30])[:, None, None]
   x[1, :, 4:8] *= 1e-25
   x = x if tall else x.mT
@@ -104,8 +106,35 @@ def test_layers_may_be_stacked_on_another_axis():
 
 def test_a_thread_needs_less_than_two_layers_of_temporary_memory():
   matrices = Matrices((1, 3840, 665), 0, 3840, 665, 64)
-  memory = spectral_lib.compile_step(matrices).memory_analysis()
-  assert memory.temp_size_in_bytes < 2 * 4 * 3840 * 665
+  x = np.ones(matrices.shape, np.float32)
+  tracemalloc.start()
+  try:
+    result = spectral_lib.equalize(x, matrices)
+    _, peak = tracemalloc.get_traced_memory()
+  finally:
+    tracemalloc.stop()
+  assert 0 < peak - result.nbytes < 2 * x.nbytes
+
+
+@pytest.mark.parametrize("shape", [(500, 201), (201, 500), (129, 3)])
+@pytest.mark.parametrize("block", [2, 64, 256])
+def test_no_product_is_large_enough_for_threads(shape, block, monkeypatch):
+  matmul, sizes, x = np.matmul, [], normal(*shape)
+
+  def record(left, right, out):
+    sizes.append(left.shape[-2] * left.shape[-1] * right.shape[-1])
+    return matmul(left, right, out=out)
+
+  monkeypatch.setattr(np, "matmul", record)
+  found = stepped(x, block=block)
+  assert max(sizes) <= 64**3
+  assert_close(found, reference(x, -(-min(shape) // block)))
+
+
+def test_the_earlier_step_differs_only_by_rounding():
+  x = normal(40, 12).astype(np.float32)
+  earlier = spectral_format11.equalize(x, Matrices(x.shape, None, 40, 12, 64))
+  assert 0 < np.abs(stepped(x) - np.asarray(earlier)).max() < 1e-4
 
 
 _DIGEST = """
@@ -121,6 +150,7 @@ def test_the_bits_do_not_depend_on_the_number_of_threads():
   def digests(threads):
     # With the optimizing compiler, and no programs for other thread counts.
     env = environment(PJRT_NPROC=str(threads), XLA_FLAGS="")
+    env["OPENBLAS_NUM_THREADS"] = str(threads)
     env["JAX_ENABLE_COMPILATION_CACHE"] = "false"
     return subprocess.check_output([sys.executable, "-c", _DIGEST], env=env)
 

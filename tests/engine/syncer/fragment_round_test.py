@@ -9,9 +9,10 @@ import numpy as np
 import optax
 import pytest
 
-from ddiloco.algo import codecs, merge
+from ddiloco.algo import codecs, downlink, merge, outer
 from ddiloco.algo._kernels import spectral
 from ddiloco.engine import loading
+from ddiloco.engine._syncer import stepper
 from ddiloco.engine._syncer.stepper import Stepper
 from ddiloco.engine.syncer_arrays import SyncerArrays
 from tests.engine.syncer.syncer_arrays_test import (
@@ -20,17 +21,18 @@ from tests.engine.syncer.syncer_arrays_test import (
   play_round,
 )
 from tests.live.processes import environment
+from tests.lm.tiny import count_compilations
 from tests.sim.small import make_config
 
 PLAIN = {"learning_rate": 1.0, "momentum": 0.0}
 
 
-def start(shape, layer_axis=0, **outer):
+def start(shape, layer_axis=0, down="none", **outer):
   """A syncer with one tensor of zeros, and an update for it."""
   sync = {"num_fragments": 1, "fragmentation": "balanced_sub_tensor"}
   config = make_config(
     sync=sync | {"layer_axis": layer_axis},
-    codec={"up": "f32", "down": "none"},
+    codec={"up": "f32", "down": down},
     outer=PLAIN | outer,
   )
   zeros = np.zeros(shape, np.float32)
@@ -57,6 +59,39 @@ def test_an_edit_to_the_merge_has_effect_at_every_size(
   arrays, update = start(shape)
   assert len(arrays._rounds[0]._partition.blocks) == blocks
   np.testing.assert_array_equal(step(arrays, update), -update[::-1])
+
+
+@pytest.mark.parametrize("values", [64, 256])
+def test_edits_to_the_outer_step_and_the_downlink_have_effect(
+  values, monkeypatch
+):
+  cut_finely(monkeypatch, values)
+  for name in "_jit_optimizer", "_jit_compressor":  # without their caches
+    monkeypatch.setattr(stepper, name, getattr(stepper, name).__wrapped__)
+  encoder, adder = downlink.step_encoder, downlink.step_adder
+
+  def apply(self, params, state, *args):
+    return tuple(x + 7 for x in params), state
+
+  def backwards(codec):
+    return lambda kept, old, new, words: encoder(codec)(kept, new, old, words)
+
+  def twice(codec):
+    return lambda old, part: adder(codec)(adder(codec)(old, part), part)
+
+  monkeypatch.setattr(outer.OuterStep, "apply", apply)
+  monkeypatch.setattr(downlink, "step_encoder", backwards)
+  monkeypatch.setattr(downlink, "step_adder", twice)
+  np.testing.assert_array_equal(step(*start((8, 32), down="int4")), -14)
+
+
+def test_another_outer_rate_compiles_nothing():
+  step(*start((8, 32)))
+  with count_compilations() as compiled:
+    arrays, update = start((8, 32), learning_rate=0.37)
+    params = step(arrays, update)
+  assert not compiled
+  np.testing.assert_array_equal(params, np.float32(-0.37) * update)
 
 
 def clipped(config):

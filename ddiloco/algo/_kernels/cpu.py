@@ -1,0 +1,96 @@
+"""Compiles the codecs' programs with options that suit one CPU device.
+
+XLA's CPU compiler removes optimization barriers before it fuses operations. It
+then encodes every value again for the residual, or divides to find each value's
+block, in loops that it cannot vectorize. Here the barriers are kept.
+
+The options change no byte of an encoding, because a built-in codec has no
+inexact sum or product whose order a compiler could choose (see `coders`).
+"""
+
+import functools
+from collections.abc import Callable
+from typing import cast
+
+import jax
+from jax.sharding import AbstractMesh, NamedSharding, Sharding
+
+from ddiloco.algo.codecs import Codec
+
+# XLA ignores names that it does not know. A test notices if one is renamed.
+_REMOVES_BARRIERS = "cse_barrier_expander"
+_DIVIDES_LOOPS = "cpu-parallel-task-assigner"
+
+
+def is_one_cpu(sharding: Sharding) -> bool:
+  """Whether an array with this sharding lies on a single CPU device."""
+  if isinstance(sharding, NamedSharding):
+    if isinstance(sharding.mesh, AbstractMesh):
+      return False
+  devices = sharding.device_set
+  return len(devices) == 1 and next(iter(devices)).platform == "cpu"
+
+
+def jit(
+  function: Callable[..., object],
+  *,
+  out_shardings: object = None,
+  threaded: bool = True,
+) -> jax.stages.Wrapped:
+  """Like `jax.jit`, with the options wherever it runs on one CPU device.
+
+  Args:
+    function: A function of positional arguments.
+    out_shardings: As for `jax.jit`.
+    threaded: Whether XLA may divide each loop among its threads.
+  """
+  passes = [_REMOVES_BARRIERS] + ([] if threaded else [_DIVIDES_LOOPS])
+  options = {
+    "xla_disable_hlo_passes": ",".join(passes),
+    "xla_cpu_prefer_vector_width": 512,
+  }
+  make = functools.partial(jax.jit, function, out_shardings=out_shardings)
+  if not all(map(is_one_cpu, jax.tree.leaves(out_shardings))):
+    return make()
+  program = _Program(make(), make(compiler_options=options))
+  return cast(jax.stages.Wrapped, program)
+
+
+def choose_jit(codec: Codec) -> Callable[..., jax.stages.Wrapped]:
+  """Returns `jit`, or JAX's for a user's codec, whose sums must not change."""
+  return jax.jit if codec.coder.needs_shape else jit
+
+
+class _Program:
+  """A jitted function that chooses its options by its arguments.
+
+  JAX refuses options for a function that is called inside another jit.
+  """
+
+  def __init__(
+    self, plain: jax.stages.Wrapped, tuned: jax.stages.Wrapped
+  ) -> None:
+    self._plain, self._tuned = plain, tuned
+
+  def __call__(self, *args: object, **named: object) -> object:
+    return self._choose(args, named)(*args, **named)
+
+  def trace(self, *args: object, **named: object) -> jax.stages.Traced:
+    return self._choose(args, named).trace(*args, **named)
+
+  def lower(self, *args: object, **named: object) -> jax.stages.Lowered:
+    return self._choose(args, named).lower(*args, **named)
+
+  def _choose(self, *arguments: object) -> jax.stages.Wrapped:
+    leaves = jax.tree.leaves(arguments)
+    if any(isinstance(x, jax.core.Tracer) for x in leaves):
+      return self._plain
+    found = {getattr(x, "sharding", None) for x in leaves}
+    shardings = [x for x in found if x is not None]
+    fits = all(map(is_one_cpu, shardings)) if shardings else _defaults_to_cpu()
+    return self._tuned if fits else self._plain
+
+
+def _defaults_to_cpu() -> bool:
+  device = jax.default_device.value or jax.default_backend()
+  return getattr(device, "platform", device) == "cpu"
