@@ -1,6 +1,6 @@
 """The syncer's round that the benchmarks time.
 
-The benchmark `cores` also runs this file as a script with release 0.3.0, so it
+The benchmark `cores` also runs this file as a script with release 0.4.0, so it
 may use only names that that release has.
 """
 

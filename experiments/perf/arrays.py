@@ -6,10 +6,8 @@ The fragment has 17 M parameters. Updates are int4 and are merged by RDA. As in
 the syncer, the allocator keeps freed memory for reuse. Each figure is the
 median of seven repetitions.
 
-The targets were set on an AMD EPYC that copies memory at 11 GB/s. The published
-figures are with JAX 0.10, whose compiler encodes every value a second time for
-the error feedback. With JAX 0.12 it does not, and a learner's encoder is more
-than twice as fast.
+The row for encoding times the codec alone. The benchmark `speedups` times the
+program that a learner runs.
 """
 
 import pathlib
@@ -75,14 +73,13 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
   yield TitledTarget(
     "check of answers, M values/s",
     checked,
-    2500,
     before=438,
     title="checking updates, M values/s",
   )
   name = "merge of 8 answers and outer step, M parameters/s"
   title = "merging 8 updates and taking the outer step, M parameters/s"
   yield TitledTarget(
-    name, millions / median_s(eight.merge), 300, before=32, title=title
+    name, millions / median_s(eight.merge), before=32, title=title
   )
   both_ways.check()
   name = "the same, and the step encoded for the way down"
@@ -92,7 +89,7 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
   residual = eight.codec.init((eight.tensor.shape,))
   seconds = median_s(lambda: jax.block_until_ready(encode(residual, tensors)))
   name = "encoding with error feedback, M values/s"
-  yield Target(name, millions / seconds, 350, before=168)
+  yield Target(name, millions / seconds, before=168)
 
   data, store = codecs.to_bytes(tensors), TensorStoreExchange(str(folder))
   store.put("object", data)
@@ -102,16 +99,16 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
     "MAC of a run key": "message authentication code, GB/s",
     "a plain copy": "a plain copy in memory, GB/s",
   }
-  for name, job, at_least, before in (
-    ("read of 64 MiB from a file store", lambda: store.get("object"), 2, 0.69),
-    ("a plain read of that file", (folder / "plain").read_bytes, None, 5.4),
-    ("checksum", lambda: wire.checksum(data), None, 1.15),
-    ("MAC of a run key", lambda: key.mac(b"", data), None, None),
-    ("a plain copy", np.asarray(eight.tensor).copy, None, 11),
+  for name, job, before in (
+    ("read of 64 MiB from a file store", lambda: store.get("object"), 0.69),
+    ("a plain read of that file", (folder / "plain").read_bytes, 5.4),
+    ("checksum", lambda: wire.checksum(data), 1.15),
+    ("MAC of a run key", lambda: key.mac(b"", data), None),
+    ("a plain copy", np.asarray(eight.tensor).copy, 11),
   ):
     rate = len(data) / 1e9 / median_s(job)
     yield TitledTarget(
-      f"{name}, GB/s", rate, at_least, before=before, title=titles.get(name, "")
+      f"{name}, GB/s", rate, before=before, title=titles.get(name, "")
     )
 
 

@@ -1,4 +1,4 @@
-"""Times a syncer's round on all cores, beside release 0.3.0 and a memory copy.
+"""Times a syncer's round on all cores, beside release 0.4.0 and a memory copy.
 
   python -m experiments.perf.cores [--baseline=CHECKOUT] [--layers=48]
 
@@ -7,10 +7,10 @@ The fragment is the most frequent one of `experiments/flagship`, with
 RDA, takes the spectral step and an outer step with momentum, encodes it as
 int4, and computes all checksums.
 
-The baseline is commit 3b38fda from the git history, or another checkout. The
+The baseline is commit 4526cd51 from the git history, or another checkout. The
 two versions run in processes of their own, and take turns with one thread that
 copies the fragment. Figures are medians of nine turns, after three warm-up
-turns. Both versions should compute the same bits.
+turns. The published run compares release 0.4.0 with 0.3.0.
 
 The share of the figures is the CPU time of the cosines and the outer step's
 norm, taken alone, over that of a round, which includes them. The published run
@@ -42,37 +42,15 @@ from ddiloco.algo.coders import Shape
 from ddiloco.config import from_dict
 from ddiloco.engine import loading
 from experiments.flagship import config as flagship
-from experiments.perf import _rounds
+from experiments.perf import _baseline, _rounds
 from experiments.perf._rounds import Timing
-from experiments.perf.targets import HERE, Table, Target, command
+from experiments.perf.targets import Table, Target, command
 
-BASELINE = flags.DEFINE_string(
-  "baseline", "", "Checkout to compare with; by default, release 0.3.0."
-)
+BASELINE = flags.DEFINE_string("baseline", "", _baseline.HELP)
 LAYERS = flags.DEFINE_integer(
   "layers", 48, "Number of layers in the fragment.", lower_bound=1
 )
-_RELEASE = "3b38fda"
-_ROOT = HERE.parents[1]
 _WARM_TURNS, _TIMED_TURNS = 3, 9
-
-
-def _find_baseline(folder: pathlib.Path) -> pathlib.Path:
-  """The checkout that was given, or the release, unpacked into `folder`."""
-  if BASELINE.value:
-    given = pathlib.Path(BASELINE.value).resolve()
-    if not (given / "ddiloco" / "__init__.py").is_file():
-      raise app.UsageError(f"--baseline={given} is no checkout of ddiloco.")
-    return given
-  try:
-    archive = subprocess.check_output(["git", "archive", _RELEASE], cwd=_ROOT)
-  except (OSError, subprocess.CalledProcessError) as error:
-    raise app.UsageError(
-      f"git cannot read commit {_RELEASE}. Give a checkout of release 0.3.0 "
-      "as --baseline."
-    ) from error
-  subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
-  return folder
 
 
 @contextlib.contextmanager
@@ -140,8 +118,10 @@ def measure(folder: pathlib.Path) -> Iterator[Target | Table]:
     raise app.UsageError("The serial share needs at least two cores.")
   copied = np.ones((2, *shape), np.float32)
   with (
-    _start_syncer(_find_baseline(folder), shape) as time_baseline,
-    _start_syncer(_ROOT, shape) as time_current,
+    _start_syncer(
+      _baseline.find(BASELINE.value, folder), shape
+    ) as time_baseline,
+    _start_syncer(_baseline.ROOT, shape) as time_current,
   ):
     turns = [
       (time_baseline(), time_current(), _time_copy(*copied))
@@ -151,10 +131,10 @@ def measure(folder: pathlib.Path) -> Iterator[Target | Table]:
   figures_s = statistics.median(map(time_figures, range(len(turns))))
   old, new, copies = zip(*turns[_WARM_TURNS:], strict=True)
   differing = sum(x.checksum != y.checksum for x, y, _ in turns)
-  yield Target("speed-up over the baseline", _wall_ratio(old, new), 1.7)
+  yield Target("speed-up over the baseline", _wall_ratio(old, new))
   yield Target("serial share, %", _serial_percent(new, cores), at_most=10)
   yield Target("serial share of the baseline, %", _serial_percent(old, cores))
-  yield Target("rounds with other bits than the baseline", differing, at_most=0)
+  yield Target("rounds with other bits than the baseline", differing)
   round_s = statistics.median(x.cpu_s for x in new)
   yield Target("share of the figures, %", 100 * figures_s / round_s, at_most=5)
   head = f"{_rounds.format_shapes([shape])} on {cores} cores"

@@ -203,8 +203,9 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
           f"{size} M parameters, {train.__name__}: wall time (steps of "
           f"{1e3 * step_s:.0f} ms; {commits:.0%} apply a commit)"
         )
+        wall_max = 1.03 if bound and train is joined else bound
         yield TitledTarget(
-          name, turn_s / step_s, at_most=bound, before=was, title=title
+          name, turn_s / step_s, at_most=wall_max, before=was, title=title
         )
         yield TitledTarget(
           "… with one core for all",

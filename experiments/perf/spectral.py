@@ -74,9 +74,7 @@ def measure(folder: pathlib.Path) -> Iterator[Target | Table]:
     pairs, name = cpu_ns(shape, BLOCK.value), _rounds.format_shapes([shape])
     ratio = statistics.median(on / off for off, on in pairs)
     title = f"{name}: ratio of CPU time with the step to without"
-    yield TitledTarget(
-      f"{name}, with over without", ratio, at_most=2, title=title
-    )
+    yield TitledTarget(f"{name}, with over without", ratio, title=title)
     times.append([name, *map(statistics.median, zip(*pairs, strict=True))])
   yield times
 

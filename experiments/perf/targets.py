@@ -22,6 +22,14 @@ PUBLISH = flags.DEFINE_bool(
   "publish", False, "Store the results in the checkout, and update the page."
 )
 HERE = pathlib.Path(__file__).parent
+# The page's first table has the targets of these benchmarks, in this order. A
+# target's name must begin with the text given here.
+_HEADLINES = {
+  "peers": "",
+  "speedups": "",
+  "cores": "serial share",
+  "loop": "5 M parameters",
+}
 
 
 class Target(NamedTuple):
@@ -115,17 +123,36 @@ def text(results: dict[str, Any]) -> str:
   return "\n".join(table(head, rows) for head, *rows in shown_tables)
 
 
+def _summarize() -> str:
+  """The table of the main targets, each with the release that was measured."""
+  rows = []
+  for name, start in _HEADLINES.items():
+    results = json.loads((HERE / "results" / f"{name}.json").read_text("utf-8"))
+    release = results["code_version"].partition("+")[0]
+    for target in results["targets"]:
+      key, _, value, bound, verdict = Target(**target).row()
+      if bound and key.startswith(start):
+        title = results["titles"].get(key, key)
+        link = f"[{name}](#{name})"
+        rows.append([link, title, value, bound, verdict, release])
+  head = ["benchmark", "figure", "measured", "target", "verdict", "release"]
+  return table(head, rows)
+
+
 def page() -> str:
   """The page of all published results, each below its module's docstring."""
   parts = [
-    "# Speed\n\nUnless a section says otherwise, these figures are from two "
+    f"# Speed\n\n{_summarize()}\n"
+    "Unless a section says otherwise, these figures are from two "
     "cores of an AMD EPYC,\nwithout an accelerator. The machine is shared, so "
     "times differ by up to a quarter\nbetween runs. The targets are the "
     "project's own goals.\n\n"
     "Each section gives the version of the code that it measured. The\n"
     "[glossary](../../docs/explanation/glossary.md) explains the terms.\n"
   ]
-  for path in sorted(HERE.glob("results/*.json")):
+  others = sorted({x.stem for x in HERE.glob("results/*.json")} - {*_HEADLINES})
+  for name in *_HEADLINES, *others:
+    path = HERE / "results" / f"{name}.json"
     source = (HERE / f"{path.stem}.py").read_text("utf-8")
     about = ast.get_docstring(ast.parse(source))
     about = re.sub(r"\n  (?=python |pip )", "\n    ", about)
