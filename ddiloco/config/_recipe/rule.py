@@ -3,6 +3,12 @@
 `resolve` collects the facts and applies the result. It leaves out every choice
 that the user has set or that the rest of the config excludes, so the rule need
 not check for either.
+
+The recipe's outer step does not depend on the number of learners, because RDA
+keeps the norm of the merged update.
+
+The recipe leaves the inner learning rate alone, because only the user knows the
+model.
 """
 
 import dataclasses
@@ -66,8 +72,18 @@ class Facts:
 def choose(facts: Facts) -> dict[str, Value]:
   """The settings for a run, by their dotted keys."""
   if facts.fine_tuning:
-    return {}
+    return _choose_plain_step(facts)
   return _inner_betas(facts) | _outer_step(facts)
+
+
+def _choose_plain_step(facts: Facts) -> dict[str, Value]:
+  """Applies the learners' whole change at each merge, and no more.
+
+  The inner learning rate then means what it does in a standard trainer.
+  """
+  if facts.fixed.get("outer.momentum"):
+    return {}
+  return {"outer.learning_rate": 1.0, "outer.momentum": 0.0}
 
 
 def _inner_betas(facts: Facts) -> dict[str, Value]:
