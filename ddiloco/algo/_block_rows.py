@@ -129,8 +129,8 @@ def _follow(x: jax.Array, route: Sequence[Sharding]) -> jax.Array:
 def _arrange_as_codes(codec: Codec, shape: Shape) -> _Rows:
   """The shape in which a codec decodes, or one axis if it pads the tensor."""
   flat = (math.prod(shape),)
-  decode = functools.partial(codec.coder.values, shape=flat)
-  values = jax.eval_shape(decode, codec.coder.spec(flat))
+  part = codec.coder.spec(flat)
+  values = jax.eval_shape(lambda x: codec.coder.values(x, flat), part)
   is_padded = values.size != math.prod(shape)
   return _Rows(flat if is_padded else values.shape, (), has_barrier=True)
 

@@ -18,7 +18,7 @@ import jax
 import numpy as np
 from absl import flags
 
-from ddiloco._launch import common, simulate
+from ddiloco._launch import common, simulate  # type: ignore[attr-defined]
 from ddiloco.algo import codecs, downlink
 from ddiloco.config import CodecConfig, Config, from_dict
 from ddiloco.engine._learner import updates

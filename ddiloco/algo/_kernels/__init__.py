@@ -40,10 +40,9 @@ rows are equal in scale, the smallest sample has a root-mean-square error of
 0.002 in the cosine and 0.4% in the norm. With log-normal scales (sigma = 1),
 the errors are 0.04 and 6% (`tests/engine/syncer/measures_test.py`).
 
-The shape of a spectral group, and what is fused with the outer optimizer, stay
-fixed. XLA's rounding depends on both, and stored runs must replay, although
-smaller groups would be faster. Blocks are transposed first, because XLA divides
-other products' sums among its threads.
+Nothing is fused with the outer optimizer, because XLA's rounding depends on
+that and stored runs must replay. `spectral_format11` keeps the spectral step of
+earlier releases for the same reason.
 
 The spectral step leaves out output heads and routers, as it does embeddings.
 They hold one vector for each token or expert. The effect of this choice on the

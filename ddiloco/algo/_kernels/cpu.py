@@ -28,7 +28,7 @@ def is_one_cpu(sharding: Sharding) -> bool:
     if isinstance(sharding.mesh, AbstractMesh):
       return False
   devices = sharding.device_set
-  return len(devices) == 1 and next(iter(devices)).platform == "cpu"
+  return len(devices) == 1 and all(map(_is_cpu, devices))
 
 
 def jit(
@@ -92,5 +92,9 @@ class _Program:
 
 
 def _defaults_to_cpu() -> bool:
-  device = jax.default_device.value or jax.default_backend()
+  return _is_cpu(jax.default_device.value or jax.default_backend())
+
+
+def _is_cpu(device: object) -> bool:
+  """Takes a device, or the name of a platform."""
   return getattr(device, "platform", device) == "cpu"
