@@ -38,6 +38,7 @@ _CAUSES = {  # where a learner has not said more itself
   ledger.OVERWRITTEN: "many of its steps fell between an update and its "
   "commit. Raise sync.interval_steps",
 }
+_EVALUATED = "loss", "loss_per_token", "bits_per_byte", "round"
 
 
 def write(
@@ -139,8 +140,7 @@ def summarise(
     "data": run.coverage and run.coverage.figures(),
     "eval": {
       "initial_loss": first.get("loss") if first.get("round") == 0 else None,
-      **{key: last.get(key) for key in ("loss", "bits_per_byte", "round")},
-      "loss_per_token": last.get("loss_per_token"),
+      **{key: last.get(key) for key in _EVALUATED},
     },
     "params_digest": digests.get(run.verdicts.committed),
     "goodput": accounting.goodput,
