@@ -79,13 +79,5 @@ class Downlink:
     tensors = codecs.unpack(codecs.f32_specs(self._shapes[p]), params)
     step = self.unpack(p, payload)
     # An accelerator would queue this behind a train step.
-    with jax.default_device(_host_device()):
+    with jax.default_device(cpu.host_device()):
       return codecs.to_bytes(step_adder(self.codec)(tensors, step))
-
-
-def _host_device() -> jax.Device:
-  """This process's CPU device, unless JAX_PLATFORMS leaves the CPU out."""
-  try:
-    return jax.local_devices(backend="cpu")[0]
-  except RuntimeError:
-    return jax.local_devices()[0]

@@ -9,9 +9,9 @@ import numpy as np
 import optax
 
 from ddiloco import extensions
+from ddiloco.algo._kernels.cpu import host_device
 from ddiloco.config import ConfigError, InnerConfig
 from ddiloco.engine._user_code import adapting
-from ddiloco.engine._user_code.extension_checks import host_device
 from ddiloco.engine._user_code.importing import Misfit, blamed, load_function
 
 _OPTIMIZER = (

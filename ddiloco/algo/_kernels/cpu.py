@@ -22,6 +22,14 @@ _REMOVES_BARRIERS = "cse_barrier_expander"
 _DIVIDES_LOOPS = "cpu-parallel-task-assigner"
 
 
+def host_device() -> jax.Device:
+  """A device for small computations that must not wait for a train step."""
+  try:
+    return jax.local_devices(backend="cpu")[0]
+  except RuntimeError:  # JAX_PLATFORMS leaves the CPU out.
+    return jax.local_devices()[0]
+
+
 def is_one_cpu(sharding: Sharding) -> bool:
   """Whether an array with this sharding lies on a single CPU device."""
   if isinstance(sharding, NamedSharding):
@@ -74,6 +82,9 @@ class _Program:
 
   def __call__(self, *args: object, **named: object) -> object:
     return self._choose(args, named)(*args, **named)
+
+  def __getattr__(self, name: str) -> object:
+    return getattr(self._plain, name)  # such as `eval_shape`
 
   def trace(self, *args: object, **named: object) -> jax.stages.Traced:
     return self._choose(args, named).trace(*args, **named)

@@ -6,11 +6,11 @@ from typing import NamedTuple
 
 import jax
 
+from ddiloco.algo._kernels import cpu
 from ddiloco.algo.coders import Array
 from ddiloco.engine._interfaces.arrays import Held
 from ddiloco.engine._learner.updates import Pieces, Shardings
 from ddiloco.engine._streaming import residuals
-from ddiloco.engine._user_code import extension_checks
 from ddiloco.engine.learner_bytes import Captured
 from ddiloco.engine.loading import Model
 from ddiloco.engine.placing import DevicePieces, put
@@ -63,7 +63,7 @@ def create_fragments(
     kept = residuals.list_shardings(model.codec, shapes, shardings)
     if captured is None:
       anchors = pieces.copy(p, leaves)
-      with jax.default_device(extension_checks.host_device()):
+      with jax.default_device(cpu.host_device()):
         first = residuals.make_first(model.codec, shapes)
       residual = put(first, kept)
     else:

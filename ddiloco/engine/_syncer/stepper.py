@@ -24,6 +24,7 @@ from ddiloco.algo import codecs, downlink, outer
 from ddiloco.algo._kernels import cpu, partition
 from ddiloco.algo.codecs import Codec, Payload, Residual, Shapes
 from ddiloco.algo.coders import Array, Specs
+from ddiloco.algo.merge import _compile
 from ddiloco.config import OuterConfig
 from ddiloco.engine.loading import make_outer
 
@@ -146,11 +147,6 @@ def _compress(
 @functools.cache
 def _jit_compressor(codec: Codec, in_blocks: bool) -> jax.stages.Wrapped:
   return cpu.jit(functools.partial(_compress, codec), threaded=not in_blocks)
-
-
-def _compile(program: object, *args: object) -> None:
-  assert isinstance(program, jax.stages.Wrapped)
-  program.lower(*args).compile()
 
 
 _outer_step = functools.cache(outer.OuterStep)

@@ -2,6 +2,7 @@
 
 import jax
 
+from ddiloco.algo._kernels.cpu import host_device
 from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config, _functions
 from ddiloco.engine._user_code import merges, own_codecs
@@ -19,11 +20,3 @@ def merging_bytes(config: Config, layout: Layout, updates: int) -> int:
   """The memory that users' rules add to each syncer shard; 0 without any."""
   codec = own_codecs.make_codec("codec.up", config)
   return merges.count_working_bytes(config, layout, codec, updates)
-
-
-def host_device() -> jax.Device:
-  """A device for small computations that must not wait for a train step."""
-  try:
-    return jax.local_devices(backend="cpu")[0]
-  except RuntimeError:  # JAX_PLATFORMS leaves the CPU out.
-    return jax.local_devices()[0]
