@@ -33,7 +33,7 @@ def test_the_flagships_step_exports_for_tpus_with_its_kernel(
 ):
   config = flagship(learners={"devices": (8,), "processes": (2,)})
   model = loading.load_program(config, 0, "")
-  args, _ = model.lower().in_avals
+  args, _ = model.lower().args_info
   monkeypatch.setattr(attention, "_choose_kernel", lambda *_: "splash")
   train_step.make_trainer.cache_clear()
   request.addfinalizer(train_step.make_trainer.cache_clear)
