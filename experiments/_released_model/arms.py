@@ -29,14 +29,12 @@ _KEYS = {
   "eval.batch_size": 2,
 }
 DEFAULTS, KILLED = "learners", "learners, int4 both ways, one killed"
-OLD_RATE = "learners, outer rate 0.7"
 RELEASED, BASELINE = "released model", "data-parallel"
 UNROUNDED = "learners, float32 export"
-ARMS = RELEASED, BASELINE, DEFAULTS, UNROUNDED, KILLED, OLD_RATE
+ARMS = RELEASED, BASELINE, DEFAULTS, UNROUNDED, KILLED
 _FLAGS = {
   DEFAULTS: [],
   KILLED: ["--config.codec.down=int4", "--faults=at round 60 kill learner 1"],
-  OLD_RATE: ["--config.outer.learning_rate=0.7"],
 }
 _FIRST_YEAR = "1994"
 _HELD_OUT_EVERY = 4  # addresses

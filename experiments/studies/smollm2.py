@@ -1,7 +1,36 @@
 """Do two learners fine-tune a released model as well as a standard trainer?
 
-Two learners fine-tune SmolLM2-135M with the config `finetune`, as real
-processes. The baseline is PyTorch's AdamW on the batches of both together.
+Two learners fine-tune SmolLM2-135M with `ddiloco local` and the config
+`finetune`, for six intervals of H = 24 steps. They train on 21 State of the
+Union addresses since 1994, and seven others are held out. The data-parallel
+baseline is PyTorch's AdamW in one process. It has the batch of both learners
+together, the same schedule and at least as many tokens. Neither side is tuned.
+
+Each export is loaded in `transformers`, and measured on 64 held-out sequences
+in float32. The gain is the fall of that loss, in nats per token. The baseline's
+weights are not rounded to bfloat16.
+
+**The learners reach 95.0% of the baseline's gain, which only just meets the
+target.** Resampling the held-out sequences gives that share a standard error of
+2 percentage points, and there is one seed. The recipe's outer learning rate is
+1; no other was measured. The default export in bfloat16 loses nothing
+measurable.
+
+**With int4 in both directions and a killed learner, they reach 92%, and miss
+it.** Learner 1 gets SIGKILL at round 60, and rejoins eight rounds later with
+its peer's reduced optimizer state. That run merged 88% of its tokens instead of
+94%. It cannot separate the cost of the kill from that of `codec.down=int4`.
+
+These settings differ from the config's, to suit two CPU cores:
+`data.sequence_length=128`, `learners.batch_size=1`, `stop.tokens=36864`,
+`inner.decay=36864`, `inner.warmup=1843` and `model.scan_layers=True`. The run's
+own evaluator measures only two sequences, at the start and at the end.
+
+The peak memory is the largest sum of the resident memory of a run's processes,
+sampled twice a second. The published runs shared two cores of a Xeon at 2.0 GHz
+with other work. They had `GLIBC_TUNABLES=glibc.malloc.hugetlb=1` in their
+environment, which saves page faults. The study needs
+`pip install '.[test,torch]'`.
 """
 
 from .._released_model import arms
@@ -24,7 +53,6 @@ STUDY = Study(
     for ours, theirs in (
       (arms.DEFAULTS, arms.BASELINE),
       (arms.KILLED, arms.BASELINE),
-      (arms.OLD_RATE, arms.BASELINE),
       (arms.DEFAULTS, arms.UNROUNDED),
     )
   ],
