@@ -22,7 +22,7 @@ In `ties`, a hash can rule a tie out, but only equal values confirm it.
 
 JAX's key-value store decides whether processes with their own parameters are
 one learner. A collective would hang scripts in which each process is a learner.
-This uses the private `jax._src.distributed.global_state`.
+This uses a private part of JAX, through `_distributed.coordination`.
 
 `average` exchanges states in float32, and leaves old ones out. A state is old
 if it was written more than one sync interval before the caller's previous call.
