@@ -146,6 +146,10 @@ class LearnerPlane:
     """The newest computed step, and its metrics."""
     return self._steps.last_computed
 
+  @last_computed.setter
+  def last_computed(self, value: tuple[int, Mapping[str, float]]) -> None:
+    self._steps.last_computed = value
+
   def offer(
     self, command: Encode, encoded: Any
   ) -> Job[AnswerWritten | AnswerFailed]:

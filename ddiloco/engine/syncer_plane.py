@@ -100,6 +100,10 @@ class SyncerPlane:
     """The newest commit that it knows."""
     return self._history.newest
 
+  @newest.setter
+  def newest(self, commit: Commit | None) -> None:
+    self._history.newest = commit
+
   def initialise(self) -> Job:
     """Stores round 0's fragments; returns their records."""
     return self._model.create()
