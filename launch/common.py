@@ -1,6 +1,7 @@
 """What commands share: flags, checked, and what is set before JAX is there."""
 
 import contextlib
+import gc
 import os
 import pathlib
 import sys
@@ -108,14 +109,20 @@ def prepare_simulation(config: Config, cache: pathlib.Path) -> Config:
   """Gives JAX the devices of the largest island, and one for the syncer.
 
   With one thread the syncer shares a device, because XLA starts a thread for
-  each, and two threads on one core slow the train step down.
+  each, and two threads on one core slow the train step down. For the same
+  reason, programs then run in the calling thread.
 
   Returns the config with a number of threads that is the same on any machine.
   """
   memory.keep()
+  gc.set_threshold(50_000)  # Events allocate many objects, but few cycles.
   config = with_threads(config, 2)
   devices = max(config.learners.devices) + (config.learners.threads > 1)
   prepare_jax(devices, config.learners.threads, cache)
+  if devices == 1:
+    import jax
+
+    jax.config.update("jax_cpu_enable_async_dispatch", False)
   return config
 
 

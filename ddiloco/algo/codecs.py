@@ -175,7 +175,7 @@ def _measure(
   """The `norms` of a payload, and its largest value or norm of a block."""
   pairs = zip(shapes, payload, strict=True)
   sizes = [_jit_sizes(codec, shape)(part) for shape, part in pairs]
-  lengths, peaks = np.array(jax.device_get(sizes), np.float32).reshape(-1, 2).T
+  lengths, peaks = np.array(sizes, np.float32).reshape(-1, 2).T
   return lengths, float(peaks.max(initial=0.0))
 
 

@@ -26,6 +26,8 @@ from ddiloco.engine._streaming.programs import Program
 Index = tuple[slice, ...]
 Leaves = tuple[jax.Array, ...]
 
+_SMALL_BYTES = 1 << 17
+
 
 def put(values: Sequence[Any], where: Sequence[Sharding]) -> tuple[Any, ...]:
   """Copies of a host's arrays on devices.
@@ -35,7 +37,8 @@ def put(values: Sequence[Any], where: Sequence[Sharding]) -> tuple[Any, ...]:
   than places, as where codecs have no residual.
   """
   where = where[: len(values)]
-  if all(w.is_fully_addressable for w in where):
+  is_local = all(w.is_fully_addressable for w in where)
+  if is_local and not all(map(_is_small_host_array, values)):
     return tuple(jax.device_put(list(values), list(where), may_alias=False))
   return tuple(
     jax.make_array_from_callback(
@@ -43,6 +46,11 @@ def put(values: Sequence[Any], where: Sequence[Sharding]) -> tuple[Any, ...]:
     )
     for value, w in zip(values, where, strict=True)
   )
+
+
+def _is_small_host_array(value: Any) -> bool:
+  """Whether copying it once more costs less than the checks of `device_put`."""
+  return isinstance(value, np.ndarray) and value.nbytes <= _SMALL_BYTES
 
 
 def readable(like: Sharding) -> Sharding | None:

@@ -32,6 +32,7 @@ from ddiloco.protocol.messages import Counted, Settings
 from ddiloco.protocol.syncer_types import Measures
 
 _THREADS_FROM_BYTES = 1 << 23  # Less is hashed sooner than a thread starts.
+_PLACED_FROM_BYTES = 1 << 18  # Less is copied sooner than `device_put` returns.
 
 
 class Fragment(NamedTuple):
@@ -237,7 +238,8 @@ class SyncerArrays:
     answer, norms, peaks = {}, [], []
     for p, payload in zip(due, codecs.unpack(specs, data), strict=True):
       with jax.default_device(self._device):
-        payload = jax.device_put(payload)  # else the merge copies it again
+        if len(data) >= _PLACED_FROM_BYTES:  # else the merge copies it again
+          payload = jax.device_put(payload)
         lengths, peak = codecs._measure(self._codec, self._shapes[p], payload)
       norms.append(codecs.fragment_norm(lengths))
       if norms[-1] is None:

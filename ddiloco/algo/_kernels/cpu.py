@@ -20,6 +20,9 @@ from ddiloco.algo.codecs import Codec
 # XLA ignores names that it does not know. A test notices if one is renamed.
 _REMOVES_BARRIERS = "cse_barrier_expander"
 _DIVIDES_LOOPS = "cpu-parallel-task-assigner"
+# With arrays of up to so many values, compiling takes longer than a short run
+# spends in the program.
+_SMALL_VALUES = 1 << 15
 
 
 def host_device() -> jax.Device:
@@ -37,6 +40,15 @@ def is_one_cpu(sharding: Sharding) -> bool:
       return False
   devices = sharding.device_set
   return len(devices) == 1 and all(map(_is_cpu, devices))
+
+
+def find_quick_options() -> dict[str, bool]:
+  """Returns the options for XLA's older code generator, if jaxlib has it.
+
+  It compiles in less than half the time, but its loops can be slower.
+  """
+  is_offered = jax.__version_info__ < (0, 11)
+  return {"xla_cpu_use_fusion_emitters": False} if is_offered else {}
 
 
 def jit(
@@ -60,7 +72,8 @@ def jit(
   make = functools.partial(jax.jit, function, out_shardings=out_shardings)
   if not all(map(is_one_cpu, jax.tree.leaves(out_shardings))):
     return make()
-  program = _Program(make(), make(compiler_options=options))
+  quick = make(compiler_options=options | find_quick_options())
+  program = _Program(make(), make(compiler_options=options), quick)
   return cast(jax.stages.Wrapped, program)
 
 
@@ -76,9 +89,12 @@ class _Program:
   """
 
   def __init__(
-    self, plain: jax.stages.Wrapped, tuned: jax.stages.Wrapped
+    self,
+    plain: jax.stages.Wrapped,
+    tuned: jax.stages.Wrapped,
+    quick: jax.stages.Wrapped,
   ) -> None:
-    self._plain, self._tuned = plain, tuned
+    self._plain, self._tuned, self._quick = plain, tuned, quick
 
   def __call__(self, *args: object, **named: object) -> object:
     return self._choose(args, named)(*args, **named)
@@ -99,7 +115,10 @@ class _Program:
     found = {getattr(x, "sharding", None) for x in leaves}
     shardings = [x for x in found if x is not None]
     fits = all(map(is_one_cpu, shardings)) if shardings else _defaults_to_cpu()
-    return self._tuned if fits else self._plain
+    if not fits:
+      return self._plain
+    is_small = all(getattr(x, "size", 1) <= _SMALL_VALUES for x in leaves)
+    return self._quick if is_small else self._tuned
 
 
 def _defaults_to_cpu() -> bool:

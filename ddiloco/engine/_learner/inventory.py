@@ -139,7 +139,10 @@ class Inventory:
       step = jax.tree.map(lambda x: x.update(sharding=everywhere), step)
     add: Any = step_adder(self._down, where)
     programs.append(Program("add step", add, (pieces, step)))
-    return [*programs, Program("copy version", copy_arrays, (list(pieces),))]
+    return [
+      *programs,
+      Program("copy version", updates.copier(where), (pieces,)),
+    ]
 
   def state_programs(self, state: object) -> list[Program]:
     """The programs of joins, checkpoints, snapshots and transfers to a peer.

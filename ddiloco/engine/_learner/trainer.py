@@ -238,8 +238,11 @@ def _detach(metrics: dict[str, object], state: State) -> dict[str, object]:
 
   The next step may donate the state before the metrics are read.
   """
-  donated = {id(x) for x in jax.tree.leaves(state) if isinstance(x, jax.Array)}
-  return {k: copied(x) if id(x) in donated else x for k, x in metrics.items()}
+  donated = set(map(id, jax.tree.leaves(state)))
+  return {
+    name: copied(x) if id(x) in donated and isinstance(x, jax.Array) else x
+    for name, x in metrics.items()
+  }
 
 
 if TYPE_CHECKING:

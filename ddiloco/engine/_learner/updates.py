@@ -72,6 +72,20 @@ def _measure_distance(x: jax.Array, y: jax.Array, where: Sharding) -> jax.Array:
 
 
 @functools.cache
+def copier(shardings: Shardings) -> jax.stages.Wrapped:
+  """Jitted: pieces -> copies that survive the donation of the originals.
+
+  Left to JAX, their shardings would be equivalent to these but not equal, and
+  a program would place every copy again.
+  """
+
+  def copy(pieces: Pieces) -> Pieces:
+    return tuple(map(jnp.copy, pieces))
+
+  return jax.jit(copy, out_shardings=shardings)
+
+
+@functools.cache
 def blender(alpha: float, shardings: Shardings) -> jax.stages.Wrapped:
   """Jitted: alpha own + (1 - alpha) global."""
 

@@ -114,7 +114,7 @@ class VersionApplier:
     if self.downlink is not None:
       zero = self._unpack_step(p, bytes(self.downlink.payload_bytes(p)))
       anchors = self._add_step(p, self._fragments[p].anchors, zero)
-      jax.block_until_ready(copied(anchors))
+      jax.block_until_ready(_copy(anchors))
 
   # --- Versions in full -----------------------------------------------------
 
@@ -146,7 +146,7 @@ class VersionApplier:
     for step in steps:
       anchors = self._add_step(p, anchors, self._unpack_step(p, step))
     self._hold(p, ref, anchors)
-    self._fragments[p].downloads[t] = Version(copied(anchors), anchors)
+    self._fragments[p].downloads[t] = Version(_copy(anchors), anchors)
 
   def add_shares(self, t: int, p: int, steps: Sequence[Pieces]) -> None:
     """Computes round t's version from the anchors and shares of steps."""
@@ -155,7 +155,7 @@ class VersionApplier:
     for shares in steps:
       step = self._gather_step(p, self._params.move(shares, where))
       anchors = self._add_step(p, anchors, step)
-    self._fragments[p].downloads[t] = Version(copied(anchors), anchors)
+    self._fragments[p].downloads[t] = Version(_copy(anchors), anchors)
 
   def get_share_specs(
     self, p: int, placement: int | None = None
@@ -228,3 +228,8 @@ class VersionApplier:
     devices: set[Any] = self._params.get_shardings(p)[0].device_set
     is_on_host = all(device.platform == "cpu" for device in devices)
     return is_small and is_on_host and not self._params.runs_ahead
+
+
+def _copy(pieces: Pieces) -> Pieces:
+  copies: Pieces = updates.copier(tuple(x.sharding for x in pieces))(pieces)
+  return copies

@@ -8,6 +8,7 @@ from typing import NamedTuple, Protocol, runtime_checkable
 
 import jax
 
+from ddiloco.algo._kernels import cpu
 from ddiloco.config import Config
 from ddiloco.engine import loading
 from ddiloco.engine._learner.inventory import Inventory
@@ -117,14 +118,7 @@ def _choose_round_options() -> dict[str, bool]:
   It splits each all-to-all into one piece per chip, and generates a kernel for
   every piece. Its older code generator does that in a third of the time.
   """
-  if aot.available():
-    return {}
-  options = {"xla_cpu_use_fusion_emitters": False}
-  try:
-    jax.jit(lambda: 0).lower().compile({**options})
-  except jax.errors.JaxRuntimeError:  # This jaxlib has no such option.
-    return {}
-  return options
+  return {} if aot.available() else cpu.find_quick_options()
 
 
 def _compile(
