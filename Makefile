@@ -1,5 +1,6 @@
 # make quickstart   set up .venv, then train three learners and kill one of them
 # make test         add the test tools to .venv, then run the tests
+# make test-slow    run the slower tests, which CI also runs for every change
 # make soak         run the tests that take minutes, or look for rare faults
 # make long         run everything that CI leaves to its schedule
 # make test-jax     run a few tests that a new JAX is most likely to break
@@ -16,7 +17,7 @@
 # VENV=DIR            where the environment is
 # WORKDIR=DIR         where the quickstart writes
 # ARGS="..."          more flags for the launcher, pytest or the lint script
-# FAST=1              leave out tests that are slow or start processes
+# FAST=1              leave out tests that start processes
 # ONLY="not live"     the pytest markers that `make soak` selects
 # LOCK=               install the newest versions instead of the locked ones
 
@@ -29,8 +30,10 @@ ONLY :=
 export LOCK := requirements.lock
 
 BIN := $(VENV)/bin
-# Three on two cores: tests of live runs wait much of their time.
-PYTEST := "$(BIN)/python" -m pytest -n 3
+# More workers on two cores would be slower: a live run keeps training, and so
+# uses CPU time, for as long as its test waits for a process to start.
+PYTEST := "$(BIN)/python" -m pytest -n 2
+BY_FILE := --dist loadfile --no-loadscope-reorder
 # Made last, so an interrupted install leaves none and is taken up again.
 RUNTIME_STAMP := $(VENV)/.runtime
 STAMP := $(VENV)/.installed
@@ -42,7 +45,7 @@ unexport PYTHONDONTWRITEBYTECODE
 LOCKED_EXTRAS := cuda docs gcs parquet ray safetensors test vqa
 
 .PHONY: help quickstart test soak long test-tpu test-torch test-s3 test-gcloud
-.PHONY: test-jax docs lint lock clean
+.PHONY: test-slow test-jax docs lint lock clean
 
 help:
 	@sed -n '/^# \{0,1\}/!q; s///p' Makefile
@@ -108,11 +111,16 @@ quickstart: $(RUNTIME_STAMP)
 	  --faults="at round 250 kill learner 1 for 5s" $(ARGS)
 
 # The environment is the one that tests/conftest.py sets.
-test soak test-tpu test-torch test-s3: export JAX_PLATFORMS := cpu
-test soak test-tpu test-torch test-s3: export PJRT_NPROC := 2
+test test-slow soak test-tpu test-torch test-s3: export JAX_PLATFORMS := cpu
+test test-slow soak test-tpu test-torch test-s3: export PJRT_NPROC := 2
 test: $(STAMP)
-	$(PYTEST) --dist loadfile --no-loadscope-reorder \
-	  -m "not soak$(if $(FAST), and not live and not slow)" $(ARGS)
+	$(PYTEST) $(BY_FILE) \
+	  -m "not soak and not slow$(if $(FAST), and not live)" $(ARGS)
+
+# The second command exits with 5 if ARGS selects none of its tests.
+test-slow: $(STAMP)
+	$(PYTEST) $(BY_FILE) -m "slow and not soak and not alone" $(ARGS)
+	$(PYTEST) -n 0 -m alone $(ARGS) || [ $$? = 5 ]
 
 soak: $(STAMP)
 	$(PYTEST) --dist worksteal \

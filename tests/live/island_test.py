@@ -141,6 +141,7 @@ def pid_of(workdir, *words):
   return pid
 
 
+@pytest.mark.alone
 def test_each_of_an_island_a_learner_and_a_loop_is_killed(tmp_path):
   workdir = tmp_path / "run"
   flags = processes.run_flags(workdir, **SETTINGS)

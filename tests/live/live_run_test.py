@@ -146,6 +146,7 @@ def check_over(commands, flags, workdir):
   assert (workdir / "report.html").exists()
 
 
+@pytest.mark.alone
 def test_interrupted_doubled_and_orphaned(tmp_path):
   """One workdir: all sessions share what the first has compiled."""
   workdir = tmp_path / "run"

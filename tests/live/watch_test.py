@@ -10,7 +10,7 @@ from tests.launch.commands import launch
 from tests.live import processes
 from tests.live.processes import DEADLINE_S, newest_round, wait_for
 
-pytestmark = [pytest.mark.live, pytest.mark.slow]
+pytestmark = pytest.mark.live
 
 
 def test_a_run_that_loses_a_learner_and_ends(tmp_path):
