@@ -1,7 +1,6 @@
 """What commands share: flags, checked, and what is set before JAX is there."""
 
 import contextlib
-import gc
 import os
 import pathlib
 import sys
@@ -115,7 +114,6 @@ def prepare_simulation(config: Config, cache: pathlib.Path) -> Config:
   Returns the config with a number of threads that is the same on any machine.
   """
   memory.keep()
-  gc.set_threshold(50_000)  # Events allocate many objects, but few cycles.
   config = with_threads(config, 2)
   devices = max(config.learners.devices) + (config.learners.threads > 1)
   prepare_jax(devices, config.learners.threads, cache)
