@@ -307,9 +307,7 @@ class JaxCompute:
   def learner_arrays(self, learner: int, state: Any) -> LearnerArrays:
     """The arrays of a life that begins with a state."""
     if self._shared:
-      program, state = self._learner(learner).program, copied(state)
-      # The copies get the program's own shardings, which fragments then follow.
-      state = program.with_params(state, program.params(state))
+      state = copied(state)
     return self._create_arrays(learner, state)
 
   def bytes(self, learner: int) -> LearnerBytes:

@@ -40,12 +40,14 @@ def put(values: Sequence[Any], where: Sequence[Sharding]) -> tuple[Any, ...]:
   is_local = all(w.is_fully_addressable for w in where)
   if is_local and not all(map(_is_small_host_array, values)):
     return tuple(jax.device_put(list(values), list(where), may_alias=False))
-  return tuple(
-    jax.make_array_from_callback(
-      value.shape, w, lambda index, value=value: np.array(value[index])
+  # A user's transfer guard would take these transfers for implicit ones.
+  with jax.transfer_guard_host_to_device("allow"):
+    return tuple(
+      jax.make_array_from_callback(
+        value.shape, w, lambda index, value=value: np.array(value[index])
+      )
+      for value, w in zip(values, where, strict=True)
     )
-    for value, w in zip(values, where, strict=True)
-  )
 
 
 def _is_small_host_array(value: Any) -> bool:
