@@ -91,6 +91,7 @@ def test_a_run_with_all_four_is_steered_recovers_and_replays(tmp_path, rates):  
 
 @pytest.mark.soak
 @pytest.mark.live
+@pytest.mark.long
 def test_an_island_of_two_processes_trains_and_is_exported(tmp_path):
   flags = processes.run_flags(
     tmp_path / "run",

@@ -93,6 +93,7 @@ def test_a_loop_that_joins_a_run_keeps_its_values(began, tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.live
+@pytest.mark.long
 def test_a_live_run_is_extended_from_other_workdirs_and_replays(tmp_path):
   """This has the real rule, whose choices the test does not need to know."""
   workdir = tmp_path / "run"

@@ -17,6 +17,7 @@ from tests.sim.small import warnings
 pytestmark = [pytest.mark.live, pytest.mark.soak]
 
 
+@pytest.mark.long
 def test_a_run_is_restored_with_one_learner_more(tmp_path, monkeypatch):
   for name, value in environment().items():
     monkeypatch.setenv(name, value)

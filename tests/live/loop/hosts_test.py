@@ -86,6 +86,7 @@ def test_two_processes_are_one_learner(tmp_path, start):
   ]
 
 
+@pytest.mark.long
 def test_a_lost_process_is_named_and_its_island_joins_again(tmp_path, start):
   run = tmp_path / "run"
 

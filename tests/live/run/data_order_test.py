@@ -24,6 +24,7 @@ def positions(life, count):
     yield from (i for start, stop in ranges for i in range(start, stop))
 
 
+@pytest.mark.long
 def test_more_learners_than_shards_share_the_data(tmp_path):
   workdir = tmp_path / "run"
   done(
