@@ -10,10 +10,11 @@ int4, and computes all checksums.
 The baseline is commit 4526cd51 from the git history, or another checkout. The
 two versions run in processes of their own, and take turns with one thread that
 copies the fragment. Figures are medians of nine turns, after three warm-up
-turns.
+turns. The published run compares release 0.4.0 with 0.3.0.
 
 The share of the figures is the CPU time of the cosines and the outer step's
-norm, taken alone, over that of a round, which includes them.
+norm, taken alone, over that of a round, which includes them. The published run
+lacks it; docs/reference/workdir.md gives the share on another machine.
 
 The serial share s follows from Amdahl's law on n cores:
 wall time = CPU time x (s + (1 - s) / n). Any time in which a core is idle or

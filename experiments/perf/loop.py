@@ -18,7 +18,7 @@ methods:
   the same steps.
 - *CPU time* divides the CPU time of the learner's process by that compute time.
   It estimates the cost if the steps and the exchange's threads shared one core.
-- *wall time vs. a plain loop* alternates 12 times between 24 steps with ddiloco
+- *wall time vs. a plain loop* alternates 40 times between 24 steps with ddiloco
   and 24 without, and gives the standard error. Only this method includes
   effects that slow the step itself, such as a busy neighbouring core. It takes
   too long for the larger model.
@@ -57,7 +57,7 @@ from experiments.perf.targets import Target, TitledTarget, command
 _CORES = sorted(os.sched_getaffinity(0))
 _TOKENS = flax_loop.BATCH * flax_loop.LENGTH
 _WARM, _STEPS = 24, 144  # after the first commit: left out, and timed
-_TURNS, _STRETCH = 12, 24
+_TURNS, _STRETCH = 40, 24
 _next = jax.jit(lambda x: x + 1)
 
 

@@ -18,7 +18,8 @@ one pair of processes. There are four cases:
 - `compiling` times all tracing and compiling of a `dense_tiny` run with the
   default recipe, and then of a run with other inner and outer learning rates.
 
-The benchmark needs Linux, 6 GB of memory and about seven CPU minutes.
+The benchmark needs Linux, 6 GB of memory and about seven CPU minutes. The
+published run shared its core with other work, which makes the ratios noisy.
 """
 
 import concurrent.futures
