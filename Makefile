@@ -30,8 +30,7 @@ ONLY :=
 export LOCK := requirements.lock
 
 BIN := $(VENV)/bin
-# More workers on two cores would be slower: a live run keeps training, and so
-# uses CPU time, for as long as its test waits for a process to start.
+# Two workers keep two cores busy, and a third would starve the live runs.
 PYTEST := "$(BIN)/python" -m pytest -n 2
 BY_FILE := --dist loadfile --no-loadscope-reorder
 # Made last, so an interrupted install leaves none and is taken up again.

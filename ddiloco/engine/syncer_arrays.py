@@ -32,7 +32,7 @@ from ddiloco.protocol.messages import Counted, Settings
 from ddiloco.protocol.syncer_types import Measures
 
 _THREADS_FROM_BYTES = 1 << 23  # Less is hashed sooner than a thread starts.
-_PLACED_FROM_BYTES = 1 << 18  # Less is copied sooner than `device_put` returns.
+_PLACED_FROM_BYTES = 1 << 18  # Below this, `device_put` costs more than a copy.
 
 
 class Fragment(NamedTuple):
