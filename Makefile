@@ -116,10 +116,11 @@ test: $(STAMP)
 	$(PYTEST) $(BY_FILE) \
 	  -m "not soak and not slow$(if $(FAST), and not live)" $(ARGS)
 
-# The second command exits with 5 if ARGS selects none of its tests.
+# pytest exits with 5 if ARGS selects no test, which only one of the two may do.
 test-slow: $(STAMP)
-	$(PYTEST) $(BY_FILE) -m "slow and not soak and not alone" $(ARGS)
-	$(PYTEST) -n 0 -m alone $(ARGS) || [ $$? = 5 ]
+	$(PYTEST) $(BY_FILE) -m "slow and not soak and not alone" $(ARGS); \
+	  first=$$?; [ $$first != 2 ] || exit 2; \
+	  $(PYTEST) -n 0 -m alone $(ARGS); [[ $$first$$? =~ ^(00|05|50)$$ ]]
 
 soak: $(STAMP)
 	$(PYTEST) --dist worksteal \

@@ -46,6 +46,7 @@ def defined(words: str, page: str) -> dict:
   return names
 
 
+@pytest.mark.slow
 def test_the_example_program_trains_as_written():
   build = defined("class Program", "docs/how-to/own-model.md")["build"]
   config = free_config(2, stop={"rounds": 120})  # more fragments than tensors

@@ -27,6 +27,7 @@ def list_names(page):
   return re.findall(r"^\| `([^`]+)`", page, re.MULTILINE)
 
 
+@pytest.mark.slow
 def test_the_pages_are_current(tmp_path):
   command = [sys.executable, "-m", "docs.generate", tmp_path]
   subprocess.run(command, cwd=ROOT, check=True)

@@ -13,6 +13,7 @@ its folder. The name of a subject stands for all the modules that it owns.
 
 import ast
 import dataclasses
+import functools
 import pathlib
 import re
 
@@ -56,14 +57,20 @@ def find_owner(subjects: dict[str, Subject], name: str) -> str:
   return next((k for k, x in subjects.items() if module in x.owns), module)
 
 
-def list_imports(subjects, module: str, source: str) -> set[str]:
-  """The other subjects and modules of its own layer that a module imports."""
+@functools.cache
+def list_imported_names(source: str) -> list[str]:
   names = []
   for node in ast.walk(ast.parse(source)):
     if isinstance(node, ast.Import):
       names += [alias.name for alias in node.names]
     elif isinstance(node, ast.ImportFrom):
       names += [f"{node.module}.{alias.name}" for alias in node.names]
+  return names
+
+
+def list_imports(subjects, module: str, source: str) -> set[str]:
+  """The other subjects and modules of its own layer that a module imports."""
+  names = list_imported_names(source)
   layer = ".".join(module.split(".")[:2]) + "."
   owners = {find_owner(subjects, x) for x in names if x.startswith(layer)}
   return owners - {find_owner(subjects, module)}

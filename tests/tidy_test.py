@@ -69,6 +69,7 @@ def violations(path: str, source: str) -> list[str]:
   return found
 
 
+@pytest.mark.slow
 def test_files_are_tidy():
   paths = [path.relative_to(ROOT).as_posix() for _, path in modules()]
   found = [

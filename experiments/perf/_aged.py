@@ -31,6 +31,7 @@ from ddiloco.sim.clock import EPOCH_NS
 _RUN_ID = "a9ed" * 8
 STEP_TOKENS = 262_144
 _ANSWER_BYTES = 65_800_000
+_HOST = "sim"  # A report would wait for the heartbeats of any other host.
 _DIGEST = "0" * 64
 _SEGMENTS = 2  # of a learner and of the syncer, a round
 _Events = list[tuple[float, object, tuple[object, ...]]]  # at a share of a step
@@ -109,9 +110,9 @@ class AgedExchange:
         return SWEPT
       return messages.encode(self._commit(t)) if t <= self.rounds else None
     if key == keys.lease(0):
-      return messages.encode(messages.Lease(1, "", "aged", 1, self.rounds))
+      return messages.encode(messages.Lease(1, "", _HOST, 1, self.rounds))
     if (life := keys.member_life(key)) and self._span(*life):
-      return messages.encode(messages.Member(_RUN_ID, *life, "", "aged", 1))
+      return messages.encode(messages.Member(_RUN_ID, *life, "", _HOST, 1))
     if not key.startswith(keys.TAPES):
       return None
     *_, name, number = key.split("/")

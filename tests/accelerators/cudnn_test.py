@@ -59,6 +59,7 @@ def differentiate(attend):
   return jax.jit(both_ways)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "tensor, kv_heads, window, separate",
   [(2, 2, 0, True), (2, 1, 5, False), (4, 2, 5, True)],

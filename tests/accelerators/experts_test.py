@@ -29,6 +29,7 @@ def lower_step(platform):
   return traced.lower(lowering_platforms=(platform,)).as_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("platform", ["tpu", "cuda"])
 def test_jax_leaves_grouped_products_to_the_compiler(platform):
   assert "chlo.ragged_dot" in lower_step(platform)

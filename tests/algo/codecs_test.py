@@ -74,6 +74,7 @@ def _finite(norms):
   return bool(np.isfinite(norms).all())
 
 
+@pytest.mark.slow
 @every_codec
 @settings(max_examples=25)
 @given(st.integers(0, 2**32 - 1), st.floats(-44, 37), st.floats(0, 20))
@@ -212,6 +213,7 @@ def test_without_feedback_there_is_no_residual():
   assert _codec("f32").init(_SHAPES) == ()
 
 
+@pytest.mark.slow
 @every_codec
 def test_same_bits_on_any_mesh(name):
   # Shards of 60 values in pieces of 15, so blocks of 64 straddle devices.

@@ -144,6 +144,7 @@ def table_of(name):
   return dict(zip(TABLE, map(np.asarray, found), strict=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edge, name", CASES)
 def test_table_of_edge_values(edge, name):
   _, expected = TABLE[edge]
@@ -204,6 +205,7 @@ def words(*numbers):
   return np.array(numbers, np.uint32)
 
 
+@pytest.mark.slow
 @stochastic
 def test_same_words_give_the_same_bits_and_others_do_not(name):
   codec = make_codec(name, rounding="stochastic", error_feedback=True)
@@ -222,6 +224,7 @@ def test_same_words_give_the_same_bits_and_others_do_not(name):
     np.testing.assert_array_equal(np.asarray(left_out), x - np.asarray(y))
 
 
+@pytest.mark.slow
 @stochastic
 def test_stochastic_rounding_is_right_on_average(name):
   codec = make_codec(name, block_size=8, rounding="stochastic")
@@ -240,6 +243,7 @@ def test_stochastic_rounding_is_right_on_average(name):
     assert len(np.unique(column)) <= 2
 
 
+@pytest.mark.slow
 @stochastic
 @settings(max_examples=10)
 @given(st.integers(0, 2**32 - 1), st.floats(-36, 36))

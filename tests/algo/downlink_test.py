@@ -34,6 +34,7 @@ def test_the_truth_follows_what_the_outer_optimizer_wanted(name):
     np.testing.assert_allclose(t + np.asarray(r), w, atol=3e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_holders_on_any_mesh_add_the_same_bits(name):
   codec = make_codec(name, error_feedback=True)

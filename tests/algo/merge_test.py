@@ -47,6 +47,7 @@ def _assert_close(actual, expected, size, rtol=1e-5):
     np.testing.assert_allclose(a, e, rtol=0, atol=rtol * size)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "name, scope",
   [(name, "tensor") for name in ("f32", "bf16", "int8", "int4")]
@@ -157,6 +158,7 @@ def test_tensors_of_unlike_size_share_a_direction():
   assert np.all(np.isfinite(merged[1]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scope", _SCOPES)
 def test_answers_and_their_number_never_recompile(scope):
   traces = []

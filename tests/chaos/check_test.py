@@ -65,6 +65,7 @@ def with_life(history, index, **changes):
   return dataclasses.replace(history, lives=tuple(lives))
 
 
+@pytest.mark.slow
 def test_a_sound_run_has_none(store, commits, check):
   seen = {commit.round: commit for commit in commits}
   found = check(store, Seen(seen, 12, (0, 1)))
@@ -72,6 +73,7 @@ def test_a_sound_run_has_none(store, commits, check):
   assert [c.round for c in found.commits] == list(range(1, ROUNDS + 1))
 
 
+@pytest.mark.slow
 def test_a_round_that_is_missing_or_there_twice(store, history, commits):
   missing = commits[:6] + commits[7:]
   twice = commits[:7] + commits[6:]
@@ -83,6 +85,7 @@ def test_a_round_that_is_missing_or_there_twice(store, history, commits):
     assert found[0]["what"] == f"an invariant is broken: {what}"
 
 
+@pytest.mark.slow
 def test_two_syncers_that_both_believe_in_a_round(history):
   assert check_lib.check_winners(history) == []
   first, second = (i for i, x in enumerate(history.lives) if x.learner is None)
@@ -98,6 +101,7 @@ def test_two_syncers_that_both_believe_in_a_round(history):
   assert "syncer, start 1 and syncer, start 2 each claim" in found["what"]
 
 
+@pytest.mark.slow
 def test_a_seen_commit_that_is_gone_or_another(store, history, commits, check):
   seen = {c.round: c for c in (history.first, *commits)}
   assert check_lib.lost(history, commits, Seen(seen)) == []
@@ -108,6 +112,7 @@ def test_a_seen_commit_that_is_gone_or_another(store, history, commits, check):
   assert [v["round"] for v in found] == [9, ROUNDS + 1]
 
 
+@pytest.mark.slow
 def test_tokens_that_learners_and_commits_differ_on(store, history, commits):
   assert check_lib.check_history(store, history, commits) == []
   commit = commits[10]
@@ -125,6 +130,7 @@ def test_tokens_that_learners_and_commits_differ_on(store, history, commits):
   assert len(what) == 2 and f"{who} must show the " in what[1]
 
 
+@pytest.mark.slow
 def test_tokens_that_do_not_balance(store, history, commits):
   """A step that says that it has taken tokens back."""
   index = next(i for i, x in enumerate(history.lives) if x.learner == 0)
@@ -140,6 +146,7 @@ def test_tokens_that_do_not_balance(store, history, commits):
   assert found and "balance" in found[0]["what"]
 
 
+@pytest.mark.slow
 def test_a_learner_that_is_there_and_never_counted(store, commits, check):
   (found,) = check(store, Seen({}, 12, (0, 1, 7))).violations
   assert (found["who"], found["round"]) == ("learner 7", 12)
@@ -147,6 +154,7 @@ def test_a_learner_that_is_there_and_never_counted(store, commits, check):
   assert check_lib.uncounted(commits, Seen({}, None, (7,))) == []
 
 
+@pytest.mark.slow
 def test_other_bits(store, check, monkeypatch):
   monkeypatch.setattr(program, "TARGETS_SCALE", 1.01)
   (found,) = check(store).violations
@@ -154,6 +162,7 @@ def test_other_bits(store, check, monkeypatch):
   assert found["round"] <= 4
 
 
+@pytest.mark.slow
 def test_other_decisions(store, check):
   key = store.list("tape/learner-1.1/")[1]
   segment = tape.decode_segment(store.objects[key])
@@ -165,6 +174,7 @@ def test_other_decisions(store, check):
   assert found["who"] == "learner-1, start 1"
 
 
+@pytest.mark.slow
 def test_a_tape_that_is_damaged(store, check):
   store.delete(store.list("tape/syncer.1/")[1])
   found = check(store)
@@ -173,6 +183,7 @@ def test_a_tape_that_is_damaged(store, check):
   assert "event logs: event log of syncer, start 1" in violation["what"]
 
 
+@pytest.mark.slow
 def test_a_commit_that_no_tape_tells(store, check):
   name = keys.commit(ROUNDS)
   commit = messages.decode(messages.Commit, store.objects[name])

@@ -211,6 +211,7 @@ def test_troubles_on_the_way_to_a_store_take_turns(tmp_path, monkeypatch):
   assert all(line["took_effect"] for line in world.proofs())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_the_shard_that_merges_is_the_one_that_is_hit(tmp_path, seed):
   """Of two; P = H = 3, so round 4 is the second one's."""

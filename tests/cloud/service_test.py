@@ -83,6 +83,7 @@ def test_an_island_of_several_hosts_lets_jax_find_them(host):
   assert command[4:7] == ["learner", "--learner=1", "--process=auto"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "end, code, starts",
   [("exit 0", 0, 1), ("exit 2", 2, 1), ("exit 4", 4, 3), ("kill -9 $$", -9, 3)],
@@ -168,6 +169,7 @@ def test_only_slices_delete_themselves_in_a_short_outage(host):
   assert "stopped reporting" in dogs[1].observe(5000, 0.0)
 
 
+@pytest.mark.slow
 def test_failures_in_an_outage_use_up_no_restarts(host, monkeypatch, caplog):
   read, starts, tries = host.staging.read, host.root / "starts", []
 
@@ -185,6 +187,7 @@ def test_failures_in_an_outage_use_up_no_restarts(host, monkeypatch, caplog):
   assert set(tries) == {1, 2, 3, 4} and starts.stat().st_size == 4 + 3
 
 
+@pytest.mark.slow
 def test_the_keeper_can_restart_a_syncer_that_ignores_sigterm(host):
   syncer, starts = Host(host.root, "syncer-0", 1), host.root / "starts"
   record = Record([])

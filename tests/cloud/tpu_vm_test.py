@@ -38,6 +38,7 @@ def gcloud_commands(printed):
   return [standin.parse(shlex.split(line)[1:])[2] for line in lines]
 
 
+@pytest.mark.slow
 def test_a_dry_run_prints_the_plan_and_calls_nothing(cloud):
   printed = done("tpu_vm", *FIRST_RUN, *DRY).out
   head, *slices = gcloud_commands(printed)
@@ -75,6 +76,7 @@ def test_the_flagship_has_a_zone_for_each_island_and_large_syncers():
   assert all(x["network"] == "mine" for x in slices)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "flags, words",
   [

@@ -27,6 +27,7 @@ def tampered(world, t, **fields):
 # --- Commits ----------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "fields, message",
   [
@@ -70,6 +71,7 @@ def newest_params(world, p):
   return keys.params(ref.version, p, ref.epoch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "spoil, message",
   [

@@ -53,6 +53,7 @@ def count_requests(begins, ends):
   return round(took_ns / _REQUEST_NS, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "groups, expected",
   [

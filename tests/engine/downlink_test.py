@@ -55,6 +55,7 @@ def assert_one_truth(world):
     assert wire.checksum(data) == ref.params_checksum
 
 
+@pytest.mark.slow
 def test_all_hold_the_same_bits_whoever_dies():
   config = make_config(
     2, 3, 3, codec=STOCHASTIC, outer={"momentum": 0.9}, stop={"rounds": 18}
@@ -75,6 +76,7 @@ def test_all_hold_the_same_bits_whoever_dies():
   assert_same_run(world, undisturbed)
 
 
+@pytest.mark.slow
 def test_learners_come_and_go():
   world = make_world(free_config(3, codec=INT4))
   for t in (7, 14, 21):

@@ -39,6 +39,7 @@ def exact_run(*programs, fragments, interval, rounds=STEPS):
   return make_world(config, *programs).run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fragments, interval", SHAPES)
 def test_one_learner_with_outer_rate_one_is_plain_training(fragments, interval):
   """Anchor - (anchor - params) is params but for its rounding."""

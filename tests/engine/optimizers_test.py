@@ -79,6 +79,7 @@ def plain():
   return exact_world({}).run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OUTER)
 def test_outer_states_survive_the_syncer(name, plain):
   """A life that goes on from the stored bytes makes the same commits."""
@@ -151,6 +152,7 @@ def test_a_program_is_told_what_commits_overwrite():
       np.testing.assert_array_equal(leaves[piece.tensor], now[piece.tensor])
 
 
+@pytest.mark.slow
 def test_moments_are_forgotten_alike_in_a_simulation_and_its_replay(tmp_path):
   last, faults = [], "at round 6 kill learner 1 for 1s"
   for option in ("keep", "scale"):

@@ -22,6 +22,7 @@ def layout_of(strategy, params):
   return make_layout(params, 3, strategy, layer_pattern=PATTERN)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "strategy, sharded",
   [
@@ -116,6 +117,7 @@ def test_sharded_islands_give_the_bits_of_whole_ones(strategy, codec, types):
   assert distance[1] < 0.3 * distance[0]
 
 
+@pytest.mark.slow
 def test_policies_on_pieces():
   """Compiled once for all; what is exchanged stays one history."""
   policy = {"blend": 0.5, "eager": True}
@@ -155,6 +157,7 @@ class Frozen(Stacked):
     return (params | {"own": own}, steps), metrics
 
 
+@pytest.mark.slow
 def test_frozen_parameters_and_other_state_stay_where_they_are():
   config = free_config(
     2, 4, 4, sync={"frozen": "^own/"}, stop={"rounds": 12}, codec={"up": "f32"}

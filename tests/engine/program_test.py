@@ -11,6 +11,7 @@ from tests.engine.regression import free_config, make_config, make_world
 from tests.lm.tiny import count_compilations, tiny_config, write_text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "make, codec", [(make_config, "f32"), (free_config, "int4")]
 )
@@ -30,6 +31,7 @@ def test_nothing_compiles_once_warm(make, codec):
   assert len(compiled) <= 1
 
 
+@pytest.mark.slow
 def test_the_language_model_learns_on_islands_of_two_devices(tmp_path):
   """int4 and RDA; a learner dies and comes back."""
   config = tiny_config(

@@ -135,6 +135,7 @@ POINTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("point", POINTS)
 def test_the_next_syncer_goes_on(point, undisturbed):
   world = exact_world()

@@ -94,6 +94,7 @@ def plain():
   return run(3, 3, 2, sync={"apply": "at_overlap"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "option",
   [
@@ -128,6 +129,7 @@ def test_the_order_of_steps_changes_no_bit(tau, script):
     assert_equal(ours.params_at(t), theirs.params_at(t))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "rule, scope", [("average", "tensor"), ("rda", "fragment")]
 )
@@ -170,6 +172,7 @@ def answer(world, t, item):
   return codecs.unpack(specs, data)
 
 
+@pytest.mark.slow
 def test_error_feedback_keeps_what_a_codec_leaves_out():
   """Without it, int4 rounds the same small values away round after round."""
   off = {}

@@ -33,6 +33,7 @@ def test_scalars_reach_the_event_file(tmp_path):
   assert b"train/loss" in data and struct.pack("<f", 1.5) in data
 
 
+@pytest.mark.slow
 def test_training_goes_on_with_a_full_disk(tmp_path):
   with small_disk(tmp_path / "disk", "1m") as disk:
     (disk / "tensorboard/learner-0").mkdir(parents=True)

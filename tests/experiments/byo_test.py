@@ -36,6 +36,7 @@ def test_it_learns(example, tmp_path):
   assert losses[-1] < 0.9 * losses[0]
 
 
+@pytest.mark.slow
 def test_everybody_starts_from_the_same_bits(example):
   config, build = example
   one, other = (
@@ -46,6 +47,7 @@ def test_everybody_starts_from_the_same_bits(example):
   assert all(x.dtype == np.float32 for x in one)
 
 
+@pytest.mark.slow
 def test_batches_are_pure_and_learners_read_different_ones(example):
   config, build = example
   programs = [build(config, learner) for learner in range(2)]

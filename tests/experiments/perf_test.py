@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from tests.live.processes import ROOT
 
 # Their flags have the names of other commands'.
@@ -24,6 +26,7 @@ print(*(scale.rounds_a_step(1.5, 2, shards) for shards in (1, 2)))
 """
 
 
+@pytest.mark.slow
 def test_the_page_is_of_the_results_and_a_second_shard_keeps_up():
   said = subprocess.check_output([sys.executable, "-c", PROGRAM], cwd=ROOT)
   one, two = map(float, said.split())

@@ -107,6 +107,7 @@ BAD_COMMANDS = {
 }
 
 
+@pytest.mark.slow
 def test_bad_input_is_explained_before_anything_is_written(tmp_path):
   write(tmp_path / "good.py", source())
   write(tmp_path / "timed.py", source(keys='{"seconds": 5}'))
@@ -133,6 +134,7 @@ def test_a_study_sets_keys_that_its_config_file_omits(tmp_path):
   assert (config.inner.b1, config.stop.rounds) == (0.6, 48)
 
 
+@pytest.mark.slow
 def test_a_study_does_not_start_twice_in_one_folder(tmp_path):
   (tmp_path / "out/runs").mkdir(parents=True)
   with (tmp_path / "out/runs/.interval.lock").open("w") as lock:

@@ -129,6 +129,7 @@ def is_earlier(name):
   return runnable and "tokens" not in results["runs"][0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*filter(is_earlier, pages.names())])
 def test_earlier_studies_keep_the_settings_that_they_were_run_with(name):
   of, results = pages.load(name)[0], pages.published(name)

@@ -117,6 +117,7 @@ def test_variants_of_parity_are_legal_and_train_on_the_same_batch(variant):
   assert sum(sizes) == study.GLOBAL_BATCH
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STUDIES)
 def test_runs_of_a_study_are_legal_and_its_claims_are_about_them(name):
   of, text = pages.load(name)
@@ -203,6 +204,7 @@ for given in [], ["parrity"], ["--list"], ["--list", *run.pages.names()]:
 """
 
 
+@pytest.mark.slow
 def test_the_command_says_what_studies_there_are():
   def python(*arguments):
     command = [sys.executable, *arguments]

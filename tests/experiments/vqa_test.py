@@ -96,6 +96,7 @@ def test_a_batch_has_its_samples_and_blank_rows(path):
   assert batch.counts.sum() == train.targets[[5, 3]].sum()
 
 
+@pytest.mark.slow
 def test_only_answers_are_trained_on(path):
   program = build(vqa_config(path), 0)
   batch = program.batch(0, 5)
@@ -115,6 +116,7 @@ def test_only_answers_are_trained_on(path):
     np.testing.assert_array_equal(value, results[1][0][name], err_msg=name)
 
 
+@pytest.mark.slow
 def test_a_model_learns_to_look(path):
   # Of two shards, each would lack half of the pairs of image and question.
   config = vqa_config(path, data={"shards": 1}, learners={"count": 1})

@@ -116,6 +116,7 @@ def test_the_shipped_configs_need_no_consent(name):
 # --- Commands -----------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "command",
   [
@@ -166,6 +167,7 @@ def test_other_commands_never_import_it(run, tmp_path, imported, command, code):
   assert not code or "holds no run" in result.err or MODULE in result.err
 
 
+@pytest.mark.slow
 def test_a_tape_cannot_add_a_function_to_a_replay(run, imported):
   recorded = history.load(TensorStoreExchange(str(run / "exchange")))
   own, life = recorded.config, recorded.lives[0]
@@ -184,6 +186,7 @@ def test_a_tape_cannot_add_a_function_to_a_replay(run, imported):
 # --- The Python API -----------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_load_params_needs_consent_only_for_the_codec_of_steps(
   run, imported, monkeypatch
 ):
@@ -196,6 +199,7 @@ def test_load_params_needs_consent_only_for_the_codec_of_steps(
   np.testing.assert_equal(ddiloco.load_params(run / "exchange"), expected)
 
 
+@pytest.mark.slow
 def test_a_loop_does_not_take_names_into_its_workdir(run, tmp_path, imported):
   url, workdir = f"file://{run}/exchange", tmp_path / "mine"
   with pytest.raises(ConfigError, match="pass the same to ddiloco.join"):

@@ -43,6 +43,7 @@ def stepped(config):
   return program, before, program.step(state, program.batch(0, 8), 40)[0]
 
 
+@pytest.mark.slow
 def test_a_step_of_signum_moves_each_weight_by_the_scheduled_rate(stepped):
   _, before, state = stepped
   moments = jax.tree.leaves(state.inner)
@@ -53,6 +54,7 @@ def test_a_step_of_signum_moves_each_weight_by_the_scheduled_rate(stepped):
   assert not all(x.is_fully_replicated for x in moments)
 
 
+@pytest.mark.slow
 def test_a_commit_resets_only_the_moments_of_what_it_overwrites(stepped):
   program, _, state = stepped
   first, *others = jax.tree.leaves(state.inner)
@@ -62,6 +64,7 @@ def test_a_commit_resets_only_the_moments_of_what_it_overwrites(stepped):
   assert_same(kept, others)
 
 
+@pytest.mark.slow
 def test_its_state_reaches_a_peer_and_a_checkpoint(stepped, tmp_path):
   program, _, state = stepped
   fresh = program.init()
@@ -73,6 +76,7 @@ def test_its_state_reaches_a_peer_and_a_checkpoint(stepped, tmp_path):
   checkpoints.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "changes, clock, rate",
   [
@@ -94,6 +98,7 @@ def test_a_users_schedule_follows_steering(
   assert float(metrics["learning_rate"]) == pytest.approx(rate, rel=1e-5)
 
 
+@pytest.mark.slow
 def test_a_factored_state_is_accepted_and_replicated(config):
   inner = {"name": f"{MISTAKES}:factored", "on_overwrite": "keep"}
   program = build(override(config.to_dict(), {"inner": inner}), 0)

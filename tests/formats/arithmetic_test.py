@@ -17,6 +17,7 @@ class Reached(Exception):
   """Ends the recomputation at its first spectral step."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "number, module", [(11, spectral_format11), (WIRE_FORMAT, spectral)]
 )

@@ -202,6 +202,7 @@ def assert_called_newer(result):
   assert f"reads {WIRE_FORMAT}" in result.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("t", [0, 60])
 def test_a_newer_run_is_reported_before_anything_is_written(t, tmp_path):
   run = runs.unpack(9, tmp_path)

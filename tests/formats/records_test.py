@@ -26,6 +26,7 @@ def stored(request, tmp_path_factory):
   return request.param, run.objects()
 
 
+@pytest.mark.slow
 def test_commits_keep_their_bytes_and_their_chain(stored):
   _, objects = stored
   names = [x for x in objects if keys.commit_round(x) is not None]
@@ -66,6 +67,7 @@ def test_a_syncer_that_started_with_a_pending_request_is_read(number, tmp_path):
   assert opened.requested.last == 1 and opened.commit.digest == opened.digest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", sorted(runs.EXPECTED))
 def test_old_checksums_and_seals_still_find_damage(number, tmp_path):
   run = runs.unpack(number, tmp_path, keyed=True)
@@ -90,6 +92,7 @@ def places(value, path=()):
       yield from places(value[key], (*path, key))
 
 
+@pytest.mark.slow
 @hypothesis.settings(max_examples=150)
 @hypothesis.given(st.data())
 def test_a_malformed_record_of_any_format_is_a_wire_error(stored, data):

@@ -166,6 +166,7 @@ REFUSED = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", REFUSED, ids=lambda case: case[0])
 def test_what_cannot_be_done_is_refused_and_leaves_nothing(tmp_path, case):
   new, old = tmp_path / "new", tmp_path / "old"

@@ -13,6 +13,7 @@ from tests.live.processes import commands_in
 from tests.report.whole_page import Page
 
 
+@pytest.mark.slow
 def test_the_table(tmp_path):
   output, page = tmp_path / "t13.json", tmp_path / "t13.html"
   result = done("bandwidth", "--table", f"--output={output}", f"--page={page}")
@@ -25,6 +26,7 @@ def test_the_table(tmp_path):
   assert figure["data"][2]["name"] == "decoupled_int4"
 
 
+@pytest.mark.slow
 def test_a_configs_own_fragments(tmp_path):
   output = tmp_path / "b.json"
   flags = tiny_config(f"--output={output}")
@@ -82,6 +84,7 @@ def test_it_compares_strategies_of_a_model_no_machine_here_could_hold(tmp_path):
   assert peaks["balanced_tensor"] < 1.05 < peaks["layer_strided"]
 
 
+@pytest.mark.slow
 def test_the_table_is_the_papers(tmp_path):
   """Within the bounds that the study's own page states, with fewer seeds."""
   output, page = tmp_path / "t1.json", tmp_path / "t1.html"
@@ -124,6 +127,7 @@ def test_a_log_is_what_fails(tmp_path):
   )
 
 
+@pytest.mark.slow
 def test_a_plan(tmp_path):
   output, page = tmp_path / "plan.json", tmp_path / "plan.html"
   result = done(
@@ -142,6 +146,7 @@ def test_a_plan(tmp_path):
   assert "--islands=v5e:1x1,v6e:1x1" in start and "--config=" in start
 
 
+@pytest.mark.slow
 def test_a_plan_that_cannot_work_is_refused(tmp_path):
   output = tmp_path / "plan.json"
   flags = tiny_config("--nocompile", "--islands=2*v5e:1x1", "--wan_gbps=2")

@@ -21,6 +21,7 @@ from tests.live import processes
 AUTO = "--config.recipe=auto"
 
 
+@pytest.mark.slow
 def test_a_plan_uses_its_own_learners_and_budget():
   flags = "--nocompile", "--islands=3*v5e:1x1", "--config.stop.rounds=0"
   flags += "--config.stop.tokens=1", "--tokens=960000", "--wan_gbps=9", AUTO
@@ -81,6 +82,7 @@ def test_a_loop_gets_the_outer_side(monkeypatch, tmp_path):
   assert "unknown number of steps" in said[0] and len(said) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("began", ["none", "auto"])
 def test_a_loop_that_joins_a_run_keeps_its_values(began, tmp_path):
   shutil.copytree(simulated(began)[0], tmp_path, dirs_exist_ok=True)

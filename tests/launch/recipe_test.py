@@ -44,6 +44,7 @@ def created():
   return simulated("auto")
 
 
+@pytest.mark.slow
 def test_a_new_run_prints_and_stores_the_values_and_replays(created):
   workdir, result = created
   assert result.err.count(CHOSE) == 1

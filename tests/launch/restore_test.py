@@ -24,6 +24,7 @@ from tests.launch.commands import (
 from tests.live.processes import noted
 
 
+@pytest.mark.slow
 def test_the_list(simulated):
   result = done("restore", f"--workdir={simulated}")
   _, *rows = result.out.splitlines()
@@ -43,6 +44,7 @@ def test_a_run_that_is_made_and_not_started(simulated, tmp_path):
   assert contents(into / "exchange") == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "damaged, how, said",
   [
@@ -128,6 +130,7 @@ def check_params(workdir, t):
       assert wire.checksum(data) == checksum
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_a_damaged_run_ends_at_once_and_says_how_to_go_on(simulated, tmp_path):
   run = tmp_path / "run"
@@ -149,6 +152,7 @@ def test_a_damaged_run_ends_at_once_and_says_how_to_go_on(simulated, tmp_path):
   assert f"{run}-whole holds a run that continues from round 59." in result.out
 
 
+@pytest.mark.slow
 def test_versions_that_are_steps_are_put_together(tmp_path):
   run, into = tmp_path / "run", tmp_path / "new"
   flags = (f"--workdir={run}", "--config.codec.down=int4")

@@ -52,6 +52,7 @@ def test_a_runs_own_config_starts_another_run(dry, tmp_path):
   assert stored(tmp_path) == expected
 
 
+@pytest.mark.slow
 def test_overrides_work_with_a_workdir_alone(finished):
   flags = "--config.sync.num_fragments=2", "--workdir", finished
   expected = done("fragments", SMALL, flags[0]).out
@@ -125,6 +126,7 @@ def run_into(output, *arguments):
   )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "arguments",
   [

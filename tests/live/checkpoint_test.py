@@ -100,6 +100,7 @@ def test_the_newest_is_the_one_furthest_in_the_data(open_checkpoints, tmp_path):
 
 
 # Orbax would take most files with a flipped bit for sound ones.
+@pytest.mark.slow
 @pytest.mark.parametrize("how", [cut, flip])
 @pytest.mark.parametrize("which", range(3))
 def test_garbage_in_its_files_costs_the_checkpoint_only(
@@ -166,6 +167,7 @@ def test_keys_and_small_floats_come_back(open_checkpoints):
   assert open_checkpoints().restore(state).position == position(44)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("saved, axis, read", [(4, 0, 1), (2, 1, 8)])
 def test_any_mesh_reads_what_another_wrote(open_checkpoints, saved, axis, read):
   state = make_state(5, devices=saved, axis=axis)
@@ -205,6 +207,7 @@ for n in range(1, 1000):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_a_kill_in_a_save_leaves_the_last_whole_one(open_checkpoints, tmp_path):
   directory = tmp_path / "checkpoints"

@@ -3,6 +3,8 @@
 import os
 import shutil
 
+import pytest
+
 from ddiloco.live import compiled
 from ddiloco.replay import shapes
 from ddiloco.replay.history import Shape
@@ -33,6 +35,7 @@ def compute(folder, workdir, threads=1):
   return processes.run_python(PROGRAM, str(threads), str(workdir), env=env)
 
 
+@pytest.mark.slow
 def test_a_run_finds_what_another_has_compiled(tmp_path):
   """Elsewhere too, but not with other threads, and not if it is damaged."""
   first, moved = tmp_path / "first", tmp_path / "moved"
@@ -50,6 +53,7 @@ def test_a_run_finds_what_another_has_compiled(tmp_path):
   assert compute(moved, tmp_path / "b") == "7.5 1\n"
 
 
+@pytest.mark.slow
 def test_a_run_keeps_its_programs_where_its_user_has_no_space(tmp_path):
   with processes.small_disk(tmp_path / "disk", "512k") as disk:
     said = compute(disk, tmp_path / "run")

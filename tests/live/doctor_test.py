@@ -47,6 +47,7 @@ def test_a_key_that_is_not_the_runs_is_refused(tmp_path):
     examine(tmp_path, tmp_path, RunKey(b"o" * 32, "other.key"))
 
 
+@pytest.mark.slow
 def test_what_is_wrong_and_what_to_do(tmp_path, monkeypatch):
   vain = Found(unusable="2 GPUs need pip install '.[cuda]'; ")
   monkeypatch.setattr(accelerators, "find", lambda: vain)

@@ -66,6 +66,7 @@ def evaluate(world, **options):
   return after[len(before) :]
 
 
+@pytest.mark.slow
 def test_a_learner_is_its_newest_checkpoint(world):
   _, config, states = world
   for learner in (0, 2):

@@ -167,6 +167,7 @@ class _AgainstDict(stateful.RuleBasedStateMachine):
     assert self.exchange.list(prefix) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["memory", "file", "lockfile", "s3", "gs"])
 def test_any_history_matches_a_dict(kind):
   machine = type(f"_{kind}", (_AgainstDict,), {"kind": kind})
@@ -202,6 +203,7 @@ def _output(child):
   return output
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.parametrize(
   "kind, each", [("file", 100), ("lockfile", 20), ("s3", 10), ("gs", 10)]
@@ -238,6 +240,7 @@ while done < {each}:
   assert exchange.get("n").value.split(b" ")[0] == b"%d" % (2 * each)
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_a_killed_writer_tears_nothing(tmp_path):
   size = 8 << 20

@@ -23,6 +23,7 @@ def proxy(monkeypatch):
     yield proxy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "act",
   [
@@ -133,6 +134,7 @@ def test_polling_an_empty_prefix_takes_one_request(proxy):
   assert (empty.hits, others.hits) == (2 + 3, 0)
 
 
+@pytest.mark.slow
 def test_checkpoints_in_a_bucket(tmp_path):
   live = LiveConfig(checkpoints=stores.new_gs_url())
   folder = checkpoints_of(live, tmp_path, 3)

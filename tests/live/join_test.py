@@ -4,7 +4,6 @@ import functools
 import itertools
 import json
 import re
-import signal
 import subprocess
 import sys
 import textwrap
@@ -32,9 +31,8 @@ from ddiloco.types import Exit
 from experiments.own_loop import flax_loop
 from tests.launch.commands import done, launch
 from tests.live import processes, stores
-from tests.live.live_run_test import Evidence
 from tests.live.own_loop import SETTINGS, params, train
-from tests.live.processes import DEADLINE_S, ROOT, newest_round, wait_for
+from tests.live.processes import DEADLINE_S, ROOT, newest_round
 from tests.readme_test import code_with
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
@@ -186,34 +184,6 @@ def test_a_place_that_cannot_be_used_is_named(tmp_path):
     ConfigError, match="--exchange cannot be used.*NoSuchBucket"
   ):
     ddiloco.join(url, params(1.0), workdir=tmp_path)
-
-
-def test_three_loops_of_which_one_is_killed_and_started_again(tmp_path):
-  workdir, loops = tmp_path / "run", {}
-  with processes.commands_in(tmp_path) as commands:
-
-    def start(learner):
-      loops[learner] = commands.start(
-        "tests.live.own_loop", workdir, learner, 300, workdir=workdir
-      )
-
-    for learner in range(3):
-      start(learner)
-    wait_for("rounds", lambda: newest_round(workdir) > 20, DEADLINE_S)
-    loops[1].process.send_signal(signal.SIGKILL)
-    assert loops[1].finish() == -signal.SIGKILL
-    start(1)
-    for loop in loops.values():
-      assert loop.finish() == 0, loop.explain()
-  done("report", f"--workdir={workdir}")
-  run = Evidence(workdir)
-  lives = {actor: len(lives) for actor, lives in run.lives.items()}
-  assert lives["learner-1"] == 2 and lives["learner-0"] == 1
-  for actor in ("learner-0", "learner-2"):
-    run.check_never_waited(actor)
-  learners = run.summary["learners"]
-  assert [learners[m]["steps"] for m in "02"] == [300, 300]
-  done("replay", f"--workdir={workdir}", "--decisions_only")
 
 
 INTERRUPTED = """

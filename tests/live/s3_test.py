@@ -95,6 +95,7 @@ def contents(exchange):
   return {key: exchange.get(key).value for key in exchange.list("")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_operations_outlast_what_goes_wrong(
   monkeypatch, exchange, proxy, fault
@@ -162,6 +163,7 @@ print(exchange.put_if_absent("k", b"mine"), exchange.get("k").value)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_a_connection_on_which_nothing_moves_is_tried_anew(proxy):
   """In a process of its own, which reads a shorter patience at its start."""

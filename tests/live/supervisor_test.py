@@ -406,6 +406,7 @@ def test_restarts_are_forgiven_after_progress(world):
   assert world.lines("give_up") == []
 
 
+@pytest.mark.slow
 def test_a_large_model_has_time_for_its_last_checkpoint(world):
   world = world()
   world.scripts["learner 0"] = SAVING

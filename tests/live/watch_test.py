@@ -13,6 +13,7 @@ from tests.live.processes import DEADLINE_S, newest_round, wait_for
 pytestmark = pytest.mark.live
 
 
+@pytest.mark.slow
 def test_a_run_that_loses_a_learner_and_ends(tmp_path):
   workdir = tmp_path / "run"
   with processes.commands_in(tmp_path) as commands:

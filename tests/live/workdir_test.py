@@ -60,6 +60,7 @@ print(config.learners.threads, os.environ["PJRT_NPROC"])
   assert run_python(program, env={}).split() == ["2", "2"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("threads, devices", [(1, 1), (2, 2)])
 def test_a_simulation_has_no_more_devices_than_threads(threads, devices):
   program = f"""

@@ -13,6 +13,7 @@ from ddiloco.lm import attention
 LENGTH, HEADS, KV_HEADS, WIDTH = 256, 4, 2, 128
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("window", [0, 40])
 @pytest.mark.parametrize("separate", [False, True])
 def test_the_kernel_for_tpus_sees_what_others_do(window, separate):
@@ -37,6 +38,7 @@ def test_the_kernel_for_tpus_sees_what_others_do(window, separate):
     np.testing.assert_allclose(one, other, atol=1e-4)
 
 
+@pytest.mark.slow
 def test_patches_see_the_ones_after_them():
   attend = attention.masked(0, 5, 2)
   value = np.eye(5, dtype=np.float32)[None, :, None, :]

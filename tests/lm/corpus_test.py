@@ -122,6 +122,7 @@ def test_text_beside_sub_directories_is_read_with_them(tmp_path):
   assert corpus.labels == ()
 
 
+@pytest.mark.slow
 def test_speeches_have_years_and_presidents_and_the_last_are_held_out():
   documents = [d.text for d in read_documents(sotu_config())]
   by_time, by_domain = (
@@ -297,6 +298,7 @@ def test_what_was_interrupted_goes_on(tmp_path, monkeypatch, options, stop_at):
   assert {x.name for x in tmp_path.iterdir()} == {"again", "text", "whole"}
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_the_corpus(tmp_path):
   """48 MB of text are 96 MB of tokens; documents have 1 MB."""
   line = b"What is read once need not be kept, whatever it is.\n"
@@ -339,6 +341,7 @@ def read_tokens(path, config: Config, cache=None, **keys) -> lib.Corpus:
   return lib.load_corpus(dataclasses.replace(config, data=data), cache)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["directory", "gs", "pieces"])
 def test_tokens_are_read_from_a_directory_or_a_bucket(
   tokens, kind, tmp_path, monkeypatch

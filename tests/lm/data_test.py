@@ -60,6 +60,7 @@ def test_the_order_of_a_shard_is_this():
   assert windows(reader(shard=1, seed=3), 0, 25) == expected
 
 
+@pytest.mark.slow
 @given(first=st.integers(0, 10_000), count=st.integers(1, 4))
 def test_a_batch_is_a_pure_function_of_its_indices(first, count):
   source = reader(shard=2)

@@ -13,6 +13,7 @@ from ddiloco.lm.scoring import spread
 from tests.lm.tiny import run, tiny_config, write_text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tokenizer", ["byte", "bpe"])
 def test_loss_equals_a_direct_computation(path, tokenizer):
   options = {"bpe": {"vocab_size": 320}}.get(tokenizer, {})
@@ -37,6 +38,7 @@ def test_loss_equals_a_direct_computation(path, tokenizer):
   assert result["loss_per_token"] == pytest.approx(per_token, rel=1e-5)
 
 
+@pytest.mark.slow
 def test_an_evaluator_agrees_with_the_learner(path):
   config = tiny_config(path)
   program, state, _ = run(config, learner=1, steps=1)

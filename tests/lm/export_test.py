@@ -101,6 +101,7 @@ def test_a_model_with_other_options_is_refused(tmp_path, trained):
   assert_same(build(free, None).init().params, trained[2])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("format", OWN)
 def test_changed_bytes_are_refused(tmp_path, trained, format):
   path = tmp_path / "x"

@@ -35,6 +35,7 @@ def counts(model, data=None, **groups):
   return ROWS * flops.all, program.lower().cost_analysis()["flops"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "model, data",
   [
@@ -55,6 +56,7 @@ def test_operations_are_those_of_the_lowered_step(model, data):
   assert ours < theirs < 1.03 * ours
 
 
+@pytest.mark.slow
 def test_experts_without_a_capacity_count_as_exactly_filled_ones():
   # XLA's count is no reference here: on CPUs, grouped products are dense.
   grouped = counts(EXPERTS | {"capacity_factor": 0.0})[0]
@@ -62,6 +64,7 @@ def test_experts_without_a_capacity_count_as_exactly_filled_ones():
   assert grouped == filled < theirs < 1.03 * filled
 
 
+@pytest.mark.slow
 def test_scanned_layers_count_as_unrolled_ones():
   assert counts({"scan_layers": True})[0] == counts({})[0]
 
@@ -77,6 +80,7 @@ def test_useful_operations_of_a_small_model():
   assert useful() == 6 * 16 * weights + 12 * pairs * 32
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("window, patches", [(5, 0), (99, 0), (3, 4)])
 def test_attention_counts_the_pairs_that_the_mask_allows(window, patches):
   def count_pairs(window):
@@ -97,6 +101,7 @@ def test_the_way_of_computing_does_not_change_what_is_useful():
   assert useful(**model, **other, capacity_factor=3.0) == useful(**model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("frozen", ["mlp/", "embedding|blocks/[01]/"])
 def test_frozen_parameters_need_no_gradient(frozen):
   ours, theirs = counts({}, sync={"frozen": frozen})

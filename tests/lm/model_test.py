@@ -34,6 +34,7 @@ def some_tokens(rows: int = 2) -> np.ndarray:
   return generator.integers(0, VOCAB, (rows, LENGTH), dtype=np.int32)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "changes, reach",
   [
@@ -138,6 +139,7 @@ def stack_blocks(params):
   return {**params, "blocks": {"stacked": stacked}}
 
 
+@pytest.mark.slow
 def test_scanned_layers_equal_unrolled_ones():
   # Three layers: local, global, local; each recomputed in the backward pass.
   config = config_of(layers=3, local_window=5, local_per_global=1)
@@ -166,6 +168,7 @@ def test_scanned_layers_start_with_the_values_of_unrolled_ones():
   assert_same(stack_blocks(one), scanned)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scan", [False, True])
 @pytest.mark.parametrize("remat", [False, True])
 def test_layers_are_recomputed_only_if_told(scan, remat):

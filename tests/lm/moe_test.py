@@ -74,6 +74,7 @@ def reference(config, params, x_BxLxD, counted_BxL):
   return out, moe.Routing(load, balance, z / tokens, dropped / (tokens * k))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "keys",
   [
@@ -120,6 +121,7 @@ def small(path: str, *mesh: int, **model):
   )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "keys", [{}, pytest.param({"capacity_factor": 1.25}, marks=pytest.mark.soak)]
 )
@@ -140,6 +142,7 @@ def test_expert_parallel_training_equals_one_device(path, keys):
     assert np.mean(np.abs(a[name] - b[name])) < 2e-2 * rate, name
 
 
+@pytest.mark.slow
 def test_training_reports_routing_and_learns(path):
   program, state, metrics = run(small(path), steps=30)
   assert metrics[-1]["loss"] < 0.8 * metrics[0]["loss"]
@@ -151,6 +154,7 @@ def test_training_reports_routing_and_learns(path):
   assert 0.5 < heldout["load_entropy"] <= 1.0
 
 
+@pytest.mark.slow
 def test_scanned_experts_equal_unrolled_ones(path):
   tokens = np.arange(2 * LENGTH, dtype=np.int32).reshape(2, LENGTH)
   outputs = []

@@ -115,6 +115,7 @@ def newton_schulz(x):
   return y if x.shape[0] <= x.shape[1] else y.T
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "name, options",
   [("adamw", {}), ("muon", {}), ("sgd", {"momentum": 0.9}), ("lion", {})],
@@ -171,6 +172,7 @@ def test_muon_sees_operators(axes, dimensions):
 # --- The tiny model ---------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_muon_learns_and_its_checkpoint_goes_on(path, tmp_path):
   config = tiny_config(path, inner={"name": "muon", "decay": 10**6})
   program, state, metrics = run(config, steps=20)
@@ -217,6 +219,7 @@ def test_a_tail_of_a_path_is_no_owner():
   }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "option, scale, devices",
   [("keep", 1.0, 1), ("scale", 0.25, 8), ("zero", 0.0, 1)],

@@ -74,6 +74,7 @@ def test_parameter_counts(name):
   assert used == pytest.approx(active, rel=0.035)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["dense_12b", "moe_a3.8b"])
 def test_large_models_lower_without_arrays(name):
   mesh = (1, 2, 2, 2) if "moe" in name else (1, 4, 2)

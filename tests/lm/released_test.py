@@ -63,6 +63,7 @@ def logits(config, family="gemma3"):
     return np.asarray(ours)[..., :VOCAB], expected["logits"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "family, scan_layers",
   [

@@ -27,6 +27,7 @@ def reciting(tokenizer, ids):
   )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_bytes", [False, True])
 def test_a_reply_stops_at_the_end_of_its_turn_or_after_its_tokens(in_bytes):
   tokenizer = ByteTokenizer()

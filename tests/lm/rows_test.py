@@ -68,6 +68,7 @@ def test_a_pattern_keeps_the_labels_of_folders(tmp_path):
     assert [document.group for document in documents] == groups
 
 
+@pytest.mark.slow
 def test_a_model_learns_answers_it_is_trained_on(tmp_path):
   write(tmp_path, PAIRS)
   config = config_of(tmp_path, fields=("ask", "say"))
@@ -76,12 +77,14 @@ def test_a_model_learns_answers_it_is_trained_on(tmp_path):
   assert program.evaluate(program.params(state))["loss"] > 0
 
 
+@pytest.mark.slow
 def test_a_batch_of_prompts_alone_changes_nothing_for_ever(tmp_path):
   write(tmp_path, [{"ask": "a" * 5000, "say": "b"}] * 4)
   _, _, metrics = run(config_of(tmp_path, fields=("ask", "say")))
   assert [step["loss"] for step in metrics] == [0.0] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scan_layers", [False, True])
 def test_separate_documents_do_not_see_each_other(tmp_path, scan_layers):
   """What stands before a document in its sequence changes none of its loss."""

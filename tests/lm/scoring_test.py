@@ -87,6 +87,7 @@ def test_greedy_is_what_generation_chooses(program, scorer):
   assert [score.greedy for score in found] == [True, False]
 
 
+@pytest.mark.slow
 def test_text_is_drawn_as_the_model_has_it_or_colder(program, scorer):
   context = [256, *b"speech"]
   tokens = np.zeros((1, LENGTH), np.int32)

@@ -69,6 +69,7 @@ def test_streams_have_a_separator_before_each_document(tokenizer):
   assert tokenizer.decode(stream) == b"".join(EDGE_DOCUMENTS)
 
 
+@pytest.mark.slow
 @ALL
 @given(text=st.text(max_size=40))
 def test_any_text_survives(tokenizer, text):

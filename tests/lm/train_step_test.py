@@ -53,6 +53,7 @@ def test_golden_initial_bits(path):
   assert digest.hexdigest()[:16] == GOLDEN_INIT, GOLDEN_MESSAGE
 
 
+@pytest.mark.slow
 def test_sharded_training_equals_unsharded(path, trained):
   one, one_state, one_metrics = trained
   config = tiny_config(path, learners=on_mesh(2, 2, 2))
@@ -69,6 +70,7 @@ def test_sharded_training_equals_unsharded(path, trained):
     assert np.any(np.abs(a[name] - before[name]) > 0.1 * rate), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", [(1, 1, 1), (2, 2, 2)])
 def test_the_step_compiles_once(path, mesh):
   train_step.make_trainer.cache_clear()  # nothing is compiled yet
@@ -134,6 +136,7 @@ def test_metrics_and_steps_follow_the_clock_not_the_count(trained):
 # --- Frozen parameters -------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_frozen_parameters_keep_their_bits_and_the_others_move_as_ever(path):
   """One step of Adam, which no clipping changes, element by element."""
   config = tiny_config(path, sync={"frozen": "^embedding|mlp/"})
@@ -162,6 +165,7 @@ def test_patterns_that_cannot_be_meant_are_refused(path, pattern, words):
     build(tiny_config(path, sync={"frozen": pattern}), 0)
 
 
+@pytest.mark.slow
 def test_logits_in_pieces_give_the_same_step_in_less_memory(monkeypatch):
   """As large vocabularies have them in version 1 of the step."""
 

@@ -70,6 +70,7 @@ sys.exit("jax" in sys.modules)"""
   assert subprocess.call([sys.executable, "-c", code], cwd=ROOT) == 0
 
 
+@pytest.mark.slow
 def test_simulate_returns_the_summary_and_the_curves(result):
   summary = result.summary
   assert summary == json.loads((result.workdir / "summary.json").read_text())

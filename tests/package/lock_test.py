@@ -62,6 +62,7 @@ def test_the_lock_satisfies_the_declared_ranges(python):
       assert version and version in wanted.specifier, f"{wanted}: make lock"
 
 
+@pytest.mark.slow
 def test_every_imported_package_is_declared():
   imported = {
     name.partition(".")[0]
@@ -84,6 +85,7 @@ def write_wheel(folder, version):
     wheel.writestr(f"{info}/RECORD", "")
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.parametrize(
   "locked, wanted, installed, warned",

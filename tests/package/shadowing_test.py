@@ -51,6 +51,7 @@ def package_only_fixture(tmp_path_factory):
   return folder
 
 
+@pytest.mark.slow
 def test_a_command_beside_the_users_modules(tmp_path):
   """They are found when the config imports them, and not used otherwise."""
   config = """

@@ -99,6 +99,7 @@ def test_what_is_needed_is_found():
 # --- The table ---------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_data_parallel_rows_are_the_papers(rows):
   own = [row for row in rows if row["method"] == "data_parallel"]
   assert len(own) == 20
@@ -108,6 +109,7 @@ def test_data_parallel_rows_are_the_papers(rows):
     assert abs(row["gbps"] - printed) <= max(0.03 * printed, digit), row
 
 
+@pytest.mark.slow
 def test_the_99_percent_column_is_where_a_search_ends(rows):
   """Powers of two of its upper limit, and far above what it takes."""
   for row in rows:
@@ -117,6 +119,7 @@ def test_the_99_percent_column_is_where_a_search_ends(rows):
       assert row["needed_gbps"] < 0.87 * row["gbps"]
 
 
+@pytest.mark.slow
 def test_decoupled_rows_are_near_at_the_matching_setting(rows):
   own = [row for row in rows if row["method"] != "data_parallel"]
   assert len(own) == 40

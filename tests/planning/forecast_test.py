@@ -179,6 +179,7 @@ def test_what_cannot_work_is_refused(base, assumed, groups, words):
     forecast.make_forecast(setting)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("memory_gb, refused", [(0, False), (1, True)])
 def test_a_plan_is_refused_only_if_its_suggestions_fail_too(memory_gb, refused):
   assumed = Assumptions(wan_gbps=2, syncer_memory_gb=memory_gb)

@@ -54,6 +54,7 @@ def emulated_fixture(monkeypatch):
   return emulated
 
 
+@pytest.mark.slow
 def test_a_step_is_described(emulated):
   emulated.compiles = True
   config = small()
@@ -75,6 +76,7 @@ def test_a_step_is_described(emulated):
   assert "fits: " in island.text(made, [])
 
 
+@pytest.mark.slow
 def test_the_largest_batch_is_compiled(emulated, caplog):
   caplog.set_level("INFO", "ddiloco")
   once = island.study(small(), SLICE, exchange=False, search=False)
@@ -87,6 +89,7 @@ def test_the_largest_batch_is_compiled(emulated, caplog):
   assert f"a batch of {found.refused} does not fit" in caplog.messages
 
 
+@pytest.mark.slow
 def test_what_does_not_fit_says_by_how_much_and_what_would(emulated):
   config = small(learners={"batch_size": (64,), "mesh": (2, -1, 1)})
   whole = island.study(config, SLICE, exchange=False, search=False)
@@ -109,6 +112,7 @@ def test_what_does_not_fit_says_by_how_much_and_what_would(emulated):
   assert found.memory.fits
 
 
+@pytest.mark.slow
 def test_nothing_fits(emulated):
   emulated.limit = 1000
   config = small(model={"remat": False})

@@ -43,6 +43,7 @@ def simulated(config, workdir):
   return runs.summary(workdir)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_s", [0.02, 0.1])
 def test_everybody_is_merged_and_loses_what_the_planner_says(delay_s, tmp_path):
   config = make_config(delay_s, overlap_steps=8)  # more than any round takes
@@ -54,6 +55,7 @@ def test_everybody_is_merged_and_loses_what_the_planner_says(delay_s, tmp_path):
   assert lost * 24 == pytest.approx(1 + round_s, abs=0.6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "delay_s, tau, fragments", [(0.3, 8, 24), (0.5, 2, 24), (0.3, 2, 2)]
 )

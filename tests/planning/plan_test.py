@@ -253,6 +253,7 @@ def test_a_lengthened_interval_does_not_displace_the_suggestions():
   assert made.overrides["codec.up"] == "int4"
 
 
+@pytest.mark.slow
 def test_a_step_of_microseconds_is_called_unreliable():
   made = plan_first_run(mfu=0.4)
   assert any("to take only 7.41e-06 s" in line for line in made.warnings)
@@ -277,6 +278,7 @@ def test_other_algorithms_keep_their_schedule():
   assert made.config.sync == config.sync
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "groups, assumed",
   [
@@ -336,6 +338,7 @@ def test_data_parallel_training_has_one_island():
     planner.make_plan(config, slices * 2, FAST, compiling=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "groups, assumed, words",
   [
@@ -424,6 +427,7 @@ def test_slices_are_compiled_once_each(monkeypatch):
   assert any("128 GiB needed" in line for line in made.warnings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("preset, told", [("dense_2b", 0), ("moe_a3.8b", 1)])
 def test_a_model_that_cannot_be_exported_is_told(preset, told):
   config = large(model={"preset": preset})

@@ -35,6 +35,7 @@ def rehearse_fixture(tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_a_plan_that_cannot_work_is_refused(rehearse, tmp_path):
   flags = "--wan_gbps=2", "--syncer_memory_gb=1"
   command = rehearse(*FLAGSHIP, *flags, f"--output={tmp_path}/out")

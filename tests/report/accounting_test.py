@@ -175,6 +175,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(
   lives=st.lists(
     st.tuples(STEPS, st.sampled_from(["", "SIGTERM", "completed"])),

@@ -195,6 +195,7 @@ def test_an_error_is_printed_but_not_recorded(tmp_path):
   assert "private-name" not in record.to_json(report)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("down", ["int4", "none"])
 def test_steps_are_timed_with_rounds(tmp_path, no_codecs, monkeypatch, down):
   uploads = []

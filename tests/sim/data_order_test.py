@@ -67,6 +67,7 @@ def trained(name, seed=0):
 
 
 # `make soak` has all cases.
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "name", ["unequal speeds and batches", "learners leave", "learners restart"]
 )

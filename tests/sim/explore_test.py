@@ -12,6 +12,7 @@ from tests.sim.mutants import instead_of
 from tests.sim.small_world import small_rules
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "steps_max, states_min",
   [(2, 10_000), pytest.param(3, 1_000_000, marks=pytest.mark.soak)],
@@ -26,6 +27,7 @@ def test_every_history_with_a_crash(steps_max, states_min):
   assert rough.states > max(states_min, 10 * calm.states)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "rules, steps_max",
   [

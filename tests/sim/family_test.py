@@ -25,6 +25,7 @@ def make_config(algorithm, **changes):
   return from_dict(config.to_dict())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", algorithms.ALGORITHMS)
 def test_each_trains_and_comes_out_the_same_again(algorithm, tmp_path):
   """Its loss falls, its ledger balances, its tapes give the same bits.

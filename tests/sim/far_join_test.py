@@ -45,6 +45,7 @@ def join(monkeypatch, age):
   return trips
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "age",
   [10, 100, pytest.param(600, marks=pytest.mark.soak)],

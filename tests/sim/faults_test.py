@@ -96,6 +96,7 @@ def syncers_far_away(script, rounds, seed=1):
 
 # With about one seed in eight, the first learner that is back skips a round,
 # which then waits a second for its update. These seeds do not cover that.
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3, 9))
 def test_rounds_have_their_pace_again_soon_after_an_outage(seed):
   """If it counted as the usual wait, it would slow learners and the syncer."""
@@ -109,6 +110,7 @@ def test_rounds_have_their_pace_again_soon_after_an_outage(seed):
   assert times_s[95] - times_s[35] < 1.2 * (calm_s[95] - calm_s[35])
 
 
+@pytest.mark.slow
 def test_a_syncer_that_takes_over_reads_all_fragments_side_by_side():
   """One after the other, 24 of them took 7 s more."""
   old, new = syncers_far_away("at round 150 kill syncer for 1s", 160)

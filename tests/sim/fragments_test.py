@@ -36,6 +36,7 @@ CONFIGS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CONFIGS)
 def test_it_trains_survives_kills_and_replays_the_same_bits(tmp_path, name):
   config = make_config(**CONFIGS[name])

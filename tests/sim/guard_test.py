@@ -1,6 +1,7 @@
 """What the guards keep from the other learners, in a simulated run."""
 
 import numpy as np
+import pytest
 
 from ddiloco.protocol import keys
 from ddiloco.protocol import learner as machine
@@ -38,6 +39,7 @@ def test_parameters_that_are_no_numbers_end_a_life_and_nothing_else(tmp_path):
   assert summary["tokens_lost"]["refused:non_finite"] > 0
 
 
+@pytest.mark.slow
 def test_an_answer_far_too_large_is_refused_by_the_syncer(tmp_path):
   lives, summary = train(tmp_path, spike_at=30)
   (life,) = lives
@@ -45,6 +47,7 @@ def test_an_answer_far_too_large_is_refused_by_the_syncer(tmp_path):
   assert summary["tokens_lost"]["refused:outlier"] > 0
 
 
+@pytest.mark.slow
 def test_a_multiplied_update_is_scaled_down_and_replays(tmp_path):
   config = make_config(learners={"slowdown": (1.0,)}, stop={"rounds": 40})
   script = "at round 20 outlier learner 1 by 1000x"

@@ -144,6 +144,7 @@ def test_a_new_run_goes_on_from_the_newest_commit(store):
     assert wire.matches(outer, ref.outer_checksum)
 
 
+@pytest.mark.slow
 def test_a_snapshot_has_the_state_of_other_shards(tmp_path):
   config = large(
     syncer={"shards": 2},
@@ -171,6 +172,7 @@ def calls(monkeypatch):
   return sent
 
 
+@pytest.mark.slow
 def test_rounds_do_not_wait_for_full_versions(monkeypatch):
   store, waits = background.Writer._store, []
 
@@ -193,6 +195,7 @@ def test_no_role_lists_commits_or_all_answers(calls):
   assert listed[keys.ANSWERS] == 1  # once for each life of the syncer
 
 
+@pytest.mark.slow
 def test_a_slow_join_downloads_nothing_twice(calls):
   config = scenarios.flagship(
     sync={"num_fragments": 12, "interval_steps": 12},

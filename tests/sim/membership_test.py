@@ -47,6 +47,7 @@ def rounds_until_counted(life):
   return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_whoever_joins_is_counted_within_an_interval(seed):
   # New members are looked for twice a second.
@@ -67,6 +68,7 @@ def test_whoever_joins_is_counted_within_an_interval(seed):
   assert all(wait is not None and wait <= INTERVAL for wait in waits), waits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "distances_s, uplinks_s, shares",
   [

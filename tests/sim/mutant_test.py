@@ -44,8 +44,9 @@ EXPOSED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mutate", mutants.MUTANTS, ids=lambda x: x.__name__)
-def test_swarm_kills_mutant(mutate, monkeypatch):
+def test_swarm_kills_mutant(mutate, monkeypatch, record_property):
   feature, words = EXPOSED.get(mutate, ("wide", ""))
   draw_only(monkeypatch, feature)
   if feature != "wide":  # These runs are small, so a stall shows sooner.
@@ -60,6 +61,7 @@ def test_swarm_kills_mutant(mutate, monkeypatch):
         break
     else:
       pytest.fail(f"{SEEDS} seeds do not notice: {mutate.__name__}")
+  record_property("seed", seed)  # for FIRST; see --junitxml
   assert "TypeError" not in violation, "the mutant itself is broken"
   if words:
     assert swarm.run_seed(seed).violation is None, "it is not the mutant's"

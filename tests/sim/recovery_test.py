@@ -73,6 +73,7 @@ def joined(life):
 # --- Whose state ------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_learner_without_a_checkpoint_goes_on_from_a_peer(tmp_path):
   """So does one that joins late; the replay gives the same bits.
 
@@ -101,6 +102,7 @@ def test_a_learner_without_a_checkpoint_goes_on_from_a_peer(tmp_path):
   assert runs.replay(store)["matched"] == ROUNDS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "options, restored, donor",
   [
@@ -148,6 +150,7 @@ def test_what_a_life_goes_on_from(tmp_path, options, restored, donor):
   assert joined(life).next_sample > 0
 
 
+@pytest.mark.slow
 def test_a_life_from_an_old_checkpoint_is_replayed(tmp_path):
   store, history = play(tmp_path, arrays=True, prefer_peer_bytes_max=0, **OLD)
   assert life_of(history, "learner-1, start 2").header.restored is not None
@@ -171,6 +174,7 @@ def test_arrays_of_a_checkpoint_that_is_passed_over_stay_unread(
   assert not read
 
 
+@pytest.mark.slow
 def test_a_state_of_many_parts_is_given_and_replayed(tmp_path, monkeypatch):
   """The commit that the peer had seen is gone when the last part arrives."""
   small_parts = functools.partial(Place, state_part_bytes=32)
@@ -253,6 +257,7 @@ def own_steps(life):
     yield from (c for c in record.commands if isinstance(c, Step))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("params", ["commit", "peer"])
 def test_the_first_steps_are_as_computed(tmp_path, recorded, params):
   """From the peer's moments, the right parameters, samples and clock."""

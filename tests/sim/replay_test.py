@@ -44,6 +44,7 @@ def change_headers(store, prefix="tape/", **changes):
       rewrite(store, key, header=replace(header, **changes))
 
 
+@pytest.mark.slow
 def test_every_commit_comes_out_with_the_same_bits(store):
   result = runs.replay(store)
   assert (result["commits"], result["matched"]) == (60, 60)
@@ -232,6 +233,7 @@ def test_another_release_of_the_same_format_is_replayed_bit_for_bit(store):
 # --- Process shapes ---------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_lives_of_unlike_shapes_run_in_processes_of_their_own(store):
   # The program's bits do not depend on how many devices lie idle.
   change_headers(store, "tape/learner-1.", devices=2)
@@ -262,6 +264,7 @@ def test_a_resumed_run_may_have_changed_its_config(store):
   assert runs.replay(store, decisions_only=True)["matched"] == 60
 
 
+@pytest.mark.slow
 def test_who_has_slept_does_not_wait_for_a_step_that_was_swept(tmp_path):
   """It takes that version in full, as it did in the run."""
   config = make_config(codec={"down": "int4"}, stop={"rounds": 50})

@@ -77,6 +77,7 @@ def test_shards_may_die_and_return(faulty):
   assert {1, 2, 3, 4, 5} <= set(epochs) and max(epochs) > 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("since, commits", [(None, 60), (40, 20)])
 def test_a_replay_gives_the_same_bits(faulty, since, commits):
   """From a snapshot too, whose fragments are of every shard."""

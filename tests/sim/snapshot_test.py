@@ -82,6 +82,7 @@ def manifest(store, t):
 # --- A replay that begins with one ------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("t", [17, 51])
 def test_what_follows_a_snapshot_follows_from_it(store, t):
   assert complete_rounds(store.list("snapshot/")) == [17, 34, 51]
@@ -90,6 +91,7 @@ def test_what_follows_a_snapshot_follows_from_it(store, t):
   assert result["matched"] == result["commits"] == 60 - t
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["residuals", "encoded"])
 def test_a_snapshot_lacking_anything_is_found_out(tmp_path, monkeypatch, lost):
   whole = LearnerArrays.capture
@@ -113,11 +115,13 @@ def test_a_snapshot_lacking_anything_is_found_out(tmp_path, monkeypatch, lost):
     assert result["first_mismatch"]["what"] == "parameters"
 
 
+@pytest.mark.slow
 def test_a_replay_from_no_snapshot_says_which_there_are(store):
   with pytest.raises(BadTape, match="no complete snapshot.*17, 34, 51"):
     runs.replay(store, since=20)
 
 
+@pytest.mark.slow
 def test_a_replay_from_a_damaged_snapshot_names_the_object(store):
   store.objects[keys.snapshot_params(keys.snapshot(34), 1)] = b"other"
   with pytest.raises(BadTape, match="parameters of fragment 1 in the snapshot"):
@@ -135,6 +139,7 @@ def test_only_the_newest_ones_are_kept(tmp_path):
   assert rounds == {40, 50}
 
 
+@pytest.mark.slow
 def test_a_torn_manifest_takes_no_whole_ones_place(store):
   """Of 34, 51 and a later one two are kept, and 51 is none."""
   key = keys.manifest(keys.snapshot(51))
@@ -162,6 +167,7 @@ def test_a_dead_learner_is_left_out_and_its_data_position_kept(tmp_path):
   assert listed == there
 
 
+@pytest.mark.slow
 def test_one_whose_syncer_died_is_none_and_is_cleaned(tmp_path):
   """The syncer waits for a dead learner, and dies over it."""
   faults = (
@@ -227,6 +233,7 @@ def restored(trained):
   return go_on(trained, 34, config, JaxCompute(config, ""))
 
 
+@pytest.mark.slow
 def test_a_restored_run_goes_on_and_is_replayed(store, restored):
   world, after = restored
   before = manifest(store, 34)
@@ -243,6 +250,7 @@ def test_a_restored_run_goes_on_and_is_replayed(store, restored):
   assert world.commits[60].tokens > before.commit.tokens
 
 
+@pytest.mark.slow
 def test_no_token_is_counted_twice_or_lost(store, restored):
   """All work of a learner, as the restored run's commits tell it."""
   world, _ = restored
@@ -329,6 +337,7 @@ def test_a_record_that_cannot_be_this_runs_is_refused(history, what):
   assert_starts_anew(world, first)
 
 
+@pytest.mark.slow
 def test_a_snapshot_of_a_restored_run_restores_again(restored):
   config = snapped()
   _, twice = go_on(restored[1], 51, config, JaxCompute(config, ""))
@@ -339,6 +348,7 @@ def test_a_snapshot_of_a_restored_run_restores_again(restored):
 # --- Refused ----------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_restore_refuses_a_damaged_one_and_leaves_no_run(store):
   part = keys.snapshot_part(keys.snapshot(34), 2, 1, 0)
   store.objects[part] = store.objects[part][1:]
@@ -348,6 +358,7 @@ def test_restore_refuses_a_damaged_one_and_leaves_no_run(store):
   assert keys.commit(0) not in target.objects
 
 
+@pytest.mark.slow
 def test_restore_refuses_another_runs_snapshot(store):
   commit = manifest(store, 34).commit
   rewrite(store, 34, commit=replace(commit, run_id="another"))
@@ -355,6 +366,7 @@ def test_restore_refuses_another_runs_snapshot(store):
     restored_into(MemoryStore(), store, 34, snapped())
 
 
+@pytest.mark.slow
 def test_who_has_no_key_cannot_inject_a_snapshot(store):
   """A snapshot's objects are sealed as all others are."""
   raw, target = MemoryStore(), MemoryStore()
@@ -376,6 +388,7 @@ def test_who_has_no_key_cannot_inject_a_snapshot(store):
   assert keys.commit(0) not in target.objects
 
 
+@pytest.mark.slow
 def test_a_restore_cut_short_is_done_again(store):
   class Failing(MemoryStore):
     left = 10
@@ -399,6 +412,7 @@ def test_a_restore_cut_short_is_done_again(store):
   assert zero.run_id == first.run_id != manifest(store, 34).commit.run_id
 
 
+@pytest.mark.slow
 def test_garbage_among_snapshots_is_not_listed(store):
   store.objects[keys.manifest(keys.snapshot(51))] = b"garbage"
   assert [item.commit.round for item in restore.listing(store)] == [17, 34]
@@ -407,6 +421,7 @@ def test_garbage_among_snapshots_is_not_listed(store):
 # --- Without arrays, under trouble ------------------------------------------
 
 
+@pytest.mark.slow
 def test_worlds_restored_from_the_swarms_snapshots():
   """The protocol's part, from cuts through histories full of faults."""
   restored, resumed = 0, 0

@@ -33,6 +33,7 @@ TROUBLES = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "seeds, all_kinds",
   [(50, False), pytest.param(400, True, marks=pytest.mark.soak)],
@@ -50,6 +51,7 @@ def test_fresh_seeds_show_no_violation(seeds, all_kinds):
   assert not idle, f"never took effect: {idle}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", ONCE_FAILED)
 def test_what_once_failed_holds(seed, monkeypatch):
   draw_only(monkeypatch, "wide")  # as these seeds were drawn

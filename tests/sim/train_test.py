@@ -109,6 +109,7 @@ def test_a_quorum_of_everybody_alive_lets_the_dead_go(tmp_path):
   assert summary["wall_s"] > 60 * 0.1 + 3  # steps, and silence
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "faults, why",
   [
@@ -158,6 +159,7 @@ def test_a_fault_without_effect_fails_the_run(tmp_path, capsys):
   assert fault["evidence"]["why"] == "the run ended before it was due"
 
 
+@pytest.mark.slow
 def test_the_report_has_every_fault_with_its_proof(tmp_path):
   assert PROOFS.keys() == fault_script.KINDS.keys()
   run(

@@ -40,6 +40,7 @@ def test_a_run_without_its_quorum_stops_committing_but_not_training():
   finish(world)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slower, tau", [(4, 1), (2, 3)])
 def test_a_learner_n_times_slower_reaches_its_share(slower, tau):
   world = make_world(

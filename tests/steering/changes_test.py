@@ -30,6 +30,7 @@ def built_in(**groups):
   return override(values | {"program": "ddiloco.lm.program:build"}, {})
 
 
+@pytest.mark.slow
 def test_every_learner_follows_from_the_named_commit():
   config = built_in(
     learners={"count": 3}, syncer={"shards": 2}, stop={"rounds": 120}

@@ -48,6 +48,7 @@ KINDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("stop", [{"rounds": 40}, {"tokens": 45_000}])
 def test_every_last_step_of_every_learner_is_merged(kind, stop):
@@ -111,6 +112,7 @@ def test_a_dead_or_stuck_learner_delays_the_end_only_once(stuck):
   assert len(found["learner-2"]) >= H - 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["default", "exact"])
 @pytest.mark.parametrize("t", [32, 35])
 def test_everybody_may_restart_during_the_closing_rounds(kind, t):
@@ -122,6 +124,7 @@ def test_everybody_may_restart_during_the_closing_rounds(kind, t):
   assert world.committed == 40 and world.commits[40].epoch == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["default", "exact"])
 @pytest.mark.parametrize("t", [20, 31])
 def test_a_limit_that_is_raised_near_the_end_is_the_new_end(kind, t):

@@ -5,6 +5,7 @@ module imports is public only if that module is a package's `__init__`.
 """
 
 import ast
+import functools
 import pathlib
 import re
 from collections.abc import Iterator
@@ -77,6 +78,13 @@ class _Unpacking(griffe.Extension):
 
 
 def _modules(root: pathlib.Path) -> dict[str, griffe.Module]:
+  paths = (x for name in PACKAGES for x in (root / name).rglob("*.py"))
+  return _parse(root, frozenset((x, x.read_bytes()) for x in paths))
+
+
+@functools.cache
+def _parse(root: pathlib.Path, contents: object) -> dict[str, griffe.Module]:
+  """Parses a tree, once for the same contents."""
   loader = griffe.GriffeLoader(extensions=griffe.load_extensions(_Unpacking))
   modules = {}
   for package in PACKAGES:

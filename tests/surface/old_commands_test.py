@@ -61,6 +61,7 @@ def targets(command, folder, *flags):
   return {target["name"]: target for target in found}
 
 
+@pytest.mark.slow
 def test_upsizing_gives_the_numbers_that_it_gave(tmp_path):
   expected = json.loads((OLD / "upsizing_results.json").read_text())
   assert results("upsizing.run", tmp_path) == expected

@@ -38,6 +38,7 @@ def begin(config, compute, script=FAULTS):
   return world
 
 
+@pytest.mark.slow
 @each_release
 @pytest.mark.parametrize("large", ["off", "on"])
 @pytest.mark.parametrize("checkpoint_every", [0, 5])
@@ -55,6 +56,7 @@ def test_learners_and_the_syncer_recover(release, large, checkpoint_every):
   assert steps and not any(x.copies for x in steps)  # They would be ignored.
 
 
+@pytest.mark.slow
 @each_release
 def test_a_snapshot_is_restored(release):
   config, make = configure(), frozen.load(release, *NULL).NullCompute

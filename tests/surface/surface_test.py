@@ -25,6 +25,7 @@ def assert_no_breaks(version, breaks):
     pytest.fail(REMEDY.format(version, "\n  ".join(found)), pytrace=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", RELEASED)
 def test_public_names_and_signatures_are_kept(version):
   # Some tuples grew in 0.3.0, and cannot have the lengths of both releases.
@@ -54,6 +55,7 @@ def assert_new_names_are_listed(root, releases):
     pytest.fail("\n".join(message), pytrace=False)
 
 
+@pytest.mark.slow
 def test_new_public_names_are_listed():
   assert_new_names_are_listed(ROOT, [x["api"] for x in RELEASED.values()])
 

@@ -30,6 +30,7 @@ def test_a_program_can_be_called_inside_another():
   assert jax.jit(cpu.jit(two_loops))(np.float32(2)) == 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "name",
   [pytest.param(x, marks=[pytest.mark.soak] * (x != "int4")) for x in NAMES],

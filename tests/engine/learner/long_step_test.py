@@ -10,6 +10,7 @@ from tests.engine.regression import free_config, make_world
 from tests.protocol.scenario import Learner, make_rules
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("down", ["none", "int8"])
 def test_a_paused_learner_keeps_two_versions_and_applies_the_newest(down):
   world = make_world(free_config(2, 2, 4, codec={"down": down}))

@@ -127,6 +127,7 @@ def test_packs_take_the_place_of_all_segments_but_the_first():
   assert keys.TAPES not in store.listed
 
 
+@pytest.mark.slow
 def test_a_life_that_is_killed_at_any_call_is_finished_by_the_next():
   """The second life is killed too, while it compacts for the first."""
   for first_calls in range(10):

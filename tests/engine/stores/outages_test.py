@@ -68,6 +68,7 @@ def gcs_fixture(monkeypatch):
     yield proxy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_exchange(s3, fault):
   url, live = stores.new_s3_url(s3.port), LiveConfig()

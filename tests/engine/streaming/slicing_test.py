@@ -24,6 +24,7 @@ def sharding(sizes, spec):
   return NamedSharding(Mesh(devices, ("a", "b")), spec)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "mesh, spec, shape, axis, width, shards",
   [
@@ -65,6 +66,7 @@ def test_every_bit_of_a_piece_is_moved(mesh, spec, shape, axis, width, shards):
         assert shard.data.tobytes() == wanted[shard.index].tobytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "name, rounding",
   [

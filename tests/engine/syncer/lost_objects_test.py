@@ -62,6 +62,7 @@ def test_the_runs_have_every_kind_of_object(mode):
     assert kind in names
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sweep", SWEEPS)
 @pytest.mark.parametrize("mode", MODES)
 def test_a_running_run_goes_on_to_its_end(mode, sweep):
@@ -77,6 +78,7 @@ def test_a_running_run_goes_on_to_its_end(mode, sweep):
   each(sweep, begin().objects(), mode, check)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sweep", SWEEPS)
 @pytest.mark.parametrize("state", ["stopped", "finished"])
 @pytest.mark.parametrize("mode", MODES)
@@ -109,6 +111,7 @@ def test_a_run_at_rest_is_read_and_resumed_or_names_the_damage(
   assert bool(refused) == (state == "stopped" or mode == "small")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sweep", SWEEPS)
 @pytest.mark.parametrize(
   "state", ["stopped", pytest.param("finished", marks=WHOLE)]

@@ -110,6 +110,7 @@ def test_small_fragments_are_measured_exactly(groups):
   assert not check(SMALL, groups, 1e-5).sampled
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("groups", SETTINGS, ids=str)
 def test_large_fragments_are_estimated_closely(groups):
   assert check(LARGE, groups, 0.03).sampled

@@ -31,6 +31,7 @@ def is_readable(run, p):
   return True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 2])
 @pytest.mark.parametrize("mode", MODES)
 def test_a_step_that_nobody_could_read_stalls_the_run_for_seconds(mode, shards):
@@ -125,6 +126,7 @@ def test_commit_0_of_a_run_with_a_key_is_read_and_repaired(damage):
   assert raw.objects == intact
 
 
+@pytest.mark.slow
 def test_a_lost_part_of_a_full_version_costs_nothing(tmp_path):
   objects, commits = losses.stored_run("small", "stopped", arrays=True)
   store = TensorStoreExchange(

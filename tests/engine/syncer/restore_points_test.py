@@ -185,6 +185,7 @@ def assert_restores(source, cut, config, commit):
   return target
 
 
+@pytest.mark.slow
 def test_another_processor_restores_the_newest_commit(other_processor, caplog):
   objects, commits = losses.stored_run("large", "stopped", arrays=True)
   source, config = MemoryStore(objects), config_of("large", 30)

@@ -151,6 +151,7 @@ def test_a_large_fragments_bits_do_not_depend_on_its_shapes(monkeypatch):
 # --- Compiling ----------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("large", [False, True])
 def test_warm_up_needs_no_fragment_and_compiles_once_a_shape(
   large, monkeypatch
@@ -298,6 +299,7 @@ class Plain:
     return state[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("concrete", [False, True])
 @pytest.mark.parametrize("creates", [False, True])
 def test_the_state_of_any_program_is_not_kept(creates, concrete):

@@ -123,6 +123,7 @@ def test_one_silent_shard_is_named(monkeypatch):
   assert "ddiloco syncer --shard=1" in run.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "groups, compile_s",
   [

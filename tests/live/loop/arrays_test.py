@@ -108,6 +108,7 @@ def assert_values(params, offset):
     np.testing.assert_array_equal(found, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 def test_leaves_come_back_as_they_were(form):
   params = FORMS[form]()
@@ -136,6 +137,7 @@ def test_a_step_may_move_the_parameters(then):
   assert {x.sharding.num_devices for x in anchors} == {2}
 
 
+@pytest.mark.slow
 def test_layers_may_be_stacked_on_the_second_axis():
   stack = {"layer_pattern": "^[ab]()", "fragmentation": "layer_sequential"}
   learner = Learner(FORMS["bf16"](), 2, layer_axis=1, **stack)

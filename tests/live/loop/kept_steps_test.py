@@ -7,6 +7,7 @@ from ddiloco.protocol.learner_types import ApplyFragments, Step
 from tests.live.loop.arrays_test import FORMS, Learner, add, assert_values
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 def test_steps_since_the_copy_are_added_to_the_commit(form):
   learner = Learner(FORMS[form]())

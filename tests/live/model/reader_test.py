@@ -101,6 +101,7 @@ def assert_of_commit(fragments, commit):
     assert wire.matches(fragments[p], ref.params_checksum), p
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gbps", [2, 1])
 def test_all_fragments_are_those_of_the_returned_round(connect, gbps, tmp_path):
   link, files = connect(gbps), reader.FragmentFiles(tmp_path)
@@ -113,6 +114,7 @@ def test_all_fragments_are_those_of_the_returned_round(connect, gbps, tmp_path):
     assert sum(n for x, n in link.reads.items() if x.endswith("params")) == 16
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("large", ["on", "off"])
 def test_a_link_that_cannot_keep_up_gets_a_remedy(connect, large):
   link = connect(0.1, large=large)
@@ -120,6 +122,7 @@ def test_a_link_that_cannot_keep_up_gets_a_remedy(connect, large):
     link.read({})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("large", ["on", "off"])
 def test_a_stopped_run_is_handed_over_once_and_not_read_back(connect, large):
   taken = []
@@ -133,6 +136,7 @@ def test_a_stopped_run_is_handed_over_once_and_not_read_back(connect, large):
   assert_of_commit(dict(taken), commit)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("large", ["on", "off"])
 def test_a_lost_fragment_is_damage_and_costs_no_other(connect, large):
   link = connect(1e9, large=large)
@@ -166,6 +170,7 @@ def test_load_params_names_its_round_or_a_remedy(connect, monkeypatch):
     ddiloco.load_params(link.url)
 
 
+@pytest.mark.slow
 def test_a_link_slower_than_the_outer_steps_ends_within_two_hours(connect):
   link, fragments = connect(0.5), {}
   try:  # The outcome depends on the order in which the threads read.

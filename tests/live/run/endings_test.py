@@ -74,6 +74,7 @@ def evaluate(workdir, **options):
   return {x["round"]: x for x in read_evaluations(workdir, [])}
 
 
+@pytest.mark.slow
 def test_rounds_that_have_expired_are_evaluated_from_the_queue(trained, run):
   results = evaluate(run)
   assert list(results) == [0, 10, 20, 42]
@@ -83,6 +84,7 @@ def test_rounds_that_have_expired_are_evaluated_from_the_queue(trained, run):
   assert queue_of(run).rounds() == []
 
 
+@pytest.mark.slow
 def test_a_round_that_expired_before_its_copy_gives_way_to_the_newest(run):
   queue = queue_of(run)
   assert queue.due() == 30
@@ -90,6 +92,7 @@ def test_a_round_that_expired_before_its_copy_gives_way_to_the_newest(run):
   assert queue.rounds() == [10, 20, 42] and queue.due() == 50
 
 
+@pytest.mark.slow
 def test_a_damaged_copy_costs_only_its_evaluation(run, caplog):
   path = next((run / eval_queue.FOLDER).glob("*10.zip"))
   path.write_bytes(cut(path.read_bytes()))
@@ -99,6 +102,7 @@ def test_a_damaged_copy_costs_only_its_evaluation(run, caplog):
   assert "not running for 2 of the evaluations" in story  # rounds 10 and 30
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "limit, value", [("MODEL_BYTES_MAX", 1), ("BYTES_MAX", 1), ("FILES_MAX", 2)]
 )
@@ -108,6 +112,7 @@ def test_the_queue_is_bounded(run, monkeypatch, limit, value):
   assert queue_of(run).rounds() == [10, 20]
 
 
+@pytest.mark.slow
 def test_the_report_counts_tokens_as_the_comparison_does(run):
   """A commit also counts tokens whose event logs are lost."""
   store_of(run).delete_prefix(f"{keys.TAPES}learner-1.")

@@ -54,6 +54,7 @@ def differentiate(mix):
   return jax.jit(run)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "shape, tokens",
   [

@@ -50,6 +50,7 @@ def test_a_scan_on_a_tensor_axis_equals_unrolled_layers_on_one_device(keys):
     )
 
 
+@pytest.mark.slow
 def test_the_program_does_not_grow_with_the_groups():
   def count_products(layers, shared):
     keys = {"layers": layers, "shared_kv_layers": shared, "scan_layers": True}
@@ -86,6 +87,7 @@ def test_impossible_shapes_are_refused(keys, remedy):
     tiny_config("text", model=shapes.SHARING | keys)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tiled", [False, True])
 def test_masked_padding_takes_no_part_in_the_loss(tiled, monkeypatch):
   if tiled:

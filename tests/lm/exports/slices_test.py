@@ -35,6 +35,7 @@ def make_model(path, **model):
   return config, program, jax.device_get(program.init().params)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("format", weights.FORMATS)
 def test_a_syncer_reads_pieces_and_a_mesh_shards(
   path, tmp_path, monkeypatch, format

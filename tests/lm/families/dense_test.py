@@ -66,6 +66,7 @@ def test_an_obstacle_names_its_key(keys, cause):
   assert cause in families.export_obstacle(ModelConfig(**keys))
 
 
+@pytest.mark.slow
 def test_an_export_has_the_stored_logits_and_starts_a_run(tmp_path):
   config, ours = dense.write(tmp_path / "x", MODELS["dense_12b"])
   results = [ours, compute_logits(starting_from(config, tmp_path / "x"))]
@@ -94,6 +95,7 @@ def test_transformers_computes_the_same_logits(tmp_path, name):
   np.testing.assert_allclose(again, ours, atol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", [{}, {"tokenizer": "bpe", "vocab_size": 280}])
 def test_auto_tokenizer_gives_the_ids_of_training(path, tmp_path, data):
   transformers = pytest.importorskip("transformers")

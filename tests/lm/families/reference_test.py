@@ -116,6 +116,7 @@ def test_the_released_config_is_understood(tmp_path, name):
     assert ModelConfig(**keys) == ModelConfig(**preset)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STORED)
 def test_the_decoder_has_the_stored_results(tmp_path, name):
   shapes, theirs = reference.load_stored(name)

@@ -41,12 +41,14 @@ def train(config, batches):
   return losses
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", layouts.LAYOUTS)
 def test_tokens_are_the_stored_ones(tmp_path, name):
   folder = layouts.write_model(tmp_path / name, name)
   assert tokenize(folder, name) == STORED[name]
 
 
+@pytest.mark.slow
 def test_training_has_the_stored_losses(tmp_path):
   losses = train(*standard.prepare_training(tmp_path))
   np.testing.assert_allclose(losses, STORED["losses"], rtol=0, atol=1e-4)

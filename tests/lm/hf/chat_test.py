@@ -152,6 +152,7 @@ def test_a_refused_chat_is_named_by_its_position(tmp_path):
     assert "Hi" in encoder.render([turns("Hi")])[0]  # and no earlier reply
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "source, message",
   [

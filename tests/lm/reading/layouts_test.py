@@ -289,6 +289,7 @@ def small_units(monkeypatch):
   monkeypatch.setattr(units.streams, "BLOCK", 100)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 7])
 @pytest.mark.parametrize("name", CORPORA)
 def test_the_parts_add_up_to_the_whole(tmp_path, request, name, count):

@@ -19,6 +19,7 @@ LLAMA = {"width": 16, "layers": 2, "qkv_bias": True, "qk_norm": False} | {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "keys",
   [
@@ -49,6 +50,7 @@ def test_logits_in_pieces_equal_those_of_the_whole_sequence(keys):
     np.testing.assert_allclose(logits, expected[:, positions[0]], atol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "mesh", [(1, 1, 1), pytest.param((1, 2, 2), marks=soak)]
 )

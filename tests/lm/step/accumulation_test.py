@@ -13,6 +13,7 @@ from tests.lm.step.steps import (
 from tests.lm.tiny import on_mesh
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "mesh, microbatches, frozen",
   [

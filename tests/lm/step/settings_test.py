@@ -28,6 +28,7 @@ def test_each_learner_takes_its_entries():
   ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("learner", [0, 1])
 def test_a_learners_program_follows_its_entries(learner, monkeypatch):
   asked = []

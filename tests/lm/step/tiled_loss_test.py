@@ -37,6 +37,7 @@ def step_both_ways(model, learners):
   return (update, metrics), take_step(whole, batch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "model, learners",
   [

@@ -46,6 +46,7 @@ def begin_in_format_10(folder, name):
   return run, commit
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MISREAD)
 def test_a_run_of_release_0_3_resumes_on_the_same_tokens(tmp_path, name):
   run, first = begin_in_format_10(tmp_path, name)

@@ -28,6 +28,7 @@ def export_for_tpu(function, *args):
   return exported.mlir_module()
 
 
+@pytest.mark.slow
 def test_the_flagships_step_exports_for_tpus_with_its_kernel(
   monkeypatch, request
 ):
@@ -42,6 +43,7 @@ def test_the_flagships_step_exports_for_tpus_with_its_kernel(
   assert "tpu_custom_call" in export_for_tpu(step, *args)
 
 
+@pytest.mark.slow
 def test_the_flagships_other_programs_export_for_tpus():
   config = flagship(learners={"devices": (8,), "processes": (2,)})
   shapes = resident.read_shapes(loading.load_program(config, 0, ""))

@@ -30,6 +30,7 @@ def count(config, hosts=16):
   return resident.count(config, resident.load_shapes(config, 0), hosts)
 
 
+@pytest.mark.slow
 def test_the_count_is_what_a_real_learner_holds():
   sync = {"num_fragments": 3, "fragmentation": "balanced_sub_tensor"}
   config = small(sync=sync)

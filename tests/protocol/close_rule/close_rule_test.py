@@ -102,6 +102,7 @@ def test_a_rule_is_asked_again_when_it_wants():
   assert len(list_recorded(world, RuleReplied)) < 6 * 60
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards, large", [(1, "off"), (2, "on")])
 def test_the_state_survives_restarts_and_take_overs(shards, large):
   config = config_of(
@@ -118,6 +119,7 @@ def test_the_state_survives_restarts_and_take_overs(shards, large):
     assert sum(count for count, _ in states) == t == max(x for _, x in states)
 
 
+@pytest.mark.slow
 def test_a_replay_neither_runs_the_rule_nor_needs_consent(monkeypatch):
   config = config_of("Counting", stop={"rounds": 18})
   world = worlds.begin(config, "at round 8 kill syncer for 1s", arrays=True)

@@ -77,6 +77,7 @@ def test_steps_and_global_steps_convert_both_ways():
   assert pace.read(Course(), 40) is pace.STEADY
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "algorithm, groups, tolerance",
   [
@@ -101,6 +102,7 @@ def test_a_schedule_of_h_sets_the_steps_in_an_update(
   assert runs.replay(store, decisions_only=True)["first_mismatch"] is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("h", [2, 3, 12])
 def test_waiting_learners_stay_in_lockstep(h):
   config = config_of(

@@ -1,5 +1,6 @@
 """The report of a window still warns of what happened before it."""
 
+import pytest
 from msgspec.structs import replace
 
 from ddiloco.engine.actor import TapeWriter
@@ -9,6 +10,7 @@ from tests.sim import runs
 from tests.sim.small import make_config
 
 
+@pytest.mark.slow
 def test_a_training_loss_that_rose_before_the_window(tmp_path, monkeypatch):
   record = TapeWriter.record
 

@@ -102,6 +102,7 @@ def test_the_drift_of_special_updates(figures, merged_norm, expected):
   assert drift == pytest.approx(expected, nan_ok=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [4, 9, 10, 11])
 def test_a_stored_run_gives_what_it_has(number, tmp_path):
   run = stored.unpack(number, tmp_path)
@@ -122,6 +123,7 @@ def test_a_stored_run_gives_what_it_has(number, tmp_path):
   assert evaluations.loss.to_dict() == losses != {}
 
 
+@pytest.mark.slow
 def test_a_window_of_a_run_with_a_key_is_read_without_its_workdir(tmp_path):
   run = stored.unpack(10, tmp_path, keyed=True)
   with pytest.raises(ddiloco.ConfigError, match="run_key_file"):

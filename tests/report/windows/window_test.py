@@ -56,6 +56,7 @@ def total(accounts):
   return ledger.total(ledger.Account(**account) for account in accounts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cuts", [(25, 72, 100, 120, 185), (1, 51, 52, 171)])
 def test_adjacent_windows_add_up_to_the_whole_run(run, cuts):
   whole = run[2]
@@ -79,6 +80,7 @@ def test_adjacent_windows_add_up_to_the_whole_run(run, cuts):
   assert [x for time in times for x in time.deaths] == accounting.deaths
 
 
+@pytest.mark.slow
 def test_a_learner_that_is_dead_all_through_a_window_costs_goodput(run):
   figures, accounting = of_window(run, 116, 126)
   time = accounting.learners[0]
@@ -87,10 +89,12 @@ def test_a_learner_that_is_dead_all_through_a_window_costs_goodput(run):
   assert figures["goodput"] < 2 / 3
 
 
+@pytest.mark.slow
 def test_a_learner_that_has_left_is_in_no_later_window(run):
   assert list(of_window(run, 185, None)[0]["learners"]) == ["0", "2"]
 
 
+@pytest.mark.slow
 def test_running_totals_give_the_figures_of_the_whole_run(run):
   store, workdir, whole = run
   assert scope_lib.goodput(store, workdir) == (
@@ -116,6 +120,7 @@ def test_running_totals_give_the_figures_of_the_whole_run(run):
   assert figures["tokens_merged"] == merged
 
 
+@pytest.mark.slow
 def test_a_long_run_says_everywhere_that_it_shows_a_window(
   run, tmp_path, monkeypatch
 ):
@@ -141,6 +146,7 @@ def test_a_long_run_says_everywhere_that_it_shows_a_window(
   assert everything | {"report": whole["report"]} == whole
 
 
+@pytest.mark.slow
 def test_status_says_so_where_it_has_only_a_window(run, monkeypatch):
   monkeypatch.setattr(scope_lib, "STATUS_SEGMENTS", 200)
   store, workdir, _ = run
@@ -150,6 +156,7 @@ def test_status_says_so_where_it_has_only_a_window(run, monkeypatch):
   assert when == ("so far" if packed else "since round 252")
 
 
+@pytest.mark.slow
 def test_damage_before_a_window_does_not_reach_it(run):
   store, workdir, _ = run
   damaged = MemoryStore(store.objects)
@@ -164,6 +171,7 @@ def test_damage_before_a_window_does_not_reach_it(run):
   assert figures["ledger"] == of_window(run, 175, 190)[0]["ledger"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "rounds, why",
   [

@@ -39,6 +39,7 @@ def reasons(lives):
   return [x.reason for life in lives for x in runs.commands_of(life, Stop)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "fault", ["kill syncer for 1s", "kill learner 0 for 10s"]
 )
@@ -68,6 +69,7 @@ def test_garbage_costs_only_its_own_work(tmp_path, fault):
     assert (result["matched"], result["first_mismatch"]) == (ROUNDS, None)
 
 
+@pytest.mark.slow
 def test_a_restart_without_its_checkpoint_cures_a_passing_fault(tmp_path):
   _, (first, second), record, _ = train(tmp_path, (30, 50))
   assert reasons([first])[0].startswith(DISMISSED)
@@ -111,6 +113,7 @@ def merged_in(world, t):
   return [item.learner for item in world.commits[t].counted]
 
 
+@pytest.mark.slow
 def test_steering_excludes_and_readmits_a_learner():
   world = begin("at round 60 kill learner 0 for 1s; at round 70 kill syncer")
   assert request(world, 20, exclude=(1,)).exclude == (1,)

@@ -37,6 +37,7 @@ def measure_rejoin(config):
   return meter.measures().rejoin_copies
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("copy_s", [12, 24])
 def test_an_island_is_merged_within_two_and_a_half_copy_times(copy_s):
   """The setting is that of the study paper_joining."""
@@ -62,6 +63,7 @@ def test_reduced_moments_cost_a_decoder_under_half_a_percent_of_its_loss():
   assert 0 < abs(cost) < 0.005
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reduced", [True, False])
 def test_a_replay_reduces_moments_if_the_runs_format_did(
   tmp_path, monkeypatch, reduced

@@ -21,6 +21,7 @@ AWAY = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fragments", [1, 4, 24])
 @pytest.mark.parametrize("who", AWAY)
 def test_steps_are_kept_with_any_number_of_fragments(who, fragments):
@@ -55,6 +56,7 @@ def build(config, learner, *, cache_dir):
   return Counting(config, learner)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who, snapshots", [("syncer", 0), ("store", 24)])
 def test_the_model_gets_exactly_the_merged_steps(who, snapshots, tmp_path):
   config = make_config(

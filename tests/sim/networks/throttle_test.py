@@ -30,6 +30,7 @@ def in_long_suite(*values):
   return pytest.param(*values, marks=pytest.mark.soak)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "changes, interval_max",
   [

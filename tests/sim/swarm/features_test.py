@@ -29,6 +29,7 @@ EFFECTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wanted", EFFECTS, ids="+".join)
 def test_a_feature_takes_effect(wanted, monkeypatch):
   draw_only(monkeypatch, *wanted)

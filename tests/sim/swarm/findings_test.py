@@ -104,6 +104,7 @@ def test_a_suspect_that_is_left_alone_with_a_mild_fault_restarts():
   assert world.processes["learner-0"].name == "learner-0/2"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "seed",
   [
