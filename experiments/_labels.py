@@ -94,6 +94,7 @@ NAMES: Mapping[str, Mapping[str, str]] = {
       }.items()
     },
   },
+  "paper_scale": {"0.3 M": "0.24 M"},
   "participation": _CLUSTERS
   | {
     "4, one at half a step": f"4 learners, one {_FAR}",

@@ -11,20 +11,25 @@ import urllib.parse
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+import ddiloco
 from ddiloco.planning.goodput import half_width
 
-from . import _claims, _differences, _labels, _settings, _study_file
+from . import _charts, _claims, _differences, _labels, _settings, _study_file
 from .study import Claim, Labels, Study
 
 _HERE = pathlib.Path(__file__).parent
 RESULTS = _HERE / "results"
 HOLDS, FAILS, NOISE, MISSING = "holds", "fails", "within noise", "not run"
+# Pages and listings show one of these three in place of NOISE.
+_MEAN_HOLDS = "mean holds, too few seeds"
+_MEAN_FAILS = "mean fails, too few seeds"
+_NO_BASELINE = "no valid comparison"
 _LATE = "bound not recorded in advance"
 _UNEQUAL = "the runs also differ in"
 CANNOT = "cannot be tested here"
 UNTESTED = {  # claims that need billions of parameters, by paper item
   "Tables 2 to 12": "text and vision benchmarks match data-parallel training",
-  "Table 12": "learners close the gap at 130 and 650 tokens per parameter",
+  "Table 12": "a model of 2 B parameters has no gap in long runs",
   "Table 14, Figure 7": "there is no gap at 5 and 9 B parameters",
 }
 _PAPER = "the [Decoupled DiLoCo paper](https://arxiv.org/abs/2604.21428)"
@@ -68,6 +73,7 @@ _COLUMNS: dict[str, tuple[str, Callable[[float], str]]] = {
   "goodput": ("goodput", "{:.1%}".format),
   "copy_s": ("one copy of the model, s", "{:.1f}".format),
   "rejoin_s": ("time to rejoin, s", "{:.1f}".format),
+  "lost_steps": ("steps lost in rejoining", "{:.1f}".format),
   "refused": ("updates refused", "{:.2%}".format),
   "limited": ("updates scaled down", "{:.2%}".format),
   "dismissed": ("learners restarted", "{:.2g}".format),
@@ -98,6 +104,12 @@ class Interval(NamedTuple):
     mean, low, high = (f"{x:,.{digits}f}" for x in self[:3])
     span = f"{low} to {high}" if self.n > 1 else "one seed"
     return f"{mean}% ({span})"
+
+
+class _Assessment(NamedTuple):
+  measured: str
+  verdict: str
+  mean: float | None = None
 
 
 def interval(values: Iterable[float]) -> Interval:
@@ -197,8 +209,8 @@ def _judge_diverged(
       return shown, FAILS
     # The claim only says that the loss is high.
     is_clear = count == len(ours) and math.inf not in others
-    return shown, HOLDS if is_clear else NOISE
-  return "the runs to compare with diverged", NOISE
+    return shown, HOLDS if is_clear else _NO_BASELINE
+  return "the runs to compare with diverged", _NO_BASELINE
 
 
 def _other_differences(
@@ -224,17 +236,23 @@ def _claim_differences(results: Results | None, claim: Claim) -> str:
 
 def judge(results: Results | None, claim: Claim) -> tuple[str, str]:
   """What was measured for a claim, and whether that bears it out."""
+  shown, state, _ = assess(results, claim)
+  return shown, state if state in (HOLDS, FAILS, MISSING) else NOISE
+
+
+def assess(results: Results | None, claim: Claim) -> _Assessment:
+  """As `judge`, but says why a claim is undecided, and where its mean lies."""
   results = results or {"runs": []}
   ours = _lowest(results, claim.what, claim.of)
   theirs = _lowest(results, claim.what, claim.over or claim.of)
   base = _lowest(results, claim.what, claim.gap_to or claim.of)
   seeds = sorted(ours.keys() & theirs.keys() & base.keys())
   if not seeds:
-    return "", MISSING
+    return _Assessment("", MISSING)
   others = [*theirs.values()] * (claim.over is not None)
   others += [*base.values()] * (claim.gap_to is not None)
   if math.inf in (*ours.values(), *others):
-    return _judge_diverged(claim, ours, others)
+    return _Assessment(*_judge_diverged(claim, ours, others))
   if claim.over is None:
     value = interval(ours.values())
     shown = _COLUMNS[claim.what][1](value.mean)
@@ -243,7 +261,7 @@ def judge(results: Results | None, claim: Claim) -> tuple[str, str]:
     value, shown = interval([gap]), f"{gap:.2f}% (seed {seed})"
   elif claim.gap_to is not None:
     if any(theirs[x] <= base[x] for x in seeds):
-      return "no gap to compare with", NOISE
+      return _Assessment("no gap to compare with", _NO_BASELINE)
     shares = [(ours[x] - base[x]) / (theirs[x] - base[x]) for x in seeds]
     value = interval([100 * share for share in shares])
     shown = str(value)
@@ -251,10 +269,14 @@ def judge(results: Results | None, claim: Claim) -> tuple[str, str]:
     value = gap_percent(ours, theirs)
     shown = str(value)
   if claim.above < value.low and value.high < claim.below:
-    return shown, HOLDS
-  if value.high <= claim.above or value.low >= claim.below:
-    return shown, FAILS
-  return shown, NOISE
+    state = HOLDS
+  elif value.high <= claim.above or value.low >= claim.below:
+    state = FAILS
+  elif claim.above < value.mean < claim.below:
+    state = _MEAN_HOLDS
+  else:
+    state = _MEAN_FAILS
+  return _Assessment(shown, state, value.mean)
 
 
 def _is_late(results: Results | None, claim: Claim) -> bool:
@@ -265,8 +287,8 @@ def _is_late(results: Results | None, claim: Claim) -> bool:
 
 
 def _verdict(results: Results | None, claim: Claim) -> tuple[str, str]:
-  """As `judge`, with notes if the claim is late or its runs are unequal."""
-  measured, state = judge(results, claim)
+  """As `assess`, with notes if the claim is late or its runs are unequal."""
+  measured, state, _ = assess(results, claim)
   if measured and results.get("quick"):
     state = TOO_SHORT
   elif _is_late(results, claim):
@@ -458,7 +480,7 @@ def page(name: str, results: Results) -> str:
       "\n\n**The text above describes the published runs. The tables below "
       "show your runs.**"
     )
-  elif _is_outdated(results):
+  elif published(name) and _list_versions(results) != [ddiloco.__version__]:
     text += (
       f"\n\n**These results were measured with {describe_code(results)}.**"
     )
@@ -470,6 +492,8 @@ def page(name: str, results: Results) -> str:
       "\n\nEach row shows one learner's steps (green) and waits (orange) from "
       "{} to {} s:\n\n![Timelines]({}_timelines.svg)"
     ).format(*study.timeline_s, file)
+  if _draw_curves(results):
+    text += f"\n\n![The first seed's losses over time]({file}_curves.svg)"
   return (
     f"# {title}\n\n{_reference(name, study)}{text}\n\n"
     f"    {_command(study, results)}\n\n"
@@ -513,7 +537,7 @@ def plot(results: Results) -> str:
       f'<circle cx="{x(loss)}" cy="{y}" r="3.5" fill="#0072B2" opacity=".6"/>'
       for loss in values.values()
     ]
-  return _svg(marks, height)
+  return _charts.wrap(marks, height)
 
 
 def timelines(results: Results) -> str:
@@ -534,17 +558,20 @@ def timelines(results: Results) -> str:
       )
       marks.append(f'<path d="{boxes}" fill="#009E73" stroke="#fff"/>')
       y += 11
-  return _svg(marks, y + 8) if runs else ""
+  return _charts.wrap(marks, y + 8) if runs else ""
 
 
-def _svg(marks: Iterable[str], height: int) -> str:
-  return (
-    f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 720 {height}" '
-    'font-family="sans-serif" font-size="12" fill="#222">\n'
-    '<rect width="100%" height="100%" fill="#fff"/>\n'
-    + "\n".join(marks)
-    + "\n</svg>\n"
-  )
+def _draw_curves(results: Results) -> str:
+  """The first seed's losses over time; empty if no run has kept them."""
+  seed = min((run["seed"] for run in results["runs"]), default=0)
+  lines = {
+    _labels.described(run["labels"]): run["curve"]
+    for run in results["runs"]
+    if run["seed"] == seed and "curve" in run
+  }
+  if not lines:
+    return ""
+  return _charts.draw_lines(lines, "simulated time, s", "held-out loss")
 
 
 _HOW_TO_READ = f"""
@@ -573,6 +600,8 @@ model. |
 | simulated time | The run's length on the simulated cluster, with start-up. |
 | goodput | The share of the learners' time that they spent in inner steps. |
 | time to rejoin | The time from a learner's restart to its first merge. |
+| steps lost in rejoining | That time in steps, less the H steps that the \
+paper allows. |
 | updates refused | The share of the judged updates that were outliers. |
 | core minutes | The CPU time of the whole study. "over" means that some runs \
 did not record theirs. |
@@ -620,12 +649,14 @@ def index() -> str:
     "# All claims and their results\n\n"
     "To look up a table or figure of the paper, use [its index](paper.md).\n\n"
     f"Of {len(states)} claims, {states.count(HOLDS)} hold, "
-    f"{states.count(FAILS)} fail, {states.count(NOISE)} are within noise and "
+    f"{states.count(FAILS)} fail, {states.count(NOISE)} are undecided and "
     f"{untested} are untested.\n"
     "`ddiloco study --list` also prints these claims. The [guide]"
     "(#how-to-read-the-pages) below the table explains its terms.\n\n"
     "A claim holds if its whole 95% confidence interval meets the bound, and "
-    "fails if none of it does. Otherwise it is\nwithin noise. One seed gives "
+    "fails if none of it does. Otherwise it has\ntoo few seeds, and the verdict "
+    "says on which side of the bound the mean lies. That is no evidence of "
+    "agreement.\nOne seed gives "
     "no interval, so its verdict may be due to chance.\n\n"
     f"Of the claims that hold, {single.count(HOLDS)} compare runs of one seed. "
     f'The mark "{_LATE}" is on {len(late)} claims, of which '
@@ -666,6 +697,8 @@ def _write_pictures(name: str, results: Results, folder: pathlib.Path) -> None:
     (folder / f"{name}.svg").write_text(plot(results), "utf-8")
   if picture := timelines(results):
     (folder / f"{name}_timelines.svg").write_text(picture, "utf-8")
+  if picture := _draw_curves(results):
+    (folder / f"{name}_curves.svg").write_text(picture, "utf-8")
 
 
 def _list_versions(results: Results) -> list[str]:

@@ -115,11 +115,11 @@ def _describe(name: str) -> str:
   about = ", ".join(filter(None, (of.paper, cost)))
   lines = [f"{name}: {docstring.strip().splitlines()[0]} [{about}]"]
   for claim in of.claims:
-    measured, state = pages.judge(results, claim)
+    measured, state, _ = pages.assess(results, claim)
     if pages._is_late(results, claim):
       measured = f"{measured}; {pages._LATE}"
     told = f"{claim.text}: {pages.bound(claim)}"
-    lines.append(f"  {state:12}  {told}{measured and f' ({measured})'}")
+    lines.append(f"  {state:25}  {told}{measured and f' ({measured})'}")
   return "\n".join(lines)
 
 
@@ -143,12 +143,12 @@ def _run_paper() -> None:
       for item in items.CALCULATIONS:
         _calculate(item, folder / index.name_output(item))
       for i, name in enumerate(items.STUDIES, 1):
-        (folder / index.FILE).write_text(index.render(folder), "utf-8")
+        index.write(folder)
         progress = f"Study {i} of {len(items.STUDIES)}: {name}"
         print(progress, file=sys.stderr, flush=True)
         _run_study(name)
     finally:
-      (folder / index.FILE).write_text(index.render(folder), "utf-8")
+      index.write(folder)
   print((folder / index.FILE).read_text("utf-8"))
 
 

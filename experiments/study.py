@@ -43,7 +43,7 @@ from ddiloco.lm import weights
 from ddiloco.report.workdir import EVALUATIONS
 from ddiloco.types import Exit
 
-from . import _health, _inputs, _sharing
+from . import _health, _inputs, _outcomes, _sharing
 
 GLOBAL_BATCH = 32  # sequences, of all learners together
 # Values of `Study.defaults`. The first studies were measured with a data shard
@@ -516,7 +516,13 @@ def _measure(
     facts["recipe"] = chosen
   if run.then:
     first, start = workdir / "before", workdir / "start"
-    facts["diverged"] = _simulate(first, run, arguments)
+    # Another study may have made the first run.
+    if made := _made(folder).get((run._replace(then=()).told, run.seed)):
+      first = made
+      facts["diverged"] = _read(made / "study.json")["diverged"]
+      workdir.mkdir(parents=True, exist_ok=True)
+    else:
+      facts["diverged"] = _simulate(first, run, arguments)
     if facts["diverged"]:
       shutil.copy(first / "summary.json", workdir)
       shutil.copy(first / "log.txt", workdir)
@@ -683,7 +689,6 @@ def _kept(workdir: pathlib.Path, run: Run) -> dict[str, Any]:
     return head | outcome | chosen
   steps = [learner["steps"] for learner in summary["learners"].values()]
   traffic = summary["bytes"] or {}
-  links = _read(workdir / "links.json")  # of a run with limited links
   is_throttled = summary.get("throttled_because")
   return {
     **head,
@@ -701,7 +706,8 @@ def _kept(workdir: pathlib.Path, run: Run) -> dict[str, Any]:
     "cpu_s": facts["cpu_s"],
     **facts.get("health", {}),
     **({"real_h": summary["interval_steps"]} if is_throttled else {}),
-    **{key: links[key] for key in ("copy_s", "rejoin_s") if key in links},
+    **_outcomes.read_joining(workdir, _resolved(run.arguments)),
+    **_outcomes.read_curve(workdir),
     **({"seconds": run.seconds} if run.seconds else {}),
     **chosen,
   }

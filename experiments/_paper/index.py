@@ -1,54 +1,98 @@
 """The page with a row for each of the paper's tables and figures."""
 
-import collections
+import functools
 import json
 import pathlib
-from collections.abc import Mapping
+from collections.abc import Iterable
 
-from .. import pages
-from .items import ITEMS, NEEDS_ROOT, Calculation, Item, Source
+from .. import _charts, pages
+from ..study import Claim
+from . import sizes
+from .items import HEADLINE, ITEMS, SHORT_RUNS, Calculation, Item
 
-FILE = "paper.md"
-_HEAD = ("item", "command", "core minutes", "the paper", "ours", "trend")
-_INTRODUCTION = """\
+FILE, _SIZES_FILE = "paper.md", "paper_sizes.svg"
+_HEAD = (
+  "item",
+  "the paper finds",
+  "its conditions",
+  "our conditions",
+  "we measure (bound)",
+  "verdict",
+  "study (core minutes)",
+)
+_FIGURE = """\
+![Loss against time for eight learners and for data-parallel training, with \
+and without failures](headline_curves.svg)
+
+"""
+_PAGE = """\
 # The paper's tables and figures
 
-Each row repeats an experiment of the
-[Decoupled DiLoCo paper](https://arxiv.org/abs/2604.21428). The paper reports
-benchmark scores of models with billions of parameters. We test its trends in
-the held-out loss of models with at most 0.8 M. Figures 1 to 4 and 11 have no
-row.
+{figure}We repeat the experiments of the
+[Decoupled DiLoCo paper](https://arxiv.org/abs/2604.21428) with small models on
+a CPU, and compare held-out losses instead of benchmark scores. This command
+draws the headline's loss curves:
 
-The studies named `paper_*` use the paper's method: RDA, Nesterov momentum and
-16-bit updates, without the spectral step. The pages for compression, the merge
-rule, the interval and the overlap also show our defaults.
+    ddiloco study headline --seeds=1 --output=runs/paper
 
-"A" vs. "B" is the percentage by which A exceeds B, with its 95% confidence
-interval. The bound follows in brackets, and the trend counts how many of these
-claims hold. Studies share some runs, so together they take fewer minutes than
-their sum.
-"""
-_PUBLISHED = """
-    ddiloco study paper --output=runs/paper
+**Conditions** are learners / H / tau / tokens per parameter / parameters. Each
+figure is a mean over the seeds. "Too few seeds" means that its 95% interval
+includes the bound. A study's page has the intervals and its other claims.
+{note}
+## The headline, with ddiloco's defaults
 
-This command makes every row but Figures 14 and 15, and the same page of your
-results.
+{headline}
+## The paper's experiments, with its method
+
+That is RDA, Nesterov momentum and 16-bit updates, without the spectral step.
+Figures 12, 14 and 15 have our defaults. Data repeats only at 650 tokens per
+parameter.
+
+{items}
+## Size or error?
+
+![The gap to data-parallel training against model size]({sizes_file})
+
+The [DiLoCo scaling laws](https://arxiv.org/abs/2503.09799) find a gap that
+grows as models shrink. Their data and tokenizer differ from ours, so only the
+trend compares.{checks}
+
+## Runs that are much shorter than the paper's
+
+{short}
+`ddiloco study NAME --output=runs/paper` makes one row. The name `paper` makes
+all but `geo`, which needs root, and this page of your results. Studies share
+runs, so together they take fewer minutes than their sum. Figures 1 to 4 and 11
+have no row.
 """
 
 
 def render(folder: pathlib.Path | None = None) -> str:
   """The index of the results in an output folder, or of the published ones."""
-  rows = [
-    _describe_calculation(item, folder)
-    if isinstance(item, Calculation)
-    else _describe_study(item, folder)
-    for item in ITEMS
-  ]
-  note = _PUBLISHED
-  if folder is not None:
-    is_quick = any(row[-1] == pages.TOO_SHORT for row in rows)
-    note = f"\n{pages.QUICK_NOTE}\n" * is_quick
-  return f"{_INTRODUCTION}{note}\n{pages.table(_HEAD, rows)}"
+
+  def tabulate(items: Iterable[Item | Calculation]) -> str:
+    rows = [
+      _describe_calculation(item, folder)
+      if isinstance(item, Calculation)
+      else _describe_study(item, folder)
+      for item in items
+    ]
+    return pages.table(_HEAD, rows)
+
+  tables = {
+    "headline": tabulate(HEADLINE),
+    "items": tabulate(ITEMS),
+    "short": tabulate(SHORT_RUNS),
+  }
+  is_quick = any(pages.TOO_SHORT in table for table in tables.values())
+  runs = (_read_results("headline", folder) or {}).get("runs", ())
+  return _PAGE.format(
+    figure=_FIGURE * any("curve" in run for run in runs),
+    note=f"\n{pages.QUICK_NOTE}\n" * is_quick,
+    sizes_file=_SIZES_FILE,
+    checks=_describe_checks(folder),
+    **tables,
+  )
 
 
 def name_output(item: Calculation) -> str:
@@ -61,27 +105,70 @@ def _describe_calculation(
 ) -> tuple[str, ...]:
   command = f"`ddiloco {' '.join(item.arguments)}`"
   if folder is None:
-    name = item.arguments[0]
-    result = f"[{name}](../{name}/README.md): {item.ours}", item.trend
+    link = f"[{command}](../{item.arguments[0]}/README.md)"
+    result = item.figure, item.verdict, link
   elif (folder / name_output(item)).exists():
-    result = f"[the whole table]({name_output(item)})", "not judged"
+    result = f"[the whole table]({name_output(item)})", "not judged", command
   else:
-    result = "", pages.MISSING
-  return item.name, command, "under 1", item.paper, *result
+    result = "", pages.MISSING, command
+  return item.name, item.finding, item.conditions, "the same", *result
 
 
 def _describe_study(item: Item, folder: pathlib.Path | None) -> tuple[str, ...]:
-  source = item.source
-  command = f"`ddiloco study {source.study} --output=runs/paper`"
-  command += " (needs root)" * (source.study == NEEDS_ROOT)
-  results = _read_results(source.study, folder)
-  minutes = pages.cost(results) if results else "not measured"
-  if results is None:
-    return item.name, command, minutes, item.paper, "", pages.MISSING
-  lines, trend = _judge(source, results)
-  link = f"[{source.study}]({source.study}.md)"
-  ours = "<br>".join([f"{link}, {pages.describe_code(results)}:", *lines])
-  return item.name, command, minutes, item.paper, ours, trend
+  name, position, parameters = item.source
+  results = _read_results(name, folder)
+  claim = pages.load(name)[0].claims[position]
+  figure, verdict, mean = pages.assess(results, claim)
+  paper = item.name, item.finding, item.conditions
+  if results is None or verdict == pages.MISSING:
+    return *paper, "", "", pages.MISSING, name
+  if "one seed" in figure:
+    verdict += " with one seed"
+  if mean is not None and claim.over is not None:
+    figure = f"{mean:+,.{2 if abs(mean) < 10 else 0}f}%"
+  return (
+    *paper,
+    _describe_conditions(results, claim, parameters),
+    f"{item.measure} {figure} ({pages.bound(claim)})",
+    pages.TOO_SHORT if results.get("quick") else verdict,
+    f"[{name}]({name}.md) ({pages.cost(results)})",
+  )
+
+
+def _describe_conditions(
+  results: pages.Results, claim: Claim, parameters: int
+) -> str:
+  """The conditions that the results have recorded for a claim's runs."""
+  if "settings" not in results:
+    return "live processes; see its page"
+  keys = results["settings"]["common"] | next(
+    point["keys"]
+    for point in results["settings"]["points"]
+    if claim.of.items() <= point["labels"].items()
+  )
+  tokens = keys.get("stop.tokens")
+  conditions = (
+    keys["learners.count"],
+    keys["sync.interval_steps"],
+    keys["sync.overlap_steps"],
+    f"{tokens / parameters:.3g}" if tokens else "–",
+    _charts.format_count(parameters),
+  )
+  return " / ".join(map(str, conditions))
+
+
+def _describe_checks(folder: pathlib.Path | None) -> str:
+  text = ""
+  if _read_results("model_size", folder):
+    text += " [model_size](model_size.md) has their tokens per parameter."
+  claim = pages.load("reference")[0].claims[0]
+  figure, _, mean = pages.assess(_read_results("reference", folder), claim)
+  if mean is not None:
+    text += (
+      "\nIn Table 2's run without failures, our engine's loss differs from "
+      f"that of an [independent implementation](reference.md) by {figure}."
+    )
+  return text
 
 
 def _read_results(
@@ -93,26 +180,15 @@ def _read_results(
   return json.loads(path.read_text("utf-8")) if path.exists() else None
 
 
-def _judge(source: Source, results: pages.Results) -> tuple[list[str], str]:
-  """A line for each claim that tests an item, and their joint verdict."""
-  claims = pages.load(source.study)[0].claims
-  lines, states = [], collections.Counter[str]()
-  for i in source.claims or range(len(claims)):
-    measured, state = pages.judge(results, claims[i])
-    states[state] += 1
-    bound = pages.bound(claims[i])
-    lines.append(f"{claims[i].text}: {measured or state} [{bound}]")
-  return lines, pages.TOO_SHORT if results.get("quick") else _summarise(states)
-
-
-def _summarise(states: Mapping[str, int]) -> str:
-  if len(states) == 1:
-    return next(iter(states))
-  order = pages.HOLDS, pages.FAILS, pages.NOISE, pages.MISSING
-  return "; ".join(f"{x}: {states[x]}" for x in order if x in states)
+def write(folder: pathlib.Path, *, published: bool = False) -> None:
+  """Writes the index of a folder's results, or of the published ones."""
+  source = None if published else folder
+  plot = sizes.draw(functools.partial(_read_results, folder=source))
+  (folder / _SIZES_FILE).write_text(plot, "utf-8")
+  (folder / FILE).write_text(render(source), "utf-8")
 
 
 def publish(folder: pathlib.Path) -> None:
   """Writes the pages of all published results, and this index of them."""
   pages.write_published_pages(folder)
-  (folder / FILE).write_text(render(), "utf-8")
+  write(folder, published=True)

@@ -5,150 +5,236 @@ from typing import NamedTuple
 
 
 class Source(NamedTuple):
-  """A study, and the positions of its claims that test an item; None: all."""
+  """The claim of a study that stands for an item."""
 
   study: str
-  claims: Sequence[int] | None = None
+  claim: int  # its position
+  parameters: int  # of its model, rounded; with experts, the active ones
 
 
 class Item(NamedTuple):
   """An item that a study repeats."""
 
   name: str
-  paper: str  # the paper's result
+  finding: str  # the paper's, as one sentence that the claim tests
+  conditions: str  # the paper's: learners / H / tau / tokens each / parameters
   source: Source
+  measure: str = "loss"  # what the claim's figure is of
 
 
 class Calculation(NamedTuple):
   """An item that a command computes without training, in about ten seconds."""
 
   name: str
-  paper: str
+  finding: str
+  conditions: str  # the paper's, which the command has too
   arguments: tuple[str, ...]  # of `ddiloco`
-  ours: str  # as on the page below experiments/ that the command is named after
-  trend: str
+  figure: str  # as on the page below experiments/ with the command's name
+  verdict: str
 
 
+_MICRO, _TINY = 20_000, 100_000
+_TABLE_2 = "8 / 24 / 2 / 200 / 5 B"
+_TABLE_3 = "8 / 24 / 2 / 61 / 2.8 B"
+_TABLE_4 = "4 to 8 / 24 / 2 / 64 / 2 B"
+_ABLATION = "8 / 24 / 2 / 13 / 2 B"
+_NO_EXPERIMENT = "no experiment"
+_MATCHES = "With failures, eight learners match data-parallel training."
+
+HEADLINE: Sequence[Item] = (
+  Item("Loss", _MATCHES, _TABLE_2, Source("headline", 0, _MICRO)),
+  Item(
+    "Time",
+    "They finish sooner than elastic data-parallel training.",
+    _TABLE_2,
+    Source("headline", 1, _MICRO),
+    "time",
+  ),
+  *(
+    Item(
+      f"{count} learners",
+      finding,
+      f"{count} / 24 / 2 / 13 / 2 B",
+      Source("headline", claim, _MICRO),
+    )
+    for count, claim, finding in (
+      (2, 3, "Two learners match it too."),
+      (4, 4, "Four learners match it too."),
+      (16, 5, "Sixteen learners are slightly behind."),
+    )
+  ),
+)
 ITEMS: Sequence[Item | Calculation] = (
   Calculation(
     "Table 1",
-    "At 1.2 M chips, goodput is 88% with 8 learners, and 58% with elastic "
-    "data-parallel training.",
+    "At 1.2 M chips, eight learners have a goodput of 88%.",
+    "8 / – / – / – / –",
     ("goodput", "--table", "--seeds=20"),
-    "88.9% and 54.3%.",
-    "holds, but the failure model was fitted to this table",
+    "goodput 88.9%",
+    "holds, but the failure model was fitted to it",
   ),
-  Item(
-    "Table 2, Figure 5",
-    "Failures cost 8 learners little time and no quality. They match "
-    "data-parallel training.",
-    Source("paper_failures"),
-  ),
+  Item("Table 2, Figure 5", _MATCHES, _TABLE_2, Source("table_2", 0, _MICRO)),
   Item(
     "Table 3, Figure 7b",
-    "A mixture of experts matches data-parallel training, also with failures.",
-    Source("paper_moe"),
+    "They also match it with a mixture of experts.",
+    _TABLE_3,
+    Source("table_3", 0, _MICRO),
   ),
   Item(
     "Table 4",
-    "At equal tokens, temporary learners shorten a run by 10% to 38%, at the "
-    "same quality.",
-    Source("paper_scavenging", range(8)),
+    "Doubling the learners for half of the tokens costs no quality.",
+    _TABLE_4,
+    Source("table_4", 2, _MICRO),
   ),
   Item(
     "Table 5, Figure 6",
-    "With unequal speeds, K = 8 has 84% goodput. K = 1 has 100%, but keeps its "
-    "quality only with the grace window.",
-    Source("paper_heterogeneity"),
+    "Quality falls if rounds close at their first update.",
+    _ABLATION,
+    Source("table_5", 0, _MICRO),
   ),
   Item(
     "Table 6",
-    "After post-training, the learners' models are not systematically worse.",
-    Source("paper_finetune"),
+    "After fine-tuning, the learners' model matches data-parallel training.",
+    _TABLE_2,
+    Source("table_6", 0, _MICRO),
   ),
   Item(
     "Table 7, Figures 8 to 10",
-    "All fragmentations give the same quality, and balanced fragments have the "
-    "lowest peak traffic.",
-    Source("paper_fragmentation"),
+    "Fragments of whole layers give the same quality as balanced ones.",
+    _ABLATION,
+    Source("paper_fragmentation", 1, 180_000),
   ),
   Item(
     "Tables 8 and 9",
-    "RDA beats the average, most clearly with 16 learners. RDA only for "
-    "embeddings is worst.",
-    Source("paper_merge_rule", (0, 1, 2)),
+    "RDA beats the plain average.",
+    _ABLATION,
+    Source("paper_merge_rule", 1, _TINY),
   ),
   Item(
-    "Table 10",
-    "4 bits raise the loss by 0.09%, 2 bits by 32%, and 1 bit by 83%.",
-    Source("paper_compression", (0, 2, 4)),
+    "Table 10, 4 bits",
+    "Updates of 4 bits raise the loss by only 0.09%.",
+    _ABLATION,
+    Source("paper_compression", 0, _TINY),
+  ),
+  Item(
+    "Table 10, 2 bits",
+    "Updates of 2 bits, which we read as three levels, raise it by 32%.",
+    _ABLATION,
+    Source("table_10", 0, _MICRO),
   ),
   Item(
     "Table 11",
-    "Quality is level from 2 to 8 learners, and lower with 16. More learners "
-    "lose less time to failures.",
-    Source("paper_learners"),
+    "Eight learners match two.",
+    _ABLATION,
+    Source("paper_learners", 1, _TINY),
   ),
-  Item(
-    "Table 12",
-    "Learners are slightly behind at 13 tokens per parameter, and level at 130 "
-    "and 650.",
-    Source("paper_token_budget"),
+  *(
+    Item(
+      f"Table 12, {length}",
+      finding,
+      f"8 / 24 / 2 / {ratio} / 2 B",
+      Source("table_12", claim, _MICRO),
+    )
+    for length, ratio, claim, finding in (
+      ("short", 13, 0, "Learners are behind data-parallel training."),
+      ("long", 130, 1, "They match it with 10 times the tokens."),
+      ("longest", 650, 2, "They match it with 50 times the tokens."),
+    )
   ),
   Item(
     "Figure 12",
-    "A learner joins without downtime if one copy of the model takes up to 6 "
-    "steps. Data-parallel training stops for three copies.",
-    Source("paper_joining"),
+    "A joining learner loses no step if a copy of the model takes six.",
+    "– / 24 / 2 / – / –",
+    Source("paper_joining", 1, 1_500_000_000),
+    "steps lost",
   ),
   Calculation(
     "Table 13, Figure 13",
-    "For 95% utilisation at 8 sites, data-parallel training needs 198 Gbit/s, "
-    "and learners with int4 need 0.84.",
+    "With int4, eight sites need 0.84 Gbit/s for 95% utilisation.",
+    "8 / 24 / 2 / – / 5 B",
     ("bandwidth", "--table"),
-    "195 and 0.86 with H = 100. With the stated H = 24, learners need 1.38.",
-    "holds, but the values match only with a longer interval",
+    "1.38 Gbit/s",
+    "holds only with H = 100",
   ),
   Item(
     "Table 14, Figure 7a",
-    "The gap to data-parallel training is small at 2 B parameters, and gone in "
-    "the text benchmarks at 5 and 9 B.",
-    Source("paper_scale"),
+    "The gap to data-parallel training is smaller for the largest model.",
+    "8 / 24 / 2 / 16 / 9 B",
+    Source("paper_scale", 2, 800_000),
   ),
   Item(
     "Figures 14 and 15",
-    "Across regions, learners keep their speed, and data-parallel training is "
-    "more than 10 to 20 times slower.",
-    Source("geo"),
+    "Across regions, learners are 20 times as fast as data-parallel training.",
+    "8 / 24 / 2 / – / 12 B",
+    Source("geo", 1, 3_600_000),
+    "speed",
   ),
   Item(
     "Table 15",
-    "At equal steps, temporary learners lower the loss by 0.2% to 1.3%.",
-    Source("paper_scavenging", (8, 9)),
+    "At equal steps, temporary learners lower the loss.",
+    _TABLE_4,
+    Source("paper_scavenging", 8, _TINY),
   ),
   Item(
     "Section 3.1, interval",
-    "It uses H = 24. In earlier papers, the loss rises slowly with H.",
-    Source("paper_interval", (0, 2)),
+    "Doubling H costs little, according to earlier papers.",
+    _NO_EXPERIMENT,
+    Source("paper_interval", 0, _TINY),
   ),
   Item(
     "Section 3.1, overlap",
-    "It uses tau = 2. In Streaming DiLoCo, up to 5 steps are harmless.",
-    Source("paper_overlap", (0, 2)),
+    "An overlap of five steps is harmless, according to Streaming DiLoCo.",
+    _NO_EXPERIMENT,
+    Source("paper_overlap", 0, _TINY),
   ),
   Item(
     "Appendix D.1",
-    "Alpha = 0 is best with many learners. 0.5 helps two learners with a long "
-    "overlap.",
-    Source("paper_blend"),
+    "Eight learners lose quality if they keep half of their own parameters.",
+    _NO_EXPERIMENT,
+    Source("paper_blend", 1, _TINY),
   ),
 )
-NEEDS_ROOT = "geo"  # `ddiloco study paper` leaves it out.
-CALCULATIONS = [item for item in ITEMS if isinstance(item, Calculation)]
-STUDIES = list(
-  dict.fromkeys(
-    item.source.study
-    for item in ITEMS
-    if isinstance(item, Item) and item.source.study != NEEDS_ROOT
-  )
+SHORT_RUNS: Sequence[Item] = (
+  Item(
+    "Short Table 2",
+    "Eight learners match data-parallel training.",
+    _TABLE_2,
+    Source("paper_failures", 3, _TINY),
+  ),
+  Item(
+    "Short Table 3",
+    "They also match it with a mixture of experts.",
+    _TABLE_3,
+    Source("paper_moe", 0, 110_000),
+  ),
+  Item(
+    "Short Table 4",
+    "Doubling the learners for half of the tokens costs no quality.",
+    _TABLE_4,
+    Source("paper_scavenging", 6, _TINY),
+  ),
+  Item(
+    "Short Table 6",
+    "After fine-tuning, the learners' model matches data-parallel training.",
+    _TABLE_2,
+    Source("paper_finetune", 1, _TINY),
+  ),
+  Item(
+    "Short Table 12",
+    "The gap closes in a longer run.",
+    "8 / 24 / 2 / 130 / 2 B",
+    Source("paper_token_budget", 2, _TINY),
+  ),
 )
+
+NEEDS_ROOT = "geo"  # `ddiloco study paper` leaves it out.
+_WITHOUT_ROW = "model_size", "paper_heterogeneity"
+CALCULATIONS = [item for item in ITEMS if isinstance(item, Calculation)]
+STUDIES = [
+  *dict.fromkeys(
+    item.source.study
+    for item in (*HEADLINE, *ITEMS, *SHORT_RUNS)
+    if isinstance(item, Item) and item.source.study != NEEDS_ROOT
+  ),
+  *_WITHOUT_ROW,
+]

@@ -3,6 +3,7 @@
 Published results depend on `failing` and `grown`, so they must not change.
 """
 
+import dataclasses
 from collections.abc import Mapping
 
 from ddiloco.planning import goodput
@@ -18,6 +19,7 @@ _KINDS: dict[str, Mapping[str, object]] = {
 OWN_BATCH = {"derived": ("batch",)}  # Three learners have 30 sequences, not 32.
 _HOURS = 0.13  # 468 steps of a second: the last ones see no new failure
 _ROUNDS = 488  # of four learners, for a million tokens
+_REFINEMENTS = 4  # of a run's time, on which its goodput depends in turn
 
 
 def _cluster(learners: int, chips: int) -> goodput.Cluster:
@@ -59,6 +61,26 @@ def failing_during(tokens: int, learners: int, chips: int) -> dict[str, object]:
   return _timing(cluster) | {
     "faults": lambda seed: _faults(cluster, hours, seed)
   }
+
+
+def failing_throughout(
+  work_s: float, step_s: float, learners: int, chips: int
+) -> dict[str, object]:
+  """The keys of a run whose slices fail until shortly before its own end.
+
+  `work_s` is its time without failures. A fault after the end is an error, so
+  each seed's failures stop once about 95% of the work is done.
+  """
+  cluster = dataclasses.replace(_cluster(learners, chips), step_s=step_s)
+
+  def write_script(seed: int) -> str:
+    hours = work_hours = 0.95 * work_s / 3600
+    for _ in range(_REFINEMENTS):
+      outcome = goodput.simulate(cluster, hours=hours, seeds=(seed,))
+      hours = work_hours / outcome.goodput[0]
+    return _faults(cluster, hours, seed)
+
+  return _timing(cluster) | {"faults": write_script}
 
 
 def failing(kind: str, chips: int) -> dict[str, object]:

@@ -1,7 +1,7 @@
 """Does the gap to data-parallel training shrink with larger models?
 
-Models of 0.1, 0.3 and 0.8 M parameters train on 0.5, 1 and 2 M tokens, alone or
-as four learners with the paper's method. As in the paper, larger models train
+Models of 0.1, 0.24 and 0.8 M parameters train on 0.5, 1 and 2 M tokens, alone
+or as four learners with the paper's method. As there, larger models train
 for longer, so the study does not separate size from length. The inner learning
 rate falls with the size, and is the same for both methods. Each bound is three
 quarters of the one before.

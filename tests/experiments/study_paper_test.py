@@ -1,13 +1,18 @@
 """`ddiloco study paper`, its index, and the studies that it runs."""
 
+import functools
+import itertools
 import json
 import re
 
+import jax
+import numpy as np
 import pytest
 
-from ddiloco.config import _comparing
+from ddiloco.config import CodecConfig, _comparing
+from ddiloco.engine import loading
 from experiments import pages, study
-from experiments._paper import index, items
+from experiments._paper import index, items, literal, sizes
 from tests.experiments.study_command_test import commands
 
 
@@ -16,44 +21,76 @@ def rows_of(page):
   return {cells[0]: cells for x in lines if (cells := x[2:-2].split(" | "))}
 
 
+@functools.cache
 def first_configs(name):
   of = pages.load(name)[0]
   runs = study.runs(of, of.tokens, 1)
   return [(run.labels, study._resolved(run.arguments)) for run in runs]
 
 
-def test_the_index_has_every_table_once_and_in_order():
-  tables = re.findall(
-    r"Tables? (\d+)(?: and (\d+))?", str([*rows_of(index.render())])
-  )
-  assert [int(x) for pair in tables for x in pair if x] == [*range(1, 16)]
-  assert {x for x in pages.names() if x.startswith("paper_")} == {
-    *items.STUDIES
-  }
+def test_the_index_has_every_table_in_order():
+  names = str([item.name for item in items.ITEMS])
+  tables = re.findall(r"Tables? (\d+)(?: and (\d+))?", names)
+  numbers = [int(x) for pair in tables for x in pair if x]
+  assert [x for x, _ in itertools.groupby(numbers)] == [*range(1, 16)]
+  assert {item.name for item in items.ITEMS} <= rows_of(index.render()).keys()
+  named = {x for x in pages.names() if x.startswith(("paper_", "table_"))}
+  assert named | {"headline", "model_size"} == {*items.STUDIES}
 
 
-def test_a_row_says_where_its_result_comes_from(monkeypatch, tmp_path):
-  published = pages.published
-  only_geo = {"geo": published("geo")}
-  monkeypatch.setattr(pages, "published", only_geo.get)
-  rows = rows_of(index.render())
-  *_, ours, trend = rows["Figures 14 and 15"]
-  assert ours.startswith("[geo](geo.md), version 0.4.0:")
-  assert trend == "holds: 2; within noise: 2"
-  assert rows["Figure 12"][2::3] == ["not measured", "not run"]
-
-  losses = {"bf16": 2.0, "int4": 2.0, "int2": 2.2, "sign1": 3.0}
+def test_a_row_has_its_conditions_one_figure_and_one_verdict(tmp_path):
+  assert rows_of(index.render())["Short Table 2"][2:] == [
+    "8 / 24 / 2 / 200 / 5 B",
+    "8 / 24 / 2 / 10 / 100 k",
+    "loss +7.93% (below 1%)",
+    "fails",
+    "[paper_failures](paper_failures.md) (27)",
+  ]
   runs = [
     {"labels": {"method": "paper", "codec": codec}, "seed": 0, "loss": loss}
-    | {"cpu_s": 30, "code_version": "9.0.0+abc"}
-    for codec, loss in losses.items()
+    | {"cpu_s": 60, "code_version": "9.0.0+abc"}
+    for codec, loss in {"bf16": 2.0, "int4": 2.002}.items()
   ]
   (tmp_path / "paper_compression.json").write_text(json.dumps({"runs": runs}))
   rows = rows_of(index.render(tmp_path))
-  _, _, minutes, _, ours, trend = rows["Table 10"]
-  assert (minutes, trend) == ("2", "holds")
-  assert "version 9.0.0" in ours and "10.00% (one seed)" in ours
-  assert rows["Table 11"][-1] == "not run"
+  assert rows["Table 10, 4 bits"][4:] == [
+    "loss +0.10% (below 0.5%)",
+    "holds with one seed",
+    "[paper_compression](paper_compression.md) (2)",
+  ]
+  assert rows["Table 11"][3:] == ["", "", "not run", "paper_learners"]
+
+
+@pytest.mark.slow
+def test_the_index_states_the_sizes_of_the_models():
+  every = *items.HEADLINE, *items.ITEMS, *items.SHORT_RUNS
+  sources = [x.source for x in every if isinstance(x, items.Item)]
+  sources += itertools.chain(*sizes.OURS.values())
+  stated, counted = {}, {}
+  for source in (x for x in sources if x.study != items.NEEDS_ROOT):
+    wanted = pages.load(source.study)[0].claims[source.claim].of.items()
+    configs = first_configs(source.study)
+    config = next(x for labels, x in configs if wanted <= labels.items())
+    params = loading.load_program(config, None, None).abstract_params()
+    model = config.model
+    idle = max(model.experts - model.experts_per_token, 0)
+    idle *= 3 * model.layers * model.width * model.hidden
+    counted[source] = sum(x.size for x in jax.tree.leaves(params)) - idle
+    stated[source] = source.parameters
+  assert stated == pytest.approx(counted, rel=0.05)
+
+
+def test_no_reported_seed_was_used_for_tuning():
+  for name in "headline_tuning", "outer_tuning":
+    of = pages.load(name)[0]
+    assert of.first_seed + of.seeds <= pages.load("headline")[0].first_seed
+
+
+def test_three_levels_round_small_values_to_zero():
+  codec = literal.Ternary(CodecConfig())
+  for given, kept in ([4, -3, 1.9, -1], [4, -4, 0, 0]), ([0, 0], [0, 0]):
+    payload = codec.encode(np.float32(given), None)
+    assert codec.decode(payload, (len(given),)).tolist() == kept
 
 
 @pytest.mark.soak
@@ -62,7 +99,7 @@ def test_the_papers_studies_use_its_method_or_say_defaults(name):
   for labels, config in first_configs(name):
     if "data_parallel" in config.algorithm:
       continue
-    is_default = "defaults" in str(labels)
+    is_default = "defaults" in str(labels) or name == "headline"
     assert config.outer.spectral == is_default, labels
     assert config.outer.nesterov and config.outer.momentum > 0
     assert is_default or config.codec.down == "none"
@@ -115,8 +152,9 @@ def test_paper_runs_its_studies_and_continues_where_it_was(tmp_path):
   page = (tmp_path / "out/paper.md").read_text("utf-8")
   rows = rows_of(page)
   assert "They cannot show" in page
-  assert rows["Figure 12"][-1] == pages.TOO_SHORT
+  assert rows["Figure 12"][-2] == pages.TOO_SHORT
   assert "bandwidth.txt" in rows["Table 13, Figure 13"][4]
   assert "decoupled_int4" in (tmp_path / "out/bandwidth.txt").read_text()
   (run,) = json.loads((tmp_path / "out/paper_joining.json").read_text())["runs"]
   assert run["copy_s"] == pytest.approx(6, rel=0.01) and run["rejoin_s"] > 6
+  assert run["lost_steps"] == 0

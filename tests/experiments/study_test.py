@@ -11,9 +11,12 @@ from ddiloco.config import from_dict
 from experiments import _labels, pages, study
 from experiments._paper import index as paper_index
 from experiments.parity import config as parity_config
+from experiments.studies import _scaled
 from experiments.study import Claim
 
 STUDIES = pages.names()
+SCALED = "headline", "headline_tuning", "outer_tuning", "table_12"
+SCALED += "table_2", "table_6"
 
 
 def results(losses):
@@ -77,6 +80,14 @@ def test_a_claim_holds_if_its_whole_interval_does(below, above, state):
   assert pages.judge(measured, claim) == ("1.07% (0.78 to 1.35)", state)
 
 
+@pytest.mark.parametrize("below, side", [(1.5, "holds"), (0.5, "fails")])
+def test_an_undecided_claim_says_where_its_mean_lies(below, side):
+  measured = results({("x", "1"): (1.0, 1.01, 1.02), ("y", "1"): (1, 1, 1)})
+  claim = Claim("", {"a": "x"}, over={"a": "y"}, below=below)
+  assert pages.judge(measured, claim)[1] == pages.NOISE
+  assert pages.assess(measured, claim).verdict == f"mean {side}, too few seeds"
+
+
 def test_a_claim_can_compare_two_gaps():
   measured = results(
     {
@@ -133,6 +144,8 @@ def test_runs_of_a_study_are_legal_and_its_claims_are_about_them(name):
     # each brings a batch of its own.
     if config.init.path:  # a released model, which is large for a CPU
       assert batch == 4
+    elif name in SCALED:
+      assert batch == config.sim.step_s * _scaled.BATCH  # on equal hardware
     else:
       assert batch in (study.GLOBAL_BATCH, 30, 48) or sizes == (8,)
   for claim in of.claims:
@@ -189,6 +202,8 @@ def test_old_results_have_no_published_page_but_keep_their_commands(tmp_path):
 def test_only_a_page_of_old_results_names_their_release():
   old = pages.page("tuning", pages.published("tuning"))
   assert "measured with release 0.2.0 or earlier" in old
+  kept = pages.page("paper_blend", pages.published("paper_blend"))
+  assert "measured with version 0.4.0" in kept
   assert "measured with" not in pages.page("health", pages.published("health"))
 
 

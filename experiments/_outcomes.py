@@ -1,0 +1,42 @@
+"""Reads the results of a finished run that its summary does not have."""
+
+import json
+import pathlib
+
+from ddiloco.config import Config
+from ddiloco.report.workdir import EVALUATIONS
+from ddiloco.sim.clock import EPOCH_NS
+from ddiloco.types import SECOND_NS
+
+
+def read_joining(
+  workdir: pathlib.Path, config: Config
+) -> dict[str, float | None]:
+  """Returns what it took to rejoin on limited links; empty without them.
+
+  The paper allows a recovery H steps, and counts only the rest as lost.
+  """
+  path = workdir / "links.json"
+  if not path.exists():
+    return {}
+  links = json.loads(path.read_text("utf-8"))
+  kept = {key: links[key] for key in ("copy_s", "rejoin_s")}
+  if kept["rejoin_s"] is not None:
+    steps = kept["rejoin_s"] / config.sim.step_s
+    kept["lost_steps"] = max(steps - config.sync.interval_steps, 0.0)
+  return kept
+
+
+def read_curve(workdir: pathlib.Path) -> dict[str, list[list[float]]]:
+  """Returns simulated seconds and losses, if the run evaluated on its way.
+
+  The evaluation of the initial parameters is left out.
+  """
+  path = workdir / EVALUATIONS
+  lines = path.read_text("utf-8").splitlines() if path.exists() else []
+  curve = [
+    [round((x["unix_ns"] - EPOCH_NS) / SECOND_NS, 1), round(x["loss"], 4)]
+    for x in map(json.loads, lines[1:])
+    if x.get("loss") is not None
+  ]
+  return {"curve": curve} if len(curve) > 1 else {}

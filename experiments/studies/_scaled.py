@@ -1,0 +1,95 @@
+"""What the studies with the paper's tokens for each parameter share.
+
+They keep the paper's learners, H and tau, and shrink the model until a run of
+200 tokens for each parameter takes a few minutes of one core.
+"""
+
+from ..study import WITH_RECIPE, Study
+from ._clusters import failing_throughout
+from ._paper import ALONE, PAPER
+from ._recipe import EACH_ITS_OWN, EVALUATION, TINY_STUDY
+
+Keys = dict[str, object]
+
+PARAMETERS = 20_000  # of MODEL, within 2%
+LENGTH = 32
+MODEL: Keys = {
+  "model.width": 24,
+  "model.layers": 2,
+  "model.heads": 2,
+  "model.kv_heads": 1,
+  "model.head_width": 12,
+  "model.hidden": 64,
+  "data.sequence_length": LENGTH,
+}
+TOKENS = 200 * PARAMETERS
+BATCH = 64  # sequences, which the whole cluster trains on in a second
+SHORT_BATCH = 32  # for runs that would otherwise have hardly any merges
+CHIPS = 1_200_000
+TUNING_SEED = 9
+DATA_PARALLEL, ELASTIC = "data-parallel", "elastic data-parallel with failures"
+SOUND, FAILING = "8 learners", "8 learners with failures"
+
+# The results of `headline_tuning` and `outer_tuning`.
+_RATE = 0.016
+_BASELINE_BATCH, _BASELINE_RATE = 32, 0.016
+LONG_PAPER = PAPER | {"outer.learning_rate": 0.6, "outer.momentum": 0.7}
+
+_ELASTIC = {"algorithm": "elastic_data_parallel"}
+# Data-parallel training has a fast interconnect, and uses no store.
+_FREE_SYNC = {"sim.merge_s": 0.0, "sim.delay_s": 0.0}
+_EVALUATIONS = 12  # in a loss curve
+
+BASE: Study = TINY_STUDY._replace(
+  defaults={
+    **WITH_RECIPE,
+    **MODEL,
+    **EVALUATION,
+    **EACH_ITS_OWN,
+    "inner.learning_rate": _RATE,
+    "eval.sequences": 4096,
+  },
+  tokens=(TOKENS,),
+  first_seed=TUNING_SEED + 1,
+)
+
+
+def divide(batch: int, count: int) -> Keys:
+  """The keys of learners that share a batch. One alone is data-parallel.
+
+  The hardware is always the same, so a step's time follows from the batch.
+  """
+  return (ALONE if count == 1 else {"learners.count": count}) | {
+    "learners.batch_size": (batch // count,),
+    "sim.step_s": batch / BATCH,
+  }
+
+
+def make_cluster(
+  tokens: int, count: int, chips: int = 0, batch: int = BATCH
+) -> Keys:
+  """The keys of a run with the failures of so many chips, or with none."""
+  keys = divide(batch, count)
+  if count == 1:
+    keys |= _FREE_SYNC | (_ELASTIC if chips else {})
+  if chips:
+    work_s = tokens / (BATCH * LENGTH)
+    keys |= failing_throughout(work_s, batch / BATCH, count, chips)
+  return keys
+
+
+def make_comparison(tokens: int, method: Keys) -> dict[str, Keys]:
+  """Tuned data-parallel training and eight learners, with loss curves."""
+
+  def make(count: int, chips: int, batch: int) -> Keys:
+    rounds = max(tokens // (batch * LENGTH * _EVALUATIONS), 1)
+    cluster = make_cluster(tokens, count, chips, batch)
+    return cluster | {"eval.every_rounds": rounds}
+
+  tuned = {"inner.learning_rate": _BASELINE_RATE}
+  return {
+    DATA_PARALLEL: make(1, 0, _BASELINE_BATCH) | tuned,
+    ELASTIC: make(1, CHIPS, _BASELINE_BATCH) | tuned,
+    SOUND: make(8, 0, BATCH) | method,
+    FAILING: make(8, CHIPS, BATCH) | method,
+  }

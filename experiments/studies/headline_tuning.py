@@ -1,0 +1,19 @@
+"""Which batch and inner learning rate suit each side of the headline?
+
+A model of 20,000 parameters trains on 200 tokens for each, with data-parallel
+training or as eight learners with the defaults. The batch is that of all
+learners together, in sequences of 32 tokens. No other study reports this seed.
+"""
+
+from ._scaled import BASE, TUNING_SEED, divide
+
+_RATE = "inner.learning_rate"
+_RUNS = {f"8 learners, batch {x}": divide(x, 8) for x in (32, 64)}
+_RUNS |= {f"data-parallel, batch {x}": divide(x, 1) for x in (32, 64, 128)}
+
+STUDY = BASE._replace(
+  grid={"run": _RUNS, _RATE: (0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128)},
+  tuned=_RATE,
+  seeds=1,
+  first_seed=TUNING_SEED,
+)

@@ -1,0 +1,51 @@
+"""What a study keeps of a run's evaluations and joins, and how it draws it."""
+
+import json
+from xml.etree import ElementTree
+
+import pytest
+
+from ddiloco.config import Config
+from ddiloco.sim.clock import EPOCH_NS
+from experiments import _charts, _outcomes, study
+
+
+@pytest.mark.parametrize("rejoin_s, lost", [(20.0, 0), (60.0, 6), (None, None)])
+def test_only_the_steps_beyond_an_interval_are_lost(tmp_path, rejoin_s, lost):
+  config = Config().with_keys("sim", step_s=2.0)
+  assert _outcomes.read_joining(tmp_path, config) == {}
+  links = {"copy_s": 3.0, "rejoin_s": rejoin_s}
+  (tmp_path / "links.json").write_text(json.dumps(links))
+  assert _outcomes.read_joining(tmp_path, config).get("lost_steps") == lost
+
+
+def test_a_curve_needs_an_evaluation_between_the_start_and_the_end(tmp_path):
+  found = []
+  for seconds, loss in (1, 5.5), (10, 3.0), (20, 2.0):
+    line = {"unix_ns": EPOCH_NS + seconds * 10**9, "loss": loss}
+    with (tmp_path / "eval.jsonl").open("a") as file:
+      print(json.dumps(line), file=file)
+    found.append(_outcomes.read_curve(tmp_path))
+  assert found == [{}, {}, {"curve": [[10, 3.0], [20, 2.0]]}]
+
+
+def test_points_lie_at_their_ticks_and_names_stay_text():
+  lines = {"<a> & b": [(1e4, 1), (1e6, 3), (1e9, 5)]}
+  chart = ElementTree.fromstring(_charts.draw_lines(lines, "", "", log_x=True))
+  texts = {x.text: x.attrib for x in chart.findall("{*}text")}
+  middle = chart.findall("{*}circle")[1].attrib
+  assert (middle["cx"], middle["cy"]) == (texts["1 M"]["x"], texts["3"]["y"])
+  assert "<a> & b" in texts
+  assert "circle" in _charts.draw_lines({"one point": [(0, 0)]}, "", "")
+
+
+@pytest.mark.soak
+def test_a_second_stage_starts_from_a_run_that_the_folder_has(tmp_path):
+  flags = "--config=quickstart:data_parallel", "--config.stop.rounds=3"
+  flags += "--config.model.preset=dense_tiny", "--config.eval.sequences=8"
+  first = study.Run({"a": "first"}, 1, flags)
+  both = study.Run({"a": "both"}, 1, flags, flags)
+  before, reused = study.execute(tmp_path / "a", [first, both], jobs=1)
+  (whole,) = study.execute(tmp_path / "b", [both], jobs=1)
+  assert reused["loss"] == whole["loss"] < before["loss"]
+  assert [x.parts[-4] for x in tmp_path.glob("*/runs/*/before")] == ["b"]
