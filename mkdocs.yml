@@ -28,7 +28,7 @@ nav:
       - Reproduce the paper: docs/how-to/reproduce.md
       - Its tables and figures: experiments/results/paper.md
       - Differences from the paper: docs/explanation/paper.md
-      - All claims: experiments/results/README.md
+      - All studies: experiments/results/README.md
       - Goodput: experiments/goodput/README.md
       - Bandwidth: experiments/bandwidth/README.md
   - Run on TPUs:
@@ -41,7 +41,6 @@ nav:
       - MaxText: docs/how-to/maxtext.md
       - Steering a run: docs/how-to/steering.md
       - Recovering a run: docs/how-to/recovering.md
-      - Large presets on slices: experiments/tpu/README.md
       - 12 B on four islands: experiments/flagship/README.md
   - Reference:
       - Troubleshooting and exit codes: docs/how-to/troubleshooting.md

@@ -626,44 +626,43 @@ settings with the current code.
 
 
 def index() -> str:
-  """The page of all claims, with a guide to the pages of the studies."""
+  """The page with a row for each study, and a guide to their pages."""
   rows, states, late, single = [], [], [], []
   for name in (name for name in names() if not _is_withdrawn(name)):
-    study, _ = load(name)
-    results = published(name)
-    for i, claim in enumerate(study.claims):
-      states.append(judge(results, claim)[1])
-      measured, state = _verdict(results, claim)
-      late += states[-1:] * _is_late(results, claim)
-      single += states[-1:] * ("one seed" in measured)
-      link = f"[{name}]({name}.md)" if results else name
-      first = (link, study.paper, cost(results)) if not i else ("", "", "")
-      told = f"{claim.text}: {bound(claim)}"
-      rows.append((*first[:2], told, measured, state, first[2]))
-  for item, what in UNTESTED.items():
-    states.append(CANNOT)
-    rows.append(("", item, what, "", CANNOT, ""))
-  head = "study", "in the paper", "claim", "measured", "verdict", "core minutes"
-  untested = states.count(CANNOT) + states.count(MISSING)
+    (study, docstring), results = load(name), published(name)
+    own = []
+    for claim in study.claims:
+      measured, state = judge(results, claim)
+      own.append(state)
+      late += [state] * _is_late(results, claim)
+      single += [state] * ("one seed" in measured)
+    states += own
+    if results:
+      link, title = f"[{name}]({name}.md)", docstring.strip().splitlines()[0]
+      counts = (own.count(x) or "" for x in (HOLDS, FAILS, NOISE))
+      release = ", ".join(_list_versions(results))
+      rows.append((link, title, *counts, cost(results), release))
+  head = "study", "question", "hold", "fail", "undecided", "core minutes"
+  untested = "".join(f"- {item}: {what}.\n" for item, what in UNTESTED.items())
   return (
-    "# All claims and their results\n\n"
+    "# All studies and their claims\n\n"
     "To look up a table or figure of the paper, use [its index](paper.md).\n\n"
     f"Of {len(states)} claims, {states.count(HOLDS)} hold, "
     f"{states.count(FAILS)} fail, {states.count(NOISE)} are undecided and "
-    f"{untested} are untested.\n"
-    "`ddiloco study --list` also prints these claims. The [guide]"
-    "(#how-to-read-the-pages) below the table explains its terms.\n\n"
+    f"{states.count(MISSING)} have not been run.\n"
+    "Each study's page has its claims and settings, and "
+    "`ddiloco study --list` prints all claims.\n\n"
+    f"{table((*head, 'release'), rows)}\n"
     "A claim holds if its whole 95% confidence interval meets the bound, and "
-    "fails if none of it does. Otherwise it has\ntoo few seeds, and the verdict "
+    "fails if none of it does. Otherwise it has\ntoo few seeds, and its page "
     "says on which side of the bound the mean lies. That is no evidence of "
-    "agreement.\nOne seed gives "
-    "no interval, so its verdict may be due to chance.\n\n"
-    f"Of the claims that hold, {single.count(HOLDS)} compare runs of one seed. "
+    "agreement.\n\n"
+    f"Of the claims that hold, {single.count(HOLDS)} compare runs of one seed, "
+    "which gives no interval, so they may be due to chance.\n"
     f'The mark "{_LATE}" is on {len(late)} claims, of which '
     f"{late.count(HOLDS)} hold.\nSuch a bound was first written down with its "
-    "result or later, so the verdict is weak evidence; rely on the measured "
-    "value.\nEach page states its settings, and whether its runs used the "
-    "recipe.\n\n" + table(head, rows) + _HOW_TO_READ
+    "result or later, so the verdict is weak evidence.\n\n"
+    f"These claims of the paper {CANNOT}:\n\n{untested}{_HOW_TO_READ}"
   )
 
 

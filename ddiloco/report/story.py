@@ -234,6 +234,8 @@ def facts(summary: dict[str, Any]) -> list[tuple[str, str, str]]:
     for cause, tokens in summary["tokens_lost"].items()
     if tokens
   )
+  interval = summary.get("interval_steps")
+  no_interval = "too few merges to measure" if interval is None else ""
   tokens = []
   if not window and summary.get("tokens") is not None:
     tokens = [(count(summary["tokens"]), "tokens as of the last commit", "")]
@@ -246,7 +248,7 @@ def facts(summary: dict[str, Any]) -> list[tuple[str, str, str]]:
     (percent(summary["goodput"]), "goodput: time in steps", badput),
     (percent(summary["uptime"]), "uptime: time with any learner in a step", ""),
     (f"{participants:.2f}", "learners merged per round", ""),
-    (_number(summary.get("interval_steps")), "steps between merges (H)", ""),
+    (_number(interval), "steps between merges (H)", no_interval),
     (duration(summary["wall_s"] * SECOND_NS), "wall-clock time", ""),
     (str(restarts), "learner restarts", ""),
     (blocked, "median sync overhead per step, slowest learner", ""),

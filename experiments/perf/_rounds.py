@@ -15,6 +15,7 @@ import numpy as np
 from ddiloco.algo import codecs
 from ddiloco.config import Config, from_dict
 from ddiloco.engine import loading
+from ddiloco.engine._syncer import parallel
 from ddiloco.engine.syncer_arrays import Fragment, SyncerArrays
 from ddiloco.live import memory
 from ddiloco.protocol import wire
@@ -59,9 +60,13 @@ def make_update(codec: codecs.Codec, shapes: codecs.Shapes) -> bytes:
 
 def run_round(arrays: SyncerArrays, t: int, p: int, update: bytes) -> Fragment:
   """Does all that a round computes; returns the new version."""
-  for m in range(_UPDATES):
+
+  def check(m: int) -> None:
     wire.checksum(update)
     arrays.inspect(AnswerId(t, m, 1, 1), [p], update)
+
+  # A syncer checks its updates in parallel too.
+  parallel.map_in_threads(check, range(_UPDATES), parallel.count_threads())
   offer = (Contribution(p, 0, 1, 1),)
   counted = [Counted(m, 1, 1, offer) for m in range(_UPDATES)]
   fragment = arrays.merge(t, p, 0, counted)

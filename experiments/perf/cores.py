@@ -3,18 +3,17 @@
   python -m experiments.perf.cores [--baseline=CHECKOUT] [--layers=48]
 
 The fragment is the most frequent one of `experiments/flagship`, with
-48 x 3840 x 665 parameters. A round checks four int4 updates, merges them by
-RDA, takes the spectral step and an outer step with momentum, encodes it as
-int4, and computes all checksums.
+48 x 3840 x 665 parameters. A round checks four int4 updates in parallel, merges
+them by RDA, takes the spectral step and an outer step with momentum, encodes it
+as int4, and computes all checksums.
 
 The baseline is commit 4526cd51 from the git history, or another checkout. The
 two versions run in processes of their own, and take turns with one thread that
 copies the fragment. Figures are medians of nine turns, after three warm-up
-turns. The published run compares release 0.4.0 with 0.3.0.
+turns.
 
 The share of the figures is the CPU time of the cosines and the outer step's
-norm, taken alone, over that of a round, which includes them. The published run
-lacks it; docs/reference/workdir.md gives the share on another machine.
+norm, taken alone, over that of a round, which includes them.
 
 The serial share s follows from Amdahl's law on n cores:
 wall time = CPU time x (s + (1 - s) / n). Any time in which a core is idle or

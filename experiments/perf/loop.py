@@ -6,9 +6,9 @@ The model of `experiments/own_loop/flax_loop.py` is trained in two ways: by
 ddiloco's own learner ("launched"), and by that script's loop through
 `ddiloco.join` ("joined"). Both have one round for each step. The steps run on
 one core, and the exchange's threads and the syncer run on the other. The rows
-with a share of commits time the first 340 steps of a run. Where that share is
-low, the syncer did not keep up yet, and the row understates the cost. These
-rows also include single long pauses early in a run.
+with a share of commits time 144 steps, which begin 24 steps after the first
+commit. Where that share is low, the syncer did not keep up, and the row
+understates the cost.
 
 Every figure is a ratio, and 1 means no overhead. On a shared machine, two
 measurements of the same work can differ by 10%, so the benchmark uses three
@@ -18,7 +18,7 @@ methods:
   the same steps.
 - *CPU time* divides the CPU time of the learner's process by that compute time.
   It estimates the cost if the steps and the exchange's threads shared one core.
-- *wall time vs. a plain loop* alternates 40 times between 24 steps with ddiloco
+- *wall time vs. a plain loop* alternates 12 times between 24 steps with ddiloco
   and 24 without, and gives the standard error. Only this method includes
   effects that slow the step itself, such as a busy neighbouring core. It takes
   too long for the larger model.
@@ -57,7 +57,7 @@ from experiments.perf.targets import Target, TitledTarget, command
 _CORES = sorted(os.sched_getaffinity(0))
 _TOKENS = flax_loop.BATCH * flax_loop.LENGTH
 _WARM, _STEPS = 24, 144  # after the first commit: left out, and timed
-_TURNS, _STRETCH = 40, 24
+_TURNS, _STRETCH = 12, 24
 _next = jax.jit(lambda x: x + 1)
 
 

@@ -18,8 +18,8 @@ one pair of processes. There are four cases:
 - `compiling` times all tracing and compiling of a `dense_tiny` run with the
   default recipe, and then of a run with other inner and outer learning rates.
 
-The benchmark needs Linux, 6 GB of memory and about seven CPU minutes. The
-published run shared its core with other work, which makes the ratios noisy.
+The benchmark needs Linux, 6 GB of memory and about seven CPU minutes.
+On a shared machine its ratios vary: that of `sync` between 2 and 4.5.
 """
 
 import concurrent.futures
