@@ -70,7 +70,8 @@ def train(config: Config, cache_dir: str) -> dict[str, float]:
   ]
   steps = round(config.stop.tokens / step_tokens)
   last = reference["train"](programs, recipe, steps).params[-1]
-  tree = jax.tree.structure(model.program.params(model.state)).unflatten(last)
+  structure = jax.tree.structure(model.program.params(model.state))
+  tree = jax.tree.unflatten(structure, last)
   params = model.program.params(model.program.with_params(model.state, tree))
   loss = float(model.program.evaluate(params)["loss"])
   return {"loss": loss, "tokens": steps * step_tokens}

@@ -34,8 +34,10 @@ Not all figures are comparable:
 The published figures are from one run, with JAX 0.12:
 
 - ddiloco needs less CPU time than gradientmail, but more than torchft, which
-  compresses nothing and sends ten times the bytes. With the large model, its
-  learners use most of that time, above all to encode their updates.
+  compresses nothing and sends ten times the bytes. With the large model, XLA's
+  threads take a third of that time. Most of the rest goes to about 200 requests
+  a round, which are mainly polls, and to copies in the syncer. Keeping freed
+  memory in the learners does not help.
 - Its pause is the shortest with the large model, but that figure favours it.
   JAX encodes asynchronously while the next step sleeps, whereas on an
   accelerator the encoding would delay that step.
@@ -58,6 +60,7 @@ from typing import Any
 
 import numpy as np
 
+import ddiloco
 from ddiloco.chaos import proxy, s3
 from experiments.perf import peer_loops as loops
 from experiments.perf.targets import Label, Table, Target, command
@@ -275,6 +278,8 @@ def measure(folder: pathlib.Path) -> Iterator[Target | Table]:
     names = [f"{x} {importlib.metadata.version(x)}" for x in _PACKAGES]
   except importlib.metadata.PackageNotFoundError as error:
     sys.exit(f"error: {error}. With Python 3.12+: pip install '.[peers]'")
+  # The metadata of an editable install may be that of an earlier version.
+  names[0] = f"ddiloco {ddiloco.__version__}"
   for case in loops.CASES.values():
     columns = {}
     for package in _PACKAGES:

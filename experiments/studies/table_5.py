@@ -7,6 +7,11 @@ apart. In the paper, a round closes as soon as it has its quorum. The run
 
 Eight learners with the paper's method train a model of 20,000 parameters on 13
 tokens for each. Four are 18% slower, and every learner's speed varies by 10%.
+
+It does. Without pacing, a round merges 1.1 updates instead of 7.6, only 11% of
+the tokens reach the model, and the loss rises with every seed, by 2.7% on
+average. The paper reports no loss for this run, so the size of the effect
+cannot be compared.
 """
 
 from ..study import Claim, loss_over

@@ -46,6 +46,8 @@ _Equalize = Callable[[Array, Matrices | None], Array]
 # tensors of a fragment at once. That includes Adam, whose divisions XLA rounds
 # differently in a program with only one tensor.
 _BLOCKWISE = ("sgd", "delayed_nesterov")
+# They use a core while another thread waits for Python's lock or for XLA.
+_SPARE_THREADS = 2
 
 
 class FragmentKind(NamedTuple):
@@ -191,7 +193,9 @@ class FragmentRound:
       with jax.default_device(self._kind.device):  # Each thread has its own.
         compute(task)
 
-    parallel.map_in_threads(on_device, tasks, parallel.count_threads())
+    cores = parallel.count_threads()
+    threads = cores + _SPARE_THREADS if cores > 1 else 1
+    parallel.map_in_threads(on_device, tasks, threads)
 
   def _allocate(self, buffers: BufferPool) -> tuple[Version, Payload]:
     """Uninitialised arrays for a round's results."""
