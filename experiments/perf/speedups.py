@@ -19,7 +19,10 @@ one pair of processes. There are four cases:
   default recipe, and then of a run with other inner and outer learning rates.
 
 The benchmark needs Linux, 6 GB of memory and about seven CPU minutes.
-On a shared machine its ratios vary: that of `sync` between 2 and 4.5.
+On a shared machine its ratios vary: that of `sync` between 2.2 and 4.5 with
+JAX 0.10. With JAX 0.12 it is lower, because the baseline's encoder is twice as
+fast there. The train step has not changed, and takes over half of a study's run
+and a large part of the compiling.
 """
 
 import concurrent.futures

@@ -9,11 +9,11 @@ from tests.sim.swarm.plans import draw_only
 SEEDS = 100
 # Where to begin, for those that few seeds notice.
 FIRST = {
-  mutants.a_join_ignores_new_steps: 203,
+  mutants.a_join_ignores_new_steps: 218,
   mutants.a_late_learner_gives_up: 13,
-  mutants.every_commit_starts_a_download: 56,
-  mutants.history_lost_at_a_restart: 10,
-  mutants.the_learning_rate_is_ignored: 14,
+  mutants.every_commit_starts_a_download: 84,
+  mutants.history_lost_at_a_restart: 40,
+  mutants.the_learning_rate_is_ignored: 27,
   mutants.a_start_sweeps_merged_answers: 28,
   mutants.merged_before_it_is_loaded: 28,
   mutants.pruned_without_being_stored: 27,
@@ -24,7 +24,7 @@ FIRST = {
   mutants.lost_create_taken_for_won: 61,
   mutants.nan_counted: 33,
   mutants.no_incarnation_check: 94,
-  mutants.no_second_attempt: 94,
+  mutants.no_second_attempt: 98,
   mutants.stale_anchor_accepted: 6,
   mutants.tokens_of_earlier_lives_forgotten: 6,
 }
@@ -46,7 +46,7 @@ EXPOSED = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mutate", mutants.MUTANTS, ids=lambda x: x.__name__)
-def test_swarm_kills_mutant(mutate, monkeypatch, record_property):
+def test_swarm_kills_mutant(mutate, monkeypatch):
   feature, words = EXPOSED.get(mutate, ("wide", ""))
   draw_only(monkeypatch, feature)
   if feature != "wide":  # These runs are small, so a stall shows sooner.
@@ -61,7 +61,6 @@ def test_swarm_kills_mutant(mutate, monkeypatch, record_property):
         break
     else:
       pytest.fail(f"{SEEDS} seeds do not notice: {mutate.__name__}")
-  record_property("seed", seed)  # for FIRST; see --junitxml
   assert "TypeError" not in violation, "the mutant itself is broken"
   if words:
     assert swarm.run_seed(seed).violation is None, "it is not the mutant's"
