@@ -30,7 +30,7 @@ TUNING_SEED = 9
 DATA_PARALLEL, ELASTIC = "data-parallel", "elastic data-parallel with failures"
 SOUND, FAILING = "8 learners", "8 learners with failures"
 
-# The results of `headline_tuning` and `outer_tuning`.
+# Provisional until `headline_tuning` and `outer_tuning` have published results.
 _RATE = 0.016
 _BASELINE_BATCH, _BASELINE_RATE = 32, 0.016
 LONG_PAPER = PAPER | {"outer.learning_rate": 0.6, "outer.momentum": 0.7}
