@@ -40,6 +40,11 @@ _TABLE_4 = "4 to 8 / 24 / 2 / 64 / 2 B"
 _ABLATION = "8 / 24 / 2 / 13 / 2 B"
 _NO_EXPERIMENT = "no experiment"
 _MATCHES = "With failures, eight learners match data-parallel training."
+_EXPERTS_MATCH = "They also match it with a mixture of experts."
+_DOUBLING = "Doubling the learners for half of the tokens costs no quality."
+_FINE_TUNED = (
+  "After fine-tuning, the learners' model matches data-parallel training."
+)
 
 HEADLINE: Sequence[Item] = (
   Item("Loss", _MATCHES, _TABLE_2, Source("headline", 0, _MICRO)),
@@ -76,13 +81,13 @@ ITEMS: Sequence[Item | Calculation] = (
   Item("Table 2, Figure 5", _MATCHES, _TABLE_2, Source("table_2", 0, _MICRO)),
   Item(
     "Table 3, Figure 7b",
-    "They also match it with a mixture of experts.",
+    _EXPERTS_MATCH,
     _TABLE_3,
     Source("table_3", 0, _MICRO),
   ),
   Item(
     "Table 4",
-    "Doubling the learners for half of the tokens costs no quality.",
+    _DOUBLING,
     _TABLE_4,
     Source("table_4", 2, _MICRO),
   ),
@@ -94,7 +99,7 @@ ITEMS: Sequence[Item | Calculation] = (
   ),
   Item(
     "Table 6",
-    "After fine-tuning, the learners' model matches data-parallel training.",
+    _FINE_TUNED,
     _TABLE_2,
     Source("table_6", 0, _MICRO),
   ),
@@ -203,19 +208,19 @@ SHORT_RUNS: Sequence[Item] = (
   ),
   Item(
     "Short Table 3",
-    "They also match it with a mixture of experts.",
+    _EXPERTS_MATCH,
     _TABLE_3,
     Source("paper_moe", 0, 110_000),
   ),
   Item(
     "Short Table 4",
-    "Doubling the learners for half of the tokens costs no quality.",
+    _DOUBLING,
     _TABLE_4,
     Source("paper_scavenging", 6, _TINY),
   ),
   Item(
     "Short Table 6",
-    "After fine-tuning, the learners' model matches data-parallel training.",
+    _FINE_TUNED,
     _TABLE_2,
     Source("paper_finetune", 1, _TINY),
   ),
