@@ -60,12 +60,12 @@ HEADLINE: Sequence[Item] = (
       f"{count} learners",
       finding,
       f"{count} / 24 / 2 / 13 / 2 B",
-      Source("headline", claim, _MICRO),
+      Source("headline_learners", claim, _MICRO),
     )
     for count, claim, finding in (
-      (2, 3, "Two learners match it too."),
-      (4, 4, "Four learners match it too."),
-      (16, 5, "Sixteen learners are slightly behind."),
+      (2, 0, "Two learners match it too."),
+      (4, 1, "Four learners match it too."),
+      (16, 2, "Sixteen learners are slightly behind."),
     )
   ),
 )

@@ -23,8 +23,8 @@ MODEL: Keys = {
   "data.sequence_length": LENGTH,
 }
 TOKENS = 200 * PARAMETERS
-BATCH = 64  # sequences, which the whole cluster trains on in a second
-SHORT_BATCH = 32  # for runs that would otherwise have hardly any merges
+BATCH = 32  # sequences, of all learners together
+_SEQUENCES_PER_S = 64  # of the whole cluster
 CHIPS = 1_200_000
 TUNING_SEED = 9
 DATA_PARALLEL, ELASTIC = "data-parallel", "elastic data-parallel with failures"
@@ -32,7 +32,8 @@ SOUND, FAILING = "8 learners", "8 learners with failures"
 
 # Provisional until `headline_tuning` and `outer_tuning` have published results.
 _RATE = 0.016
-_BASELINE_BATCH, _BASELINE_RATE = 32, 0.016
+HEADLINE_RATE = 0.008
+_BASELINE_BATCH, _BASELINE_RATE = 32, 0.032
 LONG_PAPER = PAPER | {"outer.learning_rate": 0.6, "outer.momentum": 0.7}
 
 _ELASTIC = {"algorithm": "elastic_data_parallel"}
@@ -61,7 +62,7 @@ def divide(batch: int, count: int) -> Keys:
   """
   return (ALONE if count == 1 else {"learners.count": count}) | {
     "learners.batch_size": (batch // count,),
-    "sim.step_s": batch / BATCH,
+    "sim.step_s": batch / _SEQUENCES_PER_S,
   }
 
 
@@ -73,18 +74,23 @@ def make_cluster(
   if count == 1:
     keys |= _FREE_SYNC | (_ELASTIC if chips else {})
   if chips:
-    work_s = tokens / (BATCH * LENGTH)
-    keys |= failing_throughout(work_s, batch / BATCH, count, chips)
+    work_s = tokens / (_SEQUENCES_PER_S * LENGTH)
+    keys |= failing_throughout(work_s, batch / _SEQUENCES_PER_S, count, chips)
   return keys
+
+
+def record_curve(tokens: int, batch: int = BATCH) -> Keys:
+  """The keys of a run that evaluates often enough for a loss curve."""
+  steps = tokens // (batch * LENGTH)
+  return {"eval.every_rounds": max(steps // _EVALUATIONS, 1)}
 
 
 def make_comparison(tokens: int, method: Keys) -> dict[str, Keys]:
   """Tuned data-parallel training and eight learners, with loss curves."""
 
   def make(count: int, chips: int, batch: int) -> Keys:
-    rounds = max(tokens // (batch * LENGTH * _EVALUATIONS), 1)
     cluster = make_cluster(tokens, count, chips, batch)
-    return cluster | {"eval.every_rounds": rounds}
+    return cluster | record_curve(tokens, batch)
 
   tuned = {"inner.learning_rate": _BASELINE_RATE}
   return {

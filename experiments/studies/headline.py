@@ -3,8 +3,8 @@
 The learners have ddiloco's defaults, with H = 24 and tau = 2. As in the paper's
 Table 2, the model trains on 200 tokens for each parameter, but it has only
 20,000 parameters. No data repeats. [Each side's batch and inner learning
-rate](headline_tuning.md) were chosen on another seed. The runs with 2, 4 and 16
-learners take the values of 8.
+rate](headline_tuning.md) were chosen on another seed. [Another
+study](headline_learners.md) has 2, 4 and 16 learners.
 
 Runs with failures lose slices as `ddiloco goodput` simulates for 1.2 M chips in
 32 slices, until about 95% of their work is done. That failure model was fitted
@@ -15,28 +15,20 @@ proportional to its batch. Data-parallel training pays nothing to synchronize.
 from ..study import Study, loss_over
 from . import _scaled
 from ._paper import QUICK_TOKENS
-from ._scaled import CHIPS, DATA_PARALLEL, ELASTIC, FAILING, SOUND
-
-_BOUNDS = {2: 1, 4: 1, 16: 2}
-_LABEL = "{} learners with failures".format
+from ._scaled import DATA_PARALLEL, ELASTIC, FAILING, SOUND
 
 
 def _build(tokens: int) -> Study:
-  runs = _scaled.make_comparison(tokens, {})
-  runs |= {_LABEL(n): _scaled.make_cluster(tokens, n, CHIPS) for n in _BOUNDS}
+  tuned: _scaled.Keys = {"inner.learning_rate": _scaled.HEADLINE_RATE}
   return _scaled.BASE._replace(
-    paper="Tables 2 and 11",
-    grid={"run": runs},
+    paper="Table 2",
+    grid={"run": _scaled.make_comparison(tokens, tuned)},
     tokens=(tokens,),
     baseline={"run": DATA_PARALLEL},
     claims=[
       loss_over("run", FAILING, DATA_PARALLEL, below=1),
       loss_over("run", FAILING, ELASTIC, below=0).about("virtual_s", "time"),
       loss_over("run", SOUND, DATA_PARALLEL, below=1),
-      *(
-        loss_over("run", _LABEL(count), DATA_PARALLEL, below=bound)
-        for count, bound in _BOUNDS.items()
-      ),
     ],
   )
 

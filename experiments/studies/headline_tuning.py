@@ -9,7 +9,7 @@ from ._scaled import BASE, TUNING_SEED, divide
 
 _RATE = "inner.learning_rate"
 _RUNS = {f"8 learners, batch {x}": divide(x, 8) for x in (32, 64)}
-_RUNS |= {f"data-parallel, batch {x}": divide(x, 1) for x in (32, 64, 128)}
+_RUNS |= {f"data-parallel, batch {x}": divide(x, 1) for x in (16, 32, 64, 128)}
 
 STUDY = BASE._replace(
   grid={"run": _RUNS, _RATE: (0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128)},

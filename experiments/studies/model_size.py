@@ -9,7 +9,7 @@ same batch and learning rates, and no data repeats.
 
 from ..study import loss_over
 from ._paper import PAPER
-from ._scaled import BASE, DATA_PARALLEL, PARAMETERS, SHORT_BATCH, SOUND, divide
+from ._scaled import BASE, BATCH, DATA_PARALLEL, PARAMETERS, SOUND, divide
 
 # Width and hidden units, by thousands of parameters.
 _SHAPES = {20: (24, 64), 45: (40, 100), 100: (64, 148)}
@@ -23,8 +23,8 @@ _MODELS = {
   for size, (width, hidden) in _SHAPES.items()
 }
 _METHODS = {
-  DATA_PARALLEL: divide(SHORT_BATCH, 1),
-  SOUND: divide(SHORT_BATCH, 8) | PAPER,
+  DATA_PARALLEL: divide(BATCH, 1),
+  SOUND: divide(BATCH, 8) | PAPER,
 }
 
 STUDY = BASE._replace(

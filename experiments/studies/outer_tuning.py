@@ -1,8 +1,8 @@
 """Which outer step suits the paper's method in a long run?
 
 The paper gives no outer learning rate or momentum. Eight learners try pairs of
-them here, with the model, budget, batch and inner rate of the
-[headline](headline.md), on the seed that is kept for tuning.
+them here, with the model and budget of the [headline](headline.md), on the seed
+that is kept for tuning. They have twice its batch, which saves CPU time.
 """
 
 from ._paper import PAPER
@@ -17,7 +17,7 @@ _STEPS = {
 
 STUDY = BASE._replace(
   grid={"outer step": _STEPS},
-  keys=divide(BATCH, 8),
+  keys=divide(2 * BATCH, 8),
   tuned="outer step",
   seeds=1,
   first_seed=TUNING_SEED,

@@ -13,7 +13,7 @@ no hardware fails.
 
 from ..study import loss_over
 from ._paper import PAPER
-from ._scaled import BASE, PARAMETERS, SHORT_BATCH, divide
+from ._scaled import BASE, BATCH, PARAMETERS, divide
 
 _ONE_SCALE, _TERNARY = "int2, one scale", "three levels, one scale"
 _CODECS = {
@@ -27,7 +27,7 @@ _CODECS = {
 STUDY = BASE._replace(
   paper="Table 10",
   grid={"codec": _CODECS},
-  keys=divide(SHORT_BATCH, 8),
+  keys=divide(BATCH, 8),
   tokens=(13 * PARAMETERS,),
   baseline={"codec": "bf16"},
   claims=[

@@ -14,11 +14,10 @@ from ._scaled import CHIPS, DATA_PARALLEL, FAILING, LONG_PAPER, SOUND
 
 
 def _build(tokens: int) -> Study:
-  batch = _scaled.SHORT_BATCH
   runs = {
-    DATA_PARALLEL: _scaled.make_cluster(tokens, 1, 0, batch),
-    SOUND: _scaled.make_cluster(tokens, 8, 0, batch) | LONG_PAPER,
-    FAILING: _scaled.make_cluster(tokens, 8, CHIPS, batch) | LONG_PAPER,
+    DATA_PARALLEL: _scaled.make_cluster(tokens, 1),
+    SOUND: _scaled.make_cluster(tokens, 8) | LONG_PAPER,
+    FAILING: _scaled.make_cluster(tokens, 8, CHIPS) | LONG_PAPER,
   }
   return _scaled.BASE._replace(
     paper="Table 3, Figure 7b",

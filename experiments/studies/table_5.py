@@ -17,7 +17,7 @@ cannot be compared.
 from ..study import Claim, loss_over
 from . import heterogeneity
 from ._paper import PAPER
-from ._scaled import BASE, PARAMETERS, SHORT_BATCH, divide
+from ._scaled import BASE, BATCH, PARAMETERS, divide
 
 _ALL, _GRACE = "K = 8", "K = 1, grace"
 _PACED, _UNPACED = "K = 1, paced", "K = 1, unpaced"
@@ -32,7 +32,7 @@ _QUORUMS: dict[str, dict[str, object]] = {
 STUDY = BASE._replace(
   paper="Table 5, Figure 6",
   grid={"quorum": _QUORUMS},
-  keys={**heterogeneity.STUDY.keys, **PAPER, **divide(SHORT_BATCH, 8)},
+  keys={**heterogeneity.STUDY.keys, **PAPER, **divide(BATCH, 8)},
   tokens=(13 * PARAMETERS,),
   baseline={"quorum": _ALL},
   claims=[

@@ -20,7 +20,7 @@ def _build(tokens: int) -> Study:
   return _scaled.BASE._replace(
     paper="Table 6",
     grid={"pretraining": runs},
-    then=_THEN | _scaled.divide(_scaled.SHORT_BATCH, 1),
+    then=_THEN | _scaled.divide(_scaled.BATCH, 1),
     tokens=(tokens,),
     baseline={"pretraining": DATA_PARALLEL},
     claims=[

@@ -35,7 +35,8 @@ def test_the_index_has_every_table_in_order():
   assert [x for x, _ in itertools.groupby(numbers)] == [*range(1, 16)]
   assert {item.name for item in items.ITEMS} <= rows_of(index.render()).keys()
   named = {x for x in pages.names() if x.startswith(("paper_", "table_"))}
-  assert named | {"headline", "model_size"} == {*items.STUDIES}
+  named |= {"headline", "headline_learners", "model_size"}
+  assert named == {*items.STUDIES}
 
 
 def test_a_row_has_its_conditions_one_figure_and_one_verdict(tmp_path):
@@ -99,7 +100,7 @@ def test_the_papers_studies_use_its_method_or_say_defaults(name):
   for labels, config in first_configs(name):
     if "data_parallel" in config.algorithm:
       continue
-    is_default = "defaults" in str(labels) or name == "headline"
+    is_default = "defaults" in str(labels) or name.startswith("headline")
     assert config.outer.spectral == is_default, labels
     assert config.outer.nesterov and config.outer.momentum > 0
     assert is_default or config.codec.down == "none"

@@ -11,12 +11,11 @@ from ddiloco.config import from_dict
 from experiments import _labels, pages, study
 from experiments._paper import index as paper_index
 from experiments.parity import config as parity_config
-from experiments.studies import _scaled
 from experiments.study import Claim
 
 STUDIES = pages.names()
 SCALED = "headline", "headline_tuning", "outer_tuning", "table_12"
-SCALED += "table_2", "table_6"
+SCALED += "headline_learners", "table_2", "table_6"
 
 
 def results(losses):
@@ -145,7 +144,7 @@ def test_runs_of_a_study_are_legal_and_its_claims_are_about_them(name):
     if config.init.path:  # a released model, which is large for a CPU
       assert batch == 4
     elif name in SCALED:
-      assert batch == config.sim.step_s * _scaled.BATCH  # on equal hardware
+      assert batch == config.sim.step_s * 64  # on equal hardware
     else:
       assert batch in (study.GLOBAL_BATCH, 30, 48) or sizes == (8,)
   for claim in of.claims:
