@@ -33,6 +33,7 @@ def summary_of(workdir):
   return json.loads((workdir / "summary.json").read_text())
 
 
+@pytest.mark.long
 def test_the_tutorial_works_as_written(tmp_path, monkeypatch):
   runs = tmp_path / "runs"
   lines = iter(re.findall(r"^    ddiloco (.+)", PAGES[TUTORIAL], re.M))

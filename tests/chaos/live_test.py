@@ -14,7 +14,9 @@ def flags(workdir, *more):
   return [*processes.run_flags(workdir, live_store_deadline_s=5.0), *more]
 
 
-@pytest.mark.parametrize("large", ["off", "on"])
+@pytest.mark.parametrize(
+  "large", ["off", pytest.param("on", marks=pytest.mark.long)]
+)
 def test_a_short_run_survives_what_a_seed_draws(large, tmp_path):
   workdir, output = tmp_path / "run", tmp_path / "chaos.json"
   with processes.commands_in(tmp_path) as commands:

@@ -143,7 +143,7 @@ def test_a_resumed_run_keeps_its_state_and_history(
 @pytest.mark.parametrize(
   "number, which",
   [
-    (4, "--round=48"),
+    pytest.param(4, "--round=48", marks=pytest.mark.long),
     pytest.param(9, "--newest", marks=pytest.mark.long),
     pytest.param(10, "--round=48", marks=pytest.mark.long),
     (11, "--round=48"),

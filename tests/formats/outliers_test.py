@@ -73,6 +73,7 @@ def test_its_decisions_are_replayed(run):
 
 @pytest.mark.soak
 @pytest.mark.live
+@pytest.mark.long
 def test_it_is_reported_and_recomputed(run, monkeypatch):
   before = run.objects()
   for command in ("status", "report"):

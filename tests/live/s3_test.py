@@ -287,6 +287,7 @@ print(resident() - before)
 
 @pytest.mark.live
 @pytest.mark.soak
+@pytest.mark.long
 def test_memory_stays_flat_over_many_cycles():
   """500 cycles of 256 KiB: 125 MiB, if a copy of each were kept."""
   grown = int(processes.run_python(CYCLES, stores.new_s3_url(), env={}))

@@ -164,6 +164,7 @@ def test_children_ignore_another_ddiloco_in_the_folder(tmp_path, monkeypatch):
 
 @pytest.mark.soak
 @pytest.mark.live
+@pytest.mark.long
 def test_an_island_of_two_processes_finds_the_users_data(tmp_path):
   """The supervisor, its forks and the island's follower all use `launch.py`."""
   data = """

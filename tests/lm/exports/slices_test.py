@@ -83,6 +83,7 @@ def test_initialisation_compiles_with_sharded_results(path):
 
 @pytest.mark.soak
 @pytest.mark.live
+@pytest.mark.long
 def test_each_of_four_processes_reads_and_holds_a_quarter(path, tmp_path):
   model = make_model(path, width=512, hidden=1024, layers=6)
   island = on_mesh(1, 8, 1) | {"processes": (4,)}
