@@ -611,7 +611,8 @@ run, some under shorter labels than the pages show.
 
 **Data.** Unless a page says otherwise, the models are byte-level decoders that
 train on State of the Union addresses. The preset `dense_tiny` has 0.1 M
-parameters, and `dense_small` has 0.8 M.
+parameters, and `dense_small` has 0.8 M. Keys such as `model.width` override a
+preset. The training text has 11.4 M tokens, so longer runs repeat it.
 
 **Hardware.** All studies ran on two shared CPU cores, of an AMD EPYC or an
 Intel Xeon. Except in [geo](geo.md) and [smollm2](smollm2.md), time is

@@ -128,7 +128,7 @@ def _describe_study(item: Item, folder: pathlib.Path | None) -> tuple[str, ...]:
     figure = f"{mean:+,.{2 if abs(mean) < 10 else 0}f}%"
   return (
     *paper,
-    _describe_conditions(results, claim, parameters),
+    item.live_conditions or _describe_conditions(results, claim, parameters),
     f"{item.measure} {figure} ({pages.bound(claim)})",
     pages.TOO_SHORT if results.get("quick") else verdict,
     f"[{name}]({name}.md) ({pages.cost(results)})",
@@ -140,7 +140,7 @@ def _describe_conditions(
 ) -> str:
   """The conditions that the results have recorded for a claim's runs."""
   if "settings" not in results:
-    return "live processes; see its page"
+    return "not recorded"
   keys = results["settings"]["common"] | next(
     point["keys"]
     for point in results["settings"]["points"]

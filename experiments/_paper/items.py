@@ -20,6 +20,7 @@ class Item(NamedTuple):
   conditions: str  # the paper's: learners / H / tau / tokens each / parameters
   source: Source
   measure: str = "loss"  # what the claim's figure is of
+  live_conditions: str = ""  # ours, for a study that records no settings
 
 
 class Calculation(NamedTuple):
@@ -173,6 +174,7 @@ ITEMS: Sequence[Item | Calculation] = (
     "8 / 24 / 2 / – / 12 B",
     Source("geo", 1, 3_600_000),
     "speed",
+    "4 / 96 / 2 / – / 3.6 M",
   ),
   Item(
     "Table 15",

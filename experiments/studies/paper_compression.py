@@ -9,6 +9,8 @@ The paper finds that 4 bits cost almost nothing, and that 2 bits or 1 bit ruin
 training. It does not give its formats. Here 4 bits are nearly free too, and no
 format ruins training. The defaults lose more from 2 bits than the paper's
 method does, but still end with the lower loss.
+
+[table_10](table_10.md) tries two bits without block scales.
 """
 
 from ..study import loss_over

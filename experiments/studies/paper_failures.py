@@ -8,6 +8,9 @@ run would take without failures, which favours the slower runs.
 As in the paper, failures cost the learners no quality, and less time than they
 cost the elastic job. But at this size, eight learners are 8% behind it even
 without failures.
+
+These runs are short. [table_2](table_2.md) has the paper's tokens for each
+parameter.
 """
 
 from ..study import Study, loss_over

@@ -9,6 +9,9 @@ seen. All columns of the table describe the fine-tuning run.
 Fine-tuning does not close the gap that [pretraining leaves](paper_failures.md)
 at this size: the learners' models end 7 to 8% behind. The failures add nothing
 to that.
+
+These runs are short. [table_6](table_6.md) has the paper's tokens for each
+parameter.
 """
 
 from ..study import Study, loss_over

@@ -8,6 +8,8 @@ The runs wait for all learners (K = 8), close a round at its first update
 A quorum of one raises the goodput from 90% to 97%. Unlike in the paper, it
 costs no quality without the grace window. A round then still merges 7.7 of the
 eight updates.
+
+[table_5](table_5.md) shows that the pacing of rounds is the reason.
 """
 
 from . import heterogeneity

@@ -15,6 +15,11 @@ the bounds are the paper's values, or one step where it has none.
 
 The other learners keep their speed. Even where no step counts as lost, the new
 learner contributes nothing until it has rejoined; the table gives that time.
+
+On slow links, a learner rejoins in the time of about two copies. It loses fewer
+steps than in the paper, because it receives [reduced
+moments](../../docs/explanation/large_models.md#reduced-moments) and catches up
+with compressed outer steps.
 """
 
 from ..study import Claim, loss_over

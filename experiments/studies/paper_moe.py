@@ -6,6 +6,9 @@ at the failure rate of a cluster of 1.2 M chips.
 
 The learners end 6.6% behind data-parallel training, which is no more than [with
 a dense model](paper_failures.md). The failures do not raise their loss.
+
+These runs are short. [table_3](table_3.md) has the paper's tokens for each
+parameter.
 """
 
 from ..study import Study, loss_over

@@ -9,6 +9,9 @@ trains on more tokens and should reach a lower loss.
 Temporary learners shorten the run by 10 to 34%, as in the paper. But the loss
 does not stay the same: it rises by up to 5%. At equal steps, they lower the
 loss by 1 to 2%.
+
+These runs are short. [table_4](table_4.md) has the paper's tokens for each
+parameter.
 """
 
 from ..study import Study, loss_over

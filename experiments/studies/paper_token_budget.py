@@ -7,6 +7,9 @@ gone from 130 on.
 
 The gap shrinks from 6.4% to 2.4%, but is still there at 40 tokens per
 parameter.
+
+These runs are short. [table_12](table_12.md) has the paper's tokens for each
+parameter.
 """
 
 from ..study import loss_over

@@ -9,6 +9,14 @@ integer, which round most values to zero. A rise above 10% counts as a collapse.
 Eight learners with the paper's method, which has no error feedback, train a
 model of 20,000 parameters on 13 tokens for each. Unlike in the paper's table,
 no hardware fails.
+
+No format collapses, and block scales are not the reason: without them, `int2`
+costs 0.6%. The levels matter more, and three of them cost 5%.
+
+Two properties of so small a run limit the damage. With normally distributed
+values, three levels keep 8% of a tensor of 1,500 values, but only 0.7% of one
+of 10 M. And a rise of 32% would take this run nearly back to the 3.1 nats that
+the bytes' frequencies alone give. We have not tested larger tensors.
 """
 
 from ..study import loss_over
