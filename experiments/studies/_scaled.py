@@ -30,10 +30,9 @@ TUNING_SEED = 9
 DATA_PARALLEL, ELASTIC = "data-parallel", "elastic data-parallel with failures"
 SOUND, FAILING = "8 learners", "8 learners with failures"
 
-# Provisional until `headline_tuning` and `outer_tuning` have published results.
-_RATE = 0.016
-HEADLINE_RATE = 0.008
-_BASELINE_BATCH, _BASELINE_RATE = 32, 0.032
+# From `headline_tuning` and `outer_tuning`. The other studies have `_RATE`,
+# which is within 0.4% of the best loss on both sides.
+HEADLINE_RATE, _RATE, _BASELINE_RATE = 0.008, 0.016, 0.032
 LONG_PAPER = PAPER | {"outer.learning_rate": 0.6, "outer.momentum": 0.7}
 
 _ELASTIC = {"algorithm": "elastic_data_parallel"}
@@ -66,36 +65,30 @@ def divide(batch: int, count: int) -> Keys:
   }
 
 
-def make_cluster(
-  tokens: int, count: int, chips: int = 0, batch: int = BATCH
-) -> Keys:
+def make_cluster(tokens: int, count: int, chips: int = 0) -> Keys:
   """The keys of a run with the failures of so many chips, or with none."""
-  keys = divide(batch, count)
+  keys = divide(BATCH, count)
   if count == 1:
     keys |= _FREE_SYNC | (_ELASTIC if chips else {})
   if chips:
     work_s = tokens / (_SEQUENCES_PER_S * LENGTH)
-    keys |= failing_throughout(work_s, batch / _SEQUENCES_PER_S, count, chips)
+    keys |= failing_throughout(work_s, BATCH / _SEQUENCES_PER_S, count, chips)
   return keys
 
 
-def record_curve(tokens: int, batch: int = BATCH) -> Keys:
+def record_curve(tokens: int) -> Keys:
   """The keys of a run that evaluates often enough for a loss curve."""
-  steps = tokens // (batch * LENGTH)
+  steps = tokens // (BATCH * LENGTH)
   return {"eval.every_rounds": max(steps // _EVALUATIONS, 1)}
 
 
 def make_comparison(tokens: int, method: Keys) -> dict[str, Keys]:
   """Tuned data-parallel training and eight learners, with loss curves."""
-
-  def make(count: int, chips: int, batch: int) -> Keys:
-    cluster = make_cluster(tokens, count, chips, batch)
-    return cluster | record_curve(tokens, batch)
-
   tuned = {"inner.learning_rate": _BASELINE_RATE}
-  return {
-    DATA_PARALLEL: make(1, 0, _BASELINE_BATCH) | tuned,
-    ELASTIC: make(1, CHIPS, _BASELINE_BATCH) | tuned,
-    SOUND: make(8, 0, BATCH) | method,
-    FAILING: make(8, CHIPS, BATCH) | method,
+  runs = {
+    DATA_PARALLEL: make_cluster(tokens, 1) | tuned,
+    ELASTIC: make_cluster(tokens, 1, CHIPS) | tuned,
+    SOUND: make_cluster(tokens, 8) | method,
+    FAILING: make_cluster(tokens, 8, CHIPS) | method,
   }
+  return {name: keys | record_curve(tokens) for name, keys in runs.items()}

@@ -3,6 +3,11 @@
 A model of 20,000 parameters trains on 200 tokens for each, with data-parallel
 training or as eight learners with the defaults. The batch is that of all
 learners together, in sequences of 32 tokens. No other study reports this seed.
+
+The learners do best with a batch of 32 and a rate of 0.008. Data-parallel
+training had 14 runs to their 7. Its batches of 16 and 32 end within 0.03% of
+each other, and the headline takes 32, with a rate of 0.032, so that each of its
+32 slices has a sequence.
 """
 
 from ._scaled import BASE, TUNING_SEED, divide
