@@ -44,6 +44,10 @@ _FUNCTION = re.compile(r"([A-Za-z_]\w*(?:\.\w+)*):[A-Za-z_]\w*")
 _READ_BYTES_MAX = 1 << 30
 
 
+class DrawnFaults(str):
+  """A script of random failures, for a run whose length is only estimated."""
+
+
 def digests(config: Config) -> dict[str, str]:
   """The digests by config key; raises `ConfigError` for a missing input."""
   data = config.data

@@ -198,6 +198,10 @@ class Run(NamedTuple):
     return _hashed(float(self.seconds), self.arguments, self.then)
 
 
+class _RunWithDrawnFaults(Run):
+  """A run that may end before the last of its faults is due."""
+
+
 @functools.cache
 def _hashed(seconds: float, *stages: tuple[str, ...]) -> str:
   facts: list[Any] = [code_version(), seconds]
@@ -264,7 +268,10 @@ def runs(study: Study, tokens: Sequence[int], seeds: int) -> list[Run]:
     then = _told(study.config, second) if study.then else ()
     for labels, keys in zip(points, _shared(study, points, given), strict=True):
       arguments = _told(study.config, dict(keys))
-      planned.append(Run(labels, seed, arguments, then, keys.get("seconds", 0)))
+      is_drawn = isinstance(keys.get("faults"), _inputs.DrawnFaults)
+      kind = _RunWithDrawnFaults if is_drawn else Run
+      seconds = keys.get("seconds", 0)
+      planned.append(kind(labels, seed, arguments, then, seconds))
   return planned
 
 
@@ -593,7 +600,8 @@ def _simulate(
     try:
       code = simulate.simulate(workdir, weights.pinned(config_of(command)))
       # The faults of a timed run last at least as long as the run.
-      if code == Exit.FAILED and run.seconds:
+      may_end_first = run.seconds or isinstance(run, _RunWithDrawnFaults)
+      if code == Exit.FAILED and may_end_first:
         summary = _read(workdir / "summary.json")
         if summary and _timed.only_outlived_faults(summary):
           code = Exit.OK

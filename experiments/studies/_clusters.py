@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from ddiloco.planning import goodput
 from ddiloco.protocol.faults import to_text
 
+from .._inputs import DrawnFaults
 from . import BEST_RATE, split
 
 _ELASTIC = {"variant": "data_parallel", "algorithm": "elastic_data_parallel"}
@@ -66,10 +67,10 @@ def failing_during(tokens: int, learners: int, chips: int) -> dict[str, object]:
 def failing_throughout(
   work_s: float, step_s: float, learners: int, chips: int
 ) -> dict[str, object]:
-  """The keys of a run whose slices fail until shortly before its own end.
+  """The keys of a run whose slices fail until about its own end.
 
-  `work_s` is its time without failures. A fault after the end is an error, so
-  each seed's failures stop once about 95% of the work is done.
+  `work_s` is its time without failures. Each seed's failures stop when the
+  goodput model has done 95% of the work. The run itself may end before that.
   """
   cluster = dataclasses.replace(_cluster(learners, chips), step_s=step_s)
 
@@ -78,7 +79,7 @@ def failing_throughout(
     for _ in range(_REFINEMENTS):
       outcome = goodput.simulate(cluster, hours=hours, seeds=(seed,))
       hours = work_hours / outcome.goodput[0]
-    return _faults(cluster, hours, seed)
+    return DrawnFaults(_faults(cluster, hours, seed))
 
   return _timing(cluster) | {"faults": write_script}
 

@@ -7,7 +7,7 @@ import pytest
 
 from ddiloco.config import Config
 from ddiloco.sim.clock import EPOCH_NS
-from experiments import _charts, _outcomes, study
+from experiments import _charts, _inputs, _outcomes, study
 
 
 @pytest.mark.parametrize("rejoin_s, lost", [(20.0, 0), (60.0, 6), (None, None)])
@@ -49,3 +49,17 @@ def test_a_second_stage_starts_from_a_run_that_the_folder_has(tmp_path):
   (whole,) = study.execute(tmp_path / "b", [both], jobs=1)
   assert reused["loss"] == whole["loss"] < before["loss"]
   assert [x.parts[-4] for x in tmp_path.glob("*/runs/*/before")] == ["b"]
+
+
+@pytest.mark.soak
+def test_only_drawn_faults_may_be_due_after_the_end(tmp_path):
+  def execute(script):
+    keys = {"--compute": "none", "faults": script}
+    of = study.Study("", {"a": {"late": keys}}, [], config="quickstart")
+    return list(study.execute(tmp_path, study.runs(of, [60_000], 1), jobs=1))
+
+  script = "at 9000s kill learner 1"
+  with pytest.raises(RuntimeError, match="ended before it was due"):
+    execute(script)
+  (kept,) = execute(_inputs.DrawnFaults(script))
+  assert kept["tokens"] >= 60_000
