@@ -31,7 +31,7 @@ _PAGE = """\
 {figure}We repeat the experiments of the
 [Decoupled DiLoCo paper](https://arxiv.org/abs/2604.21428) with small models on
 a CPU, and compare held-out losses instead of benchmark scores. This command
-draws the headline's loss curves:
+draws the headline's loss curves, in about 15 minutes on two cores:
 
     ddiloco study headline --seeds=1 --output=runs/paper
 
