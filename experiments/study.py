@@ -599,7 +599,7 @@ def _simulate(
     print("ddiloco simulate", shlex.join(command))
     try:
       code = simulate.simulate(workdir, weights.pinned(config_of(command)))
-      # The faults of a timed run last at least as long as the run.
+      # Drawn faults, and those of a timed run, may continue after its end.
       may_end_first = run.seconds or isinstance(run, _RunWithDrawnFaults)
       if code == Exit.FAILED and may_end_first:
         summary = _read(workdir / "summary.json")

@@ -7,9 +7,9 @@ rate](headline_tuning.md) were chosen on another seed. [Another
 study](headline_learners.md) has 2, 4 and 16 learners.
 
 Runs with failures lose slices as `ddiloco goodput` simulates for 1.2 M chips in
-32 slices, during at least about 95% of their work. That model was fitted
-to the paper's Table 1. All runs have the same hardware, so a step's time is
-proportional to its batch. Data-parallel training pays nothing to synchronize.
+32 slices, for all but about the last 5% of their work. That failure model was
+fitted to the paper's Table 1. All runs have the same hardware and batch.
+Data-parallel training pays nothing to synchronize.
 
 With failures, the learners take 32% less time than the elastic job. They end
 1.1% above data-parallel training, and so narrowly miss the target of 1%; the

@@ -2,7 +2,7 @@
 
 A model of 20,000 parameters trains on 200 tokens for each, with data-parallel
 training or as eight learners with the defaults. The batch is that of all
-learners together, in sequences of 32 tokens. No other study reports this seed.
+learners together, in sequences of 32 tokens. This seed serves only for tuning.
 
 The learners do best with a batch of 32 and a rate of 0.008. Data-parallel
 training had 14 runs to their 7. Its batches of 16 and 32 end within 0.03% of

@@ -11,9 +11,9 @@ model of 20,000 parameters on 13 tokens for each. Unlike in the paper's table,
 no hardware fails.
 
 No format collapses, and block scales are not the reason: without them, `int2`
-costs 0.6%. The levels matter more, and three of them cost 5%.
+costs 0.6%. The levels matter more: the format with three levels costs 5%.
 
-Two properties of so small a run limit the damage. With normally distributed
+Two properties of a small run may limit the damage. With normally distributed
 values, three levels keep 8% of a tensor of 1,500 values, but only 0.7% of one
 of 10 M. And a rise of 32% would take this run nearly back to the 3.1 nats that
 the bytes' frequencies alone give. We have not tested larger tensors.

@@ -6,7 +6,7 @@ of those. No data repeats. Eight learners use the paper's method, and have the
 failures of the [headline](headline.md). All runs have the same batch and inner
 learning rate, and nothing was tuned for this model.
 
-It does not at this size: the learners end 4% behind, against 6.6% in [short
+The learners end 4% behind data-parallel training, against 6.6% in [short
 runs](paper_moe.md). As in the paper, the failures cost no quality.
 """
 
