@@ -1,0 +1,38 @@
+"""What causes the headline's gap to data-parallel training?
+
+Two changes to the [headline](headline.md)'s eight learners, without failures,
+separate the possible causes. The first makes the exchange lossless: nothing is
+compressed, and a commit overwrites no step. The second also merges four times
+as often, with the outer step that the recipe chooses for that. The inner
+learning rate was not tuned again.
+"""
+
+from ..study import loss_over
+from . import _scaled, headline
+from ._scaled import DATA_PARALLEL, SOUND
+
+_LOSSLESS, _FREQUENT = "lossless", "lossless, H = 6"
+_HEADLINE = _scaled.make_comparison(
+  _scaled.TOKENS, {"inner.learning_rate": _scaled.HEADLINE_RATE}
+)
+_RUNS = {name: _HEADLINE[name] for name in (DATA_PARALLEL, SOUND)}
+_RUNS[_LOSSLESS] = _RUNS[SOUND] | {
+  "codec.up": "f32",
+  "codec.down": "none",
+  "codec.error_feedback": False,
+  "sync.keep_progress": True,
+}
+_RUNS[_FREQUENT] = _RUNS[_LOSSLESS] | {
+  "sync.interval_steps": 6,
+  "sync.num_fragments": 6,
+  "derived": ("outer",),
+}
+
+STUDY = headline.STUDY._replace(
+  grid={"run": _RUNS},
+  claims=[
+    loss_over("run", _LOSSLESS, SOUND, above=-0.5),
+    loss_over("run", _FREQUENT, _LOSSLESS, below=0),
+    loss_over("run", _FREQUENT, DATA_PARALLEL, below=1),
+  ],
+)
