@@ -32,7 +32,7 @@ replay, and a standby that recomputes the outer state, therefore need only what
 they need without it: the same processor type and libraries.
 
 The sample of `agreement` has about 32,768 values, or one in 256 if that is
-more, and is drawn anew for each round. Its figures take 0.5% of a round of the
+more, and is drawn anew for each round. Its figures take 1.1% of a round of the
 flagship's fragment (`python -m experiments.perf.cores`, two cores of a Xeon at
 2.0 GHz). They also have a fixed cost of a few milliseconds, which is over 5% of
 the merge of a fragment with a million values or fewer. On random tensors whose
