@@ -1,6 +1,6 @@
 """Does a mixture of experts match data-parallel training in a longer run?
 
-Each token uses two of eight experts, and a shared one. Of the model's 38,000
+Each token uses two of eight experts, and a shared one. Of the model's 37,000
 parameters, 20,000 are active, and it trains on the paper's 61 tokens for each
 of those. No data repeats. Eight learners use the paper's method, and have the
 failures of the [headline](headline.md). All runs have the same batch and inner
