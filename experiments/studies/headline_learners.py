@@ -4,6 +4,12 @@ The model, the batch, the hardware and its failures are those of the
 [headline](headline.md), and all learners have ddiloco's defaults. Only the
 inner learning rate of eight learners was tuned. The others scale it with the
 square root of a learner's batch.
+
+Two and four learners end about 0.1% above data-parallel training. Sixteen end
+2.3% above it, and miss the target of 2%. More learners finish sooner, because a
+failure pauses a smaller part of the cluster. They also merge more of their
+tokens: while a learner is paused, the others' commits overwrite its latest
+steps.
 """
 
 import math

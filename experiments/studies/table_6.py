@@ -4,6 +4,10 @@ Three models of [table_2](table_2.md), which have 200 tokens for each parameter,
 are fine-tuned with the same data-parallel settings. They learn to complete
 sentences from speeches that they have not seen. No data repeats. All columns of
 the table describe the fine-tuning run.
+
+The gap of pre-training remains: after fine-tuning, the learners' models are
+2.1% behind with failures and 2.4% without. After [short
+runs](paper_finetune.md), they are 7 to 8% behind.
 """
 
 from ..study import Study, loss_over
