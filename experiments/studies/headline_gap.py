@@ -5,6 +5,15 @@ separate the possible causes. The first makes the exchange lossless: nothing is
 compressed, and a commit overwrites no step. The second also merges four times
 as often, with the outer step that the recipe chooses for that. The inner
 learning rate was not tuned again.
+
+Compression and overwritten steps are not the cause: the gap is 1.2% with or
+without them. Frequent merges lower it to 0.9%, a change that three seeds cannot
+tell from noise. The gap depends most on [the number of
+learners](headline_learners.md) that divide the batch, and is 0.1% with four.
+These results give no reason to change the recipe.
+
+The column "tokens merged" does not count the steps that the lossless runs keep
+on top of a commit.
 """
 
 from ..study import loss_over
