@@ -17,6 +17,9 @@ otherwise. The clusters differ as follows:
 - Learners of different speeds take 1, 1.3, 1.7 and 2.5 times as long for a
   step.
 
+One distant learner or one slow uplink makes the run raise H for all learners.
+That keeps their share high, at the cost of fewer merges.
+
 The bounds were chosen with the results known, so rely on the measured values.
 """
 

@@ -6,6 +6,10 @@ learning rate. The batch doubles from one budget to the next. The shortest runs
 have the outer step of the other short runs, and the rest [that of long
 runs](outer_tuning.md). Only the longest runs repeat data: they read the corpus
 1.1 times.
+
+The gap falls from 6.5% to 1.6%, and is still 1.7% in the longest runs. So it
+shrinks with the budget, but does not close as it does for the paper's model.
+Nothing was tuned for the longest runs.
 """
 
 from ..study import loss_over
