@@ -16,14 +16,14 @@ The column "tokens merged" does not count the steps that the lossless runs keep
 on top of a commit.
 """
 
+from typing import cast
+
 from ..study import loss_over
-from . import _scaled, headline
-from ._scaled import DATA_PARALLEL, SOUND
+from . import headline
+from ._scaled import DATA_PARALLEL, SOUND, Keys
 
 _LOSSLESS, _FREQUENT = "lossless", "lossless, H = 6"
-_HEADLINE = _scaled.make_comparison(
-  _scaled.TOKENS, {"inner.learning_rate": _scaled.HEADLINE_RATE}
-)
+_HEADLINE = cast(dict[str, Keys], headline.STUDY.grid["run"])
 _RUNS = {name: _HEADLINE[name] for name in (DATA_PARALLEL, SOUND)}
 _RUNS[_LOSSLESS] = _RUNS[SOUND] | {
   "codec.up": "f32",
