@@ -619,8 +619,9 @@ Intel Xeon. Except in [geo](geo.md) and [smollm2](smollm2.md), time is
 simulated, so the machine affects only the core minutes and floating-point
 rounding.
 
-**Results of 0.4.0.** One run of each such study was repeated with 0.5.0, except
-for `geo` and `momentum_5000`. Its loss changed by between -0.5% and +0.3%.
+**Results of 0.4.0.** One run of each study from 0.4.0 was repeated with 0.5.0,
+except for `geo` and `momentum_5000`. The losses
+changed by between -0.5% and +0.3%.
 
 **Code.** The JSON files give each run's `code_version`, which is 0.1.0 or
 missing for release 0.2.0 and earlier. Results of earlier releases have no

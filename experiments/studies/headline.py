@@ -14,7 +14,8 @@ Data-parallel training pays nothing to synchronize.
 With failures, the learners take 32% less time than the elastic job. They end
 1.1% above data-parallel training, and so narrowly miss the target of 1%; the
 seeds give 1.6%, 0.4% and 1.3%. The failures are not the cause, because the gap
-is as large without them. [Nor is compression](headline_gap.md).
+is as large without them. It also remains [without
+compression](headline_gap.md).
 
 The times are for equal tokens. At equal loss the gain is smaller: in the
 figure, the elastic job passes the learners' final loss soon after they end.

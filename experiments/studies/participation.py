@@ -18,7 +18,7 @@ otherwise. The clusters differ as follows:
   step.
 
 One distant learner or one slow uplink makes the run raise H for all learners.
-That keeps their share high, at the cost of fewer merges.
+That keeps the share of merged tokens high, at the cost of fewer merges.
 
 The bounds were chosen with the results known, so rely on the measured values.
 """

@@ -5,7 +5,7 @@ The model, the failures and the data-parallel runs are those of the
 [tuned outer step](outer_tuning.md). No data repeats. Only [the short
 runs](paper_failures.md) also have the paper's cluster of 150,000 chips.
 
-The learners end 1.9% behind data-parallel training, against 8% in the short
+The learners end 1.85% behind data-parallel training, against 8% in the short
 runs. As in the paper, the failures cost no quality, and much less time than
 they cost the elastic job. The learners' inner learning rate was not tuned for
 this method, while the baseline's was.

@@ -8,6 +8,9 @@ the table describe the fine-tuning run.
 The gap of pre-training remains: after fine-tuning, the learners' models are
 2.1% behind with failures and 2.4% without. After [short
 runs](paper_finetune.md), they are 7 to 8% behind.
+
+The published core minutes leave out the learners' pre-training, which `table_2`
+had done in the same output folder. In an empty folder, add about 45.
 """
 
 from ..study import Study, loss_over
