@@ -6,8 +6,7 @@
 Both libraries continue one prompt by 100 tokens of SmolLM2-135M, in float32 and
 with a key-value cache. ddiloco's cache has the 512 positions of the `finetune`
 config. The libraries take turns in one process, and each time is the median of
-five turns after a first one, in which ddiloco compiles. These figures are from
-two cores of a Xeon at 2.0 GHz.
+five turns after a first one, in which ddiloco compiles.
 """
 
 import pathlib

@@ -10,8 +10,7 @@ the benchmark `syncer`, with four int4 updates, and here with outer momentum.
 Rounds with and without the step alternate in one process. The ratio is the
 median over three such pairs, after two in which the heap grows. CPU time is
 that of all threads. The benchmark needs 9 GB. The ratios vary by about 0.2
-between runs. The two logical CPUs of the published run share one core, and its
-CPU times are twice those of the benchmark `cores`.
+between runs.
 """
 
 import math

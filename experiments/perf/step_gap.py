@@ -12,8 +12,7 @@ The run is live, with the built-in decoder, stacked layers and one CPU device
 for each process. The model is narrow, and its loss is held back as if an
 accelerator computed one step after the other, for 0.84 s each. Each process
 needs an idle core. The network between real hosts, an accelerator's launch
-latency and its time for commits and updates are not included. These figures
-are from two cores of a Xeon at 2.0 GHz.
+latency and its time for commits and updates are not included.
 """
 
 import pathlib

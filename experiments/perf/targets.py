@@ -143,11 +143,10 @@ def page() -> str:
   """The page of all published results, each below its module's docstring."""
   parts = [
     f"# Speed\n\n{_summarize()}\n"
-    "Unless a section says otherwise, these figures are from two "
-    "cores of an AMD EPYC,\nwithout an accelerator. The machine is shared, so "
-    "times differ by up to a quarter\nbetween runs. The targets are the "
-    "project's own goals.\n\n"
-    "Each section gives the version of the code that it measured. The\n"
+    "These figures are from two logical CPUs, without an accelerator. The "
+    "machines are\nshared, so times differ by up to a quarter between runs. "
+    "The targets are the\nproject's own goals.\n\n"
+    "Each section names the machine and the version of the code. The\n"
     "[glossary](../../docs/explanation/glossary.md) explains the terms.\n"
   ]
   others = sorted({x.stem for x in HERE.glob("results/*.json")} - {*_HEADLINES})
