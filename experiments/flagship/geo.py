@@ -178,9 +178,11 @@ class Onlooker:
     while end_s < begin_s + MEASURE_S:
       end_s, last = self._look()
     counted, seconds = self._counted, end_s - begin_s
+    steps_each = (last - first) / len(self._monitor.view.members)
     return {
       "sequences_per_s": (last - first) / seconds,
       "participants": sum(counted) / max(len(counted), 1),
+      "rounds_per_step": len(counted) / steps_each,
     }
 
 

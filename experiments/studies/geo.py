@@ -17,11 +17,14 @@ more than 10 to 20, and calls its comparison contrived. The bound of 1900% is a
 factor of 20.
 
 The published runs used two cores of an AMD EPYC, without the recipe. Each seed
-is a repetition. The learners' speed varied between 14 and 19 sequences per
-second, which is too noisy to show whether slow links affect it. On the slowest
-link, a round merges three of the four learners on average.
+is a repetition. The learners' speed varied between 16 and 19 sequences per
+second, and did not fall on slow links. Nor did those links raise H: a round is
+due at every fourth step of the fastest learner, and the table counts the mean
+learner's steps. Another job used the idle cores while the data-parallel job
+waited for its slow links.
 
-The study needs Linux, root and iproute2.
+The study needs Linux, root, iproute2 and an otherwise idle machine. If it is
+interrupted, it starts again from the beginning.
 """
 
 from ..flagship.geo import LINKS, WAYS
