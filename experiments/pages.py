@@ -619,9 +619,8 @@ Intel Xeon. Except in [geo](geo.md) and [smollm2](smollm2.md), time is
 simulated, so the machine affects only the core minutes and floating-point
 rounding.
 
-**Results of 0.4.0.** One run of each study from 0.4.0 was repeated with 0.5.0,
-except for `geo` and `momentum_5000`. The losses
-changed by between -0.5% and +0.3%.
+**Results of 0.4.0.** One run of each study from 0.4.0 was repeated with 0.5.0.
+The losses changed by between -0.5% and +0.3%.
 
 **Code.** The JSON files give each run's `code_version`, which is 0.1.0 or
 missing for release 0.2.0 and earlier. Results of earlier releases have no
@@ -682,7 +681,12 @@ def _register() -> str:
 
 def cost(results: Results | None) -> str:
   """Minutes of a core that a study's runs took, as far as they are known."""
-  times = [run.get("cpu_s") for run in results["runs"]] if results else []
+  # A run that several points of the grid share was made only once.
+  distinct = {
+    (run.get("config_hash") or i, run["seed"], run.get("cpu_s"))
+    for i, run in enumerate(results["runs"] if results else ())
+  }
+  times = [seconds for *_, seconds in distinct]
   minutes = sum(filter(None, times)) / 60
   return f"{'over ' * (None in times)}{minutes:.0f}" if minutes else ""
 

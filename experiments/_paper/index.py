@@ -115,7 +115,7 @@ def _describe_calculation(
 
 
 def _describe_study(item: Item, folder: pathlib.Path | None) -> tuple[str, ...]:
-  name, position, parameters = item.source
+  name, position, _ = item.source
   results = _read_results(name, folder)
   claim = pages.load(name)[0].claims[position]
   figure, verdict, mean = pages.assess(results, claim)
@@ -128,7 +128,7 @@ def _describe_study(item: Item, folder: pathlib.Path | None) -> tuple[str, ...]:
     figure = f"{mean:+,.{2 if abs(mean) < 10 else 0}f}%"
   return (
     *paper,
-    item.live_conditions or _describe_conditions(results, claim, parameters),
+    item.live_conditions or _describe_conditions(item, results, claim),
     f"{item.measure} {figure} ({pages.bound(claim)})",
     pages.TOO_SHORT if results.get("quick") else verdict,
     f"[{name}]({name}.md) ({pages.cost(results)})",
@@ -136,7 +136,7 @@ def _describe_study(item: Item, folder: pathlib.Path | None) -> tuple[str, ...]:
 
 
 def _describe_conditions(
-  results: pages.Results, claim: Claim, parameters: int
+  item: Item, results: pages.Results, claim: Claim
 ) -> str:
   """The conditions that the results have recorded for a claim's runs."""
   if "settings" not in results:
@@ -146,9 +146,9 @@ def _describe_conditions(
     for point in results["settings"]["points"]
     if claim.of.items() <= point["labels"].items()
   )
-  tokens = keys.get("stop.tokens")
+  tokens, parameters = keys.get("stop.tokens"), item.source.parameters
   conditions = (
-    keys["learners.count"],
+    item.learners or keys["learners.count"],
     keys["sync.interval_steps"],
     keys["sync.overlap_steps"],
     f"{tokens / parameters:.3g}" if tokens else "–",

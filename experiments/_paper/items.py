@@ -21,6 +21,7 @@ class Item(NamedTuple):
   source: Source
   measure: str = "loss"  # what the claim's figure is of
   live_conditions: str = ""  # ours, for a study that records no settings
+  learners: str = ""  # ours, if their number changes during a run
 
 
 class Calculation(NamedTuple):
@@ -37,7 +38,8 @@ class Calculation(NamedTuple):
 _MICRO, _TINY = 20_000, 100_000
 _TABLE_2 = "8 / 24 / 2 / 200 / 5 B"
 _TABLE_3 = "8 / 24 / 2 / 61 / 2.8 B"
-_TABLE_4 = "4 to 8 / 24 / 2 / 64 / 2 B"
+_DOUBLED = "4 to 8"
+_TABLE_4 = f"{_DOUBLED} / 24 / 2 / 64 / 2 B"
 _ABLATION = "8 / 24 / 2 / 13 / 2 B"
 _NO_EXPERIMENT = "no experiment"
 _MATCHES = "With failures, eight learners match data-parallel training."
@@ -91,6 +93,7 @@ ITEMS: Sequence[Item | Calculation] = (
     _DOUBLING,
     _TABLE_4,
     Source("table_4", 2, _MICRO),
+    learners=_DOUBLED,
   ),
   Item(
     "Table 5, Figure 6",
@@ -181,6 +184,7 @@ ITEMS: Sequence[Item | Calculation] = (
     "At equal steps, temporary learners lower the loss.",
     _TABLE_4,
     Source("paper_scavenging", 8, _TINY),
+    learners=_DOUBLED,
   ),
   Item(
     "Section 3.1, interval",
@@ -219,6 +223,7 @@ SHORT_RUNS: Sequence[Item] = (
     _DOUBLING,
     _TABLE_4,
     Source("paper_scavenging", 6, _TINY),
+    learners=_DOUBLED,
   ),
   Item(
     "Short Table 6",

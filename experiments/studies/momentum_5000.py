@@ -7,6 +7,8 @@ inner learning rate of 0.004, whichever rate their row names.
 
 The recipe meets the target of 1%: it ends 0.2% ahead of data-parallel training,
 which one seed cannot tell from a tie. The paper's outer step ends 1.5% behind.
+With version 0.5.0, the recipe's run ends at 1.6081, which is 0.1% behind the
+same baseline.
 """
 
 from . import _long_runs

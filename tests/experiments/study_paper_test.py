@@ -62,6 +62,22 @@ def test_a_row_has_its_conditions_one_figure_and_one_verdict(tmp_path):
   assert rows["Table 11"][3:] == ["", "", "not run", "paper_learners"]
 
 
+def test_a_row_says_when_the_number_of_learners_changes():
+  rows = rows_of(index.render())
+  assert rows["Table 4"][3] == "4 to 8 / 24 / 2 / 64 / 20 k"
+  for name in "Table 15", "Short Table 4":
+    assert rows[name][3].startswith("4 to 8 / ")
+
+
+def test_a_run_that_two_points_share_counts_once_in_the_minutes():
+  runs = [
+    {"labels": {"rate": rate}, "config_hash": name, "seed": seed, "cpu_s": 60}
+    for rate, name in (("1", "a"), ("2", "a"), ("3", "b"))
+    for seed in (0, 1)
+  ]
+  assert pages.cost({"runs": runs}) == "4"
+
+
 @pytest.mark.slow
 def test_the_index_states_the_sizes_of_the_models():
   every = *items.HEADLINE, *items.ITEMS, *items.SHORT_RUNS
