@@ -17,6 +17,9 @@ seeds give 1.6%, 0.4% and 1.3%. The failures are not the cause, because the gap
 is as large without them. It also remains [without
 compression](headline_gap.md).
 
+On another processor, the first seed has the same rounds, but its losses differ
+by up to 0.3%, probably through rounding. Its gap is then 2.2% instead of 1.6%.
+
 The times are for equal tokens. At equal loss the gain is smaller: in the
 figure, the elastic job passes the learners' final loss soon after they end.
 """
