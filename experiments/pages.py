@@ -683,7 +683,7 @@ def cost(results: Results | None) -> str:
   """Minutes of a core that a study's runs took, as far as they are known."""
   # A run that several points of the grid share was made only once.
   distinct = {
-    (run.get("config_hash") or i, run["seed"], run.get("cpu_s"))
+    (run.get("config_hash") or i, run.get("seed"), run.get("cpu_s"))
     for i, run in enumerate(results["runs"] if results else ())
   }
   times = [seconds for *_, seconds in distinct]

@@ -76,6 +76,7 @@ def test_a_run_that_two_points_share_counts_once_in_the_minutes():
     for seed in (0, 1)
   ]
   assert pages.cost({"runs": runs}) == "4"
+  assert pages.cost({"runs": [{"cpu_s": 60}, {"cpu_s": 60}]}) == "2"
 
 
 @pytest.mark.slow

@@ -119,8 +119,9 @@ def test_only_a_missing_version_makes_an_install_leave_the_lock(
 
 
 def run_stages(folder, *stages):
-  """Runs `.ci/run` with a `make` whose target `lint` fails."""
-  (folder / "make").write_text('#!/bin/sh\n[ "$1" != lint ]\n')
+  """Runs `.ci/run` with a `make` that prints its arguments, and fails lint."""
+  script = '#!/bin/sh\necho "make $*" >&2\n[ "$1" != lint ]\n'
+  (folder / "make").write_text(script)
   (folder / "make").chmod(0o755)
   return subprocess.run(
     [ROOT / ".ci/run", *stages],
@@ -128,6 +129,15 @@ def run_stages(folder, *stages):
     capture_output=True,
     text=True,
   )
+
+
+def test_ci_shows_the_warnings_of_the_install_beside_lint(tmp_path):
+  (tmp_path / "python3.12").write_text("#!/bin/sh\n")
+  (tmp_path / "python3.12").chmod(0o755)
+  result = run_stages(tmp_path, "lint", "py312")
+  assert result.stderr.index("/.pytest") < result.stderr.index("test-jax")
+  assert result.returncode == 1
+  assert "/.pytest" not in run_stages(tmp_path, "lint").stderr
 
 
 def test_ci_times_each_stage_and_fails_if_one_does(tmp_path):
