@@ -295,7 +295,7 @@ def _share_out(draft: _Draft) -> None:
 def _begin(draft: _Draft) -> None:
   """Chooses what suits most runs: int4, the paper's schedule, K = 1."""
   why = (
-    "an eighth of the bytes of f32, for a loss that is 0.2% higher in "
+    "an eighth of the bytes of f32, for a loss 0.2% above that of bf16 in "
     "ddiloco study paper_compression"
   )
   draft.choose("codec.up", "int4", why)

@@ -6,8 +6,8 @@ First, the benchmark times the array operations of a round on one core: checks,
 merge, outer step and encoding, with int4 in both directions. It uses neither
 outer momentum nor the spectral step. The third table has these times. The first
 table has a fixed cost and a cost per update, fitted to the times for 100 M
-parameters. On a Xeon at 2.0 GHz they are 16 and 1.1 ns, which is more than the
-simulation assumes.
+parameters. On a Xeon at 2.0 GHz, the fixed cost is 16 ns per parameter and each
+update adds 1.1 ns. Both are more than the simulation assumes.
 
 The second table shows whether shards on neighbouring cores slow each other.
 

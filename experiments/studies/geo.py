@@ -18,10 +18,10 @@ factor of 20.
 
 The published runs used two cores of an AMD EPYC, without the recipe. Each seed
 is a repetition. The learners' speed varied between 16 and 19 sequences per
-second, and did not fall on slow links. Nor did those links raise H: a round is
-due at every fourth step of the fastest learner, and the table counts the mean
-learner's steps. Another job used the idle cores while the data-parallel job
-waited for its slow links.
+second, and did not fall on slow links. Those links did not raise H either:
+there are at least the configured 0.25 rounds per step. Here that column divides
+by the mean of the learners' steps. An unrelated job shared the cores only while
+data-parallel training was measured on slow links, where it mostly waits.
 
 The study needs Linux, root, iproute2 and an otherwise idle machine. If it is
 interrupted, it starts again from the beginning.

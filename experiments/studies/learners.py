@@ -17,7 +17,7 @@ few for this model.
 The settings were chosen on two other seeds, with a faster reimplementation that
 has no compression and is not shipped. That search had 30 runs for data-parallel
 training, 32 for one learner, and 32 to 44 each for 4, 8 and 16 learners. A few
-settings for one learner could not be told from the one here with two seeds.
+settings for one learner gave about the same loss as the one here.
 
 These runs have 10 tokens for each parameter, and
 [headline_learners](headline_learners.md) has 200.
