@@ -35,7 +35,7 @@ if typing.TYPE_CHECKING:
   from ddiloco.lm.documents import Document
   from ddiloco.report._health.tables import Tables
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 __all__ = [
   "Config",
   "ConfigError",

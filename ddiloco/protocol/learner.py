@@ -102,7 +102,7 @@ def step(
       state = _saw_commit(state, event, turn)
     case Fetched():
       state = _fetched(state, event.round, turn)
-      if rules.bounded_backlog and state.stepping and not state.stopping:
+      if state.stepping and not state.stopping:
         state = _refetch(state, turn)  # The link need not wait for the step.
     case AnswerWritten() | AnswerFailed():
       state = _written(state, event, turn)
@@ -168,8 +168,8 @@ def wake_ns(state: LearnerState, now_ns: int, rules: Rules) -> int | None:
 def _stepped(state: LearnerState, event: StepDone, turn: Turn) -> LearnerState:
   assert state.stepping and event.step == state.step + 1, event
   elapsed_ns = turn.now_ns - state.step_started_ns
-  if turn.rules.finds_pace:  # One long step must not slow the later rounds.
-    elapsed_ns = without_outage(state.step_ns, elapsed_ns, state.step_ns)
+  # One long step must not slow the later rounds.
+  elapsed_ns = without_outage(state.step_ns, elapsed_ns, state.step_ns)
   # A life's first step compiles; it says nothing about the island's speed.
   step_ns = 0 if state.step == 0 else average(state.step_ns, elapsed_ns)
   if state.step <= _COMPILING_MAX and 2 * elapsed_ns < step_ns:
@@ -414,8 +414,8 @@ def _urgent(state: LearnerState, turn: Turn) -> list[int]:
   # Nobody minds an eighth of a step: rounds stay open for their grace.
   next_ns = arrival_ns + state.step_ns * 7 // 8
   doubt_ns = state.step_ns or passed_ns
-  if turn.rules.finds_pace:  # The time of a round trip varies by many steps.
-    doubt_ns = max(doubt_ns, state.pace.least_ns, state.trip_ns // 2)
+  # The time of a round trip varies by many steps.
+  doubt_ns = max(doubt_ns, state.pace.least_ns, state.trip_ns // 2)
   for t in schedule.ahead(state.seen):
     commit_ns = _expected_ns(state, t, passed_ns)
     if commit_ns > next_ns or (state.closing and t > state.closing.after):

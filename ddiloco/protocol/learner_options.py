@@ -267,11 +267,9 @@ def note_request(
 
   A peer whose request finds no room gives up in time, and asks the next donor.
   """
-  asked = state.asked
-  if rules.bounded_backlog:
-    asked = tuple(x for x in asked if x[0] != event.recipient)[1 - _ASKED_MAX :]
+  others = [x for x in state.asked if x[0] != event.recipient]
   request = event.recipient, event.nonce, event.seen
-  return replace(state, asked=(*asked, request))
+  return replace(state, asked=(*others[1 - _ASKED_MAX :], request))
 
 
 def give(state: LearnerState, turn: Turn) -> LearnerState:

@@ -73,7 +73,7 @@ def judge(
   `norms` are in 1e-9, one per fragment; None if one is not finite. `recent`
   holds those of earlier answers, by fragment; these are added to it.
 
-  Formats 4 to 10 had this rule, and their event logs are replayed with it.
+  Releases up to 0.3.0 had this rule. The syncer no longer uses it.
   """
   if norms is None:
     return Refusal.NON_FINITE
@@ -139,7 +139,7 @@ def _compute_least_grace_ns(
   After an outage, updates hold many steps and their learners are out of phase.
   Such a round may wait for a quarter of the time since the round before.
   """
-  if not (rules.finds_pace and rules.paced):
+  if not rules.paced:
     return 0
   schedule, pace_ns = rules.schedule, state.pace_ns(now_ns, rules)
   inspected = [x for x in (*view.answers, *view.outliers) if x.scales]

@@ -31,7 +31,11 @@ class Stop(Frozen):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Rules:
-  """The configuration of the machines; times in ns, factors in 1/1000."""
+  """The configuration of the machines; times in ns, factors in 1/1000.
+
+  The four ignored fields once selected the decisions of earlier releases. They
+  remain for the programs that pass them.
+  """
 
   run_id: str
   layout: str
@@ -59,20 +63,13 @@ class Rules:
   everybody: bool = False  # a round waits for all who are alive
   merge_all: bool = False  # the run ends with closing rounds; see `course`
   records_losses: bool = False  # in commits, for a user's merge function
-  # Whether a learner limits its downloads and the updates that it holds. It
-  # did not in the event logs of earlier formats.
-  bounded_backlog: bool = True
-  # Whether updates are judged by their peers and by the commits' health. The
-  # event logs of earlier formats used the median of a syncer's own life.
-  judges_by_peers: bool = True
+  bounded_backlog: bool = True  # ignored; see the class's docstring
+  judges_by_peers: bool = True  # ignored
   peer_permille: int = 3 * PERMILLE
   has_close_rule: bool = False  # a user's rule replaces the pace and the grace
-  # Whether large updates are scaled down. Format 11 refused them.
-  limits_updates: bool = True
+  limits_updates: bool = True  # ignored
   exempt: bool = False  # This learner is a user's script, which is never ended.
-  # Whether the pace follows the network, and steps outlast an outage. Up to
-  # format 11, the pace was that of the fastest learner.
-  finds_pace: bool = True
+  finds_pace: bool = True  # ignored
   # Whether rounds are a step apart; else learners wait, and set the pace.
   paced: bool = dataclasses.field(init=False)
 

@@ -7,14 +7,13 @@ shards does this for the rounds it owns, and follows the others' commits.
 """
 
 import operator
-import types
 
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from ddiloco.protocol import quorum
 from ddiloco.protocol._close_rule import asking
-from ddiloco.protocol._health import admission, conduct, format11, scales
+from ddiloco.protocol._health import admission, conduct, scales
 from ddiloco.protocol._interval import pace as pace_lib
 from ddiloco.protocol._pacing import throttle
 from ddiloco.protocol._steering import course as course_lib
@@ -91,7 +90,7 @@ def start(
     learners=tuple(
       LearnerView(changed_ns=now_ns, **asdict(item)) for item in commit.progress
     ),
-    norms=((),) * rules.schedule.num_fragments,
+    norms=(),
     course=course_lib.of(commit),
     requested=event.requested,
     health=conduct.read(commit),
@@ -260,10 +259,6 @@ def _checked(
     turn.out.append(Drop(key))
     return state
   reason = event.reason
-  if reason is None and not rules.judges_by_peers:
-    norms, due = dict(enumerate(state.norms)), rules.schedule.fragments(t)
-    reason = quorum.judge(due, event.norms, norms, rules)
-    state = replace(state, norms=tuple(norms.values()))
   own = view.list_answers(key.learner)
   answers = [a for a in own if a.id != key]
   if reason is not None:
@@ -271,10 +266,8 @@ def _checked(
     state = state.with_answers(view, key.learner, answers)
     return _refuse(state, key, reason, rules)
   answer = next(a for a in own if a.id == key)
-  if rules.judges_by_peers:
-    sizes = answer.contributions, event.norms, event.peaks, answer.training
-    loss = max(scales.to_integer(answer.training.loss, scales.LOSS_UNIT), 0)
-    answer = replace(answer, scales=scales.measure(*sizes), loss=loss)
+  sizes = answer.contributions, event.norms, event.peaks, answer.training
+  answer = replace(answer, scales=scales.measure(*sizes))
   for other in tuple(answers):
     if other.checked_ns or other.scales:
       # The newest attempt of the highest incarnation stands for its learner.
@@ -283,30 +276,21 @@ def _checked(
       turn.out.append(Drop(loser.id))
       if loser.id.incarnation != answer.id.incarnation:
         state = _refuse(state, loser.id, Refusal.SUPERSEDED, rules)
-      elif not rules.limits_updates and format11.is_disproved(
-        loser, answer, state.health, rules
-      ):
-        state = _refuse(state, loser.id, Refusal.OUTLIER, rules)
-  if answer.checked_ns or _guard(rules).is_usual(answer, state.health, rules):
+  if answer.checked_ns or admission.is_usual(answer, state.health, rules):
     answer = replace(answer, checked_ns=max(turn.now_ns, 1))
   answers.append(answer)
   state = state.with_answers(view, key.learner, answers)
   return _reach_quorum(state, t, turn)
 
 
-def _guard(rules: Rules) -> types.ModuleType:
-  """The module that judges the sizes of updates."""
-  return admission if rules.limits_updates else format11
-
-
 def _review(state: SyncerState, turn: Turn) -> SyncerState:
   """Judges the updates that are held: a peer may have answered, or gone."""
   rules = turn.rules
   for view in state.rounds:
-    if rules.limits_updates and view.has_valid(rules.quorum_min):
+    if view.has_valid(rules.quorum_min):
       continue  # They are judged when the round closes.
     if not view.closed_ns and admission.list_held(view):
-      state = _guard(rules).review(state, view.round, turn.now_ns, rules)
+      state = admission.review(state, view.round, turn.now_ns, rules)
       state = _reach_quorum(state, view.round, turn, is_typical=False)
   return state
 
@@ -388,8 +372,7 @@ def _close(state: SyncerState, turn: Turn) -> SyncerState:
     paced_ns = max(paced_ns, closed_ns - late_max_ns)
     paced_ns = min(paced_ns, closed_ns)  # A user's rule may close it early.
     late_ns = closed_ns - paced_ns
-    if rules.judges_by_peers:
-      state = _refuse_outliers(state, t, turn)
+    state = _refuse_outliers(state, t, turn)
     state = state.change_round(
       t, closed_ns=closed_ns, late_ns=late_ns, rule_state=state.rule_state
     )
@@ -405,8 +388,7 @@ def _close(state: SyncerState, turn: Turn) -> SyncerState:
 
 
 def _refuse_outliers(state: SyncerState, t: int, turn: Turn) -> SyncerState:
-  guard = _guard(turn.rules)
-  state = guard.separate_outliers(state, t, turn.now_ns, turn.rules)
+  state = admission.separate_outliers(state, t, turn.now_ns, turn.rules)
   for answer in state.round_view(t).outliers:
     turn.out.append(Drop(answer.id))
     state = _refuse(state, answer.id, Refusal.OUTLIER, turn.rules)
@@ -423,10 +405,9 @@ def _commit(state: SyncerState, turn: Turn) -> SyncerState:
   course = course_lib.following(
     state.course, state.requested, view.round, tokens, rules
   )
-  if rules.judges_by_peers:
-    health = _guard(rules).record_round(state.health, view, rules)
-    lives = {x.learner: x.incarnation for x in state.learners}
-    state = replace(state, health=conduct.dismiss_excluded(health, lives))
+  health = admission.record_round(state.health, view, rules)
+  lives = {x.learner: x.incarnation for x in state.learners}
+  state = replace(state, health=conduct.dismiss_excluded(health, lives))
   state = _set_pace(state, turn)
   rule_states = asking.list_states(state, view, rules)
   commit = Commit(
@@ -445,7 +426,7 @@ def _commit(state: SyncerState, turn: Turn) -> SyncerState:
     step_ns=state.step_ns(turn.now_ns, rules),
     late_ns=view.late_ns,
     course=UNSET if course == Course() else course,
-    health=state.health if rules.judges_by_peers else UNSET,
+    health=state.health,
     rule_states=rule_states or UNSET,
     throttle=state.throttle or UNSET,
   )
@@ -457,7 +438,7 @@ def _commit(state: SyncerState, turn: Turn) -> SyncerState:
 def _set_pace(state: SyncerState, turn: Turn) -> SyncerState:
   """Decides on the next commit's throttle, from what has been measured."""
   now_ns, rules = turn.now_ns, turn.rules
-  if not (rules.finds_pace and rules.paced):
+  if not rules.paced:
     return state
   own = throttle.SyncerTiming(state.xi_sync_ns, state.commit_ns)
   needs = {
@@ -493,7 +474,7 @@ def _committed(state: SyncerState, event: Committed, turn: Turn) -> SyncerState:
   step_ns = state.step_ns(now_ns, turn.rules)
   usual_ns = state.xi_sync_ns + state.pace_ns(now_ns, turn.rules)
   is_delayed = now_ns - begun_ns > _OUTAGE_FACTOR * usual_ns
-  if turn.rules.finds_pace and state.xi_sync_ns and is_delayed:
+  if state.xi_sync_ns and is_delayed:
     # Learners time their next updates from this commit, however late it is.
     due_ns = now_ns - state.xi_sync_ns - view.late_ns
     state = replace(state, paced_ns=max(state.paced_ns, due_ns))

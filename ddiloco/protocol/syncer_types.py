@@ -65,7 +65,7 @@ class Answer(Frozen):
   training: Training = Training()
   # Of each fragment, once it has been inspected. It is held until it is valid.
   scales: tuple[Scale, ...] = ()
-  loss: int = 0  # as format 11 judged it: in 1e-6, and 0 unless positive
+  loss: int = 0  # unused; `training` has the loss
   excess_permille: int = 0  # of an outlier; see `Conduct`
   by_peak: bool = False
   exempt: bool = False  # see `AnswerHeader`
@@ -144,7 +144,7 @@ class SyncerState(Frozen):
   tokens: int
   fragments: tuple[FragmentState, ...]
   learners: tuple[LearnerView, ...]  # ascending
-  norms: tuple[tuple[int, ...], ...]  # recent ones; see `quorum.judge`
+  norms: tuple[tuple[int, ...], ...]  # unused, and empty
   rounds: tuple[RoundView, ...] = ()  # ascending
   last_closed_ns: int = 0
   paced_ns: int = 0  # when it was due

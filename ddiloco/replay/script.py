@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from ddiloco.protocol import tape, wire
-from ddiloco.protocol._versions import formats
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.learner_options import CaughtUp, Give, Resumed, Snapshot
 from ddiloco.protocol.learner_types import (
@@ -61,14 +60,6 @@ def rules_of(history: History, life: Life) -> Rules:
   rules = make_rules(
     config, run_id=history.first.run_id, layout=digest, answer_bytes=sizes
   )
-  if life.header.format < formats.BOUNDED_BACKLOG_SINCE:
-    rules = dataclasses.replace(rules, bounded_backlog=False)
-  if life.header.format < formats.PEER_JUDGEMENT_SINCE:
-    rules = dataclasses.replace(rules, judges_by_peers=False)
-  if life.header.format < formats.LIMITED_UPDATES_SINCE:
-    rules = dataclasses.replace(rules, limits_updates=False)
-  if life.header.format < formats.MEASURED_PACE_SINCE:
-    rules = dataclasses.replace(rules, finds_pace=False)
   if "merge_all" not in json.loads(life.header.config).get("stop", {}):
     return dataclasses.replace(rules, merge_all=False)  # an earlier release's
   return rules

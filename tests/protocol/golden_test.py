@@ -75,7 +75,7 @@ def exact_learner():
 
 def syncer():
   """Quorum and grace; answers refused, superseded and late; a lost commit."""
-  script = Syncer(make_rules(4, 4, 2, quorum_min=2, judges_by_peers=False))
+  script = Syncer(make_rules(4, 4, 2, quorum_min=2))
   for m in range(3):
     script.member(m)
   script.offers(1, 0)

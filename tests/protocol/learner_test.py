@@ -84,20 +84,6 @@ def test_a_counted_answer_is_settled_fetched_and_applied():
   assert (other.anchor, other.steps, other.tokens) == (0, 2, 20)
 
 
-def test_of_several_fetched_versions_only_the_newest_is_applied():
-  # Only in earlier event logs can one version overtake another.
-  learner = Learner(make_rules(2, 2, 1, bounded_backlog=False))
-  for t in (1, 2, 3):
-    learner.gets(t)
-  commands = learner.step()
-  assert commands.applies == [(2, (0,)), (3, (1,))]
-  learner.sees(4)
-  learner.gets(5)
-  learner.gets(6)
-  learner.fetched(4)  # an old one comes after a newer one
-  assert learner.step().applies == [(5, (1,)), (6, (0,))]
-
-
 def test_sparse_rounds_are_answered_when_they_are_due():
   learner = near(make_rules(2, 10, 1))  # rounds 5, 10, 15, …
   answers = []
@@ -243,16 +229,6 @@ def test_the_gaps_between_attempts_stop_growing():
       learner.written(t, attempt)
   gaps = [b - a for a, b in zip(tries, tries[1:], strict=False)]
   assert gaps[:6] == [2, 4, 8, 16, 32, 32] and max(gaps) == 32
-
-
-def test_a_later_attempt_of_format_11_carries_the_steps_since():
-  learner = Learner(make_rules(1, 1, 1, finds_pace=False))
-  learner.step()
-  learner.written(1)
-  learner.step()
-  encode = learner.step().of(Encode)[0]
-  assert (encode.attempt, encode.contributions[0].steps) == (2, 3)
-  assert learner.state.paced_step == 1  # the pace is of first answers
 
 
 def test_an_answer_under_way_is_not_tried_again():

@@ -8,7 +8,7 @@ from ddiloco.protocol.messages import Counted, Progress, Refused
 from ddiloco.protocol.quorum import Why
 from ddiloco.protocol.rules import StopRequested
 from ddiloco.protocol.syncer_types import AnswerGarbled, Check, Drop
-from ddiloco.types import Refusal, Wait
+from ddiloco.types import Refusal
 from tests.protocol.scenario import (
   STEP_NS,
   STEP_TOKENS,
@@ -166,22 +166,6 @@ def test_answers_may_come_ahead_by_an_interval():
   syncer.wait(STEP_NS)
   syncer.merged(1)
   assert syncer.committed(1).merges == [(2, (0,))]
-
-
-# --- Outliers ---------------------------------------------------------------
-
-
-def test_an_outlier_is_refused_by_name_in_event_logs_of_earlier_formats():
-  syncer = Syncer(make_rules(1, 1, 0, wait=Wait.EXACT, judges_by_peers=False))
-  for t in range(1, 9):
-    syncer.now_ns += STEP_NS
-    syncer.answers(t)
-    syncer.finish(t)
-  syncer.now_ns += STEP_NS
-  syncer.offers(9)
-  assert syncer.checked(9, norm=20_001) == [Drop(AnswerId(9, 0, 1, 1))]
-  assert syncer.refusals(9) == [(0, Refusal.OUTLIER)]
-  assert syncer.answers(9, attempt=2).merges == [(9, (0,))]
 
 
 # --- Clocks and counters ----------------------------------------------------

@@ -68,7 +68,10 @@ def test_a_commit_is_recorded_by_its_digest():
   refused = (messages.Refused(1, 1, 1, Refusal.SIZE),)
   commit = replace(command.commit, refused=refused)
   recorded = tape.recorded(WriteCommit(commit))
-  assert recorded == CommitDigest(commit.round, commit.digest, refused)
+  learners = commit.health.learners
+  assert recorded == CommitDigest(
+    commit.round, commit.digest, refused, learners
+  )
 
 
 PLAIN = {

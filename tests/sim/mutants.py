@@ -265,7 +265,7 @@ def a_join_ignores_new_steps(real, download):
 
 @instead_of(downloads, "choose")
 def every_commit_starts_a_download(real, state, wanted, rules):
-  return real(state, wanted, dataclasses.replace(rules, bounded_backlog=False))
+  return sorted(wanted)
 
 
 @instead_of(downloads, "choose")

@@ -42,9 +42,7 @@ def make_next(state: LearnerState, t: int, turn: Turn) -> OpenAnswer:
     return repeat(before, turn.now_ns)
   attempt = before.attempts + 1
   held = before.held[:-1] if before.withheld else before.held
-  if turn.rules.bounded_backlog:
-    held = (*held, attempt)
-  return OpenAnswer(t, attempt, turn.now_ns, current, held)
+  return OpenAnswer(t, attempt, turn.now_ns, current, (*held, attempt))
 
 
 def repeat(answer: OpenAnswer, now_ns: int) -> OpenAnswer:

@@ -33,8 +33,6 @@ def choose(
 
   The oldest goes first, because its fragments are the next to be merged.
   """
-  if not rules.bounded_backlog:
-    return sorted(wanted)
   running = [t for t, _ in state.fetching]
   busy = {rules.schedule.fragments(t) for t in running}
   if not replaces_older(rules) and len(state.fetched) >= OPEN_MAX:
@@ -56,7 +54,7 @@ def choose(
 
 def replaces_older(rules: Rules) -> bool:
   """Whether a version that arrives makes its fragment's older ones needless."""
-  return rules.bounded_backlog and rules.apply is not Apply.AT_OVERLAP
+  return rules.apply is not Apply.AT_OVERLAP
 
 
 def add_fetched(state: LearnerState, t: int, rules: Rules) -> tuple[int, ...]:

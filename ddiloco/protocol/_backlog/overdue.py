@@ -31,7 +31,7 @@ _STEPS_LEAST = 8  # Fewer are not worth compiling the program that adds them.
 
 def is_enabled(rules: Rules) -> bool:
   """Whether steps are kept. A learner that waits for commits takes none."""
-  return rules.finds_pace and rules.paced
+  return rules.paced
 
 
 def count_copies_max(schedule: Schedule) -> int:

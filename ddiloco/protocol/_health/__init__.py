@@ -2,7 +2,7 @@
 
 The syncer calls `admission`. `limits` gives each update its verdict, from its
 size (`scales`) and its learner's loss (`losses`). `conduct` keeps the learners'
-records, and `findings` puts them into words. Only replays use `format11`.
+records, and `findings` puts them into words.
 
 The history is one size for each fragment, not one for each learner. It then
 fits into every commit, and a learner that joins is judged from its first

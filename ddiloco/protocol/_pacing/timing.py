@@ -22,7 +22,7 @@ def note_upload(state: LearnerState, took_ns: int, turn: Turn) -> LearnerState:
   # A life begins with few uploads in parallel, so one slow upload at its start
   # would look like a full link.
   has_settled = state.step > turn.rules.schedule.interval
-  if state.crowded_ns and has_settled and turn.rules.finds_pace:
+  if state.crowded_ns and has_settled:
     pace_ns = state.pace.scale(state.seen, state.fastest_ns)
     memory_ns = _CROWDED_INTERVALS * turn.rules.schedule.interval * pace_ns
     # An outage halves the uploads in parallel once, and a full link often.
@@ -37,7 +37,7 @@ def note_commit(
 ) -> LearnerState:
   """Takes the round trip and the tokens of an update that was merged."""
   answer = state.answered(event.round)
-  if not (turn.rules.finds_pace and answer and event.counted_attempt):
+  if not (answer and event.counted_attempt):
     return state
   for item in answer.contributions:
     state = state.change([item.fragment], merged_tokens=item.tokens)
@@ -61,8 +61,6 @@ def note_overwrite(
   state: LearnerState, fragments: Iterable[int], kept_tokens: int, turn: Turn
 ) -> LearnerState:
   """Counts the tokens of fragments that are about to get a new version."""
-  if not turn.rules.finds_pace:
-    return state
   memory = max(2 * len(state.fragments), _VERSIONS_LEAST)
   merged, decided = state.recent_tokens
   for p in fragments:
@@ -94,8 +92,6 @@ def compute_merged_permille(state: LearnerState) -> int | None:
 def _add(
   state: LearnerState, field: str, took_ns: int, turn: Turn
 ) -> LearnerState:
-  if not turn.rules.finds_pace:
-    return state
   # A slow learner's own step would let much of an outage through.
   step_ns = state.fastest_ns or state.step_ns
   usual_ns = getattr(state.timing, field)

@@ -105,7 +105,7 @@ def has_trained(state: LearnerState, rules: Rules) -> bool:
     return False
   if not all(state.can_answer(t, rules) for t in rounds):
     return False  # a version is on its way, or has no step yet
-  if rules.bounded_backlog and rules.paced:
+  if rules.paced:
     # With any anchor allowed, a version that arrives still asks for a step.
     due = (p for t in rounds for p in rules.schedule.fragments(t))
     if any(state.fragments[p].anchor < state.fragments[p].seen for p in due):

@@ -32,7 +32,13 @@ from typing import Any, NamedTuple
 
 import ddiloco
 from ddiloco.config import NewerFormat
-from ddiloco.protocol._versions import format4, format9, format10, format11
+from ddiloco.protocol._versions import (
+  format4,
+  format9,
+  format10,
+  format11,
+  format12,
+)
 from ddiloco.types import WIRE_FORMAT
 
 # The first release that wrote each format.
@@ -42,17 +48,12 @@ RELEASES: Mapping[int, str] = {
   10: "0.3.0",
   11: "0.4.0",
   12: "0.5.0",
+  13: "0.6.0",
 }
-# The state machines make the same decisions as they did in this format.
-SAME_DECISIONS_SINCE = 9
-# Earlier event logs are decided without `Rules.bounded_backlog`.
-BOUNDED_BACKLOG_SINCE = 11
-# Earlier event logs are decided without `Rules.judges_by_peers`.
-PEER_JUDGEMENT_SINCE = 11
-# Earlier event logs are decided without `Rules.limits_updates`.
-LIMITED_UPDATES_SINCE = 12
-# Earlier event logs are decided without `Rules.finds_pace`.
-MEASURED_PACE_SINCE = 12
+# The state machines make the same decisions as they did in this format. Earlier
+# event logs are replayed from their recorded commands. Raise it whenever a
+# decision changes; the machines never repeat an earlier release's.
+SAME_DECISIONS_SINCE = 13
 # Earlier learners received a peer's exact moments, even those of a large model.
 REDUCED_MOMENTS_SINCE = 12
 # Earlier rounds are computed again with `spectral_format11`.
@@ -77,6 +78,7 @@ _CONVERSIONS: Mapping[int, _Conversion] = {
   9: _Conversion(format9.upgraded, format9.downgraded_commit),
   10: _Conversion(format10.upgraded, format10.downgraded_commit),
   11: _Conversion(format11.upgraded, format11.downgraded_commit),
+  12: _Conversion(format12.upgraded, format12.downgraded_commit),
 }
 
 

@@ -1,7 +1,5 @@
 """What piles up in a learner is bounded: downloads, and held updates."""
 
-import pytest
-
 from ddiloco.protocol.learner_options import CaughtUp
 from ddiloco.protocol.learner_types import AnswerFailed, Encode
 from ddiloco.types import Anchor, Refusal
@@ -45,17 +43,9 @@ def send(learner, count, refusal=None):
   return sent
 
 
-@pytest.mark.parametrize(
-  "rules, steps",
-  [
-    ({}, [1, 1, 1, 1]),
-    ({"finds_pace": False}, [1, 3, 3, 3]),
-    ({"finds_pace": False, "bounded_backlog": False}, [1, 3, 7, 15]),
-  ],
-)
-def test_later_attempts_repeat_an_update(rules, steps):
-  sent = send(Learner(make_rules(1, 1, 1, **rules)), 4)
-  assert [x.contributions[0].steps for x in sent] == steps
+def test_later_attempts_repeat_an_update():
+  sent = send(Learner(make_rules(1, 1, 1)), 4)
+  assert [x.contributions[0].steps for x in sent] == [1, 1, 1, 1]
   assert not any(x.replaces for x in sent)
 
 
