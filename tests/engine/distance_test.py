@@ -17,7 +17,7 @@ from ddiloco.types import MILLISECOND_NS
 from tests.configs import override
 from tests.sim import worlds
 
-_REQUEST_NS = 20 * MILLISECOND_NS
+_REQUEST_NS = 32 * MILLISECOND_NS
 _SETTINGS = {
   "learners": {"count": 1},
   "sim": {"step_s": 0.25, "jitter": 0.0, "merge_s": 0.0, "drift_ppm": 0},
@@ -107,12 +107,13 @@ def test_the_operations_of_a_round(monkeypatch):
   submit, counts = SimExchange.submit, collections.Counter()
 
   def count(exchange, actor, call, *args):
-    if exchange.get(keys.commit(30)) and not exchange.get(keys.commit(46)):
+    if exchange.get(keys.commit(46)) and not exchange.get(keys.commit(62)):
       counts[f"{call.method} {call.args[0].partition('/')[0]}"] += 1
     submit(exchange, actor, call, *args)
 
   monkeypatch.setattr(SimExchange, "submit", count)
-  play(sync={"num_fragments": 2, "interval_steps": 2, "overlap_steps": 1})
+  sync = {"num_fragments": 2, "interval_steps": 2, "overlap_steps": 1}
+  play(sync=sync, stop={"rounds": 70})
   periodic = ("members", "steer", "lease", "transfer")
   assert {x: n / 16 for x, n in counts.items() if not x.endswith(periodic)} == {
     "put tape": 2,
@@ -126,8 +127,8 @@ def test_the_operations_of_a_round(monkeypatch):
     "put copy": 1,
     "delete copy": 1,
     "delete_prefix answer": 1,
-    "delete state": 1,
-    "delete_prefix state": 1,
+    "list state": 1 / 8,
+    "delete state": 2 + 1 / 8,
     "compare_and_swap commit": 1,
   }
 

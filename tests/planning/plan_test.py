@@ -233,7 +233,7 @@ def test_a_token_budget_is_divided_by_the_real_interval(model):
 
 
 def test_suggestions_that_merge_less_are_left_out_of_the_commands():
-  made = plan_first_run(mfu=0.0003)
+  made = plan_first_run(mfu=0.0002)
   assert made.outlook.forecast.prediction.merged_share > 0.9
   assert set(made.overrides) <= {"learners.devices", "learners.processes"}
   (warning,) = made.warnings

@@ -16,8 +16,8 @@ counts them):
 6. The learner reads the commit and the expected version.
 
 A process reads expected objects along with its polls if a request takes at
-least 8 ms, and either the run is throttled or a request takes at least a
-sixteenth of the time between rounds. It stops if bandwidth is the limit, or if
+least 8 ms, and either the run is throttled or a request takes at least an
+eighth of the time between rounds. It stops if bandwidth is the limit, or if
 it expects more than 32 objects. A round then takes up to eight requests.
 Several shards add one. A large model takes nine, or 13 if its values travel in
 parts.
@@ -39,8 +39,9 @@ _T = TypeVar("_T")
 
 _KEYS_MAX = 32  # With more, the slowest read would use up the time saved.
 _LATENCY_MIN_NS = 8 * MILLISECOND_NS
-# Where more polls fit between two rounds, one round trip hardly matters. A
-# round that takes more than these is overdue, and is not prefetched any longer.
+# Where more requests fit between two rounds, one round trip hardly matters.
+_TRIPS_MAX = 8
+# A round that takes more polls is overdue, and is not prefetched any longer.
 _POLLS_MAX = 16
 _SAMPLES = 4
 _SUSPENDED_POLLS = 1024
@@ -48,7 +49,7 @@ _SUSPENDED_POLLS = 1024
 
 def saves_time(latency_ns: int, between_ns: int) -> bool:
   """Whether a request's latency matters for rounds that are so far apart."""
-  return latency_ns >= _LATENCY_MIN_NS and latency_ns * _POLLS_MAX >= between_ns
+  return latency_ns >= _LATENCY_MIN_NS and latency_ns * _TRIPS_MAX >= between_ns
 
 
 class Prefetcher:

@@ -134,8 +134,7 @@ class InlineStorage:
     with contextlib.suppress(ExchangeError):
       for prefix in self._choose_update_prefixes(sweep):
         yield from store.delete_prefix(prefix)
-      for version, p in sweep.states:
-        yield from self._delete_version(version, p)
+      yield from self._delete_versions(sweep.states)
       yield from empty_commits(sweep.commits)
 
   def _choose_update_prefixes(self, sweep: Sweep) -> list[str]:
@@ -154,22 +153,32 @@ class InlineStorage:
       self._swept_block = block
     return [*prefixes, keys.answers(newest)]
 
-  def _delete_version(self, version: int, p: int) -> Job[None]:
-    versions, kinds = retention.outlived(version, p, self._rules)
-    whole = () if kinds else versions
-    for old in whole:
-      yield from store.delete_prefix(keys.states(old, p))
-    if version in whole:
-      return
+  def _delete_versions(self, states: Iterable[tuple[int, int]]) -> Job[None]:
+    """Deletes what these versions have outlived, with few listings."""
     # The syncer before this one may have stored the first versions too. What a
     # later rival leaves is deleted with the version's step.
     contested = self._first_round + self._rules.schedule.interval
-    if self._is_lean and version > contested:
-      yield from store.delete(keys.outer_state(version, p, self._epoch))
-    else:
-      for name in (yield from store.list_keys(keys.states(version, p))):
-        if name.endswith(retention.OUTER):
-          yield from store.delete(name)
+    names, prefixes = [], []
+    for version, p in states:
+      versions, kinds = retention.outlived(version, p, self._rules)
+      whole = () if kinds else versions
+      for old in whole:
+        if self._is_lean and old > contested:
+          prefixes.append(keys.states(old, p))
+        else:
+          yield from store.delete_prefix(keys.states(old, p))
+      if version in whole:
+        continue
+      if self._is_lean and version > contested:
+        names.append(keys.outer_state(version, p, self._epoch))
+      else:
+        listed = yield from store.list_keys(keys.states(version, p))
+        names += [x for x in listed if x.endswith(retention.OUTER)]
+    if prefixes:  # To delete a prefix takes a listing, so they share one.
+      listed = yield from store.list_keys(keys.STATES)
+      names += [x for x in listed if x.startswith(tuple(prefixes))]
+    for name in names:
+      yield from store.delete(name)
 
   def store_in_full(
     self, p: int, ref: FragmentState, fragment: Fragment
