@@ -17,6 +17,7 @@ COMMITS = {
   "0.2.0": "8e0dafd",
   "0.3.0": "3b38fda",
   "0.4.0": "4526cd51",
+  "0.5.0": "779dc06c",
 }
 _SINCE_0_2_0, _SINCE_0_3_0 = list(COMMITS)[1:], list(COMMITS)[2:]
 # For each copy, its original module and the releases for which it is tested.
