@@ -16,14 +16,10 @@ A comparison by distance passes if one of these holds:
 The result has both figures under `deviation`. `recomputed` counts the rounds,
 and `matched` counts those with the same bits.
 
-For another release's event logs of format 9 and later, the decisions are made
-again and compared. The arrays must match bit for bit if the processor type and
-the libraries are the same, and `XLA_FLAGS` has no compiler flags. Otherwise
-they are compared by distance.
-
-The rules have changed since format 4, so its recorded decisions are used
-unchecked. The replay says so. Its arrays are compared by distance, because
-0.1.0 summed gradients in another order.
+The arrays of another release's event logs must match bit for bit if the
+processor type and the libraries are the same, and `XLA_FLAGS` has no compiler
+flags. Otherwise they are compared by distance. So are those of format 4,
+because 0.1.0 summed gradients in another order.
 """
 
 import json

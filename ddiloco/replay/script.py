@@ -25,17 +25,18 @@ from ddiloco.protocol.learner_types import (
 )
 from ddiloco.protocol.messages import Commit, StoredAs
 from ddiloco.protocol.rules import Rules, make_rules
+from ddiloco.protocol.schedule import make_schedule
 from ddiloco.protocol.syncer_types import (
   AnswerSeen,
   Check,
   Followed,
   Merge,
-  Merged,
   Opened,
   Sweep,
   WriteCommit,
 )
 from ddiloco.protocol.tape import CommitDigest
+from ddiloco.replay._recorded import commits as recorded_commits
 from ddiloco.replay.history import BadTape, Differs, History, Life
 from ddiloco.sim import histories
 from ddiloco.types import WIRE_FORMAT
@@ -79,7 +80,8 @@ def redecide(history: History) -> list[Commit]:
     if life.decided_alike:
       _redecide(life, rules_of(history, life), written)
     elif life.learner is None:
-      written |= _recorded_commits(life, rules_of(history, life))
+      schedule = make_schedule(life.config.sync)
+      written |= recorded_commits.rebuild(history, life, schedule)
   commits: list[Commit] = []
   digest, t = history.newest.digest, history.newest.round
   while digest != history.start.digest:
@@ -130,31 +132,6 @@ def _as_stored(command: Any, life: Life) -> Any:
     stored = StoredAs(life.header.format)
     return WriteCommit(replace(command.commit, stored=stored))
   return command
-
-
-def _recorded_commits(life: Life, rules: Rules) -> dict[str, Commit]:
-  """The commits that a syncer's tape records, by their digests.
-
-  They have only the fields that a replay of the arrays needs.
-  """
-  commits, counted, merged = {}, {}, {}
-  for record in life.records:
-    for item in (record.event, *record.commands):
-      match item:
-        case Opened() | Followed():
-          previous, fragments = item.digest, item.commit.fragments
-        case Merge():
-          counted[item.round] = item.counted
-        case Merged():
-          merged[item.round] = item.fragments
-        case CommitDigest(round=t) if t in counted and t in merged:
-          due = rules.schedule.fragments(t)
-          new = dict(zip(due, merged.pop(t), strict=False))
-          fragments = tuple(new.get(p, x) for p, x in enumerate(fragments))
-          where = rules.run_id, t, life.incarnation, previous
-          commits[item.sha256] = Commit(*where, fragments, counted.pop(t))
-          previous = item.sha256
-  return commits
 
 
 def _plain(commands: Sequence[Any]) -> list[Any]:
@@ -244,7 +221,9 @@ def _learner(history: History, life: Life) -> Iterator[Any]:
         yield item
       elif _begins(history, life, item):
         begun = True
-        yield from (item, *fetches.values())
+        # A version that a newer one has replaced is never applied.
+        held = {version for version, _ in history.start.versions}
+        yield from (item, *(x for x in fetches.values() if x.round in held))
       elif isinstance(item, Fetch):
         fetches[item.round] = item
       elif isinstance(item, ApplyFragments):

@@ -22,6 +22,7 @@ from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.protocol._versions import formats
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.replay import script as script_lib
+from ddiloco.replay._recorded import checks
 from ddiloco.replay.history import BadTape, Differs, History, Shape
 from ddiloco.replay.script import Script
 
@@ -92,13 +93,18 @@ def replay(
     "notes": _notes(history, decisions_only),
   }
   try:
+    checks.check_logs(history)
     commits = script_lib.redecide(history)
     again = sum(len(x.records) for x in history.lives if x.decided_alike)
     if again:
       say(f"{again:,} recorded decisions are reproduced")
+    scripts = [] if decisions_only else script_lib.write(history, commits)
+    if earlier := checks.list_lives(history):
+      rules = script_lib.rules_of(history, earlier[0])
+      checks.check_run(history, commits, rules)
+      say(f"{records - again:,} records pass the history checks")
     if decisions_only:
       return result | {"matched": len(commits)}
-    scripts = script_lib.write(history, commits)
     with tempfile.TemporaryDirectory(prefix="replay-") as folder:
       _compare(history, scripts, (folder, cache_dir), exchange, result, say)
   except Differs as difference:
@@ -111,15 +117,15 @@ def _notes(history: History, decisions_only: bool) -> list[str]:
   lives = [life for life in history.lives if not life.decided_alike]
   if not lives:
     return []
-  instead = "It recomputed the arrays from their recorded commands."
+  instead = "It checked them against the history checks instead"
   if decisions_only:
-    instead = (
-      "It only checked that they record every commit. Leave out "
-      "--decisions_only to compare the arrays."
-    )
+    instead += ". Leave out --decisions_only to compare the arrays too."
+  else:
+    instead += ", and recomputed the arrays from their recorded commands."
+  numbers = sorted({life.header.format for life in lives})
   return [
     f"The replay did not decide again: {len(lives)} of {len(history.lives)} "
-    f"event logs have {formats.described(lives[0].header.format)}, whose "
+    f"event logs have {' or '.join(map(formats.described, numbers))}, whose "
     f"decision rules have changed since. {instead}"
   ]
 

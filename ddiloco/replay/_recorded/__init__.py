@@ -1,0 +1,13 @@
+"""Event logs of releases whose decisions today's state machines do not repeat.
+
+A replay takes their commands as they were recorded. `commits` puts together the
+commits that such a log names only by their digests. Instead of deciding again,
+`learner_log` and `syncer_log` check that each log is consistent in itself, and
+`checks` compares the logs with each other and with the protocol's guarantees.
+
+These checks follow only the bookkeeping that formats 4 to 12 have in common.
+They cannot tell whether an update was sent, or a round closed, at the right
+time.
+
+Within its layer, it may import `history`.
+"""
