@@ -2,12 +2,14 @@
 
 import hashlib
 import json
+import typing
 
 import pytest
 
 import ddiloco
 from ddiloco.protocol import tape
 from ddiloco.protocol._versions import formats
+from ddiloco.protocol.messages import StoredAs
 from ddiloco.types import WIRE_FORMAT
 from tests.formats import make, runs
 
@@ -23,7 +25,9 @@ def test_every_format_has_a_release_a_conversion_and_a_stored_run():
   assert current == WIRE_FORMAT, ADVICE
   assert list(formats._CONVERSIONS) == earlier, ADVICE
   assert list(runs.EXPECTED) == [*earlier, current], ADVICE
-  assert earlier[:4] == [4, 9, 10, 11]
+  allowed = typing.get_args(typing.get_type_hints(StoredAs)["format"])
+  assert list(allowed) == earlier, ADVICE
+  assert earlier[:5] == [4, 9, 10, 11, 12]
 
 
 def test_releases_of_different_formats_have_different_versions():

@@ -99,8 +99,8 @@ def test_commands_that_read_find_the_whole_run(
   use_the_runs_compiler_flags(number, monkeypatch)
   told, said = replay(run)
   assert (told["commits"], told["records"]) == (60, expected["records"])
-  assert told["decided_again"] == (number != 4)
-  assert ("did not decide again" in said) == (number == 4)
+  assert told["decided_again"] == (number == WIRE_FORMAT)
+  assert ("did not decide again" in said) == (number != WIRE_FORMAT)
   assert replay(run, "--from_round=32")[0]["commits"] == 28
   assert "This run is over" in done("local", *run.flags).out
   assert (run.objects(), (workdir / "config.json").read_bytes()) == before
@@ -146,7 +146,8 @@ def test_a_resumed_run_keeps_its_state_and_history(
     pytest.param(4, "--round=48", marks=pytest.mark.long),
     pytest.param(9, "--newest", marks=pytest.mark.long),
     pytest.param(10, "--round=48", marks=pytest.mark.long),
-    (11, "--round=48"),
+    pytest.param(11, "--round=48", marks=pytest.mark.long),
+    (12, "--round=48"),
   ],
 )
 def test_a_run_is_restored(number, which, tmp_path):
@@ -169,12 +170,17 @@ def test_a_run_is_restored(number, which, tmp_path):
 def test_a_replay_by_distance_finds_a_wrong_history(tmp_path):
   run = runs.unpack(4, tmp_path)
   raw = TensorStoreExchange(run.url)
+  positions = {"Joined": 7, "Step": 2, "Checkpoint": 3}
   for name in raw.list("tape/learner-0."):  # It read other data.
     head, _, body = raw.get(name).value.partition(b"\n")
     segment = json.loads(body)
-    for _, _, commands in segment["records"]:
-      for step in (x for x in commands if x[0] == "Step"):
-        step[2] += 1000
+    for _, event, commands in segment["records"]:
+      # All positions move alike, or the history checks would find it first.
+      for item in (event, *commands):
+        if item[0] in positions:
+          item[positions[item[0]]] += 1000
+        elif item[0] == "Snapshot":
+          item[2]["next_sample"] += 1000
     body = json.dumps(segment).encode()
     raw.put(name, runs.framed(4, "tape", body))
     assert tape.decode_segment(raw.get(name).value).actor == "learner-0"

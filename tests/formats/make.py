@@ -1,9 +1,11 @@
 """Adds the stored run of the current format: `python -m tests.formats.make`.
 
 Run it after you have raised `WIRE_FORMAT`. Until a format is released you may
-run it again; afterwards its archive must never change.
+run it again; afterwards its archive must never change. With `--records_only` it
+renews only the description of the records, which takes a second.
 """
 
+import argparse
 import hashlib
 import json
 import pathlib
@@ -104,7 +106,19 @@ def pack(workdir, path):
       archive.add(workdir / name, f"{workdir.name}/{name}")
 
 
+def write(name, value):
+  (runs.FOLDER / name).write_text(json.dumps(value, indent=2) + "\n")
+
+
 def main():
+  parser = argparse.ArgumentParser("python -m tests.formats.make")
+  parser.add_argument("--records_only", action="store_true")
+  if not parser.parse_args().records_only:
+    store_run()
+  write(f"format{WIRE_FORMAT}.json", records())
+
+
+def store_run():
   archive = runs.FOLDER / f"format{WIRE_FORMAT}.tar.gz"
   with tempfile.TemporaryDirectory() as folder:
     workdir = pathlib.Path(folder) / f"format{WIRE_FORMAT}_run"
@@ -113,11 +127,7 @@ def main():
     expected = figures(workdir)
     pack(workdir, archive)
   expected["sha256"] = hashlib.sha256(archive.read_bytes()).hexdigest()
-  for name, value in (
-    ("expected.json", runs.EXPECTED | {WIRE_FORMAT: expected}),
-    (f"format{WIRE_FORMAT}.json", records()),
-  ):
-    (runs.FOLDER / name).write_text(json.dumps(value, indent=2) + "\n")
+  write("expected.json", runs.EXPECTED | {WIRE_FORMAT: expected})
 
 
 if __name__ == "__main__":

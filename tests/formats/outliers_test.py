@@ -65,7 +65,7 @@ def test_its_checkpoints_pass_their_earlier_checksum(run):
     assert saved.restore(outliers.Program(0).init()).position["step"] == 587
 
 
-def test_its_decisions_are_replayed(run):
+def test_it_passes_the_history_checks(run):
   told = sim_runs.replay(run.open(), decisions_only=True)
   assert told["first_mismatch"] is None
   assert (told["matched"], told["records"]) == (ROUNDS, RECORDS)

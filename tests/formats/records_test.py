@@ -56,7 +56,7 @@ def test_commits_inside_other_records_keep_their_digests(stored):
   assert segment.header.format == number
 
 
-@pytest.mark.parametrize("number", [10, 11])
+@pytest.mark.parametrize("number", [10, 11, 12])
 def test_a_syncer_that_started_with_a_pending_request_is_read(number, tmp_path):
   data = runs.unpack(number, tmp_path).open().get(keys.tape("syncer", 1, 0))
   segment = json.loads(data.value.partition(b"\n")[2])

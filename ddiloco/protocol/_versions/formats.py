@@ -4,8 +4,9 @@ Nothing is ever migrated. Every record names its format in its first line and is
 converted when it is read, so one exchange may hold records of several formats.
 
 To change what is stored: raise `WIRE_FORMAT`, add the new format to `RELEASES`,
-add a conversion from the format before it to `_CONVERSIONS`, and add a stored
-run to tests/formats/stored/. The tests fail until all of that is done.
+add a conversion from the format before it to `_CONVERSIONS`, allow that format
+in `messages.StoredAs`, and add a stored run to tests/formats/stored/. The tests
+fail until all of that is done.
 
 Metadata, such as a commit or a heartbeat, is stored as a record. A record is
 one header line followed by JSON with sorted keys. The line gives the size of
