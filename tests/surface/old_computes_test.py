@@ -53,7 +53,8 @@ def test_learners_and_the_syncer_recover(release, large, checkpoint_every):
   assert second.restored if checkpoint_every else second.donor
   learners = [life for life in past.lives if life.learner is not None]
   steps = [x for life in learners for x in runs.commands_of(life, Step)]
-  assert steps and not any(x.copies for x in steps)  # They would be ignored.
+  # The arrays of earlier releases would ignore a request for copies.
+  assert steps and any(x.copies for x in steps) == (release == "0.5.0")
 
 
 @pytest.mark.slow
