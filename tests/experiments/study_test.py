@@ -198,12 +198,15 @@ def test_old_results_have_no_published_page_but_keep_their_commands(tmp_path):
   assert (tmp_path / "tuning.md").read_text("utf-8").startswith("# How close")
 
 
-def test_only_a_page_of_old_results_names_their_release():
+def test_only_a_page_of_old_results_names_their_release(monkeypatch):
   old = pages.page("tuning", pages.published("tuning"))
   assert "measured with release 0.2.0 or earlier" in old
   kept = pages.page("paper_blend", pages.published("paper_blend"))
   assert "measured with version 0.4.0" in kept
-  assert "measured with" not in pages.page("health", pages.published("health"))
+  results = pages.published("health")
+  (version,) = pages._list_versions(results)
+  monkeypatch.setattr("ddiloco.__version__", version)
+  assert "measured with" not in pages.page("health", results)
 
 
 # A process of its own for each would import for seconds.
