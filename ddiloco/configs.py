@@ -56,6 +56,7 @@ def defaults() -> ml_collections.ConfigDict:
   for key, value in values["model"].items():
     if key != "preset":
       values["model"][key] = ml_collections.config_dict.placeholder(type(value))
+  values["sync"]["keep_progress"] = ml_collections.config_dict.placeholder(bool)
   # ConfigDict(config) shares the groups, so it must share their record too.
   values["recipe_keeps"] = ml_collections.FieldReference("")
   config = ml_collections.ConfigDict(values)

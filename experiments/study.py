@@ -49,7 +49,12 @@ GLOBAL_BATCH = 32  # sequences, of all learners together
 # Values of `Study.defaults`. The first studies were measured with a data shard
 # for each learner, and without the closing rounds and the recipe.
 AS_PUBLISHED: Mapping[str, Any] = types.MappingProxyType(
-  {"data.order": "shards", "stop.merge_all": False, "recipe": "none"}
+  {
+    "data.order": "shards",
+    "stop.merge_all": False,
+    "recipe": "none",
+    "sync.keep_progress": False,
+  }
 )
 WITH_RECIPE: Mapping[str, Any] = types.MappingProxyType({"recipe": "auto"})
 _ENDLESS = 10**12  # tokens, until the budget of a timed run is known

@@ -116,8 +116,11 @@ def _convert_group(group: Mapping[Any, Any], prefix: str) -> dict[str, Any]:
       check_key(key, "")
       continue  # The preset gives it.
     if key in KEYS:
+      like = KEYS[key].default
+      if like is None and value is not None:
+        like = False  # The only key that may be unset is a switch.
       try:
-        value = _convert(value, KEYS[key].default)
+        value = None if like is None else _convert(value, like)
       except ValueError as error:
         raise ValueError(f"{key} = {value!r}: {error}") from error
     elif isinstance(value, dict) and not prefix:

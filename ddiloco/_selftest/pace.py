@@ -35,7 +35,7 @@ def check(config: Config, sizes: Sizes, store: Store, steps: Steps) -> Outcome:
       crowded=up_s > cycle_s,
     )
     no_syncer = throttle.SyncerTiming(0, 0)
-    need = throttle.compute_need(timing, no_syncer, rules.schedule)
+    need = throttle.compute_need(timing, no_syncer, rules)
     stretch = max(busy, need.step_ns / SECOND_NS / steps.step_s)
     real = stretch * config.sync.interval_steps
     effect = f"this link alone makes the real H about {real:,.0f}"

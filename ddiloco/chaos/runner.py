@@ -10,6 +10,7 @@ from ddiloco.chaos.stage import Job, Stage
 from ddiloco.live.children import Child
 from ddiloco.live.faults import Runner
 from ddiloco.protocol import keys
+from ddiloco.protocol._rounds import announced
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.types import Exit
@@ -153,7 +154,9 @@ class ChaosRunner(Runner):
     """Remembers every commit, before its content is swept."""
     view, commits = self.stage.session.view, self.stage.commits
     for _ in range(_LOOK_MAX):
-      t = self._schedule.next_round(max(commits)) if commits else 0
+      t = 0
+      if commits:
+        t = announced.read(self._schedule, commits[max(commits)]).find_next()
       if t > view.round or view.commit is None:
         return
       commit = self.stage.read(Commit, keys.commit(t))

@@ -112,9 +112,10 @@ CONDITIONS: Mapping[str, str] = {
     "eager learners do not count merges, so the schedule must count rounds. "
     "Set outer.clock='round'."
   ),
-  "not sync.keep_progress or snapshot.every_rounds == 0": (
-    "a snapshot lacks the state that sync.keep_progress needs. Turn one of "
-    "them off."
+  "not sync.keep_progress"
+  " or (sync.anchor == 'current' and sync.blend == 0 and not sync.eager)": (
+    "these keys need versions that overwrite a learner's steps. Leave "
+    "sync.keep_progress out."
   ),
   "inner.schedule not in ('cosine', 'wsd') or inner.decay > inner.warmup": (
     "the learning rate falls from inner.warmup to inner.decay, and both count "
@@ -389,6 +390,8 @@ def _convert(kind: Any, value: Any, key: str) -> Any:
   if dataclasses.is_dataclass(kind):
     return _build(kind, value, key + ".")
   origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+  if origin is types.UnionType:  # A key that may be left unset.
+    return None if value is None else _convert(arguments[0], value, key)
   if origin is tuple:
     if not isinstance(value, (list, tuple)) or not value:
       raise _type_error(key, value, "a tuple of at least one entry")

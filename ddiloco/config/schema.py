@@ -242,10 +242,11 @@ class SyncConfig:
     "applies a commit",
     "0 <= x < 1",
   )
-  keep_progress: bool = key(
-    False,
-    "keep the steps taken since an update, on top of the commit that merges it",
-    when="sync.anchor == 'current' and sync.blend == 0 and not sync.eager",
+  keep_progress: bool | None = key(
+    None,
+    "whether a learner keeps its unmerged steps when a version arrives; False: "
+    "the version overwrites them, as in the paper; None: yes, unless the "
+    "algorithm or another key needs overwriting",
   )
   eager: bool = key(
     False,

@@ -20,6 +20,7 @@ from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config, learner_value
 from ddiloco.engine import loading
 from ddiloco.engine._data.handover import Handover, checking
+from ddiloco.engine._learner import snapshot_layout
 from ddiloco.engine._learner.precompiling import Precompiler
 from ddiloco.engine._learner.trainer import ProgramTrainer
 from ddiloco.engine._run import model_size
@@ -134,6 +135,8 @@ class KeptCheckpoint:
 
 class JaxCompute:
   """Real programs and arrays for lives; `NullCompute` stands in for it."""
+
+  _arrays_type = LearnerArrays
 
   def __init__(
     self,
@@ -312,8 +315,7 @@ class JaxCompute:
 
   def bytes(self, learner: int) -> LearnerBytes:
     """The byte layout of the learner in a snapshot."""
-    model = self._learner(learner)
-    return LearnerBytes(model.program, model.state, model.layout, model.codec)
+    return snapshot_layout.make(self._config, self._learner(learner))
 
   def state_bytes(self, learner: int, *, whole: bool = True) -> StateBytes:
     """The byte layout of the learner's state outside of snapshots."""
@@ -350,9 +352,9 @@ class JaxCompute:
     trainer = functools.partial(ProgramTrainer, handover=self._handover)
     with checking(self._handover):
       if captured is None:
-        arrays = LearnerArrays(config, model, state, make_trainer=trainer)
+        arrays = self._arrays_type(config, model, state, make_trainer=trainer)
       else:
-        arrays = LearnerArrays.resumed(
+        arrays = self._arrays_type.resumed(
           config, model, captured, make_trainer=trainer
         )
     # Not in `LearnerArrays`, because a user's own compute expects exact states.

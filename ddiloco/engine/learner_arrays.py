@@ -16,8 +16,8 @@ import numpy as np
 from ddiloco.algo import codecs
 from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config, _steerable
-from ddiloco.engine._learner import measuring, skips, updates
-from ddiloco.engine._learner.fragment import create_fragments
+from ddiloco.engine._learner import measuring, skips, snapshot_layout, updates
+from ddiloco.engine._learner.fragment import create_fragments, get_origin
 from ddiloco.engine._learner.trainer import ProgramTrainer, Trainer
 from ddiloco.engine._learner.update_encoder import UpdateEncoder, serialize
 from ddiloco.engine._learner.updates import blender as blender
@@ -25,9 +25,9 @@ from ddiloco.engine._learner.version_applier import VersionApplier
 from ddiloco.engine.learner_bytes import (
   Captured,
   Encoded,
-  LearnerBytes,
   StateBytes,
 )
+from ddiloco.engine.learner_bytes import LearnerBytes as LearnerBytes
 from ddiloco.engine.loading import Model
 from ddiloco.engine.placing import Leaves, readable
 from ddiloco.engine.ports import StepResult
@@ -62,18 +62,21 @@ class LearnerArrays:
     With `captured`, its anchors and residuals are taken over instead.
     `make_trainer` gets the first three arguments, and may consume the state.
     """
+    model = model._replace(codec=updates.choose_codec(config, model.codec))
     program, layout = model.program, model.layout
     self._config, self._layout = config, layout
     self.interval_steps = config.sync.interval_steps
     whole = config.recovery.params == "peer"
     self.travel = StateBytes(program, state, whole=whole)
-    self.bytes = LearnerBytes(program, state, layout, model.codec)
+    self.bytes = snapshot_layout.make(config, model._replace(state=state))
     leaves, self._treedef = jax.tree.flatten(program.params(state))
     self._fragments = create_fragments(model, leaves, captured)
     del leaves  # A trainer that converts them frees them one by one.
     self._trainer = trainer = make_trainer(config, model, state)
     self._encoder = UpdateEncoder(config, model, trainer, self._fragments)
-    self._versions = VersionApplier(config, layout, trainer, self._fragments)
+    self._versions = VersionApplier(
+      config, model, trainer, self._fragments, self._encoder.take_merged
+    )
     self.downlink, self.data_order = self._versions.downlink, trainer.data_order
     self._settings: Settings | None = None  # of the last step
     self._measurement = measuring.Measurement(program)
@@ -108,7 +111,6 @@ class LearnerArrays:
     if command.settings != self._settings:
       self._steer(command.settings)
     self._refresh()
-    self._versions.copy_overdue(command.copies)
     return self._trainer.step(command)
 
   def _steer(self, settings: Settings) -> None:
@@ -177,7 +179,12 @@ class LearnerArrays:
     """All of the learner's arrays now; later steps change none of them."""
     pending, state = self._encoder.capture(), self.copy_state()
     residuals = tuple(fragment.residual for fragment in self._fragments)
-    return Captured(state, self.anchors, residuals, pending)
+    anchors = list(self.anchors)
+    if snapshot_layout.has_origins(self._config):
+      leaves = self._trainer.read()
+      for p, fragment in enumerate(self._fragments):
+        anchors.append(get_origin(fragment, p, self._trainer, leaves))
+    return Captured(state, tuple(anchors), residuals, pending)
 
   # --- Commits --------------------------------------------------------------
 
@@ -243,7 +250,7 @@ class LearnerArrays:
     self._versions.add_shares(t, p, steps)
 
   def apply(self, command: ApplyFragments) -> None:
-    """Sets anchors to the fetched version, and parameters to it or a blend."""
+    """Makes a fetched version the anchors, and updates the parameters."""
     self._refresh()
     self._versions.apply(command)
     self._trainer.note_overwritten(command.fragments)

@@ -211,14 +211,16 @@ class Encoded(NamedTuple):
   payloads: dict[int, codecs.Payload]
   norms: list[Any]  # f32[tensors of the fragment], by contribution
   residuals: dict[int, codecs.Residual]  # those that hold if it is counted
-  params: dict[int, Any] | None = None  # as they were; for sync.keep_progress
+  params: dict[int, Any] | None = None  # unused
 
 
 class Captured(NamedTuple):
   """A learner's arrays at a step boundary."""
 
   state: Any  # the program's, whole
-  anchors: tuple[Any, ...]  # by fragment
+  anchors: tuple[
+    Any, ...
+  ]  # by fragment, and then any `Fragment.origin` of each
   residuals: tuple[codecs.Residual, ...]  # by fragment
   encoded: dict[tuple[int, int], Encoded]  # open ones, by (round, attempt)
 
@@ -238,9 +240,19 @@ class LearnerBytes:
   """The byte layout of all of a learner's arrays, one after the other."""
 
   def __init__(
-    self, program: Any, state: Any, layout: Layout, codec: codecs.Codec
+    self,
+    program: Any,
+    state: Any,
+    layout: Layout,
+    codec: codecs.Codec,
+    *,
+    with_origins: bool = False,
   ):
-    """Takes the shapes of a program's state, and how it is exchanged."""
+    """Takes the shapes of a program's state, and how it is exchanged.
+
+    `with_origins` is for a learner whose parameters may be narrower than f32.
+    """
+    self._with_origins = with_origins
     self._state, self._codec = StateBytes(program, state), codec
     self._program, self._layout = program, layout
     self.num_fragments = layout.num_fragments
@@ -326,7 +338,7 @@ class LearnerBytes:
           zip(payloads.values(), norms, answer[2].values(), strict=True)
         )
       answers.append(answer)
-    return anchors, residuals, answers
+    return anchors * (1 + self._with_origins), residuals, answers
 
 
 def _captured(state: Any, rest: Any, attempts: Sequence[Attempt]) -> Captured:

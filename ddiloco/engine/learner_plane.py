@@ -150,6 +150,11 @@ class LearnerPlane:
   def last_computed(self, value: tuple[int, Mapping[str, float]]) -> None:
     self._steps.last_computed = value
 
+  @property
+  def newest(self) -> Commit:
+    """The newest commit that it has read."""
+    return self._commits.newest
+
   def offer(
     self, command: Encode, encoded: Any
   ) -> Job[AnswerWritten | AnswerFailed]:

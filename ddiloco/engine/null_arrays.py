@@ -14,6 +14,7 @@ from ddiloco.protocol import wire
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.learner_types import ApplyFragments, Encode, Settle, Step
 from ddiloco.protocol.messages import Counted, FragmentState
+from ddiloco.protocol.schedule import Schedule
 from ddiloco.protocol.snapshots import Attempt
 
 ANSWER_BYTES = 8  # of every fragment: its norm in 1e-9, big-endian
@@ -205,10 +206,17 @@ class NullLearnerArrays:
 class NullSyncerArrays:
   """Stands in for `SyncerArrays`."""
 
-  def __init__(self, num_fragments: int, downlink: NullDownlink | None = None):
-    self.downlink = downlink
+  def __init__(
+    self,
+    num_fragments: int,
+    downlink: NullDownlink | None = None,
+    schedule: Schedule | None = None,
+  ):
+    """Without a `schedule`, every round must be one global step."""
+    self.downlink, self._schedule = downlink, schedule
+    self.merges_groups = schedule is not None
     self._versions = dict.fromkeys(range(num_fragments), 0)
-    self._candidates: dict[int, list[int]] = {}
+    self._candidates: dict[int, dict[int, int]] = {}
     self._answers: set[AnswerId] = set()
 
   def load(self, p: int, params: bytes, outer: bytes) -> None:
@@ -280,20 +288,21 @@ class NullSyncerArrays:
     for item in counted:
       key = AnswerId.of(t, item)
       assert key in self._answers, key
-    self._candidates.setdefault(t, []).append(p)
+    version = self._schedule.version_before(p, t + 1) if self._schedule else t
+    self._candidates.setdefault(t, {})[p] = version
     if self.downlink is None:
-      return p, t, None
-    ends = (self._versions[p], t)
-    return p, t, b"".join(end.to_bytes(STEP_BYTES // 2) for end in ends)
+      return p, version, None
+    ends = (self._versions[p], version)
+    return p, version, b"".join(end.to_bytes(STEP_BYTES // 2) for end in ends)
 
   def measure(self, t: int) -> None:
     """Returns no figures, because there are no arrays."""
 
   def close(self, t: int, won: bool) -> None:
     """Adopts round t's candidate if it has won; drops the round's answers."""
-    for p in self._candidates.pop(t):
-      if won:
-        self._versions[p] = t
+    versions = self._candidates.pop(t)
+    if won:
+      self._versions |= versions
     self._answers = {key for key in self._answers if key.round > t}
 
 

@@ -62,19 +62,22 @@ def read_commit(data: bytes, t: int, run_id: str | None) -> tuple[Commit, str]:
   return commit, wire.sha256(data)
 
 
-def read_ahead(t: int, count: int, schedule: Schedule) -> Job:
+def read_ahead(
+  t: int, count: int, schedule: Schedule, upcoming: Sequence[int] = ()
+) -> Job:
   """Reads commits from round t on, at most `count`, up to the first gap.
 
   They are read side by side, or a reader far from the store would fall behind
   for ever. Returns their objects by round; see `commit_copies.replace_damaged`.
+  `upcoming` are the rounds from t on, if the commit before has announced them.
   """
   if count == 1:  # as a rule
     item = yield Call("get", (keys.commit(t),))
     if item is None:
       return {}
     return {t: (yield from commit_copies.replace_damaged(t, item))}
-  rounds = [t]
-  while len(rounds) < count:
+  rounds = list(upcoming[:count]) or [t]
+  while len(rounds) < count and not upcoming:
     rounds.append(schedule.next_round(rounds[-1]))
   calls = tuple(Call("get", (keys.commit(u),)) for u in rounds)
   items = itertools.takewhile(bool, (yield Together(calls)))

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from ddiloco import config as config_lib
 from ddiloco.algo.fragments import Layout
+from ddiloco.config import _progress
 from ddiloco.engine import records
 from ddiloco.engine._objects import commit_copies
 from ddiloco.engine._run import search
@@ -24,6 +25,7 @@ from ddiloco.engine.ports import (
 )
 from ddiloco.engine.version import code_version
 from ddiloco.protocol import keys, messages, tape, wire
+from ddiloco.protocol._rounds import announced, planning
 from ddiloco.protocol._steering import course as course_lib
 from ddiloco.protocol.messages import (
   Commit,
@@ -105,7 +107,7 @@ def _search_from(newest: Newest, schedule: Schedule) -> Job:
   else:
     raise ExchangeError(
       "the run's commits expire before this process can read them. Use a "
-      "machine nearer to the exchange, or raise sync.interval_steps"
+      "machine nearer to the exchange"
     )
   return (yield from find_newer(newest, schedule))
 
@@ -128,14 +130,16 @@ def find_newer(newest: Newest, schedule: Schedule) -> Job:
 def _walk_forward(newest: Newest, schedule: Schedule) -> Job:
   run_id, t, count = newest.commit.run_id, newest.commit.round, 1
   for _ in range(_WALKS_MAX):
-    items = yield from records.read_ahead(
-      schedule.next_round(t), count, schedule
-    )
+    rounds = announced.read(schedule, newest.commit)
+    ahead = rounds.list_ahead()[:count]
+    items = yield from records.read_ahead(ahead[0], count, schedule, ahead)
     for t, item in items.items():
       if item.value != SWEPT:
         commit, digest = records.read_commit(item.value, t, run_id)
         newest = Newest(commit, digest, newest.genesis)
-    if len(items) < count:
+    if t > newest.commit.round:
+      break  # An emptied commit does not name the rounds after it.
+    if len(items) < len(ahead):
       return newest
     count = min(2 * count, records.READ_AHEAD_MAX)
   # The run is far ahead, or it advances faster than this process reads.
@@ -231,6 +235,8 @@ def create_run(
   course = rules and course_lib.following(Course(), None, 0, 0, rules)
   if course and course.closing:
     commit = replace(commit, course=course)
+  if rules and planning.can_group(rules):
+    commit = replace(commit, upcoming=())
   data = messages.encode(commit)
   if not (yield Call("put_if_absent", (keys.commit(0), data), durable=True)):
     raise DamagedRun(
@@ -256,7 +262,7 @@ def check_genesis(
       "parameters. The same command without that flag, and with a new "
       "--workdir, trains through the same events."
     )
-  old = config_lib.from_dict(json.loads(genesis.config))
+  old = _progress.parse_stored(genesis.config)
   changes = config_lib.check_resumable(old, config)
   stored = Layout.from_json(json.loads(genesis.layout))
   if stored.digest != layout.digest:

@@ -16,7 +16,7 @@ from ddiloco.algo._kernels import agreement, matrices
 from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config, ConfigError, OuterConfig, _steerable
 from ddiloco.engine._syncer import buffers as buffers_lib
-from ddiloco.engine._syncer import initial, merging, parallel
+from ddiloco.engine._syncer import initial, merging, outer_settings, parallel
 from ddiloco.engine._syncer.fragment_round import (
   FragmentKind,
   FragmentRound,
@@ -29,6 +29,7 @@ from ddiloco.engine.loading import make_down_codec, make_downlink
 from ddiloco.protocol._versions import formats
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import Counted, Settings
+from ddiloco.protocol.schedule import make_schedule
 from ddiloco.protocol.syncer_types import Measures
 
 _THREADS_FROM_BYTES = 1 << 23  # Less is hashed sooner than a thread starts.
@@ -66,6 +67,8 @@ def _round_figure(value: float) -> float | None:
 class SyncerArrays:
   """The JAX side of the syncer's plane."""
 
+  merges_groups = True  # of several global steps
+
   def __init__(
     self,
     config: Config,
@@ -80,6 +83,8 @@ class SyncerArrays:
     """
     self._config, self._layout = config, layout
     self._codec, self._device = codec, device
+    self._momentum = config.outer.momentum
+    self._schedule = make_schedule(config.sync)
     self.downlink = make_downlink(config, layout)
     self._shapes = [layout.shapes(p) for p in range(layout.num_fragments)]
     self._rounds = list(map(self._round, range(layout.num_fragments)))
@@ -113,8 +118,11 @@ class SyncerArrays:
     return fragment_round(kind)
 
   def steer(self, settings: Settings) -> None:
-    """Takes the outer learning rate and schedule of the merges to come."""
-    config = _steerable.with_values(self._config, dict(settings))
+    """Takes the outer settings of the merges to come."""
+    values = dict(settings)
+    momentum = values.get(outer_settings.MOMENTUM, self._momentum)
+    config = _steerable.with_values(self._config, values)
+    config = config.with_keys("outer", momentum=momentum)
     if config.outer != self._config.outer:
       self._config = config
       self._rounds = list(map(self._round, range(len(self._rounds))))
@@ -271,12 +279,14 @@ class SyncerArrays:
     answers = [self._answers[AnswerId.of(t, item)][p] for item in counted]
     self._create_all()
     params, state, residual, _ = self._fragments[p]
-    old = Version(params, self._fitted(state, p, t), residual)
-    words = codecs.rounding_words(self._config.seed, None, t, 0, p)
+    # A round of several global steps merges each fragment as of its own step.
+    due = self._schedule.version_before(p, t + 1) or t
+    old = Version(params, self._fitted(state, p, due), residual)
+    words = codecs.rounding_words(self._config.seed, None, due, 0, p)
     interval = self._config.sync.interval_steps
-    facts = merging.collect_facts(t, index, counted, interval)
+    facts = merging.collect_facts(due, index, counted, interval)
     inputs = Round(
-      t, answers, weights, words, facts, scales, self._earlier_rounding
+      due, answers, weights, words, facts, scales, self._earlier_rounding
     )
     new, payload, sums = self._rounds[p].step(old, inputs, self._buffers)
     fragment = Fragment(*new, payload)

@@ -18,6 +18,7 @@ from ddiloco.engine.ports import (
 from ddiloco.engine.records import read_record
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol._data_order import coverage as coverage_lib
+from ddiloco.protocol._rounds import announced
 from ddiloco.protocol.messages import Commit, Lease, Member
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.schedule import make_schedule
@@ -149,7 +150,9 @@ class Monitor:
     view, first = self.view, self.view.commit is None
     if first and not self._see(keys.commit(0)):
       return
-    while self._see(keys.commit(self._schedule.next_round(view.round))):
+    while self._see(
+      keys.commit(announced.read(self._schedule, view.commit).find_next())
+    ):
       pass
     idle_s = time.monotonic() - max(view.commit_s, self._listed_s)
     if first or idle_s > _LIST_AFTER_S:  # the next ones may be swept long since

@@ -11,7 +11,13 @@ from typing import IO, Any
 
 import ddiloco
 from ddiloco import config as config_lib
-from ddiloco.config import Config, ConfigError, LiveConfig, _steerable
+from ddiloco.config import (
+  Config,
+  ConfigError,
+  LiveConfig,
+  _progress,
+  _steerable,
+)
 from ddiloco.engine._data import epochs
 from ddiloco.engine._run import steering
 from ddiloco.engine.ports import ExchangeError, run_calls
@@ -221,7 +227,7 @@ def has_run(exchange: SealedExchange) -> bool:
 def read_start(exchange: SealedExchange) -> tuple[Commit, Config]:
   """A run's first commit, and the config it was started with; `ConfigError`."""
   first = read_first(exchange, exchange.url)
-  return first, config_lib.from_dict(json.loads(first.genesis.config))
+  return first, _progress.parse_stored(first.genesis.config)
 
 
 def config_of_run(workdir: pathlib.Path, exchange: SealedExchange) -> Config:

@@ -9,6 +9,7 @@ import operator
 from typing import Any
 
 from ddiloco.protocol import learner_types, syncer_types
+from ddiloco.protocol._pacing import budget
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.learner_types import LearnerState
 from ddiloco.protocol.quorum import (
@@ -50,12 +51,15 @@ def check_learner(
       raise broken(f"fragment {p}'s anchor must not decrease")
     if new.seen < old.seen:
       raise broken(f"fragment {p}'s version must not decrease")
-    kept = after.step - old.copied[0] if old.copied else 0
-    if new.anchor != old.anchor and new.steps not in (0, kept):
-      raise broken(f"applying fragment {p} must reset its counters")
+    if new.anchor != old.anchor and new.steps:
+      # The event may be a step, or the commit that merges some.
+      taken = old.steps + after.step - before.step
+      if not 0 < new.steps <= taken - old.merged_steps:
+        raise broken(f"fragment {p} must not keep a step that was merged")
     if new.anchor and p not in rules.schedule.fragments(new.anchor):
       raise broken(f"fragment {p}'s version must be a round in which it is due")
-  if rules.paced and not (after.done or after.stepping or after.closing):
+  is_idle = rules.paced and not (after.done or after.stepping or after.closing)
+  if is_idle and not budget.must_wait(after, rules):
     raise broken("with sync.wait = never, a learner must not wait")
   for command in commands:
     if type(command) is learner_types.Encode:
@@ -78,7 +82,7 @@ def _broken_by_answer(
 ) -> str | None:
   if command.round <= after.seen:
     return "updates must be for open rounds"
-  if command.round > after.seen + rules.schedule.interval:
+  if not after.get_rounds(rules).has(command.round):
     return "an update's round must be within an interval of the newest commit"
   for item in command.contributions:
     if item.steps <= 0:
@@ -111,7 +115,7 @@ def check_syncer(
     )
 
   schedule = rules.schedule
-  following = schedule.next_round(before.committed)
+  following = before.get_rounds(rules).find_next()
   if after.committed not in (before.committed, following):
     raise broken("commits must be in order")
   same = before.fragments is after.fragments and after.committed != following
@@ -176,7 +180,7 @@ def _broken_by_closing(
     valid = {answer.id.learner for answer in view.answers if answer.checked_ns}
     valid.update(answer.id.learner for answer in view.outliers)
     everybody = valid.issuperset(after.live(now_ns, rules))
-    previous = rules.schedule.previous_owned(view.round, rules.shards)
+    previous = before.get_rounds(rules).find_previous(view.round, rules.shards)
     if previous > before.committed and previous not in closed:
       return f"round {view.round} must close after round {previous}"
     due_ns, final = 0, course.is_closing(after.course.closing, view.round)

@@ -10,14 +10,14 @@ besides, is in `learner_options`.
 from msgspec.structs import replace
 
 from ddiloco.protocol import learner_options as options
-from ddiloco.protocol._backlog import attempts, downloads, overdue
+from ddiloco.protocol._backlog import attempts, downloads, unmerged
 from ddiloco.protocol._data_order import positions
-from ddiloco.protocol._pacing import timing
+from ddiloco.protocol._pacing import budget, throttle, timing
+from ddiloco.protocol._rounds import announced
 from ddiloco.protocol._steering import closing
 from ddiloco.protocol.learner_types import (
   AnswerFailed,
   AnswerWritten,
-  ApplyFragments,
   Checkpoint,
   CommitSeen,
   Encode,
@@ -82,6 +82,7 @@ def start(
   if closing.is_over(state, event.bearing, rules):
     return _finish(replace(state, stopping=COMPLETED), turn), turn.out
   state = closing.follow(state, event.bearing)
+  state = attempts.forget_regrouped(state, turn)
   for answer in state.answers:
     # The bytes that were on their way: parameters have moved on since.
     state = _offer(state, attempts.repeat(answer, now_ns), turn)
@@ -139,7 +140,7 @@ def watched(state: LearnerState, rules: Rules) -> int | None:
   """
   if state.done or state.marked:
     return None
-  return rules.schedule.next_round(state.seen)
+  return state.get_rounds(rules).find_next()
 
 
 def nearly_due_ns(state: LearnerState, t: int, rules: Rules) -> int:
@@ -197,16 +198,20 @@ def _saw_commit(
   state: LearnerState, event: CommitSeen, turn: Turn
 ) -> LearnerState:
   t, rules = event.round, turn.rules
-  assert t == rules.schedule.next_round(state.seen), (t, state.seen)
+  assert t == state.get_rounds(rules).find_next(), (t, state.seen)
+  versions = announced.list_versions(rules.schedule, state.seen, t)
+  if event.refused:
+    due = state.get_rounds(rules).list_fragments(t)
+    state = state.change(due, discarded=True)
   in_time = event.counted_attempt > 0 or event.refused
   came_late = state.came_late
   if state.answered(t):
     turn.out.append(Settle(t, event.counted_attempt))
     came_late = not in_time
   state = replace(
-    timing.note_commit(state, event, turn),
+    timing.note_commit(budget.note_commit(state, event), event, turn),
     seen=t,
-    trip_ns=_trip_ns(state, event, turn),
+    trip_ns=timing.bound_trip(state, _trip_ns(state, event, turn), rules),
     newest_ns=turn.now_ns - event.late_ns,
     run_tokens=event.run_tokens,
     fastest_ns=event.step_ns or state.fastest_ns,
@@ -224,8 +229,10 @@ def _saw_commit(
     missing = {v.seen for v in state.fragments if v.seen > v.anchor}
     if missing.issubset(state.coming):
       return state
-  due = rules.schedule.fragments(t)
-  return _fetch(state.change(due, seen=t, epoch=event.epoch), {t}, turn)
+  for version in versions:
+    due = rules.schedule.fragments(version)
+    state = state.change(due, seen=version, epoch=event.epoch)
+  return _fetch(state, set(versions), turn)
 
 
 def _fetched(state: LearnerState, t: int, turn: Turn) -> LearnerState:
@@ -256,8 +263,9 @@ def _boundary(state: LearnerState, turn: Turn) -> LearnerState:
     held = closing.has_trained(state, rules)
     rounds = closing.due(state, rules) if held else []
     held = held or (not rules.paced and options.exact_closing(state, rules))
+    held = held or budget.must_wait(state, rules)
   elif rules.paced:
-    rounds, held = _due(state, turn), False
+    rounds, held = _due(state, turn), budget.must_wait(state, rules)
   elif rules.apply is Apply.OWN:
     rounds, held = options.own(state, rules)
   else:
@@ -274,21 +282,24 @@ def _boundary(state: LearnerState, turn: Turn) -> LearnerState:
   share = samples(rules.shares, rules.global_batch, state.learner, state.seen)
   count = min(state.samples or share, share or state.samples)
   state, reading = _announce(state, count)
-  state, copies = overdue.choose_copies(state, rules)
+  tokens = max(budget.estimate_tokens(state, rules), state.clock_tokens)
   turn.out.append(
     Step(
       step=state.step + 1,
       first_sample=state.next_sample,
       seen=state.seen,
-      run_tokens=state.run_tokens,
+      run_tokens=tokens,
       samples=count,
       settings=state.settings,
       reading=reading,
-      copies=copies,
     )
   )
   return replace(
-    state, stepping=True, step_started_ns=turn.now_ns, waiting_since_ns=0
+    state,
+    stepping=True,
+    step_started_ns=turn.now_ns,
+    waiting_since_ns=0,
+    clock_tokens=tokens,
   )
 
 
@@ -307,7 +318,7 @@ def _announce(
 
 def _finish(state: LearnerState, turn: Turn) -> LearnerState:
   if state.stopping == options.LEFT:
-    for t in turn.rules.schedule.ahead(state.seen):
+    for t in state.get_rounds(turn.rules).list_ahead():
       if state.can_answer(t, turn.rules) and not state.answered(t):
         state = _answer(state, t, turn)
   _checkpoint(state, turn)
@@ -348,16 +359,18 @@ def _apply(state: LearnerState, turn: Turn) -> LearnerState:
         newest[p] = t
   for t in sorted(set(newest.values())):
     applied = tuple([p for p in sorted(newest) if newest[p] == t])
-    steps, tokens = overdue.count_kept(state, t, applied, turn.rules)
-    turn.out.append(ApplyFragments(t, applied, steps, tokens))
-    state = timing.note_overwrite(state, applied, tokens, turn).change(
+    command = unmerged.make_command(state, t, applied, turn.rules)
+    turn.out.append(command)
+    state = timing.note_overwrite(state, applied, command.kept_tokens).change(
       applied,
       anchor=t,
-      steps=steps,
-      tokens=tokens,
+      steps=command.kept_steps,
+      tokens=command.kept_tokens,
       borrowed=False,
+      discarded=False,
+      merged_steps=0,
       merged_tokens=0,
-      copied=None,
+      sent_steps=0,
     )
   fetched = tuple([t for t in state.fetched if t not in ready])
   return replace(state, fetched=fetched)
@@ -390,7 +403,7 @@ def _due(state: LearnerState, turn: Turn) -> list[int]:
   room = max(state.at_once - len(state.writing), 0)
 
   def neglect(t: int) -> tuple[int, int]:
-    due = turn.rules.schedule.fragments(t)
+    due = state.get_rounds(turn.rules).list_fragments(t)
     return min([state.fragments[p].answered_step for p in due]), t
 
   return sorted(_urgent(state, turn), key=neglect)[:room]
@@ -399,12 +412,13 @@ def _due(state: LearnerState, turn: Turn) -> list[int]:
 def _urgent(state: LearnerState, turn: Turn) -> list[int]:
   """The rounds for which the next boundary would be too late.
 
-  What is stepped after an answer is lost, so each is sent as late as it may
-  be. A slower or more distant learner has several to answer at once, further
-  ahead.
+  What is stepped after an answer misses the round, so each is sent as late as
+  it may be. A slower or more distant learner has several to answer at once,
+  further ahead.
   """
   schedule, rounds = turn.rules.schedule, []
-  first = schedule.next_round(state.seen)
+  ahead = state.get_rounds(turn.rules).list_ahead()
+  first = ahead[0]
   passed_ns = turn.now_ns - state.newest_ns
   # Where a commit fails to come, time stands still before long.
   last_ns = _expected_ns(state, first + schedule.overlap, passed_ns)
@@ -416,7 +430,7 @@ def _urgent(state: LearnerState, turn: Turn) -> list[int]:
   doubt_ns = state.step_ns or passed_ns
   # The time of a round trip varies by many steps.
   doubt_ns = max(doubt_ns, state.pace.least_ns, state.trip_ns // 2)
-  for t in schedule.ahead(state.seen):
+  for t in ahead:
     commit_ns = _expected_ns(state, t, passed_ns)
     if commit_ns > next_ns or (state.closing and t > state.closing.after):
       break
@@ -452,9 +466,9 @@ def _retry(state: LearnerState, turn: Turn) -> LearnerState:
   # The grace window grows with the global steps, and an answer must outwait it.
   unit_ns = max(step_ns, state.pace.scale(state.seen, step_ns))
   least_ns = 0
-  if overdue.is_enabled(rules):  # So it does with the round trip.
+  if rules.paced:  # So it does with the round trip.
     # Only a first attempt measures that, so it gets all that the pace allows.
-    least_ns = rules.schedule.interval // 10 * unit_ns
+    least_ns = throttle.count_share_tenths(rules) // 10 * unit_ns
     unit_ns = max(unit_ns, state.timing.trip_ns // 2)
   for answer in state.answers:
     since_ns = max(
@@ -475,9 +489,8 @@ def _answer(state: LearnerState, t: int, turn: Turn) -> LearnerState:
   """Offers an answer to round t: the first, or the next attempt."""
   answer = attempts.make_next(state, t, turn)
   state = _offer(state, answer, turn)
-  due = turn.rules.schedule.fragments(t)
-  if answer.attempts in answer.held:  # It contains the steps since any copy.
-    state = state.change(due, copied=None)
+  due = [item.fragment for item in answer.contributions]
+  state = state.change(due, sent_steps=answer.contributions[0].steps)
   if answer.attempts > 1:
     return state
   state = state.change(due, answered_step=state.step)
@@ -487,6 +500,7 @@ def _answer(state: LearnerState, t: int, turn: Turn) -> LearnerState:
 def _offer(state: LearnerState, answer: OpenAnswer, turn: Turn) -> LearnerState:
   """Sends an attempt on its way, in place of the one before."""
   life_steps, life_tokens = attempts.count_work(state, answer, turn.rules)
+  answer = replace(answer, final=closing.has_trained(state, turn.rules))
   turn.out.append(
     Encode(
       round=answer.round,
@@ -496,7 +510,7 @@ def _offer(state: LearnerState, answer: OpenAnswer, turn: Turn) -> LearnerState:
       fetch_ns=state.fetch_ns,
       life_steps=life_steps,
       life_tokens=life_tokens,
-      final=closing.has_trained(state, turn.rules),
+      final=answer.final,
       replaces=attempts.replaces_previous(state, answer),
       timing=state.timing if state.timing.upload_ns else None,
     )
@@ -525,6 +539,9 @@ def _written(
       state = attempts.withhold(state, *which)
     if event.refusal is not Refusal.NON_FINITE:
       return state
+    if answer := state.answered(event.round):
+      due = [item.fragment for item in answer.contributions]
+      state = state.change(due, discarded=True)
     # Nothing heals parameters that are no numbers; a new life may.
     diverged, stopping = state.diverged + 1, state.stopping
     if diverged >= _DIVERGED_MAX:

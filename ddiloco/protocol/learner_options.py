@@ -17,9 +17,8 @@ These keys change how a learner waits for commits and applies them:
   step time / its own) steps, at least one. This is DyLU of arXiv 2401.09135.
 - `sync.blend`: The learner keeps this share of its own parameters when it
   applies a commit. The anchor is still the committed version.
-- `sync.keep_progress`: If its update was merged, the learner adds the steps
-  that it has taken since to the committed version. This cannot be combined with
-  snapshots.
+- `sync.keep_progress`: The learner keeps the steps that no commit has merged;
+  see `_backlog.unmerged`. The keys above turn this off, unless it is set.
 - `sync.eager`: With `wait = exact`, the learner applies an outer step of its
   own gradient, with a fresh optimizer state, until the commit replaces it.
 """
@@ -54,7 +53,7 @@ class Resumed(Frozen):
   state: LearnerState
   bearing: Bearing | None = None
   reading: Reading | None = None  # what it reads first
-  drops_overdue: bool = False  # Its arrays cannot keep the steps of an outage.
+  drops_overdue: bool = False  # Its arrays cannot keep unmerged steps.
 
   @property
   def learner(self) -> int:
@@ -138,9 +137,12 @@ def caught_up(state: LearnerState, event: CaughtUp, turn: Turn) -> LearnerState:
   assert event.round > state.seen, (event.round, state.seen)
   lost = tuple(a for a in state.answers if a.round <= event.round)
   turn.out.extend(Settle(answer.round, 0) for answer in lost)
+  unknown = [x.fragment for answer in lost for x in answer.contributions]
+  state = state.change(unknown, discarded=True)
   steps = closing.count_steps(event.bearing, event.round)
   state = replace(
     state,
+    counted_step=state.step - state.count_age,
     base=max(state.base, steps - state.step),  # the clock of `exact`
     seen=event.round,
     newest_ns=turn.now_ns,
@@ -290,18 +292,22 @@ def give(state: LearnerState, turn: Turn) -> LearnerState:
 def record_itself(state: LearnerState, turn: Turn) -> LearnerState:
   """Takes a pending snapshot, once no older version is still on its way in.
 
-  A snapshot holds only the versions that its commit names. It holds no
-  copies of overdue fragments, so it also waits for the versions that use one.
+  A snapshot holds only the versions that its commit names. The learner reads no
+  commit meanwhile, so it gives up the snapshot after an interval of waiting.
   """
-  if not state.marked or any(
-    state.fragments[p].seen > t or state.fragments[p].copied is not None
-    for t in state.coming
-    for p in turn.rules.schedule.fragments(t)
-  ):
+  if not state.marked:
     return state
+  schedule = turn.rules.schedule
+  if any(
+    state.fragments[p].seen > t
+    for t in state.coming
+    for p in schedule.fragments(t)
+  ):
+    step_ns = state.pace.scale(state.seen, state.fastest_ns or state.step_ns)
+    patience_ns = max(schedule.interval * step_ns, turn.rules.dead_after_ns)
+    return replace(state, marked=turn.now_ns - state.newest_ns < patience_ns)
   # A replay may begin here, so the next step announces the reading again.
   state = replace(state, marked=False, announced=False)
-  state = state.change(range(len(state.fragments)), copied=None)
   if state.step and not state.diverged:
     turn.out.append(Snapshot(state.seen, at_rest(state, turn.now_ns)))
   return state

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from ddiloco.protocol._data_order.positions import Dealt, Reading
 from ddiloco.protocol._interval.pace import STEADY, Pace
+from ddiloco.protocol._rounds.announced import Rounds, Upcoming
 from ddiloco.protocol.messages import Closing, Contribution, Settings, Timing
 from ddiloco.protocol.rules import Rules, Stop, StopRequested, Tick
 from ddiloco.protocol.wire import Frozen
@@ -23,15 +24,17 @@ class FragmentView(Frozen):
   anchor: int  # the version last applied
   seen: int  # the newest version known to be committed
   epoch: int  # of the seen version: part of its object's key
-  steps: int = 0  # own steps since the anchor was applied (c_steps)
+  steps: int = 0  # own steps that the parameters have over the anchor (c_steps)
   tokens: int = 0  # c_tokens
   answered_step: int = 0  # own step of the last first answer for it, or 0
   # A peer's parameters: offering what they are away from its anchor would
   # count the peer's work twice. Until the next commit overwrites them.
   borrowed: bool = False
   merged_tokens: int = 0  # those of `tokens` that a commit has merged
-  # The life's steps and tokens when it was copied; see `_backlog.overdue`.
-  copied: tuple[int, int] | None = None
+  copied: tuple[int, int] | None = None  # only in format 12
+  merged_steps: int = 0  # those of `steps` that a commit has merged
+  sent_steps: int = 0  # those that the newest update has; 0: none was sent
+  discarded: bool = False  # The next version drops them; see `unmerged`.
 
 
 class OpenAnswer(Frozen):
@@ -43,6 +46,7 @@ class OpenAnswer(Frozen):
   contributions: tuple[Contribution, ...]  # of the newest attempt
   held: tuple[int, ...] = ()  # the attempts that encoded an update still kept
   withheld: bool = False  # the learner refused the newest, and never sent it
+  final: bool = False  # the newest was sent after the learner's last step
 
 
 class LearnerState(Frozen):
@@ -97,6 +101,13 @@ class LearnerState(Frozen):
   # Decaying sums, in 1/1000: the tokens merged, and those merged or lost.
   recent_tokens: tuple[int, int] = (0, 0)
   drops_overdue: bool = False  # as its first event says
+  upcoming: Upcoming = None  # as the newest commit has announced them
+  # For the estimate of the run's tokens; see `_pacing.budget`.
+  counted_step: int = 0  # the own step that `run_tokens` dates from
+  count_age: int = 0  # own steps from then until the commit was seen
+  token_rate: int = 0  # of the whole run, per second; 0: unknown
+  token_limit: int | None = None  # None: as in this life's config
+  clock_tokens: int = 0  # the estimate for the last step; it never falls
 
   @property
   def clock(self) -> int:
@@ -106,6 +117,10 @@ class LearnerState(Frozen):
   def get_interval(self, rules: Rules) -> int:
     """H, as of the newest commit."""
     return self.pace.find_interval(self.seen, rules.schedule.interval)
+
+  def get_rounds(self, rules: Rules) -> Rounds:
+    """The rounds after the newest commit."""
+    return Rounds(rules.schedule, self.seen, self.upcoming)
 
   @property
   def coming(self) -> tuple[int, ...]:
@@ -128,7 +143,7 @@ class LearnerState(Frozen):
 
   def can_answer(self, t: int, rules: Rules) -> bool:
     """Whether round t's fragments have own steps and an allowed anchor."""
-    for p in rules.schedule.fragments(t):
+    for p in self.get_rounds(rules).list_fragments(t):
       view = self.fragments[p]
       allowed = view.seen == view.anchor or rules.anchor is Anchor.ANY
       if not allowed or view.steps <= 0 or view.borrowed:
@@ -139,7 +154,7 @@ class LearnerState(Frozen):
 # --- Events -----------------------------------------------------------------
 
 
-class Bearing(Frozen):
+class Bearing(Frozen, omit_defaults=True):
   """What a commit's course means for one life.
 
   An event has none if the life's own config tells it all.
@@ -149,6 +164,8 @@ class Bearing(Frozen):
   closing: Closing | None = None
   settings: Settings = ()  # in force, and different from the life's config
   pace: Pace = STEADY
+  upcoming: Upcoming = None
+  token_limit: int | None = None  # None: as in the life's config
 
 
 class Joined(Frozen):
@@ -165,7 +182,7 @@ class Joined(Frozen):
   borrowed: bool = False  # parameters are a peer's own, not the commit's
   bearing: Bearing | None = None
   reading: Reading | None = None  # what it reads first
-  drops_overdue: bool = False  # Its arrays cannot keep the steps of an outage.
+  drops_overdue: bool = False  # Its arrays cannot keep unmerged steps.
 
 
 class StepDone(Frozen):
@@ -191,7 +208,7 @@ class StepDone(Frozen):
 class CommitSeen(Frozen):
   """The commit of the next round is there."""
 
-  OPTIONAL = ("bearing", "refused")
+  OPTIONAL = ("bearing", "refused", "merged", "token_rate")
   round: int
   epoch: int
   counted_attempt: int  # of this life's answer; 0: not counted
@@ -201,6 +218,8 @@ class CommitSeen(Frozen):
   waited_ns: int = 0  # how long the counted answer had lain there then
   bearing: Bearing | None = None
   refused: bool = False  # this life's update came in time, but is an outlier
+  merged: tuple[Contribution, ...] = ()  # of the counted attempt
+  token_rate: int = 0  # see `Commit`; 0: unknown
 
 
 class Fetched(Frozen):
@@ -263,11 +282,11 @@ class Step(Frozen):
   samples: int = 0  # to take; 0: as many as the program does
   settings: Settings = ()  # that replace those of the life's config
   reading: Reading | None = None  # from this step on; None: as before
-  copies: tuple[int, ...] = ()  # fragments to copy first; see `ApplyFragments`
+  copies: tuple[int, ...] = ()  # only in format 12: fragments to copy first
 
 
 class Fetch(Frozen):
-  """Bring a round's fragments (those it last committed) to the island."""
+  """Bring the fragments whose newest version is `round` to the island."""
 
   round: int
   epoch: int
@@ -275,14 +294,15 @@ class Fetch(Frozen):
 
 
 class ApplyFragments(Frozen):
-  """Overwrite parameters and anchors with a fetched round's fragments."""
+  """Make a fetched version the anchor of fragments, and apply it."""
 
-  OPTIONAL = ("kept_steps", "kept_tokens")
+  OPTIONAL = ("kept_steps", "kept_tokens", "keeps")
   round: int
   fragments: tuple[int, ...]
-  # If not 0, the steps since the fragments were copied are added to them.
-  kept_steps: int = 0
+  kept_steps: int = 0  # unmerged ones, which the next update will contain
   kept_tokens: int = 0
+  # Whether the parameters keep all that is unmerged; else they are overwritten.
+  keeps: bool = False
 
 
 class Encode(Frozen):
@@ -302,7 +322,7 @@ class Encode(Frozen):
 
 
 class Settle(Frozen):
-  """A round is decided: the residual of that attempt (0: none) holds."""
+  """A round is decided: that attempt (0: none) has been merged."""
 
   round: int
   attempt: int

@@ -5,6 +5,7 @@ durations (two machines' clocks are never compared).
 """
 
 import functools
+import itertools
 from typing import Annotated, Any, Literal, TypeVar
 
 from msgspec import UNSET, Meta, UnsetType
@@ -155,6 +156,7 @@ class StepLink(Frozen):
   counted: tuple[Counted, ...] = ()
   parts: tuple[tuple[PartRef, ...], ...] = ()
   outer: Settings = ()  # of the outer optimizer in that round
+  round: int | UnsetType = UNSET  # of those updates, if not the version's step
 
 
 class Progress(Frozen):
@@ -311,6 +313,15 @@ class Commit(Frozen):
   # Of `sync.close_rule`, for each shard of the syncer; "": it has none yet.
   rule_states: tuple[str, ...] | UnsetType = UNSET
   throttle: Throttle | UnsetType = UNSET
+  # The next rounds; see `_rounds`. If it is empty, they are the next tau + 1
+  # steps with a fragment. If it is unset, they are all of those in an interval.
+  upcoming: tuple[int, ...] | UnsetType = UNSET
+  token_rate: _Duration | UnsetType = UNSET  # of all live learners, per second
+
+  def __post_init__(self):
+    rounds = (self.round, *(self.upcoming or ()))
+    if any(a >= b for a, b in itertools.pairwise(rounds)):
+      raise ValueError(f"the rounds {rounds} must ascend")
 
   @property
   def digest(self) -> str:

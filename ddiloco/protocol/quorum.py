@@ -26,11 +26,13 @@ def check_header(
   key: AnswerId,
   rules: Rules,
   fragments: tuple[FragmentState, ...],
+  due: tuple[int, ...] = (),
 ) -> Refusal | None:
   """The first reason to refuse an answer by its header; None: none.
 
   The header is a well-formed record, found as `key`, from a process that nobody
-  vouches for. `fragments` are the newest versions.
+  vouches for. `fragments` are the newest versions. The round merges those that
+  are `due`, by default those of its own global step.
   """
   if header.run_id != rules.run_id:
     return Refusal.FOREIGN_RUN
@@ -41,7 +43,7 @@ def check_header(
     return Refusal.LAYOUT
   if header.codec != rules.codec:
     return Refusal.CODEC
-  due = rules.schedule.fragments(header.round)
+  due = due or rules.schedule.fragments(header.round)
   if tuple([c.fragment for c in header.contributions]) != due:
     return Refusal.LAYOUT
   sizes = [part.bytes for part in header.parts]
@@ -146,7 +148,8 @@ def _compute_least_grace_ns(
   steps = max((x.contributions[0].steps for x in inspected), default=0)
   if steps * state.step_ns(now_ns, rules) <= 4 * schedule.interval * pace_ns:
     return state.least_grace_ns
-  gap_ns = (view.round - schedule.previous_round(view.round)) * pace_ns
+  previous = state.get_rounds(rules).find_previous(view.round)
+  gap_ns = (view.round - previous) * pace_ns
   wait_ns = gap_ns * rules.grace_margin_permille // (4 * PERMILLE)
   return max(state.least_grace_ns, wait_ns)
 
@@ -167,8 +170,10 @@ def due_ns(
     return 0
   if course.is_closing(state.course.closing, view.round):
     return 0  # nobody trains any more
-  span = rules.schedule.previous_owned(view.round, rules.shards), view.round
-  steps_ns = state.pace.measure(*span, state.step_ns(now_ns, rules))
+  before = state.get_rounds(rules).find_previous(view.round, rules.shards)
+  steps_ns = state.pace.measure(
+    before, view.round, state.step_ns(now_ns, rules)
+  )
   paced_ns = state.paced_ns + steps_ns
   if state.commit_ns > steps_ns:
     return max(paced_ns, state.last_closed_ns + state.commit_ns)
@@ -266,7 +271,7 @@ def _closing_end_ns(
   pace_ns = state.pace_ns(now_ns, rules)
   slowest_ns = max(learner.step_ns for learner in absent)
   steps_ns = min(slowest_ns, schedule.interval * pace_ns)
-  if schedule.previous_round(view.round) <= closing.after:
+  if state.get_rounds(rules).find_previous(view.round) <= closing.after:
     steps_ns += (closing.until - closing.after) * pace_ns
   since_ns = max(view.quorum_ns, state.last_closed_ns)
   heard_ns = max(learner.changed_ns for learner in absent)
@@ -275,9 +280,10 @@ def _closing_end_ns(
 
 def _in_turn(state: SyncerState, t: int, rules: Rules) -> bool:
   """Whether the round before is closed, and at most tau are under way."""
-  if rules.schedule.opens_after(t) > state.committed:
+  rounds = state.get_rounds(rules)
+  if rounds.find_opener(t) > state.committed:
     return False
-  before = rules.schedule.previous_owned(t, rules.shards)
+  before = rounds.find_previous(t, rules.shards)
   if before <= state.committed:
     return True
   view = state.round_view(before)

@@ -3,7 +3,7 @@
 import dataclasses
 from typing import Any
 
-from ddiloco.config import CodecConfig, Config, codecs, seconds_to_ns
+from ddiloco.config import CodecConfig, Config, _progress, codecs, seconds_to_ns
 from ddiloco.protocol.schedule import Schedule, make_schedule
 from ddiloco.protocol.shares import Share, make_shares
 from ddiloco.protocol.wire import Frozen
@@ -70,6 +70,8 @@ class Rules:
   limits_updates: bool = True  # ignored
   exempt: bool = False  # This learner is a user's script, which is never ended.
   finds_pace: bool = True  # ignored
+  keeps_progress: bool = False  # No version overwrites a learner's steps.
+  learners: int = 1  # at the start of the run
   # Whether rounds are a step apart; else learners wait, and set the pace.
   paced: bool = dataclasses.field(init=False)
 
@@ -164,7 +166,7 @@ def make_rules(
     full_every=(
       0 if config.codec.down == codecs.NONE else config.codec.down_full_every
     ),
-    blended=sync.blend > 0 or sync.keep_progress,
+    blended=sync.blend > 0,
     global_batch=config.learners.global_batch,
     shares=make_shares(config),
     records_losses=any(
@@ -177,6 +179,8 @@ def make_rules(
     merge_all=config.stop.merge_all,
     peer_permille=round(sync.peer_factor * PERMILLE),
     has_close_rule=bool(sync.close_rule),
+    keeps_progress=_progress.is_kept(config),
+    learners=config.learners.count,
   )
 
 

@@ -137,6 +137,8 @@ def restored(
     previous=previous,
     counted=(),
     refused=(),
+    # The new run may have shards, or another network.
+    upcoming=UNSET if commit.upcoming is UNSET else (),
     fragments=tuple(
       replace(ref, epoch=0, step=None) for ref in commit.fragments
     ),

@@ -32,7 +32,7 @@ def waiting_for(
   if t is not None:
     shard = rules.schedule.shard(t, rules.shards)
     return f"round {t} must be committed by shard {shard} of the syncer"
-  t = rules.schedule.next_round(state.committed)
+  t = state.get_rounds(rules).find_next()
   view = state.round_view(t) or RoundView(t)
   if view.closed_ns:
     return f"round {t} is closed and being merged and stored"
@@ -99,12 +99,15 @@ def unheard(state: LearnerState, rules: Rules) -> str:
   interval_ns = schedule.interval * pace_ns
   if state.diverged:
     return "its parameters are not finite; it will restart from a commit"
+  # The real H of a throttled run is too large already.
+  larger = (
+    "" if state.pace.throttle else ", or use a larger sync.interval_steps"
+  )
   is_slower = 2 * state.step_ns > 3 * state.fastest_ns
   if is_slower and _NOTABLE_PART * state.step_ns > interval_ns:
     return (
-      f"too slow: a step takes {step}, and every fragment is overwritten "
-      f"within {_milliseconds(interval_ns)}. Give it a smaller batch, or use a "
-      "larger sync.interval_steps"
+      f"too slow: a step takes {step}, and every fragment gets a new version "
+      f"within {_milliseconds(interval_ns)}. Give it a smaller batch{larger}"
     )
   round_ns = interval_ns // min(schedule.num_fragments, schedule.interval)
   if state.at_once == 1 and state.write_ns > round_ns:
@@ -115,9 +118,7 @@ def unheard(state: LearnerState, rules: Rules) -> str:
   trip_ns = state.timing.trip_ns or state.trip_ns
   sync_ns = trip_ns + state.fetch_ns
   # The rounds slow down for a link, but only so far for that of a minority.
-  if (
-    _NOTABLE_PART * sync_ns > throttle.count_allowed_tenths(schedule) * pace_ns
-  ):
+  if _NOTABLE_PART * sync_ns > throttle.count_allowed_tenths(rules) * pace_ns:
     if 2 * state.fetch_ns > trip_ns:
       return (
         f"slow reads: a fragment takes {_milliseconds(state.fetch_ns)}, a step "
@@ -126,18 +127,19 @@ def unheard(state: LearnerState, rules: Rules) -> str:
     return (
       "high latency: the round trip from an update to its commit takes "
       f"{_milliseconds(trip_ns)}, a step {step}. Use a store that is nearer "
-      "to it, or a larger sync.interval_steps"
+      f"to it{larger}"
     )
   if _NOTABLE_PART * (PERMILLE - state.heard_permille) > PERMILLE:
     return (
       "rounds close before its updates arrive. Resume with a higher "
       "sync.quorum_min"
     )
-  if merged and _NOTABLE_PART * (state.step_ns + sync_ns) > interval_ns:
+  is_short = _NOTABLE_PART * (state.step_ns + sync_ns) > interval_ns
+  if merged and is_short and not rules.keeps_progress:
     lost = 1 + sync_ns / max(state.step_ns, 1)
     return (
-      f"short interval: each commit overwrites about {lost:.1f} steps. Use a "
-      "larger sync.interval_steps"
+      f"short interval: each commit overwrites about {lost:.1f} steps. Start a "
+      f"run with sync.keep_progress=True{larger}"
     )
   return ""  # The guard reports refused updates.
 

@@ -16,6 +16,7 @@ from ddiloco.protocol._close_rule import asking
 from ddiloco.protocol._health import admission, conduct, scales
 from ddiloco.protocol._interval import pace as pace_lib
 from ddiloco.protocol._pacing import throttle
+from ddiloco.protocol._rounds import announced, planning
 from ddiloco.protocol._steering import course as course_lib
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import (
@@ -60,14 +61,16 @@ from ddiloco.protocol.syncer_types import (
   RoundView,
   RuleReplied,
   Snapshot,
+  Sweep,
   SyncerState,
   WriteCommit,
 )
-from ddiloco.types import Refusal
+from ddiloco.types import SECOND_NS, Refusal
 
 LATE_STEPS_MAX = 2  # more than a grace window; so much later rounds catch up
 # Attempts that a round remembers. Learners retry for as long as it stays open.
 _ATTEMPTS_MAX = 4096
+_RATE_MAX = 2**62  # of a commit's field
 _OUTAGE_FACTOR = 8  # A commit that takes so many times as long has met one.
 LEASE_LOST = "the lease was taken over"
 OVERTAKEN = "another syncer has committed this round"
@@ -98,6 +101,8 @@ def start(
     rule_states=rule_states,
     pace=pace_lib.read_commit(commit),
     throttle=commit.throttle or None,
+    upcoming=announced.get_upcoming(commit),
+    groups=planning.can_group(rules) and not event.single_steps,
   )
   state = _apply_requests(state)
   waiting = event.requested.changes if event.requested else ()
@@ -163,13 +168,13 @@ def wake_ns(state: SyncerState, now_ns: int, rules: Rules) -> int | None:
 
 def awaited(state: SyncerState, rules: Rules) -> int | None:
   """The round whose commit by another shard is to be looked for, if any."""
-  t = rules.schedule.next_round(state.committed)
+  t = state.get_rounds(rules).find_next()
   return None if state.done or rules.owns(state.epoch, t) else t
 
 
 def contested(state: SyncerState, rules: Rules) -> int | None:
   """The round that only another syncer of this shard would commit now."""
-  t = rules.schedule.next_round(state.committed)
+  t = state.get_rounds(rules).find_next()
   return t if not state.done and rules.owns(state.epoch, t) else None
 
 
@@ -185,9 +190,8 @@ def collecting(state: SyncerState, t: int, rules: Rules) -> RoundView | None:
   view = state.round_view(t)
   if view is not None:
     return None if view.closed_ns else view
-  ahead = 0 < t - state.committed <= rules.schedule.interval
-  due = rules.schedule.is_round(t) and rules.owns(state.epoch, t)
-  return RoundView(t) if ahead and due else None
+  is_open = state.get_rounds(rules).has(t) and rules.owns(state.epoch, t)
+  return RoundView(t) if is_open else None
 
 
 def _saw_answer(
@@ -198,7 +202,8 @@ def _saw_answer(
   view = collecting(state, key.round, rules)
   if view is None or key in view.tried:
     return state  # if it is late, the ledger finds it on the learner's tape
-  reason = quorum.check_header(header, key, rules, state.fragments)
+  due = state.get_rounds(rules).list_fragments(key.round)
+  reason = quorum.check_header(header, key, rules, state.fragments, due)
   if reason is not None:
     return _refuse(state, key, reason, rules)
   learner = state.learner_view(header.learner)
@@ -383,8 +388,16 @@ def _close(state: SyncerState, turn: Turn) -> SyncerState:
       present = {item.learner for item in counted}
       missed = tuple(m for m in state.live(now_ns, rules) if m not in present)
     state = replace(state, missed=missed)
-    turn.out.append(Merge(t, counted))
+    turn.out.append(Merge(t, counted, _find_stretch_level(state, turn)))
   return state
+
+
+def _find_stretch_level(state: SyncerState, turn: Turn) -> int:
+  step_ns = state.step_ns(turn.now_ns, turn.rules)
+  usual_ns = state.pace.scale_unthrottled(state.committed, step_ns)
+  if not (usual_ns and turn.rules.keeps_progress):
+    return 0
+  return max((state.pace.least_ns**2 // usual_ns**2).bit_length() - 1, 0)
 
 
 def _refuse_outliers(state: SyncerState, t: int, turn: Turn) -> SyncerState:
@@ -399,16 +412,17 @@ def _commit(state: SyncerState, turn: Turn) -> SyncerState:
   view, rules = state.rounds[0] if state.rounds else None, turn.rules
   if view is None or not view.merged or view.writing_ns:
     return state
-  if view.round != rules.schedule.next_round(state.committed):
+  rounds = state.get_rounds(rules)
+  if view.round != rounds.find_next():
     return state  # other shards' commits come first
   tokens = sum(v.tokens + v.earlier_tokens for v in state.learners)
   course = course_lib.following(
-    state.course, state.requested, view.round, tokens, rules
+    state.course, state.requested, view.round, tokens, rules, rounds
   )
   health = admission.record_round(state.health, view, rules)
   lives = {x.learner: x.incarnation for x in state.learners}
   state = replace(state, health=conduct.dismiss_excluded(health, lives))
-  state = _set_pace(state, turn)
+  state = _set_pace(_plan_rounds(state, course, turn), turn)
   rule_states = asking.list_states(state, view, rules)
   commit = Commit(
     run_id=rules.run_id,
@@ -429,10 +443,36 @@ def _commit(state: SyncerState, turn: Turn) -> SyncerState:
     health=state.health,
     rule_states=rule_states or UNSET,
     throttle=state.throttle or UNSET,
+    upcoming=UNSET if state.announcing is None else state.announcing,
+    token_rate=_compute_token_rate(state, turn) or UNSET,
   )
   turn.out.append(WriteCommit(commit))
   state = replace(state, tokens=tokens, course=course, rule_states=rule_states)
   return state.change_round(view.round, writing_ns=max(turn.now_ns, 1))
+
+
+def _plan_rounds(state: SyncerState, course: Course, turn: Turn) -> SyncerState:
+  """Decides on the rounds that the next commit announces."""
+  rules, size = turn.rules, 1
+  if state.groups:
+    step_ns = state.step_ns(turn.now_ns, rules)
+    usual_ns = state.pace.scale_unthrottled(state.committed, step_ns)
+    size = planning.count_steps(rules, state.commit_ns, usual_ns)
+  rounds, ends = state.get_rounds(rules), course_lib.list_ends(course, rules)
+  upcoming = planning.extend(rounds, rounds.find_next(), size, ends, rules)
+  return replace(state, announcing=upcoming)
+
+
+def _compute_token_rate(state: SyncerState, turn: Turn) -> int:
+  """Returns the tokens that the live learners train on in a second."""
+  if not (turn.rules.paced and (turn.rules.keeps_progress or state.throttle)):
+    return 0  # No learner would use it.
+  rate = sum(
+    view.tokens * SECOND_NS // (view.steps * view.step_ns)
+    for view in state.live_views(turn.now_ns, turn.rules)
+    if view.steps and view.step_ns
+  )
+  return min(rate, _RATE_MAX)
 
 
 def _set_pace(state: SyncerState, turn: Turn) -> SyncerState:
@@ -441,8 +481,12 @@ def _set_pace(state: SyncerState, turn: Turn) -> SyncerState:
   if not rules.paced:
     return state
   own = throttle.SyncerTiming(state.xi_sync_ns, state.commit_ns)
+  rounds = 0
+  if upcoming := state.announcing:
+    span = upcoming[-1] - state.rounds[0].round
+    rounds = -(-len(upcoming) * rules.schedule.interval // span)
   needs = {
-    view.learner: throttle.compute_need(view.timing, own, rules.schedule)
+    view.learner: throttle.compute_need(view.timing, own, rules, rounds)
     for view in state.live_views(now_ns, rules)
     if view.timing
   }
@@ -457,7 +501,7 @@ def _set_pace(state: SyncerState, turn: Turn) -> SyncerState:
   before_ns = state.pace_ns(now_ns, rules)
   return replace(
     state,
-    throttle=throttle.announce(need, own, usual_ns, before_ns),
+    throttle=throttle.announce(need, own, usual_ns, before_ns, rules),
     least_grace_ns=grace_ns if is_slow else 0,
   )
 
@@ -468,7 +512,7 @@ def _committed(state: SyncerState, event: Committed, turn: Turn) -> SyncerState:
   if not event.won:
     state = state.change_round(event.round, writing_ns=0)
     return replace(state, stopping=OVERTAKEN)
-  turn.out.append(sweep(event.round, turn.rules.schedule))
+  turn.out.append(_sweep(state, event.round, turn.rules))
   # Another shard's delay is none of this one's.
   begun_ns, now_ns = max(view.closed_ns, state.followed_ns), turn.now_ns
   step_ns = state.step_ns(now_ns, turn.rules)
@@ -484,10 +528,22 @@ def _committed(state: SyncerState, event: Committed, turn: Turn) -> SyncerState:
     previous=event.digest,
     fragments=_fragments(state, view, turn.rules),
     rounds=state.rounds[1:],
+    upcoming=state.announcing,
     xi_sync_ns=average_wait(state.xi_sync_ns, now_ns - begun_ns, step_ns),
     commit_ns=average_wait(state.commit_ns, now_ns - view.writing_ns, step_ns),
   )
   return _go_on(state, turn)
+
+
+def _sweep(state: SyncerState, t: int, rules: Rules) -> Sweep:
+  """What the commit of round t makes deletable, for all of its steps."""
+  versions = announced.list_versions(rules.schedule, state.committed, t)
+  sweeps = [sweep(version, rules.schedule) for version in versions]
+  return Sweep(
+    commits=tuple(u for x in sweeps for u in x.commits),
+    states=tuple(pair for x in sweeps for pair in x.states),
+    answers=(*(u for x in sweeps for u in x.answers[:-1]), t),
+  )
 
 
 def _go_on(state: SyncerState, turn: Turn) -> SyncerState:
@@ -514,7 +570,8 @@ def _fragments(
   state: SyncerState, view: RoundView, rules: Rules
 ) -> tuple[FragmentState, ...]:
   """The newest version of every fragment, once a round is committed."""
-  due, fragments = rules.schedule.fragments(view.round), list(state.fragments)
+  due = state.get_rounds(rules).list_fragments(view.round)
+  fragments = list(state.fragments)
   for p, new in zip(due, view.merged, strict=True):
     fragments[p] = new
   return tuple(fragments)
@@ -560,6 +617,7 @@ def _follow(state: SyncerState, event: Followed, turn: Turn) -> SyncerState:
     health=conduct.read(commit),
     rule_states=commit.rule_states or (),
     throttle=commit.throttle or None,
+    upcoming=announced.get_upcoming(commit),
   )
   return _align(_go_on(_apply_requests(state), turn), commit, turn)
 

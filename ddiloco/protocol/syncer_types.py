@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from ddiloco.protocol import _sorted
 from ddiloco.protocol._interval.pace import STEADY, Pace
+from ddiloco.protocol._rounds.announced import Rounds, Upcoming
 from ddiloco.protocol._verdict import Verdict
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import (
@@ -171,6 +172,13 @@ class SyncerState(Frozen):
   least_grace_ns: int = 0  # 0 unless a synchronization takes over tau steps
   # `learners`, and the same from the fastest on, so that no event scans them.
   speed_index: tuple[tuple[LearnerView, ...], tuple[LearnerView, ...]] = (), ()
+  upcoming: Upcoming = None  # as the newest commit has announced them
+  announcing: Upcoming = None  # by the commit that is being written
+  groups: bool = False  # whether it may put several steps into one round
+
+  def get_rounds(self, rules: Rules) -> Rounds:
+    """The rounds after the newest commit."""
+    return Rounds(rules.schedule, self.committed, self.upcoming)
 
   def live_views(self, now_ns: int, rules: Rules) -> list[LearnerView]:
     """The learners whose objects changed within `dead_after`.
@@ -265,11 +273,12 @@ class SyncerState(Frozen):
 class Opened(Frozen):
   """A life starts from the newest commit."""
 
-  OPTIONAL = ("requested",)
+  OPTIONAL = ("requested", "single_steps")
   epoch: int
   commit: Commit
   digest: str
   requested: Requested | None = None
+  single_steps: bool = False  # Its arrays cannot merge a round of several.
 
 
 class AnswerSeen(Frozen):
@@ -374,8 +383,12 @@ class AskRule(Frozen):
 class Merge(Frozen):
   """Merge these answers, take the outer step, store the new fragments."""
 
+  OPTIONAL = ("stretch_level",)
   round: int
   counted: tuple[Counted, ...]
+  # The throttle makes H about 2 ** (level / 2) times as long. Each level has
+  # its own outer step, which the syncer compiles.
+  stretch_level: int = 0
 
 
 class Drop(Frozen):

@@ -34,6 +34,7 @@ from ddiloco.engine.snapshots import check_learner
 from ddiloco.engine.syncer_plane import SyncerPlane
 from ddiloco.engine.version import code_version
 from ddiloco.protocol import keys, messages
+from ddiloco.protocol._rounds import announced
 from ddiloco.protocol._versions import formats
 from ddiloco.protocol.learner_options import CaughtUp, Give, Resumed, Snapshot
 from ddiloco.protocol.learner_types import (
@@ -58,7 +59,7 @@ from ddiloco.protocol.syncer_types import (
   Sweep,
   WriteCommit,
 )
-from ddiloco.replay import _deviation
+from ddiloco.replay import _copies, _deviation
 from ddiloco.replay.history import BadTape, Differs, History, Life
 from ddiloco.replay.script import (
   PROGRESS,
@@ -175,15 +176,17 @@ class Replay:
     self._exchange.delete(script.progress_key)
 
   def _compute(self, config: Config, life: Life) -> JaxCompute:
-    key, data = config.digest, self._data
+    kind = JaxCompute
+    if life.header.format < formats.KEEPS_WITHOUT_COPIES_SINCE:
+      kind = _copies.CopyingCompute
+      config = config.with_keys("sync", keep_progress=False)
+    key, data = f"{kind.__name__} {config.digest}", self._data
     if data is not None:
       data = data.of_life(life.learner, life.incarnation, config.data.accept)
       key += data.versions[-1].fingerprint
     if key not in self._computes:
       handover = data and Handover(config, self._cache_dir, data)
-      self._computes[key] = JaxCompute(
-        config, self._cache_dir, handover=handover
-      )
+      self._computes[key] = kind(config, self._cache_dir, handover=handover)
     return self._computes[key]
 
   # --- The exchange ---------------------------------------------------------
@@ -400,13 +403,16 @@ class Replay:
     within = isinstance(item, Snapshot)
     on_their_way = arrays.capture().encoded if within else {}
     for (t, attempt), encoded in on_their_way.items():
-      offer = Encode(t, attempt, encoded.contributions, 0, 0, 0, 0)
-      yield from self._do(plane.offer(offer, encoded))
+      if t > header.round:  # An earlier one has been merged.
+        offer = Encode(t, attempt, encoded.contributions, 0, 0, 0, 0)
+        yield from self._do(plane.offer(offer, encoded))
     return plane
 
   def _learner_plane(
     self, life: Life, arrays: Any, newest: tuple[str, Commit]
   ) -> LearnerPlane:
+    if isinstance(arrays, _copies.CopyingArrays):
+      arrays.copies_updates = bool(life.config.sync.keep_progress)
     return LearnerPlane(
       arrays=arrays,
       rules=rules_of(self._history, life),
@@ -435,7 +441,7 @@ def _own_commit(
   merged = iter(states)
   pairs = zip(recorded.fragments, before.fragments, strict=True)
   fragments = tuple(
-    next(merged) if ref.version == recorded.round else old for ref, old in pairs
+    next(merged) if ref.version > before.round else old for ref, old in pairs
   )
   return replace(recorded, previous=digest, fragments=fragments, stored=None)
 
@@ -444,9 +450,7 @@ def _difference(
   commit: Commit, states: Sequence[FragmentState]
 ) -> Differs | None:
   """The first fragment whose replayed checksums are not the commit's."""
-  refs = enumerate(commit.fragments)
-  due = [p for p, ref in refs if ref.version == commit.round]
-  for p, state in zip(due, states, strict=True):
+  for p, state in zip(announced.list_merged(commit), states, strict=True):
     for name in ("params_checksum", "outer_checksum"):
       was, now = getattr(commit.fragments[p], name), getattr(state, name)
       if was != now:

@@ -5,10 +5,13 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from ddiloco.config import _steerable
 from ddiloco.protocol._interval import pace
 from ddiloco.protocol._pacing import wording
+from ddiloco.protocol._steering import course
 from ddiloco.report.lives import LearnerLife
 from ddiloco.report.run import Run
+from ddiloco.types import Status
 
 
 def measure(run: Run) -> int | None:
@@ -48,6 +51,20 @@ def describe(run: Run) -> Iterator[str]:
       f"Each fragment was merged every {measure(run):,} steps instead of every "
       f"{_get_configured(run):,}, because {cause}."
     )
+
+
+def list_warnings(run: Run) -> list[str]:
+  """Returns what a stretched H has done to the run's limits and schedules."""
+  real = measure(run)
+  if real is None or find_cause(run) is None:
+    return []
+  config = _steerable.with_values(
+    run.config, course.settings(run.course.changes)
+  )
+  merges = None
+  if run.status is Status.COMPLETED:
+    merges = run.verdicts.committed // config.sync.interval_steps
+  return wording.list_consequences(config, real, _get_configured(run), merges)
 
 
 def _get_configured(run: Run) -> int:

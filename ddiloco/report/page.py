@@ -174,8 +174,8 @@ def _sections(
     "What became of every token that a learner processed. Merged tokens "
     "reached the global model, and pending ones had not been merged yet at "
     "the end. Overwritten tokens were trained on between sending an update "
-    "and receiving its commit; a larger sync.interval_steps lowers their "
-    "share, and sync.keep_progress keeps part of them (blended). The rest "
+    "and receiving a version that replaced them, as in the paper or after an "
+    "outlier. With sync.blend, part of them is kept (blended). The rest "
     "were in an update that was late, refused by the syncer or not sent, or "
     "were lost in a restart.",
     charts.token_ledger(summary["ledger"]),

@@ -2,14 +2,13 @@
 
 import dataclasses
 import itertools
-import json
 import pathlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from ddiloco import config as config_lib
-from ddiloco.config import Config, ConfigError
+from ddiloco.config import Config, ConfigError, _progress
 from ddiloco.protocol import keys, ledger, messages, wire
 from ddiloco.protocol._commits import search as search_lib
 from ddiloco.protocol._data_order import coverage as coverage_lib
@@ -123,7 +122,7 @@ def read_start(
   """Commit 0 and the config that the run began with; raises `NoRun`."""
   first = read_first(exchange, workdir)
   try:
-    config = config_lib.from_dict(json.loads(first.genesis.config))
+    config = _progress.parse_stored(first.genesis.config)
   except ValueError as error:
     raise NoRun(
       f"the run's config is not one that this release reads ({error}). Use the "

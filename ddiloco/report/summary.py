@@ -36,7 +36,7 @@ _CAUSES = {  # where a learner has not said more itself
   ledger.UNANSWERED: "many rounds closed before it sent an update, as when "
   "it pauses or catches up",
   ledger.OVERWRITTEN: "many of its steps fell between an update and its "
-  "commit. Raise sync.interval_steps",
+  "version, which overwrote them",
 }
 _EVALUATED = "loss", "loss_per_token", "bits_per_byte", "round"
 
@@ -179,6 +179,7 @@ def _list_warnings(run: Run, accounts: dict[int, ledger.Account]) -> list[str]:
     *problems.describe_losses(run),
     *run.warnings,
     *_findings(run),
+    *_interval.list_warnings(run),
     *_unheard(run, accounts),
   ]
 

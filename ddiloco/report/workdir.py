@@ -8,8 +8,7 @@ import pathlib
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from ddiloco import config as config_lib
-from ddiloco.config import Config, ConfigError, NewerFormat
+from ddiloco.config import Config, ConfigError, NewerFormat, _progress
 from ddiloco.protocol._versions import formats
 from ddiloco.protocol.tape import Header
 from ddiloco.types import SECOND_NS, Exit
@@ -97,7 +96,7 @@ def read_config(workdir: pathlib.Path) -> Config:
     stored = json.loads(path.read_text())
     values = stored["config"]
     formats.refuse_newer(str(path), stored.get("format"))
-    return config_lib.from_dict(values)
+    return _progress.from_stored(values)
   except NewerFormat:
     raise
   except FileNotFoundError as error:

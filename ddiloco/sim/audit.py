@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from ddiloco.protocol import keys, messages, tape, wire
+from ddiloco.protocol._rounds import planning
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.invariants import InvariantError
 from ddiloco.protocol.keys import AnswerId
@@ -98,7 +99,7 @@ class Audit:
     """Takes a commit as the newest, without checking it against the last."""
     t = commit.round
     for p, ref in enumerate(commit.fragments):
-      if ref.version == t or not self.commits:
+      if not self.commits or ref.version > self.newest:
         self._check_stored(p, ref)
         self._keep(p, ref)
     self.commits[t], self._digests[t], self.newest = commit, digest, t
@@ -138,7 +139,8 @@ class Audit:
     version's step and the updates that it merged.
     """
     t, parts = keys.answer_round(without), keys.state_parts(without)
-    fragments = self.rules.schedule.fragments(t or 0)
+    versions = planning.list_possible_versions(t, self.rules) if t else ()
+    fragments = [p for v in versions for p in self.rules.schedule.fragments(v)]
     fragments = parts[1:2] if parts else fragments
     for p in fragments if without else self._chains:
       for ref in reversed(self._chains.get(p, [])):
@@ -154,8 +156,9 @@ class Audit:
         full = keys.params(*where), keys.outer_state(*where)
         if all(self._is_there(key, without) for key in full):
           break
-        counted = self.commits[ref.version].counted
-        ids = (AnswerId.of(ref.version, item) for item in counted)
+        rounds = planning.list_possible_rounds(ref.version, self.rules)
+        made = self.commits[next(u for u in rounds if u in self.commits)]
+        ids = (AnswerId.of(made.round, item) for item in made.counted)
         for key in (keys.step(*where), *(keys.answer_header(*x) for x in ids)):
           promise = (
             f"{key} must be kept until a later version is stored in full"

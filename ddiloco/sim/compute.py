@@ -21,6 +21,7 @@ from ddiloco.engine.null_arrays import (
   NullSyncerArrays,
 )
 from ddiloco.protocol.messages import NO_LAYOUT, Genesis
+from ddiloco.protocol.schedule import make_schedule
 from ddiloco.protocol.snapshots import LearnerSnapshot
 
 _TOKENS_PER_SAMPLE = 64  # where no program is asked
@@ -153,7 +154,10 @@ class NullCompute:
 
   def syncer_arrays(self, *, new: bool) -> NullSyncerArrays:
     """A life's arrays."""
-    return NullSyncerArrays(self._config.sync.num_fragments, self.downlink)
+    sync = self._config.sync
+    return NullSyncerArrays(
+      sync.num_fragments, self.downlink, make_schedule(sync)
+    )
 
   def scaled(self, part: bytes, due: tuple[int, ...], factor: float) -> bytes:
     """An encoded answer to these fragments, `factor` times as large."""

@@ -270,7 +270,7 @@ class FaultRunner:
       case "nan":
         part = b"\xff" * len(part)  # no number in any codec
       case "outlier":
-        due = schedule.fragments(header.round)
+        due = tuple(item.fragment for item in header.contributions)
         factor = fault.factor_permille / 1000
         part = self._world.compute.scaled(part, due, factor)
         header = replace(header, fault_permille=fault.factor_permille)

@@ -51,9 +51,13 @@ def check_commit(
   t = commit.round
   if t <= before.round:
     yield f"round {t} must be committed only once"
-  for missed in range(before.round + 1, t):
-    if missed % h in offsets:
+  steps = [u for u in range(before.round + 1, t + 1) if u % h in offsets]
+  for missed in before.upcoming[:1] if before.upcoming else steps:
+    if missed < t:
       yield f"round {missed} must be committed before round {t}"
+  promised, announced = (before.upcoming or ())[1:], commit.upcoming or ()
+  if announced and announced[: len(promised)] != promised:
+    yield f"commit {t} must keep the announced rounds {promised}"
   if commit.previous != digest:
     yield f"commit {t} must name the digest of commit {before.round}"
   if commit.tokens < before.tokens:
@@ -64,7 +68,7 @@ def check_commit(
     version = max(t - (t - offsets[p]) % h, 0)
     if ref.version != version:
       yield f"commit {t} must have fragment {p} at version {version}"
-    if version != t and ref != old:
+    if version <= before.round and ref != old:
       yield f"commit {t} must not change fragment {p}, which is not due"
   learners = [item.learner for item in commit.counted]
   if not len(set(learners)) == len(learners) >= rules.quorum_min:
@@ -72,7 +76,7 @@ def check_commit(
       f"commit {t} must merge at least K = {rules.quorum_min} distinct "
       f"learners: {learners}"
     )
-  due = [p for p in range(n) if offsets[p] == t % h]
+  due = [p for p in range(n) if any(offsets[p] == u % h for u in steps)]
   for item in commit.counted:
     if [part.fragment for part in item.contributions] != due:
       yield (
@@ -169,7 +173,8 @@ def _check_cut(
   inherited = {(x.round, n) for x in answers for n in range(1, x.attempts + 1)}
   for command in (c for record in records for c in record.commands):
     if isinstance(command, Snapshot) and command.round == t:
-      has = {(x.round, x.attempt) for x in header.attempts} - inherited
+      has = {(x.round, x.attempt) for x in header.attempts if x.round > t}
+      has -= inherited
       if has != offered:
         yield f"{who} must have the open updates {offered}, not {has}"
       if header.state != command.state:

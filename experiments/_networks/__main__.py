@@ -1,8 +1,8 @@
 """Prints the rows of the tables in docs/explanation/networks.md.
 
-  python -m experiments._networks map|live|losses|default_losses
+  python -m experiments._networks losses|overwriting|map|live
 
-`default_losses` also runs in a checkout of 0.4.0 that this folder is copied to.
+`overwriting` is the table `losses` with `sync.keep_progress=False`.
 """
 
 import dataclasses
@@ -50,13 +50,14 @@ def _list_rows(table: str, folder: pathlib.Path) -> Iterator[list[str]]:
   else:
     from . import losses
 
-    yield from losses.list_rows(folder, by_hand=table == "losses")
+    rule = losses.OVERWRITING if table == "overwriting" else {}
+    yield from losses.list_rows(folder, rule)
 
 
 def main() -> None:
   """Prints the table that the command line names."""
   table = " ".join(sys.argv[1:])
-  if table not in ("map", "live", "losses", "default_losses"):
+  if table not in ("map", "live", "losses", "overwriting"):
     sys.exit(__doc__)
   folder = pathlib.Path(tempfile.mkdtemp(prefix="ddiloco-networks-"))
   for row in _list_rows(table, folder):

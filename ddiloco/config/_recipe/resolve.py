@@ -242,6 +242,11 @@ def choices(config: Config) -> dict[str, Value]:
   return {key: _value(config, key) for key in _recorded(config)}
 
 
+def list_chosen(config: Config) -> set[str]:
+  """The keys that still have the values that the recipe chose."""
+  return _recorded(config).keys() - _changed_since(config)
+
+
 def _recorded(config: Config) -> dict[str, str]:
   """The record's choices, as text. A stored record can name no other keys."""
   pairs = (word.partition("=") for word in config.recipe_chose.split())
@@ -280,8 +285,7 @@ def reopened(config: Config) -> dict[str, Any]:
 
   This is for a run that does not exist yet, when a command changes its facts.
   """
-  chosen = _recorded(config).keys() - _changed_since(config)
-  defaults = {key: _value(Config(), key) for key in chosen}
+  defaults = {key: _value(Config(), key) for key in list_chosen(config)}
   return _with_values(config, defaults).to_dict() | {"recipe_chose": ""}
 
 

@@ -108,9 +108,21 @@ def _outer_step(facts: Facts) -> dict[str, Value]:
   return {
     "outer.spectral": True,
     "outer.momentum": momentum,
-    # Momentum multiplies a steady gradient by 1 / (1 - momentum).
-    "outer.learning_rate": min(2.5 * (1 - momentum), 1.0),
+    "outer.learning_rate": choose_outer_rate(momentum),
   }
+
+
+def choose_outer_rate(momentum: float) -> float:
+  """Momentum multiplies a steady gradient by 1 / (1 - momentum)."""
+  return min(2.5 * (1 - momentum), 1.0)
+
+
+def shorten_momentum(momentum: float, factor: float) -> float:
+  """The recipe's momentum for a run with `factor` times fewer merges.
+
+  It stays above zero, so that the optimizer's state keeps its shape.
+  """
+  return float(max(1 - (1 - momentum) * factor**0.25, 0.01))
 
 
 def _clip(value: float, low: float, high: float) -> float:

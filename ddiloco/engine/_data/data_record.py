@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from ddiloco.config import DataConfig, from_dict
+from ddiloco.config import DataConfig, _progress
 from ddiloco.engine import records
 from ddiloco.engine.ports import DamagedRun, Exchange
 from ddiloco.protocol import keys, messages, wire
@@ -168,7 +168,7 @@ def summary_of(exchange: Exchange) -> dict[str, Any] | None:
   if not (first and first.genesis and found):
     return None
   summary = _parse_summary(found[-1])
-  data = from_dict(json.loads(first.genesis.config)).data
+  data = _progress.parse_stored(first.genesis.config).data
   if warning := describe_earlier_faults(found[-1], data):
     others = summary.get("warnings")
     summary["warnings"] = [*(others if type(others) is list else ()), warning]

@@ -2,11 +2,10 @@
 
 import contextlib
 import importlib
-import json
 import logging
 import pathlib
 
-from ddiloco.config import Config, ConfigError, _epochs, from_dict
+from ddiloco.config import Config, ConfigError, _epochs, _progress, from_dict
 from ddiloco.config._recipe import resolve
 from ddiloco.protocol.messages import Genesis
 
@@ -56,7 +55,7 @@ def recall(config: Config, genesis: Genesis) -> Config:
   """For a stored run: uses the size of an epoch that it began with."""
   if not _epochs.is_pending(config):
     return config
-  began = from_dict(json.loads(genesis.config))
+  began = _progress.parse_stored(genesis.config)
   if began.stop.epoch_tokens:
     return _epochs.apply(config, began.stop.epoch_tokens)
   if not (config.stop.tokens or config.stop.rounds):

@@ -189,6 +189,10 @@ class SyncerArrays(Protocol):
   """The global parameters, the outer state and the updates to be merged."""
 
   @property
+  def merges_groups(self) -> bool:
+    """Whether a round may hold the fragments of several global steps."""
+
+  @property
   def downlink(self) -> Downlink | None:
     """None if the run has no encoded steps."""
 

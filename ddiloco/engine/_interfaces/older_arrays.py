@@ -105,6 +105,8 @@ class _LearnerDefaults:
 
 
 class _SyncerDefaults:
+  merges_groups = False
+
   def __init__(self, arrays: SyncerArrays) -> None:
     self._arrays = arrays
     self._settings: Settings = ()

@@ -11,11 +11,14 @@ from ddiloco.engine._run import search
 from ddiloco.engine._run.steering import SettingsTracker
 from ddiloco.engine.ports import DamagedRun, Item
 from ddiloco.protocol import keys
+from ddiloco.protocol._rounds import announced, quarters
 from ddiloco.protocol.learner_options import CaughtUp
 from ddiloco.protocol.learner_types import CommitSeen
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.types import Apply, Refusal
+
+_DISTANCES = 0, 1, 0, 8, 0, 64  # in intervals; 0 stands for the next round
 
 
 class CommitFollower:
@@ -35,9 +38,10 @@ class CommitFollower:
     self._context, self._rules = context, context.rules
     self._loader, self._settings = loader, settings
     self._prefetch = prefetch and context.rules.apply is not Apply.OWN
-    self._newest, self._digest = commit, digest
+    self.newest, self._digest = commit, digest
     self._batch: dict[int, Item] = {}  # commits that were read ahead, by round
     self._batch_size = 1
+    self._looks = 0  # past a missing commit, since the last one that was read
     self._misses = 0  # polls in a row that have found no commit
     context.dismissal.note_commit(commit)
 
@@ -56,13 +60,23 @@ class CommitFollower:
         "two histories. Was it restored from a copy? Start from one history "
         "or use a new exchange."
       )
-    self._advance(commit, digest, self._rules.schedule.fragments(t))
+    due = announced.list_fragments(self._rules.schedule, self.newest.round, t)
+    self._advance(commit, digest, due)
     return self._make_event(commit)
 
   def catch_up(self, t: int) -> Job[CaughtUp | None]:
-    """Skips to the newest commit, if one exists after the missing commit t."""
+    """Skips to the newest commit, if one exists after the missing commit t.
+
+    It looks at several distances in turn, because later ones may be lost too.
+    """
     schedule = self._rules.schedule
-    after = schedule.next_round(t)
+    ahead = announced.read(schedule, self.newest).list_ahead()
+    after = next(
+      (u for u in ahead if u > t), quarters.find_end(schedule, t + 1)
+    )
+    if intervals := _DISTANCES[self._looks % len(_DISTANCES)]:
+      after = quarters.find_end(schedule, t + intervals * schedule.interval)
+    self._looks += 1
     if (yield from store.get(keys.commit(after))) is None:
       return None
     newest = yield from search.newest_round(schedule, after)
@@ -80,9 +94,10 @@ class CommitFollower:
 
   def _read_batch(self, t: int) -> Job[None]:
     """Reads commits from round t on. Batches grow while the learner lags."""
-    job = records.read_ahead(t, self._batch_size, self._rules.schedule)
+    schedule, upcoming = self._rules.schedule, self.newest.upcoming or ()
+    job = records.read_ahead(t, self._batch_size, schedule, upcoming)
     if self._prefetch:
-      job = self._loader.next_versions.poll(job, t, self._newest)
+      job = self._loader.next_versions.poll(job, t, self.newest)
     self._batch = yield from job
     found = len(self._batch)
     size = 2 * found if found == self._batch_size else found
@@ -94,7 +109,7 @@ class CommitFollower:
   def _advance(
     self, commit: Commit, digest: str, changed: Iterable[int]
   ) -> None:
-    self._newest, self._digest = commit, digest
+    self.newest, self._digest, self._looks = commit, digest, 0
     for p in changed:
       self._loader.announce(p, commit.fragments[p])
     self._context.dismissal.note_commit(commit)
@@ -118,4 +133,6 @@ class CommitFollower:
       waited_ns=merged.waited_ns if merged else 0,
       bearing=self._settings.bearing(commit) if self._settings else None,
       refused=not merged and Refusal.OUTLIER in refusals,
+      merged=merged.contributions if merged else (),
+      token_rate=commit.token_rate or 0,
     )

@@ -9,6 +9,7 @@ import jax
 from ddiloco.algo._kernels import cpu
 from ddiloco.algo.coders import Array
 from ddiloco.engine._interfaces.arrays import Held
+from ddiloco.engine._learner.trainer import Parameters
 from ddiloco.engine._learner.updates import Pieces, Shardings
 from ddiloco.engine._streaming import residuals
 from ddiloco.engine.learner_bytes import Captured
@@ -17,17 +18,10 @@ from ddiloco.engine.placing import DevicePieces, put
 
 
 class Version(NamedTuple):
-  """Two copies of a downloaded version, because steps donate the parameters."""
+  """A downloaded version. Steps donate the parameters, so these are a copy."""
 
-  params: Pieces
+  params: Pieces | None  # None: they will be computed, or copied if need be
   anchors: Pieces
-
-
-class Sent(NamedTuple):
-  """A fragment's parameters when its update for a round was computed."""
-
-  round: int
-  params: Pieces
 
 
 @dataclasses.dataclass(slots=True)
@@ -42,15 +36,28 @@ class Fragment:
   downloads: dict[int, Version] = dataclasses.field(default_factory=dict)
   # The newest version on the devices, to which outer steps are added.
   held: Held | None = None
-  # Training since one of these two copies is kept when a version is applied.
-  merged: Sent | None = None  # with sync.keep_progress
-  overdue: Pieces | None = None  # from the step at which a version was due
+  # For parameters of a narrower type than f32: their values plus the unmerged
+  # work, including what that type has rounded away. None: the rounded anchors.
+  origin: Pieces | None = None
 
   def drop_downloads(self, before: int) -> None:
     """Frees the downloads of earlier rounds; for any thread."""
     for t in list(self.downloads):
       if t < before:
         self.downloads.pop(t, None)
+
+
+def get_origin(
+  fragment: Fragment, p: int, params: Parameters, leaves: Sequence[jax.Array]
+) -> Pieces:
+  """Returns the values from which fragment p's unmerged work is measured.
+
+  Otherwise the rounding to a narrower type would count as training, and would
+  undo every outer step that is too small for that type.
+  """
+  if fragment.origin is None:
+    return params.round_like(p, fragment.anchors, leaves)
+  return params.move(fragment.origin, params.get_shardings(p))
 
 
 def create_fragments(
@@ -70,6 +77,9 @@ def create_fragments(
       anchors = place(captured.anchors[p], shardings)
       residual = place(captured.residuals[p], kept)
     fragments.append(Fragment(anchors, residual))
+    count = model.layout.num_fragments
+    if captured is not None and len(captured.anchors) > count:
+      fragments[-1].origin = place(captured.anchors[count + p], shardings)
   return fragments
 
 

@@ -15,7 +15,7 @@ from ddiloco.algo import codecs
 from ddiloco.algo.coders import Specs
 from ddiloco.algo.downlink import step_adder
 from ddiloco.algo.fragments import Layout
-from ddiloco.config import Config
+from ddiloco.config import Config, _progress
 from ddiloco.engine import learner_arrays, loading
 from ddiloco.engine._learner import updates
 from ddiloco.engine._streaming import residuals, step_shares, streams
@@ -55,7 +55,8 @@ class Inventory:
     self._config, self._layout = config, layout
     self._leaves = jax.tree.leaves(params)
     self._pieces = DevicePieces(layout, self._leaves)
-    self._up = loading.make_codec(config)
+    self._up = updates.choose_codec(config, loading.make_codec(config))
+    self._keeps = _progress.is_kept(config)
     self._down = loading.make_down_codec(config)
     self._several_hosts = several_hosts
 
@@ -72,22 +73,20 @@ class Inventory:
     return {
       "update": jax.tree.leaves(self._up.payload_spec(self._layout.shapes(p))),
       "next residual": list(self._list_residual(p)),
-      "sent parameters": pieces * self._config.sync.keep_progress,
-      "new version": pieces * 2,
+      "new version": pieces * 2,  # the anchors, and the new parameters
     }
 
-  def list_overdue_copy(self, p: int) -> Specs:
-    """Returns what a learner copies when fragment p's version is overdue."""
-    return self._pieces.specs(p)
+  def list_keeping_programs(self, p: int) -> list[Program]:
+    """Returns the programs that keep the unmerged steps of fragment p.
 
-  def make_outage_program(self) -> Program:
-    """Returns the program that adds the steps since such a copy.
-
-    A learner compiles it on first use. This one is for the largest fragment.
+    A learner whose steps are overwritten compiles them after its first outage.
     """
-    p = max(range(self._layout.num_fragments), key=self._layout.fragment_bytes)
-    add = updates.progress_adder(self._pieces.shardings[p])
-    return Program("keep steps", add, (self._pieces.specs(p),) * 3)
+    where, pieces = self._pieces.shardings[p], self._pieces.specs(p)
+    programs, update = self._receive(p, self._up, "gather update")
+    is_merged = jax.ShapeDtypeStruct((), np.bool_)
+    arguments = pieces, pieces, pieces, update, is_merged
+    rebase = updates.rebaser(self._up, where)
+    return [*programs, Program("keep steps", rebase, arguments)]
 
   def fragment_programs(self, p: int) -> list[Program]:
     """The programs that send an update of fragment p and apply a commit."""
@@ -105,9 +104,8 @@ class Inventory:
     if sync.blend:
       blend = updates.blender(sync.blend, where)
       programs.append(Program("blend", blend, (pieces,) * 2))
-    if sync.keep_progress:
-      add = updates.progress_adder(where)
-      programs.append(Program("keep progress", add, (pieces,) * 3))
+    if self._keeps:
+      programs += self.list_keeping_programs(p)
     if sync.eager:
       step = updates.eager_step(loading.make_outer(self._config.outer), where)
       t = jax.ShapeDtypeStruct((), np.int32)
@@ -130,19 +128,26 @@ class Inventory:
     if self._down is None:
       return []
     where, pieces = self._pieces.shardings[p], self._pieces.specs(p)
-    step = self._down.payload_spec(self._layout.shapes(p))
-    programs = []
-    if everywhere := self._everywhere(p):
-      gather = step_shares.gatherer(step, where[0])
-      shares = step_shares.specs(step, where[0])
-      programs.append(Program("gather step", gather, (shares,)))
-      step = jax.tree.map(lambda x: x.update(sharding=everywhere), step)
+    programs, step = self._receive(p, self._down, "gather step")
     add: Any = step_adder(self._down, where)
     programs.append(Program("add step", add, (pieces, step)))
-    return [
-      *programs,
-      Program("copy version", updates.copier(where), (pieces,)),
-    ]
+    if not self._keeps:
+      programs.append(Program("copy version", updates.copier(where), (pieces,)))
+    return programs
+
+  def _receive(
+    self, p: int, codec: codecs.Codec, name: str
+  ) -> tuple[list[Program], tuple[Specs, ...]]:
+    """Any program that brings a payload to every host, and its result."""
+    payload = codec.payload_spec(self._layout.shapes(p))
+    if not (everywhere := self._everywhere(p)):
+      return [], payload
+    like = self._pieces.shardings[p][0]
+    gather = step_shares.gatherer(payload, like)
+    program = Program(name, gather, (step_shares.specs(payload, like),))
+    return [program], jax.tree.map(
+      lambda x: x.update(sharding=everywhere), payload
+    )
 
   def state_programs(self, state: object) -> list[Program]:
     """The programs of joins, checkpoints, snapshots and transfers to a peer.

@@ -6,6 +6,7 @@ from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._objects.prefetching import Prefetcher
 from ddiloco.engine.ports import Item
 from ddiloco.protocol import keys, wire
+from ddiloco.protocol._rounds import announced
 from ddiloco.protocol.messages import Commit, FragmentState
 from ddiloco.protocol.rules import Rules
 
@@ -40,7 +41,12 @@ class NextVersions:
     """Assumes that the round's shard still has the same syncer."""
     epochs = {ref.epoch for ref in newest.fragments}
     epoch = max((x for x in epochs if self._rules.owns(x, t)), default=0)
-    names = [self._name(t, p, epoch) for p in self._rules.schedule.fragments(t)]
+    schedule = self._rules.schedule
+    names = [
+      self._name(version, p, epoch)
+      for version in announced.list_versions(schedule, newest.round, t)
+      for p in schedule.fragments(version)
+    ]
     return [name for name in names if name not in self._found]
 
 

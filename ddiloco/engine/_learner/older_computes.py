@@ -77,7 +77,7 @@ def get_data_order(arrays: LearnerArrays) -> SampleOrder | None:
 
 
 def keeps_steps(arrays: LearnerArrays) -> bool:
-  """Returns whether the arrays can keep the steps of an outage."""
+  """Returns whether the arrays can keep unmerged steps."""
   return getattr(arrays, "keeps_steps", False)
 
 

@@ -14,6 +14,7 @@ from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._learner import older_computes
 from ddiloco.engine._learner.evaluation import IslandEvaluator
 from ddiloco.engine._learner.joining import Entry
+from ddiloco.engine._learner.pace_warnings import PaceWarnings
 from ddiloco.engine._progress.vitals import VitalsTracker
 from ddiloco.engine._progress.watchdog import Watchdog
 from ddiloco.engine.actor import SELDOM_NS, Actor, Place, TapeWriter
@@ -51,6 +52,7 @@ class RunningLearner:
     self._evaluator, self._may_end_early = evaluator, may_end_early
     self.learner = entry.member.learner
     self.member = entry.member  # as of the newest heartbeat
+    self._pace_warnings = PaceWarnings(place.config)
     self._vitals = VitalsTracker(watchdog, place.now_ns)
     rules, order = entry.rules, older_computes.get_data_order(entry.arrays)
     self._claimer: claims.DataClaimer | None = None
@@ -182,6 +184,8 @@ class RunningLearner:
       if event is not None:
         last_commit_ns = now_ns
         if warning := plane.dismissal.take_warning():
+          place.log.warning("%s", warning)
+        for warning in self._pace_warnings.take(plane.newest):
           place.log.warning("%s", warning)
         if self._evaluator is not None:
           self._evaluator.note_commit(event.round, event.run_tokens)

@@ -1,7 +1,9 @@
 """Computes a learner's updates on its devices: the compressed outer gradients.
 
 Everything is dispatched and not waited for. An update is kept until its round
-is decided, because its residual counts only if the syncer has merged it.
+is decided, because its residual counts only if the syncer has merged it. A
+merged one is kept until its versions are applied, which take it out of the
+parameters.
 """
 
 from collections.abc import Collection, Sequence
@@ -13,13 +15,14 @@ import numpy as np
 from ddiloco.algo import codecs
 from ddiloco.config import Config
 from ddiloco.engine._learner import updates
-from ddiloco.engine._learner.fragment import Fragment, Sent, place
+from ddiloco.engine._learner.fragment import Fragment, get_origin, place
 from ddiloco.engine._learner.trainer import Parameters
 from ddiloco.engine._learner.updates import Pieces, Shardings
 from ddiloco.engine._streaming import residuals as residuals_lib
 from ddiloco.engine.learner_bytes import Captured, Encoded
 from ddiloco.engine.loading import Model, make_outer
 from ddiloco.engine.placing import readable
+from ddiloco.protocol._backlog import attempts
 from ddiloco.protocol.learner_types import Encode, Settle
 
 
@@ -38,6 +41,8 @@ class UpdateEncoder:
     self._params, self._fragments = params, fragments
     self._eager_outer = make_outer(config.outer) if config.sync.eager else None
     self._pending: dict[tuple[int, int], Encoded] = {}  # by round and attempt
+    # By round, each with the residuals from before it was merged.
+    self._merged: dict[int, Encoded] = {}
     self._errors: dict[int, list[jax.Array]] = {}  # of a round's newest update
 
   def encode(self, command: Encode) -> Encoded:
@@ -73,10 +78,7 @@ class UpdateEncoder:
       errors.append(error)
     self._errors[t] = errors
     if self._eager_outer is not None:
-      leaves = self._step_eagerly(t, due)
-    if self._config.sync.keep_progress:
-      sent = {p: self._params.pieces.copy(p, leaves) for p in due}
-      encoded = encoded._replace(params=sent)
+      self._step_eagerly(t, due)
     return encoded
 
   def _encode_fragment(
@@ -87,25 +89,22 @@ class UpdateEncoder:
     where, kept = params.get_shardings(p), self._get_residual_shardings(p)
     fragment.residual = params.move(fragment.residual, kept)
     trained = params.pieces.take(p, leaves)
-    # Otherwise the rounding to a narrower type would count as training, and
-    # would undo every outer step that is too small for that type.
-    anchors = params.round_like(p, fragment.anchors, leaves)
+    origin = get_origin(fragment, p, params, leaves)
     encode = updates.encoder(
       self._codec, where, kept, readable(where[0]), with_error=True
     )
     seed = self._config.seed
     words = codecs.rounding_words(seed, self._learner, t, attempt, p)
-    return encode(fragment.residual, anchors, trained, words)
+    return encode(fragment.residual, origin, trained, words)
 
-  def _step_eagerly(self, t: int, due: Collection[int]) -> list[jax.Array]:
-    """Takes an outer step with the own outer gradients; returns the leaves."""
+  def _step_eagerly(self, t: int, due: Collection[int]) -> None:
+    """Takes an outer step with the own outer gradients."""
     pieces = self._params.pieces
     with self._params.edit(due) as leaves:
       for p in due:
         step = updates.eager_step(self._eager_outer, pieces.shardings[p])
         anchors, trained = self._fragments[p].anchors, pieces.take(p, leaves)
         pieces.put(p, leaves, step(anchors, trained, np.int32(t)))
-    return leaves
 
   def _get_residual_shardings(self, p: int) -> Shardings:
     shapes, where = self._layout.shapes(p), self._params.get_shardings(p)
@@ -116,15 +115,43 @@ class UpdateEncoder:
     return self._errors.get(t, ())
 
   def settle(self, command: Settle) -> None:
-    """Adopts the residuals of the merged attempt, and forgets the round."""
+    """Adopts the residuals of the merged attempt, and forgets the others."""
     t = command.round
     if (merged := self._pending.get((t, command.attempt))) is not None:
+      before: dict[int, codecs.Residual] = {}
       for p, residual in merged.residuals.items():
+        self._forget_merged(p)  # With sync.anchor=any there may be another.
+        before[p] = self._fragments[p].residual
         self._fragments[p].residual = cast(Pieces, residual)
-        if merged.params:
-          self._fragments[p].merged = Sent(t, merged.params[p])
+      self._merged[t] = merged._replace(residuals=before)
     self._pending = {k: x for k, x in self._pending.items() if k[0] != t}
     self._errors.pop(t, None)
+
+  def take_merged(self, p: int, keeps: bool) -> codecs.Payload | None:
+    """Returns the update of fragment p that was merged since its anchor.
+
+    If the parameters are about to `keep` what it left out, the error feedback
+    goes back to its value from before, so that this is not sent twice.
+    """
+    merged = self._forget_merged(p)
+    if merged is None or not keeps:
+      return None
+    if residuals_lib.has_feedback(self._codec):
+      fragment, count = self._fragments[p], len(self._layout.shapes(p))
+      feedback = cast(Pieces, merged.residuals[p][:count])
+      fragment.residual = (*feedback, *fragment.residual[count:])
+    payload: codecs.Payload = jax.device_get(merged.payloads[p])
+    return payload
+
+  def _forget_merged(self, p: int) -> Encoded | None:
+    """Removes fragment p from its merged update; returns that as it was."""
+    for t, merged in self._merged.items():
+      if p in merged.payloads:
+        self._merged[t] = _leave_out(merged, p)
+        if not self._merged[t].payloads:
+          del self._merged[t]
+        return merged
+    return None
 
   def steer(self, config: Config) -> None:
     """Follows the outer settings of a steered config."""
@@ -136,14 +163,16 @@ class UpdateEncoder:
     jax.block_until_ready(self._encode_fragment(p, leaves, 0, 0))
 
   def capture(self) -> dict[tuple[int, int], Encoded]:
-    """Returns the pending updates, for a snapshot."""
+    """Returns the pending and the merged updates, for a snapshot."""
+    merged = {(t, attempts.MERGED): x for t, x in self._merged.items()}
+    held = self._pending | merged
     # The processes of an island must agree on which arrays are on the devices.
-    for encoded in self._pending.values():
+    for encoded in held.values():
       _move_to_host(encoded)
-    return dict(self._pending)
+    return held
 
   def restore(self, captured: Captured) -> None:
-    """Takes over the pending updates of a snapshot."""
+    """Takes over the updates of a snapshot."""
     for item in captured.attempts:
       key = item.round, item.attempt
       if item.repeats:
@@ -155,12 +184,25 @@ class UpdateEncoder:
           for p, residual in captured.encoded[key].residuals.items()
         }
       )
+      if item.attempt == attempts.MERGED:
+        self._merged[item.round] = self._pending.pop(key)
 
 
 def serialize(encoded: Encoded) -> bytes:
   """Returns the bytes of an update's payloads."""
   _move_to_host(encoded)
   return codecs.to_bytes(encoded.payloads)
+
+
+def _leave_out(encoded: Encoded, p: int) -> Encoded:
+  """Returns an update without fragment p. A snapshot may hold the original."""
+  kept = [i for i, x in enumerate(encoded.contributions) if x.fragment != p]
+  return Encoded(
+    tuple(encoded.contributions[i] for i in kept),
+    {q: x for q, x in dict(encoded.payloads).items() if q != p},
+    [encoded.norms[i] for i in kept],
+    {q: x for q, x in encoded.residuals.items() if q != p},
+  )
 
 
 def _move_to_host(encoded: Encoded) -> None:

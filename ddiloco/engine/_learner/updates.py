@@ -11,7 +11,9 @@ from ddiloco.algo import codecs
 from ddiloco.algo._block_rows import BlockRows
 from ddiloco.algo._kernels import cpu
 from ddiloco.algo.codecs import Codec, Payload, Residual
+from ddiloco.config import Config, _progress
 from ddiloco.engine._streaming import residuals
+from ddiloco.engine.loading import make_codec
 
 Pieces = tuple[jax.Array, ...]  # of one fragment, in f32
 Shardings = tuple[Sharding, ...]
@@ -19,6 +21,17 @@ Shardings = tuple[Sharding, ...]
 # A smaller tensor stays in a CPU's cache, where a second pass costs little.
 _ONE_PASS_VALUES_MIN = 1 << 18
 _SQUARES_MIN = 1e-20  # Below this sum, squares that underflow would matter.
+
+
+def choose_codec(config: Config, codec: Codec) -> Codec:
+  """Returns the run's codec as its learners use it.
+
+  If they keep their steps, what it leaves out stays in their parameters, so it
+  needs no error feedback.
+  """
+  if not (_progress.is_kept(config) and residuals.has_feedback(codec)):
+    return codec
+  return make_codec(config.with_keys("codec", error_feedback=False))
 
 
 @functools.cache
@@ -97,14 +110,38 @@ def blender(alpha: float, shardings: Shardings) -> jax.stages.Wrapped:
 
 
 @functools.cache
-def progress_adder(shardings: Shardings) -> jax.stages.Wrapped:
-  """Jitted: (global, own, own at the update) -> global + the steps since."""
+def rebaser(codec: Codec, shardings: Shardings) -> jax.stages.Wrapped:
+  """Jitted: (version, origin, params, update, is_merged) -> new parameters.
 
-  def add_progress(merged: Pieces, own: Pieces, sent: Pieces) -> Pieces:
-    triples = zip(merged, own, sent, strict=True)
-    return tuple(new + (now - old) for new, now, old in triples)
+  They are the version plus all work that is not merged; see `unmerged`.
+  """
 
-  return jax.jit(add_progress, out_shardings=shardings, donate_argnums=0)
+  def rebase(
+    version: Pieces,
+    origin: Pieces,
+    params: Pieces,
+    update: Payload,
+    is_merged: jax.Array,
+  ) -> Pieces:
+    def take_out(work: jax.Array, sent: jax.Array) -> jax.Array:
+      return jnp.where(is_merged, work + sent, work)
+
+    rows = BlockRows(codec, tuple(x.shape for x in params), shardings)
+    work = tuple(map(jnp.subtract, params, origin))
+    return tuple(map(jnp.add, version, rows.combine(take_out, work, update)))
+
+  return cpu.choose_jit(codec)(rebase, out_shardings=shardings)
+
+
+@functools.cache
+def origin_finder(shardings: Shardings) -> jax.stages.Wrapped:
+  """Jitted: (version, exact parameters, rounded ones) -> `Fragment.origin`."""
+
+  def find_origin(version: Pieces, exact: Pieces, rounded: Pieces) -> Pieces:
+    triples = zip(version, exact, rounded, strict=True)
+    return tuple(v + (r - x) for v, x, r in triples)
+
+  return jax.jit(find_origin, out_shardings=shardings)
 
 
 @functools.cache

@@ -4,24 +4,25 @@ A version arrives in full, or as encoded outer steps that are added to an
 earlier one. It then waits in its `Fragment` until a step boundary.
 """
 
-from collections.abc import Sequence
+import operator
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
+import numpy as np
 
 from ddiloco.algo import codecs
 from ddiloco.algo.coders import Array
 from ddiloco.algo.downlink import step_adder
-from ddiloco.algo.fragments import Layout
-from ddiloco.config import Config
+from ddiloco.config import Config, _progress
 from ddiloco.engine._interfaces.arrays import Held
 from ddiloco.engine._learner import checks, updates
-from ddiloco.engine._learner.fragment import Fragment, Version
+from ddiloco.engine._learner.fragment import Fragment, Version, get_origin
 from ddiloco.engine._learner.trainer import Parameters
 from ddiloco.engine._learner.updates import Pieces
 from ddiloco.engine._streaming import blocks, boxes, step_shares
 from ddiloco.engine.learner_bytes import copied
-from ddiloco.engine.loading import make_downlink
+from ddiloco.engine.loading import Model, make_downlink
 from ddiloco.engine.placing import Parts, put
 from ddiloco.protocol.learner_types import ApplyFragments
 from ddiloco.protocol.messages import FragmentState
@@ -35,11 +36,15 @@ class VersionApplier:
   def __init__(
     self,
     config: Config,
-    layout: Layout,
+    model: Model,
     params: Parameters,
     fragments: Sequence[Fragment],
+    take_merged: Callable[[int, bool], codecs.Payload | None],
   ) -> None:
+    """`take_merged` is that of the learner's `UpdateEncoder`."""
+    layout, self._up = model.layout, model.codec
     self._sync, self._layout = config.sync, layout
+    self._keeps, self._take_merged = _progress.is_kept(config), take_merged
     self._params, self._fragments = params, fragments
     self._checks = checks.CheckSchedule(layout)
     self.downlink = make_downlink(config, layout)
@@ -47,45 +52,59 @@ class VersionApplier:
   # --- At a step boundary ---------------------------------------------------
 
   def apply(self, command: ApplyFragments) -> None:
-    """Sets anchors to the downloaded version, and parameters to it or a mix."""
+    """Makes the downloaded version the anchors, and updates the parameters."""
     with self._params.edit(command.fragments) as leaves:
       for p in command.fragments:
         fragment = self._fragments[p]
         version = fragment.downloads.pop(command.round)
-        fragment.anchors = self._move(p, version.anchors)
-        params = self._mix(command, p, self._move(p, version.params), leaves)
+        anchors = self._move(p, version.anchors)
+        update = self._take_merged(p, command.keeps)
+        if command.keeps:
+          params, fragment.origin = self._rebase(p, anchors, update, leaves)
+        else:
+          params, fragment.origin = self._overwrite(p, version, leaves), None
+        fragment.anchors = anchors
         self._params.pieces.put(p, leaves, params)
-        fragment.merged = fragment.overdue = None
         fragment.drop_downloads(before=command.round)
 
-  def _mix(
+  def _rebase(
     self,
-    command: ApplyFragments,
     p: int,
-    params: Pieces,
+    version: Pieces,
+    update: codecs.Payload | None,
     leaves: Sequence[jax.Array],
+  ) -> tuple[Pieces, Pieces | None]:
+    """Returns a version plus the unmerged work, and the fragment's origin."""
+    params, where = self._params, self._params.get_shardings(p)
+    is_merged = np.bool_(update is not None)
+    if update is None:  # One program serves both cases.
+      specs = self._up.payload_spec(self._layout.shapes(p))
+      update = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), specs)
+    origin = get_origin(self._fragments[p], p, params, leaves)
+    # A user's transfer guard would take these transfers for implicit ones.
+    with jax.transfer_guard_host_to_device("allow"):
+      exact: Pieces = updates.rebaser(self._up, where)(
+        version,
+        origin,
+        params.pieces.take(p, leaves),
+        self._replicate(p, self._up, update),
+        is_merged,
+      )
+    rounded = params.round_like(p, exact, leaves)
+    if all(map(operator.is_, rounded, exact)):
+      return exact, None
+    return exact, updates.origin_finder(where)(version, exact, rounded)
+
+  def _overwrite(
+    self, p: int, version: Version, leaves: Sequence[jax.Array]
   ) -> Pieces:
-    """Adds to a version whatever the learner keeps of its own training."""
-    fragment, pieces = self._fragments[p], self._params.pieces
-    since = None  # the parameters before the steps that are kept
-    if command.kept_steps:
-      assert fragment.overdue is not None
-      since = self._move(p, fragment.overdue)
+    """Returns a version's parameters, or their blend with the own ones."""
+    pieces = self._params.pieces
+    params = self._move(p, version.params or _copy(version.anchors))
     if self._sync.blend:
       blend = updates.blender(self._sync.blend, pieces.shardings[p])
-      params = blend(since or pieces.take(p, leaves), params)
-    if fragment.merged and fragment.merged.round == command.round:
-      since = self._move(p, fragment.merged.params)
-    if since is None:
-      return params
-    add_progress = updates.progress_adder(pieces.shardings[p])
-    return add_progress(params, pieces.take(p, leaves), since)
-
-  def copy_overdue(self, fragments: Sequence[int]) -> None:
-    """Copies fragments whose versions are late, to keep the coming steps."""
-    for p in fragments:
-      leaves = self._params.read()
-      self._fragments[p].overdue = self._params.pieces.copy(p, leaves)
+      params = blend(pieces.take(p, leaves), params)
+    return params
 
   def assemble_anchors(self) -> list[jax.Array]:
     """Returns the anchors as leaves that no step or commit will change."""
@@ -108,13 +127,13 @@ class VersionApplier:
     """Runs the programs that commits of fragment p need, to no effect."""
     pieces = self._params.pieces
     pieces.put(p, leaves, pieces.take(p, leaves))
-    if self._sync.keep_progress:
-      copies = [pieces.copy(p, leaves) for _ in range(3)]
-      updates.progress_adder(pieces.shardings[p])(*copies)
+    if self._keeps:
+      anchors = self._fragments[p].anchors
+      jax.block_until_ready(self._rebase(p, anchors, None, leaves))
     if self.downlink is not None:
       zero = self._unpack_step(p, bytes(self.downlink.payload_bytes(p)))
       anchors = self._add_step(p, self._fragments[p].anchors, zero)
-      jax.block_until_ready(_copy(anchors))
+      jax.block_until_ready(self._make_version(anchors))
 
   # --- Versions in full -----------------------------------------------------
 
@@ -132,7 +151,8 @@ class VersionApplier:
   ) -> Pieces:
     """Puts round t's version on the devices; returns the new anchors."""
     where = self._params.get_shardings(p, placement)
-    version = Version(put(tensors, where), put(tensors, where))
+    params = None if self._keeps else put(tensors, where)
+    version = Version(params, put(tensors, where))
     self._fragments[p].downloads[t] = version
     return version.anchors
 
@@ -146,16 +166,19 @@ class VersionApplier:
     for step in steps:
       anchors = self._add_step(p, anchors, self._unpack_step(p, step))
     self._hold(p, ref, anchors)
-    self._fragments[p].downloads[t] = Version(_copy(anchors), anchors)
+    self._fragments[p].downloads[t] = self._make_version(anchors)
 
   def add_shares(self, t: int, p: int, steps: Sequence[Pieces]) -> None:
     """Computes round t's version from the anchors and shares of steps."""
     anchors = self._fragments[p].anchors
     where = tuple(spec.sharding for spec in self.get_share_specs(p))
     for shares in steps:
-      step = self._gather_step(p, self._params.move(shares, where))
+      step = self._gather(p, self._codec, self._params.move(shares, where))
       anchors = self._add_step(p, anchors, step)
-    self._fragments[p].downloads[t] = Version(_copy(anchors), anchors)
+    self._fragments[p].downloads[t] = self._make_version(anchors)
+
+  def _make_version(self, anchors: Pieces) -> Version:
+    return Version(None if self._keeps else _copy(anchors), anchors)
 
   def get_share_specs(
     self, p: int, placement: int | None = None
@@ -173,14 +196,25 @@ class VersionApplier:
   def _unpack_step(self, p: int, data: bytes) -> codecs.Payload:
     """Returns the arrays of an outer step whose bytes every process has."""
     assert self.downlink is not None
-    step, like = self.downlink.unpack(p, data), self._params.get_shardings(p)[0]
-    if like.is_fully_addressable:
-      return step
-    where = [spec.sharding for spec in self.get_share_specs(p)]
-    return self._gather_step(p, put(step_shares.flatten(step, like), where))
+    return self._replicate(p, self._codec, self.downlink.unpack(p, data))
 
-  def _gather_step(self, p: int, shares: Pieces) -> codecs.Payload:
-    payload = self._codec.payload_spec(self._layout.shapes(p))
+  def _replicate(
+    self, p: int, codec: codecs.Codec, payload: codecs.Payload
+  ) -> codecs.Payload:
+    """Prepares a payload that every process has on its host for a program."""
+    like = self._params.get_shardings(p)[0]
+    if like.is_fully_addressable:
+      return payload
+    specs = step_shares.specs(codec.payload_spec(self._layout.shapes(p)), like)
+    shares = put(
+      step_shares.flatten(payload, like), [x.sharding for x in specs]
+    )
+    return self._gather(p, codec, shares)
+
+  def _gather(
+    self, p: int, codec: codecs.Codec, shares: Pieces
+  ) -> codecs.Payload:
+    payload = codec.payload_spec(self._layout.shapes(p))
     like = self._params.get_shardings(p)[0]
     return step_shares.gatherer(payload, like)(shares)
 

@@ -63,7 +63,7 @@ class VersionLoader:
     return Work(Lane.PARALLEL, self._fetch(t, refs, prefetched))
 
   def apply(self, command: ApplyFragments) -> None:
-    """Overwrites fragments with their downloaded versions."""
+    """Applies the downloaded versions of fragments."""
     self._arrays.apply(command)
     self._meter.restart(command.fragments, command.kept_steps)
 

@@ -31,6 +31,7 @@ from typing import TypeVar
 
 from ddiloco.engine._interfaces.jobs import Job, Request, intercept
 from ddiloco.engine.ports import Call, Item, Pause, Together
+from ddiloco.protocol._rounds import announced
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.schedule import Schedule
 from ddiloco.types import MILLISECOND_NS
@@ -91,7 +92,7 @@ class Prefetcher:
     latency_ns = statistics.median_low(self._empty_ns)
     if self._suspended or latency_ns < _LATENCY_MIN_NS:
       return False
-    steps = self._schedule.next_round(newest.round) - newest.round
+    steps = announced.read(self._schedule, newest).find_next() - newest.round
     if newest.throttle:  # Every round trip lengthens the interval.
       due_polls = steps * newest.throttle.step_ns // latency_ns
       return self._polls <= due_polls + _POLLS_MAX

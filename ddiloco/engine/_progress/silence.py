@@ -70,7 +70,7 @@ class SilenceMeter:
   def _allow_ns(self, state: SyncerState, fetch_ns: int) -> int:
     """Returns how long the next commit may take while learners are stepping."""
     schedule, committed = self._rules.schedule, state.committed
-    t, closing = schedule.next_round(committed), state.course.closing
+    t, closing = state.get_rounds(self._rules).find_next(), state.course.closing
     steps = t - committed + schedule.overlap
     step_ns = max(self._step_ns, state.pace.scale(committed, self._step_ns))
     round_ns = steps * step_ns + state.xi_sync_ns + fetch_ns

@@ -23,6 +23,7 @@ from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._user_code import importing
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol._interval import pace as pace_lib
+from ddiloco.protocol._rounds import announced
 from ddiloco.protocol._steering import course as course_lib
 from ddiloco.protocol.learner_types import Bearing
 from ddiloco.protocol.messages import Change, ChangeRequest, Commit, Genesis
@@ -338,6 +339,16 @@ class SettingsTracker:
     )
     plain = over == self._rules.ended(t, commit.tokens)
     pace = pace_lib.read_commit(commit)
-    if plain and pace == pace_lib.STEADY and not (settings or course.closing):
-      return None
-    return Bearing(over, course.closing, settings, pace)
+    _, limit = course_lib.read_limits(
+      self._rules,
+      course_lib.settings(max(course.changes, self._early, key=len)),
+    )
+    bearing = Bearing(
+      over=over,
+      closing=course.closing,
+      settings=settings,
+      pace=pace,
+      upcoming=announced.get_upcoming(commit),
+      token_limit=None if limit == self._rules.stop_tokens else limit,
+    )
+    return None if plain and bearing == Bearing(over) else bearing

@@ -37,6 +37,7 @@ from ddiloco.engine._objects import steps, updates
 from ddiloco.engine._objects.parts import verify
 from ddiloco.engine.ports import ExchangeError, Item
 from ddiloco.protocol import keys, wire
+from ddiloco.protocol._rounds import planning
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import (
   FragmentState,
@@ -113,7 +114,7 @@ class Writer:
     try:
       while (waiting := self._next()) is not None:
         yield from self._store(waiting)
-        yield from _prune(waiting.round, waiting.refs.keys())
+        yield from _prune(waiting.round, waiting.refs.keys(), self._rules)
     except ExchangeError as error:
       self._say(f"the syncer's state will be stored later: {error}")
     finally:
@@ -134,7 +135,7 @@ class Writer:
       self._stored[p] = t = ref.version
       due = self._rules.schedule.fragments(t)
       if all(self._stored.get(q) == t for q in due):
-        yield from _prune(t, due)
+        yield from _prune(t, due, self._rules)
 
   def _store(self, waiting: _Waiting) -> Job[None]:
     for p, ref in waiting.refs.items():
@@ -165,7 +166,7 @@ def _write(
     yield from store.put(keys.outer_state(*where), outer, durable=True)
 
 
-def _prune(t: int, due: Collection[int]) -> Job[None]:
+def _prune(t: int, due: Collection[int], rules: Rules) -> Job[None]:
   """Deletes what is older than the stored versions before round t's.
 
   Keeping those gives a joining learner at least R intervals for its download,
@@ -173,6 +174,7 @@ def _prune(t: int, due: Collection[int]) -> Job[None]:
   """
   names = yield from store.list_keys(keys.STATES)
   objects = {x: parts for x in names if (parts := keys.state_parts(x))}
+  others = {parts[0] for parts in objects.values() if parts[1] not in due}
   objects = {x: parts for x, parts in objects.items() if parts[1] in due}
   present = set(objects.values())
   whole = [
@@ -184,12 +186,14 @@ def _prune(t: int, due: Collection[int]) -> Job[None]:
   old = [name for name, parts in objects.items() if parts[0] < oldest_kept]
   # The updates go first: their states are how a later life finds them.
   for version in sorted({objects[name][0] for name in old} - {0}):
-    yield from store.delete_prefix(keys.answers(version))
+    for u in planning.list_possible_rounds(version, rules):
+      if others.isdisjoint(planning.list_possible_versions(u, rules)):
+        yield from store.delete_prefix(keys.answers(u))
   for name in old:
     yield from store.delete(name)
 
 
-def sweep_answers(committed: int) -> Job[None]:
+def sweep_answers(committed: int, rules: Rules) -> Job[None]:
   """Deletes the updates of committed rounds whose versions are gone."""
   answers = yield from store.list_keys(keys.ANSWERS)
   states = map(keys.state_parts, (yield from store.list_keys(keys.STATES)))
@@ -198,7 +202,10 @@ def sweep_answers(committed: int) -> Job[None]:
   newest = min(max(versions, default=0), committed)
   for name in answers:
     t = keys.answer_round(name)
-    if t is None or (t <= newest and t not in versions):
+    if t is None or (
+      t <= newest
+      and versions.isdisjoint(planning.list_possible_versions(t, rules))
+    ):
       yield from store.delete(name)
 
 
@@ -293,7 +300,7 @@ def _find_outer_state(
     payload, link = steps.open_step(p, ref, data, downlink)
     wire_format = wire.format_of(data[len(payload) :]) if data else None
     assert wire_format is not None  # The link has been decoded.
-    links.append((ref.version, link, wire_format))
+    links.append((link.round or ref.version, link, wire_format))
     ref = link.previous
 
 

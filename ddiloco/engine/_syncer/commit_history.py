@@ -1,10 +1,13 @@
 """The newest commits that a syncer knows: its own, and other shards'."""
 
-from ddiloco.config import _steerable
+import functools
+
+from ddiloco.config import _progress, _steerable
 from ddiloco.engine import records
 from ddiloco.engine._interfaces import store
 from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._objects import commit_copies
+from ddiloco.engine._syncer import outer_settings
 from ddiloco.protocol import keys
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Commit, Genesis, Settings
@@ -12,6 +15,8 @@ from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import Rules, StopRequested
 from ddiloco.protocol.syncer import OVERTAKEN
 from ddiloco.protocol.syncer_types import Followed
+
+_parse_config = functools.lru_cache(maxsize=1)(_progress.parse_stored)
 
 
 class CommitHistory:
@@ -36,8 +41,7 @@ class CommitHistory:
 
   def add(self, commit: Commit, digest: str) -> None:
     """Takes the next commit."""
-    before = self._rules.schedule.previous_round(commit.round)
-    kept = {t: entry for t, entry in self._recent.items() if t == before}
+    kept = {t: entry for t, entry in self._recent.items() if t == self.round}
     self._recent = kept | {commit.round: (commit, digest)}
     self.newest = commit
 
@@ -45,12 +49,15 @@ class CommitHistory:
     """Returns one of the two newest commits, and its digest."""
     return self._recent[t]
 
-  def get_outer_settings(self, t: int) -> Settings:
-    """Returns the outer learning rate and schedule of round t."""
-    values = dict(self._started)
-    if self.newest is not None:
-      values |= course.in_force(course.of(self.newest), t)
-    return tuple((x, values[x]) for x in _steerable.OUTER if x in values)
+  def get_outer_settings(self, t: int, stretch_level: int = 0) -> Settings:
+    """Returns the outer settings of round t; see `Merge` for the level."""
+    steered = course.in_force(course.of(self.newest), t) if self.newest else {}
+    values = self._started | steered
+    settings = {x: values[x] for x in _steerable.OUTER if x in values}
+    if stretch_level and self.genesis:
+      started = _parse_config(self.genesis.config)
+      settings |= outer_settings.adapt(started, steered, stretch_level)
+    return tuple(settings.items())
 
   def poll(self, t: int) -> Job[Followed | StopRequested | None]:
     """Looks for another syncer's commit of round t.

@@ -3,6 +3,8 @@
 import contextlib
 from collections.abc import Callable
 
+from msgspec import UNSET
+
 from ddiloco.engine._interfaces import store
 from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._objects import commit_copies
@@ -13,8 +15,9 @@ from ddiloco.engine._syncer.update_inbox import UpdateInbox
 from ddiloco.engine.actor import Lane, TapeWriter, Work
 from ddiloco.engine.ports import ExchangeError, Ready, side_by_side
 from ddiloco.protocol import keys, messages, wire
+from ddiloco.protocol._rounds import announced
 from ddiloco.protocol.keys import AnswerId
-from ddiloco.protocol.messages import Commit, StepLink
+from ddiloco.protocol.messages import Commit, Settings, StepLink
 from ddiloco.protocol.rules import Rules
 from ddiloco.protocol.syncer_types import Committed, Merge, Merged, Sweep
 
@@ -36,6 +39,7 @@ class CommitWriter:
     self._model, self._history, self._inbox = model, history, inbox
     self._event_log, self._say = event_log, say
     self._record = b""  # of the last commit that this writer has made
+    self._before = 0  # this shard's round before that one
 
   def warm_up(self) -> None:
     """Compiles the merge with the settings of the next round."""
@@ -45,13 +49,18 @@ class CommitWriter:
 
   def merge(self, command: Merge) -> Job[Merged | Work]:
     """Computes a round's versions, and hands them to the storage."""
-    self._model.arrays.steer(self._history.get_outer_settings(command.round))
+    outer = self._history.get_outer_settings(
+      command.round, command.stretch_level
+    )
+    self._model.arrays.steer(outer)
     due = enumerate(command.counted[0].contributions)
-    merges = [self._merge_fragment(command, i, x.fragment) for i, x in due]
+    merges = [
+      self._merge_fragment(command, outer, i, x.fragment) for i, x in due
+    ]
     return (yield from self._model.storage.store_round(command.round, merges))
 
   def _merge_fragment(
-    self, command: Merge, index: int, p: int
+    self, command: Merge, outer: Settings, index: int, p: int
   ) -> Job[storage.Version]:
     """Computes fragment p, which is the `index`-th one of its round."""
     t, merged = command.round, command.counted
@@ -59,12 +68,17 @@ class CommitWriter:
     fragment = self._model.arrays.merge(t, p, index, merged)
     yield Ready(fragment)
     parts = tuple(self._inbox.get_parts(AnswerId.of(t, x)) for x in merged)
-    previous, settings = (
-      self._model.refs[p],
-      self._history.get_outer_settings(t),
+    number = self._rules.schedule.version_before(p, t + 1)
+    link = StepLink(
+      run_id=self._rules.run_id,
+      fragment=p,
+      previous=self._model.refs[p],
+      counted=merged,
+      parts=parts,
+      outer=outer,
+      round=UNSET if number == t else t,
     )
-    link = StepLink(self._rules.run_id, p, previous, merged, parts, settings)
-    return storage.Version(fragment, link)
+    return storage.Version(number, fragment, link)
 
   def commit(self, commit: Commit) -> Job[Committed]:
     """Creates a commit, unless another syncer has committed its round."""
@@ -78,7 +92,9 @@ class CommitWriter:
     )
     self._model.arrays.close(t, won)
     if won:
+      rounds = announced.read(self._rules.schedule, self._model.newest)
       self._record = record
+      self._before = rounds.find_previous(t, self._rules.shards)
       self._model.advance(commit, digest)
     self._inbox.forget(t)
     return Committed(t, won, digest)
@@ -86,11 +102,13 @@ class CommitWriter:
   def clean_up(self, command: Sweep) -> Work:
     """Returns the work of copying the last commit and deleting old objects."""
     deletion = self._model.storage.after_commit(command, self._model.refs)
-    job = self._clean_up(command.answers[-1], self._record, deletion)
+    t = command.answers[-1]
+    job = self._clean_up(t, self._record, self._before, deletion)
     return Work(Lane.PARALLEL, job)
 
-  def _clean_up(self, t: int, record: bytes, deletion: Job[None]) -> Job[None]:
-    before = self._rules.schedule.previous_owned(t, self._rules.shards)
+  def _clean_up(
+    self, t: int, record: bytes, before: int, deletion: Job[None]
+  ) -> Job[None]:
     with contextlib.suppress(ExchangeError):  # `repair` makes up for it.
       yield from commit_copies.write(t, record)
       yield from commit_copies.delete([before])

@@ -18,6 +18,7 @@ from ddiloco.engine._interfaces.arrays import Downlink, SyncerArrays
 from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._syncer import background
 from ddiloco.protocol import keys, messages, wire
+from ddiloco.protocol._rounds import quarters
 from ddiloco.protocol.messages import Commit, FragmentState, StepLink
 from ddiloco.protocol.schedule import Schedule
 from ddiloco.protocol.snapshots import Manifest
@@ -128,13 +129,17 @@ class FragmentReader:
     self, p: int, ref: FragmentState
   ) -> Job[list[FragmentState]]:
     refs: list[FragmentState] = []
-    while t := self._schedule.previous_round(ref.version):
+    t = ref.version
+    while t := self._schedule.previous_round(t):
       item = yield from store.get(keys.commit(t))
+      if item is None and t != quarters.find_end(self._schedule, t):
+        continue  # This step may belong to a later round.
       commit = records.read_record(Commit, item)
       if not commit or (commit.run_id, commit.round) != (self._first.run_id, t):
         break
       ref = commit.fragments[p]
       refs.append(ref)
+      t = ref.version
     return refs
 
   def _from_steps(self, p: int, downlink: Downlink) -> Job[list[FragmentState]]:

@@ -46,6 +46,7 @@ from ddiloco.engine.ports import ExchangeError, Pause
 from ddiloco.protocol import keys, retention
 from ddiloco.protocol._data_order.claims import DataOrder
 from ddiloco.protocol._interval import pace
+from ddiloco.protocol._rounds import announced, planning
 from ddiloco.protocol.messages import Commit, FragmentState
 from ddiloco.protocol.rules import Rules
 from ddiloco.types import SECOND_NS
@@ -163,7 +164,10 @@ class Repairer:
 
   def _stalled_after_ns(self) -> int:
     commit = self._syncer.newest
-    span = commit.round, self._rules.schedule.next_round(commit.round)
+    span = (
+      commit.round,
+      announced.read(self._rules.schedule, commit).find_next(),
+    )
     round_ns = pace.read_commit(commit).measure(*span, commit.step_ns)
     return max(_ROUNDS_MISSED * round_ns, _LOOK_EVERY_NS)
 
@@ -180,8 +184,11 @@ class Repairer:
 
   def _suspect_rounds(self, stalled_ns: int) -> Sequence[int]:
     """The coming rounds of this shard whose fragments are worth reading."""
-    rounds = list(self._rules.schedule.ahead(self._syncer.newest.round))
-    rounds = rounds if stalled_ns >= _READ_ALL_AFTER_NS else rounds[:1]
+    schedule, commit = self._rules.schedule, self._syncer.newest
+    rounds = list(schedule.ahead(commit.round))
+    if stalled_ns < _READ_ALL_AFTER_NS:
+      following = announced.read(schedule, commit).find_next()
+      rounds = [t for t in rounds if t <= following]
     return [t for t in rounds if self._rules.owns(self._epoch, t)]
 
   def _check_bytes(self, p: int, ref: FragmentState) -> Job[None]:
@@ -193,9 +200,11 @@ class Repairer:
   def _repair(self, p: int, ref: FragmentState, why: str) -> Job[None]:
     """Stores a version in full, unless retention explains its absence."""
     after = retention.version_after(ref.version, p, self._rules.schedule)
-    names = keys.commit(0), keys.commit(after)
-    first, newer = yield from store.get_all(names, aside=True)
-    if first is None or newer is not None:
+    rounds = 0, *planning.list_possible_rounds(after, self._rules)
+    first, *newer = yield from store.get_all(
+      map(keys.commit, rounds), aside=True
+    )
+    if first is None or any(newer):
       return  # The exchange has been emptied, or the run has gone on.
     if (yield from self._syncer.store_in_full(p, ref)):
       self._log.warning(

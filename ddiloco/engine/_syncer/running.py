@@ -119,7 +119,10 @@ class RunningSyncer:
     for sentence in steering.overridden(place.config, standing):
       place.log.info("%s", sentence)
     self._log_requests(standing)
-    yield Tell(Opened(self._epoch, commit, digest, standing.requested))
+    single_steps = not self._plane.arrays.merges_groups
+    yield Tell(
+      Opened(self._epoch, commit, digest, standing.requested, single_steps)
+    )
 
   def start_jobs(self) -> Job[None]:
     """Starts the jobs that run beside the state machine."""

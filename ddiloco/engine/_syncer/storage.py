@@ -25,6 +25,7 @@ _BLOCK_ROUNDS = 100  # The keys of their updates share a prefix.
 class Version(NamedTuple):
   """A fragment after a merge, and what it was computed from."""
 
+  number: int  # the global step at which the fragment was due
   fragment: Fragment
   link: StepLink
 
@@ -79,27 +80,28 @@ class InlineStorage:
     self._first_round = 0  # that this life has merged
     self._listed: list[str] | None = None  # by the newest listing of updates
     self._swept_block = -1
-    self._unwritten: dict[int, dict[str, bytes]] = {}  # of at most tau rounds
+    self._unwritten: dict[int, dict[str, bytes]] = {}  # by open version
 
   def store_round(self, t: int, merges: Iterable[Job[Version]]) -> Job[Merged]:
     """See `Storage`."""
     self._first_round = self._first_round or t
     states = []
     for merge in merges:
-      fragment, link = yield from merge
-      write = self.store_version(t, link.fragment, fragment, link.previous)
+      number, fragment, link = yield from merge
+      write = self.store_version(number, link.fragment, fragment, link.previous)
       states.append((yield from write))
     return Merged(t, tuple(states), self._arrays.measure(t))
 
   def take_writes(self, t: int) -> list[Job[None]]:
     """See `Storage`."""
-    values = self._unwritten.pop(t, {})
-    return [store.put(*x, durable=True, vital=True) for x in values.items()]
+    versions = [x for x in list(self._unwritten) if x <= t]
+    values = [x for v in versions for x in self._unwritten.pop(v).items()]
+    return [store.put(*x, durable=True, vital=True) for x in values]
 
   def store_version(
     self, t: int, p: int, fragment: Fragment, previous: FragmentState | None
   ) -> Job[FragmentState]:
-    """Writes round t's version of a fragment, or leaves that to `take_writes`.
+    """Writes version t of a fragment, or leaves that to `take_writes`.
 
     Version 0 has no `previous`.
     """
@@ -223,12 +225,14 @@ class BackgroundStorage:
   ) -> None:
     self._arrays, self._rules, self._epoch = arrays, rules, epoch
     self._writer = background.Writer(arrays, rules, say)
+    self._versions: dict[int, set[int]] = {}  # of each open round
 
   def store_round(self, t: int, merges: Iterable[Job[Version]]) -> Job[Work]:
     """Uploads in another lane, so that the next merge need not wait."""
     versions = []
     for merge in merges:
       versions.append((yield from merge))
+    self._versions[t] = {version.number for version in versions}
     return Work(Lane.PARALLEL, self._store_steps(t, versions))
 
   def take_writes(self, t: int) -> list[Job[None]]:
@@ -236,11 +240,12 @@ class BackgroundStorage:
     return []
 
   def _store_steps(self, t: int, versions: Sequence[Version]) -> Job[Merged]:
-    jobs = [self._store_step(t, version) for version in versions]
+    jobs = [self._store_step(version) for version in versions]
     states = yield from side_by_side(jobs)
     return Merged(t, states, self._arrays.measure(t))
 
-  def _store_step(self, t: int, version: Version) -> Job[FragmentState]:
+  def _store_step(self, version: Version) -> Job[FragmentState]:
+    t = version.number
     data = self._arrays.pack_step(version.fragment)
     assert data is not None  # This storage is only for runs with steps.
     data += messages.encode(version.link)
@@ -254,7 +259,8 @@ class BackgroundStorage:
     self, sweep: Sweep, refs: Sequence[FragmentState]
   ) -> Job[None]:
     """Queues due versions at once, before the next commit replaces them."""
-    self._writer.committed(sweep.answers[-1], refs)
+    for t in sorted(self._versions.pop(sweep.answers[-1])):
+      self._writer.committed(t, refs)
     return self._sweep_and_write(sweep)
 
   def _sweep_and_write(self, sweep: Sweep) -> Job[None]:
@@ -278,7 +284,7 @@ class BackgroundStorage:
 
   def delete_leftovers(self, commit: Commit) -> Job[None]:
     """See `Storage`."""
-    return background.sweep_answers(commit.round)
+    return background.sweep_answers(commit.round, self._rules)
 
   def list_updates(self, committed: int) -> Job[list[str]]:
     """Lists only recent rounds, because merged updates are kept."""

@@ -31,6 +31,7 @@ from ddiloco.engine.ports import (
   Tell,
 )
 from ddiloco.protocol import keys
+from ddiloco.protocol._rounds import quarters
 from ddiloco.protocol.messages import Commit, FragmentState
 from ddiloco.protocol.retention import version_after
 from ddiloco.protocol.rules import StopRequested
@@ -102,8 +103,9 @@ class Loader:
     try:
       yield from self._load(p, ref)
     except ValueError as error:
-      newer = keys.commit(version_after(ref.version, p, self._schedule))
-      if (yield from store.get(newer)) is not None:
+      after = version_after(ref.version, p, self._schedule)
+      newer = map(keys.commit, quarters.list_candidates(self._schedule, after))
+      if any((yield from store.get_all(newer))):
         return False
       why = f"cannot continue from commit {t}: {error}"
       raise DamagedCommit(t, why) from error

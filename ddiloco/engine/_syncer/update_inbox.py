@@ -11,6 +11,7 @@ from ddiloco.engine._syncer.member_watch import MemberWatch
 from ddiloco.engine.actor import Lane, Work
 from ddiloco.engine.ports import ExchangeError, Item
 from ddiloco.protocol import keys, wire
+from ddiloco.protocol._rounds import announced
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import AnswerHeader, PartRef
 from ddiloco.protocol.rules import Rules
@@ -98,7 +99,7 @@ class UpdateInbox:
     # Otherwise the others would gain a round trip on it.
     oldest = committed - rules.schedule.interval
     self._newest = {m: x for m, x in self._newest.items() if x.round > oldest}
-    ahead = rules.schedule.ahead(committed)
+    ahead = announced.read(rules.schedule, self._model.newest).list_ahead()
     rounds = [t for t in ahead if rules.owns(self._epoch, t)]
     names = []
     for last in self._newest.values():

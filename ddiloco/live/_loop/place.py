@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ddiloco import config as config_lib
-from ddiloco.config import Config, ConfigError
+from ddiloco.config import Config, ConfigError, _progress
 from ddiloco.config._recipe import resolve
 from ddiloco.config.schema import flatten
 from ddiloco.engine.sealing import RunKey, SealedExchange
@@ -131,7 +131,9 @@ def find(
   if started:  # The recipe applies only to new runs.
     settings = {k: v for k, v in settings.items() if k != "recipe"}
     given = config
-    config = changed(workdir_lib.config_of_run(folder, exchange), settings)
+    stored = workdir_lib.config_of_run(folder, exchange)
+    config = changed(stored, settings)
+    config = _progress.adopt(config, stored.sync.keep_progress)
     consent.require(config, folder, given, how="pass the same to ddiloco.join")
   elif recipe := resolve.described(config):
     announce(recipe)

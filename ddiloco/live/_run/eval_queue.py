@@ -31,6 +31,7 @@ from ddiloco.engine.ports import Exchange, ExchangeError, Item, run_calls
 from ddiloco.engine.records import read_record
 from ddiloco.live.log import logger
 from ddiloco.protocol import keys, messages
+from ddiloco.protocol._rounds import quarters
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.retention import PARAMS, STEP
 from ddiloco.protocol.schedule import make_schedule
@@ -140,7 +141,7 @@ class Queue:
       pass
 
   def _fill_one(self) -> bool:
-    if self._exchange.get(keys.commit(self._due)) is None:
+    if not self._has_passed(self._due):
       return False
     if (due := self.due()) is None:
       return False
@@ -148,12 +149,26 @@ class Queue:
     assert self._first is not None
     if not self.has_room(self._first):
       return False
-    if self._exchange.get(keys.commit(due)) is None:
+    if not self._has_passed(due):
       return False
+    if due:  # The step may belong to a later round.
+      due = next(filter(self._exists, self._list_candidates(due)), due)
     if self._copy(due):
       return True
     search = search_lib.newest_round(self._schedule, due)
     return self._copy(run_calls(search, self._exchange))
+
+  def _has_passed(self, t: int) -> bool:
+    """Whether step t is committed. If it is no round, this may come later."""
+    return self._exists(t) or (
+      t > 0 and self._exists(self._list_candidates(t)[-1])
+    )
+
+  def _list_candidates(self, t: int) -> list[int]:
+    return quarters.list_candidates(self._schedule, t)
+
+  def _exists(self, t: int) -> bool:
+    return self._exchange.get(keys.commit(t)) is not None
 
   def _copy(self, t: int) -> bool:
     """Copies round t; False if some of its objects have expired."""

@@ -17,7 +17,7 @@ import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from ddiloco.config import Config, ConfigError, LiveConfig
+from ddiloco.config import Config, ConfigError, LiveConfig, _progress
 from ddiloco.engine._data import epochs
 from ddiloco.engine.ports import Exchange
 from ddiloco.engine.records import read_record
@@ -168,6 +168,8 @@ def with_earlier_defaults(
   """
   if first is not None and first.genesis is not None:
     config = epochs.recall(config, first.genesis)
+    stored = _stored_group(first, "sync").get("keep_progress", False)
+    config = _progress.adopt(config, None if stored is None else bool(stored))
   if first is None or first.stored is None:
     return config
   changed = list(_CHANGED_DEFAULTS)

@@ -19,7 +19,7 @@ from ddiloco.planning._forecast.stages import Round, count_at_once, is_paced
 from ddiloco.planning.plan import Setting
 from ddiloco.protocol._pacing import throttle
 from ddiloco.protocol.messages import Timing
-from ddiloco.protocol.schedule import make_schedule
+from ddiloco.protocol.rules import rules_without_run
 from ddiloco.types import SECOND_NS
 
 
@@ -53,7 +53,8 @@ def predict(setting: Setting, busiest_s: float) -> Pace:
   if busiest_s > interval * pace_s:
     # A queue grows until the rule, which sees its delay, gives it enough time.
     pace_s = busiest_s / interval
-    sync_s = pace_s * throttle.count_allowed_tenths(make_schedule(sync)) / 10
+    rules = rules_without_run(setting.config)
+    sync_s = pace_s * throttle.count_allowed_tenths(rules) / 10
   return Pace(interval * pace_s, interval * (pace_s / step_s), sync_s)
 
 
@@ -74,8 +75,8 @@ def _ask_rule(setting: Setting, syncer: throttle.SyncerTiming) -> float:
     # A run begins at the configured H, and a learner remembers a full uplink.
     crowded=mean.up_bytes / link_rate > setting.exchange.between_s,
   )
-  schedule = make_schedule(setting.config.sync)
-  return throttle.compute_need(timing, syncer, schedule).step_ns / SECOND_NS
+  rules = rules_without_run(setting.config)
+  return throttle.compute_need(timing, syncer, rules).step_ns / SECOND_NS
 
 
 def _average(setting: Setting) -> Round:

@@ -11,7 +11,7 @@ from ddiloco.engine._objects import prefetching
 from ddiloco.planning._forecast import route
 from ddiloco.planning.assumptions import Assumptions
 from ddiloco.protocol._pacing import throttle
-from ddiloco.protocol.schedule import make_schedule
+from ddiloco.protocol.rules import rules_without_run
 from ddiloco.types import Apply, Wait
 
 _UPLOAD_REQUESTS = 2  # the learner's event log, and the update
@@ -72,7 +72,7 @@ class Stages:
     rounds = min(sync.num_fragments, sync.interval_steps)
     self._between_s = sync.interval_steps * step_s / rounds
     self._at_once = count_at_once(sync)
-    allowed = throttle.count_allowed_tenths(make_schedule(sync)) / 10
+    allowed = throttle.count_allowed_tenths(rules_without_run(config)) / 10
     self._allowed_s = allowed * step_s if is_paced(sync) else math.inf
 
   def predict(self, up_bytes: int, down_bytes: int, merge_s: float) -> Round:

@@ -78,8 +78,10 @@ def list_engine_programs(
       distinct.setdefault(program.key, (program, []))[1].append(p)
   for program, fragments in distinct.values():
     yield program, tuple(fragments)
-  if rules_without_run(config).paced:
-    yield inventory.make_outage_program(), ()
+  rules = rules_without_run(config)
+  if rules.paced and not rules.keeps_progress:
+    largest = max(range(layout.num_fragments), key=layout.fragment_bytes)
+    yield from ((x, ()) for x in inventory.list_keeping_programs(largest))
   for program in inventory.state_programs(shapes.state):
     yield program, ()
   arrays = jax.tree.leaves(shapes.state)

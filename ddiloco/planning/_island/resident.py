@@ -23,7 +23,6 @@ from ddiloco.config import Config
 from ddiloco.engine import loading
 from ddiloco.engine._learner.inventory import Inventory, device_bytes
 from ddiloco.planning.chips import Slice
-from ddiloco.protocol._backlog import overdue
 from ddiloco.protocol.rules import rules_without_run
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report.formats import gib
@@ -109,28 +108,22 @@ def count(config: Config, shapes: Shapes, hosts: int) -> Resident:
     copy = state + sum(kept.values())
   elif config.live.checkpoint_every_steps or has_peers:
     copy = state
-  fragments = range(layout.num_fragments)
-  copies = [device_bytes(inventory.list_overdue_copy(p)) for p in fragments]
-  open_rounds = _count_open_rounds(config, in_flight, copies)
+  open_rounds = _count_open_rounds(config, in_flight)
   evaluated = device_bytes(shapes.params) * (config.eval.where == "islands")
   return Resident(
     state=state, **kept, open_rounds=open_rounds, copy=copy, evaluated=evaluated
   )
 
 
-def _count_open_rounds(
-  config: Config, in_flight: list[dict[str, int]], copy_bytes: list[int]
-) -> int:
+def _count_open_rounds(config: Config, in_flight: list[dict[str, int]]) -> int:
   """The bytes of a healthy run or, if more, of one whose commits stop."""
   sync, tau = config.sync, max(config.sync.overlap_steps, 1)
   healthy = _count_due(config, [sum(x.values()) for x in in_flight], tau)
   if not rules_without_run(config).paced:
     return healthy  # The learner waits, and encodes nothing new.
   # It sends the next round, tau more, and two round trips of up to tau each.
-  kept = [x["next residual"] + x["sent parameters"] for x in in_flight]
+  kept = [x["next residual"] for x in in_flight]
   held = _count_due(config, kept, 1 + 3 * tau)
-  copies = overdue.count_copies_max(make_schedule(sync))
-  held += sum(sorted(copy_bytes, reverse=True)[:copies])
   payloads = tau * _count_due(config, [x["update"] for x in in_flight], 1)
   if sync.num_fragments < sync.interval_steps:  # Fewer rounds than steps.
     updates = [x["update"] for x in in_flight]

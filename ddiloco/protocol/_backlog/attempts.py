@@ -1,8 +1,8 @@
 """Decides whether an attempt encodes a new update or repeats the last one.
 
 The syncer may merge any attempt that was sent, so the learner must keep the
-residual of each until the round is decided. A repetition needs no memory, and
-`overdue` keeps the steps that it leaves out.
+payload and any residual of each until the round is decided. A repetition needs
+no memory, and `unmerged` keeps the steps that it leaves out.
 
 An update whose commit is overdue is sent again after 2, 4, 8, ... steps, with
 gaps of at most max(H, 32) steps. Later attempts repeat the first. An update
@@ -14,9 +14,8 @@ on their devices.
 
 from msgspec.structs import replace
 
-from ddiloco.protocol._backlog import overdue
 from ddiloco.protocol._steering import closing
-from ddiloco.protocol.learner_types import LearnerState, OpenAnswer
+from ddiloco.protocol.learner_types import LearnerState, OpenAnswer, Settle
 from ddiloco.protocol.messages import Contribution
 from ddiloco.protocol.rules import Rules, Turn
 from ddiloco.types import Wait
@@ -25,11 +24,13 @@ from ddiloco.types import Wait
 # The run's last step adds one, and so does a new anchor, which only
 # `sync.anchor=any` allows.
 HELD_MAX = 2
+# In a snapshot, the attempt that was merged if its versions are yet to come.
+MERGED = 0
 
 
 def make_next(state: LearnerState, t: int, turn: Turn) -> OpenAnswer:
   """Returns the next attempt for round t, which may be the first."""
-  due = turn.rules.schedule.fragments(t)
+  due = state.get_rounds(turn.rules).list_fragments(t)
   current = tuple(
     Contribution(p, view.anchor, view.steps, view.tokens)
     for p, view in enumerate(state.fragments)
@@ -61,7 +62,7 @@ def count_work(
   """
   sent = answer.contributions[0]
   view = state.fragments[sent.fragment]
-  if not overdue.is_enabled(rules) or view.anchor != sent.anchor:
+  if not rules.paced or view.anchor != sent.anchor:
     return state.step, state.tokens
   return (
     state.step - (view.steps - sent.steps),
@@ -85,12 +86,27 @@ def withhold(state: LearnerState, t: int, attempt: int) -> LearnerState:
   return replace(state, answers=answers)
 
 
+def forget_regrouped(state: LearnerState, turn: Turn) -> LearnerState:
+  """Drops a snapshot's open updates for rounds that its restored run lacks.
+
+  That run groups the fragments anew. The steps stay in the parameters.
+  """
+  rounds, kept = state.get_rounds(turn.rules), []
+  for answer in state.answers:
+    due = tuple(item.fragment for item in answer.contributions)
+    if rounds.has(answer.round) and rounds.list_fragments(answer.round) == due:
+      kept.append(answer)
+    else:
+      turn.out.append(Settle(answer.round, 0))
+  return replace(state, answers=tuple(kept))
+
+
 def _repeats(state: LearnerState, before: OpenAnswer, rules: Rules) -> bool:
   if rules.wait is Wait.EXACT:
     return True  # A round merges what learners had after that very step.
   # The syncer refuses an update without tokens, however often it is sent.
   has_tokens = all(item.tokens for item in before.contributions)
-  held_max = 1 if overdue.is_enabled(rules) and has_tokens else HELD_MAX
+  held_max = 1 if rules.paced and has_tokens else HELD_MAX
   if before.withheld or len(before.held) < held_max:
     return False
   same_anchors = all(

@@ -3,7 +3,8 @@
 A run of 3 million rounds has 3,000 pages of commit keys. Every round up to the
 newest has a key, because old commits are emptied but never deleted. So point
 reads find the newest one, in a number that grows with the logarithm of the
-distance. The reads of one level of the search are made in parallel.
+distance. The reads of one level of the search are made in parallel. Rounds may
+hold several steps, so it looks for the ends of quarters first (`_rounds`).
 
 A process finds the newest commit by reading single keys at growing distances,
 and then by an eight-way search. At 3 million rounds that takes fewer than 90
@@ -20,6 +21,7 @@ recent change of syncer add to that.
 
 from collections.abc import Generator
 
+from ddiloco.protocol._rounds import quarters
 from ddiloco.protocol.schedule import Schedule
 
 # It yields rounds to look up, is sent those that exist, and returns the newest.
@@ -42,38 +44,41 @@ def newest_round(schedule: Schedule, known: int) -> Search:
   """
   searched = False
   while True:
-    ahead = _exponentially_ahead(schedule, known, 2 if searched else _NEXT)
+    near = _list_next(schedule, known, 2 if searched else _NEXT)
+    ahead = sorted({*near, *_list_distant(schedule, known)})
     found = yield ahead
     if not found:
       return known
-    missing = min((t for t in ahead if t > found[-1]), default=_ROUND_MAX + 1)
     # A distant reader would never catch up with a run that has moved on.
-    moved_on = searched and found[0] == ahead[0]
-    near = len(found) < _NEXT - 1 and found == ahead[: len(found)]
-    if moved_on or near:
+    if found[-1] < near[-1] or (searched and near[-1] in found):
       return found[-1]
+    missing = min((t for t in ahead if t > found[-1]), default=_ROUND_MAX + 1)
     known, searched = (yield from _bisect(schedule, found[-1], missing)), True
 
 
-def _exponentially_ahead(
-  schedule: Schedule, known: int, count: int
-) -> list[int]:
-  """The next `count` rounds, and those 8, 64, 512, ... steps ahead."""
-  rounds, distance = {schedule.next_round(known)}, _WAYS
+def _list_next(schedule: Schedule, known: int, count: int) -> list[int]:
+  """The next `count` steps with a fragment, and the rest of their quarter."""
+  rounds = [schedule.next_round(known)]
   while len(rounds) < count:
-    rounds.add(schedule.next_round(max(rounds)))
-  while known + distance <= _ROUND_MAX:
-    rounds.add(schedule.next_round(known + distance - 1))
+    rounds.append(schedule.next_round(rounds[-1]))
+  return [*rounds[:-1], *quarters.list_candidates(schedule, rounds[-1])]
+
+
+def _list_distant(schedule: Schedule, known: int) -> list[int]:
+  """The ends of the quarters that are 8, 64, 512, ... steps ahead."""
+  rounds, distance = [], _WAYS
+  while (t := quarters.find_end(schedule, known + distance)) <= _ROUND_MAX:
+    rounds.append(t)
     distance *= _WAYS
-  return sorted(t for t in rounds if t <= _ROUND_MAX)
+  return rounds
 
 
 def _bisect(schedule: Schedule, found: int, missing: int) -> Search:
-  """Returns the last round before `missing` that exists, as `found` does."""
-  while schedule.next_round(found) < missing:
+  """Returns the last quarter's end before `missing` that exists, or `found`."""
+  while quarters.find_end(schedule, found + 1) < missing:
     span = missing - found
     cuts = (found + span * way // _WAYS for way in range(_WAYS))
-    rounds = sorted({schedule.next_round(t) for t in cuts})
+    rounds = sorted({quarters.find_end(schedule, t + 1) for t in cuts})
     between = [t for t in rounds if t < missing]
     found = max((yield between), default=found)
     missing = min((t for t in between if t > found), default=missing)

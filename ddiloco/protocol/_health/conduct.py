@@ -113,9 +113,11 @@ def record_update(
   if not record.life:  # Format 11 counted strikes for size alone.
     record = replace(record, strikes=0, probation=0)
   rounds = count_rounds(rules)
-  spread = record.spread + (1 if verdict.above_ceiling else -1)
+  # An update of a grouped round counts for each of its global steps.
+  count = len({rules.schedule.offset(x.fragment) for x in answer.contributions})
+  spread = record.spread + (count if verdict.above_ceiling else -count)
   record = replace(
-    losses.follow(record, answer, health, rounds),
+    losses.follow(record, answer, health, -(-rounds // count)),
     spread=min(max(spread, 0), rounds),
     life=life,
     round=t,
@@ -133,24 +135,24 @@ def record_update(
   elif verdict.scale < 1:
     record = replace(record, limited=record.limited + 1, limited_round=t)
   if verdict.grave:
-    return _record_harm(record, answer, health, rules)
+    return _record_harm(record, answer, count, health, rules)
   return replace(
     record,
-    strikes=max(record.strikes - 1, 0),
-    probation=max(record.probation - 1, 0),
+    strikes=max(record.strikes - count, 0),
+    probation=max(record.probation - count, 0),
   )
 
 
 def _record_harm(
-  record: Conduct, answer: Answer, health: Health, rules: Rules
+  record: Conduct, answer: Answer, count: int, health: Health, rules: Rules
 ) -> Conduct:
   life, schedule = answer.id.incarnation, rules.schedule
   if is_barred(record, life):
     return record  # The update was on its way when the learner was dismissed.
   rounds = count_rounds(rules)
   limit = rounds * max(_STRIKES_MAX, _HARM_STEPS_MIN // schedule.interval)
-  if record.strikes + 1 < limit:
-    return replace(record, strikes=record.strikes + 1)
+  if record.strikes + count < limit:
+    return replace(record, strikes=record.strikes + count)
   is_alone = answer.checked_ns and not record.outvoted_round
   has_retried = record.probation and len(health.learners) == 1
   if is_alone and (answer.exempt or has_retried):

@@ -1,21 +1,23 @@
 """Slows the rounds down to what the network and the syncer can carry.
 
-A commit overwrites the steps that a learner takes while its update travels. If
-rounds kept the pace of the steps on a slow network, that would be most steps.
-So the configured H is a lower bound, and a global step lasts long enough that
+The steps that a learner takes while its update travels miss the round. If they
+are kept, they are merged an interval later, and the learner trains on an older
+model meanwhile. Otherwise the commit overwrites them. So the configured H is a
+lower bound, and a global step lasts long enough that
 
-- a synchronization takes at most a tenth of an interval, or 1.2 tau global
-  steps if that is more (with the defaults, these are equal), and
-- the syncer and the uplinks keep up with the rounds.
+- a synchronization takes at most half an interval. If steps are overwritten, it
+  takes at most a tenth. It may always take 1.2 tau global steps.
+- the syncer and the uplinks keep up with the rounds, of which there are fewer
+  if fragments are grouped (`_rounds`).
 
 A downlink that is too slow builds a queue, which the first condition sees.
 
 Learners report their uploads, round trips and downloads in their updates and
-heartbeats. The throttle at most doubles from one commit to the next, and ends
-when the times fall again. Learners that wait for commits are never throttled.
-The faster half of the learners, and the quorum, get the pace that they need.
-The others can lengthen that by a factor of at most three, and the commit names
-the slowest.
+heartbeats. The throttle grows by a bounded factor from one commit to the next,
+and ends when the times fall again. Learners that wait for commits are never
+throttled. The faster half of the learners, and the quorum, get the pace that
+they need. The others can lengthen that by a factor of at most three, and the
+commit names the slowest.
 
 The pace follows measured times, not the merged share. The share also falls for
 a slow island or a refused update, where slower rounds would only harm the
@@ -27,13 +29,13 @@ from typing import NamedTuple
 
 from ddiloco.protocol.messages import Throttle, Timing
 from ddiloco.protocol.rules import Rules
-from ddiloco.protocol.schedule import Schedule
 
 _HEADROOM_PERCENT = 110  # A stage that is always busy would build a queue.
 # The most by which a minority of the learners lengthens everybody's interval.
 MINORITY_MAX = 3
 # From one commit to the next. A first measurement may have met an outage.
 _GROWTH_MAX = 2
+_KEEPING_GROWTH_MAX = 16  # Until the pace is right, updates are sent too early.
 
 
 class SyncerTiming(NamedTuple):
@@ -52,21 +54,30 @@ class Need(NamedTuple):
   timing: Timing = Timing()  # of the learner that needs the most
 
 
-def count_allowed_tenths(schedule: Schedule) -> int:
+def count_share_tenths(rules: Rules) -> int:
+  """Returns the tenths of a global step in that share of an interval."""
+  return (5 if rules.keeps_progress else 1) * rules.schedule.interval
+
+
+def count_allowed_tenths(rules: Rules) -> int:
   """Returns the tenths of a global step that a synchronization may take."""
-  return max(schedule.interval, 12 * max(schedule.overlap, 1))
+  return max(count_share_tenths(rules), 12 * max(rules.schedule.overlap, 1))
 
 
 def compute_need(
-  timing: Timing, syncer: SyncerTiming, schedule: Schedule
+  timing: Timing, syncer: SyncerTiming, rules: Rules, rounds: int = 0
 ) -> Need:
-  """Returns what one learner needs."""
+  """Returns what one learner needs.
+
+  An interval has so many `rounds`, or by default one for each due step.
+  """
+  schedule = rules.schedule
   interval, tau = schedule.interval, max(schedule.overlap, 1)
-  rounds = min(schedule.num_fragments, interval)
+  rounds = rounds or min(schedule.num_fragments, interval)
   # Only a merged update measures the whole round trip.
   trip_ns = max(timing.trip_ns, timing.upload_ns + syncer.round_ns)
   sync_ns = trip_ns + timing.download_ns
-  latency_ns = 10 * sync_ns // count_allowed_tenths(schedule)
+  latency_ns = 10 * sync_ns // count_allowed_tenths(rules)
   in_parallel = -(-tau * rounds // interval)
   busy_ns = max(
     syncer.round_ns // in_parallel,
@@ -98,7 +109,7 @@ def combine(needs: Mapping[int, Need], usual_ns: int, rules: Rules) -> Need:
 
 
 def announce(
-  need: Need, syncer: SyncerTiming, usual_ns: int, before_ns: int
+  need: Need, syncer: SyncerTiming, usual_ns: int, before_ns: int, rules: Rules
 ) -> Throttle | None:
   """Returns the next commit's throttle, or None if the network keeps up.
 
@@ -106,7 +117,8 @@ def announce(
   """
   if need.step_ns <= usual_ns:
     return None
-  step_ns = min(need.step_ns, _GROWTH_MAX * before_ns)
+  growth = _KEEPING_GROWTH_MAX if rules.keeps_progress else _GROWTH_MAX
+  step_ns = min(need.step_ns, growth * before_ns)
   moving_ns = need.timing.upload_ns + need.timing.download_ns
   if need.learner is not None or 3 * moving_ns > 2 * need.sync_ns:
     return Throttle(step_ns, "link", need.learner)

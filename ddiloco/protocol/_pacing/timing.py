@@ -13,6 +13,7 @@ from ddiloco.protocol.rules import PERMILLE, Rules, Turn, average_wait
 
 _VERSIONS_LEAST = 8  # that the merged share remembers; else two intervals
 _OUTAGE_FACTOR = 16
+_UPLOADS_A_TRIP = 3  # An upload is two of a round's six requests.
 _CROWDED_UPLOADS = 4
 _CROWDED_INTERVALS = 16  # until overlapping uploads are tried again
 
@@ -39,8 +40,10 @@ def note_commit(
   answer = state.answered(event.round)
   if not (answer and event.counted_attempt):
     return state
-  for item in answer.contributions:
-    state = state.change([item.fragment], merged_tokens=item.tokens)
+  for item in event.merged or answer.contributions:
+    state = state.change(
+      [item.fragment], merged_steps=item.steps, merged_tokens=item.tokens
+    )
   if answer.attempts > 1:
     return state  # Its commit was overdue.
   took_ns = turn.now_ns - answer.sent_ns - event.waited_ns
@@ -58,7 +61,7 @@ def note_download(
 
 
 def note_overwrite(
-  state: LearnerState, fragments: Iterable[int], kept_tokens: int, turn: Turn
+  state: LearnerState, fragments: Iterable[int], kept_tokens: int
 ) -> LearnerState:
   """Counts the tokens of fragments that are about to get a new version."""
   memory = max(2 * len(state.fragments), _VERSIONS_LEAST)
@@ -78,9 +81,27 @@ def limit_trip(state: LearnerState, trip_ns: int, rules: Rules) -> int:
   """
   if not (state.timing.upload_ns and state.fastest_ns):
     return trip_ns
+  return min(trip_ns, 2 * state.timing.upload_ns + _allow_ns(state, rules))
+
+
+def bound_trip(state: LearnerState, trip_ns: int, rules: Rules) -> int:
+  """Raises an estimate of the round trip to what the uploads imply.
+
+  The estimate rises slowly, because an early update costs steps if they are
+  overwritten. If they are kept, a late one costs more: it misses its round.
+  """
+  if not rules.keeps_progress:
+    return trip_ns
+  return max(
+    trip_ns,
+    min(_UPLOADS_A_TRIP * state.timing.upload_ns, _allow_ns(state, rules)),
+  )
+
+
+def _allow_ns(state: LearnerState, rules: Rules) -> int:
+  """Returns the time that the pace allows for a synchronization."""
   pace_ns = state.pace.scale(state.seen, state.fastest_ns)
-  allowed_ns = pace_ns * throttle.count_allowed_tenths(rules.schedule) // 10
-  return min(trip_ns, 2 * state.timing.upload_ns + allowed_ns)
+  return pace_ns * throttle.count_allowed_tenths(rules) // 10
 
 
 def compute_merged_permille(state: LearnerState) -> int | None:

@@ -1,13 +1,17 @@
 """Describes the real H and a learner's merged share to users."""
 
+from ddiloco.config import OWN_LOOP, Config
 from ddiloco.protocol._interval import pace as pace_lib
 from ddiloco.protocol._interval.pace import Pace
 from ddiloco.protocol.messages import Commit, Member, Throttle
+from ddiloco.types import SECOND_NS
 
 LOW_SHARE = 0.8  # of a learner's work that is merged; less gets a warning
 _NOTABLE_FACTOR = (
   1.05  # A real H that is closer to the configured one is noise.
 )
+_WARNED_FACTOR = 1.25  # by which limits and schedules in rounds are stretched
+_FEW_MERGES = 10
 _CAUSES = {
   "store": "the store's requests are slow for these steps",
   "link": "the learners' links are slow for these steps",
@@ -48,6 +52,56 @@ def describe_commit(commit: Commit, first: int) -> str:
   """Returns `describe_pace` as of a commit."""
   pace = pace_lib.read_commit(commit)
   return describe_pace(pace, commit.round, commit.step_ns, first)
+
+
+def list_consequences(
+  config: Config, real: int, configured: int, merges: int | None
+) -> list[str]:
+  """Returns warnings about a run whose H has been stretched.
+
+  Args:
+    config: The run's config, with its steered values.
+    real: The real H.
+    configured: The H that the run should have.
+    merges: Of each fragment in the whole run, if that is known.
+  """
+  warnings, factor = [], real / configured
+  cause = f"the real H is {real:,} instead of {configured:,}"
+  if factor >= _WARNED_FACTOR and (keys := _list_keys_in_rounds(config)):
+    warnings.append(
+      f"{cause}, so a round stands for {factor:.1f} steps, and "
+      f"{' and '.join(keys)} for {factor:.1f} times the tokens of a run near "
+      "the store. Use stop.tokens and inner.clock='tokens', which mean the "
+      "same on every network"
+    )
+  if merges is not None and merges < _FEW_MERGES and factor >= _WARNED_FACTOR:
+    warnings.append(
+      f"{cause}, which leaves each fragment only {merges} "
+      f"merge{'s' * (merges != 1)} in the whole run. The loss will suffer. Use "
+      "a nearer store or a faster link, or longer steps with a larger batch"
+    )
+  return warnings
+
+
+def predict_merges(config: Config, commit: Commit) -> int | None:
+  """Returns the merges of a fragment until `stop.tokens`, at today's pace."""
+  if not (config.stop.tokens and commit.token_rate and commit.throttle):
+    return None
+  left = max(config.stop.tokens - commit.tokens, 0)
+  left_ns = left * SECOND_NS // commit.token_rate
+  last = commit.round + left_ns // max(commit.throttle.step_ns, 1)
+  return min(last, config.stop.rounds or last) // config.sync.interval_steps + 1
+
+
+def _list_keys_in_rounds(config: Config) -> list[str]:
+  keys = ["stop.rounds"] * bool(config.stop.rounds)
+  inner, outer = config.inner, config.outer
+  is_used = config.program != OWN_LOOP and inner.clock == "round"
+  if is_used and (inner.schedule != "constant" or inner.warmup):
+    keys.append("the inner schedule")
+  if outer.schedule != "constant" or outer.warmup:
+    keys.append("the outer schedule")
+  return keys
 
 
 def read_share(member: Member) -> float | None:

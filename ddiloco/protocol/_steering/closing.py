@@ -13,13 +13,13 @@ rounds as fast as it can. When they begin depends on the limit:
   and the first interval's rounds follow.
 - With `stop.tokens`, or `ddiloco steer --finish`, the last commit is about H +
   tau later. The closing rounds begin tau global steps after the commit that
-  reaches the limit. Training exceeds the budget by those steps and two round
-  trips.
+  reaches the limit, or after the round that this step belongs to. Learners stop
+  at the budget before that commit arrives; see `_pacing.budget`.
 
 If `stop.rounds` is set to fewer than H + tau rounds ahead of a run's newest
-commit, it is still the last round, and only the fragments that are due until
-then are merged again. Runs with one round in an interval, such as DiLoCo and
-data-parallel training, need no closing rounds.
+commit, the round that has step N is still the last one, and only the fragments
+that are due until then are merged again. Runs with one round in an interval,
+such as DiLoCo and data-parallel training, need no closing rounds.
 
 A closing round needs K updates like any other. It then waits for every live
 learner, but no longer than `live.dead_after_s` plus twice the time of that
@@ -32,6 +32,7 @@ first.
 from msgspec.structs import replace
 
 from ddiloco.config._steerable import MIXTURE
+from ddiloco.protocol._pacing import budget
 from ddiloco.protocol.learner_types import Bearing, LearnerState
 from ddiloco.protocol.rules import Rules
 from ddiloco.types import Wait
@@ -50,8 +51,12 @@ def is_over(state: LearnerState, bearing: Bearing | None, rules: Rules) -> bool:
 def follow(state: LearnerState, bearing: Bearing | None) -> LearnerState:
   """Takes in what the newest commit says about the run's course."""
   bearing = bearing or _PLAIN
-  if bearing.pace != state.pace:
-    state = replace(state, pace=bearing.pace)
+  state = replace(
+    state,
+    pace=bearing.pace,
+    upcoming=bearing.upcoming,
+    token_limit=bearing.token_limit,
+  )
   if state.closing and state.seen > state.closing.after:
     # Steps and rounds have parted; the clock of `exact` follows the rounds.
     state = replace(state, base=state.pace.count_steps(state.seen) - state.step)
@@ -90,7 +95,7 @@ def has_begun(state: LearnerState, rules: Rules) -> bool:
   if state.closing is None:
     return False
   if rules.paced:
-    return rules.schedule.next_round(state.seen) > state.closing.after
+    return state.get_rounds(rules).find_next() > state.closing.after
   if find_passed(state, rules) is not None:
     return False
   return max(state.clock, state.seen) > state.closing.after
@@ -107,10 +112,10 @@ def has_trained(state: LearnerState, rules: Rules) -> bool:
     return False  # a version is on its way, or has no step yet
   if rules.paced:
     # With any anchor allowed, a version that arrives still asks for a step.
-    due = (p for t in rounds for p in rules.schedule.fragments(t))
+    due = (p for t in rounds for p in state.get_rounds(rules).list_fragments(t))
     if any(state.fragments[p].anchor < state.fragments[p].seen for p in due):
       return False
-  if state.seen > closing.after:
+  if state.seen > closing.after or budget.is_spent(state, rules):
     return True
   if not rules.paced:
     return state.clock >= closing.until
@@ -127,9 +132,12 @@ def due(state: LearnerState, rules: Rules) -> list[int]:
   rounds = []
   for t in _left(state, rules)[:_WINDOW]:
     answer = state.answered(t)
-    outdated = answer is not None and any(
-      item.steps < state.fragments[item.fragment].steps
-      for item in answer.contributions
+    outdated = answer is not None and (
+      not answer.final
+      or any(
+        item.steps < state.fragments[item.fragment].steps
+        for item in answer.contributions
+      )
     )
     # An exact learner's further attempts repeat the first one.
     if answer is None or (outdated and rules.paced):
@@ -140,4 +148,4 @@ def due(state: LearnerState, rules: Rules) -> list[int]:
 def _left(state: LearnerState, rules: Rules) -> list[int]:
   assert state.closing is not None
   last = state.closing.last
-  return [t for t in rules.schedule.ahead(state.seen) if t <= last]
+  return [t for t in state.get_rounds(rules).list_ahead() if t <= last]

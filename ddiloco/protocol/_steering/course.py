@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from ddiloco.config import Config, _steerable
 from ddiloco.config._steerable import Value, Values
+from ddiloco.protocol._rounds.announced import Rounds
 from ddiloco.protocol.messages import Change, Closing, Commit, Course, Genesis
 from ddiloco.protocol.rules import Rules
 
@@ -143,13 +144,14 @@ def ended(rules: Rules, commit: Commit, waiting: Values | None = None) -> bool:
   )
 
 
-def _limits(rules: Rules, values: Values) -> tuple[int, int]:
+def read_limits(rules: Rules, values: Values) -> tuple[int, int]:
+  """The limits of rounds and of tokens, with these changed values."""
   rounds = values.get("stop.rounds", rules.stop_rounds)
   return int(rounds), int(values.get("stop.tokens", rules.stop_tokens))
 
 
 def _reached(rules: Rules, values: Values, t: int, tokens: int) -> bool:
-  rounds_max, tokens_max = _limits(rules, values)
+  rounds_max, tokens_max = read_limits(rules, values)
   return 0 < rounds_max <= t or 0 < tokens_max <= tokens
 
 
@@ -157,12 +159,18 @@ def _reached(rules: Rules, values: Values, t: int, tokens: int) -> bool:
 
 
 def following(
-  course: Course, requests: Requests | None, t: int, tokens: int, rules: Rules
+  course: Course,
+  requests: Requests | None,
+  t: int,
+  tokens: int,
+  rules: Rules,
+  rounds: Rounds | None = None,
 ) -> Course:
   """The course of the commit of round t, given that of the commit before.
 
   Up to tau rounds may be under way, on any shard. So what a commit announces
   holds only for the rounds that cannot close before that commit is known.
+  The closing rounds begin and end between two of the announced `rounds`.
   """
   ahead = max(rules.schedule.overlap, 1) if t else 0
   if requests is not None and requests.after == course.requests:
@@ -172,7 +180,28 @@ def following(
   closing = course.closing
   if closing is None or t > closing.last or t + ahead <= closing.after:
     closing = _plan(rules, settings(course.changes), t, tokens, t + ahead)
+    if closing and rounds:
+      closing = _align(closing, rounds, rules)
   return replace(course, closing=closing)
+
+
+def list_ends(course: Course, rules: Rules) -> list[int]:
+  """The global steps at which a round must end, for the run to end in time."""
+  rounds_max, _ = read_limits(rules, settings(course.changes))
+  ends = [rules.schedule.next_round(rounds_max - 1)] if rounds_max else []
+  if course.closing:
+    ends += [course.closing.after, course.closing.last]
+  return ends
+
+
+def _align(closing: Closing, rounds: Rounds, rules: Rules) -> Closing | None:
+  after, last = rounds.find_end(closing.after), closing.last
+  if closing.until == closing.after:  # Every fragment still gets its round.
+    last = rules.schedule.previous_round(after + rules.schedule.interval + 1)
+  last = rounds.find_end(last)
+  return (
+    Closing(after, max(closing.until, after), last) if after < last else None
+  )
 
 
 def _plan(
@@ -182,7 +211,7 @@ def _plan(
   schedule, interval = rules.schedule, rules.schedule.interval
   if not rules.merge_all or min(schedule.num_fragments, interval) == 1:
     return None  # with one round in an interval, it merges every fragment
-  rounds_max, tokens_max = _limits(rules, values)
+  rounds_max, tokens_max = read_limits(rules, values)
   if 0 < tokens_max <= tokens or 0 < rounds_max <= schedule.previous_round(t):
     until = earliest
   elif 0 < rounds_max < interval:

@@ -57,6 +57,8 @@ RELEASES: Mapping[int, str] = {
 SAME_DECISIONS_SINCE = 13
 # Earlier learners received a peer's exact moments, even those of a large model.
 REDUCED_MOMENTS_SINCE = 12
+# Earlier learners kept steps by copies of their parameters (`replay._copies`).
+KEEPS_WITHOUT_COPIES_SINCE = 13
 # Earlier rounds are computed again with `spectral_format11`.
 BLAS_SPECTRAL_SINCE = 12
 # The train step and the merge give the same bits as they did in this format.

@@ -7,12 +7,12 @@ stand-ins, which are charged by the kind and the fragment that their key names.
 import collections
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from ddiloco.config import Config, learner_value, seconds_to_ns
 from ddiloco.engine._run import sizes as sizes_lib
 from ddiloco.engine._run.sizes import BYTES_PER_GIGABIT, Sizes
-from ddiloco.protocol import keys
+from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.sim._links.pipe import Flow, Pipe
 from ddiloco.sim.clock import Heap
@@ -83,13 +83,21 @@ class Network:
     if sizes is None or kind in ("record", "transfer"):
       return len(value)
     if kind == "answer":
-      due = self._schedule.fragments(keys.answer_round(key) or 0)
-      return len(value) + sum(sizes.answer[p] for p in due)
+      return len(value) + sum(
+        sizes.answer[p] for p in self._list_due(key, value)
+      )
     if parts := keys.state_parts(key):
       return int(getattr(sizes, kind)[parts[1]])
     if match := _SNAPSHOT_FRAGMENT.fullmatch(key):
       return int(getattr(sizes, match[2])[int(match[1])])
     return sizes.snapshot
+
+  def _list_due(self, key: str, update: bytes) -> Sequence[int]:
+    try:
+      header, _ = messages.decode_answer(update)
+    except wire.WireError:
+      return self._schedule.fragments(keys.answer_round(key) or 0)
+    return [item.fragment for item in header.contributions]
 
   def carry(
     self,

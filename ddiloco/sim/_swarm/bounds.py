@@ -4,7 +4,7 @@ import collections
 
 from ddiloco.engine.learner_bytes import Captured
 from ddiloco.engine.learner_plane import LearnerPlane
-from ddiloco.protocol._backlog import attempts, downloads, overdue
+from ddiloco.protocol._backlog import attempts, downloads
 from ddiloco.protocol.invariants import InvariantError
 from ddiloco.protocol.learner_types import LearnerState
 from ddiloco.sim.process import Process
@@ -24,7 +24,6 @@ def check(world: World, process: Process) -> None:
     assert isinstance(actor.plane, LearnerPlane)
     _check_downloads(world, process.name, actor.state)
     _check_updates(process.name, actor.state, actor.plane)
-    _check_copies(world, process.name, actor.state)
   else:  # It may read every learner's updates of an interval at once.
     limit += len(world.learners) * world.rules.schedule.interval
   if process.open_jobs > limit:
@@ -46,21 +45,14 @@ def _check_downloads(world: World, name: str, state: LearnerState) -> None:
     )
 
 
-def _check_copies(world: World, name: str, state: LearnerState) -> None:
-  count = sum(view.copied is not None for view in state.fragments)
-  if count > (limit := overdue.count_copies_max(world.rules.schedule)):
-    raise InvariantError(
-      f"{name} must have copies of at most {limit} fragments, not {count}"
-    )
-
-
 def _check_updates(name: str, state: LearnerState, plane: LearnerPlane) -> None:
   """Counts what the arrays hold, whatever the state machine believes."""
   held = collections.defaultdict(set)
   captured = plane.arrays.capture()
   assert isinstance(captured, Captured)
-  for (t, _), item in captured.encoded.items():
-    held[t, item.contributions[0].anchor].add(item.contributions)
+  for (t, attempt), item in captured.encoded.items():
+    if attempt != attempts.MERGED:  # A fragment is in at most one of those.
+      held[t, item.contributions[0].anchor].add(item.contributions)
   limit = attempts.HELD_MAX + (state.closing is not None)
   for (t, _), updates in held.items():
     if t <= state.seen and not state.done:

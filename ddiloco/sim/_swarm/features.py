@@ -8,6 +8,8 @@ Half of the seeds are in large mode. These shares of the seeds draw more:
 - 20%: steering, with rates up and down thirtyfold, budgets, the data mixture,
   exclusion and readmission.
 - 20%: the shared data order.
+- 20%: a store for which rounds hold two or three global steps.
+- 15%: `sync.keep_progress` set against its default.
 - 15%: an island whose updates are 5 to 1,000 times too large, through its
   hardware or its optimizer state.
 - 10% each: standby syncers; up to five learners and longer faults.
@@ -41,6 +43,8 @@ SHARES = {
   "everybody": 0.08,
   "full_link": 0.05,
   "slow_store": 0.04,
+  "grouped": 0.2,
+  "other_rule": 0.15,
   "long_outage": 0.06,
   "wrong_numbers": 0.15,
   "steering": 0.2,
@@ -105,6 +109,10 @@ def vary_config(seed: int, values: dict[str, Any]) -> None:
     values["sync"]["quorum_min"] = -1
   if (chosen := choose(seed, "slow_store")) and _is_paced(values):
     _slow_down_store(chosen, values)
+  elif (chosen := choose(seed, "grouped")) and _is_paced(values):
+    _group_rounds(chosen, values)
+  if choose(seed, "other_rule"):
+    _change_rule(values["sync"])
   if choose(seed, "close_rule"):
     values["sync"]["close_rule"] = close_rule.NAME
     values["options"] = {"seed": seed}
@@ -121,6 +129,22 @@ def _slow_down_store(rng: random.Random, values: dict[str, Any]) -> None:
   values["sim"]["delay_s"] = delay_s
   for key in "store_deadline_s", "dead_after_s":
     values["live"][key] = max(values["live"][key], 20 * delay_s)
+
+
+def _group_rounds(rng: random.Random, values: dict[str, Any]) -> None:
+  """Gives a run enough fragments to group, and a store that is worth it."""
+  interval = rng.choice((8, 12))
+  count = interval + rng.choice((-3, 0, 0, 4))
+  values["sync"] |= {"interval_steps": interval, "num_fragments": count}
+  values["sync"] |= {"anchor": "current", "blend": 0.0}
+  values["syncer"]["shards"] = 1
+  values["sim"]["delay_s"] = rng.choice((0.01, 0.02))
+
+
+def _change_rule(sync: dict[str, Any]) -> None:
+  """Overwrites steps, or keeps those of learners that wait for commits."""
+  can_keep = sync.get("anchor") != "any" and not sync["blend"]
+  sync["keep_progress"] = can_keep and "wait" in sync
 
 
 def has_full_link(seed: int, values: dict[str, Any]) -> bool:

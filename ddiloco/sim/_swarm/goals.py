@@ -12,6 +12,7 @@ from ddiloco.config import learner_value, seconds_to_ns
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol._health import conduct
 from ddiloco.protocol._pacing import throttle
+from ddiloco.protocol._rounds import announced
 from ddiloco.protocol.messages import Lease
 from ddiloco.sim._swarm.steering import list_intervals
 from ddiloco.sim.process import Process
@@ -157,7 +158,8 @@ def _is_merged(world: World, learner: int) -> Goal:
   def is_merged() -> bool:
     nonlocal checked, merged
     while not merged and checked < world.committed:
-      checked = world.rules.schedule.next_round(checked)
+      schedule, commit = world.rules.schedule, world.commits[checked]
+      checked = announced.read(schedule, commit).find_next()
       merged = any(
         item.learner == learner and item.contributions[0].anchor > newest
         for item in world.commits[checked].counted
@@ -178,7 +180,7 @@ def _compute_least_share(world: World, learner: int) -> float:
     return 0.0
   slowdowns = config.learners.slowdown
   step = learner_value(slowdowns, learner) / min(slowdowns)
-  waiting = throttle.count_allowed_tenths(schedule) / 10 + 1
+  waiting = throttle.count_allowed_tenths(world.rules) / 10 + 1
   lost = step / min(list_intervals(world)) + waiting / schedule.interval
   return float(1 - lost)
 

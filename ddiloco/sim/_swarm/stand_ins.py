@@ -5,8 +5,8 @@ the norm and the loss. It lies in the hardware, or in the optimizer state, which
 checkpoints and transfers then carry into other processes.
 """
 
-import dataclasses
 import functools
+import operator
 import random
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -24,7 +24,7 @@ from ddiloco.engine.null_arrays import (
 )
 from ddiloco.engine.ports import StepResult
 from ddiloco.protocol._steering import course
-from ddiloco.protocol.learner_types import ApplyFragments, Encode, Step
+from ddiloco.protocol.learner_types import ApplyFragments, Encode, Settle, Step
 from ddiloco.protocol.messages import Commit, Contribution
 from ddiloco.sim._swarm.data_order import Corpus
 from ddiloco.sim.compute import NullCompute
@@ -49,13 +49,15 @@ class _StateBytes(NullStateBytes):
     return _CORRUPT_STATE if state.corrupt else STATE
 
 
-@dataclasses.dataclass(slots=True)
-class _Work:
-  """The steps that a process has taken since a fragment was overwritten."""
+class _Work(NamedTuple):
+  """Sums over some of the steps that a process has taken."""
 
   steps: int = 0
   wrong_steps: int = 0
-  rates: float = 0.0  # their sum
+  rates: float = 0.0
+
+  def without(self, other: "_Work") -> "_Work":
+    return _Work(*map(operator.sub, self, other))
 
 
 class SwarmCompute(NullCompute):
@@ -150,9 +152,13 @@ class _LearnerArrays(NullLearnerArrays):
     super().__init__(intake, count, state.params, compute.downlink)
     self._compute, self._learner = compute, learner
     self.corrupt = state.corrupt
-    self._work = [_Work() for _ in range(count)]
-    self._since_copy: dict[int, _Work] = {}  # of overdue fragments
-    self._norms: dict[Contribution, int] = {}  # Repeated updates are the same.
+    self._taken = _Work()  # in this process
+    # The part of that which each fragment has merged or dropped.
+    self._done = [_Work()] * count
+    self._merged: dict[int, _Work] = {}  # what its next version has merged
+    # An update's norm, and what had been taken by then. Repetitions are equal.
+    self._sent: dict[Contribution, tuple[int, _Work]] = {}
+    self._is_resumed = not state.params  # It may hold another process's steps.
     if compute.corpus:
       self.data_order = compute.corpus.open(learner, intake.samples_per_step)
 
@@ -165,11 +171,8 @@ class _LearnerArrays(NullLearnerArrays):
     is_wrong = self.corrupt or self._learner in compute.broken
     if is_wrong:
       compute.unsound.add(self._learner)
-    self._since_copy |= {p: _Work() for p in command.copies}
-    for work in (*self._work, *self._since_copy.values()):
-      work.steps += 1
-      work.wrong_steps += is_wrong
-      work.rates += compute.rate
+    steps, wrong_steps, rates = self._taken
+    self._taken = _Work(steps + 1, wrong_steps + is_wrong, rates + compute.rate)
     loss = (_WRONG_LOSS if is_wrong else _LOSS) * self._draw_noise()
     if self._learner in compute.steady and not is_wrong:
       loss = _LOSS
@@ -186,26 +189,33 @@ class _LearnerArrays(NullLearnerArrays):
   def apply(self, command: ApplyFragments) -> None:
     super().apply(command)
     for p in command.fragments:
-      since_copy = self._since_copy.pop(p, None)
-      self._work[p] = (
-        since_copy if since_copy and command.kept_steps else _Work()
-      )
-      assert self._work[p].steps == command.kept_steps
+      merged = self._merged.pop(p, self._done[p])
+      self._done[p] = merged if command.keeps else self._taken
+      kept = self._taken.without(self._done[p]).steps
+      assert kept == command.kept_steps or self._is_resumed, (kept, command)
+
+  def settle(self, command: Settle) -> None:
+    merged = self._encoded.get((command.round, command.attempt))
+    for item in merged.contributions if merged else ():
+      if item in self._sent:
+        self._merged[item.fragment] = self._sent[item][1]
+    super().settle(command)
 
   def encode(self, command: Encode) -> Encode:
     for item in command.contributions:
-      if item not in self._norms:
-        self._norms[item] = self._measure(item)
+      if item not in self._sent:
+        self._sent[item] = self._measure(item), self._taken
     return super().encode(command)
 
   def norms(self, encoded: Encode) -> tuple[int, ...]:
-    return tuple([self._norms[item] for item in encoded.contributions])
+    return tuple([self._sent[item][0] for item in encoded.contributions])
 
   def part(self, encoded: Encode) -> bytes:
     return b"".join(x.to_bytes(ANSWER_BYTES) for x in self.norms(encoded))
 
   def _measure(self, item: Contribution) -> int:
-    compute, work = self._compute, self._work[item.fragment]
+    compute = self._compute
+    work = self._taken.without(self._done[item.fragment])
     rate = work.rates / work.steps if work.steps else compute.rate
     norm = NORM * item.steps**_STEPS_EXPONENT * self._draw_noise()
     norm *= rate / (compute.config.inner.learning_rate or 1.0)

@@ -179,7 +179,10 @@ class Referee:
     """Allows for the updates that had been accepted before an exclusion."""
     schedule = self._world.rules.schedule
     t = commit.round - schedule.interval - schedule.overlap
-    earlier = self._world.commits.get(schedule.previous_round(max(t, 1)))
+    before = schedule.previous_round(max(t, 1))
+    while before and before not in self._world.commits:  # It was grouped.
+      before = schedule.previous_round(before)
+    earlier = self._world.commits.get(before)
     if earlier is None:
       return  # It is older than the snapshot that this run was restored from.
     for item in commit.counted:

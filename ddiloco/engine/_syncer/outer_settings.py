@@ -1,0 +1,38 @@
+"""Adapts the recipe's outer step to the merges that a throttled run gets.
+
+The recipe chooses more momentum for more merges, which it counts with the
+configured H. A throttle leaves fewer merges in the same tokens. With
+`stop.rounds`, their number is fixed. Values that the user has set or steered
+stay as they are, and so do those of a run whose steps are overwritten.
+"""
+
+from collections.abc import Collection
+
+from ddiloco.config import Config, _progress
+from ddiloco.config._recipe import resolve, rule
+from ddiloco.config._steerable import Value
+
+MOMENTUM, _RATE = "outer.momentum", "outer.learning_rate"
+
+
+def adapt(
+  config: Config, steered: Collection[str], stretch_level: int
+) -> dict[str, Value]:
+  """Returns the values that replace the recipe's.
+
+  Args:
+    config: The config that the run began with.
+    steered: The keys that have been changed since.
+    stretch_level: See `Merge`.
+  """
+  chosen = resolve.list_chosen(config) - set(steered)
+  follows = _progress.is_kept(config) and not config.stop.rounds
+  if not (follows and MOMENTUM in chosen and config.outer.momentum):
+    return {}
+  momentum = rule.shorten_momentum(
+    config.outer.momentum, 2 ** (stretch_level / 2)
+  )
+  values: dict[str, Value] = {MOMENTUM: round(momentum, 3)}
+  if _RATE in chosen:
+    values[_RATE] = round(rule.choose_outer_rate(momentum), 3)
+  return values
