@@ -110,7 +110,7 @@ class _Sync(msgspec.Struct):
   num_fragments: Annotated[int, msgspec.Meta(ge=1, le=1 << 20)]
   interval_steps: Count = 0
   blend: float = 0.0
-  keep_progress: bool = False
+  keep_progress: bool | None = None
 
 
 class _Config(msgspec.Struct):
