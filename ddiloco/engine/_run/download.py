@@ -15,9 +15,10 @@ downloads a fragment again only if that is smaller than its missing steps.
 Fragments that have never been merged are not downloaded if the learner's own
 initial parameters match the commit's checksums. Training starts once the
 learner has all fragments of one recent commit. Failed reads are repeated until
-none has succeeded for `live.start_deadline_s` (180 s). Creating a large run
-takes minutes, so learners and further syncer shards wait for that without a
-deadline, unless you change this key.
+none has succeeded for `live.start_deadline_s` (180 s), because a syncer may
+repair a damaged version. If the run is over, damage is reported at once.
+Creating a large run takes minutes, so learners and further syncer shards wait
+for that without a deadline, unless you change this key.
 
 `load_params`, `evaluate`, `export` and `sample` use the same download, so all
 their fragments are of the round that they name. If it gains nothing on the run
@@ -47,6 +48,7 @@ from ddiloco.engine.ports import (
 )
 from ddiloco.engine.startup import Newest
 from ddiloco.protocol import keys, retention, wire
+from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.rules import rules_without_run
 from ddiloco.protocol.schedule import make_schedule
@@ -158,8 +160,7 @@ class Download:
     Raises:
       SlowLinkError: the download cannot keep up with the run.
       DamagedCommit: the newest commit's parameters are damaged.
-      ValueError, ExchangeError: reads have kept failing for
-        `live.start_deadline_s`.
+      ExchangeError: reads have kept failing for `live.start_deadline_s`.
     """
     begun_ns = read_ns = said_ns = looked_ns = now_ns = yield Pause(0)
     read_bytes = 0
@@ -246,18 +247,24 @@ class Download:
     self._failing[p] = first, commit.round
     if last is None:
       self._say(f"reading fragment {p} again: {error}")
-    damaged = isinstance(error, ValueError) and last == newest.round
-    if damaged and not self._waits_for_repair:
+    # By then the run has stored the fragment in full again.
+    rounds = 2 * self._config.codec.down_full_every * self._schedule.interval
+    waited_ns = elapsed_ns if newest.round - first > rounds else idle_ns
+    is_late = waited_ns > self._deadline_ns
+    if isinstance(error, ExchangeError):
+      if is_late:
+        raise error
+    elif is_late or (last == newest.round and not self._expects_repair()):
       raise DamagedCommit(
         newest.round,
         f"the parameters of round {newest.round}, the newest commit, cannot "
         f"be read: {error}",
       ) from error
-    # By then the run has stored the fragment in full again.
-    rounds = 2 * self._config.codec.down_full_every * self._schedule.interval
-    waited_ns = elapsed_ns if newest.round - first > rounds else idle_ns
-    if waited_ns > self._deadline_ns:
-      raise error
+
+  def _expects_repair(self) -> bool:
+    """Whether to wait for a syncer; none runs once the run is over."""
+    rules, commit = rules_without_run(self._config), self._newest.commit
+    return self._waits_for_repair and not course.ended(rules, commit)
 
   def _expire(self, commit: Commit, elapsed_ns: int) -> None:
     """Counts a commit whose versions were deleted before they were read."""

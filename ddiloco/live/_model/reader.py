@@ -14,7 +14,6 @@ from ddiloco.engine._run.model_size import is_large
 from ddiloco.engine.ports import (
   Beside,
   Call,
-  DamagedCommit,
   Exchange,
   Pause,
   drive,
@@ -98,9 +97,6 @@ def read_model(
   with ThreadPoolExecutor(len(commit.fragments), "download") as pool:
     try:
       return drive(download.run(), answer).commit
-    except ValueError as error:
-      why = f"the parameters since round {commit.round} cannot be read: {error}"
-      raise DamagedCommit(commit.round, why) from error
     finally:
       ended.set()
 

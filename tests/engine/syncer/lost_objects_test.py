@@ -166,3 +166,25 @@ def test_a_run_trains_on_with_a_fragment_that_went_back(mode):
   run = Run(config, objects=target.objects)
   run.start_all().run_to_the_end()
   assert_finished(run)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("state", ["finished", "stopped"])
+@pytest.mark.parametrize("mode", MODES)
+def test_a_learner_that_joins_at_a_damaged_version_says_so(mode, state):
+  objects, commits = losses.stored_run(mode, state, arrays=True)
+  commit = commits[max(commits)]
+  prefix = keys.states(commit.fragments[0].version, 0)
+  damaged = [key for key in objects if key.startswith(prefix)]
+  rounds = commit.round if state == "finished" else LAST
+  config = config_of(mode, rounds, live={"start_deadline_s": 5.0})
+  run = Run(config, objects=objects)
+  for key in damaged:
+    losses.truncate(run.exchange, key)
+  run.start("learner-0")
+  run.run_until(lambda: False)
+  (error,) = run.damage_found
+  assert damaged and isinstance(error, DamagedCommit)
+  assert error.round == commit.round
+  # Only a run that goes on may get a syncer that repairs the version.
+  assert (run.heap.now_ns > 5e9) == (state == "stopped")
