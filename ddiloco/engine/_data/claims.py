@@ -35,6 +35,8 @@ from ddiloco.types import SECOND_NS
 # A claim is due when no more than this is held: the running step, the
 # prefetched one, and twice the steps that a claim takes.
 _LATENCIES_AHEAD = 2
+_TURN_NS = SECOND_NS  # between two writes of the record
+_TURNS_AN_EPOCH_MIN = 5
 _RESTORED = keys.data_order_copy(keys.ORIGIN, 0)
 
 
@@ -126,6 +128,7 @@ class DataClaimer:
     self._attempt: _Attempt | None = None
     self._claim_ns = 0  # The average time that a claim takes.
     self._superseded = False
+    self._turn = -1, 0  # The serial that it last read, and since when.
     self._waiting: Dealt | None = None  # For the end of the running step.
     self._handed_at = 0  # The step at whose end the last one was handed over.
 
@@ -160,12 +163,14 @@ class DataClaimer:
       try:
         # The machine's state must include the last claim before the next one.
         if self._waiting is None and current().step >= self._handed_at:
-          due = self._is_low(current()) or self._attempt is not None
-          if not due and now_ns - looked_ns >= every_ns:
+          state = current()
+          due = self._is_low(state) or self._attempt is not None
+          is_urgent = due and not self._can_wait(state)
+          if not is_urgent and now_ns - looked_ns >= every_ns:
             looked_ns = now_ns
-            due = yield from self._is_revoked()
-          if due:
-            self._waiting = yield from self._claim(current)
+            is_urgent = yield from self._is_revoked()
+          if is_urgent or (due and now_ns - self._turn[1] >= _TURN_NS):
+            self._waiting = yield from self._claim(current, waits=not is_urgent)
       except ExchangeError as error:
         self._place.log.warning(
           "the next range of data could not be claimed, and will be tried "
@@ -173,7 +178,7 @@ class DataClaimer:
           error,
         )
         yield Pause(every_ns)
-      now_ns = yield Await(None, every_ns)
+      now_ns = yield Await(None, min(every_ns, _TURN_NS))
 
   def hand_over(self, step: int) -> Dealt | None:
     """What has been claimed since the last call, for the end of this step.
@@ -205,6 +210,34 @@ class DataClaimer:
       state
     )
 
+  def _turn_steps(self, state: LearnerState) -> int:
+    """The steps in which every learner can have its turn to claim.
+
+    It is 0 where claims of that length would repeat many samples early.
+    """
+    if self.known is None or self._mine is None or not state.step_ns:
+      return 0
+    if claims.has_much_in_doubt(self.known):
+      return 0
+    count = self._place.config.learners.count
+    learners = max(count, len(self.known.holders))
+    speed = _measure_speed(self._mine.samples, state)
+    me = replace(self._mine, speed=speed)
+    epoch_steps = claims.count_epoch_steps(self.known, me, count)
+    steps = -(-learners * _TURN_NS // state.step_ns)
+    return steps if epoch_steps >= _TURNS_AN_EPOCH_MIN * steps else 0
+
+  def _can_wait(self, state: LearnerState) -> bool:
+    runs_out = self._runs_out(state, self._low_steps(state))
+    return self._turn_steps(state) > 0 and not runs_out
+
+  def _runs_out(self, state: LearnerState, steps: int) -> bool:
+    """Whether the positions of some label last no longer than these steps."""
+    return any(
+      positions.unread(_reading_of(state), label, state.next_sample) <= low
+      for label, low in self._samples(state, steps).items()
+    )
+
   def _is_low(self, state: LearnerState) -> bool:
     """Whether a claim is due.
 
@@ -214,12 +247,12 @@ class DataClaimer:
     reading, mine = _reading_of(state), self._mine
     if mine is None or mine.reading.mixture != reading.mixture:
       return True
-    for label, low in self._samples(state, self._low_steps(state)).items():
+    for label in positions.weights(reading.mixture):
       claimed = positions.unread(mine.reading, label, mine.reading.first)
-      left = positions.unread(reading, label, state.next_sample)
-      if left <= max(low, claimed // 2):
+      if positions.unread(reading, label, state.next_sample) <= claimed // 2:
         return True
-    return False
+    steps = self._low_steps(state) + self._turn_steps(state)
+    return self._runs_out(state, steps)
 
   def _is_revoked(self) -> Job[bool]:
     """Whether the record lacks this learner's entry, or cannot be read."""
@@ -242,14 +275,20 @@ class DataClaimer:
       incarnation=self._incarnation,
       step=state.step,
       samples=samples,
-      speed=state.step_ns and samples * 10**6 * SECOND_NS // state.step_ns,
+      speed=_measure_speed(samples, state),
       reading=positions.advanced(reading, state.next_sample),
     )
 
   # --- One claim ------------------------------------------------------------
 
-  def _claim(self, current: Callable[[], LearnerState]) -> Job[Dealt | None]:
-    """Tries until a claim succeeds; its `Dealt`, or None if superseded."""
+  def _claim(
+    self, current: Callable[[], LearnerState], *, waits: bool = False
+  ) -> Job[Dealt | None]:
+    """Tries until a claim succeeds; its `Dealt`, or None if superseded.
+
+    One that `waits` is also put off if the record has changed since it was last
+    read here, because the last write may be less than a second old.
+    """
     begun_ns = yield Pause(0)
     while True:
       item = yield from store.get(keys.DATA_ORDER, aside=True)
@@ -261,6 +300,9 @@ class DataClaimer:
       if self._attempt is not None and entry == self._attempt.holder:
         event = self._attempt.event
         break
+      if waits and order.serial != self._turn[0]:
+        self._turn, self._attempt = (order.serial, (yield Pause(0))), None
+        return None
       order, event = yield from self._dealt(order, current)
       self._attempt = _Attempt(order.holder(self._learner), event)
       swap = keys.DATA_ORDER, messages.encode(order), _generation(item)
@@ -268,7 +310,8 @@ class DataClaimer:
         break
     self.known, self._attempt = order, None
     self._mine = order.holder(self._learner)
-    took_ns = (yield Pause(0)) - begun_ns
+    now_ns = yield Pause(0)
+    self._turn, took_ns = (order.serial, now_ns), now_ns - begun_ns
     self._claim_ns = average_wait(self._claim_ns, took_ns, current().step_ns)
     return event
 
@@ -312,6 +355,7 @@ class DataClaimer:
     state = current()
     me = self._entry(state)
     steps = self._low_steps(state) + max(self._steps_per_claim(state), 1)
+    steps += 2 * self._turn_steps(state)
     least = self._samples(state, steps)
     sizes = {label: self._order.size(label) for label in least}
     order = claims.with_sizes(order, self._order.size(positions.ALL), sizes)
@@ -331,8 +375,14 @@ class DataClaimer:
     me = replace(me, reading=reading)
     if claims.is_short(order, me, least):
       order = yield from self._reclaimed(order, state.seen)
-    learners = self._place.config.learners.count
-    order, event = claims.claim(order, me, least, learners)
+    learners, left = self._place.config.learners.count, None
+    if self._turn_steps(state) and claims.is_last(order, me, least, learners):
+      found = yield from self._positions(list(order.holders), state.seen)
+      left = {
+        holder.learner: positions.advanced(holder.reading, position.read)
+        for holder, (position, _) in zip(order.holders, found, strict=True)
+      }
+    order, event = claims.claim(order, me, least, learners, left)
     added = (*inherited.added, *event.added)
     return order, Dealt(added, event.lanes, revoked)
 
@@ -372,6 +422,10 @@ class DataClaimer:
       left = member is not None and member.left
       found.append((_position(holder, member, commit, heartbeat_ns), left))
     return found
+
+
+def _measure_speed(samples: int, state: LearnerState) -> int:
+  return state.step_ns and samples * 10**6 * SECOND_NS // state.step_ns
 
 
 def _reading_of(state: LearnerState) -> Reading:

@@ -13,6 +13,15 @@ The unclaimed rest of the epoch is divided in proportion to the learners'
 speeds. After a claim, a learner holds half of its share, or a quarter while its
 speed is unknown.
 
+Google Cloud Storage allows one write a second to an object. So a learner claims
+only once it has seen the record unchanged for a second, unless it is about to
+run out. It begins to wait while its positions last one more second for each
+learner, and a claim lasts at least twice that. When half of a share would be
+less, the learner takes its whole share of the epoch, counting what the others
+still hold. Learners take no turns where that would repeat many samples early:
+if an epoch lasts less than five seconds for each learner, or if faults have
+left more than 1% of it in doubt.
+
 This is what happens to unread samples:
 
 - A learner restarts. The new process continues with them.
@@ -237,25 +246,69 @@ def withdraw(order: DataOrder, before: Reading, now: Reading) -> DataOrder:
   return order
 
 
-def claim(
+def is_last(
   order: DataOrder, me: Holder, least: Mapping[str, int], learners: int
+) -> bool:
+  """Whether half of a learner's share of an epoch is too little for a claim."""
+  mine, total = _weigh(order, me, learners)
+  return me.speed > 0 and any(
+    pool.unread * mine // (2 * total) < least[pool.label]
+    for pool in order.pools
+    if pool.label in least
+  )
+
+
+def count_epoch_steps(order: DataOrder, me: Holder, learners: int) -> int:
+  """The steps that a learner takes in the shortest epoch of its labels."""
+  mine, total = _weigh(order, me, learners)
+  weights = positions.weights(me.reading.mixture)
+  sizes = (
+    pool.size * sum(weights.values()) // weights[pool.label]
+    for pool in order.pools
+    if pool.label in weights
+  )
+  return min(sizes, default=0) * mine // (total * me.samples)
+
+
+def has_much_in_doubt(order: DataOrder) -> bool:
+  """Whether over 1% of an epoch has to be dealt in small claims at its end."""
+  return any(100 * ranges_lib.length(x.doubtful) > x.size for x in order.pools)
+
+
+def _weigh(order: DataOrder, me: Holder, learners: int) -> tuple[int, int]:
+  """A learner's speed, and that of all learners together."""
+  mine, others = me.speed or 1, order.without(me.learner).holders
+  speeds = [(me.speed and x.speed) or mine for x in others]
+  return mine, sum(speeds) + mine * max(learners - len(speeds), 1)
+
+
+def claim(
+  order: DataOrder,
+  me: Holder,
+  least: Mapping[str, int],
+  learners: int,
+  unread: Mapping[int, Reading] | None = None,
 ) -> tuple[DataOrder, Dealt]:
   """Deals positions to a learner, which then holds at least `least` of each.
 
   It gets up to half of its share of what is left of the epoch. `learners` is
   the number of learners to expect, although not all may have claimed yet.
+  If a claim `is_last`, `unread` is what each holder had left a moment ago.
   """
   order = order.without(me.learner)
-  mine = me.speed or 1
-  speeds = [(me.speed and x.speed) or mine for x in order.holders]
-  total = sum(speeds) + mine * max(learners - len(speeds), 1)
+  mine, total = _weigh(order, me, learners)
   # A learner whose speed is unknown may be much slower than the others.
   parts = total * (2 if me.speed else 4)
   added = []
   for pool in order.pools:
     if pool.label in least:
       held = _held(me, pool.label)
-      wanted = pool.unread * mine // parts - held
+      share = pool.unread * mine // parts
+      wanted = share - held
+      if unread is not None and share < least[pool.label]:
+        left = {m: _count(x, pool.label) for m, x in unread.items()}
+        share = (pool.unread + sum(left.values())) * mine // total
+        wanted = share - left.get(me.learner, held)
       pool, ranges = _deal(pool, least[pool.label] - held, wanted)
       order = order.with_pool(pool)
       added.append(Held(pool.label, ranges, pool.end))
@@ -268,7 +321,11 @@ def claim(
 
 
 def _held(holder: Holder, label: str) -> int:
-  return ranges_lib.length(holder.reading.of(label).ranges)
+  return _count(holder.reading, label)
+
+
+def _count(reading: Reading, label: str) -> int:
+  return ranges_lib.length(reading.of(label).ranges)
 
 
 def _deal(pool: Pool, needed: int, wanted: int) -> tuple[Pool, Ranges]:
