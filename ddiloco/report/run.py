@@ -17,7 +17,7 @@ from ddiloco.protocol.messages import Commit, Course, Member
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import COMPLETED, Rules, make_rules
 from ddiloco.protocol.schedule import Schedule
-from ddiloco.report import _liveness
+from ddiloco.report import _following, _liveness
 from ddiloco.report import workdir as workdir_lib
 from ddiloco.report._reading import format4, island_results, stored_tapes
 from ddiloco.report._reading.bounds import Window
@@ -165,6 +165,7 @@ def load_with(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
     told = course_lib.settings(course.changes)
     changes = {key: pair for key, pair in changes.items() if key not in told}
   members, order = _members(exchange), exchange.get(keys.DATA_ORDER)
+  warnings += _following.find_in_logs(members, learners, syncer, config)
   return Run(
     first=first,
     config=config,

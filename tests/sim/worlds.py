@@ -1,7 +1,7 @@
 """Worlds without arrays, from their start to their audit."""
 
 from ddiloco.config import Config
-from ddiloco.protocol import faults
+from ddiloco.protocol import faults, learner
 from ddiloco.sim.compute import NullCompute
 from ddiloco.sim.faults import FaultRunner
 from ddiloco.sim.world import World
@@ -37,3 +37,14 @@ def play(
   world, runner = begin(config, script, seed)
   finish(world, runner)
   return world, runner
+
+
+def stop_following(monkeypatch, t: int) -> None:
+  """Makes learner 1 look for no commit once it has seen round t."""
+  watched = learner.watched
+
+  def watch_until(state, rules):
+    is_stuck = state.learner == 1 and state.seen >= t
+    return None if is_stuck else watched(state, rules)
+
+  monkeypatch.setattr(learner, "watched", watch_until)

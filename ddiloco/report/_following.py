@@ -1,0 +1,95 @@
+"""Finds learners that train on, but have stopped reading the run's commits.
+
+Such a learner's heartbeat stays at one round, more than two intervals behind
+the run, for `live.dead_after_s` and for several of its own steps. So a learner
+that catches up is not named, and neither is one that is slow, paused or dead.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from ddiloco.config import Config, seconds_to_ns
+from ddiloco.protocol.messages import Member
+from ddiloco.protocol.rules import COMPLETED
+from ddiloco.report.lives import LearnerLife, SyncerRecords
+
+_INTERVALS = 2
+_STEPS_MIN = 3
+
+
+def describe(member: Member, newest: int) -> str:
+  """Returns the warning about a learner that has stopped following the run."""
+  return (
+    f"learner {member.learner} has stopped following the run: it trained on at "
+    f"round {member.seen:,} while the run reached round {newest:,}, so its "
+    f"work is not merged. See the log of process {member.pid} on "
+    f"{member.host}, and restart it"
+  )
+
+
+class _Lag(NamedTuple):
+  """The first and the last heartbeat that were far behind, at one round."""
+
+  first: Member
+  first_s: float
+  last: Member
+  last_s: float
+
+  def has_lasted(self, patience_s: float) -> bool:
+    steps = self.last.steps - self.first.steps
+    return steps >= _STEPS_MIN and self.last_s - self.first_s >= patience_s
+
+
+class LagTracker:
+  """Follows the heartbeats of a running run, on an onlooker's clock."""
+
+  def __init__(self) -> None:
+    self._lags: dict[int, _Lag] = {}
+
+  def note(self, member: Member, lag: int, interval: int, now_s: float) -> None:
+    """Takes a new heartbeat, whose round is `lag` behind the run's."""
+    before = self._lags.pop(member.learner, None)
+    if lag <= _INTERVALS * interval or not member.steps:
+      return
+    if before is None or _locate(before.first) != _locate(member):
+      before = _Lag(member, now_s, member, now_s)
+    self._lags[member.learner] = before._replace(last=member, last_s=now_s)
+
+  def list_behind(self, patience_s: float) -> list[int]:
+    """Returns the learners that have stayed far behind for so long."""
+    return sorted(m for m, x in self._lags.items() if x.has_lasted(patience_s))
+
+  def list_undecided(self, patience_s: float) -> list[int]:
+    """Returns the learners that are far behind, but may yet catch up."""
+    return sorted(self._lags.keys() - self.list_behind(patience_s))
+
+
+def _locate(member: Member) -> tuple[int, int]:
+  return member.incarnation, member.seen
+
+
+def find_in_logs(
+  members: Iterable[Member],
+  learners: Mapping[int, Sequence[LearnerLife]],
+  syncer: SyncerRecords,
+  config: Config,
+) -> Iterator[str]:
+  """Yields a warning for each learner whose last steps followed no commit."""
+  for member in members:
+    for life in learners.get(member.learner, ()):
+      if life.incarnation != member.incarnation or life.stopped == COMPLETED:
+        continue
+      ends_ns = life.end_ns[life.seen >= member.seen]
+      if len(ends_ns) <= _STEPS_MIN or life.seen[-1] != member.seen:
+        continue
+      far = member.seen + _INTERVALS * config.sync.interval_steps
+      missed = {
+        t: x.committed_ns
+        for t, x in syncer.rounds.items()
+        if t > far and 0 < x.committed_ns <= ends_ns[-1]
+      }
+      if not missed:
+        continue
+      since_ns = max(min(missed.values()), ends_ns[0])
+      if ends_ns[-1] - since_ns >= seconds_to_ns(config.live.dead_after_s):
+        yield describe(member, max(missed))
