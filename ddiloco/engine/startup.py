@@ -13,6 +13,7 @@ from ddiloco.algo.fragments import Layout
 from ddiloco.config import _progress
 from ddiloco.engine import records
 from ddiloco.engine._objects import commit_copies
+from ddiloco.engine._progress.idling import IdleMeter
 from ddiloco.engine._run import search
 from ddiloco.engine.actor import _WAITING_FOR_RUN, no_run
 from ddiloco.engine.ports import (
@@ -172,6 +173,7 @@ def _wait_until_found(
   schedule, begun_ns = make_schedule(config.sync), 0
   deadline_ns = config_lib.seconds_to_ns(config.live.start_deadline_s)
   patient, say_ns = takes_part and config.live._waits_for_run, _SAY_AFTER_NS
+  idle, rest_ns = IdleMeter(), 0
   while True:
     newest, cause, outage = None, "", None
     try:
@@ -183,7 +185,8 @@ def _wait_until_found(
       log.warning("the exchange is unreachable: %s", error)
     if newest is not None:
       return newest
-    now_ns = yield Pause(_LOOK_EVERY_NS)
+    now_ns = yield Pause(_LOOK_EVERY_NS + rest_ns)
+    rest_ns = idle.measure_rest_ns(now_ns, None, _SAY_AFTER_NS)
     begun_ns = begun_ns or now_ns
     if now_ns - begun_ns > say_ns:
       log.info(_WAITING_FOR_RUN, store)

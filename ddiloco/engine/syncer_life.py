@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from ddiloco.config import ConfigError
 from ddiloco.engine import startup
+from ddiloco.engine._progress.idling import IdleMeter
 from ddiloco.engine._progress.silence import Silence
 from ddiloco.engine._progress.watchdog import Task, Watchdog
 from ddiloco.engine._run import steering
@@ -36,6 +37,7 @@ _RENEW_MAX_NS = 3 * SECOND_NS
 _NOBODY = 0  # the process of a lease that was given back
 _EPOCHS_AT_ONCE = 32  # more lives in a row than ever die without a tape
 _LOOKS = 20  # at somebody else's lease, while it lasts
+_ASK_RESTS = 20  # between two searches for the end of an idle run
 
 
 class SyncerLife:
@@ -231,12 +233,18 @@ def take_lease(
   then None comes out.
   """
   watches = [_Watch(place, shard) for shard in shards]
+  lease_ns, idle, rest_ns = place.ns("lease_s"), IdleMeter(), 0
+  now_ns = asked_ns = 0
   while True:
     try:
-      if is_over and (yield from is_over()):
-        return None
       for watch in watches:
-        yield from watch.look()
+        has_changed = yield from watch.look()
+        # Finding the newest commit takes a listing, so not every look does it.
+        is_due = has_changed and now_ns - asked_ns >= _ASK_RESTS * rest_ns
+        if is_over and (is_due or watch.is_free()):
+          asked_ns = now_ns
+          if (yield from is_over()):
+            return None
         if watch.is_free() and (held := (yield from watch.claim())):
           return held
     except ExchangeError as error:
@@ -247,7 +255,9 @@ def take_lease(
       watches = [_Watch(place, shard) for shard in shards]
     if not is_over and all(watch.renewed for watch in watches):
       raise _taken(place, watches[0])
-    yield Pause(place.ns("lease_s") // _LOOKS)
+    now_ns = yield Pause(max(lease_ns // _LOOKS, rest_ns))
+    sign = [watch.get_progress() for watch in watches]
+    rest_ns = idle.measure_rest_ns(now_ns, sign, most_ns=lease_ns // 2)
 
 
 def _taken(place: Place, watch: "_Watch") -> LeaseTaken:
@@ -301,7 +311,7 @@ class _Watch:
     self.renewed: Lease | None = None  # by a holder that is alive, then
 
   def look(self) -> Job:
-    """Reads the lease, and notes whether it has changed."""
+    """Reads the lease; returns whether it has changed."""
     before, first = self._item, not self._looked_ns
     self._item = yield Call("get", (keys.lease(self.shard),))
     if lease := read_record(Lease, self._item):
@@ -316,6 +326,11 @@ class _Watch:
       self._since_ns = self._looked_ns
       if before is not None and self._item is not None:
         self.renewed = lease
+    return first or before != self._item
+
+  def get_progress(self) -> tuple[int, int] | None:
+    """The holder's epoch and its newest commit, as of its last renewal."""
+    return self.renewed and (self.renewed.epoch, self.renewed.round)
 
   def is_free(self) -> bool:
     """Whether the holder is gone, has been silent too long, or is dead.

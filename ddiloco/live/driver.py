@@ -30,6 +30,7 @@ from typing import Any
 import jax
 
 from ddiloco.config import LiveConfig, seconds_to_ns
+from ddiloco.engine._progress.idling import IdleMeter
 from ddiloco.engine._progress.watchdog import Stretch, Task, Watchdog
 from ddiloco.engine.actor import Actor, Lane, Life, Work
 from ddiloco.engine.ports import (
@@ -63,6 +64,7 @@ _FAILURES_EVERY_S = 10.0  # between two warnings about one kind of failure
 _PAUSE_S = 0.2  # before a vital request is tried again; it has backed off
 _QUIET_SHARE = 0.8  # of the shortest recent gap, in which no event is expected
 _WATCH_EVERY_NS = 5 * SECOND_NS
+_WATCH_REST_MAX_NS = 25 * SECOND_NS
 # As many threads as were ever needed at once: each may wait for long.
 _TOGETHER = ThreadPoolExecutor(1 << 16, "together")
 _Perform = Callable[[Call], Any]
@@ -151,6 +153,7 @@ class Driver:
     self._threads: list[threading.Thread] = []
     self._flushing = False  # a flush is on its way, or waits for its turn
     self._turned = threading.Condition()  # held for a transition, then told
+    self._turns = 0  # transitions so far
     self._broken: BaseException | None = None  # what has cut one short
     self._failures = _FailureLog()
     self._watchdog = Watchdog(live)  # until the life brings its own
@@ -284,6 +287,7 @@ class Driver:
         self._submit(work)
       self._observe(actor, event, time.monotonic_ns() - begin_ns)
       envelope.handled = True
+      self._turns += 1
       self._turned.notify_all()
 
   # --- Other threads --------------------------------------------------------
@@ -291,8 +295,10 @@ class Driver:
   def _beside_job(self, job: Job) -> None:
     """Runs a job in a thread; what it raises ends the life."""
     pace = Pace(self._live.poll_min_s, self._live.poll_max_s)
+    turns = self._turns  # that the job knows of
 
     def answer(request: Any) -> Any:
+      nonlocal turns
       match request:
         case Tell(Work() as work):
           pace.found()
@@ -304,14 +310,13 @@ class Driver:
             over = self.stopped.is_set
             return self._turned.wait_for(lambda: envelope.handled or over())
         case Await(None, wait_ns):
-          wait_s = min(self._live.poll_max_s, wait_ns / SECOND_NS)
           with self._turned:
-            if not self.stopped.is_set():
-              self._turned.wait(wait_s)
+            if turns == self._turns and not self.stopped.is_set():
+              self._turned.wait(wait_ns / SECOND_NS)
+            turns = self._turns
           request = Pause(0)
-        case Await(_, wait_ns, due_ns):  # nobody tells this process of a key
-          sleep_s = pace.sleep_s(due_ns / SECOND_NS)
-          request = Pause(min(round(sleep_s * SECOND_NS), wait_ns))
+        case Await():  # nobody tells this process of a key
+          request = pace._pause_for(request)
       return _answer(request, self._perform, self.stopped)
 
     def body() -> None:
@@ -404,8 +409,10 @@ class Driver:
     Readers find nothing in an exchange that was emptied, as in one where
     nothing has happened yet; and writers would fill it with ruins.
     """
+    idle, rest_ns = IdleMeter(), 0
     while True:
-      yield Pause(_WATCH_EVERY_NS)
+      now_ns = yield Pause(_WATCH_EVERY_NS + rest_ns)
+      rest_ns = idle.measure_rest_ns(now_ns, self._turns, 0, _WATCH_REST_MAX_NS)
       try:
         first = yield Call("get", (keys.commit(0),))
       except ExchangeError:
@@ -534,3 +541,11 @@ class Pace:
     self._polls += 1
     gap_s = max(statistics.median(self._gaps_s), now_s - self._last_s)
     return min(max(gap_s / 10, due_s - now_s, self._min_s), self._max_s)
+
+  def _pause_for(self, request: Await) -> Pause:
+    """The sleep before the next poll for a key, or listing of a folder."""
+    due_s = request.due_ns / SECOND_NS
+    sleep_s = self.sleep_s(due_s)
+    if request.key.endswith("/"):  # A listing costs as much as a dozen reads.
+      sleep_s = max(sleep_s, due_s - time.monotonic())
+    return Pause(min(round(sleep_s * SECOND_NS), request.wait_ns))

@@ -18,6 +18,7 @@ import numpy as np
 from ddiloco.config import ConfigError
 from ddiloco.engine import startup
 from ddiloco.engine._learner.measuring import can_evaluate
+from ddiloco.engine._progress.idling import IdleMeter
 from ddiloco.engine._run import steering
 from ddiloco.engine._run.download import SlowLinkError
 from ddiloco.engine._stores import outages
@@ -44,7 +45,7 @@ from ddiloco.report.workdir import (
   plain,
   read_lines,
 )
-from ddiloco.types import Exit
+from ddiloco.types import SECOND_NS, Exit
 
 SYNCER, MEAN, LEARNER = "syncer", "mean", "learner:"
 _POLL_S = 0.5
@@ -128,7 +129,7 @@ def _outlast_outages(setup: Setup, action: Callable[[], Any]) -> Any:
 def _watch(setup: Setup, poll_s: float) -> Iterator[tuple[Commit, bool]]:
   """Yields the newest commit and whether it ends the run, until interrupted."""
   rules = rules_without_run(setup.config)
-  newest, quiet, first = None, 0, None
+  newest, quiet, first, idle = None, 0, None, IdleMeter()
   while not setup.interrupt.is_set():
     with _tolerate_outage():
       before = newest
@@ -143,7 +144,9 @@ def _watch(setup: Setup, poll_s: float) -> Iterator[tuple[Commit, bool]]:
       stays = steering.is_over(setup.config, newest.genesis, commit)
       ended = course.ended(rules, commit)
       yield commit, ended and (commit.round > first or setup.run(stays))
-    setup.interrupt.wait(poll_s)
+    sign = newest and newest.digest
+    rest_ns = idle.measure_rest_ns(time.monotonic_ns(), sign)
+    setup.interrupt.wait(poll_s + rest_ns / SECOND_NS)
 
 
 def _collect(setup: Setup) -> Exit:

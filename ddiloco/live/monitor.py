@@ -7,7 +7,8 @@ import time
 from collections.abc import Collection
 from typing import Any, NamedTuple
 
-from ddiloco.config import Config, LiveConfig
+from ddiloco.config import Config, LiveConfig, seconds_to_ns
+from ddiloco.engine._progress.idling import REST_MAX_NS, IdleMeter
 from ddiloco.engine._run import search as search_lib
 from ddiloco.engine.ports import (
   Exchange,
@@ -22,12 +23,14 @@ from ddiloco.protocol._rounds import announced
 from ddiloco.protocol.messages import Commit, Lease, Member
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.schedule import make_schedule
+from ddiloco.report._following import LagTracker
 from ddiloco.report.formats import count, percent
 from ddiloco.types import SECOND_NS
 
 RUNNING, STARTING = ALIVE = "running", "starting"
 _MEMBERS_EVERY_S = 0.5
 _LIST_AFTER_S = 2.0
+_LIST_RESTS = 8  # that are added to it while the run is idle
 _SPEED_BEATS = 10  # over which a learner's speed is taken
 
 
@@ -62,6 +65,9 @@ class View:
   live: LiveConfig = LiveConfig()  # of the run
   coverage: coverage_lib.Coverage | None = None  # of the training data
   leases: dict[int, Lease] = dataclasses.field(default_factory=dict)  # by shard
+  _lags: LagTracker = dataclasses.field(
+    default_factory=LagTracker, init=False, compare=False
+  )
 
   @property
   def round(self) -> int:
@@ -77,6 +83,11 @@ class View:
     within_s = live.dead_after_s if member.steps else live.start_deadline_s
     since_s = time.monotonic() - self.beat_s[learner]
     return since_s < within_s and not member.left
+
+  def _list_behind(self) -> list[Member]:
+    """The live learners that have stopped following the run."""
+    behind = self._lags.list_behind(self.live.dead_after_s)
+    return [self.members[m] for m in behind if self.is_live(m)]
 
   def speed(self, learner: int) -> Speed:
     """A learner's speed over its last heartbeats; zero before there are two."""
@@ -123,7 +134,26 @@ class Monitor:
     self._exchange, self._shards = exchange, config.syncer.shards
     self._schedule = make_schedule(config.sync)
     self._members_s = self._listed_s = 0.0
+    self._idle, self._rest_s, self._due_s = IdleMeter(), 0.0, 0.0
     self.view = View(live=config.live)
+
+  def _poll_if_due(self) -> None:
+    """Looks a few times in each step, and seldom while the run is idle."""
+    if time.monotonic() >= self._due_s:
+      self.poll()
+
+  def _plan_next_poll(self) -> None:
+    view, now_s = self.view, time.monotonic()
+    step_ns = view.commit.step_ns if view.commit else 0
+    lives = [(x.incarnation, x.steps, x.left) for x in view.members.values()]
+    # No learner may seem silent because its heartbeat was not read.
+    spare_ns = seconds_to_ns(view.live.dead_after_s - view.live.heartbeat_s)
+    most_ns, sign = min(REST_MAX_NS, spare_ns // 2), (view.round, lives)
+    now_ns = seconds_to_ns(now_s)
+    rest_ns = self._idle.measure_rest_ns(now_ns, sign, step_ns, most_ns)
+    self._rest_s = rest_ns / SECOND_NS
+    busy_s = min(step_ns / SECOND_NS / 2, _MEMBERS_EVERY_S)
+    self._due_s = now_s + max(self._rest_s, busy_s)
 
   def poll(self) -> None:
     """Looks once."""
@@ -135,6 +165,7 @@ class Monitor:
       self.view.away = False
     except (ExchangeError, wire.WireError) as error:
       self.view.away = isinstance(error, ExchangeError)
+    self._plan_next_poll()
 
   def lost(self) -> bool:
     """Whether the run that was seen is not in the exchange any more."""
@@ -155,7 +186,8 @@ class Monitor:
     ):
       pass
     idle_s = time.monotonic() - max(view.commit_s, self._listed_s)
-    if first or idle_s > _LIST_AFTER_S:  # the next ones may be swept long since
+    # The next ones may be swept long since.
+    if first or idle_s > _LIST_AFTER_S + _LIST_RESTS * self._rest_s:
       self._listed_s = time.monotonic()
       known = max(view.round, search_lib.first_round(view.commit))
       search = search_lib.newest_round(self._schedule, known)
@@ -188,7 +220,9 @@ class Monitor:
           self.view.beats[learner] = beats
         self.view.beats[learner].append(member)
         self.view.members[learner] = member
-        self.view.beat_s[learner] = time.monotonic()
+        self.view.beat_s[learner] = now_s = time.monotonic()
+        lag = self.view.round - member.seen
+        self.view._lags.note(member, lag, self._schedule.interval, now_s)
     if self.view.members != known:
       item = self._exchange.get(keys.DATA_ORDER)
       members = self.view.members.values()

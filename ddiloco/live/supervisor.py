@@ -169,7 +169,10 @@ class Supervisor:
 
   def _tick(self) -> Status | None:
     """Looks after everything once; a status if the session is over."""
-    self._monitor.poll()
+    if any(child.running and not child.ready for child in self._learners):
+      self._monitor.poll()  # Others may be waiting for its first step.
+    else:
+      self._monitor._poll_if_due()
     self._note_ready()
     self._note_elsewhere()
     self._note_phase()
@@ -183,8 +186,10 @@ class Supervisor:
       return Status.STOPPED
     for child in self.children.values():
       code = child.poll(self.journal)
-      if code is not None and (status := self._ended(child, code)):
-        return status
+      if code is not None:
+        self._monitor.poll()
+        if status := self._ended(child, code):
+          return status
     self._start_due()
     return self._nobody_left()
 

@@ -27,6 +27,7 @@ from ddiloco.report.tapes import LifeKeys, TapeReader
 from ddiloco.types import SECOND_NS
 
 _LOOK_S = 0.1
+_LAG_STEPS = 4  # for which a learner that is far behind is watched
 _SLOW = 0.5  # of the fastest learner's steps
 _INACTIVE = "left", "silent", "excluded"
 _NO_COMMITS = "no_commit", "no_quorum", "no_syncer", "syncer_stuck"
@@ -127,8 +128,14 @@ class Watch:
         if member.steps and not member.left and member == before.get(i)
         if i not in excluded
       ]
-      late = time.monotonic() - begun_s > self.config.live.dead_after_s
-      if self.over or late or not (idle or silent):
+      live, waited_s = self.config.live, time.monotonic() - begun_s
+      waits = (idle or silent) and waited_s <= live.dead_after_s
+      # Only time tells whether a learner that is far behind catches up.
+      undecided = view._lags.list_undecided(live.dead_after_s)
+      if any(view.is_live(i) and i not in silent for i in undecided):
+        steps_s = _LAG_STEPS * view.commit.step_ns / SECOND_NS
+        waits = waits or waited_s <= 2 * live.dead_after_s + steps_s
+      if self.over or not waits:
         return silent, idle, [lease for lease in leases if lease]
       time.sleep(_LOOK_S)
       self._monitor.poll()
@@ -177,6 +184,7 @@ class Watch:
         "start the run's command or your training script again"
       )
       return [*found, Problem("stopped", text)]
+    found += problems.find_behind(self._monitor.view._list_behind(), self.round)
     # Refused updates are the true reason why such a learner is left out.
     explained = {x.learner for x in found if x.current and x.kind != "loss"}
     for member, state, trouble, _ in learners:

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 from ddiloco.engine import startup
 from ddiloco.engine._interfaces.jobs import Job
+from ddiloco.engine._progress.idling import REST_MAX_NS, IdleMeter
 from ddiloco.engine._run import steering
 from ddiloco.engine.actor import Place
 from ddiloco.engine.ports import Pause
@@ -19,7 +20,7 @@ from ddiloco.protocol.syncer_types import Answer
 from ddiloco.types import SECOND_NS
 
 _LOOK_EVERY_NS = SECOND_NS
-_REQUEST_READ_NS = 2 * SECOND_NS
+_REQUEST_READ_NS = 2 * SECOND_NS + REST_MAX_NS
 _SAY_EVERY_NS = 600 * SECOND_NS
 _QUIET_INTERVALS = 100
 
@@ -84,6 +85,7 @@ def wait_until_admitted(
     The newest commit, and whether the learner is still excluded.
   """
   said_ns, has_settled = None, False
+  idle, rest_ns = IdleMeter(), 0
   while True:
     looked = yield from place.patient(_look(place, learner, newest))
     if looked is not None:
@@ -95,7 +97,8 @@ def wait_until_admitted(
         has_settled = True
         yield Pause(_REQUEST_READ_NS)
         continue
-    now_ns = yield Pause(_LOOK_EVERY_NS)
+    now_ns = yield Pause(_LOOK_EVERY_NS + rest_ns)
+    rest_ns = idle.measure_rest_ns(now_ns, newest.commit.round)
     if looked and (said_ns is None or now_ns - said_ns >= _SAY_EVERY_NS):
       said_ns = now_ns
       place.log.warning(

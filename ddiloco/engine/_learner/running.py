@@ -5,6 +5,7 @@ from collections.abc import Callable
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from ddiloco.config import seconds_to_ns
 from ddiloco.config._steerable import MIXTURE
 from ddiloco.engine import startup
 from ddiloco.engine._data import claims
@@ -15,6 +16,7 @@ from ddiloco.engine._learner import older_computes
 from ddiloco.engine._learner.evaluation import IslandEvaluator
 from ddiloco.engine._learner.joining import Entry
 from ddiloco.engine._learner.pace_warnings import PaceWarnings
+from ddiloco.engine._progress.idling import IdleMeter
 from ddiloco.engine._progress.vitals import VitalsTracker
 from ddiloco.engine._progress.watchdog import Watchdog
 from ddiloco.engine.actor import SELDOM_NS, Actor, Place, TapeWriter
@@ -31,6 +33,9 @@ from ddiloco.protocol.rules import COMPLETED, Rules, StopRequested
 from ddiloco.types import SECOND_NS
 
 _CATCH_UP_AFTER_NS = SECOND_NS  # without the next commit; then look past it
+_CATCH_UP_RESTS = 5  # that an idle learner adds to that
+_REST_MAX_NS = 8 * SECOND_NS
+_HELD_REST_MAX_NS = SECOND_NS  # if it cannot step until a commit comes
 
 
 class RunningLearner:
@@ -54,6 +59,7 @@ class RunningLearner:
     self.member = entry.member  # as of the newest heartbeat
     self._pace_warnings = PaceWarnings(place.config)
     self._vitals = VitalsTracker(watchdog, place.now_ns)
+    self._idle = IdleMeter()
     rules, order = entry.rules, older_computes.get_data_order(entry.arrays)
     self._claimer: claims.DataClaimer | None = None
     if order is not None and entry.shares_data:
@@ -177,7 +183,9 @@ class RunningLearner:
       due_ns = due_ns if in_a_row < 2 else 0
       now_ns = yield Await(keys.commit(t), _CATCH_UP_AFTER_NS, due_ns)
       event = yield from place.patient(plane.poll(t))
-      if event is None and now_ns - last_commit_ns > _CATCH_UP_AFTER_NS:
+      patience_ns = _CATCH_UP_RESTS * self._measure_rest_ns(now_ns)
+      patience_ns += _CATCH_UP_AFTER_NS
+      if event is None and now_ns - last_commit_ns > patience_ns:
         last_commit_ns = now_ns
         event = yield from place.patient(plane.catch_up(t))
       in_a_row = 0 if event is None else in_a_row + 1
@@ -190,6 +198,16 @@ class RunningLearner:
         if self._evaluator is not None:
           self._evaluator.note_commit(event.round, event.run_tokens)
         yield Tell(event)
+      elif rest_ns := self._measure_rest_ns(now_ns):
+        yield Await(None, rest_ns)  # The learner's next step ends the rest.
+
+  def _measure_rest_ns(self, now_ns: int, most_ns: int = _REST_MAX_NS) -> int:
+    """Returns 0, unless the learner neither steps nor sees commits."""
+    state = self._state
+    sign = state.seen, state.step
+    if state.waiting_since_ns:
+      most_ns = min(most_ns, _HELD_REST_MAX_NS)
+    return self._idle.measure_rest_ns(now_ns, sign, state.step_ns, most_ns)
 
   # --- Heartbeats -----------------------------------------------------------
 
@@ -197,9 +215,18 @@ class RunningLearner:
     # The first one says that a step is done, so the programs are compiled.
     while not self._state.step:
       yield Await(None, SELDOM_NS)
+    place, rested_ns = self._place, 0
+    timeout_ns = seconds_to_ns(place.config.recovery.donor_timeout_s)
+    most_ns = min(_REST_MAX_NS, timeout_ns // 4)
+    yield from place.patient(self._check_in())
     while True:
-      yield from self._place.patient(self._check_in())
-      yield Pause(self._place.ns("heartbeat_s"))
+      now_ns = yield Pause(place.ns("heartbeat_s"))
+      if rested_ns < self._measure_rest_ns(now_ns, most_ns):
+        rested_ns += place.ns("heartbeat_s")
+        yield from place.patient(self._write_heartbeat(left=False))
+      else:
+        rested_ns = 0
+        yield from place.patient(self._check_in())
 
   def _check_in(self) -> Job[None]:
     """Writes a heartbeat and reads peers' requests, unless it is superseded."""

@@ -5,9 +5,9 @@ written. A commit says how many of them are dealt with, so one read finds out
 whether there is a new one, however old the run is.
 
 `ddiloco steer`, a resume and a restore all create a request, `steer/<n>`, with
-the next free number. The syncer looks for a new one twice a second. It checks
-the request like a config, and skips one that is invalid, unauthenticated or
-from another run.
+the next free number. The syncer looks for a new one twice a second, unless the
+run is idle. It checks the request like a config, and skips one that is invalid,
+unauthenticated or from another run.
 """
 
 import logging

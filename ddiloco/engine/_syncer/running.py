@@ -5,9 +5,11 @@ from collections.abc import Sequence
 
 from ddiloco.engine import startup
 from ddiloco.engine._interfaces.jobs import Job
+from ddiloco.engine._progress.idling import REST_MAX_NS, IdleMeter
 from ddiloco.engine._progress.silence import Silence, SilenceMeter
 from ddiloco.engine._progress.watchdog import Task, Watchdog
 from ddiloco.engine._run import steering
+from ddiloco.engine._syncer import listing_pace
 from ddiloco.engine._syncer.close_rule import RuleRunner
 from ddiloco.engine.actor import SELDOM_NS, Actor, Place, TapeWriter
 from ddiloco.engine.ports import Await, Beside, Pause, Tell
@@ -22,6 +24,7 @@ from ddiloco.protocol.syncer_types import Opened, Requested, SyncerState
 from ddiloco.types import SECOND_NS
 
 _QUIET_NS = 10 * SECOND_NS  # between two log lines about an overdue commit
+_ROUND_REST_MAX_NS = SECOND_NS  # of the polls that a round waits for
 
 
 def open_run(
@@ -102,6 +105,8 @@ class RunningSyncer:
     self._logged_requests = 0
     self._meter = SilenceMeter(place.config, actor.rules, first.commit.step_ns)
     self._silence = Silence()
+    self._idle = IdleMeter()
+    self._found_updates = 0
 
   @property
   def _state(self) -> SyncerState:
@@ -137,11 +142,24 @@ class RunningSyncer:
     yield Beside(self._place.patient(self._plane.sweep_all(self.first.commit)))
 
   def _watch_updates(self) -> Job[None]:
+    now_ns = yield Pause(0)
     while True:
       reads = yield from self._place.patient(self._plane.poll_answers())
       for work in reads or ():
+        self._found_updates += 1
         yield Tell(work)
-      yield Await(keys.ANSWERS, SELDOM_NS)
+      yield from self._rest(now_ns, _ROUND_REST_MAX_NS)
+      due_ns = listing_pace.find_next_ns(self._state, now_ns, self.actor.rules)
+      now_ns = yield Await(keys.ANSWERS, SELDOM_NS, due_ns)
+
+  def _rest(self, now_ns: int, most_ns: int) -> Job[None]:
+    """Pauses if no commit, update or learner has appeared for long."""
+    state = self._state
+    lives = [(x.learner, x.incarnation, x.beat > 0) for x in state.learners]
+    sign = state.committed, self._found_updates, lives
+    usual_ns = listing_pace.measure_round_ns(state, now_ns, self.actor.rules)
+    if rest_ns := self._idle.measure_rest_ns(now_ns, sign, usual_ns, most_ns):
+      yield Pause(rest_ns)
 
   def _watch_other_shards(self) -> Job[None]:
     """Polls for another shard's commit, whenever one is awaited."""
@@ -151,11 +169,18 @@ class RunningSyncer:
         yield Await(None, SELDOM_NS)
         continue
       event = yield from self._place.patient(self._plane.poll_commit(t))
-      yield Await(keys.commit(t), SELDOM_NS) if event is None else Tell(event)
+      if event is None:
+        now_ns = yield Await(keys.commit(t), SELDOM_NS)
+        yield from self._rest(now_ns, _ROUND_REST_MAX_NS)
+      else:
+        yield Tell(event)
 
   def _watch_run(self) -> Job[None]:
     """Polls for what is not urgent: rivals, heartbeats and requests."""
     place, plane = self._place, self._plane
+    # No learner may count as dead because its heartbeat was not read.
+    spare_ns = place.ns("dead_after_s") - place.ns("heartbeat_s")
+    most_ns = min(REST_MAX_NS, spare_ns // 2 - SELDOM_NS)
     previous = contested(self._state, self.actor.rules)
     while True:
       polls: list[Job[object]] = []
@@ -170,7 +195,8 @@ class RunningSyncer:
       for poll in (*polls, self._poll_requests()):
         if (event := (yield from place.patient(poll))) is not None:
           yield Tell(event)
-      yield Pause(SELDOM_NS)
+      now_ns = yield Pause(SELDOM_NS)
+      yield from self._rest(now_ns, most_ns)
 
   def _poll_requests(self) -> Job[Requested | None]:
     newest = self._plane.newest

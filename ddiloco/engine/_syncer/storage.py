@@ -136,8 +136,8 @@ class InlineStorage:
     with contextlib.suppress(ExchangeError):
       for prefix in self._choose_update_prefixes(sweep):
         yield from store.delete_prefix(prefix)
-      yield from self._delete_versions(sweep.states)
       yield from empty_commits(sweep.commits)
+      yield from self._delete_versions(sweep.states)
 
   def _choose_update_prefixes(self, sweep: Sweep) -> list[str]:
     """Leaves out an earlier round for which no late update has been listed."""

@@ -10,6 +10,7 @@
   others'.
 - `stalled`, `silent`, `left_out`: A learner hangs, sends no heartbeat, or loses
   most of its work.
+- `behind`: A learner trains on, but has stopped reading the run's commits.
 - `checkpoint`: A learner's last checkpoint failed.
 - `exchange`: With `--follow`: the store does not respond.
 """
@@ -19,6 +20,7 @@ from typing import NamedTuple
 
 from ddiloco.protocol._health import findings
 from ddiloco.protocol.messages import Commit, Conduct, Lease, Member
+from ddiloco.report import _following
 from ddiloco.report.formats import duration
 
 
@@ -79,6 +81,14 @@ def find_in_heartbeats(members: Iterable[Member]) -> list[Problem]:
       )
       found.append(Problem("checkpoint", text, m))
   return found
+
+
+def find_behind(members: Iterable[Member], newest: int) -> list[Problem]:
+  """Returns the problems of learners that have stopped following the run."""
+  return [
+    Problem("behind", _following.describe(member, newest), member.learner)
+    for member in members
+  ]
 
 
 def find_in_leases(leases: Iterable[Lease], newest: int) -> list[Problem]:

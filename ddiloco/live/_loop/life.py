@@ -13,7 +13,8 @@ from typing import NamedTuple
 
 import jax
 
-from ddiloco.config import Config
+from ddiloco.config import Config, seconds_to_ns
+from ddiloco.engine._progress.idling import IdleMeter
 from ddiloco.engine.actor import Actor, Work
 from ddiloco.engine.learner_life import LearnerLife
 from ddiloco.engine.ports import Exchange, ExchangeError
@@ -35,6 +36,7 @@ from ddiloco.protocol.learner_types import LearnerState
 from ddiloco.protocol.messages import Commit, Member
 from ddiloco.protocol.rules import COMPLETED
 from ddiloco.report import summary
+from ddiloco.types import SECOND_NS
 
 _LOOK_S = 0.1
 _ABORT_S = 5.0  # for a life that may be waiting for a lost process
@@ -293,7 +295,7 @@ def await_end(setup: Setup, timeout_s: float | None) -> None:
   """Waits until no learner trains, and what they have sent is merged."""
   live, begun_s = setup.config.live, time.monotonic()
   monitor, active_s = Monitor(setup.exchange, setup.config), begun_s
-  view = monitor.view
+  view, idle = monitor.view, IdleMeter()
   while True:
     monitor.poll()
     now_s, training = time.monotonic(), list(filter(view.is_live, view.members))
@@ -311,7 +313,10 @@ def await_end(setup: Setup, timeout_s: float | None) -> None:
         f"the run has not ended within {timeout_s} s. It is at round "
         f"{view.round}, and these learners are training: {training}."
       )
-    time.sleep(max(live.poll_max_s, _LOOK_S))
+    lives = [(x.incarnation, x.steps) for x in view.members.values()]
+    sign, most_ns = (view.round, lives), seconds_to_ns(live.heartbeat_s)
+    rest_ns = idle.measure_rest_ns(seconds_to_ns(now_s), sign, 0, most_ns)
+    time.sleep(max(live.poll_max_s, _LOOK_S, rest_ns / SECOND_NS))
 
 
 def read_newest(setup: Setup) -> tuple[Commit, list[bytes]]:

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from ddiloco.config import Config
+from ddiloco.live.monitor import Monitor
 from ddiloco.live.watch import Watch
 from ddiloco.protocol import keys, messages
 from ddiloco.protocol.messages import Conduct, Health, Lease
@@ -166,3 +167,48 @@ def test_faulty_learners_are_named_with_their_figures(run):
   assert run.row(1)[1] == "excluded"
   run.health = lambda t: health(t, excluded="syncer")
   assert run.look() == {("excluded", 1)}
+
+
+def test_a_learner_that_stops_following_the_run_is_named(run, monkeypatch):
+  worlds.stop_following(monkeypatch, run.world.committed)
+  run.wait(30)
+  assert ("behind", 1) in run.look() and not run.healthy
+  assert "learner 1 has stopped following the run: it trained on" in run.text
+  assert "learner 0 has stopped" not in run.text
+
+
+def test_a_learner_that_catches_up_is_not_named(run):
+  exchange, lags = run.world.exchange, []
+  exchange.begin("partition", "learner-1")
+  run.wait(60)
+  monitor = Monitor(run, run.world.config)
+  assert exchange.end("partition", "learner-1")
+  for _ in range(60):
+    monitor.poll()
+    lags.append(monitor.view.round - monitor.view.members[1].seen)
+    assert not monitor.view._list_behind()
+    run.wait(0.5)
+  assert lags[0] > 50 and lags[-1] < 8
+
+
+def test_a_learner_that_is_behind_within_one_long_step_is_not_named(
+  run, monkeypatch
+):
+  worlds.stop_following(monkeypatch, run.world.committed)
+  run.delays_ns = {"learner-1": FOREVER_NS}
+  run.wait(30)
+  assert ("behind", 1) not in run.look()
+  assert run.world.processes["learner-1"].actor.state.seen < 30
+
+
+def test_the_launchers_monitor_backs_off_while_the_run_is_idle(run):
+  monitor, get, reads = Monitor(run, run.world.config), run.get, []
+  run.delays_ns = {"learner-0": FOREVER_NS, "learner-1": FOREVER_NS}
+  for _ in range(2):
+    run.get = lambda key: reads.append(key) or get(key)
+    reads.clear()
+    for _ in range(600):
+      monitor._poll_if_due()
+      run.wait(0.1)
+  assert len(reads) < 120  # in a minute
+  assert monitor.view.is_live(0) and monitor.view.is_live(1)
