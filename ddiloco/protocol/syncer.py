@@ -397,7 +397,9 @@ def _find_stretch_level(state: SyncerState, turn: Turn) -> int:
   usual_ns = state.pace.scale_unthrottled(state.committed, step_ns)
   if not (usual_ns and turn.rules.keeps_progress):
     return 0
-  return max((state.pace.least_ns**2 // usual_ns**2).bit_length() - 1, 0)
+  real_ns = max(state.pace.least_ns, usual_ns)
+  real_ns += state.sync_ns // turn.rules.schedule.interval
+  return (real_ns**2 // usual_ns**2).bit_length() - 1
 
 
 def _refuse_outliers(state: SyncerState, t: int, turn: Turn) -> SyncerState:
@@ -503,6 +505,7 @@ def _set_pace(state: SyncerState, turn: Turn) -> SyncerState:
     state,
     throttle=throttle.announce(need, own, usual_ns, before_ns, rules),
     least_grace_ns=grace_ns if is_slow else 0,
+    sync_ns=need.sync_ns,
   )
 
 

@@ -174,6 +174,7 @@ class SyncerState(Frozen):
   speed_index: tuple[tuple[LearnerView, ...], tuple[LearnerView, ...]] = (), ()
   upcoming: Upcoming = None  # as the newest commit has announced them
   announcing: Upcoming = None  # by the commit that is being written
+  sync_ns: int = 0  # from sending an update to having the new version
   groups: bool = False  # whether it may put several steps into one round
 
   def get_rounds(self, rules: Rules) -> Rounds:
@@ -386,8 +387,8 @@ class Merge(Frozen):
   OPTIONAL = ("stretch_level",)
   round: int
   counted: tuple[Counted, ...]
-  # The throttle makes H about 2 ** (level / 2) times as long. Each level has
-  # its own outer step, which the syncer compiles.
+  # The real interval and a synchronization together last about 2 ** (level / 2)
+  # configured intervals. The syncer compiles an outer step for each level.
   stretch_level: int = 0
 
 

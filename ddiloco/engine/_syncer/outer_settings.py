@@ -1,9 +1,12 @@
-"""Adapts the recipe's outer step to the merges that a throttled run gets.
+"""Adapts the recipe's outer step to the merges that a run really gets.
 
 The recipe chooses more momentum for more merges, which it counts with the
-configured H. A throttle leaves fewer merges in the same tokens. With
-`stop.rounds`, their number is fixed. Values that the user has set or steered
-stay as they are, and so do those of a run whose steps are overwritten.
+configured H. A throttle leaves fewer merges in the same tokens. Momentum also
+does more harm the later its effect reaches the learners, so the time of a
+synchronization counts as part of the interval.
+
+Values that the user has set or steered stay as they are. So do those of a run
+whose steps are overwritten, or whose number of merges `stop.rounds` fixes.
 """
 
 from collections.abc import Collection

@@ -5,8 +5,8 @@ are kept, they are merged an interval later, and the learner trains on an older
 model meanwhile. Otherwise the commit overwrites them. So the configured H is a
 lower bound, and a global step lasts long enough that
 
-- a synchronization takes at most half an interval. If steps are overwritten, it
-  takes at most a tenth. It may always take 1.2 tau global steps.
+- a synchronization takes at most seven tenths of an interval, or one tenth if
+  steps are overwritten. It may always take 1.2 tau global steps.
 - the syncer and the uplinks keep up with the rounds, of which there are fewer
   if fragments are grouped (`_rounds`).
 
@@ -56,7 +56,7 @@ class Need(NamedTuple):
 
 def count_share_tenths(rules: Rules) -> int:
   """Returns the tenths of a global step in that share of an interval."""
-  return (5 if rules.keeps_progress else 1) * rules.schedule.interval
+  return (7 if rules.keeps_progress else 1) * rules.schedule.interval
 
 
 def count_allowed_tenths(rules: Rules) -> int:
