@@ -373,10 +373,12 @@ class DataClaimer:
     inherited = replace(inherited, revoked=revoked)
     reading = positions.after_claim(me.reading, inherited, me.reading.first)
     me = replace(me, reading=reading)
-    if claims.is_short(order, me, least):
-      order = yield from self._reclaimed(order, state.seen)
     learners, left = self._place.config.learners.count, None
-    if self._turn_steps(state) and claims.is_last(order, me, least, learners):
+    takes_turns = self._turn_steps(state) > 0
+    is_last = takes_turns and claims.is_last(order, me, least, learners)
+    if is_last or claims.is_short(order, me, least):
+      order = yield from self._reclaimed(order, state.seen)
+    if is_last:
       found = yield from self._positions(list(order.holders), state.seen)
       left = {
         holder.learner: positions.advanced(holder.reading, position.read)

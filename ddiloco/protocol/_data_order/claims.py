@@ -307,7 +307,8 @@ def claim(
       wanted = share - held
       if unread is not None and share < least[pool.label]:
         left = {m: _count(x, pool.label) for m, x in unread.items()}
-        share = (pool.unread + sum(left.values())) * mine // total
+        _, present = _weigh(order, me, 0)  # Nobody else is expected any more.
+        share = (pool.unread + sum(left.values())) * mine // present
         wanted = share - left.get(me.learner, held)
       pool, ranges = _deal(pool, least[pool.label] - held, wanted)
       order = order.with_pool(pool)
