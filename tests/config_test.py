@@ -107,7 +107,7 @@ IMAGES = {"data.source": "my:images", "model.image_size": 8}
 
 # Key, value, what else the message says, and which keys the config has besides.
 REFUSED = [
-  ("sync.keep_progress", True, "snapshot lacks", {"snapshot.every_rounds": 9}),
+  ("sync.keep_progress", True, "overwrite", {"sync.blend": 0.5}),
   # Types
   ("stp", {}, "did you mean stop"),
   ("sync.quorum", 1, "sync.quorum_min"),

@@ -59,6 +59,9 @@ def read_commit(data: bytes, t: int, run_id: str | None) -> tuple[Commit, str]:
       f"{commit.run_id}, not to round {t} of {run_id}. Two runs share this "
       "exchange: give each its own."
     )
+  rounds = (t, *(commit.upcoming or ()))
+  if any(a >= b for a, b in itertools.pairwise(rounds)):
+    raise DamagedCommit(t, f"{keys.commit(t)} announces rounds out of order")
   return commit, wire.sha256(data)
 
 

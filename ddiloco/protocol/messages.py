@@ -5,7 +5,6 @@ durations (two machines' clocks are never compared).
 """
 
 import functools
-import itertools
 from typing import Annotated, Any, Literal, TypeVar
 
 from msgspec import UNSET, Meta, UnsetType
@@ -317,11 +316,6 @@ class Commit(Frozen):
   # steps with a fragment. If it is unset, they are all of those in an interval.
   upcoming: tuple[int, ...] | UnsetType = UNSET
   token_rate: _Duration | UnsetType = UNSET  # of all live learners, per second
-
-  def __post_init__(self):
-    rounds = (self.round, *(self.upcoming or ()))
-    if any(a >= b for a, b in itertools.pairwise(rounds)):
-      raise ValueError(f"the rounds {rounds} must ascend")
 
   @property
   def digest(self) -> str:

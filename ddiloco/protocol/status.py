@@ -118,7 +118,8 @@ def unheard(state: LearnerState, rules: Rules) -> str:
   trip_ns = state.timing.trip_ns or state.trip_ns
   sync_ns = trip_ns + state.fetch_ns
   # The rounds slow down for a link, but only so far for that of a minority.
-  if _NOTABLE_PART * sync_ns > throttle.count_allowed_tenths(rules) * pace_ns:
+  tenths = 10 if rules.keeps_progress else _NOTABLE_PART
+  if tenths * sync_ns > throttle.count_allowed_tenths(rules) * pace_ns:
     if 2 * state.fetch_ns > trip_ns:
       return (
         f"slow reads: a fragment takes {_milliseconds(state.fetch_ns)}, a step "

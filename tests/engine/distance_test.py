@@ -22,6 +22,7 @@ _SETTINGS = {
   "learners": {"count": 1},
   "sim": {"step_s": 0.25, "jitter": 0.0, "merge_s": 0.0, "drift_ppm": 0},
   "stop": {"rounds": 60, "merge_all": False},
+  "sync": {"keep_progress": False},  # Every step is then a round.
 }
 _STEADY = range(30, 50)  # rounds
 
@@ -36,7 +37,7 @@ def play(**groups):
   return world
 
 
-def list_times(world, role, kind):
+def list_times(world, role, kind, rounds=_STEADY):
   """Returns when each round had its first event or command of a kind."""
   (life,) = [x for x in world.lives if x.role == role]
   found = {}
@@ -44,7 +45,7 @@ def list_times(world, role, kind):
     for entry in (record.event, *record.commands):
       if type(entry) is kind:
         found.setdefault(entry.round, record.now_ns)
-  return [found[t] for t in _STEADY]
+  return [found[t] for t in rounds]
 
 
 def count_requests(begins, ends):
@@ -73,6 +74,17 @@ def test_the_requests_from_an_update_to_the_new_version(groups, expected):
   # The polls for the update and for the commit each begin half a request before
   # the writer has its reply.
   assert count_requests(sent, received) + 1 == expected
+
+
+def test_a_grouped_round_takes_no_more_requests():
+  world = play(sync={"keep_progress": None}, sim={"step_s": 0.01})
+  rounds = [t for t in world.commits if t in _STEADY]
+  assert rounds == [30, 36, 42, 48]
+  sent = list_times(world, "learner", Encode, rounds)
+  for i, t in enumerate(rounds):
+    sent[i] += world.audit.commits[t].counted[0].waited_ns
+  received = list_times(world, "learner", Fetched, rounds)
+  assert count_requests(sent, received) + 1 == 6
 
 
 def test_a_commit_takes_two_requests():

@@ -50,7 +50,7 @@ def encode(t, *contributions):
   [
     (with_fragment(BEFORE, 1, anchor=0), [], "anchor must not decrease"),
     (with_fragment(BEFORE, 2, seen=0), [], "version must not decrease"),
-    (with_fragment(BEFORE, 2, anchor=2), [], "must reset its counters"),
+    (with_fragment(BEFORE, 2, anchor=2, steps=3), [], "step that was merged"),
     (
       with_fragment(BEFORE, 3, anchor=2, steps=0),
       [],

@@ -56,7 +56,8 @@ def test_an_answer_carries_what_the_syncer_must_know():
     life_steps=1,
     life_tokens=STEP_TOKENS,
   )
-  assert step == Step(2, STEP_SAMPLES, 0, 0)
+  # Until a commit counts the run's tokens, it assumes three equal learners.
+  assert step == Step(2, STEP_SAMPLES, 0, 3 * STEP_TOKENS)
 
 
 def test_a_second_step_that_compiles_is_soon_forgotten():
@@ -78,9 +79,9 @@ def test_a_counted_answer_is_settled_fetched_and_applied():
   assert commands.names == ["ApplyFragments", "Encode", "Step"]
   assert commands.applies == [(1, (1,))]
   assert commands.answers == [(2, 1)]
-  assert commands[-1] == Step(3, 2 * STEP_SAMPLES, 1, 9)
+  assert commands[-1] == Step(3, 2 * STEP_SAMPLES, 1, 9 + 3 * STEP_TOKENS)
   applied, other = learner.fragment(1), learner.fragment(2)
-  assert (applied.anchor, applied.steps, applied.tokens) == (1, 0, 0)
+  assert (applied.anchor, applied.steps, applied.tokens) == (1, 1, STEP_TOKENS)
   assert (other.anchor, other.steps, other.tokens) == (0, 2, 20)
 
 

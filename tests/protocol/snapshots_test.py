@@ -118,7 +118,7 @@ def test_a_resumed_life_goes_on_at_that_very_boundary():
   fetch, encode, step = commands
   assert (fetch.round, fetch.epoch) == (2, 0)  # what was on its way, anew
   assert encode == before.of(Encode)[0]
-  assert (step.step, step.run_tokens) == (4, 500)
+  assert (step.step, step.run_tokens) == (4, 500 + 30)  # and one step since
   assert state.incarnation == 2
 
 

@@ -76,8 +76,8 @@ def test_a_round_that_closes_says_what_it_is_doing():
       {"write_ns": 5 * STEP_NS, "at_once": 1},
       "slow uplink: an update takes 500 ms",
     ),
-    ({"fetch_ns": 13 * STEP_NS}, "slow reads: a fragment takes 1300 ms"),
-    ({"trip_ns": 13 * STEP_NS}, "high latency: the round trip from an"),
+    ({"fetch_ns": 18 * STEP_NS}, "slow reads: a fragment takes 1800 ms"),
+    ({"trip_ns": 18 * STEP_NS}, "high latency: the round trip from an"),
     ({"diverged": 1}, "not finite"),
   ],
 )

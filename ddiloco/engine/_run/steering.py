@@ -339,10 +339,9 @@ class SettingsTracker:
     )
     plain = over == self._rules.ended(t, commit.tokens)
     pace = pace_lib.read_commit(commit)
-    _, limit = course_lib.read_limits(
-      self._rules,
-      course_lib.settings(max(course.changes, self._early, key=len)),
-    )
+    # A limit holds from its announcement on.
+    known = changes if len(changes) > len(course.changes) else course.changes
+    _, limit = course_lib.read_limits(self._rules, course_lib.settings(known))
     bearing = Bearing(
       over=over,
       closing=course.closing,

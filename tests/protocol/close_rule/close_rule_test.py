@@ -45,9 +45,9 @@ def list_syncers(world):
 
 
 def test_the_example_waits_for_a_majority():
-  slowdown = 1.0, 7.0, 40.0  # The built-in rule merges only the first.
-  alone = play(config_of("", slowdown=slowdown))
-  assert statistics.median(count_merged(alone)) == 1
+  slowdown = 1.0, 7.0, 40.0  # The built-in rule often merges only the first.
+  alone = count_merged(play(config_of("", slowdown=slowdown)))
+  assert alone.count(1) >= len(alone) // 4
   options = {"patience_steps": 20}
   world = play(config_of(MAJORITY, options, slowdown=slowdown))
   assert min(count_merged(world)) >= 2

@@ -469,7 +469,7 @@ def test_the_wait_of_a_held_update_is_not_taken_for_latency():
 
 
 def test_a_refused_update_is_not_taken_for_a_late_one():
-  rules = make_rules(1, 1, 1)
+  rules = make_rules(1, 1, 1, keeps_progress=False)
   for refused in True, False:
     learner = Learner(rules)
     for t in range(1, 30):
