@@ -20,7 +20,9 @@ from ddiloco.engine.null_arrays import (
   NullStateBytes,
   NullSyncerArrays,
 )
+from ddiloco.protocol._rounds import planning
 from ddiloco.protocol.messages import NO_LAYOUT, Genesis
+from ddiloco.protocol.rules import make_rules
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.protocol.snapshots import LearnerSnapshot
 
@@ -83,6 +85,17 @@ class NullCompute:
     self._checkpoints = collections.defaultdict(KeptCheckpoint)
     steps = config.codec.down != codecs.NONE
     self.downlink = NullDownlink() if steps else None
+    self._may_group = True
+
+  def _take_update_sizes(self, sizes: Sequence[int]) -> None:
+    """Keeps every step a round if the true updates are too large to group."""
+    rules = make_rules(
+      self._config, run_id="", layout="", answer_bytes=tuple(sizes)
+    )
+    self._may_group = any(
+      len(planning.list_possible_rounds(t, rules)) > 1
+      for t in rules.schedule.ahead(0)
+    )
 
   @property
   def answer_bytes(self) -> tuple[int, ...]:
@@ -155,9 +168,8 @@ class NullCompute:
   def syncer_arrays(self, *, new: bool) -> NullSyncerArrays:
     """A life's arrays."""
     sync = self._config.sync
-    return NullSyncerArrays(
-      sync.num_fragments, self.downlink, make_schedule(sync)
-    )
+    schedule = make_schedule(sync) if self._may_group else None
+    return NullSyncerArrays(sync.num_fragments, self.downlink, schedule)
 
   def scaled(self, part: bytes, due: tuple[int, ...], factor: float) -> bytes:
     """An encoded answer to these fragments, `factor` times as large."""

@@ -33,6 +33,7 @@ from ddiloco.sim._charged import ChargedCompute
 from ddiloco.sim._links.network import Network, is_charged
 from ddiloco.sim.audit import Audit
 from ddiloco.sim.clock import EPOCH_NS, Clock, Heap, spread, stream
+from ddiloco.sim.compute import NullCompute
 from ddiloco.sim.exchange import Link, SimExchange, Weather
 from ddiloco.sim.process import Process
 from ddiloco.types import SECOND_NS
@@ -80,6 +81,8 @@ class World:
     if is_charged(config):
       if sizes is None and compute.layout_json == messages.NO_LAYOUT:
         sizes = sizes_lib.of_config(config)
+      if sizes and isinstance(compute, NullCompute):
+        compute._take_update_sizes(sizes.answer)
       self.exchange.network = Network(self.heap, config, sizes)
     self.exchange.deadline_ns = seconds_to_ns(config.live.store_deadline_s)
     self.rules: Rules = make_rules(

@@ -4,6 +4,8 @@ import pytest
 
 from ddiloco import configs
 from ddiloco.config import from_dict
+from ddiloco.sim.compute import NullCompute
+from ddiloco.sim.world import World
 from tests.sim import scenarios
 
 pytestmark = pytest.mark.soak
@@ -25,6 +27,12 @@ def test_a_cold_start_takes_three_copy_times_at_most(outcome):
 def test_rounds_keep_up_with_steps_and_merge_most_tokens(outcome):
   assert outcome.steady.rounds_per_step >= 0.95
   assert outcome.steady.merged_share >= 0.9
+
+
+def test_rounds_of_large_updates_are_not_grouped():
+  config = scenarios.flagship(sim={"step_s": 0.1})
+  world = World(config, NullCompute(config), seed=0)
+  assert not world.compute.syncer_arrays(new=True).merges_groups
 
 
 def test_a_killed_island_is_back_within_two_copy_times(outcome):
