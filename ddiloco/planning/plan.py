@@ -16,13 +16,14 @@ from ddiloco.algo.fragments import Layout
 from ddiloco.config import (
   Config,
   ConfigError,
+  _progress,
   _step,
   island_mesh,
   learner_value,
 )
 from ddiloco.engine import loading
 from ddiloco.engine._run import sizes as sizes_lib
-from ddiloco.planning._forecast import merging, stages
+from ddiloco.planning._forecast import grouping, merging, stages
 from ddiloco.planning._island import resident
 from ddiloco.planning.assumptions import Assumptions
 from ddiloco.planning.bandwidth import Traffic
@@ -48,7 +49,8 @@ VALUE_NS, STEP_NS = 1.0, 7.5
 # and the CPU time of a whole round in experiments.perf.cores.
 _SPECTRAL_COPY_NS, _SPECTRAL_FLOP_NS = 5.3, 0.02
 _TOTAL_WITHIN = 1.5  # of the config's, for batches that fit the meshes
-_ADAMW_BYTES = 20  # parameters, two moments, anchors and residuals, in f32
+_ADAMW_BYTES = 16  # parameters, two moments and anchors, in f32
+_RESIDUAL_BYTES = 4  # of a learner whose steps are overwritten
 
 
 class Island(NamedTuple):
@@ -157,20 +159,25 @@ class Setting:
     layout = loading.lay_out(config, self.model.params)
     up, down = loading.traffic_bytes(config, layout)
     model_bytes = sum(map(layout.fragment_bytes, range(layout.num_fragments)))
-    predictor = stages.Stages(
-      config,
-      self.assumed,
-      learners=count,
-      step_s=self.step_s,
-      is_large=sizes_lib.is_large(config, model_bytes),
-    )
-    schedule, rounds = make_schedule(config.sync), []
-    for due in map(schedule.fragments, schedule.ahead(0)):
-      values = sum(layout.fragment_bytes(p) for p in due) / 4
-      core_s = merging_s(values, count, 1) + _spectral_s(config, layout, due)
-      sizes = sum(up[p] for p in due), sum(down[p] for p in due)
-      rounds.append(predictor.predict(*sizes, self._on_all_cores(core_s)))
-    return rounds
+
+    def predict(groups: grouping.Groups) -> list[stages.Round]:
+      predictor = stages.Stages(
+        config,
+        self.assumed,
+        learners=count,
+        step_s=self.step_s,
+        is_large=sizes_lib.is_large(config, model_bytes),
+        rounds=len(groups),
+      )
+      rounds = []
+      for due in groups:
+        values = sum(layout.fragment_bytes(p) for p in due) / 4
+        core_s = merging_s(values, count, 1) + _spectral_s(config, layout, due)
+        sizes = sum(up[p] for p in due), sum(down[p] for p in due)
+        rounds.append(predictor.predict(*sizes, self._on_all_cores(core_s)))
+      return rounds
+
+    return grouping.predict_rounds(config, up, self.step_s, predict)
 
   @functools.cached_property
   def exchange(self) -> Exchange:
@@ -307,7 +314,8 @@ def _state_bytes(setting: Setting, slice_: Slice) -> int:
     return setting.residents[slice_].total
   config = setting.config.with_keys("learners", devices=(slice_.chips,))
   _, *ways = island_mesh(config, 0)
-  return math.ceil(_ADAMW_BYTES * setting.model.parameters / math.prod(ways))
+  each = _ADAMW_BYTES + _RESIDUAL_BYTES * (not _progress.is_kept(config))
+  return math.ceil(each * setting.model.parameters / math.prod(ways))
 
 
 def _effort(config: Config, learner: int) -> float:

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Protocol, runtime_checkable
 
 from ddiloco import config as config_lib
-from ddiloco.config import Config, ConfigError, learner_value
+from ddiloco.config import Config, ConfigError, _progress, learner_value
 from ddiloco.config.algorithms import ALGORITHMS
 from ddiloco.config.keys import KEYS, evaluate, scope
 from ddiloco.engine import loading
@@ -27,6 +27,7 @@ from ddiloco.planning.chips import Slice
 from ddiloco.planning.goodput import Row
 from ddiloco.planning.plan import Budget, Exchange, Island, Setting
 from ddiloco.protocol import shares
+from ddiloco.protocol._pacing import wording
 from ddiloco.report.formats import columns, count, gib, percent, size
 from ddiloco.types import Anchor, Apply, Wait
 
@@ -36,6 +37,8 @@ _REAL_INTERVAL_MAX = 4800  # the longest real H that is suggested as H
 # H / tau, as in the paper. With a longer tau, the pace rule would let commits
 # overwrite more than a tenth of the steps.
 _INTERVAL_PER_TAU = 12
+# The same if steps are kept, so that the pace still follows the interval.
+_KEEPING_INTERVAL_PER_TAU = 3
 _UNLIKE = 1.15  # step times further apart than this are told
 _MERGES_FEW = 50
 _WEIGHTS_APART = 10
@@ -157,13 +160,36 @@ def _of_steps(asked: Setting) -> Iterator[str]:
       f"with learners.batch_size = {config.learners.batch_size} steps take "
       f"{min(steps_s):.3g} to {max(steps_s):.3g} s; {what}"
     )
-  samples = sum(island.batch for island in asked.islands)
-  tokens = samples * config.data.sequence_length
-  merges = config.stop.tokens / tokens / interval
-  if 0 < merges < _MERGES_FEW:
+  configured = sync.interval_steps
+  yield from wording.list_consequences(
+    config, round(interval), configured, merges=None
+  )
+  merges, key = _count_merges(asked)
+  if merges < _MERGES_FEW:
     yield (
-      f"stop.tokens gives each fragment {merges:.0f} merges; with so few, "
+      f"{key} gives each fragment {merges:.0f} merges; with so few, "
       "quality falls behind data-parallel training (experiments/results)"
+    )
+
+
+def _count_merges(setting: Setting) -> tuple[float, str]:
+  """The merges of each fragment in the whole run, and the key that ends it."""
+  config, stop = setting.config, setting.config.stop
+  samples = sum(island.batch for island in setting.islands)
+  steps = stop.tokens / (samples * config.data.sequence_length)
+  interval = formulas.Run(setting).pace.real_interval_steps
+  return min(
+    (steps / interval or math.inf, "stop.tokens"),
+    (stop.rounds / config.sync.interval_steps or math.inf, "stop.rounds"),
+  )
+
+
+def _of_suggested(asked: Setting, suggested: Setting) -> Iterator[str]:
+  before, after = (_count_merges(x)[0] for x in (asked, suggested))
+  if after < _MERGES_FEW <= before:
+    yield (
+      f"the suggested settings give each fragment only {after:.0f} merges, so "
+      "they suit a longer run"
     )
 
 
@@ -221,25 +247,42 @@ def advise(asked: Setting) -> tuple[Setting, list[Suggestion]]:
   if asked.config.algorithm == "decoupled_diloco" and (
     sync.apply is Apply.WHEN_SEEN and sync.wait is Wait.NEVER
   ):
-    _begin(draft)
-    healed = True
-    while healed:  # after each change everything is looked at again
-      _cover_round(draft)
-      problems = findings(draft.now, _BUSY)
-      healed = any(_heal(draft, key, what) for key, what, _ in problems)
-      if not healed:
-        real = formulas.Run(draft.now).pace.real_interval_steps
-        healed = _adopt_interval(draft, real, "the syncer lengthens H")
+    _choose_exchange(draft)
+    interval = draft.now.config.sync.interval_steps
+    real = formulas.Run(draft.now).pace.real_interval_steps
+    if draft.keeps and round(real) > interval > sync.interval_steps:
+      # The run is throttled anyway, and finds the shortest H by itself.
+      draft = _Draft(asked, interval_max=sync.interval_steps)
+      _share_out(draft)
+      _choose_exchange(draft)
   shares.make_shares(config_lib.from_dict(draft.now.config.to_dict()))
   return draft.now, list(draft.suggestions.values())
+
+
+def _choose_exchange(draft: "_Draft") -> None:
+  _begin(draft)
+  healed = True
+  while healed:  # after each change everything is looked at again
+    _cover_round(draft)
+    problems = findings(draft.now, _BUSY)
+    healed = any(_heal(draft, key, what) for key, what, _ in problems)
+    if not healed:
+      real = formulas.Run(draft.now).pace.real_interval_steps
+      healed = _adopt_interval(draft, real, "the syncer lengthens H")
 
 
 class _Draft:
   """A setting whose config is being changed."""
 
-  def __init__(self, asked: Setting):
+  def __init__(self, asked: Setting, interval_max: int = _INTERVAL_MAX):
     self.asked = self.now = asked
+    self.interval_max = interval_max  # for H that frees the links
     self.suggestions: dict[str, Suggestion] = {}
+
+  @property
+  def keeps(self) -> bool:
+    """Whether learners keep their unmerged steps."""
+    return _progress.is_kept(self.now.config)
 
   def choose(self, key: str, value: Any, why: str) -> None:
     """Sets a key; the last suggestion for it stands."""
@@ -300,10 +343,12 @@ def _begin(draft: _Draft) -> None:
   )
   draft.choose("codec.up", "int4", why)
   draft.choose("codec.down", "none", "")
-  draft.choose("sync.interval_steps", _INTERVAL, "as in the paper")
+  interval = min(_INTERVAL, draft.interval_max)
+  why = "as in the paper" if interval == _INTERVAL else "a larger H is no help"
+  draft.choose("sync.interval_steps", interval, why)
   draft.choose("sync.overlap_steps", 2, "as in the paper")
   draft.choose("sync.fragmentation", "balanced_sub_tensor", "")
-  cut = draft.cut(_INTERVAL)
+  cut = draft.cut(interval)
   busy = cut.mean_gbps / draft.asked.assumed.wan_gbps
   down, why = "none", f"parameters in f32 take {percent(busy)} of a link"
   if busy > _BUSY / 2 or cut.fetch_s > cut.send_s + cut.merge_s:
@@ -315,14 +360,14 @@ def _begin(draft: _Draft) -> None:
     "balanced_tensor",
     "no tensor is much larger than a fragment",
   )
-  whole = draft.cut(_INTERVAL)
+  whole = draft.cut(interval)
   if whole.round_s > 1.5 * cut.round_s:
     why = (
       f"the largest tensor alone makes a round of {whole.round_s:.2g} s; cut, "
       f"the longest takes {cut.round_s:.2g} s"
     )
     draft.choose("sync.fragmentation", "balanced_sub_tensor", why)
-    draft.cut(_INTERVAL)
+    draft.cut(interval)
   names = scope(draft.now.config)
   for key in KEYS.values():
     used = not key.when or evaluate(key.when, names)
@@ -344,13 +389,16 @@ def _cover_round(draft: _Draft) -> None:
   # Half a step more, for the grace window.
   tau = max(math.ceil(steps + 0.5), _INTERVAL // _INTERVAL_PER_TAU)
   why = f"a round takes {steps:,.1f} steps"
-  if tau > (most := sync.interval_steps // _INTERVAL_PER_TAU):
-    tau, why = most, f"{why}, but tau should not exceed H / {_INTERVAL_PER_TAU}"
+  ratio = _KEEPING_INTERVAL_PER_TAU if draft.keeps else _INTERVAL_PER_TAU
+  if tau > (most := max(sync.interval_steps // ratio, 1)):
+    tau, why = most, f"{why}, but tau should not exceed H / {ratio}"
   draft.choose("sync.overlap_steps", tau, why)
 
 
 def _adopt_interval(draft: _Draft, real: float, cause: str) -> bool:
   """Raises H to the real H, and returns whether that changed it."""
+  if draft.keeps:
+    return False  # The recipe's outer step follows the real H by itself.
   now = draft.now.config.sync.interval_steps
   interval = min(_INTERVAL * math.ceil(real / _INTERVAL), _REAL_INTERVAL_MAX)
   if interval <= now:
@@ -367,7 +415,7 @@ def _heal(draft: _Draft, key: str, what: str) -> bool:
   now = shards if key == "syncer.shards" else getattr(sync, key.split(".")[1])
   rounds = min(sync.num_fragments, sync.interval_steps)
   is_busy = exchange.mean_gbps > _BUSY * draft.now.assumed.wan_gbps
-  if key == "sync.interval_steps" and is_busy and now < _INTERVAL_MAX:
+  if key == "sync.interval_steps" and is_busy and 2 * now <= draft.interval_max:
     draft.choose(key, 2 * now, f"at {now}, {what}")
     draft.cut(2 * now)
   elif key == "sync.interval_steps":
@@ -487,7 +535,8 @@ def make_plan(
     warnings=[
       *misfits,
       *warnings(setting, up),
-      *outlook_lib.warnings(outlook),
+      *outlook_lib.warnings(outlook, config),
+      *_of_suggested(asked, suggested),
       *_of_export(config),
     ],
     assumptions=[

@@ -24,13 +24,20 @@ CASES = {
 }
 
 
+@pytest.fixture(
+  scope="module", params=[True, False], ids=["kept", "overwritten"]
+)
+def keeps(request):
+  return request.param
+
+
 @pytest.fixture(scope="module", params=CASES)
-def compared(request):
+def compared(request, keeps):
   """The prediction, and what a simulation of the same setting measures."""
   groups, flags = CASES[request.param]
   # Simulated learners compile nothing.
   assumed = Assumptions(**{"syncer_latency_s": 0.01, "compile_s": 0.0, **flags})
-  config = scenarios.flagship(**groups)
+  config = scenarios.flagship(**groups).with_keys("sync", keep_progress=keeps)
   model = plan.model_of(config)
   setting = plan.balance(config, SLICES, model, assumed, {}).as_configured()
   config = config.with_keys(

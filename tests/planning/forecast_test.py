@@ -17,6 +17,7 @@ SLICES = chips.parse_islands("2*v5p:4x4x4,2*v6e:8x8")
 MODEL_BYTES, PARAMETERS = 47.06e9, 11.765e9
 STEP_BYTES = 6.25e9  # int4 codes and their scales, of all fragments
 INTERVAL_S = 96 * 0.809
+OVERWRITING = {"keep_progress": False}
 AT_ONCE = {"codec": {"down_full_every": 2}, "syncer": {"large": "off"}}
 
 
@@ -48,7 +49,9 @@ def test_the_flagship_is_predicted_to_meet_its_requirements(base):
   made = forecast.make_forecast(base)
   predicted = forecast.predict(base.config, SLICES, base.assumed)
   assert predicted == made.prediction and made.copy_s == near(188)
-  assert predicted.rounds_per_step == 1 and 0.9 < predicted.merged_share < 1
+  assert predicted.rounds_per_step == predicted.merged_share == 1
+  overwriting = forecast.make_forecast(varied(base, sync=OVERWRITING))
+  assert 0.9 < overwriting.prediction.merged_share < 1
   assert 0 < predicted.start_copies < 1 and 1.5 < predicted.rejoin_copies < 2
   assert 1 < predicted.takeover_steps < 10
   # Besides the model and its chains come the steps of half of the join.
@@ -92,22 +95,23 @@ def test_a_slow_syncer_slows_rounds_and_gets_shards(base, assumed):
   assert forecast.make_forecast(advised).prediction.rounds_per_step == 1
 
 
-def test_a_slow_uplink_lengthens_the_interval_and_gets_a_warning(base):
+@pytest.mark.parametrize("sync", [{}, OVERWRITING], ids=str)
+def test_a_slow_uplink_lengthens_the_interval_and_gets_a_warning(base, sync):
   fast_syncer = {"syncer_gbps": 1000.0, "request_gbps": 100.0}
-  outlook = outlook_lib.of(
-    varied(base, fast_syncer, codec={"up": "f32"}), Prices()
-  )
+  setting = varied(base, fast_syncer, codec={"up": "f32"}, sync=sync)
+  outlook = outlook_lib.of(setting, Prices())
   made, least = outlook.forecast, MODEL_BYTES / 250e6 / 0.809
   assert least < made.real_interval_steps < 1.3 * least
   assert made.prediction.merged_share > 0.95
-  (warning,) = outlook_lib.warnings(outlook)
+  (warning,) = outlook_lib.warnings(outlook, setting.config)
   assert f"the real H is about {made.real_interval_steps:.0f}," in warning
 
 
-def test_a_full_downlink_sets_the_pace_and_its_queue_costs_a_tenth(base):
-  made = forecast.make_forecast(varied(base, codec={"down": "none"}))
+@pytest.mark.parametrize("sync, share", [({}, 1.0), (OVERWRITING, 0.9)])
+def test_a_full_downlink_sets_the_pace(base, sync, share):
+  made = forecast.make_forecast(varied(base, codec={"down": "none"}, sync=sync))
   assert made.real_interval_steps == near(MODEL_BYTES / 250e6 / 0.809)
-  assert made.prediction.merged_share == near(0.9)
+  assert made.prediction.merged_share == near(share)
 
 
 def test_the_forecast_follows_the_syncers_rule(base, monkeypatch):
@@ -117,8 +121,10 @@ def test_the_forecast_follows_the_syncers_rule(base, monkeypatch):
 
 
 def test_a_long_overlap_loses_tokens_and_gets_a_warning(base):
-  setting = varied(base, {"latency_s": 2.0}, sync={"overlap_steps": 48})
-  warnings = outlook_lib.warnings(outlook_lib.of(setting, Prices()))
+  sync = OVERWRITING | {"overlap_steps": 48}
+  setting = varied(base, {"latency_s": 2.0}, sync=sync)
+  outlook = outlook_lib.of(setting, Prices())
+  warnings = outlook_lib.warnings(outlook, setting.config)
   assert "lower sync.overlap_steps" in " ".join(warnings)
 
 

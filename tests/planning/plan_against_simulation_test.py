@@ -9,11 +9,12 @@ from tests.configs import override
 from tests.sim import runs
 
 STEP_S = 1.0
+SHORT_STEP_S = 0.05
 
 
-def make_config(delay_s, **sync):
+def make_config(delay_s, step_s=STEP_S, **sync):
   groups = {
-    "sim": {"step_s": STEP_S, "delay_s": delay_s, "merge_s": 0.0},
+    "sim": {"step_s": step_s, "delay_s": delay_s, "merge_s": 0.0},
     "sync": sync,
     "stop": {"rounds": 150, "tokens": 0},
   }
@@ -32,7 +33,7 @@ def planned(config):
     syncer_latency_s=delay_s,
   )
   of = chips.parse_slice("v5e:1x1")
-  islands = [plan.Island(of, 8, 1, STEP_S, 0, False)] * 3
+  islands = [plan.Island(of, 8, 1, config.sim.step_s, 0, False)] * 3
   model = plan.model_of(config)
   return plan.Setting(config, model, islands, assumed)
 
@@ -46,7 +47,8 @@ def simulated(config, workdir):
 @pytest.mark.slow
 @pytest.mark.parametrize("delay_s", [0.02, 0.1])
 def test_everybody_is_merged_and_loses_what_the_planner_says(delay_s, tmp_path):
-  config = make_config(delay_s, overlap_steps=8)  # more than any round takes
+  # tau is more than any round takes.
+  config = make_config(delay_s, overlap_steps=8, keep_progress=False)
   summary = simulated(config, tmp_path / "run")
   assert summary["participants_mean"] > 2.7
   lost = summary["tokens_lost"]["overwritten"] / summary["tokens_processed"]
@@ -56,15 +58,41 @@ def test_everybody_is_merged_and_loses_what_the_planner_says(delay_s, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("delay_s", [0.005, 0.015, 0.03])
+def test_fragments_are_grouped_as_the_planner_says(delay_s, tmp_path):
+  config = make_config(delay_s, SHORT_STEP_S).with_keys("stop", rounds=960)
+  setting = planned(config)
+  predicted = forecast.make_forecast(setting).prediction
+  summary = simulated(config, tmp_path / "run")
+  learner = summary["learners"]["0"]
+  assert predicted.rounds_per_step == 1
+  assert summary["rounds"] > 0.95 * learner["steps"]
+  assert learner["answers"] == pytest.approx(40 * len(setting.rounds), rel=0.2)
+  merged = summary["tokens_merged"] / summary["tokens_processed"]
+  assert predicted.merged_share == pytest.approx(merged, abs=0.02)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
-  "delay_s, tau, fragments", [(0.3, 8, 24), (0.5, 2, 24), (0.3, 2, 2)]
+  "delay_s, tau, fragments, keeps",
+  [
+    (0.3, 8, 24, False),
+    (0.5, 2, 24, False),
+    (0.3, 2, 2, False),
+    (0.1, 8, 24, True),
+    (0.15, 2, 24, True),
+    (0.1, 2, 2, True),
+  ],
 )
 def test_rounds_slow_down_as_the_planner_says(
-  delay_s, tau, fragments, tmp_path
+  delay_s, tau, fragments, keeps, tmp_path
 ):
   """The commits set the pace in the first case, and otherwise the latency."""
-  config = make_config(delay_s, overlap_steps=tau, num_fragments=fragments)
-  rounds = max(config.stop.rounds, 40 * 24 // fragments)  # 40 commits at least
+  sync = {"overlap_steps": tau, "num_fragments": fragments}
+  step_s = SHORT_STEP_S if keeps else STEP_S
+  config = make_config(delay_s, step_s, keep_progress=keeps, **sync)
+  # At least 40 commits, and more where the first intervals find the pace.
+  rounds = max(config.stop.rounds, 40 * 24 // (1 if keeps else fragments))
   config = config.with_keys("stop", rounds=rounds)
   predicted = forecast.make_forecast(planned(config)).prediction
   summary = simulated(config, tmp_path / "run")

@@ -10,7 +10,7 @@ import pytest
 from ddiloco.config import ConfigError, from_dict
 from ddiloco.engine import loading
 from ddiloco.planning import aot, chips, forecast, island, pages, plan, planner
-from ddiloco.planning._forecast import restore_points
+from ddiloco.planning._forecast import outlook, restore_points
 from ddiloco.planning.assumptions import Assumptions, Prices
 from ddiloco.planning.bandwidth import Link
 from ddiloco.planning.goodput import Cluster
@@ -23,6 +23,7 @@ from tests.report.whole_page import Page
 
 TWO_KINDS = chips.parse_islands("2*v5p:4x4x4,2*v6e:8x8")
 FAST = Assumptions(wan_gbps=50.0)
+OVERWRITING = {"keep_progress": False}
 
 
 def large(**groups):
@@ -206,17 +207,45 @@ def test_what_is_suggested_works_and_is_less_with_less_bandwidth(model):
   assert [config.codec.down for config in kept] == ["int4", "int4", "none"]
 
 
-def plan_first_run(mfu):
+def plan_first_run(mfu, **groups):
   return planner.make_plan(
-    from_dict(tpu.get_config("first_run").to_dict()),
+    override(tpu.get_config("first_run").to_dict(), groups),
     chips.parse_islands("2*v6e:2x2"),
     Assumptions(wan_gbps=2, mfu=mfu),
     compiling=False,
   )
 
 
-def test_the_real_interval_is_suggested():
-  made = plan_first_run(mfu=0.0003)  # a round takes 32 steps of 10 ms
+@pytest.mark.parametrize("interval", [2, 12, 24, 96])
+@pytest.mark.parametrize("assumed", [{"wan_gbps": 0.01}, {"latency_s": 9.0}])
+def test_a_throttled_run_is_not_given_a_larger_interval(
+  model, interval, assumed
+):
+  sync = {"interval_steps": interval, "overlap_steps": 1}
+  made, _ = planner.advise(placed(large(sync=sync), model, assumed))
+  assert made.config.sync.interval_steps <= interval
+  assert forecast.make_forecast(made).real_interval_steps > 192
+
+
+def test_short_steps_share_rounds_and_their_requests():
+  config = from_dict(quickstart.get_config().to_dict())
+  islands = [plan.Island(TWO_KINDS[0], 8, 1, 0.1, 0, False)] * 4
+  far = Assumptions(wan_gbps=1, latency_s=0.01, syncer_latency_s=0.01)
+  grouped, single = (
+    plan.Setting(x, plan.model_of(config), islands, far)
+    for x in (config, config.with_keys("sync", **OVERWRITING))
+  )
+  assert (len(grouped.rounds), len(single.rounds)) == (4, 24)
+  assert sum(x.up_bytes for x in grouped.rounds) == sum(
+    x.up_bytes for x in single.rounds
+  )
+  cheap, dear = (outlook.of(x, Prices()).costs for x in (grouped, single))
+  assert cheap.requests_usd < 0.6 * dear.requests_usd
+
+
+def test_the_real_interval_is_suggested_if_steps_are_overwritten():
+  # A round takes 32 steps of 10 ms.
+  made = plan_first_run(mfu=0.0003, sync=OVERWRITING)
   values = {item.key: item.value for item in made.suggestions}
   assert values["sync.interval_steps"] == 336
   assert values["sync.overlap_steps"] == 336 / 12
@@ -233,7 +262,7 @@ def test_a_token_budget_is_divided_by_the_real_interval(model):
 
 
 def test_suggestions_that_merge_less_are_left_out_of_the_commands():
-  made = plan_first_run(mfu=0.0002)
+  made = plan_first_run(mfu=0.0002, sync=OVERWRITING)
   assert made.outlook.forecast.prediction.merged_share > 0.9
   assert set(made.overrides) <= {"learners.devices", "learners.processes"}
   (warning,) = made.warnings
@@ -241,7 +270,7 @@ def test_suggestions_that_merge_less_are_left_out_of_the_commands():
 
 
 def test_a_lengthened_interval_does_not_displace_the_suggestions():
-  sync = {"num_fragments": 96, "interval_steps": 96}
+  sync = OVERWRITING | {"num_fragments": 96, "interval_steps": 96}
   config = large(codec={"up": "f32"}, sync=sync)
   assumed = Assumptions(wan_gbps=2)
   made = planner.make_plan(config, TWO_KINDS, assumed, compiling=False)
@@ -294,19 +323,19 @@ def test_other_algorithms_keep_their_schedule():
   ],
   ids=str,
 )
-def test_any_valid_config_gets_valid_advice(groups, assumed):
-  setting = placed(large(**groups), assumed=assumed)
+@pytest.mark.parametrize("rule, ratio", [({}, 3), (OVERWRITING, 12)], ids=str)
+def test_any_valid_config_gets_valid_advice(groups, assumed, rule, ratio):
+  config = large(**groups).with_keys("sync", **rule)
+  setting = placed(config, assumed=assumed)
   made, suggestions = planner.advise(setting)
   found = {item.key: item for item in suggestions}
   total = sum(found["learners.batch_size"].value)
   if "global_batch" in groups.get("learners", {}):
     assert found["learners.global_batch"].value == total
   if "sync.overlap_steps" in found:
-    sync = made.config.sync
-    assert (
-      made.exchange.slack_s > 0 or "H / 12" in found["sync.overlap_steps"].why
-    )
-    assert 12 * sync.overlap_steps <= sync.interval_steps
+    sync, why = made.config.sync, found["sync.overlap_steps"].why
+    assert made.exchange.slack_s > 0 or f"H / {ratio}" in why
+    assert ratio * sync.overlap_steps <= sync.interval_steps
 
 
 def test_a_small_model_has_fewer_fragments():
@@ -364,6 +393,8 @@ def test_data_parallel_training_has_one_island():
     ({"learners": {"batch_size": (64, 128)}}, {}, "steps take"),
     ({"learners": {"count": 3}}, {}, "learners.count = 3"),
     ({"stop": {"tokens": 10**8}}, {}, "merges; with so few"),
+    ({"stop": {"rounds": 96}}, {}, "stop.rounds gives each fragment 4 merges"),
+    ({"stop": {"rounds": 10**6}}, {"latency_s": 5.0}, "Use stop.tokens"),
     (
       {"learners": {"mesh": (-1, 1, 1)}, "model": {"preset": "dense_12b"}},
       {},

@@ -5,13 +5,15 @@ the run does not have to lengthen:
 
 - H and the fragments: Both start at 24. They are doubled, up to 192, until half
   of each link is free for joins.
-- H: If the run would still lengthen it, it is raised to the real H, in
-  multiples of 24 up to 4,800. The recipe then counts the right number of
-  merges.
-- tau: It covers a round, so that the syncer can overlap rounds. It is at most H
-  / 12, because a longer tau lets commits overwrite more steps.
+- H: If the run would lengthen it anyway, it is not raised above the config's.
+- tau: It covers a round, so that the syncer can overlap rounds. It is at most a
+  third of H.
 - syncer shards: They are doubled until the syncer keeps up. If its latency is
   the limit, the fragments are halved instead.
+
+If commits overwrite steps (`sync.keep_progress=False`), the recipe counts the
+merges with the configured H. So H is set to the real H, in multiples of 24 up
+to 4,800. tau is then at most H / 12, because a longer one overwrites more.
 
 If the suggestions cannot work while the user's config can, the printed commands
 keep its settings and the plan says so. They also keep settings that run at
@@ -19,6 +21,8 @@ their configured H and merge over 5 points more of the tokens.
 
 The formulas also make these assumptions:
 
+- Fragments are grouped into rounds by the syncer's own rule, from the predicted
+  time of a commit.
 - An island with its own `learners.remat` or `learners.attention` is slower or
   faster in proportion to the operations that it executes.
   `learners.microbatches` constrains its batch, and costs no time. Launching a

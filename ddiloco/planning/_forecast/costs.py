@@ -17,6 +17,7 @@ import math
 
 from ddiloco.config import seconds_to_ns
 from ddiloco.engine.actor import SELDOM_NS
+from ddiloco.planning._forecast import stages
 from ddiloco.planning._forecast.formulas import Run
 from ddiloco.planning.assumptions import Prices
 from ddiloco.planning.forecast import Forecast
@@ -29,6 +30,7 @@ _REQUESTS = 1_000  # that a price is for
 # The syncer's tape, the commit and its copy, and emptying an old commit.
 _ROUND_WRITES = 4
 _ROUND_LISTINGS = 2  # to delete old answers and versions; as many for any parts
+_ROUND_POLLS = 8  # for updates; see `engine._syncer.listing_pace`
 
 
 @dataclasses.dataclass(frozen=True)
@@ -50,7 +52,7 @@ def per_day(setting: Setting, forecast: Forecast, prices: Prices) -> Costs:
   run = Run(setting)
   cycles = _DAY_S / run.cycle_s()
   writes, reads = _requests_per_cycle(run)
-  writes_per_s, reads_per_s = _requests_per_second(setting)
+  writes_per_s, reads_per_s = _requests_per_second(run)
   writes = writes * cycles + writes_per_s * _DAY_S
   reads = reads * cycles + reads_per_s * _DAY_S
   deleted = sum(run.syncer_bytes()) * cycles
@@ -88,23 +90,28 @@ def _requests_per_cycle(run: Run) -> tuple[float, float]:
   def read(sizes: tuple[int, ...]) -> int:
     return sum(route.parts(x) + route.is_split(x) for x in sizes)
 
-  sizes, sync, learners = run.sizes, run.config.sync, run.learners
-  rounds = min(sync.num_fragments, sync.interval_steps)
+  sizes, learners = run.sizes, run.learners
+  updates = tuple(x.up_bytes for x in run.setting.rounds)
+  rounds = len(updates)
   writes = written(sizes.params + sizes.outer) / run.full_every
   writes += written(sizes.step) if run.has_steps else 0
-  writes += learners * (written(sizes.answer) + rounds)  # a tape before each
-  listings = _ROUND_LISTINGS * (1 + route.is_split(max(sizes.params)))
+  writes += learners * (written(updates) + rounds)  # a tape before each
+  listings: float = _ROUND_LISTINGS * (1 + route.is_split(max(sizes.params)))
+  if not run.large and run.shards == 1:  # Old versions go a chain at a time.
+    listings *= (1 + 1 / run.full_every) / 2
   writes += rounds * (_ROUND_WRITES + listings)
-  reads = learners * (read(sizes.answer) + read(sizes.step))
+  reads = learners * (read(updates) + read(sizes.step))
   return writes, reads + rounds * (learners + run.shards)  # and the commits
 
 
-def _requests_per_second(setting: Setting) -> tuple[float, float]:
+def _requests_per_second(run: Run) -> tuple[float, float]:
   """The writes and reads of polls, heartbeats, leases and idle tapes."""
-  live, shards = setting.config.live, setting.config.syncer.shards
+  setting, live, shards = run.setting, run.config.live, run.shards
   learners = len(setting.islands)
   looks = seconds_to_ns(1.0) / SELDOM_NS  # at the members
   polls = 1 / (live.poll_max_s + 2 * setting.assumed.syncer_latency_s)
+  if stages.is_paced(run.config.sync):
+    polls = min(polls, _ROUND_POLLS * len(setting.rounds) / run.cycle_s())
   syncer = polls + looks + 2 / live.lease_s + 1 / live.tape_flush_s
   learner = 2 / live.heartbeat_s + 1 / live.tape_flush_s
   return shards * syncer + learners * learner, shards * looks * learners

@@ -6,7 +6,7 @@ import math
 import statistics
 from collections.abc import Sequence
 
-from ddiloco.config import ConfigError, codecs
+from ddiloco.config import ConfigError, _progress, codecs
 from ddiloco.engine import loading
 from ddiloco.engine._objects.parts import STATE_PART_BYTES
 from ddiloco.engine._run import sizes as sizes_lib
@@ -136,7 +136,7 @@ class Run:
     return sum(steps) / self.cycle_s(), rate
 
   def merged_share(self) -> float:
-    """What an island steps between an answer and its commit is overwritten."""
+    """The share of the processed tokens that reaches the global model."""
     sync, pace = self.config.sync, self.pace
     merged = processed = 0.0
     for island in self.setting.islands:
@@ -145,8 +145,11 @@ class Run:
       lost = 1 + pace.sync_s / island.step_s
       if not stages.is_paced(sync):  # It waits after tau steps at the latest.
         steps, lost = sync.interval_steps, min(lost, sync.overlap_steps)
-      least = min(1 / steps, 1.0)  # An answer has a step.
-      merged += speed * max(1 - lost / steps, least)
+      if _progress.is_kept(self.config):
+        merged += speed * (steps >= 1)  # Otherwise its updates are stale.
+      else:  # The steps between an update and its commit are overwritten.
+        least = min(1 / steps, 1.0)  # An answer has a step.
+        merged += speed * max(1 - lost / steps, least)
       processed += speed
     return merged / processed
 
@@ -273,9 +276,9 @@ class Run:
       syncer.seconds(statistics.fmean(sizes.step), urgent=True, values=share)
       + syncer.seconds(answer, urgent=True, values=share * self.learners)
     )
-    # The answers to the open rounds keep arriving, and take their part.
-    busy_s = self.syncer_link_busy(with_full=False) * self.interval_s
-    moving_s /= 1 - min(busy_s / self.cycle_s(), 0.5)
+    if share > 1:  # Rounds have resumed, and their answers take their part.
+      busy_s = self.syncer_link_busy(with_full=False) * self.interval_s
+      moving_s /= 1 - min(busy_s / self.cycle_s(), 0.5)
     merging_s = share * self.setting.merging_wall_s / len(sizes.params)
     # Each version takes requests for its step and for its answers.
     trips = 3 + 3 * versions

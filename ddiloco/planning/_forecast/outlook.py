@@ -3,7 +3,7 @@
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping
 
-from ddiloco.config import ConfigError
+from ddiloco.config import Config, ConfigError, _progress
 from ddiloco.planning import forecast
 from ddiloco.planning._forecast import costs
 from ddiloco.planning._forecast.costs import Costs
@@ -36,24 +36,29 @@ def of(setting: Setting, prices: Prices) -> Outlook:
   return Outlook(made, costs.per_day(setting, made, prices))
 
 
-def warnings(outlook: Outlook) -> Iterator[str]:
+def warnings(outlook: Outlook, config: Config) -> Iterator[str]:
   """Warnings about the config as it is."""
-  made = outlook.forecast
+  made, keeps = outlook.forecast, _progress.is_kept(config)
   if made is None:
     yield f"the config as it is cannot work: {outlook.refusal.rstrip('.')}"
     return
   if (pace := made.prediction.rounds_per_step) < _PACE_MIN:
+    effect = "The recipe assumes the configured H"
+    if keeps:
+      effect = "Fewer merges raise the loss"
     yield (
       f"the real H is about {made.real_interval_steps:,.0f}, or "
-      f"{1 / pace:,.1f} times sync.interval_steps. The recipe assumes the "
-      "configured H, so remove the cause or use the suggested settings"
+      f"{1 / pace:,.1f} times sync.interval_steps. {effect}, so remove the "
+      "cause or use the suggested settings"
     )
   if (share := made.prediction.merged_share) < _MERGED_MIN:
-    yield (
-      f"only {percent(share)} of the tokens are merged, because a commit "
-      "overwrites the steps since its update. Raise sync.interval_steps, or "
-      "lower sync.overlap_steps"
+    cause = (
+      "a commit overwrites the steps since its update. Set "
+      "sync.keep_progress=True, or lower sync.overlap_steps"
     )
+    if keeps:
+      cause = "some islands finish no step within H. Give them smaller batches"
+    yield f"only {percent(share)} of the tokens are merged, because {cause}"
   if made.checkpoints and made.checkpoints.over_wan:
     yield (
       f"each checkpoint of {size(made.checkpoints.bytes)} competes with "

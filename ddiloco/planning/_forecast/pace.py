@@ -42,7 +42,7 @@ def predict(setting: Setting, busiest_s: float) -> Pace:
   interval, step_s = sync.interval_steps, setting.step_s
   if not is_paced(sync):
     # Learners wait for the part of each round that tau steps do not cover.
-    waits = len(setting.rounds) / count_at_once(sync)
+    waits = len(setting.rounds) / count_at_once(sync, len(setting.rounds))
     waiting_s = max(mean.total_s - sync.overlap_steps * step_s, 0.0)
     cycle_s = interval * step_s + waits * waiting_s
     return Pace(max(cycle_s, busiest_s), interval, mean.total_s)
@@ -76,7 +76,8 @@ def _ask_rule(setting: Setting, syncer: throttle.SyncerTiming) -> float:
     crowded=mean.up_bytes / link_rate > setting.exchange.between_s,
   )
   rules = rules_without_run(setting.config)
-  return throttle.compute_need(timing, syncer, rules).step_ns / SECOND_NS
+  need = throttle.compute_need(timing, syncer, rules, len(setting.rounds))
+  return need.step_ns / SECOND_NS
 
 
 def _average(setting: Setting) -> Round:

@@ -44,9 +44,8 @@ def is_paced(sync: SyncConfig) -> bool:
   return sync.wait is Wait.NEVER and sync.apply is not Apply.OWN
 
 
-def count_at_once(sync: SyncConfig) -> int:
-  """Returns how many rounds may be under way together."""
-  rounds = min(sync.num_fragments, sync.interval_steps)
+def count_at_once(sync: SyncConfig, rounds: int) -> int:
+  """Returns how many of an interval's `rounds` may be under way together."""
   return -(-max(sync.overlap_steps, 1) * rounds // sync.interval_steps)
 
 
@@ -61,17 +60,17 @@ class Stages:
     learners: int,
     step_s: float,
     is_large: bool,
+    rounds: int,
   ) -> None:
-    """`step_s` is an inner step of the fastest island."""
+    """Takes an inner step of the fastest island, and an interval's rounds."""
     self._island = route.of_island(config, assumed)
     self._syncer = route.of_syncer(config, assumed)
     self._learners, self._is_large = learners, is_large
     self._has_steps = config.codec.down != codecs.NONE
     self._stores_with_log = not is_large and config.syncer.shards == 1
     sync = config.sync
-    rounds = min(sync.num_fragments, sync.interval_steps)
     self._between_s = sync.interval_steps * step_s / rounds
-    self._at_once = count_at_once(sync)
+    self._at_once = count_at_once(sync, rounds)
     allowed = throttle.count_allowed_tenths(rules_without_run(config)) / 10
     self._allowed_s = allowed * step_s if is_paced(sync) else math.inf
 

@@ -6,11 +6,13 @@ needs neither devices nor a compiler.
 The shardings come from the learner's own code. These arrays are counted:
 
 - training state: parameters and optimizer state.
-- anchors, residuals: the last merged parameters, and the codec's error
-  feedback.
+- anchors: the last merged parameters.
+- residuals: the state of a user's codec, and the error feedback of a learner
+  whose steps are overwritten.
 - open rounds: the updates and new versions of tau steps or, if larger, what is
-  held while commits stop: one residual and one copy of the fragment for each
-  open round, with round trips of up to tau steps.
+  held while commits stop: tau updates, and one residual for each open round,
+  with round trips of up to tau steps. A round counts as the largest group of
+  fragments that a syncer may form.
 - a copy for saving: one copy of the state for a checkpoint or a peer; with
   snapshots, also of the anchors and residuals.
 - a copy for evaluating: the merged model, with `eval.where=islands`.
@@ -19,11 +21,13 @@ The shardings come from the learner's own code. These arrays are counted:
 import dataclasses
 from typing import NamedTuple, Protocol, runtime_checkable
 
+from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config
 from ddiloco.engine import loading
 from ddiloco.engine._learner.inventory import Inventory, device_bytes
 from ddiloco.planning.chips import Slice
-from ddiloco.protocol.rules import rules_without_run
+from ddiloco.protocol._rounds import planning
+from ddiloco.protocol.rules import make_rules, rules_without_run
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report.formats import gib
 
@@ -108,26 +112,42 @@ def count(config: Config, shapes: Shapes, hosts: int) -> Resident:
     copy = state + sum(kept.values())
   elif config.live.checkpoint_every_steps or has_peers:
     copy = state
-  open_rounds = _count_open_rounds(config, in_flight)
+  open_rounds = _count_open_rounds(
+    config, in_flight, _count_round_steps(config, layout)
+  )
   evaluated = device_bytes(shapes.params) * (config.eval.where == "islands")
   return Resident(
     state=state, **kept, open_rounds=open_rounds, copy=copy, evaluated=evaluated
   )
 
 
-def _count_open_rounds(config: Config, in_flight: list[dict[str, int]]) -> int:
+def _count_round_steps(config: Config, layout: Layout) -> int:
+  """The most global steps that one round may span."""
+  up, _ = loading.traffic_bytes(config, layout)
+  rules = make_rules(config, run_id="", layout="", answer_bytes=tuple(up))
+  return max(
+    planning.list_possible_rounds(t, rules)[-1] - t + 1
+    for t in rules.schedule.ahead(0)
+  )
+
+
+def _count_open_rounds(
+  config: Config, in_flight: list[dict[str, int]], round_steps: int
+) -> int:
   """The bytes of a healthy run or, if more, of one whose commits stop."""
   sync, tau = config.sync, max(config.sync.overlap_steps, 1)
-  healthy = _count_due(config, [sum(x.values()) for x in in_flight], tau)
+  sizes = [sum(x.values()) for x in in_flight]
+  healthy = _count_due(config, sizes, tau - 1 + round_steps)
   if not rules_without_run(config).paced:
     return healthy  # The learner waits, and encodes nothing new.
   # It sends the next round, tau more, and two round trips of up to tau each.
   kept = [x["next residual"] for x in in_flight]
-  held = _count_due(config, kept, 1 + 3 * tau)
-  payloads = tau * _count_due(config, [x["update"] for x in in_flight], 1)
+  open_steps = round_steps + 3 * tau
+  held = _count_due(config, kept, open_steps)
+  updates = [x["update"] for x in in_flight]
+  payloads = tau * _count_due(config, updates, round_steps)
   if sync.num_fragments < sync.interval_steps:  # Fewer rounds than steps.
-    updates = [x["update"] for x in in_flight]
-    payloads = min(payloads, _count_due(config, updates, 1 + 3 * tau))
+    payloads = min(payloads, _count_due(config, updates, open_steps))
   return max(healthy, held + payloads)
 
 

@@ -10,6 +10,7 @@ from ddiloco import configs
 from ddiloco._cloud import fit
 from ddiloco.config import ConfigError
 from ddiloco.engine import loading, placing
+from ddiloco.engine._learner.inventory import Inventory, device_bytes
 from ddiloco.engine.learner_arrays import LearnerArrays
 from ddiloco.planning import chips, forecast
 from ddiloco.planning._island import resident
@@ -31,16 +32,27 @@ def count(config, hosts=16):
 
 
 @pytest.mark.slow
-def test_the_count_is_what_a_real_learner_holds():
+@pytest.mark.parametrize("keeps", [True, False])
+def test_the_count_is_what_a_real_learner_holds(keeps):
   sync = {"num_fragments": 3, "fragmentation": "balanced_sub_tensor"}
-  config = small(sync=sync)
+  config = small(sync=sync | {"keep_progress": keeps})
   model = loading.load_model(config, 0, "")
   held = LearnerArrays(config, model, model.state).capture()
   counted = count(config, hosts=1)
   for name in ("state", "anchors", "residuals"):
     leaves = jax.tree.leaves(getattr(held, name))
     real = sum(x.addressable_shards[0].data.nbytes for x in leaves)
-    assert getattr(counted, name) == real > 0
+    assert getattr(counted, name) == real
+    assert (real == 0) == (keeps and name == "residuals")
+
+
+def test_a_grouped_round_holds_the_versions_of_a_quarter_of_the_model():
+  sync = {"num_fragments": 24, "interval_steps": 24, "overlap_steps": 1}
+  sync |= {"fragmentation": "balanced_sub_tensor"}
+  grouped, single = (
+    count(small(sync=sync, syncer={"shards": n}), hosts=1) for n in (1, 2)
+  )
+  assert grouped.open_rounds >= 2 * grouped.anchors / 4 > 3 * single.open_rounds
 
 
 def test_replicated_pieces_are_caught(monkeypatch):
@@ -51,7 +63,7 @@ def test_replicated_pieces_are_caught(monkeypatch):
       return NamedSharding(sharding.mesh, PartitionSpec())
     return sharding
 
-  config = flagship()
+  config = flagship(sync={"keep_progress": False})
   sound = count(config)
   assert sound.anchors + sound.residuals < 1.5 * GIB
   assert gib(sound.total) in fit.check_islands(config, ISLANDS)
@@ -77,11 +89,23 @@ def test_copies_and_open_rounds_follow_the_config():
   assert later.open_rounds == pytest.approx(2 * usual.open_rounds, rel=0.1)
 
 
-@pytest.mark.parametrize("codec, held", [("int4", 2), ("f32", 1)])
-def test_an_outage_holds_a_copy_and_any_residual_of_each_round(codec, held):
-  counted = count(flagship(codec={"up": codec}), hosts=1)
-  rounds, updates = 1 + 3 * 3, 3 if codec == "f32" else 3 / 7.5  # tau is 3
-  expected = (held * rounds + updates) * counted.anchors / 96
+@pytest.mark.parametrize("codec, update", [("int4", 1 / 7.5), ("f32", 1)])
+def test_tau_rounds_hold_an_update_and_a_new_version(codec, update):
+  config = flagship(codec={"up": codec})
+  params = resident.load_shapes(config, 0).params
+  inventory = Inventory(config, loading.lay_out(config, params), params)
+  versions = [inventory.in_flight(p)["new version"] for p in range(96)]
+  sizes = list(map(device_bytes, versions)) * 2
+  largest = max(sum(sizes[p : p + 3]) for p in range(96))  # tau is 3
+  counted = count(config, hosts=1)
+  expected = largest + 3 * update * counted.anchors / 96
+  assert counted.open_rounds == pytest.approx(expected, rel=0.03)
+
+
+def test_an_outage_holds_the_residual_of_each_round_that_overwrites():
+  counted = count(flagship(sync={"keep_progress": False}), hosts=1)
+  rounds, updates = 1 + 3 * 3, 3 / 7.5  # tau is 3
+  expected = (rounds + updates) * counted.anchors / 96
   assert counted.open_rounds == pytest.approx(expected, rel=0.03)
 
 
