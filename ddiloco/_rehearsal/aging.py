@@ -11,6 +11,7 @@ skipping ahead.
 
 import os
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from ddiloco._rehearsal.bucket import Bucket
@@ -52,7 +53,12 @@ def move_run(bucket: Bucket, config: Config, newest: Commit, least: int) -> int:
       )
     )
   commit = replace(
-    newest, round=t, fragments=tuple(fragments), counted=(), refused=()
+    newest,
+    round=t,
+    fragments=tuple(fragments),
+    counted=(),
+    refused=(),
+    upcoming=UNSET,  # Each step of the next interval is a round.
   )
   bucket.put(keys.commit(t), parts_lib.frame(messages.encode(commit)))
   bucket.add_history(schedule, t)

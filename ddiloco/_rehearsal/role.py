@@ -3,8 +3,8 @@
   python -m ddiloco._rehearsal.role SETTINGS COMMAND [FLAGS]
 
 The command is the real one. This module only scales what no config key reaches:
-the size of the pieces of a state, and the times of merges and checkpoints. It
-also logs when JAX compiles.
+the size of the pieces of a state, the times of merges and checkpoints, and
+whether fragments may share a round. It also logs when JAX compiles.
 """
 
 import dataclasses
@@ -44,6 +44,7 @@ class Settings(msgspec.Struct, frozen=True):
   merge_s: float  # of one fragment, at least
   checkpoint_bytes: int = 0  # at true size; 0: another process carries them
   checkpoint_port: int = 0
+  groups: bool = False  # whether the syncer may group fragments into rounds
 
 
 def _carry_checkpoint(settings: Settings, method: str) -> None:
@@ -67,8 +68,9 @@ def _carry_checkpoint(settings: Settings, method: str) -> None:
 class _TimedArrays:
   """A syncer's arrays, whose merges take at least the planned time."""
 
-  def __init__(self, arrays: SyncerArrays, merge_s: float) -> None:
-    self._arrays, self._merge_s = arrays, merge_s
+  def __init__(self, arrays: SyncerArrays, settings: Settings) -> None:
+    self._arrays, self._merge_s = arrays, settings.merge_s
+    self.merges_groups = settings.groups
 
   def __getattr__(self, name: str) -> object:
     return getattr(self._arrays, name)
@@ -93,7 +95,7 @@ class _TimedCompute:
 
   def syncer_arrays(self, *, new: bool) -> _TimedArrays:
     arrays = self._compute.syncer_arrays(new=new)
-    return _TimedArrays(arrays, self._settings.merge_s)
+    return _TimedArrays(arrays, self._settings)
 
   def restore(self, learner: int) -> Checkpoint | None:
     restored = self._compute.restore(learner)

@@ -10,6 +10,8 @@ many steps on a link as in the plan.
   large if the real model does.
 - The settings for P, H, tau, the quorum, codecs, syncer shards, the outer
   optimizer and snapshots are the config's.
+- Fragments share rounds only if they do in the plan. The syncer then chooses
+  the groups from the times that it measures on this machine.
 - The store is an S3 server on loopback. Each island and each syncer has a port
   with its own latency, total rate and rate per request. The limits allow no
   initial burst. An array takes as long as it would at its true size. Small
@@ -48,6 +50,7 @@ from ddiloco.planning import forecast
 from ddiloco.planning._forecast import formulas
 from ddiloco.planning.forecast import Forecast
 from ddiloco.planning.plan import Setting
+from ddiloco.protocol._rounds import quarters
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report.formats import size
 
@@ -132,6 +135,13 @@ class Scale:
     """Whether the planned model takes the engine's paths for large ones."""
     return sizes_lib.is_large(self.setting.config, self.forecast.model_bytes)
 
+  @property
+  def is_grouped(self) -> bool:
+    """Whether the planned run puts several global steps into one round."""
+    sync = self.setting.config.sync
+    due = min(sync.num_fragments, sync.interval_steps)
+    return len(self.setting.rounds) < due
+
   def island_link(self) -> Link:
     """Each island's link to the exchange."""
     assumed = self.setting.assumed
@@ -213,6 +223,11 @@ class Scale:
         f"Polls are only {_POLL_SPEED_MAX:g} times as frequent as planned, and "
         f"time-outs at most {_TIMEOUT_SPEED_MAX:g} times as short."
       )
+    if self.is_grouped:
+      notes.append(
+        "The syncer groups fragments into rounds by this machine's clock and "
+        "the stand-in's sizes, so its rounds may differ from the planned ones."
+      )
     if (steps := _checkpoint_steps(true)) < true.live.checkpoint_every_steps:
       notes.append(
         f"Checkpoints are due every {steps} steps instead of "
@@ -232,6 +247,7 @@ class Weigher:
     self._sizes, self._factor = scale.sizes, scale.bytes_factor
     self._part_bytes = scale.part_bytes
     self._schedule = make_schedule(scale.setting.config.sync)
+    self._is_grouped = scale.is_grouped
 
   def __call__(self, name: str, length: int) -> float:
     """The charge for `length` bytes of the named object."""
@@ -246,12 +262,22 @@ class Weigher:
       if t is None:
         total = self._sizes.step[int(p)]
       else:
-        due = self._schedule.fragments(int(t))
-        total = sum(self._sizes.answer[p] for p in due)
+        total = self._count_update(int(t), math.inf if part else length)
       if part is not None:
         total = min(total - int(part) * self._part_bytes, self._part_bytes)
       arrays = min(max(total, 0), length)
     return arrays * self._factor + length - arrays
+
+  def _count_update(self, t: int, length: float) -> int:
+    """The array bytes of round t's update, which has at most `length`."""
+    schedule, total = self._schedule, 0
+    while True:  # A grouped round also has the steps before its own.
+      more = sum(self._sizes.answer[p] for p in schedule.fragments(t))
+      if total and total + more > length:
+        return total
+      total, t = total + more, schedule.previous_round(t)
+      if not (self._is_grouped and t) or quarters.find_end(schedule, t) == t:
+        return total
 
 
 def make_scale(setting: Setting, minutes: float) -> Scale:
@@ -347,8 +373,7 @@ def _part_requests(setting: Setting, true: Sizes) -> float:
   # Each part is written and deleted once, and read by the syncer or by all.
   moved = 3 * learners * sum(true.answer) + (2 + learners) * sum(true.step)
   moved += 2 * (true.model + sum(true.outer)) // config.codec.down_full_every
-  rounds = min(config.sync.num_fragments, config.sync.interval_steps)
-  return moved / config.live.part_bytes / rounds
+  return moved / config.live.part_bytes / len(setting.rounds)
 
 
 def _true_duration_s(setting: Setting, made: Forecast) -> float:

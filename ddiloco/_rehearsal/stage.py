@@ -154,7 +154,9 @@ class Stage:
 
   def _settings(self, name: str, size: int = 0, port: int = 0) -> role.Settings:
     log, scale = str(self._path(name, "compiling")), self.scale
-    return role.Settings(log, scale.piece_bytes, scale.merge_s, size, port)
+    return role.Settings(
+      log, scale.piece_bytes, scale.merge_s, size, port, scale.is_grouped
+    )
 
   def _path(self, name: str, suffix: str) -> pathlib.Path:
     return self._folder / f"{name.replace(' ', '-')}.{suffix}"

@@ -1,10 +1,11 @@
 """A rehearsal keeps a plan's proportions, and its arithmetic is right."""
 
 import dataclasses
+from unittest import mock
 
 import pytest
 
-from ddiloco._rehearsal import measures, report, scale, server
+from ddiloco._rehearsal import measures, report, role, scale, server
 from ddiloco._rehearsal.program import Step
 from ddiloco.config import ConfigError
 from ddiloco.planning import chips, plan
@@ -83,6 +84,23 @@ def test_records_are_not_magnified(scaled):
       for i, start in starts
     )
     assert in_parts == pytest.approx(whole)
+
+
+def test_the_stand_in_is_grouped_only_if_the_plan_is(scaled, setting):
+  assert not scaled.is_grouped
+  settings = role.Settings("", 0, 0.0, groups=scaled.is_grouped)
+  assert not role._TimedArrays(mock.Mock(), settings).merges_groups
+  config = make_config(model={"preset": "dense_2b"})
+  far = Assumptions(wan_gbps=20.0, syncer_latency_s=0.02)
+  slices = [x.slice for x in setting.islands]
+  small = plan.balance(config, slices, plan.model_of(config), far, {})
+  grouped = scale.make_scale(small, 60)
+  assert grouped.is_grouped and "groups" in " ".join(grouped.notes())
+  payload, header = sum(grouped.sizes.answer[3:5]), 500
+  charged = scale.Weigher(grouped)(
+    keys.answer_header(4, 0, 1, 1), payload + header
+  )
+  assert charged == pytest.approx(payload * grouped.bytes_factor + header)
 
 
 def test_fragments_keep_their_proportions():
