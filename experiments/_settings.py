@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from ddiloco.config import Config, _comparing, keys
+from ddiloco.config import Config, _comparing, _progress, keys
 from ddiloco.config.presets import PRESETS
 from ddiloco.config.schema import flatten
 from ddiloco.protocol import faults
@@ -41,7 +41,13 @@ _MAIN = (
 def list_in_effect(config: Config) -> Keys:
   """The keys that affect a run, with a long fault script in summary."""
   script = describe_faults(config.faults)
-  return _comparing.list_in_effect(config) | {"faults": script}
+  values = _comparing.list_in_effect(config) | {"faults": script}
+  # If this key is unset, others decide. The related algorithms overwrite.
+  values.pop("sync.keep_progress", None)
+  keeps = _progress.is_kept(config)
+  if keeps or config.algorithm == Config().algorithm:
+    values["sync.keep_progress"] = keeps
+  return values
 
 
 def describe_faults(text: str) -> str:

@@ -51,6 +51,11 @@ QUICK_NOTE = (
 # Results of earlier code have no published page. Their commands work, and their
 # raw results are kept.
 _OLDEST_VERSION = (0, 4, 0)
+_KEEPING_VERSION = (0, 6, 0)  # the first that keeps unmerged steps by default
+_OVERWRITING_NOTE = (
+  " By default, its commits overwrote the steps that were taken while an "
+  "update travelled. `sync.keep_progress=False` repeats that."
+)
 Results = Mapping[str, Any]  # what `experiments.run` writes
 Point = tuple[tuple[str, str], ...]  # labels by axis
 _COLUMNS: dict[str, tuple[str, Callable[[float], str]]] = {
@@ -484,6 +489,7 @@ def page(name: str, results: Results) -> str:
     text += (
       f"\n\n**These results were measured with {describe_code(results)}.**"
     )
+    text += _OVERWRITING_NOTE * _is_before(results, _KEEPING_VERSION)
   if results.get("quick"):
     text += f"\n\n{QUICK_NOTE}"
   study, results = _labels.displayed(name, study, results)
@@ -622,6 +628,12 @@ rounding.
 **Results of 0.4.0.** One run of each study from 0.4.0 was repeated with 0.5.0.
 The losses changed by between -0.5% and +0.3%.
 
+**Overwriting.** Runs of 0.5.0 and earlier overwrote unmerged steps, unless
+their settings say otherwise. Runs of the paper's method and of the related
+algorithms still do. Runs of ddiloco's defaults now keep those steps, so their
+commands give other results. To repeat the published ones, add
+`"sync.keep_progress": False` to the study's `defaults`.
+
 **Code.** The JSON files give each run's `code_version`, which is 0.1.0 or
 missing for release 0.2.0 and earlier. Results of earlier releases have no
 page. `ddiloco study --list` has all studies, and their commands repeat their
@@ -724,8 +736,12 @@ def describe_code(results: Results) -> str:
 
 
 def _is_outdated(results: Results | None) -> bool:
-  return results is not None and any(
-    tuple(map(int, version.split("."))) < _OLDEST_VERSION
+  return results is not None and _is_before(results, _OLDEST_VERSION)
+
+
+def _is_before(results: Results, release: tuple[int, ...]) -> bool:
+  return any(
+    tuple(map(int, version.split("."))) < release
     for version in _list_versions(results)
   )
 

@@ -47,7 +47,8 @@ from . import _health, _inputs, _outcomes, _sharing
 
 GLOBAL_BATCH = 32  # sequences, of all learners together
 # Values of `Study.defaults`. The first studies were measured with a data shard
-# for each learner, and without the closing rounds and the recipe.
+# for each learner, with commits that overwrite steps, and without the closing
+# rounds and the recipe.
 AS_PUBLISHED: Mapping[str, Any] = types.MappingProxyType(
   {
     "data.order": "shards",

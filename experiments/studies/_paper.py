@@ -21,6 +21,7 @@ PAPER: dict[str, object] = {
   "codec.up": "bf16",
   "codec.down": "none",
   "codec.error_feedback": False,
+  "sync.keep_progress": False,
 }
 METHODS: Axis = {"paper": PAPER, "defaults": {}}
 ALONE: dict[str, object] = {"variant": "data_parallel", "learners.count": 1}

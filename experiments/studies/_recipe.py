@@ -31,6 +31,7 @@ SINGLE_LEARNER = {
 }
 # In the studies of release 0.3.0, the recipe chose for each run by itself.
 EACH_ITS_OWN = {"derived": ("outer", "inner")}
+OVERWRITING = {"sync.keep_progress": False}  # as in the paper
 NO_RECIPE = {"recipe": "none"}
 # Written out, so that listing the studies downloads nothing.
 SMOLLM2 = {

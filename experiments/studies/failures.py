@@ -20,7 +20,7 @@ was tuned again for the smaller budgets that failures leave.
 
 from ..study import loss_over
 from ._clusters import failing, failing_for  # noqa: F401 - a released name
-from ._recipe import DATA_PARALLEL, NO_RECIPE, TINY_STUDY
+from ._recipe import DATA_PARALLEL, NO_RECIPE, OVERWRITING, TINY_STUDY
 
 _SECONDS = 500
 _CHIPS = 0, 1_200_000, 2_400_000
@@ -45,6 +45,7 @@ _CLAIMS += [loss_over("run", "decoupled, 1,200,000 chips", _PLAIN, below=0)]
 STUDY = TINY_STUDY._replace(
   paper="Table 2, Figure 5",
   grid={"run": _RUNS},
+  keys=OVERWRITING,
   baseline={"run": "elastic, 0 chips"},
   claims=_CLAIMS,
 )

@@ -1,10 +1,11 @@
 """What causes the headline's gap to data-parallel training?
 
-Two changes to the [headline](headline.md)'s eight learners, without failures,
-separate the possible causes. The first makes the exchange lossless: nothing is
-compressed, and a commit overwrites no step. The second also merges four times
-as often, with the outer step that the recipe chooses for that. The inner
-learning rate was not tuned again.
+The starting point is the [headline](headline.md)'s eight learners, without
+failures and with commits that overwrite steps. Two changes separate the
+possible causes. The first makes the exchange lossless: nothing is compressed,
+and a commit overwrites no step. The second also merges four times as often,
+with the outer step that the recipe chooses for that. The inner learning rate
+was not tuned again.
 
 Compression and overwritten steps are not the cause: the gap is 1.2% with or
 without them. Frequent merges lower it to 0.9%, a change that three seeds cannot
@@ -12,19 +13,21 @@ tell from noise. The gap depends most on [the number of
 learners](headline_learners.md) that divide the batch, and is 0.1% with four.
 These results give no reason to change the recipe.
 
-The column "tokens merged" does not count the steps that the lossless runs keep
-on top of a commit.
+In version 0.5.0, the column "tokens merged" did not count the steps that the
+lossless runs keep on top of a commit.
 """
 
 from typing import cast
 
 from ..study import loss_over
 from . import headline
+from ._recipe import OVERWRITING
 from ._scaled import DATA_PARALLEL, SOUND, Keys
 
 _LOSSLESS, _FREQUENT = "lossless", "lossless, H = 6"
 _HEADLINE = cast(dict[str, Keys], headline.STUDY.grid["run"])
 _RUNS = {name: _HEADLINE[name] for name in (DATA_PARALLEL, SOUND)}
+_RUNS[SOUND] = _RUNS[SOUND] | OVERWRITING
 _RUNS[_LOSSLESS] = _RUNS[SOUND] | {
   "codec.up": "f32",
   "codec.down": "none",

@@ -13,7 +13,7 @@ when a round closes.
 """
 
 from ..study import Claim, loss_over
-from ._recipe import TINY_STUDY
+from ._recipe import OVERWRITING, TINY_STUDY
 
 _ALL, _ONE, _GRACE = "K = 8", "K = 1", "K = 1, grace"
 _QUORUMS = {
@@ -26,7 +26,7 @@ _UNLIKE = {"learners.slowdown": (1.0,) * 4 + (1.18,) * 4, "sim.jitter": 0.1}
 STUDY = TINY_STUDY._replace(
   paper="Table 5, Figure 6",
   grid={"quorum": _QUORUMS},
-  keys={"learners.count": 8} | _UNLIKE,
+  keys={"learners.count": 8} | _UNLIKE | OVERWRITING,
   timeline_s=(20, 22),
   baseline={"quorum": _ALL},
   claims=[

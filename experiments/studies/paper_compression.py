@@ -21,10 +21,13 @@ _CODECS: Axis = {
   "bf16": {key: x for key, x in PAPER.items() if key.startswith("codec.")},
   **{name: {"codec.up": name} for name in ("int4", "int2", "sign1")},
 }
+# Without this, the defaults would overwrite steps with bf16 alone, because that
+# has no error feedback.
+_METHODS: Axis = {**METHODS, "defaults": {"sync.keep_progress": True}}
 
 STUDY = BASE._replace(
   paper="Table 10",
-  grid={"method": METHODS, "codec": _CODECS},
+  grid={"method": _METHODS, "codec": _CODECS},
   keys={"learners.count": 4},
   baseline={"codec": "bf16"},
   claims=[

@@ -31,6 +31,7 @@ _KEYS = {
   "--compute": "none",
   "model.preset": "dense_2b",
   "learners.count": 4,
+  "sync.keep_progress": False,
   "sim.step_s": 1.0,
   "stop.rounds": 400,
   "stop.tokens": 0,

@@ -1,10 +1,10 @@
 """How much work is merged with many, slow or distant learners?
 
-A token is merged if a commit includes the update that carries it. The other
-tokens were trained while an update was in flight and then overwritten by its
-commit, or their update arrived late or was never sent. These runs end without
-[closing rounds](../../docs/protocol.md#ending), so about 2% of their tokens are
-never sent.
+A token is merged if a commit includes the update that carries it. If commits
+overwrite steps, the tokens of a late update are lost, and so are those that are
+trained while an update is in flight. These runs end without [closing
+rounds](../../docs/protocol.md#ending), so about 2% of their tokens are never
+sent.
 
 Each run simulates 600 rounds of the protocol without training. It has
 P = H = 24, tau = 2 and K = 1 with a grace window, unless its name says
@@ -17,13 +17,13 @@ otherwise. The clusters differ as follows:
 - Learners of different speeds take 1, 1.3, 1.7 and 2.5 times as long for a
   step.
 
-One distant learner or one slow uplink makes the run raise H for all learners.
-That keeps the share of merged tokens high, at the cost of fewer merges.
+With overwriting, one distant learner or one slow uplink makes the run raise H
+for all learners. That keeps the merged share high, at the cost of fewer merges.
 
 The bounds were chosen with the results known, so rely on the measured values.
 """
 
-from ..study import Claim, Study
+from ..study import AS_PUBLISHED, Claim, Study
 from ._clusters import OWN_BATCH
 
 _FAR = {"sim.delay_s": 0.01}
@@ -58,4 +58,5 @@ STUDY = Study(
     for name, (_, bound) in ROWS.items()
   ],
   tokens=(0,),
+  defaults={k: x for k, x in AS_PUBLISHED.items() if k != "sync.keep_progress"},
 )

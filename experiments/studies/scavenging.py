@@ -19,7 +19,7 @@ the rounds column), which favours them.
 
 from ..study import loss_over
 from ._clusters import grown
-from ._recipe import TINY_STUDY
+from ._recipe import OVERWRITING, TINY_STUDY
 
 _RUNS = {
   f"{count}, equal {equal}": grown(count, equal)
@@ -36,7 +36,7 @@ _CLAIMS += [
 STUDY = TINY_STUDY._replace(
   paper="Tables 4 and 15",
   grid={"learners": {"4": grown(4, "tokens")} | _RUNS},
-  keys={"learners.batch_size": (8,)},
+  keys={"learners.batch_size": (8,)} | OVERWRITING,
   baseline={"learners": "4"},
   claims=_CLAIMS,
 )
