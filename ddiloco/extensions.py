@@ -23,12 +23,11 @@ shape or dtype, or a value that is not finite is an error that names the key.
 Every key of the group that a function gets can be set for it to read.
 
 The state of weights, rules and `codec.down` is kept with the outer optimizer's,
-and continues after a restart or take-over. That of `codec.up` is kept with each
-learner's error feedback. It starts again from `init` after a restart, unless
-the run is restored from a snapshot. A state advances only when its round is
-committed, and that of `codec.up` only if the update was merged. `ddiloco plan`
-counts the memory of states and rules and the bytes of payloads, but not your
-code's time.
+and continues after a restart or take-over. That of `codec.up` is kept by each
+learner. It starts again from `init` after a restart, unless the run is restored
+from a snapshot. A state advances only when its round is committed, and that of
+`codec.up` only if the update was merged. `ddiloco plan` counts the memory of
+states and rules and the bytes of payloads, but not your code's time.
 
 A `CloseRule` replaces the pace and the grace window. Rounds still close in
 order and need `sync.quorum_min` valid updates, and the built-in rule decides a
@@ -208,13 +207,15 @@ class MergeFactory(Protocol):
 
 
 class TensorCodec(Protocol[_Payload]):
-  """Compresses one tensor. Error feedback is applied around it.
+  """Compresses one tensor. What it leaves out is part of a later update.
 
   - The payload's arrays have 8 bits or more. Use `jnp.packbits` for smaller
     codes.
   - If `decode` needs the same random draws as `encode`, put a seed into the
     payload.
   - The codec does not see the tensor's name.
+  - As `codec.up`, `decode` also runs on the learner, which takes its merged
+    update out of its parameters.
   - The syncer refuses an update that has the wrong size or does not decode to
     finite values.
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import jax
 
+from ddiloco.config import _progress
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live._loop import average as average_lib
 from ddiloco.live._loop import hosts as hosts_lib
@@ -394,7 +395,8 @@ class Island:
     role = self._role
     if "RESOURCE_EXHAUSTED" not in str(error) or not hasattr(role, "tree"):
       return None
-    copies = 1 + role.config.codec.error_feedback
+    overwrites = not _progress.is_kept(role.config)
+    copies = 1 + (overwrites and role.config.codec.error_feedback)
     size = 4 * sum(math.prod(role.tree.shapes[x]) for x in role.tree.merged)
     return MemoryError(
       f"learner {role.learner}'s devices are out of memory. ddiloco keeps "
