@@ -22,7 +22,8 @@ their configured H and merge over 5 points more of the tokens.
 The formulas also make these assumptions:
 
 - Fragments are grouped into rounds by the syncer's own rule, from the predicted
-  time of a commit.
+  time of a commit. The wait for a group's slowest request was fitted to the
+  simulator.
 - An island with its own `learners.remat` or `learners.attention` is slower or
   faster in proportion to the operations that it executes.
   `learners.microbatches` constrains its batch, and costs no time. Launching a

@@ -17,6 +17,9 @@ from ddiloco.types import Apply, Wait
 _UPLOAD_REQUESTS = 2  # the learner's event log, and the update
 _COMMIT_REQUESTS = 2  # the syncer's event log, and the commit
 _POLL_REQUESTS = 1  # that finds an update or a commit
+# A grouped round moves many objects in parallel, and waits for the slowest.
+# That adds this share of a request if latencies vary by half, as simulated.
+_SLOWEST_REQUESTS = 1 / 3
 
 
 class Round(NamedTuple):
@@ -69,6 +72,8 @@ class Stages:
     self._has_steps = config.codec.down != codecs.NONE
     self._stores_with_log = not is_large and config.syncer.shards == 1
     sync = config.sync
+    is_grouped = rounds < min(sync.num_fragments, sync.interval_steps)
+    self._slowest = _SLOWEST_REQUESTS * is_grouped
     self._between_s = sync.interval_steps * step_s / rounds
     self._at_once = count_at_once(sync, rounds)
     allowed = throttle.count_allowed_tenths(rules_without_run(config)) / 10
@@ -90,16 +95,16 @@ class Stages:
     read_s = syncer.seconds(up_bytes, urgent=True, values=self._learners)
     store_s = syncer.seconds(down_bytes, urgent=self._has_steps)
     fetch_s = island.seconds(down_bytes, urgent=self._has_steps)
-    fetches = self._count_reads(island, fetch_s, between_s)
+    fetches = self._count_reads(island, fetch_s, between_s) + self._slowest
     reads = self._count_reads(syncer, read_s, between_s)
-    writes = _COMMIT_REQUESTS + (not self._stores_with_log)
+    writes = _COMMIT_REQUESTS + (not self._stores_with_log) + self._slowest
     of_syncer = _POLL_REQUESTS + reads + writes
     of_island = _UPLOAD_REQUESTS + _POLL_REQUESTS + fetches
     latency_s = of_island * island.trip_s + of_syncer * syncer.trip_s
     closed_s = merge_s + store_s + writes * syncer.trip_s
     commit_s = _COMMIT_REQUESTS * syncer.trip_s
     if self._stores_with_log:
-      commit_s += store_s
+      commit_s += store_s + self._slowest * syncer.trip_s
     # Merges are in series, and so are commits. A large syncer stores its steps
     # beside both.
     stores_aside = self._is_large and self._has_steps
