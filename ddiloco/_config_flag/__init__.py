@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from absl import flags
-from ml_collections import ConfigDict, config_flags
+from ml_collections import ConfigDict, config_dict, config_flags
 from ml_collections.config_flags.config_flags import ConfigFileFlagParser
 
 from ddiloco import _assignments, _flag_spelling, configs
@@ -191,7 +191,10 @@ def _make_overridable(config: ConfigDict, key: str) -> None:
   if group:
     values, defaults = config.get(group, {}), defaults[group]
   value = values.get(name, defaults[name])
-  if name not in values or isinstance(value, list):
+  is_unset = value is None and defaults[name] is None
+  if is_unset:  # A flag needs a type. The only such key is a switch.
+    value = config_dict.placeholder(bool)
+  if is_unset or name not in values or isinstance(value, list):
     entry = {name: tuple(value) if isinstance(value, list) else value}
     with config.unlocked():
       if name in values:  # An assignment would keep the type.
