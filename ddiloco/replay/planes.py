@@ -148,6 +148,9 @@ class Replay:
     self._history, self._exchange = history, exchange
     self._offered = offered(history, scripts)
     self._wanted = {script.start_key for script in scripts}
+    items = (item for script in scripts for item in script.items)
+    self._rounds = {x.commit.round for x in items if isinstance(x, WriteCommit)}
+    self._rounds.add(history.start.round)
     self._cache_dir, self._data = cache_dir, data
     self._exact = not _other_rounding(history.lives)
     self._computes: dict[str, JaxCompute] = {}  # by config and data
@@ -224,12 +227,13 @@ class Replay:
     """Whether a missing object will be written.
 
     The commit that all begins with is, once all that it names is there. No
-    state is: its reader has seen its commit, so it was swept, as in the run.
+    state is: its reader has seen its commit, so it was swept, as in the run. A
+    global step within a round has no commit.
     """
     if keys.state_parts(key):
       return False
     t = keys.commit_round(key)
-    return t is None or t >= self._history.start.round
+    return t is None or t in self._rounds
 
   def _seen(self, script: Script, t: int) -> None:
     """Notes that a life has passed commit t, and needs nothing it sweeps."""

@@ -20,7 +20,7 @@ from ddiloco.engine.ports import Exchange
 from ddiloco.live import compiled
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.protocol._versions import formats
-from ddiloco.protocol.schedule import make_schedule
+from ddiloco.protocol.tape import CommitDigest
 from ddiloco.replay import script as script_lib
 from ddiloco.replay._recorded import checks
 from ddiloco.replay.history import BadTape, Differs, History, Shape
@@ -174,9 +174,11 @@ def _compare(
 
 
 def _count(history: History) -> int:
-  schedule = make_schedule(history.config.sync)
-  rounds = range(history.start.round + 1, history.newest.round + 1)
-  return sum(map(schedule.is_round, rounds))
+  """Counts the commits to replay. Rival syncers write the same rounds."""
+  records = (record for life in history.lives for record in life.records)
+  commands = (x for record in records for x in record.commands)
+  rounds = {x.round for x in commands if isinstance(x, CommitDigest)}
+  return sum(history.start.round < t <= history.newest.round for t in rounds)
 
 
 # --- Processes --------------------------------------------------------------
