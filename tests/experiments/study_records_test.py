@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from ddiloco.config import Config
+from ddiloco.config import Config, _progress
 from ddiloco.config.schema import flatten
 from experiments import _inputs, pages, study
 
@@ -115,7 +115,10 @@ def earlier_key(run):
   defaults, changes = flatten(Config().to_dict()) | dict(study.AS_PUBLISHED), []
   for arguments in filter(None, (run.arguments, run.then)):
     keys = flatten(study._resolved(arguments).to_dict())
-    assert study.AS_PUBLISHED.items() <= keys.items()
+    # One study sets this key for some runs, which the hash then covers.
+    is_kept = "--config.sync.keep_progress=True" in arguments
+    published = {**study.AS_PUBLISHED, "sync.keep_progress": is_kept}
+    assert published.items() <= keys.items()
     if len(keys["data.fields"]) > 1:  # That version did not pack examples.
       assert not keys.pop("data.pack_examples")
     changes += sorted(x for x in keys.items() if x[1] != defaults.get(x[0]))
@@ -142,3 +145,21 @@ def test_earlier_studies_keep_the_settings_that_they_were_run_with(name):
     told = {x["told"] for x in results["runs"] if x["labels"] == run.labels}
     assert told == {earlier_key(run)}, run.name
   assert "did not use the recipe" in pages.page(name, results)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+  "name, kept",
+  [
+    ("table_2", 0),
+    ("paper_joining", 0),
+    ("heterogeneity", 0),
+    ("paper_compression", 4),  # The defaults have one rule for every codec.
+    ("headline", 2),
+    ("headline_gap", 2),
+  ],
+)
+def test_only_runs_of_the_defaults_keep_their_steps(name, kept):
+  of = pages.load(name)[0]
+  configs = [study.config_of(x.arguments) for x in study.runs(of, of.tokens, 1)]
+  assert sum(map(_progress.is_kept, configs)) == kept

@@ -246,10 +246,9 @@ def test_the_command_says_what_studies_there_are():
 
 @pytest.mark.slow
 def test_a_study_is_taken_up_where_it_was_and_says_what_failed(tmp_path):
+  small = "--config=tests/sim/small.py", "--config.sync.keep_progress=False"
   one, two, bad = (
-    study.Run(
-      {"a": name}, 1, ("--config=tests/sim/small.py", f"--config.{change}")
-    )
+    study.Run({"a": name}, 1, (*small, f"--config.{change}"))
     for name, change in (
       ("one", "stop.rounds=3"),
       ("two", "stop.rounds=4"),

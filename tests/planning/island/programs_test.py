@@ -16,9 +16,9 @@ from tests.planning.island.resident_test import flagship
 from tests.planning.island_test import SLICE, small
 
 pytestmark = pytest.mark.skipif(aot.available(), reason="libtpu is installed")
-OF_ROUNDS = {"take", "encode", "gather step", "add step", "copy version", "put"}
+OF_ROUNDS = {"take", "encode", "gather step", "add step", "keep steps", "put"}
 OF_STATE = {"copy state", "check state", "checksum state"}
-OF_STATE |= {"read block", "write block", "keep steps"}
+OF_STATE |= {"read block", "write block"}
 FRAGMENT_BYTES, STEP_BYTES = 490e6, 65.5e6  # the flagship's
 
 
@@ -44,12 +44,15 @@ def test_the_flagships_step_exports_for_tpus_with_its_kernel(
 
 
 @pytest.mark.slow
-def test_the_flagships_other_programs_export_for_tpus():
+@pytest.mark.parametrize("keeps", [True, False])
+def test_the_flagships_other_programs_export_for_tpus(keeps):
   config = flagship(learners={"devices": (8,), "processes": (2,)})
+  config = config.with_keys("sync", keep_progress=keeps)
   shapes = resident.read_shapes(loading.load_program(config, 0, ""))
   listed = programs.list_engine_programs(config, shapes, hosts=2)
   by_name = {program.name: program for program, _ in listed}
   assert by_name.keys() >= OF_ROUNDS | OF_STATE
+  assert ("copy version" in by_name) != keeps
   for program in by_name.values():
     assert "stablehlo" in export_for_tpu(program.function, *program.args)
 
@@ -91,7 +94,7 @@ def test_the_flagship_fits_its_smallest_chips(tmp_path):
   assert "CPU" in study["compiler"] and study["compiler"] in result.out
   assert study["memory"]["fits"] and study["memory"]["needed"] < 31.25 * GIB
   held = study["resident"]
-  assert 1.3 * GIB < held["anchors"] + held["residuals"] < 1.5 * GIB
+  assert 0.65 * GIB < held["anchors"] < 0.75 * GIB and not held["residuals"]
 
   by_name = {program["name"]: program for program in study["programs"]}
   purposes = {program["purpose"] for program in study["programs"]}
