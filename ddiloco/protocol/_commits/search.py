@@ -44,16 +44,20 @@ def newest_round(schedule: Schedule, known: int) -> Search:
   """
   searched = False
   while True:
-    near = _list_next(schedule, known, 2 if searched else _NEXT)
-    ahead = sorted({*near, *_list_distant(schedule, known)})
+    near = _list_next(schedule, known, 1 if searched else _NEXT)
+    # The first look reads only the end of a long quarter.
+    is_whole = searched or len(near) <= 2 * _NEXT
+    near = near if is_whole else near[-1:]
+    beyond = quarters.find_end(schedule, near[-1] + 1)  # in case one is lost
+    ahead = sorted({*near, beyond, *_list_distant(schedule, known)})
     found = yield ahead
-    if not found:
-      return known
+    newest = max(found, default=known)
     # A distant reader would never catch up with a run that has moved on.
-    if found[-1] < near[-1] or (searched and near[-1] in found):
-      return found[-1]
-    missing = min((t for t in ahead if t > found[-1]), default=_ROUND_MAX + 1)
-    known, searched = (yield from _bisect(schedule, found[-1], missing)), True
+    moved_on = searched and near[-1] in found
+    if moved_on or (is_whole and newest < near[-1]):
+      return newest
+    missing = min((t for t in ahead if t > newest), default=_ROUND_MAX + 1)
+    known, searched = (yield from _bisect(schedule, newest, missing)), True
 
 
 def _list_next(schedule: Schedule, known: int, count: int) -> list[int]:
@@ -77,9 +81,10 @@ def _bisect(schedule: Schedule, found: int, missing: int) -> Search:
   """Returns the last quarter's end before `missing` that exists, or `found`."""
   while quarters.find_end(schedule, found + 1) < missing:
     span = missing - found
-    cuts = (found + span * way // _WAYS for way in range(_WAYS))
+    cuts = (found + span * way // _WAYS for way in range(1, _WAYS))
     rounds = sorted({quarters.find_end(schedule, t + 1) for t in cuts})
     between = [t for t in rounds if t < missing]
+    between = between or [quarters.find_end(schedule, found + 1)]
     found = max((yield between), default=found)
     missing = min((t for t in between if t > found), default=missing)
   return found
