@@ -44,7 +44,8 @@ class LearnerArrays:
   fragment.
   """
 
-  keeps_steps = True
+  keeps_unmerged = True
+  keeps_steps = True  # Only release 0.5.0 asked for this.
 
   def __init__(
     self,

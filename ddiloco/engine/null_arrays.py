@@ -92,7 +92,8 @@ class NullLearnerArrays:
 
   travel = NullStateBytes()
   data_order = None
-  keeps_steps = True
+  keeps_unmerged = True
+  keeps_steps = True  # Only release 0.5.0 asked for this.
 
   def __init__(
     self,

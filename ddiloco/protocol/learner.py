@@ -220,7 +220,7 @@ def _saw_commit(
     answers=tuple([a for a in state.answers if a.round != t]),
   )
   if closing.is_over(state, event.bearing, rules):
-    return replace(state, stopping=state.stopping or COMPLETED)
+    return closing.complete(state)
   state = closing.follow(state, event.bearing)
   state = replace(state, marked=rules.marks(t))
   if rules.apply is Apply.OWN and not event.counted_attempt:

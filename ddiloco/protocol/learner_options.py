@@ -34,7 +34,7 @@ from ddiloco.protocol.learner_types import (
   LearnerState,
   Settle,
 )
-from ddiloco.protocol.rules import COMPLETED, Rules, Turn
+from ddiloco.protocol.rules import Rules, Turn
 from ddiloco.protocol.wire import Frozen
 
 LEFT = "left for good"
@@ -154,7 +154,7 @@ def caught_up(state: LearnerState, event: CaughtUp, turn: Turn) -> LearnerState:
     fragments=_with_versions(state, event.versions),
   )
   if closing.is_over(state, event.bearing, turn.rules):
-    return replace(state, stopping=state.stopping or COMPLETED)
+    return closing.complete(state)
   return closing.follow(state, event.bearing)
 
 

@@ -6,6 +6,7 @@ collected and merged in parallel; commits are created in order. One of several
 shards does this for the rounds it owns, and follows the others' commits.
 """
 
+import dataclasses
 import operator
 
 from msgspec import UNSET
@@ -102,7 +103,7 @@ def start(
     pace=pace_lib.read_commit(commit),
     throttle=commit.throttle or None,
     upcoming=announced.get_upcoming(commit),
-    groups=planning.can_group(rules) and not event.single_steps,
+    is_older=event.is_older,
   )
   state = _apply_requests(state)
   waiting = event.requested.changes if event.requested else ()
@@ -456,7 +457,7 @@ def _commit(state: SyncerState, turn: Turn) -> SyncerState:
 def _plan_rounds(state: SyncerState, course: Course, turn: Turn) -> SyncerState:
   """Decides on the rounds that the next commit announces."""
   rules, size = turn.rules, 1
-  if state.groups:
+  if planning.can_group(rules) and not state.is_older:
     step_ns = state.step_ns(turn.now_ns, rules)
     usual_ns = state.pace.scale_unthrottled(state.committed, step_ns)
     size = planning.count_steps(rules, state.commit_ns, usual_ns)
@@ -482,6 +483,8 @@ def _set_pace(state: SyncerState, turn: Turn) -> SyncerState:
   now_ns, rules = turn.now_ns, turn.rules
   if not rules.paced:
     return state
+  if state.is_older:
+    rules = dataclasses.replace(rules, keeps_progress=False)
   own = throttle.SyncerTiming(state.xi_sync_ns, state.commit_ns)
   rounds = 0
   if upcoming := state.announcing:

@@ -175,7 +175,7 @@ class SyncerState(Frozen):
   upcoming: Upcoming = None  # as the newest commit has announced them
   announcing: Upcoming = None  # by the commit that is being written
   sync_ns: int = 0  # from sending an update to having the new version
-  groups: bool = False  # whether it may put several steps into one round
+  is_older: bool = False  # see `Opened`
 
   def get_rounds(self, rules: Rules) -> Rounds:
     """The rounds after the newest commit."""
@@ -274,12 +274,14 @@ class SyncerState(Frozen):
 class Opened(Frozen):
   """A life starts from the newest commit."""
 
-  OPTIONAL = ("requested", "single_steps")
+  OPTIONAL = ("requested", "is_older")
   epoch: int
   commit: Commit
   digest: str
   requested: Requested | None = None
-  single_steps: bool = False  # Its arrays cannot merge a round of several.
+  # The compute is a user's, from before 0.6.0. It cannot merge a round of
+  # several steps, and its learners overwrite their steps.
+  is_older: bool = False
 
 
 class AnswerSeen(Frozen):

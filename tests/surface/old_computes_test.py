@@ -4,7 +4,7 @@ import pytest
 
 from ddiloco.protocol import faults
 from ddiloco.protocol.learner_options import Resumed
-from ddiloco.protocol.learner_types import Step
+from ddiloco.protocol.learner_types import ApplyFragments
 from ddiloco.replay import history
 from ddiloco.sim.faults import FaultRunner
 from ddiloco.sim.world import World
@@ -52,9 +52,9 @@ def test_learners_and_the_syncer_recover(release, large, checkpoint_every):
   _, second = (life.header for life in past.lives if life.learner == 1)
   assert second.restored if checkpoint_every else second.donor
   learners = [life for life in past.lives if life.learner is not None]
-  steps = [x for life in learners for x in runs.commands_of(life, Step)]
-  # The arrays of earlier releases would ignore a request for copies.
-  assert steps and any(x.copies for x in steps) == (release == "0.5.0")
+  applied = [x for y in learners for x in runs.commands_of(y, ApplyFragments)]
+  # The arrays of earlier releases know only how to overwrite their steps.
+  assert applied and not any(x.keeps or x.kept_steps for x in applied)
 
 
 @pytest.mark.slow

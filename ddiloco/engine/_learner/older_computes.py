@@ -1,4 +1,4 @@
-"""Supplies the members that a user's compute could omit up to release 0.4.0.
+"""Supplies the members that a user's compute could omit in earlier releases.
 
 Only this module and `_interfaces.older_arrays` ask whether they exist. The rest
 of the engine relies on the complete interfaces.
@@ -77,8 +77,8 @@ def get_data_order(arrays: LearnerArrays) -> SampleOrder | None:
 
 
 def keeps_steps(arrays: LearnerArrays) -> bool:
-  """Returns whether the arrays can keep unmerged steps."""
-  return getattr(arrays, "keeps_steps", False)
+  """Returns whether the arrays follow `ApplyFragments.keeps`."""
+  return getattr(arrays, "keeps_unmerged", False)
 
 
 def drop_versions(arrays: LearnerArrays, p: int, before: int) -> None:

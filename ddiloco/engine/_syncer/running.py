@@ -124,9 +124,9 @@ class RunningSyncer:
     for sentence in steering.overridden(place.config, standing):
       place.log.info("%s", sentence)
     self._log_requests(standing)
-    single_steps = not self._plane.arrays.merges_groups
+    is_older = not self._plane.arrays.merges_groups
     yield Tell(
-      Opened(self._epoch, commit, digest, standing.requested, single_steps)
+      Opened(self._epoch, commit, digest, standing.requested, is_older)
     )
 
   def start_jobs(self) -> Job[None]:

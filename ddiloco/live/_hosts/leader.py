@@ -65,7 +65,7 @@ class IslandArrays:
     self._arrays, self._deliveries = part.arrays, part.deliveries
     self.downlink = self._arrays.downlink
     self.data_order = self._arrays.data_order
-    self.keeps_steps = self._arrays.keeps_steps
+    self.keeps_unmerged = self._arrays.keeps_unmerged
     self.travel = _GatheredState(self._arrays.travel, island)
     self.bytes = _GatheredArrays(self._arrays.bytes, island)
     # A command is sent and executed under this lock, so that a check from

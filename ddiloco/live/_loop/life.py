@@ -153,9 +153,9 @@ class LoopLife:
 
   @property
   def position(self) -> tuple[int, int]:
-    """The newest round that the learner has seen, and the run's tokens then."""
+    """The newest round that the learner has seen, and the run's tokens by now."""
     state = self._state
-    return state.seen, state.run_tokens
+    return state.seen, max(state.run_tokens, state.clock_tokens)
 
   @property
   def interval_steps(self) -> int:

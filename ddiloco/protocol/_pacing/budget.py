@@ -18,8 +18,10 @@ from ddiloco.types import SECOND_NS
 
 def note_commit(state: LearnerState, event: CommitSeen) -> LearnerState:
   """Takes the own step that a commit's count of tokens dates from."""
-  # Without its own update in the commit, it assumes the age of the last count.
-  age = state.count_age
+  # Without its own update in the commit, it assumes the age of the last count,
+  # and at least a round trip.
+  trip = state.trip_ns // state.step_ns if state.step_ns else 0
+  age = min(max(state.count_age, trip), state.step)
   if event.merged:
     view = state.fragments[event.merged[0].fragment]
     age = max(view.steps - event.merged[0].steps, 0)
@@ -29,6 +31,11 @@ def note_commit(state: LearnerState, event: CommitSeen) -> LearnerState:
     counted_step=state.step - age,
     token_rate=event.token_rate or state.token_rate,
   )
+
+
+def count_steps_since_commit(state: LearnerState) -> int:
+  """Returns the steps that the learner has taken since the newest commit."""
+  return state.step - state.counted_step - state.count_age
 
 
 def estimate_tokens(state: LearnerState, rules: Rules) -> int:

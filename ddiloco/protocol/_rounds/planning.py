@@ -6,7 +6,8 @@ and a round lasts at least half a second. A round holds at most a quarter of an
 interval, and at most 32 MiB of updates unless one step alone has more.
 
 A run begins with tau + 1 rounds of one step each, until the syncer has measured
-a commit. After that, a change of the network takes effect within one interval.
+a commit. The rounds of the next interval are announced already, so after that
+they follow the average time of a commit with one interval's delay.
 """
 
 from collections.abc import Collection, Sequence

@@ -34,7 +34,7 @@ from msgspec.structs import replace
 from ddiloco.config._steerable import MIXTURE
 from ddiloco.protocol._pacing import budget
 from ddiloco.protocol.learner_types import Bearing, LearnerState
-from ddiloco.protocol.rules import Rules
+from ddiloco.protocol.rules import COMPLETED, Rules
 from ddiloco.types import Wait
 
 # Rounds that are answered at once. Each open answer holds a residual of its
@@ -46,6 +46,11 @@ _PLAIN = Bearing(over=False)
 def is_over(state: LearnerState, bearing: Bearing | None, rules: Rules) -> bool:
   """Whether the run ends with the newest commit that was seen."""
   return bearing.over if bearing else rules.ended(state.seen, state.run_tokens)
+
+
+def complete(state: LearnerState) -> LearnerState:
+  """Stops at the next step boundary, because the newest commit ends the run."""
+  return replace(state, stopping=state.stopping or COMPLETED, upcoming=None)
 
 
 def follow(state: LearnerState, bearing: Bearing | None) -> LearnerState:
@@ -124,7 +129,10 @@ def has_trained(state: LearnerState, rules: Rules) -> bool:
   steps = count(closing.until) - count(state.seen)
   if 0 < state.fastest_ns < state.step_ns:
     steps = (steps * state.fastest_ns + state.step_ns // 2) // state.step_ns
-  return min(view.steps for view in state.fragments) >= steps
+  taken = min(view.steps for view in state.fragments)
+  if rules.keeps_progress:  # Kept steps from before the commit do not count.
+    taken = min(taken, budget.count_steps_since_commit(state))
+  return taken >= steps
 
 
 def due(state: LearnerState, rules: Rules) -> list[int]:
