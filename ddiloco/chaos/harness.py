@@ -17,7 +17,6 @@ from ddiloco.chaos.proxy import Proxy, proxy_of
 from ddiloco.chaos.runner import ChaosRunner
 from ddiloco.chaos.stage import Stage
 from ddiloco.config import Config, ConfigError, StopConfig, seconds_to_ns
-from ddiloco.config._recipe import resolve
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live import restore
 from ddiloco.live import workdir as workdir_lib
@@ -67,10 +66,8 @@ def store_of(
 
 
 def _with_snapshots(config: Config) -> Config:
-  """The config with snapshots, and without the choices that they exclude."""
   every = config.snapshot.every_rounds or _SNAPSHOTS_EVERY
-  config = config.with_keys("snapshot", every_rounds=every)
-  return config_lib.from_dict(resolve.reopened(config))
+  return config.with_keys("snapshot", every_rounds=every)
 
 
 def endless(config: Config) -> Config:

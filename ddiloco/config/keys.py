@@ -567,6 +567,8 @@ def differences(old: Config, new: Config) -> dict[str, tuple[Any, Any]]:
 def check_resumable(old: Config, new: Config) -> dict[str, tuple[Any, Any]]:
   """The changes a resumed run makes; `ConfigError` if one is not allowed."""
   changes = differences(old, new)
+  if new.sync.keep_progress is None:  # The run's own value holds.
+    changes.pop("sync.keep_progress", None)
   for key, (before, after) in changes.items():
     if key not in KEYS or not KEYS[key].resumable:
       raise ConfigError(

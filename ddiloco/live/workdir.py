@@ -358,7 +358,8 @@ def settle_config(
     if before.get("format") != WIRE_FORMAT:
       # The release that wrote the file must be able to read it until this one
       # has written to the run, so new keys at their defaults are left out.
-      known = before["config"], Config().to_dict()
+      defaults = Config().with_keys("sync", keep_progress=False)
+      known = before["config"], defaults.to_dict()
       stored = before | {"config": _known_keys(config.to_dict(), *known)}
       text = json.dumps(stored["config"], sort_keys=True)
       stored["sha256"] = wire.sha256(text.encode())
@@ -384,6 +385,7 @@ def _with_threads(
   """Also checks that the config continues the workdir's run."""
   if started and (workdir / RESOLVED).exists():
     old = read_config(workdir)
+    config = _progress.adopt(config, old.sync.keep_progress)
     config_lib.check_resumable(old, config)
     config = config_lib.with_threads(config, old.learners.threads)
   return deal_cores(config)

@@ -38,9 +38,7 @@ def small_steps(config: ml_collections.ConfigDict) -> ml_collections.ConfigDict:
   config.data.sequence_length = 512
   # An embedding of 262,144 tokens, in one piece, takes more than all the rest.
   config.sync.fragmentation = "balanced_sub_tensor"
-  # Without error feedback, commits overwrite unmerged steps. Resumed runs need
-  # the same value. Uncompressed versions save the syncer a copy of the model.
-  config.codec.error_feedback = False
+  # Uncompressed versions save the syncer a copy of the model.
   config.codec.down = "none"
   config.learners.count = 2
   config.learners.batch_size = (4,)

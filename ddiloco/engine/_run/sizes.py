@@ -9,7 +9,7 @@ import functools
 import jax
 
 from ddiloco.algo import codecs
-from ddiloco.config import Config
+from ddiloco.config import Config, _progress
 from ddiloco.engine import loading
 from ddiloco.engine._run.model_size import is_large as is_large
 from ddiloco.engine._run.model_size import reduces_moments
@@ -86,7 +86,9 @@ def of_shapes(
   fragments = range(layout.num_fragments)
   full = tuple(layout.fragment_bytes(p) for p in fragments)
   optimizer = loading.make_outer(config.outer)
-  up, down = loading.make_codec(config), loading.make_down_codec(config)
+  feedback = config.codec.error_feedback and not _progress.is_kept(config)
+  up = loading.make_codec(config.with_keys("codec", error_feedback=feedback))
+  down = loading.make_down_codec(config)
 
   @functools.cache
   def residual_bytes(codec: codecs.Codec | None, shapes: codecs.Shapes) -> int:

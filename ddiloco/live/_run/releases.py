@@ -154,6 +154,7 @@ class _ChangedDefault(NamedTuple):
 _CHANGED_DEFAULTS = (
   _ChangedDefault("codec.down", 4, "none", Config().codec.down),
   _ChangedDefault("model.capacity_factor", 10, 1.25, 0.0),
+  _ChangedDefault("codec.error_feedback", 12, False, True),  # of `finetune`
 )
 _CHANGED_FOR_GEMMA4 = _ChangedDefault("model.scan_layers", 10, False, True)
 
