@@ -73,5 +73,8 @@ def _get_configured(run: Run) -> int:
 
 
 def _find_busiest(run: Run) -> LearnerLife | None:
-  lives = itertools.chain(*run.learners.values())
-  return max(lives, key=lambda life: life.steps, default=None)
+  """A life that has missed most commits knows nothing of their pace."""
+  lives = list(itertools.chain(*run.learners.values()))
+  most = max((len(life.counted) for life in lives), default=0)
+  following = (life for life in lives if 2 * len(life.counted) >= most)
+  return max(following, key=lambda life: life.steps, default=None)

@@ -17,6 +17,7 @@ from ddiloco.protocol._pacing import wording
 from ddiloco.protocol._tapes import episodes, step_time
 from ddiloco.protocol._tapes.figures import Collector, RoundFigures
 from ddiloco.protocol._tapes.totals import HUGE_LOSS, Totals
+from ddiloco.protocol._versions import formats
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.learner_options import Resumed
 from ddiloco.protocol.messages import Commit, Conduct, Counted, Refused
@@ -91,7 +92,8 @@ class LearnerLife(Life):
     self.joined_ns = self.joined_round = 0
     sync = json.loads(reader.header.config)["sync"]
     fragments = sync["num_fragments"]
-    blended = bool(sync.get("blend") or sync.get("keep_progress"))
+    copied = reader.header.format < formats.KEEPS_WITHOUT_COPIES_SINCE
+    blended = bool(sync.get("blend") or (copied and sync.get("keep_progress")))
     self.ledger = ledger.LifeTape(
       self.learner, self.incarnation, fragments, blended=blended
     )

@@ -184,7 +184,8 @@ class Meter:
     merged = (last.merged - first.merged) / sync.num_fragments
     return (
       (last.commit.round - first.commit.round) / steps,
-      merged / (last.processed - first.processed),
+      # Kept steps from before the window may be merged within it.
+      min(merged / (last.processed - first.processed), 1.0),
     )
 
   def _rejoins(self) -> tuple[float | None, float | None]:

@@ -36,6 +36,7 @@ class Cell:
   quorum: int = 1
   load: float = 0.0  # of a slow link at the configured H; 0: no link is slow
   slow_links: int = 0  # so many of the last learners have one
+  keeps_progress: bool = True
 
 
 class Result(NamedTuple):
@@ -55,6 +56,7 @@ def start(cell: Cell, script: str = "", seed: int = 0) -> World:
   config.sync.num_fragments = cell.fragments
   config.sync.interval_steps = cell.interval
   config.sync.quorum_min = cell.quorum
+  config.sync.keep_progress = cell.keeps_progress
   config.stop.tokens, config.stop.rounds = 0, _EVENTS_MAX
   config.live.checkpoint_every_steps = 0
   config.sim.step_s, config.sim.merge_s = cell.step_s, cell.merge_s

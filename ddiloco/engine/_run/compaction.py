@@ -24,6 +24,7 @@ from ddiloco.engine.ports import ExchangeError, Item, Pause
 from ddiloco.protocol import keys, tape
 from ddiloco.protocol._tapes import packs as packs_lib
 from ddiloco.protocol._tapes import totals as totals_lib
+from ddiloco.protocol._versions import formats
 from ddiloco.types import SECOND_NS
 
 _T = TypeVar("_T")
@@ -207,7 +208,11 @@ def _batches(names: Sequence[str]) -> list[Sequence[str]]:
 
 
 def _unpacked(header: tape.Header) -> _Tape:
-  totals = totals_lib.empty(header.config, learner=header.actor != tape.SYNCER)
+  totals = totals_lib.empty(
+    header.config,
+    learner=header.actor != tape.SYNCER,
+    is_earlier=header.format < formats.KEEPS_WITHOUT_COPIES_SINCE,
+  )
   return _Tape(header.actor, header.incarnation, totals)
 
 

@@ -97,12 +97,15 @@ class Totals(wire.Frozen, frozen=True):
     return self.step_sum_ns - self.first_excess_ns - self.stall_ns
 
 
-def empty(config: str, *, learner: bool) -> Totals:
-  """The totals of no records, for a life with this config (canonical JSON)."""
+def empty(config: str, *, learner: bool, is_earlier: bool = False) -> Totals:
+  """The totals of no records, for a life with this config (canonical JSON).
+
+  Before format 13 (`is_earlier`), kept steps counted as blended.
+  """
   sync = msgspec.json.decode(config, type=_Config).sync
   if not learner:
     return Totals(interval=sync.interval_steps)
-  blended = bool(sync.blend or sync.keep_progress)
+  blended = bool(sync.blend or (is_earlier and sync.keep_progress))
   return Totals(ledger=OpenLedger(blended, (0,) * sync.num_fragments))
 
 
