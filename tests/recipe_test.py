@@ -159,13 +159,14 @@ def test_facts_of_other_runs(keys, expected, asked):
 
 @pytest.mark.parametrize("key", CHOICES)
 def test_a_key_at_its_default_wins_in_a_dict_and_as_a_flag(key):
-  flag = f"--config.{key}={DEFAULTS[key]}"
+  value = False if DEFAULTS[key] is None else DEFAULTS[key]  # None sets no key.
+  flag = f"--config.{key}={value}"
   for config in (
-    make({key: DEFAULTS[key]}),
+    make({key: value}),
     config_of(["--config=quickstart", AUTO, flag]),
     config_of(["--config=tests/sim/small.py", flag, AUTO]),
   ):
-    assert values_of(config)[key] == DEFAULTS[key]
+    assert values_of(config)[key] == value
     assert config.recipe_keeps == key and resolve.choices(config)
 
 
@@ -373,7 +374,7 @@ def test_fallbacks_hold_only_where_the_recipe_chooses_nothing():
     ({"program": "mine:build"}, INNER),
     ({"program": OWN_LOOP}, INNER | {"sync.keep_progress"}),
     ({"merge.rule": "average"}, MERGE),
-    ({"snapshot.every_rounds": 10}, {"sync.keep_progress"}),
+    ({"snapshot.every_rounds": 10}, set()),
     ({"sync.blend": 0.5}, {"sync.keep_progress"}),
     (
       {"outer.schedule": "constant"},
@@ -392,8 +393,8 @@ def test_choices_that_the_config_excludes_are_left_out(keys, left_out):
 
 
 def test_the_rule_is_asked_again_if_a_choice_is_left_out(asked):
-  make({"snapshot.every_rounds": 10})
-  assert [x.fixed for x in asked] == [{}, {"sync.keep_progress": False}]
+  make({"sync.blend": 0.5})
+  assert [x.fixed for x in asked] == [{}, {"sync.keep_progress": None}]
 
 
 def test_a_key_may_depend_on_a_choice():

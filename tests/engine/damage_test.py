@@ -33,7 +33,8 @@ def tampered(world, t, **fields):
   [
     ({"run_id": "other", "round": 7}, "Two runs share this exchange"),
     ({"round": 8}, "belongs to round 8"),
-    ({"round": 7, "previous": "0" * 64}, "two histories"),
+    ({"round": 7, "previous": "0" * 64, "upcoming": ()}, "two histories"),
+    ({"round": 7, "upcoming": (9, 8)}, "announces rounds out of order"),
   ],
 )
 def test_learner_refuses_anothers_commit(world, fields, message):

@@ -19,7 +19,8 @@ from tests.lm.tiny import assert_same
 
 def make_learner(**codec):
   """A learner after three steps, with two open answers, one offered twice."""
-  config = free_config(2, 3, 3, codec={"up": "int4"} | codec)
+  sync = {"keep_progress": False}  # Otherwise it has no residuals.
+  config = free_config(2, 3, 3, codec={"up": "int4"} | codec, sync=sync)
   program = Regression(0)
   state = program.init()
   layout = lay_out(config, program.params(state))
@@ -65,7 +66,9 @@ def test_what_is_packed_is_unpacked(codec):
   captured = arrays.capture()
   layout = layout_of(model)
   attempts = captured.attempts
-  assert [(a.round, a.attempt) for a in attempts] == [(2, 1), (2, 2), (3, 1)]
+  # The merged update is held as attempt 0, until its version is applied.
+  held = [(1, 0), (2, 1), (2, 2), (3, 1)]
+  assert [(a.round, a.attempt) for a in attempts] == held
   data = layout.pack(captured)
   assert len(data) == layout.num_bytes(attempts)
   again = layout.unpack(model.state, attempts, data)
@@ -122,7 +125,7 @@ def test_a_repeated_update_is_held_and_stored_once():
   read = layout.unpack(model.state, captured.attempts, data)
   for one in (arrays, LearnerArrays.resumed(config, model, read)):
     held = one.capture().encoded
-    assert len({id(item.residuals) for item in held.values()}) == 3
+    assert len({id(item.residuals) for item in held.values()}) == 4
     assert one.part(held[2, 19]) == arrays.part(sent)
     one.settle(Settle(2, 11))
     assert_same(one.capture().residuals[2], sent.residuals[2])
@@ -132,7 +135,7 @@ def test_a_replaced_update_is_forgotten(learner):
   _, arrays, _, _ = learner
   due = (Contribution(0, 0, 2, 24),)
   arrays.encode(Encode(3, 2, due, 0, 0, 3, 36, replaces=True))
-  assert set(arrays.capture().encoded) == {(2, 1), (2, 2), (3, 2)}
+  assert set(arrays.capture().encoded) == {(1, 0), (2, 1), (2, 2), (3, 2)}
 
 
 def test_payloads_leave_the_devices():

@@ -180,7 +180,7 @@ def residual(node, p):
 
 
 def test_what_int4_left_out_is_kept_only_if_the_answer_counts():
-  world = free_world(codec={"up": "int4"})
+  world = free_world(codec={"up": "int4"}, sync={"keep_progress": False})
   world.run_to_round(9)
   t = max(t for t, _, _ in answered(world)) + 1
   (p,) = world.schedule.fragments(t)

@@ -55,14 +55,14 @@ def test_tpu_vm_resumes_with_the_stored_values(tmp_path):
   assert said.split()[-3:] == ["0.25", "0.2", "75"]
 
 
-def test_chaos_leaves_out_what_its_snapshots_exclude(monkeypatch):
+def test_chaos_keeps_the_choices_of_the_recipe(monkeypatch):
   def choose(facts):
     return {"sync.keep_progress": True, "outer.momentum": facts.merges / 100}
 
   monkeypatch.setattr(rule, "choose", choose)
   config = from_dict({"recipe": "auto", "stop": {"rounds": 240}})
-  assert config.sync.keep_progress
-  assert resolve.choices(harness.endless(config)) == {"outer.momentum": 0.1}
+  chosen = {"outer.momentum": 0.1, "sync.keep_progress": True}
+  assert resolve.choices(harness.endless(config)) == chosen
 
 
 def test_a_loop_gets_the_outer_side(monkeypatch, tmp_path):

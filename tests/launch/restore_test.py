@@ -229,7 +229,8 @@ def test_a_damaged_snapshot_is_not_offered_and_leaves_nothing(
   run, into, store = tmp_path / "run", tmp_path / "new", tmp_path / "store"
   shutil.copytree(simulated, run)
   names = TensorStoreExchange(str(run / "exchange")).list(keys.snapshot(40))
-  found = [run / "exchange" / name for name in names if damaged in name]
+  arrays = (name for name in names if "params" in name or ".part-" in name)
+  found = [run / "exchange" / name for name in arrays if damaged in name]
   path = max(reversed(found), key=lambda x: x.stat().st_size)
   path.write_bytes(cut(path.read_bytes()))
   _, row, note = done("restore", f"--workdir={run}").out.splitlines()

@@ -89,7 +89,8 @@ def test_a_syncer_waits_with_what_it_has_merged_for_an_outage_to_end():
 def syncers_far_away(script, rounds, seed=1):
   """The log of each syncer's life, where the store is 20 ms from everybody."""
   stop = {"rounds": rounds, "merge_all": False}
-  values = {"stop": stop, "sim": {"delay_s": 0.02}}
+  sync = {"keep_progress": False}  # Every step is then a round.
+  values = {"stop": stop, "sim": {"delay_s": 0.02}, "sync": sync}
   world, _ = worlds.play(from_dict(values), script, seed=seed)
   return [life.log for life in world.lives if life.who == "syncer"]
 

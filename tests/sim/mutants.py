@@ -194,8 +194,8 @@ def nan_counted(real, arrays, key, due, data):
 
 
 @instead_of(quorum, "check_header")
-def another_layout_accepted(real, header, key, rules, fragments):
-  return real(replace(header, layout=rules.layout), key, rules, fragments)
+def another_layout_accepted(real, header, key, rules, *versions):
+  return real(replace(header, layout=rules.layout), key, rules, *versions)
 
 
 @instead_of(learner, "_retry")
@@ -248,7 +248,7 @@ def pruned_without_being_stored(real, writer, waiting):
 
 
 @instead_of(background, "sweep_answers")
-def a_start_sweeps_merged_answers(real, committed):
+def a_start_sweeps_merged_answers(real, committed, rules):
   for t in range(1, committed + 1):
     yield Call("delete_prefix", (keys.answers(t),))
 

@@ -65,9 +65,7 @@ def test_shards_may_die_and_return(faulty):
   workdir, store = faulty
   summary = runs.summary(workdir)
   assert summary["rounds"] == 60
-  # The learners' data differ, so their losses part while no shard commits.
-  (passed,) = warnings(summary)
-  assert "but no longer: learner 1 has a training loss" in passed
+  assert warnings(summary) == []
   assert all(fault["took_effect"] for fault in summary["faults"])
   found = runs.commits(store)
   for t in found.keys() - {0}:  # whichever life it was

@@ -105,6 +105,8 @@ def test_a_snapshot_lacking_anything_is_found_out(tmp_path, monkeypatch, lost):
   monkeypatch.setattr(LearnerArrays, "capture", partly)
   # At this distance, some update is always on its way.
   config = snapped(stop={"rounds": 24}, sim={"distance_s": (0.025,)})
+  if lost == "residuals":  # Otherwise a learner has none.
+    config = config.with_keys("sync", keep_progress=False)
   store = play(tmp_path, config)
   monkeypatch.undo()
   if lost == "encoded":

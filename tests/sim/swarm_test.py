@@ -2,6 +2,7 @@
 
 import collections
 import json
+import re
 
 import pytest
 
@@ -93,7 +94,8 @@ def test_a_violation_tells_how_to_see_it_again(monkeypatch, capsys):
   assert "one of the newest two" in text
   assert f"reproduce: {command}\n" in text and code_version() in text
   assert f"{command} --until={result.transitions + 1}" in text
-  assert "syncer/1" in text and "Committed(" in text and "plan: " in text
+  assert re.search(r"syncer/\d", text) and "Committed(" in text
+  assert "plan: " in text
   before = swarm.run_seed(result.seed, until=result.transitions + 1)
   assert before.violation is None
   assert before.transitions == result.transitions

@@ -85,7 +85,8 @@ def test_a_seed_gives_the_same_bits_again(tmp_path, deaths):
   ],
 )
 def test_who_trains_in_vain_is_named_and_why(tmp_path, learners, sim, why):
-  run(tmp_path, arrays=False, learners=learners, sim=sim)
+  sync = {"keep_progress": False}
+  run(tmp_path, arrays=False, learners=learners, sim=sim, sync=sync)
   summary = runs.summary(tmp_path)
   account = summary["ledger"]["learners"]["1"]
   assert account["merged"] < account["processed"] / 2

@@ -60,7 +60,7 @@ def test_the_flagship_fits_and_its_hosts_share_one_step():
   layout = loading.lay_out(config, params)
   assert replicated_pieces(layout, params) == []
   resident = Inventory(config, layout, params).resident()
-  assert 1.3 < device_bytes(resident) / 2**30 < 1.5
+  assert 0.65 < device_bytes(resident) / 2**30 < 0.75  # the anchors alone
   for p in range(layout.num_fragments):
     step = loading.make_down_codec(config).payload_spec(layout.shapes(p))
     shares = step_shares.specs(step, resident["anchors"][0].sharding)

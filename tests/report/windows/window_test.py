@@ -24,23 +24,26 @@ FAULTS = (
 )
 
 
-PACKS = pytest.param(7, id="packs")
-SEGMENTS = pytest.param(10**6, id="segments", marks=pytest.mark.soak)
+# The segments in a pack, and whether steps are kept.
+PACKS = pytest.param((7, True), id="packs")
+OVERWRITTEN = pytest.param((7, False), id="overwritten", marks=pytest.mark.soak)
+SEGMENTS = pytest.param((10**6, False), id="segments", marks=pytest.mark.soak)
 
 
-@pytest.fixture(scope="module", params=[PACKS, SEGMENTS])
+@pytest.fixture(scope="module", params=[PACKS, OVERWRITTEN, SEGMENTS])
 def run(request, tmp_path_factory):
   """The exchange, workdir and whole summary of a run with many faults."""
   workdir = tmp_path_factory.mktemp("run")
+  segments, keeps = request.param
   config = make_config(
     learners={"count": 3, "slowdown": (1.0, 1.5, 1.0)},
-    sync={"num_fragments": 4, "interval_steps": 6},
+    sync={"num_fragments": 4, "interval_steps": 6, "keep_progress": keeps},
     stop={"rounds": ROUNDS},
   )
   with pytest.MonkeyPatch.context() as patch:
-    patch.setattr(TapeWriter, "_pack_segments", request.param)
+    patch.setattr(TapeWriter, "_pack_segments", segments)
     store = runs.train(workdir, config, faults=FAULTS, seed=1, arrays=False)
-  assert bool(store.list("tape/packs/")) == (request.param == 7)
+  assert bool(store.list("tape/packs/")) == (segments == 7)
   return store, workdir, runs.summary(workdir)
 
 
@@ -62,7 +65,7 @@ def test_adjacent_windows_add_up_to_the_whole_run(run, cuts):
   whole = run[2]
   edges = zip((0, *(t + 1 for t in cuts)), (*cuts, None), strict=True)
   parts, times = zip(*(of_window(run, *x) for x in edges), strict=True)
-  assert "refused:layout" in whole["tokens_lost"]
+  assert whole["learners"]["2"]["rejected"]["layout"] == 1
   for i, account in whole["ledger"]["learners"].items():
     present = [part for part in parts if i in part["learners"]]
     accounts = [part["ledger"]["learners"][i] for part in present]
@@ -95,7 +98,7 @@ def test_a_learner_that_has_left_is_in_no_later_window(run):
 
 
 @pytest.mark.slow
-def test_running_totals_give_the_figures_of_the_whole_run(run):
+def test_running_totals_give_the_figures_of_the_whole_run(run, request):
   store, workdir, whole = run
   assert scope_lib.goodput(store, workdir) == (
     pytest.approx(whole["goodput"], abs=2e-4),
@@ -112,9 +115,17 @@ def test_running_totals_give_the_figures_of_the_whole_run(run):
       assert learner[key] == whole["learners"][i][key]
   # A learner does not see what becomes of its last answers before a fault.
   near = 0.01 * whole["tokens_processed"]
+  _, keeps = request.node.callspec.params["run"]
+  if keeps:
+    # A grouped round merges an interval's steps of up to two of 4 fragments.
+    seen = sum(learner["accepted"] for learner in figures["learners"].values())
+    unseen = sum(x["accepted"] for x in whole["learners"].values()) - seen
+    assert 0 < unseen <= 6
+    first = whole["learners"]["0"]
+    near = unseen * 6 * first["tokens"] / first["steps"] * 2 / 4
   lost = dict(whole["tokens_lost"])
   verdicts = "late", "refused:layout", "refused:non_finite"
-  lost[totals.LATE_OR_REFUSED] = sum(map(lost.pop, verdicts))
+  lost[totals.LATE_OR_REFUSED] = sum(lost.pop(x, 0) for x in verdicts)
   assert figures["tokens_lost"] == pytest.approx(lost, abs=near)
   merged = pytest.approx(whole["tokens_merged"], abs=near)
   assert figures["tokens_merged"] == merged

@@ -271,7 +271,7 @@ def test_the_final_merge_does_not_raise_the_merged_share(tmp_path):
   for merge_all in False, True:
     config = small.make_config(
       sim={"link_gbps": (1.0,)},
-      sync={"num_fragments": 12, "interval_steps": 12},
+      sync={"num_fragments": 12, "interval_steps": 12, "keep_progress": False},
       learners={"slowdown": (1.0,)},
       stop={"rounds": 48, "merge_all": merge_all},
     )

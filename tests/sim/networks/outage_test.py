@@ -76,8 +76,12 @@ def test_the_model_gets_exactly_the_merged_steps(who, snapshots, tmp_path):
   summary = runs.summary(tmp_path)
   moved = summary["eval"]["loss"] - summary["eval"]["initial_loss"]
   assert moved == pytest.approx(summary["tokens_merged"] / tokens, abs=0.01)
-  assert moved > 0.95 * summary["learners"]["0"]["steps"] > 300
+  assert (
+    round(moved)
+    == summary["learners"]["0"]["steps"]
+    == pytest.approx(200, abs=2)
+  )
   (life,) = [x for x in history.load(store).lives if x.learner is not None]
-  assert max(x.kept_steps for x in runs.commands_of(life, ApplyFragments)) > 250
+  assert max(x.kept_steps for x in runs.commands_of(life, ApplyFragments)) > 100
   replayed = runs.replay(store)
   assert replayed["matched"] and replayed["first_mismatch"] is None

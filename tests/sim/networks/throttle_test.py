@@ -34,34 +34,27 @@ def in_long_suite(*values):
 @pytest.mark.parametrize(
   "changes, interval_max",
   [
-    ({}, 80),
+    ({}, 25),
     ({"step_s": 1, "request_s": 0.02, "load": 1.1, "slow_links": 1}, 36),
     ({"request_s": 0.02, "merge_s": 0.3}, 90),
-    in_long_suite({"request_s": 0.3}, 240),
-    in_long_suite({"step_s": 0.01, "request_s": 0.02}, 170),
+    in_long_suite({"request_s": 0.3}, 36),
+    in_long_suite({"step_s": 0.01, "request_s": 0.02}, 36),
     ({"fragments": 1, "interval": 100}, 102),
     in_long_suite({"fragments": 4, "interval": 240, "request_s": 0.3}, 245),
-    in_long_suite({"fragments": 96}, 80),
-    in_long_suite({"learners": 16}, 80),
+    in_long_suite({"fragments": 96}, 25),
+    in_long_suite({"learners": 16}, 25),
   ],
   ids=str,
 )
 def test_work_is_merged_and_h_stays_small(changes, interval_max):
   result = cells.simulate(dataclasses.replace(BUCKET, **changes))
-  assert min(result.shares) >= 0.85 and result.interval <= interval_max
+  assert min(result.shares) >= 0.9 and result.interval <= interval_max
 
 
 def test_a_network_that_keeps_up_changes_nothing():
   world = cells.start(Cell(learners=2))
-  copies = []
-  world.on_event = lambda process, _: copies.extend(
-    getattr(x, "copied", None) for x in process.life.actor.state.fragments
-  )
-  cells.run_to(world, 24)
-  copies.clear()
   cells.run_to(world, 60)
   assert not any(x.throttle for x in world.commits.values())
-  assert copies and not any(copies)
 
 
 def test_one_slow_upload_at_the_start_is_no_full_link():
@@ -72,7 +65,7 @@ def test_one_slow_upload_at_the_start_is_no_full_link():
 
 
 def test_one_bad_link_is_capped_and_named_and_h_returns(caplog):
-  cell = Cell(learners=2, fragments=8)
+  cell = Cell(learners=2, fragments=8, keeps_progress=False)
   world, log = cells.start(cell), ShareLog()
   cells.run_to(world, 24)
   actor = world.processes["learner-1"].actor
@@ -100,10 +93,11 @@ def test_one_bad_link_is_capped_and_named_and_h_returns(caplog):
 
 
 def test_a_new_syncer_keeps_the_pace():
-  world = cells.start(BUCKET, "at round 30 kill syncer for 1s")
-  cells.run_to(world, 60)
-  paces = [world.commits[t].throttle.step_ns for t in range(25, 61)]
-  assert world.commits[60].epoch == 2 and max(paces) < 1.5 * min(paces)
+  far = dataclasses.replace(BUCKET, request_s=0.3)
+  world = cells.start(far, "at round 48 kill syncer for 1s")
+  cells.run_to(world, 96)
+  paces = [world.commits[t].throttle.step_ns for t in range(36, 97, 6)]
+  assert world.commits[96].epoch == 2 and max(paces) < 1.5 * min(paces)
 
 
 def test_one_long_step_does_not_slow_later_rounds():
@@ -118,13 +112,15 @@ def test_one_long_step_does_not_slow_later_rounds():
 def test_the_report_names_the_real_h_and_its_cause(tmp_path):
   config = make_config(
     sync={"interval_steps": 24},
-    sim={"delay_s": 0.05},
+    sim={"delay_s": 0.3},
     stop={"rounds": 144},
     live={"checkpoint_every_steps": 0},
   )
   runs.train(tmp_path, config, seed=0, arrays=False)
   summary = runs.summary(tmp_path)
-  assert 50 < summary["interval_steps"] < 80 and summary["warnings"] == []
+  assert 50 < summary["interval_steps"] < 80
+  stretched, few = summary["warnings"]
+  assert "stop.rounds" in stretched and "only 6 merges" in few
   said = f"every {summary['interval_steps']} steps instead of every 24, because"
   assert f"{said} the store's requests are slow" in summary_lib.text(summary)
 
@@ -146,4 +142,4 @@ def test_joined_loops_keep_their_work_on_a_delaying_s3_server(tmp_path):
   from experiments._networks import live
 
   result = live.measure(BUCKET, tmp_path)
-  assert min(result.shares) >= 0.85 and result.interval > 48
+  assert min(result.shares) >= 0.9 and result.interval < 30
