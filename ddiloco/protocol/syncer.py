@@ -103,6 +103,7 @@ def start(
     pace=pace_lib.read_commit(commit),
     throttle=commit.throttle or None,
     upcoming=announced.get_upcoming(commit),
+    single_steps=event.single_steps,
     is_older=event.is_older,
   )
   state = _apply_requests(state)
@@ -457,7 +458,7 @@ def _commit(state: SyncerState, turn: Turn) -> SyncerState:
 def _plan_rounds(state: SyncerState, course: Course, turn: Turn) -> SyncerState:
   """Decides on the rounds that the next commit announces."""
   rules, size = turn.rules, 1
-  if planning.can_group(rules) and not state.is_older:
+  if planning.can_group(rules) and not state.single_steps:
     step_ns = state.step_ns(turn.now_ns, rules)
     usual_ns = state.pace.scale_unthrottled(state.committed, step_ns)
     size = planning.count_steps(rules, state.commit_ns, usual_ns)

@@ -175,7 +175,8 @@ class SyncerState(Frozen):
   upcoming: Upcoming = None  # as the newest commit has announced them
   announcing: Upcoming = None  # by the commit that is being written
   sync_ns: int = 0  # from sending an update to having the new version
-  is_older: bool = False  # see `Opened`
+  single_steps: bool = False  # see `Opened`
+  is_older: bool = False
 
   def get_rounds(self, rules: Rules) -> Rounds:
     """The rounds after the newest commit."""
@@ -274,13 +275,13 @@ class SyncerState(Frozen):
 class Opened(Frozen):
   """A life starts from the newest commit."""
 
-  OPTIONAL = ("requested", "is_older")
+  OPTIONAL = ("requested", "single_steps", "is_older")
   epoch: int
   commit: Commit
   digest: str
   requested: Requested | None = None
-  # The compute is a user's, from before 0.6.0. It cannot merge a round of
-  # several steps, and its learners overwrite their steps.
+  single_steps: bool = False  # Its arrays cannot merge a round of several.
+  # The compute is a user's from before 0.6.0, whose learners overwrite steps.
   is_older: bool = False
 
 

@@ -111,8 +111,8 @@ class LearnerArrays(Protocol):
     """None if the program chooses its samples itself."""
 
   @property
-  def keeps_steps(self) -> bool:
-    """Whether they follow `Step.copies` and `ApplyFragments.kept_steps`."""
+  def keeps_unmerged(self) -> bool:
+    """Whether they follow `ApplyFragments.keeps`."""
 
   @property
   def last_metrics(self) -> Mapping[str, float]:
@@ -189,8 +189,8 @@ class SyncerArrays(Protocol):
   """The global parameters, the outer state and the updates to be merged."""
 
   @property
-  def merges_groups(self) -> bool:
-    """Whether a round may hold the fragments of several global steps."""
+  def merges_groups(self) -> bool | None:
+    """Whether a round may hold several global steps; None before 0.6.0."""
 
   @property
   def downlink(self) -> Downlink | None:

@@ -105,7 +105,7 @@ class _LearnerDefaults:
 
 
 class _SyncerDefaults:
-  merges_groups = False
+  merges_groups = None
 
   def __init__(self, arrays: SyncerArrays) -> None:
     self._arrays = arrays

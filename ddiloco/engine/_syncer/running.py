@@ -124,9 +124,16 @@ class RunningSyncer:
     for sentence in steering.overridden(place.config, standing):
       place.log.info("%s", sentence)
     self._log_requests(standing)
-    is_older = not self._plane.arrays.merges_groups
+    groups = self._plane.arrays.merges_groups
     yield Tell(
-      Opened(self._epoch, commit, digest, standing.requested, is_older)
+      Opened(
+        self._epoch,
+        commit,
+        digest,
+        standing.requested,
+        single_steps=not groups,
+        is_older=groups is None,
+      )
     )
 
   def start_jobs(self) -> Job[None]:

@@ -153,7 +153,7 @@ class LoopLife:
 
   @property
   def position(self) -> tuple[int, int]:
-    """The newest round that the learner has seen, and the run's tokens by now."""
+    """The newest round that the learner has seen, and the run's tokens."""
     state = self._state
     return state.seen, max(state.run_tokens, state.clock_tokens)
 
