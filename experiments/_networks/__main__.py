@@ -31,7 +31,8 @@ _ROWS = [
   ("H", _ONE_FRAGMENT, "interval", (48, 100, 200, 500)),
   ("learners", _BUCKET, "learners", (2, 8, 16, 32)),
 ]
-_LIVE = (0.1, 0.1), (0.1, 0.3), (0.01, 0.02)  # steps and requests, in seconds
+# Steps and requests, in seconds.
+_LIVE = (0.06, 0.08), (0.1, 0.3), (0.01, 0.02)
 
 
 def _list_rows(table: str, folder: pathlib.Path) -> Iterator[list[str]]:

@@ -18,7 +18,7 @@ from ddiloco.protocol import keys, messages
 
 from . import cells
 
-_SETTLING_INTERVALS, _MEASURED_INTERVALS = 3, 3
+_SETTLING_INTERVALS, _MEASURED_INTERVALS = 3, 12
 _JOIN_S = 600
 
 
