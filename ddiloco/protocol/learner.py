@@ -419,7 +419,8 @@ def _urgent(state: LearnerState, turn: Turn) -> list[int]:
   schedule, rounds = turn.rules.schedule, []
   ahead = state.get_rounds(turn.rules).list_ahead()
   first = ahead[0]
-  passed_ns = turn.now_ns - state.newest_ns
+  # A learner that waits will never measure a step, and has none to wait for.
+  passed_ns = 0 if state.waiting_since_ns else turn.now_ns - state.newest_ns
   # Where a commit fails to come, time stands still before long.
   last_ns = _expected_ns(state, first + schedule.overlap, passed_ns)
   now_ns = min(turn.now_ns, last_ns + state.trip_ns)

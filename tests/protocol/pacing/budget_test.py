@@ -86,3 +86,12 @@ def test_a_steered_limit_holds(step_s, request_s, first, then):
   run.train_to(0.5 * LIMIT)
   worlds.steer(run.world, 0, f"stop.tokens={then * LIMIT}")
   assert then * LIMIT <= run.finish() <= 1.1 * then * LIMIT
+
+
+@pytest.mark.parametrize("fragments", [1, 4, 24])
+def test_a_limit_that_the_first_step_reaches_ends_the_run(fragments):
+  """The learners then wait before they know how long a step takes."""
+  stop, sync = {"rounds": 0, "tokens": 1}, {"num_fragments": fragments}
+  world, _ = plain_worlds.begin(make_config(stop=stop, sync=sync))
+  worlds.finish(world)
+  assert 0 < world.commits[world.committed].tokens <= 20 * STEP_TOKENS
