@@ -15,7 +15,7 @@ from ddiloco.protocol import learner as learner_machine
 from ddiloco.protocol import syncer as syncer_machine
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.learner_options import Resumed, Snapshot
-from ddiloco.protocol.learner_types import Encode, Joined
+from ddiloco.protocol.learner_types import Encode, Joined, Settle
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.rules import Rules
 from ddiloco.protocol.snapshots import LearnerSnapshot, Manifest
@@ -182,6 +182,8 @@ def _check_cut(
       if header.state.seen != t:
         yield f"{who} must have seen commit {t} last"
       return
+    if isinstance(command, Settle):  # It drops those of regrouped rounds.
+      inherited = {x for x in inherited if x[0] != command.round}
     if isinstance(command, Encode) and command.round > t:
       offered.add((command.round, command.attempt))
       if command.replaces:
