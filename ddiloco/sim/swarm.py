@@ -221,6 +221,10 @@ class _Run:
     self._has_doubted = False
     self._expect_commit(first + 2 * interval)
     allowed_ns = 3 * interval * goals.estimate_round_ns(world)
+    if len(self._present) < len(world.learners):
+      # The guard waits once for the update of a silent learner.
+      step_ns = seconds_to_ns(world.config.sim.step_s)
+      allowed_ns += admission.PATIENCE * (world.rules.dead_after_ns + step_ns)
     took_ns = world.heap.now_ns - begun_ns
     # Rounds may also be slow because of a take-over, or by themselves.
     commits = [x for t, x in world.commits.items() if t >= first]

@@ -275,7 +275,10 @@ class World:
   def left(self, process: Process, reason: str) -> None:
     """Handles a life that has ended by itself; only a failed one restarts."""
     starting_syncer = process.role != LEARNER and process.actor is None
-    if isinstance(process.failure, DamagedRun) and not starting_syncer:
+    # Once the run has ended, nobody repairs what was damaged on purpose.
+    is_late = process.actor is None and self.ended and bool(self.audit.damaged)
+    is_excused = starting_syncer or is_late
+    if isinstance(process.failure, DamagedRun) and not is_excused:
       # One that starts may have read what is not current any more.
       raise InvariantError(
         f"{process.name} found damaged data: {process.failure}"

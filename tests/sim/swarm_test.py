@@ -60,6 +60,20 @@ def test_what_once_failed_holds(seed, monkeypatch):
   assert result.violation is None, swarm.describe(result)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+  "seed",
+  [
+    pytest.param(6820048, id="a restored run regroups its rounds"),
+    pytest.param(6820182, id="the guard waits for a dead learner"),
+    pytest.param(6821420, id="a learner joins a damaged run after its end"),
+  ],
+)
+def test_what_the_protocol_allows_is_no_violation(seed):
+  result = swarm.run_seed(seed)
+  assert result.violation is None, swarm.describe(result)
+
+
 def test_a_history_is_the_same_in_every_process():
   """Just before an event, and at its end, where hashes are others."""
   for until, events in ((100, "99"), (10**6, "")):

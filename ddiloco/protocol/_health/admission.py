@@ -21,7 +21,7 @@ from ddiloco.protocol.rules import Rules
 from ddiloco.protocol.syncer_types import Answer, RoundView, SyncerState
 
 # In units of `live.dead_after_s`, so that a peer has the time to restart.
-_PATIENCE = 3
+PATIENCE = 3
 
 
 def list_held(view: RoundView) -> list[Answer]:
@@ -51,7 +51,7 @@ def review(
       state.last_closed_ns, state.followed_ns, view.held_ns or now_ns
     )
     unit_ns = rules.dead_after_ns + state.step_ns(now_ns, rules)
-    if now_ns - since_ns < _PATIENCE * unit_ns:
+    if now_ns - since_ns < PATIENCE * unit_ns:
       return state.change_round(t, held_ns=view.held_ns or now_ns)
     state = replace(state, absent=tuple(sorted({*state.absent, *awaited})))
   answers = [_admit(x) if x.scales else x for x in view.answers]
@@ -105,7 +105,7 @@ def _list_voters(
   state: SyncerState, view: RoundView, now_ns: int, rules: Rules
 ) -> tuple[list[int], list[int]]:
   """Returns the trusted learners that have answered, and those that may yet."""
-  since_ns = now_ns - _PATIENCE * rules.dead_after_ns
+  since_ns = now_ns - PATIENCE * rules.dead_after_ns
   arrived = {x.id.learner for x in view.answers if x.scales}
   distrusted = {
     x.learner
