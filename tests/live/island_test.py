@@ -79,11 +79,11 @@ def test_an_island_holds_one_copy_and_its_other_host_gets_its_half(tmp_path):
   assert max(first["peaks"].values()) < 1.5, first["peaks"]
   assert first["peaks"]["receive"] < 0.5
   assert first["peaks"]["give"] < 1  # After the join, the host holds no model.
-  # The snapshot has five copies, and one open answer of an eighth of the model.
+  # The snapshot has four copies, and one open update of an eighth of the model.
   halves = {
     "ExpectParams": 1 / 2,
     "ExpectPeerState": 2 / 2,
-    "ExpectSnapshot": 5 / 2 + 1 / 10,
+    "ExpectSnapshot": 4 / 2 + 1 / 30,
   }
   assert other == pytest.approx(halves, rel=0.01)
 

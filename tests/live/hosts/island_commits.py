@@ -99,18 +99,18 @@ def lead(compute, links):
     halves = np.split(state.reshape(SHAPE), 2, axis=2)
     return [x.tobytes() for x in halves] == [first[0], syncer.data]
 
-  def commit(step):
+  def commit(step, keeps=False):
     """Does what the plane does; returns whether the step was enough."""
     if held := arrays.held(1):
       arrays.add(syncer.t, 1, syncer.ref, held, [step])
     else:
       arrays.place(syncer.t, 1, syncer.ref, syncer.data)
-    arrays.apply(ApplyFragments(syncer.t, (1,)))
+    arrays.apply(ApplyFragments(syncer.t, (1,), keeps=keeps))
     return bool(held)
 
   step, before = syncer.step(), sum(x.sent for x in sockets)
   with count_compilations() as compiled:
-    assert commit(step)
+    assert commit(step, keeps=True)
   sent = (sum(x.sent for x in sockets) - before) / len(step)
   found = {"sent": sent, "compiled": compiled, "exact": [is_exact()]}
 
