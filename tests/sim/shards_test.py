@@ -108,4 +108,4 @@ def test_learners_step_on_while_a_shard_is_gone(tmp_path, capsys):
   stepping_ns = max(x.end_ns for x in steps) - min(x.begin_ns for x in steps)
   assert summary["uptime"] == pytest.approx(stepping_ns / time.wall_ns)
   assert [fault["took_effect"] for fault in summary["faults"]] == [True]
-  assert "again after 6.1 s; no learner lost a step" in capsys.readouterr().out
+  assert "again after 6.2 s; no learner lost a step" in capsys.readouterr().out

@@ -44,6 +44,8 @@ def describe_learners(run: Run) -> Iterator[str]:
 def _supersedes(later: Episode, earlier: Episode) -> bool:
   if later.learner != earlier.learner or later.requested or earlier.requested:
     return False
+  if (later.kind, earlier.kind) == ("excluded", "loss"):
+    return later.last >= earlier.last  # Its text tells of the loss too.
   if later.kind not in _ESCALATION or earlier.kind not in _ESCALATION:
     return False
   graver = _ESCALATION.index(later.kind) > _ESCALATION.index(earlier.kind)
