@@ -143,7 +143,7 @@ class Island:
 
   @property
   def tokens(self) -> int:
-    """The tokens of the whole run, estimated from that round; it never falls."""
+    """The whole run's tokens, estimated from that round; it never falls."""
     if not self._closed:
       self.start()
     return self._role.tokens

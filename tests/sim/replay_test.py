@@ -204,7 +204,7 @@ def header(**changes):
       f"wire format 99.*reads {WIRE_FORMAT}",
     ),
     (swap_tapes, "learner-1, start 2: segment 0 is.*of learner-0, start 2"),
-    (header(run_id="sim-99"), "run sim-99.*holds run sim-11"),
+    (header(run_id="sim-99"), "run sim-99.*holds run sim-0"),
     (take_another_config, r"learner-1, start 2.*outer\.momentum"),
     (header(config_sha256="0" * 64), "start 2 names config 0000.*edited"),
     (

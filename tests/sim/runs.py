@@ -59,7 +59,7 @@ DEATHS = (
 
 def train_with_deaths(workdir: pathlib.Path) -> MemoryStore:
   """The exchange of a run of `make_config()` in which everybody dies once."""
-  return train(workdir, make_config(), seed=11, faults=DEATHS)
+  return train(workdir, make_config(), seed=0, faults=DEATHS)
 
 
 def events(life: Any, kind: type) -> list[Any]:
