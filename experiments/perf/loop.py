@@ -155,7 +155,7 @@ def _loop(state, batches, clock: Clock, island=None) -> None:
     _kept = state.params
     state, loss = flax_loop.train_step(state, next(batches))
     loss.block_until_ready()
-    if clock.end(time.monotonic(), island.tokens if island else 1):
+    if clock.end(time.monotonic(), island.round if island else 1):
       return
     if island:
       state = state.replace(params=island.step(state.params, _TOKENS))

@@ -123,7 +123,7 @@ def ddiloco(learner: int, endpoint: str, bucket: str, workdir: str) -> None:
     for i in itertools.count():
       begun_s = time.monotonic()
       params = jax.block_until_ready(step(params, noise, i))
-      _computed(begun_s, island.tokens)
+      _computed(begun_s, island.round)
       # The pause includes applying a commit, but not encoding an update.
       params = jax.block_until_ready(island.step(params, TOKENS))
 
