@@ -7,7 +7,12 @@ import shutil
 import pytest
 
 from ddiloco.types import Exit
-from tests.launch.commands import contents, done, launch, replayed
+from tests.launch.commands import (
+  contents,
+  done,
+  launch,
+  replay_to_the_end,
+)
 from tests.live import processes
 from tests.lm.tiny import write_text
 
@@ -43,7 +48,7 @@ def test_a_run_is_refused_continued_replayed_and_restored(tmp_path):
   assert contents(workdir / "exchange") == before
 
   done("local", *flags, re.search(r"--config.data.accept=\S+", result.err)[0])
-  assert replayed(workdir)["commits"] >= 36
+  assert replay_to_the_end(workdir) >= 36
 
   restored = tmp_path / "restored"
   done("restore", f"--workdir={workdir}", "--newest", f"--into={restored}")

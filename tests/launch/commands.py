@@ -58,6 +58,17 @@ def replayed(workdir, *flags):
   return told
 
 
+def replay_to_the_end(workdir):
+  """Replays every commit, and returns the last round.
+
+  On a busy machine commits are slow, so a live run may have grouped its rounds.
+  """
+  names = (path.name for path in (workdir / "exchange/commit").iterdir())
+  rounds = [int(name) for name in names if name.isdigit() and int(name)]
+  assert replayed(workdir)["commits"] == len(rounds)
+  return max(rounds)
+
+
 def assert_user_error(result, *words):
   """Exit code 2 and one message, which says all of these."""
   assert result.code == 2, result

@@ -14,7 +14,7 @@ from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.report.workdir import read_config
 from tests.cloud.tpu_vm_test import DRY, UNPLANNED
 from tests.launch import gke_test
-from tests.launch.commands import done, replayed, tiny_config
+from tests.launch.commands import done, replay_to_the_end, tiny_config
 from tests.launch.recipe_test import CONFIG, LARGER, simulated
 from tests.live import processes
 
@@ -131,4 +131,4 @@ def test_a_live_run_is_extended_from_other_workdirs_and_replays(tmp_path):
   store = TensorStoreExchange(str(workdir / "exchange"))
   last = workdir_lib.launched_config(store)
   assert last == first.with_keys("stop", rounds=12_000)
-  assert replayed(workdir)["commits"] >= 30
+  assert replay_to_the_end(workdir) >= 30

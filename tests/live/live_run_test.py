@@ -18,7 +18,7 @@ from ddiloco.engine.records import read_params
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.protocol import learner_types
 from ddiloco.replay import history as history_lib
-from tests.launch.commands import done, replayed
+from tests.launch.commands import done, replay_to_the_end
 from tests.live import processes
 from tests.live.processes import DEADLINE_S, STOP_DEADLINE_S, wait_for
 from tests.report.summary_test import balanced
@@ -120,7 +120,7 @@ def test_a_run_completes_and_resumes(tmp_path):
     assert again.finish() == 0, again.explain()
     second = Evidence(workdir)
     second.check(MORE_ROUNDS)
-  assert replayed(workdir)["commits"] == MORE_ROUNDS
+  assert replay_to_the_end(workdir) == MORE_ROUNDS
   status = done("status", f"--exchange={workdir / 'exchange'}").out
   assert status.startswith(f"finished: {MORE_ROUNDS} of {MORE_ROUNDS} rounds")
   assert second.summary["run_id"] == first.summary["run_id"]
