@@ -47,6 +47,18 @@ def test_an_f32_loop_needs_no_residual(tmp_path, monkeypatch):
   assert_counted(tmp_path, island.final_params(), STEPS)
 
 
+def list_snapshots(run, idle_steps):
+  """Returns the steps of each snapshot with two intervals of them, by round."""
+  exchange = workdir_lib.open_exchange(workdir_lib.exchange_url(run, ""))
+  taken = {
+    manifest.commit.round: header.state.step - idle_steps
+    for manifest in restore.listing(exchange)
+    for header in manifest.learners
+  }
+  exchange.close()
+  return {t: count for t, count in taken.items() if count > 2 * loop.INTERVAL}
+
+
 def test_a_bf16_loop_and_a_restore_of_its_snapshot(tmp_path):
   run, restored = tmp_path / "run", tmp_path / "restored"
   params = loop.make_params(jnp.bfloat16, jnp.bfloat16)
@@ -55,17 +67,14 @@ def test_a_bf16_loop_and_a_restore_of_its_snapshot(tmp_path):
     island.step = mock.Mock(wraps=island.step)
     params = loop.idle(island, island.params, loop.INTERVAL)
     idle_steps = island.step.call_count
-    loop.idle(island, loop.train(island, params, STEPS))
+    params = loop.train(island, params, STEPS)
+    for _ in range(100):  # The syncer skips snapshots while it writes one.
+      params = loop.idle(island, params)
+      if taken := list_snapshots(run, idle_steps):
+        break
   assert_counted(run, island.final_params(), STEPS)
 
-  exchange = workdir_lib.open_exchange(workdir_lib.exchange_url(run, ""))
-  taken = {
-    manifest.commit.round: header.state.step - idle_steps
-    for manifest in restore.listing(exchange)
-    for header in manifest.learners
-  }
-  exchange.close()
-  t = min(t for t, count in taken.items() if count > 2 * loop.INTERVAL)
+  t = min(taken)
   flags = f"--workdir={run}", f"--round={t}", f"--into={restored}"
   done("restore", *flags, "--nostart")
   params = loop.make_params(jnp.bfloat16, jnp.bfloat16)
