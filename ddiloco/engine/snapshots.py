@@ -124,14 +124,7 @@ def read_all() -> Job:
 
 def complete_prefixes(names: Iterable[str]) -> list[tuple[int, str]]:
   """The round and prefix of each snapshot or restore point with a manifest."""
-  found = []
-  for name in names:
-    t, complete = (
-      keys.snapshot_round(name) or keys.restore_point_round(name) or (0, False)
-    )
-    if complete:
-      found.append((t, name[: name.rindex(".") + 1]))
-  return sorted(found)
+  return keys.list_complete_snapshots(names)
 
 
 def _read_manifests(names: Iterable[str]) -> Job:

@@ -300,6 +300,18 @@ def restore_point_round(key: str) -> tuple[int, bool] | None:
   return snapshot_round(SNAPSHOTS + key.removeprefix(RESTORE_POINTS))
 
 
+def list_complete_snapshots(names: Iterable[str]) -> list[tuple[int, str]]:
+  """The round and prefix of each snapshot or restore point with a manifest."""
+  found = []
+  for name in names:
+    t, complete = (
+      snapshot_round(name) or restore_point_round(name) or (0, False)
+    )
+    if complete:
+      found.append((t, name[: name.rindex(".") + 1]))
+  return sorted(found)
+
+
 def manifest(prefix: str) -> str:
   """The record that makes a snapshot complete; `prefix` may be `ORIGIN`."""
   return f"{prefix}{_MANIFEST}"

@@ -60,6 +60,7 @@ class Run:
   tokens: int | None = None
   course: Course = Course()  # of the newest commit
   coverage: coverage_lib.Coverage | None = None  # of the training data
+  restorable: tuple[int, ...] = ()  # rounds of snapshots and restore points
 
   def hits(self) -> Iterator[tuple[int, str, Any]]:
     """Faults that took effect: when, in Unix ns, whose row, and what."""
@@ -182,6 +183,9 @@ def load_with(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
     coverage=coverage_lib.read(order and order.value, members),
     tokens=last and last.tokens,
     course=course,
+    restorable=tuple(
+      t for t, _ in keys.list_complete_snapshots(exchange.list(keys.SNAPSHOTS))
+    ),
   )
 
 

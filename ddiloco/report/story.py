@@ -9,6 +9,7 @@ from ddiloco.protocol._steering import course
 from ddiloco.protocol.ledger import Account
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report import _interval, _status
+from ddiloco.report._health import problems
 from ddiloco.report._terminal import printable
 from ddiloco.report.accounting import Accounting, Death
 from ddiloco.report.formats import (
@@ -32,6 +33,7 @@ def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
   rounds = run.verdicts.committed
   beginning, endless = _status.describe(run), _status.is_endless(run)
   tokens = head.processed if run.tokens is None else run.tokens
+  beginning = " ".join([*problems.describe_regression(run), beginning])
   yield (
     f"{beginning}: {rounds:,} rounds, "
     f"{count(tokens)} tokens in {duration(accounting.wall_ns)} by "

@@ -175,6 +175,7 @@ def summarise(
 def _list_warnings(run: Run, accounts: dict[int, ledger.Account]) -> list[str]:
   """All warnings; those about the model's health come first."""
   return [
+    *problems.describe_regression(run),
     *problems.describe_learners(run),
     *problems.describe_losses(run),
     *run.warnings,

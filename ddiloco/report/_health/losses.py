@@ -5,7 +5,9 @@ the loss itself, beside the progress so far, and beside the curve's own noise.
 
 A loss has jumped if it exceeds its earlier minimum by 20%, and by 5% of its
 descent to that minimum. It is above its start if the last value exceeds the
-first by 2%. In both cases the rise must also be eight times the curve's noise.
+first by 2%. It has ended above its best if the last value exceeds the minimum
+by 2% of that, and of the descent to it. In all cases the rise must also be
+eight times the curve's noise.
 """
 
 import math
@@ -36,6 +38,15 @@ class LossWarning(NamedTuple):
   text: str  # whole sentences
 
 
+class Regression(NamedTuple):
+  """A held-out loss that has ended clearly above its best."""
+
+  last: float
+  best: float
+  best_round: int
+  good_round: int  # the last one whose loss was close to the best
+
+
 class _Curve(NamedTuple):
   name: str
   unit: str  # of the places
@@ -59,6 +70,25 @@ def check_held_out(
     text = f"the held-out loss is not finite in round {min(broken):,}."
     found.append(LossWarning("not_finite", min(broken), f"{text} {_ADVICE}"))
   return found
+
+
+def find_regression(
+  evaluations: Sequence[tuple[int, float]],
+) -> Regression | None:
+  """Takes pairs of a round and a finite held-out loss, in order."""
+  if not evaluations:
+    return None
+  rounds, losses = zip(*evaluations, strict=True)
+  best = min(losses)
+  at = losses.index(best)
+  allowed = max(
+    _END_OF_LOSS * max(abs(best), losses[0] - best),
+    _estimate_noise(_Curve("", "round", rounds, losses), at + 1),
+  )
+  good_round = max(t for t, loss in evaluations if loss <= best + allowed)
+  if good_round == rounds[-1]:
+    return None
+  return Regression(losses[-1], best, rounds[at], good_round)
 
 
 def check_training(

@@ -78,6 +78,29 @@ def explain_refusals(run: Run, learner: int) -> str:
   return ""
 
 
+def describe_regression(run: Run) -> Iterator[str]:
+  """Says so if the model has got worse, and where to go back to."""
+  found = losses.find_regression(
+    [(x["round"], x["loss"]) for x in run.evaluations]
+  )
+  if found is None:
+    return
+  if usable := [t for t in run.restorable if t <= found.good_round]:
+    remedy = (
+      f"To go back to round {max(usable):,}, run ddiloco restore with this "
+      f"--workdir, --round={max(usable)} and a new folder for --into."
+    )
+  else:
+    remedy = (
+      f"There is no restore point from round {found.good_round:,} or earlier; "
+      "snapshot.restore_hours or snapshot.every_rounds would keep one."
+    )
+  yield (
+    f"The model has got worse: its last held-out loss is {found.last:.4g}, and "
+    f"its best was {found.best:.4g}, in round {found.best_round:,}. {remedy}"
+  )
+
+
 def describe_losses(run: Run) -> Iterator[str]:
   """Judges the held-out loss, or without one, each learner's training loss."""
   if has_held_out(run):

@@ -38,7 +38,8 @@ def summary(scope: Scope, of_window: dict[str, Any]) -> dict[str, Any]:
   window = {"first_round": first, "last_round": last}
   window |= {key: of_window[key] for key in _FIGURES}
   whole = scope.whole.figures() if scope.whole else dict.fromkeys(_FIGURES)
-  beginning = _status.describe(run)
+  first_of_all = problems.describe_regression(run)
+  beginning = " ".join([*first_of_all, _status.describe(run)])
   if scope.whole:
     in_brief = _in_brief(whole, run.tokens)
     headline = f"{beginning}: {newest:,} rounds, {in_brief}."

@@ -160,9 +160,31 @@ def test_a_ruined_model_is_a_warning(tmp_path):
   line = {"unix_ns": UNIX_NS, "round": 5, "tokens": 99, "loss": 75.2}
   with open(tmp_path / "eval.jsonl", "a") as file:
     file.write(json.dumps(line) + "\n")
-  jump, end, *_ = warn(history, tmp_path)
+  worse, jump, end, *_ = warn(history, tmp_path)
+  assert "loss is 75.2, and its best was 2.25" in worse
+  assert "There is no restore point" in worse
   assert "jumped from 2.25 to 75.2 in round 5" in jump
   assert "above the 5.5 at which it started" in end
+
+
+@pytest.mark.parametrize("rounds", [None, "150:"])
+@pytest.mark.parametrize("last", [2.03, 2.2])
+def test_a_model_that_has_got_worse_is_told_first(last, rounds, tmp_path):
+  history = make_history({40: EXCLUDED})
+  for prefix in keys.snapshot(50), keys.restore_point(110), keys.snapshot(160):
+    history.objects[keys.manifest(prefix)] = b""
+  history.objects[f"{keys.restore_point(115)}0.params"] = b""  # incomplete
+  curve = {0: 3.0, 60: 2.4, 100: 2.0, 120: 2.01, 160: last, 200: last}
+  with open(tmp_path / "eval.jsonl", "w") as file:
+    for t, loss in curve.items():
+      line = {"unix_ns": UNIX_NS, "round": t, "tokens": t, "loss": loss}
+      file.write(json.dumps(line) + "\n")
+  told = summary.write(history, tmp_path, rounds=rounds)
+  first = summary.text(told).splitlines()[0]
+  assert first.startswith("The model has got worse") == (last == 2.2)
+  if last == 2.2:
+    assert "was 2, in round 100" in first and "--round=110 " in first
+    assert first.startswith(warn(history, tmp_path, rounds=rounds)[0])
 
 
 def test_without_evaluations_the_training_loss_is_judged(tmp_path):
