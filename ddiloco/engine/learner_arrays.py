@@ -18,6 +18,7 @@ from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config, _steerable
 from ddiloco.engine._learner import measuring, skips, snapshot_layout, updates
 from ddiloco.engine._learner.fragment import create_fragments, get_origin
+from ddiloco.engine._learner.merged_step import MergedStep
 from ddiloco.engine._learner.trainer import ProgramTrainer, Trainer
 from ddiloco.engine._learner.update_encoder import UpdateEncoder, serialize
 from ddiloco.engine._learner.updates import blender as blender
@@ -78,6 +79,8 @@ class LearnerArrays:
     self._versions = VersionApplier(
       config, model, trainer, self._fragments, self._encoder.take_merged
     )
+    self._merged_step = MergedStep(trainer, self._fragments)
+    self.repeats_steps = isinstance(trainer, ProgramTrainer)
     self.downlink, self.data_order = self._versions.downlink, trainer.data_order
     self._settings: Settings | None = None  # of the last step
     self._measurement = measuring.Measurement(program)
@@ -100,10 +103,11 @@ class LearnerArrays:
         self._versions.warm_up(p, leaves)
 
   def _refresh(self) -> None:
-    """Follows a step that has changed the shardings of the parameters."""
+    """Follows a step that changed shardings, or began at the merged model."""
     if self._trainer.refresh():
       self._versions.move_anchors()
       self._compile()
+    self._merged_step.end()
 
   # --- Steps ----------------------------------------------------------------
 
@@ -112,6 +116,8 @@ class LearnerArrays:
     if command.settings != self._settings:
       self._steer(command.settings)
     self._refresh()
+    if command.from_merged:
+      return self._merged_step.begin(command)
     return self._trainer.step(command)
 
   def _steer(self, settings: Settings) -> None:

@@ -13,6 +13,7 @@ from ddiloco.engine._data.claims import DataClaimer
 from ddiloco.engine._interfaces.arrays import LearnerArrays
 from ddiloco.engine._interfaces.compute import SaveCheckpoint
 from ddiloco.engine._interfaces.jobs import Job
+from ddiloco.engine._learner import older_computes
 from ddiloco.engine._learner.checkpoint_writer import CheckpointWriter
 from ddiloco.engine._learner.commit_follower import CommitFollower
 from ddiloco.engine._learner.context import LearnerContext
@@ -88,7 +89,12 @@ class LearnerPlane:
     """
     digest, commit = newest
     self.arrays = arrays
-    self.dismissal = DismissalWatch(learner, incarnation, rules)
+    self.dismissal = DismissalWatch(
+      learner,
+      incarnation,
+      rules,
+      repeats_steps=older_computes.repeats_steps(arrays),
+    )
     self._now_ns, self._before_step = now_ns, before_step
     context = LearnerContext(
       rules=rules,

@@ -9,9 +9,7 @@ class Verdict(Frozen, frozen=True):
   scale: float = 1.0  # multiplies its values
   weight: float = 1.0  # multiplies its weight in the merge
   harmful: bool = False  # It is left out, unless the quorum needs it.
-  grave: bool = False  # Its harm counts towards a dismissal.
-  outvoted: bool = False  # It hardly counts, beside an update that does.
-  above_ceiling: bool = False
+  large: bool = False  # It counts towards `Conduct.spread`.
 
   @property
   def is_ordinary(self) -> bool:

@@ -191,6 +191,7 @@ def _stepped(state: LearnerState, event: StepDone, turn: Turn) -> LearnerState:
     next_sample=state.next_sample + event.samples,
     step_ns=step_ns,
     fragments=tuple(fragments),
+    wants_merged=event.wants_merged,
   )
 
 
@@ -292,6 +293,7 @@ def _boundary(state: LearnerState, turn: Turn) -> LearnerState:
       samples=count,
       settings=state.settings,
       reading=reading,
+      from_merged=state.wants_merged,
     )
   )
   return replace(

@@ -108,6 +108,7 @@ class LearnerState(Frozen):
   token_rate: int = 0  # of the whole run, per second; 0: unknown
   token_limit: int | None = None  # None: as in this life's config
   clock_tokens: int = 0  # the estimate for the last step; it never falls
+  wants_merged: bool = False  # as the last step has said
 
   @property
   def clock(self) -> int:
@@ -192,13 +193,14 @@ class StepDone(Frozen):
   event log gets the step's own. So the machine must not read `loss`.
   """
 
-  OPTIONAL = ("dealt",)
+  OPTIONAL = ("dealt", "wants_merged")
   step: int
   tokens: int
   samples: int
   loss: float  # nats per token; for the record, decides nothing
   exchange_ns: int  # own-thread time for applies and encodes before the step
   dealt: Dealt | None = None  # what has been claimed since the step before
+  wants_merged: bool = False  # The next step is to be one `from_merged`.
 
   def __post_init__(self):
     if not math.isfinite(self.loss):
@@ -274,7 +276,7 @@ Event = (
 class Step(Frozen):
   """Dispatch the next inner step."""
 
-  OPTIONAL = ("settings", "reading", "copies")
+  OPTIONAL = ("settings", "reading", "copies", "from_merged")
   step: int
   first_sample: int
   seen: int  # the global step, one of the schedule's clocks
@@ -283,6 +285,7 @@ class Step(Frozen):
   settings: Settings = ()  # that replace those of the life's config
   reading: Reading | None = None  # from this step on; None: as before
   copies: tuple[int, ...] = ()  # only in format 12: fragments to copy first
+  from_merged: bool = False  # It starts from the anchors, to probe their loss.
 
 
 class Fetch(Frozen):

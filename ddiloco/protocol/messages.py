@@ -45,10 +45,13 @@ class Training(Frozen, omit_defaults=True):
   learning_rate: float | None = None
   # The norm of what the codec left out, divided by the norm of the update.
   compression_error: float | None = None
-  recent_loss: float | None = None  # the mean over the learner's last few steps
-  # The largest rise of that mean within as many steps, during this update.
+  # Only format 12 has these three figures of the last steps' losses.
+  recent_loss: float | None = None
   loss_jump: float | None = None
-  loss_noise: float | None = None  # the median change from one step to the next
+  loss_noise: float | None = None
+  # While the learner's own steps raise its loss: that loss, and the loss of the
+  # merged model on the same data.
+  harm: tuple[float, float] | None = None
 
 
 class Timing(Frozen, array_like=True):
@@ -260,23 +263,25 @@ class Conduct(Frozen, omit_defaults=True):
   merged: int = 0  # updates, in all of its lives
   refused: int = 0  # harmful ones, including those that a quorum needed
   refused_round: int = 0  # the newest round that had one
-  # The size of the newest harmful or limited update, over the expected size.
+  # The size of the newest limited update, over the expected size.
   excess_permille: int = 0
   by_peak: bool = False  # one value was too large, rather than the norm
-  strikes: int = 0  # gravely harmful updates, less the others since
+  strikes: int = 0  # harmful updates, less the others since
   # This life and earlier ones must restart, and their state is not to be used.
   dismissed_life: int = 0
-  probation: int = 0  # merges until a dismissal is forgiven
+  probation: int = 0  # only in formats 11 and 12
   excluded: Literal["", "syncer", "steer"] = ""  # by whom
   life: int = 0  # that sent the newest update
   loss_count: int = 0  # the updates that the figures of the loss rest on
   first_loss: int = 0
-  loss_jump: int = 0  # the rise that recent jumps of the loss explain
-  has_new_data: bool = False  # Its loss has recovered from a jump.
+  loss_jump: int = 0  # only in format 12
+  has_new_data: bool = False  # only in format 12
   spread: int = 0  # updates above the ceiling, less the others since
   limited: int = 0  # harmless updates that were scaled down
   limited_round: int = 0  # the newest round that had one
-  outvoted_round: int = 0  # the newest that preferred other learners' updates
+  outvoted_round: int = 0  # the newest in which it lost most of its weight
+  harm: tuple[int, int] | None = None  # the newest `Training.harm`, in 1e-6
+  harm_round: int = 0  # the newest round whose update had one
 
 
 class Health(Frozen):
@@ -286,7 +291,7 @@ class Health(Frozen):
   learners: tuple[Conduct, ...] = ()  # ascending
   requests: int = 0  # up to this number, their exclusions have been applied
   # The largest figures that any fragment's history has had: the norm for one
-  # encoded byte, the peak and the learning rate.
+  # encoded byte and the peak, both after H steps, and the learning rate.
   ceiling: tuple[int, int, int] | UnsetType = UNSET
 
 

@@ -14,7 +14,7 @@ from msgspec.structs import asdict, replace
 
 from ddiloco.protocol import quorum
 from ddiloco.protocol._close_rule import asking
-from ddiloco.protocol._health import admission, conduct, scales
+from ddiloco.protocol._health import admission, conduct, limits, scales
 from ddiloco.protocol._interval import pace as pace_lib
 from ddiloco.protocol._pacing import throttle
 from ddiloco.protocol._rounds import announced, planning
@@ -593,7 +593,9 @@ def _counted(view: RoundView, rules: Rules) -> tuple[Counted, ...]:
       a.training.loss
       if rules.records_losses and a.training.loss is not None
       else UNSET,
-      scale=a.verdict.scale if a.verdict.scale < 1 else UNSET,
+      scale=UNSET
+      if a.verdict.is_ordinary
+      else limits.compute_scale(a, view.answers),
       weight=a.verdict.weight if a.verdict.weight < 1 else UNSET,
     )
     for a in view.answers

@@ -313,7 +313,7 @@ def a_new_scale_is_never_accepted(real, state, *others):
   return state
 
 
-@instead_of(conduct, "_record_harm")
+@instead_of(conduct, "_record_strikes")
 def nobody_is_ever_excluded(real, *given):
   return replace(real(*given), excluded="")
 

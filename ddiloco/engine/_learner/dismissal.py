@@ -1,9 +1,12 @@
 """Tells a learner the syncer's verdicts, and keeps an excluded one out."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from ddiloco.engine import startup
 from ddiloco.engine._interfaces.jobs import Job
+from ddiloco.engine._learner.loss_probe import LossProbe
+from ddiloco.engine._learner.merged_step import MERGED_LOSS
+from ddiloco.engine._learner.training import make_finite
 from ddiloco.engine._progress.idling import REST_MAX_NS, IdleMeter
 from ddiloco.engine._run import steering
 from ddiloco.engine.actor import Place
@@ -28,10 +31,13 @@ _QUIET_INTERVALS = 100
 class DismissalWatch:
   """Finds out whether one life of a learner has to end, and why."""
 
-  def __init__(self, learner: int, incarnation: int, rules: Rules) -> None:
+  def __init__(
+    self, learner: int, incarnation: int, rules: Rules, *, repeats_steps: bool
+  ) -> None:
     self._learner, self._incarnation, self._rules = learner, incarnation, rules
     self._health = Health()
     self._quiet_until: dict[str, int] = {}  # a round, for each kind of warning
+    self.probe = LossProbe(rules.schedule.interval, is_paired=repeats_steps)
     self.reason = ""  # for its `Stop`
     # Whether its newest update was larger than usual. Without commits, nobody
     # else can know that its state is unfit for a peer.
@@ -44,6 +50,18 @@ class DismissalWatch:
     # A readmitted learner may join at a commit that still calls it excluded.
     if self._incarnation <= record.dismissed_life:
       self.reason = f"{DISMISSED}, because {_explain(record)}"
+
+  def note_step(self, metrics: Mapping[str, float], from_merged: bool) -> None:
+    """Takes the metrics of a computed step."""
+    if not self._rules.outlier_permille or "loss" not in metrics:
+      self.probe.add_missing_loss()
+      return
+    own, merged = metrics["loss"], metrics.get(MERGED_LOSS)
+    if not from_merged or merged is not None:
+      self.probe.add_own_loss(make_finite(own), self._health)
+    if from_merged:
+      loss = own if merged is None else merged
+      self.probe.add_merged_loss(make_finite(loss), self._health)
 
   def take_warning(self) -> str:
     """Returns what to tell the user about this life's updates, if it is due."""

@@ -80,7 +80,7 @@ def join_run(
   event = replace(
     event,
     bearing=(yield from settings.join(newest.commit)),
-    drops_overdue=not older_computes.keeps_steps(arrays),
+    drops_overdue=not older_computes.keeps_unmerged(arrays),
   )
   return Entry(
     arrays,

@@ -76,7 +76,12 @@ def get_data_order(arrays: LearnerArrays) -> SampleOrder | None:
   return getattr(arrays, "data_order", None)
 
 
-def keeps_steps(arrays: LearnerArrays) -> bool:
+def repeats_steps(arrays: LearnerArrays) -> bool:
+  """Returns whether the arrays take a step that is `from_merged` twice."""
+  return getattr(arrays, "repeats_steps", False)
+
+
+def keeps_unmerged(arrays: LearnerArrays) -> bool:
   """Returns whether the arrays follow `ApplyFragments.keeps`."""
   return getattr(arrays, "keeps_unmerged", False)
 

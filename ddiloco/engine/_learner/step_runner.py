@@ -52,7 +52,7 @@ class StepRunner:
   ) -> Job[StepDone]:
     step = command.step
     self._context.arrays.prefetch(command.first_sample + result.samples)
-    read_loss = functools.partial(self._read_loss, step, result)
+    read_loss = functools.partial(self._read_loss, command, result)
     if self._watcher is None:
       yield Ready(result.metrics)
       loss, late_loss = read_loss(), None
@@ -63,17 +63,24 @@ class StepRunner:
       loss, late_loss = yield from self._watcher.wait(dispatched)
     claimed = self._claimer.hand_over(step) if self._claimer else None
     done = StepDone(
-      step, result.tokens, result.samples, loss, overhead_ns, claimed
+      step,
+      result.tokens,
+      result.samples,
+      loss,
+      overhead_ns,
+      claimed,
+      self._context.dismissal.probe.wants_merged,
     )
     if late_loss is not None:
       completion = early_dispatch.add_loss(done, late_loss)
       self._context.event_log.complete_later(done, completion)
     return done
 
-  def _read_loss(self, step: int, result: StepResult) -> float:
+  def _read_loss(self, command: Step, result: StepResult) -> float:
     """Takes the metrics of each step once, in order, when it is computed."""
     arrays = self._context.arrays
     loss = arrays.finish(result)
-    self.last_computed = step, arrays.last_metrics
+    self.last_computed = command.step, arrays.last_metrics
     self._context.meter.add_step(arrays.last_metrics)
+    self._context.dismissal.note_step(arrays.last_metrics, command.from_merged)
     return loss

@@ -160,9 +160,16 @@ class ProgramTrainer:
   def step(self, command: Step) -> StepResult:
     """See `Trainer`."""
     samples, batch, tokens = self._take_batch(command)
+    return StepResult(self._run(command, batch), tokens, len(samples))
+
+  def rehearse(self, command: Step) -> dict[str, object]:
+    """Dispatches a step whose batch can be used again; returns its metrics."""
+    return self._run(command, copied(self._take_batch(command).batch))
+
+  def _run(self, command: Step, batch: Batch) -> dict[str, object]:
     clock = command.run_tokens if self._clock == "tokens" else command.seen
     self.state, metrics = self._program.step(self.state, batch, clock)
-    return StepResult(_detach(metrics, self.state), tokens, len(samples))
+    return _detach(metrics, self.state)
 
   def _take_batch(self, command: Step) -> _Prefetched:
     size = command.samples or self._program.samples_per_step

@@ -1,13 +1,10 @@
 """Sums up the metrics of the steps that each update contains."""
 
-import collections
 import math
-import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, SupportsFloat
 
 import numpy as np
-from msgspec.structs import replace
 
 from ddiloco.protocol.learner_types import Encode
 from ddiloco.protocol.messages import Contribution, Training
@@ -16,8 +13,6 @@ from ddiloco.protocol.messages import Contribution, Training
 _METRICS = ("loss", "grad_norm", "learning_rate")
 _RATE = _METRICS.index("learning_rate")
 _LARGEST = float(np.finfo(np.float32).max)
-_RECENT_STEPS = 4
-_NOISE_STEPS = 32
 
 
 class _Sent(NamedTuple):
@@ -34,32 +29,15 @@ class TrainingMeter:
     self._sums = np.zeros((num_fragments, len(_METRICS)))
     self._counts = np.zeros((num_fragments, len(_METRICS)), np.int64)
     self._newest: list[float | None] = [None] * len(_METRICS)
-    self._losses = collections.deque[float](maxlen=_RECENT_STEPS)
-    # The mean of those losses, as it was after each of those steps.
-    self._recent = collections.deque[float](maxlen=_RECENT_STEPS)
-    self._changes = collections.deque[float](maxlen=_NOISE_STEPS)
-    self._jumps = np.zeros(num_fragments)
     self._sent: dict[int, _Sent] = {}
 
   def add_step(self, metrics: Mapping[str, float]) -> None:
     """Takes a step's metrics. One that is not finite counts as a huge one."""
     for i, name in enumerate(_METRICS):
       if name in metrics:
-        value = metrics[name] if math.isfinite(metrics[name]) else _LARGEST
-        self._newest[i] = value = min(max(value, -_LARGEST), _LARGEST)
+        self._newest[i] = value = make_finite(metrics[name])
         self._sums[:, i] += value
         self._counts[:, i] += 1
-        if name == "loss":
-          self._add_loss(value)
-
-  def _add_loss(self, loss: float) -> None:
-    if self._losses:
-      self._changes.append(abs(loss - self._losses[-1]))
-    self._losses.append(loss)
-    recent = statistics.fmean(self._losses)
-    if self._recent:
-      np.maximum(self._jumps, recent - self._recent[0], out=self._jumps)
-    self._recent.append(recent)
 
   def restart(self, fragments: Iterable[int], kept_steps: int = 0) -> None:
     """Forgets the steps of fragments that a commit has overwritten.
@@ -68,12 +46,14 @@ class TrainingMeter:
     """
     for p in fragments:
       total, count = self._sums[p, _RATE], self._counts[p, _RATE]
-      self._sums[p], self._counts[p], self._jumps[p] = 0.0, 0, 0.0
+      self._sums[p], self._counts[p] = 0.0, 0
       if kept_steps and count:
         self._sums[p, _RATE] = total / count * kept_steps
         self._counts[p, _RATE] = kept_steps
 
-  def describe(self, command: Encode) -> Training:
+  def describe(
+    self, command: Encode, harm: tuple[float, float] | None = None
+  ) -> Training:
     """Returns the figures of an update; a repeated one keeps its own."""
     sent = self._sent.get(command.round)
     if sent is not None and sent.contributions == command.contributions:
@@ -82,20 +62,21 @@ class TrainingMeter:
     columns = zip(self._sums[p], self._counts[p], self._newest, strict=True)
     # The metrics of an update's only step may not have arrived yet.
     means = [_round(x / n) if n else newest for x, n, newest in columns]
-    training = Training(*means)
-    if self._changes:
-      training = replace(
-        training,
-        recent_loss=_round(self._recent[-1]),
-        loss_jump=_round(self._jumps[p]),
-        loss_noise=_round(statistics.median(self._changes)),
-      )
+    training = Training(
+      *means, harm=harm and (_round(harm[0]), _round(harm[1]))
+    )
     self._sent[command.round] = _Sent(command.contributions, training)
     return training
 
   def settle(self, t: int) -> None:
     """Forgets the update for a round that has been decided."""
     self._sent.pop(t, None)
+
+
+def make_finite(value: float) -> float:
+  """Returns a metric within the range of float32; the largest if not finite."""
+  value = value if math.isfinite(value) else _LARGEST
+  return min(max(value, -_LARGEST), _LARGEST)
 
 
 def relate_errors(

@@ -43,7 +43,8 @@ class UpdateSender:
   ) -> Job[AnswerWritten | AnswerFailed]:
     """Returns the job that uploads an update whose encoding is dispatched."""
     # Both are read now, because later steps and commits change them.
-    training = self._context.meter.describe(command)
+    harm = self._context.dismissal.probe.harm
+    training = self._context.meter.describe(command, harm)
     errors = self._context.arrays.get_errors(command)
     return self._upload(command, encoded, training, errors)
 

@@ -66,6 +66,7 @@ class IslandArrays:
     self.downlink = self._arrays.downlink
     self.data_order = self._arrays.data_order
     self.keeps_unmerged = self._arrays.keeps_unmerged
+    self.repeats_steps = self._arrays.repeats_steps
     self.travel = _GatheredState(self._arrays.travel, island)
     self.bytes = _GatheredArrays(self._arrays.bytes, island)
     # A command is sent and executed under this lock, so that a check from

@@ -7,7 +7,7 @@ wait is bounded, and every update is judged when its round closes.
 An update is held until the round has its quorum without it, or most learners
 have answered. A silent learner is waited for once, for three times
 `live.dead_after_s` and three steps. If the quorum needs a harmful update, the
-round merges it with its scale and its low weight.
+round merges it with a negligible scale and weight.
 """
 
 import itertools
@@ -69,7 +69,6 @@ def separate_outliers(
   inspected = [x for x in view.answers if x.scales]
   judged = limits.judge_round(inspected, is_majority, state.health, rules)
   harmful = [x for x in judged if x.verdict.harmful]
-  harmful.sort(key=lambda x: -x.excess_permille)
   outliers = harmful[: len(judged) - rules.quorum_min]
   left_out = {x.id for x in outliers}
   merged = [_admit(x) for x in judged if x.id not in left_out]
@@ -88,7 +87,7 @@ def record_round(health: Health, view: RoundView, rules: Rules) -> Health:
   for answer in (*view.answers, *view.outliers):
     m = answer.id.learner
     record = records.get(m) or Conduct(m)
-    records[m] = conduct.record_update(record, answer, health, rules)
+    records[m] = conduct.record_update(record, answer, rules)
   return replace(health, learners=tuple([records[m] for m in sorted(records)]))
 
 
@@ -108,9 +107,7 @@ def _list_voters(
   since_ns = now_ns - PATIENCE * rules.dead_after_ns
   arrived = {x.id.learner for x in view.answers if x.scales}
   distrusted = {
-    x.learner
-    for x in state.health.learners
-    if x.excluded or limits.is_doubted(x, view.round, rules)
+    x.learner for x in state.health.learners if x.excluded or x.strikes
   }
   trusted = [x for x in state.learners if x.learner not in distrusted]
   awaited = [

@@ -1,21 +1,15 @@
 """Keeps the record of each learner: strikes, dismissals and exclusions.
 
-One event reaches the syncer once with each fragment, so a whole interval of
-grave verdicts is one strike. Each other verdict cancels a grave one. After
-three strikes a learner is dismissed: its process ends, and the next one starts
-from the merged model without its own optimizer state. If that one goes on
-alike, the learner is excluded until somebody readmits it, unless the quorum
-needs it.
+A harmful update is a strike, and any other update cancels one. After three
+intervals of strikes, and at least 12 steps, a learner is dismissed: its process
+ends, and the next one starts from the merged model without its own optimizer
+state. If that process is dismissed too, the learner is excluded until somebody
+readmits it, unless the quorum needs it. A user's loop is not dismissed by
+default.
 
-A verdict is grave if the update is harmful and beyond the wide limit. A
-dismissal also needs at least 12 steps. No round waits for an excluded learner,
-and nobody takes its state. The commits record the history and every decision,
-so they survive take-overs, and a replay repeats them.
-
-A user's loop is not dismissed by default. If no other learner has contradicted
-it, its new loss becomes the usual one after three strikes, because its
-objective may have changed. The same holds for a run's only learner after one
-restart.
+No round waits for an excluded learner, and nobody takes its state. The commits
+record the history and every decision, so they survive take-overs, and a replay
+repeats them.
 """
 
 import math
@@ -30,9 +24,9 @@ from ddiloco.protocol.messages import Change, Commit, Conduct, Health
 from ddiloco.protocol.rules import Rules
 from ddiloco.protocol.syncer_types import Answer
 
+OUTVOTED_WEIGHT = 0.25  # An update with a lower one hardly counts.
 _STRIKES_MAX = 3
 _HARM_STEPS_MIN = 12  # before a dismissal, where intervals are very short
-_PROBATION_INTERVALS = 8
 _NO_HEALTH = Health()
 
 
@@ -49,7 +43,7 @@ def find(health: Health, learner: int) -> Conduct:
 
 def is_suspect(conduct: Conduct) -> bool:
   """Whether a learner has sent harmful updates lately."""
-  return conduct.strikes > 0 or conduct.probation > 0
+  return conduct.strikes > 0
 
 
 def count_rounds(rules: Rules) -> int:
@@ -82,8 +76,7 @@ def apply_requests(health: Health, changes: Iterable[Change]) -> Health:
       changed.append(replace(find(health, m), excluded="steer"))
     for m in change.readmit or ():
       old = find(health, m)
-      cleared = replace(old, strikes=0, probation=0, outvoted_round=0, life=0)
-      changed.append(replace(cleared, excluded=""))
+      changed.append(replace(old, strikes=0, outvoted_round=0, excluded=""))
     learners = _replace_records(health, changed)
     health = replace(health, learners=learners, requests=change.request)
   return health
@@ -105,67 +98,55 @@ def dismiss_excluded(health: Health, lives: Mapping[int, int]) -> Health:
   return replace(health, learners=_replace_records(health, changed))
 
 
-def record_update(
-  record: Conduct, answer: Answer, health: Health, rules: Rules
-) -> Conduct:
+def record_update(record: Conduct, answer: Answer, rules: Rules) -> Conduct:
   """Returns a learner's record after a round has judged one of its updates."""
-  t, verdict, life = answer.id.round, answer.verdict, answer.id.incarnation
+  t, verdict = answer.id.round, answer.verdict
   if not record.life:  # Format 11 counted strikes for size alone.
-    record = replace(record, strikes=0, probation=0)
-  rounds = count_rounds(rules)
+    record = replace(record, strikes=0)
   # An update of a grouped round counts for each of its global steps.
   count = len({rules.schedule.offset(x.fragment) for x in answer.contributions})
-  spread = record.spread + (count if verdict.above_ceiling else -count)
+  spread = record.spread + (count if verdict.large else -count)
   record = replace(
-    losses.follow(record, answer, health, -(-rounds // count)),
-    spread=min(max(spread, 0), rounds),
-    life=life,
+    record,
+    spread=min(max(spread, 0), count_rounds(rules)),
+    life=answer.id.incarnation,
     round=t,
     norm=math.isqrt(sum([scale.norm**2 for scale in answer.scales])),
     merged=record.merged + bool(answer.checked_ns),
   )
-  if not verdict.is_ordinary:
-    record = replace(
-      record, excess_permille=answer.excess_permille, by_peak=answer.by_peak
-    )
-  if verdict.outvoted:
-    record = replace(record, outvoted_round=t)
+  rounds = -(-count_rounds(rules) // count)
+  record = losses.follow(record, answer.training, rounds)
   if verdict.harmful:
     record = replace(record, refused=record.refused + 1, refused_round=t)
-  elif verdict.scale < 1:
-    record = replace(record, limited=record.limited + 1, limited_round=t)
-  if verdict.grave:
-    return _record_harm(record, answer, count, health, rules)
-  return replace(
-    record,
-    strikes=max(record.strikes - count, 0),
-    probation=max(record.probation - count, 0),
-  )
+    return _record_strikes(record, answer, count, rules)
+  if verdict.scale < 1:
+    record = replace(
+      record,
+      limited=record.limited + 1,
+      limited_round=t,
+      excess_permille=answer.excess_permille,
+      by_peak=answer.by_peak,
+    )
+  if verdict.weight < OUTVOTED_WEIGHT:
+    record = replace(record, outvoted_round=t)
+  return replace(record, strikes=max(record.strikes - count, 0))
 
 
-def _record_harm(
-  record: Conduct, answer: Answer, count: int, health: Health, rules: Rules
+def _record_strikes(
+  record: Conduct, answer: Answer, count: int, rules: Rules
 ) -> Conduct:
-  life, schedule = answer.id.incarnation, rules.schedule
+  life, interval = answer.id.incarnation, rules.schedule.interval
   if is_barred(record, life):
     return record  # The update was on its way when the learner was dismissed.
-  rounds = count_rounds(rules)
-  limit = rounds * max(_STRIKES_MAX, _HARM_STEPS_MIN // schedule.interval)
-  if record.strikes + count < limit:
-    return replace(record, strikes=record.strikes + count)
-  is_alone = answer.checked_ns and not record.outvoted_round
-  has_retried = record.probation and len(health.learners) == 1
-  if is_alone and (answer.exempt or has_retried):
-    # Nobody contradicts it, so it may have changed its objective.
-    return replace(record, strikes=0, loss_count=0)
-  if answer.exempt:
-    return record
+  limit = count_rounds(rules) * max(_STRIKES_MAX, _HARM_STEPS_MIN // interval)
+  if record.strikes + count < limit or answer.exempt:
+    return replace(record, strikes=min(record.strikes + count, limit))
+  is_second = 0 < record.dismissed_life == life - 1
   return replace(
     record,
     strikes=0,
     dismissed_life=life,
-    probation=_PROBATION_INTERVALS * rounds,
-    excluded="syncer" if record.probation and not answer.checked_ns else "",
+    excluded="syncer" if is_second and not answer.checked_ns else "",
   )
 
 

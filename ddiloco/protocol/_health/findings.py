@@ -17,13 +17,9 @@ NORM_UNIT = 1_000_000_000
 _LOSS_ABOVE_PEERS = 0.5
 _MERGES_BEFORE_LOSS = 16  # The mean of fewer losses is too noisy.
 _LIMITED_MIN = 8
-_KEYS = (
-  "If such updates are intended, raise sync.peer_factor, or set "
-  "sync.outlier_factor=0."
-)
-_HARM_ADVICE = (
-  "Likely causes are a learning rate that is too high, a damaged optimizer "
-  f"state or a faulty device, which ddiloco selftest checks. {_KEYS}"
+_CAUSES = (
+  "Check its learning rate and its optimizer, and run ddiloco selftest on its "
+  "devices."
 )
 
 Kind = Literal["excluded", "restarted", "outliers", "limited", "loss"]
@@ -49,7 +45,7 @@ def find(health: Health, t: int, interval: int) -> list[Finding]:
     and losses.is_known(x)
   ]
   found = [judge_updates(x, t, interval) for x in health.learners]
-  found += [_judge_loss(x, recent) for x in recent]
+  found += [_judge_loss(x, recent, health) for x in recent]
   return sorted(finding for finding in found if finding)
 
 
@@ -58,13 +54,17 @@ def describe_outliers(conduct: Conduct) -> str:
   count = f"{conduct.refused:,} of its updates were refused as outliers"
   if conduct.refused == 1:
     count = "one of its updates was refused as an outlier"
-  if conduct.life:  # Format 11 judged by size alone.
-    count += " while its loss had risen"
-  return f"{count}; {_describe_excess(conduct)}"
+  if not conduct.harm:  # Earlier formats judged by size.
+    return f"{count}; {_describe_excess(conduct)}"
+  own, merged = (x / LOSS_UNIT for x in conduct.harm)
+  return (
+    f"{count}; in round {conduct.harm_round:,}, its loss had risen to "
+    f"{own:.3g} by its own steps, and was {merged:.3g} with the merged model"
+  )
 
 
 def judge_updates(conduct: Conduct, t: int, interval: int) -> Finding | None:
-  """Returns the gravest finding about the sizes of a learner's updates."""
+  """Returns the gravest finding about a learner's updates."""
   m = conduct.learner
   readmit = f"ddiloco steer --readmit={m}"
   if conduct.excluded == "steer":
@@ -76,19 +76,17 @@ def judge_updates(conduct: Conduct, t: int, interval: int) -> Finding | None:
   if conduct.excluded:
     text = (
       f"learner {m} is excluded, because a restart from the merged model did "
-      f"not help: {cause}. {_HARM_ADVICE} Then: {readmit}"
+      f"not help: {cause}. {_CAUSES} Then: {readmit}"
     )
     return Finding(m, "excluded", text, current=True)
   current = t - max(conduct.refused_round, conduct.outvoted_round) <= interval
   if conduct.dismissed_life:
     text = (
       f"learner {m} was told to restart from the merged model, without its "
-      f"optimizer state: {cause}. {_HARM_ADVICE}"
+      f"optimizer state: {cause}. {_CAUSES}"
     )
     return Finding(m, "restarted", text, current)
-  return Finding(
-    m, "outliers", f"learner {m}: {cause}. {_HARM_ADVICE}", current
-  )
+  return Finding(m, "outliers", f"learner {m}: {cause}. {_CAUSES}", current)
 
 
 def _judge_limited(conduct: Conduct, t: int, interval: int) -> Finding | None:
@@ -101,7 +99,7 @@ def _judge_limited(conduct: Conduct, t: int, interval: int) -> Finding | None:
     f"learner {m} had {conduct.limited:,} of its {conduct.merged:,} updates "
     f"scaled down and merged; {_describe_excess(conduct)}. A higher learning "
     "rate, another optimizer or new data can cause that, and so can a fault. "
-    f"{_KEYS}"
+    f"{_CAUSES} If such updates are intended, raise sync.peer_factor."
   )
   if not losses.is_known(conduct):
     text += " Report the loss with each step, so that harm can be recognized."
@@ -118,14 +116,14 @@ def _describe_excess(conduct: Conduct) -> str:
   )
 
 
-def _judge_loss(conduct: Conduct, recent: Sequence[Conduct]) -> Finding | None:
+def _judge_loss(
+  conduct: Conduct, recent: Sequence[Conduct], health: Health
+) -> Finding | None:
   """Names a learner whose loss is far above the others', and is not falling."""
   if conduct.excluded or conduct.merged < _MERGES_BEFORE_LOSS:
     return None
-  own, margin = (
-    min(conduct.loss, conduct.usual_loss),
-    losses.compute_margin(conduct),
-  )
+  own = min(conduct.loss, conduct.usual_loss)
+  margin = losses.compute_margin(own, health)
   has_learned = conduct.first_loss - conduct.best_loss > margin
   if has_learned and own - conduct.best_loss <= margin:
     return None  # Its data is only harder.

@@ -1,41 +1,26 @@
-"""Limits the sizes of a round's updates, and finds the harmful ones.
+"""Gives each update of a round its verdict, from its harm and from its size.
 
-An update is large if it exceeds both its fragment's history and most of its
-round by `sync.peer_factor`. It is harmful if its learner's loss has risen too.
+An update is harmful if its learner has measured that its own steps raise its
+loss (`engine/_learner/loss_probe.py`), and some other learner has not.
 
-A large update is scaled down only if it also exceeds the ceiling, which is the
-largest size that has been usual for any fragment. Layers that are unfrozen and
-schedules that start again stay below that. New data can exceed it, so the limit
-is wider for a few fragments, and for a learner that has recovered from a jump
-of its loss. Only harm beyond that wide limit can lead to a dismissal.
+Every other update is scaled down to its limit, which is the largest of these:
 
-The reference in a round is its lower median. A fragment's first round has no
-history, and uses `sync.outlier_factor` (20). The ceiling is a size for each
-parameter. An update above it is scaled down to one of two limits:
+- `sync.peer_factor` times its fragment's history, which follows the merged
+  sizes in rounds that have most of the learners. So a learner that is alone
+  raises its limit with every merge.
+- `sync.peer_factor` times the lower median of its round.
+- The ceiling, which is the largest size per parameter that has been usual for
+  any fragment. Unfrozen layers and restarted schedules mostly stay below it. It
+  is kept for H steps, so that an outage does not raise it, and it falls with a
+  reported learning rate.
 
-- The wide limit is `sync.peer_factor` times the ceiling, except for a peak that
-  stands out. It applies if few of the learner's updates exceed the ceiling, or
-  its loss has recovered from a jump. The update's weight falls linearly, until
-  it meets that of the next case near `sync.outlier_factor` times the expected
-  size.
-- Otherwise the limit is the ceiling, which falls with a reported learning rate.
-  It applies if most of the learner's updates have exceeded it for a quarter of
-  an interval, or if an interval has fewer than four rounds. The weight is
-  multiplied by the fourth power of the scale.
-
-A fragment whose history is below a tenth of another's counts as frozen, and
-always has the wide limit.
+A fragment's first round has no history, and uses `sync.outlier_factor`.
 
 Scaling alone would not contain garbage, because noise of an ordinary size still
-spoils a merge. RDA also weights a scaled update's direction by its scale. Your
-own merge rule gets the scaled updates and the lowered weights, and your own
-`merge.weights` gets those weights as its defaults.
-
-The history follows the merged sizes, in rounds that have most of the learners.
-So a learner that is alone raises its limit with every merge. One whose update
-was left out or lost three quarters of its weight, beside an ordinary one, has
-no say in this for four intervals. Its garbage then does no harm when its peer
-leaves.
+spoils a merge. So the weight falls with the scale, and also linearly to nothing
+at `sync.outlier_factor` times the usual size. RDA also weights a scaled
+update's direction by its scale. Your own merge rule gets the scaled updates and
+the lowered weights, and your own `merge.weights` gets those as its defaults.
 """
 
 import math
@@ -45,27 +30,23 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ddiloco.protocol._health import conduct, losses, scales
-from ddiloco.protocol._health.losses import Trend
+from ddiloco.protocol._health import conduct, scales
 from ddiloco.protocol._health.scales import Excess
 from ddiloco.protocol._verdict import Verdict
-from ddiloco.protocol.messages import Conduct, Health, Scale
+from ddiloco.protocol.messages import Health, Scale
 from ddiloco.protocol.rules import PERMILLE, Rules
 from ddiloco.protocol.syncer_types import Answer
 
-_WEIGHT_MIN = 1e-12
-_OUTVOTED_WEIGHT = 0.25
-_DOUBT_INTERVALS = 4
-_FROZEN_RATIO = 10
+_NEGLIGIBLE = 1e-12  # A scale and a weight must be positive.
+_HARMFUL = Verdict(_NEGLIGIBLE, _NEGLIGIBLE, harmful=True)
 
 
 class _Size(NamedTuple):
-  """One fragment of an update beside its references. Ratios are in 1/1000."""
+  """One fragment of an update beside its references."""
 
+  over_limit: int  # in 1/1000
   excess: Excess  # over the usual size
-  over_usual: int  # over that size times the factor that makes an update large
-  over_limit: int  # over the larger of that and the ceiling
-  over_wide_limit: int
+  is_large: bool  # It exceeds the limit that counts the ceiling only once.
 
 
 def judge(
@@ -77,33 +58,21 @@ def judge(
   """
   if not rules.outlier_permille:
     return answer
+  if answer.training.harm and _has_sound_peer(answer.id.learner, health):
+    return replace(answer, verdict=_HARMFUL)
   sizes = [
     _measure(answer, i, peers, health, rules) for i in range(len(answer.scales))
   ]
-  if not (large := [x for x in sizes if x.over_usual > PERMILLE]):
-    return answer
-  record = conduct.find(health, answer.id.learner)
-  trend = losses.find_trend(record, answer)
-  has_recovered = record.has_new_data or trend is Trend.RECOVERING
-  is_wide = has_recovered or record.spread < conduct.count_rounds(rules) // 4
-  over = max(x.over_wide_limit if is_wide else x.over_limit for x in large)
-  has_risen = trend in (Trend.JUMPED, Trend.CLIMBED)
-  grave = has_risen and any(x.over_wide_limit > PERMILLE for x in large)
-  harmful = grave or (trend is Trend.CLIMBED and not record.has_new_data)
-  excess, share = max(x.excess for x in large), PERMILLE / max(over, PERMILLE)
-  weight = max(share * share * share * share, _WEIGHT_MIN)
-  if is_wide and not harmful:
-    weight = max(weight, 1 - excess.permille / rules.outlier_permille)
-  verdict = Verdict(
-    scale=share,
-    weight=weight,
-    harmful=harmful,
-    grave=grave,
-    above_ceiling=any(x.over_limit > PERMILLE for x in large),
-  )
+  over, excess, _ = max(sizes)
+  if over <= PERMILLE:
+    is_large = any(x.is_large for x in sizes)
+    return replace(answer, verdict=Verdict(large=is_large))
+  scale = PERMILLE / over
+  factor = min(rules.peer_permille, rules.outlier_permille)
+  share = 1 - (over * factor // PERMILLE - factor) / rules.outlier_permille
   return replace(
     answer,
-    verdict=verdict,
+    verdict=Verdict(scale, max(scale * share, _NEGLIGIBLE), large=True),
     excess_permille=excess.measured,
     by_peak=excess.by_peak,
   )
@@ -113,31 +82,19 @@ def judge_round(
   answers: Sequence[Answer], is_majority: bool, health: Health, rules: Rules
 ) -> list[Answer]:
   """Returns all updates of a round with their verdicts."""
-  peers = [x for x in answers if not _is_doubted(x, health, rules)]
-  if len(peers) == 1:  # It may have made the change that another made first.
-    peers += [x for x in answers if x is not peers[0]][:1]
   usual = [
     _find_usual(sizes) if sum(x.norm > 0 for x in sizes) > 1 else None
-    for sizes in zip(*[x.scales for x in peers if is_majority], strict=True)
+    for sizes in zip(*[x.scales for x in answers if is_majority], strict=True)
   ]
-  judged = [judge(x, usual, health, rules) for x in answers]
-  has_ordinary = any(x.verdict.is_ordinary for x in judged)
-  for i, answer in enumerate(judged):
-    verdict = answer.verdict
-    if has_ordinary:
-      outvoted = verdict.harmful or verdict.weight < _OUTVOTED_WEIGHT
-      verdict = replace(verdict, outvoted=outvoted)
-    elif verdict.harmful or _is_doubted(answer, health, rules):
-      # A low weight has no effect without an update that has a high one.
-      verdict = replace(verdict, scale=verdict.scale * verdict.weight)
-    judged[i] = replace(answer, verdict=verdict)
-  return judged
+  return [judge(x, usual, health, rules) for x in answers]
 
 
-def is_doubted(record: Conduct, t: int, rules: Rules) -> bool:
-  """Whether a learner was outvoted too shortly before round t to set a size."""
-  last = record.outvoted_round
-  return 0 < last > t - _DOUBT_INTERVALS * rules.schedule.interval
+def compute_scale(answer: Answer, merged: Sequence[Answer]) -> float:
+  """Returns the factor of an update's values in the merge of a round.
+
+  Weights are relative, so if all of them are low, they lower the scales too.
+  """
+  return answer.verdict.scale * max(x.verdict.weight for x in merged)
 
 
 def follow(
@@ -146,24 +103,32 @@ def follow(
   """Returns the history after a round, which follows the merged sizes."""
   history = list(health.scales) or [None] * rules.schedule.num_fragments
   norm, peak, rate = health.ceiling or (0, 0, 0)
-  trusted = [
-    x
-    for x in merged
-    if not (x.verdict.outvoted or _is_doubted(x, health, rules))
-  ]
+  least = conduct.OUTVOTED_WEIGHT * max(x.verdict.weight for x in merged)
+  counted = [x for x in merged if x.verdict.weight > least]
   for i, item in enumerate(merged[0].contributions):
     p, old = item.fragment, history[item.fragment]
-    sizes = [_scale_down(x, i) for x in trusted]
-    # Of two ordinary updates, neither is known to be the usual one at first.
-    is_open = old is None and all(x.verdict.is_ordinary for x in merged)
-    usual = _find_usual(sizes, high=is_open)
+    sizes = [_scale_down(x, i) for x in counted if not x.verdict.harmful]
+    usual = _find_usual(sizes)
     if usual and (is_majority or old is None):
-      history[p] = _damp(usual, old)
+      history[p] = usual
     if usual and is_majority:
-      norm = max(norm, usual.norm // _count_units(p, rules))
-      peak, rate = max(peak, usual.peak), max(rate, usual.rate)
+      growth = scales.estimate_growth_by_steps(
+        rules.schedule.interval, usual.steps
+      )
+      units = _count_units(p, rules)
+      norm = max(norm, usual.norm * PERMILLE // (growth * units))
+      peak = max(peak, usual.peak * PERMILLE // growth)
+      rate = max(rate, usual.rate)
   ceiling = (norm, peak, rate) if norm else health.ceiling
   return replace(health, scales=tuple(history), ceiling=ceiling)
+
+
+def _has_sound_peer(learner: int, health: Health) -> bool:
+  """A rate that is too high for all learners is not the fault of one."""
+  return any(
+    x.learner != learner and not x.excluded and x.harm_round < x.round
+    for x in health.learners
+  )
 
 
 def _measure(
@@ -178,63 +143,49 @@ def _measure(
   factor = rules.outlier_permille
   if history:  # At first, learners may be at different points of a warm-up.
     factor = min(factor, rules.peer_permille)
-  norm, peak, rate = health.ceiling or (0, 0, 0)
-  norm *= _count_units(p, rules)
-  if not history and norm and answer.id.round > rules.schedule.interval:
-    history = replace(own, norm=norm, peak=peak)  # Nobody has trained it yet.
+  ceiling = _expect_ceiling(own, p, health, rules)
+  if not history and answer.id.round > rules.schedule.interval:
+    history = ceiling  # Nobody has trained this fragment yet.
   excess = scales.compare([own], [history])
   if peers and peers[index] and (not history or excess.permille > factor):
     by_peers = scales.compare([own], [peers[index]])
     excess = min(excess, by_peers) if history else by_peers
   over = excess.permille * PERMILLE // factor
-  if over <= PERMILLE or not health.ceiling:
-    return _Size(excess, over, over, over)
-
-  def compare(norm: int, peak: int) -> int:
-    limit = replace(own, norm=max(norm, 1), peak=peak)
-    return min(over, scales.compare([own], [limit]).permille)
-
-  # Only a peak that stands out from its own update suggests a wrong value.
-  wide_peak = peak if excess.by_peak else peak * factor // PERMILLE
-  wide = compare(norm * factor // PERMILLE, wide_peak)
-  if _is_frozen(p, health, rules):
-    return _Size(excess, over, wide, wide)
-  if 0 < own.rate < rate:
-    norm, peak = norm * own.rate // rate, peak * own.rate // rate
-  return _Size(excess, over, compare(norm, peak), wide)
-
-
-def _is_frozen(fragment: int, health: Health, rules: Rules) -> bool:
-  """Whether most learners hardly train a fragment, beside another one."""
-  norms = [
-    size.norm // _count_units(p, rules) if size else 0
-    for p, size in enumerate(health.scales)
-  ]
-  return bool(norms) and _FROZEN_RATIO * norms[fragment] < max(norms)
-
-
-def _is_doubted(answer: Answer, health: Health, rules: Rules) -> bool:
+  if not ceiling:
+    return _Size(over, excess, is_large=over > PERMILLE)
+  over_ceiling = scales.compare([own], [ceiling]).permille
+  is_large = min(over, over_ceiling) > PERMILLE
   record = conduct.find(health, answer.id.learner)
-  return is_doubted(record, answer.id.round, rules)
+  if record.spread < conduct.count_rounds(rules) // 2:
+    over_ceiling = over_ceiling * PERMILLE // factor
+  return _Size(min(over, over_ceiling), excess, is_large)
 
 
-def _find_usual(sizes: Sequence[Scale], *, high: bool = False) -> Scale | None:
-  """Returns the lower median of the sizes that are not zero, or the upper."""
+def _expect_ceiling(
+  work: Scale, fragment: int, health: Health, rules: Rules
+) -> Scale | None:
+  """Returns the ceiling for a fragment's update that has this work."""
+  if not health.ceiling:
+    return None
+  norm, peak, rate = health.ceiling
+  growth = scales.estimate_growth_by_steps(rules.schedule.interval, work.steps)
+  if 0 < work.rate < rate:
+    growth = growth * work.rate // rate
+  norm *= _count_units(fragment, rules)
+  return replace(
+    work, norm=max(norm * growth // PERMILLE, 1), peak=peak * growth // PERMILLE
+  )
+
+
+def _find_usual(sizes: Sequence[Scale]) -> Scale | None:
+  """Returns the lower median of the sizes that are not zero."""
   sizes = [size for size in sizes if size.norm > 0]
   if not sizes:
     return None
   work = sorted(sizes, key=lambda size: size.steps)[len(sizes) // 2]
   norms, peaks = zip(*[scales.expect(x, work) for x in sizes], strict=True)
-  median = statistics.median_high if high else statistics.median_low
+  median = statistics.median_low
   return replace(work, norm=median(norms), peak=median(peaks))
-
-
-def _damp(new: Scale, old: Scale | None) -> Scale:
-  """Lets a history fall by no more than half."""
-  norm, peak = scales.expect(old, new) if old else (0, 0)
-  return replace(
-    new, norm=max(new.norm, norm // 2), peak=max(new.peak, peak // 2)
-  )
 
 
 def _scale_down(answer: Answer, index: int) -> Scale:

@@ -93,13 +93,18 @@ def expect(reference: Scale, work: Scale) -> tuple[int, int]:
   )
 
 
+def estimate_growth_by_steps(before: int, after: int) -> int:
+  """How much larger an update of `after` steps may be, in 1/1000."""
+  if after == before:
+    return PERMILLE
+  ratio = max(after, 0) * PERMILLE // max(before, 1)
+  linear = min(max(ratio, PERMILLE), _LINEAR_STEPS * PERMILLE)
+  return max(math.isqrt(ratio * linear), _GROWTH_MIN)
+
+
 def _estimate_growth(reference: Scale, work: Scale) -> int:
   """How much larger a sound update may be for its work, in 1/1000."""
-  growth = PERMILLE
-  if work.steps != reference.steps:
-    steps = work.steps * PERMILLE // max(reference.steps, 1)
-    linear = min(max(steps, PERMILLE), _LINEAR_STEPS * PERMILLE)
-    growth = math.isqrt(steps * linear)
+  growth = estimate_growth_by_steps(reference.steps, work.steps)
   # A smaller batch lengthens the steps of SGD, and shortens those of Adam.
   batches = work.tokens * reference.steps, reference.tokens * work.steps
   if batches[0] != batches[1]:

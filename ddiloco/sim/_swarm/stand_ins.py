@@ -1,8 +1,9 @@
 """The swarm's stand-ins for arrays, which have norms, losses and data.
 
 An update's norm grows with its steps and its learning rate. A defect multiplies
-the norm and the loss. It lies in the hardware, or in the optimizer state, which
-checkpoints and transfers then carry into other processes.
+the norm, and the loss of the learner's own parameters. It lies in the hardware,
+or in the optimizer state, which checkpoints and transfers then carry into other
+processes.
 """
 
 import functools
@@ -32,7 +33,8 @@ from ddiloco.sim.compute import NullCompute
 METRICS = ("loss", "learning_rate")
 _LOSS, _WRONG_LOSS = 2.0, 60.0
 _STEPS_EXPONENT = 0.6
-_NOISE = 0.15  # of norms and losses, to either side
+_NOISE = 0.15  # of norms, to either side
+_LOSS_NOISE = 0.04  # No two losses differ by the guard's margin.
 _NORM_MAX = 2**52  # A fault script may multiply it by another 1,000.
 _CORRUPT_STATE = STATE.upper()
 
@@ -87,7 +89,6 @@ class SwarmCompute(NullCompute):
     self.corpus = Corpus(samples, config.data.shards) if samples else None
     self.rate = config.inner.learning_rate  # of anybody's newest step
     self.broken: set[int] = set()  # learners whose hardware has the defect
-    self.steady: set[int] = set()  # learners whose loss has no noise
     self.unsound: set[int] = set()  # learners that have taken a wrong step
     # The share of wrong steps in each update that has any, by its bytes.
     self.wrong: dict[bytes, float] = {}
@@ -173,9 +174,8 @@ class _LearnerArrays(NullLearnerArrays):
       compute.unsound.add(self._learner)
     steps, wrong_steps, rates = self._taken
     self._taken = _Work(steps + 1, wrong_steps + is_wrong, rates + compute.rate)
-    loss = (_WRONG_LOSS if is_wrong else _LOSS) * self._draw_noise()
-    if self._learner in compute.steady and not is_wrong:
-      loss = _LOSS
+    loss = _WRONG_LOSS if is_wrong and not command.from_merged else _LOSS
+    loss *= self._draw_noise(_LOSS_NOISE)
     values = {"loss": loss, "learning_rate": compute.rate}
     self.last_metrics = {name: values[name] for name in compute.metrics}
     return result
@@ -225,5 +225,5 @@ class _LearnerArrays(NullLearnerArrays):
       compute.wrong[size.to_bytes(ANSWER_BYTES)] = share
     return size
 
-  def _draw_noise(self) -> float:
-    return self._compute.rng.uniform(1 - _NOISE, 1 + _NOISE)
+  def _draw_noise(self, share: float = _NOISE) -> float:
+    return self._compute.rng.uniform(1 - share, 1 + share)

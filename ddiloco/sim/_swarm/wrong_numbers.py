@@ -47,9 +47,6 @@ class Referee:
   ) -> None:
     """Takes the learners whose updates a fault script multiplies, too."""
     self._world, self._compute, self._spoilt = world, compute, spoilt
-    # Beside a size that nothing explains, noise would be a rise of the loss.
-    has_rate = "learning_rate" in compute.metrics
-    compute.steady.update(spoilt if has_rate else range(len(world.learners)))
     self._defect = defect  # until it begins
     self._tainted = False  # A wrong update has entered the model.
     self.refusals = 0  # and limited updates, of learners with the defect

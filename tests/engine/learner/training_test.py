@@ -7,9 +7,10 @@ from ddiloco.protocol.learner_types import Encode
 from ddiloco.protocol.messages import Contribution, Training
 
 
-def describe(meter, p, steps):
+def describe(meter, p, steps, harm=None):
   contribution = Contribution(p, 0, steps, steps)
-  return meter.describe(Encode(p + 1, 1, (contribution,), 0, 0, steps, steps))
+  command = Encode(p + 1, 1, (contribution,), 0, 0, steps, steps)
+  return meter.describe(command, harm)
 
 
 def test_figures_are_means_since_the_fragment_was_overwritten():
@@ -17,28 +18,18 @@ def test_figures_are_means_since_the_fragment_was_overwritten():
   meter.add_step({"loss": 4.0, "learning_rate": 0.1})
   meter.restart([1])
   meter.add_step({"loss": 2.0, "learning_rate": 0.3})
-  trend = {"recent_loss": 3.0, "loss_jump": 0.0, "loss_noise": 2.0}
-  assert describe(meter, 0, 2) == Training(3.0, None, 0.2, **trend)
-  assert describe(meter, 1, 1) == Training(2.0, None, 0.3, **trend)
+  assert describe(meter, 0, 2) == Training(3.0, None, 0.2)
+  assert describe(meter, 1, 1) == Training(2.0, None, 0.3)
 
 
-def test_a_jump_of_the_loss_is_reported_until_the_fragment_is_overwritten():
+def test_a_repeated_update_keeps_its_figures():
   meter = training.TrainingMeter(1)
-  for _ in range(96):
-    meter.add_step({"loss": 2.0})
-  first = describe(meter, 0, 96)
-  for _ in range(8):
-    meter.add_step({"loss": 12.0})
-  assert describe(meter, 0, 96) == first
-  second = describe(meter, 0, 104)
-  assert (second.recent_loss, second.loss_jump, second.loss_noise) == (
-    12,
-    10,
-    0,
-  )
-  meter.restart([0])
+  meter.add_step({"loss": 2.0})
+  first = describe(meter, 0, 1)
   meter.add_step({"loss": 12.0})
-  assert describe(meter, 0, 1).loss_jump == 0
+  assert describe(meter, 0, 1, harm=(12.0, 2.0)) == first
+  second = describe(meter, 0, 2, harm=(12.0, 2.0))
+  assert second == Training(7.0, harm=(12.0, 2.0))
 
 
 def test_figures_that_are_not_finite_can_be_stored():

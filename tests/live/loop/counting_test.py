@@ -47,6 +47,13 @@ def test_an_f32_loop_needs_no_residual(tmp_path, monkeypatch):
   assert_counted(tmp_path, island.final_params(), STEPS)
 
 
+def test_steps_from_the_merged_model_lose_no_work(tmp_path):
+  params = loop.make_params(jnp.bfloat16, jnp.float32)
+  with loop.probing(), ddiloco.join(tmp_path, params, **SETTINGS) as island:
+    loop.count(island)
+  assert_counted(tmp_path, island.final_params(), STEPS)
+
+
 def list_snapshots(run, idle_steps):
   """Returns the steps of each snapshot with two intervals of them, by round."""
   exchange = workdir_lib.open_exchange(workdir_lib.exchange_url(run, ""))

@@ -63,11 +63,11 @@ def join(run, **settings):
 
 
 def diverge(island, until):
-  tree, loss = island.params, 1.0
+  tree = island.params
   while not until():
     time.sleep(0.02)
+    loss = 1 + max(float(abs(x).max()) for x in jax.tree.leaves(tree)) // 100
     tree = island.step(shifted(tree, 100.0), tokens=3, loss=loss)
-    loss += 5
 
 
 def send_outliers(run):
@@ -95,7 +95,7 @@ def test_by_default_a_faulty_loop_is_only_warned(run, caplog):
     diverge(island, has_lasted)
     assert not island.over
   (warning,) = (x for x in caplog.messages if "its loss had risen" in x)
-  assert "learning rate" in warning and "sync.peer_factor" in warning
+  assert "learning rate" in warning and "ddiloco selftest" in warning
   assert count_refusals() > 12
   assert all(abs(x).max() < 100 for x in jax.tree.leaves(island.params))
 

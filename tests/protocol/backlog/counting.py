@@ -69,15 +69,17 @@ def _add(params, change):
 class Counting:
   """The program. A batch is the number of its step, and has one token.
 
-  Learner 1's step `options.spike` is far too large, and raises its loss for a
-  while.
+  From step `options.harm` on, learner 1's own steps raise its loss for a while.
+  From step `options.new_data` on, its loss is higher with any parameters.
   """
 
   samples_per_step = 1
 
   def __init__(self, config, learner):
     self._learner, self._active = learner or 0, config.options["active"]
-    self._spike = config.options.get("spike", np.inf) if learner else np.inf
+    options = config.options if learner else {}
+    self._harm = options.get("harm", np.inf)
+    self._new_data = options.get("new_data", np.inf)
 
   def init(self):
     return [jnp.zeros(SHAPE) for _ in range(INTERVAL)]
@@ -98,10 +100,10 @@ class Counting:
     change, index = np.zeros(SHAPE, np.float32), int(batch[0])
     if index < self._active:
       change[self._learner, index] = VALUES[index]
-    if index == self._spike:
-      change *= 10_000
-    loss = 100.0 if 0 <= index - self._spike < 24 else 1.0
-    return _add(state, change), {"loss": loss}
+    is_high = index >= self._new_data or (
+      0 <= index - self._harm < 32 and state[0][self._learner, index - 1] > 0
+    )
+    return _add(state, change), {"loss": 100.0 if is_high else 1.0}
 
 
 def build(config, learner, *, cache_dir):

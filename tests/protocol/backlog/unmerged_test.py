@@ -7,7 +7,7 @@ from ddiloco.engine._learner.next_versions import NextVersions
 from ddiloco.protocol import keys
 from ddiloco.protocol._backlog import attempts
 from ddiloco.protocol._rounds import announced
-from ddiloco.protocol.learner_types import ApplyFragments, Encode, Joined
+from ddiloco.protocol.learner_types import ApplyFragments, Encode, Joined, Step
 from ddiloco.types import Refusal
 from tests.protocol.backlog import counting
 from tests.protocol.backlog.counting import (
@@ -214,12 +214,21 @@ def assert_dropped(counts, learner):
 
 @slow
 def test_an_outlier_drops_its_steps():
-  groups = {"sync": {"outlier_factor": 20.0}, "options": {"spike": 56}}
+  groups = {"sync": {"outlier_factor": 20.0}, "options": {"harm": 32}}
   world = play(make_config(**groups))
   assert list_refusals(world) == {Refusal.OUTLIER}
   counts = read_counts(world)
   assert_dropped(counts, learner=1)
-  assert not counts[:, 1, 56].any() and counts[:, 1, :24].all()
+  assert not counts[:, 1, 52].any() and counts[:, 1, :24].all()
+
+
+@STORES
+def test_a_step_that_probes_the_merged_model_counts_once(store):
+  groups = {"sync": {"outlier_factor": 20.0}, "options": {"new_data": 40}}
+  world = play(make_config(**groups, sim=store))
+  assert sum(x.from_merged for x in list_commands(world, Step)) == 4
+  assert not list_refusals(world)
+  assert_once(read_counts(world))
 
 
 @slow

@@ -11,6 +11,7 @@ from ddiloco.types import Refusal
 from tests.protocol.scenario import STEP_NS, Learner, Syncer, make_rules
 
 USUAL = 1_000_000
+HARM = 52.0, 2.0  # the losses of its own parameters and of the merged model
 
 
 class Run:
@@ -34,9 +35,9 @@ class Run:
     for m in learners:
       self.syncer.member(m, self.beats, incarnation=self.lives[m])
 
-  def send(self, m, norm, *, peak=None, rise=0, jump=None, rate=None, **header):
+  def send(self, m, norm, *, peak=None, rise=0, harm=None, rate=None, **header):
     loss = None if self.loss is None else self.loss + rise
-    header |= {"training": Training(loss, None, rate, loss_jump=jump)}
+    header |= {"training": Training(loss, None, rate, harm=harm)}
     life, attempt = self.lives[m], header.get("attempt", 1)
     commands = self.syncer.offers(self.t, m, incarnation=life, **header)
     if commands.of(syncer_types.Check):
@@ -64,11 +65,14 @@ class Run:
 
   def harm(self, **options):
     """A round of two learners, in which the second one sends garbage."""
-    self.send(1, 100 * USUAL, rise=50, **options)
+    self.send(1, 100 * USUAL, rise=50, harm=HARM, **options)
     return self.round(USUAL)
 
   def scales(self):
     return [round(x.scale or 1, 3) for x in self.commit.counted]
+
+  def weights(self):
+    return [round(x.weight or 1, 3) for x in self.commit.counted]
 
   def lose(self, *learners):
     self.syncer.wait(3 * self.rules.dead_after_ns)
@@ -91,69 +95,44 @@ class Run:
 
 
 @pytest.mark.parametrize("count", [2, 3, 4, 8])
-@pytest.mark.parametrize(("factor", "scale"), [(2.9, 1), (6, 0.5), (300, 0.01)])
-def test_size_alone_only_scales_an_update_down(count, factor, scale):
+@pytest.mark.parametrize(
+  ("factor", "scale", "weight"), [(2.9, 1, 1), (6, 0.5, 0.425), (300, 0.01, 0)]
+)
+def test_size_alone_only_scales_an_update_down(count, factor, scale, weight):
   run = Run(count)
   for _ in range(30):
     run.round(*[USUAL] * (count - 1), round(factor * USUAL))
     assert run.scales() == [1] * (count - 1) + [scale]
-    assert (run.commit.counted[-1].weight or 1) == pytest.approx(scale**4)
+    assert run.weights() == [1] * (count - 1) + [weight]
   record = run.record(count - 1)
   assert (record.refused, record.strikes, record.dismissed_life) == (0, 0, 0)
 
 
-@pytest.mark.parametrize("loss", [2.0, 0.0, -8.0, None])
-@pytest.mark.parametrize("rise", [0, -3, 3])
-@pytest.mark.parametrize("factor", [2, 5])
-def test_harm_is_a_large_update_with_a_risen_loss(loss, rise, factor):
+@pytest.mark.parametrize("loss", [2.0, 0.0, -8.0])
+@pytest.mark.parametrize("factor", [0.1, 1, 5])
+@pytest.mark.parametrize("harm", [None, HARM])
+def test_measured_harm_is_refused_whatever_its_size(loss, factor, harm):
   run = Run(2, loss=loss)
-  run.send(1, factor * USUAL, rise=rise)
-  is_harmful = loss is not None and rise > 0 and factor > 3
-  assert run.round(USUAL) == ([0] if is_harmful else [0, 1])
-  assert [x.reason for x in run.commit.refused] == [
-    Refusal.OUTLIER
-  ] * is_harmful
+  run.send(1, round(factor * USUAL), rise=50, harm=harm)
+  assert run.round(USUAL) == ([0] if harm else [0, 1])
+  reasons = [x.reason for x in run.commit.refused]
+  assert reasons == ([Refusal.OUTLIER] if harm else [])
+
+
+def test_a_harm_that_all_learners_share_is_nobodys_fault():
+  run = Run(3)
+  for _ in range(30):
+    run.round(*[USUAL] * 3, rise=50, harm=HARM)
+  assert run.scales() == [1, 1, 1]
+  assert not any(
+    x.strikes or x.dismissed_life for x in run.commit.health.learners
+  )
 
 
 def decay(run):
   """Lets all updates shrink a hundredfold, as at the end of a schedule."""
   for _ in range(8 * run.rules.schedule.interval):
     run.round(*[USUAL // 100] * len(run.lives))
-
-
-@pytest.mark.parametrize("rise", [6, 2])
-def test_a_loss_that_has_only_jumped_is_no_evidence(rise):
-  run = Run(3)
-  decay(run)
-  for jump in [6] + [0] * 30:
-    run.send(2, USUAL, rise=rise, jump=jump)
-    run.round(USUAL // 100, USUAL // 100)
-    assert run.scales() == [1, 1, 1]
-
-
-@pytest.mark.parametrize(("rise", "merged"), [(6, [0]), (2, [0, 1])])
-def test_far_above_the_ceiling_a_jump_must_recover(rise, merged):
-  run = Run(2)
-  run.send(1, 30 * USUAL, rise=rise, jump=6)
-  assert run.round(USUAL) == merged
-
-
-def test_a_refusal_below_the_ceiling_ends_by_itself():
-  run, merged = Run(2), []
-  decay(run)
-  for _ in range(20):
-    run.send(1, USUAL, rise=2)
-    merged.append(1 in run.round(USUAL // 100))
-    assert not run.record(1).strikes
-  assert not merged[0] and all(merged[4:])
-
-
-def test_a_new_process_may_have_another_loss():
-  run = Run(2)
-  run.lives[1] = 2
-  for _ in range(20):
-    run.send(1, 5 * USUAL, rise=6)
-    assert run.round(USUAL) == [0, 1]
 
 
 @pytest.mark.parametrize("loss", [2.0, None])
@@ -164,29 +143,21 @@ def test_a_size_that_was_once_usual_is_merged_as_it_is(loss):
   assert run.scales() == [1, 1] and not run.findings()
 
 
-def test_a_fragment_that_one_learner_trains_is_merged_as_it_is():
-  run = Run(3, fragments=4)
-  for _ in range(40):
-    others = USUAL if run.t % 4 else USUAL // 1000
-    run.round(others, others, 2 * USUAL)
-    assert run.scales() == [1, 1, 1]
-
-
-def test_layers_that_one_learner_unfreezes_get_the_wide_limit():
+def test_layers_that_one_learner_trains_are_merged_as_they_are():
   run = Run(3, fragments=4)
   for step in range(80):
     others = USUAL // 1000 if run.t % 4 else USUAL
-    run.round(others, others, 2 * USUAL if step > 40 else others)
+    run.round(others, others, USUAL if step > 40 else others)
     assert run.scales() == [1, 1, 1]
 
 
-def test_a_peak_may_grow_with_the_norm_up_to_the_wide_limit():
-  run = Run(3, fragments=4)
+def test_an_outage_does_not_raise_the_ceiling():
+  run = Run(2)
+  run.round(*[10 * USUAL] * 2, steps=100, life_steps=100)
   for _ in range(8):
-    run.round(*[USUAL // 2] * 3, peak=USUAL // 10)
-  run.send(2, 5 * USUAL // 2, peak=USUAL // 2)
-  run.round(USUAL // 2, USUAL // 2)
-  assert run.scales() == [1, 1, 1]
+    run.round(USUAL, USUAL)
+  run.round(USUAL, 8 * USUAL)
+  assert run.scales() == [1, 0.375]
 
 
 def test_a_reported_rate_lowers_the_ceiling():
@@ -262,21 +233,29 @@ def test_the_history_follows_a_learner_that_is_left_alone(loss):
   for _ in range(5):
     assert run.round(None, 100 * USUAL) == [1]
     scales += run.scales()
-  assert scales == pytest.approx([0.03, 0.09, 0.27, 0.81, 1], abs=0.002)
+  assert scales == pytest.approx([0, 0, 0.043, 0.633, 1], abs=0.002)
 
 
 @pytest.mark.parametrize("exempt", [True, False])
 def test_the_only_learner_may_change_its_rate_and_objective_at_once(exempt):
   run = Run(1)
   for _ in range(40):
-    run.lives[0] = run.record(0).dismissed_life + 1
-    run.round(100 * USUAL, rise=50, exempt=exempt)
-  assert run.scales() == [1] and run.lives[0] == (1 if exempt else 2)
+    run.round(100 * USUAL, rise=50, harm=HARM, exempt=exempt)
+  assert run.scales() == [1] and not run.record(0).dismissed_life
+
+
+def test_harm_does_not_enter_the_model_when_its_peer_has_left():
+  run = Run(2)
+  run.syncer.member(0, 99, left=True)
+  for _ in range(40):
+    assert run.round(None, USUAL, harm=HARM, exempt=True) == [1]
+    assert run.scales() == [0]
 
 
 def test_a_learner_is_believed_as_soon_as_its_peer_makes_the_same_change():
   run = Run(2)
-  assert run.harm() == [0]
+  run.round(USUAL, 100 * USUAL)
+  assert run.weights() == [1, 0]
   run.round(100 * USUAL, 100 * USUAL, rise=50)
   assert run.scales() == [1, 1]
 
@@ -303,13 +282,13 @@ def test_a_lone_warm_restart_may_raise_the_loss():
 
 def test_garbage_without_a_loss_is_not_believed_as_soon_as_its_peer_leaves():
   run = Run(2, fragments=4, loss=None)
-  run.round(USUAL, 100 * USUAL)
+  run.round(USUAL, 1000 * USUAL)
   run.syncer.member(0, 99, left=True)
   for _ in range(15):
-    run.round(None, 100 * USUAL)
+    run.round(None, 1000 * USUAL)
     assert run.scales() == [0]
   for _ in range(24):
-    run.round(None, 100 * USUAL)
+    run.round(None, 1000 * USUAL)
   assert run.scales() == [1]
 
 
@@ -362,7 +341,10 @@ def test_a_users_loop_is_never_dismissed_and_is_merged_once_it_is_sound():
   run = Run(2)
   for _ in range(50):
     assert run.harm(exempt=True) == [0]
-  assert [x.kind for x in run.findings()] == ["outliers"]
+  (finding,) = run.findings()
+  assert finding.kind == "outliers" and "ddiloco selftest" in finding.text
+  assert "risen to 52 by its own steps, and was 2 with" in finding.text
+  assert "sync." not in finding.text  # Relaxing the guard is no remedy.
   assert run.round(USUAL, USUAL) == [0, 1]
 
 
@@ -419,7 +401,7 @@ def test_rare_outliers_never_dismiss_a_learner():
 
 def test_a_factor_of_zero_refuses_nothing():
   run = Run(2, outlier_permille=0)
-  assert run.round(USUAL, 10**6 * USUAL, rise=70) == [0, 1]
+  assert run.round(USUAL, 10**6 * USUAL, harm=HARM) == [0, 1]
   assert run.scales() == [1, 1]
 
 
@@ -427,7 +409,7 @@ def test_a_factor_of_zero_refuses_nothing():
 def test_any_reported_figure_is_survived(value):
   run = Run(2)
   for _ in range(2):
-    run.send(1, 9 * USUAL, rise=value, jump=value, rate=value)
+    run.send(1, 9 * USUAL, rise=value, harm=(value, value), rate=value)
     assert 0 in run.round(USUAL, rate=1e-3)
 
 

@@ -74,11 +74,7 @@ def test_a_restart_without_its_checkpoint_cures_a_passing_fault(tmp_path):
   _, (first, second), record, _ = train(tmp_path, (30, 50))
   assert reasons([first])[0].startswith(DISMISSED)
   assert second.header.restored is None
-  assert (record.dismissed_life, record.excluded, record.probation) == (
-    1,
-    "",
-    0,
-  )
+  assert (record.dismissed_life, record.excluded, record.strikes) == (1, "", 0)
 
 
 def test_updates_report_their_loss_and_compression_error(tmp_path):

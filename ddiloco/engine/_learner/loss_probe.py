@@ -1,0 +1,144 @@
+"""Measures whether a learner's own steps have raised its loss.
+
+A loss rises with a fault, but also with new data or a changing objective. To
+tell them apart, the learner takes some steps from the merged model
+(`merged_step`). If their loss is clearly lower than that of its own parameters,
+its steps do harm.
+
+- A loss counts as higher if it exceeds the other by the margin
+  (`protocol/_health/losses.py`), and by half of the noise between batches.
+- A probe begins when the median of the last 8 losses is higher than the
+  reference. That is the first loss, or the merged model's in the last probe,
+  and falls with the median of 32 steps. Each probe that finds nothing makes the
+  next one wait for a larger rise, by up to 1.5 times the noise. So a noisy loss
+  costs few probes.
+- It takes blocks of four steps, and compares the medians. It finds a harm if
+  the own loss is higher with two standard errors to spare, and takes at most
+  four blocks. The losses that set it off are not used, because they were chosen
+  for being high.
+- A program measures both losses on the same batches. A user's loop takes four
+  steps of its own before each block. As a probe changes a loop's training, its
+  first one already waits for a rise beyond the noise.
+- While the steps do harm, the probe is repeated after every H steps, and the
+  losses of those steps count too.
+
+Medians ignore a single hard batch, and a loop's loss that is one step late.
+"""
+
+import collections
+import itertools
+import math
+import statistics
+from collections.abc import Iterable
+
+from ddiloco.protocol._health import losses
+from ddiloco.protocol._health.scales import LOSS_UNIT, to_integer
+from ddiloco.protocol.messages import Health
+
+_RECENT_STEPS, _USUAL_STEPS = 8, 32
+_BLOCK_STEPS, _BLOCKS_MAX = 4, 4
+# Two standard errors of a median of one loss, over the median change of a loss.
+_ERROR_OVER_NOISE = 2.5
+_PATIENCE_STEP, _PATIENCE_MAX = 0.25, 1.5
+
+
+class LossProbe:
+  """Follows the losses of one process of a learner."""
+
+  def __init__(self, interval: int, *, is_paired: bool) -> None:
+    self._interval, self._is_paired = max(interval, _RECENT_STEPS), is_paired
+    self._patience = 0.0 if is_paired else 1.0  # in units of the noise
+    self._missing = 0  # steps in a row without a loss
+    self._reset(None)
+
+  def _reset(self, harm: tuple[float, float] | None) -> None:
+    self._reference: float | None = None
+    self._recent = collections.deque[float](maxlen=_USUAL_STEPS)
+    self._own: list[float] = []  # for the next result
+    self._merged: list[float] = []
+    self._own_left = self._merged_left = 0  # steps that the block still needs
+    # The loss of its own parameters and of the merged model, while it harms.
+    self.harm = harm
+
+  @property
+  def wants_merged(self) -> bool:
+    """Whether the next step should start from the merged model."""
+    return self._merged_left > 0 and not self._own_left
+
+  def add_own_loss(self, loss: float, health: Health) -> None:
+    """Takes a finite loss of the own parameters, and the run's health."""
+    self._missing = 0
+    self._recent.append(loss)
+    if self._merged_left or self.harm:
+      self._own.append(loss)
+    if self._merged_left:
+      self._own_left = max(self._own_left - 1, 0)
+    elif self._is_due(health):
+      self._begin_block()
+
+  def add_merged_loss(self, loss: float, health: Health) -> None:
+    """Takes a finite loss of the merged model, after the own one of a pair."""
+    self._missing = 0
+    # A live learner may have dispatched one more step than was wanted.
+    if self.wants_merged:
+      self._merged.append(loss)
+      self._merged_left -= 1
+      if not self._merged_left:
+        self._compare(health)
+
+  def add_missing_loss(self) -> None:
+    """Takes a step without a loss, so that no probe or harm lasts for ever."""
+    self._missing += 1
+    if self._missing == _USUAL_STEPS:
+      self._reset(None)
+
+  def _begin_block(self) -> None:
+    self._own_left = 0 if self._is_paired else _BLOCK_STEPS
+    self._merged_left = _BLOCK_STEPS
+
+  def _is_due(self, health: Health) -> bool:
+    if self.harm:
+      return len(self._own) >= self._interval
+    recent = list(self._recent)
+    if self._reference is None:
+      self._reference = recent[0]
+    if len(recent) == _USUAL_STEPS:
+      self._reference = min(self._reference, statistics.median(recent))
+    # Without a peer, the result would decide nothing.
+    if len(recent) < _RECENT_STEPS or len(health.learners) < 2:
+      return False
+    rise = statistics.median(recent[-_RECENT_STEPS:]) - self._reference
+    excess = rise - self._compute_margin(self._reference, health)
+    return excess > self._patience * _find_noise(recent)
+
+  def _compare(self, health: Health) -> None:
+    own, merged = statistics.median(self._own), statistics.median(self._merged)
+    excess = own - merged - self._compute_margin(merged, health)
+    is_clear = abs(excess) >= self._estimate_error()
+    if not is_clear and len(self._merged) < _BLOCKS_MAX * _BLOCK_STEPS:
+      self._begin_block()
+      return
+    does_harm = excess > 0 and (is_clear or self.harm is not None)
+    if not does_harm:
+      self._patience = min(self._patience + _PATIENCE_STEP, _PATIENCE_MAX)
+    self._reset((own, merged) if does_harm else None)
+    self._reference = merged
+
+  def _compute_margin(self, loss: float, health: Health) -> float:
+    margin = losses.compute_margin(to_integer(loss, LOSS_UNIT), health)
+    return max(max(margin, 1) / LOSS_UNIT, _find_noise(self._recent) / 2)
+
+  def _estimate_error(self) -> float:
+    """Returns two standard errors of the difference of the medians."""
+    share = 1 / len(self._merged)
+    if self._is_paired and not self.harm:
+      pairs = zip(reversed(self._own), reversed(self._merged), strict=False)
+      noise = _find_noise(own - merged for own, merged in pairs)
+    else:
+      noise, share = _find_noise(self._recent), share + 1 / len(self._own)
+    return _ERROR_OVER_NOISE * noise * math.sqrt(share)
+
+
+def _find_noise(values: Iterable[float]) -> float:
+  pairs = itertools.pairwise(values)
+  return statistics.median(abs(after - before) for before, after in pairs)

@@ -1,0 +1,120 @@
+"""A learner tells harm by its own steps from other rises of its loss."""
+
+import random
+
+import pytest
+
+from ddiloco.engine._learner.loss_probe import LossProbe
+from ddiloco.protocol.messages import Conduct, Health
+
+TWO = Health(learners=(Conduct(0), Conduct(1)))
+ONSET, STEPS = 100, 400
+
+
+@pytest.fixture(name="follow", params=["program", "loop", "late loop"])
+def follow_fixture(request):
+  is_paired, lag = request.param == "program", request.param == "late loop"
+
+  def follow(compute_loss, *, noise=0.0, health=TWO, seed=0):
+    """Returns the steps from the merged model, and those during a harm."""
+    probe = LossProbe(24, is_paired=is_paired)
+    rng, reported = random.Random(seed), [compute_loss(0, False)] * lag
+    merged, harmful = [], []
+    for step in range(STEPS):
+      from_merged, batch = probe.wants_merged, rng.gauss(0, noise)
+      reported.append(compute_loss(step, from_merged) + batch)
+      if from_merged and is_paired:
+        probe.add_own_loss(compute_loss(step, False) + batch, health)
+      add = probe.add_merged_loss if from_merged else probe.add_own_loss
+      add(reported.pop(0), health)
+      merged += [step] * from_merged
+      harmful += [step] * bool(probe.harm)
+    return merged, harmful
+
+  return follow
+
+
+def harm_by(rise, usual=2.0, steps=range(ONSET, STEPS)):
+  return lambda step, merged: usual + rise * (step in steps and not merged)
+
+
+@pytest.mark.parametrize("noise", [0.0, 0.06])
+def test_a_falling_loss_is_never_probed(follow, noise):
+  assert follow(lambda step, _: 2 + 3 / (1 + step), noise=noise) == ([], [])
+
+
+@pytest.mark.parametrize("usual", [2.0, 0.0, -2.0])
+@pytest.mark.parametrize("rise", [0.5, 1e38])
+def test_harm_is_found_soon_and_for_as_long_as_it_lasts(follow, rise, usual):
+  _, harmful = follow(harm_by(rise, usual))
+  assert harmful[0] <= ONSET + 16
+  assert harmful == list(range(harmful[0], STEPS))
+
+
+def test_harm_that_has_passed_is_forgotten(follow):
+  merged, harmful = follow(harm_by(1.0, steps=range(ONSET, 200)))
+  assert harmful and max(harmful) < 250 and max(merged) < 250
+
+
+def test_harm_from_the_first_step_is_found(follow):
+  _, harmful = follow(harm_by(1.0, steps=range(1, STEPS)))
+  assert harmful[0] <= 16
+
+
+def test_harm_is_not_forgotten_when_one_fragment_resets_all_parameters(follow):
+  def compute_loss(step, merged):
+    return 2.0 + (step >= ONSET and not merged) * (step % 24) / 8
+
+  _, harmful = follow(compute_loss)
+  assert harmful == list(range(harmful[0], STEPS))
+
+
+@pytest.mark.parametrize(
+  "compute_loss",
+  [
+    lambda step, _: 2.0 if step < ONSET else 9.0,
+    lambda step, _: 2.0 + max(step - ONSET, 0) / 50,
+    lambda step, _: 9.0 if ONSET <= step < ONSET + 5 else 2.0,
+  ],
+  ids=["new data", "rising by design", "a few hard batches"],
+)
+def test_a_rise_that_the_merged_model_shares_is_no_harm(follow, compute_loss):
+  merged, harmful = follow(compute_loss)
+  assert 0 < len(merged) <= STEPS // 8 and not harmful
+
+
+def test_noisy_batches_are_no_harm_and_do_not_hide_it(follow):
+  found = []
+  for seed in range(20):
+    assert not follow(harm_by(0.0), noise=0.16, seed=seed)[1]
+    found.append(len(follow(harm_by(0.6), noise=0.16, seed=seed)[1]))
+  assert min(found) > 0 and sum(found) > 20 * 250
+
+
+def test_near_zero_the_margin_follows_the_progress(follow):
+  tenfold = harm_by(0.01, usual=0.001)
+  trained = Conduct(1, loss_count=9, first_loss=2_000_000)
+  assert follow(tenfold, health=Health(learners=(Conduct(0), trained)))[0] == []
+  assert follow(tenfold)[1]
+
+
+def test_the_only_learner_is_not_probed(follow):
+  alone = Health(learners=(Conduct(0),))
+  assert follow(harm_by(9.0), health=alone) == ([], [])
+
+
+def test_nothing_lasts_once_the_loss_is_no_longer_reported():
+  probe = LossProbe(24, is_paired=False)
+  probe.harm = 3.0, 2.0
+  while not probe.wants_merged:
+    probe.add_own_loss(3.0, TWO)
+  for _ in range(32):
+    assert probe.harm and probe.wants_merged
+    probe.add_missing_loss()
+  assert not (probe.harm or probe.wants_merged)
+
+
+def test_a_loss_that_is_only_noise_costs_few_probes_and_is_no_harm(follow):
+  runs = [follow(lambda *_: 0.0, noise=1.0, seed=x) for x in range(50)]
+  assert sum(len(merged) for merged, _ in runs) < 0.08 * 50 * STEPS
+  assert sum(len(harmful) for _, harmful in runs) < 0.01 * 50 * STEPS
