@@ -11,6 +11,7 @@ SCHEDULES = ("constant", "warmup", "cosine", "drop", "restarts", "unfreeze")
 REPORTS = ("nothing", "loss", "loss and rate", "negative loss")
 DATA = ("alike", "one differs", "all differ", "one changes", "all change")
 EVENTS = ("none", "joins", "leaves", "restarts", "replaced", "syncer away")
+COURSES = ("falls", "nears zero", "one rises", "all rise")  # of the losses
 
 
 @dataclasses.dataclass(frozen=True)
@@ -29,6 +30,7 @@ class Workload:
   event_round: int = 100
   keeps_state: bool = False  # A learner that starts gets an optimizer state.
   recipe: str = "none"
+  course: str = "falls"
 
   @property
   def last(self) -> int:
@@ -52,6 +54,13 @@ class Workload:
   def is_frozen(self, step: int) -> bool:
     """Whether only the output layer trains at that step."""
     return self.schedule == "unfreeze" and step < self.schedule_step
+
+  def compute_hardness(self, learner: int, step: int) -> float:
+    """Returns the share of wrong targets, which makes a loss rise by design."""
+    rises = self.course == "all rise" or (
+      self.course == "one rises" and learner == self.last
+    )
+    return 0.4 * min(max(step / self.schedule_step - 0.5, 0.0), 1.0) * rises
 
   def choose_domain(self, learner: int, t: int) -> int:
     """Returns which kind of data a learner reads in round t."""
@@ -91,7 +100,7 @@ def draw(seed: int) -> Workload:
   count = rng.choice((2, 2, 3, 3, 4))
   slowdowns = [1.0, *rng.choices((1.0, 1.0, 1.25, 2.0, 3.0), k=count - 1)]
   rng.shuffle(slowdowns)
-  return Workload(
+  workload = Workload(
     model=rng.choice(MODELS),
     optimizer=rng.choice(OPTIMIZERS),
     schedule=rng.choice(SCHEDULES),
@@ -104,7 +113,11 @@ def draw(seed: int) -> Workload:
     event_round=rng.randrange(12, 192),
     keeps_state=rng.random() < 0.5,
     recipe=rng.choice(("none", "auto")),
+    course=rng.choices(COURSES, (3, 1, 1, 1))[0],
   )
+  if workload.course == "nears zero":  # Only that task can be solved exactly.
+    return dataclasses.replace(workload, model="images")
+  return workload
 
 
 def _decay(progress: float) -> float:

@@ -78,12 +78,17 @@ class Program:
     workload, m, step = self._workload, self._learner, int(state.steps)
     rng = np.random.default_rng((self._seed, m, batch.start))
     domain = workload.choose_domain(m, clock)
-    examples = tasks.draw_examples(workload.model, domain, rng, len(batch))
+    is_easy = workload.course == "nears zero"  # The held-out data is not.
+    inputs, targets = tasks.draw_examples(
+      workload.model, domain, rng, len(batch), easy=is_easy
+    )
+    wrong = round(workload.compute_hardness(m, step) * len(batch))
+    targets[:wrong] = np.roll(targets[:wrong], 1)
     rate = _OPTIMIZERS[workload.optimizer][1] * workload.compute_rate(step)
     loss, gradient = _differentiate(
       workload.model,
       state.params,
-      Batch(*examples, m),
+      Batch(inputs, targets, m),
       workload.is_frozen(step),
     )
     state = _update(workload.optimizer, state, gradient, rate)

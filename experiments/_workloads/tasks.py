@@ -103,13 +103,17 @@ def draw_examples(
   count: int,
   *,
   held_out: bool = False,
+  easy: bool = False,
 ) -> tuple[np.ndarray, np.ndarray]:
-  """Returns inputs and their targets. Only the text is finite."""
+  """Returns inputs and their targets. Only the text is finite.
+
+  Images that are `easy` have so little noise that their class is certain.
+  """
   truth = np.random.default_rng(domain)
   if model == "images":
     patterns = truth.normal(0, 0.3, (_CLASSES, _SIDE, _SIDE))
     labels = rng.integers(_CLASSES, size=count, dtype=np.int32)
-    images = rng.normal(patterns[labels] + 0.3 * domain)
+    images = rng.normal(patterns[labels] + 0.3 * domain, 0.2 if easy else 1.0)
     return images.astype("f"), labels
   if model == "sparse":
     ids = (_ROWS ** rng.random((count, _CONTEXT))).astype(np.int32)

@@ -33,5 +33,6 @@ STUDY = Study(
   baseline=_OFF,
   tokens=(0,),
   seeds=100,
+  first_seed=69_000,
   defaults={},
 )

@@ -1,0 +1,80 @@
+"""A faulty learner of the built-in model costs no more than its own work."""
+
+import itertools
+from unittest import mock
+
+import pytest
+
+from ddiloco.config import from_dict
+from ddiloco.engine._learner import merged_step
+from ddiloco.engine._learner.loss_probe import LossProbe
+from experiments import pages
+from experiments._workloads import faults
+from experiments._workloads.draws import Workload
+from experiments._workloads.faults import Case, Fault
+from experiments.studies import drawn_faults
+from tests.sim import runs
+
+THREE = Workload(faults.BUILT_IN, recipe="auto")
+STUDY = drawn_faults.STUDY
+SEEDS = range(STUDY.first_seed, STUDY.first_seed + STUDY.seeds)
+
+
+def simulate(case, workdir, *, leaves=False, rounds=None):
+  config = faults.make_config(case)
+  config.stop.rounds = rounds or config.stop.rounds
+  script = case.write_script(leaves=leaves)
+  store = runs.train(
+    workdir, from_dict(config.to_dict()), seed=0, faults=script
+  )
+  return store, runs.summary(workdir)
+
+
+def test_the_published_seeds_draw_every_kind_of_case():
+  cases = [faults.draw(seed) for seed in SEEDS]
+  assert len(set(cases)) == 50 and cases[0] == faults.draw(SEEDS[0])
+  assert {(x.fault.kind, bool(x.fault.ramp)) for x in cases} == set(
+    itertools.product(faults.SIZES, (False, True))
+  )
+  assert {x.event for x in cases} == set(faults.EVENTS)
+  assert {x.workload.last + 1 for x in cases} == {2, 3, 4, 6, 8}
+  assert sum(x.workload.model == faults.BUILT_IN for x in cases) >= 15
+
+
+def test_every_published_fault_that_costs_over_a_percent_is_named():
+  kept = pages.published("drawn_faults")["runs"]
+  by_seed = {(x["labels"]["learner"], x["seed"]): x for x in kept}
+  for seed in SEEDS:
+    faulty, baseline = by_seed["faulty", seed], by_seed["leaves", seed]
+    assert faulty["named"] or faulty["loss"] <= 1.01 * baseline["loss"], seed
+
+
+@pytest.mark.slow
+def test_steps_in_the_wrong_direction_are_refused(tmp_path):
+  case = Case(THREE, Fault("direction", 1.0, onset=100))
+  _, baseline = simulate(case, tmp_path / "without", leaves=True)
+  _, summary = simulate(case, tmp_path / "with")
+  assert summary["eval"]["loss"] < 1.01 * baseline["eval"]["loss"]
+  warning = summary["warnings"][0]
+  assert warning.startswith("learner 2 ") and "by its own steps" in warning
+  assert "ddiloco selftest" in warning and "sync." not in warning
+  starts = [x["incarnations"] for x in summary["learners"].values()]
+  assert starts[:2] == [1, 1] and starts[2] > 1
+
+
+@pytest.mark.slow
+def test_a_probe_does_not_change_a_programs_training(tmp_path):
+  case = Case(THREE, Fault("direction", 1.0, onset=10_000))
+  _, plain = simulate(case, tmp_path / "plain", rounds=48)
+  turns = itertools.cycle([False, False, False, True])
+  copy = mock.Mock(wraps=merged_step._copy_to_host)
+  with (
+    mock.patch.object(
+      LossProbe, "wants_merged", property(lambda _: next(turns))
+    ),
+    mock.patch.multiple(merged_step, _MOVED_BYTES_MIN=0, _copy_to_host=copy),
+  ):
+    store, probed = simulate(case, tmp_path / "probed", rounds=48)
+  assert copy.called and probed["params_digest"] == plain["params_digest"]
+  result = runs.replay(store)
+  assert (result["matched"], result["first_mismatch"]) == (16, None)
