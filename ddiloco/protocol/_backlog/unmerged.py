@@ -14,7 +14,8 @@ It takes the version as it is instead, and so drops those steps, in these cases:
 - Its update was refused as an outlier, or was not finite.
 - It has missed two versions of the fragment, so the steps are stale.
 - It cannot tell what was merged, because it has skipped the commit of an open
-  update, or because its parameters are a peer's.
+  update, because a merged update had an earlier anchor, or because its
+  parameters are a peer's.
 
 With `sync.keep_progress=False`, it keeps steps only if the version is overdue.
 After an outage of the syncer, the store or the quorum, they may be most of a

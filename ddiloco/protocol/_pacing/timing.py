@@ -44,6 +44,9 @@ def note_commit(
     state = state.change(
       [item.fragment], merged_steps=item.steps, merged_tokens=item.tokens
     )
+    if item.anchor != state.fragments[item.fragment].anchor:
+      # With `sync.anchor=any`, a version may have overwritten those steps.
+      state = state.change([item.fragment], discarded=True)
   if answer.attempts > 1:
     return state  # Its commit was overdue.
   took_ns = turn.now_ns - answer.sent_ns - event.waited_ns

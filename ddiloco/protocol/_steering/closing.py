@@ -37,8 +37,8 @@ from ddiloco.protocol.learner_types import Bearing, LearnerState
 from ddiloco.protocol.rules import COMPLETED, Rules
 from ddiloco.types import Wait
 
-# Rounds that are answered at once. Each open answer holds a residual of its
-# fragment's size on the devices.
+# Rounds that are answered at once. If steps are overwritten, each open update
+# holds a residual of its fragment's size on the devices.
 _WINDOW = 4
 _PLAIN = Bearing(over=False)
 

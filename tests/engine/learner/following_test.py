@@ -52,6 +52,12 @@ def test_the_swarm_seed_that_left_a_learner_at_a_snapshot():
 
 
 @pytest.mark.slow
+def test_the_swarm_seed_that_merged_an_update_after_it_was_overwritten():
+  result = swarm.run_seed(6900056)
+  assert result.violation is None, swarm.describe(result)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("request_s", [0.004, 0.1], ids=["single", "grouped"])
 @pytest.mark.parametrize("lost_steps", [12, 40])
 def test_its_next_commits_are_lost(request_s, lost_steps):
