@@ -271,8 +271,7 @@ class SyncConfig:
   )
   peer_factor: float = key(
     3.0,
-    "above this many times the usual size, an update may be scaled down, and "
-    "is left out if its learner's loss has risen",
+    "above this many times the usual size, an update may be scaled down",
     "x >= 1",
     resumable=True,
   )

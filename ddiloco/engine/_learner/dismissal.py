@@ -1,4 +1,4 @@
-"""Tells a learner the syncer's verdicts, and keeps an excluded one out."""
+"""A learner's side of the guard: its probe, its verdicts, its exclusion."""
 
 from collections.abc import Mapping, Sequence
 

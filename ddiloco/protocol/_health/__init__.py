@@ -1,8 +1,8 @@
 """The guard: which updates are limited or refused, and who is dismissed.
 
 The syncer calls `admission`. `limits` gives each update its verdict, from its
-size (`scales`) and its learner's loss (`losses`). `conduct` keeps the learners'
-records, and `findings` puts them into words.
+size (`scales`) and the harm that its learner has measured. `conduct` and
+`losses` keep the learners' records, and `findings` puts them into words.
 
 The history is one size for each fragment, not one for each learner. It then
 fits into every commit, and a learner that joins is judged from its first

@@ -12,7 +12,9 @@ Every other update is scaled down to its limit, which is the largest of these:
 - The ceiling, which is the largest size per parameter that has been usual for
   any fragment. Unfrozen layers and restarted schedules mostly stay below it. It
   is kept for H steps, so that an outage does not raise it, and it falls with a
-  reported learning rate.
+  reported learning rate. New data makes a few fragments exceed it, whereas a
+  fault affects most. So it counts `sync.peer_factor` times, until the learner's
+  updates have exceeded it in half an interval more than they have not.
 
 A fragment's first round has no history, and uses `sync.outlier_factor`.
 
