@@ -209,7 +209,8 @@ class Attention(nnx.Module):
     if (bias := getattr(self, f"{name[0]}_bias", None)) is None:
       return y_BxLxNxH
     shape = 1, 1, *y_BxLxNxH.shape[2:]
-    return y_BxLxNxH + bias[...].reshape(shape).astype(y_BxLxNxH.dtype)
+    # In float32, because the gradient is a sum over all positions.
+    return (y_BxLxNxH + bias[...].reshape(shape)).astype(y_BxLxNxH.dtype)
 
 
 def activate(kind: str, gate: jax.Array, up: jax.Array) -> jax.Array:
@@ -381,7 +382,7 @@ class PatchEmbedding(nnx.Module):
     x_BxPxD = patches @ self.projection[...].astype(dtype)
     # Scaled as tokens are, to which it is added.
     position = self.position[...] * embedding_scale(self.config)
-    return x_BxPxD + position.astype(dtype)[None]
+    return (x_BxPxD + position[None]).astype(dtype)
 
 
 class LayerEmbeddings(nnx.Module):
@@ -493,7 +494,7 @@ class Block(nnx.Module):
     if hasattr(self, "layer_input"):
       x_BxLxD = x_BxLxD + self.layer_input(x_BxLxD, embedding_BxLxP)
     if hasattr(self, "scale"):
-      x_BxLxD = x_BxLxD * (1.0 + self.scale[0]).astype(x_BxLxD.dtype)
+      x_BxLxD = (x_BxLxD * (1.0 + self.scale[0])).astype(x_BxLxD.dtype)
     return x_BxLxD, routing
 
 
@@ -613,8 +614,9 @@ class Decoder(nnx.Module):
 
   def embed(self, tokens_BxL: jax.Array) -> jax.Array:
     """The first layer's input, [B, L, D]."""
-    table_VxD = self.embedding[...].astype(self.config.compute_dtype)
-    return table_VxD[tokens_BxL] * embedding_scale(self.config)
+    # The cast comes last, so that each row's gradient is summed in float32.
+    rows = self.embedding[...][tokens_BxL].astype(self.config.compute_dtype)
+    return rows * embedding_scale(self.config)
 
   def embed_layers(
     self, tokens_BxL: jax.Array, x_BxLxD: jax.Array

@@ -7,6 +7,7 @@ the checksums that the run's commits name.
 """
 
 import collections
+import json
 import os
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -103,11 +104,18 @@ def _other_rounding(lives: Sequence[Life]) -> str:
     number = life.header.format
     if number < formats.SAME_ROUNDING_SINCE:
       return f"{formats.described(number)}, which summed in another order"
+    if number < formats.F32_SUMS_SINCE and _computes_in_bf16(life):
+      return f"{formats.described(number)}, which summed gradients in bfloat16"
     if _is_of_another_release(life) and (odd := _differences(life, current)):
       return odd[0]
   if _has_compiler_flags() and any(map(_is_of_another_release, lives)):
     return "another release, perhaps without the XLA_FLAGS that are set here"
   return ""
+
+
+def _computes_in_bf16(life: Life) -> bool:
+  model = json.loads(life.header.config).get("model", {})
+  return model.get("compute_dtype") == "bfloat16"
 
 
 def _has_compiler_flags() -> bool:

@@ -63,6 +63,8 @@ KEEPS_WITHOUT_COPIES_SINCE = 13
 BLAS_SPECTRAL_SINCE = 12
 # The train step and the merge give the same bits as they did in this format.
 SAME_ROUNDING_SINCE = 9
+# Earlier steps in bfloat16 summed the gradient of the embedding in that type.
+F32_SUMS_SINCE = 13
 
 Json = Any  # what `json.loads` returns
 
