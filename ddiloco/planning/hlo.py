@@ -39,7 +39,8 @@ _COMMUNICATES = re.compile(r"(ragged-)?all-|collective-|send$|recv$")
 _MESH_GROUPS = re.compile(
   r"replica_groups=mesh\[([^\]]*)\](?:, device_ids=\([^{}]*\))? \{([^}]*)\}"
 )
-_AXIS = re.compile(r"'?(\w+)'?(?::\(\d+\)(\d+))?")  # 'a', or 4 of it: 'a':(2)4
+# An axis is 'a' or 'a.0', and 4 of its devices are 'a':(2)4.
+_AXIS = re.compile(r"'?([\w.]+)'?(?::\(\d+\)(\d+))?")
 _UNNUMBERED_BITS = {"pred": 8, "token": 0, "opaque": 0}
 _SLICES = ("dynamic-slice", "slice", "gather")
 # They compute nothing.
@@ -234,7 +235,7 @@ def _group(rest: str, everybody: int) -> int:
   if match := re.search(r"replica_groups=\[\d+,(\d+)\]", rest):
     return int(match[1])
   if match := _MESH_GROUPS.search(rest):
-    sizes = dict(re.findall(r"(\w+)'?=(\d+)", match[1]))
+    sizes = dict(re.findall(r"([\w.]+)'?=(\d+)", match[1]))
     axes = [_AXIS.fullmatch(x.strip()) for x in match[2].split(",") if x]
     if all(axis and axis[1] in sizes for axis in axes):
       return math.prod(int(axis[2] or sizes[axis[1]]) for axis in axes)

@@ -89,6 +89,7 @@ def test_collectives_of_a_loop():
     ("replica_groups=[16,32]<=[512], use", 32),
     ("replica_groups=[4,2]<=[2,4]T(1,0), use", 2),
     ("replica_groups=mesh['a'=16,'b'=4] {'a'}, use", 16),
+    ("replica_groups=mesh['a.0'=2,'a.1'=8,'b.0'=4] {'a.0'}, use", 2),
     ("replica_groups=mesh['a'=16,'b'=4] {'a','b'}, use", 64),
     ("replica_groups={}, use_global", 128),
     ("replica_groups=mesh['a'=4,'b'=2], device_ids=([2,4]T(1,0)) {'a'}", 4),
