@@ -110,8 +110,8 @@ def _choose_kernel(
     return None
   if width % 8 or (has_documents and length % 2):  # cuDNN refuses these.
     return None
-  # Of heads this wide cuDNN has a backward pass from Hopper on.
-  return "cudnn" if width <= (256 if int(major) >= 9 else 128) else None
+  # cuDNN takes heads this wide on an H100 or a B200, but not on an RTX 5090.
+  return "cudnn" if width <= (256 if int(major) in (9, 10) else 128) else None
 
 
 def _cudnn(
