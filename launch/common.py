@@ -27,6 +27,7 @@ from ddiloco.engine.records import read_record
 from ddiloco.engine.sealing import RunKey, SealedExchange
 from ddiloco.live import accelerators, compiled, memory, warm
 from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._launcher import libraries
 from ddiloco.live._run import releases, resumed_recipe
 from ddiloco.live.log import logger
 from ddiloco.lm import weights
@@ -139,6 +140,9 @@ def prepare_role(
     devices //= learner_value(config.learners.processes, learner)
     found = accelerators.find()
     accelerators._claim_gpu_memory(found)
+    is_tpu = found.kind == accelerators.TPU
+    if found.numbers and (text := libraries.describe_mismatch(is_tpu=is_tpu)):
+      logger.warning("%s", text)
     # Compiled programs are code, and a run with a key distrusts its buckets.
     if RUN_KEY_FILE.value is None and found.numbers:
       compiled._keep_with_checkpoints(config.live.checkpoints, learner)

@@ -9,6 +9,8 @@ import importlib.util
 import os
 import pathlib
 import re
+import shutil
+import subprocess
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -17,6 +19,7 @@ from ddiloco.live.children import Child
 
 GPU, TPU = "GPU", "TPU chip"
 _FILES = {GPU: ("nvidia[0-9]*",), TPU: ("accel[0-9]*", "vfio/[0-9]*")}
+_WSL_FILE, _WSL_NVIDIA_SMI = "dxg", "/usr/lib/wsl/lib/nvidia-smi"
 _EXTRA = {GPU: "cuda", TPU: "tpu"}
 _BOUNDS = {1: "1,1,1", 2: "1,2,1", 4: "2,2,1", 8: "2,4,1"}  # of chips
 _MEMORY = 0.9  # of a GPU that learners share; XLA and its libraries need some
@@ -27,7 +30,7 @@ class Found(NamedTuple):
   """The accelerators that learners can get, numbered as JAX's libraries do."""
 
   kind: str = GPU
-  numbers: tuple[int, ...] = ()
+  numbers: tuple[int | str, ...] = ()  # a GPU may be given by its UUID
   unusable: str = ""  # what is here in vain, and what to do
 
 
@@ -39,16 +42,38 @@ def find(devices: pathlib.Path = pathlib.Path("/dev")) -> Found:
     files = [path for each in patterns for path in devices.glob(each)]
     numbers = tuple(range(len(files)))
     chosen = os.environ.get("CUDA_VISIBLE_DEVICES") if kind == GPU else None
-    if chosen == "-1":  # CUDA's usual way to hide all GPUs
-      chosen = ""
-    if chosen is not None and re.fullmatch(r"[\d,]*", chosen):
-      numbers = tuple(int(x) for x in chosen.split(",") if x)
+    if chosen is not None:
+      numbers = _parse_visible_gpus(chosen)
+    elif kind == GPU and not numbers and (devices / _WSL_FILE).exists():
+      numbers = tuple(range(_count_wsl_gpus()))
     if numbers and _is_usable(kind):
       return Found(kind, numbers)
     if numbers:
       extra = f"pip install 'ddiloco[{_EXTRA[kind]}]'"
       return Found(kind, unusable=f"{len(numbers)} {kind}s need {extra}; ")
   return Found()
+
+
+def _parse_visible_gpus(text: str) -> tuple[int | str, ...]:
+  """Reads CUDA_VISIBLE_DEVICES as CUDA does, up to an entry such as -1."""
+  gpus: list[int | str] = []
+  for entry in filter(None, map(str.strip, text.split(","))):
+    if not re.fullmatch(r"[0-9]+|(GPU|MIG)-\S+", entry):
+      break
+    gpus.append(int(entry) if entry.isdigit() else entry)
+  return tuple(gpus)
+
+
+def _count_wsl_gpus() -> int:
+  """WSL has one device file for any GPUs, so only the driver can tell."""
+  program = shutil.which("nvidia-smi") or shutil.which(_WSL_NVIDIA_SMI)
+  if not (program and _is_usable(GPU)):
+    return 0
+  try:
+    listed = subprocess.check_output([program, "-L"], text=True, timeout=30)
+  except (OSError, subprocess.SubprocessError):
+    return 0
+  return sum(line.startswith("GPU ") for line in listed.splitlines())
 
 
 def _is_usable(kind: str) -> bool:

@@ -15,6 +15,7 @@ from ddiloco.engine.ports import ExchangeError
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.engine.version import code_version, library_version
 from ddiloco.live import accelerators, store_check, workdir
+from ddiloco.live._launcher import libraries
 from ddiloco.live._store import bucket
 from ddiloco.report.formats import duration, size
 from ddiloco.report.tapes import TapeReader, find_lives
@@ -61,6 +62,8 @@ def _machine(folder: pathlib.Path) -> Iterator[Finding]:
   if devices.numbers:
     text = f"{len(devices.numbers)} {devices.kind}(s)"
     text += "; ddiloco selftest checks that they work"
+    if mismatch := libraries.describe_mismatch(is_tpu=devices.kind == accelerators.TPU):
+      text += f". {mismatch}"
   yield Finding("devices", not devices.unusable, text)
   free_bytes = shutil.disk_usage(folder).free
   text = f"{size(free_bytes)} free in {folder}"

@@ -49,6 +49,40 @@ def test_what_the_user_says_wins(machine, monkeypatch):
   assert find(folder) == Found()
 
 
+@pytest.mark.parametrize(
+  "mask, gpus",
+  [
+    ("GPU-8932f937", ("GPU-8932f937",)),
+    ("MIG-41b3359c, 2", ("MIG-41b3359c", 2)),
+    ("0,2,-1,1", (0, 2)),
+    ("NoDevFiles", ()),
+    ("", ()),
+  ],
+)
+def test_learners_get_only_the_visible_gpus(machine, monkeypatch, mask, gpus):
+  folder = machine("nvidia0", "nvidia1", "nvidia2")
+  monkeypatch.setenv("CUDA_VISIBLE_DEVICES", mask)
+  found = find(folder)
+  assert found.numbers == gpus
+  envs = environments(found, deal(learners(3), found))
+  given = {env.get("CUDA_VISIBLE_DEVICES") for env in envs}
+  assert given == (set(map(str, gpus)) or {None})
+
+
+@pytest.mark.parametrize(
+  "script, count",
+  [("echo 'GPU 0: A (UUID: GPU-1)'; echo 'GPU 1: B'", 2), ("exit 9", 0)],
+)
+def test_wsl_asks_the_driver(machine, monkeypatch, tmp_path, script, count):
+  program = tmp_path / "bin/nvidia-smi"
+  program.parent.mkdir()
+  program.write_text(f"#!/bin/sh\n{script}\n")
+  program.chmod(0o755)
+  monkeypatch.setenv("PATH", str(program.parent))
+  assert find(machine()) == Found()
+  assert find(machine("dxg")).numbers == tuple(range(count))
+
+
 def test_what_jax_cannot_use_is_said(machine, monkeypatch):
   monkeypatch.undo()
   monkeypatch.delenv("JAX_PLATFORMS", raising=False)
