@@ -12,7 +12,7 @@ devices' memory.
 """
 
 from collections.abc import Sequence
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import jax
 from msgspec.structs import replace
@@ -101,14 +101,15 @@ class _HostCopy(Generic[_Tree]):
     leaves = list(self._kept)
     for i, (array, sharding) in self._moved.items():
       leaves[i] = jax.device_put(array, sharding)
-    tree: _Tree = self._structure.unflatten(leaves)
+    tree: _Tree = jax.tree.unflatten(self._structure, leaves)
     return tree
 
 
 def _is_worth_moving(leaf: object) -> bool:
   if not isinstance(leaf, jax.Array) or leaf.nbytes < _MOVED_BYTES_MIN:
     return False
-  device = next(iter(leaf.sharding.addressable_devices))
+  # JAX ships no type for a device.
+  device: Any = next(iter(leaf.sharding.addressable_devices))
   return any(x.kind == _HOST_MEMORY for x in device.addressable_memories())
 
 

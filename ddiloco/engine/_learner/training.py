@@ -61,10 +61,9 @@ class TrainingMeter:
     p = command.contributions[0].fragment
     columns = zip(self._sums[p], self._counts[p], self._newest, strict=True)
     # The metrics of an update's only step may not have arrived yet.
-    means = [_round(x / n) if n else newest for x, n, newest in columns]
-    training = Training(
-      *means, harm=harm and (_round(harm[0]), _round(harm[1]))
-    )
+    loss, norm, rate = (_round(x / n) if n else last for x, n, last in columns)
+    harm = harm and (_round(harm[0]), _round(harm[1]))
+    training = Training(loss, norm, rate, harm=harm)
     self._sent[command.round] = _Sent(command.contributions, training)
     return training
 

@@ -41,7 +41,7 @@ def make_params(*dtypes):
 
 @contextlib.contextmanager
 def probing():
-  """Starts every third step from the merged model, with the work on the host."""
+  """Starts every third step from the merged model, by way of the host."""
   turns = itertools.cycle([False, False, True])
   copy = mock.Mock(wraps=merged_step._copy_to_host)
   with (
