@@ -62,7 +62,8 @@ def _machine(folder: pathlib.Path) -> Iterator[Finding]:
   if devices.numbers:
     text = f"{len(devices.numbers)} {devices.kind}(s)"
     text += "; ddiloco selftest checks that they work"
-    if mismatch := libraries.describe_mismatch(is_tpu=devices.kind == accelerators.TPU):
+    is_tpu = devices.kind == accelerators.TPU
+    if mismatch := libraries.describe_mismatch(is_tpu=is_tpu):
       text += f". {mismatch}"
   yield Finding("devices", not devices.unusable, text)
   free_bytes = shutil.disk_usage(folder).free

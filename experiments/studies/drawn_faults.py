@@ -34,6 +34,6 @@ STUDY = Study(
   baseline=_GONE,
   tokens=(0,),
   seeds=50,
-  first_seed=69_000,
+  first_seed=69_100,
   defaults={},
 )

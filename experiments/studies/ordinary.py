@@ -33,6 +33,6 @@ STUDY = Study(
   baseline=_OFF,
   tokens=(0,),
   seeds=100,
-  first_seed=69_000,
+  first_seed=69_100,
   defaults={},
 )

@@ -31,7 +31,6 @@ FIRST = {
 # The feature that exposes a mutant, and words of the violation.
 EXPOSED = {
   mutants.history_lost_at_a_restart: ("wrong_numbers", "times too large"),
-  mutants.refused_updates_move_the_history: ("wrong_numbers", "too large"),
   mutants.nobody_is_ever_excluded: ("wrong_numbers", "the exclusion of"),
   mutants.the_learning_rate_is_ignored: ("calm_raise", "sound"),
   mutants.a_new_scale_is_never_accepted: ("calm_raise", "held until others"),

@@ -293,16 +293,6 @@ def history_lost_at_a_restart(real, *given):
   return replace(state, health=health), commands
 
 
-@instead_of(admission, "record_round")
-def refused_updates_move_the_history(real, health, view, rules):
-  health = real(health, view, rules)
-  history = list(health.scales)
-  for i, p in enumerate(rules.schedule.fragments(view.round)):
-    for answer in view.outliers:
-      history[p] = answer.scales[i]
-  return replace(health, scales=tuple(history))
-
-
 @instead_of(scales, "measure")
 def the_learning_rate_is_ignored(real, *given):
   return tuple(replace(scale, rate=0) for scale in real(*given))

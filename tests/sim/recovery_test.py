@@ -261,7 +261,8 @@ def own_steps(life):
 @pytest.mark.parametrize("params", ["commit", "peer"])
 def test_the_first_steps_are_as_computed(tmp_path, recorded, params):
   """From the peer's moments, the right parameters, samples and clock."""
-  _, history = play(tmp_path, arrays=True, params=params)
+  sync = {"outlier_factor": 0.0}  # A probe would repeat some steps.
+  _, history = play(tmp_path, arrays=True, params=params, sync=sync)
   first, life = (life_of(history, f"learner-1, start {n}") for n in (1, 2))
   event, config = joined(life), history.config
   (commit,) = [c for c in script.redecide(history) if c.round == event.seen]

@@ -56,6 +56,7 @@ class DismissalWatch:
     if not self._rules.outlier_permille or "loss" not in metrics:
       self.probe.add_missing_loss()
       return
+    self.probe.is_needed = len(self._health.learners) > 1 or self.is_doubtful
     own, merged = metrics["loss"], metrics.get(MERGED_LOSS)
     if not from_merged or merged is not None:
       self.probe.add_own_loss(make_finite(own), self._health)

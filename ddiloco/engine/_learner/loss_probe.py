@@ -6,7 +6,9 @@ tell them apart, the learner takes some steps from the merged model
 its steps do harm.
 
 - A loss counts as higher if it exceeds the other by the margin
-  (`protocol/_health/losses.py`), and by half of the noise between batches.
+  (`protocol/_health/losses.py`), and by half of the noise between batches. That
+  noise is bounded by what it was before the rise or is on the merged model,
+  because a diverged learner's loss varies as much as it has risen.
 - A probe begins when the median of the last 8 losses is higher than the
   reference. That is the first loss, or the merged model's in the last probe,
   and falls with the median of 32 steps. Each probe that finds nothing makes the
@@ -39,6 +41,7 @@ _RECENT_STEPS, _USUAL_STEPS = 8, 32
 _BLOCK_STEPS, _BLOCKS_MAX = 4, 4
 # Two standard errors of a median of one loss, over the median change of a loss.
 _ERROR_OVER_NOISE = 2.5
+_NOISE_OVER_MERGED = 3  # A few steps tell the noise only roughly.
 _PATIENCE_STEP, _PATIENCE_MAX = 0.25, 1.5
 
 
@@ -48,7 +51,9 @@ class LossProbe:
   def __init__(self, interval: int, *, is_paired: bool) -> None:
     self._interval, self._is_paired = max(interval, _RECENT_STEPS), is_paired
     self._patience = 0.0 if is_paired else 1.0  # in units of the noise
+    self._noise = 0.0  # the median change from one sound loss to the next
     self._missing = 0  # steps in a row without a loss
+    self.is_needed = True  # False: a harm would decide nothing.
     self._reset(None)
 
   def _reset(self, harm: tuple[float, float] | None) -> None:
@@ -104,17 +109,21 @@ class LossProbe:
       self._reference = recent[0]
     if len(recent) == _USUAL_STEPS:
       self._reference = min(self._reference, statistics.median(recent))
-    # Without a peer, the result would decide nothing.
-    if len(recent) < _RECENT_STEPS or len(health.learners) < 2:
+    if len(recent) < _RECENT_STEPS or not self.is_needed:
       return False
+    self._noise = self._noise or min(_find_noise(recent), abs(self._reference))
     rise = statistics.median(recent[-_RECENT_STEPS:]) - self._reference
-    excess = rise - self._compute_margin(self._reference, health)
-    return excess > self._patience * _find_noise(recent)
+    margin = _compute_margin(self._reference, self._noise, health)
+    if rise <= margin:
+      self._noise = _find_noise(recent)
+    return rise > margin + self._patience * self._noise
 
   def _compare(self, health: Health) -> None:
     own, merged = statistics.median(self._own), statistics.median(self._merged)
-    excess = own - merged - self._compute_margin(merged, health)
-    is_clear = abs(excess) >= self._estimate_error()
+    bound = _NOISE_OVER_MERGED * _find_noise(self._merged)
+    noise = max(self._noise, min(_find_noise(self._recent), bound))
+    excess = own - merged - _compute_margin(merged, noise, health)
+    is_clear = abs(excess) >= self._estimate_error(noise)
     if not is_clear and len(self._merged) < _BLOCKS_MAX * _BLOCK_STEPS:
       self._begin_block()
       return
@@ -124,21 +133,22 @@ class LossProbe:
     self._reset((own, merged) if does_harm else None)
     self._reference = merged
 
-  def _compute_margin(self, loss: float, health: Health) -> float:
-    margin = losses.compute_margin(to_integer(loss, LOSS_UNIT), health)
-    return max(max(margin, 1) / LOSS_UNIT, _find_noise(self._recent) / 2)
-
-  def _estimate_error(self) -> float:
+  def _estimate_error(self, noise: float) -> float:
     """Returns two standard errors of the difference of the medians."""
     share = 1 / len(self._merged)
     if self._is_paired and not self.harm:
       pairs = zip(reversed(self._own), reversed(self._merged), strict=False)
-      noise = _find_noise(own - merged for own, merged in pairs)
+      noise = min(noise, _find_noise(own - merged for own, merged in pairs))
     else:
-      noise, share = _find_noise(self._recent), share + 1 / len(self._own)
+      share += 1 / len(self._own)
     return _ERROR_OVER_NOISE * noise * math.sqrt(share)
 
 
 def _find_noise(values: Iterable[float]) -> float:
   pairs = itertools.pairwise(values)
   return statistics.median(abs(after - before) for before, after in pairs)
+
+
+def _compute_margin(loss: float, noise: float, health: Health) -> float:
+  margin = losses.compute_margin(to_integer(loss, LOSS_UNIT), health)
+  return max(max(margin, 1) / LOSS_UNIT, noise / 2)

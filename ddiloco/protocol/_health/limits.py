@@ -1,7 +1,8 @@
 """Gives each update of a round its verdict, from its harm and from its size.
 
 An update is harmful if its learner has measured that its own steps raise its
-loss (`engine/_learner/loss_probe.py`), and some other learner has not.
+loss (`engine/_learner/loss_probe.py`), and some other learner has not. A run's
+only learner has nobody to compare with, so its update must also be too large.
 
 Every other update is scaled down to its limit, which is the largest of these:
 
@@ -69,6 +70,8 @@ def judge(
   if over <= PERMILLE:
     is_large = any(x.is_large for x in sizes)
     return replace(answer, verdict=Verdict(large=is_large))
+  if answer.training.harm and len(health.learners) == 1:
+    return replace(answer, verdict=_HARMFUL)
   scale = PERMILLE / over
   factor = min(rules.peer_permille, rules.outlier_permille)
   share = 1 - (over * factor // PERMILLE - factor) / rules.outlier_permille

@@ -174,7 +174,9 @@ class _LearnerArrays(NullLearnerArrays):
       compute.unsound.add(self._learner)
     steps, wrong_steps, rates = self._taken
     self._taken = _Work(steps + 1, wrong_steps + is_wrong, rates + compute.rate)
-    loss = _WRONG_LOSS if is_wrong and not command.from_merged else _LOSS
+    # A process's first step begins at the merged model, too.
+    is_merged = command.from_merged or not (steps or self._is_resumed)
+    loss = _WRONG_LOSS if is_wrong and not is_merged else _LOSS
     loss *= self._draw_noise(_LOSS_NOISE)
     values = {"loss": loss, "learning_rate": compute.rate}
     self.last_metrics = {name: values[name] for name in compute.metrics}

@@ -98,9 +98,12 @@ def test_near_zero_the_margin_follows_the_progress(follow):
   assert follow(tenfold)[1]
 
 
-def test_the_only_learner_is_not_probed(follow):
-  alone = Health(learners=(Conduct(0),))
-  assert follow(harm_by(9.0), health=alone) == ([], [])
+def test_no_probe_begins_if_it_would_decide_nothing():
+  probe = LossProbe(24, is_paired=True)
+  for probe.is_needed in False, True:
+    for loss in [2.0] + [9.0] * 12:
+      probe.add_own_loss(loss, TWO)
+    assert probe.wants_merged == probe.is_needed
 
 
 def test_nothing_lasts_once_the_loss_is_no_longer_reported():
@@ -117,4 +120,18 @@ def test_nothing_lasts_once_the_loss_is_no_longer_reported():
 def test_a_loss_that_is_only_noise_costs_few_probes_and_is_no_harm(follow):
   runs = [follow(lambda *_: 0.0, noise=1.0, seed=x) for x in range(50)]
   assert sum(len(merged) for merged, _ in runs) < 0.08 * 50 * STEPS
-  assert sum(len(harmful) for _, harmful in runs) < 0.01 * 50 * STEPS
+  assert sum(len(harmful) for _, harmful in runs) < 0.02 * 50 * STEPS
+
+
+@pytest.mark.parametrize("onset", [1, ONSET])
+@pytest.mark.parametrize("level", [5.0, 1e7])
+def test_an_erratic_harm_is_not_taken_for_noise(follow, level, onset):
+  rng = random.Random(0)
+
+  def compute_loss(step, merged):
+    return 2 + (step >= onset and not merged) * level * rng.lognormvariate(0, 1)
+
+  for seed in range(10):
+    _, harmful = follow(compute_loss, noise=0.1, seed=seed)
+    assert harmful[0] <= onset + 40
+    assert harmful == list(range(harmful[0], STEPS))

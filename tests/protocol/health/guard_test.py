@@ -240,8 +240,17 @@ def test_the_history_follows_a_learner_that_is_left_alone(loss):
 def test_the_only_learner_may_change_its_rate_and_objective_at_once(exempt):
   run = Run(1)
   for _ in range(40):
-    run.round(100 * USUAL, rise=50, harm=HARM, exempt=exempt)
+    run.round(100 * USUAL, rise=50, exempt=exempt)
   assert run.scales() == [1] and not run.record(0).dismissed_life
+
+
+@pytest.mark.parametrize(("factor", "scale"), [(1, 1), (100, 0)])
+def test_the_only_learners_harm_counts_if_its_update_is_large(factor, scale):
+  run = Run(1)
+  for _ in range(12):
+    run.round(factor * USUAL, harm=HARM)
+    assert run.scales() == [scale]
+  assert run.record(0).dismissed_life == (factor > 1)
 
 
 def test_harm_does_not_enter_the_model_when_its_peer_has_left():

@@ -55,6 +55,7 @@ def test_the_drift_is_the_distance_between_the_arrays(tmp_path):
       "quorum_min": 3,
       "overlap_steps": 0,
       "wait": "exact",
+      "outlier_factor": 0.0,  # A probe would move the parameters too.
     },
     codec={"up": "f32"},
     outer={"momentum": 0.0, "learning_rate": OUTER_RATE},

@@ -79,8 +79,7 @@ def leave_a_suspect_alone(world):
   world.crash("learner-1", None)
 
 
-def test_a_suspect_that_is_left_alone_follows_a_steered_rate():
-  """Only merges end a suspicion, and its larger updates were never merged."""
+def test_a_restarted_learner_that_is_left_alone_follows_a_steered_rate():
   live = {"dead_after_s": 0.5, "heartbeat_s": 0.2}
   world, compute = begin(2, metrics=("loss",), live=live)
   worlds.run_to(world, 16)
@@ -88,7 +87,7 @@ def test_a_suspect_that_is_left_alone_follows_a_steered_rate():
   assert world.run(
     lambda: world.processes["learner-0"].name == "learner-0/2", events_max=2_000
   )
-  leave_a_suspect_alone(world)
+  world.crash("learner-1", None)
   Operator(world, random.Random(0)).request("raise_rate")
   assert world.run(lambda: world.ended, events_max=2_000), world.waits_for()
 
