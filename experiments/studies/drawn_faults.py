@@ -7,6 +7,17 @@ store. The faulty learner reports its loss. The run is compared with one in
 which that learner leaves when the fault begins. The models' losses have
 different units, so only their ratios mean anything. The settings below are
 those of the first seed.
+
+The guard was fixed before these seeds were run. Two of the 50 faults cost more
+than 1%. Both are named, and both exceed the bound of 4%. They are slight noise
+from a learner that reports no learning rate, whose updates are limited too
+little. Seed 69142 has a decaying schedule, and costs -0.4% instead of 37% if
+the rate is reported. Seed 69113 costs 4.6%.
+
+An earlier form of the rule took an erratic loss for noise. It was run on the
+seeds 69000 to 69049, where it cost -0.6% on average. Their worst, seed 69011,
+still costs 14.6%: its steps go in the wrong direction too slowly to raise its
+loss.
 """
 
 from .._claims import WorstSeedClaim

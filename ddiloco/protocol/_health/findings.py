@@ -99,10 +99,9 @@ def _judge_limited(conduct: Conduct, t: int, interval: int) -> Finding | None:
     f"learner {m} had {conduct.limited:,} of its {conduct.merged:,} updates "
     f"scaled down and merged; {_describe_excess(conduct)}. A higher learning "
     "rate, another optimizer or new data can cause that, and so can a fault. "
-    f"{_CAUSES} If such updates are intended, raise sync.peer_factor."
+    f"{_CAUSES} The guard works best if each step reports its loss and its "
+    "learning rate. If such updates are intended, raise sync.peer_factor."
   )
-  if not losses.is_known(conduct):
-    text += " Report the loss with each step, so that harm can be recognized."
   current = conduct.outvoted_round >= max(t - interval, 1)
   return Finding(m, "limited", text, current)
 
