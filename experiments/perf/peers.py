@@ -34,16 +34,17 @@ Not all figures are comparable:
 The published figures are from one run, with JAX 0.12:
 
 - ddiloco needs less CPU time than gradientmail, but more than torchft, which
-  compresses nothing and sends ten times the bytes. With the large model, XLA's
-  threads take a third of that time. Most of the rest goes to about 200 requests
-  a round, which are mainly polls, and to copies in the syncer. Keeping freed
-  memory in the learners does not help.
-- Its pause is the shortest with the large model, but that figure favours it.
-  JAX encodes asynchronously while the next step sleeps, whereas on an
-  accelerator the encoding would delay that step.
-- gradientmail completes fewer than the 8 syncs that are due in 24 steps, which
-  raises its costs per sync. With the large model, drjax's figures rest on a
-  single sync.
+  compresses nothing and sends ten times the bytes. With the large model, about
+  half of that time goes to XLA's threads, and half of theirs to page faults.
+  Most of the rest goes to about 200 requests a round, which are mainly polls,
+  and to copies in the syncer. Donating the parameters to the program that
+  applies a version does not help, nor does keeping freed memory. Polling a
+  quarter as often saves less than a sixth.
+- With the large model, its pause includes the pass over a fragment that adds a
+  version to the unmerged steps. Overwriting needs no such pass. The encoding is
+  not in that figure, because JAX runs it while the next step sleeps, whereas on
+  an accelerator it would delay that step.
+- With the large model, drjax's figures rest on a single sync.
 """
 
 import collections
