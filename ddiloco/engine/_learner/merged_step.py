@@ -19,9 +19,8 @@ from msgspec.structs import replace
 
 from ddiloco.engine._learner import updates
 from ddiloco.engine._learner.fragment import Fragment
-from ddiloco.engine._learner.trainer import ProgramTrainer, Trainer
+from ddiloco.engine._learner.trainer import ProgramTrainer, Trainer, duplicate
 from ddiloco.engine._learner.updates import Pieces
-from ddiloco.engine.learner_bytes import copied
 from ddiloco.engine.ports import StepResult
 from ddiloco.protocol.learner_types import Step
 
@@ -79,7 +78,7 @@ class MergedStep:
         if keeps_work:
           own = trainer.pieces.take(p, leaves)
           work.append(_HostCopy(updates.subtracter(where)(own, merged)))
-        trainer.pieces.put(p, leaves, updates.copier(where)(merged))
+        trainer.pieces.put(p, leaves, duplicate(merged))
     return work
 
 
@@ -94,7 +93,7 @@ class _HostCopy(Generic[_Tree]):
       if _is_worth_moving(leaf)
     }
     kept = [None if i in self._moved else x for i, x in enumerate(leaves)]
-    self._kept = copied(kept)
+    self._kept = duplicate(kept)
 
   def restore(self) -> _Tree:
     """Returns the tree, with its arrays where they were."""

@@ -5,9 +5,10 @@ whose leaves may have any type and sharding.
 """
 
 import contextlib
+import copy
 import logging
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
 import jax
 
@@ -23,6 +24,8 @@ from ddiloco.engine.placing import DevicePieces
 from ddiloco.engine.ports import Batch, Program, State, StepResult
 from ddiloco.protocol.learner_types import Step
 from ddiloco.protocol.messages import Settings
+
+_Tree = TypeVar("_Tree")
 
 
 class Parameters(Protocol):
@@ -164,7 +167,7 @@ class ProgramTrainer:
 
   def rehearse(self, command: Step) -> dict[str, object]:
     """Dispatches a step whose batch can be used again; returns its metrics."""
-    return self._run(command, copied(self._take_batch(command).batch))
+    return self._run(command, duplicate(self._take_batch(command).batch))
 
   def _run(self, command: Step, batch: Batch) -> dict[str, object]:
     clock = command.run_tokens if self._clock == "tokens" else command.seen
@@ -238,6 +241,19 @@ def warn_unless_followed(own: Config, steered: Config) -> None:
       "the run's inner settings differ from this learner's config, but its "
       "program has no method steer(config). Restart it with the new config."
     )
+
+
+def duplicate(tree: _Tree) -> _Tree:
+  """Like `copied`, but compiles nothing, so it suits rare work in mid-run."""
+
+  def copy_leaf(leaf: object) -> object:
+    if isinstance(leaf, jax.Array):
+      where = leaf.sharding if leaf.committed else None
+      return jax.device_put(leaf, where, may_alias=False)
+    return copy.copy(leaf)
+
+  copies: _Tree = jax.tree.map(copy_leaf, tree)
+  return copies
 
 
 def _detach(metrics: dict[str, object], state: State) -> dict[str, object]:
