@@ -145,6 +145,8 @@ def test_runs_of_a_study_are_legal_and_its_claims_are_about_them(name):
       assert batch == 4
     elif name in SCALED:
       assert batch == config.sim.step_s * 64  # on equal hardware
+    elif name == "drawn_faults":
+      assert sizes in ((4,), (8,))  # of the built-in model, and of the others
     else:
       assert batch in (study.GLOBAL_BATCH, 30, 48) or sizes == (8,)
   for claim in of.claims:
