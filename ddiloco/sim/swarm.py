@@ -140,7 +140,7 @@ class _Run:
       self._lose_object()
     if plan.features.stuck and not world.ended:
       self._replace_stuck_process()
-    if world.ended:
+    if world.ended and not self.operator.has_extended_too_late():
       self._expect(goals.make_exit_goals(world), while_training=False)
     world.audit.finish(world.lives)
     if world.config.sync.close_rule == close_rule.NAME:
@@ -395,7 +395,9 @@ def run_seed(
     ):
       events, transitions = run.world.heap.count, run.world.events
       effects.update(run.effects(), restore=1)
-      run = _Run(seed, config, until, objects)
+      source, run = run.compute.corpus, _Run(seed, config, until, objects)
+      if source and run.compute.corpus:
+        run.compute.corpus.continue_from(source)
       run.world.events = transitions
       run.play()
   except _Reached:

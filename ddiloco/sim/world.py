@@ -19,7 +19,7 @@ from ddiloco.engine._run.sizes import Sizes
 from ddiloco.engine.actor import Place, TapeWriter
 from ddiloco.engine.compute import _model_bytes
 from ddiloco.engine.learner_life import LearnerLife
-from ddiloco.engine.ports import DamagedRun
+from ddiloco.engine.ports import DamagedCommit, DamagedRun
 from ddiloco.engine.syncer_life import SyncerLife
 from ddiloco.engine.version import code_version
 from ddiloco.protocol import keys, messages, status, tape, wire
@@ -277,7 +277,13 @@ class World:
     starting_syncer = process.role != LEARNER and process.actor is None
     # Once the run has ended, nobody repairs what was damaged on purpose.
     is_late = process.actor is None and self.ended and bool(self.audit.damaged)
-    is_excused = starting_syncer or is_late
+    # A large model's syncer reads its first commit while it already runs.
+    is_misled = (
+      process.role != LEARNER
+      and isinstance(process.failure, DamagedCommit)
+      and self.exchange.weather.stale > 0
+    )
+    is_excused = starting_syncer or is_late or is_misled
     if isinstance(process.failure, DamagedRun) and not is_excused:
       # One that starts may have read what is not current any more.
       raise InvariantError(

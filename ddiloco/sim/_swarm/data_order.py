@@ -49,7 +49,7 @@ class Corpus:
     self._samples, self._shards = samples, shards
     self._readers: list[Reader] = []
     self._first_readers: dict[_Position, Reader] = {}
-    self._borrowed: set[_Position] = set()
+    self.borrowed: set[_Position] = set()
     self._holders: dict[int, int] = {}  # the incarnation of each learner
     self._left_out: set[tuple[int, int]] = set()  # lives that were holders
 
@@ -57,6 +57,13 @@ class Corpus:
   def positions_read(self) -> int:
     """The number of distinct positions that have been trained on."""
     return len(self._first_readers)
+
+  def continue_from(self, source: "Corpus") -> None:
+    """Takes over what was borrowed in the run that this one is restored from.
+
+    A snapshot may hold such positions for a learner's next steps.
+    """
+    self.borrowed |= source.borrowed
 
   def open(self, learner: int, batch_size: int) -> Reader:
     """Returns the reader of a process that starts."""
@@ -86,7 +93,7 @@ class Corpus:
     kept = positions.shortened(reading, positions.KEPT_STEPS * reading.batch)
     for held in kept.held:
       places = (x for pair in held.ranges for x in range(*pair))
-      self._borrowed.update((held.label, place) for place in places)
+      self.borrowed.update((held.label, place) for place in places)
 
   def read(self, reader: Reader, step: Step, count: int) -> None:
     """Notes a step's positions; `InvariantError` if they are not its own."""
@@ -107,13 +114,13 @@ class Corpus:
     for held in reading.held:
       ranges = positions.borrowed(reading, held.label, learner, held.end)
       places = (x for pair in ranges for x in range(*pair))
-      self._borrowed.update((held.label, place) for place in places)
+      self.borrowed.update((held.label, place) for place in places)
 
   def _read_position(self, reader: Reader, position: _Position) -> None:
     first = self._first_readers.get(position)
     if first is None:
       self._first_readers[position] = reader
-    elif not (first.replaced or reader.replaced or position in self._borrowed):
+    elif not (first.replaced or reader.replaced or position in self.borrowed):
       raise InvariantError(
         f"learner {reader.learner} must not train on position {position}, "
         f"which learner {first.learner} has claimed and read"

@@ -157,6 +157,16 @@ class Operator:
     kinds = [kind for kind in self._kinds.values() if kind in budgets]
     return bool(kinds) and kinds[-1] != "extend"
 
+  def has_extended_too_late(self) -> bool:
+    """Whether a request that the last commit has missed raises the limit.
+
+    The run then waits to be resumed, and so does a learner that joins it.
+    """
+    world = self._world
+    commit = world.commits[world.committed]
+    job = steering.is_over(world.config, world.genesis, commit)
+    return not drive(job, world.exchange.at_once)
+
   def count_effects(self) -> collections.Counter[str]:
     """Counts its requests that are in force, by kind."""
     world = self._world

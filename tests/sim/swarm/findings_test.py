@@ -119,3 +119,14 @@ def test_a_suspect_that_is_left_alone_with_a_mild_fault_restarts():
 def test_seeds_that_found_faults_hold(seed):
   result = swarm.run_seed(seed)
   assert result.violation is None, swarm.describe(result)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+  "seed",
+  [6910409, 6911297, 6912621],
+  ids=["extended_too_late", "three_stale_reads", "borrowed_before_a_restore"],
+)
+def test_the_checks_accept_what_the_protocol_allows(seed):
+  result = swarm.run_seed(seed)
+  assert result.violation is None, swarm.describe(result)
