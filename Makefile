@@ -6,6 +6,8 @@
 # make test-jax     run a few tests that a new JAX is most likely to break
 # make test-torch   compare models with transformers (installs PyTorch)
 # make test-tpu     run the tests that compile for TPUs (0.7 GB more, no TPU)
+# make test-gpu     compile a small learner for GPUs (0.6 GB more, no GPU)
+# make test-cudnn   compile the large models for GPUs (2.4 GB more, and conda)
 # make test-s3      test against a real S3 server (needs micromamba or conda)
 # make test-gcloud  test the launcher with the real gcloud (likewise; Linux)
 # make docs         build the site, site/index.html, and check its links
@@ -44,7 +46,7 @@ unexport PYTHONDONTWRITEBYTECODE
 LOCKED_EXTRAS := cuda docs gcs parquet ray safetensors test vqa
 
 .PHONY: help quickstart test soak long test-tpu test-torch test-s3 test-gcloud
-.PHONY: test-slow test-jax docs lint lock clean
+.PHONY: test-slow test-jax test-gpu test-cudnn docs lint lock clean
 
 help:
 	@sed -n '/^# \{0,1\}/!q; s///p' Makefile
@@ -94,6 +96,24 @@ $(VENV)/tpu/.installed $(VENV)/torch/.installed: $(VENV)/%/.installed: $(STAMP)
 	@.ci/install "$(@D)" --editable '.[$*]'
 	@touch "$@"
 
+# JAX's CUDA plugin changes what `ddiloco plan` does too. It compiles without
+# the CUDA libraries, so they are left out.
+$(VENV)/gpu/.installed: $(VENV)/.pytest
+	@echo "Installing JAX's CUDA plugin into $(@D): 0.6 GB."
+	@"$(BIN)/python" -m venv --without-pip "$(@D)"
+	@"$(BIN)/python" $(SITE_PACKAGES) \
+	  > "$$("$(@D)/bin/python" $(SITE_PACKAGES))/shared.pth"
+	@.ci/install "$(@D)" --no-deps --editable . \
+	  jax-cuda12-pjrt jax-cuda12-plugin nvidia-cuda-nvcc-cu12
+	@touch "$@"
+
+# cuDNN needs the driver's library, and its locked release refuses absent GPUs.
+$(VENV)/gpu/.cudnn: $(VENV)/gpu/.installed
+	@LOCK='' .ci/install "$(@D)" --no-deps nvidia-cudnn-cu12==9.26.1.1 \
+	  nvidia-cublas-cu12==12.9.3.13 nvidia-cuda-nvrtc-cu12==12.9.86
+	@.ci/install-conda "$(abspath $(@D))/driver" cuda-compat=12.9.1
+	@touch "$@"
+
 # The tests pass flags of this release to the server.
 SEAWEEDFS := $(VENV)/seaweedfs
 $(SEAWEEDFS)/bin/weed: | $(STAMP)
@@ -133,7 +153,7 @@ JAX_TESTS := tests/live/live_run_test.py::test_a_run_completes_and_resumes \
   tests/lm/train_step_test.py::test_golden_metrics \
   tests/lm/train_step_test.py::test_golden_initial_bits
 test-jax: $(VENV)/.pytest
-	"$(BIN)/python" -m pytest -n 2 --dist worksteal -m "not soak" \
+	"$(BIN)/python" -m pytest -n 2 --dist worksteal -m "$(or $(ONLY),not soak)" \
 	  $(JAX_TESTS) $(ARGS)
 
 long:
@@ -141,6 +161,15 @@ long:
 
 test-tpu: $(VENV)/tpu/.installed
 	"$(VENV)/tpu/bin/python" -m pytest -m tpu --require-libtpu $(ARGS)
+
+test-gpu: $(VENV)/gpu/.installed
+	"$(VENV)/gpu/bin/python" -m pytest -n 2 --dist worksteal -m "not soak" \
+	  --require-cuda tests/gpus $(ARGS)
+
+test-cudnn: $(VENV)/gpu/.cudnn
+	LD_LIBRARY_PATH="$(abspath $(VENV))/gpu/driver/cuda-compat" \
+	  "$(VENV)/gpu/bin/python" -m pytest -n 2 --dist worksteal -m soak \
+	  --require-cuda tests/gpus $(ARGS)
 
 test-torch: $(VENV)/torch/.installed
 	"$(VENV)/torch/bin/python" -c 'import torch'

@@ -1,4 +1,4 @@
-r"""Compiles a learner's programs for a TPU slice, without needing a TPU.
+r"""Compiles a learner's programs for TPUs or GPUs, without needing any.
 
   ddiloco compile --config=tpu:dense_2b \
     --topology=v5p:4x4x4 [--output=compile.json]
@@ -6,7 +6,8 @@ r"""Compiles a learner's programs for a TPU slice, without needing a TPU.
 It reports a chip's resident arrays, the memory and the collectives of every
 program, the largest batch that fits, and the step's least time at the chip's
 published peaks. It exits with 1 if a program does not fit. With pip install
-'ddiloco[tpu]' it uses the TPU's compiler, and otherwise the CPU's.
+'ddiloco[tpu]' it uses the TPU's compiler, and otherwise the CPU's. GPUs, as in
+--topology=h100:8, need pip install 'ddiloco[cuda]'.
 """
 
 import dataclasses
@@ -20,7 +21,7 @@ from ddiloco.types import Exit
 from . import command, common
 
 TOPOLOGY = flags.DEFINE_string(
-  "topology", None, "The TPU slice, such as v5e:4x4, v5p:4x4x4 or v6e:8x8."
+  "topology", None, "The TPU slice or the GPUs, such as v5p:4x4x4 or h100:8."
 )
 LEARNER = flags.DEFINE_integer(
   "learner", 0, "The learner whose batch size and step settings are used."

@@ -4,9 +4,9 @@ r"""Estimates a run's speed, traffic and cost, and suggests settings.
     --islands='2*v5p:4x4x4,2*v6e:8x8' --wan_gbps=2 --mtbi_years=1 \
     [--output=plan.json] [--page=plan.html]
 
-With pip install 'ddiloco[tpu]', it compiles the step for each kind of TPU
-slice, which takes minutes. Otherwise, with --nocompile, and for GPUs
-(--islands='2*h100:8,rtx4090:1'), step times come from formulas.
+With pip install 'ddiloco[tpu]' or 'ddiloco[cuda]', it compiles the step for
+each kind of TPU slice or of GPUs (--islands='2*h100:8,rtx4090:1'), which takes
+minutes. Otherwise, and with --nocompile, step times come from formulas.
 --selftest=FILE replaces assumptions by what ddiloco selftest has measured.
 """
 
@@ -29,9 +29,9 @@ ISLANDS = flags.DEFINE_string(
 COMPILE = flags.DEFINE_boolean(
   "compile",
   None,
-  "Compile the step for every kind of TPU slice. By default it is compiled if "
-  "libtpu is installed and the program supports it. Without libtpu, the CPU's "
-  "compiler estimates the memory.",
+  "Compile the step for every kind of island. By default it is compiled where "
+  "libtpu or JAX's CUDA plugin is installed, if the program supports it. With "
+  "this flag, the CPU's compiler stands in for a missing libtpu.",
 )
 ASSUMPTIONS = command.options(Assumptions)
 PRICES = command.options(Prices)
@@ -56,11 +56,17 @@ def main() -> None:
   config = with_recipe_for(len(slices), config)
   compiling = COMPILE.value
   if compiling is None:
-    compiling = aot.available() and loading.takes(config, "devices")
-  if compiling:
+    has_compiler = any(map(aot._has_compiler, slices))
+    compiling = has_compiler and loading.takes(config, "devices")
+  if COMPILE.value:
     aot.emulate(max(slice_.chips for slice_ in slices))
   plan = planner.make_plan(
-    config, slices, ASSUMPTIONS(), compiling=compiling, prices=PRICES()
+    config,
+    slices,
+    ASSUMPTIONS(),
+    compiling=compiling,
+    prices=PRICES(),
+    emulating=bool(COMPILE.value),
   )
   if measured:
     plan.assumptions.append(f"measured by the self-test: {', '.join(measured)}")

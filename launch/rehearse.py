@@ -71,7 +71,7 @@ def main() -> int:
   from ddiloco._rehearsal import report, scale, script  # imports JAX
   from ddiloco.planning import aot, plan, planner
 
-  if COMPILE.value and not aot.available():
+  if COMPILE.value and not any(map(aot._has_compiler, slices)):
     raise ConfigError(
       f"--compile needs libtpu for a TPU's step time. Run {aot.INSTALL}, or "
       "leave the flag out."
@@ -79,7 +79,7 @@ def main() -> int:
   model = plan.model_of(config)
   setting = plan.balance(config, slices, model, assumed, {})
   if COMPILE.value:
-    floors_s, _ = planner.compile_steps(config, setting.islands)
+    floors_s, _ = planner.compile_steps(config, setting.islands, False)
     setting = plan.balance(config, slices, model, assumed, floors_s)
     begin_s = time.monotonic()
   scaled = scale.make_scale(setting.as_configured(), MINUTES.value)

@@ -60,6 +60,11 @@ def pytest_addoption(parser):
     action="store_true",
     help="fail the tests marked tpu if libtpu is missing, instead of skipping",
   )
+  parser.addoption(
+    "--require-cuda",
+    action="store_true",
+    help="fail tests/gpus if JAX's CUDA plugin is missing, instead of skipping",
+  )
 
 
 def pytest_runtest_setup(item):

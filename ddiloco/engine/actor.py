@@ -12,6 +12,8 @@ import logging
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from msgspec.structs import replace
+
 from ddiloco.config import Config, ConfigError, LiveConfig, seconds_to_ns
 from ddiloco.engine._interfaces import older_arrays
 from ddiloco.engine._interfaces.compute import Compute
@@ -57,6 +59,9 @@ class Work(wire.Frozen, gc=True):
 
   lane: Lane
   job: Job
+  # Only in a live run: a call that may block. The main thread makes it after
+  # the transition, and then starts the job.
+  _dispatch: Callable[[], None] | None = None
 
 
 class Plane(Protocol):
@@ -196,7 +201,7 @@ class Actor:
     finally:
       self._watchdog.end(stretch)
     return [
-      Work(x.lane, self._compute(x.job)) if x.lane is Lane.COMPUTE else x
+      replace(x, job=self._compute(x.job)) if x.lane is Lane.COMPUTE else x
       for x in works
     ]
 

@@ -74,6 +74,7 @@ class LearnerPlane:
     before_step: Callable[[], None] = lambda: None,
     may_end_early: Callable[[int], bool] | None = None,
     prefetch: bool = False,
+    steps_may_block: bool = False,
   ):
     """Takes a `LearnerArrays` or a `NullLearnerArrays` of a life that starts.
 
@@ -86,6 +87,7 @@ class LearnerPlane:
     `before_step` may use the devices between two steps. With `may_end_early`,
     which needs a real clock, the steps that it allows are reported early.
     With `prefetch`, a poll for a commit may read the round's versions too.
+    If `steps_may_block`, the live driver calls them outside of a transition.
     """
     digest, commit = newest
     self.arrays = arrays
@@ -106,7 +108,9 @@ class LearnerPlane:
       dismissal=self.dismissal,
       has_ended=ended,
     )
-    self._steps = StepRunner(context, dealer, now_ns, may_end_early)
+    self._steps = StepRunner(
+      context, dealer, now_ns, may_end_early, steps_may_block
+    )
     self._updates = UpdateSender(context)
     self._versions = VersionLoader(context, commit)
     self._commits = CommitFollower(

@@ -4,6 +4,10 @@ The main thread only decides and dispatches. Everything that waits (for a
 device, for the store) is a job on a thread of its own, or on a lane's, and
 comes back as an event.
 
+A program's step is called in the main thread, because JAX keeps settings such
+as the mesh for each thread. That call may block. Meanwhile, a thread that has
+an event passes it to the machine itself.
+
 While the exchange is away, what the life is worth nothing without
 (`Call.vital`) is tried until it is back or the life ends; all else fails, and
 its job says what then. One that refuses, or has lost the run, ends the life.
@@ -158,6 +162,8 @@ class Driver:
     self._failures = _FailureLog()
     self._watchdog = Watchdog(live)  # until the life brings its own
     self._loop_turn: Stretch | None = None  # while the caller has compute work
+    self._undispatched: Work | None = None  # a step that is yet to be called
+    self._is_dispatching = False  # The main thread is in that call.
 
   def post(self, event: Any) -> _Envelope:
     """Queues an event (or an exception to raise), stamped with the time."""
@@ -261,6 +267,8 @@ class Driver:
 
   def _handle_events(self, actor: Actor) -> None:
     while not actor.state.done:
+      if self._undispatched is not None:
+        self._dispatch_step()
       now_ns = time.monotonic_ns()
       wake_ns = actor.wake_ns(now_ns)
       wait_s = None if wake_ns is None else max(wake_ns - now_ns, 0) / SECOND_NS
@@ -284,11 +292,43 @@ class Driver:
       now_ns = max(actor.now_ns, envelope.stamp_ns)
       begin_ns = time.monotonic_ns()
       for work in actor.handle(now_ns, event):
-        self._submit(work)
+        if work._dispatch is None:
+          self._submit(work)
+        else:
+          self._undispatched = work
       self._observe(actor, event, time.monotonic_ns() - begin_ns)
       envelope.handled = True
       self._turns += 1
       self._turned.notify_all()
+
+  def _dispatch_step(self) -> None:
+    work, self._undispatched = self._undispatched, None
+    self._is_dispatching = True
+    try:
+      self._handle_queued()
+      with self._watchdog.watch(Task.DISPATCH):
+        work._dispatch()
+    finally:
+      with self._turned:
+        self._is_dispatching = False
+    self._submit(work)
+
+  def _handle_queued(self) -> None:
+    """Handles the queued events, if the main thread is in a step's call."""
+    if not self._is_dispatching:
+      return
+    with self._turned:
+      while self._is_dispatching and not self._events.empty():
+        envelope = self._events.get()
+        if isinstance(envelope.event, Exception):
+          self._events.put(envelope)  # The main thread raises it.
+          return
+        try:
+          self._handle(envelope)
+        except BaseException as error:  # noqa: BLE001 - raised by the main thread
+          self._broken = error
+          self.post(None)
+          return
 
   # --- Other threads --------------------------------------------------------
 
@@ -306,6 +346,7 @@ class Driver:
         case Tell(event):
           pace.found()
           envelope = self.post(event)
+          self._handle_queued()
           with self._turned:
             over = self.stopped.is_set
             return self._turned.wait_for(lambda: envelope.handled or over())
@@ -369,6 +410,7 @@ class Driver:
     elif event is not None:
       self._failures.note(event)
       self.post(event)
+      self._handle_queued()
 
   # --- The exchange ---------------------------------------------------------
 

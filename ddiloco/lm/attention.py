@@ -102,16 +102,35 @@ def _choose_kernel(
   """The fused kernel that a device has for these sequences and heads."""
   if device.platform == "tpu" and length % min(_BLOCKS) == 0:
     return "splash"
-  if device.platform != "gpu":
-    return None
-  # cuDNN's kernel needs Ampere or later. AMD's GPUs give a name, as in gfx90a.
-  major = str(device.compute_capability).partition(".")[0]
-  if not major.isdigit() or int(major) < 8:
+  if (major := _get_capability(device)) < 8:  # cuDNN needs Ampere or later.
     return None
   if width % 8 or (has_documents and length % 2):  # cuDNN refuses these.
     return None
   # cuDNN takes heads this wide on an H100 or a B200, but not on an RTX 5090.
-  return "cudnn" if width <= (256 if int(major) in (9, 10) else 128) else None
+  return "cudnn" if width <= (256 if major in (9, 10) else 128) else None
+
+
+def _adapt_to_device(attend: Attend, rows: NamedSharding) -> Attend:
+  """Attends in f32 on a GPU that cannot multiply bfloat16, such as a T4."""
+  if not isinstance(rows.mesh, Mesh):
+    return attend
+  if not 0 < _get_capability(rows.mesh.devices.flat[0]) < 8:
+    return attend
+
+  def attend_in_f32(query, key, value):
+    wide = (x.astype(jnp.float32) for x in (query, key, value))
+    return attend(*wide).astype(query.dtype)
+
+  return attend_in_f32
+
+
+def _get_capability(device: jax.Device) -> int:
+  """The major compute capability of an NVIDIA GPU; 0 for any other device."""
+  if device.platform != "gpu":
+    return 0
+  # AMD's GPUs give a name, as in gfx90a.
+  major = str(device.compute_capability).partition(".")[0]
+  return int(major) if major.isdigit() else 0
 
 
 def _cudnn(

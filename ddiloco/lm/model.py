@@ -692,8 +692,10 @@ class Decoder(nnx.Module):
       if attend is not None:
         return attend
     if isinstance(window, int) and not prefix:
-      return attention.causal(window, documents_BxL)
-    return attention.masked(window, length, prefix, documents_BxL)
+      attend = attention.causal(window, documents_BxL)
+    else:
+      attend = attention.masked(window, length, prefix, documents_BxL)
+    return attention._adapt_to_device(attend, self.activations)
 
   def _make_layer(
     self,

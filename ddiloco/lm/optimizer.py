@@ -95,8 +95,35 @@ def make_optimizer(
   Given the parameters' `shardings`, Muon divides the layers among the devices.
   """
   clip = optax.clip_by_global_norm(config.clip_norm)
+  first = clip if config.clip_norm else optax.identity()
+  return _chain(first, config, axes, shardings)
+
+
+def _make_unclipped(
+  config: InnerConfig, axes: Axes, shardings: Any
+) -> optax.GradientTransformation:
+  """`make_optimizer`, with the same state, for gradients from `_clip`."""
+  return _chain(optax.identity(), config, axes, shardings)
+
+
+def _clip(config: InnerConfig, grads: Any, norm: jax.Array) -> Any:
+  """What `optax.clip_by_global_norm` returns, given the gradients' norm."""
+  if not config.clip_norm:
+    return grads
+  is_small = norm < config.clip_norm
+  return jax.tree.map(
+    lambda x: jax.lax.select(is_small, x, x / norm * config.clip_norm), grads
+  )
+
+
+def _chain(
+  first: optax.GradientTransformation,
+  config: InnerConfig,
+  axes: Axes,
+  shardings: Any,
+) -> optax.GradientTransformation:
   return optax.chain(
-    clip if config.clip_norm else optax.identity(),
+    first,
     _direction(config, axes, shardings),
     optax.add_decayed_weights(
       config.weight_decay, mask=jax.tree.map(_is_matrix, axes)

@@ -18,8 +18,9 @@ from ddiloco.lm.data import Batch
 from ddiloco.lm.model import Decoder, batch_axes, num_patches
 from ddiloco.lm.optimizer import (
   _check_functions,
+  _clip,
+  _make_unclipped,
   learning_rate,
-  make_optimizer,
   owners,
 )
 from ddiloco.lm.params import (
@@ -275,7 +276,10 @@ def _update(
   metrics = metrics | {"grad_norm": norm}
 
   def descend(old: State) -> State:
-    updates, moments = optimizer.update(grads, old.inner, old.params)
+    # Summing the norm here would put a collective into the conditional. On
+    # several GPUs, the host would then wait for the backward pass.
+    clipped = _clip(inner, grads, norm)
+    updates, moments = optimizer.update(clipped, old.inner, old.params)
     params = jax.tree.map(lambda p, u: p - rate * u, old.params, updates)
     return State(params, moments)
 
@@ -313,7 +317,7 @@ def make_trainer(
   axes, like = trained_of(logical_axes(variables)), trained_of(params)
   _check_functions(inner, axes, like)
   shardings = jax.tree.map(lambda x: x.sharding, like)
-  optimizer = make_optimizer(inner, axes, shardings if version > 1 else None)
+  optimizer = _make_unclipped(inner, axes, shardings if version > 1 else None)
 
   def initial_inner(trained):
     history = skipping.start_history() if inner.spike_factor else None

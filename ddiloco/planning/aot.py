@@ -1,7 +1,8 @@
-"""Compiles for TPU slices that are not there (ahead of time).
+"""Compiles for TPU slices and GPUs that are not there (ahead of time).
 
 The `libtpu` wheel has the compiler; no TPU is needed, nor looked for. Without
-it, XLA's CPU compiler stands in, with one emulated device for each chip.
+it, XLA's CPU compiler stands in, with one emulated device for each chip. GPUs
+need JAX's CUDA plugin; see `_island.absent_gpus`.
 """
 
 import dataclasses
@@ -16,6 +17,7 @@ from jax.experimental import topologies
 
 from ddiloco.config import ConfigError
 from ddiloco.planning import hlo
+from ddiloco.planning._island import absent_gpus
 from ddiloco.planning.chips import GIB, Slice
 
 INSTALL = "pip install 'ddiloco[tpu]'"
@@ -62,8 +64,18 @@ def available() -> bool:
   return importlib.util.find_spec("libtpu") is not None
 
 
-def name_compiler() -> str:
-  """The compiler that is used, with its release."""
+def _has_compiler(hardware: Slice) -> bool:
+  """Whether this hardware's own compiler is installed."""
+  if hardware.generation.is_tpu:
+    return available()
+  return bool(absent_gpus.find_plugin())
+
+
+def name_compiler(hardware: Slice | None = None) -> str:
+  """The compiler that is used, by default for TPUs, with its release."""
+  if hardware is not None and not hardware.generation.is_tpu:
+    cudnn = "with" if absent_gpus.has_cudnn(hardware) else "without"
+    return f"XLA for GPUs, {absent_gpus.find_plugin()}, {cudnn} cuDNN"
   if not available():
     return f"XLA for CPUs, jaxlib {importlib.metadata.version('jaxlib')}"
   found = importlib.metadata.packages_distributions().get("libtpu")
@@ -83,10 +95,7 @@ def emulate(chips: int) -> None:
 def devices(tpu: Slice) -> Sequence[jax.Device]:
   """The chips of a slice, or CPU devices without libtpu; `ConfigError`."""
   if not tpu.generation.is_tpu:
-    raise ConfigError(
-      f"{tpu} is not a TPU slice, and only TPU slices can be compiled for. "
-      "Name one, such as v5p:4x4x4."
-    )
+    return _find_gpus(tpu)
   if not available():
     if len(emulated := jax.devices("cpu")) < tpu.chips:
       raise ConfigError(
@@ -109,6 +118,21 @@ def devices(tpu: Slice) -> Sequence[jax.Device]:
     ) from error
 
 
+def _find_gpus(gpus: Slice) -> Sequence[jax.Device]:
+  if not (plugin := absent_gpus.find_plugin()):
+    raise ConfigError(
+      f"compiling for {gpus} needs JAX's CUDA plugin, but no GPU. Run "
+      f"{absent_gpus.INSTALL}."
+    )
+  try:
+    return absent_gpus.list_devices(gpus)
+  except (RuntimeError, ValueError) as error:
+    raise ConfigError(
+      f"{plugin} cannot describe {gpus}: {str(error).splitlines()[0]}. Its "
+      f"version must match jax {jax.__version__}: run {absent_gpus.INSTALL}."
+    ) from error
+
+
 def compile_lowered(
   lowered: jax.stages.Lowered,
   tpu: Slice,
@@ -125,10 +149,15 @@ def compile_lowered(
   """
   usable = tpu.generation.usable_bytes
   has_option = "jax_exec_time_optimization_effort" in jax.config.values
-  on_tpu = _LESS_EFFORT if quickly and has_option else None
-  on_cpu = {**_ON_CPU, **(cpu_options or {})}
+  has_libtpu = tpu.generation.is_tpu and available()
+  if has_libtpu:
+    options = _LESS_EFFORT if quickly and has_option else None
+  elif tpu.generation.is_tpu:
+    options = {**_ON_CPU, **(cpu_options or {})}
+  else:
+    options = absent_gpus.choose_options()
   try:
-    program = lowered.compile(on_tpu if available() else on_cpu)
+    program = lowered.compile(options)
   except jax.errors.JaxRuntimeError as error:
     if _TOO_MUCH not in str(error) or "hbm" not in str(error).lower():
       raise
@@ -136,7 +165,7 @@ def compile_lowered(
     return Memory(False, room or usable, kept, needed and needed + kept), None
   memory = program.memory_analysis()
   needed = memory.peak_memory_in_bytes + kept
-  if not available():  # The CPU compiler's peak leaves out the temporaries.
+  if not has_libtpu:  # Other compilers' peaks may leave out the temporaries.
     needed = kept + memory.argument_size_in_bytes + memory.temp_size_in_bytes
     needed += memory.output_size_in_bytes - memory.alias_size_in_bytes
   return Memory(

@@ -29,7 +29,7 @@ class Generation:
   hbm_bytes_per_s: float
   ici_bytes_per_s: float  # sent, over all its links: half of both ways
   topologies: tuple[tuple[int, ...], ...]  # chips a side
-  is_tpu: bool = True  # and can be compiled for
+  is_tpu: bool = True
 
   @property
   def flops(self) -> float:
@@ -80,9 +80,11 @@ _ALL = (
   Generation("v5p", int(95.74 * GIB), 2765e9, 600e9, _SOLID),
   Generation("v6e", int(31.25 * GIB), 1600e9, 400e9, _FLAT),
   # GB, GB/s of memory, GB/s sent.
+  _gpu("t4", 16, 320, 16),
   _gpu("a100", 80, 2039, 300),
   _gpu("h100", 80, 3350, 450),
   _gpu("h200", 141, 4800, 450),
+  _gpu("b200", 180, 7700, 900),
   _gpu("rtx3090", 24, 936, 32),
   _gpu("rtx4090", 24, 1008, 32),
   _gpu("rtx5090", 32, 1792, 64),

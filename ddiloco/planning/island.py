@@ -1,5 +1,6 @@
-"""A learner's real programs on a TPU slice: memory, time, what they move."""
+"""A learner's real programs on an island: memory, time, what they move."""
 
+import contextlib
 import dataclasses
 import logging
 import math
@@ -20,6 +21,7 @@ from ddiloco.config import (
 from ddiloco.engine import loading
 from ddiloco.engine._learner.inventory import device_bytes
 from ddiloco.planning import aot
+from ddiloco.planning._island import absent_gpus, experts
 from ddiloco.planning._island import programs as programs_lib
 from ddiloco.planning._island import resident as resident_lib
 from ddiloco.planning._island.programs import Compiled
@@ -36,6 +38,10 @@ _ON_CPU = (
   "Shardings and resident arrays are exact. Temporaries and traffic are those "
   "of a CPU,\nwhich computes bfloat16 in float32 and has no fused attention, "
   f"so a TPU's differ.\nFor those, run {aot.INSTALL}."
+)
+_WITHOUT_CUDNN = (
+  "cuDNN's attention cannot be compiled here, so the step has plain attention. "
+  "An island\nthat has the fused kernel needs less memory."
 )
 _WIDTH = 19  # of what a line of the report is about
 _TRIES = 7  # of a search for the largest batch
@@ -93,7 +99,7 @@ class Study:
   exchange_share: float | None = None  # of a step's time
   largest_batch: Found | None = None  # None: nobody has looked
   compiler: str = ""
-  for_tpu: bool = True  # False: compiled for CPUs, which tells no TPU's times
+  for_tpu: bool = True  # False: compiled for CPUs, which tells no chip's times
   resident: Resident | None = None
   programs: tuple[programs_lib.Summary, ...] = ()
 
@@ -128,6 +134,20 @@ def study(
   With `exchange` it also compiles the learner's other programs; with `search`,
   further steps, to find the largest batch that fits.
   """
+  aot.devices(tpu)  # It explains a missing compiler.
+  compiler, tracing = aot.name_compiler(tpu), contextlib.nullcontext()
+  if not tpu.generation.is_tpu:
+    tracing = absent_gpus.tracing_for(tpu)
+    if config.model.fused_attention and not absent_gpus.has_cudnn(tpu):
+      compiler += f"\n{_WITHOUT_CUDNN}"
+      config = config.with_keys("model", fused_attention=False)
+  with tracing:
+    return _study(config, tpu, compiler, exchange, search)
+
+
+def _study(
+  config: Config, tpu: Slice, compiler: str, exchange: bool, search: bool
+) -> Study:
   batch = config.learners.batch_size[0]
   program = _program(config, tpu)
   shapes = resident_lib.read_shapes(program)
@@ -136,11 +156,11 @@ def study(
   beside = resident.total - resident.state  # The state is the step's argument.
   step, moved = aot.compile_lowered(program.lower(), tpu, kept=beside)
   compiled = [Compiled("training", "step", step, moved)]
-  speed = _speed(program, batch, tpu, moved) if step.fits else None
+  speed = _speed(config, program, tpu, moved) if step.fits else None
   works, share = (), None
   if exchange:
     compiled += programs_lib.compile_all(config, program, tpu, resident.total)
-    if aot.available() and all(x.memory.fits for x in compiled):
+    if aot._has_compiler(tpu) and all(x.memory.fits for x in compiled):
       works, total_s = _exchange(config, tpu, program, compiled)
       share = total_s / config.sync.interval_steps / speed.least.step_s
   params = program.abstract_params()
@@ -157,8 +177,8 @@ def study(
     exchange=works,
     exchange_share=share,
     largest_batch=_largest(config, tpu, program, step) if search else None,
-    compiler=aot.name_compiler(),
-    for_tpu=aot.available(),
+    compiler=compiler,
+    for_tpu=aot._has_compiler(tpu),
     resident=resident,
     programs=programs_lib.summarise(compiled),
   )
@@ -179,17 +199,18 @@ def _program(config: Config, tpu: Slice) -> Any:
   return program
 
 
-def _speed(program: Any, batch: int, tpu: Slice, moved: Traffic) -> Speed:
-  flops = program.flops_per_sample()
+def _speed(config: Config, program: Any, tpu: Slice, moved: Traffic) -> Speed:
+  batch, flops = config.learners.batch_size[0], program.flops_per_sample()
+  masked = experts.count_masked_flops(config, tpu)
   # What a CPU's program moves is no lower bound for a TPU.
-  bounding = moved if aot.available() else Traffic(0, 0, ())
+  bounding = moved if aot._has_compiler(tpu) else Traffic(0, 0, ())
   least = tpu.generation.least_time(
-    bounding, flops=batch * flops.all / tpu.chips
+    bounding, flops=batch * (flops.all + masked) / tpu.chips
   )
   peak = tpu.chips * tpu.generation.flops
   return Speed(
     batch * flops.model,
-    batch * flops.recomputed,
+    batch * (flops.recomputed + masked),
     moved,
     least,
     batch * flops.model / peak / least.step_s,

@@ -24,7 +24,7 @@ from ddiloco.config import (
 from ddiloco.engine import loading
 from ddiloco.engine._run import sizes as sizes_lib
 from ddiloco.planning._forecast import grouping, merging, stages
-from ddiloco.planning._island import resident
+from ddiloco.planning._island import experts, resident
 from ddiloco.planning.assumptions import Assumptions
 from ddiloco.planning.bandwidth import Traffic
 from ddiloco.planning.chips import Slice
@@ -260,7 +260,9 @@ def balance(
   islands = []  # each with a batch of one, to begin with
   for i, slice_ in enumerate(slices):
     peak = slice_.chips * slice_.generation.flops
-    step_s = model.flops_per_sample / (peak * assumed.mfu) * _effort(config, i)
+    flops = model.flops_per_sample * _effort(config, i)
+    flops += experts.count_masked_flops(config, slice_)
+    step_s = flops / (peak * assumed.mfu)
     floor_s = floors_s.get(f"island {i}", floors_s.get(str(slice_)))
     step_s = max(step_s, floor_s or 0.0)
     unit, state = batch_unit(config, slice_, i), _state_bytes(setting, slice_)

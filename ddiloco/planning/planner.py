@@ -21,7 +21,7 @@ from ddiloco.planning._forecast import evaluation as evaluation_lib
 from ddiloco.planning._forecast import formulas, pace, restore_points, stages
 from ddiloco.planning._forecast import outlook as outlook_lib
 from ddiloco.planning._forecast.outlook import Outlook
-from ddiloco.planning._island import experts
+from ddiloco.planning._island import absent_gpus, experts
 from ddiloco.planning.assumptions import PRICES_SOURCE, Assumptions, Prices
 from ddiloco.planning.chips import Slice
 from ddiloco.planning.goodput import Row
@@ -491,10 +491,12 @@ def make_plan(
   *,
   compiling: bool,
   prices: Prices | None = None,
+  emulating: bool = True,
 ) -> Plan:
   """Plans for an island on each slice; `ConfigError` where that cannot be.
 
   `compiling` asks the compiler for each slice's roofline and memory: minutes.
+  With `emulating`, the CPU's compiler stands in for a missing libtpu.
   If neither the config nor the suggestions can work, `Plan.refusal` says why.
   """
   model = plan.model_of(config)
@@ -502,8 +504,9 @@ def make_plan(
   setting, misfits = place({}), []
   if compiling:
     advise(setting)  # what cannot be is refused before minutes pass
-    floors_s, misfits = compile_steps(config, setting.islands)
+    floors_s, misfits = compile_steps(config, setting.islands, emulating)
     setting = place(floors_s)
+  misfits += _list_unchecked(slices, compiling)
   suggested, suggestions = advise(setting)
   decoupled, data_parallel = plan.failures(setting)
   up = decoupled.goodput
@@ -540,7 +543,7 @@ def make_plan(
       *_of_export(config),
     ],
     assumptions=[
-      *_assumptions(assumed, compiling),
+      *_assumptions(assumed, setting.islands, compiling),
       *_described(prices),
       f"default prices: {PRICES_SOURCE}",
     ],
@@ -554,12 +557,13 @@ def make_plan(
 
 
 def compile_steps(
-  config: Config, islands: Sequence[Island]
+  config: Config, islands: Sequence[Island], emulating: bool = True
 ) -> tuple[dict[str, float], list[str]]:
   """The `floors_s` for `plan.balance`, and which steps do not fit."""
   floors_s, misfits, studies = {}, [], {}
   for i, each in enumerate(islands):
-    if not each.slice.generation.is_tpu:
+    is_emulated = emulating and each.slice.generation.is_tpu
+    if not (is_emulated or aot._has_compiler(each.slice)):
       continue
     placed = island.on_slice(config, each.slice, each.batch, i)
     kind = each.slice, placed.model, placed.learners
@@ -579,6 +583,19 @@ def compile_steps(
   return floors_s, misfits
 
 
+def _list_unchecked(slices: Sequence[Slice], compiling: bool) -> list[str]:
+  """A warning about the GPUs whose step was not compiled, if there are any."""
+  has_plugin = bool(absent_gpus.find_plugin())
+  gpus = dict.fromkeys(str(x) for x in slices if not x.generation.is_tpu)
+  if not gpus or (compiling and has_plugin):
+    return []
+  remedy = "add --compile" if has_plugin else f"run {absent_gpus.INSTALL}"
+  return [
+    f"the activations on {', '.join(gpus)} are unchecked, so a batch may not "
+    f"fit into memory. To check them, {remedy}; no GPU is needed"
+  ]
+
+
 def _placed(setting: Setting) -> list[dict[str, Any]]:
   islands, length = setting.islands, setting.config.data.sequence_length
   # Token weights are c_tokens^2 / c_steps, and steps are equally many.
@@ -596,12 +613,17 @@ def _placed(setting: Setting) -> list[dict[str, Any]]:
   ]
 
 
-def _assumptions(assumed: Assumptions, compiling: bool) -> list[str]:
-  if compiling:
+def _assumptions(
+  assumed: Assumptions, islands: Sequence[Island], compiling: bool
+) -> list[str]:
+  compilers = {aot.name_compiler(x.slice) for x in islands if x.compiled}
+  if compiling and compilers:
     speed = (
       "step times are at least the roofline estimate of the compiled step "
-      f"({aot.name_compiler()})"
+      f"({'; '.join(sorted(compilers))})"
     )
+  elif compiling or not any(x.slice.generation.is_tpu for x in islands):
+    speed = "analytic step times: no step was compiled, or none fits"
   elif aot.available():
     speed = "steps were not compiled (--compile)"
   else:

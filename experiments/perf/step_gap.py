@@ -13,6 +13,9 @@ for each process. The model is narrow, and its loss is held back as if an
 accelerator computed one step after the other, for 0.84 s each. Each process
 needs an idle core. The network between real hosts, an accelerator's launch
 latency and its time for commits and updates are not included.
+
+A second run has one process, steps of 10 ms and the default 24 fragments. Its
+idle time is the share by which the steps take longer than that.
 """
 
 import pathlib
@@ -29,9 +32,10 @@ from experiments.perf.targets import Target, command
 
 _HOSTS = flags.DEFINE_integer("hosts", 2, "Processes of the learner.", 1)
 _ROUNDS, _MEASURED_STEPS = 48, 40
+_SHORT_STEP_S, _SHORT_STEPS = 0.01, 1000
 
 
-def _run(workdir: pathlib.Path, hosts: int) -> None:
+def _run(workdir: pathlib.Path, hosts: int, **changes: object) -> None:
   keys = {
     "program": "experiments.perf._paced:build",
     "recipe": "none",
@@ -54,7 +58,7 @@ def _run(workdir: pathlib.Path, hosts: int) -> None:
     "live.restart_limit": 0,
     "stop.tokens": 0,
     "stop.rounds": _ROUNDS,
-  }
+  } | changes
   subprocess.run(
     [sys.executable, "-m", "launch.local", "--config=quickstart"]
     + [f"--workdir={workdir}"]
@@ -65,7 +69,25 @@ def _run(workdir: pathlib.Path, hosts: int) -> None:
 
 
 def measure(folder: pathlib.Path) -> Iterator[Target]:
-  """The gaps between a run's last steps."""
+  """The gaps between long steps, and between short ones."""
+  yield from _measure_long(folder / "long")
+  yield _measure_short(folder / "short")
+
+
+def _measure_short(folder: pathlib.Path) -> Target:
+  keys = {
+    "options.step_s": _SHORT_STEP_S,
+    "sync.num_fragments": 24,
+    "sync.interval_steps": 24,
+    "stop.rounds": _SHORT_STEPS + 200,
+  }
+  _run(folder / "run", 1, **keys)
+  dispatched_s = _paced.read_times(folder)[1, -_SHORT_STEPS:, 0]
+  idle = 100 * (1 - _SHORT_STEP_S / np.diff(dispatched_s).mean())
+  return Target("idle time with steps of 10 ms, %", idle, at_most=10)
+
+
+def _measure_long(folder: pathlib.Path) -> Iterator[Target]:
   _run(folder / "run", _HOSTS.value)
   times_ms = 1e3 * _paced.read_times(folder)[:, -_MEASURED_STEPS:]
   ended, dispatched, cpu = times_ms

@@ -4,7 +4,8 @@ The state machine starts a step when it is told that the previous one is done.
 If that waited for the loss, the devices would idle while the host dispatches.
 So a long step is reported shortly before its expected end, and the programs of
 the step boundary queue up behind it. Reporting it right after its dispatch
-would also avoid the gap, but would apply every commit a whole step later.
+would also avoid the gap, but would apply every commit a whole step later. That
+is done only for a step that is shorter than the time which the host may need.
 
 At most one step is queued behind the one that is running.
 """
@@ -26,7 +27,7 @@ from ddiloco.protocol.learner_types import StepDone
 from ddiloco.types import MILLISECOND_NS, SECOND_NS
 
 MEASURED_STEPS = 5  # whose median time is expected of the next one
-_SHORTEST_STEP_NS = 100 * MILLISECOND_NS
+_SHORTEST_STEP_NS = 2 * MILLISECOND_NS  # A second thread would save nothing.
 # A step is reported an eighth of its time before its end, within these bounds.
 _LEAD_MIN_NS, _LEAD_MAX_NS = 25 * MILLISECOND_NS, 250 * MILLISECOND_NS
 _NO_LOSS = float(np.finfo(np.float32).max)  # as for a loss that is not finite
@@ -36,7 +37,7 @@ def choose_report_ns(step_ns: int) -> int | None:
   """How long after its start to report a step; None: when it is computed."""
   if step_ns < _SHORTEST_STEP_NS:
     return None
-  return step_ns - min(max(step_ns // 8, _LEAD_MIN_NS), _LEAD_MAX_NS)
+  return max(step_ns - min(max(step_ns // 8, _LEAD_MIN_NS), _LEAD_MAX_NS), 0)
 
 
 class Dispatched(NamedTuple):

@@ -81,6 +81,7 @@ class RunningLearner:
       state_part_bytes=place.state_part_bytes,
       prefetch=not place.large,
       before_step=self._before_step,
+      steps_may_block=may_end_early is not None,
       # A learner that waits for commits has no next step to dispatch.
       may_end_early=self._ends_early if may_end_early and rules.paced else None,
     )

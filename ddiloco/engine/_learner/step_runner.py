@@ -12,6 +12,13 @@ from ddiloco.engine.ports import Ready, StepResult
 from ddiloco.protocol.learner_types import Step, StepDone
 
 
+class _Call:
+  """What the call of a step has returned, and when."""
+
+  result: StepResult
+  returned_ns: int
+
+
 class StepRunner:
   """Runs inner steps, and counts the time that is lost between them."""
 
@@ -21,8 +28,13 @@ class StepRunner:
     claimer: DataClaimer | None,
     now_ns: Callable[[], int],
     may_end_early: Callable[[int], bool] | None,
+    may_block: bool = False,
   ) -> None:
-    """With `may_end_early`, the steps that it allows are reported early."""
+    """With `may_end_early`, the steps that it allows are reported early.
+
+    If a step's call `may_block`, it is made after the transition.
+    """
+    self._may_block = may_block
     self._context, self._claimer, self._now_ns = context, claimer, now_ns
     self._watcher: early_dispatch.StepWatcher | None = None
     if may_end_early is not None:
@@ -33,9 +45,17 @@ class StepRunner:
 
   def start(self, command: Step) -> Work:
     """Dispatches a step; returns the work of waiting for it."""
-    result = self._context.arrays.step(command)
     overhead_ns, self._overhead_ns = self._overhead_ns, 0
-    job = self._finish(command, result, overhead_ns, self._now_ns())
+    call = _Call()
+
+    def dispatch() -> None:
+      call.result = self._context.arrays.step(command)
+      call.returned_ns = self._now_ns()
+
+    job = self._finish(command, call, overhead_ns)
+    if self._may_block:
+      return Work(Lane.COMPUTE, job, dispatch)
+    dispatch()
     return Work(Lane.COMPUTE, job)
 
   def count_overhead(self, begin_ns: int) -> None:
@@ -44,13 +64,9 @@ class StepRunner:
       self._overhead_ns += self._now_ns() - begin_ns
 
   def _finish(
-    self,
-    command: Step,
-    result: StepResult,
-    overhead_ns: int,
-    dispatched_ns: int,
+    self, command: Step, call: _Call, overhead_ns: int
   ) -> Job[StepDone]:
-    step = command.step
+    step, result = command.step, call.result
     self._context.arrays.prefetch(command.first_sample + result.samples)
     read_loss = functools.partial(self._read_loss, command, result)
     if self._watcher is None:
@@ -58,7 +74,7 @@ class StepRunner:
       loss, late_loss = read_loss(), None
     else:
       dispatched = early_dispatch.Dispatched(
-        step, dispatched_ns, result.metrics, read_loss
+        step, call.returned_ns, result.metrics, read_loss
       )
       loss, late_loss = yield from self._watcher.wait(dispatched)
     claimed = self._claimer.hand_over(step) if self._claimer else None

@@ -64,6 +64,7 @@ class Task(enum.StrEnum):
   """A kind of work. The value names it in messages."""
 
   STEP = "a step or its data loader"
+  DISPATCH = "the call of a step"
   MERGE = "a merge"
   TRANSITION = "the handling of an event"
   LOOP = "the training loop's step"
@@ -76,7 +77,7 @@ class Task(enum.StrEnum):
 
 
 _STEPS = frozenset([Task.STEP, Task.MERGE, Task.LOOP])
-_FOREGROUND = _STEPS | {Task.TRANSITION}
+_FOREGROUND = _STEPS | {Task.DISPATCH, Task.TRANSITION}
 # Other work may have to wait for these, so it is not timed meanwhile.
 _BLOCKING = frozenset([Task.EVALUATION, Task.START, Task.PROFILE, Task.LOOP])
 

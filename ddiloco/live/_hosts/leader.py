@@ -90,7 +90,9 @@ class IslandArrays:
     """Dispatches an inner step."""
     with self._order:
       self._island.send(messages.RunStep(command))
-      return self._arrays.step(command)
+      if not self.repeats_steps:  # Before a loop's step, anchors may move.
+        return self._arrays.step(command)
+    return self._arrays.step(command)  # A program's call may block.
 
   def encode(self, command: Encode) -> Encoded:
     """Dispatches the encoding of a round's outer gradients."""

@@ -5,9 +5,9 @@ This is what is known about the cost of `jax.lax.ragged_dot`:
 - CPU: JAX multiplies every row by all of the device's experts.
 - GPU: JAX 0.10.2 and 0.12.1 leave the product to XLA, which by default expands
   it in the same way. With 16 experts on a GPU and exchanges of 1.5 times the
-  load, that is 24 times the experts' planned operations. XLA has a cuDNN kernel
-  for some cases, which `--xla_gpu_experimental_use_ragged_dot_fusion` in
-  `XLA_FLAGS` controls. The plan warns about such islands.
+  load, that is 24 times the experts' useful operations. The plan counts them.
+  XLA has a cuDNN kernel for some cases, which
+  `--xla_gpu_experimental_use_ragged_dot_fusion` in `XLA_FLAGS` controls.
 - TPU: JAX leaves the product to libtpu, and ddiloco sets no tile sizes.
 
 The expansion and the kernel are described in:
@@ -22,6 +22,8 @@ from typing import NamedTuple
 
 from ddiloco.config import Config, island_mesh, learner_value
 from ddiloco.planning.chips import Slice
+
+_SLACK = 1.5  # an exchange's size along the expert axis, as the model has it
 
 
 class Share(NamedTuple):
@@ -52,16 +54,28 @@ def find_share(config: Config, learner: int) -> Share:
   )
 
 
+def count_masked_flops(config: Config, hardware: Slice) -> int:
+  """The operations that a GPU spends on other experts' rows, for one sample."""
+  if hardware.generation.is_tpu or not are_grouped(config):
+    return 0
+  placed = config.with_keys("learners", devices=(hardware.chips,))
+  _, _, _, *expert = island_mesh(placed, 0)
+  factor = find_share(placed, 0).experts * (_SLACK if expert > [1] else 1)
+  model = config.model
+  rows = config.data.sequence_length * model.experts_per_token * model.layers
+  passes = 4 if model.remat else 3  # forward, two gradients, and forward again
+  return round((factor - 1) * passes * 3 * 2 * rows * model.width * model.hidden)
+
+
 def warn(config: Config, slices: Sequence[Slice]) -> Iterator[str]:
-  """Warns of islands whose experts may take far longer than planned."""
+  """Recommends a capacity factor for GPUs that hold several experts each."""
   if not are_grouped(config):
     return
   for gpus in dict.fromkeys(x for x in slices if not x.generation.is_tpu):
     placed = config.with_keys("learners", devices=(gpus.chips,))
     if (count := find_share(placed, 0).experts) > 1:
       yield (
-        f"on {gpus}, XLA may multiply every token by all {count} experts of a "
-        f"GPU, which takes at least {count} times their planned operations and "
-        "more memory. Measure it with ddiloco selftest and plan with "
-        "--selftest, or set model.capacity_factor=1.25, which drops some tokens"
+        f"on {gpus}, XLA multiplies every token by all {count} experts of a "
+        "GPU. The step time includes that, and it needs more memory too. "
+        "model.capacity_factor=1.25 avoids both, but drops some tokens"
       )

@@ -53,7 +53,8 @@ class Device:
 
 
 @pytest.mark.parametrize(
-  "step_ms, report_ms", [(99, None), (100, 75), (840, 735), (10_000, 9_750)]
+  "step_ms, report_ms",
+  [(1, None), (10, 0), (100, 75), (840, 735), (10_000, 9_750)],
 )
 def test_only_the_end_of_a_long_step_is_overlapped(step_ms, report_ms):
   chosen = early_dispatch.choose_report_ns(step_ms * MILLISECOND_NS)

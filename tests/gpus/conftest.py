@@ -1,0 +1,12 @@
+"""These tests use XLA's compiler for GPUs, which needs no GPU."""
+
+import pytest
+
+from ddiloco.planning._island import absent_gpus
+
+
+@pytest.fixture(autouse=True)
+def plugin(request):
+  if not absent_gpus.find_plugin():
+    required = request.config.getoption("--require-cuda")
+    (pytest.fail if required else pytest.skip)("no plugin: run make test-gpu")
