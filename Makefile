@@ -8,6 +8,7 @@
 # make test-tpu     run the tests that compile for TPUs (0.7 GB more, no TPU)
 # make test-gpu     compile a small learner for GPUs (0.6 GB more, no GPU)
 # make test-cudnn   compile the large models for GPUs (2.4 GB more, and conda)
+# make test-lowest  test with the lowest versions that setup.py allows
 # make test-s3      test against a real S3 server (needs micromamba or conda)
 # make test-gcloud  test the launcher with the real gcloud (likewise; Linux)
 # make docs         build the site, site/index.html, and check its links
@@ -43,10 +44,11 @@ SITE_PACKAGES := -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
 # Modules are compiled on first use, and Python must be able to keep the result.
 unexport PYTHONDONTWRITEBYTECODE
 
-LOCKED_EXTRAS := cuda docs gcs parquet ray safetensors test vqa
+LOCKED_EXTRAS := cuda docs gcs parquet ray safetensors test vqa wandb
 
 .PHONY: help quickstart test soak long test-tpu test-torch test-s3 test-gcloud
-.PHONY: test-slow test-jax test-gpu test-cudnn docs lint lock clean
+.PHONY: test-slow test-jax test-gpu test-cudnn test-lowest
+.PHONY: docs lint lock clean
 
 help:
 	@sed -n '/^# \{0,1\}/!q; s///p' Makefile
@@ -170,6 +172,20 @@ test-cudnn: $(VENV)/gpu/.cudnn
 	LD_LIBRARY_PATH="$(abspath $(VENV))/gpu/driver/cuda-compat" \
 	  "$(VENV)/gpu/bin/python" -m pytest -n 2 --dist worksteal -m soak \
 	  --require-cuda tests/gpus $(ARGS)
+
+# These use every library whose bound is below its locked version.
+LOWEST_TESTS := tests/live/live_run_test.py::test_a_run_completes_and_resumes \
+  tests/live/join_test.py tests/algo tests/lm/export_test.py tests/lm/exports \
+  tests/lm/hf/hub_test.py tests/lm/reading/formats_test.py tests/lm/tokens \
+  tests/lm/tokenizer_test.py tests/launch/config_files_test.py tests/report
+test-lowest: $(RUNTIME_STAMP)
+	"$(BIN)/python" .ci/lowest.py > "$(VENV)/lowest.lock"
+	"$(BIN)/python" -m venv "$(VENV)/lowest"
+	LOCK="$(VENV)/lowest.lock" .ci/install "$(VENV)/lowest" \
+	  --editable '.[gcs,parquet,safetensors]' hypothesis pytest pytest-xdist
+	"$(VENV)/lowest/bin/python" -m pip check
+	"$(VENV)/lowest/bin/python" -m pytest -n 2 $(BY_FILE) -m "not soak" \
+	  -W default $(LOWEST_TESTS) $(ARGS)
 
 test-torch: $(VENV)/torch/.installed
 	"$(VENV)/torch/bin/python" -c 'import torch'

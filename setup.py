@@ -1,6 +1,6 @@
 """Package metadata; the settings of the tools are in pyproject.toml.
 
-Lower bounds are the oldest releases that the tests have run with; upper ones
+The long suite tests the lower bounds (`make test-lowest`). Upper bounds
 say what a newer release lacks.
 """
 
@@ -83,13 +83,13 @@ setuptools.setup(
   entry_points={"console_scripts": ["ddiloco = ddiloco._cli:main"]},
   python_requires=">=3.11",
   install_requires=[
-    "absl-py>=2.5.1",
-    "blake3>=1.0.12",
-    "etils[epath]>=1.15.0",
+    "absl-py>=1.4.0",
+    "blake3>=1.0.4",
+    "etils[epath]>=1.13.0",
     "flax>=0.12.8",
-    "fsspec>=2026.9.0",
+    "fsspec>=2025.3.0",
     "grain>=0.2.18",
-    "huggingface_hub>=2.8.0",
+    "huggingface_hub>=0.34.0",
     "jax>=0.10.2",
     "jinja2>=3.1.6",  # Earlier releases have holes in their sandbox.
     "ml_collections>=1.1.0",
@@ -97,13 +97,13 @@ setuptools.setup(
     # takes 0.01 s (python -X importtime -c "import ml_dtypes").
     "ml_dtypes!=0.7.0",
     "msgspec>=0.23.0",
-    "numpy>=2.4.6",
+    "numpy>=2.0.2",
     "optax>=0.2.8",
     "orbax-checkpoint>=0.12.8",
-    "plotly>=7.1.0",
-    "pyyaml>=6.0.5",
-    "rich>=15.0.0",
-    "scipy>=1.17.1",
+    "plotly>=5.24.1",
+    "pyyaml>=6.0.2",
+    "rich>=13.9.4",
+    "scipy>=1.14.1",
     # Exact, because the bytes of the default corpus decide every result. Only
     # its text files are read; the pandas it asks for is never imported, and
     # is accepted (10 s, 96 MB) so that every installer does the same.
@@ -111,14 +111,14 @@ setuptools.setup(
     "tensorboardX>=2.6.5",
     "tensorstore>=0.1.86",
     # 1.0 can train none, and says of itself that it is not for release yet.
-    "tokenizers>=0.23.3,<1",
-    "xxhash>=4.1.0",
+    "tokenizers>=0.22.0,<1",
+    "xxhash>=3.5.0",
   ],
   extras_require={
     "cuda": ["jax[cuda]>=0.10.2"],
     "docs": ["mkdocs>=1.6.1"],
     # For checkpoints and text there, and to read a bucket's settings.
-    "gcs": ["gcsfs>=2026.10.2", "google-auth", "requests"],
+    "gcs": ["gcsfs>=2025.3.0", "google-auth", "requests"],
     # Brings datasets and scikit-learn (0.4 GB), but neither torch nor models.
     "lm-eval": [_LM_EVAL],
     # What MaxText imports to pre-train on a CPU; it declares nothing without
@@ -142,7 +142,7 @@ setuptools.setup(
       "tokamax",
       "transformers",
     ],
-    "parquet": ["pyarrow>=25.0.0"],
+    "parquet": ["pyarrow>=18.1.0"],
     # What experiments.perf.peers compares with; needs Python 3.12.
     "peers": [
       "drjax>=0.2.1",
@@ -155,17 +155,19 @@ setuptools.setup(
       "moto[s3]",
     ],
     "ray": ["ray>=2.61.0"],
-    "safetensors": ["safetensors>=0.8.0"],
+    "safetensors": ["safetensors>=0.5.3"],
     # The reference of the long tests of models. Exact, as it is not locked.
-    "torch": ["torch==2.13.0"],
+    "torch": ["torch==2.13.0", "accelerate", "peft"],
     # The compiler of launch.compile, and what runs on TPUs (0.7 GB).
     "tpu": ["jax[tpu]>=0.10.2"],
     # Exact, because the questions decide every result.
     "vqa": ["easy-vqa==1.0", "pillow>=13.0.0"],
+    "wandb": ["wandb>=0.19.0"],
     "test": [
       "array-record>=0.10.0",
       "boto3>=1.45.8",  # It signs the requests that create SeaweedFS's buckets.
       "botocore>=1.45.8",
+      "datasets>=5.2.0",
       "easy-vqa==1.0",
       # Servers to try object stores on. moto[server] would bring what all of
       # its services need (docker, sympy, ...); S3 needs these alone.
@@ -176,7 +178,10 @@ setuptools.setup(
       "moto[s3]>=5.2.5",
       "griffe>=2.4.1",
       "hypothesis>=6.170.17",
+      "ipykernel>=7.0.0",
+      "keras>=3.10.0",
       "mypy>=2.5.0",
+      "nbclient>=0.10.0",
       "packaging>=25.0",
       "pillow>=13.0.0",
       "pyarrow>=25.0.0",
@@ -186,6 +191,7 @@ setuptools.setup(
       "ruff>=0.17.6",
       "safetensors>=0.8.0",
       "transformers>=5.27.1",  # to compare chats with; needs no torch
+      "wandb>=0.19.0",
     ],
   },
 )

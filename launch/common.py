@@ -171,6 +171,8 @@ def workdir() -> pathlib.Path:
   """The run's directory, created if need be."""
   if not WORKDIR.value:
     raise ConfigError("--workdir is missing: name a directory for the run.")
+  workdir_lib._refuse_remote(WORKDIR.value, "--workdir")
+  workdir_lib._refuse_remote(EXCHANGE.value, "--exchange")
   path = pathlib.Path(WORKDIR.value).absolute()
   if CONFIG.value is None and not path.is_dir():
     workdir_lib.read_config(path)  # says that there is none

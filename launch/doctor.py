@@ -4,8 +4,8 @@
 
 It prints a line each for the devices and the disk. With an exchange or a
 workdir, it also checks the store, the clock and the library versions, and warns
-about settings of a gs:// bucket that cost money. It exits with 1 if a check
-fails; a warning is no failure.
+about settings of a gs:// bucket that cost money or delete objects. It
+exits with 1 if a check fails; a warning is no failure.
 """
 
 import pathlib
@@ -38,6 +38,11 @@ def main() -> int:
     print("skip store, clock and versions: no --exchange was given")
   elif common.EXCHANGE.value.startswith("gs://"):
     print(printable(_bucket_lines(common.EXCHANGE.value)))
+  else:
+    print(
+      "skip lifecycle rules: make sure that none, and no purge of old files, "
+      "applies to the exchange"
+    )
   return Exit.OK if well else Exit.FAILED
 
 
@@ -46,7 +51,7 @@ def _bucket_lines(url: str) -> str:
     lines = [f"WARN bucket: {text}" for text in bucket.warnings(url)]
   except bucket.Unreadable as error:
     return f"skip bucket: its settings were not read: {error}"
-  return "\n".join(lines) or "ok   bucket: no setting adds to the cost"
+  return "\n".join(lines) or "ok   bucket: no setting adds to the cost, and no lifecycle rule applies"
 
 
 if __name__ == "__main__":

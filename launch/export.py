@@ -15,6 +15,7 @@ from absl import flags
 
 from ddiloco.config import ConfigError
 from ddiloco.live import memory
+from ddiloco.live._run import lost_start
 from ddiloco.lm import weights
 from ddiloco.lm._hf import origin
 from ddiloco.types import Exit
@@ -50,7 +51,9 @@ def main() -> None:
   from ddiloco.lm import export  # imports JAX
 
   export.check(output, FORMAT.value, config.model)
-  commit = _export(common.open_setup(config, workdir), output)
+  setup = common.open_setup(config, workdir)
+  lost_start.substitute_first_commit(setup.exchange, workdir)
+  commit = _export(setup, output)
   print(f"round {commit.round}, {commit.tokens} tokens: {output}")
 
 

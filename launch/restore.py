@@ -19,6 +19,7 @@ from absl import flags
 from ddiloco.config import Config, ConfigError
 from ddiloco.live import restore
 from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._run import lost_start
 from ddiloco.report._terminal import printable
 from ddiloco.report.workdir import EVALUATIONS
 from ddiloco.types import Exit
@@ -64,6 +65,7 @@ def main() -> int:
   """Lists a run's snapshots, or starts a new run from one of them."""
   workdir = common.workdir()
   source = common.open_exchange(workdir)
+  lost_start.substitute_first_commit(source, workdir)
   workdir_lib.has_run(source)  # refuses one without arrays
   if ROUND.value is not None and NEWEST.value:
     raise ConfigError("--round and --newest: give one of them.")
@@ -73,6 +75,7 @@ def main() -> int:
     return Exit.OK
   if not INTO.value:
     raise ConfigError("--into is missing: name a workdir for the new run.")
+  workdir_lib._refuse_remote(INTO.value, "--into")
   into = pathlib.Path(INTO.value).absolute()
   if into == workdir:
     raise ConfigError(
@@ -101,7 +104,7 @@ def main() -> int:
   given = restore._with_settings_of(cut, config, own)
   config = restore._with_own_checkpoints(given, source, workdir)
   used = (into / "checkpoints").exists() or (into / EVALUATIONS).exists()
-  if used and not workdir_lib.has_run(target):
+  if not workdir_lib.has_run(target) and used:
     raise ConfigError(
       f"--into={into} has the checkpoints or evaluations of another run. "
       "Choose a new directory."

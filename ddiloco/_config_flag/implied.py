@@ -3,6 +3,7 @@
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from ddiloco._config_flag import program_batch
 from ddiloco.config import Config, ConfigError, _comparing, algorithms, keys
 from ddiloco.config.keys import _build
 from ddiloco.config.presets import with_preset
@@ -52,10 +53,12 @@ def _join_learners(
   config: Config, flagged: Collection[str]
 ) -> dict[str, object]:
   """The keys with which one learner takes the batches and the data of all."""
-  learners, batch = config.learners, _comparing.count_batch(config)
+  learners, batch = config.learners, program_batch.count_batch(config)
+  is_as_configured = batch == _comparing.count_batch(config)
   joined: dict[str, object] = {
     "learners.batch_size": (batch,),
-    "learners.global_batch": 0,
+    # A program that ignores learners.batch_size is given this many samples.
+    "learners.global_batch": 0 if is_as_configured else batch,
     "sync.quorum_min": 0,
     "data.shards": 1,
     "faults": "",  # They name learners that no longer exist.

@@ -9,7 +9,8 @@ what follows.
 
 `name` is where the object belongs, so none can be moved; `run` is a number
 that the line of commit 0 draws for its run, so none can be brought from a
-run with the same key. (The lease is there before commit 0, and is anybody's.)
+run with the same key. (The lease and the first settings of `ddiloco.join` are
+there before commit 0, and are anybody's.)
 
 What does not open is read as `Unauthentic`: a record that cannot be decoded,
 bytes that have no such digest. So all readers treat it as they treat garbage.
@@ -102,6 +103,7 @@ class SealedExchange:
     self.list = exchange.list  # Anybody may have put an object there.
     self._run: str | None = None  # until commit 0 was read or written
     self._new_run = secrets.token_hex(16)  # if the run is started from here
+    self._substitute: Item | None = None  # for a commit 0 that is lost
 
   @property
   def unsigned(self) -> Exchange:
@@ -132,6 +134,8 @@ class SealedExchange:
     If commit 0 is lost or damaged, its copy is returned: every command begins
     by reading it, and no other object can be checked without it.
     """
+    if key == _FIRST and self._substitute is not None:
+      return self._substitute
     if key == _FIRST:
       name, item = self._read_first()
     else:
@@ -161,6 +165,14 @@ class SealedExchange:
   def close(self) -> None:
     """Closes the store itself."""
     self._exchange.close()
+
+  def _enter_by(self, name: str) -> Item | None:
+    """Reads a later commit, and takes the run from it instead of commit 0."""
+    item = self._exchange.get(name)
+    fields = item.value[:_LINE_BYTES_MAX].split(b" ") if item else []
+    is_sealed = self._key is not None and len(fields) > 3
+    self._run = fields[3].decode("latin-1") if is_sealed else _NO_RUN
+    return self.get(name)  # This checks the signature, which covers the run.
 
   def _read_first(self) -> tuple[str, Item | None]:
     """The stored object of commit 0, or else its intact copy, with its name."""
@@ -207,7 +219,7 @@ class SealedExchange:
       )
 
   def _run_of(self, name: str) -> str:
-    if name.startswith(keys.LEASES):
+    if name.startswith(keys.LEASES) or name == keys.LOOP_SETTINGS:
       return _NO_RUN
     return self._run or self._new_run
 

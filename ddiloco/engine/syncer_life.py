@@ -4,8 +4,9 @@ from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
 
-from ddiloco.config import ConfigError
+from ddiloco.config import OWN_LOOP, ConfigError
 from ddiloco.engine import startup
+from ddiloco.engine._objects import commit_copies
 from ddiloco.engine._progress.idling import IdleMeter
 from ddiloco.engine._progress.silence import Silence
 from ddiloco.engine._progress.watchdog import Task, Watchdog
@@ -16,6 +17,7 @@ from ddiloco.engine.actor import Actor, Place
 from ddiloco.engine.ports import (
   Beside,
   Call,
+  DamagedRun,
   ExchangeError,
   Item,
   Job,
@@ -90,7 +92,9 @@ class SyncerLife:
     # A standby that has seen the run advance takes it over as it is: its config
     # may be older than the run's.
     has_advanced = self._seen is not None and t > self._first_seen
-    yield from running.start_machine(keeps_settings=has_advanced)
+    # So does one that a loop has brought: `join` requests its own changes.
+    is_brought = self._standby and place.config.program == OWN_LOOP
+    yield from running.start_machine(keeps_settings=has_advanced or is_brought)
     if self._lost:
       yield Tell(StopRequested(LEASE_LOST))
     yield from running.start_jobs()
@@ -120,6 +124,8 @@ class SyncerLife:
       newest = yield from startup.find_newest(make_schedule(config.sync))
     if newest is not None:
       self.changes = place.compute.check(newest.genesis)
+    elif why := (yield from commit_copies.explain_lost_start(place.store)):
+      raise DamagedRun(why)
     rules = place.rules(newest.commit.run_id if newest else place.run_id)
     writer = place.tape(rules.run_id, tape.SYNCER, self.epoch, durable=True)
     yield Beside(writer._compaction(place.log, stride=rules.shards))

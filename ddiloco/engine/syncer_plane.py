@@ -7,7 +7,7 @@ from typing import Any
 from ddiloco.config import SnapshotConfig
 from ddiloco.engine import records
 from ddiloco.engine._interfaces.arrays import SyncerArrays
-from ddiloco.engine._syncer import repair, restore_points
+from ddiloco.engine._syncer import renewal, repair, restore_points
 from ddiloco.engine._syncer.commit_history import CommitHistory
 from ddiloco.engine._syncer.commit_writer import CommitWriter
 from ddiloco.engine._syncer.global_model import GlobalModel
@@ -67,6 +67,8 @@ class SyncerPlane:
     self._inbox = UpdateInbox(
       rules, epoch, model, history, self._members, prefetch=prefetch
     )
+    is_first = rules.shard_of(epoch) == 0
+    self._renewer = renewal.Renewer(rules) if is_first else None
     self._writer = CommitWriter(
       rules, epoch, model, history, self._inbox, tape, say
     )
@@ -137,7 +139,7 @@ class SyncerPlane:
     """The jobs that keep the run recoverable, to be run beside the rounds."""
     model, rules, genesis = self._model, self._rules, self._history.genesis
     repairer = repair.Repairer(
-      model, rules, self._epoch, self.arrays.downlink, log
+      model, rules, self._epoch, self.arrays.downlink, log, self._renewer
     )
     jobs = [repairer.keep_intact()]
     ages = ages_lib.of_run(self._snapshot_options, genesis)

@@ -34,6 +34,7 @@ from typing import Any
 import jax
 
 from ddiloco.config import LiveConfig, seconds_to_ns
+from ddiloco.engine._objects import commit_copies
 from ddiloco.engine._progress.idling import IdleMeter
 from ddiloco.engine._progress.watchdog import Stretch, Task, Watchdog
 from ddiloco.engine.actor import Actor, Lane, Life, Work
@@ -53,6 +54,7 @@ from ddiloco.engine.ports import (
 )
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live import memory
+from ddiloco.live._health import compilations
 from ddiloco.live._health.patrol import patrol
 from ddiloco.live.log import logger
 from ddiloco.protocol import keys
@@ -219,7 +221,10 @@ class Driver:
       self._watchdog.hurry()
     # The process of a user's loop is ended only if the user has asked for it.
     may_exit = self._compute is None or self._live.stall_s > 0
-    with patrol(self._watchdog, may_exit=may_exit, exit_code=self._stuck_code):
+    with (
+      patrol(self._watchdog, may_exit=may_exit, exit_code=self._stuck_code),
+      compilations.report_to(self._watchdog),
+    ):
       return self._run_life(life)
 
   def _stuck_code(self) -> Exit:
@@ -457,10 +462,12 @@ class Driver:
       rest_ns = idle.measure_rest_ns(now_ns, self._turns, 0, _WATCH_REST_MAX_NS)
       try:
         first = yield Call("get", (keys.commit(0),))
+        # If only old objects were deleted, the syncer writes them again.
+        is_there = first or (yield from commit_copies.list_rounds())
       except ExchangeError:
         self._watchdog.note_outage()
         continue
-      if first is None:
+      if not is_there:
         reason = (
           f"the run is gone from {self._exchange.url} ({keys.commit(0)} is "
           "missing). Was the exchange deleted, emptied or replaced? Bring it "

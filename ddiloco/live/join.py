@@ -13,6 +13,7 @@ from typing import Any
 import jax
 
 from ddiloco.config import _progress
+from ddiloco.engine._learner.token_count import make_count
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live._loop import average as average_lib
 from ddiloco.live._loop import hosts as hosts_lib
@@ -27,6 +28,7 @@ from ddiloco.protocol.learner_options import LEFT
 from ddiloco.protocol.rules import COMPLETED
 
 _LOSS_S = 2.0  # for the links to tell which process has made a collective fail
+_LATE_STEPS_MAX = 10  # A trainer's hooks may report its last steps late.
 # Islands that have joined outside of a `with` block, with their process IDs.
 _unclosed: dict["Island", int] = {}
 
@@ -85,7 +87,9 @@ def join(
     raise
   setup = Setup(run.config, run.workdir, exchange, threading.Event(), None)
   flags = run.syncer_flags if syncer else None
-  return Island(setup, params, learner, flags, hosts=hosts, reopen=run.open)
+  return Island(
+    setup, params, learner, flags, hosts=hosts, reopen=run.open, _found=run
+  )
 
 
 class _Completed(RuntimeError):
@@ -108,17 +112,19 @@ class Island:
     *,
     hosts: Hosts | None = None,
     reopen: Callable[[], SealedExchange] | None = None,
+    _found: place_lib.RunLocation | None = None,
   ):
     """Takes what `join` has checked; `syncer`: flags of one to keep, if any."""
     self._setup = setup
     self._role: Role = (
       FollowerRole(params, learner, hosts)
       if setup is None
-      else LeaderRole(setup, params, learner, syncer, hosts, reopen)
+      else LeaderRole(setup, params, learner, syncer, hosts, reopen, _found)
     )
     self._pace = DispatchLimiter(hosts.wait if hosts else jax.block_until_ready)
     self._thread_id: int | None = None  # of the loop, once it has started
-    self._entered = self._closed = self._failed = self._told_of_end = False
+    self._entered = self._closed = self._failed = False
+    self._late_steps = 0  # after the run's stop
     self._foreign = False  # the loop may begin with other parameters
 
   @property
@@ -146,7 +152,7 @@ class Island:
     """The whole run's tokens, estimated from that round; it never falls."""
     if not self._closed:
       self.start()
-    return self._role.tokens
+    return make_count(self._role.tokens)
 
   @property
   def interval_steps(self) -> int:
@@ -224,7 +230,8 @@ class Island:
     """Hands in an inner step; returns the parameters for the next one.
 
     It waits for the previous step, but not for this one, a peer or the syncer.
-    A call after the run has reached its stop ends the `with` block.
+    After the run's stop it returns the parameters as they are. The eleventh such
+    call ends the `with` block, so that a loop that never tests `over` ends too.
 
     Args:
       params: as the step has left them; they may be donated afterwards.
@@ -277,14 +284,20 @@ class Island:
     # The step may have donated the leaves that the run does not store.
     merged = {name: role.leaves[name] for name in role.tree.merged}
     role.leaves = role.tree.leaves(params) | merged
-    in_block = self._entered and not self._closed
-    if not self._told_of_end and self._setup is not None:
-      then = "the with block ends" if in_block else "later steps are not merged"
+    self._late_steps += 1
+    if self._late_steps == 1 and self._setup is not None:
       place_lib.announce(
-        f"the ddiloco run has reached its stop at round {role.round}; {then}"
+        f"the ddiloco run has reached its stop at round {role.round}; later "
+        "steps are not merged"
       )
-    self._told_of_end = True
-    if in_block:
+    in_block = self._entered and not self._closed
+    if in_block and self._late_steps > _LATE_STEPS_MAX:
+      logger.warning(
+        "island.step was called %d times after the run's stop, so the with "
+        "block ends here. The rest of it is skipped, including any checkpoint "
+        "that it would save. Leave the loop once island.over is set.",
+        self._late_steps,
+      )
       raise _Completed(text)
     return params
 

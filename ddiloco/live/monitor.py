@@ -8,6 +8,7 @@ from collections.abc import Collection
 from typing import Any, NamedTuple
 
 from ddiloco.config import Config, LiveConfig, seconds_to_ns
+from ddiloco.engine._objects import commit_copies
 from ddiloco.engine._progress.idling import REST_MAX_NS, IdleMeter
 from ddiloco.engine._run import search as search_lib
 from ddiloco.engine.ports import (
@@ -171,11 +172,15 @@ class Monitor:
     """Whether the run that was seen is not in the exchange any more."""
     try:
       first = self._exchange.get(keys.commit(0))
+      is_there = first or self._list_copies()
     except ExchangeRefused:
-      first = None
+      is_there = False
     except ExchangeError:
       return False
-    return self.view.commit is not None and first is None
+    return self.view.commit is not None and not is_there
+
+  def _list_copies(self) -> list[int]:
+    return run_calls(commit_copies.list_rounds(), self._exchange)
 
   def _poll_commits(self) -> None:
     view, first = self.view, self.view.commit is None
@@ -190,6 +195,8 @@ class Monitor:
     if first or idle_s > _LIST_AFTER_S + _LIST_RESTS * self._rest_s:
       self._listed_s = time.monotonic()
       known = max(view.round, search_lib.first_round(view.commit))
+      if first:  # An age limit may have deleted the older commits' keys.
+        known = max([known, *self._list_copies()])
       search = search_lib.newest_round(self._schedule, known)
       if (newest := run_calls(search, self._exchange)) > view.round:
         self._see(keys.commit(newest))

@@ -16,6 +16,10 @@ from typing import Any
 from ddiloco.engine.ports import Exchange, ExchangeError
 
 _RACES = 4
+_LATE = (
+  "a listing lacked what had just been written",
+  "a deleted object was still there",
+)
 
 
 def fault_of(one: Exchange, other: Exchange) -> str:
@@ -65,10 +69,10 @@ def _promises(
   key = f"{prefix}list"
   one.put(key, b"")
   listed = other.list(prefix)
-  yield key in listed, "a listing lacked what had just been written"
+  yield key in listed, _LATE[0]
   other.delete(key)
   left = one.get(key) or key in one.list(prefix)
-  yield not left, "a deleted object was still there"
+  yield not left, _LATE[1]
 
 
 def _race(one: Exchange, other: Exchange, key: str) -> list[bytes]:

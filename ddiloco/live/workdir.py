@@ -4,6 +4,7 @@ import fcntl
 import json
 import os
 import pathlib
+import re
 import stat
 import uuid
 from importlib.util import find_spec
@@ -19,6 +20,7 @@ from ddiloco.config import (
   _steerable,
 )
 from ddiloco.engine._data import epochs
+from ddiloco.engine._objects import commit_copies
 from ddiloco.engine._run import steering
 from ddiloco.engine.ports import ExchangeError, run_calls
 from ddiloco.engine.records import read_record
@@ -40,11 +42,28 @@ from ddiloco.report.workdir import RESOLVED, read_config
 from ddiloco.types import WIRE_FORMAT
 
 _LOCK = "lock"
+# As in user@host:path, host:/path or gs:/bucket, but not in run-12:30.
+_REMOTE = re.compile(r"[^/:]*@[^/:]+:|[^/:]+:(?!\d)")
 
 
 def exchange_url(workdir: pathlib.Path, url: str) -> str:
   """Where the exchange is: in the workdir unless told otherwise."""
+  _refuse_remote(url, "--exchange")
   return url or str(workdir.absolute() / "exchange")
+
+
+def _refuse_remote(path: str, what: str) -> None:
+  """Refuses a path that would silently become a folder on each machine."""
+  if "://" in path or not _REMOTE.match(path):
+    return
+  held = RESOLVED, "exchange", keys.COMMITS  # by a workdir, or by an exchange
+  if not any(pathlib.Path(path, name).exists() for name in held):
+    raise ConfigError(
+      f"{what} is {path!r}, which looks like a remote place but would be a "
+      "folder on this machine. Name a URL such as gs://bucket/run (a "
+      "pathlib.Path drops its second slash), or a shared folder that is "
+      f"mounted here. For a local folder of that name, write ./{path}."
+    )
 
 
 def checkpoints_of(
@@ -54,6 +73,8 @@ def checkpoints_of(
   name = f"learner-{learner}"
   where = live.checkpoints.replace("{learner}", str(learner))
   if "://" not in where:
+    if not os.path.isdir(where):
+      _refuse_remote(where, "live.checkpoints")
     folder = where or workdir / "checkpoints"
     return pathlib.Path(folder).absolute() / name
   from etils import epath  # Orbax's paths
@@ -167,7 +188,13 @@ def check_exchange(exchange: SealedExchange, live: LiveConfig) -> None:
     other.close()
   if not fault:
     return
-  if "://" in url and not url.startswith("file:"):
+  if fault in store_check._LATE:
+    remedy = (
+      "The store shows changes late, so the syncer would miss updates. Use one "
+      "with strongly consistent listings. On a network file system, turn its "
+      "cache of directories off"
+    )
+  elif "://" in url and not url.startswith("file:"):
     remedy = (
       "Its server does not support conditional writes, without which two "
       "syncers could commit the same round. Use a store that does"
@@ -207,6 +234,11 @@ def has_run(exchange: SealedExchange) -> bool:
   """
   try:
     item = exchange.get(keys.commit(0))
+    # A restore that was cut short has left commits, but no syncer's lease.
+    if item is None and exchange.get(keys.lease(0)) is not None:
+      explain = commit_copies.explain_lost_start(exchange.url)
+      if why := run_calls(explain, exchange):
+        raise ConfigError(why)
   except ExchangeError as error:
     raise ConfigError(f"--exchange cannot be read: {error}") from error
   if item is None:

@@ -39,6 +39,7 @@ from ddiloco.lm._hf import chat
 from ddiloco.lm._tokens import (
   config_checks,
   earlier_cache,
+  earlier_faults,
   packing,
   token_store,
   unindexed,
@@ -217,7 +218,10 @@ def _load(
   if not (quiet or pin.any_copy):
     for line in lines:
       _logger.info("%s", line)
-    faults = data_record.describe_earlier_faults(record, data)
+    in_tokens = []
+    if record.reading < 4 and not isinstance(found, Corpus):
+      in_tokens = earlier_faults.list_faults(found, tokenizer, data)
+    faults = data_record.describe_earlier_faults(record, data, in_tokens)
     for line in filter(None, (*warnings, faults)):
       _logger.warning("%s", line)
   return found, tokenizer, record, packed

@@ -120,14 +120,16 @@ def files(data: DataConfig) -> list[pathlib.Path]:
   return [pathlib.Path(path) for path in paths if "://" not in path]
 
 
-def stamps(config: Config, *, legacy: bool = False) -> list[Any]:
+def stamps(
+  config: Config, *, legacy: bool = False, reading: int = READING
+) -> list[Any]:
   """JSON values that change whenever a file does. No content is read."""
   data = config.data
   if ":" in data.source:
     entries = [listing.Disk().entry(str(path)) for path in files(data)]
     others = []
   else:
-    found = sources.Source(config, legacy).listing
+    found = sources.Source(config, legacy, reading).listing
     entries = [file.entry for file in found.files]
     others = found.notable_skips if entries else [data.path]
   return [
@@ -136,21 +138,25 @@ def stamps(config: Config, *, legacy: bool = False) -> list[Any]:
   ] + others
 
 
-def listing_key(config: Config) -> str:
+def listing_key(config: Config, reading: int = READING) -> str:
   """A hash of the files' relative names and sizes, the same on any machine."""
-  found = sources.Source(config).listing.files
+  found = sources.Source(config, reading=reading).listing.files
   sizes = [[file.name, file.entry.size] for file in found]
   return xxhash.xxh3_128_hexdigest(json.dumps(sizes).encode())
 
 
 def fingerprint(
-  config: Config, *, part: Part = WHOLE, legacy: bool = False
+  config: Config,
+  *,
+  part: Part = WHOLE,
+  legacy: bool = False,
+  reading: int = READING,
 ) -> dict[str, str]:
   """The XXH3-128 of each file that begins in a part, by its relative name.
 
   It reads all of these files. Functions and libraries have none.
   """
-  source, digests = sources.Source(config, legacy), {}
+  source, digests = sources.Source(config, legacy, reading), {}
   for file in filter(None, map(source.file_starting, source.units_of(part))):
     digest, path = xxhash.xxh3_128(), file.entry.path
     with listing.explained(path), file.store.open(path) as stream:

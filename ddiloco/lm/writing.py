@@ -79,7 +79,7 @@ def _recipe_of(config: Config) -> _Recipe:
 def text_key(config: Config, recipe: _Recipe | None = None) -> str:
   """The cache key of a text's tokens: it changes whenever a file does."""
   data, recipe = config.data, recipe or _recipe_of(config)
-  files = documents.stamps(config, legacy=recipe.legacy)
+  files = documents.stamps(config, legacy=recipe.legacy, reading=recipe.reading)
   # The path and the options are for functions that bring documents.
   facts = [data.source, data.path, options(data), documents.label_kind(data)]
   is_own = ":" in data.source or config.program != Config().program
@@ -202,8 +202,9 @@ def write_tokens(
   """Tokenises the text into a new directory; raises `ConfigError`."""
   data, recipe = config.data, recipe or _recipe_of(config)
   which = {"part": recipe.part, "legacy": recipe.legacy}
+  which["reading"] = recipe.reading
   key = text_key(config, recipe)
-  survey = documents.survey(config, **which, reading=recipe.reading)
+  survey = documents.survey(config, **which)
   kind = documents.label_kind(data)
   numbers = {name: i for i, name in enumerate(survey.labels)}
   with (_kept_directory if resumable else new_tokens)(folder) as draft:
@@ -261,7 +262,7 @@ def _shared(config: Config, recipe: _Recipe) -> dict[str, Any]:
     "the tokenizer's digest": data_record.digest(recipe.definition)[:16],
     "the chat template's digest": data_record.digest(recipe.template)[:16],
     "the digest of the input's file names and sizes": documents.listing_key(
-      config
+      config, recipe.reading
     ),
   }
 

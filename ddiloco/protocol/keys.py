@@ -53,6 +53,8 @@ These are all keys, each with its writer:
   then refused.
 - `loop/tied` (a learner of `ddiloco.join`): The paths of tied weights. Readers
   give each group the values of its first path.
+- `loop/settings` (`ddiloco.join`): The settings that scripts have passed before
+  the run exists. They are ignored once it does.
 - `loop/frozen` (the first learner of `ddiloco.join`): A checksum of each frozen
   leaf. It is never replaced.
 - `loop/average.<digest>.<m>` (a learner of `ddiloco.join`): The round and the
@@ -89,6 +91,8 @@ These objects are overwritten. All others are written once.
   least every 3 s.
 - commit: once, when it is 2 H global steps old: the five bytes `swept` replace
   it. Commit 0 is never replaced.
+- the copy of commit 0, `corpus/…`, `loop/tied`, `loop/frozen` and the records
+  in `origin/`: with the same bytes, so that no age limit deletes them.
 - a damaged commit or version: with the bytes that it should have.
 """
 
@@ -113,6 +117,7 @@ DATA_ORDER_COPY = "data/order-copy"
 RESTORE_POINTS = f"{SNAPSHOTS}point-"
 TIED = "loop/tied"  # the tied weights of a user's loop
 FROZEN = "loop/frozen"  # the checksums of its frozen weights
+LOOP_SETTINGS = "loop/settings"  # of the scripts that are creating the run
 _MANIFEST = "complete"
 _COMMIT = re.compile(r"commit/([0-9]{9})")
 _ANSWER = re.compile(r"answer/([0-9]{9})\.")

@@ -35,7 +35,7 @@ def make_shares(config: Config) -> tuple[Share, ...]:
   """Every learner's share, ascending; none without a global batch.
 
   Raises `ConfigError` where a share exceeds the learner's batch size, which
-  is what its island has memory for.
+  is what the built-in model is compiled for.
   """
   learners = config.learners
   if not learners.global_batch:
@@ -66,7 +66,9 @@ def make_shares(config: Config) -> tuple[Share, ...]:
   for t in sorted({0, *(t for share in shares for t in sum(share.rounds, ()))}):
     for share in shares:
       taken = samples(shares, learners.global_batch, share.learner, t)
-      if share.present(t) and not 1 <= taken <= share.weight:
+      # A user's program may ignore the batch size.
+      most = share.weight if config.program == Config().program else taken
+      if share.present(t) and not 1 <= taken <= most:
         raise ConfigError(
           f"learners.global_batch = {learners.global_batch}: from round {t} on "
           f"learner {share.learner} takes {taken} samples of it, but its "

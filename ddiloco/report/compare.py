@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from ddiloco import config as config_lib
-from ddiloco.config import ConfigError, _comparing
+from ddiloco.config import Config, ConfigError, _comparing
 from ddiloco.report import charts
 from ddiloco.report._windows import scope
 from ddiloco.report.formats import columns, count
@@ -84,7 +84,7 @@ def _list_unequal(runs: Mapping[str, Run]) -> list[str]:
       if key.startswith(("outer.", "inner.")):
         values.setdefault(key, {})[name] = value
   values[_comparing.BATCH] = {
-    name: _comparing.count_batch(run.config) for name, run in runs.items()
+    name: _count_batch(run) for name, run in runs.items()
   }
   tokens = {name: run.evaluations[-1]["tokens"] for name, run in runs.items()}
   most_equal = min(tokens.values()) * (1 + _comparing.TOKENS_TOLERANCE)
@@ -95,6 +95,15 @@ def _list_unequal(runs: Mapping[str, Run]) -> list[str]:
     for key, by_run in values.items()
     if len(set(map(str, by_run.values()))) > 1
   ]
+
+
+def _count_batch(run: Run) -> int:
+  """The samples in a step of all learners, as their event logs have them."""
+  config, learners = run.config, run.learners.values()
+  taken = sum(max(life._samples for life in lives) for lives in learners)
+  if config.program == Config().program or config.learners.global_batch:
+    taken = 0
+  return taken or _comparing.count_batch(config)
 
 
 def _places(run: Run) -> dict[str, Sequence[float]]:

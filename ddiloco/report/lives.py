@@ -78,6 +78,7 @@ class LearnerLife(Life):
   """One life: its steps, its answers and what it fetched. Unix ns."""
 
   _sums: Totals | None = None  # of its steps, where they are not read singly
+  _samples = 0  # the most that one of its steps had
 
   def __init__(self, reader: TapeReader, processes: list[Process]):
     """Reads the whole tape."""
@@ -139,6 +140,7 @@ class LearnerLife(Life):
         )
         self._ended_ns = self.last_ns
         self._steps += np.array([row], _STEP).tobytes()
+        self._samples = max(self._samples, entry.samples)
         self.busy_ns += entry.samples * self._least_ns
         self._dispatched_ns = 0
       case lt.AnswerWritten():

@@ -215,7 +215,8 @@ def read_first(exchange: Exchange, where: pathlib.Path | str) -> Commit:
     raise NoRun(
       f"there is no run in {where} (its exchange has no commit 0). Name the "
       "workdir of a run that has started, and its --exchange if that is not "
-      "in the workdir."
+      "in the workdir. If old objects were deleted there, try ddiloco export, "
+      "or ddiloco restore --newest."
     )
   try:
     return messages.decode(Commit, item.value)
@@ -277,6 +278,9 @@ def find_newest_round(
   exchange: Exchange, schedule: Schedule, known: int
 ) -> int:
   """The newest commit's round, searched from one that is known to be there."""
+  if not known:  # An age limit may have deleted the older commits' keys.
+    copies = map(keys.commit_copy_round, exchange.list(keys.COPIES))
+    known = max(filter(None, copies), default=0)
   search = search_lib.newest_round(schedule, known)
   rounds = next(search)
   while True:

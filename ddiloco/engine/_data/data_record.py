@@ -28,7 +28,9 @@ PREFIX = "corpus/"
 #   1: formats up to 10
 #   2: masked turns, chats about images, chats as JSON text, the quoting of TSV
 #   3: a checkpoint's special tokens, all fields of a chat, packed examples
-READING = 3
+#   4: replies that a template cuts, prompts and replies as one string, the
+#      padding, the JSON type and the cache files of `datasets`
+READING = 4
 
 
 class Record(wire.Frozen, frozen=True):
@@ -54,8 +56,10 @@ class Record(wire.Frozen, frozen=True):
   @classmethod
   def assume(cls, first: Commit) -> "Record":
     """What holds for a run that has no record, given its commit 0."""
-    if first.stored is None or first.stored.format > 11:
+    if first.stored is None or first.stored.format > 12:
       return cls(reading=READING)
+    if first.stored.format == 12:
+      return cls(reading=3)
     if first.stored.format == 11:
       return cls(reading=2)
     return cls(legacy=first.stored.format < 10)
@@ -183,18 +187,23 @@ def _parse_summary(record: Record) -> dict[str, Any]:
   return summary if isinstance(summary, dict) else {}
 
 
-def describe_earlier_faults(record: Record, data: DataConfig) -> str:
-  """A warning if the data keeps faults of an earlier release; else empty."""
-  if record.reading >= 3 or record.custom:
-    return ""
-  has_chats = bool(_parse_summary(record).get("documents_chat"))
+def describe_earlier_faults(
+  record: Record, data: DataConfig, found: Iterable[str] = ()
+) -> str:
+  """A warning if the data keeps faults of an earlier release; else empty.
+
+  Those that were `found` in the tokens are added.
+  """
   faults = []
-  if data.tokenizer == "file":
-    faults.append("one guessed token stands for the checkpoint's BOS and EOS")
-  if has_chats or len(data.fields) > 1:
-    faults.append("examples are cut where a sequence ends")
-  if has_chats:
-    faults.append("any reasoning and tool calls are left out")
+  if record.reading < 3 and not record.custom:
+    has_chats = bool(_parse_summary(record).get("documents_chat"))
+    if data.tokenizer == "file":
+      faults.append("one guessed token stands for the checkpoint's BOS and EOS")
+    if has_chats or len(data.fields) > 1:
+      faults.append("examples are cut where a sequence ends")
+    if has_chats:
+      faults.append("any reasoning and tool calls are left out")
+  faults += found
   if not faults:
     return ""
   return (

@@ -16,6 +16,7 @@ from ddiloco.config import Config, _functions
 from ddiloco.engine._data.feed import Feed
 from ddiloco.engine._data.handover import Handover, checking
 from ddiloco.engine._interfaces.arrays import SampleOrder
+from ddiloco.engine._learner.token_count import make_count
 from ddiloco.engine._learner.updates import Pieces, Shardings
 from ddiloco.engine._user_code import importing
 from ddiloco.engine.learner_bytes import compile_copy, copied
@@ -171,7 +172,9 @@ class ProgramTrainer:
 
   def _run(self, command: Step, batch: Batch) -> dict[str, object]:
     clock = command.run_tokens if self._clock == "tokens" else command.seen
-    self.state, metrics = self._program.step(self.state, batch, clock)
+    self.state, metrics = self._program.step(
+      self.state, batch, make_count(clock)
+    )
     return _detach(metrics, self.state)
 
   def _take_batch(self, command: Step) -> _Prefetched:

@@ -42,6 +42,31 @@ def list_rounds() -> Job[list[int]]:
   return [t for t in map(keys.commit_copy_round, names) if t is not None]
 
 
+def list_later() -> Job[list[str]]:
+  """Returns keys of commits after the first, or of their copies, ascending."""
+  if copies := [keys.commit_copy(t) for t in (yield from list_rounds()) if t]:
+    return copies
+  names = yield from store.aside(store.list_keys(keys.COMMITS))
+  return [name for name in names if keys.commit_round(name)]
+
+
+def explain_lost_start(where: str) -> Job[str]:
+  """Returns why no run may be created in an exchange that lacks commit 0.
+
+  It is empty if the exchange has no commits, or if commit 0 has just appeared.
+  """
+  if not (yield from list_later()):
+    return ""
+  if (yield from store.get(keys.commit(0), aside=True)):
+    return ""
+  return (
+    f"the run in {where} has later commits, but commit 0 and its copy are gone. "
+    "Does a lifecycle rule or a purge delete old objects there? ddiloco export "
+    "still works with the run's workdir, and ddiloco restore --newest "
+    "--into=DIR continues it."
+  )
+
+
 def read(t: int) -> Job[Item | None]:
   """Returns the copy of a commit, if there is an intact one."""
   item = yield from store.get(keys.commit_copy(t), aside=True)

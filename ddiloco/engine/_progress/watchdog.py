@@ -17,7 +17,8 @@ These are the times for each kind of work:
   or 5 times the longest recent step. Its deadline is 3 minutes, 20 times the
   longest recent step, or 3 times the longest compilation (up to an hour).
 - The first six steps or so may compile. They are late after 3 minutes, and
-  their deadline is an hour.
+  their deadline is an hour. So is that of a later step for as long as it keeps
+  compiling.
 - An evaluation on an island, and encoding, checking or loading a fragment, have
   the deadline of a step, or 3 times the longest such work. They are not late
   before it.
@@ -100,6 +101,9 @@ class Stretch:
 
   task: Task
   since_ns: int
+  thread: int = dataclasses.field(default_factory=threading.get_ident)
+  compilations: int = 0  # that are under way; one may be inside another
+  compiled_ns: int | None = None  # when one last began or ended
 
 
 def get_deadline_ns(live: LiveConfig) -> int:
@@ -191,6 +195,14 @@ class Watchdog:
       if stretch is not None:
         self.end(stretch)
 
+  def note_compilation(self, *, begins: bool) -> None:
+    """Notes that the calling thread begins or ends a compilation."""
+    with self._lock:
+      for stretch in self._open:
+        if stretch.thread == threading.get_ident():
+          stretch.compilations += 1 if begins else -1
+          stretch.compiled_ns = self._now_ns
+
   def hurry(self) -> None:
     """Notes a request to stop. From now on, work that is late is fatal."""
     self._hurried = True
@@ -275,6 +287,13 @@ class Watchdog:
   def _judge(self, stretch: Stretch, tasks: set[Task]) -> Stall | None:
     task, waited_ns = stretch.task, self._now_ns - stretch.since_ns
     late_ns, deadline_ns = self._find_limits(task, tasks)
+    if stretch.compiled_ns is not None and deadline_ns and not self._hurried:
+      calm_ns = self._now_ns - stretch.compiled_ns
+      if stretch.compilations > 0 or calm_ns <= deadline_ns:
+        late_ns, deadline_ns = (
+          deadline_ns,
+          max(deadline_ns, self._unmeasured_ns),
+        )
     if self._active_ns is not None:
       idle_ns = min(waited_ns, self._now_ns - self._active_ns)
       if task is Task.CHECKPOINT and idle_ns <= self._deadline_ns:

@@ -23,6 +23,6 @@ temporary copy of the fragment's state, and one thread copies the result.
 It also owns the public modules `syncer_arrays`, `syncer_life` and
 `syncer_plane`.
 
-Within its layer, it may import `_interfaces`, `_objects`, `_progress`, `_run`,
-`_user_code`, `ports`, `records` and `snapshots`.
+Within its layer, it may import `_data`, `_interfaces`, `_objects`, `_progress`,
+`_run`, `_user_code`, `ports`, `records` and `snapshots`.
 """

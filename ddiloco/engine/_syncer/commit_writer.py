@@ -8,7 +8,7 @@ from msgspec import UNSET
 from ddiloco.engine._interfaces import store
 from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._objects import commit_copies
-from ddiloco.engine._syncer import repair, storage
+from ddiloco.engine._syncer import renewal, repair, storage
 from ddiloco.engine._syncer.commit_history import CommitHistory
 from ddiloco.engine._syncer.global_model import GlobalModel
 from ddiloco.engine._syncer.update_inbox import UpdateInbox
@@ -136,6 +136,7 @@ class CommitWriter:
           yield from model.storage.finish(p, model.refs[p], fragment)
       if self._rules.shard_of(self._epoch) == 0:
         yield from store.aside(repair.copy_data_order(keys.DATA_ORDER_COPY))
+        yield from renewal.Renewer(self._rules).renew()
     except ExchangeError as error:
       self._say(
         "warning: the final parameters are stored as encoded steps, but not "

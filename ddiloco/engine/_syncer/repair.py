@@ -42,6 +42,7 @@ from ddiloco.engine._interfaces import store
 from ddiloco.engine._interfaces.arrays import Downlink
 from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._objects import commit_copies
+from ddiloco.engine._syncer.renewal import Renewer
 from ddiloco.engine.ports import ExchangeError, Pause
 from ddiloco.protocol import keys, retention
 from ddiloco.protocol._data_order.claims import DataOrder
@@ -84,7 +85,9 @@ class Repairer:
     epoch: int,
     downlink: Downlink | None,
     log: logging.Logger,
+    renewer: Renewer | None = None,
   ) -> None:
+    self._renewer = renewer
     self._syncer, self._rules, self._epoch = syncer, rules, epoch
     self._downlink, self._log = downlink, log
     self._owned = frozenset(rules.owned(epoch))
@@ -107,6 +110,8 @@ class Repairer:
         self._unread.clear()
         self._read_at_ns = 0
       with contextlib.suppress(ExchangeError):  # Other jobs report an outage.
+        if self._renewer is not None:
+          yield from self._renewer.renew_if_due(t, now_ns)
         if now_ns >= list_at_ns:
           list_at_ns = now_ns + _LIST_EVERY_NS
           yield from self._check_records()
@@ -124,6 +129,8 @@ class Repairer:
     while t and not rules.owns(self._epoch, t):
       t = rules.schedule.previous_round(t)
     is_first = rules.shard_of(self._epoch) == 0
+    if self._renewer and not (yield from commit_copies.read(0)):
+      yield from self._renewer.renew()
     for u in sorted({0, t} if is_first else {t} - {0}):
       if (yield from commit_copies.repair(u)) == keys.commit(u):
         self._log.warning(

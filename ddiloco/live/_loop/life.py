@@ -99,17 +99,23 @@ class LoopLife:
   # --- Entering -------------------------------------------------------------
 
   def keep_syncer(self, flags: list[str]) -> None:
-    """Starts a standby syncer with these flags."""
+    """Starts a standby syncer with these flags, in place of any earlier one."""
     setup = self._setup
+    if self._syncer is not None:
+      self._syncer.close()
     self._syncer = OwnSyncer(setup.config.live, setup.workdir, flags)
+
+  def await_run(self) -> None:
+    """Waits until a syncer has created the run."""
+    if self._syncer is None:
+      self._setup.wait_for_creation()
+    while not workdir_lib.has_run(self._setup.exchange):
+      self._check_all()
+      time.sleep(_LOOK_S)
 
   def claim(self) -> Member:
     """Claims a learner ID that nobody has had."""
-    setup = self._setup
-    while self._syncer and not workdir_lib.has_run(setup.exchange):
-      self._check_all()
-      time.sleep(_LOOK_S)
-    return free_number.claim(setup.config, setup.exchange)
+    return free_number.claim(self._setup.config, self._setup.exchange)
 
   def begin(self, learner: int, claimed: Member | None) -> None:
     """Starts the life; returns when it is the loop's turn."""

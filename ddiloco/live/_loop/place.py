@@ -9,17 +9,23 @@ import sys
 import threading
 import time
 import urllib.parse
+import uuid
 from collections.abc import Mapping
 from typing import Any
 
 from ddiloco import config as config_lib
-from ddiloco.config import Config, ConfigError, _progress
+from ddiloco.config import Config, ConfigError, _progress, _steerable
 from ddiloco.config._recipe import resolve
 from ddiloco.config.schema import flatten
+from ddiloco.engine import startup
+from ddiloco.engine._run import steering
+from ddiloco.engine.ports import run_calls
 from ddiloco.engine.sealing import RunKey, SealedExchange
 from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._loop import first_settings
 from ddiloco.live._run import consent
 from ddiloco.live.log import logger
+from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report.workdir import RESOLVED, read_config
 
 Settings = Mapping[str, Any]
@@ -42,6 +48,7 @@ _UNUSED = re.compile(
 # Temporary files in a workdir are named after the process, and loops may be
 # threads of one.
 WRITING = threading.Lock()
+_CONSENT = "pass the same to ddiloco.join"
 _OWNER = "exchange.sha256"  # in a workdir: the digest of its exchange's URL
 
 
@@ -94,6 +101,8 @@ class RunLocation:
   workdir: pathlib.Path
   url: str
   key: RunKey | None
+  settings: Settings = dataclasses.field(default_factory=dict)  # as passed
+  is_new: bool = False  # whether the run did not exist yet
 
   def open(self) -> SealedExchange:
     """Opens the exchange."""
@@ -115,6 +124,8 @@ def find(
 ) -> tuple[RunLocation, SealedExchange]:
   """Checks the place and the settings, and opens the run; `ConfigError`."""
   config, is_url = new_config(settings), "://" in place
+  for path, what in ((place, "place"), (workdir or "", "workdir")):
+    workdir_lib._refuse_remote(str(path), what)  # noqa: SLF001
   key = None if run_key_file is None else workdir_lib.read_key(run_key_file)
   folder = pathlib.Path(workdir or place).absolute()
   url = place
@@ -128,18 +139,59 @@ def find(
   if is_url or home != folder:
     stored = workdir_lib.read_start(exchange)[1] if started else None
     folder = workdir_of(url, workdir, stored)
-  if started:  # The recipe applies only to new runs.
-    settings = {k: v for k, v in settings.items() if k != "recipe"}
-    given = config
-    stored = workdir_lib.config_of_run(folder, exchange)
-    config = changed(stored, settings)
-    config = _progress.adopt(config, stored.sync.keep_progress)
-    consent.require(config, folder, given, how="pass the same to ddiloco.join")
-  elif recipe := resolve.described(config):
+  if started:
+    config = workdir_lib.config_of_run(folder, exchange)
+    config = continue_config(config, folder, exchange, settings)
+    return RunLocation(config, folder, url, key, settings), exchange
+  given = config
+  config = new_config(first_settings.share(exchange, settings, new_config))
+  consent.require(config, None, given, how=_CONSENT)
+  if recipe := resolve.described(config):
     announce(recipe)
   with WRITING:
-    config = workdir_lib.settle_config(folder, config, started=started)
-  return RunLocation(config, folder, url, key), exchange
+    config = workdir_lib.settle_config(folder, config, started=False)
+  return RunLocation(config, folder, url, key, settings, is_new=True), exchange
+
+
+def continue_config(
+  stored: Config,
+  folder: pathlib.Path,
+  exchange: SealedExchange,
+  settings: Settings,
+  *,
+  was_new: bool = False,
+) -> Config:
+  """Settles the config of an existing run, with the settings that are passed.
+
+  If the run `was_new` to this script, the workdir's config was only a proposal.
+  """
+  given = new_config(settings)
+  # The recipe applies only to new runs.
+  settings = {k: v for k, v in settings.items() if k != "recipe"}
+  # Another script may have changed what this workdir remembers.
+  launched = _steerable.values_of(workdir_lib.launched_config(exchange))
+  config = changed(_steerable.with_values(stored, launched), settings)
+  config = _progress.adopt(config, stored.sync.keep_progress)
+  consent.require(config, folder, given, how=_CONSENT)
+  config_lib.check_resumable(stored, config)
+  with WRITING:
+    return workdir_lib.settle_config(folder, config, started=not was_new)
+
+
+def request_changes(
+  exchange: SealedExchange, config: Config, settings: Settings
+) -> None:
+  """Asks the run for the limits and schedules that a script was passed."""
+  passed = flatten(settings).keys() & set(_steerable.KEYS)
+  if not passed or config.program != config_lib.OWN_LOOP:
+    return
+  launched = workdir_lib.launched_config(exchange)
+  config = _steerable.with_values(
+    launched, _steerable.values_of(config, passed)
+  )
+  newest = run_calls(startup.find_newest(make_schedule(config.sync)), exchange)
+  where = config, newest.genesis, newest.commit
+  run_calls(steering.resume(*where, uuid.uuid4().hex), exchange)
 
 
 def _directory_of_run(place: str, workdir: pathlib.Path) -> pathlib.Path:

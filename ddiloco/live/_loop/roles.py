@@ -17,7 +17,7 @@ import numpy as np
 
 from ddiloco import config as config_lib
 from ddiloco.algo.fragments import Layout
-from ddiloco.config import Config, ConfigError
+from ddiloco.config import Config, ConfigError, _steerable
 from ddiloco.engine import loading, startup
 from ddiloco.engine._interfaces.compute import Compute
 from ddiloco.engine._streaming import blocks, device_sums, fragment_bytes
@@ -29,7 +29,14 @@ from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._hosts import messages
 from ddiloco.live._hosts.spread import Gather, Scatter, send_shares
 from ddiloco.live._loop import average as average_lib
-from ddiloco.live._loop import frozen, initial, life, place, ties
+from ddiloco.live._loop import (
+  first_settings,
+  frozen,
+  initial,
+  life,
+  place,
+  ties,
+)
 from ddiloco.live._loop import leaves as leaves_lib
 from ddiloco.live._loop.hosts import Hosts, LoopFollower, expect
 from ddiloco.live._loop.leaves import Leaves, Tree
@@ -219,12 +226,14 @@ class LeaderRole(Role):
     syncer: list[str] | None,
     hosts: Hosts | None,
     reopen: Callable[[], SealedExchange] | None,
+    found: place.RunLocation | None = None,
   ) -> None:
     """Takes the flags of a syncer to keep, and how to open the run again."""
     super().__init__(params, learner, hosts)
     self._setup, self._syncer_flags, self._reopen = setup, syncer, reopen
     self.config, self._cache = setup.config, setup.workdir / "cache"
     self._life = LoopLife(setup, hosts.raise_failure if hosts else lambda: None)
+    self._found = found
     self._recorded: list[Group] = []
     self._averaged: dict[str, int] = {}  # the round, by the state's digest
     self._joined_round, self._is_open = 0, True
@@ -240,8 +249,7 @@ class LeaderRole(Role):
     """See `Role`."""
     setup, claimed = self._setup, None
     tensors = self._prepare()
-    if self._syncer_flags is not None:
-      self._life.keep_syncer(self._syncer_flags)
+    self._reach_run()
     if self.learner is None:
       claimed = self._life.claim()
       self.learner = claimed.learner
@@ -264,6 +272,25 @@ class LeaderRole(Role):
     self.replaced = any([replaced, *self._answers()])
     self._end_turn()
     self._joined_round = self.round
+
+  def _reach_run(self) -> None:
+    """Starts the syncer, and takes the run's settings once it exists."""
+    setup, found, flags = self._setup, self._found, self._syncer_flags
+    is_new = found is not None and found.is_new
+    if found is not None and not is_new:  # before a standby finds the run over
+      place.request_changes(setup.exchange, setup.config, found.settings)
+    if flags is not None:
+      self._life.keep_syncer(flags)
+    self._life.await_run()
+    if found is None or not is_new:
+      return
+    proposed, stored = setup.config, workdir_lib.launched_config(setup.exchange)
+    setup.config = place.continue_config(
+      stored, setup.workdir, setup.exchange, found.settings, was_new=True
+    )
+    place.request_changes(setup.exchange, setup.config, found.settings)
+    if flags is not None and not _is_alike(proposed, setup.config):
+      self._life.keep_syncer(flags)
 
   def _prepare(self) -> Tensors:
     """Checks the parameters, and leaves what a syncer needs of them."""
@@ -360,6 +387,8 @@ class LeaderRole(Role):
     self._life.abort(reason, patient=self.hosts is None)
     self.over = self._life.over or reason
     self._let_go()
+    if self._found is not None and self._found.is_new and self._found.settings:
+      first_settings.withdraw(self._setup.exchange)
     self._close_exchange()
 
   def _let_go(self) -> None:
@@ -412,6 +441,15 @@ class LeaderRole(Role):
       mean = average_lib.mean(exchange, digest, self.learner, values, rounds)
       self._send(messages.Average(digest, [mean.tobytes()]))
     return mean
+
+
+def _is_alike(one: Config, other: Config) -> bool:
+  """Whether a standby that has one config can serve a run with the other."""
+  try:
+    config_lib.check_resumable(one, other)
+  except ConfigError:
+    return False
+  return _steerable.values_of(one) == _steerable.values_of(other)
 
 
 class FollowerRole(Role):

@@ -1,4 +1,4 @@
-"""Reads the settings of a Google Cloud Storage bucket that cost a run money.
+"""Reads the settings of a Google Cloud Storage bucket that harm a run.
 
 The fields are those of the JSON API's resource `storage#bucket`.
 """
@@ -31,12 +31,32 @@ class _Versioning(msgspec.Struct):
   enabled: bool = False
 
 
+class _Action(msgspec.Struct):
+  type: str = ""
+
+
+class _Condition(msgspec.Struct, rename="camel"):
+  age: int | None = None  # in days
+  is_live: bool | None = None
+  matches_prefix: list[str] = []
+
+
+class _Rule(msgspec.Struct):
+  action: _Action = msgspec.field(default_factory=_Action)
+  condition: _Condition = msgspec.field(default_factory=_Condition)
+
+
+class _Lifecycle(msgspec.Struct):
+  rule: list[_Rule] = []
+
+
 class _Bucket(msgspec.Struct, rename="camel"):
   name: str
   location_type: str = ""
   storage_class: str = ""
   soft_delete_policy: _SoftDelete | None = None
   versioning: _Versioning | None = None
+  lifecycle: _Lifecycle = msgspec.field(default_factory=_Lifecycle)
 
 
 def server() -> str:
@@ -45,12 +65,29 @@ def server() -> str:
 
 
 def warnings(url: str) -> list[str]:
-  """Each costly setting of a gs:// URL's bucket with its remedy.
+  """Each harmful setting of a gs:// URL's bucket with its remedy.
 
   Raises `Unreadable`.
   """
-  name = urllib.parse.urlsplit(url).netloc
-  return list(_costly(_read(name), f"gs://{name}"))
+  _, name, path, _, _ = urllib.parse.urlsplit(url)
+  bucket = _read(name)
+  folder = f"{path.strip('/')}/".lstrip("/")
+  return [*_costly(bucket, f"gs://{name}"), *_deleting(bucket, folder)]
+
+
+def _deleting(bucket: _Bucket, folder: str) -> Iterator[str]:
+  for rule in bucket.lifecycle.rule:
+    when = rule.condition
+    applies = when.is_live is not False and any(
+      folder.startswith(prefix) or prefix.startswith(folder)
+      for prefix in when.matches_prefix or [""]
+    )
+    if rule.action.type == "Delete" and when.age is not None and applies:
+      yield (
+        f"a lifecycle rule deletes objects after {when.age} days. A run loses "
+        "its older logs and restore points to it, and its model if it stops "
+        "for that long. Limit the rule to other prefixes, or export in time"
+      )
 
 
 def _costly(bucket: _Bucket, url: str) -> Iterator[str]:

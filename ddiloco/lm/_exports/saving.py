@@ -58,7 +58,9 @@ class Writer:
     """`tree` needs only the parameters' shapes; raises `ConfigError`."""
     self._tree, self._format, self._config = tree, format, config
     self._tokenizer, self._template = tokenizer, chat_template
-    self._original = origin.released_config(config)
+    self._original = origin.extend_context(
+      origin.released_config(config), config.data.sequence_length
+    )
     self._dtype = dtype or origin.dtype_of(self._original)
     if format == "transformers":
       _check_is_decoder(config, tree)
@@ -113,7 +115,9 @@ class Writer:
     if self._template is not None:
       origin.write_template(folder, self._template)
     if self._format == "transformers":
-      weights.write_beside(folder, "")
+      described = self._original or _first_config(self._config, tokenizer)
+      length = self._config.data.sequence_length
+      portable.declare_generic(folder, described["model_type"], length)
     if stated := _get_stated(tokenizer):
       special_tokens.write(folder, stated, tokenizer.definition, self._original)
 

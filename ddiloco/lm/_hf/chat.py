@@ -11,6 +11,7 @@ system message or drop earlier reasoning.
 import dataclasses
 import functools
 import json
+import os
 import pathlib
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -146,6 +147,7 @@ class Chat(NamedTuple):
   trained: np.ndarray  # whether each token is part of an assistant's turn
   unused: tuple[str, ...] = ()  # fields with text that the template leaves out
   refusal: str = ""  # why the chat is skipped; it then has no tokens
+  untrained_replies: int = 0  # of which the template prints no word
 
 
 class Stop(NamedTuple):
@@ -167,7 +169,7 @@ class _Reply(NamedTuple):
   """Where one of the assistant's texts stands in a rendered chat."""
 
   start: int
-  end: int
+  end: int | None  # None: the template has dropped the text's end
   is_trained: bool
 
 
@@ -177,6 +179,9 @@ class _Frame(NamedTuple):
   header: str  # the generation prompt
   endings: tuple[str, ...]  # each up to and including the end-of-turn token
   between: str  # all of the text from there to the user's next words
+  # The start of the header that earlier turns have too. A reasoning model's
+  # prompt goes on with <think>, which they lack.
+  shared_header: str
 
 
 class Encoder:
@@ -187,13 +192,20 @@ class Encoder:
   """
 
   def __init__(
-    self, definition: str, template: Template, *, is_earlier: bool = False
+    self,
+    definition: str,
+    template: Template,
+    *,
+    is_earlier: bool = False,
+    misses_cut_replies: bool = False,
   ):
     """Takes the text of a tokenizer.json; an empty one stands for bytes.
 
     With `is_earlier`, the loss masks are those of release 0.4.0, for its runs.
+    With `misses_cut_replies`, they are those of release 0.5.0.
     """
     self._template, self._is_earlier = template, is_earlier
+    self._finds_cut_replies = not (is_earlier or misses_cut_replies)
     self._sandbox = sandbox.Sandbox(template.source)
     self._tokenizer: Any = None
     self._added: dict[str, int] = {}
@@ -303,14 +315,22 @@ class Encoder:
         bounds = self._ends_alone(turns, masked[i], marks[i], text, i)
       located = self._locate_turns(turns, marks[i], text, i)
       trained, (firsts, lasts) = np.zeros(len(ids), bool), offsets.T
-      for start, end in self._turn_spans(text, bounds, located.values()):
+      printed = 0
+      for start, middle, end in self._turn_spans(
+        text, bounds, located.values(), turns
+      ):
         trained |= (lasts > start) & (firsts < end)
+        is_apart = all(
+          x.end <= start or end <= x.start for x in located.values()
+        )
+        printed += is_apart and bool(text[start:middle].strip())
       for position, (start, end, is_whole) in located.items():
         if position not in masked[i]:
           has_begun = lasts > start if is_whole else firsts >= start
           trained |= has_begun & (firsts < end)
       unused = chat_fields.list_unused(turns, self._template.source, text)
-      encoded.append(Chat(ids, trained, unused))
+      replies = _count_replies(turns, {*masked[i], *located})
+      encoded.append(Chat(ids, trained, unused, "", max(replies - printed, 0)))
     return encoded
 
   def _locate_turns(
@@ -334,6 +354,10 @@ class Encoder:
   ) -> Turns:
     """Leaves a call without words alone, because templates test for that."""
     marked = list(_with_marks(turns, masked, marks))
+    for i in masked if self._finds_cut_replies and marks.opening else ():
+      # So an opening mark without its closing one begins a trained text.
+      content = marked[i]["content"].replace(marks.opening, "")
+      marked[i] = {**marked[i], "content": content}
     for i, turn in enumerate(() if self._is_earlier else turns):
       if turn.get(chat_fields.CALLS) and not turn["content"].strip():
         marked[i] = turn
@@ -400,27 +424,49 @@ class Encoder:
     text: str,
     bounds: Sequence[_Reply],
     located: Collection[chat_fields.Generated],
-  ) -> Iterator[Span]:
+    turns: Turns,
+  ) -> Iterator[tuple[int, int, int]]:
     """Widens each text that is trained on to all that a model generates.
 
     That is from the generation prompt to the end-of-turn token, and includes
-    what the template inserts, such as an empty block of reasoning.
+    what the template inserts, such as an empty block of reasoning. It yields
+    the start, the end of the words, and the end.
     """
-    header, endings, _ = self._frame
+    endings = self._frame.endings
     ending = re.compile("|".join(rf"\s*?{re.escape(x)}" for x in endings if x))
     previous = 0
     for start, end, is_trained in bounds:
-      if header and (found := text.rfind(header, previous, start)) >= 0:
-        inserted = text[found + len(header) : start]
+      if end is None:
+        if not self._finds_cut_replies:
+          continue
+        following = ending.search(text, start)
+        end = following.start() if following else len(text)
+      if header := self._find_header(text, previous, start):
+        inserted = text[header[1] : start]
         # Gemma 4 goes on after a tool's response without a new header.
-        follows_call = any(found < x.end <= start for x in located)
+        follows_call = any(header[0] < x.end <= start for x in located)
         is_closed = any(x.strip() and x in inserted for x in endings)
         if not (follows_call or is_closed):
           start -= len(inserted)
+      if start == end and self._finds_cut_replies and not header:
+        start -= _measure_printed_end(text[previous:end], turns)
       closed = ending.match(text, end)
       previous = closed.end() if closed else end
       if is_trained:
-        yield start, previous
+        yield start, end, previous
+
+  def _find_header(self, text: str, after: int, before: int) -> Span | None:
+    """The last header of a reply between two positions."""
+    headers = [self._frame.header]
+    if self._finds_cut_replies:
+      headers.append(self._frame.shared_header)
+    spans = [
+      (found, found + len(header))
+      for header in headers
+      if header.strip() or header == self._frame.header != ""
+      if (found := text.rfind(header, after, before)) >= 0
+    ]
+    return max(spans, default=None)
 
   @functools.cached_property
   def _frame(self) -> _Frame:
@@ -442,13 +488,33 @@ class Encoder:
     between = continued.rpartition(answer)[2].partition(question)[0]
     # The last turn may end with another token than the others.
     endings = [x for x in map(self._through_token, (last, between)) if x]
-    return _Frame(header, tuple(endings) or (last.rstrip() or last,), between)
+    earlier = continued.partition(question)[2].partition(answer)[0]
+    earlier = earlier.removeprefix(asked.partition(question)[2])
+    shared = os.path.commonprefix([header, earlier])
+    endings = endings or [last.rstrip() or last]
+    return _Frame(header, tuple(endings), between, shared)
 
   def _through_token(self, text: str) -> str:
     """The text up to the end of its first added token; empty without one."""
     found = [(text.find(x), -len(x)) for x in self._added if x.strip()]
     start, minus_size = min((x for x in found if x[0] >= 0), default=(0, 0))
     return text[: start - minus_size]
+
+
+def _count_replies(turns: Turns, others: Collection[int]) -> int:
+  """The assistant's turns with words, except for those at some positions."""
+  return sum(
+    turn["role"] in _ASSISTANT and bool(turn["content"].strip())
+    for i, turn in enumerate(turns)
+    if i not in others
+  )
+
+
+def _measure_printed_end(text: str, turns: Turns) -> int:
+  """The length of the longest end of a reply with which a text ends."""
+  replies = (x["content"].strip() for x in turns if x["role"] in _ASSISTANT)
+  ends = (os.path.commonprefix([text[::-1], x[::-1]]) for x in replies)
+  return max((len(x.rstrip()) for x in ends), default=0)
 
 
 def _unused_marks(text: str, index: int) -> _Marks:
@@ -490,18 +556,20 @@ def _marked_bounds(
   """Where the marks stand in `text`; None if they changed the rendering.
 
   A template may drop the beginning of a turn, such as earlier reasoning, and
-  with it the opening mark. The span is then empty, at the turn's end.
+  with it the opening mark. The span is then empty, at the turn's end. It may
+  also drop a turn's end, and with it the closing mark.
   """
   any_mark = re.compile(f"[{''.join(marks)}]")
   if any_mark.sub("", marked) != text:
     return None
-  bounds, start = [], None
+  bounds, start = list[_Reply](), None
   for count, mark in enumerate(any_mark.finditer(marked)):
     position = mark.start() - count
     if mark[0] == marks.opening:
+      bounds += [] if start is None else [_Reply(start, None, True)]
       start = position
     else:
       start = position if start is None else start
       bounds.append(_Reply(start, position, mark[0] == marks.closing))
       start = None
-  return bounds
+  return bounds + ([] if start is None else [_Reply(start, None, True)])

@@ -46,6 +46,16 @@ def count_positions(original: Mapping[str, Any]) -> int:
   return next((n for name, n in _POSITIONS.items() if kind.startswith(name)), 0)
 
 
+def extend_context(original: dict[str, Any], length: int) -> dict[str, Any]:
+  """A checkpoint's config, with room for the sequences that a run trains on."""
+  if not original or count_positions(original) >= length:
+    return original
+  longer = {"max_position_embeddings": length}
+  if "text_config" in original:
+    return original | {"text_config": original["text_config"] | longer}
+  return original | longer
+
+
 def dtype_of(original: Mapping[str, Any]) -> str:
   """The data type of a checkpoint's tensors; float32 if it names none."""
   for keys in (original, original.get("text_config", {})):

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from ddiloco.lm._hf.chat_fields import CALLS, VARIABLES
-from ddiloco.lm._reading import chat_marks, chat_text
+from ddiloco.lm._reading import chat_marks, chat_padding, chat_text
 
 _OPTIONS = "chat_template_kwargs"
 ROW_FIELDS = "tools", "documents", "enable_thinking", _OPTIONS
@@ -49,7 +49,7 @@ def read_row(row: Mapping[str, object]) -> dict[str, Any]:
 
 
 def drop_padding(row: dict[str, Any]) -> dict[str, Any]:
-  """Removes the nulls with which Arrow gives all tools the same parameters."""
+  """Removes the nulls from Arrow's tools, as runs of release 0.5.0 need."""
   for name, value in row.items():
     if name in ROW_FIELDS:
       row[name] = _drop_nulls(value)
@@ -71,7 +71,10 @@ def _parse_arguments(call: object) -> object:
   if isinstance(call, dict):
     function = call.get("function", call)
     if isinstance(function, dict) and "arguments" in function:
-      function["arguments"] = _parse(function["arguments"])
+      parsed = _parse(given := function["arguments"])
+      if isinstance(given, str) and isinstance(parsed, dict):
+        parsed = chat_padding.Verbatim(parsed)
+      function["arguments"] = parsed
   return call
 
 

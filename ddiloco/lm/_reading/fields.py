@@ -10,7 +10,12 @@ from typing import Any, NamedTuple
 from ddiloco.config import ConfigError
 from ddiloco.engine._data.data_record import READING
 from ddiloco.lm._hf.chat_fields import CALLS, VARIABLES
-from ddiloco.lm._reading import chat_extras, chat_marks, chat_text
+from ddiloco.lm._reading import (
+  chat_extras,
+  chat_marks,
+  chat_padding,
+  chat_text,
+)
 
 Turns = tuple[dict[str, Any], ...]
 # Where a conversation is looked for if a row has no field "text".
@@ -72,7 +77,7 @@ class Fields:
     images, and took chats in JSON text for prose. The second kept only the
     role and the content of a turn.
     """
-    self._reading = reading
+    self.reading = reading
     self.is_earlier = is_earlier = reading < 2
     self._fields = [_parse(field) for field in fields]
     self._parses = [not is_earlier and "{" not in field for field in fields]
@@ -136,7 +141,7 @@ class Fields:
     if any(isinstance(value, tuple) for value in values):
       if not self.is_earlier and chat_marks.has_media(row):
         raise Unusable(_MEDIA)
-      return _conversation(row, values, self._reading)
+      return _conversation(row, values, self.reading)
     *prompts, text = (x for x in values if isinstance(x, bytes))
     if len(prompts) > 1:  # as in Alpaca, where the input is often empty
       prompts = [prompt + b"\n\n" for prompt in prompts if prompt]
@@ -148,10 +153,10 @@ class Fields:
     if len(field) == 1 and not field[0][0]:
       name = field[0][1]
       value = self._find(row, name)
-      turns = _turns(value, self._reading)
+      turns = _turns(value, self.reading)
       if parses and not turns:
-        turns = _parse_turns(value, name, self._reading)
-        if not turns and self._reading >= 3:
+        turns = _parse_turns(value, name, self.reading)
+        if not turns and self.reading >= 3:
           self._refuse_other_than_chat(row, name, value)
       return turns or _text(value, name)
     values = [_text(self._find(row, x), x) if x else b"" for _, x in field]
@@ -183,7 +188,7 @@ class Fields:
         if isinstance(chat, str | bytes) and not self.is_earlier:
           if chat.strip() in ("", "[]"):
             return None
-          if (parsed := _parse_chat(chat, other, self._reading)) is not None:
+          if (parsed := _parse_chat(chat, other, self.reading)) is not None:
             return parsed
       for other in _CHAT_FIELDS if value is _ABSENT else ():
         if _lookup(row, other) is not _ABSENT:
@@ -400,6 +405,10 @@ def _turn(
       raise Unusable(_OTHER_CALLS)
     if reading >= 3:
       extras = chat_extras.read_turn(turn, (role_key, content_key))
+    # An API leaves this null in a reply, but only a table does in other turns.
+    is_null = reading >= 4 and CALLS in turn and turn[CALLS] is None
+    if is_null and _ROLES.get(folded(role), folded(role)) != "assistant":
+      extras[chat_padding.PADDED] = True
   if CALLS in extras and (content is None or content is _ABSENT):
     content = ""
   if reading >= 3 and role == "tool" and isinstance(content, Mapping):
@@ -455,6 +464,8 @@ def _conversation(
     for turn in turns[1:]:
       _add_variables(turns[0], turn.pop(VARIABLES, {}))
     _add_variables(turns[0], _read_variables(row))
+    if reading >= 4:
+      chat_padding.remove(turns)
     # All fields but the last are the prompt.
     for turn in turns[: len(turns) - len(values[-1])]:
       if turn["role"] == "assistant":

@@ -2,6 +2,7 @@
 
 import contextlib
 import fnmatch
+import json
 import os
 import posixpath
 import re
@@ -42,6 +43,7 @@ _ABOUT = re.compile(
   re.IGNORECASE,
 )
 _MANIFEST = "manifest.json"  # of prepared tokens
+_STATE, _STATE_BYTES_MAX = "state.json", 1 << 24  # of a saved data set
 _HIDDEN = "hidden or system files"
 _OURS = "folders that ddiloco wrote"
 _WANTED = {
@@ -241,8 +243,12 @@ def source_of_format(format: str) -> str:
   return format if format in ("text", "array_record") else "rows"
 
 
-def list_files(data: DataConfig) -> Listing:
-  """The files that `data` reads; raises `ConfigError` if there are none."""
+def list_files(data: DataConfig, *, reads_caches: bool = False) -> Listing:
+  """The files that `data` reads; raises `ConfigError` if there are none.
+
+  With `reads_caches`, they include those that `datasets` leaves in a saved data
+  set, as runs of release 0.5.0 need.
+  """
   summary = Summary()
   with explained(data.path):
     store, path = locate(data.path)
@@ -250,6 +256,8 @@ def list_files(data: DataConfig) -> Listing:
     if top.kind == "directory":
       root = top.path
       entries = list(_walk(store, root, pattern, summary))
+      if not reads_caches:
+        entries = _keep_saved_data(store, root, entries, summary)
     elif top.kind == "file" and not pattern:
       root, entries = posixpath.dirname(top.path), [top]
     else:
@@ -283,6 +291,36 @@ def list_files(data: DataConfig) -> Listing:
       + "Name the directory that has them, or set data.source to what it holds."
     )
   return Listing(root, _with_splits(files, data, summary), summary)
+
+
+def _keep_saved_data(
+  store: Store, root: str, entries: list[Entry], summary: Summary
+) -> list[Entry]:
+  """Of a folder that `save_to_disk` wrote, keeps only the files of its data."""
+  arrows = (x.path for x in entries if x.path.endswith(".arrow"))
+  folders = dict.fromkeys(map(posixpath.dirname, arrows))
+  saved = {folder: _list_saved_files(store, folder) for folder in folders}
+  kept = []
+  for entry in entries:
+    folder, base = posixpath.split(entry.path)
+    is_own = base.endswith(".arrow") or base == _STATE
+    if is_own and (names := saved.get(folder)) and base not in names:
+      reason = _HIDDEN if base == _STATE else f"not listed in {_STATE}"
+      summary.record(Skip("files", reason, entry.path[len(root) :].lstrip("/")))
+    else:
+      kept.append(entry)
+  return kept
+
+
+def _list_saved_files(store: Store, folder: str) -> set[str]:
+  state = store.entry(posixpath.join(folder, _STATE))
+  if state.kind != "file" or state.size > _STATE_BYTES_MAX:
+    return set()
+  with store.open(state.path) as file:
+    try:
+      return {x["filename"] for x in json.load(file)["_data_files"]}
+    except (ValueError, KeyError, TypeError, RecursionError):
+      return set()  # Another program has written it.
 
 
 def _existing_prefix(store: Store, path: str) -> tuple[Entry, list[str]]:

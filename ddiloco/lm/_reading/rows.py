@@ -17,7 +17,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import IO, Any, NamedTuple
 
-from ddiloco.lm._reading import chat_extras, quoting, streams
+from ddiloco.lm._reading import arrow_json, chat_extras, quoting, streams
 from ddiloco.lm._reading.fields import Fields, folded, may_hold_chat, missing
 from ddiloco.lm._reading.listing import File
 from ddiloco.lm._reading.streams import BadFile, BadRow, Span, Text
@@ -356,25 +356,30 @@ def _batch_rows(
     yield blank  # The error then lists all columns, not only those read.
   wanted = fields.columns(schema.names)
   media = fields.chat_columns(schema.names)
+  clean: Callable[[Any], Any] = chat_extras.drop_padding
+  if fields.reading >= 4:  # The padding is then removed for all formats alike.
+    clean = arrow_json.find_decoder(schema) or (lambda row: row)
   for read in readers:
-    for number, row in enumerate(_convert(read(wanted))):
+    for number, row in enumerate(_convert(read(wanted), clean)):
       # Images are large, so they are read only if there are chats.
       if media and may_hold_chat(row):
         yield from itertools.islice(
-          _convert(read(wanted + media)), number, None
+          _convert(read(wanted + media), clean), number, None
         )
         break
       yield row
 
 
-def _convert(batches: Iterable[Any]) -> Iterator[dict[str, object]]:
+def _convert(
+  batches: Iterable[Any], clean: Callable[[Any], Any]
+) -> Iterator[dict[str, object]]:
   for batch in batches:
     for start in range(0, len(batch), _BATCH_ROWS):
       rows = batch.slice(start, _BATCH_ROWS).to_pylist()
-      yield from map(chat_extras.drop_padding, rows)
+      yield from map(clean, rows)
 
 
-def library_rows(library: str, name: str) -> Rows:
+def library_rows(library: str, name: str, reading: int = 1) -> Rows:
   """The split "train" of a data set of Hugging Face or of TFDS."""
   try:
     if library == "hf":
@@ -382,7 +387,8 @@ def library_rows(library: str, name: str) -> Rows:
       rows = datasets.load_dataset(
         *name.split(":"), split="train", streaming=True
       )
-      rows = map(chat_extras.drop_padding, rows)
+      if reading < 4:
+        rows = map(chat_extras.drop_padding, rows)
     else:
       tfds = importlib.import_module("tensorflow_datasets")
       rows = tfds.data_source(name, split="train")

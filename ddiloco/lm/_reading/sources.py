@@ -53,7 +53,7 @@ class Source:
     self.config, data = config, config.data
     self._reading = reading
     self.is_legacy = is_legacy and data.source != "files"
-    self.listing = _listing(data, self.is_legacy)
+    self.listing = _listing(data, self.is_legacy, reading)
     self._units = units.divide(self.listing)
     if self.is_legacy or data.source == "sotu":
       self._units = [Unit(file) for file in self.listing.files]
@@ -168,7 +168,7 @@ class Source:
     return Fields(self.config.data.fields, self._reading)
 
 
-def _listing(data: DataConfig, is_legacy: bool) -> Listing:
+def _listing(data: DataConfig, is_legacy: bool, reading: int) -> Listing:
   if data.source == "tokens":
     raise ConfigError(
       f"data.source = 'tokens': {data.path} is prepared already. Train on it, "
@@ -183,7 +183,7 @@ def _listing(data: DataConfig, is_legacy: bool) -> Listing:
   elif is_legacy:
     root, paths = legacy.root(data), legacy.files(data)
   else:
-    return listing.list_files(data)
+    return listing.list_files(data, reads_caches=reading < 4)
   disk = listing.Disk()
   files = [
     File(

@@ -131,7 +131,8 @@ def read(unit: Unit, fields: Fields) -> Events:
 def read_library(path: str, fields: Fields) -> Events:
   """The same for `hf:NAME` or `tfds:NAME`."""
   try:
-    numbered = rows.library_rows(*path.split(":", 1))
+    library, _, name = path.partition(":")
+    numbered = rows.library_rows(library, name, fields.reading)
     yield from _contents(numbered, fields, "row", f"of {path}")
   except BadRow as error:
     raise ConfigError(f"row {error.number} of {path} {error}") from None
@@ -153,10 +154,12 @@ def _events(unit: Unit, fields: Fields) -> Events:
     yield from _contents(rows.arrow_rows(file, fields), fields, "row", where)
   else:
     choice = rows.choose_quoting(file, fields)
+    dump = quoting.DumpDetector(file.format == "tsv")
     with streams.open_text(file, span, rows.is_json_lines) as text:
       if file.format in ("csv", "tsv"):
         is_tsv = file.format == "tsv"
         numbered = rows.table_rows(text, fields, is_tsv, choice.is_quoted)
+        numbered = dump.watch(numbered)
         if choice.doubtful_line:
           yield Note(quoting.describe_doubt(file.name, choice))
         if choice.escaped_line:
@@ -166,6 +169,8 @@ def _events(unit: Unit, fields: Fields) -> Events:
       if span.start:  # To count the lines before it, all would be read.
         where = f"after byte {span.start} {where}"
       yield from _contents(numbered, fields, "line", where, unit.optional)
+    if dump.line:
+      yield Note(dump.describe(file.name))
     if text.encoding == "cp1252":
       yield Note(
         f"{file.name} is not UTF-8, and was read as Windows-1252. If it has "

@@ -25,6 +25,7 @@ class Remark(NamedTuple):
   num_bytes: int
   unused: tuple[str, ...]
   refusal: str
+  untrained_replies: int = 0
 
 
 def make_remarks(
@@ -32,9 +33,9 @@ def make_remarks(
 ) -> Iterator[Remark]:
   """The remarks on documents. `chats` is empty if they are plain texts."""
   for i, chat in enumerate(chats):
-    if chat.unused or chat.refusal:
-      name, size = batch[i].name, len(batch[i].text)
-      yield Remark(first + i, name, size, chat.unused, chat.refusal)
+    facts = chat.unused, chat.refusal, chat.untrained_replies
+    if any(facts):
+      yield Remark(first + i, batch[i].name, len(batch[i].text), *facts)
 
 
 class Log(contextlib.ExitStack):
@@ -85,14 +86,25 @@ def add_to_summary(folder: pathlib.Path, survey: Survey) -> None:
 
 
 def record(remarks: Iterable[Remark], summary: Summary) -> None:
-  """Counts the skipped chats, and adds a warning for each unused field."""
+  """Counts the skipped chats, and warns of the text that is not used."""
   counts, examples = collections.Counter[str](), dict[str, str]()
+  untrained, first = 0, ""
   for remark in remarks:
+    if remark.untrained_replies:
+      untrained += remark.untrained_replies
+      first = first or remark.name
     if remark.refusal:
       summary.record(Skip("documents", remark.refusal, remark.name))
     for field in remark.unused:
       counts[field] += 1
       examples.setdefault(field, remark.name)
+  if untrained:
+    note = (
+      f"No word of {untrained:,} of the replies is trained on, first in {first}"
+      ", because the chat template prints none. Look at them with ddiloco "
+      "prepare --show, and correct them or use another template."
+    )
+    summary.record(Note(note))
   for field, count in counts.most_common():
     note = (
       f"The chat template leaves out text of {field[:60]!r} in {count:,} of "

@@ -50,7 +50,7 @@ class Encoder(contextlib.ExitStack):
     """Takes the chat template as JSON."""
     super().__init__()
     self._tokenizer, self._template = tokenizer, template
-    self._is_earlier = reading < 3
+    self._reading, self._is_earlier = reading, reading < 3
     self._chats: chat_lib.Encoder | None = None
     self.dtype = token_dtype(len(tokenizer.token_bytes))
 
@@ -66,6 +66,9 @@ class Encoder(contextlib.ExitStack):
     """
     if stated := _get_stated(self._tokenizer):
       return self._enclose(batch, stated)
+    has_prompts = any(x.prompt for x in batch)
+    if has_prompts and self._tokenizer.definition and self._reading >= 4:
+      return self._separate(batch)
     parts = [part for x in batch for part in (x.prompt, x.text)]
     tokens = self._tokenizer.encode(parts)
     begins = np.flatnonzero(tokens == self._tokenizer.separator)
@@ -76,20 +79,33 @@ class Encoder(contextlib.ExitStack):
     untrained = np.stack([starts + 1, starts + 1 + prompts], axis=1)
     return Encoded(tokens, starts, prompts, untrained[prompts > 0])
 
-  def _enclose(
-    self, batch: Sequence[Document], special: SpecialTokens
-  ) -> Encoded:
+  def _encode_joined(
+    self, batch: Sequence[Document]
+  ) -> tuple[list[np.ndarray], np.ndarray]:
     """Encodes each prompt and its text as one string, as trainers do.
 
-    On its own, a text may get a leading space or other merges.
+    On its own, a text may get a leading space or other merges. Returns the
+    tokens of each document, and how many of them are its prompt's.
     """
     wholes = _encode_each(self._tokenizer, [x.prompt + x.text for x in batch])
     prompts = _encode_each(self._tokenizer, [x.prompt for x in batch])
+    return wholes, np.array(list(map(_count_common, prompts, wholes)))
+
+  def _separate(self, batch: Sequence[Document]) -> Encoded:
+    wholes, sizes = self._encode_joined(batch)
+    ids = [np.insert(x, 0, self._tokenizer.separator) for x in wholes]
+    starts = np.cumsum([0, *map(len, ids)])[:-1]
+    untrained = np.stack([starts + 1, starts + 1 + sizes], axis=1)
+    return Encoded(np.concatenate(ids), starts, sizes, untrained[sizes > 0])
+
+  def _enclose(
+    self, batch: Sequence[Document], special: SpecialTokens
+  ) -> Encoded:
+    wholes, sizes = self._encode_joined(batch)
     begin = np.array(special.begin, self.dtype)
     end = np.array([special.end], self.dtype)
     ids = [np.concatenate([begin, whole, end]) for whole in wholes]
     starts = np.cumsum([0, *map(len, ids)])[:-1]
-    sizes = np.array(list(map(_count_common, prompts, wholes)))
     # Nothing in a document predicts its first token.
     stops = starts + np.maximum(len(begin) + sizes, 1)
     untrained = np.stack([starts, stops], axis=1)
@@ -103,7 +119,10 @@ class Encoder(contextlib.ExitStack):
     if self._chats is None:
       template = chat_lib.Template.from_json(self._template)
       encoder = chat_lib.Encoder(
-        self._tokenizer.definition, template, is_earlier=self._is_earlier
+        self._tokenizer.definition,
+        template,
+        is_earlier=self._is_earlier,
+        misses_cut_replies=self._reading < 4,
       )
       self._chats = self.enter_context(encoder)
     masked = [

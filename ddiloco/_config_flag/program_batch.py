@@ -1,0 +1,56 @@
+"""Asks a user's program for the batch that its learners really take.
+
+A program may ignore `learners.batch_size`. It is built in another process, on
+the CPU, so that a launcher neither imports JAX nor takes the accelerators.
+"""
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+
+from ddiloco import _shipped
+from ddiloco import config as config_lib
+from ddiloco.config import OWN_LOOP, Config, ConfigError, _comparing
+
+
+def count_batch(config: Config) -> int:
+  """Returns the samples in one step of all learners; raises `ConfigError`."""
+  is_built_in = config.program in (Config().program, OWN_LOOP)
+  if is_built_in or config.learners.global_batch:
+    return _comparing.count_batch(config)
+  environment = {
+    "JAX_PLATFORMS": "cpu",
+    "JAX_NUM_CPU_DEVICES": str(max(config.learners.devices)),
+  }
+  done = subprocess.run(
+    [*_shipped.python(), "-m", __name__],
+    input=json.dumps(config.to_dict()),
+    env=os.environ | _shipped.user_path() | environment,
+    capture_output=True,
+    text=True,
+  )
+  if done.returncode:
+    cause = done.stderr.strip().rpartition("\n")[2]
+    raise ConfigError(
+      f"program = {config.program!r} cannot be asked for its samples_per_step "
+      f"on the CPU: {cause}. Correct that, or set learners.global_batch."
+    )
+  return int(done.stdout.split()[-1])
+
+
+def _print_batch(config: Config) -> None:
+  from ddiloco.engine import loading  # imports JAX
+
+  _shipped.provide_experiments()
+  with tempfile.TemporaryDirectory() as cache:
+    batches = [
+      loading.load_program(config, learner, cache).samples_per_step
+      for learner in range(config.learners.count)
+    ]
+  print(f"\n{sum(batches)}")
+
+
+if __name__ == "__main__":
+  _print_batch(config_lib.from_dict(json.load(sys.stdin)))
