@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from ddiloco._config_flag import program_batch
 from ddiloco.config import Config, _comparing
 from ddiloco.config._recipe import resolve
 
@@ -30,6 +31,10 @@ def record(
 ) -> list[dict[str, Any]]:
   """Describes each point; `timed` means that budgets are not known yet."""
   every = [_list_values(config, timed) for _, config in points]
+  if not program_batch.are_alike(config for _, config in points):
+    for values, (_, config) in zip(every, points, strict=True):
+      batch = program_batch.count_batch(config)
+      values[_comparing.BATCH] = _settings.shown(batch)
   varying = {
     key
     for key in {key for values in every for key in values}
@@ -48,7 +53,6 @@ def record(
 def _list_values(config: Config, timed: bool) -> dict[str, str]:
   values = _settings.list_in_effect(config)
   del values["learners.batch_size"]
-  values[_comparing.BATCH] = _comparing.count_batch(config)
   if config.data.order == "shared" and config.data.partition == "iid":
     values.pop("data.shards", None)
   elif config.data.shards == config.learners.count:

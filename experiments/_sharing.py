@@ -7,6 +7,7 @@ run's config. Without this step, a study of one key would change others too.
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
+from ddiloco._config_flag import program_batch
 from ddiloco.config import Config, ConfigError, _comparing
 from ddiloco.config._recipe import resolve
 
@@ -42,17 +43,24 @@ def _read_derived(keys: Keys) -> Collection[str]:
 
 def _share_batch(runs: Sequence[Keys], resolver: Resolver) -> list[Keys]:
   """Runs that set no batch get the global batch of the first such run."""
-  shared, total = list(runs), 0
+  shared, configs = list(runs), {}
   for i, keys in enumerate(runs):
     if _BATCH in _read_derived(keys) or any(x in keys for x in _BATCH_KEYS):
       continue
     config = resolver(keys)
-    if config is None or config.learners.global_batch:
+    if config is not None and not config.learners.global_batch:
+      configs[i] = config
+  if program_batch.are_alike(configs.values()):
+    return shared
+  total = program_batch.count_batch(configs[min(configs)])
+  for i, config in configs.items():
+    if program_batch.count_batch(config) == total:
       continue
-    total = total or _comparing.count_batch(config)
-    if _comparing.count_batch(config) != total:
-      sizes = _divide(total, config.learners.count)
-      shared[i] = {**keys, "learners.batch_size": sizes}
+    sizes = _divide(total, config.learners.count)
+    shared[i] = {**runs[i], "learners.batch_size": sizes}
+    divided = config.with_keys("learners", batch_size=sizes)
+    if program_batch.count_batch(divided) != total:  # It ignores that key.
+      shared[i] = {**shared[i], "learners.global_batch": total}
   return shared
 
 

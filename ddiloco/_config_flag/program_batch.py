@@ -9,10 +9,13 @@ import os
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterable
 
 from ddiloco import _shipped
 from ddiloco import config as config_lib
 from ddiloco.config import OWN_LOOP, Config, ConfigError, _comparing
+
+_asked: dict[str, int] = {}  # A study asks for each of its seeds.
 
 
 def count_batch(config: Config) -> int:
@@ -20,6 +23,24 @@ def count_batch(config: Config) -> int:
   is_built_in = config.program in (Config().program, OWN_LOOP)
   if is_built_in or config.learners.global_batch:
     return _comparing.count_batch(config)
+  key = _describe_program(config)
+  if key not in _asked:
+    _asked[key] = _ask_program(config)
+  return _asked[key]
+
+
+def are_alike(configs: Iterable[Config]) -> bool:
+  """Whether these runs have one batch, so that no program needs to be asked."""
+  return len(set(map(_describe_program, configs))) <= 1
+
+
+def _describe_program(config: Config) -> str:
+  learners = config.learners
+  batch = learners.count, learners.batch_size, learners.global_batch
+  return repr((config.program, config.options, learners.devices, batch))
+
+
+def _ask_program(config: Config) -> int:
   environment = {
     "JAX_PLATFORMS": "cpu",
     "JAX_NUM_CPU_DEVICES": str(max(config.learners.devices)),

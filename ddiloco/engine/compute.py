@@ -365,6 +365,9 @@ class JaxCompute:
     """Frees the initial state; it is made anew if it is needed again."""
     self.model, self._learners = self.model._replace(state=None), {}
 
+  def _count_samples(self, learner: int) -> int:
+    return self._learner(learner).program.samples_per_step
+
   def _learner(self, learner: int) -> Model:
     if learner not in self._learners:
       self._learners[learner] = self._load(learner)

@@ -102,6 +102,9 @@ class NullCompute:
     """The encoded size of every fragment."""
     return (ANSWER_BYTES,) * self._config.sync.num_fragments
 
+  def _count_samples(self, learner: int) -> int:
+    return self._intakes[learner][0]
+
   def travel(self, learner: int) -> NullStateBytes:
     """The byte layout in which the learner's state goes to a peer."""
     return NullStateBytes()

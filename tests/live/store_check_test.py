@@ -63,6 +63,13 @@ def test_a_store_that_ignores_conditions_is_refused(monkeypatch):
   assert store.list("") == []
 
 
+def test_a_store_that_lists_late_gets_its_own_remedy(monkeypatch):
+  monkeypatch.setattr(TensorStoreExchange, "list", lambda *_: [])
+  with pytest.raises(ConfigError, match="shows changes late") as error:
+    workdir.check_exchange(TensorStoreExchange("memory://late"), LiveConfig())
+  assert "conditional" not in str(error.value)
+
+
 @pytest.mark.parametrize(
   "locking, remedy",
   [("os", "file_locking=lockfile, or"), ("lockfile", "or a bucket")],

@@ -132,6 +132,7 @@ class ProgramTrainer:
     self.data_order = self._feed.order
     self._batch_size = self._program.samples_per_step  # of the last step
     self._prefetched: _Prefetched | None = None
+    _warn_of_ignored_batch(config, self._batch_size)
 
   # --- Steps ----------------------------------------------------------------
 
@@ -235,6 +236,21 @@ class ProgramTrainer:
   ) -> Pieces:
     """See `Parameters`."""
     return pieces
+
+
+def _warn_of_ignored_batch(config: Config, samples: int) -> None:
+  """A baseline's config has the whole batch, which a program may ignore."""
+  learners = config.learners
+  is_baseline = config.algorithm.endswith("data_parallel")
+  is_ignored = not learners.global_batch and samples != learners.batch_size[0]
+  if is_baseline and learners.count == 1 and is_ignored:
+    logging.getLogger("ddiloco").warning(
+      "this baseline takes the program's %d samples in a step, and not "
+      "learners.batch_size = %d. For a fair comparison, set "
+      "learners.global_batch to the samples of all learners of the other run.",
+      samples,
+      learners.batch_size[0],
+    )
 
 
 def warn_unless_followed(own: Config, steered: Config) -> None:

@@ -159,6 +159,24 @@ _CHANGED_DEFAULTS = (
 _CHANGED_FOR_GEMMA4 = _ChangedDefault("model.scan_layers", 10, False, True)
 
 
+def _keep_earlier_batch(
+  config: Config, first: Commit, command: Sequence[str]
+) -> Config:
+  """Release 0.5.0 gave a baseline its batch without asking the program."""
+  stored, words = _stored_group(first, "learners"), " ".join(command)
+  is_implied = "config.algorithm" in words and "global_batch" not in words
+  is_new = config.learners.global_batch and stored.get("global_batch") == 0
+  if not (is_implied and is_new):
+    return config
+  logger.warning(
+    "This baseline keeps the batch that it began with, which is not the %d "
+    "samples of all learners together. For a fair comparison, start a new run.",
+    config.learners.global_batch,
+  )
+  sizes = tuple(stored.get("batch_size", config.learners.batch_size))
+  return config.with_keys("learners", batch_size=sizes, global_batch=0)
+
+
 def with_earlier_defaults(
   config: Config, first: Commit | None, command: Sequence[str] = ()
 ) -> Config:
@@ -173,6 +191,8 @@ def with_earlier_defaults(
     config = _progress.adopt(config, None if stored is None else bool(stored))
   if first is None or first.stored is None:
     return config
+  if first.stored.format <= 12:
+    config = _keep_earlier_batch(config, first, command)
   changed = list(_CHANGED_DEFAULTS)
   if config.model.preset.startswith("gemma4_"):
     changed.append(_CHANGED_FOR_GEMMA4)

@@ -1,10 +1,12 @@
 """The watchdog's deadlines, on a clock that the tests move."""
 
+import jax
 import pytest
 
 from ddiloco.config import LiveConfig
 from ddiloco.engine._progress.watchdog import Task, Watchdog
 from ddiloco.engine.ports import Call, ExchangeError, Pause, Ready
+from ddiloco.live._health import compilations
 from ddiloco.types import SECOND_NS
 
 
@@ -56,6 +58,20 @@ def test_the_first_steps_may_compile_and_later_ones_compile_again():
   assert Bench().hang(Task.STEP) == (180, 3600)
   bench = Bench().work(Task.STEP, 360).work(Task.STEP, 1, times=10)
   assert bench.hang(Task.STEP) == (10, 1080)
+
+
+def test_a_step_that_compiles_in_mid_run_has_the_time_of_the_first_steps():
+  bench = warm()
+  with bench.dog.watch(Task.STEP), compilations.report_to(bench.dog):
+    for size in range(1, 6):
+      jax.jit(lambda x: -x).lower(jax.ShapeDtypeStruct((size,), "f4"))
+      stall = bench.wait(170)
+      assert not (stall and stall.fatal)
+    assert bench.wait(20).fatal, "it has stopped compiling"
+  bench = warm()
+  with bench.dog.watch(Task.STEP):
+    bench.dog.note_compilation(begins=True)
+    assert not bench.wait(3590).fatal and bench.wait(20).fatal
 
 
 def test_one_slow_step_is_forgotten():

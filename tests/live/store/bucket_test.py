@@ -23,6 +23,18 @@ BUCKETS = {
     "versioning": {"enabled": True},
   },
   "odd": {"versioning": "yes"},
+  "ageing": {
+    "lifecycle": {
+      "rule": [
+        {"action": {"type": kind}, "condition": {"age": age, **condition}}
+        for kind, age, condition in [
+          ("Delete", 30, {"matchesPrefix": ["tmp/"]}),
+          ("Delete", 1, {"isLive": False}),
+          ("AbortIncompleteMultipartUpload", 2, {}),
+        ]
+      ]
+    }
+  },
 }
 
 
@@ -58,6 +70,12 @@ def test_each_costly_setting_has_a_remedy():
   assert "7 days" in deleting and "gs://costly --clear-soft-delete" in deleting
   assert "--no-versioning" in versions and "multi-region" in location
   assert "NEARLINE" in kind
+
+
+def test_a_lifecycle_rule_is_named_if_it_deletes_the_runs_objects():
+  assert bucket.warnings("gs://ageing/run") == []
+  (warning,) = bucket.warnings("gs://ageing/tmp/run")
+  assert "lifecycle rule deletes objects after 30 days" in warning
 
 
 @pytest.mark.parametrize("name, says", [("closed", "403"), ("odd", "version")])
