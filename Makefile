@@ -179,7 +179,7 @@ LOWEST_TESTS := tests/live/live_run_test.py::test_a_run_completes_and_resumes \
   tests/lm/hf/hub_test.py tests/lm/reading/formats_test.py tests/lm/tokens \
   tests/lm/tokenizer_test.py tests/launch/config_files_test.py tests/report
 test-lowest: $(RUNTIME_STAMP)
-	"$(BIN)/python" .ci/lowest.py > "$(VENV)/lowest.lock"
+	"$(BIN)/python" .ci/lowest > "$(VENV)/lowest.lock"
 	"$(BIN)/python" -m venv "$(VENV)/lowest"
 	LOCK="$(VENV)/lowest.lock" .ci/install "$(VENV)/lowest" \
 	  --editable '.[gcs,parquet,safetensors]' hypothesis pytest pytest-xdist

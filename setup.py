@@ -162,7 +162,7 @@ setuptools.setup(
     "tpu": ["jax[tpu]>=0.10.2"],
     # Exact, because the questions decide every result.
     "vqa": ["easy-vqa==1.0", "pillow>=13.0.0"],
-    "wandb": ["wandb>=0.19.0"],
+    "wandb": ["wandb>=0.20.0"],
     "test": [
       "array-record>=0.10.0",
       "boto3>=1.45.8",  # It signs the requests that create SeaweedFS's buckets.
@@ -191,7 +191,7 @@ setuptools.setup(
       "ruff>=0.17.6",
       "safetensors>=0.8.0",
       "transformers>=5.27.1",  # to compare chats with; needs no torch
-      "wandb>=0.19.0",
+      "wandb>=0.20.0",
     ],
   },
 )

@@ -7,6 +7,7 @@ other: learners offer outer gradients, a syncer merges them round by round.
   simulate      trains a whole run in virtual time and returns its losses
   load_params   reads the newest parameters of a run
   load_tables   reads the figures of a run's rounds, as tables for pandas
+  keras, transformers   a `Callback` each, which does what `join` does
   configs       the shipped configs, as bases for your own
   Config        every key of a run, validated
   Program       the interface of your own model
@@ -81,8 +82,8 @@ if not typing.TYPE_CHECKING:  # else a type checker would accept every name
 
   def __getattr__(name: str) -> object:
     """Imports a name on first use: commands set up JAX before importing it."""
-    if name == "configs":
-      return importlib.import_module("ddiloco.configs")
+    if name in ("configs", "keras", "transformers"):
+      return importlib.import_module(f"ddiloco.{name}")
     if name in _HOMES:
       return getattr(importlib.import_module(_HOMES[name]), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -19,9 +19,10 @@ from ddiloco.config import OWN_LOOP, Config, ConfigError
 from ddiloco.engine import loading, startup
 from ddiloco.engine.ports import Exchange, run_calls
 from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._loop import frameworks, ties
 from ddiloco.live._loop import frozen as frozen_lib
 from ddiloco.live._loop import leaves as leaves_lib
-from ddiloco.live._loop import ties
+from ddiloco.live._loop.in_place import InPlaceLeaf
 from ddiloco.live._model import reader
 from ddiloco.live._run import consent, locating
 from ddiloco.live.log import logger
@@ -49,7 +50,8 @@ def load_params(
     run: the run's workdir, or the URL or directory of its exchange.
     like: a pytree of the same parameters, as arrays or `jax.ShapeDtypeStruct`s.
       The result takes its structure, dtypes and shardings, and the values of
-      frozen parameters and of leaves that are not floating-point.
+      frozen parameters and of leaves that are not floating-point. A PyTorch
+      module is filled in place, and returned.
     exchange: the URL of the exchange, if `run` is a workdir that does not
       contain it.
     run_key_file: the file with the run's key, if it has one.
@@ -64,6 +66,10 @@ def load_params(
       for a run that is training.
     DamagedRun: the stored parameters are damaged.
   """
+  if (model := frameworks.find_model(like, collective=False)) is not None:
+    leaves = model.list_leaves(like)
+    load_params(run, like=leaves, exchange=exchange, run_key_file=run_key_file)
+    return like
   workdir, url = locating.locate(os.fspath(run), exchange)
   key = None
   if run_key_file is not None:
@@ -139,7 +145,10 @@ def _placed(tensors: dict[str, np.ndarray | None], like: Any) -> Any:
   """The tensors in the structure of `like`, and where its leaves are."""
   leaves = []
   for path, leaf in fragments.named_leaves(like):
-    if (tensor := tensors.get(path)) is not None:
+    tensor = tensors.get(path)
+    if tensor is not None and isinstance(leaf, InPlaceLeaf):
+      leaf.assign(tensor)
+    elif tensor is not None:
       if hasattr(leaf, "dtype") and leaves_lib.is_float(leaf):
         tensor = tensor.astype(leaf.dtype, copy=False)
       leaf = jax.device_put(tensor, getattr(leaf, "sharding", None))

@@ -13,8 +13,9 @@ from typing import Any, NamedTuple
 
 import ddiloco
 from ddiloco.planning.goodput import half_width
+from ddiloco.report import _line_charts
 
-from . import _charts, _claims, _differences, _labels, _settings, _study_file
+from . import _claims, _differences, _labels, _settings, _study_file
 from .study import Claim, Labels, Study
 
 _HERE = pathlib.Path(__file__).parent
@@ -543,7 +544,7 @@ def plot(results: Results) -> str:
       f'<circle cx="{x(loss)}" cy="{y}" r="3.5" fill="#0072B2" opacity=".6"/>'
       for loss in values.values()
     ]
-  return _charts.wrap(marks, height)
+  return _line_charts.wrap(marks, height)
 
 
 def timelines(results: Results) -> str:
@@ -564,7 +565,7 @@ def timelines(results: Results) -> str:
       )
       marks.append(f'<path d="{boxes}" fill="#009E73" stroke="#fff"/>')
       y += 11
-  return _charts.wrap(marks, y + 8) if runs else ""
+  return _line_charts.wrap(marks, y + 8) if runs else ""
 
 
 def _draw_curves(results: Results) -> str:
@@ -577,7 +578,7 @@ def _draw_curves(results: Results) -> str:
   }
   if not lines:
     return ""
-  return _charts.draw_lines(lines, "simulated time, s", "held-out loss")
+  return _line_charts.draw_lines(lines, "simulated time, s", "held-out loss")
 
 
 _HOW_TO_READ = f"""

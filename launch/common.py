@@ -28,7 +28,7 @@ from ddiloco.engine.sealing import RunKey, SealedExchange
 from ddiloco.live import accelerators, compiled, memory, warm
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._launcher import libraries
-from ddiloco.live._run import releases, resumed_recipe
+from ddiloco.live._run import consent, releases, resumed_recipe
 from ddiloco.live.log import logger
 from ddiloco.lm import weights
 from ddiloco.protocol import keys
@@ -167,6 +167,26 @@ def open_setup(
   )
 
 
+def fetch_config() -> None:
+  """Gives a workdir without a config that of the run in --exchange."""
+  if CONFIG.value is not None or not (EXCHANGE.value and WORKDIR.value):
+    return
+  workdir_lib._refuse_remote(WORKDIR.value, "--workdir")
+  path = pathlib.Path(WORKDIR.value).absolute()
+  if (path / workdir_lib.RESOLVED).exists():
+    return
+  with contextlib.closing(open_exchange(path)) as exchange:
+    if not workdir_lib.has_run(exchange):
+      raise ConfigError(
+        f"there is no run in {exchange.url} to take the config from. Start its "
+        "syncer first, or pass --config."
+      )
+    config = workdir_lib.launched_config(exchange)
+  consent.require(config, None, how="pass the run's --config")
+  _make_writable(path)
+  workdir_lib.settle_config(path, config, started=True)
+
+
 def workdir() -> pathlib.Path:
   """The run's directory, created if need be."""
   if not WORKDIR.value:
@@ -178,6 +198,11 @@ def workdir() -> pathlib.Path:
     workdir_lib.read_config(path)  # says that there is none
   if CONFIG.value is not None:
     _given_config()  # a bad one must leave no empty workdir
+  _make_writable(path)
+  return path
+
+
+def _make_writable(path: pathlib.Path) -> None:
   try:
     path.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryFile(dir=path) as probe:
@@ -187,7 +212,6 @@ def workdir() -> pathlib.Path:
       f"--workdir={WORKDIR.value} cannot be written: {error.strerror}. Free "
       "space there, fix its permissions, or choose another."
     ) from error
-  return path
 
 
 def optional_workdir() -> pathlib.Path:

@@ -3,7 +3,8 @@ r"""Writes a run's newest parameters to a directory.
   ddiloco export --workdir=runs/a --output=DIR \
     [--format=orbax|safetensors|transformers] [--dtype=float32]
 
-Another run starts from them with `--config.init.path=DIR`.
+Another run starts from them with `--config.init.path=DIR`. Without --config, a
+new workdir takes the config of the run in --exchange.
 """
 
 import pathlib
@@ -43,6 +44,7 @@ def main() -> None:
       f"--format={FORMAT.value} always holds float32. Leave out --dtype, or "
       "use --format=transformers."
     )
+  common.fetch_config()
   workdir = common.workdir()
   config = common.config(workdir)
   output = pathlib.Path(OUTPUT.value).absolute()

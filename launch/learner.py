@@ -5,6 +5,7 @@ r"""Runs one learner, on any machine that can reach the run's exchange.
     [--process=auto | --process=0 --coordinator=HOST:PORT]
 
 It joins the run, or waits for a syncer to create it. SIGTERM stops it cleanly.
+Without --config, a new workdir takes the config of the run in --exchange.
 Without --learner it takes an unused ID and prints it. With the ID of a learner
 that is still training, it replaces that learner.
 
@@ -48,6 +49,7 @@ def main(adapt: Callable[[Any], Any] = lambda setup: setup) -> int:
 
   `adapt` returns the `Setup` to use. A rehearsal passes one that takes longer.
   """
+  common.fetch_config()
   workdir, learner, claimed = common.workdir(), LEARNER.value, None
   config = common.config(workdir, waits=True)
   if learner is None:

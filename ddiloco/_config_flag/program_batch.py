@@ -7,14 +7,12 @@ the CPU, so that a launcher neither imports JAX nor takes the accelerators.
 import json
 import os
 import subprocess
-import sys
-import tempfile
 from collections.abc import Iterable
 
 from ddiloco import _shipped
-from ddiloco import config as config_lib
 from ddiloco.config import OWN_LOOP, Config, ConfigError, _comparing
 
+_ASKING_MODULE = "ddiloco.sim._print_batch"
 _asked: dict[str, int] = {}  # A study asks for each of its seeds.
 
 
@@ -46,7 +44,7 @@ def _ask_program(config: Config) -> int:
     "JAX_NUM_CPU_DEVICES": str(max(config.learners.devices)),
   }
   done = subprocess.run(
-    [*_shipped.python(), "-m", __name__],
+    [*_shipped.python(), "-m", _ASKING_MODULE],
     input=json.dumps(config.to_dict()),
     env=os.environ | _shipped.user_path() | environment,
     capture_output=True,
@@ -59,19 +57,3 @@ def _ask_program(config: Config) -> int:
       f"on the CPU: {cause}. Correct that, or set learners.global_batch."
     )
   return int(done.stdout.split()[-1])
-
-
-def _print_batch(config: Config) -> None:
-  from ddiloco.engine import loading  # imports JAX
-
-  _shipped.provide_experiments()
-  with tempfile.TemporaryDirectory() as cache:
-    batches = [
-      loading.load_program(config, learner, cache).samples_per_step
-      for learner in range(config.learners.count)
-    ]
-  print(f"\n{sum(batches)}")
-
-
-if __name__ == "__main__":
-  _print_batch(config_lib.from_dict(json.load(sys.stdin)))

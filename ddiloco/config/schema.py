@@ -1021,8 +1021,8 @@ class LiveConfig:
   )
   metrics: str = key(
     "",
-    "module:function that takes a process's name and returns a "
-    "callback(metrics, step), which receives the TensorBoard metrics too",
+    "a receiver of the TensorBoard metrics: wandb, or module:function that "
+    "takes a process's name and returns a callback(metrics, step)",
   )
   profile: tuple[int, int] = key(
     (0, 0),

@@ -13,6 +13,7 @@ from ddiloco.algo.downlink import Downlink
 from ddiloco.algo.fragments import Layout, make_layout, named_leaves
 from ddiloco.config import Config, ConfigError, MergeConfig, OuterConfig
 from ddiloco.config import codecs as codec_options
+from ddiloco.engine._progress import wandb_receiver
 from ddiloco.engine._user_code import extension_checks, own_codecs
 from ddiloco.engine._user_code.importing import load_function
 from ddiloco.engine.ports import Program
@@ -152,7 +153,9 @@ def load_program(
       f"{config.program} has no method overwritten(state, pieces). Add it "
       "(see ddiloco.engine.ports.Program), or use keep."
     )
-  if config.live.metrics:  # before there is a run
+  if config.live.metrics == wandb_receiver.NAME:
+    wandb_receiver.check_installed()
+  elif config.live.metrics:  # before there is a run
     load_function("live.metrics", config.live.metrics)
   return program
 

@@ -1,8 +1,8 @@
 """TensorBoard event files, one folder per actor, written while it runs.
 
 With `live.metrics = "module:function"` the same numbers also go to whatever
-`function(actor)` returns, which is called as (values by name, step): a run of
-Weights & Biases, for example. Both are called in a thread of their own.
+`function(actor)` returns, which is called as (values by name, step). Its
+steps always rise. Both are called in a thread of their own.
 """
 
 import contextlib
@@ -19,6 +19,7 @@ from tensorboardX.proto.event_pb2 import Event
 from tensorboardX.proto.summary_pb2 import Summary
 
 from ddiloco.config import LiveConfig
+from ddiloco.engine._progress import wandb_receiver
 from ddiloco.engine._progress.callbacks import MetricsRelay
 from ddiloco.engine.actor import Actor
 from ddiloco.engine.loading import load_function
@@ -41,7 +42,12 @@ class Telemetry:
   def __init__(self, live: LiveConfig, workdir: pathlib.Path, actor: str):
     self._writer: EventsWriter | None = None
     self._also: MetricsRelay | None = None
-    if live.metrics:
+    self._last_step = -1  # of the receiver
+    if live.metrics == wandb_receiver.NAME:
+      wandb_receiver.check_installed()
+      connect = functools.partial(wandb_receiver.WandbReceiver, workdir, actor)
+      self._also = MetricsRelay(connect, wandb_receiver.WandbReceiver.close)
+    elif live.metrics:
       make_receiver = load_function("live.metrics", live.metrics)
       self._also = MetricsRelay(functools.partial(make_receiver, actor))
     folder = workdir / "tensorboard" / actor
@@ -56,7 +62,12 @@ class Telemetry:
     self._writer = None
 
   def scalars(
-    self, values: Mapping[str, float | str], step: int, group: str = ""
+    self,
+    values: Mapping[str, float | str],
+    step: int,
+    group: str = "",
+    *,
+    _position: Mapping[str, int] | None = None,
   ) -> None:
     """Writes numbers, and no texts; training goes on if the disk is full.
 
@@ -68,7 +79,11 @@ class Telemetry:
       if not isinstance(value, str)
     }
     if self._also is not None:
-      self._also.send(dict(numbers), step)
+      position = _position or {}  # Its first entry is the receiver's axis.
+      own_step = next(iter(position.values()), step)
+      # W&B drops an earlier step, and overwrites the values of the same one.
+      self._last_step = max(own_step, self._last_step + 1)
+      self._also.send({**numbers, **position}, self._last_step)
     if self._writer is None:
       return
     entries = [Summary.Value(tag=k, simple_value=v) for k, v in numbers.items()]
@@ -112,6 +127,7 @@ class LearnerTelemetry(Telemetry):
         computed, metrics = actor.plane.last_computed
         step_ns = max(state.step_ns, 1)
         least_ns = event.samples * self._least_sample_ns
+        tokens = state.tokens + (computed - event.step) * event.tokens
         self.scalars(
           {f"train/{k}": v for k, v in metrics.items()}
           | {
@@ -121,7 +137,8 @@ class LearnerTelemetry(Telemetry):
             "time/transition_ms": busy_ns / ms,
           }
           | ({"time/mfu": least_ns / step_ns} if least_ns else {}),
-          state.tokens + (computed - event.step) * event.tokens,
+          tokens,
+          _position={"tokens": tokens, "round": state.seen},
         )
       case CommitSeen():
         self.scalars(
@@ -130,6 +147,7 @@ class LearnerTelemetry(Telemetry):
             "exchange/fetch_ms": state.fetch_ns / ms,
           },
           event.round,
+          _position={"tokens": state.tokens, "round": event.round},
         )
 
 
@@ -166,4 +184,5 @@ class SyncerTelemetry(Telemetry):
             "time/transition_ms": busy_ns / ms,
           },
           event.round,
+          _position={"round": event.round, "tokens": state.tokens},
         )

@@ -16,10 +16,12 @@ from ddiloco.config import _progress
 from ddiloco.engine._learner.token_count import make_count
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live._loop import average as average_lib
+from ddiloco.live._loop import frameworks, ranks
 from ddiloco.live._loop import hosts as hosts_lib
 from ddiloco.live._loop import leaves as leaves_lib
 from ddiloco.live._loop import place as place_lib
 from ddiloco.live._loop.hosts import Hosts
+from ddiloco.live._loop.in_place import Model
 from ddiloco.live._loop.pace import DispatchLimiter, metrics_of
 from ddiloco.live._loop.roles import FollowerRole, LeaderRole, Role
 from ddiloco.live.log import logger
@@ -53,7 +55,8 @@ def join(
   Args:
     place: the run's directory, or the URL of its exchange.
     params: a pytree of JAX or NumPy arrays. Its floating-point leaves are
-      merged; other leaves are passed through.
+      merged; other leaves are passed through. Or a PyTorch module, or a pytree
+      of tensors: these join at once, and are changed in place.
     learner: the learner's ID, the same after a restart; None: an unused one.
     workdir: for logs and the report; default: the directory, or, for a URL,
       one of the same name in `runs`.
@@ -61,7 +64,9 @@ def join(
       run has, one merges, and another goes on when it is gone.
     run_key_file: see `--run_key_file`.
     collective: whether all of JAX's processes are one learner. By default they
-      are if `params` spans them, or if all join one place with one ID.
+      are if `params` spans them, or if all join one place with one ID. For
+      PyTorch, whether all processes of `torch.distributed` are. By default,
+      those of a DistributedDataParallel module are.
     **settings: groups of the configuration: `sync={"interval_steps": 50}`. An
       existing run supplies its own. `recipe="auto"` chooses a new run's outer
       step; tell it `learners={"count": ...}` and `stop={"rounds": ...}`.
@@ -71,25 +76,32 @@ def join(
       those that the run was started with.
   """
   place_lib.new_config(settings)
-  leaves = list(leaves_lib.numeric_leaves(params).values())
   hosts = None
-  if hosts_lib.is_collective(leaves, str(place), learner, collective):
-    with jax.set_mesh(None):
-      hosts = Hosts()
-    if not hosts.leads:
-      return Island(None, params, learner, None, hosts=hosts)
+  if (model := frameworks.find_model(params, collective)) is not None:
+    params = model.list_leaves(params)
+    if model.group is not None and not model.group.leads:
+      return Island(None, params, learner, None, _model=model).start()
+  else:
+    leaves = list(leaves_lib.numeric_leaves(params).values())
+    if hosts_lib.is_collective(leaves, str(place), learner, collective):
+      with jax.set_mesh(None):
+        hosts = Hosts()
+      if not hosts.leads:
+        return Island(None, params, learner, None, hosts=hosts)
   place_lib.warn_of_unused(settings)
   try:
     run, exchange = place_lib.find(str(place), workdir, run_key_file, settings)
   except BaseException as error:
     if hosts is not None:
       hosts.fail(error)
+    if model and model.group and isinstance(error, Exception):
+      ranks.announce_failure(model.group, error)
     raise
   setup = Setup(run.config, run.workdir, exchange, threading.Event(), None)
   flags = run.syncer_flags if syncer else None
-  return Island(
-    setup, params, learner, flags, hosts=hosts, reopen=run.open, _found=run
-  )
+  links = {"hosts": hosts, "reopen": run.open, "_found": run, "_model": model}
+  island = Island(setup, params, learner, flags, **links)
+  return island if model is None else island.start()
 
 
 class _Completed(RuntimeError):
@@ -113,14 +125,21 @@ class Island:
     hosts: Hosts | None = None,
     reopen: Callable[[], SealedExchange] | None = None,
     _found: place_lib.RunLocation | None = None,
+    _model: Model | None = None,
   ):
     """Takes what `join` has checked; `syncer`: flags of one to keep, if any."""
-    self._setup = setup
-    self._role: Role = (
-      FollowerRole(params, learner, hosts)
-      if setup is None
-      else LeaderRole(setup, params, learner, syncer, hosts, reopen, _found)
-    )
+    self._setup, self._model = setup, _model
+    self._role: Role
+    group = _model.group if _model else None
+    if setup is None and group is None:
+      self._role = FollowerRole(params, learner, hosts)
+    elif setup is None:
+      self._role = ranks.FollowingRank(params, learner, group)
+    else:
+      kind = LeaderRole if group is None else ranks.LeadingRank
+      self._role = kind(setup, params, learner, syncer, hosts, reopen, _found)
+      self._role.group = group
+      self._role.withheld = _model.hash_frozen() if _model else {}
     self._pace = DispatchLimiter(hosts.wait if hosts else jax.block_until_ready)
     self._thread_id: int | None = None  # of the loop, once it has started
     self._entered = self._closed = self._failed = False
@@ -132,6 +151,8 @@ class Island:
     """The parameters to go on from; once it is closed, the run's newest."""
     self.start()
     self._foreign = False
+    if self._model is not None:
+      return self._model.params
     return self._role.tree.build(self._role.leaves)
 
   @property
@@ -194,7 +215,8 @@ class Island:
       other.close()
     with self._working():
       role.start()
-    self._thread_id, self._foreign = threading.get_ident(), role.replaced
+    self._thread_id = threading.get_ident()
+    self._foreign = role.replaced and self._model is None
     if not self._entered:
       _close_at_exit(self)
     if self._setup is not None:
@@ -206,7 +228,7 @@ class Island:
       (x._setup and x._setup.exchange.url, x._role.learner)
       for x in (self, other)
     )
-    alone = self._role.hosts is None and other._role.hosts is None
+    alone = not any(x._role.hosts or x._role.group for x in (self, other))
     return alone and ours == theirs
 
   def _say_joined(self) -> None:
@@ -240,6 +262,13 @@ class Island:
         average, or a dict of these with the key "loss". Add "learning_rate"
         and "grad_norm" to it, so that a raised rate can be told from a fault.
     """
+    if self._model is None:
+      return self._step(params, tokens, loss)
+    loss = self._model.finish_step(loss)
+    self._step(self._model.list_leaves(params), tokens, loss)
+    return params
+
+  def _step(self, params: Any, tokens: int, loss: Any) -> Any:
     role = self.start()._role
     if threading.get_ident() != self._thread_id:
       raise RuntimeError(
@@ -307,9 +336,17 @@ class Island:
     It shares this learner's state through the exchange, and returns its mean
     with what the others have shared since about this learner's previous call.
     It waits for the devices and the store, but not for a peer. Leaves that are
-    not floating-point are passed through.
+    not floating-point are passed through. Of a PyTorch module, it averages the
+    buffers in place.
     """
     self.start()
+    buffers = self._model.list_state(state) if self._model else None
+    if buffers is None:
+      return self._average(state)
+    self._average(buffers)
+    return state
+
+  def _average(self, state: Any) -> Any:
     leaves = leaves_lib.numeric_leaves(state, "state")
     floats = {n: x for n, x in leaves.items() if leaves_lib.is_float(x)}
     with self._working():

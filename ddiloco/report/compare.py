@@ -99,10 +99,9 @@ def _list_unequal(runs: Mapping[str, Run]) -> list[str]:
 
 def _count_batch(run: Run) -> int:
   """The samples in a step of all learners, as their event logs have them."""
-  config, learners = run.config, run.learners.values()
-  taken = sum(max(life._samples for life in lives) for lives in learners)
-  if config.program == Config().program or config.learners.global_batch:
-    taken = 0
+  config, taken = run.config, 0
+  if config.program != Config().program and not config.learners.global_batch:
+    taken = sum(max(x._samples for x in own) for own in run.learners.values())
   return taken or _comparing.count_batch(config)
 
 

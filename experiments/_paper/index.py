@@ -5,7 +5,9 @@ import json
 import pathlib
 from collections.abc import Iterable
 
-from .. import _charts, pages
+from ddiloco.report import _line_charts
+
+from .. import pages
 from ..study import Claim
 from . import sizes
 from .items import HEADLINE, ITEMS, SHORT_RUNS, Calculation, Item
@@ -152,7 +154,7 @@ def _describe_conditions(
     keys["sync.interval_steps"],
     keys["sync.overlap_steps"],
     f"{tokens / parameters:.3g}" if tokens else "–",
-    _charts.format_count(parameters),
+    _line_charts.format_count(parameters),
   )
   return " / ".join(map(str, conditions))
 

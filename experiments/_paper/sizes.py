@@ -2,7 +2,9 @@
 
 from collections.abc import Callable, Mapping, Sequence
 
-from .. import _charts, pages
+from ddiloco.report import _line_charts
+
+from .. import pages
 from .items import Source
 
 Reader = Callable[[str], pages.Results | None]
@@ -46,6 +48,6 @@ def draw(read: Reader) -> str:
       gap = pages.assess(results, claim).mean
       if results and gap is not None and not results.get("quick"):
         lines.setdefault(name, []).append((source.parameters, gap))
-  return _charts.draw_lines(
+  return _line_charts.draw_lines(
     lines, "parameters", "loss above data-parallel training, %", log_x=True
   )

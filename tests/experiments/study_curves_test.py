@@ -6,8 +6,9 @@ from xml.etree import ElementTree
 import pytest
 
 from ddiloco.config import Config
+from ddiloco.report import _line_charts
 from ddiloco.sim.clock import EPOCH_NS
-from experiments import _charts, _inputs, _outcomes, study
+from experiments import _inputs, _outcomes, study
 
 
 @pytest.mark.parametrize("rejoin_s, lost", [(20.0, 0), (60.0, 6), (None, None)])
@@ -31,12 +32,12 @@ def test_a_curve_needs_an_evaluation_between_the_start_and_the_end(tmp_path):
 
 def test_points_lie_at_their_ticks_and_names_stay_text():
   lines = {"<a> & b": [(1e4, 1), (1e6, 3), (1e9, 5)]}
-  chart = ElementTree.fromstring(_charts.draw_lines(lines, "", "", log_x=True))
+  chart = ElementTree.fromstring(_line_charts.draw_lines(lines, "", "", log_x=True))
   texts = {x.text: x.attrib for x in chart.findall("{*}text")}
   middle = chart.findall("{*}circle")[1].attrib
   assert (middle["cx"], middle["cy"]) == (texts["1 M"]["x"], texts["3"]["y"])
   assert "<a> & b" in texts
-  assert "circle" in _charts.draw_lines({"one point": [(0, 0)]}, "", "")
+  assert "circle" in _line_charts.draw_lines({"one point": [(0, 0)]}, "", "")
 
 
 @pytest.mark.soak

@@ -3,8 +3,8 @@
 import pytest
 
 from ddiloco import configs
+from ddiloco._config_flag.program_batch import count_batch
 from ddiloco.config import ConfigError, differences
-from ddiloco.config._comparing import count_batch
 from ddiloco.config.algorithms import ALGORITHMS
 from tests.launch.spelling_test import config_of
 from tests.lm.hf import chats

@@ -10,10 +10,12 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from typing import TypeVar
 
 from ddiloco.engine._progress import stacks
 
 Receiver = Callable[[dict[str, float], int], object]
+_Receiver = TypeVar("_Receiver", bound=Receiver)
 _QUEUED_MAX = 10_000  # calls; a few MB
 _HUNG_S = 10.0  # in one call, before its stack is logged
 _CLOSE_S = 60.0  # for the calls that are still queued at the end
@@ -23,8 +25,12 @@ _logger = logging.getLogger("ddiloco")
 class MetricsRelay:
   """Passes metrics on in order. A full queue drops the oldest."""
 
-  def __init__(self, make_receiver: Callable[[], Receiver]) -> None:
-    """Calls `make_receiver` in the thread too, because it may connect."""
+  def __init__(
+    self,
+    make_receiver: Callable[[], _Receiver],
+    finish: Callable[[_Receiver], None] = lambda _: None,
+  ) -> None:
+    """Calls both functions in the thread too, because they may connect."""
     self._queue: collections.deque[tuple[dict[str, float], int]] = (
       collections.deque(maxlen=_QUEUED_MAX)
     )
@@ -35,7 +41,10 @@ class MetricsRelay:
     self._reported = False
     self._connected = False
     self._thread = threading.Thread(
-      target=self._serve, args=[make_receiver], name="metrics", daemon=True
+      target=self._serve,
+      args=[make_receiver, finish],
+      name="metrics",
+      daemon=True,
     )
     self._thread.start()
 
@@ -84,12 +93,17 @@ class MetricsRelay:
     busy_s = self._busy_s
     return busy_s is not None and time.monotonic() - busy_s > _HUNG_S
 
-  def _serve(self, make_receiver: Callable[[], Receiver]) -> None:
+  def _serve(
+    self,
+    make_receiver: Callable[[], _Receiver],
+    finish: Callable[[_Receiver], None],
+  ) -> None:
     try:
       receive = make_receiver()
       self._connected = True
       while (call := self._take()) is not None:
         receive(*call)
+      finish(receive)
     except Exception as error:  # A user's function may raise anything.
       _logger.warning("live.metrics failed, and is no longer called: %r", error)
       with self._changed:

@@ -40,16 +40,17 @@ def read(exchange: Exchange) -> Checksums | None:
 
 
 def check_loop(
-  exchange: Exchange, folder: pathlib.Path, learner: int, own: Checksums
+  exchange: Exchange, folder: pathlib.Path | None, learner: int, own: Checksums
 ) -> None:
   """Warns if a loop's checksums differ from the run's, which must exist.
 
   A run without checksums gets those of the values in the workdir's `folder`.
-  They may be older than this loop, and are what `load_params` returns.
+  They may be older than this loop, and are what `load_params` returns. Without
+  a folder, it gets the loop's own.
   """
   if (recorded := read(exchange)) is None:
     try:
-      first = initial.read_checksums(folder, list(own))
+      first = initial.read_checksums(folder, list(own)) if folder else dict(own)
     except ConfigError as error:
       logger.warning(
         "this loop's frozen parameters become the run's: %s", error

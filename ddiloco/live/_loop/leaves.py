@@ -16,22 +16,24 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec, Sharding
 
+from ddiloco.algo._kernels import cpu
 from ddiloco.algo._meshes import automatic
 from ddiloco.algo.fragments import frozen_paths, named_leaves
 from ddiloco.config import ConfigError
 from ddiloco.engine.placing import put
+from ddiloco.live._loop.in_place import InPlaceLeaf
 
-Leaf = Any  # a JAX or NumPy array, or a number
+Leaf = Any  # a JAX or NumPy array, an `InPlaceLeaf`, or a number
 Leaves = dict[str, Leaf]  # by their paths
 Shape = tuple[int, ...]
-_NUMERIC = (jax.Array, np.ndarray, np.generic, int, float, complex)
+_NUMERIC = (jax.Array, np.ndarray, np.generic, int, float, complex, InPlaceLeaf)
 _F32 = np.dtype(np.float32)
 
 
 class Form(NamedTuple):
   """All that is known of a leaf but its values."""
 
-  kind: Callable[..., Any]  # its class
+  kind: Callable[..., Any]  # its class, or what stores new values in it
   shape: Shape  # without the axis of the replicas
   dtype: np.dtype
   sharding: Sharding | None  # None: it is on the host
@@ -41,6 +43,8 @@ class Form(NamedTuple):
   @classmethod
   def of(cls, leaf: Leaf, shape: Shape) -> "Form":
     """The form of a leaf that stands for a tensor of this shape."""
+    if isinstance(leaf, InPlaceLeaf):
+      return cls(leaf.assign, shape, leaf.dtype, None, False, 0)
     if not isinstance(leaf, jax.Array):
       kind = np.ndarray if isinstance(leaf, np.ndarray) else type(leaf)
       return cls(kind, shape, dtype_of(leaf), None, False, 0)
@@ -351,6 +355,9 @@ class Tree:
 
   def homes(self, leaves: Leaves) -> dict[str, Sharding]:
     """The home of each of the run's tensors."""
+    if isinstance(leaves[self.merged[0]], InPlaceLeaf):
+      host = jax.sharding.SingleDeviceSharding(cpu.host_device())
+      return dict.fromkeys(self.shapes, host)
     homes = homes_of(list(self.forms(leaves).values()), self.collective)
     return dict(zip(self.shapes, homes, strict=True))
 
@@ -376,4 +383,4 @@ class Tree:
 
 
 def _is_array(leaf: Leaf) -> bool:
-  return isinstance(leaf, jax.Array)
+  return isinstance(leaf, jax.Array | InPlaceLeaf)

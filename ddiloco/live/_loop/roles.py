@@ -39,6 +39,7 @@ from ddiloco.live._loop import (
 )
 from ddiloco.live._loop import leaves as leaves_lib
 from ddiloco.live._loop.hosts import Hosts, LoopFollower, expect
+from ddiloco.live._loop.in_place import InPlaceLeaf, ProcessGroup
 from ddiloco.live._loop.leaves import Leaves, Tree
 from ddiloco.live._loop.life import LoopLife
 from ddiloco.live._loop.ties import Group, Ties
@@ -55,6 +56,7 @@ class Role(abc.ABC):
 
   tree: Tree
   config: Config
+  group: ProcessGroup | None = None  # the replicas of a PyTorch module
   _compute: OwnCompute
 
   def __init__(
@@ -69,6 +71,7 @@ class Role(abc.ABC):
     self._ties = Ties(())
     self._has_stepped = False
     self._frozen_checksums: dict[str, int] = {}
+    self.withheld: dict[str, int] = {}  # checksums of weights outside the tree
 
   @abc.abstractmethod
   def start(self) -> None:
@@ -134,7 +137,9 @@ class Role(abc.ABC):
     self.leaves = self._tied(self._compute.leaves, recorded)
     # No comparison is skipped: some may need all processes.
     equal = [
-      ties.are_equal(before[name], self.leaves[name])
+      not before[name].has_changed
+      if isinstance(before[name], InPlaceLeaf)
+      else ties.are_equal(before[name], self.leaves[name])
       for name in self.tree.merged
     ]
     return not all(map(bool, equal))
@@ -262,8 +267,9 @@ class LeaderRole(Role):
       compute = LedCompute(self._compute, self.learner, self.hosts)
     setup.compute = cast(JaxCompute, compute)
     self._life.begin(self.learner, claimed)
-    if own := self._frozen_checksums:
-      frozen.check_loop(setup.exchange, self._cache, self.learner, own)
+    if own := self._frozen_checksums | self.withheld:
+      folder = None if self.withheld else self._cache
+      frozen.check_loop(setup.exchange, folder, self.learner, own)
     self._recorded = self._read_ties()
     first, _ = workdir_lib.read_start(setup.exchange)
     self.run = f"run {first.run_id[:8]} in {setup.exchange.url}"

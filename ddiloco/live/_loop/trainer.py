@@ -22,6 +22,7 @@ from ddiloco.engine.placing import DevicePieces
 from ddiloco.engine.ports import StepResult
 from ddiloco.live._loop import leaves as forms
 from ddiloco.live._loop import ties as ties_lib
+from ddiloco.live._loop.in_place import InPlaceLeaf
 from ddiloco.live._loop.leaves import Form, Leaf, Leaves, Tree
 from ddiloco.live._loop.ties import Ties
 from ddiloco.protocol.learner_types import Step
@@ -89,6 +90,22 @@ class _Pieces(DevicePieces):
       leaves[i] = forms.from_home(leaves[i], form)
 
 
+class _InPlacePieces(_Pieces):
+  """The same for `InPlaceLeaf`s, of which nothing but the pieces is copied."""
+
+  def take(self, p: int, leaves: Sequence[Leaf]) -> Arrays:
+    """See `DevicePieces`."""
+    values = [leaves[x.tensor].read(x.index) for x in self._pieces[p]]
+    return tuple(jax.device_put(values, list(self.shardings[p])))
+
+  def put(
+    self, p: int, leaves: MutableSequence[Leaf], values: Sequence[jax.Array]
+  ) -> None:
+    """See `DevicePieces`."""
+    for piece, value in zip(self._pieces[p], values, strict=True):
+      leaves[piece.tensor].write(piece.index, np.asarray(value))
+
+
 class LoopTrainer:
   """A `Trainer` whose steps the loop takes; its state is the loop's leaves."""
 
@@ -116,7 +133,9 @@ class LoopTrainer:
       if piece.axis is not None
     }
     homes = [tensors[name].sharding for name in self._index]
-    self._placements = [_Pieces(layout, homes)]
+    is_in_place = isinstance(turn.tensors[tree.merged[0]], InPlaceLeaf)
+    kind = _InPlacePieces if is_in_place else _Pieces
+    self._placements = [kind(layout, homes)]
     self._moved = threading.Condition()
     self._shardings: list[Sharding | None] = []  # of the last step's leaves
     self._is_new = False  # whether the step's leaves are yet to be looked at

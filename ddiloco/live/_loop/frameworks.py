@@ -1,0 +1,21 @@
+"""Recognizes the parameters of PyTorch, without importing it for other users."""
+
+import sys
+
+import jax
+
+from ddiloco.live._loop.in_place import Model
+
+
+def find_model(params: object, collective: bool | None) -> Model | None:
+  """Returns the model that changes in place, or None for arrays of JAX."""
+  if (torch := sys.modules.get("torch")) is None:
+    return None
+  kinds = torch.nn.Module, torch.Tensor
+  if not any(isinstance(leaf, kinds) for leaf in jax.tree.leaves(params)):
+    return None
+  from ddiloco.live._loop import pytorch
+
+  if not jax.config.jax_platforms:  # JAX would claim most of a GPU's memory.
+    jax.config.update("jax_platforms", "cpu")
+  return pytorch.TorchModel(params, collective)

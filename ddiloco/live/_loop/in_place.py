@@ -1,0 +1,87 @@
+"""What a learner needs of a framework whose tensors change in place."""
+
+import abc
+import math
+from collections.abc import Mapping
+from typing import Protocol
+
+import numpy as np
+
+Index = tuple[slice, ...]  # The empty one stands for the whole tensor.
+
+
+class InPlaceLeaf(abc.ABC):
+  """A tensor that is read and written in pieces, and never replaced."""
+
+  has_changed = False  # whether a write has ever changed a value
+
+  @property
+  @abc.abstractmethod
+  def shape(self) -> tuple[int, ...]:
+    """The tensor's shape."""
+
+  @property
+  @abc.abstractmethod
+  def dtype(self) -> np.dtype:
+    """The tensor's floating-point type."""
+
+  @abc.abstractmethod
+  def read(self, index: Index) -> np.ndarray:
+    """Returns a copy of a piece in float32."""
+
+  @abc.abstractmethod
+  def write(self, index: Index, values: np.ndarray) -> None:
+    """Rounds float32 values to the tensor's type, and stores them in it."""
+
+  @property
+  def size(self) -> int:
+    """The number of its values."""
+    return math.prod(self.shape)
+
+  @property
+  def aval(self) -> tuple[tuple[int, ...], np.dtype]:
+    """What must stay the same from step to step, as for a JAX array."""
+    return self.shape, self.dtype
+
+  def assign(self, values: np.ndarray) -> "InPlaceLeaf":
+    """Overwrites the whole tensor, and returns it."""
+    self.write((), np.asarray(values, np.float32))
+    return self
+
+  def __array__(
+    self, dtype: np.dtype | None = None, copy: bool | None = None
+  ) -> np.ndarray:
+    """Returns a copy of the whole tensor."""
+    return self.read(()).astype(dtype or self.dtype, copy=False)
+
+
+class ProcessGroup(Protocol):
+  """Processes that each hold the same parameters, and are one learner."""
+
+  leads: bool  # whether this process is the one that uses the exchange
+
+  @property
+  def is_open(self) -> bool:
+    """Whether the processes can still reach each other."""
+
+  def broadcast(self, data: bytes = b"") -> bytes:
+    """Returns the leader's data, and copies what it has written to its leaves."""
+
+
+class Model(Protocol):
+  """The parameters that a loop has joined with."""
+
+  params: object  # as the loop has passed them
+  group: ProcessGroup | None
+
+  def list_leaves(self, params: object) -> Mapping[str, InPlaceLeaf]:
+    """Returns the trainable tensors by their paths."""
+
+  def list_state(self, state: object) -> Mapping[str, InPlaceLeaf] | None:
+    """Returns the tensors to average; None if they are not the framework's."""
+
+  def hash_frozen(self) -> dict[str, int]:
+    """Returns a checksum of each tensor that is not trained."""
+
+  def finish_step(self, loss: object) -> object:
+    """Makes a step's results readable; returns its loss as plain numbers."""

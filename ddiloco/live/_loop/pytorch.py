@@ -1,0 +1,256 @@
+"""Lets a learner read and write the parameters of a PyTorch module in place.
+
+The learner's own arrays stay in host memory. Only the pieces of the fragment
+that is due cross to or from the module's device.
+"""
+
+import re
+from collections.abc import Iterator, Mapping
+
+import jax
+import ml_dtypes
+import msgspec
+import numpy as np
+import torch
+import torch.distributed as dist
+import xxhash
+from torch.nn.parallel import DistributedDataParallel
+
+from ddiloco.algo.fragments import named_leaves
+from ddiloco.config import ConfigError
+from ddiloco.live._loop.in_place import Index, InPlaceLeaf
+
+_DTYPES = {
+  torch.bfloat16: np.dtype(ml_dtypes.bfloat16),
+  torch.float16: np.dtype(np.float16),
+  torch.float32: np.dtype(np.float32),
+  torch.float64: np.dtype(np.float64),
+}
+# Wrappers add these to the names. A path is the same with and without them.
+_WRAPPERS = re.compile(r"(?<![^.])(_orig_mod|_checkpoint_wrapped_module)\.")
+# These keep only a part of each parameter, or a master copy of their own.
+_UNSUPPORTED = {
+  "FullyShardedDataParallel": "FSDP",
+  "FSDPModule": "FSDP",
+  "DeepSpeedEngine": "DeepSpeed",
+}
+_Bounds = tuple[tuple[int | None, int | None], ...]  # of an index
+_Written = dict[tuple[str, _Bounds], None]  # the pieces, in order
+
+
+class _Leaf(InPlaceLeaf):
+  """A parameter or a buffer."""
+
+  def __init__(
+    self, path: str, tensor: torch.Tensor, written: _Written | None = None
+  ) -> None:
+    self.tensor, self._path, self._written = tensor, path, written
+
+  @property
+  def shape(self) -> tuple[int, ...]:
+    return tuple(self.tensor.shape)
+
+  @property
+  def dtype(self) -> np.dtype:
+    return _DTYPES[self.tensor.dtype]
+
+  def read(self, index: Index) -> np.ndarray:
+    piece = self.tensor.detach()[index]
+    # It is widened on the host, so that the device needs no memory for that.
+    is_copied = piece.device.type != "cpu"
+    values = piece.cpu().to(torch.float32, copy=not is_copied)
+    return np.asarray(values.numpy())
+
+  def write(self, index: Index, values: np.ndarray) -> None:
+    piece = self.tensor.detach()[index]
+    new = torch.from_numpy(np.require(values, requirements="W")).to(piece.dtype)
+    self.has_changed = self.has_changed or not torch.equal(piece.cpu(), new)
+    piece.copy_(new)
+    if self._written is not None:
+      bounds = tuple((part.start, part.stop) for part in index)
+      self._written[self._path, bounds] = None
+
+
+class _Replicas:
+  """The `ProcessGroup` of DistributedDataParallel."""
+
+  def __init__(
+    self, group: "dist.ProcessGroup", leaves: Mapping[str, _Leaf]
+  ) -> None:
+    self._group, self._leaves = group, leaves
+    self._first = dist.get_global_rank(group, 0)
+    self.leads: bool = dist.get_rank(group) == 0
+    self.written: _Written = {}
+
+  @property
+  def is_open(self) -> bool:
+    return bool(dist.is_initialized())
+
+  def broadcast(self, data: bytes = b"") -> bytes:
+    pieces = [
+      (path, bounds)
+      for path, bounds in self.written
+      if not bounds or (path, ()) not in self.written
+    ]
+    self.written.clear()
+    record = self._send_bytes(msgspec.msgpack.encode((data, pieces)))
+    kind = tuple[bytes, list[tuple[str, _Bounds]]]
+    data, pieces = msgspec.msgpack.decode(record, type=kind)
+    for path, bounds in pieces:
+      index = tuple(slice(*part) for part in bounds)
+      piece = self._leaves[path].tensor.detach()[index]
+      values = self._send(piece.contiguous())
+      if not self.leads and values is not piece:
+        piece.copy_(values)
+    return data
+
+  def _send_bytes(self, data: bytes) -> bytes:
+    device = next(iter(self._leaves.values())).tensor.device
+    size = int(self._send(torch.tensor([len(data)], device=device)))
+    own = bytearray(data if self.leads else size)
+    values = torch.frombuffer(own, dtype=torch.uint8).to(device)
+    return bytes(self._send(values).cpu().numpy())
+
+  def _send(self, tensor: torch.Tensor) -> torch.Tensor:
+    dist.broadcast(tensor, self._first, self._group)
+    return tensor
+
+
+class TorchModel:
+  """The `in_place.Model` of a module, or of a pytree of tensors."""
+
+  def __init__(self, params: object, collective: bool | None = False) -> None:
+    """Raises `ConfigError` for what cannot be exchanged."""
+    _refuse_wrappers(params)
+    self.params = params
+    self._leaves: dict[str, _Leaf] = {}
+    group = _find_group(params, collective)
+    self.group = None if group is None else _Replicas(group, self._leaves)
+    self.list_leaves(params)
+
+  def list_leaves(self, params: object) -> dict[str, _Leaf]:
+    """See `Model`. A loop may have replaced a parameter since the last step."""
+    leaves, written = {}, self.group.written if self.group else None
+    for path, tensor in _list_trainable(params):
+      leaf = self._leaves.get(path)
+      if leaf is None or leaf.tensor is not tensor:
+        _check_tensor(path, tensor)
+        leaf = self._leaves[path] = _Leaf(path, tensor, written)
+      leaves[path] = leaf
+    return leaves
+
+  def list_state(self, state: object) -> dict[str, _Leaf] | None:
+    """See `Model`. Of a module, these are the buffers that it would save."""
+    if isinstance(state, torch.nn.Module):
+      named = _unwrap(state).state_dict(keep_vars=True).items()
+    else:
+      named = dict(named_leaves(state)).items()
+    tensors = {k: x for k, x in named if isinstance(x, torch.Tensor)}
+    buffers = {
+      _make_path(name): _Leaf(name, x)
+      for name, x in tensors.items()
+      if x.dtype in _DTYPES and not isinstance(x, torch.nn.Parameter)
+    }
+    return buffers if tensors else None
+
+  def hash_frozen(self) -> dict[str, int]:
+    """See `Model`. Parameters that are offloaded to a disk are left out."""
+    if not isinstance(self.params, torch.nn.Module):
+      return {}
+    return {
+      _make_path(name): _hash_tensor(x)
+      for name, x in _unwrap(self.params).named_parameters()
+      if not (x.requires_grad or x.is_meta) and type(x.data) is torch.Tensor
+    }
+
+  def finish_step(self, loss: object) -> object:
+    """See `Model`."""
+    if torch.cuda.is_initialized():  # The learner's thread has another stream.
+      torch.cuda.current_stream().synchronize()
+    return jax.tree.map(_average, loss)
+
+
+def _average(value: object) -> object:
+  is_tensor = isinstance(value, torch.Tensor)
+  return float(value.detach().float().mean()) if is_tensor else value
+
+
+def _hash_tensor(tensor: torch.Tensor) -> int:
+  values = tensor.detach().cpu().contiguous().reshape(-1)
+  return xxhash.xxh32_intdigest(values.view(torch.uint8).numpy())
+
+
+def _make_path(name: str) -> str:
+  return _WRAPPERS.sub("", name).replace(".", "/")
+
+
+def _unwrap(module: torch.nn.Module) -> torch.nn.Module:
+  module = getattr(module, "_orig_mod", module)
+  replicating = DistributedDataParallel, torch.nn.DataParallel
+  return module.module if isinstance(module, replicating) else module
+
+
+def _list_trainable(params: object) -> Iterator[tuple[str, torch.Tensor]]:
+  """Yields each tensor once, also if several parameters share its memory."""
+  if isinstance(params, torch.nn.Module):
+    every = _unwrap(params).named_parameters()
+    named = [(_make_path(name), x) for name, x in every if x.requires_grad]
+  else:
+    named = list(named_leaves(params))
+  seen = set()
+  for path, tensor in named:
+    is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter)
+    if is_plain and not (tensor.is_meta or tensor.is_sparse) and tensor.numel():
+      place = tensor.device, tensor.data_ptr(), tensor.numel()
+      if place in seen:
+        continue
+      seen.add(place)
+    yield path, tensor
+
+
+def _refuse_wrappers(params: object) -> None:
+  parts = params.modules() if isinstance(params, torch.nn.Module) else ()
+  names = {kind.__name__ for part in parts for kind in type(part).__mro__}
+  for name in sorted(names & _UNSUPPORTED.keys()):
+    raise ConfigError(
+      f"the module uses {_UNSUPPORTED[name]}, which ddiloco does not support. "
+      "Train each learner on one device, or with DistributedDataParallel."
+    )
+
+
+def _check_tensor(path: str, tensor: object) -> None:
+  if not isinstance(tensor, torch.Tensor):
+    fault = f"a {type(tensor).__name__} among PyTorch tensors"
+  elif type(tensor).__name__ == "DTensor":
+    fault = "a DTensor, as FSDP and tensor parallelism make"
+  elif hasattr(tensor, "ds_id"):
+    fault = "partitioned by DeepSpeed"
+  elif torch.nn.parameter.is_lazy(tensor) or tensor.is_meta:
+    fault = "not initialized"
+  elif tensor.layout != torch.strided or tensor.dtype not in _DTYPES:
+    fault = f"of the type {tensor.dtype} with the layout {tensor.layout}"
+  else:
+    return
+  raise ConfigError(
+    f"the parameter {path!r} is {fault}, which ddiloco does not support. Give "
+    "each process whole, dense, floating-point parameters, or freeze this one."
+  )
+
+
+def _find_group(
+  params: object, collective: bool | None
+) -> "dist.ProcessGroup | None":
+  """Returns the processes that are one learner, if there are several."""
+  has_peers = dist.is_available() and dist.is_initialized()
+  if collective is False or not has_peers or dist.get_world_size() == 1:
+    return None
+  wrapper = getattr(params, "_orig_mod", params)
+  if isinstance(wrapper, DistributedDataParallel):
+    return wrapper.process_group
+  if collective is None:
+    raise ConfigError(
+      "torch.distributed has several processes. If they are one learner, pass "
+      "the DistributedDataParallel module or collective=True. If each is a "
+      "learner of its own, pass collective=False."
+    )
+  return dist.group.WORLD

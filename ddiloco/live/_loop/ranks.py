@@ -1,0 +1,143 @@
+"""Makes the replicas of data-parallel training in PyTorch one learner.
+
+The first process is an ordinary learner. After each call of the island, it
+sends the others the outcome and the pieces of parameters that it has replaced.
+"""
+
+import contextlib
+from collections.abc import Iterator
+
+import msgspec
+import numpy as np
+
+from ddiloco.config import Config
+from ddiloco.live._loop.in_place import ProcessGroup
+from ddiloco.live._loop.leaves import Leaves
+from ddiloco.live._loop.roles import LeaderRole, Role
+
+
+class _Outcome(msgspec.Struct, frozen=True):
+  """The leader's state after a call, or the error that the call has raised."""
+
+  call: str
+  error: str = ""
+  learner: int | None = None
+  round: int = 0
+  tokens: int = 0
+  interval_steps: int = 0
+  over: str = ""
+  values: bytes = b""  # of an average
+
+
+def announce_failure(
+  group: ProcessGroup, error: Exception, call: str = "start"
+) -> None:
+  """Tells the other processes of the leader's error, so that none waits."""
+  text = f"{type(error).__name__}: {error}"
+  with contextlib.suppress(RuntimeError):  # They may be gone already.
+    group.broadcast(msgspec.msgpack.encode(_Outcome(call, text)))
+
+
+class LeadingRank(LeaderRole):
+  """The first process. `group` must be set before it starts."""
+
+  group: ProcessGroup
+
+  @contextlib.contextmanager
+  def _announcing(self, call: str) -> Iterator[list[bytes]]:
+    values: list[bytes] = []
+    try:
+      yield values
+    except Exception as error:
+      if self.group.is_open:
+        announce_failure(self.group, error, call)
+      raise
+    state = self.round, self.tokens, self.interval_steps, self.over
+    outcome = _Outcome(call, "", self.learner, *state, b"".join(values))
+    if self.group.is_open:
+      self.group.broadcast(msgspec.msgpack.encode(outcome))
+
+  def start(self) -> None:
+    """See `Role`."""
+    with self._announcing("start"):
+      super().start()
+
+  def step(
+    self, leaves: Leaves, tokens: int, metrics: dict[str, float]
+  ) -> None:
+    """See `Role`."""
+    with self._announcing("step"):
+      super().step(leaves, tokens, metrics)
+
+  def leave(self, reason: str) -> None:
+    """See `Role`."""
+    with self._announcing("close"):
+      super().leave(reason)
+
+  def await_end(self, timeout_s: float | None) -> None:
+    """See `Role`."""
+    with self._announcing("final_params"):
+      super().await_end(timeout_s)
+
+  def average(self, digest: str, values: np.ndarray) -> np.ndarray:
+    """See `Role`."""
+    with self._announcing("average") as shared:
+      mean = super().average(digest, values)
+      shared.append(mean.tobytes())
+    return mean
+
+
+class FollowingRank(Role):
+  """Any other process."""
+
+  group: ProcessGroup
+  config = Config()
+
+  def __init__(
+    self, params: object, learner: int | None, group: ProcessGroup
+  ) -> None:
+    super().__init__(params, learner, None)
+    self.group = group
+
+  def _follow(self, call: str) -> _Outcome:
+    outcome = msgspec.msgpack.decode(self.group.broadcast(), type=_Outcome)
+    if outcome.error:
+      raise RuntimeError(f"the learner's first process failed: {outcome.error}")
+    if outcome.call != call:
+      raise RuntimeError(
+        f"this process called island.{call}, but the first one "
+        f"island.{outcome.call}. All must make the same calls in one order."
+      )
+    self.learner, self.over = outcome.learner, outcome.over
+    self.round, self.tokens = outcome.round, outcome.tokens
+    self.interval_steps = outcome.interval_steps
+    return outcome
+
+  def start(self) -> None:
+    """See `Role`."""
+    self._make_tree(replicated=False)
+    self._follow("start")
+
+  def step(
+    self, leaves: Leaves, tokens: int, metrics: dict[str, float]
+  ) -> None:
+    """See `Role`."""
+    self._follow("step")
+
+  def leave(self, reason: str) -> None:
+    """See `Role`."""
+    if self.group.is_open:
+      self._follow("close")
+    self.over = self.over or reason
+
+  def abort(self, reason: str) -> None:
+    """See `Role`."""
+    self.over = self.over or reason
+
+  def await_end(self, timeout_s: float | None) -> None:
+    """See `Role`."""
+    self._follow("final_params")
+
+  def average(self, digest: str, values: np.ndarray) -> np.ndarray:
+    """See `Role`."""
+    return np.frombuffer(self._follow("average").values, values.dtype)

@@ -1,0 +1,25 @@
+"""Reads a config as JSON, and prints the samples in a step of all learners."""
+
+import json
+import sys
+import tempfile
+
+from ddiloco import _shipped
+from ddiloco.config import from_dict
+from ddiloco.engine import loading
+
+
+def main() -> None:
+  """Builds each learner's program, which may print lines of its own."""
+  config = from_dict(json.load(sys.stdin))
+  _shipped.provide_experiments()
+  with tempfile.TemporaryDirectory() as cache:
+    batches = [
+      loading.load_program(config, learner, cache).samples_per_step
+      for learner in range(config.learners.count)
+    ]
+  print(f"\n{sum(batches)}")
+
+
+if __name__ == "__main__":
+  main()
