@@ -83,7 +83,7 @@ setuptools.setup(
   entry_points={"console_scripts": ["ddiloco = ddiloco._cli:main"]},
   python_requires=">=3.11",
   install_requires=[
-    "absl-py>=1.4.0",
+    "absl-py>=2.1.0",
     "blake3>=1.0.4",
     "etils[epath]>=1.13.0",
     "flax>=0.12.8",

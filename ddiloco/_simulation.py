@@ -12,9 +12,11 @@ import json
 import os
 import pathlib
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Mapping
 from typing import Any
 
 import ml_collections
@@ -26,8 +28,11 @@ from ddiloco.engine._stores import outages
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._activity import meter, patience
 from ddiloco.live.children import PARENT_VARIABLE, STOP_S
+from ddiloco.report import _line_charts
 from ddiloco.report import run as run_lib
 from ddiloco.report._health.tables import Tables, make_tables
+from ddiloco.report.workdir import EVALUATIONS, JOURNAL, RESOLVED
+from ddiloco.sim import _measures
 from ddiloco.types import Exit
 
 _CONFIG_FILE = """\
@@ -38,6 +43,20 @@ def get_config():
   return from_dict(json.loads({!r}))
 """
 _LAST_LINES = 12  # of the child's messages, for an error
+_POINTS_MAX = 60  # of a line in a chart
+_REMEDY_IN_PYTHON = (
+  "a new one: choose another --workdir",
+  "a new one: choose another workdir, or pass overwrite=True",
+)
+_RESULTS = (
+  EVALUATIONS,
+  JOURNAL,
+  RESOLVED,
+  _measures.FILE,
+  "report.html",
+  "summary.json",
+  "trace.json",
+)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -71,6 +90,24 @@ class Simulation:
   # The default is for programs that make a `Simulation` themselves.
   tables: Tables = dataclasses.field(default_factory=Tables, repr=False)
 
+  def _repr_svg_(self) -> str | None:
+    """The chart that a notebook shows."""
+    if self.heldout.loss.size:
+      return draw_losses({"merged model": self.heldout}, "held-out loss")
+    curves = {f"learner {m}": x for m, x in self.training.items()}
+    return draw_losses(curves, "training loss")
+
+
+def draw_losses(curves: Mapping[str, LossCurve], title: str) -> str | None:
+  """Returns an SVG chart of losses against tokens; None if there is no loss."""
+  lines = {}
+  for name, curve in curves.items():
+    points = np.stack([curve.tokens, curve.loss], 1)[np.isfinite(curve.loss)]
+    if count := len(points):
+      shown = np.linspace(0, count - 1, min(count, _POINTS_MAX)).astype(int)
+      lines[name] = points[shown].tolist()
+  return _line_charts.draw_lines(lines, "tokens", title) if lines else None
+
 
 def simulate(
   config: Config | ml_collections.ConfigDict | str | os.PathLike[str],
@@ -78,6 +115,7 @@ def simulate(
   workdir: str | os.PathLike[str] | None = None,
   seed: int = 0,
   quiet: bool = False,
+  overwrite: bool = False,
 ) -> Simulation:
   """Trains a whole run in virtual time on the CPU, as `ddiloco simulate` does.
 
@@ -93,6 +131,8 @@ def simulate(
     seed: the seed of the simulated timing. `config.seed` is that of the
       initial parameters and the data order.
     quiet: whether to leave out the progress lines on standard error.
+    overwrite: whether to delete a simulated run that `workdir` holds, so that a
+      notebook's cell can be run again. Files of your own stay.
 
   Raises:
     ConfigError: the config cannot work, or the workdir already holds a run.
@@ -104,8 +144,32 @@ def simulate(
     file.write_text(_CONFIG_FILE.format(text), encoding="utf-8")
     folder = pathlib.Path(scratch, "run") if workdir is None else workdir
     folder = pathlib.Path(folder).expanduser().absolute()
+    if overwrite:
+      _delete_simulated_run(folder)
     _run([f"--config={file}", f"--workdir={folder}", f"--seed={seed}"], quiet)
     return _read(folder, kept=workdir is not None)
+
+
+def _delete_simulated_run(workdir: pathlib.Path) -> None:
+  """Raises `ConfigError` if the run was live, or is still being simulated."""
+  if not (workdir / "exchange").is_dir():
+    return
+  with (
+    workdir_lib.lock(workdir),
+    contextlib.closing(workdir_lib.open_exchange(f"{workdir}/exchange")) as run,
+  ):
+    if not workdir_lib.has_run(run):
+      return
+    lives = run_lib.load(run, workdir).learners.values()
+    if not lives or any(x.header.pid for own in lives for x in own):
+      raise ConfigError(
+        f"{workdir} holds a run that was not simulated, which overwrite=True "
+        "does not delete. Choose another workdir."
+      )
+    for folder in "tensorboard", "exchange":
+      shutil.rmtree(workdir / folder, ignore_errors=True)
+    for name in _RESULTS:
+      (workdir / name).unlink(missing_ok=True)
 
 
 def _checked(config: object) -> Config:
@@ -136,6 +200,9 @@ def _environment() -> dict[str, str]:
     "JAX_PLATFORMS": "cpu",  # the caller may hold the accelerators
     "XLA_FLAGS": re.sub(devices, "", os.environ.get("XLA_FLAGS", "")),
     "PYTHONIOENCODING": "utf-8",
+    # A notebook's kernel makes its children take a pipe for a terminal.
+    "FORCE_COLOR": "",
+    "TTY_COMPATIBLE": "0",
     **_shipped.user_path(),
     PARENT_VARIABLE: str(os.getpid()),
   }
@@ -164,7 +231,8 @@ def _run(arguments: list[str], quiet: bool) -> None:
       raise
   words = "".join(last).strip()
   if child.returncode == Exit.USER_ERROR or words.endswith(outages.ADVICE):
-    raise ConfigError(re.split(r"^error: ", words, flags=re.MULTILINE)[-1])
+    message = re.split(r"^error: ", words, flags=re.MULTILINE)[-1]
+    raise ConfigError(message.replace(*_REMEDY_IN_PYTHON))
   if child.returncode:
     raise RuntimeError(
       f"the simulation ended with exit code {child.returncode}:\n{words}"

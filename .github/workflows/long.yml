@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [soak, s3, gcloud, torch, tpu, newest, maxtext]
+        stage: [soak, s3, gcloud, torch, tpu, cudnn, lowest, newest, maxtext]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
@@ -28,7 +28,7 @@ jobs:
             3.12
             3.11
       # Ubuntu 24.04 keeps ordinary users from creating a network namespace.
-      - if: matrix.stage == 'gcloud'
+      - if: matrix.stage == 'gcloud' || matrix.stage == 's3'
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run ${{ matrix.stage }}
         env:

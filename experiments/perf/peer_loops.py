@@ -102,15 +102,12 @@ def _torch_model(learner: int, commits: Any) -> tuple[Any, Any, Any]:
   return model, inner, step
 
 
-def ddiloco(learner: int, endpoint: str, bucket: str, workdir: str) -> None:
-  """Ours, int4 both ways."""
-  import jax
-
+def _join(
+  params: Any, learner: int, endpoint: str, bucket: str, workdir: str
+) -> Any:
   import ddiloco
 
-  params, step = _jax_model()
-  noise = jax.numpy.array(_draw_noise(learner))
-  with ddiloco.join(
+  return ddiloco.join(
     f"s3://{bucket}/run?endpoint={endpoint}",
     params,
     learner=learner,
@@ -118,7 +115,24 @@ def ddiloco(learner: int, endpoint: str, bucket: str, workdir: str) -> None:
     syncer=False,
     sync={"interval_steps": INTERVAL, "num_fragments": LAYERS},
     live={"poll_min_s": POLL_S, "poll_max_s": POLL_S, "lease_s": _CASE.lease_s},
-  ) as island:
+  )
+
+
+def _ddiloco_torch(learner: int, *where: str) -> None:
+  """Ours, with the module and the optimizer that torchft gets."""
+  model, _, step = _torch_model(learner, lambda: island.round)
+  with _join(model, learner, *where) as island:
+    while True:
+      island.step(model, step())
+
+
+def ddiloco(learner: int, endpoint: str, bucket: str, workdir: str) -> None:
+  """Ours, int4 both ways."""
+  import jax
+
+  params, step = _jax_model()
+  noise = jax.numpy.array(_draw_noise(learner))
+  with _join(params, learner, endpoint, bucket, workdir) as island:
     params = island.params
     for i in itertools.count():
       begun_s = time.monotonic()

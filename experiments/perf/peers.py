@@ -7,7 +7,8 @@ Three learners synchronize 0.5 M or 52 M parameters in 8 fragments, with H = 24
 and an outer step without momentum. ddiloco has the defaults of `ddiloco.join`.
 It and gradientmail poll an S3 emulator (moto) ten times a second. A step only
 adds noise to a sixteenth of the parameters and then sleeps, so that the speed
-of JAX and PyTorch does not matter.
+of JAX and PyTorch does not matter. ddiloco runs twice: with a JAX loop, and
+with the PyTorch module and optimizer that torchft and gradientmail get.
 
 - With the small model, a step lasts 0.2 s and a lease 3 s. The benchmark
   observes three periods of 19 s: without faults, after killing a learner, and
@@ -68,6 +69,7 @@ from experiments.perf.targets import Label, Table, Target, command
 
 _PACKAGES = "ddiloco", "gradientmail", "torchft-nightly", "drjax"
 _FAULT_TOLERANT = "gradientmail", "torchft-nightly"
+_WITH_TORCH = "_ddiloco_torch"
 _START_S = 300
 _PAUSE, _CPU = "held for each sync, ms", "CPU per synced parameter, ns"
 
@@ -281,9 +283,10 @@ def measure(folder: pathlib.Path) -> Iterator[Target | Table]:
     sys.exit(f"error: {error}. With Python 3.12+: pip install '.[peers]'")
   # The metadata of an editable install may be that of an earlier version.
   names[0] = f"ddiloco {ddiloco.__version__}"
+  names.append(f"{names[0]} with PyTorch")
   for case in loops.CASES.values():
     columns = {}
-    for package in _PACKAGES:
+    for package in (*_PACKAGES, _WITH_TORCH):
       place = folder / str(case.width) / package
       with Run(package.partition("-")[0], place, case) as run:
         run.start()

@@ -136,7 +136,10 @@ def test_the_operations_of_a_round(monkeypatch):
     "put_if_absent commit": 1,
     "get commit": 2.5,  # this one, an old one, and sometimes the next one
     "get state": 1,
-    "put copy": 1,
+    "put copy": 1 + 1 / 16,
+    # With each full version, the records of the run's start are renewed.
+    **dict.fromkeys(["get copy", "list copy", "list corpus"], 1 / 16),
+    **dict.fromkeys(["get loop", "get origin"], 2 / 16),
     "delete copy": 1,
     "delete_prefix answer": 1,
     "list state": 1 / 8,

@@ -29,7 +29,9 @@ def test_a_machine_that_is_well(tmp_path):
   (tmp_path / "exchange").mkdir()
   code, output, errors = launch("doctor", f"--workdir={tmp_path}")
   assert code == Exit.OK, output + errors
-  assert [line.split()[0] for line in output.splitlines()] == ["ok"] * 5
+  *checks, last = output.splitlines()
+  assert [line.split()[0] for line in checks] == ["ok"] * 5
+  assert last.startswith("skip lifecycle rules")
   assert "0.0 s off the store's" in output
   assert not [*tmp_path.rglob("*check-*"), *tmp_path.rglob(".clock*")]
 

@@ -176,4 +176,4 @@ def test_an_export_has_the_templates_of_its_tokenizer(
   assert (tmp_path / "y/chat_template.jinja").exists() == same
   about = json.loads((tmp_path / "y/tokenizer_config.json").read_text())
   expected = {"tokenizer_class": "PreTrainedTokenizerFast"}
-  assert about == ({"eos_token": "<eos>"} if same else expected)
+  assert about == expected | ({"eos_token": "<eos>"} if same else {})

@@ -126,7 +126,11 @@ class TorchModel:
     self._leaves: dict[str, _Leaf] = {}
     group = _find_group(params, collective)
     self.group = None if group is None else _Replicas(group, self._leaves)
-    self.list_leaves(params)
+    if not self.list_leaves(params):
+      raise ConfigError(
+        "the module has no trainable parameter. Set requires_grad on those "
+        "that the run trains."
+      )
 
   def list_leaves(self, params: object) -> dict[str, _Leaf]:
     """See `Model`. A loop may have replaced a parameter since the last step."""

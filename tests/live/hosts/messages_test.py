@@ -65,10 +65,10 @@ def test_a_new_method_does_not_run_on_the_leader_alone(tmp_path, monkeypatch):
       leader.prune()
 
 
-def test_only_one_module_needs_the_private_part_of_jax(monkeypatch):
+def test_only_two_modules_need_the_private_part_of_jax(monkeypatch):
   files = pathlib.Path(ddiloco.__file__).parent.rglob("*.py")
   users = [path.name for path in files if "jax._src" in path.read_text()]
-  assert users == ["coordination.py"]
+  assert sorted(users) == ["absent_gpus.py", "coordination.py"]
   assert coordination.address() == ""
   monkeypatch.setitem(sys.modules, "jax._src.distributed", None)
   with pytest.raises(ConfigError, match="Upgrade ddiloco"):

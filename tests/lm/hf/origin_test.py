@@ -94,6 +94,7 @@ def test_the_text_model_keeps_the_ids_of_a_multimodal_one(tmp_path):
   about = {"model_type": "gemma3", "eos_token_id": [1, 9], "vision_config": {}}
   (folder / "config.json").write_text(json.dumps(about | {"text_config": text}))
   exported = write(tmp_path / "a", finetune(folder))
+  text["max_position_embeddings"] = finetune(folder).data.sequence_length
   assert exported.items() >= (text | {"eos_token_id": [1, 9]}).items()
   assert not exported.keys() & {"text_config", "vision_config"}
   tensors = load_file(tmp_path / "a/model.safetensors")

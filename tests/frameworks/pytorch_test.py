@@ -1,0 +1,131 @@
+"""What `join` and `load_params` do with a PyTorch module, and what they refuse."""
+
+import time
+
+import numpy as np
+import pytest
+
+import ddiloco
+from ddiloco.config import ConfigError
+from tests.frameworks.loops import make_module
+
+torch = pytest.importorskip("torch")
+pytestmark = [pytest.mark.live, pytest.mark.soak, pytest.mark.torch]
+
+SYNC = {"num_fragments": 2, "interval_steps": 4}
+
+
+def train(island, module, change):
+  while not island.over:
+    time.sleep(0.02)
+    with torch.no_grad():
+      for parameter in module.parameters():
+        parameter += change * parameter.requires_grad
+    assert island.step(module, 1, torch.ones(3, requires_grad=True)) is module
+
+
+def test_a_module_is_trained_and_loaded_in_place(tmp_path, caplog):
+  module = make_module().float()
+  module[4].bias.data = module[3].bias.data  # These are tied by their memory.
+  before = {name: x.clone() for name, x in module.state_dict().items()}
+  addresses = [x.data_ptr() for x in module.parameters()]
+  settings = {
+    "sync": SYNC | {"fragmentation": "balanced_sub_tensor"},
+    "codec": {"up": "f32", "down": "none"},
+    "outer": {"learning_rate": 1.0, "momentum": 0.0},
+  }
+  with ddiloco.join(tmp_path, module, stop={"rounds": 40}, **settings) as island:
+    assert island.params is module
+    train(island, module, 0.01)
+  assert addresses == [x.data_ptr() for x in module.parameters()]
+  assert torch.equal(module[0].weight, before["0.weight"])
+  # Each step counts once, up to those of the last interval that are not merged.
+  for name, size in ("1.weight", 0.01), ("4.bias", 0.02):
+    steps = (module.state_dict()[name] - before[name]) / size
+    assert island.tokens - 8 <= steps.min() and steps.max() <= island.tokens + 8
+
+  other = make_module().float()
+  other[4].bias.data = other[3].bias.data
+  assert ddiloco.load_params(tmp_path, like=torch.compile(other))._orig_mod
+  for ours, theirs in zip(module.parameters(), other.parameters(), strict=True):
+    assert torch.equal(ours, theirs)
+  assert "frozen" not in caplog.text and "replaced" not in caplog.text
+  other[0].bias.data += 1
+  other[1].bias.data += 1
+  ddiloco.join(tmp_path, other, syncer=False).close()
+  assert "other frozen parameters than the run: '0/bias'" in caplog.text
+  assert "replaced" in caplog.text and torch.equal(other[1].bias, module[1].bias)
+  with pytest.raises(ConfigError, match="'1/bias' is .* but absent in like"):
+    ddiloco.load_params(tmp_path, like=torch.nn.Sequential(other[0], torch.nn.ReLU(), other[2]))
+
+
+def test_buffers_are_averaged_in_place(tmp_path):
+  modules = [make_module(), make_module()]
+  modules[1][2].running_var.fill_(3)
+  with (
+    ddiloco.join(tmp_path, modules[0], learner=0, sync=SYNC) as first,
+    ddiloco.join(tmp_path, modules[1], learner=1, syncer=False) as second,
+  ):
+    first.average(modules[0])
+    assert second.average(modules[1]) is modules[1]
+    assert second.average({"x": np.ones(2)})["x"].tolist() == [1, 1]
+  assert modules[1][2].running_var.tolist() == [2] * 8
+
+
+def test_a_step_copies_only_the_fragments_that_are_due(tmp_path, monkeypatch):
+  from ddiloco.live._loop import pytorch
+
+  layers = [torch.nn.Linear(1024, 1024, bias=False) for _ in range(48)]
+  module, counts = torch.nn.Sequential(*layers).bfloat16(), [0]
+  total = sum(x.numel() for x in module.parameters())
+  for name in "read", "write":
+
+    def count(leaf, index, *values, method=getattr(pytorch._Leaf, name)):  # noqa: B008
+      counts[-1] += leaf.tensor[index].numel()
+      return method(leaf, index, *values)
+
+    monkeypatch.setattr(pytorch._Leaf, name, count)
+  with ddiloco.join(tmp_path, module, learner=0) as island:
+    while island.round < 30:
+      counts.append(0)
+      time.sleep(0.3)
+      layers[0].weight.data += 0.01
+      island.step(module, 1)
+    shares = np.array(counts[1:]) / (total / 24)
+  # A fragment is read to send it, and read and written to apply its version.
+  assert total > 50e6 and 1 < shares.mean() <= 3 and shares.max() <= 9
+
+
+@pytest.fixture(name="group")
+def group_fixture(tmp_path, monkeypatch):
+  monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+  place = f"file://{tmp_path}/group"
+  torch.distributed.init_process_group("gloo", place, rank=0, world_size=1)
+  yield
+  torch.distributed.destroy_process_group()
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_what_is_not_supported_is_refused_by_name(tmp_path, group, monkeypatch):
+  from torch.distributed import fsdp
+
+  linear = torch.nn.Linear
+  for module, words in [
+    (fsdp.fully_shard(linear(8, 8)), "uses FSDP"),
+    (
+      fsdp.FullyShardedDataParallel(linear(8, 8), device_id=torch.device("cpu")),
+      "uses FSDP",
+    ),
+    (dict(fsdp.fully_shard(linear(8, 8)).named_parameters()), "a DTensor"),
+    (linear(8, 8, device="meta"), "'weight' is not initialized"),
+    (torch.nn.LazyLinear(8), "'weight' is not initialized"),
+    (linear(8, 8, dtype=torch.complex64), "torch.complex64"),
+    ({"a": torch.ones(2), "b": np.ones(2)}, "'b' is a ndarray among PyTorch"),
+    (linear(8, 8).requires_grad_(False), "no trainable parameter"),
+  ]:
+    with pytest.raises(ConfigError, match=words):
+      ddiloco.join(tmp_path / "run", module)
+  monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 2)
+  with pytest.raises(ConfigError, match="several processes.*collective=True"):
+    ddiloco.join(tmp_path / "run", linear(8, 8))
+  assert not (tmp_path / "run").exists()
