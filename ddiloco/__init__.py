@@ -5,6 +5,7 @@ other: learners offer outer gradients, a syncer merges them round by round.
 
   join          adds your own training loop to a run, as an `Island`
   simulate      trains a whole run in virtual time and returns its losses
+  compare       simulates your model with learners, and data-parallel
   load_params   reads the newest parameters of a run
   load_tables   reads the figures of a run's rounds, as tables for pandas
   keras, transformers   a `Callback` each, which does what `join` does
@@ -21,6 +22,7 @@ import typing
 
 if typing.TYPE_CHECKING:
   from ddiloco import configs
+  from ddiloco._comparison import Comparison, compare
   from ddiloco._params import load_params
   from ddiloco._simulation import LossCurve, Simulation, simulate
   from ddiloco.config import Config, ConfigError, NewerFormat
@@ -38,6 +40,7 @@ if typing.TYPE_CHECKING:
 
 __version__ = "0.6.0"
 __all__ = [
+  "Comparison",
   "Config",
   "ConfigError",
   "DamagedCommit",
@@ -51,6 +54,7 @@ __all__ = [
   "Program",
   "Simulation",
   "Tables",
+  "compare",
   "configs",
   "join",
   "load_params",
@@ -59,6 +63,7 @@ __all__ = [
 ]
 # The module that defines each name.
 _HOMES = {
+  "Comparison": "ddiloco._comparison",
   "Config": "ddiloco.config",
   "ConfigError": "ddiloco.config",
   "DamagedCommit": "ddiloco.engine.ports",
@@ -72,6 +77,7 @@ _HOMES = {
   "Program": "ddiloco.engine.ports",
   "Simulation": "ddiloco._simulation",
   "Tables": "ddiloco.report._health.tables",
+  "compare": "ddiloco._comparison",
   "join": "ddiloco.live.join",
   "load_params": "ddiloco._params",
   "load_tables": "ddiloco.live._run.tables",

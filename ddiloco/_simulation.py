@@ -32,7 +32,6 @@ from ddiloco.report import _line_charts
 from ddiloco.report import run as run_lib
 from ddiloco.report._health.tables import Tables, make_tables
 from ddiloco.report.workdir import EVALUATIONS, JOURNAL, RESOLVED
-from ddiloco.sim import _measures
 from ddiloco.types import Exit
 
 _CONFIG_FILE = """\
@@ -52,7 +51,7 @@ _RESULTS = (
   EVALUATIONS,
   JOURNAL,
   RESOLVED,
-  _measures.FILE,
+  "links.json",
   "report.html",
   "summary.json",
   "trace.json",
@@ -93,12 +92,12 @@ class Simulation:
   def _repr_svg_(self) -> str | None:
     """The chart that a notebook shows."""
     if self.heldout.loss.size:
-      return draw_losses({"merged model": self.heldout}, "held-out loss")
+      return _draw_losses({"merged model": self.heldout}, "held-out loss")
     curves = {f"learner {m}": x for m, x in self.training.items()}
-    return draw_losses(curves, "training loss")
+    return _draw_losses(curves, "training loss")
 
 
-def draw_losses(curves: Mapping[str, LossCurve], title: str) -> str | None:
+def _draw_losses(curves: Mapping[str, LossCurve], title: str) -> str | None:
   """Returns an SVG chart of losses against tokens; None if there is no loss."""
   lines = {}
   for name, curve in curves.items():
@@ -147,7 +146,7 @@ def simulate(
     if overwrite:
       _delete_simulated_run(folder)
     _run([f"--config={file}", f"--workdir={folder}", f"--seed={seed}"], quiet)
-    return _read(folder, kept=workdir is not None)
+    return read_results(folder, kept=workdir is not None)
 
 
 def _delete_simulated_run(workdir: pathlib.Path) -> None:
@@ -161,7 +160,7 @@ def _delete_simulated_run(workdir: pathlib.Path) -> None:
     if not workdir_lib.has_run(run):
       return
     lives = run_lib.load(run, workdir).learners.values()
-    if not lives or any(x.header.pid for own in lives for x in own):
+    if not lives or any(x._pid for own in lives for x in own):
       raise ConfigError(
         f"{workdir} holds a run that was not simulated, which overwrite=True "
         "does not delete. Choose another workdir."
@@ -255,7 +254,7 @@ def _stop(child: "subprocess.Popen[str]") -> None:
     child.wait()
 
 
-def _read(workdir: pathlib.Path, *, kept: bool) -> Simulation:
+def read_results(workdir: pathlib.Path, *, kept: bool) -> Simulation:
   """The results of the finished run in a workdir."""
   summary = json.loads((workdir / "summary.json").read_text(encoding="utf-8"))
   url = workdir_lib.exchange_url(workdir, "")

@@ -10,7 +10,8 @@ A run's cache key covers:
 - the source of each module that the config names as `module:function`, and of
   the modules beside it that it imports;
 - the content of the corpus, the tokenizer, the initial checkpoint and a fault
-  script's file. A corpus that is remote or larger than 1 GiB counts by its
+  script's file, and a copy of the plain file.
+  A corpus that is remote or larger than 1 GiB counts by its
   files' sizes and versions, and a dataset of a library (`hf:`, `tfds:`) only by
   its name.
 
@@ -29,7 +30,7 @@ import importlib.util
 import os
 import pathlib
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from importlib.machinery import ModuleSpec
 
 from ddiloco import _shipped
@@ -69,6 +70,12 @@ def digests(config: Config) -> dict[str, str]:
   found["faults"] = _path_digest(config.faults)
   found["init.path"] = _checkpoint_digest(config.init.path)
   return found
+
+
+def list_compute_digests(arguments: Iterable[str]) -> list[str]:
+  """The digest of the copy of the plain file that a run trains, if any."""
+  paths = (x.removeprefix("--compute=") for x in arguments if "--compute=" in x)
+  return [_path_digest(path) for path in paths if path.endswith(".py")]
 
 
 def _digest(*parts: object) -> str:

@@ -156,8 +156,9 @@ class Study(NamedTuple):
   - `more_tokens`: A share by which this run's budget is larger, such as 0.1 for
     10%.
   - `seconds`: A simulated time that replaces the token budget.
-  - `--compute`: With `none`, the run simulates only the protocol. Other flags
-    of `ddiloco simulate` work as keys too.
+  - `--compute`: With `none`, the run simulates only the protocol. With the path
+    of a copy of the plain file, it trains that. Other flags of `ddiloco
+    simulate` work as keys too.
   """
 
   paper: str  # the items of it that are studied
@@ -214,6 +215,7 @@ def _hashed(seconds: float, *stages: tuple[str, ...]) -> str:
   for arguments in filter(None, stages):
     config = _resolved(arguments)
     facts += [config.digest, _inputs.digests(config), _other_flags(arguments)]
+    facts += _inputs.list_compute_digests(arguments)
   return hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:12]
 
 

@@ -58,7 +58,7 @@ def main(one_run: Callable[[], int], simulate: Simulate) -> int:
     own = ("compute", "faults", "seed", *_OF_A_SWARM)
     _refuse("with --history, which decides what happens", *own)
     return _follow(pathlib.Path(HISTORY.value), simulate)
-  if flags.FLAGS.compute == "jax" or common.WORKDIR.value:
+  if flags.FLAGS.compute != "none" or common.WORKDIR.value:
     why = "for one run: it is for a swarm (--compute=none, without --workdir)"
     _refuse(why, *_OF_A_SWARM)
     return one_run()

@@ -16,8 +16,16 @@ from ddiloco.live import workdir as workdir_lib
 
 from . import command, common, faults
 
-COMPUTE = flags.DEFINE_enum(
-  "compute", "jax", ["jax", "none"], "jax: train; none: run only the protocol."
+COMPUTE = flags.DEFINE_string(
+  "compute",
+  "jax",
+  "jax: train; none: run only the protocol; FILE.py: run the protocol, and "
+  "train that copy of experiments/plain_diloco.py along its history.",
+)
+flags.register_validator(
+  COMPUTE,
+  lambda value: value in ("jax", "none") or value.endswith(".py"),
+  "value should be one of <jax|none>, or a file that ends in .py",
 )
 SEED = flags.DEFINE_integer(
   "seed",
@@ -38,8 +46,12 @@ def main() -> int:
 def simulate(workdir: pathlib.Path, config: Config) -> int:
   """Makes one run as the flags say, in a process that is prepared for it."""
   script = faults.script(config, live=False)
-  from ddiloco.sim import train  # imports JAX
+  from ddiloco.replay._plain import training  # imports JAX
+  from ddiloco.sim import train
 
+  train_copy = None
+  if COMPUTE.value.endswith(".py"):
+    train_copy = training.prepare(COMPUTE.value, config, script, workdir)
   with workdir_lib.lock(workdir):
     store = common.open_exchange(workdir)
     if workdir_lib.has_run(store):
@@ -56,6 +68,7 @@ def simulate(workdir: pathlib.Path, config: Config) -> int:
       seed=SEED.value,
       faults=script,
       arrays=COMPUTE.value == "jax",
+      _train_along=train_copy,
     )
 
 

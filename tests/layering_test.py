@@ -43,6 +43,7 @@ RANKS = {
   "maxtext": 7,
   "transformers": 7,
   "_simulation": 7,
+  "_comparison": 7.5,
   "experiments": 8,
   "_cli": 8,
   "__main__": 9,

@@ -52,6 +52,7 @@ def _ask_program(config: Config) -> int:
   )
   if done.returncode:
     cause = done.stderr.strip().rpartition("\n")[2]
+    cause = cause.rpartition("ConfigError: ")[2].rstrip(".")
     raise ConfigError(
       f"program = {config.program!r} cannot be asked for its samples_per_step "
       f"on the CPU: {cause}. Correct that, or set learners.global_batch."

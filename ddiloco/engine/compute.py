@@ -393,8 +393,11 @@ class JaxCompute:
     model = self.model
     # A device computes what it was given first, first: on a learner's, every
     # check of an answer would wait for a step, and nothing would overlap.
+    device = jax.config.jax_default_device or jax.devices()[-1]
+    if isinstance(device, str):  # It names a platform.
+      device = jax.devices(device)[-1]
     arrays = SyncerArrays(
-      self._config, model.layout, model.codec, device=jax.devices()[-1]
+      self._config, model.layout, model.codec, device=device
     )
     if new:
       arrays.start_from(self._initial_source())

@@ -47,6 +47,7 @@ def simulate(
   seed: int,
   faults: Sequence[Fault] = (),
   arrays: bool = True,
+  _train_along: Callable[[Exchange], None] | None = None,
 ) -> Exit:
   """Trains to the end of the run; leaves in `workdir` what a live run leaves.
 
@@ -71,6 +72,8 @@ def simulate(
   handover.collect()
   data.record(store)
   if training.world.commits:
+    if _train_along is not None and exit_ != Exit.STOPPED:
+      _train_along(store)
     # Studies need exact figures, and reading is quicker than simulating.
     print(summary.text(summary.write(store, workdir, rounds=":")))
   if training.meter is not None:
@@ -101,7 +104,7 @@ class _Progress:
 
   def __init__(self, line: Callable[[], str]):
     """Shows `line()`, after the seconds since now, whenever that is due."""
-    self._line, self._console = line, Console(stderr=True)
+    self._line, self._console = line, Console(stderr=True, force_jupyter=False)
     self.status = self._console.status("starting")  # shown by a terminal alone
     self._every_s = 0.25 if self._console.is_terminal else _SHOW_EVERY_S
     self._begun_s = self._shown_s = time.monotonic()

@@ -1,7 +1,7 @@
 """Does the gap belong to the method, or to ddiloco's engine?
 
-`tests/reference.py` implements the paper's Algorithms 1 and 2 as a plain loop
-in NumPy. It shares no code with the protocol, the codecs, the merge or the
+`experiments/plain_diloco.py` implements the paper's Algorithms 1 and 2 in
+NumPy. It shares no code with the protocol, the codecs, the merge or the
 outer optimizer. Here it makes the whole run of eight learners without failures
 in [table_2](table_2.md), beside the engine.
 
@@ -9,7 +9,7 @@ Both use the same model, inner step, initial parameters and fragments. The
 reference runs in lock step, applies each merge a step later, does not round its
 updates to 16 bits, and has no closing rounds. Its learners read their own
 shards, so the two see different samples and agree only up to that noise. The
-study needs a checkout.
+published runs merged in float64, where that file uses float32.
 
 The reference ends 2.1% behind data-parallel training, and the engine 1.7%. The
 gap therefore belongs to the method at this size and with these settings.

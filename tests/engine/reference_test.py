@@ -7,6 +7,7 @@ import pytest
 
 from ddiloco.algo import codecs
 from ddiloco.protocol import keys, messages
+from experiments import plain_diloco
 from tests import reference
 from tests.engine.identity_test import assert_equal, distance
 from tests.engine.regression import (
@@ -51,21 +52,20 @@ def tensors_of(layout, p):
 def synchronous(world, delay):
   """The reference's history for the same recipe."""
   config, layout = world.config, world.layout
-  embedding = config.merge.embedding_pattern
   recipe = reference.Recipe(
     fragments=[tensors_of(layout, p) for p in range(layout.num_fragments)],
     interval=config.sync.interval_steps,
     delay=delay,
-    rules=[
-      config.merge.embedding_rule if embedding in t.path else config.merge.rule
-      for t in layout.tensors
-    ],
-    learning_rate=config.outer.learning_rate,
-    momentum=config.outer.momentum,
+    settings=plain_diloco.Settings(
+      config.outer.learning_rate,
+      config.outer.momentum,
+      rda=config.merge.rule == "rda",
+      spectral=False,
+      int4=False,
+    ),
     blend=config.sync.blend,
     eager=config.sync.eager,
     keep_progress=config.sync.keep_progress,
-    scope=config.merge.rda_scope,
   )
   return reference.train(programs(), recipe, world.committed)
 

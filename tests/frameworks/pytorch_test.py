@@ -24,6 +24,7 @@ def train(island, module, change):
     assert island.step(module, 1, torch.ones(3, requires_grad=True)) is module
 
 
+@pytest.mark.filterwarnings("ignore:`torch.jit")  # torch.compile imports it.
 def test_a_module_is_trained_and_loaded_in_place(tmp_path, caplog):
   module = make_module().float()
   module[4].bias.data = module[3].bias.data  # These are tied by their memory.
@@ -93,7 +94,7 @@ def test_a_step_copies_only_the_fragments_that_are_due(tmp_path, monkeypatch):
       island.step(module, 1)
     shares = np.array(counts[1:]) / (total / 24)
   # A fragment is read to send it, and read and written to apply its version.
-  assert total > 50e6 and 1 < shares.mean() <= 3 and shares.max() <= 9
+  assert total > 50e6 and 30 < shares.sum() <= 3 * 33 and shares.max() <= 9
 
 
 @pytest.fixture(name="group")

@@ -57,9 +57,11 @@ def test_both_end_with_equal_weights_and_a_lower_loss(
       return start(commands, name, workdir, learner, KERAS_BACKEND=backend)
 
     loops = [start_learner(0), start_learner(1)]
-    wait_for("rounds", lambda: newest_round(workdir) > 20)
+    wait_for(
+      "rounds", lambda: newest_round(workdir) > 20 or loops[1].process.poll()
+    )
     loops[1].process.kill()
-    assert loops[1].finish() == -signal.SIGKILL
+    assert loops[1].finish() == -signal.SIGKILL, loops[1].explain()
     loops[1] = start_learner(1)
     for loop in loops:
       assert loop.finish() == 0, loop.explain()

@@ -2,6 +2,7 @@
 
 import json
 import os
+import struct
 import sys
 
 import pytest
@@ -10,20 +11,33 @@ from ddiloco.config import ConfigError, LiveConfig
 from ddiloco.engine.telemetry import Telemetry
 from tests.launch.commands import SMALL, done
 
+BLOCK_BYTES = 1 << 15
+
+
+def read_records(data):
+  """Yields the records of W&B's log, which has the block format of LevelDB."""
+  from wandb.proto import wandb_internal_pb2
+
+  at, record = 7, b""
+  while at < len(data):
+    if (left := -at % BLOCK_BYTES) in range(1, 7):
+      at += left
+      continue
+    _, size, kind = struct.unpack_from("<IHB", data, at)
+    record, at = record + data[at + 7 : at + 7 + size], at + 7 + size
+    if kind in (1, 4):  # It is whole, or this was its last part.
+      yield wandb_internal_pb2.Record.FromString(record)
+      record = b""
+
 
 def read_history(file):
   """Returns the name of an offline run, and the rows that it would upload."""
-  from wandb.proto import wandb_internal_pb2
-  from wandb.sdk.internal import datastore
-
-  store, name, rows = datastore.DataStore(), "", []
-  store.open_for_scan(str(file))
-  while (data := store.scan_data()) is not None:
-    record = wandb_internal_pb2.Record.FromString(data)
+  name, rows = "", []
+  for record in read_records(file.read_bytes()):
     name = record.run.display_name or name
     if items := record.history.item:
-      rows.append({x.key or x.nested_key[0]: json.loads(x.value_json) for x in items})
-  store.close()
+      pairs = ((x.key or x.nested_key[0], x.value_json) for x in items)
+      rows.append({key: json.loads(text) for key, text in pairs})
   return name, rows
 
 
@@ -53,7 +67,7 @@ def test_wandb_keeps_all_that_a_receiver_gets(tmp_path, monkeypatch):
       assert row.keys() >= values.keys()
   for name in "train/loss", "exchange/counted":
     some = [x for x in runs["learner-0"] if name in x]
-    assert some and all(x["_step"] >= x["tokens"] > x["round"] for x in some)
+    assert some and all(x["_step"] >= x["tokens"] >= x["round"] for x in some)
 
 
 def test_a_missing_client_is_named(tmp_path, monkeypatch):

@@ -5,9 +5,10 @@ import json
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from absl import flags
 from msgspec.structs import replace
 
-from ddiloco.config import ConfigError, from_dict
+from ddiloco.config import from_dict
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._run import releases
 from ddiloco.protocol.messages import StoredAs
@@ -62,9 +63,9 @@ def file_fixture(tmp_path):
 
 
 def test_the_baseline_and_the_page_have_the_real_batch(tmp_path, file):
-  def simulate(name, *flags):
+  def simulate(name, *more):
     where = f"--workdir={tmp_path / name}"
-    messages = done("simulate", f"--config={file}", where, *flags).err
+    messages = done("simulate", f"--config={file}", where, *more).err
     return messages, json.loads((tmp_path / name / "summary.json").read_text())
 
   def compare(name):
@@ -99,5 +100,5 @@ def test_a_study_shares_the_real_batch():
 
 def test_a_program_that_cannot_be_asked_is_named(file):
   file.write_text(json.dumps(KEYS | {"program": "absent:build"}))
-  with pytest.raises(ConfigError, match="absent.*learners.global_batch"):
+  with pytest.raises(flags.Error, match="absent.*learners.global_batch"):
     config_of("algorithm=data_parallel", config=file)

@@ -3,6 +3,7 @@
 import importlib.util
 import os
 import pathlib
+import secrets
 
 from ddiloco.config import ConfigError
 
@@ -31,7 +32,7 @@ class WandbReceiver:
       group=os.environ.get("WANDB_RUN_GROUP", workdir.name),
       name=actor,
       job_type=actor.partition("-")[0],
-      id=wandb.util.generate_id(),  # WANDB_RUN_ID names a loop's own run.
+      id=secrets.token_hex(6),  # WANDB_RUN_ID names a loop's own run.
       dir=os.environ.get("WANDB_DIR", workdir),
       reinit="create_new",  # A joined loop's own wandb.run stays as it is.
       settings=wandb.Settings(console="off"),

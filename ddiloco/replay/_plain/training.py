@@ -1,0 +1,291 @@
+"""Performs the commands of a run's event logs with a copy of the plain file."""
+
+import collections
+import copy
+import functools
+import pathlib
+import runpy
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Protocol
+
+from ddiloco.config import Config, ConfigError
+from ddiloco.engine import loading
+from ddiloco.engine._data.feed import Feed
+from ddiloco.engine._syncer import outer_settings
+from ddiloco.engine.ports import Exchange
+from ddiloco.protocol import learner_types, syncer_types
+from ddiloco.protocol.faults import Fault
+from ddiloco.protocol.learner_options import Give
+from ddiloco.replay import history as history_lib
+from ddiloco.replay import script
+from ddiloco.replay._plain import settings
+from ddiloco.replay._plain.inner_step import ProgramStep, Tensors
+from ddiloco.report.workdir import EVALUATIONS, append_line, plain
+
+Log = history_lib.Life
+Update = object  # whatever the copy's learners send
+# The round, the fragment, the learner, its start and the attempt.
+UpdateId = tuple[int, int, int, int, int]
+_NEEDED = "Learner", "Syncer", "Settings"
+
+
+class Learner(Protocol):
+  """The copy's `Learner`."""
+
+  state: Tensors
+  params: Tensors
+
+  def step(self, batch: object, tokens: int) -> None:
+    """Takes an inner step."""
+
+  def send(self, p: int) -> Update:
+    """Returns an update of fragment p."""
+
+  def apply(
+    self, p: int, version: Tensors, merged: Update | None, keeps: bool
+  ) -> None:
+    """Takes a version of fragment p."""
+
+
+def prepare(
+  path: str, config: Config, faults: Iterable[Fault], workdir: pathlib.Path
+) -> Callable[[Exchange], None]:
+  """Checks a copy and a run; returns what trains it along the run's exchange.
+
+  Raises:
+    ConfigError: The file is no copy, or cannot follow this config.
+  """
+  settings.check(config, faults)
+  try:
+    names = runpy.run_path(str(pathlib.Path(path).expanduser()))
+  except (OSError, SyntaxError) as error:
+    raise ConfigError(f"--compute={path} cannot be run: {error}") from error
+  if missing := [name for name in _NEEDED if name not in names]:
+    raise ConfigError(
+      f"--compute={path} lacks {', '.join(missing)}. Start from a copy of "
+      "experiments/plain_diloco.py."
+    )
+  training = Training(names, config, str(workdir / "cache"))
+
+  def train(exchange: Exchange) -> None:
+    for line in training.follow(history_lib.load(exchange)):
+      append_line(workdir / EVALUATIONS, line)
+
+  return train
+
+
+class Training:
+  """One run of a copy. Each log advances until it needs another's result."""
+
+  def __init__(
+    self, names: Mapping[str, Any], config: Config, cache_dir: str
+  ) -> None:
+    """Takes the names that the copy defines."""
+    self._names, self._config = names, config
+    model = loading.load_model(config, None, cache_dir)
+    self.fragments = settings.list_fragments(config, model.layout)
+    self._evaluator = ProgramStep(model.program)
+    self._load = functools.cache(
+      lambda m: ProgramStep(loading.load_program(config, m, cache_dir))
+    )
+    self._first = first = self._evaluator.first_params
+    self.syncer = names["Syncer"](dict(first), self._make_settings(0))
+    self._updates: dict[UpdateId, Update] = {}
+    self._states: dict[tuple[int, ...], Tensors] = {}  # for later starts
+    self._versions: dict[tuple[int, int], Tensors] = {}  # by round and fragment
+    self._uses = collections.Counter[
+      tuple[int, int]
+    ]()  # that are still to come
+    self._wanted: set[tuple[int, ...] | None] = set()  # of those states
+    self._round, self._progress = 0, 0
+
+  def send(self, learner: Learner, key: UpdateId) -> Update:
+    """Returns a learner's new update."""
+    return copy.deepcopy(learner.send(key[1]))
+
+  def merge(self, t: int, p: int, updates: Sequence[Update]) -> Tensors:
+    """Returns version t of fragment p."""
+    version: Tensors = self.syncer.merge(self.fragments[p], updates)
+    return version
+
+  def follow(self, history: history_lib.History) -> Iterator[dict[str, Any]]:
+    """Trains to the run's end, and yields the lines of its evaluations."""
+    learners = [x for x in history.lives if x.learner is not None and x.records]
+    for log in learners:
+      self._wanted.add(_find_source(log))
+      self._uses.update(
+        x for item in _list_items(log) for x in _list_uses(item)
+      )
+    waiting = list(map(self._run_learner, learners))
+    every, evaluated = self._config.eval.every_rounds, 0
+    yield from self._evaluate(0, history.lives[0].header.started_unix_ns)
+    merges = dict(_list_merges(history))
+    for commit in script.redecide(history):
+      merge, unix_ns = merges[commit.epoch, commit.round]
+      keys = _list_updates(merge)
+      while not all(x in self._updates for ids in keys.values() for x in ids):
+        before = self._progress
+        waiting = [run for run in waiting if next(run, False)]
+        assert self._progress > before, f"round {merge.round} lacks an update"
+      self._commit(merge, keys)
+      is_due = every and self._round >= evaluated + every
+      if is_due or self._round == history.newest.round:
+        evaluated = self._round
+        yield from self._evaluate(commit.tokens, unix_ns)
+
+  def _make_settings(self, stretch_level: int) -> object:
+    config = self._config
+    if stretch_level:
+      adapted = outer_settings.adapt(config, (), stretch_level)
+      changes = {key.partition(".")[2]: x for key, x in adapted.items()}
+      config = config.with_keys("outer", **changes)
+    return self._names["Settings"](**settings.list_for_syncer(config))
+
+  def _commit(
+    self, merge: syncer_types.Merge, keys: Mapping[int, Sequence[UpdateId]]
+  ) -> None:
+    self._round = t = merge.round
+    self.syncer.settings = self._make_settings(merge.stretch_level)
+    for p, ids in keys.items():
+      version = self.merge(t, p, [self._updates[key] for key in ids])
+      if self._uses[t, p]:
+        self._versions[t, p] = copy.deepcopy(version)
+    self._updates = {k: x for k, x in self._updates.items() if k[0] > t}
+
+  def _evaluate(self, tokens: int, unix_ns: int) -> Iterator[dict[str, Any]]:
+    if metrics := self._evaluator.evaluate(self.syncer.params):
+      where = {"of": "syncer", "round": self._round, "tokens": tokens}
+      yield {"unix_ns": unix_ns, **where, **plain(metrics)}
+
+  def _take_version(self, t: int, p: int) -> Tensors:
+    if not t:
+      return {path: self._first[path].copy() for path in self.fragments[p]}
+    self._uses[t, p] -= 1
+    is_last = not self._uses[t, p]
+    return (
+      self._versions.pop((t, p))
+      if is_last
+      else copy.deepcopy(self._versions[t, p])
+    )
+
+  def _run_learner(self, log: Log) -> Iterator[bool]:
+    """Performs one start of a learner, and yields whenever it must wait."""
+    m, start = log.learner or 0, log.incarnation
+    while (source := _find_source(log)) and source not in self._states:
+      yield True
+    inner = self._load(m)
+    state = self._states[source] if source else inner.first_state
+    is_int4 = self._config.codec.up == "int4"
+    learner: Learner = self._names["Learner"](
+      inner, copy.deepcopy(state), self.fragments, is_int4
+    )
+    frozen = self._first.keys() - set().union(*self.fragments)
+    learner.params.update({path: self._first[path] for path in frozen})
+    feed, sender = Feed(inner.program), _Sender()
+    for item in _list_items(log):
+      while any(t > self._round for t, _ in _list_uses(item)):
+        yield True
+      self._progress += 1
+      match item:
+        case learner_types.Step():
+          learner.step(*self._make_batch(inner, feed, item))
+        case learner_types.Encode():
+          keys = {
+            x.fragment: (item.round, x.fragment, m, start, item.attempt)
+            for x in item.contributions
+          }
+          if not sender.repeat(item):
+            sender.note(item, {p: self.send(learner, keys[p]) for p in keys})
+          self._updates |= {keys[p]: x for p, x in sender.newest.items()}
+        case learner_types.Settle():
+          sender.settle(item)
+        case learner_types.Joined() | learner_types.ApplyFragments():
+          keeps = getattr(item, "keeps", False)
+          for t, p in _list_uses(item):
+            merged = sender.merged.pop(p, None)
+            learner.apply(p, self._take_version(t, p), merged, keeps)
+        case learner_types.Checkpoint() | Give():
+          if (m, start, item.step) in self._wanted:
+            self._states[m, start, item.step] = copy.deepcopy(learner.state)
+
+  def _make_batch(
+    self, inner: ProgramStep, feed: Feed, step: learner_types.Step
+  ) -> tuple[object, int]:
+    count = step.samples or inner.program.samples_per_step
+    feed.changed_by(step, count)
+    feed.select(step.first_sample, count)
+    by_tokens = self._config.inner.clock == "tokens"
+    clock = step.run_tokens if by_tokens else step.seen
+    return inner.make_batch(step.first_sample, count, clock)
+
+
+class _Sender:
+  """The updates of one start of a learner, until their versions arrive."""
+
+  def __init__(self) -> None:
+    self._open: dict[tuple[int, int], tuple[object, dict[int, Update]]] = {}
+    self.merged: dict[int, Update] = {}  # by fragment
+    self.newest: dict[int, Update] = {}
+
+  def repeat(self, command: learner_types.Encode) -> bool:
+    """Takes the previous attempt's updates, if this is only a retry of it."""
+    before, updates = self._open.get(
+      (command.round, command.attempt - 1), (0, {})
+    )
+    is_retry = not command.replaces and before == command.contributions
+    if is_retry:
+      self.note(command, updates)
+    return is_retry
+
+  def note(
+    self, command: learner_types.Encode, updates: dict[int, Update]
+  ) -> None:
+    """Keeps an attempt's updates until its round is decided."""
+    self._open[command.round, command.attempt] = command.contributions, updates
+    self.newest = updates
+
+  def settle(self, command: learner_types.Settle) -> None:
+    """Notes which attempt, if any, was merged."""
+    self.merged |= self._open.get((command.round, command.attempt), (0, {}))[1]
+    self._open = {k: x for k, x in self._open.items() if k[0] != command.round}
+
+
+def _list_items(log: Log) -> Iterator[object]:
+  for record in log.records:
+    yield from (record.event, *record.commands)
+
+
+def _list_uses(item: object) -> list[tuple[int, int]]:
+  """Returns the rounds and fragments of the versions that an item applies."""
+  if isinstance(item, learner_types.Joined):
+    return [(t, p) for p, (t, _) in enumerate(item.versions)]
+  if isinstance(item, learner_types.ApplyFragments):
+    return [(item.round, p) for p in item.fragments]
+  return []
+
+
+def _find_source(log: Log) -> tuple[int, ...] | None:
+  """Returns the learner, start and step whose optimizer state it began with."""
+  if log.header.restored is not None:
+    return log.learner or 0, *log.header.restored
+  return log.header.donor
+
+
+def _list_merges(
+  history: history_lib.History,
+) -> Iterator[tuple[tuple[int, int], tuple[syncer_types.Merge, int]]]:
+  """Yields each merge and its Unix time, by the syncer's start and the round."""
+  for log in (x for x in history.lives if x.learner is None):
+    offset_ns = log.header.started_unix_ns - log.header.started_ns
+    for record in log.records:
+      for x in record.commands:
+        if isinstance(x, syncer_types.Merge):
+          yield (log.incarnation, x.round), (x, offset_ns + record.now_ns)
+
+
+def _list_updates(merge: syncer_types.Merge) -> dict[int, list[UpdateId]]:
+  keys = collections.defaultdict(list)
+  for x in merge.counted:
+    for p in (offer.fragment for offer in x.contributions):
+      keys[p].append((merge.round, p, x.learner, x.incarnation, x.attempt))
+  return keys
