@@ -33,10 +33,10 @@ if typing.TYPE_CHECKING:
     ExchangeRefused,
     Program,
   )
-  from ddiloco.live._run.tables import load_tables
+  from ddiloco.live._stored_run.tables import load_tables
   from ddiloco.live.join import Island, join
   from ddiloco.lm.documents import Document
-  from ddiloco.report._health.tables import Tables
+  from ddiloco.report._diagnostics.tables import Tables
 
 __version__ = "0.6.0"
 __all__ = [
@@ -76,11 +76,11 @@ _HOMES = {
   "NewerFormat": "ddiloco.config",
   "Program": "ddiloco.engine.ports",
   "Simulation": "ddiloco._simulation",
-  "Tables": "ddiloco.report._health.tables",
+  "Tables": "ddiloco.report._diagnostics.tables",
   "compare": "ddiloco._comparison",
   "join": "ddiloco.live.join",
   "load_params": "ddiloco._params",
-  "load_tables": "ddiloco.live._run.tables",
+  "load_tables": "ddiloco.live._stored_run.tables",
   "simulate": "ddiloco._simulation",
 }
 

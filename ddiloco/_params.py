@@ -24,7 +24,7 @@ from ddiloco.live._loop import frozen as frozen_lib
 from ddiloco.live._loop import leaves as leaves_lib
 from ddiloco.live._loop.in_place import InPlaceLeaf
 from ddiloco.live._model import reader
-from ddiloco.live._run import consent, locating
+from ddiloco.live._stored_run import consent, locating
 from ddiloco.live.log import logger
 from ddiloco.protocol.schedule import make_schedule
 

@@ -24,13 +24,13 @@ import numpy as np
 
 from ddiloco import _config_flag, _shipped
 from ddiloco.config import Config, ConfigError, _functions, from_dict
-from ddiloco.engine._stores import outages
+from ddiloco.engine._connections import outages
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._activity import meter, patience
 from ddiloco.live.children import PARENT_VARIABLE, STOP_S
 from ddiloco.report import _line_charts
 from ddiloco.report import run as run_lib
-from ddiloco.report._health.tables import Tables, make_tables
+from ddiloco.report._diagnostics.tables import Tables, make_tables
 from ddiloco.report.workdir import EVALUATIONS, JOURNAL, RESOLVED
 from ddiloco.types import Exit
 

@@ -33,7 +33,7 @@ from flax import nnx
 
 import ddiloco
 from ddiloco.config import ConfigError
-from ddiloco.engine._stores import outages
+from ddiloco.engine._connections import outages
 from ddiloco.live.join import Island
 from ddiloco.live.log import logger
 from ddiloco.protocol.rules import COMPLETED

@@ -3,7 +3,7 @@
 import contextlib
 import pathlib
 
-from ddiloco.protocol._health import conduct, findings
+from ddiloco.protocol._guard import conduct, findings
 from ddiloco.protocol.schedule import make_schedule
 
 

@@ -43,7 +43,7 @@ from ddiloco.lm import weights
 from ddiloco.report.workdir import EVALUATIONS
 from ddiloco.types import Exit
 
-from . import _health, _inputs, _outcomes, _sharing
+from . import _health, _inputs, _outcomes, _run_flags, _sharing
 
 GLOBAL_BATCH = 32  # sequences, of all learners together
 # Values of `Study.defaults`. The first studies were measured with a data shard
@@ -214,7 +214,11 @@ def _hashed(seconds: float, *stages: tuple[str, ...]) -> str:
   facts: list[Any] = [code_version(), seconds]
   for arguments in filter(None, stages):
     config = _resolved(arguments)
-    facts += [config.digest, _inputs.digests(config), _other_flags(arguments)]
+    facts += [
+      config.digest,
+      _inputs.digests(config),
+      _run_flags.list_others(arguments),
+    ]
     facts += _inputs.list_compute_digests(arguments)
   return hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:12]
 
@@ -235,10 +239,6 @@ def config_of(arguments: Sequence[str]) -> Config:
   _config_flag.define("The run's configuration.", values, argv)
   values(argv, known_only=True)
   return from_dict(values.config.to_dict())
-
-
-def _other_flags(arguments: Sequence[str]) -> list[str]:
-  return [flag for flag in arguments if not flag.startswith("--config")]
 
 
 # --- What runs are told -------------------------------------------------------
@@ -571,21 +571,12 @@ def _budget(workdir: pathlib.Path, run: Run) -> int:
     arguments = _with_budget(run.arguments, tokens)
     return config_of(_command(workdir, run, arguments))
 
-  _set_flags(_command(workdir, run, run.arguments))
+  _run_flags.set_flags(_command(workdir, run, run.arguments))
   cache = str(workdir / "cache")
   try:
     return _timed.budget(config(_ENDLESS), config, run.seed, run.seconds, cache)
   except ConfigError as error:
     raise ConfigError(f"run {run.name}: {error}") from error
-
-
-def _set_flags(command: Sequence[str]) -> None:
-  """Gives this process a run's flags, and none that an earlier run had."""
-  from ddiloco._launch import faults, simulate
-
-  for flag in faults.FAULTS, simulate.COMPUTE:
-    flags.FLAGS[flag.name].unparse()
-  flags.FLAGS(["simulate", *_other_flags(command)])
 
 
 def _simulate(
@@ -598,7 +589,7 @@ def _simulate(
 
   workdir.mkdir(parents=True, exist_ok=True)
   command, log = _command(workdir, run, arguments), workdir / "log.txt"
-  _set_flags(command)
+  _run_flags.set_flags(command)
   with (
     log.open("w", buffering=1) as file,
     contextlib.redirect_stdout(file),

@@ -16,7 +16,7 @@ from absl import app, flags
 
 from ddiloco import _flag_spelling, _shipped
 from ddiloco.config import ConfigError, check_key
-from ddiloco.engine._stores import opening, outages
+from ddiloco.engine._connections import opening, outages
 from ddiloco.engine.ports import DamagedCommit, DamagedRun, ExchangeError
 from ddiloco.live import children, log
 from ddiloco.live._launcher import terminal

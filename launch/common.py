@@ -21,14 +21,14 @@ from ddiloco.config import (
 )
 from ddiloco.config._recipe import resolve
 from ddiloco.config.keys import shown
-from ddiloco.engine._stores import outages
+from ddiloco.engine._connections import outages
 from ddiloco.engine.ports import ExchangeError, ExchangeRefused
 from ddiloco.engine.records import read_record
 from ddiloco.engine.sealing import RunKey, SealedExchange
 from ddiloco.live import accelerators, compiled, memory, warm
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._launcher import libraries
-from ddiloco.live._run import consent, releases, resumed_recipe
+from ddiloco.live._stored_run import consent, releases, resumed_recipe
 from ddiloco.live.log import logger
 from ddiloco.lm import weights
 from ddiloco.protocol import keys

@@ -16,7 +16,7 @@ from absl import flags
 
 from ddiloco.config import ConfigError
 from ddiloco.live import memory
-from ddiloco.live._run import lost_start
+from ddiloco.live._stored_run import lost_start
 from ddiloco.lm import weights
 from ddiloco.lm._hf import origin
 from ddiloco.types import Exit

@@ -22,8 +22,8 @@ from absl import flags
 
 from ddiloco.config import Config, ConfigError, check_learner, learner_value
 from ddiloco.live import free_number
-from ddiloco.live._health import patrol
 from ddiloco.live._launcher import slurm
+from ddiloco.live._monitoring import patrol
 from ddiloco.live.workdir import store_options
 
 from . import command, common

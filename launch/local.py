@@ -77,7 +77,7 @@ def train(
   Processes are started on this machine, or on the nodes of a cluster.
   """
   from ddiloco.live._launcher import finished
-  from ddiloco.live._run import eval_queue, refused_resume
+  from ddiloco.live._stored_run import eval_queue, refused_resume
   from ddiloco.live.faults import FaultRunner
   from ddiloco.live.supervisor import Supervisor
   from ddiloco.report import summary as report

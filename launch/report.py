@@ -45,7 +45,7 @@ def main() -> None:
   command.need("workdir")
   common.warn_of_unused_config()
   from ddiloco.report import compare, summary
-  from ddiloco.report._reading import bounds
+  from ddiloco.report._log_files import bounds
   from ddiloco.report._windows.follow import Follower
 
   workdirs = [
@@ -80,7 +80,8 @@ def main() -> None:
     if FOLLOW.value:
       window = None if ROUNDS.value is None else bounds.parse(ROUNDS.value)
       outages = (ExchangeError,)
-      written = Follower(exchange, workdir, window, _say, outages).follow()
+      where = exchange, workdir, window, _say, outages
+      written = Follower(summary._ScopeWriter(), *where).follow()
     else:
       written = summary.write(exchange, workdir, rounds=ROUNDS.value)
   except OSError as error:

@@ -19,7 +19,7 @@ from absl import flags
 from ddiloco.config import Config, ConfigError
 from ddiloco.live import restore
 from ddiloco.live import workdir as workdir_lib
-from ddiloco.live._run import lost_start
+from ddiloco.live._stored_run import lost_start
 from ddiloco.report._terminal import printable
 from ddiloco.report.workdir import EVALUATIONS
 from ddiloco.types import Exit

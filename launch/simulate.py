@@ -73,6 +73,6 @@ def simulate(workdir: pathlib.Path, config: Config) -> int:
 
 
 if __name__ == "__main__":
-  from . import _simulate_aliases
+  from . import _compat_simulate
 
-  command.run(lambda: _simulate_aliases.main(main, simulate))
+  command.run(lambda: _compat_simulate.main(main, simulate))

@@ -30,7 +30,7 @@ _RETRY_S = 5.0  # while the exchange is away
 
 def main() -> int:
   """Looks at the run of --exchange, or of --workdir."""
-  from ddiloco.live._health.alerts import Alerter
+  from ddiloco.live._monitoring.alerts import Alerter
   from ddiloco.live.watch import Watch
   from ddiloco.report._windows import scope
   from ddiloco.report.formats import percent
@@ -57,7 +57,7 @@ def main() -> int:
 
 def _follow(watch, alerter) -> None:
   """Looks until the run ends, also through an outage of the exchange."""
-  from ddiloco.live._health.problems import Problem
+  from ddiloco.live._monitoring.problems import Problem
 
   gap = ""
   while not watch.over and (alerter or terminal.has_reader()):

@@ -20,7 +20,7 @@ import tempfile
 from absl import flags
 
 from ddiloco.config import ConfigError
-from ddiloco.live._run import steer
+from ddiloco.live._stored_run import steer
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Change
 from ddiloco.types import Exit

@@ -14,7 +14,7 @@ from absl import flags
 
 from ddiloco.config import ConfigError
 from ddiloco.live import memory
-from ddiloco.live._health import patrol
+from ddiloco.live._monitoring import patrol
 
 from . import command, common
 

@@ -37,11 +37,11 @@ from ddiloco._cloud import (
   resume,
   staging,
 )
-from ddiloco._cloud.deployment import Deployment, Machine, Outcome
+from ddiloco._cloud.deployment import Deployment, LaunchState, Machine
 from ddiloco._cloud.launcher import CopiedRunError, Launch, say
 from ddiloco.config import Config, ConfigError
 from ddiloco.live import workdir as workdir_lib
-from ddiloco.live._run import releases
+from ddiloco.live._stored_run import releases
 from ddiloco.planning import chips
 from ddiloco.report._terminal import printable
 from ddiloco.report.workdir import JOURNAL
@@ -405,7 +405,7 @@ def _follow(launch: Launch) -> int:
   (newest or launch).delete()  # Another command may have added islands.
   _download(launch)
   _say_what_is_left(exchange)
-  if outcome is Outcome.COMPLETED:
+  if outcome is LaunchState.COMPLETED:
     return Exit.OK
   print(
     f"the run cannot go on: {printable(reason)}. "

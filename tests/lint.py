@@ -2,7 +2,7 @@
 
 Files added after release 0.2.0 get all the ruff rules of pyproject.toml and the
 formatter. Those that are not tests also get mypy, and may not use the private
-members of other objects or modules (SLF001).
+members of other objects or modules (SLF001), or import such names.
 
 The files of that release are listed in lint_older_files.txt, so the check needs
 no git history and sees files that are not committed yet. They get only ruff and
@@ -10,11 +10,12 @@ the formatter; `--new_only`, which CI passes, leaves them to tests/tidy_test.py.
 """
 
 import argparse
+import ast
 import importlib.util
 import pathlib
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 _ROOT = pathlib.Path(__file__).resolve().parents[1]
 _OLDER_FILES = pathlib.Path(__file__).with_name("lint_older_files.txt")
@@ -37,6 +38,20 @@ def python_files(root: pathlib.Path) -> list[str]:
   )
 
 
+def find_private(root: pathlib.Path, path: str) -> Iterator[str]:
+  """Yields a line for each private name that a file imports from a module."""
+  file = root / path
+  for node in ast.walk(ast.parse(file.read_bytes())):
+    if not isinstance(node, ast.ImportFrom):
+      continue
+    base = file.parents[node.level - 1] if node.level else root
+    package = base.joinpath(*(node.module or "").split("."))
+    for name in (alias.name for alias in node.names):
+      is_module = (package / name).is_dir() or (package / f"{name}.py").exists()
+      if name.startswith("_") and not name.endswith("__") and not is_module:
+        yield f"{path}:{node.lineno}: {name} is private to {node.module}"
+
+
 def failed_checks(root: pathlib.Path, *, new_only: bool = False) -> list[str]:
   """Runs every check on the project at `root` and names those that fail."""
   older = set(_OLDER_FILES.read_text(encoding="utf-8").splitlines())
@@ -57,6 +72,10 @@ def failed_checks(root: pathlib.Path, *, new_only: bool = False) -> list[str]:
     # Without any path, ruff would check the whole directory.
     if paths and subprocess.call(command, cwd=root) != 0:
       failed.append(check)
+  print(f"== private imports: {len(new_source)} files", flush=True)
+  if found := [x for path in new_source for x in find_private(root, path)]:
+    print(*found, sep="\n")
+    failed.append("private imports")
   return failed
 
 

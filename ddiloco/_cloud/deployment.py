@@ -94,7 +94,7 @@ class Ending(msgspec.Struct, frozen=True):
   reason: str
 
 
-class Outcome(enum.StrEnum):
+class LaunchState(enum.StrEnum):
   """The state of a launch."""
 
   RUNNING = "running"
@@ -102,7 +102,7 @@ class Outcome(enum.StrEnum):
   FAILED = "failed"
 
 
-class Island(msgspec.Struct):
+class IslandRecord(msgspec.Struct):
   """What the keeper remembers of an island."""
 
   attempt: int = 0  # how often its slice was requested
@@ -129,12 +129,12 @@ class Island(msgspec.Struct):
     return self.state == ACTIVE and not (self.discard or self.excluded_s)
 
 
-class Record(msgspec.Struct):
+class KeeperRecord(msgspec.Struct):
   """The keeper's state. It is stored at every look, as a heartbeat."""
 
-  islands: list[Island]
+  islands: list[IslandRecord]
   unix_s: float = 0.0
-  outcome: Outcome = Outcome.RUNNING
+  outcome: LaunchState = LaunchState.RUNNING
   reason: str = ""
   round: int = -1  # -1: the run has not been created
   advanced_s: float = 0.0  # the last commit, or the last time without chips
@@ -152,7 +152,9 @@ class Record(msgspec.Struct):
   events: list[tuple[int, float, str]] = []  # number, Unix time and text
 
 
-def find_idle_limit(deployment: Deployment, record: Record | None) -> float:
+def find_idle_limit(
+  deployment: Deployment, record: KeeperRecord | None
+) -> float:
   """The seconds without a commit that the keeper allows; 0: any number."""
   if record and record.amendment and record.amendment.idle_s is not None:
     return record.amendment.idle_s

@@ -31,7 +31,7 @@ _RUNTIMES = {
 _EARLIER_TRACKS = {"queued-resources": "alpha", "quotas": "beta"}
 
 
-class State(NamedTuple):
+class MachineState(NamedTuple):
   """What Google says of a machine."""
 
   name: str = ""  # "": there is no such machine
@@ -160,10 +160,10 @@ class Gcloud:
     """Deletes a VM, or begins to delete a slice and its queued resource."""
     self._run(*delete_command(machine))
 
-  def state(self, machine: Machine) -> State:
+  def state(self, machine: Machine) -> MachineState:
     """A machine's state. A command that fails does not count as absence."""
     if not machine.is_slice:
-      return State(self._describe(machine).get("status", ""))
+      return MachineState(self._describe(machine).get("status", ""))
     for found in self.read(*_QUEUED, "list", f"--zone={machine.zone}"):
       if found["name"].rpartition("/")[2] == machine.name:
         state = found.get("state", {})
@@ -173,8 +173,10 @@ class Gcloud:
         if code.is_rejection:
           failure = f"{code.name}: {failure}"
         name = state.get("state", "CREATING")
-        return State(name, failure, state.get("stateInitiator", ""), code)
-    return State()
+        return MachineState(
+          name, failure, state.get("stateInitiator", ""), code
+        )
+    return MachineState()
 
   def _describe(self, vm: Machine) -> Any:
     """A VM's resource, which is empty if there is no such VM."""

@@ -7,7 +7,7 @@ import time
 import msgspec
 
 from ddiloco._cloud import staging
-from ddiloco._cloud.deployment import Outcome, Record
+from ddiloco._cloud.deployment import KeeperRecord, LaunchState
 from ddiloco._cloud.gcloud import Gcloud
 from ddiloco._cloud.host import Host, tolerant
 from ddiloco._cloud.keeper import Keeper
@@ -17,10 +17,10 @@ from ddiloco.engine._run import steering
 from ddiloco.engine.ports import Exchange, ExchangeError, run_calls
 from ddiloco.engine.records import read_record
 from ddiloco.live import workdir as workdir_lib
-from ddiloco.live._run import final_loss
+from ddiloco.live._stored_run import final_loss
 from ddiloco.live.monitor import Monitor
 from ddiloco.protocol import keys
-from ddiloco.protocol._health import conduct
+from ddiloco.protocol._guard import conduct
 from ddiloco.protocol.messages import Commit, Genesis
 from ddiloco.report.workdir import EVALUATIONS, RESOLVED
 
@@ -48,7 +48,7 @@ class Head:
     self._file = host.root / "keeper.json"
     record = None
     if self._file.exists():  # The service or the VM has restarted.
-      record = msgspec.json.decode(self._file.read_bytes(), type=Record)
+      record = msgspec.json.decode(self._file.read_bytes(), type=KeeperRecord)
     config = host.config
     self._keeper = Keeper(host.deployment, code_digest, config.quorum, record)
     key = workdir_lib.read_key(host.key_file) if host.key_file else None
@@ -118,7 +118,7 @@ class Head:
 
   def _save_results(self) -> None:
     keeper, record = self._keeper, self._keeper.record
-    if record.outcome is Outcome.COMPLETED:
+    if record.outcome is LaunchState.COMPLETED:
       note = keeper.ledger.note
       note("all slices are deleted; waiting for the last evaluation")
       end_s = record.ended_s + self._deployment.stall_s

@@ -73,9 +73,9 @@ from ddiloco._cloud.deployment import (
   OUTAGE_MAX_S,
   Amendment,
   Deployment,
-  Island,
-  Outcome,
-  Record,
+  IslandRecord,
+  KeeperRecord,
+  LaunchState,
   find_idle_limit,
 )
 from ddiloco._cloud.gcloud import Gcloud
@@ -99,14 +99,14 @@ class Keeper:
     deployment: Deployment,
     code_digest: str,
     quorum: int,
-    record: Record | None = None,
+    record: KeeperRecord | None = None,
     clock: Callable[[], float] = time.time,
     submit: Submit | None = None,
   ):
     """Continues from `record` after a restart. `submit` runs gcloud's calls."""
     self._deployment, self._code_digest = deployment, code_digest
     self._quorum, self._now = quorum, clock
-    self.record = record or Record([], committed_s=clock())
+    self.record = record or KeeperRecord([], committed_s=clock())
     self.ledger = Ledger(deployment, self.record, clock)
     self._background = Background(
       submit or ThreadPoolExecutor(_THREADS_MAX).submit
@@ -125,7 +125,7 @@ class Keeper:
     if progress.round <= record.round:  # An old commit says nothing of today.
       progress = progress._replace(merged=frozenset())
     self.ledger.progress = progress
-    if record.outcome is Outcome.RUNNING:
+    if record.outcome is LaunchState.RUNNING:
       self._background.repeat("amendment", self._read_amendment)
       for slice_ in self._slices:
         slice_.follow_run()
@@ -147,7 +147,7 @@ class Keeper:
   def _add_slices(self) -> None:
     islands, amendment = self.record.islands, self.record.amendment
     machines = amendment.slices if amendment else self._deployment.slices
-    islands += [Island() for _ in machines[len(islands) :]]
+    islands += [IslandRecord() for _ in machines[len(islands) :]]
     self._slices += [
       SliceKeeper(self.ledger, machines[i], islands[i], self._code_digest)
       for i in range(len(self._slices), len(machines))
@@ -173,9 +173,9 @@ class Keeper:
     self.record.amendment = found
     self._add_slices()
 
-  def _end(self, outcome: Outcome, reason: str) -> None:
+  def _end(self, outcome: LaunchState, reason: str) -> None:
     record = self.record
-    if record.outcome is Outcome.RUNNING:
+    if record.outcome is LaunchState.RUNNING:
       record.outcome, record.reason = outcome, reason
       record.ended_s = self._now()
       self.ledger.note(f"the run has {outcome}: {reason}")
@@ -195,11 +195,11 @@ class Keeper:
     endings = {role: self.ledger.read_ending(role) for role in roles}
     for role, ending in endings.items():
       if ending is not None and ending.code != Exit.OK:
-        self._end(Outcome.FAILED, f"{role}: {ending.reason}")
+        self._end(LaunchState.FAILED, f"{role}: {ending.reason}")
     record.outage_s = record.outage_s + elapsed_s if progress.away else 0.0
     if record.outage_s > OUTAGE_MAX_S:
       reason = f"the bucket was unreachable for {OUTAGE_MAX_S / 3600:g} hours"
-      self._end(Outcome.FAILED, reason)
+      self._end(LaunchState.FAILED, reason)
     elif progress.away:
       self.ledger.remind("the bucket is unreachable, so no slice is requested")
     elif None not in endings.values():
@@ -209,11 +209,11 @@ class Keeper:
     if self._is_idle_for_too_long():
       hours = find_idle_limit(self._deployment, record) / 3600
       self._end(
-        Outcome.FAILED,
+        LaunchState.FAILED,
         f"no round was committed for {hours:g} hours (--idle_hours). Repeat "
         "the start command to resume the run",
       )
-    if record.outcome is Outcome.RUNNING:
+    if record.outcome is LaunchState.RUNNING:
       self._remind_of_idleness(elapsed_s)
 
   def _judge_islands(self, elapsed_s: float) -> None:
@@ -222,7 +222,7 @@ class Keeper:
     left = sum(x.finished or not x.closed for x in record.islands)
     if left < self._quorum:
       self._end(
-        Outcome.FAILED,
+        LaunchState.FAILED,
         f"{left} of {len(record.islands)} islands are left, and a round needs "
         f"{self._quorum}",
       )
@@ -250,7 +250,7 @@ class Keeper:
       )
     elif record.stuck_s > stall_s:
       self._end(
-        Outcome.FAILED,
+        LaunchState.FAILED,
         f"no round was committed for {self.ledger.stall} while slices were "
         "billed, and restarting the syncers did not help",
       )
@@ -298,4 +298,4 @@ class Keeper:
         self.ledger.remind("waiting for an island to measure the final loss")
         return
       reason += ", but no island has measured the final loss"
-    self._end(Outcome.COMPLETED, reason)
+    self._end(LaunchState.COMPLETED, reason)

@@ -14,9 +14,9 @@ from ddiloco._cloud.deployment import (
   Amendment,
   Deployment,
   Ending,
+  KeeperRecord,
+  LaunchState,
   Machine,
-  Outcome,
-  Record,
   find_idle_limit,
 )
 from ddiloco._cloud.gcloud import Gcloud, GcloudError
@@ -43,7 +43,7 @@ def event_line(unix_s: float, text: str) -> str:
   return f"{time.strftime('%m-%d %H:%M:%S', time.localtime(unix_s))}  {text}"
 
 
-def _list_problems(record: Record) -> list[str]:
+def _list_problems(record: KeeperRecord) -> list[str]:
   """What keeps roles from working, however long ago it began."""
   found = {f"learner-{i}": x.problem for i, x in enumerate(record.islands)}
   found[EVALUATOR] = record.evaluator_problem
@@ -82,10 +82,10 @@ class Launch:
       )
     return cls(found)
 
-  def record(self) -> Record | None:
+  def record(self) -> KeeperRecord | None:
     """The keeper's record; None before the keeper has started."""
     key = staging.record_key(self.deployment.launch)
-    return self._staging.read(key, Record)
+    return self._staging.read(key, KeeperRecord)
 
   def is_alive(self) -> bool:
     """Whether its head is running or starting, and has work left."""
@@ -184,7 +184,7 @@ class Launch:
 
   # --- Watching ---------------------------------------------------------------
 
-  def follow(self) -> tuple[Outcome, str]:
+  def follow(self) -> tuple[LaunchState, str]:
     """Prints the keeper's events until the launch ends; returns how it did.
 
     An outage of this machine's connection does not count as the run's.
@@ -211,10 +211,10 @@ class Launch:
         if failure or silent_polls == _SLOW_START_POLLS:
           say("\n".join(["The keeper has not started yet.", *console]))
         if failure:
-          return Outcome.FAILED, failure
+          return LaunchState.FAILED, failure
       time.sleep(poll_s)
       silent_polls += 1
-    return Outcome.FAILED, (
+    return LaunchState.FAILED, (
       "the service that manages the slices (the keeper) has not reported for "
       "an hour"
     )
@@ -239,21 +239,21 @@ class Launch:
     title = f"The serial console of {vm.name} shows:"
     return [title, *(f"  {x}" for x in lines[-_CONSOLE_LINES:])], failure
 
-  def _outcome(self, record: Record | None) -> tuple[Outcome, str]:
+  def _outcome(self, record: KeeperRecord | None) -> tuple[LaunchState, str]:
     """How a launch has ended whose head is gone."""
-    if record is not None and record.outcome is not Outcome.RUNNING:
+    if record is not None and record.outcome is not LaunchState.RUNNING:
       return record.outcome, record.reason
     role = self.deployment.head.role
     key = staging.ending_key(self.deployment.launch, role, 1)
     if (ending := self._staging.read(key, Ending)) and ending.code:
-      return Outcome.FAILED, f"{role}: {ending.reason}"
+      return LaunchState.FAILED, f"{role}: {ending.reason}"
     reason = f"the VM of {role} was stopped or deleted"
     if record is None:
       reason += (
         " before it wrote anything. Check that its service account may use "
         "the bucket"
       )
-    return Outcome.FAILED, reason
+    return LaunchState.FAILED, reason
 
   def status(self) -> tuple[str, bool]:
     """A description, and whether the launch is running or has completed."""
@@ -281,13 +281,13 @@ class Launch:
       state = f"at round {record.round:,}" if record and begun else "starting"
       limit_s = find_idle_limit(self.deployment, record)
       lines += ["", design.describe_idle_limit(limit_s), f"The run is {state}."]
-      healthy = record is None or record.outcome is not Outcome.FAILED
+      healthy = record is None or record.outcome is not LaunchState.FAILED
       return "\n".join(lines), healthy
     outcome, reason = self._outcome(record)
     lines += ["", f"The launch has {outcome}: {reason}."]
     if any(states):
       lines.append("Some machines are left: run `ddiloco tpu_vm delete`.")
-    return "\n".join(lines), outcome is Outcome.COMPLETED
+    return "\n".join(lines), outcome is LaunchState.COMPLETED
 
   def logs(self, service: str, lines: int) -> str:
     """The last lines of the logs of one service, or ("") of all."""

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from ddiloco._cloud import staging
-from ddiloco._cloud.deployment import Deployment, Ending, Record
+from ddiloco._cloud.deployment import Deployment, Ending, KeeperRecord
 from ddiloco.engine.ports import ExchangeError
 from ddiloco.live.log import logger
 
@@ -27,7 +27,10 @@ class Ledger:
   """The keeper's record, with its clock and its newest view of the run."""
 
   def __init__(
-    self, deployment: Deployment, record: Record, clock: Callable[[], float]
+    self,
+    deployment: Deployment,
+    record: KeeperRecord,
+    clock: Callable[[], float],
   ) -> None:
     self.deployment, self.record, self.now = deployment, record, clock
     self.progress = Progress()

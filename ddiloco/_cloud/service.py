@@ -8,7 +8,7 @@ import threading
 import time
 
 from ddiloco._cloud import staging
-from ddiloco._cloud.deployment import EVALUATOR, Ending, Record
+from ddiloco._cloud.deployment import EVALUATOR, Ending, KeeperRecord
 from ddiloco._cloud.host import SELFTESTS, Host, tolerant
 from ddiloco._cloud.shared_progress import SharedProgress
 from ddiloco._cloud.watchdog import Watchdog
@@ -188,7 +188,7 @@ class Service:
     record, beat_s = None, None
     with tolerant():
       key = staging.record_key(self._deployment.launch)
-      record = self._host.staging.read(key, Record)
+      record = self._host.staging.read(key, KeeperRecord)
       beat_s = record.unix_s if record else 0.0
     self._in_outage = beat_s is None
     if self._machine is None or self._watchdog is None:

@@ -11,9 +11,9 @@ from ddiloco._cloud.background import Task
 from ddiloco._cloud.deployment import (
   ACTIVE,
   OUTAGE_MAX_S,
-  Island,
+  IslandRecord,
+  LaunchState,
   Machine,
-  Outcome,
 )
 from ddiloco._cloud.gcloud_errors import read_code
 from ddiloco._cloud.ledger import Ledger
@@ -38,7 +38,11 @@ class SliceKeeper:
   """Keeps one island supplied with a slice for as long as the run needs it."""
 
   def __init__(
-    self, ledger: Ledger, machine: Machine, island: Island, code_digest: str
+    self,
+    ledger: Ledger,
+    machine: Machine,
+    island: IslandRecord,
+    code_digest: str,
   ) -> None:
     self.machine, self.island = machine, island
     self.is_done = False  # The run has ended, and nothing is left to delete.
@@ -95,7 +99,7 @@ class SliceKeeper:
     try:
       state = yield lambda: self._gcloud.state(machine)
       self._judge(state)
-      if not island.state and record.outcome is not Outcome.RUNNING:
+      if not island.state and record.outcome is not LaunchState.RUNNING:
         self.is_done = True
       elif not island.state and self._needs_slice():
         yield from self._request()
@@ -103,14 +107,14 @@ class SliceKeeper:
         yield lambda: self._gcloud.delete(machine)
     except OSError as error:
       self._take_error(error)
-    if record.outcome is not Outcome.RUNNING and not self.is_done:
+    if record.outcome is not LaunchState.RUNNING and not self.is_done:
       self._give_up_after(OUTAGE_MAX_S)
 
   def _take_error(self, error: OSError) -> None:
     """Handles a failure to read or delete the slice."""
     island, text = self.island, str(error)
     rejected = read_code(error).is_rejection
-    if self._ledger.record.outcome is not Outcome.RUNNING:
+    if self._ledger.record.outcome is not LaunchState.RUNNING:
       self.is_done = not island.attempt
       if rejected and not self.is_done:
         self._give_up_after(2 * _LAST_CHECKPOINT_S)
@@ -136,13 +140,13 @@ class SliceKeeper:
       and ledger.now() >= island.next_request_s
     )
 
-  def _judge(self, state: gcloud_lib.State) -> None:
+  def _judge(self, state: gcloud_lib.MachineState) -> None:
     island, ledger = self.island, self._ledger
     before, island.state = island.state, state.name
     if state.name != before:
       reason = f": {state.failure}" if state.failure and island.discard else ""
       self._note(f"its slice is {state.name or 'deleted'}{reason}")
-    if ledger.record.outcome is not Outcome.RUNNING:
+    if ledger.record.outcome is not LaunchState.RUNNING:
       island.discard = island.discard or not self._is_finishing()
     elif (state.name or before) and not island.discard:
       if state.name == ACTIVE and not island.stepped_s:
@@ -158,7 +162,7 @@ class SliceKeeper:
     """Whether a learner may still be writing its last checkpoint."""
     ledger, island = self._ledger, self.island
     return (
-      ledger.record.outcome is Outcome.COMPLETED
+      ledger.record.outcome is LaunchState.COMPLETED
       and island.state == ACTIVE
       and ledger.now() - ledger.record.ended_s < _LAST_CHECKPOINT_S
       and ledger.read_ending(self.machine.role, island.attempt) is None
@@ -177,7 +181,7 @@ class SliceKeeper:
         if other.parked:
           other.parked, other.problem = False, ""
 
-  def _judge_request(self, state: gcloud_lib.State) -> None:
+  def _judge_request(self, state: gcloud_lib.MachineState) -> None:
     """Judges a request whose slice has not been seen active."""
     if state.name == "FAILED":
       reason = f"its request failed: {state.failure or 'no reason was given'}"
@@ -192,7 +196,7 @@ class SliceKeeper:
     self.island.discard = True
     self._back_off(reason, rejected=rejected)
 
-  def _judge_slice(self, state: gcloud_lib.State) -> None:
+  def _judge_slice(self, state: gcloud_lib.MachineState) -> None:
     """Judges a slice that is active, or has been."""
     island, ledger = self.island, self._ledger
     suspended = state.name in _SUSPENDED

@@ -11,7 +11,7 @@ import msgspec
 import tensorstore
 
 from ddiloco._cloud import placement
-from ddiloco.engine._stores import errors, opening
+from ddiloco.engine._connections import errors, opening
 from ddiloco.engine.ports import ExchangeError
 
 CODE, DEPLOYMENT = "code.tar.gz", "deployment.json"

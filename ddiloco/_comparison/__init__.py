@@ -101,7 +101,7 @@ def compare(
     RuntimeError: a run failed; the message ends with its last output.
   """
   device = device or jax.local_devices(backend="cpu")[0]
-  model = program.Model(params, loss, batches, optimizer, heldout, device)
+  model = program.UserModel(params, loss, batches, optimizer, heldout, device)
   size = configs.Size(learners, batch_size, steps, len(jax.tree.leaves(params)))
   with program.register(model) as keys, jax.default_device(device):
     sides = configs.make_both(size, faults, settings, keys)

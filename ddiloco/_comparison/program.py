@@ -15,7 +15,7 @@ from ddiloco.config import Config, learner_value
 State = tuple[optax.Params, optax.OptState]
 
 
-class Model:
+class UserModel:
   """What the user has passed, compiled once for all learners."""
 
   def __init__(
@@ -50,7 +50,7 @@ def _evaluate(
 class _Program:
   """One learner's `Program`. An example counts as a token."""
 
-  def __init__(self, model: Model, config: Config, learner: int) -> None:
+  def __init__(self, model: UserModel, config: Config, learner: int) -> None:
     self.init, self.evaluate, self._model = model.init, model.evaluate, model
     self.samples_per_step = learner_value(config.learners.batch_size, learner)
     self._seed = config.seed, learner
@@ -75,12 +75,12 @@ class _Program:
     return state, metrics
 
 
-_models: dict[int, Model] = {}
+_models: dict[int, UserModel] = {}
 _numbers = itertools.count()
 
 
 @contextlib.contextmanager
-def register(model: Model) -> Iterator[dict[str, object]]:
+def register(model: UserModel) -> Iterator[dict[str, object]]:
   """Yields the config keys with which `build` finds the model in this block."""
   _models[number := next(_numbers)] = model
   try:

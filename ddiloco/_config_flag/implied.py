@@ -5,8 +5,6 @@ from typing import Any
 
 from ddiloco._config_flag import program_batch
 from ddiloco.config import Config, ConfigError, _comparing, algorithms, keys
-from ddiloco.config.keys import _build
-from ddiloco.config.presets import with_preset
 from ddiloco.config.schema import flatten, named
 
 _LENGTHS = "stop.tokens", "stop.rounds", "inner.decay"
@@ -33,7 +31,7 @@ def list_for_algorithm(
   """The least changes with which a config's values run another algorithm."""
   algorithm = named("algorithm", name.strip(), algorithms.ALGORITHMS)
   # The config need not be valid before its flags are applied.
-  config = _build(Config, with_preset(values), "")
+  config = keys.build_unchecked(values)
   wanted = {"algorithm": name.strip().lower(), **algorithm.fixed}
   if algorithm.all_learners and config.quorum != config.learners.count:
     wanted["sync.quorum_min"] = 0

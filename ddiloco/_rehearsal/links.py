@@ -9,7 +9,7 @@ from typing import NamedTuple
 _EARLY_S = 0.0005  # half the resolution of the event loop's timers
 
 
-class Link(NamedTuple):
+class ScaledLink(NamedTuple):
   """A link, in seconds and bytes per second of this machine's clock."""
 
   latency_s: float = 0.0  # one way
@@ -20,7 +20,7 @@ class Link(NamedTuple):
 class Pipe:
   """One direction of a link, whose requests share its rate equally."""
 
-  def __init__(self, link: Link) -> None:
+  def __init__(self, link: ScaledLink) -> None:
     self.link = link
     # All requests advance alike, so one counter stands for their progress. A
     # request ends when the counter reaches the value that is noted for it.

@@ -137,7 +137,7 @@ def covered_s(
   return total_s
 
 
-class Span(NamedTuple):
+class CompileTime(NamedTuple):
   """A time in which a process traced, lowered or compiled a program."""
 
   begin_s: float
@@ -146,7 +146,7 @@ class Span(NamedTuple):
 
 
 def split_compiling(
-  spans: Sequence[Span], begin_s: float, end_s: float
+  spans: Sequence[CompileTime], begin_s: float, end_s: float
 ) -> tuple[float, float]:
   """Returns the seconds of compiling to leave out of a join, and those ahead.
 

@@ -40,7 +40,7 @@ from collections.abc import Sequence
 
 from ddiloco import config as config_lib
 from ddiloco._rehearsal import program
-from ddiloco._rehearsal.links import Link
+from ddiloco._rehearsal.links import ScaledLink
 from ddiloco.config import Config, ConfigError, LiveConfig
 from ddiloco.engine._objects.parts import STATE_PART_BYTES
 from ddiloco.engine._run import sizes as sizes_lib
@@ -142,26 +142,30 @@ class Scale:
     due = min(sync.num_fragments, sync.interval_steps)
     return len(self.setting.rounds) < due
 
-  def island_link(self) -> Link:
+  def island_link(self) -> ScaledLink:
     """Each island's link to the exchange."""
     assumed = self.setting.assumed
     return self._link(assumed.latency_s, assumed.wan_gbps)
 
-  def syncer_link(self) -> Link:
+  def syncer_link(self) -> ScaledLink:
     """Each syncer's link to the exchange."""
     assumed = self.setting.assumed
     return self._link(assumed.syncer_latency_s, assumed.syncer_gbps)
 
-  def checkpoint_link(self) -> Link | None:
+  def checkpoint_link(self) -> ScaledLink | None:
     """Each island's link to its checkpoints; None if they share the other."""
     gbps = self.setting.assumed.checkpoint_gbps
-    return Link(rate=gbps * BYTES_PER_GIGABIT * self.speed) if gbps else None
+    return (
+      ScaledLink(rate=gbps * BYTES_PER_GIGABIT * self.speed) if gbps else None
+    )
 
-  def _link(self, latency_s: float, gbps: float) -> Link:
+  def _link(self, latency_s: float, gbps: float) -> ScaledLink:
     # One larger part stands for several requests in parallel.
     request_gbps = self.setting.assumed.request_gbps * self.part_factor
     factor = BYTES_PER_GIGABIT * self.speed
-    return Link(latency_s / self.speed, gbps * factor, request_gbps * factor)
+    return ScaledLink(
+      latency_s / self.speed, gbps * factor, request_gbps * factor
+    )
 
   def config(self, folder: str) -> Config:
     """The config of the rehearsal's processes, which share that folder."""

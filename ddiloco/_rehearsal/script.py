@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 
 from ddiloco._rehearsal import aging, measures
-from ddiloco._rehearsal.links import Link
+from ddiloco._rehearsal.links import ScaledLink
 from ddiloco._rehearsal.measures import Measures
 from ddiloco._rehearsal.scale import VICTIM, Scale
 from ddiloco._rehearsal.stage import Actor, Committed, Failed, Stage, open_stage
@@ -339,7 +339,7 @@ def _exit_codes(actor: Actor) -> tuple[int, ...]:
   return codes
 
 
-def _unlimited(link: Link) -> Link:
+def _unlimited(link: ScaledLink) -> ScaledLink:
   return link._replace(rate=math.inf, request_rate=math.inf)
 
 

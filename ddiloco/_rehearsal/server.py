@@ -18,7 +18,7 @@ from typing import NamedTuple, TypeVar
 from xml.sax.saxutils import escape
 
 from ddiloco._rehearsal.bucket import PAGE_KEYS, Bucket, Object
-from ddiloco._rehearsal.links import Link, Pipe
+from ddiloco._rehearsal.links import Pipe, ScaledLink
 from ddiloco.protocol import keys
 
 HOST = "127.0.0.1"
@@ -82,7 +82,7 @@ class Server:
     )
     self._thread.start()
 
-  def open_port(self, actor: str, link: Link) -> int:
+  def open_port(self, actor: str, link: ScaledLink) -> int:
     """Opens a port whose requests share one link; returns its number."""
     serve = functools.partial(self._serve, _Port(actor, Pipe(link), Pipe(link)))
     listener = self._run(asyncio.start_server(serve, HOST, 0, backlog=_BACKLOG))

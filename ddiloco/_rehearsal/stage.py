@@ -16,8 +16,8 @@ import msgspec
 
 from ddiloco import _shipped
 from ddiloco._rehearsal import program, role, server
-from ddiloco._rehearsal.links import Link
-from ddiloco._rehearsal.measures import Span
+from ddiloco._rehearsal.links import ScaledLink
+from ddiloco._rehearsal.measures import CompileTime
 from ddiloco._rehearsal.scale import Scale, Weigher
 from ddiloco.config import Config, learner_value
 from ddiloco.live import workdir as workdir_lib
@@ -114,14 +114,14 @@ class Stage:
 
   # --- Processes --------------------------------------------------------------
 
-  def start_syncer(self, name: str, link: Link, *flags: str) -> Actor:
+  def start_syncer(self, name: str, link: ScaledLink, *flags: str) -> Actor:
     """Starts a shard of the syncer, or a standby."""
     port = self.store.open_port(name, link)
     command = self._command("syncer", port, self._settings(name))
     return self._start(name, [[*command, *flags]])
 
   def start_island(
-    self, name: str, learner: int, link: Link, *, charged: bool = True
+    self, name: str, learner: int, link: ScaledLink, *, charged: bool = True
   ) -> Actor:
     """Starts all processes of a learner; `charged` for its checkpoints."""
     port = checkpoint_port = self.store.open_port(name, link)
@@ -269,13 +269,14 @@ class Stage:
     """The steps that a learner has completed."""
     return program.read_log(program.log_path(self._folder, learner))
 
-  def compiling(self, actors: Sequence[Actor]) -> list[Span]:
+  def compiling(self, actors: Sequence[Actor]) -> list[CompileTime]:
     """When the processes of these actors have compiled."""
     paths = [self._path(actor.name, "compiling") for actor in actors]
     texts = (path.read_text() for path in paths if path.exists())
     lines = (line for text in texts for line in text.split("\n")[:-1])
     return [
-      Span(float(a), float(b), c == "1") for a, b, c in map(str.split, lines)
+      CompileTime(float(a), float(b), c == "1")
+      for a, b, c in map(str.split, lines)
     ]
 
   def has_checkpoint(self, learner: int) -> bool:

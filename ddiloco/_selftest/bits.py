@@ -10,7 +10,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from ddiloco._selftest.record import Outcome
+from ddiloco._selftest.record import CheckResult
 from ddiloco.algo import codecs
 from ddiloco.algo.downlink import step_adder, step_encoder
 from ddiloco.config import Config, _functions
@@ -30,7 +30,7 @@ Tensors = tuple[np.ndarray, ...]
 
 def check(
   config: Config, devices: Sequence[jax.Device], names: Sequence[str] = NAMES
-) -> Outcome:
+) -> CheckResult:
   """Compares these codecs on all devices of an island with this host's CPU."""
   faults = {}
   # No host may stop early, because the programs span all of them.
@@ -45,9 +45,11 @@ def check(
     if found := [x for x in (trial.decode(steps), trial.encode()) if x]:
       faults[name] = f"{name} {' and '.join(found)}"
   if not faults:
-    return Outcome("ok", f"{', '.join(tried)} decode to the same bits as a CPU")
+    return CheckResult(
+      "ok", f"{', '.join(tried)} decode to the same bits as a CPU"
+    )
   used = faults.keys() & {config.codec.up, config.codec.down}
-  return Outcome(
+  return CheckResult(
     "fail" if used else "warn",
     "; ".join(faults.values()),
     "Do not use these codecs here: --config.codec.up=f32 and "

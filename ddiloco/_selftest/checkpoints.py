@@ -9,7 +9,7 @@ import numpy as np
 from etils import epath
 
 from ddiloco._selftest.hosts import Hosts
-from ddiloco._selftest.record import Checkpoint, Outcome
+from ddiloco._selftest.record import CheckpointTiming, CheckResult
 from ddiloco.config import Config
 from ddiloco.engine._run.sizes import tree_bytes
 from ddiloco.live.checkpoint import Checkpoints, checksums
@@ -36,7 +36,7 @@ def folder_of(
 
 def check(
   state: object, folder: epath.Path, hosts: Hosts
-) -> tuple[Outcome, Checkpoint | None]:
+) -> tuple[CheckResult, CheckpointTiming | None]:
   """Writes one checkpoint, reads it back and deletes it."""
   try:
     if unusable := _try_folder(folder, hosts):
@@ -47,7 +47,7 @@ def check(
       folder.rmtree()
 
 
-def _try_folder(folder: epath.Path, hosts: Hosts) -> Outcome | None:
+def _try_folder(folder: epath.Path, hosts: Hosts) -> CheckResult | None:
   """Fails early where Orbax would wait for hosts that see another disk."""
   marker, detail = folder / "marker", ""
   try:
@@ -57,19 +57,21 @@ def _try_folder(folder: epath.Path, hosts: Hosts) -> Outcome | None:
   except Exception as error:  # Each file system has errors of its own.
     detail = str(error)
   if not hosts.all(not detail):
-    return Outcome("fail", "their folder cannot be written", REMEDY, detail)
+    return CheckResult("fail", "their folder cannot be written", REMEDY, detail)
   try:
     is_seen = marker.exists()
   except Exception as error:
     is_seen, detail = False, str(error)
   if not hosts.all(is_seen):
-    return Outcome("fail", "the hosts do not share a folder", REMEDY, detail)
+    return CheckResult(
+      "fail", "the hosts do not share a folder", REMEDY, detail
+    )
   return None
 
 
 def _save_and_restore(
   state: object, folder: epath.Path, hosts: Hosts
-) -> tuple[Outcome, Checkpoint | None]:
+) -> tuple[CheckResult, CheckpointTiming | None]:
   sums = jax.block_until_ready(checksums(state))
   with contextlib.closing(Checkpoints(folder / "state")) as checkpoints:
     begun_s = time.perf_counter()
@@ -83,16 +85,18 @@ def _save_and_restore(
   )
   if not hosts.all(is_same):
     text = "the state was not restored as it was saved; the log says why"
-    return Outcome("fail", text, REMEDY), None
-  found = Checkpoint(tree_bytes(state), saved_s - begun_s, restored_s - saved_s)
+    return CheckResult("fail", text, REMEDY), None
+  found = CheckpointTiming(
+    tree_bytes(state), saved_s - begun_s, restored_s - saved_s
+  )
   text = (
     f"{size(found.bytes)} saved in {found.save_s:.3g} s and restored in "
     f"{found.restore_s:.3g} s"
   )
   if found.save_s <= _GRACE_S:
-    return Outcome("ok", text), found
+    return CheckResult("ok", text), found
   remedy = (
     "Give a learner at least that long between SIGTERM and SIGKILL, or it "
     "restarts from an older checkpoint."
   )
-  return Outcome("warn", text, remedy), found
+  return CheckResult("warn", text, remedy), found

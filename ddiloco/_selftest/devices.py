@@ -6,7 +6,7 @@ import platform
 import jax
 
 from ddiloco._selftest.hosts import Hosts
-from ddiloco._selftest.record import Machine, Outcome
+from ddiloco._selftest.record import CheckResult, Machine
 from ddiloco.config import Config, learner_value
 from ddiloco.engine.compute import facts
 from ddiloco.engine.version import code_version, library_version
@@ -31,12 +31,12 @@ def describe() -> Machine:
 
 def check_devices(
   machine: Machine, config: Config, learner: int, *, allow_cpu: bool
-) -> Outcome:
+) -> CheckResult:
   """Whether the learner finds the accelerators that its config asks for."""
   text = learner_devices.describe()
   needed = learner_value(config.learners.devices, learner)
   if machine.platform == "cpu" and not allow_cpu:
-    return Outcome(
+    return CheckResult(
       "fail",
       f"JAX finds no accelerator, only {text}",
       "Install 'ddiloco[tpu]' or 'ddiloco[cuda]', unset JAX_PLATFORMS, and "
@@ -44,8 +44,8 @@ def check_devices(
       "--allow_cpu.",
     )
   if machine.devices == needed:
-    return Outcome("ok", text)
-  return Outcome(
+    return CheckResult("ok", text)
+  return CheckResult(
     "fail" if machine.devices < needed else "warn",
     f"{text}, but learner {learner} is configured for {needed}",
     f"Set learners.devices to {machine.devices}. If the island has further "
@@ -53,17 +53,21 @@ def check_devices(
   )
 
 
-def check_versions(machine: Machine, config: Config, hosts: Hosts) -> Outcome:
+def check_versions(
+  machine: Machine, config: Config, hosts: Hosts
+) -> CheckResult:
   """Whether all hosts have the same software and config."""
   own = machine.versions | {"the config": config.digest}
   first, *others = map(json.loads, hosts.gather(json.dumps(own)))
   for process, other in enumerate(others, 1):
     names = [x for x in first | other if first.get(x) != other.get(x)]
     if names:
-      return Outcome(
+      return CheckResult(
         "fail",
         f"processes 0 and {process} differ in {', '.join(names)}",
         "Install the same versions on all hosts, and give them the same flags.",
       )
   shown = ("ddiloco", "python", "jax", "jaxlib", *_DRIVERS)
-  return Outcome("ok", ", ".join(f"{x} {own[x]}" for x in shown if x in own))
+  return CheckResult(
+    "ok", ", ".join(f"{x} {own[x]}" for x in shown if x in own)
+  )

@@ -6,7 +6,7 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from ddiloco._selftest.record import Outcome
+from ddiloco._selftest.record import CheckResult
 from ddiloco.config import Config
 from ddiloco.planning._island import experts
 
@@ -23,10 +23,10 @@ _ERROR_MAX = 0.03  # relative; rounding to bfloat16 gives less than 0.01
 _Product = Callable[[jax.Array, jax.Array, jax.Array], jax.Array]
 
 
-def check(config: Config, learner: int) -> Outcome:
+def check(config: Config, learner: int) -> CheckResult:
   """Runs one product with both of its gradients, at one device's shapes."""
   if not experts.are_grouped(config):
-    return Outcome("skip", "the model has no grouped products")
+    return CheckResult("skip", "the model has no grouped products")
   count, rows, hidden = experts.find_share(config, learner)
   each, width = max(min(rows, _ROWS_MAX) // count, 1), config.model.width
   shapes = (count * each, width), (count, width, hidden), (count * each, hidden)
@@ -39,14 +39,16 @@ def check(config: Config, learner: int) -> Outcome:
   dense_s, expected = _time(_multiply_densely, arrays)
   for error in map(float, map(_measure_error, results, expected)):
     if not error <= _ERROR_MAX:  # also if it is NaN
-      return Outcome("fail", f"a grouped product is off by {error:.1%}", REMEDY)
+      return CheckResult(
+        "fail", f"a grouped product is off by {error:.1%}", REMEDY
+      )
   text = (
     f"a grouped product of {count} experts with {each} rows each takes "
     f"{1000 * grouped_s:.3g} ms, {grouped_s / dense_s:.1f} times a dense one"
   )
   if grouped_s > _SLOWDOWN_MAX * dense_s:
-    return Outcome("warn", text, REMEDY)
-  return Outcome("ok", text)
+    return CheckResult("warn", text, REMEDY)
+  return CheckResult("ok", text)
 
 
 def _multiply_densely(

@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from ddiloco._selftest.record import Outcome
+from ddiloco._selftest.record import CheckResult
 from ddiloco.config import Config
 from ddiloco.lm import attention
 
@@ -18,17 +18,17 @@ _ERROR_MAX = 0.03  # relative; rounding to bfloat16 gives less than 0.01
 _RESULTS = ("output", "query gradient", "key gradient", "value gradient")
 
 
-def check(config: Config) -> Outcome:
+def check(config: Config) -> CheckResult:
   """Compares outputs and gradients for each kind of layer, on one device."""
   if config.program != Config().program:
-    return Outcome("skip", "the config has a program of its own")
+    return CheckResult("skip", "the config has a program of its own")
   errors: dict[str, float] = {}
   for window in sorted(set(config.model.windows)):
     kind = f"a window of {window}" if window else "global attention"
     found = _errors(config, window)
     errors |= {f"{name} of {kind}": x for name, x in found.items()}
   if not errors:
-    return Outcome(
+    return CheckResult(
       "warn" if config.model.fused_attention else "skip",
       "these devices have no fused kernel for this model; plain attention runs",
       "A TPU needs a sequence length that 128 divides, and a GPU a head width "
@@ -38,9 +38,13 @@ def check(config: Config) -> Outcome:
     )
   for what, error in errors.items():
     if not error <= _ERROR_MAX:  # also if it is NaN
-      return Outcome("fail", f"the fused {what} is off by {error:.1%}", REMEDY)
+      return CheckResult(
+        "fail", f"the fused {what} is off by {error:.1%}", REMEDY
+      )
   worst = max(errors.values())
-  return Outcome("ok", f"fused outputs and gradients are within {worst:.2%}")
+  return CheckResult(
+    "ok", f"fused outputs and gradients are within {worst:.2%}"
+  )
 
 
 def _errors(config: Config, window: int) -> dict[str, float]:

@@ -40,7 +40,7 @@ class Machine(msgspec.Struct, frozen=True):
   versions: dict[str, str]
 
 
-class Store(msgspec.Struct, frozen=True):
+class StoreLink(msgspec.Struct, frozen=True):
   """The link between an island's first host and the exchange."""
 
   round_trip_s: _Positive  # to read a small record
@@ -67,7 +67,7 @@ class Steps(msgspec.Struct, frozen=True):
   host_peak_bytes: _Count
 
 
-class Checkpoint(msgspec.Struct, frozen=True):
+class CheckpointTiming(msgspec.Struct, frozen=True):
   """One checkpoint of the whole training state."""
 
   bytes: _Count
@@ -82,10 +82,10 @@ class Report(msgspec.Struct, kw_only=True):
   model: str  # see `model_digest`
   checks: list[Check]
   machine: Machine | None = None
-  store: Store | None = None
+  store: StoreLink | None = None
   without_exchange: Steps | None = None
   with_exchange: Steps | None = None
-  checkpoint: Checkpoint | None = None
+  checkpoint: CheckpointTiming | None = None
 
   @property
   def failed(self) -> list[str]:
@@ -94,7 +94,7 @@ class Report(msgspec.Struct, kw_only=True):
 
 
 @dataclasses.dataclass(frozen=True)
-class Outcome:
+class CheckResult:
   """What a check found on one host."""
 
   status: Status

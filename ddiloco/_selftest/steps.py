@@ -13,7 +13,7 @@ import numpy as np
 
 from ddiloco._selftest.batches import WithRandomBatches
 from ddiloco._selftest.hosts import Hosts
-from ddiloco._selftest.record import Outcome, Steps
+from ddiloco._selftest.record import CheckResult, Steps
 from ddiloco.config import Config, learner_value
 from ddiloco.engine import loading, peaks
 from ddiloco.engine.learner_arrays import LearnerArrays
@@ -49,7 +49,7 @@ class Trainer:
     self._program.batch(0, self._samples)
     self.state: object = None  # after the last series
 
-  def alone(self, steps_max: int) -> tuple[Outcome, Steps | None]:
+  def alone(self, steps_max: int) -> tuple[CheckResult, Steps | None]:
     """Compiles the step, and times a series of them."""
     program, losses = self._program, []
     model = loading.initialise_model(self._config, program, self._learner)
@@ -71,12 +71,12 @@ class Trainer:
         "Lower inner.learning_rate. If the loss is finite on a CPU, report "
         "this as a bug."
       )
-      return Outcome("fail", "the loss is not finite", remedy), None
+      return CheckResult("fail", "the loss is not finite", remedy), None
     return judge(found), found
 
   def exchanging(
     self, alone: Steps, upload: Callable[[bytes], None]
-  ) -> tuple[Outcome, Steps]:
+  ) -> tuple[CheckResult, Steps]:
     """Times steps between which fragments are encoded, sent and applied."""
     begun_s = time.perf_counter()
     state, self.state = self.state, None
@@ -195,7 +195,7 @@ def _time(step: Callable[[int], object], steps: int) -> float:
   return (time.perf_counter() - begun_s) / steps
 
 
-def judge(found: Steps, alone: Steps | None = None) -> Outcome:
+def judge(found: Steps, alone: Steps | None = None) -> CheckResult:
   """Describes a series; `alone` is the one without the exchange, to compare."""
   facts = [f"{found.step_s:.3g} s a step"]
   if alone is not None:
@@ -210,11 +210,11 @@ def judge(found: Steps, alone: Steps | None = None) -> Outcome:
   text = ", ".join(facts)
   if peak and limit and peak > _MEMORY_SHARE_MAX * limit:
     remedy = "A checkpoint's copy of the state may not fit. "
-    return Outcome("warn", text, remedy + REMEDY)
+    return CheckResult("warn", text, remedy + REMEDY)
   if alone is not None and found.step_s > _SLOWDOWN_MAX * alone.step_s:
     remedy = (
       "The exchange slows the steps down. Raise sync.interval_steps or "
       "learners.batch_size."
     )
-    return Outcome("warn", text, remedy)
-  return Outcome("ok", text)
+    return CheckResult("warn", text, remedy)
+  return CheckResult("ok", text)

@@ -8,7 +8,7 @@ import time
 
 import numpy as np
 
-from ddiloco._selftest.record import Outcome, Store
+from ddiloco._selftest.record import CheckResult, StoreLink
 from ddiloco.config import Config, ConfigError
 from ddiloco.engine._run.sizes import BYTES_PER_GIGABIT, Sizes
 from ddiloco.live import store_check, stores
@@ -78,7 +78,7 @@ class Scratch:
 
 def check(
   scratch: Scratch, config: Config, sizes: Sizes
-) -> tuple[Outcome, Store | None]:
+) -> tuple[CheckResult, StoreLink | None]:
   """Tries conditional writes, and then transfers of each size."""
   with contextlib.closing(scratch.open()) as other:
     if fault := store_check.fault_of(scratch.exchange, other):
@@ -86,12 +86,12 @@ def check(
         "Use a store with conditional writes. For a directory, try "
         "--config.live.file_locking=lockfile."
       )
-      return Outcome("fail", f"it is not safe: {fault}", remedy), None
+      return CheckResult("fail", f"it is not safe: {fault}", remedy), None
   try:
     found = _measure(scratch, config.live.part_bytes, sizes)
   except Altered as error:
     remedy = "Use another store, or remove the proxy or cache in front of it."
-    return Outcome("fail", str(error), remedy), None
+    return CheckResult("fail", str(error), remedy), None
   text = (
     f"{found.up_gbps:.3g} Gbit/s up, {found.down_gbps:.3g} down, round trip "
     f"{1e3 * found.round_trip_s:.3g} ms; the largest update "
@@ -99,10 +99,10 @@ def check(
     f"largest fragment ({size(found.fragment_bytes)}) downloads in "
     f"{found.fragment_down_s:.3g} s"
   )
-  return Outcome("ok", text), found
+  return CheckResult("ok", text), found
 
 
-def _measure(scratch: Scratch, part_bytes: int, sizes: Sizes) -> Store:
+def _measure(scratch: Scratch, part_bytes: int, sizes: Sizes) -> StoreLink:
   # A key for each, because a bucket allows one write a second to a name.
   trips_s = [_transfer(scratch, f"{_RECORD}{i}", 256)[1] for i in range(_TRIPS)]
   trip_s = statistics.median(trips_s)
@@ -116,7 +116,7 @@ def _measure(scratch: Scratch, part_bytes: int, sizes: Sizes) -> Store:
       break
   update_s = _transfer(scratch, _UPDATE, max(sizes.answer))
   fragment_s = _transfer(scratch, _FRAGMENT, max(sizes.params))
-  return Store(
+  return StoreLink(
     round_trip_s=trip_s,
     request_gbps=part_bytes / request_s / BYTES_PER_GIGABIT,
     up_gbps=link_bytes / up_s / BYTES_PER_GIGABIT,

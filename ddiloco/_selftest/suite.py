@@ -20,13 +20,13 @@ from ddiloco._selftest import (
   devices,
   experts,
   kernels,
-  pace,
+  link_speed,
   record,
   steps,
   store,
 )
 from ddiloco._selftest.hosts import Hosts
-from ddiloco._selftest.record import Outcome, Report
+from ddiloco._selftest.record import CheckResult, Report
 from ddiloco.config import Config, ConfigError, _step, learner_value
 from ddiloco.engine._run import sizes
 from ddiloco.engine.ports import ExchangeError
@@ -120,7 +120,7 @@ class _Suite:
   def _check(
     self,
     name: str,
-    function: Callable[[], Outcome],
+    function: Callable[[], CheckResult],
     remedy: str,
     after: tuple[str, ...] = (),
   ) -> None:
@@ -128,7 +128,9 @@ class _Suite:
     checks = self._report.checks
     passed = {x.name for x in checks if x.status in ("ok", "warn")}
     if missing := [x for x in after if x not in passed]:
-      outcome = Outcome("skip", f"it needs the check {missing[0]!r} to pass")
+      outcome = CheckResult(
+        "skip", f"it needs the check {missing[0]!r} to pass"
+      )
     else:
       outcome = self._worst(name, _guarded(function, remedy))
     checks.append(
@@ -140,7 +142,7 @@ class _Suite:
     line += f". {outcome.remedy}" if outcome.remedy else ""
     self._say(printable(line))
 
-  def _worst(self, name: str, own: Outcome) -> Outcome:
+  def _worst(self, name: str, own: CheckResult) -> CheckResult:
     # If only this host has failed, the others may wait for it on the devices.
     timer = threading.Timer(_OTHERS_S, self._give_up, (name, own))
     timer.daemon = True
@@ -150,13 +152,13 @@ class _Suite:
       texts = self._hosts.gather(msgspec.json.encode(own).decode())
     finally:
       timer.cancel()
-    outcomes = [msgspec.json.decode(x, type=Outcome) for x in texts]
+    outcomes = [msgspec.json.decode(x, type=CheckResult) for x in texts]
     worst = max(outcomes, key=lambda x: _SEVERITY.index(x.status))
     if process := outcomes.index(worst):
       return dataclasses.replace(worst, text=f"process {process}: {worst.text}")
     return worst
 
-  def _give_up(self, name: str, own: Outcome) -> None:
+  def _give_up(self, name: str, own: CheckResult) -> None:
     logger.error(
       "the check %r has failed on this host, and the others do not finish it: "
       "%s (%s). %s Delete the folders named %s by hand.",
@@ -172,24 +174,24 @@ class _Suite:
   def _run_sizes(self) -> sizes.Sizes:
     return sizes.of_config(self._config, str(self._folder / "cache"))
 
-  def _devices(self) -> Outcome:
+  def _devices(self) -> CheckResult:
     options = self._options
     self._report.machine = machine = devices.describe()
     return devices.check_devices(
       machine, self._config, options.learner, allow_cpu=options.allow_cpu
     )
 
-  def _versions(self) -> Outcome:
+  def _versions(self) -> CheckResult:
     assert self._report.machine is not None
     return devices.check_versions(
       self._report.machine, self._config, self._hosts
     )
 
-  def _codecs(self) -> Outcome:
+  def _codecs(self) -> CheckResult:
     count = learner_value(self._config.learners.devices, self._options.learner)
     return bits.check(self._config, jax.devices()[:count])
 
-  def _attention(self) -> Outcome:
+  def _attention(self) -> CheckResult:
     config = _step.for_learner(self._config, self._options.learner)
     outcome = _guarded(lambda: kernels.check(config), kernels.REMEDY)
     if outcome.status == "fail" and not config.model.fused_attention:
@@ -197,20 +199,20 @@ class _Suite:
       return dataclasses.replace(outcome, status="warn", remedy=remedy)
     return outcome
 
-  def _experts(self) -> Outcome:
+  def _experts(self) -> CheckResult:
     return experts.check(self._config, self._options.learner)
 
-  def _store(self) -> Outcome:
+  def _store(self) -> CheckResult:
     if self._scratch is None:
-      return Outcome("skip", "no --exchange was given")
+      return CheckResult("skip", "no --exchange was given")
     if not self._hosts.leads:
-      return Outcome("skip", "only the first host uses the exchange")
+      return CheckResult("skip", "only the first host uses the exchange")
     outcome, self._report.store = store.check(
       self._scratch, self._config, self._run_sizes
     )
     return outcome
 
-  def _steps(self) -> Outcome:
+  def _steps(self) -> CheckResult:
     options, cache = self._options, str(self._folder / "cache")
     is_built = False
     try:
@@ -222,11 +224,11 @@ class _Suite:
       # The other hosts would wait for this one in their first step.
       all_built = self._hosts.all(is_built)
     if not all_built:
-      return Outcome("skip", "another host cannot build the program")
+      return CheckResult("skip", "another host cannot build the program")
     outcome, self._report.without_exchange = self._trainer.alone(options.steps)
     return outcome
 
-  def _exchange(self) -> Outcome:
+  def _exchange(self) -> CheckResult:
     def upload(update: bytes) -> None:
       if self._scratch is not None and self._report.store is not None:
         self._scratch.upload(update)
@@ -237,13 +239,13 @@ class _Suite:
     )
     return outcome
 
-  def _pace(self) -> Outcome:
+  def _pace(self) -> CheckResult:
     link, series = self._report.store, self._report.with_exchange
     if link is None or series is None:
-      return Outcome("skip", "only the first host uses the exchange")
-    return pace.check(self._config, self._run_sizes, link, series)
+      return CheckResult("skip", "only the first host uses the exchange")
+    return link_speed.check(self._config, self._run_sizes, link, series)
 
-  def _checkpoint(self) -> Outcome:
+  def _checkpoint(self) -> CheckResult:
     learner = self._options.learner
     folder = checkpoints.folder_of(self._config, learner, self._folder)
     outcome, self._report.checkpoint = checkpoints.check(
@@ -252,15 +254,17 @@ class _Suite:
     return outcome
 
 
-def _guarded(function: Callable[[], Outcome], remedy: str) -> Outcome:
+def _guarded(function: Callable[[], CheckResult], remedy: str) -> CheckResult:
   """The outcome of a check, which is a failure if the check raises."""
   try:
     return function()
   except ConfigError as error:
     text = "the config cannot be used here"
-    return Outcome("fail", text, "Correct it as the message says.", str(error))
+    return CheckResult(
+      "fail", text, "Correct it as the message says.", str(error)
+    )
   except Exception as error:  # The other checks are still worth running.
     if isinstance(error, ExchangeError):
       remedy = store.REMEDY
     text = f"it raised {type(error).__name__}"
-    return Outcome("fail", text, remedy, str(error))
+    return CheckResult("fail", text, remedy, str(error))

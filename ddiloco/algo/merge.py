@@ -22,6 +22,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddiloco.algo import codecs, coders
+from ddiloco.algo._kernels.compiling import compile_ahead as _compile
 from ddiloco.config import MergeConfig, _functions
 
 Arrays = tuple[jax.Array, ...]
@@ -235,15 +236,6 @@ def _weighted_sum(
     total, radii = kernel.add(total, radii, parts[:count])
     parts = parts[count:]
   return total, radii
-
-
-def _compile(kernel, *args):
-  """Compiles a jitted function; returns the shapes of its results."""
-  lowered = kernel.lower(*args)
-  lowered.compile()
-  return jax.tree.map(
-    lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), lowered.out_info
-  )
 
 
 @functools.cache

@@ -305,7 +305,7 @@ def from_dict(nested: Mapping[str, Any]) -> Config:
   With `recipe = "auto"`, the result has the recipe's values. Its `to_dict`
   builds the same config again, whatever the recipe would choose by then.
   """
-  config = _with_current_source(_build(Config, with_preset(nested), ""))
+  config = _with_current_source(build_unchecked(nested))
   config = _with_recipe(config, nested)
   names = scope(config)
   for key in KEYS.values():
@@ -363,6 +363,11 @@ def _with_current_source(config: Config) -> Config:
       "which reads images, but model.image_size = 0. Set it to 64."
     )
   return config.with_keys("data", source=source)
+
+
+def build_unchecked(nested: Mapping[str, Any]) -> Config:
+  """A config with the right types, whose keys may contradict each other."""
+  return _build(Config, with_preset(nested), "")
 
 
 @functools.cache

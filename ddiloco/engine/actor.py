@@ -15,7 +15,7 @@ from typing import Any, Protocol
 from msgspec.structs import replace
 
 from ddiloco.config import Config, ConfigError, LiveConfig, seconds_to_ns
-from ddiloco.engine._interfaces import older_arrays
+from ddiloco.engine._interfaces import compat_arrays
 from ddiloco.engine._interfaces.compute import Compute
 from ddiloco.engine._objects.parts import STATE_PART_BYTES
 from ddiloco.engine._progress.watchdog import Task, Watchdog
@@ -24,7 +24,7 @@ from ddiloco.engine._run.compaction import Compactor, Written
 from ddiloco.engine._run.model_size import is_large
 from ddiloco.engine.ports import Call, ExchangeError, Job, Pause
 from ddiloco.protocol import keys, tape, wire
-from ddiloco.protocol._tapes import packs
+from ddiloco.protocol._log_records import packs
 from ddiloco.protocol.messages import Lease
 from ddiloco.protocol.rules import Rules, make_rules
 from ddiloco.protocol.syncer_types import SyncerState
@@ -261,7 +261,7 @@ class Place:
   state_part_bytes: int = STATE_PART_BYTES  # the same for all learners
 
   def __post_init__(self) -> None:
-    compute = older_arrays.with_complete_arrays(self.compute)
+    compute = compat_arrays.with_complete_arrays(self.compute)
     object.__setattr__(self, "compute", compute)
 
   @property

@@ -403,7 +403,7 @@ class JaxCompute:
       arrays.start_from(self._initial_source())
     return arrays
 
-  def _initial_source(self) -> initial_lib.Source:
+  def _initial_source(self) -> initial_lib.InitialParams:
     model = self.model
     if model.state is None:
       if loading._draws(self._config, model.program):

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ddiloco.engine import startup
-from ddiloco.engine._learner import joining, older_computes
+from ddiloco.engine._learner import compat_computes, joining
 from ddiloco.engine._learner.evaluation import IslandEvaluator
 from ddiloco.engine._learner.running import RunningLearner
 from ddiloco.engine._progress.watchdog import Watchdog
@@ -34,7 +34,7 @@ class LearnerLife:
     `make_evaluator` takes the member and its arrays, if this island evaluates.
     `may_end_early` allows steps, by number, to be reported before their end.
     """
-    self._place, self.learner = older_computes.complete(place), learner
+    self._place, self.learner = compat_computes.complete(place), learner
     self._claimed, self._samples = claimed, samples
     self._make_evaluator, self._may_end_early = make_evaluator, may_end_early
     self._running: RunningLearner | None = None

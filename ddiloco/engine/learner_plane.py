@@ -12,8 +12,7 @@ from ddiloco.config.schema import LiveConfig, RecoveryConfig
 from ddiloco.engine._data.claims import DataClaimer
 from ddiloco.engine._interfaces.arrays import LearnerArrays
 from ddiloco.engine._interfaces.compute import SaveCheckpoint
-from ddiloco.engine._interfaces.jobs import Job
-from ddiloco.engine._learner import older_computes
+from ddiloco.engine._learner import compat_computes
 from ddiloco.engine._learner.checkpoint_writer import CheckpointWriter
 from ddiloco.engine._learner.commit_follower import CommitFollower
 from ddiloco.engine._learner.context import LearnerContext
@@ -27,6 +26,7 @@ from ddiloco.engine._learner.version_loader import VersionLoader
 from ddiloco.engine._objects import parts as parts_lib
 from ddiloco.engine._run.steering import SettingsTracker
 from ddiloco.engine.actor import TapeWriter, Work
+from ddiloco.engine.ports import Job
 from ddiloco.protocol.learner_options import (
   CaughtUp,
   Give,
@@ -95,7 +95,7 @@ class LearnerPlane:
       learner,
       incarnation,
       rules,
-      repeats_steps=older_computes.repeats_steps(arrays),
+      repeats_steps=compat_computes.repeats_steps(arrays),
     )
     self._now_ns, self._before_step = now_ns, before_step
     context = LearnerContext(

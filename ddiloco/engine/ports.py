@@ -11,7 +11,7 @@ a role is a job too (`actor`), and also yields `Await`, `Tell` and `Beside`.
 """
 
 from collections.abc import Callable, Generator, Sequence
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import Any, Literal, NamedTuple, Protocol, TypeVar
 
 from ddiloco.protocol.wire import Frozen
 
@@ -176,8 +176,11 @@ class StepResult(Frozen):
   samples: int
 
 
+# A generator has one type for all replies, so a bare `yield` is untyped. The
+# functions of `_interfaces.store` give each operation's reply its own type.
+_Result = TypeVar("_Result")
 Job = Generator[
-  Call | Together | Ready | Pause | Await | Tell | Beside, Any, Any
+  Call | Together | Ready | Pause | Await | Tell | Beside, Any, _Result
 ]
 
 

@@ -13,7 +13,7 @@ import itertools
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
-from ddiloco.engine._interfaces import older_arrays, store
+from ddiloco.engine._interfaces import compat_arrays, store
 from ddiloco.engine._interfaces.arrays import Held as Held
 from ddiloco.engine._objects import commit_copies
 from ddiloco.engine._objects import parts as parts_lib
@@ -228,7 +228,7 @@ def _prefers_full(
   behind = -((held - ref.version) // schedule.interval)
   if behind <= 1:
     return False
-  return behind > older_arrays.count_cheap_steps(downlink, p, ref.params_bytes)
+  return behind > compat_arrays.count_cheap_steps(downlink, p, ref.params_bytes)
 
 
 def _read_chain(

@@ -12,13 +12,13 @@ from typing import Any, NamedTuple
 
 from ddiloco.config import ConfigError
 from ddiloco.engine import records, snapshots, startup
-from ddiloco.engine._learner import older_computes, transfer
+from ddiloco.engine._learner import compat_computes, transfer
 from ddiloco.engine._objects import parts as parts_lib
 from ddiloco.engine.actor import Place
 from ddiloco.engine.ports import Call, ExchangeError, Job
 from ddiloco.engine.startup import Newest
 from ddiloco.protocol import keys
-from ddiloco.protocol._health import conduct
+from ddiloco.protocol._guard import conduct
 from ddiloco.protocol.learner_options import Resumed
 from ddiloco.protocol.messages import Commit, Member
 from ddiloco.protocol.schedule import make_schedule
@@ -96,7 +96,7 @@ def find_source(
   `restored` is the learner's own newest checkpoint, if the caller has read it
   already; None: it has none.
   """
-  place = older_computes.complete(place)
+  place = compat_computes.complete(place)
   options, schedule = place.config.recovery, make_schedule(place.config.sync)
   own = _OwnCheckpoint(place, learner, newest, restored)
   asks = newest.commit.round >= schedule.interval and options.donors_max
@@ -212,7 +212,7 @@ def resume(place: Place, learner: int, newest: Newest) -> Job:
   origin = newest.genesis.origin
   if origin is None:
     return None
-  place, why = older_computes.complete(place), ""
+  place, why = compat_computes.complete(place), ""
   lives = yield from records.list_lives()
   try:
     manifest = yield from snapshots.read_manifest(keys.ORIGIN)

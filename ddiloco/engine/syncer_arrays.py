@@ -89,7 +89,9 @@ class SyncerArrays:
     self._shapes = [layout.shapes(p) for p in range(layout.num_fragments)]
     self._rounds = list(map(self._round, range(layout.num_fragments)))
     self._kept: Collection[int] = range(layout.num_fragments)
-    self._source: initial.Source | None = None  # of a run yet to be created
+    self._source: initial.InitialParams | None = (
+      None  # of a run yet to be created
+    )
     # Never replaced: other threads load fragments meanwhile.
     self._fragments: dict[int, Fragment] = {}
     model_bytes = sum(map(layout.fragment_bytes, range(layout.num_fragments)))
@@ -157,7 +159,7 @@ class SyncerArrays:
     self.start_from(functools.partial(initial.cut, whole, self._layout))
     self._create_all()
 
-  def start_from(self, source: initial.Source) -> None:
+  def start_from(self, source: initial.InitialParams) -> None:
     """Takes what makes the initial parameters; see `create`."""
     self._source = source
 

@@ -23,7 +23,7 @@ from ddiloco.engine._progress import wandb_receiver
 from ddiloco.engine._progress.callbacks import MetricsRelay
 from ddiloco.engine.actor import Actor
 from ddiloco.engine.loading import load_function
-from ddiloco.protocol._tapes import figures
+from ddiloco.protocol._log_records import figures
 from ddiloco.protocol.learner_types import CommitSeen, StepDone
 from ddiloco.protocol.syncer_types import AnswerGarbled, Committed, RoundView
 from ddiloco.types import MILLISECOND_NS, SECOND_NS

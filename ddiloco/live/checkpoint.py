@@ -13,11 +13,11 @@ from jax.experimental import multihost_utils
 
 from ddiloco.algo.fragments import named_leaves
 from ddiloco.config import ConfigError
-from ddiloco.engine._stores import outages
+from ddiloco.engine._connections import outages
 from ddiloco.engine._streaming.device_sums import sum_arrays
 from ddiloco.engine.compute import Restored
 from ddiloco.engine.learner_bytes import plain_as
-from ddiloco.live._checkpoints import format4, format9, joint_save
+from ddiloco.live._checkpoints import compat_format4, compat_format9, joint_save
 from ddiloco.live.log import logger
 
 _KEEP = 2
@@ -212,7 +212,9 @@ class Checkpoints:
       specs = jax.tree.unflatten(jax.tree.structure(like), specs)
       state = self._read(number, state=ocp.args.StandardRestore(specs))
     # Orbax itself takes a flipped bit for a number.
-    summer = sum_arrays if "checksum_version" in about else format9.sum_arrays
+    summer = (
+      sum_arrays if "checksum_version" in about else compat_format9.sum_arrays
+    )
     sums = _sum_leaves(state, summer)
     with _together():
       if _checksum(sums, about["position"]) != about["checksum"]:
@@ -221,14 +223,14 @@ class Checkpoints:
 
   def _is_of_format4(self, number: int) -> bool:
     folder = self._manager.directory / str(number)
-    return (folder / format4.POSITION).exists()
+    return (folder / compat_format4.POSITION).exists()
 
   def _restore_format4(self, number: int, like: Any) -> Restored:
     """A checkpoint of release 0.1.0; raises if it is damaged or another's."""
     specs = jax.tree.map(ocp.utils.to_shape_dtype_struct, like)
     state = self._read(number, state=ocp.args.StandardRestore(specs))
     item = self._read(number, position=ocp.args.JsonRestore())
-    return Restored(state, format4.verified_position(state, item))
+    return Restored(state, compat_format4.verified_position(state, item))
 
   def _read(self, number: int, **item: Any) -> Any:
     """One item of a checkpoint, by its name.

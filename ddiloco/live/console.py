@@ -11,8 +11,8 @@ from rich.table import Table
 from rich.text import Text
 
 from ddiloco.config import Config
-from ddiloco.live._health import problems
-from ddiloco.live._health.losses import LossTracker
+from ddiloco.live._monitoring import problems
+from ddiloco.live._monitoring.losses import LossTracker
 from ddiloco.live.children import Child
 from ddiloco.live.monitor import RUNNING, STARTING, View
 from ddiloco.protocol._pacing import wording

@@ -54,8 +54,8 @@ from ddiloco.engine.ports import (
 )
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live import memory
-from ddiloco.live._health import compilations
-from ddiloco.live._health.patrol import patrol
+from ddiloco.live._monitoring import compilations
+from ddiloco.live._monitoring.patrol import patrol
 from ddiloco.live.log import logger
 from ddiloco.protocol import keys
 from ddiloco.protocol.learner import SUPERSEDED

@@ -17,18 +17,18 @@ import numpy as np
 
 from ddiloco.config import ConfigError
 from ddiloco.engine import startup
+from ddiloco.engine._connections import outages
 from ddiloco.engine._learner.measuring import can_evaluate
 from ddiloco.engine._progress.idling import IdleMeter
 from ddiloco.engine._run import steering
 from ddiloco.engine._run.download import SlowLinkError
-from ddiloco.engine._stores import outages
 from ddiloco.engine.placing import params_digest, place_params
 from ddiloco.engine.ports import ExchangeError, run_calls
 from ddiloco.engine.records import read_params
 from ddiloco.engine.telemetry import Telemetry
 from ddiloco.live._restarts import progress
-from ddiloco.live._run import final_loss
-from ddiloco.live._run.eval_queue import Queue
+from ddiloco.live._stored_run import final_loss
+from ddiloco.live._stored_run.eval_queue import Queue
 from ddiloco.live.checkpoint import Checkpoints, Restored
 from ddiloco.live.log import logger
 from ddiloco.live.setup import Setup
@@ -37,7 +37,7 @@ from ddiloco.protocol import keys
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.rules import rules_without_run
-from ddiloco.report._reading import island_results
+from ddiloco.report._log_files import island_results
 from ddiloco.report.workdir import (
   EVALUATIONS,
   append_line,

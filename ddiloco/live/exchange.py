@@ -12,7 +12,7 @@ import threading
 
 from ddiloco.engine.ports import Item
 from ddiloco.live._store import bulk, parts
-from ddiloco.live._store.requests import Store
+from ddiloco.live._store.requests import RawObjects
 
 _KEY_LENGTH_MAX = 512
 # File names end at 255, less a lock file's suffix.
@@ -59,7 +59,9 @@ class TensorStoreExchange:
       part_bytes, threshold_bytes, in_flight_bytes, background_bytes
     )
     interrupt = interrupt or threading.Event()
-    self._store = Store(url, deadline_s, interrupt, file_locking, file_sync)
+    self._store = RawObjects(
+      url, deadline_s, interrupt, file_locking, file_sync
+    )
     self._bulk = bulk.Bulk(
       self._store, limits, deadline_s=deadline_s, interrupt=interrupt
     )

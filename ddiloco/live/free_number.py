@@ -14,8 +14,8 @@ import uuid
 
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError
+from ddiloco.engine._connections import outages
 from ddiloco.engine._data import claims
-from ddiloco.engine._stores import outages
 from ddiloco.engine.actor import _WAITING_FOR_RUN, no_run
 from ddiloco.engine.ports import run_calls
 from ddiloco.engine.sealing import SealedExchange

@@ -20,9 +20,9 @@ from ddiloco.live._loop import frameworks, ranks
 from ddiloco.live._loop import hosts as hosts_lib
 from ddiloco.live._loop import leaves as leaves_lib
 from ddiloco.live._loop import place as place_lib
+from ddiloco.live._loop.dispatching import DispatchLimiter, metrics_of
 from ddiloco.live._loop.hosts import Hosts
-from ddiloco.live._loop.in_place import Model
-from ddiloco.live._loop.pace import DispatchLimiter, metrics_of
+from ddiloco.live._loop.in_place import InPlaceModel
 from ddiloco.live._loop.roles import FollowerRole, LeaderRole, Role
 from ddiloco.live.log import logger
 from ddiloco.live.setup import Setup
@@ -125,7 +125,7 @@ class Island:
     hosts: Hosts | None = None,
     reopen: Callable[[], SealedExchange] | None = None,
     _found: place_lib.RunLocation | None = None,
-    _model: Model | None = None,
+    _model: InPlaceModel | None = None,
   ):
     """Takes what `join` has checked; `syncer`: flags of one to keep, if any."""
     self._setup, self._model = setup, _model

@@ -38,7 +38,7 @@ from ddiloco.engine.records import (
   read_members,
 )
 from ddiloco.engine.sealing import SealedExchange
-from ddiloco.live._run import consent
+from ddiloco.live._stored_run import consent
 from ddiloco.live.log import logger
 from ddiloco.live.workdir import config_of_run, exchange_url, read_start
 from ddiloco.protocol import keys, messages

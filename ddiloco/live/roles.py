@@ -12,19 +12,19 @@ import jax
 
 from ddiloco.config import ConfigError, learner_value
 from ddiloco.engine import startup
+from ddiloco.engine._connections import outages
 from ddiloco.engine._learner.evaluation import EvaluatingArrays, IslandEvaluator
 from ddiloco.engine._learner.measuring import Action, can_evaluate
 from ddiloco.engine._progress.watchdog import Task, Watchdog
-from ddiloco.engine._stores import outages
 from ddiloco.engine.actor import Actor
 from ddiloco.engine.learner_life import LearnerLife
 from ddiloco.engine.syncer_life import LeaseTaken, SyncerLife
 from ddiloco.engine.telemetry import LearnerTelemetry, SyncerTelemetry
 from ddiloco.live import memory
-from ddiloco.live._health.patrol import patrol
 from ddiloco.live._hosts.messages import Command, RunStep
+from ddiloco.live._monitoring.patrol import patrol
 from ddiloco.live._restarts import progress
-from ddiloco.live._run.first_rounds import FirstRounds
+from ddiloco.live._stored_run.first_rounds import FirstRounds
 from ddiloco.live.children import on_signals
 from ddiloco.live.island import Island, describe
 from ddiloco.live.led import Follower, LedCompute

@@ -1,6 +1,6 @@
 """What a store's error message means: TensorStore has no error classes."""
 
-from ddiloco.engine._stores.errors import (
+from ddiloco.engine._connections.errors import (
   STORE_ERRORS,
   Remedy,
   cannot_lock,

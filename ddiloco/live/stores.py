@@ -22,7 +22,7 @@ from typing import Any
 
 import tensorstore as ts
 
-from ddiloco.engine._stores import errors, opening, s3
+from ddiloco.engine._connections import errors, opening, s3
 
 FORMS = s3.FORMS
 LOCK_TIMEOUT_S = 2.0  # then a lock of `lockfile` is looked at ...

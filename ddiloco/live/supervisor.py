@@ -18,9 +18,9 @@ from ddiloco.engine._data import data_record, epochs
 from ddiloco.engine.ports import DamagedRun, ExchangeError
 from ddiloco.live import accelerators
 from ddiloco.live._activity import meter, patience, sentinel
-from ddiloco.live._health import problems
 from ddiloco.live._launcher import stopping, terminal
-from ddiloco.live._run import final_loss
+from ddiloco.live._monitoring import problems
+from ddiloco.live._stored_run import final_loss
 from ddiloco.live.children import (
   STOP_S,
   Child,

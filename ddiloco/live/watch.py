@@ -8,14 +8,14 @@ from ddiloco import config as config_lib
 from ddiloco.config import Config
 from ddiloco.engine.records import read_record
 from ddiloco.engine.sealing import SealedExchange
-from ddiloco.live._health import problems
-from ddiloco.live._health.problems import Problem
+from ddiloco.live._monitoring import problems
+from ddiloco.live._monitoring.problems import Problem
 from ddiloco.live.monitor import RUNNING, STARTING, Monitor, Speed
 from ddiloco.live.workdir import read_start
 from ddiloco.protocol import keys
-from ddiloco.protocol._health.findings import NORM_UNIT
-from ddiloco.protocol._health.losses import is_known
-from ddiloco.protocol._health.scales import LOSS_UNIT
+from ddiloco.protocol._guard.findings import NORM_UNIT
+from ddiloco.protocol._guard.losses import is_known
+from ddiloco.protocol._guard.scales import LOSS_UNIT
 from ddiloco.protocol._interval import pace
 from ddiloco.protocol._pacing import wording
 from ddiloco.protocol._steering import course

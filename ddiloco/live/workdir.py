@@ -31,7 +31,7 @@ from ddiloco.engine.sealing import (
   SealedExchange,
 )
 from ddiloco.live import store_check, store_errors
-from ddiloco.live._run import releases
+from ddiloco.live._stored_run import releases
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.live.monitor import Monitor
 from ddiloco.protocol import keys, messages, wire

@@ -29,35 +29,33 @@ import tempfile
 import msgspec
 
 from ddiloco.config import Config, ConfigError, DataConfig
+from ddiloco.engine._connections import outages
 from ddiloco.engine._data import data_record, handover
 from ddiloco.engine._data.data_record import Record
 from ddiloco.engine._data.run_data import Opened, Pin, Run, refusal
-from ddiloco.engine._stores import outages
 from ddiloco.engine.loading import load_function
 from ddiloco.lm import documents
 from ddiloco.lm._hf import chat
 from ddiloco.lm._tokens import (
+  compat_cache,
+  compat_faults,
+  compat_unindexed,
   config_checks,
-  earlier_cache,
-  earlier_faults,
   packing,
   token_store,
-  unindexed,
 )
 from ddiloco.lm._tokens import manifest as manifest_lib
-from ddiloco.lm._tokens.unindexed import Corpus, Windows, window_labels
-from ddiloco.lm._tokens.unindexed import Stream as Stream
+from ddiloco.lm._tokens.compat_unindexed import Corpus, Windows, window_labels
+from ddiloco.lm._tokens.compat_unindexed import Stream as Stream
+from ddiloco.lm._tokens.recipes import Recipe, make_tokenizer, read_recipe
 from ddiloco.lm._tokens.windows import StoredWindows
 from ddiloco.lm.data import Data, optional_arrays
 from ddiloco.lm.tokenizer import (
   Tokenizer,
-  _of_definition,
   count_text_ids,
   vocab_size,
 )
 from ddiloco.lm.writing import (
-  _Recipe,
-  _recipe_of,
   text_key,
   write_tokens,
 )
@@ -167,7 +165,7 @@ def load_corpus(
 
 
 def _corpus_of(
-  found: "Corpus | token_store.Store", tokenizer: Tokenizer
+  found: "Corpus | token_store.TokenStore", tokenizer: Tokenizer
 ) -> Corpus:
   if isinstance(found, Corpus):
     return found
@@ -182,7 +180,9 @@ def _load(
   *,
   packs: bool = False,
   quiet: bool = False,
-) -> tuple["Corpus | token_store.Store", Tokenizer, Record, packing.Packed]:
+) -> tuple[
+  "Corpus | token_store.TokenStore", Tokenizer, Record, packing.Packed
+]:
   """The tokens, checked against the run that `cache_dir` may belong to."""
   if not cache_dir:
     with tempfile.TemporaryDirectory() as scratch:
@@ -220,7 +220,7 @@ def _load(
       _logger.info("%s", line)
     in_tokens = []
     if record.reading < 4 and not isinstance(found, Corpus):
-      in_tokens = earlier_faults.list_faults(found, tokenizer, data)
+      in_tokens = compat_faults.list_faults(found, tokenizer, data)
     faults = data_record.describe_earlier_faults(record, data, in_tokens)
     for line in filter(None, (*warnings, faults)):
       _logger.warning("%s", line)
@@ -229,22 +229,22 @@ def _load(
 
 def _run_recipe(
   config: Config, cache: pathlib.Path, pin: Pin
-) -> tuple[_Recipe | None, earlier_cache.Earlier | None]:
+) -> tuple[Recipe | None, compat_cache.Earlier | None]:
   """The run's tokenizer, if it has one, and the earlier tokens that show it."""
   if pin.tokenizer is not None:
     template = pin.record.template
     own = "" if template == chat.DEFAULT.to_json() else template
-    return _Recipe(pin.tokenizer, own, special=pin.record.special or ""), None
-  earlier = pin.record.legacy and earlier_cache.find(cache, config)
+    return Recipe(pin.tokenizer, own, special=pin.record.special or ""), None
+  earlier = pin.record.legacy and compat_cache.find(cache, config)
   if not earlier:
     return None, None
   try:
-    if (recipe := _recipe_of(config)).definition == earlier.definition:
+    if (recipe := read_recipe(config)).definition == earlier.definition:
       return recipe.with_reading(pin.record.reading), earlier
   except ConfigError as error:  # The file may be gone by now.
     if outages.is_outage(error):
       raise
-  return _Recipe(earlier.definition), earlier
+  return Recipe(earlier.definition), earlier
 
 
 def _run_tokenizer(
@@ -255,8 +255,8 @@ def _run_tokenizer(
   data = config.data
   if not run and data.source == "sotu" and data.tokenizer == "file":
     # Sampling from a checkpoint must not tokenize the default corpus first.
-    given = _recipe_of(config)
-    tokenizer = _of_definition(
+    given = read_recipe(config)
+    tokenizer = make_tokenizer(
       given.definition or "", vocab_size(data), given.special
     )
     return tokenizer, given.template
@@ -266,7 +266,7 @@ def _run_tokenizer(
   recipe, _ = _run_recipe(config, pathlib.Path(cache_dir), pin)
   if recipe is None:
     return None
-  tokenizer = _of_definition(
+  tokenizer = make_tokenizer(
     recipe.definition, vocab_size(config.data), recipe.special
   )
   return tokenizer, pin.record.template or recipe.template
@@ -274,15 +274,15 @@ def _run_tokenizer(
 
 def _tokenized(
   config: Config, cache: pathlib.Path, pin: Pin
-) -> token_store.Store:
+) -> token_store.TokenStore:
   """The text's tokens in the cache, made with the run's tokenizer, if any."""
   recipe, earlier = _run_recipe(config, cache, pin)
-  recipe = (recipe or _recipe_of(config)).with_reading(pin.record.reading)
+  recipe = (recipe or read_recipe(config)).with_reading(pin.record.reading)
   recipe = recipe._replace(legacy=pin.record.legacy)
 
-  def opened(folder: pathlib.Path) -> token_store.Store:
+  def opened(folder: pathlib.Path) -> token_store.TokenStore:
     place = manifest_lib.Folder(str(folder))
-    return token_store.Store(place, place.read())
+    return token_store.TokenStore(place, place.read())
 
   if config.data.tokenizer == "bpe" and recipe.definition:
     # The process that trained the BPE could not name its tokens after it.
@@ -315,11 +315,11 @@ def open_tokens(folder: pathlib.Path, data: DataConfig) -> Corpus:
 
 def _open_folder(
   where: str, data: DataConfig, pin: Pin, cache: pathlib.Path
-) -> tuple["Corpus | token_store.Store", Record]:
+) -> tuple["Corpus | token_store.TokenStore", Record]:
   """Prepared tokens of any release, and what a run records of them."""
   folder = manifest_lib.Folder(where)
   if about := folder.read():
-    store = token_store.Store(folder, about)
+    store = token_store.TokenStore(folder, about)
     return store, _check_store(store, data, pin)
   path = pathlib.Path(folder.where)
   if not folder.is_local:
@@ -329,10 +329,12 @@ def _open_folder(
       where,
       cache,
     )
-    path = unindexed.fetch(where, cache)
-  corpus = unindexed.open_folder(path, data)
+    path = compat_unindexed.fetch(where, cache)
+  corpus = compat_unindexed.open_folder(path, data)
   return corpus, Record(
-    fingerprint=data_record.fingerprint(unindexed.read_manifest(path)["files"]),
+    fingerprint=data_record.fingerprint(
+      compat_unindexed.read_manifest(path)["files"]
+    ),
     tokenizer=data_record.digest(corpus.tokenizer.definition),
     legacy=pin.record.legacy,
     reading=min(pin.record.reading, 2),
@@ -340,12 +342,12 @@ def _open_folder(
   )
 
 
-def _size(tokens: "Corpus | token_store.Store") -> str:
+def _size(tokens: "Corpus | token_store.TokenStore") -> str:
   return f"{len(tokens.train):,} tokens and {len(tokens.heldout):,} held out"
 
 
 def _check_store(
-  store: token_store.Store, data: DataConfig, pin: Pin
+  store: token_store.TokenStore, data: DataConfig, pin: Pin
 ) -> Record:
   """What a run records of a store; `ConfigError` unless the config fits it."""
   theirs = dict(store.options)
@@ -374,7 +376,7 @@ def _check_store(
   )
 
 
-def _choose_reading(store: token_store.Store, pin: Pin) -> tuple[int, str]:
+def _choose_reading(store: token_store.TokenStore, pin: Pin) -> tuple[int, str]:
   """The reading and the special tokens: the run's, if this is its data."""
   record = pin.record
   if record.fingerprint == store.fingerprint:
@@ -383,7 +385,7 @@ def _choose_reading(store: token_store.Store, pin: Pin) -> tuple[int, str]:
 
 
 def _tokenizer_of(
-  store: token_store.Store, data: DataConfig, pin: Pin
+  store: token_store.TokenStore, data: DataConfig, pin: Pin
 ) -> Tokenizer:
   """A store's tokenizer. Within a run, the file of the config has no say."""
   is_known = store.tokenizer == pin.record.tokenizer
@@ -393,4 +395,4 @@ def _tokenizer_of(
     if pin.tokenizer is None and documents.is_prepared(data):
       config_checks.check_tokenizer_file(store.where, definition, data)
   _, special = _choose_reading(store, pin)
-  return _of_definition(definition, vocab_size(data), special)
+  return make_tokenizer(definition, vocab_size(data), special)

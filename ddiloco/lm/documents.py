@@ -25,8 +25,8 @@ from typing import Any, NamedTuple
 import xxhash
 
 from ddiloco.config import Config, ConfigError, DataConfig
+from ddiloco.engine._connections import outages
 from ddiloco.engine._data.data_record import READING
-from ddiloco.engine._stores import outages
 from ddiloco.engine.loading import load_function
 from ddiloco.lm._reading import listing, sources, surveys
 from ddiloco.lm._reading.sources import LIBRARIES, Document, Part
@@ -43,7 +43,7 @@ class Survey(NamedTuple):
   labels: tuple[str, ...]  # sorted; none if some document has none
   # It has the duplicates once `split` has run to its end.
   summary: Summary | None = None
-  plan: surveys.Plan | None = None
+  plan: surveys.SplitPlan | None = None
 
 
 def label_kind(data: DataConfig) -> str:

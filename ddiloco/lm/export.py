@@ -70,7 +70,7 @@ def load(init: InitConfig, model: ModelConfig, like: Any) -> Any:
 
   They must have the shapes of the `like` ones. Raises `ConfigError`.
   """
-  checkpoint = loading.Checkpoint(init, model, like, verify=True)
+  checkpoint = loading.InitialWeights(init, model, like, verify=True)
   leaves = [
     checkpoint.read(name, boxes.whole(leaf.shape))
     for name, leaf in named_leaves(like)

@@ -27,7 +27,7 @@ from ddiloco.engine._data.data_record import Record
 from ddiloco.engine._data.run_data import Run
 from ddiloco.engine.placing import put
 from ddiloco.lm import export, families, flops, partition, scoring
-from ddiloco.lm._exports.loading import Checkpoint
+from ddiloco.lm._exports.loading import InitialWeights
 from ddiloco.lm._hf import chat, origin
 from ddiloco.lm._scoring_programs import draw_tokens
 from ddiloco.lm._tokens import order
@@ -174,7 +174,7 @@ class LanguageModel:
       return self._checkpoint.read_pieces(pieces)
     return _initial_pieces(self._variables, self._config.seed, pieces)
 
-  def _open_checkpoint(self) -> Checkpoint:
+  def _open_checkpoint(self) -> InitialWeights:
     # A checksum needs every byte, but one host of many reads only its slices.
     # That is safe: the syncer verifies the files, and a learner takes or checks
     # its parameters at the exchange. Only frozen ones are not stored there.
@@ -183,10 +183,10 @@ class LanguageModel:
       isinstance(self.mesh, Mesh) and self.mesh.is_multi_process
     )
     like = self.abstract_params()
-    return Checkpoint(config.init, config.model, like, verify=verify)
+    return InitialWeights(config.init, config.model, like, verify=verify)
 
   @functools.cached_property
-  def _checkpoint(self) -> Checkpoint:
+  def _checkpoint(self) -> InitialWeights:
     return self._open_checkpoint()
 
   def lower_init(self) -> dict[str, jax.stages.Lowered]:

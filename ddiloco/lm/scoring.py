@@ -16,11 +16,11 @@ import numpy as np
 
 from ddiloco.config import ConfigError, EvalConfig
 from ddiloco.engine.placing import put, readable
+from ddiloco.lm._hf.special_tokens import get_special
 from ddiloco.lm._sampling.kv_cache import CachedDrawer
 from ddiloco.lm._scoring_programs import draw_tokens, score_rows
 from ddiloco.lm.data import Data
 from ddiloco.lm.moe import load_entropy
-from ddiloco.lm.tokenizer import _get_special
 from ddiloco.lm.train_step import Trainer
 
 _logger = logging.getLogger("ddiloco")
@@ -132,7 +132,7 @@ class Scorer:
     A program needs what `harness.Model` names.
     """
     self.tokenizer = program.tokenizer
-    self._special = _get_special(self.tokenizer)
+    self._special = get_special(self.tokenizer)
     self._shortest = program.sequence_length  # of the compiled shapes
     self.length = getattr(program, "_context_length", self._shortest)
     self._warnings: set[str] = set()

@@ -9,7 +9,6 @@ import numpy as np
 
 from ddiloco.config import Config, ConfigError, DataConfig
 from ddiloco.lm._hf import hub, special_tokens
-from ddiloco.lm._hf.special_tokens import SpecialTokens
 
 _BYTE_SEPARATOR = 256
 
@@ -55,8 +54,6 @@ class TrainedTokenizer:
   special one, else an id that is no entry of the vocabulary. Runs use it only
   if no checkpoint states its own tokens. A text cannot spell a special token.
   """
-
-  _stated: SpecialTokens | None = None  # by a checkpoint
 
   def __init__(self, definition: str, limit: int | None = None):
     """Special tokens from the ID `limit` on are left out of `token_bytes`."""
@@ -117,41 +114,6 @@ def count_text_ids(tokenizer: Tokenizer) -> int:
   return getattr(tokenizer, "_text_ids", len(tokenizer.token_bytes))
 
 
-def _of_definition(
-  definition: str, limit: int | None = None, special: str = ""
-) -> Tokenizer:
-  """The tokenizer that has this `definition`, and these `special` tokens."""
-  if not definition:
-    return ByteTokenizer()
-  tokenizer = TrainedTokenizer(definition, limit)
-  if special:
-    tokenizer._stated = SpecialTokens.from_json(special)
-  return tokenizer
-
-
-def _encode_each(
-  tokenizer: Tokenizer, texts: Sequence[bytes]
-) -> list[np.ndarray]:
-  """The ids of each text, without any special token."""
-  assert isinstance(tokenizer, TrainedTokenizer)
-  encoded = tokenizer._tokenizer.encode_batch_fast(
-    [text.decode() for text in texts], add_special_tokens=False
-  )
-  dtype = token_dtype(len(tokenizer.token_bytes))
-  return [np.array(text.ids, dtype) for text in encoded]
-
-
-def _get_stated(tokenizer: Tokenizer) -> SpecialTokens | None:
-  """A checkpoint's special tokens; None if the separator serves instead."""
-  return getattr(tokenizer, "_stated", None)
-
-
-def _get_special(tokenizer: Tokenizer) -> SpecialTokens:
-  """The tokens that begin and end a text."""
-  separator = SpecialTokens.from_separator(tokenizer.separator)
-  return _get_stated(tokenizer) or separator
-
-
 def tokenizer_file(config: Config) -> pathlib.Path:
   """The tokenizer.json that a config names, or that of its checkpoint."""
   return hub.tokenizer_file(config.data.tokenizer_path or config.init.path)
@@ -178,8 +140,8 @@ def read_tokenizer(config: Config) -> TrainedTokenizer:
       "Set it to that, or to the size of the checkpoint's embedding."
     )
   stated = special_tokens.read(path.parent, tokenizer._tokenizer)
-  if stated != SpecialTokens.from_separator(tokenizer.separator):
-    tokenizer._stated = stated
+  if stated != special_tokens.SpecialTokens.from_separator(tokenizer.separator):
+    special_tokens.set_stated(tokenizer, stated)
   return tokenizer
 
 

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ddiloco.config import Config, ConfigError, DataConfig
+from ddiloco.engine._connections import errors, opening
 from ddiloco.engine._data import data_record
-from ddiloco.engine._stores import errors, opening
 from ddiloco.lm import documents
 from ddiloco.lm._hf import chat
 from ddiloco.lm._tokens import chat_remarks, stream_writer
@@ -29,13 +29,11 @@ from ddiloco.lm._tokens.manifest import (
   MANIFEST,
   digest,  # noqa: F401
 )
+from ddiloco.lm._tokens.recipes import Recipe, make_tokenizer, read_recipe
 from ddiloco.lm.tokenizer import (
   Tokenizer,
-  _of_definition,
   count_text_ids,
-  read_tokenizer,
   token_dtype,
-  tokenizer_file,
   train_bpe,
 )
 from ddiloco.lm.weights import TOKENIZER
@@ -49,36 +47,9 @@ _TEXT_BYTES = 1 << 20  # encoded at once, if no document is larger
 _BPE_TEXT_BYTES = 1 << 30  # that a BPE learns from, at most
 
 
-class _Recipe(NamedTuple):
-  """How text becomes tokens, besides the config."""
-
-  definition: str | None  # of the tokenizer; None: a BPE is to be trained
-  template: str = ""  # the tokenizer's own chat template as JSON, if it has one
-  legacy: bool = False  # see `documents`
-  part: documents.Part = documents.WHOLE
-  reading: int = data_record.READING
-  special: str = ""  # the checkpoint's special tokens as JSON, if it has any
-
-  def with_reading(self, reading: int) -> "_Recipe":
-    """The recipe for a run or a corpus that began with this reading."""
-    special = self.special if reading >= 3 else ""
-    return self._replace(reading=reading, special=special)
-
-
-def _recipe_of(config: Config) -> _Recipe:
-  """The recipe that the config alone gives; raises `ConfigError`."""
-  if config.data.tokenizer != "file":
-    return _Recipe("" if config.data.tokenizer == "byte" else None)
-  tokenizer = read_tokenizer(config)
-  template = chat.read_template(tokenizer_file(config).parent)
-  own = "" if template == chat.DEFAULT else template.to_json()
-  special = tokenizer._stated.to_json() if tokenizer._stated else ""
-  return _Recipe(tokenizer.definition, own, special=special)
-
-
-def text_key(config: Config, recipe: _Recipe | None = None) -> str:
+def text_key(config: Config, recipe: Recipe | None = None) -> str:
   """The cache key of a text's tokens: it changes whenever a file does."""
-  data, recipe = config.data, recipe or _recipe_of(config)
+  data, recipe = config.data, recipe or read_recipe(config)
   files = documents.stamps(config, legacy=recipe.legacy, reading=recipe.reading)
   # The path and the options are for functions that bring documents.
   facts = [data.source, data.path, options(data), documents.label_kind(data)]
@@ -197,10 +168,10 @@ def write_tokens(
   folder: pathlib.Path,
   *,
   resumable: bool = False,
-  recipe: _Recipe | None = None,
+  recipe: Recipe | None = None,
 ) -> None:
   """Tokenises the text into a new directory; raises `ConfigError`."""
-  data, recipe = config.data, recipe or _recipe_of(config)
+  data, recipe = config.data, recipe or read_recipe(config)
   which = {"part": recipe.part, "legacy": recipe.legacy}
   which["reading"] = recipe.reading
   key = text_key(config, recipe)
@@ -248,7 +219,7 @@ def write_tokens(
     (draft / MANIFEST).write_bytes(manifest_lib.encode(about))
 
 
-def _shared(config: Config, recipe: _Recipe) -> dict[str, Any]:
+def _shared(config: Config, recipe: Recipe) -> dict[str, Any]:
   """A part's number, and what it has in common with the others, in words."""
   if recipe.part.count == 1:
     return {}
@@ -271,7 +242,7 @@ def _tokenizer(
   folder: pathlib.Path,
   config: Config,
   survey: documents.Survey,
-  recipe: _Recipe,
+  recipe: Recipe,
   key: str,
 ) -> Tokenizer:
   """The recipe's tokenizer, whose definition is kept in the folder.
@@ -291,7 +262,7 @@ def _tokenizer(
   if definition and not goes_on:
     path.write_bytes(definition.encode())
   made_of.write_text(key)
-  return _of_definition(definition, special=recipe.special)
+  return make_tokenizer(definition, special=recipe.special)
 
 
 def _train_bpe(config: Config, survey: documents.Survey) -> str:
@@ -342,7 +313,7 @@ def prepare(
   `scratch`. Parts need no coordination, and a finished one is not made again.
   """
   folder = manifest_lib.Folder(output)
-  recipe = _recipe_of(config)._replace(part=part)
+  recipe = read_recipe(config)._replace(part=part)
   missing = ()
   if part.count == 1:
     about = _prepare_folder(config, recipe, folder, "", scratch)
@@ -362,9 +333,7 @@ def prepare(
   return _Prepared(*map(about.tokens, manifest_lib.STREAMS), summary, missing)
 
 
-def _as_the_corpus_began(
-  recipe: _Recipe, folder: manifest_lib.Folder
-) -> _Recipe:
+def _as_the_corpus_began(recipe: Recipe, folder: manifest_lib.Folder) -> Recipe:
   """The recipe for a part of a corpus that an earlier release began."""
   begun = None if folder.find([""]) == [None] else folder.read()
   if not isinstance(begun, manifest_lib.Parted):
@@ -381,7 +350,7 @@ def _as_the_corpus_began(
 
 
 def _join_corpus(
-  config: Config, recipe: _Recipe, folder: manifest_lib.Folder
+  config: Config, recipe: Recipe, folder: manifest_lib.Folder
 ) -> manifest_lib.Parted:
   """Starts a corpus in parts, or checks that this part fits the one begun."""
   if recipe.definition is None:
@@ -411,7 +380,7 @@ def _join_corpus(
 
 def _prepare_folder(
   config: Config,
-  recipe: _Recipe,
+  recipe: Recipe,
   output: manifest_lib.Folder,
   name: str,
   scratch: pathlib.Path,

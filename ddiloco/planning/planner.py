@@ -18,7 +18,12 @@ from ddiloco.config.keys import KEYS, evaluate, scope
 from ddiloco.engine import loading
 from ddiloco.planning import aot, forecast, island, plan
 from ddiloco.planning._forecast import evaluation as evaluation_lib
-from ddiloco.planning._forecast import formulas, pace, restore_points, stages
+from ddiloco.planning._forecast import (
+  formulas,
+  real_interval,
+  restore_points,
+  stages,
+)
 from ddiloco.planning._forecast import outlook as outlook_lib
 from ddiloco.planning._forecast.outlook import Outlook
 from ddiloco.planning._island import absent_gpus, experts
@@ -64,7 +69,10 @@ def findings(
       "Use lighter codecs or faster links",
     )
   is_paced = stages.is_paced(sync)
-  if is_paced and pace.compute_least_interval(setting) > sync.interval_steps:
+  if (
+    is_paced
+    and real_interval.compute_least_interval(setting) > sync.interval_steps
+  ):
     yield (
       "sync.interval_steps",
       f"a round takes {exchange.usual_s / step_s:.3g} steps, which lengthens H",
@@ -419,7 +427,7 @@ def _heal(draft: _Draft, key: str, what: str) -> bool:
     draft.choose(key, 2 * now, f"at {now}, {what}")
     draft.cut(2 * now)
   elif key == "sync.interval_steps":
-    real = pace.compute_least_interval(draft.now)
+    real = real_interval.compute_least_interval(draft.now)
     return _adopt_interval(draft, real, "slow rounds lengthen H")
   elif key == "syncer.shards" and now < rounds:
     draft.choose(key, min(2 * now, rounds), f"with {now}, {what}")

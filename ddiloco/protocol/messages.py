@@ -1,6 +1,6 @@
 """The records that cross the exchange: answers, commits, members, leases.
 
-This file is the whole wire protocol. Sizes are bytes, times nanoseconds of
+`keys` lists all stored objects. Sizes are bytes, times nanoseconds of
 durations (two machines' clocks are never compared).
 """
 

@@ -1,7 +1,7 @@
 """What a round counts, and when it closes.
 
 An answer passes the checks of its header here, and those of its size in
-`_health`. The round closes by quorum, pace and the adaptive grace window
+`_guard`. The round closes by quorum, pace and the adaptive grace window
 (paper, Sec. 3.2 and Eq. 3), each decision with its reason.
 """
 

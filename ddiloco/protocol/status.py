@@ -1,7 +1,7 @@
 """What a run is waiting for, and who trains in vain, for the person on call."""
 
 from ddiloco.protocol._close_rule import asking
-from ddiloco.protocol._health import admission
+from ddiloco.protocol._guard import admission
 from ddiloco.protocol._pacing import throttle, timing, wording
 from ddiloco.protocol.learner_types import LearnerState
 from ddiloco.protocol.quorum import Why, decide

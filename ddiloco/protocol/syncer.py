@@ -14,7 +14,7 @@ from msgspec.structs import asdict, replace
 
 from ddiloco.protocol import quorum
 from ddiloco.protocol._close_rule import asking
-from ddiloco.protocol._health import admission, conduct, limits, scales
+from ddiloco.protocol._guard import admission, conduct, limits, scales
 from ddiloco.protocol._interval import pace as pace_lib
 from ddiloco.protocol._pacing import throttle
 from ddiloco.protocol._rounds import announced, planning

@@ -15,10 +15,10 @@ from collections.abc import Iterable, Iterator, Mapping
 
 import numpy as np
 
-from ddiloco.protocol._tapes import step_time
+from ddiloco.protocol._log_records import step_time
 from ddiloco.protocol.learner import DISMISSED, DIVERGED
 from ddiloco.protocol.schedule import make_schedule
-from ddiloco.report._reading.bounds import ALWAYS, Bounds
+from ddiloco.report._log_files.bounds import ALWAYS, Bounds
 from ddiloco.report.lives import LearnerLife
 from ddiloco.report.run import Run
 from ddiloco.report.workdir import Process

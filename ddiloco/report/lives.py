@@ -13,10 +13,10 @@ from ddiloco import config as config_lib
 from ddiloco.protocol import learner_types as lt
 from ddiloco.protocol import ledger, tape
 from ddiloco.protocol import syncer_types as sy
+from ddiloco.protocol._log_records import episodes, step_time
+from ddiloco.protocol._log_records.figures import Collector, RoundFigures
+from ddiloco.protocol._log_records.totals import HUGE_LOSS, Totals
 from ddiloco.protocol._pacing import wording
-from ddiloco.protocol._tapes import episodes, step_time
-from ddiloco.protocol._tapes.figures import Collector, RoundFigures
-from ddiloco.protocol._tapes.totals import HUGE_LOSS, Totals
 from ddiloco.protocol._versions import formats
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.learner_options import Resumed

@@ -14,7 +14,7 @@ from plotly import offline
 
 from ddiloco import config as config_lib
 from ddiloco.report import charts, story
-from ddiloco.report._health import update_charts
+from ddiloco.report._diagnostics import update_charts
 from ddiloco.report.accounting import Accounting
 from ddiloco.report.charts import Figure, Ticks
 from ddiloco.report.run import Run

@@ -19,9 +19,13 @@ from ddiloco.protocol.rules import COMPLETED, Rules, make_rules
 from ddiloco.protocol.schedule import Schedule
 from ddiloco.report import _following, _liveness
 from ddiloco.report import workdir as workdir_lib
-from ddiloco.report._reading import format4, island_results, stored_tapes
-from ddiloco.report._reading.bounds import Window
-from ddiloco.report._reading.genesis import get_first_round
+from ddiloco.report._log_files import (
+  compat_format4,
+  island_results,
+  stored_logs,
+)
+from ddiloco.report._log_files.bounds import Window
+from ddiloco.report._log_files.genesis import get_first_round
 from ddiloco.report.lives import LearnerLife, Life, SyncerLife, SyncerRecords
 from ddiloco.report.tapes import Exchange, TapeReader, open_all
 from ddiloco.report.workdir import Session, merges
@@ -257,7 +261,7 @@ def read_lives(
   """The lives of the syncer and of each learner on these tapes."""
   syncer, learners = SyncerRecords(rules), {}
   processes = [p for session in sessions for p in session.processes]
-  completion = format4.Completion(rules)
+  completion = compat_format4.Completion(rules)
   for reader in readers:
     life = reader.life
     if reader.header.format == 4:
@@ -284,7 +288,7 @@ def find_newest_round(
   search = search_lib.newest_round(schedule, known)
   rounds = next(search)
   while True:
-    stored = stored_tapes.read_all(exchange, map(keys.commit, rounds))
+    stored = stored_logs.read_all(exchange, map(keys.commit, rounds))
     pairs = zip(rounds, stored, strict=True)
     try:
       rounds = search.send([t for t, data in pairs if data is not None])
@@ -307,7 +311,7 @@ def read_commits(
   syncer.committed = find_newest_round(exchange, schedule, known)
 
   def read(rounds: list[int]) -> list[bytes | None]:
-    stored = stored_tapes.read_all(exchange, map(keys.commit, rounds))
+    stored = stored_logs.read_all(exchange, map(keys.commit, rounds))
     return [None if data == SWEPT else data for data in stored]
 
   undecided = [round_.commit.round for round_ in syncer.undecided]

@@ -9,7 +9,7 @@ from ddiloco.protocol._steering import course
 from ddiloco.protocol.ledger import Account
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report import _interval, _status
-from ddiloco.report._health import problems
+from ddiloco.report._diagnostics import problems
 from ddiloco.report._terminal import printable
 from ddiloco.report.accounting import Accounting, Death
 from ddiloco.report.formats import (

@@ -16,9 +16,9 @@ from ddiloco.config import OWN_LOOP
 from ddiloco.protocol import ledger
 from ddiloco.protocol._pacing import wording
 from ddiloco.report import _interval, page, story, timeline
-from ddiloco.report._health import problems
-from ddiloco.report._reading import bounds
-from ddiloco.report._reading.genesis import get_first_round
+from ddiloco.report._diagnostics import problems
+from ddiloco.report._log_files import bounds
+from ddiloco.report._log_files.genesis import get_first_round
 from ddiloco.report._windows import long_runs
 from ddiloco.report._windows import scope as scope_lib
 from ddiloco.report.accounting import Accounting
@@ -88,6 +88,14 @@ def _write_trace(scope: scope_lib.Scope, workdir: pathlib.Path) -> None:
     trace, other, events = other, trace, gzip.compress(events)
   _replace(trace, events)
   other.unlink(missing_ok=True)
+
+
+class _ScopeWriter:
+  """The `ReportWriter` with which `report --follow` renews these files."""
+
+  summarise = staticmethod(_summarise_scope)
+  write_page = staticmethod(_write_page)
+  write_trace = staticmethod(_write_trace)
 
 
 def _replace(path: pathlib.Path, content: bytes) -> None:

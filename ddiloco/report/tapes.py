@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Protocol
 
 from ddiloco.protocol import tape
-from ddiloco.report._reading import stored_tapes
+from ddiloco.report._log_files import stored_logs
 
 
 class Exchange(Protocol):
@@ -42,7 +42,7 @@ class LifeKeys:
 
 def find_lives(exchange: Exchange) -> list[LifeKeys]:
   """The tapes in an exchange: the syncer's lives, then the learners'."""
-  tapes = stored_tapes.find_tapes(exchange)
+  tapes = stored_logs.find_logs(exchange)
   return [
     LifeKeys(None if learner < 0 else learner, incarnation, segments)
     for (learner, incarnation), segments in tapes.items()
@@ -56,7 +56,7 @@ class TapeReader:
     """Reads the first segment; `header` is None if that is unreadable."""
     self._exchange, self.life, self.warnings = exchange, life, warnings
     found = life.segments
-    if not isinstance(found, stored_tapes.StoredTape):
+    if not isinstance(found, stored_logs.StoredLog):
       found = _GivenKeys.of(life)
     self.stored = found
     self._first = self.header = None
@@ -65,10 +65,10 @@ class TapeReader:
     try:
       if item is not None:
         self._first = self.stored.decode(0, item.value)
-    except stored_tapes.Unreadable:
+    except stored_logs.Unreadable:
       pass  # the first pack has a copy; if not, this is reported next
     self._first = self._first or next(
-      self._segments(stored_tapes.Position()), None
+      self._segments(stored_logs.Position()), None
     )
     if self._first:
       self.header = self._first.header
@@ -77,10 +77,10 @@ class TapeReader:
 
   def records(self) -> Iterator[tape.Record]:
     """The records up to the first damage."""
-    return self._complete(self._records(stored_tapes.Position(), 0))
+    return self._complete(self._records(stored_logs.Position(), 0))
 
   def _records(
-    self, start: stored_tapes.Position, index: int | None
+    self, start: stored_logs.Position, index: int | None
   ) -> Iterator[tape.Record]:
     """The same from a segment on, whose first record is `index`, if known."""
     if self._first is None:
@@ -97,10 +97,10 @@ class TapeReader:
         yield record
         index = record.index + 1
 
-  def _segments(self, start: stored_tapes.Position) -> Iterator[tape.Segment]:
+  def _segments(self, start: stored_logs.Position) -> Iterator[tape.Segment]:
     try:
       yield from self.stored.segments(self._exchange, start)
-    except stored_tapes.Unreadable as error:
+    except stored_logs.Unreadable as error:
       self._warn(error.number, str(error))
 
   def _warn(
@@ -125,7 +125,7 @@ class ReopenedTape(TapeReader):
 
 def open_all(exchange: Exchange, warnings: list[str]) -> list[TapeReader]:
   """A reader for every tape that has a header, opened in parallel."""
-  readers = stored_tapes.in_parallel(
+  readers = stored_logs.in_parallel(
     lambda life: TapeReader(exchange, life, []), find_lives(exchange)
   )
   for reader in readers:
@@ -135,7 +135,7 @@ def open_all(exchange: Exchange, warnings: list[str]) -> list[TapeReader]:
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class _GivenKeys(stored_tapes.StoredTape):
+class _GivenKeys(stored_logs.StoredLog):
   """A tape whose keys a caller has put together."""
 
   given: Mapping[int, str] = dataclasses.field(default_factory=dict)

@@ -19,7 +19,7 @@ from ddiloco.protocol.messages import Commit, FragmentState
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import Rules
 from ddiloco.protocol.syncer_types import Committed
-from ddiloco.sim import _tapes, histories
+from ddiloco.sim import _stored_logs, histories
 from ddiloco.sim.exchange import SimExchange
 
 
@@ -64,7 +64,7 @@ class Audit:
     """Checks that retention deletes nothing that somebody may still need."""
     if key in self.damaged:
       return
-    packed = _tapes.may_delete(self._exchange, key)
+    packed = _stored_logs.may_delete(self._exchange, key)
     self._require(packed, f"{key} must be kept until it has been compacted")
     t = keys.answer_round(key)
     self._require(
@@ -238,7 +238,7 @@ class Audit:
       actor, incarnation = tape.learner_actor(first.learner), first.incarnation
     else:
       actor, incarnation = tape.SYNCER, first.epoch
-    taped = _tapes.stored_records(self._exchange, actor, incarnation)
+    taped = _stored_logs.stored_records(self._exchange, actor, incarnation)
     happened = [
       record._replace(commands=tuple(map(tape.recorded, record.commands)))
       for record in life.log[: len(taped)]

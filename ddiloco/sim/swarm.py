@@ -22,7 +22,7 @@ from typing import Any
 
 from ddiloco.config import Config, seconds_to_ns
 from ddiloco.engine.version import code_version
-from ddiloco.protocol._health import admission
+from ddiloco.protocol._guard import admission
 from ddiloco.protocol.invariants import InvariantError
 from ddiloco.protocol.syncer_types import AnswerChecked
 from ddiloco.sim._swarm import (

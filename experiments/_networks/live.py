@@ -12,7 +12,7 @@ import numpy as np
 
 import ddiloco
 from ddiloco._rehearsal import server, stage
-from ddiloco._rehearsal.links import Link
+from ddiloco._rehearsal.links import ScaledLink
 from ddiloco.live._store import parts
 from ddiloco.protocol import keys, messages
 
@@ -51,7 +51,7 @@ def measure(cell: cells.Cell, folder: pathlib.Path) -> cells.Result:
     contextlib.closing(server.Server()) as store,
     concurrent.futures.ThreadPoolExecutor(cell.learners) as pool,
   ):
-    url = server.url(store.open_port("all", Link(cell.request_s / 2)))
+    url = server.url(store.open_port("all", ScaledLink(cell.request_s / 2)))
     for future in [pool.submit(train, m, url) for m in range(cell.learners)]:
       future.result()
   commits = [

@@ -15,7 +15,8 @@ from typing import NamedTuple
 from ddiloco import _shipped
 from ddiloco._launch import common, simulate  # type: ignore[attr-defined]
 
-from ..study import _set_flags, config_of
+from .._run_flags import set_flags
+from ..study import config_of
 
 Keys = Mapping[str, float | str]
 
@@ -95,7 +96,7 @@ def prepare(folder: pathlib.Path) -> None:
   """Sets up JAX for the runs."""
   _shipped.prepare_imports()
   flags = ["--config=byo_jax", "--config.learners.threads=1"]
-  _set_flags(flags)
+  set_flags(flags)
   common.prepare_simulation(config_of(flags), folder)
 
 
@@ -106,7 +107,7 @@ def train(model: Model, keys: Keys, workdir: pathlib.Path) -> Result:
     command.append(f"--config.{key}={value}")
   workdir.mkdir(parents=True)
   config = config_of(command)
-  _set_flags(command)
+  set_flags(command)
   with (
     (workdir / "log.txt").open("w") as log,
     contextlib.redirect_stdout(log),

@@ -22,8 +22,8 @@ from ddiloco.engine.ports import Item
 from ddiloco.protocol import keys, messages, tape, wire
 from ddiloco.protocol import learner_types as lt
 from ddiloco.protocol import syncer_types as sy
-from ddiloco.protocol._tapes import packs as packs_lib
-from ddiloco.protocol._tapes import totals as totals_lib
+from ddiloco.protocol._log_records import packs as packs_lib
+from ddiloco.protocol._log_records import totals as totals_lib
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.sim.clock import EPOCH_NS

@@ -21,7 +21,7 @@ import numpy as np
 from absl import app, flags
 
 from ddiloco._rehearsal import server as store_server
-from ddiloco._rehearsal.links import Link
+from ddiloco._rehearsal.links import ScaledLink
 from ddiloco.chaos import s3
 from ddiloco.config import Config, DataConfig
 from ddiloco.lm import corpus, writing
@@ -93,7 +93,7 @@ def _main(argv: Sequence[str]) -> None:
     contextlib.closing(store_server.Server()) as server,
     tempfile.TemporaryDirectory() as scratch,
   ):
-    link = Link(latency_s=flags.FLAGS.latency_s / 2)
+    link = ScaledLink(latency_s=flags.FLAGS.latency_s / 2)
     root = store_server.url(server.open_port("host", link))
     folder = pathlib.Path(scratch)
     configs = [_prepare(root.replace("?", f"/{x}?"), x, folder) for x in sizes]

@@ -20,7 +20,7 @@ from ddiloco import configs
 from ddiloco.config import from_dict
 from ddiloco.engine import loading
 from ddiloco.lm import weights
-from ddiloco.lm.tokenizer import _get_special
+from ddiloco.lm._hf.special_tokens import get_special
 from experiments.perf.targets import Target, command
 
 _MODEL = flags.DEFINE_string(
@@ -44,7 +44,7 @@ def _open_ddiloco(
     )
     return texts[0]
 
-  return sample, _get_special(program.tokenizer).begin
+  return sample, get_special(program.tokenizer).begin
 
 
 def _open_transformers(begin: tuple[int, ...]) -> Callable[[], str]:

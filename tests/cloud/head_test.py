@@ -3,7 +3,7 @@
 from ddiloco._cloud import head, staging
 from ddiloco._cloud.deployment import Deployment
 from ddiloco._cloud.launcher import Launch
-from ddiloco.live._run import steer
+from ddiloco.live._stored_run import steer
 from tests.sim.small import make_config
 from tests.steering import worlds
 

@@ -11,9 +11,9 @@ from ddiloco._cloud.deployment import (
   Amendment,
   Deployment,
   Ending,
+  KeeperRecord,
+  LaunchState,
   Machine,
-  Outcome,
-  Record,
 )
 from ddiloco._cloud.keeper import Keeper, Progress
 from ddiloco.planning import chips
@@ -88,7 +88,7 @@ class Run:
 def test_no_slice_is_requested_before_the_run_exists(cloud):
   run = Run(cloud)
   run.look(2, round=-1, after_s=7200)
-  assert not cloud.get("created") and run.record.outcome is Outcome.RUNNING
+  assert not cloud.get("created") and run.record.outcome is LaunchState.RUNNING
   run.look()
   assert cloud.roles() == {"learner-0": "ACTIVE"}
 
@@ -99,7 +99,7 @@ def test_preemptions_are_no_failures_and_survive_a_restart(cloud):
   for _ in range(4):
     cloud.change("learner-0", "SUSPENDING")
     run.look()
-    run.restart(msgspec.convert(msgspec.to_builtins(run.record), Record))
+    run.restart(msgspec.convert(msgspec.to_builtins(run.record), KeeperRecord))
     run.look(3)
     assert cloud.roles() == {"learner-0": "ACTIVE"}
   assert "ATTEMPT=5" in cloud.created("learner-0")[-1]["script"]
@@ -129,14 +129,14 @@ def test_requests_that_google_rejects_end_the_run(cloud):
   cloud.set(answers={"0": ["DENIED", "INVALID", "DENIED", "DENIED", "DENIED"]})
   run = Run(cloud)
   assert run.look(10, after_s=600)
-  assert run.record.outcome is Outcome.FAILED and not cloud.roles()
+  assert run.record.outcome is LaunchState.FAILED and not cloud.roles()
   assert run.said("tpu.nodes.create") and run.said("subnetwork does not exist")
 
 
 def test_a_forbidden_operation_is_a_rejection_whatever_it_says(cloud):
   cloud.set(answers={"0": ["FORBIDDEN"] * 6})
   run = Run(cloud)
-  assert run.look(10, after_s=600) and run.record.outcome is Outcome.FAILED
+  assert run.look(10, after_s=600) and run.record.outcome is LaunchState.FAILED
   assert run.record.islands[0].attempt == 5 and run.said("has no quota")
 
 
@@ -170,7 +170,7 @@ def test_repeating_the_start_command_reopens_and_adds_islands(cloud):
   added = Machine("learner-2", "a-learner-2", "europe-west4-a", "v6e:4x4")
   run.repeat_start_command((*run.deployment.slices, added))
   run.look(5)
-  run.restart(msgspec.convert(msgspec.to_builtins(run.record), Record))
+  run.restart(msgspec.convert(msgspec.to_builtins(run.record), KeeperRecord))
   run.look(5)
   assert [x.attempt for x in run.record.islands] == [1, 2, 1]
   assert [x.state for x in run.record.islands] == ["ACTIVE"] * 3
@@ -199,7 +199,7 @@ def test_a_stuck_syncer_is_restarted_before_the_run_fails(cloud):
     assert run.record.syncer_restarts == restarts
   run.train(0)  # The restart has helped.
   for _ in range(4):
-    assert run.record.outcome is Outcome.RUNNING
+    assert run.record.outcome is LaunchState.RUNNING
     run.train(0, after_s=1000, commit=False)
   assert run.record.syncer_restarts == 2
   assert "no round was committed" in run.record.reason and not cloud.roles()
@@ -210,14 +210,14 @@ def test_a_dead_evaluator_is_reported_once(cloud):
   run.end("evaluator", 1)
   run.look(3)
   (text,) = (x for _, _, x in run.record.events if x.startswith("evaluator"))
-  assert "its last words" in text and run.record.outcome is Outcome.RUNNING
+  assert "its last words" in text and run.record.outcome is LaunchState.RUNNING
 
 
 def test_a_bucket_that_never_returns_ends_the_run(cloud):
   run = Run(cloud)
   run.look(2)
   run.look(11, after_s=3600, away=True)
-  assert run.record.outcome is Outcome.RUNNING
+  assert run.record.outcome is LaunchState.RUNNING
   assert run.look(5, after_s=3600, away=True) and not cloud.roles()
   assert "unreachable for 12 hours" in run.record.reason
 
@@ -265,7 +265,9 @@ def test_a_learner_that_gave_up_loses_its_slice(cloud, code, slices):
   assert cloud.roles() == {"learner-0": "ACTIVE"}
   run.look(2, after_s=100)
   assert len(cloud.created("learner-1")) == slices
-  assert run.record.outcome is Outcome.RUNNING and run.said("its last words")
+  assert run.record.outcome is LaunchState.RUNNING and run.said(
+    "its last words"
+  )
 
 
 def test_a_hung_learner_is_replaced_while_the_others_train(cloud):
@@ -313,14 +315,14 @@ def test_learners_get_a_limited_time_for_their_last_checkpoint(cloud):
   run.end("syncer-0", 0)
   assert not run.look(2) and cloud.roles() == {"learner-1": "ACTIVE"}
   assert run.look(3, after_s=600) and not cloud.roles()
-  assert run.record.outcome is Outcome.COMPLETED
+  assert run.record.outcome is LaunchState.COMPLETED
 
 
 def test_a_keeper_without_rights_gives_up(cloud, monkeypatch):
   monkeypatch.setenv("DDILOCO_ROOT", "head")
   cloud.set(denied_on_hosts=["queued-resources"])
   run = Run(cloud)
-  assert run.look(6, after_s=600) and run.record.outcome is Outcome.FAILED
+  assert run.look(6, after_s=600) and run.record.outcome is LaunchState.FAILED
   assert run.said("has no role")
 
 
@@ -339,10 +341,10 @@ def test_a_slice_is_kept_until_the_final_loss_is_measured(cloud):
   run.look(5)
   run.end("syncer-0", 0)
   assert not run.look(4, after_s=300, awaits_final_loss=True)
-  assert run.record.outcome is Outcome.RUNNING
+  assert run.record.outcome is LaunchState.RUNNING
   assert run.record.islands[0].state == "ACTIVE"
   run.end("learner-0", 0)
-  assert run.look(5) and run.record.outcome is Outcome.COMPLETED
+  assert run.look(5) and run.record.outcome is LaunchState.COMPLETED
   assert "final loss" not in run.record.reason
 
 
@@ -355,7 +357,7 @@ def test_an_island_that_is_lost_before_the_final_loss_is_replaced(cloud):
   assert run.record.islands[0].attempt == 2
   # The replacement is stuck, and must not be paid for without end.
   assert run.look(12, after_s=600, awaits_final_loss=True)
-  assert run.record.outcome is Outcome.COMPLETED
+  assert run.record.outcome is LaunchState.COMPLETED
   assert "final loss" in run.record.reason
 
 
@@ -372,8 +374,8 @@ def test_a_run_that_does_not_train_ends_at_its_limit(cloud, trouble, commit):
   cloud.set(**trouble)
   run = Run(cloud, idle_s=7200)
   run.look(3, after_s=2000, round=commit)
-  assert run.record.outcome is Outcome.RUNNING
-  run.restart(msgspec.convert(msgspec.to_builtins(run.record), Record))
+  assert run.record.outcome is LaunchState.RUNNING
+  run.restart(msgspec.convert(msgspec.to_builtins(run.record), KeeperRecord))
   run.look(2, after_s=2000, round=commit)
   assert "for 2 hours (--idle_hours)" in run.record.reason
   assert run.look(5) and not cloud.get("machines")
@@ -388,7 +390,7 @@ def test_a_slice_that_comes_just_before_the_limit_may_start_up(cloud):
   run.look(after_s=900)
   for _ in range(4):
     run.train(0, after_s=3000)
-  assert run.record.outcome is Outcome.RUNNING
+  assert run.record.outcome is LaunchState.RUNNING
 
 
 @pytest.mark.parametrize("idle_s, outcome", [(0, "running"), (9000, "failed")])
@@ -396,7 +398,7 @@ def test_the_idle_limit_can_be_changed(cloud, idle_s, outcome):
   run = Run(cloud, idle_s=3600)
   run.repeat_start_command(idle_s=idle_s)
   run.look(after_s=8000, round=-1)
-  assert run.record.outcome is Outcome.RUNNING
+  assert run.record.outcome is LaunchState.RUNNING
   run.look(after_s=2000, round=-1)
   assert run.record.outcome == outcome
 
@@ -407,4 +409,4 @@ def test_the_wait_for_a_slice_to_measure_the_final_loss_ends(cloud):
   run.end("syncer-0", 0)
   assert not run.look(3, after_s=3000, awaits_final_loss=True)
   assert run.look(3, after_s=3000, awaits_final_loss=True)
-  assert run.record.outcome is Outcome.COMPLETED
+  assert run.record.outcome is LaunchState.COMPLETED

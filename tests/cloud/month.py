@@ -13,7 +13,7 @@ from concurrent.futures import Future
 import msgspec
 
 from ddiloco._cloud import gcloud, staging, startup
-from ddiloco._cloud.deployment import Deployment, Ending, Machine, Record
+from ddiloco._cloud.deployment import Deployment, Ending, KeeperRecord, Machine
 from ddiloco._cloud.keeper import Keeper, Progress
 from ddiloco._cloud.watchdog import Watchdog
 from ddiloco.engine.ports import ExchangeError
@@ -148,7 +148,7 @@ class Month:
     self.beat_s, self.late, self.delay_s = 0.0, [], 0
     self.stuck_until = 0  # The syncer works once it has so many restarts.
     self.is_over, self.keeper = False, None
-    self.record = Record([], committed_s=START)
+    self.record = KeeperRecord([], committed_s=START)
     monkeypatch.setattr(gcloud, "_run", self.run_gcloud)
     monkeypatch.setattr(staging, "Staging", lambda exchange: self)
     monkeypatch.setattr(startup, "script", self.write_script)
@@ -261,7 +261,9 @@ class Month:
       return False
     if self.keeper is None:
       self.seen["start of the keeper"] += 1
-      self.record = msgspec.convert(msgspec.to_builtins(self.record), Record)
+      self.record = msgspec.convert(
+        msgspec.to_builtins(self.record), KeeperRecord
+      )
       deployment = Deployment(
         "launch", "p", "gs://b/r", "", (HEAD,), SLICES, "", idle_s=self.idle_s
       )

@@ -17,8 +17,8 @@ from ddiloco._cloud.deployment import (
   Amendment,
   Deployment,
   Ending,
+  KeeperRecord,
   Machine,
-  Record,
 )
 from ddiloco._cloud.gcloud import Gcloud
 from ddiloco._cloud.host import Host
@@ -177,7 +177,7 @@ def test_failures_in_an_outage_use_up_no_restarts(host, monkeypatch, caplog):
     """Each of the first four processes fails in an outage of its own."""
     count = starts.stat().st_size if starts.exists() else 0
     waits = caplog.text.count("once the bucket answers")
-    if kind is Record and waits < count <= 4:
+    if kind is KeeperRecord and waits < count <= 4:
       tries.append(count)
       raise ExchangeError("the bucket does not answer")
     return read(key, kind)
@@ -190,7 +190,7 @@ def test_failures_in_an_outage_use_up_no_restarts(host, monkeypatch, caplog):
 @pytest.mark.slow
 def test_the_keeper_can_restart_a_syncer_that_ignores_sigterm(host):
   syncer, starts = Host(host.root, "syncer-0", 1), host.root / "starts"
-  record = Record([])
+  record = KeeperRecord([])
 
   def order_restarts():
     record.syncer_restarts += 1

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ddiloco.algo._kernels import spectral, spectral_format11
+from ddiloco.algo._kernels import spectral
 from ddiloco.engine._syncer import background
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.ports import run_calls
@@ -19,7 +19,7 @@ class Reached(Exception):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-  "number, module", [(11, spectral_format11), (WIRE_FORMAT, spectral)]
+  "number, module", [(11, compat_spectral), (WIRE_FORMAT, spectral)]
 )
 def test_a_take_over_uses_the_spectral_step_of_the_stored_round(
   number, module, tmp_path, monkeypatch

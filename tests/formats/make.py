@@ -18,7 +18,7 @@ import typing
 
 from ddiloco.live import restore
 from ddiloco.protocol import tape, wire
-from ddiloco.protocol._tapes import packs
+from ddiloco.protocol._log_records import packs
 from ddiloco.types import WIRE_FORMAT
 from tests.formats import runs
 

@@ -3,7 +3,7 @@
 import pytest
 
 from ddiloco.chaos import proxy as proxies
-from ddiloco.engine._stores import outages
+from ddiloco.engine._connections import outages
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.protocol import keys
 from ddiloco.report.workdir import EVALUATIONS, read_lines

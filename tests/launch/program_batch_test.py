@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from ddiloco.config import from_dict
 from ddiloco.live import workdir as workdir_lib
-from ddiloco.live._run import releases
+from ddiloco.live._stored_run import releases
 from ddiloco.protocol.messages import StoredAs
 from experiments import _sharing
 from tests.launch.commands import done

@@ -22,7 +22,7 @@ from ddiloco.engine.ports import (
   Tell,
 )
 from ddiloco.live import driver as driver_lib
-from ddiloco.live._health import patrol
+from ddiloco.live._monitoring import patrol
 from ddiloco.live.driver import Driver, Pace, _Envelope
 from ddiloco.protocol import keys
 from ddiloco.protocol.learner_types import AnswerFailed, FetchFailed

@@ -9,7 +9,7 @@ import pytest
 
 from ddiloco._rehearsal import server, stage
 from ddiloco._rehearsal.bucket import Bucket
-from ddiloco._rehearsal.links import Link, Pipe
+from ddiloco._rehearsal.links import Pipe, ScaledLink
 from ddiloco.engine._run import search
 from ddiloco.engine.ports import Together, drive
 from ddiloco.live import store_check
@@ -31,7 +31,7 @@ def store_fixture(monkeypatch):
 
 
 def connect(store, link=None, **options):
-  port = store.open_port("test", link or Link())
+  port = store.open_port("test", link or ScaledLink())
   return TensorStoreExchange(server.url(port), **options)
 
 
@@ -90,7 +90,7 @@ def test_the_search_finds_the_end_of_a_history():
 
 
 def test_a_port_is_no_faster_than_its_link(store):
-  exchange = connect(store, Link(latency_s=0.02, rate=1e5), **SMALL_PARTS)
+  exchange = connect(store, ScaledLink(latency_s=0.02, rate=1e5), **SMALL_PARTS)
   key, value = keys.step(1, 0, 1), bytes(10_000)
   for move in (lambda: exchange.put(key, value), lambda: exchange.get(key)):
     begin_s = time.monotonic()
@@ -119,13 +119,17 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 @pytest.mark.parametrize(
   "link, transfers, ends_s",
   [
-    (Link(0.5, 100), [(0, 200)], [2.5]),
-    (Link(0.5, 100), [(0, 0)], [0.5]),
-    (Link(0, 100), [(0, 100), (0, 300)], [2, 4]),
-    (Link(0, 100), [(0, 200), (1, 50)], [2.5, 2]),
-    (Link(0, 100), [(0, 100), (5, 100)], [1, 6]),  # Idle time is not saved up.
-    (Link(0, 100, 40), [(0, 80), (0, 80)], [2, 2]),
-    (Link(0, 100, 40), [(0, 100)] * 4, [4] * 4),
+    (ScaledLink(0.5, 100), [(0, 200)], [2.5]),
+    (ScaledLink(0.5, 100), [(0, 0)], [0.5]),
+    (ScaledLink(0, 100), [(0, 100), (0, 300)], [2, 4]),
+    (ScaledLink(0, 100), [(0, 200), (1, 50)], [2.5, 2]),
+    (
+      ScaledLink(0, 100),
+      [(0, 100), (5, 100)],
+      [1, 6],
+    ),  # Idle time is not saved up.
+    (ScaledLink(0, 100, 40), [(0, 80), (0, 80)], [2, 2]),
+    (ScaledLink(0, 100, 40), [(0, 100)] * 4, [4] * 4),
   ],
 )
 def test_requests_share_a_pipe_equally(link, transfers, ends_s):

@@ -12,7 +12,7 @@ from ddiloco._selftest import (
   checkpoints,
   devices,
   kernels,
-  pace,
+  link_speed,
   record,
   steps,
   store,
@@ -51,7 +51,7 @@ def run_suite(folder, config=CONFIG, *, url="", allow_cpu=True):
 @pytest.fixture(name="no_codecs")
 def no_codecs_fixture(monkeypatch):
   """Leaves out the check that compiles the most."""
-  monkeypatch.setattr(bits, "check", lambda *_: record.Outcome("skip", ""))
+  monkeypatch.setattr(bits, "check", lambda *_: record.CheckResult("skip", ""))
 
 
 def test_a_cpu_fails_and_nothing_is_trained_on_it(tmp_path):
@@ -236,12 +236,12 @@ def test_full_memory_and_a_costly_exchange_are_warnings():
 
 
 def test_a_link_that_is_too_slow_is_a_warning():
-  assert pace.check(CONFIG, SIZES, STORE, STEPS).status == "ok"
+  assert link_speed.check(CONFIG, SIZES, STORE, STEPS).status == "ok"
   slow = replace(STORE, up_gbps=20_009 * 8 / 6 / 1e9)  # 6 s for 3 steps of 1 s
-  found = pace.check(CONFIG, SIZES, slow, STEPS)
+  found = link_speed.check(CONFIG, SIZES, slow, STEPS)
   assert found.status == "warn" and "busy 200%" in found.text
   assert "real H about 6." in found.remedy
-  far = pace.check(CONFIG, SIZES, replace(STORE, round_trip_s=1.3), STEPS)
+  far = link_speed.check(CONFIG, SIZES, replace(STORE, round_trip_s=1.3), STEPS)
   assert far.status == "warn" and "real H" in far.remedy
 
 

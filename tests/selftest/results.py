@@ -2,7 +2,7 @@
 
 from ddiloco._selftest import record
 
-STORE = record.Store(
+STORE = record.StoreLink(
   round_trip_s=0.02,
   request_gbps=0.5,
   up_gbps=3.0,
@@ -25,7 +25,7 @@ def write(path, config, **changes):
     "store": STORE,
     "without_exchange": STEPS,
     "with_exchange": STEPS,
-    "checkpoint": record.Checkpoint(10**9, 2.0, 1.0),
+    "checkpoint": record.CheckpointTiming(10**9, 2.0, 1.0),
   }
   path.write_text(record.to_json(record.Report(**values | changes)))
   return str(path)

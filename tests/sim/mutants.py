@@ -25,7 +25,7 @@ from ddiloco.engine.ports import Call
 from ddiloco.protocol import keys, learner, quorum, retention, syncer
 from ddiloco.protocol._backlog import attempts, downloads
 from ddiloco.protocol._data_order import claims
-from ddiloco.protocol._health import admission, conduct, scales
+from ddiloco.protocol._guard import admission, conduct, scales
 from ddiloco.protocol.learner_types import LearnerState, Settle, StepDone
 from ddiloco.protocol.schedule import Schedule
 from ddiloco.protocol.syncer_types import SyncerState

@@ -11,7 +11,7 @@ from ddiloco.engine._run import steering
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.ports import drive
 from ddiloco.live import restore, workdir
-from ddiloco.live._run import steer
+from ddiloco.live._stored_run import steer
 from ddiloco.protocol import keys, messages
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.keys import AnswerId

@@ -3,8 +3,8 @@
 import pytest
 
 from ddiloco.live import workdir
-from ddiloco.live._run import steer
-from ddiloco.live._run.refused_resume import BeforeResume
+from ddiloco.live._stored_run import steer
+from ddiloco.live._stored_run.refused_resume import BeforeResume
 from ddiloco.protocol import keys, messages
 from tests.sim.small import make_config
 from tests.steering import worlds

@@ -3,7 +3,7 @@
 import pathlib
 
 from ddiloco.engine.compute import JaxCompute
-from ddiloco.live._run import steer as steer_lib
+from ddiloco.live._stored_run import steer as steer_lib
 from ddiloco.protocol import faults
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.learner_types import Step

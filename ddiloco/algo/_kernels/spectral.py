@@ -26,7 +26,7 @@ _FLOOR = 0.01
 _ITERATIONS = 7  # enough to bring the floor to within 0.2% of the others
 
 # A slab has equally wide blocks of at most this many values, or one block. The
-# bits of `spectral_format11` depend on it.
+# bits of `compat_spectral` depend on it.
 _GROUP = 1 << 22
 
 # OpenBLAS computes a product of up to this many multiplications in the calling

@@ -14,13 +14,13 @@ from ddiloco.config import Config, ConfigError
 from ddiloco.engine import records
 from ddiloco.engine._interfaces import store
 from ddiloco.engine._interfaces.arrays import SampleOrder
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine.actor import Place
 from ddiloco.engine.ports import (
   Await,
   DamagedRun,
   Exchange,
   ExchangeError,
+  Job,
   Pause,
 )
 from ddiloco.protocol import keys, messages, shares

@@ -1,13 +1,14 @@
-"""Jobs whose result has a type. `ports` describes how jobs are driven."""
+"""Intercepts the requests of a job. `ports` describes how jobs are driven."""
 
-from collections.abc import Callable, Generator
-from typing import Any, TypeVar
+from collections.abc import Callable
+from typing import TypeVar
 
 from ddiloco.engine.ports import (
   Await,
   Beside,
   Call,
   ExchangeError,
+  Job,
   Pause,
   Ready,
   Tell,
@@ -17,9 +18,6 @@ from ddiloco.engine.ports import (
 _T = TypeVar("_T")
 
 Request = Call | Together | Ready | Pause | Await | Tell | Beside
-# A generator has one type for all replies, so a bare `yield` is untyped. The
-# functions of `store` give each operation's reply its own type.
-Job = Generator[Request, Any, _T]
 
 
 def intercept(

@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from ddiloco.engine._interfaces.jobs import Job, Request, intercept
-from ddiloco.engine.ports import Call, Item, Together
+from ddiloco.engine._interfaces.jobs import Request, intercept
+from ddiloco.engine.ports import Call, Item, Job, Together
 
 _T = TypeVar("_T")
 

@@ -10,11 +10,10 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from ddiloco.engine._interfaces.compute import SaveCheckpoint
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._learner.context import LearnerContext
 from ddiloco.engine._learner.pacing import CheckpointPace
 from ddiloco.engine.actor import Lane, Work
-from ddiloco.engine.ports import ExchangeError, Ready, State
+from ddiloco.engine.ports import ExchangeError, Job, Ready, State
 from ddiloco.protocol.learner_types import Checkpoint
 
 

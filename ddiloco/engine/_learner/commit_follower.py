@@ -4,12 +4,11 @@ from collections.abc import Iterable
 
 from ddiloco.engine import records
 from ddiloco.engine._interfaces import store
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._learner.context import LearnerContext
 from ddiloco.engine._learner.version_loader import VersionLoader
 from ddiloco.engine._run import search
 from ddiloco.engine._run.steering import SettingsTracker
-from ddiloco.engine.ports import DamagedRun, Item
+from ddiloco.engine.ports import DamagedRun, Item, Job
 from ddiloco.protocol import keys
 from ddiloco.protocol._rounds import announced, quarters
 from ddiloco.protocol.learner_options import CaughtUp

@@ -4,11 +4,10 @@ import dataclasses
 from collections.abc import Callable
 
 from ddiloco.engine._interfaces.arrays import LearnerArrays
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._learner.dismissal import DismissalWatch
 from ddiloco.engine._learner.training import TrainingMeter
 from ddiloco.engine.actor import Lane, TapeWriter, Work
-from ddiloco.engine.ports import ExchangeError
+from ddiloco.engine.ports import ExchangeError, Job
 from ddiloco.protocol.rules import Rules
 
 

@@ -3,16 +3,15 @@
 from collections.abc import Mapping, Sequence
 
 from ddiloco.engine import startup
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._learner.loss_probe import LossProbe
 from ddiloco.engine._learner.merged_step import MERGED_LOSS
 from ddiloco.engine._learner.training import make_finite
 from ddiloco.engine._progress.idling import REST_MAX_NS, IdleMeter
 from ddiloco.engine._run import steering
 from ddiloco.engine.actor import Place
-from ddiloco.engine.ports import Pause
+from ddiloco.engine.ports import Job, Pause
 from ddiloco.engine.startup import Newest
-from ddiloco.protocol._health import admission, conduct, findings, scales
+from ddiloco.protocol._guard import admission, conduct, findings, scales
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.learner import DISMISSED
 from ddiloco.protocol.learner_types import Encode

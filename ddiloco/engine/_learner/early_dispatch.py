@@ -21,8 +21,7 @@ import jax
 import numpy as np
 from msgspec.structs import replace
 
-from ddiloco.engine._interfaces.jobs import Job
-from ddiloco.engine.ports import Ready
+from ddiloco.engine.ports import Job, Ready
 from ddiloco.protocol.learner_types import StepDone
 from ddiloco.types import MILLISECOND_NS, SECOND_NS
 

@@ -11,10 +11,9 @@ from collections.abc import Callable
 from typing import Protocol
 
 from ddiloco.engine._interfaces import store
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._learner.measuring import Action
 from ddiloco.engine.actor import Place
-from ddiloco.engine.ports import Pause
+from ddiloco.engine.ports import Job, Pause
 from ddiloco.engine.records import read_record
 from ddiloco.protocol import messages
 from ddiloco.protocol._evaluation import records, timing

@@ -9,12 +9,11 @@ from msgspec.structs import replace
 from ddiloco.engine import recovery, startup
 from ddiloco.engine._data import claims
 from ddiloco.engine._interfaces.arrays import LearnerArrays
-from ddiloco.engine._interfaces.jobs import Job
-from ddiloco.engine._learner import dismissal, older_computes
+from ddiloco.engine._learner import compat_computes, dismissal
 from ddiloco.engine._run.download import Download
 from ddiloco.engine._run.steering import SettingsTracker
 from ddiloco.engine.actor import Place
-from ddiloco.engine.ports import State
+from ddiloco.engine.ports import Job, State
 from ddiloco.engine.startup import Newest
 from ddiloco.protocol.learner_options import Resumed
 from ddiloco.protocol.learner_types import Joined
@@ -57,7 +56,7 @@ def join_run(
     claimed: The learner's record, if it has claimed a new ID already.
     count_samples: Returns the samples of an inner step; 0 for the config's.
   """
-  with older_computes.compiling(place.compute):
+  with compat_computes.compiling(place.compute):
     newest = yield from find_run
     place.compute.check(newest.genesis)
     if is_excluded := dismissal.is_excluded(newest.commit, learner):
@@ -80,7 +79,7 @@ def join_run(
   event = replace(
     event,
     bearing=(yield from settings.join(newest.commit)),
-    drops_overdue=not older_computes.keeps_unmerged(arrays),
+    drops_overdue=not compat_computes.keeps_unmerged(arrays),
   )
   return Entry(
     arrays,
@@ -149,7 +148,7 @@ def _download_params(
     download.take_initial(functools.partial(compute.initial, learner))
   # Otherwise it would fall behind the run for the rest of the compile time.
   newest = yield from download.run(
-    held=lambda: place.large and older_computes.is_compiling(compute)
+    held=lambda: place.large and compat_computes.is_compiling(compute)
   )
   params = [fragments.pop(p) for p in range(len(fragments))]
   return newest, compute.placed(learner, state, params)

@@ -6,7 +6,7 @@ tell them apart, the learner takes some steps from the merged model
 its steps do harm.
 
 - A loss counts as higher if it exceeds the other by the margin
-  (`protocol/_health/losses.py`), and by half of the noise between batches. That
+  (`protocol/_guard/losses.py`), and by half of the noise between batches. That
   noise is bounded by what it was before the rise or is on the merged model,
   because a diverged learner's loss varies as much as it has risen.
 - A probe begins when the median of the last 8 losses is higher than the
@@ -33,8 +33,8 @@ import math
 import statistics
 from collections.abc import Iterable
 
-from ddiloco.protocol._health import losses
-from ddiloco.protocol._health.scales import LOSS_UNIT, to_integer
+from ddiloco.protocol._guard import losses
+from ddiloco.protocol._guard.scales import LOSS_UNIT, to_integer
 from ddiloco.protocol.messages import Health
 
 _RECENT_STEPS, _USUAL_STEPS = 8, 32

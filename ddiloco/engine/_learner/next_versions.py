@@ -2,9 +2,8 @@
 
 from typing import TypeVar
 
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._objects.prefetching import Prefetcher
-from ddiloco.engine.ports import Item
+from ddiloco.engine.ports import Item, Job
 from ddiloco.protocol import keys, wire
 from ddiloco.protocol._rounds import announced
 from ddiloco.protocol.messages import Commit, FragmentState

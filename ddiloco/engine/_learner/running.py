@@ -11,8 +11,7 @@ from ddiloco.engine import startup
 from ddiloco.engine._data import claims
 from ddiloco.engine._interfaces import store
 from ddiloco.engine._interfaces.arrays import SampleOrder
-from ddiloco.engine._interfaces.jobs import Job
-from ddiloco.engine._learner import older_computes
+from ddiloco.engine._learner import compat_computes
 from ddiloco.engine._learner.evaluation import IslandEvaluator
 from ddiloco.engine._learner.joining import Entry
 from ddiloco.engine._learner.pace_warnings import PaceWarnings
@@ -21,7 +20,7 @@ from ddiloco.engine._progress.vitals import VitalsTracker
 from ddiloco.engine._progress.watchdog import Watchdog
 from ddiloco.engine.actor import SELDOM_NS, Actor, Place, TapeWriter
 from ddiloco.engine.learner_plane import LearnerPlane
-from ddiloco.engine.ports import Await, Beside, Pause, Tell
+from ddiloco.engine.ports import Await, Beside, Job, Pause, Tell
 from ddiloco.protocol import invariants, keys, messages
 from ddiloco.protocol._data_order.positions import Reading
 from ddiloco.protocol._evaluation import timing
@@ -60,7 +59,7 @@ class RunningLearner:
     self._pace_warnings = PaceWarnings(place.config)
     self._vitals = VitalsTracker(watchdog, place.now_ns)
     self._idle = IdleMeter()
-    rules, order = entry.rules, older_computes.get_data_order(entry.arrays)
+    rules, order = entry.rules, compat_computes.get_data_order(entry.arrays)
     self._claimer: claims.DataClaimer | None = None
     if order is not None and entry.shares_data:
       self._claimer = claims.DataClaimer(place, order, rules, entry.member)
@@ -109,7 +108,7 @@ class RunningLearner:
       commit = self._entry.newest.commit
       self._evaluator.warm_up(commit if self._has_first_params() else None)
       yield Beside(self._evaluator.keep_in_touch())
-    if (order := older_computes.get_data_order(arrays)) is not None:
+    if (order := compat_computes.get_data_order(arrays)) is not None:
       reading = yield from self._claim_samples(order, position)
       event = replace(event, reading=reading)
     self._place.log.info(

@@ -6,12 +6,11 @@ import functools
 from ddiloco.engine._data.claims import DataClaimer
 from ddiloco.engine._interfaces import store
 from ddiloco.engine._interfaces.arrays import LearnerCopy
-from ddiloco.engine._interfaces.jobs import Job
-from ddiloco.engine._learner import older_computes
+from ddiloco.engine._learner import compat_computes
 from ddiloco.engine._learner.context import LearnerContext
 from ddiloco.engine._objects import parts as parts_lib
 from ddiloco.engine.actor import Lane, Work
-from ddiloco.engine.ports import ExchangeError, Ready
+from ddiloco.engine.ports import ExchangeError, Job, Ready
 from ddiloco.protocol import keys, messages
 from ddiloco.protocol._data_order.claims import DataOrder
 from ddiloco.protocol.learner_options import Snapshot
@@ -59,7 +58,7 @@ class SnapshotWriter:
       yield from store.aside(store.put(key, data, durable=True))
     parts = yield from parts_lib.write(
       functools.partial(keys.snapshot_part, folder, learner, incarnation),
-      older_computes.serialize(layout, copy),
+      compat_computes.serialize(layout, copy),
       layout.num_bytes(copy.attempts),
       self._part_bytes,
     )

@@ -5,11 +5,10 @@ import functools
 
 from ddiloco.engine import records
 from ddiloco.engine._interfaces import store
-from ddiloco.engine._interfaces.jobs import Job
-from ddiloco.engine._learner import older_computes, transfer
+from ddiloco.engine._learner import compat_computes, transfer
 from ddiloco.engine._learner.context import LearnerContext
 from ddiloco.engine.actor import Lane, Work
-from ddiloco.engine.ports import ExchangeError, Ready, State
+from ddiloco.engine.ports import ExchangeError, Job, Ready, State
 from ddiloco.protocol import keys
 from ddiloco.protocol.learner_options import Give, TransferAsked, TransferEnded
 from ddiloco.protocol.messages import PartRef, TransferHeader, TransferRequest
@@ -55,7 +54,7 @@ class StateDonor:
       with contextlib.suppress(ExchangeError):  # The peer asks another donor.
         is_wanted = yield from transfer.give(
           ends,
-          older_computes.serialize(layout, state),
+          compat_computes.serialize(layout, state),
           layout.num_bytes,
           functools.partial(self._make_header, command),
           part_bytes=self._part_bytes,

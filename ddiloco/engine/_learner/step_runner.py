@@ -4,11 +4,10 @@ import functools
 from collections.abc import Callable, Mapping
 
 from ddiloco.engine._data.claims import DataClaimer
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._learner import early_dispatch
 from ddiloco.engine._learner.context import LearnerContext
 from ddiloco.engine.actor import Lane, Work
-from ddiloco.engine.ports import Ready, StepResult
+from ddiloco.engine.ports import Job, Ready, StepResult
 from ddiloco.protocol.learner_types import Step, StepDone
 
 

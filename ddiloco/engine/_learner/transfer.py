@@ -15,10 +15,9 @@ from collections.abc import Callable, Iterator
 from ddiloco.config import seconds_to_ns
 from ddiloco.engine import records
 from ddiloco.engine._interfaces import store
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._objects import parts as parts_lib
 from ddiloco.engine.actor import Place
-from ddiloco.engine.ports import ExchangeError, Item, Pause, State
+from ddiloco.engine.ports import ExchangeError, Item, Job, Pause, State
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol.messages import Commit, Member, PartRef, TransferHeader
 from ddiloco.types import SECOND_NS

@@ -10,11 +10,10 @@ from msgspec.structs import replace
 from ddiloco.engine import records
 from ddiloco.engine._interfaces import store
 from ddiloco.engine._interfaces.arrays import EncodedUpdate
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._learner.context import LearnerContext
 from ddiloco.engine._learner.training import relate_errors
 from ddiloco.engine.actor import Lane, Work
-from ddiloco.engine.ports import ExchangeError, Ready
+from ddiloco.engine.ports import ExchangeError, Job, Ready
 from ddiloco.protocol import keys, messages
 from ddiloco.protocol.learner_types import (
   AnswerFailed,

@@ -4,12 +4,11 @@ import dataclasses
 
 from ddiloco.engine import records
 from ddiloco.engine._interfaces import store
-from ddiloco.engine._interfaces.jobs import Job
-from ddiloco.engine._learner import next_versions, older_computes
+from ddiloco.engine._learner import compat_computes, next_versions
 from ddiloco.engine._learner.context import LearnerContext
 from ddiloco.engine._objects import prefetching
 from ddiloco.engine.actor import Lane, Work
-from ddiloco.engine.ports import ExchangeError, Item, Ready
+from ddiloco.engine.ports import ExchangeError, Item, Job, Ready
 from ddiloco.protocol import keys
 from ddiloco.protocol._backlog import downloads
 from ddiloco.protocol.learner_types import (
@@ -58,7 +57,7 @@ class VersionLoader:
       # Versions that the state machine has given up are freed. A replay may
       # have version t already, from an attempt that failed in the run.
       if downloads.replaces_older(self._rules) and fragment.arrived < t:
-        older_computes.drop_versions(self._arrays, p, before=fragment.arrived)
+        compat_computes.drop_versions(self._arrays, p, before=fragment.arrived)
     prefetched = self.next_versions.get_found()
     return Work(Lane.PARALLEL, self._fetch(t, refs, prefetched))
 

@@ -9,8 +9,7 @@ would look like a run that is one round shorter.
 from collections.abc import Collection
 
 from ddiloco.engine._interfaces import store
-from ddiloco.engine._interfaces.jobs import Job
-from ddiloco.engine.ports import Item
+from ddiloco.engine.ports import Item, Job
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.retention import SWEPT

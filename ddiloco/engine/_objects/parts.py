@@ -10,7 +10,7 @@ import itertools
 from collections.abc import Callable, Iterator, Sequence
 
 from ddiloco.engine._interfaces import store
-from ddiloco.engine._interfaces.jobs import Job
+from ddiloco.engine.ports import Job
 from ddiloco.protocol import wire
 from ddiloco.protocol.messages import PartRef, StepRef
 

@@ -29,8 +29,8 @@ import statistics
 from collections.abc import Callable, Mapping, Sequence
 from typing import TypeVar
 
-from ddiloco.engine._interfaces.jobs import Job, Request, intercept
-from ddiloco.engine.ports import Call, Item, Pause, Together
+from ddiloco.engine._interfaces.jobs import Request, intercept
+from ddiloco.engine.ports import Call, Item, Job, Pause, Together
 from ddiloco.protocol._rounds import announced
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.schedule import Schedule

@@ -8,7 +8,7 @@ under further keys, and format 4 kept everything there.
 from collections.abc import Sequence
 
 from ddiloco.engine._interfaces import store
-from ddiloco.engine._interfaces.jobs import Job
+from ddiloco.engine.ports import Job
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import AnswerHeader, PartRef

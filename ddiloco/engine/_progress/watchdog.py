@@ -47,8 +47,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple, TypeVar
 
 from ddiloco.config import LiveConfig, seconds_to_ns
-from ddiloco.engine._interfaces.jobs import Job
-from ddiloco.engine.ports import ExchangeError, Ready
+from ddiloco.engine.ports import ExchangeError, Job, Ready
 from ddiloco.types import SECOND_NS
 
 _T = TypeVar("_T")

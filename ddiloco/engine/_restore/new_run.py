@@ -13,9 +13,8 @@ from msgspec.structs import replace
 from ddiloco.config import Config
 from ddiloco.engine import snapshots
 from ddiloco.engine._data import claims, data_record
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._run import steering
-from ddiloco.engine.ports import Exchange, ExchangeError, run_calls
+from ddiloco.engine.ports import Exchange, ExchangeError, Job, run_calls
 from ddiloco.engine.records import check_object
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol.messages import Commit, FragmentState, Member, Origin

@@ -19,11 +19,10 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, TypeVar
 
 from ddiloco.engine._interfaces import store
-from ddiloco.engine._interfaces.jobs import Job
-from ddiloco.engine.ports import ExchangeError, Item, Pause
+from ddiloco.engine.ports import ExchangeError, Item, Job, Pause
 from ddiloco.protocol import keys, tape
-from ddiloco.protocol._tapes import packs as packs_lib
-from ddiloco.protocol._tapes import totals as totals_lib
+from ddiloco.protocol._log_records import packs as packs_lib
+from ddiloco.protocol._log_records import totals as totals_lib
 from ddiloco.protocol._versions import formats
 from ddiloco.types import SECOND_NS
 

@@ -35,7 +35,6 @@ from ddiloco.config import Config, seconds_to_ns
 from ddiloco.engine import records, startup
 from ddiloco.engine._interfaces import store
 from ddiloco.engine._interfaces.arrays import Downlink
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine.ports import (
   Beside,
   Call,
@@ -43,6 +42,7 @@ from ddiloco.engine.ports import (
   ExchangeError,
   ExchangeRefused,
   Item,
+  Job,
   Pause,
   side_by_side,
 )

@@ -3,7 +3,7 @@
 import itertools
 
 from ddiloco.engine._interfaces import store
-from ddiloco.engine._interfaces.jobs import Job
+from ddiloco.engine.ports import Job
 from ddiloco.protocol import keys
 from ddiloco.protocol._commits import search as search_lib
 from ddiloco.protocol.messages import Commit

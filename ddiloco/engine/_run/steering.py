@@ -19,8 +19,8 @@ from msgspec import UNSET
 from ddiloco.config import Config, ConfigError, _functions, _steerable
 from ddiloco.config._steerable import Value, Values
 from ddiloco.engine._interfaces import store
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._user_code import importing
+from ddiloco.engine.ports import Job
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol._interval import pace as pace_lib
 from ddiloco.protocol._rounds import announced

@@ -32,10 +32,9 @@ from typing import NamedTuple
 from ddiloco.engine import records
 from ddiloco.engine._interfaces import store
 from ddiloco.engine._interfaces.arrays import Downlink, SyncerArrays
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._objects import steps, updates
 from ddiloco.engine._objects.parts import verify
-from ddiloco.engine.ports import ExchangeError, Item
+from ddiloco.engine.ports import ExchangeError, Item, Job
 from ddiloco.protocol import keys, wire
 from ddiloco.protocol._rounds import planning
 from ddiloco.protocol.keys import AnswerId

@@ -9,8 +9,8 @@ import msgspec
 import numpy as np
 
 from ddiloco.config import Config
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._user_code.importing import Misfit, blamed, load_function
+from ddiloco.engine.ports import Job
 from ddiloco.protocol._close_rule.view import OpenRound, StatefulCloseRule
 from ddiloco.protocol.syncer_types import RuleReplied
 from ddiloco.types import SECOND_NS

@@ -5,9 +5,9 @@ import functools
 from ddiloco.config import _progress, _steerable
 from ddiloco.engine import records
 from ddiloco.engine._interfaces import store
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._objects import commit_copies
 from ddiloco.engine._syncer import outer_settings
+from ddiloco.engine.ports import Job
 from ddiloco.protocol import keys
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Commit, Genesis, Settings

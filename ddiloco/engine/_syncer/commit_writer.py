@@ -6,14 +6,13 @@ from collections.abc import Callable
 from msgspec import UNSET
 
 from ddiloco.engine._interfaces import store
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._objects import commit_copies
 from ddiloco.engine._syncer import renewal, repair, storage
 from ddiloco.engine._syncer.commit_history import CommitHistory
 from ddiloco.engine._syncer.global_model import GlobalModel
 from ddiloco.engine._syncer.update_inbox import UpdateInbox
 from ddiloco.engine.actor import Lane, TapeWriter, Work
-from ddiloco.engine.ports import ExchangeError, Ready, side_by_side
+from ddiloco.engine.ports import ExchangeError, Job, Ready, side_by_side
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol._rounds import announced
 from ddiloco.protocol.keys import AnswerId

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from ddiloco.engine import records, snapshots
 from ddiloco.engine._interfaces import store
 from ddiloco.engine._interfaces.arrays import Downlink, SyncerArrays
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._syncer import background
+from ddiloco.engine.ports import Job
 from ddiloco.protocol import keys, messages, wire
 from ddiloco.protocol._rounds import quarters
 from ddiloco.protocol.messages import Commit, FragmentState, StepLink
@@ -24,7 +24,7 @@ from ddiloco.protocol.schedule import Schedule
 from ddiloco.protocol.snapshots import Manifest
 
 
-class Found(NamedTuple):
+class ReadFragment(NamedTuple):
   """What could be read of a fragment."""
 
   version: int  # of the parameters
@@ -47,7 +47,7 @@ class FragmentReader:
     """Takes the run's commit 0, and a function that makes empty arrays."""
     self._first, self._schedule, self._scratch = first, schedule, scratch
 
-  def read(self, p: int, ref: FragmentState) -> Job[Found]:
+  def read(self, p: int, ref: FragmentState) -> Job[ReadFragment]:
     """Returns this version, or else the best substitute.
 
     Raises:
@@ -58,7 +58,7 @@ class FragmentReader:
     except ValueError as error:
       cause = str(error)
     else:
-      return Found(ref.version, found.params, found.outer, found.warning)
+      return ReadFragment(ref.version, found.params, found.outer, found.warning)
     candidates = [_Candidate(ref, ""), *(yield from self._list_older(p, ref))]
     for candidate in candidates:
       with contextlib.suppress(ValueError):
@@ -74,7 +74,9 @@ class FragmentReader:
     else:
       raise ValueError(f"{cause}, and no other outer state can be read")
     loss = self._describe(p, ref.version, version, other.ref.version)
-    return Found(version, params, outer, loss and f"{loss} The cause: {cause}")
+    return ReadFragment(
+      version, params, outer, loss and f"{loss} The cause: {cause}"
+    )
 
   def _describe(self, p: int, wanted: int, version: int, outer: int) -> str:
     first = self._schedule.version_before(

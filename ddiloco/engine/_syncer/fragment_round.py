@@ -242,9 +242,9 @@ class FragmentRound:
 def _choose_spectral_step(earlier_rounding: bool) -> _Equalize:
   if not earlier_rounding:
     return spectral.equalize
-  from ddiloco.algo._kernels import spectral_format11
+  from ddiloco.algo._kernels import compat_spectral
 
-  return spectral_format11.equalize
+  return compat_spectral.equalize
 
 
 def _find_unit(kind: FragmentKind) -> int | None:

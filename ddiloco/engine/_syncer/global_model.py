@@ -4,7 +4,6 @@ from collections.abc import Callable
 
 from ddiloco.engine import records
 from ddiloco.engine._interfaces.arrays import Fragment, SyncerArrays
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._syncer import background, takeover
 from ddiloco.engine._syncer.commit_history import CommitHistory
 from ddiloco.engine._syncer.storage import (
@@ -12,7 +11,7 @@ from ddiloco.engine._syncer.storage import (
   InlineStorage,
   Storage,
 )
-from ddiloco.engine.ports import DamagedCommit, side_by_side
+from ddiloco.engine.ports import DamagedCommit, Job, side_by_side
 from ddiloco.protocol.messages import Commit, FragmentState
 from ddiloco.protocol.rules import Rules
 

@@ -17,7 +17,7 @@ Params = tuple[np.ndarray, ...]  # of one fragment
 _AHEAD = 1 / 4
 
 
-class Source(Protocol):
+class InitialParams(Protocol):
   """Makes the initial parameters of all fragments, once."""
 
   def __call__(self, kept: Collection[int], /) -> Iterator[Params]:
@@ -34,7 +34,7 @@ class Draws(Protocol):
 def drawn(
   program: Draws, layout: Layout, kept: Collection[int]
 ) -> Iterator[Params]:
-  """A `Source` that never has the whole model, unless all of it is kept.
+  """A `InitialParams` that never has the whole model, unless all of it is kept.
 
   Several fragments are made at once, because a program may have to go through
   a whole tensor for any piece of it.
@@ -69,7 +69,7 @@ def _checked(
 def cut(
   leaves: dict[int, Array], layout: Layout, kept: Collection[int]
 ) -> Iterator[Params]:
-  """A `Source` of copies; it removes each leaf after its last fragment."""
+  """A `InitialParams` of copies; it removes each leaf after its last fragment."""
   fragments = range(layout.num_fragments)
   last = {piece.tensor: p for p in fragments for piece in layout.pieces(p)}
   for i in leaves.keys() - last.keys():  # frozen

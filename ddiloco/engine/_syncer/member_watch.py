@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from ddiloco.engine import records
 from ddiloco.engine._interfaces import store
-from ddiloco.engine._interfaces.jobs import Job
+from ddiloco.engine.ports import Job
 from ddiloco.protocol import keys, wire
 from ddiloco.protocol._versions import formats
 from ddiloco.protocol.messages import Member

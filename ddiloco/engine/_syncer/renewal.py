@@ -8,8 +8,8 @@ least once an hour, and when the run ends. So they outlive the parameters.
 
 from ddiloco.engine._data import data_record
 from ddiloco.engine._interfaces import store
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._objects import commit_copies
+from ddiloco.engine.ports import Job
 from ddiloco.protocol import keys, wire
 from ddiloco.protocol.rules import Rules
 from ddiloco.types import SECOND_NS

@@ -40,10 +40,9 @@ from typing import Protocol
 from ddiloco.engine import records
 from ddiloco.engine._interfaces import store
 from ddiloco.engine._interfaces.arrays import Downlink
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._objects import commit_copies
 from ddiloco.engine._syncer.renewal import Renewer
-from ddiloco.engine.ports import ExchangeError, Pause
+from ddiloco.engine.ports import ExchangeError, Job, Pause
 from ddiloco.protocol import keys, retention
 from ddiloco.protocol._data_order.claims import DataOrder
 from ddiloco.protocol._interval import pace

@@ -21,9 +21,8 @@ from typing import Protocol
 
 from ddiloco.engine import records, snapshots
 from ddiloco.engine._interfaces import store
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._syncer import repair
-from ddiloco.engine.ports import ExchangeError, Pause
+from ddiloco.engine.ports import ExchangeError, Job, Pause
 from ddiloco.protocol import keys, messages
 from ddiloco.protocol._restore_points import ages as ages_lib
 from ddiloco.protocol.messages import Commit, FragmentState

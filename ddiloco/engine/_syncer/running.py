@@ -4,7 +4,6 @@ import functools
 from collections.abc import Sequence
 
 from ddiloco.engine import startup
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._progress.idling import REST_MAX_NS, IdleMeter
 from ddiloco.engine._progress.silence import Silence, SilenceMeter
 from ddiloco.engine._progress.watchdog import Task, Watchdog
@@ -12,7 +11,7 @@ from ddiloco.engine._run import steering
 from ddiloco.engine._syncer import listing_pace
 from ddiloco.engine._syncer.close_rule import RuleRunner
 from ddiloco.engine.actor import SELDOM_NS, Actor, Place, TapeWriter
-from ddiloco.engine.ports import Await, Beside, Pause, Tell
+from ddiloco.engine.ports import Await, Beside, Job, Pause, Tell
 from ddiloco.engine.startup import Newest
 from ddiloco.engine.syncer_plane import SyncerPlane
 from ddiloco.protocol import invariants, keys

@@ -4,10 +4,10 @@ from collections.abc import Callable
 
 from ddiloco.config import SnapshotConfig
 from ddiloco.engine import snapshots
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._syncer.commit_history import CommitHistory
 from ddiloco.engine._syncer.global_model import GlobalModel
 from ddiloco.engine.actor import Lane, Work
+from ddiloco.engine.ports import Job
 from ddiloco.protocol.syncer_types import Snapshot
 
 

@@ -22,9 +22,9 @@ import optax
 
 from ddiloco.algo import codecs, downlink, outer
 from ddiloco.algo._kernels import cpu, partition
+from ddiloco.algo._kernels.compiling import compile_ahead
 from ddiloco.algo.codecs import Codec, Payload, Residual, Shapes
 from ddiloco.algo.coders import Array, Specs
-from ddiloco.algo.merge import _compile
 from ddiloco.config import OuterConfig
 from ddiloco.engine.loading import make_outer
 
@@ -95,13 +95,17 @@ class Stepper:
   def compile(self, shapes: Shapes) -> None:
     """Compiles what `step` runs for such tensors, without allocating them."""
     params, state, residual = self.specs(shapes)
-    _compile(self._optimize, params, state, params, np.int32(1), self._rate)
+    compile_ahead(
+      self._optimize, params, state, params, np.int32(1), self._rate
+    )
     inputs = residual, params, params, codecs.rounding_words(0, None, 1, 0, 0)
     if self._compress is not None:
-      _compile(self._compress, *inputs)
+      compile_ahead(self._compress, *inputs)
     elif (down := self._down) is not None:
-      _compile(downlink.step_encoder(down), *inputs)
-      _compile(downlink.step_adder(down), params, down.payload_spec(shapes))
+      compile_ahead(downlink.step_encoder(down), *inputs)
+      compile_ahead(
+        downlink.step_adder(down), params, down.payload_spec(shapes)
+      )
 
 
 def _factor_out_rate(

@@ -10,10 +10,9 @@ from typing import NamedTuple, Protocol
 
 from ddiloco.engine._interfaces import store
 from ddiloco.engine._interfaces.arrays import Fragment, SyncerArrays
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._syncer import background
 from ddiloco.engine.actor import Lane, Work
-from ddiloco.engine.ports import ExchangeError, side_by_side
+from ddiloco.engine.ports import ExchangeError, Job, side_by_side
 from ddiloco.protocol import keys, messages, retention, wire
 from ddiloco.protocol.messages import Commit, FragmentState, StepLink, StepRef
 from ddiloco.protocol.rules import Rules

@@ -22,11 +22,11 @@ import collections
 from collections.abc import Callable, Collection
 
 from ddiloco.engine._interfaces import store
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine.actor import SELDOM_NS
 from ddiloco.engine.ports import (
   DamagedCommit,
   ExchangeError,
+  Job,
   Pause,
   Tell,
 )

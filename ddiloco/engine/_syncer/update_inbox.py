@@ -3,13 +3,12 @@
 import dataclasses
 
 from ddiloco.engine._interfaces import store
-from ddiloco.engine._interfaces.jobs import Job
 from ddiloco.engine._objects import prefetching, updates
 from ddiloco.engine._syncer.commit_history import CommitHistory
 from ddiloco.engine._syncer.global_model import GlobalModel
 from ddiloco.engine._syncer.member_watch import MemberWatch
 from ddiloco.engine.actor import Lane, Work
-from ddiloco.engine.ports import ExchangeError, Item
+from ddiloco.engine.ports import ExchangeError, Item, Job
 from ddiloco.protocol import keys, wire
 from ddiloco.protocol._rounds import announced
 from ddiloco.protocol.keys import AnswerId

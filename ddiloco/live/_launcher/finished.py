@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 from ddiloco.config import Config
 from ddiloco.engine.ports import Exchange
-from ddiloco.live._run import final_loss
-from ddiloco.live._run.eval_queue import Queue
+from ddiloco.live._stored_run import final_loss
+from ddiloco.live._stored_run.eval_queue import Queue
 from ddiloco.live.children import Child, Journal, start_here
 from ddiloco.live.monitor import Monitor
 from ddiloco.live.supervisor import roles

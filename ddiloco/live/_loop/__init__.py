@@ -31,5 +31,5 @@ For its first call, the time at which it joined counts as the previous call.
 It also owns the public modules `join` and `own_loop`.
 
 Within its layer, it may import `_distributed`, `_checkpoints`, `_hosts`,
-`_launcher`, `_run`, `driver`, `log` and `setup`.
+`_launcher`, `_stored_run`, `driver`, `log` and `setup`.
 """

@@ -4,10 +4,10 @@ import sys
 
 import jax
 
-from ddiloco.live._loop.in_place import Model
+from ddiloco.live._loop.in_place import InPlaceModel
 
 
-def find_model(params: object, collective: bool | None) -> Model | None:
+def find_model(params: object, collective: bool | None) -> InPlaceModel | None:
   """Returns the model that changes in place, or None for arrays of JAX."""
   if (torch := sys.modules.get("torch")) is None:
     return None

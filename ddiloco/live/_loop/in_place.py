@@ -68,7 +68,7 @@ class ProcessGroup(Protocol):
     """Returns the leader's data, and copies what it has written to its leaves."""
 
 
-class Model(Protocol):
+class InPlaceModel(Protocol):
   """The parameters that a loop has joined with."""
 
   params: object  # as the loop has passed them

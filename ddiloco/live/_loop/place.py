@@ -23,7 +23,7 @@ from ddiloco.engine.ports import run_calls
 from ddiloco.engine.sealing import RunKey, SealedExchange
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._loop import first_settings
-from ddiloco.live._run import consent
+from ddiloco.live._stored_run import consent
 from ddiloco.live.log import logger
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report.workdir import RESOLVED, read_config

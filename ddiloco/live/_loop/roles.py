@@ -33,15 +33,15 @@ from ddiloco.live._loop import (
   first_settings,
   frozen,
   initial,
-  life,
   place,
+  running,
   ties,
 )
 from ddiloco.live._loop import leaves as leaves_lib
 from ddiloco.live._loop.hosts import Hosts, LoopFollower, expect
 from ddiloco.live._loop.in_place import InPlaceLeaf, ProcessGroup
 from ddiloco.live._loop.leaves import Leaves, Tree
-from ddiloco.live._loop.life import LoopLife
+from ddiloco.live._loop.running import LoopRunner
 from ddiloco.live._loop.ties import Group, Ties
 from ddiloco.live.led import LedCompute
 from ddiloco.live.log import logger
@@ -237,7 +237,9 @@ class LeaderRole(Role):
     super().__init__(params, learner, hosts)
     self._setup, self._syncer_flags, self._reopen = setup, syncer, reopen
     self.config, self._cache = setup.config, setup.workdir / "cache"
-    self._life = LoopLife(setup, hosts.raise_failure if hosts else lambda: None)
+    self._life = LoopRunner(
+      setup, hosts.raise_failure if hosts else lambda: None
+    )
     self._found = found
     self._recorded: list[Group] = []
     self._averaged: dict[str, int] = {}  # the round, by the state's digest
@@ -385,7 +387,7 @@ class LeaderRole(Role):
     self._record_ties()
     self._take_newest()
     self._part()
-    life.write_report(self._setup)
+    running.write_report(self._setup)
     self._close_exchange()
 
   def abort(self, reason: str) -> None:
@@ -408,7 +410,7 @@ class LeaderRole(Role):
     self._setup.exchange.close()
 
   def _take_newest(self) -> None:
-    commit, data = life.read_newest(self._setup)
+    commit, data = running.read_newest(self._setup)
     self.round, self.tokens = commit.round, commit.tokens
     plan, groups = self._plan(), self._read_ties()
     assembly = blocks.Assembly(plan.slots)
@@ -432,9 +434,9 @@ class LeaderRole(Role):
   def await_end(self, timeout_s: float | None) -> None:
     """See `Role`."""
     with self._opened():
-      life.await_end(self._setup, timeout_s)
+      running.await_end(self._setup, timeout_s)
       self._take_newest()
-      life.write_report(self._setup)
+      running.write_report(self._setup)
 
   def average(self, digest: str, values: np.ndarray) -> np.ndarray:
     """See `Role`."""

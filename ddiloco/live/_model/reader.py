@@ -8,13 +8,14 @@ from concurrent.futures import CancelledError, ThreadPoolExecutor
 
 from ddiloco.config import Config
 from ddiloco.engine._interfaces.arrays import Downlink
-from ddiloco.engine._interfaces.jobs import Job, Request
+from ddiloco.engine._interfaces.jobs import Request
 from ddiloco.engine._run.download import Download, Fragments
 from ddiloco.engine._run.model_size import is_large
 from ddiloco.engine.ports import (
   Beside,
   Call,
   Exchange,
+  Job,
   Pause,
   drive,
 )

@@ -55,7 +55,7 @@ from ddiloco.engine.ports import ExchangeError, Item
 from ddiloco.live._store import parts
 from ddiloco.live._store.parts import Damaged, Kind, Manifest, Split
 from ddiloco.live._store.plain_keys import PlainKeys
-from ddiloco.live._store.scheduler import Link, Stalled, Transfer
+from ddiloco.live._store.scheduler import PartScheduler, Stalled, Transfer
 from ddiloco.live.log import logger
 
 # The generation TensorStore gives to an absent key. The empty generation means
@@ -210,7 +210,7 @@ class Bulk:
     self._objects, self._limits = objects, limits
     self.plain_keys = PlainKeys()
     self._up, self._down = (
-      Link(
+      PartScheduler(
         in_flight_bytes=limits.in_flight_bytes,
         background_bytes=limits.background_bytes,
         deadline_s=deadline_s,

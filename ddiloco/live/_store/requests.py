@@ -20,8 +20,8 @@ from typing import Protocol, TypeVar
 
 import tensorstore as ts
 
-from ddiloco.engine._stores import errors as store_errors
-from ddiloco.engine._stores.errors import Remedy
+from ddiloco.engine._connections import errors as store_errors
+from ddiloco.engine._connections.errors import Remedy
 from ddiloco.engine.ports import ExchangeError, ExchangeRefused, Item
 from ddiloco.live import stores
 from ddiloco.live._activity import signs
@@ -61,7 +61,7 @@ class _Future(Protocol[_T_co]):
     """Waits for the result; raises `TimeoutError` if it is not ready."""
 
 
-class Store:
+class RawObjects:
   """The stored objects as they are, one request each: see `bulk.Objects`."""
 
   def __init__(
@@ -203,7 +203,7 @@ class _Operation:
 
   def __init__(
     self,
-    store: Store,
+    store: RawObjects,
     name: str,
     key: str,
     transfer: Transfer | None = None,

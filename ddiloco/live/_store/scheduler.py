@@ -69,7 +69,7 @@ class Transfer:
     return bool(self.active or self.done)
 
 
-class Link:
+class PartScheduler:
   """Moves parts in parallel: urgent ones first, each kind in order of arrival.
 
   One part of each priority may always be in flight, so neither can starve.

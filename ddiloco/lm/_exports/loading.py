@@ -41,7 +41,7 @@ _FALLBACKS = {
 }
 
 
-class Checkpoint:
+class InitialWeights:
   """The parameters that a run starts from. Methods raise `ConfigError`."""
 
   def __init__(
@@ -69,9 +69,11 @@ class Checkpoint:
     about = manifest.read(path)
     _check_model(path, about["model"], model)
     if (path / weights.SAFETENSORS).is_file():
-      self._tensors = safetensors_file.Reader(path / weights.SAFETENSORS)
+      self._tensors = safetensors_file.SafetensorsReader(
+        path / weights.SAFETENSORS
+      )
     else:
-      self._tensors = orbax_folder.Reader(path / weights.ORBAX)
+      self._tensors = orbax_folder.OrbaxReader(path / weights.ORBAX)
     self._check_shapes(shapes)
     if verify:
       self._check_digests(about["sha256"])

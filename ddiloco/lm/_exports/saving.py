@@ -15,10 +15,10 @@ from ddiloco.config import Config, ConfigError
 from ddiloco.lm import families, params, weights
 from ddiloco.lm._exports import manifest
 from ddiloco.lm._hf import chat, origin, portable, special_tokens
+from ddiloco.lm._hf.special_tokens import get_stated
 from ddiloco.lm._tensors import boxes, orbax_folder, safetensors_file
 from ddiloco.lm.tokenizer import (
   Tokenizer,
-  _get_stated,
   vocab_size,
 )
 from ddiloco.lm.writing import new_directory
@@ -118,7 +118,7 @@ class Writer:
       described = self._original or _first_config(self._config, tokenizer)
       length = self._config.data.sequence_length
       portable.declare_generic(folder, described["model_type"], length)
-    if stated := _get_stated(tokenizer):
+    if stated := get_stated(tokenizer):
       special_tokens.write(folder, stated, tokenizer.definition, self._original)
 
 
@@ -147,7 +147,7 @@ def _first_config(
   Without these keys, `transformers` would assume those of the model's family.
   """
   begin = end = getattr(tokenizer, "separator", None)
-  if tokenizer and (stated := _get_stated(tokenizer)):
+  if tokenizer and (stated := get_stated(tokenizer)):
     begin, end = next(iter(stated.begin), None), stated.end
   return families.describe(config.model, vocab_size(config.data)) | {
     "max_position_embeddings": config.data.sequence_length,

@@ -15,7 +15,7 @@ import pathlib
 import re
 
 from ddiloco.config import ConfigError
-from ddiloco.engine._stores import outages
+from ddiloco.engine._connections import outages
 
 _PREFIX = "hf:"
 _NAME = re.compile(r"(\w[\w.-]*)/\w[\w.-]*(@[\w./-]+)?", re.ASCII)

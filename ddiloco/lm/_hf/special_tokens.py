@@ -18,7 +18,7 @@ document and also ends the previous one.
 import json
 import pathlib
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Protocol
 
 import msgspec
 
@@ -147,3 +147,26 @@ def _drop_repeats(ids: Iterable[int]) -> list[int]:
 def _update(file: pathlib.Path, keys: Mapping[str, object]) -> None:
   text = json.dumps({**chat.read_settings(file), **keys}, indent=2)
   file.write_text(text + "\n", encoding="utf-8")
+
+
+class _Tokenizer(Protocol):
+  separator: int
+
+
+_STATED = "_stated"  # the attribute in which a tokenizer keeps them
+
+
+def get_stated(tokenizer: object) -> SpecialTokens | None:
+  """A checkpoint's special tokens; None if the separator serves instead."""
+  return getattr(tokenizer, _STATED, None)
+
+
+def set_stated(tokenizer: object, tokens: SpecialTokens) -> None:
+  """Gives a tokenizer the special tokens of its checkpoint."""
+  setattr(tokenizer, _STATED, tokens)
+
+
+def get_special(tokenizer: _Tokenizer) -> SpecialTokens:
+  """The tokens that begin and end a text."""
+  separator = SpecialTokens.from_separator(tokenizer.separator)
+  return get_stated(tokenizer) or separator

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import IO, Any, NamedTuple, Protocol
 
 from ddiloco.config import ConfigError, DataConfig
-from ddiloco.engine._stores import errors, opening, outages, s3
+from ddiloco.engine._connections import errors, opening, outages, s3
 from ddiloco.lm._reading import splits
 from ddiloco.lm._reading.summary import Note, Skip, Summary, describe
 
@@ -63,7 +63,7 @@ class Entry(NamedTuple):
   version: str = ""  # changes whenever a file's content does
 
 
-class Store(Protocol):
+class FileSystem(Protocol):
   """A disk or a bucket. Its paths are as users write them."""
 
   def entry(self, path: str) -> Entry:
@@ -80,10 +80,10 @@ class Store(Protocol):
 
 
 class Disk:
-  """The local file system, as a `Store`."""
+  """The local file system, as a `FileSystem`."""
 
   def entry(self, path: str) -> Entry:
-    """See `Store`."""
+    """See `FileSystem`."""
     try:
       facts = os.stat(path or ".")
     except (FileNotFoundError, NotADirectoryError):
@@ -94,21 +94,21 @@ class Disk:
     return Entry(path, kind, facts.st_size, str(facts.st_ctime_ns))
 
   def children(self, path: str) -> list[Entry]:
-    """See `Store`."""
+    """See `FileSystem`."""
     names = os.listdir(path or ".")
     return [self.entry(os.path.join(path, name)) for name in names]
 
   def identity(self, path: str) -> str:
-    """See `Store`."""
+    """See `FileSystem`."""
     return os.path.realpath(path)
 
   def open(self, path: str) -> IO[bytes]:
-    """See `Store`."""
+    """See `FileSystem`."""
     return open(path, "rb")
 
 
 class _Remote:
-  """Any file system of fsspec, as a `Store`."""
+  """Any file system of fsspec, as a `FileSystem`."""
 
   def __init__(self, url: str, **options: Any) -> None:
     import fsspec  # type: ignore[import-untyped]
@@ -152,7 +152,7 @@ class _Remote:
 class File(NamedTuple):
   """A file that is read."""
 
-  store: Store
+  store: FileSystem
   entry: Entry
   name: str  # relative to the root of the listing
   format: str  # a value of FORMATS
@@ -180,7 +180,7 @@ class Listing(NamedTuple):
     return [describe(x) for x in skipped if x.reason not in (_HIDDEN, _OURS)]
 
 
-def locate(path: str) -> tuple[Store, str]:
+def locate(path: str) -> tuple[FileSystem, str]:
   """The store of a path or URL, and the path without `~` or options."""
   if "://" not in path:
     return Disk(), os.path.expanduser(path)
@@ -294,7 +294,7 @@ def list_files(data: DataConfig, *, reads_caches: bool = False) -> Listing:
 
 
 def _keep_saved_data(
-  store: Store, root: str, entries: list[Entry], summary: Summary
+  store: FileSystem, root: str, entries: list[Entry], summary: Summary
 ) -> list[Entry]:
   """Of a folder that `save_to_disk` wrote, keeps only the files of its data."""
   arrows = (x.path for x in entries if x.path.endswith(".arrow"))
@@ -312,7 +312,7 @@ def _keep_saved_data(
   return kept
 
 
-def _list_saved_files(store: Store, folder: str) -> set[str]:
+def _list_saved_files(store: FileSystem, folder: str) -> set[str]:
   state = store.entry(posixpath.join(folder, _STATE))
   if state.kind != "file" or state.size > _STATE_BYTES_MAX:
     return set()
@@ -323,7 +323,7 @@ def _list_saved_files(store: Store, folder: str) -> set[str]:
       return set()  # Another program has written it.
 
 
-def _existing_prefix(store: Store, path: str) -> tuple[Entry, list[str]]:
+def _existing_prefix(store: FileSystem, path: str) -> tuple[Entry, list[str]]:
   """Splits a path into a start that is no pattern, and the rest.
 
   A name that exists is taken literally, so `notes [1]` is no pattern.
@@ -338,7 +338,7 @@ def _existing_prefix(store: Store, path: str) -> tuple[Entry, list[str]]:
 
 
 def _walk(
-  store: Store, root: str, pattern: list[str], summary: Summary
+  store: FileSystem, root: str, pattern: list[str], summary: Summary
 ) -> Iterator[Entry]:
   """The files that match a pattern or lie in a folder that does, by name."""
   # With each entry: what is left of the pattern, and the folders above it.
@@ -406,7 +406,7 @@ def _parse_name(name: str) -> tuple[str, str, str]:
 
 
 def _classified(
-  store: Store,
+  store: FileSystem,
   entry: Entry,
   name: str,
   data: DataConfig,

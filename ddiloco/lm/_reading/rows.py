@@ -20,7 +20,7 @@ from typing import IO, Any, NamedTuple
 from ddiloco.lm._reading import arrow_json, chat_extras, quoting, streams
 from ddiloco.lm._reading.fields import Fields, folded, may_hold_chat, missing
 from ddiloco.lm._reading.listing import File
-from ddiloco.lm._reading.streams import BadFile, BadRow, Span, Text
+from ddiloco.lm._reading.streams import BadFile, BadRow, ByteRange, Text
 
 Rows = Iterator[tuple[int, object]]
 NESTING_MAX = 200  # levels of arrays and objects in a row
@@ -205,7 +205,7 @@ def choose_quoting(file: File, fields: Fields) -> quoting.Choice:
     return quoting.Choice(is_quoted=True)
   if not fields.is_earlier and (named := quoting.read_name(file.name)):
     return named
-  with streams.open_text(file, Span(), lambda _: False) as text:
+  with streams.open_text(file, ByteRange(), lambda _: False) as text:
     if not text.head.strip(_BLANK):
       return quoting.Choice(is_quoted=True)
     header = _header(text.head, fields, is_tsv=True)
@@ -304,7 +304,7 @@ def _follows_titles(header: _Header, lines: list[_Header]) -> bool:
 # --- Parquet and Arrow --------------------------------------------------------
 
 
-def parquet_rows(file: File, span: Span, fields: Fields) -> Rows:
+def parquet_rows(file: File, span: ByteRange, fields: Fields) -> Rows:
   """The rows of the row groups that are a range's share of a file."""
   parquet = streams.pyarrow("parquet")
   with file.store.open(file.entry.path) as raw:

@@ -46,7 +46,7 @@ class BadRow(Exception):
     self.number = number
 
 
-class Span(NamedTuple):
+class ByteRange(NamedTuple):
   """A byte range of a file. It owns the lines that begin in it."""
 
   start: int = 0
@@ -162,7 +162,7 @@ def _encoding(head: bytes, is_table: bool) -> str:
 
 @contextlib.contextmanager
 def open_text(
-  file: File, span: Span, divisible: Callable[[str], bool]
+  file: File, span: ByteRange, divisible: Callable[[str], bool]
 ) -> Iterator[Text]:
   """The characters of a range of a file, with their own line endings.
 
@@ -178,7 +178,7 @@ def open_text(
     encoding = _encoding(head, file.format in ("csv", "tsv"))
     first = head.decode(encoding, "replace")
     is_plain = not compression and encoding.startswith("utf-8")
-    if span != Span() and is_plain and divisible(first):
+    if span != ByteRange() and is_plain and divisible(first):
       start, size = _aligned(raw, span, is_prose=file.format == "text")
       raw.seek(start)
       body = _joined(b"", raw, size)
@@ -192,7 +192,7 @@ def open_text(
 
 
 def _aligned(
-  raw: IO[bytes], span: Span, *, is_prose: bool
+  raw: IO[bytes], span: ByteRange, *, is_prose: bool
 ) -> tuple[int, int | None]:
   """The start and the size of the lines that begin in a range."""
   # Prose may be cut anywhere. A row that is longer than this will be refused.
@@ -222,7 +222,7 @@ def _boundary(raw: IO[bytes], offset: int, reach: int) -> int:
   return position + (continuation.end() if continuation else 0)
 
 
-def lines_before(file: File, span: Span) -> int:
+def lines_before(file: File, span: ByteRange) -> int:
   """The number of lines before a range. It reads them, so it is for errors."""
   if not span.start:
     return 0

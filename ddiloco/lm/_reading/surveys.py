@@ -23,7 +23,7 @@ _UNUSED_NUMBER = (
 )
 
 
-class Plan(NamedTuple):
+class SplitPlan(NamedTuple):
   """What `split` needs, besides the number of training documents."""
 
   source: Source
@@ -38,7 +38,7 @@ class Counted(NamedTuple):
   trained: Mapping[str, int]
   labels: tuple[str, ...]
   summary: Summary
-  plan: Plan
+  plan: SplitPlan
 
 
 @dataclasses.dataclass
@@ -148,7 +148,7 @@ def count(source: Source, part: Part, label_kind: str) -> Counted:
       + "Point data.path at a directory with text."
     )
   _check_labels(source, labels, label_kind)
-  plan = Plan(source, units, {}, known)
+  plan = SplitPlan(source, units, {}, known)
   if tails:
     choice = _choose(source, tails, is_exact)
     plan = _hold_out(plan, choice, tails, trained, summary)
@@ -195,12 +195,12 @@ def _choose(
 
 
 def _hold_out(
-  plan: Plan,
+  plan: SplitPlan,
   choice: heldout.Choice,
   tails: Mapping[str, Tail],
   trained: collections.Counter[str],
   summary: Summary,
-) -> Plan:
+) -> SplitPlan:
   """Takes the chosen documents that are in the part out of its counts."""
   source, own = plan.source, set(plan.units)
   known, ends, sizes = {}, {}, []
@@ -233,7 +233,7 @@ def _divided(document: Document, end_bytes: int) -> tuple[Document, Document]:
 
 
 def split(
-  plan: Plan, trained: Mapping[str, int], summary: Summary
+  plan: SplitPlan, trained: Mapping[str, int], summary: Summary
 ) -> Iterator[tuple[Document, bool]]:
   """Every document, and whether it is trained on.
 
@@ -256,7 +256,7 @@ def split(
 
 
 def _assigned(
-  plan: Plan, trained: Mapping[str, int]
+  plan: SplitPlan, trained: Mapping[str, int]
 ) -> Iterator[tuple[Document, bool]]:
   seen = collections.Counter[str]()
   for unit in plan.units:

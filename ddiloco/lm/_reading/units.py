@@ -18,7 +18,7 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from ddiloco.config import ConfigError
-from ddiloco.engine._stores import outages
+from ddiloco.engine._connections import outages
 from ddiloco.lm._reading import quoting, rows, streams
 from ddiloco.lm._reading.fields import (
   BadValue,
@@ -28,7 +28,7 @@ from ddiloco.lm._reading.fields import (
   Unusable,
 )
 from ddiloco.lm._reading.listing import Disk, File, Listing
-from ddiloco.lm._reading.streams import BadFile, BadRow, Span
+from ddiloco.lm._reading.streams import BadFile, BadRow, ByteRange
 from ddiloco.lm._reading.summary import Note, Skip
 
 UNIT_BYTES = 1 << 26
@@ -49,21 +49,21 @@ _DAMAGE = (
 )
 
 
-class Found(NamedTuple):
+class FoundDocument(NamedTuple):
   """The content of a document, and a name that says where it is."""
 
   name: str
   content: Content
 
 
-Events = Iterator[Found | Skip | Note]
+Events = Iterator[FoundDocument | Skip | Note]
 
 
 class Unit(NamedTuple):
   """A file, or a range of it."""
 
   file: File
-  span: Span = Span()
+  span: ByteRange = ByteRange()
   # Whether the file may be a table about the data, which lacks the fields.
   optional: bool = False
 
@@ -87,7 +87,7 @@ def divide(listing: Listing) -> list[Unit]:
     if file.format in _DIVISIBLE and not file.compression:
       starts += range(UNIT_BYTES, file.entry.size, UNIT_BYTES)
     for start, stop in zip(starts, [*starts[1:], None], strict=True):
-      units.append(Unit(file, Span(start, stop), optional))
+      units.append(Unit(file, ByteRange(start, stop), optional))
   return units
 
 
@@ -103,7 +103,7 @@ def read(unit: Unit, fields: Fields) -> Events:
   file, started = unit.file, False
   try:
     for event in _events(unit, fields):
-      started = started or isinstance(event, Found)
+      started = started or isinstance(event, FoundDocument)
       yield event
   except BadRow as error:
     if isinstance(error, rows.NoField) and unit.optional and not started:
@@ -201,16 +201,16 @@ def _contents(
       yield _unless_empty(name, content)
 
 
-def _unless_empty(name: str, content: Content) -> Found | Skip:
+def _unless_empty(name: str, content: Content) -> FoundDocument | Skip:
   if not content.text or content.text.isspace():
     return Skip("documents", "empty", name)
-  return Found(name, content)
+  return FoundDocument(name, content)
 
 
-def _texts(file: File, span: Span) -> Events:
+def _texts(file: File, span: ByteRange) -> Events:
   """A text file as one document or, if it is large, as several."""
   path, pending, line, pieces = file.entry.path, bytearray(), 1, 0
-  is_cut = span != Span()
+  is_cut = span != ByteRange()
   where = f"after byte {span.start} of {path}" if span.start else f"of {path}"
   with streams.open_text(file, span, lambda _: True) as text:
     while block := text.stream.read(streams.BLOCK):
@@ -221,12 +221,12 @@ def _texts(file: File, span: Span) -> Events:
         start = bytes(pending[: PIECE_BYTES + 1])
         stop = streams.break_before(start, PIECE_BYTES, PIECE_BYTES // 2)
         pieces += 1
-        yield Found(f"piece {pieces} {where}", Content(start[:stop]))
+        yield FoundDocument(f"piece {pieces} {where}", Content(start[:stop]))
         del pending[:stop]
   if not is_cut:
     yield _unless_empty(path, Content(bytes(pending)))
   elif pending:
-    yield Found(f"piece {pieces + 1} {where}", Content(bytes(pending)))
+    yield FoundDocument(f"piece {pieces + 1} {where}", Content(bytes(pending)))
 
 
 def _records(file: File) -> Events:

@@ -16,7 +16,7 @@ import tensorstore as ts
 
 from ddiloco.algo.fragments import tensor_path
 from ddiloco.config import ConfigError
-from ddiloco.engine._stores import errors
+from ddiloco.engine._connections import errors
 from ddiloco.lm._tensors import boxes
 
 _ARRAY_FILE = "/.zarray"
@@ -26,7 +26,7 @@ _CHUNKS_PER_AXIS = 16
 _CHUNK_SIDE_MIN = 64
 
 
-class Reader(boxes.Tensors):
+class OrbaxReader(boxes.Tensors):
   """The decoder's tensors in a checkpoint. Methods raise `ConfigError`."""
 
   def __init__(self, folder: pathlib.Path):

@@ -64,7 +64,7 @@ class Entry(NamedTuple):
       raise _unreadable(self.file, error) from error
 
 
-class Reader(boxes.Tensors):
+class SafetensorsReader(boxes.Tensors):
   """The tensors of one file. Methods raise `ConfigError`."""
 
   def __init__(self, file: pathlib.Path):

@@ -19,8 +19,8 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from ddiloco.config import ConfigError
+from ddiloco.engine._connections import errors, opening, outages
 from ddiloco.engine._data import data_record
-from ddiloco.engine._stores import errors, opening, outages
 from ddiloco.lm._tokens import token_files
 from ddiloco.protocol.wire import Frozen
 

@@ -19,7 +19,7 @@ import numpy as np
 
 from ddiloco.config import DataConfig
 from ddiloco.lm._tokens.block_index import BlockStream
-from ddiloco.lm._tokens.token_store import Store
+from ddiloco.lm._tokens.token_store import TokenStore
 
 _CHUNK_TOKENS = 1 << 22  # whose marks are read at once
 # Packing reads the whole index. That is too slow for a corpus for pre-training
@@ -137,7 +137,7 @@ class Packed(NamedTuple):
   warnings: tuple[str, ...] = ()
 
 
-def pack(store: Store, data: DataConfig) -> Packed:
+def pack(store: TokenStore, data: DataConfig) -> Packed:
   """Packs a corpus if it has examples; raises `ConfigError`."""
   has_prompts, summary = len(data.fields) > 1, store.summary
   if not (data.pack_examples and (has_prompts or summary.documents_chat)):

@@ -17,8 +17,7 @@ from ddiloco.lm._hf import chat
 from ddiloco.lm._reading.sources import Document, Source
 from ddiloco.lm._reading.summary import Summary, describe, printable
 from ddiloco.lm._tokens import chat_remarks, packing, stream_writer
-from ddiloco.lm.tokenizer import _of_definition
-from ddiloco.lm.writing import _recipe_of
+from ddiloco.lm._tokens.recipes import make_tokenizer, read_recipe
 
 _SEPARATOR = "<separator>"  # stands for a separator that has no name
 _DOCUMENTS_MAX = 1 << 14  # that are searched for examples that fit
@@ -34,10 +33,10 @@ class _Tokenized(NamedTuple):
 
 def describe_first(config: Config, count: int) -> Iterator[str]:
   """Lines about the first `count` training sequences; raises `ConfigError`."""
-  source, recipe = Source(config), _recipe_of(config)
+  source, recipe = Source(config), read_recipe(config)
   if recipe.definition is None:
     yield "The BPE is not trained yet, so the tokens here are bytes.\n"
-  tokenizer = _of_definition(recipe.definition or "", special=recipe.special)
+  tokenizer = make_tokenizer(recipe.definition or "", special=recipe.special)
   decode = _make_decoder(tokenizer.definition, tokenizer.separator)
   template, wanted = recipe.template or chat.DEFAULT.to_json(), count + 2
   with stream_writer.Encoder(tokenizer, template) as encoder:

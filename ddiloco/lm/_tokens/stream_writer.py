@@ -8,7 +8,7 @@ import contextlib
 import itertools
 import pathlib
 from collections.abc import Sequence
-from typing import NamedTuple, Self
+from typing import Any, NamedTuple, Self
 
 import blake3
 import numpy as np
@@ -16,14 +16,12 @@ import numpy as np
 from ddiloco.config import ConfigError
 from ddiloco.engine._data.data_record import READING
 from ddiloco.lm._hf import chat as chat_lib
-from ddiloco.lm._hf.special_tokens import SpecialTokens
+from ddiloco.lm._hf.special_tokens import SpecialTokens, get_stated
 from ddiloco.lm._reading.chat_marks import MASKED
 from ddiloco.lm._tokens import block_index, chat_remarks, manifest
 from ddiloco.lm.documents import Document
 from ddiloco.lm.tokenizer import (
   Tokenizer,
-  _encode_each,
-  _get_stated,
   token_dtype,
 )
 
@@ -52,6 +50,7 @@ class Encoder(contextlib.ExitStack):
     self._tokenizer, self._template = tokenizer, template
     self._reading, self._is_earlier = reading, reading < 3
     self._chats: chat_lib.Encoder | None = None
+    self._plain: Any = None  # the library's tokenizer
     self.dtype = token_dtype(len(tokenizer.token_bytes))
 
   def __enter__(self) -> Self:
@@ -64,7 +63,7 @@ class Encoder(contextlib.ExitStack):
     The separator is trained on, as the end of the text before it. If a
     checkpoint states its special tokens, they enclose each document instead.
     """
-    if stated := _get_stated(self._tokenizer):
+    if stated := get_stated(self._tokenizer):
       return self._enclose(batch, stated)
     has_prompts = any(x.prompt for x in batch)
     if has_prompts and self._tokenizer.definition and self._reading >= 4:
@@ -79,6 +78,20 @@ class Encoder(contextlib.ExitStack):
     untrained = np.stack([starts + 1, starts + 1 + prompts], axis=1)
     return Encoded(tokens, starts, prompts, untrained[prompts > 0])
 
+  def _encode_each(self, texts: Sequence[bytes]) -> list[np.ndarray]:
+    """The IDs of each text, without any special token."""
+    if self._plain is None:
+      import tokenizers
+
+      self._plain = tokenizers.Tokenizer.from_str(self._tokenizer.definition)
+      self._plain.no_truncation()
+      self._plain.no_padding()
+      self._plain.encode_special_tokens = True
+    encoded = self._plain.encode_batch_fast(
+      [text.decode() for text in texts], add_special_tokens=False
+    )
+    return [np.array(text.ids, self.dtype) for text in encoded]
+
   def _encode_joined(
     self, batch: Sequence[Document]
   ) -> tuple[list[np.ndarray], np.ndarray]:
@@ -87,8 +100,8 @@ class Encoder(contextlib.ExitStack):
     On its own, a text may get a leading space or other merges. Returns the
     tokens of each document, and how many of them are its prompt's.
     """
-    wholes = _encode_each(self._tokenizer, [x.prompt + x.text for x in batch])
-    prompts = _encode_each(self._tokenizer, [x.prompt for x in batch])
+    wholes = self._encode_each([x.prompt + x.text for x in batch])
+    prompts = self._encode_each([x.prompt for x in batch])
     return wholes, np.array(list(map(_count_common, prompts, wholes)))
 
   def _separate(self, batch: Sequence[Document]) -> Encoded:

@@ -21,7 +21,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from ddiloco.config import ConfigError
-from ddiloco.engine._stores import errors
+from ddiloco.engine._connections import errors
 
 CACHE_BYTES = 256 << 20  # of memory, for the ranges of one folder
 _ENTRY_BYTES = 2048  # that a cached range takes besides its bytes, at most

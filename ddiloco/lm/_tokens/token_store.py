@@ -46,7 +46,7 @@ from ddiloco.lm.weights import TOKENIZER
 _TABLE_BYTES_MAX = 16 << 20  # of a local table that `table` reads at once
 
 
-class Store:
+class TokenStore:
   """The tokens of one folder or of all parts; methods raise `ConfigError`."""
 
   def __init__(self, folder: Folder, about: About | Parted):
@@ -232,7 +232,9 @@ class _LazyArray(NDArrayOperatorsMixin):
     return len(self._read())
 
 
-def find(folders: Sequence[pathlib.Path], fingerprint: str) -> Store | None:
+def find(
+  folders: Sequence[pathlib.Path], fingerprint: str
+) -> TokenStore | None:
   """The first of these local folders whose tokens have a fingerprint."""
   for path in folders:
     try:
@@ -241,5 +243,5 @@ def find(folders: Sequence[pathlib.Path], fingerprint: str) -> Store | None:
     except (OSError, ValueError, KeyError, TypeError):
       continue
     if about.fingerprint == fingerprint:
-      return Store(Folder(str(path)), about)
+      return TokenStore(Folder(str(path)), about)
   return None

@@ -12,7 +12,7 @@ from ddiloco.engine._objects.parts import STATE_PART_BYTES
 from ddiloco.engine._run import sizes as sizes_lib
 from ddiloco.engine._run.sizes import BYTES_PER_GIGABIT
 from ddiloco.engine._user_code import extension_checks
-from ddiloco.planning._forecast import pace as pace_lib
+from ddiloco.planning._forecast import real_interval as pace_lib
 from ddiloco.planning._forecast import route, stages
 from ddiloco.planning._island import resident
 from ddiloco.planning.plan import Setting

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Any, Protocol, TypeVar
 
 from ddiloco.protocol import quorum
-from ddiloco.protocol._health import admission
+from ddiloco.protocol._guard import admission
 from ddiloco.protocol.rules import Rules
 from ddiloco.protocol.syncer_types import Answer, RoundView, SyncerState
 from ddiloco.types import SECOND_NS

@@ -34,11 +34,11 @@ from typing import Any, NamedTuple
 import ddiloco
 from ddiloco.config import NewerFormat
 from ddiloco.protocol._versions import (
-  format4,
-  format9,
-  format10,
-  format11,
-  format12,
+  compat_format4,
+  compat_format9,
+  compat_format10,
+  compat_format11,
+  compat_format12,
 )
 from ddiloco.types import WIRE_FORMAT
 
@@ -79,11 +79,11 @@ class _Conversion(NamedTuple):
 
 
 _CONVERSIONS: Mapping[int, _Conversion] = {
-  4: _Conversion(format4.upgraded, format4.downgraded_commit),
-  9: _Conversion(format9.upgraded, format9.downgraded_commit),
-  10: _Conversion(format10.upgraded, format10.downgraded_commit),
-  11: _Conversion(format11.upgraded, format11.downgraded_commit),
-  12: _Conversion(format12.upgraded, format12.downgraded_commit),
+  4: _Conversion(compat_format4.upgraded, compat_format4.downgraded_commit),
+  9: _Conversion(compat_format9.upgraded, compat_format9.downgraded_commit),
+  10: _Conversion(compat_format10.upgraded, compat_format10.downgraded_commit),
+  11: _Conversion(compat_format11.upgraded, compat_format11.downgraded_commit),
+  12: _Conversion(compat_format12.upgraded, compat_format12.downgraded_commit),
 }
 
 

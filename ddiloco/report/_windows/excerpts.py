@@ -12,10 +12,10 @@ from typing import NamedTuple
 from ddiloco.protocol import learner_types as lt
 from ddiloco.protocol import syncer_types as sy
 from ddiloco.protocol import tape
-from ddiloco.protocol._tapes.totals import round_of
+from ddiloco.protocol._log_records.totals import round_of
 from ddiloco.protocol.rules import Stop
-from ddiloco.report._reading import stored_tapes
-from ddiloco.report._reading.stored_tapes import Position
+from ddiloco.report._log_files import stored_logs
+from ddiloco.report._log_files.stored_logs import Position
 from ddiloco.report.tapes import ReopenedTape, TapeReader
 
 _OPENING_STEPS = 8  # enough for a median, which tells the time of compiling
@@ -183,7 +183,7 @@ class Excerpt(ReopenedTape):
     start = Position(number, self.stored.loose.pack)
     try:
       return next(self.stored.segments(self._exchange, start)).records
-    except stored_tapes.Unreadable:
+    except stored_logs.Unreadable:
       return ()
 
 

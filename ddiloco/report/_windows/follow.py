@@ -12,18 +12,13 @@ import itertools
 import pathlib
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol
 
 from ddiloco.report import _reloading
-from ddiloco.report._reading.bounds import Window
+from ddiloco.report._log_files.bounds import Window
 from ddiloco.report._windows import scope as scope_lib
 from ddiloco.report.run import NoRun, Run
-from ddiloco.report.summary import (
-  REPORT,
-  _summarise_scope,
-  _write_page,
-  _write_trace,
-)
+from ddiloco.report.summary import REPORT
 from ddiloco.report.tapes import Exchange
 from ddiloco.types import Status
 
@@ -32,10 +27,32 @@ _PAUSE_OF_RUN = 0.01
 _PAUSE_OF_WORK = 9  # so it works for at most a tenth of the time
 
 
+class ReportWriter(Protocol):
+  """Makes the files of a report."""
+
+  def summarise(
+    self, scope: scope_lib.Scope, workdir: pathlib.Path
+  ) -> dict[str, Any]:
+    """Returns the summary."""
+
+  def write_page(
+    self,
+    scope: scope_lib.Scope,
+    summary: dict[str, Any],
+    workdir: pathlib.Path,
+    notice: str = "",
+  ) -> None:
+    """Writes the summary, and the page that begins with `notice`."""
+
+  def write_trace(self, scope: scope_lib.Scope, workdir: pathlib.Path) -> None:
+    """Writes the timeline."""
+
+
 @dataclasses.dataclass
 class Follower:
   """Writes a run's page and summary again and again."""
 
+  writer: ReportWriter
   exchange: Exchange
   workdir: pathlib.Path
   window: Window | None
@@ -84,14 +101,14 @@ class Follower:
     """Writes the page; returns the summary if it is the last."""
     began_s = time.monotonic()
     scope = scope_lib.load(self.exchange, self.workdir, self.window)
-    told = _summarise_scope(scope, self.workdir)
+    told = self.writer.summarise(scope, self.workdir)
     unchanged = told == self._told
     if not unchanged:
       self._told, self._changed_s = told, began_s
     # The learners' last records and the last evaluation follow the last commit.
     if unchanged and self._has_ended(scope.run):
-      _write_page(scope, told, self.workdir)
-      _write_trace(scope, self.workdir)
+      self.writer.write_page(scope, told, self.workdir)
+      self.writer.write_trace(scope, self.workdir)
       return told
     self._pause_s = max(
       self.pause_min_s,
@@ -101,7 +118,7 @@ class Follower:
     if self._has_ended(scope.run):
       self._pause_s = self.pause_min_s
     notice = _reloading.render_notice(time.time(), self._pause_s)
-    _write_page(scope, told, self.workdir, notice)
+    self.writer.write_page(scope, told, self.workdir, notice)
     return None
 
   def _has_ended(self, run: Run) -> bool:

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from ddiloco.report import _status, charts
-from ddiloco.report._health import losses, problems
-from ddiloco.report._reading.genesis import get_first_round, has_arrays
+from ddiloco.report._diagnostics import losses, problems
+from ddiloco.report._log_files.genesis import get_first_round, has_arrays
 from ddiloco.report._windows.scope import Scope
 from ddiloco.report.charts import Figure
 from ddiloco.report.formats import count, duration, learner_count, percent

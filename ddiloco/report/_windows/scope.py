@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from ddiloco.config import ConfigError
 from ddiloco.protocol.schedule import Schedule, make_schedule
-from ddiloco.report._reading import stored_tapes
-from ddiloco.report._reading.bounds import Window
-from ddiloco.report._reading.genesis import get_first_round
+from ddiloco.report._log_files import stored_logs
+from ddiloco.report._log_files.bounds import Window
+from ddiloco.report._log_files.genesis import get_first_round
 from ddiloco.report._windows import whole as whole_lib
 from ddiloco.report._windows import window as window_lib
 from ddiloco.report._windows.excerpts import Excerpt
@@ -54,7 +54,7 @@ class _Survey:
 
   @functools.cached_property
   def excerpts(self) -> list[Excerpt]:
-    return stored_tapes.in_parallel(Excerpt, self.readers)
+    return stored_logs.in_parallel(Excerpt, self.readers)
 
   def newest_round(self) -> int:
     told = (excerpt.ending.round or 0 for excerpt in self.excerpts)
@@ -99,7 +99,7 @@ class _Survey:
 
   def _aim(self, excerpts: list[Excerpt], window: Window, lead: int) -> None:
     where = window.first, window.last, lead, self.schedule.num_fragments
-    stored_tapes.in_parallel(lambda excerpt: excerpt.aim(*where), excerpts)
+    stored_logs.in_parallel(lambda excerpt: excerpt.aim(*where), excerpts)
 
   def _crop(self, run: Run, window: Window) -> tuple[Run, Accounting]:
     run.warnings[:0] = self.warnings

@@ -31,11 +31,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ddiloco.protocol import ledger, tape
-from ddiloco.protocol._tapes import totals as totals_lib
-from ddiloco.protocol._tapes.totals import Totals
+from ddiloco.protocol._log_records import totals as totals_lib
+from ddiloco.protocol._log_records.totals import Totals
 from ddiloco.protocol.rules import Rules
-from ddiloco.report._reading import stored_tapes
-from ddiloco.report._reading.genesis import has_arrays
+from ddiloco.report._log_files import stored_logs
+from ddiloco.report._log_files.genesis import has_arrays
 from ddiloco.report.accounting import Accounting, account
 from ddiloco.report.lives import LearnerLife, SyncerLife, SyncerRecords
 from ddiloco.report.run import Run, find_newest_round, load_with, read_lives
@@ -76,15 +76,15 @@ class _Summed(ReopenedTape):
     packs = bisect.bisect_left(range(self.stored.packs), True, key=reaches)
     head = self.stored.head(self._exchange, packs - 1) if packs else None
     if head is None:
-      return self._after(None, stored_tapes.Position(), now_ns)
+      return self._after(None, stored_logs.Position(), now_ns)
     return self._after(
-      head.totals, stored_tapes.Position(head.end, packs), now_ns
+      head.totals, stored_logs.Position(head.end, packs), now_ns
     )
 
   def at_every(self, packs: int) -> list[Totals]:
     """The totals after every so many packs, and at the end."""
     numbers = range(packs - 1, self.stored.packs - 1, packs)
-    heads = stored_tapes.in_parallel(
+    heads = stored_logs.in_parallel(
       lambda number: self.stored.head(self._exchange, number), numbers
     )
     return [*(head.totals for head in heads if head), self.totals]
@@ -92,7 +92,7 @@ class _Summed(ReopenedTape):
   def _after(
     self,
     totals: Totals | None,
-    start: stored_tapes.Position,
+    start: stored_logs.Position,
     until_ns: float = float("inf"),
   ) -> Totals:
     if totals is None:
@@ -244,7 +244,7 @@ class Whole:
     packs = sum(life.reader.stored.packs for life in lives)
     every = max(-(-packs // _SAMPLES), 1)
     model_bytes = sum(x.params_bytes for x in self.run.first.fragments)
-    for points in stored_tapes.in_parallel(
+    for points in stored_logs.in_parallel(
       lambda x: x.reader.at_every(every), lives
     ):
       earlier_bytes += model_bytes  # a life begins by fetching the model
@@ -270,7 +270,7 @@ def load(
   def read(
     rules: Rules, since: int, sessions: list[Session], warnings: list[str]
   ) -> tuple[SyncerRecords, dict[int, list[LearnerLife]]]:
-    summed = stored_tapes.in_parallel(_Summed, readers)
+    summed = stored_logs.in_parallel(_Summed, readers)
     syncer, learners = read_lives(
       summed, rules, sessions, warnings, _Syncer, _Learner
     )

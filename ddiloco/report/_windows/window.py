@@ -20,10 +20,10 @@ import numpy as np
 
 from ddiloco.protocol import learner_types as lt
 from ddiloco.protocol import ledger, tape
-from ddiloco.protocol._tapes.totals import round_of
+from ddiloco.protocol._log_records.totals import round_of
 from ddiloco.protocol.rules import Rules
 from ddiloco.report import accounting as accounting_lib
-from ddiloco.report._reading.bounds import ALWAYS, Bounds, Window
+from ddiloco.report._log_files.bounds import ALWAYS, Bounds, Window
 from ddiloco.report._windows.excerpts import Excerpt
 from ddiloco.report.accounting import Accounting
 from ddiloco.report.lives import LearnerLife, Life, SyncerLife, SyncerRecords

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from ddiloco.config import learner_value, seconds_to_ns
 from ddiloco.protocol import keys, messages, wire
-from ddiloco.protocol._health import conduct
+from ddiloco.protocol._guard import conduct
 from ddiloco.protocol._pacing import throttle
 from ddiloco.protocol._rounds import announced
 from ddiloco.protocol.messages import Lease

@@ -9,7 +9,7 @@ from ddiloco.config._steerable import INTERVAL, Values, find_least_interval
 from ddiloco.engine._run import steering
 from ddiloco.engine.ports import drive
 from ddiloco.protocol import messages
-from ddiloco.protocol._health import conduct
+from ddiloco.protocol._guard import conduct
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Change, ChangeRequest, Commit
 from ddiloco.sim.world import World

@@ -9,7 +9,7 @@ from collections.abc import Collection
 
 from ddiloco.engine.null_arrays import ANSWER_BYTES
 from ddiloco.protocol import keys, messages
-from ddiloco.protocol._health import conduct
+from ddiloco.protocol._guard import conduct
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.invariants import InvariantError
 from ddiloco.protocol.keys import AnswerId

@@ -9,9 +9,9 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from ddiloco.algo._kernels import compat_spectral
 from ddiloco.algo._kernels import matrices as matrices_lib
 from ddiloco.algo._kernels import spectral as spectral_lib
-from ddiloco.algo._kernels import spectral_format11
 from ddiloco.algo._kernels.matrices import Matrices
 from ddiloco.config import ConfigError
 from ddiloco.engine import loading
@@ -133,7 +133,7 @@ def test_no_product_is_large_enough_for_threads(shape, block, monkeypatch):
 
 def test_the_earlier_step_differs_only_by_rounding():
   x = normal(40, 12).astype(np.float32)
-  earlier = spectral_format11.equalize(x, Matrices(x.shape, None, 40, 12, 64))
+  earlier = compat_spectral.equalize(x, Matrices(x.shape, None, 40, 12, 64))
   assert 0 < np.abs(stepped(x) - np.asarray(earlier)).max() < 1e-4
 
 

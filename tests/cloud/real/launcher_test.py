@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from ddiloco._cloud.deployment import Outcome
+from ddiloco._cloud.deployment import LaunchState
 from ddiloco._cloud.keeper import Keeper, Progress
 from ddiloco._cloud.launcher import Launch
 from ddiloco.live._store import bucket
@@ -76,7 +76,7 @@ def test_a_launch_from_start_to_deletion(project, key):  # noqa: F811
   added = keeping.record.islands[1]
   assert (added.attempt, added.rejections, added.closed) == (5, 5, True)
   assert "This queue is closed" in added.problem
-  assert keeping.record.outcome is Outcome.RUNNING
+  assert keeping.record.outcome is LaunchState.RUNNING
 
   rows = done("tpu_vm", "status", WHERE).out.splitlines()[1:4]
   states = [row.split()[-1] for row in rows]

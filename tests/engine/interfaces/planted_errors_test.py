@@ -51,7 +51,7 @@ JOBS = {
   "engine/_syncer/commit_writer.py": "arrays.close",
   "engine/_syncer/running.py": "plane.load_later",
   "engine/_syncer/update_inbox.py": "arrays.get_peaks",
-  "live/_loop/life.py": "state.run_tokens",
+  "live/_loop/running.py": "state.run_tokens",
 }
 
 

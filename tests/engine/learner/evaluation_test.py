@@ -15,7 +15,7 @@ from ddiloco.protocol._evaluation import records, timing
 from ddiloco.protocol.learner_types import FragmentView, LearnerState
 from ddiloco.protocol.messages import Member
 from ddiloco.protocol.schedule import make_schedule
-from ddiloco.report._reading import island_results
+from ddiloco.report._log_files import island_results
 from ddiloco.report.workdir import read_evaluations
 from ddiloco.types import SECOND_NS
 from tests.live import stores

@@ -6,7 +6,7 @@ import pytest
 from ddiloco.config import LiveConfig
 from ddiloco.engine._progress.watchdog import Task, Watchdog
 from ddiloco.engine.ports import Call, ExchangeError, Pause, Ready
-from ddiloco.live._health import compilations
+from ddiloco.live._monitoring import compilations
 from ddiloco.types import SECOND_NS
 
 

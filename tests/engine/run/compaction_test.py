@@ -13,9 +13,9 @@ from ddiloco.engine._run import compaction
 from ddiloco.engine.actor import TapeWriter
 from ddiloco.engine.ports import Call, ExchangeError, Pause, run_calls
 from ddiloco.protocol import keys, tape
-from ddiloco.protocol._tapes import packs
+from ddiloco.protocol._log_records import packs
 from ddiloco.protocol.rules import Tick
-from ddiloco.report._reading import stored_tapes
+from ddiloco.report._log_files import stored_logs
 from ddiloco.report.tapes import LifeKeys, TapeReader, find_lives
 from tests.protocol.tape_test import HEADER
 from tests.sim.small import MemoryStore
@@ -26,8 +26,8 @@ CONFIG = json.dumps(Config().to_dict())
 
 @pytest.fixture(autouse=True)
 def reads_in_a_fixed_order(monkeypatch):
-  monkeypatch.setattr(stored_tapes, "_READS", types.SimpleNamespace(map=map))
-  monkeypatch.setattr(stored_tapes, "in_parallel", lambda *x: list(map(*x)))
+  monkeypatch.setattr(stored_logs, "_READS", types.SimpleNamespace(map=map))
+  monkeypatch.setattr(stored_logs, "in_parallel", lambda *x: list(map(*x)))
 
 
 class Store(MemoryStore):

@@ -12,7 +12,7 @@ from etils import epath
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from ddiloco.config import ConfigError
-from ddiloco.engine._stores import outages
+from ddiloco.engine._connections import outages
 from ddiloco.engine.placing import put
 from ddiloco.live import island
 from ddiloco.live.checkpoint import Checkpoints, checksums

@@ -12,8 +12,8 @@ from ddiloco.algo import codecs
 from ddiloco.config import ConfigError
 from ddiloco.live import own_loop
 from ddiloco.live._loop import initial, place, ties
+from ddiloco.live._loop.dispatching import DispatchLimiter, metrics_of
 from ddiloco.live._loop.leaves import Tree, is_replicated, numeric_leaves
-from ddiloco.live._loop.pace import DispatchLimiter, metrics_of
 from ddiloco.protocol.learner_types import ApplyFragments, Encode, Step
 from ddiloco.protocol.messages import Contribution
 

@@ -19,7 +19,7 @@ def bucket(monkeypatch):
   for name, value in s3.CREDENTIALS.items():
     monkeypatch.setenv(name, value)
   with contextlib.closing(server.Server()) as store:
-    yield store, server.url(store.open_port("all", links.Link()))
+    yield store, server.url(store.open_port("all", links.ScaledLink()))
 
 
 def count(requests):

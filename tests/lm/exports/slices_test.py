@@ -19,7 +19,7 @@ from ddiloco.algo.fragments import named_leaves
 from ddiloco.config import ConfigError, InitConfig, from_dict
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.lm import families, weights
-from ddiloco.lm._exports.loading import Checkpoint
+from ddiloco.lm._exports.loading import InitialWeights
 from ddiloco.lm._families import mapping
 from ddiloco.lm._tensors import boxes, safetensors_file
 from ddiloco.lm.program import build
@@ -141,7 +141,7 @@ def test_one_of_16_hosts_reads_a_16th_of_gemma3_12b(tmp_path):
 
   before, held = host.count_bytes_read(), 0
   init = InitConfig(path=str(tmp_path))
-  checkpoint = Checkpoint(init, config.model, like, verify=False)
+  checkpoint = InitialWeights(init, config.model, like, verify=False)
   for name, leaf in named_leaves(like):
     sides = leaf.sharding.shard_shape(leaf.shape)
     shards = list(boxes.tile(boxes.whole(leaf.shape), sides))

@@ -9,9 +9,10 @@ import pytest
 from ddiloco.engine._data import data_record
 from ddiloco.lm import corpus, export, scoring, writing
 from ddiloco.lm._hf import hub
-from ddiloco.lm._hf.special_tokens import SpecialTokens
+from ddiloco.lm._hf.special_tokens import SpecialTokens, get_special
+from ddiloco.lm._tokens.recipes import read_recipe
 from ddiloco.lm.program import build
-from ddiloco.lm.tokenizer import _get_special, read_tokenizer
+from ddiloco.lm.tokenizer import read_tokenizer
 from tests.lm.finetuning import layouts
 from tests.lm.finetuning.layouts import TOOLS, WITH_CALL
 from tests.lm.tokens.reading_test import describe
@@ -38,7 +39,7 @@ def test_a_run_keeps_them_without_the_checkpoints_files(tmp_path, model):
   shutil.rmtree(model)
   assert describe(run.open("another host")) == begun
   config, cache, _ = run.process("a sampler")
-  assert _get_special(build(config, None, **cache).tokenizer) == GEMMA4
+  assert get_special(build(config, None, **cache).tokenizer) == GEMMA4
   assert not data_record.summary_of(run.exchange())["warnings"]
 
 
@@ -52,7 +53,7 @@ def test_a_run_of_release_0_4_keeps_its_tokens_and_is_told(
 ):
   run = Run(tmp_path)
   run.config = layouts.make_config(model, *rows, sequence_length=32)
-  definition, template, *_ = writing._recipe_of(run.config)
+  definition, template, *_ = read_recipe(run.config)
   record = data_record.Record(
     fingerprint,
     data_record.digest(definition),
@@ -65,7 +66,7 @@ def test_a_run_of_release_0_4_keeps_its_tokens_and_is_told(
   run.create(exchange, "1")
   data = run.open()  # It refuses tokens with another fingerprint.
   assert (len(data.train), data.train.arrays) == (sequences, ("targets",))
-  assert _get_special(data.tokenizer) == SpecialTokens.from_separator(0)
+  assert get_special(data.tokenizer) == SpecialTokens.from_separator(0)
   (warning,) = data_record.summary_of(run.exchange())["warnings"]
   assert "one guessed token" in warning and "examples are cut" in warning
   assert caplog.text.count(warning) == 1
@@ -73,7 +74,7 @@ def test_a_run_of_release_0_4_keeps_its_tokens_and_is_told(
 
 def test_a_corpus_of_release_0_4_keeps_its_order(tmp_path, model, caplog):
   config = layouts.make_config(model, *PAIRS, sequence_length=32)
-  recipe = writing._recipe_of(config).with_reading(2)
+  recipe = read_recipe(config).with_reading(2)
   writing.write_tokens(config, tmp_path / "tokens", recipe=recipe)
   file = tmp_path / "tokens/manifest.json"
   about = json.loads(file.read_text())["about"]
@@ -98,7 +99,7 @@ def test_an_export_states_them(tmp_path, model, has_files):
     facts={},
   )
   again = read_tokenizer(config.with_keys("init", path=str(output)))
-  assert _get_special(again) == GEMMA4
+  assert get_special(again) == GEMMA4
   for file in model.iterdir():
     if has_files and file.name in hub.TOKENIZER_SETTINGS:
       assert (output / file.name).read_bytes() == file.read_bytes()

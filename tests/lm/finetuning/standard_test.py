@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from ddiloco.lm import corpus
+from ddiloco.lm._hf.special_tokens import get_special
 from ddiloco.lm.program import build
-from ddiloco.lm.tokenizer import _get_special
 from tests.lm.finetuning import layouts, standard
 
 STORED = json.loads(standard.STORED.read_text())
@@ -27,7 +27,7 @@ def tokenize(folder, name):
     "text": " ".join(map(str, text.train.stream[:])),
     "pair": pair,
     "chats": spell(open_rows(standard.list_chats(name), "messages")),
-    "stop": sorted(_get_special(text.tokenizer).stop),
+    "stop": sorted(get_special(text.tokenizer).stop),
   }
 
 

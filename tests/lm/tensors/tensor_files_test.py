@@ -34,7 +34,7 @@ def test_every_box_of_a_file_is_read(tmp_path, monkeypatch):
   monkeypatch.setattr(boxes, "BLOCK_VALUES", 7)
   values = np.arange(60, dtype="f4").reshape(3, 4, 5)
   save_file({"a": values + 1, "b": values}, tmp_path / "file")
-  reader = safetensors_file.Reader(tmp_path / "file")
+  reader = safetensors_file.SafetensorsReader(tmp_path / "file")
   for sides in np.ndindex(values.shape):
     for box in boxes.tile(boxes.whole(values.shape), np.add(sides, 1)):
       expected = values[boxes.to_index(box)]
@@ -61,11 +61,11 @@ def test_a_damaged_file_is_refused_by_its_header(tmp_path, damage):
   save_file({"a": np.ones(2, "f4"), "b": np.ones(2, "f4")}, file)
   file.write_bytes(damage(file.read_bytes()))
   with pytest.raises(ConfigError, match="cannot be read as a safetensors"):
-    safetensors_file.Reader(file)
+    safetensors_file.SafetensorsReader(file)
 
 
 def test_a_missing_chunk_is_not_read_as_zeros(tmp_path):
   orbax_folder.write(tmp_path / "x", TREE, boxes.Arrays(flat(TREE)))
   (tmp_path / "x/stack/1.1.1").unlink()
   with pytest.raises(ConfigError, match="cannot be read as an Orbax"):
-    list(orbax_folder.Reader(tmp_path / "x").scan("stack"))
+    list(orbax_folder.OrbaxReader(tmp_path / "x").scan("stack"))

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from ddiloco.engine._data import data_record
 from ddiloco.lm import corpus, documents, writing
+from ddiloco.lm._tokens.recipes import Recipe
 from ddiloco.protocol import keys, messages, wire
 from tests.formats import runs
 from tests.lm.reading.chats_test import as_csv, chat
@@ -106,9 +107,7 @@ def test_the_parts_of_a_corpus_share_one_reading(tmp_path, monkeypatch):
     return done.summary.documents_train + done.summary.documents_heldout
 
   with monkeypatch.context() as patch:
-    patch.setattr(
-      writing, "_recipe_of", lambda _: writing._Recipe("", reading=1)
-    )
+    patch.setattr(writing, "read_recipe", lambda _: Recipe("", reading=1))
     assert count_documents("begun", 0) == 10
   assert count_documents("begun", 1) == 10
   assert [count_documents("new", i) for i in range(2)] == [12, 12]

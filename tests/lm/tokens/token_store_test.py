@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from ddiloco._rehearsal import server as store_server
-from ddiloco._rehearsal.links import Link
+from ddiloco._rehearsal.links import ScaledLink
 from ddiloco.chaos import s3
 from ddiloco.config import Config, ConfigError, DataConfig
 from ddiloco.lm import corpus, writing
@@ -92,7 +92,7 @@ def bucket_fixture(monkeypatch):
   for name, value in s3.CREDENTIALS.items():
     monkeypatch.setenv(name, value)
   with contextlib.closing(store_server.Server()) as server:
-    root = store_server.url(server.open_port("host", Link()))
+    root = store_server.url(server.open_port("host", ScaledLink()))
     yield server, lambda folder: root.replace("?", f"/{folder}?")
 
 

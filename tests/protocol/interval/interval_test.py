@@ -6,7 +6,7 @@ import pytest
 
 from ddiloco.config import ConfigError, algorithms
 from ddiloco.live import restore
-from ddiloco.live._run import steer
+from ddiloco.live._stored_run import steer
 from ddiloco.protocol import faults
 from ddiloco.protocol._interval import pace
 from ddiloco.protocol._restore_points import ages

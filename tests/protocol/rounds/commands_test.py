@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import ddiloco
-from ddiloco.live._run.eval_queue import Queue
+from ddiloco.live._stored_run.eval_queue import Queue
 from ddiloco.protocol._rounds import announced
 from tests.launch.commands import done, replayed, tiny_config
 from tests.protocol.rounds import networks

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from ddiloco.protocol._tapes import totals
+from ddiloco.protocol._log_records import totals
 from ddiloco.report import compare, summary
 from ddiloco.report._windows import scope
 from ddiloco.report._windows import whole as whole_lib

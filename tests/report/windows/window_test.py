@@ -8,9 +8,9 @@ import pytest
 from ddiloco.config import ConfigError
 from ddiloco.engine.actor import TapeWriter
 from ddiloco.protocol import keys, ledger
-from ddiloco.protocol._tapes import totals
+from ddiloco.protocol._log_records import totals
 from ddiloco.report import summary
-from ddiloco.report._reading.bounds import Window
+from ddiloco.report._log_files.bounds import Window
 from ddiloco.report._windows import scope as scope_lib
 from tests.sim import runs
 from tests.sim.small import MemoryStore, make_config

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from ddiloco.config import ConfigError, from_dict
-from ddiloco.live._run import steer
-from ddiloco.protocol._health import conduct
+from ddiloco.live._stored_run import steer
+from ddiloco.protocol._guard import conduct
 from ddiloco.protocol.learner import DISMISSED
 from ddiloco.protocol.learner_types import StepDone
 from ddiloco.protocol.rules import Stop

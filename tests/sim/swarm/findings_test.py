@@ -6,7 +6,7 @@ import pytest
 
 from ddiloco.config import from_dict
 from ddiloco.protocol import keys
-from ddiloco.protocol._health import conduct
+from ddiloco.protocol._guard import conduct
 from ddiloco.protocol.learner import DISMISSED
 from ddiloco.protocol.learner_types import Encode
 from ddiloco.sim import swarm

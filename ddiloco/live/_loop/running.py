@@ -1,0 +1,332 @@
+"""The life of a learner whose steps a user's loop makes, in its first process.
+
+The life runs in a thread, and takes turns with the loop. Beside it runs the
+syncer that the loop has brought.
+"""
+
+import contextlib
+import queue
+import threading
+import time
+from collections.abc import Callable
+from typing import NamedTuple
+
+import jax
+
+from ddiloco.config import Config, seconds_to_ns
+from ddiloco.engine._progress.idling import IdleMeter
+from ddiloco.engine.actor import Actor, Work
+from ddiloco.engine.learner_life import LearnerLife
+from ddiloco.engine.ports import Exchange, ExchangeError
+from ddiloco.engine.telemetry import LearnerTelemetry
+from ddiloco.live import free_number
+from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._loop.place import WRITING
+from ddiloco.live._loop.share_log import ShareLog
+from ddiloco.live.children import OwnSyncer
+from ddiloco.live.driver import Driver
+from ddiloco.live.log import logger
+from ddiloco.live.monitor import Monitor
+from ddiloco.live.setup import Setup
+from ddiloco.protocol import keys
+from ddiloco.protocol import learner as machine
+from ddiloco.protocol._steering import course
+from ddiloco.protocol.learner_options import LoopLeft
+from ddiloco.protocol.learner_types import LearnerState
+from ddiloco.protocol.messages import Commit, Member
+from ddiloco.protocol.rules import COMPLETED
+from ddiloco.report import summary
+from ddiloco.types import SECOND_NS
+
+_LOOK_S = 0.1
+_ABORT_S = 5.0  # for a life that may be waiting for a lost process
+
+
+class _Outcome(NamedTuple):
+  """The learner's life has ended."""
+
+  why: str
+  error: BaseException | None = None
+
+
+class _LeaseMonitor:
+  """Tells whether any syncer is at work, by the renewals of its lease."""
+
+  def __init__(self, exchange: Exchange, config: Config) -> None:
+    self._exchange, live = exchange, config.live
+    self._every_s = max(live.dead_after_s, live.lease_s)
+    self._seen: bytes | None = None
+    self._looked_s: float | None = None
+
+  def are_silent(self) -> bool:
+    """Whether there was no renewal for a while; it seldom reads the store."""
+    now_s, before_s = time.monotonic(), self._looked_s
+    if before_s is not None and now_s - before_s < self._every_s:
+      return False
+    before, self._looked_s = self._seen, now_s
+    try:
+      self._seen = _lease(self._exchange)
+    except ExchangeError:
+      self._looked_s = now_s
+      return False
+    return before_s is not None and self._seen == before
+
+
+def _lease(exchange: Exchange) -> bytes | None:
+  item = exchange.get(keys.lease(0))
+  return None if item is None else item.value
+
+
+class LoopRunner:
+  """A life, from the start of its syncer to its report.
+
+  `over` says why it has ended; it is empty until then.
+  """
+
+  def __init__(self, setup: Setup, check: Callable[[], None]) -> None:
+    """Takes a function that raises if waiting has become pointless."""
+    self._setup, self._check = setup, check
+    self._syncer: OwnSyncer | None = None
+    self._leases = _LeaseMonitor(setup.exchange, setup.config)
+    self._life: LearnerLife | None = None
+    self._driver: Driver | None = None
+    self._telemetry: LearnerTelemetry | None = None
+    self._turns: queue.SimpleQueue[Work | _Outcome] = queue.SimpleQueue()
+    self._step: Work | None = None  # tells the machine of the loop's step
+    self._share_log = ShareLog()
+    self.over = ""
+
+  # --- Entering -------------------------------------------------------------
+
+  def keep_syncer(self, flags: list[str]) -> None:
+    """Starts a standby syncer with these flags, in place of any earlier one."""
+    setup = self._setup
+    if self._syncer is not None:
+      self._syncer.close()
+    self._syncer = OwnSyncer(setup.config.live, setup.workdir, flags)
+
+  def await_run(self) -> None:
+    """Waits until a syncer has created the run."""
+    if self._syncer is None:
+      self._setup.wait_for_creation()
+    while not workdir_lib.has_run(self._setup.exchange):
+      self._check_all()
+      time.sleep(_LOOK_S)
+
+  def claim(self) -> Member:
+    """Claims a learner ID that nobody has had."""
+    return free_number.claim(self._setup.config, self._setup.exchange)
+
+  def begin(self, learner: int, claimed: Member | None) -> None:
+    """Starts the life; returns when it is the loop's turn."""
+    setup, live = self._setup, self._setup.config.live
+    name = f"learner-{learner}"
+    self._telemetry = LearnerTelemetry(live, setup.workdir, name)
+    self._life = LearnerLife(setup.place(machine), learner, claimed=claimed)
+    self._driver = Driver(
+      setup.exchange,
+      live,
+      setup.interrupt,
+      observe=self._telemetry.observe,
+      compute=self._turns.put,
+    )
+    threading.Thread(
+      target=self._live, args=[self._driver, self._life], daemon=True
+    ).start()
+    self._await_turn()
+
+  def _live(self, driver: Driver, life: LearnerLife) -> None:
+    try:
+      # The loop's thread clears its mesh for the island's programs. For JAX's
+      # caches that differs from never having set one, so this thread, which
+      # compiles them, must do the same.
+      with jax.set_mesh(None):
+        end = _Outcome(driver.run(life).stopping)
+    except BaseException as error:  # The loop raises it again.
+      end = _Outcome(f"{type(error).__name__}: {error}", error)
+    self._turns.put(end)
+
+  # --- Steps ----------------------------------------------------------------
+
+  @property
+  def _actor(self) -> Actor:
+    assert self._life is not None and self._life.actor is not None
+    return self._life.actor
+
+  @property
+  def _state(self) -> LearnerState:
+    return self._actor.state
+
+  @property
+  def position(self) -> tuple[int, int]:
+    """The newest round that the learner has seen, and the run's tokens."""
+    state = self._state
+    return state.seen, max(state.run_tokens, state.clock_tokens)
+
+  @property
+  def interval_steps(self) -> int:
+    """H, as of that round."""
+    return int(self._state.get_interval(self._actor.rules))
+
+  def step(self) -> None:
+    """Tells of the loop's step; returns when it is the loop's turn again."""
+    assert self._driver is not None and self._step is not None
+    self._check_all()
+    self._driver.run_here(self._step)
+    self._await_turn()
+    assert self._life is not None
+    self._share_log.update(self._state, self._actor.rules, self._life.advice)
+
+  def _await_turn(self) -> None:
+    while True:
+      try:
+        turn = self._turns.get(timeout=_LOOK_S)
+        break
+      except queue.Empty:
+        self._check_all()
+    if isinstance(turn, Work):
+      self._step = turn
+      return
+    self.over = turn.why
+    if turn.error is not None:
+      raise turn.error
+    if turn.why == machine.DIVERGED:
+      raise FloatingPointError(
+        f"learner {self._state.learner} has left the run: {turn.why}. The run "
+        "has merged none of them. Join again with a lower learning rate."
+      )
+    if turn.why.startswith(machine.DISMISSED):
+      learner = self._state.learner
+      raise RuntimeError(
+        f"learner {learner} has left the run: {turn.why}. Check this island's "
+        "data, and run ddiloco selftest on it. Then join again with "
+        "island.params and a new optimizer state. Do not reload your own, "
+        "which may be damaged. If the learner is excluded, joining waits for: "
+        f"ddiloco steer --readmit={learner}"
+      )
+
+  def _check_all(self) -> None:
+    """Raises if the island has failed, or if the run is left without syncer."""
+    self._check()
+    if self._syncer is None or not self._syncer.error:
+      return
+    is_new = self._life is None or self._life.actor is None
+    no_run = is_new and not workdir_lib.has_run(self._setup.exchange)
+    if no_run or self._leases.are_silent():
+      self._raise_for_syncer()
+
+  def _raise_for_syncer(self) -> None:
+    if self._syncer is not None and self._syncer.error:
+      raise RuntimeError(
+        f"the run in {self._setup.exchange.url} has no syncer. This process "
+        f"has started one, but {self._syncer.error}"
+      )
+
+  # --- Leaving --------------------------------------------------------------
+
+  def leave(self, reason: str) -> None:
+    """Ends the life in good order."""
+    if self._driver is not None and not self.over:
+      self._driver.post(LoopLeft(reason))
+      while not self.over:
+        self._await_turn()
+
+  def abort(self, reason: str, *, patient: bool) -> None:
+    """Ends the life after an error, which no further error may hide."""
+    self._setup.interrupt.set()  # it may not have begun yet
+    if self._driver is None or self.over:
+      return
+    self._driver.post(LoopLeft(reason))
+    with contextlib.suppress(queue.Empty):
+      while isinstance(
+        self._turns.get(timeout=None if patient else _ABORT_S), Work
+      ):
+        self._driver.post(LoopLeft(reason))
+    self.over = reason
+
+  def await_merges(self) -> None:
+    """Waits for the merge of the last updates, unless others will see to it."""
+    if self.over == COMPLETED:
+      return
+    setup, live = self._setup, self._setup.config.live
+    actor, learner = self._actor, self._state.learner
+    last = max((answer.round for answer in self._state.answers), default=0)
+    monitor, lease = Monitor(setup.exchange, setup.config), None
+    monitor.poll()
+    view, begun_s = monitor.view, time.monotonic()
+    if self._syncer is not None and view.round < last:
+      lease = _lease(setup.exchange) or b""
+    while view.round < last and not any(
+      view.is_live(m) for m in view.members if m != learner
+    ):
+      if view.commit and course.ended(actor.rules, view.commit):
+        return
+      self._check_all()
+      waited_s = time.monotonic() - max(view.commit_s, begun_s)
+      if waited_s > live.dead_after_s:
+        self._raise_for_syncer()
+        if lease is None or waited_s > live.start_deadline_s:
+          logger.warning("no syncer has merged the last updates yet")
+          return
+      # Its own syncer may still be starting: time counts once a lease changes.
+      if lease is not None and lease != (_lease(setup.exchange) or b""):
+        lease, begun_s = None, time.monotonic()
+      time.sleep(live.poll_max_s)
+      monitor.poll()
+
+  def close(self) -> None:
+    """Ends the syncer, and lets go of the arrays."""
+    if self._syncer is not None:
+      self._syncer.close()
+    if self._telemetry is not None:
+      self._telemetry.close()
+    self._life = self._driver = self._step = None
+
+
+def write_report(setup: Setup) -> None:
+  """Writes the run's report; the training is not lost if that fails."""
+  try:
+    with WRITING:
+      summary.write(setup.exchange, setup.workdir)
+  except Exception as error:
+    logger.warning(
+      "no report was written (%s: %s). Try: ddiloco report --workdir=%s",
+      type(error).__name__,
+      error,
+      setup.workdir,
+    )
+
+
+def await_end(setup: Setup, timeout_s: float | None) -> None:
+  """Waits until no learner trains, and what they have sent is merged."""
+  live, begun_s = setup.config.live, time.monotonic()
+  monitor, active_s = Monitor(setup.exchange, setup.config), begun_s
+  view, idle = monitor.view, IdleMeter()
+  while True:
+    monitor.poll()
+    now_s, training = time.monotonic(), list(filter(view.is_live, view.members))
+    if training or view.away:
+      active_s = now_s
+    else:
+      sent = map(keys.answer_round, setup.exchange.list(keys.ANSWERS))
+      if all((t or 0) <= view.round for t in sent):
+        return
+      # Some updates are never merged, such as those of too small a quorum.
+      if now_s - max(active_s, view.commit_s) > live.dead_after_s:
+        return
+    if timeout_s is not None and now_s - begun_s > timeout_s:
+      raise TimeoutError(
+        f"the run has not ended within {timeout_s} s. It is at round "
+        f"{view.round}, and these learners are training: {training}."
+      )
+    lives = [(x.incarnation, x.steps) for x in view.members.values()]
+    sign, most_ns = (view.round, lives), seconds_to_ns(live.heartbeat_s)
+    rest_ns = idle.measure_rest_ns(seconds_to_ns(now_s), sign, 0, most_ns)
+    time.sleep(max(live.poll_max_s, _LOOK_S, rest_ns / SECOND_NS))
+
+
+def read_newest(setup: Setup) -> tuple[Commit, list[bytes]]:
+  """A recent commit of the run, and the f32 bytes of each of its fragments."""
+  fragments: dict[int, bytes] = {}
+  commit = setup.read_model(fragments)
+  return commit, [fragments.pop(p) for p in range(len(fragments))]

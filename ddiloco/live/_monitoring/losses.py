@@ -1,0 +1,98 @@
+"""Follows a run's losses for the console, and warns once of each jump."""
+
+import math
+import pathlib
+
+from ddiloco.live._monitoring import problems
+from ddiloco.protocol._guard.losses import is_known
+from ddiloco.protocol._guard.scales import LOSS_UNIT
+from ddiloco.protocol._steering import course
+from ddiloco.protocol.messages import Commit
+from ddiloco.report._diagnostics import losses
+from ddiloco.report.workdir import EVALUATIONS, read_lines
+
+_POINTS_MAX = 4096  # of a learner's curve; then every other one is dropped
+
+
+class _Curve:
+  """A learner's losses over the whole run, at a bounded number of points."""
+
+  def __init__(self) -> None:
+    self.rounds: list[int] = []
+    self.losses: list[float] = []
+    self._gap = 1  # rounds between two points, at least
+
+  def add(self, t: int, loss: float) -> None:
+    if self.rounds and t < self.rounds[-1] + self._gap:
+      return
+    self.rounds.append(t)
+    self.losses.append(loss)
+    if len(self.rounds) > _POINTS_MAX:
+      self.rounds, self.losses = self.rounds[::2], self.losses[::2]
+      self._gap *= 2
+
+
+class LossTracker:
+  """Checks the held-out losses in a workdir, and the losses in commits."""
+
+  def __init__(self, workdir: pathlib.Path) -> None:
+    self._path = workdir / EVALUATIONS
+    self._size = 0  # of that file, when it was last read
+    self._has_held_out = False
+    self._curves: dict[int, _Curve] = {}
+    # The round up to which each kind of warning has been given for each curve.
+    self._warned: dict[tuple[int | None, str], int] = {}
+
+  def note(self, commit: Commit | None) -> None:
+    """Remembers the training losses that a commit reports."""
+    # Closing rounds repeat the last loss, which would look like a lasting rise.
+    if commit and course.is_closing(course.of(commit).closing, commit.round):
+      return
+    for m, conduct in problems.get_conduct(commit).items():
+      if is_known(conduct):
+        curve = self._curves.setdefault(m, _Curve())
+        curve.add(conduct.round, conduct.loss / LOSS_UNIT)
+
+  def find_new_warnings(self) -> list[str]:
+    """Returns the warnings that it has not returned before.
+
+    Like the report, it judges training losses only without a held-out one.
+    """
+    if held_out := self._read_held_out():
+      self._has_held_out, last = True, max(t for t, _ in held_out)
+      return self._keep_new(None, last, losses.check_held_out(held_out))
+    if self._has_held_out:
+      return []
+    curves = {
+      m: losses.check_training(m, curve.rounds, curve.losses)
+      for m, curve in self._curves.items()
+    }
+    texts = []
+    for m, found in losses.combine(curves).items():
+      texts += self._keep_new(m, self._curves[m].rounds[-1], found)
+    return texts
+
+  def _keep_new(
+    self, curve: int | None, last: int, found: list[losses.LossWarning]
+  ) -> list[str]:
+    new = [x for x in found if x.at > self._warned.get((curve, x.kind), -1)]
+    self._warned |= {(curve, x.kind): last for x in new}
+    return [x.text for x in new]
+
+  def _read_held_out(self) -> list[tuple[int, float]]:
+    """Returns all evaluations of the merged model if one is new, else none."""
+    try:
+      size = self._path.stat().st_size
+    except OSError:
+      return []
+    if size == self._size:
+      return []
+    self._size = size
+    return [
+      # The reader turns a number that is not finite into None.
+      (line["round"], math.nan if line["loss"] is None else line["loss"])
+      for line in read_lines(self._path, [])
+      if line.get("of", "syncer") == "syncer"
+      and isinstance(line.get("round"), int)
+      and isinstance(line.get("loss", ""), int | float | None)
+    ]

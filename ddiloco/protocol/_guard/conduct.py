@@ -1,0 +1,157 @@
+"""Keeps the record of each learner: strikes, dismissals and exclusions.
+
+A harmful update is a strike, and any other update cancels one. After three
+intervals of strikes, and at least 12 steps, a learner is dismissed: its process
+ends, and the next one starts from the merged model without its own optimizer
+state. If that process is dismissed too, the learner is excluded until somebody
+readmits it, unless the quorum needs it. A user's loop is not dismissed by
+default.
+
+No round waits for an excluded learner, and nobody takes its state. The commits
+record the history and every decision, so they survive take-overs, and a replay
+repeats them.
+"""
+
+import math
+import operator
+from collections.abc import Iterable, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from ddiloco.protocol import _sorted
+from ddiloco.protocol._guard import losses
+from ddiloco.protocol.messages import Change, Commit, Conduct, Health
+from ddiloco.protocol.rules import Rules
+from ddiloco.protocol.syncer_types import Answer
+
+OUTVOTED_WEIGHT = 0.25  # An update with a lower one hardly counts.
+_STRIKES_MAX = 3
+_HARM_STEPS_MIN = 12  # before a dismissal, where intervals are very short
+_NO_HEALTH = Health()
+
+
+def read(commit: Commit) -> Health:
+  """Returns a commit's health; an empty one if it has none."""
+  return commit.health or _NO_HEALTH
+
+
+def find(health: Health, learner: int) -> Conduct:
+  """Returns a learner's record; an empty one if it has none yet."""
+  found = _sorted.find(health.learners, learner, operator.attrgetter("learner"))
+  return found[0] if found else Conduct(learner)
+
+
+def is_suspect(conduct: Conduct) -> bool:
+  """Whether a learner has sent harmful updates lately."""
+  return conduct.strikes > 0
+
+
+def count_rounds(rules: Rules) -> int:
+  """Returns the number of rounds in an interval."""
+  return min(rules.schedule.num_fragments, rules.schedule.interval)
+
+
+def was_unusual(conduct: Conduct) -> bool:
+  """Whether a learner's newest update was harmful, or was scaled down."""
+  return 0 < conduct.round == max(conduct.refused_round, conduct.limited_round)
+
+
+def is_barred(conduct: Conduct, incarnation: int) -> bool:
+  """Whether neither the updates nor the state of a life may be used."""
+  return bool(conduct.excluded) or incarnation <= conduct.dismissed_life
+
+
+def apply_requests(health: Health, changes: Iterable[Change]) -> Health:
+  """Excludes and readmits learners, by the changes that are new to it.
+
+  This does not wait for a commit, because there may be none without the learner
+  that is readmitted.
+  """
+  for change in changes:
+    is_new = change.request > health.requests
+    if not is_new or not (change.exclude or change.readmit):
+      continue
+    changed = []
+    for m in change.exclude or ():
+      changed.append(replace(find(health, m), excluded="steer"))
+    for m in change.readmit or ():
+      old = find(health, m)
+      changed.append(replace(old, strikes=0, outvoted_round=0, excluded=""))
+    learners = _replace_records(health, changed)
+    health = replace(health, learners=learners, requests=change.request)
+  return health
+
+
+def dismiss_excluded(health: Health, lives: Mapping[int, int]) -> Health:
+  """Dismisses the newest life of each excluded learner, for the next commit.
+
+  Only a commit tells a life that it has been dismissed. If that happened any
+  earlier, a round could wait for a readmitted learner and refuse it for ever.
+  """
+  changed = [
+    replace(x, dismissed_life=lives[x.learner])
+    for x in health.learners
+    if x.excluded and lives.get(x.learner, 0) > x.dismissed_life
+  ]
+  if not changed:
+    return health
+  return replace(health, learners=_replace_records(health, changed))
+
+
+def record_update(record: Conduct, answer: Answer, rules: Rules) -> Conduct:
+  """Returns a learner's record after a round has judged one of its updates."""
+  t, verdict = answer.id.round, answer.verdict
+  if not record.life:  # Format 11 counted strikes for size alone.
+    record = replace(record, strikes=0)
+  # An update of a grouped round counts for each of its global steps.
+  count = len({rules.schedule.offset(x.fragment) for x in answer.contributions})
+  spread = record.spread + (count if verdict.large else -count)
+  record = replace(
+    record,
+    spread=min(max(spread, 0), count_rounds(rules)),
+    life=answer.id.incarnation,
+    round=t,
+    norm=math.isqrt(sum([scale.norm**2 for scale in answer.scales])),
+    merged=record.merged + bool(answer.checked_ns),
+  )
+  rounds = -(-count_rounds(rules) // count)
+  record = losses.follow(record, answer.training, rounds)
+  if verdict.harmful:
+    record = replace(record, refused=record.refused + 1, refused_round=t)
+    return _record_strikes(record, answer, count, rules)
+  if verdict.scale < 1:
+    record = replace(
+      record,
+      limited=record.limited + 1,
+      limited_round=t,
+      excess_permille=answer.excess_permille,
+      by_peak=answer.by_peak,
+    )
+  if verdict.weight < OUTVOTED_WEIGHT:
+    record = replace(record, outvoted_round=t)
+  return replace(record, strikes=max(record.strikes - count, 0))
+
+
+def _record_strikes(
+  record: Conduct, answer: Answer, count: int, rules: Rules
+) -> Conduct:
+  life, interval = answer.id.incarnation, rules.schedule.interval
+  if is_barred(record, life):
+    return record  # The update was on its way when the learner was dismissed.
+  limit = count_rounds(rules) * max(_STRIKES_MAX, _HARM_STEPS_MIN // interval)
+  if record.strikes + count < limit or answer.exempt:
+    return replace(record, strikes=min(record.strikes + count, limit))
+  is_second = 0 < record.dismissed_life == life - 1
+  return replace(
+    record,
+    strikes=0,
+    dismissed_life=life,
+    excluded="syncer" if is_second and not answer.checked_ns else "",
+  )
+
+
+def _replace_records(
+  health: Health, changed: Sequence[Conduct]
+) -> tuple[Conduct, ...]:
+  records = {x.learner: x for x in (*health.learners, *changed)}
+  return tuple(records[m] for m in sorted(records))

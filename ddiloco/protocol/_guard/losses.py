@@ -1,0 +1,48 @@
+"""Keeps the figures of each learner's loss, and says what a clear rise is.
+
+A loss may have any sign and unit. The margin is a tenth of the loss, or a
+twentieth of its fall in the run so far if that is more. The second part is for
+a loss near zero, which varies by large factors.
+"""
+
+from msgspec.structs import replace
+
+from ddiloco.protocol._guard.scales import LOSS_UNIT, to_integer
+from ddiloco.protocol.messages import Conduct, Health, Training
+
+_LOSS_PERCENT, _PROGRESS_PERCENT = 10, 5
+_MEMORY_INTERVALS = 2
+
+
+def is_known(record: Conduct) -> bool:
+  """Whether a learner has reported a loss. Format 11 kept no count."""
+  return record.loss_count > 0 or record.loss > 0
+
+
+def compute_margin(loss: int, health: Health) -> int:
+  """Returns by how much a loss must rise to have risen clearly."""
+  firsts = [x.first_loss for x in health.learners if x.loss_count]
+  progress = max(firsts, default=loss) - loss
+  return max(_LOSS_PERCENT * abs(loss), _PROGRESS_PERCENT * progress) // 100
+
+
+def follow(record: Conduct, training: Training, rounds: int) -> Conduct:
+  """Returns a record with an update's loss. An interval has `rounds` rounds."""
+  if training.harm:
+    own, merged = (to_integer(x, LOSS_UNIT) for x in training.harm)
+    record = replace(record, harm=(own, merged), harm_round=record.round)
+  if training.loss is None:
+    return record
+  loss = to_integer(training.loss, LOSS_UNIT)
+  if not record.loss_count:
+    record = replace(record, first_loss=loss, best_loss=loss, usual_loss=loss)
+  count = record.loss_count + 1
+  memory = min(_MEMORY_INTERVALS * rounds, count)
+  usual = min(loss, record.usual_loss + (loss - record.usual_loss) // memory)
+  return replace(
+    record,
+    loss=loss,
+    loss_count=count,
+    best_loss=min(record.best_loss, loss),
+    usual_loss=record.usual_loss if training.harm else usual,
+  )

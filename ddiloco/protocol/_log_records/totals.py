@@ -1,0 +1,313 @@
+"""Running totals of a tape, so that nobody has to read an old one whole.
+
+`advance` adds records to the totals of the records before them. Times are on
+the life's own clock. Durations are split by `step_time`.
+"""
+
+from collections.abc import Iterable
+from typing import Annotated
+
+import msgspec
+from msgspec.structs import asdict
+
+from ddiloco.protocol import learner_types as lt
+from ddiloco.protocol import ledger, wire
+from ddiloco.protocol import syncer_types as sy
+from ddiloco.protocol._log_records import episodes as episodes_lib
+from ddiloco.protocol._log_records import step_time
+from ddiloco.protocol.keys import AnswerId
+from ddiloco.protocol.learner_options import CaughtUp, Resumed
+from ddiloco.protocol.rules import Stop
+from ddiloco.protocol.tape import CommitDigest, Record
+from ddiloco.types import Refusal
+
+Count = Annotated[int, msgspec.Meta(ge=0)]
+
+# A learner sees that its answer was not counted, but not the syncer's reason.
+LATE_OR_REFUSED = "late_or_refused"
+HUGE_LOSS = 1e30  # how a tape records a loss that is not finite
+_RECENT_STEPS = 31
+
+
+class OpenLedger(wire.Frozen, frozen=True):
+  """A life's ledger: sums of what is decided, and the rest item by item."""
+
+  blended: bool
+  base: tuple[Count, ...]  # the life's tokens at each fragment's last apply
+  answers: tuple[tuple[Count, AnswerId, Count], ...] = ()  # by fragment
+  undecided: tuple[ledger.Segment, ...] = ()
+  offered: tuple[tuple[AnswerId, bool], ...] = ()
+  refused: tuple[tuple[AnswerId, Refusal | None], ...] = ()
+  counted: tuple[tuple[Count, Count], ...] = ()  # round and attempt
+  decided: tuple[tuple[str, Count], ...] = ()  # tokens, by where they went
+
+
+class Totals(wire.Frozen, frozen=True):
+  """What a tape's records add up to, from its first one on."""
+
+  records: Count = 0
+  now_ns: int = 0  # of the last record
+  round: Count = 0  # the newest commit that the life knew of
+  stopped: str = ""  # the reason, if it stopped in good order
+  # Of the syncer.
+  merges: Count = 0
+  merged_answers: Count = 0
+  # Of a learner.
+  ledger: OpenLedger | None = None
+  joined_ns: int | None = None
+  steps: Count = 0
+  tokens: Count = 0
+  samples: Count = 0
+  run_tokens: Count = 0  # of all learners, as the newest commit said
+  answers: Count = 0  # rounds answered
+  accepted: Count = 0
+  up_bytes: Count = 0
+  down_bytes: Count = 0
+  losses: Count = 0  # steps whose loss was finite
+  loss_sum: float = 0.0
+  dispatched_ns: int | None = None  # of the step that is under way
+  first_begin_ns: int = 0
+  last_end_ns: int = 0
+  first_step_ns: Count = 0
+  first_excess_ns: Count = 0  # the part of the first step that compiled
+  recent_ns: tuple[Count, ...] = ()  # durations of the last few steps
+  dispatched_sum_ns: Count = 0  # from dispatch to end, of all steps
+  step_sum_ns: Count = 0  # the same without work for the exchange
+  stall_ns: Count = 0
+  exchange_ns: Count = 0
+  waiting_ns: Count = 0
+  # Of the syncer, from format 11 on.
+  interval: Count = 0
+  episodes: tuple[episodes_lib.Episode, ...] = ()
+
+  def __post_init__(self) -> None:
+    if self.ledger is None:
+      return
+    book, fragments = self.ledger, len(self.ledger.base)
+    closed = sum(tokens for _, tokens in book.decided)
+    closed += sum(segment.tokens for segment in book.undecided)
+    known = all(p < fragments for p, _, _ in book.answers)
+    balanced = closed == sum(book.base)
+    if not (fragments and known and balanced and max(book.base) <= self.tokens):
+      raise ValueError("its ledger does not balance")
+
+  @property
+  def goodput_ns(self) -> int:
+    """The time in inner steps, without compilation and stalls."""
+    return self.step_sum_ns - self.first_excess_ns - self.stall_ns
+
+
+def empty(config: str, *, learner: bool, is_earlier: bool = False) -> Totals:
+  """The totals of no records, for a life with this config (canonical JSON).
+
+  Before format 13 (`is_earlier`), kept steps counted as blended.
+  """
+  sync = msgspec.json.decode(config, type=_Config).sync
+  if not learner:
+    return Totals(interval=sync.interval_steps)
+  blended = bool(sync.blend or (is_earlier and sync.keep_progress))
+  return Totals(ledger=OpenLedger(blended, (0,) * sync.num_fragments))
+
+
+class _Sync(msgspec.Struct):
+  num_fragments: Annotated[int, msgspec.Meta(ge=1, le=1 << 20)]
+  interval_steps: Count = 0
+  blend: float = 0.0
+  keep_progress: bool | None = None
+
+
+class _Config(msgspec.Struct):
+  sync: _Sync
+
+
+def round_of(record: Record) -> int | None:
+  """The newest commit that a record shows its life to know of, if any."""
+  match record.event:
+    case lt.Joined(seen=t) | lt.CommitSeen(round=t) | CaughtUp(round=t):
+      return t
+    case sy.Committed(round=t):
+      return t
+    case sy.Opened() | sy.Followed():
+      return record.event.commit.round
+    case Resumed():
+      return record.event.state.seen
+  for command in record.commands:
+    if type(command) is lt.Step:
+      return command.seen
+  return None
+
+
+def advance(totals: Totals, records: Iterable[Record]) -> Totals:
+  """Adds the records that follow; `ValueError` if they cannot follow."""
+  adder = _Adder(totals)
+  try:
+    for record in records:
+      adder.add(record)
+    return adder.finish()
+  except (LookupError, AssertionError) as error:
+    raise ValueError(f"the records contradict each other: {error!r}") from error
+
+
+def account(totals: Totals, *, died: bool) -> ledger.Account:
+  """A learner's tokens, summed over fragments, as its own tape tells them."""
+  assert totals.ledger is not None
+  return _Ledger(totals.ledger, totals.tokens).account(totals.round, died=died)
+
+
+class _Adder:
+  """Totals while records are added to them."""
+
+  def __init__(self, totals: Totals):
+    self._sums = asdict(totals)
+    self._ledger = totals.ledger and _Ledger(totals.ledger, totals.tokens)
+    self._steps_ns: list[int] = []  # of the steps added, but the life's first
+
+  def add(self, record: Record) -> None:
+    sums = self._sums
+    if record.index != sums["records"]:
+      raise ValueError(f"record {record.index} is not {sums['records']}")
+    if not sums["records"] or record.now_ns > sums["now_ns"]:
+      sums["now_ns"] = record.now_ns
+    sums["records"] += 1
+    sums["round"] = max(sums["round"], round_of(record) or 0)
+    if self._ledger:
+      self._ledger.record(record.event, record.commands)
+    for entry in (record.event, *record.commands):
+      self._take(entry)
+
+  def _take(self, entry: object) -> None:
+    sums = self._sums
+    match entry:
+      case lt.StepDone():
+        sums["tokens"] += entry.tokens
+        if sums["dispatched_ns"] is not None:
+          self._step(entry)
+      case lt.Step():
+        sums["dispatched_ns"] = sums["now_ns"]
+        sums["run_tokens"] = max(sums["run_tokens"], entry.run_tokens)
+      case lt.Encode():
+        sums["answers"] += entry.attempt == 1
+      case lt.AnswerWritten():
+        sums["up_bytes"] += entry.bytes
+      case lt.Fetched():
+        sums["down_bytes"] += entry.bytes
+      case lt.CommitSeen() if entry.counted_attempt and self._ledger:
+        sums["accepted"] += 1
+        self._ledger.counted[entry.round] = entry.counted_attempt
+      case lt.Joined() | Resumed():
+        sums["joined_ns"] = sums["now_ns"]
+      case sy.Merge():
+        sums["merges"] += 1
+        sums["merged_answers"] += len(entry.counted)
+      case CommitDigest(round=t, learners=learners) if learners:
+        found = episodes_lib.find(learners, t, sums["interval"])
+        found += sums["episodes"]
+        sums["episodes"] = episodes_lib.join(found, sums["interval"])
+      case Stop():
+        sums["stopped"] = entry.reason
+
+  def _step(self, done: lt.StepDone) -> None:
+    sums = self._sums
+    begin_ns, end_ns = sums["dispatched_ns"], sums["now_ns"]
+    previous_ns = sums["last_end_ns"] if sums["steps"] else None
+    waiting_ns, in_gap_ns, in_step_ns, step_ns = step_time.split(
+      previous_ns, begin_ns, end_ns, done.exchange_ns
+    )
+    if sums["steps"]:
+      self._steps_ns.append(step_ns)
+    else:
+      sums["first_begin_ns"], sums["first_step_ns"] = begin_ns, step_ns
+    sums["steps"] += 1
+    sums["samples"] += done.samples
+    sums["dispatched_sum_ns"] += end_ns - begin_ns
+    sums["step_sum_ns"] += step_ns
+    sums["exchange_ns"] += in_gap_ns + in_step_ns
+    sums["waiting_ns"] += waiting_ns
+    sums["last_end_ns"], sums["dispatched_ns"] = end_ns, None
+    if abs(done.loss) < HUGE_LOSS:
+      sums["losses"] += 1
+      sums["loss_sum"] += done.loss
+
+  def finish(self) -> Totals:
+    sums = self._sums
+    if self._steps_ns:
+      # The median of a whole life is not known yet; that of these steps is.
+      recent_ns = (*sums["recent_ns"], *self._steps_ns)
+      first_ns, *stalls_ns = step_time.find_excess_ns(
+        [sums["first_step_ns"], *self._steps_ns], recent_ns
+      )
+      sums["stall_ns"] += sum(stalls_ns)
+      if len(sums["recent_ns"]) < _RECENT_STEPS:
+        sums["first_excess_ns"] = first_ns
+      sums["recent_ns"] = recent_ns[-_RECENT_STEPS:]
+    if self._ledger:
+      sums["ledger"] = self._ledger.settle(sums["round"])
+    # Through plain values, so that every bound is checked as a reader will.
+    return msgspec.convert(msgspec.to_builtins(Totals(**sums)), Totals)
+
+
+class _Ledger(ledger.LifeTape):
+  """A life's ledger that can be stored, and forgets what is decided."""
+
+  def __init__(self, stored: OpenLedger, tokens: int):
+    # All answers are this life's own, so its name does not matter.
+    super().__init__(0, 0, len(stored.base), blended=stored.blended)
+    self._stored, self.tokens = stored, tokens
+    self._base, self._closed = list(stored.base), list(stored.undecided)
+    for p, key, carried in stored.answers:
+      self._answers[p].append((key, carried))
+    self._offered, self._refused = dict(stored.offered), dict(stored.refused)
+    self.counted = dict(stored.counted)
+
+  def settle(self, committed: int) -> OpenLedger:
+    """Books the segments whose answers are all decided; returns the rest."""
+    verdicts = self._verdicts(committed)
+    decided, undecided = dict(self._stored.decided), []
+    for segment in self._closed:
+      if any(key.round > committed for key, _ in segment.answers):
+        undecided.append(segment)
+        continue
+      for where, share in self._shares(segment, verdicts).items():
+        decided[where] = decided.get(where, 0) + share
+    answers = [
+      (p, key, carried)
+      for p, of_fragment in enumerate(self._answers)
+      for key, carried in of_fragment
+    ]
+    rounds = {key.round for _, key, _ in answers}
+    rounds |= {key.round for x in undecided for key, _ in x.answers}
+    return OpenLedger(
+      blended=self._stored.blended,
+      base=tuple(self._base),
+      answers=tuple(answers),
+      undecided=tuple(undecided),
+      offered=tuple(x for x in self._offered.items() if x[0].round in rounds),
+      refused=tuple(x for x in self._refused.items() if x[0].round in rounds),
+      counted=tuple(x for x in self.counted.items() if x[0] in rounds),
+      decided=tuple(sorted(decided.items())),
+    )
+
+  def account(self, committed: int, *, died: bool) -> ledger.Account:
+    """All of the life's tokens."""
+    result, verdicts = ledger.Account(), self._verdicts(committed)
+    decided = dict(self._stored.decided)
+    result.book(sum(decided.values()), decided)
+    for segment in self.segments(died=died):
+      shares = self._shares(segment, verdicts)
+      if died:  # it never saw what became of its last answers
+        unseen = shares.pop(ledger.PENDING, 0)
+        shares[ledger.DIED] = shares.get(ledger.DIED, 0) + unseen
+      result.book(segment.tokens, shares)
+    return result
+
+  def _verdicts(self, committed: int) -> ledger.Verdicts:
+    counted = {(t, 0, 0): attempt for t, attempt in self.counted.items()}
+    return ledger.Verdicts(committed, counted, {}, frozenset())
+
+  def _shares(
+    self, segment: ledger.Segment, verdicts: ledger.Verdicts
+  ) -> dict[str, int]:
+    shares = self.shares(segment, verdicts)
+    if ledger.LATE in shares:
+      shares[LATE_OR_REFUSED] = shares.pop(ledger.LATE)
+    return shares

@@ -1,0 +1,146 @@
+"""Converts records of format 4 (release 0.1.0) to format 9.
+
+Format 4 differs in these ways:
+
+- Arrays are named by their SHA-256, in fields that end in `sha256`. The values
+  are kept under the new names; `wire.matches` accepts both kinds of checksum.
+- Commits and updates have a vector clock, which nothing reads.
+- Every event on a tape begins with its time, and updates are named by four
+  fields instead of one key.
+- The first part of an update is an object of its own.
+- A learner's snapshot stores its open updates fragment by fragment.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+Json = Any  # what `json.loads` returns
+
+_CHECKSUMS = {
+  "sha256": "checksum",
+  "params_sha256": "params_checksum",
+  "outer_sha256": "outer_checksum",
+}
+_SHA256S = {new: old for old, new in _CHECKSUMS.items()}
+
+
+def upgraded(kind: str, value: Json) -> Json:
+  """Returns a record's JSON value as format 9 has it."""
+  return _RECORDS[kind](value) if kind in _RECORDS else value
+
+
+def downgraded_commit(commit: Json) -> Json:
+  """Returns a commit's JSON value as format 4 stored it."""
+  commit["vector_clock"] = commit.pop("stored")["vector_clock"]
+  commit["fragments"] = [_renamed(x, _SHA256S) for x in commit["fragments"]]
+  del commit["late_ns"]
+  for counted in commit["counted"]:
+    del counted["waited_ns"]
+  return commit
+
+
+# --- Records ------------------------------------------------------------------
+
+
+def _renamed(ref: Json, names: Mapping[str, str] = _CHECKSUMS) -> Json:
+  """Renames the checksums of a reference to stored arrays, and of its step."""
+  renamed = {names.get(name, name): value for name, value in ref.items()}
+  if renamed.get("step") is not None:
+    renamed["step"] = _renamed(renamed["step"], names)
+  return renamed
+
+
+def _with_parts(record: Json) -> Json:
+  return record | {"parts": [_renamed(part) for part in record["parts"]]}
+
+
+def _commit(commit: Json) -> Json:
+  commit["stored"] = {"format": 4, "vector_clock": commit.pop("vector_clock")}
+  commit["fragments"] = [_renamed(ref) for ref in commit["fragments"]]
+  return commit
+
+
+def _answer(header: Json) -> Json:
+  for unread in ("vector_clock", "metrics", "mac"):
+    del header[unread]
+  return _with_parts(header)
+
+
+def _step_link(link: Json) -> Json:
+  return link | {"previous": _renamed(link["previous"])}
+
+
+def _learner_state(state: Json) -> Json:
+  """Converts a state from a snapshot, which has no transfer in progress."""
+  del state["writes"], state["seen_ns"]
+  for answer in state["answers"]:
+    del answer["last_step"], answer["writing"]
+    answer["sent_ns"] = 0
+  return state | {"newest_ns": 0}
+
+
+def _learner_snapshot(header: Json) -> Json:
+  header["state"] = _learner_state(header["state"])
+  for attempt in header["attempts"]:
+    attempt["interleaved"] = True
+  return _with_parts(header)
+
+
+def _manifest(manifest: Json) -> Json:
+  manifest["commit"] = _commit(manifest["commit"])
+  manifest["learners"] = [_learner_snapshot(x) for x in manifest["learners"]]
+  return manifest
+
+
+# --- Tapes --------------------------------------------------------------------
+
+
+def _tape(segment: Json) -> Json:
+  if segment["header"] is not None:
+    segment["header"]["format"] = 4
+  segment["records"] = [
+    [index, now_ns, _entry([name, *fields]), [_entry(x) for x in commands]]
+    for index, (name, now_ns, *fields), commands in segment["records"]
+  ]
+  return segment
+
+
+def _entry(packed: list[Json]) -> list[Json]:
+  """Converts an event without its time, or a command.
+
+  New fields get their defaults. A report estimates the byte counts and the
+  refusals that these tapes lack (`report._log_files.compat_format4`).
+  """
+  match packed:
+    case ["Opened" | "Followed" as name, *epoch, commit, digest]:
+      return [name, *epoch, _commit(commit), digest]
+    case ["AnswerSeen", key, header]:
+      return ["AnswerSeen", key, _answer(header)]
+    case ["AnswerChecked", *key, reason, norms]:
+      return ["AnswerChecked", key, reason, norms]
+    case ["Check" | "Drop" as name, *key]:
+      return [name, key]
+    case ["Merged", t, fragments]:
+      return ["Merged", t, [_renamed(ref) for ref in fragments]]
+    case ["CommitDigest", *_]:
+      return [*packed, []]
+    case ["CommitSeen", *_]:
+      return [*packed, 0, 0]
+    case ["Fetched" | "AnswerWritten", *_]:
+      return [*packed, 0]
+    case ["Encode", *_]:
+      return packed[:-1]
+    case ["Resumed" | "Snapshot", *_, dict() as state]:
+      return [*packed[:-1], _learner_state(state)]
+  return packed
+
+
+_RECORDS: Mapping[str, Callable[[Json], Json]] = {
+  "answer": _answer,
+  "commit": _commit,
+  "learner-snapshot": _learner_snapshot,
+  "snapshot": _manifest,
+  "step": _step_link,
+  "tape": _tape,
+  "transfer": _with_parts,
+}

@@ -1,0 +1,268 @@
+"""Finds tapes and reads their segments, packed or not, without listing them.
+
+A life may compact its tape meanwhile. It creates a pack before it deletes the
+segments in it, so a segment that has gone is found in a newer pack.
+"""
+
+import dataclasses
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple, Protocol, TypeVar
+
+from ddiloco.protocol import keys, messages, tape, wire
+from ddiloco.protocol._log_records import packs as packs_lib
+
+_KEY = re.compile(r"tape/(?:syncer|learner-(\d{1,6}))\.(\d{1,9})/\d{9}")
+_THREADS = 32
+_READS = ThreadPoolExecutor(_THREADS, "tape")
+_SEGMENTS_AT_ONCE = 256
+_PACKS_AT_ONCE = 16
+_EPOCHS_MAX = 100_000  # that a lease is believed
+_EPOCHS_AHEAD = 32  # that are tried where no lease says how many there were
+_T = TypeVar("_T")
+_U = TypeVar("_U")
+_Life = tuple[int, int]  # the learner (-1: the syncer), and its incarnation
+
+
+class _Item(Protocol):
+  @property
+  def value(self) -> bytes: ...
+
+
+class ReadableExchange(Protocol):
+  """An exchange that can be read, by several threads at once."""
+
+  def get(self, key: str) -> _Item | None:
+    """Reads an object; None if there is none."""
+
+  def list(self, prefix: str) -> list[str]:
+    """The keys that start with `prefix`."""
+
+
+class Unreadable(Exception):
+  """A segment cannot be read; the message completes "segment N ..."."""
+
+  def __init__(self, number: int, what: str):
+    super().__init__(what)
+    self.number = number
+
+
+class Position(NamedTuple):
+  """A place in a tape: a segment, and the first pack that may hold it."""
+
+  segment: int = 0
+  pack: int = 0
+
+
+def read_all(
+  store: ReadableExchange, names: Iterable[str]
+) -> list[bytes | None]:
+  """Reads objects in parallel."""
+  names = list(names)
+  items = (_READS.map if len(names) > 1 else map)(store.get, names)
+  return [None if item is None else item.value for item in items]
+
+
+def in_parallel(function: Callable[[_T], _U], items: Iterable[_T]) -> list[_U]:
+  """Maps a function that waits for the store, and may itself `read_all`."""
+  with ThreadPoolExecutor(_THREADS, "life") as pool:
+    return list(pool.map(function, items))
+
+
+def find_end(
+  store: ReadableExchange, name: Callable[[int], str], start: int
+) -> int:
+  """The number after the last of some numbered objects, from `start` on."""
+  search = packs_lib.find_end(start)
+  numbers = next(search)
+  while True:
+    stored = read_all(store, map(name, numbers))
+    try:
+      numbers = search.send([data is not None for data in stored])
+    except StopIteration as stop:
+      return stop.value
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class StoredLog(Mapping[int, str]):
+  """One life's tape when it was found: the key of each segment, by number."""
+
+  actor: str
+  incarnation: int
+  end: int  # the number of its segments
+  packs: int = 0
+  last: packs_lib.Head | None = None  # of the last pack that can be read
+
+  def __getitem__(self, number: int) -> str:
+    if number not in range(self.end):
+      raise KeyError(number)
+    return keys.tape(self.actor, self.incarnation, number)
+
+  def __iter__(self) -> Iterator[int]:
+    return iter(range(self.end))
+
+  def __len__(self) -> int:
+    return self.end
+
+  @property
+  def loose(self) -> Position:
+    """Where the segments begin that are in no pack."""
+    last = self.last
+    return Position(last.end, last.number + 1) if last else Position()
+
+  def head(self, store: ReadableExchange, number: int) -> packs_lib.Head | None:
+    """The head of one of its packs; None if that is missing or damaged."""
+    (data,) = read_all(store, [self.pack_key(number)])
+    try:
+      who = self.actor, self.incarnation
+      return packs_lib.decode_head(data or b"", *who, number)
+    except wire.WireError:
+      return None
+
+  def segments(
+    self, store: ReadableExchange, start: Position
+  ) -> Iterator[tape.Segment]:
+    """Its segments from `start` on; raises `Unreadable` at the first damage."""
+    for number, data in enumerate(self._bytes(store, start), start.segment):
+      yield self.decode(number, data)
+
+  def decode(self, number: int, data: bytes) -> tape.Segment:
+    """One of its segments; raises `Unreadable` if these bytes are not that."""
+    try:
+      segment = tape.decode_segment(data)
+    except wire.WireError as error:
+      raise Unreadable(number, f"is damaged: {error}") from error
+    stated = segment.actor, segment.incarnation, segment.segment
+    if stated != (self.actor, self.incarnation, number):
+      life = f"{segment.actor}, start {segment.incarnation}"
+      raise Unreadable(number, f"is segment {segment.segment} of {life}")
+    return segment
+
+  def pack_key(self, number: int) -> str:
+    return packs_lib.key(self.actor, self.incarnation, number)
+
+  def _bytes(self, store: ReadableExchange, start: Position) -> Iterator[bytes]:
+    """Reads more and more at once: many readers want only the beginning."""
+    (number, pack), packs, count = start, self.packs, 1
+    while number < self.end:
+      if pack < packs:
+        numbers = range(pack, min(pack + min(count, _PACKS_AT_ONCE), packs))
+        for data in read_all(store, map(self.pack_key, numbers)):
+          for segment in self._unpack(data, pack, number)[: self.end - number]:
+            yield segment
+            number += 1
+          if number == self.end:
+            return
+          pack += 1
+      else:
+        numbers = range(number, min(number + count, self.end))
+        for data in read_all(store, map(self.__getitem__, numbers)):
+          if data is None:
+            if store.get(self.pack_key(pack)) is None:
+              raise Unreadable(number, "is missing")
+            packs = pack + 1
+            break
+          yield data
+          number += 1
+      count = min(4 * count, _SEGMENTS_AT_ONCE)
+
+  def _unpack(self, data: bytes | None, pack: int, number: int) -> list[bytes]:
+    """The segments of a pack from segment `number` on."""
+    name = self.pack_key(pack)
+    if data is None:
+      raise Unreadable(number, f"is missing, with {name}")
+    try:
+      head = packs_lib.decode_head(data, self.actor, self.incarnation, pack)
+      if head.first > number:
+        raise Unreadable(number, f"is missing: {name} begins after it")
+      return packs_lib.decode_segments(data, head)[number - head.first :]
+    except wire.WireError as error:
+      raise Unreadable(number, f"is damaged: {name}: {error}") from error
+
+
+def find_log(
+  store: ReadableExchange, actor: str, incarnation: int
+) -> StoredLog:
+  """A life's tape as it is now; it has no segments if there is none."""
+  found = StoredLog(actor, incarnation, 0)
+  noted = _noted_packs(store, actor, incarnation)
+  while True:
+    if noted is None:
+      packs = find_end(store, found.pack_key, found.packs)
+    else:
+      packs = noted
+    heads = (found.head(store, n) for n in reversed(range(packs)))
+    last = next(filter(None, heads), None)
+    found = dataclasses.replace(found, packs=packs, last=last)
+    end, readable = found.loose
+    if readable < packs:
+      end = max(end, 1) + 1  # so that a reader comes upon the damage
+    elif noted is None or store.get(keys.tape(actor, incarnation, end)):
+      end = find_end(store, lambda n: keys.tape(actor, incarnation, n), end)
+    if store.get(found.pack_key(packs)) is None:
+      return dataclasses.replace(found, end=end)
+    noted = None  # segments were packed, and may have gone, during the search
+
+
+def _noted_packs(
+  store: ReadableExchange, actor: str, incarnation: int
+) -> int | None:
+  """How many packs a tape had when a later life closed it, if one did."""
+  item = store.get(packs_lib.closed_key(actor, incarnation))
+  try:
+    packs = None if item is None else packs_lib.decode_closed(item.value)
+  except wire.WireError:
+    return None
+  if packs and store.get(packs_lib.key(actor, incarnation, packs - 1)) is None:
+    return None
+  return packs
+
+
+def find_logs(store: ReadableExchange) -> dict[_Life, StoredLog]:
+  """All tapes: those of the syncer, then those of the learners, ascending."""
+  named, epochs_ahead = _named_lives(store)
+  tried: set[_Life] = set()
+  found: dict[_Life, StoredLog] = {}
+  while lives := sorted(named - tried):
+    tried.update(lives)
+    tapes = in_parallel(lambda x: find_log(store, _actor(x[0]), x[1]), lives)
+    found |= {life: x for life, x in zip(lives, tapes, strict=True) if x.end}
+    # Members and leases may have been lost: try the next numbers as well.
+    guesses = {(0, 1), *((-1, 1 + i) for i in range(epochs_ahead))}
+    for learner, life in found:
+      if learner < 0:
+        guesses.update((-1, life + 1 + i) for i in range(epochs_ahead))
+      else:
+        guesses.update([(learner, life + 1), (learner + 1, 1)])
+    lives = sorted(guesses - tried)
+    firsts = read_all(store, (keys.tape(_actor(m), i, 0) for m, i in lives))
+    named = {x for x, y in zip(lives, firsts, strict=True) if y is not None}
+    tried.update(set(lives) - named)
+  return dict(sorted(found.items()))
+
+
+def _named_lives(store: ReadableExchange) -> tuple[set[_Life], int]:
+  """The lives that members and leases name, and how many epochs to guess."""
+  members, leases = _READS.map(store.list, (keys.MEMBERS, keys.LEASES))
+  if not members and not leases:
+    # Every run has a lease. These tapes were copied or made by hand.
+    matches = filter(None, map(_KEY.fullmatch, store.list(keys.TAPES)))
+    return {(int(match[1] or -1), int(match[2])) for match in matches}, 0
+  epochs = [_epoch(data) for data in read_all(store, leases)]
+  lives = {(-1, epoch) for epoch in range(1, max([1, *epochs]) + 1)}
+  lives.update(filter(None, map(keys.member_life, members)))
+  return lives, 1 if epochs and all(epochs) else _EPOCHS_AHEAD
+
+
+def _epoch(lease: bytes | None) -> int:
+  """The epoch of a lease; 0 if it is garbage."""
+  try:
+    epoch = messages.decode(messages.Lease, lease or b"").epoch
+  except wire.WireError:
+    return 0
+  return epoch if 0 < epoch <= _EPOCHS_MAX else 0
+
+
+def _actor(learner: int) -> str:
+  return tape.SYNCER if learner < 0 else tape.learner_actor(learner)
