@@ -21,7 +21,7 @@ import importlib
 import typing
 
 if typing.TYPE_CHECKING:
-  from ddiloco import configs
+  from ddiloco import configs, keras, transformers
   from ddiloco._comparison import Comparison, compare
   from ddiloco._params import load_params
   from ddiloco._simulation import LossCurve, Simulation, simulate

@@ -159,8 +159,8 @@ def _delete_simulated_run(workdir: pathlib.Path) -> None:
   ):
     if not workdir_lib.has_run(run):
       return
-    lives = run_lib.load(run, workdir).learners.values()
-    if not lives or any(x._pid for own in lives for x in own):
+    incarnations = run_lib.load(run, workdir).learners.values()
+    if not incarnations or any(x._pid for own in incarnations for x in own):
       raise ConfigError(
         f"{workdir} holds a run that was not simulated, which overwrite=True "
         "does not delete. Choose another workdir."
@@ -277,14 +277,16 @@ def read_results(workdir: pathlib.Path, *, kept: bool) -> Simulation:
 
 def _training(run: run_lib.Run) -> dict[int, LossCurve]:
   """Each learner's losses over all its restarts."""
-  lives = [life for own in run.learners.values() for life in own]
-  end_ns = np.concatenate([life.end_ns for life in lives])
+  incarnations = [role for own in run.learners.values() for role in own]
+  end_ns = np.concatenate([role.end_ns for role in incarnations])
   order = np.argsort(end_ns, kind="stable")
-  total = np.cumsum(np.concatenate([life.tokens for life in lives])[order])
-  losses = np.concatenate([life.losses for life in lives])[order]
-  owners = np.repeat([x.learner for x in lives], [x.steps for x in lives])[
-    order
-  ]
+  total = np.cumsum(
+    np.concatenate([role.tokens for role in incarnations])[order]
+  )
+  losses = np.concatenate([role.losses for role in incarnations])[order]
+  owners = np.repeat(
+    [x.learner for x in incarnations], [x.steps for x in incarnations]
+  )[order]
   return {
     learner: LossCurve(total[owners == learner], losses[owners == learner])
     for learner in sorted(run.learners)

@@ -78,7 +78,7 @@ class Callback(keras.callbacks.Callback):
       self._finish()
 
   def _measure_step(self, model: keras.Model) -> tuple[int, dict[str, float]]:
-    """Keras reports the epoch's mean loss, so this takes differences of sums."""
+    """Keras reports the epoch's mean loss, so this subtracts its sums."""
     mean = next((x for x in model.metrics if x.name == "loss"), None)
     if not isinstance(mean, keras.metrics.Mean):
       return 1, {}

@@ -1,4 +1,4 @@
-"""Makes a `Trainer` of transformers a learner: `ddiloco.transformers.Callback`."""
+"""Makes a `Trainer` of transformers a learner, through one callback."""
 
 import math
 import pathlib
@@ -131,9 +131,9 @@ class _StepMeter:
 
 
 def _count_tokens(
-  positional: tuple[object, ...], inputs: Mapping[str, Any]
+  positional: tuple[Any, ...], inputs: Mapping[str, Any]
 ) -> "torch.Tensor | int":
-  """Returns a batch's tokens without padding, or its examples if it has none."""
+  """Returns a batch's tokens without padding, or else its examples."""
   mask = inputs.get("attention_mask")
   if isinstance(mask, torch.Tensor) and mask.ndim == 2:
     return mask.count_nonzero()

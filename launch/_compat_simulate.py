@@ -89,9 +89,9 @@ def _follow(folder: pathlib.Path, simulate: Simulate) -> int:
 
 
 def _seed(source: tapes.Exchange) -> int:
-  """The seed with which a run was simulated, from its first tape."""
-  for life in tapes.find_lives(source):
-    if header := tapes.TapeReader(source, life, []).header:
+  """The seed with which a run was simulated, from its first event log."""
+  for incarnation in tapes.find_lives(source):
+    if header := tapes.TapeReader(source, incarnation, []).header:
       return int(header.seed)
   raise ConfigError(
     "--history names a run without a readable event log. Record a history "

@@ -51,7 +51,8 @@ def _bucket_lines(url: str) -> str:
     lines = [f"WARN bucket: {text}" for text in bucket.warnings(url)]
   except bucket.Unreadable as error:
     return f"skip bucket: its settings were not read: {error}"
-  return "\n".join(lines) or "ok   bucket: no setting adds to the cost, and no lifecycle rule applies"
+  well = "ok   bucket: no setting adds to the cost or deletes objects"
+  return "\n".join(lines) or well
 
 
 if __name__ == "__main__":

@@ -180,7 +180,7 @@ class Gcloud:
 
   def _describe(self, vm: Machine) -> Any:
     """A VM's resource, which is empty if there is no such VM."""
-    # Unlike a listing of instances, this fails if the zone does not answer.
+    # Unlike a listing of instances, this fails if the zone does not respond.
     describe = *_INSTANCES, "describe", vm.name, f"--zone={vm.zone}"
     try:
       return self.read(*describe, "--verbosity=debug")  # for an error's status

@@ -41,7 +41,7 @@ def find_excluded(
 
 
 class Head:
-  """The life of the first syncer's VM, from its start to its deletion."""
+  """The first syncer's VM, from its start to its deletion."""
 
   def __init__(self, host: Host, code_digest: str):
     self._host, self._deployment = host, host.deployment

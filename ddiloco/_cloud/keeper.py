@@ -5,7 +5,7 @@ machine. It requests slices only once the run exists. It waits for capacity up
 to the idle limit, and does not let slices be billed for long without training.
 
 It requests the slices as queued resources, and checks them every 15 s. A zone
-that does not answer delays no other. These are the reactions to all failures.
+that does not respond delays no other. These are the reactions to all failures.
 The stall time is `--stall_minutes`, and an abandoned island gets no slice until
 the start command is repeated.
 
@@ -36,13 +36,13 @@ the start command is repeated.
 - No round is committed for `--idle_hours` (24; 0 means no limit), whatever the
   cause. The run fails, and all machines are deleted. Repeat the start command
   to resume it. If a quorum has slices by then, it gets the stall time in
-  addition. If Google does not answer, the VM stays for up to 12 more hours to
+  addition. If Google does not respond, the VM stays for up to 12 more hours to
   delete the slices. The start command and `status` show the limit.
 - A syncer runs out of restarts or exits with one of those codes, or fewer
   islands than the quorum are left. The run fails. All machines are deleted, and
   the command exits with 1.
 - The bucket is unreachable. Slices delete themselves after 20 minutes, and are
-  requested again when it answers. After 12 hours, the run fails.
+  requested again when it responds. After 12 hours, the run fails.
 - The keeper or its VM is lost. Each machine deletes itself after 20 minutes.
   Run the start command again.
 - A VM cannot start, or may not delete itself. It powers off, after which only

@@ -20,7 +20,7 @@ class Progress(NamedTuple):
   steps: Mapping[int, int] = {}  # by learner
   awaits_final_loss: bool = False  # which an island has yet to measure
   excluded: frozenset[int] = frozenset()  # learners that must not train
-  away: bool = False  # the bucket did not answer, so the rest is old
+  away: bool = False  # the bucket did not respond, so the rest is old
 
 
 class Ledger:

@@ -22,16 +22,16 @@ _TIMEOUT_S = 60
 
 def fetch(session: requests.Session, url: str, file: str) -> Exit:
   """Writes the newest version of the secret at a URL, for its owner alone."""
-  answer = session.get(f"{url}/versions/latest:access", timeout=_TIMEOUT_S)
-  if not answer.ok:
+  reply = session.get(f"{url}/versions/latest:access", timeout=_TIMEOUT_S)
+  if not reply.ok:
     print(
       f"error: the run key cannot be read from {url}: HTTP "
-      f"{answer.status_code}. --key_readers must name the pods' account.",
+      f"{reply.status_code}. --key_readers must name the pods' account.",
       file=sys.stderr,
     )
     # Only a secret that does not exist is final: new rights take minutes.
-    return Exit.USER_ERROR if answer.status_code == 404 else Exit.FAILED
-  key = base64.urlsafe_b64decode(answer.json()["payload"]["data"])
+    return Exit.USER_ERROR if reply.status_code == 404 else Exit.FAILED
+  key = base64.urlsafe_b64decode(reply.json()["payload"]["data"])
   flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
   with open(os.open(file, flags, 0o600), "wb") as output:
     output.write(key)

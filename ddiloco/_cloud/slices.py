@@ -50,7 +50,7 @@ class SliceKeeper:
     self._gcloud = gcloud_lib.Gcloud(ledger.deployment.project)
 
   def follow_run(self) -> None:
-    """Takes in the run's progress. This needs no answer from Google."""
+    """Takes in the run's progress. This needs no reply from Google."""
     island, progress = self.island, self._ledger.progress
     now, number = self._ledger.now(), self.machine.number
     if island.state == ACTIVE:

@@ -1,4 +1,4 @@
-"""Makes the two configs of a fair comparison, and gives both the same faults."""
+"""Makes the two configs of a fair comparison, with the same faults in both."""
 
 import dataclasses
 import itertools
@@ -78,7 +78,7 @@ def _nest(dotted: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _read_faults(text: str, config: Config) -> list[Fault]:
-  """Returns the faults at times, because the two sides differ in their rounds."""
+  """Returns the faults at times, because the two sides' rounds differ."""
   try:
     script = fault_script.parse(text)
   except ValueError as error:

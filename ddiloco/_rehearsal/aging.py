@@ -2,7 +2,7 @@
 
 The newest commit is written again under a later round, with the newest versions
 that are stored in full. All earlier rounds get the emptied commit keys that a
-long run has. Members, leases, tapes and checkpoints stay as they are.
+long run has. Members, leases, event logs and checkpoints stay as they are.
 
 The syncer and a quorum of islands then start and train for 16 rounds, with the
 links' latency but no rate limit. For comparison, the same is done once without

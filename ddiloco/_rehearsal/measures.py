@@ -67,7 +67,9 @@ class Rejoin:
   killed_at_round: int
   exit_codes: tuple[int, ...]
   rounds_missed: int
-  copies: float  # from its first request until a commit counts its new life
+  copies: (
+    float  # from its first request until a commit counts its new incarnation
+  )
   compiling_copies: float  # that were left out of these; see `split_compiling`
   precompiling_copies: float  # in which it compiled in the background
   downloaded_copies: float  # of parameters and steps

@@ -29,7 +29,7 @@ class State(NamedTuple):
 
   params: Tensors
   moments: jax.Array
-  steps: jax.Array  # that went into the moments, over all lives
+  steps: jax.Array  # that went into the moments, over all incarnations
 
 
 class Step(NamedTuple):
@@ -45,7 +45,7 @@ def log_path(folder: pathlib.Path, learner: int) -> pathlib.Path:
 
 
 def read_log(path: pathlib.Path) -> list[Step]:
-  """The steps that a learner has completed, in all its lives."""
+  """The steps that a learner has completed, in all its incarnations."""
   lines = path.read_text().split("\n")[:-1] if path.exists() else []
   return [Step(float(end), int(n)) for end, n in map(str.split, lines)]
 

@@ -65,8 +65,8 @@ class _Script:
     self._wait_for_checkpoint()
     with self._timed("rejoin", f"killing island {VICTIM}"):
       measured.rejoin = self._kill_island()
-    lives = {x.lease.epoch for x in self._stage.leases}
-    measured.needless_takeovers = len(lives) - len(self._shards) - 1
+    incarnations = {x.lease.epoch for x in self._stage.leases}
+    measured.needless_takeovers = len(incarnations) - len(self._shards) - 1
     self._say("restarting the run at its current round")
     measured.young = self._restart("young", 0)
     self._say(f"restarting the run after {AGE_ROUNDS:,} rounds")
@@ -115,10 +115,10 @@ class _Script:
       downloaded_copies=read / scale.forecast.model_bytes,
     )
 
-  def _wait_until_merged(self, learner: int, after_life: int = 0) -> Committed:
+  def _wait_until_merged(self, learner: int, after_start: int = 0) -> Committed:
     return self._stage.wait_for_commit(
       f"island {learner} to be merged",
-      lambda commit: _life(commit, learner) > after_life,
+      lambda commit: _incarnation(commit, learner) > after_start,
     )
 
   def _settle(self) -> Committed:
@@ -214,10 +214,10 @@ class _Script:
     old.kill()
     codes = _exit_codes(old)
     before = stage.steps(VICTIM)
-    life = max(_life(x.commit, VICTIM) for x in stage.commits)
+    incarnation = max(_incarnation(x.commit, VICTIM) for x in stage.commits)
     new = stage.start_island(f"{old.name} again", VICTIM, scale.island_link())
     begin_s = stage.wait_until_up(new)
-    back = self._wait_until_merged(VICTIM, life)
+    back = self._wait_until_merged(VICTIM, incarnation)
     last = stage.wait_for_round(back.commit.round + self._interval)
     later = self._commits_between(back, last)
     requests = stage.requests(killed_s, back.time_s)
@@ -235,7 +235,7 @@ class _Script:
     return measures.Rejoin(
       killed_at_round=killed_at,
       exit_codes=codes,
-      rounds_missed=sum(not _life(commit, VICTIM) for commit in away),
+      rounds_missed=sum(not _incarnation(commit, VICTIM) for commit in away),
       copies=(back.time_s - begin_s - compiling_s) / scale.copy_s,
       compiling_copies=compiling_s / scale.copy_s,
       precompiling_copies=ahead_s / scale.copy_s,
@@ -243,7 +243,8 @@ class _Script:
       optimizer_restored=kept > 0,
       optimizer_from=source if kept else "nowhere",
       optimizer_steps_lost=max(before[-1].optimizer_steps - kept, 0),
-      merged_rounds_share=sum(_life(x, VICTIM) > 0 for x in later) / len(later),
+      merged_rounds_share=sum(_incarnation(x, VICTIM) > 0 for x in later)
+      / len(later),
       others_steps_lost=lost,
       others_pace=pace,
     )
@@ -324,10 +325,10 @@ class _Script:
     return (last.commit.round - first.commit.round) / steps
 
 
-def _life(commit: Commit, learner: int) -> int:
-  """The life of a learner that a commit has merged; 0 if none."""
-  lives = (x.incarnation for x in commit.counted if x.learner == learner)
-  return max(lives, default=0)
+def _incarnation(commit: Commit, learner: int) -> int:
+  """The incarnation of a learner that a commit has merged; 0 if none."""
+  incarnations = (x.incarnation for x in commit.counted if x.learner == learner)
+  return max(incarnations, default=0)
 
 
 def _exit_codes(actor: Actor) -> tuple[int, ...]:

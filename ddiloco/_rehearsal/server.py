@@ -130,9 +130,9 @@ class Server:
       contextlib.suppress(asyncio.CancelledError, *ends),
     ):
       while True:
-        await self._answer(port, reader, writer)
+        await self._update(port, reader, writer)
 
-  async def _answer(
+  async def _update(
     self,
     port: _Port,
     reader: asyncio.StreamReader,

@@ -20,7 +20,7 @@ class Hosts:
     if not self.leads:
       island.say(text)
       return messages.decode(island.next(), messages.Gathered).texts
-    texts = [text, *(answer for answer, _ in island.answers())]
+    texts = [text, *(reply for reply, _ in island.answers())]
     island.send(messages.Gathered(texts))
     return texts
 

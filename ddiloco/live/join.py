@@ -252,8 +252,8 @@ class Island:
     """Hands in an inner step; returns the parameters for the next one.
 
     It waits for the previous step, but not for this one, a peer or the syncer.
-    After the run's stop it returns the parameters as they are. The eleventh such
-    call ends the `with` block, so that a loop that never tests `over` ends too.
+    After the run's stop it returns the parameters as they are. The eleventh
+    such call ends the `with` block, for loops that never test `over`.
 
     Args:
       params: as the step has left them; they may be donated afterwards.

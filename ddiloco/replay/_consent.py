@@ -1,4 +1,4 @@
-"""Checks the functions that tapes name, before a replay imports them."""
+"""Checks the functions that event logs name, before a replay imports them."""
 
 import dataclasses
 
@@ -15,14 +15,14 @@ def allowed(
   `own` are the user's configs. A replay sends no metrics, so the result names
   no receiver of them.
   """
-  lives = tuple(
-    dataclasses.replace(life, config=_without_metrics(life.config))
-    for life in history.lives
+  logs = tuple(
+    dataclasses.replace(log, config=_without_metrics(log.config))
+    for log in history.lives
   )
   history = dataclasses.replace(
-    history, config=_without_metrics(history.config), lives=lives
+    history, config=_without_metrics(history.config), lives=logs
   )
-  for config in (history.config, *(life.config for life in lives)):
+  for config in (history.config, *(log.config for log in logs)):
     found = _functions.named(config)
     found.pop("sync.close_rule", None)  # The event logs hold its decisions.
     if not history.genesis.has_arrays:

@@ -5,7 +5,7 @@ Another processor, library or release rounds differently. Two distances remain:
 - The parameters of the newest commit, in proportion to how far training moved
   them. The run has only checksums of older ones. Training amplifies rounding
   differences, so this distance grows with the length of the replay.
-- The loss of every inner step, which the tapes record. It stays close.
+- The loss of every inner step, which the event logs record. It stays close.
 
 A comparison by distance passes if one of these holds:
 
@@ -40,10 +40,10 @@ from ddiloco.replay.history import BadTape, History, Life
 # Keys in the replay's own exchange; a fragment's number follows.
 START = "start/"
 _STORED = "stored/"
-_LOSSES = "losses/"  # A life's name follows.
+_LOSSES = "losses/"  # An incarnation's name follows.
 _PARAMETERS_MAX = 0.05
 _LOSS_MAX = 0.01
-_HUGE_LOSS = 1e30  # how a tape records a loss that is not finite
+_HUGE_LOSS = 1e30  # how an event log records a loss that is not finite
 
 
 class Deviation(NamedTuple):
@@ -68,7 +68,7 @@ class Deviation(NamedTuple):
 
 
 class Losses:
-  """Sums up how the replayed losses of one life differ from its tape's."""
+  """Sums up how the replayed losses differ from those in one event log."""
 
   def __init__(self) -> None:
     self._last = 0, 0.0  # the replayed step, and its loss
@@ -86,9 +86,9 @@ class Losses:
       self._off += min(abs(self._last[1] - loss), scale)
       self._total += scale if scale < _HUGE_LOSS else 0.0
 
-  def save(self, life: Life, scratch: Exchange) -> None:
+  def save(self, log: Life, scratch: Exchange) -> None:
     """Leaves the sums for `measure`, which may run in another process."""
-    key = f"{_LOSSES}{life.header.actor}.{life.incarnation}"
+    key = f"{_LOSSES}{log.header.actor}.{log.incarnation}"
     scratch.put(key, json.dumps([self._off, self._total]).encode())
 
 

@@ -76,11 +76,11 @@ def find_in_logs(
 ) -> Iterator[str]:
   """Yields a warning for each learner whose last steps followed no commit."""
   for member in members:
-    for life in learners.get(member.learner, ()):
-      if life.incarnation != member.incarnation or life.stopped == COMPLETED:
+    for log in learners.get(member.learner, ()):
+      if log.incarnation != member.incarnation or log.stopped == COMPLETED:
         continue
-      ends_ns = life.end_ns[life.seen >= member.seen]
-      if len(ends_ns) <= _STEPS_MIN or life.seen[-1] != member.seen:
+      ends_ns = log.end_ns[log.seen >= member.seen]
+      if len(ends_ns) <= _STEPS_MIN or log.seen[-1] != member.seen:
         continue
       far = member.seen + _INTERVALS * config.sync.interval_steps
       missed = {

@@ -19,24 +19,24 @@ def measure(run: Run) -> int | None:
 
   It is None if no learner has trained through a whole one.
   """
-  life = _find_busiest(run)
-  if life is None:
+  log = _find_busiest(run)
+  if log is None:
     return None
-  rounds, begins = np.unique(life.seen, return_index=True)
-  ends = np.searchsorted(life.seen, rounds + run.config.sync.interval_steps)
-  # The life has joined at some point between two commits.
-  steps = (ends - begins)[(ends < len(life.seen)) & (begins > 0)]
+  rounds, begins = np.unique(log.seen, return_index=True)
+  ends = np.searchsorted(log.seen, rounds + run.config.sync.interval_steps)
+  # The incarnation has joined at some point between two commits.
+  steps = (ends - begins)[(ends < len(log.seen)) & (begins > 0)]
   return round(float(np.median(steps))) if len(steps) else None
 
 
 def find_cause(run: Run) -> str | None:
   """Returns what has stretched H, or None if it is as configured."""
-  life, real = _find_busiest(run), measure(run)
-  if life is None or real is None or not life.throttles:
+  log, real = _find_busiest(run), measure(run)
+  if log is None or real is None or not log.throttles:
     return None
   if not wording.is_stretched(real, _get_configured(run)):
     return None
-  return life.throttles.most_common(1)[0][0]
+  return log.throttles.most_common(1)[0][0]
 
 
 def summarise(run: Run) -> dict[str, int | str | None]:
@@ -73,8 +73,8 @@ def _get_configured(run: Run) -> int:
 
 
 def _find_busiest(run: Run) -> LearnerLife | None:
-  """A life that has missed most commits knows nothing of their pace."""
-  lives = list(itertools.chain(*run.learners.values()))
-  most = max((len(life.counted) for life in lives), default=0)
-  following = (life for life in lives if 2 * len(life.counted) >= most)
-  return max(following, key=lambda life: life.steps, default=None)
+  """An incarnation that has missed most commits knows nothing of their pace."""
+  logs = list(itertools.chain(*run.learners.values()))
+  most = max((len(log.counted) for log in logs), default=0)
+  following = (log for log in logs if 2 * len(log.counted) >= most)
+  return max(following, key=lambda log: log.steps, default=None)

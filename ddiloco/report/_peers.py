@@ -47,8 +47,10 @@ def read_peers(exchange: Exchange) -> Iterator[Peer]:
   named: list[tuple[str, str, type[Lease] | type[Member]]] = [
     ("the syncer", key, Lease) for key in exchange.list(keys.LEASES)
   ]
-  for life in keys.newest_lives(exchange.list(keys.MEMBERS)).items():
-    named.append((f"learner {life[0]}", keys.member(*life), Member))
+  for incarnation in keys.newest_lives(exchange.list(keys.MEMBERS)).items():
+    named.append(
+      (f"learner {incarnation[0]}", keys.member(*incarnation), Member)
+    )
   for who, key, kind in named:
     if (item := exchange.get(key)) is not None:
       record: Lease | Member | None

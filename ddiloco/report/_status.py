@@ -26,5 +26,5 @@ def describe(run: Run) -> str:
 
 def _all_stopped(run: Run) -> bool:
   """Whether every learner has ended its newest start in good order."""
-  newest = [lives[-1] for lives in run.learners.values() if lives]
-  return bool(newest) and all(life.stopped for life in newest)
+  newest = [logs[-1] for logs in run.learners.values() if logs]
+  return bool(newest) and all(log.stopped for log in newest)

@@ -1,4 +1,4 @@
-"""Charges a simulated life for work that does not pass through the exchange.
+"""Charges a simulated role for work that does not pass through the exchange.
 
 Jobs save and restore checkpoints, and merge, by plain calls that return at
 once. These wrappers record the time as owed, and the process lets it pass
@@ -64,7 +64,7 @@ class _ChargedArrays:
 
 
 class ChargedCompute:
-  """A world's compute, as one life uses it."""
+  """A world's compute, as one incarnation uses it."""
 
   def __init__(
     self, compute: JaxCompute | NullCompute, process: Process, network: Network
@@ -82,13 +82,13 @@ class ChargedCompute:
     return SizedStateBytes(sizes.transfer)
 
   def learner_arrays(self, learner: int, state: State) -> LearnerArrays:
-    """The arrays of a life that begins."""
+    """The arrays of an incarnation that begins."""
     return self._sized(learner, self._compute.learner_arrays(learner, state))
 
   def resumed_arrays(
     self, learner: int, header: LearnerSnapshot, data: bytes
   ) -> LearnerArrays:
-    """The arrays of a life that goes on from a snapshot."""
+    """The arrays of an incarnation that goes on from a snapshot."""
     arrays = self._compute.resumed_arrays(learner, header, data)
     return self._sized(learner, arrays)
 

@@ -18,7 +18,7 @@ _SOUND_INTERVALS, _SOUND_ROUNDS = 10, 100
 
 
 class Watch:
-  """Counts the lives of learners that end with non-finite parameters."""
+  """Counts the incarnations of learners that end with non-finite parameters."""
 
   def __init__(self, world: World) -> None:
     """Create it after whatever else sets `world.on_end`."""

@@ -26,7 +26,7 @@ class _Sample(NamedTuple):
 
   now_ns: int
   commit: Commit
-  steps: dict[str, int]  # of each learner, over all its lives
+  steps: dict[str, int]  # of each learner, over all its incarnations
   processed: int  # tokens
   merged: int  # tokens, summed over the fragments
 
@@ -79,8 +79,12 @@ class Meter:
     slowest = min(map(network.rate, world.learners))
     self.copy_s = model_bytes / slowest if slowest < math.inf else None
     self._samples: list[_Sample] = []
-    self._lives: dict[str, tuple[int, int]] = {}  # steps and tokens, by life
-    self._first: dict[str, int] = {}  # the first sample that merged a life
+    self._incarnations: dict[
+      str, tuple[int, int]
+    ] = {}  # steps and tokens, by incarnation
+    self._first: dict[
+      str, int
+    ] = {}  # the first sample that merged an incarnation
     self._claimed_ns: dict[int, int | None] = {}  # by epoch
     self._committed_ns: dict[int, int] = {}  # the first commit, by epoch
     world.exchange.on_write.append(self._written)
@@ -91,7 +95,7 @@ class Meter:
     return self._start() is not None
 
   def is_merged(self, learner: str) -> bool:
-    """Whether a commit has counted the learner's present life."""
+    """Whether a commit has counted the learner's present incarnation."""
     return self._world.processes[learner].name in self._first
 
   def measures(self) -> Measures:
@@ -138,15 +142,15 @@ class Meter:
       process = world.processes.get(name)
       if process is not None and process.actor is not None:
         state = process.actor.state
-        self._lives[process.name] = state.step, state.tokens
+        self._incarnations[process.name] = state.step, state.tokens
         if commit.counted_of(process.number, state.incarnation):
           self._first.setdefault(process.name, len(self._samples))
     steps = dict.fromkeys(world.learners, 0)
-    for life, (count, _) in self._lives.items():
-      steps[_who(life)] += count
+    for incarnation, (count, _) in self._incarnations.items():
+      steps[_who(incarnation)] += count
     merged = sum(c.tokens for x in commit.counted for c in x.contributions)
     merged += self._samples[-1].merged if self._samples else 0
-    processed = sum(tokens for _, tokens in self._lives.values())
+    processed = sum(tokens for _, tokens in self._incarnations.values())
     self._samples.append(
       _Sample(world.heap.now_ns, commit, steps, processed, merged)
     )
@@ -154,15 +158,15 @@ class Meter:
   def _start(self) -> int | None:
     """The sample by which every learner had been merged."""
     first: dict[str, int] = {}
-    for life, index in self._first.items():
-      first.setdefault(_who(life), index)
+    for incarnation, index in self._first.items():
+      first.setdefault(_who(incarnation), index)
     complete = len(first) == len(self._world.learners)
     return max(first.values()) if complete else None
 
   def _steady(self, start: int | None) -> tuple[float | None, float | None]:
     """Rounds per step and the merged share, from an interval after the start.
 
-    In that interval, answers carry fewer steps than they do later. Closing
+    In that interval, updates carry fewer steps than they do later. Closing
     rounds are left out too, because they merge work without any new steps.
     """
     if start is None:
@@ -199,8 +203,8 @@ class Meter:
         return None, None
       later = self._samples[self._first[process.name] :]
       times_s.append((later[0].now_ns - process.born_ns) / SECOND_NS)
-      life = process.number, process.actor.state.incarnation
-      counted = sum(bool(x.commit.counted_of(*life)) for x in later)
+      incarnation = process.number, process.actor.state.incarnation
+      counted = sum(bool(x.commit.counted_of(*incarnation)) for x in later)
       shares.append(counted / len(later))
     return max(times_s, default=None), min(shares, default=None)
 
@@ -223,5 +227,5 @@ class Meter:
     return seconds / self.copy_s
 
 
-def _who(life: str) -> str:
-  return life.partition("/")[0]
+def _who(role: str) -> str:
+  return role.partition("/")[0]

@@ -1,4 +1,4 @@
-"""The audit's view of tapes: what a life has stored, packed or not."""
+"""The audit's view of event logs: what a role has stored, packed or not."""
 
 import itertools
 import re
@@ -14,7 +14,7 @@ _SEGMENT = re.compile(r"tape/([^/]+)\.(\d+)/(\d+)")
 def stored_records(
   exchange: SimExchange, actor: str, incarnation: int
 ) -> list[tape.Record]:
-  """A life's records, up to a segment that was torn as its writer died."""
+  """A log's records, up to a segment that was torn as its writer died."""
   segments: list[bytes] = []
   for head, data in _packs_of(exchange, actor, incarnation):
     segments += packs.decode_segments(data, head)
@@ -30,7 +30,7 @@ def stored_records(
 
 
 def may_delete(exchange: SimExchange, key: str) -> bool:
-  """Whether no record of a tape is lost with this object."""
+  """Whether no record of an event log is lost with this object."""
   if not (match := _SEGMENT.fullmatch(key)):
     return not key.startswith(keys.TAPES)
   actor, incarnation, segment = match[1], int(match[2]), int(match[3])

@@ -30,7 +30,7 @@ def train(config: Config, cache_dir: str) -> dict[str, float]:
   learners = [
     plain_diloco.Learner(x, x.first_state, fragments, int4=False) for x in inner
   ]
-  values = settings.list_for_syncer(config) | {"int4": False}
+  values = settings.list_for_syncer(config)
   syncer = plain_diloco.Syncer(
     inner[0].first_params, plain_diloco.Settings(**values)
   )

@@ -1,9 +1,9 @@
 """An exchange that looks as if a run had gone on for any number of rounds.
 
 `AgedExchange` makes each object when it is read, and counts the requests. The
-formats are real, the history is not: all learners step in time, answer every
-round and are always merged, and each life ends with a kill after the same
-number of rounds. There are no arrays, so nobody can join this run.
+formats are real, the history is not: all learners step in time, send in every
+round and are always merged, and each incarnation ends with a kill after the
+same number of rounds. There are no arrays, so nobody can join this run.
 """
 
 import functools
@@ -30,7 +30,7 @@ from ddiloco.sim.clock import EPOCH_NS
 
 _RUN_ID = "a9ed" * 8
 STEP_TOKENS = 262_144
-_ANSWER_BYTES = 65_800_000
+_UPDATE_BYTES = 65_800_000
 _HOST = "sim"  # A report would wait for the heartbeats of any other host.
 _DIGEST = "0" * 64
 _SEGMENTS = 2  # of a learner and of the syncer, a round
@@ -40,9 +40,10 @@ _Events = list[tuple[float, object, tuple[object, ...]]]  # at a share of a step
 class AgedExchange:
   """The read-only exchange of a run of `config` after so many rounds.
 
-  Each learner's life lasts about `life_rounds` (0: the whole run). Without
-  `packed` the tapes are segments only, as release 0.2.0 wrote them. Every
-  request takes `latency_s`. Listing `commit/` or `tape/` raises an error.
+  Each learner's incarnation lasts about `life_rounds` (0: the whole run).
+  Without `packed` the event logs are segments only, as release 0.2.0 wrote
+  them. Every request takes `latency_s`. Listing `commit/` or `tape/` raises an
+  error.
   """
 
   url = "an aged run"
@@ -73,8 +74,8 @@ class AgedExchange:
     self._pack_rounds = max(packs_lib.SEGMENTS // _SEGMENTS // interval, 1)
     self._pack_rounds *= interval
     packs = -(-(life_rounds or rounds) // self._pack_rounds)
-    self._life_rounds = packs * self._pack_rounds
-    self.lives = -(-rounds // self._life_rounds)  # of each learner
+    self._start_rounds = packs * self._pack_rounds
+    self.lives = -(-rounds // self._start_rounds)  # of each learner
     self._lock = threading.Lock()
     self._object = functools.cache(self._make)
     self._early_totals = functools.cache(self._add_up)
@@ -93,8 +94,8 @@ class AgedExchange:
     if any(x.startswith(prefix) or prefix.startswith(x) for x in long):
       raise AssertionError(f"listing {prefix!r} grows with the run's age")
     self._count("list", 0)
-    learners, lives = range(self.config.learners.count), range(self.lives)
-    members = (keys.member(m, i + 1) for m in learners for i in lives)
+    learners, logs = range(self.config.learners.count), range(self.lives)
+    members = (keys.member(m, i + 1) for m in learners for i in logs)
     return sorted(x for x in (keys.lease(0), *members) if x.startswith(prefix))
 
   def _count(self, method: str, size: int) -> None:
@@ -111,76 +112,97 @@ class AgedExchange:
       return messages.encode(self._commit(t)) if t <= self.rounds else None
     if key == keys.lease(0):
       return messages.encode(messages.Lease(1, "", _HOST, 1, self.rounds))
-    if (life := keys.member_life(key)) and self._span(*life):
-      return messages.encode(messages.Member(_RUN_ID, *life, "", _HOST, 1))
+    if (start_id := keys.member_life(key)) and self._span(*start_id):
+      return messages.encode(messages.Member(_RUN_ID, *start_id, "", _HOST, 1))
     if not key.startswith(keys.TAPES):
       return None
     *_, name, number = key.split("/")
     actor, _, incarnation = name.partition(".")
-    life = int(actor.partition("-")[2] or -1), int(incarnation)
-    if key == packs_lib.closed_key(actor, life[1]):
-      closed = self.packed and life[0] >= 0 and self._span(life[0], life[1] + 1)
-      return (
-        packs_lib.encode_closed(self._pack_count(*life)) if closed else None
+    start_id = int(actor.partition("-")[2] or -1), int(incarnation)
+    if key == packs_lib.closed_key(actor, start_id[1]):
+      closed = (
+        self.packed
+        and start_id[0] >= 0
+        and self._span(start_id[0], start_id[1] + 1)
       )
-    if key == packs_lib.key(actor, life[1], int(number)):
-      there = int(number) < self._pack_count(*life)
-      return self._pack(*life, int(number)) if there else None
-    packed = self._pack_count(*life) * self._pack_rounds * _SEGMENTS
-    loose = range(packed, len(self._span(*life)) * _SEGMENTS)
+      return (
+        packs_lib.encode_closed(self._pack_count(*start_id)) if closed else None
+      )
+    if key == packs_lib.key(actor, start_id[1], int(number)):
+      there = int(number) < self._pack_count(*start_id)
+      return self._pack(*start_id, int(number)) if there else None
+    packed = self._pack_count(*start_id) * self._pack_rounds * _SEGMENTS
+    loose = range(packed, len(self._span(*start_id)) * _SEGMENTS)
     if int(number) in loose or (packed and not int(number)):
-      return tape.encode_segment(self._segment(*life, int(number)))
+      return tape.encode_segment(self._segment(*start_id, int(number)))
     return None
 
   # --- Packs ----------------------------------------------------------------
 
-  def _span(self, learner: int, life: int) -> range:
-    """The rounds of a life; learner -1 is the syncer."""
-    if learner >= self.config.learners.count or life < 1:
+  def _span(self, learner: int, incarnation: int) -> range:
+    """The rounds of an incarnation; learner -1 is the syncer."""
+    if learner >= self.config.learners.count or incarnation < 1:
       return range(0)
-    length = self.rounds if learner < 0 else self._life_rounds
-    return range(1, self.rounds + 1)[(life - 1) * length : life * length]
+    length = self.rounds if learner < 0 else self._start_rounds
+    return range(1, self.rounds + 1)[
+      (incarnation - 1) * length : incarnation * length
+    ]
 
-  def _pack_count(self, learner: int, life: int) -> int:
-    return self.packed * len(self._span(learner, life)) // self._pack_rounds
+  def _pack_count(self, learner: int, incarnation: int) -> int:
+    return (
+      self.packed * len(self._span(learner, incarnation)) // self._pack_rounds
+    )
 
-  def _segments(self, m: int, life: int, pack: int) -> Iterator[tape.Segment]:
+  def _segments(
+    self, m: int, incarnation: int, pack: int
+  ) -> Iterator[tape.Segment]:
     size = self._pack_rounds * _SEGMENTS
     for number in range(pack * size, (pack + 1) * size):
-      yield self._segment(m, life, number)
+      yield self._segment(m, incarnation, number)
 
-  def _pack(self, learner: int, life: int, number: int) -> bytes:
-    segments = list(self._segments(learner, life, number))
-    where = segments[0].actor, life, number, segments[0].segment
+  def _pack(self, learner: int, incarnation: int, number: int) -> bytes:
+    segments = list(self._segments(learner, incarnation, number))
+    where = segments[0].actor, incarnation, number, segments[0].segment
     data = [tape.encode_segment(segment) for segment in segments]
     return packs_lib.encode(
-      *where, data, self._totals_at(learner, life, number)
+      *where, data, self._totals_at(learner, incarnation, number)
     )
 
-  def _add_up(self, learner: int, life: int, pack: int) -> totals_lib.Totals:
+  def _add_up(
+    self, learner: int, incarnation: int, pack: int
+  ) -> totals_lib.Totals:
     if pack < 0:
       return totals_lib.empty(self._config_json, learner=learner >= 0)
-    segments = self._segments(learner, life, pack)
+    segments = self._segments(learner, incarnation, pack)
     records = (record for segment in segments for record in segment.records)
     return totals_lib.advance(
-      self._early_totals(learner, life, pack - 1), records
+      self._early_totals(learner, incarnation, pack - 1), records
     )
 
-  def _totals_at(self, learner: int, life: int, pack: int) -> totals_lib.Totals:
+  def _totals_at(
+    self, learner: int, incarnation: int, pack: int
+  ) -> totals_lib.Totals:
     """Totals by extrapolation: from the second pack on they grow evenly."""
     if pack <= 2:
-      return self._early_totals(learner, life, pack)
-    second, third = (self._early_totals(learner, life, i) for i in (1, 2))
+      return self._early_totals(learner, incarnation, pack)
+    second, third = (
+      self._early_totals(learner, incarnation, i) for i in (1, 2)
+    )
     plain = _extrapolate(wire.to_plain(second), wire.to_plain(third), pack - 2)
     totals = msgspec.convert(plain, totals_lib.Totals)
-    before = self._span(learner, life).start - 1
+    before = self._span(learner, incarnation).start - 1
     loss_sum = _loss_sum(before + totals.steps) - _loss_sum(before)
     return replace(totals, loss_sum=loss_sum)
 
   # --- Records --------------------------------------------------------------
 
-  def _segment(self, learner: int, life: int, number: int) -> tape.Segment:
-    span, (nth, half) = self._span(learner, life), divmod(number, _SEGMENTS)
+  def _segment(
+    self, learner: int, incarnation: int, number: int
+  ) -> tape.Segment:
+    span, (nth, half) = (
+      self._span(learner, incarnation),
+      divmod(number, _SEGMENTS),
+    )
     t = span[nth]
     if learner < 0:
       actor, opening = tape.SYNCER, self._opened
@@ -191,20 +213,20 @@ class AgedExchange:
     events, header = halves[half], None
     index = 1 + nth * sum(map(len, halves)) + half * len(halves[0])
     if not number:
-      events, index = [opening(learner, life, t), *events], 0
-      header = self._header(actor, life, t)
+      events, index = [opening(learner, incarnation, t), *events], 0
+      header = self._header(actor, incarnation, t)
     records = tuple(
       tape.Record(i, t * self._step_ns + round(at * self._step_ns), event, out)
       for i, (at, event, out) in enumerate(events, index)
     )
-    return tape.Segment(actor, life, number, header, records)
+    return tape.Segment(actor, incarnation, number, header, records)
 
-  def _header(self, actor: str, life: int, t: int) -> tape.Header:
+  def _header(self, actor: str, incarnation: int, t: int) -> tape.Header:
     started_ns = (t - 1) * self._step_ns
     return tape.Header(
       run_id=_RUN_ID,
       actor=actor,
-      incarnation=life,
+      incarnation=incarnation,
       seed=self.config.seed,
       config=self._config_json,
       config_sha256=self.config.digest,
@@ -220,16 +242,18 @@ class AgedExchange:
     )
 
   def _joined(
-    self, learner: int, life: int, t: int
+    self, learner: int, incarnation: int, t: int
   ) -> tuple[float, object, tuple[object, ...]]:
     commit = self._commit(t - 1)
-    joined = lt.Joined(learner, life, t - 1, commit.tokens, commit.versions, 0)
+    joined = lt.Joined(
+      learner, incarnation, t - 1, commit.tokens, commit.versions, 0
+    )
     return -0.5, joined, (lt.Step(1, 0, t - 1, commit.tokens),)
 
   def _opened(
-    self, learner: int, life: int, t: int
+    self, learner: int, incarnation: int, t: int
   ) -> tuple[float, object, tuple[object, ...]]:
-    return -0.5, sy.Opened(life, self._commit(0), _DIGEST), ()
+    return -0.5, sy.Opened(incarnation, self._commit(0), _DIGEST), ()
 
   def _offer(self, t: int, step: int) -> tuple[messages.Contribution, ...]:
     """The contributions to round t, at a learner's own step."""
@@ -242,26 +266,26 @@ class AgedExchange:
     )
 
   def _learner_round(self, t: int, step: int) -> tuple[_Events, _Events]:
-    """A step ends, round t is answered, and its commit is fetched."""
+    """A step ends, round t's update is sent, and its commit is fetched."""
     loss, tokens = _loss_sum(t) - _loss_sum(t - 1), self._tokens(t)
     done = lt.StepDone(step, STEP_TOKENS, 1, loss, self._step_ns // 100)
     apply = lt.ApplyFragments(t - 1, self._schedule.fragments(t - 1))
-    life = step, step * STEP_TOKENS
+    incarnation = step, step * STEP_TOKENS
     commands = (
       *([apply] if step > 1 else []),
-      lt.Encode(t, 1, self._offer(t, step), self._step_ns, 0, *life),
+      lt.Encode(t, 1, self._offer(t, step), self._step_ns, 0, *incarnation),
       lt.Step(step + 1, step, t - 1, self._tokens(t - 1)),
     )
     fetch = lt.Fetch(t, 1, self._schedule.fragments(t))
     return [(0.0, done, commands)], [
-      (0.1, lt.AnswerWritten(t, 1, _ANSWER_BYTES), ()),
+      (0.1, lt.AnswerWritten(t, 1, _UPDATE_BYTES), ()),
       (0.35, lt.CommitSeen(t, 1, 1, tokens), (lt.Settle(t, 1), fetch)),
-      (0.45, lt.Fetched(t, _ANSWER_BYTES), ()),
+      (0.45, lt.Fetched(t, _UPDATE_BYTES), ()),
     ]
 
   def _syncer_round(self, t: int) -> tuple[_Events, _Events]:
     counted, seen, checked = self._counted(t), _Events(), _Events()
-    part = (messages.PartRef(_ANSWER_BYTES, _DIGEST[:32]),)
+    part = (messages.PartRef(_UPDATE_BYTES, _DIGEST[:32]),)
     for item in counted:
       key = keys.AnswerId.of(t, item)
       header = messages.AnswerHeader(
@@ -276,9 +300,9 @@ class AgedExchange:
     return [*seen, *checked, merged], [committed]
 
   def _counted(self, t: int) -> tuple[messages.Counted, ...]:
-    life, step = divmod(t - 1, self._life_rounds)
+    incarnation, step = divmod(t - 1, self._start_rounds)
     return tuple(
-      messages.Counted(learner, life + 1, 1, self._offer(t, step + 1))
+      messages.Counted(learner, incarnation + 1, 1, self._offer(t, step + 1))
       for learner in range(self.config.learners.count)
     )
 

@@ -83,7 +83,7 @@ def run_to_end(command: str, *arguments: str) -> None:
 
 
 def read_run(workdir: pathlib.Path) -> run_lib.Run:
-  """What the tapes of a workdir's run have recorded."""
+  """What the event logs of a workdir's run have recorded."""
   return run_lib.load(open_exchange(exchange_url(workdir, "")), workdir)
 
 

@@ -29,7 +29,7 @@ from experiments.perf._aged import STEP_TOKENS, AgedExchange
 
 from ..flagship import config as flagship
 
-_LIFE_ROUNDS = 100_000  # about a day
+_START_ROUNDS = 100_000  # about a day
 _EVALUATION_ROUNDS = 200
 _WINDOW_ROUNDS = 2000
 
@@ -39,7 +39,7 @@ def _measure(
 ) -> dict[str, float]:
   """Seconds, requests and megabytes of a status, a report or a window."""
   config = from_dict(flagship.get_config().to_dict())
-  store = AgedExchange(config, rounds, life_rounds=_LIFE_ROUNDS, packed=packed)
+  store = AgedExchange(config, rounds, life_rounds=_START_ROUNDS, packed=packed)
   middle = f"{rounds // 2}:{rounds // 2 + _WINDOW_ROUNDS}"
   with tempfile.TemporaryDirectory() as folder:
     workdir = pathlib.Path(folder)
@@ -72,13 +72,13 @@ def _main(argv: Sequence[str]) -> None:
     raise app.UsageError(f"unknown arguments: {' '.join(argv[1:])}")
   spawn, rows = multiprocessing.get_context("spawn"), []
   for rounds in map(int, flags.FLAGS.rounds):
-    for tapes in ("packs", "segments"):
+    for event_logs in ("packs", "segments"):
       for what in ("status", "report", "window"):
-        case = what, rounds, tapes == "packs", flags.FLAGS.latency_s
+        case = what, rounds, event_logs == "packs", flags.FLAGS.latency_s
         with ProcessPoolExecutor(1, spawn) as pool:
           measured = pool.submit(_measure, *case).result()
         numbers = (f"{x:,.{int(x < 100)}f}" for x in measured.values())
-        rows.append((f"{rounds:,}", tapes, what, *numbers))
+        rows.append((f"{rounds:,}", event_logs, what, *numbers))
   print("\n".join(columns(("rounds", "tapes", "", *measured), rows, (1, 2))))
 
 

@@ -55,23 +55,23 @@ def _syncer(workdir: pathlib.Path) -> Iterator[Result]:
     for kill_ns, _, _ in run.hits()
   ]
   yield result("syncer killed to next commit, by a standby", gaps_s, "s", 5)
-  tapes = history.load(open_exchange(exchange_url(workdir, "")), None)
-  lost = steps_lost(tapes, unexplained=())
+  event_logs = history.load(open_exchange(exchange_url(workdir, "")), None)
+  lost = steps_lost(event_logs, unexplained=())
   yield result("inner steps lost by learners to it", [lost], "steps", 0)
 
 
 def _learner(workdir: pathlib.Path) -> Iterator[Result]:
   run = _run(workdir, "learner 1", "live.checkpoint_every_steps=25")
   waits_s = []
-  for life in run.learners[1][1:]:
+  for log in run.learners[1][1:]:
     arrivals_ns = [
       at_ns
       for round_ in run.syncer.rounds.values()
-      for answer, at_ns in round_.arrived.items()
-      if (answer.learner, answer.incarnation) == (1, life.incarnation)
+      for update, at_ns in round_.arrived.items()
+      if (update.learner, update.incarnation) == (1, log.incarnation)
     ]
     if arrivals_ns:
-      waits_s.append((min(arrivals_ns) - life.started_ns) / SECOND_NS)
+      waits_s.append((min(arrivals_ns) - log.started_ns) / SECOND_NS)
   yield result("killed learner started to answering", waits_s, "s", 15)
 
 

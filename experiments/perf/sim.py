@@ -3,10 +3,11 @@ r"""Measures the simulator: a benchmark of release 0.1.0.
   python -m experiments.perf.sim [--output=sim.json] [--seeds=100] [--seed=0] \
     [--quickstart=WORKDIR]
 
-It measures events per second of CPU time and tape bytes per round, runs a swarm
-of `--seeds` seeds, compares simulated training with its train steps alone, and
-replays that training. `--quickstart` names a finished live run to replay too.
-Memory without tapes is no longer measured: the simulator always keeps them.
+It measures events per second of CPU time and event log bytes per round, runs a
+swarm of `--seeds` seeds, compares simulated training with its train steps
+alone, and replays that training. `--quickstart` names a finished live run to
+replay too. Memory without event logs is no longer measured: the simulator
+always keeps them.
 """
 
 import contextlib
@@ -54,8 +55,10 @@ def _protocol() -> Iterator[Result]:
   rates = [events_per_s() for _ in range(_STRETCHES)]
   name = "protocol only, one core"
   yield result(name, rates, "events/s", _EVENTS_PER_S, at_least=True)
-  tapes = map(world.exchange.peek, world.exchange.list(keys.TAPES))
-  size = sum(len(tape or b"") for tape in tapes) / world.committed
+  event_logs = map(world.exchange.peek, world.exchange.list(keys.TAPES))
+  size = (
+    sum(len(event_log or b"") for event_log in event_logs) / world.committed
+  )
   name = "tapes per round, 3 learners and the syncer"
   yield result(name, [size], "bytes", 8192)
 

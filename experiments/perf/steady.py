@@ -51,7 +51,7 @@ def _resident_bytes(workdir: pathlib.Path, launcher: int) -> dict[str, int]:
 
 
 def _folder_bytes(folder: pathlib.Path) -> int:
-  """The size of the files below a folder, without the tapes."""
+  """The size of the files below a folder, without the event logs."""
   total = 0
   for parent in (x for x in folder.glob("*") if x.name != "tape"):
     with contextlib.suppress(FileNotFoundError):  # deleted meanwhile

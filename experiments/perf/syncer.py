@@ -143,7 +143,7 @@ def peak_bytes(config: Config, shards: int, role: str) -> tuple[int, int]:
       arrays.load(p, b"<" * size, b"0" * (copies * size))
   arrays.keep(owned)
   arrays.warm_up()
-  memory.release()  # as the driver does when a life has begun
+  memory.release()  # as the driver does when an incarnation has begun
   first_rounds = FirstRounds(layout.num_fragments)
   if role != "wait":
     for t, p in enumerate([*owned, *owned], 1):

@@ -32,7 +32,9 @@ def test_a_curve_needs_an_evaluation_between_the_start_and_the_end(tmp_path):
 
 def test_points_lie_at_their_ticks_and_names_stay_text():
   lines = {"<a> & b": [(1e4, 1), (1e6, 3), (1e9, 5)]}
-  chart = ElementTree.fromstring(_line_charts.draw_lines(lines, "", "", log_x=True))
+  chart = ElementTree.fromstring(
+    _line_charts.draw_lines(lines, "", "", log_x=True)
+  )
   texts = {x.text: x.attrib for x in chart.findall("{*}text")}
   middle = chart.findall("{*}circle")[1].attrib
   assert (middle["cx"], middle["cy"]) == (texts["1 M"]["x"], texts["3"]["y"])

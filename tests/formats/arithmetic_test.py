@@ -2,7 +2,7 @@
 
 import pytest
 
-from ddiloco.algo._kernels import spectral
+from ddiloco.algo._kernels import compat_spectral, spectral
 from ddiloco.engine._syncer import background
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.ports import run_calls

@@ -38,7 +38,9 @@ def train_keras(workdir, learner):
   callbacks = [
     ddiloco.keras.Callback(workdir, learner=learner, **SETTINGS),
     keras.callbacks.ModelCheckpoint(saved, save_weights_only=True),
-    keras.callbacks.LambdaCallback(on_train_batch_end=lambda *_, **__: time.sleep(STEP_S)),
+    keras.callbacks.LambdaCallback(
+      on_train_batch_end=lambda *_, **__: time.sleep(STEP_S)
+    ),
   ]
   model.fit(*draw(learner, 640), 16, 10_000, verbose=0, callbacks=callbacks)
   model.load_weights(saved)

@@ -1,4 +1,4 @@
-"""What `join` and `load_params` do with a PyTorch module, and what they refuse."""
+"""What `join` and `load_params` do with a PyTorch module, or refuse."""
 
 import time
 
@@ -35,7 +35,9 @@ def test_a_module_is_trained_and_loaded_in_place(tmp_path, caplog):
     "codec": {"up": "f32", "down": "none"},
     "outer": {"learning_rate": 1.0, "momentum": 0.0},
   }
-  with ddiloco.join(tmp_path, module, stop={"rounds": 40}, **settings) as island:
+  with ddiloco.join(
+    tmp_path, module, stop={"rounds": 40}, **settings
+  ) as island:
     assert island.params is module
     train(island, module, 0.01)
   assert addresses == [x.data_ptr() for x in module.parameters()]
@@ -55,9 +57,13 @@ def test_a_module_is_trained_and_loaded_in_place(tmp_path, caplog):
   other[1].bias.data += 1
   ddiloco.join(tmp_path, other, syncer=False).close()
   assert "other frozen parameters than the run: '0/bias'" in caplog.text
-  assert "replaced" in caplog.text and torch.equal(other[1].bias, module[1].bias)
+  assert "replaced" in caplog.text and torch.equal(
+    other[1].bias, module[1].bias
+  )
   with pytest.raises(ConfigError, match="'1/bias' is .* but absent in like"):
-    ddiloco.load_params(tmp_path, like=torch.nn.Sequential(other[0], torch.nn.ReLU(), other[2]))
+    ddiloco.load_params(
+      tmp_path, like=torch.nn.Sequential(other[0], torch.nn.ReLU(), other[2])
+    )
 
 
 def test_buffers_are_averaged_in_place(tmp_path):
@@ -114,7 +120,9 @@ def test_what_is_not_supported_is_refused_by_name(tmp_path, group, monkeypatch):
   for module, words in [
     (fsdp.fully_shard(linear(8, 8)), "uses FSDP"),
     (
-      fsdp.FullyShardedDataParallel(linear(8, 8), device_id=torch.device("cpu")),
+      fsdp.FullyShardedDataParallel(
+        linear(8, 8), device_id=torch.device("cpu")
+      ),
       "uses FSDP",
     ),
     (dict(fsdp.fully_shard(linear(8, 8)).named_parameters()), "a DTensor"),

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.soak
   "preset", ["dense_2b", "gemma3_270m", "gemma4_e2b", "moe_a2.8b"]
 )
 def test_each_family_compiles(preset, gpu):
-  one_device = {"learners__mesh": (1, 1, 1)}  # Experts would want eight.
+  one_device = {"learners__mesh": (1, -1, 1)}  # Experts would want eight.
   config, gpus = steps.place(f"tpu:{preset}", f"{gpu}:1", 1, **one_device)
   assert absent_gpus.has_cudnn(gpus) == (gpu != "t4")
   text = steps.compile_step(config, gpus).as_text()

@@ -1,4 +1,4 @@
-"""A program that ignores `learners.batch_size` is compared by its real batch."""
+"""A program that ignores `learners.batch_size` is compared by its own."""
 
 import json
 

@@ -135,7 +135,9 @@ def test_ci_shows_the_warnings_of_the_install_beside_lint(tmp_path):
   (tmp_path / "python3.12").write_text("#!/bin/sh\n")
   (tmp_path / "python3.12").chmod(0o755)
   result = run_stages(tmp_path, "lint", "py312")
-  assert result.stderr.index("/gpu/.installed") < result.stderr.index("test-jax")
+  assert result.stderr.index("/gpu/.installed") < result.stderr.index(
+    "test-jax"
+  )
   assert result.returncode == 1
   assert "/gpu/.installed" not in run_stages(tmp_path, "lint").stderr
 

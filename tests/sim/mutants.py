@@ -247,7 +247,7 @@ def pruned_without_being_stored(real, writer, waiting):
     writer.found(p, ref.version)
 
 
-@instead_of(background, "sweep_answers")
+@instead_of(background, "sweep_updates")
 def a_start_sweeps_merged_answers(real, committed, rules):
   for t in range(1, committed + 1):
     yield Call("delete_prefix", (keys.answers(t),))

@@ -94,7 +94,7 @@ def facts(config: Config, fixed: Mapping[str, Value]) -> Facts:
   slowdowns = [learner_value(learners.slowdown, i) for i in ids]
   limits = [stop.rounds] if stop.rounds else []
   global_tokens = learner_tokens = None
-  # Other programs count their own tokens, and with images only answers count.
+  # Other programs count their own tokens, and with images only replies count.
   if config.program == Config().program and not config.model.image_size:
     phases = presence.list_phases(config.faults, learners.count)
     if stop.tokens:

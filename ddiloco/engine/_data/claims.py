@@ -108,7 +108,7 @@ def _generation(item: records.Item | None) -> bytes | None:
 
 
 class _Attempt(NamedTuple):
-  """A claim that has been sent, and may have succeeded without an answer."""
+  """A claim that has been sent, and may have succeeded without a reply."""
 
   holder: Holder | None
   event: Dealt
@@ -183,7 +183,7 @@ class DataClaimer:
   def hand_over(self, step: int) -> Dealt | None:
     """What has been claimed since the last call, for the end of this step.
 
-    It is part of that step's event, so claims add no records to the tape.
+    It is part of that step's event, so claims add no records to the event log.
     """
     if (dealt := self._waiting) is not None:
       self._handed_at = step
@@ -446,9 +446,9 @@ def _position(
   read = max(first, member.next_sample if member else 0)
   if member is not None and member.left:
     return Position(read, 0)
-  life = holder.learner, holder.incarnation
+  incarnation = holder.learner, holder.incarnation
   for item in commit.progress if commit else ():
-    if (item.learner, item.incarnation) == life:
+    if (item.learner, item.incarnation) == incarnation:
       read = max(read, first + (item.steps - holder.step) * holder.samples)
   if commit is None or not commit.step_ns:
     return Position(read, None)

@@ -47,7 +47,8 @@ class Record(wire.Frozen, frozen=True):
   size: str = ""  # in words, for messages
   sources: str = ""  # the SHA-256 of the JSON {name of a file: its digest}
   summary: str = ""  # JSON: what was read, held out and skipped
-  # The newest life of each learner at the change. Later ones use this data.
+  # The newest incarnation of each learner at the change. Later ones use this
+  # data.
   lives: tuple[tuple[int, int], ...] = ()
   reading: int = 1  # see `READING`; the records of format 10 lack it
   # JSON: the checkpoint's special tokens. Without them, a separator is used.

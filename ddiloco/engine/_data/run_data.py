@@ -186,9 +186,9 @@ class RunData:
           raise refusal(self._config, change, ours.fingerprint)
       if not (self._takes_part and self._entered):
         return
-      lives = keys.newest_lives(self._exchange.list(keys.MEMBERS))
+      incarnations = keys.newest_lives(self._exchange.list(keys.MEMBERS))
       record, texts = self._opened.stored()
-      record = replace(record, lives=(*lives.items(),))
+      record = replace(record, lives=(*incarnations.items(),))
       self._records().add(len(self._found), record, texts)
       if theirs.fingerprint:
         _logger.info("The run continues on changed data: %s.", change)
@@ -273,7 +273,7 @@ class Simulated:
 
 @dataclasses.dataclass(frozen=True)
 class Recorded:
-  """The `Run` of a replay, which needs the data of each life as it was.
+  """The `Run` of a replay, which needs the data of each incarnation as it was.
 
   It holds no exchange, so it can be sent to other processes.
   """
@@ -294,9 +294,10 @@ class Recorded:
   def of_life(
     self, learner: int | None, incarnation: int, accept: str
   ) -> "Recorded":
-    """The records up to the one that a life trained on.
+    """The records up to the one that an incarnation trained on.
 
-    A syncer's life (`learner` is None) trains on nothing, and gets the first.
+    A syncer's incarnation (`learner` is None) trains on nothing, and gets the
+    first.
     """
     versions = self.versions
     while len(versions) > 1:

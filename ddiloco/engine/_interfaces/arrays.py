@@ -1,4 +1,4 @@
-"""What the planes need from a learner's and a syncer's arrays.
+"""What the executors need from a learner's and a syncer's arrays.
 
 There are implementations for one process, for an island of several hosts and
 for simulations without arrays. The engine treats them alike.

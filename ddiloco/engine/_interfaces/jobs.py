@@ -21,17 +21,17 @@ Request = Call | Together | Ready | Pause | Await | Tell | Beside
 
 
 def intercept(
-  job: Job[_T], answer: Callable[[Request], Job[object]], reply: object = None
+  job: Job[_T], respond: Callable[[Request], Job[object]], reply: object = None
 ) -> Job[_T]:
-  """Runs a job, and lets `answer` change or answer each of its requests.
+  """Runs a job, and lets `respond` change or reply to each of its requests.
 
-  If the job has begun already, `reply` is the answer to its last request.
+  If the job has begun already, `reply` is the reply to its last request.
   """
   try:
     request = job.send(reply)
     while True:
       try:
-        reply = yield from answer(request)
+        reply = yield from respond(request)
       except ExchangeError as error:
         request = job.throw(error)
       else:

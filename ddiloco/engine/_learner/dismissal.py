@@ -28,7 +28,7 @@ _QUIET_INTERVALS = 100
 
 
 class DismissalWatch:
-  """Finds out whether one life of a learner has to end, and why."""
+  """Finds out whether one incarnation of a learner has to end, and why."""
 
   def __init__(
     self, learner: int, incarnation: int, rules: Rules, *, repeats_steps: bool
@@ -64,7 +64,7 @@ class DismissalWatch:
       self.probe.add_merged_loss(make_finite(loss), self._health)
 
   def take_warning(self) -> str:
-    """Returns what to tell the user about this life's updates, if it is due."""
+    """Returns what to tell the user about the updates, if it is due."""
     record = conduct.find(self._health, self._learner)
     is_own = record.life == self._incarnation and not self.reason
     if not is_own or not conduct.was_unusual(record):
@@ -84,14 +84,14 @@ class DismissalWatch:
   ) -> None:
     """Takes an update that is being sent."""
     key = command.round, self._learner, self._incarnation, command.attempt
-    answer = Answer(
+    update = Answer(
       AnswerId(*key),
       command.contributions,
       arrived_ns=0,
       scales=scales.measure(command.contributions, norms, (), training),
       training=training,
     )
-    self.is_doubtful = not admission.is_usual(answer, self._health, self._rules)
+    self.is_doubtful = not admission.is_usual(update, self._health, self._rules)
 
 
 def wait_until_admitted(
@@ -111,7 +111,8 @@ def wait_until_admitted(
       if is_over or not record.excluded:
         if is_over or has_settled or not is_excluded(newest.commit, learner):
           return newest, bool(record.excluded)
-        # A syncer that has not read the request yet would dismiss the new life.
+        # A syncer that has not read the request yet would dismiss the new
+        # incarnation.
         has_settled = True
         yield Pause(_REQUEST_READ_NS)
         continue

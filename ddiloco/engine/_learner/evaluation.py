@@ -56,7 +56,7 @@ class IslandEvaluator:
   ) -> None:
     self._place, self._arrays, self._unix_ns = place, arrays, unix_ns
     self._run_id, self._learner = member.run_id, member.learner
-    self._life = member.learner, member.incarnation
+    self._incarnation = member.learner, member.incarnation
     self._schedule = make_schedule(place.config.sync)
     self._tokens: dict[int, int] = {}  # of recent commits, by their rounds
     # Only the main thread changes these.
@@ -189,7 +189,7 @@ class IslandEvaluator:
     if old is None or old.run_id != self._run_id:
       old = Claim(self._run_id)
     self._evaluated = max(self._evaluated, old.evaluated)
-    self._holds_claim = old.holder == self._life
+    self._holds_claim = old.holder == self._incarnation
     wanted = not busy and self._is_due(offered)
     if not self._holds_claim:
       self._granted = False
@@ -198,7 +198,7 @@ class IslandEvaluator:
     new = Claim(self._run_id, self._evaluated)
     if busy or wanted:
       progress = self._parts, self._next_part_ns
-      new = Claim(self._run_id, self._evaluated, self._life, *progress)
+      new = Claim(self._run_id, self._evaluated, self._incarnation, *progress)
     if new != old:
       swap = messages.encode(new), item.generation if item else None
       if (yield from store.compare_and_swap(records.CLAIM, *swap)) is None:

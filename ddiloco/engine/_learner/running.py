@@ -63,7 +63,7 @@ class RunningLearner:
     self._claimer: claims.DataClaimer | None = None
     if order is not None and entry.shares_data:
       self._claimer = claims.DataClaimer(place, order, rules, entry.member)
-    self._plane = LearnerPlane(
+    self._executor = LearnerPlane(
       arrays=entry.arrays,
       rules=rules,
       learner=self.learner,
@@ -88,7 +88,7 @@ class RunningLearner:
       machine=place.machine,
       check=invariants.check_learner,
       rules=rules,
-      plane=self._plane,
+      plane=self._executor,
       tape=event_log,
       watchdog=watchdog,
     )
@@ -169,12 +169,12 @@ class RunningLearner:
 
   def _watch_commits(self) -> Job[None]:
     """Polls for the next commit, and past it if it may be gone for good."""
-    place, plane, rules = self._place, self._plane, self.actor.rules
+    place, executor, rules = self._place, self._executor, self.actor.rules
     last_commit_ns = yield Pause(0)
     in_a_row = 0  # After two successful polls, more commits may be waiting.
     while True:
-      if plane.dismissal.reason and not self._state.stopping:
-        yield Tell(StopRequested(plane.dismissal.reason))
+      if executor.dismissal.reason and not self._state.stopping:
+        yield Tell(StopRequested(executor.dismissal.reason))
       t = place.machine.watched(self._state, rules)
       if t is None:
         yield Await(None, SELDOM_NS)
@@ -182,18 +182,18 @@ class RunningLearner:
       due_ns = place.machine.nearly_due_ns(self._state, t, rules)
       due_ns = due_ns if in_a_row < 2 else 0
       now_ns = yield Await(keys.commit(t), _CATCH_UP_AFTER_NS, due_ns)
-      event = yield from place.patient(plane.poll(t))
+      event = yield from place.patient(executor.poll(t))
       patience_ns = _CATCH_UP_RESTS * self._measure_rest_ns(now_ns)
       patience_ns += _CATCH_UP_AFTER_NS
       if event is None and now_ns - last_commit_ns > patience_ns:
         last_commit_ns = now_ns
-        event = yield from place.patient(plane.catch_up(t))
+        event = yield from place.patient(executor.catch_up(t))
       in_a_row = 0 if event is None else in_a_row + 1
       if event is not None:
         last_commit_ns = now_ns
-        if warning := plane.dismissal.take_warning():
+        if warning := executor.dismissal.take_warning():
           place.log.warning("%s", warning)
-        for warning in self._pace_warnings.take(plane.newest):
+        for warning in self._pace_warnings.take(executor.newest):
           place.log.warning("%s", warning)
         if self._evaluator is not None:
           self._evaluator.note_commit(event.round, event.run_tokens)
@@ -239,7 +239,7 @@ class RunningLearner:
       yield Tell(StopRequested(reason))
       return
     yield from self._write_heartbeat(left=False)
-    for request in (yield from self._plane.poll_transfers()):
+    for request in (yield from self._executor.poll_transfers()):
       yield Tell(request)
 
   def _write_heartbeat(self, *, left: bool) -> Job[None]:
@@ -271,6 +271,6 @@ class RunningLearner:
     if self._evaluator is None:
       return
     if state.stopping == COMPLETED:
-      yield from self._evaluator.finish(state, self._plane.apply_last(state))
+      yield from self._evaluator.finish(state, self._executor.apply_last(state))
     else:
       yield from self._place.patient(self._evaluator.store_results())

@@ -6,7 +6,8 @@ float as its leaf. Jitted functions, which include those of `jax.numpy`, get the
 float. All other code gets an integer.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import jax
 
@@ -20,7 +21,7 @@ class _LargeCount(int):
 
 def make_count(value: int) -> int:
   """Returns an equal integer that a jitted function accepts."""
-  if abs(value) <= _INT32_MAX or jax.config.jax_enable_x64:
+  if abs(value) <= _INT32_MAX or jax.config.read("jax_enable_x64"):
     return value
   return _LargeCount(value)
 
@@ -35,6 +36,10 @@ def _make_operator(name: str) -> Callable[[int, object], object]:
   return operate
 
 
+def _take_leaf(_: None, leaves: Sequence[Any]) -> Any:
+  return leaves[0]
+
+
 def _reflect(name: str) -> str:
   return f"__{name[3:]}" if name.startswith("__r") else f"__r{name[2:]}"
 
@@ -43,5 +48,5 @@ for _name in _OPERATORS:
   for _method in (f"__{_name}__", f"__r{_name}__"):
     setattr(_LargeCount, _method, _make_operator(_method))
 jax.tree_util.register_pytree_node(
-  _LargeCount, lambda x: ([float(x)], None), lambda _, leaves: leaves[0]
+  _LargeCount, lambda x: ([float(x)], None), _take_leaf
 )

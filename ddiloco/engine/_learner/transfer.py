@@ -25,11 +25,11 @@ from ddiloco.types import SECOND_NS
 Ends = tuple[int, int, str]  # donor, recipient, nonce
 AHEAD = 12  # parts
 _LOOK_EVERY_NS = SECOND_NS // 20
-_SILENT_BEATS = 3  # without a sign of life, and the next peer is asked
+_SILENT_BEATS = 3  # without a heartbeat, and the next peer is asked
 
 
 def clear(ends: Ends) -> Job[None]:
-  """Deletes a transfer if it can; else the recipient's next life does."""
+  """Deletes a transfer if it can; else the recipient's next start does."""
   with contextlib.suppress(ExchangeError):
     yield from store.delete_prefix(keys.transfer(*ends))
 

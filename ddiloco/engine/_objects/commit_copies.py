@@ -59,9 +59,9 @@ def explain_lost_start(where: str) -> Job[str]:
   if (yield from store.get(keys.commit(0), aside=True)):
     return ""
   return (
-    f"the run in {where} has later commits, but commit 0 and its copy are gone. "
-    "Does a lifecycle rule or a purge delete old objects there? ddiloco export "
-    "still works with the run's workdir, and ddiloco restore --newest "
+    f"the run in {where} has later commits, but commit 0 and its copy are "
+    "gone. Does a lifecycle rule or a purge delete old objects there? ddiloco "
+    "export still works with the run's workdir, and ddiloco restore --newest "
     "--into=DIR continues it."
   )
 

@@ -85,7 +85,7 @@ class Prefetcher:
     reply, found = yield from _request_with_reads(next(job), names)
     end_ns = yield Pause(0)
     self._note_duration(end_ns - begin_ns, is_loaded=bool(found))
-    rest = intercept(job, functools.partial(_answer, {}), reply)
+    rest = intercept(job, functools.partial(_reply, {}), reply)
     return (yield from rest), found
 
   def _is_useful(self, newest: Commit) -> bool:
@@ -113,10 +113,10 @@ class Prefetcher:
 
 
 def read_with(job: Job[_T], prefetched: Mapping[str, Item]) -> Job[_T]:
-  """Runs a job, answering its reads of the prefetched keys from memory."""
+  """Runs a job, and serves its reads of the prefetched keys from memory."""
   if not prefetched:
     return job
-  return intercept(job, functools.partial(_answer, prefetched))
+  return intercept(job, functools.partial(_reply, prefetched))
 
 
 def _request_with_reads(
@@ -132,7 +132,7 @@ def _request_with_reads(
   return (own if isinstance(request, Together) else own[0]), found
 
 
-def _answer(prefetched: Mapping[str, Item], request: Request) -> Job[object]:
+def _reply(prefetched: Mapping[str, Item], request: Request) -> Job[object]:
   match request:
     case Call(method="get", args=(key,)) if key in prefetched:
       return prefetched[key]

@@ -19,7 +19,7 @@ class Silence(NamedTuple):
   """The time since a syncer last saw a commit."""
 
   round: int = 0
-  quiet_ns: int = 0  # at most the age of the syncer's life
+  quiet_ns: int = 0  # at most the age of the syncer's incarnation
   overdue: str = ""  # what the next round waits for, if it takes too long
 
 
@@ -27,7 +27,7 @@ class SilenceMeter:
   """Measures the time between commits, on one syncer's clock."""
 
   def __init__(self, config: Config, rules: Rules, step_ns: int) -> None:
-    """Takes the step time in the commit that the life starts from, or 0."""
+    """Takes the step time in the commit that the syncer starts from, or 0."""
     self._rules, self._planned = rules, config.learners.count
     self._least_ns = min(_LEAST_NS, watchdog.get_deadline_ns(config.live))
     self._start_up_ns = watchdog.get_unmeasured_deadline_ns(config.live)

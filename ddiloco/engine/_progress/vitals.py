@@ -12,7 +12,7 @@ _ERROR_CHARACTERS = 300
 
 
 class VitalsTracker:
-  """Follows one life's checkpoints, and asks its watchdog."""
+  """Follows one incarnation's checkpoints, and asks its watchdog."""
 
   def __init__(self, watchdog: Watchdog, now_ns: Callable[[], int]) -> None:
     self._watchdog, self._now_ns = watchdog, now_ns

@@ -116,7 +116,7 @@ def get_unmeasured_deadline_ns(live: LiveConfig) -> int:
 
 
 class Watchdog:
-  """Times the work of one life. Any thread may call any method."""
+  """Times the work of one incarnation. Any thread may call any method."""
 
   def __init__(self, live: LiveConfig) -> None:
     self._deadline_ns = get_deadline_ns(live)

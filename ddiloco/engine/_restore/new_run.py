@@ -121,10 +121,10 @@ def read_objects(
 
 
 def _members(manifest: Manifest, run_id: str) -> list[Member]:
-  """Records of ended lives, which give the next ones their data positions."""
-  lives = {member.learner: member for member in manifest.members}
+  """Records of ended learners, which give new ones their data positions."""
+  incarnations = {member.learner: member for member in manifest.members}
   for state in (item.state for item in manifest.learners):
-    lives[state.learner] = Member(
+    incarnations[state.learner] = Member(
       run_id,
       state.learner,
       state.incarnation,
@@ -136,4 +136,4 @@ def _members(manifest: Manifest, run_id: str) -> list[Member]:
       tokens=state.tokens,
       next_sample=state.next_sample,
     )
-  return [replace(x, run_id=run_id, left=True) for x in lives.values()]
+  return [replace(x, run_id=run_id, left=True) for x in incarnations.values()]

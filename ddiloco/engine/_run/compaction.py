@@ -1,9 +1,10 @@
-"""Joins a life's tape segments into packs, in a job beside its rounds.
+"""Joins the segments of an event log into packs, in a background job.
 
 A pack is created, durably and only if it is absent, before any of its segments
 is deleted. So whenever the process is killed, every segment is in the exchange
-by itself, in a pack, or both. A life packs its own segments from memory. After
-its first pack it also packs what earlier lives of its actor left behind.
+by itself, in a pack, or both. An incarnation packs its own segments from
+memory. After its first pack it also packs what earlier incarnations of its
+actor left behind.
 
 A pack holds up to 256 segments. If an earlier process is still running, it
 finds its next pack taken, and continues with plain segments. A log with more
@@ -30,9 +31,9 @@ _T = TypeVar("_T")
 _LOOK_NS = SECOND_NS // 2
 _RETRY_NS = 5 * SECOND_NS
 _AT_ONCE = 8  # requests; few, so that those of rounds never queue behind them
-_EARLIER_LIVES_MAX = 1024
-# A life that left more was written by a release that did not compact. To pack
-# it would take a learner's process as long as that life lasted.
+_EARLIER_LOGS_MAX = 1024
+# An incarnation that left more was written by a release that did not compact.
+# To pack it would take a learner's process as long as that incarnation lasted.
 _LEFT_SEGMENTS_MAX = 16 * packs_lib.SEGMENTS
 
 
@@ -43,8 +44,8 @@ class Written(NamedTuple):
   records: Sequence[tape.Record]
 
 
-class _Tape(NamedTuple):
-  """A life's tape, and how far it is packed."""
+class _Log(NamedTuple):
+  """An incarnation's event log, and how far it is packed."""
 
   actor: str
   incarnation: int
@@ -58,19 +59,19 @@ class _PackConflict(Exception):
 
 
 class Compactor:
-  """Compacts one life's tape, and those of the lives before it."""
+  """Compacts a process's event log, and those of its earlier incarnations."""
 
   def __init__(
     self, header: tape.Header, log: logging.Logger, *, stride: int, size: int
   ):
-    """Lives of this actor are `stride` apart; a pack has `size` segments."""
+    """Its incarnations are `stride` apart; a pack has `size` segments."""
     self._header, self._log = header, log
     self._stride, self._size = stride, size
-    # Appended to by the thread that writes the tape.
+    # Appended to by the thread that writes the event log.
     self.backlog: collections.deque[Written] = collections.deque()
 
   def compact(self) -> Job[None]:
-    """Goes on for as long as the life lasts."""
+    """Goes on for as long as the incarnation lasts."""
     try:
       own = _unpacked(self._header)
       while True:
@@ -80,7 +81,7 @@ class Compactor:
         first = not own.packs
         own = yield from self._pack(own, batch)
         if first:
-          yield from self._close_earlier_lives()
+          yield from self._close_earlier_logs()
     except _PackConflict:
       self._log.info("a newer process has begun to compact this event log")
     except ValueError as error:
@@ -91,39 +92,39 @@ class Compactor:
 
   # --- Packs ----------------------------------------------------------------
 
-  def _pack(self, life: _Tape, segments: Sequence[Written]) -> Job[_Tape]:
-    """Stores the segments that follow in packs; returns the life after it."""
+  def _pack(self, role: _Log, segments: Sequence[Written]) -> Job[_Log]:
+    """Packs the segments that follow; returns the log with these packs."""
     while segments:
       sizes = itertools.accumulate(len(x.data) for x in segments[:-1])
       count = 1 + sum(size < packs_lib.FULL_BYTES for size in sizes)
       batch, segments = segments[:count], segments[count:]
       records = itertools.chain.from_iterable(x.records for x in batch)
-      totals = totals_lib.advance(life.totals, records)
-      where = life.actor, life.incarnation, life.packs
-      data = packs_lib.encode(*where, life.end, [x.data for x in batch], totals)
+      totals = totals_lib.advance(role.totals, records)
+      where = role.actor, role.incarnation, role.packs
+      data = packs_lib.encode(*where, role.end, [x.data for x in batch], totals)
       key = packs_lib.key(*where)
       if not (yield from self._create(key, data, durable=True)):
         raise _PackConflict
-      first, end = life.end, life.end + count
-      life = life._replace(totals=totals, packs=life.packs + 1, end=end)
-      yield from self._delete(life, first)
-    return life
+      first, end = role.end, role.end + count
+      role = role._replace(totals=totals, packs=role.packs + 1, end=end)
+      yield from self._delete(role, first)
+    return role
 
-  def _delete(self, life: _Tape, first: int) -> Job[None]:
-    """Deletes packed segments. Segment 0 stays: it shows that a tape exists."""
-    numbers = range(max(first, 1), life.end)
-    names = [keys.tape(life.actor, life.incarnation, n) for n in numbers]
+  def _delete(self, role: _Log, first: int) -> Job[None]:
+    """Deletes packed segments. Segment 0 stays: it shows that a log exists."""
+    numbers = range(max(first, 1), role.end)
+    names = [keys.tape(role.actor, role.incarnation, n) for n in numbers]
     for batch in _batches(names):
       yield from self._retry(functools.partial(store.delete_all, batch))
 
-  # --- Earlier lives --------------------------------------------------------
+  # --- Earlier incarnations ---------------------------------------------------
 
-  def _close_earlier_lives(self) -> Job[None]:
+  def _close_earlier_logs(self) -> Job[None]:
     """Packs what they left, oldest first: a note then covers all before it."""
     actor, stride = self._header.actor, self._stride
     earlier = range(self._header.incarnation - stride, 0, -stride)
     unclosed = []
-    for incarnation in earlier[:_EARLIER_LIVES_MAX]:
+    for incarnation in earlier[:_EARLIER_LOGS_MAX]:
       if (yield from self._read([packs_lib.closed_key(actor, incarnation)]))[0]:
         break
       unclosed.append(incarnation)
@@ -131,7 +132,7 @@ class Compactor:
       try:
         packs = yield from self._pack_remains(incarnation)
       except _PackConflict:
-        continue  # it is still at work, or another life is closing it
+        continue  # it is still at work, or another incarnation is closing it
       except ValueError as error:
         message = "the event log of %s, start %d, is not compacted: %s"
         self._log.warning(message, actor, incarnation, error)
@@ -143,32 +144,32 @@ class Compactor:
       yield from self._create(*note, durable=False)
 
   def _pack_remains(self, incarnation: int) -> Job[int]:
-    """Finishes the compaction of an earlier life; returns its packs' number."""
+    """Finishes compacting an earlier log; returns its number of packs."""
     who = self._header.actor, incarnation
     packs = yield from self._find_end(lambda n: packs_lib.key(*who, n), 0)
     if packs:
       (data,) = yield from self._read([packs_lib.key(*who, packs - 1)])
       head = packs_lib.decode_head(data or b"", *who, packs - 1)
       packs_lib.decode_segments(data or b"", head)  # verifies the pack
-      life = _Tape(*who, head.totals, packs, head.end)
-      yield from self._delete(life, head.first)  # it may have died in between
+      role = _Log(*who, head.totals, packs, head.end)
+      yield from self._delete(role, head.first)  # it may have died in between
     else:
       (data,) = yield from self._read([keys.tape(*who, 0)])
       header = data and tape.decode_segment(data).header
       if not header or (header.actor, header.incarnation) != who:
         return 0
-      life = _unpacked(header)
-    end = yield from self._find_end(lambda n: keys.tape(*who, n), life.end)
-    if end - life.end > _LEFT_SEGMENTS_MAX:
+      role = _unpacked(header)
+    end = yield from self._find_end(lambda n: keys.tape(*who, n), role.end)
+    if end - role.end > _LEFT_SEGMENTS_MAX:
       return packs
-    while life.end < end:
-      numbers = range(life.end, min(life.end + self._size, end))
+    while role.end < end:
+      numbers = range(role.end, min(role.end + self._size, end))
       stored = yield from self._read([keys.tape(*who, n) for n in numbers])
-      whole = _up_to_damage(life, stored)
-      life = yield from self._pack(life, whole)
+      whole = _up_to_damage(role, stored)
+      role = yield from self._pack(role, whole)
       if len(whole) < len(numbers):
         break  # what is damaged, and all after it, stays as it is
-    return life.packs
+    return role.packs
 
   def _find_end(self, name: Callable[[int], str], start: int) -> Job[int]:
     search = packs_lib.find_end(start)
@@ -194,7 +195,7 @@ class Compactor:
   def _retry(self, request: Callable[[], Job[_T]]) -> Job[_T]:
     """The result of a request; waits while the store is away."""
     while True:
-      yield Pause(0)  # a life that ends does not wait for the rest
+      yield Pause(0)  # an incarnation that ends does not wait for the rest
       try:
         return (yield from request())
       except ExchangeError as error:
@@ -206,25 +207,25 @@ def _batches(names: Sequence[str]) -> list[Sequence[str]]:
   return [names[i : i + _AT_ONCE] for i in range(0, len(names), _AT_ONCE)]
 
 
-def _unpacked(header: tape.Header) -> _Tape:
+def _unpacked(header: tape.Header) -> _Log:
   totals = totals_lib.empty(
     header.config,
     learner=header.actor != tape.SYNCER,
     is_earlier=header.format < formats.KEEPS_WITHOUT_COPIES_SINCE,
   )
-  return _Tape(header.actor, header.incarnation, totals)
+  return _Log(header.actor, header.incarnation, totals)
 
 
-def _up_to_damage(life: _Tape, stored: Sequence[bytes | None]) -> list[Written]:
-  """The segments that follow a life's packs, as far as they are intact."""
+def _up_to_damage(role: _Log, stored: Sequence[bytes | None]) -> list[Written]:
+  """The segments that follow a log's packs, as far as they are intact."""
   whole: list[Written] = []
-  for number, data in enumerate(stored, life.end):
+  for number, data in enumerate(stored, role.end):
     try:
       segment = tape.decode_segment(data or b"")
     except ValueError:
       break
     stated = segment.actor, segment.incarnation, segment.segment
-    if data is None or stated != (life.actor, life.incarnation, number):
+    if data is None or stated != (role.actor, role.incarnation, number):
       break
     whole.append(Written(data, segment.records))
   return whole

@@ -86,7 +86,7 @@ class _Failure(NamedTuple):
   error: Exception
 
 
-def _answer_from(items: dict[str, Item | None], job: Job[None]) -> Job[None]:
+def _serve_from(items: dict[str, Item | None], job: Job[None]) -> Job[None]:
   """Runs a job, without repeating the reads whose results are in `items`."""
   reply = None
   while True:
@@ -309,7 +309,7 @@ class Download:
     try:
       names = [name for p in due for name in self._predict_keys(p, commit)]
       items = dict(zip(names, (yield from store.get_all(names)), strict=True))
-      yield from side_by_side([_answer_from(items, read) for read in reads])
+      yield from side_by_side([_serve_from(items, read) for read in reads])
     except ExchangeError as error:
       self._failures.append(_Failure(min(self._reading), commit, error))
       self._reading.clear()

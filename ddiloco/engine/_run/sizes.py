@@ -22,7 +22,7 @@ BYTES_PER_GIGABIT = 1e9 / 8
 # How the live exchange moves large values in each direction of a link. A value
 # above the threshold travels in parts of `live.part_bytes`, one request each.
 THRESHOLD_PARTS = 2
-URGENT_REQUESTS = 32  # in flight for answers and encoded steps
+URGENT_REQUESTS = 32  # in flight for updates and encoded steps
 BACKGROUND_REQUESTS = 8  # in flight for all other arrays
 YIELDING_REQUESTS = 2  # the same, for uploads beside an urgent one
 NEAR_FACTOR = 4  # A syncer has so many times these two.
@@ -82,7 +82,7 @@ def of_shapes(
 ) -> Sizes:
   """The sizes for abstract parameters and the results of `measure_state`."""
   layout = loading.lay_out(config, params)
-  answer, step = loading.traffic_bytes(config, layout)
+  update, step = loading.traffic_bytes(config, layout)
   fragments = range(layout.num_fragments)
   full = tuple(layout.fragment_bytes(p) for p in fragments)
   optimizer = loading.make_outer(config.outer)
@@ -112,7 +112,7 @@ def of_shapes(
       + merges.count_state_bytes(config, layout, p)
       for p in fragments
     ),
-    answer=answer,
+    answer=update,
     step=step,
     checkpoint=state_bytes,
     transfer=max(state_bytes - left_out, 0),

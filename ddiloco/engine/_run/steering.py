@@ -292,10 +292,10 @@ def overridden(config: Config, standing: Standing) -> list[str]:
 
 
 class SettingsTracker:
-  """Tells one life of a learner what commits say about the run's course."""
+  """Tells a learner what commits say about the run's course."""
 
   def __init__(self, config: Config, genesis: Genesis, rules: Rules) -> None:
-    """Takes the config that the life was started with."""
+    """Takes the config that the incarnation was started with."""
     self._config, self._genesis, self._rules = config, genesis, rules
     names = [key for key in _steerable.KEYS if key not in _steerable.LIMITS]
     self._own = _steerable.values_of(config, names)
@@ -304,11 +304,11 @@ class SettingsTracker:
     self._announced: int | None = None  # changes that were logged
 
   def join(self, commit: Commit) -> Job[Bearing | None]:
-    """The bearing of the commit at which the life starts.
+    """The bearing of the commit at which the incarnation starts.
 
-    Requests that wait count from the life's first step. Otherwise a learning
-    rate at which no update is finite could never be lowered, because that takes
-    a commit.
+    Requests that wait count from the incarnation's first step. Otherwise a
+    learning rate at which no update is finite could never be lowered, because
+    that takes a commit.
     """
     standing = yield from read(self._config, self._genesis, commit)
     if standing.waiting:

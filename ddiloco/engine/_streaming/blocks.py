@@ -185,7 +185,7 @@ def own_shares(blocks: Sequence[Block]) -> list[memoryview]:
 
   All slices are dispatched before any is awaited, because each waits for the
   train step ahead of it. They are temporary arrays even where a whole shard is
-  wanted: JAX keeps the host copy of an array for as long as the array lives.
+  wanted: JAX keeps the host copy of an array for as long as the array exists.
   """
   slices = []
   for array, box in blocks:

@@ -51,7 +51,7 @@ _ROUNDS_A_PREFIX = 100  # of `answer/`; their updates fit one page of a listing
 _TRIES = 3
 
 
-def answer_prefixes(committed: int, schedule: Schedule) -> list[str]:
+def update_prefixes(committed: int, schedule: Schedule) -> list[str]:
   """Prefixes that cover the updates of open rounds, and few stored ones."""
   first = (committed + 1) // _ROUNDS_A_PREFIX
   last = (committed + schedule.interval + 1) // _ROUNDS_A_PREFIX
@@ -75,7 +75,7 @@ class Writer:
   def __init__(
     self, arrays: SyncerArrays, rules: Rules, say: Callable[[str], None]
   ) -> None:
-    """Takes the arrays of the syncer's life; `say` gets news for the log."""
+    """Takes the syncer's arrays; `say` gets news for the log."""
     self._arrays, self._rules, self._say = arrays, rules, say
     self._lock = threading.Lock()
     self._writing = False
@@ -183,7 +183,7 @@ def _prune(t: int, due: Collection[int], rules: Rules) -> Job[None]:
   ]
   oldest_kept = max(whole, default=0)
   old = [name for name, parts in objects.items() if parts[0] < oldest_kept]
-  # The updates go first: their states are how a later life finds them.
+  # The updates go first: their states are how a later incarnation finds them.
   for version in sorted({objects[name][0] for name in old} - {0}):
     for u in planning.list_possible_rounds(version, rules):
       if others.isdisjoint(planning.list_possible_versions(u, rules)):
@@ -192,14 +192,14 @@ def _prune(t: int, due: Collection[int], rules: Rules) -> Job[None]:
     yield from store.delete(name)
 
 
-def sweep_answers(committed: int, rules: Rules) -> Job[None]:
+def sweep_updates(committed: int, rules: Rules) -> Job[None]:
   """Deletes the updates of committed rounds whose versions are gone."""
-  answers = yield from store.list_keys(keys.ANSWERS)
+  sent = yield from store.list_keys(keys.ANSWERS)
   states = map(keys.state_parts, (yield from store.list_keys(keys.STATES)))
   versions = {parts[0] for parts in states if parts}
   # A listing that lags may lack the newest versions, which are not gone.
   newest = min(max(versions, default=0), committed)
-  for name in answers:
+  for name in sent:
     t = keys.answer_round(name)
     if t is None or (
       t <= newest

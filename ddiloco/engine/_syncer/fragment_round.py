@@ -70,10 +70,10 @@ class Round(NamedTuple):
 
   number: int
   answers: Sequence[merge.Answer]
-  weights: Sequence[float]  # of the answers
+  weights: Sequence[float]  # of the updates
   words: np.ndarray  # the seed of stochastic rounding
   facts: Facts  # for users' weights and rules
-  scales: Sequence[float] = ()  # of the answers' values; (): all are 1
+  scales: Sequence[float] = ()  # of the updates' values; (): all are 1
   earlier_rounding: bool = False  # that of runs up to format 11
 
 
@@ -120,7 +120,7 @@ class FragmentRound:
       merged, merge_state = self._merger.merge(
         inputs.answers, inputs.weights, merge_state, inputs.facts, inputs.scales
       )
-      payloads = [answer.payload for answer in inputs.answers]
+      payloads = [update.payload for update in inputs.answers]
       sums = self.meter.compare(inputs.number, payloads, merged)
     equalize = _choose_spectral_step(inputs.earlier_rounding)
     for i, matrices in self._partition.ahead.items():
@@ -270,5 +270,5 @@ def _copy(target: np.ndarray, values: Array) -> None:
   np.copyto(target, np.asarray(values).reshape(target.shape), casting="no")
 
 
-# Made once for all the syncer's lives that one process runs.
+# Made once for all the syncer's incarnations that one process runs.
 fragment_round = functools.cache(FragmentRound)

@@ -69,7 +69,7 @@ def _checked(
 def cut(
   leaves: dict[int, Array], layout: Layout, kept: Collection[int]
 ) -> Iterator[Params]:
-  """A `InitialParams` of copies; it removes each leaf after its last fragment."""
+  """Yields copies, and removes each leaf after its last fragment."""
   fragments = range(layout.num_fragments)
   last = {piece.tensor: p for p in fragments for piece in layout.pieces(p)}
   for i in leaves.keys() - last.keys():  # frozen

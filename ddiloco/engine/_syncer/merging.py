@@ -101,7 +101,7 @@ class FragmentMerger:
 
   def merge(
     self,
-    answers: Sequence[Answer],
+    updates: Sequence[Answer],
     defaults: Sequence[float],
     state: MergeState,
     facts: Facts,
@@ -115,10 +115,10 @@ class FragmentMerger:
       weights, weight_states = own_rules.weigh(*inputs)
       totals = weights.sum(axis=0)
       np.divide(weights, totals, out=shares, where=totals > 0)
-    merged = self._merge_built_in(answers, shares[:, self._built_in], scales)
+    merged = self._merge_built_in(updates, shares[:, self._built_in], scales)
     rule_states = []
     for (i, rule), old in zip(self._own.items(), state.rules, strict=True):
-      parts = [answer.payload[i] for answer in answers]
+      parts = [update.payload[i] for update in updates]
       tensor, new = own_rules.merge(
         rule, self._codec, parts, shares[:, i].tolist(), old, facts, scales
       )
@@ -141,18 +141,18 @@ class FragmentMerger:
       own_rules.compile_weights(self._weights, self._shapes)
 
   def _merge_built_in(
-    self, answers: Sequence[Answer], shares: np.ndarray, scales: Sequence[float]
+    self, updates: Sequence[Answer], shares: np.ndarray, scales: Sequence[float]
   ) -> list[Array]:
     """Scales updates through their weights, which needs no pass over them."""
-    answers = list(map(self._select_built_in, answers))
+    updates = list(map(self._select_built_in, updates))
     if not scales:
-      return [*self._merger.merge(answers, shares)]
+      return [*self._merger.merge(updates, shares)]
     shares = shares * np.array(scales)[:, None]
     totals = shares.sum(axis=0)
-    merged = self._merger.merge(answers, shares / totals)
+    merged = self._merger.merge(updates, shares / totals)
     pairs = zip(merged, totals.astype(np.float32), strict=True)
     return [np.asarray(np.asarray(tensor) * total) for tensor, total in pairs]
 
-  def _select_built_in(self, answer: Answer) -> Answer:
-    payload = tuple(answer.payload[i] for i in self._built_in)
-    return Answer(payload, answer.norms[self._built_in])
+  def _select_built_in(self, update: Answer) -> Answer:
+    payload = tuple(update.payload[i] for i in self._built_in)
+    return Answer(payload, update.norms[self._built_in])

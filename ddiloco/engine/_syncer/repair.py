@@ -75,7 +75,7 @@ class Syncer(Protocol):
 
 
 class Repairer:
-  """Watches the objects that one life of a syncer is responsible for."""
+  """Watches the objects that one incarnation of a syncer is responsible for."""
 
   def __init__(
     self,
@@ -95,11 +95,12 @@ class Repairer:
     self._read_at_ns = 0  # its duration at which fragments are next read
 
   def keep_intact(self) -> Job[None]:
-    """Checks and repairs for as long as the life lasts."""
+    """Checks and repairs for as long as the incarnation lasts."""
     t = self._syncer.newest.round
     since_ns = yield Pause(0)
     list_at_ns = 0
-    # The life may have begun from a copy, which its first commit replaces.
+    # The incarnation may have begun from a copy, which its first commit
+    # replaces.
     with contextlib.suppress(ExchangeError):
       yield from self._check_records()
     while True:
@@ -151,7 +152,7 @@ class Repairer:
     for p in sorted(self._owned):
       if lost := self._find_lost(p, refs[p], present):
         yield from self._repair(p, refs[p], lost)
-        yield Pause(0)  # A life that has ended stops here.
+        yield Pause(0)  # An incarnation that has ended stops here.
 
   def _find_lost(
     self, p: int, ref: FragmentState, present: Collection[tuple[int, int, str]]

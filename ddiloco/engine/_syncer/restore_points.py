@@ -52,7 +52,7 @@ class Syncer(Protocol):
 
 
 class PointWriter:
-  """Takes a run's restore points, during one life of the first shard."""
+  """Takes a run's restore points, during one incarnation of the first shard."""
 
   def __init__(
     self,
@@ -69,7 +69,7 @@ class PointWriter:
     self._last_look: dict[int, int] = {}  # likewise; empty before the first
 
   def keep_points(self) -> Job[None]:
-    """Takes a point whenever one is due, for as long as the life lasts."""
+    """Takes a point whenever one is due, for as long as the syncer runs."""
     begun = self._syncer.newest.round
     while True:
       yield Pause(self._ages[0] // _LOOKS_A_PERIOD)
@@ -116,7 +116,9 @@ class PointWriter:
     """
     known = self._last_look or points
     now_ns = ages_lib.compute_trained_ns(known, self._first_round, commit)
-    if not self._last_look:  # The life before took a point in every period.
+    if (
+      not self._last_look
+    ):  # The incarnation before took a point in every period.
       now_ns = min(now_ns, max(points.values(), default=0) + self._ages[0])
     self._last_look = {commit.round: now_ns}
     return now_ns
@@ -130,7 +132,7 @@ class PointWriter:
     yield from repair.copy_data_order(keys.data_order_copy(prefix, 0))
     members = yield from records.read_members(commit.run_id)
     for p, ref in enumerate(refs):
-      yield Pause(0)  # A life that has ended stops here.
+      yield Pause(0)  # An incarnation that has ended stops here.
       yield from snapshots.read_fragment(prefix, p, ref)
     manifest = Manifest(
       commit, commit.digest, (), members, trained_ns=trained_ns

@@ -49,7 +49,7 @@ def open_run(
   refs = newest.commit.fragments if newest else ()
   is_large = place.large or any(x.step and x.step.deferred for x in refs)
   scratch = functools.partial(place.compute.syncer_arrays, new=False)
-  plane = SyncerPlane(
+  executor = SyncerPlane(
     arrays=place.compute.syncer_arrays(new=newest is None),
     rules=rules,
     epoch=epoch,
@@ -63,26 +63,26 @@ def open_run(
   )
   loaders = []
   if newest is None:
-    refs = yield from plane.initialise()
+    refs = yield from executor.initialise()
     newest = yield from startup.create_run(
       place.config, rules.run_id, epoch, refs, place.compute.layout_json, rules
     )
-    plane.start_run(newest.commit, newest.digest)
+    executor.start_run(newest.commit, newest.digest)
   elif is_large:
-    loaders = plane.load_later(newest.commit, newest.digest)
+    loaders = executor.load_later(newest.commit, newest.digest)
   else:
-    yield from plane.load(newest.commit, newest.digest)
-  plane.warm_up()
+    yield from executor.load(newest.commit, newest.digest)
+  executor.warm_up()
   actor = Actor(
     machine=place.machine,
     check=invariants.check_syncer,
     rules=rules,
-    plane=plane,
+    plane=executor,
     tape=event_log,
     watchdog=watchdog,
   )
   loaders = [watchdog.watch_job(Task.BACKGROUND, job) for job in loaders]
-  return RunningSyncer(place, epoch, newest, actor, plane, loaders)
+  return RunningSyncer(place, epoch, newest, actor, executor, loaders)
 
 
 class RunningSyncer:
@@ -100,7 +100,7 @@ class RunningSyncer:
     """Takes the `first` commit, and the jobs that load a large model."""
     self.first, self.actor = first, actor
     self._place, self._epoch = place, epoch
-    self._plane, self._loaders = plane, loaders
+    self._executor, self._loaders = plane, loaders
     self._logged_requests = 0
     self._meter = SilenceMeter(place.config, actor.rules, first.commit.step_ns)
     self._silence = Silence()
@@ -123,7 +123,7 @@ class RunningSyncer:
     for sentence in steering.overridden(place.config, standing):
       place.log.info("%s", sentence)
     self._log_requests(standing)
-    groups = self._plane.arrays.merges_groups
+    groups = self._executor.arrays.merges_groups
     yield Tell(
       Opened(
         self._epoch,
@@ -137,7 +137,7 @@ class RunningSyncer:
 
   def start_jobs(self) -> Job[None]:
     """Starts the jobs that run beside the state machine."""
-    for job in (*self._loaders, *self._plane.upkeep(self._place.log)):
+    for job in (*self._loaders, *self._executor.upkeep(self._place.log)):
       yield Beside(job)
     yield Beside(self._watch_updates())
     yield Beside(self._watch_run())
@@ -145,12 +145,14 @@ class RunningSyncer:
       yield Beside(self._watch_other_shards())
     yield Beside(self._explain_silence())
     # The first rounds do not wait for this, because it may list many objects.
-    yield Beside(self._place.patient(self._plane.sweep_all(self.first.commit)))
+    yield Beside(
+      self._place.patient(self._executor.sweep_all(self.first.commit))
+    )
 
   def _watch_updates(self) -> Job[None]:
     now_ns = yield Pause(0)
     while True:
-      reads = yield from self._place.patient(self._plane.poll_answers())
+      reads = yield from self._place.patient(self._executor.poll_answers())
       for work in reads or ():
         self._found_updates += 1
         yield Tell(work)
@@ -161,8 +163,10 @@ class RunningSyncer:
   def _rest(self, now_ns: int, most_ns: int) -> Job[None]:
     """Pauses if no commit, update or learner has appeared for long."""
     state = self._state
-    lives = [(x.learner, x.incarnation, x.beat > 0) for x in state.learners]
-    sign = state.committed, self._found_updates, lives
+    incarnations = [
+      (x.learner, x.incarnation, x.beat > 0) for x in state.learners
+    ]
+    sign = state.committed, self._found_updates, incarnations
     usual_ns = listing_pace.measure_round_ns(state, now_ns, self.actor.rules)
     if rest_ns := self._idle.measure_rest_ns(now_ns, sign, usual_ns, most_ns):
       yield Pause(rest_ns)
@@ -174,7 +178,7 @@ class RunningSyncer:
       if t is None:
         yield Await(None, SELDOM_NS)
         continue
-      event = yield from self._place.patient(self._plane.poll_commit(t))
+      event = yield from self._place.patient(self._executor.poll_commit(t))
       if event is None:
         now_ns = yield Await(keys.commit(t), SELDOM_NS)
         yield from self._rest(now_ns, _ROUND_REST_MAX_NS)
@@ -183,7 +187,7 @@ class RunningSyncer:
 
   def _watch_run(self) -> Job[None]:
     """Polls for what is not urgent: rivals, heartbeats and requests."""
-    place, plane = self._place, self._plane
+    place, executor = self._place, self._executor
     # No learner may count as dead because its heartbeat was not read.
     spare_ns = place.ns("dead_after_s") - place.ns("heartbeat_s")
     most_ns = min(REST_MAX_NS, spare_ns // 2 - SELDOM_NS)
@@ -193,11 +197,11 @@ class RunningSyncer:
       t = contested(self._state, self.actor.rules)
       # A syncer that is still committing has not been overtaken.
       if t is not None and t == previous:
-        polls.append(plane.poll_commit(t))
+        polls.append(executor.poll_commit(t))
       previous = t
-      members = yield from place.patient(plane.list_members())
+      members = yield from place.patient(executor.list_members())
       for learner, incarnation in members or ():
-        polls.append(plane.poll_member(learner, incarnation))
+        polls.append(executor.poll_member(learner, incarnation))
       for poll in (*polls, self._poll_requests()):
         if (event := (yield from place.patient(poll))) is not None:
           yield Tell(event)
@@ -205,7 +209,7 @@ class RunningSyncer:
       yield from self._rest(now_ns, most_ns)
 
   def _poll_requests(self) -> Job[Requested | None]:
-    newest = self._plane.newest
+    newest = self._executor.newest
     assert newest is not None
     standing = yield from steering.read(
       self._place.config, self.first.genesis, newest

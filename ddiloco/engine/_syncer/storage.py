@@ -76,7 +76,7 @@ class InlineStorage:
     """
     self._arrays, self._rules, self._epoch = arrays, rules, epoch
     self._is_lean = is_lean
-    self._first_round = 0  # that this life has merged
+    self._first_round = 0  # that this incarnation has merged
     self._listed: list[str] | None = None  # by the newest listing of updates
     self._swept_block = -1
     self._unwritten: dict[int, dict[str, bytes]] = {}  # by open version
@@ -283,11 +283,11 @@ class BackgroundStorage:
 
   def delete_leftovers(self, commit: Commit) -> Job[None]:
     """See `Storage`."""
-    return background.sweep_answers(commit.round, self._rules)
+    return background.sweep_updates(commit.round, self._rules)
 
   def list_updates(self, committed: int) -> Job[list[str]]:
     """Lists only recent rounds, because merged updates are kept."""
-    prefixes = background.answer_prefixes(committed, self._rules.schedule)
+    prefixes = background.update_prefixes(committed, self._rules.schedule)
     return store.list_all(prefixes)
 
 

@@ -83,7 +83,7 @@ class Loader:
 
   def _load_queued(self) -> Job[None]:
     while True:
-      yield Pause(0)  # A life that has ended stops here.
+      yield Pause(0)  # An incarnation that has ended stops here.
       try:
         p = self._queue.popleft()
       except IndexError:

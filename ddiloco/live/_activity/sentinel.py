@@ -5,7 +5,7 @@ thread. The timer of `faulthandler` needs no lock, but it would end a process
 that was only suspended, or that is tokenizing in one long native call.
 
 The parent sends pulses, each with the deadlines that hold until the next one.
-The sentinel answers each with whether the parent is active.
+The sentinel replies to each with whether the parent is active.
 """
 
 import contextlib
@@ -53,8 +53,8 @@ class Sentinel:
       start_new_session=True,  # A terminal's signals are not meant for it.
     )
     assert self._process.stdin and self._process.stdout
-    self._pulses, self._answers = self._process.stdin, self._process.stdout
-    for pipe in (self._pulses, self._answers):
+    self._pulses, self._replies = self._process.stdin, self._process.stdout
+    for pipe in (self._pulses, self._replies):
       os.set_blocking(pipe.fileno(), False)
     faulthandler.register(_DUMP_SIGNAL, _STDERR)
     if os.getpid() == _INIT:
@@ -71,13 +71,13 @@ class Sentinel:
       active_s: How long the next pulse may take in any case.
     """
     try:
-      answers = self._answers.read(_READ_BYTES) or b""
+      replies = self._replies.read(_READ_BYTES) or b""
       self._pulses.write(_PULSE.pack(idle_s, active_s))
     except OSError:
       return None
-    if self._unanswered.look(progressed=bool(answers)) > self._deadline_s:
+    if self._unanswered.look(progressed=bool(replies)) > self._deadline_s:
       return None
-    return any(answers)
+    return any(replies)
 
   def close(self) -> None:
     """Ends the sentinel."""

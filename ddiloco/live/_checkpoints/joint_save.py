@@ -77,7 +77,7 @@ class Attempt:
     finally:
       others = range(1, jax.process_count())
       failures = [self._wait_for("written", process) for process in others]
-      # All have answered, so none of them still reads the attempt before.
+      # All have replied, so none of them still reads the attempt before.
       self._client.key_value_delete(_prefix(self._number - 1))
     if any(failures):
       raise OSError(next(filter(None, failures)))

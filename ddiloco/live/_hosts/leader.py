@@ -39,12 +39,12 @@ def ask_all(island: Island, part: Part, request: messages.Request) -> list[Any]:
   return results_of([(own.result, own.error), *island.answers()])
 
 
-def results_of(answers: Sequence[tuple[Any, str]]) -> list[Any]:
+def results_of(replies: Sequence[tuple[Any, str]]) -> list[Any]:
   """The result of each process; `ValueError` if one has an error."""
-  for process, (_, error) in enumerate(answers):
+  for process, (_, error) in enumerate(replies):
     if error:
       raise ValueError(f"process {process} of the island: {error}")
-  return [result for result, _ in answers]
+  return [result for result, _ in replies]
 
 
 class _Sent(NamedTuple):
@@ -151,7 +151,7 @@ class IslandArrays:
     with self._order:
       self._island.send(messages.KeepCopy(number, whole, unused))
       captured = self._part.keep(number, whole)
-    # A tuple has no weak references, but this array lives as long as its copy.
+    # A tuple has no weak references, but this array exists as long as its copy.
     weakref.finalize(captured.state.finite, self._unused.append, number)
     return captured
 

@@ -88,7 +88,7 @@ class Gathered(Record, frozen=True):
   texts: list[str]
 
 
-# --- Requests, which every follower answers -----------------------------------
+# --- Requests, which every follower serves ------------------------------------
 
 
 class StartCompiling(Record, frozen=True):

@@ -64,14 +64,14 @@ class Gather:
 def send_shares(
   island: Island, tree: Any, wanted: Sequence[tuple[int, boxes.Bounds]]
 ) -> None:
-  """Answers a `Gather` with this process's shares of the blocks it wants."""
+  """Replies to a `Gather` with this process's shares of the blocks it wants."""
   leaves = jax.tree.leaves(tree)
   blocks = [(_raw(leaves[i]), boxes.from_bounds(box)) for i, box in wanted]
   island.arrays[0].send_record(Shares(blobs=blocks_lib.own_shares(blocks)))
 
 
 def send_anchors(island: Island, anchors: Sequence[jax.Array]) -> None:
-  """Answers `ReadAnchors`."""
+  """Replies to `ReadAnchors`."""
   island.arrays[0].send_record(_anchor_shares(anchors))
 
 
@@ -105,7 +105,7 @@ def _whole(arrays: Sequence[jax.Array]) -> list[Block]:
 
 
 def _receive_shares(island: Island) -> list[Shares]:
-  """The answer of each follower, in the order of the processes."""
+  """The reply of each follower, in the order of the processes."""
   links = island.arrays.values()
   return [messages.decode(link.receive(), Shares) for link in links]
 

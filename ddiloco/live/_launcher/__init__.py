@@ -6,6 +6,6 @@ find their programs in the compilation cache.
 It also owns the public modules `accelerators`, `children`, `cluster`,
 `compiled`, `console`, `doctor`, `faults`, `supervisor` and `warm`.
 
-Within its layer, it may import `_activity`, `_monitoring`, `_restarts`, `_stored_run`,
-`_store` and `log`.
+Within its layer, it may import `_activity`, `_monitoring`, `_restarts`,
+`_stored_run`, `_store` and `log`.
 """

@@ -1,4 +1,4 @@
-"""Recognizes the parameters of PyTorch, without importing it for other users."""
+"""Recognizes PyTorch's parameters, without importing it for other users."""
 
 import sys
 
@@ -16,6 +16,6 @@ def find_model(params: object, collective: bool | None) -> InPlaceModel | None:
     return None
   from ddiloco.live._loop import pytorch
 
-  if not jax.config.jax_platforms:  # JAX would claim most of a GPU's memory.
+  if not jax.config.values["jax_platforms"]:  # JAX would claim most of a GPU's memory.
     jax.config.update("jax_platforms", "cpu")
   return pytorch.TorchModel(params, collective)

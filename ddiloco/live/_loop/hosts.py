@@ -1,7 +1,7 @@
 """The processes of a user's loop that has several.
 
 They are an island as those of `ddiloco learner` are (see `island` and `led`):
-the first one lives the learner's life, and the others follow its script. But
+the first one runs the learner, and the others follow its script. But
 these processes are the user's, so a loss raises an error instead of ending
 them.
 """

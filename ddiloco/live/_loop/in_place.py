@@ -65,14 +65,17 @@ class ProcessGroup(Protocol):
     """Whether the processes can still reach each other."""
 
   def broadcast(self, data: bytes = b"") -> bytes:
-    """Returns the leader's data, and copies what it has written to its leaves."""
+    """Returns the leader's data, and copies the pieces that it has written."""
 
 
 class InPlaceModel(Protocol):
   """The parameters that a loop has joined with."""
 
   params: object  # as the loop has passed them
-  group: ProcessGroup | None
+
+  @property
+  def group(self) -> ProcessGroup | None:
+    """The processes that hold replicas of them, if there are several."""
 
   def list_leaves(self, params: object) -> Mapping[str, InPlaceLeaf]:
     """Returns the trainable tensors by their paths."""

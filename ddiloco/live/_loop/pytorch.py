@@ -175,8 +175,9 @@ class TorchModel:
 
 
 def _average(value: object) -> object:
-  is_tensor = isinstance(value, torch.Tensor)
-  return float(value.detach().float().mean()) if is_tensor else value
+  if isinstance(value, torch.Tensor):
+    return float(value.detach().float().mean())
+  return value
 
 
 def _hash_tensor(tensor: torch.Tensor) -> int:

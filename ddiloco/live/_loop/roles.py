@@ -221,7 +221,7 @@ class Role(abc.ABC):
 
 
 class LeaderRole(Role):
-  """The process that lives the learner's life."""
+  """The process that runs the learner."""
 
   def __init__(
     self,
@@ -237,7 +237,7 @@ class LeaderRole(Role):
     super().__init__(params, learner, hosts)
     self._setup, self._syncer_flags, self._reopen = setup, syncer, reopen
     self.config, self._cache = setup.config, setup.workdir / "cache"
-    self._life = LoopRunner(
+    self._role = LoopRunner(
       setup, hosts.raise_failure if hosts else lambda: None
     )
     self._found = found
@@ -249,7 +249,7 @@ class LeaderRole(Role):
     if self.hosts is not None:
       self.hosts.send(message)
 
-  def _answers(self) -> list[Any]:
+  def _replies(self) -> list[Any]:
     return [result for result, _ in self.hosts.answers()] if self.hosts else []
 
   def start(self) -> None:
@@ -258,7 +258,7 @@ class LeaderRole(Role):
     tensors = self._prepare()
     self._reach_run()
     if self.learner is None:
-      claimed = self._life.claim()
+      claimed = self._role.claim()
       self.learner = claimed.learner
     setup.config = place.changed(setup.config, place.OWN)
     self.config = setup.config
@@ -268,7 +268,7 @@ class LeaderRole(Role):
     if self.hosts is not None:
       compute = LedCompute(self._compute, self.learner, self.hosts)
     setup.compute = cast(JaxCompute, compute)
-    self._life.begin(self.learner, claimed)
+    self._role.begin(self.learner, claimed)
     if own := self._frozen_checksums | self.withheld:
       folder = None if self.withheld else self._cache
       frozen.check_loop(setup.exchange, folder, self.learner, own)
@@ -277,7 +277,7 @@ class LeaderRole(Role):
     self.run = f"run {first.run_id[:8]} in {setup.exchange.url}"
     self._send(messages.Joined(self.run, self._recorded))
     replaced = self._take_first_leaves(self._recorded)
-    self.replaced = any([replaced, *self._answers()])
+    self.replaced = any([replaced, *self._replies()])
     self._end_turn()
     self._joined_round = self.round
 
@@ -288,8 +288,8 @@ class LeaderRole(Role):
     if found is not None and not is_new:  # before a standby finds the run over
       place.request_changes(setup.exchange, setup.config, found.settings)
     if flags is not None:
-      self._life.keep_syncer(flags)
-    self._life.await_run()
+      self._role.keep_syncer(flags)
+    self._role.await_run()
     if found is None or not is_new:
       return
     proposed, stored = setup.config, workdir_lib.launched_config(setup.exchange)
@@ -298,7 +298,7 @@ class LeaderRole(Role):
     )
     place.request_changes(setup.exchange, setup.config, found.settings)
     if flags is not None and not _is_alike(proposed, setup.config):
-      self._life.keep_syncer(flags)
+      self._role.keep_syncer(flags)
 
   def _prepare(self) -> Tensors:
     """Checks the parameters, and leaves what a syncer needs of them."""
@@ -315,7 +315,7 @@ class LeaderRole(Role):
     self._ties = Ties(ties.shared(self.leaves, self.tree.merged))
     facts = replicated, self._ties.groups, self._description()
     self._send(messages.Join(config.to_dict(), *facts))
-    self._answers()
+    self._replies()
     tensors = self._tensors()
     self._hash_frozen(tensors)
     layout = loading.lay_out(config, tensors)
@@ -346,9 +346,9 @@ class LeaderRole(Role):
     return ties.read(self._setup.exchange, shapes)
 
   def _end_turn(self) -> None:
-    self.over = self._life.over
-    self.round, self.tokens = self._life.position
-    self.interval_steps = self._life.interval_steps
+    self.over = self._role.over
+    self.round, self.tokens = self._role.position
+    self.interval_steps = self._role.interval_steps
     position = self.over, self.round, self.tokens
     self._send(
       messages.ResumeLoop(*position, self.replaced, self.interval_steps)
@@ -360,7 +360,7 @@ class LeaderRole(Role):
     """See `Role`."""
     self._send(messages.StepTaken())
     self._hand_in(leaves, tokens, metrics)
-    self._life.step()
+    self._role.step()
     self.leaves = self._compute.leaves
     self._end_turn()
     self._record_ties()
@@ -376,10 +376,10 @@ class LeaderRole(Role):
   def leave(self, reason: str) -> None:
     """See `Role`."""
     self._send(messages.Leave())
-    self._answers()
-    self._life.leave(reason)
-    self.over = self._life.over
-    self._life.await_merges()
+    self._replies()
+    self._role.leave(reason)
+    self.over = self._role.over
+    self._role.await_merges()
     self.leaves = self._compute.leaves
     self._let_go()
     self._send(messages.Left(self.over))
@@ -392,15 +392,15 @@ class LeaderRole(Role):
 
   def abort(self, reason: str) -> None:
     """See `Role`."""
-    self._life.abort(reason, patient=self.hosts is None)
-    self.over = self._life.over or reason
+    self._role.abort(reason, patient=self.hosts is None)
+    self.over = self._role.over or reason
     self._let_go()
     if self._found is not None and self._found.is_new and self._found.settings:
       first_settings.withdraw(self._setup.exchange)
     self._close_exchange()
 
   def _let_go(self) -> None:
-    self._life.close()
+    self._role.close()
     if hasattr(self, "_compute"):
       self._setup.compute = self._compute
       self._compute.close()

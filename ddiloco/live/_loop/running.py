@@ -1,6 +1,6 @@
-"""The life of a learner whose steps a user's loop makes, in its first process.
+"""Runs a learner whose steps a user's loop makes, in its first process.
 
-The life runs in a thread, and takes turns with the loop. Beside it runs the
+The learner runs in a thread, and takes turns with the loop. Beside it runs the
 syncer that the loop has brought.
 """
 
@@ -39,11 +39,11 @@ from ddiloco.report import summary
 from ddiloco.types import SECOND_NS
 
 _LOOK_S = 0.1
-_ABORT_S = 5.0  # for a life that may be waiting for a lost process
+_ABORT_S = 5.0  # for a learner that may be waiting for a lost process
 
 
 class _Outcome(NamedTuple):
-  """The learner's life has ended."""
+  """The learner has ended."""
 
   why: str
   error: BaseException | None = None
@@ -78,7 +78,7 @@ def _lease(exchange: Exchange) -> bytes | None:
 
 
 class LoopRunner:
-  """A life, from the start of its syncer to its report.
+  """A learner, from the start of its syncer to its report.
 
   `over` says why it has ended; it is empty until then.
   """
@@ -88,7 +88,7 @@ class LoopRunner:
     self._setup, self._check = setup, check
     self._syncer: OwnSyncer | None = None
     self._leases = _LeaseMonitor(setup.exchange, setup.config)
-    self._life: LearnerLife | None = None
+    self._role: LearnerLife | None = None
     self._driver: Driver | None = None
     self._telemetry: LearnerTelemetry | None = None
     self._turns: queue.SimpleQueue[Work | _Outcome] = queue.SimpleQueue()
@@ -118,11 +118,11 @@ class LoopRunner:
     return free_number.claim(self._setup.config, self._setup.exchange)
 
   def begin(self, learner: int, claimed: Member | None) -> None:
-    """Starts the life; returns when it is the loop's turn."""
+    """Starts the learner; returns when it is the loop's turn."""
     setup, live = self._setup, self._setup.config.live
     name = f"learner-{learner}"
     self._telemetry = LearnerTelemetry(live, setup.workdir, name)
-    self._life = LearnerLife(setup.place(machine), learner, claimed=claimed)
+    self._role = LearnerLife(setup.place(machine), learner, claimed=claimed)
     self._driver = Driver(
       setup.exchange,
       live,
@@ -131,17 +131,17 @@ class LoopRunner:
       compute=self._turns.put,
     )
     threading.Thread(
-      target=self._live, args=[self._driver, self._life], daemon=True
+      target=self._live, args=[self._driver, self._role], daemon=True
     ).start()
     self._await_turn()
 
-  def _live(self, driver: Driver, life: LearnerLife) -> None:
+  def _live(self, driver: Driver, role: LearnerLife) -> None:
     try:
       # The loop's thread clears its mesh for the island's programs. For JAX's
       # caches that differs from never having set one, so this thread, which
       # compiles them, must do the same.
       with jax.set_mesh(None):
-        end = _Outcome(driver.run(life).stopping)
+        end = _Outcome(driver.run(role).stopping)
     except BaseException as error:  # The loop raises it again.
       end = _Outcome(f"{type(error).__name__}: {error}", error)
     self._turns.put(end)
@@ -150,8 +150,8 @@ class LoopRunner:
 
   @property
   def _actor(self) -> Actor:
-    assert self._life is not None and self._life.actor is not None
-    return self._life.actor
+    assert self._role is not None and self._role.actor is not None
+    return self._role.actor
 
   @property
   def _state(self) -> LearnerState:
@@ -174,8 +174,8 @@ class LoopRunner:
     self._check_all()
     self._driver.run_here(self._step)
     self._await_turn()
-    assert self._life is not None
-    self._share_log.update(self._state, self._actor.rules, self._life.advice)
+    assert self._role is not None
+    self._share_log.update(self._state, self._actor.rules, self._role.advice)
 
   def _await_turn(self) -> None:
     while True:
@@ -210,7 +210,7 @@ class LoopRunner:
     self._check()
     if self._syncer is None or not self._syncer.error:
       return
-    is_new = self._life is None or self._life.actor is None
+    is_new = self._role is None or self._role.actor is None
     no_run = is_new and not workdir_lib.has_run(self._setup.exchange)
     if no_run or self._leases.are_silent():
       self._raise_for_syncer()
@@ -225,14 +225,14 @@ class LoopRunner:
   # --- Leaving --------------------------------------------------------------
 
   def leave(self, reason: str) -> None:
-    """Ends the life in good order."""
+    """Ends the learner in good order."""
     if self._driver is not None and not self.over:
       self._driver.post(LoopLeft(reason))
       while not self.over:
         self._await_turn()
 
   def abort(self, reason: str, *, patient: bool) -> None:
-    """Ends the life after an error, which no further error may hide."""
+    """Ends the learner after an error, which no further error may hide."""
     self._setup.interrupt.set()  # it may not have begun yet
     if self._driver is None or self.over:
       return
@@ -250,7 +250,7 @@ class LoopRunner:
       return
     setup, live = self._setup, self._setup.config.live
     actor, learner = self._actor, self._state.learner
-    last = max((answer.round for answer in self._state.answers), default=0)
+    last = max((reply.round for reply in self._state.answers), default=0)
     monitor, lease = Monitor(setup.exchange, setup.config), None
     monitor.poll()
     view, begun_s = monitor.view, time.monotonic()
@@ -280,7 +280,7 @@ class LoopRunner:
       self._syncer.close()
     if self._telemetry is not None:
       self._telemetry.close()
-    self._life = self._driver = self._step = None
+    self._role = self._driver = self._step = None
 
 
 def write_report(setup: Setup) -> None:
@@ -319,8 +319,8 @@ def await_end(setup: Setup, timeout_s: float | None) -> None:
         f"the run has not ended within {timeout_s} s. It is at round "
         f"{view.round}, and these learners are training: {training}."
       )
-    lives = [(x.incarnation, x.steps) for x in view.members.values()]
-    sign, most_ns = (view.round, lives), seconds_to_ns(live.heartbeat_s)
+    incarnations = [(x.incarnation, x.steps) for x in view.members.values()]
+    sign, most_ns = (view.round, incarnations), seconds_to_ns(live.heartbeat_s)
     rest_ns = idle.measure_rest_ns(seconds_to_ns(now_s), sign, 0, most_ns)
     time.sleep(max(live.poll_max_s, _LOOK_S, rest_ns / SECOND_NS))
 

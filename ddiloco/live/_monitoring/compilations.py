@@ -1,4 +1,4 @@
-"""Tells a watchdog when JAX compiles, because that may take long at any step."""
+"""Tells a watchdog when JAX compiles, which may take long at any step."""
 
 import contextlib
 from collections.abc import Iterator

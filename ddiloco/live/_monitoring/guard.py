@@ -20,7 +20,7 @@ class Guard:
   """A thread that serves the newest watchdog of this process."""
 
   def __init__(self, live: LiveConfig, watchdog: Watchdog) -> None:
-    """Takes the watchdog for the time before the first life."""
+    """Takes the watchdog for the time before the first incarnation."""
     self._watchdog = watchdog
     self._start_up: Stretch | None = None
     self._saving = progress.take_saving_marker()
@@ -31,11 +31,11 @@ class Guard:
     self._thread.start()
 
   def time_start_up(self) -> None:
-    """Times everything from now until a life begins."""
+    """Times everything from now until an incarnation begins."""
     self._start_up = self._watchdog.begin(Task.START)
 
   def follow(self, watchdog: Watchdog) -> None:
-    """Changes to the watchdog of a life, which times its own start-up."""
+    """Changes to the watchdog of a role, which times its own start-up."""
     self._end_start_up()
     self._watchdog = watchdog
 

@@ -1,4 +1,4 @@
-"""Asks a life's watchdog from a thread, and ends the process if it is stuck."""
+"""Asks a role's watchdog from a thread, and ends the process if it is stuck."""
 
 import contextlib
 import os

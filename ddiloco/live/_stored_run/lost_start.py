@@ -26,7 +26,7 @@ _COMMITS_TRIED = 8
 def substitute_first_commit(
   exchange: SealedExchange, workdir: pathlib.Path
 ) -> None:
-  """Lets `exchange` answer for a lost commit 0; does nothing if it has one.
+  """Lets `exchange` serve a lost commit 0; does nothing if it has one.
 
   Raises:
     ConfigError: The workdir is not that of the run.

@@ -112,7 +112,7 @@ def _stored_group(first: Commit | None, name: str) -> dict[str, float | str]:
 
 
 def _watch(exchange: SealedExchange, peers: list[Peer], for_s: float) -> None:
-  """Raises `ConfigError` if one of these processes shows a sign of life."""
+  """Raises `ConfigError` if one of these processes is still active."""
   logger.info(
     "An earlier release worked on this run. Waiting %.0f s to make sure that "
     "its processes have stopped.",
@@ -173,7 +173,8 @@ def _keep_earlier_batch(
     "samples of all learners together. For a fair comparison, start a new run.",
     config.learners.global_batch,
   )
-  sizes = tuple(stored.get("batch_size", config.learners.batch_size))
+  assert first.genesis is not None
+  sizes = _progress.parse_stored(first.genesis.config).learners.batch_size
   return config.with_keys("learners", batch_size=sizes, global_batch=0)
 
 

@@ -1,4 +1,4 @@
-"""Keeps the recipe's values for the whole life of a run.
+"""Keeps the recipe's values for the whole of a run.
 
 The command that continues a run may have another budget or more learners than
 the one that created it, and a later release may have another rule.

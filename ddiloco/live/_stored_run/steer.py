@@ -144,8 +144,8 @@ class Helm:
         f"learner {min(both)} is named by --exclude and by --readmit. Give "
         "only one of them."
       )
-    lives = run_calls(records.list_lives(), self._exchange)
-    known = {*lives, *range(self._config.learners.count)}
+    incarnations = run_calls(records.list_lives(), self._exchange)
+    known = {*incarnations, *range(self._config.learners.count)}
     if unknown := {*exclude, *readmit} - known:
       raise ConfigError(
         f"the run has no learner {min(unknown)}. Its learners are "

@@ -471,24 +471,24 @@ class Encoder:
   @functools.cached_property
   def _frame(self) -> _Frame:
     """Finds the frame by rendering short chats."""
-    question, answer = _MARKS[:2]
+    question, update = _MARKS[:2]
     user = {"role": "user", "content": question}
-    assistant = {"role": "assistant", "content": answer}
-    asked, answered, continued = self.render(
+    assistant = {"role": "assistant", "content": update}
+    asked, sent, continued = self.render(
       [[user], [user, assistant], [user, assistant, user]]
     )
     (prompted,) = self.render([[user]], reply=True)
-    if answer not in answered:
+    if update not in sent:
       raise ChatError(
         "the tokenizer's chat template leaves out the assistant's text. Save "
         f"another template as {TEMPLATE_FILE} beside the tokenizer."
       )
     header = prompted.removeprefix(asked) if prompted.startswith(asked) else ""
-    last = answered.rpartition(answer)[2]
-    between = continued.rpartition(answer)[2].partition(question)[0]
+    last = sent.rpartition(update)[2]
+    between = continued.rpartition(update)[2].partition(question)[0]
     # The last turn may end with another token than the others.
     endings = [x for x in map(self._through_token, (last, between)) if x]
-    earlier = continued.partition(question)[2].partition(answer)[0]
+    earlier = continued.partition(question)[2].partition(update)[0]
     earlier = earlier.removeprefix(asked.partition(question)[2])
     shared = os.path.commonprefix([header, earlier])
     endings = endings or [last.rstrip() or last]

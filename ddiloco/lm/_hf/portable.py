@@ -16,8 +16,8 @@ from ddiloco.lm.tokenizer import Tokenizer
 
 _SEPARATOR = "<|document|>"
 _GENERIC = "PreTrainedTokenizerFast"
-# For this model type, transformers 5 ignores the class that is named, unless the
-# settings also name one in the folder. It is imported only on a user's request.
+# For this model type, transformers 5 ignores the class that is named, unless
+# the settings also name one in the folder. That is imported only on request.
 _INSISTING_TYPE, _ITS_CLASS = "qwen2", "Qwen2Tokenizer"
 _MODULE = "tokenization_generic"
 _MODULE_TEXT = f"""from transformers import {_GENERIC}

@@ -158,7 +158,7 @@ def _bounded_text(template: Any, variables: Mapping[str, Any]) -> str:
 
 
 def _serve(cpu_s: float) -> None:
-  """Answers requests until the parent closes the pipe or dies."""
+  """Serves requests until the parent closes the pipe or dies."""
   signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C.
   signal.signal(signal.SIGPIPE, signal.SIG_DFL)
   signal.signal(signal.SIGPROF, signal.SIG_DFL)  # The timer ends the process.

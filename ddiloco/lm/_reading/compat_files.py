@@ -71,7 +71,8 @@ def read(path: str, data: DataConfig) -> Iterator[FoundDocument]:
 
 def _rows(path: str, fields: tuple[str, ...]) -> Iterator[Any]:
   if path.startswith(("hf:", "tfds:")):
-    yield from (row for _, row in rows.library_rows(*path.split(":", 1)))
+    library, _, name = path.partition(":")
+    yield from (row for _, row in rows.library_rows(library, name))
   elif path.endswith(".parquet"):
     with streams.pyarrow("parquet").ParquetFile(path) as table:
       for batch in table.iter_batches(columns=list(fields)):

@@ -109,8 +109,8 @@ class DumpDetector:
   def describe(self, name: str) -> str:
     """Says that the escapes were read as text."""
     return (
-      f"{name} has \\N or \\n in a cell, first at line {self.line}, and was read "
-      "with these as text. If it is a database dump, where they stand for a "
+      f"{name} has \\N or \\n in a cell, first at line {self.line}, and was "
+      "read with these as text. If it is a database dump, where they mean a "
       "missing value and a line break, export it as CSV or as JSON lines."
     )
 

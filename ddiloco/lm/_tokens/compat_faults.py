@@ -29,7 +29,7 @@ def list_faults(
   """Returns a clause for each fault of tokens that an older reader has made."""
   faults = []
   if store.has_chats:
-    if _masks_answers(store, tokenizer):
+    if _masks_replies(store, tokenizer):
       faults.append("an answer that follows <think> is not trained on")
     if _PADDED_TOOLS.search(tokenizer.decode(store.train[:_SAMPLED_TOKENS])):
       faults.append("tools may have null or quoted parameters from Arrow")
@@ -40,7 +40,7 @@ def list_faults(
   return faults
 
 
-def _masks_answers(store: TokenStore, tokenizer: Tokenizer) -> bool:
+def _masks_replies(store: TokenStore, tokenizer: Tokenizer) -> bool:
   if "</think>" not in (text := store.template()):
     return False
   counts = []

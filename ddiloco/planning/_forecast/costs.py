@@ -27,9 +27,9 @@ _DAY_S = 86_400.0
 _MONTH_DAYS = 30
 _GIB = 2**30
 _REQUESTS = 1_000  # that a price is for
-# The syncer's tape, the commit and its copy, and emptying an old commit.
+# The syncer's event log, the commit and its copy, and emptying an old commit.
 _ROUND_WRITES = 4
-_ROUND_LISTINGS = 2  # to delete old answers and versions; as many for any parts
+_ROUND_LISTINGS = 2  # to delete old updates and versions; as many for any parts
 _ROUND_POLLS = 8  # for updates; see `engine._syncer.listing_pace`
 
 
@@ -95,7 +95,7 @@ def _requests_per_cycle(run: Run) -> tuple[float, float]:
   rounds = len(updates)
   writes = written(sizes.params + sizes.outer) / run.full_every
   writes += written(sizes.step) if run.has_steps else 0
-  writes += learners * (written(updates) + rounds)  # a tape before each
+  writes += learners * (written(updates) + rounds)  # an event log before each
   listings: float = _ROUND_LISTINGS * (1 + route.is_split(max(sizes.params)))
   if not run.large and run.shards == 1:  # Old versions go a chain at a time.
     listings *= (1 + 1 / run.full_every) / 2
@@ -105,7 +105,7 @@ def _requests_per_cycle(run: Run) -> tuple[float, float]:
 
 
 def _requests_per_second(run: Run) -> tuple[float, float]:
-  """The writes and reads of polls, heartbeats, leases and idle tapes."""
+  """The writes and reads of polls, heartbeats, leases and idle event logs."""
   setting, live, shards = run.setting, run.config.live, run.shards
   learners = len(setting.islands)
   looks = seconds_to_ns(1.0) / SELDOM_NS  # at the members

@@ -148,7 +148,7 @@ class Run:
       if _progress.is_kept(self.config):
         merged += speed * (steps >= 1)  # Otherwise its updates are stale.
       else:  # The steps between an update and its commit are overwritten.
-        least = min(1 / steps, 1.0)  # An answer has a step.
+        least = min(1 / steps, 1.0)  # An update has a step.
         merged += speed * max(1 - lost / steps, least)
       processed += speed
     return merged / processed
@@ -197,7 +197,7 @@ class Run:
   # --- Starting and joining ---------------------------------------------------
 
   def first_merge_s(self) -> float:
-    """From having the parameters until a commit counts the first answer."""
+    """From having the parameters until a commit counts the first update."""
     exchange, rounds = self.setting.exchange, len(self.setting.rounds)
     step_s = max(island.step_s for island in self.setting.islands)
     waiting_s = step_s + self.cycle_s() / rounds / 2
@@ -264,23 +264,23 @@ class Run:
   # --- Taking over ------------------------------------------------------------
 
   def load_s(self, share: int) -> float:
-    """A syncer reads full versions, and merges their answers again.
+    """A syncer reads full versions, and merges their updates again.
 
     `share` fragments share the link and the cores.
     """
     sizes, syncer = self.sizes, self.syncer
-    params, answer = map(statistics.fmean, (sizes.params, sizes.answer))
+    params, update = map(statistics.fmean, (sizes.params, sizes.answer))
     stored = params + statistics.fmean(sizes.outer)
     share, versions = min(share, len(sizes.params)), (self.full_every - 1) / 2
     moving_s = syncer.seconds(stored, urgent=False, values=share) + versions * (
       syncer.seconds(statistics.fmean(sizes.step), urgent=True, values=share)
-      + syncer.seconds(answer, urgent=True, values=share * self.learners)
+      + syncer.seconds(update, urgent=True, values=share * self.learners)
     )
-    if share > 1:  # Rounds have resumed, and their answers take their part.
+    if share > 1:  # Rounds have resumed, and their updates take their part.
       busy_s = self.syncer_link_busy(with_full=False) * self.interval_s
       moving_s /= 1 - min(busy_s / self.cycle_s(), 0.5)
     merging_s = share * self.setting.merging_wall_s / len(sizes.params)
-    # Each version takes requests for its step and for its answers.
+    # Each version takes requests for its step and for its updates.
     trips = 3 + 3 * versions
     return trips * syncer.trip_s + moving_s + versions * merging_s
 

@@ -21,7 +21,7 @@ class Route:
   def rate(self, size: float, *, urgent: bool, values: int = 1) -> float:
     """The total rate of `values` values of this size that move in parallel.
 
-    Answers and encoded steps are `urgent`, and get more requests.
+    Updates and encoded steps are `urgent`, and get more requests.
     """
     request_rate = self.request_rate
     if self.is_split(size) and not urgent:

@@ -123,7 +123,7 @@ def choose_options() -> dict[str, bool | str]:
 
 @contextlib.contextmanager
 def tracing_for(gpus: Slice) -> Iterator[None]:
-  """Answers JAX's questions about the GPU while programs are traced."""
+  """Supplies JAX's facts about the GPU while programs are traced."""
   own = _GPUS[gpus.generation.name].capability
 
   def parse(text: str) -> tuple[int, ...]:

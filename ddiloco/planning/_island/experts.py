@@ -64,7 +64,9 @@ def count_masked_flops(config: Config, hardware: Slice) -> int:
   model = config.model
   rows = config.data.sequence_length * model.experts_per_token * model.layers
   passes = 4 if model.remat else 3  # forward, two gradients, and forward again
-  return round((factor - 1) * passes * 3 * 2 * rows * model.width * model.hidden)
+  return round(
+    (factor - 1) * passes * 3 * 2 * rows * model.width * model.hidden
+  )
 
 
 def warn(config: Config, slices: Sequence[Slice]) -> Iterator[str]:

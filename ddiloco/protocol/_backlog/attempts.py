@@ -46,21 +46,21 @@ def make_next(state: LearnerState, t: int, turn: Turn) -> OpenAnswer:
   return OpenAnswer(t, attempt, turn.now_ns, current, (*held, attempt))
 
 
-def repeat(answer: OpenAnswer, now_ns: int) -> OpenAnswer:
+def repeat(update: OpenAnswer, now_ns: int) -> OpenAnswer:
   """Returns an attempt that sends the bytes of the one before."""
-  attempt = answer.attempts + 1
-  return replace(answer, attempts=attempt, sent_ns=now_ns, withheld=False)
+  attempt = update.attempts + 1
+  return replace(update, attempts=attempt, sent_ns=now_ns, withheld=False)
 
 
 def count_work(
-  state: LearnerState, answer: OpenAnswer, rules: Rules
+  state: LearnerState, update: OpenAnswer, rules: Rules
 ) -> tuple[int, int]:
-  """Returns the life's steps and tokens that an attempt reports.
+  """Returns the incarnation's steps and tokens that an attempt reports.
 
   A repetition leaves out the steps that it does not contain. They could end the
   run at its token limit before any update had carried them.
   """
-  sent = answer.contributions[0]
+  sent = update.contributions[0]
   view = state.fragments[sent.fragment]
   if not rules.paced or view.anchor != sent.anchor:
     return state.step, state.tokens
@@ -70,20 +70,20 @@ def count_work(
   )
 
 
-def replaces_previous(state: LearnerState, answer: OpenAnswer) -> bool:
+def replaces_previous(state: LearnerState, update: OpenAnswer) -> bool:
   """Whether a new attempt lets the learner forget the one before."""
-  before = state.answered(answer.round)
-  return bool(before and before.withheld and before.attempts not in answer.held)
+  before = state.answered(update.round)
+  return bool(before and before.withheld and before.attempts not in update.held)
 
 
 def withhold(state: LearnerState, t: int, attempt: int) -> LearnerState:
   """Records that the learner has refused an attempt instead of sending it."""
-  answer = state.answered(t)
-  if answer is None or attempt != answer.attempts or attempt not in answer.held:
+  update = state.answered(t)
+  if update is None or attempt != update.attempts or attempt not in update.held:
     return state  # Another attempt may have sent the same update.
-  withheld = replace(answer, withheld=True)
-  answers = tuple(withheld if x is answer else x for x in state.answers)
-  return replace(state, answers=answers)
+  withheld = replace(update, withheld=True)
+  updates = tuple(withheld if x is update else x for x in state.answers)
+  return replace(state, answers=updates)
 
 
 def forget_regrouped(state: LearnerState, turn: Turn) -> LearnerState:
@@ -92,12 +92,12 @@ def forget_regrouped(state: LearnerState, turn: Turn) -> LearnerState:
   That run groups the fragments anew. The steps stay in the parameters.
   """
   rounds, kept = state.get_rounds(turn.rules), []
-  for answer in state.answers:
-    due = tuple(item.fragment for item in answer.contributions)
-    if rounds.has(answer.round) and rounds.list_fragments(answer.round) == due:
-      kept.append(answer)
+  for update in state.answers:
+    due = tuple(item.fragment for item in update.contributions)
+    if rounds.has(update.round) and rounds.list_fragments(update.round) == due:
+      kept.append(update)
     else:
-      turn.out.append(Settle(answer.round, 0))
+      turn.out.append(Settle(update.round, 0))
   return replace(state, answers=tuple(kept))
 
 

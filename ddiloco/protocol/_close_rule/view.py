@@ -105,13 +105,13 @@ def make_view(
   state: SyncerState, view: RoundView, now_ns: int, rules: Rules
 ) -> OpenRound:
   """Returns what a rule sees of a round that has its quorum."""
-  valid = [answer for answer in view.answers if answer.checked_ns]
+  valid = [update for update in view.answers if update.checked_ns]
   arrived = {x.id.learner for x in (*valid, *admission.list_held(view))}
   live = state.live(now_ns, rules)
   return OpenRound(
     round=view.round,
     fragments=rules.schedule.fragments(view.round),
-    updates=tuple(_make_update(answer, now_ns) for answer in valid),
+    updates=tuple(_make_update(update, now_ns) for update in valid),
     live=live,
     missing=tuple(m for m in live if m not in arrived),
     step_s=state.pace_ns(now_ns, rules) / SECOND_NS,
@@ -121,12 +121,12 @@ def make_view(
   )
 
 
-def _make_update(answer: Answer, now_ns: int) -> RoundUpdate:
-  least = min(answer.contributions, key=lambda item: item.steps)
+def _make_update(update: Answer, now_ns: int) -> RoundUpdate:
+  least = min(update.contributions, key=lambda item: item.steps)
   return RoundUpdate(
-    learner=answer.id.learner,
+    learner=update.id.learner,
     steps=least.steps,
     tokens=least.tokens,
-    loss=answer.training.loss,
-    waited_s=max(now_ns - answer.checked_ns, 0) / SECOND_NS,
+    loss=update.training.loss,
+    waited_s=max(now_ns - update.checked_ns, 0) / SECOND_NS,
   )

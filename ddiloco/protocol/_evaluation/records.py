@@ -45,7 +45,7 @@ class Claim(wire.Frozen, frozen=True):
   run_id: str
   evaluated: _Count = 0  # the newest round that has a result
   holder: tuple[int, int] | None = None  # a learner and its incarnation
-  parts: _Count = 0  # that the holder has computed in its life
+  parts: _Count = 0  # that the holder has computed in its incarnation
   next_part_ns: _Count = 0  # how long its next part may be in coming
 
 

@@ -5,7 +5,7 @@ is held, so that it does not close a round before sound updates can arrive. That
 wait is bounded, and every update is judged when its round closes.
 
 An update is held until the round has its quorum without it, or most learners
-have answered. A silent learner is waited for once, for three times
+have sent updates. A silent learner is waited for once, for three times
 `live.dead_after_s` and three steps. If the quorum needs a harmful update, the
 round merges it with a negligible scale and weight.
 """
@@ -30,9 +30,9 @@ def list_held(view: RoundView) -> list[Answer]:
   return [x for x in unchecked if x.scales]
 
 
-def is_usual(answer: Answer, health: Health, rules: Rules) -> bool:
+def is_usual(update: Answer, health: Health, rules: Rules) -> bool:
   """Whether the history alone lets an update be merged as it is."""
-  return limits.judge(answer, (), health, rules).verdict.is_ordinary
+  return limits.judge(update, (), health, rules).verdict.is_ordinary
 
 
 def review(
@@ -45,8 +45,8 @@ def review(
   """
   view = state.round_view(t)
   assert view is not None
-  answered, awaited = _list_voters(state, view, now_ns, rules)
-  if awaited and len(answered) <= len(awaited):
+  sent, awaited = _list_voters(state, view, now_ns, rules)
+  if awaited and len(sent) <= len(awaited):
     since_ns = max(
       state.last_closed_ns, state.followed_ns, view.held_ns or now_ns
     )
@@ -54,8 +54,8 @@ def review(
     if now_ns - since_ns < PATIENCE * unit_ns:
       return state.change_round(t, held_ns=view.held_ns or now_ns)
     state = replace(state, absent=tuple(sorted({*state.absent, *awaited})))
-  answers = [_admit(x) if x.scales else x for x in view.answers]
-  return state.change_round(t, answers=tuple(answers))
+  updates = [_admit(x) if x.scales else x for x in view.answers]
+  return state.change_round(t, answers=tuple(updates))
 
 
 def separate_outliers(
@@ -64,8 +64,8 @@ def separate_outliers(
   """Judges the updates of a round that closes, and takes out harmful ones."""
   view = state.round_view(t)
   assert view is not None
-  answered, awaited = _list_voters(state, view, now_ns, rules)
-  is_majority = len(answered) > len(awaited)
+  sent, awaited = _list_voters(state, view, now_ns, rules)
+  is_majority = len(sent) > len(awaited)
   inspected = [x for x in view.answers if x.scales]
   judged = limits.judge_round(inspected, is_majority, state.health, rules)
   harmful = [x for x in judged if x.verdict.harmful]
@@ -84,26 +84,26 @@ def record_round(health: Health, view: RoundView, rules: Rules) -> Health:
   """Returns the health that the commit of a closed round carries."""
   health = limits.follow(health, view.answers, view.representative, rules)
   records = {record.learner: record for record in health.learners}
-  for answer in (*view.answers, *view.outliers):
-    m = answer.id.learner
+  for update in (*view.answers, *view.outliers):
+    m = update.id.learner
     record = records.get(m) or Conduct(m)
-    records[m] = conduct.record_update(record, answer, rules)
+    records[m] = conduct.record_update(record, update, rules)
   return replace(health, learners=tuple([records[m] for m in sorted(records)]))
 
 
-def _admit(answer: Answer) -> Answer:
+def _admit(update: Answer) -> Answer:
   """Makes an update valid as of its arrival.
 
   Its learner would otherwise take the wait for latency, and send ever earlier.
   """
-  checked_ns = answer.checked_ns or max(answer.arrived_ns, 1)
-  return replace(answer, checked_ns=checked_ns)
+  checked_ns = update.checked_ns or max(update.arrived_ns, 1)
+  return replace(update, checked_ns=checked_ns)
 
 
 def _list_voters(
   state: SyncerState, view: RoundView, now_ns: int, rules: Rules
 ) -> tuple[list[int], list[int]]:
-  """Returns the trusted learners that have answered, and those that may yet."""
+  """Returns the trusted learners that have sent, and those that may yet."""
   since_ns = now_ns - PATIENCE * rules.dead_after_ns
   arrived = {x.id.learner for x in view.answers if x.scales}
   distrusted = {

@@ -57,7 +57,7 @@ def was_unusual(conduct: Conduct) -> bool:
 
 
 def is_barred(conduct: Conduct, incarnation: int) -> bool:
-  """Whether neither the updates nor the state of a life may be used."""
+  """Whether neither the updates nor the state of an incarnation may be used."""
   return bool(conduct.excluded) or incarnation <= conduct.dismissed_life
 
 
@@ -82,50 +82,51 @@ def apply_requests(health: Health, changes: Iterable[Change]) -> Health:
   return health
 
 
-def dismiss_excluded(health: Health, lives: Mapping[int, int]) -> Health:
-  """Dismisses the newest life of each excluded learner, for the next commit.
+def dismiss_excluded(health: Health, incarnations: Mapping[int, int]) -> Health:
+  """Dismisses each excluded learner's newest incarnation in the next commit.
 
-  Only a commit tells a life that it has been dismissed. If that happened any
-  earlier, a round could wait for a readmitted learner and refuse it for ever.
+  Only a commit tells an incarnation that it has been dismissed. If that
+  happened any earlier, a round could wait for a readmitted learner and refuse
+  it for ever.
   """
   changed = [
-    replace(x, dismissed_life=lives[x.learner])
+    replace(x, dismissed_life=incarnations[x.learner])
     for x in health.learners
-    if x.excluded and lives.get(x.learner, 0) > x.dismissed_life
+    if x.excluded and incarnations.get(x.learner, 0) > x.dismissed_life
   ]
   if not changed:
     return health
   return replace(health, learners=_replace_records(health, changed))
 
 
-def record_update(record: Conduct, answer: Answer, rules: Rules) -> Conduct:
+def record_update(record: Conduct, update: Answer, rules: Rules) -> Conduct:
   """Returns a learner's record after a round has judged one of its updates."""
-  t, verdict = answer.id.round, answer.verdict
+  t, verdict = update.id.round, update.verdict
   if not record.life:  # Format 11 counted strikes for size alone.
     record = replace(record, strikes=0)
   # An update of a grouped round counts for each of its global steps.
-  count = len({rules.schedule.offset(x.fragment) for x in answer.contributions})
+  count = len({rules.schedule.offset(x.fragment) for x in update.contributions})
   spread = record.spread + (count if verdict.large else -count)
   record = replace(
     record,
     spread=min(max(spread, 0), count_rounds(rules)),
-    life=answer.id.incarnation,
+    life=update.id.incarnation,
     round=t,
-    norm=math.isqrt(sum([scale.norm**2 for scale in answer.scales])),
-    merged=record.merged + bool(answer.checked_ns),
+    norm=math.isqrt(sum([scale.norm**2 for scale in update.scales])),
+    merged=record.merged + bool(update.checked_ns),
   )
   rounds = -(-count_rounds(rules) // count)
-  record = losses.follow(record, answer.training, rounds)
+  record = losses.follow(record, update.training, rounds)
   if verdict.harmful:
     record = replace(record, refused=record.refused + 1, refused_round=t)
-    return _record_strikes(record, answer, count, rules)
+    return _record_strikes(record, update, count, rules)
   if verdict.scale < 1:
     record = replace(
       record,
       limited=record.limited + 1,
       limited_round=t,
-      excess_permille=answer.excess_permille,
-      by_peak=answer.by_peak,
+      excess_permille=update.excess_permille,
+      by_peak=update.by_peak,
     )
   if verdict.weight < OUTVOTED_WEIGHT:
     record = replace(record, outvoted_round=t)
@@ -133,20 +134,20 @@ def record_update(record: Conduct, answer: Answer, rules: Rules) -> Conduct:
 
 
 def _record_strikes(
-  record: Conduct, answer: Answer, count: int, rules: Rules
+  record: Conduct, update: Answer, count: int, rules: Rules
 ) -> Conduct:
-  life, interval = answer.id.incarnation, rules.schedule.interval
-  if is_barred(record, life):
+  incarnation, interval = update.id.incarnation, rules.schedule.interval
+  if is_barred(record, incarnation):
     return record  # The update was on its way when the learner was dismissed.
   limit = count_rounds(rules) * max(_STRIKES_MAX, _HARM_STEPS_MIN // interval)
-  if record.strikes + count < limit or answer.exempt:
+  if record.strikes + count < limit or update.exempt:
     return replace(record, strikes=min(record.strikes + count, limit))
-  is_second = 0 < record.dismissed_life == life - 1
+  is_second = 0 < record.dismissed_life == incarnation - 1
   return replace(
     record,
     strikes=0,
-    dismissed_life=life,
-    excluded="syncer" if is_second and not answer.checked_ns else "",
+    dismissed_life=incarnation,
+    excluded="syncer" if is_second and not update.checked_ns else "",
   )
 
 

@@ -53,30 +53,30 @@ class _Size(NamedTuple):
 
 
 def judge(
-  answer: Answer, peers: Sequence[Scale | None], health: Health, rules: Rules
+  update: Answer, peers: Sequence[Scale | None], health: Health, rules: Rules
 ) -> Answer:
   """Returns an update with its verdict.
 
   `peers` has the usual size of each fragment in its round, or is empty.
   """
   if not rules.outlier_permille:
-    return answer
-  if answer.training.harm and _has_sound_peer(answer.id.learner, health):
-    return replace(answer, verdict=_HARMFUL)
+    return update
+  if update.training.harm and _has_sound_peer(update.id.learner, health):
+    return replace(update, verdict=_HARMFUL)
   sizes = [
-    _measure(answer, i, peers, health, rules) for i in range(len(answer.scales))
+    _measure(update, i, peers, health, rules) for i in range(len(update.scales))
   ]
   over, excess, _ = max(sizes)
   if over <= PERMILLE:
     is_large = any(x.is_large for x in sizes)
-    return replace(answer, verdict=Verdict(large=is_large))
-  if answer.training.harm and len(health.learners) == 1:
-    return replace(answer, verdict=_HARMFUL)
+    return replace(update, verdict=Verdict(large=is_large))
+  if update.training.harm and len(health.learners) == 1:
+    return replace(update, verdict=_HARMFUL)
   scale = PERMILLE / over
   factor = min(rules.peer_permille, rules.outlier_permille)
   share = 1 - (over * factor // PERMILLE - factor) / rules.outlier_permille
   return replace(
-    answer,
+    update,
     verdict=Verdict(scale, max(scale * share, _NEGLIGIBLE), large=True),
     excess_permille=excess.measured,
     by_peak=excess.by_peak,
@@ -84,22 +84,22 @@ def judge(
 
 
 def judge_round(
-  answers: Sequence[Answer], is_majority: bool, health: Health, rules: Rules
+  updates: Sequence[Answer], is_majority: bool, health: Health, rules: Rules
 ) -> list[Answer]:
   """Returns all updates of a round with their verdicts."""
   usual = [
     _find_usual(sizes) if sum(x.norm > 0 for x in sizes) > 1 else None
-    for sizes in zip(*[x.scales for x in answers if is_majority], strict=True)
+    for sizes in zip(*[x.scales for x in updates if is_majority], strict=True)
   ]
-  return [judge(x, usual, health, rules) for x in answers]
+  return [judge(x, usual, health, rules) for x in updates]
 
 
-def compute_scale(answer: Answer, merged: Sequence[Answer]) -> float:
+def compute_scale(update: Answer, merged: Sequence[Answer]) -> float:
   """Returns the factor of an update's values in the merge of a round.
 
   Weights are relative, so if all of them are low, they lower the scales too.
   """
-  return answer.verdict.scale * max(x.verdict.weight for x in merged)
+  return update.verdict.scale * max(x.verdict.weight for x in merged)
 
 
 def follow(
@@ -137,19 +137,19 @@ def _has_sound_peer(learner: int, health: Health) -> bool:
 
 
 def _measure(
-  answer: Answer,
+  update: Answer,
   index: int,
   peers: Sequence[Scale | None],
   health: Health,
   rules: Rules,
 ) -> _Size:
-  p, own = answer.contributions[index].fragment, answer.scales[index]
+  p, own = update.contributions[index].fragment, update.scales[index]
   history = health.scales[p] if health.scales else None
   factor = rules.outlier_permille
   if history:  # At first, learners may be at different points of a warm-up.
     factor = min(factor, rules.peer_permille)
   ceiling = _expect_ceiling(own, p, health, rules)
-  if not history and answer.id.round > rules.schedule.interval:
+  if not history and update.id.round > rules.schedule.interval:
     history = ceiling  # Nobody has trained this fragment yet.
   excess = scales.compare([own], [history])
   if peers and peers[index] and (not history or excess.permille > factor):
@@ -160,7 +160,7 @@ def _measure(
     return _Size(over, excess, is_large=over > PERMILLE)
   over_ceiling = scales.compare([own], [ceiling]).permille
   is_large = min(over, over_ceiling) > PERMILLE
-  record = conduct.find(health, answer.id.learner)
+  record = conduct.find(health, update.id.learner)
   if record.spread < conduct.count_rounds(rules) // 2:
     over_ceiling = over_ceiling * PERMILLE // factor
   return _Size(min(over, over_ceiling), excess, is_large)
@@ -193,8 +193,8 @@ def _find_usual(sizes: Sequence[Scale]) -> Scale | None:
   return replace(work, norm=median(norms), peak=median(peaks))
 
 
-def _scale_down(answer: Answer, index: int) -> Scale:
-  size, share = answer.scales[index], answer.verdict.scale
+def _scale_down(update: Answer, index: int) -> Scale:
+  size, share = update.scales[index], update.verdict.scale
   return replace(size, norm=int(size.norm * share), peak=int(size.peak * share))
 
 

@@ -1,7 +1,7 @@
-"""Packs: many segments of a tape in one compressed object.
+"""Packs: many segments of an event log in one compressed object.
 
-A life's packs are numbered from 0 without gaps, and each begins with the
-segment after the last one of the pack before. A pack is a record (`Head`)
+An incarnation's packs are numbered from 0 without gaps, and each begins with
+the segment after the last one of the pack before. A pack is a record (`Head`)
 followed by the zlib stream of its segments, byte for byte as they were written.
 `engine._run.compaction` writes them.
 """
@@ -26,7 +26,7 @@ _GAP_PROBES = 11  # at distances 1, 2, 4, ... 1024
 
 
 class Head(wire.Frozen, frozen=True):
-  """What a pack holds, and the totals of the tape up to its end."""
+  """What a pack holds, and the totals of the event log up to its end."""
 
   actor: str
   incarnation: int
@@ -49,7 +49,7 @@ class Head(wire.Frozen, frozen=True):
 
 
 class _Closed(wire.Frozen, frozen=True):
-  """A later life has finished compacting this life, and all before it."""
+  """A later incarnation has finished compacting this log, and all before it."""
 
   packs: Count
 
@@ -60,7 +60,7 @@ def key(actor: str, incarnation: int, number: int) -> str:
 
 
 def closed_key(actor: str, incarnation: int) -> str:
-  """Where a later life notes that it has finished compacting this one."""
+  """Where a later incarnation notes that it has compacted this log."""
   return f"{_PACKS}{actor}.{incarnation}/closed"
 
 
@@ -105,7 +105,7 @@ def decode_segments(data: bytes, head: Head) -> list[bytes]:
 
 
 def encode_closed(packs: int) -> bytes:
-  """The note that a life's tape is compacted, into so many packs."""
+  """The note that an event log is compacted, into so many packs."""
   return wire.frame(_CLOSED, _Closed(packs))
 
 

@@ -30,7 +30,7 @@ def split(
   """Splits the time of one step, and of the gap before it.
 
   Args:
-    previous_end_ns: when the step before it ended; None for a life's first.
+    previous_end_ns: when the step before it ended; None for the first one.
     begin_ns: when it was dispatched.
     end_ns: when it ended.
     exchange_ns: the work for the exchange since the previous step. It fills the

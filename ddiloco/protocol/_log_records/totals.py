@@ -1,7 +1,7 @@
-"""Running totals of a tape, so that nobody has to read an old one whole.
+"""Running totals of an event log, so that nobody has to read an old one whole.
 
 `advance` adds records to the totals of the records before them. Times are on
-the life's own clock. Durations are split by `step_time`.
+the incarnation's own clock. Durations are split by `step_time`.
 """
 
 from collections.abc import Iterable
@@ -23,17 +23,19 @@ from ddiloco.types import Refusal
 
 Count = Annotated[int, msgspec.Meta(ge=0)]
 
-# A learner sees that its answer was not counted, but not the syncer's reason.
+# A learner sees that its update was not counted, but not the syncer's reason.
 LATE_OR_REFUSED = "late_or_refused"
-HUGE_LOSS = 1e30  # how a tape records a loss that is not finite
+HUGE_LOSS = 1e30  # how an event log records a loss that is not finite
 _RECENT_STEPS = 31
 
 
 class OpenLedger(wire.Frozen, frozen=True):
-  """A life's ledger: sums of what is decided, and the rest item by item."""
+  """A log's ledger: sums of what is decided, and the rest item by item."""
 
   blended: bool
-  base: tuple[Count, ...]  # the life's tokens at each fragment's last apply
+  base: tuple[
+    Count, ...
+  ]  # the incarnation's tokens at each fragment's last apply
   answers: tuple[tuple[Count, AnswerId, Count], ...] = ()  # by fragment
   undecided: tuple[ledger.Segment, ...] = ()
   offered: tuple[tuple[AnswerId, bool], ...] = ()
@@ -43,11 +45,11 @@ class OpenLedger(wire.Frozen, frozen=True):
 
 
 class Totals(wire.Frozen, frozen=True):
-  """What a tape's records add up to, from its first one on."""
+  """What an event log's records add up to, from its first one on."""
 
   records: Count = 0
   now_ns: int = 0  # of the last record
-  round: Count = 0  # the newest commit that the life knew of
+  round: Count = 0  # the newest commit that the incarnation knew of
   stopped: str = ""  # the reason, if it stopped in good order
   # Of the syncer.
   merges: Count = 0
@@ -59,7 +61,7 @@ class Totals(wire.Frozen, frozen=True):
   tokens: Count = 0
   samples: Count = 0
   run_tokens: Count = 0  # of all learners, as the newest commit said
-  answers: Count = 0  # rounds answered
+  answers: Count = 0  # rounds with an update
   accepted: Count = 0
   up_bytes: Count = 0
   down_bytes: Count = 0
@@ -98,7 +100,7 @@ class Totals(wire.Frozen, frozen=True):
 
 
 def empty(config: str, *, learner: bool, is_earlier: bool = False) -> Totals:
-  """The totals of no records, for a life with this config (canonical JSON).
+  """The totals of no records, for a log with this config (canonical JSON).
 
   Before format 13 (`is_earlier`), kept steps counted as blended.
   """
@@ -121,7 +123,7 @@ class _Config(msgspec.Struct):
 
 
 def round_of(record: Record) -> int | None:
-  """The newest commit that a record shows its life to know of, if any."""
+  """The newest commit that is known as of a record, if any."""
   match record.event:
     case lt.Joined(seen=t) | lt.CommitSeen(round=t) | CaughtUp(round=t):
       return t
@@ -149,7 +151,7 @@ def advance(totals: Totals, records: Iterable[Record]) -> Totals:
 
 
 def account(totals: Totals, *, died: bool) -> ledger.Account:
-  """A learner's tokens, summed over fragments, as its own tape tells them."""
+  """A learner's tokens, summed over fragments, according to its own log."""
   assert totals.ledger is not None
   return _Ledger(totals.ledger, totals.tokens).account(totals.round, died=died)
 
@@ -160,7 +162,9 @@ class _Adder:
   def __init__(self, totals: Totals):
     self._sums = asdict(totals)
     self._ledger = totals.ledger and _Ledger(totals.ledger, totals.tokens)
-    self._steps_ns: list[int] = []  # of the steps added, but the life's first
+    self._steps_ns: list[
+      int
+    ] = []  # of the steps added, but the incarnation's first
 
   def add(self, record: Record) -> None:
     sums = self._sums
@@ -231,7 +235,8 @@ class _Adder:
   def finish(self) -> Totals:
     sums = self._sums
     if self._steps_ns:
-      # The median of a whole life is not known yet; that of these steps is.
+      # The median of a whole incarnation is not known yet; that of these steps
+      # is.
       recent_ns = (*sums["recent_ns"], *self._steps_ns)
       first_ns, *stalls_ns = step_time.find_excess_ns(
         [sums["first_step_ns"], *self._steps_ns], recent_ns
@@ -247,10 +252,10 @@ class _Adder:
 
 
 class _Ledger(ledger.LifeTape):
-  """A life's ledger that can be stored, and forgets what is decided."""
+  """An incarnation's ledger that can be stored, and forgets what is decided."""
 
   def __init__(self, stored: OpenLedger, tokens: int):
-    # All answers are this life's own, so its name does not matter.
+    # All updates are this incarnation's own, so its name does not matter.
     super().__init__(0, 0, len(stored.base), blended=stored.blended)
     self._stored, self.tokens = stored, tokens
     self._base, self._closed = list(stored.base), list(stored.undecided)
@@ -260,7 +265,7 @@ class _Ledger(ledger.LifeTape):
     self.counted = dict(stored.counted)
 
   def settle(self, committed: int) -> OpenLedger:
-    """Books the segments whose answers are all decided; returns the rest."""
+    """Books the segments whose updates are all decided; returns the rest."""
     verdicts = self._verdicts(committed)
     decided, undecided = dict(self._stored.decided), []
     for segment in self._closed:
@@ -269,17 +274,17 @@ class _Ledger(ledger.LifeTape):
         continue
       for where, share in self._shares(segment, verdicts).items():
         decided[where] = decided.get(where, 0) + share
-    answers = [
+    updates = [
       (p, key, carried)
       for p, of_fragment in enumerate(self._answers)
       for key, carried in of_fragment
     ]
-    rounds = {key.round for _, key, _ in answers}
+    rounds = {key.round for _, key, _ in updates}
     rounds |= {key.round for x in undecided for key, _ in x.answers}
     return OpenLedger(
       blended=self._stored.blended,
       base=tuple(self._base),
-      answers=tuple(answers),
+      answers=tuple(updates),
       undecided=tuple(undecided),
       offered=tuple(x for x in self._offered.items() if x[0].round in rounds),
       refused=tuple(x for x in self._refused.items() if x[0].round in rounds),
@@ -288,13 +293,13 @@ class _Ledger(ledger.LifeTape):
     )
 
   def account(self, committed: int, *, died: bool) -> ledger.Account:
-    """All of the life's tokens."""
+    """All of the incarnation's tokens."""
     result, verdicts = ledger.Account(), self._verdicts(committed)
     decided = dict(self._stored.decided)
     result.book(sum(decided.values()), decided)
     for segment in self.segments(died=died):
       shares = self._shares(segment, verdicts)
-      if died:  # it never saw what became of its last answers
+      if died:  # it never saw what became of its last updates
         unseen = shares.pop(ledger.PENDING, 0)
         shares[ledger.DIED] = shares.get(ledger.DIED, 0) + unseen
       result.book(segment.tokens, shares)

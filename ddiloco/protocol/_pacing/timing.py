@@ -20,8 +20,8 @@ _CROWDED_INTERVALS = 16  # until overlapping uploads are tried again
 
 def note_upload(state: LearnerState, took_ns: int, turn: Turn) -> LearnerState:
   """Takes the time from sending an update until it was in the exchange."""
-  # A life begins with few uploads in parallel, so one slow upload at its start
-  # would look like a full link.
+  # An incarnation begins with few uploads in parallel, so one slow upload at
+  # its start would look like a full link.
   has_settled = state.step > turn.rules.schedule.interval
   if state.crowded_ns and has_settled:
     pace_ns = state.pace.scale(state.seen, state.fastest_ns)
@@ -37,19 +37,19 @@ def note_commit(
   state: LearnerState, event: CommitSeen, turn: Turn
 ) -> LearnerState:
   """Takes the round trip and the tokens of an update that was merged."""
-  answer = state.answered(event.round)
-  if not (answer and event.counted_attempt):
+  update = state.answered(event.round)
+  if not (update and event.counted_attempt):
     return state
-  for item in event.merged or answer.contributions:
+  for item in event.merged or update.contributions:
     state = state.change(
       [item.fragment], merged_steps=item.steps, merged_tokens=item.tokens
     )
     if item.anchor != state.fragments[item.fragment].anchor:
       # With `sync.anchor=any`, a version may have overwritten those steps.
       state = state.change([item.fragment], discarded=True)
-  if answer.attempts > 1:
+  if update.attempts > 1:
     return state  # Its commit was overdue.
-  took_ns = turn.now_ns - answer.sent_ns - event.waited_ns
+  took_ns = turn.now_ns - update.sent_ns - event.waited_ns
   return _add(state, "trip_ns", took_ns, turn)
 
 

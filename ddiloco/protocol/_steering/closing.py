@@ -1,7 +1,8 @@
 """How a learner follows the run's course, and its part in the closing rounds.
 
-It answers no closing round while it trains. Once it has taken its last step it
-answers all of them, a few at a time, and waits for their commits.
+It sends nothing for a closing round while it trains. Once it has taken its last
+step it sends updates for all of them, a few at a time, and waits for their
+commits.
 
 Four of these updates travel at a time, and the syncer commits the closing
 rounds as fast as it can. When they begin depends on the limit:
@@ -37,7 +38,7 @@ from ddiloco.protocol.learner_types import Bearing, LearnerState
 from ddiloco.protocol.rules import COMPLETED, Rules
 from ddiloco.types import Wait
 
-# Rounds that are answered at once. If steps are overwritten, each open update
+# Rounds that are sent at once. If steps are overwritten, each open update
 # holds a residual of its fragment's size on the devices.
 _WINDOW = 4
 _PLAIN = Bearing(over=False)
@@ -96,7 +97,7 @@ def find_passed(state: LearnerState, rules: Rules) -> int | None:
 
 
 def has_begun(state: LearnerState, rules: Rules) -> bool:
-  """Whether only closing rounds are left to answer."""
+  """Whether only closing rounds are left to send."""
   if state.closing is None:
     return False
   if rules.paced:
@@ -136,19 +137,19 @@ def has_trained(state: LearnerState, rules: Rules) -> bool:
 
 
 def due(state: LearnerState, rules: Rules) -> list[int]:
-  """The closing rounds to answer now, also those answered before the end."""
+  """The closing rounds to send now, also those sent before the end."""
   rounds = []
   for t in _left(state, rules)[:_WINDOW]:
-    answer = state.answered(t)
-    outdated = answer is not None and (
-      not answer.final
+    update = state.answered(t)
+    outdated = update is not None and (
+      not update.final
       or any(
         item.steps < state.fragments[item.fragment].steps
-        for item in answer.contributions
+        for item in update.contributions
       )
     )
     # An exact learner's further attempts repeat the first one.
-    if answer is None or (outdated and rules.paced):
+    if update is None or (outdated and rules.paced):
       rounds.append(t)
   return rounds[: max(state.at_once - len(state.writing), 0)]
 

@@ -4,7 +4,7 @@ Every commit carries the whole course, so any process that knows one commit
 knows the settings of every round, and needs no further request to the store.
 
 A run with several rounds in an interval ends with closing rounds. Learners stop
-training, and then answer one round for each fragment, so that their last steps
+training, and then send an update for each fragment, so that their last steps
 are merged too.
 
 The commit that follows a request announces the change and names the round at
@@ -218,7 +218,7 @@ def _plan(
     until = max(rounds_max, earliest)
   elif rounds_max:
     # The limit stays the last round: the rounds of the last interval wait until
-    # training is over. Learners answer up to an interval ahead, so they are
+    # training is over. Learners send up to an interval ahead, so they are
     # told an interval earlier.
     last = schedule.next_round(rounds_max - 1)
     after = max(last - interval, earliest)

@@ -5,8 +5,8 @@ Format 4 differs in these ways:
 - Arrays are named by their SHA-256, in fields that end in `sha256`. The values
   are kept under the new names; `wire.matches` accepts both kinds of checksum.
 - Commits and updates have a vector clock, which nothing reads.
-- Every event on a tape begins with its time, and updates are named by four
-  fields instead of one key.
+- Every event on an event log begins with its time, and updates are named by
+  four fields instead of one key.
 - The first part of an update is an object of its own.
 - A learner's snapshot stores its open updates fragment by fragment.
 """
@@ -60,7 +60,7 @@ def _commit(commit: Json) -> Json:
   return commit
 
 
-def _answer(header: Json) -> Json:
+def _update(header: Json) -> Json:
   for unread in ("vector_clock", "metrics", "mac"):
     del header[unread]
   return _with_parts(header)
@@ -73,9 +73,9 @@ def _step_link(link: Json) -> Json:
 def _learner_state(state: Json) -> Json:
   """Converts a state from a snapshot, which has no transfer in progress."""
   del state["writes"], state["seen_ns"]
-  for answer in state["answers"]:
-    del answer["last_step"], answer["writing"]
-    answer["sent_ns"] = 0
+  for update in state["answers"]:
+    del update["last_step"], update["writing"]
+    update["sent_ns"] = 0
   return state | {"newest_ns": 0}
 
 
@@ -92,10 +92,10 @@ def _manifest(manifest: Json) -> Json:
   return manifest
 
 
-# --- Tapes --------------------------------------------------------------------
+# --- Event logs ---------------------------------------------------------------
 
 
-def _tape(segment: Json) -> Json:
+def _event_log(segment: Json) -> Json:
   if segment["header"] is not None:
     segment["header"]["format"] = 4
   segment["records"] = [
@@ -109,13 +109,13 @@ def _entry(packed: list[Json]) -> list[Json]:
   """Converts an event without its time, or a command.
 
   New fields get their defaults. A report estimates the byte counts and the
-  refusals that these tapes lack (`report._log_files.compat_format4`).
+  refusals that these event logs lack (`report._log_files.compat_format4`).
   """
   match packed:
     case ["Opened" | "Followed" as name, *epoch, commit, digest]:
       return [name, *epoch, _commit(commit), digest]
     case ["AnswerSeen", key, header]:
-      return ["AnswerSeen", key, _answer(header)]
+      return ["AnswerSeen", key, _update(header)]
     case ["AnswerChecked", *key, reason, norms]:
       return ["AnswerChecked", key, reason, norms]
     case ["Check" | "Drop" as name, *key]:
@@ -136,11 +136,11 @@ def _entry(packed: list[Json]) -> list[Json]:
 
 
 _RECORDS: Mapping[str, Callable[[Json], Json]] = {
-  "answer": _answer,
+  "answer": _update,
   "commit": _commit,
   "learner-snapshot": _learner_snapshot,
   "snapshot": _manifest,
   "step": _step_link,
-  "tape": _tape,
+  "tape": _event_log,
   "transfer": _with_parts,
 }

@@ -1,7 +1,8 @@
 """Converts records of format 9 (release 0.2.0) to format 10.
 
 Format 10 only adds fields that have defaults. The conversion notes the stored
-format in commits and tape headers, because digests and replays depend on it.
+format in commits and event log headers, because digests and replays depend on
+it.
 """
 
 from ddiloco.protocol._versions.marking import Json, mark_format

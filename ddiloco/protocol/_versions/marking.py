@@ -1,7 +1,7 @@
-"""Notes the stored format in the commits and tape headers of a record.
+"""Notes the stored format in the commits and event log headers of a record.
 
 A commit's digest depends on its stored bytes, and a replay on the release that
-wrote the tape, so both must remember their format after a conversion.
+wrote the event log, so both must remember their format after a conversion.
 """
 
 from typing import Any

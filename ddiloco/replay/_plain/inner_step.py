@@ -76,4 +76,4 @@ def _fill(like: object, tensors: Tensors) -> Any:
       leaves.append(jax.device_put(new, where, may_alias=False))
     else:
       leaves.append(copy.copy(new))
-  return jax.tree.structure(like).unflatten(leaves)
+  return jax.tree.unflatten(jax.tree.structure(like), leaves)

@@ -274,7 +274,7 @@ def _find_source(log: Log) -> tuple[int, ...] | None:
 def _list_merges(
   history: history_lib.History,
 ) -> Iterator[tuple[tuple[int, int], tuple[syncer_types.Merge, int]]]:
-  """Yields each merge and its Unix time, by the syncer's start and the round."""
+  """Yields each merge and its Unix time, by the syncer's epoch and round."""
   for log in (x for x in history.lives if x.learner is None):
     offset_ns = log.header.started_unix_ns - log.header.started_ns
     for record in log.records:

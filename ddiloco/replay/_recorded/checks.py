@@ -26,18 +26,18 @@ from ddiloco.sim import histories
 
 
 def list_lives(history: History) -> list[Life]:
-  """Returns the lives whose records are taken as they are."""
+  """Returns the incarnations whose records are taken as they are."""
   return [x for x in history.lives if x.records and not x.decided_alike]
 
 
 def check_logs(history: History) -> None:
   """Checks that each log is consistent in itself."""
-  for life in list_lives(history):
-    first = life.records[0]
-    with _reporting(life, first):
-      log = _open(life, make_schedule(life.config.sync))
-    for record in life.records:
-      with _reporting(life, record):
+  for event_log in list_lives(history):
+    first = event_log.records[0]
+    with _reporting(event_log, first):
+      log = _open(event_log, make_schedule(event_log.config.sync))
+    for record in event_log.records:
+      with _reporting(event_log, record):
         log.take(record)
       if any(isinstance(command, Stop) for command in record.commands):
         break  # Later events change nothing.
@@ -53,21 +53,21 @@ def check_run(
     commits: those after the one that the replay begins with, ascending.
     rules: of the run.
   """
-  lives = list_lives(history)
+  logs = list_lives(history)
   by_round = {commit.round: commit for commit in commits}
   digests = {
     x.round: after.previous for x, after in itertools.pairwise(commits)
   }
   # A syncer's log lacks the token counts, so the others who know them tell.
-  rebuilt = {x.incarnation for x in lives if x.learner is None}
+  rebuilt = {x.incarnation for x in logs if x.learner is None}
   tokens = {x.round: x.tokens for x in commits if x.epoch not in rebuilt}
   tokens[history.newest.round] = history.newest.tokens
   with _reporting():
     if commits:
       _compare_commits(commits[-1], history.newest)
-  for life in history.lives:
-    for record in life.records:
-      with _reporting(life, record):
+  for log in history.lives:
+    for record in log.records:
+      with _reporting(log, record):
         match event := record.event:
           case Opened(commit=x) | Followed(commit=x):
             if digests.get(x.round) == event.digest:
@@ -75,26 +75,26 @@ def check_run(
               _compare_tokens(tokens, x.round, x.tokens)
           case Joined(seen=t) | CaughtUp(round=t) | CommitSeen(round=t):
             if t in by_round:
-              _compare_sighting(life, event, by_round[t])
+              _compare_sighting(log, event, by_round[t])
               _compare_tokens(tokens, t, event.run_tokens)
   with _reporting():
     _check_updates(history, commits)
     _check_guarantees(history, commits, tokens, rules)
 
 
-def _open(life: Life, schedule: Schedule) -> LearnerLog | SyncerLog:
-  first = life.records[0].event
+def _open(log: Life, schedule: Schedule) -> LearnerLog | SyncerLog:
+  first = log.records[0].event
   if isinstance(first, Opened):
-    require_equal(first.epoch, life.incarnation, "the syncer's start")
+    require_equal(first.epoch, log.incarnation, "the syncer's start")
     return SyncerLog(first, schedule)
-  who = life.learner, life.incarnation
+  who = log.learner, log.incarnation
   require_equal((first.learner, first.incarnation), who, "learner and start")
   return LearnerLog(first, schedule)
 
 
 @contextlib.contextmanager
 def _reporting(
-  life: Life | None = None, record: Record | None = None
+  log: Life | None = None, record: Record | None = None
 ) -> Iterator[None]:
   """Turns a broken promise into the replay's mismatch, at this record."""
   try:
@@ -102,8 +102,8 @@ def _reporting(
   # An edited log may name a fragment or a round that does not exist.
   except (Broken, LookupError) as error:
     mismatch: dict[str, object] = {"what": "history"}
-    if life is not None and record is not None:
-      mismatch["actor"], mismatch["life"] = life.header.actor, life.incarnation
+    if log is not None and record is not None:
+      mismatch["actor"], mismatch["life"] = log.header.actor, log.incarnation
       mismatch["index"] = record.index
     impossible = f"a record names what does not exist: {error!r}"
     mismatch["broken"] = str(error) if isinstance(error, Broken) else impossible
@@ -123,15 +123,15 @@ def _compare_tokens(known: dict[int, int], t: int, tokens: int) -> None:
 
 
 def _compare_sighting(
-  life: Life, event: Joined | CaughtUp | CommitSeen, commit: Commit
+  log: Life, event: Joined | CaughtUp | CommitSeen, commit: Commit
 ) -> None:
   """Compares what a learner has read in a commit with that commit."""
   of_commit = f"of commit {commit.round}"
   if not isinstance(event, CommitSeen):
     require_equal(event.versions, commit.versions, f"the versions {of_commit}")
     return
-  assert life.learner is not None
-  merged = commit.counted_attempt(life.learner, life.incarnation)
+  assert log.learner is not None
+  merged = commit.counted_attempt(log.learner, log.incarnation)
   require_equal(event.epoch, commit.epoch, f"the syncer {of_commit}")
   require_equal(event.counted_attempt, merged, f"the attempt {of_commit}")
 
@@ -139,9 +139,9 @@ def _compare_sighting(
 def _check_updates(history: History, commits: Sequence[Commit]) -> None:
   """Checks that every merged update is in its learner's log."""
   sent = {
-    (x.round, life.learner, life.incarnation, x.attempt): x.contributions
-    for life in history.lives
-    for record in life.records
+    (x.round, log.learner, log.incarnation, x.attempt): x.contributions
+    for log in history.lives
+    for record in log.records
     for x in record.commands
     if isinstance(x, Encode)
   }

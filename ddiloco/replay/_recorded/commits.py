@@ -11,7 +11,7 @@ from ddiloco.replay.history import History, Life
 
 
 def rebuild(
-  history: History, life: Life, schedule: Schedule
+  history: History, log: Life, schedule: Schedule
 ) -> dict[str, Commit]:
   """Returns the commits that a syncer tried to write, by their true digests.
 
@@ -24,7 +24,7 @@ def rebuild(
   counted: dict[int, tuple[Counted, ...]] = {}
   merged: dict[int, tuple[FragmentState, ...]] = {}
   newest, digest = history.first, ""
-  for record in life.records:
+  for record in log.records:
     for item in (record.event, *record.commands):
       match item:
         case Opened():
@@ -41,7 +41,7 @@ def rebuild(
           newest = commits[item.sha256] = Commit(
             run_id=history.first.run_id,
             round=t,
-            epoch=life.incarnation,
+            epoch=log.incarnation,
             previous=digest,
             fragments=tuple(fragments),
             counted=counted.pop(t),

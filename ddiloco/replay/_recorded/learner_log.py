@@ -41,7 +41,7 @@ class LearnerLog:
     self._fetching: list[int] = []
     self._fetched: set[int] = set()
     self._writing: set[tuple[int, int]] = set()  # (round, attempt)
-    # The life's steps and tokens when a fragment was last copied.
+    # The incarnation's steps and tokens when a fragment was last copied.
     self._copied: dict[int, tuple[int, int]] = {}
     # The number and the content of the newest attempt at each open round.
     self._open: dict[int, tuple[int, tuple[Contribution, ...]]] = {}
@@ -54,8 +54,8 @@ class LearnerLog:
       self._step, self._tokens = state.step, state.tokens
       self._seen, self._sample = state.seen, state.next_sample
       work = [(x.anchor, x.steps, x.tokens) for x in state.fragments]
-      for answer in state.answers:
-        self._open[answer.round] = answer.attempts, answer.contributions
+      for update in state.answers:
+        self._open[update.round] = update.attempts, update.contributions
     self._work = [Contribution(p, *counts) for p, counts in enumerate(work)]
 
   def take(self, record: Record) -> None:

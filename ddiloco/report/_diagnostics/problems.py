@@ -34,8 +34,8 @@ def describe_learners(run: Run) -> Iterator[str]:
       yield f"{rounds}, but no longer: {episode.text}"
   # In format 11, a learner could stop itself before any refusal.
   named = {x.learner for x in episodes if x.kind in _ESCALATION}
-  for learner, lives in run.learners.items():
-    reasons = [x.stopped for x in lives if x.stopped.startswith(DISMISSED)]
+  for learner, logs in run.learners.items():
+    reasons = [x.stopped for x in logs if x.stopped.startswith(DISMISSED)]
     if reasons and learner not in named:
       times = f" {len(reasons):,} times" if len(reasons) > 1 else ""
       yield f"learner {learner} stopped{times}: {reasons[-1]}"
@@ -59,9 +59,9 @@ def explain_refusals(run: Run, learner: int) -> str:
   its lost tokens may then be counted under other causes.
   """
   fates: Counter[str] = Counter()
-  for life in run.learners.get(learner, []):
-    died = run.died(life)
-    fates.update(life.ledger.answer_fates(run.verdicts, died=died).values())
+  for log in run.learners.get(learner, []):
+    died = run.died(log)
+    fates.update(log.ledger.answer_fates(run.verdicts, died=died).values())
   reasons = {
     fate.removeprefix(ledger.REFUSED): count
     for fate, count in sorted(fates.items())
@@ -108,11 +108,11 @@ def describe_losses(run: Run) -> Iterator[str]:
     yield from abridge(losses.check_held_out(points))
     return
   curves = {}
-  for learner, lives in run.learners.items():
-    if not lives:
+  for learner, logs in run.learners.items():
+    if not logs:
       continue
-    rounds = np.concatenate([life.seen for life in lives])
-    values = np.concatenate([life.losses for life in lives])
+    rounds = np.concatenate([log.seen for log in logs])
+    values = np.concatenate([log.losses for log in logs])
     found = losses.check_training(learner, rounds, values)
     if run.window:  # The run's totals tell where the loss starts and ends.
       found = [x for x in found if x.kind == "jump"]

@@ -34,7 +34,7 @@ class Window:
   """The rounds from `first` to `last`, both included."""
 
   first: int = 0
-  last: int | None = None  # None: up to the end of the tapes
+  last: int | None = None  # None: up to the end of the event logs
   bounds: Bounds = ALWAYS
   tokens_before: int = 0  # that the run had processed when it began
 

@@ -1,8 +1,8 @@
-"""Fills in what a report needs and tapes of format 4 do not record.
+"""Fills in what a report needs and event logs of format 4 do not record.
 
 Release 0.1.0 recorded neither the bytes of a learner's transfers nor the
-updates that a commit refused. Both follow from the syncer's tape, so that must
-be read first.
+updates that a commit refused. Both follow from the syncer's event log, so that
+must be read first.
 """
 
 import dataclasses
@@ -31,7 +31,7 @@ from ddiloco.types import Refusal
 
 
 class Completion:
-  """Completes the records of all tapes of one run."""
+  """Completes the records of all event logs of one run."""
 
   def __init__(self, rules: Rules) -> None:
     """Takes the rules that the run was started with."""
@@ -39,13 +39,13 @@ class Completion:
     # An accepted update and the size of a download, by the round's fragments.
     self._accepted: dict[tuple[int, ...], AnswerHeader] = {}
     self._down_bytes: dict[tuple[int, ...], int] = {}
-    # Of the syncer's tape that is being read:
+    # Of the syncer's event log that is being read:
     self._committed = self._closed = 0
     self._refused: dict[AnswerId, Refusal] = {}
     self._valid: set[AnswerId] = set()
 
   def completed(self, records: Iterator[tape.Record]) -> Iterator[tape.Record]:
-    """Yields one tape's records with the missing fields filled in."""
+    """Yields one event log's records with the missing fields filled in."""
     self._committed = self._closed = 0
     self._refused, self._valid = {}, set()
     for record in records:

@@ -1,7 +1,7 @@
-"""Finds tapes and reads their segments, packed or not, without listing them.
+"""Finds event logs and reads their segments and packs, without listing them.
 
-A life may compact its tape meanwhile. It creates a pack before it deletes the
-segments in it, so a segment that has gone is found in a newer pack.
+An incarnation may compact its event log meanwhile. It creates a pack before it
+deletes the segments in it, so a segment that has gone is found in a newer pack.
 """
 
 import dataclasses
@@ -49,7 +49,7 @@ class Unreadable(Exception):
 
 
 class Position(NamedTuple):
-  """A place in a tape: a segment, and the first pack that may hold it."""
+  """A place in an event log: a segment, and the first pack that may hold it."""
 
   segment: int = 0
   pack: int = 0
@@ -86,7 +86,7 @@ def find_end(
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class StoredLog(Mapping[int, str]):
-  """One life's tape when it was found: the key of each segment, by number."""
+  """An event log when it was found: the key of each segment, by number."""
 
   actor: str
   incarnation: int
@@ -135,8 +135,8 @@ class StoredLog(Mapping[int, str]):
       raise Unreadable(number, f"is damaged: {error}") from error
     stated = segment.actor, segment.incarnation, segment.segment
     if stated != (self.actor, self.incarnation, number):
-      life = f"{segment.actor}, start {segment.incarnation}"
-      raise Unreadable(number, f"is segment {segment.segment} of {life}")
+      incarnation = f"{segment.actor}, start {segment.incarnation}"
+      raise Unreadable(number, f"is segment {segment.segment} of {incarnation}")
     return segment
 
   def pack_key(self, number: int) -> str:
@@ -184,7 +184,7 @@ class StoredLog(Mapping[int, str]):
 def find_log(
   store: ReadableExchange, actor: str, incarnation: int
 ) -> StoredLog:
-  """A life's tape as it is now; it has no segments if there is none."""
+  """An event log as it is now; it has no segments if there is none."""
   found = StoredLog(actor, incarnation, 0)
   noted = _noted_packs(store, actor, incarnation)
   while True:
@@ -208,7 +208,7 @@ def find_log(
 def _noted_packs(
   store: ReadableExchange, actor: str, incarnation: int
 ) -> int | None:
-  """How many packs a tape had when a later life closed it, if one did."""
+  """How many packs a log had when a later incarnation closed it, if one did."""
   item = store.get(packs_lib.closed_key(actor, incarnation))
   try:
     packs = None if item is None else packs_lib.decode_closed(item.value)
@@ -220,39 +220,45 @@ def _noted_packs(
 
 
 def find_logs(store: ReadableExchange) -> dict[_Life, StoredLog]:
-  """All tapes: those of the syncer, then those of the learners, ascending."""
-  named, epochs_ahead = _named_lives(store)
+  """All event logs: the syncer's, then the learners', in ascending order."""
+  named, epochs_ahead = _list_named_starts(store)
   tried: set[_Life] = set()
   found: dict[_Life, StoredLog] = {}
-  while lives := sorted(named - tried):
-    tried.update(lives)
-    tapes = in_parallel(lambda x: find_log(store, _actor(x[0]), x[1]), lives)
-    found |= {life: x for life, x in zip(lives, tapes, strict=True) if x.end}
+  while logs := sorted(named - tried):
+    tried.update(logs)
+    event_logs = in_parallel(
+      lambda x: find_log(store, _actor(x[0]), x[1]), logs
+    )
+    found |= {
+      incarnation: x
+      for incarnation, x in zip(logs, event_logs, strict=True)
+      if x.end
+    }
     # Members and leases may have been lost: try the next numbers as well.
     guesses = {(0, 1), *((-1, 1 + i) for i in range(epochs_ahead))}
-    for learner, life in found:
+    for learner, incarnation in found:
       if learner < 0:
-        guesses.update((-1, life + 1 + i) for i in range(epochs_ahead))
+        guesses.update((-1, incarnation + 1 + i) for i in range(epochs_ahead))
       else:
-        guesses.update([(learner, life + 1), (learner + 1, 1)])
-    lives = sorted(guesses - tried)
-    firsts = read_all(store, (keys.tape(_actor(m), i, 0) for m, i in lives))
-    named = {x for x, y in zip(lives, firsts, strict=True) if y is not None}
-    tried.update(set(lives) - named)
+        guesses.update([(learner, incarnation + 1), (learner + 1, 1)])
+    logs = sorted(guesses - tried)
+    firsts = read_all(store, (keys.tape(_actor(m), i, 0) for m, i in logs))
+    named = {x for x, y in zip(logs, firsts, strict=True) if y is not None}
+    tried.update(set(logs) - named)
   return dict(sorted(found.items()))
 
 
-def _named_lives(store: ReadableExchange) -> tuple[set[_Life], int]:
-  """The lives that members and leases name, and how many epochs to guess."""
+def _list_named_starts(store: ReadableExchange) -> tuple[set[_Life], int]:
+  """The starts that members and leases name, and how many epochs to guess."""
   members, leases = _READS.map(store.list, (keys.MEMBERS, keys.LEASES))
   if not members and not leases:
-    # Every run has a lease. These tapes were copied or made by hand.
+    # Every run has a lease. These event logs were copied or made by hand.
     matches = filter(None, map(_KEY.fullmatch, store.list(keys.TAPES)))
     return {(int(match[1] or -1), int(match[2])) for match in matches}, 0
   epochs = [_epoch(data) for data in read_all(store, leases)]
-  lives = {(-1, epoch) for epoch in range(1, max([1, *epochs]) + 1)}
-  lives.update(filter(None, map(keys.member_life, members)))
-  return lives, 1 if epochs and all(epochs) else _EPOCHS_AHEAD
+  logs = {(-1, epoch) for epoch in range(1, max([1, *epochs]) + 1)}
+  logs.update(filter(None, map(keys.member_life, members)))
+  return logs, 1 if epochs and all(epochs) else _EPOCHS_AHEAD
 
 
 def _epoch(lease: bytes | None) -> int:

@@ -1,6 +1,6 @@
-"""Reads the part of each tape that a window of rounds needs.
+"""Reads the part of each event log that a window of rounds needs.
 
-Rounds never decrease along a tape, so the place of a round is found by
+Rounds never decrease along an event log, so the place of a round is found by
 bisection: first among the packs, then among the segments that are in none.
 """
 
@@ -24,7 +24,7 @@ _PATIENCE = 16  # leads, in steps, for which an overdue apply is waited for
 
 
 class Ending(NamedTuple):
-  """How a tape ends."""
+  """How an event log ends."""
 
   now_ns: int
   stopped: str
@@ -32,10 +32,10 @@ class Ending(NamedTuple):
 
 
 class Excerpt(ReopenedTape):
-  """A tape whose `records` are those from `start` until round `until`.
+  """An event log whose `records` are those from `start` until round `until`.
 
-  Of a life that lies outside of the window only the opening is read: with its
-  `ending`, that tells when the life was at work.
+  Of an incarnation that lies outside of the window only the opening is read:
+  with its `ending`, that tells when the incarnation was at work.
   """
 
   def __init__(self, reader: TapeReader):
@@ -62,17 +62,18 @@ class Excerpt(ReopenedTape):
     if self._outside:
       self._opening = self._opening or list(self._open())
     elif began < first - lead:
-      # A life that stood still has skipped rounds: the lead is before those.
+      # An incarnation that stood still has skipped rounds: the lead is before
+      # those.
       _, before = self._find(first - 1)
       self.start, _ = self._find(min(before, first) - lead)
 
   @property
   def segments(self) -> int:
-    """How many there are from `start` to the tape's end; 0 outside."""
+    """How many there are from `start` to the event log's end; 0 outside."""
     return 0 if self._outside else self.stored.end - self.start.segment
 
   def keep_to(self, segments: int) -> None:
-    """Reads no more than about so many segments, at the tape's end."""
+    """Reads no more than about so many segments, at the event log's end."""
     if self.segments <= segments:
       return
     stored, wanted = self.stored, self.stored.end - segments
@@ -85,7 +86,7 @@ class Excerpt(ReopenedTape):
     self.start = Position(wanted, pack)
 
   def records(self) -> Iterator[tape.Record]:
-    """The life's first event, and the records that the window needs."""
+    """The incarnation's first event, and the records that the window needs."""
     return self._complete(self._needed())
 
   def _needed(self) -> Iterator[tape.Record]:
@@ -102,7 +103,7 @@ class Excerpt(ReopenedTape):
     """Goes on until all that was done in the window is decided."""
     assert self._last is not None
     learner = self.life.learner is not None
-    # The syncer's verdicts reach further than the answers that are read.
+    # The syncer's verdicts reach further than the updates that are read.
     until = self._last + (self._lead if learner else 2 * self._lead)
     unapplied = set(range(self._fragments if learner else 0))
     seen = steps_after = 0
@@ -143,7 +144,7 @@ class Excerpt(ReopenedTape):
     )
 
   def _find(self, t: int) -> tuple[Position, int]:
-    """A late place at which the life knew only of a round before t; that."""
+    """Returns a late place that knows only a round before t, and that round."""
     stored, place, known = self.stored, Position(), 0
     low, high = 0, stored.loose.pack
     while low < high:

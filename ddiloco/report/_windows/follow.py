@@ -126,8 +126,8 @@ class Follower:
     launched = run.sessions[-1] if run.sessions else None
     if launched and launched.ended_ns:
       # The run may have been resumed without this launcher.
-      lives = itertools.chain(run.syncer.lives, *run.learners.values())
-      if all(life.started_ns <= launched.ended_ns for life in lives):
+      logs = itertools.chain(run.syncer.lives, *run.learners.values())
+      if all(log.started_ns <= launched.ended_ns for log in logs):
         return True
     elif launched and launched.processes:
       if time.monotonic() - self._changed_s < self.launcher_wait_s:

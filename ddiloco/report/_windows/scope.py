@@ -40,7 +40,7 @@ class Scope(NamedTuple):
 
 
 class _Survey:
-  """A run's tapes, found and opened, and its newest round."""
+  """A run's event logs, found and opened, and its newest round."""
 
   def __init__(self, exchange: Exchange, workdir: pathlib.Path):
     self.exchange, self.workdir = exchange, workdir

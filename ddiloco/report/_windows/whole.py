@@ -1,4 +1,4 @@
-"""A whole run from its running totals: a few requests a life, at any age.
+"""A whole run from its running totals: a few requests for each log, at any age.
 
 Each pack of an event log holds the log's running totals: steps, tokens, bytes,
 losses, time by cause and the ledger. `ddiloco status` adds the segments after
@@ -56,7 +56,7 @@ class Sample(NamedTuple):
 
 
 class _Summed(ReopenedTape):
-  """A tape of which only the totals are read."""
+  """An event log of which only the totals are read."""
 
   def __init__(self, reader: TapeReader):
     super().__init__(reader)
@@ -67,7 +67,7 @@ class _Summed(ReopenedTape):
     return iter(())
 
   def until(self, now_ns: int) -> Totals:
-    """The totals as they were at a time of the life's own clock."""
+    """The totals as they were at a time of the incarnation's own clock."""
 
     def reaches(number: int) -> bool:
       head = self.stored.head(self._exchange, number)
@@ -107,13 +107,13 @@ class _Summed(ReopenedTape):
       return totals
 
 
-def _unix_ns(life: LearnerLife | SyncerLife, reader: _Summed, ns: int) -> int:
-  """A time of a life's own clock."""
-  return life.started_ns + max(ns - reader.header.started_ns, 0)
+def _unix_ns(log: LearnerLife | SyncerLife, reader: _Summed, ns: int) -> int:
+  """A time of an incarnation's own clock."""
+  return log.started_ns + max(ns - reader.header.started_ns, 0)
 
 
 class _Learner(LearnerLife):
-  """A life whose steps are known as one stretch, and by their sums."""
+  """An incarnation whose steps are known as one stretch, and by their sums."""
 
   def __init__(self, reader: _Summed, processes: list[Process]):
     super().__init__(reader, processes)
@@ -129,7 +129,7 @@ class _Learner(LearnerLife):
     self._count(totals)
 
   def give_way(self, joined_ns: int) -> None:
-    """Leaves out the time of the steps that ended after a later life joined."""
+    """Leaves out the time of the steps that ended after a restart joined."""
     if self.steps and self.end_ns[0] > joined_ns:
       own_ns = self.reader.header.started_ns + joined_ns - self.started_ns
       self._count(self.reader.until(own_ns))
@@ -163,9 +163,9 @@ class Whole:
 
   @property
   def has_bytes(self) -> bool:
-    """Whether the totals tell the traffic; tapes of format 4 do not."""
-    lives = itertools.chain(*map(self._lives, self.run.learners))
-    recorded = all(life.reader.header.format != 4 for life in lives)
+    """Whether the totals tell the traffic; event logs of format 4 do not."""
+    logs = itertools.chain(*map(self._lives, self.run.learners))
+    recorded = all(log.reader.header.format != 4 for log in logs)
     return recorded and has_arrays(self.run.first)
 
   def figures(self) -> dict[str, Any]:
@@ -179,10 +179,10 @@ class Whole:
     traffic = {"up": up.total(), "down": down.total(), "up_round_max": None}
     syncers = [x.totals for x in run.syncer.lives if isinstance(x, _Syncer)]
     merges = sum(x.merges for x in syncers)
-    answers = sum(x.merged_answers for x in syncers)
+    updates = sum(x.merged_answers for x in syncers)
     return {
       "wall_s": round(accounting.wall_ns / SECOND_NS, 3),
-      "participants_mean": round(answers / merges, 3) if merges else None,
+      "participants_mean": round(updates / merges, 3) if merges else None,
       "tokens_processed": head.processed,
       "tokens_merged": head.merged,
       "tokens_pending": head.pending,
@@ -208,22 +208,24 @@ class Whole:
     return self._sampled
 
   def _lives(self, learner: int) -> list[_Learner]:
-    lives = self.run.learners.get(learner, [])
-    return [life for life in lives if isinstance(life, _Learner)]
+    logs = self.run.learners.get(learner, [])
+    return [
+      incarnation for incarnation in logs if isinstance(incarnation, _Learner)
+    ]
 
   def _account(self, learner: int) -> ledger.Account:
     return ledger.total(
-      totals_lib.account(life.totals, died=self.run.died(life))
-      for life in self._lives(learner)
+      totals_lib.account(log.totals, died=self.run.died(log))
+      for log in self._lives(learner)
     )
 
   def _learner(self, learner: int) -> dict[str, Any]:
-    lives, sums = self._lives(learner), Counter[str]()
-    for life in lives:
+    logs, sums = self._lives(learner), Counter[str]()
+    for log in logs:
       names = "steps", "tokens", "answers", "accepted", "dispatched_sum_ns"
-      sums.update({name: getattr(life.totals, name) for name in names})
+      sums.update({name: getattr(log.totals, name) for name in names})
     stepping_ns = max(sums["dispatched_sum_ns"], 1)
-    busy_ns = sum(life.busy_ns for life in lives)
+    busy_ns = sum(log.busy_ns for log in logs)
     return {
       "steps": sums["steps"],
       "tokens": sums["tokens"],
@@ -233,21 +235,23 @@ class Whole:
       "accepted": sums["accepted"],
       "rejected": None,
       "fragments_never_merged": None,
-      "incarnations": len(lives),
+      "incarnations": len(logs),
       "blocked_ms_per_round": None,
       "blocked_ms_p99": None,
       "step_ms_median": None,
     }
 
   def _samples(self, learner: int) -> Iterator[Sample]:
-    lives, earlier_bytes = self._lives(learner), 0
-    packs = sum(life.reader.stored.packs for life in lives)
+    logs, earlier_bytes = self._lives(learner), 0
+    packs = sum(log.reader.stored.packs for log in logs)
     every = max(-(-packs // _SAMPLES), 1)
     model_bytes = sum(x.params_bytes for x in self.run.first.fragments)
     for points in stored_logs.in_parallel(
-      lambda x: x.reader.at_every(every), lives
+      lambda x: x.reader.at_every(every), logs
     ):
-      earlier_bytes += model_bytes  # a life begins by fetching the model
+      earlier_bytes += (
+        model_bytes  # an incarnation begins by fetching the model
+      )
       for before, now in itertools.pairwise([Totals(), *points]):
         losses = now.losses - before.losses
         loss = (now.loss_sum - before.loss_sum) / losses if losses else np.nan
@@ -258,14 +262,14 @@ class Whole:
 
 
 def unpacked_segments(readers: Sequence[TapeReader]) -> int:
-  """How many segments have to be read for the totals of these tapes."""
+  """How many segments have to be read for the totals of these event logs."""
   return sum(x.stored.end - x.stored.loose.segment for x in readers)
 
 
 def load(
   exchange: Exchange, workdir: pathlib.Path, readers: Sequence[TapeReader]
 ) -> Whole:
-  """Reads the totals of these tapes, which have headers."""
+  """Reads the totals of these event logs, which have headers."""
 
   def read(
     rules: Rules, since: int, sessions: list[Session], warnings: list[str]
@@ -274,13 +278,13 @@ def load(
     syncer, learners = read_lives(
       summed, rules, sessions, warnings, _Syncer, _Learner
     )
-    for lives in learners.values():
+    for logs in learners.values():
       joined_ns = None
-      for life in reversed([x for x in lives if x.steps]):
-        assert isinstance(life, _Learner)
+      for log in reversed([x for x in logs if x.steps]):
+        assert isinstance(log, _Learner)
         if joined_ns is not None:
-          life.give_way(joined_ns)
-        joined_ns = min(joined_ns or life.joined_ns, life.joined_ns)
+          log.give_way(joined_ns)
+        joined_ns = min(joined_ns or log.joined_ns, log.joined_ns)
     warnings += (line for reader in summed for line in reader.warnings)
     known = max(since, syncer.committed)
     syncer.committed = find_newest_round(exchange, rules.schedule, known)

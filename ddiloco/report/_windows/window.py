@@ -43,7 +43,7 @@ class _Step(NamedTuple):
   seen: int  # the newest commit, when it was dispatched
   run_tokens: int
   samples: int
-  tokens_before: int  # that the life's ledger had
+  tokens_before: int  # that the incarnation's ledger had
   tokens_after: int
 
 
@@ -62,7 +62,7 @@ class _WindowLedger:
     self, whole: ledger.LifeTape, tokens: range, window: Window, *, died: bool
   ):
     self._whole, self._tokens, self._window = whole, tokens, window
-    self._died = died  # as judged while all lives were there
+    self._died = died  # as judged while all incarnations were there
     self.tokens = len(tokens)
 
   def segments(self, *, died: bool) -> Iterator[_Piece]:
@@ -98,11 +98,11 @@ class _WindowLedger:
     return self._whole.fragments_counted(verdicts._replace(counted=counted))
 
 
-def _end_as_the_tape_does(life: Life, reader: Excerpt) -> None:
+def _end_as_the_log_does(log: Life, reader: Excerpt) -> None:
   if reader.cut:
     lived_ns = reader.ending.now_ns - reader.header.started_ns
-    life.last_ns = max(life.last_ns, life.started_ns + lived_ns)
-    life.stopped = life.stopped or reader.ending.stopped
+    log.last_ns = max(log.last_ns, log.started_ns + lived_ns)
+    log.stopped = log.stopped or reader.ending.stopped
 
 
 class _Syncer(SyncerLife):
@@ -110,11 +110,11 @@ class _Syncer(SyncerLife):
     self, reader: Excerpt, processes: list[Process], whole: SyncerRecords
   ):
     super().__init__(reader, processes, whole)
-    _end_as_the_tape_does(self, reader)
+    _end_as_the_log_does(self, reader)
 
 
 class _Learner(LearnerLife):
-  """A life of which a part was read."""
+  """An incarnation of which a part was read."""
 
   def __init__(self, reader: Excerpt, processes: list[Process]):
     self.reader = reader
@@ -122,7 +122,7 @@ class _Learner(LearnerLife):
     self._seen = 0
     self._dispatched = 0, 0
     super().__init__(reader, processes)
-    _end_as_the_tape_does(self, reader)
+    _end_as_the_log_does(self, reader)
 
   def _read(self, reader: TapeReader) -> Iterator[tape.Record]:
     for record in super()._read(reader):
@@ -189,8 +189,10 @@ class _Learner(LearnerLife):
 
 
 def _lives(run: Run) -> list[_Learner]:
-  lives = itertools.chain(*run.learners.values())
-  return [life for life in lives if isinstance(life, _Learner)]
+  logs = itertools.chain(*run.learners.values())
+  return [
+    incarnation for incarnation in logs if isinstance(incarnation, _Learner)
+  ]
 
 
 def read(
@@ -216,9 +218,9 @@ def read(
 
 
 def read_too_little(run: Run, window: Window) -> list[str]:
-  """The lives whose ledger needs more of their tape than was read."""
-  short = (life for life in _lives(run) if not life.is_read_far_enough(window))
-  return [life.reader.life.name for life in short]
+  """The logs of which the ledger needs more than was read."""
+  short = (log for log in _lives(run) if not log.is_read_far_enough(window))
+  return [log.reader.life.name for log in short]
 
 
 def crop(run: Run, window: Window) -> tuple[Run, Accounting]:
@@ -229,28 +231,28 @@ def crop(run: Run, window: Window) -> tuple[Run, Accounting]:
   )
   own = {
     learner: Bounds(
-      _crossed_ns(lives, window.first - 1, bounds.begin),
-      _crossed_ns(lives, window.last, bounds.end),
+      _crossed_ns(logs, window.first - 1, bounds.begin),
+      _crossed_ns(logs, window.last, bounds.end),
     )
-    for learner, lives in run.learners.items()
+    for learner, logs in run.learners.items()
   }
   accounting = accounting_lib.account_within(run, bounds, own)
-  for life, died in [(life, run.died(life)) for life in _lives(run)]:
-    life.crop(window, died=died)
+  for log, died in [(log, run.died(log)) for log in _lives(run)]:
+    log.crop(window, died=died)
   learners = {
     learner: [
-      life
-      for life in lives
-      if life.steps
-      or bounds.within(life.started_ns, life.last_ns)
-      or life.ledger.answer_fates(run.verdicts, died=False)
+      log
+      for log in logs
+      if log.steps
+      or bounds.within(log.started_ns, log.last_ns)
+      or log.ledger.answer_fates(run.verdicts, died=False)
     ]
-    for learner, lives in run.learners.items()
+    for learner, logs in run.learners.items()
     if learner in accounting.learners
   }
   rounds = run.syncer.rounds
   run.syncer.rounds = {t: x for t, x in rounds.items() if t in window}
-  begun = (life.places[0].run_tokens for life in _lives(run) if life.places)
+  begun = (log.places[0].run_tokens for log in _lives(run) if log.places)
   window = dataclasses.replace(
     window, bounds=bounds, tokens_before=min(begun, default=0)
   )
@@ -264,27 +266,27 @@ def _committed_ns(run: Run, t: int) -> int:
       if u - t < run.config.sync.interval_steps:
         return round_.committed_ns
       break
-  lives = _lives(run)
-  begun = (life.begin_ns[life.steps_before(t) :][:1] for life in lives)
+  logs = _lives(run)
+  begun = (log.begin_ns[log.steps_before(t) :][:1] for log in logs)
   begun_ns = np.concatenate([np.zeros(0, np.int64), *begun]).tolist()
-  last_ns = max((x.last_ns for x in (*lives, *run.syncer.lives)), default=0)
+  last_ns = max((x.last_ns for x in (*logs, *run.syncer.lives)), default=0)
   return min(begun_ns, default=last_ns)
 
 
-def _crossed_ns(lives: list[LearnerLife], t: int | None, at_ns: int) -> int:
+def _crossed_ns(logs: list[LearnerLife], t: int | None, at_ns: int) -> int:
   """When a learner passed commit t, which was made at `at_ns`.
 
   That is between two of its steps, if it was at work then.
   """
   if at_ns in (ALWAYS.begin, ALWAYS.end):
     return at_ns
-  for life, kept in accounting_lib.count_steps(lives):
-    assert isinstance(life, _Learner)
-    before = min(life.steps_before(t), kept)
+  for log, kept in accounting_lib.count_steps(logs):
+    assert isinstance(log, _Learner)
+    before = min(log.steps_before(t), kept)
     if not before:
-      begin_ns = int(life.begin_ns[0])
-      return begin_ns if life.reader.start.segment else min(at_ns, begin_ns)
+      begin_ns = int(log.begin_ns[0])
+      return begin_ns if log.reader.start.segment else min(at_ns, begin_ns)
     if before < kept:
-      return int(life.end_ns[before - 1])
-    at_ns = max(at_ns, int(life.end_ns[before - 1]))
+      return int(log.end_ns[before - 1])
+    at_ns = max(at_ns, int(log.end_ns[before - 1]))
   return at_ns

@@ -155,7 +155,7 @@ class Network:
       rate = _rate(self._sim.checkpoint_gbps)
       pipe = self._near[actor] = Pipe(self._heap, rate)
     # Checkpoints bypass the exchange and its priorities. They compete with
-    # answers on equal terms, so they get half of the urgent requests.
+    # updates on equal terms, so they get half of the urgent requests.
     requests = sizes_lib.URGENT_REQUESTS // 2
     pipe.add(Flow(size, True, requests, math.inf, arrived))
 

@@ -45,10 +45,12 @@ def _check_downloads(world: World, name: str, state: LearnerState) -> None:
     )
 
 
-def _check_updates(name: str, state: LearnerState, plane: LearnerPlane) -> None:
+def _check_updates(
+  name: str, state: LearnerState, executor: LearnerPlane
+) -> None:
   """Counts what the arrays hold, whatever the state machine believes."""
   held = collections.defaultdict(set)
-  captured = plane.arrays.capture()
+  captured = executor.arrays.capture()
   assert isinstance(captured, Captured)
   for (t, attempt), item in captured.encoded.items():
     if attempt != attempts.MERGED:  # A fragment is in at most one of those.

@@ -51,7 +51,9 @@ class Corpus:
     self._first_readers: dict[_Position, Reader] = {}
     self.borrowed: set[_Position] = set()
     self._holders: dict[int, int] = {}  # the incarnation of each learner
-    self._left_out: set[tuple[int, int]] = set()  # lives that were holders
+    self._left_out: set[tuple[int, int]] = (
+      set()
+    )  # incarnations that were holders
 
   @property
   def positions_read(self) -> int:
@@ -84,8 +86,10 @@ class Corpus:
       reader.replaced |= m in self._holders and m not in holders
     self._left_out |= set(self._holders.items()) - set(holders.items())
     for holder in order.holders:
-      if (life := (holder.learner, holder.incarnation)) in self._left_out:
-        self._left_out.remove(life)
+      if (
+        incarnation := (holder.learner, holder.incarnation)
+      ) in self._left_out:
+        self._left_out.remove(incarnation)
         self._note_kept(holder.reading)
     self._holders = holders
 

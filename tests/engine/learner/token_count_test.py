@@ -27,7 +27,9 @@ SCHEDULES = [
 def test_a_schedule_takes_it_inside_and_outside_of_jit(schedule, tokens):
   expected = schedule(float(tokens))
   for function in schedule, jax.jit(schedule):
-    np.testing.assert_allclose(function(make_count(tokens)), expected, 1e-5, 1e-8)
+    np.testing.assert_allclose(
+      function(make_count(tokens)), expected, 1e-5, 1e-8
+    )
 
 
 @pytest.mark.parametrize("tokens", COUNTS)

@@ -1,4 +1,4 @@
-"""A lifecycle rule, or a purge of a scratch disk, deletes the oldest objects."""
+"""A lifecycle rule, or the purge of a disk, deletes the oldest objects."""
 
 import contextlib
 import json

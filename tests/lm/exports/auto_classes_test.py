@@ -17,7 +17,9 @@ from tests.lm.reading.corpora import jsonl
 
 transformers = pytest.importorskip("transformers")
 
-TEXTS = [f"In {1990 + i} the café's mill made {99 * i}\n  sacks." for i in range(60)]
+TEXTS = [
+  f"In {1990 + i} the café's mill made {99 * i}\n  sacks." for i in range(60)
+]
 RELEASED = {
   "llama": "smollm2_135m",
   "qwen2": "qwen2.5_1.5b",

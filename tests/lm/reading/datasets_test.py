@@ -28,7 +28,9 @@ def make_tool_chat(i):
   }
 
 
-PAIRS = [{"prompt": f"Is {i} odd?\n", "reply": f"{i % 2} it is"} for i in range(8)]
+PAIRS = [
+  {"prompt": f"Is {i} odd?\n", "reply": f"{i % 2} it is"} for i in range(8)
+]
 TABLES = {
   "texts": ([{"text": x} for x in NOTES[:8]], ("text",)),
   "pairs": (PAIRS, ("prompt", "reply")),
