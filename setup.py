@@ -182,6 +182,7 @@ setuptools.setup(
       "keras>=3.10.0",
       "mypy>=2.5.0",
       "nbclient>=0.10.0",
+      "nbformat>=5.10.0",
       "packaging>=25.0",
       "pillow>=13.0.0",
       "pyarrow>=25.0.0",

@@ -22,7 +22,7 @@ def adapt(flag: flags.Flag[Any]) -> None:
   if type(parser) is flags.IntegerParser:
     flag.parser = _WholeNumber(parser.lower_bound, parser.upper_bound)
   elif type(parser) is flags.EnumParser:
-    flag.parser = _Choice(parser.enum_values)
+    flag.parser = Choice(parser.enum_values)
   elif type(parser) is tuple_parser.TupleParser and key in KEYS:
     flag.parser = _Entries(type(KEYS[key].default[0]))
   elif type(parser) is flags.ArgumentParser and key == flag.name:
@@ -61,7 +61,9 @@ class _WholeNumber(flags.IntegerParser):
       return _spelling.whole_number(str(argument))
 
 
-class _Choice(flags.EnumParser):
+class Choice(flags.EnumParser):
+  """Reads one of several names, in any of its usual spellings."""
+
   def parse(self, argument: str) -> str:
     name = _spelling.choice(argument, self.enum_values)
     return super().parse(name or argument)

@@ -11,22 +11,27 @@ import pathlib
 
 from absl import flags
 
+from ddiloco import _flag_spelling
 from ddiloco.config import Config, ConfigError
 from ddiloco.live import workdir as workdir_lib
 
 from . import command, common, faults
 
-COMPUTE = flags.DEFINE_string(
+COMPUTE = flags.DEFINE_enum(
   "compute",
   "jax",
-  "jax: train; none: run only the protocol; FILE.py: run the protocol, and "
+  ["jax", "none"],
+  "jax: train; none: run only the protocol. Or FILE.py: run the protocol, and "
   "train that copy of experiments/plain_diloco.py along its history.",
 )
-flags.register_validator(
-  COMPUTE,
-  lambda value: value in ("jax", "none") or value.endswith(".py"),
-  "value should be one of <jax|none>, or a file that ends in .py",
-)
+
+
+class _ChoiceOrFile(_flag_spelling.Choice):
+  def parse(self, argument: str) -> str:
+    return argument if argument.endswith(".py") else super().parse(argument)
+
+
+flags.FLAGS["compute"].parser = _ChoiceOrFile(["jax", "none"])
 SEED = flags.DEFINE_integer(
   "seed",
   0,

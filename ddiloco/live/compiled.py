@@ -11,7 +11,9 @@ import os
 import pathlib
 import re
 import tempfile
+import threading
 import warnings
+from collections.abc import Iterator
 
 from ddiloco.live.log import logger
 
@@ -26,6 +28,7 @@ VARIABLES = {FOLDER: str} | {name: type(x) for name, x in _SETTINGS.items()}
 _BYTES_MAX = 1 << 30
 _PROBE_BYTES = 1 << 20  # more than most programs have
 _DAMAGED = re.compile("Error reading persistent compilation .* '([^']+)'")
+_choosing = threading.Lock()
 
 
 def keep(threads: str, of_run: pathlib.Path) -> None:
@@ -44,6 +47,34 @@ def keep(threads: str, of_run: pathlib.Path) -> None:
   os.environ[FOLDER] = str(folder)
   for name, value in _SETTINGS.items():
     os.environ.setdefault(name, str(value))
+
+
+@contextlib.contextmanager
+def _keep_meanwhile(threads: str) -> Iterator[None]:
+  """Keeps what a user's process compiles in this block, and nothing else.
+
+  It does nothing if the user has made a choice about JAX's cache, or if another
+  thread is in such a block.
+  """
+  import jax
+  from jax.experimental.compilation_cache import compilation_cache
+
+  with _choosing:
+    before = {name.lower(): jax.config.values[name.lower()] for name in VARIABLES}
+    is_free = FOLDER not in os.environ and before[FOLDER.lower()] is None
+    if folder := is_free and _folder_of_user():
+      values = _SETTINGS | {FOLDER: str(folder / f"threads-{threads}")}
+      for name, value in values.items():
+        jax.config.update(name.lower(), value)
+      compilation_cache.reset_cache()
+  try:
+    yield
+  finally:
+    if folder:
+      with _choosing:
+        for name, value in before.items():
+          jax.config.update(name, value)
+        compilation_cache.reset_cache()
 
 
 def _keep_with_checkpoints(checkpoints: str, learner: int) -> None:

@@ -15,6 +15,8 @@ import jax
 from ddiloco.config import _progress
 from ddiloco.engine._learner.token_count import make_count
 from ddiloco.engine.sealing import SealedExchange
+from ddiloco.live import compiled
+from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._loop import average as average_lib
 from ddiloco.live._loop import frameworks, ranks
 from ddiloco.live._loop import hosts as hosts_lib
@@ -213,7 +215,10 @@ class Island:
     # A notebook's cell was run again, for example.
     for other in [x for x in _unclosed if self._replaces(x)]:
       other.close()
-    with self._working():
+    threads = os.environ.get("PJRT_NPROC") or str(workdir_lib.cores())
+    # The hosts of a GPU island must compile together, whatever each has kept.
+    keeping = compiled._keep_meanwhile(threads)
+    with self._working(), contextlib.nullcontext() if role.hosts else keeping:
       role.start()
     self._thread_id = threading.get_ident()
     self._foreign = role.replaced and self._model is None
