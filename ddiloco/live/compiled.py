@@ -60,7 +60,9 @@ def _keep_meanwhile(threads: str) -> Iterator[None]:
   from jax.experimental.compilation_cache import compilation_cache
 
   with _choosing:
-    before = {name.lower(): jax.config.values[name.lower()] for name in VARIABLES}
+    before = {
+      name.lower(): jax.config.values[name.lower()] for name in VARIABLES
+    }
     is_free = FOLDER not in os.environ and before[FOLDER.lower()] is None
     if folder := is_free and _folder_of_user():
       values = _SETTINGS | {FOLDER: str(folder / f"threads-{threads}")}

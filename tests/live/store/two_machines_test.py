@@ -45,7 +45,9 @@ there {export_model}
 def test_the_manuals_commands_train_through_s3_on_two_networks(tmp_path):
   page = (processes.ROOT / "docs/how-to/several-machines.md").read_text()
   section = page.split("## Two machines without")[1].split("\n## ")[0]
-  export, server, bucket, run, learner = re.findall(r"^    (.+)$", section, re.M)
+  export, server, bucket, run, learner = re.findall(
+    r"^    (.+)$", section, re.M
+  )
   model = learner.replace("learner --workdir=runs/second", "export --workdir=x")
   script = SCRIPT.format(
     export=export,
