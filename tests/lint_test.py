@@ -51,6 +51,17 @@ def test_tests_and_older_files_may_use_private_members(tmp_path):
   assert failed(tmp_path, files) == []
 
 
+def test_a_private_name_may_not_be_imported_but_a_private_module_may(tmp_path):
+  (tmp_path / "package").mkdir()
+  (tmp_path / "package/_module.py").write_text(GOOD)
+  (tmp_path / "package/user.py").write_text(
+    "from package import _module\nfrom ._module import _hidden, double\n"
+  )
+  assert list(lint.find_private(tmp_path, "package/user.py")) == [
+    "package/user.py:2: _hidden is private to _module"
+  ]
+
+
 @pytest.mark.soak
 def test_new_source_files_may_not_use_private_members(tmp_path):
   files = {"launch/_new.py": PRIVATE_ACCESS}

@@ -153,6 +153,39 @@ def write_example(folder):
   return (rule + study).splitlines()
 
 
+def write_copies(folder):
+  """Saves the manual's two copies of the plain file, and its study of them."""
+  write_example(folder)
+  page = (ROOT / "docs/how-to/try-an-idea.md").read_text("utf-8")
+  diff = re.search(r"```diff\n(.*?)```", page, re.DOTALL)[1]
+  assert diff.count("\n") <= 20
+  plain = changed = (ROOT / "experiments/plain_diloco.py").read_text()
+  for hunk in re.split("@@.*\n", diff):
+    lines = hunk.splitlines(keepends=True)
+    old, new = ("".join(x[1:] for x in lines if x[0] != c) for c in "+-")
+    assert changed.count(old) == 1
+    changed = changed.replace(old, new)
+  study = (folder / "idea/study.py").read_text()
+  for field in "grid=", "claims=":
+    line = re.search(f"^    ({field}.*)", page, re.MULTILINE)[1]
+    study = re.sub(f"{field}.*", line, study)
+  files = {"plain.py": plain, "moments.py": changed, "study.py": study}
+  for name, text in files.items():
+    write(folder / name, text)
+
+
+@pytest.mark.soak
+def test_the_manuals_change_of_the_plain_file_changes_the_loss(tmp_path):
+  write_copies(tmp_path)
+  command = [sys.executable, "-m", "ddiloco", "study", "study.py"]
+  command += ["--output=out", "--seeds=1", "--tokens=80000", "--jobs=1"]
+  env = processes.environment(PYTHONPATH=str(ROOT))
+  subprocess.run(command, cwd=tmp_path, env=env, check=True)
+  files = tmp_path.glob("out/runs/**/summary.json")
+  one, other = (json.loads(x.read_text())["eval"]["loss"] for x in files)
+  assert one != other and one == pytest.approx(other, rel=0.05)
+
+
 @pytest.mark.soak
 def test_the_example_of_the_manual_runs_as_written(tmp_path):
   assert len(write_example(tmp_path)) < 30

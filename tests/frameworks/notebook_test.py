@@ -45,6 +45,18 @@ def test_a_simulation_shows_itself_and_its_cell_can_be_run_again(tmp_path):
   assert (tmp_path / "run/notes.txt").exists()
 
 
+@pytest.mark.soak
+@pytest.mark.long
+def test_the_manuals_comparison_runs_in_a_cell_and_shows_its_plot(tmp_path):
+  page = (processes.ROOT / "docs/how-to/own-model.md").read_text()
+  example = re.search("```python\n(.*?)```", page, re.DOTALL)[1]
+  assert example.count("\n") <= 15
+  printed, shown = execute_cells(tmp_path, example, "result")
+  losses = re.findall(r"^\w+ +(0\.\d+)", printed[-1].text, re.MULTILINE)
+  assert float(losses[0]) == pytest.approx(float(losses[1]), rel=0.05)
+  assert "8 learners" in shown[-1].data["image/svg+xml"]
+
+
 @pytest.mark.slow
 def test_a_live_run_is_never_overwritten(tmp_path):
   with ddiloco.join(tmp_path, params(1.0), **SETTINGS) as island:
