@@ -16,6 +16,7 @@ nav:
   - Home: README.md
   - Index: docs/index.md
   - Tutorial: docs/tutorial.md
+  - Your first accelerator: docs/how-to/first-accelerator.md
   - Try an idea:
       - Try an idea: docs/how-to/try-an-idea.md
       - Choosing settings: docs/how-to/settings.md

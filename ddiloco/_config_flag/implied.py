@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from ddiloco._config_flag import program_batch
-from ddiloco.config import Config, ConfigError, _comparing, algorithms, keys
+from ddiloco.config import Config, ConfigError, algorithms, keys
 from ddiloco.config.schema import flatten, named
 
 _LENGTHS = "stop.tokens", "stop.rounds", "inner.decay"
@@ -52,7 +52,10 @@ def _join_learners(
 ) -> dict[str, object]:
   """The keys with which one learner takes the batches and the data of all."""
   learners, batch = config.learners, program_batch.count_batch(config)
-  is_as_configured = batch == _comparing.count_batch(config)
+  alone = config.with_keys(
+    "learners", count=1, batch_size=(batch,), global_batch=0
+  )
+  is_as_configured = program_batch.count_batch(alone) == batch
   joined: dict[str, object] = {
     "learners.batch_size": (batch,),
     # A program that ignores learners.batch_size is given this many samples.

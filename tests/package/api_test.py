@@ -52,7 +52,8 @@ def test_editors_see_the_names_that_exist():
   tree = ast.parse(pathlib.Path(ddiloco.__file__).read_text())
   typed = next(node for node in tree.body if isinstance(node, ast.If))
   names = [alias.name for node in typed.body for alias in node.names]
-  assert sorted(names) == sorted(ddiloco.__all__)
+  # `from ddiloco import *` must not need these frameworks.
+  assert sorted(names) == sorted([*ddiloco.__all__, "keras", "transformers"])
   assert set(ddiloco.__all__) <= set(dir(ddiloco))
   page = (ROOT / "docs/reference/api.md").read_text()
   page += (ROOT / "docs/reference/signatures.md").read_text()

@@ -2,5 +2,5 @@
 
 It also owns the public module `loading`.
 
-Within its layer, it may import `ports`.
+Within its layer, it may import `_progress` and `ports`.
 """
