@@ -16,6 +16,7 @@ def find_model(params: object, collective: bool | None) -> InPlaceModel | None:
     return None
   from ddiloco.live._loop import pytorch
 
-  if not jax.config.values["jax_platforms"]:  # JAX would claim most of a GPU's memory.
+  # JAX would claim most of a GPU's memory.
+  if not jax.config.values["jax_platforms"]:
     jax.config.update("jax_platforms", "cpu")
   return pytorch.TorchModel(params, collective)
