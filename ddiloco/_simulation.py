@@ -160,7 +160,7 @@ def _delete_simulated_run(workdir: pathlib.Path) -> None:
     if not workdir_lib.has_run(run):
       return
     incarnations = run_lib.load(run, workdir).learners.values()
-    if not incarnations or any(x._pid for own in incarnations for x in own):
+    if not incarnations or any(x.pid for own in incarnations for x in own):
       raise ConfigError(
         f"{workdir} holds a run that was not simulated, which overwrite=True "
         "does not delete. Choose another workdir."

@@ -56,7 +56,7 @@ def main() -> None:
   config = with_recipe_for(len(slices), config)
   compiling = COMPILE.value
   if compiling is None:
-    has_compiler = any(map(aot._has_compiler, slices))
+    has_compiler = any(map(aot.has_compiler, slices))
     compiling = has_compiler and loading.takes(config, "devices")
   if COMPILE.value:
     aot.emulate(max(slice_.chips for slice_ in slices))

@@ -71,10 +71,10 @@ def main() -> int:
   from ddiloco._rehearsal import report, scale, script  # imports JAX
   from ddiloco.planning import aot, plan, planner
 
-  if COMPILE.value and not any(map(aot._has_compiler, slices)):
+  if COMPILE.value and not any(map(aot.has_compiler, slices)):
     raise ConfigError(
       f"--compile needs libtpu for a TPU's step time. Run {aot.INSTALL}, or "
-      "leave the flag out."
+      "for GPUs install 'ddiloco[cuda]', or leave the flag out."
     )
   model = plan.model_of(config)
   setting = plan.balance(config, slices, model, assumed, {})

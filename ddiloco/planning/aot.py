@@ -64,7 +64,7 @@ def available() -> bool:
   return importlib.util.find_spec("libtpu") is not None
 
 
-def _has_compiler(hardware: Slice) -> bool:
+def has_compiler(hardware: Slice) -> bool:
   """Whether this hardware's own compiler is installed."""
   if hardware.generation.is_tpu:
     return available()

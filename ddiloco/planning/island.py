@@ -160,7 +160,7 @@ def _study(
   works, share = (), None
   if exchange:
     compiled += programs_lib.compile_all(config, program, tpu, resident.total)
-    if aot._has_compiler(tpu) and all(x.memory.fits for x in compiled):
+    if aot.has_compiler(tpu) and all(x.memory.fits for x in compiled):
       works, total_s = _exchange(config, tpu, program, compiled)
       share = total_s / config.sync.interval_steps / speed.least.step_s
   params = program.abstract_params()
@@ -178,7 +178,7 @@ def _study(
     exchange_share=share,
     largest_batch=_largest(config, tpu, program, step) if search else None,
     compiler=compiler,
-    for_tpu=aot._has_compiler(tpu),
+    for_tpu=aot.has_compiler(tpu),
     resident=resident,
     programs=programs_lib.summarise(compiled),
   )
@@ -203,7 +203,7 @@ def _speed(config: Config, program: Any, tpu: Slice, moved: Traffic) -> Speed:
   batch, flops = config.learners.batch_size[0], program.flops_per_sample()
   masked = experts.count_masked_flops(config, tpu)
   # What a CPU's program moves is no lower bound for a TPU.
-  bounding = moved if aot._has_compiler(tpu) else Traffic(0, 0, ())
+  bounding = moved if aot.has_compiler(tpu) else Traffic(0, 0, ())
   least = tpu.generation.least_time(
     bounding, flops=batch * (flops.all + masked) / tpu.chips
   )

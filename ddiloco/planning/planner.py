@@ -571,7 +571,7 @@ def compile_steps(
   floors_s, misfits, studies = {}, [], {}
   for i, each in enumerate(islands):
     is_emulated = emulating and each.slice.generation.is_tpu
-    if not (is_emulated or aot._has_compiler(each.slice)):
+    if not (is_emulated or aot.has_compiler(each.slice)):
       continue
     placed = island.on_slice(config, each.slice, each.batch, i)
     kind = each.slice, placed.model, placed.learners

@@ -53,7 +53,7 @@ class Life:
     """Begins with the header of its tape; the launcher saw these processes."""
     header = reader.header
     self.incarnation = header.incarnation
-    self._pid = header.pid  # 0: it was simulated
+    self.pid = header.pid  # 0: it was simulated
     self.started_ns = header.started_unix_ns
     self.stopped = ""  # the reason, if it stopped in good order
     self.session = 0  # of the launcher
