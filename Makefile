@@ -126,10 +126,13 @@ GCLOUD := $(VENV)/gcloud
 $(GCLOUD)/bin/gcloud: | $(STAMP)
 	@.ci/install-conda "$(abspath $(GCLOUD))" google-cloud-sdk=588
 
+# A run with another length or other learners may never reach the kill.
+RESIZING := --config.stop.% --config.learners.count% --config.algorithm% --config=%
+KILL := --faults="at round 250 kill learner 1 for 5s"
 quickstart: $(RUNTIME_STAMP)
 	"$(BIN)/python" -m launch.local \
 	  --config=experiments/quickstart/config.py --workdir="$(WORKDIR)" \
-	  --faults="at round 250 kill learner 1 for 5s" $(ARGS)
+	  $(if $(filter $(RESIZING),$(ARGS)),,$(KILL)) $(ARGS)
 
 # The environment is the one that tests/conftest.py sets.
 test test-slow soak test-tpu test-torch test-s3: export JAX_PLATFORMS := cpu

@@ -2,7 +2,15 @@
 site_name: ddiloco
 site_description: Decoupled DiLoCo in JAX
 hooks: [docs/pages.py]
+theme:
+  name: material
+  font: false  # It would be downloaded.
+  features: [navigation.tabs, content.code.copy, toc.integrate]
+plugins: [search, offline]
+markdown_extensions: [pymdownx.highlight, pymdownx.superfences]
 extra_css: [docs/site.css]
+extra:
+  polyfills: [docs/iframe-worker.js]
 use_directory_urls: false  # The site can be read from the disk, without a server.
 strict: true
 not_in_nav: |  # Other pages link to these.

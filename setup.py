@@ -116,7 +116,7 @@ setuptools.setup(
   ],
   extras_require={
     "cuda": ["jax[cuda]>=0.10.2"],
-    "docs": ["mkdocs>=1.6.1"],
+    "docs": ["mkdocs>=1.6.1", "mkdocs-material>=9.8.3"],
     # For checkpoints and text there, and to read a bucket's settings.
     "gcs": ["gcsfs>=2025.3.0", "google-auth", "requests"],
     # Brings datasets and scikit-learn (0.4 GB), but neither torch nor models.

@@ -42,7 +42,7 @@ def on_files(files, config):
   for file in list(files):
     if file.src_dir == config.docs_dir:  # others are the theme's
       files.remove(file)
-  for path in (*reached(), *config.extra_css):
+  for path in (*reached(), *config.extra_css, *config.extra["polyfills"]):
     if (ROOT / path).is_file():  # MkDocs names a link that leads nowhere
       files.append(File.generated(config, path, abs_src_path=str(ROOT / path)))
   return files

@@ -15,7 +15,7 @@ import ddiloco
 from ddiloco.planning.goodput import half_width
 from ddiloco.report import _line_charts
 
-from . import _claims, _differences, _labels, _settings, _study_file
+from . import _claims, _differences, _labels, _overview, _settings, _study_file
 from .study import Claim, Labels, Study
 
 _HERE = pathlib.Path(__file__).parent
@@ -644,7 +644,7 @@ settings with the current code.
 
 def index() -> str:
   """The page with a row for each study, and a guide to their pages."""
-  rows, states, late, single = [], [], [], []
+  rows, states, late, single = {}, [], [], []
   for name in (name for name in names() if not _is_withdrawn(name)):
     (study, docstring), results = load(name), published(name)
     own = []
@@ -658,18 +658,23 @@ def index() -> str:
       link, title = f"[{name}]({name}.md)", docstring.strip().splitlines()[0]
       counts = (own.count(x) or "" for x in (HOLDS, FAILS, NOISE))
       release = ", ".join(_list_versions(results))
-      rows.append((link, title, *counts, cost(results), release))
+      rows[name] = link, title, *counts, cost(results), release
   head = "study", "question", "hold", "fail", "undecided", "core minutes"
   untested = "".join(f"- {item}: {what}.\n" for item, what in UNTESTED.items())
+  tables = "".join(
+    f"## {question}\n\n{table((*head, 'release'), (rows[x] for x in own))}\n"
+    for question, own in _overview.group_by_question(rows).items()
+  )
   return (
-    "# All studies and their claims\n\n"
-    "To look up a table or figure of the paper, use [its index](paper.md).\n\n"
+    f"# All studies and their claims\n\n{_overview.FINDINGS}\n"
+    "These are results for small models on CPUs. To look up a table or figure "
+    "of the paper, use [its index](paper.md).\n\n"
+    f"{tables}## Claims\n\n"
     f"Of {len(states)} claims, {states.count(HOLDS)} hold, "
     f"{states.count(FAILS)} fail, {states.count(NOISE)} are undecided and "
     f"{states.count(MISSING)} have not been run.\n"
     "Each study's page has its claims and settings, and "
-    "`ddiloco study --list` prints all claims.\n\n"
-    f"{table((*head, 'release'), rows)}\n"
+    "`ddiloco study --list NAME` prints them.\n\n"
     "A claim holds if its whole 95% confidence interval meets the bound, and "
     "fails if none of it does. Otherwise it has\ntoo few seeds, and its page "
     "says on which side of the bound the mean lies. That is no evidence of "
@@ -678,7 +683,9 @@ def index() -> str:
     "which gives no interval, so they may be due to chance.\n"
     f'The mark "{_LATE}" is on {len(late)} claims, of which '
     f"{late.count(HOLDS)} hold.\nSuch a bound was first written down with its "
-    "result or later, so the verdict is weak evidence.\n\n"
+    "result or later, so the verdict is weak evidence. So are those of\n"
+    "[participation](participation.md), whose bounds were chosen with earlier "
+    "results known.\n\n"
     f"These claims of the paper {CANNOT}:\n\n{untested}{_HOW_TO_READ}"
   )
 

@@ -4,8 +4,8 @@ r"""Trains under random faults, and checks that nothing was lost.
     --workdir=runs/chaos --minutes=10 --seed=3 --output=chaos.json
 
 It starts the processes of `ddiloco local`, with standby syncers. docs/chaos.md
-lists the faults and the checks. It exits with 1 if something was lost, an
-invariant was broken or a fault had no effect. Ctrl-C ends it early.
+lists the checks. It exits with 1 if something was lost, an invariant was broken
+or a fault had no effect. Ctrl-C ends it early.
 """
 
 import json

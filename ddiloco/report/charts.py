@@ -205,14 +205,14 @@ def loss_panels(training: list[Trace], held_out: Trace, x: str) -> Figure:
   result = figure(
     [*training, held_out | {"yaxis": "y2"}],
     x,
-    per_token,
+    per_token.replace(" (", "<br>("),
     height=520,
     xaxis={"anchor": "y2"},
     yaxis={"domain": [0.53, 1]},
   )
   result["layout"]["yaxis2"] = result["layout"]["yaxis"] | {
     "domain": [0, 0.47],
-    "title": {"text": "held-out loss (nats/byte)"},
+    "title": {"text": "held-out loss<br>(nats/byte)"},
   }
   return result
 

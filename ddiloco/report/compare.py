@@ -128,11 +128,33 @@ def _megabytes(run: Run, rounds: Sequence[int]) -> Sequence[float]:
   ]
 
 
+def _compare_ends(runs: Mapping[str, Run]) -> Section:
+  """The second half of each run, where the first losses hide no difference."""
+  traces = []
+  for i, (name, run) in enumerate(runs.items()):
+    last = run.evaluations[-1]
+    late = [x for x in run.evaluations if 2 * x["tokens"] >= last["tokens"]]
+    traces.append(
+      charts.line(
+        f"{html.escape(name)}: {last['loss']:.4f}",
+        [x["tokens"] for x in late],
+        [x["loss"] for x in late],
+        charts.learner_colour(i),
+        mode="lines+markers",
+      )
+    )
+  return Section(
+    "How the runs end",
+    "The held-out loss in the second half of each run. The legend has the last.",
+    charts.figure(traces, "tokens", "held-out loss (nats/byte)", height=420),
+  )
+
+
 def page(runs: Mapping[str, Run]) -> str:
   """compare.html: the losses, and in what the configs differ."""
   title = "Comparison of runs"
   places = {name: _places(run) for name, run in runs.items()}
-  sections = []
+  sections = [_compare_ends(runs)]
   for what in next(iter(places.values())):
     traces = [
       charts.line(

@@ -41,7 +41,9 @@ h2 { font-size: 1.1rem; margin: 0 }
   border-radius: 8px; padding: 12px 14px }
 .tile b { display: block; font-size: 1.5rem; line-height: 1.25 }
 .tile span { color: #555; font-size: .85rem }
-section, details { margin: 14px 0 }
+section, details { margin: 14px 0; min-width: 0 }
+@media (min-width: 1000px) {
+  .pair { display: grid; grid-template-columns: 1fr 1fr; gap: 14px } }
 .warnings { border-color: #E69F00; background: #FFF8E8 }
 .warnings ul { margin: .3rem 0 0; padding-left: 1.2rem }
 .warnings li, td { overflow-wrap: anywhere }
@@ -82,8 +84,10 @@ def _render(
   summary: dict[str, Any],
   leading: Sequence[Section],
   notice: str = "",
+  name: str = "",
 ) -> str:
   """The page, with some sections before the usual ones; `notice` is HTML."""
+  name = name or run.first.run_id[:8]
   summary, shown = story._covered(summary), run
   if run.window:
     inside = [x for x in run.evaluations if x["round"] in run.window]
@@ -95,17 +99,26 @@ def _render(
     *((key, repr(new), repr(old)) for key, (old, new) in changed.items()),
   )
   return document(
-    f"{run.status}: run {run.first.run_id[:8]}",
-    notice + _head(run, summary) + _warnings(summary["warnings"]) + _texts(run),
+    f"{run.status}: run {name}",
+    notice + _head(run, summary, name) + _warnings(summary["warnings"]),
     [*leading, *_sections(shown, accounting, summary)],
     table("Statistics for each learner", *story.learners(summary)) + settings,
+    _overview=_overview(run, summary) + _texts(run),
   )
 
 
 def document(
-  title: str, head: str, sections: Iterable[Section], tail: str = ""
+  title: str,
+  head: str,
+  sections: Iterable[Section],
+  tail: str = "",
+  *,
+  _overview: str = "",
 ) -> str:
-  """A whole page: its head and tail are HTML around the sections."""
+  """A whole page: its head and tail are HTML around the sections.
+
+  With an overview, the first two sections stand side by side above it.
+  """
   body, figures = [head], {}
   for i, (heading, text, figure) in enumerate(sections):
     figures[f"chart-{i}"] = figure
@@ -113,6 +126,8 @@ def document(
       f'<section><h2>{html.escape(heading)}</h2><p class="small">'
       f'{html.escape(text)}</p><div id="chart-{i}"></div></section>\n'
     )
+  if _overview:
+    body[1:3] = [f'<div class="pair">{"".join(body[1:3])}</div>\n', _overview]
   embedded = json.dumps(figures, separators=(",", ":"), allow_nan=False)
   embedded = embedded.replace("<", "\\u003c")  # it cannot end its element
   return (
@@ -195,22 +210,40 @@ def _sections(
   )
 
 
-def _head(run: Run, summary: dict[str, Any]) -> str:
+def _head(run: Run, summary: dict[str, Any], name: str) -> str:
   first, *rest = summary["story"]
+  about = f"{_describe_model(run)}; {run.config.algorithm}"
   more = ""
   if run.window:  # the sentence that says so
-    notice = html.escape(rest.pop(0))
-    more = f'<section class="warnings"><b>{notice}</b></section>\n'
-  more += "".join(f"<p>{html.escape(line)}</p>\n" for line in rest)
+    more = f'<section class="warnings"><b>{html.escape(rest[0])}</b></section>'
+  return (
+    f"<h1>Training run {html.escape(name)}</h1>\n"
+    f'<p class="small">{html.escape(about)}</p>\n'
+    f'<p class="lead">{html.escape(first)}</p>\n{more}\n'
+  )
+
+
+def _describe_model(run: Run) -> str:
+  config, model = run.config, run.config.model
+  if config.program == config_lib.OWN_LOOP:
+    return "The model of a joined loop"
+  if config.program != config_lib.Config().program:
+    return f"The program {config.program}"
+  shape = f"{model.layers} layers of width {model.width}"
+  return f"{config.init.path or model.preset or 'A decoder'} with {shape}"
+
+
+def _overview(run: Run, summary: dict[str, Any]) -> str:
+  rest = summary["story"][2 if run.window else 1 :]
+  more = "".join(f"<p>{html.escape(line)}</p>\n" for line in rest)
   tiles = "".join(
     f'<div class="tile"><b>{html.escape(value)}</b>'
     f"<span>{html.escape(label)}</span></div>"
     for value, label, _ in story.facts(summary)
   )
   return (
-    f"<h1>Training run {html.escape(run.first.run_id[:8])}</h1>\n"
-    f'<p class="lead">{html.escape(first)}</p>\n{more}'
-    f'<p class="small">Started {html.escape(summary["started"])}, seed '
+    f'{more}<p class="small">Run {html.escape(run.first.run_id[:8])}, started '
+    f"{html.escape(summary['started'])}, seed "
     f"{run.config.seed}, config {html.escape(summary['config_hash'][:12])}. "
     "Each learner trains its own copy of the model and sends updates, one "
     "fragment at a time. The syncer merges those that arrive in time, and "
@@ -231,14 +264,17 @@ def _warnings(warnings: list[str]) -> str:
 
 
 def _texts(run: Run) -> str:
-  """What the model wrote first and last, if it was asked to."""
+  """What the model wrote last, and before fine-tuning, if it was asked to."""
   wrote = [x for x in run.evaluations if isinstance(x.get("text"), str)]
+  if not run.config.init.path:  # An untrained model writes random bytes.
+    wrote = [x for x in wrote if x["round"]]
   if not wrote:
     return ""
+  before = wrote[:-1][:1] if run.config.init.path else []
   shown = "".join(
     f'<p class="small">after round {line["round"]}</p>'
     f"<blockquote>{html.escape(line['text'])}</blockquote>"
-    for line in (wrote[0], *wrote[1:][-1:])
+    for line in (*before, wrote[-1])
   )
   return f"<section><h2>What the model writes</h2>{shown}</section>\n"
 

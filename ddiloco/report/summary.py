@@ -76,7 +76,8 @@ def _write_page(
   leading = long_runs.sections(scope) if scope.run.window else []
   numbers = json.dumps(summary, indent=2) + "\n"
   _replace(workdir / "summary.json", numbers.encode())
-  source = page._render(scope.run, scope.accounting, summary, leading, notice)
+  more = leading, notice, workdir.absolute().name
+  source = page._render(scope.run, scope.accounting, summary, *more)
   _replace(workdir / REPORT, source.encode())
 
 

@@ -4,7 +4,7 @@
 
 Memory growth is a linear fit over the last 600 of 900 rounds of the quickstart.
 The start-up time is the median of three quickstart runs with a warm compilation
-cache. On two logical CPUs of a Xeon at 2.0 GHz, it is 16 s.
+cache.
 
 Traffic and model copies are measured on one learner with 48 M parameters. The
 copies are its lowest resident memory, minus that of a quickstart learner,

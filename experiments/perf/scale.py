@@ -4,14 +4,13 @@
 
 First, the benchmark times the array operations of a round on one core: checks,
 merge, outer step and encoding, with int4 in both directions. It uses neither
-outer momentum nor the spectral step. The third table has these times. The first
+outer momentum nor the spectral step. The second table has these times. The last
 table has a fixed cost and a cost per update, fitted to the times for 100 M
-parameters. On a Xeon at 2.0 GHz, the fixed cost is 16 ns per parameter and each
-update adds 1.1 ns. Both are more than the simulation assumes.
+parameters. A slower processor may exceed what the simulation assumes.
 
-The second table shows whether shards on neighbouring cores slow each other.
+The first table shows whether shards on neighbouring cores slow each other.
 
-The last table simulates the protocol with steps of 1 s, P = H = 24, and a tau
+The third table simulates the protocol with steps of 1 s, P = H = 24, and a tau
 that covers a round. A syncer keeps up if it completes 0.9 rounds per step.
 Numbers of shards whose merge time alone rules that out are not simulated. Each
 shard has 64 cores, and the costs and the serial share that `ddiloco plan`

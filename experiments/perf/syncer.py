@@ -23,8 +23,7 @@ per parameter are the difference between the two peaks, divided by the
 difference in parameters. That leaves out Python, JAX and the compiled programs.
 For a shard, only its own parameters count.
 
-The benchmark needs Linux and 7 GB of memory. On two logical CPUs of a Xeon at
-2.0 GHz, a round takes 21 to 23 ns of CPU time per parameter.
+The benchmark needs Linux and 7 GB of memory.
 """
 
 import concurrent.futures

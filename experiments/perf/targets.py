@@ -22,14 +22,8 @@ PUBLISH = flags.DEFINE_bool(
   "publish", False, "Store the results in the checkout, and update the page."
 )
 HERE = pathlib.Path(__file__).parent
-# The page's first table has the targets of these benchmarks, in this order. A
-# target's name must begin with the text given here.
-_HEADLINES = {
-  "peers": "",
-  "speedups": "",
-  "cores": "serial share",
-  "loop": "5 M parameters",
-}
+_FIRST = "peers", "loop", "cores"  # on the page
+_UNLISTED = {"speedups"}  # It only compares with an earlier release.
 
 
 class Target(NamedTuple):
@@ -114,7 +108,7 @@ def text(results: dict[str, Any]) -> str:
   tables = list(results["tables"])
   if rows := [Target(**target).row() for target in results["targets"]]:
     current = [(name, *rest) for name, _, *rest in rows]
-    tables.insert(0, [("", "measured", "target", "verdict"), *current])
+    tables.append([("", "measured", "target", "verdict"), *current])
   titles = results.get("titles", {})
   shown_tables = (
     [[shown(titles.get(cell, cell)) for cell in row] for row in x]
@@ -123,34 +117,18 @@ def text(results: dict[str, Any]) -> str:
   return "\n".join(table(head, rows) for head, *rows in shown_tables)
 
 
-def _summarize() -> str:
-  """The table of the main targets, each with the release that was measured."""
-  rows = []
-  for name, start in _HEADLINES.items():
-    results = json.loads((HERE / "results" / f"{name}.json").read_text("utf-8"))
-    release = results["code_version"].partition("+")[0]
-    for target in results["targets"]:
-      key, _, value, bound, verdict = Target(**target).row()
-      if bound and key.startswith(start):
-        title = results["titles"].get(key, key)
-        link = f"[{name}](#{name})"
-        rows.append([link, title, value, bound, verdict, release])
-  head = ["benchmark", "figure", "measured", "target", "verdict", "release"]
-  return table(head, rows)
-
-
 def page() -> str:
   """The page of all published results, each below its module's docstring."""
   parts = [
-    f"# Speed\n\n{_summarize()}\n"
+    "# Speed\n\n"
     "These figures are from two logical CPUs, without an accelerator. The "
     "machines are\nshared, so times differ by up to a quarter between runs. "
     "The targets are the\nproject's own goals.\n\n"
     "Each section names the machine and the version of the code. The\n"
     "[glossary](../../docs/explanation/glossary.md) explains the terms.\n"
   ]
-  others = sorted({x.stem for x in HERE.glob("results/*.json")} - {*_HEADLINES})
-  for name in *_HEADLINES, *others:
+  names = {x.stem for x in HERE.glob("results/*.json")} - _UNLISTED
+  for name in *_FIRST, *sorted(names - {*_FIRST}):
     path = HERE / "results" / f"{name}.json"
     source = (HERE / f"{path.stem}.py").read_text("utf-8")
     about = ast.get_docstring(ast.parse(source))
@@ -161,7 +139,11 @@ def page() -> str:
       f"Measured with version `{results['code_version']}`{where} "
       f"([raw results](results/{path.name}))."
     )
-    parts.append(f"## {path.stem}\n\n{about}\n\n{text(results)}\n{version}\n")
+    title, _, method = about.partition("\n\n")
+    parts.append(
+      f"## {path.stem}\n\n{title}\n\n{text(results)}\n{version}\n\n"
+      f"How to measure it:\n\n{method}\n"
+    )
   return "\n".join(parts)
 
 

@@ -18,9 +18,7 @@ With one seed, no fault from round 96 ends more than 0.7% above the run without
 that learner. Those from round 108 cost up to 1.1%, or 1.4% without a reported
 loss. Every fault is named, except the wrong value 3. Only garbage with a
 reported loss leads to an exclusion. Junk is merged: it costs 7.6% with two
-learners, and 0.5% with eight. The checks change nothing in the sound runs. The
-raw results have two code versions, and the later one makes the same decisions
-in the earlier one's runs.
+learners, and 0.5% with eight. The checks change nothing in the sound runs.
 """
 
 from ..study import WITH_RECIPE, Study

@@ -1,4 +1,4 @@
-"""What does it cost to split one batch among more learners?
+"""What does it cost to split one batch, with the paper's method?
 
 All runs have the same global batch and tokens, and the learners use the paper's
 method. The runs with failures lose slices at the rate of a cluster of 1.2 M

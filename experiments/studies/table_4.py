@@ -3,7 +3,8 @@
 Four learners with the paper's method train a model of 20,000 parameters on the
 paper's 64 tokens for each. No data repeats. More learners join for the middle
 half of the tokens, each with its own batch. A label gives the largest number of
-learners. The bounds on the time are 80% of the ideal gain.
+learners. The bounds on the time are 80% of the ideal gain: with 1 + x times the
+chips for half of its operations, a run takes 1/2 + 1/(2 + 2 x) of its time.
 
 The runs end 10 to 36% sooner, as in the paper. Unlike there, the loss rises
 with the number of learners, by 0.5 to 2.9%. The additional batches leave fewer

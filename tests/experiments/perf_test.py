@@ -12,7 +12,7 @@ PROGRAM = """
 from experiments.perf import live, loop, peers, scale, targets
 assert targets.page() == (targets.HERE / "README.md").read_text("utf-8")
 assert "| checking updates, M values/s | " in targets.page()
-assert targets.page().splitlines()[4].startswith("| [peers](#peers) |")
+assert targets.page().partition("\\n|")[2].startswith(" 0.5 M parameters | dd")
 results = targets._collect([
   targets.TitledTarget("a", 1, title="first"),
   [[targets.Label("b", "second")], [2]],

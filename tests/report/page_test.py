@@ -71,7 +71,7 @@ def test_the_page_shows_what_the_model_writes(tmp_path):
       line = {"unix_ns": 1, "round": t, "tokens": t, "loss": 1.0, "text": text}
       print(json.dumps(line), file=file)
   _, shown = page(history, tmp_path)
-  assert "after round 0" in shown.text and "zzz" in shown.text
+  assert "zzz" not in shown.text  # An untrained model writes random bytes.
   assert "after round 2" in shown.text and "We, the people" in shown.text
   assert "W<b>e" not in shown.text
 

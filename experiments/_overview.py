@@ -1,0 +1,44 @@
+"""The findings that open the list of studies, and the questions that sort it."""
+
+from collections.abc import Iterable
+
+FINDINGS = """\
+1. **The loss rises with the number of learners.** With the recipe, two or four
+   are level with tuned data-parallel training, and
+   [eight or sixteen end 1 to 2% behind](headline_learners.md).
+   [Short runs lose more](learners.md).
+2. **Failures cost much less time than in data-parallel training.** Eight
+   learners [finish a third sooner](headline.md) than an elastic job, at the
+   loss that they reach without failures. At equal loss the gain is smaller.
+3. **Four bits are enough**, [in both directions](paper_compression.md). Two
+   bits are not.
+4. **Slow links do not slow the learners down.** On them, real processes are
+   [over 100 times as fast](geo.md) as data-parallel training.
+5. **A faulty learner rarely spoils the model.** [Most drawn faults](drawn_faults.md)
+   cost at most 1%, but the worst cost 37%. On
+   [healthy runs](ordinary.md), the guard costs nothing on average.
+"""
+
+_OTHERS = "Which settings matter?"
+_QUESTIONS = {
+  "How close is it to data-parallel training?": (
+    "algorithms headline headline_gap headline_learners learners model_size "
+    "paper_learners paper_moe paper_scale paper_token_budget reference table_2 "
+    "table_3 table_12"
+  ),
+  "What do failures, unequal speeds and slow links cost?": (
+    "geo paper_failures paper_heterogeneity paper_joining paper_scavenging "
+    "participation table_4 table_5"
+  ),
+  "What does a faulty learner cost?": "drawn_faults health ordinary",
+  "Can it fine-tune?": "paper_finetune smollm2 table_6",
+}
+
+
+def group_by_question(names: Iterable[str]) -> dict[str, list[str]]:
+  """Sorts studies under headings. Those that none lists come last."""
+  groups: dict[str, list[str]] = {x: [] for x in (*_QUESTIONS, _OTHERS)}
+  for name in names:
+    found = (x for x, own in _QUESTIONS.items() if name in own.split())
+    groups[next(found, _OTHERS)].append(name)
+  return groups
