@@ -159,6 +159,19 @@ def _sections(
     f"Drag to zoom, double-click to zoom out. {promise}",
     timeline(run, accounting, ticks),
   )
+  if run.evaluations and not trained:  # by a copy of the plain file
+    yield Section(
+      "Loss against tokens",
+      "The merged model's loss on held-out data.",
+      charts.figure(
+        charts.curves(
+          [x["tokens"] for x in run.evaluations],
+          {"merged model": [x["loss"] for x in run.evaluations]},
+        ),
+        "tokens",
+        "held-out loss",
+      ),
+    )
   if trained:
     yield Section(
       "Loss against tokens",

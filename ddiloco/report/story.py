@@ -47,7 +47,9 @@ def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
   yield from _interval.describe(run)
   if run.reason and run.status is not Status.COMPLETED and not endless:
     yield f"Reason: {run.reason.splitlines()[0].rstrip('.')}."
-  if not run.first.genesis.has_arrays:
+  if not run.first.genesis.has_arrays and run.evaluations:
+    yield "A copy of the plain file was trained along this simulated history."
+  elif not run.first.genesis.has_arrays:
     yield "Simulated without arrays: nothing was trained."
   if run.evaluations:
     first, last = (run.evaluations[i]["loss"] for i in (0, -1))

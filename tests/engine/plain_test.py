@@ -207,6 +207,8 @@ def test_simulate_trains_a_copy_to_the_engines_loss(tmp_path, flags):
     summary = json.loads((tmp_path / name / "summary.json").read_text())
     losses.append(summary["eval"]["loss"])
   assert losses[1] == pytest.approx(losses[0], rel=1e-3)
+  page = (tmp_path / "copy/report.html").read_text()
+  assert "Loss against tokens" in page and "nothing was trained" not in page
 
 
 @pytest.mark.parametrize(

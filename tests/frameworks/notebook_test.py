@@ -16,8 +16,9 @@ pytestmark = [pytest.mark.live, pytest.mark.filterwarnings("ignore")]
 def execute(notebook, folder):
   """Returns the outputs of each cell with code."""
   client = nbclient.NotebookClient(notebook, timeout=900, allow_errors=True)
-  home = str(folder / "ipython")
-  client.execute(cwd=folder, env=processes.environment(IPYTHONDIR=home))
+  home, root = str(folder / "ipython"), str(processes.ROOT)
+  env = processes.environment(IPYTHONDIR=home, PYTHONPATH=root)
+  client.execute(cwd=folder, env=env)
   return [x.outputs for x in notebook.cells if x.cell_type == "code"]
 
 
