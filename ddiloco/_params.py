@@ -66,10 +66,18 @@ def load_params(
       for a run that is training.
     DamagedRun: the stored parameters are damaged.
   """
-  if (model := frameworks.find_model(like, collective=False)) is not None:
-    leaves = model.list_leaves(like)
-    load_params(run, like=leaves, exchange=exchange, run_key_file=run_key_file)
-    return like
+  if (model := frameworks.find_model(like, collective=False)) is None:
+    return _load(run, like, exchange, run_key_file)
+  _load(run, model.list_leaves(like), exchange, run_key_file)
+  return like
+
+
+def _load(
+  run: str | os.PathLike[str],
+  like: Any,
+  exchange: str,
+  run_key_file: str | os.PathLike[str] | None,
+) -> Any:
   workdir, url = locating.locate(os.fspath(run), exchange)
   key = None
   if run_key_file is not None:

@@ -32,8 +32,8 @@ def record(
   """Describes each point; `timed` means that budgets are not known yet."""
   every = [_list_values(config, timed) for _, config in points]
   if not program_batch.are_alike(config for _, config in points):
-    for values, (_, config) in zip(every, points, strict=True):
-      batch = program_batch.count_batch(config)
+    batches = program_batch.count_batches([config for _, config in points])
+    for values, batch in zip(every, batches, strict=True):
       values[_comparing.BATCH] = _settings.shown(batch)
   varying = {
     key

@@ -52,14 +52,16 @@ def _share_batch(runs: Sequence[Keys], resolver: Resolver) -> list[Keys]:
       configs[i] = config
   if program_batch.are_alike(configs.values()):
     return shared
-  total = program_batch.count_batch(configs[min(configs)])
-  for i, config in configs.items():
-    if program_batch.count_batch(config) == total:
-      continue
-    sizes = _divide(total, config.learners.count)
-    shared[i] = {**runs[i], "learners.batch_size": sizes}
-    divided = config.with_keys("learners", batch_size=sizes)
-    if program_batch.count_batch(divided) != total:  # It ignores that key.
+  batches = program_batch.count_batches([*configs.values()])
+  total, divided = batches[0], {}
+  for (i, config), batch in zip(configs.items(), batches, strict=True):
+    if batch != total:
+      sizes = _divide(total, config.learners.count)
+      shared[i] = {**runs[i], "learners.batch_size": sizes}
+      divided[i] = config.with_keys("learners", batch_size=sizes)
+  batches = program_batch.count_batches([*divided.values()])
+  for i, batch in zip(divided, batches, strict=True):
+    if batch != total:  # The program ignores that key.
       shared[i] = {**shared[i], "learners.global_batch": total}
   return shared
 

@@ -6,8 +6,9 @@ the CPU, so that a launcher neither imports JAX nor takes the accelerators.
 
 import json
 import os
+import re
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from ddiloco import _shipped
 from ddiloco.config import OWN_LOOP, Config, ConfigError, _comparing
@@ -18,13 +19,29 @@ _asked: dict[str, int] = {}  # A study asks for each of its seeds.
 
 def count_batch(config: Config) -> int:
   """Returns the samples in one step of all learners; raises `ConfigError`."""
+  return count_batches([config])[0]
+
+
+def count_batches(configs: Sequence[Config]) -> list[int]:
+  """Like `count_batch`, but one process asks all programs."""
+  unknown = {
+    key: config
+    for config in filter(_has_own_batch, configs)
+    if (key := _describe_program(config)) not in _asked
+  }
+  if unknown:
+    _asked.update(zip(unknown, _ask_programs([*unknown.values()]), strict=True))
+  return [
+    _asked[_describe_program(x)]
+    if _has_own_batch(x)
+    else _comparing.count_batch(x)
+    for x in configs
+  ]
+
+
+def _has_own_batch(config: Config) -> bool:
   is_built_in = config.program in (Config().program, OWN_LOOP)
-  if is_built_in or config.learners.global_batch:
-    return _comparing.count_batch(config)
-  key = _describe_program(config)
-  if key not in _asked:
-    _asked[key] = _ask_program(config)
-  return _asked[key]
+  return not (is_built_in or config.learners.global_batch)
 
 
 def are_alike(configs: Iterable[Config]) -> bool:
@@ -38,23 +55,26 @@ def _describe_program(config: Config) -> str:
   return repr((config.program, config.options, learners.devices, batch))
 
 
-def _ask_program(config: Config) -> int:
+def _ask_programs(configs: Sequence[Config]) -> list[int]:
+  devices = max(max(x.learners.devices) for x in configs)
   environment = {
     "JAX_PLATFORMS": "cpu",
-    "JAX_NUM_CPU_DEVICES": str(max(config.learners.devices)),
+    "JAX_NUM_CPU_DEVICES": str(devices),
   }
   done = subprocess.run(
     [*_shipped.python(), "-m", _ASKING_MODULE],
-    input=json.dumps(config.to_dict()),
+    input=json.dumps([x.to_dict() for x in configs]),
     env=os.environ | _shipped.user_path() | environment,
     capture_output=True,
     text=True,
   )
+  batches = re.findall(r"^ddiloco batch (\d+)$", done.stdout, re.MULTILINE)
   if done.returncode:
+    config = configs[min(len(batches), len(configs) - 1)]
     cause = done.stderr.strip().rpartition("\n")[2]
     cause = cause.rpartition("ConfigError: ")[2].rstrip(".")
     raise ConfigError(
       f"program = {config.program!r} cannot be asked for its samples_per_step "
       f"on the CPU: {cause}. Correct that, or set learners.global_batch."
     )
-  return int(done.stdout.split()[-1])
+  return list(map(int, batches))

@@ -91,11 +91,9 @@ class LearnerPlane:
     """
     digest, commit = newest
     self.arrays = arrays
+    repeats_steps = compat_computes.repeats_steps(arrays)
     self.dismissal = DismissalWatch(
-      learner,
-      incarnation,
-      rules,
-      repeats_steps=compat_computes.repeats_steps(arrays),
+      learner, incarnation, rules, repeats_steps=repeats_steps
     )
     self._now_ns, self._before_step = now_ns, before_step
     context = LearnerContext(

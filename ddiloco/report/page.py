@@ -160,18 +160,7 @@ def _sections(
     timeline(run, accounting, ticks),
   )
   if run.evaluations and not trained:  # by a copy of the plain file
-    yield Section(
-      "Loss against tokens",
-      "The merged model's loss on held-out data.",
-      charts.figure(
-        charts.curves(
-          [x["tokens"] for x in run.evaluations],
-          {"merged model": [x["loss"] for x in run.evaluations]},
-        ),
-        "tokens",
-        "held-out loss",
-      ),
-    )
+    yield _held_out_only(run)
   if trained:
     yield Section(
       "Loss against tokens",
@@ -220,6 +209,16 @@ def _sections(
     "update, for a quorum of updates and for further ones (the grace window), "
     "then merging and storing. Several rounds are open at once.",
     charts.round_timing(run),
+  )
+
+
+def _held_out_only(run: Run) -> Section:
+  tokens = [x["tokens"] for x in run.evaluations]
+  losses = {"merged model": [x["loss"] for x in run.evaluations]}
+  return Section(
+    "Loss against tokens",
+    "The merged model's loss on held-out data.",
+    charts.figure(charts.curves(tokens, losses), "tokens", "held-out loss"),
   )
 
 

@@ -1,4 +1,4 @@
-"""Reads a config as JSON, and prints the samples in a step of all learners."""
+"""Reads configs as JSON, and prints the samples in a step of all learners."""
 
 import json
 import sys
@@ -11,14 +11,14 @@ from ddiloco.engine import loading
 
 def main() -> None:
   """Builds each learner's program, which may print lines of its own."""
-  config = from_dict(json.load(sys.stdin))
   _shipped.provide_experiments()
   with tempfile.TemporaryDirectory() as cache:
-    batches = [
-      loading.load_program(config, learner, cache).samples_per_step
-      for learner in range(config.learners.count)
-    ]
-  print(f"\n{sum(batches)}")
+    for config in map(from_dict, json.load(sys.stdin)):
+      batches = [
+        loading.load_program(config, learner, cache).samples_per_step
+        for learner in range(config.learners.count)
+      ]
+      print(f"\nddiloco batch {sum(batches)}", flush=True)
 
 
 if __name__ == "__main__":

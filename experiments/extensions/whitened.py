@@ -9,7 +9,7 @@ import jax.numpy as jnp
 from ddiloco.extensions import MergeContext, Tensor
 
 _MEMORY, _DAMPING, _TINY = 0.8, 0.01, 1e-30
-State = tuple[jax.Array, ...]
+_State = tuple[jax.Array, ...]
 
 
 class Whitened:
@@ -18,7 +18,7 @@ class Whitened:
   def __init__(self, options: Mapping[str, object]) -> None:
     """It has no options."""
 
-  def init(self, tensor: Tensor) -> State:
+  def init(self, tensor: Tensor) -> _State:
     """Returns empty covariances of the rows and of the columns."""
     return tuple(jnp.zeros((n, n)) for n in _find_sides(tensor.shape))
 
@@ -26,9 +26,9 @@ class Whitened:
     self,
     updates: jax.Array,
     weights: jax.Array,
-    state: State,
+    state: _State,
     context: MergeContext,
-  ) -> tuple[jax.Array, State]:
+  ) -> tuple[jax.Array, _State]:
     """Whitens the mean direction, and gives it the mean norm."""
     shape = updates.shape[1:]
     matrices = updates.reshape(len(updates), *(_find_sides(shape) or (1, -1)))
@@ -58,4 +58,4 @@ def _measure_norms(matrices: jax.Array) -> jax.Array:
 def _invert_root(covariance: jax.Array) -> jax.Array:
   values, vectors = jnp.linalg.eigh(covariance)
   scales = (jnp.abs(values) / (values.max() + _TINY) + _DAMPING) ** -0.5
-  return jnp.asarray((vectors * scales) @ vectors.T)
+  return jnp.asarray((vectors * scales[None]) @ vectors.T)

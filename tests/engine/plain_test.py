@@ -191,11 +191,17 @@ def test_the_file_runs_alone(tmp_path):
   "flags",
   [
     ["--faults=at round 20 kill learner 1 for 1s; at round 40 kill syncer"],
-    [
-      "--faults=at round 20 outage exchange for 3s",
-      "--config.sim.delay_s=0.15",
-    ],
-    ["--config.sync.keep_progress=False", "--config.learners.slowdown=(1,3)"],
+    pytest.param(
+      [
+        "--faults=at round 20 outage exchange for 3s",
+        "--config.sim.delay_s=0.15",
+      ],
+      marks=pytest.mark.soak,
+    ),
+    pytest.param(
+      ["--config.sync.keep_progress=False", "--config.learners.slowdown=(1,3)"],
+      marks=pytest.mark.soak,
+    ),
   ],
 )
 def test_simulate_trains_a_copy_to_the_engines_loss(tmp_path, flags):

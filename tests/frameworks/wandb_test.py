@@ -67,7 +67,8 @@ def test_wandb_keeps_all_that_a_receiver_gets(tmp_path, monkeypatch):
       assert row.keys() >= values.keys()
   for name in "train/loss", "exchange/counted":
     some = [x for x in runs["learner-0"] if name in x]
-    assert some and all(x["_step"] >= x["tokens"] >= x["round"] for x in some)
+    assert some and all(x["_step"] >= x["tokens"] for x in some)
+    assert some[0]["round"] < some[-1]["round"]
 
 
 def test_a_missing_client_is_named(tmp_path, monkeypatch):
