@@ -1,4 +1,4 @@
-"""The findings that open the list of studies, and the questions that sort it."""
+"""The findings that open the list of studies, and its headings."""
 
 from collections.abc import Iterable
 
@@ -14,8 +14,8 @@ FINDINGS = """\
    bits are not.
 4. **Slow links do not slow the learners down.** On them, real processes are
    [over 100 times as fast](geo.md) as data-parallel training.
-5. **A faulty learner rarely spoils the model.** [Most drawn faults](drawn_faults.md)
-   cost at most 1%, but the worst cost 37%. On
+5. **A faulty learner rarely spoils the model.**
+   [Most drawn faults](drawn_faults.md) cost at most 1%, but the worst 37%. On
    [healthy runs](ordinary.md), the guard costs nothing on average.
 """
 

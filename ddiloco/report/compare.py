@@ -145,7 +145,7 @@ def _compare_ends(runs: Mapping[str, Run]) -> Section:
     )
   return Section(
     "How the runs end",
-    "The held-out loss in the second half of each run. The legend has the last.",
+    "The held-out loss in each run's second half. The legend has the last.",
     charts.figure(traces, "tokens", "held-out loss (nats/byte)", height=420),
   )
 

@@ -1,6 +1,6 @@
 """Do eight learners on failing hardware match tuned data-parallel training?
 
-The learners have the recipe and int4, with H = 24 and tau = 2. As in the paper's
+The learners use the recipe and int4, with H = 24 and tau = 2. As in the paper's
 Table 2, the model trains on 200 tokens for each parameter, but it has only
 20,000 parameters. No data repeats. [Each side's batch and inner learning
 rate](headline_tuning.md) were chosen on another seed. [Another
