@@ -32,7 +32,8 @@ Not all figures are comparable:
 - Lost steps are the difference between two periods. A negative number means
   that the period without faults had fewer steps.
 
-The published figures are from one run, with JAX 0.12:
+The published figures are from one run, with JAX 0.12. Those of ddiloco with
+PyTorch are from a later run on the same machine, and are in none of the ratios.
 
 - ddiloco needs less CPU time than gradientmail, but more than torchft, which
   compresses nothing and sends ten times the bytes. With the large model, about

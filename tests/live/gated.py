@@ -69,9 +69,10 @@ class Gated(sharded.Sharded):
 def write_metrics(actor: str) -> Any:
   """A `live.metrics` that notes the learner's losses."""
 
-  def write(values: dict[str, float], tokens: int) -> None:
+  def write(values: dict[str, float], step: int) -> None:
     if "train/loss" in values:
-      _note("metrics", values["train/number"], values["train/loss"], tokens)
+      names = "train/number", "train/loss", "tokens"
+      _note("metrics", *(values[name] for name in names))
 
   return write
 

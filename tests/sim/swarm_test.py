@@ -65,6 +65,7 @@ def test_what_once_failed_holds(seed, monkeypatch):
   "seed",
   [
     pytest.param(6820048, id="a restored run regroups its rounds"),
+    pytest.param(7002049, id="a kept step follows a raised rate"),
     pytest.param(6820182, id="the guard waits for a dead learner"),
     pytest.param(6821420, id="a learner joins a damaged run after its end"),
   ],

@@ -1,5 +1,7 @@
 """Sums up the metrics of the steps that each update contains."""
 
+import collections
+import itertools
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, SupportsFloat
@@ -12,6 +14,7 @@ from ddiloco.protocol.messages import Contribution, Training
 # The metrics of a step, in the order of the fields of `Training`.
 _METRICS = ("loss", "grad_norm", "learning_rate")
 _RATE = _METRICS.index("learning_rate")
+_RATES_MAX = 1024  # of the newest steps, which stand for any earlier kept ones
 _LARGEST = float(np.finfo(np.float32).max)
 
 
@@ -30,6 +33,7 @@ class TrainingMeter:
     self._counts = np.zeros((num_fragments, len(_METRICS)), np.int64)
     self._newest: list[float | None] = [None] * len(_METRICS)
     self._sent: dict[int, _Sent] = {}
+    self._rates = collections.deque[float](maxlen=_RATES_MAX)  # newest first
 
   def add_step(self, metrics: Mapping[str, float]) -> None:
     """Takes a step's metrics. One that is not finite counts as a huge one."""
@@ -38,17 +42,19 @@ class TrainingMeter:
         self._newest[i] = value = make_finite(metrics[name])
         self._sums[:, i] += value
         self._counts[:, i] += 1
+        if i == _RATE:
+          self._rates.appendleft(value)
 
   def restart(self, fragments: Iterable[int], kept_steps: int = 0) -> None:
     """Forgets the steps of fragments that a commit has overwritten.
 
     Steps that are kept still explain the next update's size by their rate.
     """
+    rates = list(itertools.islice(self._rates, kept_steps))
     for p in fragments:
-      total, count = self._sums[p, _RATE], self._counts[p, _RATE]
       self._sums[p], self._counts[p] = 0.0, 0
-      if kept_steps and count:
-        self._sums[p, _RATE] = total / count * kept_steps
+      if rates:
+        self._sums[p, _RATE] = sum(rates) / len(rates) * kept_steps
         self._counts[p, _RATE] = kept_steps
 
   def describe(

@@ -22,6 +22,14 @@ def test_figures_are_means_since_the_fragment_was_overwritten():
   assert describe(meter, 1, 1) == Training(2.0, None, 0.3)
 
 
+def test_kept_steps_keep_their_own_rate():
+  meter = training.TrainingMeter(1)
+  for rate in 0.006, 0.006, 0.006, 0.18:
+    meter.add_step({"learning_rate": rate})
+  meter.restart([0], kept_steps=1)
+  assert describe(meter, 0, 1).learning_rate == 0.18
+
+
 def test_a_repeated_update_keeps_its_figures():
   meter = training.TrainingMeter(1)
   meter.add_step({"loss": 2.0})

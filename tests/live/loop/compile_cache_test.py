@@ -17,7 +17,9 @@ jax.monitoring.register_event_listener(
 )
 with ddiloco.join(sys.argv[1], params(1.0), **SETTINGS) as island:
   folder = jax.config.values["jax_compilation_cache_dir"]
-  jax.jit(lambda x: x * 3, inline=False)(2.5)
+  def users_step(x):
+    return x * 3
+  jax.jit(users_step)(2.5)
 print("result", len(found), folder)
 """
 
@@ -32,4 +34,4 @@ def test_the_second_loop_finds_what_the_first_has_compiled(tmp_path):
     results.append(said.split("result")[-1].split())
   (cold, folder), (warm, _) = results
   assert int(cold) < int(warm) and folder == "None"
-  assert not list(tmp_path.glob("ddiloco/*/jit__lambda*"))
+  assert not list(tmp_path.glob("ddiloco/*/jit_users_step*"))
