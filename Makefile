@@ -126,13 +126,16 @@ GCLOUD := $(VENV)/gcloud
 $(GCLOUD)/bin/gcloud: | $(STAMP)
 	@.ci/install-conda "$(abspath $(GCLOUD))" google-cloud-sdk=588
 
-# A run with another length or other learners may never reach the kill.
-RESIZING := --config.stop.% --config.learners.count% --config.algorithm% --config=%
-KILL := --faults="at round 250 kill learner 1 for 5s"
+# The kill is left out if the run ends before round 250, or has only one learner.
+QUICKSTART_KILL = $(shell printf '%s\n' $(ARGS) | awk -F= ' \
+  /stop\.rounds=/ && $$2 > 0 && $$2 <= 250 || \
+  /stop\.tokens=/ && $$2 > 0 && $$2 <= 400000 || \
+  /learners\.count=1$$/ || /data_parallel/ { is_small = 1 } \
+  END { if (!is_small) print "at round 250 kill learner 1 for 5s" }')
 quickstart: $(RUNTIME_STAMP)
 	"$(BIN)/python" -m launch.local \
 	  --config=experiments/quickstart/config.py --workdir="$(WORKDIR)" \
-	  $(if $(filter $(RESIZING),$(ARGS)),,$(KILL)) $(ARGS)
+	  --faults="$(QUICKSTART_KILL)" $(ARGS)
 
 # The environment is the one that tests/conftest.py sets.
 test test-slow soak test-tpu test-torch test-s3: export JAX_PLATFORMS := cpu
@@ -185,7 +188,8 @@ test-lowest: $(RUNTIME_STAMP)
 	"$(BIN)/python" .ci/lowest > "$(VENV)/lowest.lock"
 	"$(BIN)/python" -m venv "$(VENV)/lowest"
 	LOCK="$(VENV)/lowest.lock" .ci/install "$(VENV)/lowest" \
-	  --editable '.[gcs,parquet,safetensors]' hypothesis pytest pytest-xdist
+	  --editable '.[gcs,parquet,safetensors]' hypothesis pytest pytest-xdist \
+	  flask flask-cors 'moto[s3]'
 	"$(VENV)/lowest/bin/python" -m pip check
 	"$(VENV)/lowest/bin/python" -m pytest -n 2 $(BY_FILE) -m "not soak" \
 	  -W default $(LOWEST_TESTS) $(ARGS)

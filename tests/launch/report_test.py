@@ -26,7 +26,8 @@ def test_several_runs_are_beside_each_other(tmp_path):
   rows = [line.split() for line in result.out.splitlines()[1:]]
   assert rows == [["a<b>", "4", "84", "2.2500"], ["c", "4", "84", "2.2500"]]
   source = page.read_text()
-  figures = [figure["data"] for figure in Page(source).figures.values()]
+  end, *figures = [figure["data"] for figure in Page(source).figures.values()]
+  assert (end[1]["name"], end[1]["y"]) == ("c: 2.2500", [2.25])
   for lines in figures:
     assert [line["name"] for line in lines] == ["a&lt;b&gt;", "c"]
     assert lines[1]["y"] == [5.5, 2.25]

@@ -38,10 +38,10 @@ def test_a_configs_script_may_be_a_file(tmp_path):
   assert [fault["took_effect"] for fault in summary["faults"]] == [True]
 
 
-def test_make_quickstart_kills_learner_1(tmp_path):
+def simulate_quickstart(tmp_path, flag):
   make = ["make", "--dry-run", "--no-print-directory", "quickstart"]
   told = subprocess.run(
-    [*make, f"WORKDIR={tmp_path}", "ARGS=--config.stop.rounds=260"],
+    [*make, f"WORKDIR={tmp_path}", f"ARGS={flag}"],
     cwd=ROOT,
     check=True,
     capture_output=True,
@@ -50,8 +50,24 @@ def test_make_quickstart_kills_learner_1(tmp_path):
   lines = told.stdout.replace("\\\n", "")
   flags = shlex.split(re.split(r"(?:launch\.|ddiloco\"? )local ", lines)[1])
   done("simulate", "--compute=none", *flags)
-  (fault,) = runs.summary(tmp_path)["faults"]
+  return runs.summary(tmp_path)["faults"]
+
+
+def test_make_quickstart_kills_learner_1(tmp_path):
+  (fault,) = simulate_quickstart(tmp_path, "--config.stop.rounds=260")
   assert fault["fault"]["who"] == "learner 1" and fault["took_effect"]
+
+
+@pytest.mark.parametrize(
+  "flag",
+  [
+    "stop.rounds=60",
+    "stop.tokens=90000",
+    "learners.count=1 --config.stop.rounds=260",
+  ],
+)
+def test_make_quickstart_leaves_out_a_kill_that_cannot_happen(tmp_path, flag):
+  assert not simulate_quickstart(tmp_path, f"--config.{flag}")
 
 
 def test_a_history_alone(tmp_path):

@@ -8,7 +8,7 @@ import threading
 
 import huggingface_hub
 import pytest
-from huggingface_hub import constants
+from huggingface_hub import constants, file_download
 
 from ddiloco import configs
 from ddiloco.config import ConfigError, from_dict
@@ -88,6 +88,9 @@ def hub_fixture(tmp_path, monkeypatch):
       "HF_HUB_DISABLE_TELEMETRY": True,
     }.items():
       monkeypatch.setattr(constants, name, value)
+    # Releases before 1.0 have a copy of the template.
+    name = "HUGGINGFACE_CO_URL_TEMPLATE"
+    monkeypatch.setattr(file_download, name, template, raising=False)
     monkeypatch.chdir(tmp_path)
     threading.Thread(target=hub.serve_forever, args=(0.01,)).start()
     yield hub
