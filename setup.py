@@ -85,7 +85,7 @@ setuptools.setup(
   install_requires=[
     "absl-py>=2.1.0",
     "blake3>=1.0.4",
-    "etils[epath]>=1.13.0",
+    "etils[epath]>=1.15.0",
     "flax>=0.12.8",
     "fsspec>=2025.3.0",
     "grain>=0.2.18",
