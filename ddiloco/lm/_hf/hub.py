@@ -142,9 +142,11 @@ class _Snapshot:
       file = huggingface_hub.hf_hub_download(
         self.repository, name, revision=self._revision
       )
-    except errors.RemoteEntryNotFoundError:
-      return None
     except Exception as error:  # Its HTTP library has exceptions of its own.
+      # Only releases from 1.0 on have a class for a file that the hub lacks.
+      is_local = isinstance(error, errors.LocalEntryNotFoundError)
+      if isinstance(error, errors.EntryNotFoundError) and not is_local:
+        return None
       # A mirror of the hub may not say what it has not found.
       missing = any(
         type(x) is errors.HfHubHTTPError
