@@ -95,6 +95,7 @@ def hub_fixture(tmp_path, monkeypatch):
     threading.Thread(target=hub.serve_forever, args=(0.01,)).start()
     yield hub
     hub.shutdown()
+    getattr(huggingface_hub.utils, "reset_sessions", lambda: None)()
 
 
 def downloaded(hub):
@@ -153,6 +154,8 @@ def test_offline_the_cache_is_enough(hub, monkeypatch):
   for name in ("config.json", "model.safetensors"):  # as `hf download` does
     file = huggingface_hub.hf_hub_download("owner/tiny", name)
   monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+  # Releases before 1.0 read that setting when they open a session.
+  getattr(huggingface_hub.utils, "reset_sessions", lambda: None)()
   hub.requests.clear()
   assert str(hub_lib.folder("owner/tiny") / name) == file
   with pytest.raises(ConfigError, match="run `hf download owner/other`"):
