@@ -38,10 +38,10 @@ def make_model(width: int) -> Keys:
 
 
 def make_linear_decay(tokens: int) -> Keys:
-  """The keys of a learning rate that falls to zero in the last 70% of a run."""
+  """The keys of a rate that falls to 1% during the last 70% of a run."""
   return {
     "inner.schedule": "wsd",
     "inner.warmup": tokens // 50,
     "inner.cooldown": tokens * 7 // 10,
-    "inner.final_fraction": 0.0,
+    "inner.final_fraction": 0.01,
   }
