@@ -38,6 +38,7 @@ from ddiloco.types import Anchor, Apply, Wait
 
 _BUSY = 0.5  # of a link, on average, by what is suggested
 _INTERVAL, _INTERVAL_MAX = 24, 192  # H: the paper's, and the last tried
+_SHORT_INTERVALS = 12, 6  # The last leaves room for tau = 2.
 _REAL_INTERVAL_MAX = 4800  # the longest real H that is suggested as H
 # H / tau, as in the paper. With a longer tau, the pace rule would let commits
 # overwrite more than a tenth of the steps.
@@ -250,24 +251,42 @@ def advise(asked: Setting) -> tuple[Setting, list[Suggestion]]:
 
   Raises `ConfigError` where the result is no valid config.
   """
-  draft, sync = _Draft(asked), asked.config.sync
-  _share_out(draft)
+  sync = asked.config.sync
   if asked.config.algorithm == "decoupled_diloco" and (
     sync.apply is Apply.WHEN_SEEN and sync.wait is Wait.NEVER
   ):
-    _choose_exchange(draft)
+    draft = _choose_exchange(asked, _INTERVAL_MAX)
     interval = draft.now.config.sync.interval_steps
-    real = formulas.Run(draft.now).pace.real_interval_steps
-    if draft.keeps and round(real) > interval > sync.interval_steps:
+    if draft.keeps and draft.is_throttled and interval > sync.interval_steps:
       # The run is throttled anyway, and finds the shortest H by itself.
-      draft = _Draft(asked, interval_max=sync.interval_steps)
-      _share_out(draft)
-      _choose_exchange(draft)
+      draft = _choose_exchange(asked, sync.interval_steps)
+    elif draft.keeps and interval == _INTERVAL and len(asked.islands) > 1:
+      draft = draft if draft.is_throttled else _shorten_interval(draft)
+  else:
+    draft = _Draft(asked)
+    _share_out(draft)
   shares.make_shares(config_lib.from_dict(draft.now.config.to_dict()))
   return draft.now, list(draft.suggestions.values())
 
 
-def _choose_exchange(draft: "_Draft") -> None:
+def _shorten_interval(draft: "_Draft") -> "_Draft":
+  """Halves H as long as the links and the syncer keep up."""
+  for interval in _SHORT_INTERVALS:
+    shorter = _choose_exchange(draft.asked, interval)
+    if shorter.is_throttled or any(findings(shorter.now, _BUSY)):
+      break
+    draft = shorter
+  interval = draft.now.config.sync.interval_steps
+  why = "more merges lower the loss, and the exchange carries so many"
+  if interval < _INTERVAL:
+    why += f"; it sends {_INTERVAL // interval} times as much as at {_INTERVAL}"
+  draft.choose("sync.interval_steps", interval, why)
+  return draft
+
+
+def _choose_exchange(asked: Setting, interval_max: int) -> "_Draft":
+  draft = _Draft(asked, interval_max)
+  _share_out(draft)
   _begin(draft)
   healed = True
   while healed:  # after each change everything is looked at again
@@ -277,6 +296,7 @@ def _choose_exchange(draft: "_Draft") -> None:
     if not healed:
       real = formulas.Run(draft.now).pace.real_interval_steps
       healed = _adopt_interval(draft, real, "the syncer lengthens H")
+  return draft
 
 
 class _Draft:
@@ -291,6 +311,12 @@ class _Draft:
   def keeps(self) -> bool:
     """Whether learners keep their unmerged steps."""
     return _progress.is_kept(self.now.config)
+
+  @property
+  def is_throttled(self) -> bool:
+    """Whether the run would lengthen H."""
+    real = formulas.Run(self.now).pace.real_interval_steps
+    return round(real) > self.now.config.sync.interval_steps
 
   def choose(self, key: str, value: Any, why: str) -> None:
     """Sets a key; the last suggestion for it stands."""

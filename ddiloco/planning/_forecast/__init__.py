@@ -1,10 +1,11 @@
 """Formulas for a whole run: its rounds, starts, take-overs and costs.
 
-A run keeps its work without the plan's suggestions. They aim at a short H that
-the run does not have to lengthen:
+A run keeps its work without the plan's suggestions. They aim at the smallest H
+that the run does not have to lengthen:
 
 - H and the fragments: Both start at 24. They are doubled, up to 192, until half
-  of each link is free for joins.
+  of each link is free for joins. Or they are halved, down to 6, as long as that
+  half stays free and the run does not lengthen H.
 - H: If the run would lengthen it anyway, it is not raised above the config's.
 - tau: It covers a round, so that the syncer can overlap rounds. It is at most a
   third of H.
@@ -13,7 +14,8 @@ the run does not have to lengthen:
 
 If commits overwrite steps (`sync.keep_progress=False`), the recipe counts the
 merges with the configured H. So H is set to the real H, in multiples of 24 up
-to 4,800. tau is then at most H / 12, because a longer one overwrites more.
+to 4,800. tau is then at most H / 12, because a longer one overwrites more, and
+H is not halved.
 
 If the suggestions cannot work while the user's config can, the printed commands
 keep its settings and the plan says so. They also keep settings that run at
