@@ -10,15 +10,17 @@ from ddiloco.report import _line_charts
 from .. import pages
 from ..study import Claim
 from . import sizes
-from .items import HEADLINE, ITEMS, SHORT_RUNS, Calculation, Item
+from .items import HEADLINE, ITEMS, SHORT_RUNS, Calculation, Conditions, Item
 
 FILE, _SIZES_FILE = "paper.md", "paper_sizes.svg"
+_LARGE_GAP = 100  # percent
 _HEAD = (
   "item",
   "the paper finds",
   "its conditions",
   "our conditions",
-  "we measure (bound)",
+  "we measure",
+  "bound",
   "verdict",
   "study (core minutes)",
 )
@@ -37,9 +39,9 @@ draws the headline's loss curves, in about 15 minutes on two cores:
 
     ddiloco study headline --seeds=1 --output=runs/paper
 
-**Conditions** are learners / H / tau / tokens per parameter / parameters. Each
-figure is a mean over the seeds. "Too few seeds" means that its 95% interval
-includes the bound. A study's page has the intervals and its other claims.
+H is 24 and tau is 2, unless the conditions say otherwise. Each figure is a mean
+over the seeds, with its 95% interval. A claim is undecided if that interval
+includes its bound. A study's page has its other claims.
 {note}
 ## The headline, with ddiloco's defaults
 
@@ -108,12 +110,13 @@ def _describe_calculation(
   command = f"`ddiloco {' '.join(item.arguments)}`"
   if folder is None:
     link = f"[{command}](../{item.arguments[0]}/README.md)"
-    result = item.figure, item.verdict, link
+    result = item.figure, "", item.verdict, link
   elif (folder / name_output(item)).exists():
-    result = f"[the whole table]({name_output(item)})", "not judged", command
+    link = f"[the whole table]({name_output(item)})"
+    result = link, "", "not judged", command
   else:
-    result = "", pages.MISSING, command
-  return item.name, item.finding, item.conditions, "the same", *result
+    result = "", "", pages.MISSING, command
+  return item.name, item.finding, str(item.conditions), "the same", *result
 
 
 def _describe_study(item: Item, folder: pathlib.Path | None) -> tuple[str, ...]:
@@ -121,25 +124,47 @@ def _describe_study(item: Item, folder: pathlib.Path | None) -> tuple[str, ...]:
   results = _read_results(name, folder)
   claim = pages.load(name)[0].claims[position]
   figure, verdict, mean = pages.assess(results, claim)
-  paper = item.name, item.finding, item.conditions
+  paper = item.name, item.finding, str(item.conditions)
   if results is None or verdict == pages.MISSING:
-    return *paper, "", "", pages.MISSING, name
+    return *paper, "", "", "", pages.MISSING, name
   if "one seed" in figure:
     verdict += " with one seed"
+  elif pages.judge(results, claim)[1] == pages.NOISE:
+    verdict = "undecided"
+  bound = pages.bound(claim)
   if mean is not None and claim.over is not None:
-    figure = f"{mean:+,.{2 if abs(mean) < 10 else 0}f}%"
+    figure = _describe_gap(results, claim)
+    if claim.above >= _LARGE_GAP:
+      bound = f"above {_describe_factor(claim.above)}"
   return (
     *paper,
-    item.live_conditions or _describe_conditions(item, results, claim),
-    f"{item.measure} {figure} ({pages.bound(claim)})",
+    str(item.live_conditions or _read_conditions(item, results, claim)),
+    f"{item.measure} {figure}",
+    bound,
     pages.TOO_SHORT if results.get("quick") else verdict,
     f"[{name}]({name}.md) ({pages.cost(results)})",
   )
 
 
-def _describe_conditions(
+def _describe_gap(results: pages.Results, claim: Claim) -> str:
+  """As in "+1.1% ± 1.5", or as a factor if the difference is large."""
+  gap = pages.gap_percent(
+    pages._lowest(results, claim.what, claim.of),
+    pages._lowest(results, claim.what, claim.over or claim.of),
+  )
+  if gap.mean >= _LARGE_GAP:
+    return _describe_factor(gap.mean)
+  return f"{gap.mean:+.1f}%" + f" ± {gap.high - gap.mean:.1f}" * (gap.n > 1)
+
+
+def _describe_factor(percent: float) -> str:
+  rounded = float(f"{1 + percent / 100:.2g}")
+  return f"{rounded:g} times"
+
+
+def _read_conditions(
   item: Item, results: pages.Results, claim: Claim
-) -> str:
+) -> Conditions | str:
   """The conditions that the results have recorded for a claim's runs."""
   if "settings" not in results:
     return "not recorded"
@@ -149,14 +174,13 @@ def _describe_conditions(
     if claim.of.items() <= point["labels"].items()
   )
   tokens, parameters = keys.get("stop.tokens"), item.source.parameters
-  conditions = (
+  return Conditions(
     item.learners or keys["learners.count"],
+    _line_charts.format_count(parameters),
+    (tokens or 0) / parameters,
     keys["sync.interval_steps"],
     keys["sync.overlap_steps"],
-    f"{tokens / parameters:.3g}" if tokens else "–",
-    _line_charts.format_count(parameters),
   )
-  return " / ".join(map(str, conditions))
 
 
 def _describe_checks(folder: pathlib.Path | None) -> str:
@@ -164,8 +188,9 @@ def _describe_checks(folder: pathlib.Path | None) -> str:
   if _read_results("model_size", folder):
     text += " [model_size](model_size.md) has their tokens per parameter."
   claim = pages.load("reference")[0].claims[0]
-  figure, _, mean = pages.assess(_read_results("reference", folder), claim)
-  if mean is not None:
+  results = _read_results("reference", folder)
+  if results and pages.assess(results, claim).mean is not None:
+    figure = _describe_gap(results, claim)
     text += (
       "\nIn Table 2's run without failures, our engine's loss differs from "
       f"that of an [independent implementation](reference.md) by {figure}."

@@ -12,15 +12,37 @@ class Source(NamedTuple):
   parameters: int  # of its model, rounded; with experts, the active ones
 
 
+class Conditions(NamedTuple):
+  """The setting of an experiment. What is empty was not stated."""
+
+  learners: int | str = ""
+  parameters: str = ""
+  tokens_each: float = 0  # for each parameter
+  interval: int = 24
+  overlap: int = 2
+
+  def __str__(self) -> str:
+    """The conditions in words, with H and tau only if they are unusual."""
+    usual = Conditions()
+    parts = (
+      self.learners and f"{self.learners} learners",
+      self.parameters and f"{self.parameters} parameters",
+      self.tokens_each and f"{self.tokens_each:.3g} tokens each",
+      self.interval != usual.interval and f"H = {self.interval}",
+      self.overlap != usual.overlap and f"tau = {self.overlap}",
+    )
+    return ", ".join(str(part) for part in parts if part) or "not stated"
+
+
 class Item(NamedTuple):
   """An item that a study repeats."""
 
   name: str
   finding: str  # the paper's, as one sentence that the claim tests
-  conditions: str  # the paper's: learners / H / tau / tokens each / parameters
+  conditions: Conditions | str  # the paper's
   source: Source
   measure: str = "loss"  # what the claim's figure is of
-  live_conditions: str = ""  # ours, for a study that records no settings
+  live_conditions: Conditions | None = None  # ours, if none are recorded
   learners: str = ""  # ours, if their number changes during a run
 
 
@@ -29,18 +51,18 @@ class Calculation(NamedTuple):
 
   name: str
   finding: str
-  conditions: str  # the paper's, which the command has too
+  conditions: Conditions  # the paper's, which the command has too
   arguments: tuple[str, ...]  # of `ddiloco`
   figure: str  # as on the page below experiments/ with the command's name
   verdict: str
 
 
 _MICRO, _TINY = 20_000, 100_000
-_TABLE_2 = "8 / 24 / 2 / 200 / 5 B"
-_TABLE_3 = "8 / 24 / 2 / 61 / 2.8 B"
+_TABLE_2 = Conditions(8, "5 B", 200)
+_TABLE_3 = Conditions(8, "2.8 B", 61)
 _DOUBLED = "4 to 8"
-_TABLE_4 = f"{_DOUBLED} / 24 / 2 / 64 / 2 B"
-_ABLATION = "8 / 24 / 2 / 13 / 2 B"
+_TABLE_4 = Conditions(_DOUBLED, "2 B", 64)
+_ABLATION = Conditions(8, "2 B", 13)
 _NO_EXPERIMENT = "no experiment"
 _MATCHES = "With failures, eight learners match data-parallel training."
 _EXPERTS_MATCH = "They also match it with a mixture of experts."
@@ -62,7 +84,7 @@ HEADLINE: Sequence[Item] = (
     Item(
       f"{count} learners",
       finding,
-      f"{count} / 24 / 2 / 13 / 2 B",
+      Conditions(count, "2 B", 13),
       Source("headline_learners", claim, _MICRO),
     )
     for count, claim, finding in (
@@ -76,7 +98,7 @@ ITEMS: Sequence[Item | Calculation] = (
   Calculation(
     "Table 1",
     "At 1.2 M chips, eight learners have a goodput of 88%.",
-    "8 / – / – / – / –",
+    Conditions(8),
     ("goodput", "--table", "--seeds=20"),
     "goodput 88.9%",
     "holds, but the failure model was fitted to it",
@@ -141,7 +163,7 @@ ITEMS: Sequence[Item | Calculation] = (
     Item(
       f"Table 12, {length}",
       finding,
-      f"8 / 24 / 2 / {ratio} / 2 B",
+      Conditions(8, "2 B", ratio),
       Source("table_12", claim, _MICRO),
     )
     for length, ratio, claim, finding in (
@@ -153,14 +175,14 @@ ITEMS: Sequence[Item | Calculation] = (
   Item(
     "Figure 12",
     "A joining learner loses no step if a copy of the model takes six.",
-    "– / 24 / 2 / – / –",
+    Conditions(),
     Source("paper_joining", 1, 1_500_000_000),
     "steps lost",
   ),
   Calculation(
     "Table 13, Figure 13",
     "With int4, eight sites need 0.84 Gbit/s for 95% utilisation.",
-    "8 / 24 / 2 / – / 5 B",
+    Conditions(8, "5 B"),
     ("bandwidth", "--table"),
     "1.38 Gbit/s",
     "holds only with H = 100",
@@ -168,16 +190,16 @@ ITEMS: Sequence[Item | Calculation] = (
   Item(
     "Table 14, Figure 7a",
     "The gap to data-parallel training is smaller for the largest model.",
-    "8 / 24 / 2 / 16 / 9 B",
+    Conditions(8, "9 B", 16),
     Source("paper_scale", 2, 800_000),
   ),
   Item(
     "Figures 14 and 15",
     "Across regions, learners are 20 times as fast as data-parallel training.",
-    "8 / 24 / 2 / – / 12 B",
+    Conditions(8, "12 B"),
     Source("geo", 1, 3_600_000),
     "speed",
-    "4 / 96 / 2 / – / 3.6 M",
+    Conditions(4, "3.6 M", interval=96),
   ),
   Item(
     "Table 15",
@@ -234,7 +256,7 @@ SHORT_RUNS: Sequence[Item] = (
   Item(
     "Short Table 12",
     "The gap closes in a longer run.",
-    "8 / 24 / 2 / 130 / 2 B",
+    Conditions(8, "2 B", 130),
     Source("paper_token_budget", 2, _TINY),
   ),
 )

@@ -6,8 +6,7 @@ The fragment has 17 M parameters. Updates are int4 and are merged by RDA. As in
 the syncer, the allocator keeps freed memory for reuse. Each figure is the
 median of seven repetitions.
 
-The row for encoding times the codec alone. The benchmark `speedups` times the
-program that a learner runs.
+The row for encoding times the codec alone, and not a learner's whole program.
 """
 
 import pathlib

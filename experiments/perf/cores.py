@@ -1,4 +1,4 @@
-"""Times a syncer's round on all cores, beside release 0.4.0 and a memory copy.
+"""Times a syncer's round on all cores, beside a memory copy.
 
   python -m experiments.perf.cores [--baseline=CHECKOUT] [--layers=48]
 
@@ -7,10 +7,9 @@ The fragment is the most frequent one of `experiments/flagship`, with
 them by RDA, takes the spectral step and an outer step with momentum, encodes it
 as int4, and computes all checksums.
 
-The baseline is commit 4526cd51 from the git history, or another checkout. The
-two versions run in processes of their own, and take turns with one thread that
-copies the fragment. Figures are medians of nine turns, after three warm-up
-turns.
+The rounds take turns with one thread that copies the fragment. Figures are
+medians of nine turns, after three warm-up turns. To test a change, the command
+also times a baseline: another checkout, or else a commit from the git history.
 
 The share of the figures is the CPU time of the cosines and the outer step's
 norm, taken alone, over that of a round, which includes them.

@@ -6,8 +6,8 @@ An event is a request's arrival at the store, a reply, a timer or the end of a
 step. Figures are medians of five runs of 1,000 rounds on one core. `ddiloco
 swarm` uses more cores by running a different seed on each.
 
-The benchmark also takes release 0.1.0 from the git history, and times it
-alternately with the current code. The raw results have its figures as `before`.
+The benchmark needs the git history, from which it takes a baseline for the raw
+results' field `before`.
 """
 
 import pathlib

@@ -15,10 +15,10 @@ needs an idle core. The network between real hosts, an accelerator's launch
 latency and its time for commits and updates are not included.
 
 A second run has one process, steps of 10 ms and the default 24 fragments. Its
-idle time is the share by which the steps take longer than that. Without a
-queued step, as in release 0.5.0, it is 43%. What remains is the host's work for
-a round after every step: 11 ms of CPU time in the learner and 9 ms in the
-syncer, which share two logical CPUs. With `sync.num_fragments=4` it is 9%.
+idle time is the share by which the steps take longer than that. The cause is
+the host's work for a round after every step: 11 ms of CPU time in the learner
+and 9 ms in the syncer, which share two logical CPUs. With
+`sync.num_fragments=4` it is 9%.
 """
 
 import pathlib

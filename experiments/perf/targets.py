@@ -117,6 +117,17 @@ def text(results: dict[str, Any]) -> str:
   return "\n".join(table(head, rows) for head, *rows in shown_tables)
 
 
+def _drop_baseline(results: dict[str, Any]) -> dict[str, Any]:
+  """The results without the rows that compare them with an earlier release."""
+  return results | {
+    "targets": [x for x in results["targets"] if "baseline" not in x["name"]],
+    "tables": [
+      [row for row in rows if row[0] != "baseline"]
+      for rows in results["tables"]
+    ],
+  }
+
+
 def page() -> str:
   """The page of all published results, each below its module's docstring."""
   parts = [
@@ -133,7 +144,7 @@ def page() -> str:
     source = (HERE / f"{path.stem}.py").read_text("utf-8")
     about = ast.get_docstring(ast.parse(source))
     about = re.sub(r"\n  (?=python |pip )", "\n    ", about)
-    results = json.loads(path.read_text("utf-8"))
+    results = _drop_baseline(json.loads(path.read_text("utf-8")))
     where = f" on {results['machine']}" if "machine" in results else ""
     version = (
       f"Measured with version `{results['code_version']}`{where} "

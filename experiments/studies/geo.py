@@ -20,8 +20,8 @@ The published runs used two cores of an AMD EPYC, without the recipe. Each seed
 is a repetition. The learners' speed varied between 16 and 19 sequences per
 second, and did not fall on slow links. Those links did not raise H either:
 there are at least the configured 0.25 rounds per step. Here that column divides
-by the mean of the learners' steps. An unrelated job shared the cores only while
-data-parallel training was measured on slow links, where it mostly waits.
+by the mean of the learners' steps. The data-parallel runs on slow links, which
+mostly wait, shared the cores with other work.
 
 The study needs Linux, root, iproute2 and an otherwise idle machine. If it is
 interrupted, it starts again from the beginning.

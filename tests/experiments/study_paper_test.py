@@ -41,9 +41,10 @@ def test_the_index_has_every_table_in_order():
 
 def test_a_row_has_its_conditions_one_figure_and_one_verdict(tmp_path):
   assert rows_of(index.render())["Short Table 2"][2:] == [
-    "8 / 24 / 2 / 200 / 5 B",
-    "8 / 24 / 2 / 10 / 100 k",
-    "loss +7.93% (below 1%)",
+    "8 learners, 5 B parameters, 200 tokens each",
+    "8 learners, 100 k parameters, 10 tokens each",
+    "loss +7.9% ± 0.6",
+    "below 1%",
     "fails",
     "[paper_failures](paper_failures.md) (27)",
   ]
@@ -55,18 +56,30 @@ def test_a_row_has_its_conditions_one_figure_and_one_verdict(tmp_path):
   (tmp_path / "paper_compression.json").write_text(json.dumps({"runs": runs}))
   rows = rows_of(index.render(tmp_path))
   assert rows["Table 10, 4 bits"][4:] == [
-    "loss +0.10% (below 0.5%)",
+    "loss +0.1%",
+    "below 0.5%",
     "holds with one seed",
     "[paper_compression](paper_compression.md) (2)",
   ]
-  assert rows["Table 11"][3:] == ["", "", "not run", "paper_learners"]
+  assert rows["Table 11"][3:] == ["", "", "", "not run", "paper_learners"]
+
+
+def test_a_row_gives_a_large_gap_as_a_factor_and_names_an_unusual_interval():
+  assert rows_of(index.render())["Figures 14 and 15"][3:7] == [
+    "4 learners, 3.6 M parameters, H = 96",
+    "speed 170 times",
+    "above 20 times",
+    "holds",
+  ]
 
 
 def test_a_row_says_when_the_number_of_learners_changes():
   rows = rows_of(index.render())
-  assert rows["Table 4"][3] == "4 to 8 / 24 / 2 / 64 / 20 k"
+  assert (
+    rows["Table 4"][3] == "4 to 8 learners, 20 k parameters, 64 tokens each"
+  )
   for name in "Table 15", "Short Table 4":
-    assert rows[name][3].startswith("4 to 8 / ")
+    assert rows[name][3].startswith("4 to 8 learners")
 
 
 def test_a_run_that_two_points_share_counts_once_in_the_minutes():
