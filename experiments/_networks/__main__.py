@@ -1,4 +1,4 @@
-"""Prints the rows of the tables in docs/explanation/networks.md.
+"""Prints the measurements of docs/explanation/networks.md.
 
   python -m experiments._networks losses|overwriting|map|live
 

@@ -4,6 +4,18 @@ A poller is idle once nothing has changed for three times its usual wait, and
 for at least 5 s. From then on it rests between two polls, for half of the time
 for which it has been idle. Each poller has its own upper bound on that rest,
 which is the latency that it adds after a long pause.
+
+Heartbeats and the lease keep their intervals. These are the added delays:
+
+- 1 s: The syncer finds the first update. A learner that cannot step without a
+  commit sees it.
+- half of the lease: A standby takes over from a syncer that has gone silent.
+- 4 s: The syncer notices a learner that joins or leaves, or a steering request.
+  A process that has waited for over 30 s finds that the run has been created.
+  An excluded learner, the evaluator or the status line sees a change.
+- 8 s: A paused learner sees a commit, a peer's request for its state, or that
+  it has been replaced. Its next step ends the wait at once.
+- 25 s: A process notices that the exchange has been emptied.
 """
 
 from ddiloco.types import SECOND_NS

@@ -16,6 +16,12 @@ restores accept such a state too, and record the checksum of what they store.
 
 The lease is renewed every 3 s and lasts at least `live.large_lease_s`, so
 several late renewals in a row cause no take-over.
+
+In a simulation of the flagship with merges of 0.35 s, the first commit comes
+2.5 to 8.3 steps after the lease is claimed, for 0 to 7 repeated merges
+(`python -m tests.sim.links.takeovers`). A standby needs up to a tenth of the
+lease, or 1.8 steps, to notice its end. Rounds run at about half their usual
+pace until all fragments are loaded.
 """
 
 import collections
