@@ -22,9 +22,9 @@ FINDINGS = """\
 _OTHERS = "Which settings matter?"
 _QUESTIONS = {
   "How close is it to data-parallel training?": (
-    "algorithms headline headline_gap headline_learners learners model_size "
-    "paper_learners paper_moe paper_scale paper_token_budget reference table_2 "
-    "table_3 table_12"
+    "algorithms headline headline_1m headline_gap headline_learners learners "
+    "model_size paper_learners paper_moe paper_scale paper_token_budget "
+    "reference table_2 table_3 table_12"
   ),
   "What do failures, unequal speeds and slow links cost?": (
     "geo paper_failures paper_heterogeneity paper_joining paper_scavenging "

@@ -1,0 +1,80 @@
+"""Do eight learners match data-parallel training at 1 M parameters?
+
+The model trains on 20 tokens for each parameter, which is 1.8 passes over the
+speeches. The learners have this release's defaults and the recipe. They lose
+slices as `ddiloco goodput` simulates for 1.2 M chips in 32 slices, for all but
+about the last 5% of their work. That failure model was fitted to the paper's
+Table 1. The baseline has no failures, and pays nothing to synchronize.
+
+Both sides decay their learning rate linearly. Their rates and batch come from
+[a study at half the width](headline_1m_tuning.md), on another seed. A run takes
+about an hour of one core; [the small headline](headline.md) takes minutes.
+
+The elastic job has the same failure rate and about the learners' time, in which
+it trains on two thirds of the tokens. Its schedule ends there. With all tokens
+it [ends at the baseline's loss](headline.md), so its time to the learners' loss
+is interpolated between these two runs, on a logarithmic scale. The learners
+need 25% less time if their gap is at most 29% of the elastic job's.
+"""
+
+from ..study import Claim, Study, loss_over
+from . import _million
+from ._clusters import failing_throughout
+from ._scaled import _FREE_SYNC, CHIPS, DATA_PARALLEL, Keys, divide
+
+_BATCH, _STEP_S = 64, 1.0  # sequences of all learners together, and their time
+_RATE, _BASELINE_RATE = 0.002, 0.004
+_EVALUATIONS = 8  # in a loss curve
+_H_24, _H_12 = "8 learners, H = 24", "8 learners, H = 12"
+_ELASTIC = "elastic data-parallel"
+_TOKENS = _million.count_tokens(_million.WIDTH)
+
+
+def _make_run(count: int, *, fails: bool, share: float = 1) -> Keys:
+  """The keys of a run on a share of the tokens. One learner is the baseline."""
+  tokens = round(share * _TOKENS)
+  steps = tokens // (_BATCH * _million.LENGTH)
+  keys = divide(_BATCH, count) | _million.make_linear_decay(tokens)
+  keys |= {
+    "more_tokens": share - 1,
+    "inner.learning_rate": _BASELINE_RATE if count == 1 else _RATE,
+    "eval.every_rounds": steps // _EVALUATIONS + 1,
+  }
+  if count == 1:
+    keys |= _FREE_SYNC
+  if fails:
+    keys |= failing_throughout(steps * _STEP_S, _STEP_S, count, CHIPS)
+  return keys
+
+
+_RUNS = {
+  _H_24: _make_run(8, fails=True),
+  DATA_PARALLEL: _make_run(1, fails=False),
+  _H_12: _make_run(8, fails=True)
+  | {"sync.interval_steps": 12, "sync.num_fragments": 12},
+  _ELASTIC: _make_run(1, fails=True, share=2 / 3)
+  | {"algorithm": "elastic_data_parallel"},
+}
+
+STUDY: Study = _million.BASE._replace(
+  paper="Table 2",
+  grid={"run": _RUNS},
+  keys=_million.make_model(_million.WIDTH),
+  tokens=(_TOKENS,),
+  first_seed=31,
+  baseline={"run": DATA_PARALLEL},
+  claims=[
+    loss_over("run", _H_24, DATA_PARALLEL, below=1),
+    loss_over("run", _H_12, DATA_PARALLEL, below=0.5),
+    *(
+      Claim(
+        f"gap of {learners}, as a share of the elastic job's",
+        {"run": learners},
+        over={"run": _ELASTIC},
+        gap_to={"run": DATA_PARALLEL},
+        below=29,
+      )
+      for learners in (_H_24, _H_12)
+    ),
+  ],
+)
