@@ -4,6 +4,13 @@ The headline's model at half the width, with 0.27 M parameters, trains on 20
 tokens for each. Both sides have the linear decay and the same grid. The batch
 is that of all learners together, in sequences of 64 tokens. This seed serves
 only for tuning.
+
+On both sides, the best losses of the two batches are within 0.1% of each other,
+so both take the larger. With it, the best rate is 0.004 for the learners and
+0.008 for data-parallel training, and the learners end 0.7% behind.
+
+[The headline](headline_1m.md) has twice the width and four times the tokens. So
+it halves both rates and doubles the batch. That transfer was not tested.
 """
 
 from . import _million
