@@ -1,8 +1,9 @@
 """Does a linear decay of the inner learning rate beat the cosine?
 
 This is the quickstart as it is shipped: three learners train 0.26 M parameters
-on 1.2 M tokens. The cosine falls to a tenth of its peak. The linear decay falls
-to 1% during the last 70% of the run. Each has its own best peak.
+on 1.2 M tokens. The cosine falls to a tenth of its peak. The linear decays fall
+to 1%: one during the last 70% of the run, and the other from the end of the
+warm-up. Each schedule has its own best peak.
 """
 
 from ..quickstart.config import TOKENS
@@ -11,19 +12,25 @@ from ._million import make_linear_decay
 from ._recipe import EVALUATION, TINY_STUDY
 
 _RATE = "inner.learning_rate"
+_WARMUP = 50_000
 _SCHEDULES = {
   "cosine": {"inner.schedule": "cosine"},
   "linear": make_linear_decay(TOKENS),
+  "linear throughout": make_linear_decay(TOKENS)
+  | {"inner.cooldown": TOKENS - _WARMUP},
 }
 
 STUDY = TINY_STUDY._replace(
   grid={"schedule": _SCHEDULES, _RATE: (0.0015, 0.003, 0.006, 0.012, 0.024)},
   defaults={**WITH_RECIPE, **EVALUATION},
-  keys={"inner.warmup": 50_000, "eval.sequences": 4096},
+  keys={"inner.warmup": _WARMUP, "eval.sequences": 4096},
   tokens=(TOKENS,),
   tuned=_RATE,
   seeds=4,
   first_seed=40,
   baseline={"schedule": "cosine"},
-  claims=[loss_over("schedule", "linear", "cosine", below=0)],
+  claims=[
+    loss_over("schedule", name, "cosine", below=0)
+    for name in ("linear", "linear throughout")
+  ],
 )
