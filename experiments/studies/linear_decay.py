@@ -4,6 +4,11 @@ This is the quickstart as it is shipped: three learners train 0.26 M parameters
 on 1.2 M tokens. The cosine falls to a tenth of its peak. The linear decays fall
 to 1%: one during the last 70% of the run, and the other from the end of the
 warm-up. Each schedule has its own best peak.
+
+The decay from the warm-up gains about a quarter of a percent, so the recipe
+chooses it, as `inner.schedule=linear`. Four seeds left both claims undecided,
+and four more were then run for it and for the cosine. On those first four, the
+two linear decays are level.
 """
 
 from ..quickstart.config import TOKENS
