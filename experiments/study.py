@@ -57,10 +57,7 @@ AS_PUBLISHED: Mapping[str, Any] = types.MappingProxyType(
     "sync.keep_progress": False,
   }
 )
-# The later ones were measured before the recipe chose a linear decay.
-WITH_RECIPE: Mapping[str, Any] = types.MappingProxyType(
-  {"recipe": "auto", "inner.schedule": "cosine"}
-)
+WITH_RECIPE: Mapping[str, Any] = types.MappingProxyType({"recipe": "auto"})
 _ENDLESS = 10**12  # tokens, until the budget of a timed run is known
 # What `config_of` raises for keys that give no config.
 _BAD_KEYS = (ValueError, LookupError, AttributeError, flags.Error)

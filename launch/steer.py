@@ -77,9 +77,8 @@ def main() -> int:
     if values or exclude or readmit:
       change = helm.request(values, exclude=exclude, readmit=readmit)
       print(_steered(helm, change))
-      for explain in helm.explain_interval, helm.explain_budget:
-        if change and (explanation := explain(change)):
-          print(explanation)
+      if change and (explanation := helm.explain_interval(change)):
+        print(explanation)
     else:
       print(helm.overview())
   return Exit.OK

@@ -13,8 +13,6 @@ from ddiloco.protocol import faults
 
 SETTINGS = pathlib.Path(__file__).parents[1] / "docs/how-to/settings.md"
 
-DECAY = {"inner.schedule": "linear", "inner.final_fraction": 0.01}
-
 
 def resolved(name, keys=()):
   config = configs.get(name)
@@ -60,7 +58,7 @@ def test_the_flagship_has_momentum_and_the_usual_betas():
   [
     ({"init.path": "released"}, {"outer.learning_rate", "outer.momentum"}),
     ({"init.path": "released", "outer.momentum": 0.9}, set()),
-    ({"merge.rule": "average"}, {"inner.b1", "inner.b2", *DECAY}),
+    ({"merge.rule": "average"}, {"inner.b1", "inner.b2"}),
   ],
 )
 def test_what_was_not_measured_keeps_its_defaults(keys, chosen):
@@ -78,44 +76,6 @@ def test_a_stored_fine_tuning_keeps_its_outer_rate():
   stored = dataclasses.replace(given, recipe_chose="nothing")
   stored = stored.with_keys("outer", learning_rate=0.7)
   assert resolve.kept(given, stored) == stored
-
-
-@pytest.mark.parametrize(
-  "name",
-  ["quickstart", "quickstart:data_parallel", "parity", "flagship", "tpu"],
-)
-def test_the_shipped_pre_training_configs_decay_linearly(name):
-  assert DECAY.items() <= resolve.choices(resolved(name)).items()
-
-
-@pytest.mark.parametrize(
-  "keys",
-  [
-    {"stop.tokens": 6_000_000},  # It would train on at 1% of the rate.
-    {"inner.schedule": "cosine"},
-    {"inner.final_fraction": 0.1},
-    {"inner.warmup": 0},
-  ],
-)
-def test_another_schedule_or_length_keeps_the_cosine(keys):
-  inner = resolved("quickstart", keys).inner
-  assert (inner.schedule, inner.final_fraction) == ("cosine", 0.1)
-
-
-def test_a_stored_run_keeps_its_cosine():
-  stored = resolved("quickstart", {"inner.schedule": "cosine"})
-  stored = dataclasses.replace(stored, recipe_keeps="")  # as 0.5.0 wrote it
-  assert resolve.kept(resolved("quickstart"), stored) == stored
-
-
-def test_a_run_that_is_extended_beyond_its_decay_is_warned():
-  stored, longer = resolved("quickstart"), {"stop.tokens": 2_400_000}
-  assert not resolve.describe_early_decay(stored)
-  extended = resolve.kept(resolved("quickstart", longer), stored)
-  assert extended.inner == stored.inner
-  assert "Set inner.decay=2400000" in resolve.describe_early_decay(extended)
-  both = resolved("quickstart", longer | {"inner.decay": 2_400_000})
-  assert not resolve.describe_early_decay(resolve.kept(both, stored))
 
 
 JOINS = "at round 100 start learner 2; at round 300 stop learner 2"

@@ -117,8 +117,7 @@ CONDITIONS: Mapping[str, str] = {
     "these keys need versions that overwrite a learner's steps. Leave "
     "sync.keep_progress out."
   ),
-  "inner.schedule not in ('cosine', 'linear', 'wsd')"
-  " or inner.decay > inner.warmup": (
+  "inner.schedule not in ('cosine', 'wsd') or inner.decay > inner.warmup": (
     "the learning rate falls from inner.warmup to inner.decay, and both count "
     "from the start of the run. Raise inner.decay."
   ),

@@ -530,7 +530,7 @@ class InnerConfig:
   clip_norm: float = key(
     1.0, "limit on the gradient's global norm; 0: no clipping", "x >= 0"
   )
-  schedule: Literal["constant", "cosine", "linear", "wsd"] = key(
+  schedule: Literal["constant", "cosine", "wsd"] = key(
     "cosine",
     "learning-rate schedule after the warm-up, or your own module:function; "
     "wsd is constant until the cooldown",

@@ -341,7 +341,7 @@ def _how_to_go_on(given: Config, config: Config, newest: Commit) -> str:
     f"continue, {how} {' '.join(flag + word for word in later)}."
   )
   end = 2 * (tokens if inner.clock == "tokens" else t)
-  falls = inner.schedule in ("cosine", "linear", "wsd") and inner.decay < end
+  falls = inner.schedule in ("cosine", "wsd") and inner.decay < end
   if falls and not in_epochs and config.program == Config().program:
     advice += (
       " Its learning rate reaches its final value at inner.decay = "

@@ -39,11 +39,11 @@ def learning_rate(config: InnerConfig, clock: jax.Array) -> jax.Array:
   """The inner learning rate at `clock`, an f32 scalar.
 
   It rises linearly from final_fraction of the peak to the peak at `warmup`, and
-  under 'cosine' or 'linear' falls back to it until `decay`. Under 'wsd' it
-  stays at the peak, and falls linearly during the `cooldown` before `decay`. It
-  starts above 0 because a clock stands still until the first commit, and steps
-  at rate 0 would fill the first answers with zeros. A `module:function`
-  replaces all of this.
+  under 'cosine' falls back to it until `decay`. Under 'wsd' it stays at the
+  peak, and falls linearly during the `cooldown` before `decay`. It starts above
+  0 because a clock stands still until the first commit, and steps at rate 0
+  would fill the first answers with zeros. A `module:function` replaces all of
+  this.
   """
   if _functions.is_function(config.schedule):
     return _extensions.learning_rate(config, clock)
@@ -55,7 +55,7 @@ def learning_rate(config: InnerConfig, clock: jax.Array) -> jax.Array:
   if config.schedule == "cosine":
     done = jnp.clip((clock - warmup) / (decay - warmup), 0.0, 1.0)
     top = low + (1.0 - low) * 0.5 * (1.0 + jnp.cos(jnp.pi * done))
-  elif config.schedule in ("linear", "wsd"):
+  elif config.schedule == "wsd":
     start = float(_schedules.fall_start(config))
     top = 1.0 - (1.0 - low) * jnp.clip((clock - start) / (decay - start), 0, 1)
   return config.learning_rate * jnp.where(clock < warmup, rise, top)

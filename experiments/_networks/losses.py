@@ -51,7 +51,6 @@ MODELS = {
       "model.hidden": 64,
       "data.sequence_length": 32,
       "inner.learning_rate": 0.008,
-      "inner.schedule": "cosine",
       "eval.sequences": 4096,
       "stop.tokens": 4 * _STEPS * 8 * 32,
       "inner.decay": 4 * _STEPS * 8 * 32,

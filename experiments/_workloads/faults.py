@@ -133,7 +133,7 @@ def _make_built_in_config(
   config.learners.count = config.data.shards = len(workload.slowdowns)
   config.learners.slowdown = workload.slowdowns
   config.learners.batch_size = (4,)
-  config.inner.clock, config.inner.schedule = "round", "cosine"
+  config.inner.clock = "round"
   config.inner.warmup, config.inner.decay = 30, draws.ROUNDS
   config.stop.rounds, config.stop.tokens = draws.ROUNDS, 0
   config.eval.every_rounds, config.eval.sequences = 0, 1024

@@ -38,23 +38,6 @@ def test_launchers_print_the_choices(command):
   assert (result.out + result.err).count("  chose: ") == 1
 
 
-@pytest.mark.slow
-def test_a_run_that_is_extended_beyond_its_decay_is_warned(tmp_path):
-  keys = ["stop.rounds=0", "stop.tokens=1500", "snapshot.every_rounds=10"]
-  keys += ["inner.clock=tokens", "inner.warmup=100", "inner.decay=1500"]
-  config = tiny_config(AUTO, *(f"--config.{x}" for x in keys))
-  where, advice = f"--workdir={tmp_path}/a", "Set inner.decay=90000"
-  done("simulate", *config, where)
-  assert read_config(tmp_path / "a").inner.schedule == "linear"
-  steer = "steer", where, "--wait_s=0"
-  assert advice in done(*steer, "stop.tokens=90000").out
-  assert "Set" not in done(*steer, "stop.tokens=1e5", "inner.decay=1e5").out
-  done(*steer, "inner.schedule=constant")
-  into = f"--into={tmp_path}/b", "--round=10", "--nostart"
-  longer = *config, "--config.stop.tokens=90000"
-  assert advice in done("restore", where, *into, *longer).err
-
-
 @pytest.mark.soak
 def test_tpu_vm_resumes_with_the_stored_values(tmp_path):
   shutil.copytree(simulated("auto")[0], tmp_path, dirs_exist_ok=True)

@@ -28,9 +28,6 @@ WSD = {"schedule": "wsd", "learning_rate": 0.01, "warmup": 10, "decay": 110}
     ({}, 10**12, 0.1),
     ({"cooldown": 100, "final_fraction": 0.0}, 35, 0.75),
     ({"schedule": "cosine"}, 60, 0.55),
-    ({"schedule": "linear"}, 5, 0.55),
-    ({"schedule": "linear", "final_fraction": 0.0}, 35, 0.75),
-    ({"schedule": "linear"}, 500, 0.1),
     ({"schedule": "constant"}, 500, 1.0),
   ],
 )

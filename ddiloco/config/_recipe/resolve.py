@@ -114,27 +114,6 @@ def facts(config: Config, fixed: Mapping[str, Value]) -> Facts:
     speeds_differ=len(set(slowdowns)) > 1,
     merge_rule=config.merge.rule,
     fixed=fixed,
-    schedule_spans_run=(
-      config.inner.warmup > 0 and config.inner.decay == _find_end(config)
-    ),
-  )
-
-
-def _find_end(config: Config) -> int:
-  """The run's limit on the clock of the inner schedule; 0 if it has none."""
-  in_tokens = config.inner.clock == "tokens"
-  return config.stop.tokens if in_tokens else config.stop.rounds
-
-
-def describe_early_decay(config: Config) -> str:
-  """Warns of a run that was extended beyond the recipe's linear decay."""
-  inner, end = config.inner, _find_end(config)
-  if "inner.schedule" not in list_chosen(config) or inner.decay >= end:
-    return ""
-  return (
-    f"After inner.decay = {inner.decay:,}, the learning rate stays at "
-    f"{inner.final_fraction:.0%} of its peak, so the rest of the run learns "
-    f"little. Set inner.decay={end} to extend the schedule."
   )
 
 

@@ -7,8 +7,8 @@ not check for either.
 The recipe's outer step does not depend on the number of learners, because RDA
 keeps the norm of the merged update.
 
-The recipe leaves the peak of the inner learning rate alone, because only the
-user knows the model.
+The recipe leaves the inner learning rate alone, because only the user knows the
+model.
 """
 
 import dataclasses
@@ -33,13 +33,7 @@ KEYS = (
   "sync.keep_progress",
   "inner.b1",
   "inner.b2",
-  "inner.schedule",
-  "inner.final_fraction",
 )
-_LINEAR_DECAY: Mapping[str, Value] = {
-  "inner.schedule": "linear",
-  "inner.final_fraction": 0.01,
-}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -60,8 +54,6 @@ class Facts:
     fixed: the values of those `KEYS` that the rule cannot change, because the
       user has set them or the config excludes the rule's choice. Other choices
       should suit them.
-    schedule_spans_run: whether the inner learning rate warms up, and its decay
-      ends with the run.
   """
 
   learners: int
@@ -75,20 +67,13 @@ class Facts:
   speeds_differ: bool
   merge_rule: str
   fixed: Mapping[str, Value] = dataclasses.field(default_factory=dict)
-  schedule_spans_run: bool = False
 
 
 def choose(facts: Facts) -> dict[str, Value]:
   """The settings for a run, by their dotted keys."""
   if facts.fine_tuning:
     return _choose_plain_step(facts)
-  return _inner_betas(facts) | _choose_decay(facts) | _outer_step(facts)
-
-
-def _choose_decay(facts: Facts) -> dict[str, Value]:
-  """A linear decay to almost zero, unless the run would train on after it."""
-  is_free = not _LINEAR_DECAY.keys() & facts.fixed.keys()
-  return dict(_LINEAR_DECAY) if is_free and facts.schedule_spans_run else {}
+  return _inner_betas(facts) | _outer_step(facts)
 
 
 def _choose_plain_step(facts: Facts) -> dict[str, Value]:

@@ -35,8 +35,6 @@ def continued(config: Config, stored: Config) -> Config:
   if config.recipe == "none":
     return config
   kept = resolve.kept(config, stored)
-  if warning := resolve.describe_early_decay(kept):
-    logger.warning("%s", warning)
   changes = config_lib.differences(config, kept)
   values = " ".join(f"{x}={new}" for x, (_, new) in changes.items() if "." in x)
   if not values:

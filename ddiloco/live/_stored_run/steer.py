@@ -38,7 +38,6 @@ from ddiloco.config import (
   _spelling,
   _steerable,
 )
-from ddiloco.config._recipe import resolve
 from ddiloco.config._steerable import Value, Values
 from ddiloco.config.keys import KEYS
 from ddiloco.engine import records, startup
@@ -257,14 +256,6 @@ class Helm:
     if keys := [key for key, counts in counts_rounds.items() if counts]:
       text += f" These go on counting global steps: {', '.join(keys)}."
     return text
-
-  def explain_budget(self, change: Change) -> str:
-    """Warns if a new limit lies beyond the end of the recipe's decay."""
-    values = dict(change.settings)
-    if not values.keys() & _steerable.LIMITS:
-      return ""
-    config = _steerable.with_values(self._standing().config, values)
-    return resolve.describe_early_decay(config)
 
   def follow(self, change: Change, wait_s: float) -> Change:
     """The change once a commit has named its round, or as it was if none did.
