@@ -5,10 +5,10 @@ on 1.2 M tokens. The cosine falls to a tenth of its peak. The linear decays fall
 to 1%: one during the last 70% of the run, and the other from the end of the
 warm-up. Each schedule has its own best peak.
 
-The decay from the warm-up gains about a quarter of a percent, so the recipe
-chooses it, as `inner.schedule=linear`. Four seeds left both claims undecided,
-and four more were then run for it and for the cosine. On those first four, the
-two linear decays are level.
+Neither decay is shown to help: both gain less than 0.2%, with intervals that
+include zero. So the shipped configs keep the cosine. The study was planned with
+four seeds, and four more were then run for the cosine and the second decay.
+Longer runs were not compared.
 """
 
 from ..quickstart.config import TOKENS
