@@ -1,5 +1,8 @@
 """Do eight learners match data-parallel training at 1 M parameters?
 
+**The study is incomplete, and no claim is decided.** The table has the runs
+that have finished. `--extend` makes the others.
+
 The model trains on 20 tokens for each parameter, which is 1.8 passes over the
 speeches. The learners have this release's defaults and the recipe. They lose
 slices as `ddiloco goodput` simulates for 1.2 M chips in 32 slices, for all but
