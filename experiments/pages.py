@@ -15,7 +15,16 @@ import ddiloco
 from ddiloco.planning.goodput import half_width
 from ddiloco.report import _line_charts
 
-from . import _claims, _differences, _labels, _overview, _settings, _study_file
+from . import (
+  _claims,
+  _differences,
+  _labels,
+  _overview,
+  _points,
+  _settings,
+  _study_file,
+)
+from ._points import Results, by_point
 from .study import Claim, Labels, Study
 
 _HERE = pathlib.Path(__file__).parent
@@ -57,8 +66,6 @@ _OVERWRITING_NOTE = (
   " By default, its commits overwrote the steps that were taken while an "
   "update travelled. `sync.keep_progress=False` repeats that."
 )
-Results = Mapping[str, Any]  # what `experiments.run` writes
-Point = tuple[tuple[str, str], ...]  # labels by axis
 _COLUMNS: dict[str, tuple[str, Callable[[float], str]]] = {
   "loss": ("loss", "{:.4f}".format),
   "loss_per_token": ("loss per token", "{:.4f}".format),
@@ -165,46 +172,6 @@ def published(name: str) -> Results | None:
 # --- What came of a claim -----------------------------------------------------
 
 
-def by_point(results: Results, what: str) -> dict[Point, dict[int, float]]:
-  """A measured value of every point, by seed, in the order of the grid."""
-  points: dict[Point, dict[int, float]] = {}
-  for run in results["runs"]:
-    if run.get(what) is not None:
-      point = tuple(run["labels"].items())
-      points.setdefault(point, {})[run["seed"]] = run[what]
-  return points
-
-
-def _with_diverged(
-  results: Results, what: str
-) -> dict[Point, dict[int, float]]:
-  """As `by_point`, with an infinite value for each run that has diverged."""
-  runs = [
-    run | {what: math.inf} if run.get("diverged") else run
-    for run in results["runs"]
-  ]
-  return by_point({"runs": runs}, what)
-
-
-def _best_point(results: Results, what: str, labels: Labels) -> Point:
-  """The best of the points that have these labels; empty if there is none.
-
-  Of a tuned axis that is the one which all seeds have taken.
-  """
-  points = _with_diverged(results, what)
-  return min(
-    (point for point in points if labels.items() <= dict(point).items()),
-    key=lambda x: (-len(points[x]), statistics.fmean(points[x].values())),
-    default=(),
-  )
-
-
-def _lowest(results: Results, what: str, labels: Labels) -> dict[int, float]:
-  """The values of the best of the points that have these labels."""
-  best = _best_point(results, what, labels)
-  return _with_diverged(results, what).get(best, {})
-
-
 def _judge_diverged(
   claim: Claim, ours: Mapping[int, float], others: Sequence[float]
 ) -> tuple[str, str]:
@@ -225,7 +192,7 @@ def _other_differences(
   """What differs between two compared points although the grid does not say."""
   recorded = results.get("settings", {}).get("points", ())
   known = {tuple(x["labels"].items()): x for x in recorded if "given" in x}
-  points = [_best_point(results, what, x) for x in (ours, theirs)]
+  points = [_points.find_best_point(results, what, x) for x in (ours, theirs)]
   if not all(point in known for point in points):
     return ""
   trained = [by_point(results, "tokens").get(point) for point in points]
@@ -249,9 +216,9 @@ def judge(results: Results | None, claim: Claim) -> tuple[str, str]:
 def assess(results: Results | None, claim: Claim) -> _Assessment:
   """As `judge`, but says why a claim is undecided, and where its mean lies."""
   results = results or {"runs": []}
-  ours = _lowest(results, claim.what, claim.of)
-  theirs = _lowest(results, claim.what, claim.over or claim.of)
-  base = _lowest(results, claim.what, claim.gap_to or claim.of)
+  ours = _points.select_best(results, claim.what, claim.of)
+  theirs = _points.select_best(results, claim.what, claim.over or claim.of)
+  base = _points.select_best(results, claim.what, claim.gap_to or claim.of)
   seeds = sorted(ours.keys() & theirs.keys() & base.keys())
   if not seeds:
     return _Assessment("", MISSING)
@@ -335,7 +302,7 @@ def numbers(study: Study, results: Results) -> str:
   shown = [what for what, points in values.items() if points]
   seeds = by_point(results, "seed")
   head = [*dict(next(iter(seeds))), "seeds", *(_COLUMNS[x][0] for x in shown)]
-  losses = _with_diverged(results, "loss")
+  losses = _points.group_with_diverged(results, "loss")
   rows, unequal = [], []
   for point in seeds:
     ours = losses.get(point, {})
@@ -349,8 +316,8 @@ def numbers(study: Study, results: Results) -> str:
     if study.baseline:
       others = {axis: x for axis, x in point if axis != study.tuned}
       others |= study.baseline
-      theirs = _lowest(results, "loss", others)
-      is_other = _best_point(results, "loss", others) != point
+      theirs = _points.select_best(results, "loss", others)
+      is_other = _points.find_best_point(results, "loss", others) != point
       compared = is_other and theirs.keys() & ours.keys()
       if math.inf in (*ours.values(), *theirs.values()):
         compared = False

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from ddiloco.report import _line_charts
 
-from .. import pages
+from .. import _points, pages
 from ..study import Claim
 from . import sizes
 from .items import HEADLINE, ITEMS, SHORT_RUNS, Calculation, Conditions, Item
@@ -149,8 +149,8 @@ def _describe_study(item: Item, folder: pathlib.Path | None) -> tuple[str, ...]:
 def _describe_gap(results: pages.Results, claim: Claim) -> str:
   """As in "+1.1% ± 1.5", or as a factor if the difference is large."""
   gap = pages.gap_percent(
-    pages._lowest(results, claim.what, claim.of),
-    pages._lowest(results, claim.what, claim.over or claim.of),
+    _points.select_best(results, claim.what, claim.of),
+    _points.select_best(results, claim.what, claim.over or claim.of),
   )
   if gap.mean >= _LARGE_GAP:
     return _describe_factor(gap.mean)

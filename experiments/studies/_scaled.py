@@ -37,7 +37,7 @@ LONG_PAPER = PAPER | {"outer.learning_rate": 0.6, "outer.momentum": 0.7}
 
 _ELASTIC = {"algorithm": "elastic_data_parallel"}
 # Data-parallel training has a fast interconnect, and uses no store.
-_FREE_SYNC = {"sim.merge_s": 0.0, "sim.delay_s": 0.0}
+FREE_SYNC = {"sim.merge_s": 0.0, "sim.delay_s": 0.0}
 _EVALUATIONS = 12  # in a loss curve
 
 BASE: Study = TINY_STUDY._replace(
@@ -69,7 +69,7 @@ def make_cluster(tokens: int, count: int, chips: int = 0) -> Keys:
   """The keys of a run with the failures of so many chips, or with none."""
   keys = divide(BATCH, count)
   if count == 1:
-    keys |= _FREE_SYNC | (_ELASTIC if chips else {})
+    keys |= FREE_SYNC | (_ELASTIC if chips else {})
   if chips:
     work_s = tokens / (_SEQUENCES_PER_S * LENGTH)
     keys |= failing_throughout(work_s, BATCH / _SEQUENCES_PER_S, count, chips)

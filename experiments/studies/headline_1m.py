@@ -23,7 +23,7 @@ need 25% less time if their gap is at most 29% of the elastic job's.
 from ..study import Claim, Study, loss_over
 from . import _million
 from ._clusters import failing_throughout
-from ._scaled import _FREE_SYNC, CHIPS, DATA_PARALLEL, Keys, divide
+from ._scaled import CHIPS, DATA_PARALLEL, FREE_SYNC, Keys, divide
 
 _BATCH, _STEP_S = 64, 1.0  # sequences of all learners together, and their time
 _RATE, _BASELINE_RATE = 0.002, 0.004
@@ -44,7 +44,7 @@ def _make_run(count: int, *, fails: bool, share: float = 1) -> Keys:
     "eval.every_rounds": steps // _EVALUATIONS + 1,
   }
   if count == 1:
-    keys |= _FREE_SYNC
+    keys |= FREE_SYNC
   if fails:
     keys |= failing_throughout(steps * _STEP_S, _STEP_S, count, CHIPS)
   return keys

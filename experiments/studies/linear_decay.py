@@ -14,11 +14,11 @@ Longer runs were not compared.
 from ..quickstart.config import TOKENS
 from ..study import WITH_RECIPE, loss_over
 from ._million import make_linear_decay
-from ._recipe import EVALUATION, TINY_STUDY
+from ._recipe import EVALUATION, TINY_STUDY, Axis
 
 _RATE = "inner.learning_rate"
 _WARMUP = 50_000
-_SCHEDULES = {
+_SCHEDULES: Axis = {
   "cosine": {"inner.schedule": "cosine"},
   "linear": make_linear_decay(TOKENS),
   "linear throughout": make_linear_decay(TOKENS)

@@ -1,9 +1,8 @@
 """How much work is merged with many, slow or distant learners?
 
-A token is merged if a commit includes the update that carries it. If commits
-overwrite steps, the tokens of a late update are lost, and so are those that are
-trained while an update is in flight. These runs end without [closing
-rounds](../../docs/protocol.md#ending), so about 2% of their tokens are never
+A token is merged if a commit includes the update that carries it. Learners keep
+their unmerged steps. These runs end without [closing
+rounds](../../docs/protocol.md#ending), so 2 to 4% of their tokens are never
 sent.
 
 Each run simulates 600 rounds of the protocol without training. It has
@@ -17,8 +16,8 @@ otherwise. The clusters differ as follows:
 - Learners of different speeds take 1, 1.3, 1.7 and 2.5 times as long for a
   step.
 
-With overwriting, one distant learner or one slow uplink makes the run raise H
-for all learners. That keeps the merged share high, at the cost of fewer merges.
+One slow uplink makes the run raise H for all learners. That keeps the merged
+share high, at the cost of fewer merges.
 
 The bounds were chosen with the results known, so rely on the measured values.
 """
