@@ -24,6 +24,7 @@ from . import (
   _settings,
   _study_file,
 )
+from ._points import Point as Point
 from ._points import Results, by_point
 from .study import Claim, Labels, Study
 

@@ -1,13 +1,17 @@
 """What the headline of 1 M parameters shares with the study that tunes it."""
 
 from ..study import WITH_RECIPE, Study
+from ._clusters import failing_throughout
 from ._recipe import EACH_ITS_OWN, EVALUATION, TINY_STUDY
-from ._scaled import Keys
+from ._scaled import CHIPS, FREE_SYNC, Keys, divide
 
 LENGTH = 64
 TOKENS_PER_PARAMETER = 20
 WIDTH, TUNING_WIDTH = 192, 96
 _PARAMETERS = {WIDTH: 1_015_000, TUNING_WIDTH: 266_000}  # rounded up
+_BATCH, _STEP_S = 64, 1.0  # sequences of all learners together, and their time
+_RATE, _BASELINE_RATE = 0.002, 0.004
+_EVALUATIONS = 8  # in a loss curve
 
 BASE: Study = TINY_STUDY._replace(
   defaults={
@@ -45,3 +49,20 @@ def make_linear_decay(tokens: int) -> Keys:
     "inner.cooldown": tokens * 7 // 10,
     "inner.final_fraction": 0.01,
   }
+
+
+def make_run(count: int, *, fails: bool, share: float = 1) -> Keys:
+  """The keys of a headline's run on a share of its tokens."""
+  tokens = round(share * count_tokens(WIDTH))
+  steps = tokens // (_BATCH * LENGTH)
+  keys = divide(_BATCH, count) | make_linear_decay(tokens)
+  keys |= {
+    "more_tokens": share - 1,
+    "inner.learning_rate": _BASELINE_RATE if count == 1 else _RATE,
+    "eval.every_rounds": steps // _EVALUATIONS + 1,
+  }
+  if count == 1:
+    keys |= FREE_SYNC
+  if fails:
+    keys |= failing_throughout(steps * _STEP_S, _STEP_S, count, CHIPS)
+  return keys

@@ -21,49 +21,25 @@ need 25% less time if their gap is at most 29% of the elastic job's.
 """
 
 from ..study import Claim, Study, loss_over
-from . import _million
-from ._clusters import failing_throughout
-from ._scaled import CHIPS, DATA_PARALLEL, FREE_SYNC, Keys, divide
+from ._million import BASE, WIDTH, count_tokens, make_model, make_run
+from ._scaled import DATA_PARALLEL
 
-_BATCH, _STEP_S = 64, 1.0  # sequences of all learners together, and their time
-_RATE, _BASELINE_RATE = 0.002, 0.004
-_EVALUATIONS = 8  # in a loss curve
 _H_24, _H_12 = "8 learners, H = 24", "8 learners, H = 12"
 _ELASTIC = "elastic data-parallel"
-_TOKENS = _million.count_tokens(_million.WIDTH)
-
-
-def _make_run(count: int, *, fails: bool, share: float = 1) -> Keys:
-  """The keys of a run on a share of the tokens. One learner is the baseline."""
-  tokens = round(share * _TOKENS)
-  steps = tokens // (_BATCH * _million.LENGTH)
-  keys = divide(_BATCH, count) | _million.make_linear_decay(tokens)
-  keys |= {
-    "more_tokens": share - 1,
-    "inner.learning_rate": _BASELINE_RATE if count == 1 else _RATE,
-    "eval.every_rounds": steps // _EVALUATIONS + 1,
-  }
-  if count == 1:
-    keys |= FREE_SYNC
-  if fails:
-    keys |= failing_throughout(steps * _STEP_S, _STEP_S, count, CHIPS)
-  return keys
-
-
 _RUNS = {
-  _H_24: _make_run(8, fails=True),
-  DATA_PARALLEL: _make_run(1, fails=False),
-  _H_12: _make_run(8, fails=True)
+  _H_24: make_run(8, fails=True),
+  DATA_PARALLEL: make_run(1, fails=False),
+  _H_12: make_run(8, fails=True)
   | {"sync.interval_steps": 12, "sync.num_fragments": 12},
-  _ELASTIC: _make_run(1, fails=True, share=2 / 3)
+  _ELASTIC: make_run(1, fails=True, share=2 / 3)
   | {"algorithm": "elastic_data_parallel"},
 }
 
-STUDY: Study = _million.BASE._replace(
+STUDY: Study = BASE._replace(
   paper="Table 2",
   grid={"run": _RUNS},
-  keys=_million.make_model(_million.WIDTH),
-  tokens=(_TOKENS,),
+  keys=make_model(WIDTH),
+  tokens=(count_tokens(WIDTH),),
   first_seed=31,
   baseline={"run": DATA_PARALLEL},
   claims=[

@@ -16,6 +16,7 @@ from experiments.study import Claim
 STUDIES = pages.names()
 SCALED = "headline", "headline_tuning", "outer_tuning", "table_12"
 SCALED += "headline_learners", "table_2", "table_6"
+SCALED += "headline_1m", "headline_1m_tuning"
 
 
 def results(losses):
