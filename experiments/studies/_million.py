@@ -1,4 +1,4 @@
-"""What the headline of 1 M parameters shares with the study that tunes it."""
+"""The models, schedule and runs of the headline of 1 M parameters."""
 
 from ..study import WITH_RECIPE, Study
 from ._clusters import failing_throughout
