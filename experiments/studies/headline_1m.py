@@ -14,8 +14,8 @@ Both sides decay their learning rate linearly. Their rates and batch come from
 about an hour of one core; [the small headline](headline.md) takes minutes.
 
 The elastic job has the same failure rate and about the learners' time, in which
-it trains on two thirds of the tokens. Its schedule ends there. We assume that it
-would reach the baseline's loss with all tokens, as [the small
+it trains on two thirds of the tokens. Its schedule ends there. We assume that
+it would reach the baseline's loss with all tokens, as [the small
 model](headline.md) does. Its time to the learners' loss is interpolated between
 these two runs, on a logarithmic scale. The learners need 25% less time if their
 gap to the baseline is at most 29% of the elastic job's.
