@@ -255,18 +255,27 @@ def advise(asked: Setting) -> tuple[Setting, list[Suggestion]]:
   if asked.config.algorithm == "decoupled_diloco" and (
     sync.apply is Apply.WHEN_SEEN and sync.wait is Wait.NEVER
   ):
-    draft = _choose_exchange(asked, _INTERVAL_MAX)
-    interval = draft.now.config.sync.interval_steps
-    if draft.keeps and draft.is_throttled and interval > sync.interval_steps:
-      # The run is throttled anyway, and finds the shortest H by itself.
-      draft = _choose_exchange(asked, sync.interval_steps)
-    elif draft.keeps and interval == _INTERVAL and len(asked.islands) > 1:
-      draft = draft if draft.is_throttled else _shorten_interval(draft)
+    draft = _choose_interval(asked)
   else:
     draft = _Draft(asked)
     _share_out(draft)
   shares.make_shares(config_lib.from_dict(draft.now.config.to_dict()))
   return draft.now, list(draft.suggestions.values())
+
+
+def _choose_interval(asked: Setting) -> "_Draft":
+  """Chooses the exchange with the smallest H that it can keep up with."""
+  draft = _choose_exchange(asked, _INTERVAL_MAX)
+  if not draft.keeps:
+    return draft
+  configured = asked.config.sync.interval_steps
+  interval = draft.now.config.sync.interval_steps
+  if draft.is_throttled and interval > configured:
+    # The run is throttled anyway, and finds the shortest H by itself.
+    return _choose_exchange(asked, configured)
+  if draft.is_throttled or interval != _INTERVAL or len(asked.islands) == 1:
+    return draft
+  return _shorten_interval(draft)
 
 
 def _shorten_interval(draft: "_Draft") -> "_Draft":
@@ -277,9 +286,12 @@ def _shorten_interval(draft: "_Draft") -> "_Draft":
       break
     draft = shorter
   interval = draft.now.config.sync.interval_steps
-  why = "more merges lower the loss, and the exchange carries so many"
+  why = "as in the paper; the exchange has too little reserve for a smaller H"
   if interval < _INTERVAL:
-    why += f"; it sends {_INTERVAL // interval} times as much as at {_INTERVAL}"
+    why = (
+      "a smaller H lowers the loss, and the links and the syncer keep up; the "
+      f"traffic is {_INTERVAL // interval} times that of H = {_INTERVAL}"
+    )
   draft.choose("sync.interval_steps", interval, why)
   return draft
 
@@ -328,7 +340,7 @@ class _Draft:
 
   def cut(self, fragments: int) -> Exchange:
     """Chooses this many fragments, or fewer if tensors are too few."""
-    why = f"one for each step at H = {fragments}, as in the paper"
+    why = f"one for each step at H = {fragments}"
     while True:
       self.choose("sync.num_fragments", fragments, why)
       try:

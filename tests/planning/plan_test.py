@@ -209,15 +209,18 @@ def test_what_is_suggested_works_and_is_less_with_less_bandwidth(model):
 
 def test_the_smallest_interval_that_the_link_carries_is_suggested(model):
   near = {"syncer_gbps": 1200.0, "request_gbps": 300.0, "latency_s": 0.001}
-  slices, intervals = chips.parse_islands("2*v6e:4x4"), []
+  slices, intervals, reasons = chips.parse_islands("2*v6e:4x4"), [], []
   for gbps in (2.0, 4.0, 8.0):
     setting = placed(large(), model, near | {"wan_gbps": gbps}, slices)
-    made, _ = planner.advise(setting)
+    made, suggestions = planner.advise(setting)
     intervals.append(made.config.sync.interval_steps)
+    reasons.append({x.key: x.why for x in suggestions}["sync.interval_steps"])
     # At half of that H, less than half of the link would be free.
     assert gbps / 4 < made.exchange.mean_gbps <= gbps / 2
     assert forecast.make_forecast(made).prediction.rounds_per_step == 1
   assert intervals == [24, 12, 6]
+  assert "too little reserve for a smaller H" in reasons[0]
+  assert reasons[2].endswith("the traffic is 4 times that of H = 24")
   overwriting = placed(large(sync=OVERWRITING), model, setting.assumed, slices)
   assert planner.advise(overwriting)[0].config.sync.interval_steps == 24
 
