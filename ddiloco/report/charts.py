@@ -199,20 +199,20 @@ def _loss(run: Run, axis: str, where: _Where, points: list[float]) -> Figure:
 
 def loss_panels(training: list[Trace], held_out: Trace, x: str) -> Figure:
   """Training loss above held-out loss: their units differ, so do their axes."""
-  per_token = "training loss (nats/token)"
+  title = "training loss"
   if not held_out["x"]:
-    return figure(training, x, per_token)
+    return figure(training, x, title)
   result = figure(
     [*training, held_out | {"yaxis": "y2"}],
     x,
-    per_token.replace(" (", "<br>("),
+    title,
     height=520,
     xaxis={"anchor": "y2"},
     yaxis={"domain": [0.53, 1]},
   )
   result["layout"]["yaxis2"] = result["layout"]["yaxis"] | {
     "domain": [0, 0.47],
-    "title": {"text": "held-out loss<br>(nats/byte)"},
+    "title": {"text": "held-out loss"},
   }
   return result
 

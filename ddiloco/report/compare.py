@@ -146,7 +146,7 @@ def _compare_ends(runs: Mapping[str, Run]) -> Section:
   return Section(
     "How the runs end",
     "The held-out loss in each run's second half. The legend has the last.",
-    charts.figure(traces, "tokens", "held-out loss (nats/byte)", height=420),
+    charts.figure(traces, "tokens", "held-out loss", height=420),
   )
 
 
@@ -169,8 +169,8 @@ def page(runs: Mapping[str, Run]) -> str:
     sections.append(
       Section(
         f"Loss against {what}",
-        "The merged model on held-out text, nats per byte.",
-        charts.figure(traces, what, "held-out loss (nats/byte)", height=480),
+        "The merged model on held-out data.",
+        charts.figure(traces, what, "held-out loss", height=480),
       )
     )
   configs = [run.config for run in runs.values()]

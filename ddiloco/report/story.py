@@ -5,6 +5,7 @@ import signal
 from collections.abc import Iterator
 from typing import Any
 
+from ddiloco.config import Config
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.ledger import Account
 from ddiloco.protocol.schedule import make_schedule
@@ -54,7 +55,9 @@ def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
   if run.evaluations:
     first, last = (run.evaluations[i]["loss"] for i in (0, -1))
     change = f" went from {first:.3f} to" if len(run.evaluations) > 1 else ""
-    yield f"Held-out loss{change} {last:.3f} nats per byte."
+    # Another program's loss may have any unit.
+    unit = " nats per byte" * (run.config.program == Config().program)
+    yield f"Held-out loss{change} {last:.3f}{unit}."
   yield from _skipped_evaluations(run)
   if run.coverage:
     yield run.coverage.sentence()
@@ -214,7 +217,7 @@ def facts(summary: dict[str, Any]) -> list[tuple[str, str, str]]:
   loss, loss_label = "–", "held-out loss: not evaluated"
   if evaluation["loss"] is not None:
     loss = f"{evaluation['loss']:.4f}"
-    loss_label = f"held-out loss, nats per byte (round {evaluation['round']})"
+    loss_label = f"held-out loss (round {evaluation['round']})"
   sent, traffic = "–", "uploaded: the run had no arrays"
   if up_down := summary["bytes"]:
     sent = size(up_down["up"])

@@ -64,7 +64,7 @@ _ROUNDS = {
   ),
 }
 _EVALUATIONS = {
-  "heldout/loss": "the held-out loss, in nats per byte",
+  "heldout/loss": "the held-out loss; for the built-in model, in nats per byte",
   "heldout/bits_per_byte": "the same in bits",
   "heldout/loss_per_token": "the same in nats per token, like a training loss",
   "heldout/accuracy": "with images: the share of exact answers",

@@ -96,6 +96,12 @@ def test_its_story(tmp_path):
   assert max(len(line) for line in text.splitlines()[3:]) <= 110
 
 
+def test_the_loss_of_another_program_has_no_unit(tmp_path):
+  result = summary.write(killed_run(tmp_path, program="mine:build"), tmp_path)
+  assert "Held-out loss went from 5.500 to 2.250." in result["story"]
+  assert "nats" not in summary.text(result)
+
+
 @pytest.mark.parametrize("quorum, waits", [(0, True), (1, False)])
 def test_whom_the_first_round_waits_for(tmp_path, quorum, waits):
   history = History(quorum=quorum, learners=LearnersConfig(count=3))
