@@ -1,7 +1,7 @@
 """Do eight learners match data-parallel training at 1 M parameters?
 
-**The study is incomplete, and no claim is decided.** The table has the runs
-that have finished. `--extend` makes the others.
+**The study is incomplete: its claims need three seeds.** The table has the runs
+that have finished.
 
 The model trains on 20 tokens for each parameter, which is 1.8 passes over the
 speeches. The learners have this release's defaults and the recipe. They lose
