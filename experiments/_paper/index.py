@@ -10,7 +10,15 @@ from ddiloco.report import _line_charts
 from .. import _points, pages
 from ..study import Claim
 from . import sizes
-from .items import HEADLINE, ITEMS, SHORT_RUNS, Calculation, Conditions, Item
+from .items import (
+  HEADLINE,
+  ITEMS,
+  LARGE_HEADLINE,
+  SHORT_RUNS,
+  Calculation,
+  Conditions,
+  Item,
+)
 
 FILE, _SIZES_FILE = "paper.md", "paper_sizes.svg"
 _LARGE_GAP = 100  # percent
@@ -35,7 +43,7 @@ _PAGE = """\
 {figure}We repeat the experiments of the
 [Decoupled DiLoCo paper](https://arxiv.org/abs/2604.21428) with small models on
 a CPU, and compare held-out losses instead of benchmark scores. This command
-draws the headline's loss curves, in about 15 minutes on two cores:
+draws the small headline's loss curves, in about 15 minutes on two cores:
 
     ddiloco study headline --seeds=1 --output=runs/paper
 
@@ -65,9 +73,9 @@ trend compares.{checks}
 
 {short}
 `ddiloco study NAME --output=runs/paper` makes one row. The name `paper` makes
-all but `geo`, which needs root, and this page of your results. Studies share
-runs, so together they take fewer minutes than their sum. Figures 1 to 4 and 11
-have no row.
+this page of your results. It runs all studies but `headline_1m`, which takes
+hours, and `geo`, which needs root. Studies share runs, so together they take
+fewer minutes than their sum. Figures 1 to 4 and 11 have no row.
 """
 
 
@@ -84,7 +92,7 @@ def render(folder: pathlib.Path | None = None) -> str:
     return pages.table(_HEAD, rows)
 
   tables = {
-    "headline": tabulate(HEADLINE),
+    "headline": tabulate((*LARGE_HEADLINE, *HEADLINE)),
     "items": tabulate(ITEMS),
     "short": tabulate(SHORT_RUNS),
   }

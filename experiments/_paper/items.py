@@ -57,7 +57,7 @@ class Calculation(NamedTuple):
   verdict: str
 
 
-_MICRO, _TINY = 20_000, 100_000
+_MICRO, _TINY, _MILLION = 20_000, 100_000, 1_015_000
 _TABLE_2 = Conditions(8, "5 B", 200)
 _TABLE_3 = Conditions(8, "2.8 B", 61)
 _DOUBLED = "4 to 8"
@@ -71,6 +71,16 @@ _FINE_TUNED = (
   "After fine-tuning, the learners' model matches data-parallel training."
 )
 
+# `ddiloco study paper` leaves these out, because each run takes an hour.
+LARGE_HEADLINE: Sequence[Item] = (
+  Item("Loss at 1 M", _MATCHES, _TABLE_2, Source("headline_1m", 0, _MILLION)),
+  Item(
+    "The same with H = 12",
+    _MATCHES,
+    _TABLE_2,
+    Source("headline_1m", 1, _MILLION),
+  ),
+)
 HEADLINE: Sequence[Item] = (
   Item("Loss", _MATCHES, _TABLE_2, Source("headline", 0, _MICRO)),
   Item(

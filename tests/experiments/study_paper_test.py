@@ -95,6 +95,7 @@ def test_a_run_that_two_points_share_counts_once_in_the_minutes():
 @pytest.mark.slow
 def test_the_index_states_the_sizes_of_the_models():
   every = *items.HEADLINE, *items.ITEMS, *items.SHORT_RUNS
+  every += items.LARGE_HEADLINE
   sources = [x.source for x in every if isinstance(x, items.Item)]
   sources += itertools.chain(*sizes.OURS.values())
   stated, counted = {}, {}
@@ -111,10 +112,15 @@ def test_the_index_states_the_sizes_of_the_models():
   assert stated == pytest.approx(counted, rel=0.05)
 
 
+def list_seeds(name):
+  of = pages.load(name)[0]
+  return set(range(of.first_seed, of.first_seed + of.seeds))
+
+
 def test_no_reported_seed_was_used_for_tuning():
-  for name in "headline_tuning", "outer_tuning":
-    of = pages.load(name)[0]
-    assert of.first_seed + of.seeds <= pages.load("headline")[0].first_seed
+  searches = "headline_tuning outer_tuning headline_1m_tuning linear_decay"
+  used = set().union(*map(list_seeds, searches.split()))
+  assert not used & (list_seeds("headline") | list_seeds("headline_1m"))
 
 
 def test_three_levels_round_small_values_to_zero():
