@@ -10,7 +10,9 @@ from typing import Any
 
 import numpy as np
 
+from ddiloco.config import Config
 from ddiloco.protocol import ledger
+from ddiloco.report import _units
 from ddiloco.report import accounting as accounting_lib
 from ddiloco.report.accounting import Accounting
 from ddiloco.report.formats import _cause_name
@@ -194,25 +196,32 @@ def _loss(run: Run, axis: str, where: _Where, points: list[float]) -> Figure:
         y += [*binned(life.losses, bins), None]
     name, colour = f"learner {learner}, training", learner_colour(learner)
     training.append(line(name, x, y, colour, width=1.2, opacity=0.8))
-  return loss_panels(training, held_out, axis)
+  return loss_panels(training, held_out, axis, _configs=[run.config])
 
 
-def loss_panels(training: list[Trace], held_out: Trace, x: str) -> Figure:
+def loss_panels(
+  training: list[Trace],
+  held_out: Trace,
+  x: str,
+  *,
+  _configs: Sequence[Config] = (),
+) -> Figure:
   """Training loss above held-out loss: their units differ, so do their axes."""
-  title = "training loss"
+  per_token = _units.label(_units.TRAINING, *_configs)
+  per_byte = _units.label(_units.HELD_OUT, *_configs)
   if not held_out["x"]:
-    return figure(training, x, title)
+    return figure(training, x, per_token)
   result = figure(
     [*training, held_out | {"yaxis": "y2"}],
     x,
-    title,
+    per_token.replace(" (", "<br>("),
     height=520,
     xaxis={"anchor": "y2"},
     yaxis={"domain": [0.53, 1]},
   )
   result["layout"]["yaxis2"] = result["layout"]["yaxis"] | {
     "domain": [0, 0.47],
-    "title": {"text": "held-out loss"},
+    "title": {"text": per_byte.replace(" (", "<br>(")},
   }
   return result
 

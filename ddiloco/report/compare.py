@@ -10,7 +10,7 @@ import numpy as np
 
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError, _comparing
-from ddiloco.report import charts
+from ddiloco.report import _units, charts
 from ddiloco.report._windows import scope
 from ddiloco.report.formats import columns, count
 from ddiloco.report.page import Section, document, table
@@ -128,6 +128,10 @@ def _megabytes(run: Run, rounds: Sequence[int]) -> Sequence[float]:
   ]
 
 
+def _label_loss(runs: Mapping[str, Run]) -> str:
+  return _units.label(_units.HELD_OUT, *(run.config for run in runs.values()))
+
+
 def _compare_ends(runs: Mapping[str, Run]) -> Section:
   """The second half of each run, where the first losses hide no difference."""
   traces = []
@@ -146,7 +150,7 @@ def _compare_ends(runs: Mapping[str, Run]) -> Section:
   return Section(
     "How the runs end",
     "The held-out loss in each run's second half. The legend has the last.",
-    charts.figure(traces, "tokens", "held-out loss", height=420),
+    charts.figure(traces, "tokens", _label_loss(runs), height=420),
   )
 
 
@@ -170,7 +174,7 @@ def page(runs: Mapping[str, Run]) -> str:
       Section(
         f"Loss against {what}",
         "The merged model on held-out data.",
-        charts.figure(traces, what, "held-out loss", height=480),
+        charts.figure(traces, what, _label_loss(runs), height=480),
       )
     )
   configs = [run.config for run in runs.values()]

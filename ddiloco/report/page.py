@@ -165,9 +165,8 @@ def _sections(
     yield Section(
       "Loss against tokens",
       "Above: each learner's training loss, smoothed. Below: the merged "
-      "model's loss on held-out data. For the built-in model, they are in nats "
-      "per token and per byte. Tokens are those of all learners, as the newest "
-      "commit at the time counted them.",
+      "model's loss on held-out text. Tokens are those of all learners, as "
+      "the newest commit at the time counted them.",
       charts.loss_by_tokens(run),
     )
     yield Section(

@@ -5,11 +5,10 @@ import signal
 from collections.abc import Iterator
 from typing import Any
 
-from ddiloco.config import Config
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.ledger import Account
 from ddiloco.protocol.schedule import make_schedule
-from ddiloco.report import _interval, _status
+from ddiloco.report import _interval, _status, _units
 from ddiloco.report._diagnostics import problems
 from ddiloco.report._terminal import printable
 from ddiloco.report.accounting import Accounting, Death
@@ -55,8 +54,7 @@ def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
   if run.evaluations:
     first, last = (run.evaluations[i]["loss"] for i in (0, -1))
     change = f" went from {first:.3f} to" if len(run.evaluations) > 1 else ""
-    # Another program's loss may have any unit.
-    unit = " nats per byte" * (run.config.program == Config().program)
+    unit = " nats per byte" * _units.are_known(run.config)
     yield f"Held-out loss{change} {last:.3f}{unit}."
   yield from _skipped_evaluations(run)
   if run.coverage:

@@ -164,6 +164,13 @@ def test_losses_per_token_and_per_byte_have_an_axis_each(tmp_path):
     assert "byte" in layout["yaxis2"]["title"]["text"]
 
 
+def test_the_losses_of_another_program_have_no_units(tmp_path):
+  _, shown = page(killed_run(tmp_path, program="mine:build"), tmp_path)
+  layout = shown.figures["chart-1"]["layout"]
+  assert layout["yaxis"]["title"]["text"] == "training loss"
+  assert layout["yaxis2"]["title"]["text"] == "held-out loss"
+
+
 def test_uptime_is_what_the_timeline_shows(tmp_path):
   _, shown = page(held_run(tmp_path), tmp_path)
   told = json.loads((tmp_path / "summary.json").read_text())

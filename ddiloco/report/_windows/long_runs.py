@@ -122,4 +122,6 @@ def _whole_loss(scope: Scope) -> Figure:
     dash="dot",
     text=[f"round {e['round']}" for e in shown],
   )
-  return charts.loss_panels(traces, held_out, "tokens")
+  return charts.loss_panels(
+    traces, held_out, "tokens", _configs=[scope.run.config]
+  )
