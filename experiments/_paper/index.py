@@ -72,8 +72,8 @@ trend compares.{checks}
 ## Runs that are much shorter than the paper's
 
 {short}
-`ddiloco study NAME --output=runs/paper` makes one row. The name `paper` makes
-this page of your results. It runs all studies but `headline_1m`, which takes
+`ddiloco study NAME --output=runs/paper` makes one row. The name `paper` writes
+this page for your results. It runs all studies but `headline_1m`, which takes
 hours, and `geo`, which needs root. Studies share runs, so together they take
 fewer minutes than their sum. Figures 1 to 4 and 11 have no row.
 """
