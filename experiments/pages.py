@@ -444,9 +444,11 @@ def page(name: str, results: Results) -> str:
   rows = [(x.text, bound(x), *_verdict(results, x)) for x in study.claims]
   claims = table(["claim", "expected", "measured", "verdict"], rows)
   file = urllib.parse.quote(_study_file.short_name(name))
+  has_own_program = "program" in results.get("settings", {}).get("common", ())
+  unit = "" if has_own_program else ", in nats per byte"
   loss = (
-    "The loss is measured on held-out data at the end, in nats per byte. In "
-    "the plot, a dot is one seed and a bar is the mean.\n\n"
+    f"The loss is measured on held-out data at the end{unit}. In the plot, a "
+    "dot is one seed and a bar is the mean.\n\n"
     f"![Losses of every run]({file}.svg)\n"
   )
   if published(name) not in (None, results):

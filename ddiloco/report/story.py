@@ -36,7 +36,7 @@ def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
   beginning = " ".join([*problems.describe_regression(run), beginning])
   yield (
     f"{beginning}: {rounds:,} rounds, "
-    f"{count(tokens)} tokens in {duration(accounting.wall_ns)} by "
+    f"{count(tokens)} tokens in {_describe_time(run, accounting)} by "
     f"{learner_count(len(accounting.learners))}."
   )
   yield from _closing_rounds(run)
@@ -69,6 +69,12 @@ def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
       at = duration(time.left_ns - accounting.origin_ns)
       yield f"Learner {learner} left on request at {at}."
   yield from _stalls(accounting)
+
+
+def _describe_time(run: Run, accounting: Accounting) -> str:
+  """Returns how long a run took, and says if that time was simulated."""
+  pids = {syncer.pid for syncer in run.syncer.lives}
+  return duration(accounting.wall_ns) + " of simulated time" * (pids == {0})
 
 
 def _closing_rounds(run: Run) -> Iterator[str]:

@@ -163,3 +163,11 @@ def test_only_runs_of_the_defaults_keep_their_steps(name, kept):
   of = pages.load(name)[0]
   configs = [study.config_of(x.arguments) for x in study.runs(of, of.tokens, 1)]
   assert sum(map(_progress.is_kept, configs)) == kept
+
+
+@pytest.mark.parametrize(
+  "name, has_unit", [("headline", True), ("health", False)]
+)
+def test_only_the_built_in_loss_has_a_unit(name, has_unit):
+  page = pages.page(name, pages.published(name))
+  assert ("in nats per byte" in page) == has_unit

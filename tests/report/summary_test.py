@@ -83,7 +83,7 @@ def test_a_killed_learner(tmp_path):
 def test_its_story(tmp_path):
   result = summary.write(killed_run(tmp_path), tmp_path)
   assert result["story"] == [
-    "Completed: 4 rounds, 84 tokens in 10.1 s by 2 learners.",
+    "Completed: 4 rounds, 84 tokens in 10.1 s of simulated time by 2 learners.",
     "Held-out loss went from 5.500 to 2.250 nats per byte.",
     "Learner 1 was killed at 6.0 s and was back after 3.0 s with a fresh inner "
     "optimizer; no other learner lost a step.",
@@ -100,6 +100,15 @@ def test_the_loss_of_another_program_has_no_unit(tmp_path):
   result = summary.write(killed_run(tmp_path, program="mine:build"), tmp_path)
   assert "Held-out loss went from 5.500 to 2.250." in result["story"]
   assert "nats" not in summary.text(result)
+
+
+@pytest.mark.parametrize("pid, is_simulated", [(0, True), (4711, False)])
+def test_the_story_says_if_time_was_simulated(tmp_path, pid, is_simulated):
+  history = History()
+  history.syncer(pid=pid).open(1, history.make_commit(0)).write()
+  history.learner(0, pid=pid).join(1).step(2).write()
+  first = summarise(history, tmp_path)["story"][0]
+  assert ("of simulated time" in first) == is_simulated
 
 
 @pytest.mark.parametrize("quorum, waits", [(0, True), (1, False)])
