@@ -3,13 +3,13 @@
 from collections.abc import Iterable
 
 FINDINGS = """\
-1. **The loss rises with the number of learners.** With the recipe, two or four
-   are level with tuned data-parallel training, and
-   [eight or sixteen end 1 to 2% behind](headline_learners.md).
-   [Short runs lose more](learners.md).
+1. **Eight learners come close to tuned data-parallel training.** At 1 M
+   parameters, they end [less than 1% behind](headline_1m.md), and closer with a
+   smaller H. [A smaller model, more learners](headline_learners.md) and
+   [short runs](learners.md) lose more.
 2. **Failures cost much less time than in data-parallel training.** Eight
-   learners [finish a third sooner](headline.md) than an elastic job, at the
-   loss that they reach without failures. At equal loss the gain is smaller.
+   learners reach their loss in [about a quarter less time](headline_1m.md) than
+   an elastic job. In [a smaller model](headline.md), the gain is less.
 3. **Four bits are enough**, [in both directions](paper_compression.md). Two
    bits are not.
 4. **Slow links do not slow the learners down.** On them, real processes are

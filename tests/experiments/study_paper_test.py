@@ -4,6 +4,7 @@ import functools
 import itertools
 import json
 import re
+import statistics
 
 import jax
 import numpy as np
@@ -195,3 +196,26 @@ def test_paper_runs_its_studies_and_continues_where_it_was(tmp_path):
   (run,) = json.loads((tmp_path / "out/paper_joining.json").read_text())["runs"]
   assert run["copy_s"] == pytest.approx(6, rel=0.01) and run["rejoin_s"] > 6
   assert run["lost_steps"] == 0
+
+
+@pytest.mark.parametrize("interval", [24, 12])
+def test_the_stated_time_to_equal_loss_follows_from_the_runs(interval):
+  runs = {
+    (run["labels"]["run"], run["seed"]): run
+    for run in pages.published("headline_1m")["runs"]
+  }
+  saved = []
+  for seed in list_seeds("headline_1m"):
+    learners = runs[f"8 learners, H = {interval}", seed]
+    elastic = runs["elastic data-parallel", seed]
+    baseline = runs["data-parallel", seed]
+    gained = elastic["loss"] - learners["loss"]
+    share = gained / (elastic["loss"] - baseline["loss"])
+    longer = (baseline["tokens"] / elastic["tokens"]) ** share
+    ratio = learners["virtual_s"] / (elastic["virtual_s"] * longer)
+    saved.append(100 * (1 - ratio))
+  assert len(saved) == 3
+  error = 4.303 * statistics.stdev(saved) / 3**0.5  # Student's t for 95%
+  stated = f"{statistics.mean(saved):.0f}% ± {error:.0f} less"
+  assert stated in pages.load("headline_1m")[1]
+  assert stated in (pages.RESULTS.parents[1] / "README.md").read_text("utf-8")
