@@ -1,6 +1,6 @@
 """Do eight learners match data-parallel training at 1 M parameters?
 
-With H = 12 they do, within 0.5%. With H = 24, every seed ends within 1%, but the
+With H = 12 they do, within 0.5%. With H = 24, each seed ends within 1%, but the
 interval reaches 1.1%. To the same loss, they need 27% ± 10 less time than an
 elastic job with H = 24, and 31% ± 4 less with H = 12. The target of 25% is
 missed by one seed with H = 24, which saves 22%. All runs compute in float32.
