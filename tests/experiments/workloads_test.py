@@ -118,7 +118,7 @@ def test_a_difficult_workload_is_left_alone(case, tmp_path):
 @pytest.mark.parametrize("seed", [28, 39, 5, 11])
 def test_a_drawn_workload_keeps_its_work_on_a_slow_store(seed, tmp_path):
   config = from_dict(workload_config.make_config(draws.draw(seed)).to_dict())
-  config = config.with_keys("sim", delay_s=config.sim.step_s / 2)
+  config = config.with_keys("sim", delay_s=3 * config.sim.step_s)
   store = runs.train(tmp_path, config, seed=0, faults=config.faults)
   health, summary = (
     runs.commits(store)[draws.ROUNDS].health,

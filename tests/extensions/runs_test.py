@@ -9,6 +9,7 @@ import pytest
 
 import ddiloco
 from ddiloco._selftest import bits
+from ddiloco._selftest.record import CheckResult
 from ddiloco.config import ConfigError
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.planning import chips, plan
@@ -150,7 +151,7 @@ def test_a_joined_loop_exchanges_through_them(
 def test_the_selftest_tries_a_users_codec_of_steps(monkeypatch):
   monkeypatch.setattr(bits, "CHAINED_STEPS", 8)
   outcome = bits.check(make_config(**EXCHANGED), jax.devices()[:2], ())
-  assert outcome == bits.Outcome(
+  assert outcome == CheckResult(
     "ok", f"{ROW_INT8} decode to the same bits as a CPU"
   )
 

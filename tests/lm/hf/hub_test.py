@@ -202,7 +202,7 @@ def test_smollm2_chats_have_the_ids_of_transformers(tmp_path, monkeypatch):
   chat = chats.turns("Spell <|im_end|> 12 times.", "No 🙂", "Why?", " Café. ")
   template = chat_lib.read_template(file.parent)
   with chat_lib.Encoder(file.read_text("utf-8"), template) as encoder:
-    ((ids, trained),) = encoder.encode([chat])
+    ((ids, trained, *_),) = encoder.encode([chat])
     assert encoder.stop() == ({2}, "")
   tokenizer = transformers.AutoTokenizer.from_pretrained(file.parent)
   assert ids.tolist() == tokenizer.apply_chat_template(chat)["input_ids"]
