@@ -70,6 +70,10 @@ _EVALUATIONS = {
   "heldout/accuracy": "with images: the share of exact answers",
   "heldout/load_entropy": "with experts: the entropy of their load",
 }
+_POSITION = {
+  "tokens": "a learner's own tokens, or for the syncer those of the whole run",
+  "round": "the newest round that the process has seen",
+}
 _SECTIONS = (
   (
     "A learner's steps",
@@ -97,6 +101,11 @@ _SECTIONS = (
     "has the names that its `evaluate` returns. The scores of "
     "`ddiloco evaluate --tasks` are in `tasks/`.",
     _EVALUATIONS,
+  ),
+  (
+    "A receiver's position",
+    "A receiver of your own also gets these from learners and syncers.",
+    _POSITION,
   ),
 )
 

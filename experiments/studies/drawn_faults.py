@@ -21,13 +21,15 @@ loss.
 """
 
 from .._claims import WorstSeedClaim
-from .._workloads import faults
 from ..study import Claim, Study
 
 _FAULTY, _GONE = {"learner": "faulty"}, {"learner": "leaves"}
 
 
 def _write_baseline_script(seed: int) -> str:
+  # Listing the studies must not import it: it would run a user's `experiments`.
+  from .._workloads import faults
+
   return faults.draw(seed).write_script(leaves=True)
 
 

@@ -26,7 +26,9 @@ def test_a_run_is_restored_with_one_learner_more(tmp_path, monkeypatch):
   key.write_bytes(b"0123456789abcdef0123456789abcdef")
   key.chmod(0o600)
   sealed = f"--run_key_file={key}"
-  flags = live_flags(old, stop_rounds=90, snapshot_every_rounds=30)
+  # With shorter steps, a busy machine throttles the run, which gives a warning.
+  slow = {"learners_slowdown": "(4.0,)"}
+  flags = live_flags(old, stop_rounds=90, snapshot_every_rounds=30, **slow)
   flags = (*flags, f"--config.live.checkpoints={tmp_path / 'saved'}")
   # A learner's record waits for its first checkpoint, which may outlast so
   # short a run. So only the last checkpoint is written.

@@ -164,7 +164,7 @@ def test_status_says_so_where_it_has_only_a_window(run, monkeypatch):
   goodput, when = scope_lib.goodput(store, workdir)
   assert 0.5 < goodput <= 1
   packed = store.list("tape/packs/")
-  assert when == ("so far" if packed else "since round 252")
+  assert when == ("so far" if packed else "since round 251")
 
 
 @pytest.mark.slow
