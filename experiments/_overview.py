@@ -5,8 +5,8 @@ from collections.abc import Iterable
 FINDINGS = """\
 1. **Eight learners come close to tuned data-parallel training.** At 1 M
    parameters, they end [less than 1% behind](headline_1m.md), and closer with a
-   smaller H. [A smaller model, more learners](headline_learners.md) and
-   [short runs](learners.md) lose more.
+   smaller H. The gap is larger with [a smaller model or more
+   learners](headline_learners.md), and in [short runs](learners.md).
 2. **Failures cost much less time than in data-parallel training.** Eight
    learners reach their loss in [about a quarter less time](headline_1m.md) than
    an elastic job. In [a smaller model](headline.md), the gain is less.

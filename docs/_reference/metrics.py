@@ -70,7 +70,7 @@ _EVALUATIONS = {
   "heldout/accuracy": "with images: the share of exact answers",
   "heldout/load_entropy": "with experts: the entropy of their load",
 }
-_POSITION = {
+_COUNTERS = {
   "tokens": "a learner's own tokens, or for the syncer those of the whole run",
   "round": "the newest round that the process has seen",
 }
@@ -103,9 +103,9 @@ _SECTIONS = (
     _EVALUATIONS,
   ),
   (
-    "A receiver's position",
+    "Progress counters",
     "A receiver of your own also gets these from learners and syncers.",
-    _POSITION,
+    _COUNTERS,
   ),
 )
 

@@ -27,7 +27,8 @@ _FAULTY, _GONE = {"learner": "faulty"}, {"learner": "leaves"}
 
 
 def _write_baseline_script(seed: int) -> str:
-  # Listing the studies must not import it: it would run a user's `experiments`.
+  # This import runs a user's own package `experiments`, if there is one.
+  # Listing the studies must not do that.
   from .._workloads import faults
 
   return faults.draw(seed).write_script(leaves=True)

@@ -1,9 +1,9 @@
 """Do eight learners match data-parallel training at 1 M parameters?
 
 With H = 12 they do, within 0.5%. With H = 24, each seed ends within 1%, but the
-interval reaches 1.1%. To the same loss, they need 27% ± 10 less time than an
-elastic job with H = 24, and 31% ± 4 less with H = 12. The target of 25% is
-missed by one seed with H = 24, which saves 22%. All runs compute in float32.
+confidence interval reaches 1.1%. To reach the same loss as an elastic job, they
+need 27% ± 10 less time with H = 24, and 31% ± 4 less with H = 12. One seed with
+H = 24 saves only 22%, and misses the target of 25%. All runs use float32.
 
 The model trains on 20 tokens for each parameter, which is 1.8 passes over the
 speeches. The learners have this release's defaults and the recipe. They lose
