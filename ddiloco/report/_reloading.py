@@ -7,6 +7,7 @@ _STALE_MIN_S = 120
 
 # It runs once the charts are drawn. The browser's history entry carries the
 # reader's zoom, open tables and position over to the next version of the page.
+# The position is that of a heading, because the text above it may grow.
 _SCRIPT = """
 addEventListener("load", () => {
   const notice = document.querySelector("[data-written]");
@@ -16,7 +17,7 @@ addEventListener("load", () => {
     notice.append(" It is out of date: the command has ended, or cannot read" +
       " the run.");
   }
-  const view = history.state || {zoom: {}, open: [], top: 0};
+  const view = history.state || {zoom: {}, open: []};
   const tables = [...document.querySelectorAll("details")];
   tables.forEach((table, i) => { table.open = Boolean(view.open[i]); });
   for (const chart of document.querySelectorAll(".js-plotly-plot")) {
@@ -31,10 +32,17 @@ addEventListener("load", () => {
       }
     });
   }
-  if (view.top) scrollTo(0, view.top);
+  const headings = [...document.querySelectorAll("h2")];
+  const offset = heading => heading.getBoundingClientRect().top;
+  const kept = headings.find(x => x.textContent === view.heading);
+  if (kept) scrollBy(0, offset(kept) - view.offset);
   setTimeout(() => {
     view.open = tables.map(table => table.open);
-    view.top = scrollY;
+    const next = headings.find(x => offset(x) >= 0) || headings.at(-1);
+    const anchor = scrollY ? next : undefined;
+    view.heading = anchor?.textContent;
+    view.offset = anchor && offset(anchor);
+    history.scrollRestoration = anchor ? "manual" : "auto";
     history.replaceState(view, "");
     location.reload();
   }, 1000 * pause);

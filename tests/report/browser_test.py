@@ -1,6 +1,7 @@
 """A real browser shows the page of a live run while `--follow` renews it."""
 
 import signal
+import time
 
 import pytest
 
@@ -28,12 +29,13 @@ return curves(norms) >= 3 && curves(cosines) == 2 && rounds;
 EXPLORE = f"""{FIND}
 Plotly.relayout(norms, {{"xaxis.range": [2, 5]}});
 document.querySelector("details").open = true;
-scrollTo(0, 1500);
+scrollBy(0, norms.parentNode.getBoundingClientRect().top - 100);
 return [rounds];
 """
 VIEW = f"""{FIND}
 return rounds > %d && [norms.layout.xaxis.range, cosines.layout.xaxis.autorange,
-  document.querySelector("details").open, scrollY];
+  document.querySelector("details").open,
+  Math.round(norms.parentNode.getBoundingClientRect().top)];
 """
 
 
@@ -53,7 +55,7 @@ def test_an_open_page_follows_a_run_and_keeps_the_readers_view(tmp_path):
 
     (rounds,) = browser.wait_for("zoom", EXPLORE)
     view = browser.wait_for("later rounds", VIEW % rounds)
-    assert view == [[2, 5], True, True, 1500]
+    assert view == [[2, 5], True, True, pytest.approx(100, abs=1)]
 
     run.process.send_signal(signal.SIGTERM)
     assert run.finish() == Exit.STOPPED, run.explain()
@@ -63,6 +65,28 @@ def test_an_open_page_follows_a_run_and_keeps_the_readers_view(tmp_path):
     browser.wait_for("last page", still)
     assert browser.wait_for("charts", DRAWN) > rounds
     assert browser.list_errors() == []
+
+
+def test_a_reader_keeps_the_place_when_the_text_above_it_grows(tmp_path):
+  path, draft = tmp_path / "report.html", tmp_path / "draft"
+
+  def write(height):
+    draft.write_text(
+      f'<div id="above" style="height: {height}px"></div><h2>Loss</h2>'
+      f'<div style="height: 3000px"></div>'
+      + _reloading.render_notice(time.time(), 1)
+    )
+    draft.replace(path)
+
+  offset = 'document.querySelector("h2").getBoundingClientRect().top'
+  write(1000)
+  with start_browser(tmp_path) as browser:
+    browser.open(path)
+    browser.wait_for("scrolling", f"scrollBy(0, {offset} - 100); return true;")
+    write(1400)
+    grown = 'document.readyState == "complete" && above.offsetHeight == 1400'
+    (top,) = browser.wait_for("page", f"return {grown} && [{offset}];")
+    assert top == pytest.approx(100, abs=1)
 
 
 def test_a_page_that_is_no_longer_renewed_says_so(tmp_path):
