@@ -263,7 +263,7 @@ class Conduct(Frozen, omit_defaults=True):
   merged: int = 0  # updates, in all of its lives
   refused: int = 0  # harmful ones, including those that a quorum needed
   refused_round: int = 0  # the newest round that had one
-  # The size of the newest limited update, over the expected size.
+  # The size of the largest limited update, over the expected size.
   excess_permille: int = 0
   by_peak: bool = False  # one value was too large, rather than the norm
   strikes: int = 0  # harmful updates, less the others since

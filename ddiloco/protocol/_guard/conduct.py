@@ -121,13 +121,11 @@ def record_update(record: Conduct, update: Answer, rules: Rules) -> Conduct:
     record = replace(record, refused=record.refused + 1, refused_round=t)
     return _record_strikes(record, update, count, rules)
   if verdict.scale < 1:
-    record = replace(
-      record,
-      limited=record.limited + 1,
-      limited_round=t,
-      excess_permille=update.excess_permille,
-      by_peak=update.by_peak,
-    )
+    record = replace(record, limited=record.limited + 1, limited_round=t)
+    if update.excess_permille > record.excess_permille:
+      record = replace(
+        record, excess_permille=update.excess_permille, by_peak=update.by_peak
+      )
   if verdict.weight < OUTVOTED_WEIGHT:
     record = replace(record, outvoted_round=t)
   return replace(record, strikes=max(record.strikes - count, 0))

@@ -110,7 +110,7 @@ def _describe_excess(conduct: Conduct) -> str:
   what = "largest value" if conduct.by_peak else "norm"
   t = max(conduct.refused_round, conduct.limited_round)
   return (
-    f"in round {t:,}, the {what} was "
+    f"the last was in round {t:,}, and the {what} has been "
     f"{conduct.excess_permille / PERMILLE:,.1f} times as large as expected"
   )
 

@@ -174,7 +174,7 @@ def test_one_wrong_value_is_limited_although_the_norm_is_usual():
   run.round(USUAL)
   assert run.scales() == [1, 0.1]
   (finding,) = run.findings()
-  assert finding.learner == 1 and "largest value was 90.0 times" in finding.text
+  assert finding.learner == 1 and "largest value has been 90.0" in finding.text
   assert "sync.peer_factor" in finding.text and "exclude" not in finding.text
 
 

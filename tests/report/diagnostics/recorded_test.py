@@ -2,6 +2,7 @@
 
 import collections
 import dataclasses
+import re
 
 import numpy as np
 import pytest
@@ -110,21 +111,38 @@ def test_merged_updates_have_their_learners_figures(run):
   assert all(x["loss"] > 0 for x in rows if x["merged"])
 
 
-@pytest.mark.soak
-def test_a_learner_that_computes_garbage_is_named(tmp_path):
+def train_with_spike(workdir, step):
+  """Returns the updates and warnings of a run whose learner 1 jumps once."""
   config = make_config(learners={"count": 3, "slowdown": (1.0,)})
-  config = dataclasses.replace(config, options={"spike_at": 25})
-  store = runs.train(tmp_path, config, seed=1)
-  rows = read_updates(store, tmp_path)
-  refused = [x for x in rows if x["refusal"] == "outlier"]
-  assert {x["learner"] for x in refused} == {1}
-  assert refused[0]["norm"] > 100 * refused[0]["merged_norm"]
-  warnings = runs.summary(tmp_path)["warnings"]
-  (named,) = [x for x in warnings if "as large as expected" in x]
-  assert named.startswith("learner 1")
+  config = dataclasses.replace(config, options={"spike_at": step})
+  rows = read_updates(runs.train(workdir, config, seed=1), workdir)
+  largest = max(rows, key=lambda x: x["norm"] or 0)
+  assert largest["learner"] == 1
+  assert largest["norm"] > 100 * largest["merged_norm"]
+  warnings = runs.summary(workdir)["warnings"]
   assert not [x for x in warnings if "learner 0" in x or "learner 2" in x]
   assert not [x for x in warnings if "learner 1" in x and "latency" in x]
+  return rows, warnings
+
+
+@pytest.mark.soak
+def test_a_learner_that_computes_garbage_is_named(tmp_path):
+  rows, warnings = train_with_spike(tmp_path, 24)
+  assert {x["learner"] for x in rows if x["refusal"] == "outlier"} == {1}
+  (named,) = [x for x in warnings if "refused as outliers" in x]
+  assert named.startswith("learner 1 was told to restart")
   assert "learner 1, refused" in (tmp_path / "report.html").read_text()
+
+
+@pytest.mark.soak
+def test_a_warning_gives_the_largest_excess_of_limited_updates(tmp_path):
+  # The merged model replaces this jump before the learner's probe has ended.
+  rows, warnings = train_with_spike(tmp_path, 25)
+  assert not [x for x in rows if x["refusal"] == "outlier"]
+  (named,) = [x for x in warnings if "as large as expected" in x]
+  assert named.startswith("learner 1 had 8 of its 60 updates scaled down")
+  (excess,) = re.findall(r"([\d,.]+) times as large", named)
+  assert float(excess.replace(",", "")) > 100_000
 
 
 def test_the_decisions_replay(run):
