@@ -158,10 +158,13 @@ def test_from_released_weights_to_an_export_on_unlike_islands(tmp_path):
   (workdir / "eval.jsonl").unlink()
   done("evaluate", where, "--mesh=1,2,2")
   assert losses(workdir) == {last["round"]: pytest.approx(last["loss"], 1e-6)}
-  sampled = done(
-    "sample", where, "--mesh=1,2,1", "--prompt=Doc", "--tokens=100"
-  )
-  assert last["text"] in sampled.out
+  sample = "sample", where, "--mesh=1,2,1", "--prompt=Doc"
+  (evaluated,) = read_evaluations(workdir, [])
+  assert evaluated["text"] in done(*sample, "--tokens=100").out
+  # An island sees only as many tokens as in training, and the commands see 64.
+  fitting = config.data.sequence_length - len("Doc")
+  shown = done(*sample, f"--tokens={fitting}").out
+  assert last["text"].startswith(shown[: shown.rindex("\n\nround ")])
 
 
 @pytest.mark.long
