@@ -171,7 +171,7 @@ def _sections(
     )
     yield Section(
       "Loss against time",
-      "The same losses against wall-clock time.",
+      "The same losses against elapsed time.",
       charts.loss_by_time(run, ticks),
     )
     recorded = run.syncer.list_figures(), run.config.sync.interval_steps

@@ -260,7 +260,7 @@ def facts(summary: dict[str, Any]) -> list[tuple[str, str, str]]:
     (percent(summary["uptime"]), "uptime: time with any learner in a step", ""),
     (f"{participants:.2f}", "learners merged per round", ""),
     (_number(interval), "steps between merges (H)", no_interval),
-    (duration(summary["wall_s"] * SECOND_NS), "wall-clock time", ""),
+    (duration(summary["wall_s"] * SECOND_NS), "elapsed time", ""),
     (str(restarts), "learner restarts", ""),
     (blocked, "median sync overhead per step, slowest learner", ""),
     (sent, traffic, ""),
