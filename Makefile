@@ -194,6 +194,8 @@ test-lowest: $(RUNTIME_STAMP)
 	"$(VENV)/lowest/bin/python" -m pytest -n 2 $(BY_FILE) -m "not soak" \
 	  -W default $(LOWEST_TESTS) $(ARGS)
 
+# XLA compiles as it does for users, because its unoptimized sums round more.
+test-torch: export TEST_XLA_FLAGS :=
 test-torch: $(VENV)/torch/.installed
 	"$(VENV)/torch/bin/python" -c 'import torch'
 	"$(VENV)/torch/bin/python" -m pytest -m torch $(ARGS)
