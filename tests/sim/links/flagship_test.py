@@ -21,7 +21,12 @@ def outcome():
 def test_a_cold_start_takes_three_copy_times_at_most(outcome):
   assert outcome.steady.copy_s == pytest.approx(188, abs=1)
   assert 0 < outcome.steady.start_copies <= 3
-  assert "params down" not in outcome.steady.moved_bytes["learner-0"]
+  # Version 0 is drawn. A learner that finds the run only after its first commit
+  # downloads the one fragment that has changed.
+  world, moved = outcome.world, outcome.steady.moved_bytes
+  sizes = sorted(moved[x].get("params down", 0) for x in world.learners)
+  assert sizes[:-1] == [0, 0, 0]
+  assert sizes[-1] <= max(world.exchange.network.sizes.params)
 
 
 def test_rounds_keep_up_with_steps_and_merge_most_tokens(outcome):

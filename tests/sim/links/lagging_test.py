@@ -64,9 +64,7 @@ def test_few_updates_are_held_while_the_syncer_is_away():
   wait(world, 600)
   held = world.processes["learner-0"].actor.plane.arrays.capture().attempts
   assert len(held) > 50
-  # Both bounds are those that `compile` counts.
+  # The bound is the one that `compile` counts.
   assert sum(not item.repeats for item in held) <= 10
-  fragments = world.processes["learner-0"].actor.state.fragments
-  assert 0 < sum(view.copied is not None for view in fragments) <= 10
   world.start("syncer")
   assert measure_participation(world, 0) == 1

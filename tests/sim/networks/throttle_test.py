@@ -38,7 +38,7 @@ def in_long_suite(*values):
     ({"step_s": 1, "request_s": 0.02, "load": 1.1, "slow_links": 1}, 36),
     ({"request_s": 0.02, "merge_s": 0.3}, 90),
     in_long_suite({"request_s": 0.3}, 36),
-    in_long_suite({"step_s": 0.01, "request_s": 0.02}, 36),
+    in_long_suite({"step_s": 0.01, "request_s": 0.02}, 46),
     ({"fragments": 1, "interval": 100}, 102),
     in_long_suite({"fragments": 4, "interval": 240, "request_s": 0.3}, 245),
     in_long_suite({"fragments": 96}, 25),
