@@ -79,8 +79,18 @@ def test_arrays_that_cannot_be_steered_are_named(release, caplog):
 @pytest.mark.soak
 @pytest.mark.parametrize("large", ["off", "on"])
 def test_the_jax_compute_of_0_2_0_gives_todays_parameters(large):
-  config = configure(syncer={"large": large})
+  # Today's compute repeats it only if that overwrites steps too.
+  config = configure(syncer={"large": large}, sync={"keep_progress": False})
   module = frozen.load("0.2.0", "learner_arrays", "syncer_arrays", "compute")
   store = worlds.finish(begin(config, module.JaxCompute(config, "")))
   told = runs.replay(store)
+  assert (told["matched"], told["first_mismatch"]) == (60, None)
+
+
+@pytest.mark.soak
+def test_the_jax_compute_of_0_2_0_trains_with_todays_defaults():
+  config = configure()
+  module = frozen.load("0.2.0", "learner_arrays", "syncer_arrays", "compute")
+  store = worlds.finish(begin(config, module.JaxCompute(config, "")))
+  told = runs.replay(store, decisions_only=True)
   assert (told["matched"], told["first_mismatch"]) == (60, None)
