@@ -90,6 +90,8 @@ def test_a_run_is_refused_while_it_trains_and_resumed_after_a_kill(
 def test_a_snapshot_keeps_its_open_updates(number, tmp_path):
   run = runs.Stored(tmp_path / "run", str(tmp_path / "run/exchange"))
   slow = "--config.sim.merge_s=0.5", "--config.stop.rounds=24"
+  if number >= 12:  # These releases slow their rounds down for a slow merge.
+    slow = "--faults=at round 15 hang syncer for 3s", slow[1]
   flags = (f"--workdir={run.workdir}", *STATEFUL, *slow)
   assert start(number, tmp_path, "simulate", *flags).wait(600) == 0
   past = history.load(run.open(), since=16)

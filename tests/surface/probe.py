@@ -17,12 +17,14 @@ import re
 import runpy
 import sys
 import tempfile
+import typing
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from absl import flags
 
 _PACKAGES = ("ddiloco", "launch", "experiments")
+_OPTIONAL = ("peft", "torch", "transformers")  # Some examples import them.
 # Each numeric key is tried with these values.
 _NUMBERS = (-1, 0, 0.001, 0.5, 1, 2, 8, 1024)
 # Objects of summary.json whose keys depend on what happened in the run.
@@ -37,7 +39,9 @@ _TINY_RUN = {
   "stop.rounds": 24,
   "eval.sequences": 8,
   "eval.prompt": "",
-  "faults": "at round 4 kill learner 1 for 0.1s",
+  # The outlier causes a warning, so that the summary has one.
+  "faults": "at round 4 kill learner 1 for 0.1s; "
+  "at round 16 outlier learner 0 by 1000x",
 }
 
 
@@ -92,7 +96,12 @@ def commands() -> dict[str, dict[str, Any]]:
       module = ".".join(path.with_suffix("").parts)
       runnable = 'if __name__ == "__main__":' in path.read_text("utf-8")
       if runnable and "._" not in module:
-        found[module] = _in_fork(_command, module)
+        try:
+          found[module] = _in_fork(_command, module)
+        except ModuleNotFoundError as error:
+          # If a release had this command, it now counts as removed.
+          if error.name not in _OPTIONAL:
+            raise
   return found
 
 
@@ -113,6 +122,10 @@ def config_keys(earlier: dict[str, Any]) -> dict[str, dict[str, Any]]:
     many = isinstance(key.default, tuple)
     default = key.default[0] if many else key.default
     kind = str if isinstance(default, str) else type(default)
+    if default is None:  # The key is unset by default.
+      group, _, field = name.partition(".")
+      hints = typing.get_type_hints(type(getattr(Config(), group)))
+      kind, _ = typing.get_args(hints[field])
     choices = list(key.choices or named.get(name, ()))
     tried = [*choices, *earlier.get(name, {}).get("values", ())]
     if listed := re.match(r"x in \((.*?)\)", key.bound):
