@@ -145,8 +145,9 @@ def _watch(setup: Setup, poll_s: float) -> Iterator[tuple[Commit, bool]]:
       ended = course.ended(rules, commit)
       yield commit, ended and (commit.round > first or setup.run(stays))
     sign = newest and newest.digest
-    rest_ns = idle.measure_rest_ns(time.monotonic_ns(), sign)
-    setup.interrupt.wait(poll_s + rest_ns / SECOND_NS)
+    rest_s = idle.measure_rest_ns(time.monotonic_ns(), sign) / SECOND_NS
+    quiet += round(rest_s / poll_s)  # A rest does not delay the next search.
+    setup.interrupt.wait(poll_s + rest_s)
 
 
 def _collect(setup: Setup) -> Exit:
