@@ -16,12 +16,16 @@ job. Without a limit, they are four times as fast. The paper reports a factor of
 more than 10 to 20, and calls its comparison contrived. The bound of 1900% is a
 factor of 20.
 
-The published runs used two cores of an AMD EPYC, without the recipe. Each seed
-is a repetition. The learners' speed varied between 16 and 19 sequences per
-second, and did not fall on slow links. Those links did not raise H either:
-there are at least the configured 0.25 rounds per step. Here that column divides
-by the mean of the learners' steps. The data-parallel runs on slow links, which
-mostly wait, shared the cores with other work.
+The published runs used two cores of an AMD EPYC, no recipe and an inner
+learning rate of 0.001. Each seed is a repetition. The learners' speed varied
+between 12 and 19 sequences per second, so three repetitions cannot tell whether
+a slow link costs 10%. The mean misses that bound on the faster of the two slow
+links, and meets it on the slower one.
+
+The slow links did not raise H: there are at least the configured 0.25 rounds
+per step. Here that column divides by the mean of the learners' steps. The
+data-parallel runs on slow links, which mostly wait, shared the cores with other
+work.
 
 The study needs Linux, root, iproute2 and an otherwise idle machine. If it is
 interrupted, it starts again from the beginning.
