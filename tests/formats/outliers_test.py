@@ -101,6 +101,8 @@ def test_a_resumed_run_excludes_the_learner_until_it_is_readmitted(run):
 
   assert find_merged_learners(230) == {0, 2}
   done("steer", *run.flags, "--readmit=1")
-  assert find_merged_learners(400) == {0, 1, 2}
+  # The learner waits some seconds for the syncer and for a peer's state, while
+  # the others make about 25 rounds per second.
+  assert find_merged_learners(1000) == {0, 1, 2}
   told = sim_runs.replay(run.open(), decisions_only=True)
-  assert (told["matched"], told["first_mismatch"]) == (400, None)
+  assert (told["matched"], told["first_mismatch"]) == (1000, None)
