@@ -68,7 +68,7 @@ def test_a_row_has_its_conditions_one_figure_and_one_verdict(tmp_path):
 def test_a_row_gives_a_large_gap_as_a_factor_and_names_an_unusual_interval():
   assert rows_of(index.render())["Figures 14 and 15"][3:7] == [
     "4 learners, 3.6 M parameters, H = 96",
-    "speed 170 times",
+    "speed 160 times",
     "above 20 times",
     "holds",
   ]
