@@ -67,6 +67,7 @@ _UPLOADS_KEPT = 1024  # Failed uploads keep only the numbers of their parts.
 _DOWNLOADS_KEPT = 16  # Failed downloads keep the bytes that have arrived.
 _KEPT_DEADLINES = 10  # Both are dropped after this many deadlines.
 _READS_MAX = 8  # of a value that is replaced while it is being read
+_OVERWRITES_MAX = 8  # of a key that other writers keep changing
 _T = TypeVar("_T")
 
 
@@ -233,13 +234,13 @@ class Bulk:
     with self._reporting("put", key):
       if self._is_large(key, value):
         self._put_large(key, value, durable)
-      elif kind in (Kind.RECORD, Kind.OTHER) or not self._may_have_parts():
+      elif kind in (Kind.RECORD, Kind.OTHER):
         self._write_plain(key, value, None, durable)
       # Arrays are normally written once, and then this is the only request.
       elif self._write_plain(key, value, ABSENT, durable):
         self.plain_keys.add(key)
       else:
-        self._replace_with_plain(key, value, None, durable)
+        self._overwrite_with_plain(key, value, durable)
 
   def put_if(
     self, key: str, value: bytes, expected: bytes, *, durable: bool
@@ -294,8 +295,20 @@ class Bulk:
       raise
     return generations[-1]
 
+  def _overwrite_with_plain(
+    self, key: str, value: bytes, durable: bool
+  ) -> None:
+    """Replaces a key's current value, which may be large, with a small one."""
+    # Without a condition, the write could replace a large value that appeared
+    # after the listing, and nothing would delete that value's parts.
+    for _ in range(_OVERWRITES_MAX):
+      expected = self._read_generation(key)
+      if self._replace_with_plain(key, value, expected, durable):
+        return
+    # The key changed during every try. That counts as the later operation.
+
   def _replace_with_plain(
-    self, key: str, value: bytes, expected: bytes | None, durable: bool
+    self, key: str, value: bytes, expected: bytes, durable: bool
   ) -> bytes:
     listed = self._objects.names(parts.prefix_of(key))
     generation = self._write_plain(key, value, expected, durable)
@@ -311,8 +324,7 @@ class Bulk:
     # Either of these may expect a generation from before this call.
     if upload is not None and self._upload(key, value, upload, durable):
       return
-    head = self._read_head(key)
-    upload = self._new_upload(key, value, head.generation if head else ABSENT)
+    upload = self._new_upload(key, value, self._read_generation(key))
     # If this one loses, the key was written or deleted during this call. That
     # counts as the later of the two operations.
     self._upload(key, value, upload, durable)
@@ -459,6 +471,10 @@ class Bulk:
     except NoSuchRange:
       return self._objects.read(key)
 
+  def _read_generation(self, key: str) -> bytes:
+    head = self._read_head(key)
+    return head.generation if head else ABSENT
+
   def _read_whole(
     self, key: str, since_s: float, size: int | None = None
   ) -> "Item | _Head | None":
@@ -524,9 +540,6 @@ class Bulk:
     """Whether a file is so small that queueing it would only add latency."""
     small = size <= max(self._limits.part_bytes // 8, parts.MANIFEST_BYTES)
     return small and self._objects.local_size(parts.ROOT) is not None
-
-  def _may_have_parts(self) -> bool:
-    return self._objects.local_size(parts.ROOT) != 0
 
   @contextlib.contextmanager
   def _reporting(self, operation: str, key: str) -> Iterator[None]:

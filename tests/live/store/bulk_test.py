@@ -257,6 +257,51 @@ def test_racing_writers_and_readers_see_only_whole_values(url, pool, warnings):
   assert len(parts_in(url)) == (size if size > 2 else 0) and not warnings
 
 
+@pytest.mark.parametrize("races", [1, 2, 100])
+def test_a_small_value_leaves_no_parts_of_a_concurrent_large_one(
+  url, monkeypatch, races
+):
+  """A large value appears just before each of the small writer's requests."""
+  exchange, rival, raced = opened(url), opened(url), []
+  exchange.put(STEP, b"first")
+  objects = exchange._bulk._objects
+  write = objects.write
+
+  def write_after_the_rival(*arguments, **options):
+    if len(raced) < races:
+      raced.append(value_of(4, len(raced)))
+      rival.put(STEP, raced[-1])
+    return write(*arguments, **options)
+
+  monkeypatch.setattr(objects, "write", write_after_the_rival)
+  exchange.put(STEP, b"small")
+  if races == 100:
+    assert 2 < len(raced) < races, "the small writer gives way"
+    assert rival.get(STEP).value == raced[-1] and len(parts_in(url)) == 4
+  else:
+    assert rival.get(STEP).value == b"small" and parts_in(url) == []
+    assert len(raced) == races
+
+
+def test_an_overwrite_whose_reply_was_lost_removes_the_old_parts(remote):
+  url, wire = remote
+  opened(url).put(STEP, value_of(4))
+  lost = []
+
+  def lose_reply_of_first_success(handler, line):
+    reply = handler.forward()
+    if reply[0] == 200 and not lost:
+      lost.append(line)
+      handler.drop(reset=True)
+    else:
+      handler.send(*reply)
+
+  with wire.acting(r"(PUT|POST) [^~]*step", lose_reply_of_first_success):
+    opened(url).put(STEP, b"small")
+  assert lost and opened(url).get(STEP).value == b"small"
+  assert parts_in(url) == []
+
+
 REMOVALS = {
   "delete": lambda exchange: exchange.delete(PARAMS),
   "delete_prefix": lambda exchange: exchange.delete_prefix(PARAMS[:-6]),
