@@ -54,9 +54,7 @@ def simulate(
   The `seed` is of all chance that is not in the training itself. `store` gets
   the run's exchange once it is over. Without `arrays` only the protocol runs.
   """
-  close_rule.load(
-    config
-  )  # A simulated syncer would restart instead of failing.
+  close_rule.load(config)  # A wrong rule is refused before anything compiles.
   config = epochs.count(config, workdir)
   data = run_data.Simulated()
   cache_dir = str(workdir / "cache")
@@ -109,13 +107,9 @@ class _Progress:
     self._every_s = 0.25 if self._console.is_terminal else _SHOW_EVERY_S
     self._begun_s = self._shown_s = time.monotonic()
 
-  def due(self) -> bool:
-    """Whether it is time to show something."""
-    return time.monotonic() - self._shown_s >= self._every_s
-
   def update(self) -> None:
     """Shows how far it is, if that is due."""
-    if self.due():
+    if time.monotonic() - self._shown_s >= self._every_s:
       self._shown_s = time.monotonic()
       line = f"{self._shown_s - self._begun_s:.0f} s: {self._line()}"
       if self._console.is_terminal:
@@ -194,10 +188,9 @@ class _Training:
     self._faults.start_everybody()
     while not world.ended:
       committed, moved = world.committed, self._go_on()
-      self._console.update()
       if self._reason:
         return Status.STOPPED
-      if close_rule.KEY in world._mistake:  # Restarts could hide that it fails.
+      if world._mistake:  # A restart would meet it again, or hide it.
         self._reason = world._mistake
         return Status.FAILED
       if self._divergence.is_everywhere and not self._faults.waiting:
@@ -220,16 +213,19 @@ class _Training:
     committed, gone = world.committed, len(world.stopped)
     endings = self._divergence.endings
     quiet = world.events - self._quiet_since
-    return world.run(
-      lambda: (
+
+    def needs_look() -> bool:
+      # The display follows the wall clock, so it must not interrupt `run`.
+      self._console.update()
+      return bool(
         world.committed > committed
         or len(world.stopped) > gone
         or self._divergence.endings > endings
         or self._reason
-        or self._console.due()
-      ),
-      events_max=max(self._events_max() - quiet, 1),
-    )
+        or world._mistake
+      )
+
+    return world.run(needs_look, events_max=max(self._events_max() - quiet, 1))
 
   # --- Whether it goes on ---------------------------------------------------
 
@@ -284,8 +280,6 @@ class _Training:
       f"{self._events_max() * (1 + self._extensions):,} events: "
       f"{world.waits_for()}"
     )
-    if world._mistake:
-      self._reason += f"; {world._mistake}"
     if self._faults.under_way:
       self._reason += f"; under way: {to_text(self._faults.under_way)}"
     if self._divergence.is_recent:

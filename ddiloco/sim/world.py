@@ -14,13 +14,14 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ddiloco.config import Config, ConfigError, learner_value, seconds_to_ns
+from ddiloco.engine._connections import outages
 from ddiloco.engine._run import sizes as sizes_lib
 from ddiloco.engine._run.sizes import Sizes
 from ddiloco.engine.actor import Place, TapeWriter
 from ddiloco.engine.compute import _model_bytes
 from ddiloco.engine.learner_life import LearnerLife
 from ddiloco.engine.ports import DamagedCommit, DamagedRun
-from ddiloco.engine.syncer_life import SyncerLife
+from ddiloco.engine.syncer_life import LeaseTaken, SyncerLife
 from ddiloco.engine.version import code_version
 from ddiloco.protocol import keys, messages, status, tape, wire
 from ddiloco.protocol import learner as learner_machine
@@ -291,7 +292,7 @@ class World:
       raise InvariantError(
         f"{process.name} found damaged data: {process.failure}"
       )
-    if type(process.failure) is ConfigError:  # as of a user's function
+    if _is_mistake(process.failure):
       self._mistake = f"{process.who} has stopped: {process.failure}"
     left = reason in (COMPLETED, STOPPED) or process.role == RIVAL
     self._go_on_without(process, reason, None if left else RESTART_NS)
@@ -400,6 +401,15 @@ class World:
     self.events += 1
     self._recent[process.name].append((self.events, self.heap.now_ns, event))
     self.on_event(process, event)
+
+
+def _is_mistake(failure: Exception | None) -> bool:
+  """Whether a process has died of its config or of a user's function."""
+  return (
+    isinstance(failure, ConfigError)
+    and not isinstance(failure, LeaseTaken)
+    and not outages.is_outage(failure)
+  )
 
 
 class _TellingTape(TapeWriter):

@@ -1,10 +1,16 @@
 """Training in virtual time leaves what a live run leaves, bit for bit again."""
 
+import itertools
+import types
+
 import pytest
 
+from ddiloco.config import ConfigError
+from ddiloco.engine.null_arrays import NullLearnerArrays
 from ddiloco.engine.version import code_version
 from ddiloco.protocol import faults as fault_script
 from ddiloco.protocol import keys
+from ddiloco.sim import train
 from ddiloco.types import Exit
 from tests.sim import runs
 from tests.sim.mutants import retention_one_version_early
@@ -127,6 +133,57 @@ def test_a_run_that_cannot_go_on_says_so(tmp_path, capsys, faults, why):
   assert why in capsys.readouterr().err
   summary = runs.summary(tmp_path)
   assert summary["status"] == "failed" and why in summary["reason"]
+
+
+@pytest.mark.parametrize(
+  "faults, code",
+  [
+    ("at round 9 kill learner 1 for 1s", Exit.OK),
+    ("at 0s outage exchange for 9999999s", Exit.FAILED),
+  ],
+)
+def test_neither_the_clock_nor_a_terminal_changes_a_run(
+  tmp_path, monkeypatch, capsys, faults, code
+):
+  def observe(name, tick_s, is_terminal):
+    clock = itertools.count(0, tick_s)
+    monkeypatch.setattr(
+      train, "time", types.SimpleNamespace(monotonic=clock.__next__)
+    )
+    monkeypatch.setenv("TTY_COMPATIBLE", str(int(is_terminal)))
+    store = run(tmp_path / name, code=code, faults=faults, arrays=False)
+    end = runs.lines(tmp_path / name, "launch.jsonl")[-1]
+    del end["simulated_in_s"]
+    return store.objects, end
+
+  if code is Exit.FAILED:  # The run has no event, and gives up sooner.
+    monkeypatch.setattr(train, "_ROUNDS_MISSED", 0.1)
+  fast = observe("fast", 0.0, is_terminal=False)
+  assert "s simulated" not in capsys.readouterr().err
+  assert observe("slow", 0.01, is_terminal=False) == fast
+  assert "s simulated" in capsys.readouterr().err
+  assert observe("terminal", 0.001, is_terminal=True) == fast
+
+
+class _SpecialError(ConfigError):
+  pass
+
+
+@pytest.mark.parametrize("kind", [ConfigError, _SpecialError])
+def test_a_config_error_of_one_learner_ends_the_run_at_once(
+  tmp_path, monkeypatch, kind
+):
+  finish, calls = NullLearnerArrays.finish, itertools.count()
+
+  def fail_once(arrays, result):
+    if next(calls) == 20:
+      raise kind("a wrong key")
+    return finish(arrays, result)
+
+  monkeypatch.setattr(NullLearnerArrays, "finish", fail_once)
+  run(tmp_path, code=Exit.FAILED, arrays=False)
+  assert runs.summary(tmp_path)["reason"].endswith("stopped: a wrong key")
+  assert next(calls) == 21
 
 
 def test_a_violation_tells_how_it_came_about(tmp_path, capsys, monkeypatch):
