@@ -35,6 +35,8 @@ export LOCK := requirements.lock
 BIN := $(VENV)/bin
 # Two workers keep two cores busy, and a third would starve the live runs.
 PYTEST := "$(BIN)/python" -m pytest -n 2
+# Only a test that runs in a worker is named if it hangs or crashes.
+ONE_BY_ONE := -n 1
 BY_FILE := --dist loadfile --no-loadscope-reorder
 # Made last, so an interrupted install leaves none and is taken up again.
 RUNTIME_STAMP := $(VENV)/.runtime
@@ -148,7 +150,7 @@ test: $(STAMP)
 test-slow: $(STAMP)
 	$(PYTEST) $(BY_FILE) -m "slow and not soak and not alone" $(ARGS); \
 	  first=$$?; [ $$first != 2 ] || exit 2; \
-	  $(PYTEST) -n 0 -m alone $(ARGS); [[ $$first$$? =~ ^(00|05|50)$$ ]]
+	  $(PYTEST) $(ONE_BY_ONE) -m alone $(ARGS); [[ $$first$$? =~ ^(00|05|50)$$ ]]
 
 soak: $(STAMP)
 	$(PYTEST) --dist worksteal \
@@ -168,7 +170,8 @@ long:
 	.ci/run long
 
 test-tpu: $(VENV)/tpu/.installed
-	"$(VENV)/tpu/bin/python" -m pytest -m tpu --require-libtpu $(ARGS)
+	"$(VENV)/tpu/bin/python" -m pytest $(ONE_BY_ONE) -m tpu --require-libtpu \
+	  $(ARGS)
 
 test-gpu: $(VENV)/gpu/.installed
 	"$(VENV)/gpu/bin/python" -m pytest -n 2 --dist worksteal -m "not soak" \
@@ -198,11 +201,11 @@ test-lowest: $(RUNTIME_STAMP)
 test-torch: export TEST_XLA_FLAGS :=
 test-torch: $(VENV)/torch/.installed
 	"$(VENV)/torch/bin/python" -c 'import torch'
-	"$(VENV)/torch/bin/python" -m pytest -m torch $(ARGS)
+	"$(VENV)/torch/bin/python" -m pytest $(ONE_BY_ONE) -m torch $(ARGS)
 
 test-s3: $(STAMP) $(SEAWEEDFS)/bin/weed
 	TEST_SEAWEEDFS="$(abspath $(SEAWEEDFS))/bin/weed" "$(BIN)/python" -m pytest \
-	  -k "s3 and not slow_link and not in_memory" \
+	  $(ONE_BY_ONE) -k "s3 and not slow_link and not in_memory" \
 	  tests/live/exchange_test.py tests/live/store_check_test.py \
 	  tests/live/store/bulk_test.py tests/live/store/large_s3_test.py \
 	  tests/live/store/two_machines_test.py $(ARGS)

@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [soak, s3, gcloud, torch, tpu, cudnn, lowest, newest, maxtext]
+        stage: [soak, busy, s3, gcloud, torch, tpu, cudnn, lowest, newest, maxtext]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:

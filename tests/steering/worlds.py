@@ -1,6 +1,8 @@
 """Simulated runs that are steered while they are on."""
 
+import atexit
 import pathlib
+import tempfile
 
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.live._stored_run import steer as steer_lib
@@ -12,7 +14,10 @@ from ddiloco.sim.faults import FaultRunner
 from ddiloco.sim.world import World
 from tests.sim.small import MemoryStore
 
-NO_WORKDIR = pathlib.Path("no-such-workdir")
+# Checking a change may put a cache there.
+_FOLDER = tempfile.TemporaryDirectory()
+atexit.register(_FOLDER.cleanup)
+NO_WORKDIR = pathlib.Path(_FOLDER.name, "no-such-workdir")
 
 
 def begin(config, script="", *, arrays=False, restored=None, cache=""):
