@@ -11,6 +11,9 @@ slices as `ddiloco goodput` simulates for 1.2 M chips in 32 slices, for all but
 about the last 5% of their work. That failure model was fitted to the paper's
 Table 1. The baseline has no failures, and pays nothing to synchronize.
 
+This is the paper's elastic model, in which a learner continues on fewer slices.
+A live learner cannot do that, and restarts instead.
+
 Both sides decay their learning rate linearly. Their rates and batch come from
 [a study at half the width](headline_1m_tuning.md), on another seed. A run takes
 about an hour of one core; [the small headline](headline.md) takes minutes.
