@@ -169,12 +169,12 @@ class SyncerTelemetry(Telemetry):
         _logger.warning("update %s is refused: %s", event.key, event.reason)
       case Committed() if event.won:
         view = self._views.pop(event.round)
-        merged = [a.id for a in view.answers if a.checked_ns]
+        merged = {a.id: a.verdict.weight for a in view.answers if a.checked_ns}
         of_round = self._figures.close(event.round, merged, view.refused)
         self.scalars(
           {
             **figures.name_scalars(of_round),
-            "round/participants": sum(a.checked_ns > 0 for a in view.answers),
+            "round/participants": sum(not x.refusal for x in of_round.updates),
             "round/grace_ms": view.grace_ns / ms,
             "round/live": len(state.live(actor.now_ns, actor.rules)),
             "round/tokens": state.tokens,

@@ -17,6 +17,7 @@ from ddiloco.live.children import Child
 from ddiloco.live.monitor import RUNNING, STARTING, View
 from ddiloco.protocol._pacing import wording
 from ddiloco.protocol._steering import course
+from ddiloco.protocol._verdict import count_merged
 from ddiloco.report._terminal import printable
 from ddiloco.report.formats import learner_count
 
@@ -128,7 +129,8 @@ class Progress:
     # A short run's closing rounds exceed its limit.
     rounds = f"/{stop.rounds}" if max(view.round, 1) <= stop.rounds else ""
     share = f" of {stop.tokens:,}" if stop.tokens else ""
-    tokens, counted = (commit.tokens, len(commit.counted)) if commit else (0, 0)
+    tokens = commit.tokens if commit else 0
+    counted = count_merged(commit) if commit else 0
     speed = view.speed_of_all()
     speed = f", {speed}" if speed.tokens else ""
     data = f", {view.coverage.text()}" if view.coverage else ""

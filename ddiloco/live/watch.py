@@ -19,6 +19,7 @@ from ddiloco.protocol._guard.scales import LOSS_UNIT
 from ddiloco.protocol._interval import pace
 from ddiloco.protocol._pacing import wording
 from ddiloco.protocol._steering import course
+from ddiloco.protocol._verdict import count_merged
 from ddiloco.protocol.messages import Conduct, Lease, Member
 from ddiloco.protocol.rules import rules_without_run
 from ddiloco.report._terminal import printable
@@ -242,7 +243,7 @@ class Watch:
       parts.append(f"{count(done)}{f' of {count(end)}' if end else ''} {name}")
       if end and rate:
         left_s.append((end - done) / rate)
-    parts.append(f"{learner_count(len(commit.counted))} in the last merge")
+    parts.append(f"{learner_count(count_merged(commit))} in the last merge")
     if self.over:
       return f"finished: {', '.join(parts)}"
     parts.append(wording.describe_commit(commit, first))

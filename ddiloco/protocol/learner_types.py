@@ -219,7 +219,8 @@ class CommitSeen(Frozen):
   late_ns: int = 0  # how long after it was due the round closed
   waited_ns: int = 0  # how long the counted answer had lain there then
   bearing: Bearing | None = None
-  refused: bool = False  # this life's update came in time, but is an outlier
+  # This life's update came in time, but was left out or scaled to almost zero.
+  refused: bool = False
   merged: tuple[Contribution, ...] = ()  # of the counted attempt
   token_rate: int = 0  # see `Commit`; 0: unknown
 

@@ -17,6 +17,7 @@ from ddiloco.protocol._log_records import episodes, step_time
 from ddiloco.protocol._log_records.figures import Collector, RoundFigures
 from ddiloco.protocol._log_records.totals import HUGE_LOSS, Totals
 from ddiloco.protocol._pacing import wording
+from ddiloco.protocol._verdict import is_negligible
 from ddiloco.protocol._versions import formats
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.learner_options import Resumed
@@ -147,7 +148,8 @@ class LearnerLife(Life):
       case lt.AnswerWritten():
         self.sent_bytes[entry.round] += entry.bytes
       case lt.CommitSeen():
-        self.counted[entry.round] = entry.counted_attempt
+        attempt = 0 if entry.refused else entry.counted_attempt
+        self.counted[entry.round] = attempt
         if throttle := entry.bearing and entry.bearing.pace.throttle:
           self.throttles[wording.describe_cause(throttle)] += 1
       case lt.Fetched():
@@ -194,10 +196,15 @@ class Round:
   commit: tape.CommitDigest | None = None  # as it was written
   figures: RoundFigures | None = None
   fragments: tuple[int, ...] = ()  # that it merged
+  # Its commit's updates with their weights; `counted` lacks the negligible ones.
+  _weights: dict[AnswerId, float] = dataclasses.field(default_factory=dict)
 
   def take_counted(self, t: int, counted: tuple[Counted, ...]) -> None:
     """Notes the updates that this round, number t, merges."""
-    self.counted = tuple(AnswerId.of(t, x) for x in counted)
+    self._weights = {AnswerId.of(t, x): x.weight or 1.0 for x in counted}
+    self.counted = tuple(
+      key for key, weight in self._weights.items() if not is_negligible(weight)
+    )
     offers = counted[0].contributions if counted else ()
     self.fragments = tuple(x.fragment for x in offers)
 
@@ -307,7 +314,7 @@ class SyncerLife(Life):
         round_.merged_ns = self.last_ns
       case tape.CommitDigest() if round_ := self._open.get(entry.round):
         round_.commit = entry
-        updates = round_.counted, entry.refused
+        updates = round_._weights, entry.refused
         round_.figures = self._figures.close(entry.round, *updates)
         self._whole.take_conduct(entry.round, entry.learners)
       case sy.Committed():

@@ -29,7 +29,7 @@ from ddiloco.report._log_files.genesis import get_first_round
 from ddiloco.report.lives import LearnerLife, Life, SyncerLife, SyncerRecords
 from ddiloco.report.tapes import Exchange, TapeReader, open_all
 from ddiloco.report.workdir import Session, merges
-from ddiloco.types import Status
+from ddiloco.types import Refusal, Status
 
 SYNCER = "syncer"  # what its row is called in charts and traces
 _COMMITS_AT_ONCE = 64
@@ -363,7 +363,7 @@ def _verdicts(
   syncer: SyncerRecords, lives: Iterable[LearnerLife]
 ) -> ledger.Verdicts:
   """The syncer's verdicts; where its tapes are gone, what learners saw."""
-  committed, counted = syncer.committed, {}
+  committed, counted, refused = syncer.committed, {}, dict(syncer.refused)
   for life in lives:
     committed = max([committed, *life.counted])
     for t, attempt in life.counted.items():
@@ -371,11 +371,14 @@ def _verdicts(
         counted[t, life.learner, life.incarnation] = attempt
   for round_ in syncer.rounds.values():
     counted |= {answer[:3]: answer.attempt for answer in round_.counted}
+    for answer in round_._weights.keys() - round_.counted:
+      counted.pop(answer[:3], None)
+      refused[answer] = Refusal.OUTLIER
   return ledger.Verdicts(
     committed=committed,
     counted=counted,
-    refused=syncer.refused,
-    seen=syncer.seen | syncer.refused.keys(),
+    refused=refused,
+    seen=syncer.seen | refused.keys(),
   )
 
 

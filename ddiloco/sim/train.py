@@ -21,6 +21,7 @@ from ddiloco.engine._syncer import close_rule
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.ports import Exchange
 from ddiloco.engine.version import code_version
+from ddiloco.protocol._verdict import count_merged
 from ddiloco.protocol.faults import Fault, to_text
 from ddiloco.protocol.invariants import InvariantError
 from ddiloco.report import summary
@@ -301,7 +302,7 @@ class _Training:
     t = max(world.committed, 0)
     commit = world.commits.get(t)
     tokens = commit.tokens if commit else 0
-    counted = len(commit.counted) if commit else 0
+    counted = count_merged(commit) if commit else 0
     return (
       f"{world.heap.now_ns / SECOND_NS:.1f} s simulated, round {t}"
       + (f"/{stop.rounds}" if stop.rounds else "")

@@ -8,6 +8,8 @@ from ddiloco.protocol import learner as machine
 from ddiloco.protocol.learner_types import AnswerFailed, CommitSeen, StepDone
 from ddiloco.protocol.rules import Stop
 from ddiloco.replay import history as history_lib
+from ddiloco.report import run as report_run
+from ddiloco.report._diagnostics import tables
 from ddiloco.types import Refusal
 from tests.sim import runs
 from tests.sim.small import make_config
@@ -60,3 +62,26 @@ def test_a_multiplied_update_is_scaled_down_and_replays(tmp_path):
   assert runs.summary(tmp_path)["eval"]["loss"] < 1.02 * sound
   result = runs.replay(store)
   assert (result["matched"], result["first_mismatch"]) == (40, None)
+
+
+@pytest.mark.parametrize("quorum", [1, 2])
+def test_an_update_that_is_scaled_to_nothing_is_not_merged_work(
+  tmp_path, quorum
+):
+  config = make_config(stop={"rounds": 40}, sync={"quorum_min": quorum})
+  script = "at round 36 outlier learner 1 by 1000x"
+  store = runs.train(tmp_path, config, seed=2, faults=script, arrays=False)
+  rounds = [
+    t
+    for t, commit in sorted(runs.commits(store).items())
+    if any((x.weight or 1) < 1e-6 for x in commit.counted)
+  ]
+  assert rounds
+  summary = runs.summary(tmp_path)
+  lost = summary["ledger"]["learners"]["1"]["lost"]
+  assert lost["refused:outlier"] > 0
+  assert summary["learners"]["1"]["accepted"] <= 40 - len(rounds)
+  (life,) = [x for x in history_lib.load(store).lives if x.learner == 1]
+  assert [x.round for x in runs.events(life, CommitSeen) if x.refused] == rounds
+  updates = tables.make_tables(report_run.load(store, tmp_path)).updates
+  assert list(updates["round"][~updates["merged"]]) == rounds

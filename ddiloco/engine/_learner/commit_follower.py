@@ -11,6 +11,7 @@ from ddiloco.engine._run.steering import SettingsTracker
 from ddiloco.engine.ports import DamagedRun, Item, Job
 from ddiloco.protocol import keys
 from ddiloco.protocol._rounds import announced, quarters
+from ddiloco.protocol._verdict import is_negligible
 from ddiloco.protocol.learner_options import CaughtUp
 from ddiloco.protocol.learner_types import CommitSeen
 from ddiloco.protocol.messages import Commit
@@ -121,6 +122,9 @@ class CommitFollower:
       for x in commit.refused
       if (x.learner, x.incarnation) == (learner, incarnation)
     }
+    is_refused = (
+      is_negligible(merged.weight) if merged else Refusal.OUTLIER in refusals
+    )
     first = self._rules.schedule.fragments(commit.round)[0]
     return CommitSeen(
       round=commit.round,
@@ -131,7 +135,7 @@ class CommitFollower:
       late_ns=commit.late_ns,
       waited_ns=merged.waited_ns if merged else 0,
       bearing=self._settings.bearing(commit) if self._settings else None,
-      refused=not merged and Refusal.OUTLIER in refusals,
+      refused=is_refused,
       merged=merged.contributions if merged else (),
       token_rate=commit.token_rate or 0,
     )

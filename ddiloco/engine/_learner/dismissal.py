@@ -1,5 +1,6 @@
 """A learner's side of the guard: its probe, its verdicts, its exclusion."""
 
+import math
 from collections.abc import Mapping, Sequence
 
 from ddiloco.engine import startup
@@ -11,7 +12,7 @@ from ddiloco.engine._run import steering
 from ddiloco.engine.actor import Place
 from ddiloco.engine.ports import Job, Pause
 from ddiloco.engine.startup import Newest
-from ddiloco.protocol._guard import admission, conduct, findings, scales
+from ddiloco.protocol._guard import conduct, findings, limits, losses, scales
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.learner import DISMISSED
 from ddiloco.protocol.learner_types import Encode
@@ -38,13 +39,21 @@ class DismissalWatch:
     self._quiet_until: dict[str, int] = {}  # a round, for each kind of warning
     self.probe = LossProbe(rules.schedule.interval, is_paired=repeats_steps)
     self.reason = ""  # for its `Stop`
-    # Whether its newest update was larger than usual. Without commits, nobody
-    # else can know that its state is unfit for a peer.
-    self.is_doubtful = False
+    self._peer_loss: float | None = None
+    self._is_large = False  # whether its newest update was larger than usual
+
+  @property
+  def is_doubtful(self) -> bool:
+    """Whether its state is unfit for a peer, which no commit may show yet."""
+    return self._is_large or self.probe.harm is not None
 
   def note_commit(self, commit: Commit) -> None:
     """Takes the newest commit that the learner has seen."""
-    self._health = conduct.read(commit)
+    self._health = health = conduct.read(commit)
+    peers = conduct.list_peers(
+      health.learners, self._learner, commit.round, self._rules
+    )
+    self._peer_loss = losses.find_peer_loss(peers, health)
     record = conduct.find(self._health, self._learner)
     # A readmitted learner may join at a commit that still calls it excluded.
     if self._incarnation <= record.dismissed_life:
@@ -55,7 +64,10 @@ class DismissalWatch:
     if not self._rules.outlier_permille or "loss" not in metrics:
       self.probe.add_missing_loss()
       return
-    self.probe.is_needed = len(self._health.learners) > 1 or self.is_doubtful
+    if self._peer_loss is not None:
+      self.probe.peer_loss = self._peer_loss
+    else:  # Without peers, only a large update can be harmful.
+      self.probe.peer_loss = -math.inf if self._is_large else math.inf
     own, merged = metrics["loss"], metrics.get(MERGED_LOSS)
     if not from_merged or merged is not None:
       self.probe.add_own_loss(make_finite(own), self._health)
@@ -91,7 +103,8 @@ class DismissalWatch:
       scales=scales.measure(command.contributions, norms, (), training),
       training=training,
     )
-    self.is_doubtful = not admission.is_usual(update, self._health, self._rules)
+    update = limits.judge_size(update, (), self._health, self._rules)
+    self._is_large = not update.verdict.is_ordinary
 
 
 def wait_until_admitted(

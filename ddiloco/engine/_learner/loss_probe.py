@@ -2,18 +2,19 @@
 
 A loss rises with a fault, but also with new data or a changing objective. To
 tell them apart, the learner takes some steps from the merged model
-(`merged_step`). If their loss is clearly lower than that of its own parameters,
-its steps do harm.
+(`merged_step`). Its steps do harm if the loss of its own parameters is clearly
+above that loss, and also above its peers' losses. The second condition is for a
+plateau, where an average of models is better than each of them.
 
 - A loss counts as higher if it exceeds the other by the margin
   (`protocol/_guard/losses.py`), and by half of the noise between batches. That
   noise is bounded by what it was before the rise or is on the merged model,
   because a diverged learner's loss varies as much as it has risen.
 - A probe begins when the median of the last 8 losses is higher than the
-  reference. That is the first loss, or the merged model's in the last probe,
-  and falls with the median of 32 steps. Each probe that finds nothing makes the
-  next one wait for a larger rise, by up to 1.5 times the noise. So a noisy loss
-  costs few probes.
+  peers' loss and the reference. That is the first loss, or the merged model's
+  in the last probe, and falls with the median of 32 steps. Each probe that
+  finds nothing makes the next one wait for a larger rise, by up to 1.5 times
+  the noise. So a noisy loss costs few probes.
 - It takes blocks of four steps, and compares the medians. It finds a harm if
   the own loss is higher with two standard errors to spare, and takes at most
   four blocks. The losses that set it off are not used, because they were chosen
@@ -53,7 +54,7 @@ class LossProbe:
     self._patience = 0.0 if is_paired else 1.0  # in units of the noise
     self._noise = 0.0  # the median change from one sound loss to the next
     self._missing = 0  # steps in a row without a loss
-    self.is_needed = True  # False: a harm would decide nothing.
+    self.peer_loss = -math.inf  # Only a loss above this can be a harm.
     self._reset(None)
 
   def _reset(self, harm: tuple[float, float] | None) -> None:
@@ -109,20 +110,21 @@ class LossProbe:
       self._reference = recent[0]
     if len(recent) == _USUAL_STEPS:
       self._reference = min(self._reference, statistics.median(recent))
-    if len(recent) < _RECENT_STEPS or not self.is_needed:
+    if len(recent) < _RECENT_STEPS:
       return False
     self._noise = self._noise or min(_find_noise(recent), abs(self._reference))
-    rise = statistics.median(recent[-_RECENT_STEPS:]) - self._reference
-    margin = _compute_margin(self._reference, self._noise, health)
-    if rise <= margin:
+    own = statistics.median(recent[-_RECENT_STEPS:])
+    if own <= _add_margin(self._reference, self._noise, health):
       self._noise = _find_noise(recent)
-    return rise > margin + self._patience * self._noise
+    usual = max(self._reference, self.peer_loss)
+    patience = self._patience * self._noise
+    return own > _add_margin(usual, self._noise, health) + patience
 
   def _compare(self, health: Health) -> None:
     own, merged = statistics.median(self._own), statistics.median(self._merged)
     bound = _NOISE_OVER_MERGED * _find_noise(self._merged)
     noise = max(self._noise, min(_find_noise(self._recent), bound))
-    excess = own - merged - _compute_margin(merged, noise, health)
+    excess = own - _add_margin(max(merged, self.peer_loss), noise, health)
     is_clear = abs(excess) >= self._estimate_error(noise)
     if not is_clear and len(self._merged) < _BLOCKS_MAX * _BLOCK_STEPS:
       self._begin_block()
@@ -149,6 +151,6 @@ def _find_noise(values: Iterable[float]) -> float:
   return statistics.median(abs(after - before) for before, after in pairs)
 
 
-def _compute_margin(loss: float, noise: float, health: Health) -> float:
+def _add_margin(loss: float, noise: float, health: Health) -> float:
   margin = losses.compute_margin(to_integer(loss, LOSS_UNIT), health)
-  return max(max(margin, 1) / LOSS_UNIT, noise / 2)
+  return loss + max(max(margin, 1) / LOSS_UNIT, noise / 2)

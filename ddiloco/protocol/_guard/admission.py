@@ -32,7 +32,9 @@ def list_held(view: RoundView) -> list[Answer]:
 
 def is_usual(update: Answer, health: Health, rules: Rules) -> bool:
   """Whether the history alone lets an update be merged as it is."""
-  return limits.judge(update, (), health, rules).verdict.is_ordinary
+  if rules.outlier_permille and update.training.harm:
+    return False
+  return limits.judge_size(update, (), health, rules).verdict.is_ordinary
 
 
 def review(
@@ -87,7 +89,10 @@ def record_round(health: Health, view: RoundView, rules: Rules) -> Health:
   for update in (*view.answers, *view.outliers):
     m = update.id.learner
     record = records.get(m) or Conduct(m)
-    records[m] = conduct.record_update(record, update, rules)
+    is_dispensable = not update.checked_ns and conduct.may_exclude(
+      list(records.values()), m, view.round, rules
+    )
+    records[m] = conduct.record_update(record, update, is_dispensable, rules)
   return replace(health, learners=tuple([records[m] for m in sorted(records)]))
 
 

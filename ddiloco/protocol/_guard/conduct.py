@@ -4,8 +4,8 @@ A harmful update is a strike, and any other update cancels one. After three
 intervals of strikes, and at least 12 steps, a learner is dismissed: its process
 ends, and the next one starts from the merged model without its own optimizer
 state. If that process is dismissed too, the learner is excluded until somebody
-readmits it, unless the quorum needs it. A user's loop is not dismissed by
-default.
+readmits it, unless the quorum needs it or the excluded learners would outnumber
+those that train. A user's loop is not dismissed by default.
 
 No round waits for an excluded learner, and nobody takes its state. The commits
 record the history and every decision, so they survive take-overs, and a replay
@@ -26,6 +26,7 @@ from ddiloco.protocol.syncer_types import Answer
 
 OUTVOTED_WEIGHT = 0.25  # An update with a lower one hardly counts.
 _STRIKES_MAX = 3
+_PEER_INTERVALS = 2  # A learner without an update for longer is no peer.
 _HARM_STEPS_MIN = 12  # before a dismissal, where intervals are very short
 _NO_HEALTH = Health()
 
@@ -39,6 +40,26 @@ def find(health: Health, learner: int) -> Conduct:
   """Returns a learner's record; an empty one if it has none yet."""
   found = _sorted.find(health.learners, learner, operator.attrgetter("learner"))
   return found[0] if found else Conduct(learner)
+
+
+def list_peers(
+  records: Iterable[Conduct], learner: int, t: int, rules: Rules
+) -> list[Conduct]:
+  """Returns the records of the other learners that train as of round t."""
+  since = max(t - _PEER_INTERVALS * rules.schedule.interval, 1)
+  return [
+    x
+    for x in records
+    if x.learner != learner and not x.excluded and x.round >= since
+  ]
+
+
+def may_exclude(
+  records: Sequence[Conduct], learner: int, t: int, rules: Rules
+) -> bool:
+  """Whether the guard's exclusions would stay short of a majority."""
+  excluded = sum(x.excluded == "syncer" for x in records)
+  return excluded < len(list_peers(records, learner, t, rules))
 
 
 def is_suspect(conduct: Conduct) -> bool:
@@ -99,7 +120,9 @@ def dismiss_excluded(health: Health, incarnations: Mapping[int, int]) -> Health:
   return replace(health, learners=_replace_records(health, changed))
 
 
-def record_update(record: Conduct, update: Answer, rules: Rules) -> Conduct:
+def record_update(
+  record: Conduct, update: Answer, is_dispensable: bool, rules: Rules
+) -> Conduct:
   """Returns a learner's record after a round has judged one of its updates."""
   t, verdict = update.id.round, update.verdict
   if not record.life:  # Format 11 counted strikes for size alone.
@@ -119,7 +142,7 @@ def record_update(record: Conduct, update: Answer, rules: Rules) -> Conduct:
   record = losses.follow(record, update.training, rounds)
   if verdict.harmful:
     record = replace(record, refused=record.refused + 1, refused_round=t)
-    return _record_strikes(record, update, count, rules)
+    return _record_strikes(record, update, count, is_dispensable, rules)
   if verdict.scale < 1:
     record = replace(record, limited=record.limited + 1, limited_round=t)
     if update.excess_permille > record.excess_permille:
@@ -132,7 +155,11 @@ def record_update(record: Conduct, update: Answer, rules: Rules) -> Conduct:
 
 
 def _record_strikes(
-  record: Conduct, update: Answer, count: int, rules: Rules
+  record: Conduct,
+  update: Answer,
+  count: int,
+  is_dispensable: bool,
+  rules: Rules,
 ) -> Conduct:
   incarnation, interval = update.id.incarnation, rules.schedule.interval
   if is_barred(record, incarnation):
@@ -145,7 +172,7 @@ def _record_strikes(
     record,
     strikes=0,
     dismissed_life=incarnation,
-    excluded="syncer" if is_second and not update.checked_ns else "",
+    excluded="syncer" if is_second and is_dispensable else "",
   )
 
 

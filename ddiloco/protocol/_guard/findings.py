@@ -97,7 +97,7 @@ def _judge_limited(conduct: Conduct, t: int, interval: int) -> Finding | None:
   m = conduct.learner
   text = (
     f"learner {m} had {conduct.limited:,} of its {conduct.merged:,} updates "
-    f"scaled down and merged; {_describe_excess(conduct)}. A higher learning "
+    f"scaled down; {_describe_excess(conduct)}. A higher learning "
     "rate, another optimizer or new data can cause that, and so can a fault. "
     f"{_CAUSES} The guard works best if each step reports its loss and its "
     "learning rate. If such updates are intended, raise sync.peer_factor."

@@ -1,8 +1,9 @@
 """Gives each update of a round its verdict, from its harm and from its size.
 
 An update is harmful if its learner has measured that its own steps raise its
-loss (`engine/_learner/loss_probe.py`), and some other learner has not. A run's
-only learner has nobody to compare with, so its update must also be too large.
+loss (`engine/_learner/loss_probe.py`), and another update of its round has no
+such measurement. A round waits for the learners that still train (`admission`).
+If none is left to compare with, the update must also be too large.
 
 Every other update is scaled down to its limit, which is the largest of these:
 
@@ -52,17 +53,15 @@ class _Size(NamedTuple):
   is_large: bool  # It exceeds the limit that counts the ceiling only once.
 
 
-def judge(
+def judge_size(
   update: Answer, peers: Sequence[Scale | None], health: Health, rules: Rules
 ) -> Answer:
-  """Returns an update with its verdict.
+  """Returns an update with the verdict on its size.
 
   `peers` has the usual size of each fragment in its round, or is empty.
   """
   if not rules.outlier_permille:
     return update
-  if update.training.harm and _has_sound_peer(update.id.learner, health):
-    return replace(update, verdict=_HARMFUL)
   sizes = [
     _measure(update, i, peers, health, rules) for i in range(len(update.scales))
   ]
@@ -70,8 +69,6 @@ def judge(
   if over <= PERMILLE:
     is_large = any(x.is_large for x in sizes)
     return replace(update, verdict=Verdict(large=is_large))
-  if update.training.harm and len(health.learners) == 1:
-    return replace(update, verdict=_HARMFUL)
   scale = PERMILLE / over
   factor = min(rules.peer_permille, rules.outlier_permille)
   share = 1 - (over * factor // PERMILLE - factor) / rules.outlier_permille
@@ -91,7 +88,16 @@ def judge_round(
     _find_usual(sizes) if sum(x.norm > 0 for x in sizes) > 1 else None
     for sizes in zip(*[x.scales for x in updates if is_majority], strict=True)
   ]
-  return [judge(x, usual, health, rules) for x in updates]
+  judged = [judge_size(x, usual, health, rules) for x in updates]
+  if len(judged) == 1:
+    does_harm_count = judged[0].verdict.scale < 1
+  else:  # A rate that is too high for all learners is not the fault of one.
+    does_harm_count = not all(x.training.harm for x in judged)
+  if not (rules.outlier_permille and does_harm_count):
+    return judged
+  return [
+    replace(x, verdict=_HARMFUL) if x.training.harm else x for x in judged
+  ]
 
 
 def compute_scale(update: Answer, merged: Sequence[Answer]) -> float:
@@ -126,14 +132,6 @@ def follow(
       rate = max(rate, usual.rate)
   ceiling = (norm, peak, rate) if norm else health.ceiling
   return replace(health, scales=tuple(history), ceiling=ceiling)
-
-
-def _has_sound_peer(learner: int, health: Health) -> bool:
-  """A rate that is too high for all learners is not the fault of one."""
-  return any(
-    x.learner != learner and not x.excluded and x.harm_round < x.round
-    for x in health.learners
-  )
 
 
 def _measure(

@@ -5,6 +5,10 @@ twentieth of its fall in the run so far if that is more. The second part is for
 a loss near zero, which varies by large factors.
 """
 
+import math
+import statistics
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
 from ddiloco.protocol._guard.scales import LOSS_UNIT, to_integer
@@ -24,6 +28,23 @@ def compute_margin(loss: int, health: Health) -> int:
   firsts = [x.first_loss for x in health.learners if x.loss_count]
   progress = max(firsts, default=loss) - loss
   return max(_LOSS_PERCENT * abs(loss), _PROGRESS_PERCENT * progress) // 100
+
+
+def find_peer_loss(peers: Iterable[Conduct], health: Health) -> float | None:
+  """Returns the loss that a harm must exceed; None if no peer reports one.
+
+  It is the upper median of the peers' losses. One that has risen above its
+  first counts as infinite, because an objective such as a KL term rises on
+  every learner, and fastest on the one that learns most.
+  """
+  values = [
+    math.inf
+    if x.loss - x.first_loss > compute_margin(x.loss, health)
+    else x.loss / LOSS_UNIT
+    for x in peers
+    if is_known(x)
+  ]
+  return statistics.median_high(values) if values else None
 
 
 def follow(record: Conduct, training: Training, rounds: int) -> Conduct:

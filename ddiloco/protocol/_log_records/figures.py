@@ -5,13 +5,14 @@ show the same numbers.
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from ddiloco.protocol import syncer_types as sy
 from ddiloco.protocol import wire
+from ddiloco.protocol._verdict import is_negligible
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import AnswerHeader, Refused, Training
 from ddiloco.types import Refusal
@@ -77,9 +78,12 @@ class Collector:
       del self._updates[max(self._updates)]
 
   def close(
-    self, t: int, merged: Iterable[AnswerId], refused: Iterable[Refused]
+    self, t: int, merged: Mapping[AnswerId, float], refused: Iterable[Refused]
   ) -> RoundFigures:
-    """Returns round t's figures, given its commit's updates in their order."""
+    """Returns round t's figures.
+
+    `merged` has the weights of its commit's updates, in their order.
+    """
     known = self._updates.get(t, {})
     measures = self._measures.pop(t, sy.Measures())
     self._updates = {u: x for u, x in self._updates.items() if u > t}
@@ -88,9 +92,10 @@ class Collector:
       key = AnswerId.of(t, item)
       update = known.get(key) or Update(*key[1:])
       found[key] = replace(update, refusal=item.reason)
-    for key in merged:
+    for key, weight in merged.items():
       update = known.get(key) or Update(*key[1:])
-      found[key] = replace(update, cosine=next(cosines, None))
+      refusal = Refusal.OUTLIER if is_negligible(weight) else None
+      found[key] = replace(update, refusal=refusal, cosine=next(cosines, None))
     return RoundFigures(
       round=t,
       updates=tuple(found[key] for key in sorted(found)),

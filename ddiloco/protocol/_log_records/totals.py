@@ -195,7 +195,9 @@ class _Adder:
         sums["up_bytes"] += entry.bytes
       case lt.Fetched():
         sums["down_bytes"] += entry.bytes
-      case lt.CommitSeen() if entry.counted_attempt and self._ledger:
+      case lt.CommitSeen(refused=False) if (
+        entry.counted_attempt and self._ledger
+      ):
         sums["accepted"] += 1
         self._ledger.counted[entry.round] = entry.counted_attempt
       case lt.Joined() | Resumed():

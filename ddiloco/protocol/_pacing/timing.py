@@ -41,8 +41,9 @@ def note_commit(
   if not (update and event.counted_attempt):
     return state
   for item in event.merged or update.contributions:
+    tokens = 0 if event.refused else item.tokens
     state = state.change(
-      [item.fragment], merged_steps=item.steps, merged_tokens=item.tokens
+      [item.fragment], merged_steps=item.steps, merged_tokens=tokens
     )
     if item.anchor != state.fragments[item.fragment].anchor:
       # With `sync.anchor=any`, a version may have overwritten those steps.

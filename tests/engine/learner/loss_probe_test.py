@@ -1,11 +1,14 @@
 """A learner tells harm by its own steps from other rises of its loss."""
 
+import math
 import random
 
 import pytest
 
 from ddiloco.engine._learner.loss_probe import LossProbe
+from ddiloco.protocol._guard import conduct, losses
 from ddiloco.protocol.messages import Conduct, Health
+from tests.protocol.scenario import make_rules
 
 TWO = Health(learners=(Conduct(0), Conduct(1)))
 ONSET, STEPS = 100, 400
@@ -15,9 +18,10 @@ ONSET, STEPS = 100, 400
 def follow_fixture(request):
   is_paired, lag = request.param == "program", request.param == "late loop"
 
-  def follow(compute_loss, *, noise=0.0, health=TWO, seed=0):
+  def follow(compute_loss, *, noise=0.0, health=TWO, seed=0, peers=-math.inf):
     """Returns the steps from the merged model, and those during a harm."""
     probe = LossProbe(24, is_paired=is_paired)
+    probe.peer_loss = peers
     rng, reported = random.Random(seed), [compute_loss(0, False)] * lag
     merged, harmful = [], []
     for step in range(STEPS):
@@ -98,12 +102,40 @@ def test_near_zero_the_margin_follows_the_progress(follow):
   assert follow(tenfold)[1]
 
 
-def test_no_probe_begins_if_it_would_decide_nothing():
-  probe = LossProbe(24, is_paired=True)
-  for probe.is_needed in False, True:
-    for loss in [2.0] + [9.0] * 12:
-      probe.add_own_loss(loss, TWO)
-    assert probe.wants_merged == probe.is_needed
+@pytest.mark.parametrize("peers", [2.8, 3.0, 9.0, math.inf])
+def test_a_loss_near_that_of_the_peers_is_not_even_probed(follow, peers):
+  assert follow(harm_by(1.0), peers=peers) == ([], [])
+
+
+@pytest.mark.parametrize("peers", [0.1, 2.0, 2.5])
+def test_harm_is_found_clearly_above_the_peers(follow, peers):
+  _, harmful = follow(harm_by(1.0), peers=peers)
+  assert harmful == list(range(harmful[0], STEPS))
+
+
+def find_peer_loss(*records):
+  """The bar of learner 0 in round 100, at H = 24."""
+  health = Health(learners=(record(0, 9.0, first=0.0), *records))
+  peers = conduct.list_peers(health.learners, 0, 100, make_rules(24, 24, 2))
+  return losses.find_peer_loss(peers, health)
+
+
+def record(m, loss, *, first=5.0, t=100, **more):
+  figures = {"loss": round(loss * 1e6), "first_loss": round(first * 1e6)}
+  return Conduct(m, t, loss_count=9, **figures, **more)
+
+
+def test_peers_are_those_that_train_now_and_report_a_loss():
+  left, silent = record(1, 1.0, t=51), Conduct(2, 100)
+  excluded = record(3, 1.0, excluded="steer")
+  assert find_peer_loss(left, silent, excluded) is None
+  assert find_peer_loss(left, silent, excluded, record(4, 2.0, t=52)) == 2.0
+
+
+def test_a_peer_whose_loss_rises_is_no_evidence_against_anybody():
+  rising = record(1, 0.002, first=0.0)
+  assert find_peer_loss(rising) == math.inf
+  assert find_peer_loss(record(1, 9.0), record(2, 1.0), record(3, 2.0)) == 2.0
 
 
 def test_nothing_lasts_once_the_loss_is_no_longer_reported():

@@ -119,6 +119,12 @@ def test_measured_harm_is_refused_whatever_its_size(loss, factor, harm):
   assert reasons == ([Refusal.OUTLIER] if harm else [])
 
 
+def test_a_harm_waits_for_a_slower_peer():
+  run = Run(2)
+  assert run.round(None, USUAL, harm=HARM) is None
+  assert run.round(USUAL) == [0]
+
+
 def test_a_harm_that_all_learners_share_is_nobodys_fault():
   run = Run(3)
   for _ in range(30):
@@ -253,12 +259,38 @@ def test_the_only_learners_harm_counts_if_its_update_is_large(factor, scale):
   assert run.record(0).dismissed_life == (factor > 1)
 
 
-def test_harm_does_not_enter_the_model_when_its_peer_has_left():
+@pytest.mark.parametrize(("factor", "scale"), [(1, 1), (100, 0)])
+@pytest.mark.parametrize("how", ["left", "died", "excluded"])
+def test_the_last_learners_harm_counts_only_if_its_update_is_large(
+  how, factor, scale
+):
   run = Run(2)
-  run.syncer.member(0, 99, left=True)
-  for _ in range(40):
-    assert run.round(None, USUAL, harm=HARM, exempt=True) == [1]
-    assert run.scales() == [0]
+  match how:
+    case "left":
+      run.syncer.member(0, 99, left=True)
+    case "died":
+      run.lose(0)
+    case "excluded":
+      run.steer(exclude=(0,))
+  for _ in range(12):
+    assert run.round(None, factor * USUAL, harm=HARM) == [1]
+    assert run.scales() == [scale]
+  assert run.record(1).dismissed_life == (factor > 1)
+
+
+@pytest.mark.parametrize(("count", "most"), [(2, 1), (3, 1), (4, 2), (5, 2)])
+def test_the_guard_never_excludes_a_majority(count, most):
+  run = Run(count)
+  for m in range(1, count):  # All but learner 0 become faulty, one by one.
+    for run.lives[m] in (1, 2):
+      for _ in range(12):
+        run.send(m, USUAL, harm=HARM)
+        sound = [x for x in range(count) if not run.record(x).excluded]
+        run.round(
+          *[USUAL if x in sound and x != m else None for x in range(count)]
+        )
+    assert run.record(m).dismissed_life == 2
+  assert sum(bool(x.excluded) for x in run.commit.health.learners) == most
 
 
 def test_a_learner_is_believed_as_soon_as_its_peer_makes_the_same_change():

@@ -40,7 +40,7 @@ def test_a_round_with_refusals_and_a_second_attempt():
   collector.observe(sy.Merged(7, (), sy.Measures((0.75,), 4.0, 2.0)))
   refused = [Refused(m, 1, 1, Refusal.OUTLIER) for m in (0, 1)]
   refused.append(Refused(2, 1, 1, Refusal.MALFORMED))
-  found = collector.close(7, [AnswerId(7, 0, 1, 2)], refused)
+  found = collector.close(7, {AnswerId(7, 0, 1, 2): 1.0}, refused)
   assert [x.norm for x in found.updates] == [50, 5, 100, None]
   assert figures.name_scalars(found) == {
     "round/merged_norm": 4.0,
@@ -54,7 +54,7 @@ def test_a_round_with_refusals_and_a_second_attempt():
     **{f"compression_error/learner-{m}": 0.1 for m in (0, 1)},
     **{f"updates_refused/learner-{m}": 1.0 for m in (0, 1, 2)},
   }
-  (update,) = collector.close(8, [AnswerId(8, 1, 1, 1)], []).updates
+  (update,) = collector.close(8, {AnswerId(8, 1, 1, 1): 1.0}, []).updates
   assert (update.loss, update.norm, update.cosine) == (8.0, 10.0, None)
 
 
