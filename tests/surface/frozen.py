@@ -18,6 +18,7 @@ COMMITS = {
   "0.3.0": "3b38fda",
   "0.4.0": "4526cd51",
   "0.5.0": "779dc06c",
+  "0.6.0": "1196600e",
 }
 _SINCE_0_2_0, _SINCE_0_3_0 = list(COMMITS)[1:], list(COMMITS)[2:]
 # For each copy, its original module and the releases for which it is tested.
