@@ -32,6 +32,10 @@
 - `checkpoint`: Saves and restores the whole training state on all hosts. It
   fails if the hosts share no folder, or the state differs. It warns if saving
   takes over 30 s.
+- `probe`: Takes one step of the guard's probe: it copies the state, and takes
+  the step twice. It is skipped with `sync.outlier_factor=0`. It fails if that
+  fails, as it does without room for the copy. It warns if the two losses differ
+  by more than 0.1%.
 - `experts`: Times one grouped product and its gradients at a device's shapes,
   with up to 16,384 rows, against a dense product with as many operations. It is
   skipped for models without grouped products. It fails if the results differ by

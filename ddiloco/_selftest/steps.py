@@ -16,6 +16,7 @@ from ddiloco._selftest.hosts import Hosts
 from ddiloco._selftest.record import CheckResult, Steps
 from ddiloco.config import Config, learner_value
 from ddiloco.engine import loading, peaks
+from ddiloco.engine._learner.merged_step import MERGED_LOSS
 from ddiloco.engine.learner_arrays import LearnerArrays
 from ddiloco.engine.records import Held
 from ddiloco.protocol.learner_types import ApplyFragments, Encode, Settle, Step
@@ -28,10 +29,15 @@ REMEDY = (
   "If memory ran out, raise learners.microbatches, lower learners.batch_size, "
   "set model.remat, or split the model over more devices with learners.mesh."
 )
+PROBE_REMEDY = (
+  "A probe needs room for a copy of the state, and sync.outlier_factor=0 turns "
+  f"it off with the guard. {REMEDY}"
+)
 _SERIES_S = 45.0  # A series has fewer steps if they would take longer.
 _STEPS_MIN = 2
 _MEMORY_SHARE_MAX = 0.95
 _SLOWDOWN_MAX = 1.25
+_LOSS_TOLERANCE = 1e-3  # GPUs do not promise the same bits twice.
 
 
 class Trainer:
@@ -100,6 +106,33 @@ class Trainer:
     found = self._measured(steps, rounds.count, compile_s, step_s)
     self.state = arrays.copy_state(last=True)
     return judge(found, alone), found
+
+  def probe(self) -> CheckResult:
+    """Takes a step of the guard's probe, whose two models are the same here."""
+    if not self._config.sync.outlier_factor:
+      return CheckResult("skip", "sync.outlier_factor is 0")
+    state, self.state = self.state, None
+    arrays = LearnerArrays(self._config, self._model, state)
+    del state
+    arrays.warm_up(0)
+    begun_s = time.perf_counter()
+    arrays.finish(arrays.step(Step(1, 0, 0, 0, from_merged=True)))
+    text = f"{time.perf_counter() - begun_s:.3g} s a step"
+    self.state, metrics = arrays.copy_state(last=True), arrays.last_metrics
+    if "loss" not in metrics:
+      return CheckResult("skip", "the program reports no loss")
+    own, merged = metrics["loss"], metrics[MERGED_LOSS]
+    if not math.isclose(own, merged, rel_tol=_LOSS_TOLERANCE):
+      text = f"the same step has the losses {merged:.6g} and {own:.6g}"
+      remedy = (
+        "Make the program's batch and step depend only on their arguments. If "
+        "they do, report this as a bug."
+      )
+      return CheckResult("warn", text, remedy)
+    peak, limit = max(map(_read_memory, jax.local_devices()))
+    if peak and limit:
+      text += f", device memory {gib(peak)} of {gib(limit)}"
+    return CheckResult("ok", text)
 
   def _measured(
     self, steps: int, rounds: int, compile_s: float, step_s: float

@@ -112,6 +112,7 @@ class _Suite:
     check(
       "checkpoint", self._checkpoint, checkpoints.REMEDY, after=("exchange",)
     )
+    check("probe", self._probe, steps.PROBE_REMEDY, after=("exchange",))
     # It comes last, so that its arrays do not count in the steps' peak memory.
     check("experts", self._experts, experts.REMEDY, after=machine)
     text = self._hosts.first(record.to_json(self._report))
@@ -238,6 +239,9 @@ class _Suite:
       self._report.without_exchange, upload
     )
     return outcome
+
+  def _probe(self) -> CheckResult:
+    return self._trainer.probe()
 
   def _pace(self) -> CheckResult:
     link, series = self._report.store, self._report.with_exchange

@@ -96,11 +96,13 @@ class LearnerArrays:
     self._trainer.compile_copy()
 
   def _compile(self) -> None:
-    """Runs every program that updates and commits need, to no effect."""
+    """Runs every program that updates, commits and probes need, to no effect."""
     with self._trainer.edit(()) as leaves:
       for p in range(self._layout.num_fragments):
         self._encoder.warm_up(p, leaves)
         self._versions.warm_up(p, leaves)
+        if self._config.sync.outlier_factor:
+          self._merged_step.warm_up(p)
 
   def _refresh(self) -> None:
     """Follows a step that changed shardings, or began at the merged model."""

@@ -6,8 +6,8 @@ from unittest import mock
 import pytest
 
 from ddiloco.config import from_dict
-from ddiloco.engine._learner import merged_step
 from ddiloco.engine._learner.loss_probe import LossProbe
+from ddiloco.engine._learner.merged_step import MergedStep
 from experiments import pages
 from experiments._workloads import faults
 from experiments._workloads.draws import Workload
@@ -67,14 +67,14 @@ def test_a_probe_does_not_change_a_programs_training(tmp_path):
   case = Case(THREE, Fault("direction", 1.0, onset=10_000))
   _, plain = simulate(case, tmp_path / "plain", rounds=48)
   turns = itertools.cycle([False, False, False, True])
-  copy = mock.Mock(wraps=merged_step._copy_to_host)
+  spy = {"autospec": True, "side_effect": MergedStep.begin}
   with (
     mock.patch.object(
       LossProbe, "wants_merged", property(lambda _: next(turns))
     ),
-    mock.patch.multiple(merged_step, _MOVED_BYTES_MIN=0, _copy_to_host=copy),
+    mock.patch.object(MergedStep, "begin", **spy) as begin,
   ):
     store, probed = simulate(case, tmp_path / "probed", rounds=48)
-  assert copy.called and probed["params_digest"] == plain["params_digest"]
+  assert begin.called and probed["params_digest"] == plain["params_digest"]
   result = runs.replay(store)
   assert (result["matched"], result["first_mismatch"]) == (16, None)

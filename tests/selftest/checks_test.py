@@ -1,5 +1,6 @@
 """Each check of the self-test passes where all is well, and can fail."""
 
+import itertools
 import json
 
 import jax
@@ -20,6 +21,7 @@ from ddiloco._selftest import (
 )
 from ddiloco._selftest.hosts import Hosts
 from ddiloco.config import from_dict
+from ddiloco.engine._learner import trainer
 from ddiloco.engine._run import sizes as sizes_lib
 from ddiloco.live.checkpoint import Checkpoints
 from ddiloco.live.exchange import TensorStoreExchange
@@ -203,6 +205,7 @@ def test_steps_are_timed_with_rounds(tmp_path, no_codecs, monkeypatch, down):
   config = CONFIG.with_keys("codec", down=down)
   report, checks, _ = run_suite(tmp_path, config, url=str(tmp_path))
   assert report.failed == [] and checks["checkpoint"].status != "skip"
+  assert checks["probe"].status == "ok"
   assert report.with_exchange.rounds == report.with_exchange.steps > 0
   assert len(uploads[0]) in sizes_lib.of_config(config).answer
   assert list(tmp_path.iterdir()) == []
@@ -215,6 +218,32 @@ def test_a_loss_that_is_not_finite_fails(tmp_path, no_codecs, monkeypatch):
   )
   report, checks, _ = run_suite(tmp_path)
   assert report.failed == ["steps"] and "not finite" in checks["steps"].text
+
+
+@pytest.mark.slow
+def test_no_memory_for_a_probe_fails(tmp_path, no_codecs, monkeypatch):
+  def exhausted(*_):
+    raise MemoryError("RESOURCE_EXHAUSTED")
+
+  monkeypatch.setattr(trainer, "copied", exhausted)
+  report, checks, _ = run_suite(tmp_path)
+  assert report.failed == ["probe"]
+  assert "sync.outlier_factor=0" in checks["probe"].remedy
+  unguarded = CONFIG.with_keys("sync", outlier_factor=0.0)
+  assert run_suite(tmp_path, unguarded)[1]["probe"].status == "skip"
+
+
+@pytest.mark.slow
+def test_a_batch_that_cannot_be_repeated_is_a_warning(
+  tmp_path, no_codecs, monkeypatch
+):
+  kind, calls = type(program.build(CONFIG, 0, cache_dir="")), itertools.count()
+  make = kind.batch
+  monkeypatch.setattr(
+    kind, "batch", lambda self, _, count: make(self, next(calls), count)
+  )
+  check = run_suite(tmp_path)[1]["probe"]
+  assert check.status == "warn" and "the same step has" in check.text
 
 
 def test_no_memory_for_the_anchors_fails(tmp_path, no_codecs, monkeypatch):

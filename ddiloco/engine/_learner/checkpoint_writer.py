@@ -63,9 +63,10 @@ class CheckpointWriter:
 
   def start(self, command: Checkpoint) -> Work | None:
     """Copies the state if a checkpoint is due; returns any new work."""
-    if not self._is_due():
+    context, is_last = self._context, self._context.has_ended()
+    if not self._is_due() or (context.copies.is_probe_waiting and not is_last):
       return None
-    state = self._context.arrays.copy_state(self._context.has_ended())
+    state = context.arrays.copy_state(is_last)
     if self._unlogged.put(_Copy(command, state)):
       return Work(Lane.ORDERED, self._flush_log())
     return None

@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 from ddiloco.engine._interfaces.arrays import LearnerArrays
 from ddiloco.engine._learner.dismissal import DismissalWatch
+from ddiloco.engine._learner.state_copies import StateCopies
 from ddiloco.engine._learner.training import TrainingMeter
 from ddiloco.engine.actor import Lane, TapeWriter, Work
 from ddiloco.engine.ports import ExchangeError, Job
@@ -22,6 +23,7 @@ class LearnerContext:
   event_log: TapeWriter
   meter: TrainingMeter
   dismissal: DismissalWatch
+  copies: StateCopies
   has_ended: Callable[[], bool]  # whether the last step has been taken
 
   def run_after_log(

@@ -88,6 +88,13 @@ class Inventory:
     rebase = updates.rebaser(self._up, where)
     return [*programs, Program("keep steps", rebase, arguments)]
 
+  def list_probing_programs(self, p: int) -> list[Program]:
+    """Returns what a program's probe runs for fragment p; see `merged_step`."""
+    if not self._config.sync.outlier_factor:
+      return []
+    copy = updates.copier(self._pieces.shardings[p])
+    return [Program("copy anchors", copy, (self._pieces.specs(p),))]
+
   def fragment_programs(self, p: int) -> list[Program]:
     """The programs that send an update of fragment p and apply a commit."""
     sync, where = self._config.sync, self._pieces.shardings[p]
@@ -150,7 +157,7 @@ class Inventory:
     )
 
   def state_programs(self, state: object) -> list[Program]:
-    """The programs of joins, checkpoints, snapshots and transfers to a peer.
+    """The programs of joins, checkpoints, probes, snapshots and transfers.
 
     `state` is the model's abstract state. Blocks are moved by one device at a
     time, and their programs are listed for the largest shard only.

@@ -48,7 +48,8 @@ def _lower_all(
   several_hosts = jax.process_count() > 1
   inventory, seen = Inventory(config, layout, params, several_hosts), set()
   for p in range(layout.num_fragments):
-    for each in inventory.fragment_programs(p):
+    probing = inventory.list_probing_programs(p)
+    for each in (*inventory.fragment_programs(p), *probing):
       if each.key not in seen:
         seen.add(each.key)
         yield each.lower()

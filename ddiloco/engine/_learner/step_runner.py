@@ -16,6 +16,7 @@ class _Call:
 
   result: StepResult
   returned_ns: int
+  is_postponed: bool  # It was to be a step of a probe, which has to wait.
 
 
 class StepRunner:
@@ -45,7 +46,8 @@ class StepRunner:
   def start(self, command: Step) -> Work:
     """Dispatches a step; returns the work of waiting for it."""
     overhead_ns, self._overhead_ns = self._overhead_ns, 0
-    call = _Call()
+    call, command = _Call(), self._context.copies.admit(command)
+    call.is_postponed = self._context.copies.is_probe_waiting
 
     def dispatch() -> None:
       call.result = self._context.arrays.step(command)
@@ -67,7 +69,7 @@ class StepRunner:
   ) -> Job[StepDone]:
     step, result = command.step, call.result
     self._context.arrays.prefetch(command.first_sample + result.samples)
-    read_loss = functools.partial(self._read_loss, command, result)
+    read_loss = functools.partial(self._read_loss, command, call)
     if self._watcher is None:
       yield Ready(result.metrics)
       loss, late_loss = read_loss(), None
@@ -91,11 +93,13 @@ class StepRunner:
       self._context.event_log.complete_later(done, completion)
     return done
 
-  def _read_loss(self, command: Step, result: StepResult) -> float:
+  def _read_loss(self, command: Step, call: _Call) -> float:
     """Takes the metrics of each step once, in order, when it is computed."""
     arrays = self._context.arrays
-    loss = arrays.finish(result)
+    loss = arrays.finish(call.result)
     self.last_computed = command.step, arrays.last_metrics
     self._context.meter.add_step(arrays.last_metrics)
-    self._context.dismissal.note_step(arrays.last_metrics, command.from_merged)
+    if not call.is_postponed:  # A probe compares losses of the same time.
+      dismissal = self._context.dismissal
+      dismissal.note_step(arrays.last_metrics, command.from_merged)
     return loss

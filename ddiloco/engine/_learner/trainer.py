@@ -5,10 +5,9 @@ whose leaves may have any type and sharding.
 """
 
 import contextlib
-import copy
 import logging
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import jax
 
@@ -25,8 +24,6 @@ from ddiloco.engine.placing import DevicePieces
 from ddiloco.engine.ports import Batch, Program, State, StepResult
 from ddiloco.protocol.learner_types import Step
 from ddiloco.protocol.messages import Settings
-
-_Tree = TypeVar("_Tree")
 
 
 class Parameters(Protocol):
@@ -98,7 +95,7 @@ class Trainer(Parameters, Protocol):
     """Returns a state that survives the next step, unless it is the `last`."""
 
   def compile_copy(self) -> None:
-    """Compiles `copy_state` ahead of the first checkpoint."""
+    """Compiles `copy_state` ahead of the first checkpoint or probe."""
 
 
 class _Prefetched(NamedTuple):
@@ -132,6 +129,7 @@ class ProgramTrainer:
     self.data_order = self._feed.order
     self._batch_size = self._program.samples_per_step  # of the last step
     self._prefetched: _Prefetched | None = None
+    self._recompiles_copy = False  # after the next step
     _warn_of_ignored_batch(config, self._batch_size)
 
   # --- Steps ----------------------------------------------------------------
@@ -168,14 +166,19 @@ class ProgramTrainer:
     return StepResult(self._run(command, batch), tokens, len(samples))
 
   def rehearse(self, command: Step) -> dict[str, object]:
-    """Dispatches a step whose batch can be used again; returns its metrics."""
-    return self._run(command, duplicate(self._take_batch(command).batch))
+    """Dispatches a step that will be taken again; returns its metrics."""
+    batch = self._take_batch(command).batch
+    self._prefetched = None  # A step may consume its batch, or donate it.
+    return self._run(command, batch)
 
   def _run(self, command: Step, batch: Batch) -> dict[str, object]:
     clock = command.run_tokens if self._clock == "tokens" else command.seen
     self.state, metrics = self._program.step(
       self.state, batch, make_count(clock)
     )
+    if self._recompiles_copy:
+      self._recompiles_copy = False
+      compile_copy(self.state)
     return _detach(metrics, self.state)
 
   def _take_batch(self, command: Step) -> _Prefetched:
@@ -208,6 +211,8 @@ class ProgramTrainer:
   def compile_copy(self) -> None:
     """See `Trainer`."""
     compile_copy(self.state)
+    # A first step may make arrays of plain numbers, or place arrays anew.
+    self._recompiles_copy = True
 
   # --- Parameters -----------------------------------------------------------
 
@@ -260,19 +265,6 @@ def warn_unless_followed(own: Config, steered: Config) -> None:
       "the run's inner settings differ from this learner's config, but its "
       "program has no method steer(config). Restart it with the new config."
     )
-
-
-def duplicate(tree: _Tree) -> _Tree:
-  """Like `copied`, but compiles nothing, so it suits rare work in mid-run."""
-
-  def copy_leaf(leaf: object) -> object:
-    if isinstance(leaf, jax.Array):
-      where = leaf.sharding if leaf.committed else None
-      return jax.device_put(leaf, where, may_alias=False)
-    return copy.copy(leaf)
-
-  copies: _Tree = jax.tree.map(copy_leaf, tree)
-  return copies
 
 
 def _detach(metrics: dict[str, object], state: State) -> dict[str, object]:

@@ -65,6 +65,7 @@ class Follower:
     part, island = self._part, self._island
     match message:
       case messages.RunStep():
+        self._free(message.unused)  # A probe needs their room.
         result = self.arrays.step(message.command)
         self.arrays.prefetch(message.command.first_sample + result.samples)
       case messages.EncodeUpdate():
@@ -76,8 +77,7 @@ class Follower:
         part.deliveries.wait_for(message, self.raise_failure)
         part.deliveries.apply(message)
       case messages.KeepCopy():
-        for number in message.unused:
-          del self._copies[number]
+        self._free(message.unused)
         self._copies[message.number] = part.keep(message.number, message.whole)
       case messages.SaveCheckpoint():
         copy = self._copies[message.number].state
@@ -94,6 +94,10 @@ class Follower:
         self._sender.submit(self.guard, spread.send_anchors, island, anchors)
       case _:
         assert_never(message)
+
+  def _free(self, numbers: tuple[int, ...]) -> None:
+    for number in numbers:
+      del self._copies[number]
 
   def _tree(self, number: int | None) -> object:
     """The arrays that the leader reads from under this number."""

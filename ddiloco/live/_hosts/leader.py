@@ -89,7 +89,7 @@ class IslandArrays:
   def step(self, command: Step) -> StepResult:
     """Dispatches an inner step."""
     with self._order:
-      self._island.send(messages.RunStep(command))
+      self._island.send(messages.RunStep(command, self._take_unused()))
       if not self.repeats_steps:  # Before a loop's step, anchors may move.
         return self._arrays.step(command)
     return self._arrays.step(command)  # A program's call may block.
@@ -146,14 +146,16 @@ class IslandArrays:
     return self._keep(whole=True)
 
   def _keep(self, *, whole: bool) -> Captured:
-    unused = tuple(self._unused.pop() for _ in range(len(self._unused)))
     number = next(self._numbers)
     with self._order:
-      self._island.send(messages.KeepCopy(number, whole, unused))
+      self._island.send(messages.KeepCopy(number, whole, self._take_unused()))
       captured = self._part.keep(number, whole)
     # A tuple has no weak references, but this array exists as long as its copy.
     weakref.finalize(captured.state.finite, self._unused.append, number)
     return captured
+
+  def _take_unused(self) -> tuple[int, ...]:
+    return tuple(self._unused.pop() for _ in range(len(self._unused)))
 
   # --- What the leader does alone, without starting a program -----------------
 

@@ -176,9 +176,10 @@ Request = (
 
 
 class RunStep(Record, frozen=True):
-  """Dispatch an inner step."""
+  """Free the `unused` copies, and dispatch an inner step."""
 
   command: Step
+  unused: tuple[int, ...] = ()
 
 
 class EncodeUpdate(Record, frozen=True):

@@ -26,7 +26,8 @@ _PROGRESS_EVERY = 5  # programs
 SENDING = ("take", "encode", "eager step")  # Others of a round apply a commit.
 _PURPOSES = {
   "keep steps": "outage",
-  "copy state": "checkpoint, snapshot",
+  "copy anchors": "probe",
+  "copy state": "checkpoint, probe, snapshot",
   "check state": "checkpoint",
   "checksum state": "checkpoint",
   "read block": "snapshot, peer",
@@ -69,15 +70,18 @@ class Summary:
 def list_engine_programs(
   config: Config, shapes: resident.Shapes, hosts: int
 ) -> Iterator[tuple[Program, tuple[int, ...]]]:
-  """Each distinct program of the engine, and the fragments that use it."""
+  """Each distinct program, and the fragments whose rounds run it."""
   layout = loading.lay_out(config, shapes.params)
   inventory = Inventory(config, layout, shapes.params, hosts > 1)
   distinct: dict[Hashable, tuple[Program, list[int]]] = {}
+  probing: dict[Hashable, Program] = {}
   for p in range(layout.num_fragments):
     for program in inventory.fragment_programs(p):
       distinct.setdefault(program.key, (program, []))[1].append(p)
+    probing |= {x.key: x for x in inventory.list_probing_programs(p)}
   for program, fragments in distinct.values():
     yield program, tuple(fragments)
+  yield from ((program, ()) for program in probing.values())
   rules = rules_without_run(config)
   if rules.paced and not rules.keeps_progress:
     largest = max(range(layout.num_fragments), key=layout.fragment_bytes)

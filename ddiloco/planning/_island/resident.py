@@ -13,8 +13,8 @@ The shardings come from the learner's own code. These arrays are counted:
   held while commits stop: tau updates, and one residual for each open round,
   with round trips of up to tau steps. A round counts as the largest group of
   fragments that a syncer may form.
-- a copy for saving: one copy of the state for a checkpoint or a peer; with
-  snapshots, also of the anchors and residuals.
+- a copy for saving or probing: one copy of the state for a checkpoint, a peer
+  or the guard's probe; with snapshots, also of the anchors and residuals.
 - a copy for evaluating: the merged model, with `eval.where=islands`.
 """
 
@@ -59,7 +59,7 @@ class Resident:
   anchors: int
   residuals: int
   open_rounds: int  # updates and new versions, or what an outage holds
-  copy: int  # while a checkpoint, a snapshot or a peer's state is written
+  copy: int  # for a checkpoint, a snapshot, a peer or a probe
   evaluated: int = 0  # the merged model, while the island evaluates it
 
   @property
@@ -72,7 +72,8 @@ class Resident:
     return (
       f"training state {gib(self.state)}, anchors {gib(self.anchors)}, "
       f"residuals {gib(self.residuals)}, open rounds {gib(self.open_rounds)}, "
-      f"a copy for saving {gib(self.copy)}{evaluated * bool(self.evaluated)}"
+      f"a copy for saving or probing {gib(self.copy)}"
+      f"{evaluated * bool(self.evaluated)}"
     )
 
 
@@ -108,9 +109,10 @@ def count(config: Config, shapes: Shapes, hosts: int) -> Resident:
     in_flight.append(sizes)
   state, copy = device_bytes(shapes.state), 0
   has_peers = config.recovery.donors_max > 0 and config.learners.count > 1
+  saves = config.live.checkpoint_every_steps or has_peers
   if config.snapshot.every_rounds:  # It keeps arrays that commits replace.
     copy = state + sum(kept.values())
-  elif config.live.checkpoint_every_steps or has_peers:
+  elif saves or config.sync.outlier_factor:
     copy = state
   open_rounds = _count_open_rounds(
     config, in_flight, _count_round_steps(config, layout)

@@ -18,8 +18,8 @@ from jax.experimental import multihost_utils
 from jax.sharding import NamedSharding, PartitionSpec
 
 import ddiloco
-from ddiloco.engine._learner import merged_step
 from ddiloco.engine._learner.loss_probe import LossProbe
+from ddiloco.engine._learner.merged_step import MergedStep
 from tests.live.processes import DEADLINE_S
 
 RATE, INTERVAL, STEPS = 0.3, 4, 41
@@ -41,17 +41,17 @@ def make_params(*dtypes):
 
 @contextlib.contextmanager
 def probing():
-  """Starts every third step from the merged model, by way of the host."""
+  """Starts every third step from the merged model."""
   turns = itertools.cycle([False, False, True])
-  copy = mock.Mock(wraps=merged_step._copy_to_host)
+  spy = {"autospec": True, "side_effect": MergedStep.begin}
   with (
     mock.patch.object(
       LossProbe, "wants_merged", property(lambda _: next(turns))
     ),
-    mock.patch.multiple(merged_step, _MOVED_BYTES_MIN=0, _copy_to_host=copy),
+    mock.patch.object(MergedStep, "begin", **spy) as begin,
   ):
     yield
-  assert copy.called
+  assert begin.called
 
 
 def train(island, params, steps):

@@ -17,7 +17,7 @@ from tests.planning.island_test import SLICE, small
 
 pytestmark = pytest.mark.skipif(aot.available(), reason="libtpu is installed")
 OF_ROUNDS = {"take", "encode", "gather step", "add step", "keep steps", "put"}
-OF_STATE = {"copy state", "check state", "checksum state"}
+OF_STATE = {"copy state", "copy anchors", "check state", "checksum state"}
 OF_STATE |= {"read block", "write block"}
 FRAGMENT_BYTES, STEP_BYTES = 490e6, 65.5e6  # the flagship's
 
@@ -99,6 +99,7 @@ def test_the_flagship_fits_its_smallest_chips(tmp_path):
   by_name = {program["name"]: program for program in study["programs"]}
   purposes = {program["purpose"] for program in study["programs"]}
   assert purposes >= {"training", "initialisation", "loading", "evaluation"}
+  assert by_name["copy anchors"]["purpose"] == "probe"
   for name in OF_ROUNDS | OF_STATE:
     assert by_name[name]["temporary_bytes"] <= FRAGMENT_BYTES, name
     assert by_name[name]["peak_bytes"] >= sum(held.values()), name

@@ -84,7 +84,8 @@ def test_copies_and_open_rounds_follow_the_config():
   snapshots = count(flagship(snapshot={"every_rounds": 960}))
   assert snapshots.copy == usual.state + usual.anchors + usual.residuals
   never = {"live": {"checkpoint_every_steps": 0}, "recovery": {"donors_max": 0}}
-  assert count(flagship(**never)).copy == 0
+  assert count(flagship(**never)).copy == usual.state  # for a probe
+  assert count(flagship(**never, sync={"outlier_factor": 0})).copy == 0
   later = count(flagship(sync={"overlap_steps": 6}))
   assert later.open_rounds == pytest.approx(2 * usual.open_rounds, rel=0.1)
 

@@ -1,0 +1,46 @@
+"""Keeps a probe from copying the state while the devices hold another copy.
+
+A checkpoint, a snapshot and a transfer to a peer each hold a copy until their
+jobs end. So does a step that is `from_merged`, and a memory plan counts only
+one. Such a step is therefore taken as an ordinary one meanwhile, and the probe
+asks for it again. A program trains the same either way, so a replay need not
+know which it was.
+"""
+
+from msgspec.structs import replace
+
+from ddiloco.engine.actor import Work
+from ddiloco.engine.ports import Job
+from ddiloco.protocol.learner_types import Step
+
+
+class StateCopies:
+  """Tracks the jobs that hold a copy of the state."""
+
+  def __init__(self) -> None:
+    self._jobs: set[Job[object]] = set()  # Other threads change it.
+    # While it waits, no checkpoint begins, or they might follow without a gap.
+    self.is_probe_waiting = False
+
+  def track(self, work: Work | None) -> Work | None:
+    """Counts a copy until this work, and any that it returns, has ended."""
+    if work is None:
+      return None
+    self._jobs.add(work.job)
+    job = self._run(work.job)
+    job.__name__ = getattr(work.job, "__name__", job.__name__)
+    return replace(work, job=job)
+
+  def _run(self, job: Job[object]) -> Job[object]:
+    try:
+      result = yield from job
+      return self.track(result) if isinstance(result, Work) else result
+    finally:
+      self._jobs.discard(job)
+
+  def admit(self, command: Step) -> Step:
+    """Returns the step that may be taken now."""
+    self.is_probe_waiting = command.from_merged and bool(self._jobs)
+    if self.is_probe_waiting:
+      return replace(command, from_merged=False)
+    return command
