@@ -77,7 +77,7 @@ class LearnerArrays:
     self._trainer = trainer = make_trainer(config, model, state)
     self._encoder = UpdateEncoder(config, model, trainer, self._fragments)
     self._versions = VersionApplier(
-      config, model, trainer, self._fragments, self._encoder.take_merged
+      config, model, trainer, self._fragments, self._encoder
     )
     self._merged_step = MergedStep(trainer, self._fragments)
     self.repeats_steps = isinstance(trainer, ProgramTrainer)

@@ -147,8 +147,10 @@ def test_payloads_leave_the_devices():
   unwritten = [encode(arrays, t, 1, t % 3) for t in range(4, 12)]
   assert sum(map(is_on_devices, unwritten)) == config.sync.overlap_steps
   assert is_on_devices(unwritten[-1])
-  arrays.part(unwritten[-1])
-  assert not is_on_devices(unwritten[-1])
+  # Merged updates that wait for their versions count too.
+  arrays.settle(Settle(11, 1))
+  later = [encode(arrays, 12 + i, 1, 0) for i in range(3)]
+  assert sum(map(is_on_devices, unwritten + later)) == config.sync.overlap_steps
 
 
 def test_bytes_of_another_learner_and_what_is_not_finite_are_refused(learner):

@@ -46,11 +46,15 @@ class Inventory:
     layout: Layout,
     params: object,
     several_hosts: bool = False,
+    compiles: bool = False,
   ) -> None:
     """Takes parameters as sharded `jax.ShapeDtypeStruct`s; `ConfigError`.
 
     With `several_hosts`, the programs are those of an island of several
     processes, even if this process has all devices of the mesh.
+
+    On one host, the compiler chooses the shardings of an update. They are left
+    open, unless the inventory `compiles` the encoder to learn them.
     """
     self._config, self._layout = config, layout
     self._leaves = jax.tree.leaves(params)
@@ -58,7 +62,7 @@ class Inventory:
     self._up = updates.choose_codec(config, loading.make_codec(config))
     self._keeps = _progress.is_kept(config)
     self._down = loading.make_down_codec(config)
-    self._several_hosts = several_hosts
+    self._several_hosts, self._compiles = several_hosts, compiles
 
   def resident(self) -> Arrays:
     """The arrays that stay on the devices, besides the model's state."""
@@ -82,11 +86,14 @@ class Inventory:
     A learner whose steps are overwritten compiles them after its first outage.
     """
     where, pieces = self._pieces.shardings[p], self._pieces.specs(p)
-    programs, update = self._receive(p, self._up, "gather update")
+    update = self._describe_payload(p, self._up)
+    if self._compiles and not self._several_hosts:
+      chosen = self._make_encoder(p).lower().compile().output_shardings[0]
+      update = jax.tree.map(lambda x, w: x.update(sharding=w), update, chosen)
     is_merged = jax.ShapeDtypeStruct((), np.bool_)
     arguments = pieces, pieces, pieces, update, is_merged
     rebase = updates.rebaser(self._up, where)
-    return [*programs, Program("keep steps", rebase, arguments)]
+    return [Program("keep steps", rebase, arguments)]
 
   def list_probing_programs(self, p: int) -> list[Program]:
     """Returns what a program's probe runs for fragment p; see `merged_step`."""
@@ -99,14 +106,8 @@ class Inventory:
     """The programs that send an update of fragment p and apply a commit."""
     sync, where = self._config.sync, self._pieces.shardings[p]
     pieces: Specs = self._pieces.specs(p)
-    residual = self._list_residual(p)
-    kept = tuple(x.sharding for x in residual)
-    words = jax.eval_shape(lambda: codecs.rounding_words(0, 0, 0, 0, p))
-    encode = updates.encoder(
-      self._up, where, kept, self._everywhere(p), with_error=True
-    )
     programs: list[Program] = self._pieces.programs(p, self._leaves)
-    programs += [Program("encode", encode, (residual, pieces, pieces, words))]
+    programs.append(self._make_encoder(p))
     programs += self._step_programs(p)
     if sync.blend:
       blend = updates.blender(sync.blend, where)
@@ -118,6 +119,16 @@ class Inventory:
       t = jax.ShapeDtypeStruct((), np.int32)
       programs.append(Program("eager step", step, (pieces, pieces, t)))
     return programs
+
+  def _make_encoder(self, p: int) -> Program:
+    where, pieces = self._pieces.shardings[p], self._pieces.specs(p)
+    residual = self._list_residual(p)
+    kept = tuple(x.sharding for x in residual)
+    words = jax.eval_shape(lambda: codecs.rounding_words(0, 0, 0, 0, p))
+    encode = updates.encoder(
+      self._up, where, kept, self._everywhere(p), with_error=True
+    )
+    return Program("encode", encode, (residual, pieces, pieces, words))
 
   def _list_residual(self, p: int) -> Specs:
     shapes, where = self._layout.shapes(p), self._pieces.shardings[p]
@@ -135,26 +146,24 @@ class Inventory:
     if self._down is None:
       return []
     where, pieces = self._pieces.shardings[p], self._pieces.specs(p)
-    programs, step = self._receive(p, self._down, "gather step")
+    programs, step = [], self._describe_payload(p, self._down)
+    if self._several_hosts:
+      payload = self._down.payload_spec(self._layout.shapes(p))
+      gather = step_shares.gatherer(payload, where[0])
+      shares = step_shares.specs(payload, where[0])
+      programs.append(Program("gather step", gather, (shares,)))
     add: Any = step_adder(self._down, where)
     programs.append(Program("add step", add, (pieces, step)))
     if not self._keeps:
       programs.append(Program("copy version", updates.copier(where), (pieces,)))
     return programs
 
-  def _receive(
-    self, p: int, codec: codecs.Codec, name: str
-  ) -> tuple[list[Program], tuple[Specs, ...]]:
-    """Any program that brings a payload to every host, and its result."""
+  def _describe_payload(self, p: int, codec: codecs.Codec) -> tuple[Specs, ...]:
+    """A payload as a program gets it: on every device, if hosts are several."""
     payload = codec.payload_spec(self._layout.shapes(p))
-    if not (everywhere := self._everywhere(p)):
-      return [], payload
-    like = self._pieces.shardings[p][0]
-    gather = step_shares.gatherer(payload, like)
-    program = Program(name, gather, (step_shares.specs(payload, like),))
-    return [program], jax.tree.map(
-      lambda x: x.update(sharding=everywhere), payload
-    )
+    if everywhere := self._everywhere(p):
+      payload = jax.tree.map(lambda x: x.update(sharding=everywhere), payload)
+    return payload
 
   def state_programs(self, state: object) -> list[Program]:
     """The programs of joins, checkpoints, probes, snapshots and transfers.

@@ -46,7 +46,8 @@ def _lower_all(
   if hasattr(program, "lower"):
     yield cast(_Lowers, program).lower()
   several_hosts = jax.process_count() > 1
-  inventory, seen = Inventory(config, layout, params, several_hosts), set()
+  inventory = Inventory(config, layout, params, several_hosts, compiles=True)
+  seen = set()
   for p in range(layout.num_fragments):
     probing = inventory.list_probing_programs(p)
     for each in (*inventory.fragment_programs(p), *probing):

@@ -11,10 +11,11 @@ from typing import cast
 
 import jax
 import numpy as np
+from jax.sharding import Sharding
 
 from ddiloco.algo import codecs
 from ddiloco.config import Config
-from ddiloco.engine._learner import updates
+from ddiloco.engine._learner import payloads, updates
 from ddiloco.engine._learner.fragment import Fragment, get_origin, place
 from ddiloco.engine._learner.trainer import Parameters
 from ddiloco.engine._learner.updates import Pieces, Shardings
@@ -44,6 +45,8 @@ class UpdateEncoder:
     # By round, each with the residuals from before it was merged.
     self._merged: dict[int, Encoded] = {}
     self._errors: dict[int, list[jax.Array]] = {}  # of a round's newest update
+    # By fragment, the shardings that the arrays of its newest payload have.
+    self._payload_shardings: dict[int, list[Sharding]] = {}
 
   def encode(self, command: Encode) -> Encoded:
     """Dispatches the encoding of a round's outer gradients.
@@ -54,16 +57,23 @@ class UpdateEncoder:
     t, attempt = command.round, command.attempt
     if command.replaces:
       del self._pending[t, attempt - 1]
-    # Only an island's leader writes updates. The other processes keep the
-    # newest tau payloads on the devices, and so copy none in a healthy run.
-    kept = max(self._config.sync.overlap_steps, 1)
-    if len(self._pending) >= kept:
-      _move_to_host(list(self._pending.values())[-kept])
+    self._make_room()
     encoded = self._pending.get((t, attempt - 1))
     if encoded is None or encoded.contributions != command.contributions:
       encoded = self._encode_anew(command)
     self._pending[t, attempt] = encoded
     return encoded
+
+  def _make_room(self) -> None:
+    """Leaves the newest tau payloads on the devices, with the next one.
+
+    So none is moved if the versions arrive within tau steps.
+    """
+    held = [*self._merged.values(), *self._pending.values()]
+    kept = max(self._config.sync.overlap_steps, 1) - 1
+    for encoded in held[: max(len(held) - kept, 0)]:
+      for p, payload in encoded.payloads.items():
+        encoded.payloads[p] = payloads.move_to_host(payload)
 
   def _encode_anew(self, command: Encode) -> Encoded:
     t, leaves = command.round, self._params.read()
@@ -95,7 +105,9 @@ class UpdateEncoder:
     )
     seed = self._config.seed
     words = codecs.rounding_words(seed, self._learner, t, attempt, p)
-    return encode(fragment.residual, origin, trained, words)
+    payload, *rest = encode(fragment.residual, origin, trained, words)
+    self._payload_shardings[p] = [x.sharding for x in jax.tree.leaves(payload)]
+    return payload, *rest
 
   def _step_eagerly(self, t: int, due: Collection[int]) -> None:
     """Takes an outer step with the own outer gradients."""
@@ -140,8 +152,11 @@ class UpdateEncoder:
       fragment, count = self._fragments[p], len(self._layout.shapes(p))
       feedback = cast(Pieces, merged.residuals[p][:count])
       fragment.residual = (*feedback, *fragment.residual[count:])
-    payload: codecs.Payload = jax.device_get(merged.payloads[p])
-    return payload
+    return merged.payloads[p]
+
+  def place(self, p: int, payload: codecs.Payload) -> codecs.Payload:
+    """Places a payload as a new one of fragment p, so one program takes all."""
+    return payloads.place(payload, self._payload_shardings.get(p))
 
   def _forget_merged(self, p: int) -> Encoded | None:
     """Removes fragment p from its merged update; returns that as it was."""
@@ -165,11 +180,11 @@ class UpdateEncoder:
   def capture(self) -> dict[tuple[int, int], Encoded]:
     """Returns the pending and the merged updates, for a snapshot."""
     merged = {(t, attempts.MERGED): x for t, x in self._merged.items()}
-    held = self._pending | merged
     # The processes of an island must agree on which arrays are on the devices.
-    for encoded in held.values():
-      _move_to_host(encoded)
-    return held
+    return {
+      key: x._replace(payloads=_read_payloads(x))
+      for key, x in (self._pending | merged).items()
+    }
 
   def restore(self, captured: Captured) -> None:
     """Takes over the updates of a snapshot."""
@@ -190,8 +205,7 @@ class UpdateEncoder:
 
 def serialize(encoded: Encoded) -> bytes:
   """Returns the bytes of an update's payloads."""
-  _move_to_host(encoded)
-  return codecs.to_bytes(encoded.payloads)
+  return codecs.to_bytes(_read_payloads(encoded))
 
 
 def _leave_out(encoded: Encoded, p: int) -> Encoded:
@@ -205,6 +219,7 @@ def _leave_out(encoded: Encoded, p: int) -> Encoded:
   )
 
 
-def _move_to_host(encoded: Encoded) -> None:
-  """Frees the devices of an update's payloads; waits until they are ready."""
-  encoded.payloads.update(jax.device_get(encoded.payloads))
+def _read_payloads(encoded: Encoded) -> dict[int, codecs.Payload]:
+  """Returns this host's first replica of the payloads; waits for them."""
+  values: dict[int, codecs.Payload] = jax.device_get(encoded.payloads)
+  return values

@@ -5,7 +5,7 @@ earlier one. It then waits in its `Fragment` until a step boundary.
 """
 
 import operator
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -19,6 +19,7 @@ from ddiloco.engine._interfaces.arrays import Held
 from ddiloco.engine._learner import checks, updates
 from ddiloco.engine._learner.fragment import Fragment, Version, get_origin
 from ddiloco.engine._learner.trainer import Parameters
+from ddiloco.engine._learner.update_encoder import UpdateEncoder
 from ddiloco.engine._learner.updates import Pieces
 from ddiloco.engine._streaming import blocks, boxes, step_shares
 from ddiloco.engine.learner_bytes import copied
@@ -39,12 +40,11 @@ class VersionApplier:
     model: Model,
     params: Parameters,
     fragments: Sequence[Fragment],
-    take_merged: Callable[[int, bool], codecs.Payload | None],
+    encoder: UpdateEncoder,
   ) -> None:
-    """`take_merged` is that of the learner's `UpdateEncoder`."""
     layout, self._up = model.layout, model.codec
     self._sync, self._layout = config.sync, layout
-    self._keeps, self._take_merged = _progress.is_kept(config), take_merged
+    self._keeps, self._encoder = _progress.is_kept(config), encoder
     self._params, self._fragments = params, fragments
     self._checks = checks.CheckSchedule(layout)
     self.downlink = make_downlink(config, layout)
@@ -58,7 +58,7 @@ class VersionApplier:
         fragment = self._fragments[p]
         version = fragment.downloads.pop(command.round)
         anchors = self._move(p, version.anchors)
-        update = self._take_merged(p, command.keeps)
+        update = self._encoder.take_merged(p, command.keeps)
         if command.keeps:
           params, fragment.origin = self._rebase(p, anchors, update, leaves)
         else:
@@ -87,7 +87,7 @@ class VersionApplier:
         version,
         origin,
         params.pieces.take(p, leaves),
-        self._replicate(p, self._up, update),
+        self._encoder.place(p, update),
         is_merged,
       )
     rounded = params.round_like(p, exact, leaves)
@@ -173,7 +173,7 @@ class VersionApplier:
     anchors = self._fragments[p].anchors
     where = tuple(spec.sharding for spec in self.get_share_specs(p))
     for shares in steps:
-      step = self._gather(p, self._codec, self._params.move(shares, where))
+      step = self._gather(p, self._params.move(shares, where))
       anchors = self._add_step(p, anchors, step)
     self._fragments[p].downloads[t] = self._make_version(anchors)
 
@@ -196,25 +196,15 @@ class VersionApplier:
   def _unpack_step(self, p: int, data: bytes) -> codecs.Payload:
     """Returns the arrays of an outer step whose bytes every process has."""
     assert self.downlink is not None
-    return self._replicate(p, self._codec, self.downlink.unpack(p, data))
-
-  def _replicate(
-    self, p: int, codec: codecs.Codec, payload: codecs.Payload
-  ) -> codecs.Payload:
-    """Prepares a payload that every process has on its host for a program."""
+    payload = self.downlink.unpack(p, data)
     like = self._params.get_shardings(p)[0]
     if like.is_fully_addressable:
       return payload
-    specs = step_shares.specs(codec.payload_spec(self._layout.shapes(p)), like)
-    shares = put(
-      step_shares.flatten(payload, like), [x.sharding for x in specs]
-    )
-    return self._gather(p, codec, shares)
+    where = [spec.sharding for spec in self.get_share_specs(p)]
+    return self._gather(p, put(step_shares.flatten(payload, like), where))
 
-  def _gather(
-    self, p: int, codec: codecs.Codec, shares: Pieces
-  ) -> codecs.Payload:
-    payload = codec.payload_spec(self._layout.shapes(p))
+  def _gather(self, p: int, shares: Pieces) -> codecs.Payload:
+    payload = self._codec.payload_spec(self._layout.shapes(p))
     like = self._params.get_shardings(p)[0]
     return step_shares.gatherer(payload, like)(shares)
 

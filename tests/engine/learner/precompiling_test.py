@@ -61,7 +61,7 @@ def test_the_step_and_the_rounds_programs_compile_only_ahead(
   arrays.warm_up(0)
   jax.block_until_ready(arrays.step(Step(1, 0, 0, 0)).metrics)
   ahead = set(compiled(precompiling.THREAD_NAME))
-  expensive = {"step", "taker", "putter", "encode", "add"}
+  expensive = {"step", "taker", "putter", "encode", "add", "rebase"}
   assert ahead >= expensive
   assert not expensive & set(compiled("MainThread"))
 
