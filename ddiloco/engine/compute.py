@@ -22,7 +22,7 @@ from ddiloco.engine import loading
 from ddiloco.engine._data.handover import Handover, checking
 from ddiloco.engine._learner import snapshot_layout
 from ddiloco.engine._learner.precompiling import Precompiler
-from ddiloco.engine._learner.trainer import ProgramTrainer
+from ddiloco.engine._learner.trainer import ProgramTrainer, imitates_loop
 from ddiloco.engine._run import model_size
 from ddiloco.engine._streaming import streams
 from ddiloco.engine._syncer import initial as initial_lib
@@ -170,6 +170,8 @@ class JaxCompute:
       self._program = loading.load_program(config, None, cache_dir, **options)
     else:
       self.model = self._load(learner)
+      if imitates_loop(self.model.program):
+        self.facts["processes"] = 0
     self._learners = {} if learner is None else {learner: self.model}
     if learner is not None:
       count = learner_value(config.learners.devices, learner)

@@ -19,7 +19,11 @@ from ddiloco.config import Config, _steerable
 from ddiloco.engine._learner import measuring, skips, snapshot_layout, updates
 from ddiloco.engine._learner.fragment import create_fragments, get_origin
 from ddiloco.engine._learner.merged_step import MergedStep
-from ddiloco.engine._learner.trainer import ProgramTrainer, Trainer
+from ddiloco.engine._learner.trainer import (
+  ProgramTrainer,
+  Trainer,
+  repeats_steps,
+)
 from ddiloco.engine._learner.update_encoder import UpdateEncoder, serialize
 from ddiloco.engine._learner.updates import blender as blender
 from ddiloco.engine._learner.version_applier import VersionApplier
@@ -80,7 +84,7 @@ class LearnerArrays:
       config, model, trainer, self._fragments, self._encoder
     )
     self._merged_step = MergedStep(trainer, self._fragments)
-    self.repeats_steps = isinstance(trainer, ProgramTrainer)
+    self.repeats_steps = repeats_steps(trainer)
     self.downlink, self.data_order = self._versions.downlink, trainer.data_order
     self._settings: Settings | None = None  # of the last step
     self._measurement = measuring.Measurement(program)

@@ -1,11 +1,14 @@
-"""The config of a workload. Everything about synchronization is the default."""
+"""The config of a workload.
+
+Synchronization has its defaults, but no tensor is cut to fill the fragments.
+"""
 
 import dataclasses
 
 import ml_collections
 
 from ddiloco import configs
-from experiments._workloads import draws
+from experiments._workloads import draws, perceptrons
 
 
 def get_config(seed: str = "0") -> ml_collections.ConfigDict:
@@ -23,8 +26,10 @@ def make_config(workload: draws.Workload) -> ml_collections.ConfigDict:
   config.learners.count = len(workload.slowdowns)
   config.learners.slowdown = workload.slowdowns
   config.inner.clock = "round"
-  config.stop.rounds, config.stop.tokens = draws.ROUNDS, 0
+  config.stop.rounds, config.stop.tokens = workload.rounds, 0
   config.eval.every_rounds = 0
+  if workload.model in perceptrons.MODELS:
+    config.sync.num_fragments = perceptrons.TENSORS
   if not workload.keeps_state:
     config.recovery.donors_max = config.recovery.checkpoint_rounds_max = 0
   return config

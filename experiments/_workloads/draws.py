@@ -4,13 +4,18 @@ import dataclasses
 import math
 import random
 
-ROUNDS = 288  # twelve intervals at the default H
+ROUNDS, LONG_ROUNDS = 288, 720  # 12 and 30 intervals at the default H
 MODELS = ("text", "images", "sparse", "adapters")
+FLAT_MODELS = ("plateau", "policy")  # Their training loss does not fall.
+BATCH = 64
+TINY_BATCHES = (4, 8)
 OPTIMIZERS = ("adamw", "sgd", "lion", "adagrad", "accumulating")
 SCHEDULES = ("constant", "warmup", "cosine", "drop", "restarts", "unfreeze")
 REPORTS = ("nothing", "loss", "loss and rate", "negative loss")
 DATA = ("alike", "one differs", "all differ", "one changes", "all change")
 EVENTS = ("none", "joins", "leaves", "restarts", "replaced", "syncer away")
+# With these, the other learners still cover the task if the last one leaves.
+SHARED_DATA = ("alike", "two kinds", "one is easier", "one is harder")
 COURSES = ("falls", "nears zero", "one rises", "all rise")  # of the losses
 
 
@@ -31,6 +36,9 @@ class Workload:
   keeps_state: bool = False  # A learner that starts gets an optimizer state.
   recipe: str = "none"
   course: str = "falls"
+  batch: int = BATCH
+  rounds: int = ROUNDS
+  as_loop: bool = False  # The guard treats each learner as a joined loop.
 
   @property
   def last(self) -> int:
@@ -56,7 +64,9 @@ class Workload:
     return self.schedule == "unfreeze" and step < self.schedule_step
 
   def compute_hardness(self, learner: int, step: int) -> float:
-    """Returns the share of wrong targets, which makes a loss rise by design."""
+    """Returns the share of wrong targets, which raises a loss by design."""
+    if self.data in ("one is easier", "one is harder"):
+      return 0.3 * ((learner == self.last) == (self.data == "one is harder"))
     rises = self.course == "all rise" or (
       self.course == "one rises" and learner == self.last
     )
@@ -71,6 +81,9 @@ class Workload:
       "all differ": learner,
       "one changes": int(is_last and has_changed),
       "all change": int(has_changed),
+      "two kinds": learner % 2,
+      "one is easier": 0,
+      "one is harder": 0,
     }[self.data]
 
   def list_remaining(self) -> range:
@@ -116,7 +129,24 @@ def draw(seed: int) -> Workload:
     course=rng.choices(COURSES, (3, 1, 1, 1))[0],
   )
   if workload.course == "nears zero":  # Only that task can be solved exactly.
-    return dataclasses.replace(workload, model="images")
+    workload = dataclasses.replace(workload, model="images")
+  return _draw_extremes(workload, rng)
+
+
+def _draw_extremes(workload: Workload, rng: random.Random) -> Workload:
+  """Adds a loss that does not fall, a tiny batch or a long run, or several."""
+  is_flat = rng.random() < 0.4
+  if is_flat:  # Without a reported loss, nothing about them would be special.
+    workload = dataclasses.replace(
+      workload,
+      model=rng.choice(FLAT_MODELS),
+      reports=rng.choice(("loss", "loss and rate")),
+      course="falls",
+    )
+  if rng.random() < 0.35:
+    workload = dataclasses.replace(workload, batch=rng.choice(TINY_BATCHES))
+  if rng.random() < (0.6 if is_flat else 0.1):
+    workload = dataclasses.replace(workload, rounds=LONG_ROUNDS)
   return workload
 
 

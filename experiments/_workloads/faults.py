@@ -1,6 +1,6 @@
 """Chooses a fault of one learner, and the run around it, from a seed.
 
-The last learner has the fault, and reports its loss:
+The last learner has the fault, and reports its loss and its learning rate:
 
   direction  Its steps are multiplied by -0.3 to -4.
   factor     Its steps are multiplied by 3 to 30.
@@ -12,8 +12,9 @@ The last learner has the fault, and reports its loss:
 Sizes are drawn uniformly on a logarithmic scale. Half of the faults begin at
 once, and the others grow over one to four intervals. Half of the runs train the
 built-in model, and the others a small one with a drawn optimizer and schedule.
-All learners read data of one kind, so that the run without the faulty one has
-the same task. To simulate the fault of seed 7:
+Most of the small ones have unlike data: two kinds, or wrong targets on the
+faulty learner or on all others. The faulty learner never has a kind to itself,
+so the run without it has the same task. To simulate the fault of seed 7:
 
   ddiloco simulate --config=experiments/_workloads/faults.py:7 --workdir=runs/7
 """
@@ -87,14 +88,19 @@ def draw(seed: int) -> Case:
     ramp=rng.choice((0, rng.randrange(24, 97))),
   )
   count = rng.choice((2, 2, 3, 3, 4, 6, 8))
+  model, data = rng.choice(_MODELS), rng.choice(draws.SHARED_DATA)
+  if model == BUILT_IN or (data == "two kinds" and count == 2):
+    data = "alike"
   workload = dataclasses.replace(
     draws.draw(seed),
-    model=rng.choice(_MODELS),
-    reports=rng.choice(draws.REPORTS[1:]),
+    model=model,
+    reports="loss and rate",
     schedule=rng.choice(_SCHEDULES),
-    data="alike",
+    data=data,
     event="none",
     course="falls",
+    batch=draws.BATCH,
+    rounds=draws.ROUNDS,
     # The first learner sets the pace, with and without the faulty one.
     slowdowns=(1.0, *rng.choices((1.0, 1.0, 1.25, 2.0), k=count - 1)),
   )

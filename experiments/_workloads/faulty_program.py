@@ -22,6 +22,7 @@ def build(config: Config, learner: int | None, *, cache_dir: str) -> Program:
   program: Program = (built_in if is_built_in else small).build(
     dataclasses.replace(config, options=options), learner, cache_dir=cache_dir
   )
+  vars(program)["_imitates_loop"] = options["as_loop"]
   if learner == config.learners.count - 1:
     vars(program)["step"] = _FaultyStep(program, fault, config.seed)
   return program

@@ -22,7 +22,7 @@ _OPTIMIZERS = {
   "accumulating": (optax.MultiSteps(optax.adamw(1.0), 4), 6e-3),
 }
 _HELD_OUT_EXAMPLES = 4096  # for each learner
-_held_out_loss = jax.jit(tasks.compute_loss, static_argnums=0)
+_held_out_loss = jax.jit(tasks.compute_held_out_loss, static_argnums=0)
 
 
 class State(NamedTuple):
@@ -43,10 +43,10 @@ def build(
 class Program:
   """One learner of a workload."""
 
-  samples_per_step = 64
-
   def __init__(self, workload: draws.Workload, seed: int, learner: int) -> None:
     self._workload, self._seed, self._learner = workload, seed, learner
+    self.samples_per_step = workload.batch
+    self._imitates_loop = workload.as_loop
 
   def init(self) -> State:
     """Returns the initial state."""
@@ -85,6 +85,8 @@ class Program:
     wrong = round(workload.compute_hardness(m, step) * len(batch))
     targets[:wrong] = np.roll(targets[:wrong], 1)
     rate = _OPTIMIZERS[workload.optimizer][1] * workload.compute_rate(step)
+    if workload.optimizer == "sgd":  # A tiny batch would diverge otherwise.
+      rate *= (workload.batch / draws.BATCH) ** 0.5
     loss, gradient = _differentiate(
       workload.model,
       state.params,
@@ -105,7 +107,7 @@ class Program:
     """Returns the mean held-out loss on the data that is read at the end."""
     workload, rng, losses = self._workload, np.random.default_rng(0), []
     for m in workload.list_remaining():
-      domain = workload.choose_domain(m, draws.ROUNDS)
+      domain = workload.choose_domain(m, workload.rounds)
       examples = tasks.draw_examples(
         workload.model, domain, rng, _HELD_OUT_EXAMPLES, held_out=True
       )

@@ -5,8 +5,14 @@
   sparse    A rating from four IDs, most of which are rare. Each domain has its
             own rows of the embedding.
   adapters  Like `text`, with an adapter for each learner that only it trains.
+  plateau   A regression that starts near its optimum, so its loss is mostly the
+            optimizer's noise. Each domain has its own inputs.
+  policy    On-policy GRPO on a contextual bandit, with inputs as in `plateau`.
+            Its loss is the KL term, which starts at zero and rises. Its
+            held-out loss is minus the logarithm of the expected reward.
 
-All models share a residual trunk, whose tensors differ in shape and in scale.
+The first four share a residual trunk, whose tensors differ in shape and in
+scale. The last two are perceptrons of four tensors; see `perceptrons`.
 """
 
 import functools
@@ -17,6 +23,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+
+from experiments._workloads import perceptrons
 
 Params = dict[str, jax.Array]
 
@@ -38,6 +46,8 @@ class Batch(NamedTuple):
 
 def initialize(model: str, seed: int) -> Params:
   """Returns the initial parameters."""
+  if model in perceptrons.MODELS:
+    return perceptrons.initialize(model, seed)
   rng = np.random.default_rng(seed)
 
   def draw(rows: int, columns: int, gain: float = 1.0) -> np.ndarray:
@@ -61,6 +71,8 @@ def initialize(model: str, seed: int) -> Params:
 
 def compute_loss(model: str, params: Params, batch: Batch) -> jax.Array:
   """Returns the mean loss of a batch."""
+  if model in perceptrons.MODELS:
+    return perceptrons.compute_loss(model, params, batch.inputs, batch.targets)
 
   def stack(name: str, count: int) -> jax.Array:
     return jnp.stack([params[f"{name}{i}"] for i in range(count)])
@@ -82,6 +94,15 @@ def compute_loss(model: str, params: Params, batch: Batch) -> jax.Array:
     return jnp.mean(optax.huber_loss(outputs[:, 0], batch.targets))
   entropy = optax.softmax_cross_entropy_with_integer_labels
   return jnp.mean(entropy(outputs, batch.targets))
+
+
+def compute_held_out_loss(
+  model: str, params: Params, batch: Batch
+) -> jax.Array:
+  """Returns the figure by which a run is judged; lower is better."""
+  if model == "policy":
+    return -jnp.log(perceptrons.compute_reward(params, batch.inputs))
+  return compute_loss(model, params, batch)
 
 
 def _apply_block(
@@ -109,6 +130,8 @@ def draw_examples(
 
   Images that are `easy` have so little noise that their class is certain.
   """
+  if model in perceptrons.MODELS:
+    return perceptrons.draw_examples(model, domain, rng, count)
   truth = np.random.default_rng(domain)
   if model == "images":
     patterns = truth.normal(0, 0.3, (_CLASSES, _SIDE, _SIDE))

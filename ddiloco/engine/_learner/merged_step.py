@@ -16,7 +16,11 @@ from msgspec.structs import replace
 
 from ddiloco.engine._learner import updates
 from ddiloco.engine._learner.fragment import Fragment
-from ddiloco.engine._learner.trainer import ProgramTrainer, Trainer
+from ddiloco.engine._learner.trainer import (
+  ProgramTrainer,
+  Trainer,
+  repeats_steps,
+)
 from ddiloco.engine._learner.updates import Pieces
 from ddiloco.engine.ports import StepResult
 from ddiloco.protocol.learner_types import Step
@@ -35,13 +39,13 @@ class MergedStep:
     """Runs the programs that such a step needs for fragment p, to no effect."""
     where = self._trainer.get_shardings(p)
     merged = jax.block_until_ready(self._copy_anchors(p))
-    if not isinstance(self._trainer, ProgramTrainer):
+    if not repeats_steps(self._trainer):
       work = updates.subtracter(where)(merged, merged)
       jax.block_until_ready(updates.adder(where)(merged, work))
 
   def begin(self, command: Step) -> StepResult:
     """Dispatches the step."""
-    if isinstance(self._trainer, ProgramTrainer):
+    if repeats_steps(self._trainer):
       return self._step_twice(self._trainer, command)
     self._set_work_aside()
     return self._trainer.step(command)

@@ -7,7 +7,7 @@ whose leaves may have any type and sharding.
 import contextlib
 import logging
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeGuard
 
 import jax
 
@@ -121,6 +121,7 @@ class ProgramTrainer:
     self._config, self._layout = config, model.layout
     self._program: Program = model.program
     self.state = state
+    self.repeats_steps = not imitates_loop(self._program)
     leaves, self._treedef = jax.tree.flatten(self._program.params(state))
     self.pieces = DevicePieces(model.layout, leaves)
     self._clock = config.inner.clock
@@ -241,6 +242,19 @@ class ProgramTrainer:
   ) -> Pieces:
     """See `Parameters`."""
     return pieces
+
+
+def imitates_loop(program: Program) -> bool:
+  """Whether the guard is to treat a program as it treats a joined loop.
+
+  The studies of the guard ask for that, because a loop cannot be simulated.
+  """
+  return getattr(program, "_imitates_loop", False)
+
+
+def repeats_steps(trainer: Trainer) -> TypeGuard[ProgramTrainer]:
+  """Whether a trainer takes a step from the merged model twice."""
+  return isinstance(trainer, ProgramTrainer) and trainer.repeats_steps
 
 
 def _warn_of_ignored_batch(config: Config, samples: int) -> None:
