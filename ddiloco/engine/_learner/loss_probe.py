@@ -23,7 +23,9 @@ plateau, where an average of models is better than each of them.
   steps of its own before each block. As a probe changes a loop's training, its
   first one already waits for a rise beyond the noise.
 - While the steps do harm, the probe is repeated after every H steps, and the
-  losses of those steps count too.
+  losses of those steps count too. Only the third such result in a row allows a
+  dismissal. A fresh optimizer's first steps can do harm, and a slow learner
+  would otherwise be dismissed before it has measured again.
 
 Medians ignore a single hard batch, and a loop's loss that is one step late.
 """
@@ -44,6 +46,7 @@ _BLOCK_STEPS, _BLOCKS_MAX = 4, 4
 _ERROR_OVER_NOISE = 2.5
 _NOISE_OVER_MERGED = 3  # A few steps tell the noise only roughly.
 _PATIENCE_STEP, _PATIENCE_MAX = 0.25, 1.5
+_LASTING_HARMS = 3
 
 
 class LossProbe:
@@ -58,6 +61,7 @@ class LossProbe:
     self._reset(None)
 
   def _reset(self, harm: tuple[float, float] | None) -> None:
+    self._harms: int = self._harms + 1 if harm else 0  # found in a row
     self._reference: float | None = None
     self._recent = collections.deque[float](maxlen=_USUAL_STEPS)
     self._own: list[float] = []  # for the next result
@@ -70,6 +74,11 @@ class LossProbe:
   def wants_merged(self) -> bool:
     """Whether the next step should start from the merged model."""
     return self._merged_left > 0 and not self._own_left
+
+  @property
+  def is_lasting(self) -> bool:
+    """Whether so many probes in a row have found harm that a restart is due."""
+    return self._harms >= _LASTING_HARMS
 
   def add_own_loss(self, loss: float, health: Health) -> None:
     """Takes a finite loss of the own parameters, and the run's health."""

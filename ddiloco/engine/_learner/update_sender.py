@@ -41,11 +41,15 @@ class UpdateSender:
     self, command: Encode, encoded: EncodedUpdate
   ) -> Job[AnswerWritten | AnswerFailed]:
     """Returns the job that uploads an update whose encoding is dispatched."""
-    # Both are read now, because later steps and commits change them.
-    harm = self._context.dismissal.probe.harm
-    training = self._context.meter.describe(command, harm)
+    # These are read now, because later steps and commits change them.
+    probe = self._context.dismissal.probe
+    training = self._context.meter.describe(command, probe.harm)
+    # A repeated update may carry a harm that has passed.
+    is_exempt = self._context.rules.exempt or bool(
+      training.harm and not probe.is_lasting
+    )
     errors = self._context.arrays.get_errors(command)
-    return self._upload(command, encoded, training, errors)
+    return self._upload(command, encoded, training, errors, is_exempt)
 
   def settle(self, command: Settle) -> None:
     """Forgets the updates for a round that has been decided."""
@@ -58,6 +62,7 @@ class UpdateSender:
     encoded: EncodedUpdate,
     training: Training,
     errors: Sequence[SupportsFloat],
+    is_exempt: bool,
   ) -> Job[AnswerWritten | AnswerFailed]:
     arrays, t, attempt = self._context.arrays, command.round, command.attempt
     try:
@@ -70,13 +75,13 @@ class UpdateSender:
       training = replace(training, compression_error=relative_error)
       self._context.dismissal.note_update(command, norms, training)
       data = arrays.part(encoded)
-      written = yield from self._write(command, data, training)
+      written = yield from self._write(command, data, training, is_exempt)
     except ExchangeError as error:
       return AnswerFailed(t, attempt, str(error))
     return AnswerWritten(t, attempt, written)
 
   def _write(
-    self, command: Encode, data: bytes, training: Training
+    self, command: Encode, data: bytes, training: Training, is_exempt: bool
   ) -> Job[int]:
     """Writes an update and its header as one object; returns its size."""
     context, rules = self._context, self._context.rules
@@ -96,7 +101,7 @@ class UpdateSender:
       life_tokens=command.life_tokens,
       final=command.final or UNSET,
       training=UNSET if training == Training() else training,
-      exempt=rules.exempt or UNSET,
+      exempt=is_exempt or UNSET,
       timing=command.timing or UNSET,
     )
     key = keys.answer_header(

@@ -5,7 +5,8 @@ intervals of strikes, and at least 12 steps, a learner is dismissed: its process
 ends, and the next one starts from the merged model without its own optimizer
 state. If that process is dismissed too, the learner is excluded until somebody
 readmits it, unless the quorum needs it or the excluded learners would outnumber
-those that train. A user's loop is not dismissed by default.
+those that train. A learner is `exempt` from dismissal until it has measured its
+harm three times, and a user's loop always is by default.
 
 No round waits for an excluded learner, and nobody takes its state. The commits
 record the history and every decision, so they survive take-overs, and a replay

@@ -60,6 +60,20 @@ def test_harm_that_has_passed_is_forgotten(follow):
   assert harmful and max(harmful) < 250 and max(merged) < 250
 
 
+def test_harm_lasts_only_from_its_third_measurement_in_a_row():
+  probe, results = LossProbe(24, is_paired=True), []
+  probe.add_own_loss(2.0, TWO)
+  for own in 9.0, 9.0, 2.0, 9.0, 9.0, 9.0:
+    while not probe.wants_merged:
+      probe.add_own_loss(own, TWO)
+    while probe.wants_merged:
+      probe.add_own_loss(own, TWO)
+      probe.add_merged_loss(2.0, TWO)
+    results.append((bool(probe.harm), probe.is_lasting))
+  assert [harm for harm, _ in results] == [True, True, False, True, True, True]
+  assert [lasting for _, lasting in results] == [False] * 5 + [True]
+
+
 def test_harm_from_the_first_step_is_found(follow):
   _, harmful = follow(harm_by(1.0, steps=range(1, STEPS)))
   assert harmful[0] <= 16
