@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import re
 
 import pytest
 from msgspec.structs import replace
@@ -18,14 +19,16 @@ from tests.formats.commands_test import EARLIER
 from tests.launch.commands import launch
 
 OTHER_DIGEST = "0" * 64
+VARIANTS = {"steered": 12, "grouped": 13}
 
 
-@pytest.fixture(scope="module", params=[*EARLIER, "steered"])
+@pytest.fixture(scope="module", params=[*EARLIER, *VARIANTS])
 def past(request, tmp_path_factory):
   folder = tmp_path_factory.mktemp("stored")
-  if request.param == "steered":
-    return history.load(runs.unpack(12, folder, variant="_steered").open())
-  return history.load(runs.unpack(request.param, folder).open())
+  which = request.param
+  variant = f"_{which}" if which in VARIANTS else ""
+  run = runs.unpack(VARIANTS.get(which, which), folder, variant=variant)
+  return history.load(run.open())
 
 
 def check(past):
@@ -83,14 +86,15 @@ def dropped(item):
 MORE_TOKENS = in_first("contributions", raised("tokens"))
 ALTERATIONS = {
   "other data": (learner.Step, raised("first_sample"), "first sample"),
-  "another clock": (learner.Step, raised("run_tokens"), "clocks"),
+  "another clock": (learner.Step, raised("seen"), "clocks"),
+  "fewer tokens": (learner.Step, setting(run_tokens=-1), "clocks"),
   "a larger update": (learner.Encode, MORE_TOKENS, "work in the update"),
   "another residual": (learner.Settle, raised("attempt"), "settled"),
   "another fragment": (learner.ApplyFragments, setting(fragments=(99,)), "due"),
-  "kept steps": (learner.ApplyFragments, raised("kept_steps"), "kept since"),
+  "kept steps": (learner.ApplyFragments, raised("kept_steps"), "are kept"),
   "another weight": (syncer.Merge, in_first("counted", MORE_TOKENS), "work in"),
   "nobody merged": (syncer.Merge, setting(counted=()), "of commit"),
-  "a longer step": (learner.StepDone, raised("tokens"), "work in the update"),
+  "a longer step": (learner.StepDone, raised("tokens"), "work in|are kept"),
   "another syncer": (learner.CommitSeen, raised("epoch"), "syncer"),
   "another version": (
     syncer.Merged,
@@ -101,7 +105,7 @@ ALTERATIONS = {
   "no commit seen": (learner.CommitSeen, dropped, "must"),
   "no download": (learner.Fetched, dropped, "must"),
   "no merge": (syncer.Merged, dropped, "must"),
-  "no commit": (syncer.Committed, dropped, "next round"),
+  "no commit": (syncer.Committed, dropped, "next round|must close"),
   "another digest": (CommitDigest, setting(sha256=OTHER_DIGEST), "written"),
 }
 
@@ -119,8 +123,14 @@ def test_an_altered_record_is_found(past, name):
   told = check(alter(past, kind, change))
   mismatch = json.loads(json.dumps(told["first_mismatch"]))
   assert (mismatch["what"], told["matched"]) == ("history", 0)
-  assert promise in mismatch["broken"]
+  assert re.search(promise, mismatch["broken"])
   assert {"actor", "life", "index"} <= set(mismatch)
+
+
+def test_more_tokens_are_found_unless_the_release_estimated_them(past):
+  told = check(alter(past, learner.Step, raised("run_tokens")))
+  is_estimated = past.lives[0].header.format >= 13
+  assert (told["first_mismatch"] is None) == is_estimated
 
 
 def test_an_altered_commit_in_a_log_is_found(past):

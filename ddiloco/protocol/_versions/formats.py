@@ -39,6 +39,7 @@ from ddiloco.protocol._versions import (
   compat_format10,
   compat_format11,
   compat_format12,
+  compat_format13,
 )
 from ddiloco.types import WIRE_FORMAT
 
@@ -50,15 +51,18 @@ RELEASES: Mapping[int, str] = {
   11: "0.4.0",
   12: "0.5.0",
   13: "0.6.0",
+  14: "0.7.0",
 }
 # The state machines make the same decisions as they did in this format. Earlier
 # event logs are replayed from their recorded commands. Raise it whenever a
 # decision changes; the machines never repeat an earlier release's.
-SAME_DECISIONS_SINCE = 13
+SAME_DECISIONS_SINCE = 14
 # Earlier learners received a peer's exact moments, even those of a large model.
 REDUCED_MOMENTS_SINCE = 12
 # Earlier learners kept steps by copies of their parameters (`replay._copies`).
 KEEPS_WITHOUT_COPIES_SINCE = 13
+# Earlier learners did not estimate the run's tokens between commits.
+ESTIMATED_TOKENS_SINCE = 13
 # Earlier rounds are computed again with `spectral_format11`.
 BLAS_SPECTRAL_SINCE = 12
 # The train step and the merge give the same bits as they did in this format.
@@ -84,6 +88,7 @@ _CONVERSIONS: Mapping[int, _Conversion] = {
   10: _Conversion(compat_format10.upgraded, compat_format10.downgraded_commit),
   11: _Conversion(compat_format11.upgraded, compat_format11.downgraded_commit),
   12: _Conversion(compat_format12.upgraded, compat_format12.downgraded_commit),
+  13: _Conversion(compat_format13.upgraded, compat_format13.downgraded_commit),
 }
 
 

@@ -89,7 +89,7 @@ def _open(log: Life, schedule: Schedule) -> LearnerLog | SyncerLog:
     return SyncerLog(first, schedule)
   who = log.learner, log.incarnation
   require_equal((first.learner, first.incarnation), who, "learner and start")
-  return LearnerLog(first, schedule)
+  return LearnerLog(first, schedule, log.header.format)
 
 
 @contextlib.contextmanager

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from ddiloco.protocol._rounds import announced
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import Contribution
 from ddiloco.protocol.schedule import Schedule
@@ -29,8 +30,9 @@ class SyncerLog:
     self._offered: dict[AnswerId, tuple[Contribution, ...]] = {}
     self._inspecting: set[AnswerId] = set()
     self._valid: set[AnswerId] = set()
-    self._merging: set[int] = set()
-    self._merged: set[int] = set()
+    # The fragments of each round that is being merged, or has been.
+    self._merging: dict[int, tuple[int, ...]] = {}
+    self._merged: dict[int, tuple[int, ...]] = {}
     self._writing: tuple[int, str] | None = None  # a round and its digest
 
   def take(self, record: Record) -> None:
@@ -54,10 +56,10 @@ class SyncerLog:
       case Merged(round=t):
         require(t in self._merging, f"round {t} must close before its merge")
         found = [(x.version, x.epoch) for x in event.fragments]
-        due = [(t, self._epoch)] * len(self._schedule.fragments(t))
+        self._merged[t] = self._merging.pop(t)
+        newest = self._schedule.version_before
+        due = [(newest(p, t + 1), self._epoch) for p in self._merged[t]]
         require_equal(found, due, "the merged versions and their syncer")
-        self._merging.remove(t)
-        self._merged.add(t)
       case Committed(round=t):
         require_equal((t, event.digest), self._writing, "the written commit")
         self._writing = None
@@ -81,12 +83,22 @@ class SyncerLog:
           require(key in self._valid, f"the merged {key} must be valid")
           work = self._offered[key]
           require_equal(item.contributions, work, f"the work in {key}")
-        self._merging.add(t)
+        self._merging[t] = self._list_due(command)
       case CommitDigest(round=t):
-        following = self._schedule.next_round(self._committed)
-        require_equal(t, following, "the next round that is committed")
         require(
           t in self._merged, f"round {t} must be merged before its commit"
         )
-        self._merged.remove(t)
+        is_next = self._is_next(t, self._merged.pop(t))
+        require(is_next, f"round {t} must be the next round to be committed")
         self._writing = t, command.sha256
+
+  def _list_due(self, merge: Merge) -> tuple[int, ...]:
+    """Returns the fragments of a round, which may hold several global steps."""
+    if not merge.counted:
+      return self._schedule.fragments(merge.round)
+    return tuple(item.fragment for item in merge.counted[0].contributions)
+
+  def _is_next(self, t: int, fragments: tuple[int, ...]) -> bool:
+    """Whether round t has merged all that was due since the newest commit."""
+    due = announced.list_fragments(self._schedule, self._committed, t)
+    return t - self._committed <= self._schedule.interval and fragments == due
