@@ -1,35 +1,50 @@
 """What does the guard against faulty learners cost healthy training?
 
-Each seed draws a workload from `experiments/_workloads`: a small model of text,
-images or sparse IDs, an optimizer, a schedule, what its steps report, how the
-learners' data and speeds differ, and who joins or leaves. It trains for 288
-rounds with the default synchronization, and again with `sync.outlier_factor=0`.
-The workloads' losses have different units, so only their ratios mean anything.
-The settings below are those of seed 0. About half of the seeds use the recipe.
+Each seed draws a workload from `experiments/_workloads`: a small model, an
+optimizer, a schedule, what its steps report, how the learners' data and speeds
+differ, and who joins or leaves. It trains with the default synchronization, and
+again with `sync.outlier_factor=0`. The workloads' losses have different units,
+so only their ratios mean anything. The settings below are those of the first
+seed. About half of the seeds use the recipe.
 
-Half of the seeds have a training loss that nears zero, or that rises by design
-on one learner or on all. The guard was fixed before these seeds were run.
+Two fifths of the seeds train on a plateau or with a KL loss, and have four
+fragments. Half of the others have a loss that nears zero, or that rises by
+design. A third have a batch of 4 or 8 examples instead of 64, and nearly a
+third train for 720 rounds instead of 288.
+
+In the runs "on, in loops", the guard treats the learners as it treats joined
+loops: their probes change the training, and they are never restarted. The guard
+was fixed before these seeds were run.
 """
 
 from .._claims import WorstSeedClaim
 from ..study import Claim, Study
 
 _ON, _OFF = {"guard": "on"}, {"guard": "off"}
+_LOOPS = {"guard": "on, in loops"}
 
 STUDY = Study(
   paper="",
   config="experiments/_workloads/config.py",
-  grid={"guard": {"on": {}, "off": {"sync.outlier_factor": 0.0}}},
+  grid={
+    "guard": {
+      "on": {},
+      "on, in loops": {"options.as_loop": True},
+      "off": {"sync.outlier_factor": 0.0},
+    }
+  },
   keys={"variant": str},
   claims=[
     Claim("mean loss vs. no guard", _ON, _OFF, below=0.5),
     WorstSeedClaim("worst loss vs. no guard", _ON, _OFF, below=3),
     Claim("learners restarted", _ON, what="dismissed", below=0.001),
     Claim("learners excluded", _ON, what="excluded", below=0.001),
+    Claim("loops: mean loss vs. no guard", _LOOPS, _OFF, below=0.5),
+    WorstSeedClaim("loops: worst loss vs. no guard", _LOOPS, _OFF, below=3),
   ],
   baseline=_OFF,
   tokens=(0,),
   seeds=100,
-  first_seed=69_100,
+  first_seed=85_100,
   defaults={},
 )
