@@ -38,7 +38,8 @@ STUDY = Study(
       "leaves": {"faults": _write_baseline_script},
     }
   },
-  keys={"variant": str},
+  # A seed draws one batch for all its runs, so no program need be asked.
+  keys={"variant": str, "derived": ("batch",)},
   claims=[
     Claim("mean loss vs. the run without it", _FAULTY, _GONE, below=1),
     WorstSeedClaim("worst loss vs. that run", _FAULTY, _GONE, below=4),

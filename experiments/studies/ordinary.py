@@ -33,7 +33,8 @@ STUDY = Study(
       "off": {"sync.outlier_factor": 0.0},
     }
   },
-  keys={"variant": str},
+  # A seed draws one batch for all its runs, so no program need be asked.
+  keys={"variant": str, "derived": ("batch",)},
   claims=[
     Claim("mean loss vs. no guard", _ON, _OFF, below=0.5),
     WorstSeedClaim("worst loss vs. no guard", _ON, _OFF, below=3),
