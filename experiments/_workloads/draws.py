@@ -107,8 +107,8 @@ class Workload:
     }[self.event]
 
 
-def draw(seed: int) -> Workload:
-  """Returns the workload of a seed."""
+def draw(seed: int, *, extremes: bool = True) -> Workload:
+  """Returns the workload of a seed; see `_draw_extremes`."""
   rng = random.Random(seed)
   count = rng.choice((2, 2, 3, 3, 4))
   slowdowns = [1.0, *rng.choices((1.0, 1.0, 1.25, 2.0, 3.0), k=count - 1)]
@@ -130,7 +130,7 @@ def draw(seed: int) -> Workload:
   )
   if workload.course == "nears zero":  # Only that task can be solved exactly.
     workload = dataclasses.replace(workload, model="images")
-  return _draw_extremes(workload, rng)
+  return _draw_extremes(workload, rng) if extremes else workload
 
 
 def _draw_extremes(workload: Workload, rng: random.Random) -> Workload:

@@ -92,15 +92,13 @@ def draw(seed: int) -> Case:
   if model == BUILT_IN or (data == "two kinds" and count == 2):
     data = "alike"
   workload = dataclasses.replace(
-    draws.draw(seed),
+    draws.draw(seed, extremes=False),
     model=model,
     reports="loss and rate",
     schedule=rng.choice(_SCHEDULES),
     data=data,
     event="none",
     course="falls",
-    batch=draws.BATCH,
-    rounds=draws.ROUNDS,
     # The first learner sets the pace, with and without the faulty one.
     slowdowns=(1.0, *rng.choices((1.0, 1.0, 1.25, 2.0), k=count - 1)),
   )

@@ -8,9 +8,9 @@ so only their ratios mean anything. The settings below are those of the first
 seed. About half of the seeds use the recipe.
 
 Two fifths of the seeds train on a plateau or with a KL loss, and have four
-fragments. Half of the others have a loss that nears zero, or that rises by
-design. A third have a batch of 4 or 8 examples instead of 64, and nearly a
-third train for 720 rounds instead of 288.
+fragments. Most of the others have a loss that nears zero, or that rises by
+design. A quarter have a batch of 4 or 8 examples instead of 64, and a third
+train for 720 rounds instead of 288.
 
 In the runs "on, in loops", the guard treats the learners as it treats joined
 loops: their probes change the training, and they are never restarted. The guard

@@ -1,5 +1,6 @@
 """A faulty learner of the built-in model costs no more than its own work."""
 
+import dataclasses
 import itertools
 from unittest import mock
 
@@ -9,7 +10,7 @@ from ddiloco.config import from_dict
 from ddiloco.engine._learner.loss_probe import LossProbe
 from ddiloco.engine._learner.merged_step import MergedStep
 from experiments import pages
-from experiments._workloads import faults
+from experiments._workloads import draws, faults
 from experiments._workloads.draws import Workload
 from experiments._workloads.faults import Case, Fault
 from experiments.studies import drawn_faults
@@ -37,6 +38,7 @@ def test_the_published_seeds_draw_every_kind_of_case():
     itertools.product(faults.SIZES, (False, True))
   )
   assert {x.event for x in cases} == set(faults.EVENTS)
+  assert {x.workload.data for x in cases} == set(draws.SHARED_DATA)
   assert {x.workload.last + 1 for x in cases} == {2, 3, 4, 6, 8}
   assert sum(x.workload.model == faults.BUILT_IN for x in cases) >= 15
 
@@ -60,6 +62,17 @@ def test_steps_in_the_wrong_direction_are_refused(tmp_path):
   assert "ddiloco selftest" in warning and "sync." not in warning
   starts = [x["incarnations"] for x in summary["learners"].values()]
   assert starts[:2] == [1, 1] and starts[2] > 1
+
+
+@pytest.mark.soak
+def test_a_loop_that_steps_in_the_wrong_direction_is_refused(tmp_path):
+  loops = dataclasses.replace(THREE, as_loop=True)
+  case = Case(loops, Fault("direction", 1.0, onset=100))
+  _, baseline = simulate(case, tmp_path / "without", leaves=True)
+  _, summary = simulate(case, tmp_path / "with")
+  assert summary["eval"]["loss"] < 1.01 * baseline["eval"]["loss"]
+  assert summary["tokens_lost"]["refused:outlier"] > 0
+  assert [x["incarnations"] for x in summary["learners"].values()] == [1, 1, 1]
 
 
 @pytest.mark.slow

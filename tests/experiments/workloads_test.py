@@ -2,6 +2,7 @@
 
 import dataclasses
 import itertools
+import math
 import pathlib
 import re
 import threading
@@ -17,12 +18,14 @@ from flax.training.train_state import TrainState
 
 import ddiloco
 from ddiloco.config import from_dict
+from ddiloco.protocol._guard import losses
 from experiments import pages
 from experiments._claims import WorstSeedClaim
 from experiments._workloads import config as workload_config
 from experiments._workloads import draws
 from experiments._workloads.draws import Workload
 from experiments._workloads.program import Program
+from experiments.studies import ordinary
 from tests.live.processes import DEADLINE_S
 from tests.sim import runs
 
@@ -52,11 +55,25 @@ CASES = {
 }
 
 
+# In each, a learner's own loss is well above that of the merged model.
+FLAT_CASES = {
+  "a plateau": Workload("plateau", "lion", batch=8),
+  "GRPO with a slow learner": Workload("policy", slowdowns=(1, 1, 1, 2.0)),
+  "GRPO whose peer leaves": Workload(
+    "policy", event="leaves", event_round=30, slowdowns=(1.0, 1.0)
+  ),
+}
+
+
 def test_the_published_seeds_draw_every_practice_often():
-  drawn = [draws.draw(seed) for seed in range(100)]
-  assert len(set(drawn)) == 100 and drawn[7] == draws.draw(7)
+  first = ordinary.STUDY.first_seed
+  drawn = [draws.draw(first + i) for i in range(ordinary.STUDY.seeds)]
+  assert len(set(drawn)) == 100 and drawn[7] == draws.draw(first + 7)
+  assert sum(x.batch in draws.TINY_BATCHES for x in drawn) >= 20
+  assert {x.model for x in drawn} == {*draws.MODELS, *draws.FLAT_MODELS}
   axes = {
-    "model": draws.MODELS,
+    "model": draws.FLAT_MODELS,
+    "rounds": (draws.ROUNDS, draws.LONG_ROUNDS),
     "optimizer": draws.OPTIMIZERS,
     "schedule": draws.SCHEDULES,
     "reports": draws.REPORTS,
@@ -69,10 +86,10 @@ def test_the_published_seeds_draw_every_practice_often():
 
 
 def test_one_bad_seed_fails_a_claim_about_the_worst():
-  losses = {"a": [1.0, 1.04, 0.96], "b": [1.0, 1.0, 1.0]}
+  by_label = {"a": [1.0, 1.04, 0.96], "b": [1.0, 1.0, 1.0]}
   kept = [
     {"labels": {"x": label}, "seed": seed, "loss": loss}
-    for label, values in losses.items()
+    for label, values in by_label.items()
     for seed, loss in enumerate(values)
   ]
   claim = WorstSeedClaim("", {"x": "a"}, {"x": "b"}, below=3)
@@ -83,10 +100,10 @@ def test_one_bad_seed_fails_a_claim_about_the_worst():
 def simulate(workload, workdir, **sync):
   config = from_dict(workload_config.make_config(workload).to_dict())
   config = config.with_keys("sync", **sync)
-  assert config.sync.num_fragments == 24
+  assert config.sync.interval_steps == 24
   workdir.mkdir()
   store = runs.train(workdir, config, seed=0, faults=config.faults)
-  return runs.commits(store)[draws.ROUNDS].health, runs.summary(workdir)
+  return runs.commits(store)[workload.rounds].health, runs.summary(workdir)
 
 
 def check_simulated(workload, tmp_path):
@@ -104,7 +121,8 @@ def check_simulated(workload, tmp_path):
 @pytest.mark.parametrize("seed", [28, 39])
 def test_a_drawn_workload_is_left_alone(seed, tmp_path):
   # Near zero, the held-out data is harder, and its loss need not fall much.
-  workload = dataclasses.replace(draws.draw(seed), course="falls")
+  workload = draws.draw(seed, extremes=False)
+  workload = dataclasses.replace(workload, course="falls")
   check_simulated(workload, tmp_path)
 
 
@@ -114,10 +132,51 @@ def test_a_difficult_workload_is_left_alone(case, tmp_path):
   check_simulated(CASES[case], tmp_path)
 
 
+@pytest.mark.parametrize(
+  "as_loop",
+  [
+    pytest.param(False, marks=pytest.mark.soak),
+    pytest.param(True, marks=pytest.mark.slow),
+  ],
+)
+@pytest.mark.parametrize("case", FLAT_CASES)
+def test_a_loss_that_does_not_fall_is_no_harm(case, as_loop, tmp_path):
+  workload = dataclasses.replace(FLAT_CASES[case], as_loop=as_loop)
+  health, summary = simulate(workload, tmp_path / "on")
+  assert not any(x.refused or x.dismissed_life for x in health.learners)
+  _, unguarded = simulate(workload, tmp_path / "off", outlier_factor=0.0)
+  assert summary["eval"]["loss"] < 1.01 * unguarded["eval"]["loss"]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("case", FLAT_CASES)
+def test_the_merged_model_alone_would_take_that_loss_for_harm(
+  case, tmp_path, monkeypatch
+):
+  monkeypatch.setattr(losses, "find_peer_loss", lambda *_: -math.inf)
+  health, _ = simulate(FLAT_CASES[case], tmp_path / "on")
+  assert any(x.harm for x in health.learners)
+
+
+@pytest.mark.soak
+def test_a_slow_learners_fresh_optimizer_does_not_get_it_restarted(tmp_path):
+  workload = Workload(
+    "plateau",
+    "adagrad",
+    "unfreeze",
+    slowdowns=(1.0, 2.0),
+    schedule_step=110,
+    rounds=400,
+  )
+  health, _ = simulate(workload, tmp_path / "on")
+  assert health.learners[1].refused and not health.learners[1].dismissed_life
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", [28, 39, 5, 11])
 def test_a_drawn_workload_keeps_its_work_on_a_slow_store(seed, tmp_path):
-  config = from_dict(workload_config.make_config(draws.draw(seed)).to_dict())
+  workload = draws.draw(seed, extremes=False)
+  config = from_dict(workload_config.make_config(workload).to_dict())
   config = config.with_keys("sim", delay_s=3 * config.sim.step_s)
   store = runs.train(tmp_path, config, seed=0, faults=config.faults)
   health, summary = (
