@@ -100,7 +100,7 @@ class LearnerArrays:
     self._trainer.compile_copy()
 
   def _compile(self) -> None:
-    """Runs every program that updates, commits and probes need, to no effect."""
+    """Runs the programs of updates, commits and probes, to no effect."""
     with self._trainer.edit(()) as leaves:
       for p in range(self._layout.num_fragments):
         self._encoder.warm_up(p, leaves)

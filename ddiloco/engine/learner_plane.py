@@ -18,7 +18,6 @@ from ddiloco.engine._learner.commit_follower import CommitFollower
 from ddiloco.engine._learner.context import LearnerContext
 from ddiloco.engine._learner.dismissal import DismissalWatch
 from ddiloco.engine._learner.snapshot_writer import SnapshotWriter
-from ddiloco.engine._learner.state_copies import StateCopies
 from ddiloco.engine._learner.state_donor import StateDonor
 from ddiloco.engine._learner.step_runner import StepRunner
 from ddiloco.engine._learner.training import TrainingMeter
@@ -97,7 +96,6 @@ class LearnerPlane:
       learner, incarnation, rules, repeats_steps=repeats_steps
     )
     self._now_ns, self._before_step = now_ns, before_step
-    self._copies = StateCopies()
     context = LearnerContext(
       rules=rules,
       learner=learner,
@@ -106,7 +104,6 @@ class LearnerPlane:
       event_log=tape,
       meter=TrainingMeter(len(commit.fragments)),
       dismissal=self.dismissal,
-      copies=self._copies,
       has_ended=ended,
     )
     self._steps = StepRunner(
@@ -144,11 +141,11 @@ class LearnerPlane:
       case ApplyFragments():
         self._versions.apply(command)
       case Checkpoint():
-        work = self._copies.track(self._checkpoints.start(command))
+        work = self._checkpoints.start(command)
       case Snapshot():
-        work = self._copies.track(self._snapshots.start(command))
+        work = self._snapshots.start(command)
       case Give():
-        work = self._copies.track(self._donor.start(command))
+        work = self._donor.start(command)
     self._steps.count_overhead(begin_ns)
     return work
 

@@ -68,7 +68,7 @@ class CheckpointWriter:
       return None
     state = context.arrays.copy_state(is_last)
     if self._unlogged.put(_Copy(command, state)):
-      return Work(Lane.ORDERED, self._flush_log())
+      return context.copies.track(Work(Lane.ORDERED, self._flush_log()))
     return None
 
   def _is_due(self) -> bool:

@@ -23,8 +23,8 @@ class LearnerContext:
   event_log: TapeWriter
   meter: TrainingMeter
   dismissal: DismissalWatch
-  copies: StateCopies
   has_ended: Callable[[], bool]  # whether the last step has been taken
+  copies: StateCopies = dataclasses.field(default_factory=StateCopies)
 
   def run_after_log(
     self, work: Work, on_failure: Callable[[str], object]

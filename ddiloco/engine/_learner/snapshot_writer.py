@@ -34,7 +34,8 @@ class SnapshotWriter:
     self._is_writing = True
     order = self._claimer.known if self._claimer else None
     job = self._snapshot(command, self._context.arrays.capture(), order)
-    return self._context.run_after_log(Work(Lane.CHECKPOINT, job), self._cancel)
+    work = self._context.run_after_log(Work(Lane.CHECKPOINT, job), self._cancel)
+    return self._context.copies.track(work)
 
   def _cancel(self, reason: str) -> None:
     self._is_writing = False

@@ -7,6 +7,8 @@ asks for it again. A program trains the same either way, so a replay need not
 know which it was.
 """
 
+from types import GeneratorType
+
 from msgspec.structs import replace
 
 from ddiloco.engine.actor import Work
@@ -22,13 +24,12 @@ class StateCopies:
     # While it waits, no checkpoint begins, or they might follow without a gap.
     self.is_probe_waiting = False
 
-  def track(self, work: Work | None) -> Work | None:
+  def track(self, work: Work) -> Work:
     """Counts a copy until this work, and any that it returns, has ended."""
-    if work is None:
-      return None
     self._jobs.add(work.job)
     job = self._run(work.job)
-    job.__name__ = getattr(work.job, "__name__", job.__name__)
+    if isinstance(job, GeneratorType) and isinstance(work.job, GeneratorType):
+      job.__name__ = work.job.__name__
     return replace(work, job=job)
 
   def _run(self, job: Job[object]) -> Job[object]:

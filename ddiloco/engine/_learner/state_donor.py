@@ -41,9 +41,10 @@ class StateDonor:
   def start(self, command: Give) -> Work:
     """Copies the state; returns the work of sending it."""
     job = self._send(command, self._context.arrays.copy_state())
-    return self._context.run_after_log(
+    work = self._context.run_after_log(
       Work(Lane.CHECKPOINT, job), lambda reason: TransferEnded(command.nonce)
     )
+    return self._context.copies.track(work)
 
   def _send(self, command: Give, state: State) -> Job[TransferEnded]:
     yield Ready(state)

@@ -12,7 +12,7 @@ The shardings come from the learner's own code. These arrays are counted:
 - open rounds: the updates and new versions of tau steps or, if larger, what is
   held while commits stop: tau updates, and one residual for each open round,
   with round trips of up to tau steps. A round counts as the largest group of
-  fragments that a syncer may form.
+  fragments that a syncer may form. Older updates wait on the host.
 - a copy for saving or probing: one copy of the state for a checkpoint, a peer
   or the guard's probe; with snapshots, also of the anchors and residuals.
 - a copy for evaluating: the merged model, with `eval.where=islands`.
