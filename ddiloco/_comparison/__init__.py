@@ -104,7 +104,8 @@ def compare(
   model = program.UserModel(params, loss, batches, optimizer, heldout, device)
   size = configs.Size(learners, batch_size, steps, len(jax.tree.leaves(params)))
   with program.register(model) as keys, jax.default_device(device):
-    sides = configs.make_both(size, faults, settings, keys)
+    shapes = jax.eval_shape(lambda: params)
+    sides = configs.make_both(size, faults, settings, keys, shapes)
     results = {name: _simulate(name, x) for name, x in sides.items()}
   curves = {name: curve for name, (_, curve) in results.items()}
   plot = _line_charts.draw_lines(curves, "simulated time, s", "held-out loss")

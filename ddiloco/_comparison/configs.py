@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from ddiloco.config import Config, ConfigError, algorithms, seconds_to_ns
 from ddiloco.config._recipe import resolve
-from ddiloco.live._loop.place import changed
+from ddiloco.live._loop.place import changed, fit_fragments
 from ddiloco.protocol import faults as fault_script
 from ddiloco.protocol.faults import Fault
 
@@ -29,7 +29,11 @@ class Size(NamedTuple):
 
 
 def make_both(
-  size: Size, faults: str, settings: Mapping[str, Any], keys: Mapping[str, Any]
+  size: Size,
+  faults: str,
+  settings: Mapping[str, Any],
+  keys: Mapping[str, Any],
+  params: object = None,
 ) -> dict[str, Config]:
   """Returns the learners' config and the baseline's, by the names to show."""
   if reserved := sorted(settings.keys() & set(_RESERVED)):
@@ -52,6 +56,8 @@ def make_both(
     },
     resolve.all_set({"recipe": "auto", **settings}),
   )
+  if params is not None:
+    decoupled = fit_fragments(decoupled, settings, params)
   script = _read_faults(faults, decoupled)
   stop = {"stop": {"rounds": 0, "tokens": size.steps * batch}}
   baseline = changed(

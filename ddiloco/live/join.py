@@ -2,6 +2,7 @@
 
 import atexit
 import contextlib
+import functools
 import math
 import os
 import pathlib
@@ -91,8 +92,11 @@ def join(
       if not hosts.leads:
         return Island(None, params, learner, None, hosts=hosts)
   place_lib.warn_of_unused(settings)
+  describe = functools.partial(leaves_lib.describe_tensors, params)
   try:
-    run, exchange = place_lib.find(str(place), workdir, run_key_file, settings)
+    run, exchange = place_lib.find(
+      str(place), workdir, run_key_file, settings, describe
+    )
   except BaseException as error:
     if hosts is not None:
       hosts.fail(error)

@@ -19,7 +19,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec, Sharding
 from ddiloco.algo._kernels import cpu
 from ddiloco.algo._meshes import automatic
 from ddiloco.algo.fragments import frozen_paths, named_leaves
-from ddiloco.config import ConfigError
+from ddiloco.config import Config, ConfigError
 from ddiloco.engine.placing import put
 from ddiloco.live._loop.in_place import InPlaceLeaf
 
@@ -268,6 +268,20 @@ def is_replicated(leaves: Leaves, stored: Mapping[str, Shape] | None) -> bool:
       return False
     varies = varies or bool(first.size and first.min() != first.max())
   return varies
+
+
+def describe_tensors(
+  params: Any, config: Config
+) -> dict[str, jax.ShapeDtypeStruct]:
+  """The shapes of a new run's tensors; none if the parameters are refused."""
+  try:
+    with jax.set_mesh(None):  # The loop's mesh may have explicit axes.
+      replicated = is_replicated(numeric_leaves(params), None)
+    frozen = config.sync.frozen
+    tree = Tree(params, frozen, replicated=replicated, collective=False)
+  except ConfigError:  # The island raises it again when it starts.
+    return {}
+  return {k: jax.ShapeDtypeStruct(x, _F32) for k, x in tree.shapes.items()}
 
 
 class Tree:

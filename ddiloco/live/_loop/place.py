@@ -10,10 +10,11 @@ import threading
 import time
 import urllib.parse
 import uuid
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from ddiloco import config as config_lib
+from ddiloco.algo.fragments import make_layout
 from ddiloco.config import Config, ConfigError, _progress, _steerable
 from ddiloco.config._recipe import resolve
 from ddiloco.config.schema import flatten
@@ -69,6 +70,31 @@ def new_config(settings: Settings) -> Config:
   return changed(Config(), _DEFAULTS, resolve.all_set(settings))
 
 
+def fit_fragments(config: Config, settings: Settings, params: object) -> Config:
+  """Lowers the number of fragments to the most that a small model can fill.
+
+  A number that the settings ask for stays. So does the config of parameters
+  that have no layout at all, which are refused when they are laid out.
+  """
+  if "sync.num_fragments" in flatten(settings):
+    return config
+  sync = config.sync
+  for count in range(sync.num_fragments, 0, -1):
+    try:
+      make_layout(
+        params,
+        count,
+        sync.fragmentation,
+        layer_pattern=sync.layer_pattern,
+        frozen=sync.frozen,
+        layer_axis=sync.layer_axis,
+      )
+    except ValueError:
+      continue
+    return changed(config, {"sync": {"num_fragments": count}})
+  return config
+
+
 def warn_of_unused(settings: Settings) -> None:
   """Warns of the settings that a loop has no use for."""
   if unused := [key for key in flatten(settings) if _UNUSED.fullmatch(key)]:
@@ -121,8 +147,12 @@ def find(
   workdir: str | pathlib.Path | None,
   run_key_file: str | None,
   settings: Settings,
+  describe_model: Callable[[Config], object] | None = None,
 ) -> tuple[RunLocation, SealedExchange]:
-  """Checks the place and the settings, and opens the run; `ConfigError`."""
+  """Checks the place and the settings, and opens the run; `ConfigError`.
+
+  For a new run, `describe_model` returns the shapes of its tensors.
+  """
   config, is_url = new_config(settings), "://" in place
   for path, what in ((place, "place"), (workdir or "", "workdir")):
     workdir_lib._refuse_remote(str(path), what)  # noqa: SLF001
@@ -143,8 +173,11 @@ def find(
     config = workdir_lib.config_of_run(folder, exchange)
     config = continue_config(config, folder, exchange, settings)
     return RunLocation(config, folder, url, key, settings), exchange
-  given = config
-  config = new_config(first_settings.share(exchange, settings, new_config))
+  given, shared = config, first_settings.share(exchange, settings, new_config)
+  config = new_config(shared)
+  # The workdir's config must be right at once: a peer's syncer may read it.
+  if describe_model and (tensors := describe_model(config)):
+    config = fit_fragments(config, shared, tensors)
   consent.require(config, None, given, how=_CONSENT)
   if recipe := resolve.described(config):
     announce(recipe)
