@@ -385,8 +385,9 @@ class Island:
   def final_params(self, timeout_s: float | None = None) -> Any:
     """Closes the island, waits until no learner trains, and returns `params`.
 
-    So every learner that calls this gets the same parameters. It raises
-    `TimeoutError` if others are still training after `timeout_s`.
+    So every learner that calls this gets the same parameters. If the run has no
+    syncer meanwhile, this loop's is started again. It raises `TimeoutError` if
+    others are still training after `timeout_s`.
     """
     self.start().close()
     if self._failed:

@@ -60,6 +60,8 @@ These are all keys, each with its writer:
 - `loop/average.<digest>.<m>` (a learner of `ddiloco.join`): The round and the
   f32 values of the learner's last call of `island.average`. `<digest>` is a
   hash of that state's paths and shapes.
+- `loop/syncer.<m>.<life>` (a learner of `ddiloco.join`): An empty object, which
+  says that this start of the learner keeps a syncer.
 - `transfer/<donor>.<recipient>.<nonce>.request` (the learner that starts): A
   request for a peer's state. The peer (the donor) adds `.part-<i>` and then
   `.header`.

@@ -434,7 +434,8 @@ class LeaderRole(Role):
   def await_end(self, timeout_s: float | None) -> None:
     """See `Role`."""
     with self._opened():
-      running.await_end(self._setup, timeout_s)
+      with contextlib.closing(self._role):
+        self._role.await_end(timeout_s, self._syncer_flags)
       self._take_newest()
       running.write_report(self._setup)
 

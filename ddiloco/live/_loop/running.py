@@ -13,32 +13,32 @@ from typing import NamedTuple
 
 import jax
 
-from ddiloco.config import Config, seconds_to_ns
+from ddiloco.config import OWN_LOOP, seconds_to_ns
 from ddiloco.engine._progress.idling import IdleMeter
 from ddiloco.engine.actor import Actor, Work
 from ddiloco.engine.learner_life import LearnerLife
-from ddiloco.engine.ports import Exchange, ExchangeError
 from ddiloco.engine.telemetry import LearnerTelemetry
 from ddiloco.live import free_number
 from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._loop import ending
 from ddiloco.live._loop.place import WRITING
 from ddiloco.live._loop.share_log import ShareLog
 from ddiloco.live.children import OwnSyncer
 from ddiloco.live.driver import Driver
 from ddiloco.live.log import logger
-from ddiloco.live.monitor import Monitor
+from ddiloco.live.monitor import Monitor, View
 from ddiloco.live.setup import Setup
-from ddiloco.protocol import keys
 from ddiloco.protocol import learner as machine
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.learner_options import LoopLeft
 from ddiloco.protocol.learner_types import LearnerState
 from ddiloco.protocol.messages import Commit, Member
-from ddiloco.protocol.rules import COMPLETED
+from ddiloco.protocol.rules import COMPLETED, rules_without_run
 from ddiloco.report import summary
 from ddiloco.types import SECOND_NS
 
 _LOOK_S = 0.1
+_PEERS_S = 0.25  # between two looks at the peers of a loop that leaves
 _ABORT_S = 5.0  # for a learner that may be waiting for a lost process
 
 
@@ -47,34 +47,6 @@ class _Outcome(NamedTuple):
 
   why: str
   error: BaseException | None = None
-
-
-class _LeaseMonitor:
-  """Tells whether any syncer is at work, by the renewals of its lease."""
-
-  def __init__(self, exchange: Exchange, config: Config) -> None:
-    self._exchange, live = exchange, config.live
-    self._every_s = max(live.dead_after_s, live.lease_s)
-    self._seen: bytes | None = None
-    self._looked_s: float | None = None
-
-  def are_silent(self) -> bool:
-    """Whether there was no renewal for a while; it seldom reads the store."""
-    now_s, before_s = time.monotonic(), self._looked_s
-    if before_s is not None and now_s - before_s < self._every_s:
-      return False
-    before, self._looked_s = self._seen, now_s
-    try:
-      self._seen = _lease(self._exchange)
-    except ExchangeError:
-      self._looked_s = now_s
-      return False
-    return before_s is not None and self._seen == before
-
-
-def _lease(exchange: Exchange) -> bytes | None:
-  item = exchange.get(keys.lease(0))
-  return None if item is None else item.value
 
 
 class LoopRunner:
@@ -87,7 +59,9 @@ class LoopRunner:
     """Takes a function that raises if waiting has become pointless."""
     self._setup, self._check = setup, check
     self._syncer: OwnSyncer | None = None
-    self._leases = _LeaseMonitor(setup.exchange, setup.config)
+    live = setup.config.live
+    silence_s = max(live.dead_after_s, live.lease_s)
+    self._leases = ending.LeaseMonitor(setup.exchange, silence_s)
     self._role: LearnerLife | None = None
     self._driver: Driver | None = None
     self._telemetry: LearnerTelemetry | None = None
@@ -134,6 +108,8 @@ class LoopRunner:
       target=self._live, args=[self._driver, self._role], daemon=True
     ).start()
     self._await_turn()
+    if self._syncer is not None and not self.over:
+      ending.announce_syncer(setup.exchange, learner, self._state.incarnation)
 
   def _live(self, driver: Driver, role: LearnerLife) -> None:
     try:
@@ -249,30 +225,102 @@ class LoopRunner:
     if self.over == COMPLETED:
       return
     setup, live = self._setup, self._setup.config.live
-    actor, learner = self._actor, self._state.learner
-    last = max((reply.round for reply in self._state.answers), default=0)
-    monitor, lease = Monitor(setup.exchange, setup.config), None
+    last = own = max((reply.round for reply in self._state.answers), default=0)
+    monitor = Monitor(setup.exchange, setup.config)
     monitor.poll()
-    view, begun_s = monitor.view, time.monotonic()
-    if self._syncer is not None and view.round < last:
-      lease = _lease(setup.exchange) or b""
-    while view.round < last and not any(
-      view.is_live(m) for m in view.members if m != learner
-    ):
-      if view.commit and course.ended(actor.rules, view.commit):
+    view, timer = monitor.view, ending.MergeTimer(setup.exchange, live)
+    if self._syncer is not None:
+      if setup.config.program == OWN_LOOP:  # Other runs have a launcher's.
+        self._stay_for_peers(monitor, own)
+      if self._list_peers(view):
+        return
+      last = max(own, ending.find_last_round(setup.exchange))
+      timer.expect_syncer()
+    while view.round < last and not self._list_peers(view):
+      if self._has_ended(view):
         return
       self._check_all()
-      waited_s = time.monotonic() - max(view.commit_s, begun_s)
-      if waited_s > live.dead_after_s:
+      if timer.has_expired(view, may_start=self._has_syncer()):
         self._raise_for_syncer()
-        if lease is None or waited_s > live.start_deadline_s:
+        if view.round < own:
           logger.warning("no syncer has merged the last updates yet")
-          return
-      # Its own syncer may still be starting: time counts once a lease changes.
-      if lease is not None and lease != (_lease(setup.exchange) or b""):
-        lease, begun_s = None, time.monotonic()
+        return
       time.sleep(live.poll_max_s)
       monitor.poll()
+
+  def _stay_for_peers(self, monitor: Monitor, own_round: int) -> None:
+    """Waits a bounded time for peers to end, unless one can take over."""
+    view, begun_s = monitor.view, time.monotonic()
+    before = dict(view.members)
+    while (peers := self._list_peers(view)) and self._has_syncer():
+      heirs = ending.select_with_syncer(self._setup.exchange, peers)
+      # A killed peer counts as live for a while. Heartbeats begin with a step.
+      is_alive = any(not x.steps or x != before.get(x.learner) for x in heirs)
+      if is_alive or (heirs and view.round >= own_round):
+        return
+      if self._has_ended(view):
+        return
+      stay_s = ending.compute_stay_s(view, self.interval_steps)
+      if time.monotonic() - begun_s > stay_s:
+        logger.warning(
+          "learner %d leaves with its syncer, and the learners that still "
+          "train have none: %s. Unless ddiloco syncer runs elsewhere, call "
+          "island.final_params() here, or let them join with syncer=True.",
+          self._state.learner,
+          ", ".join(str(x.learner) for x in peers),
+        )
+        return
+      self._check()
+      time.sleep(_PEERS_S)
+      monitor.poll()
+
+  def _list_peers(self, view: View) -> list[Member]:
+    """Returns the other learners that train."""
+    others = sorted(view.members.keys() - {self._state.learner})
+    return [view.members[m] for m in others if view.is_live(m)]
+
+  def _has_syncer(self) -> bool:
+    return self._syncer is not None and not self._syncer.error
+
+  def _has_ended(self, view: View) -> bool:
+    rules = rules_without_run(self._setup.config)
+    return view.commit is not None and course.ended(rules, view.commit)
+
+  def await_end(self, timeout_s: float | None, flags: list[str] | None) -> None:
+    """Waits until no learner trains, and what they have sent is merged.
+
+    If no syncer is at work meanwhile, it starts one with these flags, if any.
+    """
+    setup, live = self._setup, self._setup.config.live
+    monitor, begun_s = Monitor(setup.exchange, setup.config), time.monotonic()
+    view, idle = monitor.view, IdleMeter()
+    timer = ending.MergeTimer(setup.exchange, live)
+    leases = ending.LeaseMonitor(setup.exchange, live.lease_s)
+    while True:
+      monitor.poll()
+      training = list(filter(view.is_live, view.members))
+      if training or view.away:
+        timer.restart()
+      elif ending.find_last_round(setup.exchange) <= view.round:
+        return
+      # Some updates are never merged, such as those of too small a quorum.
+      elif timer.has_expired(view, may_start=self._has_syncer()):
+        return
+      if flags and leases.are_silent() and not self._has_ended(view):
+        self.keep_syncer(flags)
+        timer.expect_syncer()
+        flags = None
+      now_s = time.monotonic()
+      if timeout_s is not None and now_s - begun_s > timeout_s:
+        raise TimeoutError(
+          f"the run has not ended within {timeout_s} s. It is at round "
+          f"{view.round}, and these learners are training: {training}."
+        )
+      incarnations = [(x.incarnation, x.steps) for x in view.members.values()]
+      sign = view.round, incarnations
+      most_ns = seconds_to_ns(live.heartbeat_s)
+      rest_ns = idle.measure_rest_ns(seconds_to_ns(now_s), sign, 0, most_ns)
+      time.sleep(max(live.poll_max_s, _LOOK_S, rest_ns / SECOND_NS))
 
   def close(self) -> None:
     """Ends the syncer, and lets go of the arrays."""
@@ -281,6 +329,7 @@ class LoopRunner:
     if self._telemetry is not None:
       self._telemetry.close()
     self._role = self._driver = self._step = None
+    self._syncer = self._telemetry = None
 
 
 def write_report(setup: Setup) -> None:
@@ -295,34 +344,6 @@ def write_report(setup: Setup) -> None:
       error,
       setup.workdir,
     )
-
-
-def await_end(setup: Setup, timeout_s: float | None) -> None:
-  """Waits until no learner trains, and what they have sent is merged."""
-  live, begun_s = setup.config.live, time.monotonic()
-  monitor, active_s = Monitor(setup.exchange, setup.config), begun_s
-  view, idle = monitor.view, IdleMeter()
-  while True:
-    monitor.poll()
-    now_s, training = time.monotonic(), list(filter(view.is_live, view.members))
-    if training or view.away:
-      active_s = now_s
-    else:
-      sent = map(keys.answer_round, setup.exchange.list(keys.ANSWERS))
-      if all((t or 0) <= view.round for t in sent):
-        return
-      # Some updates are never merged, such as those of too small a quorum.
-      if now_s - max(active_s, view.commit_s) > live.dead_after_s:
-        return
-    if timeout_s is not None and now_s - begun_s > timeout_s:
-      raise TimeoutError(
-        f"the run has not ended within {timeout_s} s. It is at round "
-        f"{view.round}, and these learners are training: {training}."
-      )
-    incarnations = [(x.incarnation, x.steps) for x in view.members.values()]
-    sign, most_ns = (view.round, incarnations), seconds_to_ns(live.heartbeat_s)
-    rest_ns = idle.measure_rest_ns(seconds_to_ns(now_s), sign, 0, most_ns)
-    time.sleep(max(live.poll_max_s, _LOOK_S, rest_ns / SECOND_NS))
 
 
 def read_newest(setup: Setup) -> tuple[Commit, list[bytes]]:

@@ -1,0 +1,109 @@
+"""Tells a loop that ends whether the run still needs its syncer.
+
+A loop that keeps a syncer says so by an empty object, `loop/syncer.<m>.<life>`.
+A loop that leaves can then tell whether a peer's syncer will take over.
+"""
+
+import contextlib
+import time
+from collections.abc import Iterable
+
+from ddiloco.config import LiveConfig
+from ddiloco.engine.ports import Exchange, ExchangeError
+from ddiloco.live.monitor import View
+from ddiloco.protocol import keys
+from ddiloco.protocol.messages import Member
+from ddiloco.types import SECOND_NS
+
+_PREFIX = "loop/syncer."
+_INTERVAL_MAX_S = 60.0
+
+
+def announce_syncer(exchange: Exchange, learner: int, incarnation: int) -> None:
+  """Records that this start of a learner keeps a syncer."""
+  # Without the record, a peer only keeps its own syncer a little longer.
+  with contextlib.suppress(ExchangeError):
+    exchange.put(f"{_PREFIX}{learner}.{incarnation}", b"")
+
+
+def select_with_syncer(
+  exchange: Exchange, members: Iterable[Member]
+) -> list[Member]:
+  """Returns those of the members that keep a syncer."""
+  try:
+    names = set(exchange.list(_PREFIX))
+  except ExchangeError:
+    return []
+  return [
+    x for x in members if f"{_PREFIX}{x.learner}.{x.incarnation}" in names
+  ]
+
+
+def compute_stay_s(view: View, interval: int) -> float:
+  """Returns for how long a loop keeps its syncer for peers that still train.
+
+  That covers the interval in which its own last updates are due, and the time
+  after which a killed peer counts as dead.
+  """
+  step_s = view.commit.step_ns / SECOND_NS if view.commit else 0.0
+  return view.live.dead_after_s + min(interval * step_s, _INTERVAL_MAX_S)
+
+
+def find_last_round(exchange: Exchange) -> int:
+  """Returns the latest round for which any learner has sent an update."""
+  rounds = map(keys.answer_round, exchange.list(keys.ANSWERS))
+  return max(filter(None, rounds), default=0)
+
+
+def read_lease(exchange: Exchange) -> bytes:
+  """Returns the bytes of the lease, which a syncer at work keeps changing."""
+  item = exchange.get(keys.lease(0))
+  return b"" if item is None else item.value
+
+
+class LeaseMonitor:
+  """Tells whether any syncer is at work, by the renewals of its lease."""
+
+  def __init__(self, exchange: Exchange, every_s: float) -> None:
+    self._exchange, self._every_s = exchange, every_s
+    self._seen = b""
+    self._looked_s: float | None = None
+
+  def are_silent(self) -> bool:
+    """Whether there was no renewal for a while; it seldom reads the store."""
+    now_s, before_s = time.monotonic(), self._looked_s
+    if before_s is not None and now_s - before_s < self._every_s:
+      return False
+    before, self._looked_s = self._seen, now_s
+    try:
+      self._seen = read_lease(self._exchange)
+    except ExchangeError:
+      return False
+    return before_s is not None and self._seen == before
+
+
+class MergeTimer:
+  """Bounds the wait for the next commit, once no learner trains."""
+
+  def __init__(self, exchange: Exchange, live: LiveConfig) -> None:
+    self._exchange, self._live = exchange, live
+    self._begun_s = time.monotonic()
+    self._lease: bytes | None = None  # while a syncer may still be starting
+
+  def restart(self) -> None:
+    """Counts from now."""
+    self._begun_s = time.monotonic()
+
+  def expect_syncer(self) -> None:
+    """Allows a syncer the time to start: it has once the lease changes."""
+    self._lease = read_lease(self._exchange)
+    self.restart()
+
+  def has_expired(self, view: View, *, may_start: bool) -> bool:
+    """Whether to give up; `may_start` is false if that syncer has failed."""
+    if self._lease is not None and self._lease != read_lease(self._exchange):
+      self._lease = None
+      self.restart()
+    live, is_starting = self._live, may_start and self._lease is not None
+    waited_s = time.monotonic() - max(view.commit_s, self._begun_s)
+    return waited_s > max(live.dead_after_s, is_starting * live.start_deadline_s)

@@ -1,0 +1,115 @@
+"""The only syncer stays until the last updates are merged, but not for ever."""
+
+import contextlib
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import ddiloco
+from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._loop import ending
+from ddiloco.protocol import keys
+from ddiloco.protocol.messages import Member
+from tests.live import processes
+from tests.live.own_loop import SETTINGS, params, train
+from tests.live.processes import DEADLINE_S, newest_round, wait_for
+from tests.sim.small import MemoryStore
+
+LEAVES = "leaves with its syncer"
+UNMERGED = "no syncer has merged"
+
+
+def join(folder, learner, **more):
+  return ddiloco.join(folder, params(1.0), learner=learner, **SETTINGS, **more)
+
+
+def is_all_merged(folder):
+  url = workdir_lib.exchange_url(folder, "")
+  with contextlib.closing(workdir_lib.open_exchange(url)) as exchange:
+    return ending.find_last_round(exchange) <= newest_round(folder)
+
+
+def train_until(island, event):
+  with island:
+    tree = island.params
+    while not event.is_set():
+      tree = train(island, tree, 1)
+
+
+@pytest.mark.live
+@pytest.mark.slow
+def test_the_syncer_stays_for_a_peer_that_ends_a_little_later(tmp_path, caplog):
+  live = {"dead_after_s": DEADLINE_S}
+  has_stepped = threading.Event()
+
+  def end_later(owner):
+    with join(tmp_path, 1, syncer=False) as island:
+      tree = train(island, island.params, 8)
+      has_stepped.set()
+      while not owner.over:
+        tree = train(island, tree, 1)
+      left_at = island.round
+      train(island, tree, 30)
+    return left_at
+
+  with ThreadPoolExecutor() as threads:
+    with join(tmp_path, 0, live=live) as owner:
+      peer, tree = threads.submit(end_later, owner), owner.params
+      while not (has_stepped.is_set() or peer.done()):
+        tree = train(owner, tree, 1)
+    assert is_all_merged(tmp_path)
+    assert owner.round == newest_round(tmp_path) > peer.result()
+  assert UNMERGED not in caplog.text and LEAVES not in caplog.text
+
+
+@pytest.mark.live
+@pytest.mark.slow
+def test_a_peer_that_trains_on_is_awaited_only_by_final_params(
+  tmp_path, caplog
+):
+  live = {"dead_after_s": 3.0, "heartbeat_s": 0.2, "lease_s": 1.0}
+  enough = threading.Event()
+  with ThreadPoolExecutor() as threads, contextlib.ExitStack() as stack:
+    stack.callback(enough.set)
+    with join(tmp_path, 0, live=live) as owner:
+      other = join(tmp_path, 1, syncer=False)
+      peer = threads.submit(train_until, other, enough)
+      while other._role.round < 4 and not peer.done():
+        train(owner, owner.params, 1)
+    assert not peer.done() and processes.processes_of(tmp_path) == {}
+    assert f"learner 0 {LEAVES}" in caplog.text
+    stopped_at = newest_round(tmp_path)
+    final = threads.submit(owner.final_params)
+    wait_for("merges", lambda: newest_round(tmp_path) > stopped_at + 8)
+    enough.set()
+    peer.result(), final.result()
+  assert is_all_merged(tmp_path) and owner.round == newest_round(tmp_path)
+  assert processes.processes_of(tmp_path) == {}
+
+
+@pytest.mark.live
+@pytest.mark.slow
+def test_nobody_stays_for_a_peer_that_has_a_syncer(tmp_path, caplog):
+  enough = threading.Event()
+  with ThreadPoolExecutor() as threads, contextlib.ExitStack() as stack:
+    stack.callback(enough.set)
+    with join(tmp_path, 0) as owner:
+      other = join(tmp_path, 1)
+      peer = threads.submit(train_until, other, enough)
+      while other._role.round < 4 and not peer.done():
+        train(owner, owner.params, 1)
+    wait_for("a take-over", lambda: newest_round(tmp_path) > owner.round + 8)
+    enough.set()
+    peer.result()
+  assert is_all_merged(tmp_path) and LEAVES not in caplog.text
+
+
+def test_only_the_start_that_has_announced_a_syncer_has_one():
+  store = MemoryStore()
+  ending.announce_syncer(store, 1, 1)
+  starts = [(1, 1), (1, 2), (11, 1)]
+  members = [Member("run", m, life, "", "", 0) for m, life in starts]
+  assert ending.select_with_syncer(store, members) == members[:1]
+  store.put(keys.answer_header(7, 1, 1, 1), b"")
+  assert ending.find_last_round(store) == 7
