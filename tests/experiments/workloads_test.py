@@ -230,7 +230,8 @@ def test_the_readmes_loop_runs_twice_with_a_cosine_schedule(tmp_path):
   readme = (pathlib.Path(__file__).parents[2] / "README.md").read_text("utf-8")
   (code,) = re.findall(r"```python\n(.*?)```", readme, re.DOTALL)
   code = re.sub('"gs://.*?"', lambda _: repr(str(tmp_path)), code)
-  optimizer = optax.adam(optax.cosine_decay_schedule(0.05, 150, alpha=0.01))
+  schedule = optax.cosine_decay_schedule(0.05, 150, alpha=0.01)
+  optimizer = optax.adam(schedule)
 
   @jax.jit
   def train_step(state, batch):
@@ -249,7 +250,8 @@ def test_the_readmes_loop_runs_twice_with_a_cosine_schedule(tmp_path):
   for mean in 1, 2:
     params = {"w": [jnp.zeros(32) for _ in range(24)]}
     state = TrainState.create(apply_fn=None, params=params, tx=optimizer)
-    names = {"state": state, "data": read(mean), "train_step": train_step}
+    names = {"state": state, "train_step": train_step, "schedule": schedule}
+    names |= {"learner": 0, "read_batches": lambda seed, mean=mean: read(mean)}
     exec(code, names)
     assert names["state"].step == 240
     assert np.mean(names["island"].params["w"]) > mean - 0.7

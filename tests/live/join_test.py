@@ -223,11 +223,14 @@ def test_the_readmes_loop_trains_as_written(tmp_path, monkeypatch):
   flags.FLAGS.mark_as_parsed()
   with flagsaver.flagsaver(width=32):
     state, batches = flax_loop.start()
-  names = {"state": state, "train_step": flax_loop.train_step}
-  names["data"] = itertools.islice(batches, 100)
+  names = {"state": state, "train_step": flax_loop.train_step, "learner": 0}
+  names["schedule"] = optax.constant_schedule(1e-3)
+  names["read_batches"] = lambda seed: itertools.islice(batches, 100)
   exec(compile(code, "README.md", "exec"), names)
   assert names["loss"] < 4  # log 256 is 5.5
   assert newest_round(tmp_path / "run") > 10
+  rates = ddiloco.load_tables(tmp_path / "run").updates["learning_rate"]
+  assert np.nanmedian(rates) == pytest.approx(1e-3)
 
 
 @pytest.mark.soak
