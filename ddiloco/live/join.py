@@ -305,6 +305,8 @@ class Island:
       means = self._pace.step(role.leaves, leaves, metrics)
     with self._working():
       role.step(leaves, int(tokens), means)
+      if losses := self._pace.take_first_losses():
+        role.check_batches(losses)
     if role.leaves is not leaves:
       params = role.tree.build(role.leaves)
     if role.over and not self._entered:

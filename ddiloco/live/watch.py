@@ -175,6 +175,8 @@ class Watch:
   ) -> list[Problem]:
     commit = self._monitor.view.commit
     found = problems.find_faulty(commit, self.config.sync.interval_steps)
+    if self.config.program == config_lib.OWN_LOOP:
+      found += problems.find_same_batches(self._exchange)
     if self.over:
       return found
     active = [x.member for x in learners if x.state not in _INACTIVE]

@@ -62,6 +62,8 @@ These are all keys, each with its writer:
   hash of that state's paths and shapes.
 - `loop/syncer.<m>.<life>` (a learner of `ddiloco.join`): An empty object, which
   says that this start of the learner keeps a syncer.
+- `loop/losses.<m>` (a learner of `ddiloco.join`): The losses of the first steps
+  after its newest start, which show whether learners read the same batches.
 - `transfer/<donor>.<recipient>.<nonce>.request` (the learner that starts): A
   request for a peer's state. The peer (the donor) adds `.part-<i>` and then
   `.header`.
@@ -88,7 +90,8 @@ These objects are overwritten. All others are written once.
 
 - heartbeat: every `live.heartbeat_s` (2 s).
 - data order: by compare-and-swap, at each claim; its copy every 30 s.
-- `loop/…`: when the tied paths change, and at each `island.average`.
+- `loop/…`: when the tied paths change, at each `island.average`, and, for the
+  losses, once in each start of a learner.
 - lease: every 1.5 s (half of `live.lease_s`); a longer lease is renewed at
   least every 3 s.
 - commit: once, when it is 2 H global steps old: the five bytes `swept` replace

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from ddiloco import config as config_lib
-from ddiloco.config import Config, ConfigError, _progress
+from ddiloco.config import OWN_LOOP, Config, ConfigError, _progress
 from ddiloco.protocol import keys, ledger, messages, wire
 from ddiloco.protocol._commits import search as search_lib
 from ddiloco.protocol._data_order import coverage as coverage_lib
@@ -17,7 +17,7 @@ from ddiloco.protocol.messages import Commit, Course, Member
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import COMPLETED, Rules, make_rules
 from ddiloco.protocol.schedule import Schedule
-from ddiloco.report import _following, _liveness
+from ddiloco.report import _following, _liveness, _same_batches
 from ddiloco.report import workdir as workdir_lib
 from ddiloco.report._log_files import (
   compat_format4,
@@ -171,6 +171,8 @@ def load_with(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
     changes = {key: pair for key, pair in changes.items() if key not in told}
   members, order = _members(exchange), exchange.get(keys.DATA_ORDER)
   warnings += _following.find_in_logs(members, learners, syncer, config)
+  if config.program == OWN_LOOP and (same := _same_batches.find(exchange)):
+    warnings.append(same.text)
   return Run(
     first=first,
     config=config,

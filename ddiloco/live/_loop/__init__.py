@@ -28,6 +28,9 @@ This uses a private part of JAX, through `_distributed.coordination`.
 if it was written more than one sync interval before the caller's previous call.
 For its first call, the time at which it joined counts as the previous call.
 
+`batch_check` warns of a peer that reads the same batches, and `ending` tells
+whether the run still needs the syncer of a loop that leaves.
+
 It also owns the public modules `join` and `own_loop`.
 
 Within its layer, it may import `_distributed`, `_checkpoints`, `_hosts`,

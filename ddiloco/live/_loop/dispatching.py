@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddiloco.live._loop.leaves import Leaf, Leaves, dtype_of
+from ddiloco.report import _same_batches
 
 # A learner's first steps are waited for: they may compile, and its estimate of
 # the step time starts from them.
@@ -49,6 +50,7 @@ class DispatchLimiter:
     self._wait, self._steps = wait, 0
     self._marker: jax.Array | None = None
     self._metrics: dict[str, Leaf] = {}
+    self._first_losses: list[float] | None = []  # None: they have been taken
 
   def step(
     self, before: Leaves, after: Leaves, metrics: dict[str, Leaf]
@@ -65,8 +67,22 @@ class DispatchLimiter:
       if is_early or name not in self._metrics or _is_ready(value)
     }
     means = {name: self._mean(newest[name]) for name in metrics}
+    if self._first_losses is not None and "loss" in self._metrics:
+      if (loss := self._mean(self._metrics["loss"])) is not None:
+        self._first_losses.append(loss)
     self._marker, self._metrics = marker, metrics
     return {name: x for name, x in means.items() if x is not None}
+
+  def take_first_losses(self) -> list[float] | None:
+    """Returns the first steps' losses, once, when there are enough of them.
+
+    Unlike the metrics that `step` returns, they do not depend on the timing.
+    """
+    losses = self._first_losses
+    if losses is None or len(losses) < _same_batches.STEPS:
+      return None
+    self._first_losses = None
+    return losses[: _same_batches.STEPS]
 
   def _mean(self, value: Leaf) -> float | None:
     if isinstance(value, jax.Array):

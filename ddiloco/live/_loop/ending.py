@@ -106,4 +106,6 @@ class MergeTimer:
       self.restart()
     live, is_starting = self._live, may_start and self._lease is not None
     waited_s = time.monotonic() - max(view.commit_s, self._begun_s)
-    return waited_s > max(live.dead_after_s, is_starting * live.start_deadline_s)
+    return waited_s > max(
+      live.dead_after_s, is_starting * live.start_deadline_s
+    )

@@ -38,6 +38,7 @@ from ddiloco.live._loop import (
   ties,
 )
 from ddiloco.live._loop import leaves as leaves_lib
+from ddiloco.live._loop.batch_check import BatchCheck
 from ddiloco.live._loop.hosts import Hosts, LoopFollower, expect
 from ddiloco.live._loop.in_place import InPlaceLeaf, ProcessGroup
 from ddiloco.live._loop.leaves import Leaves, Tree
@@ -98,6 +99,9 @@ class Role(abc.ABC):
   @abc.abstractmethod
   def average(self, digest: str, values: np.ndarray) -> np.ndarray:
     """The mean of these values and those of the other learners."""
+
+  def check_batches(self, losses: list[float]) -> None:  # noqa: B027
+    """Compares the first losses with the peers'; only the leader does so."""
 
   def _make_tree(self, replicated: bool) -> None:
     params, self._params = self._params, None
@@ -244,6 +248,7 @@ class LeaderRole(Role):
     self._recorded: list[Group] = []
     self._averaged: dict[str, int] = {}  # the round, by the state's digest
     self._joined_round, self._is_open = 0, True
+    self._batch_check: BatchCheck | None = None
 
   def _send(self, message: messages.Record) -> None:
     if self.hosts is not None:
@@ -365,6 +370,11 @@ class LeaderRole(Role):
     self._end_turn()
     self._record_ties()
 
+  def check_batches(self, losses: list[float]) -> None:
+    """See `Role`."""
+    assert self.learner is not None
+    self._batch_check = BatchCheck(self._setup.exchange, self.learner, losses)
+
   def _record_ties(self) -> None:
     if self._ties.known != self._recorded:
       try:
@@ -387,6 +397,8 @@ class LeaderRole(Role):
     self._record_ties()
     self._take_newest()
     self._part()
+    if self._batch_check is not None:
+      self._batch_check.finish()
     running.write_report(self._setup)
     self._close_exchange()
 

@@ -12,6 +12,8 @@
   most of its work.
 - `behind`: A learner trains on, but has stopped reading the run's commits.
 - `checkpoint`: A learner's last checkpoint failed.
+- `same_batches`: Joined loops seem to read the same batches. This is a warning,
+  which does not make the run unhealthy.
 - `exchange`: With `--follow`: the store does not respond.
 """
 
@@ -20,8 +22,9 @@ from typing import NamedTuple
 
 from ddiloco.protocol._guard import findings
 from ddiloco.protocol.messages import Commit, Conduct, Lease, Member
-from ddiloco.report import _following
+from ddiloco.report import _following, _same_batches
 from ddiloco.report.formats import duration
+from ddiloco.report.tapes import Exchange
 
 
 class Problem(NamedTuple):
@@ -89,6 +92,12 @@ def find_behind(members: Iterable[Member], newest: int) -> list[Problem]:
     Problem("behind", _following.describe(member, newest), member.learner)
     for member in members
   ]
+
+
+def find_same_batches(exchange: Exchange) -> list[Problem]:
+  """Returns a warning if joined loops have read the same batches."""
+  found = _same_batches.find(exchange)
+  return [Problem("same_batches", found.text, current=False)] if found else []
 
 
 def find_in_leases(leases: Iterable[Lease], newest: int) -> list[Problem]:

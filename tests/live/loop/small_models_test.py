@@ -85,7 +85,9 @@ def test_a_tiny_model_trains_with_a_peer_and_resumes(tmp_path):
 def test_compare_lowers_the_number_too():
   result = ddiloco.compare(
     {"blocks": [{"a": np.ones(2, "f"), "b": np.ones(2, "f")}]},
-    lambda params, x: sum(((w - x) ** 2).sum() for w in jax.tree.leaves(params)),
+    lambda params, x: sum(
+      ((w - x) ** 2).sum() for w in jax.tree.leaves(params)
+    ),
     lambda rng, count: np.float32(rng.normal(size=count).mean()),
     optax.sgd(0.1),
     heldout=np.float32(0),

@@ -1,0 +1,68 @@
+"""Loops that read the same batches are told so, wherever their user looks."""
+
+import contextlib
+import json
+import time
+
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import ddiloco
+from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._loop import dispatching
+from ddiloco.live.watch import Watch
+from ddiloco.report._same_batches import STEPS
+from tests.live.own_loop import SETTINGS
+
+WARNING = "learners 0 and 2 seem to read the same batches"
+
+
+def train(island, seed):
+  """Fits a linear model to noisy targets."""
+  rng, w = np.random.default_rng(seed), island.params["w"]
+  for _ in range(STEPS + 1):
+    time.sleep(0.005)
+    x = rng.normal(size=(16, 8)).astype("f")
+    error = x @ w - x - rng.normal(size=x.shape).astype("f")
+    params = {"w": w - 0.005 * x.T @ error}
+    w = island.step(params, tokens=16, loss=np.mean(error**2))["w"]
+
+
+@pytest.mark.live
+@pytest.mark.slow
+def test_the_log_the_status_and_the_report_name_them(tmp_path, caplog):
+  def join(learner):
+    params, own = {"w": np.zeros((8, 8), "f")}, learner == 0
+    return ddiloco.join(
+      tmp_path, params, learner=learner, syncer=own, **SETTINGS
+    )
+
+  with join(0) as first:
+    train(first, seed=0)
+    with join(1) as other:
+      train(other, seed=1)
+    assert "same batches" not in caplog.text
+    with join(2) as late:
+      train(late, seed=0)
+    assert caplog.text.count(WARNING) == 1
+  assert caplog.text.count(WARNING) == 2, "once for each of the two"
+  url = workdir_lib.exchange_url(tmp_path, "")
+  with contextlib.closing(workdir_lib.open_exchange(url)) as exchange:
+    watch = Watch(exchange)
+    assert WARNING in watch.look()
+  (problem,) = [x for x in watch.problems if x.kind == "same_batches"]
+  assert not problem.current, "status must keep its exit code"
+  summary = json.loads((tmp_path / "summary.json").read_text())
+  assert sum(WARNING in x for x in summary["warnings"]) == 1
+  assert WARNING in (tmp_path / "report.html").read_text()
+
+
+def test_the_first_losses_do_not_depend_on_when_they_are_ready(monkeypatch):
+  rng = np.random.default_rng(0)
+  monkeypatch.setattr(dispatching, "_is_ready", lambda _: rng.random() < 0.5)
+  limiter, taken = dispatching.DispatchLimiter(lambda _: None), []
+  for step in range(2 * STEPS + 2):
+    limiter.step({}, {}, {"loss": jnp.float32(step)})
+    taken.append(limiter.take_first_losses())
+  assert list(filter(None, taken)) == [list(range(STEPS))]
