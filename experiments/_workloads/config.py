@@ -1,6 +1,6 @@
 """The config of a workload.
 
-Synchronization has its defaults, but no tensor is cut to fill the fragments.
+Synchronization has its defaults, except for the number of fragments.
 """
 
 import dataclasses
@@ -28,6 +28,7 @@ def make_config(workload: draws.Workload) -> ml_collections.ConfigDict:
   config.inner.clock = "round"
   config.stop.rounds, config.stop.tokens = workload.rounds, 0
   config.eval.every_rounds = 0
+  config.sync.num_fragments = workload.fragments
   if workload.model in perceptrons.MODELS:
     config.sync.num_fragments = perceptrons.TENSORS
   if not workload.keeps_state:

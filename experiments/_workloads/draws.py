@@ -38,6 +38,7 @@ class Workload:
   course: str = "falls"
   batch: int = BATCH
   rounds: int = ROUNDS
+  fragments: int = 24  # at most
   as_loop: bool = False  # The guard treats each learner as a joined loop.
 
   @property
@@ -134,7 +135,7 @@ def draw(seed: int, *, extremes: bool = True) -> Workload:
 
 
 def _draw_extremes(workload: Workload, rng: random.Random) -> Workload:
-  """Adds a loss that does not fall, a tiny batch or a long run, or several."""
+  """May add a flat loss, a tiny batch, a long run and fewer fragments."""
   is_flat = rng.random() < 0.4
   if is_flat:  # Without a reported loss, nothing about them would be special.
     workload = dataclasses.replace(
@@ -147,6 +148,8 @@ def _draw_extremes(workload: Workload, rng: random.Random) -> Workload:
     workload = dataclasses.replace(workload, batch=rng.choice(TINY_BATCHES))
   if rng.random() < (0.6 if is_flat else 0.1):
     workload = dataclasses.replace(workload, rounds=LONG_ROUNDS)
+  if workload.rounds == LONG_ROUNDS or rng.random() < 0.7:
+    workload = dataclasses.replace(workload, fragments=8)
   return workload
 
 

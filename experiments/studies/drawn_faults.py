@@ -49,6 +49,6 @@ STUDY = Study(
   baseline=_GONE,
   tokens=(0,),
   seeds=50,
-  first_seed=85_100,
+  first_seed=85_200,
   defaults={},
 )

@@ -46,6 +46,6 @@ STUDY = Study(
   baseline=_OFF,
   tokens=(0,),
   seeds=100,
-  first_seed=85_100,
+  first_seed=85_200,
   defaults={},
 )

@@ -16,6 +16,7 @@ from ddiloco.protocol.messages import Conduct, Health, Training
 
 _LOSS_PERCENT, _PROGRESS_PERCENT = 10, 5
 _MEMORY_INTERVALS = 2
+_PEER_LOSSES_MIN = 4  # Fewer do not show whether a loss rises.
 
 
 def is_known(record: Conduct) -> bool:
@@ -31,7 +32,7 @@ def compute_margin(loss: int, health: Health) -> int:
 
 
 def find_peer_loss(peers: Iterable[Conduct], health: Health) -> float | None:
-  """Returns the loss that a harm must exceed; None if no peer reports one.
+  """Returns the loss that a harm must exceed; None if no peer's is known.
 
   It is the upper median of the peers' losses. One that has risen above its
   first counts as infinite, because an objective such as a KL term rises on
@@ -42,7 +43,7 @@ def find_peer_loss(peers: Iterable[Conduct], health: Health) -> float | None:
     if x.loss - x.first_loss > compute_margin(x.loss, health)
     else x.loss / LOSS_UNIT
     for x in peers
-    if is_known(x)
+    if x.loss_count >= _PEER_LOSSES_MIN
   ]
   return statistics.median_high(values) if values else None
 

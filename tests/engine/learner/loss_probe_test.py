@@ -4,6 +4,7 @@ import math
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from ddiloco.engine._learner.loss_probe import LossProbe
 from ddiloco.protocol._guard import conduct, losses
@@ -142,6 +143,7 @@ def record(m, loss, *, first=5.0, t=100, **more):
 def test_peers_are_those_that_train_now_and_report_a_loss():
   left, silent = record(1, 1.0, t=51), Conduct(2, 100)
   excluded = record(3, 1.0, excluded="steer")
+  assert find_peer_loss(replace(record(1, 1.0), loss_count=3)) is None
   assert find_peer_loss(left, silent, excluded) is None
   assert find_peer_loss(left, silent, excluded, record(4, 2.0, t=52)) == 2.0
 
