@@ -574,6 +574,12 @@ class InnerConfig:
     "recent mean; 0: only steps that are not finite are skipped",
     "x == 0 or x >= 2",
   )
+  rounding_format: int = key(
+    0,
+    "the built-in step rounds as the release that wrote this stored format "
+    "did; 0: as this release does; a replay sets it for each event log",
+    "x >= 0",
+  )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

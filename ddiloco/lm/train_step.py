@@ -30,6 +30,7 @@ from ddiloco.lm.params import (
   initial_params,
   logical_axes,
 )
+from ddiloco.protocol._versions import formats
 
 _LOGITS_MAX = 1 << 24  # of a sequence at once in version 1, 64 MiB
 _VERSION = LearnersConfig().step_version
@@ -277,8 +278,11 @@ def _update(
 
   def descend(old: State) -> State:
     # Summing the norm here would put a collective into the conditional. On
-    # several GPUs, the host would then wait for the backward pass.
-    clipped = _clip(inner, grads, norm)
+    # several GPUs, the host would then wait for the backward pass. Earlier
+    # releases did that, and their replays need it: the sum rounds differently.
+    sums_again = 0 < inner.rounding_format < formats.ONE_NORM_SINCE
+    used_norm = optax.tree.norm(grads) if sums_again else norm
+    clipped = _clip(inner, grads, used_norm)
     updates, moments = optimizer.update(clipped, old.inner, old.params)
     params = jax.tree.map(lambda p, u: p - rate * u, old.params, updates)
     return State(params, moments)

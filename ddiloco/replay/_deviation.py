@@ -18,9 +18,10 @@ and `matched` counts those with the same bits.
 
 The arrays of another release's event logs must match bit for bit if the
 processor type and the libraries are the same, and `XLA_FLAGS` has no compiler
-flags. Otherwise they are compared by distance. So are those of format 4,
-because 0.1.0 summed gradients in another order, and those of the built-in model
-in bfloat16 before format 13.
+flags. For that, each log's steps round as its own release's did
+(`inner.rounding_format`). Otherwise they are compared by distance. So are
+those of format 4, because 0.1.0 summed gradients in another order, and those of
+the built-in model in bfloat16 before format 13.
 """
 
 import json

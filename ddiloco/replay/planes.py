@@ -68,6 +68,7 @@ from ddiloco.replay.script import (
   offered,
   rules_of,
 )
+from ddiloco.types import WIRE_FORMAT
 
 # What a replay yields: the round of a commit that has come out with the same
 # bits, the key it has to wait for, or a difference that does not end it.
@@ -187,8 +188,11 @@ class Replay:
     self._exchange.delete(script.progress_key)
 
   def _compute(self, config: Config, life: Life) -> JaxCompute:
-    kind = JaxCompute
-    if life.header.format < formats.KEEPS_WITHOUT_COPIES_SINCE:
+    kind, number = JaxCompute, life.header.format
+    if number < WIRE_FORMAT and not config.inner.rounding_format:
+      # The config also reaches a built-in step inside a user's own program.
+      config = config.with_keys("inner", rounding_format=number)
+    if number < formats.KEEPS_WITHOUT_COPIES_SINCE:
       kind = _copies.CopyingCompute
       config = config.with_keys("sync", keep_progress=False)
     key, data = f"{kind.__name__} {config.digest}", self._data

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -10,9 +11,11 @@ import time
 
 import pytest
 
+from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.protocol import keys
 from ddiloco.protocol.learner_options import Resumed
 from ddiloco.replay import history
+from ddiloco.types import WIRE_FORMAT
 from tests.formats import runs
 from tests.formats.commands_test import EARLIER, QUICKSTART, replay
 from tests.launch.commands import done, launch
@@ -103,6 +106,57 @@ def test_a_snapshot_keeps_its_open_updates(number, tmp_path):
   done("restore", *run.flags, "--round=16", f"--into={into.workdir}")
   lives = history.load(into.open()).lives
   assert sum(isinstance(x.records[0].event, Resumed) for x in lives) == 2
+
+
+def shrink_one_batch(run, number, folder):
+  """Returns a copy of a run, whose log says that one step left a sample out.
+
+  One update is then slightly wrong, and only the arrays can show it.
+  """
+  shutil.copytree(run.workdir, folder)
+  copy = runs.Stored(folder, str(folder / "exchange"))
+  raw, name = TensorStoreExchange(copy.url), keys.tape("learner-0", 1, 0)
+  segment = json.loads(raw.get(name).value.partition(b"\n")[2])
+  step = next(x for x in segment["records"][0][-1] if x[0] == "Step")
+  config = json.loads(segment["header"]["config"])
+  step[5] = config["learners"]["batch_size"][0] - 1
+  raw.put(name, runs.framed(number, "tape", json.dumps(segment).encode()))
+  return copy
+
+
+@pytest.mark.parametrize("number", EARLIER)
+@pytest.mark.long
+def test_a_fresh_run_replays_bit_for_bit_before_and_after_a_resume(
+  number, tmp_path, monkeypatch
+):
+  # With the tests' compiler flags, a replay would only compare distances.
+  monkeypatch.setenv("XLA_FLAGS", "")
+  run = runs.Stored(tmp_path / "run", str(tmp_path / "run/exchange"))
+  # Each step clips its gradient, so the bits depend on how its norm is summed.
+  same = (*STATEFUL, "--config.inner.clip_norm=0.01")
+  flags = (f"--workdir={run.workdir}", *same, "--config.stop.rounds=9")
+  assert start(number, tmp_path, "simulate", *flags).wait(900) == 0
+  is_exact = number != 4  # Release 0.1.0 is compared by distance.
+
+  told, _ = replay(run)
+  assert told["commits"] == 9
+  if is_exact:
+    assert told["deviation"] is None
+    wrong = shrink_one_batch(run, number, tmp_path / "wrong")
+    result = launch("replay", *wrong.flags)
+    told = json.loads(result.out)
+    assert (result.code, told["deviation"]) == (1, None)
+    assert told["first_mismatch"]["what"] == "parameters"
+
+  longer = ("--config.stop.rounds=15", "--config.learners.slowdown=(24.0,)")
+  resumed = done("local", *run.flags, *QUICKSTART, *same, *longer)
+  assert "Completed" in resumed.out
+  logs = history.load(run.open()).lives
+  assert {x.header.format for x in logs} == {number, WIRE_FORMAT}
+  told = json.loads(done("replay", *run.flags).out)
+  assert told["first_mismatch"] is None
+  assert told["recomputed"] == told["commits"] == 15
+  assert told["matched"] == 15 or not is_exact
 
 
 GEMMA4 = (

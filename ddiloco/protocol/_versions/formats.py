@@ -65,8 +65,12 @@ KEEPS_WITHOUT_COPIES_SINCE = 13
 ESTIMATED_TOKENS_SINCE = 13
 # Earlier rounds are computed again with `spectral_format11`.
 BLAS_SPECTRAL_SINCE = 12
-# The train step and the merge give the same bits as they did in this format.
+# The train step and the merge can give the bits of this format and later ones.
+# A change of the step's bits needs a constant like the next one, and must keep
+# the earlier arithmetic for an `inner.rounding_format` below it.
 SAME_ROUNDING_SINCE = 9
+# Earlier steps summed the gradient's norm a second time in order to clip it.
+ONE_NORM_SINCE = 13
 # Earlier steps in bfloat16 summed the gradient of the embedding in that type.
 F32_SUMS_SINCE = 13
 
