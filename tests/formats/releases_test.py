@@ -108,6 +108,18 @@ def test_a_snapshot_keeps_its_open_updates(number, tmp_path):
   assert sum(isinstance(x.records[0].event, Resumed) for x in lives) == 2
 
 
+# The sizes of `dense_tiny`. With those of `runs.TINY`, the gradient's norm has
+# the same bits wherever the step sums it, so a change there would go unnoticed.
+WIDER = (
+  "--config.model.width=48",
+  "--config.model.layers=2",
+  "--config.model.heads=4",
+  "--config.model.kv_heads=2",
+  "--config.model.head_width=12",
+  "--config.model.hidden=240",
+)
+
+
 def shrink_one_batch(run, number, folder):
   """Returns a copy of a run, whose log says that one step left a sample out.
 
@@ -132,8 +144,7 @@ def test_a_fresh_run_replays_bit_for_bit_before_and_after_a_resume(
   # With the tests' compiler flags, a replay would only compare distances.
   monkeypatch.setenv("XLA_FLAGS", "")
   run = runs.Stored(tmp_path / "run", str(tmp_path / "run/exchange"))
-  # Each step clips its gradient, so the bits depend on how its norm is summed.
-  same = (*STATEFUL, "--config.inner.clip_norm=0.01")
+  same = (*STATEFUL, *WIDER)
   flags = (f"--workdir={run.workdir}", *same, "--config.stop.rounds=9")
   assert start(number, tmp_path, "simulate", *flags).wait(900) == 0
   is_exact = number != 4  # Release 0.1.0 is compared by distance.
