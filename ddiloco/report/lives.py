@@ -196,7 +196,7 @@ class Round:
   commit: tape.CommitDigest | None = None  # as it was written
   figures: RoundFigures | None = None
   fragments: tuple[int, ...] = ()  # that it merged
-  # Its commit's updates with their weights; `counted` lacks the negligible ones.
+  # The weights of its commit's updates. `counted` lacks the negligible ones.
   _weights: dict[AnswerId, float] = dataclasses.field(default_factory=dict)
 
   def take_counted(self, t: int, counted: tuple[Counted, ...]) -> None:

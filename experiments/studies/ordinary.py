@@ -7,10 +7,10 @@ again with `sync.outlier_factor=0`. The workloads' losses have different units,
 so only their ratios mean anything. The settings below are those of the first
 seed. About half of the seeds use the recipe.
 
-Two fifths of the seeds train on a plateau or with a KL loss, and have four
-fragments. Most of the others have a loss that nears zero, or that rises by
-design. A quarter have a batch of 4 or 8 examples instead of 64, and a third
-train for 720 rounds instead of 288.
+Of the 100 seeds, 47 train on a plateau or with a KL loss, and 31 have a loss
+that nears zero or rises by design. 33 have a batch of 4 or 8 examples instead
+of 64, and 39 train for 720 rounds instead of 288. The 47 have four fragments,
+36 have eight, and 17 have the default of 24.
 
 In the runs "on, in loops", the guard treats the learners as it treats joined
 loops: their probes change the training, and they are never restarted. The guard
