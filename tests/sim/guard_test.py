@@ -44,7 +44,7 @@ def test_parameters_that_are_no_numbers_end_a_life_and_nothing_else(tmp_path):
 @pytest.mark.slow
 def test_an_answer_far_too_large_is_refused_by_the_syncer(tmp_path):
   lives, summary = train(tmp_path, spike_at=30)
-  life, _ = lives  # The step has also damaged its optimizer state.
+  (life,) = lives  # It drops the refused work, so the harm does not last.
   assert any(event.refused for event in runs.events(life, CommitSeen))
   assert summary["eval"]["loss"] < summary["eval"]["initial_loss"] / 2
   assert summary["tokens_lost"]["refused:outlier"] > 0

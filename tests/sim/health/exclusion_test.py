@@ -71,7 +71,7 @@ def test_garbage_costs_only_its_own_work(tmp_path, fault):
 
 @pytest.mark.slow
 def test_a_restart_without_its_checkpoint_cures_a_passing_fault(tmp_path):
-  _, (first, second), record, _ = train(tmp_path, (30, 56))
+  _, (first, second), record, _ = train(tmp_path, (30, 76))
   assert reasons([first])[0].startswith(DISMISSED)
   assert second.header.restored is None
   assert (record.dismissed_life, record.excluded, record.strikes) == (1, "", 0)
