@@ -61,7 +61,7 @@ def test_a_cpu_fails_and_nothing_is_trained_on_it(tmp_path):
   assert report.failed == ["devices"] and report.with_exchange is None
   assert {x.status for x in report.checks[1:]} == {"skip"}
   assert lines[0].startswith("FAIL devices") and "--allow_cpu" in lines[0]
-  assert len(lines) == len(checks) == 10
+  assert len(lines) == len(checks) == 11
 
 
 def test_missing_devices_fail():

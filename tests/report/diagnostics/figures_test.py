@@ -64,7 +64,9 @@ def test_updates_for_rounds_that_never_come_are_not_kept(monkeypatch):
   for t in (*range(1000, 1020), 1):
     offer(collector, AnswerId(t, 0, 1, 1), 2.0, 1)
   assert len(collector._updates) == 4
-  assert collector.close(1, [AnswerId(1, 0, 1, 1)], []).updates[0].norm == 1
+  assert (
+    collector.close(1, {AnswerId(1, 0, 1, 1): 1.0}, []).updates[0].norm == 1
+  )
 
 
 def make_round(t, refused=None):

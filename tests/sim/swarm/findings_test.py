@@ -33,7 +33,7 @@ def test_a_learner_takes_no_step_after_its_final_update():
 def begin(count, metrics=METRICS, factor=1000.0, **groups):
   """A world whose updates have norms, and its compute."""
   sync = {"num_fragments": 4, "interval_steps": 4}
-  values = {"learners": {"count": count}, "sync": sync, "stop": {"rounds": 70}}
+  values = {"learners": {"count": count}, "sync": sync, "stop": {"rounds": 100}}
   config = from_dict(values | groups)
   options = {"samples": 0, "metrics": metrics, "factor": factor}
   compute = SwarmCompute(config, random.Random(0), **options)
@@ -44,8 +44,10 @@ def begin(count, metrics=METRICS, factor=1000.0, **groups):
 
 
 def test_a_learner_without_peers_is_dismissed_and_drops_its_checkpoint():
-  world, compute = begin(1, live={"checkpoint_every_steps": 2})
-  worlds.run_to(world, 12)
+  # Its limit triples with every merge, until it has measured its harm.
+  sync = {"num_fragments": 4, "interval_steps": 8}
+  world, compute = begin(1, sync=sync, live={"checkpoint_every_steps": 2})
+  worlds.run_to(world, 16)
   compute.corrupt_state(0)
   assert world.run(lambda: world.ended, events_max=2_000)
   first, second = worlds.learners(world)
