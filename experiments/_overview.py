@@ -7,16 +7,17 @@ FINDINGS = """\
    parameters, they end [less than 1% behind](headline_1m.md), and closer with a
    smaller H. The gap is larger with [a smaller model or more
    learners](headline_learners.md), and in [short runs](learners.md).
-2. **Failures cost much less time than in data-parallel training.** Eight
-   learners reach their loss in [about a quarter less time](headline_1m.md) than
-   an elastic job. In [a smaller model](headline.md), the gain is less.
+2. **Failures cost much less time than in data-parallel training.** In the
+   paper's elastic model, which live learners do not implement, eight learners
+   reach their loss in [about a quarter less time](headline_1m.md) than an
+   elastic job. In [a smaller model](headline.md), the gain is less.
 3. **Four bits are enough**, [in both directions](paper_compression.md). Two
    bits are not.
 4. **Slow links do not slow the learners down.** On them, real processes are
    [over 100 times as fast](geo.md) as data-parallel training.
 5. **A faulty learner rarely spoils the model.**
-   [Most drawn faults](drawn_faults.md) cost at most 1%, but the worst 37%. On
-   [healthy runs](ordinary.md), the guard costs nothing on average.
+   [Most drawn faults](drawn_faults.md) cost at most 1%, and the worst 1.8%. On
+   [healthy runs](ordinary.md), the guard costs 0.1% on average.
 """
 
 _OTHERS = "Which settings matter?"

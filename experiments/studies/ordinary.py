@@ -15,6 +15,16 @@ of 64, and 39 train for 720 rounds instead of 288. The 47 have four fragments,
 In the runs "on, in loops", the guard treats the learners as it treats joined
 loops: their probes change the training, and they are never restarted. The guard
 was fixed before these seeds were run.
+
+Nobody is restarted or excluded, and the mean cost is 0.1% in both forms. Both
+miss the bound of 3% for the worst seed, in runs of Lion without a decay:
+
+- As programs, seed 85266 ends 12.5% behind. Its held-out loss varies by 6% from
+  one evaluation to the next. Over 30 evaluations in the run's second half, it
+  is 0.2% ahead.
+- As loops, three seeds end 3.4 to 7.8% behind, and two 3.1 and 5.2% ahead. That
+  is not only noise: seed 85239 is 4.2% behind over those 30 evaluations. No
+  update of a loop is refused, so the cause is the probe.
 """
 
 from .._claims import WorstSeedClaim

@@ -43,12 +43,14 @@ def test_the_published_seeds_draw_every_kind_of_case():
   assert sum(x.workload.model == faults.BUILT_IN for x in cases) >= 15
 
 
-def test_every_published_fault_that_costs_over_a_percent_is_named():
+@pytest.mark.parametrize("label", ["faulty", "faulty loop"])
+def test_a_fault_that_costs_over_a_percent_is_named_or_on_the_page(label):
   kept = pages.published("drawn_faults")["runs"]
   by_seed = {(x["labels"]["learner"], x["seed"]): x for x in kept}
   for seed in SEEDS:
-    faulty, baseline = by_seed["faulty", seed], by_seed["leaves", seed]
-    assert faulty["named"] or faulty["loss"] <= 1.01 * baseline["loss"], seed
+    faulty, baseline = by_seed[label, seed], by_seed["leaves", seed]
+    is_missed = not faulty["named"] and faulty["loss"] > 1.01 * baseline["loss"]
+    assert is_missed == (f"seed {seed}," in drawn_faults.__doc__), seed
 
 
 @pytest.mark.slow
