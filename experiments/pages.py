@@ -374,6 +374,10 @@ def _recipe_table(results: Results) -> str:
   for name, seeds in points.items():
     if len(distinct := set(seeds.values())) == 1:
       rows.append((name, *distinct.pop()))
+    elif len(seeds) > 10:
+      chosen = list(seeds.values())
+      for x in sorted(distinct):
+        rows.append((f"{name}, {chosen.count(x)} seeds", *x))
     else:
       rows += [(f"{name}, seed {seed}", *x) for seed, x in seeds.items()]
   head = ["run", *(f"`{key}`" for key in keys)]
