@@ -14,6 +14,7 @@ from tests.sim.snapshot_test import first_events, go_on
 from tests.steering import worlds
 from tests.surface import frozen
 
+OVERWRITING = ("0.2.0", "0.3.0", "0.4.0", "0.5.0")
 NULL = ("null_arrays", "null_compute")
 each_release = pytest.mark.parametrize("release", frozen.list_releases(*NULL))
 # After its pause, learner 0 is several versions behind.
@@ -53,8 +54,9 @@ def test_learners_and_the_syncer_recover(release, large, checkpoint_every):
   assert second.restored if checkpoint_every else second.donor
   learners = [life for life in past.lives if life.learner is not None]
   applied = [x for y in learners for x in runs.commands_of(y, ApplyFragments)]
-  # The arrays of earlier releases know only how to overwrite their steps.
-  assert applied and not any(x.keeps or x.kept_steps for x in applied)
+  # The arrays of releases before 0.6.0 know only how to overwrite their steps.
+  keeps = any(x.keeps or x.kept_steps for x in applied)
+  assert applied and keeps == (release not in OVERWRITING)
 
 
 @pytest.mark.slow
