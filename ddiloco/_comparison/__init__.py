@@ -1,6 +1,6 @@
 """Compares learners with data-parallel training: `ddiloco.compare`.
 
-Both runs are simulated in the caller's process, because no other can see the
+All runs are simulated in the caller's process, because no other can see the
 functions that a notebook defines.
 """
 
@@ -39,18 +39,21 @@ class Comparison:
   Attributes:
     decoupled: the run of the learners.
     data_parallel: the run with all of their batches in one step.
-    plot: an SVG chart of both held-out losses against the simulated time.
+    plot: an SVG chart of the held-out losses against the simulated time.
+    alone: the run of one machine, with one learner's batch and no failures.
   """
 
   decoupled: Simulation
   data_parallel: Simulation
   plot: str
+  alone: Simulation | None = None
 
   def __repr__(self) -> str:
-    """Returns a table of both runs."""
+    """Returns a table of the runs."""
     lines = [f"{'':14}{'held-out loss':>14}{'examples':>12}{'seconds':>10}"]
-    for name in "decoupled", "data_parallel":
-      run = getattr(self, name)
+    for name in "decoupled", "data_parallel", "alone":
+      if (run := getattr(self, name)) is None:
+        continue
       tokens, seconds = run.summary["tokens"], run.summary["wall_s"]
       loss = run.heldout.loss[-1]
       lines.append(f"{name:14}{loss:14.4g}{tokens:12,}{seconds:10.1f}")
@@ -78,7 +81,8 @@ def compare(
 
   Both sides get the same global batch, the same number of examples and the same
   failures. The data-parallel job pauses whenever any learner would be down. It
-  loses no work by that, and its communication takes no time.
+  loses no work by that, and its communication takes no time. A third run
+  takes the same steps alone. The learners have the defaults of `ddiloco.join`.
 
   Args:
     params: the initial parameters, a pytree of float32 arrays.
@@ -102,18 +106,19 @@ def compare(
   """
   device = device or jax.local_devices(backend="cpu")[0]
   model = program.UserModel(params, loss, batches, optimizer, heldout, device)
-  size = configs.Size(learners, batch_size, steps, len(jax.tree.leaves(params)))
+  size = configs.Size(learners, batch_size, steps)
   with program.register(model) as keys, jax.default_device(device):
     shapes = jax.eval_shape(lambda: params)
     sides = configs.make_both(size, faults, settings, keys, shapes)
-    results = {name: _simulate(name, x) for name, x in sides.items()}
+    sides["alone"] = configs.make_alone(sides["data-parallel"], size)
+    results = {name: simulate_quietly(name, x) for name, x in sides.items()}
   curves = {name: curve for name, (_, curve) in results.items()}
   plot = _line_charts.draw_lines(curves, "simulated time, s", "held-out loss")
-  decoupled, data_parallel = (run for run, _ in results.values())
-  return Comparison(decoupled, data_parallel, plot)
+  decoupled, data_parallel, alone = (run for run, _ in results.values())
+  return Comparison(decoupled, data_parallel, plot, alone)
 
 
-def _simulate(
+def simulate_quietly(
   name: str, config: Config
 ) -> tuple[Simulation, list[tuple[float, float]]]:
   """Returns a run, and its held-out loss against the time."""

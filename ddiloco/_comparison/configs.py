@@ -1,4 +1,4 @@
-"""Makes the two configs of a fair comparison, with the same faults in both."""
+"""Makes the configs of a fair comparison, with the same faults on both sides."""
 
 import dataclasses
 import itertools
@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from ddiloco.config import Config, ConfigError, algorithms, seconds_to_ns
 from ddiloco.config._recipe import resolve
-from ddiloco.live._loop.place import changed, fit_fragments
+from ddiloco.live._loop.place import changed, choose_outer_step, fit_fragments
 from ddiloco.protocol import faults as fault_script
 from ddiloco.protocol.faults import Fault
 
@@ -25,7 +25,6 @@ class Size(NamedTuple):
   learners: int
   batch_size: int  # of one learner
   steps: int
-  tensors: int
 
 
 def make_both(
@@ -51,11 +50,11 @@ def make_both(
     {
       "learners": {"count": size.learners, "batch_size": (size.batch_size,)},
       "data": {"shards": size.learners},
-      "sync": {"num_fragments": min(size.tensors, Config().sync.num_fragments)},
       "stop": {"rounds": size.steps},  # The recipe counts the merges from this.
     },
-    resolve.all_set({"recipe": "auto", **settings}),
+    resolve.all_set(settings),
   )
+  decoupled = choose_outer_step(decoupled, settings)
   if params is not None:
     decoupled = fit_fragments(decoupled, settings, params)
   script = _read_faults(faults, decoupled)
@@ -73,6 +72,18 @@ def make_both(
     decoupled, stop | {"faults": fault_script.to_text(script)}
   )
   return {f"{size.learners} learners": decoupled, "data-parallel": baseline}
+
+
+def make_alone(baseline: Config, size: Size) -> Config:
+  """Returns the baseline with one learner's batch, and without failures."""
+  return changed(
+    baseline,
+    {
+      "learners": {"batch_size": (size.batch_size,)},
+      "stop": {"tokens": size.steps * size.batch_size},
+      "faults": "",
+    },
+  )
 
 
 def _nest(dotted: Mapping[str, Any]) -> dict[str, Any]:

@@ -50,6 +50,8 @@ def _evaluate(
 class _Program:
   """One learner's `Program`. An example counts as a token."""
 
+  _imitates_loop = True  # The guard treats it as it treats a joined loop.
+
   def __init__(self, model: UserModel, config: Config, learner: int) -> None:
     self.init, self.evaluate, self._model = model.init, model.evaluate, model
     self.samples_per_step = learner_value(config.learners.batch_size, learner)

@@ -19,6 +19,7 @@ import numpy as np
 import optax
 
 from ddiloco.algo import _schedules, codecs
+from ddiloco.algo._kernels import adaptive
 from ddiloco.config import ConfigError, OuterConfig
 
 Params = tuple[jax.Array, ...]
@@ -52,6 +53,10 @@ def _named(config: OuterConfig) -> optax.GradientTransformation:
     return optax.sgd(rate, config.momentum or None, config.nesterov)
   if config.name == "adam":
     return optax.adam(rate, config.b1, config.b2, config.eps)
+  if config.name == "adaptive":
+    return optax.chain(
+      adaptive.add_momentum(), optax.scale_by_learning_rate(rate)
+    )
   return optax.chain(
     scale_by_delayed_nesterov(
       config.momentum, config.momentum_delay, config.momentum_activation
@@ -191,14 +196,16 @@ class OuterStep:
     merged: Params,
     round: int | jax.Array,
     factor: jax.Array | None = None,
+    **extra: Any,
   ) -> tuple[Params, optax.OptState]:
     """The parameters and the state after a step along a merged gradient.
 
     Rounds count from 1. A `factor` multiplies the step. The syncer calls this
     in a jit, and for SGD and delayed Nesterov on parts of large tensors.
+    The optimizer's `update` gets the `extra` arguments.
     """
     t = round if isinstance(round, jax.Array) else np.int32(round)
-    return self._apply(params, state, merged, t, factor)
+    return self._apply(params, state, merged, t, factor, **extra)
 
 
 @functools.cache
@@ -206,8 +213,8 @@ def _jit_step(tx: optax.GradientTransformation) -> jax.stages.Wrapped:
   tx = optax.with_extra_args_support(tx)
 
   @jax.jit
-  def step(params, state, merged, round, factor):
-    updates, state = tx.update(merged, state, params, round=round)
+  def step(params, state, merged, round, factor, **extra):
+    updates, state = tx.update(merged, state, params, round=round, **extra)
     if factor is not None:
       updates = jax.tree.map(lambda update: factor * update, updates)
     return optax.apply_updates(params, updates), state

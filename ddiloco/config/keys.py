@@ -98,6 +98,12 @@ CONDITIONS: Mapping[str, str] = {
     "Set a delay of at least 2 (the number of learners is usual) and a "
     "momentum (0.9 is usual), or use sgd."
   ),
+  "outer.name != 'adaptive' or (outer.momentum > 0 and not sync.eager"
+  " and merge.rule == 'average' and merge.weights == 'tokens')": (
+    "this optimizer chooses its momentum by comparing the updates with their "
+    "mean. Set merge.rule='average' and a limit in outer.momentum (0.9 is "
+    "usual), and leave out merge.weights and sync.eager. Or use sgd."
+  ),
   "outer.restart_every % outer.momentum_delay == 0": (
     "a reset would lose the outer gradients that wait for the next momentum "
     "update. Use a multiple of the delay."

@@ -374,13 +374,14 @@ class OuterConfig:
 
   name: str = key(
     "sgd",
-    "the optimizer, or a module:function that returns your own",
-    "x in ('sgd', 'adam', 'delayed_nesterov') or ':' in x",
+    "the optimizer, or a module:function that returns your own; adaptive is "
+    "sgd that chooses its momentum from the updates, as joined runs do",
+    "x in ('sgd', 'adaptive', 'adam', 'delayed_nesterov') or ':' in x",
   )
   learning_rate: float = key(0.7, "peak learning rate", "x > 0", resumable=True)
   momentum: float = key(
     0.0,
-    "momentum coefficient; 0: no momentum",
+    "momentum coefficient, or its limit for adaptive; 0: no momentum",
     "0 <= x < 1",
     when="outer.name != 'adam'",
   )
@@ -388,7 +389,7 @@ class OuterConfig:
     True,
     "use Nesterov momentum instead of heavy-ball momentum",
     when="outer.momentum > 0"
-    " and outer.name not in ('adam', 'delayed_nesterov')",
+    " and outer.name not in ('adaptive', 'adam', 'delayed_nesterov')",
   )
   momentum_delay: int = key(
     1,

@@ -52,7 +52,7 @@ def test_the_baseline_has_the_pace_of_its_slowest_part():
     "at 10s slow learner 0 by 2x for 20s; at 15s kill learner 1 for 5s; "
     "at 18s pause learner 2 for 4s"
   )
-  size = configs.Size(learners=3, batch_size=4, steps=100, tensors=1)
+  size = configs.Size(learners=3, batch_size=4, steps=100)
   _, baseline = configs.make_both(size, script, {}, {}).values()
   assert baseline.faults.replace("\n", " ").split("; ") == [
     "at 10s slow learner 0 by 2x for 5s",

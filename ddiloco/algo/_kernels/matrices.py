@@ -79,7 +79,7 @@ def _of_piece(
   # The whole tensor decides, so that a cut does not change what a row is.
   split = max(range(len(axes)), key=lambda n: min(sides(tensor.shape, n)))
   rows, columns = sides(shape, split)
-  if min(rows, columns) == 1:
+  if min(rows, columns) <= 1:
     return None
   return Matrices(shape, layer_axis, rows, columns, config.outer.spectral_block)
 
@@ -91,6 +91,8 @@ def _layer_axis(config: Config, tensor: TensorSpec) -> int | None:
     return None
   axis, rank = config.sync.layer_axis, len(tensor.shape)
   if not -rank <= axis < rank:
+    if config.outer.name == "adaptive":  # A default must not refuse a model.
+      return None
     raise ConfigError(
       f"sync.layer_axis = {axis}, but {tensor.path!r} has the shape "
       f"{tensor.shape}, and outer.spectral must find its layers. Correct the "

@@ -9,6 +9,7 @@ import functools
 import jax
 
 from ddiloco.algo import codecs
+from ddiloco.algo._kernels import adaptive
 from ddiloco.config import Config, _progress
 from ddiloco.engine import loading
 from ddiloco.engine._run.model_size import is_large as is_large
@@ -99,6 +100,8 @@ def of_shapes(
   @functools.cache
   def outer_bytes(shapes: codecs.Shapes) -> int:
     state = jax.eval_shape(optimizer.init, codecs.f32_specs(shapes))
+    if config.outer.name == "adaptive":
+      state = state, adaptive.init_state(len(shapes))
     return tree_bytes(state) + residual_bytes(down, shapes)
 
   residuals = sum(residual_bytes(up, layout.shapes(p)) for p in fragments)

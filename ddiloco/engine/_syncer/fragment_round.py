@@ -12,8 +12,11 @@ Beside them, `agreement` measures the updates and the step for the operator.
 Fragments with the same shapes and merge rules share one `FragmentRound`, and
 with it the compiled programs.
 
-If a user's weights or rule have a state, a version's `outer` is the pair of
-that state and the optimizer's. They are stored, loaded and recomputed as one.
+With `outer.name = "adaptive"`, `adaptive` looks at the whole tensors after step
+1, and chooses the strength of step 2 and the momentum of step 3.
+
+It has a state, as a user's weights or rule may. A version's `outer` is then the
+pair of that state and the optimizer's, which are stored and recomputed as one.
 """
 
 import functools
@@ -25,7 +28,7 @@ import numpy as np
 import optax
 
 from ddiloco.algo import merge
-from ddiloco.algo._kernels import agreement, partition, spectral
+from ddiloco.algo._kernels import adaptive, agreement, partition, spectral
 from ddiloco.algo._kernels.codec_state import CodecWithState
 from ddiloco.algo._kernels.matrices import Matrices
 from ddiloco.algo._kernels.own_rules import Facts, OwnRule, OwnWeights
@@ -45,7 +48,7 @@ _Equalize = Callable[[Array, Matrices | None], Array]
 # The outer optimizers that may run block by block. Any other one is given all
 # tensors of a fragment at once. That includes Adam, whose divisions XLA rounds
 # differently in a program with only one tensor.
-_BLOCKWISE = ("sgd", "delayed_nesterov")
+_BLOCKWISE = ("sgd", "adaptive", "delayed_nesterov")
 # They use a core while another thread waits for Python's lock or for XLA.
 _SPARE_THREADS = 2
 
@@ -91,9 +94,12 @@ class FragmentRound:
     self._partition = partition.divide(shapes, kind.matrices, unit)
     self.meter = agreement.Meter(kind.up, shapes, kind.codec.block_size)
     self._warm = False
-    self._has_merge_state = bool(jax.tree.leaves(self._merger.state_specs))
+    merge_specs = self._merger.state_specs._replace(
+      adaptation=jax.eval_shape(self._init_adaptation)
+    )
+    self._has_merge_state = bool(jax.tree.leaves(merge_specs))
     self._step_specs = specs = self._stepper.specs(shapes)
-    outer = self._join_states(self._merger.state_specs, specs.outer)
+    outer = self._join_states(merge_specs, specs.outer)
     self.specs = specs._replace(outer=outer)
 
   def first(self, params: Tensors) -> Version:
@@ -104,6 +110,7 @@ class FragmentRound:
       if isinstance(down := self._kind.down, CodecWithState):
         residual = jax.device_get(down.init(self._kind.shapes))
       merge_state = jax.device_get(self._merger.init())
+    merge_state = merge_state._replace(adaptation=self._init_adaptation())
     outer = self._join_states(merge_state, self._stepper.init(params))
     return Version(params, outer, residual)
 
@@ -123,6 +130,10 @@ class FragmentRound:
       payloads = [update.payload for update in inputs.answers]
       sums = self.meter.compare(inputs.number, payloads, merged)
     equalize = _choose_spectral_step(inputs.earlier_rounding)
+    coefficients, merge_state = self._adapt(merge_state, outer, merged, inputs)
+    if coefficients:
+      share = coefficients.spectral_share
+      equalize = functools.partial(_equalize_in_part, equalize, share)
     for i, matrices in self._partition.ahead.items():
       merged[i] = self._equalize_in_slabs(equalize, merged[i], matrices)
     new, payload = self._allocate(buffers)
@@ -135,7 +146,11 @@ class FragmentRound:
 
     def step_chunk(chunk: Chunk, gradient: Tensors) -> None:
       before = self._select(old, chunk)
-      after = self._stepper.step(before, gradient, inputs.number, inputs.words)
+      tensors = [span.tensor for span in chunk]
+      own = coefficients.select(tensors) if coefficients else None
+      after = self._stepper.step(
+        before, gradient, inputs.number, inputs.words, own
+      )
       targets = self._select(new, chunk), self._select_codes(payload, chunk)
       jax.tree.map(_copy, targets, after)
 
@@ -160,6 +175,30 @@ class FragmentRound:
       for shapes in {tuple(span.shape for span in x) for x in chunks}:
         self._stepper.compile(shapes)
     self._warm = True
+
+  def _init_adaptation(self) -> adaptive.State | None:
+    if self._kind.outer.name != "adaptive":
+      return None
+    return adaptive.init_state(len(self._kind.shapes))
+
+  def _adapt(
+    self,
+    state: MergeState,
+    outer: optax.OptState,
+    merged: Sequence[Array],
+    inputs: Round,
+  ) -> tuple[adaptive.Coefficients | None, MergeState]:
+    """Returns the adaptive step's coefficients, if any, and the next state."""
+    if state.adaptation is None:
+      return None, state
+    norms = np.array([update.norms for update in inputs.answers], np.float64)
+    norms *= np.array(inputs.scales or [1.0])[:, None]
+    steps = float(inputs.facts.steps.max())
+    updates = adaptive.Updates(norms, inputs.weights, steps)
+    coefficients, adaptation = adaptive.choose_coefficients(
+      state.adaptation, outer, merged, updates, self._kind.outer.momentum
+    )
+    return coefficients, state._replace(adaptation=adaptation)
 
   def _join_states(
     self, merge_state: MergeState, outer: optax.OptState
@@ -245,6 +284,19 @@ def _choose_spectral_step(earlier_rounding: bool) -> _Equalize:
   from ddiloco.algo._kernels import compat_spectral
 
   return compat_spectral.equalize
+
+
+def _equalize_in_part(
+  equalize: _Equalize,
+  share: np.float32,
+  gradient: Array,
+  matrices: Matrices | None,
+) -> Array:
+  if not (share and matrices):
+    return gradient
+  result = share * np.asarray(equalize(gradient, matrices))
+  result += (1 - share) * np.asarray(gradient)
+  return result
 
 
 def _find_unit(kind: FragmentKind) -> int | None:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ddiloco.algo._kernels import own_rules
+from ddiloco.algo._kernels import adaptive, own_rules
 from ddiloco.algo._kernels.own_rules import Facts, OwnRule, OwnWeights
 from ddiloco.algo.codecs import Codec, Shapes
 from ddiloco.algo.coders import Array
@@ -22,10 +22,11 @@ _I32_MAX = int(np.iinfo(np.int32).max)
 
 
 class MergeState(NamedTuple):
-  """What users' functions keep for a fragment; empty without such functions."""
+  """What is kept for a fragment's whole tensors. It is usually empty."""
 
   weights: tuple[Any, ...]  # arrays or their specs, by tensor
   rules: tuple[Any, ...]  # the same, by tensor that has a user's rule
+  adaptation: adaptive.State | None = None
 
 
 def compute_factors(
@@ -126,7 +127,8 @@ class FragmentMerger:
       rule_states.append(new)
     for i, own in enumerate(self._weights):
       merged[i] = own_rules.scale(own, merged[i], float(totals[i]))
-    return merged, MergeState(weight_states, tuple(rule_states))
+    rules = tuple(rule_states)
+    return merged, state._replace(weights=weight_states, rules=rules)
 
   def compile(self) -> None:
     """Compiles the updates' norms and `merge`, without allocating tensors.

@@ -21,7 +21,7 @@ import numpy as np
 import optax
 
 from ddiloco.algo import codecs, downlink, outer
-from ddiloco.algo._kernels import cpu, partition
+from ddiloco.algo._kernels import adaptive, cpu, partition
 from ddiloco.algo._kernels.compiling import compile_ahead
 from ddiloco.algo.codecs import Codec, Payload, Residual, Shapes
 from ddiloco.algo.coders import Array, Specs
@@ -59,6 +59,7 @@ class Stepper:
     """
     compiled, self._rate = _factor_out_rate(config)
     self._tx, self._down = make_outer(compiled), down
+    self._adapts = config.name == "adaptive"
     # A program of its own: what XLA fuses with it can change its rounding.
     self._optimize = _jit_optimizer(self._tx, in_blocks)
     self._compress: jax.stages.Wrapped | None = None
@@ -71,11 +72,16 @@ class Stepper:
     return self._tx.init(params)
 
   def step(
-    self, old: Version, gradient: Tensors, t: int, words: Array
+    self,
+    old: Version,
+    gradient: Tensors,
+    t: int,
+    words: Array,
+    coefficients: adaptive.Coefficients | None = None,
   ) -> tuple[Version, Payload]:
     """The version after round t, and the encoded step to it, or ()."""
     new, state = self._optimize(
-      old.params, old.outer, gradient, np.int32(t), self._rate
+      old.params, old.outer, gradient, np.int32(t), self._rate, coefficients
     )
     if self._down is None:
       return Version(new, state, ()), ()
@@ -95,9 +101,9 @@ class Stepper:
   def compile(self, shapes: Shapes) -> None:
     """Compiles what `step` runs for such tensors, without allocating them."""
     params, state, residual = self.specs(shapes)
-    compile_ahead(
-      self._optimize, params, state, params, np.int32(1), self._rate
-    )
+    plain = adaptive.make_plain_coefficients(len(shapes))
+    settings = np.int32(1), self._rate, plain if self._adapts else None
+    compile_ahead(self._optimize, params, state, params, *settings)
     inputs = residual, params, params, codecs.rounding_words(0, None, 1, 0, 0)
     if self._compress is not None:
       compile_ahead(self._compress, *inputs)
@@ -116,7 +122,8 @@ def _factor_out_rate(
   All rates then share their programs. With a schedule or another optimizer, XLA
   may fold the rate into other factors, and stored runs have that rounding.
   """
-  if config.name != "sgd" or config.schedule != "constant" or config.warmup:
+  has_schedule = config.schedule != "constant" or config.warmup
+  if config.name not in ("sgd", "adaptive") or has_schedule:
     return config, None
   rate = np.float32(config.learning_rate)
   return dataclasses.replace(config, learning_rate=1.0), rate
@@ -132,9 +139,11 @@ def _jit_optimizer(
     gradient: outer.Params,
     t: jax.Array,
     rate: jax.Array | None,
+    coefficients: adaptive.Coefficients | None,
   ) -> tuple[outer.Params, optax.OptState]:
     step = _outer_step(tx, tuple(x.shape for x in params))
-    return step.apply(params, state, gradient, t, rate)
+    extra = {"coefficients": coefficients} if coefficients else {}
+    return step.apply(params, state, gradient, t, rate, **extra)
 
   options = partition.COMPILER_OPTIONS if in_blocks else None
   return jax.jit(optimize, compiler_options=options)

@@ -36,6 +36,15 @@ _DEFAULTS: Settings = {
   "data": {"shards": 1000},
   "learners": {"count": 1},
 }
+_ADAPTIVE_STEP: Settings = {
+  "merge": {"rule": "average"},
+  "outer": {
+    "name": "adaptive",
+    "learning_rate": 1.0,
+    "momentum": 0.9,
+    "spectral": True,
+  },
+}
 # Of each loop: so are its data, its checkpoints, and where it goes on from.
 OWN: Settings = {
   "live": {"checkpoint_every_steps": 0},
@@ -67,7 +76,19 @@ def changed(config: Config, *changes: Settings) -> Config:
 
 def new_config(settings: Settings) -> Config:
   """The config of a run that a loop creates; `ConfigError`."""
-  return changed(Config(), _DEFAULTS, resolve.all_set(settings))
+  config = changed(Config(), _DEFAULTS, resolve.all_set(settings))
+  return choose_outer_step(config, settings)
+
+
+def choose_outer_step(config: Config, settings: Settings) -> Config:
+  """Gives a new run the adaptive step, unless its settings describe another."""
+  groups = {key.partition(".")[0] for key in flatten(settings)}
+  is_usual = config.algorithm == Config().algorithm and not config.sync.eager
+  if groups & {"recipe", "outer", "merge"} or not is_usual:
+    return config
+  if not _progress.is_kept(config):
+    return config
+  return changed(config, _ADAPTIVE_STEP)
 
 
 def fit_fragments(config: Config, settings: Settings, params: object) -> Config:
