@@ -16,6 +16,13 @@ class WorstSeedClaim(Claim):
   """A comparison whose upper bound must hold for every seed by itself."""
 
 
+class MedianGainClaim(Claim):
+  """The median share of the fall in loss from `gap_to` to `over`.
+
+  Seeds at which the loss does not fall are left out.
+  """
+
+
 def record(claim: Claim) -> dict[str, Any]:
   """What decides a claim's verdict, as JSON values. Its text does not."""
   terms = {"of": dict(claim.of), "what": claim.what}
@@ -23,6 +30,8 @@ def record(claim: Claim) -> dict[str, Any]:
   over = {} if claim.over is None else {"over": dict(claim.over)}
   if isinstance(claim, WorstSeedClaim):
     terms["seeds"] = "each"
+  if isinstance(claim, MedianGainClaim):
+    terms["seeds"] = "median"
   if claim.gap_to is not None:
     over["gap_to"] = dict(claim.gap_to)
   return terms | over | {k: x for k, x in bounds.items() if math.isfinite(x)}

@@ -22,6 +22,7 @@ FINDINGS = """\
 
 _OTHERS = "Which settings matter?"
 _QUESTIONS = {
+  "What does my own script gain?": "own_script",
   "How close is it to data-parallel training?": (
     "algorithms headline headline_1m headline_gap headline_learners learners "
     "model_size paper_learners paper_moe paper_scale paper_token_budget "

@@ -233,6 +233,14 @@ def assess(results: Results | None, claim: Claim) -> _Assessment:
   elif isinstance(claim, _claims.WorstSeedClaim):
     gap, seed = max((100 * (ours[x] / theirs[x] - 1), x) for x in seeds)
     value, shown = interval([gap]), f"{gap:.2f}% (seed {seed})"
+  elif isinstance(claim, _claims.MedianGainClaim):
+    seeds = [x for x in seeds if theirs[x] < base[x]]
+    if not seeds:
+      return _Assessment("no gain to compare with", _NO_BASELINE)
+    shares = [(ours[x] - base[x]) / (theirs[x] - base[x]) for x in seeds]
+    value = interval([100 * statistics.median(shares)])
+    count = f"median of {len(seeds)} seeds" if seeds[1:] else "one seed"
+    shown = f"{value.mean:.0f}% ({count})"
   elif claim.gap_to is not None:
     if any(theirs[x] <= base[x] for x in seeds):
       return _Assessment("no gap to compare with", _NO_BASELINE)
@@ -449,7 +457,7 @@ def page(name: str, results: Results) -> str:
   claims = table(["claim", "expected", "measured", "verdict"], rows)
   file = urllib.parse.quote(_study_file.short_name(name))
   has_own_program = "program" in results.get("settings", {}).get("common", ())
-  unit = "" if has_own_program else ", in nats per byte"
+  unit = "" if has_own_program or study.live else ", in nats per byte"
   loss = (
     f"The loss is measured on held-out data at the end{unit}. In the plot, a "
     "dot is one seed and a bar is the mean.\n\n"
@@ -596,7 +604,7 @@ parameters, and `dense_small` has 0.8 M. Keys such as `model.width` override a
 preset. The training text has 11.4 M tokens, so longer runs repeat it.
 
 **Hardware.** All studies ran on two shared CPU cores, of an AMD EPYC or an
-Intel Xeon. Except in [geo](geo.md) and [smollm2](smollm2.md), time is
+Intel Xeon. Except in [geo](geo.md) and the runs of SmolLM2, time is
 simulated, so the machine affects only the core minutes and floating-point
 rounding.
 

@@ -2,6 +2,7 @@
 
 import functools
 import statistics
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import jax
@@ -75,7 +76,11 @@ class Program:
     self, state: State, batch: range, clock: int
   ) -> tuple[State, dict[str, jax.typing.ArrayLike]]:
     """Takes a step in round `clock`, and returns what the workload reports."""
-    workload, m, step = self._workload, self._learner, int(state.steps)
+    return self.train(state, [self.draw(batch, clock, int(state.steps))])
+
+  def draw(self, batch: range, clock: int, step: int) -> Batch:
+    """Returns the examples with these numbers."""
+    workload, m = self._workload, self._learner
     rng = np.random.default_rng((self._seed, m, batch.start))
     domain = workload.choose_domain(m, clock)
     is_easy = workload.course == "nears zero"  # The held-out data is not.
@@ -84,15 +89,22 @@ class Program:
     )
     wrong = round(workload.compute_hardness(m, step) * len(batch))
     targets[:wrong] = np.roll(targets[:wrong], 1)
+    return Batch(inputs, targets, m)
+
+  def train(
+    self, state: State, batches: Sequence[Batch]
+  ) -> tuple[State, dict[str, jax.typing.ArrayLike]]:
+    """Takes one step on the batches' mean gradient; reports the first loss."""
+    workload, step = self._workload, int(state.steps)
     rate = _OPTIMIZERS[workload.optimizer][1] * workload.compute_rate(step)
     if workload.optimizer == "sgd":  # A tiny batch would diverge otherwise.
       rate *= (workload.batch / draws.BATCH) ** 0.5
-    loss, gradient = _differentiate(
-      workload.model,
-      state.params,
-      Batch(inputs, targets, m),
-      workload.is_frozen(step),
+    (loss, gradient), *others = (
+      _differentiate(workload.model, state.params, x, workload.is_frozen(step))
+      for x in batches
     )
+    if others:
+      gradient = np.mean([gradient, *(x for _, x in others)], axis=0)
     state = _update(workload.optimizer, state, gradient, rate)
     match workload.reports:
       case "loss":

@@ -40,31 +40,40 @@ def _read_examples() -> list[dict[str, list[int]]]:
   return examples
 
 
-def main(_: list[str]) -> None:
-  """Trains one learner until the run has reached its tokens."""
-  learner, workdir = _LEARNER.value, pathlib.Path(_WORKDIR.value)
+def _make_trainer(
+  folder: pathlib.Path, part: slice, batch_size: int = 2
+) -> transformers.Trainer:
+  """Returns an ordinary trainer for a part of the training data."""
+  transformers.set_seed(0)
   base = transformers.AutoModelForCausalLM.from_pretrained(
     _MODEL.value, dtype="float32"
   )
   lora = peft.LoraConfig(task_type="CAUSAL_LM", target_modules="all-linear")
   examples = _read_examples()
-  callback = ddiloco.transformers.Callback(
-    workdir, learner=learner, stop={"tokens": _TOKENS.value}
-  )
-  trainer = transformers.Trainer(
+  return transformers.Trainer(
     peft.get_peft_model(base, lora),
     transformers.TrainingArguments(
-      str(workdir / f"adapter-{learner}"),
+      str(folder),
       max_steps=1_000_000,  # The run's stop ends the training.
-      per_device_train_batch_size=2,
+      per_device_train_batch_size=batch_size,
       learning_rate=5e-4,
       lr_scheduler_type="constant",
       disable_tqdm=True,
     ),
-    train_dataset=examples[learner:-_HELD_OUT:2],
+    train_dataset=examples[:-_HELD_OUT][part],
     eval_dataset=examples[-_HELD_OUT:],
-    callbacks=[callback],
   )
+
+
+def main(_: list[str]) -> None:
+  """Trains one learner until the run has reached its tokens."""
+  learner, workdir = _LEARNER.value, pathlib.Path(_WORKDIR.value)
+  half = slice(learner, None, 2)
+  trainer = _make_trainer(workdir / f"adapter-{learner}", half)
+  callback = ddiloco.transformers.Callback(
+    workdir, learner=learner, stop={"tokens": _TOKENS.value}
+  )
+  trainer.add_callback(callback)
   before = trainer.evaluate()["eval_loss"]
   trainer.train()
   trainer.save_model()

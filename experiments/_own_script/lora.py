@@ -1,0 +1,58 @@
+"""Runs the shipped LoRA example on two learners, and its references."""
+
+import contextlib
+import json
+import pathlib
+import re
+import subprocess
+
+from ddiloco import _shipped
+
+_EXAMPLE = "experiments.own_loop.lora_trainer"
+_REFERENCE = "experiments._own_script.lora_reference"
+_STEP_TOKENS = 2 * 2 * 128  # of both learners
+
+
+def join(folder: pathlib.Path) -> tuple[float, int]:
+  """Returns the held-out loss, and the mean of the learners' steps."""
+  run = folder / "run"
+  commands = {
+    folder / f"learner-{m}.log": [
+      _EXAMPLE,
+      f"--learner={m}",
+      f"--workdir={run}",
+    ]
+    for m in range(2)
+  }
+  first, second = _run_together(commands)
+  if first != second:
+    raise RuntimeError(f"the learners end with different models; see {folder}")
+  summary = json.loads((run / "summary.json").read_text())
+  return first, -(-summary["tokens_processed"] // _STEP_TOKENS)
+
+
+def train(folder: pathlib.Path, steps: int, batches: int) -> float:
+  """Returns the held-out loss of one trainer, with that many batches a step."""
+  flags = [f"--workdir={folder}", f"--steps={steps}", f"--batches={batches}"]
+  log = folder / f"reference-{batches}.log"
+  return _run_together({log: [_REFERENCE, *flags]})[0]
+
+
+def _run_together(commands: dict[pathlib.Path, list[str]]) -> list[float]:
+  """Runs modules, each with its log; returns the losses that they print."""
+  with contextlib.ExitStack() as stack:
+    for log, arguments in commands.items():
+      file = stack.enter_context(log.open("w"))
+      command = [*_shipped.python(), "-m", *arguments]
+      stack.enter_context(subprocess.Popen(command, stdout=file, stderr=file))
+  losses = []
+  for log in commands:
+    if not (
+      found := re.search(r"(?m)^held-out loss:.* (\S+)$", log.read_text())
+    ):
+      raise RuntimeError(
+        f"a trainer has failed; see {log}. It needs the packages that "
+        "experiments/own_loop/lora_trainer.py names."
+      )
+    losses.append(float(found[1]))
+  return losses
