@@ -89,6 +89,9 @@ $(VENV)/.extra-%: $(STAMP)
 	@.ci/install "$(VENV)" --editable '.[$*]'
 	@touch "$@"
 
+# These are exact, because the lock leaves them out.
+TESTED_WITH_torch := torch==2.13.0 lightning==2.6.6 trl==1.21.0
+
 # libtpu changes what `ddiloco plan` does, and PyTorch what transformers does, so
 # only their own tests may see them. Each gets an environment of its own, which
 # finds all other packages in $(VENV).
@@ -97,7 +100,7 @@ $(VENV)/tpu/.installed $(VENV)/torch/.installed: $(VENV)/%/.installed: $(STAMP)
 	@"$(BIN)/python" -m venv --without-pip "$(@D)"
 	@"$(BIN)/python" $(SITE_PACKAGES) \
 	  > "$$("$(@D)/bin/python" $(SITE_PACKAGES))/shared.pth"
-	@.ci/install "$(@D)" --editable '.[$*]'
+	@.ci/install "$(@D)" --editable '.[$*]' $(TESTED_WITH_$*)
 	@touch "$@"
 
 # JAX's CUDA plugin changes what `ddiloco plan` does too. It compiles without

@@ -156,8 +156,8 @@ setuptools.setup(
     ],
     "ray": ["ray>=2.61.0"],
     "safetensors": ["safetensors>=0.5.3"],
-    # The reference of the long tests of models. Exact, as it is not locked.
-    "torch": ["torch==2.13.0", "accelerate", "peft"],
+    # Any installed PyTorch stays. The Makefile has the versions for the tests.
+    "torch": ["torch", "accelerate", "peft"],
     # The compiler of launch.compile, and what runs on TPUs (0.7 GB).
     "tpu": ["jax[tpu]>=0.10.2"],
     # Exact, because the questions decide every result.

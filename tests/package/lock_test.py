@@ -150,3 +150,9 @@ def test_ci_times_each_stage_and_fails_if_one_does(tmp_path):
   assert run_stages(tmp_path, "docs").returncode == 0
   misspelt = run_stages(tmp_path, "docs", "tset")
   assert (misspelt.returncode, misspelt.stdout) == (2, "")
+
+
+def test_the_extra_for_pytorch_keeps_the_installed_release():
+  extra = re.search(r'"torch": (\[.*\])', (ROOT / "setup.py").read_text())[1]
+  assert "torch" in ast.literal_eval(extra)
+  assert " torch==" in (ROOT / "Makefile").read_text(), "the tests' is exact"
