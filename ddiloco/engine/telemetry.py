@@ -39,14 +39,27 @@ class Telemetry:
   whoever adds to its bounded queue then waits for ever.
   """
 
-  def __init__(self, live: LiveConfig, workdir: pathlib.Path, actor: str):
+  def __init__(
+    self,
+    live: LiveConfig,
+    workdir: pathlib.Path,
+    actor: str,
+    *,
+    _run_id: str | None = "",
+  ):
+    """With a `_run_id`, a restart continues its W&B run.
+
+    If it is None, W&B is connected once the learner knows that ID.
+    """
+    self._place, self._needs_run_id = (workdir, actor), False
     self._writer: EventsWriter | None = None
     self._also: MetricsRelay | None = None
     self._last_step = -1  # of the receiver
     if live.metrics == wandb_receiver.NAME:
       wandb_receiver.check_installed()
-      connect = functools.partial(wandb_receiver.WandbReceiver, workdir, actor)
-      self._also = MetricsRelay(connect, wandb_receiver.WandbReceiver.close)
+      self._connect_wandb(_run_id)
+      if _run_id:  # A joined loop's own wandb.init must not overlap with this.
+        self._also.await_connection()
     elif live.metrics:
       make_receiver = load_function("live.metrics", live.metrics)
       self._also = MetricsRelay(functools.partial(make_receiver, actor))
@@ -56,6 +69,12 @@ class Telemetry:
       self._writer = EventsWriter(str(folder / "events"), f".{os.getpid()}")
     except OSError as error:
       self._give_up(error)
+
+  def _connect_wandb(self, run_id: str | None) -> None:
+    self._needs_run_id = run_id is None
+    if run_id is not None:
+      kind = wandb_receiver.WandbReceiver
+      self._also = MetricsRelay(lambda: kind(*self._place, run_id), kind.close)
 
   def _give_up(self, error: OSError) -> None:
     _logger.warning("TensorBoard files are no longer written: %s", error)
@@ -113,14 +132,18 @@ class LearnerTelemetry(Telemetry):
     workdir: pathlib.Path,
     actor: str,
     least_sample_ns: int = 0,
+    *,
+    _run_id: str | None = "",
   ):
     """`least_sample_ns` is that of `peaks`."""
-    super().__init__(live, workdir, actor)
+    super().__init__(live, workdir, actor, _run_id=_run_id)
     self._least_sample_ns = least_sample_ns
 
   def observe(self, actor: Actor, event: Any, busy_ns: int) -> None:
     """Called after every transition."""
     state, ms = actor.state, MILLISECOND_NS
+    if self._needs_run_id:
+      self._connect_wandb(actor.rules.run_id)
     match event:
       case StepDone() if event.step % _EVERY_STEPS == 0:
         # The step itself may still be running; see `early_dispatch`.

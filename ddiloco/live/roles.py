@@ -161,7 +161,9 @@ def _live_learner(setup: Setup, learner: int, claimed: Member | None) -> Exit:
     may_end_early=lambda step: slowdown == 1 and step not in profiled,
   )
   least_ns = setup.compute.facts["least_sample_ns"]
-  telemetry = LearnerTelemetry(config.live, setup.workdir, name, least_ns)
+  telemetry = LearnerTelemetry(
+    config.live, setup.workdir, name, least_ns, _run_id=None
+  )
 
   def observe(actor: Actor, event: object, busy_ns: int) -> None:
     telemetry.observe(actor, event, busy_ns)

@@ -1,15 +1,19 @@
 """A receiver's steps only rise, and the real W&B client keeps every value."""
 
+import http.server
 import json
 import os
 import struct
+import subprocess
 import sys
+import threading
 
 import pytest
 
 from ddiloco.config import ConfigError, LiveConfig
 from ddiloco.engine.telemetry import Telemetry
 from tests.launch.commands import SMALL, done
+from tests.live import processes
 
 BLOCK_BYTES = 1 << 15
 
@@ -75,3 +79,81 @@ def test_a_missing_client_is_named(tmp_path, monkeypatch):
   monkeypatch.setitem(sys.modules, "wandb", None)
   with pytest.raises(ConfigError, match=r"ddiloco\[wandb\]"):
     Telemetry(LiveConfig(metrics="wandb"), tmp_path, "syncer")
+
+
+class Server(http.server.BaseHTTPRequestHandler):
+  """As much of W&B's server as a client needs to log and to resume."""
+
+  def do_POST(self):
+    body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+    runs, data = self.server.runs, {}
+    query, variables = body.get("query", ""), body.get("variables") or {}
+    name = variables.get("name")
+    if history := (body.get("files") or {}).get("wandb-history.jsonl"):
+      runs[self.path.split("/")[-2]]["rows"] += history["content"]
+    elif "upsertBucket" in query:
+      run = runs.setdefault(name, variables | {"rows": []})
+      project = {"name": run["project"], "entity": {"name": "me"}}
+      bucket = {"id": name, "name": name, "project": project}
+      data = {"upsertBucket": {"bucket": bucket}}
+    elif "RunResumeStatus" in query and name in runs:
+      rows = runs[name]["rows"]
+      bucket = {"id": name, "name": name, "historyLineCount": len(rows)}
+      bucket |= {"historyTail": json.dumps(rows[-1:]), "eventsTail": "[]"}
+      bucket |= {"config": "{}", "summaryMetrics": "{}"}
+      bucket |= {"eventsLineCount": 0, "logLineCount": 0}
+      data = {"model": {"bucket": bucket | {"wandbConfig": '{"t": 1}'}}}
+    elif "createRunFiles" in query:
+      data = {"createRunFiles": {"runID": "", "uploadHeaders": [], "files": []}}
+    elif "viewer" in query:
+      data = {"viewer": {"id": "me", "entity": "me", "username": "me"}}
+    self.send_response(200)
+    self.end_headers()
+    self.wfile.write(json.dumps({"data": data}).encode())
+
+  def log_message(self, *_):
+    pass
+
+
+SCRIPT = """
+import sys, wandb, ddiloco
+from tests.live.own_loop import SETTINGS, params, train
+options = SETTINGS | {"learner": 0, "live": {"metrics": "wandb"}}
+for _ in range(2):
+  with ddiloco.join(sys.argv[1], params(1.0), **options) as island:
+    with wandb.init(project="mine", dir=sys.argv[1]):
+      wandb.log({"own": 1})
+    train(island, island.params, 25)
+"""
+
+
+@pytest.mark.live
+@pytest.mark.soak
+@pytest.mark.long
+def test_a_script_has_its_own_run_and_a_restart_continues_ours(tmp_path):
+  with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Server) as server:
+    server.runs = {}
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    environment = processes.environment(
+      WANDB_MODE="online",
+      WANDB_BASE_URL=f"http://127.0.0.1:{server.server_port}",
+      WANDB_API_KEY="0" * 40,
+      WANDB_X_DISABLE_STATS="true",
+      WANDB_X_DISABLE_META="true",
+      WANDB_X_DISABLE_MACHINE_INFO="true",
+      HOME=str(tmp_path),
+    )
+    command = [sys.executable, "-c", SCRIPT, tmp_path / "run"]
+    try:
+      subprocess.run(
+        command, env=environment, cwd=processes.ROOT, timeout=300, check=True
+      )
+    finally:
+      server.shutdown()
+  runs = server.runs.values()
+  assert [len(x["rows"]) for x in runs if x["project"] == "mine"] == [1, 1]
+  (ours,) = [x for x in runs if x.get("displayName") == "learner-0"]
+  rows = list(map(json.loads, ours["rows"]))
+  assert sum("train/loss" in x for x in rows) >= 4, "two of each start"
+  steps = [x["_step"] for x in rows]
+  assert steps == sorted(set(steps))

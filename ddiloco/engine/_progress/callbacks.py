@@ -18,6 +18,7 @@ Receiver = Callable[[dict[str, float], int], object]
 _Receiver = TypeVar("_Receiver", bound=Receiver)
 _QUEUED_MAX = 10_000  # calls; a few MB
 _HUNG_S = 10.0  # in one call, before its stack is logged
+_CONNECT_S = 30.0
 _CLOSE_S = 60.0  # for the calls that are still queued at the end
 _logger = logging.getLogger("ddiloco")
 
@@ -47,6 +48,13 @@ class MetricsRelay:
       daemon=True,
     )
     self._thread.start()
+
+  def await_connection(self) -> None:
+    """Waits until the receiver is made or has failed, for at most 30 s."""
+    with self._changed:
+      self._changed.wait_for(
+        lambda: self._connected or self._closed, _CONNECT_S
+      )
 
   def send(self, values: dict[str, float], step: int) -> None:
     """Queues a call; never waits for the receiver."""
@@ -100,7 +108,9 @@ class MetricsRelay:
   ) -> None:
     try:
       receive = make_receiver()
-      self._connected = True
+      with self._changed:
+        self._connected = True
+        self._changed.notify_all()
       while (call := self._take()) is not None:
         receive(*call)
       finish(receive)
@@ -109,6 +119,7 @@ class MetricsRelay:
       with self._changed:
         self._closed = True
         self._queue.clear()
+        self._changed.notify_all()
 
   def _take(self) -> tuple[dict[str, float], int] | None:
     """Waits for the next call; None once the relay is closed and empty."""

@@ -21,7 +21,7 @@ from ddiloco.engine.telemetry import LearnerTelemetry
 from ddiloco.live import free_number
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._loop import ending
-from ddiloco.live._loop.place import WRITING
+from ddiloco.live._loop.place import WRITING, announce
 from ddiloco.live._loop.share_log import ShareLog
 from ddiloco.live.children import OwnSyncer
 from ddiloco.live.driver import Driver
@@ -95,7 +95,10 @@ class LoopRunner:
     """Starts the learner; returns when it is the loop's turn."""
     setup, live = self._setup, self._setup.config.live
     name = f"learner-{learner}"
-    self._telemetry = LearnerTelemetry(live, setup.workdir, name)
+    run_id = workdir_lib.read_start(setup.exchange)[0].run_id
+    self._telemetry = LearnerTelemetry(
+      live, setup.workdir, name, _run_id=run_id
+    )
     self._role = LearnerLife(setup.place(machine), learner, claimed=claimed)
     self._driver = Driver(
       setup.exchange,
@@ -296,9 +299,16 @@ class LoopRunner:
     view, idle = monitor.view, IdleMeter()
     timer = ending.MergeTimer(setup.exchange, live)
     leases = ending.LeaseMonitor(setup.exchange, live.lease_s)
+    named: set[int] = set()
     while True:
       monitor.poll()
       training = list(filter(view.is_live, view.members))
+      if not named.issuperset(training):
+        named.update(training)
+        announce(
+          "ddiloco waits for the final model until these learners have "
+          f"finished: {', '.join(map(str, sorted(training)))}"
+        )
       if training or view.away:
         timer.restart()
       elif ending.find_last_round(setup.exchange) <= view.round:
