@@ -19,10 +19,10 @@ from ddiloco.config import OWN_LOOP, Config, ConfigError
 from ddiloco.engine import loading, startup
 from ddiloco.engine.ports import Exchange, run_calls
 from ddiloco.live import workdir as workdir_lib
-from ddiloco.live._loop import frameworks, ties
+from ddiloco.live._loop import frameworks, place, ties
 from ddiloco.live._loop import frozen as frozen_lib
 from ddiloco.live._loop import leaves as leaves_lib
-from ddiloco.live._loop.in_place import InPlaceLeaf
+from ddiloco.live._loop.in_place import InPlaceLeaf, InPlaceModel
 from ddiloco.live._model import reader
 from ddiloco.live._stored_run import consent, locating
 from ddiloco.live.log import logger
@@ -51,14 +51,15 @@ def load_params(
     like: a pytree of the same parameters, as arrays or `jax.ShapeDtypeStruct`s.
       The result takes its structure, dtypes and shardings, and the values of
       frozen parameters and of leaves that are not floating-point. A PyTorch
-      module is filled in place, and returned.
+      module is filled in place, and returned. A warning names what the run
+      does not store, such as batch statistics.
     exchange: the URL of the exchange, if `run` is a workdir that does not
       contain it.
     run_key_file: the file with the run's key, if it has one.
 
   Returns:
     Without `like`, NumPy arrays in nested dicts and lists that follow the
-    parameters' paths.
+    parameters' paths. The keys of these dicts are strings, also for numbers.
 
   Raises:
     ConfigError: there is no such run, the key is wrong, or `like` does not fit.
@@ -66,15 +67,14 @@ def load_params(
       for a run that is training.
     DamagedRun: the stored parameters are damaged.
   """
-  if (model := frameworks.find_model(like, collective=False)) is None:
-    return _load(run, like, exchange, run_key_file)
-  _load(run, model.list_leaves(like), exchange, run_key_file)
-  return like
+  model = frameworks.find_model(like, collective=False)
+  return _load(run, like, model, exchange, run_key_file)
 
 
 def _load(
   run: str | os.PathLike[str],
   like: Any,
+  model: InPlaceModel | None,
   exchange: str,
   run_key_file: str | os.PathLike[str] | None,
 ) -> Any:
@@ -92,17 +92,24 @@ def _load(
     how = "name the run's workdir"
     consent.require(config, workdir, how=how, keys=["codec.down"])
     layout = Layout.from_json(json.loads(first.genesis.layout))
+    paths = [spec.path for spec in layout.tensors]
+    if model is not None:
+      like = model.list_stored(paths)
     if like is not None:
       _check_fit(layout, like, "like")
     tensors = _newest_tensors(store, config, layout)
     pairs = zip(layout.tensors, tensors, strict=True)
     merged = {spec.path: spec.shape for spec, x in pairs if x is not None}
     tied = ties.read(store, merged)
-    recorded = frozen_lib.read(store) if config.sync.frozen else None
-  paths = [spec.path for spec in layout.tensors]
+    recorded = frozen_lib.read(store) if config.sync.frozen or model else None
   by_path = dict(zip(paths, tensors, strict=True))
   for source, *others in tied:
     by_path |= {path: np.array(by_path[source]) for path in others}
+  if model is not None:
+    _placed(by_path, like)
+    left_out = [path for path in paths if path not in merged]
+    _warn_of_unfilled(model.list_unfilled(paths, recorded or {}) + left_out)
+    return model.params
   if like is not None:
     return _placed(by_path, like)
   if frozen := [path for path in paths if by_path[path] is None]:
@@ -111,7 +118,31 @@ def _load(
     if recorded:
       loaded = {path: np.asarray(by_path[path]) for path in frozen}
       frozen_lib.check_loaded(recorded, loaded, run)
-  return _nested([(path.split("/"), x) for path, x in by_path.items()])
+  params = _nested([(path.split("/"), x) for path, x in by_path.items()])
+  _explain_numbered_keys(params)
+  return params
+
+
+def _warn_of_unfilled(paths: Sequence[str]) -> None:
+  if paths:
+    logger.warning(
+      "load_params did not fill %s, which the run does not store. Unless the "
+      "module already has the learners' values for them, it is not the trained "
+      "model. Save model.state_dict() in a learner after "
+      "island.final_params(), and load that instead.",
+      frozen_lib.format_paths(paths),
+    )
+
+
+def _explain_numbered_keys(params: object) -> None:
+  for path, _ in jax.tree.leaves_with_path(params):
+    if any(getattr(entry, "key", "").isdecimal() for entry in path):
+      place.announce(
+        "a run stores its paths as text, so load_params returns numbers as "
+        f"string keys: params{jax.tree_util.keystr(path)}. Pass `like` to keep "
+        "your integer keys and lists."
+      )
+      return
 
 
 def _newest_tensors(

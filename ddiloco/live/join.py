@@ -78,6 +78,7 @@ def join(
     ConfigError: a setting, the place or the parameters cannot work, or are not
       those that the run was started with.
   """
+  hash_buffers = settings.pop("_hash_buffers", None)  # Keras' callback has it.
   place_lib.new_config(settings)
   hosts = None
   if (model := frameworks.find_model(params, collective)) is not None:
@@ -93,10 +94,9 @@ def join(
         return Island(None, params, learner, None, hosts=hosts)
   place_lib.warn_of_unused(settings)
   describe = functools.partial(leaves_lib.describe_tensors, params)
+  where = str(place), workdir, run_key_file
   try:
-    run, exchange = place_lib.find(
-      str(place), workdir, run_key_file, settings, describe
-    )
+    run, exchange = place_lib.find(*where, settings, describe)
   except BaseException as error:
     if hosts is not None:
       hosts.fail(error)
@@ -106,7 +106,7 @@ def join(
   setup = Setup(run.config, run.workdir, exchange, threading.Event(), None)
   flags = run.syncer_flags if syncer else None
   links = {"hosts": hosts, "reopen": run.open, "_found": run, "_model": model}
-  island = Island(setup, params, learner, flags, **links)
+  island = Island(setup, params, learner, flags, _hash=hash_buffers, **links)
   return island if model is None else island.start()
 
 
@@ -132,6 +132,7 @@ class Island:
     reopen: Callable[[], SealedExchange] | None = None,
     _found: place_lib.RunLocation | None = None,
     _model: InPlaceModel | None = None,
+    _hash: Callable[[], dict[str, int]] | None = None,  # of Keras' buffers
   ):
     """Takes what `join` has checked; `syncer`: flags of one to keep, if any."""
     self._setup, self._model = setup, _model
@@ -146,6 +147,8 @@ class Island:
       self._role = kind(setup, params, learner, syncer, hosts, reopen, _found)
       self._role.group = group
       self._role.withheld = _model.hash_frozen() if _model else {}
+      of_model = _model.hash_buffers if _model else dict
+      self._role.hash_buffers = _hash or of_model
     self._pace = DispatchLimiter(hosts.wait if hosts else jax.block_until_ready)
     self._thread_id: int | None = None  # of the loop, once it has started
     self._entered = self._closed = self._failed = False
@@ -230,6 +233,8 @@ class Island:
       _close_at_exit(self)
     if self._setup is not None:
       self._say_joined()
+      if self._model is not None and not role.over:
+        self._model.watch_for_restore()
     return self
 
   def _replaces(self, other: "Island") -> bool:
@@ -274,7 +279,17 @@ class Island:
     if self._model is None:
       return self._step(params, tokens, loss)
     loss = self._model.finish_step(loss)
-    self._step(self._model.list_leaves(params), tokens, loss)
+    leaves = self._model.list_leaves(params)
+    if self._model.undo_restore():
+      loss = None
+      logger.warning(
+        "learner %d's weights were overwritten between the join and its first "
+        "step, so that step is discarded and the run's weights are put back. "
+        "Restore a checkpoint before ddiloco.join. To train from its weights, "
+        "join a new run with them.",
+        self.learner,
+      )
+    self._step(leaves, tokens, loss)
     return params
 
   def _step(self, params: Any, tokens: int, loss: Any) -> Any:
@@ -376,6 +391,8 @@ class Island:
     if self._thread_id is None:
       self._abort(RuntimeError("it was closed before it had joined"), LEFT)
       return
+    if self._model is not None:
+      self._model.stop_watching()
     reason = LEFT
     if any(_is_deleted(role.leaves[name]) for name in role.tree.shapes):
       reason = "its loop has left within a step"
@@ -436,6 +453,8 @@ class Island:
     if self._role.hosts is not None:
       self._role.hosts.fail(error)
     self._role.abort(reason)
+    if self._model is not None:
+      self._model.stop_watching()
 
   def _lost_process(
     self, error: BaseException, *also: type

@@ -177,6 +177,7 @@ class Watch:
     found = problems.find_faulty(commit, self.config.sync.interval_steps)
     if self.config.program == config_lib.OWN_LOOP:
       found += problems.find_same_batches(self._exchange)
+      found += problems.find_undone_merges(self._exchange)
     if self.over:
       return found
     active = [x.member for x in learners if x.state not in _INACTIVE]

@@ -56,7 +56,7 @@ These are all keys, each with its writer:
 - `loop/settings` (`ddiloco.join`): The settings that scripts have passed before
   the run exists. They are ignored once it does.
 - `loop/frozen` (the first learner of `ddiloco.join`): A checksum of each frozen
-  leaf. It is never replaced.
+  leaf and buffer. It is never replaced.
 - `loop/average.<digest>.<m>` (a learner of `ddiloco.join`): The round and the
   f32 values of the learner's last call of `island.average`. `<digest>` is a
   hash of that state's paths and shapes.
@@ -64,6 +64,8 @@ These are all keys, each with its writer:
   says that this start of the learner keeps a syncer.
 - `loop/losses.<m>` (a learner of `ddiloco.join`): The losses of the first steps
   after its newest start, which show whether learners read the same batches.
+- `loop/undone.<m>.<t>` (a learner of `ddiloco.join`): An empty object, which
+  says that the loop's steps were found to undo the merges at round t.
 - `transfer/<donor>.<recipient>.<nonce>.request` (the learner that starts): A
   request for a peer's state. The peer (the donor) adds `.part-<i>` and then
   `.header`.

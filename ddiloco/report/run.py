@@ -17,7 +17,7 @@ from ddiloco.protocol.messages import Commit, Course, Member
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import COMPLETED, Rules, make_rules
 from ddiloco.protocol.schedule import Schedule
-from ddiloco.report import _following, _liveness, _same_batches
+from ddiloco.report import _following, _liveness, _same_batches, _undone_merges
 from ddiloco.report import workdir as workdir_lib
 from ddiloco.report._log_files import (
   compat_format4,
@@ -173,6 +173,8 @@ def load_with(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
   warnings += _following.find_in_logs(members, learners, syncer, config)
   if config.program == OWN_LOOP and (same := _same_batches.find(exchange)):
     warnings.append(same.text)
+  if config.program == OWN_LOOP:
+    warnings += _undone_merges.find(exchange).values()
   return Run(
     first=first,
     config=config,

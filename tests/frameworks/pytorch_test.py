@@ -88,7 +88,10 @@ def test_a_step_copies_only_the_fragments_that_are_due(tmp_path, monkeypatch):
   for name in "read", "write":
 
     def count(leaf, index, *values, method=getattr(pytorch._Leaf, name)):  # noqa: B008
-      counts[-1] += leaf.tensor[index].numel()
+      if any(part.step for part in index):  # the check of undone merges
+        assert leaf.tensor[index].numel() <= 256
+      else:
+        counts[-1] += leaf.tensor[index].numel()
       return method(leaf, index, *values)
 
     monkeypatch.setattr(pytorch._Leaf, name, count)

@@ -10,6 +10,7 @@ import pytest
 
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.report import run as run_lib
+from tests.frameworks.common import WARNINGS
 from tests.live import processes
 from tests.live.processes import newest_round, wait_for
 
@@ -66,7 +67,7 @@ def test_both_end_with_equal_weights_and_a_lower_loss(
     for loop in loops:
       assert loop.finish() == 0, loop.explain()
   check_results(workdir, 2)
-  assert "other frozen parameters" not in loops[1].stderr
+  assert not [x for loop in loops for x in WARNINGS if x in loop.stderr]
   _, restarted = read_restarts(workdir)[1]
   assert set(restarted.tokens) == {tokens} and restarted.losses.min() > 0
   if name == "transformers":

@@ -31,6 +31,10 @@ For its first call, the time at which it joined counts as the previous call.
 `batch_check` warns of a peer that reads the same batches, and `ending` tells
 whether the run still needs the syncer of a loop that leaves.
 
+`write_check` notices steps that undo the merges, and `late_restore` a
+checkpoint that is loaded after the join. `callbacks` and `step_meter` serve the
+adapters for Keras and transformers.
+
 It also owns the public modules `join` and `own_loop`.
 
 Within its layer, it may import `_distributed`, `_checkpoints`, `_hosts`,

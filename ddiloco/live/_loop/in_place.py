@@ -2,7 +2,7 @@
 
 import abc
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Protocol
 
 import numpy as np
@@ -67,6 +67,9 @@ class ProcessGroup(Protocol):
   def broadcast(self, data: bytes = b"") -> bytes:
     """Returns the leader's data, and copies the pieces that it has written."""
 
+  def keep_alive(self) -> None:
+    """Restarts the timeout of those that wait for the leader's `broadcast`."""
+
 
 class InPlaceModel(Protocol):
   """The parameters that a loop has joined with."""
@@ -80,11 +83,31 @@ class InPlaceModel(Protocol):
   def list_leaves(self, params: object) -> Mapping[str, InPlaceLeaf]:
     """Returns the trainable tensors by their paths."""
 
+  def list_stored(self, paths: Collection[str]) -> Mapping[str, InPlaceLeaf]:
+    """Returns the trainable tensors, and frozen ones that have these paths."""
+
+  def list_unfilled(
+    self, paths: Collection[str], checksums: Mapping[str, int]
+  ) -> list[str]:
+    """Names the state that a run with these paths and checksums lacks."""
+
   def list_state(self, state: object) -> Mapping[str, InPlaceLeaf] | None:
     """Returns the tensors to average; None if they are not the framework's."""
 
   def hash_frozen(self) -> dict[str, int]:
-    """Returns a checksum of each tensor that is not trained."""
+    """Returns a checksum of each parameter that is not trained."""
+
+  def hash_buffers(self) -> dict[str, int]:
+    """Returns a checksum of each buffer, except for running statistics."""
+
+  def watch_for_restore(self) -> None:
+    """Notes the present weights, from which the first step must start."""
+
+  def undo_restore(self) -> bool:
+    """Puts those weights back if it did not; returns whether that was so."""
+
+  def stop_watching(self) -> None:
+    """Forgets those weights."""
 
   def finish_step(self, loss: object) -> object:
     """Makes a step's results readable; returns its loss as plain numbers."""

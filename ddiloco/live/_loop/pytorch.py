@@ -5,7 +5,7 @@ that is due cross to or from the module's device.
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 import jax
 import ml_dtypes
@@ -18,7 +18,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ddiloco.algo.fragments import named_leaves
 from ddiloco.config import ConfigError
+from ddiloco.live._loop import frozen
 from ddiloco.live._loop.in_place import Index, InPlaceLeaf
+from ddiloco.live._loop.late_restore import RestoreCheck
 
 _DTYPES = {
   torch.bfloat16: np.dtype(ml_dtypes.bfloat16),
@@ -104,11 +106,21 @@ class _Replicas:
         piece.copy_(values)
     return data
 
+  def keep_alive(self) -> None:
+    self._send_size(0)
+
+  @property
+  def _device(self) -> torch.device:
+    return next(iter(self._leaves.values())).tensor.device
+
+  def _send_size(self, size: int) -> int:
+    return int(self._send(torch.tensor([size], device=self._device)))
+
   def _send_bytes(self, data: bytes) -> bytes:
-    device = next(iter(self._leaves.values())).tensor.device
-    size = int(self._send(torch.tensor([len(data)], device=device)))
+    while not (size := self._send_size(len(data))):
+      pass  # The leader is still at work.
     own = bytearray(data if self.leads else size)
-    values = torch.frombuffer(own, dtype=torch.uint8).to(device)
+    values = torch.frombuffer(own, dtype=torch.uint8).to(self._device)
     return bytes(self._send(values).cpu().numpy())
 
   def _send(self, tensor: torch.Tensor) -> torch.Tensor:
@@ -126,22 +138,68 @@ class TorchModel:
     self._leaves: dict[str, _Leaf] = {}
     group = _find_group(params, collective)
     self.group = None if group is None else _Replicas(group, self._leaves)
-    if not self.list_leaves(params):
-      raise ConfigError(
-        "the module has no trainable parameter. Set requires_grad on those "
-        "that the run trains."
-      )
+    self._was_trainable: dict[str, bool] = {}  # at the join
+    self._restore_check: RestoreCheck | None = None
 
   def list_leaves(self, params: object) -> dict[str, _Leaf]:
     """See `Model`. A loop may have replaced a parameter since the last step."""
     leaves, written = {}, self.group.written if self.group else None
-    for path, tensor in _list_trainable(params):
+    trainable = dict(_list_trainable(params))
+    if trainable.keys() != self._leaves.keys() or not trainable:
+      self._check_trainable(params, trainable.keys())
+    for path, tensor in trainable.items():
       leaf = self._leaves.get(path)
       if leaf is None or leaf.tensor is not tensor:
         _check_tensor(path, tensor)
         leaf = self._leaves[path] = _Leaf(path, tensor, written)
       leaves[path] = leaf
     return leaves
+
+  def _check_trainable(self, params: object, paths: Collection[str]) -> None:
+    """Raises if nothing is trained, or if `requires_grad` has changed."""
+    if not self._leaves:
+      if not paths:
+        raise ConfigError(
+          "the module has no trainable parameter. Set requires_grad on those "
+          "that the run trains."
+        )
+      self._was_trainable = _list_requires_grad(params)
+    for name, is_trainable in _list_requires_grad(params).items():
+      if self._was_trainable.get(name, is_trainable) != is_trainable:
+        raise ValueError(
+          f"the parameter {name!r} was {'un' * is_trainable}frozen after the "
+          "join, but a run's parameters are fixed. Start a new run, and pass "
+          "dict(model.named_parameters()) to ddiloco.join and island.step. "
+          "With a callback, keep requires_grad set, and hold a layer with a "
+          "learning rate of 0."
+        )
+
+  def list_stored(self, paths: Collection[str]) -> dict[str, _Leaf]:
+    """See `Model`. A loop that has joined with a dict has dots in its paths."""
+    tensors = dict(_list_trainable(self.params))
+    stored = {_make_path(path): path for path in paths}
+    for path, tensor in _list_parameters(self.params).items():
+      if path in stored:
+        tensors.pop(path, None)
+        tensors[stored[path]] = tensor
+    for path, tensor in tensors.items():
+      _check_tensor(path, tensor)
+    return {path: _Leaf(path, x) for path, x in tensors.items()}
+
+  def list_unfilled(
+    self, paths: Collection[str], checksums: Mapping[str, int]
+  ) -> list[str]:
+    """See `Model`. Frozen parameters with the run's values are left out."""
+    if not isinstance(self.params, torch.nn.Module):
+      return []
+    filled = {x.tensor.data_ptr() for x in self.list_stored(paths).values()}
+    others = [
+      path
+      for path, x in _list_parameters(self.params).items()
+      if _is_dense(x) and x.data_ptr() not in filled
+      if path not in checksums or checksums[path] != _hash_tensor(x)
+    ]
+    return [*(self.list_state(self.params) or ()), *others]
 
   def list_state(self, state: object) -> dict[str, _Leaf] | None:
     """See `Model`. Of a module, these are the buffers that it would save."""
@@ -159,13 +217,38 @@ class TorchModel:
 
   def hash_frozen(self) -> dict[str, int]:
     """See `Model`. Parameters that are offloaded to a disk are left out."""
+    return {
+      path: _hash_tensor(x)
+      for path, x in _list_parameters(self.params).items()
+      if not x.requires_grad and _is_dense(x)
+    }
+
+  def hash_buffers(self) -> dict[str, int]:
+    """See `Model`."""
     if not isinstance(self.params, torch.nn.Module):
       return {}
     return {
-      _make_path(name): _hash_tensor(x)
-      for name, x in _unwrap(self.params).named_parameters()
-      if not (x.requires_grad or x.is_meta) and type(x.data) is torch.Tensor
+      path: _hash_tensor(x)
+      for name, x in _unwrap(self.params).named_buffers()
+      if _is_dense(x) and not frozen.is_statistic(path := _make_path(name))
     }
+
+  def watch_for_restore(self) -> None:
+    """See `Model`."""
+    tensors = {path: leaf.tensor for path, leaf in self._leaves.items()}
+    self._restore_check = RestoreCheck(tensors)
+
+  def undo_restore(self) -> bool:
+    """See `Model`."""
+    check, self._restore_check = self._restore_check, None
+    weights = check.finish() if check else ()
+    return bool([self._leaves[path].assign(x) for path, x in weights])
+
+  def stop_watching(self) -> None:
+    """See `Model`."""
+    if self._restore_check is not None:
+      self._restore_check.finish()
+    self._restore_check = None
 
   def finish_step(self, loss: object) -> object:
     """See `Model`."""
@@ -180,8 +263,17 @@ def _average(value: object) -> object:
   return value
 
 
+def _is_dense(tensor: torch.Tensor) -> bool:
+  """Whether a tensor has plain values in memory."""
+  if torch.nn.parameter.is_lazy(tensor) or tensor.layout != torch.strided:
+    return False
+  is_special = tensor.is_meta or tensor.is_quantized or tensor.is_nested
+  return not is_special and type(tensor.data) is torch.Tensor
+
+
 def _hash_tensor(tensor: torch.Tensor) -> int:
-  values = tensor.detach().cpu().contiguous().reshape(-1)
+  values = torch.empty(tensor.numel(), dtype=tensor.dtype, device="cpu")
+  values.view(tensor.shape).copy_(tensor.detach())
   return xxhash.xxh32_intdigest(values.view(torch.uint8).numpy())
 
 
@@ -193,6 +285,17 @@ def _unwrap(module: torch.nn.Module) -> torch.nn.Module:
   module = getattr(module, "_orig_mod", module)
   replicating = DistributedDataParallel, torch.nn.DataParallel
   return module.module if isinstance(module, replicating) else module
+
+
+def _list_parameters(params: object) -> dict[str, torch.Tensor]:
+  """Returns all parameters of a module by their paths; none of a pytree."""
+  if not isinstance(params, torch.nn.Module):
+    return {}
+  return {_make_path(k): x for k, x in _unwrap(params).named_parameters()}
+
+
+def _list_requires_grad(params: object) -> dict[str, bool]:
+  return {path: x.requires_grad for path, x in _list_parameters(params).items()}
 
 
 def _list_trainable(params: object) -> Iterator[tuple[str, torch.Tensor]]:

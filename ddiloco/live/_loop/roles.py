@@ -44,6 +44,7 @@ from ddiloco.live._loop.in_place import InPlaceLeaf, ProcessGroup
 from ddiloco.live._loop.leaves import Leaves, Tree
 from ddiloco.live._loop.running import LoopRunner
 from ddiloco.live._loop.ties import Group, Ties
+from ddiloco.live._loop.write_check import WriteCheck
 from ddiloco.live.led import LedCompute
 from ddiloco.live.log import logger
 from ddiloco.live.own_loop import OwnCompute, Tensors
@@ -73,6 +74,7 @@ class Role(abc.ABC):
     self._has_stepped = False
     self._frozen_checksums: dict[str, int] = {}
     self.withheld: dict[str, int] = {}  # checksums of weights outside the tree
+    self.hash_buffers: Callable[[], frozen.Checksums] = dict
 
   @abc.abstractmethod
   def start(self) -> None:
@@ -227,6 +229,9 @@ class Role(abc.ABC):
 class LeaderRole(Role):
   """The process that runs the learner."""
 
+  _buffer_check: frozen.BufferCheck
+  _write_check: WriteCheck
+
   def __init__(
     self,
     setup: Setup,
@@ -274,9 +279,7 @@ class LeaderRole(Role):
       compute = LedCompute(self._compute, self.learner, self.hosts)
     setup.compute = cast(JaxCompute, compute)
     self._role.begin(self.learner, claimed)
-    if own := self._frozen_checksums | self.withheld:
-      folder = None if self.withheld else self._cache
-      frozen.check_loop(setup.exchange, folder, self.learner, own)
+    self._start_checks(self.learner)
     self._recorded = self._read_ties()
     first, _ = workdir_lib.read_start(setup.exchange)
     self.run = f"run {first.run_id[:8]} in {setup.exchange.url}"
@@ -285,6 +288,15 @@ class LeaderRole(Role):
     self.replaced = any([replaced, *self._replies()])
     self._end_turn()
     self._joined_round = self.round
+
+  def _start_checks(self, learner: int) -> None:
+    exchange, own = self._setup.exchange, self._frozen_checksums | self.withheld
+    folder = None if self.withheld else self._cache
+    self._buffer_check = frozen.check_loop(
+      exchange, folder, learner, own, self.hash_buffers
+    )
+    shapes = {name: self.tree.shapes[name] for name in self.tree.merged}
+    self._write_check = WriteCheck(exchange, learner, shapes)
 
   def _reach_run(self) -> None:
     """Starts the syncer, and takes the run's settings once it exists."""
@@ -365,10 +377,13 @@ class LeaderRole(Role):
     """See `Role`."""
     self._send(messages.StepTaken())
     self._hand_in(leaves, tokens, metrics)
+    self._write_check.begin_turn(leaves)
     self._role.step()
     self.leaves = self._compute.leaves
     self._end_turn()
     self._record_ties()
+    self._write_check.end_turn(self.leaves, self.round)
+    self._buffer_check.count_step()
 
   def check_batches(self, losses: list[float]) -> None:
     """See `Role`."""
@@ -399,6 +414,7 @@ class LeaderRole(Role):
     self._part()
     if self._batch_check is not None:
       self._batch_check.finish()
+    self._write_check.finish()
     running.write_report(self._setup)
     self._close_exchange()
 

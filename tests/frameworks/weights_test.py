@@ -1,0 +1,258 @@
+"""A PyTorch loop whose optimizer, checkpoints or buffers also hold weights."""
+
+import concurrent.futures
+import importlib
+import threading
+import time
+import warnings
+
+import pytest
+
+import ddiloco
+from tests.frameworks import common
+from tests.frameworks.common import SETTINGS, list_warnings, run_example
+
+torch = pytest.importorskip("torch")
+nn = torch.nn
+pytestmark = [pytest.mark.live, pytest.mark.soak, pytest.mark.torch]
+
+
+def make_model(seed=0, middle=nn.Identity):
+  torch.manual_seed(seed)
+  return nn.Sequential(
+    nn.Linear(8, 16), middle(16), nn.Tanh(), nn.Linear(16, 2)
+  )
+
+
+def flatten(model):
+  return torch.cat([x.detach().ravel() for x in model.parameters()])
+
+
+def compute_loss(model, x):
+  logits = model(x.to(model[0].weight.dtype)).float()
+  return nn.functional.cross_entropy(logits, (x[:, 0] > 0).long())
+
+
+def step(island, model, optimizer):
+  common.pause()
+  optimizer.zero_grad()
+  (loss := compute_loss(model, torch.randn(32, 8))).backward()
+  optimizer.step()
+  island.step(island.params, 32, loss)
+
+
+def add_masters(model, optimizer):
+  masters = {k: x.clone() for k, x in model.state_dict().items()}
+
+  def load(*_):
+    model.load_state_dict(masters)
+
+  def store(*_):
+    masters.update({k: x.clone() for k, x in model.state_dict().items()})
+
+  optimizer.register_step_pre_hook(load)
+  optimizer.register_step_post_hook(store)
+
+
+@pytest.mark.parametrize("has_masters", [True, False])
+def test_only_master_weights_are_warned_of(tmp_path, caplog, has_masters):
+  models = make_model(0), make_model(1)
+  optimizers = [torch.optim.Adam(x.parameters(), 1e-2) for x in models]
+  if has_masters:
+    add_masters(models[1], optimizers[1])
+  with (
+    ddiloco.join(tmp_path, models[0], sync={"num_fragments": 2}) as first,
+    ddiloco.join(tmp_path, models[1], syncer=False) as second,
+  ):
+    while first.round < 300:
+      for parts in zip((first, second), models, optimizers, strict=True):
+        step(*parts)
+  assert list_warnings(caplog) == [common.UNDONE] * has_masters
+  assert (
+    f"learner {second.learner}'s steps undid" in caplog.text
+  ) == has_masters
+
+
+def test_the_manuals_master_weights_learn_from_a_peer(tmp_path, caplog):
+  """Each trains one output, so only merges can improve the other one."""
+  models, losses = [make_model(m).bfloat16() for m in range(2)], [[], []]
+  joined = threading.Barrier(2, timeout=300)
+
+  def train(m):
+    def measure(model, x):
+      if not losses[m]:
+        joined.wait()
+      time.sleep(0.04)
+      errors = (model(x.bfloat16()) - x[:, :2]).square().mean(0)
+      losses[m].append(errors[1 - m].item())
+      return errors[m]
+
+    data = (torch.randn(64, 8) for _ in range(10**6))
+    names = {
+      "torch": torch,
+      "ddiloco": ddiloco,
+      "place": tmp_path,
+      "learner": m,
+    }
+    run_example(
+      "masters =",
+      40_000,
+      model=models[m],
+      data=data,
+      compute_loss=measure,
+      **names,
+    )
+
+  with concurrent.futures.ThreadPoolExecutor(2) as pool:
+    list(pool.map(train, range(2)))
+  assert all(x[-1] < 0.2 * x[0] for x in losses)
+  loaded = ddiloco.load_params(tmp_path, like=make_model().bfloat16())
+  assert all(flatten(x).equal(flatten(loaded)) for x in models)
+  assert list_warnings(caplog) == []
+
+
+def test_a_restore_after_the_join_never_reaches_the_run(tmp_path, caplog):
+  model = make_model()
+  before = flatten(model)
+  for steps in 10, 0:
+    with ddiloco.join(tmp_path, model, **SETTINGS) as island:
+      model.load_state_dict(make_model(1).state_dict())
+      assert not flatten(model).equal(before)
+      for _ in range(steps):
+        step(island, model, torch.optim.SGD(model.parameters(), 0.0))
+    assert island.round and flatten(island.final_params()).equal(before)
+  assert list_warnings(caplog) == [common.RESTORED]
+
+
+class Router(nn.BatchNorm1d):
+  """Has a constant buffer, one that is trained, and statistics that rest."""
+
+  def __init__(self, width):
+    super().__init__(width, momentum=0.0)
+    self.running_mean.normal_()
+    self.register_buffer("fixed", torch.randn(width), persistent=False)
+    self.register_buffer("balance", torch.randn(width))
+    self.register_buffer("mask", torch.tensor(True).expand(1))
+    self.register_buffer("graph", torch.eye(2).to_sparse())
+    self.register_buffer("empty", torch.zeros(0))
+
+  def forward(self, x):
+    self.balance -= 1e-3 * x.detach().mean(0)
+    return super().forward(x) * self.fixed + self.balance
+
+
+def test_only_constant_buffers_are_compared(tmp_path, caplog):
+  with ddiloco.join(tmp_path, make_model(0, Router), **SETTINGS):
+    for seed in range(2):
+      model = make_model(seed, Router)
+      with ddiloco.join(tmp_path, model, syncer=False) as island:
+        for _ in range(10):
+          step(island, model, torch.optim.SGD(model.parameters(), 0.1))
+      assert list_warnings(caplog) == [common.FROZEN] * seed
+  assert "than the run: '1/fixed'. " in caplog.text
+
+
+def test_statistics_are_named_and_the_manuals_way_keeps_them(tmp_path, caplog):
+  def make(seed):
+    model = make_model(seed, nn.BatchNorm1d)
+    model[0].bias.requires_grad_(False).fill_(20 + seed)
+    return model
+
+  def measure_accuracy(model):
+    return (model.eval()(x).argmax(1) == (x[:, 0] > 0)).float().mean()
+
+  model, file, x = make(0), tmp_path / "model.pt", torch.randn(999, 8)
+  optimizer = torch.optim.Adam(model.parameters(), 1e-2)
+  with ddiloco.join(tmp_path, model, **SETTINGS) as island:
+    for _ in range(150):
+      step(island, model, optimizer)
+  run_example("torch.save", torch=torch, island=island, model=model, file=file)
+  loaded = ddiloco.load_params(tmp_path, like=make(0).requires_grad_(False))
+  assert (
+    flatten(loaded).equal(flatten(model)) and measure_accuracy(loaded) < 0.7
+  )
+  assert "did not fill '1/running_mean', '1/running_var', which" in caplog.text
+  loaded = ddiloco.load_params(tmp_path, like=make(1))
+  assert "'1/running_var', '0/bias', which" in caplog.text
+  loaded.load_state_dict(torch.load(file))
+  assert measure_accuracy(loaded) == measure_accuracy(model) > 0.9
+
+
+def test_unfreezing_names_a_way_round_that_works(tmp_path, caplog):
+  def train(place, select):
+    model = make_model()
+    model[0].requires_grad_(False)
+    with ddiloco.join(place, select(model), **SETTINGS) as island:
+      for number in range(10):
+        model[0].requires_grad_(number > 2)
+        step(island, model, torch.optim.SGD(model.parameters(), 0.1))
+
+  with pytest.raises(ValueError, match="'0/weight' was unfrozen.*named_param"):
+    train(tmp_path / "module", lambda x: x)
+  train(tmp_path / "dict", lambda x: dict(x.named_parameters()))
+  loaded = ddiloco.load_params(tmp_path / "dict", like=make_model())
+  assert not loaded[0].weight.equal(make_model()[0].weight)
+  assert list_warnings(caplog) == []
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_compiling_skipped_steps_and_accelerate_are_healthy(tmp_path, caplog):
+  accelerate = importlib.import_module("accelerate")
+  accelerate.state.AcceleratorState._reset_state(reset_partial_state=True)
+  accelerator = accelerate.Accelerator(
+    cpu=True, mixed_precision="bf16", gradient_accumulation_steps=2
+  )
+  one, other = make_model(0), make_model(1)
+  scaled, summed = (
+    torch.optim.Adam(x.parameters(), 1e-2) for x in (one, other)
+  )
+  one.compile(backend="aot_eager")
+  other, summed = accelerator.prepare(other, summed)
+  scaler = torch.amp.GradScaler("cpu")
+  with (
+    ddiloco.join(tmp_path, one, sync={"num_fragments": 2}) as first,
+    ddiloco.join(tmp_path, other, syncer=False) as second,
+  ):
+    for number in range(300):
+      scaled.zero_grad()
+      loss = compute_loss(one, torch.randn(32, 8))
+      scaler.scale(loss * (1 if number % 10 else torch.inf)).backward()
+      scaler.step(scaled)
+      scaler.update()
+      first.step(one, 32, loss)
+      with accelerator.accumulate(other):
+        step(second, other, summed)
+  accelerate.state.AcceleratorState._reset_state(reset_partial_state=True)
+  assert scaler.get_scale() < 1 and list_warnings(caplog) == []
+
+
+def test_the_manuals_lightning_callback_with_spawned_workers(tmp_path, caplog):
+  with warnings.catch_warnings(record=True, action="always") as caught:
+    lightning = importlib.import_module("lightning")
+
+    class Module(lightning.LightningModule):
+      def training_step(self, batch):
+        common.pause()
+        return compute_loss(self.net, batch[0])
+
+      def configure_optimizers(self):
+        return torch.optim.Adam(self.parameters(), 1e-2)
+
+    module, x, data = Module(), torch.randn(640, 8), torch.utils.data
+    module.net = make_model()
+    workers = {"multiprocessing_context": "spawn", "persistent_workers": True}
+    loader = data.DataLoader(
+      data.TensorDataset(x), 32, num_workers=1, **workers
+    )
+    names = {"lightning": lightning, "ddiloco": ddiloco, "place": tmp_path}
+    callback = run_example("lightning", 3200, learner=0, **names)["Join"]()
+    options = {"max_epochs": -1, "logger": False, "default_root_dir": tmp_path}
+    lightning.Trainer(accelerator="cpu", callbacks=[callback], **options).fit(
+      module, loader
+    )
+    callback.island.final_params()
+  assert (
+    callback.island.over == "completed" and compute_loss(module.net, x) < 0.2
+  )
+  assert not [x for x in caught if "fork" in str(x.message)]
+  assert list_warnings(caplog) == []
