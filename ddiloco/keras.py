@@ -5,9 +5,11 @@ import re
 from typing import Any
 
 import keras
+import xxhash
 
 from ddiloco.config import ConfigError
-from ddiloco.live.join import Island, join
+from ddiloco.live._loop import callbacks, frozen
+from ddiloco.live.join import Island
 from ddiloco.protocol.rules import COMPLETED
 
 __all__ = ["Callback"]
@@ -15,47 +17,51 @@ __all__ = ["Callback"]
 _BACKENDS = "jax", "torch"
 # Keras numbers the layers of a process, so a model that is built again differs.
 _LAYER_NUMBER = re.compile(r"_\d+(?=/|$)")
+_Weights = dict[str, object]  # by their paths
 
 
 class Callback(keras.callbacks.Callback):
-  """Joins a run when `fit` begins; pass it as the first of the `callbacks`.
+  """Joins a run when `fit` begins; pass it in the `callbacks`.
 
   It takes the arguments of `ddiloco.join`, without the parameters. Each example
   counts as one token. When the run or the last epoch ends, it waits for the
-  other learners and puts the merged parameters into the model.
-
-  Attributes:
-    island: The learner, once training has begun.
+  other learners and puts the merged parameters into the model. If another
+  callback stops `fit`, it leaves without waiting.
   """
-
-  island: Island
 
   def __init__(self, place: str | pathlib.Path, **options: Any) -> None:
     """Keeps the arguments for `ddiloco.join`."""
     super().__init__()
-    self._place, self._options = place, options
+    self._slot = callbacks.IslandSlot(place, options)
     self._variables: dict[str, keras.Variable] = {}
     self._sums = 0.0, 0.0  # of the epoch's losses and examples
-    self._is_training = False
+    self._is_training = self._has_begun = False
+    self._kept: _Weights = {}  # the island's weights, while no step is taken
+
+  @property
+  def island(self) -> Island:
+    """The learner, once training has begun."""
+    return self._slot.get()
 
   def on_train_begin(self, logs: object = None) -> None:
-    """Joins the run, whose parameters replace the model's."""
+    """Prepares to join, which waits until others have restored the model."""
     if (backend := keras.backend.backend()) not in _BACKENDS:
       raise ConfigError(
         f"Keras runs on {backend}, which ddiloco does not support. Set "
         f"KERAS_BACKEND to {' or '.join(_BACKENDS)}."
       )
-    self._variables = {
-      f"{i:04}/{_LAYER_NUMBER.sub('', variable.path)}": variable
-      for i, variable in enumerate(self.model.trainable_variables)
-    }
-    self.island = join(self._place, self._read(), **self._options)
-    self._write(self.island.params)
-    self._is_training = True
+    self._variables = _name_variables(self.model.trainable_variables)
+    self._slot.prepare(self._read, _hash_buffers=self._hash_untrained)
+    self._is_training, self._has_begun, self._kept = True, False, {}
 
   def on_epoch_begin(self, epoch: int, logs: object = None) -> None:
     """Starts the sums again, as Keras does."""
     self._sums = 0.0, 0.0
+
+  def on_train_batch_begin(self, batch: int, logs: object = None) -> None:
+    """Joins the run at first, whose parameters replace the model's."""
+    self._begin()
+    self._kept = {}
 
   def on_train_batch_end(self, batch: int, logs: object = None) -> None:
     """Hands in the step, and stops `fit` at the run's end."""
@@ -64,18 +70,31 @@ class Callback(keras.callbacks.Callback):
     metrics["learning_rate"] = _to_number(model.optimizer.learning_rate)
     self._write(self.island.step(self._read(), examples, metrics))
     if self.island.over == COMPLETED:
-      self._finish()
+      self._finish(waits=True)
       model.stop_training = True
+    elif batch + 1 == self.params.get("steps"):
+      self._keep_weights()
+
+  def on_test_begin(self, logs: object = None) -> None:
+    """Keeps the trained weights, which a validation may swap or donate."""
+    if self._is_training and self._has_begun:
+      self._keep_weights()
 
   def on_epoch_end(self, epoch: int, logs: object = None) -> None:
     """Lets later callbacks save the merged model after the last epoch."""
-    if self._is_training and epoch + 1 == self.params["epochs"]:
-      self._finish()
+    self._keep_weights()
+    if epoch + 1 == self.params["epochs"] and not self.model.stop_training:
+      self._finish(waits=True)
 
   def on_train_end(self, logs: object = None) -> None:
-    """Takes the merged parameters, if something else has ended the training."""
-    if self._is_training:
-      self._finish()
+    """Leaves the run, and says so if the model is not the merged one."""
+    self._finish(waits=not self.model.stop_training)
+    if self._is_changed() or self._will_be_restored():
+      callbacks.warn_of_other_model(
+        "this learner's own weights, as use_ema, restore_best_weights or "
+        "another callback asks"
+      )
+    self._kept = {}
 
   def _measure_step(self, model: keras.Model) -> tuple[int, dict[str, float]]:
     """Keras reports the epoch's mean loss, so this subtracts its sums."""
@@ -96,9 +115,77 @@ class Callback(keras.callbacks.Callback):
       if params[path] is not variable.value:
         variable.assign(params[path])
 
-  def _finish(self) -> None:
+  def _copy(self) -> _Weights:
+    ops = keras.ops
+    return {k: ops.copy(ops.stop_gradient(x)) for k, x in self._read().items()}
+
+  def _hash_untrained(self) -> dict[str, int]:
+    variables = _name_variables(self.model.non_trainable_weights)
+    return {
+      path: xxhash.xxh32_intdigest(keras.ops.convert_to_numpy(x).tobytes())
+      for path, x in variables.items()
+      if not frozen.is_statistic(path)
+    }
+
+  def _begin(self) -> None:
+    if not self._has_begun:
+      self._write(self.island.params)
+      self._has_begun = True
+
+  def _keep_weights(self) -> None:
+    """Puts the weights out of the reach of Keras and of other callbacks."""
+    self._begin()
+    if self._kept:
+      return
+    if keras.backend.backend() == "jax":  # The island has these very arrays.
+      self._kept = self._read()
+      self._write(self._copy())
+    else:
+      self._kept = self._copy()
+
+  def _is_changed(self) -> bool:
+    return not all(
+      _are_equal(self._kept[k], x) for k, x in self._read().items()
+    )
+
+  def _will_be_restored(self) -> bool:
+    """Whether an `EarlyStopping`, which may come later, has other weights."""
+    caller = callbacks.find_caller(keras.callbacks.CallbackList)
+    return any(
+      not all(map(_are_equal, x.best_weights or (), self.model.weights))
+      for x in (caller.callbacks if caller else ())
+      if isinstance(x, keras.callbacks.EarlyStopping)
+    )
+
+  def _finish(self, *, waits: bool) -> None:
+    """Leaves with the trained weights; others that were put in stay."""
+    if not self._is_training:
+      return
     self._is_training = False
-    self._write(self.island.final_params())
+    self._keep_weights()
+    chosen = self._copy() if self._is_changed() else None
+    self._write(self._kept)
+    self._kept = {}
+    self.island.close()
+    self._write(self.island.final_params() if waits else self.island.params)
+    self._keep_weights()
+    if chosen is not None:
+      self._write(chosen)
+
+
+def _name_variables(
+  variables: list[keras.Variable],
+) -> dict[str, keras.Variable]:
+  return {
+    f"{i:04}/{_LAYER_NUMBER.sub('', variable.path)}": variable
+    for i, variable in enumerate(variables)
+  }
+
+
+def _are_equal(one: object, other: object) -> bool:
+  """Compares the bits, so that a NaN equals itself."""
+  one, other = (keras.ops.convert_to_numpy(x).tobytes() for x in (one, other))
+  return one == other
 
 
 def _to_number(value: object) -> float:

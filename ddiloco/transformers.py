@@ -1,16 +1,15 @@
 """Makes a `Trainer` of transformers a learner, through one callback."""
 
-import math
 import pathlib
-from collections.abc import Mapping
 from typing import Any
 
-import torch
 import transformers
 from transformers import TrainerControl, TrainerState, TrainingArguments
 
 from ddiloco.config import ConfigError
-from ddiloco.live.join import Island, join
+from ddiloco.live._loop import callbacks
+from ddiloco.live._loop.step_meter import StepMeter
+from ddiloco.live.join import Island
 from ddiloco.protocol.rules import COMPLETED
 
 __all__ = ["Callback"]
@@ -20,20 +19,23 @@ class Callback(transformers.TrainerCallback):
   """Joins a run when training begins; pass it in the trainer's `callbacks`.
 
   It takes the arguments of `ddiloco.join`, without the parameters. When the run
-  or the trainer reaches its end, it waits for the other learners and puts the
-  merged parameters into the model, before the trainer's last checkpoint.
-
-  Attributes:
-    island: The learner, once training has begun.
+  or the trainer reaches its planned end, the trainer saves a checkpoint. Then
+  the callback waits for the other learners, and puts the merged parameters into
+  the model and that checkpoint. A trainer that stops early saves and leaves.
   """
-
-  island: Island
 
   def __init__(self, place: str | pathlib.Path, **options: Any) -> None:
     """Keeps the arguments for `ddiloco.join`."""
-    self._place, self._options = place, options
-    self._meter: _StepMeter | None = None
+    self._slot = callbacks.IslandSlot(place, options)
+    self._meter: StepMeter | None = None
     self._rate: dict[str, float] = {}
+    self._saved_step = 0
+    self._owes_evaluation = self._is_last_merged = False
+
+  @property
+  def island(self) -> Island:
+    """The learner, once training has begun."""
+    return self._slot.get()
 
   def on_train_begin(
     self,
@@ -42,16 +44,24 @@ class Callback(transformers.TrainerCallback):
     control: TrainerControl,
     **objects: Any,
   ) -> None:
-    """Joins the run, whose parameters replace the model's."""
+    """Starts to measure the steps."""
     if args.deepspeed or args.fsdp:
       name = "DeepSpeed" if args.deepspeed else "FSDP"
       raise ConfigError(
         f"the trainer uses {name}, which ddiloco does not support. Turn it off."
       )
     self._stop_measuring()  # An earlier call of train() may have failed.
-    options = {"collective": args.world_size > 1} | self._options
-    self.island = join(self._place, objects["model"], **options)
-    self._meter = _StepMeter(objects["model"], args)
+    model = objects["model"]
+    self._slot.prepare(lambda: model, collective=args.world_size > 1)
+    self._meter = StepMeter(model, args)
+    self._saved_step = state.global_step
+    self._owes_evaluation = self._is_last_merged = False
+    if args.eval_on_start:
+      self.island.start()
+
+  def on_epoch_begin(self, *_: object, **objects: Any) -> None:
+    """Joins the run, whose parameters replace the model's."""
+    self.island.start()
 
   def on_pre_optimizer_step(self, *_: object, **objects: Any) -> None:
     """Notes the learning rate before the scheduler changes it."""
@@ -69,75 +79,88 @@ class Callback(transformers.TrainerCallback):
     assert self._meter is not None
     tokens, loss = self._meter.take_step()
     self.island.step(objects["model"], tokens, loss | self._rate)
-    if self.island.over == COMPLETED or control.should_training_stop:
-      self._finish()
-      control.should_training_stop = True
+    if self.island.over == COMPLETED:
+      self.island.close()  # The run's newest parameters are its final ones.
+      control.should_training_stop = self._is_last_merged = True
+    elif self._is_at_planned_end(state):  # The merged one will be evaluated.
+      self._owes_evaluation = control.should_evaluate
+      control.should_evaluate = False
+    self._save_if_stopping(args, state, control)
+
+  def on_save(
+    self,
+    args: TrainingArguments,
+    state: TrainerState,
+    control: TrainerControl,
+    **objects: Any,
+  ) -> None:
+    """Leaves the run after the checkpoint of a trainer that stops."""
+    self._saved_step = state.global_step
+    if control.should_training_stop:
+      self.island.close()
+
+  def on_epoch_end(
+    self,
+    args: TrainingArguments,
+    state: TrainerState,
+    control: TrainerControl,
+    **objects: Any,
+  ) -> None:
+    """At a planned end, waits for the merged model and has it saved."""
+    if not self._is_at_planned_end(state):
+      self._save_if_stopping(args, state, control)
+      return
+    self._finish(state, control)
+    if not self._is_last_merged:
+      self._is_last_merged = True
+      control.should_evaluate |= self._owes_evaluation
       control.should_save |= args.save_strategy != "no"
+      control.should_save |= self._saved_step == state.global_step
 
-  def on_train_end(self, *_: object, **objects: Any) -> None:
-    """Takes the merged parameters, if something else has ended the training."""
-    if self._meter is not None:
-      self._finish()
+  def on_log(
+    self,
+    args: TrainingArguments,
+    state: TrainerState,
+    control: TrainerControl,
+    **objects: Any,
+  ) -> None:
+    """Leaves at the summary, the last event before the best model is loaded."""
+    if {"train_runtime", "total_flos"} <= set(objects.get("logs") or ()):
+      self._finish(state, control)
 
-  def _finish(self) -> None:
+  def on_train_end(self, *_: Any, **objects: Any) -> None:
+    """Says so if the trainer has loaded another model than the merged one."""
+    args, state, control = _  # Release 0.6.0 has fixed this name.
+    self._finish(state, control)
+    best = args.load_best_model_at_end and state.best_model_checkpoint
+    if not (best and state.is_world_process_zero):
+      return
+    if not (self._is_last_merged and best.endswith(f"-{state.global_step}")):
+      callbacks.warn_of_other_model(f"{best}, as load_best_model_at_end asks")
+
+  def _is_at_planned_end(self, state: TrainerState) -> bool:
+    return self.island.over == COMPLETED or state.global_step >= state.max_steps
+
+  def _save_if_stopping(
+    self, args: TrainingArguments, state: TrainerState, control: TrainerControl
+  ) -> None:
+    if not control.should_training_stop or args.save_strategy == "no":
+      return
+    # A kill could damage a just-in-time checkpoint while it is written again.
+    saves_itself = getattr(args, "enable_jit_checkpoint", False)
+    if self._is_at_planned_end(state) or not saves_itself:
+      control.should_save |= self._saved_step != state.global_step
+
+  def _finish(self, state: TrainerState, control: TrainerControl) -> None:
+    if self._meter is None:
+      return
     self._stop_measuring()
-    self.island.final_params()
+    if control.should_training_stop and not self._is_at_planned_end(state):
+      self.island.close()
+    else:
+      self.island.final_params()
 
   def _stop_measuring(self) -> None:
     if self._meter is not None:
-      self._meter.hook.remove()
+      self._meter.close()
     self._meter = None
-
-
-class _StepMeter:
-  """Adds up a step's forward passes, because callbacks are not told of them."""
-
-  def __init__(self, model: torch.nn.Module, args: TrainingArguments) -> None:
-    self._args = args
-    self._tokens: list[torch.Tensor | int] = []
-    self._losses: list[torch.Tensor] = []
-    note = torch.compiler.disable(self._note_pass)
-    self.hook = model.register_forward_hook(note, with_kwargs=True)
-
-  def _note_pass(
-    self,
-    model: torch.nn.Module,
-    positional: tuple[object, ...],
-    inputs: Mapping[str, Any],
-    outputs: object,
-  ) -> None:
-    if not (model.training and torch.is_grad_enabled()):
-      return
-    args = self._args
-    self._tokens.append(_count_tokens(positional, inputs))
-    if isinstance(outputs, Mapping) and outputs.get("loss") is not None:
-      # With num_items_in_batch, a pass returns its share of the step's loss.
-      is_share = inputs.get("num_items_in_batch") is not None
-      passes = 1 if is_share else args.gradient_accumulation_steps
-      if not (is_share and args.average_tokens_across_devices):
-        passes *= args.world_size
-      self._losses.append(outputs["loss"].detach().float().mean() / passes)
-
-  def take_step(self) -> tuple[int, dict[str, float]]:
-    """Returns the tokens and any loss of all processes since the last call."""
-    has_loss = bool(self._losses)
-    sums = [math.fsum(map(float, x)) for x in (self._tokens, self._losses)]
-    self._tokens, self._losses = [], []
-    if self._args.world_size > 1:
-      totals = torch.tensor(sums, device=self._args.device)
-      torch.distributed.all_reduce(totals)
-      sums = totals.tolist()
-    return max(round(sums[0]), 1), {"loss": sums[1]} if has_loss else {}
-
-
-def _count_tokens(
-  positional: tuple[Any, ...], inputs: Mapping[str, Any]
-) -> "torch.Tensor | int":
-  """Returns a batch's tokens without padding, or else its examples."""
-  mask = inputs.get("attention_mask")
-  if isinstance(mask, torch.Tensor) and mask.ndim == 2:
-    return mask.count_nonzero()
-  if inputs.get("input_ids") is not None:
-    return int(inputs["input_ids"].numel())
-  values = *positional, *inputs.values()
-  return next((len(x) for x in values if getattr(x, "ndim", 0)), 1)

@@ -2,9 +2,12 @@
 
 The first process is an ordinary learner. After each call of the island, it
 sends the others the outcome and the pieces of parameters that it has replaced.
+While it joins, leaves or waits for peers, it also sends an empty message every
+second, so that their collective does not time out.
 """
 
 import contextlib
+import threading
 from collections.abc import Iterator
 
 import msgspec
@@ -14,6 +17,8 @@ from ddiloco.config import Config
 from ddiloco.live._loop.in_place import ProcessGroup
 from ddiloco.live._loop.leaves import Leaves
 from ddiloco.live._loop.roles import LeaderRole, Role
+
+_KEEP_ALIVE_S = 1.0
 
 
 class _Outcome(msgspec.Struct, frozen=True):
@@ -38,6 +43,29 @@ def announce_failure(
     group.broadcast(msgspec.msgpack.encode(_Outcome(call, text)))
 
 
+@contextlib.contextmanager
+def _keeping_alive(group: ProcessGroup) -> Iterator[None]:
+  """Keeps the other processes waiting; the block must not use the group."""
+  done = threading.Event()
+
+  def repeat() -> None:
+    with contextlib.suppress(
+      RuntimeError
+    ):  # The outcome's broadcast fails too.
+      while not done.wait(_KEEP_ALIVE_S) and group.is_open:
+        group.keep_alive()
+
+  thread = threading.Thread(target=repeat, daemon=True)
+  with contextlib.suppress(RuntimeError):  # Python may be shutting down.
+    thread.start()
+  try:
+    yield
+  finally:
+    done.set()
+    if thread.is_alive():
+      thread.join()  # The group's timeout bounds this.
+
+
 class LeadingRank(LeaderRole):
   """The first process. `group` must be set before it starts."""
 
@@ -59,7 +87,7 @@ class LeadingRank(LeaderRole):
 
   def start(self) -> None:
     """See `Role`."""
-    with self._announcing("start"):
+    with self._announcing("start"), _keeping_alive(self.group):
       super().start()
 
   def step(
@@ -71,12 +99,12 @@ class LeadingRank(LeaderRole):
 
   def leave(self, reason: str) -> None:
     """See `Role`."""
-    with self._announcing("close"):
+    with self._announcing("close"), _keeping_alive(self.group):
       super().leave(reason)
 
   def await_end(self, timeout_s: float | None) -> None:
     """See `Role`."""
-    with self._announcing("final_params"):
+    with self._announcing("final_params"), _keeping_alive(self.group):
       super().await_end(timeout_s)
 
   def average(self, digest: str, values: np.ndarray) -> np.ndarray:
