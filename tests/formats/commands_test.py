@@ -7,6 +7,8 @@ import threading
 import pytest
 from msgspec.structs import replace
 
+from ddiloco.engine.compute import facts
+from ddiloco.engine.version import code_version
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.protocol import keys, messages, tape, wire
@@ -44,17 +46,34 @@ def use_the_runs_compiler_flags(number, monkeypatch):
     monkeypatch.setenv("XLA_FLAGS", "")
 
 
-def replay(run, *flags):
+def replay(run, *flags, drifts=False):
+  """Replays a run, which must match bit for bit wherever it can.
+
+  Elsewhere, rounding changes an int4 code sooner or later, which then changes
+  others. A run `drifts` if that takes its parameters as far off as those of a
+  wrong replay. Its arithmetic needs a test with a fresh run.
+  """
   result = done("replay", *run.flags, *flags)
   told = json.loads(result.out)
   assert told["first_mismatch"] is None
   assert told["recomputed"] == told["commits"]
   if told["deviation"] is None:
     assert told["matched"] == told["commits"]
+  elif drifts:
+    assert told["deviation"]["loss"] < 0.003
   else:  # Another release or processor has rounded differently.
     assert told["deviation"]["parameters"] < 0.05
     assert told["deviation"]["loss"] < 0.001
   return told, result.err
+
+
+def can_recompute(run):
+  """The very code that recorded a run refuses to compare it by distance."""
+  header, here = history.load(run.open()).lives[0].header, facts()
+  return header.code_version != code_version() or all(
+    getattr(header, name) == here[name]
+    for name in ("cpu_features", "libraries")
+  )
 
 
 @pytest.mark.slow
@@ -97,11 +116,15 @@ def test_commands_that_read_find_the_whole_run(
     assert f"{tokens:,}" in table
 
   use_the_runs_compiler_flags(number, monkeypatch)
-  told, said = replay(run)
+  if not can_recompute(run):
+    result = done("replay", *run.flags, "--decisions_only")
+    told, said = json.loads(result.out), result.err
+  else:
+    told, said = replay(run)
+    assert replay(run, "--from_round=32")[0]["commits"] == 28
   assert (told["commits"], told["records"]) == (60, expected["records"])
   assert told["decided_again"] == (number == WIRE_FORMAT)
   assert ("did not decide again" in said) == (number != WIRE_FORMAT)
-  assert replay(run, "--from_round=32")[0]["commits"] == 28
   assert "This run is over" in done("local", *run.flags).out
   assert (run.objects(), (workdir / "config.json").read_bytes()) == before
 

@@ -170,7 +170,9 @@ def test_a_run_is_recomputed_from_its_commands(
 ):
   use_the_runs_compiler_flags(12, monkeypatch)
   variant, start = VARIANTS[name], [f"--from_round={since}"] if since else []
-  told, said = replay(unpack(name, tmp_path), *config_flags(name), *start)
+  run, flags = unpack(name, tmp_path), (*config_flags(name), *start)
+  # releases_test.py replays a fresh outage bit for bit on every processor.
+  told, said = replay(run, *flags, drifts=name == "outage")
   share = (variant.rounds - since) / variant.rounds
   assert told["recomputed"] == round(variant.commits * share)
   assert "from their recorded commands" in said

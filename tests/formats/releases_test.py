@@ -14,10 +14,12 @@ import pytest
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.protocol import keys
 from ddiloco.protocol.learner_options import Resumed
+from ddiloco.protocol.learner_types import ApplyFragments, Step
 from ddiloco.replay import history
 from ddiloco.types import WIRE_FORMAT
 from tests.formats import runs
 from tests.formats.commands_test import EARLIER, QUICKSTART, replay
+from tests.formats.format12_test import list_items
 from tests.launch.commands import done, launch
 from tests.live import processes
 
@@ -168,6 +170,27 @@ def test_a_fresh_run_replays_bit_for_bit_before_and_after_a_resume(
   assert told["first_mismatch"] is None
   assert told["recomputed"] == told["commits"] == 15
   assert told["matched"] == 15 or not is_exact
+
+
+def test_a_fresh_outage_of_format_12_replays_bit_for_bit(tmp_path, monkeypatch):
+  monkeypatch.setenv("XLA_FLAGS", "")
+  run = runs.Stored(tmp_path / "run", str(tmp_path / "run/exchange"))
+  flags = (
+    f"--workdir={run.workdir}",
+    "--config.sync.num_fragments=4",
+    "--config.sync.interval_steps=12",
+    "--config.snapshot.every_rounds=48",
+    "--config.stop.rounds=120",
+    "--faults=at round 24 kill learner 1 for 1s;"
+    " at round 72 kill syncer for 5s",
+  )
+  assert start(12, tmp_path, "simulate", *flags).wait(900) == 0
+  past = history.load(run.open())
+  assert past.config.codec.up == past.config.codec.down == "int4"
+  assert any(x.copies for x in list_items(past, Step))
+  assert any(x.kept_steps for x in list_items(past, ApplyFragments))
+  assert replay(run)[0]["deviation"] is None
+  assert replay(run, "--from_round=48")[0]["deviation"] is None
 
 
 GEMMA4 = (
