@@ -1,4 +1,4 @@
-"""Tells a loop that ends whether the run still needs its syncer.
+"""Tells a loop whether a syncer is at work, and whether its own is needed.
 
 A loop that keeps a syncer says so by an empty object, `loop/syncer.<m>.<life>`.
 A loop that leaves can then tell whether a peer's syncer will take over.
@@ -12,7 +12,7 @@ from ddiloco.config import LiveConfig
 from ddiloco.engine.ports import Exchange, ExchangeError
 from ddiloco.live.monitor import View
 from ddiloco.protocol import keys
-from ddiloco.protocol.messages import Member
+from ddiloco.protocol.messages import Lease, Member
 from ddiloco.types import SECOND_NS
 
 _PREFIX = "loop/syncer."
@@ -59,6 +59,14 @@ def read_lease(exchange: Exchange) -> bytes:
   """Returns the bytes of the lease, which a syncer at work keeps changing."""
   item = exchange.get(keys.lease(0))
   return b"" if item is None else item.value
+
+
+def has_renewal(view: View, before: dict[int, Lease]) -> bool:
+  """Whether a syncer that has loaded the run has renewed its lease since."""
+  return any(
+    lease != before.get(shard) and lease.pid and (lease.round or lease.quiet_ns)
+    for shard, lease in view.leases.items()
+  )
 
 
 class LeaseMonitor:

@@ -296,6 +296,7 @@ class LeaderRole(Role):
       self._role.keep_syncer(flags)
     self._role.await_run()
     if found is None or not is_new:
+      self._role.await_syncer()
       return
     proposed, stored = setup.config, workdir_lib.launched_config(setup.exchange)
     setup.config = place.continue_config(

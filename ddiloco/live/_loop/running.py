@@ -87,6 +87,29 @@ class LoopRunner:
       self._check_all()
       time.sleep(_LOOK_S)
 
+  def await_syncer(self) -> None:
+    """Waits a bounded time until this loop's syncer or another is at work.
+
+    Without merges, a learner sends the next rounds' updates after its first
+    steps. A short loop would end before those fragments are due again.
+    """
+    setup = self._setup
+    if self._syncer is None:
+      return
+    monitor = Monitor(setup.exchange, setup.config)
+    monitor.poll()
+    view = monitor.view
+    if workdir_lib.if_over(setup.exchange, setup.config):
+      return
+    first, leases = view.round, dict(view.leases)
+    deadline_s = time.monotonic() + setup.config.live.start_deadline_s
+    while self._has_syncer() and time.monotonic() < deadline_s:
+      if view.round > first or ending.has_renewal(view, leases):
+        return
+      self._check()
+      time.sleep(_LOOK_S)
+      monitor.poll()
+
   def claim(self) -> Member:
     """Claims a learner ID that nobody has had."""
     return free_number.claim(self._setup.config, self._setup.exchange)

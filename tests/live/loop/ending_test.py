@@ -1,4 +1,4 @@
-"""The only syncer stays until the last updates are merged, but not for ever."""
+"""The only syncer is at work from a loop's first step to its last merge."""
 
 import contextlib
 import threading
@@ -7,10 +7,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import ddiloco
+from ddiloco.live import children
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._loop import ending
+from ddiloco.live.monitor import View
 from ddiloco.protocol import keys
-from ddiloco.protocol.messages import Member
+from ddiloco.protocol.messages import Lease, Member
 from tests.live import processes
 from tests.live.own_loop import SETTINGS, params, train
 from tests.live.processes import DEADLINE_S, newest_round, wait_for
@@ -103,6 +105,41 @@ def test_nobody_stays_for_a_peer_that_has_a_syncer(tmp_path, caplog):
     enough.set()
     peer.result()
   assert is_all_merged(tmp_path) and LEAVES not in caplog.text
+
+
+@pytest.mark.live
+@pytest.mark.slow
+def test_a_loop_that_continues_a_run_awaits_its_syncer(tmp_path, monkeypatch):
+  with join(tmp_path, 0) as island:
+    train(island, island.params, 8)
+  start, order, has_trained = children.Child.start, [], threading.Event()
+
+  def start_late(child, journal):
+    has_trained.wait(5.0)  # It times out if the loop waits, as it should.
+    order.append("syncer")
+    start(child, journal)
+
+  monkeypatch.setattr(children.Child, "start", start_late)
+  with join(tmp_path, 0) as island:
+    order.append("loop")
+    train(island, island.params, 8)
+    has_trained.set()
+  assert order == ["syncer", "loop"] and is_all_merged(tmp_path)
+
+
+@pytest.mark.parametrize(
+  "lease, is_at_work",
+  [
+    pytest.param(Lease(1, "a", "", 7, 4, round=9), False, id="killed"),
+    pytest.param(Lease(1, "a", "", 0, 0, round=9), False, id="released"),
+    pytest.param(Lease(2, "b", "", 8, 3), False, id="loading"),
+    pytest.param(Lease(1, "a", "", 7, 5, round=9), True, id="renewed"),
+    pytest.param(Lease(2, "b", "", 8, 2, quiet_ns=1), True, id="at round 0"),
+  ],
+)
+def test_a_syncer_is_at_work_once_it_has_loaded_the_run(lease, is_at_work):
+  before = {0: Lease(1, "a", "", 7, 4, round=9)}
+  assert ending.has_renewal(View(leases={0: lease}), before) == is_at_work
 
 
 def test_only_the_start_that_has_announced_a_syncer_has_one():
