@@ -77,6 +77,23 @@ def pytest_runtest_setup(item):
     (pytest.fail if required else pytest.skip)("no libtpu: run make test-tpu")
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem():
+  """Leaves the cases that `ci_cases` does not name to the long suite."""
+  items = yield
+  if not isinstance(items, list) or not items:
+    return items
+  if marker := items[0].get_closest_marker("ci_cases"):
+    cases = {item.callspec.id: item for item in items}
+    if unknown := sorted(set(marker.args) - cases.keys()):
+      name = items[0].originalname
+      pytest.fail(f"{name} has no cases {unknown}. Choose from {list(cases)}.")
+    for case in cases.keys() - set(marker.args):
+      cases[case].add_marker("soak")
+      cases[case].add_marker("long")
+  return items
+
+
 def pytest_collection_finish():
   """Spares the collector what is imported, and most looks at what JAX keeps."""
   gc.freeze()

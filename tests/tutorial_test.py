@@ -115,6 +115,7 @@ def test_the_tutorial_works_as_written(tmp_path, monkeypatch):
   assert names["params"].keys() == about["tensors"].keys()
 
 
+@pytest.mark.long
 def test_two_copies_of_the_own_loop_script_train_one_model(tmp_path):
   code = code_with("runs/demo", "docs/how-to/own-loop.md")
   (tmp_path / "train.py").write_text(code)

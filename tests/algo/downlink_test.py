@@ -36,6 +36,7 @@ def test_the_truth_follows_what_the_outer_optimizer_wanted(name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
+@pytest.mark.ci_cases("f32", "int4", "topk")
 def test_holders_on_any_mesh_add_the_same_bits(name):
   codec = make_codec(name, error_feedback=True)
   old, step = draw(SHAPES, 0), draw(SHAPES, 1)

@@ -63,6 +63,7 @@ def _assert_close(actual, expected, size, rtol=1e-5):
   seed=st.integers(0, 2**32 - 1),
   exponent=st.sampled_from([-30, -25, 0, 25, 36]),
 )
+@pytest.mark.ci_cases("f32-tensor", "int4-tensor", "f32-row", "int4-fragment")
 def test_merge_agrees_with_float64(name, scope, counters, seed, exponent):
   codec = make_codec(name)
   weights = merge.token_weights(counters)

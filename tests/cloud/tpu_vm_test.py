@@ -279,6 +279,7 @@ def test_a_vm_that_cannot_be_created_leaves_no_secret(cloud, key):
 @pytest.mark.soak
 @pytest.mark.live
 @pytest.mark.parametrize("fault", ["install", "verify"])
+@pytest.mark.ci_cases("install")
 def test_a_machine_whose_start_up_fails_deletes_itself(cloud, fault):
   where = f"--exchange={cloud.exchange}"
   done("tpu_vm", *UNPLANNED, where, "--nowait")

@@ -76,7 +76,7 @@ def test_all_hold_the_same_bits_whoever_dies():
   assert_same_run(world, undisturbed)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_learners_come_and_go():
   world = make_world(free_config(3, codec=INT4))
   for t in (7, 14, 21):

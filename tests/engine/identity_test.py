@@ -41,6 +41,7 @@ def exact_run(*programs, fragments, interval, rounds=STEPS):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fragments, interval", SHAPES)
+@pytest.mark.ci_cases("6-3")
 def test_one_learner_with_outer_rate_one_is_plain_training(fragments, interval):
   """Anchor - (anchor - params) is params but for its rounding."""
   world = exact_run(Regression(0), fragments=fragments, interval=interval)

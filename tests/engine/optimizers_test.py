@@ -81,6 +81,7 @@ def plain():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", OUTER)
+@pytest.mark.ci_cases("adam", "own")
 def test_outer_states_survive_the_syncer(name, plain):
   """A life that goes on from the stored bytes makes the same commits."""
   undisturbed = exact_world(OUTER[name]).run()

@@ -102,6 +102,7 @@ def stacked_run(strategy, codec, sharded):
     ("balanced_sub_tensor", "f32", AxisType.Auto),
   ],
 )
+@pytest.mark.ci_cases("layer_strided-int4-AxisType.Explicit")
 def test_sharded_islands_give_the_bits_of_whole_ones(strategy, codec, types):
   one, eight = (stacked_run(strategy, codec, x) for x in (None, types))
   assert one.layout == eight.layout

@@ -155,6 +155,7 @@ def test_every_round_agrees_with_the_engine(engine):
     ("exact = step + self.residual[k]", "exact = step", "version"),
   ],
 )
+@pytest.mark.ci_cases("work = work + merged.gradient[k]-pass-update")
 def test_a_mistake_in_the_file_is_noticed(engine, tmp_path, old, new, where):
   assert FILE.read_text().count(old) == 1
   (tmp_path / "wrong.py").write_text(FILE.read_text().replace(old, new))

@@ -31,7 +31,7 @@ def test_nothing_compiles_once_warm(make, codec):
   assert len(compiled) <= 1
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_language_model_learns_on_islands_of_two_devices(tmp_path):
   """int4 and RDA; a learner dies and comes back."""
   config = tiny_config(

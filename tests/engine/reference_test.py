@@ -104,6 +104,7 @@ def plain():
     {"keep_progress": True},
   ],
 )
+@pytest.mark.ci_cases("option2", "option3")
 def test_streaming_options_follow_them(option, plain):
   world = run(3, 3, 2, sync={"apply": "at_overlap"} | option)
   assert_follows(world, synchronous(world, 2))

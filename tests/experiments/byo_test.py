@@ -28,6 +28,7 @@ def example_fixture(request):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases("byo_flax")
 def test_it_learns(example, tmp_path):
   config, _ = example
   runs.train(tmp_path, config, seed=0)

@@ -116,7 +116,7 @@ def test_only_answers_are_trained_on(path):
     np.testing.assert_array_equal(value, results[1][0][name], err_msg=name)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_model_learns_to_look(path):
   # Of two shards, each would lack half of the pairs of image and question.
   config = vqa_config(path, data={"shards": 1}, learners={"count": 1})

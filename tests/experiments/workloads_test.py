@@ -119,6 +119,7 @@ def check_simulated(workload, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [28, 39])
+@pytest.mark.soak
 def test_a_drawn_workload_is_left_alone(seed, tmp_path):
   # Near zero, the held-out data is harder, and its loss need not fall much.
   workload = draws.draw(seed, extremes=False)
@@ -140,6 +141,7 @@ def test_a_difficult_workload_is_left_alone(case, tmp_path):
   ],
 )
 @pytest.mark.parametrize("case", FLAT_CASES)
+@pytest.mark.ci_cases("GRPO whose peer leaves-True")
 def test_a_loss_that_does_not_fall_is_no_harm(case, as_loop, tmp_path):
   workload = dataclasses.replace(FLAT_CASES[case], as_loop=as_loop)
   health, summary = simulate(workload, tmp_path / "on")
@@ -193,6 +195,7 @@ def test_a_drawn_workload_keeps_its_work_on_a_slow_store(seed, tmp_path):
 @pytest.mark.parametrize(
   "case", ["unfreezing below zero", "new data under SGD"]
 )
+@pytest.mark.long
 def test_joined_loops_are_left_alone(case, tmp_path):
   workload = dataclasses.replace(
     CASES[case], slowdowns=(1.0, 1.5), schedule_step=60, data_round=48

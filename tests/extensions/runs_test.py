@@ -124,6 +124,7 @@ def test_an_island_of_two_processes_trains_and_is_exported(tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.live
+@pytest.mark.long
 def test_a_joined_loop_exchanges_through_them(
   tmp_path, tmp_path_factory, monkeypatch
 ):

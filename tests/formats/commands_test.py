@@ -24,7 +24,7 @@ soak = pytest.mark.soak
 LONG = [soak, pytest.mark.long]
 EARLIER = [number for number in sorted(runs.EXPECTED) if number < WIRE_FORMAT]
 QUICKSTART = ("--config=experiments/quickstart/config.py", *runs.TINY)
-# `make test` reads the oldest format on a disk; the long suite has buckets.
+# CI reads runs on a disk; the long suite has buckets.
 # releases_test.py adds runs with a key on a disk.
 CASES = [
   (4, False, "file"),
@@ -85,6 +85,7 @@ def can_recompute(run):
     pytest.param(WIRE_FORMAT, True, "file", marks=soak),
   ],
 )
+@pytest.mark.ci_cases("4-False-file", f"{EARLIER[-1]}-False-file")
 def test_commands_that_read_find_the_whole_run(
   number, keyed, store, tmp_path, monkeypatch
 ):
@@ -131,6 +132,7 @@ def test_commands_that_read_find_the_whole_run(
 
 @soak
 @pytest.mark.parametrize("number, keyed, store", CASES)
+@pytest.mark.long
 def test_a_resumed_run_keeps_its_state_and_history(
   number, keyed, store, tmp_path, monkeypatch
 ):
@@ -234,6 +236,7 @@ def assert_called_newer(result):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("t", [0, 60])
+@pytest.mark.ci_cases("60")
 def test_a_newer_run_is_reported_before_anything_is_written(t, tmp_path):
   run = runs.unpack(9, tmp_path)
   make_newer(run, keys.commit(t))

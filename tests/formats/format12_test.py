@@ -165,6 +165,7 @@ def test_a_run_opens_and_passes_the_history_checks(name, tmp_path):
     pytest.param("steered", 48, marks=LONG),
   ],
 )
+@pytest.mark.ci_cases("outage-150", "kept-0")
 def test_a_run_is_recomputed_from_its_commands(
   name, since, tmp_path, monkeypatch
 ):
@@ -187,6 +188,7 @@ def test_a_run_is_recomputed_from_its_commands(
     pytest.param("throttled", marks=LONG),
   ],
 )
+@pytest.mark.long
 def test_a_run_is_reported_exported_and_resumed(name, tmp_path):
   run, variant = unpack(name, tmp_path), VARIANTS[name]
   assert "Completed" in done("report", *run.flags).out

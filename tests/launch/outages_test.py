@@ -31,6 +31,7 @@ def commands_fixture(tmp_path):
 @pytest.mark.parametrize(
   "fault, code", [(BUSY, 1), (proxies.error(403, "AccessDenied"), 2)]
 )
+@pytest.mark.ci_cases("act-1")
 def test_a_syncer_whose_first_listing_fails(
   proxy, commands, tmp_path, fault, code
 ):

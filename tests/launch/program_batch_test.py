@@ -90,6 +90,7 @@ def test_the_baseline_and_the_page_have_the_real_batch(tmp_path, file):
   assert kept.learners.batch_size == stored.learners.batch_size
 
 
+@pytest.mark.soak
 def test_a_study_shares_the_real_batch():
   def resolve(keys):
     return from_dict(KEYS | {"learners": {"count": keys["learners.count"]}})

@@ -12,6 +12,8 @@ from tests.live.processes import live_flags, small_disk, wait_for
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
+@pytest.mark.soak
+@pytest.mark.long
 def test_roles_started_by_hand(tmp_path):
   """Learners wait for a run, and not for ever; all can be told to leave.
 

@@ -103,6 +103,7 @@ def test_the_newest_is_the_one_furthest_in_the_data(open_checkpoints, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("how", [cut, flip])
 @pytest.mark.parametrize("which", range(3))
+@pytest.mark.ci_cases("0-cut", "1-flip", "2-cut")
 def test_garbage_in_its_files_costs_the_checkpoint_only(
   open_checkpoints, warnings, tmp_path, how, which
 ):

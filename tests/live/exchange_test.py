@@ -208,6 +208,7 @@ def _output(child):
 @pytest.mark.parametrize(
   "kind, each", [("file", 100), ("lockfile", 20), ("s3", 10), ("gs", 10)]
 )
+@pytest.mark.ci_cases("file-100", "lockfile-20")
 def test_racing_processes_create_once_and_lose_no_count(tmp_path, kind, each):
   race = f"""
 me = sys.argv[2].encode()

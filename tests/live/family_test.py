@@ -19,6 +19,7 @@ ROUNDS = 12  # of whole intervals
   "name, counted",
   [("data_parallel", {1}), ("streaming_diloco", {2}), ("async_local_sgd", {1})],
 )
+@pytest.mark.ci_cases("streaming_diloco-counted1")
 def test_it_runs_live(name, counted, tmp_path):
   """Each commit counts as many answers as the algorithm merges."""
   workdir = tmp_path / "run"

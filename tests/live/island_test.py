@@ -99,6 +99,7 @@ def test_one_process_streams_the_same_bytes_in_half_a_copy(tmp_path):
 
 
 @pytest.mark.soak
+@pytest.mark.long
 def test_an_island_sends_and_receives_reduced_moments(tmp_path):
   first, other = printed_by(2, 2, "hosts.island_moments", str(tmp_path))
   assert first == pytest.approx({"sent": 1 / 4}, rel=0.01)
@@ -216,6 +217,8 @@ def test_a_snapshot_of_all_its_processes_and_steps_down(tmp_path):
 SLURM = {"SLURM_JOB_ID": "7", "SLURM_STEP_NODELIST": "localhost"}
 
 
+@pytest.mark.soak
+@pytest.mark.long
 def test_processes_that_slurm_has_started(tmp_path):
   workdir = tmp_path / "run"
   flags = processes.run_flags(workdir, **SETTINGS | {"stop_rounds": 30})
@@ -249,6 +252,7 @@ def test_processes_that_slurm_has_started(tmp_path):
     (None, {}, "the 2 processes of this island have not met at"),
   ],
 )
+@pytest.mark.ci_cases("changes0-env0-learning_rate = 0.5, this one")
 def test_what_keeps_an_island_apart_is_named(tmp_path, changes, env, says):
   where = f"--coordinator=127.0.0.1:{free_port()}"
   flags = processes.run_flags(tmp_path, **SETTINGS, live_start_deadline_s=10)
@@ -268,6 +272,8 @@ def test_what_keeps_an_island_apart_is_named(tmp_path, changes, env, says):
   assert says in first.stderr and "Traceback" not in first.stderr
 
 
+@pytest.mark.soak
+@pytest.mark.long
 def test_a_follower_that_fails_in_a_thread_ends(monkeypatch, caplog):
   monkeypatch.setattr(os, "_exit", sys.exit)
   with pytest.raises(SystemExit, match=str(Exit.FAILED.value)):

@@ -143,6 +143,7 @@ def test_a_first_step_is_waited_for_also_where_it_leaves_tensors_alone(trained):
 
 
 @pytest.mark.parametrize("work", ["encode", "finish"])
+@pytest.mark.ci_cases("encode")
 def test_a_device_without_memory_is_told(trained, monkeypatch, work):
   workdir, _ = trained
   monkeypatch.setattr(LearnerArrays, work, lambda *_: jnp.zeros(2**45))
@@ -209,6 +210,8 @@ def test_a_loop_that_is_interrupted_while_it_joins_ends(tmp_path):
   assert said == "interrupted\n"
 
 
+@pytest.mark.soak
+@pytest.mark.long
 def test_the_readmes_loop_trains_as_written(tmp_path, monkeypatch):
   small = functools.partial(flax_loop.Decoder, layers=1)
   monkeypatch.setattr(flax_loop, "Decoder", small)
@@ -400,6 +403,7 @@ print([island.over for island in islands])
 
 
 @pytest.mark.soak
+@pytest.mark.long
 def test_an_island_without_a_block_is_closed_for_its_user(tmp_path):
   said = processes.run_python(NOTEBOOK, str(tmp_path), env={})
   assert said == f"{[LEFT, '']}\n"

@@ -90,6 +90,8 @@ class Run:
     wait_for(f"answers of {lives}", counted)
 
 
+@pytest.mark.soak
+@pytest.mark.long
 def test_learners_come_and_go(tmp_path):
   with processes.commands_in(tmp_path) as commands:
     run = Run(commands, tmp_path)

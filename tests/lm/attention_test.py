@@ -16,6 +16,7 @@ LENGTH, HEADS, KV_HEADS, WIDTH = 256, 4, 2, 128
 @pytest.mark.slow
 @pytest.mark.parametrize("window", [0, 40])
 @pytest.mark.parametrize("separate", [False, True])
+@pytest.mark.ci_cases("False-0", "True-40")
 def test_the_kernel_for_tpus_sees_what_others_do(window, separate):
   axes, types = ("data", "tensor"), (AxisType.Auto,) * 2
   mesh = jax.make_mesh((2, 2), axes, types, devices=jax.devices()[:4])

@@ -298,7 +298,7 @@ def test_what_was_interrupted_goes_on(tmp_path, monkeypatch, options, stop_at):
   assert {x.name for x in tmp_path.iterdir()} == {"again", "text", "whole"}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_memory_does_not_grow_with_the_corpus(tmp_path):
   """48 MB of text are 96 MB of tokens; documents have 1 MB."""
   line = b"What is read once need not be kept, whatever it is.\n"

@@ -85,6 +85,7 @@ def reference(config, params, x_BxLxD, counted_BxL):
     {"experts_per_token": 3, "capacity_factor": 0.0, "shared_hidden": 6},
   ],
 )
+@pytest.mark.ci_cases("keys0", "keys4")
 def test_equals_a_loop_over_tokens(keys):
   config = ModelConfig(width=8, hidden=12, experts=5, **keys)
   graph, state = nnx.split(nnx.eval_shape(lambda: Experts(config, MESH)))
@@ -142,7 +143,7 @@ def test_expert_parallel_training_equals_one_device(path, keys):
     assert np.mean(np.abs(a[name] - b[name])) < 2e-2 * rate, name
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_training_reports_routing_and_learns(path):
   program, state, metrics = run(small(path), steps=30)
   assert metrics[-1]["loss"] < 0.8 * metrics[0]["loss"]
@@ -154,7 +155,7 @@ def test_training_reports_routing_and_learns(path):
   assert 0.5 < heldout["load_entropy"] <= 1.0
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_scanned_experts_equal_unrolled_ones(path):
   tokens = np.arange(2 * LENGTH, dtype=np.int32).reshape(2, LENGTH)
   outputs = []

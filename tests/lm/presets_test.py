@@ -76,6 +76,7 @@ def test_parameter_counts(name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["dense_12b", "moe_a3.8b"])
+@pytest.mark.ci_cases("moe_a3.8b")
 def test_large_models_lower_without_arrays(name):
   mesh = (1, 2, 2, 2) if "moe" in name else (1, 4, 2)
   learners = {"devices": (8,), "mesh": mesh, "batch_size": (4,)}

@@ -74,6 +74,9 @@ def logits(config, family="gemma3"):
     ("qwen3", False),
   ],
 )
+@pytest.mark.ci_cases(
+  "gemma3-True", "gemma4-False", "llama-True", "qwen3-False"
+)
 def test_logits_are_those_of_transformers_and_exports_are_the_checkpoint(
   start, tmp_path, family, scan_layers
 ):

@@ -68,7 +68,7 @@ def test_a_pattern_keeps_the_labels_of_folders(tmp_path):
     assert [document.group for document in documents] == groups
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_model_learns_answers_it_is_trained_on(tmp_path):
   write(tmp_path, PAIRS)
   config = config_of(tmp_path, fields=("ask", "say"))

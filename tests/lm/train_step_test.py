@@ -72,6 +72,7 @@ def test_sharded_training_equals_unsharded(path, trained):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mesh", [(1, 1, 1), (2, 2, 2)])
+@pytest.mark.ci_cases("mesh1")
 def test_the_step_compiles_once(path, mesh):
   train_step.make_trainer.cache_clear()  # nothing is compiled yet
   config = tiny_config(path, learners=on_mesh(*mesh))
@@ -165,7 +166,7 @@ def test_patterns_that_cannot_be_meant_are_refused(path, pattern, words):
     build(tiny_config(path, sync={"frozen": pattern}), 0)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_logits_in_pieces_give_the_same_step_in_less_memory(monkeypatch):
   """As large vocabularies have them in version 1 of the step."""
 

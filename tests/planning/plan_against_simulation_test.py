@@ -46,6 +46,7 @@ def simulated(config, workdir):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("delay_s", [0.02, 0.1])
+@pytest.mark.ci_cases("0.1")
 def test_everybody_is_merged_and_loses_what_the_planner_says(delay_s, tmp_path):
   # tau is more than any round takes.
   config = make_config(delay_s, overlap_steps=8, keep_progress=False)
@@ -59,6 +60,7 @@ def test_everybody_is_merged_and_loses_what_the_planner_says(delay_s, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("delay_s", [0.005, 0.015, 0.03])
+@pytest.mark.ci_cases("0.015")
 def test_fragments_are_grouped_as_the_planner_says(delay_s, tmp_path):
   config = make_config(delay_s, SHORT_STEP_S).with_keys("stop", rounds=960)
   setting = planned(config)
@@ -84,6 +86,7 @@ def test_fragments_are_grouped_as_the_planner_says(delay_s, tmp_path):
     (0.1, 2, 2, True),
   ],
 )
+@pytest.mark.ci_cases("0.3-8-24-False", "0.1-2-2-True")
 def test_rounds_slow_down_as_the_planner_says(
   delay_s, tau, fragments, keeps, tmp_path
 ):

@@ -89,6 +89,7 @@ def test_the_short_form_gets_through_every_fault(rehearse, tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.ci_cases("15")
 def test_a_signal_leaves_nothing_behind(rehearse, tmp_path, number):
   command = rehearse(*SHORT)
   wait_for("islands", lambda: len(processes_of(tmp_path / "tmp")) >= 3)
@@ -107,6 +108,7 @@ def test_its_processes_end_when_it_is_killed(rehearse, tmp_path):
 
 
 @pytest.mark.soak
+@pytest.mark.long
 def test_a_process_that_dies_is_reported(rehearse, tmp_path):
   command = rehearse(*SHORT, f"--output={tmp_path}/out.json")
 

@@ -199,6 +199,7 @@ def test_an_error_is_printed_but_not_recorded(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("down", ["int4", "none"])
+@pytest.mark.ci_cases("int4")
 def test_steps_are_timed_with_rounds(tmp_path, no_codecs, monkeypatch, down):
   uploads = []
   monkeypatch.setattr(store.Scratch, "upload", lambda _, x: uploads.append(x))

@@ -71,6 +71,7 @@ def trained(name, seed=0):
 @pytest.mark.parametrize(
   "name", ["unequal speeds and batches", "learners leave", "learners restart"]
 )
+@pytest.mark.ci_cases("learners restart")
 def test_nearly_all_is_read_before_any_sample_repeats(name):
   assert trained(name).before_repeat() >= 0.95
 

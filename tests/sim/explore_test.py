@@ -41,6 +41,7 @@ def test_every_history_with_a_crash(steps_max, states_min):
     ),
   ],
 )
+@pytest.mark.ci_cases("rules1-4")
 def test_every_history_without_crashes(rules, steps_max):
   result = explore(rules, crashes=0, steps_max=steps_max)
   assert result.ended > 0

@@ -27,6 +27,7 @@ def make_config(algorithm, **changes):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", algorithms.ALGORITHMS)
+@pytest.mark.ci_cases("elastic_data_parallel", "diloco", "async_local_sgd")
 def test_each_trains_and_comes_out_the_same_again(algorithm, tmp_path):
   """Its loss falls, its ledger balances, its tapes give the same bits.
 

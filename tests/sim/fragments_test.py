@@ -38,6 +38,7 @@ CONFIGS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CONFIGS)
+@pytest.mark.ci_cases("stacked and frozen")
 def test_it_trains_survives_kills_and_replays_the_same_bits(tmp_path, name):
   config = make_config(**CONFIGS[name])
   store = runs.train(tmp_path, config, seed=5, faults=FAULTS)

@@ -88,7 +88,7 @@ def test_its_decisions_can_be_replayed_and_nothing_else(history):
   assert (result["matched"], result["first_mismatch"]) == (60, None)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_same_seed_trains_through_it(tmp_path, history):
   numbers = {"outer": {"learning_rate": 0.5}, "codec": {"up": "bf16"}}
   trained = record(tmp_path, arrays=True, **numbers)

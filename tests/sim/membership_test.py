@@ -49,6 +49,7 @@ def rounds_until_counted(life):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
+@pytest.mark.ci_cases("0")
 def test_whoever_joins_is_counted_within_an_interval(seed):
   # New members are looked for twice a second.
   world = make_world(120, ALL, INTERVAL, seed, step_s=0.5)
@@ -79,6 +80,7 @@ def test_whoever_joins_is_counted_within_an_interval(seed):
     ((0.05, 0.0), (0.0, 0.45), (0.95, 0.7 * 2 / 9)),
   ],
 )
+@pytest.mark.ci_cases("distances_s2-uplinks_s2-shares2")
 def test_distant_learners_are_counted(distances_s, uplinks_s, shares):
   """Far from the store or behind a slow uplink, beside a near one."""
   links = {"distance_s": (0.0, *distances_s), "uplink_s": (0.0, *uplinks_s)}

@@ -150,7 +150,7 @@ def test_what_a_life_goes_on_from(tmp_path, options, restored, donor):
   assert joined(life).next_sample > 0
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_life_from_an_old_checkpoint_is_replayed(tmp_path):
   store, history = play(tmp_path, arrays=True, prefer_peer_bytes_max=0, **OLD)
   assert life_of(history, "learner-1, start 2").header.restored is not None

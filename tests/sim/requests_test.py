@@ -135,6 +135,7 @@ def test_a_standby_takes_over_in_time(begin, is_paused, most_s):
   "learners, step_s, epoch_s",
   [(1, 0.05, 10), (4, 0.1, 25), (8, 0.5, 60), (16, 2.0, 120)],
 )
+@pytest.mark.ci_cases("4-0.1-25")
 def test_no_name_is_written_more_than_once_a_second(learners, step_s, epoch_s):
   config = reading.make_config(
     learners,

@@ -77,6 +77,7 @@ def test_shards_may_die_and_return(faulty):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("since, commits", [(None, 60), (40, 20)])
+@pytest.mark.ci_cases("40-20")
 def test_a_replay_gives_the_same_bits(faulty, since, commits):
   """From a snapshot too, whose fragments are of every shard."""
   result = runs.replay(faulty[1], since=since)

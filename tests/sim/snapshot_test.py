@@ -84,6 +84,7 @@ def manifest(store, t):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("t", [17, 51])
+@pytest.mark.ci_cases("51")
 def test_what_follows_a_snapshot_follows_from_it(store, t):
   assert complete_rounds(store.list("snapshot/")) == [17, 34, 51]
   result = runs.replay(store, since=t)
@@ -93,6 +94,7 @@ def test_what_follows_a_snapshot_follows_from_it(store, t):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lost", ["residuals", "encoded"])
+@pytest.mark.ci_cases("residuals")
 def test_a_snapshot_lacking_anything_is_found_out(tmp_path, monkeypatch, lost):
   whole = LearnerArrays.capture
 
@@ -339,7 +341,7 @@ def test_a_record_that_cannot_be_this_runs_is_refused(history, what):
   assert_starts_anew(world, first)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_snapshot_of_a_restored_run_restores_again(restored):
   config = snapped()
   _, twice = go_on(restored[1], 51, config, JaxCompute(config, ""))

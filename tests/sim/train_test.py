@@ -127,6 +127,10 @@ def test_a_quorum_of_everybody_alive_lets_the_dead_go(tmp_path):
     ("at 3s outage exchange for 99999s", "way: at 3s outage exchange for 99"),
   ],
 )
+@pytest.mark.ci_cases(
+  "at round 9 stop learner 1-not restarted: learner 1",
+  "at 3s outage exchange for 99999s-way: at 3s outage exchange for 99",
+)
 def test_a_run_that_cannot_go_on_says_so(tmp_path, capsys, faults, why):
   sync = {"quorum_min": 2}
   run(tmp_path, code=Exit.FAILED, faults=faults, arrays=False, sync=sync)

@@ -42,6 +42,7 @@ def test_a_run_without_its_quorum_stops_committing_but_not_training():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("slower, tau", [(4, 1), (2, 3)])
+@pytest.mark.ci_cases("4-1")
 def test_a_learner_n_times_slower_reaches_its_share(slower, tau):
   world = make_world(
     rounds=6 * 24,

@@ -60,6 +60,7 @@ def test_the_swarm_seed_that_merged_an_update_after_it_was_overwritten():
 @pytest.mark.slow
 @pytest.mark.parametrize("request_s", [0.004, 0.1], ids=["single", "grouped"])
 @pytest.mark.parametrize("lost_steps", [12, 40])
+@pytest.mark.ci_cases("12-single", "40-grouped")
 def test_its_next_commits_are_lost(request_s, lost_steps):
   world = worlds.begin(make_config(request_s))
   worlds.run_to(world, 48)

@@ -21,6 +21,7 @@ def assert_healed(found, kind, codec, device):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind, codec, device", replicas.list_cases())
+@pytest.mark.ci_cases("program-f32-1", "bf16 loop-f32-1", "program-int4-1")
 def test_the_devices_of_one_process_agree_again(kind, codec, device):
   assert_healed(replicas.measure(kind, codec, device), kind, codec, device)
 

@@ -65,6 +65,7 @@ def test_the_runs_have_every_kind_of_object(mode):
 @pytest.mark.slow
 @pytest.mark.parametrize("sweep", SWEEPS)
 @pytest.mark.parametrize("mode", MODES)
+@pytest.mark.ci_cases("large-kinds")
 def test_a_running_run_goes_on_to_its_end(mode, sweep):
   def begin():
     return Run(config_of(mode, LAST), arrays=False).train_to(DAMAGED_AT)
@@ -82,6 +83,7 @@ def test_a_running_run_goes_on_to_its_end(mode, sweep):
 @pytest.mark.parametrize("sweep", SWEEPS)
 @pytest.mark.parametrize("state", ["stopped", "finished"])
 @pytest.mark.parametrize("mode", MODES)
+@pytest.mark.ci_cases("small-stopped-kinds", "large-finished-kinds")
 def test_a_run_at_rest_is_read_and_resumed_or_names_the_damage(
   mode, state, sweep
 ):
@@ -117,6 +119,7 @@ def test_a_run_at_rest_is_read_and_resumed_or_names_the_damage(
   "state", ["stopped", pytest.param("finished", marks=WHOLE)]
 )
 @pytest.mark.parametrize("mode", MODES)
+@pytest.mark.ci_cases("small-stopped-kinds")
 def test_a_restore_loses_only_what_it_reports(mode, state, sweep, caplog):
   objects, commits = losses.stored_run(mode, state, arrays=True)
   config, newest = config_of(mode, LAST), commits[max(commits)]
@@ -171,6 +174,7 @@ def test_a_run_trains_on_with_a_fragment_that_went_back(mode):
 @pytest.mark.slow
 @pytest.mark.parametrize("state", ["finished", "stopped"])
 @pytest.mark.parametrize("mode", MODES)
+@pytest.mark.ci_cases("small-finished", "large-stopped")
 def test_a_learner_that_joins_at_a_damaged_version_says_so(mode, state):
   objects, commits = losses.stored_run(mode, state, arrays=True)
   commit = commits[max(commits)]

@@ -34,6 +34,7 @@ def is_readable(run, p):
 @pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 2])
 @pytest.mark.parametrize("mode", MODES)
+@pytest.mark.ci_cases("small-1", "large-2")
 def test_a_step_that_nobody_could_read_stalls_the_run_for_seconds(mode, shards):
   config = config_of(mode, 40, snapshot=NO_SNAPSHOTS)
   run = Run(config.with_keys("syncer", shards=shards), arrays=False)

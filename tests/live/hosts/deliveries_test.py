@@ -11,6 +11,7 @@ from tests.live.island_test import printed_by
 @pytest.mark.live
 @pytest.mark.soak
 @pytest.mark.parametrize("kind", ["built in", "loop"])
+@pytest.mark.ci_cases("built in")
 def test_four_hosts_share_one_encoded_step_and_repair_damage(kind):
   found, *_ = printed_by(4, 8, "hosts.island_commits", kind)
   assert 3 / 4 < found["sent"] < 0.85  # in encoded steps, with all headers

@@ -31,6 +31,8 @@ def assert_counted(run, final, steps):
     np.testing.assert_array_equal(final[name], values.astype(final[name].dtype))
 
 
+@pytest.mark.soak
+@pytest.mark.long
 def test_an_f32_loop_needs_no_residual(tmp_path, monkeypatch):
   held, apply = [], LearnerArrays.apply
 
@@ -47,6 +49,8 @@ def test_an_f32_loop_needs_no_residual(tmp_path, monkeypatch):
   assert_counted(tmp_path, island.final_params(), STEPS)
 
 
+@pytest.mark.soak
+@pytest.mark.long
 def test_steps_from_the_merged_model_lose_no_work(tmp_path):
   params = loop.make_params(jnp.bfloat16, jnp.float32)
   with loop.probing(), ddiloco.join(tmp_path, params, **SETTINGS) as island:
@@ -91,6 +95,7 @@ def test_a_bf16_loop_and_a_restore_of_its_snapshot(tmp_path):
 
 
 @pytest.mark.soak
+@pytest.mark.long
 def test_an_island_of_two_hosts(tmp_path, start):
   run, where = tmp_path / "run", f"127.0.0.1:{free_port()}"
   hosts = [start(loop.__name__, run, where, i) for i in range(2)]

@@ -80,6 +80,7 @@ def send_outliers(run):
   return str(raised.value)
 
 
+@pytest.mark.long
 def test_by_default_a_faulty_loop_is_only_warned(run, caplog):
   steps, end_s = itertools.count(1), time.monotonic() + DEADLINE_S
 

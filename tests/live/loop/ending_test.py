@@ -91,7 +91,8 @@ def test_a_peer_that_trains_on_is_awaited_only_by_final_params(
 
 
 @pytest.mark.live
-@pytest.mark.slow
+@pytest.mark.soak
+@pytest.mark.long
 def test_nobody_stays_for_a_peer_that_has_a_syncer(tmp_path, caplog):
   enough = threading.Event()
   with ThreadPoolExecutor() as threads, contextlib.ExitStack() as stack:

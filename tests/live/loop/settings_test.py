@@ -53,6 +53,7 @@ def train(island):
 @pytest.mark.live
 @pytest.mark.slow
 @pytest.mark.parametrize("order", ["first", "second", "after the creation"])
+@pytest.mark.ci_cases("second")
 def test_the_stop_holds_whichever_script_has_passed_it(tmp_path, order):
   def join(learner, settings):
     return ddiloco.join(

@@ -81,7 +81,7 @@ def test_a_tiny_model_trains_with_a_peer_and_resumes(tmp_path):
   assert resumed.params["bias"].max() < before
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_compare_lowers_the_number_too():
   result = ddiloco.compare(
     {"blocks": [{"a": np.ones(2, "f"), "b": np.ones(2, "f")}]},

@@ -13,6 +13,7 @@ pytestmark = [pytest.mark.soak, pytest.mark.live]
 
 # Ties are compared in step 64, and not again before step 128.
 @pytest.mark.parametrize("equal_steps", [0, 70])
+@pytest.mark.ci_cases("70")
 def test_parameters_that_move_apart_are_returned_apart(equal_steps, tmp_path):
   target = np.random.default_rng(0).uniform(1, 2, (8, 8)).astype(np.float32)
   params = dict.fromkeys("ab", jnp.zeros((8, 8)))

@@ -49,6 +49,7 @@ def run(tmp_path):
     yield Run(commands, tmp_path)
 
 
+@pytest.mark.long
 def test_the_launcher_waits_for_a_slow_last_checkpoint(run):
   run.order("checkpoint")
   local = run.start("local", stop_rounds=12, live_checkpoint_every_steps=10_000)
@@ -60,6 +61,7 @@ def test_the_launcher_waits_for_a_slow_last_checkpoint(run):
   assert saved.name.isdecimal()
 
 
+@pytest.mark.long
 def test_a_learner_that_holds_the_gil_is_replaced(run):
   local = run.start("local", live_stall_s=4.0)
   run.advance()

@@ -32,6 +32,7 @@ def test_a_marker_that_cannot_be_written_stops_nobody(tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.live
+@pytest.mark.long
 def test_real_roles_are_restarted_only_while_they_make_progress(tmp_path):
   workdir = tmp_path / "run"
   flags = processes.live_flags(workdir, stop_rounds=10**6, live_restart_limit=1)

@@ -326,6 +326,7 @@ def test_parts_without_a_manifest_are_removed(url, removal):
 @SOAK
 @pytest.mark.live
 @pytest.mark.parametrize("removal", REMOVALS)
+@pytest.mark.ci_cases("s3-delete", "gs-put")
 def test_the_parts_of_a_killed_writer_are_removed(remote, removal):
   url, wire = remote
   last = UPLOAD + numbered(3)
@@ -508,6 +509,7 @@ def test_an_interrupt_leaves_a_transfer_one_deadline(remote):
 
 @SOAK
 @pytest.mark.live
+@pytest.mark.ci_cases("s3")
 def test_a_process_exits_while_an_abandoned_upload_hangs(remote):
   url, wire = remote
   program = WRITER.replace(f"{stores.DEADLINE_S}", "2.0")
@@ -644,6 +646,7 @@ print((peak() - before) / size)
 @SOAK
 @pytest.mark.live
 @pytest.mark.parametrize("kind", ["file", "s3"])
+@pytest.mark.ci_cases("file")
 def test_a_value_is_in_memory_about_once(tmp_path, kind):
   url = stores.new_url(kind, tmp_path)
   for operation in ("put", "get"):

@@ -28,6 +28,7 @@ assert exchange.get("state/value").value == value
 @pytest.mark.live
 @pytest.mark.soak
 @pytest.mark.parametrize("size", [10, 5000], ids=["one request", "in parts"])
+@pytest.mark.ci_cases("in parts")
 def test_a_write_survives_a_pause_that_is_longer_than_its_deadline(size):
   with proxies.proxy_of(stores.s3_server().port) as proxy:
     url = stores.new_s3_url(port=proxy.port)

@@ -29,6 +29,8 @@ def purge(exchange, before_s):
   return deleted
 
 
+@pytest.mark.soak
+@pytest.mark.long
 def test_a_live_run_outlives_the_objects_of_its_start(tmp_path):
   settings = SETTINGS | {"stop": {"rounds": 240}}
   settings["codec"] = {"down_full_every": 2}
@@ -48,6 +50,7 @@ def test_a_live_run_outlives_the_objects_of_its_start(tmp_path):
 
 
 @pytest.mark.parametrize("keyed", [False, True])
+@pytest.mark.ci_cases("True")
 def test_a_run_without_its_start_is_exported_restored_and_not_replaced(
   tmp_path, keyed
 ):

@@ -138,6 +138,7 @@ def test_it_needs_less_than_half_a_copy(small, large, tmp_path, format):
 
 
 @pytest.mark.parametrize("format", [*weights.FORMATS, "download"])
+@pytest.mark.ci_cases("orbax", "download")
 def test_a_failed_write_leaves_nothing(small, tmp_path, format):
   where = "ddiloco.lm._exports.saving", "Writer", "write"
   if format == "download":
@@ -157,6 +158,7 @@ def test_a_stopped_export_leaves_nothing(small, tmp_path):
 
 
 @pytest.mark.parametrize("format", weights.FORMATS)
+@pytest.mark.ci_cases("transformers")
 def test_a_killed_export_cannot_be_loaded(small, tmp_path, format):
   prelude = SIGNAL_WHILE_WRITING.format(number=signal.SIGKILL)
   result = run_export(small, tmp_path / "x", format, prelude)

@@ -97,6 +97,7 @@ def test_transformers_computes_the_same_logits(tmp_path, name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("data", [{}, {"tokenizer": "bpe", "vocab_size": 280}])
+@pytest.mark.ci_cases("data0")
 def test_auto_tokenizer_gives_the_ids_of_training(path, tmp_path, data):
   transformers = pytest.importorskip("transformers")
   config = tiny_config(path, data=data)

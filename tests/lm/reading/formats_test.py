@@ -239,6 +239,7 @@ def test_a_long_row_is_refused_before_it_is_in_memory(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["a.jsonl", "a.json.gz", "a.csv"])
+@pytest.mark.ci_cases("a.json.gz")
 def test_memory_does_not_grow_with_the_file(tmp_path, name):
   text = "word " * 2000
   content = {

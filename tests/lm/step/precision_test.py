@@ -84,6 +84,7 @@ def assert_as_in_float32(model):
 @pytest.mark.parametrize(
   "model", [pytest.param(x, id=k, marks=m) for k, (x, m) in FAMILIES.items()]
 )
+@pytest.mark.ci_cases("gemma3")
 def test_each_family(model):
   assert_as_in_float32(model)
 

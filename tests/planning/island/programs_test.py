@@ -45,6 +45,7 @@ def test_the_flagships_step_exports_for_tpus_with_its_kernel(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("keeps", [True, False])
+@pytest.mark.ci_cases("True")
 def test_the_flagships_other_programs_export_for_tpus(keeps):
   config = flagship(learners={"devices": (8,), "processes": (2,)})
   config = config.with_keys("sync", keep_progress=keeps)

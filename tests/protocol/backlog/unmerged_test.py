@@ -80,6 +80,7 @@ def test_what_a_codec_leaves_out_arrives_later(codec):
 @pytest.mark.parametrize(
   "script", [OUTAGE, "at round 16 pause syncer for 4s"], ids=["store", "syncer"]
 )
+@pytest.mark.ci_cases("store-near", "syncer-slow")
 def test_repeated_attempts(store, script):
   world = play(make_config(sim=store), script)
   if script != OUTAGE:  # No update is repeated while its write is under way.
@@ -91,6 +92,7 @@ def test_repeated_attempts(store, script):
 @slow
 @STORES
 @pytest.mark.parametrize("quorum", [1, 2])
+@pytest.mark.ci_cases("1-slow", "2-near")
 def test_refused_updates(store, quorum):
   """With a quorum of two, the round waits for the next attempt."""
   script = "at round 12 layout learner 0; at round 20 outdated learner 1"
@@ -104,6 +106,7 @@ def test_refused_updates(store, quorum):
 @slow
 @STORES
 @pytest.mark.parametrize("fault", ["kill syncer for 1s", "rival syncer for 6s"])
+@pytest.mark.ci_cases("kill syncer for 1s-near", "rival syncer for 6s-slow")
 def test_a_take_over(store, fault):
   world = play(make_config(sim=store), f"at round 10 {fault}")
   first = next(x for x in list_merges(world) if x.epoch > 1)
@@ -126,6 +129,7 @@ def test_a_take_over_that_merges_the_rounds_of_a_large_model_again():
 @slow
 @STORES
 @pytest.mark.parametrize("limit", ["tokens", "rounds"])
+@pytest.mark.ci_cases("tokens-slow", "rounds-near")
 def test_the_closing_rounds_bring_the_last_step(store, limit):
   stop = {"rounds": 0, "tokens": 150} if limit == "tokens" else {"rounds": 37}
   options = {"active": counting.SHAPE[1]}
@@ -145,6 +149,7 @@ def test_the_closing_rounds_bring_the_last_step(store, limit):
   "codec, before, shards",
   [("f32", 1, 1), ("int4", 1, 1), ("own", 1, 1), ("f32", 1, 2), ("f32", 2, 1)],
 )
+@pytest.mark.ci_cases("int4-1-1", "f32-1-2")
 def test_a_restore_between_a_commit_and_its_version(
   monkeypatch, codec, before, shards
 ):

@@ -104,6 +104,7 @@ def test_a_rule_is_asked_again_when_it_wants():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shards, large", [(1, "off"), (2, "on")])
+@pytest.mark.ci_cases("2-on")
 def test_the_state_survives_restarts_and_take_overs(shards, large):
   config = config_of(
     "Counting",

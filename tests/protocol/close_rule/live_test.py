@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.live, pytest.mark.soak]
 ROUNDS, CLOSING_ROUNDS = 40, 6
 
 
+@pytest.mark.long
 def test_a_standby_continues_with_the_rules_state(tmp_path):
   workdir = tmp_path / "run"
   flags = processes.live_flags(

@@ -57,6 +57,7 @@ def test_the_limit_holds(step_s, request_s, slowdown):
   "step_s, request_s, slowdown",
   [(0.01, 0.1, (1.0,)), (0.02, 0.3, (1.0, 2.0, 5.0))],
 )
+@pytest.mark.ci_cases("0.02-0.3-slowdown1")
 def test_the_clock_of_schedules_is_near_the_true_count(
   step_s, request_s, slowdown
 ):

@@ -92,6 +92,7 @@ def test_a_round_stays_within_the_byte_limit(monkeypatch, fitting, size):
 @pytest.mark.parametrize(
   "fragments, interval, overlap", [(24, 24, 2), (7, 30, 5), (30, 13, 1)]
 )
+@pytest.mark.ci_cases("7-30-5")
 def test_announced_rounds_never_change(fragments, interval, overlap):
   sync = {"num_fragments": fragments, "interval_steps": interval}
   config = make_config(sync=sync | {"overlap_steps": overlap})
@@ -146,6 +147,7 @@ def count_objects(store):
 
 @slow
 @pytest.mark.parametrize("large", ["off", "on"])
+@pytest.mark.ci_cases("on")
 def test_retention_leaves_no_more_than_without_groups(monkeypatch, large):
   """Both runs are near the store, where no deletion lags behind."""
   groups = {"syncer": {"large": large}, "codec": {"down_full_every": 2}}

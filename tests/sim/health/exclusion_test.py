@@ -43,6 +43,7 @@ def reasons(lives):
 @pytest.mark.parametrize(
   "fault", ["kill syncer for 1s", "kill learner 0 for 10s"]
 )
+@pytest.mark.ci_cases("kill syncer for 1s")
 def test_garbage_costs_only_its_own_work(tmp_path, fault):
   script = f"at round 30 {fault}"
   store, lives, record, summary = train(

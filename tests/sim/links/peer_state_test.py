@@ -39,6 +39,7 @@ def measure_rejoin(config):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("copy_s", [12, 24])
+@pytest.mark.ci_cases("12")
 def test_an_island_is_merged_within_two_and_a_half_copy_times(copy_s):
   """The setting is that of the study paper_joining."""
   groups = {

@@ -58,6 +58,7 @@ def build(config, learner, *, cache_dir):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("who, snapshots", [("syncer", 0), ("store", 24)])
+@pytest.mark.ci_cases("store-24")
 def test_the_model_gets_exactly_the_merged_steps(who, snapshots, tmp_path):
   config = make_config(
     learners={"count": 1, "slowdown": (1.0,)},

@@ -46,6 +46,7 @@ def in_long_suite(*values):
   ],
   ids=str,
 )
+@pytest.mark.ci_cases("{}-25")
 def test_work_is_merged_and_h_stays_small(changes, interval_max):
   result = cells.simulate(dataclasses.replace(BUCKET, **changes))
   assert min(result.shares) >= 0.9 and result.interval <= interval_max
