@@ -45,7 +45,7 @@ for _name in ("GCE_METADATA_HOST", "GCE_METADATA_IP", "GCE_METADATA_ROOT"):
   os.environ[_name] = "127.0.0.1:9"  # nothing listens there
 
 # Keras would import TensorFlow, and W&B would contact its servers.
-os.environ["KERAS_BACKEND"] = "jax"
+os.environ["KERAS_BACKEND"] = os.environ.get("TEST_KERAS_BACKEND", "jax")
 os.environ |= {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false"}
 
 hypothesis.settings.register_profile(

@@ -137,11 +137,9 @@ def test_frozen_weights_are_compared_but_no_statistics(keras, tmp_path, caplog):
 
 @pytest.mark.torch
 def test_all_of_this_holds_on_pytorch():
-  # Keras is imported before conftest.py chooses JAX for it.
-  script = "import keras, pytest, sys; sys.exit(pytest.main(sys.argv[1:]))"
   subprocess.run(
-    [sys.executable, "-c", script, __file__, "-m", "not torch", "--tb=short"],
-    env=processes.environment(KERAS_BACKEND="torch"),
+    [sys.executable, "-m", "pytest", __file__, "-m", "not torch", "--tb=short"],
+    env=processes.environment(TEST_KERAS_BACKEND="torch"),
     cwd=processes.ROOT,
     timeout=550,
     check=True,

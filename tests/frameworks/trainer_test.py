@@ -253,5 +253,5 @@ def test_an_unknown_loss_is_left_out_with_one_warning(tmp_path, caplog):
   bypass = on("train_begin", lambda *_: delattr(trainer, "training_step"))
   trainer = make_trainer(tmp_path, [make_callback(tmp_path), bypass])
   trainer.train()
-  assert not np.isfinite(read_restarts(tmp_path)[0][0].losses).any()
+  assert set(read_restarts(tmp_path)[0][0].losses) == {0}, "0 stands for none"
   assert list_warnings(caplog) == [common.NO_LOSS]
