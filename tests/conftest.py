@@ -45,7 +45,7 @@ for _name in ("GCE_METADATA_HOST", "GCE_METADATA_IP", "GCE_METADATA_ROOT"):
   os.environ[_name] = "127.0.0.1:9"  # nothing listens there
 
 # Keras would import TensorFlow, and W&B would contact its servers.
-os.environ["KERAS_BACKEND"] = "jax"
+os.environ["KERAS_BACKEND"] = os.environ.get("TEST_KERAS_BACKEND", "jax")
 os.environ |= {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false"}
 
 hypothesis.settings.register_profile(
@@ -75,6 +75,23 @@ def pytest_runtest_setup(item):
   if item.get_closest_marker("tpu") and not importlib.util.find_spec("libtpu"):
     required = item.config.getoption("--require-libtpu")
     (pytest.fail if required else pytest.skip)("no libtpu: run make test-tpu")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem():
+  """Leaves the cases that `ci_cases` does not name to the long suite."""
+  items = yield
+  if not isinstance(items, list) or not items:
+    return items
+  if marker := items[0].get_closest_marker("ci_cases"):
+    cases = {item.callspec.id: item for item in items}
+    if unknown := sorted(set(marker.args) - cases.keys()):
+      name = items[0].originalname
+      pytest.fail(f"{name} has no cases {unknown}. Choose from {list(cases)}.")
+    for case in cases.keys() - set(marker.args):
+      cases[case].add_marker("soak")
+      cases[case].add_marker("long")
+  return items
 
 
 def pytest_collection_finish():

@@ -165,12 +165,15 @@ def test_a_run_opens_and_passes_the_history_checks(name, tmp_path):
     pytest.param("steered", 48, marks=LONG),
   ],
 )
+@pytest.mark.ci_cases("outage-150", "kept-0")
 def test_a_run_is_recomputed_from_its_commands(
   name, since, tmp_path, monkeypatch
 ):
   use_the_runs_compiler_flags(12, monkeypatch)
   variant, start = VARIANTS[name], [f"--from_round={since}"] if since else []
-  told, said = replay(unpack(name, tmp_path), *config_flags(name), *start)
+  run, flags = unpack(name, tmp_path), (*config_flags(name), *start)
+  # releases_test.py replays a fresh outage bit for bit on every processor.
+  told, said = replay(run, *flags, drifts=name == "outage")
   share = (variant.rounds - since) / variant.rounds
   assert told["recomputed"] == round(variant.commits * share)
   assert "from their recorded commands" in said
@@ -185,6 +188,7 @@ def test_a_run_is_recomputed_from_its_commands(
     pytest.param("throttled", marks=LONG),
   ],
 )
+@pytest.mark.long
 def test_a_run_is_reported_exported_and_resumed(name, tmp_path):
   run, variant = unpack(name, tmp_path), VARIANTS[name]
   assert "Completed" in done("report", *run.flags).out

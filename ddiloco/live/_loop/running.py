@@ -21,7 +21,7 @@ from ddiloco.engine.telemetry import LearnerTelemetry
 from ddiloco.live import free_number
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._loop import ending
-from ddiloco.live._loop.place import WRITING
+from ddiloco.live._loop.place import WRITING, announce
 from ddiloco.live._loop.share_log import ShareLog
 from ddiloco.live.children import OwnSyncer
 from ddiloco.live.driver import Driver
@@ -87,6 +87,29 @@ class LoopRunner:
       self._check_all()
       time.sleep(_LOOK_S)
 
+  def await_syncer(self) -> None:
+    """Waits a bounded time until this loop's syncer or another is at work.
+
+    Without merges, a learner sends the next rounds' updates after its first
+    steps. A short loop would end before those fragments are due again.
+    """
+    setup = self._setup
+    if self._syncer is None:
+      return
+    monitor = Monitor(setup.exchange, setup.config)
+    monitor.poll()
+    view = monitor.view
+    if workdir_lib.if_over(setup.exchange, setup.config):
+      return
+    first, leases = view.round, dict(view.leases)
+    deadline_s = time.monotonic() + setup.config.live.start_deadline_s
+    while self._has_syncer() and time.monotonic() < deadline_s:
+      if view.round > first or ending.has_renewal(view, leases):
+        return
+      self._check()
+      time.sleep(_LOOK_S)
+      monitor.poll()
+
   def claim(self) -> Member:
     """Claims a learner ID that nobody has had."""
     return free_number.claim(self._setup.config, self._setup.exchange)
@@ -95,7 +118,10 @@ class LoopRunner:
     """Starts the learner; returns when it is the loop's turn."""
     setup, live = self._setup, self._setup.config.live
     name = f"learner-{learner}"
-    self._telemetry = LearnerTelemetry(live, setup.workdir, name)
+    run_id = workdir_lib.read_start(setup.exchange)[0].run_id
+    self._telemetry = LearnerTelemetry(
+      live, setup.workdir, name, _run_id=run_id
+    )
     self._role = LearnerLife(setup.place(machine), learner, claimed=claimed)
     self._driver = Driver(
       setup.exchange,
@@ -296,9 +322,16 @@ class LoopRunner:
     view, idle = monitor.view, IdleMeter()
     timer = ending.MergeTimer(setup.exchange, live)
     leases = ending.LeaseMonitor(setup.exchange, live.lease_s)
+    named: set[int] = set()
     while True:
       monitor.poll()
       training = list(filter(view.is_live, view.members))
+      if not named.issuperset(training):
+        named.update(training)
+        announce(
+          "ddiloco waits for the final model until these learners have "
+          f"finished: {', '.join(map(str, sorted(training)))}"
+        )
       if training or view.away:
         timer.restart()
       elif ending.find_last_round(setup.exchange) <= view.round:
