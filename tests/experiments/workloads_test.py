@@ -103,7 +103,9 @@ def simulate(workload, workdir, **sync):
   assert config.sync.interval_steps == 24
   workdir.mkdir()
   store = runs.train(workdir, config, seed=0, faults=config.faults)
-  return runs.commits(store)[workload.rounds].health, runs.summary(workdir)
+  commits = runs.commits(store)
+  assert max(commits) >= workload.rounds  # Not every number is a round.
+  return commits[max(commits)].health, runs.summary(workdir)
 
 
 def check_simulated(workload, tmp_path):
