@@ -53,7 +53,7 @@ def test_a_fault_that_costs_over_a_percent_is_named_or_on_the_page(label):
     assert is_missed == (f"seed {seed}," in drawn_faults.__doc__), seed
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_steps_in_the_wrong_direction_are_refused(tmp_path):
   case = Case(THREE, Fault("direction", 1.0, onset=100))
   _, baseline = simulate(case, tmp_path / "without", leaves=True)
