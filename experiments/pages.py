@@ -457,7 +457,8 @@ def page(name: str, results: Results) -> str:
   claims = table(["claim", "expected", "measured", "verdict"], rows)
   file = urllib.parse.quote(_study_file.short_name(name))
   has_own_program = "program" in results.get("settings", {}).get("common", ())
-  unit = "" if has_own_program or study.live else ", in nats per byte"
+  is_relative = any("held_out" in run for run in results["runs"])
+  unit = "" if has_own_program or is_relative else ", in nats per byte"
   loss = (
     f"The loss is measured on held-out data at the end{unit}. In the plot, a "
     "dot is one seed and a bar is the mean.\n\n"

@@ -126,12 +126,50 @@ class Syncer:
     """Applies SGD with Nesterov momentum to tensor k."""
     eta, mu = self.settings.outer_rate, self.settings.momentum
     self.momentum[k] = mu * self.momentum[k] + gradient
-    step = -eta * (gradient + mu * self.momentum[k])
+    self._move(k, -eta * (gradient + mu * self.momentum[k]))
+
+  def _move(self, k: str, step: np.ndarray) -> None:
     if self.settings.int4:  # What is rounded away joins the next step.
       exact = step + self.residual[k]
       step = round_to_int4(exact)
       self.residual[k] = exact - step
     self.params[k] = self.params[k] + step
+
+
+class AdaptiveSyncer(Syncer):
+  """The default of joined loops: momentum only as far as updates differ."""
+
+  def __init__(self, params: Tensors, settings: Settings) -> None:
+    """Takes `settings.momentum` as the limit of the momentum."""
+    super().__init__(params, settings)
+    self._past = dict.fromkeys(params, (0, 1, 0.0))  # merges, steps, trust
+
+  def merge(self, paths: Sequence[str], updates: Sequence[Update]) -> Tensors:
+    """Returns the next version. A single update is applied as it is."""
+    for k in paths:
+      step = self._adapt(k, updates) if updates[1:] else updates[0].gradient[k]
+      self._move(k, -self.settings.outer_rate * step)
+    return {k: self.params[k] for k in paths}
+
+  def _adapt(self, k: str, updates: Sequence[Update]) -> Any:
+    weights = [x.tokens * x.tokens / x.steps for x in updates]
+    weights = [w / sum(weights) for w in weights]
+    gradients, norm = [x.gradient[k] for x in updates], np.linalg.norm
+    mean, old = average(gradients, weights), self.momentum[k]
+    # The share of the updates that averaging removes; 1 - 1 / M at most.
+    total = average([norm(x) ** 2 for x in gradients], weights) or 1
+    noise = 1 - np.clip(norm(mean) ** 2 / total, average(weights, weights), 1)
+    # Trust falls when the learners undo the earlier steps.
+    t, before, trust = self._past[k]
+    cosine = np.vdot(mean, old) / (norm(mean) * norm(old) or 1)
+    trust = np.clip(trust + 3 * cosine, 0, 1)
+    t, steps = t + 1, max(x.steps for x in updates)
+    self._past[k], work = (t, steps, trust), min(steps / before, 1)
+    mu = float(work * trust * min(noise, 1 - t**-0.5, self.settings.momentum))
+    spectral = self.combine(k, gradients, weights)
+    gradient = mean + min(work * (1 - 1 / t), 0.5) * (spectral - mean)
+    self.momentum[k] = mu * old + gradient
+    return gradient + mu * self.momentum[k]
 
 
 def average(vectors: Sequence[Any], weights: Sequence[float]) -> Any:

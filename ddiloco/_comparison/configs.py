@@ -1,4 +1,4 @@
-"""Makes the configs of a fair comparison, with the same faults on both sides."""
+"""Makes the configs of a fair comparison, whose sides have the same faults."""
 
 import dataclasses
 import itertools

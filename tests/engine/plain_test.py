@@ -17,8 +17,10 @@ import pytest
 
 from ddiloco import configs
 from ddiloco.config import ConfigError, from_dict
+from ddiloco.config.schema import flatten
 from ddiloco.engine.syncer_arrays import SyncerArrays
 from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._loop import place
 from ddiloco.protocol import faults
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.replay import history as history_lib
@@ -58,8 +60,8 @@ def make_config(**keys):
 class Engine:
   """A simulated run, with every merged update and every version."""
 
-  def __init__(self, folder):
-    self.config, self.updates, self.versions = make_config(), {}, {}
+  def __init__(self, folder, **keys):
+    self.config, self.updates, self.versions = make_config(**keys), {}, {}
     self.cache, merge = str(folder / "cache"), SyncerArrays.merge
 
     def record(arrays, t, p, index, counted):
@@ -145,6 +147,16 @@ def test_every_round_agrees_with_the_engine(engine):
 
 
 @pytest.mark.slow
+def test_the_adaptive_step_agrees_with_the_engine(tmp_path):
+  engine = Engine(tmp_path, **flatten(place._ADAPTIVE_STEP))
+  bound = Bound(FILE, engine)
+  list(bound.follow(engine.history))
+  assert len(bound.errors["version"]) == len(engine.versions) > 100
+  assert np.median(bound.errors["version"]) < 1e-4
+  assert max(trust for *_, trust in bound.syncer._past.values()) == 1
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
   "old, new, where",
   [
@@ -171,7 +183,7 @@ def test_the_file_is_short_and_imports_nothing_of_the_project():
   assert not [
     x for x in map(ast.unparse, nodes) if "ddiloco" in x or "from ." in x
   ]
-  assert text.count("\n") <= 250
+  assert text.count("\n") <= 300
 
 
 @pytest.mark.slow

@@ -45,6 +45,9 @@ def test_both_sides_train_on_as_much_and_only_the_baseline_waits():
   assert steps[1] + 30 < min(steps[0], steps[2])
   assert "3 learners" in result.plot and "data-parallel" in result.plot
   assert f"{theirs.heldout.loss[-1]:.4g}" in repr(result).splitlines()[2]
+  assert result.alone.summary["tokens"] == pytest.approx(120 * 4, rel=0.03)
+  assert result.alone.summary["wall_s"] == pytest.approx(1 + 12, abs=0.5)
+  assert repr(result).splitlines()[3].startswith("alone")
 
 
 def test_the_baseline_has_the_pace_of_its_slowest_part():

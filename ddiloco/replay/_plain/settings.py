@@ -25,7 +25,7 @@ _FOLLOWED = {
   "merge.embedding_rule": ("average",),
   "merge.rda_scope": ("tensor",),
   "merge.weights": ("tokens",),
-  "outer.name": ("sgd",),
+  "outer.name": ("sgd", "adaptive"),
   "outer.nesterov": (True,),
   "outer.schedule": ("constant",),
   "outer.warmup": (0,),

@@ -26,7 +26,6 @@ Log = history_lib.Life
 Update = object  # whatever the copy's learners send
 # The round, the fragment, the learner, its start and the attempt.
 UpdateId = tuple[int, int, int, int, int]
-_NEEDED = "Learner", "Syncer", "Settings"
 
 
 class Learner(Protocol):
@@ -60,7 +59,8 @@ def prepare(
     names = runpy.run_path(str(pathlib.Path(path).expanduser()))
   except (OSError, SyntaxError) as error:
     raise ConfigError(f"--compute={path} cannot be run: {error}") from error
-  if missing := [name for name in _NEEDED if name not in names]:
+  needed = "Learner", _name_syncer(config), "Settings"
+  if missing := [name for name in needed if name not in names]:
     raise ConfigError(
       f"--compute={path} lacks {', '.join(missing)}. Start from a copy of "
       "experiments/plain_diloco.py."
@@ -72,6 +72,10 @@ def prepare(
       append_line(workdir / EVALUATIONS, line)
 
   return train
+
+
+def _name_syncer(config: Config) -> str:
+  return "AdaptiveSyncer" if config.outer.name == "adaptive" else "Syncer"
 
 
 class Training:
@@ -89,7 +93,8 @@ class Training:
       lambda m: ProgramStep(loading.load_program(config, m, cache_dir))
     )
     self._first = first = self._evaluator.first_params
-    self.syncer = names["Syncer"](dict(first), self._make_settings(0))
+    make_syncer = names[_name_syncer(config)]
+    self.syncer = make_syncer(dict(first), self._make_settings(0))
     self._updates: dict[UpdateId, Update] = {}
     self._states: dict[tuple[int, ...], Tensors] = {}  # for later starts
     self._versions: dict[tuple[int, int], Tensors] = {}  # by round and fragment

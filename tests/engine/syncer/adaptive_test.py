@@ -1,0 +1,141 @@
+"""The adaptive outer step: its rule, its state, and which runs get it."""
+
+import jax
+import numpy as np
+import pytest
+
+from ddiloco._comparison import configs
+from ddiloco.algo import codecs
+from ddiloco.algo._kernels import partition
+from ddiloco.config import Config, ConfigError
+from ddiloco.engine import loading
+from ddiloco.engine._run import sizes
+from ddiloco.engine._syncer.fragment_round import fragment_round
+from ddiloco.engine.syncer_arrays import SyncerArrays
+from ddiloco.live._loop import place
+from ddiloco.protocol.keys import AnswerId
+from ddiloco.protocol.messages import Contribution, Counted
+from tests.sim import runs
+from tests.sim.small import make_config
+
+EXACT = {"codec": {"up": "f32", "down": "none"}, "sync": {"num_fragments": 1}}
+AXES = np.eye(4, dtype="f")
+
+
+class Syncer:
+  """Merges one tensor with the default step of a joined run."""
+
+  def __init__(self, shape=(4,)):
+    self.config, self.t = place.new_config(EXACT), 0
+    self.shapes = {"w": jax.ShapeDtypeStruct(shape, np.float32)}
+    layout = loading.lay_out(self.config, self.shapes)
+    codec = loading.make_codec(self.config)
+    self.arrays = SyncerArrays(self.config, layout, codec)
+    self.arrays.initialise([np.zeros(shape, "f")])
+
+  def step(self, updates, steps=24):
+    offer = (Contribution(0, self.t, steps, steps),)
+    counted = [Counted(m, 0, 0, offer) for m in range(len(updates))]
+    self.t += 24
+    for item, x in zip(counted, updates, strict=True):
+      self.arrays.inspect(AnswerId.of(self.t, item), [0], codecs.to_bytes(x))
+    before = np.array(self.arrays.capture()[0].params[0])
+    after = self.arrays.merge(self.t, 0, 0, counted).params[0]
+    self.arrays.close(self.t, won=True)
+    return before - after
+
+  def pack(self):
+    return self.arrays.pack(self.arrays.capture()[0])[:2]
+
+
+@pytest.mark.parametrize(
+  "updates, factor",
+  [
+    (AXES[:1], 1),
+    (AXES[[0, 0, 0]], 1),
+    (AXES[:2], 2),
+    (AXES, 4),
+    (0 * AXES, 1),
+  ],
+)
+def test_the_step_grows_only_with_the_updates_that_differ(updates, factor):
+  syncer = Syncer()
+  first, *_, last = [syncer.step(updates) for _ in range(60)]
+  np.testing.assert_allclose(first, updates.mean(0))
+  np.testing.assert_allclose(last, factor * updates.mean(0), rtol=1e-3)
+
+
+def test_steps_that_are_undone_get_no_momentum():
+  syncer = Syncer()
+  for sign in (1, -1) * 5:
+    np.testing.assert_allclose(syncer.step(sign * AXES), sign / 4)
+
+
+def test_a_single_update_keeps_the_state_and_a_short_one_gets_little_push():
+  syncer = Syncer()
+  for _ in range(20):
+    syncer.step(AXES)
+  state = syncer.pack()[1]
+  np.testing.assert_allclose(syncer.step(AXES[:1]), AXES[0], atol=1e-5)
+  assert syncer.pack()[1] == state
+  np.testing.assert_allclose(syncer.step(AXES, steps=1), 1 / 4, rtol=0.05)
+
+
+def test_a_stored_state_continues_with_the_same_bits():
+  rounds = np.random.default_rng(0).normal(0.5, 1, (6, 3, 32, 8)).astype("f")
+  first, second = Syncer((32, 8)), Syncer((32, 8))
+  for updates in rounds[:3]:
+    first.step(updates)
+  second.arrays.load(0, *first.pack())
+  for updates in rounds[3:]:
+    np.testing.assert_array_equal(first.step(updates), second.step(updates))
+  planned = sizes.of_shapes(first.config, first.shapes, 0)
+  assert planned.outer == (len(first.pack()[1]),)
+
+
+@pytest.mark.parametrize("chunk", [16, 64])
+def test_a_tensor_that_is_cut_takes_the_same_step(monkeypatch, chunk):
+  rounds = np.random.default_rng(0).normal(0.5, 1, (4, 3, 32, 8)).astype("f")
+  whole = Syncer((32, 8))
+  monkeypatch.setattr(partition, "CHUNK_VALUES", chunk)
+  uncached = fragment_round.__wrapped__
+  monkeypatch.setattr("ddiloco.engine.syncer_arrays.fragment_round", uncached)
+  cut = Syncer((32, 8))
+  for x in rounds:
+    np.testing.assert_allclose(cut.step(x), whole.step(x), atol=1e-5)
+
+
+@pytest.mark.slow
+def test_a_run_replays_across_a_take_over_and_from_a_snapshot(tmp_path):
+  config = make_config(**place._ADAPTIVE_STEP, snapshot={"every_rounds": 18})
+  store = runs.train(tmp_path, config, seed=0, faults=runs.DEATHS)
+  assert max(x.epoch for x in runs.commits(store).values()) > 1
+  for since in None, 59:
+    found = runs.replay(store, since=since)
+    assert found["matched"] == found["commits"] > 0
+
+
+@pytest.mark.parametrize(
+  "settings, name",
+  [
+    ({}, "adaptive"),
+    ({"sync": {"interval_steps": 48}, "codec": {"up": "int8"}}, "adaptive"),
+    ({"recipe": "none"}, "sgd"),
+    ({"outer": {"momentum": 0.0}}, "sgd"),
+    ({"merge": {"rule": "rda"}}, "sgd"),
+    ({"sync": {"keep_progress": False}}, "sgd"),
+  ],
+)
+def test_join_and_compare_choose_the_same_step(settings, name):
+  joined = place.new_config(settings)
+  size = configs.Size(learners=2, batch_size=4, steps=100)
+  compared, _ = configs.make_both(size, "", settings, {}).values()
+  assert (joined.outer, joined.merge) == (compared.outer, compared.merge)
+  assert joined.outer.name == name
+  if name == "sgd":
+    assert (joined.outer, joined.merge) == (Config().outer, Config().merge)
+
+
+def test_settings_that_would_disable_the_rule_are_refused():
+  with pytest.raises(ConfigError, match=r"Set merge\.rule='average'"):
+    place.new_config({"outer": {"name": "adaptive"}})
