@@ -1,0 +1,41 @@
+"""The study of what a user's own script gains from joining."""
+
+import pytest
+
+from experiments import pages
+from experiments._claims import MedianGainClaim
+from experiments._own_script import arms, drawn, scripts
+
+
+def test_the_published_seeds_cover_the_cases():
+  every = list(map(scripts.draw, arms.SEEDS))
+  assert {len(x.slowdowns) for x in every} == {1, 2, 3, 4, 8}
+  assert {x.rounds // 24 for x in every} >= {3, 500}
+  assert {x.model for x in every} >= {"tuning", "lora"}
+  assert {x.event for x in every} >= {"restarts", "leaves", "syncer away"}
+  assert any(x.schedule == "constant" and x.request_s > 0.1 for x in every)
+
+
+def test_the_median_gain_leaves_out_seeds_without_a_gain():
+  losses = {"alone": [4, 4, 4, 4], "all": [2, 2, 2, 5], "ours": [4, 3, 0, 9]}
+  runs = [
+    {"labels": {"x": arm}, "seed": seed, "loss": loss + 1.0}
+    for arm, values in losses.items()
+    for seed, loss in enumerate(values)
+  ]
+  claim = MedianGainClaim(
+    "", {"x": "ours"}, {"x": "all"}, gap_to={"x": "alone"}, above=75
+  )
+  verdict = pages.judge({"runs": runs}, claim)
+  assert verdict == ("50% (median of 3 seeds)", pages.FAILS)
+
+
+@pytest.mark.slow
+def test_one_learner_ends_where_its_script_does():
+  script = scripts.Script(
+    model="policy", slowdowns=(1.0,), rounds=96, fragments=4, as_loop=True
+  )
+  joined, steps = drawn.join(script, 0, {})
+  alone = drawn.train(script, 0, steps)
+  assert joined == pytest.approx(alone, rel=0.003)
+  assert drawn.join(script, 0, {"recipe": "none"})[0] > 1.01 * alone
