@@ -110,7 +110,7 @@ def test_a_run_replays_across_a_take_over_and_from_a_snapshot(tmp_path):
   config = make_config(**place._ADAPTIVE_STEP, snapshot={"every_rounds": 18})
   store = runs.train(tmp_path, config, seed=0, faults=runs.DEATHS)
   assert max(x.epoch for x in runs.commits(store).values()) > 1
-  for since in None, 36:
+  for since in None, 54:  # Both learners are part of that snapshot.
     found = runs.replay(store, since=since)
     assert found["matched"] == found["commits"] > 0
 
