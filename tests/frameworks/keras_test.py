@@ -66,6 +66,14 @@ def check_run(workdir, weights):
   np.testing.assert_allclose(merged, weights, atol=1e-5)
 
 
+def test_several_steps_in_one_execution_are_healthy(keras, tmp_path, caplog):
+  model = make_model(keras)
+  model.compile(model.optimizer, "mse", steps_per_execution=4)
+  assert len(fit(keras, model, tmp_path, 10)) == 30
+  check_run(tmp_path, flatten(model.get_weights()))
+  assert list_warnings(caplog) == []
+
+
 def test_a_backup_never_reaches_the_run(keras, tmp_path, caplog):
   def backup():
     return [

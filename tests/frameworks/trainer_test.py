@@ -224,6 +224,8 @@ def make_trl_trainer(name, workdir):
   make_model().save_pretrained(workdir / "model")
   options = {"max_steps": 4, "logging_steps": 1, "use_cpu": True, "bf16": False}
   row, more = {"prompt": "d e", "chosen": " f g", "rejected": " h i"}, {}
+  if name == "SFT":
+    row = {"text": "d e f g"}
   if name == "GRPO":
     options["max_completion_length"] = 8
     more["reward_funcs"] = lambda completions, **_: list(map(len, completions))
@@ -236,7 +238,7 @@ def make_trl_trainer(name, workdir):
   )
 
 
-@pytest.mark.parametrize("name", ["compute_loss_func", "DPO", "GRPO"])
+@pytest.mark.parametrize("name", ["compute_loss_func", "SFT", "DPO", "GRPO"])
 def test_the_reported_loss_is_the_trainers(tmp_path, caplog, name):
   if name == "compute_loss_func":
     trainer = make_trainer(tmp_path, [], gradient_accumulation_steps=3)

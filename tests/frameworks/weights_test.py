@@ -226,6 +226,17 @@ def test_compiling_skipped_steps_and_accelerate_are_healthy(tmp_path, caplog):
   assert scaler.get_scale() < 1 and list_warnings(caplog) == []
 
 
+@pytest.mark.filterwarnings("ignore:.*fork")
+def test_forked_workers_are_healthy(tmp_path, caplog):
+  model = make_model()
+  optimizer = torch.optim.Adam(model.parameters(), 1e-2)
+  workers = {"num_workers": 1, "multiprocessing_context": "fork"}
+  with ddiloco.join(tmp_path, model, **SETTINGS) as island:
+    for _ in torch.utils.data.DataLoader(range(60), **workers):
+      step(island, model, optimizer)
+  assert island.round > 0 and list_warnings(caplog) == []
+
+
 def test_the_manuals_lightning_callback_with_spawned_workers(tmp_path, caplog):
   with warnings.catch_warnings(record=True, action="always") as caught:
     lightning = importlib.import_module("lightning")
