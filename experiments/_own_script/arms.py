@@ -11,7 +11,7 @@ from typing import Any
 
 from ddiloco.engine.version import code_version
 
-SEEDS = range(86_210, 86_270)
+SEEDS = range(86_414, 86_474)
 ONE, FEW, MANY = "1 learner", "2 or 3 learners", "4 or 8 learners"
 UNLIKE, LORA = "unlike data", "SmolLM2 with LoRA"
 ALONE, PARALLEL, JOINED = "alone", "data-parallel", "joined"

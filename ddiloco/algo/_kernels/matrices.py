@@ -11,10 +11,8 @@ from ddiloco.config import Config, ConfigError
 # Paths that are left alone as embeddings are. Output heads and routers have one
 # vector for each token or expert. Biases and scales are vectors, even where
 # they have an axis for attention heads.
-_LEFT_ALONE = (
-  r"(^|/)(head|lm_head|logits_dense|router)(/|$)",
-  r"(^|/)(bias|scale)$",
-)
+_HEADS = r"(^|/)(head|lm_head|logits_dense)(/|$)"
+_LEFT_ALONE = r"(^|/)router(/|$)", r"(^|/)(bias|scale)$"
 
 
 class Matrices(NamedTuple):
@@ -65,7 +63,10 @@ def of_fragment(
 def _of_piece(
   config: Config, tensor: TensorSpec, piece: Piece
 ) -> Matrices | None:
-  patterns = config.merge.embedding_pattern, *_LEFT_ALONE
+  patterns = [config.merge.embedding_pattern, *_LEFT_ALONE]
+  # The adaptive step equalizes by half at most, which also helps a head.
+  if config.outer.name != "adaptive":
+    patterns.append(_HEADS)
   if len(tensor.shape) < 2 or any(re.search(x, tensor.path) for x in patterns):
     return None
   layer_axis = _layer_axis(config, tensor)
