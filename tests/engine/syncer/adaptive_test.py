@@ -13,8 +13,11 @@ from ddiloco.engine._run import sizes
 from ddiloco.engine._syncer.fragment_round import fragment_round
 from ddiloco.engine.syncer_arrays import SyncerArrays
 from ddiloco.live._loop import place
+from ddiloco.protocol import keys, messages
 from ddiloco.protocol.keys import AnswerId
-from ddiloco.protocol.messages import Contribution, Counted
+from ddiloco.protocol.messages import Commit, Contribution, Counted
+from ddiloco.report.workdir import read_config
+from tests.launch import commands
 from tests.sim import runs
 from tests.sim.small import make_config
 
@@ -25,9 +28,9 @@ AXES = np.eye(4, dtype="f")
 class Syncer:
   """Merges one tensor with the default step of a joined run."""
 
-  def __init__(self, shape=(4,)):
+  def __init__(self, shape=(4,), path="w"):
     self.config, self.t = place.new_config(EXACT), 0
-    self.shapes = {"w": jax.ShapeDtypeStruct(shape, np.float32)}
+    self.shapes = {path: jax.ShapeDtypeStruct(shape, np.float32)}
     layout = loading.lay_out(self.config, self.shapes)
     codec = loading.make_codec(self.config)
     self.arrays = SyncerArrays(self.config, layout, codec)
@@ -81,6 +84,16 @@ def test_a_single_update_keeps_the_state_and_a_short_one_gets_little_push():
   np.testing.assert_allclose(syncer.step(AXES, steps=1), 1 / 4, rtol=0.05)
 
 
+@pytest.mark.parametrize(
+  "path, is_equalized", [("w", True), ("lm_head", True), ("embed", False)]
+)
+def test_heads_get_the_spectral_step_and_embeddings_do_not(path, is_equalized):
+  syncer, update = Syncer((2, 2), path), np.diag(np.float32([7, 1]))
+  _, second = [syncer.step([update, update]) for _ in range(2)]
+  expected = np.diag([6, 3]) if is_equalized else update
+  np.testing.assert_allclose(second, expected, atol=0.02)
+
+
 def test_a_stored_state_continues_with_the_same_bits():
   rounds = np.random.default_rng(0).normal(0.5, 1, (6, 3, 32, 8)).astype("f")
   first, second = Syncer((32, 8)), Syncer((32, 8))
@@ -113,6 +126,29 @@ def test_a_run_replays_across_a_take_over_and_from_a_snapshot(tmp_path):
   for since in None, 54:  # Both learners are part of that snapshot.
     found = runs.replay(store, since=since)
     assert found["matched"] == found["commits"] > 0
+
+
+@pytest.mark.soak
+@pytest.mark.live
+@pytest.mark.long
+def test_a_restored_run_continues_with_the_stored_momentum(tmp_path):
+  old, new = tmp_path / "old", tmp_path / "new"
+  flags = [
+    f"--config.{group}.{key}={value}"
+    for group, values in place._ADAPTIVE_STEP.items()
+    for key, value in values.items()
+  ]
+  flags += ["--config.snapshot.every_rounds=20", f"--workdir={old}"]
+  commands.done("simulate", commands.SMALL, *flags)
+  commands.done("restore", f"--workdir={old}", "--round=40", f"--into={new}")
+
+  def read_states(workdir, t):
+    data = (workdir / "exchange" / keys.commit(t)).read_bytes()
+    return [x.outer_checksum for x in messages.decode(Commit, data).fragments]
+
+  assert read_config(new).outer.name == "adaptive"
+  assert read_states(new, 40) == read_states(old, 40) != read_states(old, 0)
+  assert commands.replayed(new)["commits"] > 0
 
 
 @pytest.mark.parametrize(
