@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 FINDINGS = """\
-1. **Eight learners come close to tuned data-parallel training.** At 1 M
+1. **Eight learners come close to tuned data-parallel AdamW.** At 1 M
    parameters, they end [less than 1% behind](headline_1m.md), and closer with a
    smaller H. The gap is larger with [a smaller model or more
    learners](headline_learners.md), and in [short runs](learners.md).
@@ -12,9 +12,10 @@ FINDINGS = """\
    reach their loss in [about a quarter less time](headline_1m.md) than an
    elastic job. In [a smaller model](headline.md), the gain is less.
 3. **Four bits are enough**, [in both directions](paper_compression.md). Two
-   bits are not.
-4. **Slow links do not slow the learners down.** On them, real processes are
-   [over 100 times as fast](geo.md) as data-parallel training.
+   bits cost up to 2%, depending on the outer step.
+4. **Slow links cost learners far less speed than data-parallel training.** That
+   was [measured](geo.md) with H = 96. Whether they cost learners any speed is
+   undecided; one mean is 11% lower.
 5. **A faulty learner rarely spoils the model.**
    [Most drawn faults](drawn_faults.md) cost at most 1%, and the worst 1.8%. On
    [healthy runs](ordinary.md), the guard costs 0.1% on average.

@@ -49,7 +49,8 @@ def describe(run: Run) -> Iterator[str]:
   if cause := find_cause(run):
     yield (
       f"Each fragment was merged every {measure(run):,} steps instead of every "
-      f"{_get_configured(run):,}, because {cause}."
+      f"{_get_configured(run):,}, because {cause}. Fewer merges usually raise "
+      "the loss, even if all tokens are merged."
     )
 
 

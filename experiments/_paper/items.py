@@ -27,7 +27,7 @@ class Conditions(NamedTuple):
     parts = (
       self.learners and f"{self.learners} learners",
       self.parameters and f"{self.parameters} parameters",
-      self.tokens_each and f"{self.tokens_each:.3g} tokens each",
+      self.tokens_each and f"{self.tokens_each:.3g} tokens per parameter",
       self.interval != usual.interval and f"H = {self.interval}",
       self.overlap != usual.overlap and f"tau = {self.overlap}",
     )
@@ -199,7 +199,7 @@ ITEMS: Sequence[Item | Calculation] = (
   ),
   Item(
     "Table 14, Figure 7a",
-    "The gap to data-parallel training is smaller for the largest model.",
+    "The largest model has no gap. Our bound only asks for a smaller one.",
     Conditions(8, "9 B", 16),
     Source("paper_scale", 2, 800_000),
   ),

@@ -9,7 +9,7 @@ Both use the same model, inner step, initial parameters and fragments. The
 reference runs in lock step, applies each merge a step later, does not round its
 updates to 16 bits, and has no closing rounds. Its learners read their own
 shards, so the two see different samples and agree only up to that noise. The
-published runs merged in float64, where that file uses float32.
+published runs were made by that file's predecessor, which merged in float64.
 
 The reference ends 2.1% behind data-parallel training, and the engine 1.7%. The
 gap therefore belongs to the method at this size and with these settings.

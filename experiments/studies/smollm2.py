@@ -10,14 +10,14 @@ Each export is loaded in `transformers`, and measured on 64 held-out sequences
 in float32. The gain is the fall of that loss, in nats per token. The baseline's
 weights are not rounded to bfloat16.
 
-**The learners reach 95.0% of the baseline's gain, which only just meets the
-target.** Resampling the held-out sequences gives that share a standard error of
+**The learners reach 95.0% of the baseline's gain.**
+Resampling the held-out sequences gives that share a standard error of
 2 percentage points, and there is one seed. The recipe's outer learning rate is
 1; no other was measured. The default export in bfloat16 loses nothing
 measurable.
 
-**With int4 in both directions and a killed learner, they reach 92%, and miss
-it.** Learner 1 gets SIGKILL at round 60, and rejoins eight rounds later with
+**With int4 in both directions and a killed learner, they reach 92%.**
+Learner 1 gets SIGKILL at round 60, and rejoins eight rounds later with
 its peer's reduced optimizer state. That run merged 88% of its tokens instead of
 94%. It cannot separate the cost of the kill from that of `codec.down=int4`.
 

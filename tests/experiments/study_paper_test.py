@@ -42,8 +42,8 @@ def test_the_index_has_every_table_in_order():
 
 def test_a_row_has_its_conditions_one_figure_and_one_verdict(tmp_path):
   assert rows_of(index.render())["Short Table 2"][2:] == [
-    "8 learners, 5 B parameters, 200 tokens each",
-    "8 learners, 100 k parameters, 10 tokens each",
+    "8 learners, 5 B parameters, 200 tokens per parameter",
+    "8 learners, 100 k parameters, 10 tokens per parameter",
     "loss +7.9% ± 0.6",
     "below 1%",
     "fails",
@@ -77,7 +77,7 @@ def test_a_row_gives_a_large_gap_as_a_factor_and_names_an_unusual_interval():
 def test_a_row_says_when_the_number_of_learners_changes():
   rows = rows_of(index.render())
   assert (
-    rows["Table 4"][3] == "4 to 8 learners, 20 k parameters, 64 tokens each"
+    rows["Table 4"][3] == "4 to 8 learners, 20 k parameters, 64 tokens per parameter"
   )
   for name in "Table 15", "Short Table 4":
     assert rows[name][3].startswith("4 to 8 learners")

@@ -12,12 +12,8 @@ were made up to its snapshot.
 A learner that starts while a change is waiting uses it from its first step, so
 you can lower a rate at which no update is finite any more.
 
-A program's method `steer(config)` is called with the whole new config before
-the first step that uses it, and before a process's first step. It must not
-change the structure of the state. To check for the method, the command builds
-your program on the CPU, so it must be able to import it. To avoid compiling
-again, compute the rate in Python and pass it to your jitted step as an
-argument. Your own outer optimizer is built again from the changed `outer`
+To check for a program's method `steer(config)`, the command builds the program
+on the CPU. Your own outer optimizer is built again from the changed `outer`
 group, and must keep the shapes of its state.
 
 The `inner` keys and `data.mixture` are refused for a program without that
