@@ -82,9 +82,6 @@ def _train_lora(folder: pathlib.Path) -> _Outcome:
   from experiments._own_script import lora
 
   joined, steps = lora.join(folder)
-  losses = {
-    ALONE: lora.train(folder, steps, batches=1),
-    PARALLEL: lora.train(folder, steps, batches=2),
-    JOINED: joined,
-  }
+  alone, parallel = lora.train_references(folder, steps)
+  losses = {ALONE: alone, PARALLEL: parallel, JOINED: joined}
   return LORA, losses, {"steps": steps}

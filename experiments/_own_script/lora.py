@@ -31,11 +31,12 @@ def join(folder: pathlib.Path) -> tuple[float, int]:
   return first, -(-summary["tokens_processed"] // _STEP_TOKENS)
 
 
-def train(folder: pathlib.Path, steps: int, batches: int) -> float:
-  """Returns the held-out loss of one trainer, with that many batches a step."""
-  flags = [f"--workdir={folder}", f"--steps={steps}", f"--batches={batches}"]
-  log = folder / f"reference-{batches}.log"
-  return _run_together({log: [_REFERENCE, *flags]})[0]
+def train_references(folder: pathlib.Path, steps: int) -> list[float]:
+  """Returns the held-out losses of a trainer with one batch and with two."""
+  shared = [_REFERENCE, f"--workdir={folder}", f"--steps={steps}"]
+  return _run_together(
+    {folder / f"reference-{n}.log": [*shared, f"--batches={n}"] for n in (1, 2)}
+  )
 
 
 def _run_together(commands: dict[pathlib.Path, list[str]]) -> list[float]:

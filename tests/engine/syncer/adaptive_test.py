@@ -13,9 +13,9 @@ from ddiloco.engine._run import sizes
 from ddiloco.engine._syncer.fragment_round import fragment_round
 from ddiloco.engine.syncer_arrays import SyncerArrays
 from ddiloco.live._loop import place
-from ddiloco.protocol import keys, messages
+from ddiloco.protocol import keys
 from ddiloco.protocol.keys import AnswerId
-from ddiloco.protocol.messages import Commit, Contribution, Counted
+from ddiloco.protocol.messages import Contribution, Counted
 from ddiloco.report.workdir import read_config
 from tests.launch import commands
 from tests.sim import runs
@@ -141,13 +141,11 @@ def test_a_restored_run_continues_with_the_stored_momentum(tmp_path):
   flags += ["--config.snapshot.every_rounds=20", f"--workdir={old}"]
   commands.done("simulate", commands.SMALL, *flags)
   commands.done("restore", f"--workdir={old}", "--round=40", f"--into={new}")
-
-  def read_states(workdir, t):
-    data = (workdir / "exchange" / keys.commit(t)).read_bytes()
-    return [x.outer_checksum for x in messages.decode(Commit, data).fragments]
-
   assert read_config(new).outer.name == "adaptive"
-  assert read_states(new, 40) == read_states(old, 40) != read_states(old, 0)
+  stored = old / "exchange" / keys.snapshot_outer(keys.snapshot(40), 0)
+  origin = new / "exchange" / keys.snapshot_outer(keys.ORIGIN, 0)
+  assert origin.read_bytes() == stored.read_bytes()
+  # The replay starts from that state, and gets the live syncer's bits.
   assert commands.replayed(new)["commits"] > 0
 
 
