@@ -98,7 +98,7 @@ def figure(traces: Sequence[Trace], x: str, y: str, **more: Any) -> Figure:
       "y": 1.02,
       "yanchor": "bottom",
     },
-    "xaxis": {**axis, "title": {"text": x}},
+    "xaxis": {**axis, "title": {"text": x}, "automargin": True},
     "yaxis": {**axis, "title": {"text": y}},
   }
   for key, value in more.items():

@@ -59,8 +59,24 @@ td:not(:first-child, :last-child), th:not(:first-child, :last-child) {
 _SCRIPT = """
 for (const [id, figure] of Object.entries(
     JSON.parse(document.getElementById("figures").textContent))) {
-  Plotly.newPlot(id, figure.data, figure.layout,
-    {responsive: true, displayModeBar: false});
+  const chart = document.getElementById(id);
+  const {height = 450, ...layout} = figure.layout;
+  // A legend has more rows in a narrow window. Plotly takes their room from the
+  // plot, and cuts the legend off at half of the chart's height.
+  const makeRoom = () => {
+    const rows = chart.querySelector(".legend .scrollbox");
+    const legend = rows ? Math.ceil(rows.getBBox().height) : 0;
+    const needed = Math.max(height, height + legend - 40, 2 * legend + 40);
+    if (Math.abs(chart.offsetHeight - needed) < 2) return;
+    chart.style.height = needed + "px";
+    Plotly.relayout(chart, {autosize: true});
+  };
+  chart.style.height = height + "px";
+  Plotly.newPlot(chart, figure.data, layout,
+    {responsive: true, displayModeBar: false}).then(() => {
+      chart.on("plotly_relayout", makeRoom);
+      makeRoom();
+    });
 }
 """
 

@@ -63,6 +63,13 @@ class Browser:
   def open(self, path):
     self._ask("POST", "/url", url=path.as_uri())
 
+  def set_width(self, width):
+    """Emulates a screen, because a window is at least 500 pixels wide."""
+    command = "Emulation.setDeviceMetricsOverride"
+    size = {"width": width, "height": 1000}
+    params = size | {"deviceScaleFactor": 1, "mobile": False}
+    self._ask("POST", "/goog/cdp/execute", cmd=command, params=params)
+
   def run(self, script):
     """Returns the result of the body of a JavaScript function."""
     return self._ask("POST", "/execute/sync", script=script, args=[])

@@ -5,8 +5,8 @@ import time
 
 import pytest
 
-from ddiloco.report import _reloading
-from ddiloco.report.page import document
+from ddiloco.report import _reloading, charts
+from ddiloco.report.page import Section, document
 from ddiloco.types import Exit
 from tests.live.processes import commands_in, live_flags, wait_for
 from tests.report.browser import start_browser
@@ -87,6 +87,30 @@ def test_a_reader_keeps_the_place_when_the_text_above_it_grows(tmp_path):
     grown = 'document.readyState == "complete" && above.offsetHeight == 1400'
     (top,) = browser.wait_for("page", f"return {grown} && [{offset}];")
     assert top == pytest.approx(100, abs=1)
+
+
+FITS = """
+const box = x => document.querySelector(x).getBoundingClientRect();
+const [chart, legend, plot] = [".main-svg", ".legend .bg", ".nsewdrag"].map(box);
+return chart.right <= innerWidth && chart.width > 0.8 * innerWidth
+  && box(".traces:last-child").bottom <= legend.bottom
+  && legend.bottom <= plot.top && plot.height > 220 && chart.height;
+"""
+
+
+def test_a_chart_and_its_whole_legend_fit_a_narrow_window(tmp_path):
+  lines = {f"learner {m}, training": [m, 0] for m in range(16)}
+  figure = charts.figure(charts.curves([0, 1], lines), "round", "loss")
+  path = tmp_path / "report.html"
+  path.write_text(document("", "", [Section("Loss", "", figure)]))
+  with start_browser(tmp_path) as browser:
+    browser.set_width(390)
+    browser.open(path)
+    narrow = browser.wait_for("a narrow chart", FITS)
+    browser.set_width(1200)
+    wide = f"const height = (() => {{{FITS}}})(); return height && height < 500;"
+    assert narrow > 600 and browser.wait_for("a wide chart", wide)
+    assert browser.list_errors() == []
 
 
 def test_a_page_that_is_no_longer_renewed_says_so(tmp_path):
