@@ -9,6 +9,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
+from . import _points
 from .study import Claim
 
 
@@ -23,6 +24,30 @@ class MedianGainClaim(Claim):
   """
 
 
+class EqualLossClaim(Claim):
+  """The time of some runs, against that in which `over` reaches their loss.
+
+  `gap_to` has the method of `over` with another token budget. Between the two,
+  the loss is taken as linear in the logarithm of the tokens. The speed is that
+  of `over`.
+  """
+
+  def compare_times(self, results: _points.Results, seed: int) -> float:
+    """Returns by how many percent these runs take longer with one seed."""
+
+    def read(what: str) -> list[float]:
+      arms = self.of, self.over or {}, self.gap_to or {}
+      points = (_points.find_best_point(results, "loss", x) for x in arms)
+      return [_points.by_point(results, what)[x][seed] for x in points]
+
+    loss, short_loss, long_loss = read("loss")
+    _, short_tokens, long_tokens = read("tokens")
+    time_s, short_s, _ = read("virtual_s")
+    position = (short_loss - loss) / (short_loss - long_loss)
+    needed_s = short_s * math.pow(long_tokens / short_tokens, position)
+    return 100 * (time_s / needed_s - 1)
+
+
 def record(claim: Claim) -> dict[str, Any]:
   """What decides a claim's verdict, as JSON values. Its text does not."""
   terms = {"of": dict(claim.of), "what": claim.what}
@@ -32,6 +57,8 @@ def record(claim: Claim) -> dict[str, Any]:
     terms["seeds"] = "each"
   if isinstance(claim, MedianGainClaim):
     terms["seeds"] = "median"
+  if isinstance(claim, EqualLossClaim):
+    terms["what"] = "time to equal loss"
   if claim.gap_to is not None:
     over["gap_to"] = dict(claim.gap_to)
   return terms | over | {k: x for k, x in bounds.items() if math.isfinite(x)}

@@ -33,7 +33,7 @@ _QUESTIONS = {
     "geo paper_failures paper_heterogeneity paper_joining paper_scavenging "
     "participation table_4 table_5"
   ),
-  "What does a faulty learner cost?": "drawn_faults health ordinary",
+  "What does a faulty learner cost?": "drawn_faults ordinary",
   "Can it fine-tune?": "paper_finetune smollm2 table_6",
 }
 

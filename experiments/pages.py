@@ -62,6 +62,7 @@ QUICK_NOTE = (
 # Results of earlier code have no published page. Their commands work, and their
 # raw results are kept.
 _OLDEST_VERSION = (0, 4, 0)
+_RETIRED = ("health",)  # Its results are of a guard that has been replaced.
 _KEEPING_VERSION = (0, 6, 0)  # the first that keeps unmerged steps by default
 _OVERWRITING_NOTE = (
   " By default, its commits overwrote the steps that were taken while an "
@@ -244,8 +245,11 @@ def assess(results: Results | None, claim: Claim) -> _Assessment:
   elif claim.gap_to is not None:
     if any(theirs[x] <= base[x] for x in seeds):
       return _Assessment("no gap to compare with", _NO_BASELINE)
-    shares = [(ours[x] - base[x]) / (theirs[x] - base[x]) for x in seeds]
-    value = interval([100 * share for share in shares])
+    if isinstance(claim, _claims.EqualLossClaim):
+      value = interval(claim.compare_times(results, x) for x in seeds)
+    else:
+      shares = [(ours[x] - base[x]) / (theirs[x] - base[x]) for x in seeds]
+      value = interval([100 * share for share in shares])
     shown = str(value)
   else:
     value = gap_percent(ours, theirs)
@@ -739,7 +743,7 @@ def _is_before(results: Results, release: tuple[int, ...]) -> bool:
 
 def _is_withdrawn(name: str) -> bool:
   """Whether a study has results that the published pages leave out."""
-  return _is_outdated(published(name))
+  return name in _RETIRED or _is_outdated(published(name))
 
 
 def _replace_links(text: str, studies: Iterable[str]) -> str:

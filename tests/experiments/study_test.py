@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from ddiloco.config import from_dict
-from experiments import _labels, pages, study
+from experiments import _claims, _labels, pages, study
 from experiments._paper import index as paper_index
 from experiments.parity import config as parity_config
 from experiments.study import Claim
@@ -103,6 +103,19 @@ def test_a_claim_can_compare_two_gaps():
   assert pages.judge(measured, inverted)[0] == "no gap to compare with"
 
 
+@pytest.mark.parametrize("loss, percent", [(3, 0), (2.5, -50), (2, -75)])
+def test_the_time_to_equal_loss_is_interpolated_in_log_tokens(loss, percent):
+  """Four times the tokens lower the other method's loss from 3 to 2."""
+  arms = {"ours": (loss, 9, 60), "short": (3, 100, 60), "long": (2, 400, 1)}
+  runs = [
+    {"labels": {"a": name}, "seed": 0, "loss": x, "tokens": n, "virtual_s": s}
+    for name, (x, n, s) in arms.items()
+  ]
+  ours, short, long = (run["labels"] for run in runs)
+  claim = _claims.EqualLossClaim("", ours, over=short, gap_to=long, below=0)
+  assert pages.assess({"runs": runs}, claim).mean == pytest.approx(percent)
+
+
 def test_a_sweep_goes_past_its_best_value_which_later_seeds_take():
   axis, losses = "outer.learning_rate", {}
   grid = {"learners.count": (2, 4), axis: (1, 2, 3, 4, 5)}
@@ -194,7 +207,7 @@ def test_claims_are_worded_from_their_labels_unless_they_have_a_text():
 def test_old_results_have_no_published_page_but_keep_their_commands(tmp_path):
   text = "".join(x.read_text("utf-8") for x in pages.RESULTS.glob("*.md"))
   assert "`ddiloco study heterogeneity`" in text
-  for name in "gap", "tuning", "compression", "scavenging":
+  for name in "gap", "tuning", "compression", "scavenging", "health":
     assert name in STUDIES and f"({name}.md" not in text
     assert not (pages.RESULTS / f"{name}.md").exists()
   pages.write("tuning", pages.published("tuning"), tmp_path)

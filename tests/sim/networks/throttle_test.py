@@ -124,6 +124,7 @@ def test_the_report_names_the_real_h_and_its_cause(tmp_path):
   assert "stop.rounds" in stretched and "only 6 merges" in few
   said = f"every {summary['interval_steps']} steps instead of every 24, because"
   assert f"{said} the store's requests are slow" in summary_lib.text(summary)
+  assert "raise the loss" in summary_lib.text(summary)
 
   (tmp_path / "study.json").write_text('{"cpu_s": 1}')
   run = study.Run({"store": "slow"}, 0, ("--config=quickstart",))
