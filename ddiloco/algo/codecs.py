@@ -352,12 +352,17 @@ def encode_with_feedback(
 
 
 def make_keys(words: Array | None, count: int) -> list[jax.Array]:
-  """A key for each tensor of a fragment."""
+  """A key for each tensor of a fragment.
+
+  For a part of a fragment, pass the words and the index of its first tensor as
+  a pair. A codec's `encode` hands that pair on.
+  """
   if words is None:
     raise ValueError(
       "stochastic rounding needs random bits: pass `words` to encode"
     )
+  words, first = words if isinstance(words, tuple) else (words, 0)
   key = jax.random.key(0, impl="threefry2x32")
   for i in range(words.shape[0]):
     key = jax.random.fold_in(key, words[i])
-  return [jax.random.fold_in(key, i) for i in range(count)]
+  return [jax.random.fold_in(key, first + i) for i in range(count)]

@@ -15,7 +15,7 @@ import jax
 
 from ddiloco.algo import codecs
 from ddiloco.algo._block_rows import BlockRows
-from ddiloco.algo._kernels import cpu
+from ddiloco.algo._kernels import by_shape, cpu
 from ddiloco.algo.codecs import Codec, Payload, Residual
 from ddiloco.algo.coders import Array, flushed
 from ddiloco.algo.fragments import Layout
@@ -41,7 +41,22 @@ def step_adder(
   codec: Codec, shardings: tuple[jax.sharding.Sharding, ...] | None = None
 ) -> Callable[[Params, Payload], tuple[jax.Array, ...]]:
   """Jitted: (parameters, payload) -> the parameters after that step."""
+  if not by_shape.is_divided(shardings):
+    return _jit_adder(codec, shardings)
 
+  def list_calls(params, payload):
+    return [
+      (_jit_adder(codec, shardings and shardings[i : i + 1]), ((x,), (part,)))
+      for i, (x, part) in enumerate(zip(params, payload, strict=True))
+    ]
+
+  return by_shape.Divided(list_calls)
+
+
+@functools.cache
+def _jit_adder(
+  codec: Codec, shardings: tuple[jax.sharding.Sharding, ...] | None
+) -> jax.stages.Wrapped:
   def add(params, payload):
     rows = BlockRows(codec, tuple(x.shape for x in params), shardings)
     return rows.combine(_add_flushed, params, payload)

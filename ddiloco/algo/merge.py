@@ -64,6 +64,7 @@ class Answer(NamedTuple):
 
 def compile_norms(codec: codecs.Codec, shapes: codecs.Shapes) -> None:
   """Compiles the norms of an answer's tensors, without allocating them."""
+  shapes = tuple(dict.fromkeys(shapes))
   for shape, part in zip(shapes, codec.payload_spec(shapes), strict=True):
     _compile(codecs._jit_sizes(codec, shape), part)
 
@@ -127,6 +128,8 @@ class Merger:
     number = np.float32(0)
     for i, part in enumerate(self._codec.payload_spec(self._shapes)):
       kernel = self._kernels[i]
+      if kernel in self._kernels[:i]:
+        continue
       _compile(kernel.join, _compile(kernel.values, part))
       radius = jax.ShapeDtypeStruct(kernel.radii, np.float32)
       parts = [(part, number)] * PASS

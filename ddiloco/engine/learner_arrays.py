@@ -16,7 +16,13 @@ import numpy as np
 from ddiloco.algo import codecs
 from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config, _steerable
-from ddiloco.engine._learner import measuring, skips, snapshot_layout, updates
+from ddiloco.engine._learner import (
+  measuring,
+  skips,
+  snapshot_layout,
+  updates,
+  warming,
+)
 from ddiloco.engine._learner.fragment import create_fragments, get_origin
 from ddiloco.engine._learner.merged_step import MergedStep
 from ddiloco.engine._learner.trainer import (
@@ -102,7 +108,7 @@ class LearnerArrays:
   def _compile(self) -> None:
     """Runs the programs of updates, commits and probes, to no effect."""
     with self._trainer.edit(()) as leaves:
-      for p in range(self._layout.num_fragments):
+      for p in warming.choose_fragments(self._layout, self._trainer):
         self._encoder.warm_up(p, leaves)
         self._versions.warm_up(p, leaves)
         if self._config.sync.outlier_factor:

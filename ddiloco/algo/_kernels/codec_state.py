@@ -10,8 +10,10 @@ from typing import Protocol
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from ddiloco.algo import codecs
+from ddiloco.algo._kernels import by_shape
 from ddiloco.algo._kernels.own_rules import State, is_finite
 from ddiloco.algo.codecs import Codec, Payload, Residual, Shapes
 from ddiloco.algo.coders import Array, Coder, Part, Shape, Specs
@@ -38,6 +40,42 @@ class CodecWithState(Codec):
   feedback: bool  # whether it begins with an array for each tensor
   state_spec: Callable[[Shape], Specs]
   init_state: Callable[[Shape], State]
+
+
+def divide_inputs(
+  codec: Codec,
+  residual: Residual | Specs,
+  old: Sequence[Array] | Specs,
+  new: Sequence[Array] | Specs,
+  words: Array,
+) -> list[by_shape.Arguments]:
+  """Returns an encoder's arguments for each tensor by itself."""
+  shapes = tuple(x.shape for x in old)
+  return [
+    (own, (old[i],), (new[i],), (words, np.uint32(i)))
+    for i, own in enumerate(_split_residual(codec, shapes, residual))
+  ]
+
+
+def _split_residual(
+  codec: Codec, shapes: Shapes, residual: Sequence[object]
+) -> list[tuple[object, ...]]:
+  """Returns the residual that each tensor would have alone, for any codec."""
+  if not isinstance(codec, CodecWithState):
+    return [tuple(residual[i : i + 1]) for i in range(len(shapes))]
+  count = len(shapes) if codec.feedback else 0
+  errors, states = residual[:count], iter(residual[count:])
+  return [
+    (*errors[i : i + 1], *itertools.islice(states, len(codec.state_spec(x))))
+    for i, x in enumerate(shapes)
+  ]
+
+
+def join_residuals(codec: Codec, residuals: Sequence[Residual]) -> Residual:
+  """Returns a fragment's residual, given that of each tensor by itself."""
+  count = int(isinstance(codec, CodecWithState) and codec.feedback)
+  errors = (x for own in residuals for x in own[:count])
+  return (*errors, *(x for own in residuals for x in own[count:]))
 
 
 def make_codec(

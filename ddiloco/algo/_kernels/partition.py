@@ -3,7 +3,8 @@
 A block holds whole matrices, for the spectral step. Its values then take the
 outer step in chunks, which are small enough to stay in a processor's cache.
 Cuts fall between a codec's blocks, so they do not change the encoding. They
-depend on shapes alone, and a small fragment is one block of one chunk.
+depend on shapes alone, and a small fragment is one block. A chunk stays within
+one tensor if it can, so that the programs depend on no list of tensors.
 """
 
 import itertools
@@ -54,12 +55,13 @@ class Block(NamedTuple):
 
   spans: tuple[Span, ...]
   matrices: tuple[Matrices | None, ...]  # of each span; None: no spectral step
-  chunks: tuple[Chunk, ...]  # each has a part of every span
+  chunks: tuple[Chunk, ...]
 
   def select(self, values: Sequence[Array], chunk: Chunk) -> tuple[Array, ...]:
     """Views of one of its chunks, given the values of each of its spans."""
-    parts = zip(chunk, values, self.spans, strict=True)
-    return tuple(part.view(x, span.start) for part, x, span in parts)
+    tensors = [span.tensor for span in self.spans]
+    parts = ((part, tensors.index(part.tensor)) for part in chunk)
+    return tuple(part.view(values[i], self.spans[i].start) for part, i in parts)
 
 
 class Partition(NamedTuple):
@@ -105,7 +107,8 @@ def divide(
   for spans in map(tuple, filter(None, groups)):
     flat = tuple(Span(x.tensor, 0, (x.size,)) for x in spans)
     left = (None if x.tensor in ahead else matrices[x.tensor] for x in spans)
-    blocks.append(Block(spans, tuple(left), (flat if flatten else spans,)))
+    alone = tuple((span,) for span in (flat if flatten else spans))
+    blocks.append(Block(spans, tuple(left), alone if unit else (spans,)))
   return Partition(ahead, tuple(blocks))
 
 

@@ -88,19 +88,20 @@ class Inventory:
     where, pieces = self._pieces.shardings[p], self._pieces.specs(p)
     update = self._describe_payload(p, self._up)
     if self._compiles and not self._several_hosts:
-      chosen = self._make_encoder(p).lower().compile().output_shardings[0]
+      encoders = [x.lower().compile() for x in self._make_encoder(p).divide()]
+      chosen = tuple(part for x in encoders for part in x.output_shardings[0])
       update = jax.tree.map(lambda x, w: x.update(sharding=w), update, chosen)
     is_merged = jax.ShapeDtypeStruct((), np.bool_)
     arguments = pieces, pieces, pieces, update, is_merged
     rebase = updates.rebaser(self._up, where)
-    return [Program("keep steps", rebase, arguments)]
+    return Program("keep steps", rebase, arguments).divide()
 
   def list_probing_programs(self, p: int) -> list[Program]:
     """Returns what a program's probe runs for fragment p; see `merged_step`."""
     if not self._config.sync.outlier_factor:
       return []
     copy = updates.copier(self._pieces.shardings[p])
-    return [Program("copy anchors", copy, (self._pieces.specs(p),))]
+    return Program("copy anchors", copy, (self._pieces.specs(p),)).divide()
 
   def fragment_programs(self, p: int) -> list[Program]:
     """The programs that send an update of fragment p and apply a commit."""
@@ -118,7 +119,7 @@ class Inventory:
       step = updates.eager_step(loading.make_outer(self._config.outer), where)
       t = jax.ShapeDtypeStruct((), np.int32)
       programs.append(Program("eager step", step, (pieces, pieces, t)))
-    return programs
+    return [x for program in programs for x in program.divide()]
 
   def _make_encoder(self, p: int) -> Program:
     where, pieces = self._pieces.shardings[p], self._pieces.specs(p)

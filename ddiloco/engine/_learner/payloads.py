@@ -12,6 +12,7 @@ import numpy as np
 from jax.sharding import Sharding
 
 from ddiloco.algo.codecs import Payload
+from ddiloco.algo.coders import Part
 from ddiloco.engine.placing import put
 
 
@@ -54,14 +55,14 @@ def _move_to_host(x: object) -> object:
   return np.asarray(x)
 
 
-def place(payload: Payload, shardings: list[Sharding] | None) -> Payload:
-  """Returns a payload whose arrays have these shardings; None: any will do."""
-  leaves, structure = jax.tree.flatten(payload)
+def place(part: Part, shardings: list[Sharding] | None) -> Part:
+  """Returns a part of a payload with these shardings; None: any will do."""
+  leaves, structure = jax.tree.flatten(part)
   for i, x in enumerate(leaves):
     own = getattr(x, "sharding", None)
     if shardings is not None and own != shardings[i]:
       (leaves[i],) = put([np.asarray(x)], [shardings[i]])
     elif isinstance(x, _HostArray):
       leaves[i] = x.restore()
-  placed: Payload = jax.tree.unflatten(structure, leaves)
+  placed: Part = jax.tree.unflatten(structure, leaves)
   return placed

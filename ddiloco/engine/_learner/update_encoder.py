@@ -6,7 +6,7 @@ merged one is kept until its versions are applied, which take it out of the
 parameters.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Hashable, Sequence
 from typing import cast
 
 import jax
@@ -14,6 +14,7 @@ import numpy as np
 from jax.sharding import Sharding
 
 from ddiloco.algo import codecs
+from ddiloco.algo._kernels import by_shape
 from ddiloco.config import Config
 from ddiloco.engine._learner import payloads, updates
 from ddiloco.engine._learner.fragment import Fragment, get_origin, place
@@ -45,8 +46,8 @@ class UpdateEncoder:
     # By round, each with the residuals from before it was merged.
     self._merged: dict[int, Encoded] = {}
     self._errors: dict[int, list[jax.Array]] = {}  # of a round's newest update
-    # By fragment, the shardings that the arrays of its newest payload have.
-    self._payload_shardings: dict[int, list[Sharding]] = {}
+    # The shardings that the compiler has chosen for the arrays of a payload.
+    self._payload_shardings: dict[Hashable, list[Sharding]] = {}
 
   def encode(self, command: Encode) -> Encoded:
     """Dispatches the encoding of a round's outer gradients.
@@ -106,7 +107,8 @@ class UpdateEncoder:
     seed = self._config.seed
     words = codecs.rounding_words(seed, self._learner, t, attempt, p)
     payload, *rest = encode(fragment.residual, origin, trained, words)
-    self._payload_shardings[p] = [x.sharding for x in jax.tree.leaves(payload)]
+    for key, part in zip(self._list_signatures(p), payload, strict=True):
+      self._payload_shardings[key] = [x.sharding for x in part]
     return payload, *rest
 
   def _step_eagerly(self, t: int, due: Collection[int]) -> None:
@@ -156,7 +158,12 @@ class UpdateEncoder:
 
   def place(self, p: int, payload: codecs.Payload) -> codecs.Payload:
     """Places a payload as a new one of fragment p, so one program takes all."""
-    return payloads.place(payload, self._payload_shardings.get(p))
+    shardings = map(self._payload_shardings.get, self._list_signatures(p))
+    return tuple(map(payloads.place, payload, shardings))
+
+  def _list_signatures(self, p: int) -> Sequence[Hashable]:
+    shapes, where = self._layout.shapes(p), self._params.get_shardings(p)
+    return by_shape.list_signatures(shapes, where)
 
   def _forget_merged(self, p: int) -> Encoded | None:
     """Removes fragment p from its merged update; returns that as it was."""

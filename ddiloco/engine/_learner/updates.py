@@ -1,6 +1,8 @@
 """The jitted programs that make a learner's updates and apply its commits."""
 
 import functools
+from collections.abc import Sequence
+from typing import cast
 
 import jax
 import jax.numpy as jnp
@@ -9,7 +11,7 @@ from jax.sharding import Sharding
 
 from ddiloco.algo import codecs
 from ddiloco.algo._block_rows import BlockRows
-from ddiloco.algo._kernels import cpu
+from ddiloco.algo._kernels import by_shape, codec_state, cpu
 from ddiloco.algo.codecs import Codec, Payload, Residual
 from ddiloco.config import Config, _progress
 from ddiloco.engine._streaming import residuals
@@ -48,6 +50,47 @@ def encoder(
   payload and the norms; None allows any.
   `with_error` adds a fourth result, the norm of what the payload leaves out.
   """
+  if not by_shape.is_divided(shardings):
+    return _jit_encoder(codec, shardings, kept, read, with_error)
+
+  def list_calls(
+    residual: Pieces, anchors: Pieces, params: Pieces, words: jax.Array
+  ) -> list[by_shape.Call]:
+    inputs = codec_state.divide_inputs(codec, residual, anchors, params, words)
+    calls = []
+    for where, own in zip(shardings, inputs, strict=True):
+      shapes = (own[1][0].shape,)
+      own_kept = kept and residuals.list_shardings(codec, shapes, (where,))
+      program = _jit_encoder(codec, (where,), own_kept, read, with_error)
+      calls.append((program, own))
+    return calls
+
+  def join(results: Sequence[by_shape.Arguments]) -> by_shape.Arguments:
+    if len(results) == 1:
+      return results[0]
+    parts, after, *norms = zip(*results, strict=True)
+    residual = codec_state.join_residuals(codec, after)
+    return by_shape.concatenate(parts), residual, *_join_norms(*norms)
+
+  return cast(jax.stages.Wrapped, by_shape.Divided(list_calls, join))
+
+
+@cpu.jit
+def _join_norms(norms: Pieces, errors: Pieces = ()) -> Pieces:
+  """Returns the tensors' norms in one array, and any errors as one norm."""
+  if not errors:
+    return (jnp.concatenate(norms),)
+  return jnp.concatenate(norms), jnp.linalg.norm(jnp.stack(errors))
+
+
+@functools.cache
+def _jit_encoder(
+  codec: Codec,
+  shardings: Shardings,
+  kept: Shardings,
+  read: Sharding | None,
+  with_error: bool,
+) -> jax.stages.Wrapped:
   # The residual's first arrays are error feedback, and the others a state.
   count = len(shardings) if kept and residuals.has_feedback(codec) else 0
 
@@ -84,7 +127,7 @@ def _measure_distance(x: jax.Array, y: jax.Array, where: Sharding) -> jax.Array:
   return norm
 
 
-@functools.cache
+@by_shape.divide
 def copier(shardings: Shardings) -> jax.stages.Wrapped:
   """Jitted: pieces -> copies that survive the donation of the originals.
 
@@ -98,7 +141,7 @@ def copier(shardings: Shardings) -> jax.stages.Wrapped:
   return jax.jit(copy, out_shardings=shardings)
 
 
-@functools.cache
+@by_shape.divide
 def adder(shardings: Shardings) -> jax.stages.Wrapped:
   """Jitted: (pieces, others) -> their sums."""
 
@@ -108,7 +151,7 @@ def adder(shardings: Shardings) -> jax.stages.Wrapped:
   return jax.jit(add, out_shardings=shardings)
 
 
-@functools.cache
+@by_shape.divide
 def subtracter(shardings: Shardings) -> jax.stages.Wrapped:
   """Jitted: (pieces, others) -> their differences."""
 
@@ -118,10 +161,13 @@ def subtracter(shardings: Shardings) -> jax.stages.Wrapped:
   return jax.jit(subtract, out_shardings=shardings)
 
 
-@functools.cache
 def blender(alpha: float, shardings: Shardings) -> jax.stages.Wrapped:
   """Jitted: alpha own + (1 - alpha) global."""
+  return _jit_blender(alpha, shardings)
 
+
+@by_shape.divide
+def _jit_blender(alpha: float, shardings: Shardings) -> jax.stages.Wrapped:
   def blend(own: Pieces, placed: Pieces) -> Pieces:
     pairs = zip(own, placed, strict=True)
     return tuple(alpha * x + (1.0 - alpha) * y for x, y in pairs)
@@ -129,7 +175,7 @@ def blender(alpha: float, shardings: Shardings) -> jax.stages.Wrapped:
   return jax.jit(blend, out_shardings=shardings, donate_argnums=1)
 
 
-@functools.cache
+@by_shape.divide
 def rebaser(codec: Codec, shardings: Shardings) -> jax.stages.Wrapped:
   """Jitted: (version, origin, params, update, is_merged) -> new parameters.
 
@@ -153,7 +199,7 @@ def rebaser(codec: Codec, shardings: Shardings) -> jax.stages.Wrapped:
   return cpu.choose_jit(codec)(rebase, out_shardings=shardings)
 
 
-@functools.cache
+@by_shape.divide
 def origin_finder(shardings: Shardings) -> jax.stages.Wrapped:
   """Jitted: (version, exact parameters, rounded ones) -> `Fragment.origin`."""
 

@@ -5,6 +5,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from ddiloco.algo._kernels import by_shape
+
 
 class Program(NamedTuple):
   """A jitted function of a learner, and abstract arguments for it."""
@@ -17,7 +19,15 @@ class Program(NamedTuple):
   def key(self) -> tuple[object, ...]:
     """Programs with equal keys share one compilation."""
     leaves, structure = jax.tree.flatten(self.args)
-    return self.function, structure, tuple(leaves)
+    types = [(x.shape, x.dtype, getattr(x, "sharding", None)) for x in leaves]
+    return self.function, structure, tuple(types)
+
+  def divide(self) -> list["Program"]:
+    """Returns the programs that a call really runs; see `by_shape`."""
+    if not isinstance(self.function, by_shape.Divided):
+      return [self]
+    calls = self.function.list_calls(*self.args)
+    return [Program(self.name, *call) for call in calls]
 
   def lower(self) -> jax.stages.Lowered:
     """Lowers the program without allocating an array."""

@@ -9,8 +9,8 @@ any value. XLA divides that work among its threads. Steps 2 and 3 then run block
 by block, in parallel; see `partition`. No bit depends on the number of threads.
 Beside them, `agreement` measures the updates and the step for the operator.
 
-Fragments with the same shapes and merge rules share one `FragmentRound`, and
-with it the compiled programs.
+Fragments with the same shapes and merge rules share one `FragmentRound`.
+Tensors of one shape share their compiled programs; see `by_shape`.
 
 With `outer.name = "adaptive"`, `adaptive` looks at the whole tensors after step
 1, and chooses the strength of step 2 and the momentum of step 3.

@@ -21,7 +21,13 @@ import numpy as np
 import optax
 
 from ddiloco.algo import codecs, downlink, outer
-from ddiloco.algo._kernels import adaptive, cpu, partition
+from ddiloco.algo._kernels import (
+  adaptive,
+  by_shape,
+  codec_state,
+  cpu,
+  partition,
+)
 from ddiloco.algo._kernels.compiling import compile_ahead
 from ddiloco.algo.codecs import Codec, Payload, Residual, Shapes
 from ddiloco.algo.coders import Array, Specs
@@ -86,16 +92,20 @@ class Stepper:
     if self._down is None:
       return Version(new, state, ()), ()
     compress = self._compress or functools.partial(_compress, self._down)
-    params, residual, payload = compress(old.residual, old.params, new, words)
-    return Version(params, state, residual), payload
+    inputs = codec_state.divide_inputs(
+      self._down, old.residual, old.params, new, words
+    )
+    params, kept, parts = zip(*(compress(*x) for x in inputs), strict=True)
+    residual = codec_state.join_residuals(self._down, kept)
+    version = Version(by_shape.concatenate(params), state, residual)
+    return version, by_shape.concatenate(parts)
 
   def specs(self, shapes: Shapes) -> VersionSpecs:
     """A version of such tensors; `ConfigError` if the optimizer is unusable."""
-    down = self._down
     return VersionSpecs(
       codecs.f32_specs(shapes),
       _outer_step(self._tx, shapes).template,
-      jax.eval_shape(lambda: down.init(shapes)) if down else (),
+      _describe_residual(self._down, shapes) if self._down else (),
     )
 
   def compile(self, shapes: Shapes) -> None:
@@ -104,14 +114,22 @@ class Stepper:
     plain = adaptive.make_plain_coefficients(len(shapes))
     settings = np.int32(1), self._rate, plain if self._adapts else None
     compile_ahead(self._optimize, params, state, params, *settings)
-    inputs = residual, params, params, codecs.rounding_words(0, None, 1, 0, 0)
-    if self._compress is not None:
-      compile_ahead(self._compress, *inputs)
-    elif (down := self._down) is not None:
-      compile_ahead(downlink.step_encoder(down), *inputs)
-      compile_ahead(
-        downlink.step_adder(down), params, down.payload_spec(shapes)
-      )
+    if (down := self._down) is None:
+      return
+    words = codecs.rounding_words(0, None, 1, 0, 0)
+    for inputs in codec_state.divide_inputs(
+      down, residual, params, params, words
+    ):
+      compile_ahead(self._compress or downlink.step_encoder(down), *inputs)
+    if self._compress is None:
+      add = downlink.step_adder(down)
+      compile_ahead(add, params, down.payload_spec(shapes))
+
+
+@functools.cache
+def _describe_residual(codec: Codec, shapes: Shapes) -> Specs:
+  specs: Specs = jax.eval_shape(lambda: codec.init(shapes))
+  return specs
 
 
 def _factor_out_rate(

@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec, Sharding
 
-from ddiloco.algo._kernels import cpu
+from ddiloco.algo._kernels import by_shape, cpu
 from ddiloco.algo._meshes import automatic
 from ddiloco.algo.fragments import frozen_paths, named_leaves
 from ddiloco.config import Config, ConfigError
@@ -196,10 +196,11 @@ def cast(
   """The arrays with these types; those that have theirs are not copied."""
   result = list(arrays)
   other = [i for i, x in enumerate(arrays) if x.dtype != dtypes[i]]
-  if other:
-    wanted = tuple((dtypes[i], arrays[i].sharding) for i in other)
-    new = _caster(wanted)([arrays[i] for i in other])
-    for i, array in zip(other, new, strict=True):
+  is_divided = by_shape.is_divided([arrays[i].sharding for i in other])
+  for group in [[i] for i in other] if is_divided else [other]:
+    wanted = tuple((dtypes[i], arrays[i].sharding) for i in group)
+    new = _caster(wanted)([arrays[i] for i in group])
+    for i, array in zip(group, new, strict=True):
       result[i] = array
   return tuple(result)
 
