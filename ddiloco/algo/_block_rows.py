@@ -76,8 +76,8 @@ class BlockRows:
   def subtract(self, left: Tensors, right: Tensors) -> Tensors:
     """The differences, with joined rows. Only they move between devices."""
     if self._is_local:
-      return tuple(map(jnp.subtract, self.join(left), self.join(right)))
-    return self.join(tuple(map(jnp.subtract, left, right)))
+      return tuple(map(_subtract, self.join(left), self.join(right)))
+    return self.join(tuple(map(_subtract, left, right)))
 
   def encode(
     self, residual: Residual, joined: Tensors, words: jax.Array
@@ -91,19 +91,21 @@ class BlockRows:
 
   def combine(
     self,
-    function: Callable[[jax.Array, jax.Array], jax.Array],
+    function: Callable[..., jax.Array],
     tensors: Tensors,
     payload: Payload,
+    *others: Tensors,
   ) -> Tensors:
-    """An elementwise function of each tensor and its decoded part.
+    """An elementwise function of each tensor, its decoded part and `others`.
 
     Each device decodes its own blocks, and only those move between devices.
     """
     shapes = tuple(rows.shape for rows in self._rows)
     decoded = self._codec.decode(self.pin(payload), shapes)
     if self._is_local:
-      return self.split(tuple(map(function, self.join(tensors), decoded)))
-    return tuple(map(function, tensors, self.split(decoded)))
+      inputs = self.join(tensors), decoded, *map(self.join, others)
+      return self.split(tuple(map(function, *inputs)))
+    return tuple(map(function, tensors, self.split(decoded), *others))
 
   def pin(self, payload: Payload) -> Payload:
     """Replicates a jit's encoded argument or result, if meshes are mixed.
@@ -117,6 +119,10 @@ class BlockRows:
       everywhere = NamedSharding(found[0], PartitionSpec())
       payload = with_sharding_constraint(payload, everywhere)
     return payload
+
+
+def _subtract(x: jax.Array, y: jax.Array) -> jax.Array:
+  return x - y.astype(x.dtype)
 
 
 def _follow(x: jax.Array, route: Sequence[Sharding]) -> jax.Array:

@@ -203,6 +203,7 @@ class LearnerArrays:
       leaves = self._trainer.read()
       for p, fragment in enumerate(self._fragments):
         anchors.append(get_origin(fragment, p, self._trainer, leaves))
+        fragment.owns_origin = False
     return Captured(state, tuple(anchors), residuals, pending)
 
   # --- Commits --------------------------------------------------------------

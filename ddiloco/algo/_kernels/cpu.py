@@ -55,6 +55,7 @@ def jit(
   function: Callable[..., object],
   *,
   out_shardings: object = None,
+  donate_argnums: tuple[int, ...] = (),
   threaded: bool = True,
 ) -> jax.stages.Wrapped:
   """Like `jax.jit`, with the options wherever it runs on one CPU device.
@@ -62,6 +63,7 @@ def jit(
   Args:
     function: A function of positional arguments.
     out_shardings: As for `jax.jit`.
+    donate_argnums: As for `jax.jit`.
     threaded: Whether XLA may divide each loop among its threads.
   """
   passes = [_REMOVES_BARRIERS] + ([] if threaded else [_DIVIDES_LOOPS])
@@ -69,7 +71,12 @@ def jit(
     "xla_disable_hlo_passes": ",".join(passes),
     "xla_cpu_prefer_vector_width": 512,
   }
-  make = functools.partial(jax.jit, function, out_shardings=out_shardings)
+  make = functools.partial(
+    jax.jit,
+    function,
+    out_shardings=out_shardings,
+    donate_argnums=donate_argnums,
+  )
   if not all(map(is_one_cpu, jax.tree.leaves(out_shardings))):
     return make()
   quick = make(compiler_options=options | find_quick_options())

@@ -18,7 +18,7 @@ from ddiloco.engine.placing import DevicePieces, put
 
 
 class Version(NamedTuple):
-  """A downloaded version. Steps donate the parameters, so these are a copy."""
+  """A downloaded version. Its parameters are a copy, which may be donated."""
 
   params: Pieces | None  # None: they will be computed, or copied if need be
   anchors: Pieces
@@ -39,6 +39,8 @@ class Fragment:
   # For parameters of a narrower type than f32: their values plus the unmerged
   # work, including what that type has rounded away. None: the rounded anchors.
   origin: Pieces | None = None
+  # Whether it may be overwritten, because no snapshot refers to it.
+  owns_origin: bool = False
 
   def drop_downloads(self, before: int) -> None:
     """Frees the downloads of earlier rounds; for any thread."""

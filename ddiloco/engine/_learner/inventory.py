@@ -47,6 +47,7 @@ class Inventory:
     params: object,
     several_hosts: bool = False,
     compiles: bool = False,
+    is_in_place: bool = False,
   ) -> None:
     """Takes parameters as sharded `jax.ShapeDtypeStruct`s; `ConfigError`.
 
@@ -55,6 +56,7 @@ class Inventory:
 
     On one host, the compiler chooses the shardings of an update. They are left
     open, unless the inventory `compiles` the encoder to learn them.
+    `is_in_place` is that of the learner's `Parameters`.
     """
     self._config, self._layout = config, layout
     self._leaves = jax.tree.leaves(params)
@@ -63,6 +65,7 @@ class Inventory:
     self._keeps = _progress.is_kept(config)
     self._down = loading.make_down_codec(config)
     self._several_hosts, self._compiles = several_hosts, compiles
+    self._is_in_place = is_in_place
 
   def resident(self) -> Arrays:
     """The arrays that stay on the devices, besides the model's state."""
@@ -92,8 +95,10 @@ class Inventory:
       chosen = tuple(part for x in encoders for part in x.output_shardings[0])
       update = jax.tree.map(lambda x, w: x.update(sharding=w), update, chosen)
     is_merged = jax.ShapeDtypeStruct((), np.bool_)
-    arguments = pieces, pieces, pieces, update, is_merged
-    rebase = updates.rebaser(self._up, where)
+    own = self._list_narrow(p)
+    arguments = pieces, pieces, own, update, is_merged
+    reuse = updates.choose_reuse((x.dtype for x in own), self._is_in_place)
+    rebase = updates.rebaser(self._up, reuse, where)
     return Program("keep steps", rebase, arguments).divide()
 
   def list_probing_programs(self, p: int) -> list[Program]:
@@ -129,7 +134,13 @@ class Inventory:
     encode = updates.encoder(
       self._up, where, kept, self._everywhere(p), with_error=True
     )
-    return Program("encode", encode, (residual, pieces, pieces, words))
+    arguments = residual, pieces, self._list_narrow(p), words
+    return Program("encode", encode, arguments)
+
+  def _list_narrow(self, p: int) -> Specs:
+    """Returns the pieces of fragment p in the types of their leaves."""
+    pairs = zip(self._layout.pieces(p), self._pieces.specs(p), strict=True)
+    return tuple(x.update(dtype=self._leaves[q.tensor].dtype) for q, x in pairs)
 
   def _list_residual(self, p: int) -> Specs:
     shapes, where = self._layout.shapes(p), self._pieces.shardings[p]

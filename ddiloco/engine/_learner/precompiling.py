@@ -38,7 +38,11 @@ def compiles_jointly() -> bool:
 
 
 def _lower_all(
-  config: Config, program: object, layout: Layout, params: list[object]
+  config: Config,
+  program: object,
+  layout: Layout,
+  params: list[object],
+  is_in_place: bool = False,
 ) -> Iterator[jax.stages.Lowered]:
   """A learner's programs in the order of their use, the train step first."""
   if compiles_jointly():
@@ -46,7 +50,14 @@ def _lower_all(
   if hasattr(program, "lower"):
     yield cast(_Lowers, program).lower()
   several_hosts = jax.process_count() > 1
-  inventory = Inventory(config, layout, params, several_hosts, compiles=True)
+  inventory = Inventory(
+    config,
+    layout,
+    params,
+    several_hosts,
+    compiles=True,
+    is_in_place=is_in_place,
+  )
   seen = set()
   for p in range(layout.num_fragments):
     probing = inventory.list_probing_programs(p)
@@ -68,11 +79,15 @@ def _describe(leaf: object) -> object:
 class Precompiler:
   """A thread that compiles one program after the other."""
 
-  def __init__(self, config: Config, model: Model) -> None:
-    """Starts the thread."""
+  def __init__(
+    self, config: Config, model: Model, is_in_place: bool = False
+  ) -> None:
+    """Starts the thread; see `Parameters.is_in_place`."""
     leaves = jax.tree.leaves(model.program.params(model.state))
     params = list(map(_describe, leaves))
-    self._programs = _lower_all(config, model.program, model.layout, params)
+    self._programs = _lower_all(
+      config, model.program, model.layout, params, is_in_place
+    )
     self._stopped = False
     # Not a daemon: a process that exits in the middle of compiling may crash.
     self._thread = threading.Thread(

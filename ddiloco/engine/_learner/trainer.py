@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeGuard
 
 import jax
+import numpy as np
 
 from ddiloco.config import Config, _functions
 from ddiloco.engine._data.feed import Feed
@@ -41,6 +42,10 @@ class Parameters(Protocol):
   def runs_ahead(self) -> bool:
     """Whether a copy to the host may have to wait for steps that are queued."""
 
+  @property
+  def is_in_place(self) -> bool:
+    """Whether pieces are copied into the leaves, while the training waits."""
+
   def get_shardings(self, p: int, placement: int | None = None) -> Shardings:
     """Returns the shardings of a fragment's pieces, by default the newest."""
 
@@ -59,6 +64,17 @@ class Parameters(Protocol):
     self, p: int, pieces: Pieces, leaves: Sequence[jax.Array]
   ) -> Pieces:
     """Rounds the f32 pieces of fragment p to the precision of the leaves."""
+
+  def list_dtypes(self, p: int) -> Sequence[np.dtype]:
+    """Returns the types that the pieces of fragment p have in the leaves."""
+
+  def take_narrow(self, p: int, leaves: Sequence[jax.Array]) -> Pieces:
+    """Returns the pieces of fragment p in those types."""
+
+  def narrow(
+    self, p: int, pieces: Pieces, leaves: Sequence[jax.Array]
+  ) -> Pieces:
+    """Converts the f32 pieces of fragment p to those types."""
 
 
 class Trainer(Parameters, Protocol):
@@ -109,6 +125,7 @@ class ProgramTrainer:
 
   placement = 0
   runs_ahead = False
+  is_in_place = False
 
   def __init__(
     self,
@@ -242,6 +259,16 @@ class ProgramTrainer:
   ) -> Pieces:
     """See `Parameters`."""
     return pieces
+
+  narrow = round_like
+
+  def list_dtypes(self, p: int) -> Sequence[np.dtype]:
+    """See `Parameters`."""
+    return [np.dtype(np.float32)] * len(self.pieces.shardings[p])
+
+  def take_narrow(self, p: int, leaves: Sequence[jax.Array]) -> Pieces:
+    """See `Parameters`."""
+    return self.pieces.take(p, leaves)
 
 
 def imitates_loop(program: Program) -> bool:

@@ -99,7 +99,7 @@ class UpdateEncoder:
     params, fragment = self._params, self._fragments[p]
     where, kept = params.get_shardings(p), self._get_residual_shardings(p)
     fragment.residual = params.move(fragment.residual, kept)
-    trained = params.pieces.take(p, leaves)
+    trained = params.take_narrow(p, leaves)
     origin = get_origin(fragment, p, params, leaves)
     encode = updates.encoder(
       self._codec, where, kept, readable(where[0]), with_error=True

@@ -1,11 +1,13 @@
 """The jitted programs that make a learner's updates and apply its commits."""
 
+import enum
 import functools
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import cast
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jax.sharding import Sharding
 
@@ -17,7 +19,7 @@ from ddiloco.config import Config, _progress
 from ddiloco.engine._streaming import residuals
 from ddiloco.engine.loading import make_codec
 
-Pieces = tuple[jax.Array, ...]  # of one fragment, in f32
+Pieces = tuple[jax.Array, ...]  # of one fragment, usually in f32
 Shardings = tuple[Sharding, ...]
 
 # A smaller tensor stays in a CPU's cache, where a second pass costs little.
@@ -47,7 +49,7 @@ def encoder(
   """Jitted: (residual, anchors, params, words) -> payload, residual, norms.
 
   `kept` has the sharding of each array of the residual. `read` is that of the
-  payload and the norms; None allows any.
+  payload and the norms; None allows any. `params` may have any float type.
   `with_error` adds a fourth result, the norm of what the payload leaves out.
   """
   if not by_shape.is_divided(shardings):
@@ -117,12 +119,12 @@ def _jit_encoder(
 def _measure_distance(x: jax.Array, y: jax.Array, where: Sharding) -> jax.Array:
   """The norm of x - y. A CPU first tries one pass, without scaling."""
   if x.size < _ONE_PASS_VALUES_MIN or not cpu.is_one_cpu(where):
-    return jnp.asarray(codecs.length(x - y))
-  squares = jnp.sum(jnp.square(x - y))
+    return jnp.asarray(codecs.length(x - jnp.float32(y)))
+  squares = jnp.sum(jnp.square(x - jnp.float32(y)))
   norm: jax.Array = jax.lax.cond(
     jnp.isfinite(squares) & (squares > _SQUARES_MIN),
     lambda: jnp.sqrt(squares),
-    lambda: codecs.length(x - y),
+    lambda: codecs.length(x - jnp.float32(y)),
   )
   return norm
 
@@ -175,11 +177,37 @@ def _jit_blender(alpha: float, shardings: Shardings) -> jax.stages.Wrapped:
   return jax.jit(blend, out_shardings=shardings, donate_argnums=1)
 
 
-@by_shape.divide
-def rebaser(codec: Codec, shardings: Shardings) -> jax.stages.Wrapped:
-  """Jitted: (version, origin, params, update, is_merged) -> new parameters.
+class Reuse(enum.Enum):
+  """The arguments of `rebaser` whose memory its result takes over.
 
-  They are the version plus all work that is not merged; see `unmerged`.
+  On a host, new pages would take longer than the computation.
+  """
+
+  NOTHING = ()
+  VERSION = (0,)
+  ORIGIN = (1,)
+
+
+def choose_reuse(dtypes: Iterable[np.dtype], is_in_place: bool) -> Reuse:
+  """Returns what to reuse for a fragment whose leaves have these types.
+
+  The origin of f32 leaves is the anchors, which others still read. If the loop
+  waits for the result, a download thread prepares a copy of the version.
+  """
+  if any(dtype != np.float32 for dtype in dtypes):
+    return Reuse.ORIGIN
+  return Reuse.VERSION if is_in_place else Reuse.NOTHING
+
+
+@by_shape.divide
+def rebaser(
+  codec: Codec, reuse: Reuse, shardings: Shardings
+) -> jax.stages.Wrapped:
+  """Jitted: (version, origin, params, update, is_merged) -> f32 parameters.
+
+  They are the version plus all work that is not merged; see `unmerged`. It is
+  one pass, and `params` may have any float type. Computing the terms without
+  `params` in advance would round differently than stored runs did.
   """
 
   def rebase(
@@ -189,25 +217,31 @@ def rebaser(codec: Codec, shardings: Shardings) -> jax.stages.Wrapped:
     update: Payload,
     is_merged: jax.Array,
   ) -> Pieces:
-    def take_out(work: jax.Array, sent: jax.Array) -> jax.Array:
-      return jnp.where(is_merged, work + sent, work)
+    def add_work(
+      new: jax.Array, sent: jax.Array, old: jax.Array, own: jax.Array
+    ) -> jax.Array:
+      work = own.astype(jnp.float32) - old
+      return new + jnp.where(is_merged, work + sent, work)
 
     rows = BlockRows(codec, tuple(x.shape for x in params), shardings)
-    work = tuple(map(jnp.subtract, params, origin))
-    return tuple(map(jnp.add, version, rows.combine(take_out, work, update)))
+    return rows.combine(add_work, version, update, origin, params)
 
-  return cpu.choose_jit(codec)(rebase, out_shardings=shardings)
+  jit = cpu.choose_jit(codec)
+  return jit(rebase, out_shardings=shardings, donate_argnums=reuse.value)
 
 
 @by_shape.divide
 def origin_finder(shardings: Shardings) -> jax.stages.Wrapped:
-  """Jitted: (version, exact parameters, rounded ones) -> `Fragment.origin`."""
+  """Jitted: (version, exact parameters, rounded ones) -> `Fragment.origin`.
+
+  It overwrites the exact parameters.
+  """
 
   def find_origin(version: Pieces, exact: Pieces, rounded: Pieces) -> Pieces:
     triples = zip(version, exact, rounded, strict=True)
-    return tuple(v + (r - x) for v, x, r in triples)
+    return tuple(v + (r.astype(x.dtype) - x) for v, x, r in triples)
 
-  return jax.jit(find_origin, out_shardings=shardings)
+  return jax.jit(find_origin, out_shardings=shardings, donate_argnums=1)
 
 
 @functools.cache

@@ -4,7 +4,6 @@ A version arrives in full, or as encoded outer steps that are added to an
 earlier one. It then waits in its `Fragment` until a step boundary.
 """
 
-import operator
 from collections.abc import Sequence
 from typing import Any
 
@@ -20,7 +19,7 @@ from ddiloco.engine._learner import checks, updates
 from ddiloco.engine._learner.fragment import Fragment, Version, get_origin
 from ddiloco.engine._learner.trainer import Parameters
 from ddiloco.engine._learner.update_encoder import UpdateEncoder
-from ddiloco.engine._learner.updates import Pieces
+from ddiloco.engine._learner.updates import Pieces, Reuse
 from ddiloco.engine._streaming import blocks, boxes, step_shares
 from ddiloco.engine.learner_bytes import copied
 from ddiloco.engine.loading import Model, make_downlink
@@ -57,43 +56,64 @@ class VersionApplier:
       for p in command.fragments:
         fragment = self._fragments[p]
         version = fragment.downloads.pop(command.round)
-        anchors = self._move(p, version.anchors)
+        version = version._replace(anchors=self._move(p, version.anchors))
         update = self._encoder.take_merged(p, command.keeps)
         if command.keeps:
-          params, fragment.origin = self._rebase(p, anchors, update, leaves)
+          exact = self._rebase(p, fragment, version, update, leaves)
+          rounded = self._params.narrow(p, exact, leaves)
+          self._params.pieces.put(p, leaves, rounded)
+          origin = self._find_origin(p, version.anchors, exact, rounded)
         else:
-          params, fragment.origin = self._overwrite(p, version, leaves), None
-        fragment.anchors = anchors
-        self._params.pieces.put(p, leaves, params)
+          params, origin = self._overwrite(p, version, leaves), None
+          self._params.pieces.put(p, leaves, params)
+        fragment.anchors, fragment.origin = version.anchors, origin
+        fragment.owns_origin = origin is not None
         fragment.drop_downloads(before=command.round)
 
   def _rebase(
     self,
     p: int,
-    version: Pieces,
+    fragment: Fragment,
+    version: Version,
     update: codecs.Payload | None,
     leaves: Sequence[jax.Array],
-  ) -> tuple[Pieces, Pieces | None]:
-    """Returns a version plus the unmerged work, and the fragment's origin."""
+  ) -> Pieces:
+    """Returns a version plus the unmerged work; may consume the origin."""
     params, where = self._params, self._params.get_shardings(p)
     is_merged = np.bool_(update is not None)
     if update is None:  # One program serves both cases.
       specs = self._up.payload_spec(self._layout.shapes(p))
       update = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), specs)
-    origin = get_origin(self._fragments[p], p, params, leaves)
+    new, origin = version.anchors, get_origin(fragment, p, params, leaves)
+    reuse = self._choose_reuse(p)
+    if reuse is Reuse.VERSION:
+      new = version.params or _copy(new)
+    elif reuse is Reuse.ORIGIN and not fragment.owns_origin:
+      origin = _copy(origin)
     # A user's transfer guard would take these transfers for implicit ones.
     with jax.transfer_guard_host_to_device("allow"):
-      exact: Pieces = updates.rebaser(self._up, where)(
-        version,
+      exact: Pieces = updates.rebaser(self._up, reuse, where)(
+        new,
         origin,
-        params.pieces.take(p, leaves),
+        params.take_narrow(p, leaves),
         self._encoder.place(p, update),
         is_merged,
       )
-    rounded = params.round_like(p, exact, leaves)
-    if all(map(operator.is_, rounded, exact)):
-      return exact, None
-    return exact, updates.origin_finder(where)(version, exact, rounded)
+    return exact
+
+  def _find_origin(
+    self, p: int, version: Pieces, exact: Pieces, rounded: Pieces
+  ) -> Pieces | None:
+    """Dispatches the next origin, for which the next step need not wait."""
+    if self._choose_reuse(p) is not Reuse.ORIGIN:
+      return None
+    find = updates.origin_finder(self._params.get_shardings(p))
+    origin: Pieces = find(version, exact, rounded)
+    return origin
+
+  def _choose_reuse(self, p: int) -> Reuse:
+    params = self._params
+    return updates.choose_reuse(params.list_dtypes(p), params.is_in_place)
 
   def _overwrite(
     self, p: int, version: Version, leaves: Sequence[jax.Array]
@@ -129,11 +149,15 @@ class VersionApplier:
     pieces.put(p, leaves, pieces.take(p, leaves))
     if self._keeps:
       anchors = self._fragments[p].anchors
-      jax.block_until_ready(self._rebase(p, anchors, None, leaves))
+      spare, version = Fragment(anchors, ()), Version(None, anchors)
+      exact = self._rebase(p, spare, version, None, leaves)
+      rounded = jax.block_until_ready(self._params.narrow(p, exact, leaves))
+      jax.block_until_ready(self._find_origin(p, anchors, exact, rounded))
+      del exact, rounded
     if self.downlink is not None:
       zero = self._unpack_step(p, bytes(self.downlink.payload_bytes(p)))
       anchors = self._add_step(p, self._fragments[p].anchors, zero)
-      jax.block_until_ready(self._make_version(anchors))
+      jax.block_until_ready(self._make_version(p, anchors))
 
   # --- Versions in full -----------------------------------------------------
 
@@ -166,7 +190,7 @@ class VersionApplier:
     for step in steps:
       anchors = self._add_step(p, anchors, self._unpack_step(p, step))
     self._hold(p, ref, anchors)
-    self._fragments[p].downloads[t] = self._make_version(anchors)
+    self._fragments[p].downloads[t] = self._make_version(p, anchors)
 
   def add_shares(self, t: int, p: int, steps: Sequence[Pieces]) -> None:
     """Computes round t's version from the anchors and shares of steps."""
@@ -175,10 +199,14 @@ class VersionApplier:
     for shares in steps:
       step = self._gather(p, self._params.move(shares, where))
       anchors = self._add_step(p, anchors, step)
-    self._fragments[p].downloads[t] = self._make_version(anchors)
+    self._fragments[p].downloads[t] = self._make_version(p, anchors)
 
-  def _make_version(self, anchors: Pieces) -> Version:
-    return Version(None if self._keeps else _copy(anchors), anchors)
+  def _make_version(self, p: int, anchors: Pieces) -> Version:
+    needs_copy = not self._keeps or self._choose_reuse(p) is Reuse.VERSION
+    version = Version(_copy(anchors) if needs_copy else None, anchors)
+    if self._params.is_in_place:  # Otherwise the training would wait for it.
+      jax.block_until_ready(version)
+    return version
 
   def get_share_specs(
     self, p: int, placement: int | None = None

@@ -30,8 +30,16 @@ class InPlaceLeaf(abc.ABC):
     """Returns a copy of a piece in float32."""
 
   @abc.abstractmethod
+  def read_into(self, index: Index, target: np.ndarray) -> None:
+    """Copies a piece into an array of its shape."""
+
+  @abc.abstractmethod
+  def convert(self, values: np.ndarray, target: np.ndarray) -> None:
+    """Copies values to an array of another type, on the framework's threads."""
+
+  @abc.abstractmethod
   def write(self, index: Index, values: np.ndarray) -> None:
-    """Rounds float32 values to the tensor's type, and stores them in it."""
+    """Rounds values to the tensor's type, and stores them in it."""
 
   @property
   def size(self) -> int:

@@ -368,9 +368,13 @@ class Tree:
     """The form of each of the run's tensors."""
     return {n: Form.of(leaves[n], shape) for n, shape in self.shapes.items()}
 
+  def is_in_place(self, leaves: Leaves) -> bool:
+    """Whether these are `InPlaceLeaf`s."""
+    return isinstance(leaves[self.merged[0]], InPlaceLeaf)
+
   def homes(self, leaves: Leaves) -> dict[str, Sharding]:
     """The home of each of the run's tensors."""
-    if isinstance(leaves[self.merged[0]], InPlaceLeaf):
+    if self.is_in_place(leaves):
       host = jax.sharding.SingleDeviceSharding(cpu.host_device())
       return dict.fromkeys(self.shapes, host)
     homes = homes_of(list(self.forms(leaves).values()), self.collective)

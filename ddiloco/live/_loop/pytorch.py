@@ -5,6 +5,7 @@ that is due cross to or from the module's device.
 """
 
 import re
+import types
 from collections.abc import Collection, Iterator, Mapping
 
 import jax
@@ -63,14 +64,31 @@ class _Leaf(InPlaceLeaf):
     values = piece.cpu().to(torch.float32, copy=not is_copied)
     return np.asarray(values.numpy())
 
+  def read_into(self, index: Index, target: np.ndarray) -> None:
+    _view(target).copy_(self.tensor.detach()[index])
+
+  def convert(self, values: np.ndarray, target: np.ndarray) -> None:
+    _view(target).copy_(_view(values))
+
   def write(self, index: Index, values: np.ndarray) -> None:
     piece = self.tensor.detach()[index]
-    new = torch.from_numpy(np.require(values, requirements="W")).to(piece.dtype)
+    new = _view(values).to(piece.dtype)
     self.has_changed = self.has_changed or not torch.equal(piece.cpu(), new)
     piece.copy_(new)
     if self._written is not None:
       bounds = tuple((part.start, part.stop) for part in index)
       self._written[self._path, bounds] = None
+
+
+def _view(array: np.ndarray) -> torch.Tensor:
+  """Returns a tensor in the array's memory, even if that must only be read."""
+  if array.dtype == ml_dtypes.bfloat16:
+    return _view(array.view(np.int16)).view(torch.bfloat16)
+  if not array.flags.writeable:  # PyTorch would warn.
+    fields = array.__array_interface__ | {"data": (array.ctypes.data, False)}
+    holder = types.SimpleNamespace(__array_interface__=fields, base=array)
+    array = np.asarray(holder)
+  return torch.from_numpy(array)
 
 
 class _Replicas:

@@ -17,12 +17,12 @@ from jax.sharding import Sharding
 from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config
 from ddiloco.engine._learner.trainer import Trainer, warn_unless_followed
+from ddiloco.engine._syncer.buffers import BufferPool
 from ddiloco.engine.learner_bytes import copied
 from ddiloco.engine.placing import DevicePieces
 from ddiloco.engine.ports import StepResult
 from ddiloco.live._loop import leaves as forms
 from ddiloco.live._loop import ties as ties_lib
-from ddiloco.live._loop.in_place import InPlaceLeaf
 from ddiloco.live._loop.leaves import Form, Leaf, Leaves, Tree
 from ddiloco.live._loop.ties import Ties
 from ddiloco.protocol.learner_types import Step
@@ -65,8 +65,8 @@ class _Pieces(DevicePieces):
 
   def dtypes(self, p: int, leaves: Sequence[Leaf]) -> list[np.dtype]:
     """The types that the pieces of fragment p have in the leaves."""
-    tensors = [piece.tensor for piece in self._pieces[p]]
-    return [self.form(i, leaves[i]).device_dtype for i in tensors]
+    dtypes = [forms.dtype_of(leaves[x.tensor]) for x in self._pieces[p]]
+    return [np.dtype(jax.dtypes.canonicalize_dtype(x)) for x in dtypes]
 
   def _own(
     self, pieces: Sequence[Any], leaves: Sequence[Leaf]
@@ -76,8 +76,16 @@ class _Pieces(DevicePieces):
 
   def take(self, p: int, leaves: Sequence[Leaf]) -> Arrays:
     """See `DevicePieces`."""
-    pieces = super().take(p, leaves)
+    pieces = self.take_narrow(p, leaves)
     return forms.cast(pieces, [_F32] * len(pieces))
+
+  def take_narrow(self, p: int, leaves: Sequence[Leaf]) -> Arrays:
+    """See `Parameters`."""
+    return super().take(p, leaves)
+
+  def narrow(self, p: int, pieces: Arrays, leaves: Sequence[Leaf]) -> Arrays:
+    """See `Parameters`."""
+    return forms.cast(pieces, self.dtypes(p, leaves))
 
   def put(
     self, p: int, leaves: MutableSequence[Leaf], values: Sequence[jax.Array]
@@ -85,18 +93,42 @@ class _Pieces(DevicePieces):
     """See `DevicePieces`."""
     tensors = [piece.tensor for piece in self._pieces[p]]
     before = {i: self.form(i, leaves[i]) for i in tensors}
-    super().put(p, leaves, forms.cast(values, self.dtypes(p, leaves)))
+    super().put(p, leaves, self.narrow(p, tuple(values), leaves))
     for i, form in before.items():
       leaves[i] = forms.from_home(leaves[i], form)
 
 
 class _InPlacePieces(_Pieces):
-  """The same for `InPlaceLeaf`s, of which nothing but the pieces is copied."""
+  """The same for `InPlaceLeaf`s, of which nothing but the pieces is copied.
 
-  def take(self, p: int, leaves: Sequence[Leaf]) -> Arrays:
-    """See `DevicePieces`."""
-    values = [leaves[x.tensor].read(x.index) for x in self._pieces[p]]
-    return tuple(jax.device_put(values, list(self.shardings[p])))
+  The copies lie in reused host memory, which XLA reads without another copy.
+  """
+
+  def __init__(self, layout: Layout, homes: Sequence[Sharding]) -> None:
+    super().__init__(layout, homes)
+    sizes = map(layout.fragment_bytes, range(layout.num_fragments))
+    self._buffers = BufferPool(sum(sizes))
+
+  def _allocate(self, p: int, leaves: Sequence[Leaf]) -> list[np.ndarray]:
+    shapes, dtypes = self._layout.shapes(p), self.dtypes(p, leaves)
+    return self._buffers.allocate([*map(jax.ShapeDtypeStruct, shapes, dtypes)])
+
+  def take_narrow(self, p: int, leaves: Sequence[Leaf]) -> Arrays:
+    """See `Parameters`."""
+    copies = self._allocate(p, leaves)
+    for piece, copy in zip(self._pieces[p], copies, strict=True):
+      leaves[piece.tensor].read_into(piece.index, copy)
+    return tuple(jax.device_put(copies, list(self.shardings[p])))
+
+  def narrow(self, p: int, pieces: Arrays, leaves: Sequence[Leaf]) -> Arrays:
+    """See `Parameters`."""
+    if all(dtype == _F32 for dtype in self.dtypes(p, leaves)):
+      return pieces
+    values = list(map(np.asarray, pieces))  # Then their inputs' memory is free.
+    copies = self._allocate(p, leaves)
+    for piece, x, copy in zip(self._pieces[p], values, copies, strict=True):
+      leaves[piece.tensor].convert(x, copy)
+    return tuple(jax.device_put(copies, list(self.shardings[p])))
 
   def put(
     self, p: int, leaves: MutableSequence[Leaf], values: Sequence[jax.Array]
@@ -133,8 +165,8 @@ class LoopTrainer:
       if piece.axis is not None
     }
     homes = [tensors[name].sharding for name in self._index]
-    is_in_place = isinstance(turn.tensors[tree.merged[0]], InPlaceLeaf)
-    kind = _InPlacePieces if is_in_place else _Pieces
+    self.is_in_place = tree.is_in_place(turn.tensors)
+    kind = _InPlacePieces if self.is_in_place else _Pieces
     self._placements = [kind(layout, homes)]
     self._moved = threading.Condition()
     self._shardings: list[Sharding | None] = []  # of the last step's leaves
@@ -256,6 +288,18 @@ class LoopTrainer:
     """See `Parameters`."""
     rounded = forms.cast(pieces, self.pieces.dtypes(p, leaves))
     return forms.cast(rounded, [_F32] * len(pieces))
+
+  def list_dtypes(self, p: int) -> Sequence[np.dtype]:
+    """See `Parameters`."""
+    return self.pieces.dtypes(p, self.read())
+
+  def take_narrow(self, p: int, leaves: Sequence[Leaf]) -> Arrays:
+    """See `Parameters`."""
+    return self.pieces.take_narrow(p, leaves)
+
+  def narrow(self, p: int, pieces: Arrays, leaves: Sequence[Leaf]) -> Arrays:
+    """See `Parameters`."""
+    return self.pieces.narrow(p, pieces, leaves)
 
   @contextlib.contextmanager
   def _keeping_ties(self, fragments: Iterable[int]) -> Iterator[None]:
