@@ -11,6 +11,7 @@ from typing import Any
 import jax
 
 from ddiloco.config import Config, ConfigError
+from ddiloco.engine._learner.precompiling import Precompiler
 from ddiloco.engine._learner.trainer import Trainer
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.learner_arrays import LearnerArrays
@@ -139,6 +140,20 @@ class OwnCompute(JaxCompute):
       config, model.layout, tensors, self.turn, self._tree, self._ties
     )
     return self._trainer
+
+  def start_compiling(self) -> None:
+    """Compiles in the background, for the types of the loop's leaves."""
+    leaves = self.turn.tensors
+    forms = self._tree.forms(leaves)
+    state = {
+      name: jax.ShapeDtypeStruct(
+        x.shape, forms[name].device_dtype, sharding=x.sharding
+      )
+      for name, x in self.model.state.items()
+    }
+    model = self.model._replace(state=state)
+    is_in_place = self._tree.is_in_place(leaves)
+    self._precompiler = Precompiler(self._config, model, is_in_place)
 
   def saver(self, learner: int) -> None:
     """Checkpoints are the loop's affair."""
