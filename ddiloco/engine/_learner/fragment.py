@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 import jax
+import numpy as np
 
 from ddiloco.algo._kernels import cpu
 from ddiloco.algo.coders import Array
@@ -15,6 +16,8 @@ from ddiloco.engine._streaming import residuals
 from ddiloco.engine.learner_bytes import Captured
 from ddiloco.engine.loading import Model
 from ddiloco.engine.placing import DevicePieces, put
+
+_F32 = np.dtype(np.float32)
 
 
 class Version(NamedTuple):
@@ -60,6 +63,15 @@ def get_origin(
   if fragment.origin is None:
     return params.round_like(p, fragment.anchors, leaves)
   return params.move(fragment.origin, params.get_shardings(p))
+
+
+def prepare_origin(
+  fragment: Fragment, p: int, params: Parameters, leaves: Sequence[jax.Array]
+) -> None:
+  """Dispatches the first origin of narrow leaves, before a version needs it."""
+  if fragment.origin is None and _F32 not in params.list_dtypes(p):
+    fragment.origin = get_origin(fragment, p, params, leaves)
+    fragment.owns_origin = True
 
 
 def create_fragments(

@@ -15,9 +15,14 @@ from jax.sharding import Sharding
 
 from ddiloco.algo import codecs
 from ddiloco.algo._kernels import by_shape
-from ddiloco.config import Config
+from ddiloco.config import Config, _progress
 from ddiloco.engine._learner import payloads, updates
-from ddiloco.engine._learner.fragment import Fragment, get_origin, place
+from ddiloco.engine._learner.fragment import (
+  Fragment,
+  get_origin,
+  place,
+  prepare_origin,
+)
 from ddiloco.engine._learner.trainer import Parameters
 from ddiloco.engine._learner.updates import Pieces, Shardings
 from ddiloco.engine._streaming import residuals as residuals_lib
@@ -39,6 +44,7 @@ class UpdateEncoder:
     fragments: Sequence[Fragment],
   ) -> None:
     self._config, self._learner = config, model.learner
+    self._keeps = _progress.is_kept(config)
     self._layout, self._codec = model.layout, model.codec
     self._params, self._fragments = params, fragments
     self._eager_outer = make_outer(config.outer) if config.sync.eager else None
@@ -81,6 +87,8 @@ class UpdateEncoder:
     encoded, errors = Encoded(command.contributions, {}, [], {}), []
     due = [item.fragment for item in command.contributions]
     for p in due:
+      if self._keeps:
+        prepare_origin(self._fragments[p], p, self._params, leaves)
       payload, residual, norms, error = self._encode_fragment(
         p, leaves, t, command.attempt
       )

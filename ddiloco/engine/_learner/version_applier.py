@@ -4,6 +4,7 @@ A version arrives in full, or as encoded outer steps that are added to an
 earlier one. It then waits in its `Fragment` until a step boundary.
 """
 
+import operator
 from collections.abc import Sequence
 from typing import Any
 
@@ -107,6 +108,8 @@ class VersionApplier:
     """Dispatches the next origin, for which the next step need not wait."""
     if self._choose_reuse(p) is not Reuse.ORIGIN:
       return None
+    if any(map(operator.is_, exact, rounded)):  # An f32 leaf is that array.
+      exact = _copy(exact)
     find = updates.origin_finder(self._params.get_shardings(p))
     origin: Pieces = find(version, exact, rounded)
     return origin
@@ -261,12 +264,14 @@ class VersionApplier:
       return None
     if self._is_cheap_to_check(p):
       values = held.tensors
-    elif self._checks.count_use(p):
+    elif not self._checks.count_use(p):
+      return held
+    elif self._params.is_in_place:  # They are on the host, and need no copy.
+      values = held.tensors
+    else:
       # All at once, because each fetch waits for a train step.
       whole = [(x, boxes.whole(x.shape)) for x in held.tensors]
       values = blocks.fetch_here(whole)
-    else:
-      return held
     if checks.matches(values, held.ref):
       return held
     checks.warn_of_damage(p)

@@ -4,6 +4,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from ddiloco.algo._kernels import by_shape
 
@@ -19,7 +20,8 @@ class Program(NamedTuple):
   def key(self) -> tuple[object, ...]:
     """Programs with equal keys share one compilation."""
     leaves, structure = jax.tree.flatten(self.args)
-    types = [(x.shape, x.dtype, getattr(x, "sharding", None)) for x in leaves]
+    # A NumPy scalar is traced, so its value does not matter.
+    types = [x.dtype if isinstance(x, np.generic) else x for x in leaves]
     return self.function, structure, tuple(types)
 
   def divide(self) -> list["Program"]:

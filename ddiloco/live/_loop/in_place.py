@@ -13,7 +13,7 @@ Index = tuple[slice, ...]  # The empty one stands for the whole tensor.
 class InPlaceLeaf(abc.ABC):
   """A tensor that is read and written in pieces, and never replaced."""
 
-  has_changed = False  # whether a write has ever changed a value
+  has_changed = False  # whether `assign` has ever changed a value
 
   @property
   @abc.abstractmethod
@@ -38,6 +38,10 @@ class InPlaceLeaf(abc.ABC):
     """Copies values to an array of another type, on the framework's threads."""
 
   @abc.abstractmethod
+  def equals(self, values: np.ndarray) -> bool:
+    """Whether the tensor has these values, rounded to its type."""
+
+  @abc.abstractmethod
   def write(self, index: Index, values: np.ndarray) -> None:
     """Rounds values to the tensor's type, and stores them in it."""
 
@@ -53,7 +57,9 @@ class InPlaceLeaf(abc.ABC):
 
   def assign(self, values: np.ndarray) -> "InPlaceLeaf":
     """Overwrites the whole tensor, and returns it."""
-    self.write((), np.asarray(values, np.float32))
+    values = np.asarray(values, np.float32)
+    self.has_changed = self.has_changed or not self.equals(values)
+    self.write((), values)
     return self
 
   def __array__(

@@ -70,11 +70,13 @@ class _Leaf(InPlaceLeaf):
   def convert(self, values: np.ndarray, target: np.ndarray) -> None:
     _view(target).copy_(_view(values))
 
+  def equals(self, values: np.ndarray) -> bool:
+    own = self.tensor.detach().cpu()
+    return bool(torch.equal(own, _view(values).to(own.dtype)))
+
   def write(self, index: Index, values: np.ndarray) -> None:
     piece = self.tensor.detach()[index]
-    new = _view(values).to(piece.dtype)
-    self.has_changed = self.has_changed or not torch.equal(piece.cpu(), new)
-    piece.copy_(new)
+    piece.copy_(_view(values).to(piece.dtype))
     if self._written is not None:
       bounds = tuple((part.start, part.stop) for part in index)
       self._written[self._path, bounds] = None
