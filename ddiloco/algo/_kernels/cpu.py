@@ -33,6 +33,7 @@ def host_device() -> jax.Device:
     return jax.local_devices()[0]
 
 
+@functools.lru_cache(maxsize=256)
 def is_one_cpu(sharding: Sharding) -> bool:
   """Whether an array with this sharding lies on a single CPU device."""
   if isinstance(sharding, NamedSharding):
@@ -77,10 +78,13 @@ def jit(
     out_shardings=out_shardings,
     donate_argnums=donate_argnums,
   )
-  if not all(map(is_one_cpu, jax.tree.leaves(out_shardings))):
+  places = jax.tree.leaves(out_shardings)
+  if not all(map(is_one_cpu, places)):
     return make()
   quick = make(compiler_options=options | find_quick_options())
-  program = _Program(make(), make(compiler_options=options), quick)
+  program = _Program(
+    make(), make(compiler_options=options), quick, bool(places)
+  )
   return cast(jax.stages.Wrapped, program)
 
 
@@ -100,8 +104,10 @@ class _Program:
     plain: jax.stages.Wrapped,
     tuned: jax.stages.Wrapped,
     quick: jax.stages.Wrapped,
+    is_placed: bool,
   ) -> None:
     self._plain, self._tuned, self._quick = plain, tuned, quick
+    self._is_placed = is_placed  # on one CPU, by the shardings of its results
 
   def __call__(self, *args: object, **named: object) -> object:
     return self._choose(args, named)(*args, **named)
@@ -119,13 +125,16 @@ class _Program:
     leaves = jax.tree.leaves(arguments)
     if any(isinstance(x, jax.core.Tracer) for x in leaves):
       return self._plain
-    found = {getattr(x, "sharding", None) for x in leaves}
-    shardings = [x for x in found if x is not None]
-    fits = all(map(is_one_cpu, shardings)) if shardings else _defaults_to_cpu()
-    if not fits:
+    if not (self._is_placed or _are_on_one_cpu(leaves)):
       return self._plain
     is_small = all(getattr(x, "size", 1) <= _SMALL_VALUES for x in leaves)
     return self._quick if is_small else self._tuned
+
+
+def _are_on_one_cpu(arrays: list[object]) -> bool:
+  found = {getattr(x, "sharding", None) for x in arrays}
+  shardings = [x for x in found if x is not None]
+  return all(map(is_one_cpu, shardings)) if shardings else _defaults_to_cpu()
 
 
 def _defaults_to_cpu() -> bool:

@@ -43,6 +43,8 @@ class Span(NamedTuple):
 
   def view(self, values: Array, first: int = 0) -> np.ndarray:
     """The span within `values`, which begin at the tensor's value `first`."""
+    if values.shape == self.shape:
+      return np.asarray(values)
     rest = np.asarray(values).reshape(-1)[self.start - first :]
     return rest[: self.size].reshape(self.shape)
 

@@ -266,6 +266,9 @@ class FragmentRound:
       return payload
     parts = []
     for span in chunk:
+      if span.shape == self._kind.shapes[span.tensor]:
+        parts.append(payload[span.tensor])
+        continue
       # They follow the codes that the values before the span would have alone.
       before, own = down.payload_spec(((span.start,), (span.size,)))
       arrays = zip(payload[span.tensor], before, own, strict=True)
