@@ -23,7 +23,8 @@ import ml_collections
 import numpy as np
 
 from ddiloco import _config_flag, _shipped
-from ddiloco.config import Config, ConfigError, _functions, from_dict
+from ddiloco._resolver import resolver
+from ddiloco.config import Config, ConfigError, _functions
 from ddiloco.engine._connections import outages
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._activity import meter, patience
@@ -181,7 +182,7 @@ def _checked(config: object) -> Config:
       f"the config is a {type(config).__name__}. Pass a ddiloco.Config, an "
       'ml_collections.ConfigDict, or a name such as "quickstart".'
     )
-  checked = from_dict(config.to_dict())
+  checked = resolver.resolve(_config_flag.collect(config))
   for key, value in _functions.named(checked).items():
     if value.startswith("__main__:"):
       raise ConfigError(

@@ -20,10 +20,13 @@ from typing import Any
 
 import ml_collections
 
-from ddiloco import _assignments, _shipped
+from ddiloco import _shipped
+from ddiloco._patches import assignments
+from ddiloco._resolver import resolver
+from ddiloco._resolver.draft import merge
 from ddiloco.config import Config, ConfigError
 
-__all__ = ["defaults", "get", "names", "path", "set_fallbacks"]
+__all__ = ["defaults", "get", "names", "path", "set_fallbacks", "set_variant"]
 
 
 def names() -> list[str]:
@@ -60,7 +63,7 @@ def defaults() -> ml_collections.ConfigDict:
   # ConfigDict(config) shares the groups, so it must share their record too.
   values["recipe_keeps"] = ml_collections.FieldReference("")
   config = ml_collections.ConfigDict(values)
-  _assignments.track(config)
+  assignments.track(config)
   return config
 
 
@@ -97,7 +100,8 @@ def get(name: str, *, recipe: str | None = None) -> ml_collections.ConfigDict:
     raise
   except ValueError as error:
     raise ConfigError(f"the config {name}: {error}") from error
-  _assignments.prepare(config, module, recipe)
+  assignments.prepare(config, module, recipe)
+  assignments.make_base(config)
   return config
 
 
@@ -112,5 +116,21 @@ def set_fallbacks(
     config: the config to change.
     values: by dotted key, such as {"outer.momentum": 0.5}.
   """
-  _assignments.track(config)
-  _assignments.set_fallbacks(config, values)
+  assignments.track(config)
+  assignments.set_fallbacks(config, values)
+
+
+def set_variant(config: ml_collections.ConfigDict, algorithm: str) -> None:
+  """Turns a config into an algorithm as published, as `quickstart:diloco` is.
+
+  Unlike an assignment to `config.algorithm`, this also sets the algorithm's
+  merge rule and codecs. A data-parallel variant takes the batch of all
+  learners, so set theirs first.
+
+  Args:
+    config: the config to change, from `get` or `defaults`.
+    algorithm: a value of the key `algorithm`.
+  """
+  changes = resolver.list_variant_keys(config.to_dict(), algorithm)
+  with config.unlocked():
+    config.update(merge({}, changes))

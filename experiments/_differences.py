@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from ddiloco._config_flag import program_batch
+from ddiloco._resolver import batch
 from ddiloco.config import Config, _comparing
 from ddiloco.config._recipe import resolve
 
@@ -31,10 +31,10 @@ def record(
 ) -> list[dict[str, Any]]:
   """Describes each point; `timed` means that budgets are not known yet."""
   every = [_list_values(config, timed) for _, config in points]
-  if not program_batch.are_alike(config for _, config in points):
-    batches = program_batch.count_batches([config for _, config in points])
-    for values, batch in zip(every, batches, strict=True):
-      values[_comparing.BATCH] = _settings.shown(batch)
+  if not batch.are_alike(config for _, config in points):
+    batches = batch.count_batches([config for _, config in points])
+    for values, taken in zip(every, batches, strict=True):
+      values[_comparing.BATCH] = _settings.shown(taken)
   varying = {
     key
     for key in {key for values in every for key in values}
@@ -45,8 +45,9 @@ def record(
       "labels": dict(labels),
       "given": _list_given(study, labels),
       "values": {key: x for key, x in values.items() if key in varying},
+      "departure": _comparing.describe_departure(config),
     }
-    for (labels, _), values in zip(points, every, strict=True)
+    for (labels, config), values in zip(points, every, strict=True)
   ]
 
 
@@ -106,7 +107,7 @@ def describe(
 
 def announce(study: Study, points: Sequence[Point]) -> list[str]:
   """A line for each run that differs unasked from one it is compared with."""
-  lines = []
+  lines = list_departures(study, points)
   selections = [(x.of, x.over) for x in study.claims if x.over is not None]
   selections.append(({}, study.baseline or points[0]["labels"]))
   by_labels = {tuple(x["labels"].items()): x for x in points}
@@ -118,6 +119,13 @@ def announce(study: Study, points: Sequence[Point]) -> list[str]:
       if text := describe(ours, theirs):
         name, other = (_name(study, x) for x in (ours, theirs))
         lines.append(f'"{name}" also differs from "{other}" in: {text}')
+  return list(dict.fromkeys(lines))
+
+
+def list_departures(study: Study, points: Sequence[Point]) -> list[str]:
+  """A line for each run that departs from the algorithm that it names."""
+  departing = (x for x in points if x.get("departure"))
+  lines = (f'"{_name(study, x)}" {x["departure"]}' for x in departing)
   return list(dict.fromkeys(lines))
 
 

@@ -7,9 +7,10 @@ run's config. Without this step, a study of one key would change others too.
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
-from ddiloco._config_flag import program_batch
-from ddiloco.config import Config, ConfigError, _comparing
+from ddiloco._resolver import batch
+from ddiloco.config import Config, ConfigError, _comparing, _sources
 from ddiloco.config._recipe import resolve
+from ddiloco.config._sources import Source
 
 Keys = Mapping[str, Any]  # what a study sets for one run
 # Returns None for keys that give no config. They are reported elsewhere.
@@ -48,33 +49,26 @@ def _share_batch(runs: Sequence[Keys], resolver: Resolver) -> list[Keys]:
     if _BATCH in _read_derived(keys) or any(x in keys for x in _BATCH_KEYS):
       continue
     config = resolver(keys)
-    if config is not None and not config.learners.global_batch:
+    if config is not None and not _has_fixed_batch(config):
       configs[i] = config
-  if program_batch.are_alike(configs.values()):
+  if batch.are_alike(configs.values()):
     return shared
-  batches = program_batch.count_batches([*configs.values()])
-  total, divided = batches[0], {}
-  for (i, config), batch in zip(configs.items(), batches, strict=True):
-    if batch != total:
-      sizes = _divide(total, config.learners.count)
-      shared[i] = {**runs[i], "learners.batch_size": sizes}
-      divided[i] = config.with_keys("learners", batch_size=sizes)
-  batches = program_batch.count_batches([*divided.values()])
-  for i, batch in zip(divided, batches, strict=True):
-    if batch != total:  # The program ignores that key.
-      shared[i] = {**shared[i], "learners.global_batch": total}
+  batches, unequal = batch.count_batches([*configs.values()]), {}
+  for (i, config), taken in zip(configs.items(), batches, strict=True):
+    if taken != batches[0]:
+      # A baseline's keys describe the learners that it replaces.
+      count = int(runs[i].get("learners.count", config.learners.count))
+      unequal[i] = config.with_keys("learners", count=count, global_batch=0)
+  changes = batch.list_keys_for(batches[0], [*unequal.values()])
+  for i, keys in zip(unequal, changes, strict=True):
+    shared[i] = {**runs[i], **keys}
   return shared
 
 
-def _divide(total: int, count: int) -> tuple[int, ...]:
-  """The learners' batches, which differ by at most one sequence."""
-  size, rest = divmod(total, count)
-  if not size:
-    raise ConfigError(
-      f"{count} learners cannot share the study's global batch of {total} "
-      "sequences. Set learners.batch_size for each point of the grid."
-    )
-  return (size + 1,) * rest + (size,) * (count - rest) if rest else (size,)
+def _has_fixed_batch(config: Config) -> bool:
+  """Whether the config itself has a global batch, and not just its baseline."""
+  source = _sources.decode(config.sources).get("learners.global_batch")
+  return bool(config.learners.global_batch) and source is not Source.BASELINE
 
 
 def _share_choices(

@@ -365,6 +365,8 @@ def _settings_section(study: Study, results: Results) -> str:
     text += f"\n{table(['run', 'settings that differ'], rows)}"
   if then := results["settings"].get("then"):
     text += f"\nEach run then continues with {_settings.listed(then)}.\n"
+  for line in _differences.list_departures(study, points):
+    text += f"\n{line}.\n"
   return text + _recipe_table(results)
 
 

@@ -25,10 +25,12 @@ Fragments = Sequence[Sequence[str]]  # the paths in each fragment p
 InnerStep = Callable[[Tensors, Tensors, Any], tuple[Tensors, Tensors]]
 # These have a vector for each token or expert, or are vectors themselves.
 _TABLES = r"(^|/)((head|lm_head|logits_dense|router)(/|$)|(bias|scale)$)"
+# Your idea's coefficients. --config.options.NAME=VALUE sets or replaces one.
+OPTIONS: dict[str, Any] = {}
 
 
 class Settings(NamedTuple):
-  """What the syncer does."""
+  """What the syncer does. A config replaces the defaults that you leave."""
 
   outer_rate: float = 1.0  # eta
   momentum: float = 0.5  # mu
@@ -47,7 +49,10 @@ class Update(NamedTuple):
 
 
 class Learner:
-  """Algorithm 1."""
+  """Algorithm 1. A simulation sets these two attributes from its config."""
+
+  interval = 24  # H
+  bf16 = False  # The paper rounds its updates to bfloat16.
 
   def __init__(
     self, inner: InnerStep, state: Tensors, fragments: Fragments, int4: bool
@@ -70,6 +75,9 @@ class Learner:
     gradient = {k: self.anchor[k] - self.params[k] for k in self.fragments[p]}
     if self.int4:
       gradient = {k: round_to_int4(x) for k, x in gradient.items()}
+    elif self.bf16:
+      for k, x in gradient.items():
+        gradient[k] = x.astype(jnp.bfloat16).astype(np.float32)
     return Update(gradient, self.steps[p], self.tokens[p])
 
   def apply(
@@ -233,6 +241,7 @@ def train(
   """
   fragments, arrivals = learners[0].fragments, collections.defaultdict(list)
   for learner, p in itertools.product(learners, range(len(fragments))):
+    learner.interval = interval
     learner.apply(p, syncer.params, None, keeps=False)
   for t in itertools.count(1):
     working = []

@@ -36,7 +36,7 @@ from typing import Any, NamedTuple
 from absl import flags
 
 from ddiloco import _config_flag, _shipped, configs
-from ddiloco.config import Config, ConfigError, from_dict
+from ddiloco.config import Config, ConfigError
 from ddiloco.config._recipe import resolve
 from ddiloco.engine.version import code_version
 from ddiloco.lm import weights
@@ -238,7 +238,7 @@ def config_of(arguments: Sequence[str]) -> Config:
   argv, values = ["command", *arguments], flags.FlagValues()
   _config_flag.define("The run's configuration.", values, argv)
   values(argv, known_only=True)
-  return from_dict(values.config.to_dict())
+  return _config_flag.resolve(values)
 
 
 # --- What runs are told -------------------------------------------------------

@@ -8,8 +8,8 @@ from . import common
 
 def set_learner_keys(keys: dict[str, object]) -> None:
   """Overrides keys of the group `learners`, which a config file may omit."""
-  with common.CONFIG.value.unlocked() as values:
-    values.update({"learners": keys})
+  dotted = {f"learners.{name}": value for name, value in keys.items()}
+  common._island_keys.update(dotted)  # noqa: SLF001
 
 
 def with_recipe_for(learners: int, config: Config) -> Config:

@@ -3,27 +3,42 @@
 import collections
 import os
 import shlex
+import sys
+from collections.abc import Callable
 
 from absl import flags
 
 from ddiloco import _config_flag
 from ddiloco.config import ConfigError, check_key
 from ddiloco.config.keys import KEYS
-from ddiloco.live.log import logger
+from ddiloco.live.log import configure, logger
 from ddiloco.report.workdir import RESOLVED
 
 
-def find_missing_config(arguments: list[str]) -> list[str]:
+def find_missing_config(
+  arguments: list[str], fetch: Callable[[], None] | None = None
+) -> list[str]:
   """The `--config` flag that overrides need if only a workdir is named.
 
   It is empty if none is needed. Raises `ConfigError` if there is no config.
+  A command that can `fetch` the config of its exchange does so first.
   """
   words = flags.FLAGS.read_flags_from_files(arguments)
   keys = list(filter(None, map(_config_flag.overridden_key, words)))
   has_flag = "config" in flags.FLAGS
-  if not (keys and has_flag) or _find_value("config", words) is not None:
+  if (
+    not (keys and has_flag)
+    or _config_flag.find_value("config", words) is not None
+  ):
     return []
-  workdir = _find_value("workdir", words)
+  if fetch:  # The other flags cannot be parsed without the config.
+    for name in "workdir", "exchange", "run_key_file":
+      if (value := _config_flag.find_value(name, words)) is not None:
+        flags.FLAGS([sys.argv[0], f"--{name}={value}"])
+    if flags.FLAGS.is_parsed():
+      configure()
+      fetch()
+  workdir = _config_flag.find_value("workdir", words)
   path = os.path.join(os.path.expanduser(workdir or ""), RESOLVED)
   if workdir and os.path.isfile(path):
     return [f"--config={path}"]
@@ -32,16 +47,6 @@ def find_missing_config(arguments: list[str]) -> list[str]:
     f"--config.{keys[0]} changes a config, but {problem}. Put a --config in "
     "front of it, such as --config=quickstart, or name a run's --workdir."
   )
-
-
-def _find_value(name: str, words: list[str]) -> str | None:
-  """The last value that a command line gives a flag, before it is parsed."""
-  found = None
-  for word, following in zip(words, [*words[1:], ""], strict=True):
-    flag, equals, value = word.partition("=")
-    if flag in (f"-{name}", f"--{name}"):
-      found = value if equals else following
-  return found
 
 
 def suggest_flag(word: str) -> str:

@@ -14,7 +14,8 @@ from typing import Any, ClassVar
 
 from absl import app, flags
 
-from ddiloco import _flag_spelling, _shipped
+from ddiloco import _shipped
+from ddiloco._patches import flag_parsers
 from ddiloco.config import ConfigError, check_key
 from ddiloco.engine._connections import opening, outages
 from ddiloco.engine.ports import DamagedCommit, DamagedRun, ExchangeError
@@ -43,7 +44,12 @@ def _report_config_error(error: ConfigError, is_role: bool) -> Exit:
   return Exit.USER_ERROR
 
 
-def run(main: Callable[[], int | None], *, is_role: bool = False) -> None:
+def run(
+  main: Callable[[], int | None],
+  *,
+  is_role: bool = False,
+  _fetch_config: Callable[[], None] | None = None,
+) -> None:
   """Runs a command: one clear message and an exit code for every error.
 
   A role is a process that launchers restart, so its full disk is not final.
@@ -90,9 +96,9 @@ def run(main: Callable[[], int | None], *, is_role: bool = False) -> None:
       if flag.name not in _hidden:
         flags.FLAGS.register_key_flag_for_module(sys.argv[0], flag)
     for flag in () if module.startswith("absl.") else module_flags:
-      _flag_spelling.adapt(flag)
+      flag_parsers.adapt(flag)
   with terminal.optional_reader():
-    app.run(guarded, flags_parser=_parse)
+    app.run(guarded, flags_parser=lambda argv: _parse(argv, _fetch_config))
 
 
 def hide(*names: str) -> None:
@@ -188,16 +194,18 @@ class Output:
       ) from error
 
 
-def _parse(argv: list[str]) -> list[str]:
+def _parse(
+  argv: list[str], fetch: Callable[[], None] | None = None
+) -> list[str]:
   try:
     for override in argv:
       if match := re.match(r"--?(?:no)?config\.([\w.]+)(.*)", override, re.S):
         check_key(*match.groups())
-    if config := _overrides.find_missing_config(argv[1:]):
+    if config := _overrides.find_missing_config(argv[1:], fetch):
       argv = [argv[0], *config, *argv[1:]]
       sys.argv[1:] = argv[1:]  # ml_collections finds the overrides there.
     return flags.FLAGS(argv)
-  except (flags.Error, ConfigError) as error:
+  except (flags.Error, ConfigError, ExchangeError) as error:
     reason = str(error)
     if isinstance(error, flags.UnrecognizedFlagError):
       if hint := _overrides.suggest_flag(str(error.flagvalue)):

@@ -10,16 +10,16 @@ from typing import Any
 
 from absl import flags
 
-from ddiloco import _config_flag, _flag_spelling, configs
+from ddiloco import _config_flag, configs
+from ddiloco._resolver import notices, resolver
 from ddiloco.config import (
   Config,
   ConfigError,
+  _progress,
   differences,
-  from_dict,
   learner_value,
   with_threads,
 )
-from ddiloco.config._recipe import resolve
 from ddiloco.config.keys import shown
 from ddiloco.engine._connections import outages
 from ddiloco.engine.ports import ExchangeError, ExchangeRefused
@@ -28,13 +28,16 @@ from ddiloco.engine.sealing import RunKey, SealedExchange
 from ddiloco.live import accelerators, compiled, memory, warm
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._launcher import libraries
-from ddiloco.live._stored_run import consent, releases, resumed_recipe
+from ddiloco.live._stored_run import consent, releases
 from ddiloco.live.log import logger
 from ddiloco.lm import weights
 from ddiloco.protocol import keys
 from ddiloco.protocol.messages import Commit
+from ddiloco.types import WIRE_FORMAT
 
 _RETRY_S = 1.0
+# The keys that follow from --islands.
+_island_keys: dict[str, object] = {}
 
 CONFIG = _config_flag.define(
   "The run's configuration: a Python, JSON or YAML file, or a shipped config "
@@ -280,53 +283,66 @@ def _config_for(
     if not EXCHANGE.value or (workdir / workdir_lib._LOCK).exists():
       return config
   else:
-    config = weights.pinned(_given_config())
-  config = _as_the_run_began(config, workdir, guesses)
-  if config.recipe == "none":
-    return config
-  if (stored := _stored_config(config, workdir, creates, guesses)) is not None:
-    return with_recipe_of(stored, config)
-  if creates and CONFIG.value is not None:  # Otherwise its launcher has.
+    config = _given_config()
+  stored = _find_stored_run(config, workdir, creates, guesses)
+  if CONFIG.value is None:
+    return resolver.resolve(config.to_dict(), stored=stored)
+  if creates and not stored:  # Without --config, its launcher has printed it.
     print_recipe(config)
-  return config
+  return weights.pinned(_given_config(stored) if stored else config)
 
 
-def _stored_config(
+def _find_stored_run(
   config: Config, workdir: pathlib.Path, creates: bool, guesses: bool
-) -> Config | None:
-  """The config of the run that this command continues, if there is one."""
+) -> resolver.StoredRun | None:
+  """The run that this command continues, if there is one."""
   if not EXCHANGE.value and not (workdir / "exchange").is_dir():
     return None
   deadline_s = 5.0 if guesses else config.live.store_deadline_s
+  has_recipe = config.recipe != "none"
   try:
     exchange = open_exchange(workdir, deadline_s=deadline_s)
     with contextlib.closing(exchange):
-      return resumed_recipe.stored_config(exchange)
+      return _read_stored_run(exchange, config)
   except ExchangeError as error:
     # It would impose the values of a new run on an existing one.
-    if creates or (outages.is_outage(error) and not guesses):
+    if (creates and has_recipe) or (outages.is_outage(error) and not guesses):
       raise
   # The command reports the outage, or waits for its end.
-  has_file = (workdir / workdir_lib.RESOLVED).exists()
-  return workdir_lib.read_config(workdir) if has_file else None
+  if has_recipe and (workdir / workdir_lib.RESOLVED).exists():
+    return resolver.StoredRun(None, workdir_lib.read_config(workdir))
+  return None
+
+
+def _read_stored_run(
+  exchange: SealedExchange, config: Config
+) -> resolver.StoredRun | None:
+  """It is None also for a damaged first commit, which a later check names."""
+  first = read_record(Commit, exchange.get(keys.commit(0)))
+  if first is None or first.genesis is None:
+    return None
+  launched = None
+  if config.recipe != "none":
+    releases.peers_unless_newer(exchange)
+    launched = workdir_lib.launched_config(exchange)
+  began = _progress.parse_stored(first.genesis.config)
+  its_format = first.stored.format if first.stored else WIRE_FORMAT
+  return resolver.StoredRun(began, launched, its_format)
 
 
 def with_recipe_of(stored: Config, config: Config) -> Config:
   """The config with the values that the recipe gave the stored run."""
-  if stored.recipe == config.recipe == "none":
-    return config
-  if stored.recipe == "none" and CONFIG.value is not None:
-    # The run began without the recipe, so the config means what it did then.
-    stored = from_dict(CONFIG.value.to_dict() | {"recipe": "none"})
-  return resumed_recipe.continued(config, stored)
+  run = resolver.StoredRun(None, stored)
+  return resolver.resolve(config.to_dict(), stored=run)
 
 
 def print_recipe(config: Config) -> None:
-  """Says what the recipe chose for a new run, if the config uses it."""
-  if text := resolve.described(config):
+  """Says what was derived for a new run, such as the recipe's choices."""
+  if text := notices.describe(config):
     print(text, file=sys.stderr, flush=True)
     is_changed = any(name.startswith("config.") for name in flags.FLAGS)
-    if is_changed and CONFIG.value.get("recipe_chose") == config.recipe_chose:
+    chose = config.recipe_chose
+    if is_changed and chose and CONFIG.value.get("recipe_chose") == chose:
       logger.warning(
         "The recipe made these choices for the run that the config comes from, "
         "and does not adapt them to overrides. For new choices, start from "
@@ -360,34 +376,5 @@ def warn_of_unused_changes(stored: Config, config: Config, *names: str) -> None:
     )
 
 
-def _as_the_run_began(
-  config: Config, workdir: pathlib.Path, guesses: bool
-) -> Config:
-  """The config with the defaults of the release that began its run, if any."""
-  has_exchange = EXCHANGE.value or (workdir / "exchange").is_dir()
-  if not has_exchange:
-    return config
-  deadline_s = 5.0 if guesses else config.live.store_deadline_s
-  try:
-    exchange = open_exchange(workdir, deadline_s=deadline_s)
-    with contextlib.closing(exchange):
-      first = read_record(Commit, exchange.get(keys.commit(0)))
-  except ExchangeError as error:
-    if outages.is_outage(error) and not guesses:
-      raise
-    return config  # The command reports the outage, or waits for its end.
-  return releases.with_earlier_defaults(config, first, sys.argv)
-
-
-def _given_config() -> Config:
-  try:
-    values = CONFIG.value.to_dict()
-  except AttributeError as error:
-    raise ConfigError(
-      f"--config: get_config() returned {CONFIG.value!r}; it must return an "
-      "ml_collections.ConfigDict."
-    ) from error
-  except OSError as error:  # ml_collections reports a missing file on use
-    reason = str(error.__cause__ or error).splitlines()[-1].strip()
-    raise ConfigError(f"--config cannot be read: {reason}") from error
-  return _flag_spelling.with_home(from_dict(values))
+def _given_config(stored: resolver.StoredRun | None = None) -> Config:
+  return _config_flag.resolve(flags.FLAGS, stored, _island_keys)

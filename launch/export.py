@@ -119,4 +119,4 @@ def _open_initial_params(setup):
 
 
 if __name__ == "__main__":
-  command.run(main)
+  command.run(main, _fetch_config=common.fetch_config)

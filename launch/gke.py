@@ -22,8 +22,9 @@ from absl import flags
 from ddiloco import _config_flag
 from ddiloco._cloud import bundle, fit, gcloud, placement, sizing
 from ddiloco._cloud import jobs as jobs_lib
+from ddiloco._resolver import notices
 from ddiloco.config import Config, ConfigError
-from ddiloco.config._recipe import resolve
+from ddiloco.config._sources import Source, decode
 from ddiloco.planning import chips
 
 from . import command, common
@@ -165,7 +166,11 @@ def _jobs(config: Config, per_island: dict[str, object]) -> jobs_lib.Jobs:
   *_, source = (x for x in given if x.lstrip("-").startswith("config="))
   source = source.partition("=")[2]
   is_file = os.path.isfile(source.partition(":")[0])
-  has_config = _config_flag.shipped_name(source) and not is_file
+  # With a flag for learners.count, a baseline would get another batch.
+  is_baseline = Source.BASELINE in decode(config.sources).values()
+  has_config = _config_flag.shipped_name(source) and not (
+    is_file or is_baseline
+  )
   values = {f"learners.{key}": value for key, value in per_island.items()}
   values["live.checkpoints"] = config.live.checkpoints
   given = _config_flag.replace_overrides(given, values)
@@ -201,7 +206,7 @@ def _secret() -> str:
 
 def _recipe_note() -> str:
   """What the recipe chooses if the run is new, as comments for a shell."""
-  lines = resolve.described(common.any_config()).splitlines()
+  lines = notices.describe(common.any_config()).splitlines()
   return "".join(f"# {line}\n" for line in lines)
 
 

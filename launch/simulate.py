@@ -11,7 +11,7 @@ import pathlib
 
 from absl import flags
 
-from ddiloco import _flag_spelling
+from ddiloco._patches import flag_parsers
 from ddiloco.config import Config, ConfigError
 from ddiloco.live import workdir as workdir_lib
 
@@ -26,7 +26,7 @@ COMPUTE = flags.DEFINE_enum(
 )
 
 
-class _ChoiceOrFile(_flag_spelling.Choice):
+class _ChoiceOrFile(flag_parsers.Choice):
   def parse(self, argument: str) -> str:
     return argument if argument.endswith(".py") else super().parse(argument)
 

@@ -16,6 +16,7 @@ This has never run on Google Cloud: see docs/how-to/tpu-vms.md.
 """
 
 import contextlib
+import dataclasses
 import math
 import os
 import pathlib
@@ -41,7 +42,6 @@ from ddiloco._cloud.deployment import Deployment, LaunchState, Machine
 from ddiloco._cloud.launcher import CopiedRunError, Launch, say
 from ddiloco.config import Config, ConfigError
 from ddiloco.live import workdir as workdir_lib
-from ddiloco.live._stored_run import releases
 from ddiloco.planning import chips
 from ddiloco.report._terminal import printable
 from ddiloco.report.workdir import JOURNAL
@@ -370,11 +370,11 @@ def _as_resumed(url: str, config: Config) -> tuple[Config, str]:
     if not workdir_lib.has_run(exchange):
       common.print_recipe(config)
       return config, ""
-    first, began_with = workdir_lib.read_start(exchange)
-    config = releases.with_earlier_defaults(config, first, sys.argv)
-    if config.recipe != "none":
-      stored = workdir_lib.launched_config(exchange)
-      config = common.with_recipe_of(stored, config)
+    _, began_with = workdir_lib.read_start(exchange)
+    run = common._read_stored_run(exchange, config)  # noqa: SLF001
+    resumed = common._given_config(run)  # noqa: SLF001
+    # This command has pinned the weights and placed the checkpoints.
+    config = dataclasses.replace(resumed, init=config.init, live=config.live)
     config_lib.check_resumable(began_with, config)
     if not (over := workdir_lib.if_over(exchange, config)):
       for sentence in resume.check_changes(exchange, config):

@@ -6,9 +6,10 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from ddiloco.config import Config, ConfigError, algorithms, seconds_to_ns
-from ddiloco.config._recipe import resolve
-from ddiloco.live._loop.place import changed, choose_outer_step, fit_fragments
+from ddiloco._resolver import resolver
+from ddiloco._resolver.draft import merge
+from ddiloco.config import Config, ConfigError, seconds_to_ns
+from ddiloco.live._loop.place import changed, fit_fragments
 from ddiloco.protocol import faults as fault_script
 from ddiloco.protocol.faults import Fault
 
@@ -44,26 +45,24 @@ def make_both(
   shared = {
     name: settings[name] for name in ("seed", "sim") if name in settings
   }
-  decoupled = changed(
-    Config(),
+  base = merge(
+    Config().to_dict(),
     both,
     {
       "learners": {"count": size.learners, "batch_size": (size.batch_size,)},
       "data": {"shards": size.learners},
       "stop": {"rounds": size.steps},  # The recipe counts the merges from this.
     },
-    resolve.all_set(settings),
   )
-  decoupled = choose_outer_step(decoupled, settings)
+  decoupled = resolver.resolve(base, settings, is_new_loop=True)
   if params is not None:
     decoupled = fit_fragments(decoupled, settings, params)
   script = _read_faults(faults, decoupled)
   stop = {"stop": {"rounds": 0, "tokens": size.steps * batch}}
   baseline = changed(
     Config(),
-    both,
-    _nest(algorithms.preset("data_parallel")),
-    {"learners": {"count": 1, "batch_size": (batch,)}, "data": {"shards": 1}},
+    base,
+    resolver.list_variant_keys(base, "data_parallel"),
     shared,
     _FREE_SYNC,
     stop | {"faults": fault_script.to_text(_hit_whole_job(script))},
@@ -84,14 +83,6 @@ def make_alone(baseline: Config, size: Size) -> Config:
       "faults": "",
     },
   )
-
-
-def _nest(dotted: Mapping[str, Any]) -> dict[str, Any]:
-  nested: dict[str, Any] = {}
-  for key, value in dotted.items():
-    group, _, name = key.rpartition(".")
-    (nested.setdefault(group, {}) if group else nested)[name] = value
-  return nested
 
 
 def _read_faults(text: str, config: Config) -> list[Fault]:

@@ -1,4 +1,4 @@
-"""The `--config` flag, which takes a file or the name of a shipped config."""
+"""Collects the keys of `--config` and its overrides for the resolver."""
 
 import os
 import re
@@ -10,13 +10,18 @@ from absl import flags
 from ml_collections import ConfigDict, config_dict, config_flags
 from ml_collections.config_flags.config_flags import ConfigFileFlagParser
 
-from ddiloco import _assignments, _flag_spelling, configs
-from ddiloco._config_flag import data_files, implied
+from ddiloco import configs
+from ddiloco._config_flag import data_files
+from ddiloco._patches import assignments, flag_parsers
+from ddiloco._resolver import resolver
+from ddiloco._resolver.draft import Keys, merge
 from ddiloco.config import Config, ConfigError
 from ddiloco.config.keys import KEYS
 from ddiloco.config.presets import PRESETS, with_preset
+from ddiloco.config.schema import flatten
 
 _HEAD_BYTES = 1 << 20
+_PATH_KEY = re.compile(r"\w+\.(\w*path|checkpoints|\w*_dir)")
 
 flags.disclaim_key_flags()  # --help lists the flag under the caller's module
 
@@ -30,18 +35,47 @@ def define(
   holder: flags.FlagHolder[Any] = config_flags.DEFINE_config_file(
     "config", None, about, flag_values, lock_config=True, sys_argv=sys_argv
   )
-  flag = flag_values["config"]
-  flag.parser = _OverridableParser("config", sys_argv)
-  parse = flag.parse
-
-  def parse_and_adapt(argument: str) -> None:
-    parse(argument)  # defines a flag for each override on the command line
-    for name in flag_values:
-      if name.startswith("config."):
-        _flag_spelling.adapt(flag_values[name])
-
-  flag.parse = parse_and_adapt  # type: ignore[method-assign,assignment]
+  flag_values["config"].parser = _OverridableParser("config", sys_argv)
+  flag_parsers.adapt_overrides(flag_values)
   return holder
+
+
+def resolve(
+  flag_values: flags.FlagValues,
+  stored: resolver.StoredRun | None = None,
+  from_command: Keys | None = None,
+) -> Config:
+  """Returns the config of parsed flags; see `resolver.resolve`."""
+  flag: Any = flag_values["config"]
+  base = collect(flag.value)  # ml_collections has applied the overrides to it.
+  values = flatten(base) | {"options": base.get("options", {})}
+  paths = (
+    re.sub(r"\[.*|(?<=^options)\..*", "", x) for x in flag.override_values
+  )
+  overrides = {key: values[key] for key in paths if key in values}
+  if flag.parser.trains_copy and values["options"]:
+    from_command = {**(from_command or {}), "sim.plain_options": True}
+  return resolver.resolve(base, overrides, stored, from_command=from_command)
+
+
+def collect(config: Any) -> Keys:
+  """Returns the groups of what `get_config` gave, with ~ expanded in paths."""
+  try:
+    values = config.to_dict()
+  except AttributeError as error:
+    raise ConfigError(
+      f"--config: get_config() returned {config!r}; it must return an "
+      "ml_collections.ConfigDict."
+    ) from error
+  except OSError as error:  # ml_collections reports a missing file on use
+    reason = str(error.__cause__ or error).splitlines()[-1].strip()
+    raise ConfigError(f"--config cannot be read: {reason}") from error
+  paths = {
+    key: os.path.expanduser(value)
+    for key, value in flatten(values).items()
+    if key in KEYS and _PATH_KEY.fullmatch(key) and isinstance(value, str)
+  }
+  return merge(values, paths)
 
 
 def read(value: str) -> Any:
@@ -75,6 +109,16 @@ def overridden_key(word: str) -> str:
   return match[1] if match else ""
 
 
+def find_value(name: str, words: Sequence[str]) -> str | None:
+  """The last value that a command line gives a flag, before it is parsed."""
+  found = None
+  for word, following in zip(words, [*words[1:], ""], strict=False):
+    flag, equals, value = word.partition("=")
+    if flag in (f"-{name}", f"--{name}"):
+      found = value if equals else following
+  return found
+
+
 class _Parser(ConfigFileFlagParser):
   """Reads a file that exists, and otherwise a shipped config."""
 
@@ -100,9 +144,9 @@ class _Parser(ConfigFileFlagParser):
     # ml_collections would run the file in the module of the previous one.
     module = f"{self.name}_config"
     sys.modules.pop(module, None)
-    with _assignments.recording():
+    with assignments.recording():
       config = super().parse(path)
-    _assignments.prepare(config, sys.modules.get(module))
+    assignments.prepare(config, sys.modules.get(module))
     return config
 
 
@@ -113,7 +157,7 @@ def _parse_data(file: str, variant: str) -> ConfigDict:
       "Leave it out, and override keys with --config.KEY=VALUE."
     )
   config = data_files.read(file)
-  _assignments.prepare(config, module=None)
+  assignments.prepare(config, module=None)
   return config.lock()
 
 
@@ -136,41 +180,33 @@ class _OverridableParser(_Parser):
   def __init__(self, name: str, sys_argv: list[str] | None):
     super().__init__(name)
     self._sys_argv = sys_argv
+    self.trains_copy = False  # of the plain file
 
   def parse(self, path: str) -> Any:
     config = super().parse(path)
-    if not _assignments.can_track(config):
-      return config
     argv = sys.argv if self._sys_argv is None else self._sys_argv
     words = flags.FLAGS.read_flags_from_files(argv, force_gnu=False)
+    self.trains_copy = (find_value("compute", words) or "").endswith(".py")
+    if not assignments.can_track(config):
+      return config
     keys = list(filter(KEYS.__contains__, map(overridden_key, words)))
     if "model.preset" in keys and data_files.is_data(path):
       _remove_preset(config)
     for key in keys:
       _make_overridable(config, key)
-    _set_implied(config, words, keys)
+    if self.trains_copy:
+      _add_options(config, words)
     return config
 
 
-def _set_implied(
-  config: ConfigDict, words: Sequence[str], keys: Sequence[str]
-) -> None:
-  """Sets the keys that follow from the flags, unless they have flags too."""
-  texts = {}
-  for word, following in zip(words, [*words[1:], ""], strict=False):
-    _, equals, text = word.partition("=")
-    texts[overridden_key(word)] = text if equals else following
-  if not texts.get("stop.epochs", "").strip("0."):  # This turns epochs off.
-    keys = [key for key in keys if key != "stop.epochs"]
-  values = config.to_dict()
-  changes = implied.list_for_length(values, keys)
-  if "algorithm" in keys:
-    changes |= implied.list_for_algorithm(values, texts["algorithm"], keys)
-  for key, value in changes.items():
-    if key not in keys:
-      _make_overridable(config, key)
-      with config.ignore_type():
-        config.update_from_flattened_dict({key: value})
+def _add_options(config: ConfigDict, words: Sequence[str]) -> None:
+  """Lets flags give a copy of the plain file options that the config lacks."""
+  for key in map(overridden_key, words):
+    group, _, name = key.partition(".")
+    if group == "options" and name and name not in config.get(group, {}):
+      with config.unlocked():
+        _make_overridable(config, group)
+        config.options[name] = config_dict.placeholder(object)
 
 
 def _remove_preset(config: ConfigDict) -> None:

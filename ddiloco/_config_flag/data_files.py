@@ -9,9 +9,9 @@ from typing import Any
 import yaml  # type: ignore[import-untyped]
 from ml_collections import ConfigDict
 
-from ddiloco import _flag_spelling
 from ddiloco._config_flag import yaml_files
 from ddiloco._config_flag.yaml_files import Word
+from ddiloco._patches import flag_parsers
 from ddiloco.config import ConfigError, check_key
 from ddiloco.config.keys import KEYS
 from ddiloco.protocol._versions import formats
@@ -151,7 +151,7 @@ def _convert(value: Any, default: object) -> Any:
   if isinstance(value, Word) and not isinstance(default, tuple):
     value = value.text if isinstance(default, str) else value.value
   if isinstance(value, str):
-    return _flag_spelling.read_text(value, default)
+    return flag_parsers.read_text(value, default)
   if isinstance(default, tuple) and value is not None:
     entries = value if isinstance(value, list | tuple) else [value]
     return tuple(_convert(entry, default[0]) for entry in entries)

@@ -13,6 +13,8 @@ _WITHOUT_EFFECT = (
   "eval.prompt",
   "recipe_keeps",
   "recipe_chose",
+  "sim.plain_options",
+  "sources",
 )
 
 
@@ -37,3 +39,19 @@ def count_batch(config: Config) -> int:
   learners = config.learners
   sizes = (learner_value(learners.batch_size, i) for i in range(learners.count))
   return learners.global_batch or sum(sizes)
+
+
+def describe_departure(config: Config) -> str:
+  """Says how a run differs from the related algorithm that it names, if so."""
+  algorithm = algorithms.ALGORITHMS[config.algorithm]
+  if not algorithm.start or "learners.count" in algorithm.fixed:
+    return ""
+  published = {**algorithm.start, "outer.spectral": False}
+  published.pop("codec.error_feedback", None)  # It follows from the codec.
+  values = flatten(config.to_dict())
+  changes = ", ".join(
+    f"{key}={values[key]} instead of {value}"
+    for key, value in published.items()
+    if values[key] != value
+  )
+  return changes and f"departs from {config.algorithm} as published: {changes}"

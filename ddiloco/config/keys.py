@@ -311,7 +311,7 @@ def from_dict(nested: Mapping[str, Any]) -> Config:
   With `recipe = "auto"`, the result has the recipe's values. Its `to_dict`
   builds the same config again, whatever the recipe would choose by then.
   """
-  config = _with_current_source(build_unchecked(nested))
+  config = build_unchecked(nested)
   config = _with_recipe(config, nested)
   names = scope(config)
   for key in KEYS.values():
@@ -373,7 +373,7 @@ def _with_current_source(config: Config) -> Config:
 
 def build_unchecked(nested: Mapping[str, Any]) -> Config:
   """A config with the right types, whose keys may contradict each other."""
-  return _build(Config, with_preset(nested), "")
+  return _with_current_source(_build(Config, with_preset(nested), ""))
 
 
 @functools.cache
@@ -389,7 +389,7 @@ def _build(cls: type, group: Any, prefix: str) -> Any:
     )
   kinds, converted = _read_kinds(cls), {}
   for key, value in group.items():
-    if cls is Config and key == resolve.FALLBACKS:
+    if cls is Config and key in (resolve.FALLBACKS, resolve.BASELINE_OF):
       continue
     if key not in kinds:
       raise _unknown_key(f"{prefix}{key}", f" = {value!r}")
@@ -570,7 +570,7 @@ def differences(old: Config, new: Config) -> dict[str, tuple[Any, Any]]:
   before, after = flatten(old.to_dict()), flatten(new.to_dict())
   pairs = {
     key: (before.get(key, "(absent)"), after.get(key, "(absent)"))
-    for key in sorted(before.keys() | after.keys())
+    for key in sorted((before.keys() | after.keys()) - {"sources"})
   }
   return {key: pair for key, pair in pairs.items() if pair[0] != pair[1]}
 

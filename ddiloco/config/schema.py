@@ -1205,6 +1205,10 @@ class SimConfig:
   page_s: float = key(
     0.0, "the store's time for each 1,000 keys of a listing", "x >= 0"
   )
+  plain_options: bool = key(
+    False,
+    "whether a copy of the plain file gets the options; --compute fills it in",
+  )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -1228,8 +1232,8 @@ class Config:
   algorithm: str = key(
     "decoupled_diloco",
     "decoupled_diloco, streaming_diloco, diloco, async_local_sgd, "
-    "data_parallel or elastic_data_parallel; as a flag, or as a variant such "
-    "as quickstart:diloco, it also sets the keys that it needs",
+    "data_parallel or elastic_data_parallel; setting it also sets the keys "
+    "that it needs",
   )
   program: str = key(
     "ddiloco.lm.program:build",
@@ -1241,7 +1245,7 @@ class Config:
     when="program != 'ddiloco.lm.program:build' or ':' in data.source"
     " or ':' in merge.weights or ':' in merge.rule"
     f" or ':' in merge.embedding_rule or {_OWN_CODEC}"
-    " or ':' in sync.close_rule",
+    " or ':' in sync.close_rule or sim.plain_options",
   )
   learners: LearnersConfig = key(LearnersConfig, resumable=True)
   sync: SyncConfig = key(SyncConfig)
@@ -1283,6 +1287,12 @@ class Config:
     "applied again",
     resumable=True,
   )
+  sources: str = key(
+    "",
+    "record of where each value came from, for the report; it has no effect",
+    resumable=True,
+  )
+  sources.compare = False  # Configs with the same settings are equal.
 
   def to_dict(self) -> dict[str, Any]:
     """Plain JSON values, the inverse of `from_dict`."""
@@ -1311,8 +1321,10 @@ class Config:
 
   @property
   def digest(self) -> str:
-    """SHA-256 of the canonical JSON of this config."""
-    text = json.dumps(self.to_dict(), sort_keys=True)
+    """SHA-256 of the canonical JSON of this config, without `sources`."""
+    values = self.to_dict()
+    del values["sources"]
+    text = json.dumps(values, sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()
 
 

@@ -18,10 +18,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from ddiloco import config as config_lib
-from ddiloco.config import Config, ConfigError, _steerable
+from ddiloco._resolver import resolver
+from ddiloco.config import Config, ConfigError, _progress, _steerable
 from ddiloco.config._recipe import resolve
 from ddiloco.engine import snapshots
-from ddiloco.engine._data import epochs
 from ddiloco.engine._objects import commit_copies
 from ddiloco.engine._restore import new_run
 from ddiloco.engine._restore.new_run import Cut
@@ -197,7 +197,8 @@ def _with_settings_of(cut: Cut, config: Config, given: Config | None) -> Config:
     return at_cut
   if given.recipe == "none":
     return config
-  given = epochs.recall(given, cut.first.genesis)
+  began = _progress.parse_stored(cut.first.genesis.config)
+  given = resolver.resolve(given.to_dict(), stored=resolver.StoredRun(began))
   kept = resolve.kept(given, at_cut)
   return _steerable.with_values(config, _steerable.values_of(kept))
 

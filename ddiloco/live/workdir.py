@@ -392,7 +392,8 @@ def settle_config(
       # has written to the run, so new keys at their defaults are left out.
       defaults = Config().with_keys("sync", keep_progress=False)
       known = before["config"], defaults.to_dict()
-      stored = before | {"config": _known_keys(config.to_dict(), *known)}
+      values = config.to_dict() | {"sources": ""}
+      stored = before | {"config": _known_keys(values, *known)}
       text = json.dumps(stored["config"], sort_keys=True)
       stored["sha256"] = wire.sha256(text.encode())
   temporary = path.with_suffix(f".{os.getpid()}")  # others may write theirs

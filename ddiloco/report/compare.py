@@ -77,7 +77,10 @@ def text(runs: Mapping[str, Run]) -> str:
 
 
 def _list_unequal(runs: Mapping[str, Run]) -> list[str]:
-  """A line for each optimizer setting, batch or length that the runs vary."""
+  """A line for each optimizer setting, batch or length that the runs vary.
+
+  A run that departs from the algorithm that it names gets a line too.
+  """
   values: dict[str, dict[str, object]] = {}
   for name, run in runs.items():
     for key, value in _comparing.list_in_effect(run.config).items():
@@ -90,7 +93,12 @@ def _list_unequal(runs: Mapping[str, Run]) -> list[str]:
   most_equal = min(tokens.values()) * (1 + _comparing.TOKENS_TOLERANCE)
   if max(tokens.values()) > most_equal:
     values["tokens"] = {name: f"{x:,}" for name, x in tokens.items()}
-  return [
+  departures = [
+    f"{name} {text}"
+    for name, run in runs.items()
+    if (text := _comparing.describe_departure(run.config))
+  ]
+  return departures + [
     f"{key}: {'; '.join(f'{x} in {name}' for name, x in by_run.items())}"
     for key, by_run in values.items()
     if len(set(map(str, by_run.values()))) > 1

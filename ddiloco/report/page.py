@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 from plotly import offline
 
 from ddiloco import config as config_lib
+from ddiloco.config import _sources
+from ddiloco.config.schema import flatten
 from ddiloco.report import charts, story
 from ddiloco.report._diagnostics import update_charts
 from ddiloco.report.accounting import Accounting
@@ -92,18 +94,26 @@ def _render(
   if run.window:
     inside = [x for x in run.evaluations if x["round"] in run.window]
     shown = dataclasses.replace(run, evaluations=inside)
-  changed = config_lib.differences(config_lib.Config(), run.config)
-  settings = table(
-    "Configuration: what differs from the defaults",
-    ("key", "value", "default"),
-    *((key, repr(new), repr(old)) for key, (old, new) in changed.items()),
-  )
   return document(
     f"{run.status}: run {name}",
     notice + _head(run, summary, name) + _warnings(summary["warnings"]),
     [*leading, *_sections(shown, accounting, summary)],
-    table("Statistics for each learner", *story.learners(summary)) + settings,
+    table("Statistics for each learner", *story.learners(summary))
+    + _settings(run.config),
     _overview=_overview(run, summary) + _texts(run),
+  )
+
+
+def _settings(config: config_lib.Config) -> str:
+  values = flatten(config.to_dict())
+  defaults = flatten(config_lib.Config().to_dict())
+  return table(
+    "Configuration: what was set, or differs from the defaults",
+    ("key", "value", "default", "source"),
+    *(
+      (key, repr(values[key]), repr(defaults.get(key, "(absent)")), source)
+      for key, source in _sources.describe(config).items()
+    ),
   )
 
 

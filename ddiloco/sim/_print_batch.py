@@ -5,7 +5,7 @@ import sys
 import tempfile
 
 from ddiloco import _shipped
-from ddiloco.config import from_dict
+from ddiloco.config.keys import build_unchecked
 from ddiloco.engine import loading
 
 
@@ -13,7 +13,7 @@ def main() -> None:
   """Builds each learner's program, which may print lines of its own."""
   _shipped.provide_experiments()
   with tempfile.TemporaryDirectory() as cache:
-    for config in map(from_dict, json.load(sys.stdin)):
+    for config in map(build_unchecked, json.load(sys.stdin)):
       batches = [
         loading.load_program(config, learner, cache).samples_per_step
         for learner in range(config.learners.count)

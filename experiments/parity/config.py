@@ -32,16 +32,16 @@ def get_config(variant: str = "int4_up") -> ml_collections.ConfigDict:
   """The config of one variant."""
   if variant not in VARIANTS:
     raise ValueError(f"variant {variant!r}: choose {', '.join(VARIANTS)}")
-  alone = variant == "data_parallel"
-  base = "quickstart:data_parallel" if alone else "quickstart"
-  config = configs.get(base, recipe="none")
+  config = configs.get("quickstart", recipe="none")
   config.model.preset = "dense_small"
-  config.learners.count = 1 if alone else LEARNERS
-  config.learners.batch_size = (LEARNERS * BATCH if alone else BATCH,)
+  config.learners.count = LEARNERS
+  config.learners.batch_size = (BATCH,)
   # All of the text is somebody's: a learner of 16 shards would see each of its
   # own ten times, and one that is alone would learn it by heart.
   config.data.shards = config.learners.count
-  if not alone:
+  if variant == "data_parallel":
+    configs.set_variant(config, variant)
+  else:
     configs.set_fallbacks(
       config, {"outer.learning_rate": 0.4, "outer.momentum": 0.5}
     )

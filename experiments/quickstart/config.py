@@ -21,7 +21,6 @@ Longer: --config.stop.tokens=6000000 --config.inner.decay=6000000
 import ml_collections
 
 from ddiloco import configs
-from ddiloco.config import algorithms
 
 TOKENS = 1_200_000
 # For --config and configs.get, but not for files that import get_config.
@@ -41,8 +40,5 @@ def get_config(
   config.inner.decay = TOKENS
   config.stop.tokens = TOKENS
   config.eval.prompt = "Fellow citizens, "
-  config.update_from_flattened_dict(algorithms.preset(algorithm))
-  if config.learners.count == 1:  # the same global batch, of all the text
-    config.learners.batch_size = (24,)
-    config.data.shards = 1
+  configs.set_variant(config, algorithm)
   return config

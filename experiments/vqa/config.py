@@ -28,16 +28,14 @@ def get_config(
   algorithm: str = "decoupled_diloco",
 ) -> ml_collections.ConfigDict:
   """The quickstart's, with other data and a model that sees."""
-  config = configs.get(f"quickstart:{algorithm}", recipe="none")
+  config = configs.get("quickstart", recipe="none")
   config.data.source = "experiments.vqa.data:open_data"
   config.data.tokenizer = "bpe"
   config.data.vocab_size = 400  # every word of the questions is one token
   config.data.sequence_length = 16
   config.data.shards = 3  # every question is in some learner's shard
   config.learners.batch_size = (16,)
-  if config.learners.count == 1:  # the same global batch
-    config.learners.batch_size = (48,)
-    config.data.shards = 1
+  configs.set_variant(config, algorithm)
 
   config.model.layers = 3
   config.model.hidden = 192

@@ -16,11 +16,10 @@ import numpy as np
 import pytest
 
 from ddiloco import configs
+from ddiloco._resolver import resolver
 from ddiloco.config import ConfigError, from_dict
-from ddiloco.config.schema import flatten
 from ddiloco.engine.syncer_arrays import SyncerArrays
 from ddiloco.live import workdir as workdir_lib
-from ddiloco.live._loop import place
 from ddiloco.protocol import faults
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.replay import history as history_lib
@@ -148,7 +147,7 @@ def test_every_round_agrees_with_the_engine(engine):
 
 @pytest.mark.slow
 def test_the_adaptive_step_agrees_with_the_engine(tmp_path):
-  engine = Engine(tmp_path, **flatten(place._ADAPTIVE_STEP))
+  engine = Engine(tmp_path, **resolver.ADAPTIVE_STEP)
   bound = Bound(FILE, engine)
   list(bound.follow(engine.history))
   assert len(bound.errors["version"]) == len(engine.versions) > 100

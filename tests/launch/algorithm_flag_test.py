@@ -3,7 +3,7 @@
 import pytest
 
 from ddiloco import configs
-from ddiloco._config_flag.program_batch import count_batch
+from ddiloco._resolver.batch import count_batches
 from ddiloco.config import ConfigError, differences
 from ddiloco.config.algorithms import ALGORITHMS
 from tests.launch.spelling_test import config_of
@@ -18,7 +18,7 @@ def test_every_config_has_a_baseline(tmp_path, name):
   run = config_of(*flags, config=name)
   baseline = config_of(*flags, "algorithm=data_parallel", config=name)
   assert (baseline.algorithm, baseline.learners.count) == ("data_parallel", 1)
-  assert count_batch(baseline) == count_batch(run)
+  assert count_batches([baseline]) == count_batches([run])
   assert (baseline.stop, baseline.model) == (run.stop, run.model)
   assert baseline.inner.learning_rate == run.inner.learning_rate
 

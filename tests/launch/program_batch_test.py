@@ -5,13 +5,10 @@ import json
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from absl import flags
-from msgspec.structs import replace
 
-from ddiloco.config import from_dict
+from ddiloco._resolver import resolver
+from ddiloco.config import ConfigError, from_dict
 from ddiloco.live import workdir as workdir_lib
-from ddiloco.live._stored_run import releases
-from ddiloco.protocol.messages import StoredAs
 from experiments import _sharing
 from tests.launch.commands import done
 from tests.launch.spelling_test import config_of
@@ -82,10 +79,11 @@ def test_the_baseline_and_the_page_have_the_real_batch(tmp_path, file):
 
   # Release 0.5.0 stored such a run for the flag alone, and it must resume.
   exchange = workdir_lib.open_exchange(str(tmp_path / "small/exchange"))
-  first, stored = workdir_lib.read_start(exchange)
-  first = replace(first, stored=StoredAs(12))
+  _, stored = workdir_lib.read_start(exchange)
   today = config_of("algorithm=data_parallel", config=file)
-  kept = releases.with_earlier_defaults(today, first, [BASELINE])
+  kept = resolver.resolve(
+    KEYS, {"algorithm": "data_parallel"}, resolver.StoredRun(stored, format=12)
+  )
   assert today.learners.global_batch == 128 and kept.learners.global_batch == 0
   assert kept.learners.batch_size == stored.learners.batch_size
 
@@ -101,5 +99,5 @@ def test_a_study_shares_the_real_batch():
 
 def test_a_program_that_cannot_be_asked_is_named(file):
   file.write_text(json.dumps(KEYS | {"program": "absent:build"}))
-  with pytest.raises(flags.Error, match="absent.*learners.global_batch"):
+  with pytest.raises(ConfigError, match="absent.*learners.global_batch"):
     config_of("algorithm=data_parallel", config=file)

@@ -104,7 +104,9 @@ def summarize(config, keys):
   """Returns a digest of these keys' values, and the batch's keys in full."""
   values = flatten(config.to_dict())
   batch = [values.pop(f"learners.{name}") for name in BATCH]
-  known = {k: x for k, x in values.items() if k in keys or "options" in k}
+  known = {
+    k: x for k, x in values.items() if k in keys or k.startswith("options")
+  }
   return [_hash(json.dumps(known, sort_keys=True)), *batch]
 
 

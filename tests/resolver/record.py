@@ -27,7 +27,9 @@ from launch import common
 
 KEYS = sorted(keys.KEYS.keys() - {"recipe_keeps"})
 VARIANTS = {
-  **dict.fromkeys(("quickstart", "byo_jax", "byo_flax", "vqa"), cases.ALGORITHMS),
+  **dict.fromkeys(
+    ("quickstart", "byo_jax", "byo_flax", "vqa"), cases.ALGORITHMS
+  ),
   "flagship": ("emulated", "sites"),
   "parity": ("data_parallel", "decoupled", "int4_up", "int4_both"),
   "perf": ("sleeping", "model", "timed"),
@@ -47,10 +49,17 @@ def list_shipped():
 
 def list_documented():
   """Yields each command's config flags, and the same for its baseline."""
-  patterns = "README.md", "docs/**/*.md", "launch/*.py", "experiments/*/config.py"
+  patterns = (
+    "README.md",
+    "docs/**/*.md",
+    "launch/*.py",
+    "experiments/*/config.py",
+  )
   for path in sorted(x for y in patterns for x in pathlib.Path().glob(y)):
     for line in re.sub(r"\\+\n", " ", path.read_text()).splitlines():
-      words = re.findall(r"""--config[\w.]*=(?:'[^']*'|"[^"]*"|[^\s`"']+)""", line)
+      words = re.findall(
+        r"""--config[\w.]*=(?:'[^']*'|"[^"]*"|[^\s`"']+)""", line
+      )
       words = shlex.split(" ".join(words))
       if words and not words[0].startswith("--config="):
         words.insert(0, "--config=quickstart")

@@ -22,7 +22,7 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
-from ddiloco.config import _epochs, algorithms
+from ddiloco.config import algorithms
 from ddiloco.config._recipe import presence, rule
 from ddiloco.config._recipe.rule import Facts, Value
 from ddiloco.config.schema import (
@@ -37,6 +37,8 @@ from ddiloco.config.schema import (
 # An entry of a config's dict that is no key. It holds [key, value] pairs that
 # the config file gives for runs without the recipe, and that are not "set".
 FALLBACKS = "_recipe_fallbacks"
+# Another such entry: the batches of the learners that a variant has joined.
+BASELINE_OF = "_baseline_of"
 _NOTHING = "nothing"  # the record of a recipe that had no key to choose
 # Rounding keeps the record short, and hides the last bits of pow and log, which
 # differ between machines.
@@ -63,7 +65,7 @@ def applied(
     nested: the dict that it was built from.
     conflicts: called with a config and the keys that were chosen for it.
   """
-  keeps = _set_keys(config, nested)
+  keeps = list_set_keys(config, nested).intersection(rule.KEYS)
   closed = keeps | {x for x in rule.KEYS if not _applies(config, x)}
   while True:
     fixed = {key: _value(config, key) for key in sorted(closed)}
@@ -181,37 +183,36 @@ def _applies(config: Config, key: str) -> bool:
   return True
 
 
-def _set_keys(config: Config, nested: Mapping[str, Any]) -> set[str]:
-  """The recipe's keys that the user has set.
+def list_set_keys(config: Config, nested: Mapping[str, Any]) -> set[str]:
+  """The keys that the user has set in the dict that a config was built from.
 
-  A group that lists all of its keys began as `Config().to_dict()`, so its
-  defaults do not count, unless `recipe_keeps` names them.
+  These are the assignments that `recipe_keeps` records, and the keys of a
+  dict that omits some. A whole group began as `Config().to_dict()`, so there
+  only a key of the recipe counts too, if it differs from its default.
   """
   keeps = set(config.recipe_keeps.split())
-  for key in sorted(keeps - flatten(config.to_dict()).keys()):
+  for key in sorted(keeps - {"options", *flatten(config.to_dict())}):
     hint = did_you_mean(key, rule.KEYS)
     raise ConfigError(
       f"recipe_keeps names {key!r}, which is no key. {hint + ' ' * bool(hint)}"
       f"Separate keys by spaces: {' '.join(rule.KEYS)}."
     )
+  given = flatten(nested)
+  if _omits_keys(config, nested):
+    keeps |= given.keys() - rule.KEYS
+  for name, group in nested.items():
+    if _omits_keys(getattr(config, name, None), group):
+      keeps.update(flatten(group, f"{name}."))
   fallbacks, defaults = dict(nested.get(FALLBACKS, ())), Config()
-  for key in rule.KEYS:
-    group, _, name = key.partition(".")
-    given = nested.get(group, {})
-    is_whole = len(given) == len(dataclasses.fields(getattr(config, group)))
-    unset = fallbacks.get(key, _value(defaults, key))
-    if name in given and (not is_whole or _value(config, key) != unset):
+  for key in filter(given.__contains__, rule.KEYS):
+    if _value(config, key) != fallbacks.get(key, _value(defaults, key)):
       keeps.add(key)
-  return keeps.intersection(rule.KEYS)
+  return keeps
 
 
-def all_set(groups: Mapping[str, Any]) -> Mapping[str, Any]:
-  """Groups of keys that all count as set, also once defaults fill them up."""
-  keeps = groups.get("recipe_keeps", "")
-  if "recipe" not in groups or not isinstance(keeps, str):
-    return groups
-  given = [key for key in flatten(groups) if key in rule.KEYS]
-  return {**groups, "recipe_keeps": " ".join([keeps, *given])}
+def _omits_keys(group: object, given: Collection[str]) -> bool:
+  fields = dataclasses.fields(group) if dataclasses.is_dataclass(group) else ()
+  return any(field.name not in given for field in fields)
 
 
 def _value(config: Config, key: str) -> Value:
@@ -293,8 +294,6 @@ def described(config: Config) -> str:
   """What the recipe chose for a new run and why; empty without the recipe."""
   if config.recipe != "auto":
     return ""
-  if _epochs.is_pending(config):
-    return "recipe=auto chooses once the data is counted; see the run's config."
   chose = config.recipe_chose
   lines = [f"recipe=auto for {_described_facts(config)}", f"chose: {chose}"]
   fixed = algorithms.ALGORITHMS[config.algorithm].fixed

@@ -5,9 +5,8 @@ import importlib
 import logging
 import pathlib
 
-from ddiloco.config import Config, ConfigError, _epochs, _progress, from_dict
-from ddiloco.config._recipe import resolve
-from ddiloco.protocol.messages import Genesis
+from ddiloco._resolver import resolver
+from ddiloco.config import Config, ConfigError
 
 _logger = logging.getLogger("ddiloco")
 
@@ -37,31 +36,24 @@ def count(
   config: Config, workdir: pathlib.Path, *, quiet: bool = False
 ) -> Config:
   """For a new run: reads its data if the length depends on it."""
-  if not _epochs.is_pending(config):
+  if not resolver.needs_epoch_size(config):
     return config
   if not (tokens := _read(config, workdir, quiet=True)):
     raise ConfigError(
       "the data has no complete sequence to train on. Add data, or lower "
       "data.sequence_length."
     )
-  # The recipe chooses again, now that it knows the length.
-  config = from_dict(resolve.reopened(_epochs.apply(config, tokens)))
+  config = resolver.with_epoch_size(config, tokens)
   if not quiet:
-    _logger.info("%s", _epochs.describe(config))
+    _logger.info("%s", _describe_length(config))
   return config
 
 
-def recall(config: Config, genesis: Genesis) -> Config:
-  """For a stored run: uses the size of an epoch that it began with."""
-  if not _epochs.is_pending(config):
-    return config
-  began = _progress.parse_stored(genesis.config)
-  if began.stop.epoch_tokens:
-    return _epochs.apply(config, began.stop.epoch_tokens)
-  if not (config.stop.tokens or config.stop.rounds):
-    raise ConfigError(
-      f"stop.epochs = {config.stop.epochs:g}, but this run began without that "
-      "key, so its epochs were not counted. Set stop.tokens instead."
-    )
-  _logger.info("This run began without stop.epochs, so that has no effect.")
-  return config.with_keys("stop", epochs=0.0)
+def _describe_length(config: Config) -> str:
+  stop, inner = config.stop, config.inner
+  return (
+    f"An epoch has {stop.epoch_tokens:,} tokens in the loss. With stop.epochs "
+    f"= {stop.epochs:g}, the run has stop.tokens = {stop.tokens:,} "
+    f"({stop.tokens / stop.epoch_tokens:.3g} epochs), inner.warmup = "
+    f"{inner.warmup:,} and inner.decay = {inner.decay:,}."
+  )

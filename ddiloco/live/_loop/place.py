@@ -14,9 +14,11 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ddiloco import config as config_lib
+from ddiloco._resolver import notices, resolver
+from ddiloco._resolver.draft import merge
 from ddiloco.algo.fragments import make_layout
-from ddiloco.config import Config, ConfigError, _progress, _steerable
-from ddiloco.config._recipe import resolve
+from ddiloco.config import Config, ConfigError, _steerable
+from ddiloco.config._sources import Source
 from ddiloco.config.schema import flatten
 from ddiloco.engine import startup
 from ddiloco.engine._run import steering
@@ -35,15 +37,6 @@ _DEFAULTS: Settings = {
   "program": config_lib.OWN_LOOP,
   "data": {"shards": 1000},
   "learners": {"count": 1},
-}
-_ADAPTIVE_STEP: Settings = {
-  "merge": {"rule": "average"},
-  "outer": {
-    "name": "adaptive",
-    "learning_rate": 1.0,
-    "momentum": 0.9,
-    "spectral": True,
-  },
 }
 # Of each loop: so are its data, its checkpoints, and where it goes on from.
 OWN: Settings = {
@@ -64,31 +57,13 @@ _OWNER = "exchange.sha256"  # in a workdir: the digest of its exchange's URL
 
 def changed(config: Config, *changes: Settings) -> Config:
   """The config with these groups of keys changed; `ConfigError`."""
-  values = config.to_dict()
-  for groups in changes:
-    for name, value in groups.items():
-      group = values.get(name)
-      if isinstance(group, dict) and isinstance(value, dict):
-        value = group | value
-      values[name] = value
-  return config_lib.from_dict(values)
+  return config_lib.from_dict(merge(config.to_dict(), *changes))
 
 
 def new_config(settings: Settings) -> Config:
   """The config of a run that a loop creates; `ConfigError`."""
-  config = changed(Config(), _DEFAULTS, resolve.all_set(settings))
-  return choose_outer_step(config, settings)
-
-
-def choose_outer_step(config: Config, settings: Settings) -> Config:
-  """Gives a new run the adaptive step, unless its settings describe another."""
-  groups = {key.partition(".")[0] for key in flatten(settings)}
-  is_usual = config.algorithm == Config().algorithm and not config.sync.eager
-  if groups & {"recipe", "outer", "merge"} or not is_usual:
-    return config
-  if not _progress.is_kept(config):
-    return config
-  return changed(config, _ADAPTIVE_STEP)
+  base = merge(Config().to_dict(), _DEFAULTS)
+  return resolver.resolve(base, settings, is_new_loop=True)
 
 
 def fit_fragments(config: Config, settings: Settings, params: object) -> Config:
@@ -112,7 +87,7 @@ def fit_fragments(config: Config, settings: Settings, params: object) -> Config:
       )
     except ValueError:
       continue
-    return changed(config, {"sync": {"num_fragments": count}})
+    return resolver.amend(config, {"sync.num_fragments": count}, Source.LOOP)
   return config
 
 
@@ -200,8 +175,8 @@ def find(
   if describe_model and (tensors := describe_model(config)):
     config = fit_fragments(config, shared, tensors)
   consent.require(config, None, given, how=_CONSENT)
-  if recipe := resolve.described(config):
-    announce(recipe)
+  if derived := notices.describe(config):
+    announce(derived)
   with WRITING:
     config = workdir_lib.settle_config(folder, config, started=False)
   return RunLocation(config, folder, url, key, settings, is_new=True), exchange
@@ -224,8 +199,8 @@ def continue_config(
   settings = {k: v for k, v in settings.items() if k != "recipe"}
   # Another script may have changed what this workdir remembers.
   launched = _steerable.values_of(workdir_lib.launched_config(exchange))
-  config = changed(_steerable.with_values(stored, launched), settings)
-  config = _progress.adopt(config, stored.sync.keep_progress)
+  base = _steerable.with_values(stored, launched).to_dict()
+  config = resolver.resolve(base, settings, resolver.StoredRun(stored))
   consent.require(config, folder, given, how=_CONSENT)
   config_lib.check_resumable(stored, config)
   with WRITING:

@@ -14,11 +14,8 @@ commit.
 import json
 import threading
 import time
-from collections.abc import Sequence
-from typing import NamedTuple
 
-from ddiloco.config import Config, ConfigError, LiveConfig, _progress
-from ddiloco.engine._data import epochs
+from ddiloco.config import ConfigError, LiveConfig
 from ddiloco.engine.ports import Exchange
 from ddiloco.engine.records import read_record
 from ddiloco.engine.sealing import RunKey, SealedExchange
@@ -140,73 +137,3 @@ def _still_running(url: str, peer: Peer) -> ConfigError:
     f"{formats.described(WIRE_FORMAT)}. Stop all processes of the run, then "
     "start this command again. Nothing was written."
   )
-
-
-class _ChangedDefault(NamedTuple):
-  """A key that a config could leave unset, and that now gets another value."""
-
-  key: str
-  last_format: int  # of the last release in which it got the earlier value
-  earlier: str | float
-  now: str | float
-
-
-_CHANGED_DEFAULTS = (
-  _ChangedDefault("codec.down", 4, "none", Config().codec.down),
-  _ChangedDefault("model.capacity_factor", 10, 1.25, 0.0),
-  _ChangedDefault("codec.error_feedback", 12, False, True),  # of `finetune`
-)
-_CHANGED_FOR_GEMMA4 = _ChangedDefault("model.scan_layers", 10, False, True)
-
-
-def _keep_earlier_batch(
-  config: Config, first: Commit, command: Sequence[str]
-) -> Config:
-  """Release 0.5.0 gave a baseline its batch without asking the program."""
-  stored, words = _stored_group(first, "learners"), " ".join(command)
-  is_implied = "config.algorithm" in words and "global_batch" not in words
-  is_new = config.learners.global_batch and stored.get("global_batch") == 0
-  if not (is_implied and is_new):
-    return config
-  logger.warning(
-    "This baseline keeps the batch that it began with, which is not the %d "
-    "samples of all learners together. For a fair comparison, start a new run.",
-    config.learners.global_batch,
-  )
-  assert first.genesis is not None
-  sizes = _progress.parse_stored(first.genesis.config).learners.batch_size
-  return config.with_keys("learners", batch_size=sizes, global_batch=0)
-
-
-def with_earlier_defaults(
-  config: Config, first: Commit | None, command: Sequence[str] = ()
-) -> Config:
-  """Keeps the defaults that a run began with, where they have changed since.
-
-  A config file must still resume the runs that it started. A key that a flag in
-  `command` sets stays as it is. The run also keeps the size of its epoch.
-  """
-  if first is not None and first.genesis is not None:
-    config = epochs.recall(config, first.genesis)
-    stored = _stored_group(first, "sync").get("keep_progress", False)
-    config = _progress.adopt(config, None if stored is None else bool(stored))
-  if first is None or first.stored is None:
-    return config
-  if first.stored.format <= 12:
-    config = _keep_earlier_batch(config, first, command)
-  changed = list(_CHANGED_DEFAULTS)
-  if config.model.preset.startswith("gemma4_"):
-    changed.append(_CHANGED_FOR_GEMMA4)
-  for key, last_format, earlier, now in changed:
-    group, _, name = key.partition(".")
-    if (
-      first.stored.format <= last_format
-      and _stored_group(first, group).get(name) == earlier
-      and getattr(getattr(config, group), name) == now
-      and not any(f"config.{key}" in word for word in command)
-    ):
-      logger.info(
-        "This run keeps %s = %r, the default it began with.", key, earlier
-      )
-      config = config.with_keys(group, **{name: earlier})
-  return config

@@ -1,6 +1,8 @@
 """Translates a config for the plain file, and refuses what that cannot do."""
 
-from collections.abc import Iterable, Iterator
+import inspect
+import logging
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from ddiloco.algo._kernels import matrices
@@ -10,13 +12,15 @@ from ddiloco.config import (
   ConfigError,
   _comparing,
   _progress,
+  _sources,
   algorithms,
 )
+from ddiloco.config._sources import Source
 from ddiloco.protocol.faults import Fault
 
 # The values that the plain file has. A key without effect may have any.
 _FOLLOWED = {
-  "codec.up": ("int4", "f32"),
+  "codec.up": ("int4", "bf16", "f32"),
   "codec.down": ("int4", "f32", "none"),
   "codec.block_size": (64,),
   "codec.scale": ("bf16",),
@@ -39,6 +43,22 @@ _FOLLOWED = {
   "sync.eager": (False,),
 }
 _CHANGING_VALUES = "nan", "outlier"
+# Each field of the plain file's `Settings`, its default there, and its key.
+_FIELDS = {
+  "outer_rate": (1.0, "outer.learning_rate"),
+  "momentum": (0.5, "outer.momentum"),
+  "rda": (True, "merge.rule"),
+  "spectral": (True, "outer.spectral"),
+  "int4": (True, "codec.down"),
+  "embeddings": ("embed", "merge.embedding_pattern"),
+}
+# The same for the arguments of its `train`.
+_TIMING = {
+  "interval": (24, "sync.interval_steps"),
+  "delay": (2, "sync.overlap_steps"),
+  "keeps": (True, "sync.keep_progress"),
+}
+_logger = logging.getLogger("ddiloco")
 
 
 def check(config: Config, faults: Iterable[Fault]) -> None:
@@ -51,7 +71,7 @@ def check(config: Config, faults: Iterable[Fault]) -> None:
 
 def _list_unfollowed(config: Config) -> Iterator[str]:
   followed: dict[str, tuple[object, ...]] = dict(_FOLLOWED)
-  if config.codec.up == "int4" and not _progress.is_kept(config):
+  if config.codec.up != "f32" and not _progress.is_kept(config):
     followed["codec.error_feedback"] = (False,)
   if config.codec.down == "int4":
     followed["codec.down_error_feedback"] = (True,)
@@ -99,3 +119,65 @@ def list_for_syncer(config: Config) -> dict[str, Any]:
     "int4": config.codec.down == "int4",
     "embeddings": config.merge.embedding_pattern,
   }
+
+
+def configure(names: Mapping[str, Any], config: Config) -> None:
+  """Gives a copy H, the updates' codec and the options; `ConfigError`."""
+  learner, is_bf16 = names["Learner"], config.codec.up == "bf16"
+  if is_bf16 and not hasattr(learner, "bf16"):
+    raise _make_refusal("codec.up = 'bf16', because its Learner has no bf16")
+  for name, default, key, value in (
+    ("interval", 24, "sync.interval_steps", config.sync.interval_steps),
+    ("bf16", False, "codec.up", is_bf16),
+  ):
+    if getattr(learner, name, default) not in (default, value):
+      _warn_of_edit(f"Learner.{name}", key)
+    setattr(learner, name, value)
+  if "train" in names:
+    for name in _list_edits(names["train"], _TIMING):
+      _warn_of_edit(f"{name} in train", _TIMING[name][1])
+  names.get("OPTIONS", {}).update(config.to_dict()["options"])
+
+
+def warn_of_unread_options(text: str, config: Config) -> None:
+  """Names the options that the source of a copy does not mention."""
+  if config.program == Config().program:  # Other programs have their own.
+    for name in config.options:
+      if f'"{name}"' not in text.replace("'", '"') or "OPTIONS" not in text:
+        _logger.warning('The copy does not read OPTIONS["%s"].', name)
+
+
+def choose_edits(kind: type, config: Config) -> dict[str, object]:
+  """Returns the edited defaults of a copy's `Settings`, and logs their effect.
+
+  An edit wins over the config, unless the user has set its key.
+  """
+  edits, sources = {}, _sources.decode(config.sources)
+  for name, value in _list_edits(kind, _FIELDS).items():
+    key = _FIELDS[name][1]
+    if sources.get(key) is Source.USER:
+      _warn_of_edit(f"Settings.{name}", key)
+    else:
+      edits[name] = value
+      _logger.warning(
+        "The copy's Settings.%s = %r replaces the config's %s, which the "
+        "report still shows.",
+        *(name, value, key),
+      )
+  return edits
+
+
+def _list_edits(
+  function: Any, originals: Mapping[str, tuple[object, str]]
+) -> dict[str, object]:
+  return {
+    name: x.default
+    for name, x in inspect.signature(function).parameters.items()
+    if name in originals and x.default not in (x.empty, originals[name][0])
+  }
+
+
+def _warn_of_edit(what: str, key: str) -> None:
+  _logger.warning(
+    "The copy's edit of %s has no effect, because %s decides.", what, key
+  )

@@ -55,8 +55,9 @@ def prepare(
     ConfigError: The file is no copy, or cannot follow this config.
   """
   settings.check(config, faults)
+  file = pathlib.Path(path).expanduser()
   try:
-    names = runpy.run_path(str(pathlib.Path(path).expanduser()))
+    names = runpy.run_path(str(file))
   except (OSError, SyntaxError) as error:
     raise ConfigError(f"--compute={path} cannot be run: {error}") from error
   needed = "Learner", _name_syncer(config), "Settings"
@@ -65,6 +66,7 @@ def prepare(
       f"--compute={path} lacks {', '.join(missing)}. Start from a copy of "
       "experiments/plain_diloco.py."
     )
+  settings.warn_of_unread_options(file.read_text("utf-8", "replace"), config)
   training = Training(names, config, str(workdir / "cache"))
 
   def train(exchange: Exchange) -> None:
@@ -86,6 +88,8 @@ class Training:
   ) -> None:
     """Takes the names that the copy defines."""
     self._names, self._config = names, config
+    settings.configure(names, config)
+    self._edits = settings.choose_edits(names["Settings"], config)
     model = loading.load_model(config, None, cache_dir)
     self.fragments = settings.list_fragments(config, model.layout)
     self._evaluator = ProgramStep(model.program)
@@ -144,7 +148,8 @@ class Training:
       adapted = outer_settings.adapt(config, (), stretch_level)
       changes = {key.partition(".")[2]: x for key, x in adapted.items()}
       config = config.with_keys("outer", **changes)
-    return self._names["Settings"](**settings.list_for_syncer(config))
+    fields = settings.list_for_syncer(config) | self._edits
+    return self._names["Settings"](**fields)
 
   def _commit(
     self, merge: syncer_types.Merge, keys: Mapping[int, Sequence[UpdateId]]

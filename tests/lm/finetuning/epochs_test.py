@@ -7,10 +7,10 @@ import sys
 
 import pytest
 
+from ddiloco._resolver import resolver
 from ddiloco.config import ConfigError
 from ddiloco.config._recipe import resolve
 from ddiloco.engine._data import epochs
-from ddiloco.protocol.messages import NO_LAYOUT, Genesis
 from ddiloco.report.workdir import read_config
 from tests.launch.commands import done
 from tests.launch.spelling_test import config_of
@@ -35,8 +35,8 @@ def get_length(config):
   return config.stop.tokens, config.inner.warmup, config.inner.decay
 
 
-def begin(config):
-  return Genesis(json.dumps(config.to_dict()), config.digest, NO_LAYOUT, "")
+def resume(config, began):
+  return resolver.resolve(config.to_dict(), stored=resolver.StoredRun(began))
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_a_resume_gets_the_length_of_the_start(tmp_path, make, flags, expected):
   assert get_length(config) == expected and not config.eval.prompt
   assert "at least" in resolve.described(config)
   (tmp_path / "a.jsonl").unlink()
-  assert epochs.recall(given, begin(config)) == config
+  assert resume(given, config) == config
 
 
 def test_unpacked_data_is_counted_too(tmp_path, make):
@@ -66,9 +66,9 @@ def test_unpacked_data_is_counted_too(tmp_path, make):
 
 def test_a_run_that_began_without_epochs_keeps_its_length(make):
   began = make("stop.epochs=0")
-  assert epochs.recall(make(), begin(began)) == began
+  assert resume(make(), began) == began
   with pytest.raises(ConfigError, match="Set stop.tokens instead"):
-    epochs.recall(make("stop.epochs=2"), begin(began))
+    resume(make("stop.epochs=2"), began)
 
 
 def list_flags(tmp_path):

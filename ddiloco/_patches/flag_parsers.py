@@ -8,11 +8,10 @@ from typing import Any
 from absl import flags
 from ml_collections.config_flags import tuple_parser
 
-from ddiloco.config import Config, _spelling
+from ddiloco.config import _spelling
 from ddiloco.config.keys import KEYS
 
 _TEXT_FLAGS = ("system",)  # A leading ~ in these is not a home directory.
-_PATH_KEY = re.compile(r"(\w+)\.(\w*path|checkpoints|\w*_dir)")
 
 
 def adapt(flag: flags.Flag[Any]) -> None:
@@ -31,17 +30,17 @@ def adapt(flag: flags.Flag[Any]) -> None:
       flag.parser = _Path()
 
 
-def with_home(config: Config) -> Config:
-  """The config with a leading ~ expanded in the keys that are paths.
+def adapt_overrides(values: flags.FlagValues) -> None:
+  """Adapts the `--config.KEY` flags, which exist once `--config` is parsed."""
+  parse = values["config"].parse
 
-  This is for configs that a user gives. A stored one must stay as it is.
-  """
-  for name, key in KEYS.items():
-    if (match := _PATH_KEY.fullmatch(name)) and isinstance(key.default, str):
-      group, field = match.groups()
-      path = os.path.expanduser(getattr(getattr(config, group), field))
-      config = config.with_keys(group, **{field: path})
-  return config
+  def parse_and_adapt(argument: str) -> None:
+    parse(argument)
+    for name in values:
+      if name.startswith("config."):
+        adapt(values[name])
+
+  values["config"].parse = parse_and_adapt  # type: ignore[method-assign,assignment]
 
 
 def read_text(text: str, default: object) -> object:

@@ -22,14 +22,15 @@ from ml_collections import ConfigDict, FieldReference, FrozenConfigDict
 
 from ddiloco.config import Config
 from ddiloco.config._recipe import resolve, rule
+from ddiloco.config.keys import KEYS, scope
 
 _KEEPS = "recipe_keeps"
 # An attribute of a group. Its own __setattr__ would make a key of it.
 _LINK = "_ddiloco_link"
-# All keys of each group in which the recipe chooses some.
 _GROUPS = {
-  name: tuple(x.name for x in dataclasses.fields(getattr(Config(), name)))
-  for name in sorted({key.partition(".")[0] for key in rule.KEYS})
+  name: tuple(x.name for x in dataclasses.fields(group))
+  for name, group in scope(Config()).items()
+  if dataclasses.is_dataclass(group)
 }
 _set_untracked = ConfigDict.__setitem__
 _set_state_untracked = ConfigDict.__setstate__
@@ -115,12 +116,12 @@ def _set_item(self: ConfigDict, key: str, value: Any) -> None:
 
 
 def _record(part: ConfigDict, key: str) -> None:
-  """Records an assignment to a config or a group, if it concerns the recipe."""
-  if key == "recipe" and _KEEPS in part and not part.get("recipe_chose"):
-    _update_keeps(part, add=[key])  # for `set_default_recipe`
+  """Records an assignment to a config or a group."""
+  if key in KEYS and _KEEPS in part:
+    _update_keeps(part, add=[key])
   for name in _GROUPS:
     dotted = f"{name}.{key}"
-    if dotted in rule.KEYS and _is_whole_group(name, part):
+    if dotted in KEYS and _is_whole_group(name, part):
       link = _get_link(part)
       link.assigned.add(dotted)
       for config in link.configs:
@@ -217,20 +218,26 @@ def recording() -> Iterator[None]:
       setattr(ConfigDict, name, method)
 
 
-def set_default_recipe(config: ConfigDict, recipe: str) -> None:
-  """Sets `recipe`, unless it has been assigned. This is no assignment."""
-  if "recipe" not in _read_keeps(config):
-    with config.unlocked():
-      _set_untracked(config, "recipe", recipe)
+def make_base(config: ConfigDict) -> None:
+  """Makes the assignments so far those of a base, which no user has set."""
+  for name in _GROUPS:
+    _get_link(config[name]).assigned.intersection_update(rule.KEYS)
+  _update_keeps(config, remove=KEYS.keys() - {"recipe", *rule.KEYS})
+
+
+def _set_unrecorded(config: ConfigDict, values: Mapping[str, Any]) -> None:
+  """Sets dotted keys without recording an assignment."""
+  with config.unlocked():
+    for key, value in values.items():
+      group, _, name = key.rpartition(".")
+      _set_untracked(config[group] if group else config, name, value)
 
 
 def set_fallbacks(config: ConfigDict, values: Mapping[str, Any]) -> None:
   """Sets dotted keys to values that the recipe may replace."""
+  _set_unrecorded(config, values)
   fallbacks = dict(config.get(resolve.FALLBACKS, ()))
-  for key, value in values.items():
-    group, _, name = key.partition(".")
-    _set_untracked(config[group], name, value)
-    fallbacks[key] = config[group][name]
+  fallbacks |= {key: config[key] for key in values}
   with config.unlocked(), config.ignore_type():  # JSON makes a list of them.
     config[resolve.FALLBACKS] = tuple(fallbacks.items())
 
@@ -248,4 +255,5 @@ def prepare(config: object, module: object, recipe: str | None = None) -> None:
   track(config)
   recipe = recipe or getattr(module, "_DEFAULT_RECIPE", None)
   if recipe or "recipe" not in config:  # --config.recipe needs the key
-    set_default_recipe(config, recipe or "none")
+    if "recipe" not in _read_keeps(config):
+      _set_unrecorded(config, {"recipe": recipe or "none"})

@@ -17,29 +17,52 @@ _ASKING_MODULE = "ddiloco.sim._print_batch"
 _asked: dict[str, int] = {}  # A study asks for each of its seeds.
 
 
-def count_batch(config: Config) -> int:
-  """Returns the samples in one step of all learners; raises `ConfigError`."""
-  return count_batches([config])[0]
+def list_keys_for(
+  total: int, configs: Sequence[Config]
+) -> list[dict[str, object]]:
+  """Returns the keys with which each run takes so many samples in a step."""
+  divided = [
+    x.with_keys("learners", batch_size=_divide(total, x.learners.count))
+    for x in configs
+  ]
+  return [
+    {"learners.batch_size": config.learners.batch_size}
+    # A program that ignores that key is told how many samples to take.
+    | ({} if taken == total else {"learners.global_batch": total})
+    for config, taken in zip(divided, count_batches(divided), strict=True)
+  ]
+
+
+def _divide(total: int, count: int) -> tuple[int, ...]:
+  """The learners' batches, which differ by at most one sequence."""
+  size, rest = divmod(total, count)
+  if not size:
+    raise ConfigError(
+      f"{count} learners cannot share the study's global batch of {total} "
+      "sequences. Set learners.batch_size for each point of the grid."
+    )
+  return (size + 1,) * rest + (size,) * (count - rest) if rest else (size,)
 
 
 def count_batches(configs: Sequence[Config]) -> list[int]:
-  """Like `count_batch`, but one process asks all programs."""
+  """Returns each run's samples in a step of all learners; `ConfigError`."""
   unknown = {
     key: config
-    for config in filter(_has_own_batch, configs)
+    for config in filter(has_own_batch, configs)
     if (key := _describe_program(config)) not in _asked
   }
   if unknown:
     _asked.update(zip(unknown, _ask_programs([*unknown.values()]), strict=True))
   return [
     _asked[_describe_program(x)]
-    if _has_own_batch(x)
+    if has_own_batch(x)
     else _comparing.count_batch(x)
     for x in configs
   ]
 
 
-def _has_own_batch(config: Config) -> bool:
+def has_own_batch(config: Config) -> bool:
+  """Whether only the program knows the batch."""
   is_built_in = config.program in (Config().program, OWN_LOOP)
   return not (is_built_in or config.learners.global_batch)
 
@@ -52,7 +75,8 @@ def are_alike(configs: Iterable[Config]) -> bool:
 def _describe_program(config: Config) -> str:
   learners = config.learners
   batch = learners.count, learners.batch_size, learners.global_batch
-  return repr((config.program, config.options, learners.devices, batch))
+  shape = learners.devices, config.data.sequence_length
+  return repr((config.program, config.options, shape, batch))
 
 
 def _ask_programs(configs: Sequence[Config]) -> list[int]:

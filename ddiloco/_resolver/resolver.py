@@ -1,0 +1,371 @@
+"""Turns a base config, the user's keys and a stored run into a run's config.
+
+`resolve` lists the steps, and the sections below follow in the same order.
+
+A derived value never replaces a key that the user set together with its cause.
+So `--config.algorithm=diloco` overrides the keys of the config file, but no
+other flag. In a file, `algorithm` overrides only the config that it builds on.
+"""
+
+import dataclasses
+import logging
+import re
+from collections.abc import Collection
+from typing import Any, NamedTuple
+
+from ddiloco._resolver import batch
+from ddiloco._resolver.draft import Draft, Keys, get_value, merge
+from ddiloco.config import (
+  OWN_LOOP,
+  Config,
+  ConfigError,
+  _comparing,
+  _progress,
+  algorithms,
+  from_dict,
+  keys,
+  learner_value,
+)
+from ddiloco.config._recipe import resolve as recipe
+from ddiloco.config._sources import Source
+from ddiloco.config.schema import named
+from ddiloco.types import WIRE_FORMAT
+
+_DEFAULT = Config()
+_logger = logging.getLogger("ddiloco")
+
+
+class StoredRun(NamedTuple):
+  """The run that a config continues. What is None has not been read."""
+
+  began: Config | None  # the config of its first commit
+  launched: Config | None = None  # the same, with its last resume's schedules
+  format: int = WIRE_FORMAT  # of its first commit
+
+
+def resolve(
+  base: Keys,
+  overrides: Keys | None = None,
+  stored: StoredRun | None = None,
+  *,
+  from_command: Keys | None = None,
+  is_new_loop: bool = False,
+) -> Config:
+  """Returns the checked config of a run, with the source of each value.
+
+  Args:
+    base: the groups of a config, which tell what the user's file has set.
+    overrides: what the user set on top of it, in flags or in arguments.
+    stored: the run that the config continues, if there is one.
+    from_command: what the command decides, such as the devices of its islands.
+    is_new_loop: whether the defaults of a new joined run apply.
+
+  Raises:
+    ConfigError: the keys cannot work together.
+  """
+  draft = Draft(base, overrides or {})
+  learners = _derive_algorithm(draft)
+  draft.set(from_command or {}, Source.COMMAND)
+  _derive_length(draft)
+  _derive_program_batch(draft, learners)
+  if is_new_loop:
+    _choose_adaptive_step(draft)
+  if stored and stored.began:
+    _keep_from_start(draft, stored.began, stored.format)
+  if stored and stored.launched:
+    return _keep_recipe(draft, stored.launched)
+  return draft.build()  # The recipe chooses last, from all other keys.
+
+
+def amend(config: Config, changes: Keys, source: Source) -> Config:
+  """Returns a resolved config with other values for some dotted keys."""
+  draft = Draft(config.to_dict(), {})
+  draft.set(changes, source)
+  return draft.build()
+
+
+# --- The algorithm ------------------------------------------------------------
+
+
+def _derive_algorithm(draft: Draft) -> Config | None:
+  """Makes the least changes with which the config runs the user's algorithm.
+
+  Returns the learners' config, if a baseline of one learner now replaces them.
+  """
+  if "algorithm" not in draft.set_keys:
+    return None
+  config, kept = draft.config, _list_set_with_algorithm(draft)
+  algorithm = named("algorithm", config.algorithm, algorithms.ALGORITHMS)
+  wanted, joined = dict(algorithm.fixed), {}
+  if algorithm.all_learners and config.quorum != config.learners.count:
+    wanted["sync.quorum_min"] = 0
+  if wanted.get("sync.num_fragments") == 1:
+    wanted["syncer.shards"] = 1
+  if wanted.get("sync.wait") == "exact":
+    wanted["recovery.params"] = "commit"
+  if wanted.pop("learners.count", None) and _can_join_learners(config):
+    wanted |= {**algorithm.start, "sync.quorum_min": 0}
+    joined = _join_learners(config, kept)
+  draft.set(_without(wanted, kept), Source.ALGORITHM)
+  draft.set(joined, Source.BASELINE)
+  unused = _list_unused(draft.config, {"algorithm", *wanted})
+  draft.set(_without(unused, kept), Source.ALGORITHM)
+  return config if joined else None
+
+
+def list_variant_keys(base: Keys, name: str) -> dict[str, Any]:
+  """Returns the dotted keys that give a base an algorithm as it was published.
+
+  A variant has these values at once, because config files read them. Its
+  program may still change, so a baseline notes the learners that it replaces.
+  """
+  config, changes = keys.build_unchecked(base), algorithms.preset(name)
+  if "learners.count" in changes and _can_join_learners(config):
+    changes |= _join_learners(config, kept=())
+    sizes, ids = config.learners.batch_size, range(config.learners.count)
+    changes[recipe.BASELINE_OF] = tuple(learner_value(sizes, i) for i in ids)
+  return changes
+
+
+def _list_set_with_algorithm(draft: Draft) -> set[str]:
+  return draft.overrides if "algorithm" in draft.overrides else draft.set_keys
+
+
+def _list_unused(config: Config, causes: set[str]) -> Keys:
+  """Returns the defaults of the keys that these others leave unused."""
+  names = keys.scope(config)
+  return {
+    key.name: key.default
+    for key in keys.KEYS.values()
+    if "." in key.name
+    and causes.intersection(re.findall(r"[\w.]+", key.when))
+    and not keys.evaluate(key.when, names)
+  }
+
+
+def _without(changes: Keys, kept: Collection[str]) -> dict[str, Any]:
+  return {key: value for key, value in changes.items() if key not in kept}
+
+
+def _can_join_learners(config: Config) -> bool:
+  """A loop has its own batch, and an absurd number is left to be refused."""
+  return config.program != OWN_LOOP and 1 < config.learners.count <= 10_000
+
+
+def _join_learners(config: Config, kept: Collection[str]) -> dict[str, Any]:
+  """Returns the keys with which one learner does the work of all."""
+  if "learners.count" in kept:  # These keys describe the learners too.
+    kept = {*kept} - {"learners.count", "learners.batch_size", "data.shards"}
+  if "learners.global_batch" in kept:
+    config = config.with_keys("learners", global_batch=0)
+  learners, total = config.learners, _comparing.count_batch(config)
+  joined = {
+    "learners.count": 1,
+    "learners.batch_size": (total,),
+    "learners.global_batch": 0,
+    "data.shards": 1,
+    "faults": "",  # They name learners that no longer exist.
+  }
+  # A step of a large model must not need more activations than before.
+  is_large = config.init.path or learners.devices[0] > 1
+  parts, rest = divmod(total, max(learners.batch_size[0], 1))
+  if is_large and not rest and "learners.batch_size" not in kept:
+    if config.program == _DEFAULT.program:
+      joined["learners.microbatches"] = (parts * learners.microbatches[0],)
+  return _without(joined, kept)
+
+
+# --- The length ---------------------------------------------------------------
+
+_WARMUP_SHARE_MAX = 0.1
+
+
+def _derive_length(draft: Draft) -> None:
+  """An override of the length replaces the base's limit in the other unit."""
+  given = draft.overrides
+  if not draft.config.stop.epochs:
+    return
+  if "stop.epochs" in given:
+    if "inner.decay" in given and "inner.clock" not in given:
+      raise ConfigError(
+        "--config.stop.epochs sets inner.decay. Leave out one of the two flags."
+      )
+    limits = {"stop.tokens": 0, "stop.rounds": 0, "stop.epoch_tokens": 0}
+    draft.set(_without(limits, given), Source.LENGTH)
+  elif given & {"stop.tokens", "stop.rounds", "inner.decay"}:
+    draft.set({"stop.epochs": 0.0}, Source.LENGTH)
+
+
+def needs_epoch_size(config: Config) -> bool:
+  """Whether the config's length depends on data that is not counted yet."""
+  # Other programs count their own tokens, and so end at stop.tokens.
+  is_built_in = config.program == _DEFAULT.program
+  return is_built_in and config.stop.epochs > 0 and not config.stop.epoch_tokens
+
+
+def with_epoch_size(config: Config, epoch_tokens: int) -> Config:
+  """Finishes a new run's config, once its data has been counted.
+
+  The recipe chooses again, now that it knows the length.
+  """
+  config = amend(config, _convert_epochs(config, epoch_tokens), Source.LENGTH)
+  return from_dict(recipe.reopened(config))
+
+
+def _convert_epochs(config: Config, epoch_tokens: int) -> Keys:
+  """Turns `stop.epochs` into tokens, and fits the inner schedule to them."""
+  inner, changes = config.inner, {"stop.epoch_tokens": epoch_tokens}
+  tokens = max(round(config.stop.epochs * epoch_tokens), 1)
+  if 0 < config.stop.tokens < tokens:
+    return changes  # That limit comes first.
+  changes["stop.tokens"] = tokens
+  if inner.clock == "tokens":
+    warmup = min(inner.warmup, max(int(_WARMUP_SHARE_MAX * tokens), 1))
+    decay = max(tokens, warmup + 1)
+    changes["inner.warmup"], changes["inner.decay"] = warmup, decay
+    changes["inner.cooldown"] = min(inner.cooldown, decay - warmup)
+  return changes
+
+
+# --- The batch of a user's program --------------------------------------------
+
+
+def _derive_program_batch(draft: Draft, learners: Config | None) -> None:
+  """Gives a baseline the samples that its learners' programs really take."""
+  is_variant = learners is None
+  learners = learners or _recall_learners(draft)
+  if learners is None or not batch.has_own_batch(draft.config):
+    return
+  alone = draft.build()  # A bad key is refused before any program is built.
+  learners = dataclasses.replace(learners, algorithm=_DEFAULT.algorithm)
+  try:
+    total = batch.count_batches([learners, alone])[0]
+    (changes,) = batch.list_keys_for(total, [alone])
+  except ConfigError:
+    if is_variant:  # It runs anyway, and its learner warns of a wrong batch.
+      return
+    raise
+  # A batch_size that `_join_learners` has left alone is the user's own.
+  kept = _list_set_with_algorithm(draft) & {"learners.global_batch"}
+  if is_variant:
+    kept &= draft.overrides
+  elif draft.sources.get("learners.batch_size") is not Source.BASELINE:
+    kept.add("learners.batch_size")
+  draft.set(_without(changes, kept), Source.BASELINE)
+
+
+def _recall_learners(draft: Draft) -> Config | None:
+  """Returns the learners of a variant's baseline, unless its batch changed."""
+  if not (sizes := draft.values.get(recipe.BASELINE_OF)):
+    return None
+  learners = {"learners.count": len(sizes), "learners.batch_size": sizes}
+  before = merge(draft.values, learners, {"data.shards": len(sizes)})
+  config, alone = keys.build_unchecked(before), draft.config
+  is_same = _comparing.count_batch(config) == _comparing.count_batch(alone)
+  return config if is_same and alone.learners.count == 1 else None
+
+
+# --- The outer step of joined loops -------------------------------------------
+
+ADAPTIVE_STEP: Keys = {
+  "merge.rule": "average",
+  "outer.name": "adaptive",
+  "outer.learning_rate": 1.0,
+  "outer.momentum": 0.9,
+  "outer.spectral": True,
+}
+
+
+def _choose_adaptive_step(draft: Draft) -> None:
+  """Gives a run the adaptive step, unless the user's keys describe another."""
+  config = draft.config
+  groups = {key.partition(".")[0] for key in draft.overrides}
+  is_usual = config.algorithm == _DEFAULT.algorithm and not config.sync.eager
+  if is_usual and _progress.is_kept(config):
+    if not groups & {"recipe", "outer", "merge"}:
+      draft.set(ADAPTIVE_STEP, Source.LOOP)
+
+
+# --- What a stored run keeps --------------------------------------------------
+
+# A key, the last format in which it had another default, that one and today's.
+_CHANGED_DEFAULTS = (
+  ("codec.down", 4, "none", _DEFAULT.codec.down),
+  ("model.capacity_factor", 10, 1.25, 0.0),
+  ("codec.error_feedback", 12, False, True),  # of `finetune`
+)
+_CHANGED_FOR_GEMMA4 = ("model.scan_layers", 10, False, True)
+_FAIR_BATCH_SINCE = 14
+
+
+def _keep_from_start(draft: Draft, began: Config, its_format: int) -> None:
+  """Lets the command that started a run resume it, also in a later release."""
+  config = draft.build()
+  progress = _progress.adopt(config, began.sync.keep_progress).sync
+  kept: dict[str, Any] = {"sync.keep_progress": progress.keep_progress}
+  is_gemma4 = config.model.preset.startswith("gemma4_")
+  changed = *_CHANGED_DEFAULTS, *[_CHANGED_FOR_GEMMA4] * is_gemma4
+  for key, last_format, earlier, now in changed:
+    if its_format <= last_format and key not in draft.overrides:
+      if (get_value(began, key), get_value(config, key)) == (earlier, now):
+        _logger.info(
+          "This run keeps %s = %r, the default it began with.", key, earlier
+        )
+        kept[key] = earlier
+  if its_format < _FAIR_BATCH_SINCE and config.program != _DEFAULT.program:
+    kept |= _keep_batch(draft, config, began)
+  if needs_epoch_size(config):
+    kept |= _keep_epoch_size(config, began)
+  draft.set(kept, Source.STORED)
+
+
+def _keep_batch(draft: Draft, config: Config, began: Config) -> Keys:
+  """Earlier releases could derive a wrong batch for a program's baseline."""
+  names = "learners.batch_size", "learners.global_batch"
+  if all(draft.sources.get(key) is not Source.BASELINE for key in names):
+    return {}
+  kept = _without({x: get_value(began, x) for x in names}, draft.overrides)
+  if any(get_value(config, key) != value for key, value in kept.items()):
+    _logger.warning(
+      "This baseline keeps the batch that it began with, which may not be the "
+      "%d samples of all learners together. For a fair comparison, start a new "
+      "run.",
+      _comparing.count_batch(config),
+    )
+  return kept
+
+
+def _keep_epoch_size(config: Config, began: Config) -> Keys:
+  if began.stop.epoch_tokens:
+    return _convert_epochs(config, began.stop.epoch_tokens)
+  if not (config.stop.tokens or config.stop.rounds):
+    raise ConfigError(
+      f"stop.epochs = {config.stop.epochs:g}, but this run began without that "
+      "key, so its epochs were not counted. Set stop.tokens instead."
+    )
+  _logger.info("This run began without stop.epochs, so that has no effect.")
+  return {"stop.epochs": 0.0}
+
+
+def _keep_recipe(draft: Draft, launched: Config) -> Config:
+  """Returns the config with the stored values for all it leaves to the recipe.
+
+  A resume may have another budget, and a later release another rule.
+  """
+  config = draft.build()
+  if config.recipe == "none":
+    return config
+  if launched.recipe == "none" and recipe.is_pending(draft.config):
+    # The run began without the recipe, so the config means what it did then.
+    launched = from_dict(draft.values | {"recipe": "none"})
+  kept = recipe.kept(config, launched)
+  changes = keys.differences(config, kept)
+  values = " ".join(f"{x}={new}" for x, (_, new) in changes.items() if "." in x)
+  if values:
+    note = f"The recipe applies only to new runs, so this one keeps {values}."
+    try:
+      from_dict(kept.to_dict())
+    except ConfigError as error:
+      raise ConfigError(f"{error} {note}") from error
+    _logger.info("%s", note)
+  return kept
