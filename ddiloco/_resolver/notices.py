@@ -22,7 +22,8 @@ def describe(config: Config) -> str:
 
 def _describe_baseline(config: Config) -> str:
   sources = _sources.decode(config.sources)
-  if Source.BASELINE not in sources.values():
+  has_own_total = sources.get("learners.global_batch") is Source.USER
+  if has_own_total or Source.BASELINE not in sources.values():
     return ""
   text = (
     f"This baseline takes {_comparing.count_batch(config):,} samples a step"

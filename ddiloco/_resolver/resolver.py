@@ -153,8 +153,12 @@ def _can_join_learners(config: Config) -> bool:
 
 
 def _join_learners(config: Config, kept: Collection[str]) -> dict[str, Any]:
-  """Returns the keys with which one learner does the work of all."""
-  if "learners.count" in kept:  # These keys describe the learners too.
+  """Returns the keys with which one learner does the work of all.
+
+  A `batch_size` among the `kept` keys is that learner's own, unless they also
+  say how many learners there are.
+  """
+  if "learners.count" in kept:
     kept = {*kept} - {"learners.count", "learners.batch_size", "data.shards"}
   if "learners.global_batch" in kept:
     config = config.with_keys("learners", global_batch=0)
@@ -256,13 +260,14 @@ def _derive_program_batch(draft: Draft, learners: Config | None) -> None:
 
 def _recall_learners(draft: Draft) -> Config | None:
   """Returns the learners of a variant's baseline, unless its batch changed."""
-  if not (sizes := draft.values.get(recipe.BASELINE_OF)):
+  sizes = draft.values.get(recipe.BASELINE_OF)
+  if not (sizes and draft.config.algorithm.endswith("data_parallel")):
     return None
   learners = {"learners.count": len(sizes), "learners.batch_size": sizes}
   before = merge(draft.values, learners, {"data.shards": len(sizes)})
   config, alone = keys.build_unchecked(before), draft.config
   is_same = _comparing.count_batch(config) == _comparing.count_batch(alone)
-  return config if is_same and alone.learners.count == 1 else None
+  return config if is_same else None
 
 
 # --- The outer step of joined loops -------------------------------------------
@@ -312,7 +317,7 @@ def _keep_from_start(draft: Draft, began: Config, its_format: int) -> None:
           "This run keeps %s = %r, the default it began with.", key, earlier
         )
         kept[key] = earlier
-  if its_format < _FAIR_BATCH_SINCE and config.program != _DEFAULT.program:
+  if its_format < _FAIR_BATCH_SINCE:
     kept |= _keep_batch(draft, config, began)
   if needs_epoch_size(config):
     kept |= _keep_epoch_size(config, began)
@@ -320,12 +325,15 @@ def _keep_from_start(draft: Draft, began: Config, its_format: int) -> None:
 
 
 def _keep_batch(draft: Draft, config: Config, began: Config) -> Keys:
-  """Earlier releases could derive a wrong batch for a program's baseline."""
-  names = "learners.batch_size", "learners.global_batch"
-  if all(draft.sources.get(key) is not Source.BASELINE for key in names):
+  """Earlier releases derived a baseline's batch before the overrides."""
+  names = (
+    f"learners.{x}" for x in ("batch_size", "global_batch", "microbatches")
+  )
+  kept = {key: get_value(began, key) for key in names}
+  changed = {key for key, x in kept.items() if get_value(config, key) != x}
+  if Source.BASELINE not in draft.sources.values() or changed & draft.overrides:
     return {}
-  kept = _without({x: get_value(began, x) for x in names}, draft.overrides)
-  if any(get_value(config, key) != value for key, value in kept.items()):
+  if changed - {"learners.microbatches"}:
     _logger.warning(
       "This baseline keeps the batch that it began with, which may not be the "
       "%d samples of all learners together. For a fair comparison, start a new "

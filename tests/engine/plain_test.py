@@ -23,10 +23,11 @@ from ddiloco.live import workdir as workdir_lib
 from ddiloco.protocol import faults
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.replay import history as history_lib
-from ddiloco.replay._plain import training
+from ddiloco.replay._plain import settings, training
 from ddiloco.sim import train
 from experiments import plain_diloco
 from tests.launch.commands import SMALL, assert_user_error, done, launch
+from tests.launch.spelling_test import config_of
 from tests.live import processes
 
 FILE = pathlib.Path(plain_diloco.__file__)
@@ -155,6 +156,23 @@ def test_the_adaptive_step_agrees_with_the_engine(tmp_path):
   assert max(trust for *_, trust in bound.syncer._past.values()) == 1
 
 
+@pytest.mark.soak
+def test_the_papers_settings_agree_with_the_engine(tmp_path):
+  paper = {
+    "outer.spectral": False,
+    "codec.up": "bf16",
+    "codec.down": "none",
+    "codec.error_feedback": False,
+    "sync.keep_progress": False,
+  }
+  engine = Engine(tmp_path, **paper)
+  settings.check(engine.config, ())
+  bound = Bound(FILE, engine)
+  list(bound.follow(engine.history))
+  # Without the rounding, an update's error would be above 1e-3.
+  assert all(np.median(x) < 1e-4 for x in bound.errors.values())
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
   "old, new, where",
@@ -250,3 +268,46 @@ def test_a_file_that_is_no_copy_is_refused(tmp_path):
   for name, words in ("empty.py", "lacks Learner, Syncer"), ("no.py", "be run"):
     flags = f"--workdir={tmp_path}/run", f"--compute={tmp_path / name}"
     assert_user_error(launch("simulate", SMALL, *flags), words)
+
+
+def write_copy(folder, *edits):
+  text = FILE.read_text()
+  for old, new in edits:
+    assert text.count(old) == 1
+    text = text.replace(old, new)
+  (folder / "mine.py").write_text(text)
+  return str(folder / "mine.py")
+
+
+def test_an_edit_takes_effect_or_is_reported(tmp_path, caplog):
+  def load(file, *flags):
+    names, config = runpy.run_path(str(file)), config_of(*flags)
+    settings.configure(names, config)
+    return settings.choose_edits(names["Settings"], config)
+
+  assert load(FILE, "sync.interval_steps=6") == {} and not caplog.text
+  rate = "outer_rate: float = 1.0", "outer_rate: float = 0.01"
+  file = write_copy(tmp_path, rate, ("delay: int = 2", "delay: int = 5"))
+  assert load(file) == {"outer_rate": 0.01}
+  assert "delay in train has no effect" in caplog.text
+  assert load(file, "outer.learning_rate=0.5") == {}
+  assert "Settings.outer_rate has no effect" in caplog.text
+  with pytest.raises(ConfigError, match="Learner has no bf16"):  # as in 0.6.0
+    load(write_copy(tmp_path, ("bf16 = False", "")), "codec.up=bf16")
+
+
+@pytest.mark.slow
+def test_a_copy_gets_its_edits_the_options_and_the_interval(tmp_path):
+  send, step = "    return Update(", "    eta, mu = "
+  file = write_copy(
+    tmp_path,
+    ("outer_rate: float = 1.0", "outer_rate: float = 0.01"),
+    (send, f'    print("got", OPTIONS["pull"] * self.interval)\n{send}'),
+    (step, f'    print("rate", self.settings.outer_rate)\n{step}'),
+  )
+  keys = "options.pull=0.5 options.pul=1 sync.interval_steps=5 stop.rounds=6"
+  flags = [f"--config.{key}" for key in keys.split()]
+  where = f"--workdir={tmp_path}/run", f"--compute={file}"
+  result = done("simulate", SMALL, *flags, *where)
+  assert "got 2.5\n" in result.out and "rate 0.01\n" in result.out
+  assert result.err.count("does not read") == 1 and '["pul"]' in result.err

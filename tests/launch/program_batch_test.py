@@ -89,6 +89,15 @@ def test_the_baseline_and_the_page_have_the_real_batch(tmp_path, file):
 
 
 @pytest.mark.soak
+def test_a_program_that_a_flag_names_is_asked():
+  program = f"program={KEYS['program']}"
+  flagged = config_of("algorithm=data_parallel", program)
+  assert flagged.learners.global_batch == 3 * Fixed.samples_per_step
+  variant = config_of(program, config="quickstart:data_parallel")
+  assert variant.learners == flagged.learners
+
+
+@pytest.mark.soak
 def test_a_study_shares_the_real_batch():
   def resolve(keys):
     return from_dict(KEYS | {"learners": {"count": keys["learners.count"]}})

@@ -14,34 +14,43 @@ KEYS, *LINES = map(json.loads, cases.RECORD.read_text().splitlines())
 PARTS = 20
 
 
-def check_new_run(words, recorded):
-  """Only a baseline may differ, and only where its batch was wrong."""
+def summarize(config, recorded):
+  """With one learner, the quorums 0 and 1 are the same."""
+  summary = cases.summarize(config, KEYS)
+  if summary[0] != recorded[0] and config.learners.count == 1:
+    return cases.summarize(config.with_keys("sync", quorum_min=0), KEYS)
+  return summary
+
+
+def check_new_run(base, words, recorded):
+  """Returns 0.6.0's config. Only the batch of a baseline may differ from it."""
   config = start(words)
-  digest, *batch = cases.summarize(config, KEYS)
+  digest, *batch = summarize(config, recorded)
   assert digest == recorded[0], words
-  before = config.with_keys(
-    "learners",
-    batch_size=tuple(recorded[1]),
-    global_batch=recorded[2],
-    microbatches=tuple(recorded[3]),
-  )
+  keys = dict(zip(cases.BATCH, recorded[1:], strict=True))
+  before = place.changed(config, {"learners": keys})
   if batch != recorded[1:]:
-    print("corrected:", *words, recorded[1:], batch)
     assert config.algorithm.endswith("data_parallel"), words
+  if cases.count_samples(config) != cases.count_samples(before):
+    learners = parse([f"--config={base.partition(':')[0]}"]).learners.count
+    alone = config.with_keys("learners", global_batch=0)
+    assert cases.count_samples(config) == learners * cases.count_samples(alone)
   return before
 
 
 def check_drawn(folder, seed, as_flags, resumed, as_file, joined):
   base, keys, later = cases.draw(seed)
   if as_flags:
-    began = check_new_run(cases.list_flags(base, keys), as_flags)
+    began = check_new_run(base, cases.list_flags(base, keys), as_flags)
   if resumed:
     words = cases.list_flags(base, keys | later)
     config = parse(words, resolver.StoredRun(began, began, 13))
     check_resumable(began, config)
-    assert cases.summarize(config, KEYS) == resumed, words
+    assert summarize(config, resumed) == resumed, words
   if as_file:
-    check_new_run([f"--config={cases.write_file(folder, base, keys)}"], as_file)
+    check_new_run(
+      base, [f"--config={cases.write_file(folder, base, keys)}"], as_file
+    )
   if joined:
     config = place.new_config(cases.nest(keys))
     if config.outer.name == "adaptive":  # the default since 0.7.0
@@ -58,4 +67,4 @@ def test_the_recorded_values_stay(tmp_path, part):
     if isinstance(case, int):
       check_drawn(tmp_path, case, *results)
     else:
-      check_new_run(case, *results)
+      check_new_run(case[0].partition("=")[2], case, *results)

@@ -9,6 +9,7 @@ import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from ddiloco._resolver.draft import merge
 from ddiloco.config import ConfigError
 from ddiloco.config.keys import KEYS
 from ddiloco.config.schema import flatten
@@ -33,7 +34,7 @@ def share(
     item = exchange.get(keys.LOOP_SETTINGS)
     earlier = _decode(item.value) if item else {}
     _refuse_conflicts(earlier, own)
-    check(merged := _merge(earlier, own))
+    check(merged := merge(earlier, own))
     if merged == earlier or exchange.compare_and_swap(
       keys.LOOP_SETTINGS,
       wire.frame(_KIND, merged),
@@ -67,11 +68,3 @@ def _refuse_conflicts(earlier: Settings, own: Settings) -> None:
         f"{theirs[key]!r:.80}. Pass the same value, or name another place. If "
         f"that script is gone, delete {keys.LOOP_SETTINGS} in the exchange."
       )
-
-
-def _merge(earlier: Settings, own: Settings) -> Settings:
-  merged = dict(earlier)
-  for name, value in own.items():
-    are_groups = isinstance(merged.get(name), dict) and isinstance(value, dict)
-    merged[name] = merged[name] | value if are_groups else value
-  return merged
