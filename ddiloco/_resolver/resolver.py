@@ -160,6 +160,10 @@ def _join_learners(config: Config, kept: Collection[str]) -> dict[str, Any]:
   """
   if "learners.count" in kept:
     kept = {*kept} - {"learners.count", "learners.batch_size", "data.shards"}
+  # A global batch that the devices cannot share equally needs padding.
+  ways = config.learners.devices[0] // max((*config.learners.mesh[2:3], 1))
+  if config.learners.global_batch % max(ways, 1):
+    kept = {*kept, "learners.global_batch"}
   if "learners.global_batch" in kept:
     config = config.with_keys("learners", global_batch=0)
   learners, total = config.learners, _comparing.count_batch(config)

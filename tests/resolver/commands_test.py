@@ -30,5 +30,6 @@ def test_a_fetched_config_takes_overrides_at_once(tmp_path):
 
   assert start("b", "a/exchange", "learners.batch_size=4").code == 0
   assert read_config(tmp_path / "b").stop.rounds == 2
-  assert_user_error(start("c", "a/exchange", "seed=5"), "seed = 5, but the run")
+  refused = start("c", "a/exchange", "seed=5")
+  assert refused.code == 2 and "seed = 5, but the run" in refused.err
   assert_user_error(start("d", "empty", "seed=5"), "there is no run")

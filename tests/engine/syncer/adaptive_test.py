@@ -5,6 +5,7 @@ import numpy as np
 import pytest
 
 from ddiloco._comparison import configs
+from ddiloco._resolver import draft, resolver
 from ddiloco.algo import codecs
 from ddiloco.algo._kernels import partition
 from ddiloco.config import Config, ConfigError
@@ -107,7 +108,9 @@ def test_a_tensor_that_is_cut_takes_the_same_step(monkeypatch, chunk):
 
 @pytest.mark.slow
 def test_a_run_replays_across_a_take_over_and_from_a_snapshot(tmp_path):
-  config = make_config(**place._ADAPTIVE_STEP, snapshot={"every_rounds": 18})
+  config = make_config(
+    **draft.merge({}, resolver.ADAPTIVE_STEP), snapshot={"every_rounds": 18}
+  )
   store = runs.train(tmp_path, config, seed=0, faults=runs.DEATHS)
   assert max(x.epoch for x in runs.commits(store).values()) > 1
   for since in None, 54:  # Both learners are part of that snapshot.
