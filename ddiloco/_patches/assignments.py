@@ -3,7 +3,8 @@
 Configs begin with every key at its default, so a value alone does not show
 whether the user set it: `config.outer.momentum = 0.0` changes nothing. In a
 tracked config, it also adds "outer.momentum" to `recipe_keeps`. That is an
-ordinary key, so every kind of copy has it.
+ordinary key, so every kind of copy has it. The resolver reads all assignments
+from it, and leaves only those that concern the recipe.
 
 Only groups that list all of their keys need this. In any other group, each key
 that is present counts as set.

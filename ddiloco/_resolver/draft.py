@@ -37,7 +37,7 @@ class Draft:
       self.set_keys = self.overrides | recipe.list_set_keys(config, self.values)
     if not self.sources:
       self.sources = dict.fromkeys(_sources.list_changed(config), Source.CONFIG)
-    # A variant has the keys that its algorithm fixes, and the user had no say.
+    # A variant assigns the keys that its algorithm fixes, as a user would.
     fixed = named("algorithm", config.algorithm, ALGORITHMS).fixed
     for key in sorted(self.set_keys):
       self.sources[key] = Source.ALGORITHM if key in fixed else Source.USER

@@ -1321,10 +1321,8 @@ class Config:
 
   @property
   def digest(self) -> str:
-    """SHA-256 of the canonical JSON of this config, without `sources`."""
-    values = self.to_dict()
-    del values["sources"]
-    text = json.dumps(values, sort_keys=True)
+    """SHA-256 of the canonical JSON of this config, with empty `sources`."""
+    text = json.dumps(self.to_dict() | {"sources": ""}, sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()
 
 

@@ -200,7 +200,8 @@ def _config(where: LifeKeys, header: tape.Header, started: Config) -> Config:
   config = _parsed(header.config, f"the event log of {where.name}")
   # Of the stored text: this release may have keys that the tape's had not.
   values = json.loads(header.config)
-  values.pop("sources", None)  # as in `Config.digest`
+  if "sources" in values:
+    values["sources"] = ""  # as in `Config.digest`
   stored = json.dumps(values, sort_keys=True)
   digest = wire.sha256(stored.encode())
   if digest != header.config_sha256:

@@ -17,7 +17,7 @@ import pytest
 
 from ddiloco import configs
 from ddiloco._resolver import resolver
-from ddiloco.config import ConfigError, from_dict
+from ddiloco.config import Config, ConfigError, from_dict
 from ddiloco.engine.syncer_arrays import SyncerArrays
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.protocol import faults
@@ -305,9 +305,14 @@ def test_a_copy_gets_its_edits_the_options_and_the_interval(tmp_path):
     (send, f'    print("got", OPTIONS["pull"] * self.interval)\n{send}'),
     (step, f'    print("rate", self.settings.outer_rate)\n{step}'),
   )
-  keys = "options.pull=0.5 options.pul=1 sync.interval_steps=5 stop.rounds=6"
+  keys = "options.pull=0.5 sync.interval_steps=5 stop.rounds=6"
   flags = [f"--config.{key}" for key in keys.split()]
   where = f"--workdir={tmp_path}/run", f"--compute={file}"
   result = done("simulate", SMALL, *flags, *where)
   assert "got 2.5\n" in result.out and "rate 0.01\n" in result.out
-  assert result.err.count("does not read") == 1 and '["pul"]' in result.err
+
+
+def test_an_option_that_the_copy_does_not_read_is_named(caplog):
+  config = Config(options={"pull": 1, "pul": 2})
+  settings.warn_of_unread_options("x *= OPTIONS['pull']", config)
+  assert caplog.messages == ['The copy does not read OPTIONS["pul"].']

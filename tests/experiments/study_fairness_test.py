@@ -118,7 +118,8 @@ def test_only_the_differences_that_the_grid_does_not_name_are_announced():
     "derived": OWN_RULE | {"derived": ("outer",)},
     "small": {"learners.batch_size": (2,)},
   }
-  streaming, derived, small = announced(arms)
+  shared, streaming, derived, small = announced(arms)
+  assert shared.endswith("as published: outer.spectral=True instead of False")
   assert streaming.startswith('"streaming" also differs from "default" in: ')
   assert "merge.rule average vs. rda" in streaming and "outer" not in streaming
   assert "outer.spectral False vs. True" in derived

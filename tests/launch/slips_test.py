@@ -49,7 +49,8 @@ def test_a_runs_own_config_starts_another_run(dry, tmp_path):
   assert "does not adapt them" in done("simulate", *given, *flags).err
   expected = stored(first)
   expected["learners"]["count"] = 2
-  assert stored(tmp_path) == expected
+  sources = expected["sources"].replace("user:", "user: learners.count")
+  assert stored(tmp_path) == expected | {"sources": sources}
 
 
 @pytest.mark.slow
