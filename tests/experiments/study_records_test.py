@@ -115,6 +115,7 @@ def earlier_key(run):
   defaults, changes = flatten(Config().to_dict()) | dict(study.AS_PUBLISHED), []
   for arguments in filter(None, (run.arguments, run.then)):
     keys = flatten(study._resolved(arguments).to_dict())
+    del keys["sources"]  # It is no setting.
     # One study sets this key for some runs, which the hash then covers.
     is_kept = "--config.sync.keep_progress=True" in arguments
     published = {**study.AS_PUBLISHED, "sync.keep_progress": is_kept}
