@@ -4,18 +4,24 @@
   ddiloco goodput --learners=8 --chips=1.2e6 --mtbi_years=1
   ddiloco goodput --learners=4 --chips=8192 --failures=log.csv
 
+The paper's learners are elastic: they continue with fewer slices. A live
+learner restarts instead, so further rows show learners and a data-parallel job
+that restart.
+
 The defaults are this project's fit to the paper's Table 1 (see
 experiments/goodput), not values from its authors.
 """
 
 import dataclasses
+import itertools
 import pathlib
 
 from absl import flags
 
 from ddiloco.config import ConfigError
 from ddiloco.planning import goodput, pages
-from ddiloco.planning.failures import read_log
+from ddiloco.planning.assumptions import Assumptions
+from ddiloco.planning.failures import Outage, read_log
 from ddiloco.protocol import faults as faults_lib
 
 from . import command
@@ -46,17 +52,35 @@ FAULTS = command.Output(
 )
 OUTPUT = command.Output("output", "File for the results, as JSON.")
 PAGE = command.Output("page", "File for the plots, as HTML.")
+_RESTARTING_LEARNERS = (1, 2, 4, 8, 16, 32)  # with --table
+_KINDS = (
+  "Elastic learners, as in the paper, continue with fewer slices. Live "
+  "learners cannot, so the rows that restart describe them."
+)
 
 
 def main() -> None:
   """Simulates, prints, and writes what is asked for."""
   cluster = _cluster()
-  rows = _simulate(cluster)
-  print(goodput.text(rows))
+  if TABLE.value and (FAILURES.value or FAULTS.given):
+    raise ConfigError(
+      "--table covers many clusters, but --failures and --faults describe "
+      "one. Give either --table or those flags."
+    )
+  seeds, log = range(SEED.value, SEED.value + SEEDS.value), _read_log(cluster)
+  rows = _simulate(cluster, seeds, log)
+  restarting = _simulate_restarts(cluster, seeds, log)
+  shown = list({(x.kind, x.chips): x for x in rows + restarting}.values())
   note = goodput.note(cluster, HOURS.value, SEEDS.value, FAILURES.value)
-  print(f"\n{note}")
-  OUTPUT.write({"rows": list(map(dataclasses.asdict, rows)), "made_with": note})
-  PAGE.write(pages.goodput(rows, note))
+  print(f"{goodput.text(shown)}\n\n{_KINDS}\n{note}")
+  OUTPUT.write(
+    {
+      "rows": list(map(dataclasses.asdict, rows)),
+      "restarting": list(map(dataclasses.asdict, restarting)),
+      "made_with": note,
+    }
+  )
+  PAGE.write(pages.goodput(shown, f"{_KINDS} {note}"))
 
 
 def _cluster() -> goodput.Cluster:
@@ -71,25 +95,48 @@ def _cluster() -> goodput.Cluster:
   return CLUSTER(chips=int(chips), slices=slices)
 
 
-def _simulate(cluster: goodput.Cluster) -> list[goodput.Row]:
-  seeds = range(SEED.value, SEED.value + SEEDS.value)
-  if TABLE.value and (FAILURES.value or FAULTS.given):
-    raise ConfigError(
-      "--table covers many clusters, but --failures and --faults describe "
-      "one. Give either --table or those flags."
-    )
+def _read_log(cluster: goodput.Cluster) -> list[Outage] | None:
+  if not (path := FAILURES.value):
+    return None
+  try:
+    text = pathlib.Path(path).read_text(encoding="utf-8-sig")
+  except (OSError, UnicodeDecodeError) as error:
+    raise ConfigError(f"--failures={path} cannot be read: {error}") from error
+  return read_log(text, chips=cluster.chips)
+
+
+def _simulate(
+  cluster: goodput.Cluster, seeds: range, log: list[Outage] | None
+) -> list[goodput.Row]:
   if TABLE.value:
     return goodput.table(cluster, hours=HOURS.value, seeds=seeds)
-  log, path = None, FAILURES.value
-  if path:
-    try:
-      text = pathlib.Path(path).read_text(encoding="utf-8-sig")
-    except (OSError, UnicodeDecodeError) as error:
-      raise ConfigError(f"--failures={path} cannot be read: {error}") from error
-    log = read_log(text, chips=cluster.chips)
   outcome = goodput.simulate(cluster, hours=HOURS.value, seeds=seeds, log=log)
   FAULTS.write(faults_lib.to_json(goodput.fault_script(outcome)))
   return [goodput.describe(outcome)]
+
+
+def _simulate_restarts(
+  cluster: goodput.Cluster, seeds: range, log: list[Outage] | None
+) -> list[goodput.Row]:
+  """The rows of a data-parallel job and of learners that restart."""
+  if not flags.FLAGS["restart_s"].present:
+    cluster = dataclasses.replace(cluster, restart_s=Assumptions.restart_s)
+  counts, sizes = sorted({1, cluster.learners}), [cluster.chips]
+  if TABLE.value:
+    counts = [x for x in _RESTARTING_LEARNERS if x <= cluster.slices]
+    sizes = goodput.CHIPS
+  of_one_job = log and [outage._replace(learner=0) for outage in log]
+  rows = []
+  for learners, chips in itertools.product(counts, sizes):
+    changes = {"learners": learners, "chips": chips, "elastic": False}
+    outcome = goodput.simulate(
+      dataclasses.replace(cluster, **changes),
+      hours=HOURS.value,
+      seeds=seeds,
+      log=log if learners > 1 else of_one_job,
+    )
+    rows.append(goodput.describe(outcome))
+  return rows
 
 
 if __name__ == "__main__":

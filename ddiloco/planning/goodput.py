@@ -76,7 +76,8 @@ class Cluster(Checked):
   )
   restart_s: float = key(
     0.0,
-    "if not elastic: seconds from the last slice's return to the next step",
+    "if not elastic: seconds from the last slice's return to the next step. "
+    "Without this flag, the rows of restarting learners assume 120",
     "0 <= x < inf",
   )
   checkpoint_s: float = key(
@@ -392,13 +393,19 @@ class Row:
   goodput_ci95: float | None  # None: there was one seed
   uptime: float
   uptime_ci95: float | None
+  restart_s: float = 0.0  # of learners that are not elastic
 
   @property
   def kind(self) -> str:
     """What such a run is called."""
-    if self.learners > 1:
-      return f"{self.learners} decoupled learners"
-    return f"data-parallel, {'' if self.elastic else 'not '}elastic"
+    how = "elastic" if self.elastic else "not elastic"
+    if self.restart_s:
+      how = f"restarting in {self.restart_s:g} s"
+    if self.learners == 1:
+      return f"data-parallel, {how}"
+    return f"{self.learners} decoupled learners" + f", {how}" * (
+      not self.elastic
+    )
 
 
 def describe(outcome: Outcome) -> Row:
@@ -412,6 +419,7 @@ def describe(outcome: Outcome) -> Row:
     half_width(goodput),
     float(uptime.mean()),
     half_width(uptime),
+    0.0 if cluster.elastic else cluster.restart_s,
   )
 
 

@@ -114,6 +114,18 @@ def test_one_cluster_and_its_faults(tmp_path):
   faults.check(script, learners=4, stop_rounds=None, live=False)
 
 
+def test_restarting_learners_stand_beside_elastic_ones(tmp_path):
+  output = tmp_path / "goodput.json"
+  text = done("goodput", "--slice_chips=37500", f"--output={output}").out
+  assert "8 decoupled learners, restarting in 120 s" in text
+  found = json.loads(output.read_text())
+  assert [row["elastic"] for row in found["rows"]] == [True]
+  assert [row["learners"] for row in found["restarting"]] == [1, 8]
+  for row in found["restarting"]:
+    up_s = row["learners"] * 365 * 86400 / 1.2e6
+    assert row["goodput"] == pytest.approx(up_s / (up_s + 80 + 120), abs=0.01)
+
+
 def test_a_log_is_what_fails(tmp_path):
   log = tmp_path / "log.csv"
   log.write_text("start,end,chips\n0,3600,4096\n")
