@@ -155,7 +155,9 @@ def commands(slices: list[chips.Slice]) -> list[list[str]]:
   for i, slice_ in enumerate(slices):
     role = ["learner", f"--learner={i}"]
     role += ["--process=auto"] * (slice_.hosts > 1)
-    jobs.append(run.submit(f"learner-{i}", places[i] + machines[i], role))
+    cache = placement.choose_cache(checkpoints, i, has_key=bool(run.secret))
+    place = places[i] + machines[i]
+    jobs.append(run.submit(f"learner-{i}", place, role, cache))
   return jobs
 
 

@@ -15,6 +15,7 @@ from absl import flags
 from ddiloco import config as config_lib
 from ddiloco.live import log
 from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._stored_run import consent
 from ddiloco.types import Exit
 
 from . import command, common
@@ -44,6 +45,7 @@ def main() -> int:
     own.append(common.config(workdir))
     config_lib.check_resumable(history.config, own[0])
   history = _consent.allowed(history, *own, decisions_only=DECISIONS_ONLY.value)
+  consent.announce_paths(history.config, *own)
   if history.genesis.has_arrays and history.shapes:
     shapes.set_environment(history.shapes[0])
   common.prepare_jax(1, 1, workdir / "cache")

@@ -5,7 +5,7 @@ import collections
 import dataclasses
 import shlex
 import signal
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from ddiloco._cloud import placement
 from ddiloco.live._restarts.policy import FINAL_CODES
@@ -65,26 +65,38 @@ class Jobs:
   env: Sequence[tuple[str, str]] = ()  # the learners' environment variables
 
   def submit(
-    self, role: str, place: Sequence[str], command: Sequence[str]
+    self,
+    role: str,
+    place: Sequence[str],
+    command: Sequence[str],
+    defaults: Mapping[str, str] | None = None,
   ) -> list[str]:
-    """The command that submits one job. `place` names cluster and machine."""
+    """The command that submits one job.
+
+    `place` names its cluster and machine. `defaults` are environment variables
+    that apply unless the image, the pod or `env` sets them.
+    """
+    script = self._script(command, defaults or {})
     return [
       *("gcluster", "job", "submit"),
       f"--name={name_of(self.exchange)}-{role}",
       *place,
       f"--image={self.image}",
       # Kubernetes expands $(NAME) in a command, and reads $$ as $.
-      f"--command={self._script(command).replace('$', '$$')}",
+      f"--command={script.replace('$', '$$')}",
       f"--restart-on-exit-codes={','.join(map(str, RESTART_CODES))}",
       *self.options,
     ]
 
-  def _script(self, command: Sequence[str]) -> str:
+  def _script(self, command: Sequence[str], defaults: Mapping[str, str]) -> str:
     """What bash runs in the pod."""
     name, *flags = command
     words = ["python", "-m", "ddiloco", name, *self.config_flags]
     words += [f"--exchange={self.exchange}", f"--workdir={self.workdir}"]
-    steps = []
+    steps = [
+      f"export {variable}=${{{variable}-{shlex.quote(value)}}}"
+      for variable, value in defaults.items()
+    ]
     if self.resolved_config:
       encoded = base64.b64encode(self.resolved_config).decode()
       file = shlex.quote(f"{self.workdir}/{RESOLVED}")

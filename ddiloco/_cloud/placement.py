@@ -103,3 +103,23 @@ def checkpoints(given: str, exchange: str, locations: Sequence[str]) -> str:
     "each island's region, and name them with --config.live.checkpoints="
     "'gs://NAME-{learner}/run'."
   )
+
+
+def choose_cache(
+  checkpoints: str, learner: int, *, has_key: bool
+) -> dict[str, str]:
+  """The variables that keep a learner's compiled programs in a bucket.
+
+  A new pod or VM has an empty disk, and of an island's hosts only the first
+  writes compiled programs. Those are code, so a run with a key, which distrusts
+  its buckets, keeps none there. For the same reason, a learner never derives
+  the folder from its config, which it may have taken from the exchange.
+  """
+  if has_key or not checkpoints.startswith("gs://"):
+    return {}
+  folder = checkpoints.replace("{learner}", str(learner)).rstrip("/")
+  return {
+    "JAX_COMPILATION_CACHE_DIR": f"{folder}/compiled",
+    # An upload takes longer than compiling a small program.
+    "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "1.0",
+  }

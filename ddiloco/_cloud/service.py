@@ -7,7 +7,7 @@ import sys
 import threading
 import time
 
-from ddiloco._cloud import staging
+from ddiloco._cloud import placement, staging
 from ddiloco._cloud.deployment import EVALUATOR, Ending, KeeperRecord
 from ddiloco._cloud.host import SELFTESTS, Host, tolerant
 from ddiloco._cloud.shared_progress import SharedProgress
@@ -139,7 +139,12 @@ class Service:
     defaults = {"JAX_PLATFORMS": "tpu,cpu", "TPU_LOG_DIR": "disabled"}
     environment = {**defaults, **os.environ}
     if self._machine is not None and self._machine.is_slice:
-      environment.update(self._deployment.env)
+      cache = placement.choose_cache(
+        self._host.config.live.checkpoints,
+        self._machine.number,
+        has_key=bool(self._deployment.secret),
+      )
+      environment = cache | environment | dict(self._deployment.env)
     environment[PARENT_VARIABLE] = str(os.getpid())
     environment |= self._progress.marker.environment
     self._must_restart = False

@@ -137,8 +137,7 @@ class Stage:
       if count > 1:
         flags += [f"--process={i}", f"--coordinator={coordinator}"]
       commands.append([*self._command("learner", port, settings), *flags])
-    bind = {"JAX_COORDINATOR_BIND_ADDRESS": coordinator}
-    return self._start(name, commands, bind)
+    return self._start(name, commands)
 
   def use_config(self, config: Config) -> None:
     """Sets the config of the processes that are started from now on."""
@@ -174,12 +173,7 @@ class Stage:
       f"--exchange={server.url(port)}",
     ]
 
-  def _start(
-    self,
-    name: str,
-    commands: Sequence[Sequence[str]],
-    variables: dict[str, str] | None = None,
-  ) -> Actor:
+  def _start(self, name: str, commands: Sequence[Sequence[str]]) -> Actor:
     inherited = {
       variable: value
       for variable, value in os.environ.items()
@@ -195,7 +189,7 @@ class Stage:
           stdin=subprocess.PIPE,  # Its end tells them that this process died.
           stdout=log,
           stderr=log,
-          env=inherited | ENVIRONMENT | (variables or {}),
+          env=inherited | ENVIRONMENT,
           start_new_session=True,  # Ctrl-C is for this process alone.
         )
         actor.processes.append(process)

@@ -197,7 +197,11 @@ class OwnSyncer:
   """
 
   def __init__(
-    self, live: LiveConfig, workdir: pathlib.Path, arguments: list[str]
+    self,
+    live: LiveConfig,
+    workdir: pathlib.Path,
+    arguments: list[str],
+    environment: dict[str, str] | None = None,
   ):
     """Starts it; `arguments` are the flags that bring it to the run."""
     name = f"standby {os.getpid()}"
@@ -206,7 +210,7 @@ class OwnSyncer:
       name,
       ["-m", _shipped.command_module("syncer"), "--standby", *arguments],
       workdir / "logs" / f"{name.replace(' ', '-')}.log",
-      environment=_shipped.user_path(),
+      environment=_shipped.user_path() | (environment or {}),
     )
     self._stop = threading.Event()
     self.error = ""  # why there is none any more

@@ -15,6 +15,7 @@ import threading
 import warnings
 from collections.abc import Iterator
 
+from ddiloco.engine._user_code import importing
 from ddiloco.live.log import logger
 
 FOLDER = "JAX_COMPILATION_CACHE_DIR"
@@ -39,7 +40,7 @@ def keep(threads: str, of_run: pathlib.Path) -> None:
   """
   folder = os.environ.get(FOLDER)
   if folder is None:
-    folder = _folder_of_user() or of_run
+    folder = _folder_of_user() or ("" if importing.is_confined() else of_run)
   if folder:
     # XLA compiles for a number of threads, which JAX's keys do not tell.
     folder = os.path.join(folder, f"threads-{threads}")
@@ -77,19 +78,6 @@ def _keep_meanwhile(threads: str) -> Iterator[None]:
         for name, value in before.items():
           jax.config.update(name, value)
         compilation_cache.reset_cache()
-
-
-def _keep_with_checkpoints(checkpoints: str, learner: int) -> None:
-  """Chooses a folder in the checkpoints' bucket, if `live.checkpoints` is one.
-
-  A new pod or VM has an empty disk, and of an island's hosts only the first
-  writes compiled programs. Call this before `keep`; the environment wins.
-  """
-  if checkpoints.startswith("gs://") and FOLDER not in os.environ:
-    bucket = checkpoints.replace("{learner}", str(learner)).rstrip("/")
-    os.environ[FOLDER] = f"{bucket}/compiled"
-    # An upload takes longer than compiling a small program.
-    os.environ.setdefault("JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS", "1.0")
 
 
 def _folder_of_user() -> pathlib.Path | None:

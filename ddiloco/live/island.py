@@ -198,6 +198,8 @@ def join(
     coordinator,
     processes,
     process,
+    # By default, this service without authentication is on all interfaces.
+    coordinator_bind_address=coordinator if _is_loopback(coordinator) else None,
     initialization_timeout=round(meet_s) + _HEARTBEAT_S,
     heartbeat_timeout_seconds=_HEARTBEAT_S,
     shutdown_timeout_seconds=round(_SILENCE_S),
@@ -441,7 +443,11 @@ def _broadcast(value: Any) -> Any:
 
 def _is_one_machine() -> bool:
   """Whether the processes have met at a loopback address."""
-  host = coordination.address().rpartition(":")[0]
+  return _is_loopback(coordination.address())
+
+
+def _is_loopback(address: str | None) -> bool:
+  host = (address or "").rpartition(":")[0]
   try:
     return ipaddress.ip_address(host.strip("[]")).is_loopback
   except ValueError:

@@ -19,6 +19,14 @@ if [ "$1" = setup ]; then
     ".[$2,safetensors]"
 fi
 
+# A new machine has an empty disk, so learners keep compiled programs in the
+# bucket. Those are code, and a run with a key distrusts its buckets.
+if [[ $CHECKPOINTS == gs://* && $* != *--run_key_file* && $* =~ --learner=([0-9]+) ]]; then
+  near=${CHECKPOINTS//"{learner}"/${BASH_REMATCH[1]}}
+  export JAX_COMPILATION_CACHE_DIR=${JAX_COMPILATION_CACHE_DIR-${near%/}/compiled}
+  export JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS=1.0
+fi
+
 # With cuda named, JAX fails where it would fall back to the CPU.
 export JAX_PLATFORMS=${JAX_PLATFORMS:-cuda,cpu}
 exec "$home/venv/bin/python" -m ddiloco "$@" \

@@ -39,6 +39,11 @@ done
 
 flags=$(printf '%q ' "--config=$CONFIG" "--exchange=$EXCHANGE" \
   "--config.live.checkpoints=$CHECKPOINTS" "--learner=$learner" "${@:5}")
+# Compiled programs are code, and a run with a key distrusts its buckets.
+near=${CHECKPOINTS//"{learner}"/$learner}
+cache="JAX_COMPILATION_CACHE_DIR=$(printf %q "${near%/}/compiled")"
+cache+=" JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS=1.0"
+[[ $near == gs://* && $flags != *--run_key_file* ]] || cache=
 # The commit's lock fixes the packages, and its date fixes libtpu.
 gcloud compute tpus tpu-vm ssh "$name" --zone="$zone" --worker=all --command="
   set -e
@@ -51,7 +56,7 @@ gcloud compute tpus tpu-vm ssh "$name" --zone="$zone" --worker=all --command="
     --constraint source/requirements.lock \
     --exclude-newer \$(git -C source log -1 --format=%cI) \
     './source[tpu,gcs,safetensors]'
-  export TPU_LOG_DIR=disabled
+  export TPU_LOG_DIR=disabled $cache
   for pause in 0 10 20 40 60 60; do
     sleep \$pause
     code=0

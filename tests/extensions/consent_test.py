@@ -2,6 +2,7 @@
 
 import dataclasses
 import shlex
+import shutil
 import sys
 
 import numpy as np
@@ -14,7 +15,9 @@ from ddiloco.config.keys import KEYS
 from ddiloco.engine import loading
 from ddiloco.engine._user_code import importing
 from ddiloco.engine.learner_arrays import LearnerArrays
+from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._loop import place as place_lib
+from ddiloco.live._stored_run import consent
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.protocol import keys, messages
 from ddiloco.replay import _consent, history
@@ -216,6 +219,51 @@ def test_a_loop_does_not_take_names_into_its_workdir(run, tmp_path, imported):
   place, exchange = place_lib.find(url, workdir, None, settings)
   exchange.close()
   assert place.config.merge.rule == NAMED["merge.rule"]
+
+
+@pytest.mark.slow
+def test_the_config_in_a_joined_folder_is_no_consent(run, tmp_path, imported):
+  shared = shutil.copytree(run, tmp_path / "shared")
+  with pytest.raises(ConfigError, match="pass the same to ddiloco.join"):
+    ddiloco.join(shared, {"w": np.ones(4, np.float32)})
+  assert not imported()
+  place, exchange = place_lib.find(str(shared), shared, None, {})
+  exchange.close()
+  assert place.config.merge.rule == NAMED["merge.rule"]
+
+
+@pytest.mark.slow
+def test_a_loops_syncer_refuses_what_was_added_to_the_folder(
+  tmp_path, imported
+):
+  shared = tmp_path / "shared"
+  island = ddiloco.join(shared, {"w": np.ones(4, np.float32)})
+  config = workdir_lib.read_config(shared)
+  config = config.with_keys("live", metrics=NAMED["live.metrics"])
+  workdir_lib.settle_config(shared, config, started=False)
+  with pytest.raises(Exception, match="is not imported"), island:
+    pass
+  assert not imported()
+
+
+def test_the_paths_of_a_fetched_config_are_shown(monkeypatch):
+  paths = {x for x in KEYS if x.endswith(("path", "checkpoints", "_dir"))}
+  assert paths == set(consent.PATH_KEYS)
+  lines = []
+  monkeypatch.setattr(consent.logger, "warning", lambda *x: lines.append(x[1]))
+  stored = Config().with_keys("data", path="/private\x1b[2J")
+  consent.require(stored, None, stored, how="say so")
+  consent.require(Config(), None, how="say so")
+  assert not lines
+  consent.require(stored, None, how="say so")
+  assert lines == [r"data.path = '/private\x1b[2J'"]
+
+
+@pytest.mark.parametrize("recipe", ["auto", "none"])
+def test_an_absurd_interval_is_refused_before_it_is_scheduled(recipe):
+  values = {"recipe": recipe, "stop": {"rounds": 9}}
+  with pytest.raises(ConfigError, match="the limit is 1,000,000"):
+    from_dict(values | {"sync": {"interval_steps": 10**9}})
 
 
 # --- Steering -----------------------------------------------------------------

@@ -61,7 +61,7 @@ def test_the_commands():
   )
   assert {
     role: (
-      job["command"].replace(config, "...").removeprefix("python -m ddiloco "),
+      job["command"].replace(config, "...").partition("python -m ddiloco ")[2],
       job["compute-type"],
       job.get("topology"),
       job.get("gke-nap-provisioning"),
@@ -151,7 +151,7 @@ def test_the_run_key_reaches_every_job(cloud, tmp_path):  # noqa: F811
   assert len(submitted) == 5
   for job in submitted:
     assert f"pod_key projects/mine/secrets/{name} run.key && exec" in job
-    assert "--run_key_file=run.key" in job
+    assert "--run_key_file=run.key" in job and "CACHE_DIR" not in job
 
 
 def test_a_pod_fetches_its_key(tmp_path):
@@ -201,3 +201,17 @@ def test_only_learners_get_the_users_variables(tmp_path):
     text=True,
   )
   assert printed == f"{text}\n"
+
+
+def test_the_pods_own_cache_wins_over_the_bucket(tmp_path):
+  name = "JAX_COMPILATION_CACHE_DIR"
+  standin.executable(tmp_path / "python", f"printenv {name} #")
+  found = jobs(*SHIPPED, "--config.live.checkpoints=gs://near-{learner}/a b")
+  assert name not in found["syncer-0"]["command"]
+  for own, folder in ({}, "gs://near-1/a b/compiled"), ({name: ""}, ""):
+    printed = subprocess.check_output(
+      ["/bin/bash", "-c", found["learner-1"]["command"].replace("$$", "$")],
+      env={"PATH": f"{tmp_path}:{os.defpath}", **own},
+      text=True,
+    )
+    assert printed == f"{folder}\n"

@@ -6,8 +6,8 @@ written the config in it. So whoever takes a name from an exchange calls
 
 Without the run's workdir or config, these commands must be allowed to import:
 
-- `ddiloco restore`, `ddiloco.join`: all functions, because their names are
-  written to your workdir.
+- `ddiloco learner`, `export`, `restore` and `ddiloco.join`: all functions,
+  because their names are written to your workdir.
 - `ddiloco replay`: all functions but `live.metrics`; with `--decisions_only`,
   only `codec.up`.
 - `ddiloco steer`: all functions, if it must build the program to check the
@@ -31,6 +31,7 @@ from ddiloco import _shipped
 from ddiloco.config import OWN_LOOP, Config, ConfigError, _functions
 
 ALLOW_VARIABLE = "DDILOCO_ALLOW_IMPORT"
+_CONFINED_VARIABLE = "DDILOCO_CONFINED"
 # The functions that come with ddiloco, for the keys that they are meant for. A
 # prefix would also admit functions that were never meant to be named.
 _SHIPPED: Mapping[str, tuple[str, ...]] = {
@@ -91,8 +92,26 @@ def require_consent(found: Mapping[str, str], *own: Config, how: str) -> None:
   )
 
 
+def confine_to(config: Config) -> dict[str, str]:
+  """The variables for a child process that must not trust its workdir.
+
+  Others may write to the folder that a script has joined, and the script's
+  syncer reads its config there at every start. With these variables, it imports
+  only what this config names, and loads no compiled program from there.
+  """
+  names = [*_listed(), *_functions.named(config).values()]
+  return {ALLOW_VARIABLE: ",".join(names), _CONFINED_VARIABLE: "1"}
+
+
+def is_confined() -> bool:
+  """Whether this process has the variables of `confine_to`."""
+  return _CONFINED_VARIABLE in os.environ
+
+
 def load_function(key: str, value: str) -> Callable[..., Any]:
   """The function that a config's key names; raises `ConfigError`."""
+  if is_confined():
+    require_consent({key: value}, how="pass the same to ddiloco.join")
   module, _, name = value.partition(":")
   try:
     function: Callable[..., Any] = getattr(_shipped.import_module(module), name)

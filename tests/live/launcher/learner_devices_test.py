@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from jax.sharding import Mesh
 
+from ddiloco._cloud import placement
 from ddiloco.config import ConfigError
 from ddiloco.live import accelerators, compiled
 from ddiloco.live._launcher import learner_devices
@@ -105,7 +106,7 @@ def test_compiled_programs_outlive_the_disk(tmp_path):
   url, hits = stores.new_gs_url(), []
   for name in ("first", "second"):
     environment = processes.environment(XDG_CACHE_HOME=str(tmp_path / name))
-    environment.pop(compiled.FOLDER, None)
+    environment |= placement.choose_cache(url, 1, has_key=False)
     environment["JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"] = "0"
     environment["GCSFS_EXPERIMENTAL_ZB_HNS_SUPPORT"] = "false"  # no gRPC
     assert environment["STORAGE_EMULATOR_HOST"].startswith("http://127.0.0.1")
@@ -117,3 +118,12 @@ def test_compiled_programs_outlive_the_disk(tmp_path):
     )
     hits.append("cache_hits" in output)
   assert hits == [False, True] and not os.listdir(tmp_path)
+
+
+@pytest.mark.slow
+def test_a_config_does_not_choose_where_programs_are_loaded_from(tmp_path):
+  environment = processes.environment(XDG_CACHE_HOME=str(tmp_path))
+  environment.pop(compiled.FOLDER, None)
+  command = [sys.executable, "-c", _RESTART, stores.new_gs_url(), tmp_path]
+  subprocess.run(command, cwd=processes.ROOT, env=environment, check=True)
+  assert list(tmp_path.glob("ddiloco/*/jit*"))
