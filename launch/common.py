@@ -143,9 +143,6 @@ def prepare_role(
     is_tpu = found.kind == accelerators.TPU
     if found.numbers and (text := libraries.describe_mismatch(is_tpu=is_tpu)):
       logger.warning("%s", text)
-    # Compiled programs are code, and a run with a key distrusts its buckets.
-    if RUN_KEY_FILE.value is None and found.numbers:
-      compiled._keep_with_checkpoints(config.live.checkpoints, learner)
   prepare_jax(devices, config.learners.threads, workdir / "cache")
 
 

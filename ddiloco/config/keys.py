@@ -33,6 +33,7 @@ from ddiloco.config.schema import (
 _LIMITS: Mapping[str, int] = {
   "learners.count": 10_000,
   "sync.num_fragments": 10_000,
+  "sync.interval_steps": 1_000_000,
   "data.shards": 1_000_000,
 }
 # Keys of type str that take one of some names, or perhaps a module:function.

@@ -192,7 +192,8 @@ def find(
     folder = workdir_of(url, workdir, stored)
   if started:
     config = workdir_lib.config_of_run(folder, exchange)
-    config = continue_config(config, folder, exchange, settings)
+    own = folder if is_url or workdir else None  # Others write to the place.
+    config = continue_config(config, folder, exchange, settings, trusted=own)
     return RunLocation(config, folder, url, key, settings), exchange
   given, shared = config, first_settings.share(exchange, settings, new_config)
   config = new_config(shared)
@@ -214,10 +215,12 @@ def continue_config(
   settings: Settings,
   *,
   was_new: bool = False,
+  trusted: pathlib.Path | None = None,
 ) -> Config:
   """Settles the config of an existing run, with the settings that are passed.
 
   If the run `was_new` to this script, the workdir's config was only a proposal.
+  The config in a `trusted` workdir counts as the user's consent.
   """
   given = new_config(settings)
   # The recipe applies only to new runs.
@@ -226,7 +229,7 @@ def continue_config(
   launched = _steerable.values_of(workdir_lib.launched_config(exchange))
   config = changed(_steerable.with_values(stored, launched), settings)
   config = _progress.adopt(config, stored.sync.keep_progress)
-  consent.require(config, folder, given, how=_CONSENT)
+  consent.require(config, trusted, given, how=_CONSENT)
   config_lib.check_resumable(stored, config)
   with WRITING:
     return workdir_lib.settle_config(folder, config, started=not was_new)

@@ -15,6 +15,7 @@ import jax
 
 from ddiloco.config import OWN_LOOP, seconds_to_ns
 from ddiloco.engine._progress.idling import IdleMeter
+from ddiloco.engine._user_code import importing
 from ddiloco.engine.actor import Actor, Work
 from ddiloco.engine.learner_life import LearnerLife
 from ddiloco.engine.telemetry import LearnerTelemetry
@@ -77,7 +78,8 @@ class LoopRunner:
     setup = self._setup
     if self._syncer is not None:
       self._syncer.close()
-    self._syncer = OwnSyncer(setup.config.live, setup.workdir, flags)
+    confined = importing.confine_to(setup.config)
+    self._syncer = OwnSyncer(setup.config.live, setup.workdir, flags, confined)
 
   def await_run(self) -> None:
     """Waits until a syncer has created the run."""
