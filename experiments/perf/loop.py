@@ -139,7 +139,9 @@ def launched(workdir: pathlib.Path, clock: Clock) -> None:
 def joined(workdir: pathlib.Path, clock: Clock) -> None:
   """Runs the loop in the run."""
   state, batches = _start(read_config(workdir).model.width)
-  with ddiloco.join(workdir, state.params, learner=0, syncer=False) as island:
+  with ddiloco.join(
+    workdir, state.params, learner=0, workdir=workdir, syncer=False
+  ) as island:
     _loop(state.replace(params=island.params), batches, clock, island)
 
 
