@@ -163,8 +163,9 @@ class ProgramTrainer:
 
   def step(self, command: Step) -> StepResult:
     """See `Trainer`."""
-    samples, batch, tokens = self._take_batch(command)
-    return StepResult(self._run(command, batch), tokens, len(samples))
+    with jax.profiler.StepTraceAnnotation("train", step_num=command.step):
+      samples, batch, tokens = self._take_batch(command)
+      return StepResult(self._run(command, batch), tokens, len(samples))
 
   def rehearse(self, command: Step) -> dict[str, object]:
     """Dispatches a step that will be taken again; returns its metrics."""
