@@ -477,17 +477,20 @@ class Block(nnx.Module):
   ) -> tuple[jax.Array, moe.Routing | None]:
     """[B, L, D] to [B, L, D], and where counted tokens went."""
     post_norms = hasattr(self, "mlp_post_norm")
-    mixed = self.attention(
-      self.attention_norm(x_BxLxD), attend, rotation, positions_BxL
-    )
+    with jax.named_scope("attention"):
+      mixed = self.attention(
+        self.attention_norm(x_BxLxD), attend, rotation, positions_BxL
+      )
     if post_norms:
       mixed = self.attention_post_norm(mixed)
     x_BxLxD = x_BxLxD + mixed
     y_BxLxD = self.mlp_norm(x_BxLxD)
     if hasattr(self, "moe"):
-      y_BxLxD, routing = self.moe(y_BxLxD, counted_BxL, x_BxLxD)
+      with jax.named_scope("experts"):
+        y_BxLxD, routing = self.moe(y_BxLxD, counted_BxL, x_BxLxD)
     else:
-      y_BxLxD, routing = self.mlp(y_BxLxD), None
+      with jax.named_scope("mlp"):
+        y_BxLxD, routing = self.mlp(y_BxLxD), None
     if post_norms:
       y_BxLxD = self.mlp_post_norm(y_BxLxD)
     x_BxLxD = x_BxLxD + y_BxLxD
@@ -554,6 +557,7 @@ class Decoder(nnx.Module):
   in its path: merge rules find it by that name.
 
   With `mask_padding`, the rows that pad the vocabulary get no probability.
+  `scan_barrier` rematerialises scanned layers as earlier releases did.
   """
 
   def __init__(
@@ -563,8 +567,12 @@ class Decoder(nnx.Module):
     mesh: Mesh,
     *,
     mask_padding: bool = False,
+    scan_barrier: bool = False,
   ):
     self.config = config
+    # The barrier keeps the compiler from undoing rematerialisation. A scan does
+    # that by itself, so there it would only hinder other optimizations.
+    self._prevent_cse = scan_barrier or not config.scan_layers
     # The IDs that can be predicted.
     self.num_ids = vocab_size if mask_padding else padded_vocab(vocab_size)
     self.activations = NamedSharding(mesh, PartitionSpec(batch_axes(mesh)))
@@ -598,7 +606,8 @@ class Decoder(nnx.Module):
     `images`, uint8 [B, H, W, 3], come in front of the text. Tokens see those of
     the same document alone, if documents are given.
     """
-    x_BxLxD = self.embed(tokens_BxL)
+    with jax.named_scope("embedding"):
+      x_BxLxD = self.embed(tokens_BxL)
     prefix = 0
     if images is not None:
       prefix = num_patches(self.config)
@@ -723,7 +732,9 @@ class Decoder(nnx.Module):
       return self._place(x_BxLxD), layer_groups.Extras(routing, attended)
 
     if config.remat:
-      return jax.checkpoint(layer, policy=_KEPT[config.remat_keeps])
+      return jax.checkpoint(
+        layer, policy=_KEPT[config.remat_keeps], prevent_cse=self._prevent_cse
+      )
     return layer
 
   def _layers(

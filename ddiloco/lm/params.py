@@ -43,13 +43,20 @@ def abstract_decoder(
   mesh: Mesh,
   *,
   mask_padding: bool = False,
+  scan_barrier: bool = False,
 ) -> tuple[nnx.GraphDef, dict[str, Any]]:
   """The decoder's structure, and its variables as nested dicts, no arrays.
 
   `nnx.merge(structure, params)` is the model with those parameters.
   """
   decoder = nnx.eval_shape(
-    lambda: Decoder(model, vocab_size, mesh, mask_padding=mask_padding)
+    lambda: Decoder(
+      model,
+      vocab_size,
+      mesh,
+      mask_padding=mask_padding,
+      scan_barrier=scan_barrier,
+    )
   )
   graph, state = nnx.split(decoder)
   return graph, nnx.to_pure_dict(state, extract_fn=lambda variable: variable)

@@ -200,7 +200,8 @@ def _share(
   x_BxLxD, routing, _ = _decode(decoder, part)
   # All of a batch may be prompts.
   num_targets = jnp.maximum(jnp.sum(batch.counts), 1.0)
-  loss = sum_nats(decoder, x_BxLxD, part, version) / num_targets
+  with jax.named_scope("loss"):
+    loss = sum_nats(decoder, x_BxLxD, part, version) / num_targets
   if routing is None:
     return loss, (loss, None)
   if part is not batch:
@@ -260,6 +261,7 @@ def _joined(is_frozen: Any, trained: Any, params: Any) -> Any:
   return jax.tree.map(lambda fixed, old, new: old if fixed else new, *both)
 
 
+@jax.named_scope("optimizer")
 def _update(
   optimizer: optax.GradientTransformation,
   inner: InnerConfig,
@@ -311,9 +313,9 @@ def make_trainer(
   mask_padding: bool = False,
 ) -> Trainer:
   """Builds the functions; `ConfigError` if the mesh does not fit the model."""
-  graph, variables = abstract_decoder(
-    model, vocab_size, mesh, mask_padding=mask_padding
-  )
+  barrier = 0 < inner.rounding_format < formats.NO_SCAN_BARRIER_SINCE
+  options = {"mask_padding": mask_padding, "scan_barrier": barrier}
+  graph, variables = abstract_decoder(model, vocab_size, mesh, **options)
   params = abstract_params(variables, mesh, split_over_experts=version > 1)
   is_frozen = frozen_params(params, frozen)
   trained_of = functools.partial(_trained_of, is_frozen)

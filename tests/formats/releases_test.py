@@ -172,6 +172,18 @@ def test_a_fresh_run_replays_bit_for_bit_before_and_after_a_resume(
   assert told["matched"] == 15 or not is_exact
 
 
+@pytest.mark.long
+def test_scanned_layers_with_remat_replay_bit_for_bit(tmp_path, monkeypatch):
+  monkeypatch.setenv("XLA_FLAGS", "")
+  run = runs.Stored(tmp_path / "run", str(tmp_path / "run/exchange"))
+  flags = (f"--workdir={run.workdir}", "--config.stop.rounds=9")
+  flags += ("--config.model.scan_layers=True", "--config.model.remat=True")
+  flags += ("--config.model.layers=2",)
+  assert start(13, tmp_path, "simulate", *flags).wait(900) == 0
+  told, _ = replay(run)
+  assert told["deviation"] is None and told["matched"] == told["commits"] > 0
+
+
 def test_a_fresh_outage_of_format_12_replays_bit_for_bit(tmp_path, monkeypatch):
   monkeypatch.setenv("XLA_FLAGS", "")
   run = runs.Stored(tmp_path / "run", str(tmp_path / "run/exchange"))

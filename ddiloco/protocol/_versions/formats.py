@@ -73,6 +73,8 @@ SAME_ROUNDING_SINCE = 9
 ONE_NORM_SINCE = 13
 # Earlier steps in bfloat16 summed the gradient of the embedding in that type.
 F32_SUMS_SINCE = 13
+# Earlier steps rematerialised scanned layers behind an optimization barrier.
+NO_SCAN_BARRIER_SINCE = 14
 
 Json = Any  # what `json.loads` returns
 
