@@ -27,7 +27,7 @@ from ddiloco.engine.records import read_record
 from ddiloco.engine.sealing import RunKey, SealedExchange
 from ddiloco.live import accelerators, compiled, memory, warm
 from ddiloco.live import workdir as workdir_lib
-from ddiloco.live._launcher import libraries
+from ddiloco.live._launcher import libraries, tpu_flags
 from ddiloco.live._stored_run import consent, releases, resumed_recipe
 from ddiloco.live.log import logger
 from ddiloco.lm import weights
@@ -141,6 +141,8 @@ def prepare_role(
     found = accelerators.find()
     accelerators._claim_gpu_memory(found)
     is_tpu = found.kind == accelerators.TPU
+    if is_tpu:
+      tpu_flags.add_defaults()
     if found.numbers and (text := libraries.describe_mismatch(is_tpu=is_tpu)):
       logger.warning("%s", text)
   prepare_jax(devices, config.learners.threads, workdir / "cache")
