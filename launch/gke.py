@@ -78,20 +78,14 @@ _RESTARTS = flags.DEFINE_integer(
   lower_bound=0,
 )
 _ENV = flags.DEFINE_multi_string(
-  "env", [], "An environment variable of the learners, as NAME=VALUE."
+  "env",
+  [],
+  "An environment variable of the learners, as NAME=VALUE, or of those on one "
+  "generation of chips, as v6e:NAME=VALUE.",
 )
 _GCLUSTER_FLAGS = flags.DEFINE_string(
   "gcluster_flags", "", "More flags for each `gcluster job submit`."
 )
-# Of machines with all their chips in the slice, by generation.
-_MACHINES = {
-  "v5e": "ct5lp-hightpu-{}t",
-  "v5p": "ct5p-hightpu-{}t",
-  "v6e": "ct6e-standard-{}t",
-  "a100": "a2-ultragpu-{}g",
-  "h100": "a3-highgpu-{}g",
-  "h200": "a3-ultragpu-{}g",
-}
 
 
 def main() -> None:
@@ -155,9 +149,10 @@ def commands(slices: list[chips.Slice]) -> list[list[str]]:
   for i, slice_ in enumerate(slices):
     role = ["learner", f"--learner={i}"]
     role += ["--process=auto"] * (slice_.hosts > 1)
+    env = placement.select_env(placement.parse_env(_ENV.value), slice_)
     cache = placement.choose_cache(checkpoints, i, has_key=bool(run.secret))
     place = places[i] + machines[i]
-    jobs.append(run.submit(f"learner-{i}", place, role, cache))
+    jobs.append(run.submit(f"learner-{i}", place, role, env, cache))
   return jobs
 
 
@@ -179,7 +174,6 @@ def _jobs(config: Config, per_island: dict[str, object]) -> jobs_lib.Jobs:
     config_flags=given if has_config else (),
     resolved_config=b"" if has_config else bundle.resolved(config),
     secret=_secret(),
-    env=placement.parse_env(_ENV.value),
     options=[
       *[f"--service-account={account}"] * bool(account),
       f"--restarts={_RESTARTS.value}",
@@ -238,9 +232,9 @@ def _cpu_machines(config: Config, slices: list[chips.Slice]) -> list[str]:
 
 def _machine(slice_: chips.Slice) -> list[str]:
   name = slice_.generation.name
-  if name not in _MACHINES:
+  if name not in jobs_lib.MACHINES:
     raise ConfigError(f"--islands: Google Cloud has no {name}.")
-  kind = _MACHINES[name].format(slice_.chips // slice_.hosts)
+  kind = jobs_lib.MACHINES[name].format(slice_.chips // slice_.hosts)
   machine = [f"--compute-type={kind}"]
   if slice_.generation.is_tpu:
     machine.append(f"--topology={'x'.join(map(str, slice_.shape))}")

@@ -27,6 +27,7 @@ import time
 import msgspec
 from absl import flags
 
+import ddiloco
 from ddiloco import config as config_lib
 from ddiloco._cloud import (
   bundle,
@@ -38,7 +39,7 @@ from ddiloco._cloud import (
   staging,
 )
 from ddiloco._cloud.deployment import Deployment, LaunchState, Machine
-from ddiloco._cloud.launcher import CopiedRunError, Launch, say
+from ddiloco._cloud.launcher import LOST_CODE, CopiedRunError, Launch, say
 from ddiloco.config import Config, ConfigError
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._stored_run import releases
@@ -57,9 +58,12 @@ _ZONES = flags.DEFINE_string(
   "zones",
   "",
   "One zone for all slices, or one for each, separated by commas. Add :spot, "
-  "as in us-east5-b:spot, to request a spot slice.",
+  "as in us-east5-b:spot, for a spot slice, :flex for Flex-start, or "
+  ":reservation=NAME.",
 )
-_SPOT = flags.DEFINE_boolean("spot", False, "Request spot slices in all zones.")
+_SPOT = flags.DEFINE_boolean(
+  "spot", False, "Request spot slices in all zones that have no suffix."
+)
 _PROJECT = flags.DEFINE_string(
   "project", None, "The Google Cloud project; default: gcloud's."
 )
@@ -86,7 +90,10 @@ _RUNTIME_VERSION = flags.DEFINE_string(
   "The TPU software version; default: the one for each slice's generation.",
 )
 _TPU_FLAGS = flags.DEFINE_string(
-  "tpu_flags", "", "More flags for gcloud when it requests a slice."
+  "tpu_flags",
+  "",
+  "More flags for gcloud when it requests a slice, such as "
+  "--autocheckpoint-enabled for a checkpoint before maintenance.",
 )
 _VM_FLAGS = flags.DEFINE_string(
   "vm_flags", "", "More flags for gcloud when it creates a syncer's VM."
@@ -96,13 +103,21 @@ _INTERNAL_IPS = flags.DEFINE_boolean(
   False,
   "Give the machines no external addresses. Their regions need Cloud NAT.",
 )
+_ALLOW_AGE_LIMIT = flags.DEFINE_boolean(
+  "allow_age_limit",
+  False,
+  "Start although a lifecycle rule of the bucket deletes the uploaded code.",
+)
 _SELFTEST = flags.DEFINE_boolean(
   "selftest",
   False,
   "Run ddiloco selftest on each new slice, and replace a slice that fails it.",
 )
 _ENV = flags.DEFINE_multi_string(
-  "env", [], "An environment variable of the learners, as NAME=VALUE."
+  "env",
+  [],
+  "An environment variable of the learners, as NAME=VALUE, or of those on one "
+  "generation of chips, as v6e:NAME=VALUE.",
 )
 _INCLUDE = flags.DEFINE_list(
   "include",
@@ -153,7 +168,12 @@ _SOURCES = {
   "stall_s": "--stall_minutes",
   "idle_s": "--idle_hours",
 }
-_OF_THE_FIRST_COMMAND = ("launch", "packages_before", "first_islands")
+_OF_THE_FIRST_COMMAND = (
+  "launch",
+  "packages_before",
+  "first_islands",
+  "release",
+)
 
 
 def _main(subcommand: str) -> int:
@@ -162,12 +182,15 @@ def _main(subcommand: str) -> int:
   placement.bucket_of(exchange)
   if subcommand == "start":
     return _start(exchange)
-  if subcommand != "logs":
+  launch = Launch.newest(exchange) if subcommand == "logs" else None
+  if launch is None:
     gcloud.require()
-  launch = Launch.newest(exchange)
+    launch = Launch.find(exchange, _PROJECT.value)
   if launch is None:
     raise ConfigError(
-      f"--exchange={exchange}: `ddiloco tpu_vm` has started no run there."
+      f"--exchange={exchange}: `ddiloco tpu_vm` has started no run there. "
+      "The bucket has no record of one, and the project has none of its "
+      "machines. If they may be in another project, name that with --project."
     )
   if subcommand == "logs":
     say(launch.logs(_ROLE.value, _LINES.value))
@@ -204,9 +227,9 @@ def _start(exchange: str) -> int:
     say(design.commands(deployment))
     return Exit.OK
   launch = Launch(deployment)
-  launch.check(config.live.checkpoints)
+  seen = launch.check(config.live.checkpoints)
   try:
-    earlier = Launch.newest(exchange)
+    earlier = Launch.find(exchange, deployment.project, seen)
   except CopiedRunError:  # The copy gets machines of its own.
     earlier = None
   if earlier is not None and earlier.is_alive():
@@ -218,6 +241,7 @@ def _start(exchange: str) -> int:
     say(over)
     _download(launch)
     return Exit.OK
+  launch.check_age_limit(is_allowed=_ALLOW_AGE_LIMIT.value)
   launch.check_project(config, deployment.machines, config.quorum)
   code = bundle.pack(deployment, config, files, requirements)
   launch.start(code, common.RUN_KEY_FILE.value)
@@ -259,6 +283,7 @@ def _describe(
     first_islands=len(slices),
     idle_s=idle_s,
     env=placement.parse_env(_ENV.value),
+    release=ddiloco.__version__,
   )
 
 
@@ -268,6 +293,7 @@ def _attach(
   """Reopens a running launch's islands, adds new ones, and sets its limit."""
   running, zones = launch.deployment, [x.zone for x in asked.slices]
   known, first = len(running.slices), running.first_islands
+  _check_amendable(launch, asked.slices[known:])
   if not _IDLE_HOURS.present:
     asked = msgspec.structs.replace(asked, idle_s=running.idle_s)
   elif running.idle_s is not None:
@@ -306,6 +332,30 @@ def _attach(
   if len(islands) > first or has_problems or _IDLE_HOURS.present:
     launch.amend(config)
   return launch
+
+
+def _check_amendable(launch: Launch, added: tuple[Machine, ...]) -> None:
+  """Refuses to ask of a running launch what it could not do."""
+  running = launch.deployment
+  remedy = (
+    "To resume the run on new machines, first run `ddiloco tpu_vm delete`."
+  )
+  if not running.config_digest:
+    raise ConfigError(
+      "this run already has machines, which go on. The bucket has lost their "
+      f"settings, so they cannot be compared with this command's. {remedy}"
+    )
+  for machine in added:
+    is_new = machine.flex or machine.reservation or "v4:" in machine.hardware
+    if is_new and not running.release:
+      raise ConfigError(
+        f"this run's machines have an earlier release, which cannot request "
+        f"{machine.hardware} ({machine.billing}). {remedy}"
+      )
+  if not launch.has_code():
+    if added:
+      raise ConfigError(LOST_CODE)
+    say(f"warning: {LOST_CODE}")
 
 
 def _config(
@@ -396,7 +446,7 @@ def _follow(launch: Launch) -> int:
     return Exit.OK
   outcome, reason = launch.follow()
   # If another command has started the run again, the machines are its own.
-  newest = Launch.newest(exchange)
+  newest = Launch.find(exchange, launch.deployment.project)
   if (
     newest is not None and newest.deployment.launch != launch.deployment.launch
   ):

@@ -17,6 +17,15 @@ class Machine(msgspec.Struct, frozen=True):
   zone: str
   hardware: str  # such as v6e:2x2 or n2-standard-8
   spot: bool = False
+  flex: bool = False  # Flex-start
+  reservation: str = ""  # its name
+
+  @property
+  def billing(self) -> str:
+    """The kind of capacity that it uses, in words."""
+    if self.reservation:
+      return f"reservation {self.reservation}"
+    return "Flex-start" if self.flex else "spot" if self.spot else "on demand"
 
   @property
   def is_slice(self) -> bool:
@@ -35,7 +44,7 @@ class Deployment(msgspec.Struct, frozen=True):
   launch: str  # tells this launch from earlier ones of the same run
   project: str
   exchange: str
-  config_digest: str
+  config_digest: str  # "": the launch's settings are unknown
   syncers: tuple[Machine, ...]
   slices: tuple[Machine, ...]
   python: str  # version
@@ -57,6 +66,9 @@ class Deployment(msgspec.Struct, frozen=True):
   # None: it is a launch of release 0.4.0 or earlier, whose keeper has none.
   idle_s: float | None = None
   env: tuple[tuple[str, str], ...] = ()  # the learners' environment variables
+  # Of ddiloco. "": 0.6.0 or earlier, whose keeper knows neither Flex-start nor
+  # named reservations.
+  release: str = ""
 
   @property
   def head(self) -> Machine:
@@ -85,6 +97,7 @@ class Amendment(msgspec.Struct, frozen=True):
   # The config keys of the group `learners` that have a value for each learner.
   learners: dict[str, tuple[int | float | str, ...]]
   idle_s: float | None = None  # replaces the launch's
+  config_digest: str = ""  # with the added islands
 
 
 class Ending(msgspec.Struct, frozen=True):

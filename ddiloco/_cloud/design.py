@@ -52,7 +52,7 @@ def check_zone(flag: str, zone: str) -> str:
 def slices(
   exchange: str, islands: Sequence[Slice], zones: str, *, spot: bool
 ) -> tuple[Machine, ...]:
-  """A machine for each island. A zone that ends in :spot makes it spot."""
+  """A machine for each island. A zone's suffix chooses its capacity."""
   machines = []
   places = placement.for_each_island("zones", zones, len(islands))
   for i, (island, place) in enumerate(zip(islands, places, strict=True)):
@@ -62,11 +62,23 @@ def slices(
         "and the scripts for Slurm and SkyPilot."
       )
     gcloud.accelerator_type(island)  # refuses what cannot be requested
-    zone = check_zone("zones", place.removesuffix(":spot"))
+    zone, colon, capacity = place.partition(":")
+    if colon and not re.fullmatch(r"spot|flex|reservation=[\w/-]+", capacity):
+      raise ConfigError(
+        f"--zones: {place!r} has an unknown suffix. A zone may end in :spot, "
+        ":flex or :reservation=NAME."
+      )
     role = f"learner-{i}"
-    name = f"{name_of(exchange)}-{role}"
     machines.append(
-      Machine(role, name, zone, str(island), spot or zone != place)
+      Machine(
+        role,
+        f"{name_of(exchange)}-{role}",
+        check_zone("zones", zone),
+        str(island),
+        spot=capacity == "spot" if capacity else spot,
+        flex=capacity == "flex",
+        reservation=capacity.partition("=")[2],
+      )
     )
   return tuple(machines)
 
@@ -119,8 +131,7 @@ def text(
 ) -> str:
   """The plan that is printed before anything is created."""
   rows = [
-    (x.role, x.name, x.zone, x.hardware, "spot" if x.spot else "on demand")
-    for x in deployment.machines
+    (x.role, x.name, x.zone, x.hardware, x.billing) for x in deployment.machines
   ]
   titles = ("role", "name", "zone", "hardware", "billing")
   shipped = ["this ddiloco", "the resolved config"]

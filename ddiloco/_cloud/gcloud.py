@@ -2,6 +2,7 @@
 
 import json
 import pathlib
+import re
 import shlex
 import shutil
 import subprocess
@@ -14,6 +15,7 @@ from ddiloco._cloud import gcloud_errors
 from ddiloco._cloud.deployment import Amendment, Deployment, Machine
 from ddiloco._cloud.gcloud_errors import Code, GcloudError
 from ddiloco.config import ConfigError
+from ddiloco.live._store import bucket
 from ddiloco.planning import chips
 
 _TIMEOUT_S, _READ_TIMEOUT_S = 900.0, 120.0
@@ -23,12 +25,21 @@ _INSTANCES = ("compute", "instances")
 _SCOPES = "--scopes=https://www.googleapis.com/auth/cloud-platform"
 # From docs.cloud.google.com/tpu/docs/runtimes.
 _RUNTIMES = {
+  "v4": "tpu-ubuntu2204-base",
   "v5e": "v2-alpha-tpuv5-lite",
   "v5p": "v2-alpha-tpuv5",
   "v6e": "v2-alpha-tpuv6e",
 }
 # Where an older gcloud, such as that of a TPU image, has these commands.
 _EARLIER_TRACKS = {"queued-resources": "alpha", "quotas": "beta"}
+# The flags of a request for a slice that only `gcloud alpha` has.
+_ALPHA_FLAGS = (
+  "--autocheckpoint-enabled",
+  "--max-run-duration",
+  "--provisioning-model",
+  "--reservation",
+)
+_FLEX_DURATION = "168h"  # Google's maximum. The keeper then requests a new one.
 
 
 class MachineState(NamedTuple):
@@ -38,6 +49,8 @@ class MachineState(NamedTuple):
   failure: str = ""  # why its request has failed
   initiator: str = ""  # of a slice's suspension: USER or SERVICE
   code: Code = Code.UNKNOWN  # of the failure
+  label: str = ""  # the value of its label `ddiloco`
+  script: str = ""  # its start-up script
 
 
 def require() -> None:
@@ -81,32 +94,52 @@ def create_command(
     ]
   slice_ = chips.parse_slice(machine.hardware)
   runtime = deployment.runtime_version or _RUNTIMES[slice_.generation.name]
+  more = list_capacity_flags(deployment, machine)
   return [
+    *["alpha"] * any(word.partition("=")[0] in _ALPHA_FLAGS for word in more),
     *(*_QUEUED, "create", machine.name),
     f"--node-id={machine.name}",
     f"--accelerator-type={accelerator_type(slice_)}",
     f"--runtime-version={runtime}",
-    *["--spot"] * machine.spot,
     *["--internal-ips"] * deployment.internal_ips,
     *shared,
-    *deployment.tpu_flags,
+    *more,
   ]
+
+
+def list_capacity_flags(deployment: Deployment, machine: Machine) -> list[str]:
+  """The flags that choose a slice's capacity, and the user's, which win."""
+  given = {word.partition("=")[0] for word in deployment.tpu_flags}
+  flags = ["--spot"] * machine.spot
+  if machine.flex:
+    flags.append("--provisioning-model=flex-start")
+    flags.append(f"--max-run-duration={_FLEX_DURATION}")
+  if machine.reservation:
+    flags.append(f"--reservation={machine.reservation}")
+    if "--reserved" not in given:
+      flags.append("--provisioning-model=reservation-bound")
+  kept = [flag for flag in flags if flag.partition("=")[0] not in given]
+  return [*kept, *deployment.tpu_flags]
 
 
 def count_cores(slice_: chips.Slice) -> int:
   """A slice's TensorCores, in which Google states its size and its quota."""
-  return slice_.chips * (2 if slice_.generation.name == "v5p" else 1)
+  return slice_.chips * slice_.generation.cores_per_chip
 
 
 def accelerator_type(slice_: chips.Slice) -> str:
-  """Google's name of a slice; `ConfigError` if that means another shape."""
+  """Google's name of a slice; `ConfigError` if it cannot be requested."""
   name = slice_.generation.name
+  if name not in _RUNTIMES:
+    raise ConfigError(
+      f"--islands: the Cloud TPU API does not offer {name}. Use `ddiloco gke`."
+    )
   kind = f"{'v5litepod' if name == 'v5e' else name}-{count_cores(slice_)}"
   if (usual := chips.parse_slice(kind)) != slice_:
     # gcloud takes --topology only for TPUs up to v4.
     raise ConfigError(
-      f"--islands: gcloud cannot request the shape {slice_}. Use {usual}, "
-      "which has as many chips."
+      f"--islands: this launcher cannot request the shape {slice_}. Use "
+      f"{usual}, which has as many chips."
     )
   return kind
 
@@ -163,20 +196,25 @@ class Gcloud:
   def state(self, machine: Machine) -> MachineState:
     """A machine's state. A command that fails does not count as absence."""
     if not machine.is_slice:
-      return MachineState(self._describe(machine).get("status", ""))
+      return _parse_vm(self._describe(machine))
     for found in self.read(*_QUEUED, "list", f"--zone={machine.zone}"):
       if found["name"].rpartition("/")[2] == machine.name:
-        state = found.get("state", {})
-        error = state.get("failedData", {}).get("error", {})
-        failure = error.get("message", "")
-        code = gcloud_errors.find_code(error.get("code", 0))
-        if code.is_rejection:
-          failure = f"{code.name}: {failure}"
-        name = state.get("state", "CREATING")
-        return MachineState(
-          name, failure, state.get("stateInitiator", ""), code
-        )
+        return _parse_request(found)
     return MachineState()
+
+  def list_machines(self, prefix: str) -> dict[Machine, MachineState]:
+    """The machines in all zones whose names are this prefix and a role."""
+    found = {}
+    for vm in self.read(*_INSTANCES, "list", f"--filter=name~^{prefix}-"):
+      if match := re.fullmatch(rf"{prefix}-(syncer-\d+)", vm["name"]):
+        zone, kind = (vm[x].rpartition("/")[2] for x in ("zone", "machineType"))
+        found[Machine(match[1], vm["name"], zone, kind)] = _parse_vm(vm)
+    for request in self.read(*_QUEUED, "list", "--zone=-"):
+      *_, zone, _, name = request["name"].split("/")
+      if match := re.fullmatch(rf"{prefix}-(learner-\d+)", name):
+        kind = _get_node(request).get("acceleratorType", "")
+        found[Machine(match[1], name, zone, kind)] = _parse_request(request)
+    return found
 
   def _describe(self, vm: Machine) -> Any:
     """A VM's resource, which is empty if there is no such VM."""
@@ -207,21 +245,19 @@ class Gcloud:
 
   def amendment(self, head: Machine) -> Amendment | None:
     """The newest amendment, if there is one."""
-    for item in self._describe(head).get("metadata", {}).get("items", ()):
-      if item["key"] == _AMENDMENT_KEY:
-        try:
-          return msgspec.json.decode(item["value"], type=Amendment)
-        except msgspec.DecodeError as error:
-          raise GcloudError(
-            f"the metadata {_AMENDMENT_KEY} is damaged ({error}). Repeat the "
-            "start command to replace it."
-          ) from error
-    return None
+    text = _get_metadata(self._describe(head), _AMENDMENT_KEY)
+    try:
+      return msgspec.json.decode(text, type=Amendment) if text else None
+    except msgspec.DecodeError as error:
+      raise GcloudError(
+        f"the metadata {_AMENDMENT_KEY} is damaged ({error}). Repeat the "
+        "start command to replace it."
+      ) from error
 
-  def bucket_location(self, bucket: str) -> str:
-    """A bucket's region or multi-region, in lower case."""
-    found = self.read("storage", "buckets", "describe", f"gs://{bucket}")
-    return str(found.get("location", "")).lower()
+  def describe_bucket(self, name: str) -> bucket.Bucket:
+    """A bucket's settings."""
+    found = self.read("storage", "buckets", "describe", f"gs://{name}", "--raw")
+    return msgspec.convert(found, bucket.Bucket, strict=False)
 
   def default_service_account(self) -> str:
     """The account that machines have unless they are given another."""
@@ -253,6 +289,38 @@ class Gcloud:
     """Deletes a secret, if it exists."""
     if self.has_secret(name):
       self._run("secrets", "delete", name)
+
+
+def _get_metadata(vm: Any, key: str) -> str:
+  items = vm.get("metadata", {}).get("items", ())
+  return next((x.get("value", "") for x in items if x["key"] == key), "")
+
+
+def _get_node(request: Any) -> Any:
+  return request.get("tpu", {}).get("nodeSpec", [{}])[0].get("node", {})
+
+
+def _parse_vm(vm: Any) -> MachineState:
+  return MachineState(
+    vm.get("status", ""),
+    label=vm.get("labels", {}).get("ddiloco", ""),
+    script=_get_metadata(vm, "startup-script"),
+  )
+
+
+def _parse_request(request: Any) -> MachineState:
+  state, node = request.get("state", {}), _get_node(request)
+  error = state.get("failedData", {}).get("error", {})
+  failure = error.get("message", "")
+  code = gcloud_errors.find_code(error.get("code", 0))
+  return MachineState(
+    state.get("state", "CREATING"),
+    f"{code.name}: {failure}" if code.is_rejection else failure,
+    state.get("stateInitiator", ""),
+    code,
+    label=node.get("labels", {}).get("ddiloco", ""),
+    script=node.get("metadata", {}).get("startup-script", ""),
+  )
 
 
 def _run(arguments: list[str], timeout_s: float = _TIMEOUT_S) -> str:

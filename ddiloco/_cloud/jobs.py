@@ -21,6 +21,17 @@ RESTART_CODES = (
   *range(128, 128 + signal.SIGSYS + 1),
   255,
 )
+# The types of machines that have all their chips in the slice, by generation.
+MACHINES = {
+  "v4": "ct4p-hightpu-{}t",
+  "v5e": "ct5lp-hightpu-{}t",
+  "v5p": "ct5p-hightpu-{}t",
+  "v6e": "ct6e-standard-{}t",
+  "tpu7x": "tpu7x-standard-{}t",
+  "a100": "a2-ultragpu-{}g",
+  "h100": "a3-highgpu-{}g",
+  "h200": "a3-ultragpu-{}g",
+}
 
 
 def name_of(exchange: str) -> str:
@@ -62,21 +73,21 @@ class Jobs:
   resolved_config: bytes  # for any other; empty if there are flags
   secret: str  # the run key's resource name in Secret Manager; "": no key
   options: Sequence[str]  # for gcluster
-  env: Sequence[tuple[str, str]] = ()  # the learners' environment variables
 
   def submit(
     self,
     role: str,
     place: Sequence[str],
     command: Sequence[str],
+    env: Mapping[str, str] | None = None,
     defaults: Mapping[str, str] | None = None,
   ) -> list[str]:
     """The command that submits one job.
 
-    `place` names its cluster and machine. `defaults` are environment variables
-    that apply unless the image, the pod or `env` sets them.
+    `place` names its cluster and machine. `env` sets environment variables, and
+    `defaults` those that neither the image nor the pod has set.
     """
-    script = self._script(command, defaults or {})
+    script = self._script(command, env or {}, defaults or {})
     return [
       *("gcluster", "job", "submit"),
       f"--name={name_of(self.exchange)}-{role}",
@@ -88,7 +99,12 @@ class Jobs:
       *self.options,
     ]
 
-  def _script(self, command: Sequence[str], defaults: Mapping[str, str]) -> str:
+  def _script(
+    self,
+    command: Sequence[str],
+    env: Mapping[str, str],
+    defaults: Mapping[str, str],
+  ) -> str:
     """What bash runs in the pod."""
     name, *flags = command
     words = ["python", "-m", "ddiloco", name, *self.config_flags]
@@ -106,8 +122,8 @@ class Jobs:
       fetch = ["python", "-m", "ddiloco._cloud.pod_key", self.secret, "run.key"]
       steps.append(shlex.join(fetch))
       words.append("--run_key_file=run.key")
-    if name == "learner" and self.env:
-      words = ["env", *map("=".join, self.env), *words]
+    if env:
+      words = ["env", *map("=".join, env.items()), *words]
     # bash must not stay in front of the process, which needs the SIGTERM. It
     # replaces itself with a single command anyway.
     steps.append(shlex.join(["exec"] * bool(steps) + words + flags))

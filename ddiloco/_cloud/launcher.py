@@ -8,7 +8,15 @@ import secrets
 import time
 from collections.abc import Sequence
 
-from ddiloco._cloud import design, head, host, placement, staging, startup
+from ddiloco._cloud import (
+  design,
+  head,
+  host,
+  ownership,
+  placement,
+  staging,
+  startup,
+)
 from ddiloco._cloud.deployment import (
   EVALUATOR,
   Amendment,
@@ -19,10 +27,12 @@ from ddiloco._cloud.deployment import (
   Machine,
   find_idle_limit,
 )
-from ddiloco._cloud.gcloud import Gcloud, GcloudError
+from ddiloco._cloud.gcloud import Gcloud, GcloudError, default_project
+from ddiloco._cloud.ownership import States
 from ddiloco._cloud.preflight import access, problems, quotas
 from ddiloco.config import Config, ConfigError
 from ddiloco.engine.ports import ExchangeError
+from ddiloco.live._store import bucket as bucket_lib
 from ddiloco.report._terminal import printable
 from ddiloco.report.formats import columns
 
@@ -31,6 +41,11 @@ _CONSOLE_POLLS = 4  # between looks at the console of a VM that is starting
 _SLOW_START_POLLS = 40  # 10 minutes by default
 _CONSOLE_LINES = 12
 _DELETE_S = 1800.0
+LOST_CODE = (
+  "the bucket has lost the launch's code, so no new slice can start. Existing "
+  "machines go on. To upload it again, run `ddiloco tpu_vm delete`, and then "
+  "the start command, which resumes the run."
+)
 
 
 def say(text: str) -> None:
@@ -58,29 +73,90 @@ class CopiedRunError(ConfigError):
 class Launch:
   """One launch of a run, which may or may not have machines."""
 
-  def __init__(self, deployment: Deployment):
-    self.deployment = deployment
+  def __init__(self, deployment: Deployment, own: States | None = None):
+    """`own` has machines that were found for the run, of whatever launch."""
+    self.deployment, self._found = deployment, list(own or {})
+    # Only these launches' machines are deleted. Others may come at any time.
+    self._launches = {deployment.launch} | {
+      ownership.identify_launch(deployment.exchange, *entry)
+      for entry in (own or {}).items()
+    }
     self._gcloud = Gcloud(deployment.project)
     self._staging = staging.Staging(deployment.exchange)
 
   @classmethod
   def newest(cls, exchange: str) -> "Launch | None":
-    """The last launch of the run in this exchange."""
+    """The last launch of the run in this exchange, according to its bucket."""
     found = staging.Staging(exchange).read(staging.DEPLOYMENT, Deployment)
     if found is None:
       return None
-    prefix = design.name_of(exchange)
-    if (
-      found.exchange != exchange
-      or found.secret not in ("", f"{prefix}-key")
-      or any(x.name != f"{prefix}-{x.role}" for x in found.machines)
-    ):
+    if not ownership.is_of_run(exchange, found):
       raise CopiedRunError(
         f"--exchange={exchange}: `ddiloco tpu_vm` has started no run there. "
         f"{staging.url_of(exchange)} names another run's machines, so it must "
         f"be a copy. They were left alone; their run is {found.exchange}."
       )
     return cls(found)
+
+  @classmethod
+  def find(
+    cls, exchange: str, project: str | None, seen: States | None = None
+  ) -> "Launch | None":
+    """The launch that has machines, or else the last one that was recorded.
+
+    A record that is lost, or names another launch, is replaced.
+
+    Args:
+      exchange: the run's URL.
+      project: where to look if the bucket names none; None: gcloud's default.
+      seen: machines of that project whose state the caller has just read.
+    """
+    stored, problem = None, None
+    try:
+      if recorded := cls.newest(exchange):
+        stored = recorded.deployment
+    except (CopiedRunError, ExchangeError) as error:
+      problem = error
+    where = stored.project if stored else project or default_project()
+    states = dict(seen or {}) if where == project else {}
+    try:
+      states |= Gcloud(where).list_machines(design.name_of(exchange))
+    except GcloudError as error:
+      if not (stored or states):
+        raise
+      say(f"warning: only the zones that the run names were searched: {error}")
+    if own := ownership.select_own(exchange, states):
+      deployment = ownership.recover_deployment(exchange, where, own, stored)
+      if deployment != stored:  # It is needed when the machines are gone.
+        with contextlib.suppress(ExchangeError):
+          staging.Staging(exchange).write(staging.DEPLOYMENT, deployment)
+      return cls(deployment, own)
+    if problem is not None:
+      raise problem
+    return cls(stored) if stored else None
+
+  @property
+  def machines(self) -> list[Machine]:
+    """The deployment's machines, the head first, and any others of the run."""
+    by_place: dict[tuple[str, str], Machine] = {}
+    for machine in (*self.deployment.machines, *self._found):
+      by_place.setdefault((machine.name, machine.zone), machine)
+    return list(by_place.values())
+
+  def _read_state(self, machine: Machine) -> str:
+    """A machine's state; "" if it is absent, or somebody else's."""
+    state = self._gcloud.state(machine)
+    launch = ownership.identify_launch(self.deployment.exchange, machine, state)
+    return state.name if launch in self._launches else ""
+
+  def has_code(self) -> bool:
+    """Whether the bucket still has the code that a new machine downloads."""
+    return bool(self._staging.names(self._code_key))
+
+  @property
+  def _code_key(self) -> str:
+    launch, release = self.deployment.launch, self.deployment.release
+    return staging.code_key(launch) if release else staging.CODE
 
   def record(self) -> KeeperRecord | None:
     """The keeper's record; None before the keeper has started."""
@@ -89,20 +165,21 @@ class Launch:
 
   def is_alive(self) -> bool:
     """Whether its head is running or starting, and has work left."""
-    state = self._gcloud.state(self.deployment.head).name
+    state = self._read_state(self.deployment.head)
     record = self.record()
     working = state in ("PROVISIONING", "STAGING", "RUNNING", "REPAIRING")
     return working and not (record and record.cleaned_up)
 
   # --- Starting ---------------------------------------------------------------
 
-  def check(self, checkpoints: str) -> None:
-    """Tries the project, zones and buckets, and warns about distant buckets."""
+  def check(self, checkpoints: str) -> States:
+    """Tries the project, zones and buckets; returns the machines' states."""
+    states = {}
     deployment, buckets = self.deployment, self._name_buckets(checkpoints)
     problems.report(access.check_apis(deployment), deployment.project, say)
     try:
       for machine in deployment.machines:
-        self._gcloud.state(machine)
+        states[machine] = self._gcloud.state(machine)
         if machine in buckets:
           self._check_bucket(machine, buckets[machine])
     except GcloudError as error:
@@ -110,6 +187,37 @@ class Launch:
       if error.code.is_outage:
         raise GcloudError(f"{text} Try again later.") from error
       raise ConfigError(text) from error
+    own = ownership.select_own(deployment.exchange, states)
+    for machine, state in states.items():
+      if state.name and machine not in own:
+        raise ConfigError(
+          f"nothing was created, because {machine.name} exists in "
+          f"{machine.zone}, and this run has not created it. Delete it "
+          "yourself, or choose another --exchange."
+        )
+    return states
+
+  def check_age_limit(self, *, is_allowed: bool) -> None:
+    """Refuses a bucket that would delete the code while slices may need it."""
+    exchange = self.deployment.exchange
+    name = placement.bucket_of(exchange)
+    settings = self._gcloud.describe_bucket(name)
+    code = f"{self._staging.url}/{self._code_key}".removeprefix(f"gs://{name}/")
+    if (days := bucket_lib.find_age_limit(settings, code)) is not None:
+      text = (
+        f"a lifecycle rule of gs://{name} deletes the uploaded code after "
+        f"{days} days. From then on, no slice could be replaced."
+      )
+      if not is_allowed:
+        raise ConfigError(
+          f"nothing was created, because {text} Limit the rule to other "
+          "prefixes, or use another bucket. If the run will end sooner, add "
+          "--allow_age_limit."
+        )
+      say(f"warning: {text}")
+    folder = f"{exchange}/".removeprefix(f"gs://{name}/")
+    for warning in bucket_lib.warn_of_age_limit(settings, folder):
+      say(f"warning: {warning}.")
 
   def check_project(
     self, config: Config, machines: Sequence[Machine], least_slices: int
@@ -134,7 +242,7 @@ class Launch:
   def _check_bucket(self, machine: Machine, bucket: str) -> None:
     region = placement.region_of(machine.zone)
     try:
-      location = self._gcloud.bucket_location(bucket)
+      location = self._gcloud.describe_bucket(bucket).location.lower()
     except GcloudError as error:
       if error.code.is_outage:
         raise
@@ -155,7 +263,7 @@ class Launch:
     deployment, gcloud = self.deployment, self._gcloud
     # First, so that `delete` finds whatever is created after it.
     self._staging.write(staging.DEPLOYMENT, deployment)
-    self._staging.put(staging.CODE, code)
+    self._staging.put(self._code_key, code)
     digest = hashlib.sha256(code).hexdigest()
     try:
       if key_file is not None:
@@ -167,8 +275,11 @@ class Launch:
         script = startup.script(deployment, machine, 1, digest)
         gcloud.create(deployment, machine, script)
     except GcloudError:
-      with contextlib.suppress(GcloudError):  # The first error is the cause.
+      # The first error is the cause.
+      with contextlib.suppress(GcloudError, ExchangeError):
         self.delete()
+        # If another command was faster, the record must name its launch again.
+        self.find(deployment.exchange, deployment.project)
       raise
 
   def amend(self, config: Config) -> None:
@@ -178,7 +289,11 @@ class Launch:
     self._staging.write(staging.DEPLOYMENT, deployment)
     values = design.list_learner_values(config, len(deployment.slices))
     amendment = Amendment(
-      secrets.token_hex(8), deployment.slices, values, deployment.idle_s
+      secrets.token_hex(8),
+      deployment.slices,
+      values,
+      deployment.idle_s,
+      deployment.config_digest,
     )
     self._gcloud.amend(deployment.head, amendment)
 
@@ -250,15 +365,15 @@ class Launch:
     reason = f"the VM of {role} was stopped or deleted"
     if record is None:
       reason += (
-        " before it wrote anything. Check that its service account may use "
-        "the bucket"
+        " before it wrote anything, or the bucket has lost its record. Check "
+        "that its service account may use the bucket"
       )
     return LaunchState.FAILED, reason
 
   def status(self) -> tuple[str, bool]:
     """A description, and whether the launch is running or has completed."""
-    machines = self.deployment.machines
-    states = [self._gcloud.state(machine).name for machine in machines]
+    machines = self.machines
+    states = [self._read_state(machine) for machine in machines]
     rows = [
       (x.role, x.name, x.zone, x.hardware, state or "absent")
       for x, state in zip(machines, states, strict=True)
@@ -279,8 +394,13 @@ class Launch:
     if alive:
       begun = record is not None and record.round >= 0
       state = f"at round {record.round:,}" if record and begun else "starting"
-      limit_s = find_idle_limit(self.deployment, record)
-      lines += ["", design.describe_idle_limit(limit_s), f"The run is {state}."]
+      lines.append("")
+      if not self.has_code():
+        lines.append(f"warning: {LOST_CODE}")
+      if self.deployment.config_digest:
+        limit_s = find_idle_limit(self.deployment, record)
+        lines.append(design.describe_idle_limit(limit_s))
+      lines.append(f"The run is {state}.")
       healthy = record is None or record.outcome is not LaunchState.FAILED
       return "\n".join(lines), healthy
     outcome, reason = self._outcome(record)
@@ -326,14 +446,27 @@ class Launch:
 
     The head goes first, because its keeper would request slices again.
     """
-    deployment = self.deployment
+    deployment, left = self.deployment, {}
+    exchange, prefix = deployment.exchange, design.name_of(deployment.exchange)
     try:
       self._delete_all([deployment.head])
     finally:
-      self._delete_all(list(deployment.machines[1:]))
-    if deployment.secret:
+      with contextlib.suppress(GcloudError):  # The known ones must go anyway.
+        left = self._gcloud.list_machines(prefix)
+      self._found += left  # The keeper may have added some meanwhile.
+      self._delete_all(self.machines[1:])
+    others = set()
+    for machine, state in left.items():
+      launch = ownership.identify_launch(exchange, machine, state)
+      if launch not in self._launches:
+        say(f"{machine.name} is left alone: this launch has not created it")
+        others.add(launch)
+    if deployment.secret and not any(others):  # All launches share the secret.
       self._gcloud.delete_secret(deployment.secret)
-    self._staging.delete(staging.CODE)
+    try:
+      self._staging.delete(self._code_key)
+    except ExchangeError as error:
+      say(f"warning: the machines are deleted, but not their code: {error}")
 
   def _delete_all(self, machines: list[Machine]) -> None:
     """Repeats deletions, which Google refuses while a slice is provisioned."""
@@ -344,7 +477,7 @@ class Launch:
       for machine in list(machines):
         state = ""
         try:
-          state = self._gcloud.state(machine).name
+          state = self._read_state(machine)
           if not state:
             machines.remove(machine)
           elif state != "DELETING":

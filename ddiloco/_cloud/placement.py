@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Sequence
 
 from ddiloco.config import ConfigError
-from ddiloco.planning.chips import Slice
+from ddiloco.planning.chips import GENERATIONS, Slice
 
 _DIGITS = 6  # of the hash in a name
 
@@ -62,14 +62,19 @@ def words(flag: str, value: str) -> tuple[str, ...]:
 
 
 def parse_env(entries: Sequence[str]) -> tuple[tuple[str, str], ...]:
-  """The names and values of --env. A name's last value counts."""
+  """The names and values of --env. A name's last value counts.
+
+  A name may begin with a generation of chips and a colon.
+  """
   variables = {}
   for entry in entries:
     name, equals, value = entry.partition("=")
-    if not equals or not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name):
+    form = rf"(({'|'.join(GENERATIONS)}):)?[A-Za-z_][A-Za-z0-9_]*"
+    if not equals or not re.fullmatch(form, name):
       raise ConfigError(
         f"--env={entry!r} does not set a variable. Write --env=NAME=VALUE, "
-        "with a name of letters, digits and underscores."
+        "with a name of letters, digits and underscores. It may follow a "
+        f"generation and a colon; there are {', '.join(GENERATIONS)}."
       )
     if re.search("[\0\ud800-\udfff]", value):
       raise ConfigError(
@@ -80,11 +85,22 @@ def parse_env(entries: Sequence[str]) -> tuple[tuple[str, str], ...]:
   return tuple(sorted(variables.items()))
 
 
+def select_env(env: Sequence[tuple[str, str]], island: Slice) -> dict[str, str]:
+  """An island's share of `parse_env`'s result. Its generation's values win."""
+  prefix = f"{island.generation.name}:"
+  shared = {name: value for name, value in env if ":" not in name}
+  return shared | {
+    name.removeprefix(prefix): value
+    for name, value in env
+    if name.startswith(prefix)
+  }
+
+
 def learner_keys(slices: Sequence[Slice]) -> dict[str, object]:
   """The keys of the group `learners` that the hardware decides."""
   return {
     "count": len(slices),
-    "devices": tuple(slice_.chips for slice_ in slices),
+    "devices": tuple(slice_.devices for slice_ in slices),
     "processes": tuple(slice_.hosts for slice_ in slices),
   }
 

@@ -16,6 +16,7 @@ from ddiloco.config import learner_value
 from ddiloco.live._restarts.policy import FINAL_CODES, Policy
 from ddiloco.live.children import PARENT_VARIABLE
 from ddiloco.live.log import logger
+from ddiloco.planning import chips
 from ddiloco.report.workdir import EVALUATIONS
 from ddiloco.types import Exit
 
@@ -144,7 +145,9 @@ class Service:
         self._machine.number,
         has_key=bool(self._deployment.secret),
       )
-      environment = cache | environment | dict(self._deployment.env)
+      island = chips.parse_slice(self._machine.hardware)
+      own = placement.select_env(self._deployment.env, island)
+      environment = cache | environment | own
     environment[PARENT_VARIABLE] = str(os.getpid())
     environment |= self._progress.marker.environment
     self._must_restart = False

@@ -26,6 +26,11 @@ def url_of(exchange: str) -> str:
   return placement.beside(exchange, "launch")
 
 
+def code_key(launch: str) -> str:
+  """The key of a launch's code. Up to release 0.6.0, it was `CODE`."""
+  return f"{launch}/{CODE}"
+
+
 def record_key(launch: str) -> str:
   """The key of the keeper's record."""
   return f"{launch}/keeper.json"

@@ -1,5 +1,6 @@
-"""Writes the start-up script of a machine."""
+"""Writes the start-up script of a machine, and reads its variables back."""
 
+import re
 import shlex
 
 import msgspec
@@ -30,7 +31,7 @@ def script(
     "PROJECT": deployment.project,
     "ROLE": machine.role,
     "ATTEMPT": str(attempt),
-    "CODE_URL": f"{url}/{staging.CODE}",
+    "CODE_URL": f"{url}/{staging.code_key(launch)}",
     "CODE_SHA256": code_digest,
     "LOGS_URL": f"{url}/{staging.logs_key(launch)}",
     "ENDING_URL": f"{url}/{ending}",
@@ -40,6 +41,8 @@ def script(
     "PACKAGES_BEFORE": deployment.packages_before,
     "SECRET": deployment.secret,
     "AMENDMENT": msgspec.json.encode(amendment).decode() if is_added else "",
+    # Only the launcher reads this, if the bucket has lost its copy.
+    "DEPLOYMENT": msgspec.json.encode(deployment).decode(),
   }
   delete = gcloud.delete_command(machine)
   arrays = {
@@ -53,3 +56,12 @@ def script(
     _BODY.read_text(encoding="utf-8"),
   ]
   return "\n".join(lines)
+
+
+def read_variable(text: str, name: str) -> str:
+  """The value that `script` has given to a variable; "" if there is none."""
+  line = re.search(rf"^{name}=(.*)", text, re.MULTILINE)
+  try:
+    return "".join(shlex.split(line[1])) if line else ""
+  except ValueError:  # It is somebody else's script.
+    return ""

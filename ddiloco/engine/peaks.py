@@ -13,6 +13,7 @@ PEAK_FLOPS = {
   "v5e": 197e12,
   "v5p": 459e12,
   "v6e": 918e12,
+  "tpu7x": 2307e12 / 2,  # for each of a chip's two devices
   "t4": 65e12,  # in f16, because it has no bf16 units
   "a100": 312e12,
   "h100": 989e12,
@@ -30,6 +31,7 @@ _TPUS = {  # as JAX calls them
   "TPU v5p": "v5p",
   "TPU v6 lite": "v6e",
   "TPU v6e": "v6e",
+  "TPU7x": "tpu7x",
 }
 
 

@@ -1,11 +1,14 @@
 """What makers publish of their accelerators, and the slices there are of them.
 
 Numbers of a TPU, as of 2026-11, are from docs.cloud.google.com/tpu/docs/v5e,
-/v5p and /v6e: "Peak compute per chip (bf16)", "HBM bandwidth per chip",
+/v4, /v5p, /v6e and /tpu7x: "Peak compute per chip (bf16)", "HBM bandwidth",
 "Bidirectional inter-chip interconnect (ICI) bandwidth (per chip)", and the
 tables of supported topologies. Those of a GPU are from NVIDIA's data sheets:
 bf16 on tensor cores with f32 sums and without sparsity; NVLink, or the PCIe
 slot of a GeForce.
+
+The interconnect of v4 is six links of 45 GB/s, as in "How to Scale Your Model".
+The usable memory of v4 and TPU7x is from published errors of their compiler.
 """
 
 import dataclasses
@@ -22,7 +25,10 @@ from ddiloco.report.formats import GIB
 
 @dataclasses.dataclass(frozen=True)
 class Generation:
-  """A chip of one generation, at its published peak."""
+  """A chip of one generation, at its published peak.
+
+  If JAX shows a chip as several devices, the figures are those of one device.
+  """
 
   name: str
   usable_bytes: int  # of its memory (HBM), by a program, says libtpu 0.0.42
@@ -30,6 +36,8 @@ class Generation:
   ici_bytes_per_s: float  # sent, over all its links: half of both ways
   topologies: tuple[tuple[int, ...], ...]  # chips a side
   is_tpu: bool = True
+  cores_per_chip: int = 1  # Google counts a slice's size and quota in these.
+  devices_per_chip: int = 1
 
   @property
   def flops(self) -> float:
@@ -66,6 +74,7 @@ _CUBES = tuple(
   if sides == tuple(sorted(sides))
 )
 _SOLID = ((2, 2, 1), (2, 2, 2), (2, 2, 4), (2, 4, 4), *_CUBES)
+_SOLID_V4 = tuple(sides for sides in _SOLID if max(sides) <= 16)
 _HOST = ((1,), (2,), (4,), (8,))  # GPUs of a machine
 _GPU_USABLE = 0.9  # of its memory; XLA and its libraries need some
 
@@ -76,9 +85,21 @@ def _gpu(name: str, gb: int, memory: int, link: int) -> Generation:
 
 
 _ALL = (
+  Generation(
+    "v4", int(30.75 * GIB), 1200e9, 270e9, _SOLID_V4, cores_per_chip=2
+  ),
   Generation("v5e", int(15.75 * GIB), 819e9, 200e9, _FLAT),
-  Generation("v5p", int(95.74 * GIB), 2765e9, 600e9, _SOLID),
+  Generation("v5p", int(95.74 * GIB), 2765e9, 600e9, _SOLID, cores_per_chip=2),
   Generation("v6e", int(31.25 * GIB), 1600e9, 400e9, _FLAT),
+  Generation(
+    "tpu7x",
+    int(94.75 * GIB),
+    7380e9 / 2,
+    600e9 / 2,
+    _SOLID,
+    cores_per_chip=2,
+    devices_per_chip=2,
+  ),
   # GB, GB/s of memory, GB/s sent.
   _gpu("t4", 16, 320, 16),
   _gpu("a100", 80, 2039, 300),
@@ -89,7 +110,7 @@ _ALL = (
   _gpu("rtx4090", 24, 1008, 32),
   _gpu("rtx5090", 32, 1792, 64),
 )
-_CLOUD = re.compile(r"(?P<name>v5p|v5e|v5litepod|v6e)-(?P<size>\d+)")
+_CLOUD = re.compile(r"(?P<name>v4|v5p|v5e|v5litepod|v6e|tpu7x)-(?P<size>\d+)")
 GENERATIONS = {generation.name: generation for generation in _ALL}
 
 
@@ -104,6 +125,11 @@ class Slice:
   def chips(self) -> int:
     """The number of its chips."""
     return math.prod(self.shape)
+
+  @property
+  def devices(self) -> int:
+    """The number of devices that JAX finds on it."""
+    return self.chips * self.generation.devices_per_chip
 
   @property
   def hosts(self) -> int:
@@ -123,7 +149,7 @@ def parse_slice(text: str) -> Slice:
   Google Cloud's names are understood too: v5p-128 has so many cores, two of a
   chip, and v6e-64 so many chips.
   """
-  text = text.strip()
+  text = text.strip().lower()
   if cloud := _CLOUD.fullmatch(text):
     text = str(_of_cloud(cloud["name"], int(cloud["size"])) or text)
   name = text.partition(":")[0]
@@ -148,7 +174,7 @@ def parse_slice(text: str) -> Slice:
 def _of_cloud(name: str, size: int) -> Slice | None:
   """The slice that Google Cloud means, the one with the shortest sides."""
   generation = GENERATIONS["v5e" if name == "v5litepod" else name]
-  chips = size // 2 if name == "v5p" else size
+  chips = size // generation.cores_per_chip
   shapes = [s for s in generation.topologies if math.prod(s) == chips]
   return Slice(generation, min(shapes, key=max)) if shapes else None
 

@@ -27,6 +27,7 @@ def ready_project():
       "TPUV6EPreemptiblePerProjectPerZoneForTPUAPI": 16,
     },
     "nat": False,
+    "lifecycle": [],
   }
 
 

@@ -10,11 +10,13 @@ import runpy
 import sys
 
 COMMANDS = """config get
+alpha compute tpus queued-resources create
 compute instances add-metadata
 compute instances create
 compute instances delete
 compute instances describe
 compute instances get-serial-port-output
+compute instances list
 compute networks subnets describe
 compute networks subnets update
 compute project-info describe

@@ -146,7 +146,7 @@ def test_internal_addresses_need_a_route_and_no_quota(cloud, check):
   assert "The network other has no Cloud NAT" in text
 
 
-@pytest.mark.parametrize("call", ["state", "bucket_location"])
+@pytest.mark.parametrize("call", ["state", "describe_bucket"])
 @pytest.mark.parametrize(
   "form, passes",
   [

@@ -142,6 +142,28 @@ def test_a_shutdown_stops_the_role_and_is_no_ending(host):
   assert (host.root / "saved").exists() and ending(host) is None
 
 
+def test_a_notice_of_maintenance_is_followed_by_a_restart(host):
+  """Google sends SIGTERM only to the process that holds the chips."""
+  script = "[ -e saved ] && touch resumed && exec sleep 600"
+  script += "; trap 'touch saved; exit 4' TERM; kill $$; sleep 600"
+  serve(host, script, (host.root / "resumed").exists)
+  assert ending(host) is None
+
+
+@pytest.mark.parametrize(
+  "secret, cache", [("", "gs://b-1/compiled"), ("a", "")]
+)
+def test_only_a_run_without_a_key_caches_in_a_bucket(
+  host, monkeypatch, secret, cache
+):
+  monkeypatch.delenv("JAX_COMPILATION_CACHE_DIR")
+  host.config = host.config.with_keys("live", checkpoints="gs://b-{learner}")
+  host.deployment = msgspec.structs.replace(host.deployment, secret=secret)
+  script = 'printf %s "$JAX_COMPILATION_CACHE_DIR" > new; mv new seen'
+  serve(host, script, (host.root / "seen").exists)
+  assert (host.root / "seen").read_text() == cache
+
+
 def test_a_slice_without_a_keeper_deletes_itself(cloud, host, monkeypatch):
   monkeypatch.setattr(watchdog, "_ORPHAN_LEAST_S", 0)
   monkeypatch.setattr(watchdog, "_ORPHAN_POLLS", 2)

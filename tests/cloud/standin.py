@@ -124,7 +124,7 @@ def parse(argv):
   """The command, its operands and its flags; fails unless gcloud has them."""
   reference = json.loads((HERE / "gcloud_flags.json").read_text())
   words = [word for word in argv if not word.startswith("-")]
-  starts = [" ".join(words[:n]) for n in range(2, 5)]
+  starts = [" ".join(words[:n]) for n in range(2, 6)]
   command = next((start for start in starts if start in reference), None)
   if command is None:
     raise Failure("unknown command", " ".join(words))
@@ -134,7 +134,7 @@ def parse(argv):
     if name + equals not in known:
       raise Failure("unknown flag", word.removeprefix("--"))
     flags[name[2:]] = value
-  for name in REQUIRED.get(command, "").split():
+  for name in REQUIRED.get(command.removeprefix("alpha "), "").split():
     assert name in flags, f"{command} needs --{name}"
   return command, words[len(command.split()) :], flags
 
@@ -177,12 +177,37 @@ def describe_request(name, zone, machine):
   return {"name": path, "state": state}
 
 
+def read_labels(machine):
+  return dict([machine["flags"]["labels"].split("=")])
+
+
+def describe_vm(machine):
+  metadata = machine["metadata"] | {"startup-script": machine["script"]}
+  zone = f"projects/p/zones/{machine['flags']['zone']}"
+  return {
+    "name": machine["name"],
+    "status": machine["state"],
+    "zone": zone,
+    "machineType": f"{zone}/machineTypes/{machine['flags']['machine-type']}",
+    "labels": read_labels(machine),
+    "metadata": {
+      "items": [{"key": k, "value": v} for k, v in metadata.items()]
+    },
+  }
+
+
 def list_requests(state, machines):
   for name, machine in machines.items():
     if machine["future"]:
       machine["state"] = machine["future"].pop(0)
     if machine["state"]:
-      yield describe_request(name, machine["flags"]["zone"], machine)
+      node = {
+        "acceleratorType": machine["flags"]["accelerator-type"],
+        "labels": read_labels(machine),
+        "metadata": {"startup-script": machine["script"]},
+      }
+      request = describe_request(name, machine["flags"]["zone"], machine)
+      yield request | {"tpu": {"nodeSpec": [{"node": node}]}}
     else:
       del state["machines"][name]
 
@@ -202,8 +227,11 @@ def compute(state, command, operands, flags):
   here = {
     name: machine
     for name, machine in state["machines"].items()
-    if machine["tpu"] == tpu and machine["flags"]["zone"] == flags["zone"]
+    if machine["tpu"] == tpu
+    and flags.get("zone", "-") in ("-", machine["flags"]["zone"])
   }
+  if verb == "list" and not tpu:
+    return list(map(describe_vm, here.values()))
   if verb == "list":
     return list(list_requests(state, here))
   (name,) = operands
@@ -215,8 +243,7 @@ def compute(state, command, operands, flags):
     raise Failure(form, f"The resource '{path}' was not found")
   machine, now = here[name], here[name]["state"]
   if verb == "describe":
-    items = [{"key": k, "value": v} for k, v in machine["metadata"].items()]
-    return {"name": name, "status": now, "metadata": {"items": items}}
+    return describe_vm(machine)
   if verb == "get-serial-port-output":
     return read_console(machine)
   if verb == "add-metadata":
@@ -329,7 +356,9 @@ def gcloud(state, argv):
     return copy(*operands)
   assert flags["project"] == "mine"
   if command == "storage buckets describe":
-    result = {"location": "US-EAST5"}
+    assert "raw" in flags  # Otherwise, gcloud renames the fields.
+    result = {"name": "bucket", "location": "US-EAST5"}
+    result["lifecycle"] = {"rule": state["lifecycle"]}
   elif command == "compute project-info describe":
     result = {"defaultServiceAccount": ACCOUNT}
   elif command.startswith("secrets"):

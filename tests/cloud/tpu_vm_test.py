@@ -33,6 +33,10 @@ UNPLANNED = (*FIRST_RUN, "--syncer_machine=n2-standard-8", "--poll_s=0.05")
 DRY = ("--exchange=gs://bucket/run", "--dry_run")
 
 
+def code_key(cloud):
+  return staging.code_key(Launch.newest(cloud.exchange).deployment.launch)
+
+
 def gcloud_commands(printed):
   lines = [x for x in printed.splitlines() if x.startswith("gcloud ")]
   return [standin.parse(shlex.split(line)[1:])[2] for line in lines]
@@ -284,7 +288,7 @@ def test_a_machine_whose_start_up_fails_deletes_itself(cloud, fault):
   where = f"--exchange={cloud.exchange}"
   done("tpu_vm", *UNPLANNED, where, "--nowait")
   if fault == "verify":
-    staging.Staging(cloud.exchange).put(staging.CODE, b"other code")
+    staging.Staging(cloud.exchange).put(code_key(cloud), b"other code")
   cloud.set(boots=True, broken=["uv pip install"])
   cloud.change("syncer-0", "ACTIVE")
   wait_for("deletion", lambda: not cloud.roles())
@@ -339,6 +343,7 @@ def test_from_nothing_to_a_run_and_back_to_nothing(cloud, key, tmp_path):
   flags += [f"--config.{name}={value}" for name, value in SMALL.items()]
   flags += [f"--run_key_file={key}", "--include=text,run.key", "--poll_s=2"]
   flags += ["--syncer_machine=n2-standard-8", "--workdir=results"]
+  flags += ["--tpu_flags=--autocheckpoint-enabled"]
 
   command = (sys.executable, "-m", "ddiloco", "tpu_vm")
 
@@ -360,7 +365,7 @@ def test_from_nothing_to_a_run_and_back_to_nothing(cloud, key, tmp_path):
 
   cloud.set(boots=True, answers={"1": ["FAILED", "WAITING_FOR_RESOURCES"]})
   start("--nowait")  # From here on, the run needs nothing of this machine.
-  code = staging.Staging(cloud.exchange).get(staging.CODE)
+  code = staging.Staging(cloud.exchange).get(code_key(cloud))
   with tarfile.open(fileobj=io.BytesIO(code)) as archive:
     assert "user/run.key" not in archive.getnames()
     stored = json.load(archive.extractfile("workdir/config.json"))

@@ -215,3 +215,13 @@ def test_the_pods_own_cache_wins_over_the_bucket(tmp_path):
       text=True,
     )
     assert printed == f"{folder}\n"
+
+
+def test_a_tpu7x_chip_has_two_devices_and_variables_of_its_own():
+  found = jobs(*SHIPPED, "--islands=tpu7x:2x2x2,v4-32", "--env=tpu7x:A=1")
+  new, old = found["learner-0"], found["learner-1"]
+  assert new["compute-type"] == "tpu7x-standard-4t"
+  assert (old["compute-type"], old["topology"]) == ("ct4p-hightpu-4t", "2x2x4")
+  assert "devices=(16, 16)" in new["command"]
+  assert "processes=(2, 4)" in new["command"]
+  assert "A=1" in new["command"] and "A=1" not in old["command"]

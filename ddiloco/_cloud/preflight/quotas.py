@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from ddiloco._cloud import placement
 from ddiloco._cloud.deployment import Deployment, Machine
-from ddiloco._cloud.gcloud import Gcloud, count_cores
+from ddiloco._cloud.gcloud import Gcloud, count_cores, list_capacity_flags
 from ddiloco._cloud.gcloud_errors import Code, GcloudError
 from ddiloco._cloud.preflight.problems import Problem
 from ddiloco.planning import chips
@@ -15,6 +15,7 @@ _COMPUTE, _TPU = "compute.googleapis.com", "tpu.googleapis.com"
 _ADDRESSES = "IN_USE_ADDRESSES"
 # Parts of the TPU API's quota IDs, before and after "Preemptible".
 _CHIP_QUOTAS = {
+  "v4": ("V4s", "Pod"),
   "v5e": ("V5s", "Litepod"),
   "v5p": ("V5P", ""),
   "v6e": ("V6E", ""),
@@ -47,8 +48,11 @@ def count_needs(
     if machine.is_slice:
       slice_ = chips.parse_slice(machine.hardware)
       hosts = slice_.hosts
-      if "--reserved" not in deployment.tpu_flags:
-        for quota in _name_chips(machine):
+      flags = " ".join(list_capacity_flags(deployment, machine))
+      if not re.search(r"--reserv(ed|ation)", flags):
+        # Flex-start counts against the quota of spot slices.
+        spot = bool(re.search(r"(?i)--spot|-model[= ](spot|flex)", flags))
+        for quota in _name_chips(machine, spot):
           needs.setdefault(quota, {})[machine] = count_cores(slice_)
     elif match := re.fullmatch(r"(\w+)-[a-z]+-(\d+)", machine.hardware):
       family = match[1].upper()
@@ -61,16 +65,16 @@ def count_needs(
   return needs
 
 
-def _name_chips(machine: Machine) -> Iterator[Quota]:
+def _name_chips(machine: Machine, spot: bool) -> Iterator[Quota]:
   """Google limits a slice's cores both in its zone and in its region."""
   slice_ = chips.parse_slice(machine.hardware)
   generation = slice_.generation.name
   start, end = _CHIP_QUOTAS[generation]
   if generation == "v5e" and slice_.chips <= _SERVING_CHIPS_MAX:
     end += "Serving"
-  name = f"TPU{start}{'Preemptible' * machine.spot}{end}"
+  name = f"TPU{start}{'Preemptible' * spot}{end}"
   counted = "chips" if count_cores(slice_) == slice_.chips else "cores"
-  unit = f"{'spot ' * machine.spot}{generation} {counted}"
+  unit = f"{'spot ' * spot}{generation} {counted}"
   region = placement.region_of(machine.zone)
   for scope, location in (("zone", machine.zone), ("region", region)):
     quota_id = f"{name}PerProjectPer{scope.title()}ForTPUAPI"

@@ -38,7 +38,24 @@ class _Action(msgspec.Struct):
 class _Condition(msgspec.Struct, rename="camel"):
   age: int | None = None  # in days
   is_live: bool | None = None
+  num_newer_versions: int = 0
+  days_since_noncurrent_time: int | None = None
   matches_prefix: list[str] = []
+  matches_suffix: list[str] = []
+
+  def covers(self, path: str) -> bool:
+    """Whether it applies to a live object, or to any in a folder."""
+    is_folder = path[-1:] in ("", "/")
+    return (
+      self.is_live is not False
+      and not self.num_newer_versions
+      and self.days_since_noncurrent_time is None
+      and (is_folder or path.endswith(tuple(self.matches_suffix or [""])))
+      and any(
+        path.startswith(prefix) or (is_folder and prefix.startswith(path))
+        for prefix in self.matches_prefix or [""]
+      )
+    )
 
 
 class _Rule(msgspec.Struct):
@@ -50,8 +67,11 @@ class _Lifecycle(msgspec.Struct):
   rule: list[_Rule] = []
 
 
-class _Bucket(msgspec.Struct, rename="camel"):
+class Bucket(msgspec.Struct, rename="camel"):
+  """A bucket's settings."""
+
   name: str
+  location: str = ""
   location_type: str = ""
   storage_class: str = ""
   soft_delete_policy: _SoftDelete | None = None
@@ -72,25 +92,27 @@ def warnings(url: str) -> list[str]:
   _, name, path, _, _ = urllib.parse.urlsplit(url)
   bucket = _read(name)
   folder = f"{path.strip('/')}/".lstrip("/")
-  return [*_costly(bucket, f"gs://{name}"), *_deleting(bucket, folder)]
+  return [*_costly(bucket, f"gs://{name}"), *warn_of_age_limit(bucket, folder)]
 
 
-def _deleting(bucket: _Bucket, folder: str) -> Iterator[str]:
-  for rule in bucket.lifecycle.rule:
-    when = rule.condition
-    applies = when.is_live is not False and any(
-      folder.startswith(prefix) or prefix.startswith(folder)
-      for prefix in when.matches_prefix or [""]
+def find_age_limit(bucket: Bucket, path: str) -> int | None:
+  """The days after which a rule deletes an object, or objects of a folder."""
+  rules = [x for x in bucket.lifecycle.rule if x.action.type == "Delete"]
+  ages = [x.condition.age for x in rules if x.condition.covers(path)]
+  return min((age for age in ages if age is not None), default=None)
+
+
+def warn_of_age_limit(bucket: Bucket, folder: str) -> Iterator[str]:
+  """Yields a warning if a rule deletes old objects of a run's folder."""
+  if (days := find_age_limit(bucket, folder)) is not None:
+    yield (
+      f"a lifecycle rule deletes objects after {days} days. A run loses "
+      "its older logs and restore points to it, and its model if it stops "
+      "for that long. Limit the rule to other prefixes, or export in time"
     )
-    if rule.action.type == "Delete" and when.age is not None and applies:
-      yield (
-        f"a lifecycle rule deletes objects after {when.age} days. A run loses "
-        "its older logs and restore points to it, and its model if it stops "
-        "for that long. Limit the rule to other prefixes, or export in time"
-      )
 
 
-def _costly(bucket: _Bucket, url: str) -> Iterator[str]:
+def _costly(bucket: Bucket, url: str) -> Iterator[str]:
   update = f"gcloud storage buckets update {url}"
   policy = bucket.soft_delete_policy
   if policy and policy.retention_duration_seconds:
@@ -116,7 +138,7 @@ def _costly(bucket: _Bucket, url: str) -> Iterator[str]:
     )
 
 
-def _read(name: str) -> _Bucket:
+def _read(name: str) -> Bucket:
   address = f"{server()}/storage/v1/b/{urllib.parse.quote(name, safe='')}"
   try:
     request = urllib.request.Request(address)
@@ -125,7 +147,7 @@ def _read(name: str) -> _Bucket:
     with urllib.request.urlopen(request, timeout=_TIMEOUT_S) as reply:
       # Not strict, because the API writes 64-bit integers as strings.
       data = reply.read(_REPLY_BYTES_MAX)
-      return msgspec.json.decode(data, type=_Bucket, strict=False)
+      return msgspec.json.decode(data, type=Bucket, strict=False)
   except (OSError, ValueError, http.client.HTTPException) as error:
     raise Unreadable(
       f"{error}. Reading them needs the permission storage.buckets.get"

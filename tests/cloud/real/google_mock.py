@@ -183,9 +183,16 @@ class Project:
     }
     return {"image": image, **image}
 
+  @route(r"GET /compute/.*/aggregated/instances")
+  def _list_vms(self, query, body):
+    return {"items": {"zones/us-east5-b": {"instances": [*self.vms.values()]}}}
+
   @route(r"POST (/compute/.*/instances)")
   def _create_vm(self, query, body, path):
-    self.vms[body["name"]] = body | {"status": "RUNNING"}
+    if body["name"] in self.vms:
+      raise Refusal(409, "", f"The resource '{body['name']}' already exists")
+    zone = self.url + path.removesuffix("/instances")
+    self.vms[body["name"]] = body | {"status": "RUNNING", "zone": zone}
     return self._done(f"{path}/{body['name']}", "insert")
 
   @route(r"(\w+) (/compute/v1/(.*/instances/([^/]+)))(?:/(\w+))?")

@@ -5,9 +5,12 @@ import re
 import shlex
 import subprocess
 
+import msgspec
 import pytest
 
-from ddiloco._cloud.deployment import LaunchState
+from ddiloco._cloud import startup
+from ddiloco._cloud.deployment import Deployment, LaunchState
+from ddiloco._cloud.gcloud import Gcloud
 from ddiloco._cloud.keeper import Keeper, Progress
 from ddiloco._cloud.launcher import Launch
 from ddiloco.live._store import bucket
@@ -138,3 +141,31 @@ def test_the_printed_remedies_make_a_bucket_cheap(project):
   }
   assert len(run_remedies("\n".join(bucket.warnings(EXCHANGE)))) == 3
   assert bucket.warnings(EXCHANGE) == []
+
+
+def test_machines_are_found_without_the_buckets_objects(project):
+  rule = {"action": {"type": "Delete"}, "condition": {"age": 7}}
+  project.bucket["lifecycle"] = {"rule": [rule]}
+  start = (*START, "--islands=v4-8")
+  refused = launch(*start)
+  assert refused.code == Exit.USER_ERROR and "after 7 days" in refused.err
+  assert not project.vms | project.objects
+  done(*start, "--allow_age_limit")
+  stored = project.objects["run-launch/deployment.json"]
+  deployment = msgspec.json.decode(stored, type=Deployment)
+  (slice_,) = deployment.slices
+  script = startup.script(deployment, slice_, 1, "")
+  Gcloud(deployment.project).create(deployment, slice_, script)
+  (vm,) = project.vms.values()
+  other = vm["name"].replace("syncer-0", "syncer-1")
+  project.vms[other] = vm | {"name": other, "labels": {}, "metadata": {}}
+
+  project.objects.clear()
+  assert "WAITING_FOR_RESOURCES" in done("tpu_vm", "status", WHERE).out
+  project.objects.clear()
+  assert "already has machines" in done(*start).out
+  assert project.vms[vm["name"]] is vm and project.slices
+  project.objects.clear()
+  assert f"{other} is left alone" in done("tpu_vm", "delete", WHERE).out
+  assert list(project.vms | project.slices) == [other]
+  assert any("/locations/-/queuedResources" in x for x, *_ in project.requests)
