@@ -41,7 +41,7 @@ def main() -> int:
   config = common.any_config()
   from ddiloco.planning import aot, island  # imports JAX
 
-  aot.emulate(tpu.chips)
+  aot.emulate(tpu.devices)
   batch = learner_value(config.learners.batch_size, LEARNER.value)
   config = island.on_slice(config, tpu, batch, LEARNER.value)
   study = island.study(config, tpu, search=LARGEST.value)

@@ -4,9 +4,11 @@ r"""Estimates a run's speed, traffic and cost, and suggests settings.
     --islands='2*v5p:4x4x4,2*v6e:8x8' --wan_gbps=2 --mtbi_years=1 \
     [--output=plan.json] [--page=plan.html]
 
-With pip install 'ddiloco[tpu]' or 'ddiloco[cuda]', it compiles the step for
-each kind of TPU slice or of GPUs (--islands='2*h100:8,rtx4090:1'), which takes
-minutes. Otherwise, and with --nocompile, step times come from formulas.
+With pip install 'ddiloco[tpu]' or 'ddiloco[cuda]', it compiles what it suggests
+for each kind of TPU slice or of GPUs (--islands='2*h100:8,rtx4090:1'), which
+takes minutes. It adds microbatches or lowers a batch that does not fit, and
+exits with 2 if nothing does. Otherwise, and with --nocompile, step times come
+from formulas, and only the memory of resident arrays is checked.
 --selftest=FILE replaces assumptions by what ddiloco selftest has measured.
 """
 
@@ -16,6 +18,7 @@ import shlex
 from absl import flags
 
 from ddiloco import _config_flag
+from ddiloco._cloud import gcloud, jobs
 from ddiloco.config import ConfigError
 from ddiloco.planning import chips
 from ddiloco.planning.assumptions import Assumptions, Prices
@@ -59,7 +62,7 @@ def main() -> None:
     has_compiler = any(map(aot.has_compiler, slices))
     compiling = has_compiler and loading.takes(config, "devices")
   if COMPILE.value:
-    aot.emulate(max(slice_.chips for slice_ in slices))
+    aot.emulate(max(slice_.devices for slice_ in slices))
   plan = planner.make_plan(
     config,
     slices,
@@ -72,6 +75,7 @@ def main() -> None:
     plan.assumptions.append(f"measured by the self-test: {', '.join(measured)}")
   text = planner.text(plan)
   if not plan.refusal:
+    text += f"\n\nmemory with the commands below: {plan.checked}"
     text += f"\n\n{_commands(plan.overrides, slices, measured)}"
   print(text)
   OUTPUT.write(dataclasses.asdict(plan))
@@ -102,19 +106,32 @@ def _commands(
     "to rehearse the run on this machine",
     f"  ddiloco rehearse {config} {islands} {assumed}",
   ]
-  if all(slice_.generation.is_tpu for slice_ in slices):
+  if all(map(_is_tpu_vm, slices)):
     lines += [
       "to start it on Cloud TPU VMs",
       f"  ddiloco tpu_vm {run} {islands} --zones=ZONE",
     ]
+  if all(slice_.generation.name in jobs.MACHINES for slice_ in slices):
+    lines += [
+      "to start it on Google Kubernetes Engine",
+      f"  ddiloco gke {run} {islands} --image=IMAGE",
+    ]
+  process = " --process=auto" * any(slice_.hosts > 1 for slice_ in slices)
   lines += [
-    "to start it on Google Kubernetes Engine",
-    f"  ddiloco gke {run} {islands} --image=IMAGE",
-    "or elsewhere: the first for each syncer shard, the other on each host",
+    "or by hand: the first for each syncer shard, the other on each host",
     f"  ddiloco syncer {run} --workdir=DIR --standby",
-    f"  ddiloco learner {run} --workdir=DIR --learner=I --process=auto",
+    f"  ddiloco learner {run} --workdir=DIR --learner=I{process}",
   ]
   return "\n".join(lines)
+
+
+def _is_tpu_vm(slice_: chips.Slice) -> bool:
+  """Whether `ddiloco tpu_vm` can request this island."""
+  try:
+    gcloud.accelerator_type(slice_)
+  except ConfigError:
+    return False
+  return True
 
 
 if __name__ == "__main__":

@@ -97,13 +97,13 @@ def devices(tpu: Slice) -> Sequence[jax.Device]:
   if not tpu.generation.is_tpu:
     return _find_gpus(tpu)
   if not available():
-    if len(emulated := jax.devices("cpu")) < tpu.chips:
+    if len(emulated := jax.devices("cpu")) < tpu.devices:
       raise ConfigError(
-        f"without libtpu, {tpu} needs {tpu.chips} CPU devices, and JAX has "
-        f"{len(emulated)}. Set JAX_NUM_CPU_DEVICES={tpu.chips}, or run "
+        f"without libtpu, {tpu} needs {tpu.devices} CPU devices, and JAX has "
+        f"{len(emulated)}. Set JAX_NUM_CPU_DEVICES={tpu.devices}, or run "
         f"{INSTALL} (0.7 GB); no TPU is needed."
       )
-    return emulated[: tpu.chips]
+    return emulated[: tpu.devices]
   for name, value in _ENVIRONMENT.items():
     os.environ.setdefault(name, value)
   options = {"chips_per_host_bounds": (1, 1, 1)} if tpu.chips == 1 else {}

@@ -113,13 +113,13 @@ def on_slice(
   """
   values = _step.for_learner(config, learner).to_dict()
   values["learners"]["processes"] = [tpu.hosts]
-  values["learners"] |= {"devices": [tpu.chips], "batch_size": [batch]}
+  values["learners"] |= {"devices": [tpu.devices], "batch_size": [batch]}
   return config_lib.from_dict(values)
 
 
 def batch_unit(config: Config, tpu: Slice, learner: int = 0) -> int:
   """The number that an island's batch size must be a multiple of."""
-  mesh = island_mesh(config.with_keys("learners", devices=(tpu.chips,)), 0)
+  mesh = island_mesh(config.with_keys("learners", devices=(tpu.devices,)), 0)
   data, fsdp, _, *expert = mesh
   ways = math.prod((data, fsdp, *expert))
   ways *= learner_value(config.learners.microbatches, learner)
@@ -205,9 +205,9 @@ def _speed(config: Config, program: Any, tpu: Slice, moved: Traffic) -> Speed:
   # What a CPU's program moves is no lower bound for a TPU.
   bounding = moved if aot.has_compiler(tpu) else Traffic(0, 0, ())
   least = tpu.generation.least_time(
-    bounding, flops=batch * (flops.all + masked) / tpu.chips
+    bounding, flops=batch * (flops.all + masked) / tpu.devices
   )
-  peak = tpu.chips * tpu.generation.flops
+  peak = tpu.devices * tpu.generation.flops
   return Speed(
     batch * flops.model,
     batch * (flops.recomputed + masked),
@@ -354,6 +354,9 @@ def remedies(study: Study, config: Config) -> list[str]:
       "smaller fragments: raise sync.num_fragments, with "
       "--config.sync.fragmentation=balanced_sub_tensor"
     )
+  if study.resident and study.resident.evaluated:
+    saved = gib(study.resident.evaluated)
+    remedies.append(f"--config.eval.where=cpu saves a copy of {saved}")
   if data > 1:
     split = (1, data * fsdp, tensor, *rest)
     remedies.append(
@@ -377,6 +380,8 @@ def text(study: Study, remedies: list[str]) -> str:
     f"chips, mesh {mesh}), {study.batch} sequences, "
     f"{count(study.tokens_per_step)} tokens a step"
   )
+  if (devices := math.prod(study.mesh)) > study.chips:
+    head += f"\nBelow, a chip means one of the slice's {devices} devices."
   rows = {"compiler": study.compiler + f"\n{_ON_CPU}" * (not study.for_tpu)}
   rows["memory of a chip"] = "\n".join([_of_memory(study.memory), *remedies])
   if resident := study.resident:
@@ -388,7 +393,7 @@ def text(study: Study, remedies: list[str]) -> str:
       fits = f"{largest.batch} sequences fit, {more} (checked by compiling)"
     rows["largest batch"] = fits
   if study.speed:
-    rows |= _of_speed(study.speed, study.chips, study.for_tpu)
+    rows |= _of_speed(study.speed, devices, study.for_tpu)
   if study.exchange_share is not None:
     rows["exchange"] = (
       f"{percent(study.exchange_share)} of a step's time, at the same peaks, "

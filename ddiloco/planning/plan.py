@@ -259,7 +259,7 @@ def balance(
   setting = Setting(config, model, [], assumed, _shapes(config, slices))
   islands = []  # each with a batch of one, to begin with
   for i, slice_ in enumerate(slices):
-    peak = slice_.chips * slice_.generation.flops
+    peak = slice_.devices * slice_.generation.flops
     flops = model.flops_per_sample * _effort(config, i)
     flops += experts.count_masked_flops(config, slice_)
     step_s = flops / (peak * assumed.mfu)
@@ -314,7 +314,7 @@ def _state_bytes(setting: Setting, slice_: Slice) -> int:
   """A chip's resident bytes; estimated if the program does not tell them."""
   if slice_ in setting.residents:
     return setting.residents[slice_].total
-  config = setting.config.with_keys("learners", devices=(slice_.chips,))
+  config = setting.config.with_keys("learners", devices=(slice_.devices,))
   _, *ways = island_mesh(config, 0)
   each = _ADAMW_BYTES + _RESIDUAL_BYTES * (not _progress.is_kept(config))
   return math.ceil(each * setting.model.parameters / math.prod(ways))

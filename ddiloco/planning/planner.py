@@ -5,18 +5,19 @@ warnings; the same, of a config that is being put together, tells `advise` what
 to change next.
 """
 
+import contextlib
 import dataclasses
 import functools
 import math
 from collections.abc import Iterator, Sequence
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError, _progress, learner_value
 from ddiloco.config.algorithms import ALGORITHMS
 from ddiloco.config.keys import KEYS, evaluate, scope
 from ddiloco.engine import loading
-from ddiloco.planning import aot, forecast, island, plan
+from ddiloco.planning import aot, forecast, plan
 from ddiloco.planning._forecast import evaluation as evaluation_lib
 from ddiloco.planning._forecast import (
   formulas,
@@ -26,7 +27,7 @@ from ddiloco.planning._forecast import (
 )
 from ddiloco.planning._forecast import outlook as outlook_lib
 from ddiloco.planning._forecast.outlook import Outlook
-from ddiloco.planning._island import absent_gpus, experts
+from ddiloco.planning._island import absent_gpus, experts, fitting
 from ddiloco.planning.assumptions import PRICES_SOURCE, Assumptions, Prices
 from ddiloco.planning.chips import Slice
 from ddiloco.planning.goodput import Row
@@ -51,6 +52,12 @@ _WEIGHTS_APART = 10
 _SHORTEST_STEP_S = 1e-3  # below this, FLOP/s do not decide a step's time
 _MERGED_SHARE_TOLERANCE = 0.05  # that a shorter interval may cost
 _HARDWARE_KEYS = ("learners.count", "learners.devices", "learners.processes")
+_STEP_KEYS = (
+  "learners.batch_size",
+  "learners.global_batch",
+  "learners.microbatches",
+)
+_REFITS_MAX = 4  # A smaller batch changes the exchange, and so the memory.
 
 
 def findings(
@@ -249,18 +256,37 @@ class Suggestion:
 def advise(asked: Setting) -> tuple[Setting, list[Suggestion]]:
   """Chooses codecs, fragments, H, tau and K for these islands.
 
+  H is never below the config's, because a smaller H costs more traffic.
   Raises `ConfigError` where the result is no valid config.
   """
-  sync = asked.config.sync
+  draft, _ = _draft_advice(asked)
+  return draft.now, list(draft.suggestions.values())
+
+
+def _draft_advice(asked: Setting) -> tuple["_Draft", Setting | None]:
+  """The suggestions, and a setting with a smaller H if there is one."""
+  sync, shorter = asked.config.sync, None
   if asked.config.algorithm == "decoupled_diloco" and (
     sync.apply is Apply.WHEN_SEEN and sync.wait is Wait.NEVER
   ):
     draft = _choose_interval(asked)
+    if draft.now.config.sync.interval_steps < sync.interval_steps:
+      shorter, draft = draft.now, _keep_interval(asked)
   else:
     draft = _Draft(asked)
     _share_out(draft)
   shares.make_shares(config_lib.from_dict(draft.now.config.to_dict()))
-  return draft.now, list(draft.suggestions.values())
+  return draft, shorter
+
+
+def _keep_interval(asked: Setting) -> "_Draft":
+  """Chooses the exchange for the config's H, with its fragments if they do."""
+  sync = asked.config.sync
+  interval = sync.interval_steps
+  draft = _choose_exchange(asked, interval, sync.num_fragments)
+  if draft.is_throttled or any(findings(draft.now, _BUSY)):
+    draft = _choose_exchange(asked, interval, min(interval, _INTERVAL_MAX))
+  return draft
 
 
 def _choose_interval(asked: Setting) -> "_Draft":
@@ -296,10 +322,13 @@ def _shorten_interval(draft: "_Draft") -> "_Draft":
   return draft
 
 
-def _choose_exchange(asked: Setting, interval_max: int) -> "_Draft":
+def _choose_exchange(
+  asked: Setting, interval_max: int, fragments: int = 0
+) -> "_Draft":
+  """With a number of `fragments`, it starts from them and the config's H."""
   draft = _Draft(asked, interval_max)
   _share_out(draft)
-  _begin(draft)
+  _begin(draft, fragments)
   healed = True
   while healed:  # after each change everything is looked at again
     _cover_round(draft)
@@ -341,6 +370,8 @@ class _Draft:
   def cut(self, fragments: int) -> Exchange:
     """Chooses this many fragments, or fewer if tensors are too few."""
     why = f"one for each step at H = {fragments}"
+    if fragments != self.now.config.sync.interval_steps:
+      why = "more would cost more requests"
     while True:
       self.choose("sync.num_fragments", fragments, why)
       try:
@@ -367,7 +398,7 @@ def _share_out(draft: _Draft) -> None:
   if config.learners.global_batch:
     why = "the sum of the islands' batches"
     draft.choose("learners.global_batch", sum(batches), why)
-  for key, unit in (("devices", "chips"), ("processes", "hosts")):
+  for key, unit in (("devices", "devices"), ("processes", "hosts")):
     values = tuple(getattr(island.slice, unit) for island in islands)
     draft.choose(f"learners.{key}", values, f"the slices' {unit}")
   draft.choose(
@@ -381,7 +412,7 @@ def _share_out(draft: _Draft) -> None:
     draft.choose("sync.quorum_min", 0, why)
 
 
-def _begin(draft: _Draft) -> None:
+def _begin(draft: _Draft, fragments: int) -> None:
   """Chooses what suits most runs: int4, the paper's schedule, K = 1."""
   why = (
     "an eighth of the bytes of f32, for a loss 0.2% above that of bf16 in "
@@ -391,10 +422,13 @@ def _begin(draft: _Draft) -> None:
   draft.choose("codec.down", "none", "")
   interval = min(_INTERVAL, draft.interval_max)
   why = "as in the paper" if interval == _INTERVAL else "a larger H is no help"
+  if fragments:
+    interval, why = draft.interval_max, "a smaller H would cost more traffic"
+  fragments = fragments or interval
   draft.choose("sync.interval_steps", interval, why)
   draft.choose("sync.overlap_steps", 2, "as in the paper")
   draft.choose("sync.fragmentation", "balanced_sub_tensor", "")
-  cut = draft.cut(interval)
+  cut = draft.cut(fragments)
   busy = cut.mean_gbps / draft.asked.assumed.wan_gbps
   down, why = "none", f"parameters in f32 take {percent(busy)} of a link"
   if busy > _BUSY / 2 or cut.fetch_s > cut.send_s + cut.merge_s:
@@ -406,14 +440,14 @@ def _begin(draft: _Draft) -> None:
     "balanced_tensor",
     "no tensor is much larger than a fragment",
   )
-  whole = draft.cut(interval)
+  whole = draft.cut(fragments)
   if whole.round_s > 1.5 * cut.round_s:
     why = (
       f"the largest tensor alone makes a round of {whole.round_s:.2g} s; cut, "
       f"the longest takes {cut.round_s:.2g} s"
     )
     draft.choose("sync.fragmentation", "balanced_sub_tensor", why)
-    draft.cut(interval)
+    draft.cut(fragments)
   names = scope(draft.now.config)
   for key in KEYS.values():
     used = not key.when or evaluate(key.when, names)
@@ -447,7 +481,7 @@ def _adopt_interval(draft: _Draft, real: float, cause: str) -> bool:
     return False  # The recipe's outer step follows the real H by itself.
   now = draft.now.config.sync.interval_steps
   interval = min(_INTERVAL * math.ceil(real / _INTERVAL), _REAL_INTERVAL_MAX)
-  if interval <= now:
+  if min(real, interval) <= now:
     return False
   why = f"at {now}, {cause} to {real:,.0f}; the recipe needs the real H"
   draft.choose("sync.interval_steps", interval, why)
@@ -513,6 +547,8 @@ class Plan:
   overrides: dict[str, Any] = dataclasses.field(default_factory=dict)
   evaluation: evaluation_lib.Cost | None = None
   restore_points: str = ""  # what they cost; "": the run takes none
+  smaller_interval: str = ""  # an offer with its price; "": there is none
+  checked: str = ""  # how the memory of the config with `overrides` was checked
 
 
 def _describe_drawback(asked: Outlook, suggested: Outlook) -> str:
@@ -530,6 +566,109 @@ def _describe_drawback(asked: Outlook, suggested: Outlook) -> str:
   return ""
 
 
+class _Choice(NamedTuple):
+  """The suggestions for a setting, and the config that the commands start."""
+
+  draft: _Draft
+  shorter: Setting | None  # with a smaller H
+  outlook: Outlook  # of the config as it is
+  advised: Outlook
+  drawback: str  # why the commands leave out the suggested exchange
+  overrides: dict[str, Any]
+  started: Config
+  refusal: str
+
+
+def _choose(
+  setting: Setting,
+  prices: Prices,
+  steps: Sequence[fitting.Step] = (),
+  drawback: str = "",
+) -> _Choice:
+  """Decides what to start, with these `steps` if memory requires them."""
+  if steps:
+    setting = setting.with_batches([step.batch for step in steps])
+  draft, shorter = _draft_advice(setting)
+  if why := "; ".join(dict.fromkeys(step.why for step in steps if step.why)):
+    batches, parts, _ = zip(*steps, strict=True)
+    why = f"{sum(batches)} samples in all; without a change, {why}"
+    draft.choose("learners.batch_size", batches, why)
+    draft.choose("learners.microbatches", parts, "these batches fit with them")
+  asked = setting.as_configured()
+  outlook, advised = (outlook_lib.of(x, prices) for x in (asked, draft.now))
+  changes = (x for x in draft.suggestions.values() if x.is_change)
+  overrides, islands = {x.key: x.value for x in changes}, setting.islands
+  if drawback := drawback or _describe_drawback(outlook, advised):
+    kept = _HARDWARE_KEYS + _STEP_KEYS
+    if not steps and not any(x.batch % x.batch_unit for x in asked.islands):
+      kept, islands = _HARDWARE_KEYS, asked.islands
+    overrides = {k: x for k, x in overrides.items() if k in kept}
+  started, refusal = setting.config, advised.refusal
+  for key, value in overrides.items():
+    group, name = key.split(".")
+    started = started.with_keys(group, **{name: value})
+  if drawback:
+    config_lib.from_dict(started.to_dict())
+    mixed = dataclasses.replace(setting, config=started, islands=islands)
+    refusal = outlook_lib.of(mixed, prices).refusal
+  return _Choice(
+    draft, shorter, outlook, advised, drawback, overrides, started, refusal
+  )
+
+
+def _choose_fitting(
+  setting: Setting, prices: Prices, fitter: fitting.Fitter, drawback: str = ""
+) -> _Choice:
+  """Like `_choose`, but what is started has been compiled, and fits."""
+  choice, steps = _choose(setting, prices, drawback=drawback), []
+  have_steps_fit = False
+  try:
+    for _ in range(_REFITS_MAX):
+      if choice.refusal:
+        return choice
+      fitted = fitter.fit(choice.started)
+      if not any(step.why for step in fitted):
+        break
+      pairs = zip(fitted, steps or fitted, strict=True)
+      steps = [new if new.why else old for new, old in pairs]
+      choice = _choose(setting, prices, steps, drawback)
+    have_steps_fit = True
+    fitter.check(choice.started)
+  except fitting.Misfit as misfit:
+    # The config's own exchange helps a step only if it holds fewer arrays.
+    may_help = have_steps_fit or any(
+      own.total < choice.draft.now.residents[name].total
+      for name, own in setting.residents.items()
+    )
+    if choice.drawback or choice.outlook.refusal or not may_help:
+      return choice._replace(refusal=str(misfit))
+    return _choose_fitting(setting, prices, fitter, "do not fit into memory")
+  return choice
+
+
+def _offer_smaller_interval(choice: _Choice, prices: Prices) -> str:
+  """Says what a smaller H would cost, if the run could have one."""
+  if choice.shorter is None or choice.refusal:
+    return ""
+  before = choice.outlook if choice.drawback else choice.advised
+  after, config = outlook_lib.of(choice.shorter, prices), choice.shorter.config
+  if before.forecast is None or _describe_drawback(before, after):
+    return ""
+  real = round(after.forecast.real_interval_steps)
+  if real >= round(before.forecast.real_interval_steps):
+    return ""
+  flags = " ".join(
+    f"--config.sync.{name}={getattr(config.sync, name)}"
+    for name in ("interval_steps", "num_fragments", "overlap_steps")
+  )
+  return (
+    f"The exchange could carry a real H of {real:,}, which usually lowers the "
+    f"loss. The bucket would cost ${after.costs.total_usd:,.0f} a day instead "
+    f"of ${before.costs.total_usd:,.0f}. To check its memory and get its "
+    f"commands, plan again with {flags}"
+  )
+
+
 def make_plan(
   config: Config,
   slices: Sequence[Slice],
@@ -543,28 +682,23 @@ def make_plan(
 
   `compiling` asks the compiler for each slice's roofline and memory: minutes.
   With `emulating`, the CPU's compiler stands in for a missing libtpu.
-  If neither the config nor the suggestions can work, `Plan.refusal` says why.
+  If nothing that was tried can work, `Plan.refusal` says why.
   """
   model = plan.model_of(config)
   place = functools.partial(plan.balance, config, slices, model, assumed)
-  setting, misfits = place({}), []
-  if compiling:
-    advise(setting)  # what cannot be is refused before minutes pass
-    floors_s, misfits = compile_steps(config, setting.islands, emulating)
-    setting = place(floors_s)
-  misfits += _list_unchecked(slices, compiling)
-  suggested, suggestions = advise(setting)
-  decoupled, data_parallel = plan.failures(setting)
-  up = decoupled.goodput
-  asked = setting.as_configured()
-  samples = sum(each.batch for each in setting.islands)
   prices = prices or Prices()
-  outlook, advised = (
-    outlook_lib.of(each, prices) for each in (asked, suggested)
-  )
-  overrides = {x.key: x.value for x in suggestions if x.is_change}
-  if drawback := _describe_drawback(outlook, advised):
-    overrides = {k: x for k, x in overrides.items() if k in _HARDWARE_KEYS}
+  fitter = fitting.Fitter(slices, emulating=emulating)
+  choice = _choose(place({}), prices)  # It refuses before minutes pass.
+  if compiling and not choice.refusal:
+    with contextlib.suppress(fitting.Misfit):
+      fitter.fit(choice.started)  # for the step times, which decide the batches
+    choice = _choose_fitting(place(fitter.floors_s), prices, fitter)
+  setting, suggested = choice.draft.asked, choice.draft.now
+  decoupled, data_parallel = plan.failures(setting)
+  up, asked = decoupled.goodput, setting.as_configured()
+  samples = sum(each.batch for each in setting.islands)
+  misfits = _list_unchecked(slices, compiling)
+  if (drawback := choice.drawback) and not choice.refusal:
     misfits.append(
       f"the start commands leave out the suggested settings, which {drawback}"
     )
@@ -580,11 +714,11 @@ def make_plan(
     quorum_up=plan.quorum_up(len(slices), suggested.config.quorum, up),
     budget=budget,
     restore_points=restore_points.describe(asked, budget.days, prices),
-    suggestions=suggestions,
+    suggestions=list(choice.draft.suggestions.values()),
     warnings=[
       *misfits,
       *warnings(setting, up),
-      *outlook_lib.warnings(outlook, config),
+      *outlook_lib.warnings(choice.outlook, config),
       *_of_suggested(asked, suggested),
       *_of_export(config),
     ],
@@ -594,10 +728,12 @@ def make_plan(
       f"default prices: {PRICES_SOURCE}",
     ],
     curves=_curves(asked),
-    outlook=outlook,
-    suggested_outlook=advised,
-    refusal=advised.refusal if outlook.refusal else "",
-    overrides=overrides,
+    outlook=choice.outlook,
+    suggested_outlook=choice.advised,
+    refusal=choice.refusal,
+    overrides=choice.overrides,
+    smaller_interval=_offer_smaller_interval(choice, prices),
+    checked=_describe_checks(choice, fitter.learners if compiling else []),
     evaluation=evaluation_lib.estimate(asked),
   )
 
@@ -606,27 +742,28 @@ def compile_steps(
   config: Config, islands: Sequence[Island], emulating: bool = True
 ) -> tuple[dict[str, float], list[str]]:
   """The `floors_s` for `plan.balance`, and which steps do not fit."""
-  floors_s, misfits, studies = {}, [], {}
-  for i, each in enumerate(islands):
-    is_emulated = emulating and each.slice.generation.is_tpu
-    if not (is_emulated or aot.has_compiler(each.slice)):
-      continue
-    placed = island.on_slice(config, each.slice, each.batch, i)
-    kind = each.slice, placed.model, placed.learners
-    if kind not in studies:
-      study = island.study(placed, each.slice, exchange=False, search=False)
-      studies[kind] = study
-      if not study.memory.fits:
-        needed = study.memory.needed
-        size = f" ({gib(needed)} needed)" if needed else ""
-        misfits.append(
-          f"{each.slice} has no room for {each.batch} sequences{size}. Raise "
-          f"learners.microbatches; ddiloco compile --topology={each.slice} "
-          f"--learner={i} shows what would fit"
-        )
-    if speed := studies[kind].speed:
-      floors_s[f"island {i}"] = speed.least.step_s / each.batch
-  return floors_s, misfits
+  fitter = fitting.Fitter([x.slice for x in islands], emulating=emulating)
+  misfits = []
+  for i in fitter.learners:
+    step = fitting.read_step(config, i)._replace(batch=islands[i].batch)
+    if not (study := fitter.compile(config, i, step)).memory.fits:
+      misfits.append(fitting.describe_misfit(study))
+  return fitter.floors_s, list(dict.fromkeys(misfits))
+
+
+def _describe_checks(choice: _Choice, compiled: Sequence[int]) -> str:
+  """What is known of the memory on each kind of island."""
+  if choice.refusal:
+    return ""
+  setting, known = choice.draft.asked, {}
+  for i, each in enumerate(setting.islands):
+    if i in compiled:
+      known[each.slice] = "all programs were compiled and fit"
+    elif each.slice in setting.shapes:
+      known[each.slice] = "resident arrays fit, and activations are UNCHECKED"
+    else:
+      known[each.slice] = "memory is UNCHECKED"
+  return "; ".join(f"on {name}, {what}" for name, what in known.items())
 
 
 def _list_unchecked(slices: Sequence[Slice], compiling: bool) -> list[str]:
@@ -703,6 +840,7 @@ def _curves(asked: Setting) -> Curves:
 def text(plan: Plan) -> str:
   """The plan in words and tables."""
   budget, points = plan.budget, plan.restore_points
+  offer = plan.smaller_interval
   speed = f"{count(budget.tokens_per_day)} tokens a day"
   if budget.tokens:
     speed += (
@@ -730,6 +868,7 @@ def text(plan: Plan) -> str:
       "suggested",
       *(f"  {item}" for item in plan.suggestions),
       "",
+      *(["optional", f"  {offer}", ""] if offer else []),
       *(f"WARNING  {line}" for line in plan.warnings),
       *([""] if plan.warnings else []),
       "assumed (each is a flag)",

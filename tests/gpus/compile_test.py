@@ -48,12 +48,14 @@ def test_the_command_compiles_all_programs_of_a_learner(tmp_path):
   assert purposes >= {"training", "update", "commit", "checkpoint"}
 
 
-def test_the_plan_finds_a_batch_that_does_not_fit():
+@pytest.mark.soak
+def test_the_plan_splits_a_batch_that_does_not_fit():
   more = "--islands=2*h100:1", "--wan_gbps=2"
   more += ("--config.learners.batch_size=(1000000,)",)
   printed = run("plan", *FLAGS, *more)
   assert "h100:1 has no room for 1000000 sequences" in printed
-  assert "unchecked" not in printed
+  assert "--config.learners.microbatches=" in printed.splitlines()[-1]
+  assert "unchecked" not in printed.lower()
 
 
 def test_the_host_does_not_wait_inside_a_step(tmp_path):

@@ -70,3 +70,17 @@ def test_a_rehearsal_takes_devices_and_hosts_from_the_islands():
   flags += "--islands=2*v5p:2x2x4", "--wan_gbps=2"
   result = launch("rehearse", *flags, "--minutes=1")
   assert result.code == 2 and "Give --minutes=" in result.err
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+  "island, launchers",
+  [("v4-8", {"tpu_vm", "gke"}), ("tpu7x-8", {"gke"}), ("rtx4090:1", set())],
+)
+def test_only_launchers_that_have_the_chips_are_printed(
+  tmp_path, island, launchers
+):
+  flags = "--config=tpu:first_run", f"--islands=2*{island}", "--wan_gbps=2"
+  made, commands = plan(tmp_path, *flags, "--mfu=0.0003")
+  assert commands.keys() - {"rehearse", "syncer", "learner"} == launchers
+  assert "activations are UNCHECKED" in made["checked"]

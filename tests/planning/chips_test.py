@@ -18,6 +18,8 @@ from ddiloco.planning.hlo import Traffic
     ("v6e:2x4", 8, 1),
     ("v6e:4x4", 16, 4),
     ("h100:8", 8, 1),
+    ("v4-32", 16, 4),
+    ("TPU7x-128", 64, 16),
     ("v5p-128", 64, 16),
     ("v5litepod-16", 16, 4),
   ],

@@ -3,7 +3,7 @@
 import dataclasses
 import json
 import math
-import types
+import re
 
 import pytest
 
@@ -207,22 +207,33 @@ def test_what_is_suggested_works_and_is_less_with_less_bandwidth(model):
   assert [config.codec.down for config in kept] == ["int4", "int4", "none"]
 
 
-def test_the_smallest_interval_that_the_link_carries_is_suggested(model):
+@pytest.mark.slow
+@pytest.mark.parametrize(
+  "gbps, keeps, interval",
+  [(2, True, 24), (4, True, 12), (8, True, 6), (8, False, 24)],
+)
+@pytest.mark.ci_cases("8-True-6")
+def test_a_smaller_interval_is_only_offered_with_its_price(
+  gbps, keeps, interval
+):
   near = {"syncer_gbps": 1200.0, "request_gbps": 300.0, "latency_s": 0.001}
-  slices, intervals, reasons = chips.parse_islands("2*v6e:4x4"), [], []
-  for gbps in (2.0, 4.0, 8.0):
-    setting = placed(large(), model, near | {"wan_gbps": gbps}, slices)
-    made, suggestions = planner.advise(setting)
-    intervals.append(made.config.sync.interval_steps)
-    reasons.append({x.key: x.why for x in suggestions}["sync.interval_steps"])
+  slices, assumed = chips.parse_islands("2*v6e:4x4"), Assumptions(gbps, **near)
+
+  def make(**sync):
+    made = planner.make_plan(large(sync=sync), slices, assumed, compiling=False)
+    assert "sync.interval_steps" not in made.overrides
+    return made
+
+  first = make(keep_progress=keeps)
+  flags = re.findall(r"--config.sync.(\w+)=(\d+)", planner.text(first))
+  assert bool(flags) == (interval < 24)
+  if flags:
+    second = make(**{key: int(value) for key, value in flags})
+    assert second.suggested_outlook.forecast.real_interval_steps == interval
     # At half of that H, less than half of the link would be free.
-    assert gbps / 4 < made.exchange.mean_gbps <= gbps / 2
-    assert forecast.make_forecast(made).prediction.rounds_per_step == 1
-  assert intervals == [24, 12, 6]
-  assert "too little reserve for a smaller H" in reasons[0]
-  assert reasons[2].endswith("the traffic is 4 times that of H = 24")
-  overwriting = placed(large(sync=OVERWRITING), model, setting.assumed, slices)
-  assert planner.advise(overwriting)[0].config.sync.interval_steps == 24
+    assert gbps / 4 < second.suggested_exchange.mean_gbps <= gbps / 2
+    old, new = (x.suggested_outlook.costs.total_usd for x in (first, second))
+    assert f"${new:,.0f} a day instead of ${old:,.0f}" in first.smaller_interval
 
 
 def plan_first_run(mfu, **groups):
@@ -263,7 +274,7 @@ def test_short_steps_share_rounds_and_their_requests():
 
 def test_the_real_interval_is_suggested_if_steps_are_overwritten():
   # A round takes 32 steps of 10 ms.
-  made = plan_first_run(mfu=0.0003, sync=OVERWRITING)
+  made = plan_first_run(mfu=0.0003, sync=OVERWRITING | {"interval_steps": 120})
   values = {item.key: item.value for item in made.suggestions}
   assert values["sync.interval_steps"] == 336
   assert values["sync.overlap_steps"] == 336 / 12
@@ -279,12 +290,11 @@ def test_a_token_budget_is_divided_by_the_real_interval(model):
   assert has_few_merges(latency_s=5.0) and not has_few_merges(latency_s=0.001)
 
 
-def test_suggestions_that_merge_less_are_left_out_of_the_commands():
+def test_a_smaller_interval_that_merges_less_is_not_even_offered():
   made = plan_first_run(mfu=0.0002, sync=OVERWRITING)
-  assert made.outlook.forecast.prediction.merged_share > 0.9
-  assert set(made.overrides) <= {"learners.devices", "learners.processes"}
-  (warning,) = made.warnings
-  assert "leave out the suggested settings, which merge" in warning
+  assert made.suggested_outlook.forecast.prediction.merged_share > 0.9
+  assert "sync.interval_steps" not in made.overrides
+  assert not made.smaller_interval
 
 
 def test_a_lengthened_interval_does_not_displace_the_suggestions():
@@ -454,26 +464,6 @@ def test_a_plan_is_json_text_and_page(monkeypatch):
   assert "v6e:8x8" in page.text and len(page.figures) == 3
   weights = sum(row["merge_weight"] for row in made.islands)
   assert weights == pytest.approx(1.0)
-
-
-def test_slices_are_compiled_once_each(monkeypatch):
-  asked = []
-
-  def study(config, of, learner=0, *, exchange, search):
-    asked.append((str(of), config.learners.batch_size))
-    fits = str(of) == "v6e:8x8"
-    memory = island.Memory(fits, 2**36, 0, None if fits else 2**37)
-    speed = types.SimpleNamespace(least=types.SimpleNamespace(step_s=100.0))
-    return types.SimpleNamespace(memory=memory, speed=speed if fits else None)
-
-  monkeypatch.setattr(island, "study", study)
-  made = planner.make_plan(large(), TWO_KINDS, FAST, compiling=True)
-  assert [name for name, _ in asked] == ["v5p:4x4x4", "v6e:8x8"]
-  assert [row["compiled"] for row in made.islands] == [False] * 2 + [True] * 2
-  slow = made.islands[3]
-  expected = slow["batch"] * 100.0 / asked[1][1][0]
-  assert slow["step_s"] == pytest.approx(expected)
-  assert any("128 GiB needed" in line for line in made.warnings)
 
 
 @pytest.mark.slow

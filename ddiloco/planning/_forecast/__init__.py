@@ -7,6 +7,7 @@ that the run does not have to lengthen:
   of each link is free for joins. Or they are halved, down to 6, as long as that
   half stays free and the run does not lengthen H.
 - H: If the run would lengthen it anyway, it is not raised above the config's.
+  An H below the config's is only offered, with its price.
 - tau: It covers a round, so that the syncer can overlap rounds. It is at most a
   third of H.
 - syncer shards: They are doubled until the syncer keeps up. If its latency is
