@@ -62,8 +62,7 @@ def join(
       of tensors: these join at once, and are changed in place.
     learner: the learner's ID, the same after a restart; None: an unused one.
     workdir: for logs and the report; default: the directory, or, for a URL,
-      one of the same name in `runs`. A config in the directory allows the
-      import of its functions only if the directory is named here too.
+      one of the same name in `runs`.
     syncer: whether to keep a syncer's process beside the loop. Of all that a
       run has, one merges, and another goes on when it is gone.
     run_key_file: see `--run_key_file`.
