@@ -7,7 +7,7 @@ import sys
 import threading
 import time
 
-from ddiloco._cloud import staging
+from ddiloco._cloud import placement, staging
 from ddiloco._cloud.deployment import EVALUATOR, Ending, KeeperRecord
 from ddiloco._cloud.host import SELFTESTS, Host, tolerant
 from ddiloco._cloud.shared_progress import SharedProgress
@@ -16,6 +16,7 @@ from ddiloco.config import learner_value
 from ddiloco.live._restarts.policy import FINAL_CODES, Policy
 from ddiloco.live.children import PARENT_VARIABLE
 from ddiloco.live.log import logger
+from ddiloco.planning import chips
 from ddiloco.report.workdir import EVALUATIONS
 from ddiloco.types import Exit
 
@@ -139,7 +140,14 @@ class Service:
     defaults = {"JAX_PLATFORMS": "tpu,cpu", "TPU_LOG_DIR": "disabled"}
     environment = {**defaults, **os.environ}
     if self._machine is not None and self._machine.is_slice:
-      environment.update(self._deployment.env)
+      cache = placement.choose_cache(
+        self._host.config.live.checkpoints,
+        self._machine.number,
+        has_key=bool(self._deployment.secret),
+      )
+      island = chips.parse_slice(self._machine.hardware)
+      own = placement.select_env(self._deployment.env, island)
+      environment = cache | environment | own
     environment[PARENT_VARIABLE] = str(os.getpid())
     environment |= self._progress.marker.environment
     self._must_restart = False

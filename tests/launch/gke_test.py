@@ -61,7 +61,7 @@ def test_the_commands():
   )
   assert {
     role: (
-      job["command"].replace(config, "...").removeprefix("python -m ddiloco "),
+      job["command"].replace(config, "...").partition("python -m ddiloco ")[2],
       job["compute-type"],
       job.get("topology"),
       job.get("gke-nap-provisioning"),
@@ -151,7 +151,7 @@ def test_the_run_key_reaches_every_job(cloud, tmp_path):  # noqa: F811
   assert len(submitted) == 5
   for job in submitted:
     assert f"pod_key projects/mine/secrets/{name} run.key && exec" in job
-    assert "--run_key_file=run.key" in job
+    assert "--run_key_file=run.key" in job and "CACHE_DIR" not in job
 
 
 def test_a_pod_fetches_its_key(tmp_path):
@@ -201,3 +201,27 @@ def test_only_learners_get_the_users_variables(tmp_path):
     text=True,
   )
   assert printed == f"{text}\n"
+
+
+def test_the_pods_own_cache_wins_over_the_bucket(tmp_path):
+  name = "JAX_COMPILATION_CACHE_DIR"
+  standin.executable(tmp_path / "python", f"printenv {name} #")
+  found = jobs(*SHIPPED, "--config.live.checkpoints=gs://near-{learner}/a b")
+  assert name not in found["syncer-0"]["command"]
+  for own, folder in ({}, "gs://near-1/a b/compiled"), ({name: ""}, ""):
+    printed = subprocess.check_output(
+      ["/bin/bash", "-c", found["learner-1"]["command"].replace("$$", "$")],
+      env={"PATH": f"{tmp_path}:{os.defpath}", **own},
+      text=True,
+    )
+    assert printed == f"{folder}\n"
+
+
+def test_a_tpu7x_chip_has_two_devices_and_variables_of_its_own():
+  found = jobs(*SHIPPED, "--islands=tpu7x:2x2x2,v4-32", "--env=tpu7x:A=1")
+  new, old = found["learner-0"], found["learner-1"]
+  assert new["compute-type"] == "tpu7x-standard-4t"
+  assert (old["compute-type"], old["topology"]) == ("ct4p-hightpu-4t", "2x2x4")
+  assert "devices=(16, 16)" in new["command"]
+  assert "processes=(2, 4)" in new["command"]
+  assert "A=1" in new["command"] and "A=1" not in old["command"]
