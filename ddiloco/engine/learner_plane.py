@@ -75,6 +75,7 @@ class LearnerPlane:
     may_end_early: Callable[[int], bool] | None = None,
     prefetch: bool = False,
     steps_may_block: bool = False,
+    durable_updates: bool = False,
   ):
     """Takes a `LearnerArrays` or a `NullLearnerArrays` of a life that starts.
 
@@ -88,6 +89,7 @@ class LearnerPlane:
     which needs a real clock, the steps that it allows are reported early.
     With `prefetch`, a poll for a commit may read the round's versions too.
     If `steps_may_block`, the live driver calls them outside of a transition.
+    `durable_updates` is for a run that recomputes its outer state from them.
     """
     digest, commit = newest
     self.arrays = arrays
@@ -109,7 +111,7 @@ class LearnerPlane:
     self._steps = StepRunner(
       context, dealer, now_ns, may_end_early, steps_may_block
     )
-    self._updates = UpdateSender(context)
+    self._updates = UpdateSender(context, durable_updates)
     self._versions = VersionLoader(context, commit)
     self._commits = CommitFollower(
       context, self._versions, commit, digest, pilot, prefetch=prefetch

@@ -32,7 +32,7 @@ from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Lease
 from ddiloco.protocol.rules import StopRequested
 from ddiloco.protocol.schedule import make_schedule
-from ddiloco.protocol.syncer import LEASE_LOST
+from ddiloco.protocol.syncer import ANOTHER_CHAIN, LEASE_LOST, OVERTAKEN
 from ddiloco.types import SECOND_NS
 
 _RENEW_MAX_NS = 3 * SECOND_NS
@@ -170,6 +170,8 @@ class SyncerLife:
   def leave(self) -> Job:
     """Gives the lease back, so that nobody waits for it to expire."""
     yield from self._place.patient(self._lease.release())
+    if self.actor.state.stopping not in (LEASE_LOST, OVERTAKEN, ANOTHER_CHAIN):
+      yield from self._place.patient(self._running.store_state())
 
 
 # --- Leases -----------------------------------------------------------------

@@ -54,14 +54,15 @@ class SyncerPlane:
     stores its state in the background (see `background`). With the run's
     `genesis`, merges follow the run's settings instead of the arrays' config.
     `ask_rule` makes the job that asks `sync.close_rule` about a round.
-    With `prefetch`, a listing of updates may read the expected ones too.
+    `prefetch` is for a small model: a listing of updates may read the expected
+    ones too, and versions are written together with the event log.
     """
     self.arrays = arrays
     self._rules, self._epoch = rules, epoch
     self._snapshot_options, self._ask_rule = snapshot, ask_rule
     self._history = history = CommitHistory(rules, epoch, genesis)
     self._model = model = GlobalModel(
-      arrays, rules, epoch, history, say, scratch
+      arrays, rules, epoch, history, say, scratch, prefetch or scratch is None
     )
     self._members = MemberWatch(rules.run_id, say)
     self._inbox = UpdateInbox(
@@ -134,6 +135,10 @@ class SyncerPlane:
   def store_in_full(self, p: int, ref: FragmentState) -> Job:
     """Stores a version from memory; returns False if it has been replaced."""
     return self._model.store_in_full(p, ref)
+
+  def store_deferred(self, has_time: Callable[[], bool]) -> Job:
+    """Stores the newest versions whose outer state is only in memory."""
+    return self._model.store_deferred(has_time)
 
   def upkeep(self, log: logging.Logger) -> list[Job]:
     """The jobs that keep the run recoverable, to be run beside the rounds."""

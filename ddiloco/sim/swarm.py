@@ -21,6 +21,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from ddiloco.config import Config, seconds_to_ns
+from ddiloco.engine._run.model_size import DEFERRED_BYTES
 from ddiloco.engine.version import code_version
 from ddiloco.protocol._guard import admission
 from ddiloco.protocol.invariants import InvariantError
@@ -33,7 +34,7 @@ from ddiloco.sim._swarm import (
   hangs,
   restoring,
 )
-from ddiloco.sim._swarm.features import Features
+from ddiloco.sim._swarm.features import Features, choose
 from ddiloco.sim._swarm.stand_ins import SwarmCompute
 from ddiloco.sim._swarm.steering import Operator
 from ddiloco.sim._swarm.wrong_numbers import Defect, Referee
@@ -101,6 +102,8 @@ class _Run:
     if objects:
       self.world.adopt(objects)
       self.compute.follow(self.world.commits[self.world.committed])
+    if choose(seed, "deferred"):
+      self.world._stand_in_bytes = DEFERRED_BYTES
     self.world.standbys = config.live.standbys
     self.world.exchange.weather = self.plan.weather
     if (rng := stream(seed, "packs")).random() < _SMALL_PACKS_CHANCE:
@@ -156,7 +159,8 @@ class _Run:
         counts["long_outage"] += outcome.took_effect
     counts += self.operator.count_effects()
     counts["wrong_numbers"] += self.referee.refusals
-    counts["large"] += any(
+    is_small = world.config.syncer.large != "on"
+    counts["deferred" if is_small else "large"] += any(
       ref.step and ref.step.deferred
       for commit in world.commits.values()
       for ref in commit.fragments

@@ -108,6 +108,7 @@ class World:
     self.on_end: Callable[[Process, str], None] = lambda p, reason: None
     self._logs = logs
     self._pack_segments = TapeWriter._pack_segments
+    self._stand_in_bytes = 0  # the size that a model without arrays claims
     self._lives = collections.Counter()  # how many each has had
     self._clocks: dict[str, Clock] = {}
     self._pids = itertools.count(1)
@@ -370,7 +371,7 @@ class World:
     if self.compute.layout_json != messages.NO_LAYOUT:
       return _model_bytes(self.compute)
     network = self.exchange.network
-    return network.sizes.model if network else 0
+    return network.sizes.model if network else self._stand_in_bytes
 
   def _is_dead(self, lease: Lease, host: str) -> bool:
     alive = {p.pid for p in self.processes.values() if p.alive}

@@ -18,6 +18,7 @@ from ddiloco.engine._learner.pace_warnings import PaceWarnings
 from ddiloco.engine._progress.idling import IdleMeter
 from ddiloco.engine._progress.vitals import VitalsTracker
 from ddiloco.engine._progress.watchdog import Watchdog
+from ddiloco.engine._run.model_size import defers_state
 from ddiloco.engine.actor import SELDOM_NS, Actor, Place, TapeWriter
 from ddiloco.engine.learner_plane import LearnerPlane
 from ddiloco.engine.ports import Await, Beside, Job, Pause, Tell
@@ -79,6 +80,7 @@ class RunningLearner:
       dealer=self._claimer,
       state_part_bytes=place.state_part_bytes,
       prefetch=not place.large,
+      durable_updates=defers_state(place.config, place.model_bytes),
       before_step=self._before_step,
       steps_may_block=may_end_early is not None,
       # A learner that waits for commits has no next step to dispatch.

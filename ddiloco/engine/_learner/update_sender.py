@@ -28,8 +28,9 @@ from ddiloco.types import Refusal
 class UpdateSender:
   """Has updates encoded, and uploads those that are finite."""
 
-  def __init__(self, context: LearnerContext) -> None:
-    self._context = context
+  def __init__(self, context: LearnerContext, durable: bool = False) -> None:
+    """If they are `durable`, updates survive a crash of the store's machine."""
+    self._context, self._durable = context, durable
 
   def send(self, command: Encode) -> Work:
     """Dispatches an update's encoding; returns the work of uploading it."""
@@ -108,5 +109,5 @@ class UpdateSender:
       header.round, header.learner, header.incarnation, header.attempt
     )
     value = messages.encode_answer(header, data)
-    yield from store.put(key, value)
+    yield from store.put(key, value, durable=self._durable)
     return len(value)

@@ -321,9 +321,17 @@ class Download:
     The prediction misses those that an earlier syncer wrote.
     """
     ref = commit.fragments[p]
-    if p in self._versions or (ref.step and ref.step.deferred):
+    if p in self._versions:
       return
     version = ref.version
+    if ref.step and ref.step.deferred:
+      # Any of these may be stored in full, so the older one is not read ahead.
+      for _ in range(self._steps(p)):
+        if version:
+          yield keys.params(version, p, ref.epoch)
+          yield keys.step(version, p, ref.epoch)
+          version = self._schedule.version_before(p, version)
+      return
     if ref.step and not ref.step.full:
       full = retention.last_full(version, rules_without_run(self._config))
       while version > full:

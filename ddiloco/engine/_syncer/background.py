@@ -1,4 +1,4 @@
-"""Keeps a large syncer's state off the critical path of its rounds.
+"""Keeps a syncer's state off the critical path of its rounds.
 
 A 12 B model has fragments of 490 MB, and as much outer state again. A round
 cannot wait for them. It stores only its encoded step, which also names the
@@ -10,8 +10,8 @@ Its outer state is recomputed by merging the stored updates again, which gives
 the same bits.
 
 Once a run has stored its state in the background, its syncer keeps doing so,
-even with `syncer.large=off`. For a small model, or with `codec.down=none`, the
-syncer stores the outer state before each commit.
+even with `syncer.large=off`. For a tiny model, or with `codec.down=none`, the
+syncer stores the outer state before each commit (see `model_size`).
 
 R is `codec.down_full_every`, 8 by default. Fragments take turns, so one round
 in R has such a write. If the store is too slow, a newer version replaces the
@@ -87,6 +87,10 @@ class Writer:
     """Notes the newest version of a fragment that was found stored in full."""
     self._stored[p] = version
 
+  def has_stored(self, p: int, version: int) -> bool:
+    """Returns whether this is the newest version that is stored in full."""
+    return self._stored.get(p, 0) == version
+
   def committed(self, t: int, refs: Sequence[FragmentState]) -> None:
     """Queues round t's versions if they are due, or the last ones were lost.
 
@@ -128,7 +132,7 @@ class Writer:
     """Stores a fragment's last version, unless that has been done."""
     with self._lock:
       self._waiting.pop(p, None)
-    if self._stored.get(p, 0) == ref.version:
+    if self.has_stored(p, ref.version):
       return
     if (yield from store_in_full(self._arrays, p, ref, fragment)):
       self._stored[p] = t = ref.version

@@ -27,10 +27,11 @@ class GlobalModel:
     history: CommitHistory,
     say: Callable[[str], None],
     make_scratch: Callable[[], SyncerArrays] | None,
+    is_small: bool,
   ) -> None:
-    """Only a large model has `make_scratch`, which creates empty arrays.
+    """With `make_scratch`, the state is stored in the background.
 
-    Its state is stored in the background, and is recomputed in such arrays.
+    That function creates the empty arrays in which the state is recomputed.
     """
     self.arrays = arrays
     self._rules, self._epoch, self._owned = rules, epoch, rules.owned(epoch)
@@ -38,13 +39,12 @@ class GlobalModel:
     self.refs: tuple[FragmentState, ...] = ()  # of the committed versions
     self._loader: takeover.Loader | None = None
     self.storage: Storage
-    is_large = make_scratch is not None
-    if is_large and rules.full_every:
-      self.storage = BackgroundStorage(arrays, rules, epoch, say)
+    # Commits are made one at a time. Long uploads, and those of different
+    # shards, must not wait for that.
+    is_lean = is_small and rules.shards == 1
+    if make_scratch is not None and rules.full_every:
+      self.storage = BackgroundStorage(arrays, rules, epoch, say, is_lean)
     else:
-      # Commits are made one at a time. Long uploads, and those of different
-      # shards, must not wait for that.
-      is_lean = not is_large and rules.shards == 1
       self.storage = InlineStorage(arrays, rules, epoch, is_lean)
 
   @property
@@ -108,7 +108,7 @@ class GlobalModel:
     return found
 
   def list_missing(self) -> set[int]:
-    """Returns the fragments of a large model that have yet to be read."""
+    """Returns the fragments that have yet to be read."""
     return set(self._loader.missing) if self._loader else set()
 
   def is_loading(self) -> bool:
@@ -125,6 +125,12 @@ class GlobalModel:
   def store_in_full(self, p: int, ref: FragmentState) -> Job[bool]:
     """Stores a version from memory; returns False if it has been replaced."""
     return self.storage.store_in_full(p, ref, self.arrays.capture()[p])
+
+  def store_deferred(self, has_time: Callable[[], bool]) -> Job[None]:
+    """Stores the newest versions whose outer state is only in memory."""
+    for p in sorted(set(self._owned) - self.list_missing()):
+      if not self.storage.has_state(p, self.refs[p]) and has_time():
+        yield from self.store_in_full(p, self.refs[p])
 
   def read_fragment(
     self, p: int, ref: FragmentState

@@ -19,8 +19,8 @@ A run survives the loss of these objects even without a repair:
 - an older commit: Readers skip it.
 - full version: It is computed from the previous full version and the steps
   since.
-- update: The round goes on without it, or the learner sends it again. A large
-  model's merged update leaves an approximate outer state.
+- update: The round goes on without it, or the learner sends it again. A merged
+  one leaves an approximate outer state, if that is stored in the background.
 - data order: A running learner writes it again. Otherwise the syncer's copy is
   used, and the samples since that copy are read again.
 - heartbeat or lease: It is ignored until it is rewritten.

@@ -7,7 +7,7 @@ from ddiloco.engine import startup
 from ddiloco.engine._progress.idling import REST_MAX_NS, IdleMeter
 from ddiloco.engine._progress.silence import Silence, SilenceMeter
 from ddiloco.engine._progress.watchdog import Task, Watchdog
-from ddiloco.engine._run import steering
+from ddiloco.engine._run import model_size, steering
 from ddiloco.engine._syncer import listing_pace
 from ddiloco.engine._syncer.close_rule import RuleRunner
 from ddiloco.engine.actor import SELDOM_NS, Actor, Place, TapeWriter
@@ -24,6 +24,7 @@ from ddiloco.types import SECOND_NS
 
 _QUIET_NS = 10 * SECOND_NS  # between two log lines about an overdue commit
 _ROUND_REST_MAX_NS = SECOND_NS  # of the polls that a round waits for
+_STORE_MAX_NS = 4 * SECOND_NS  # half of the time for a graceful end
 
 
 def open_run(
@@ -45,9 +46,13 @@ def open_run(
     view = make_view(state, state.round_view(t), actor.now_ns, rules)
     return close_rule.ask(view, state.rule_state)
 
-  # Once state has been deferred, only the large mode keeps what recovers it.
+  # Once state has been deferred, only that storage keeps what recovers it.
   refs = newest.commit.fragments if newest else ()
-  is_large = place.large or any(x.step and x.step.deferred for x in refs)
+  in_background = (
+    place.large
+    or model_size.defers_state(place.config, place.model_bytes)
+    or any(x.step and x.step.deferred for x in refs)
+  )
   scratch = functools.partial(place.compute.syncer_arrays, new=False)
   executor = SyncerPlane(
     arrays=place.compute.syncer_arrays(new=newest is None),
@@ -56,10 +61,10 @@ def open_run(
     tape=event_log,
     snapshot=place.config.snapshot,
     say=place.log.info,
-    scratch=scratch if is_large else None,
+    scratch=scratch if in_background else None,
     genesis=newest.genesis if newest else None,
     ask_rule=ask_rule,
-    prefetch=not is_large,
+    prefetch=not place.large,
   )
   loaders = []
   if newest is None:
@@ -68,7 +73,7 @@ def open_run(
       place.config, rules.run_id, epoch, refs, place.compute.layout_json, rules
     )
     executor.start_run(newest.commit, newest.digest)
-  elif is_large:
+  elif in_background:
     loaders = executor.load_later(newest.commit, newest.digest)
   else:
     yield from executor.load(newest.commit, newest.digest)
@@ -97,7 +102,7 @@ class RunningSyncer:
     plane: SyncerPlane,
     loaders: Sequence[Job[None]],
   ) -> None:
-    """Takes the `first` commit, and the jobs that load a large model."""
+    """Takes the `first` commit, and the jobs that load its fragments."""
     self.first, self.actor = first, actor
     self._place, self._epoch = place, epoch
     self._executor, self._loaders = plane, loaders
@@ -148,6 +153,16 @@ class RunningSyncer:
     yield Beside(
       self._place.patient(self._executor.sweep_all(self.first.commit))
     )
+
+  def store_state(self) -> Job[None]:
+    """Stores the outer state of a small model, for a few seconds at most.
+
+    The next syncer then has the exact state, whichever processor it runs on.
+    """
+    place = self._place
+    if not place.large:
+      end_ns = place.now_ns() + _STORE_MAX_NS
+      yield from self._executor.store_deferred(lambda: place.now_ns() < end_ns)
 
   def _watch_updates(self) -> Job[None]:
     now_ns = yield Pause(0)

@@ -1,7 +1,7 @@
 """The two ways in which a syncer keeps its state in the exchange.
 
 `InlineStorage` writes the outer state before each commit. `BackgroundStorage`
-writes only the encoded step by then, as a large model needs (`background`).
+writes only the encoded step by then (`background`). `model_size` chooses.
 """
 
 import contextlib
@@ -56,6 +56,9 @@ class Storage(Protocol):
   def note_stored(self, p: int, version: int) -> None:
     """Takes the newest version that an earlier syncer has stored in full."""
 
+  def has_state(self, p: int, ref: FragmentState) -> bool:
+    """Returns whether the outer state of a committed version is stored."""
+
   def delete_leftovers(self, commit: Commit) -> Job[None]:
     """Deletes the arrays of earlier syncers that a commit does not need."""
 
@@ -93,9 +96,7 @@ class InlineStorage:
 
   def take_writes(self, t: int) -> list[Job[None]]:
     """See `Storage`."""
-    versions = [x for x in list(self._unwritten) if x <= t]
-    values = [x for v in versions for x in self._unwritten.pop(v).items()]
-    return [store.put(*x, durable=True, vital=True) for x in values]
+    return _take_writes(self._unwritten, t)
 
   def store_version(
     self, t: int, p: int, fragment: Fragment, previous: FragmentState | None
@@ -195,6 +196,10 @@ class InlineStorage:
   def note_stored(self, p: int, version: int) -> None:
     """Does nothing: the schedule alone decides what is stored in full."""
 
+  def has_state(self, p: int, ref: FragmentState) -> bool:
+    """Returns True, because a commit waits for its outer state."""
+    return True
+
   def delete_leftovers(self, commit: Commit) -> Job[None]:
     """See `Storage`."""
     owned = self._rules.owned(self._epoch)
@@ -221,7 +226,11 @@ class BackgroundStorage:
     rules: Rules,
     epoch: int,
     say: Callable[[str], None],
+    is_lean: bool = False,
   ) -> None:
+    """With `is_lean`, steps are written in parallel with the event log."""
+    self._is_lean = is_lean
+    self._unwritten: dict[int, dict[str, bytes]] = {}  # by open version
     self._arrays, self._rules, self._epoch = arrays, rules, epoch
     self._writer = background.Writer(arrays, rules, say)
     self._versions: dict[int, set[int]] = {}  # of each open round
@@ -235,8 +244,8 @@ class BackgroundStorage:
     return Work(Lane.PARALLEL, self._store_steps(t, versions))
 
   def take_writes(self, t: int) -> list[Job[None]]:
-    """Returns none, because `store_round` has written the steps."""
-    return []
+    """See `Storage`."""
+    return _take_writes(self._unwritten, t)
 
   def _store_steps(self, t: int, versions: Sequence[Version]) -> Job[Merged]:
     jobs = [self._store_step(version) for version in versions]
@@ -249,7 +258,10 @@ class BackgroundStorage:
     assert data is not None  # This storage is only for runs with steps.
     data += messages.encode(version.link)
     key = keys.step(t, version.link.fragment, self._epoch)
-    yield from store.put(key, data, durable=True, vital=True)
+    if self._is_lean:
+      self._unwritten.setdefault(t, {})[key] = data
+    else:
+      yield from store.put(key, data, durable=True, vital=True)
     step = StepRef(len(data), wire.checksum(data), full=False, deferred=True)
     params, outer = self._arrays.checksums(version.fragment)
     return FragmentState(t, self._epoch, *params, *outer, step)
@@ -281,6 +293,10 @@ class BackgroundStorage:
     """See `Storage`."""
     self._writer.found(p, version)
 
+  def has_state(self, p: int, ref: FragmentState) -> bool:
+    """See `Storage`."""
+    return self._writer.has_stored(p, ref.version)
+
   def delete_leftovers(self, commit: Commit) -> Job[None]:
     """See `Storage`."""
     return background.sweep_updates(commit.round, self._rules)
@@ -288,7 +304,18 @@ class BackgroundStorage:
   def list_updates(self, committed: int) -> Job[list[str]]:
     """Lists only recent rounds, because merged updates are kept."""
     prefixes = background.update_prefixes(committed, self._rules.schedule)
-    return store.list_all(prefixes)
+    names = yield from store.list_all(prefixes)
+    # Comparing the names of merged updates is much faster than parsing them.
+    oldest = keys.answers(max(committed - self._rules.schedule.interval, 0))
+    return [name for name in names if name >= oldest]
+
+
+def _take_writes(
+  unwritten: dict[int, dict[str, bytes]], t: int
+) -> list[Job[None]]:
+  versions = [x for x in list(unwritten) if x <= t]
+  values = [x for version in versions for x in unwritten.pop(version).items()]
+  return [store.put(*x, durable=True, vital=True) for x in values]
 
 
 def empty_commits(rounds: Iterable[int]) -> Job[None]:

@@ -8,6 +8,7 @@ Half of the seeds are in large mode. These shares of the seeds draw more:
 - 20%: steering, with rates up and down thirtyfold, budgets, the data mixture,
   exclusion and readmission.
 - 20%: the shared data order.
+- 20%: a small model whose outer state is stored in the background.
 - 20%: a store for which rounds hold two or three global steps.
 - 15%: `sync.keep_progress` set against its default.
 - 15%: an island whose updates are 5 to 1,000 times too large, through its
@@ -39,6 +40,7 @@ from ddiloco.sim.clock import stream
 # for it.
 SHARES = {
   "wide": 0.1,  # more learners, longer waits and a longer time of faults
+  "deferred": 0.4,  # of the seeds that are not in large mode
   "standbys": 0.1,
   "everybody": 0.08,
   "full_link": 0.05,
@@ -97,6 +99,8 @@ def vary_config(seed: int, values: dict[str, Any]) -> None:
     # Only a run with encoded steps stores its state in the background.
     if (rng := stream(seed, "large")).random() < 0.8:
       values["codec"] = {"down": "int4", "down_full_every": rng.randint(1, 4)}
+  elif small := choose(seed, "deferred"):
+    values["codec"] = {"down": "int4", "down_full_every": small.randint(1, 4)}
   if stuck := choose(seed, "stuck"):
     values["live"]["stall_s"] = max(20 * values["sim"]["step_s"], 1.0)
   chosen = choose(seed, "standbys")
