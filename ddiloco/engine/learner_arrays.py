@@ -115,6 +115,10 @@ class LearnerArrays:
       self._compile()
     self._merged_step.end()
 
+  def close(self) -> None:
+    """Frees all arrays at once. No other method may be called afterwards."""
+    vars(self).clear()
+
   # --- Steps ----------------------------------------------------------------
 
   def step(self, command: Step) -> StepResult:

@@ -71,6 +71,12 @@ def is_compiling(compute: Compute) -> bool:
   return getattr(compute, "is_compiling", False)
 
 
+def free_initial(compute: Compute) -> None:
+  """Makes room for a download, if the compute can."""
+  if hasattr(compute, "free_initial"):
+    compute.free_initial()
+
+
 def get_data_order(arrays: LearnerArrays) -> SampleOrder | None:
   """Returns the arrays' data order, or None if they have none."""
   return getattr(arrays, "data_order", None)
