@@ -26,6 +26,7 @@ class LearnerLife:
     samples: Callable[[], int] = lambda: 0,
     make_evaluator: Callable[[Member, Any], IslandEvaluator] | None = None,
     may_end_early: Callable[[int], bool] | None = None,
+    before_start: Job | None = None,
   ):
     """Takes a learner's number.
 
@@ -33,7 +34,9 @@ class LearnerLife:
     `samples` are those of an inner step as its island is when it joins; 0: all.
     `make_evaluator` takes the member and its arrays, if this island evaluates.
     `may_end_early` allows steps, by number, to be reported before their end.
+    `before_start` is run between compiling and the first step.
     """
+    self._before_start = before_start
     self._place, self.learner = compat_computes.complete(place), learner
     self._claimed, self._samples = claimed, samples
     self._make_evaluator, self._may_end_early = make_evaluator, may_end_early
@@ -68,6 +71,8 @@ class LearnerLife:
       may_end_early=self._may_end_early,
     )
     event = yield from running.warm_up()
+    if self._before_start is not None:
+      yield from self._before_start
     self._running, self.actor = running, running.actor
     yield from running.start(event)
 

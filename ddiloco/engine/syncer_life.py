@@ -46,9 +46,20 @@ class SyncerLife:
   """One epoch of a syncer; a `Life`."""
 
   def __init__(
-    self, place: Place, shards: Collection[int], *, standby: bool = False
+    self,
+    place: Place,
+    shards: Collection[int],
+    *,
+    standby: bool = False,
+    prepare: Callable[[], None] = lambda: None,
   ):
-    """Takes the shards whose lease it may claim (see `take_lease`)."""
+    """Takes the shards whose lease it may claim (see `take_lease`).
+
+    A standby calls `prepare` when it first sees that the run exists.
+    """
+    self._prepare = prepare
+    # Loops take their first step once a renewal shows that it has compiled.
+    self._is_awaited = place.config.program == OWN_LOOP
     self._place, self._shards, self._standby = place, shards, standby
     self.actor: Actor | None = None
     self.changes = {}  # of the config, since the run was started
@@ -98,6 +109,9 @@ class SyncerLife:
     if self._lost:
       yield Tell(StopRequested(LEASE_LOST))
     yield from running.start_jobs()
+    if self._is_awaited:
+      running.measure_silence(place.now_ns())
+      self._is_awaited = False
 
   def _is_over(self) -> Job:
     """Whether the run has ended; asked while somebody else merges."""
@@ -105,6 +119,8 @@ class SyncerLife:
     if self._seen is None:
       self._seen = yield from startup.find_newest(schedule)
       self._first_seen = self._seen.commit.round if self._seen else 0
+      if self._seen is not None:
+        self._prepare()
     else:
       self._seen = yield from startup.find_newer(self._seen, schedule)
     if self._seen is None:
@@ -151,7 +167,7 @@ class SyncerLife:
     # A long lease survives several renewals that are late or fail.
     wait_ns = min(place.ns("lease_s") // 2, _RENEW_MAX_NS)
     while not self._lost:
-      now_ns = yield Pause(wait_ns)
+      now_ns = yield from self._await_renewal(wait_ns)
       running = self._running
       silence = running.measure_silence(now_ns) if running else Silence()
       stall = self.watchdog.look(now_ns, wait_ns)
@@ -166,6 +182,15 @@ class SyncerLife:
       self._lost, was_stuck = (yield from place.patient(renewal)), stuck
     if self.actor is not None and self.actor.state is not None:
       yield Tell(StopRequested(LEASE_LOST))
+
+  def _await_renewal(self, wait_ns: int) -> Job:
+    """Pauses, at most until an awaited start has ended; returns the time."""
+    looks = _LOOKS if self._is_awaited else 1
+    for _ in range(looks):
+      now_ns = yield Pause(wait_ns // looks)
+      if not self._is_awaited:
+        break
+    return now_ns
 
   def leave(self) -> Job:
     """Gives the lease back, so that nobody waits for it to expire."""

@@ -6,6 +6,7 @@ step later. Life and loop run in threads of one process; see `join`.
 """
 
 import pathlib
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -16,7 +17,8 @@ from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.learner_arrays import LearnerArrays
 from ddiloco.engine.learner_bytes import Captured
 from ddiloco.engine.loading import Model, lay_out, make_codec
-from ddiloco.live._loop import initial
+from ddiloco.live import memory
+from ddiloco.live._loop import host_memory, initial
 from ddiloco.live._loop.leaves import Leaves, Tree
 from ddiloco.live._loop.ties import Ties
 from ddiloco.live._loop.trainer import LoopTrainer, Turn
@@ -102,6 +104,7 @@ class OwnCompute(JaxCompute):
 
     super().__init__(config, "", learner, load=load)
     self.facts |= {"processes": 0}  # a replay has none for it
+    self._is_joined = loop is not None
     if loop is None:
       frozen = config.sync.frozen
       tree = Tree(tensors, frozen, replicated=False, collective=False)
@@ -109,6 +112,7 @@ class OwnCompute(JaxCompute):
     self._tree, leaves, self._ties = loop
     self.turn = Turn(leaves)
     self._trainer: LoopTrainer | None = None
+    self._arrays: LearnerArrays | None = None
 
   @property
   def leaves(self) -> Leaves:
@@ -118,19 +122,43 @@ class OwnCompute(JaxCompute):
   def close(self) -> None:
     """Frees the arrays."""
     self._trainer = self.turn.tensors = None
+    # The learner's objects form cycles, which would keep them for a long time.
+    if self._arrays is not None:
+      self._arrays.close()
+    self._arrays = None
+    memory.release()
+
+  def free_initial(self) -> None:
+    """Frees the f32 copy of the loop's leaves, before the run's arrives."""
+    self.let_go()
+    memory.release()
+
+  def initial(self, learner: int, p: int) -> bytes:
+    """The f32 bytes of fragment p of the leaves that the loop has brought."""
+    layout, leaves = self.model.layout, self.turn.tensors
+    return initial.read_fragment(layout, p, self._tree, leaves)
+
+  def placed(self, learner: int, state: Any, params: Sequence[bytes]) -> Any:
+    """See `JaxCompute`. A loop's list of `params` is emptied as it is used."""
+    if self._is_joined and isinstance(params, list):
+      params = host_memory.drain(params)
+    return super().placed(learner, state, params)
 
   def learner_arrays(self, learner: int, state: Any) -> LearnerArrays:
     """The arrays of the only life in this process."""
     self.let_go()
-    return LearnerArrays(
+    self._arrays = LearnerArrays(
       self._config, self.model, state, make_trainer=self._make_trainer
     )
+    memory.release()
+    return self._arrays
 
   def captured_arrays(self, learner: int, captured: Captured) -> LearnerArrays:
     """The arrays of that life, if it goes on from a snapshot."""
-    return LearnerArrays.resumed(
+    self._arrays = LearnerArrays.resumed(
       self._config, self.model, captured, make_trainer=self._make_trainer
     )
+    return self._arrays
 
   def _make_trainer(
     self, config: Config, model: Model, tensors: Tensors

@@ -5,6 +5,7 @@ A learner's process lives one life, a syncer's several in a row.
 
 import contextlib
 import dataclasses
+import functools
 import time
 from collections.abc import Collection
 
@@ -207,8 +208,9 @@ def run_syncer(
   newest = setup.run(startup.find_newest(make_schedule(config.sync)))
   if newest is not None:
     setup.compute.check(newest.genesis)
-  if standby:  # what can be done before the lease is there
-    setup.compute.syncer_arrays(new=False).warm_up()
+  if standby:
+    if newest is not None:
+      _compile_merges(setup)
     logger.info("the standby waits for the lease")
   shards = range(config.syncer.shards) if standby else (0,)
   try:
@@ -217,11 +219,17 @@ def run_syncer(
     setup.exchange.close()
 
 
+def _compile_merges(setup: Setup) -> None:
+  """Prepares a standby. It waits with this until the run has been created."""
+  setup.compute.syncer_arrays(new=False).warm_up()
+
+
 def _live_syncers(setup: Setup, standby: bool, shards: Collection[int]) -> Exit:
   """Lives one life after the other, until one's end ends the process."""
-  reason = ""
+  reason, prepare = "", functools.partial(_compile_merges, setup)
   while True:
-    life = SyncerLife(setup.place(syncer_machine), shards, standby=standby)
+    place = setup.place(syncer_machine)
+    life = SyncerLife(place, shards, standby=standby, prepare=prepare)
     try:
       state = _live_syncer(setup, life)
     except LeaseTaken:

@@ -38,6 +38,7 @@ from ddiloco.report.workdir import EVALUATIONS
 from ddiloco.types import Exit, Status
 
 _TICK_S = 0.02
+_SLOW_START_S = 5.0
 _FINAL_LOSS_TICK_S = 0.2
 _EVALUATOR_S = 300.0  # for which it may be idle after the run's end
 _SAVED_BYTES_PER_S = 20e6  # by a slow disk, or one that learners share
@@ -337,13 +338,16 @@ class Supervisor:
           other.restart_s = time.monotonic()
 
   def _note_phase(self) -> None:
-    """Names the phases of a start from a checkpoint, which may take minutes."""
+    """Names the phases of a start that is slow, or is from a checkpoint."""
     self._has_begun |= any(child.ready for child in self._learners)
-    if not self.config.init.path or self._has_begun:
+    path, syncer = self.config.init.path, self.children["syncer"]
+    is_slow = time.monotonic() - syncer.started_s > _SLOW_START_S
+    if self._has_begun or not (path or is_slow):
       return
     phase = "the first learner is loading the model and compiling its step"
     if self.view.commit is None:
-      phase = "the syncer is checking the checkpoint and storing the model"
+      first = "checking the checkpoint" if path else "preparing the data"
+      phase = f"the syncer is {first} and storing the model"
     if phase != self._phase:
       self._phase = phase
       self.say(f"start-up: {phase}")

@@ -130,7 +130,11 @@ class Watch:
         if i not in excluded
       ]
       live, waited_s = self.config.live, time.monotonic() - begun_s
-      waits = (idle or silent) and waited_s <= live.dead_after_s
+      held = [x for x in idle if leases[x] is None or leases[x].pid]
+      waits = (held or silent) and waited_s <= live.dead_after_s
+      # While learners train, a standby may be about to take a returned lease.
+      if idle and not all(member.left for member in view.members.values()):
+        waits = waits or waited_s <= min(live.lease_s, live.dead_after_s)
       # Only time tells whether a learner that is far behind catches up.
       undecided = view._lags.list_undecided(live.dead_after_s)
       if any(view.is_live(i) and i not in silent for i in undecided):

@@ -134,6 +134,7 @@ def _download_params(
 ) -> Job[tuple[Newest, State]]:
   """Returns a recent commit, and the state with that commit's parameters."""
   compute = place.compute
+  compat_computes.free_initial(compute)
   fragments: dict[int, bytes] = {}
   download = Download(
     place.config,

@@ -1,6 +1,6 @@
 """Moves the f32 bytes of fragments into a program's parameters, and out."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable
 from typing import Any
 
 import jax
@@ -36,7 +36,7 @@ def plan(layout: Layout, params: Any) -> Plan:
   return Plan(slots, build)
 
 
-def write(layout: Layout, data: Sequence[bytes], sink: Sink) -> None:
+def write(layout: Layout, data: Iterable[bytes], sink: Sink) -> None:
   """Writes all fragments into the slots of `plan`, one after the other.
 
   Raises `ValueError` if their number or a size is not the layout's.

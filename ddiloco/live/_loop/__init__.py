@@ -35,8 +35,11 @@ whether the run still needs the syncer of a loop that leaves.
 checkpoint that is loaded after the join. `callbacks` and `step_meter` serve the
 adapters for Keras and transformers.
 
+`narrator` reports what a slow join or leave is doing, and `host_memory` warns
+of a host that is too small.
+
 It also owns the public modules `join` and `own_loop`.
 
 Within its layer, it may import `_distributed`, `_checkpoints`, `_hosts`,
-`_launcher`, `_stored_run`, `driver`, `log` and `setup`.
+`_launcher`, `_stored_run`, `driver`, `log`, `memory` and `setup`.
 """

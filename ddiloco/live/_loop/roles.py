@@ -25,6 +25,7 @@ from ddiloco.engine._streaming.streams import Plan
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.ports import ExchangeError, StepResult
 from ddiloco.engine.sealing import SealedExchange
+from ddiloco.live import memory
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._hosts import messages
 from ddiloco.live._hosts.spread import Gather, Scatter, send_shares
@@ -32,6 +33,7 @@ from ddiloco.live._loop import average as average_lib
 from ddiloco.live._loop import (
   first_settings,
   frozen,
+  host_memory,
   initial,
   place,
   running,
@@ -51,6 +53,8 @@ from ddiloco.live.own_loop import OwnCompute, Tensors
 from ddiloco.live.setup import Setup
 from ddiloco.protocol import wire
 from ddiloco.protocol.messages import Genesis
+
+_DOWNLOADING = "downloading the run's newest parameters"
 
 
 class Role(abc.ABC):
@@ -202,6 +206,7 @@ class Role(abc.ABC):
   ) -> None:
     leaves = self.tree.with_tensors(self.leaves, plan.build(assembly.arrays()))
     self.leaves = self._tied(leaves, groups)
+    memory.release()
 
   @contextlib.contextmanager
   def _meeting(self) -> Iterator[None]:
@@ -264,6 +269,10 @@ class LeaderRole(Role):
 
   def start(self) -> None:
     """See `Role`."""
+    with self._role.narrator.report("joining", "reading your parameters"):
+      self._join()
+
+  def _join(self) -> None:
     setup, claimed = self._setup, None
     tensors = self._prepare()
     self._reach_run()
@@ -278,7 +287,8 @@ class LeaderRole(Role):
     if self.hosts is not None:
       compute = LedCompute(self._compute, self.learner, self.hosts)
     setup.compute = cast(JaxCompute, compute)
-    self._role.begin(self.learner, claimed)
+    is_new = self._found is not None and self._found.is_new
+    self._role.begin(self.learner, claimed, is_new)
     self._start_checks(self.learner)
     self._recorded = self._read_ties()
     first, _ = workdir_lib.read_start(setup.exchange)
@@ -308,7 +318,6 @@ class LeaderRole(Role):
       self._role.keep_syncer(flags)
     self._role.await_run()
     if found is None or not is_new:
-      self._role.await_syncer()
       return
     proposed, stored = setup.config, workdir_lib.launched_config(setup.exchange)
     setup.config = place.continue_config(
@@ -334,6 +343,8 @@ class LeaderRole(Role):
     facts = replicated, self._ties.groups, self._description()
     self._send(messages.Join(config.to_dict(), *facts))
     self._replies()
+    has_syncer = self._syncer_flags is not None
+    host_memory.warn_if_short(config, self.tree, self.leaves, has_syncer)
     tensors = self._tensors()
     self._hash_frozen(tensors)
     layout = loading.lay_out(config, tensors)
@@ -401,6 +412,10 @@ class LeaderRole(Role):
 
   def leave(self, reason: str) -> None:
     """See `Role`."""
+    with self._role.narrator.report("leaving", "waiting for its other hosts"):
+      self._leave(reason)
+
+  def _leave(self, reason: str) -> None:
     self._send(messages.Leave())
     self._replies()
     self._role.leave(reason)
@@ -411,12 +426,13 @@ class LeaderRole(Role):
     self._send(messages.Left(self.over))
     self._compare_ties()
     self._record_ties()
+    self._role.narrator.phase = _DOWNLOADING
     self._take_newest()
     self._part()
     if self._batch_check is not None:
       self._batch_check.finish()
     self._write_check.finish()
-    running.write_report(self._setup)
+    self._write_report()
     self._close_exchange()
 
   def abort(self, reason: str) -> None:
@@ -434,6 +450,10 @@ class LeaderRole(Role):
       self._setup.compute = self._compute
       self._compute.close()
 
+  def _write_report(self) -> None:
+    self._role.narrator.phase = "writing the report"
+    running.write_report(self._setup)
+
   def _close_exchange(self) -> None:
     self._is_open = False
     self._setup.exchange.close()
@@ -444,7 +464,8 @@ class LeaderRole(Role):
     plan, groups = self._plan(), self._read_ties()
     assembly = blocks.Assembly(plan.slots)
     sink = Scatter(self.hosts, assembly) if self.hosts else assembly
-    fragment_bytes.write(self._compute.model.layout, data, sink)
+    layout = self._compute.model.layout
+    fragment_bytes.write(layout, host_memory.drain(data), sink)
     self._send(messages.NewestParams(self.round, self.tokens, groups))
     self._take_assembled(plan, assembly, groups)
 
@@ -465,8 +486,9 @@ class LeaderRole(Role):
     with self._opened():
       with contextlib.closing(self._role):
         self._role.await_end(timeout_s, self._syncer_flags)
-      self._take_newest()
-      running.write_report(self._setup)
+      with self._role.narrator.report("leaving", _DOWNLOADING):
+        self._take_newest()
+        self._write_report()
 
   def average(self, digest: str, values: np.ndarray) -> np.ndarray:
     """See `Role`."""

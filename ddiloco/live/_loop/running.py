@@ -17,10 +17,12 @@ from ddiloco.config import OWN_LOOP, seconds_to_ns
 from ddiloco.engine._progress.idling import IdleMeter
 from ddiloco.engine.actor import Actor, Work
 from ddiloco.engine.learner_life import LearnerLife
+from ddiloco.engine.ports import Job, Pause
 from ddiloco.engine.telemetry import LearnerTelemetry
 from ddiloco.live import free_number
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._loop import ending
+from ddiloco.live._loop.narrator import Narrator
 from ddiloco.live._loop.place import WRITING, announce
 from ddiloco.live._loop.share_log import ShareLog
 from ddiloco.live.children import OwnSyncer
@@ -32,7 +34,7 @@ from ddiloco.protocol import learner as machine
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.learner_options import LoopLeft
 from ddiloco.protocol.learner_types import LearnerState
-from ddiloco.protocol.messages import Commit, Member
+from ddiloco.protocol.messages import Commit, Lease, Member
 from ddiloco.protocol.rules import COMPLETED, rules_without_run
 from ddiloco.report import summary
 from ddiloco.types import SECOND_NS
@@ -68,6 +70,7 @@ class LoopRunner:
     self._turns: queue.SimpleQueue[Work | _Outcome] = queue.SimpleQueue()
     self._step: Work | None = None  # tells the machine of the loop's step
     self._share_log = ShareLog()
+    self.narrator = Narrator(announce)
     self.over = ""
 
   # --- Entering -------------------------------------------------------------
@@ -81,48 +84,68 @@ class LoopRunner:
 
   def await_run(self) -> None:
     """Waits until a syncer has created the run."""
+    self.narrator.phase = "waiting for a syncer to create the run"
     if self._syncer is None:
       self._setup.wait_for_creation()
     while not workdir_lib.has_run(self._setup.exchange):
       self._check_all()
       time.sleep(_LOOK_S)
 
-  def await_syncer(self) -> None:
-    """Waits a bounded time until this loop's syncer or another is at work.
+  def _await_syncer(self, leases: dict[int, Lease], first: int) -> Job[None]:
+    """Waits a bounded time for a renewal of these leases, or a later round.
 
     Without merges, a learner sends the next rounds' updates after its first
     steps. A short loop would end before those fragments are due again.
     """
     setup = self._setup
-    if self._syncer is None:
-      return
+    self.narrator.phase = "waiting for a syncer to compile and load the run"
     monitor = Monitor(setup.exchange, setup.config)
-    monitor.poll()
-    view = monitor.view
-    if workdir_lib.if_over(setup.exchange, setup.config):
-      return
-    first, leases = view.round, dict(view.leases)
     deadline_s = time.monotonic() + setup.config.live.start_deadline_s
-    while self._has_syncer() and time.monotonic() < deadline_s:
+    while time.monotonic() < deadline_s:
+      monitor.poll()
+      view = monitor.view
       if view.round > first or ending.has_renewal(view, leases):
         return
-      self._check()
-      time.sleep(_LOOK_S)
-      monitor.poll()
+      if not self._has_syncer():
+        is_held = any(lease.pid for lease in view.leases.values())
+        if self._syncer or not is_held or self._leases.are_silent():
+          return
+      yield Pause(seconds_to_ns(_LOOK_S))
+
+  def _plan_wait(self, is_new: bool) -> Job[None] | None:
+    """Returns the wait for a syncer, if this loop can expect one."""
+    setup = self._setup
+    if workdir_lib.if_over(setup.exchange, setup.config):
+      return None
+    if is_new or self._syncer is None:  # It waits only for the run's creator.
+      is_of_loops = setup.config.program == OWN_LOOP
+      return self._await_syncer({}, 0) if is_of_loops else None
+    monitor = Monitor(setup.exchange, setup.config)
+    monitor.poll()
+    return self._await_syncer(dict(monitor.view.leases), monitor.view.round)
 
   def claim(self) -> Member:
     """Claims a learner ID that nobody has had."""
     return free_number.claim(self._setup.config, self._setup.exchange)
 
-  def begin(self, learner: int, claimed: Member | None) -> None:
-    """Starts the learner; returns when it is the loop's turn."""
+  def begin(self, learner: int, claimed: Member | None, is_new: bool) -> None:
+    """Starts the learner; returns when it is the loop's turn.
+
+    The run `is_new` if it has been created since this loop began to join.
+    """
+    self.narrator.phase = "loading the run's parameters and compiling"
     setup, live = self._setup, self._setup.config.live
     name = f"learner-{learner}"
     run_id = workdir_lib.read_start(setup.exchange)[0].run_id
     self._telemetry = LearnerTelemetry(
       live, setup.workdir, name, _run_id=run_id
     )
-    self._role = LearnerLife(setup.place(machine), learner, claimed=claimed)
+    self._role = LearnerLife(
+      setup.place(machine),
+      learner,
+      claimed=claimed,
+      before_start=self._plan_wait(is_new),
+    )
     self._driver = Driver(
       setup.exchange,
       live,
@@ -228,6 +251,7 @@ class LoopRunner:
 
   def leave(self, reason: str) -> None:
     """Ends the learner in good order."""
+    self.narrator.phase = "sending the last updates"
     if self._driver is not None and not self.over:
       self._driver.post(LoopLeft(reason))
       while not self.over:
@@ -251,6 +275,7 @@ class LoopRunner:
     if self.over == COMPLETED:
       return
     setup, live = self._setup, self._setup.config.live
+    self.narrator.phase = "waiting for the merge of the last updates"
     last = own = max((reply.round for reply in self._state.answers), default=0)
     monitor = Monitor(setup.exchange, setup.config)
     monitor.poll()
@@ -357,6 +382,7 @@ class LoopRunner:
 
   def close(self) -> None:
     """Ends the syncer, and lets go of the arrays."""
+    self.narrator.phase = "stopping the syncer"
     if self._syncer is not None:
       self._syncer.close()
     if self._telemetry is not None:
