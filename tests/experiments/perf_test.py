@@ -10,9 +10,10 @@ from tests.live.processes import ROOT
 # Their flags have the names of other commands'.
 PROGRAM = """
 from experiments.perf import live, loop, peers, scale, targets
+from experiments.perf import large_host, peer_hosts
 assert targets.page() == (targets.HERE / "README.md").read_text("utf-8")
 assert "| checking updates, M values/s | " in targets.page()
-assert targets.page().partition("\\n|")[2].startswith(" 0.5 M parameters | dd")
+assert targets.page().partition("\\n|")[2].startswith(" SmolLM2-135M | dd")
 results = targets._collect([
   targets.TitledTarget("a", 1, title="first"),
   [[targets.Label("b", "second")], [2]],
@@ -21,6 +22,10 @@ assert results["targets"][0]["name"] == "a"
 assert results["tables"] == [[["b"], [2]]]
 assert all(f"| {x} |" in targets.text(results) for x in ("first", "second"))
 assert "missed" in targets.Target("", 2, at_most=1).row()[-1]
+whole, adapters = (case.model for case in peer_hosts._CASES)
+assert whole.count_params() == 134_515_008
+assert len(adapters.list_shapes()) == 420
+assert round(large_host._MODEL.count_params() / 1e9, 1) == 0.7
 assert scale.round_s(1, 2) > 0
 print(*(scale.rounds_a_step(1.5, 2, shards) for shards in (1, 2)))
 """
