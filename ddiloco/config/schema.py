@@ -1127,8 +1127,8 @@ class SyncerConfig:
   )
   large: Literal["auto", "on", "off"] = key(
     "auto",
-    "treat the model as large: store the syncer's state in the background, and "
-    "load and join fragment by fragment; auto: from 8 MiB a fragment",
+    "treat the model as large: load and join fragment by fragment; auto: from "
+    "8 MiB a fragment; off also stores the outer state before every commit",
     resumable=True,
   )
 

@@ -23,7 +23,7 @@ from ddiloco.engine._run import steering
 from ddiloco.engine.ports import run_calls
 from ddiloco.engine.sealing import RunKey, SealedExchange
 from ddiloco.live import workdir as workdir_lib
-from ddiloco.live._loop import first_settings
+from ddiloco.live._loop import first_settings, uplink
 from ddiloco.live._stored_run import consent
 from ddiloco.live.log import logger
 from ddiloco.protocol.schedule import make_schedule
@@ -199,6 +199,7 @@ def find(
   # The workdir's config must be right at once: a peer's syncer may read it.
   if describe_model and (tensors := describe_model(config)):
     config = fit_fragments(config, shared, tensors)
+    config = uplink.space_full_versions(config, flatten(shared), tensors)
   consent.require(config, None, given, how=_CONSENT)
   if recipe := resolve.described(config):
     announce(recipe)
