@@ -10,7 +10,7 @@ and the steps since the older one, so that either of them may be lost.
 A reader that finds a version deleted takes the one that the newest commit
 names.
 
-For a model that is not large, the following terms add up to about the largest
+If every commit stores its outer state, these terms add up to about the largest
 size of the exchange, without event logs.
 
 - F is the size of the parameters in f32.

@@ -36,7 +36,7 @@ checkpoint that is loaded after the join. `callbacks` and `step_meter` serve the
 adapters for Keras and transformers.
 
 `narrator` reports what a slow join or leave is doing, and `host_memory` warns
-of a host that is too small.
+of a host that is too small. `uplink` limits what a new run's syncer writes.
 
 It also owns the public modules `join` and `own_loop`.
 

@@ -11,6 +11,7 @@ from ddiloco.live.watch import Watch
 from ddiloco.protocol import keys, messages
 from ddiloco.protocol.messages import Conduct, Health, Lease
 from ddiloco.protocol.retention import SWEPT
+from ddiloco.protocol.rules import StopRequested
 from ddiloco.types import SECOND_NS
 from tests.configs import override
 from tests.sim import worlds
@@ -113,6 +114,21 @@ def test_a_suspended_syncer_is_not_stuck_when_it_returns(run):
   for _ in range(50):
     run.wait(0.1)
     assert not run.lease().stall
+
+
+@pytest.mark.parametrize(
+  "learners, problem, most_s", [(2, "stopped", 0), (1, "no_syncer", 3.2)]
+)
+def test_a_lease_that_was_given_back_is_not_waited_out(
+  run, learners, problem, most_s
+):
+  for name in ("syncer", *run.world.learners[:learners]):
+    run.world.stopped[name] = "it is not restarted"
+    run.world.processes[name].deliver(StopRequested("SIGTERM"))
+  run.wait(3)
+  begun_s = run.now_s
+  assert not run.lease().pid and (problem, None) in run.look()
+  assert run.now_s - begun_s <= most_s
 
 
 def test_one_silent_shard_is_named(monkeypatch):
