@@ -118,7 +118,7 @@ class Host:
         [sys.executable, "-m", module, argument.decode()],
         stdout=output,
         env=os.environ | {"XDG_CACHE_HOME": str(folder)},
-        start_new_session=True,
+        process_group=0,
       )
 
   def read_marks(self) -> dict[str, Mark]:
