@@ -47,6 +47,7 @@ class Inventory:
     params: object,
     several_hosts: bool = False,
     compiles: bool = False,
+    is_in_place: bool = False,
   ) -> None:
     """Takes parameters as sharded `jax.ShapeDtypeStruct`s; `ConfigError`.
 
@@ -55,6 +56,7 @@ class Inventory:
 
     On one host, the compiler chooses the shardings of an update. They are left
     open, unless the inventory `compiles` the encoder to learn them.
+    `is_in_place` is that of the learner's `Parameters`.
     """
     self._config, self._layout = config, layout
     self._leaves = jax.tree.leaves(params)
@@ -63,6 +65,7 @@ class Inventory:
     self._keeps = _progress.is_kept(config)
     self._down = loading.make_down_codec(config)
     self._several_hosts, self._compiles = several_hosts, compiles
+    self._is_in_place = is_in_place
 
   def resident(self) -> Arrays:
     """The arrays that stay on the devices, besides the model's state."""
@@ -88,19 +91,22 @@ class Inventory:
     where, pieces = self._pieces.shardings[p], self._pieces.specs(p)
     update = self._describe_payload(p, self._up)
     if self._compiles and not self._several_hosts:
-      chosen = self._make_encoder(p).lower().compile().output_shardings[0]
+      encoders = [x.lower().compile() for x in self._make_encoder(p).divide()]
+      chosen = tuple(part for x in encoders for part in x.output_shardings[0])
       update = jax.tree.map(lambda x, w: x.update(sharding=w), update, chosen)
     is_merged = jax.ShapeDtypeStruct((), np.bool_)
-    arguments = pieces, pieces, pieces, update, is_merged
-    rebase = updates.rebaser(self._up, where)
-    return [Program("keep steps", rebase, arguments)]
+    own = self._list_narrow(p)
+    arguments = pieces, pieces, own, update, is_merged
+    reuse = updates.choose_reuse((x.dtype for x in own), self._is_in_place)
+    rebase = updates.rebaser(self._up, reuse, where)
+    return Program("keep steps", rebase, arguments).divide()
 
   def list_probing_programs(self, p: int) -> list[Program]:
     """Returns what a program's probe runs for fragment p; see `merged_step`."""
     if not self._config.sync.outlier_factor:
       return []
     copy = updates.copier(self._pieces.shardings[p])
-    return [Program("copy anchors", copy, (self._pieces.specs(p),))]
+    return Program("copy anchors", copy, (self._pieces.specs(p),)).divide()
 
   def fragment_programs(self, p: int) -> list[Program]:
     """The programs that send an update of fragment p and apply a commit."""
@@ -118,7 +124,7 @@ class Inventory:
       step = updates.eager_step(loading.make_outer(self._config.outer), where)
       t = jax.ShapeDtypeStruct((), np.int32)
       programs.append(Program("eager step", step, (pieces, pieces, t)))
-    return programs
+    return [x for program in programs for x in program.divide()]
 
   def _make_encoder(self, p: int) -> Program:
     where, pieces = self._pieces.shardings[p], self._pieces.specs(p)
@@ -128,7 +134,13 @@ class Inventory:
     encode = updates.encoder(
       self._up, where, kept, self._everywhere(p), with_error=True
     )
-    return Program("encode", encode, (residual, pieces, pieces, words))
+    arguments = residual, pieces, self._list_narrow(p), words
+    return Program("encode", encode, arguments)
+
+  def _list_narrow(self, p: int) -> Specs:
+    """Returns the pieces of fragment p in the types of their leaves."""
+    pairs = zip(self._layout.pieces(p), self._pieces.specs(p), strict=True)
+    return tuple(x.update(dtype=self._leaves[q.tensor].dtype) for q, x in pairs)
 
   def _list_residual(self, p: int) -> Specs:
     shapes, where = self._layout.shapes(p), self._pieces.shardings[p]

@@ -1,21 +1,25 @@
 """The jitted programs that make a learner's updates and apply its commits."""
 
+import enum
 import functools
+from collections.abc import Iterable, Sequence
+from typing import cast
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jax.sharding import Sharding
 
 from ddiloco.algo import codecs
 from ddiloco.algo._block_rows import BlockRows
-from ddiloco.algo._kernels import cpu
+from ddiloco.algo._kernels import by_shape, codec_state, cpu
 from ddiloco.algo.codecs import Codec, Payload, Residual
 from ddiloco.config import Config, _progress
 from ddiloco.engine._streaming import residuals
 from ddiloco.engine.loading import make_codec
 
-Pieces = tuple[jax.Array, ...]  # of one fragment, in f32
+Pieces = tuple[jax.Array, ...]  # of one fragment, usually in f32
 Shardings = tuple[Sharding, ...]
 
 # A smaller tensor stays in a CPU's cache, where a second pass costs little.
@@ -45,9 +49,50 @@ def encoder(
   """Jitted: (residual, anchors, params, words) -> payload, residual, norms.
 
   `kept` has the sharding of each array of the residual. `read` is that of the
-  payload and the norms; None allows any.
+  payload and the norms; None allows any. `params` may have any float type.
   `with_error` adds a fourth result, the norm of what the payload leaves out.
   """
+  if not by_shape.is_divided(shardings):
+    return _jit_encoder(codec, shardings, kept, read, with_error)
+
+  def list_calls(
+    residual: Pieces, anchors: Pieces, params: Pieces, words: jax.Array
+  ) -> list[by_shape.Call]:
+    inputs = codec_state.divide_inputs(codec, residual, anchors, params, words)
+    calls = []
+    for where, own in zip(shardings, inputs, strict=True):
+      shapes = (own[1][0].shape,)
+      own_kept = kept and residuals.list_shardings(codec, shapes, (where,))
+      program = _jit_encoder(codec, (where,), own_kept, read, with_error)
+      calls.append((program, own))
+    return calls
+
+  def join(results: Sequence[by_shape.Arguments]) -> by_shape.Arguments:
+    if len(results) == 1:
+      return results[0]
+    parts, after, *norms = zip(*results, strict=True)
+    residual = codec_state.join_residuals(codec, after)
+    return by_shape.concatenate(parts), residual, *_join_norms(*norms)
+
+  return cast(jax.stages.Wrapped, by_shape.Divided(list_calls, join))
+
+
+@cpu.jit
+def _join_norms(norms: Pieces, errors: Pieces = ()) -> Pieces:
+  """Returns the tensors' norms in one array, and any errors as one norm."""
+  if not errors:
+    return (jnp.concatenate(norms),)
+  return jnp.concatenate(norms), jnp.linalg.norm(jnp.stack(errors))
+
+
+@functools.cache
+def _jit_encoder(
+  codec: Codec,
+  shardings: Shardings,
+  kept: Shardings,
+  read: Sharding | None,
+  with_error: bool,
+) -> jax.stages.Wrapped:
   # The residual's first arrays are error feedback, and the others a state.
   count = len(shardings) if kept and residuals.has_feedback(codec) else 0
 
@@ -74,17 +119,17 @@ def encoder(
 def _measure_distance(x: jax.Array, y: jax.Array, where: Sharding) -> jax.Array:
   """The norm of x - y. A CPU first tries one pass, without scaling."""
   if x.size < _ONE_PASS_VALUES_MIN or not cpu.is_one_cpu(where):
-    return jnp.asarray(codecs.length(x - y))
-  squares = jnp.sum(jnp.square(x - y))
+    return jnp.asarray(codecs.length(x - jnp.float32(y)))
+  squares = jnp.sum(jnp.square(x - jnp.float32(y)))
   norm: jax.Array = jax.lax.cond(
     jnp.isfinite(squares) & (squares > _SQUARES_MIN),
     lambda: jnp.sqrt(squares),
-    lambda: codecs.length(x - y),
+    lambda: codecs.length(x - jnp.float32(y)),
   )
   return norm
 
 
-@functools.cache
+@by_shape.divide
 def copier(shardings: Shardings) -> jax.stages.Wrapped:
   """Jitted: pieces -> copies that survive the donation of the originals.
 
@@ -98,7 +143,7 @@ def copier(shardings: Shardings) -> jax.stages.Wrapped:
   return jax.jit(copy, out_shardings=shardings)
 
 
-@functools.cache
+@by_shape.divide
 def adder(shardings: Shardings) -> jax.stages.Wrapped:
   """Jitted: (pieces, others) -> their sums."""
 
@@ -108,7 +153,7 @@ def adder(shardings: Shardings) -> jax.stages.Wrapped:
   return jax.jit(add, out_shardings=shardings)
 
 
-@functools.cache
+@by_shape.divide
 def subtracter(shardings: Shardings) -> jax.stages.Wrapped:
   """Jitted: (pieces, others) -> their differences."""
 
@@ -118,10 +163,13 @@ def subtracter(shardings: Shardings) -> jax.stages.Wrapped:
   return jax.jit(subtract, out_shardings=shardings)
 
 
-@functools.cache
 def blender(alpha: float, shardings: Shardings) -> jax.stages.Wrapped:
   """Jitted: alpha own + (1 - alpha) global."""
+  return _jit_blender(alpha, shardings)
 
+
+@by_shape.divide
+def _jit_blender(alpha: float, shardings: Shardings) -> jax.stages.Wrapped:
   def blend(own: Pieces, placed: Pieces) -> Pieces:
     pairs = zip(own, placed, strict=True)
     return tuple(alpha * x + (1.0 - alpha) * y for x, y in pairs)
@@ -129,11 +177,37 @@ def blender(alpha: float, shardings: Shardings) -> jax.stages.Wrapped:
   return jax.jit(blend, out_shardings=shardings, donate_argnums=1)
 
 
-@functools.cache
-def rebaser(codec: Codec, shardings: Shardings) -> jax.stages.Wrapped:
-  """Jitted: (version, origin, params, update, is_merged) -> new parameters.
+class Reuse(enum.Enum):
+  """The arguments of `rebaser` whose memory its result takes over.
 
-  They are the version plus all work that is not merged; see `unmerged`.
+  On a host, new pages would take longer than the computation.
+  """
+
+  NOTHING = ()
+  VERSION = (0,)
+  ORIGIN = (1,)
+
+
+def choose_reuse(dtypes: Iterable[np.dtype], is_in_place: bool) -> Reuse:
+  """Returns what to reuse for a fragment whose leaves have these types.
+
+  The origin of f32 leaves is the anchors, which others still read. If the loop
+  waits for the result, a download thread prepares a copy of the version.
+  """
+  if any(dtype != np.float32 for dtype in dtypes):
+    return Reuse.ORIGIN
+  return Reuse.VERSION if is_in_place else Reuse.NOTHING
+
+
+@by_shape.divide
+def rebaser(
+  codec: Codec, reuse: Reuse, shardings: Shardings
+) -> jax.stages.Wrapped:
+  """Jitted: (version, origin, params, update, is_merged) -> f32 parameters.
+
+  They are the version plus all work that is not merged; see `unmerged`. It is
+  one pass, and `params` may have any float type. Computing the terms without
+  `params` in advance would round differently than stored runs did.
   """
 
   def rebase(
@@ -143,25 +217,31 @@ def rebaser(codec: Codec, shardings: Shardings) -> jax.stages.Wrapped:
     update: Payload,
     is_merged: jax.Array,
   ) -> Pieces:
-    def take_out(work: jax.Array, sent: jax.Array) -> jax.Array:
-      return jnp.where(is_merged, work + sent, work)
+    def add_work(
+      new: jax.Array, sent: jax.Array, old: jax.Array, own: jax.Array
+    ) -> jax.Array:
+      work = own.astype(jnp.float32) - old
+      return new + jnp.where(is_merged, work + sent, work)
 
     rows = BlockRows(codec, tuple(x.shape for x in params), shardings)
-    work = tuple(map(jnp.subtract, params, origin))
-    return tuple(map(jnp.add, version, rows.combine(take_out, work, update)))
+    return rows.combine(add_work, version, update, origin, params)
 
-  return cpu.choose_jit(codec)(rebase, out_shardings=shardings)
+  jit = cpu.choose_jit(codec)
+  return jit(rebase, out_shardings=shardings, donate_argnums=reuse.value)
 
 
-@functools.cache
+@by_shape.divide
 def origin_finder(shardings: Shardings) -> jax.stages.Wrapped:
-  """Jitted: (version, exact parameters, rounded ones) -> `Fragment.origin`."""
+  """Jitted: (version, exact parameters, rounded ones) -> `Fragment.origin`.
+
+  It overwrites the exact parameters.
+  """
 
   def find_origin(version: Pieces, exact: Pieces, rounded: Pieces) -> Pieces:
     triples = zip(version, exact, rounded, strict=True)
-    return tuple(v + (r - x) for v, x, r in triples)
+    return tuple(v + (r.astype(x.dtype) - x) for v, x, r in triples)
 
-  return jax.jit(find_origin, out_shardings=shardings)
+  return jax.jit(find_origin, out_shardings=shardings, donate_argnums=1)
 
 
 @functools.cache
