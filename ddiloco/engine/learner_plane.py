@@ -92,12 +92,11 @@ class LearnerPlane:
     `durable_updates` is for a run that recomputes its outer state from them.
     """
     digest, commit = newest
-    self.arrays = arrays
     repeats_steps = compat_computes.repeats_steps(arrays)
     self.dismissal = DismissalWatch(
       learner, incarnation, rules, repeats_steps=repeats_steps
     )
-    self._now_ns, self._before_step = now_ns, before_step
+    self.arrays, self._now_ns, self._before_step = arrays, now_ns, before_step
     context = LearnerContext(
       rules=rules,
       learner=learner,
