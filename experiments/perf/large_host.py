@@ -4,7 +4,7 @@
   python -m experiments.perf.large_host [--output=large_host.json]
 
 One PyTorch loop joins with all defaults, and takes the stand-in steps of
-`peer_hosts`. Its model has the shapes of a Llama with 26 layers of width 1,536.
+`peer_hosts`. Its model has the shapes of a Llama with 25 layers of width 1,536.
 Once every fragment has been merged, the loop and its syncer get SIGKILL. The
 loop is started again, trains for another interval and leaves.
 
@@ -24,7 +24,7 @@ from experiments.perf import _hosts
 from experiments.perf._hosts import INTERVAL, Host, Job, Mark, Model
 from experiments.perf.targets import Table, Target, command
 
-_MODEL = Model(26, 1536, 4096, 512, 32000)
+_MODEL = Model(25, 1536, 4096, 512, 32000)
 _STEP_S = 2.0
 _PHASES = {
   "joining": ("joined",),

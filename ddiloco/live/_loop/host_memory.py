@@ -4,6 +4,7 @@ import contextlib
 import math
 import pathlib
 import re
+import threading
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -13,7 +14,10 @@ from ddiloco.live._loop.leaves import Leaves, Tree
 from ddiloco.live.log import logger
 
 _F32_BYTES = 4
-_WORKING_BYTES = 3  # a parameter, for the fragments that a process works on
+# Bytes a parameter, for the fragments that a process is working on.
+_LEARNER_MARGIN, _SYNCER_MARGIN = 3, 5
+_TRIMMED_FROM_BYTES = 1 << 27  # of a model; else new pages cost too much
+_TRIMS_AN_INTERVAL = 8
 _RELEASED_FROM_BYTES = 1 << 20
 # The folder of each version of cgroups, its limit, and its anonymous memory.
 _CGROUPS = {
@@ -27,6 +31,28 @@ class Need(NamedTuple):
 
   learner: int
   syncer: int  # once it is active
+
+
+class HeapTrimmer:
+  """Returns the memory of replaced versions to the system, in a thread.
+
+  Each thread has its own heap, so their holes add up to several copies of the
+  model. `memory.spare` would avoid them, but slow the user's own allocations.
+  """
+
+  def __init__(self, model_bytes: int) -> None:
+    self._is_needed = model_bytes >= _TRIMMED_FROM_BYTES
+    self._round = 0
+    self._thread: threading.Thread | None = None
+
+  def trim_if_due(self, t: int, interval: int) -> None:
+    """Takes the newest round that the learner has seen, and H."""
+    if not self._is_needed or _TRIMS_AN_INTERVAL * (t - self._round) < interval:
+      return
+    if self._thread is None or not self._thread.is_alive():
+      self._round = t
+      self._thread = threading.Thread(target=memory.release, daemon=True)
+      self._thread.start()
 
 
 def drain(fragments: list[bytes]) -> Iterator[bytes]:
@@ -47,12 +73,12 @@ def estimate_need(config: Config, tree: Tree, leaves: Leaves) -> Need:
     is_on_host = all(x.platform == "cpu" for x in homes[name].device_set)
     # Arrays on an accelerator pass through the host when the learner joins.
     copies = 2 if is_on_host else 1
-    learner += count * (copies * _F32_BYTES + _WORKING_BYTES)
+    learner += count * (copies * _F32_BYTES + _LEARNER_MARGIN)
     size += count
   outer, codec = config.outer, config.codec
   has_residual = codec.down != codecs.NONE and codec.down_error_feedback
   moments = 2 if outer.name == "adam" else bool(outer.momentum)
-  syncer = size * ((1 + has_residual + moments) * _F32_BYTES + _WORKING_BYTES)
+  syncer = size * ((1 + has_residual + moments) * _F32_BYTES + _SYNCER_MARGIN)
   return Need(learner, syncer // config.syncer.shards)
 
 

@@ -21,7 +21,6 @@ from ddiloco.config import ConfigError
 from ddiloco.engine._streaming import blocks, streams
 from ddiloco.engine._streaming.device_sums import hash_on_host
 from ddiloco.engine.placing import fragment_of
-from ddiloco.live._loop.in_place import InPlaceLeaf
 from ddiloco.live._loop.leaves import Leaves, Tree, to_home
 
 _VALUES, _SHAPES = "initial.npz", "initial.json"
@@ -73,7 +72,7 @@ def read_fragment(layout: Layout, p: int, tree: Tree, leaves: Leaves) -> bytes:
   """Returns the f32 bytes of a fragment, and converts no other's leaves."""
   pieces, paths = layout.pieces(p), [spec.path for spec in layout.tensors]
   tensors = [leaves[path] for path in paths]
-  if isinstance(tensors[pieces[0].tensor], InPlaceLeaf):
+  if tree.is_in_place(leaves):
     return codecs.to_bytes([tensors[x.tensor].read(x.index) for x in pieces])
   forms, homes = tree.forms(leaves), tree.homes(leaves)
   for i in {piece.tensor for piece in pieces}:

@@ -22,6 +22,7 @@ from ddiloco.engine.telemetry import LearnerTelemetry
 from ddiloco.live import free_number
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._loop import ending
+from ddiloco.live._loop.host_memory import HeapTrimmer
 from ddiloco.live._loop.narrator import Narrator
 from ddiloco.live._loop.place import WRITING, announce
 from ddiloco.live._loop.share_log import ShareLog
@@ -56,6 +57,8 @@ class LoopRunner:
 
   `over` says why it has ended; it is empty until then.
   """
+
+  _trimmer: HeapTrimmer
 
   def __init__(self, setup: Setup, check: Callable[[], None]) -> None:
     """Takes a function that raises if waiting has become pointless."""
@@ -140,8 +143,10 @@ class LoopRunner:
     self._telemetry = LearnerTelemetry(
       live, setup.workdir, name, _run_id=run_id
     )
+    place = setup.place(machine)
+    self._trimmer = HeapTrimmer(place.model_bytes)
     self._role = LearnerLife(
-      setup.place(machine),
+      place,
       learner,
       claimed=claimed,
       before_start=self._plan_wait(is_new),
@@ -201,6 +206,7 @@ class LoopRunner:
     self._await_turn()
     assert self._role is not None
     self._share_log.update(self._state, self._actor.rules, self._role.advice)
+    self._trimmer.trim_if_due(self._state.seen, self.interval_steps)
 
   def _await_turn(self) -> None:
     while True:

@@ -8,11 +8,11 @@ Half of the seeds are in large mode. These shares of the seeds draw more:
 - 20%: steering, with rates up and down thirtyfold, budgets, the data mixture,
   exclusion and readmission.
 - 20%: the shared data order.
-- 20%: a small model whose outer state is stored in the background.
 - 20%: a store for which rounds hold two or three global steps.
 - 15%: `sync.keep_progress` set against its default.
 - 15%: an island whose updates are 5 to 1,000 times too large, through its
   hardware or its optimizer state.
+- 12%: a small model whose outer state is stored in the background.
 - 10% each: standby syncers; up to five learners and longer faults.
 - 8% each: a thirtyfold rate after the faults; a lost or corrupt version; a
   restore from a snapshot; `sync.quorum_min=-1`.
@@ -40,7 +40,7 @@ from ddiloco.sim.clock import stream
 # for it.
 SHARES = {
   "wide": 0.1,  # more learners, longer waits and a longer time of faults
-  "deferred": 0.4,  # of the seeds that are not in large mode
+  "deferred": 0.25,  # of the seeds that are not in large mode
   "standbys": 0.1,
   "everybody": 0.08,
   "full_link": 0.05,

@@ -1,6 +1,7 @@
 """What a joined loop holds in memory, and the warning for a small host."""
 
 import gc
+import threading
 import weakref
 
 import jax
@@ -59,6 +60,21 @@ def test_a_small_host_is_told_the_remedy(
   tree = Tree(leaves, "", replicated=False, collective=False)
   host_memory.warn_if_short(place.new_config({}), tree, leaves, has_syncer)
   assert remedy in caplog.text and bool(caplog.text) == bool(remedy)
+
+
+@pytest.mark.parametrize("model_bytes, count", [(10**8, 0), (10**9, 8)])
+def test_only_a_large_model_has_its_heap_trimmed(
+  monkeypatch, model_bytes, count
+):
+  threads, trimmer = [], host_memory.HeapTrimmer(model_bytes)
+  monkeypatch.setattr(
+    host_memory.memory, "release", lambda: threads.append(threading.get_ident())
+  )
+  for t in range(25):
+    trimmer.trim_if_due(t, 24)
+    if trimmer._thread:
+      trimmer._thread.join()
+  assert len(threads) == count and threading.get_ident() not in threads
 
 
 @pytest.mark.parametrize("form", ["bf16", "numpy", "pmap", "explicit"])

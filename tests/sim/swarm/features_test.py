@@ -14,6 +14,7 @@ SEEDS = 60
 # The features that a seed needs for these effects.
 EFFECTS = {
   (): {"large", "hang"},
+  ("deferred",): {"deferred"},
   ("standbys",): {"standby"},
   ("full_link",): {"full_link"},
   ("slow_store",): {"throttle", "least_share"},
