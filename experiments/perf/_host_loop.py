@@ -125,7 +125,7 @@ class _Loop:
 
   def mark(self, phase: str) -> None:
     tasks = pathlib.Path("/proc/self/task")
-    children = []
+    children: list[int] = []
     for path in tasks.glob("*/children"):
       with contextlib.suppress(OSError):  # The thread has ended.
         children += map(int, path.read_text().split())

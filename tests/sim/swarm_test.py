@@ -13,7 +13,7 @@ from ddiloco.sim import swarm
 from ddiloco.sim.draws import draw
 from tests.launch import commands
 from tests.sim.mutants import retention_one_version_early
-from tests.sim.swarm.plans import draw_only
+from tests.sim.swarm.plans import draw_only, leave_out
 
 # What each of these seeds found, when it was new.
 ONCE_FAILED = {
@@ -70,7 +70,8 @@ def test_what_once_failed_holds(seed, monkeypatch):
     pytest.param(6821420, id="a learner joins a damaged run after its end"),
   ],
 )
-def test_what_the_protocol_allows_is_no_violation(seed):
+def test_what_the_protocol_allows_is_no_violation(seed, monkeypatch):
+  leave_out(monkeypatch, "deferred")
   result = swarm.run_seed(seed)
   assert result.violation is None, swarm.describe(result)
 

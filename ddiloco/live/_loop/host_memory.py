@@ -6,7 +6,7 @@ import pathlib
 import re
 import threading
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ddiloco.config import Config, codecs
 from ddiloco.live import memory
@@ -70,7 +70,8 @@ def estimate_need(config: Config, tree: Tree, leaves: Leaves) -> Need:
   learner = size = 0
   for name in tree.merged:
     count = math.prod(tree.shapes[name])
-    is_on_host = all(x.platform == "cpu" for x in homes[name].device_set)
+    devices: set[Any] = homes[name].device_set  # JAX ships no type for them.
+    is_on_host = all(device.platform == "cpu" for device in devices)
     # Arrays on an accelerator pass through the host when the learner joins.
     copies = 2 if is_on_host else 1
     learner += count * (copies * _F32_BYTES + _LEARNER_MARGIN)

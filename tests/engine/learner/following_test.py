@@ -7,6 +7,7 @@ from ddiloco.protocol.learner_options import CaughtUp
 from ddiloco.sim import swarm
 from ddiloco.types import SECOND_NS
 from tests.protocol.rounds.networks import make_config
+from tests.sim.swarm.plans import leave_out
 from tests.steering import worlds
 
 
@@ -52,7 +53,10 @@ def test_the_swarm_seed_that_left_a_learner_at_a_snapshot():
 
 
 @pytest.mark.slow
-def test_the_swarm_seed_that_merged_an_update_after_it_was_overwritten():
+def test_the_swarm_seed_that_merged_an_update_after_it_was_overwritten(
+  monkeypatch,
+):
+  leave_out(monkeypatch, "deferred")
   result = swarm.run_seed(6900056)
   assert result.violation is None, swarm.describe(result)
 

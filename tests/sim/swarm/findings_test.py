@@ -13,6 +13,7 @@ from ddiloco.sim import swarm
 from ddiloco.sim._swarm.stand_ins import METRICS, SwarmCompute
 from ddiloco.sim._swarm.steering import Operator
 from ddiloco.sim.world import World
+from tests.sim.swarm.plans import leave_out
 from tests.steering import worlds
 
 
@@ -118,7 +119,8 @@ def test_a_suspect_that_is_left_alone_with_a_mild_fault_restarts():
     6004129,  # A lagging listing let a new syncer delete a merged update.
   ],
 )
-def test_seeds_that_found_faults_hold(seed):
+def test_seeds_that_found_faults_hold(seed, monkeypatch):
+  leave_out(monkeypatch, "deferred")
   result = swarm.run_seed(seed)
   assert result.violation is None, swarm.describe(result)
 
