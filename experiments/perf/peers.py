@@ -39,9 +39,8 @@ PyTorch are from a later run on the same machine, and are in none of the ratios.
   encodes nothing. That ratio has no target. With the large model, about
   half of that time goes to XLA's threads, and half of theirs to page faults.
   Most of the rest goes to about 200 requests a round, which are mainly polls,
-  and to copies in the syncer. Donating the parameters to the program that
-  applies a version does not help, nor does keeping freed memory. Polling a
-  quarter as often saves less than a sixth.
+  and to copies in the syncer. Polling a quarter as often saves less than a
+  sixth.
 - With the large model, its pause includes the pass over a fragment that adds a
   version to the unmerged steps. Overwriting needs no such pass. The encoding is
   not in that figure, because JAX runs it while the next step sleeps, whereas on
