@@ -24,7 +24,8 @@ Fragments = Sequence[Sequence[str]]  # the paths in each fragment p
 # (parameters, optimizer state, batch) -> (parameters, optimizer state)
 InnerStep = Callable[[Tensors, Tensors, Any], tuple[Tensors, Tensors]]
 # These have a vector for each token or expert, or are vectors themselves.
-_TABLES = r"(^|/)((head|lm_head|logits_dense|router)(/|$)|(bias|scale)$)"
+_TABLES = r"(^|/)(router(/|$)|(bias|scale)$)"
+_HEADS = r"(^|/)(head|lm_head|logits_dense)(/|$)"
 # Your idea's coefficients. --config.options.NAME=VALUE sets or replaces one.
 OPTIONS: dict[str, Any] = {}
 
@@ -108,6 +109,7 @@ class Syncer:
     self.params, self.settings = dict(params), settings
     self.momentum = {k: np.zeros_like(x) for k, x in params.items()}
     self.residual = {k: np.zeros_like(x) for k, x in params.items()}
+    self._tables = f"{_TABLES}|{_HEADS}"  # They get no spectral step.
 
   def merge(self, paths: Sequence[str], updates: Sequence[Update]) -> Tensors:
     """Returns a fragment's next version, from the updates that came in time."""
@@ -126,7 +128,8 @@ class Syncer:
     is_embedding = re.search(self.settings.embeddings, k)
     rule = average if is_embedding or not self.settings.rda else merge_by_rda
     gradient = rule(gradients, weights)
-    if self.settings.spectral and not (is_embedding or re.search(_TABLES, k)):
+    is_table = is_embedding or re.search(self._tables, k)
+    if self.settings.spectral and not is_table:
       gradient = equalize_spectrum(gradient)
     return gradient
 
@@ -150,6 +153,7 @@ class AdaptiveSyncer(Syncer):
   def __init__(self, params: Tensors, settings: Settings) -> None:
     """Takes `settings.momentum` as the limit of the momentum."""
     super().__init__(params, settings)
+    self._tables = _TABLES
     self._past = dict.fromkeys(params, (0, 1, 0.0))  # merges, steps, trust
 
   def merge(self, paths: Sequence[str], updates: Sequence[Update]) -> Tensors:

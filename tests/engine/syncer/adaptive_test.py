@@ -136,11 +136,7 @@ def test_a_run_replays_across_a_take_over_and_from_a_snapshot(tmp_path):
 @pytest.mark.long
 def test_a_restored_run_continues_with_the_stored_momentum(tmp_path):
   old, new = tmp_path / "old", tmp_path / "new"
-  flags = [
-    f"--config.{group}.{key}={value}"
-    for group, values in place._ADAPTIVE_STEP.items()
-    for key, value in values.items()
-  ]
+  flags = [f"--config.{k}={x}" for k, x in resolver.ADAPTIVE_STEP.items()]
   flags += ["--config.snapshot.every_rounds=20", f"--workdir={old}"]
   commands.done("simulate", commands.SMALL, *flags)
   commands.done("restore", f"--workdir={old}", "--round=40", f"--into={new}")
