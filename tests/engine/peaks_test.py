@@ -22,7 +22,7 @@ def test_devices_are_known_as_jax_calls_them(kind, name):
   assert peak_flops(kind) == PEAK_FLOPS[name]
 
 
-@pytest.mark.parametrize("kind", ["cpu", "NVIDIA H100 PCIe", "TPU7x"])
+@pytest.mark.parametrize("kind", ["cpu", "NVIDIA H100 PCIe", "TPU v3"])
 def test_of_others_nothing_is_said(kind):
   assert peak_flops(kind) == least_sample_ns(None, kind, 8) == 0
 
