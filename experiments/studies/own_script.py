@@ -17,23 +17,27 @@ were run, on other seeds of the same generator.
 Each loss is divided by that of the script alone. Scripts whose learners read
 unlike data, such as different alphabets, are a group of their own.
 
-**Four of the 50 scripts with several learners end over 2% worse than alone:**
+**Nine of the 50 scripts with several learners end over 2% worse than alone.**
+With the plain mean (`merge.rule=average`, `outer.learning_rate=1`), eight of
+these nine do too, by up to 56%.
 
-- One diverges, to 12.5 times the loss. Its constant rate of SGD is barely
-  stable: alone, its loss varies twofold between seeds. It also ends at 1.4
-  times with the plain mean, and at 3.7 times with `recipe="none"`. This one
-  script sets its group's mean and the scale of the plot.
-- One is 2.1% worse after 72 steps on the farthest store, as with the plain
-  mean.
-- Two with unlike data are 3.7% and 14% worse. All with unlike data beat a
-  script that reads only one learner's data.
+- Seven of the 15 with unlike data are 3 to 86% worse. The two worst have only
+  six merges. All 15 beat a script that reads only one learner's data.
+- One is 53% worse because of the guard. Its faster learner unfreezes layers
+  long before the other, and its updates are scaled down until then. Without
+  the guard, it is 1% better than alone.
+- One is 9% worse because of the outer step. It runs Lion on a plateau, with the
+  farthest store. With the plain mean, it is 5% better than alone.
 
 One learner differs from its script by rounding, and by int4's error in the last
-merge. A high learning rate amplifies that. Outside these seeds, one such script
-ended 3.6% worse; changing the last bits of its rate moved it by up to 1.6%.
+merge. A high learning rate amplifies that: changing the last bits of the rate
+moves one script alone by 7%. Outside these seeds, one learner ended 3.6% worse,
+and two with a barely stable rate of SGD ended in a spike of 12 times the loss.
 
-The study ends with the shipped LoRA example on SmolLM2-135M, which needs the
-extra `torch`. **That part has not been measured.**
+The study ends with the shipped LoRA example on SmolLM2-135M-Instruct, which
+needs the extra `torch`. Two live learners have all defaults, and take about 100
+steps each. The references are the same `Trainer` alone and with twice the
+batch, at the example's rate. There is one seed, and 2,048 held-out tokens.
 """
 
 from .._own_script import arms, claims
