@@ -22,7 +22,7 @@ PUBLISH = flags.DEFINE_bool(
   "publish", False, "Store the results in the checkout, and update the page."
 )
 HERE = pathlib.Path(__file__).parent
-_FIRST = "peer_hosts", "large_host", "peers", "loop", "cores"  # on the page
+_FIRST = "peer_hosts", "peers", "loop", "cores"  # on the page
 _UNLISTED = {"speedups"}  # It only compares with an earlier release.
 
 
