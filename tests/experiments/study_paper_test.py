@@ -217,5 +217,6 @@ def test_the_stated_time_to_equal_loss_follows_from_the_runs(interval):
   assert len(saved) == 3
   error = 4.303 * statistics.stdev(saved) / 3**0.5  # Student's t for 95%
   stated = f"{statistics.mean(saved):.0f}% ± {error:.0f} less"
-  assert stated in pages.load("headline_1m")[1]
+  page = pages.page("headline_1m", pages.published("headline_1m"))
+  assert f"| {pages.interval(-x for x in saved)} |" in page
   assert stated in (pages.RESULTS.parents[1] / "README.md").read_text("utf-8")

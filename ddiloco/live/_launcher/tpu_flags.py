@@ -2,7 +2,7 @@
 
 The islands of a run may have different chips, so each learner chooses its own
 flags. libtpu reads them before JAX can name a device. The chips are therefore
-recognized on the PCI bus, by the IDs in `jax._src.hardware_utils`.
+recognized on the PCI bus, by the same IDs that JAX uses.
 """
 
 import contextlib

@@ -2,7 +2,9 @@
 
 from collections.abc import Collection
 
+from ddiloco._resolver import resolver
 from ddiloco.config import Config
+from ddiloco.config._sources import Source
 from ddiloco.engine._run import model_size, sizes
 
 # With momentum, a full version is three f32 copies instead of two. This keeps
@@ -18,4 +20,5 @@ def space_full_versions(
     return config
   if not model_size.defers_state(config, sizes.tree_bytes(tensors)):
     return config
-  return config.with_keys("codec", down_full_every=_FULL_EVERY)
+  changes = {"codec.down_full_every": _FULL_EVERY}
+  return resolver.amend(config, changes, Source.LOOP)
