@@ -181,7 +181,9 @@ def test_jobs_get_flags_that_were_given_with_spaces():
   where = "--islands v6e:2x4 --exchange gs://bucket/run --dry_run"
   printed = done("gke", *given.split(), *where.split()).out
   words = shlex.split(printed.replace("\\\n", ""))
-  jobs = [shlex.split(x[10:]) for x in words if x.startswith("--command=")]
+  scripts = [x[10:] for x in words if x.startswith("--command=")]
+  # A learner's script first exports the place of its compilation cache.
+  jobs = [shlex.split(x[x.index("python -m") :]) for x in scripts]
   assert [job[:4] for job in jobs] == [
     ["python", "-m", "ddiloco", role]
     for role in ("syncer", "syncer", "evaluate", "learner")

@@ -36,6 +36,8 @@ def test_a_copy_sets_the_keys_that_it_did(name):
     expected["data.source"] = VQA
   if name.startswith("perf:"):  # it inherits from the quickstart's config
     del expected["faults"]
+  if name.startswith("byo_jax:") and name.endswith("data_parallel"):
+    expected["learners.batch_size"] = [3 * 256]  # that of its three programs
   values = schema.flatten(study.config_of([old_flag(name)]).to_dict())
   assert {key: values[key] for key in expected} == expected
 
