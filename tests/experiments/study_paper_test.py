@@ -77,7 +77,8 @@ def test_a_row_gives_a_large_gap_as_a_factor_and_names_an_unusual_interval():
 def test_a_row_says_when_the_number_of_learners_changes():
   rows = rows_of(index.render())
   assert (
-    rows["Table 4"][3] == "4 to 8 learners, 20 k parameters, 64 tokens per parameter"
+    rows["Table 4"][3]
+    == "4 to 8 learners, 20 k parameters, 64 tokens per parameter"
   )
   for name in "Table 15", "Short Table 4":
     assert rows[name][3].startswith("4 to 8 learners")

@@ -91,7 +91,8 @@ def test_a_reader_keeps_the_place_when_the_text_above_it_grows(tmp_path):
 
 FITS = """
 const box = x => document.querySelector(x).getBoundingClientRect();
-const [chart, legend, plot] = [".main-svg", ".legend .bg", ".nsewdrag"].map(box);
+const [chart, legend, plot] =
+  [".main-svg", ".legend .bg", ".nsewdrag"].map(box);
 return chart.right <= innerWidth && chart.width > 0.8 * innerWidth
   && box(".traces:last-child").bottom <= legend.bottom
   && legend.bottom <= plot.top && plot.height > 220 && chart.height;
@@ -108,7 +109,9 @@ def test_a_chart_and_its_whole_legend_fit_a_narrow_window(tmp_path):
     browser.open(path)
     narrow = browser.wait_for("a narrow chart", FITS)
     browser.set_width(1200)
-    wide = f"const height = (() => {{{FITS}}})(); return height && height < 500;"
+    wide = (
+      f"const height = (() => {{{FITS}}})(); return height && height < 500;"
+    )
     assert narrow > 600 and browser.wait_for("a wide chart", wide)
     assert browser.list_errors() == []
 
