@@ -88,7 +88,7 @@ def test_a_loop_that_joins_a_run_keeps_its_values(began, tmp_path):
   shutil.copytree(simulated(began)[0], tmp_path, dirs_exist_ok=True)
   before = read_config(tmp_path)
   settings = {"recipe": "auto", "stop": {"rounds": 6000}}
-  place, exchange = place_lib.find(str(tmp_path), None, None, settings)
+  place, exchange = place_lib.find(str(tmp_path), tmp_path, None, settings)
   exchange.close()
   assert place.config == before.with_keys("stop", rounds=6000)
 
