@@ -1,6 +1,8 @@
-"""Records what release 0.6.0 resolves. Run it in a checkout of that release:
+"""Records what release 0.6.0 resolves.
 
-  PYTHONPATH=. python PATH/TO/tests/resolver/record.py
+Copy this folder into the tests of a checkout of that release, and run there:
+
+  python -m tests.resolver.record
 
 The first line lists the keys. Each other line has a command's flags and its
 result, or a seed and its results as flags, resumed, as a file and in `join`.
@@ -13,7 +15,6 @@ import shlex
 import tempfile
 import types
 
-import cases
 from absl import flags
 
 from ddiloco import _config_flag, configs
@@ -24,6 +25,7 @@ from ddiloco.live._loop import place
 from ddiloco.live._stored_run import releases
 from experiments.study import config_of
 from launch import common
+from tests.resolver import cases
 
 KEYS = sorted(keys.KEYS.keys() - {"recipe_keeps"})
 VARIANTS = {
