@@ -165,8 +165,10 @@ def test_each_of_an_island_a_learner_and_a_loop_is_killed(tmp_path):
     wait_for("learners", lambda: ready(0) and ready(1))
 
     def join():
+      # The loop's standby syncer imports the run's program.
+      env = environment(DDILOCO_ALLOW_IMPORT=SETTINGS["program"])
       return commands.start(
-        "tests.live.own_loop", workdir, 2, 10**6, workdir=workdir
+        "tests.live.own_loop", workdir, 2, 10**6, workdir=workdir, env=env
       )
 
     loop = join()
