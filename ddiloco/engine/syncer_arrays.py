@@ -194,7 +194,9 @@ class SyncerArrays:
       other = self._round(p, _other_count(self._config.outer)).specs
       specs = other if len(outer) == codecs.num_bytes(other[1:]) else specs
     tensors = codecs.unpack(specs.params, params)
-    self._fragments[p] = Fragment(tensors, *codecs.unpack(specs[1:], outer))
+    state, residual = codecs.unpack(specs[1:], outer)
+    state = self._rounds[p].detach(state)
+    self._fragments[p] = Fragment(tensors, state, residual)
 
   def capture(self) -> dict[int, Fragment]:
     """The fragments as of the newest commit; nothing changes them."""

@@ -78,6 +78,9 @@ def _measure(folder: pathlib.Path) -> Iterator[Target | Table]:
   lost = max(killed["warm"].round - marks["warm"].round, 0)
   yield Target("rounds lost by the kill", lost, at_most=0)
   logs = "".join(x.read_text() for x in run.glob("logs/*.log"))
+  # The kernel ends a syncer that runs out of memory, and its loop restarts it.
+  starts = logs.count("continues from round")
+  yield Target("starts of the syncer", starts, at_most=2)
   inexact = logs.count("is only approximate")
   yield Target("fragments with an inexact outer state", inexact, at_most=0)
   excess = max(peaks.values()) - peaks["training"]

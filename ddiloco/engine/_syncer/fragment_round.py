@@ -114,6 +114,15 @@ class FragmentRound:
     outer = self._join_states(merge_state, self._stepper.init(params))
     return Version(params, outer, residual)
 
+  def detach(self, loaded: optax.OptState) -> optax.OptState:
+    """Returns a loaded outer state with a copy of the merge's own state.
+
+    A round may pass that on unchanged. As a view, it would keep all the stored
+    bytes in memory, long after the rest of them have been replaced.
+    """
+    merge_state, outer = self._split_states(loaded)
+    return self._join_states(jax.tree.map(np.array, merge_state), outer)
+
   def step(
     self, old: Version, inputs: Round, buffers: BufferPool
   ) -> tuple[Version, Payload | None, agreement.Sums]:

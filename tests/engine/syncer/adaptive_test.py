@@ -172,3 +172,13 @@ def test_join_and_compare_choose_the_same_step(settings, name):
 def test_settings_that_would_disable_the_rule_are_refused():
   with pytest.raises(ConfigError, match=r"Set merge\.rule='average'"):
     place.new_config({"outer": {"name": "adaptive"}})
+
+
+def test_a_round_of_one_learner_frees_the_bytes_that_were_loaded():
+  syncer = Syncer()
+  params, outer = syncer.pack()
+  syncer.arrays.load(0, params, outer)
+  syncer.step(AXES[:1])
+  stored = np.frombuffer(outer, np.uint8)
+  held = jax.tree.leaves(syncer.arrays.capture()[0])
+  assert held and not any(np.shares_memory(x, stored) for x in held)
