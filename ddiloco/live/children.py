@@ -214,6 +214,7 @@ class OwnSyncer:
     )
     self._stop = threading.Event()
     self.error = ""  # why there is none any more
+    self.restarts = 0  # including one that is due
     # The kernel ends a process with the thread that has started it.
     self._thread = threading.Thread(target=self._keep, daemon=True)
     self._thread.start()
@@ -238,6 +239,7 @@ class OwnSyncer:
             f"{child.last_words()}"
           )
         break
+      self.restarts += 1
       logger.warning(
         "the syncer ended with %d; it is restarted in %.1f s, and the "
         "learners keep training; see %s",

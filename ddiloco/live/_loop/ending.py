@@ -10,6 +10,7 @@ from collections.abc import Iterable
 
 from ddiloco.config import LiveConfig
 from ddiloco.engine.ports import Exchange, ExchangeError
+from ddiloco.live.children import OwnSyncer
 from ddiloco.live.monitor import View
 from ddiloco.protocol import keys
 from ddiloco.protocol.messages import Lease, Member
@@ -97,6 +98,7 @@ class MergeTimer:
     self._exchange, self._live = exchange, live
     self._begun_s = time.monotonic()
     self._lease: bytes | None = None  # while a syncer may still be starting
+    self._restarts = 0  # of the loop's own syncer
 
   def restart(self) -> None:
     """Counts from now."""
@@ -107,8 +109,12 @@ class MergeTimer:
     self._lease = read_lease(self._exchange)
     self.restart()
 
-  def has_expired(self, view: View, *, may_start: bool) -> bool:
-    """Whether to give up; `may_start` is false if that syncer has failed."""
+  def has_expired(self, view: View, own: OwnSyncer | None) -> bool:
+    """Whether to give up. The loop's `own` syncer gets the time to restart."""
+    may_start = own is not None and not own.error
+    if own is not None and own.restarts != self._restarts:
+      self._restarts = own.restarts
+      self.expect_syncer()
     if self._lease is not None and self._lease != read_lease(self._exchange):
       self._lease = None
       self.restart()

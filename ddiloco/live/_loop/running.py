@@ -299,7 +299,7 @@ class LoopRunner:
       if self._has_ended(view):
         return
       self._check_all()
-      if timer.has_expired(view, may_start=self._has_syncer()):
+      if timer.has_expired(view, self._syncer):
         self._raise_for_syncer()
         if view.round < own:
           logger.warning("no syncer has merged the last updates yet")
@@ -370,7 +370,7 @@ class LoopRunner:
       elif ending.find_last_round(setup.exchange) <= view.round:
         return
       # Some updates are never merged, such as those of too small a quorum.
-      elif timer.has_expired(view, may_start=self._has_syncer()):
+      elif timer.has_expired(view, self._syncer):
         return
       if flags and leases.are_silent() and not self._has_ended(view):
         self.keep_syncer(flags)

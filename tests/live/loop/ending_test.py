@@ -1,6 +1,8 @@
 """The only syncer is at work from a loop's first step to its last merge."""
 
 import contextlib
+import os
+import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -151,3 +153,29 @@ def test_only_the_start_that_has_announced_a_syncer_has_one():
   assert ending.select_with_syncer(store, members) == members[:1]
   store.put(keys.answer_header(7, 1, 1, 1), b"")
   assert ending.find_last_round(store) == 7
+
+
+@pytest.mark.live
+@pytest.mark.soak
+@pytest.mark.long
+def test_a_syncer_that_is_killed_as_the_loop_leaves_is_awaited(
+  tmp_path, monkeypatch, caplog
+):
+  """Its restart takes longer than a loop waits for a syncer that is at work."""
+  live = {"dead_after_s": 5.0, "restart_backoff_s": 8.0}
+  has_expired, victims = ending.MergeTimer.has_expired, []
+
+  def kill_first(timer, *arguments):
+    if victims:
+      timer._lease = None  # as after a renewal
+      os.kill(victims.pop(), signal.SIGKILL)
+    return has_expired(timer, *arguments)
+
+  monkeypatch.setattr(ending.MergeTimer, "has_expired", kill_first)
+  with join(tmp_path, 0, live=live) as island:
+    tree = train(island, island.params, 8)
+    victims += processes.processes_of(tmp_path)
+    os.kill(victims[0], signal.SIGSTOP)
+    train(island, tree, 2)
+  assert "the syncer ended with -9" in caplog.text
+  assert is_all_merged(tmp_path) and UNMERGED not in caplog.text
