@@ -1,9 +1,12 @@
 """Reports what a loop is waiting for while it joins or leaves a run."""
 
 import contextlib
+import functools
 import threading
 import time
 from collections.abc import Callable, Iterator
+
+from ddiloco.live._loop.background import run_beside
 
 _QUIET_S = 5.0  # before the first line, and between two lines
 _REPEAT_S = 60.0  # before a phase is named again
@@ -19,18 +22,9 @@ class Narrator:
   @contextlib.contextmanager
   def report(self, activity: str, phase: str) -> Iterator[None]:
     """Reports on a block, such as "joining", that begins with this phase."""
-    self.phase, done = phase, threading.Event()
-    thread = threading.Thread(
-      target=self._report_until, args=(activity, done), daemon=True
-    )
-    with contextlib.suppress(RuntimeError):  # Python may be shutting down.
-      thread.start()
-    try:
+    self.phase = phase
+    with run_beside(functools.partial(self._report_until, activity)):
       yield
-    finally:
-      done.set()
-      if thread.is_alive():
-        thread.join()
 
   def _report_until(self, activity: str, done: threading.Event) -> None:
     begun_s, said, said_s = time.monotonic(), "", 0.0

@@ -14,6 +14,7 @@ import msgspec
 import numpy as np
 
 from ddiloco.config import Config
+from ddiloco.live._loop.background import run_beside
 from ddiloco.live._loop.in_place import ProcessGroup
 from ddiloco.live._loop.leaves import Leaves
 from ddiloco.live._loop.roles import LeaderRole, Role
@@ -46,24 +47,16 @@ def announce_failure(
 @contextlib.contextmanager
 def _keeping_alive(group: ProcessGroup) -> Iterator[None]:
   """Keeps the other processes waiting; the block must not use the group."""
-  done = threading.Event()
 
-  def repeat() -> None:
-    with contextlib.suppress(
-      RuntimeError
-    ):  # The outcome's broadcast fails too.
+  def repeat(done: threading.Event) -> None:
+    # The group's timeout bounds each call. If one fails, so does the broadcast
+    # of the outcome.
+    with contextlib.suppress(RuntimeError):
       while not done.wait(_KEEP_ALIVE_S) and group.is_open:
         group.keep_alive()
 
-  thread = threading.Thread(target=repeat, daemon=True)
-  with contextlib.suppress(RuntimeError):  # Python may be shutting down.
-    thread.start()
-  try:
+  with run_beside(repeat):
     yield
-  finally:
-    done.set()
-    if thread.is_alive():
-      thread.join()  # The group's timeout bounds this.
 
 
 class LeadingRank(LeaderRole):
