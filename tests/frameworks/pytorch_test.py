@@ -106,6 +106,23 @@ def test_a_step_copies_only_the_fragments_that_are_due(tmp_path, monkeypatch):
   assert total > 50e6 and 30 < shares.sum() <= 3 * 33 and shares.max() <= 9
 
 
+@pytest.mark.parametrize("as_dict", [False, True])
+def test_replaced_and_newly_tied_parameters_are_noticed(as_dict):
+  from ddiloco.live._loop import pytorch
+
+  module = torch.nn.ParameterDict({x: torch.zeros(2) for x in "ab"})
+  model = pytorch.TorchModel(module)
+
+  def list_leaves():
+    return model.list_leaves(dict(module) if as_dict else module)
+
+  assert list_leaves() == list_leaves()
+  module["a"] = torch.nn.Parameter(module["a"].data)
+  assert list_leaves()["a"].tensor is module["a"]
+  module["b"].data = module["a"].data
+  assert list_leaves().keys() == {"a"}
+
+
 @pytest.fixture(name="group")
 def group_fixture(tmp_path, monkeypatch):
   monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")

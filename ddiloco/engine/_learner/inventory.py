@@ -140,7 +140,10 @@ class Inventory:
   def _list_narrow(self, p: int) -> Specs:
     """Returns the pieces of fragment p in the types of their leaves."""
     pairs = zip(self._layout.pieces(p), self._pieces.specs(p), strict=True)
-    return tuple(x.update(dtype=self._leaves[q.tensor].dtype) for q, x in pairs)
+    specs = (x.update(dtype=self._leaves[q.tensor].dtype) for q, x in pairs)
+    if self._is_in_place:  # They are passed as NumPy arrays.
+      return tuple(jax.ShapeDtypeStruct(x.shape, x.dtype) for x in specs)
+    return tuple(specs)
 
   def _list_residual(self, p: int) -> Specs:
     shapes, where = self._layout.shapes(p), self._pieces.shardings[p]

@@ -104,7 +104,7 @@ def _marker(before: Leaves, after: Leaves) -> jax.Array | None:
   A step's results come together, so the last new one stands for them all.
   """
   for name, leaf in reversed(after.items()):
-    is_new = isinstance(leaf, jax.Array) and leaf is not before[name]
+    is_new = leaf is not before[name] and isinstance(leaf, jax.Array)
     if is_new and leaf.size and jnp.issubdtype(leaf.dtype, jnp.floating):
       alone = leaf.sharding.num_devices == 1
       return _corner(leaf if alone else leaf.addressable_data(0))

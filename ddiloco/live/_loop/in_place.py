@@ -14,6 +14,7 @@ class InPlaceLeaf(abc.ABC):
   """A tensor that is read and written in pieces, and never replaced."""
 
   has_changed = False  # whether `assign` has ever changed a value
+  writes = 0  # the calls of `write` so far
 
   @property
   @abc.abstractmethod

@@ -4,6 +4,7 @@ The learner's own arrays stay in host memory. Only the pieces of the fragment
 that is due cross to or from the module's device.
 """
 
+import operator
 import re
 import types
 from collections.abc import Collection, Iterator, Mapping
@@ -37,6 +38,7 @@ _UNSUPPORTED = {
   "FSDPModule": "FSDP",
   "DeepSpeedEngine": "DeepSpeed",
 }
+_PLAIN_TYPES = torch.Tensor, torch.nn.Parameter
 _Bounds = tuple[tuple[int | None, int | None], ...]  # of an index
 _Written = dict[tuple[str, _Bounds], None]  # the pieces, in order
 
@@ -77,6 +79,7 @@ class _Leaf(InPlaceLeaf):
   def write(self, index: Index, values: np.ndarray) -> None:
     piece = self.tensor.detach()[index]
     piece.copy_(_view(values).to(piece.dtype))
+    self.writes += 1
     if self._written is not None:
       bounds = tuple((part.start, part.stop) for part in index)
       self._written[self._path, bounds] = None
@@ -148,6 +151,34 @@ class _Replicas:
     return tensor
 
 
+class _Listing:
+  """Tells quickly whether a step has left every trainable tensor in place."""
+
+  def __init__(self, params: object) -> None:
+    self._tensors, self._structure = _flatten_trainable(params)
+    self._addresses = self._list_addresses()
+
+  def matches(self, params: object) -> bool:
+    tensors, structure = _flatten_trainable(params)
+    return (
+      structure == self._structure
+      and all(map(operator.is_, tensors, self._tensors))
+      and self._list_addresses() == self._addresses
+    )
+
+  def _list_addresses(self) -> list[int]:
+    return [x.data_ptr() for x in self._tensors if type(x) in _PLAIN_TYPES]
+
+
+def _flatten_trainable(params: object) -> tuple[list[torch.Tensor], object]:
+  """Returns the trainable tensors, and their names or their tree."""
+  if not isinstance(params, torch.nn.Module):
+    return jax.tree.flatten(params)
+  every = _unwrap(params).named_parameters()
+  named = {name: x for name, x in every if x.requires_grad}
+  return list(named.values()), list(named)
+
+
 class TorchModel:
   """The `in_place.Model` of a module, or of a pytree of tensors."""
 
@@ -160,9 +191,16 @@ class TorchModel:
     self.group = None if group is None else _Replicas(group, self._leaves)
     self._was_trainable: dict[str, bool] = {}  # at the join
     self._restore_check: RestoreCheck | None = None
+    self._listed: tuple[_Listing, dict[str, _Leaf]] | None = None
 
   def list_leaves(self, params: object) -> dict[str, _Leaf]:
     """See `Model`. A loop may have replaced a parameter since the last step."""
+    if self._listed is None or not self._listed[0].matches(params):
+      leaves = self._find_leaves(params)
+      self._listed = _Listing(params), leaves
+    return dict(self._listed[1])
+
+  def _find_leaves(self, params: object) -> dict[str, _Leaf]:
     leaves, written = {}, self.group.written if self.group else None
     trainable = dict(_list_trainable(params))
     if trainable.keys() != self._leaves.keys() or not trainable:
@@ -327,7 +365,7 @@ def _list_trainable(params: object) -> Iterator[tuple[str, torch.Tensor]]:
     named = list(named_leaves(params))
   seen = set()
   for path, tensor in named:
-    is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter)
+    is_plain = type(tensor) in _PLAIN_TYPES
     if is_plain and not (tensor.is_meta or tensor.is_sparse) and tensor.numel():
       place = tensor.device, tensor.data_ptr(), tensor.numel()
       if place in seen:

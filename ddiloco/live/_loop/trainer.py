@@ -6,6 +6,7 @@ are f32 whatever the leaves are, so they serve as the master copy.
 
 import contextlib
 import dataclasses
+import functools
 import threading
 from collections.abc import Iterable, Iterator, MutableSequence, Sequence
 from typing import TYPE_CHECKING, Any, cast
@@ -30,6 +31,7 @@ from ddiloco.protocol.messages import Settings
 
 Arrays = tuple[jax.Array, ...]
 _F32 = np.dtype(np.float32)
+_describe = functools.lru_cache(maxsize=1024)(jax.ShapeDtypeStruct)
 
 
 @dataclasses.dataclass(slots=True)
@@ -102,6 +104,8 @@ class _InPlacePieces(_Pieces):
   """The same for `InPlaceLeaf`s, of which nothing but the pieces is copied.
 
   The copies lie in reused host memory, which XLA reads without another copy.
+  They stay NumPy arrays, because `device_put` takes longer than the program of
+  a small tensor.
   """
 
   def __init__(self, layout: Layout, homes: Sequence[Sharding]) -> None:
@@ -111,14 +115,19 @@ class _InPlacePieces(_Pieces):
 
   def _allocate(self, p: int, leaves: Sequence[Leaf]) -> list[np.ndarray]:
     shapes, dtypes = self._layout.shapes(p), self.dtypes(p, leaves)
-    return self._buffers.allocate([*map(jax.ShapeDtypeStruct, shapes, dtypes)])
+    return self._buffers.allocate([*map(_describe, shapes, dtypes)])
+
+  def take(self, p: int, leaves: Sequence[Leaf]) -> Arrays:
+    """See `DevicePieces`."""
+    pieces = jax.device_put(self.take_narrow(p, leaves), self.shardings[p])
+    return forms.cast(pieces, [_F32] * len(pieces))
 
   def take_narrow(self, p: int, leaves: Sequence[Leaf]) -> Arrays:
     """See `Parameters`."""
     copies = self._allocate(p, leaves)
     for piece, copy in zip(self._pieces[p], copies, strict=True):
       leaves[piece.tensor].read_into(piece.index, copy)
-    return tuple(jax.device_put(copies, list(self.shardings[p])))
+    return cast(Arrays, tuple(copies))
 
   def narrow(self, p: int, pieces: Arrays, leaves: Sequence[Leaf]) -> Arrays:
     """See `Parameters`."""
@@ -128,7 +137,7 @@ class _InPlacePieces(_Pieces):
     copies = self._allocate(p, leaves)
     for piece, x, copy in zip(self._pieces[p], values, copies, strict=True):
       leaves[piece.tensor].convert(x, copy)
-    return tuple(jax.device_put(copies, list(self.shardings[p])))
+    return cast(Arrays, tuple(copies))
 
   def put(
     self, p: int, leaves: MutableSequence[Leaf], values: Sequence[jax.Array]

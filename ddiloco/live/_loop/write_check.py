@@ -46,6 +46,7 @@ class WriteCheck:
     self._path = paths[len(paths) // 2]
     self._turns: collections.deque[list[_Sample]] = collections.deque()
     self._leaf: Leaf = None
+    self._writes = 0  # into that leaf, before the turn
     self._undone = self._stayed = 0
     self._thread: threading.Thread | None = None
 
@@ -57,6 +58,7 @@ class WriteCheck:
     """Takes the leaves that a step has made."""
     if not self._is_over:
       self._leaf = leaves[self._path]
+      self._writes = _count_writes(self._leaf)
       self._turns.append([_sample(self._leaf)] * 2)
 
   def end_turn(self, leaves: Leaves, t: int) -> None:
@@ -64,7 +66,7 @@ class WriteCheck:
     if self._is_over:
       return
     leaf, before, self._leaf = leaves[self._path], self._leaf, None
-    if leaf is not before or isinstance(leaf, InPlaceLeaf):
+    if leaf is not before or _count_writes(leaf) != self._writes:
       self._turns[-1][1] = _sample(leaf)
     if len(self._turns) < _TURNS:
       return
@@ -99,6 +101,10 @@ class WriteCheck:
   def _store(self, t: int) -> None:
     with contextlib.suppress(ExchangeError):  # The learner reports outages.
       self._exchange.put(_undone_merges.make_key(self._learner, t), b"")
+
+
+def _count_writes(leaf: Leaf) -> int:
+  return leaf.writes if isinstance(leaf, InPlaceLeaf) else 0
 
 
 def _sample(leaf: Leaf) -> _Sample:
