@@ -16,6 +16,7 @@ from ddiloco.live.log import logger
 _F32_BYTES = 4
 # Bytes a parameter, for the fragments that a process is working on.
 _LEARNER_MARGIN, _SYNCER_MARGIN = 3, 5
+_ROUND_BYTES = 48  # that a syncer needs for each value of the round's fragment
 _TRIMMED_FROM_BYTES = 1 << 27  # of a model; else new pages cost too much
 _TRIMS_AN_INTERVAL = 8
 _RELEASED_FROM_BYTES = 1 << 20
@@ -79,8 +80,13 @@ def estimate_need(config: Config, tree: Tree, leaves: Leaves) -> Need:
   outer, codec = config.outer, config.codec
   has_residual = codec.down != codecs.NONE and codec.down_error_feedback
   moments = 2 if outer.name == "adam" else bool(outer.momentum)
-  syncer = size * ((1 + has_residual + moments) * _F32_BYTES + _SYNCER_MARGIN)
-  return Need(learner, syncer // config.syncer.shards)
+  share = size // config.syncer.shards
+  largest = size // config.sync.num_fragments
+  if config.sync.fragmentation != "balanced_sub_tensor":
+    largest = max(largest, *(math.prod(tree.shapes[x]) for x in tree.merged))
+  margin = max(share * _SYNCER_MARGIN, largest * _ROUND_BYTES)
+  state = share * (1 + has_residual + moments) * _F32_BYTES
+  return Need(learner, state + margin)
 
 
 def measure_available(root: pathlib.Path = pathlib.Path("/")) -> int | None:

@@ -43,20 +43,22 @@ def test_the_tightest_limit_counts(tmp_path, files, available):
 
 
 @pytest.mark.parametrize(
-  "available, has_syncer, remedy",
+  "tensors, available, has_syncer, remedy",
   [
-    (None, True, ""),
-    (32e9, True, ""),
-    (16e9, False, ""),
-    (16e9, True, "syncer=False"),
-    (6e9, True, "adapters"),
+    (100, None, True, ""),
+    (100, 32e9, True, ""),
+    (4, 32e9, True, "syncer=False"),
+    (100, 16e9, False, ""),
+    (100, 16e9, True, "syncer=False"),
+    (100, 6e9, True, "adapters"),
   ],
 )
 def test_a_small_host_is_told_the_remedy(
-  monkeypatch, caplog, available, has_syncer, remedy
+  monkeypatch, caplog, tensors, available, has_syncer, remedy
 ):
   monkeypatch.setattr(host_memory, "measure_available", lambda: available)
-  leaves = {"w": np.broadcast_to(np.float16(0), (1000, 10**6))}
+  tensor = np.broadcast_to(np.float16(0), (1000 // tensors, 10**6))
+  leaves = {f"w{i}": tensor for i in range(tensors)}
   tree = Tree(leaves, "", replicated=False, collective=False)
   host_memory.warn_if_short(place.new_config({}), tree, leaves, has_syncer)
   assert remedy in caplog.text and bool(caplog.text) == bool(remedy)
