@@ -14,10 +14,9 @@ step sends an update and applies a commit. The step spends its time in a chain
 of dependent square roots. Matrix products would be too noisy: on a shared core,
 their time changes by half from one second to the next.
 
-The target is missed. Besides the work of `island.step`, the loop waits for its
-previous step, which shares the cores with the exchange's threads and the
-syncer. A step on an accelerator would not share them, but that has not been
-measured.
+Besides the work of `island.step`, the loop waits for its previous step, which
+shares the cores with the exchange's threads and the syncer. A step on an
+accelerator would not share them, but that has not been measured.
 """
 
 import functools

@@ -22,14 +22,13 @@ momentum too, and keeps and sends everything in bf16.
 - Bytes are all that a host's processes write and read. What a host of torchft
   reads is taken from what its peer writes.
 
-The published figures are from one run on a machine that gave the benchmark less
-than half a core. So the pauses in seconds are mostly waits for a core, and
-ddiloco took more than 24 steps for a sync. Compare the CPU times instead.
+The published figures are from one run on an otherwise idle machine. torchft's
+pause includes waiting for its peer, and changes by up to 60% between runs.
 
-Our pause is longer than torchft's, most of all with many small tensors. The
-model's standby compiled after the start, so that figure leaves it out. A fifth
-of the model is one embedding, whose copies raise the peaks. Two syncs include
-only some full versions; by calculation, a long run writes 16.5 bits of arrays.
+Our pause is mostly copies for the model. For the adapters, it is mostly the
+dispatch of three programs for each tensor. A fifth of the model is one
+embedding, whose copies raise the peaks. Two syncs include only some full
+versions; by calculation, a long run writes 16.5 bits of arrays.
 """
 
 import contextlib

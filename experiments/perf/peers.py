@@ -36,11 +36,9 @@ The published figures are from one run, with JAX 0.12. Those of ddiloco with
 PyTorch are from a later run on the same machine, and are in none of the ratios.
 
 - ddiloco needs less CPU time than gradientmail, but more than torchft, which
-  encodes nothing. That ratio has no target. With the large model, about
-  half of that time goes to XLA's threads, and half of theirs to page faults.
-  Most of the rest goes to about 200 requests a round, which are mainly polls,
-  and to copies in the syncer. Polling a quarter as often saves less than a
-  sixth.
+  encodes nothing. With the large model, about half of that time goes to XLA's
+  threads, and half of theirs to page faults. Most of the rest goes to about 200
+  requests a round, which are mainly polls, and to copies in the syncer.
 - With the large model, its pause includes the pass over a fragment that adds a
   version to the unmerged steps. Overwriting needs no such pass. The encoding is
   not in that figure, because JAX runs it while the next step sleeps, whereas on

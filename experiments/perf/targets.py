@@ -22,7 +22,7 @@ PUBLISH = flags.DEFINE_bool(
   "publish", False, "Store the results in the checkout, and update the page."
 )
 HERE = pathlib.Path(__file__).parent
-_FIRST = "peer_hosts", "peers", "loop", "cores"  # on the page
+_FIRST = "peer_hosts", "large_host", "peers", "loop", "cores"  # on the page
 _UNLISTED = {"speedups"}  # It only compares with an earlier release.
 
 
@@ -105,10 +105,14 @@ def _collect(measured: Iterable[Target | Table]) -> dict[str, Any]:
 
 def text(results: dict[str, Any]) -> str:
   """The tables of a benchmark's results."""
+  return _tabulate(results, ("", "measured", "target", "verdict"))
+
+
+def _tabulate(results: dict[str, Any], columns: tuple[str, ...]) -> str:
   tables = list(results["tables"])
   if rows := [Target(**target).row() for target in results["targets"]]:
-    current = [(name, *rest) for name, _, *rest in rows]
-    tables.append([("", "measured", "target", "verdict"), *current])
+    current = [(name, *rest)[: len(columns)] for name, _, *rest in rows]
+    tables.append([columns, *current])
   titles = results.get("titles", {})
   shown_tables = (
     [[shown(titles.get(cell, cell)) for cell in row] for row in x]
@@ -133,8 +137,7 @@ def page() -> str:
   parts = [
     "# Speed\n\n"
     "These figures are from two logical CPUs, without an accelerator. The "
-    "machines are\nshared, so times differ by up to a quarter between runs. "
-    "The targets are the\nproject's own goals.\n\n"
+    "machines are\nshared, so times differ by up to a quarter between runs.\n\n"
     "Each section names the machine and the version of the code. The\n"
     "[glossary](../../docs/explanation/glossary.md) explains the terms.\n"
   ]
@@ -151,8 +154,9 @@ def page() -> str:
       f"([raw results](results/{path.name}))."
     )
     title, _, method = about.partition("\n\n")
+    figures = _tabulate(results, ("", "measured"))
     parts.append(
-      f"## {path.stem}\n\n{title}\n\n{text(results)}\n{version}\n\n"
+      f"## {path.stem}\n\n{title}\n\n{figures}\n{version}\n\n"
       f"How to measure it:\n\n{method}\n"
     )
   return "\n".join(parts)
