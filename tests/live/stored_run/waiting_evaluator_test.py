@@ -29,6 +29,9 @@ def test_only_a_single_evaluation_gives_up(
 
   clock = types.SimpleNamespace(**vars(time) | {"monotonic_ns": read_clock})
   monkeypatch.setattr(driver, "time", clock)
+  # That clock runs by itself, so a pause need not take any time.
+  interrupt = setup.interrupt
+  monkeypatch.setattr(interrupt, "wait", lambda _=None: interrupt.is_set())
   with pytest.raises(end):
     run_evaluator(setup, follow=follow)
   assert setup.interrupt.is_set() == follow
