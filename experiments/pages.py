@@ -24,6 +24,7 @@ from . import (
   _settings,
   _study_file,
 )
+from ._paper import effects
 from ._points import Point as Point
 from ._points import Results, by_point
 from .study import Claim, Labels, Study
@@ -31,7 +32,8 @@ from .study import Claim, Labels, Study
 _HERE = pathlib.Path(__file__).parent
 RESULTS = _HERE / "results"
 HOLDS, FAILS, NOISE, MISSING = "holds", "fails", "within noise", "not run"
-# Pages and listings show one of these three in place of NOISE.
+# Pages and listings show one of these four in place of NOISE.
+_TOO_FEW = "too few seeds"
 _MEAN_HOLDS = "mean holds, too few seeds"
 _MEAN_FAILS = "mean fails, too few seeds"
 _NO_BASELINE = "no valid comparison"
@@ -254,15 +256,23 @@ def assess(results: Results | None, claim: Claim) -> _Assessment:
   else:
     value = gap_percent(ours, theirs)
     shown = str(value)
+  return _Assessment(shown, _decide(claim, value), value.mean)
+
+
+def _decide(claim: Claim, value: Interval) -> str:
+  """Returns the verdict on a claim's measured value."""
+  if isinstance(claim, effects.Effect):
+    if value.n == 1:
+      return _TOO_FEW
+    if claim.expects_none and not value.low <= 0 <= value.high:
+      return FAILS
+    if claim.expects_none and value.high - value.mean > effects.HALF_WIDTH_MAX:
+      return _TOO_FEW
   if claim.above < value.low and value.high < claim.below:
-    state = HOLDS
-  elif value.high <= claim.above or value.low >= claim.below:
-    state = FAILS
-  elif claim.above < value.mean < claim.below:
-    state = _MEAN_HOLDS
-  else:
-    state = _MEAN_FAILS
-  return _Assessment(shown, state, value.mean)
+    return HOLDS
+  if value.high <= claim.above or value.low >= claim.below:
+    return FAILS
+  return _MEAN_HOLDS if claim.above < value.mean < claim.below else _MEAN_FAILS
 
 
 def _is_late(results: Results | None, claim: Claim) -> bool:
@@ -286,6 +296,8 @@ def _verdict(results: Results | None, claim: Claim) -> tuple[str, str]:
 
 def bound(claim: Claim) -> str:
   """The bound of a claim, in words."""
+  if isinstance(claim, effects.Effect) and claim.expects_none:
+    return "no difference"
   show = "{:g}%".format if claim.over is not None else _COLUMNS[claim.what][1]
   return " and ".join(
     f"{side} {show(value)}"
@@ -465,11 +477,15 @@ def page(name: str, results: Results) -> str:
   has_own_program = "program" in results.get("settings", {}).get("common", ())
   is_relative = any("held_out" in run for run in results["runs"])
   unit = "" if has_own_program or is_relative else ", in nats per byte"
-  loss = (
-    f"The loss is measured on held-out data at the end{unit}. In the plot, a "
-    "dot is one seed and a bar is the mean.\n\n"
-    f"![Losses of every run]({file}.svg)\n"
-  )
+  loss = f"The loss is measured on held-out data at the end{unit}."
+  if _draw_effects(study, results):
+    text = f"\n![Each effect with its 95% interval]({file}.svg)\n{text}"
+    loss += "\n"
+  else:
+    loss += (
+      " In the plot, a dot is one seed and a bar is the mean.\n\n"
+      f"![Losses of every run]({file}.svg)\n"
+    )
   if published(name) not in (None, results):
     text += (
       "\n\n**The text above describes the published runs. The tables below "
@@ -536,6 +552,21 @@ def plot(results: Results) -> str:
   return _line_charts.wrap(marks, height)
 
 
+def _draw_effects(study: Study, results: Results) -> str:
+  """A picture of the study's effects; empty if it has no such claims."""
+
+  def measure(claim: Claim) -> Sequence[float] | str:
+    _, verdict, mean = assess(results, claim)
+    if mean is None:
+      return MISSING if verdict == MISSING else "diverged"
+    arms = claim.of, claim.over
+    losses = (_points.select_best(results, "loss", x) for x in arms)
+    return gap_percent(*losses)[:3]
+
+  claims = [x for x in study.claims if isinstance(x, effects.Effect)]
+  return effects.draw([(x, measure(x)) for x in claims]) if claims else ""
+
+
 def timelines(results: Results) -> str:
   """A picture of who steps when; empty if no run has kept that."""
   runs = [run for run in results["runs"] if run.get("timeline")]
@@ -594,7 +625,8 @@ model. |
 | rounds per step | The rounds, divided by the most steps of any learner. |
 | upload, download | The traffic of all learners together. |
 | simulated time | The run's length on the simulated cluster, with start-up. |
-| goodput | The share of the learners' time that they spent in inner steps. |
+| goodput | The share of the chips' time that they spent in inner steps. \
+Results before 0.7.0 count an elastic learner's lost slices as working. |
 | time to rejoin | The time from a learner's restart to its first merge. |
 | steps lost in rejoining | That time in steps, less the H steps that the \
 paper allows. |
@@ -708,9 +740,11 @@ def write(name: str, results: Results, folder: pathlib.Path) -> None:
 
 
 def _write_pictures(name: str, results: Results, folder: pathlib.Path) -> None:
-  _, results = _labels.displayed(name, load(name)[0], results)
+  study, results = _labels.displayed(name, load(name)[0], results)
   name = _study_file.short_name(name)
-  if by_point(results, "loss"):
+  if picture := _draw_effects(study, results):
+    (folder / f"{name}.svg").write_text(picture, "utf-8")
+  elif by_point(results, "loss"):
     (folder / f"{name}.svg").write_text(plot(results), "utf-8")
   if picture := timelines(results):
     (folder / f"{name}_timelines.svg").write_text(picture, "utf-8")

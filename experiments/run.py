@@ -436,7 +436,7 @@ def _settings_of(
     if run.seconds:
       arguments = study._with_budget(arguments, kept["budget"])
     points.append((labels, study._resolved(arguments), kept.get("recipe", {})))
-  then = wanted[0].then
+  then = wanted[0].then if of.then else ()
   settings = _settings.record(points, study._resolved(then) if then else None)
   compared = _differences.record(of, [point[:2] for point in points])
   for point, more in zip(settings["points"], compared, strict=True):

@@ -156,6 +156,7 @@ class Study(NamedTuple):
   - `more_tokens`: A share by which this run's budget is larger, such as 0.1 for
     10%.
   - `seconds`: A simulated time that replaces the token budget.
+  - `then`: The field of that name, for this run alone.
   - `--compute`: With `none`, the run simulates only the protocol. With the path
     of a copy of the plain file, it trains that. Other flags of `ddiloco
     simulate` work as keys too.
@@ -272,10 +273,11 @@ def runs(study: Study, tokens: Sequence[int], seeds: int) -> list[Run]:
       for axis, label in labels.items():
         keys |= axes[axis][label]
       given.append(_with_time(_of_seed(keys | always, seed)))
-    second = _of_seed({**study.defaults, **study.then}, seed)
-    then = _told(study.config, second) if study.then else ()
     for labels, keys in zip(points, _shared(study, points, given), strict=True):
       arguments = _told(study.config, dict(keys))
+      then: tuple[str, ...] = ()
+      if second := keys.get("then", study.then):
+        then = _told(study.config, _of_seed({**study.defaults, **second}, seed))
       is_drawn = isinstance(keys.get("faults"), _inputs.DrawnFaults)
       kind = _RunWithDrawnFaults if is_drawn else Run
       seconds = keys.get("seconds", 0)
@@ -396,6 +398,7 @@ def _told(config: str, keys: dict[str, Any]) -> tuple[str, ...]:
   """Arguments for these keys; learners share one batch, however many."""
   config = _unshadowed(config)
   keys.pop("seconds", None)
+  keys.pop("then", None)
   keys.pop(_sharing.DERIVED, None)
   if variant := keys.pop("variant", ""):
     config = f"{config}:{variant}"
@@ -696,6 +699,7 @@ def _kept(workdir: pathlib.Path, run: Run) -> dict[str, Any]:
     return head | outcome | chosen
   steps = [learner["steps"] for learner in summary["learners"].values()]
   traffic = summary["bytes"] or {}
+  measured = _resolved(run.then or run.arguments)
   is_throttled = summary.get("throttled_because")
   return {
     **head,
@@ -709,7 +713,7 @@ def _kept(workdir: pathlib.Path, run: Run) -> dict[str, Any]:
     "peak_bytes": traffic.get("up_round_max"),
     "tokens": summary["tokens"],
     "virtual_s": summary["wall_s"],
-    "goodput": summary["goodput"],
+    "goodput": _outcomes.compute_goodput(summary, measured),
     "cpu_s": facts["cpu_s"],
     **facts.get("health", {}),
     **({"real_h": summary["interval_steps"]} if is_throttled else {}),

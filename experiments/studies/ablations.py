@@ -1,0 +1,35 @@
+"""Which of the paper's ablations appear at 0.27 M parameters?
+
+In the run "base", eight learners use the paper's method: AdamW, RDA, Nesterov
+momentum, 16-bit updates and commits that overwrite steps. They train on the
+paper's 13 tokens per parameter, which merges each fragment 70 times. "DP" is
+data-parallel AdamW with the same batch. The learning rates were [tuned on
+another seed](ablations_tuning.md). Every other run changes what its name says:
+
+- Failures follow the paper's elastic model for 1.2 M chips. Live learners
+  restart instead.
+- "4 to 8 learners" has twice the learners for the middle half of its tokens.
+- In the runs that name a quorum K, four learners are 18% slower, and all speeds
+  vary by 10%. "K = 1" closes a round at its first update, without pacing.
+- Fine-tuning is the same data-parallel run for both models, on 100,000 tokens
+  of sentences to complete. Those rows of the tables describe that run.
+- Top-k keeps one value in 32. Unlike the runs with 1 to 4 bits, it has error
+  feedback. These runs have no failures, although those of Table 10 do.
+- Long runs have three times the tokens, where Table 12 has 10 and 50 times.
+
+A claim is the direction that the paper reports, mostly from benchmark scores.
+"No difference" holds if the interval includes zero and is at most ±0.5% wide.
+
+For one ablation, add `--seeds=1 --only=run=base --only='run=4 bits'`.
+"""
+
+from ._ablations import EFFECTS, RUNS
+from ._base_run import BASE
+
+STUDY = BASE._replace(
+  paper="Tables 2 to 12",
+  grid={"run": RUNS},
+  claims=EFFECTS,
+  seeds=6,
+  first_seed=50,
+)

@@ -1,0 +1,30 @@
+"""Which learning rates suit the base run of the ablations?"""
+
+from . import _base_run as base
+from ._base_run import INNER_RATE, OUTER_RATE
+from ._scaled import TUNING_SEED
+
+_RULES = {"RDA": base.PAPERS_METHOD, "average": base.AVERAGE}
+_PAIRS = (  # an inner rate, and the outer rates with it
+  ("RDA", 0.001, (0.6,)),
+  ("RDA", 0.002, (0.42, 0.6, 0.85)),
+  ("RDA", 0.004, (0.6, 0.85)),
+  ("RDA", 0.008, (0.6,)),
+  ("average", 0.002, (0.85, 1.2, 1.7)),
+)
+_INNER_RATES = (
+  ("defaults", base.DEFAULTS, (0.002, 0.004, 0.008)),
+  ("data-parallel", base.DATA_PARALLEL, (0.004, 0.008, 0.016)),
+)
+_RUNS = {
+  f"{rule}, inner {inner}, outer {outer}": _RULES[rule]
+  | {INNER_RATE: inner, OUTER_RATE: outer}
+  for rule, inner, outers in _PAIRS
+  for outer in outers
+} | {
+  f"{name}, inner {inner}": keys | {INNER_RATE: inner}
+  for name, keys, inners in _INNER_RATES
+  for inner in inners
+}
+
+STUDY = base.BASE._replace(grid={"run": _RUNS}, seeds=1, first_seed=TUNING_SEED)

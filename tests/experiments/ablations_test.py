@@ -1,0 +1,106 @@
+"""The study of the paper's ablations: its runs, its verdicts and its plot."""
+
+import json
+from xml.etree import ElementTree
+
+import pytest
+
+from ddiloco.engine import loading
+from experiments import _outcomes, _settings, pages, study
+from experiments._paper import effects
+from tests.experiments.study_command_test import commands
+from tests.experiments.study_paper_test import first_configs, list_seeds
+
+
+def make_results(**percents):
+  """Runs that are so many percent above the base run, for each seed."""
+  runs = [
+    {"labels": {"run": name}, "seed": seed, "loss": (1 + seed) * (1 + x / 100)}
+    for name, values in {"base": [0] * 3, **percents}.items()
+    for seed, x in enumerate(values)
+  ]
+  return {"command": "ddiloco study ablations", "runs": runs}
+
+
+@pytest.mark.parametrize(
+  "sign, percents, verdict",
+  [
+    (effects.EQUAL, [-0.1, 0.0, 0.1], pages.HOLDS),
+    (effects.EQUAL, [0.10, 0.11, 0.12], pages.FAILS),
+    (effects.EQUAL, [-1.0, 0.0, 1.0], pages.NOISE),
+    (effects.EQUAL, [0.0], pages.NOISE),
+    (effects.HIGHER, [5.0], pages.NOISE),
+    (effects.HIGHER, [0.10, 0.11, 0.12], pages.HOLDS),
+    (effects.HIGHER, [-0.1, 0.1, 0.2], pages.NOISE),
+    (effects.LOWER, [0.10, 0.11, 0.12], pages.FAILS),
+  ],
+)
+def test_an_effect_is_judged_by_its_direction(sign, percents, verdict):
+  claim = effects.contrast("Table 1", "other", "base", sign, "A finding.")
+  assert pages.judge(make_results(other=percents), claim)[1] == verdict
+
+
+def test_one_plot_has_each_effect_beside_the_papers_finding(tmp_path):
+  results = make_results(**{"2 bits": [1.9, 2.0, 2.1]})
+  diverged = {"labels": {"run": "1 bit"}, "seed": 0, "diverged": True}
+  results["runs"].append(diverged)
+  pages.write("ablations", results, tmp_path)
+  (plot,) = tmp_path.glob("*.svg")
+  texts = [x.text for x in ElementTree.parse(plot).findall("{*}text")]
+  first = texts.index("Table 10: 2 bits vs. base")
+  assert texts[first - 1 : first + 6] == [
+    "not run",
+    "Table 10: 2 bits vs. base",
+    "The paper's loss rises by 32%.",
+    "+2.00 ± 0.25",
+    "Table 10: 1 bit vs. base",
+    "The paper's loss rises by 83%.",
+    "diverged",
+  ]
+  assert (tmp_path / "ablations.md").read_text("utf-8").count("![") == 1
+
+
+def test_every_table_has_a_claim_on_seeds_that_were_not_tuned_on():
+  items = {x.text.partition(":")[0] for x in pages.load("ablations")[0].claims}
+  assert items >= {f"Table {x}" for x in range(2, 13)}
+  assert not list_seeds("ablations") & list_seeds("ablations_tuning")
+
+
+def test_a_step_on_fewer_slices_counts_less_in_the_goodput():
+  config = study.config_of(["--config=quickstart"])  # 512 tokens a step
+  learners = {m: {"steps": 10} for m in "012"}
+  summary = {"goodput": 0.8, "tokens_processed": 30 * 384, "learners": learners}
+  elastic = config.with_keys("elastic", slices=4)
+  assert _outcomes.compute_goodput(summary, config) == 0.8
+  assert _outcomes.compute_goodput(summary, elastic) == pytest.approx(0.6)
+
+
+@pytest.mark.soak
+def test_every_run_has_a_layout_and_the_same_inner_optimizer():
+  configs = {labels["run"]: x for labels, x in first_configs("ablations")}
+  for name, config in configs.items():
+    params = loading.load_program(config, None, None).abstract_params()
+    layout = loading.lay_out(config, params)
+    assert layout.num_fragments == config.sync.num_fragments
+    if not name.startswith(("DP", "long", "defaults")):
+      assert config.inner == configs["base"].inner, name
+      assert not _settings.list_in_effect(config)["sync.keep_progress"]
+
+
+SHORT = """
+from ddiloco._experiments.studies import ablations
+keys = {"inner.warmup": 2048, "inner.cooldown": 2048, "eval.sequences": 32}
+ablations.STUDY = ablations.STUDY._replace(keys=keys, tokens=(8192,), seeds=1)
+runs = ablations.RUNS
+runs["tuned"] = runs["DP, fine-tuned"]
+"""
+
+
+@pytest.mark.soak
+def test_only_some_runs_are_fine_tuned(tmp_path):
+  line = "ablations --only=run=DP --only=run=tuned --output=out --jobs=1"
+  ((code, printed),) = commands(tmp_path, line, before=SHORT)
+  assert code == 0, printed
+  runs = json.loads((tmp_path / "out/ablations.json").read_text())["runs"]
+  assert runs[0]["tokens"] == 8192 and runs[1]["tokens"] >= 100_000
+  assert not list(tmp_path.glob("out/runs/*/before"))  # It reuses the first.
