@@ -18,13 +18,13 @@ BASE: Study = _million.BASE._replace(
   tokens=(TOKENS,),
 )
 
-# The rates are the best ones of `ablations_tuning`.
+# The rates come from `ablations_tuning`.
 DATA_PARALLEL: Keys = divide(BATCH, 1) | FREE_SYNC | {INNER_RATE: 0.008}
 DEFAULTS: Keys = divide(BATCH, 8) | {INNER_RATE: 0.004}
 PAPERS_METHOD: Keys = {
   **divide(BATCH, 8),
   **PAPER,
-  INNER_RATE: 0.004,
+  INNER_RATE: 0.002,
   OUTER_RATE: 0.6,
   "outer.momentum": 0.7,
 }

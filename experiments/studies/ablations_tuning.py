@@ -1,4 +1,21 @@
-"""Which learning rates suit the base run of the ablations?"""
+"""Which learning rates suit the base run of the ablations?
+
+A model of 0.27 M parameters trains on 13 tokens per parameter with AdamW, as
+eight learners or as one data-parallel job. "RDA" is the paper's method, and
+"average" the same with the plain average. Their outer momentum of 0.7 was not
+tuned at this size. This seed serves only for tuning.
+
+| run of [ablations](ablations.md) | inner rate | outer rate |
+| --- | --- | --- |
+| RDA | 0.002 | 0.6 |
+| average | 0.002 | 1.2 |
+| defaults | 0.004 | the recipe's |
+| data-parallel | 0.008 | |
+
+These are the best rates, with one exception. The average keeps RDA's inner
+rate, so that only the outer step differs, although 0.004 ends 0.2% lower. Other
+numbers of learners, models and lengths were not tuned.
+"""
 
 from . import _base_run as base
 from ._base_run import INNER_RATE, OUTER_RATE
@@ -10,7 +27,8 @@ _PAIRS = (  # an inner rate, and the outer rates with it
   ("RDA", 0.002, (0.42, 0.6, 0.85)),
   ("RDA", 0.004, (0.6, 0.85)),
   ("RDA", 0.008, (0.6,)),
-  ("average", 0.002, (0.85, 1.2, 1.7)),
+  ("average", 0.002, (0.6, 0.85, 1.2, 1.7)),
+  ("average", 0.004, (0.85,)),
 )
 _INNER_RATES = (
   ("defaults", base.DEFAULTS, (0.002, 0.004, 0.008)),
