@@ -15,10 +15,11 @@ def compute_goodput(summary: Mapping[str, Any], config: Config) -> float:
   """Returns the paper's goodput, in which a step on fewer slices counts less.
 
   The summary's counts every step in full. So does this one for a user's
-  program, whose tokens in a full step are unknown.
+  program or data, whose targets in a full step are unknown.
   """
   goodput: float = summary["goodput"]
-  if config.elastic.slices == 1 or config.program != Config().program:
+  is_own = config.program != Config().program or config.data.source != "sotu"
+  if config.elastic.slices == 1 or is_own or config.data.path:
     return goodput
   steps = sum(learner["steps"] for learner in summary["learners"].values())
   batch = _comparing.count_batch(config) / config.learners.count

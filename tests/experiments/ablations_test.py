@@ -73,6 +73,8 @@ def test_a_step_on_fewer_slices_counts_less_in_the_goodput():
   elastic = config.with_keys("elastic", slices=4)
   assert _outcomes.compute_goodput(summary, config) == 0.8
   assert _outcomes.compute_goodput(summary, elastic) == pytest.approx(0.6)
+  masked = elastic.with_keys("data", source="experiments.finetune.data:replies")
+  assert _outcomes.compute_goodput(summary, masked) == 0.8
 
 
 @pytest.mark.soak
