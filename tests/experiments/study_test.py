@@ -246,7 +246,7 @@ def test_the_command_says_what_studies_there_are():
   told = python("-c", SEVERAL).stdout
   for words in (
     "name one study",
-    "no study 'parrity'; there are algorithms, async_",
+    "no study 'parrity'; there are ablations, ablations_tuning, algorithms, ",
   ):
     assert words in told
   default, _, named = told.partition("Without a published page")
