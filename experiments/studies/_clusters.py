@@ -21,6 +21,7 @@ OWN_BATCH = {"derived": ("batch",)}  # Three learners have 30 sequences, not 32.
 _HOURS = 0.13  # 468 steps of a second: the last ones see no new failure
 _ROUNDS = 488  # of four learners, for a million tokens
 _REFINEMENTS = 4  # of a run's time, on which its goodput depends in turn
+RESTART_S = 120.0  # as `ddiloco plan` assumes
 
 
 def _cluster(learners: int, chips: int) -> goodput.Cluster:
@@ -75,13 +76,65 @@ def failing_throughout(
   cluster = dataclasses.replace(_cluster(learners, chips), step_s=step_s)
 
   def write_script(seed: int) -> str:
-    hours = work_hours = 0.95 * work_s / 3600
-    for _ in range(_REFINEMENTS):
-      outcome = goodput.simulate(cluster, hours=hours, seeds=(seed,))
-      hours = work_hours / outcome.goodput[0]
+    hours = _estimate_hours(cluster, work_s, seed)
     return DrawnFaults(_faults(cluster, hours, seed))
 
   return _timing(cluster) | {"faults": write_script}
+
+
+def restarting_throughout(
+  work_s: float, learners: int, chips: int
+) -> dict[str, object]:
+  """As `failing_throughout`, but a failure stops the whole learner.
+
+  It is killed, and runs again `RESTART_S` after its slice is back. A single
+  learner is a data-parallel job. It only pauses for that time, as if it saved a
+  checkpoint after every step. A step takes one second.
+  """
+  cluster = dataclasses.replace(
+    _cluster(learners, chips), elastic=False, restart_s=RESTART_S
+  )
+  what = "kill" if learners > 1 else "pause"
+
+  def write_script(seed: int) -> str:
+    hours = _estimate_hours(cluster, work_s, seed)
+    (lives,) = goodput.simulate(cluster, hours=hours, seeds=(seed,)).lives
+    stops = sorted(
+      (begin_s, learner, end_s - begin_s)
+      for learner, life in enumerate(lives)
+      for begin_s, end_s in _list_downtimes(life)
+    )
+    return DrawnFaults(
+      "; ".join(
+        f"at {at_s:.3f}s {what} learner {learner} for {for_s:.3f}s"
+        for at_s, learner, for_s in stops
+      )
+    )
+
+  return {"sim.step_s": cluster.step_s, "faults": write_script}
+
+
+def _estimate_hours(
+  cluster: goodput.Cluster, work_s: float, seed: int
+) -> float:
+  """Returns the time in which the goodput model does 95% of the work."""
+  hours = work_hours = 0.95 * work_s / 3600
+  for _ in range(_REFINEMENTS):
+    outcome = goodput.simulate(cluster, hours=hours, seeds=(seed,))
+    hours = work_hours / outcome.goodput[0]
+  return hours
+
+
+def _list_downtimes(life: goodput.Life) -> list[tuple[float, float]]:
+  """Returns when a learner stops and runs again. Adjacent spans are joined."""
+  spans: list[tuple[float, float]] = []
+  for begin_s, back_s in life.outages:
+    span = begin_s, back_s + RESTART_S
+    if spans and begin_s <= spans[-1][1]:
+      earlier = spans.pop()
+      span = earlier[0], max(earlier[1], span[1])
+    spans.append(span)
+  return spans
 
 
 def failing(kind: str, chips: int) -> dict[str, object]:
