@@ -1,5 +1,6 @@
 """The models, schedule and runs of the headline of 1 M parameters."""
 
+from .._claims import EqualLossClaim
 from ..study import WITH_RECIPE, Study
 from ._clusters import failing_throughout
 from ._recipe import EACH_ITS_OWN, EVALUATION, TINY_STUDY
@@ -66,3 +67,17 @@ def make_run(count: int, *, fails: bool, share: float = 1) -> Keys:
   if fails:
     keys |= failing_throughout(steps * _STEP_S, _STEP_S, count, CHIPS)
   return keys
+
+
+def make_time_claim(ours: str, elastic: str, longer: str) -> EqualLossClaim:
+  """The claim that a run reaches its loss sooner than the elastic job would.
+
+  `longer` is a data-parallel run with more tokens than that job.
+  """
+  return EqualLossClaim(
+    f"time to equal loss of {ours} vs. the elastic job",
+    {"run": ours},
+    {"run": elastic},
+    below=0,
+    gap_to={"run": longer},
+  )

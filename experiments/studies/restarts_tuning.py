@@ -1,13 +1,13 @@
 """How many restarting learners suit the headline, and which H?"""
 
-from .._claims import EqualLossClaim
 from . import _base_run as base
 from ._clusters import failing_throughout, restarting_throughout
-from ._million import LENGTH, make_linear_decay
+from ._million import LENGTH, make_linear_decay, make_time_claim
 from ._scaled import BATCH, CHIPS, TUNING_SEED, divide
 
 _STEPS = base.TOKENS / (BATCH * LENGTH)  # of one second each
-_POINTS = (16, 24, 0.002), (32, 24, 0.002), (16, 12, 0.002), (32, 12, 0.002)
+_POINTS = [(count, h, 0.002) for count in (32, 16) for h in (24, 12, 6)]
+_POINTS += [(16, 12, 0.004)]
 _LEARNERS = {
   f"{count} learners, H = {h}, inner {rate}": {
     **divide(BATCH, count),
@@ -28,14 +28,11 @@ _BASELINES = {
     "more_tokens": -0.5,
   },
 }
-_TEXT = "time to equal loss of {} vs. the elastic job".format
-_BOUND = {"over": {"run": "elastic"}, "gap_to": {"run": "restarting"}}
+_CLAIMS = [make_time_claim(x, "elastic", "restarting") for x in _LEARNERS]
 
 STUDY = base.BASE._replace(
   grid={"run": _LEARNERS | _BASELINES},
-  claims=[
-    EqualLossClaim(_TEXT(x), {"run": x}, below=0, **_BOUND) for x in _LEARNERS
-  ],
+  claims=_CLAIMS,
   seeds=1,
   first_seed=TUNING_SEED,
 )
