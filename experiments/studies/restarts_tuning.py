@@ -7,7 +7,7 @@ from ._scaled import BATCH, CHIPS, TUNING_SEED, divide
 
 _STEPS = base.TOKENS / (BATCH * LENGTH)  # of one second each
 _POINTS = [(count, h, 0.002) for count in (32, 16) for h in (24, 12, 6)]
-_POINTS += [(16, 12, 0.004)]
+_POINTS += [(32, 6, 0.004), (16, 12, 0.004), (16, 6, 0.004)]
 _LEARNERS = {
   f"{count} learners, H = {h}, inner {rate}": {
     **divide(BATCH, count),
