@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from . import _points
-from .study import Claim
+from .study import Claim, Labels
 
 
 class WorstSeedClaim(Claim):
@@ -29,8 +29,13 @@ class EqualLossClaim(Claim):
 
   `gap_to` has the method of `over` with another token budget. Between the two,
   the loss is taken as linear in the logarithm of the tokens. The speed is that
-  of `over`.
+  of `over`, unless a subclass names other runs, which need no loss.
   """
+
+  @property
+  def speed_of(self) -> Labels:
+    """The runs whose speed the other method has."""
+    return self.over or {}
 
   def compare_times(self, results: _points.Results, seed: int) -> float:
     """Returns by how many percent these runs take longer with one seed."""
@@ -42,9 +47,14 @@ class EqualLossClaim(Claim):
 
     loss, short_loss, long_loss = read("loss")
     _, short_tokens, long_tokens = read("tokens")
-    time_s, short_s, _ = read("virtual_s")
+    time_s, _, _ = read("virtual_s")
+    their_s, their_tokens = (
+      _points.select_best(results, what, self.speed_of)[seed]
+      for what in ("virtual_s", "tokens")
+    )
     position = (short_loss - loss) / (short_loss - long_loss)
-    needed_s = short_s * math.pow(long_tokens / short_tokens, position)
+    needed = short_tokens * math.pow(long_tokens / short_tokens, position)
+    needed_s: float = their_s * needed / their_tokens
     return 100 * (time_s / needed_s - 1)
 
 
@@ -59,6 +69,8 @@ def record(claim: Claim) -> dict[str, Any]:
     terms["seeds"] = "median"
   if isinstance(claim, EqualLossClaim):
     terms["what"] = "time to equal loss"
+    if claim.speed_of != claim.over:
+      terms["speed_of"] = dict(claim.speed_of)
   if claim.gap_to is not None:
     over["gap_to"] = dict(claim.gap_to)
   return terms | over | {k: x for k, x in bounds.items() if math.isfinite(x)}

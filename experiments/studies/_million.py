@@ -2,7 +2,7 @@
 
 from .._claims import EqualLossClaim
 from ..study import WITH_RECIPE, Study
-from ._clusters import failing_throughout
+from ._clusters import failing_throughout, restarting_throughout
 from ._recipe import EACH_ITS_OWN, EVALUATION, TINY_STUDY
 from ._scaled import CHIPS, FREE_SYNC, Keys, divide
 
@@ -67,6 +67,13 @@ def make_run(count: int, *, fails: bool, share: float = 1) -> Keys:
   if fails:
     keys |= failing_throughout(steps * _STEP_S, _STEP_S, count, CHIPS)
   return keys
+
+
+def make_restarting_run(count: int) -> Keys:
+  """The keys of a headline's run that restarts after each failure."""
+  work_s = _STEP_S * count_tokens(WIDTH) / (_BATCH * LENGTH)
+  restarts = restarting_throughout(work_s, count, CHIPS)
+  return make_run(count, fails=False) | restarts
 
 
 def make_time_claim(ours: str, elastic: str, longer: str) -> EqualLossClaim:
