@@ -5,14 +5,15 @@ from collections.abc import Iterable
 FINDINGS = """\
 1. **Eight learners come close to tuned data-parallel AdamW.** At 1 M
    parameters, they end [less than 1% behind](headline_1m.md), and closer with a
-   smaller H. The gap is larger with [a smaller model or more
-   learners](headline_learners.md), and in [short runs](learners.md).
+   smaller H. The gap is larger with [a smaller model](ablations.md) or
+   [more learners](restarts_tuning.md).
 2. **Failures cost much less time than in data-parallel training.** In the
    paper's elastic model, which live learners do not implement, eight learners
    reach their loss in [about a quarter less time](headline_1m.md) than an
-   elastic job. In [a smaller model](headline.md), the gain is less.
-3. **Four bits are enough**, [in both directions](paper_compression.md). Two
-   bits cost up to 2%, depending on the outer step.
+   elastic job. Learners that restart [need a smaller H](restarts_tuning.md) to
+   be ahead of it.
+3. **[One plot](ablations.md) has the paper's ablations**, as far as they have
+   been run.
 4. **Slow links cost learners far less speed than data-parallel training.** That
    was [measured](geo.md) with H = 96. Whether they cost learners any speed is
    undecided; one mean is 11% lower.
@@ -24,17 +25,12 @@ FINDINGS = """\
 _OTHERS = "Which settings matter?"
 _QUESTIONS = {
   "What does my own script gain?": "own_script",
-  "How close is it to data-parallel training?": (
-    "algorithms headline headline_1m headline_gap headline_learners learners "
-    "model_size paper_learners paper_moe paper_scale paper_token_budget "
-    "reference table_2 table_3 table_12"
-  ),
-  "What do failures, unequal speeds and slow links cost?": (
-    "geo paper_failures paper_heterogeneity paper_joining paper_scavenging "
-    "participation table_4 table_5"
+  "How close is it to data-parallel training?": "ablations headline_1m",
+  "What do unequal speeds and slow links cost?": (
+    "geo paper_joining participation"
   ),
   "What does a faulty learner cost?": "drawn_faults ordinary",
-  "Can it fine-tune?": "paper_finetune smollm2 table_6",
+  "Can it fine-tune?": "smollm2",
 }
 
 

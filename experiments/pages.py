@@ -51,6 +51,7 @@ _GUIDE = (
   "The [guide to these pages](README.md#how-to-read-the-pages) explains the "
   "symbols, the columns and the hardware.\n"
 )
+_LARGE_GAP = 900  # percent
 TOO_SHORT = "too short to tell"
 QUICK_NOTE = (
   "**These are quick runs, with one seed, no tuning and mostly 200,000 "
@@ -61,15 +62,11 @@ QUICK_NOTE = (
   "momentum, error feedback, a long interval or a larger model behave in a run "
   "of normal length."
 )
-# Results of earlier code have no published page. Their commands work, and their
-# raw results are kept.
-_OLDEST_VERSION = (0, 4, 0)
-_RETIRED = ("health",)  # Its results are of a guard that has been replaced.
-_KEEPING_VERSION = (0, 6, 0)  # the first that keeps unmerged steps by default
-_OVERWRITING_NOTE = (
-  " By default, its commits overwrote the steps that were taken while an "
-  "update travelled. `sync.keep_progress=False` repeats that."
-)
+# A study whose runs are all older has no published page. Its command works, and
+# its raw results are kept.
+_OLDEST_VERSION = (0, 7, 0)
+# These keep their pages, which name the release, until they are measured again.
+_KEPT = "geo", "headline_1m", "smollm2"
 _COLUMNS: dict[str, tuple[str, Callable[[float], str]]] = {
   "loss": ("loss", "{:.4f}".format),
   "loss_per_token": ("loss per token", "{:.4f}".format),
@@ -121,6 +118,15 @@ class Interval(NamedTuple):
     mean, low, high = (f"{x:,.{digits}f}" for x in self[:3])
     span = f"{low} to {high}" if self.n > 1 else "one seed"
     return f"{mean}% ({span})"
+
+
+def _describe_gap(gap: Interval) -> str:
+  """A difference in percent, or as a factor if it is very large."""
+  if gap.mean < _LARGE_GAP:
+    return str(gap)
+  mean, low, high = (f"{1 + x / 100:,.0f}" for x in gap[:3])
+  span = f"{low} to {high}" if gap.n > 1 else "one seed"
+  return f"{mean} times ({span})"
 
 
 class _Assessment(NamedTuple):
@@ -224,6 +230,9 @@ def assess(results: Results | None, claim: Claim) -> _Assessment:
   theirs = _points.select_best(results, claim.what, claim.over or claim.of)
   base = _points.select_best(results, claim.what, claim.gap_to or claim.of)
   seeds = sorted(ours.keys() & theirs.keys() & base.keys())
+  if isinstance(claim, _claims.EqualLossClaim):
+    timed = _points.select_best(results, "virtual_s", claim.speed_of)
+    seeds = [x for x in seeds if x in timed]
   if not seeds:
     return _Assessment("", MISSING)
   others = [*theirs.values()] * (claim.over is not None)
@@ -255,7 +264,7 @@ def assess(results: Results | None, claim: Claim) -> _Assessment:
     shown = str(value)
   else:
     value = gap_percent(ours, theirs)
-    shown = str(value)
+    shown = _describe_gap(value)
   return _Assessment(shown, _decide(claim, value), value.mean)
 
 
@@ -298,6 +307,8 @@ def bound(claim: Claim) -> str:
   """The bound of a claim, in words."""
   if isinstance(claim, effects.Effect) and claim.expects_none:
     return "no difference"
+  if claim.over and claim.above >= _LARGE_GAP and claim.below == math.inf:
+    return f"above {1 + claim.above / 100:g} times"
   show = "{:g}%".format if claim.over is not None else _COLUMNS[claim.what][1]
   return " and ".join(
     f"{side} {show(value)}"
@@ -491,11 +502,10 @@ def page(name: str, results: Results) -> str:
       "\n\n**The text above describes the published runs. The tables below "
       "show your runs.**"
     )
-  elif published(name) and _list_versions(results) != [ddiloco.__version__]:
+  elif published(name) and ddiloco.__version__ not in _list_versions(results):
     text += (
       f"\n\n**These results were measured with {describe_code(results)}.**"
     )
-    text += _OVERWRITING_NOTE * _is_before(results, _KEEPING_VERSION)
   if results.get("quick"):
     text += f"\n\n{QUICK_NOTE}"
   study, results = _labels.displayed(name, study, results)
@@ -647,19 +657,9 @@ Intel Xeon. Except in [geo](geo.md) and the runs of SmolLM2, time is
 simulated, so the machine affects only the core minutes and floating-point
 rounding.
 
-**Results of 0.4.0.** One run of each study from 0.4.0 was repeated with 0.5.0.
-The losses changed by between -0.5% and +0.3%.
-
-**Overwriting.** Runs of 0.5.0 and earlier overwrote unmerged steps, unless
-their settings say otherwise. Runs of the paper's method and of the related
-algorithms still do. Runs of ddiloco's defaults now keep those steps, so their
-commands give other results. To repeat the published ones, add
-`"sync.keep_progress": False` to the study's `defaults`.
-
-**Code.** The JSON files give each run's `code_version`, which is 0.1.0 or
-missing for release 0.2.0 and earlier. Results of earlier releases have no
-page. `ddiloco study --list` has all studies, and their commands repeat their
-settings with the current code.
+**Other studies.** `ddiloco study --list` also names the studies that have no
+page. Their commands run with the current code, whose defaults may differ from
+those of their stored results. The JSON files give each run's `code_version`.
 """
 
 
@@ -766,20 +766,13 @@ def describe_code(results: Results) -> str:
   )
 
 
-def _is_outdated(results: Results | None) -> bool:
-  return results is not None and _is_before(results, _OLDEST_VERSION)
-
-
-def _is_before(results: Results, release: tuple[int, ...]) -> bool:
-  return any(
-    tuple(map(int, version.split("."))) < release
-    for version in _list_versions(results)
-  )
-
-
 def _is_withdrawn(name: str) -> bool:
   """Whether a study has results that the published pages leave out."""
-  return name in _RETIRED or _is_outdated(published(name))
+  results = published(name)
+  if results is None or name in _KEPT:
+    return False
+  versions = (tuple(map(int, x.split("."))) for x in _list_versions(results))
+  return max(versions) < _OLDEST_VERSION
 
 
 def _replace_links(text: str, studies: Iterable[str]) -> str:

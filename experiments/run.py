@@ -562,7 +562,9 @@ def _usage_problem(names: list[str]) -> str:
         f"no study {name!r}; there are {', '.join(pages.names())}. `paper` "
         "runs those of the paper. The name of a study's file ends in .py."
       )
-    if QUICK.value and name not in (*items.STUDIES, _PAPER):
+    is_shipped = not _study_file.is_path(name)
+    has_quick = name == _PAPER or (is_shipped and items.accepts_quick(name))
+    if QUICK.value and not has_quick:
       return (
         "--quick is for `paper` and its studies. Shorten this one with "
         "--tokens and --seeds."

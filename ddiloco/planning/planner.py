@@ -414,10 +414,7 @@ def _share_out(draft: _Draft) -> None:
 
 def _begin(draft: _Draft, fragments: int) -> None:
   """Chooses what suits most runs: int4, the paper's schedule, K = 1."""
-  why = (
-    "an eighth of the bytes of f32, for a loss 0.2% above that of bf16 in "
-    "ddiloco study paper_compression"
-  )
+  why = "an eighth of the bytes of f32, for about the loss of bf16"
   draft.choose("codec.up", "int4", why)
   draft.choose("codec.down", "none", "")
   interval = min(_INTERVAL, draft.interval_max)

@@ -27,8 +27,8 @@ class _Axis(NamedTuple):
     share = (value - self.low) / (self.high - self.low)
     return f"{self.first_px + share * (self.last_px - self.first_px):.1f}"
 
-  def list_ticks(self, *, whole: bool = False) -> list[float]:
-    least = max((self.high - self.low) / _TICKS_MAX, whole)
+  def list_ticks(self) -> list[float]:
+    least = (self.high - self.low) / _TICKS_MAX
     power = 10.0 ** math.floor(math.log10(least))
     step = next(x * power for x in (1, 2, 5, 10) if x * power >= least)
     first, last = math.ceil(self.low / step), math.floor(self.high / step)
@@ -40,24 +40,12 @@ def _fit_axis(values: Sequence[float], first_px: int, last_px: int) -> _Axis:
   return _Axis(min(values) - margin, max(values) + margin, first_px, last_px)
 
 
-def format_count(count: float) -> str:
-  """Returns a number with a suffix, as in "20 k" or "2.4 B"."""
-  for unit, suffix in (1e9, " B"), (1e6, " M"), (1e3, " k"):
-    if count >= unit:
-      return f"{count / unit:.3g}{suffix}"
-  return f"{count:.3g}"
-
-
-def draw_lines(
-  lines: Mapping[str, Line], x_title: str, y_title: str, *, log_x: bool = False
-) -> str:
+def draw_lines(lines: Mapping[str, Line], x_title: str, y_title: str) -> str:
   """Returns a chart with a legend. Each line needs at least one point."""
-  if log_x:
-    lines = {k: [(math.log10(x), y) for x, y in v] for k, v in lines.items()}
   xs, ys = zip(*(x for line in lines.values() for x in line), strict=True)
   across, up = _fit_axis(xs, _LEFT, _RIGHT), _fit_axis(ys, _BOTTOM, _TOP)
   marks = [
-    *_draw_grid(across, up, log_x),
+    *_draw_grid(across, up),
     f'<text x="{(_LEFT + _RIGHT) // 2}" y="{_BOTTOM + 34}" '
     f'text-anchor="middle">{html.escape(x_title)}</text>',
     f'<text transform="translate(16 {(_TOP + _BOTTOM) // 2}) rotate(-90)" '
@@ -79,13 +67,12 @@ def draw_lines(
   return wrap(marks, _LEGEND_TOP + len(lines) * _LEGEND_LINE)
 
 
-def _draw_grid(across: _Axis, up: _Axis, log_x: bool) -> Iterator[str]:
-  for tick in across.list_ticks(whole=log_x):
+def _draw_grid(across: _Axis, up: _Axis) -> Iterator[str]:
+  for tick in across.list_ticks():
     x = across.place(tick)
-    label = format_count(10**tick) if log_x else f"{tick:,g}"
     yield (
       f'<path d="M{x} {_TOP}V{_BOTTOM}" stroke="#ddd"/>'
-      f'<text x="{x}" y="{_BOTTOM + 16}" text-anchor="middle">{label}</text>'
+      f'<text x="{x}" y="{_BOTTOM + 16}" text-anchor="middle">{tick:,g}</text>'
     )
   for tick in up.list_ticks():
     y = up.place(tick)

@@ -25,11 +25,6 @@ _ELASTIC = {
 _EXPERTS = {"model.experts": 8, "model.hidden": 96, "model.shared_hidden": 96}
 _SAME_BETA = {"inner.b1": 0.781}  # what the recipe gives the base run
 _FOUR = PAPERS_METHOD | divide(BATCH, 4)
-_DOUBLED = {
-  "learners.count": 8,
-  "faults": grown(8, "tokens", TOKENS / 1e6)["faults"],
-  **_SAME_BETA,
-}
 _UNEQUAL = {
   **PAPERS_METHOD,
   "learners.slowdown": (1.0,) * 4 + (1.18,) * 4,
@@ -58,7 +53,19 @@ _TOP_K = {
   "codec.block_size": 4096,
   "codec.error_feedback": True,
 }
-_LONG = {"more_tokens": 2, **_million.make_linear_decay(3 * TOKENS)}
+
+
+def make_scheduled_runs(tokens: int) -> dict[str, Keys]:
+  """Returns the runs whose keys depend on the base run's tokens."""
+  faults = grown(8, "tokens", tokens / 1e6)["faults"]
+  doubled = {"learners.count": 8, "faults": faults, **_SAME_BETA}
+  longer = {"more_tokens": 2, **_million.make_linear_decay(3 * tokens)}
+  return {
+    "4 to 8 learners": _FOUR | doubled,
+    "long": PAPERS_METHOD | longer,
+    "DP, long": DATA_PARALLEL | longer,
+  }
+
 
 RUNS: dict[str, Keys] = {
   "base": PAPERS_METHOD,
@@ -68,7 +75,6 @@ RUNS: dict[str, Keys] = {
   "DP, failures": _ELASTIC,
   "experts, failures": _FAILING | _EXPERTS,
   "DP, experts": DATA_PARALLEL | _EXPERTS,
-  "4 to 8 learners": _FOUR | _DOUBLED,
   "K = 8": _UNEQUAL | _WAIT_FOR_ALL,
   "K = 1": _UNEQUAL | _CLOSE_AT_ONCE,
   "K = 1, grace": _UNEQUAL,
@@ -87,8 +93,7 @@ RUNS: dict[str, Keys] = {
   "2 learners": PAPERS_METHOD | divide(BATCH, 2),
   "4 learners": _FOUR,
   "16 learners": PAPERS_METHOD | divide(BATCH, 16),
-  "long": PAPERS_METHOD | _LONG,
-  "DP, long": DATA_PARALLEL | _LONG,
+  **make_scheduled_runs(TOKENS),
 }
 
 _SAME = EQUAL, "The paper finds the same quality."

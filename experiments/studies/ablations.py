@@ -17,14 +17,19 @@ another seed](ablations_tuning.md). Every other run changes what its name says:
   feedback. These runs have no failures, although those of Table 10 do.
 - Long runs have three times the tokens, where Table 12 has 10 and 50 times.
 
-A claim is the direction that the paper reports, mostly from benchmark scores.
+A claim is the direction that the paper reports, mostly from benchmark scores at
+2 B parameters. Its Tables 2 to 4 and 6 have 60 to 200 tokens per parameter.
 "No difference" holds if the interval includes zero and is at most ±0.5% wide.
+In a pilot with three other seeds, "failures" vs. "base" had a standard
+deviation of 0.5%, so one seed says little about an effect below 1%.
 
 For one ablation, add `--seeds=1 --only=run=base --only='run=4 bits'`.
 """
 
-from ._ablations import EFFECTS, RUNS
+from ._ablations import EFFECTS, RUNS, make_scheduled_runs
 from ._base_run import BASE
+from ._million import make_linear_decay
+from ._paper import QUICK_TOKENS
 
 STUDY = BASE._replace(
   paper="Tables 2 to 12",
@@ -32,4 +37,9 @@ STUDY = BASE._replace(
   claims=EFFECTS,
   seeds=6,
   first_seed=50,
+)
+QUICK = STUDY._replace(
+  grid={"run": RUNS | make_scheduled_runs(QUICK_TOKENS)},
+  defaults={**STUDY.defaults, **make_linear_decay(QUICK_TOKENS)},
+  tokens=(QUICK_TOKENS,),
 )

@@ -13,8 +13,7 @@ enough for all of them. The data-parallel steps are not slowed.
 
 On the slow links, the learners are over 100 times as fast as the data-parallel
 job. Without a limit, they are four times as fast. The paper reports a factor of
-more than 10 to 20, and calls its comparison contrived. The bound of 1900% is a
-factor of 20.
+more than 10 to 20, and calls its comparison contrived.
 
 The published runs used two cores of an AMD EPYC, no recipe and an inner
 learning rate of 0.001. Each seed is a repetition. The learners' speed varied

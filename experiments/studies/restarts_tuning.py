@@ -1,4 +1,21 @@
-"""How many restarting learners suit the headline, and which H?"""
+"""How many restarting learners suit the headline, and which H?
+
+Sixteen learners with H = 12 reach their loss soonest. H = 6 is level with that,
+at twice the traffic. Thirty-two learners lose less time to failures, but end at
+a higher loss. With H = 24, the elastic job is ahead of both. This seed serves
+only for tuning, and cannot resolve differences of a few percent in time.
+
+The model, the tokens and the batch are those of the [ablations](ablations.md).
+The learners have ddiloco's defaults and the recipe, with P = H. All runs use
+AdamW and take steps of one second. Slices fail as `ddiloco goodput` simulates
+for 1.2 M chips in 32 slices, during about 95% of the work:
+
+- A learner is killed, and starts again 120 s after its slice is back.
+- The data-parallel job "restarting" pauses for that time, but loses no work.
+- The data-parallel job "elastic" continues on fewer slices. It trains on half
+  the tokens. The tokens that it needs for another loss are interpolated between
+  the two jobs, on a logarithmic scale.
+"""
 
 from . import _base_run as base
 from ._clusters import failing_throughout, restarting_throughout

@@ -6,8 +6,11 @@ from xml.etree import ElementTree
 import pytest
 
 from ddiloco.engine import loading
+from ddiloco.planning import goodput
+from ddiloco.protocol import faults
 from experiments import _outcomes, _settings, pages, study
 from experiments._paper import effects
+from experiments.studies import _clusters
 from tests.experiments.study_command_test import commands
 from tests.experiments.study_paper_test import first_configs, list_seeds
 
@@ -75,6 +78,24 @@ def test_a_step_on_fewer_slices_counts_less_in_the_goodput():
   assert _outcomes.compute_goodput(summary, elastic) == pytest.approx(0.6)
   masked = elastic.with_keys("data", source="experiments.finetune.data:replies")
   assert _outcomes.compute_goodput(summary, masked) == 0.8
+
+
+@pytest.mark.parametrize("count, what", [(1, "pause"), (16, "kill")])
+def test_restarts_stop_each_learner_as_the_goodput_model_does(count, what):
+  keys = _clusters.restarting_throughout(2000, count, 1_200_000)
+  script = faults.parse(keys["faults"](3))
+  assert len(script) > 50 and {x.what for x in script} == {what}
+  cluster = goodput.Cluster(
+    learners=count, slices=32, elastic=False, restart_s=120
+  )
+  (lives,) = goodput.simulate(cluster, hours=10, seeds=[3]).lives
+  for learner, life in enumerate(lives):
+    # The ends of its spans of steps alternate with the next spans' beginnings.
+    edges = [x for span in life.spans for x in span[:2]]
+    edges = [0, *edges] if edges[0] else edges[1:]
+    own = [x for x in script if x.learner == learner]
+    times = [t / 1e9 for x in own for t in (x.at_ns, x.at_ns + x.for_ns)]
+    assert times == pytest.approx(edges[: len(times)], abs=0.002)
 
 
 @pytest.mark.soak

@@ -31,13 +31,11 @@ def test_a_curve_needs_an_evaluation_between_the_start_and_the_end(tmp_path):
 
 
 def test_points_lie_at_their_ticks_and_names_stay_text():
-  lines = {"<a> & b": [(1e4, 1), (1e6, 3), (1e9, 5)]}
-  chart = ElementTree.fromstring(
-    _line_charts.draw_lines(lines, "", "", log_x=True)
-  )
+  lines = {"<a> & b": [(1000, 1), (2000, 3), (5000, 5)]}
+  chart = ElementTree.fromstring(_line_charts.draw_lines(lines, "", ""))
   texts = {x.text: x.attrib for x in chart.findall("{*}text")}
   middle = chart.findall("{*}circle")[1].attrib
-  assert (middle["cx"], middle["cy"]) == (texts["1 M"]["x"], texts["3"]["y"])
+  assert (middle["cx"], middle["cy"]) == (texts["2,000"]["x"], texts["3"]["y"])
   assert "<a> & b" in texts
   assert "circle" in _line_charts.draw_lines({"one point": [(0, 0)]}, "", "")
 

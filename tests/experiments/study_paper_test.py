@@ -1,7 +1,6 @@
 """`ddiloco study paper`, its index, and the studies that it runs."""
 
 import functools
-import itertools
 import json
 import re
 import statistics
@@ -13,8 +12,11 @@ import pytest
 from ddiloco.config import CodecConfig, _comparing
 from ddiloco.engine import loading
 from experiments import pages, study
-from experiments._paper import index, items, literal, sizes
+from experiments._paper import index, items, literal
+from experiments.studies import _base_run
 from tests.experiments.study_command_test import commands
+
+WITH_QUICK = [x for x in pages.names() if items.accepts_quick(x)]
 
 
 def rows_of(page):
@@ -30,58 +32,40 @@ def first_configs(name):
 
 
 def test_the_index_has_every_table_in_order():
-  names = str([item.name for item in items.ITEMS])
-  tables = re.findall(r"Tables? (\d+)(?: and (\d+))?", names)
-  numbers = [int(x) for pair in tables for x in pair if x]
-  assert [x for x, _ in itertools.groupby(numbers)] == [*range(1, 16)]
-  assert {item.name for item in items.ITEMS} <= rows_of(index.render()).keys()
-  named = {x for x in pages.names() if x.startswith(("paper_", "table_"))}
-  named |= {"headline", "headline_learners", "model_size"}
-  assert named == {*items.STUDIES}
+  names = str([*rows_of(index.render())])
+  spans = re.findall(r"Tables? (\d+)(?: to (\d+))?", names)
+  numbers = [x for a, b in spans for x in range(int(a), int(b or a) + 1)]
+  assert numbers == [*range(1, 16)]
 
 
-def test_a_row_has_its_conditions_one_figure_and_one_verdict(tmp_path):
-  assert rows_of(index.render())["Short Table 2"][2:] == [
-    "8 learners, 5 B parameters, 200 tokens per parameter",
-    "8 learners, 100 k parameters, 10 tokens per parameter",
-    "loss +7.9% ± 0.6",
-    "below 1%",
-    "fails",
-    "[paper_failures](paper_failures.md) (27)",
-  ]
+def test_the_replaced_studies_still_accept_quick():
+  replaced = {"table_5", "paper_moe", "headline", "model_size"}
+  assert replaced <= {*WITH_QUICK} - {*items.STUDIES}
+  assert "headline_1m" not in WITH_QUICK
+
+
+def test_a_row_counts_the_verdicts_of_your_results(tmp_path):
   runs = [
-    {"labels": {"method": "paper", "codec": codec}, "seed": 0, "loss": loss}
-    | {"cpu_s": 60, "code_version": "9.0.0+abc"}
-    for codec, loss in {"bf16": 2.0, "int4": 2.002}.items()
+    {"labels": {"steps per copy": steps}, "seed": 0, "lost_steps": 2}
+    for steps in ("6", "12", "24")
   ]
-  (tmp_path / "paper_compression.json").write_text(json.dumps({"runs": runs}))
+  (tmp_path / "paper_joining.json").write_text(json.dumps({"runs": runs}))
   rows = rows_of(index.render(tmp_path))
-  assert rows["Table 10, 4 bits"][4:] == [
-    "loss +0.1%",
-    "below 0.5%",
-    "holds with one seed",
-    "[paper_compression](paper_compression.md) (2)",
+  assert rows["Figure 12"][2:] == [
+    "`ddiloco study paper_joining`",
+    "[claims: 2 holding, 1 failing, 1 not run](paper_joining.md)",
   ]
-  assert rows["Table 11"][3:] == ["", "", "", "not run", "paper_learners"]
+  assert rows["Table 15"][-1] == "not run"
 
 
-def test_a_row_gives_a_large_gap_as_a_factor_and_names_an_unusual_interval():
-  assert rows_of(index.render())["Figures 14 and 15"][3:7] == [
-    "4 learners, 3.6 M parameters, H = 96",
-    "speed 160 times",
-    "above 20 times",
-    "holds",
+def test_a_large_gap_is_given_as_a_factor():
+  claim = study.loss_over("run", "a", "b", above=1900)
+  runs = [
+    {"labels": {"run": name}, "seed": 0, "loss": loss}
+    for name, loss in (("a", 300), ("b", 2))
   ]
-
-
-def test_a_row_says_when_the_number_of_learners_changes():
-  rows = rows_of(index.render())
-  assert (
-    rows["Table 4"][3]
-    == "4 to 8 learners, 20 k parameters, 64 tokens per parameter"
-  )
-  for name in "Table 15", "Short Table 4":
-    assert rows[name][3].startswith("4 to 8 learners")
+  assert pages.judge({"runs": runs}, claim) == ("150 times (one seed)", "holds")
+  assert pages.bound(claim) == "above 20 times"
 
 
 def test_a_run_that_two_points_share_counts_once_in_the_minutes():
@@ -95,23 +79,14 @@ def test_a_run_that_two_points_share_counts_once_in_the_minutes():
 
 
 @pytest.mark.slow
-def test_the_index_states_the_sizes_of_the_models():
-  every = *items.HEADLINE, *items.ITEMS, *items.SHORT_RUNS
-  every += items.LARGE_HEADLINE
-  sources = [x.source for x in every if isinstance(x, items.Item)]
-  sources += itertools.chain(*sizes.OURS.values())
-  stated, counted = {}, {}
-  for source in (x for x in sources if x.study != items.NEEDS_ROOT):
-    wanted = pages.load(source.study)[0].claims[source.claim].of.items()
-    configs = first_configs(source.study)
-    config = next(x for labels, x in configs if wanted <= labels.items())
-    params = loading.load_program(config, None, None).abstract_params()
-    model = config.model
-    idle = max(model.experts - model.experts_per_token, 0)
-    idle *= 3 * model.layers * model.width * model.hidden
-    counted[source] = sum(x.size for x in jax.tree.leaves(params)) - idle
-    stated[source] = source.parameters
-  assert stated == pytest.approx(counted, rel=0.05)
+@pytest.mark.parametrize(
+  "name, stated", [("ablations", _base_run.PARAMETERS), ("headline_1m", 1e6)]
+)
+def test_the_models_have_their_stated_sizes(name, stated):
+  _, config = first_configs(name)[0]
+  params = loading.load_program(config, None, None).abstract_params()
+  counted = sum(x.size for x in jax.tree.leaves(params))
+  assert counted == pytest.approx(stated, rel=0.02)
 
 
 def list_seeds(name):
@@ -121,6 +96,7 @@ def list_seeds(name):
 
 def test_no_reported_seed_was_used_for_tuning():
   searches = "headline_tuning outer_tuning headline_1m_tuning linear_decay"
+  searches += " restarts_tuning"
   used = set().union(*map(list_seeds, searches.split()))
   assert not used & (list_seeds("headline") | list_seeds("headline_1m"))
 
@@ -133,7 +109,7 @@ def test_three_levels_round_small_values_to_zero():
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("name", sorted({*items.STUDIES} - {"paper_joining"}))
+@pytest.mark.parametrize("name", sorted({*WITH_QUICK} - {"paper_joining"}))
 def test_the_papers_studies_use_its_method_or_say_defaults(name):
   for labels, config in first_configs(name):
     if "data_parallel" in config.algorithm:
@@ -191,8 +167,8 @@ def test_paper_runs_its_studies_and_continues_where_it_was(tmp_path):
   page = (tmp_path / "out/paper.md").read_text("utf-8")
   rows = rows_of(page)
   assert "They cannot show" in page
-  assert rows["Figure 12"][-2] == pages.TOO_SHORT
-  assert "bandwidth.txt" in rows["Table 13, Figure 13"][4]
+  assert rows["Figure 12"][-1] == f"[{pages.TOO_SHORT}](paper_joining.md)"
+  assert "bandwidth.txt" in rows["Table 13, Figure 13"][-1]
   assert "decoupled_int4" in (tmp_path / "out/bandwidth.txt").read_text()
   (run,) = json.loads((tmp_path / "out/paper_joining.json").read_text())["runs"]
   assert run["copy_s"] == pytest.approx(6, rel=0.01) and run["rejoin_s"] > 6

@@ -115,6 +115,17 @@ def test_the_time_to_equal_loss_is_interpolated_in_log_tokens(loss, percent):
   claim = _claims.EqualLossClaim("", ours, over=short, gap_to=long, below=0)
   assert pages.assess({"runs": runs}, claim).mean == pytest.approx(percent)
 
+  class AtHalfTheSpeed(_claims.EqualLossClaim):
+    speed_of = {"a": "slow"}
+
+  claim = AtHalfTheSpeed(*claim)
+  assert pages.judge({"runs": runs}, claim)[1] == pages.MISSING
+  runs.append(
+    {"labels": claim.speed_of, "seed": 0, "tokens": 200, "virtual_s": 240}
+  )
+  halved = (100 + percent) / 2 - 100
+  assert pages.assess({"runs": runs}, claim).mean == pytest.approx(halved)
+
 
 def test_a_sweep_goes_past_its_best_value_which_later_seeds_take():
   axis, losses = "outer.learning_rate", {}
@@ -171,7 +182,8 @@ def test_runs_of_a_study_are_legal_and_its_claims_are_about_them(name):
 def test_published_pages_are_made_from_the_published_results(tmp_path):
   """`python -m experiments.run --publish` makes them anew."""
   paper_index.publish(tmp_path)
-  assert (tmp_path / "paper_interval.md").exists()
+  shown = {x.stem for x in tmp_path.glob("*.md")} & {*STUDIES}
+  assert "ablations" in shown and len(shown) <= 15
   for path in tmp_path.iterdir():
     assert path.read_text() == (pages.RESULTS / path.name).read_text(), path
   stored = {x.name for x in pages.RESULTS.iterdir() if x.suffix != ".json"}
@@ -206,8 +218,8 @@ def test_claims_are_worded_from_their_labels_unless_they_have_a_text():
 
 def test_old_results_have_no_published_page_but_keep_their_commands(tmp_path):
   text = "".join(x.read_text("utf-8") for x in pages.RESULTS.glob("*.md"))
-  assert "`ddiloco study heterogeneity`" in text
-  for name in "gap", "tuning", "compression", "scavenging", "health":
+  assert "`ddiloco study paper_blend`" in text
+  for name in "gap", "tuning", "table_2", "paper_blend", "health":
     assert name in STUDIES and f"({name}.md" not in text
     assert not (pages.RESULTS / f"{name}.md").exists()
   pages.write("tuning", pages.published("tuning"), tmp_path)
