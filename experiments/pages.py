@@ -636,7 +636,7 @@ model. |
 | upload, download | The traffic of all learners together. |
 | simulated time | The run's length on the simulated cluster, with start-up. |
 | goodput | The share of the chips' time that they spent in inner steps. \
-Results before 0.7.0 count an elastic learner's lost slices as working. |
+A step on fewer slices counts in proportion. |
 | time to rejoin | The time from a learner's restart to its first merge. |
 | steps lost in rejoining | That time in steps, less the H steps that the \
 paper allows. |
