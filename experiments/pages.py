@@ -616,8 +616,7 @@ _HOW_TO_READ = f"""
 ## How to read the pages
 
 Tables, figures and sections are those of {_PAPER},
-unless another paper is named. "Left open" marks a question that the paper does
-not answer.
+unless another paper is named.
 
 **"A" vs. "B"** is the percentage by which A's value exceeds B's, compared seed
 by seed. For a loss, a negative figure means that A is better. The **gap** is
@@ -661,6 +660,8 @@ rounding.
 **Other studies.** `ddiloco study --list` also names the studies that have no
 page. Their commands run with the current code, whose defaults may differ from
 those of their stored results. The JSON files give each run's `code_version`.
+To repeat a run from before 0.6.0, add `"sync.keep_progress": False` to the
+study's `defaults`.
 """
 
 

@@ -25,11 +25,12 @@ loss is interpolated between these two runs, on a logarithmic scale.
 
 The restarting runs have the failures and the best settings of
 [restarts_tuning](restarts_tuning.md). The restarting job only pauses, which
-does not change its loss, so only its time is simulated.
+does not change its loss, so only its time is simulated. These two runs have no
+published results yet.
 
-The other runs were made with 0.6.0; shortened to 300,000 tokens, three of them
-have exactly the same loss with 0.7.0. The goodput of the elastic runs is
-calculated from their tokens and time.
+The other runs were made with 0.6.0; shortened to at most 300,000 tokens, three
+of them have exactly the same loss with 0.7.0. The goodput of the elastic runs
+is calculated from their tokens and time.
 """
 
 from ..study import Study

@@ -24,7 +24,8 @@ its peer's reduced optimizer state. That run merged 88% of its tokens instead of
 These settings differ from the config's, to suit two CPU cores:
 `data.sequence_length=128`, `learners.batch_size=1`, `stop.tokens=36864`,
 `inner.decay=36864`, `inner.warmup=1843` and `model.scan_layers=True`. The run's
-own evaluator measures only two sequences, at the start and at the end.
+own evaluator measures only two sequences, at the start and at the end. The
+published runs also had `sync.keep_progress=False`, unlike the command below.
 
 The peak memory is the largest sum of the resident memory of a run's processes,
 sampled twice a second. The published runs shared two cores of a Xeon at 2.0 GHz
