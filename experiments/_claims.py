@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from . import _points
+from ._classes import is_instance
 from .study import Claim, Labels
 
 
@@ -63,11 +64,11 @@ def record(claim: Claim) -> dict[str, Any]:
   terms = {"of": dict(claim.of), "what": claim.what}
   bounds = {"above": claim.above, "below": claim.below}
   over = {} if claim.over is None else {"over": dict(claim.over)}
-  if isinstance(claim, WorstSeedClaim):
+  if is_instance(claim, WorstSeedClaim):
     terms["seeds"] = "each"
-  if isinstance(claim, MedianGainClaim):
+  if is_instance(claim, MedianGainClaim):
     terms["seeds"] = "median"
-  if isinstance(claim, EqualLossClaim):
+  if is_instance(claim, EqualLossClaim):
     terms["what"] = "time to equal loss"
     if claim.speed_of != claim.over:
       terms["speed_of"] = dict(claim.speed_of)

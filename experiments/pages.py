@@ -24,6 +24,7 @@ from . import (
   _settings,
   _study_file,
 )
+from ._classes import is_instance
 from ._paper import effects
 from ._points import Point as Point
 from ._points import Results, by_point
@@ -231,7 +232,7 @@ def assess(results: Results | None, claim: Claim) -> _Assessment:
   theirs = _points.select_best(results, claim.what, claim.over or claim.of)
   base = _points.select_best(results, claim.what, claim.gap_to or claim.of)
   seeds = sorted(ours.keys() & theirs.keys() & base.keys())
-  if isinstance(claim, _claims.EqualLossClaim):
+  if is_instance(claim, _claims.EqualLossClaim):
     timed = _points.select_best(results, "virtual_s", claim.speed_of)
     seeds = [x for x in seeds if x in timed]
   if not seeds:
@@ -243,10 +244,10 @@ def assess(results: Results | None, claim: Claim) -> _Assessment:
   if claim.over is None:
     value = interval(ours.values())
     shown = _COLUMNS[claim.what][1](value.mean)
-  elif isinstance(claim, _claims.WorstSeedClaim):
+  elif is_instance(claim, _claims.WorstSeedClaim):
     gap, seed = max((100 * (ours[x] / theirs[x] - 1), x) for x in seeds)
     value, shown = interval([gap]), f"{gap:.2f}% (seed {seed})"
-  elif isinstance(claim, _claims.MedianGainClaim):
+  elif is_instance(claim, _claims.MedianGainClaim):
     seeds = [x for x in seeds if theirs[x] < base[x]]
     if not seeds:
       return _Assessment("no gain to compare with", _NO_BASELINE)
@@ -257,7 +258,7 @@ def assess(results: Results | None, claim: Claim) -> _Assessment:
   elif claim.gap_to is not None:
     if any(theirs[x] <= base[x] for x in seeds):
       return _Assessment("no gap to compare with", _NO_BASELINE)
-    if isinstance(claim, _claims.EqualLossClaim):
+    if is_instance(claim, _claims.EqualLossClaim):
       value = interval(claim.compare_times(results, x) for x in seeds)
     else:
       shares = [(ours[x] - base[x]) / (theirs[x] - base[x]) for x in seeds]
@@ -271,7 +272,7 @@ def assess(results: Results | None, claim: Claim) -> _Assessment:
 
 def _decide(claim: Claim, value: Interval) -> str:
   """Returns the verdict on a claim's measured value."""
-  if isinstance(claim, effects.Effect):
+  if is_instance(claim, effects.Effect):
     if value.n == 1:
       return _TOO_FEW
     if claim.expects_none and not value.low <= 0 <= value.high:
@@ -306,7 +307,7 @@ def _verdict(results: Results | None, claim: Claim) -> tuple[str, str]:
 
 def bound(claim: Claim) -> str:
   """The bound of a claim, in words."""
-  if isinstance(claim, effects.Effect) and claim.expects_none:
+  if is_instance(claim, effects.Effect) and claim.expects_none:
     return "no difference"
   if claim.over and claim.above >= _LARGE_GAP and claim.below == math.inf:
     return f"above {1 + claim.above / 100:g} times"
@@ -574,7 +575,7 @@ def _draw_effects(study: Study, results: Results) -> str:
     losses = (_points.select_best(results, "loss", x) for x in arms)
     return gap_percent(*losses)[:3]
 
-  claims = [x for x in study.claims if isinstance(x, effects.Effect)]
+  claims = [x for x in study.claims if is_instance(x, effects.Effect)]
   return effects.draw([(x, measure(x)) for x in claims]) if claims else ""
 
 

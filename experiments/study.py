@@ -44,6 +44,7 @@ from ddiloco.report.workdir import EVALUATIONS
 from ddiloco.types import Exit
 
 from . import _health, _inputs, _outcomes, _run_flags, _sharing
+from ._classes import is_instance
 
 GLOBAL_BATCH = 32  # sequences, of all learners together
 # Values of `Study.defaults`. The first studies were measured with a data shard
@@ -278,7 +279,7 @@ def runs(study: Study, tokens: Sequence[int], seeds: int) -> list[Run]:
       then: tuple[str, ...] = ()
       if second := keys.get("then", study.then):
         then = _told(study.config, _of_seed({**study.defaults, **second}, seed))
-      is_drawn = isinstance(keys.get("faults"), _inputs.DrawnFaults)
+      is_drawn = is_instance(keys.get("faults"), _inputs.DrawnFaults)
       kind = _RunWithDrawnFaults if is_drawn else Run
       seconds = keys.get("seconds", 0)
       planned.append(kind(labels, seed, arguments, then, seconds))
