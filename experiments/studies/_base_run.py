@@ -29,3 +29,5 @@ PAPERS_METHOD: Keys = {
   "outer.momentum": 0.7,
 }
 AVERAGE: Keys = PAPERS_METHOD | {"merge.rule": "average", OUTER_RATE: 1.2}
+# Adam trains the other tensors, with the betas that the recipe gives AdamW.
+MUON: Keys = {"inner.name": "muon", "inner.b1": 0.781, "inner.b2": 0.995}

@@ -33,6 +33,8 @@ _PAIRS = (  # an inner rate, and the outer rates with it
 _INNER_RATES = (
   ("defaults", base.DEFAULTS, (0.002, 0.004, 0.008)),
   ("data-parallel", base.DATA_PARALLEL, (0.004, 0.008, 0.016)),
+  ("DP, Muon", base.DATA_PARALLEL | base.MUON, (0.004, 0.008, 0.016)),
+  ("defaults, Muon", base.DEFAULTS | base.MUON, (0.002, 0.004, 0.008)),
 )
 _RUNS = {
   f"{rule}, inner {inner}, outer {outer}": _RULES[rule]
