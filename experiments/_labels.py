@@ -34,6 +34,10 @@ _BETAS = "tuned betas"
 
 # By study: the displayed name of an axis or a label.
 NAMES: Mapping[str, Mapping[str, str]] = {
+  "headline_1m": {
+    "8 learners, H = 24": "8 elastic learners, H = 24",
+    "8 learners, H = 12": "8 elastic learners, H = 12",
+  },
   "async_longer": _ASYNC,
   "async_momentum": _ASYNC | {"delayed, 0.3": "async, delayed momentum 0.3"},
   "compression": {

@@ -7,11 +7,10 @@ FINDINGS = """\
    parameters, they end [less than 1% behind](headline_1m.md), and closer with a
    smaller H. The gap is larger with [a smaller model](ablations.md) or
    [more learners](restarts_tuning.md).
-2. **Failures cost much less time than in data-parallel training.** In the
-   paper's elastic model, which live learners do not implement, eight learners
-   reach their loss in [about a quarter less time](headline_1m.md) than an
-   elastic job. Learners that restart [need a smaller H](restarts_tuning.md) to
-   be ahead of it.
+2. **Failures cost much less time than in data-parallel training.** If both
+   sides restart, 16 learners with H = 12 reach the same loss in
+   [a sixth of the time](headline_1m.md). To be ahead of an elastic job too,
+   they [need that small H](restarts_tuning.md).
 3. **[One plot](ablations.md) has the paper's ablations**, as far as they have
    been run.
 4. **Slow links cost learners far less speed than data-parallel training.** That

@@ -68,7 +68,7 @@ QUICK_NOTE = (
 # its raw results are kept.
 _OLDEST_VERSION = (0, 7, 0)
 # These keep their pages, which name the release, until they are measured again.
-_KEPT = "geo", "headline_1m", "smollm2"
+_KEPT = "geo", "smollm2"
 _COLUMNS: dict[str, tuple[str, Callable[[float], str]]] = {
   "loss": ("loss", "{:.4f}".format),
   "loss_per_token": ("loss per token", "{:.4f}".format),

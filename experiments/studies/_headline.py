@@ -28,6 +28,11 @@ class _RestartingJobClaim(EqualLossClaim):
     return {"run": _RESTARTING_JOB}
 
 
+def _make_elastic_claim(ours: str) -> EqualLossClaim:
+  claim = make_time_claim(ours, _ELASTIC_JOB, DATA_PARALLEL)
+  return claim._replace(text=claim.text.replace("learners", "elastic learners"))
+
+
 _SOONER = make_time_claim(_RESTARTING, _ELASTIC_JOB, DATA_PARALLEL)
 CLAIMS = (
   _RestartingJobClaim(*_SOONER)._replace(
@@ -37,6 +42,6 @@ CLAIMS = (
   loss_over("run", _RESTARTING, DATA_PARALLEL, below=1),
   loss_over("run", _H_24, DATA_PARALLEL, below=1),
   loss_over("run", _H_12, DATA_PARALLEL, below=0.5),
-  make_time_claim(_H_24, _ELASTIC_JOB, DATA_PARALLEL),
-  make_time_claim(_H_12, _ELASTIC_JOB, DATA_PARALLEL),
+  _make_elastic_claim(_H_24),
+  _make_elastic_claim(_H_12),
 )

@@ -15,6 +15,9 @@ tuned at this size. This seed serves only for tuning.
 These are the best rates, with one exception. The average keeps RDA's inner
 rate, so that only the outer step differs, although 0.004 ends 0.2% lower. Other
 numbers of learners, models and lengths were not tuned.
+
+The runs with Muon have the same rates and its default momentum. Their search is
+incomplete: the best data-parallel ("DP") rate is the highest one tried.
 """
 
 from . import _base_run as base
@@ -33,8 +36,8 @@ _PAIRS = (  # an inner rate, and the outer rates with it
 _INNER_RATES = (
   ("defaults", base.DEFAULTS, (0.002, 0.004, 0.008)),
   ("data-parallel", base.DATA_PARALLEL, (0.004, 0.008, 0.016)),
-  ("DP, Muon", base.DATA_PARALLEL | base.MUON, (0.004, 0.008, 0.016)),
-  ("defaults, Muon", base.DEFAULTS | base.MUON, (0.002, 0.004, 0.008)),
+  ("DP, Muon", base.DATA_PARALLEL | base.MUON, (0.004, 0.008, 0.016, 0.032)),
+  ("defaults, Muon", base.DEFAULTS | base.MUON, (0.002, 0.004, 0.008, 0.016)),
 )
 _RUNS = {
   f"{rule}, inner {inner}, outer {outer}": _RULES[rule]

@@ -1,36 +1,34 @@
-"""Do eight learners match data-parallel training at 1 M parameters?
+"""How soon do 1 M parameters reach a loss while chips fail?
 
-With H = 12 they do, within 0.5%. With H = 24, each seed ends within 1%, but the
-confidence interval reaches 1.1%. They reach their loss sooner than an elastic
-job. All runs use AdamW and float32, and only the learners have a spectral step.
+Sixteen learners that restart after each failure match the loss of data-parallel
+training. They take a sixth of the time of a job that restarts too, and on
+average less than an elastic job. All runs use AdamW and float32, and only the
+learners have a spectral step. [Muon](ablations_tuning.md) is a better baseline.
 
 The model trains on 20 tokens for each parameter, which is 1.8 passes over the
-speeches. The learners have this release's defaults and the recipe. They lose
-slices as `ddiloco goodput` simulates for 1.2 M chips in 32 slices, for all but
-about the last 5% of their work. That failure model was fitted to the paper's
-Table 1. The baseline has no failures, and pays nothing to synchronize.
+speeches. Slices fail as `ddiloco goodput` simulates for 1.2 M chips in 32
+slices, during about 95% of the work. That failure model was fitted to the
+paper's Table 1. No data-parallel job pays to synchronize.
 
-This is the paper's elastic model, in which a learner continues on fewer slices.
-A live learner cannot do that, and restarts instead.
+- **Restarting learners** are killed, and start again 120 s after their slice is
+  back. They have the recipe, and [a tuned number and H](restarts_tuning.md).
+- **The restarting job** pauses for as long, and loses no work. So it has the
+  loss of "data-parallel", which has no failures, and only its time is measured.
+- **Elastic learners** continue on fewer slices. That is the paper's model, and
+  a live learner cannot do it.
+- **The elastic job** does the same. It has about their time, so its schedule
+  ends after two thirds of the tokens. We assume that all tokens would give it
+  the loss of "data-parallel". The tokens that a job needs for another loss
+  follow the line through these two runs, on a logarithmic scale.
 
 Both sides decay their learning rate linearly. Their rates and batch come from
 the study `headline_1m_tuning`, which has half the width, another seed and the
 same grid on both sides. Its best rates are halved here, and its batch is
-doubled; that transfer was not tested. A run takes about an hour of one core.
+doubled; that transfer was not tested. A run takes up to 90 minutes of one core.
 
-The elastic job has the same failure rate and about the learners' time, in which
-it trains on two thirds of the tokens. Its schedule ends there. We assume that
-it would reach the baseline's loss with all tokens. Its time to the learners'
-loss is interpolated between these two runs, on a logarithmic scale.
-
-The restarting runs have the failures and the best settings of
-[restarts_tuning](restarts_tuning.md). The restarting job only pauses, which
-does not change its loss, so only its time is simulated. These two runs have no
-published results yet.
-
-The other runs were made with 0.6.0; shortened to at most 300,000 tokens, three
-of them have exactly the same loss with 0.7.0. The goodput of the elastic runs
-is calculated from their tokens and time.
+The runs without restarts were made with 0.6.0; shortened to at most 300,000
+tokens, three of them have exactly the same loss with 0.7.0. The goodput of the
+elastic runs is calculated from their tokens and time.
 """
 
 from ..study import Study
