@@ -9,8 +9,8 @@ FINDINGS = """\
    [more learners](restarts_tuning.md).
 2. **Failures cost much less time than in data-parallel training.** If both
    sides restart, 16 learners with H = 12 reach the same loss in
-   [a sixth of the time](headline_1m.md). To be ahead of an elastic job too,
-   they [need that small H](restarts_tuning.md).
+   [about a sixth of the time](headline_1m.md). Their lead over an elastic job
+   is within the noise.
 3. **[One plot](ablations.md) has the paper's ablations**, as far as they have
    been run.
 4. **Slow links cost learners far less speed than data-parallel training.** That

@@ -16,8 +16,9 @@ These are the best rates, with one exception. The average keeps RDA's inner
 rate, so that only the outer step differs, although 0.004 ends 0.2% lower. Other
 numbers of learners, models and lengths were not tuned.
 
-The runs with Muon have the same rates and its default momentum. Their search is
-incomplete: the best data-parallel ("DP") rate is the highest one tried.
+At its best rate, Muon lowers the data-parallel ("DP") loss by 1.7%, but raises
+that of learners with the defaults by 0.7%. Their gap grows from 0.8% to 3.2%.
+Its momentum is 0.95, and AdamW's 0.781 does not help the learners.
 """
 
 from . import _base_run as base
@@ -33,11 +34,14 @@ _PAIRS = (  # an inner rate, and the outer rates with it
   ("average", 0.002, (0.6, 0.85, 1.2, 1.7)),
   ("average", 0.004, (0.85,)),
 )
+_LOW_MOMENTUM = base.MUON | {"inner.momentum": base.MUON["inner.b1"]}
 _INNER_RATES = (
   ("defaults", base.DEFAULTS, (0.002, 0.004, 0.008)),
   ("data-parallel", base.DATA_PARALLEL, (0.004, 0.008, 0.016)),
   ("DP, Muon", base.DATA_PARALLEL | base.MUON, (0.004, 0.008, 0.016, 0.032)),
-  ("defaults, Muon", base.DEFAULTS | base.MUON, (0.002, 0.004, 0.008, 0.016)),
+  ("defaults, Muon", base.DEFAULTS | base.MUON, (0.002, 0.004, 0.008)),
+  ("defaults, Muon 0.781", base.DEFAULTS | _LOW_MOMENTUM, (0.004,)),
+  ("DP, Muon 0.781", base.DATA_PARALLEL | _LOW_MOMENTUM, (0.016,)),
 )
 _RUNS = {
   f"{rule}, inner {inner}, outer {outer}": _RULES[rule]

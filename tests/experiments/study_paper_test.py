@@ -175,21 +175,30 @@ def test_paper_runs_its_studies_and_continues_where_it_was(tmp_path):
   assert run["lost_steps"] == 0
 
 
-@pytest.mark.parametrize("interval", [24, 12])
-def test_the_stated_time_to_equal_loss_follows_from_the_runs(interval):
+@pytest.mark.parametrize(
+  "ours, theirs",
+  [
+    ("16 restarting learners, H = 12", "restarting data-parallel"),
+    ("16 restarting learners, H = 12", "elastic data-parallel"),
+    ("8 learners, H = 24", "elastic data-parallel"),
+    ("8 learners, H = 12", "elastic data-parallel"),
+  ],
+)
+def test_the_stated_time_to_equal_loss_follows_from_the_runs(ours, theirs):
   runs = {
     (run["labels"]["run"], run["seed"]): run
     for run in pages.published("headline_1m")["runs"]
   }
   saved = []
   for seed in list_seeds("headline_1m"):
-    learners = runs[f"8 learners, H = {interval}", seed]
+    learners, job = runs[ours, seed], runs[theirs, seed]
     elastic = runs["elastic data-parallel", seed]
     baseline = runs["data-parallel", seed]
     gained = elastic["loss"] - learners["loss"]
     share = gained / (elastic["loss"] - baseline["loss"])
     longer = (baseline["tokens"] / elastic["tokens"]) ** share
-    ratio = learners["virtual_s"] / (elastic["virtual_s"] * longer)
+    job_s = job["virtual_s"] * longer * elastic["tokens"] / job["tokens"]
+    ratio = learners["virtual_s"] / job_s
     saved.append(100 * (1 - ratio))
   assert len(saved) == 3
   error = 4.303 * statistics.stdev(saved) / 3**0.5  # Student's t for 95%
