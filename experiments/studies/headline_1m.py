@@ -1,9 +1,10 @@
-"""How soon do 1 M parameters reach a loss while chips fail?
+"""How much time do chip failures cost at 1 M parameters?
 
 Sixteen learners that restart after each failure match the loss of data-parallel
 training, in about a sixth of the time of a job that restarts too. Their lead
-over an elastic job is within the noise. All runs use AdamW and float32, and
-only learners have a spectral step. [Muon](ablations_tuning.md) may undo a lead.
+over an elastic job is within the noise. All runs use float32 and AdamW, and
+only learners have a spectral step. [Muon](ablations_tuning.md) is a stronger
+baseline for a smaller model.
 
 The model trains on 20 tokens for each parameter, which is 1.8 passes over the
 speeches. Slices fail as `ddiloco goodput` simulates for 1.2 M chips in 32
