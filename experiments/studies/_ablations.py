@@ -6,6 +6,8 @@ from ._base_run import (
   AVERAGE,
   DATA_PARALLEL,
   DEFAULTS,
+  INNER_RATE,
+  MUON,
   PAPERS_METHOD,
   TOKENS,
 )
@@ -53,6 +55,7 @@ _TOP_K = {
   "codec.block_size": 4096,
   "codec.error_feedback": True,
 }
+_DP_MUON = {INNER_RATE: 0.016, "inner.momentum": 0.781}
 
 
 def make_scheduled_runs(tokens: int) -> dict[str, Keys]:
@@ -71,6 +74,8 @@ RUNS: dict[str, Keys] = {
   "base": PAPERS_METHOD,
   "DP": DATA_PARALLEL,
   "defaults": DEFAULTS,
+  "DP, Muon": DATA_PARALLEL | MUON | _DP_MUON,
+  "defaults, Muon": DEFAULTS | MUON,
   "failures": _FAILING,
   "DP, failures": _ELASTIC,
   "experts, failures": _FAILING | _EXPERTS,
@@ -126,4 +131,8 @@ EFFECTS = (
   contrast("Table 12", "long", "DP, long", *_SAME),
   contrast("ddiloco", "top-k", "base", HIGHER, _OURS("higher")),
   contrast("ddiloco", "defaults", "base", LOWER, _OURS("lower")),
+  contrast("ddiloco", "defaults", "DP", HIGHER, _OURS("higher")),
+  contrast("ddiloco", "DP, Muon", "DP", LOWER, _OURS("lower")),
+  contrast("ddiloco", "defaults, Muon", "defaults", HIGHER, _OURS("higher")),
+  contrast("ddiloco", "defaults, Muon", "DP, Muon", HIGHER, _OURS("higher")),
 )

@@ -11,6 +11,8 @@ tuned at this size. This seed serves only for tuning.
 | average | 0.002 | 1.2 |
 | defaults | 0.004 | the recipe's |
 | data-parallel | 0.008 | |
+| defaults, Muon | 0.004 | the recipe's |
+| data-parallel, Muon | 0.016 | |
 
 These are the best rates, with one exception. The average keeps RDA's inner
 rate, so that only the outer step differs, although 0.004 ends 0.2% lower. Other
