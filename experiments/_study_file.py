@@ -12,6 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 from ddiloco import _shipped
 from ddiloco.config.schema import did_you_mean
 
+from ._classes import is_instance
 from .study import Labels, Run, Study
 
 _MODULE = "_ddiloco_study_file"
@@ -40,8 +41,7 @@ def load(name: str) -> tuple[Study, str]:
     )
   module = _execute(name, path)
   given = getattr(module, "STUDY", None)
-  # This folder has two import names, so there are two classes named Study.
-  if given is None or getattr(given, "_fields", None) != Study._fields:
+  if not is_instance(given, Study):
     found = "no STUDY" if given is None else f"a STUDY of {type(given)}"
     raise ValueError(
       f"{name} has {found}. It must set STUDY = Study(...), after `{_IMPORT}`."
