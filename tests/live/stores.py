@@ -69,6 +69,11 @@ def within_object(handler):
 
 objects.download = within_object(objects.download)
 
+# At every write it serializes all buckets' metadata, which only a restart reads.
+# Each test would then be slower than the one before.
+from gcp_storage_emulator.storage import Storage
+Storage._write_config_to_file = lambda self: None
+
 from gcp_storage_emulator.server import create_server  # takes these handlers
 server = create_server("127.0.0.1", 0, in_memory=True)
 server.start()
