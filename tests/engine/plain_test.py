@@ -177,7 +177,11 @@ def test_the_papers_settings_agree_with_the_engine(tmp_path):
 @pytest.mark.parametrize(
   "old, new, where",
   [
-    ("x.tokens * x.tokens / x.steps", "x.tokens", "version"),
+    (
+      "c_steps).\n    weights = [x.tokens * x.tokens / x.steps",
+      "c_steps).\n    weights = [x.tokens",
+      "version",
+    ),
     ("work = work + merged.gradient[k]", "pass", "update"),  # counted twice
     ("self.steps[p] -= merged.steps", "pass", "update"),
     ("(gradient + mu * self.momentum[k])", "self.momentum[k]", "version"),
