@@ -22,6 +22,7 @@ class Evaluated(Regression):
     options = config.options if learner == 1 else {}
     super().__init__(learner or 0, nan_at=options.get("nan_at"))
     self._spike_at = options.get("spike_at", -1)
+    self._spike_from = options.get("spike_from", float("inf"))
     self._interrupt_at = config.options.get("interrupt_at", 0)
     self._steps = 0
 
@@ -34,7 +35,7 @@ class Evaluated(Regression):
     if self._steps == self._interrupt_at:
       signal.raise_signal(signal.SIGINT)
     state, metrics = super().step(state, batch, clock)
-    if self._steps == self._spike_at:
+    if self._steps == self._spike_at or self._steps >= self._spike_from:
       params = jax.tree.map(lambda x: x + 1000.0, self.params(state))
       state = self.with_params(state, params)
     return state, metrics

@@ -111,10 +111,10 @@ def test_merged_updates_have_their_learners_figures(run):
   assert all(x["loss"] > 0 for x in rows if x["merged"])
 
 
-def train_with_spike(workdir, step):
-  """Returns the updates and warnings of a run whose learner 1 jumps once."""
+def train_with_spike(workdir, **options):
+  """Returns the updates and warnings of a run whose learner 1 jumps."""
   config = make_config(learners={"count": 3, "slowdown": (1.0,)})
-  config = dataclasses.replace(config, options={"spike_at": step})
+  config = dataclasses.replace(config, options=options)
   rows = read_updates(runs.train(workdir, config, seed=1), workdir)
   largest = max(rows, key=lambda x: x["norm"] or 0)
   assert largest["learner"] == 1
@@ -127,7 +127,7 @@ def train_with_spike(workdir, step):
 
 @pytest.mark.soak
 def test_a_learner_that_computes_garbage_is_named(tmp_path):
-  rows, warnings = train_with_spike(tmp_path, 24)
+  rows, warnings = train_with_spike(tmp_path, spike_from=24)
   assert {x["learner"] for x in rows if x["refusal"] == "outlier"} == {1}
   (named,) = [x for x in warnings if "refused as outliers" in x]
   assert named.startswith("learner 1 was told to restart")
@@ -136,11 +136,14 @@ def test_a_learner_that_computes_garbage_is_named(tmp_path):
 
 @pytest.mark.soak
 def test_a_warning_gives_the_largest_excess_of_limited_updates(tmp_path):
-  # The merged model replaces this jump before the learner's probe has ended.
-  rows, warnings = train_with_spike(tmp_path, 25)
-  assert not [x for x in rows if x["refusal"] == "outlier"]
+  # The learner drops this jump with one update of each of its three fragments.
+  rows, warnings = train_with_spike(tmp_path, spike_at=25)
+  refused = [x for x in rows if x["refusal"] == "outlier"]
+  assert [(x["learner"], x["round"]) for x in refused] == [
+    (1, t) for t in (25, 26, 27)
+  ]
   (named,) = [x for x in warnings if "as large as expected" in x]
-  assert named.startswith("learner 1 had 8 of its 60 updates scaled down")
+  assert named.startswith("learner 1 had 3 of its 60 updates scaled down")
   (excess,) = re.findall(r"([\d,.]+) times as large", named)
   assert float(excess.replace(",", "")) > 100_000
 
