@@ -58,14 +58,19 @@ def replayed(workdir, *flags):
   return told
 
 
-def replay_to_the_end(workdir):
-  """Replays every commit, and returns the last round.
+def list_rounds(workdir, after=0):
+  """Returns the rounds of the stored commits that follow this round.
 
   On a busy machine commits are slow, so a live run may have grouped its rounds.
   """
   names = (path.name for path in (workdir / "exchange/commit").iterdir())
-  rounds = [int(name) for name in names if name.isdigit() and int(name)]
-  assert replayed(workdir)["commits"] == len(rounds)
+  return [int(name) for name in names if name.isdigit() and int(name) > after]
+
+
+def replay_to_the_end(workdir, *flags, after=0):
+  """Replays every commit, and returns the last round."""
+  rounds = list_rounds(workdir, after)
+  assert replayed(workdir, *flags)["commits"] == len(rounds)
   return max(rounds)
 
 

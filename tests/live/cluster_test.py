@@ -11,7 +11,7 @@ from ddiloco.live import cluster as cluster_lib
 from ddiloco.live.children import Child
 from ddiloco.live.cluster import Need, Node, find_room
 from ddiloco.types import Exit
-from tests.launch.commands import replayed
+from tests.launch.commands import replay_to_the_end
 from tests.live import processes
 from tests.live.island_test import SETTINGS
 from tests.live.processes import wait_for
@@ -115,7 +115,7 @@ def test_a_node_is_killed_and_its_roles_go_on_elsewhere(cluster, tmp_path):
   # Perhaps it was sent to the lost node once more before Ray knew.
   *lost, last = exits(workdir)
   assert lost and last == Exit.OK
-  assert replayed(workdir, "--decisions_only")["commits"] == 100
+  assert replay_to_the_end(workdir, "--decisions_only") == 200
 
 
 def exits(workdir):

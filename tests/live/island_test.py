@@ -13,7 +13,12 @@ from ddiloco.config import ConfigError
 from ddiloco.live import island
 from ddiloco.live._hosts import follower
 from ddiloco.types import Exit
-from tests.launch.commands import assert_user_error, launch, replayed
+from tests.launch.commands import (
+  assert_user_error,
+  launch,
+  replay_to_the_end,
+  replayed,
+)
 from tests.live import processes, stores
 from tests.live.live_run_test import Evidence
 from tests.live.processes import ROOT, STOP_DEADLINE_S, environment, wait_for
@@ -213,7 +218,7 @@ def test_a_snapshot_of_all_its_processes_and_steps_down(tmp_path):
     assert again.finish() == Exit.OK, again.explain()
   log = (new / "logs/learner-0.log").read_text()
   assert "continues from the snapshot of round 60, at step" in log
-  assert replayed(new, "--decisions_only")["commits"] == 15
+  assert replay_to_the_end(new, "--decisions_only", after=60) == 90
 
 
 SLURM = {"SLURM_JOB_ID": "7", "SLURM_STEP_NODELIST": "localhost"}

@@ -9,6 +9,7 @@ from tests.launch.commands import (
   contents,
   done,
   launch,
+  list_rounds,
   replayed,
 )
 from tests.live.processes import environment, live_flags
@@ -61,4 +62,4 @@ def test_a_run_is_restored_with_one_learner_more(tmp_path, monkeypatch):
   assert sentence in summary["story"]
   assert warnings(summary) == []
   result = replayed(new, sealed)
-  assert (result["commits"], result["lives"]) == (90 - t, 4)
+  assert (result["commits"], result["lives"]) == (len(list_rounds(new, t)), 4)
