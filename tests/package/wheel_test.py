@@ -132,7 +132,8 @@ def test_a_loop_joins(installed, home):
 def test_studies_are_listed_and_run(installed, home):
   command = installed.with_name("ddiloco")
   listed = run(home, command, "study", "--list")
-  assert "\npaper_merge_rule: " in listed and "  holds  " in listed
+  assert "\nheadline_1m: " in listed and "  holds  " in listed
+  assert " paper_merge_rule," in listed  # It has no page, but can be run.
   assert "needs a checkout" in run(home, command, "study", "--publish", code=1)
   short = ("--seeds=1", "--tokens=60000", "--jobs=2", "--output=runs/study")
   run(home, command, "study", "parity", *short)
