@@ -74,6 +74,10 @@ objects.download = within_object(objects.download)
 from gcp_storage_emulator.storage import Storage
 Storage._write_config_to_file = lambda self: None
 
+# With a backlog of five, parallel requests are dropped and wait for TCP's retry.
+from http.server import HTTPServer
+HTTPServer.request_queue_size = 1024
+
 from gcp_storage_emulator.server import create_server  # takes these handlers
 server = create_server("127.0.0.1", 0, in_memory=True)
 server.start()
