@@ -30,6 +30,8 @@ def test_a_step_has_scopes_and_no_needless_barrier(
     assert re.search(rf"\b{scope}\)*/\w+\"", text), scope
 
 
+# jaxlib 0.12 warns when it reads an event, and aborts if the warning is raised.
+@pytest.mark.filterwarnings("ignore:builtin type event_stats has no __module__")
 def test_a_profile_numbers_the_steps(tmp_path):
   config = make_config()
   model = loading.load_model(config, 0, "")
