@@ -2,7 +2,7 @@
 
 import collections
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from ddiloco import config as config_lib
@@ -93,16 +93,23 @@ def simulate(cell: Cell, seed: int = 0) -> Result:
   return measure([x for t, x in world.commits.items() if t >= first], cell)
 
 
+def compute_shares(
+  commits: Sequence[Commit], steps: Mapping[int, int], cell: Cell
+) -> tuple[float, ...]:
+  """Returns the share of each learner's `steps` that these commits merge."""
+  merged = collections.Counter[int]()
+  for commit in commits:
+    for item in commit.counted:
+      merged[item.learner] += sum(x.steps for x in item.contributions)
+  return tuple(merged[m] / cell.fragments / max(n, 1) for m, n in steps.items())
+
+
 def measure(commits: Sequence[Commit], cell: Cell) -> Result:
   """Measures what happened from the first of these commits to the last."""
   first, last = commits[0], commits[-1]
-  merged = collections.Counter[int]()
-  for commit in commits[1:]:
-    for item in commit.counted:
-      merged[item.learner] += sum(x.steps for x in item.contributions)
   pairs = zip(first.progress, last.progress, strict=True)
   steps = {new.learner: new.steps - old.steps for old, new in pairs}
   return Result(
-    tuple(merged[m] / cell.fragments / max(n, 1) for m, n in steps.items()),
+    compute_shares(commits[1:], steps, cell),
     max(steps.values()) * cell.interval / (last.round - first.round),
   )

@@ -23,14 +23,18 @@ _JOIN_S = 600
 
 
 def measure(cell: cells.Cell, folder: pathlib.Path) -> cells.Result:
-  """Runs a thread for each learner, whose steps sleep and add noise."""
+  """Runs a thread for each learner, whose steps sleep and add noise.
+
+  The shares cover the whole run. H is measured after the pace has settled.
+  """
   first = _SETTLING_INTERVALS * cell.interval
   last = first + _MEASURED_INTERVALS * cell.interval
   joined = threading.Barrier(cell.learners, timeout=_JOIN_S)
 
-  def train(learner: int, url: str) -> None:
+  def train(learner: int, url: str) -> int:
     rng = np.random.default_rng(learner)
     params = [np.zeros(256, np.float32) for _ in range(cell.fragments)]
+    steps = 0
     with ddiloco.join(
       url,
       params,
@@ -44,6 +48,8 @@ def measure(cell: cells.Cell, folder: pathlib.Path) -> cells.Result:
         time.sleep(cell.step_s)
         change = rng.standard_normal(256, np.float32) / 100
         params = island.step([x + change for x in params], tokens=1)
+        steps += 1
+    return steps
 
   inherited = {k: x for k, x in os.environ.items() if not k.startswith("AWS_")}
   with (
@@ -52,11 +58,15 @@ def measure(cell: cells.Cell, folder: pathlib.Path) -> cells.Result:
     concurrent.futures.ThreadPoolExecutor(cell.learners) as pool,
   ):
     url = server.url(store.open_port("all", ScaledLink(cell.request_s / 2)))
-    for future in [pool.submit(train, m, url) for m in range(cell.learners)]:
-      future.result()
+    futures = [pool.submit(train, m, url) for m in range(cell.learners)]
+    steps = {m: future.result() for m, future in enumerate(futures)}
   commits = [
     messages.decode(messages.Commit, parts.unframe(item.data))
     for item in store.written
-    if first <= (keys.commit_round(item.name) or 0) <= last
+    if keys.commit_round(item.name)
   ]
-  return cells.measure(commits, cell)
+  settled = [x for x in commits if first <= x.round <= last]
+  return cells.Result(
+    cells.compute_shares(commits, steps, cell),
+    cells.measure(settled, cell).interval,
+  )

@@ -145,3 +145,4 @@ def test_joined_loops_keep_their_work_on_a_delaying_s3_server(tmp_path):
 
   result = live.measure(BUCKET, tmp_path)
   assert min(result.shares) >= 0.9 and result.interval < 30
+  assert max(result.shares) <= 1
