@@ -7,8 +7,8 @@ ddiloco's own learner ("launched"), and by that script's loop through
 `ddiloco.join` ("joined"). Both have one round for each step. The steps run on
 one core, and the exchange's threads and the syncer run on the other. The rows
 with a share of commits time 144 steps, which begin 24 steps after the first
-commit. Where that share is low, the syncer did not keep up, and the row
-understates the cost.
+commit. Where that share is low, rounds were grouped or the syncer did not keep
+up, so the row may understate the cost.
 
 Every figure is a ratio, and 1 means no overhead. On a shared machine, two
 measurements of the same work can differ by 10%, so the benchmark uses three

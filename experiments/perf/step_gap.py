@@ -16,9 +16,8 @@ latency and its time for commits and updates are not included.
 
 A second run has one process, steps of 10 ms and the default 24 fragments. Its
 idle time is the share by which the steps take longer than that. The cause is
-the host's work for a round after every step: 11 ms of CPU time in the learner
-and 9 ms in the syncer, which share two logical CPUs. With
-`sync.num_fragments=4` it is 9%.
+the work for a round after every step, in the learner and in the syncer, which
+share two logical CPUs. A smaller `sync.num_fragments` reduces it.
 """
 
 import pathlib
