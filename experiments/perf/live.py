@@ -117,8 +117,9 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
   keys += ["eval.sequences=1", "eval.batch_size=1"]
   large = run(workdir, 24 * _INTERVALS, *keys)
   summary = json.loads((workdir / "summary.json").read_text())
-  first = (workdir / "exchange/state").glob("000000000.*.params")
-  size = sum(path.stat().st_size for path in first)
+  done = run_lib.load(open_exchange(exchange_url(workdir, "")), workdir)
+  _, downloaded = done.traffic()
+  size = downloaded[0]  # The store may have deleted these first versions.
   held = min(large["learner 0"][1]) - min(small["learner 0"][1])
   name = "copies of the model in a learner"
   title = "a learner's memory, in model copies"
