@@ -40,7 +40,7 @@ class Cell:
 
 
 class Result(NamedTuple):
-  """What a run has reached, once its pace has settled."""
+  """How much work a run has merged, and how often."""
 
   shares: tuple[float, ...]  # of each learner's tokens that were merged
   interval: float  # the real H

@@ -119,7 +119,7 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
   summary = json.loads((workdir / "summary.json").read_text())
   done = run_lib.load(open_exchange(exchange_url(workdir, "")), workdir)
   _, downloaded = done.traffic()
-  size = downloaded[0]  # The store may have deleted these first versions.
+  size = downloaded[0]  # In round 0, the learner downloads the whole model.
   held = min(large["learner 0"][1]) - min(small["learner 0"][1])
   name = "copies of the model in a learner"
   title = "a learner's memory, in model copies"

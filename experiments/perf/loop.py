@@ -4,7 +4,7 @@
 
 The model of `experiments/own_loop/flax_loop.py` is trained in two ways: by
 ddiloco's own learner ("launched"), and by that script's loop through
-`ddiloco.join` ("joined"). Both have one round for each step. The steps run on
+`ddiloco.join` ("joined"). Both aim at a round for each step. The steps run on
 one core, and the exchange's threads and the syncer run on the other. The rows
 with a share of commits time 144 steps, which begin 24 steps after the first
 commit. Where that share is low, rounds were grouped or the syncer did not keep
