@@ -102,6 +102,8 @@ def _judge_limited(conduct: Conduct, t: int, interval: int) -> Finding | None:
     f"{_CAUSES} The guard works best if each step reports its loss and its "
     "learning rate. If such updates are intended, raise sync.peer_factor."
   )
+  if conduct.outvoted_round:
+    text += " An update that is scaled to almost nothing counts as refused."
   current = conduct.outvoted_round >= max(t - interval, 1)
   return Finding(m, "limited", text, current)
 
