@@ -72,11 +72,21 @@ def start_s(workdir: pathlib.Path) -> float:
   return (Journal(workdir).lines("ready")[0]["unix_ns"] - begun_ns) / 1e9
 
 
+def _load_run(workdir: pathlib.Path) -> run_lib.Run:
+  return run_lib.load(open_exchange(exchange_url(workdir, "")), workdir)
+
+
+def _read_model_bytes(workdir: pathlib.Path) -> int:
+  """Returns the first download of a run's only learner: the float32 model."""
+  _, downloaded = _load_run(workdir).traffic()
+  return downloaded[0]
+
+
 def _check_quickstart(workdir: pathlib.Path) -> Iterator[Target]:
   """A finished run's loss, and whether a killed learner was merged again."""
   try:
     loss = json.loads((workdir / "summary.json").read_text())["eval"]["loss"]
-    done = run_lib.load(open_exchange(exchange_url(workdir, "")), workdir)
+    done = _load_run(workdir)
   except (OSError, ValueError) as error:
     raise app.UsageError(f"--quickstart is no finished run: {error}") from error
   if loss is None:
@@ -117,9 +127,7 @@ def measure(folder: pathlib.Path) -> Iterator[Target]:
   keys += ["eval.sequences=1", "eval.batch_size=1"]
   large = run(workdir, 24 * _INTERVALS, *keys)
   summary = json.loads((workdir / "summary.json").read_text())
-  done = run_lib.load(open_exchange(exchange_url(workdir, "")), workdir)
-  _, downloaded = done.traffic()
-  size = downloaded[0]  # In round 0, the learner downloads the whole model.
+  size = _read_model_bytes(workdir)
   held = min(large["learner 0"][1]) - min(small["learner 0"][1])
   name = "copies of the model in a learner"
   title = "a learner's memory, in model copies"

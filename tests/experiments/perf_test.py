@@ -36,3 +36,18 @@ def test_the_page_is_of_the_results_and_a_second_shard_keeps_up():
   said = subprocess.check_output([sys.executable, "-c", PROGRAM], cwd=ROOT)
   one, two = map(float, said.split())
   assert one < 0.8 and two > 0.9
+
+
+@pytest.mark.soak
+def test_the_model_size_is_known_after_its_first_versions_are_deleted(tmp_path):
+  program = """
+import pathlib, sys, jax, ddiloco
+from experiments.perf import live
+workdir = pathlib.Path(sys.argv[1])
+live.run(workdir, 120, "learners.count=1", "codec.down=none")
+assert not list(workdir.glob("exchange/state/000000000.*.params"))
+size = sum(x.nbytes for x in jax.tree.leaves(ddiloco.load_params(workdir)))
+assert live._read_model_bytes(workdir) == size
+"""
+  command = [sys.executable, "-c", program, tmp_path / "run"]
+  subprocess.run(command, cwd=ROOT, check=True)
