@@ -50,7 +50,8 @@ class Progress:
     self._workdir = workdir
     self._console = Console(stderr=True)
     self._begun_s = self._line_s = time.monotonic()
-    self._losses, self._losses_s = LossTracker(workdir), self._begun_s
+    self._losses = LossTracker(workdir, config.sync.interval_steps)
+    self._losses_s = self._begun_s
     self._said: set[tuple[str, int | None]] = set()  # problems that still hold
     self._said_starting = False
     self._live: Live | None = None

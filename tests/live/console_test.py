@@ -4,6 +4,7 @@ import dataclasses
 import io
 import time
 
+import numpy as np
 import pytest
 import rich.console
 from msgspec.structs import replace
@@ -394,3 +395,34 @@ def test_closing_rounds_do_not_turn_one_hard_batch_into_a_jump(
       clock[0] += 5
       progress.update(View(commit=commit, commit_s=1e9))
   assert "warning" not in capsys.readouterr().err
+
+
+def report_mean_losses(children, tmp_path, clock, step_losses, every):
+  """Shows commits whose losses are the means of the last 24 steps."""
+  sync = {"num_fragments": 24, "interval_steps": 24}
+  with Progress(tiny_config("x", sync=sync), children, tmp_path) as progress:
+    for t in range(1, len(step_losses), every):
+      loss = step_losses[max(t - 24, 0) : t].mean()
+      health = Health(learners=(Conduct(0, t, loss=round(loss * 1e6)),))
+      clock[0] += 5
+      progress.update(View(commit=make_commit(t, health=health), commit_s=1e9))
+
+
+@pytest.mark.parametrize("every", [1, 4])
+def test_the_moving_mean_of_a_flat_noisy_loss_gets_no_warning(
+  children, tmp_path, clock, capsys, every
+):
+  for seed in range(10):
+    values = np.random.default_rng(seed).normal(3, 0.3, 150)
+    report_mean_losses(children, tmp_path, clock, values, every)
+  assert capsys.readouterr().err.count("warning") == 0
+
+
+@pytest.mark.parametrize("every", [1, 4])
+def test_a_jump_in_the_moving_mean_of_a_noisy_loss_gets_a_warning(
+  children, tmp_path, clock, capsys, every
+):
+  values = np.random.default_rng(0).normal(3, 0.3, 300)
+  values[200:] += 1
+  report_mean_losses(children, tmp_path, clock, values, every)
+  assert capsys.readouterr().err.count("loss of learner 0 jumped") == 1

@@ -35,7 +35,8 @@ class _Curve:
 class LossTracker:
   """Checks the held-out losses in a workdir, and the losses in commits."""
 
-  def __init__(self, workdir: pathlib.Path) -> None:
+  def __init__(self, workdir: pathlib.Path, interval: int) -> None:
+    self._interval = interval  # the rounds over which a commit's loss is a mean
     self._path = workdir / EVALUATIONS
     self._size = 0  # of that file, when it was last read
     self._has_held_out = False
@@ -64,8 +65,8 @@ class LossTracker:
     if self._has_held_out:
       return []
     curves = {
-      m: losses.check_training(m, curve.rounds, curve.losses)
-      for m, curve in self._curves.items()
+      m: losses.check_training(m, x.rounds, x.losses, window=self._interval)
+      for m, x in self._curves.items()
     }
     texts = []
     for m, found in losses.combine(curves).items():

@@ -98,12 +98,15 @@ def check_training(
   unit: str = "round",
   *,
   averaged: bool = False,
+  window: int = 0,
 ) -> list[LossWarning]:
   """Returns the warnings for one learner's losses, which are in order.
 
   It compares the medians of stretches, so one hard batch is no jump, unless the
   losses are `averaged` over many steps already. Values that are not finite are
   left out, because a program need not report a loss.
+
+  If each loss is a moving mean, `window` is the number of places that it spans.
   """
   values = np.asarray(losses, np.float64)
   known = np.isfinite(values)
@@ -117,12 +120,16 @@ def check_training(
   stretches = values[: count * length].reshape(count, length)
   # The median distance of two normal samples is about one standard deviation.
   scatter = float(np.median(np.abs(np.diff(values))))
+  # Means that share steps differ less, and fewer of them are independent.
+  overlap = max(window / max(float(np.median(np.diff(where))), 1), 1)
+  scatter *= math.sqrt(overlap)
+  independent = max(length / overlap, 1)
   curve = _Curve(
     name=f"the training loss of learner {learner}",
     unit=unit,
     places=where[length - 1 :: length].tolist(),
     losses=np.median(stretches, axis=1).tolist(),
-    noise=1.25 * scatter / math.sqrt(length),  # that of a median
+    noise=1.25 * scatter / math.sqrt(independent),  # that of a median
   )
   return list(_check(curve))
 
