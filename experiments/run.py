@@ -228,7 +228,7 @@ def _select(
       )
     _study_file.check_selects("--only", {axis: label}, wanted)
     labels.setdefault(axis, []).append(label)
-  made = study._made(folder)
+  made = study._made(folder).keys() | _reusable().keys()
   selected = [
     run
     for run in wanted

@@ -277,6 +277,13 @@ def test_timed_studies_share_runs_and_remember_their_claims(tmp_path):
   extend = "first/c.py --output=new --extend"
   ((code, text),) = commands(tmp_path, extend, before=publish)
   assert code == 0 and "runs to do" not in text and "| paused | 1 |" in text
+  # The published runs that --only does not name stay in the results.
+  ((axis, label),) = calm["labels"].items()
+  only = f"{extend} --only={axis}={label}"
+  ((code, text),) = commands(tmp_path, only, before=publish)
+  assert code == 0, text
+  kept = json.loads((tmp_path / "new/c.json").read_text())["runs"]
+  assert kept == [calm, twin, paused]
 
 
 @pytest.mark.soak
