@@ -14,8 +14,8 @@ FINDINGS = """\
 3. **[One plot](ablations.md) has the paper's ablations**, as far as they have
    been run.
 4. **Slow links cost learners far less speed than data-parallel training.** That
-   was [measured](geo.md) with H = 96. Whether they cost learners any speed is
-   undecided; one mean is 11% lower.
+   was [measured](geo.md) with H = 96. The learners were 11% and 16% slower than
+   without a limit, but both intervals include zero.
 5. **A faulty learner rarely spoils the model.**
    [Most drawn faults](drawn_faults.md) cost at most 1%, and the worst 1.8%. On
    [healthy runs](ordinary.md), the guard costs 0.1% on average.

@@ -67,8 +67,6 @@ QUICK_NOTE = (
 # A study whose runs are all older has no published page. Its command works, and
 # its raw results are kept.
 _OLDEST_VERSION = (0, 7, 0)
-# These keep their pages, which name the release, until they are measured again.
-_KEPT = "geo", "smollm2"
 _COLUMNS: dict[str, tuple[str, Callable[[float], str]]] = {
   "loss": ("loss", "{:.4f}".format),
   "loss_per_token": ("loss per token", "{:.4f}".format),
@@ -772,7 +770,7 @@ def describe_code(results: Results) -> str:
 def _is_withdrawn(name: str) -> bool:
   """Whether a study has results that the published pages leave out."""
   results = published(name)
-  if results is None or name in _KEPT:
+  if results is None:
     return False
   versions = (tuple(map(int, x.split("."))) for x in _list_versions(results))
   return max(versions) < _OLDEST_VERSION

@@ -12,19 +12,21 @@ steps of 0.84 s. The learners' steps are slowed fourfold, so that two cores are
 enough for all of them. The data-parallel steps are not slowed.
 
 On the slow links, the learners are over 100 times as fast as the data-parallel
-job. Without a limit, they are four times as fast. The paper reports a factor of
+job. Without a limit, they are six times as fast. The paper reports a factor of
 more than 10 to 20, and calls its comparison contrived.
 
-The published runs used two cores of an AMD EPYC, no recipe and an inner
-learning rate of 0.001. Each seed is a repetition. The learners' speed varied
-between 12 and 19 sequences per second, so three repetitions cannot tell whether
-a slow link costs 10%. The mean misses that bound on the faster of the two slow
-links, and meets it on the slower one.
+The published runs used two idle cores of a Xeon at 2.0 GHz, H = 96, no recipe
+and an inner learning rate of 0.001. Each seed is a repetition.
+
+**The learners were 6% to 26% slower on the slow links than without a limit.**
+Three repetitions cannot tell whether the cost exceeds 10%. The learners did not
+wait: synchronization took about 2 ms per step on every link. Their steps took
+longer, on cores that also run the store, the links and the checkpoints. The
+slow links are measured later in the same run, so the study cannot separate
+their cost from a drift in the machine's speed.
 
 The slow links did not raise H: there are at least the configured 0.25 rounds
-per step. Here that column divides by the mean of the learners' steps. The
-data-parallel runs on slow links, which mostly wait, shared the cores with other
-work.
+per step. Here that column divides by the mean of the learners' steps.
 
 The study needs Linux, root, iproute2 and an otherwise idle machine. If it is
 interrupted, it starts again from the beginning.
