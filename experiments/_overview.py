@@ -11,8 +11,9 @@ FINDINGS = """\
    sides restart, 16 learners with H = 12 reach the same loss in
    [about a sixth of the time](headline_1m.md). Their lead over an elastic job
    is within the noise.
-3. **[One plot](ablations.md) has the paper's ablations**, as far as they have
-   been run.
+3. **Some of the paper's ablations appear at 0.27 M parameters.** RDA and the
+   grace window [help](ablations.md), and four bits are enough. Parity with
+   data-parallel training and the collapse at two bits do not appear.
 4. **Slow links cost learners far less speed than data-parallel training.** That
    was [measured](geo.md) with H = 96. The learners were 11% and 16% slower than
    without a limit, but both intervals include zero.

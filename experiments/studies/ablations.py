@@ -1,5 +1,17 @@
 """Which of the paper's ablations appear at 0.27 M parameters?
 
+**What appears.** RDA beats the plain average, and by more with 16 learners. A
+quorum of one needs the grace window. Failures do not raise the loss, and
+neither four bits nor the choice of fragments matters much.
+
+**What does not appear at this size.** The paper's method stays 2% to 3% behind
+data-parallel training, also with experts, after fine-tuning and in long runs.
+The loss rises with each doubling of the learners, even a temporary one. It does
+not collapse with two bits or one.
+
+ddiloco's defaults close most of the gap to data-parallel AdamW. Muon improves
+the data-parallel run but not the learners, so the gap to it is about 3%.
+
 In the run "base", eight learners use the paper's method: AdamW, RDA, Nesterov
 momentum, 16-bit updates and commits that overwrite steps. They train on the
 paper's 13 tokens per parameter, which merges each fragment 70 times. "DP" is
@@ -15,6 +27,8 @@ another seed](ablations_tuning.md). Every other run changes what its name says:
   of sentences to complete. Those rows of the tables describe that run.
 - Top-k keeps one value in 32. Unlike the runs with 1 to 4 bits, it has error
   feedback. These runs have no failures, although those of Table 10 do.
+- "defaults" has the recipe's spectral step, kept steps and int4 both ways.
+  "Muon" is the inner optimizer, with its own tuned rate on each side.
 - Long runs have three times the tokens, where Table 12 has 10 and 50 times.
 
 A claim is the direction that the paper reports, mostly from benchmark scores at
@@ -22,6 +36,9 @@ A claim is the direction that the paper reports, mostly from benchmark scores at
 "No difference" holds if the interval includes zero and is at most ±0.5% wide.
 In a pilot with three other seeds, "failures" vs. "base" had a standard
 deviation of 0.5%, so one seed says little about an effect below 1%.
+
+The eight runs that take over ten minutes each are published with three seeds,
+although the command makes six.
 
 For one ablation, add `--seeds=1 --only=run=base --only='run=4 bits'`.
 """

@@ -18,9 +18,8 @@ These are the best rates, with one exception. The average keeps RDA's inner
 rate, so that only the outer step differs, although 0.004 ends 0.2% lower. Other
 numbers of learners, models and lengths were not tuned.
 
-At its best, Muon lowers the data-parallel ("DP") loss by 2.1%, but raises that
-of learners with the defaults by 0.7%. Their gap grows from 0.8% to 3.7%. Its
-momentum is 0.95, or AdamW's 0.781, which helps only the data-parallel job.
+Muon's momentum is 0.95, or AdamW's 0.781, which helps only the data-parallel
+("DP") job.
 """
 
 from . import _base_run as base

@@ -3,7 +3,7 @@
 Sixteen learners that restart after each failure match the loss of data-parallel
 training, in about a sixth of the time of a job that restarts too. Their lead
 over an elastic job is within the noise. All runs use float32 and AdamW, and
-only learners have a spectral step. [Muon](ablations_tuning.md) is a stronger
+only learners have a spectral step. [Muon](ablations.md) is a stronger
 baseline for a smaller model.
 
 The model trains on 20 tokens for each parameter, which is 1.8 passes over the
