@@ -54,7 +54,7 @@ def draw(rows: Sequence[tuple[Effect, Sequence[float] | str]]) -> str:
     return f"{_LEFT + (_RIGHT - _LEFT) * (own - first) / (last - first):.1f}"
 
   bottom = _TOP + _ROW * len(rows)
-  marks = ['<text x="8" y="16">Change in held-out loss, in percent</text>']
+  marks = ['<text x="8" y="16">Change in held-out loss, % (asinh scale)</text>']
   for tick in (x for x in _TICKS if low <= x <= high):
     marks.append(
       f'<path d="M{place(tick)} {_TOP - 6}V{bottom}" '
