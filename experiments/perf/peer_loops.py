@@ -113,6 +113,7 @@ def _join(
     learner=learner,
     workdir=f"{workdir}/{learner}",
     syncer=False,
+    recipe="none",  # The other libraries have no outer momentum either.
     sync={"interval_steps": INTERVAL, "num_fragments": LAYERS},
     live={"poll_min_s": POLL_S, "poll_max_s": POLL_S, "lease_s": _CASE.lease_s},
   )
