@@ -2,29 +2,11 @@
 
 import json
 import pathlib
-from collections.abc import Mapping
-from typing import Any
 
-from ddiloco.config import Config, _comparing
+from ddiloco.config import Config
 from ddiloco.report.workdir import EVALUATIONS
 from ddiloco.sim.clock import EPOCH_NS
 from ddiloco.types import SECOND_NS
-
-
-def compute_goodput(summary: Mapping[str, Any], config: Config) -> float:
-  """Returns the paper's goodput, in which a step on fewer slices counts less.
-
-  The summary's counts every step in full. So does this one for a user's
-  program or data, whose targets in a full step are unknown.
-  """
-  goodput: float = summary["goodput"]
-  is_own = config.program != Config().program or config.data.source != "sotu"
-  if config.elastic.slices == 1 or is_own or config.data.path:
-    return goodput
-  steps = sum(learner["steps"] for learner in summary["learners"].values())
-  batch = _comparing.count_batch(config) / config.learners.count
-  full = steps * batch * config.data.sequence_length
-  return goodput * float(summary["tokens_processed"] / full)
 
 
 def read_joining(

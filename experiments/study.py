@@ -700,7 +700,6 @@ def _kept(workdir: pathlib.Path, run: Run) -> dict[str, Any]:
     return head | outcome | chosen
   steps = [learner["steps"] for learner in summary["learners"].values()]
   traffic = summary["bytes"] or {}
-  measured = _resolved(run.then or run.arguments)
   is_throttled = summary.get("throttled_because")
   return {
     **head,
@@ -714,7 +713,7 @@ def _kept(workdir: pathlib.Path, run: Run) -> dict[str, Any]:
     "peak_bytes": traffic.get("up_round_max"),
     "tokens": summary["tokens"],
     "virtual_s": summary["wall_s"],
-    "goodput": _outcomes.compute_goodput(summary, measured),
+    "goodput": summary["goodput"],
     "cpu_s": facts["cpu_s"],
     **facts.get("health", {}),
     **({"real_h": summary["interval_steps"]} if is_throttled else {}),

@@ -18,6 +18,7 @@ import numpy as np
 from ddiloco.protocol._log_records import step_time
 from ddiloco.protocol.learner import DISMISSED, DIVERGED
 from ddiloco.protocol.schedule import make_schedule
+from ddiloco.report import _elastic
 from ddiloco.report._log_files.bounds import ALWAYS, Bounds
 from ddiloco.report.lives import LearnerLife
 from ddiloco.report.run import Run
@@ -193,9 +194,11 @@ def _account_session(
   end_ns = max(end_ns, begin_ns)
   time.allocated_ns += time.bounds.within(begin_ns, end_ns)
   cause, at_ns = PROGRAM_STARTUP, begin_ns
+  largest = max((life._samples for life in lives), default=0)
+  full_batch = _elastic.count_full_batch(run.config, learner, largest)
   successors = [life for life, _ in stepped[1:]]
   for (life, kept), after in itertools.zip_longest(stepped, successors):
-    _account_life(time, life, kept, cause, at_ns)
+    _account_life(time, life, kept, cause, at_ns, full_batch)
     at_ns, cause = int(life.end_ns[kept - 1]), RECOVERY
     if after and _left(life, after):  # it had no part until it came back
       at_ns, cause = after.process.started_ns, PROGRAM_STARTUP
@@ -262,7 +265,12 @@ def _was_asked(life: LearnerLife) -> bool:
 
 
 def _account_life(
-  time: LearnerTime, life: LearnerLife, kept: int, cause: str, at_ns: int
+  time: LearnerTime,
+  life: LearnerLife,
+  kept: int,
+  cause: str,
+  at_ns: int,
+  full_batch: int,
 ) -> None:
   """Books a life's first `kept` steps, and for `cause` the time before them."""
   first_ns = int(life.begin_ns[0])
@@ -272,7 +280,9 @@ def _account_life(
     time.spans.append(Span("dead", at_ns, start_ns))
   time.spans.append(Span("start", start_ns, first_ns))
   if (sums := life._sums) is not None:
-    time.spent_ns[GOODPUT] += sums.goodput_ns
+    time.spent_ns[GOODPUT] += _elastic.sum_goodput_ns(
+      sums.goodput_ns, sums.samples / sums.steps, full_batch
+    )
     time.spent_ns[cause] += sums.first_excess_ns
     time.spent_ns[STALL] += sums.stall_ns
     time.spent_ns[EXCHANGE] += sums.exchange_ns
@@ -282,7 +292,9 @@ def _account_life(
   steps, excess_ns = slice(int(first), int(end)), _excess_ns(life)
   exchange_ns = life.exchange_in_gap + life.exchange_in_step
   held_ns = life.gap_ns - life.exchange_in_gap
-  time.spent_ns[GOODPUT] += int((life.step_ns - excess_ns)[steps].sum())
+  time.spent_ns[GOODPUT] += _elastic.sum_goodput_ns(
+    (life.step_ns - excess_ns)[steps], life._step_samples[steps], full_batch
+  )
   time.spent_ns[cause] += int(excess_ns[first : min(end, 1)].sum())
   time.spent_ns[STALL] += int(excess_ns[max(first, 1) : end].sum())
   time.spent_ns[EXCHANGE] += int(exchange_ns[steps].sum())

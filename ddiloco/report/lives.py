@@ -34,6 +34,7 @@ _STEP = np.dtype(
     ("with_exchange", "?"),  # whether its dispatch followed work of that kind
     ("run_tokens", "q"),  # by the newest commit seen at its dispatch
     ("seen", "q"),  # that commit's round
+    ("samples", "q"),
     *((name, "q") for name in step_time.StepTime._fields),
   ]
 )
@@ -136,7 +137,7 @@ class LearnerLife(Life):
       case lt.StepDone() if self._dispatched_ns:
         row = (self._dispatched_ns, self.last_ns, entry.tokens)
         row += (entry.exchange_ns, entry.loss, self._work_of_step)
-        row += (self._run_tokens, self._seen_round)
+        row += (self._run_tokens, self._seen_round, entry.samples)
         row += step_time.split(
           self._ended_ns, self._dispatched_ns, self.last_ns, entry.exchange_ns
         )
@@ -170,6 +171,7 @@ class LearnerLife(Life):
     self.tokens, self.exchange_ns = steps["tokens"], steps["exchange_ns"]
     self.losses = np.where(steps["loss"] < HUGE_LOSS, steps["loss"], np.nan)
     self.with_exchange = steps["with_exchange"]
+    self._step_samples = steps["samples"]
     self.run_tokens, self.seen = steps["run_tokens"], steps["seen"]
     self.exchange_in_gap = steps["exchange_in_gap_ns"]
     self.exchange_in_step = steps["exchange_in_step_ns"]

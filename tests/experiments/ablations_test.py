@@ -8,7 +8,7 @@ import pytest
 from ddiloco.engine import loading
 from ddiloco.planning import goodput
 from ddiloco.protocol import faults
-from experiments import _outcomes, _settings, pages, study
+from experiments import _settings, pages
 from experiments._paper import effects
 from experiments.studies import _clusters
 from tests.experiments.study_command_test import commands
@@ -67,17 +67,6 @@ def test_every_table_has_a_claim_on_seeds_that_were_not_tuned_on():
   items = {x.text.partition(":")[0] for x in pages.load("ablations")[0].claims}
   assert items >= {f"Table {x}" for x in range(2, 13)}
   assert not list_seeds("ablations") & list_seeds("ablations_tuning")
-
-
-def test_a_step_on_fewer_slices_counts_less_in_the_goodput():
-  config = study.config_of(["--config=quickstart"])  # 512 tokens a step
-  learners = {m: {"steps": 10} for m in "012"}
-  summary = {"goodput": 0.8, "tokens_processed": 30 * 384, "learners": learners}
-  elastic = config.with_keys("elastic", slices=4)
-  assert _outcomes.compute_goodput(summary, config) == 0.8
-  assert _outcomes.compute_goodput(summary, elastic) == pytest.approx(0.6)
-  masked = elastic.with_keys("data", source="experiments.finetune.data:replies")
-  assert _outcomes.compute_goodput(summary, masked) == 0.8
 
 
 @pytest.mark.parametrize("count, what", [(1, "pause"), (16, "kill")])

@@ -4,8 +4,10 @@ Each pack of an event log holds the log's running totals: steps, tokens, bytes,
 losses, time by cause and the ledger. `ddiloco status` adds the segments after
 each log's last pack to them. If more than 10,000 segments are outside of packs,
 it gives the goodput of the newest rounds instead. Totals differ from a full
-reading of the logs in two ways:
+reading of the logs in three ways:
 
+- They lack the full batch of a user's program, so its elastic steps count in
+  full unless `learners.global_batch` is set.
 - A stall is judged against the median step of its pack, not of the whole log.
 - The ledger is what each learner saw. It cannot tell why an update was not
   merged, so `late` and the syncer's refusals are one cause, `late_or_refused`.

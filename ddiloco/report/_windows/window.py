@@ -33,7 +33,7 @@ from ddiloco.report.workdir import Process, Session
 
 _COLUMNS = (
   "begin_ns end_ns tokens exchange_ns losses with_exchange gap_ns "
-  "exchange_in_gap exchange_in_step run_tokens seen"
+  "exchange_in_gap exchange_in_step run_tokens seen _step_samples"
 ).split()
 
 
