@@ -19,11 +19,11 @@ was fixed before these seeds were run.
 Nobody is restarted or excluded, and the mean cost is 0.1% in both forms. Both
 miss the bound of 3% for the worst seed, in runs of Lion without a decay:
 
-- As programs, seed 85266 ends 12.5% behind. Its held-out loss varies by 6% from
+- As programs, one seed ends 12.5% behind. Its held-out loss varies by 6% from
   one evaluation to the next. Over 30 evaluations in the run's second half, it
   is 0.2% ahead.
 - As loops, three seeds end 3.4 to 7.8% behind, and two 3.1 and 5.2% ahead. That
-  is not only noise: seed 85239 is 4.2% behind over those 30 evaluations. No
+  is not only noise: one of them is 4.2% behind over those 30 evaluations. No
   update of a loop is refused, so the cause is the probe.
 """
 
