@@ -32,7 +32,7 @@ from ddiloco.report.tapes import Exchange
 class Problem(NamedTuple):
   """Something that an operator should know."""
 
-  kind: str  # The how-to on several machines lists them.
+  kind: str  # The troubleshooting page lists them.
   text: str
   learner: int | None = None
   current: bool = True  # False: it has passed, or was asked for
