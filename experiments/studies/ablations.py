@@ -2,7 +2,8 @@
 
 **What appears.** RDA beats the plain average, and by more with 16 learners. A
 quorum of one needs the grace window. Failures do not raise the loss, and
-neither four bits nor the choice of fragments matters much.
+neither four bits nor the choice of fragments matters much. Failures and RDA
+everywhere even lower it slightly, so their claims of no difference fail.
 
 **What does not appear at this size.** The paper's method stays 2% to 3% behind
 data-parallel training, also with experts, after fine-tuning and in long runs.
@@ -10,7 +11,8 @@ The loss rises with each doubling of the learners, even a temporary one. It does
 not collapse with two bits or one.
 
 ddiloco's defaults close most of the gap to data-parallel AdamW. Muon improves
-the data-parallel run but not the learners, so the gap to it is about 3%.
+the data-parallel run but not the learners, so the gap to it is 3% to 4%. Top-k
+sends about as much as one bit, but costs over five times as much loss.
 
 In the run "base", eight learners use the paper's method: AdamW, RDA, Nesterov
 momentum, 16-bit updates and commits that overwrite steps. They train on the
