@@ -15,7 +15,7 @@ jobs:
       matrix:
         stage: [soak, busy, s3, gcloud, torch, tpu, cudnn, lowest, newest, maxtext]
     runs-on: ubuntu-24.04
-    timeout-minutes: 180  # The stage soak takes two hours on two 2 GHz cores.
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v5
         with:
