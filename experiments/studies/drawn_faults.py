@@ -13,9 +13,9 @@ In the runs "faulty loop", the guard treats the learners as it treats joined
 loops, so nobody is restarted. The guard was fixed before these seeds were run.
 
 The mean cost is negative, because a learner with a mild fault still adds to the
-training. Two faults cost more than 1% in programs, and four in loops. The worst
-is seed 85223, whose steps turn slowly in the wrong direction. It is the only
-one of these whose learner is not named.
+training. Two faults cost more than 1% in programs, and four in loops. In the
+worst, a learner's steps turn slowly in the wrong direction. It is the only one
+of these whose learner is not named.
 """
 
 from .._claims import WorstSeedClaim

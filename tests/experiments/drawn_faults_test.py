@@ -44,13 +44,17 @@ def test_the_published_seeds_draw_every_kind_of_case():
 
 
 @pytest.mark.parametrize("label", ["faulty", "faulty loop"])
-def test_a_fault_that_costs_over_a_percent_is_named_or_on_the_page(label):
+def test_every_fault_that_costs_over_a_percent_is_named_but_the_worst(label):
   kept = pages.published("drawn_faults")["runs"]
   by_seed = {(x["labels"]["learner"], x["seed"]): x for x in kept}
-  for seed in SEEDS:
-    faulty, baseline = by_seed[label, seed], by_seed["leaves", seed]
-    is_missed = not faulty["named"] and faulty["loss"] > 1.01 * baseline["loss"]
-    assert is_missed == (f"seed {seed}," in drawn_faults.__doc__), seed
+  ratios = {
+    seed: by_seed[label, seed]["loss"] / by_seed["leaves", seed]["loss"]
+    for seed in SEEDS
+  }
+  costly = [seed for seed in SEEDS if ratios[seed] > 1.01]
+  missed = [seed for seed in costly if not by_seed[label, seed]["named"]]
+  # The study's page describes this one fault.
+  assert missed == [max(ratios, key=ratios.get)] == [85223]
 
 
 @pytest.mark.soak
