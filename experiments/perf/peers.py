@@ -29,16 +29,14 @@ Not all figures are comparable:
   loopback interface.
 - With drjax, all learners are one process, which sends nothing and fails as a
   whole. It merges the whole model once in 24 steps.
-- Lost steps are the difference between two periods. A negative number means
-  that the period without faults had fewer steps.
+- Lost steps are the difference between two periods, so they are uncertain by
+  one step, and can be negative.
 
 The published figures are from one run, with JAX 0.12. Those of ddiloco with
-PyTorch are from a later run on the same machine, and are in none of the ratios.
+PyTorch are in none of the ratios.
 
 - ddiloco needs less CPU time than gradientmail, but more than torchft, which
-  encodes nothing. With the large model, about half of that time goes to XLA's
-  threads, and half of theirs to page faults. Most of the rest goes to about 200
-  requests a round, which are mainly polls, and to copies in the syncer.
+  encodes nothing.
 - With the large model, its pause includes the pass over a fragment that adds a
   version to the unmerged steps. Overwriting needs no such pass. The encoding is
   not in that figure, because JAX runs it while the next step sleeps, whereas on
