@@ -19,6 +19,7 @@ COMMITS = {
   "0.4.0": "4526cd51",
   "0.5.0": "779dc06c",
   "0.6.0": "1196600e",
+  "0.7.0": "8cafb77c",
 }
 _SINCE_0_2_0, _SINCE_0_3_0 = list(COMMITS)[1:], list(COMMITS)[2:]
 # For each copy, its original module and the releases for which it is tested.

@@ -40,6 +40,7 @@ from ddiloco.protocol._versions import (
   compat_format11,
   compat_format12,
   compat_format13,
+  compat_format14,
 )
 from ddiloco.types import WIRE_FORMAT
 
@@ -52,11 +53,12 @@ RELEASES: Mapping[int, str] = {
   12: "0.5.0",
   13: "0.6.0",
   14: "0.7.0",
+  15: "0.8.0",
 }
 # The state machines make the same decisions as they did in this format. Earlier
 # event logs are replayed from their recorded commands. Raise it whenever a
 # decision changes; the machines never repeat an earlier release's.
-SAME_DECISIONS_SINCE = 14
+SAME_DECISIONS_SINCE = 15
 # Earlier learners received a peer's exact moments, even those of a large model.
 REDUCED_MOMENTS_SINCE = 12
 # Earlier learners kept steps by copies of their parameters (`replay._copies`).
@@ -95,6 +97,7 @@ _CONVERSIONS: Mapping[int, _Conversion] = {
   11: _Conversion(compat_format11.upgraded, compat_format11.downgraded_commit),
   12: _Conversion(compat_format12.upgraded, compat_format12.downgraded_commit),
   13: _Conversion(compat_format13.upgraded, compat_format13.downgraded_commit),
+  14: _Conversion(compat_format14.upgraded, compat_format14.downgraded_commit),
 }
 
 
