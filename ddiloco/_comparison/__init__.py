@@ -19,8 +19,10 @@ import optax
 
 from ddiloco import _simulation
 from ddiloco._comparison import configs, program
+from ddiloco._resolver import notices
 from ddiloco._simulation import Simulation
 from ddiloco.config import Config
+from ddiloco.config.schema import flatten
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.protocol import faults as fault_script
 from ddiloco.report import _line_charts
@@ -110,6 +112,9 @@ def compare(
   with program.register(model) as keys, jax.default_device(device):
     shapes = jax.eval_shape(lambda: params)
     sides = configs.make_both(size, faults, settings, keys, shapes)
+    of_learners = next(iter(sides.values()))
+    if derived := notices.describe(of_learners, flatten(settings)):
+      print(derived, file=sys.stderr)
     sides["alone"] = configs.make_alone(sides["data-parallel"], size)
     results = {name: simulate_quietly(name, x) for name, x in sides.items()}
   curves = {name: curve for name, (_, curve) in results.items()}

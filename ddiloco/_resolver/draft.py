@@ -39,7 +39,9 @@ class Draft:
       self.sources = dict.fromkeys(_sources.list_changed(config), Source.CONFIG)
     # A variant assigns the keys that its algorithm fixes, as a user would.
     fixed = named("algorithm", config.algorithm, ALGORITHMS).fixed
-    for key in sorted(self.set_keys):
+    # The recipe lists what the outer step has filled in among the user's keys.
+    filled = {k for k, x in self.sources.items() if x is Source.OUTER_STEP}
+    for key in sorted(self.set_keys - (filled - self.overrides)):
       self.sources[key] = Source.ALGORITHM if key in fixed else Source.USER
     keeps = (key for key in rule.KEYS if key in self.set_keys)
     self.values["recipe_keeps"] = " ".join(keeps)

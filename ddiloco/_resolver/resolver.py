@@ -13,7 +13,7 @@ import re
 from collections.abc import Collection
 from typing import Any, NamedTuple
 
-from ddiloco._resolver import batch
+from ddiloco._resolver import batch, outer_step
 from ddiloco._resolver.draft import Draft, Keys, get_value, merge
 from ddiloco.config import (
   OWN_LOOP,
@@ -31,6 +31,7 @@ from ddiloco.config._sources import Source
 from ddiloco.config.schema import named
 from ddiloco.types import WIRE_FORMAT
 
+ADAPTIVE_STEP = outer_step.ADAPTIVE_STEP
 _DEFAULT = Config()
 _logger = logging.getLogger("ddiloco")
 
@@ -68,8 +69,7 @@ def resolve(
   draft.set(from_command or {}, Source.COMMAND)
   _derive_length(draft)
   _derive_program_batch(draft, learners)
-  if is_new_loop:
-    _choose_adaptive_step(draft)
+  outer_step.choose(draft, is_new_loop)
   if stored and stored.began:
     _keep_from_start(draft, stored.began, stored.format)
   if stored and stored.launched:
@@ -272,27 +272,6 @@ def _recall_learners(draft: Draft) -> Config | None:
   config, alone = keys.build_unchecked(before), draft.config
   is_same = _comparing.count_batch(config) == _comparing.count_batch(alone)
   return config if is_same else None
-
-
-# --- The outer step of joined loops -------------------------------------------
-
-ADAPTIVE_STEP: Keys = {
-  "merge.rule": "average",
-  "outer.name": "adaptive",
-  "outer.learning_rate": 1.0,
-  "outer.momentum": 0.9,
-  "outer.spectral": True,
-}
-
-
-def _choose_adaptive_step(draft: Draft) -> None:
-  """Gives a run the adaptive step, unless the user's keys describe another."""
-  config = draft.config
-  groups = {key.partition(".")[0] for key in draft.overrides}
-  is_usual = config.algorithm == _DEFAULT.algorithm and not config.sync.eager
-  if is_usual and _progress.is_kept(config):
-    if not groups & {"recipe", "outer", "merge"}:
-      draft.set(ADAPTIVE_STEP, Source.LOOP)
 
 
 # --- What a stored run keeps --------------------------------------------------

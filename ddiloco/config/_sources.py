@@ -23,6 +23,7 @@ class Source(enum.Enum):
   COMMAND = "the command that started the run"
   LENGTH = "the run's length"
   LOOP = "the default of joined loops"
+  OUTER_STEP = "outer.name=adaptive"
   RECIPE = "the recipe"
   STORED = "the stored run"
 

@@ -71,8 +71,11 @@ def join(
       PyTorch, whether all processes of `torch.distributed` are. By default,
       those of a DistributedDataParallel module are.
     **settings: groups of the configuration: `sync={"interval_steps": 50}`. An
-      existing run supplies its own. `recipe="auto"` chooses a new run's outer
-      step; tell it `learners={"count": ...}` and `stop={"rounds": ...}`.
+      existing run supplies its own. A new run gets the adaptive outer step,
+      which needs no settings. It gets another step, and says so, if you pass
+      `recipe`, another `algorithm`, a key of `outer` or `merge` other than
+      `embedding_pattern`, or a key that makes versions overwrite steps. Add
+      `outer={"name": "adaptive"}` to keep it.
 
   Raises:
     ConfigError: a setting, the place or the parameters cannot work, or are not

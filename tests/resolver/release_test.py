@@ -22,9 +22,21 @@ def summarize(config, recorded):
   return summary
 
 
+def remove_betas_of_muon(config):
+  """The recipe has chosen them since 0.8.0."""
+  if config.inner.name != "muon" or config.recipe == "none":
+    return config
+  words = config.recipe_chose.split()
+  betas = {x[6:8] for x in words if x.startswith("inner.b")}
+  inner = {name: getattr(Config().inner, name) for name in betas}
+  others = " ".join(x for x in words if not x.startswith("inner.b"))
+  record = {"recipe_chose": others or "nothing"}
+  return place.changed(config, {"inner": inner}, record)
+
+
 def check_new_run(base, words, recorded):
   """Returns 0.6.0's config. Only the batch of a baseline may differ from it."""
-  config = start(words)
+  config = remove_betas_of_muon(start(words))
   digest, *batch = summarize(config, recorded)
   assert digest == recorded[0], words
   keys = dict(zip(cases.BATCH, recorded[1:], strict=True))

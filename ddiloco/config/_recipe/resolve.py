@@ -173,7 +173,8 @@ def _applies(config: Config, key: str) -> bool:
     return False
   group = key.partition(".")[0]
   if group == "inner":  # Other programs bring their own optimizer.
-    return config.program == Config().program and config.inner.name == "adamw"
+    has_adam = config.inner.name in ("adamw", "muon")
+    return config.program == Config().program and has_adam
   if group == "outer":
     return config.outer.name == "sgd"
   if group == "merge":
@@ -290,14 +291,17 @@ def reopened(config: Config) -> dict[str, Any]:
   return _with_values(config, defaults).to_dict() | {"recipe_chose": ""}
 
 
-def described(config: Config) -> str:
-  """What the recipe chose for a new run and why; empty without the recipe."""
+def described(config: Config, derived: Collection[str] = ()) -> str:
+  """What the recipe chose for a new run and why; empty without the recipe.
+
+  The `derived` keys follow from other keys, and are not shown as the user's.
+  """
   if config.recipe != "auto":
     return ""
   chose = config.recipe_chose
   lines = [f"recipe=auto for {_described_facts(config)}", f"chose: {chose}"]
   fixed = algorithms.ALGORITHMS[config.algorithm].fixed
-  keeps = set(config.recipe_keeps.split()) - fixed.keys()
+  keeps = set(config.recipe_keeps.split()) - {*fixed, *derived}
   yours = [f"{x}={_value(config, x)}" for x in rule.KEYS if x in keeps]
   if yours:
     lines.append(f"kept your values: {' '.join(yours)}")
@@ -306,6 +310,8 @@ def described(config: Config) -> str:
 
 def _describe_left_out(config: Config) -> list[str]:
   """Says why a run lacks the recipe's outer step, and which values it has."""
+  if config.outer.name == "adaptive":  # That is a whole step of its own.
+    return []
   settled = {*config.recipe_keeps.split(), *_recorded(config)}
   settled |= algorithms.ALGORITHMS[config.algorithm].fixed.keys()
   fixed = {x: _value(config, x) for x in rule.KEYS if x in settled}

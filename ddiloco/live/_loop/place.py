@@ -177,7 +177,7 @@ def find(
     config = fit_fragments(config, shared, tensors)
     config = uplink.space_full_versions(config, flatten(shared), tensors)
   consent.require(config, None, given, how=_CONSENT)
-  if derived := notices.describe(config):
+  if derived := notices.describe(config, flatten(shared)):
     announce(derived)
   with WRITING:
     config = workdir_lib.settle_config(folder, config, started=False)

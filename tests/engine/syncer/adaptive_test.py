@@ -153,6 +153,8 @@ def test_a_restored_run_continues_with_the_stored_momentum(tmp_path):
   [
     ({}, "adaptive"),
     ({"sync": {"interval_steps": 48}, "codec": {"up": "int8"}}, "adaptive"),
+    ({"merge": {"embedding_pattern": "wte"}}, "adaptive"),
+    ({"outer": {"name": "adaptive"}}, "adaptive"),
     ({"recipe": "none"}, "sgd"),
     ({"outer": {"momentum": 0.0}}, "sgd"),
     ({"merge": {"rule": "rda"}}, "sgd"),
@@ -171,7 +173,7 @@ def test_join_and_compare_choose_the_same_step(settings, name):
 
 def test_settings_that_would_disable_the_rule_are_refused():
   with pytest.raises(ConfigError, match=r"Set merge\.rule='average'"):
-    place.new_config({"outer": {"name": "adaptive"}})
+    place.new_config({"outer": {"name": "adaptive"}, "merge": {"rule": "rda"}})
 
 
 def test_a_round_of_one_learner_frees_the_bytes_that_were_loaded():
