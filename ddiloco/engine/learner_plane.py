@@ -111,6 +111,7 @@ class LearnerPlane:
       context, dealer, now_ns, may_end_early, steps_may_block
     )
     self._updates = UpdateSender(context, durable_updates)
+    self.failures = self._updates.failures
     self._versions = VersionLoader(context, commit)
     self._commits = CommitFollower(
       context, self._versions, commit, digest, pilot, prefetch=prefetch

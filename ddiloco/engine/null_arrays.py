@@ -190,6 +190,9 @@ class NullLearnerArrays:
     """The same norm for every fragment, in 1e-9."""
     return (NORM,) * len(encoded.contributions)
 
+  def find_suspects(self, encoded: Encode, cause: object) -> None:
+    """There are no tensors."""
+
   def get_errors(self, command: Encode) -> tuple[float, ...]:
     """Nothing is compressed."""
     return ()

@@ -222,7 +222,7 @@ class HeldLease:
     """The life that the lease gives its holder."""
     return self._lease.epoch
 
-  def renew(self, **news: int | str) -> Job:
+  def renew(self, **news: object) -> Job:
     """Shows that the holder lives; True if somebody else has taken over.
 
     `news` are fields of the lease. One that is lost or damaged is rewritten.

@@ -32,7 +32,7 @@ from ddiloco.live.led import Follower, LedCompute
 from ddiloco.live.log import logger
 from ddiloco.live.setup import Setup
 from ddiloco.live.workdir import check_exchange
-from ddiloco.protocol import keys
+from ddiloco.protocol import _blockages, keys
 from ddiloco.protocol import learner as learner_machine
 from ddiloco.protocol import syncer as syncer_machine
 from ddiloco.protocol.learner import DISMISSED, DIVERGED, SUPERSEDED
@@ -51,7 +51,10 @@ def _exit_code(who: str, reason: str) -> Exit:
   """The exit code for the reason why a life ended; logs that reason."""
   if reason == COMPLETED:
     return Exit.OK
-  if reason == DIVERGED:
+  if reason.startswith(_blockages.BLOCKED):
+    logger.error("%s stops: %s. %s.", who, reason, _blockages.advise(reason))
+    return Exit.FAILED
+  if reason.startswith(DIVERGED):
     logger.error(
       "%s stops: %s. After a restart it continues from the newest commit. If "
       "it diverges again, lower the learning rate: ddiloco steer "

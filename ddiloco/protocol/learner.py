@@ -9,8 +9,9 @@ besides, is in `learner_options`.
 
 from msgspec.structs import replace
 
+from ddiloco.protocol import _blockages
 from ddiloco.protocol import learner_options as options
-from ddiloco.protocol._backlog import attempts, downloads, unmerged
+from ddiloco.protocol._backlog import attempts, downloads, failures, unmerged
 from ddiloco.protocol._data_order import positions
 from ddiloco.protocol._pacing import budget, throttle, timing
 from ddiloco.protocol._rounds import announced
@@ -43,12 +44,11 @@ from ddiloco.protocol.rules import (
   without_outage,
 )
 from ddiloco.protocol.shares import samples
-from ddiloco.types import SECOND_NS, Apply, Refusal, Wait
+from ddiloco.types import SECOND_NS, Apply, Wait
 
-DIVERGED = "its parameters are not finite"
+DIVERGED = _blockages.DIVERGED  # and which
 DISMISSED = "its updates are not accepted"  # and why
 SUPERSEDED = "superseded"  # and by whom
-_DIVERGED_MAX = 3  # answers in a row: one may be a fragment's own trouble
 _COMPILING_MAX = 4  # first steps of a life
 _AT_ONCE_MAX = 32  # answers on their way
 _GAP_MAX = 32  # steps between two attempts, where H is shorter
@@ -107,6 +107,8 @@ def step(
         state = _refetch(state, turn)  # The link need not wait for the step.
     case AnswerWritten() | AnswerFailed():
       state = _written(state, event, turn)
+    case _blockages.UpdateRejected():
+      state = failures.note_rejected(state, event, turn)
     case FetchFailed():
       state = _drop_fetch(state, event.round)
     case StopRequested():
@@ -204,6 +206,8 @@ def _saw_commit(
   if event.refused:
     due = state.get_rounds(rules).list_fragments(t)
     state = state.change(due, discarded=True)
+  if event.counted_attempt:
+    state = failures.note_merged(state, t)
   in_time = event.counted_attempt > 0 or event.refused
   came_late = state.came_late
   if state.answered(t):
@@ -329,7 +333,7 @@ def _finish(state: LearnerState, turn: Turn) -> LearnerState:
 
 
 def _checkpoint(state: LearnerState, turn: Turn) -> None:
-  if state.step and not state.diverged:
+  if state.step and not failures.is_unfit(state):
     turn.out.append(Checkpoint(state.step, state.seen, state.next_sample))
 
 
@@ -496,6 +500,7 @@ def _answer(state: LearnerState, t: int, turn: Turn) -> LearnerState:
   state = state.change(due, sent_steps=answer.contributions[0].steps)
   if answer.attempts > 1:
     return state
+  state = failures.note_new_round(state, due)
   state = state.change(due, answered_step=state.step)
   return replace(state, paced_step=state.step)
 
@@ -540,22 +545,14 @@ def _written(
   if isinstance(event, AnswerFailed):  # perhaps never written
     if event.refusal is not None:
       state = attempts.withhold(state, *which)
-    if event.refusal is not Refusal.NON_FINITE:
-      return state
-    if answer := state.answered(event.round):
-      due = [item.fragment for item in answer.contributions]
-      state = state.change(due, discarded=True)
-    # Nothing heals parameters that are no numbers; a new life may.
-    diverged, stopping = state.diverged + 1, state.stopping
-    if diverged >= _DIVERGED_MAX:
-      stopping = stopping or DIVERGED
-    return replace(state, diverged=diverged, stopping=stopping)
+    return failures.note_failed(state, event, turn)
+  state = failures.note_stored(state, event.round, turn.rules)
   took_ns = now_ns - since_ns
   state = timing.note_upload(state, took_ns, turn)
   alone_ns = min(took_ns, state.write_ns or took_ns)
   if state.at_once == 1:
     alone_ns = took_ns
-  state = replace(state, write_ns=alone_ns, diverged=0)
+  state = replace(state, write_ns=alone_ns)
   if since_ns < state.crowded_ns:
     return state  # it was one of too many, which is known
   pace_ns = state.pace.scale(state.seen, state.fastest_ns)

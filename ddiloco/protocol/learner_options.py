@@ -26,6 +26,8 @@ These keys change how a learner waits for commits and applies them:
 from msgspec.structs import replace
 
 from ddiloco.protocol import learner_types
+from ddiloco.protocol._backlog import failures
+from ddiloco.protocol._blockages import UpdateRejected
 from ddiloco.protocol._data_order.positions import Reading
 from ddiloco.protocol._steering import closing
 from ddiloco.protocol.learner_types import (
@@ -128,6 +130,7 @@ Event = (
   | LoopLeft
   | TransferAsked
   | TransferEnded
+  | UpdateRejected
 )
 Command = learner_types.Command | Give | Snapshot
 
@@ -276,7 +279,7 @@ def note_request(
 
 def give(state: LearnerState, turn: Turn) -> LearnerState:
   """Gives its state to waiting peers, once it has seen the commit they name."""
-  if not (state.asked and state.step) or state.diverged:
+  if not (state.asked and state.step) or failures.is_unfit(state):
     return state
   room = turn.rules.transfers_max - len(state.giving)
   served = [asked for asked in state.asked if asked[2] <= state.seen][:room]
@@ -308,7 +311,7 @@ def record_itself(state: LearnerState, turn: Turn) -> LearnerState:
     return replace(state, marked=turn.now_ns - state.newest_ns < patience_ns)
   # A replay may begin here, so the next step announces the reading again.
   state = replace(state, marked=False, announced=False)
-  if state.step and not state.diverged:
+  if state.step and not failures.is_unfit(state):
     turn.out.append(Snapshot(state.seen, at_rest(state, turn.now_ns)))
   return state
 
@@ -334,6 +337,7 @@ def at_rest(state: LearnerState, now_ns: int) -> LearnerState:
     waiting_since_ns=0,
     asked=(),
     giving=(),
+    blockages=(),
     marked=False,
     stopping="",
     done=False,

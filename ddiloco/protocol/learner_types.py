@@ -9,6 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from ddiloco.protocol._blockages import Blockages
 from ddiloco.protocol._data_order.positions import Dealt, Reading
 from ddiloco.protocol._interval.pace import STEADY, Pace
 from ddiloco.protocol._rounds.announced import Rounds, Upcoming
@@ -84,7 +85,7 @@ class LearnerState(Frozen):
   trip_ns: int = 0
   step_started_ns: int = 0
   waiting_since_ns: int = 0  # 0: not held by `wait`
-  diverged: int = 0  # answers in a row that were not finite
+  diverged: int = 0  # rounds in a row whose answers were not finite
   # Peers that wait for its state: (recipient, nonce, commit it must have seen).
   asked: tuple[tuple[int, str, int], ...] = ()
   giving: tuple[str, ...] = ()  # transfers on their way to the store, by nonce
@@ -109,6 +110,7 @@ class LearnerState(Frozen):
   token_limit: int | None = None  # None: as in this life's config
   clock_tokens: int = 0  # the estimate for the last step; it never falls
   wants_merged: bool = False  # as the last step has said
+  blockages: Blockages = ()  # of the fragments whose last updates have failed
 
   @property
   def clock(self) -> int:
@@ -253,10 +255,12 @@ class AnswerFailed(Frozen):
   `refusal` says what its outer gradient would have been refused for.
   """
 
+  OPTIONAL = ("fragments",)
   round: int
   attempt: int
   reason: str
   refusal: Refusal | None = None
+  fragments: tuple[int, ...] = ()  # those at fault; none if the log has failed
 
 
 Event = (

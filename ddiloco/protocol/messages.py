@@ -416,6 +416,9 @@ class Lease(Frozen, omit_defaults=True):
   quiet_ns: int = 0  # for how long it has known that commit
   overdue: str = ""  # what the next round waits for, if it takes too long
   stall: str = ""  # which work hangs; the holder then stops renewing
+  # The newest rejected update of each learner that the next round lacks.
+  rejected: tuple[Refused, ...] = ()
+  rejected_round: int = 0
 
 
 _Record = TypeVar("_Record")

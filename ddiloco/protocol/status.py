@@ -1,5 +1,6 @@
 """What a run is waiting for, and who trains in vain, for the person on call."""
 
+from ddiloco.protocol import _blockages
 from ddiloco.protocol._close_rule import asking
 from ddiloco.protocol._guard import admission
 from ddiloco.protocol._pacing import throttle, timing, wording
@@ -90,6 +91,8 @@ def waiting_for(
 
 def unheard(state: LearnerState, rules: Rules) -> str:
   """Why much of a learner's work is not merged, and what helps."""
+  if state.stopping.startswith(_blockages.REASONS):
+    return state.stopping
   merged = timing.compute_merged_permille(state)
   is_low = merged is not None and merged < wording.LOW_SHARE * PERMILLE
   if state.heard_permille >= PERMILLE // 2 and not is_low:

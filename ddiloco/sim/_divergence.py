@@ -1,13 +1,13 @@
 """Notices that a simulated run has diverged, and that restarts do not help.
 
-A learner whose parameters are not finite restarts from the newest commit. A
-live run can be steered meanwhile, but a simulation would repeat that until its
-budget is spent.
+A learner whose updates are not finite, or cannot be merged, restarts from the
+newest commit. A live run can be steered meanwhile, but a simulation would
+repeat that until its budget is spent.
 """
 
 import collections
 
-from ddiloco.protocol.learner import DIVERGED
+from ddiloco.protocol import _blockages
 from ddiloco.sim.process import Process
 from ddiloco.sim.world import World
 
@@ -18,7 +18,7 @@ _SOUND_INTERVALS, _SOUND_ROUNDS = 10, 100
 
 
 class Watch:
-  """Counts the incarnations of learners that end with non-finite parameters."""
+  """Counts the incarnations of learners that end because updates fail."""
 
   def __init__(self, world: World) -> None:
     """Create it after whatever else sets `world.on_end`."""
@@ -28,12 +28,13 @@ class Watch:
     self._in_a_row: collections.Counter[str] = collections.Counter()
     self._last_round: dict[str, int] = {}
     self.endings = 0
+    self._last_reason = ""
     world.on_end = self._count
 
   def _count(self, process: Process, reason: str) -> None:
     self._on_end(process, reason)
-    if reason.startswith(DIVERGED):
-      who = process.who
+    if reason.startswith(_blockages.REASONS):
+      who, self._last_reason = process.who, reason
       self._in_a_row[who] = self._count_recent(who) + 1
       self._last_round[who] = self._world.committed
       self.endings += 1
@@ -62,8 +63,14 @@ class Watch:
 
   def describe(self) -> str:
     """The reason for ending the run."""
-    return (
+    start = (
       f"{REASON}: by round {max(self._world.committed, 0)}, learners had "
-      f"restarted {self.endings} times because their parameters were not "
-      "finite. Lower inner.learning_rate or outer.learning_rate."
+      f"restarted {self.endings} times"
+    )
+    last = f"The last one stopped because {self._last_reason}"
+    if self._last_reason.startswith(_blockages.BLOCKED):
+      return f"{start}. {last}. {_blockages.advise(self._last_reason)}."
+    return (
+      f"{start} because their parameters were not finite. Lower "
+      f"inner.learning_rate or outer.learning_rate. {last}."
     )

@@ -34,7 +34,7 @@ def test_parameters_that_are_no_numbers_end_a_life_and_nothing_else(tmp_path):
   failed = runs.events(first, AnswerFailed)
   assert [e.refusal for e in failed] == [Refusal.NON_FINITE] * 3
   (stop,) = runs.commands_of(first, Stop)
-  assert stop.reason == machine.DIVERGED
+  assert stop.reason.startswith(f"{machine.DIVERGED}: the update of '")
   assert second.header.restored == (1, 20)
   losses = [e.loss for e in runs.events(second, StepDone)]
   assert len(losses) > 10 and max(losses) < 10

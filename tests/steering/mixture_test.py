@@ -71,7 +71,9 @@ def test_a_rate_at_which_no_update_is_finite_can_be_lowered(tmp_path):
   )
   world, reasons = worlds.begin(config, arrays=True, cache=str(tmp_path)), []
   world.on_end = lambda process, reason: reasons.append(reason)
-  assert world.run(lambda: DIVERGED in reasons, events_max=5_000)
+  assert world.run(
+    lambda: any(x.startswith(DIVERGED) for x in reasons), events_max=5_000
+  )
   assert world.committed == 0
   worlds.steer(world, 0, "inner.learning_rate=1e-3")
   store = worlds.finish(world)

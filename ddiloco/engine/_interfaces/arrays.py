@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, SupportsFloat, TypeAlias
 
 from ddiloco.engine.ports import State, StepResult
+from ddiloco.protocol._blockages import Cause
 from ddiloco.protocol._data_order.positions import Reading
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.learner_types import ApplyFragments, Encode, Settle, Step
@@ -99,6 +100,13 @@ class LearnerCopy(Protocol):
     """The updates whose rounds are still open."""
 
 
+class Suspects(NamedTuple):
+  """The tensors because of which an update has failed."""
+
+  fragments: tuple[int, ...]  # that they are in
+  names: str  # for a message
+
+
 class LearnerArrays(Protocol):
   """A learner's training state, anchors and residuals."""
 
@@ -135,6 +143,11 @@ class LearnerArrays(Protocol):
 
   def norms(self, encoded: EncodedUpdate) -> tuple[int, ...] | None:
     """Returns each fragment's norm in 1e-9; None if one is not finite."""
+
+  def find_suspects(
+    self, encoded: EncodedUpdate, cause: Cause
+  ) -> Suspects | None:
+    """Returns the tensors that explain an update's failure, if it knows any."""
 
   def get_errors(self, command: Encode) -> Sequence[SupportsFloat]:
     """Returns the norms of what a dispatched encoding leaves out, if known."""

@@ -100,6 +100,9 @@ def _keep_loaded(arrays: SyncerArrays, fragments: Collection[int]) -> None:
 
 
 class _LearnerDefaults:
+  def find_suspects(self, encoded: object, cause: object) -> None:
+    return None
+
   def get_errors(self, command: Encode) -> tuple[float, ...]:
     return ()
 

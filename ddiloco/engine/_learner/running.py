@@ -199,6 +199,7 @@ class RunningLearner:
           place.log.warning("%s", warning)
         if self._evaluator is not None:
           self._evaluator.note_commit(event.round, event.run_tokens)
+        yield from executor.failures.read_commit(executor.newest)
         yield Tell(event)
       elif rest_ns := self._measure_rest_ns(now_ns):
         yield Await(None, rest_ns)  # The learner's next step ends the rest.
@@ -241,6 +242,7 @@ class RunningLearner:
       yield Tell(StopRequested(reason))
       return
     yield from self._write_heartbeat(left=False)
+    yield from self._executor.failures.read_lease(self._state)
     for request in (yield from self._executor.poll_transfers()):
       yield Tell(request)
 

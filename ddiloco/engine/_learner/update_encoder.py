@@ -16,7 +16,8 @@ from jax.sharding import Sharding
 from ddiloco.algo import codecs
 from ddiloco.algo._kernels import by_shape
 from ddiloco.config import Config, _progress
-from ddiloco.engine._learner import payloads, updates
+from ddiloco.engine._interfaces.arrays import Suspects
+from ddiloco.engine._learner import blame, payloads, updates
 from ddiloco.engine._learner.fragment import (
   Fragment,
   get_origin,
@@ -30,6 +31,7 @@ from ddiloco.engine.learner_bytes import Captured, Encoded
 from ddiloco.engine.loading import Model, make_outer
 from ddiloco.engine.placing import readable
 from ddiloco.protocol._backlog import attempts
+from ddiloco.protocol._blockages import Cause
 from ddiloco.protocol.learner_types import Encode, Settle
 
 
@@ -135,6 +137,15 @@ class UpdateEncoder:
   def get_errors(self, t: int) -> Sequence[jax.Array]:
     """Returns the norms of what round t's newest update leaves out."""
     return self._errors.get(t, ())
+
+  def find_suspects(self, encoded: Encoded, cause: Cause) -> Suspects | None:
+    """Returns the tensors that explain an update's failure, if any do."""
+    if cause is Cause.VALUES:
+      return blame.find_in_values(self._layout, encoded)
+    found = None
+    if cause is Cause.ENCODING:
+      found = blame.find_in_payloads(self._layout, self._codec, encoded)
+    return found or blame.list_all(self._layout, encoded)
 
   def settle(self, command: Settle) -> None:
     """Adopts the residuals of the merged attempt, and forgets the others."""

@@ -4,7 +4,8 @@ from typing import NamedTuple
 
 from ddiloco.config import Config
 from ddiloco.engine._progress import watchdog
-from ddiloco.protocol import status
+from ddiloco.protocol import _blockages, status
+from ddiloco.protocol.messages import Refused
 from ddiloco.protocol.rules import Rules
 from ddiloco.protocol.syncer_types import SyncerState
 from ddiloco.types import SECOND_NS
@@ -13,6 +14,7 @@ _NO_QUORUM_NS = 10 * SECOND_NS  # without a commit, if learners are missing
 _LEAST_NS = 30 * SECOND_NS  # the same, if enough of them are there
 _ROUND_TIMES = 5  # that may pass without a commit
 _REASON_CHARACTERS = 4000  # It is part of the lease, whose size is limited.
+_REJECTED_MAX = 64  # So are these.
 
 
 class Silence(NamedTuple):
@@ -21,6 +23,8 @@ class Silence(NamedTuple):
   round: int = 0
   quiet_ns: int = 0  # at most the age of the syncer's incarnation
   overdue: str = ""  # what the next round waits for, if it takes too long
+  rejected: tuple[Refused, ...] = ()  # see `Lease`
+  rejected_round: int = 0
 
 
 class SilenceMeter:
@@ -44,10 +48,14 @@ class SilenceMeter:
       self._round, self._seen_ns = state.committed, now_ns
       self._ready_ns = now_ns
     quiet_ns, rules = max(now_ns - self._seen_ns, 0), self._rules
+    silence = Silence(state.committed, quiet_ns)
+    t = state.get_rounds(rules).find_next()
+    if rejected := _list_rejected(state, t):
+      silence = silence._replace(rejected=rejected, rejected_round=t)
     if not self._is_overdue(state, now_ns):
-      return Silence(state.committed, quiet_ns)
+      return silence
     why = status.waiting_for(state, now_ns, rules, self._planned)
-    return Silence(state.committed, quiet_ns, why[:_REASON_CHARACTERS])
+    return silence._replace(overdue=why[:_REASON_CHARACTERS])
 
   def _is_overdue(self, state: SyncerState, now_ns: int) -> bool:
     rules, quiet_ns = self._rules, now_ns - self._seen_ns
@@ -81,3 +89,16 @@ class SilenceMeter:
     last_steps = closing.until - committed if committed <= closing.after else 0
     last_steps_ns = 3 * last_steps * step_ns
     return allowed_ns + last_steps_ns + self._rules.dead_after_ns
+
+
+def _list_rejected(state: SyncerState, t: int) -> tuple[Refused, ...]:
+  """Returns the newest rejection of each learner that round t lacks."""
+  if (view := state.round_view(t)) is None:
+    return ()
+  accepted = {x.id.learner for x in view.answers if x.checked_ns or x.scales}
+  newest = {
+    x.learner: x
+    for x in view.refused
+    if x.reason in _blockages.REJECTIONS and x.learner not in accepted
+  }
+  return tuple(newest.values())[-_REJECTED_MAX:]

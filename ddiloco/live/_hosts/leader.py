@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, SupportsFloat
 import numpy as np
 
 from ddiloco.algo import codecs
-from ddiloco.engine._interfaces.arrays import Held, LearnerArrays
+from ddiloco.engine._interfaces.arrays import Held, LearnerArrays, Suspects
 from ddiloco.engine._learner import checks
 from ddiloco.engine._learner.measuring import Action
 from ddiloco.engine._streaming import step_shares, streams
@@ -28,6 +28,7 @@ from ddiloco.engine.ports import StepResult
 from ddiloco.live._hosts import messages, spread
 from ddiloco.live._hosts.part import Copy, Part
 from ddiloco.live.island import Island
+from ddiloco.protocol._blockages import Cause
 from ddiloco.protocol.learner_types import ApplyFragments, Encode, Settle, Step
 from ddiloco.protocol.messages import FragmentState
 
@@ -175,6 +176,10 @@ class IslandArrays:
   def norms(self, encoded: Encoded) -> tuple[int, ...] | None:
     """Each fragment's norm in 1e-9; None if one is not finite."""
     return self._arrays.norms(encoded)
+
+  def find_suspects(self, encoded: Encoded, cause: Cause) -> Suspects | None:
+    """The tensors that explain an update's failure."""
+    return self._arrays.find_suspects(encoded, cause)
 
   def get_errors(self, command: Encode) -> Sequence[SupportsFloat]:
     """The norms of what a dispatched encoding leaves out."""

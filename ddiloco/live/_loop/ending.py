@@ -12,7 +12,7 @@ from ddiloco.config import LiveConfig
 from ddiloco.engine.ports import Exchange, ExchangeError
 from ddiloco.live.children import OwnSyncer
 from ddiloco.live.monitor import View
-from ddiloco.protocol import keys
+from ddiloco.protocol import _blockages, keys
 from ddiloco.protocol.messages import Lease, Member
 from ddiloco.types import SECOND_NS
 
@@ -38,6 +38,15 @@ def select_with_syncer(
   return [
     x for x in members if f"{_PREFIX}{x.learner}.{x.incarnation}" in names
   ]
+
+
+def make_error(learner: int, why: str) -> Exception:
+  """Returns the error of a loop one of whose fragments cannot be merged."""
+  is_diverged = why.startswith(_blockages.DIVERGED)
+  return (FloatingPointError if is_diverged else RuntimeError)(
+    f"learner {learner} has left the run: {why}. The run has merged none of "
+    f"these updates. {_blockages.advise(why)}."
+  )
 
 
 def compute_stay_s(view: View, interval: int) -> float:

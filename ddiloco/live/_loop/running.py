@@ -32,6 +32,7 @@ from ddiloco.live.driver import Driver
 from ddiloco.live.log import logger
 from ddiloco.live.monitor import Monitor, View
 from ddiloco.live.setup import Setup
+from ddiloco.protocol import _blockages
 from ddiloco.protocol import learner as machine
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.learner_options import LoopLeft
@@ -223,11 +224,8 @@ class LoopRunner:
     self.over = turn.why
     if turn.error is not None:
       raise turn.error
-    if turn.why == machine.DIVERGED:
-      raise FloatingPointError(
-        f"learner {self._state.learner} has left the run: {turn.why}. The run "
-        "has merged none of them. Join again with a lower learning rate."
-      )
+    if turn.why.startswith(_blockages.REASONS):
+      raise ending.make_error(self._state.learner, turn.why)
     if turn.why.startswith(machine.DISMISSED):
       learner = self._state.learner
       raise RuntimeError(

@@ -155,7 +155,7 @@ def test_bad_batches_cost_a_learner_only_their_steps(
   (life,) = train_on_spoiled_batches(
     path, tmp_path, monkeypatch, lambda step: step in (5, 6, 20)
   )
-  assert machine.DIVERGED not in reasons_of(life)
+  assert not any(x.startswith(machine.DIVERGED) for x in reasons_of(life))
   losses = [event.loss for event in runs.events(life, StepDone)]
   assert [i for i, loss in enumerate(losses) if loss > 10] == [5, 6, 20]
   assert "learner 1 skipped its step 21" in caplog.text
@@ -169,6 +169,7 @@ def test_a_learner_without_finite_gradients_ends_as_diverged(
   first, *_ = train_on_spoiled_batches(
     path, tmp_path, monkeypatch, lambda step: step >= 10
   )
-  assert reasons_of(first) == [machine.DIVERGED]
+  (reason,) = reasons_of(first)
+  assert reason.startswith(f"{machine.DIVERGED}: it has no finite gradient")
   assert len(runs.events(first, StepDone)) < 30
   assert "no finite gradient since its step 11" in caplog.text
