@@ -8,7 +8,7 @@ from ddiloco.config import OWN_LOOP, ConfigError
 from ddiloco.engine import startup
 from ddiloco.engine._objects import commit_copies
 from ddiloco.engine._progress.idling import IdleMeter
-from ddiloco.engine._progress.silence import Silence
+from ddiloco.engine._progress.silence import Silence, list_rejected
 from ddiloco.engine._progress.watchdog import Task, Watchdog
 from ddiloco.engine._run import steering
 from ddiloco.engine._syncer import close_rule
@@ -178,7 +178,11 @@ class SyncerLife:
       if stuck:
         place.log.warning("the lease is left to expire: %s", stall.describe())
       cause = stall.describe() if stuck else ""
-      renewal = self._lease.renew(stall=cause, **silence._asdict())
+      news = silence._asdict()
+      if (actor := self.actor) is not None:
+        t, rejected = list_rejected(actor.state, actor.rules)
+        news |= {"rejected_round": t, "rejected": rejected}
+      renewal = self._lease.renew(stall=cause, **news)
       self._lost, was_stuck = (yield from place.patient(renewal)), stuck
     if self.actor is not None and self.actor.state is not None:
       yield Tell(StopRequested(LEASE_LOST))

@@ -105,7 +105,7 @@ def _follow(before: Blockage, failure: Blockage) -> Blockage:
     since_ns=before.since_ns,
     failures=before.failures + 1,
     rounds=before.rounds + (not is_same_round),
-    attempts=before.attempts + 1 if is_same_round else 1,
+    attempts=max(failure.attempts, before.attempts + 1 if is_same_round else 1),
   )
 
 

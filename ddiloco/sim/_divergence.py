@@ -57,6 +57,14 @@ class Watch:
     return min(counts, default=0) >= _TIMES
 
   @property
+  def is_pending(self) -> bool:
+    """Whether a learner's updates fail, so that a restart may yet help."""
+    world = self._world
+    processes = [world.processes.get(who) for who in world.learners]
+    states = [x.actor.state for x in processes if x and x.alive and x.actor]
+    return self.is_recent or any(x and x.blockages for x in states)
+
+  @property
   def is_recent(self) -> bool:
     """Whether a learner has diverged since the newest commit."""
     return self._world.committed in self._last_round.values()

@@ -36,6 +36,7 @@ from ddiloco.types import SECOND_NS, Exit, Status
 _EVENTS_PER_STEP = 10  # more than a learner's inner step ever causes
 _CALLS_PER_ROUND = 20  # one after the other, from answer to commit seen
 _EXTENSIONS_MAX = 4  # of that time, for faults under way
+_BLOCKED_EXTENSIONS_MAX = 32  # for a learner to give up a failing update
 _ROUNDS_MISSED = 3  # that every learner has had the time for
 _SHOW_EVERY_S = 5.0  # where lines are shown, not a terminal
 
@@ -272,7 +273,10 @@ class _Training:
   def _stuck(self) -> bool:
     """Whether nothing will be committed any more; sets the reason."""
     world = self.world
-    if self._fault_pending() and self._extensions < _EXTENSIONS_MAX:
+    most = _EXTENSIONS_MAX if self._fault_pending() else 0
+    if self._divergence.is_pending:
+      most = _BLOCKED_EXTENSIONS_MAX
+    if self._extensions < most:
       self._extensions += 1
       self._quiet_since = world.events
       return False

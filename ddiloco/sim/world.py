@@ -26,6 +26,7 @@ from ddiloco.engine.version import code_version
 from ddiloco.protocol import keys, messages, status, tape, wire
 from ddiloco.protocol import learner as learner_machine
 from ddiloco.protocol import syncer as syncer_machine
+from ddiloco.protocol._blockages import describe
 from ddiloco.protocol.invariants import InvariantError
 from ddiloco.protocol.learner_options import Resized
 from ddiloco.protocol.messages import Commit, Genesis, Lease
@@ -203,6 +204,10 @@ class World:
         return f"the {name.replace('-', ' ')} is not running"
       state, now_ns = process.actor.state, process.clock.now_ns()
       reasons.append(status.waiting_for(state, now_ns, self.rules))
+    for process in self.processes.values():
+      if process.role == LEARNER and process.actor and process.actor.state:
+        for x in process.actor.state.blockages[:1]:
+          reasons.append(f"{process.who}: {describe(x.cause, x.reason)}")
     return "; ".join(reasons)
 
   def story(self) -> str:

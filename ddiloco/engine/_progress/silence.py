@@ -23,8 +23,6 @@ class Silence(NamedTuple):
   round: int = 0
   quiet_ns: int = 0  # at most the age of the syncer's incarnation
   overdue: str = ""  # what the next round waits for, if it takes too long
-  rejected: tuple[Refused, ...] = ()  # see `Lease`
-  rejected_round: int = 0
 
 
 class SilenceMeter:
@@ -48,14 +46,10 @@ class SilenceMeter:
       self._round, self._seen_ns = state.committed, now_ns
       self._ready_ns = now_ns
     quiet_ns, rules = max(now_ns - self._seen_ns, 0), self._rules
-    silence = Silence(state.committed, quiet_ns)
-    t = state.get_rounds(rules).find_next()
-    if rejected := _list_rejected(state, t):
-      silence = silence._replace(rejected=rejected, rejected_round=t)
     if not self._is_overdue(state, now_ns):
-      return silence
+      return Silence(state.committed, quiet_ns)
     why = status.waiting_for(state, now_ns, rules, self._planned)
-    return silence._replace(overdue=why[:_REASON_CHARACTERS])
+    return Silence(state.committed, quiet_ns, why[:_REASON_CHARACTERS])
 
   def _is_overdue(self, state: SyncerState, now_ns: int) -> bool:
     rules, quiet_ns = self._rules, now_ns - self._seen_ns
@@ -91,14 +85,21 @@ class SilenceMeter:
     return allowed_ns + last_steps_ns + self._rules.dead_after_ns
 
 
-def _list_rejected(state: SyncerState, t: int) -> tuple[Refused, ...]:
-  """Returns the newest rejection of each learner that round t lacks."""
-  if (view := state.round_view(t)) is None:
-    return ()
+def list_rejected(
+  state: SyncerState | None, rules: Rules
+) -> tuple[int, tuple[Refused, ...]]:
+  """Returns the next round and the rejections that it has, for the lease.
+
+  These are the newest of each learner that the round lacks. If there are none,
+  the round is 0.
+  """
+  view = state and state.round_view(state.get_rounds(rules).find_next())
+  if not view:
+    return 0, ()
   accepted = {x.id.learner for x in view.answers if x.checked_ns or x.scales}
   newest = {
     x.learner: x
     for x in view.refused
     if x.reason in _blockages.REJECTIONS and x.learner not in accepted
   }
-  return tuple(newest.values())[-_REJECTED_MAX:]
+  return view.round if newest else 0, tuple(newest.values())[-_REJECTED_MAX:]

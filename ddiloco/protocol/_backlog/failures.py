@@ -100,8 +100,11 @@ def _count(
   turn: Turn,
 ) -> LearnerState:
   now_ns = turn.now_ns
+  # The lease shows only the newest rejection, but no earlier attempt is valid.
+  attempts = event.attempt if cause is Cause.ENCODING else 1
   new = [
-    Blockage(p, cause, event.reason, event.round, now_ns) for p in fragments
+    Blockage(p, cause, event.reason, event.round, now_ns, attempts=attempts)
+    for p in fragments
   ]
   blockages = _blockages.add(state.blockages, new)
   own = tuple(x for x in blockages if x.fragment in fragments)
