@@ -100,6 +100,5 @@ class StepRunner:
     self.last_computed = command.step, arrays.last_metrics
     self._context.meter.add_step(arrays.last_metrics)
     if not call.is_postponed:  # A probe compares losses of the same time.
-      dismissal = self._context.dismissal
-      dismissal.note_step(arrays.last_metrics, command.from_merged)
+      self._context.dismissal.note_step(arrays.last_metrics)
     return loss

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from ddiloco.config import Config
+from ddiloco.engine._learner.merged_step import MERGED_LOSS
 from ddiloco.engine.compute import Restored
 from ddiloco.engine.learner_plane import SaveCheckpoint
 from ddiloco.engine.null_arrays import (
@@ -144,6 +145,7 @@ class _LearnerArrays(NullLearnerArrays):
   """The arrays of one process of a learner."""
 
   travel = _StateBytes()
+  repeats_steps = True
   data_order: Any = None  # a `Reader`, if there is a corpus
 
   def __init__(
@@ -175,11 +177,13 @@ class _LearnerArrays(NullLearnerArrays):
     steps, wrong_steps, rates = self._taken
     self._taken = _Work(steps + 1, wrong_steps + is_wrong, rates + compute.rate)
     # A process's first step begins at the merged model, too.
-    is_merged = command.from_merged or not (steps or self._is_resumed)
+    is_merged = not (steps or self._is_resumed)
     loss = _WRONG_LOSS if is_wrong and not is_merged else _LOSS
     loss *= self._draw_noise(_LOSS_NOISE)
     values = {"loss": loss, "learning_rate": compute.rate}
     self.last_metrics = {name: values[name] for name in compute.metrics}
+    if command.from_merged and "loss" in compute.metrics:
+      self.last_metrics[MERGED_LOSS] = _LOSS * self._draw_noise(_LOSS_NOISE)
     return result
 
   def finish(self, result: StepResult) -> float:

@@ -1,4 +1,4 @@
-"""A learner tells harm by its own steps from other rises of its loss."""
+"""A program tells harm by its own steps from other rises of its loss."""
 
 import math
 import random
@@ -15,28 +15,19 @@ TWO = Health(learners=(Conduct(0), Conduct(1)))
 ONSET, STEPS = 100, 400
 
 
-@pytest.fixture(name="follow", params=["program", "loop", "late loop"])
-def follow_fixture(request):
-  is_paired, lag = request.param == "program", request.param == "late loop"
-
-  def follow(compute_loss, *, noise=0.0, health=TWO, seed=0, peers=-math.inf):
-    """Returns the steps from the merged model, and those during a harm."""
-    probe = LossProbe(24, is_paired=is_paired)
-    probe.peer_loss = peers
-    rng, reported = random.Random(seed), [compute_loss(0, False)] * lag
-    merged, harmful = [], []
-    for step in range(STEPS):
-      from_merged, batch = probe.wants_merged, rng.gauss(0, noise)
-      reported.append(compute_loss(step, from_merged) + batch)
-      if from_merged and is_paired:
-        probe.add_own_loss(compute_loss(step, False) + batch, health)
-      add = probe.add_merged_loss if from_merged else probe.add_own_loss
-      add(reported.pop(0), health)
-      merged += [step] * from_merged
-      harmful += [step] * bool(probe.harm)
-    return merged, harmful
-
-  return follow
+def follow(compute_loss, *, noise=0.0, health=TWO, seed=0, peers=-math.inf):
+  """Returns the steps from the merged model, and those during a harm."""
+  probe, rng = LossProbe(24), random.Random(seed)
+  probe.peer_loss = peers
+  merged, harmful = [], []
+  for step in range(STEPS):
+    from_merged, batch = probe.wants_merged, rng.gauss(0, noise)
+    probe.add_own_loss(compute_loss(step, False) + batch, health)
+    if from_merged:
+      probe.add_merged_loss(compute_loss(step, True) + batch, health)
+    merged += [step] * from_merged
+    harmful += [step] * bool(probe.harm)
+  return merged, harmful
 
 
 def harm_by(rise, usual=2.0, steps=range(ONSET, STEPS)):
@@ -44,25 +35,25 @@ def harm_by(rise, usual=2.0, steps=range(ONSET, STEPS)):
 
 
 @pytest.mark.parametrize("noise", [0.0, 0.06])
-def test_a_falling_loss_is_never_probed(follow, noise):
+def test_a_falling_loss_is_never_probed(noise):
   assert follow(lambda step, _: 2 + 3 / (1 + step), noise=noise) == ([], [])
 
 
 @pytest.mark.parametrize("usual", [2.0, 0.0, -2.0])
 @pytest.mark.parametrize("rise", [0.5, 1e38])
-def test_harm_is_found_soon_and_for_as_long_as_it_lasts(follow, rise, usual):
+def test_harm_is_found_soon_and_for_as_long_as_it_lasts(rise, usual):
   _, harmful = follow(harm_by(rise, usual))
   assert harmful[0] <= ONSET + 16
   assert harmful == list(range(harmful[0], STEPS))
 
 
-def test_harm_that_has_passed_is_forgotten(follow):
+def test_harm_that_has_passed_is_forgotten():
   merged, harmful = follow(harm_by(1.0, steps=range(ONSET, 200)))
   assert harmful and max(harmful) < 250 and max(merged) < 250
 
 
 def test_harm_lasts_only_from_its_third_measurement_in_a_row():
-  probe, results = LossProbe(24, is_paired=True), []
+  probe, results = LossProbe(24), []
   probe.add_own_loss(2.0, TWO)
   for own in 9.0, 9.0, 2.0, 9.0, 9.0, 9.0:
     while not probe.wants_merged:
@@ -75,12 +66,12 @@ def test_harm_lasts_only_from_its_third_measurement_in_a_row():
   assert [lasting for _, lasting in results] == [False] * 5 + [True]
 
 
-def test_harm_from_the_first_step_is_found(follow):
+def test_harm_from_the_first_step_is_found():
   _, harmful = follow(harm_by(1.0, steps=range(1, STEPS)))
   assert harmful[0] <= 16
 
 
-def test_harm_is_not_forgotten_when_one_fragment_resets_all_parameters(follow):
+def test_harm_is_not_forgotten_when_one_fragment_resets_all_parameters():
   def compute_loss(step, merged):
     return 2.0 + (step >= ONSET and not merged) * (step % 24) / 8
 
@@ -97,12 +88,12 @@ def test_harm_is_not_forgotten_when_one_fragment_resets_all_parameters(follow):
   ],
   ids=["new data", "rising by design", "a few hard batches"],
 )
-def test_a_rise_that_the_merged_model_shares_is_no_harm(follow, compute_loss):
+def test_a_rise_that_the_merged_model_shares_is_no_harm(compute_loss):
   merged, harmful = follow(compute_loss)
   assert 0 < len(merged) <= STEPS // 8 and not harmful
 
 
-def test_noisy_batches_are_no_harm_and_do_not_hide_it(follow):
+def test_noisy_batches_are_no_harm_and_do_not_hide_it():
   found = []
   for seed in range(20):
     assert not follow(harm_by(0.0), noise=0.16, seed=seed)[1]
@@ -110,7 +101,7 @@ def test_noisy_batches_are_no_harm_and_do_not_hide_it(follow):
   assert min(found) > 0 and sum(found) > 20 * 250
 
 
-def test_near_zero_the_margin_follows_the_progress(follow):
+def test_near_zero_the_margin_follows_the_progress():
   tenfold = harm_by(0.01, usual=0.001)
   trained = Conduct(1, loss_count=9, first_loss=2_000_000)
   assert follow(tenfold, health=Health(learners=(Conduct(0), trained)))[0] == []
@@ -118,12 +109,12 @@ def test_near_zero_the_margin_follows_the_progress(follow):
 
 
 @pytest.mark.parametrize("peers", [2.8, 3.0, 9.0, math.inf])
-def test_a_loss_near_that_of_the_peers_is_not_even_probed(follow, peers):
+def test_a_loss_near_that_of_the_peers_is_not_even_probed(peers):
   assert follow(harm_by(1.0), peers=peers) == ([], [])
 
 
 @pytest.mark.parametrize("peers", [0.1, 2.0, 2.5])
-def test_harm_is_found_clearly_above_the_peers(follow, peers):
+def test_harm_is_found_clearly_above_the_peers(peers):
   _, harmful = follow(harm_by(1.0), peers=peers)
   assert harmful == list(range(harmful[0], STEPS))
 
@@ -155,7 +146,7 @@ def test_a_peer_whose_loss_rises_is_no_evidence_against_anybody():
 
 
 def test_nothing_lasts_once_the_loss_is_no_longer_reported():
-  probe = LossProbe(24, is_paired=False)
+  probe = LossProbe(24)
   probe.harm = 3.0, 2.0
   while not probe.wants_merged:
     probe.add_own_loss(3.0, TWO)
@@ -165,7 +156,7 @@ def test_nothing_lasts_once_the_loss_is_no_longer_reported():
   assert not (probe.harm or probe.wants_merged)
 
 
-def test_a_loss_that_is_only_noise_costs_few_probes_and_is_no_harm(follow):
+def test_a_loss_that_is_only_noise_costs_few_probes_and_is_no_harm():
   runs = [follow(lambda *_: 0.0, noise=1.0, seed=x) for x in range(50)]
   assert sum(len(merged) for merged, _ in runs) < 0.08 * 50 * STEPS
   assert sum(len(harmful) for _, harmful in runs) < 0.02 * 50 * STEPS
@@ -173,7 +164,7 @@ def test_a_loss_that_is_only_noise_costs_few_probes_and_is_no_harm(follow):
 
 @pytest.mark.parametrize("onset", [1, ONSET])
 @pytest.mark.parametrize("level", [5.0, 1e7])
-def test_an_erratic_harm_is_not_taken_for_noise(follow, level, onset):
+def test_an_erratic_harm_is_not_taken_for_noise(level, onset):
   rng = random.Random(0)
 
   def compute_loss(step, merged):

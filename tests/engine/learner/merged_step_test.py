@@ -89,17 +89,11 @@ def test_the_sharded_language_model_is_probed_without_compiling(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_loop_is_probed_without_compiling():
+def test_a_loop_keeps_its_parameters_even_if_a_probe_is_asked_for():
   learner = Learner(FORMS["bf16"]())
   learner.step(add(1))
-  with tiny.count_compilations() as compiled:
-    turn = learner.arrays.step(Step(2, 0, 0, 0, from_merged=True))
-    assert_values(learner.params, 0)
-    turn.metrics = {}
-    learner.arrays.finish(turn)
-    learner.arrays.step(Step(3, 0, 0, 0))
+  learner.arrays.step(Step(2, 0, 0, 0, from_merged=True))
   assert_values(learner.params, 1)
-  assert compiled == []
 
 
 @pytest.mark.live

@@ -17,13 +17,13 @@ HARM = 52.0, 2.0  # the losses of its own parameters and of the merged model
 class Run:
   """A syncer and learners whose updates a test chooses."""
 
-  def __init__(self, count, fragments=1, loss=2.0, **changes):
+  def __init__(self, count, fragments=1, loss=2.0, rounds=None, **changes):
     self.rules, self.loss = make_rules(fragments, fragments, 2, **changes), loss
     self.lives = dict.fromkeys(range(count), 1)
     self.syncer, self.commit = Syncer(self.rules), None
     self.beats = 0
     self.beat(*self.lives)
-    for _ in range(3 * fragments):
+    for _ in range(3 * fragments if rounds is None else rounds):
       self.round(*[USUAL] * count)
 
   @property
@@ -38,6 +38,8 @@ class Run:
   def send(self, m, norm, *, peak=None, rise=0, harm=None, rate=None, **header):
     loss = None if self.loss is None else self.loss + rise
     header |= {"training": Training(loss, None, rate, harm=harm)}
+    header.setdefault("steps", self.rules.schedule.interval)
+    header.setdefault("life_steps", max(header["steps"], 8))
     life, attempt = self.lives[m], header.get("attempt", 1)
     commands = self.syncer.offers(self.t, m, incarnation=life, **header)
     if commands.of(syncer_types.Check):
@@ -96,7 +98,7 @@ class Run:
 
 @pytest.mark.parametrize("count", [2, 3, 4, 8])
 @pytest.mark.parametrize(
-  ("factor", "scale", "weight"), [(2.9, 1, 1), (6, 0.5, 0.425), (300, 0.01, 0)]
+  ("factor", "scale", "weight"), [(2.9, 1, 1), (6, 0.5, 0.5), (300, 0.01, 0)]
 )
 def test_size_alone_only_scales_an_update_down(count, factor, scale, weight):
   run = Run(count)
@@ -159,11 +161,10 @@ def test_layers_that_one_learner_trains_are_merged_as_they_are():
 
 def test_an_outage_does_not_raise_the_ceiling():
   run = Run(2)
-  run.round(*[10 * USUAL] * 2, steps=100, life_steps=100)
-  for _ in range(8):
-    run.round(USUAL, USUAL)
-  run.round(USUAL, 8 * USUAL)
-  assert run.scales() == [1, 0.375]
+  run.round(*[10 * USUAL] * 2, steps=100)
+  run.round(USUAL, USUAL)
+  run.round(USUAL, 6 * USUAL)
+  assert run.scales() == [1, 0.5]
 
 
 def test_a_reported_rate_lowers_the_ceiling():
@@ -174,11 +175,83 @@ def test_a_reported_rate_lowers_the_ceiling():
   assert run.scales() == [1, 0.5]
 
 
+@pytest.mark.parametrize("last", [1e-7, 1e-30, 0.0])
+@pytest.mark.parametrize("share", [0.1, 1], ids=["remainder", "statistics"])
+def test_what_does_not_shrink_with_the_rate_is_merged_as_it_is(share, last):
+  run = Run(1)
+  for _ in range(3):
+    run.round(USUAL, rate=1e-3)
+  for _ in range(3):
+    run.round(round(share * USUAL), rate=last)
+    assert run.scales() == [1]
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_fragment_may_have_any_scale_from_its_first_round(count):
+  run = Run(count, fragments=4, rounds=0)
+  for t in range(24):
+    run.round(*[USUAL * 100 ** (t % 4)] * count)
+    assert run.scales() == [1] * count
+
+
+@pytest.mark.parametrize(("factor", "scale"), [(5.9, 1), (12, 0.5)])
+def test_a_sixteenfold_batch_explains_twice_the_size(factor, scale):
+  run = Run(2)
+  contributions = run.syncer.header(run.t, steps=1).contributions
+  larger = tuple(replace(x, tokens=16 * x.tokens) for x in contributions)
+  run.send(1, round(factor * USUAL), contributions=larger, life_tokens=10**6)
+  run.round(USUAL)
+  assert run.scales() == [1, scale]
+
+
+def test_norms_that_stay_large_are_only_named():
+  run, named = Run(2, fragments=4), []
+  for norm in [5 * USUAL] * 60 + [USUAL] * 60:
+    run.send(1, norm, peak=USUAL // 5)
+    run.round(USUAL)
+    assert run.scales() == run.weights() == [1, 1]
+    named.append(findings.find(run.commit.health, run.commit.round, 4))
+  assert not any(named[:47]) and all(named[47:72]) and not any(named[72:])
+  (finding,) = named[50]
+  assert (finding.learner, finding.kind) == (1, "large")
+  assert "does not limit them" in finding.text and not finding.current
+
+
+@pytest.mark.parametrize(
+  ("changes", "factor", "weight"),
+  [
+    ({}, 20, 0.15),
+    ({}, 21, 0),
+    ({"outlier_permille": 50_000}, 30, 0.1),
+    ({"outlier_permille": 5_000}, 6, 0),
+    ({"peer_permille": 8_000}, 6, 1),
+    ({"peer_permille": 50_000}, 30, 1),
+  ],
+)
+def test_two_keys_set_the_limits(changes, factor, weight):
+  run = Run(2, **changes)
+  run.round(USUAL, factor * USUAL)
+  assert run.weights() == [1, weight]
+
+
+@pytest.mark.parametrize("peak", [USUAL // 10, 0], ids=["peaks", "only norms"])
+def test_the_history_of_format_14_keeps_its_meaning(peak):
+  run = Run(1)
+  size = messages.Scale(USUAL, peak, 1, 64, 10**9)
+  health = replace(run.commit.health, scales=(size,), ceiling=(1, peak, 10**9))
+  for factor, scale in (2.9, 1), (6, 0.25):
+    run.commit = replace(run.commit, health=health)
+    run.restart_syncer()
+    norm = round(factor * USUAL)
+    run.round(norm, peak=None if peak else norm, rate=1e-3)
+    assert run.scales() == [scale]
+
+
 def test_one_wrong_value_is_limited_although_the_norm_is_usual():
   run = Run(2)
   run.send(1, USUAL, peak=9 * USUAL)
   run.round(USUAL)
-  assert run.scales() == [1, 0.1]
+  assert run.scales() == [1, 0.033]
   (finding,) = run.findings()
   assert finding.learner == 1 and "largest value has been 90.0" in finding.text
   assert "sync.peer_factor" in finding.text and "exclude" not in finding.text
@@ -186,7 +259,7 @@ def test_one_wrong_value_is_limited_although_the_norm_is_usual():
 
 @pytest.mark.parametrize(
   ("work", "factor"),
-  [({"steps": 16, "life_steps": 16}, 4), ({"rate": 3e-2}, 30)],
+  [({"steps": 4}, 4), ({"rate": 3e-2}, 30)],
 )
 @pytest.mark.parametrize(("more", "scale"), [(1, 1), (4, 0.75)])
 def test_more_steps_and_a_higher_rate_explain_a_size(work, factor, more, scale):
@@ -239,7 +312,7 @@ def test_the_history_follows_a_learner_that_is_left_alone(loss):
   for _ in range(5):
     assert run.round(None, 100 * USUAL) == [1]
     scales += run.scales()
-  assert scales == pytest.approx([0, 0, 0.043, 0.633, 1], abs=0.002)
+  assert scales == pytest.approx([0, 0, 0.073, 0.656, 1], abs=0.002)
 
 
 @pytest.mark.parametrize("exempt", [True, False])
@@ -309,7 +382,7 @@ def test_a_frozen_fragment_takes_training_but_no_garbage(factor, scale):
   run.restart_syncer()
   run.round(0, factor * USUAL)
   assert run.scales() == [1, scale]
-  assert (run.commit.health.ceiling == health.ceiling) == (scale < 1)
+  assert run.commit.health.ceiling == health.ceiling
 
 
 def test_a_lone_warm_restart_may_raise_the_loss():
@@ -384,7 +457,7 @@ def test_a_users_loop_is_never_dismissed_and_is_merged_once_it_is_sound():
     assert run.harm(exempt=True) == [0]
   (finding,) = run.findings()
   assert finding.kind == "outliers" and "ddiloco selftest" in finding.text
-  assert "risen to 52 by its own steps, and was 2 with" in finding.text
+  assert "risen to 52 by its own steps, and was 2 without" in finding.text
   assert "sync." not in finding.text  # Relaxing the guard is no remedy.
   assert run.round(USUAL, USUAL) == [0, 1]
 

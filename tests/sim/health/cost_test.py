@@ -1,0 +1,105 @@
+"""What the guard costs unusual training, and what faults cost with it."""
+
+import dataclasses
+
+import pytest
+
+from ddiloco._resolver.resolver import ADAPTIVE_STEP
+from ddiloco.config import from_dict
+from ddiloco.protocol._guard import findings
+from ddiloco.protocol.learner_types import Step
+from ddiloco.replay import history
+from tests.sim import runs
+from tests.sim.health.least_squares import ONSET, ROUNDS, Options
+
+INTERVAL = 16
+UNITS = (1e-3, 1.0, 1e3, 30.0)
+
+
+def train(workdir, options, count=2, codec="int4", faults="", **sync):
+  """Returns the store, the last health and the held-out loss."""
+  values = {
+    "program": "tests.sim.health.least_squares:build",
+    "options": dataclasses.asdict(options),
+    "learners": {"count": count},
+    "sync": {"num_fragments": 4, "interval_steps": INTERVAL, **sync},
+    "codec": {"up": codec},
+    "inner": {"clock": "round"},
+    "eval": {"every_rounds": 0},
+    "recovery": {"checkpoint_rounds_max": 0},
+    "stop": {"rounds": ROUNDS},
+  }
+  for key, value in ADAPTIVE_STEP.items():
+    group, name = key.split(".")
+    values.setdefault(group, {})[name] = value
+  store = runs.train(workdir, from_dict(values), seed=0, faults=faults)
+  commits = runs.commits(store)
+  loss = runs.summary(workdir)["eval"]["loss"]
+  return store, commits[max(commits)].health, loss
+
+
+HEALTHY = {
+  "a program": (Options(as_loop=False), {}),
+  "a tiny batch with SGD": (Options(optimizer="sgd", batch=4), {}),
+  "a large batch with Adam": (Options(batch=1024), {}),
+  "f32": (Options(optimizer="sgd"), {"codec": "f32"}),
+  "bf16": (Options(), {"codec": "bf16"}),
+  "scales": (Options(units=UNITS), {}),
+  "scales, alone": (Options(units=UNITS), {"count": 1}),
+  "to zero": (Options(schedule="to zero"), {}),
+  "to zero, alone": (Options(schedule="to zero"), {"count": 1}),
+  "statistics, alone": (
+    Options(schedule="to zero", has_statistics=True),
+    {"count": 1},
+  ),
+  "a steep drop, alone": (Options(schedule="drop"), {"count": 1}),
+  "from zero": (Options(schedule="from zero"), {}),
+  "from zero, alone": (Options(schedule="from zero"), {"count": 1}),
+  "from zero, no rate": (Options(schedule="from zero", reports_rate=False), {}),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", HEALTHY)
+@pytest.mark.ci_cases("scales, alone", "statistics, alone")
+def test_unusual_training_is_merged_as_it_is(case, tmp_path):
+  options, settings = HEALTHY[case]
+  _, health, loss = train(tmp_path, options, **settings)
+  assert {(x.limited, x.refused) for x in health.learners} == {(0, 0)}
+  assert not findings.find(health, ROUNDS, INTERVAL)
+  assert loss < 0.5  # It starts at 1.25, and the targets' noise is 0.25.
+
+
+NOISE = Options(fault="noise", size=0.1)
+# Each has the largest factor by which it may raise the loss of loops.
+FAULTS = {
+  "6 times": (Options(fault="factor", size=6), {}, 1.1),
+  "300 times": (Options(fault="factor", size=300), {}, 1.05),
+  # Until the loss is above its first, these steps only lose some weight.
+  "backwards": (Options(fault="factor", size=-4), {}, 1.5),
+  "one value": (Options(fault="one value", size=0.3), {}, 1.05),
+  "noise": (NOISE, {}, 1.05),
+  "noise, f32": (NOISE, {"codec": "f32"}, 1.05),
+  # In the small tensors, only the loss shows it.
+  "noise, scales": (dataclasses.replace(NOISE, units=UNITS), {}, 1.1),
+  "noise, to zero": (dataclasses.replace(NOISE, schedule="to zero"), {}, 1.05),
+  "noise, small batch": (dataclasses.replace(NOISE, batch=16), {}, 1.05),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["loop", "program"])
+@pytest.mark.parametrize("case", FAULTS)
+@pytest.mark.ci_cases("noise-loop")
+def test_a_fault_costs_little_more_than_its_learners_work(case, kind, tmp_path):
+  options, settings, bound = FAULTS[case]
+  options = dataclasses.replace(options, as_loop=kind == "loop")
+  store, health, loss = train(tmp_path / "faulty", options, **settings)
+  leaves = f"at round {ONSET} stop learner 1"
+  sound = dataclasses.replace(options, fault="")
+  *_, baseline = train(tmp_path / "leaves", sound, faults=leaves, **settings)
+  assert loss < (bound if kind == "loop" else 1.05) * baseline
+  assert {x.learner for x in findings.find(health, ROUNDS, INTERVAL)} == {1}
+  lives = history.load(store).lives
+  steps = [x for life in lives for x in runs.commands_of(life, Step)]
+  assert any(x.from_merged for x in steps) == (kind == "program")
