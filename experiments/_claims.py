@@ -18,6 +18,10 @@ class WorstSeedClaim(Claim):
   """A comparison whose upper bound must hold for every seed by itself."""
 
 
+class BeyondNoiseClaim(WorstSeedClaim):
+  """The same, after subtracting the `noise` of the seed's run `over`."""
+
+
 class MedianGainClaim(Claim):
   """The median share of the fall in loss from `gap_to` to `over`.
 
@@ -66,6 +70,8 @@ def record(claim: Claim) -> dict[str, Any]:
   over = {} if claim.over is None else {"over": dict(claim.over)}
   if is_instance(claim, WorstSeedClaim):
     terms["seeds"] = "each"
+  if is_instance(claim, BeyondNoiseClaim):
+    terms["less"] = "noise"
   if is_instance(claim, MedianGainClaim):
     terms["seeds"] = "median"
   if is_instance(claim, EqualLossClaim):

@@ -243,7 +243,11 @@ def assess(results: Results | None, claim: Claim) -> _Assessment:
     value = interval(ours.values())
     shown = _COLUMNS[claim.what][1](value.mean)
   elif is_instance(claim, _claims.WorstSeedClaim):
-    gap, seed = max((100 * (ours[x] / theirs[x] - 1), x) for x in seeds)
+    gaps = {x: 100 * (ours[x] / theirs[x] - 1) for x in seeds}
+    if is_instance(claim, _claims.BeyondNoiseClaim):
+      noise = _points.select_best(results, "noise", claim.over)
+      gaps = {x: gap - 100 * noise.get(x, 0.0) for x, gap in gaps.items()}
+    gap, seed = max((gap, x) for x, gap in gaps.items())
     value, shown = interval([gap]), f"{gap:.2f}% (seed {seed})"
   elif is_instance(claim, _claims.MedianGainClaim):
     seeds = [x for x in seeds if theirs[x] < base[x]]

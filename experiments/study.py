@@ -719,6 +719,7 @@ def _kept(workdir: pathlib.Path, run: Run) -> dict[str, Any]:
     **({"real_h": summary["interval_steps"]} if is_throttled else {}),
     **_outcomes.read_joining(workdir, _resolved(run.arguments)),
     **_outcomes.read_curve(workdir),
+    **_outcomes.read_noise(workdir),
     **({"seconds": run.seconds} if run.seconds else {}),
     **chosen,
   }

@@ -6,17 +6,15 @@ one of 2 to 8 learners, and possibly after an outage or a restart or on a slow
 store. About a third of the seeds have unlike data. The faulty learner reports
 its loss and its learning rate. The run is compared with one in which that
 learner leaves when the fault begins. The models' losses have different units,
-so only their ratios mean anything. The settings below are those of the first
-seed.
+so only their ratios mean anything. All runs have the adaptive step, which is
+the default of `join`. The settings below are those of the first seed.
 
 In the runs "faulty loop", the guard treats the learners as it treats joined
-loops, so nobody is restarted. The guard was fixed before these seeds were run.
-
-The mean cost is negative, because a learner with a mild fault still adds to the
-training. Two faults cost more than 1% in programs, and four in loops. In the
-worst, a learner's steps turn slowly in the wrong direction. It is the only one
-of these whose learner is not named.
+loops: they take no probes, and they are never restarted. The guard was fixed
+before these seeds were run.
 """
+
+from ddiloco._resolver.resolver import ADAPTIVE_STEP
 
 from .._claims import WorstSeedClaim
 from ..study import Claim, Study
@@ -44,7 +42,7 @@ STUDY = Study(
     }
   },
   # A seed draws one batch for all its runs, so no program need be asked.
-  keys={"variant": str, "derived": ("batch",)},
+  keys={"variant": str, "derived": ("batch",), **ADAPTIVE_STEP},
   claims=[
     Claim("mean loss vs. the run without it", _FAULTY, _GONE, below=1),
     WorstSeedClaim("worst loss vs. that run", _FAULTY, _GONE, below=4),
@@ -54,6 +52,6 @@ STUDY = Study(
   baseline=_GONE,
   tokens=(0,),
   seeds=50,
-  first_seed=85_200,
+  first_seed=103_100,  # The 50 from 103,000 lack one kind of fault.
   defaults={},
 )

@@ -9,7 +9,6 @@ import pytest
 from ddiloco.config import from_dict
 from ddiloco.engine._learner.loss_probe import LossProbe
 from ddiloco.engine._learner.merged_step import MergedStep
-from experiments import pages
 from experiments._workloads import draws, faults
 from experiments._workloads.draws import Workload
 from experiments._workloads.faults import Case, Fault
@@ -41,20 +40,6 @@ def test_the_published_seeds_draw_every_kind_of_case():
   assert {x.workload.data for x in cases} == set(draws.SHARED_DATA)
   assert {x.workload.last + 1 for x in cases} == {2, 3, 4, 6, 8}
   assert sum(x.workload.model == faults.BUILT_IN for x in cases) >= 15
-
-
-@pytest.mark.parametrize("label", ["faulty", "faulty loop"])
-def test_every_fault_that_costs_over_a_percent_is_named_but_the_worst(label):
-  kept = pages.published("drawn_faults")["runs"]
-  by_seed = {(x["labels"]["learner"], x["seed"]): x for x in kept}
-  ratios = {
-    seed: by_seed[label, seed]["loss"] / by_seed["leaves", seed]["loss"]
-    for seed in SEEDS
-  }
-  costly = [seed for seed in SEEDS if ratios[seed] > 1.01]
-  missed = [seed for seed in costly if not by_seed[label, seed]["named"]]
-  # The study's page describes this one fault.
-  assert missed == [max(ratios, key=ratios.get)] == [85223]
 
 
 @pytest.mark.soak

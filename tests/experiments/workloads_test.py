@@ -2,6 +2,7 @@
 
 import dataclasses
 import itertools
+import json
 import math
 import pathlib
 import re
@@ -19,8 +20,8 @@ from flax.training.train_state import TrainState
 import ddiloco
 from ddiloco.config import from_dict
 from ddiloco.protocol._guard import losses
-from experiments import pages
-from experiments._claims import WorstSeedClaim
+from experiments import _outcomes, pages
+from experiments._claims import BeyondNoiseClaim, WorstSeedClaim
 from experiments._workloads import config as workload_config
 from experiments._workloads import draws
 from experiments._workloads.draws import Workload
@@ -95,6 +96,31 @@ def test_one_bad_seed_fails_a_claim_about_the_worst():
   claim = WorstSeedClaim("", {"x": "a"}, {"x": "b"}, below=3)
   assert pages.judge({"runs": kept}, claim) == ("4.00% (seed 1)", "fails")
   assert pages.judge({"runs": kept}, claim._replace(below=5))[1] == "holds"
+
+
+def test_a_seeds_own_noise_is_subtracted_from_its_cost():
+  kept = [
+    {"labels": {"x": "a"}, "seed": 0, "loss": 1.1, "noise": 0.5},
+    {"labels": {"x": "b"}, "seed": 0, "loss": 1.0, "noise": 0.09},
+    {"labels": {"x": "a"}, "seed": 1, "loss": 1.05},
+    {"labels": {"x": "b"}, "seed": 1, "loss": 1.0, "noise": 0.02},
+  ]
+  claim = BeyondNoiseClaim("", {"x": "a"}, {"x": "b"}, below=4)
+  assert pages.judge({"runs": kept}, claim) == ("3.00% (seed 1)", "holds")
+
+
+@pytest.mark.parametrize(
+  ("curve", "expected"),
+  [
+    ([1, 1, 9, 2, 2.1, 1, 1.03], {"noise": 0.05}),
+    ([9, 5, 4, 3], {"noise": 0.0}),
+    ([1, 2], {}),
+  ],
+)
+def test_noise_is_the_largest_late_rise_of_the_loss(curve, expected, tmp_path):
+  lines = [json.dumps({"loss": loss}) for loss in curve]
+  (tmp_path / "eval.jsonl").write_text("\n".join(lines))
+  assert _outcomes.read_noise(tmp_path) == expected
 
 
 def simulate(workload, workdir, **sync):
