@@ -14,6 +14,17 @@
 Nothing has to inherit from these protocols, or to import them. Whatever takes
 arrays is traced by `jax.jit`, and must have no side effects.
 
+An `InnerOptimizer`, a `Schedule` or an `OuterOptimizer` also gets
+`config.options` if it requires one more argument than its protocol has.
+
+Merge weights and merge rules may return a dict of figures after their other
+results, and an outer optimizer may keep one in its state. Each value is a
+number, or an array whose mean counts. A round's figure is the mean over its
+tensors, or over its fragments for the optimizer. It is logged as
+`weights/NAME`, `merge/NAME` or `outer/NAME`, or as unknown if it is not finite.
+A run records at most 16 figures, with names of 1 to 40 printable characters,
+and warns of others.
+
 A state is a pytree of finite integer or float arrays, whose structure, shapes
 and dtypes never change. Later releases may add fields to the contexts.
 
@@ -77,6 +88,7 @@ __all__ = [
   "TensorCodec",
 ]
 
+_Figures = Mapping[str, jax.typing.ArrayLike]
 _Payload = TypeVar("_Payload")
 _State = TypeVar("_State")
 
@@ -110,6 +122,7 @@ class MergeContext:
     steps: f32[M], the inner steps in each update.
     ages: f32[M], how often the tensor has been merged since the version that
       each update started from. It is always 0 unless `sync.anchor` is `any`.
+      Otherwise, a learner that has missed merges has more `steps`.
     losses: f32[M], the mean training loss that each learner has reported with
       its update, or NaN if it has reported none.
   """
@@ -146,8 +159,8 @@ class MergeWeights(Protocol[_State]):
 
   def update(
     self, weights: jax.Array, state: _State, context: MergeContext, /
-  ) -> tuple[jax.Array, _State]:
-    """The weights f32[M], finite and not negative, and the next state.
+  ) -> tuple[jax.Array, _State] | tuple[jax.Array, _State, _Figures]:
+    """The weights f32[M], finite and not negative, the state, and any figures.
 
     They need not sum to 1. The rule gets them divided by their sum, and its
     result is multiplied by that sum.
@@ -167,8 +180,10 @@ class MergeRule(Protocol):
   learners, the median adds 2.1 GB.
   """
 
-  def __call__(self, updates: jax.Array, weights: jax.Array, /) -> jax.Array:
-    """The outer gradient f32[*shape], which must be finite.
+  def __call__(
+    self, updates: jax.Array, weights: jax.Array, /
+  ) -> jax.Array | tuple[jax.Array, _Figures]:
+    """The outer gradient f32[*shape], which must be finite, and any figures.
 
     Args:
       updates: f32[M, *shape], each the previous version minus a learner's
@@ -193,8 +208,8 @@ class StatefulMergeRule(Protocol[_State]):
     state: _State,
     context: MergeContext,
     /,
-  ) -> tuple[jax.Array, _State]:
-    """The outer gradient, as a `MergeRule` returns it, and the next state."""
+  ) -> tuple[jax.Array, _State] | tuple[jax.Array, _State, _Figures]:
+    """The outer gradient of a `MergeRule`, the next state, and any figures."""
 
 
 class MergeFactory(Protocol):
@@ -323,6 +338,8 @@ class Schedule(Protocol):
   - When you steer the `inner` keys, your function gets the new values. You can
     also steer between the built-in schedules and the function in the run's
     config. For another function, stop the run and resume it with that function.
+  - If nothing else in a run can read its `options`, it cannot change to a
+    built-in schedule.
   """
 
   def __call__(self, inner: InnerConfig, clock: jax.Array, /) -> jax.Array:
@@ -345,6 +362,8 @@ class OuterOptimizer(Protocol):
     learners' parameters.
   - The state must consist of integer or floating-point arrays whose shapes and
     types never change.
+  - To report figures, keep a dict of them in a field or an entry of the state
+    that is named `figures`. It may be anywhere in a chain.
   - `outer.schedule`, `outer.warmup` and `outer.restart_every` are applied on
     top of your transformation. `outer.spectral` is applied before it.
   - The recipe chooses no outer settings for your optimizer.

@@ -13,6 +13,7 @@ import pytest
 
 from ddiloco import _cli, _config_flag, configs
 from ddiloco.config import Config, from_dict
+from ddiloco.engine._user_code import own_outer
 from ddiloco.planning.assumptions import Assumptions, Prices
 from ddiloco.planning.bandwidth import Link
 from ddiloco.planning.goodput import Cluster
@@ -67,9 +68,12 @@ def test_the_example_configs_are_legal(page):
 def test_the_example_extensions_work_as_written(tmp_path, monkeypatch):
   monkeypatch.chdir(tmp_path)
   page = "docs/how-to/extending.md"
-  outer = defined("clipped_sgd", page)["clipped_sgd"](Config().outer)
+  make_outer = defined("clipped_sgd", page)["clipped_sgd"]
+  outer = make_outer(Config().outer, {"limit": 1.0})
   gradient = (np.full(4, 10.0, np.float32),)
-  (step,), _ = outer.update(gradient, outer.init(gradient))
+  (step,), state = outer.update(gradient, outer.init(gradient))
+  figures = dict(own_outer.read_figures(state))
+  assert figures == {"clipping": pytest.approx(0.05)}
   np.testing.assert_allclose(step, -0.7 * 0.5, rtol=1e-6)
   defined("to_file", page)["to_file"]("syncer")({"round/live": 3.0}, 7)
   written = json.loads((tmp_path / "syncer.jsonl").read_text())

@@ -11,7 +11,7 @@ from ml_collections import ConfigDict, config_dict, config_flags
 from ml_collections.config_flags.config_flags import ConfigFileFlagParser
 
 from ddiloco import configs
-from ddiloco._config_flag import data_files
+from ddiloco._config_flag import data_files, options
 from ddiloco._patches import assignments, flag_parsers
 from ddiloco._resolver import resolver
 from ddiloco._resolver.draft import Keys, merge
@@ -21,6 +21,7 @@ from ddiloco.config.presets import PRESETS, with_preset
 from ddiloco.config.schema import flatten
 
 _HEAD_BYTES = 1 << 20
+_OPTION_FLAG = re.compile(r"--?(?:no)?config\.options\.([^=\[]+)")
 _PATH_KEY = re.compile(r"\w+\.(\w*path|checkpoints|\w*_dir)")
 
 flags.disclaim_key_flags()  # --help lists the flag under the caller's module
@@ -194,19 +195,20 @@ class _OverridableParser(_Parser):
       _remove_preset(config)
     for key in keys:
       _make_overridable(config, key)
-    if self.trains_copy:
-      _add_options(config, words)
+    _add_options(config, words, self.trains_copy)
     return config
 
 
-def _add_options(config: ConfigDict, words: Sequence[str]) -> None:
-  """Lets flags give a copy of the plain file options that the config lacks."""
-  for key in map(overridden_key, words):
-    group, _, name = key.partition(".")
-    if group == "options" and name and name not in config.get(group, {}):
-      with config.unlocked():
-        _make_overridable(config, group)
-        config.options[name] = config_dict.placeholder(object)
+def _add_options(
+  config: ConfigDict, words: Sequence[str], trains_copy: bool
+) -> None:
+  """Lets flags add options. A copy of the plain file checks its own names."""
+  names = [match[1] for match in map(_OPTION_FLAG.match, words) if match]
+  if names and not trains_copy:
+    keys = filter(None, map(overridden_key, words))
+    texts = {key: find_value(f"config.{key}", words) for key in keys}
+    options.refuse_typos(config, names, texts)
+  options.add_missing(config, names)
 
 
 def _remove_preset(config: ConfigDict) -> None:

@@ -39,6 +39,9 @@ def adapt_overrides(values: flags.FlagValues) -> None:
     for name in values:
       if name.startswith("config."):
         adapt(values[name])
+      # An earlier --config.options replaces the group with its placeholder.
+      if name.startswith("config.options."):
+        vars(values[name])["_accept_new_attributes"] = True
 
   values["config"].parse = parse_and_adapt  # type: ignore[method-assign,assignment]
 

@@ -375,7 +375,8 @@ class OuterConfig:
   name: str = key(
     "sgd",
     "the optimizer, or a module:function that returns your own; adaptive is "
-    "sgd that chooses its momentum from the updates, as joined runs do",
+    "sgd that chooses its momentum from the updates, as joined runs do, and "
+    "fills in the keys of that step",
     "x in ('sgd', 'adaptive', 'adam', 'delayed_nesterov') or ':' in x",
   )
   learning_rate: float = key(0.7, "peak learning rate", "x > 0", resumable=True)
@@ -466,8 +467,8 @@ class OuterConfig:
   spectral: bool = key(
     False,
     "give each matrix of the merged gradient equal singular values, at the "
-    "same norm, before the optimizer; embeddings, output heads and routers are "
-    "left out",
+    "same norm, before the optimizer; embeddings and routers are left out, and "
+    "so are output heads unless outer.name is adaptive",
   )
   spectral_block: int = key(
     64,
@@ -1241,11 +1242,12 @@ class Config:
   )
   options: Mapping[str, Any] = key(
     dict,
-    "settings for your own program, data source, merge, codec or close rule",
+    "settings for your own program, data source or other extension",
     when="program != 'ddiloco.lm.program:build' or ':' in data.source"
     " or ':' in merge.weights or ':' in merge.rule"
     f" or ':' in merge.embedding_rule or {_OWN_CODEC}"
-    " or ':' in sync.close_rule or sim.plain_options",
+    " or ':' in sync.close_rule or ':' in outer.name or ':' in inner.name"
+    " or ':' in inner.schedule or ':' in live.metrics or sim.plain_options",
   )
   learners: LearnersConfig = key(LearnersConfig, resumable=True)
   sync: SyncConfig = key(SyncConfig)

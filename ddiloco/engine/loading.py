@@ -1,6 +1,5 @@
 """Builds a config's program and lays out its parameters."""
 
-import functools
 import inspect
 import re
 from typing import Any, NamedTuple
@@ -8,13 +7,18 @@ from typing import Any, NamedTuple
 import jax
 import optax
 
-from ddiloco.algo import codecs, outer
+from ddiloco.algo import codecs
 from ddiloco.algo.downlink import Downlink
 from ddiloco.algo.fragments import Layout, make_layout, named_leaves
 from ddiloco.config import Config, ConfigError, MergeConfig, OuterConfig
 from ddiloco.config import codecs as codec_options
 from ddiloco.engine._progress import wandb_receiver
-from ddiloco.engine._user_code import extension_checks, own_codecs
+from ddiloco.engine._user_code import (
+  adapting,
+  extension_checks,
+  own_codecs,
+  own_outer,
+)
 from ddiloco.engine._user_code.importing import load_function
 from ddiloco.engine.ports import Program
 
@@ -192,25 +196,14 @@ def make_downlink(config: Config, layout: Layout) -> Downlink | None:
   return None if codec is None else Downlink(codec, layout)
 
 
-@functools.cache  # One object for all, as for codecs.
 def make_outer(
   options: OuterConfig,
 ) -> optax.GradientTransformationExtraArgs:
-  """The outer optimizer that the options name; raises `ConfigError`."""
-  if ":" not in options.name:
-    return outer.make_outer(options)
-  make = load_function("outer.name", options.name)
-  try:
-    transformation = make(options)
-    if not isinstance(transformation, optax.GradientTransformation):
-      raise TypeError(f"it returns {type(transformation).__name__}")
-  except Exception as error:  # a user's function may raise anything
-    raise ConfigError(
-      f"outer.name = {options.name!r}: {type(error).__name__}: {error}. It "
-      "takes the outer group of the config and returns an "
-      "optax.GradientTransformation."
-    ) from error
-  return outer.make_outer(options, transformation)
+  """The outer optimizer that the options name; raises `ConfigError`.
+
+  A user's optimizer gets an empty `config.options`.
+  """
+  return own_outer.make(options, adapting.NO_OPTIONS)
 
 
 def abstract_params(program: Any) -> Any:

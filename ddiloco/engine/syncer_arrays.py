@@ -16,7 +16,13 @@ from ddiloco.algo._kernels import agreement, matrices
 from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config, ConfigError, OuterConfig, _steerable
 from ddiloco.engine._syncer import buffers as buffers_lib
-from ddiloco.engine._syncer import initial, merging, outer_settings, parallel
+from ddiloco.engine._syncer import (
+  initial,
+  merging,
+  outer_settings,
+  parallel,
+  reporting,
+)
 from ddiloco.engine._syncer.fragment_round import (
   FragmentKind,
   FragmentRound,
@@ -24,7 +30,7 @@ from ddiloco.engine._syncer.fragment_round import (
   fragment_round,
 )
 from ddiloco.engine._syncer.stepper import Version
-from ddiloco.engine._user_code import merges
+from ddiloco.engine._user_code import merges, own_outer
 from ddiloco.engine.loading import make_down_codec, make_downlink
 from ddiloco.protocol._versions import formats
 from ddiloco.protocol.keys import AnswerId
@@ -98,6 +104,8 @@ class SyncerArrays:
     self._buffers = buffers_lib.BufferPool(model_bytes)
     self._candidates: dict[int, dict[int, Fragment]] = {}
     self._sums: dict[int, dict[int, agreement.Sums]] = {}  # of the candidates
+    self._reports: dict[int, dict[int, reporting.Reports]] = {}  # likewise
+    self._reporter = reporting.Reporter()
     self._answers: dict[AnswerId, dict[int, merge.Answer]] = {}
     self._peaks: dict[AnswerId, tuple[int, ...]] = {}  # of those answers
     self._earlier_rounding = False
@@ -115,6 +123,7 @@ class SyncerArrays:
       down=make_down_codec(config),
       codec=config.codec,
       outer=outer or config.outer,
+      options=own_outer.dump_options(config),
       device=self._device,
     )
     return fragment_round(kind)
@@ -292,10 +301,12 @@ class SyncerArrays:
     inputs = Round(
       due, answers, weights, words, facts, scales, self._earlier_rounding
     )
-    new, payload, sums = self._rounds[p].step(old, inputs, self._buffers)
+    step = self._rounds[p].step
+    new, payload, sums, reports = step(old, inputs, self._buffers)
     fragment = Fragment(*new, payload)
     self._candidates.setdefault(t, {})[p] = fragment
     self._sums.setdefault(t, {})[p] = sums
+    self._reports.setdefault(t, {})[p] = reports
     return fragment
 
   def measure(self, t: int) -> Measures | None:
@@ -304,17 +315,19 @@ class SyncerArrays:
     sums = agreement.Sums(*map(sum, zip(*by_fragment.values(), strict=True)))
     with np.errstate(all="ignore"):  # An update of zeros has no direction.
       cosines = sums.products / np.sqrt(sums.squares * sums.merged_squares)
+    reports = [x for _, own in sorted(self._reports[t].items()) for x in own]
     return Measures(
       cosines=tuple(map(_round_figure, cosines)),
       merged_norm=_round_figure(math.sqrt(sums.merged_squares)),
       step_norm=_round_figure(math.sqrt(sums.step_squares)),
       sampled=any(self._rounds[p].meter.sampled for p in by_fragment),
+      figures=self._reporter.summarize(reports),
     )
 
   def close(self, t: int, won: bool) -> None:
     """Adopts round t's candidate if it has won; drops the round's answers."""
     fragments = self._candidates.pop(t)
-    del self._sums[t]
+    del self._sums[t], self._reports[t]
     if won:
       for p, fragment in fragments.items():
         self._fragments[p] = fragment._replace(payload=None)

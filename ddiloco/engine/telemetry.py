@@ -6,7 +6,9 @@ steps always rise. Both are called in a thread of their own.
 """
 
 import contextlib
+import dataclasses
 import functools
+import json
 import logging
 import os
 import pathlib
@@ -21,6 +23,7 @@ from tensorboardX.proto.summary_pb2 import Summary
 from ddiloco.config import LiveConfig
 from ddiloco.engine._progress import wandb_receiver
 from ddiloco.engine._progress.callbacks import MetricsRelay
+from ddiloco.engine._user_code.adapting import call_with_options
 from ddiloco.engine.actor import Actor
 from ddiloco.engine.loading import load_function
 from ddiloco.protocol._log_records import figures
@@ -46,10 +49,12 @@ class Telemetry:
     actor: str,
     *,
     _run_id: str | None = "",
+    _options: Mapping[str, Any] | None = None,
   ):
     """With a `_run_id`, a restart continues its W&B run.
 
-    If it is None, W&B is connected once the learner knows that ID.
+    If it is None, W&B is connected once the learner knows that ID. A user's
+    receiver may take the `_options`.
     """
     self._place, self._needs_run_id = (workdir, actor), False
     self._writer: EventsWriter | None = None
@@ -62,7 +67,9 @@ class Telemetry:
         self._also.await_connection()
     elif live.metrics:
       make_receiver = load_function("live.metrics", live.metrics)
-      self._also = MetricsRelay(functools.partial(make_receiver, actor))
+      options = json.dumps(_options or {}, default=dataclasses.asdict)
+      inputs = make_receiver, options, actor
+      self._also = MetricsRelay(functools.partial(call_with_options, *inputs))
     folder = workdir / "tensorboard" / actor
     try:
       folder.mkdir(parents=True, exist_ok=True)
@@ -134,9 +141,10 @@ class LearnerTelemetry(Telemetry):
     least_sample_ns: int = 0,
     *,
     _run_id: str | None = "",
+    _options: Mapping[str, Any] | None = None,
   ):
     """`least_sample_ns` is that of `peaks`."""
-    super().__init__(live, workdir, actor, _run_id=_run_id)
+    super().__init__(live, workdir, actor, _run_id=_run_id, _options=_options)
     self._least_sample_ns = least_sample_ns
 
   def observe(self, actor: Actor, event: Any, busy_ns: int) -> None:
@@ -177,8 +185,16 @@ class LearnerTelemetry(Telemetry):
 class SyncerTelemetry(Telemetry):
   """Participation and timing of every round."""
 
-  def __init__(self, live: LiveConfig, workdir: pathlib.Path, shard: int = 0):
-    super().__init__(live, workdir, f"syncer-{shard}" if shard else "syncer")
+  def __init__(
+    self,
+    live: LiveConfig,
+    workdir: pathlib.Path,
+    shard: int = 0,
+    *,
+    _options: Mapping[str, Any] | None = None,
+  ):
+    name = f"syncer-{shard}" if shard else "syncer"
+    super().__init__(live, workdir, name, _options=_options)
     self._views: dict[int, RoundView] = {}  # a commit has none any more
     self._figures = figures.Collector()
 

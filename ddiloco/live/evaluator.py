@@ -153,7 +153,9 @@ def _watch(setup: Setup, poll_s: float) -> Iterator[tuple[Commit, bool]]:
 def _collect(setup: Setup) -> Exit:
   """Records the islands' results, until that of the last round is there."""
   live, known = setup.config.live, evaluated_rounds(setup.workdir)
-  telemetry = Telemetry(live, setup.workdir, "evaluator")
+  telemetry = Telemetry(
+    live, setup.workdir, "evaluator", _options=setup.config.options
+  )
   missing_s = None  # since when the last result is known to be missing
   with contextlib.closing(setup.exchange), contextlib.closing(telemetry):
     setup.wait_for_creation()
@@ -191,7 +193,12 @@ class _Evaluator:
     self._setup, self._measure = setup, measure
     self._program, self._state, self._layout = setup.model[:3]
     self._path = setup.workdir / EVALUATIONS
-    self._telemetry = Telemetry(setup.config.live, setup.workdir, "evaluator")
+    self._telemetry = Telemetry(
+      setup.config.live,
+      setup.workdir,
+      "evaluator",
+      _options=setup.config.options,
+    )
     self.queue = Queue(setup.exchange, setup.config, setup.workdir)
     self._skipped_until = 0  # a round
     self.results = [

@@ -166,7 +166,12 @@ def _live_learner(setup: Setup, learner: int, claimed: Member | None) -> Exit:
   )
   least_ns = setup.compute.facts["least_sample_ns"]
   telemetry = LearnerTelemetry(
-    config.live, setup.workdir, name, least_ns, _run_id=None
+    config.live,
+    setup.workdir,
+    name,
+    least_ns,
+    _run_id=None,
+    _options=config.options,
   )
 
   def observe(actor: Actor, event: object, busy_ns: int) -> None:
@@ -263,7 +268,9 @@ def _live_syncer(setup: Setup, life: SyncerLife) -> SyncerState | None:
         progress.report()
     if telemetry is None:
       shard = actor.rules.shard_of(actor.state.epoch)
-      telemetry = SyncerTelemetry(setup.config.live, setup.workdir, shard)
+      telemetry = SyncerTelemetry(
+        setup.config.live, setup.workdir, shard, _options=setup.config.options
+      )
       for key, (old, new) in life.changes.items():
         logger.info("resumed with %s = %r (was %r)", key, new, old)
     telemetry.observe(actor, event, busy_ns)

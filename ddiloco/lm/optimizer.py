@@ -19,6 +19,7 @@ from optax.contrib import MuonDimensionNumbers
 from ddiloco.algo import _schedules
 from ddiloco.algo.fragments import Piece
 from ddiloco.config import ConfigError, InnerConfig, _functions
+from ddiloco.engine._user_code.adapting import NO_OPTIONS
 from ddiloco.lm import _extensions
 from ddiloco.lm._step import sharded_muon
 
@@ -35,7 +36,9 @@ _CHOOSING = ("vocab", "patch", "choice")
 _ADAM_RMS = 0.2
 
 
-def learning_rate(config: InnerConfig, clock: jax.Array) -> jax.Array:
+def learning_rate(
+  config: InnerConfig, clock: jax.Array, *, _options: str = NO_OPTIONS
+) -> jax.Array:
   """The inner learning rate at `clock`, an f32 scalar.
 
   It rises linearly from final_fraction of the peak to the peak at `warmup`, and
@@ -46,7 +49,7 @@ def learning_rate(config: InnerConfig, clock: jax.Array) -> jax.Array:
   this.
   """
   if _functions.is_function(config.schedule):
-    return _extensions.learning_rate(config, clock)
+    return _extensions.learning_rate(config, clock, _options)
   low = config.final_fraction
   # Floats, as tokens of a large run are more than an int32 holds.
   warmup, decay = float(config.warmup), float(config.decay)
@@ -71,10 +74,12 @@ def _factor_out_rate(config: InnerConfig) -> tuple[InnerConfig, float]:
   return dataclasses.replace(config, learning_rate=1.0), config.learning_rate
 
 
-def _host_learning_rate(config: InnerConfig, clock: int) -> float:
+def _host_learning_rate(
+  config: InnerConfig, clock: int, options: str = NO_OPTIONS
+) -> float:
   """`learning_rate` in Python, for a schedule that was not compiled."""
   if _functions.is_function(config.schedule):
-    return _extensions.host_learning_rate(config, clock)
+    return _extensions.host_learning_rate(config, clock, options)
   low, share = config.final_fraction, 1.0
   if clock < config.warmup:
     share = clock / config.warmup
@@ -96,14 +101,14 @@ def make_optimizer(
   """
   clip = optax.clip_by_global_norm(config.clip_norm)
   first = clip if config.clip_norm else optax.identity()
-  return _chain(first, config, axes, shardings)
+  return _chain(first, config, axes, shardings, NO_OPTIONS)
 
 
 def _make_unclipped(
-  config: InnerConfig, axes: Axes, shardings: Any
+  config: InnerConfig, axes: Axes, shardings: Any, options: str
 ) -> optax.GradientTransformation:
   """`make_optimizer`, with the same state, for gradients from `_clip`."""
-  return _chain(optax.identity(), config, axes, shardings)
+  return _chain(optax.identity(), config, axes, shardings, options)
 
 
 def _clip(config: InnerConfig, grads: Any, norm: jax.Array) -> Any:
@@ -121,32 +126,35 @@ def _chain(
   config: InnerConfig,
   axes: Axes,
   shardings: Any,
+  options: str,
 ) -> optax.GradientTransformation:
   return optax.chain(
     first,
-    _direction(config, axes, shardings),
+    _direction(config, axes, options, shardings),
     optax.add_decayed_weights(
       config.weight_decay, mask=jax.tree.map(_is_matrix, axes)
     ),
   )
 
 
-def _check_functions(config: InnerConfig, axes: Axes, params: Any) -> None:
+def _check_functions(
+  config: InnerConfig, axes: Axes, params: Any, options: str = NO_OPTIONS
+) -> None:
   """Raises `ConfigError` if a user's optimizer or schedule cannot work."""
   if _functions.is_function(config.schedule):
-    _extensions.check_schedule(config)
+    _extensions.check_schedule(config, options)
   if _functions.is_function(config.name):
-    _extensions.check_optimizer(config, axes, params)
+    _extensions.check_optimizer(config, axes, params, options)
     if config.on_overwrite != "keep":
-      state = jax.eval_shape(_direction(config, axes).init, params)
+      state = jax.eval_shape(_direction(config, axes, options).init, params)
       _check_moments(config, state, params)
 
 
 def _direction(
-  config: InnerConfig, axes: Axes, shardings: Any = None
+  config: InnerConfig, axes: Axes, options: str, shardings: Any = None
 ) -> optax.GradientTransformation:
   if _functions.is_function(config.name):
-    return _extensions.direction(config, axes)
+    return _extensions.direction(config, axes, options)
   if config.name == "muon":
     return _muon(config, axes, shardings)
   if config.name == "sgd":

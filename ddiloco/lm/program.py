@@ -26,7 +26,7 @@ from ddiloco.config import (
 from ddiloco.engine._data.data_record import Record
 from ddiloco.engine._data.run_data import Run
 from ddiloco.engine.placing import put
-from ddiloco.lm import export, families, flops, partition, scoring
+from ddiloco.lm import _extensions, export, families, flops, partition, scoring
 from ddiloco.lm._exports.loading import InitialWeights
 from ddiloco.lm._hf import chat, origin
 from ddiloco.lm._scoring_programs import draw_tokens
@@ -122,6 +122,7 @@ class LanguageModel:
     own = config if learner is None else _step.for_learner(config, learner)
     self._step_config = own
     compiled, self._rate_factor = _factor_out_rate(config.inner)
+    self._options = _extensions.dump_options(config)
     self._trainer = make_trainer(
       own.model,
       compiled,
@@ -131,6 +132,7 @@ class LanguageModel:
       microbatches=1 if learner is None else own.learners.microbatches[0],
       version=config.learners.step_version,
       mask_padding=_masks_padding(config),
+      _options=self._options,
     )
     self.samples_per_step = 0  # whoever only merges or evaluates takes no step
     if learner is not None:
@@ -258,7 +260,7 @@ class LanguageModel:
     where = [self._trainer.rows] * len(arrays) + [self._trainer.replicated]
     rate = -self._rate_factor  # times the compiled schedule
     if self._steered != self._config.inner:
-      rate = _host_learning_rate(self._steered, clock)
+      rate = _host_learning_rate(self._steered, clock, self._options)
     *placed, now = put([*arrays, np.array([clock, rate], np.float32)], where)
     return self._trainer.step(state, treedef.unflatten(placed), now)
 

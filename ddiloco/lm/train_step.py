@@ -11,6 +11,7 @@ from flax import nnx
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from ddiloco.config import InnerConfig, LearnersConfig, ModelConfig
+from ddiloco.engine._user_code.adapting import NO_OPTIONS
 from ddiloco.lm import moe
 from ddiloco.lm._step import skipping, tiled_loss
 from ddiloco.lm._step.accumulation import accumulate
@@ -238,7 +239,7 @@ def measure(decoder: Decoder, batch: Batch) -> dict[str, jax.Array]:
   return sums
 
 
-def _rate(inner: InnerConfig, clock: jax.Array) -> jax.Array:
+def _rate(inner: InnerConfig, clock: jax.Array, options: str) -> jax.Array:
   """The learning rate at a clock, or at a pair of a clock and a rate.
 
   A rate that is not negative replaces the compiled schedule, so that a run can
@@ -246,8 +247,8 @@ def _rate(inner: InnerConfig, clock: jax.Array) -> jax.Array:
   schedule by its magnitude, so that all peak rates share one program.
   """
   if clock.ndim == 0:
-    return learning_rate(inner, clock)
-  scheduled = -clock[1] * learning_rate(inner, clock[0])
+    return learning_rate(inner, clock, _options=options)
+  scheduled = -clock[1] * learning_rate(inner, clock[0], _options=options)
   return jnp.where(clock[1] < 0, scheduled, clock[1])
 
 
@@ -311,6 +312,7 @@ def make_trainer(
   microbatches: int = 1,
   version: int = _VERSION,
   mask_padding: bool = False,
+  _options: str = NO_OPTIONS,  # as JSON, for a user's optimizer or schedule
 ) -> Trainer:
   """Builds the functions; `ConfigError` if the mesh does not fit the model."""
   barrier = 0 < inner.rounding_format < formats.NO_SCAN_BARRIER_SINCE
@@ -321,9 +323,11 @@ def make_trainer(
   trained_of = functools.partial(_trained_of, is_frozen)
   joined = functools.partial(_joined, is_frozen)
   axes, like = trained_of(logical_axes(variables)), trained_of(params)
-  _check_functions(inner, axes, like)
+  _check_functions(inner, axes, like, _options)
   shardings = jax.tree.map(lambda x: x.sharding, like)
-  optimizer = _make_unclipped(inner, axes, shardings if version > 1 else None)
+  optimizer = _make_unclipped(
+    inner, axes, shardings if version > 1 else None, _options
+  )
 
   def initial_inner(trained):
     history = skipping.start_history() if inner.spike_factor else None
@@ -344,7 +348,7 @@ def make_trainer(
     trained = trained_of(state.params)
     gradient = functools.partial(jax.grad(minimised, has_aux=True), trained)
     grads, sums = accumulate(gradient, batch, microbatches, rows, like)
-    metrics = _metrics(*sums) | {"learning_rate": _rate(inner, clock)}
+    metrics = _metrics(*sums) | {"learning_rate": _rate(inner, clock, _options)}
     before = State(trained, state.inner)
     after, metrics = _update(optimizer, inner, version, before, grads, metrics)
     return State(joined(after.params, state.params), after.inner), metrics

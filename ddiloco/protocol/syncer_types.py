@@ -328,6 +328,8 @@ class Measures(Frozen, omit_defaults=True):
   merged_norm: float | None = None
   step_norm: float | None = None  # of the new minus the old parameters
   sampled: bool = False  # they are estimated from a sample of the values
+  # What the outer step reports by name; see `_log_records.named_figures`.
+  figures: tuple[tuple[str, float | None], ...] = ()
 
 
 class Merged(Frozen):

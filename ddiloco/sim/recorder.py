@@ -101,12 +101,16 @@ class Recorder:
   def _observed(self, process: Process, event: Any) -> None:
     telemetry = self._telemetry.get(process.name)
     if telemetry is None:
-      live = self._world.config.live
+      live, options = self._world.config.live, self._world.config.options
       if isinstance(process.life, LearnerLife):
-        telemetry = LearnerTelemetry(live, self._workdir, process.who)
+        telemetry = LearnerTelemetry(
+          live, self._workdir, process.who, _options=options
+        )
       else:
         shard = self._world.rules.shard_of(process.actor.state.epoch)
-        telemetry = SyncerTelemetry(live, self._workdir, shard)
+        telemetry = SyncerTelemetry(
+          live, self._workdir, shard, _options=options
+        )
       self._telemetry[process.name] = telemetry
     telemetry.observe(process.actor, event, 0)
 
@@ -142,7 +146,10 @@ class Recorder:
     append_line(self._workdir / EVALUATIONS, line)
     if last < 0:
       self._telemetry["evaluator"] = Telemetry(
-        world.config.live, self._workdir, "evaluator"
+        world.config.live,
+        self._workdir,
+        "evaluator",
+        _options=world.config.options,
       )
     self._telemetry["evaluator"].scalars(numbers, commit.tokens, "heldout/")
     self._evaluated = t

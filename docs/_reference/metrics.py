@@ -63,6 +63,12 @@ _ROUNDS = {
     "the norm of what the codec left out, divided by the update's norm"
   ),
 }
+_REPORTED = {
+  "outer/momentum": "the adaptive step's momentum, as the mean of the tensors",
+  "outer/NAME": "a figure that your outer optimizer reports",
+  "merge/NAME": "a figure that your merge rule reports",
+  "weights/NAME": "a figure that your merge weights report",
+}
 _EVALUATIONS = {
   "heldout/loss": "the held-out loss; for the built-in model, in nats per byte",
   "heldout/bits_per_byte": "the same in bits",
@@ -93,7 +99,7 @@ _SECTIONS = (
     "called `syncer-1` and so on. [The protocol](../protocol.md) defines the "
     "times. In large fragments, the cosines and the round's norms are "
     "[estimates](workdir.md#figures-of-each-round).",
-    _ROUNDS,
+    _ROUNDS | _REPORTED,
   ),
   (
     "Evaluations",

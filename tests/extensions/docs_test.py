@@ -8,6 +8,7 @@ from ddiloco import extensions
 from ddiloco.config import _functions
 from tests.extensions.examples import (
   INVERSE_SQRT,
+  LATE_DISCOUNT,
   MEDIAN,
   POWER_SGD,
   ROW_INT8,
@@ -25,7 +26,16 @@ def read_example(name):
 
 
 @pytest.mark.parametrize(
-  "name", [MEDIAN, ROW_INT8, SIGNUM, INVERSE_SQRT, STALE_DISCOUNT, POWER_SGD]
+  "name",
+  [
+    MEDIAN,
+    ROW_INT8,
+    SIGNUM,
+    INVERSE_SQRT,
+    LATE_DISCOUNT,
+    STALE_DISCOUNT,
+    POWER_SGD,
+  ],
 )
 def test_an_example_is_short_and_has_a_link_and_a_command(name):
   path, source = read_example(name)
@@ -33,7 +43,7 @@ def test_an_example_is_short_and_has_a_link_and_a_command(name):
   assert f"(../../{path})" in PAGE and f"={name}" in PAGE
 
 
-@pytest.mark.parametrize("name", [MEDIAN, STALE_DISCOUNT])
+@pytest.mark.parametrize("name", [MEDIAN, LATE_DISCOUNT])
 def test_the_code_that_is_shown_is_the_code_that_is_tested(name):
   definition = read_example(name)[1].rpartition("\n\n\n")[2]
   first_page = (ROOT / "docs/how-to/try-an-idea.md").read_text("utf-8")

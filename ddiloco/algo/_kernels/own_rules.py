@@ -18,6 +18,7 @@ from ddiloco.algo.coders import Array, Part, Shape, Specs
 from ddiloco.config import ConfigError
 
 State = tuple[Array, ...]  # the leaves of a user's state for one tensor
+Figures = dict[str, Array]  # f32[] that a function reports, of any value
 
 _NOT_COMMITTED = (
   "The round is not committed. Correct the function, and resume the run."
@@ -35,6 +36,18 @@ class Facts(NamedTuple):
   losses: Array
 
 
+class Result(NamedTuple):
+  """What a rule or weights return for one tensor."""
+
+  value: jax.Array
+  state: State  # the next one
+  figures: Figures
+
+  def is_usable(self) -> jax.Array:
+    """Whether all is finite that must be; it can be traced."""
+    return is_finite((self.value, self.state))
+
+
 class OwnRule(NamedTuple):
   """A user's rule for tensors of one shape, and perhaps of one path."""
 
@@ -42,8 +55,8 @@ class OwnRule(NamedTuple):
   shape: Shape
   state: Specs
   init: Callable[[], State]
-  # (updates, weights, state, facts) -> the merged tensor and the next state
-  update: Callable[[Array, Array, State, Facts], tuple[jax.Array, State]]
+  # (updates, weights, state, facts) -> the merged tensor, and so on
+  update: Callable[[Array, Array, State, Facts], Result]
 
 
 class OwnWeights(NamedTuple):
@@ -52,8 +65,8 @@ class OwnWeights(NamedTuple):
   setting: str
   state: Specs
   init: Callable[[], State]
-  # (default weights, state, facts) -> the weights and the next state
-  update: Callable[[Array, State, Facts], tuple[jax.Array, State]]
+  # (default weights, state, facts) -> the weights, and so on
+  update: Callable[[Array, State, Facts], Result]
 
 
 def make_trial_facts(count: int, loss: float = 1.0) -> Facts:
@@ -81,8 +94,8 @@ def merge(
   state: State,
   facts: Facts,
   scales: Sequence[float] = (),
-) -> tuple[jax.Array, State]:
-  """Returns a tensor's outer gradient and the rule's next state.
+) -> Result:
+  """Returns a tensor's outer gradient, the rule's next state and its figures.
 
   It waits for the result, so that only one tensor is decoded at a time. The
   rule gets the updates multiplied by their `scales`, if there are any.
@@ -91,7 +104,7 @@ def merge(
     ConfigError: The rule turns finite updates into values that are not.
   """
   shares = np.array(weights, np.float32)
-  result: tuple[jax.Array, State]
+  result: Result
   factors = tuple(map(np.float32, scales))
   kernel = _kernel(rule, codec)
   result, finite = kernel(tuple(parts), shares, state, facts, factors)
@@ -131,12 +144,12 @@ def _kernel(rule: OwnRule, codec: Codec) -> jax.stages.Wrapped:
     state: State,
     facts: Facts,
     scales: Sequence[Array],
-  ) -> tuple[tuple[Array, State], Array]:
+  ) -> tuple[Result, Array]:
     decoded = [codec.coder.decode(part, rule.shape) for part in parts]
     for m, scale in enumerate(scales):
       decoded[m] *= scale
     result = rule.update(jnp.stack(decoded), weights, state, facts)
-    return result, is_finite(result)
+    return result, result.is_usable()
 
   return jax.jit(merge)
 
@@ -149,14 +162,14 @@ def weigh(
   defaults: Sequence[float],
   states: tuple[State, ...],
   facts: Facts,
-) -> tuple[np.ndarray, tuple[State, ...]]:
-  """Returns the weights f64[updates, tensors] and the next states.
+) -> tuple[np.ndarray, tuple[State, ...], tuple[Figures, ...]]:
+  """Returns the weights f64[updates, tensors], next states and figures.
 
   Raises:
     ConfigError: A weight is negative, or a weight or a state is not finite.
   """
   inputs = np.array(defaults, np.float32), states, facts
-  weights, states, finite = jax.device_get(_weigher(tensors)(*inputs))
+  weights, states, figures, finite = jax.device_get(_weigher(tensors)(*inputs))
   for own, found, is_usable in zip(tensors, weights, finite, strict=True):
     if not is_usable or (found < 0).any():
       raise ConfigError(
@@ -165,7 +178,7 @@ def weigh(
         f"{facts.losses.tolist()}. Weights must be finite and not negative, "
         f"and the state must be finite. {_NOT_COMMITTED}"
       )
-  return np.array(weights, np.float64).T, states
+  return np.array(weights, np.float64).T, states, figures
 
 
 def scale(own: OwnWeights, merged: Array, total: float) -> jax.Array:
@@ -193,14 +206,14 @@ def compile_weights(
 
 @functools.cache
 def _weigher(tensors: tuple[OwnWeights, ...]) -> jax.stages.Wrapped:
-  """Jitted: each tensor's weights, next state, and whether they are finite."""
+  """Jitted: the results for each tensor, and whether they are usable."""
 
   def weigh(
     defaults: Array, states: tuple[State, ...], facts: Facts
   ) -> tuple[object, ...]:
     pairs = zip(tensors, states, strict=True)
     results = [own.update(defaults, state, facts) for own, state in pairs]
-    return *zip(*results, strict=True), tuple(map(is_finite, results))
+    return *zip(*results, strict=True), tuple(x.is_usable() for x in results)
 
   return jax.jit(weigh)
 

@@ -21,6 +21,7 @@ from ddiloco.engine._learner import updates
 from ddiloco.engine._streaming import residuals, step_shares, streams
 from ddiloco.engine._streaming.blocks import Slot
 from ddiloco.engine._streaming.programs import Program, copy_arrays
+from ddiloco.engine._user_code import own_outer
 from ddiloco.engine.placing import DevicePieces
 
 Arrays = dict[str, list[jax.ShapeDtypeStruct]]  # by their purpose
@@ -121,7 +122,7 @@ class Inventory:
     if self._keeps:
       programs += self.list_keeping_programs(p)
     if sync.eager:
-      step = updates.eager_step(loading.make_outer(self._config.outer), where)
+      step = updates.eager_step(own_outer.load(self._config), where)
       t = jax.ShapeDtypeStruct((), np.int32)
       programs.append(Program("eager step", step, (pieces, pieces, t)))
     return [x for program in programs for x in program.divide()]

@@ -27,8 +27,9 @@ from ddiloco.engine._learner.fragment import (
 from ddiloco.engine._learner.trainer import Parameters
 from ddiloco.engine._learner.updates import Pieces, Shardings
 from ddiloco.engine._streaming import residuals as residuals_lib
+from ddiloco.engine._user_code import own_outer
 from ddiloco.engine.learner_bytes import Captured, Encoded
-from ddiloco.engine.loading import Model, make_outer
+from ddiloco.engine.loading import Model
 from ddiloco.engine.placing import readable
 from ddiloco.protocol._backlog import attempts
 from ddiloco.protocol._blockages import Cause
@@ -49,7 +50,7 @@ class UpdateEncoder:
     self._keeps = _progress.is_kept(config)
     self._layout, self._codec = model.layout, model.codec
     self._params, self._fragments = params, fragments
-    self._eager_outer = make_outer(config.outer) if config.sync.eager else None
+    self._eager_outer = own_outer.load(config) if config.sync.eager else None
     self._pending: dict[tuple[int, int], Encoded] = {}  # by round and attempt
     # By round, each with the residuals from before it was merged.
     self._merged: dict[int, Encoded] = {}
@@ -197,7 +198,7 @@ class UpdateEncoder:
   def steer(self, config: Config) -> None:
     """Follows the outer settings of a steered config."""
     if self._eager_outer is not None:
-      self._eager_outer = make_outer(config.outer)
+      self._eager_outer = own_outer.load(config)
 
   def warm_up(self, p: int, leaves: Sequence[jax.Array]) -> None:
     """Runs the programs that encode fragment p, to no effect."""

@@ -15,7 +15,7 @@ from ddiloco.engine import loading
 from ddiloco.engine._run.model_size import is_large as is_large
 from ddiloco.engine._run.model_size import reduces_moments
 from ddiloco.engine._streaming import moments
-from ddiloco.engine._user_code import merges
+from ddiloco.engine._user_code import merges, own_outer
 from ddiloco.engine.ports import Program
 
 BYTES_PER_GIGABIT = 1e9 / 8
@@ -86,7 +86,7 @@ def of_shapes(
   update, step = loading.traffic_bytes(config, layout)
   fragments = range(layout.num_fragments)
   full = tuple(layout.fragment_bytes(p) for p in fragments)
-  optimizer = loading.make_outer(config.outer)
+  optimizer = own_outer.load(config)
   feedback = config.codec.error_feedback and not _progress.is_kept(config)
   up = loading.make_codec(config.with_keys("codec", error_feedback=feedback))
   down = loading.make_down_codec(config)

@@ -7,7 +7,8 @@
 A merge rule sees whole tensors: RDA needs the norm of a sum before it can scale
 any value. XLA divides that work among its threads. Steps 2 and 3 then run block
 by block, in parallel; see `partition`. No bit depends on the number of threads.
-Beside them, `agreement` measures the updates and the step for the operator.
+Beside them, `agreement` measures the updates and the step for the operator,
+and steps 1 and 3 may report figures of their own; see `reporting`.
 
 Fragments with the same shapes and merge rules share one `FragmentRound`.
 Tensors of one shape share their compiled programs; see `by_shape`.
@@ -37,10 +38,12 @@ from ddiloco.algo.codecs import Codec, Payload, Shapes
 from ddiloco.algo.coders import Array
 from ddiloco.config import CodecConfig, OuterConfig
 from ddiloco.config.codecs import uses
-from ddiloco.engine._syncer import parallel
+from ddiloco.engine._syncer import parallel, reporting
 from ddiloco.engine._syncer.buffers import BufferPool
 from ddiloco.engine._syncer.merging import FragmentMerger, MergeState
 from ddiloco.engine._syncer.stepper import Stepper, Tensors, Version
+from ddiloco.engine._user_code import own_outer
+from ddiloco.protocol._log_records.named_figures import OUTER
 
 _Task = TypeVar("_Task")
 _Equalize = Callable[[Array, Matrices | None], Array]
@@ -65,6 +68,7 @@ class FragmentKind(NamedTuple):
   down: Codec | None
   codec: CodecConfig
   outer: OuterConfig
+  options: str  # of a user's outer optimizer, as JSON
   device: jax.Device | None  # None: JAX's default
 
 
@@ -90,7 +94,7 @@ class FragmentRound:
     self._merger = FragmentMerger(
       kind.up, shapes, kind.rules, kind.weights, kind.rda_scope
     )
-    self._stepper = Stepper(kind.outer, kind.down, bool(unit))
+    self._stepper = Stepper(kind.outer, kind.down, bool(unit), kind.options)
     self._partition = partition.divide(shapes, kind.matrices, unit)
     self.meter = agreement.Meter(kind.up, shapes, kind.codec.block_size)
     self._warm = False
@@ -125,15 +129,15 @@ class FragmentRound:
 
   def step(
     self, old: Version, inputs: Round, buffers: BufferPool
-  ) -> tuple[Version, Payload | None, agreement.Sums]:
-    """The version after a round, the encoded step to it, if any, and its sums.
+  ) -> tuple[Version, Payload | None, agreement.Sums, reporting.Reports]:
+    """The version after a round, the encoded step to it, if any, and figures.
 
     It leaves `old` as it is, because another syncer may win the commit.
     """
     merge_state, outer = self._split_states(old.outer)
     old = old._replace(outer=outer)
     with jax.default_device(self._kind.device):
-      merged, merge_state = self._merger.merge(
+      merged, merge_state, reports = self._merger.merge(
         inputs.answers, inputs.weights, merge_state, inputs.facts, inputs.scales
       )
       payloads = [update.payload for update in inputs.answers]
@@ -168,9 +172,10 @@ class FragmentRound:
       array.flags.writeable = False
     squares = self.meter.sum_step_squares(inputs.number, old.params, new.params)
     sums = sums._replace(step_squares=squares)
+    reports = _report_step(new.outer, coefficients) + reports
     outer = self._join_states(jax.device_get(merge_state), new.outer)
     new = new._replace(outer=outer)
-    return new, payload if self._kind.down else None, sums
+    return new, payload if self._kind.down else None, sums, reports
 
   def warm_up(self) -> None:
     """Compiles all that a round needs, from shapes and once in a process."""
@@ -288,6 +293,16 @@ class FragmentRound:
         )
       )
     return tuple(parts)
+
+
+def _report_step(
+  state: optax.OptState, coefficients: adaptive.Coefficients | None
+) -> reporting.Reports:
+  """Returns the adaptive step's momenta, or the figures in another's state."""
+  if coefficients:
+    momenta = (("momentum", x) for x in coefficients.momenta)
+    return reporting.name_source(OUTER, momenta)
+  return reporting.name_source(OUTER, own_outer.read_figures(state))
 
 
 def _choose_spectral_step(earlier_rounding: bool) -> _Equalize:

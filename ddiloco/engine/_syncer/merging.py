@@ -15,6 +15,8 @@ from ddiloco.algo._kernels.own_rules import Facts, OwnRule, OwnWeights
 from ddiloco.algo.codecs import Codec, Shapes
 from ddiloco.algo.coders import Array
 from ddiloco.algo.merge import Answer, Merger, compile_norms, token_weights
+from ddiloco.engine._syncer import reporting
+from ddiloco.protocol._log_records.named_figures import MERGE, WEIGHTS
 from ddiloco.protocol.messages import Counted
 
 _F32_MAX = float(np.finfo(np.float32).max)
@@ -107,28 +109,36 @@ class FragmentMerger:
     state: MergeState,
     facts: Facts,
     scales: Sequence[float] = (),
-  ) -> tuple[list[Array], MergeState]:
-    """Returns the outer gradient and the next state; raises `ConfigError`."""
+  ) -> tuple[list[Array], MergeState, reporting.Reports]:
+    """Returns the outer gradient, the next state and the figures of tensors.
+
+    Raises:
+      ConfigError: A user's function gives values that cannot be used.
+    """
+    reports: reporting.Reports = []
     shares = np.repeat(np.array(defaults)[:, None], len(self._shapes), axis=1)
     totals, weight_states = np.ones(len(self._shapes)), state.weights
     if self._weights:
       inputs = self._weights, defaults, state.weights, facts
-      weights, weight_states = own_rules.weigh(*inputs)
+      weights, weight_states, of_tensors = own_rules.weigh(*inputs)
+      for figures in of_tensors:
+        reports += reporting.name_source(WEIGHTS, figures.items())
       totals = weights.sum(axis=0)
       np.divide(weights, totals, out=shares, where=totals > 0)
     merged = self._merge_built_in(updates, shares[:, self._built_in], scales)
     rule_states = []
     for (i, rule), old in zip(self._own.items(), state.rules, strict=True):
       parts = [update.payload[i] for update in updates]
-      tensor, new = own_rules.merge(
+      tensor, new, figures = own_rules.merge(
         rule, self._codec, parts, shares[:, i].tolist(), old, facts, scales
       )
       merged.insert(i, tensor)
       rule_states.append(new)
+      reports += reporting.name_source(MERGE, figures.items())
     for i, own in enumerate(self._weights):
       merged[i] = own_rules.scale(own, merged[i], float(totals[i]))
     rules = tuple(rule_states)
-    return merged, state._replace(weights=weight_states, rules=rules)
+    return merged, state._replace(weights=weight_states, rules=rules), reports
 
   def compile(self) -> None:
     """Compiles the updates' norms and `merge`, without allocating tensors.

@@ -32,7 +32,7 @@ from ddiloco.algo._kernels.compiling import compile_ahead
 from ddiloco.algo.codecs import Codec, Payload, Residual, Shapes
 from ddiloco.algo.coders import Array, Specs
 from ddiloco.config import OuterConfig
-from ddiloco.engine.loading import make_outer
+from ddiloco.engine._user_code import adapting, own_outer
 
 Tensors = tuple[Array, ...]
 
@@ -57,14 +57,18 @@ class Stepper:
   """Takes tensors from one version to the next. It holds no arrays."""
 
   def __init__(
-    self, config: OuterConfig, down: Codec | None, in_blocks: bool
+    self,
+    config: OuterConfig,
+    down: Codec | None,
+    in_blocks: bool,
+    options: str = adapting.NO_OPTIONS,
   ) -> None:
     """Takes the outer optimizer's settings and the downlink's codec.
 
     Unless it runs `in_blocks`, XLA divides each step among its threads.
     """
     compiled, self._rate = _factor_out_rate(config)
-    self._tx, self._down = make_outer(compiled), down
+    self._tx, self._down = own_outer.make(compiled, options), down
     self._adapts = config.name == "adaptive"
     # A program of its own: what XLA fuses with it can change its rounding.
     self._optimize = _jit_optimizer(self._tx, in_blocks)

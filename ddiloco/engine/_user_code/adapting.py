@@ -7,17 +7,21 @@ The adapters check shapes and dtypes whenever they are traced, so a mistake is a
 import inspect
 import json
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ddiloco.algo._kernels.own_rules import State
+from ddiloco.algo._kernels.own_rules import Figures, State
 from ddiloco.algo.coders import Shape, Specs
 from ddiloco.config import Config, ConfigError
 from ddiloco.engine._user_code.importing import Misfit
 
+_Result = TypeVar("_Result")
+
+NO_OPTIONS = "{}"
 _TRIED_VALUES_MAX = 1 << 18  # of a tensor on which a function is really run
 _TRIAL_SIZE = 1e-3  # of its values
 
@@ -28,7 +32,7 @@ def dump_options(config: Config) -> str:
   A function then gets the same values from a config file as from a stored run.
   """
   if not config.options:
-    return "{}"
+    return NO_OPTIONS
   return json.dumps(config.to_dict()["options"], sort_keys=True)
 
 
@@ -39,6 +43,16 @@ def accepts(function: Callable[..., object], count: int) -> bool:
   except (TypeError, ValueError):  # ValueError: It has no signature.
     return False
   return True
+
+
+def call_with_options(
+  function: Callable[..., _Result], options: str, *arguments: object
+) -> _Result:
+  """Calls a function, and adds the options if it requires one more argument."""
+  count = len(arguments)
+  if accepts(function, count + 1) and not accepts(function, count):
+    return function(*arguments, json.loads(options))
+  return function(*arguments)
 
 
 def require_methods(made: object, *names: str) -> None:
@@ -71,6 +85,23 @@ def require_f32(result: object, shape: Shape, who: str) -> jax.Array:
       f"float32{list(shape)}"
     )
   return jnp.asarray(result, np.float32)
+
+
+def split_figures(returned: object, count: int) -> tuple[object, Figures]:
+  """Separates a function's `count` results from the figures that may follow."""
+  if not isinstance(returned, tuple) or len(returned) != count + 1:
+    return returned, {}
+  *results, figures = returned
+  if not isinstance(figures, Mapping):
+    raise Misfit(
+      f"it returns a tuple that ends with {type(figures).__name__}, where only "
+      "a dict of figures may follow its results"
+    )
+  means = {
+    str(name): jnp.mean(jnp.asarray(value, np.float32))
+    for name, value in figures.items()
+  }
+  return results[0] if count == 1 else tuple(results), means
 
 
 class StateTree:

@@ -19,7 +19,13 @@ import numpy as np
 from ddiloco import extensions
 from ddiloco.algo import codecs, merge
 from ddiloco.algo._kernels import own_rules
-from ddiloco.algo._kernels.own_rules import Facts, OwnRule, OwnWeights, State
+from ddiloco.algo._kernels.own_rules import (
+  Facts,
+  OwnRule,
+  OwnWeights,
+  Result,
+  State,
+)
 from ddiloco.algo.coders import Array, Shape
 from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config, ConfigError, _functions
@@ -87,6 +93,15 @@ def _blame_calls(
   return call
 
 
+def _check_result(
+  returned: object, tree: adapting.StateTree, shape: Shape
+) -> Result:
+  """Converts what a method `update` has returned; raises `Misfit`."""
+  pair, figures = adapting.split_figures(returned, 2)
+  value, state = tree.split(pair)
+  return Result(adapting.require_f32(value, shape, "update"), state, figures)
+
+
 # --- Rules --------------------------------------------------------------------
 
 
@@ -118,10 +133,11 @@ def _adapt_plain_rule(key: str, name: str, shape: Shape) -> OwnRule:
 
   def update(
     updates: Array, weights: Array, state: State, facts: Facts
-  ) -> tuple[jax.Array, State]:
+  ) -> Result:
     with blamed(key, name, _RULE, f"on updates of shape {updates.shape}"):
-      merged = function(jnp.asarray(updates), jnp.asarray(weights))
-      return adapting.require_f32(merged, shape, "it"), ()
+      returned = function(jnp.asarray(updates), jnp.asarray(weights))
+      merged, figures = adapting.split_figures(returned, 1)
+      return Result(adapting.require_f32(merged, shape, "it"), (), figures)
 
   return OwnRule(f"{key} = {name!r}", shape, (), tuple, update)
 
@@ -138,10 +154,11 @@ def _adapt_stateful_rule(
 
   def update(
     updates: jax.Array, weights: jax.Array, state: State, facts: Facts
-  ) -> tuple[jax.Array, State]:
+  ) -> Result:
     inputs = tree.unflatten(state), _make_context(tensor, facts)
-    merged, state = tree.split(rule.update(updates, weights, *inputs))
-    return adapting.require_f32(merged, tensor.shape, "update"), state
+    return _check_result(
+      rule.update(updates, weights, *inputs), tree, tensor.shape
+    )
 
   methods = _blame_calls(tree.init, *blame), _blame_calls(update, *blame)
   return OwnRule(f"{key} = {name!r}", tensor.shape, tree.specs, *methods)
@@ -177,7 +194,8 @@ def _check_rules(rules: tuple[OwnRule, ...], most: int) -> None:
   for loss, when in _TRIAL_LOSSES:
     state, facts = rule.init(), own_rules.make_trial_facts(count, loss)
     for what, values in adapting.make_trials((count, *shape)):
-      _, state = results = update(values, shares, state, facts)
+      merged, state, _ = update(values, shares, state, facts)
+      results = merged, state
       adapting.require_finite(results, rule.setting, what + when, contract)
 
 
@@ -203,12 +221,9 @@ def _adapt_weights(name: str, options: str, tensor: Tensor) -> OwnWeights:
   with blamed(*blame):
     tree = adapting.StateTree(lambda: own.init(tensor))
 
-  def update(
-    defaults: jax.Array, state: State, facts: Facts
-  ) -> tuple[jax.Array, State]:
+  def update(defaults: jax.Array, state: State, facts: Facts) -> Result:
     inputs = tree.unflatten(state), _make_context(tensor, facts)
-    weights, state = tree.split(own.update(defaults, *inputs))
-    return adapting.require_f32(weights, defaults.shape, "update"), state
+    return _check_result(own.update(defaults, *inputs), tree, defaults.shape)
 
   methods = _blame_calls(tree.init, *blame), _blame_calls(update, *blame)
   return OwnWeights(f"{_WEIGHTS_KEY} = {name!r}", tree.specs, *methods)
@@ -225,9 +240,9 @@ def _check_weights(tensors: tuple[OwnWeights, ...], most: int) -> None:
   update, shares = jax.jit(own.update), np.full(count, 1 / count, np.float32)
   for loss, when in _TRIAL_LOSSES:
     facts = own_rules.make_trial_facts(count, loss)
-    weights, _ = results = update(shares, own.init(), facts)
+    weights, state, _ = update(shares, own.init(), facts)
     what = f"a first round{when}"
-    adapting.require_finite(results, own.setting, what, _WEIGHTS)
+    adapting.require_finite((weights, state), own.setting, what, _WEIGHTS)
     if (np.asarray(weights) < 0).any():
       raise ConfigError(
         f"{own.setting} gives negative weights for {what}. {_WEIGHTS}"

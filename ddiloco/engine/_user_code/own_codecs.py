@@ -7,7 +7,6 @@ receiver's own code, never read from a peer.
 
 import contextlib
 import functools
-import json
 from typing import Any
 
 import jax
@@ -83,10 +82,7 @@ class _OwnCoder:
     self._codec: extensions.StatefulCodec[Any, Any]
     with blamed(key, name, _CODEC):
       factory = load_function(key, name)
-      if adapting.accepts(factory, 2) and not adapting.accepts(factory, 1):
-        made = factory(group, json.loads(options))
-      else:
-        made = factory(group)
+      made = adapting.call_with_options(factory, options, group)
       self.has_state = hasattr(made, "update") and not hasattr(made, "encode")
       if self.has_state:
         adapting.require_methods(made, "init", "update", "decode")

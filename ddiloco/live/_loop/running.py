@@ -144,7 +144,7 @@ class LoopRunner:
     name = f"learner-{learner}"
     run_id = workdir_lib.read_start(setup.exchange)[0].run_id
     self._telemetry = LearnerTelemetry(
-      live, setup.workdir, name, _run_id=run_id
+      live, setup.workdir, name, _run_id=run_id, _options=setup.config.options
     )
     place = setup.place(machine)
     self._trimmer = HeapTrimmer(place.model_bytes)

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from ddiloco.protocol import syncer_types as sy
 from ddiloco.protocol import wire
+from ddiloco.protocol._log_records import named_figures
 from ddiloco.protocol._verdict import is_negligible
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import AnswerHeader, Refused, Training
@@ -47,6 +48,7 @@ class RoundFigures(NamedTuple):
   merged_norm: float | None = None
   outer_step_norm: float | None = None
   sampled: bool = False  # whether these two and the cosines are estimates
+  named: named_figures.Figures = ()  # what the outer step has reported
 
   def select_updates(self) -> dict[int, Update]:
     """Returns each learner's merged update, or else its last refused one."""
@@ -60,6 +62,7 @@ class Collector:
   def __init__(self) -> None:
     self._updates: dict[int, dict[AnswerId, Update]] = {}
     self._measures: dict[int, sy.Measures] = {}
+    self._names = named_figures.Names()
 
   def observe(self, event: object) -> None:
     """Takes any event of the syncer; a check may precede its header."""
@@ -69,7 +72,8 @@ class Collector:
       case sy.AnswerChecked(key=key, norms=norms) if norms:
         self._note(key, norm=math.hypot(*norms) / _NORM_UNIT)
       case sy.Merged(round=t, measures=measures) if measures:
-        self._measures[t] = measures
+        named = self._names.select(measures.figures)
+        self._measures[t] = replace(measures, figures=named)
 
   def _note(self, key: AnswerId, **figures: float | None) -> None:
     updates = self._updates.setdefault(key.round, {})
@@ -102,6 +106,7 @@ class Collector:
       merged_norm=measures.merged_norm,
       outer_step_norm=measures.step_norm,
       sampled=measures.sampled,
+      named=measures.figures,
     )
 
 
@@ -110,6 +115,7 @@ def name_scalars(figures: RoundFigures) -> dict[str, float]:
   values = {
     "round/merged_norm": figures.merged_norm,
     "round/outer_step_norm": figures.outer_step_norm,
+    **dict(figures.named),
   }
   for m, update in figures.select_updates().items():
     own = (x for x in figures.updates if x.learner == m)

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 
+from ddiloco.protocol._log_records import named_figures
 from ddiloco.protocol._log_records.figures import RoundFigures, Update
 from ddiloco.report.run import Run
 
@@ -66,6 +67,9 @@ class Tables:
   - `drift`: the root mean square of its merged updates' drifts.
   - `sampled`: whether these three figures, and its updates' cosines and drifts,
     are estimates from a sample.
+  - `outer/NAME`, `merge/NAME`, `weights/NAME`: a column for each figure that
+    the outer optimizer, a merge rule or the merge weights have reported, such
+    as the adaptive step's `outer/momentum`.
 
   `updates` has these:
 
@@ -113,15 +117,17 @@ def make_tables(run: Run) -> Tables:
   """Returns the tables of the rounds that have been read."""
   rounds: list[_Row] = []
   updates: list[_Row] = []
+  names = named_figures.list_names(x.named for x in run.syncer.list_figures())
   for t, round_ in run.syncer.rounds.items():
     # Where the event log is lost, a commit still says whom it has merged.
     figures = round_.figures or RoundFigures(
       t, tuple(Update(*key[1:]) for key in sorted(round_.counted))
     )
-    rounds.append(_describe_round(figures, round_.fragments))
+    named = dict.fromkeys(names) | dict(figures.named)
+    rounds.append({**_describe_round(figures, round_.fragments), **named})
     updates += _describe_updates(figures)
   return Tables(
-    rounds=_make_columns(rounds, _ROUNDS),
+    rounds=_make_columns(rounds, _ROUNDS | dict.fromkeys(names, float)),
     updates=_make_columns(updates, _UPDATES),
     evaluations=_make_columns(run.evaluations, _EVALUATIONS),
     warnings=tuple(run.warnings),

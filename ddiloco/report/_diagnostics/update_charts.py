@@ -4,6 +4,7 @@ import collections
 import statistics
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
+from ddiloco.protocol._log_records import named_figures
 from ddiloco.protocol._log_records.figures import RoundFigures, Update
 from ddiloco.report import charts
 from ddiloco.report.charts import Figure, Trace
@@ -12,6 +13,11 @@ POINTS_MAX = 300  # of a curve
 _INTERVALS_MIN = 12  # Shorter runs show single rounds.
 _LOG = {"type": "log", "minorloglabels": "complete"}
 _LINEAR = {"rangemode": "tozero"}
+_REPORTERS = {
+  named_figures.OUTER: "The outer optimizer",
+  named_figures.MERGE: "A merge rule",
+  named_figures.WEIGHTS: "The merge weights",
+}
 _Point = tuple[int, float | None]  # a round, and a figure of it
 
 
@@ -57,6 +63,14 @@ class _Plotter:
           charts.line(name, x, y, colour, mode="markers", marker=marker)
         )
     return traces
+
+  def plot_named(self, name: str) -> list[Trace]:
+    """Returns the curve of a figure that the outer step has reported.
+
+    The curve does not bear that name, in which Plotly would follow markup.
+    """
+    points = ((x.round, dict(x.named).get(name)) for x in self._rounds)
+    return self._plot("reported", charts.BLUE, points)
 
   def _group(
     self, points: Iterable[_Point]
@@ -141,4 +155,13 @@ def make_sections(
         heading,
         text + means,
         charts.figure(traces, "round", axis, **layout),
+      )
+  for name in named_figures.list_names(x.named for x in rounds):
+    if traces := plotter.plot_named(name):
+      source = _REPORTERS[name[: name.index("/") + 1]]
+      yield (
+        f"Figure {name}",
+        f"{source} reported it. A round's value is the mean of its tensors or "
+        f"fragments.{means}",
+        charts.figure(traces, "round", "value", showlegend=False),
       )
