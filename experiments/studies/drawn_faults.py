@@ -24,8 +24,7 @@ _LOOP = {"learner": "faulty loop"}
 
 
 def _write_baseline_script(seed: int) -> str:
-  # This import runs a user's own package `experiments`, if there is one.
-  # Listing the studies must not do that.
+  # Listing the studies must not import a user's own package `experiments`.
   from .._workloads import faults
 
   return faults.draw(seed).write_script(leaves=True)
