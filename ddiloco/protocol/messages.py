@@ -49,8 +49,8 @@ class Training(Frozen, omit_defaults=True):
   recent_loss: float | None = None
   loss_jump: float | None = None
   loss_noise: float | None = None
-  # While the learner's own steps raise its loss: that loss, and the loss of the
-  # merged model on the same data.
+  # While the learner's own steps raise its loss: that loss, and the loss
+  # without them. That is a program's merged model's, or a loop's earlier one.
   harm: tuple[float, float] | None = None
 
 
@@ -265,7 +265,7 @@ class Conduct(Frozen, omit_defaults=True):
   refused_round: int = 0  # the newest round that had one
   # The size of the largest limited update, over the expected size.
   excess_permille: int = 0
-  by_peak: bool = False  # one value was too large, rather than the norm
+  by_peak: bool = False  # That excess is of the peak, and not of the norm.
   strikes: int = 0  # harmful updates, less the others since
   # This life and earlier ones must restart, and their state is not to be used.
   dismissed_life: int = 0
@@ -276,7 +276,7 @@ class Conduct(Frozen, omit_defaults=True):
   first_loss: int = 0
   loss_jump: int = 0  # only in format 12
   has_new_data: bool = False  # only in format 12
-  spread: int = 0  # updates above the ceiling, less the others since
+  spread: int = 0  # steps of updates with a large norm, less the others since
   limited: int = 0  # harmless updates that were scaled down
   limited_round: int = 0  # the newest round that had one
   outvoted_round: int = 0  # the newest in which it lost most of its weight
@@ -290,8 +290,8 @@ class Health(Frozen):
   scales: tuple[Scale | None, ...] = ()  # of merged updates, for each fragment
   learners: tuple[Conduct, ...] = ()  # ascending
   requests: int = 0  # up to this number, their exclusions have been applied
-  # The largest figures that any fragment's history has had: the norm for one
-  # encoded byte and the peak, both after H steps, and the learning rate.
+  # The largest medians of any round: a norm that only formats 13 and 14 have,
+  # the peak after H steps, and the learning rate.
   ceiling: tuple[int, int, int] | UnsetType = UNSET
 
 

@@ -4,12 +4,9 @@ Each step adds one to every parameter. The outer rate makes versions that bf16
 cannot hold, so a rounding that is lost or sent shows in the merged model.
 """
 
-import contextlib
-import itertools
 import json
 import sys
 import time
-from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -18,8 +15,6 @@ from jax.experimental import multihost_utils
 from jax.sharding import NamedSharding, PartitionSpec
 
 import ddiloco
-from ddiloco.engine._learner.loss_probe import LossProbe
-from ddiloco.engine._learner.merged_step import MergedStep
 from tests.live.processes import DEADLINE_S
 
 RATE, INTERVAL, STEPS = 0.3, 4, 41
@@ -37,21 +32,6 @@ def make_params(*dtypes):
   return {
     name: jnp.asarray(FIRST, x) for name, x in zip("ab", dtypes, strict=True)
   }
-
-
-@contextlib.contextmanager
-def probing():
-  """Starts every third step from the merged model."""
-  turns = itertools.cycle([False, False, True])
-  spy = {"autospec": True, "side_effect": MergedStep.begin}
-  with (
-    mock.patch.object(
-      LossProbe, "wants_merged", property(lambda _: next(turns))
-    ),
-    mock.patch.object(MergedStep, "begin", **spy) as begin,
-  ):
-    yield
-  assert begin.called
 
 
 def train(island, params, steps):
@@ -96,7 +76,7 @@ def main(run, where, process):
     make_params(jnp.bfloat16, jnp.float32),
   )
   settings = SETTINGS | {"codec": {"up": "int4", "down": "none"}}
-  with probing(), ddiloco.join(run, params, learner=0, **settings) as island:
+  with ddiloco.join(run, params, learner=0, **settings) as island:
     count(island)
   whole = multihost_utils.process_allgather(island.final_params(), tiled=True)
   print(json.dumps({k: x.astype(float).tolist() for k, x in whole.items()}))

@@ -51,9 +51,9 @@ def test_an_f32_loop_needs_no_residual(tmp_path, monkeypatch):
 
 @pytest.mark.soak
 @pytest.mark.long
-def test_steps_from_the_merged_model_lose_no_work(tmp_path):
+def test_leaves_of_two_types_lose_no_work(tmp_path):
   params = loop.make_params(jnp.bfloat16, jnp.float32)
-  with loop.probing(), ddiloco.join(tmp_path, params, **SETTINGS) as island:
+  with ddiloco.join(tmp_path, params, **SETTINGS) as island:
     loop.count(island)
   assert_counted(tmp_path, island.final_params(), STEPS)
 

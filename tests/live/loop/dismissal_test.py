@@ -1,5 +1,6 @@
 """A joined loop whose updates do harm is warned, or dismissed if it asks."""
 
+import contextlib
 import itertools
 import signal
 import threading
@@ -10,9 +11,15 @@ import jax
 import pytest
 
 import ddiloco
+from ddiloco.live import workdir as workdir_lib
+from ddiloco.protocol.learner_types import Step
+from ddiloco.replay import history
 from tests.launch.commands import done
+from tests.live.island_test import free_port
+from tests.live.loop.hosts_test import start_fixture  # noqa: F401 - a fixture
 from tests.live.own_loop import SETTINGS, params
 from tests.live.processes import DEADLINE_S, newest_round, wait_for
+from tests.sim import runs
 
 pytestmark = [pytest.mark.live, pytest.mark.soak]
 WAITS = "learner 1 does not train, because it is excluded"
@@ -63,11 +70,13 @@ def join(run, **settings):
 
 
 def diverge(island, until):
-  tree = island.params
+  tree, loss = island.params, 1.0
   while not until():
     time.sleep(0.02)
-    loss = 1 + max(float(abs(x).max()) for x in jax.tree.leaves(tree)) // 100
-    tree = island.step(shifted(tree, 100.0), tokens=3, loss=loss)
+    tree, loss = (
+      island.step(shifted(tree, 100.0), tokens=3, loss=loss),
+      loss + 1,
+    )
 
 
 def send_outliers(run):
@@ -78,6 +87,35 @@ def send_outliers(run):
     diverge(island, lambda: time.monotonic() > end_s)
   assert island.over.startswith("its updates are not accepted")
   return str(raised.value)
+
+
+def test_a_loop_that_meets_harder_data_trains_as_before(run):
+  with join(run) as island:
+    tree = island.params
+    for loss in 1.0, 9.0:
+      last, steps = island.round + 32, 0
+      while island.round < last or steps < 32:
+        time.sleep(0.02)
+        tree = island.step(shifted(tree, 0.01), tokens=3, loss=loss)
+        steps += 1
+  url = workdir_lib.exchange_url(run, "")
+  with contextlib.closing(workdir_lib.open_exchange(url)) as store:
+    past = history.load(store)
+  (life,) = [x for x in past.lives if x.learner == 1]
+  commands = runs.commands_of(life, Step)
+  assert len(commands) >= 64 and not any(x.from_merged for x in commands)
+  record = past.newest.health.learners[1]
+  assert (record.loss, record.refused) == (9_000_000, 0)
+
+
+@pytest.mark.long
+def test_both_processes_of_a_diverging_island_are_told_why(run, start):
+  where, loop = f"127.0.0.1:{free_port()}", "tests.live.loop.diverging_loop"
+  for host in [start(loop, run, where, i) for i in range(2)]:
+    told = host.succeed().partition("dismissed:")[2]
+    assert "its loss had risen" in told
+  merged = jax.tree.leaves(ddiloco.load_params(run))
+  assert all(abs(x).max() < 100 for x in merged)
 
 
 @pytest.mark.long
