@@ -17,6 +17,7 @@ from ddiloco.algo import codecs, fragments
 from ddiloco.algo.fragments import Layout
 from ddiloco.config import OWN_LOOP, Config, ConfigError
 from ddiloco.engine import loading, startup
+from ddiloco.engine._streaming import jax_settings
 from ddiloco.engine.ports import Exchange, run_calls
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._loop import frameworks, place, ties
@@ -71,6 +72,7 @@ def load_params(
   return _load(run, like, model, exchange, run_key_file)
 
 
+@jax_settings.relax_checks()
 def _load(
   run: str | os.PathLike[str],
   like: Any,

@@ -43,6 +43,9 @@ def main(adapt: Callable[[Any], Any] = lambda setup: setup) -> int:
   common.prepare_role(config, workdir)
   with patrol.guard_role(config.live) as guard:
     guard.time_start_up()
+    from ddiloco.engine._streaming import jax_settings
+
+    jax_settings.relax_process()
     setup = adapt(common.open_setup(config, workdir))
     from ddiloco.live.roles import run_syncer
 

@@ -37,6 +37,7 @@ from ddiloco.config import LiveConfig, seconds_to_ns
 from ddiloco.engine._objects import commit_copies
 from ddiloco.engine._progress.idling import IdleMeter
 from ddiloco.engine._progress.watchdog import Stretch, Task, Watchdog
+from ddiloco.engine._streaming import jax_settings
 from ddiloco.engine.actor import Actor, Lane, Life, Work
 from ddiloco.engine.ports import (
   Await,
@@ -151,11 +152,8 @@ class Driver:
     self._life: Life | None = None
     self._events: queue.SimpleQueue[_Envelope] = queue.SimpleQueue()
     threads = dict.fromkeys(Lane, 1) | {Lane.PARALLEL: _PARALLEL_THREADS}
-    # A joined loop's threads all clear their mesh, to share compiled programs.
-    prepare = None if compute is None else lambda: jax.set_mesh(None)
-    self._lanes = {
-      x: ThreadPoolExecutor(n, x, prepare) for x, n in threads.items()
-    }
+    self._isolate = jax_settings.Threads().wrap if compute else lambda x: x
+    self._lanes = {x: ThreadPoolExecutor(n, x) for x, n in threads.items()}
     self._threads: list[threading.Thread] = []
     self._flushing = False  # a flush is on its way, or waits for its turn
     self._turned = threading.Condition()  # held for a transition, then told
@@ -373,7 +371,9 @@ class Driver:
       except Exception as error:  # noqa: BLE001 - re-raised by the main thread
         self.post(error)
 
-    thread = threading.Thread(target=body, name=job.__name__, daemon=True)
+    thread = threading.Thread(
+      target=self._isolate(body), name=job.__name__, daemon=True
+    )
     self._threads.append(thread)
     thread.start()
 
@@ -385,7 +385,7 @@ class Driver:
       self._compute(work)
       return
     try:
-      self._lanes[work.lane].submit(self._run, work)
+      self._lanes[work.lane].submit(self._isolate(self._run), work)
     except RuntimeError:
       if not self.stopped.is_set():  # else the lane has closed, as it should
         raise

@@ -15,6 +15,7 @@ import jax
 
 from ddiloco.config import _progress
 from ddiloco.engine._learner.token_count import make_count
+from ddiloco.engine._streaming import jax_settings
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live import compiled
 from ddiloco.live import workdir as workdir_lib
@@ -91,7 +92,7 @@ def join(
   else:
     leaves = list(leaves_lib.numeric_leaves(params).values())
     if hosts_lib.is_collective(leaves, str(place), learner, collective):
-      with jax.set_mesh(None):
+      with jax_settings.isolate():
         hosts = Hosts()
       if not hosts.leads:
         return Island(None, params, learner, None, hosts=hosts)
@@ -439,7 +440,7 @@ class Island:
   def _working(self, harmless: tuple[type, ...] = ()) -> Iterator[None]:
     """Around the island's own work: an error in it ends the island."""
     try:
-      with jax.set_mesh(None):  # The loop's mesh may have explicit axes.
+      with jax_settings.isolate():
         yield
     except BaseException as error:
       if self._closed or isinstance(error, harmless):

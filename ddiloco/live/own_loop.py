@@ -181,7 +181,9 @@ class OwnCompute(JaxCompute):
     }
     model = self.model._replace(state=state)
     is_in_place = self._tree.is_in_place(leaves)
-    self._precompiler = Precompiler(self._config, model, is_in_place)
+    self._precompiler = Precompiler(
+      self._config, model, is_in_place, is_loop=True
+    )
 
   def saver(self, learner: int) -> None:
     """Checkpoints are the loop's affair."""

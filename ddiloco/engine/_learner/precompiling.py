@@ -16,6 +16,7 @@ import jax
 from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config
 from ddiloco.engine._learner.inventory import Inventory
+from ddiloco.engine._streaming import jax_settings
 from ddiloco.engine.loading import Model
 
 THREAD_NAME = "precompiler"
@@ -80,7 +81,12 @@ class Precompiler:
   """A thread that compiles one program after the other."""
 
   def __init__(
-    self, config: Config, model: Model, is_in_place: bool = False
+    self,
+    config: Config,
+    model: Model,
+    is_in_place: bool = False,
+    *,
+    is_loop: bool = False,
   ) -> None:
     """Starts the thread; see `Parameters.is_in_place`."""
     leaves = jax.tree.leaves(model.program.params(model.state))
@@ -89,10 +95,11 @@ class Precompiler:
       config, model.program, model.layout, params, is_in_place
     )
     self._stopped = False
+    task = self._compile
+    if is_loop:
+      task = jax_settings.Threads().wrap(task)
     # Not a daemon: a process that exits in the middle of compiling may crash.
-    self._thread = threading.Thread(
-      target=self._compile, name=THREAD_NAME, daemon=False
-    )
+    self._thread = threading.Thread(target=task, name=THREAD_NAME, daemon=False)
     self._thread.start()
 
   @property

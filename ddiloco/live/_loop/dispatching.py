@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ddiloco.live._loop.leaves import Leaf, Leaves, dtype_of
+from ddiloco.live._loop.leaves import Leaf, Leaves, dtype_of, on_device
 from ddiloco.report import _same_batches
 
 # A learner's first steps are waited for: they may compile, and its estimate of
@@ -107,7 +107,7 @@ def _marker(before: Leaves, after: Leaves) -> jax.Array | None:
     is_new = leaf is not before[name] and isinstance(leaf, jax.Array)
     if is_new and leaf.size and jnp.issubdtype(leaf.dtype, jnp.floating):
       alone = leaf.sharding.num_devices == 1
-      return _corner(leaf if alone else leaf.addressable_data(0))
+      return _corner(on_device(leaf if alone else leaf.addressable_data(0)))
   return None
 
 

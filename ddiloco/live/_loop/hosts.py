@@ -20,6 +20,7 @@ from typing import Any
 import jax
 
 from ddiloco.config import ConfigError
+from ddiloco.engine._streaming import jax_settings
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.live import island
 from ddiloco.live._distributed import coordination
@@ -229,13 +230,13 @@ class LoopFollower(Follower):
   """A follower whose failures are raised in the user's loop."""
 
   def __init__(self, hosts: Hosts, compute: JaxCompute, learner: int) -> None:
-    self._hosts = hosts
+    self._hosts, self._threads = hosts, jax_settings.Threads()
     super().__init__(hosts, compute, learner)
 
   def guard(self, job: Callable[..., None], *arguments: object) -> None:
     """See `Follower`."""
     try:
-      job(*arguments)
+      self._threads.wrap(job)(*arguments)
     except Exception as error:  # The main thread raises it.
       self._hosts.fail(error)
 

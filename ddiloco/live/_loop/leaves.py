@@ -1,8 +1,9 @@
 """Converts the leaves of a user's loop to what a learner needs, and back.
 
-A learner computes on committed arrays that share one list of devices and have
-automatic mesh axes. Such a sharding is a leaf's home. The loop's own leaves may
-be anything that JAX takes, and each goes back in the form in which it came.
+A learner computes on committed arrays that share one list of devices, lie in
+those devices' own memory, and have automatic mesh axes. Such a sharding is a
+leaf's home. The loop's own leaves may be anything that JAX takes, and each goes
+back in the form in which it came.
 """
 
 import collections
@@ -20,6 +21,7 @@ from ddiloco.algo._kernels import by_shape, cpu
 from ddiloco.algo._meshes import automatic
 from ddiloco.algo.fragments import frozen_paths, named_leaves
 from ddiloco.config import Config, ConfigError
+from ddiloco.engine._streaming import jax_settings
 from ddiloco.engine.placing import put
 from ddiloco.live._loop.in_place import InPlaceLeaf
 
@@ -96,7 +98,29 @@ def _own_home(form: Form, collective: bool) -> Sharding | None:
   sharding = form.sharding
   if sharding is None or (collective and sharding.is_fully_addressable):
     return None
+  sharding = _in_device_memory(sharding)
   return _replicated(sharding) if form.replicas else automatic(sharding)
+
+
+def _in_device_memory(sharding: Sharding) -> Sharding:
+  kind = _find_default_memory(sharding)
+  if kind is None or sharding.memory_kind in (kind, None):
+    return sharding
+  return sharding.with_memory_kind(kind)
+
+
+@functools.lru_cache(maxsize=1024)
+def _find_default_memory(sharding: Sharding) -> str | None:
+  devices: set[Any] = sharding.addressable_devices  # JAX ships no type.
+  return next((device.default_memory().kind for device in devices), None)
+
+
+def on_device(leaf: Leaf) -> Leaf:
+  """The leaf, or a copy if it is offloaded, as to `pinned_host` memory."""
+  if not isinstance(leaf, jax.Array):
+    return leaf
+  where = _in_device_memory(leaf.sharding)
+  return leaf if where is leaf.sharding else jax.device_put(leaf, where)
 
 
 def _devices(sharding: Sharding) -> tuple[Any, ...]:
@@ -124,9 +148,10 @@ def to_home(leaf: Leaf, form: Form, home: Sharding) -> jax.Array:
   """A leaf at its home. It may share the leaf's memory."""
   if form.sharding is None:
     return put([np.array(leaf, form.device_dtype)], [home])[0]
+  leaf = on_device(leaf)
   if form.replicas:
-    leaf = jax.device_put(leaf, automatic(form.sharding))
-    leaf = _first_replica(_replicated(form.sharding))(leaf)
+    leaf = jax.device_put(leaf, automatic(leaf.sharding))
+    leaf = _first_replica(_replicated(leaf.sharding))(leaf)
   return moved(leaf, home)
 
 
@@ -156,8 +181,9 @@ def from_home(array: jax.Array, form: Form) -> Leaf:
     values = np.array(array, form.dtype)
     return values if form.kind is np.ndarray else form.kind(values)
   if form.replicas:
-    stack = _stacker(form.replicas, automatic(where))
-    array = stack(moved(array, _replicated(where)))
+    stacked = _in_device_memory(where)
+    stack = _stacker(form.replicas, automatic(stacked))
+    array = stack(moved(array, _replicated(stacked)))
   array = moved(array, where)
   return array if form.committed else _uncommitted(array)
 
@@ -264,7 +290,8 @@ def is_replicated(leaves: Leaves, stored: Mapping[str, Shape] | None) -> bool:
     return all(stored.get(name) == x.shape[1:] for name, x in floats.items())
   varies = False
   for leaf in floats.values():
-    first, *others = np.asarray(jnp.copy(leaf))  # a copy: JAX keeps the values
+    # It reads a copy, because JAX keeps the values with the array.
+    first, *others = np.asarray(jnp.copy(on_device(leaf)))
     if not others or not all(np.array_equal(first, x) for x in others):
       return False
     varies = varies or bool(first.size and first.min() != first.max())
@@ -276,7 +303,7 @@ def describe_tensors(
 ) -> dict[str, jax.ShapeDtypeStruct]:
   """The shapes of a new run's tensors; none if the parameters are refused."""
   try:
-    with jax.set_mesh(None):  # The loop's mesh may have explicit axes.
+    with jax_settings.isolate():
       replicated = is_replicated(numeric_leaves(params), None)
     frozen = config.sync.frozen
     tree = Tree(params, frozen, replicated=replicated, collective=False)

@@ -149,7 +149,9 @@ class Role(abc.ABC):
     equal = [
       not before[name].has_changed
       if isinstance(before[name], InPlaceLeaf)
-      else ties.are_equal(before[name], self.leaves[name])
+      else ties.are_equal(
+        *map(leaves_lib.on_device, (before[name], self.leaves[name]))
+      )
       for name in self.tree.merged
     ]
     return not all(map(bool, equal))

@@ -11,10 +11,9 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-import jax
-
 from ddiloco.config import OWN_LOOP, seconds_to_ns
 from ddiloco.engine._progress.idling import IdleMeter
+from ddiloco.engine._streaming import jax_settings
 from ddiloco.engine._user_code import importing
 from ddiloco.engine.actor import Actor, Work
 from ddiloco.engine.learner_life import LearnerLife
@@ -162,7 +161,9 @@ class LoopRunner:
       compute=self._turns.put,
     )
     threading.Thread(
-      target=self._live, args=[self._driver, self._role], daemon=True
+      target=jax_settings.Threads().wrap(self._live),
+      args=[self._driver, self._role],
+      daemon=True,
     ).start()
     self._await_turn()
     if self._syncer is not None and not self.over:
@@ -170,11 +171,7 @@ class LoopRunner:
 
   def _live(self, driver: Driver, role: LearnerLife) -> None:
     try:
-      # The loop's thread clears its mesh for the island's programs. For JAX's
-      # caches that differs from never having set one, so this thread, which
-      # compiles them, must do the same.
-      with jax.set_mesh(None):
-        end = _Outcome(driver.run(role).stopping)
+      end = _Outcome(driver.run(role).stopping)
     except BaseException as error:  # The loop raises it again.
       end = _Outcome(f"{type(error).__name__}: {error}", error)
     self._turns.put(end)

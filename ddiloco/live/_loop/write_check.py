@@ -22,7 +22,7 @@ import numpy as np
 
 from ddiloco.engine.ports import Exchange, ExchangeError
 from ddiloco.live._loop.in_place import Index, InPlaceLeaf
-from ddiloco.live._loop.leaves import Leaf, Leaves, Shape
+from ddiloco.live._loop.leaves import Leaf, Leaves, Shape, on_device
 from ddiloco.live.log import logger
 from ddiloco.report import _undone_merges
 
@@ -112,7 +112,8 @@ def _sample(leaf: Leaf) -> _Sample:
     return leaf.read(_make_grid(leaf.shape)).ravel()
   if isinstance(leaf, jax.Array):
     is_whole = leaf.sharding.num_devices == 1
-    return _sample_on_device(leaf if is_whole else leaf.addressable_data(0))
+    shard = leaf if is_whole else leaf.addressable_data(0)
+    return _sample_on_device(on_device(shard))
   return np.asarray(leaf)[_make_grid(np.shape(leaf))].flatten()
 
 

@@ -11,6 +11,7 @@ from ddiloco.engine._interfaces.arrays import Downlink
 from ddiloco.engine._interfaces.jobs import Request
 from ddiloco.engine._run.download import Download, Fragments
 from ddiloco.engine._run.model_size import is_large
+from ddiloco.engine._streaming import jax_settings
 from ddiloco.engine.ports import (
   Beside,
   Call,
@@ -87,10 +88,14 @@ def read_model(
       raise CancelledError
     return call.on(exchange)
 
+  @jax_settings.relax_checks()
+  def run_beside(job: Job[object]) -> object:
+    return run_job(job, perform, ended)
+
   def answer(request: Request) -> object:
     match request:
       case Beside():
-        return pool.submit(run_job, request.job, perform, ended)
+        return pool.submit(run_beside, request.job)
       case Pause(wait_ns=0):  # A process that is stopping reads a small model.
         return time.monotonic_ns()
     return run_job(_ask(request), perform, interrupt)

@@ -82,6 +82,13 @@ def auto_mesh():
   return Mesh(jax.devices()[:2], "x")
 
 
+def offload(params):
+  def move(x):
+    return jax.device_put(x, x.sharding.with_memory_kind("pinned_host"))
+
+  return jax.tree.map(move, params)
+
+
 FORMS = {
   "uncommitted": lambda: jax.tree.map(jnp.array, VALUES),
   "another device": lambda: jax.device_put(VALUES, jax.devices()[1]),
@@ -120,6 +127,34 @@ def test_leaves_come_back_as_they_were(form):
   learner.merge(0.5)
   assert forms(learner.params) == stepped
   assert_values(learner.params, 0.5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", ["another device", "explicit", "pmap"])
+@pytest.mark.ci_cases("another device")
+def test_offloaded_leaves_keep_their_memory_kind(form):
+  learner = Learner(offload(FORMS[form]()))
+  assert forms(learner.params) == forms(offload(FORMS[form]()))
+  stepped = offload(add(1)(FORMS[form]()))
+  learner.step(lambda _: stepped)
+  learner.merge(0.5)
+  assert forms(learner.params) == forms(stepped)
+  assert_values(learner.params, 0.5)
+  anchors = jax.tree.leaves(learner.arrays.anchors)
+  assert {x.sharding.memory_kind for x in anchors} == {"device"}
+
+
+@pytest.mark.slow
+def test_tied_leaves_that_fragments_cut_stay_offloaded():
+  def tie(offset):
+    return dict.fromkeys("ab", offload(jnp.asarray(VALUES["a"] + offset)))
+
+  learner = Learner(tie(0))
+  learner.step(lambda _: tie(1))
+  learner.merge(0.5)
+  assert forms(learner.params) == forms(tie(0))
+  for leaf in learner.params.values():
+    np.testing.assert_array_equal(leaf, VALUES["a"] + 0.5)
 
 
 @pytest.mark.parametrize("then", ["explicit", "pmap"])
