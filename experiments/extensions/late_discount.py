@@ -2,7 +2,7 @@
 
 By default, such a learner keeps its steps and sends them later. Its update then
 has more steps than there were rounds since the tensor's last merge, although
-its age is 0. An update that is on time keeps its weight.
+its age is 0. An update without such extra steps keeps its weight.
 """
 
 from collections.abc import Mapping

@@ -97,7 +97,7 @@ def split_figures(returned: object, count: int) -> tuple[object, Figures]:
       f"it returns a tuple that ends with {type(figures).__name__}, where only "
       "a dict of figures may follow its results"
     )
-  means = {
+  means: Figures = {
     str(name): jnp.mean(jnp.asarray(value, np.float32))
     for name, value in figures.items()
   }
