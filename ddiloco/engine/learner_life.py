@@ -1,6 +1,6 @@
 """The life of a learner: how it joins, looks for commits, beats and leaves."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from ddiloco.engine import startup
@@ -11,7 +11,7 @@ from ddiloco.engine._progress.watchdog import Watchdog
 from ddiloco.engine.actor import Actor, Place
 from ddiloco.engine.ports import Beside, Job
 from ddiloco.protocol import status, tape
-from ddiloco.protocol.messages import Member
+from ddiloco.protocol.messages import Lease, Member
 
 
 class LearnerLife:
@@ -80,6 +80,10 @@ class LearnerLife:
   def advice(self) -> str:
     """Why much of its work is not merged, as its newest heartbeat says."""
     return self._running.member.unheard
+
+  def report_failure(self, committed: int, leases: Iterable[Lease]) -> Job:
+    """After `leave`, publishes and returns why an open round's update fails."""
+    return self._running.report_failure(committed, leases)
 
   def leave(self) -> Job:
     """Says good-bye, so that nobody waits, and evaluates a finished run."""

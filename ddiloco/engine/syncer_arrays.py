@@ -178,7 +178,9 @@ class SyncerArrays:
     if source is None:  # they have been made already
       yield from sorted(self.capture().items())
     else:
-      for p, params in enumerate(source(kept)):
+      layout, frozen = self._layout, self._config.sync.frozen
+      checked = initial.require_finite(source(kept), layout, frozen)
+      for p, params in enumerate(checked):
         fragment = Fragment(*self._rounds[p].first(params))
         if p in kept:
           self._fragments[p] = fragment

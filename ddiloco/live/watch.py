@@ -184,6 +184,7 @@ class Watch:
       found += problems.find_undone_merges(self._exchange)
     if self.over:
       return found
+    found += problems.find_blocked(x.member for x in learners)
     active = [x.member for x in learners if x.state not in _INACTIVE]
     told = problems.find_in_leases(leases, commit.round)
     if len(idle) == self._rules.shards and learners and not active:

@@ -161,12 +161,17 @@ def describe(cause: Cause, reason: str) -> str:
   return f"{prefix}: {reason}" if reason else prefix
 
 
+def is_described(text: str) -> bool:
+  """Whether a text comes from `describe`, and so names tensors."""
+  return text.startswith(tuple(f"{prefix}: " for prefix in REASONS))
+
+
 def advise(text: str) -> str:
   """Returns the remedy for a failure that `describe` has put into words."""
   if text.startswith(DIVERGED):
     return (
       "Lower the learning rate, or correct what computes these values. A "
-      "constant that is not finite belongs into sync.frozen"
+      "constant that is not finite belongs in sync.frozen"
     )
   return (
     "If their encoding is not finite, lower the learning rate, or correct or "

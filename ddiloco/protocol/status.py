@@ -91,8 +91,6 @@ def waiting_for(
 
 def unheard(state: LearnerState, rules: Rules) -> str:
   """Why much of a learner's work is not merged, and what helps."""
-  if state.stopping.startswith(_blockages.REASONS):
-    return state.stopping
   merged = timing.compute_merged_permille(state)
   is_low = merged is not None and merged < wording.LOW_SHARE * PERMILLE
   if state.heard_permille >= PERMILLE // 2 and not is_low:
@@ -160,6 +158,8 @@ class _Advice:
 
   def at(self, state: LearnerState, now_ns: int, rules: Rules) -> str:
     """The advice for a heartbeat at this time; "" if there is none."""
+    if why := _explain_blockage(state, now_ns, rules):
+      return why
     why = unheard(state, rules)
     busy_ns = now_ns - state.step_started_ns if state.stepping else 0
     limit_ns = max(_STALL_STEPS * state.step_ns, 2 * SECOND_NS)
@@ -178,6 +178,16 @@ class _Advice:
     # The last heartbeat is for the report, which judges the whole run.
     last = state.done or state.diverged
     return why if last or state.seen - self._since >= steps else ""
+
+
+def _explain_blockage(state: LearnerState, now_ns: int, rules: Rules) -> str:
+  """The failing update that has ended a learner, or that holds up its round."""
+  if state.stopping.startswith(_blockages.REASONS):
+    return state.stopping
+  for x in () if state.stopping else state.blockages:
+    if state.answered(x.round) and now_ns - x.since_ns >= rules.dead_after_ns:
+      return _blockages.describe(x.cause, x.reason)
+  return ""
 
 
 def _starting(state: SyncerState) -> set[int]:

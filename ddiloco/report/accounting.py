@@ -15,8 +15,9 @@ from collections.abc import Iterable, Iterator, Mapping
 
 import numpy as np
 
+from ddiloco.protocol import _blockages
 from ddiloco.protocol._log_records import step_time
-from ddiloco.protocol.learner import DISMISSED, DIVERGED
+from ddiloco.protocol.learner import DISMISSED
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report import _elastic
 from ddiloco.report._log_files.bounds import ALWAYS, Bounds
@@ -260,7 +261,7 @@ def _left(life: LearnerLife, after: LearnerLife) -> bool:
 
 def _was_asked(life: LearnerLife) -> bool:
   """Whether a life stopped in good order, and not because of its updates."""
-  faulty = life.stopped.startswith((DIVERGED, DISMISSED))
+  faulty = life.stopped.startswith((*_blockages.REASONS, DISMISSED))
   return bool(life.stopped) and not faulty
 
 

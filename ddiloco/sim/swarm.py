@@ -32,6 +32,7 @@ from ddiloco.sim._swarm import (
   damage,
   goals,
   hangs,
+  one_fragment,
   restoring,
 )
 from ddiloco.sim._swarm.features import Features, choose
@@ -141,6 +142,8 @@ class _Run:
       self._raise_rate()
     if plan.features.lost_object and not world.ended:
       self._lose_object()
+    if plan.features.one_fragment and not world.ended:
+      self._spoil_fragment()
     if plan.features.stuck and not world.ended:
       self._replace_stuck_process()
     if world.ended and not self.operator.has_extended_too_late():
@@ -254,6 +257,16 @@ class _Run:
     if rng.random() < 0.5:
       world.crash(rng.choice(self._present), 0)
     self._expect_commit(world.committed + world.rules.schedule.interval)
+    self._expect_recovery()
+
+  def _spoil_fragment(self) -> None:
+    """Requires that one fragment's failing updates do not stop the run."""
+    world, interval = self.world, self.world.rules.schedule.interval
+    trial = one_fragment.Trial(world, self.compute, self._present, self._rng)
+    t = world.committed + 3 * interval
+    commits = {f"commit {t}": lambda: world.committed >= t}
+    self._expect(commits | trial.make_goals(), _MERGE_EVENTS)
+    self._effects["one_fragment"] += trial.finish() > 0
     self._expect_recovery()
 
   def _replace_stuck_process(self) -> None:

@@ -37,6 +37,8 @@ EXPOSED = {
   mutants.a_stuck_syncer_renews_its_lease: ("stuck", "no standby has taken"),
   mutants.a_stuck_process_never_exits: ("stuck", "to exit"),
   mutants.a_lost_object_is_not_repaired: ("lost_object", "no progress"),
+  mutants.any_stored_update_resets_the_count: ("one_fragment", "for commit"),
+  mutants.the_lease_is_never_read: ("one_fragment", "for commit"),
   mutants.dealt_samples_stay_in_the_pool: ("data_order", "claimed and read"),
   mutants.every_commit_starts_a_download: ("wide", "one open download"),
   mutants.every_attempt_is_encoded_anew: ("long_outage", "held updates"),

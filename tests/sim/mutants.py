@@ -14,6 +14,7 @@ from typing import Any
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from ddiloco.engine._learner.failed_updates import FailedUpdates
 from ddiloco.engine._progress.watchdog import Watchdog
 from ddiloco.engine._run import download as download_lib
 from ddiloco.engine._syncer import background, repair, storage, takeover
@@ -23,7 +24,7 @@ from ddiloco.engine.learner_plane import LearnerPlane
 from ddiloco.engine.null_arrays import NORM, NullSyncerArrays
 from ddiloco.engine.ports import Call
 from ddiloco.protocol import keys, learner, quorum, retention, syncer
-from ddiloco.protocol._backlog import attempts, downloads
+from ddiloco.protocol._backlog import attempts, downloads, failures
 from ddiloco.protocol._data_order import claims
 from ddiloco.protocol._guard import admission, conduct, scales
 from ddiloco.protocol.learner_types import LearnerState, Settle, StepDone
@@ -321,6 +322,17 @@ def a_stuck_process_never_exits(real, *given):
 
 @instead_of(repair.Repairer, "_repair")
 def a_lost_object_is_not_repaired(real, *given):
+  yield from ()
+
+
+@instead_of(failures, "note_stored")
+def any_stored_update_resets_the_count(real, state, t, rules):
+  """As in release 0.7.0, which had one count for all fragments."""
+  return replace(state, blockages=(), diverged=0)
+
+
+@instead_of(FailedUpdates, "read_lease")
+def the_lease_is_never_read(real, *given):
   yield from ()
 
 

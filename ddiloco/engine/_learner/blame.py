@@ -9,12 +9,11 @@ import jax
 import numpy as np
 
 from ddiloco.algo import codecs
+from ddiloco.algo._constants import format_paths
 from ddiloco.algo._kernels import cpu
 from ddiloco.algo.fragments import Layout
 from ddiloco.engine._interfaces.arrays import Suspects
 from ddiloco.engine.learner_bytes import Encoded
-
-_NAMED = 3  # paths that a message names
 
 
 def find_in_values(layout: Layout, encoded: Encoded) -> Suspects | None:
@@ -43,12 +42,6 @@ def list_all(layout: Layout, encoded: Encoded) -> Suspects:
   due = tuple(item.fragment for item in encoded.contributions)
   tensors = [piece.tensor for p in due for piece in layout.pieces(p)]
   return Suspects(due, _name(layout, tensors))
-
-
-def format_paths(paths: Sequence[str]) -> str:
-  """Returns the first few paths, for a message."""
-  more = f" and {len(paths) - _NAMED} more" if len(paths) > _NAMED else ""
-  return ", ".join(map(repr, paths[:_NAMED])) + more
 
 
 def _select(layout: Layout, norms: Mapping[int, np.ndarray]) -> Suspects | None:

@@ -19,6 +19,7 @@ from ddiloco.protocol.messages import Commit, Lease, Refused
 from ddiloco.types import Refusal
 
 _OVERDUE_ATTEMPTS = 3  # From this attempt on, the learner reads the lease.
+_ERROR_CHARACTERS = 1000  # A heartbeat, whose size is limited, may repeat it.
 _WARNINGS_MAX = 10  # in one start of a learner
 _logger = logging.getLogger("ddiloco")
 
@@ -70,7 +71,8 @@ class FailedUpdates:
   ) -> AnswerFailed:
     """Returns the event for an update that the store has not taken."""
     found = self._find_suspects(command, encoded, Cause.STORE)
-    reason = f"the store did not take the update of {found.names}: {error}"
+    cause = str(error)[:_ERROR_CHARACTERS]
+    reason = f"the store did not take the update of {found.names}: {cause}"
     t, attempt = command.round, command.attempt
     return AnswerFailed(t, attempt, reason, None, found.fragments)
 
@@ -95,7 +97,7 @@ class FailedUpdates:
     if lease is not None:
       yield from self._report(lease.rejected_round, lease.rejected)
 
-  def explain_open(self, after: int, leases: Iterable[Lease] = ()) -> str:
+  def explain_open(self, after: int, leases: Iterable[Lease]) -> str:
     """Returns why an update for a round `after` this one fails, if one does."""
     for lease in leases:
       if lease.rejected_round <= after:

@@ -1,6 +1,6 @@
 """A learner that has joined a run: its warm-up, its polls and its heartbeat."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -29,6 +29,7 @@ from ddiloco.protocol._pacing.timing import compute_merged_permille
 from ddiloco.protocol.learner import SUPERSEDED
 from ddiloco.protocol.learner_options import Resumed
 from ddiloco.protocol.learner_types import Joined, LearnerState
+from ddiloco.protocol.messages import Lease
 from ddiloco.protocol.rules import COMPLETED, Rules, StopRequested
 from ddiloco.types import SECOND_NS
 
@@ -266,6 +267,20 @@ class RunningLearner:
     )
     key = keys.member(self.learner, self.member.incarnation)
     yield from store.put(key, messages.encode(self.member))
+
+  def report_failure(self, committed: int, leases: Iterable[Lease]) -> Job[str]:
+    """Returns why an update for a round after `committed` fails, if one does.
+
+    The state machine has ended, and has not heard of its last updates' fates.
+    So the last heartbeat is written again, with that reason.
+    """
+    why = self._executor.failures.explain_open(committed, leases)
+    if why and not self._state.stopping.startswith(SUPERSEDED):
+      self.member = replace(self.member, beat=self.member.beat + 1, unheard=why)
+      key = keys.member(self.learner, self.member.incarnation)
+      value = messages.encode(self.member)
+      yield from self._place.patient(store.put(key, value))
+    return why
 
   def leave(self) -> Job[None]:
     """Signs off, so that nobody waits, and evaluates a completed run."""

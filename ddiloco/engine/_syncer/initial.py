@@ -1,12 +1,14 @@
 """A program's initial parameters, for the syncer that creates a run."""
 
 import collections
+import shlex
 from collections.abc import Collection, Iterator, Sequence
 from typing import Protocol
 
 import jax
 import numpy as np
 
+from ddiloco.algo import _constants
 from ddiloco.algo.coders import Array
 from ddiloco.algo.fragments import Layout, Piece, take
 from ddiloco.config import ConfigError
@@ -64,6 +66,24 @@ def _checked(
       "their order."
     )
   return value
+
+
+def require_finite(
+  fragments: Iterator[Params], layout: Layout, frozen: str
+) -> Iterator[Params]:
+  """Yields the fragments, or raises a `ConfigError` that names all culprits."""
+  found: set[int] = set()
+  for p, params in enumerate(fragments):
+    pairs = zip(layout.pieces(p), params, strict=True)
+    found.update(piece.tensor for piece, x in pairs if not np.isfinite(x).all())
+    if not found:
+      yield params
+  if found:
+    paths = [layout.tensors[i].path for i in sorted(found)]
+    merged = [spec.path for spec in layout.tensors]
+    pattern = _constants.make_pattern(paths, merged, frozen)
+    remedy = f"set sync.frozen to {shlex.quote(pattern)}"
+    raise ConfigError(_constants.describe(paths, remedy))
 
 
 def cut(

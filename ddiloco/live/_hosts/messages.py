@@ -72,6 +72,7 @@ class Failed(Record, frozen=True):
 
   is_config_error: bool
   text: str
+  is_diverged: bool = False  # It has raised a `FloatingPointError`.
 
 
 class Close(Record, frozen=True):

@@ -20,6 +20,14 @@ _PREFIX = "loop/syncer."
 _INTERVAL_MAX_S = 60.0
 
 
+class IslandDiverged(FloatingPointError, RuntimeError):
+  """Another process of the island has raised a `FloatingPointError`.
+
+  So all of them take the same `except` branch. Like any failure of another
+  process, it is a `RuntimeError` too.
+  """
+
+
 def announce_syncer(exchange: Exchange, learner: int, incarnation: int) -> None:
   """Records that this start of a learner keeps a syncer."""
   # Without the record, a peer only keeps its own syncer a little longer.

@@ -27,6 +27,7 @@ from ddiloco.live._distributed import coordination
 from ddiloco.live._hosts import messages
 from ddiloco.live._hosts.follower import Follower
 from ddiloco.live._hosts.messages import Line
+from ddiloco.live._loop.ending import IslandDiverged
 from ddiloco.live.log import logger
 from ddiloco.types import Exit
 
@@ -135,7 +136,9 @@ class Hosts(island.Island):
       self._fail(ConfigError, f"{name}: {error}")
     else:
       cause = f"{type(error).__name__}: {error!s:.2000}"
-      self._fail(RuntimeError, f"{name} has failed with {cause}")
+      is_diverged = isinstance(error, FloatingPointError)
+      kind = IslandDiverged if is_diverged else RuntimeError
+      self._fail(kind, f"{name} has failed with {cause}")
 
   def _fail(self, kind: type[Exception], text: str, say: bool = False) -> None:
     with self._lock:
@@ -152,15 +155,17 @@ class Hosts(island.Island):
       lines.put(_LOST)
     for link in self.arrays.values():
       link.close()
+    record = messages.Failed(kind is ConfigError, text, kind is IslandDiverged)
     for link in self._script.values():
       with contextlib.suppress(OSError):
-        link.send_record(messages.Failed(kind is ConfigError, text))
+        link.send_record(record)
       link.hang_up()
 
   def _take(self, process: int, line: Line) -> None:
     if messages.carries(line, messages.Failed):
       failed = messages.decode(line, messages.Failed)
-      kind = ConfigError if failed.is_config_error else RuntimeError
+      other = IslandDiverged if failed.is_diverged else RuntimeError
+      kind = ConfigError if failed.is_config_error else other
       self._fail(kind, failed.text, say=not failed.is_config_error)
     else:
       self._lines[process].put(line)

@@ -42,12 +42,15 @@ def save_values(
   *,
   checksums: Mapping[str, int] | None = None,
   may_replace: Callable[[], bool] = lambda: True,
+  check: Callable[[list[str]], None] = lambda names: None,
 ) -> None:
   """Writes the tensors; only a small part is on the host at any time.
 
   `may_replace` is asked last, as another loop may have written them meanwhile.
+  Before that, `check` gets the names of the f32 tensors that are not finite.
   """
   path = folder / f"{_VALUES}.{uuid.uuid4().hex}"
+  non_finite: dict[str, None] = {}
   try:
     with zipfile.ZipFile(path, "w") as archive:
       for name, tensor in tensors.items():
@@ -62,10 +65,17 @@ def save_values(
           np.lib.format.write_array_header_2_0(file, header)
           for chunk in streams.chunks([streams.Source.of(tensor)], fetch):
             file.write(chunk)
+            if dtype == np.float32 and not _is_finite(chunk):
+              non_finite[name] = None
+    check(list(non_finite))
     if may_replace() or not has_values(folder):
       path.replace(folder / _VALUES)
   finally:
     path.unlink(missing_ok=True)
+
+
+def _is_finite(chunk: memoryview) -> bool:
+  return bool(np.isfinite(np.frombuffer(chunk, np.float32)).all())
 
 
 def read_fragment(layout: Layout, p: int, tree: Tree, leaves: Leaves) -> bytes:

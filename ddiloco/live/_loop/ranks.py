@@ -15,6 +15,7 @@ import numpy as np
 
 from ddiloco.config import Config
 from ddiloco.live._loop.background import run_beside
+from ddiloco.live._loop.ending import IslandDiverged
 from ddiloco.live._loop.in_place import ProcessGroup
 from ddiloco.live._loop.leaves import Leaves
 from ddiloco.live._loop.roles import LeaderRole, Role
@@ -123,7 +124,9 @@ class FollowingRank(Role):
   def _follow(self, call: str) -> _Outcome:
     outcome = msgspec.msgpack.decode(self.group.broadcast(), type=_Outcome)
     if outcome.error:
-      raise RuntimeError(f"the learner's first process failed: {outcome.error}")
+      is_diverged = outcome.error.startswith(FloatingPointError.__name__)
+      kind = IslandDiverged if is_diverged else RuntimeError
+      raise kind(f"the learner's first process failed: {outcome.error}")
     if outcome.call != call:
       raise RuntimeError(
         f"this process called island.{call}, but the first one "

@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddiloco import config as config_lib
+from ddiloco.algo import _constants
 from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config, ConfigError, _steerable
 from ddiloco.engine import loading, startup
@@ -31,6 +32,7 @@ from ddiloco.live._hosts import messages
 from ddiloco.live._hosts.spread import Gather, Scatter, send_shares
 from ddiloco.live._loop import average as average_lib
 from ddiloco.live._loop import (
+  ending,
   first_settings,
   frozen,
   host_memory,
@@ -51,7 +53,7 @@ from ddiloco.live.led import LedCompute
 from ddiloco.live.log import logger
 from ddiloco.live.own_loop import OwnCompute, Tensors
 from ddiloco.live.setup import Setup
-from ddiloco.protocol import wire
+from ddiloco.protocol import _blockages, wire
 from ddiloco.protocol.messages import Genesis
 
 _DOWNLOADING = "downloading the run's newest parameters"
@@ -226,6 +228,12 @@ class Role(abc.ABC):
     finally:
       self.hosts = None
 
+  def _raise_if_blocked(self) -> None:
+    """Raises if the island has left a round open that nobody else can close."""
+    if self.over.startswith(_blockages.REASONS):
+      assert self.learner is not None
+      raise ending.make_error(self.learner, self.over)
+
   def _part(self) -> None:
     """Closes the links in good order."""
     if self.hosts is not None:
@@ -370,7 +378,27 @@ class LeaderRole(Role):
       fetch,
       checksums=self._frozen_checksums,
       may_replace=lambda: not workdir_lib.has_run(self._setup.exchange),
+      check=self._refuse_non_finite,
     )
+
+  def _refuse_non_finite(self, names: list[str]) -> None:
+    """Raises if a new run would merge some of these tensors.
+
+    A loop that joins an existing run may bring any values, which are replaced.
+    """
+    paths = [name for name in names if name in self.tree.merged]
+    if not paths or workdir_lib.has_run(self._setup.exchange):
+      return
+    if self.tree.is_in_place(self.leaves):
+      remedy = "make them buffers, and do not pass those to join"
+    else:
+      merged, before = self.tree.merged, self.config.sync.frozen
+      pattern = _constants.make_pattern(paths, merged, before)
+      remedy = f'pass sync={{"frozen": {pattern!r}}} to join'
+    text = _constants.describe(paths, remedy)
+    if self._syncer_flags is not None:
+      raise ConfigError(text)
+    logger.warning("the run cannot begin with this loop's values: %s", text)
 
   def _read_ties(self) -> list[Group]:
     shapes = {name: self.tree.shapes[name] for name in self.tree.merged}
@@ -421,8 +449,8 @@ class LeaderRole(Role):
     self._send(messages.Leave())
     self._replies()
     self._role.leave(reason)
-    self.over = self._role.over
     self._role.await_merges()
+    self.over = self._role.over
     self.leaves = self._compute.leaves
     self._let_go()
     self._send(messages.Left(self.over))
@@ -435,6 +463,7 @@ class LeaderRole(Role):
       self._batch_check.finish()
     self._write_check.finish()
     self._write_report()
+    self._raise_if_blocked()
     self._close_exchange()
 
   def abort(self, reason: str) -> None:
@@ -580,6 +609,7 @@ class FollowerRole(Role):
     self._compare_ties()
     self._take_newest()
     self._part()
+    self._raise_if_blocked()
 
   def abort(self, reason: str) -> None:
     """See `Role`."""

@@ -27,7 +27,7 @@ from ddiloco.live._loop.narrator import Narrator
 from ddiloco.live._loop.place import WRITING, announce
 from ddiloco.live._loop.share_log import ShareLog
 from ddiloco.live.children import OwnSyncer
-from ddiloco.live.driver import Driver
+from ddiloco.live.driver import Driver, run_job
 from ddiloco.live.log import logger
 from ddiloco.live.monitor import Monitor, View
 from ddiloco.live.setup import Setup
@@ -297,10 +297,20 @@ class LoopRunner:
       if timer.has_expired(view, self._syncer):
         self._raise_for_syncer()
         if view.round < own:
-          logger.warning("no syncer has merged the last updates yet")
+          self._explain_unmerged(view)
         return
       time.sleep(live.poll_max_s)
       monitor.poll()
+
+  def _explain_unmerged(self, view: View) -> None:
+    """Sets `over` to the cause if one of the learner's own updates fails."""
+    assert self._role is not None
+    job = self._role.report_failure(view.round, view.leases.values())
+    exchange, interrupt = self._setup.exchange, self._setup.interrupt
+    if why := run_job(job, lambda call: call.on(exchange), interrupt):
+      self.over = why
+    else:
+      logger.warning("no syncer has merged the last updates yet")
 
   def _stay_for_peers(self, monitor: Monitor, own_round: int) -> None:
     """Waits a bounded time for peers to end, unless one can take over."""

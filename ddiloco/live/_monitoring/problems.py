@@ -10,6 +10,8 @@
   others'.
 - `stalled`, `silent`, `left_out`: A learner hangs, sends no heartbeat, or loses
   most of its work.
+- `blocked`: A learner's updates of some tensors are not finite, or keep being
+  rejected by the syncer or the store.
 - `behind`: A learner trains on, but has stopped reading the run's commits.
 - `checkpoint`: A learner's last checkpoint failed.
 - `same_batches`: Joined loops seem to read the same batches. This is a warning,
@@ -22,6 +24,7 @@
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from ddiloco.protocol import _blockages
 from ddiloco.protocol._guard import findings
 from ddiloco.protocol.messages import Commit, Conduct, Lease, Member
 from ddiloco.report import _following, _same_batches, _undone_merges
@@ -85,6 +88,18 @@ def find_in_heartbeats(members: Iterable[Member]) -> list[Problem]:
         "Check its disk, or live.checkpoints"
       )
       found.append(Problem("checkpoint", text, m))
+  return found
+
+
+def find_blocked(members: Iterable[Member]) -> list[Problem]:
+  """Returns the learners that report an update which keeps failing."""
+  found = []
+  for member in members:
+    m, why = member.learner, member.unheard
+    if _blockages.is_described(why):
+      verb = "has left the run" if member.left else "is blocked"
+      text = f"learner {m} {verb}: {why}. {_blockages.advise(why)}"
+      found.append(Problem("blocked", text, m))
   return found
 
 

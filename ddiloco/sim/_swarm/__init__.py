@@ -16,6 +16,9 @@ Besides the first five checks of docs/chaos.md, a seed requires the following.
 - While only one island is faulty and the rate is not steered, an update that is
   1,000 times too large is scaled down or refused. If the defect lasts, raises
   the reported loss and the others make a quorum, the island is excluded.
+- If only one fragment's updates fail, commits go on. A capable learner whose
+  fault lasts ends and names the tensor, and one that a version cures does not
+  end.
 - A standby or a restart replaces a stuck process, and every process exits when
   the run ends.
 - No sample is dealt twice, unless it was borrowed or taken back from a learner.

@@ -15,7 +15,8 @@ Half of the seeds are in large mode. These shares of the seeds draw more:
 - 12%: a small model whose outer state is stored in the background.
 - 10% each: standby syncers; up to five learners and longer faults.
 - 8% each: a thirtyfold rate after the faults; a lost or corrupt version; a
-  restore from a snapshot; `sync.quorum_min=-1`.
+  restore from a snapshot; `sync.quorum_min=-1`; one fragment whose updates are
+  not finite or are rejected, for a while or until a restart.
 - 6% each: an outage of 8 to 30 intervals; changes of H; an erratic rule for
   closing rounds.
 - 5% each: a process that hangs for good; a link that the outer steps fill by up
@@ -55,6 +56,7 @@ SHARES = {
   "data_order": 0.2,
   "calm_raise": 0.08,
   "lost_object": 0.08,
+  "one_fragment": 0.08,
   "stuck": 0.05,
   "restore": 0.08,
 }
@@ -82,6 +84,7 @@ class Features:
   # These follow the faults, one after the other.
   calm_raise: bool = False  # of the inner learning rate
   lost_object: bool = False
+  one_fragment: bool = False  # Its updates cannot be sent or merged.
   stuck: bool = False  # A process hangs for good.
   restore: bool = False
 
@@ -215,6 +218,7 @@ def draw(seed: int, config: Config, horizon_ns: int) -> Features:
     long_outage=outage,
     calm_raise=calm_raise,
     lost_object=choose(seed, "lost_object") is not None,
+    one_fragment=choose(seed, "one_fragment") is not None,
     stuck=choose(seed, "stuck") is not None and config.live.stall_s > 0,
     restore=choose(seed, "restore") is not None,
   )

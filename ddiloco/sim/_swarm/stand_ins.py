@@ -6,6 +6,8 @@ or in the optimizer state, which checkpoints and transfers then carry into other
 processes.
 """
 
+import dataclasses
+import enum
 import functools
 import operator
 import random
@@ -13,11 +15,13 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from ddiloco.config import Config
+from ddiloco.engine._interfaces.arrays import Suspects
 from ddiloco.engine._learner.merged_step import MERGED_LOSS
 from ddiloco.engine.compute import Restored
 from ddiloco.engine.learner_plane import SaveCheckpoint
 from ddiloco.engine.null_arrays import (
   ANSWER_BYTES,
+  NON_FINITE,
   NORM,
   STATE,
   Intake,
@@ -38,6 +42,25 @@ _NOISE = 0.15  # of norms, to either side
 _LOSS_NOISE = 0.04  # No two losses differ by the guard's margin.
 _NORM_MAX = 2**52  # A fault script may multiply it by another 1,000.
 _CORRUPT_STATE = STATE.upper()
+
+
+class Spoilt(enum.Enum):
+  """What is wrong with a fragment's updates."""
+
+  VALUES = "values"  # They are not finite, which the learner notices.
+  ENCODING = "encoding"  # Only the payload is not, which the syncer notices.
+  SIZE = "size"  # The payload is too long.
+
+
+@dataclasses.dataclass
+class FragmentFault:
+  """Spoils one fragment's updates in one process."""
+
+  fragment: int
+  how: Spoilt
+  is_lasting: bool  # False: a version that overwrites the fragment cures it.
+  is_over: bool = False
+  hits: int = 0
 
 
 class _State(NamedTuple):
@@ -106,6 +129,11 @@ class SwarmCompute(NullCompute):
     if learner in self._newest:
       self._newest[learner].corrupt = True
 
+  def spoil_fragment(self, learner: int, fault: FragmentFault) -> None:
+    """Gives a fault to a learner's newest process."""
+    if learner in self._newest:
+      self._newest[learner].fault = fault
+
   def travel(self, learner: int) -> NullStateBytes:
     """Returns the byte layout in which a state goes to a peer."""
     return _StateBytes()
@@ -155,6 +183,8 @@ class _LearnerArrays(NullLearnerArrays):
     super().__init__(intake, count, state.params, compute.downlink)
     self._compute, self._learner = compute, learner
     self.corrupt = state.corrupt
+    self.fault: FragmentFault | None = None
+    self._spoilt: dict[Contribution, Spoilt] = {}
     self._taken = _Work()  # in this process
     # The part of that which each fragment has merged or dropped.
     self._done = [_Work()] * count
@@ -194,6 +224,8 @@ class _LearnerArrays(NullLearnerArrays):
 
   def apply(self, command: ApplyFragments) -> None:
     super().apply(command)
+    if (fault := self.fault) and fault.fragment in command.fragments:
+      fault.is_over |= not (fault.is_lasting or command.keeps)
     for p in command.fragments:
       merged = self._merged.pop(p, self._done[p])
       self._done[p] = merged if command.keeps else self._taken
@@ -211,13 +243,31 @@ class _LearnerArrays(NullLearnerArrays):
     for item in command.contributions:
       if item not in self._sent:
         self._sent[item] = self._measure(item), self._taken
+        fault = self.fault
+        if fault and fault.fragment == item.fragment and not fault.is_over:
+          self._spoilt[item] = fault.how
+          fault.hits += 1
     return super().encode(command)
 
-  def norms(self, encoded: Encode) -> tuple[int, ...]:
+  def norms(self, encoded: Encode) -> Any:
+    if Spoilt.VALUES in map(self._spoilt.get, encoded.contributions):
+      return None
     return tuple([self._sent[item][0] for item in encoded.contributions])
 
+  def find_suspects(self, encoded: Encode, cause: object) -> Any:
+    for item in encoded.contributions:
+      if item in self._spoilt:
+        return Suspects((item.fragment,), f"'tensor {item.fragment}'")
+    return None
+
   def part(self, encoded: Encode) -> bytes:
-    return b"".join(x.to_bytes(ANSWER_BYTES) for x in self.norms(encoded))
+    return b"".join(map(self._pack, encoded.contributions))
+
+  def _pack(self, item: Contribution) -> bytes:
+    how = self._spoilt.get(item)
+    if how is Spoilt.ENCODING:
+      return NON_FINITE
+    return self._sent[item][0].to_bytes(ANSWER_BYTES + (how is Spoilt.SIZE))
 
   def _measure(self, item: Contribution) -> int:
     compute = self._compute

@@ -25,6 +25,7 @@ EFFECTS = {
   ("close_rule",): {"close_rule"},
   ("calm_raise",): {"raise_rate"},
   ("lost_object",): {"lost_object"},
+  ("one_fragment",): {"one_fragment"},
   ("stuck",): {"stuck_syncer", "stuck_process"},
   ("restore",): {"restore"},
 }
