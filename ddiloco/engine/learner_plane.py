@@ -17,6 +17,7 @@ from ddiloco.engine._learner.checkpoint_writer import CheckpointWriter
 from ddiloco.engine._learner.commit_follower import CommitFollower
 from ddiloco.engine._learner.context import LearnerContext
 from ddiloco.engine._learner.dismissal import DismissalWatch
+from ddiloco.engine._learner.failed_updates import FailedUpdates
 from ddiloco.engine._learner.snapshot_writer import SnapshotWriter
 from ddiloco.engine._learner.state_donor import StateDonor
 from ddiloco.engine._learner.step_runner import StepRunner
@@ -111,7 +112,6 @@ class LearnerPlane:
       context, dealer, now_ns, may_end_early, steps_may_block
     )
     self._updates = UpdateSender(context, durable_updates)
-    self.failures = self._updates.failures
     self._versions = VersionLoader(context, commit)
     self._commits = CommitFollower(
       context, self._versions, commit, digest, pilot, prefetch=prefetch
@@ -164,6 +164,11 @@ class LearnerPlane:
   def newest(self) -> Commit:
     """The newest commit that it has read."""
     return self._commits.newest
+
+  @property
+  def failures(self) -> FailedUpdates:
+    """What is known of the updates that have failed."""
+    return self._updates.failures
 
   def offer(
     self, command: Encode, encoded: Any

@@ -1,6 +1,7 @@
 """One tensor that cannot be sent or merged, in simulated runs with arrays."""
 
 import dataclasses
+import re
 
 import pytest
 
@@ -89,3 +90,15 @@ def test_a_fault_in_the_last_step_is_found_in_the_closing_rounds(
   config = make(1, codec, {"rounds": 12}, value=value, first=12, last=12)
   store = runs.train(tmp_path, config, seed=0)
   assert list_reasons(store, 0) == [reason, COMPLETED]
+
+
+def test_a_program_with_an_infinite_constant_is_refused(tmp_path, capsys):
+  config = make(1, stop={"rounds": 12}, initial="-inf")
+  code, store = runs.run(tmp_path, config, seed=0)
+  assert code is not Exit.OK and not runs.commits(store)
+  printed = "".join(capsys.readouterr())
+  assert "NaN or infinite values in 'table'" in printed
+  pattern = re.search(r"set sync.frozen to '(.*?)'", printed)[1]
+  runs.train(tmp_path / "new", config.with_keys("sync", frozen=pattern), seed=0)
+  losses = runs.summary(tmp_path / "new")["eval"]
+  assert losses["loss"] < losses["initial_loss"]
