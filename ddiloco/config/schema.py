@@ -261,8 +261,8 @@ class SyncConfig:
   )
   outlier_factor: float = key(
     20.0,
-    "an update that is scaled down loses its weight as it nears this many "
-    "times the usual size; 0: merge every finite update as it is",
+    "above this many times the usual size, an update counts as refused; 0: "
+    "merge every finite update as it is",
     "x >= 0",
     resumable=True,
   )
@@ -271,7 +271,8 @@ class SyncConfig:
   )
   peer_factor: float = key(
     3.0,
-    "above this many times the usual size, an update may be scaled down",
+    "above this many times the usual size, an update's values and weight are "
+    "scaled down in proportion",
     "x >= 1",
     resumable=True,
   )
