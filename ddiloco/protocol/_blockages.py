@@ -54,7 +54,7 @@ class Cause(enum.StrEnum):
   STORE = "store"  # It could not be written.
 
 
-class UpdateRejected(Frozen):
+class UpdateRejected(Frozen, frozen=True):
   """An event: a commit or the lease says that the syncer refused an update."""
 
   round: int
@@ -64,7 +64,7 @@ class UpdateRejected(Frozen):
   fragments: tuple[int, ...]  # those that are at fault
 
 
-class Blockage(Frozen):
+class Blockage(Frozen, frozen=True):
   """The failures in a row of one fragment's updates."""
 
   fragment: int
