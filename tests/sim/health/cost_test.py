@@ -85,20 +85,24 @@ FAULTS = {
   "noise, to zero": (dataclasses.replace(NOISE, schedule="to zero"), {}, 1.05),
   "noise, small batch": (dataclasses.replace(NOISE, batch=16), {}, 1.05),
 }
+# After a restart, that noise is merged again until a probe has found it.
+PROGRAM_BOUNDS = {"noise, scales": 1.4}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["loop", "program"])
 @pytest.mark.parametrize("case", FAULTS)
 @pytest.mark.ci_cases("noise-loop")
-def test_a_fault_costs_little_more_than_its_learners_work(case, kind, tmp_path):
+def test_a_fault_is_named_and_its_cost_is_bounded(case, kind, tmp_path):
   options, settings, bound = FAULTS[case]
   options = dataclasses.replace(options, as_loop=kind == "loop")
   store, health, loss = train(tmp_path / "faulty", options, **settings)
   leaves = f"at round {ONSET} stop learner 1"
   sound = dataclasses.replace(options, fault="")
   *_, baseline = train(tmp_path / "leaves", sound, faults=leaves, **settings)
-  assert loss < (bound if kind == "loop" else 1.05) * baseline
+  if kind == "program":
+    bound = PROGRAM_BOUNDS.get(case, 1.05)
+  assert loss < bound * baseline
   assert {x.learner for x in findings.find(health, ROUNDS, INTERVAL)} == {1}
   lives = history.load(store).lives
   steps = [x for life in lives for x in runs.commands_of(life, Step)]
