@@ -148,10 +148,10 @@ class Syncer:
 
 
 class AdaptiveSyncer(Syncer):
-  """The default of joined loops: momentum only as far as updates differ."""
+  """The default of joined loops: longer steps as far as updates differ."""
 
   def __init__(self, params: Tensors, settings: Settings) -> None:
-    """Takes `settings.momentum` as the limit of the momentum."""
+    """Takes `settings.momentum` as the limit of the boost."""
     super().__init__(params, settings)
     self._tables = _TABLES
     self._past = dict.fromkeys(params, (0, 1, 0.0))  # merges, steps, trust
@@ -171,15 +171,17 @@ class AdaptiveSyncer(Syncer):
     # The share of the updates that averaging removes; 1 - 1 / M at most.
     total = average([norm(x) ** 2 for x in gradients], weights) or 1
     noise = 1 - np.clip(norm(mean) ** 2 / total, average(weights, weights), 1)
-    # Trust falls when the learners undo the earlier steps.
+    # Trust falls when the learners undo more of earlier steps than their noise.
     t, before, trust = self._past[k]
     cosine = np.vdot(mean, old) / (norm(mean) * norm(old) or 1)
-    trust = np.clip(trust + 3 * cosine, 0, 1)
+    trust = np.clip(trust + 3 * (cosine + 0.2), 0, 1)
     t, steps = t + 1, max(x.steps for x in updates)
     self._past[k], work = (t, steps, trust), min(steps / before, 1)
-    mu = float(work * trust * min(noise, 1 - t**-0.5, self.settings.momentum))
-    spectral = self.combine(k, gradients, weights)
-    gradient = mean + min(work * (1 - 1 / t), 0.5) * (spectral - mean)
+    boost = work * trust * min(noise, 1 - t**-0.5, self.settings.momentum)
+    # The scale and the momentum each lengthen a steady step by this factor.
+    scale = float(1 - boost) ** -0.5
+    spectral, mu = self.combine(k, gradients, weights), 1 - 1 / scale
+    gradient = scale * (mean + work * (1 - 1 / t) * (spectral - mean))
     self.momentum[k] = mu * old + gradient
     return gradient + mu * self.momentum[k]
 

@@ -6,17 +6,19 @@ from ddiloco._resolver.draft import Draft, Keys, get_value
 from ddiloco.config import Config, _functions, _progress
 from ddiloco.config._sources import Source
 
+VERSION_KEY = "outer.adaptive_version"
 ADAPTIVE_STEP: Keys = {
   "merge.rule": "average",
   "outer.name": "adaptive",
   "outer.learning_rate": 1.0,
   "outer.momentum": 0.9,
   "outer.spectral": True,
+  VERSION_KEY: 2,
 }
 # Scripts of earlier releases mean SGD by any key of these groups,
 _STEP_GROUPS = ("recipe", "outer", "merge")
-# except by these, which say only which tensors are treated in another way.
-_SELECTING_KEYS = ("merge.embedding_pattern",)
+# except by these, which only select some tensors or the version of the rule.
+_SELECTING_KEYS = ("merge.embedding_pattern", VERSION_KEY)
 # The keys that can make a version overwrite a learner's steps.
 _OVERWRITING_KEYS = (
   "sync.keep_progress",
@@ -30,14 +32,28 @@ _OVERWRITING_KEYS = (
 _DEFAULT = Config()
 
 
-def choose(draft: Draft, is_new_loop: bool) -> None:
-  """Gives a run the adaptive step, if it names that or has it by default."""
+def choose(draft: Draft, is_new_loop: bool, stored: Config | None) -> None:
+  """Gives a run the adaptive step, if it names that or has it by default.
+
+  A `stored` run keeps its version of the rule, and so does a config that has
+  been resolved before.
+  """
   if is_new_loop and not list_causes(draft.config, draft.overrides):
-    draft.set(ADAPTIVE_STEP, Source.LOOP)
+    _fill_in(draft, ADAPTIVE_STEP, Source.LOOP)
   elif _is_incomplete(draft.config):
-    kept = _list_own_keys(draft)
-    missing = {key: x for key, x in ADAPTIVE_STEP.items() if key not in kept}
-    draft.set(missing, Source.OUTER_STEP)
+    _fill_in(draft, ADAPTIVE_STEP, Source.OUTER_STEP)
+  elif draft.config.outer.name == "adaptive" and not draft.config.sources:
+    _fill_in(
+      draft, {VERSION_KEY: ADAPTIVE_STEP[VERSION_KEY]}, Source.OUTER_STEP
+    )
+  if stored and stored.outer.name == draft.config.outer.name:
+    _fill_in(draft, {VERSION_KEY: stored.outer.adaptive_version}, Source.STORED)
+
+
+def _fill_in(draft: Draft, keys: Keys, source: Source) -> None:
+  """Sets those of the keys that the user has not set."""
+  own = _list_own_keys(draft)
+  draft.set({key: x for key, x in keys.items() if key not in own}, source)
 
 
 def list_causes(config: Config, passed: Collection[str]) -> list[str]:

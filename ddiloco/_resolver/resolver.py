@@ -69,7 +69,8 @@ def resolve(
   draft.set(from_command or {}, Source.COMMAND)
   _derive_length(draft)
   _derive_program_batch(draft, learners)
-  outer_step.choose(draft, is_new_loop)
+  earlier = (stored.began or stored.launched) if stored else None
+  outer_step.choose(draft, is_new_loop, earlier)
   if stored and stored.began:
     _keep_from_start(draft, stored.began, stored.format)
   if stored and stored.launched:

@@ -376,16 +376,24 @@ class OuterConfig:
   name: str = key(
     "sgd",
     "the optimizer, or a module:function that returns your own; adaptive is "
-    "sgd that chooses its momentum from the updates, as joined runs do, and "
+    "sgd that chooses its scale and momentum from the updates, as in join, and "
     "fills in the keys of that step",
     "x in ('sgd', 'adaptive', 'adam', 'delayed_nesterov') or ':' in x",
   )
   learning_rate: float = key(0.7, "peak learning rate", "x > 0", resumable=True)
   momentum: float = key(
     0.0,
-    "momentum coefficient, or its limit for adaptive; 0: no momentum",
+    "momentum coefficient; 0: no momentum; adaptive lengthens a step by at "
+    "most 1 / (1 - momentum)",
     "0 <= x < 1",
     when="outer.name != 'adam'",
+  )
+  adaptive_version: int = key(
+    1,
+    "the rule of the adaptive step; 1: that of release 0.7.0, which its runs "
+    "keep; a new run gets 2 unless you set this key",
+    "1 <= x <= 2",
+    when="outer.name == 'adaptive'",
   )
   nesterov: bool = key(
     True,

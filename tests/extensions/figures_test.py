@@ -67,7 +67,7 @@ def test_an_optimizer_and_a_rule_report_without_changing_a_bit():
   }
 
 
-def test_the_adaptive_step_reports_the_momentum_that_it_applies():
+def test_the_adaptive_step_reports_the_coefficients_that_it_applies():
   def make_axis(m, shapes):
     return (np.eye(4, dtype="f")[m - 1],)
 
@@ -76,10 +76,10 @@ def test_the_adaptive_step_reports_the_momentum_that_it_applies():
   found, last = play(40, shapes, make_axis, count=4, **step)
   _, before = play(39, shapes, make_axis, count=4, **step)
   moved = np.frombuffer(before, "f") - np.frombuffer(last, "f")
-  momentum = found[-1]["outer/momentum"]
+  momentum, scale = found[-1]["outer/momentum"], found[-1]["outer/scale"]
   assert found[0]["outer/momentum"] < momentum
-  # A steady momentum multiplies the mean of 1 / 4 by this factor.
-  np.testing.assert_allclose(moved, 0.25 / (1 - momentum), rtol=0.05)
+  # Steady coefficients multiply the mean of 1 / 4 by this factor.
+  np.testing.assert_allclose(moved, 0.25 * scale / (1 - momentum), rtol=0.05)
 
 
 def test_figures_beyond_the_bounds_are_left_out_with_one_warning(caplog):

@@ -7,7 +7,13 @@ import ddiloco
 from ddiloco import _simulation
 from ddiloco._resolver import notices, outer_step, resolver
 from ddiloco._resolver.draft import get_value
-from ddiloco.config import Config, ConfigError, _sources, check_resumable
+from ddiloco.config import (
+  Config,
+  ConfigError,
+  _progress,
+  _sources,
+  check_resumable,
+)
 from ddiloco.config._sources import Source
 from ddiloco.config.schema import flatten
 from ddiloco.live._loop import place
@@ -18,6 +24,8 @@ from tests.resolver.spellings import imitate_programs, parse  # noqa: F401
 
 STEP = resolver.ADAPTIVE_STEP
 NAME = {"outer.name": "adaptive"}
+VERSION = "outer.adaptive_version"
+STEP_OF_0_7_0 = {key: x for key, x in STEP.items() if key != VERSION}
 PATTERN = {"merge": {"embedding_pattern": "wte"}}
 BARE = "drops 30% of each merge"
 PARAMS = {"wte": np.zeros((4, 4), "f"), "w": np.zeros((4, 4), "f")}
@@ -100,7 +108,7 @@ def test_the_name_does_not_replace_a_rule_that_a_whole_config_has():
 
 def test_the_keys_that_0_7_0_accepted_keep_their_meaning():
   keys = NAME | {"outer.momentum": 0.9, "merge.rule": "average"}
-  released = keys | {"outer.learning_rate": 0.7, "outer.spectral": False}
+  released = STEP | {"outer.learning_rate": 0.7, "outer.spectral": False}
   for config in (
     as_flags("quickstart", keys),
     place.new_config(cases.nest(keys)),
@@ -108,6 +116,32 @@ def test_the_keys_that_0_7_0_accepted_keep_their_meaning():
     assert get_step(config) == released
     usual = "set: outer.learning_rate=1.0 outer.spectral=True"
     assert usual in notices.describe(config)
+
+
+@pytest.mark.parametrize("keys", [NAME, STEP_OF_0_7_0])
+@pytest.mark.parametrize("recipe", ["auto", "none"])
+def test_a_stored_run_keeps_the_version_of_its_rule(keys, recipe):
+  keys = keys | {"recipe": recipe}
+  new = as_flags("quickstart", keys)
+  assert new.outer.adaptive_version == 2
+  values = as_flags("quickstart", keys | {VERSION: 1}).to_dict()
+  del values["outer"]["adaptive_version"]  # 0.7.0 has no such key.
+  began = _progress.from_stored(values)
+  assert began.outer.adaptive_version == 1
+  for stored in began, new:
+    resumed = as_flags("quickstart", keys, resolver.StoredRun(stored, stored))
+    assert resumed.outer == stored.outer
+  assert resolver.resolve(began.to_dict()).outer == began.outer
+  changed = as_flags(
+    "quickstart", keys | {VERSION: 2}, resolver.StoredRun(began)
+  )
+  with pytest.raises(ConfigError, match=VERSION):
+    check_resumable(began, changed)
+
+
+def test_a_new_joined_run_can_have_the_earlier_rule():
+  config = place.new_config(cases.nest({VERSION: 1}))
+  assert get_step(config) == STEP | {VERSION: 1}
 
 
 def test_a_study_does_not_give_the_recipes_step_to_an_adaptive_run():

@@ -1,26 +1,38 @@
 """The adaptive outer step, which needs no length and no number of learners.
 
 Averaging removes noise from the updates, and a step with less noise can be
-longer. So a tensor gets momentum only as far as its updates differ. For its
-t-th merge of several updates u with weights w, their mean g and the momentum
-buffer b:
+longer. So a tensor's step grows only as far as its updates differ. For its t-th
+merge of several updates u with weights w, their mean g and the momentum buffer
+b:
 
   noise    = 1 - max(|g|^2 / sum(w |u|^2), sum(w^2))
-  trust   <- clip(trust + 3 cos(g, b), 0, 1)
+  trust   <- clip(trust + 3 (cos(g, b) + 0.2), 0, 1)
   work     = min(steps / steps of the merge before, 1)
-  mu       = work * trust * min(noise, 1 - 1 / sqrt(t), outer.momentum)
-  share    = min(work * (1 - 1 / t), 1 / 2)
-  g       <- g + share * (spectral(g) - g)           with outer.spectral
-  b       <- mu b + g,   step = g + mu b
+  boost    = work * trust * min(noise, 1 - 1 / sqrt(t), outer.momentum)
+  scale    = 1 / sqrt(1 - boost)
+  mu       = 1 - 1 / scale
+  g       <- g + work (1 - 1 / t) (spectral(g) - g)  with outer.spectral
+  b       <- mu b + scale g,   step = scale g + mu b
+
+A steady g is thus multiplied by 1 / (1 - boost), which is M at most. The scale
+and the momentum mu contribute equal factors, because momentum alone takes many
+merges to follow a change. At full trust, the scale restores the norm that
+averaging has removed, as RDA does.
 
 `noise` is 0 for equal updates, and 1 - 1 / M for M orthogonal ones. It also
 keeps the step stable. Outer momentum on top of a slow inner momentum can make
-the model oscillate, but all learners then move together, and mu falls. `trust`
-falls when the learners undo earlier steps, as they do on a plateau. `work`
-keeps the few steps at the end of a run from getting a whole interval's push.
+the model oscillate, but all learners then move together, and the boost falls.
+`trust` falls when the learners undo earlier steps, as they do on a plateau.
+They always undo some of a step's noise, also while long steps help, so a cosine
+above -0.2 does not count. `work` keeps the few steps at the end of a run from
+getting a whole interval's push.
 
 A round with one update applies it as it is, and leaves all state unchanged. So
 one learner trains as it would alone, and a late peer does not clear b.
+
+With `outer.adaptive_version=1`, which the runs of release 0.7.0 have, every
+negative cosine counts, the scale is 1, mu is the whole boost, and the share of
+the spectral step is 1/2 at most.
 """
 
 import math
@@ -33,9 +45,20 @@ import numpy as np
 import optax
 
 from ddiloco.algo.coders import Array
+from ddiloco.config import OuterConfig
 
 _TRUST_RATE = 3.0
-_SPECTRAL_SHARE_MAX = 0.5
+
+
+class _Constants(NamedTuple):
+  """What differs between the versions of the rule."""
+
+  tolerated_cosine: float  # Trust falls below the negative of this.
+  spectral_share_max: float
+  has_scale: bool
+
+
+_VERSIONS = {1: _Constants(0.0, 0.5, False), 2: _Constants(0.2, 1.0, True)}
 
 
 class State(NamedTuple):
@@ -58,12 +81,23 @@ class Coefficients(NamedTuple):
   """The settings of one round's step."""
 
   momenta: np.ndarray  # f32[tensors]
+  scales: np.ndarray  # f32[tensors]
   spectral_share: np.float32
   has_peers: np.bool_
 
   def select(self, tensors: Sequence[int]) -> "Coefficients":
     """Returns those of some tensors."""
-    return self._replace(momenta=self.momenta[list(tensors)])
+    at = list(tensors)
+    return self._replace(momenta=self.momenta[at], scales=self.scales[at])
+
+  def scale(self, gradient: Sequence[Array]) -> tuple[Array, ...]:
+    """Returns the tensors of a gradient times their scales.
+
+    NumPy computes this. XLA would fuse it with the momentum, and so round
+    differently from release 0.7.0 even with a scale of 1.
+    """
+    pairs = zip(gradient, self.scales, strict=True)
+    return tuple(x if y == 1 else y * np.asarray(x) for x, y in pairs)
 
 
 def init_state(tensors: int) -> State:
@@ -74,7 +108,8 @@ def init_state(tensors: int) -> State:
 
 def make_plain_coefficients(tensors: int) -> Coefficients:
   """Returns the coefficients that apply an update as it is."""
-  return Coefficients(np.zeros(tensors, np.float32), np.float32(0), np.False_)
+  momenta, scales = np.zeros(tensors, np.float32), np.ones(tensors, np.float32)
+  return Coefficients(momenta, scales, np.float32(0), np.False_)
 
 
 def choose_coefficients(
@@ -82,7 +117,7 @@ def choose_coefficients(
   optimizer_state: optax.OptState,
   means: Sequence[Array],
   updates: Updates,
-  momentum_max: float,
+  config: OuterConfig,
 ) -> tuple[Coefficients, State]:
   """Returns a round's coefficients, and the next state.
 
@@ -91,26 +126,34 @@ def choose_coefficients(
     optimizer_state: That of an optimizer that contains `add_momentum`.
     means: The weighted mean of the updates, for each tensor.
     updates: What is known about each of them.
-    momentum_max: The limit of the momentum.
+    config: It has the rule's version, and the limit of the boost.
   """
   norms, weights, steps = updates
   if len(weights) == 1:
     return make_plain_coefficients(len(means)), state
+  constants = _VERSIONS[config.adaptive_version]
   merges = int(state.merges) + 1
   noise_max = 1 - math.fsum(w * w for w in weights)
-  limit = max(min(noise_max, 1 - 1 / math.sqrt(merges), momentum_max), 0)
+  limit = max(min(noise_max, 1 - 1 / math.sqrt(merges), config.momentum), 0)
   buffers = optax.tree_utils.tree_get(optimizer_state, "trace")
   squares = _multiply(means, means)
   lengths = np.sqrt(squares * _multiply(buffers, buffers))
   cosines = _divide(_multiply(means, buffers), lengths)
-  trust = np.clip(state.trust + _TRUST_RATE * cosines, 0, 1)
+  change = _TRUST_RATE * (cosines + constants.tolerated_cosine)
+  trust = np.clip(state.trust + change, 0, 1)
   total = np.einsum("m,mt->t", weights, np.square(norms))
   work = min(steps / float(state.steps), 1)
-  momenta = work * trust * np.clip(_divide(total - squares, total), 0, limit)
-  share = np.float32(min(work * (1 - 1 / merges), _SPECTRAL_SHARE_MAX))
+  boosts = work * trust * np.clip(_divide(total - squares, total), 0, limit)
+  scales, momenta = np.ones_like(boosts), boosts
+  if constants.has_scale:
+    scales = 1 / np.sqrt(1 - boosts)
+    momenta = 1 - 1 / scales
+  share = np.float32(min(work * (1 - 1 / merges), constants.spectral_share_max))
   counts = np.array(merges, np.int32), np.array(steps, np.float32)
   return (
-    Coefficients(momenta.astype(np.float32), share, np.True_),
+    Coefficients(
+      momenta.astype(np.float32), scales.astype(np.float32), share, np.True_
+    ),
     State(*counts, trust.astype(np.float32)),
   )
 

@@ -64,7 +64,7 @@ def _of_piece(
   config: Config, tensor: TensorSpec, piece: Piece
 ) -> Matrices | None:
   patterns = [config.merge.embedding_pattern, *_LEFT_ALONE]
-  # The adaptive step equalizes by half at most, which also helps a head.
+  # The adaptive step also equalizes output heads.
   if config.outer.name != "adaptive":
     patterns.append(_HEADS)
   if len(tensor.shape) < 2 or any(re.search(x, tensor.path) for x in patterns):

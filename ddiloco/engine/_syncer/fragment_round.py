@@ -14,7 +14,7 @@ Fragments with the same shapes and merge rules share one `FragmentRound`.
 Tensors of one shape share their compiled programs; see `by_shape`.
 
 With `outer.name = "adaptive"`, `adaptive` looks at the whole tensors after step
-1, and chooses the strength of step 2 and the momentum of step 3.
+1, and chooses the strength of step 2 and the scale and momentum of step 3.
 
 It has a state, as a user's weights or rule may. A version's `outer` is then the
 pair of that state and the optimizer's, which are stored and recomputed as one.
@@ -161,6 +161,8 @@ class FragmentRound:
       before = self._select(old, chunk)
       tensors = [span.tensor for span in chunk]
       own = coefficients.select(tensors) if coefficients else None
+      if own:
+        gradient = own.scale(gradient)
       after = self._stepper.step(
         before, gradient, inputs.number, inputs.words, own
       )
@@ -210,7 +212,7 @@ class FragmentRound:
     steps = float(inputs.facts.steps.max())
     updates = adaptive.Updates(norms, inputs.weights, steps)
     coefficients, adaptation = adaptive.choose_coefficients(
-      state.adaptation, outer, merged, updates, self._kind.outer.momentum
+      state.adaptation, outer, merged, updates, self._kind.outer
     )
     return coefficients, state._replace(adaptation=adaptation)
 
@@ -298,10 +300,11 @@ class FragmentRound:
 def _report_step(
   state: optax.OptState, coefficients: adaptive.Coefficients | None
 ) -> reporting.Reports:
-  """Returns the adaptive step's momenta, or the figures in another's state."""
+  """Returns the adaptive step's coefficients, or another step's figures."""
   if coefficients:
-    momenta = (("momentum", x) for x in coefficients.momenta)
-    return reporting.name_source(OUTER, momenta)
+    figures = [("momentum", x) for x in coefficients.momenta]
+    figures += [("scale", x) for x in coefficients.scales]
+    return reporting.name_source(OUTER, figures)
   return reporting.name_source(OUTER, own_outer.read_figures(state))
 
 

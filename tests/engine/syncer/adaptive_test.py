@@ -2,12 +2,13 @@
 
 import jax
 import numpy as np
+import optax
 import pytest
 
 from ddiloco._comparison import configs
 from ddiloco._resolver import draft, resolver
 from ddiloco.algo import codecs
-from ddiloco.algo._kernels import partition
+from ddiloco.algo._kernels import adaptive, partition
 from ddiloco.config import Config, ConfigError
 from ddiloco.engine import loading
 from ddiloco.engine._run import sizes
@@ -29,8 +30,8 @@ AXES = np.eye(4, dtype="f")
 class Syncer:
   """Merges one tensor with the default step of a joined run."""
 
-  def __init__(self, shape=(4,), path="w"):
-    self.config, self.t = place.new_config(EXACT), 0
+  def __init__(self, shape=(4,), path="w", **settings):
+    self.config, self.t = place.new_config(EXACT | settings), 0
     self.shapes = {path: jax.ShapeDtypeStruct(shape, np.float32)}
     layout = loading.lay_out(self.config, self.shapes)
     codec = loading.make_codec(self.config)
@@ -67,6 +68,41 @@ def test_the_step_grows_only_with_the_updates_that_differ(updates, factor):
   first, *_, last = [syncer.step(updates) for _ in range(60)]
   np.testing.assert_allclose(first, updates.mean(0))
   np.testing.assert_allclose(last, factor * updates.mean(0), rtol=1e-3)
+
+
+def test_the_step_follows_a_change_at_once_by_the_root_of_its_factor():
+  syncer = Syncer((8,))
+  for _ in range(60):
+    syncer.step(np.eye(8, dtype="f")[:4])
+  # The scale is 2 and the momentum 1 / 2, which Nesterov's step applies at once.
+  step = syncer.step(np.eye(8, dtype="f")[4:])
+  np.testing.assert_allclose(step[4:], 2 * 1.5 / 4, rtol=1e-3)
+
+
+@pytest.mark.parametrize(
+  "version, cosine, keeps_trust",
+  [(2, -0.15, True), (2, -0.4, False), (1, -0.15, False)],
+)
+def test_undoing_a_little_noise_keeps_the_trust(version, cosine, keeps_trust):
+  outer = Syncer(outer={"adaptive_version": version}).config.outer
+  state = adaptive.init_state(1)._replace(merges=99, trust=np.ones(1, "f"))
+  buffer = optax.TraceState((np.float32([1, 0]),))
+  mean = np.float32([cosine, np.sqrt(1 - cosine**2)])
+  updates = adaptive.Updates(np.full((4, 1), 2.0), [0.25] * 4, 24)
+  for _ in range(10):
+    chosen, state = adaptive.choose_coefficients(
+      state, buffer, [mean], updates, outer
+    )
+  factor = chosen.scales / (1 - chosen.momenta)
+  np.testing.assert_allclose(factor, 4 if keeps_trust else 1, rtol=1e-5)
+
+
+@pytest.mark.parametrize("version, expected", [(1, [6, 3]), (2, [5.2, 4.6])])
+def test_the_spectral_share_grows_to_its_limit(version, expected):
+  syncer = Syncer((2, 2), outer={"adaptive_version": version})
+  update = np.diag(np.float32([7, 1]))
+  *_, tenth = [syncer.step([update, update]) for _ in range(10)]
+  np.testing.assert_allclose(tenth, np.diag(expected), atol=0.02)
 
 
 def test_steps_that_are_undone_get_no_momentum():
