@@ -93,8 +93,8 @@ class FailedUpdates:
       return
     self._looked = which
     key = keys.lease(rules.schedule.shard(update.round, rules.shards))
-    lease = records.read_record(Lease, (yield from store.get(key)))
-    if lease is not None:
+    item = yield from store.aside(store.get(key))
+    if (lease := records.read_record(Lease, item)) is not None:
       yield from self._report(lease.rejected_round, lease.rejected)
 
   def explain_open(self, after: int, leases: Iterable[Lease]) -> str:
