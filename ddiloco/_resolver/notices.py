@@ -52,7 +52,7 @@ def _describe_adaptive_step(config: Config, filled: Collection[str]) -> str:
     return ""
   wanted = " ".join(f"{key}={value}" for key, value in usual.items())
   return (
-    "outer.name=adaptive fills in nothing, because the config has a momentum "
+    "outer.name=adaptive changes no value, because the config has a momentum "
     f"and merge.rule=average. So the run has: {_show(config, usual)}. For the "
     f"usual adaptive step, set: {wanted}"
   )

@@ -72,11 +72,8 @@ def join(
       PyTorch, whether all processes of `torch.distributed` are. By default,
       those of a DistributedDataParallel module are.
     **settings: groups of the configuration: `sync={"interval_steps": 50}`. An
-      existing run supplies its own. A new run gets the adaptive outer step,
-      which needs no settings. It gets another step, and says so, if you pass
-      `recipe`, another `algorithm`, a key of `outer` or `merge` other than
-      `embedding_pattern`, or a key that makes versions overwrite steps. Add
-      `outer={"name": "adaptive"}` to keep it.
+      existing run supplies its own. A new run gets the adaptive outer step. It
+      says so if `recipe`, or a key of `outer` or `merge`, turns that step off.
 
   Raises:
     ConfigError: a setting, the place or the parameters cannot work, or are not

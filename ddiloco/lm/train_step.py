@@ -324,10 +324,8 @@ def make_trainer(
   joined = functools.partial(_joined, is_frozen)
   axes, like = trained_of(logical_axes(variables)), trained_of(params)
   _check_functions(inner, axes, like, _options)
-  shardings = jax.tree.map(lambda x: x.sharding, like)
-  optimizer = _make_unclipped(
-    inner, axes, shardings if version > 1 else None, _options
-  )
+  shardings = jax.tree.map(lambda x: x.sharding, like) if version > 1 else None
+  optimizer = _make_unclipped(inner, axes, shardings, _options)
 
   def initial_inner(trained):
     history = skipping.start_history() if inner.spike_factor else None
@@ -353,8 +351,7 @@ def make_trainer(
     after, metrics = _update(optimizer, inner, version, before, grads, metrics)
     return State(joined(after.params, state.params), after.inner), metrics
 
-  # Shardings are named on both sides: left to the compiler, the first result
-  # differs from the initial state in its sharding, and step compiles twice.
+  # Without shardings on both sides, the step would compile a second time.
   return Trainer(
     init=lambda seed: initial_params(variables, abstract.params, seed),
     init_inner=lambda params: init_inner(trained_of(params)),

@@ -65,6 +65,7 @@ _ROUNDS = {
 }
 _REPORTED = {
   "outer/momentum": "the adaptive step's momentum, as the mean of the tensors",
+  "outer/scale": "its factor on the merged update, as the mean of the tensors",
   "outer/NAME": "a figure that your outer optimizer reports",
   "merge/NAME": "a figure that your merge rule reports",
   "weights/NAME": "a figure that your merge weights report",

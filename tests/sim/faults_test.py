@@ -40,7 +40,9 @@ def test_a_bad_answer_is_refused_by_its_cause():
   ]
   limited = [y for x in world.commits.values() for y in x.counted if y.scale]
   assert {item.learner for item in limited} == {1}
-  assert all(item.scale <= 9 / 900 for item in limited)
+  # Without arrays, one step has the norm of four. So the first round sets the
+  # usual size of an interval to four times that, and the limit to twelve times.
+  assert max(item.scale for item in limited) == pytest.approx(12 / 900, 1e-3)
 
 
 def test_faults_that_hit_nobody_wait():
