@@ -240,7 +240,7 @@ def test_a_bad_payload_of_a_users_codec_is_refused():
     ("codec.down", "decodes_to_f16", "decode returns float16"),
     ("codec.up", "sends_booleans", "array of bool.*packbits"),
     ("codec.up", "sends_nothing", "no bytes"),
-    ("codec.down", "needs_matrices", r"shape \(151,\): IndexError"),
+    ("codec.down", "needs_matrices", r"\(151,\): IndexError.*send .embed"),
     ("codec.up", "depends_on_values", "NonConcreteBooleanIndexError"),
     ("codec.down", "unguarded_scale", "not finite for zeros"),
   ],

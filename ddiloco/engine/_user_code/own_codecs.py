@@ -14,11 +14,12 @@ import jax.numpy as jnp
 
 from ddiloco import extensions
 from ddiloco.algo import codecs
+from ddiloco.algo._constants import format_paths
 from ddiloco.algo._kernels import codec_state
 from ddiloco.algo._kernels.own_rules import State
 from ddiloco.algo.coders import Coder, Part, Shape, Specs
 from ddiloco.algo.fragments import Layout
-from ddiloco.config import CodecConfig, Config, _functions
+from ddiloco.config import CodecConfig, Config, ConfigError, _functions
 from ddiloco.engine._user_code import adapting
 from ddiloco.engine._user_code.importing import Misfit, blamed, load_function
 
@@ -177,10 +178,17 @@ def check(config: Config, layout: Layout) -> None:
   """
   for key, name in _functions.named(config).items():
     if key in ("codec.up", "codec.down"):
-      fragments = map(layout.shapes, range(layout.num_fragments))
-      shapes = tuple(sorted({x for shapes in fragments for x in shapes}))
       options = adapting.dump_options(config)
-      _check_codec(key, name, config.codec, options, shapes)
+      _check_codec(key, name, config.codec, options, _name_shapes(layout))
+
+
+def _name_shapes(layout: Layout) -> tuple[tuple[Shape, str], ...]:
+  """Returns each shape that a codec gets, with the paths of its tensors."""
+  paths: dict[Shape, set[str]] = {}
+  for p in range(layout.num_fragments):
+    for piece, shape in zip(layout.pieces(p), layout.shapes(p), strict=True):
+      paths.setdefault(shape, set()).add(layout.tensors[piece.tensor].path)
+  return tuple((x, format_paths(sorted(paths[x]))) for x in sorted(paths))
 
 
 @functools.cache
@@ -189,11 +197,16 @@ def _check_codec(
   name: str,
   group: CodecConfig,
   options: str,
-  shapes: tuple[Shape, ...],
+  named_shapes: tuple[tuple[Shape, str], ...],
 ) -> None:
   own = _load(key, name, group, options)
-  for shape in shapes:
-    jax.eval_shape(functools.partial(own.decode, shape=shape), own.spec(shape))
+  for shape, paths in named_shapes:
+    try:
+      decode = functools.partial(own.decode, shape=shape)
+      jax.eval_shape(decode, own.spec(shape))
+    except ConfigError as error:
+      raise ConfigError(f"{error} It cannot send {paths}.") from error
+  shapes = tuple(shape for shape, _ in named_shapes)
   if (tried := adapting.choose_trial_shape(shapes)) is None:
     return
 
