@@ -159,6 +159,13 @@ def test_layers_that_one_learner_trains_are_merged_as_they_are():
     assert run.scales() == [1, 1, 1]
 
 
+@pytest.mark.parametrize(("large", "scale"), [(20, 0.5), (21, 1)])
+def test_only_a_majority_of_many_learners_raises_the_limit(large, scale):
+  run = Run(40)
+  run.round(*[6 * USUAL] * large, *[USUAL] * (40 - large))
+  assert run.scales() == [scale] * large + [1] * (40 - large)
+
+
 def test_an_outage_does_not_raise_the_ceiling():
   run = Run(2)
   run.round(*[10 * USUAL] * 2, steps=100)
