@@ -14,6 +14,8 @@ from tests.sim.health.least_squares import ONSET, ROUNDS, Options
 
 INTERVAL = 16
 UNITS = (1e-3, 1.0, 1e3, 30.0)
+OUTAGE = "at round 40 kill syncer for 6s"
+RESTART = f"at round {ONSET} kill syncer for 1s"
 
 
 def train(workdir, options, count=2, codec="int4", faults="", **sync):
@@ -38,6 +40,10 @@ def train(workdir, options, count=2, codec="int4", faults="", **sync):
   return store, commits[max(commits)].health, loss
 
 
+def count_syncers(store):
+  return len({commit.epoch for commit in runs.commits(store).values()})
+
+
 HEALTHY = {
   "a program": (Options(as_loop=False), {}),
   "a tiny batch with SGD": (Options(optimizer="sgd", batch=4), {}),
@@ -53,6 +59,9 @@ HEALTHY = {
     {"count": 1},
   ),
   "a steep drop, alone": (Options(schedule="drop"), {"count": 1}),
+  "a tensor unfreezes": (Options(frozen_until=ONSET), {}),
+  "an outage": (Options(), {"faults": OUTAGE}),
+  "no loss": (Options(reports_loss=False, reports_rate=False), {}),
   "from zero": (Options(schedule="from zero"), {}),
   "from zero, alone": (Options(schedule="from zero"), {"count": 1}),
   "from zero, no rate": (Options(schedule="from zero", reports_rate=False), {}),
@@ -64,7 +73,8 @@ HEALTHY = {
 @pytest.mark.ci_cases("scales, alone", "statistics, alone")
 def test_unusual_training_is_merged_as_it_is(case, tmp_path):
   options, settings = HEALTHY[case]
-  _, health, loss = train(tmp_path, options, **settings)
+  store, health, loss = train(tmp_path, options, **settings)
+  assert count_syncers(store) == (2 if "faults" in settings else 1)
   assert {(x.limited, x.refused) for x in health.learners} == {(0, 0)}
   assert not findings.find(health, ROUNDS, INTERVAL)
   assert loss < 0.5  # It starts at 1.25, and the targets' noise is 0.25.
@@ -84,6 +94,13 @@ FAULTS = {
   "noise, scales": (dataclasses.replace(NOISE, units=UNITS), {}, 1.1),
   "noise, to zero": (dataclasses.replace(NOISE, schedule="to zero"), {}, 1.05),
   "noise, small batch": (dataclasses.replace(NOISE, batch=16), {}, 1.05),
+  "noise, 3 learners": (NOISE, {"count": 3}, 1.05),
+  "noise, 8 learners": (NOISE, {"count": 8}, 1.05),
+  "noise, after an outage": (NOISE, {"faults": OUTAGE}, 1.05),
+  "noise, a new syncer": (NOISE, {"faults": RESTART}, 1.05),
+  "noise, no loss": (dataclasses.replace(NOISE, reports_loss=False), {}, 1.05),
+  "noise, a drop": (dataclasses.replace(NOISE, schedule="drop"), {}, 1.05),
+  "noise, frozen": (dataclasses.replace(NOISE, frozen_until=ROUNDS), {}, 1.05),
 }
 # After a restart, that noise is merged again until a probe has found it.
 PROGRAM_BOUNDS = {"noise, scales": 1.4}
@@ -97,9 +114,11 @@ def test_a_fault_is_named_and_its_cost_is_bounded(case, kind, tmp_path):
   options, settings, bound = FAULTS[case]
   options = dataclasses.replace(options, as_loop=kind == "loop")
   store, health, loss = train(tmp_path / "faulty", options, **settings)
-  leaves = f"at round {ONSET} stop learner 1"
+  assert count_syncers(store) == (2 if "faults" in settings else 1)
+  script = settings.get("faults"), f"at round {ONSET} stop learner 1"
+  settings = settings | {"faults": "; ".join(filter(None, script))}
   sound = dataclasses.replace(options, fault="")
-  *_, baseline = train(tmp_path / "leaves", sound, faults=leaves, **settings)
+  *_, baseline = train(tmp_path / "leaves", sound, **settings)
   if kind == "program":
     bound = PROGRAM_BOUNDS.get(case, 1.05)
   assert loss < bound * baseline

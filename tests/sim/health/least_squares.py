@@ -19,10 +19,12 @@ class Options:
   as_loop: bool = True
   optimizer: str = "adam"
   schedule: str = "constant"
+  reports_loss: bool = True
   reports_rate: bool = True
   units: tuple[float, ...] = (1.0,) * _TENSORS  # of each tensor's values
   batch: int = _BATCH  # of learner 1
   has_statistics: bool = False  # a tensor that follows the batches at any rate
+  frozen_until: int = 0  # the round before which one tensor does not train
   fault: str = ""
   size: float = 0.0  # of the fault
 
@@ -76,6 +78,8 @@ class LeastSquares:
       change = -1e-3 * share * first / (np.sqrt(second) + 1e-8)
     else:
       change = -2e-2 * share * gradient
+    if t < options.frozen_until:
+      change[:_SIZE] = 0
     if self._learner == 1 and t >= ONSET:
       change = self._spoil(change, t)
     pieces = np.split(((weights + change) * self._units).astype("f"), _TENSORS)
@@ -85,7 +89,9 @@ class LeastSquares:
       params["statistics"] = jnp.asarray(
         0.9 * old + 0.1 * inputs[:, :_SIZE].mean(0)
       )
-    metrics = {"loss": np.float32(np.mean(errors**2))}
+    metrics = {}
+    if options.reports_loss:
+      metrics["loss"] = np.float32(np.mean(errors**2))
     if options.reports_rate:
       metrics["learning_rate"] = np.float32(share)
     return (params, jnp.asarray(np.float32([first, second]))), metrics
