@@ -74,7 +74,8 @@ def test_a_flag_changes_what_a_resume_may_change(created, tmp_path):
 
 def test_a_run_that_began_without_the_recipe_stays_without(tmp_path):
   old, result = simulated("none")
-  assert "recipe" not in result.err
+  notice, _, rest = result.err.partition("\n")
+  assert "drops 30% of each merge" in notice and "recipe" not in rest
   result = branch(old, tmp_path / "new", CONFIG, *LARGER)
   assert "keeps outer.learning_rate=0.7 outer.momentum=0.0" in result.err
   assert outer(tmp_path / "new") == (0.7, 0.0)

@@ -74,7 +74,7 @@ def test_the_step_follows_a_change_at_once_by_the_root_of_its_factor():
   syncer = Syncer((8,))
   for _ in range(60):
     syncer.step(np.eye(8, dtype="f")[:4])
-  # The scale is 2 and the momentum 1 / 2, which Nesterov's step applies at once.
+  # The scale is 2 and the momentum 1 / 2, which Nesterov applies at once.
   step = syncer.step(np.eye(8, dtype="f")[4:])
   np.testing.assert_allclose(step[4:], 2 * 1.5 / 4, rtol=1e-3)
 
