@@ -85,6 +85,11 @@ class LearnerLife:
     """After `leave`, publishes and returns why an open round's update fails."""
     return self._running.report_failure(committed, leases)
 
+  def close(self) -> None:
+    """Lets go of the last updates, in a process that outlives the learner."""
+    if self._running is not None:
+      self._running.close()
+
   def leave(self) -> Job:
     """Says good-bye, so that nobody waits, and evaluates a finished run."""
     return self._running.leave()

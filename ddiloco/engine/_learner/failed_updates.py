@@ -49,6 +49,10 @@ class FailedUpdates:
     self._sent.pop(t, None)
     self._withheld.pop(t, None)
 
+  def close(self) -> None:
+    """Lets go of the arrays of the rounds that are still open."""
+    self._sent.clear()
+
   def explain_non_finite(
     self, command: Encode, encoded: EncodedUpdate
   ) -> AnswerFailed:

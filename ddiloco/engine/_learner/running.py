@@ -282,6 +282,10 @@ class RunningLearner:
       yield from self._place.patient(store.put(key, value))
     return why
 
+  def close(self) -> None:
+    """Lets go of the updates that `report_failure` may have needed."""
+    self._executor.failures.close()
+
   def leave(self) -> Job[None]:
     """Signs off, so that nobody waits, and evaluates a completed run."""
     state = self._state

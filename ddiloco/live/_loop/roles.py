@@ -449,8 +449,9 @@ class LeaderRole(Role):
     self._send(messages.Leave())
     self._replies()
     self._role.leave(reason)
-    self._role.await_merges()
     self.over = self._role.over
+    self._role.await_merges()
+    self.over = self._role.over  # A last update may have failed.
     self.leaves = self._compute.leaves
     self._let_go()
     self._send(messages.Left(self.over))

@@ -400,6 +400,8 @@ class LoopRunner:
       self._syncer.close()
     if self._telemetry is not None:
       self._telemetry.close()
+    if self._role is not None:
+      self._role.close()
     self._role = self._driver = self._step = None
     self._syncer = self._telemetry = None
 
