@@ -35,8 +35,7 @@ EXCHANGED = {
 
 def test_a_mistake_creates_no_run(tmp_path):
   wrong = f"--config.merge.rule={MISTAKES}:keeps_the_first_axis"
-  rate = "--config.outer.learning_rate=1"  # The default one would get a notice.
-  result = launch("simulate", SMALL, wrong, rate, f"--workdir={tmp_path}")
+  result = launch("simulate", SMALL, wrong, f"--workdir={tmp_path}")
   assert_user_error(result, "merge.rule = ", "ddiloco.extensions.MergeRule")
   assert not list(tmp_path.glob("exchange/commit/*"))
 

@@ -12,6 +12,7 @@ from tests.live import processes
 
 Result = collections.namedtuple("Result", "code out err")
 SMALL = "--config=tests/sim/small.py"
+BARE_DEFAULTS = "The default outer.learning_rate=0.7, without momentum"
 FAULTS = "at round 45 kill learner 1 for 1s; at round 52 kill syncer"
 
 
@@ -77,10 +78,13 @@ def replay_to_the_end(workdir, *flags, after=0):
 def assert_user_error(result, *words):
   """Exit code 2 and one message, which says all of these."""
   assert result.code == 2, result
-  assert result.err.startswith("error: ") and result.err.count("\n") == 1
+  message = result.err
+  if message.startswith(BARE_DEFAULTS):  # A new run has said that before.
+    message = message.partition("\n")[2]
+  assert message.startswith("error: ") and message.count("\n") == 1
   assert "Traceback" not in result.err and result.out == ""
   for word in words:
-    assert word in result.err
+    assert word in message
 
 
 def contents(folder):
