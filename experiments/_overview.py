@@ -18,8 +18,9 @@ FINDINGS = """\
    was [measured](geo.md) with H = 96. The learners were 11% and 16% slower than
    without a limit, but both intervals include zero.
 5. **A faulty learner rarely spoils the model.**
-   [Most drawn faults](drawn_faults.md) cost at most 1%, and the worst 1.8%. On
-   [healthy runs](ordinary.md), the guard costs 0.1% on average.
+   [Most drawn faults](drawn_faults.md) cost at most 1%. The worst costs 5.6% in
+   a program and 16% in a joined loop. On [healthy runs](ordinary.md), the guard
+   costs nothing on average.
 """
 
 _OTHERS = "Which settings matter?"

@@ -12,6 +12,15 @@ the default of `join`. The settings below are those of the first seed.
 In the runs "faulty loop", the guard treats the learners as it treats joined
 loops: they take no probes, and they are never restarted. The guard was fixed
 before these seeds were run.
+
+On average, a fault costs -0.4% in programs and 0.4% in loops, because a learner
+with a mild fault still adds to the training. The loops' interval reaches 1.7%.
+Seven faults cost more than 1% in programs, and nine in loops.
+
+Both forms miss the bound for the worst seed. In programs, slight noise on one
+of two learners costs 5.6%. **In loops, the three worst cost 16%, 14% and 9%.**
+All three are steps in the wrong direction and of the usual size, which are
+merged until the loop's loss exceeds its first. In the second, nobody is named.
 """
 
 from ddiloco._resolver.resolver import ADAPTIVE_STEP

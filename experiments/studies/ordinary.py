@@ -15,6 +15,16 @@ A workload's own noise comes from its run without the guard, which is evaluated
 every 24 rounds. It is the largest relative rise of the held-out loss from one
 evaluation to the next, among the last five. A loss that falls steadily has no
 noise. The claims about the worst seed subtract it from that seed's cost.
+
+Of the 100 workloads, 34 train on a plateau or with a KL loss, 36 meet new data,
+and 14 unfreeze layers. 38 have a batch of 4 or 8 examples instead of 64, and 78
+have at most eight fragments instead of 24.
+
+In both forms, the guard changes the loss of only five workloads by 0.01% or
+more. The worst program ends 0.1% behind. The worst loop ends 1.4% behind; it
+runs Lion without a decay, and its own noise is 14%. Nobody is restarted or
+excluded. A learner is named in 16 runs, of which 15 have unlike or changing
+data. Without the guard, one is named for its loss in five.
 """
 
 from ddiloco._resolver.resolver import ADAPTIVE_STEP

@@ -9,6 +9,7 @@ import pytest
 from ddiloco.config import from_dict
 from ddiloco.engine._learner.loss_probe import LossProbe
 from ddiloco.engine._learner.merged_step import MergedStep
+from experiments import pages
 from experiments._workloads import draws, faults
 from experiments._workloads.draws import Workload
 from experiments._workloads.faults import Case, Fault
@@ -40,6 +41,21 @@ def test_the_published_seeds_draw_every_kind_of_case():
   assert {x.workload.data for x in cases} == set(draws.SHARED_DATA)
   assert {x.workload.last + 1 for x in cases} == {2, 3, 4, 6, 8}
   assert sum(x.workload.model == faults.BUILT_IN for x in cases) >= 15
+
+
+def test_the_worst_faults_of_loops_are_those_that_the_page_describes():
+  kept = pages.published("drawn_faults")["runs"]
+  by_seed = {(x["labels"]["learner"], x["seed"]): x for x in kept}
+
+  def compare(seed):
+    return (
+      by_seed["faulty loop", seed]["loss"] / by_seed["leaves", seed]["loss"]
+    )
+
+  worst = sorted(SEEDS, key=compare, reverse=True)[:3]
+  assert [round(100 * (compare(x) - 1)) for x in worst] == [16, 14, 9]
+  assert {faults.draw(x).fault.kind for x in worst} == {"direction"}
+  assert [by_seed["faulty loop", x]["named"] for x in worst] == [1, 0, 1]
 
 
 @pytest.mark.soak
