@@ -388,13 +388,6 @@ class OuterConfig:
     "0 <= x < 1",
     when="outer.name != 'adam'",
   )
-  adaptive_version: int = key(
-    1,
-    "the rule of the adaptive step; 1: that of release 0.7.0, which its runs "
-    "keep; a new run gets 2 unless you set this key",
-    "1 <= x <= 2",
-    when="outer.name == 'adaptive'",
-  )
   nesterov: bool = key(
     True,
     "use Nesterov momentum instead of heavy-ball momentum",
@@ -485,6 +478,13 @@ class OuterConfig:
     "shorter side",
     "x >= 2",
     when="outer.spectral",
+  )
+  adaptive_version: int = key(
+    1,
+    "the rule of the adaptive step; 1: that of release 0.7.0, which its runs "
+    "keep; a new run gets 2 unless you set this key",
+    "1 <= x <= 2",
+    when="outer.name == 'adaptive'",
   )
 
 
