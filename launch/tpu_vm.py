@@ -32,6 +32,7 @@ import ddiloco
 from ddiloco import config as config_lib
 from ddiloco._cloud import (
   bundle,
+  capacity,
   design,
   fit,
   gcloud,
@@ -58,8 +59,9 @@ _ZONES = flags.DEFINE_string(
   "zones",
   "",
   "One zone for all slices, or one for each, separated by commas. Add :spot, "
-  "as in us-east5-b:spot, for a spot slice, :flex for Flex-start, or "
-  ":reservation=NAME.",
+  "as in us-east5-b:spot, for a spot slice, :flex for Flex-start, :reserved or "
+  ":reserved=NAME for a reservation, or :reservation=NAME for one in calendar "
+  "mode.",
 )
 _SPOT = flags.DEFINE_boolean(
   "spot", False, "Request spot slices in all zones that have no suffix."
@@ -222,6 +224,8 @@ def _start(exchange: str) -> int:
   )
   deployment = _describe(exchange, config, syncers, slices)
   say(f"{design.text(deployment, config, files, sized)}\n{memory}\n")
+  for warning in design.list_warnings(deployment):
+    say(f"warning: {warning}")
   if _DRY_RUN.value:
     common.print_recipe(config)
     say(design.commands(deployment))
@@ -347,10 +351,13 @@ def _check_amendable(launch: Launch, added: tuple[Machine, ...]) -> None:
     )
   for machine in added:
     is_new = machine.flex or machine.reservation or "v4:" in machine.hardware
-    if is_new and not running.release:
+    # The keeper of 0.7.0 would request a reserved slice on demand.
+    is_misread = machine.reserved and running.release.startswith("0.7.")
+    if is_misread or ((is_new or machine.reserved) and not running.release):
+      billing = capacity.describe(running, machine)
       raise ConfigError(
         f"this run's machines have an earlier release, which cannot request "
-        f"{machine.hardware} ({machine.billing}). {remedy}"
+        f"{machine.hardware} ({billing}). {remedy}"
       )
   if not launch.has_code():
     if added:

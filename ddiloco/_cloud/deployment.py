@@ -18,14 +18,9 @@ class Machine(msgspec.Struct, frozen=True):
   hardware: str  # such as v6e:2x2 or n2-standard-8
   spot: bool = False
   flex: bool = False  # Flex-start
-  reservation: str = ""  # its name
-
-  @property
-  def billing(self) -> str:
-    """The kind of capacity that it uses, in words."""
-    if self.reservation:
-      return f"reservation {self.reservation}"
-    return "Flex-start" if self.flex else "spot" if self.spot else "on demand"
+  # Its name. Unless `reserved` is set, it is a reservation in calendar mode.
+  reservation: str = ""
+  reserved: bool = False  # without a name, any matching reservation is used
 
   @property
   def is_slice(self) -> bool:

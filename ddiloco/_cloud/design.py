@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Sequence
 from typing import Any
 
-from ddiloco._cloud import gcloud, placement, sizing, staging
+from ddiloco._cloud import capacity, gcloud, placement, sizing, staging
 from ddiloco._cloud.deployment import Deployment, Machine
 from ddiloco._cloud.preflight import quotas
 from ddiloco.config import Config, ConfigError, learner_value
@@ -16,6 +16,7 @@ from ddiloco.report.formats import columns
 
 _NAME_LENGTH = 30  # of the part that all of a run's resources share
 _LONG_EVALUATION_S = 600.0
+_SUFFIX = r"spot|flex|reserved|(reserved|reservation)=[\w/-]+"  # of a zone
 
 
 def name_of(exchange: str) -> str:
@@ -62,12 +63,14 @@ def slices(
         "and the scripts for Slurm and SkyPilot."
       )
     gcloud.accelerator_type(island)  # refuses what cannot be requested
-    zone, colon, capacity = place.partition(":")
-    if colon and not re.fullmatch(r"spot|flex|reservation=[\w/-]+", capacity):
+    zone, colon, suffix = place.partition(":")
+    if colon and not re.fullmatch(_SUFFIX, suffix):
       raise ConfigError(
         f"--zones: {place!r} has an unknown suffix. A zone may end in :spot, "
-        ":flex or :reservation=NAME."
+        ":flex, :reserved, :reserved=NAME or, for a reservation in calendar "
+        "mode, :reservation=NAME."
       )
+    kind, _, reservation = suffix.partition("=")
     role = f"learner-{i}"
     machines.append(
       Machine(
@@ -75,9 +78,10 @@ def slices(
         f"{name_of(exchange)}-{role}",
         check_zone("zones", zone),
         str(island),
-        spot=capacity == "spot" if capacity else spot,
-        flex=capacity == "flex",
-        reservation=capacity.partition("=")[2],
+        spot=kind == "spot" if kind else spot,
+        flex=kind == "flex",
+        reservation=reservation,
+        reserved=kind == "reserved",
       )
     )
   return tuple(machines)
@@ -131,7 +135,8 @@ def text(
 ) -> str:
   """The plan that is printed before anything is created."""
   rows = [
-    (x.role, x.name, x.zone, x.hardware, x.billing) for x in deployment.machines
+    (x.role, x.name, x.zone, x.hardware, capacity.describe(deployment, x))
+    for x in deployment.machines
   ]
   titles = ("role", "name", "zone", "hardware", "billing")
   shipped = ["this ddiloco", "the resolved config"]
@@ -168,6 +173,23 @@ def text(
       describe_idle_limit(deployment.idle_s or 0.0),
     ]
   )
+
+
+def list_warnings(deployment: Deployment) -> list[str]:
+  """Sentences about choices of zones and capacity that are probably wrong."""
+  warnings = [
+    f"--tpu_flags: {name} is left out, because it applies to no island's "
+    "capacity. Choose each island's capacity with a suffix in --zones."
+    for name in capacity.list_unused_flags(deployment)
+  ]
+  zone = deployment.head.zone
+  if standard := placement.find_standard_zone(zone):
+    warnings.append(
+      f"the syncer's VM has no accelerator, but {zone} is an AI zone, which "
+      "Google recommends only for accelerators. If the VM cannot be created "
+      f"there, name a standard zone, such as --syncer_zone={standard}."
+    )
+  return warnings
 
 
 def describe_idle_limit(limit_s: float) -> str:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ddiloco._cloud import gcloud_errors
+from ddiloco._cloud import capacity, gcloud_errors
 from ddiloco._cloud.deployment import Amendment, Deployment, Machine
 from ddiloco._cloud.gcloud_errors import Code, GcloudError
 from ddiloco.config import ConfigError
@@ -39,7 +39,6 @@ _ALPHA_FLAGS = (
   "--provisioning-model",
   "--reservation",
 )
-_FLEX_DURATION = "168h"  # Google's maximum. The keeper then requests a new one.
 
 
 class MachineState(NamedTuple):
@@ -94,7 +93,7 @@ def create_command(
     ]
   slice_ = chips.parse_slice(machine.hardware)
   runtime = deployment.runtime_version or _RUNTIMES[slice_.generation.name]
-  more = list_capacity_flags(deployment, machine)
+  more = capacity.list_flags(deployment, machine)
   return [
     *["alpha"] * any(word.partition("=")[0] in _ALPHA_FLAGS for word in more),
     *(*_QUEUED, "create", machine.name),
@@ -105,21 +104,6 @@ def create_command(
     *shared,
     *more,
   ]
-
-
-def list_capacity_flags(deployment: Deployment, machine: Machine) -> list[str]:
-  """The flags that choose a slice's capacity, and the user's, which win."""
-  given = {word.partition("=")[0] for word in deployment.tpu_flags}
-  flags = ["--spot"] * machine.spot
-  if machine.flex:
-    flags.append("--provisioning-model=flex-start")
-    flags.append(f"--max-run-duration={_FLEX_DURATION}")
-  if machine.reservation:
-    flags.append(f"--reservation={machine.reservation}")
-    if "--reserved" not in given:
-      flags.append("--provisioning-model=reservation-bound")
-  kept = [flag for flag in flags if flag.partition("=")[0] not in given]
-  return [*kept, *deployment.tpu_flags]
 
 
 def count_cores(slice_: chips.Slice) -> int:

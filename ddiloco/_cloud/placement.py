@@ -42,6 +42,15 @@ def region_of(location: str) -> str:
   return "-".join(location.split("-")[:2])
 
 
+def find_standard_zone(zone: str) -> str | None:
+  """The standard zone that an AI zone belongs to; None for any other zone.
+
+  Google gives both the same last letter: us-south1-b has us-south1-ai1b.
+  """
+  match = re.fullmatch(r"(.+)-ai\d+([a-z]?)", zone)
+  return f"{match[1]}-{match[2] or 'a'}" if match else None
+
+
 def for_each_island(flag: str, value: str, islands: int) -> list[str]:
   """The entries of a flag that has one for all islands, or one for each."""
   entries = [entry.strip() for entry in value.split(",")]

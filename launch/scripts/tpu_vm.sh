@@ -47,6 +47,8 @@ cache+=" JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS=1.0"
 # The commit's lock fixes the packages, and its date fixes libtpu.
 gcloud compute tpus tpu-vm ssh "$name" --zone="$zone" --worker=all --command="
   set -e
+  sudo -n sh -c 'echo always >/sys/kernel/mm/transparent_hugepage/enabled' ||
+    echo 'warning: without transparent huge pages, the TPU starts slowly.' >&2
   git clone --quiet $(printf %q "$SOURCE") source
   git -C source checkout --quiet $(printf %q "$revision")
   python3 -m pip install --quiet --upgrade --target tools \

@@ -7,6 +7,7 @@ umask 077
 root=${DDILOCO_ROOT:-/opt/ddiloco}
 pause_s=${DDILOCO_RETRY_S:-10}
 shutdown=${DDILOCO_SHUTDOWN:-shutdown}
+huge_pages=${DDILOCO_HUGE_PAGES:-/sys/kernel/mm/transparent_hugepage/enabled}
 export HOME=$root PATH=$PATH:/snap/bin
 # Otherwise gcloud keeps a file for each of its calls.
 export CLOUDSDK_CORE_DISABLE_FILE_LOGGING=true
@@ -86,6 +87,12 @@ if [ ! -e installed ]; then
     fail "import ddiloco"
   touch installed
   schedule_power_off -c
+fi
+
+# Without them, the TPU runtime of v5e and later starts and stops slowly. The
+# setting does not survive a reboot.
+if [[ $ROLE == learner-* ]]; then
+  echo always >"$huge_pages" || echo "Transparent huge pages were not enabled."
 fi
 
 # Each service restarts its own role. systemd only restarts one that crashes.

@@ -1,13 +1,17 @@
 """Each slice is requested with its own capacity, chips and variables."""
 
+import msgspec
 import pytest
 
-from ddiloco._cloud import design, gcloud, placement
-from ddiloco._cloud.deployment import Deployment
+from ddiloco._cloud import capacity, design, gcloud, placement, staging
+from ddiloco._cloud.deployment import Deployment, Machine
+from ddiloco._cloud.launcher import Launch
 from ddiloco._cloud.preflight import quotas
 from ddiloco.config import ConfigError
 from ddiloco.planning import chips
 from tests.cloud import standin
+from tests.cloud.tpu_vm_test import DRY, UNPLANNED, gcloud_commands
+from tests.launch.commands import done, launch
 
 FLEX = {"provisioning-model": "flex-start", "max-run-duration": "168h"}
 BOUND = {"provisioning-model": "reservation-bound", "reservation": "mine"}
@@ -37,6 +41,9 @@ def request(suffix, tpu_flags="", island="v6e-4", spot=False):
       ["spot v6e chips"],
     ),
     (":reservation=mine", "", BOUND, []),
+    (":reserved=mine", "", {"reservation": "mine"}, []),
+    (":reserved=a", "--reservation-host-project=b", {"reservation": "a"}, []),
+    (":flex", "--reserved --spot --guaranteed", FLEX, ["spot v6e chips"]),
     (":reservation=a", "--reserved", {"reservation": "a", "reserved": ""}, []),
     (
       "",
@@ -52,7 +59,73 @@ def test_only_these_requests_need_the_alpha_track(suffix, own, added, quota):
   assert found == (f"alpha {command}", usual | added, quota)
 
 
-@pytest.mark.parametrize("suffix", [":", ":flx", ":reservation=", ":spot:flex"])
+@pytest.mark.parametrize(
+  "suffix, own, added, quota",
+  [
+    (":spot", "--reserved --tags=a", {"spot": "", "tags": "a"}, "spot "),
+    (":spot", "--reservation mine --guaranteed", {"spot": ""}, "spot "),
+    (":spot", "--provisioning-model FLEX_START", {"spot": ""}, "spot "),
+    (":spot", "--reservation-host-project=a", {"spot": ""}, "spot "),
+    (":reserved", "--spot --max-run-duration=4h", {"reserved": ""}, None),
+    ("", "--max-run-duration=4h", {}, ""),
+    ("", "--reserved", {"reserved": ""}, None),
+    ("", "--spot", {"spot": ""}, "spot "),
+    ("", "--description=--reserved", {"description": "--reserved"}, ""),
+  ],
+)
+def test_a_slice_gets_the_flags_and_quota_of_one_capacity(
+  suffix, own, added, quota
+):
+  command, usual, _ = request("")
+  units = [] if quota is None else [f"{quota}v6e chips"]
+  assert request(suffix, own) == (command, usual | added, units)
+
+
+def test_a_value_in_its_own_word_stays_with_its_flag():
+  words = ("--tags", "a", "--provisioning-model", "flex-start")
+  words += ("--max-run-duration", "4h")
+  machine = Machine("learner-0", "a", "us-east5-a", "v6e:2x2")
+  deployment = Deployment("", "", "", "", (), (machine,), "", tpu_flags=words)
+  assert capacity.list_flags(deployment, machine) == list(words)
+  assert capacity.describe(deployment, machine) == "Flex-start"
+
+
+def test_the_plan_of_mixed_islands_counts_the_spot_quota():
+  zones = "--zones=us-east5-a,us-east5-a:spot,us-east5-a:flex"
+  flags = (*UNPLANNED, *DRY, "--islands=3*v6e:2x2", "--tpu_flags=--reserved")
+  printed = done("tpu_vm", *flags, zones).out
+  _, *slices = gcloud_commands(printed)
+  assert ["reserved" in x for x in slices] == [True, False, False]
+  billing = [x.split()[-1] for x in printed.splitlines()[2:5]]
+  assert billing == ["reservation", "spot", "Flex-start"]
+  assert "8 spot v6e chips in us-east5-a" in printed
+  assert "warning" not in printed
+  all_spot = done("tpu_vm", *flags, "--spot").out
+  assert "warning: --tpu_flags: --reserved is left out" in all_spot
+
+
+def test_an_ordinary_vm_in_an_ai_zone_gets_a_warning():
+  flags = (*UNPLANNED, *DRY, "--zones=us-south1-ai1b")
+  remedy = "--syncer_zone=us-south1-b"
+  assert f"such as {remedy}." in done("tpu_vm", *flags).out
+  assert "warning" not in done("tpu_vm", *flags, remedy).out
+
+
+@pytest.mark.soak
+def test_the_keeper_of_0_7_0_is_not_asked_for_a_reserved_slice(cloud):
+  start = ("tpu_vm", *UNPLANNED, f"--exchange={cloud.exchange}", "--nowait")
+  done(*start)
+  deployment = Launch.newest(cloud.exchange).deployment
+  older = msgspec.structs.replace(deployment, release="0.7.0")
+  staging.Staging(cloud.exchange).write(staging.DEPLOYMENT, older)
+  zones = "--zones=us-east5-b,us-east5-b,us-east5-b:reserved"
+  result = launch(*start, "--islands=3*v6e:2x2", zones)
+  assert result.code == 2 and "request v6e:2x2 (reservation)" in result.err
+
+
+@pytest.mark.parametrize(
+  "suffix", [":", ":flx", ":reservation=", ":reserved=", ":spot:flex"]
+)
 def test_an_unknown_capacity_is_not_billed_on_demand(suffix):
   with pytest.raises(ConfigError, match="may end in :spot"):
     request(suffix)

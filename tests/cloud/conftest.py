@@ -44,7 +44,8 @@ class Cloud:
       "STANDIN": str(folder),
       "STANDIN_OWNER": str(os.getpid()),
       "DDILOCO_RETRY_S": "0",
-      # Hosts must never reach this machine's own logs or its power switch.
+      # Hosts must never reach this machine's own logs, kernel or power switch.
+      "DDILOCO_HUGE_PAGES": str(folder / "huge-pages"),
       "DDILOCO_SYSTEM_LOGS": str(folder / "system-logs"),
       "DDILOCO_SHUTDOWN": str(folder / "bin/shutdown"),
     }

@@ -11,7 +11,8 @@ import venv
 import pytest
 import yaml
 
-from ddiloco._cloud import requirements
+from ddiloco._cloud import requirements, startup
+from ddiloco._cloud.deployment import Deployment, Machine
 from ddiloco.engine.version import code_version
 from experiments import study
 from tests.cloud import standin
@@ -152,7 +153,7 @@ def test_the_shell_recipe_installs_one_commit_and_its_lock(tmp_path):
     'ssh) bash -c "${8#--command=}" ;; esac\n'
   )
   (tmp_path / "gcloud").chmod(0o755)
-  for program in ("git", "python3", "tools/bin/uv", "venv/bin/python"):
+  for program in ("git", "python3", "sudo", "tools/bin/uv", "venv/bin/python"):
     standin.executable(tmp_path / program, "echo")
   (tmp_path / "source").mkdir()
   shutil.copy(ROOT / "requirements.lock", tmp_path / "source")
@@ -165,12 +166,45 @@ def test_the_shell_recipe_installs_one_commit_and_its_lock(tmp_path):
   )
   for words in (
     "clone --quiet ssh://git@host/ddiloco.git source",
+    "echo always >/sys/kernel/mm/transparent_hugepage/enabled",
     "checkout --quiet 1234abc",
     requirements.UV,
     "--constraint source/requirements.lock --exclude-newer",
     "-m ddiloco learner",
   ):
     assert words in printed
+
+
+@pytest.mark.parametrize(
+  "role, file, expected",
+  [
+    ("learner-0", "enabled", "always\n"),
+    ("syncer-0", "enabled", "madvise\n"),
+    ("learner-0", "absent/enabled", "madvise\n"),
+  ],
+)
+def test_each_boot_of_a_slice_enables_huge_pages(
+  tmp_path, role, file, expected
+):
+  (tmp_path / "installed").touch()
+  (tmp_path / "enabled").write_text("madvise\n")
+  standin.executable(tmp_path / "systemctl", "false")
+  standin.executable(tmp_path / "systemd-run", "echo")
+  machine = Machine(role, "a", "us-east5-b", "v6e:2x2")
+  deployment = Deployment("", "", "gs://b/r", "", (machine,), (), "")
+  printed = subprocess.check_output(
+    ["bash", "-c", startup.script(deployment, machine, 1, "")],
+    env={
+      "PATH": f"{tmp_path}{os.pathsep}{os.defpath}",
+      "DDILOCO_ROOT": str(tmp_path),
+      "DDILOCO_HUGE_PAGES": str(tmp_path / file),
+      "DDILOCO_SHUTDOWN": "false",
+    },
+    text=True,
+  )
+  assert (tmp_path / "enabled").read_text() == expected
+  assert ("were not enabled" in printed) == (file != "enabled")
+  assert f"--unit=ddiloco-{role}" in printed
 
 
 def test_the_skypilot_file_starts_the_whole_run(tmp_path):

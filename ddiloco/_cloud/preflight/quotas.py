@@ -5,8 +5,9 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from ddiloco._cloud import placement
+from ddiloco._cloud.capacity import Capacity, find_capacity
 from ddiloco._cloud.deployment import Deployment, Machine
-from ddiloco._cloud.gcloud import Gcloud, count_cores, list_capacity_flags
+from ddiloco._cloud.gcloud import Gcloud, count_cores
 from ddiloco._cloud.gcloud_errors import Code, GcloudError
 from ddiloco._cloud.preflight.problems import Problem
 from ddiloco.planning import chips
@@ -48,10 +49,10 @@ def count_needs(
     if machine.is_slice:
       slice_ = chips.parse_slice(machine.hardware)
       hosts = slice_.hosts
-      flags = " ".join(list_capacity_flags(deployment, machine))
-      if not re.search(r"--reserv(ed|ation)", flags):
+      capacity = find_capacity(deployment, machine)
+      if capacity is not Capacity.RESERVED:
         # Flex-start counts against the quota of spot slices.
-        spot = bool(re.search(r"(?i)--spot|-model[= ](spot|flex)", flags))
+        spot = capacity is not Capacity.ON_DEMAND
         for quota in _name_chips(machine, spot):
           needs.setdefault(quota, {})[machine] = count_cores(slice_)
     elif match := re.fullmatch(r"(\w+)-[a-z]+-(\d+)", machine.hardware):

@@ -8,15 +8,17 @@ import subprocess
 import msgspec
 import pytest
 
-from ddiloco._cloud import startup
+from ddiloco._cloud import design, startup
 from ddiloco._cloud.deployment import Deployment, LaunchState
 from ddiloco._cloud.gcloud import Gcloud
 from ddiloco._cloud.keeper import Keeper, Progress
 from ddiloco._cloud.launcher import Launch
 from ddiloco.live._store import bucket
+from ddiloco.planning import chips
 from ddiloco.types import Exit
 from tests.cloud import standin
 from tests.cloud.keeper_test import call_at_once
+from tests.cloud.real import google_mock
 from tests.cloud.tpu_vm_test import UNPLANNED, key  # noqa: F401 - a fixture
 from tests.launch.commands import done, launch
 
@@ -88,6 +90,28 @@ def test_a_launch_from_start_to_deletion(project, key):  # noqa: F811
   assert not project.vms | project.slices | project.secrets
 
 
+def test_a_request_names_a_reservation_or_spot_but_never_both(project):
+  zones = "us-east5-a,us-east5-a:reserved,us-east5-a:spot"
+  islands = chips.parse_islands("3*v6e:2x2")
+  slices = design.slices(EXCHANGE, islands, zones, spot=False)
+  deployment = Deployment(
+    "",
+    google_mock.NAME,
+    EXCHANGE,
+    "",
+    (),
+    slices,
+    "",
+    tpu_flags=("--reserved",),
+  )
+  for machine in slices:
+    Gcloud(deployment.project).create(deployment, machine, "")
+  any_of_zone = "projects/my-project/locations/us-east5-a/reservations/-"
+  assert [
+    (x.get("reservationName"), "spot" in x) for x in project.slices.values()
+  ] == [(any_of_zone, False), (any_of_zone, False), (None, True)]
+
+
 def test_a_failed_start_up_shows_in_the_status(project, key, tmp_path):  # noqa: F811
   """The real script gets the code and the key, and cannot import ddiloco."""
   done(*START, f"--run_key_file={key}")
@@ -102,6 +126,7 @@ def test_a_failed_start_up_shows_in_the_status(project, key, tmp_path):  # noqa:
     "PATH": f"{root / 'bin'}{os.pathsep}{os.environ['PATH']}",
     "DDILOCO_ROOT": str(root),
     "DDILOCO_RETRY_S": "0",
+    "DDILOCO_HUGE_PAGES": str(root / "huge-pages"),
     "DDILOCO_SHUTDOWN": str(root / "bin/shutdown"),
   }
   lines = subprocess.run(
