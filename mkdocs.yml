@@ -83,6 +83,7 @@ nav:
   - Project:
       - Contributing: CONTRIBUTING.md
       - Map of the code: docs/explanation/code_map.md
+      - CI, accelerators and launchers: docs/ci.md
       - Chaos tests: docs/chaos.md
       - Design decisions: BUILD_NOTES.md
       - Changelog: CHANGELOG.md

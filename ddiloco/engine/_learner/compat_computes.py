@@ -1,7 +1,7 @@
 """Supplies the members that a user's compute could omit in earlier releases.
 
-Only this module and `_interfaces.older_arrays` ask whether they exist. The rest
-of the engine relies on the complete interfaces.
+Only this module and `_interfaces.compat_arrays` ask whether they exist. The
+rest of the engine relies on the complete interfaces.
 """
 
 import contextlib
