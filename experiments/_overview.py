@@ -3,24 +3,58 @@
 from collections.abc import Iterable
 
 FINDINGS = """\
+Losses are held-out losses, and ± is a 95% interval over seeds. Learners have
+[the recipe](../../docs/how-to/settings.md#the-recipe), and merge every H = 24
+steps, unless a point says otherwise.
+
 1. **Eight learners come close to tuned data-parallel AdamW.** At 1 M
-   parameters, they end [less than 1% behind](headline_1m.md), and closer with a
-   smaller H. The gap is larger with [a smaller model](ablations.md) or
-   [more learners](restarts_tuning.md).
+   parameters and equal tokens, they end [0.3% ± 0.8 behind](headline_1m.md),
+   although only they have failures. The gap is larger with
+   [a smaller model](ablations.md) or [more learners](restarts_tuning.md).
+   Part of the recipe's gain is a better optimizer: in a short run, one learner
+   with its outer step is 2% ahead of AdamW.
 2. **Failures cost much less time than in data-parallel training.** If both
    sides restart, 16 learners with H = 12 reach the same loss in
-   [about a sixth of the time](headline_1m.md). Their lead over an elastic job
-   is within the noise.
-3. **Some of the paper's ablations appear at 0.27 M parameters.** RDA and the
+   [82% ± 3 less time](headline_1m.md). Their goodput is 68% against 12%.
+   Restarts take 120 s, which a large model on a slow link exceeds.
+3. **The lead over an elastic job, which needs no restart, is not established.**
+   Those learners take [13% ± 15 less time](headline_1m.md). Eight elastic
+   learners, which exist only in simulation, take 27% ± 10 less, and
+   31% ± 4 less with H = 12. [Muon](ablations.md) lowers a smaller data-parallel
+   model's loss by 2%. The same gain at 1 M parameters would outweigh that lead.
+4. **Your own script usually gains from more learners, if they read like data.**
+   Of [35 drawn scripts](own_script.md) with the defaults of `join` in 0.7.0,
+   two end over 2% worse than alone, by 9% and 53%. The median gets 88% of
+   data-parallel training's gain with two or three learners, and 83% with four
+   or eight. With unlike data, 7 of 15 end worse, by up to 86%.
+5. **Some of the paper's ablations appear at 0.27 M parameters.** RDA and the
    grace window [help](ablations.md), and four bits are enough. Parity with
    data-parallel training and the collapse at two bits do not appear.
-4. **Slow links cost learners far less speed than data-parallel training.** That
+6. **Slow links cost learners far less speed than data-parallel training.** That
    was [measured](geo.md) with H = 96. The learners were 11% and 16% slower than
    without a limit, but both intervals include zero.
-5. **A faulty learner rarely spoils the model.**
-   [Most drawn faults](drawn_faults.md) cost at most 1%. The worst costs 5.6% in
-   a program and 16% in a joined loop. On [healthy runs](ordinary.md), the guard
-   costs nothing on average.
+7. **Latency costs loss.** If a store request takes as long as one step, the
+   loss [rises by up to 0.6%](../../docs/explanation/networks.md). At three
+   steps it rises by 2.7%, and at five, on one seed, by 5.9%.
+8. **A faulty learner rarely spoils the model.** With the adaptive step,
+   [50 drawn faults](drawn_faults.md) cost joined loops 0.4% on average, and
+   programs nothing. The worst costs 16% in a loop and 5.6% in a program. Junk
+   data is reported, but still merged. On [100 healthy runs](ordinary.md), the
+   guard costs nothing on average, and at most 1.4%.
+9. **It can fine-tune.** Two live learners reach
+   [97% of AdamW's gain](smollm2.md) on SmolLM2-135M, with a standard error of
+   2 points. That is one seed, on 37,000 tokens.
+10. **A learner sends a quarter of torchft's bytes, but costs its host more.**
+    In [one run with stand-in steps](../perf/README.md#peer_hosts), the host
+    with the active syncer sends about as many as torchft. A host uses 1.6 to
+    7.2 times the CPU time, 8 to 14 times as much to start, and more memory.
+    The pause between steps is 0.83 times torchft's for SmolLM2-135M, and 1.05
+    times for its adapters. Expect a worse ratio on a GPU, which idles while
+    ddiloco encodes on the CPU.
+11. **A run of 12 B parameters has only been rehearsed, scaled down.** With a
+    stand-in for the model and [links of 2 Gbit/s](../flagship/README.md), all
+    tokens are merged, and a killed learner is back after 5 minutes. That shows
+    nothing about loss.
 """
 
 _OTHERS = "Which settings matter?"

@@ -7,6 +7,7 @@ import pathlib
 import re
 import runpy
 import shlex
+import statistics
 
 import numpy as np
 import pytest
@@ -19,7 +20,7 @@ from ddiloco.planning.bandwidth import Link
 from ddiloco.planning.goodput import Cluster
 from ddiloco.protocol import faults
 from ddiloco.types import Exit
-from experiments import study
+from experiments import pages, study
 from tests.engine.regression import free_config, make_world
 
 ROOT = pathlib.Path(__file__).parents[1]
@@ -78,6 +79,39 @@ def test_the_example_extensions_work_as_written(tmp_path, monkeypatch):
   defined("to_file", page)["to_file"]("syncer")({"round/live": 3.0}, 7)
   written = json.loads((tmp_path / "syncer.jsonl").read_text())
   assert written == {"step": 7, "round/live": 3.0}
+
+
+def read_section(page: str, title: str) -> str:
+  return PAGES[page].partition(f"\n## {title}\n")[2].partition("\n## ")[0]
+
+
+def read_ablation(run: str, what: str) -> dict[int, float]:
+  """A published measurement of the ablations, by seed."""
+  runs = pages.published("ablations")["runs"]
+  return {x["seed"]: x[what] for x in runs if x["labels"]["run"] == run}
+
+
+def test_the_results_have_four_rows_and_one_figure_in_350_words():
+  results = read_section("README.md", "Results")
+  assert len(re.findall(r"^\| \[", results, re.M)) == 4
+  assert results.count("![") == 1
+  assert 0 < len(results.replace("|", "").split()) <= 350
+
+
+def test_the_stated_loss_follows_from_the_runs():
+  ours, theirs = read_ablation("defaults", "loss"), read_ablation("DP", "loss")
+  gaps = [100 * (ours[seed] / theirs[seed] - 1) for seed in ours]
+  assert len(gaps) == 6
+  error = 2.571 * statistics.stdev(gaps) / 6**0.5  # Student's t for 95%
+  stated = f"{statistics.mean(gaps):.1f}% ± {error:.1f} above"
+  assert stated in read_section("README.md", "Results")
+
+
+def test_the_stated_traffic_follows_from_the_runs():
+  of_eight = statistics.mean(read_ablation("defaults", "up_bytes").values())
+  baseline = statistics.mean(read_ablation("DP", "up_bytes").values())
+  stated = f"{baseline / (of_eight / 8):.0f} times fewer bytes"
+  assert stated in read_section("README.md", "Results")
 
 
 def commands(text: str) -> list[list[str]]:

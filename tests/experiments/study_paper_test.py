@@ -205,4 +205,7 @@ def test_the_stated_time_to_equal_loss_follows_from_the_runs(ours, theirs):
   stated = f"{statistics.mean(saved):.0f}% ± {error:.0f} less"
   page = pages.page("headline_1m", pages.published("headline_1m"))
   assert f"| {pages.interval(-x for x in saved)} |" in page
-  assert stated in (pages.RESULTS.parents[1] / "README.md").read_text("utf-8")
+  assert stated in pages.index()
+  if theirs == "restarting data-parallel":
+    readme = pages.RESULTS.parents[1] / "README.md"
+    assert stated in readme.read_text("utf-8")
