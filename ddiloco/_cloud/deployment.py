@@ -158,6 +158,7 @@ class KeeperRecord(msgspec.Struct):
   ended_s: float = 0.0
   cleaned_up: bool = False  # only the head is left, and it is being deleted
   events: list[tuple[int, float, str]] = []  # number, Unix time and text
+  progress_line: str = ""  # as `ddiloco local` prints it; "": no commit yet
 
 
 def find_idle_limit(

@@ -1,5 +1,7 @@
 """The keeper's service: runs the keeper, saves the results, deletes the VMs."""
 
+import contextlib
+import dataclasses
 import subprocess
 import sys
 import time
@@ -12,16 +14,18 @@ from ddiloco._cloud.gcloud import Gcloud
 from ddiloco._cloud.host import Host, tolerant
 from ddiloco._cloud.keeper import Keeper
 from ddiloco._cloud.ledger import Progress
-from ddiloco.config import Config
+from ddiloco._resolver import resolver
+from ddiloco.config import Config, ConfigError, _progress
 from ddiloco.engine._run import steering
 from ddiloco.engine.ports import Exchange, ExchangeError, run_calls
 from ddiloco.engine.records import read_record
 from ddiloco.live import workdir as workdir_lib
-from ddiloco.live._stored_run import final_loss
+from ddiloco.live._stored_run import final_loss, progress_line
 from ddiloco.live.monitor import Monitor
 from ddiloco.protocol import keys
 from ddiloco.protocol._guard import conduct
 from ddiloco.protocol.messages import Commit, Genesis
+from ddiloco.report._display.line import Formatter
 from ddiloco.report.workdir import EVALUATIONS, RESOLVED
 
 RESULTS = (RESOLVED, EVALUATIONS, "report.html", "summary.json")
@@ -56,6 +60,7 @@ class Head:
     self._exchange = exchange
     self._monitor = Monitor(exchange, config)
     self._genesis: Genesis | None = None
+    self._formatter: Formatter | None = None
     self._excluded: frozenset[int] = frozenset()
 
   def run(self) -> None:
@@ -93,6 +98,9 @@ class Head:
         self._excluded = find_excluded(*where)
     except ExchangeError:
       away = True
+    # No figure that another machine wrote may stop the keeper.
+    with contextlib.suppress(ArithmeticError, ConfigError):
+      self._record_progress_line()
     return Progress(
       round=commit.round,
       merged=frozenset(counted.learner for counted in commit.counted),
@@ -101,6 +109,19 @@ class Head:
       excluded=self._excluded,
       away=away,
     )
+
+  def _record_progress_line(self) -> None:
+    view, now_s = self._monitor.view, time.monotonic()
+    if self._genesis is None or not view.round:
+      return
+    if self._formatter is None:
+      config = self._host.config
+      if resolver.needs_epoch_size(config):  # The syncer has counted it.
+        stop = _progress.parse_stored(self._genesis.config).stop
+        config = dataclasses.replace(config, stop=stop)
+      self._formatter = Formatter(config, self._host.workdir)
+    line = progress_line.format_view(self._formatter, view, now_s)
+    self._keeper.record.progress_line = line.text
 
   def _pause(self) -> None:
     """Stores the record and the log, and waits for the next look."""

@@ -40,6 +40,7 @@ _SILENCE_S = 3600.0  # of the keeper; longer than the start-up of its VM
 _CONSOLE_POLLS = 4  # between looks at the console of a VM that is starting
 _SLOW_START_POLLS = 40  # 10 minutes by default
 _CONSOLE_LINES = 12
+_PROGRESS_POLLS = 4  # between progress lines; a minute by default
 _DELETE_S = 1800.0
 LOST_CODE = (
   "the bucket has lost the launch's code, so no new slice can start. Existing "
@@ -300,11 +301,12 @@ class Launch:
   # --- Watching ---------------------------------------------------------------
 
   def follow(self) -> tuple[LaunchState, str]:
-    """Prints the keeper's events until the launch ends; returns how it did.
+    """Prints events and progress until the launch ends; returns how it did.
 
     An outage of this machine's connection does not count as the run's.
     """
     poll_s, printed, beat_s, silent_polls = self.deployment.poll_s, 0, 0.0, 0
+    progress, progress_due_s = "", 0.0
     while silent_polls * poll_s < _SILENCE_S:
       try:
         alive, record = self.is_alive(), self.record()
@@ -317,6 +319,12 @@ class Launch:
           if number > printed:
             say(event_line(unix_s, text))
             printed = number
+        is_running = record.outcome is LaunchState.RUNNING
+        is_due = is_running and record.unix_s >= progress_due_s
+        if is_due and record.progress_line != progress:
+          progress = record.progress_line
+          progress_due_s = record.unix_s + _PROGRESS_POLLS * poll_s
+          say(event_line(record.unix_s, progress))
         if record.unix_s != beat_s:
           beat_s, silent_polls = record.unix_s, 0
       if not alive:
@@ -400,6 +408,8 @@ class Launch:
       if self.deployment.config_digest:
         limit_s = find_idle_limit(self.deployment, record)
         lines.append(design.describe_idle_limit(limit_s))
+      if record is not None and record.progress_line:
+        lines.append(event_line(record.unix_s, record.progress_line))
       lines.append(f"The run is {state}.")
       healthy = record is None or record.outcome is not LaunchState.FAILED
       return "\n".join(lines), healthy

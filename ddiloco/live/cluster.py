@@ -20,6 +20,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ddiloco import _shipped
 from ddiloco.config import Config, ConfigError, learner_value
+from ddiloco.live._launcher import remote_evaluations
 from ddiloco.live._restarts import progress
 from ddiloco.live.children import Child, start_here
 from ddiloco.live.log import logger
@@ -29,6 +30,7 @@ _CPU, _GPU, _TPU = "CPU", "GPU", "TPU"
 _PLATFORMS = {_GPU: "cuda,cpu", _TPU: "tpu,cpu"}
 _SLICE, _WORKER = "ray.io/tpu-slice-name", "ray.io/tpu-worker-id"  # labels
 _PROGRESS_POLL_S, _PROGRESS_REPLY_S = 0.1, 2.0
+_RESULTS_EVERY_S = 5.0  # between two copies of the evaluator's results
 
 
 class Need(NamedTuple):
@@ -171,6 +173,7 @@ class _Host:
   def __init__(self):
     self._role: Child | None = None
     self._saving: progress.Marker | None = None
+    self._results: remote_evaluations.Source | None = None
     self._started = threading.Event()
 
   def address(self) -> str:
@@ -193,6 +196,7 @@ class _Host:
     for marker in (role.marker, self._saving):
       marker.clear()
       role.environment |= marker.environment
+    self._results = remote_evaluations.Source(folder)
     role.process = start_here(role)
     self._role = role
     self._started.set()
@@ -209,6 +213,10 @@ class _Host:
   def is_saving(self) -> bool:
     """Whether the process asks for time to save its state."""
     return self._started.is_set() and self._saving.is_set()
+
+  def read_results(self) -> list[remote_evaluations.Result]:
+    """The evaluations that are new in this node's workdir."""
+    return self._results.read_new() if self._started.is_set() else []
 
   def pid(self) -> int:
     """The process's id, once it has started."""
@@ -231,6 +239,8 @@ class RemoteProcess:
     self._ended: list[Any] = []  # of each, what `_Host.run` returns
     self._progress: Any = None  # what `_Host.wait_for_progress` returns
     self._saving: Any = None  # what `_Host.is_saving` returns
+    self._results: Any = None  # what `_Host.read_results` returns
+    self._results_s = 0.0  # when they were asked for
     self.pid = 0  # unknown yet
     self.returncode: int | None = None
     self._look_for_room()
@@ -281,6 +291,8 @@ class RemoteProcess:
       self._copy_saving_marker()
     count = len(self._ended)
     over, _ = ray.wait(self._ended, num_returns=count, timeout=0)
+    if self._role.name == "evaluator":
+      self._copy_results(has_ended=bool(over))
     for ended in over:
       code, words = _result(ended, (-signal.SIGKILL, ""))
       if words and not self._role.log.exists():
@@ -291,6 +303,24 @@ class RemoteProcess:
         self._end(code)
         break
     return self.returncode
+
+  def _copy_results(self, *, has_ended: bool) -> None:
+    """Fetches the evaluator's results. It waits only for the last ones."""
+    timeout_s = _PROGRESS_REPLY_S if has_ended else 0
+    self._receive_results(timeout_s)
+    is_due = time.monotonic() - self._results_s >= _RESULTS_EVERY_S
+    if self._results is None and (is_due or has_ended):
+      self._results_s = time.monotonic()
+      self._results = self._hosts[0].read_results.remote()
+      self._receive_results(timeout_s)
+
+  def _receive_results(self, timeout_s: float) -> None:
+    if self._results is None:
+      return
+    if ray.wait([self._results], timeout=timeout_s)[0]:
+      results, self._results = _result(self._results, []), None
+      if results:
+        remote_evaluations.add_missing(self._role.log.parents[1], results)
 
   def _copy_saving_marker(self) -> None:
     if self._saving is None:

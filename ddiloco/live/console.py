@@ -2,31 +2,28 @@
 
 import pathlib
 import shutil
-import sys
 import time
 
-from rich.console import Console
-from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
 from ddiloco.config import Config
 from ddiloco.live._monitoring import problems
 from ddiloco.live._monitoring.losses import LossTracker
+from ddiloco.live._stored_run import progress_line
 from ddiloco.live.children import Child
 from ddiloco.live.monitor import RUNNING, STARTING, View
 from ddiloco.protocol._pacing import wording
 from ddiloco.protocol._steering import course
-from ddiloco.protocol._verdict import count_merged
+from ddiloco.report._display.line import Formatter, Line
+from ddiloco.report._display.screen import Screen
 from ddiloco.report._terminal import printable
-from ddiloco.report.formats import learner_count
 
-_PLAIN_EVERY_S = 5.0
+_LOSSES_EVERY_S = 5.0  # between checks for a jump
 _STARTING_EVERY_S = 60.0  # between plain lines while a new run starts
 _QUIET_S = 10.0  # without a commit before somebody is named
 _LONG_S = 60.0  # the same where nobody is missing: a step may take long
 _FULL_BYTES = 1 << 20  # with less space than this left, a disk counts as full
-_SHARES_MAX = 4  # that a line lists one by one
 _COMING = "; starting: "
 _SHORT = {
   "excluded": "is excluded",
@@ -41,56 +38,61 @@ _SHORT = {
 
 
 class Progress:
-  """A table on a terminal, plain lines elsewhere."""
+  """A bar and a table on a terminal, plain lines elsewhere."""
 
   def __init__(
     self, config: Config, children: dict[str, Child], workdir: pathlib.Path
   ):
     self._config, self._children = config, children
     self._workdir = workdir
-    self._console = Console(stderr=True)
-    self._begun_s = self._line_s = time.monotonic()
+    self._begun_s = self._losses_s = time.monotonic()
+    self._screen = Screen(self._begun_s)
+    self._formatter = Formatter(config, workdir)
     self._losses = LossTracker(workdir, config.sync.interval_steps)
-    self._losses_s = self._begun_s
     self._said: set[tuple[str, int | None]] = set()  # problems that still hold
-    self._said_starting = False
-    self._live: Live | None = None
-    if self._console.is_terminal:
-      self._live = Live(console=self._console, refresh_per_second=4)
+    self._starting_due_s = self._begun_s
+    self._view: View | None = None  # the newest
 
   def __enter__(self) -> "Progress":
-    if self._live is not None:
-      self._live.start()
+    self._screen.__enter__()
     return self
 
   def __exit__(self, *error: object) -> None:
-    self._warn_of_losses()
-    if self._live is not None:
-      self._live.stop()
+    try:
+      self._warn_of_losses()
+      if self._screen.redraws and self._view and self._view.round:
+        self._draw_last_frame(self._view)
+    finally:
+      self._screen.__exit__(*error)
 
   def say(self, text: str) -> None:
     """Prints a line that stays on the screen."""
-    text = printable(text)
-    if self._live is not None:
-      self._console.print(Text(text), soft_wrap=True)
-    else:
-      print(text, file=sys.stderr, flush=True)
+    self._screen.say(text)
 
   def update(self, view: View) -> None:
     """Shows how far the run is."""
-    now_s = time.monotonic()
+    now_s, self._view = time.monotonic(), view
     self._warn_of_learners(view)
     self._losses.note(view.commit)
-    if now_s - self._losses_s >= _PLAIN_EVERY_S:
+    self._formatter.note(view.commit, now_s)
+    if now_s - self._losses_s >= _LOSSES_EVERY_S:
       self._losses_s = now_s
       self._warn_of_losses()
     if self._is_starting(view):
       self._show_start(now_s)
-    elif self._live is not None:
-      self._live.update(self._table(view))
-    elif now_s - self._line_s >= _PLAIN_EVERY_S:
-      self._line_s = now_s
-      self.say(f"[{now_s - self._begun_s:5.0f} s] {self._headline(view)}")
+    elif self._screen.is_due(now_s):
+      line = progress_line.format_view(self._formatter, view, now_s)
+      text = line.text + self._missing(view) + self._describe_faults(view)
+      table = self._table(view) if self._screen.redraws else None
+      self._screen.show(Line(text, line.done), now_s, table)
+
+  def _draw_last_frame(self, view: View) -> None:
+    """Leaves the last commit and the last evaluation on the terminal."""
+    now_s = time.monotonic()
+    self._formatter.note(view.commit, now_s)
+    line = self._formatter.format(None, coverage=view.coverage)
+    line = line._replace(text=line.text + self._describe_faults(view))
+    self._screen.show(line, now_s, self._table(view))
 
   def _is_starting(self, view: View) -> bool:
     """Whether a new run's processes are coming up, and nothing is overdue."""
@@ -98,12 +100,10 @@ class Progress:
 
   def _show_start(self, now_s: float) -> None:
     """Shows one line instead of figures that are all zero."""
-    line = f"[{now_s - self._begun_s:5.0f} s] starting and compiling"
-    if self._live is not None:
-      self._live.update(Text(line))
-    elif not self._said_starting or now_s - self._line_s >= _STARTING_EVERY_S:
-      self._said_starting, self._line_s = True, now_s
-      self.say(line)
+    is_due = now_s >= self._starting_due_s
+    if is_due or self._screen.redraws and self._screen.is_due(now_s):
+      self._starting_due_s = now_s + _STARTING_EVERY_S
+      self._screen.show(Line("starting and compiling", None), now_s)
 
   def _problems(self, view: View) -> list[problems.Problem]:
     """What is wrong with the learners now."""
@@ -124,17 +124,8 @@ class Progress:
     for text in self._losses.find_new_warnings():
       self.say(f"warning: {text}")
 
-  def _headline(self, view: View) -> str:
-    """How far the run is, and what is wrong with it."""
-    stop, commit = course.steered(self._config, view.commit).stop, view.commit
-    # A short run's closing rounds exceed its limit.
-    rounds = f"/{stop.rounds}" if max(view.round, 1) <= stop.rounds else ""
-    share = f" of {stop.tokens:,}" if stop.tokens else ""
-    tokens = commit.tokens if commit else 0
-    counted = count_merged(commit) if commit else 0
-    speed = view.speed_of_all()
-    speed = f", {speed}" if speed.tokens else ""
-    data = f", {view.coverage.text()}" if view.coverage else ""
+  def _describe_faults(self, view: View) -> str:
+    """What is wrong with the learners, in a few words for each."""
     found = self._problems(view)
     faulty = "".join(f"; learner {x.learner} {_shorten(x)}" for x in found)
     explained = {x.learner for x in found if x.kind != "checkpoint"}
@@ -143,26 +134,7 @@ class Progress:
       for i, member in sorted(view.members.items())
       if member.unheard and not member.left and i not in explained
     )
-    return (
-      f"round {view.round}{rounds}, {tokens:,}{share} tokens, "
-      f"{learner_count(counted)} merged{self._describe_pace(view)}"
-      f"{speed}{data}"
-      f"{self._missing(view)}{faulty}{unheard}"
-    )
-
-  def _describe_pace(self, view: View) -> str:
-    """The merged share of each learner's work, and the real H, once known."""
-    members = [x for _, x in sorted(view.members.items()) if not x.left]
-    shares = [x for x in map(wording.read_share, members) if x is not None]
-    if view.commit is None or not shares:
-      return ""
-    listed = ", ".join(f"{share:.0%}" for share in shares)
-    if len(shares) > _SHARES_MAX:
-      listed = f"{min(shares):.0%} to {max(shares):.0%}"
-    pace = wording.describe_commit(
-      view.commit, self._config.sync.interval_steps
-    )
-    return f" ({listed} of the work), {pace}"
+    return faulty + unheard
 
   def _missing(self, view: View) -> str:
     """Names who or what is missing when rounds stop closing."""
@@ -225,7 +197,7 @@ class Progress:
     return at_work and is_member and view.is_live(child.learner)
 
   def _table(self, view: View) -> Table:
-    table = Table(title=Text(printable(self._headline(view))))
+    table = Table()
     columns = "", "state", "starts", "steps", "tokens", "merged", "restarts"
     for column in columns:
       table.add_column(column, justify="left" if not column else "right")

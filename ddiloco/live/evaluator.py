@@ -37,6 +37,7 @@ from ddiloco.protocol import keys
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.rules import rules_without_run
+from ddiloco.report._display.line import Formatter
 from ddiloco.report._log_files import island_results
 from ddiloco.report.workdir import (
   EVALUATIONS,
@@ -51,6 +52,7 @@ SYNCER, MEAN, LEARNER = "syncer", "mean", "learner:"
 _POLL_S = 0.5
 _QUIET_POLLS = 60  # without a commit; then it checks that the run is there
 _COLLECT_BEATS = 2  # heartbeats between two listings of the islands' results
+_PROGRESS_EVERY_S = 60.0  # between two progress lines in the log
 _TRIES = 3  # to read a checkpoint that its learner may be replacing
 
 # (program, params) -> numbers by name.
@@ -126,10 +128,31 @@ def _outlast_outages(setup: Setup, action: Callable[[], Any]) -> Any:
       raise KeyboardInterrupt
 
 
+class _ProgressLog:
+  """Logs the run's progress, for launchers such as Slurm that have no console.
+
+  The evaluator does it because only its machine has the held-out losses.
+  """
+
+  def __init__(self, setup: Setup) -> None:
+    self._formatter = Formatter(setup.config, setup.workdir)
+    self._logged_round, self._logged_s = 0, time.monotonic()
+
+  def note(self, commit: Commit) -> None:
+    """Logs a line if one is due and the run has advanced."""
+    now_s = time.monotonic()
+    self._formatter.note(commit, now_s)
+    is_due = now_s - self._logged_s >= _PROGRESS_EVERY_S
+    if is_due and commit.round != self._logged_round:
+      self._logged_round, self._logged_s = commit.round, now_s
+      logger.info("%s", self._formatter.format(now_s).text)
+
+
 def _watch(setup: Setup, poll_s: float) -> Iterator[tuple[Commit, bool]]:
   """Yields the newest commit and whether it ends the run, until interrupted."""
   rules = rules_without_run(setup.config)
   newest, quiet, first, idle = None, 0, None, IdleMeter()
+  progress_log = _ProgressLog(setup)
   while not setup.interrupt.is_set():
     with _tolerate_outage():
       before = newest
@@ -139,6 +162,7 @@ def _watch(setup: Setup, poll_s: float) -> Iterator[tuple[Commit, bool]]:
         newest = setup.run(startup.find_newer(before, rules.schedule))
         quiet = quiet + 1 if newest.digest == before.digest else 0
       commit = newest.commit
+      progress_log.note(commit)
       first = commit.round if first is None else first
       # A finished run may be about to continue with a higher limit.
       stays = steering.is_over(setup.config, newest.genesis, commit)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from ddiloco import _shipped
-from ddiloco.config import Config, ConfigError
+from ddiloco.config import Config, ConfigError, learner_value
 from ddiloco.engine._data import data_record, epochs
 from ddiloco.engine.ports import DamagedRun, ExchangeError
 from ddiloco.live import accelerators
@@ -41,6 +41,8 @@ _TICK_S = 0.02
 _SLOW_START_S = 5.0
 _FINAL_LOSS_TICK_S = 0.2
 _EVALUATOR_S = 300.0  # for which it may be idle after the run's end
+_CHEAP_EVALUATION = 0.1  # of the operations of training, at most
+_FORWARD_SHARE = 1 / 3  # of the operations of a training step
 _SAVED_BYTES_PER_S = 20e6  # by a slow disk, or one that learners share
 
 
@@ -72,6 +74,8 @@ class Supervisor:
     self.children = {child.name: child for child in children}
     if cluster is None:
       self._where = accelerators.share_out(config, self.children.values())
+      if _is_evaluation_cheap(config, self._learners):
+        self.children["evaluator"].niceness = 0
     else:
       self._where = cluster.share_out(self.children.values())
     self._exchange, self._data_told = exchange, False
@@ -475,6 +479,23 @@ def roles(
     )
     for name, (command, flag) in commands.items()
   ]
+
+
+def _is_evaluation_cheap(config: Config, learners: Sequence[Child]) -> bool:
+  """Whether the evaluator can have the learners' priority at little cost.
+
+  Learners on the CPU keep every core busy, so an evaluator of low priority
+  makes most of its evaluations only after the run. That saves no time if it
+  could have kept up. The cost is known only for the built-in model.
+  """
+  on_cpu = all(x.environment.get("JAX_PLATFORMS") == "cpu" for x in learners)
+  is_built_in = config.program == Config().program
+  if not (on_cpu and is_built_in and config.eval.where == "cpu"):
+    return False
+  sizes = config.learners.batch_size
+  per_step = sum(learner_value(sizes, i) for i in range(config.learners.count))
+  trained = config.eval.every_rounds * per_step
+  return _FORWARD_SHARE * config.eval.sequences <= _CHEAP_EVALUATION * trained
 
 
 def _size(path: pathlib.Path) -> int:

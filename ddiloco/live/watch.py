@@ -1,6 +1,7 @@
 """How a run goes, for whoever can read its exchange."""
 
 import json
+import pathlib
 import time
 from typing import NamedTuple
 
@@ -22,6 +23,8 @@ from ddiloco.protocol._steering import course
 from ddiloco.protocol._verdict import count_merged
 from ddiloco.protocol.messages import Conduct, Lease, Member
 from ddiloco.protocol.rules import rules_without_run
+from ddiloco.report._display import losses
+from ddiloco.report._log_files import island_results
 from ddiloco.report._terminal import printable
 from ddiloco.report.formats import columns, count, duration, learner_count
 from ddiloco.report.tapes import LifeKeys, TapeReader
@@ -51,8 +54,11 @@ class Watch:
   none is faulty, stalled or silent, or trains in vain.
   """
 
-  def __init__(self, exchange: SealedExchange):
+  def __init__(
+    self, exchange: SealedExchange, *, _workdir: pathlib.Path | None = None
+  ):
     """Raises `ConfigError` if there is no run."""
+    self._held_out = _workdir and losses.HeldOutFile(_workdir)
     _, self.config = read_start(exchange)
     self._exchange, self._epoch = exchange, 0
     self._monitor = Monitor(exchange, self.config)
@@ -235,6 +241,14 @@ class Watch:
     age = duration(max([seen_ns, *quiet_ns]))
     return f"newest commit seen {age} ago"
 
+  def _find_held_out(self) -> losses.HeldOut | None:
+    """The newest held-out loss of the islands, or else of the workdir."""
+    if self.config.eval.where == "islands":
+      newest = self._monitor.view.commit.run_id, self.round
+      if result := island_results.read_newest(self._exchange, *newest):
+        return losses.parse_evaluation(island_results.to_line(result))
+    return self._held_out and self._held_out.read_newest()
+
   def _headline(self, leases: list[Lease]) -> str:
     commit = self._monitor.view.commit
     stop = course.steered(self.config, commit).stop
@@ -251,6 +265,7 @@ class Watch:
       parts.append(f"{count(done)}{f' of {count(end)}' if end else ''} {name}")
       if end and rate:
         left_s.append((end - done) / rate)
+    parts += losses.describe(commit, first, self._find_held_out())
     parts.append(f"{learner_count(count_merged(commit))} in the last merge")
     if self.over:
       return f"finished: {', '.join(parts)}"

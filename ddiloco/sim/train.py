@@ -11,8 +11,6 @@ import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
 
-from rich.console import Console
-
 from ddiloco.config import Config, learner_value
 from ddiloco.engine._data import epochs, run_data
 from ddiloco.engine._data.handover import Handover
@@ -21,11 +19,11 @@ from ddiloco.engine._syncer import close_rule
 from ddiloco.engine.compute import JaxCompute
 from ddiloco.engine.ports import Exchange
 from ddiloco.engine.version import code_version
-from ddiloco.protocol._verdict import count_merged
 from ddiloco.protocol.faults import Fault, to_text
 from ddiloco.protocol.invariants import InvariantError
 from ddiloco.report import summary
-from ddiloco.report.formats import learner_count
+from ddiloco.report._display.line import Formatter, Line
+from ddiloco.report._display.screen import Screen
 from ddiloco.sim import _divergence, _measures
 from ddiloco.sim.compute import NullCompute, intakes
 from ddiloco.sim.faults import FaultRunner
@@ -38,7 +36,6 @@ _CALLS_PER_ROUND = 20  # one after the other, from answer to commit seen
 _EXTENSIONS_MAX = 4  # of that time, for faults under way
 _BLOCKED_EXTENSIONS_MAX = 32  # for a learner to give up a failing update
 _ROUNDS_MISSED = 3  # that every learner has had the time for
-_SHOW_EVERY_S = 5.0  # where lines are shown, not a terminal
 
 
 def simulate(
@@ -99,32 +96,6 @@ def _interruptible(stop: Callable[[str], None]) -> Iterator[None]:
       signal.signal(number, handler)
 
 
-class _Progress:
-  """A progress display: one line on a terminal, lines elsewhere."""
-
-  def __init__(self, line: Callable[[], str]):
-    """Shows `line()`, after the seconds since now, whenever that is due."""
-    self._line, self._console = line, Console(stderr=True, force_jupyter=False)
-    self.status = self._console.status("starting")  # shown by a terminal alone
-    self._every_s = 0.25 if self._console.is_terminal else _SHOW_EVERY_S
-    self._begun_s = self._shown_s = time.monotonic()
-
-  def update(self) -> None:
-    """Shows how far it is, if that is due."""
-    if time.monotonic() - self._shown_s >= self._every_s:
-      self._shown_s = time.monotonic()
-      line = f"{self._shown_s - self._begun_s:.0f} s: {self._line()}"
-      if self._console.is_terminal:
-        self.status.update(line)
-      else:
-        self.say(line)
-
-  def say(self, text: str) -> None:
-    """Prints a line that stays on the screen."""
-    plain = {"markup": False, "highlight": False, "emoji": False}
-    self._console.print(text, **plain, soft_wrap=True)
-
-
 class _Training:
   """One simulated session: from start to completion, stop or failure."""
 
@@ -152,7 +123,8 @@ class _Training:
     self._reason = ""  # why it ends, if not at the run's end
     self._quiet_since = 0  # events
     self._extensions = 0  # of the time without a commit
-    self._console = _Progress(self._line)
+    self._console = Screen(time.monotonic(), transient=True)
+    self._formatter = Formatter(config, workdir)
 
   def request_stop(self, reason: str) -> None:
     """Ends the session in good order, soon."""
@@ -162,7 +134,9 @@ class _Training:
     """Runs the session to its end and writes everything down."""
     status = Status.FAILED
     try:
-      with self._console.status:
+      with self._console:
+        if self._console.redraws:
+          self._console.show(Line("starting", None), time.monotonic())
         status = self._train()
     except InvariantError as error:
       self._reason = (
@@ -201,6 +175,7 @@ class _Training:
       if world.committed > committed:
         self._quiet_since, self._extensions = world.events, 0
         self._recorder.evaluate()
+        self._formatter.note(world.commits[world.committed], time.monotonic())
       elif self._nobody_left() or (not moved and self._stuck()):
         return Status.FAILED
     world.run(  # until everybody has seen the last commit and left
@@ -218,7 +193,8 @@ class _Training:
 
     def needs_look() -> bool:
       # The display follows the wall clock, so it must not interrupt `run`.
-      self._console.update()
+      if self._console.is_due(now_s := time.monotonic()):
+        self._show_progress(now_s)
       return bool(
         world.committed > committed
         or len(world.stopped) > gone
@@ -301,16 +277,7 @@ class _Training:
       for item in self._faults.outcomes
     )
 
-  def _line(self) -> str:
-    world, stop = self.world, self._config.stop
-    t = max(world.committed, 0)
-    commit = world.commits.get(t)
-    tokens = commit.tokens if commit else 0
-    counted = count_merged(commit) if commit else 0
-    return (
-      f"{world.heap.now_ns / SECOND_NS:.1f} s simulated, round {t}"
-      + (f"/{stop.rounds}" if stop.rounds else "")
-      + f", {tokens:,}"
-      + (f" of {stop.tokens:,}" if stop.tokens else "")
-      + f" tokens, {learner_count(counted)} merged"
-    )
+  def _show_progress(self, now_s: float) -> None:
+    text, done = self._formatter.format(now_s)
+    simulated = f"{self.world.heap.now_ns / SECOND_NS:,.1f} s simulated"
+    self._console.show(Line(f"{simulated}, {text}", done), now_s)

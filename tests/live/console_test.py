@@ -24,6 +24,7 @@ from ddiloco.protocol.messages import (
   Throttle,
   Vitals,
 )
+from ddiloco.report._display import screen as screen_lib
 from ddiloco.report.workdir import EVALUATIONS, append_line
 from tests.live.monitor_test import make_commit, make_member
 from tests.live.processes import fill, small_disk
@@ -68,7 +69,7 @@ def quiet(clock, progress, capsys):
     view = View(commit=make_commit(7), commit_s=clock[0], **view)
     clock[0] += seconds
     progress.update(view)
-    _, _, told = capsys.readouterr().err.partition("learners merged")
+    _, _, told = capsys.readouterr().err.partition(" tokens")
     return told.strip()
 
   return quiet
@@ -82,9 +83,7 @@ def test_plain_lines_come_every_few_seconds(clock, progress, capsys):
     progress.say("learner 1 [bold]failed[/bold] in /tmp/[x]")
   *lines, said = capsys.readouterr().err.splitlines()
   assert len(lines) == 10
-  assert lines[0].startswith(
-    "[    5 s] round 7/50, 700 of 9,000 tokens, 0 lear"
-  )
+  assert lines[0] == "[    5 s] round 7/50, 700 of 9,000 tokens"
   assert said == "learner 1 [bold]failed[/bold] in /tmp/[x]"
 
 
@@ -103,18 +102,38 @@ def test_a_start_takes_one_line_unless_it_is_overdue(
   assert "waiting for learner 0 (starting for" in capsys.readouterr().err
 
 
-def test_a_line_has_the_merged_shares_and_the_real_h(clock, progress, capsys):
+def test_a_line_has_the_low_shares_of_live_learners_and_the_real_h(
+  clock, progress, capsys
+):
   commit = make_commit(7, step_ns=100, throttle=Throttle(300, "link", 1))
   members = {
-    m: make_member(m, 1, merged_permille=950 - 100 * m) for m in (0, 1)
+    m: make_member(m, 1, merged_permille=950 - 100 * m) for m in (0, 1, 2)
   }
   clock[0] += 5
-  progress.update(View(commit=commit, commit_s=clock[0], members=members))
+  beat_s = {0: clock[0], 1: clock[0], 2: 0}
+  progress.update(
+    View(commit=commit, commit_s=clock[0], members=members, beat_s=beat_s)
+  )
   interval = config().sync.interval_steps
   assert (
-    f"(95%, 85% of the work), H = {3 * interval} (set to {interval}; the link "
-    "of learner 1 is slow)"
+    f"; 95%, 85% of the work merged; H = {3 * interval} (set to {interval}; "
+    "the link of learner 1 is slow)"
   ) in capsys.readouterr().err
+
+
+def test_a_line_has_both_losses_and_the_time_left(
+  clock, progress, capsys, tmp_path
+):
+  append_line(tmp_path / EVALUATIONS, {"unix_ns": 0, "round": 8, "loss": 2.5})
+  for t in range(1, 11):
+    records = tuple(Conduct(m, t, loss=2_000_000) for m in (0, 1))
+    commit = make_commit(t, health=Health(learners=records))
+    clock[0] += 1
+    progress.update(View(commit=commit, commit_s=clock[0]))
+  assert capsys.readouterr().err.splitlines()[-1] == (
+    "[   10 s] round 10/50, 1,000 of 9,000 tokens, loss 2.000, held-out 2.500 "
+    "at round 8, 40 s left"
+  )
 
 
 def test_limits_not_set_are_not_shown(clock, children, capsys, tmp_path):
@@ -169,7 +188,7 @@ def test_it_says_whom_rounds_wait_for_and_why(clock, children, progress, quiet):
       setattr(late, name, value)
     said.append(quiet(30, **view))
     clock[0] -= 30
-    progress._line_s = clock[0]
+    progress._screen._shown_s = clock[0]
   begun = "; no commit for 30 s: waiting for learner 1 ("
   assert said == [
     f"{begun}not started yet)",
@@ -251,11 +270,12 @@ def test_a_full_disk_is_named(quiet, tmp_path):
 def screen(monkeypatch):
   """What a terminal of 100 columns would be sent."""
   output = io.StringIO()
+  monkeypatch.setenv("TERM", "xterm")
   monkeypatch.setattr(
-    console_lib,
+    screen_lib,
     "Console",
-    lambda stderr: rich.console.Console(
-      file=output, force_terminal=True, width=100
+    lambda **_: rich.console.Console(
+      file=output, force_terminal=True, force_interactive=True, width=100
     ),
   )
   return output
@@ -282,7 +302,7 @@ def test_a_terminal_has_a_table_and_keeps_messages(children, screen, tmp_path):
       progress.say("learner 1 [x] is back")
       raise ZeroDivisionError
   shown = screen.getvalue()
-  assert "round 7/50, 700 of 9,000 tokens" in shown
+  assert "round 7/50, 700 of 9,000 tokens" in shown and " 14% " in shown
   assert "learner 1 [x] is back\n" in shown
   assert shown.endswith("\x1b[?25h"), "the cursor is back, whatever happened"
   rows = {
@@ -315,7 +335,7 @@ def test_users_text_is_not_markup(children, screen, tmp_path, text):
     progress.say(f"said {text}")
   shown = " ".join(screen.getvalue().split())
   assert f"said {text}" in shown and f"on h{text}" in shown
-  assert f" {text}" in shown.replace(f"said {text}", "")  # the title
+  assert f" {text}" in shown.replace(f"said {text}", "")  # the line
 
 
 @pytest.mark.parametrize("terminal", [False, True])

@@ -5,8 +5,11 @@ import signal
 
 import pytest
 
+from ddiloco import configs
+from ddiloco.config import from_dict
 from ddiloco.engine._data import data_record
 from ddiloco.engine.ports import Item
+from ddiloco.live import accelerators
 from ddiloco.live import supervisor as supervisor_lib
 from ddiloco.live.children import Child, Journal, is_stopped
 from ddiloco.live.faults import FaultRunner
@@ -525,3 +528,24 @@ def test_only_an_idle_evaluator_is_given_up(world, capsys, monkeypatch, works):
   assert world.run() == (Status.COMPLETED, Exit.OK)
   assert world.child("evaluator").code == (0 if works else -signal.SIGTERM)
   assert ("did not finish" in capsys.readouterr().err) != works
+
+
+@pytest.mark.parametrize(
+  "keys, found, niceness",
+  [
+    ({}, (), 0),
+    ({}, (0,), 10),  # The evaluator could never keep up with a GPU.
+    ({"every_rounds": 10}, (), 10),
+    ({"every_rounds": 0}, (), 10),
+    ({"where": "islands"}, (), 10),
+  ],
+)
+def test_only_cheap_evaluations_have_the_priority_of_learners(
+  tmp_path, monkeypatch, keys, found, niceness
+):
+  found = accelerators.Found(numbers=found)
+  monkeypatch.setattr(accelerators, "find", lambda: found)
+  config = from_dict(configs.get("quickstart").to_dict())
+  config = config.with_keys("eval", **keys)
+  supervisor = Supervisor(config, workdir=tmp_path, exchange=None, arguments=())
+  assert supervisor.children["evaluator"].niceness == niceness

@@ -165,7 +165,9 @@ def test_neither_the_clock_nor_a_terminal_changes_a_run(
   fast = observe("fast", 0.0, is_terminal=False)
   assert "s simulated" not in capsys.readouterr().err
   assert observe("slow", 0.01, is_terminal=False) == fast
-  assert "s simulated" in capsys.readouterr().err
+  shown = capsys.readouterr().err
+  assert "s simulated" in shown
+  assert (" left" in shown) == (code is Exit.OK)
   assert observe("terminal", 0.001, is_terminal=True) == fast
 
 

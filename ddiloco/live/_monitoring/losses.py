@@ -1,6 +1,5 @@
 """Follows a run's losses for the console, and warns once of each jump."""
 
-import math
 import pathlib
 
 from ddiloco.live._monitoring import problems
@@ -9,7 +8,7 @@ from ddiloco.protocol._guard.scales import LOSS_UNIT
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Commit
 from ddiloco.report._diagnostics import losses
-from ddiloco.report.workdir import EVALUATIONS, read_lines
+from ddiloco.report._display.losses import HeldOutFile
 
 _POINTS_MAX = 4096  # of a learner's curve; then every other one is dropped
 
@@ -37,9 +36,8 @@ class LossTracker:
 
   def __init__(self, workdir: pathlib.Path, interval: int) -> None:
     self._interval = interval  # the rounds over which a commit's loss is a mean
-    self._path = workdir / EVALUATIONS
-    self._size = 0  # of that file, when it was last read
-    self._has_held_out = False
+    self._held_out = HeldOutFile(workdir)
+    self._judged = 0  # the number of its losses at the last check
     self._curves: dict[int, _Curve] = {}
     # The round up to which each kind of warning has been given for each curve.
     self._warned: dict[tuple[int | None, str], int] = {}
@@ -59,11 +57,12 @@ class LossTracker:
 
     Like the report, it judges training losses only without a held-out one.
     """
-    if held_out := self._read_held_out():
-      self._has_held_out, last = True, max(t for t, _ in held_out)
-      return self._keep_new(None, last, losses.check_held_out(held_out))
-    if self._has_held_out:
-      return []
+    if held_out := self._held_out.read():
+      if len(held_out) == self._judged:
+        return []
+      self._judged, last = len(held_out), max(x.round for x in held_out)
+      pairs = [(x.round, x.loss) for x in held_out]
+      return self._keep_new(None, last, losses.check_held_out(pairs))
     curves = {
       m: losses.check_training(m, x.rounds, x.losses, window=self._interval)
       for m, x in self._curves.items()
@@ -79,21 +78,3 @@ class LossTracker:
     new = [x for x in found if x.at > self._warned.get((curve, x.kind), -1)]
     self._warned |= {(curve, x.kind): last for x in new}
     return [x.text for x in new]
-
-  def _read_held_out(self) -> list[tuple[int, float]]:
-    """Returns all evaluations of the merged model if one is new, else none."""
-    try:
-      size = self._path.stat().st_size
-    except OSError:
-      return []
-    if size == self._size:
-      return []
-    self._size = size
-    return [
-      # The reader turns a number that is not finite into None.
-      (line["round"], math.nan if line["loss"] is None else line["loss"])
-      for line in read_lines(self._path, [])
-      if line.get("of", "syncer") == "syncer"
-      and isinstance(line.get("round"), int)
-      and isinstance(line.get("loss", ""), int | float | None)
-    ]

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Protocol
 
+from ddiloco.protocol import wire
 from ddiloco.protocol._evaluation import records
 from ddiloco.types import SECOND_NS
 
@@ -31,6 +32,20 @@ def read_new(
   with ThreadPoolExecutor(_READS_AT_ONCE) as pool:
     results = pool.map(lambda name: _read(exchange, run_id, name), names)
     return [result for result in results if result is not None]
+
+
+def read_newest(exchange: _Store, run_id: str, t: int) -> records.Result | None:
+  """The newest result of a run that is at round t, without a listing."""
+  # The claim may never name the run's last round.
+  if result := _read(exchange, run_id, records.result_key(t)):
+    return result
+  if (item := exchange.get(records.CLAIM)) is None:
+    return None
+  try:
+    claim = wire.unframe(records.Claim.KIND, item[0], records.Claim)
+  except wire.WireError:
+    return None
+  return _read(exchange, run_id, records.result_key(claim.evaluated))
 
 
 def to_line(result: records.Result) -> dict[str, Any]:

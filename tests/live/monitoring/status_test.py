@@ -9,9 +9,11 @@ from ddiloco.config import Config
 from ddiloco.live.monitor import Monitor
 from ddiloco.live.watch import Watch
 from ddiloco.protocol import keys, messages
+from ddiloco.protocol._evaluation import records
 from ddiloco.protocol.messages import Conduct, Health, Lease
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import StopRequested
+from ddiloco.report.workdir import EVALUATIONS, append_line
 from ddiloco.types import SECOND_NS
 from tests.configs import override
 from tests.sim import worlds
@@ -89,6 +91,22 @@ def test_hung_steps_are_named_and_then_the_missing_commits(run):
   assert ("no_commit", None) in run.look() and not run.healthy
   assert "running but not received: learner 0, learner 1" in run.text
   assert "newest commit seen 4" in run.text and "ends in" not in run.text
+
+
+def test_the_headline_has_both_losses(monkeypatch, tmp_path):
+  run = Run(monkeypatch, eval={"where": "islands"})
+  run.wait(20)
+  run.health = lambda t: messages.Health(
+    learners=(messages.Conduct(0, t, loss=2_000_000),)
+  )
+  append_line(tmp_path / EVALUATIONS, {"unix_ns": 0, "round": 2, "loss": 3.0})
+  watch = Watch(run, _workdir=tmp_path)
+  assert " tokens, loss 2.000, held-out 3.000 at round 2, " in watch.look()
+  run_id, put = run.world.commits[0].run_id, run.world.exchange.put
+  result = records.Result(run_id, 4, 0, 0, 1, 0, 0, '{"loss": 2.5}')
+  put(records.result_key(4), messages.encode(result))
+  put(records.CLAIM, messages.encode(records.Claim(run_id, 4)))
+  assert ", held-out 2.500 at round 4, " in watch.look()
 
 
 def test_a_syncer_whose_merge_hangs_says_so_and_lets_its_lease_expire(run):

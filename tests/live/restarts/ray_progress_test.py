@@ -10,6 +10,7 @@ import pytest
 from ddiloco.config import Config
 from ddiloco.live import cluster
 from ddiloco.live.children import Child, Journal, end_all
+from ddiloco.report.workdir import EVALUATIONS, append_line, read_lines
 from tests.live.processes import wait_for
 
 
@@ -28,13 +29,14 @@ def node(tmp_path, monkeypatch):
   handle.pid.remote = lambda: pool.submit(host.pid)
   handle.wait_for_progress.remote = lambda: pool.submit(host.wait_for_progress)
   handle.is_saving.remote = lambda: pool.submit(host.is_saving)
+  handle.read_results.remote = lambda: pool.submit(host.read_results)
   handle.send.remote = host.send
   node = {"NodeID": "a" * 56, "NodeManagerHostname": "a", "Alive": True}
   ray = types.SimpleNamespace(
     init=lambda **_: None,
     nodes=lambda: [node | {"Resources": {"CPU": 1}}],
     get=lambda future, timeout=None: future.result(),
-    wait=lambda pending, **_: futures.wait(pending, timeout=0),
+    wait=lambda pending, timeout, **_: futures.wait(pending, timeout),
     kill=lambda _: pool.shutdown(),
     exceptions=cluster.ray.exceptions,
   )
@@ -53,6 +55,31 @@ def test_progress_reaches_a_launcher_with_another_disk(tmp_path, progresses):
   child.start(Journal(tmp_path))
   assert wait_for("its end", lambda: child.poll(Journal(tmp_path))) == 9
   assert child.progressed == progresses
+
+
+@pytest.mark.live
+def test_held_out_losses_reach_a_launcher_with_another_disk(
+  tmp_path, monkeypatch
+):
+  monkeypatch.setattr(cluster, "_RESULTS_EVERY_S", 0.0)
+  lines = [{"unix_ns": 0, "round": t, "loss": 2.0} for t in range(3)]
+  here, there = tmp_path / EVALUATIONS, tmp_path / "node" / EVALUATIONS
+  script = "import time; time.sleep(600)"
+  child = Child("evaluator", ["-c", script], tmp_path / "logs/evaluator.log")
+  cluster.Cluster(Config(), "auto").share_out([child])
+  journal = Journal(tmp_path)
+  child.start(journal)
+  try:
+    append_line(here, lines[0])  # as if the disk were shared
+    for line in lines[:2]:
+      append_line(there, line)
+    wait_for("a copy", lambda: child.poll(journal) or read_lines(here, [])[1:])
+    assert child.running and read_lines(here, []) == lines[:2]
+    monkeypatch.setattr(cluster, "_RESULTS_EVERY_S", 600.0)
+    append_line(there, lines[2])
+  finally:
+    end_all([child], journal, 5.0)
+  assert read_lines(here, []) == lines
 
 
 @pytest.mark.live
