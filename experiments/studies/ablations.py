@@ -45,20 +45,21 @@ although the command makes six.
 For one ablation, add `--seeds=1 --only=run=base --only='run=4 bits'`.
 """
 
-from ._ablations import EFFECTS, RUNS, make_scheduled_runs
-from ._base_run import BASE
-from ._million import make_linear_decay
+import dataclasses
+
+from .._ablations import findings, runs
+from ..study import Study
+from ._base_run import METHODS
 from ._paper import QUICK_TOKENS
 
-STUDY = BASE._replace(
-  paper="Tables 2 to 12",
-  grid={"run": RUNS},
-  claims=EFFECTS,
-  seeds=6,
-  first_seed=50,
-)
-QUICK = STUDY._replace(
-  grid={"run": RUNS | make_scheduled_runs(QUICK_TOKENS)},
-  defaults={**STUDY.defaults, **make_linear_decay(QUICK_TOKENS)},
-  tokens=(QUICK_TOKENS,),
+
+def _make_study(methods: runs.Methods) -> Study:
+  return runs.make_study(methods, runs.list_runs(methods))._replace(
+    paper="Tables 2 to 12", claims=findings.EFFECTS, seeds=6, first_seed=50
+  )
+
+
+STUDY = _make_study(METHODS)
+QUICK = _make_study(
+  runs.Methods(dataclasses.replace(METHODS.base, tokens=QUICK_TOKENS))
 )

@@ -22,11 +22,11 @@ Muon's momentum is 0.95, or AdamW's 0.781, which helps only the data-parallel
 ("DP") job.
 """
 
-from . import _base_run as base
-from ._base_run import INNER_RATE, OUTER_RATE
+from .._ablations.runs import INNER_RATE, OUTER_RATE
+from ._base_run import METHODS
 from ._scaled import TUNING_SEED
 
-_RULES = {"RDA": base.PAPERS_METHOD, "average": base.AVERAGE}
+_RULES = {"RDA": METHODS.paper, "average": METHODS.average}
 _PAIRS = (  # an inner rate, and the outer rates with it
   ("RDA", 0.001, (0.6,)),
   ("RDA", 0.002, (0.42, 0.6, 0.85)),
@@ -35,14 +35,19 @@ _PAIRS = (  # an inner rate, and the outer rates with it
   ("average", 0.002, (0.6, 0.85, 1.2, 1.7)),
   ("average", 0.004, (0.85,)),
 )
-_LOW_MOMENTUM = base.MUON | {"inner.momentum": base.MUON["inner.b1"]}
+_MUON = {"inner.name": "muon"}
+_LOW_MOMENTUM = _MUON | {"inner.momentum": METHODS.inner.b1}
 _INNER_RATES = (
-  ("defaults", base.DEFAULTS, (0.002, 0.004, 0.008)),
-  ("data-parallel", base.DATA_PARALLEL, (0.004, 0.008, 0.016)),
-  ("DP, Muon", base.DATA_PARALLEL | base.MUON, (0.004, 0.008, 0.016, 0.032)),
-  ("defaults, Muon", base.DEFAULTS | base.MUON, (0.002, 0.004, 0.008)),
-  ("defaults, Muon 0.781", base.DEFAULTS | _LOW_MOMENTUM, (0.004,)),
-  ("DP, Muon 0.781", base.DATA_PARALLEL | _LOW_MOMENTUM, (0.016,)),
+  ("defaults", METHODS.defaults, (0.002, 0.004, 0.008)),
+  ("data-parallel", METHODS.data_parallel, (0.004, 0.008, 0.016)),
+  ("DP, Muon", METHODS.data_parallel | _MUON, (0.004, 0.008, 0.016, 0.032)),
+  ("defaults, Muon", METHODS.defaults | _MUON, (0.002, 0.004, 0.008)),
+  ("defaults, Muon 0.781", METHODS.defaults | _LOW_MOMENTUM, (0.004,)),
+  ("DP, Muon 0.781", METHODS.data_parallel | _LOW_MOMENTUM, (0.016,)),
+  ("adaptive, Muon 0.781", METHODS.adaptive | _LOW_MOMENTUM, (0.008, 0.016)),
+  ("DP, 1 of 8 machines", METHODS.make_smaller_job(1), (0.001, 0.002, 0.004)),
+  ("DP, 2 of 8 machines", METHODS.make_smaller_job(2), (0.002, 0.004, 0.008)),
+  ("DP, 4 of 8 machines", METHODS.make_smaller_job(4), (0.002, 0.004, 0.008)),
 )
 _RUNS = {
   f"{rule}, inner {inner}, outer {outer}": _RULES[rule]
@@ -55,4 +60,6 @@ _RUNS = {
   for inner in inners
 }
 
-STUDY = base.BASE._replace(grid={"run": _RUNS}, seeds=1, first_seed=TUNING_SEED)
+STUDY = METHODS.study._replace(
+  grid={"run": _RUNS}, seeds=1, first_seed=TUNING_SEED
+)

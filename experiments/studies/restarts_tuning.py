@@ -17,12 +17,12 @@ for 1.2 M chips in 32 slices, during about 95% of the work:
   the two jobs, on a logarithmic scale.
 """
 
-from . import _base_run as base
+from ._base_run import METHODS, TOKENS
 from ._clusters import failing_throughout, restarting_throughout
 from ._million import LENGTH, make_linear_decay, make_time_claim
 from ._scaled import BATCH, CHIPS, TUNING_SEED, divide
 
-_STEPS = base.TOKENS / (BATCH * LENGTH)  # of one second each
+_STEPS = TOKENS / (BATCH * LENGTH)  # of one second each
 _POINTS = [(count, h, 0.002) for count in (32, 16) for h in (24, 12, 6)]
 _POINTS += [(32, 6, 0.004), (16, 12, 0.004), (16, 6, 0.004)]
 _LEARNERS = {
@@ -31,23 +31,23 @@ _LEARNERS = {
     **restarting_throughout(_STEPS, count, CHIPS),
     "sync.interval_steps": h,
     "sync.num_fragments": h,
-    base.INNER_RATE: rate,
+    "inner.learning_rate": rate,
   }
   for count, h, rate in _POINTS
 }
 _BASELINES = {
-  "restarting": base.DATA_PARALLEL | restarting_throughout(_STEPS, 1, CHIPS),
+  "restarting": METHODS.data_parallel | restarting_throughout(_STEPS, 1, CHIPS),
   "elastic": {
-    **base.DATA_PARALLEL,
+    **METHODS.data_parallel,
     **failing_throughout(_STEPS / 2, 1, 1, CHIPS),
-    **make_linear_decay(base.TOKENS // 2),
+    **make_linear_decay(TOKENS // 2),
     "algorithm": "elastic_data_parallel",
     "more_tokens": -0.5,
   },
 }
 _CLAIMS = [make_time_claim(x, "elastic", "restarting") for x in _LEARNERS]
 
-STUDY = base.BASE._replace(
+STUDY = METHODS.study._replace(
   grid={"run": _LEARNERS | _BASELINES},
   claims=_CLAIMS,
   seeds=1,

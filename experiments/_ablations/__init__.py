@@ -1,0 +1,6 @@
+"""The paper's ablations, for our config or a user's.
+
+`base_run` reads a config, and `runs` derives every run from it. `findings` has
+the claims about them, and `machines` compares them with smaller data-parallel
+jobs. `own_config` makes the study and its description for a user's config.
+"""
