@@ -24,6 +24,7 @@ from . import (
   _settings,
   _study_file,
 )
+from ._ablations import findings, machines
 from ._classes import is_instance
 from ._paper import effects
 from ._points import Point as Point
@@ -164,6 +165,13 @@ def load(name: str) -> tuple[Study, str]:
     study, docstring = module.STUDY, module.__doc__
   claims = [_labels.worded(name, claim) for claim in study.claims]
   return study._replace(claims=claims), docstring
+
+
+def _load_as_run(name: str, results: Results) -> tuple[Study, str]:
+  """As `load`, for results that may be of the user's own config."""
+  study, docstring = load(name)
+  claims = findings.drop_claims(study.claims, results.get("left_out", ()))
+  return study._replace(claims=claims), results.get("description", docstring)
 
 
 def names() -> list[str]:
@@ -477,9 +485,32 @@ def _command(study: Study, results: Results) -> str:
   return command.replace("python -m experiments.run ", "ddiloco study ", 1)
 
 
+def _origin_note(name: str, results: Results) -> str:
+  """What a reader could get wrong about the runs that a page shows."""
+  if left_out := results.get("left_out"):
+    return f"\n\n{table(['left out', 'reason'], left_out.items())}".rstrip()
+  if "description" in results or not published(name):
+    return ""
+  if published(name) != results:
+    return (
+      "\n\n**The text above describes the published runs. The tables below "
+      "show your runs.**"
+    )
+  if _list_versions(results) == [ddiloco.__version__]:
+    return ""
+  return f"\n\n**These results were measured with {describe_code(results)}.**"
+
+
+def _machines_section(results: Results) -> str:
+  """The data-parallel machines that equal the learners, if that is known."""
+  if rows := machines.list_rows(results):
+    return f"\n## Machines\n\n{machines.METHOD}\n\n{table(machines.HEAD, rows)}"
+  return ""
+
+
 def page(name: str, results: Results) -> str:
   """The page of a study."""
-  study, docstring = load(name)
+  study, docstring = _load_as_run(name, results)
   title, _, text = docstring.strip().partition("\n")
   tuned = study.tuned and (
     f"The first seed chooses the best `{study.tuned}`, and later seeds use "
@@ -501,15 +532,7 @@ def page(name: str, results: Results) -> str:
       " In the plot, a dot is one seed and a bar is the mean.\n\n"
       f"![Losses of every run]({file}.svg)\n"
     )
-  if published(name) not in (None, results):
-    text += (
-      "\n\n**The text above describes the published runs. The tables below "
-      "show your runs.**"
-    )
-  elif published(name) and ddiloco.__version__ not in _list_versions(results):
-    text += (
-      f"\n\n**These results were measured with {describe_code(results)}.**"
-    )
+  text += _origin_note(name, results)
   if results.get("quick"):
     text += f"\n\n{QUICK_NOTE}"
   study, results = _labels.displayed(name, study, results)
@@ -527,7 +550,7 @@ def page(name: str, results: Results) -> str:
     f"{_seeds_note(results)} ([raw results]({file}.json)).\n"
     f"{tuned}{_time_note(results)}"
     f"{loss if by_point(results, 'loss') else ''}\n{numbers(study, results)}"
-    f"{_settings_section(study, results)}"
+    f"{_machines_section(results)}{_settings_section(study, results)}"
   )
 
 
@@ -745,7 +768,8 @@ def write(name: str, results: Results, folder: pathlib.Path) -> None:
 
 
 def _write_pictures(name: str, results: Results, folder: pathlib.Path) -> None:
-  study, results = _labels.displayed(name, load(name)[0], results)
+  study, _ = _load_as_run(name, results)
+  study, results = _labels.displayed(name, study, results)
   name = _study_file.short_name(name)
   if picture := _draw_effects(study, results):
     (folder / f"{name}.svg").write_text(picture, "utf-8")

@@ -5,8 +5,11 @@ r"""Runs a study: a grid of simulated runs that tests claims about the method.
     [--seeds=3] [--tokens=1000000] [--jobs=2]
   ddiloco study path/to/mine.py --output=runs/mine [--only=AXIS=LABEL]
   ddiloco study paper --output=runs/paper [--quick]
+  ddiloco study ablations --config=mine.py [--config.KEY=VALUE] --output=runs/a
 
 `paper` repeats the paper's tables and figures, and writes an index of them.
+With `--config`, `ablations` takes that config's model, corpus, batch and
+learning rates.
 
 If it is interrupted, the same command continues. The study's page is updated
 after each run. `--publish` also writes the results to `experiments/results` and
@@ -21,6 +24,7 @@ import importlib
 import json
 import math
 import pathlib
+import re
 import shlex
 import subprocess
 import sys
@@ -47,6 +51,7 @@ from . import (
   pages,
   study,
 )
+from ._ablations import own_config
 from ._paper import index, items
 from .studies._paper import QUICK_TOKENS
 
@@ -85,6 +90,9 @@ PUBLISH = flags.DEFINE_bool(
 )
 _PAPER = "paper"  # the name of all studies of the paper together
 Kept = dict[str, Any]  # of a run
+# --config and its overrides. They are no flags of this module, because a job's
+# process imports it together with `ddiloco simulate`, which defines them.
+_config_flags: list[str] = []
 
 
 def overview() -> str:
@@ -192,6 +200,9 @@ def _run_study(name: str) -> None:
   of, _ = pages.load(name)
   if QUICK.value:
     of = _shorten(name, of)
+  about: dict[str, Any] = {}
+  if _config_flags:
+    of, about = _adapt_ablations(of)
   if of.commit:
     raise ValueError(
       f"{name} needs code that was deleted since. To run it all the "
@@ -210,7 +221,25 @@ def _run_study(name: str) -> None:
     of, wanted = _select(of, wanted, pathlib.Path(OUTPUT.value))
   folder = _make_folder()
   with _locked(folder, _study_file.short_name(name)):
-    _run_in(folder, name, of, wanted)
+    _run_in(folder, name, of, wanted, about)
+
+
+def _adapt_ablations(of: study.Study) -> tuple[study.Study, dict[str, Any]]:
+  """The ablations for --config, and what their results say about them."""
+  budgets = _read_budgets()
+  if len(budgets) > 1:
+    raise ValueError("with --config, --tokens takes one budget.")
+  try:
+    made = own_config.make(of, _config_flags, sum(budgets))
+  except study._BAD_KEYS as error:
+    raise ValueError(str(error)) from error
+  print(made.summary, file=sys.stderr)
+  for name, reason in made.left_out.items():
+    if f"run={name}" in ONLY.value:
+      raise ValueError(f'the run "{name}" cannot apply. {reason}')
+    print(f'"{name}" is left out. {reason}', file=sys.stderr)
+  about = {"description": made.description, "left_out": made.left_out}
+  return made.study, about
 
 
 def _select(
@@ -269,11 +298,15 @@ def _locked(folder: pathlib.Path, short: str) -> Iterator[None]:
 
 
 def _run_in(
-  folder: pathlib.Path, name: str, of: study.Study, wanted: list[study.Run]
+  folder: pathlib.Path,
+  name: str,
+  of: study.Study,
+  wanted: list[study.Run],
+  about: dict[str, Any],
 ) -> None:
   """Makes the runs, and writes the results and the page after each."""
   short = _study_file.short_name(name)
-  head = {"command": _command(name)}
+  head = {"command": _command(name), **about}
   if QUICK.value:
     head["quick"] = True
   if wanted:
@@ -296,7 +329,7 @@ def _run_in(
 def _command(name: str) -> str:
   """The command that repeats this study."""
   output = f"--output=runs/{_study_file.short_name(name)}"
-  command = ["ddiloco", "study", name, output]
+  command = ["ddiloco", "study", name, *_config_flags, output]
   command += ["--quick"] * QUICK.value
   command += [f"--seeds={SEEDS.value}"] if SEEDS.value else []
   if FIRST_SEED.value is not None:
@@ -313,17 +346,23 @@ def _as_text(head: dict[str, Any], runs: list[Kept]) -> str:
   return f'{{{first}, "runs": [\n{lines}\n]}}\n'
 
 
-def _plan(of: study.Study) -> list[study.Run]:
-  """The study's runs; raises `ValueError` before any begins if one is wrong."""
+def _read_budgets() -> list[int]:
+  """The values of --tokens; raises `ValueError`."""
   try:
-    tokens = [whole_number(budget) for budget in TOKENS.value] or of.tokens
+    tokens = [whole_number(budget) for budget in TOKENS.value]
   except ValueError as error:
     raise ValueError(
       f"--tokens={','.join(TOKENS.value)}: give whole numbers, as in "
       "--tokens=1000000,2.5M."
     ) from error
-  if TOKENS.value and min(tokens) <= 0:
+  if tokens and min(tokens) <= 0:
     raise ValueError(f"--tokens={min(tokens)}: a budget must be positive.")
+  return tokens
+
+
+def _plan(of: study.Study) -> list[study.Run]:
+  """The study's runs; raises `ValueError` before any begins if one is wrong."""
+  tokens = _read_budgets() or of.tokens
   wanted = study.runs(of, tokens, SEEDS.value or of.seeds)
   if TOKENS.value and all(run.seconds for run in wanted):
     raise ValueError(
@@ -519,16 +558,16 @@ def main(argv: list[str]) -> None:
     named = [x for x in argv[1:] if x in (*pages.names(), _PAPER)]
     print("\n".join(map(_describe, named)) or overview())
     return
-  is_file = any(map(_study_file.is_path, argv[1:]))
+  is_own = bool(_config_flags) or any(map(_study_file.is_path, argv[1:]))
 
   def leave(message: str, code: Exit) -> NoReturn:
-    if not is_file:
+    if not is_own:
       sys.exit(message)  # As released, a shipped study always ends with 1.
     print(message, file=sys.stderr)
     sys.exit(code)
 
   if problem := _usage_problem(argv[1:]):
-    raise app.UsageError(problem, Exit.USER_ERROR if is_file else Exit.FAILED)
+    raise app.UsageError(problem, Exit.USER_ERROR if is_own else Exit.FAILED)
   try:
     for name in argv[1:]:
       run(name)
@@ -554,6 +593,12 @@ def _usage_problem(names: list[str]) -> str:
     )
   if PUBLISH.value and (ONLY.value or QUICK.value):
     return "--publish needs the whole study. Leave out --only and --quick."
+  if _config_flags and (names != ["ablations"] or PUBLISH.value or QUICK.value):
+    return (
+      "--config is for the study `ablations`, without --publish or --quick. "
+      "Write overrides as --config.KEY=VALUE. For other studies, set `config` "
+      "in a study's file."
+    )
   if len(names) > 1 or not (names or PUBLISH.value):
     return "name one study, or a study's file; --list shows them all"
   for name in names:
@@ -584,5 +629,20 @@ def _usage_problem(names: list[str]) -> str:
   return ""
 
 
+def _parse_flags(argv: list[str]) -> list[str]:
+  """Sets --config and its overrides aside, and parses the other flags."""
+  words = iter(flags.FLAGS.read_flags_from_files(argv[1:], force_gnu=False))
+  others, _config_flags[:] = [argv[0]], []
+  for word in words:
+    if word in ("--config", "-config"):
+      _config_flags.append(f"--config={next(words, '')}")
+    elif re.match(r"--?(no)?config[.=]", word):
+      _config_flags.append(word)
+    else:
+      others.append(word)
+  remaining: list[str] = app.parse_flags_with_usage(others)
+  return remaining
+
+
 if __name__ == "__main__":
-  app.run(main)
+  app.run(main, flags_parser=_parse_flags)

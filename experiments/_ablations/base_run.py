@@ -5,7 +5,6 @@ other keys of the config could make two runs equal that are meant to differ.
 """
 
 import dataclasses
-import math
 import os
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -146,9 +145,3 @@ def _read_variant(
     return study.config_of([f"--config={config}:{variant}", *overrides])
   except Exception:  # A file may raise anything for a variant that it lacks.
     return None
-
-
-def count_tokens(parameters: int) -> int:
-  """Returns the budget for a model, whose size is rounded up to 3 digits."""
-  unit = 10 ** max(len(str(parameters)) - 3, 0)
-  return int(TOKENS_PER_PARAMETER * unit * math.ceil(parameters / unit))

@@ -1,4 +1,4 @@
-"""Makes the ablations for a user's config, and describes them for their page."""
+"""Makes the ablations for a user's config, and the text of their page."""
 
 import dataclasses
 from collections.abc import Sequence
@@ -37,6 +37,11 @@ class Ablations(NamedTuple):
   description: str  # in place of the published study's docstring
   left_out: dict[str, str]  # the reason for each run that cannot apply
 
+  @property
+  def summary(self) -> str:
+    """The description's paragraphs about the model and the rates."""
+    return "\n".join(self.description.split("\n\n")[1:3])
+
 
 def make(
   published: study.Study, flags: Sequence[str], tokens: int
@@ -48,7 +53,8 @@ def make(
     flags: --config and its overrides. Without the first, they override ours.
     tokens: the base run's budget, or 0 to derive it from the model's size.
   """
-  config = _config_flag.find_value("config", flags) or base_run.OUR_CONFIG
+  given = _config_flag.find_value("config", flags)
+  config = base_run.OUR_CONFIG if given is None else given
   overrides = list(filter(_config_flag.overridden_key, flags))
   base = base_run.read(config, overrides, tokens)
   if base.batch % LEARNERS:
@@ -58,8 +64,8 @@ def make(
       "learners.batch_size a multiple of 8, or of 16 to get all runs."
     )
   parameters = models.count_parameters(base.config)
-  if not tokens:
-    base = dataclasses.replace(base, tokens=base_run.count_tokens(parameters))
+  budget = tokens or base_run.TOKENS_PER_PARAMETER * parameters
+  base = dataclasses.replace(base, tokens=budget)
   _check_length(base)
   methods = runs.Methods(base)
   listed = runs.list_runs(methods)

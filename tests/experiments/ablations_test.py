@@ -1,14 +1,17 @@
 """The study of the paper's ablations: its runs, its verdicts and its plot."""
 
 import json
+import math
 from xml.etree import ElementTree
 
 import pytest
 
 from ddiloco.engine import loading
+from ddiloco.live._loop import place
 from ddiloco.planning import goodput
 from ddiloco.protocol import faults
-from experiments import _settings, pages
+from experiments import _settings, pages, study
+from experiments._ablations import machines
 from experiments._paper import effects
 from experiments.studies import _clusters
 from tests.experiments.study_command_test import commands
@@ -69,6 +72,36 @@ def test_every_table_has_a_claim_on_seeds_that_were_not_tuned_on():
   assert not list_seeds("ablations") & list_seeds("ablations_tuning")
 
 
+def test_the_adaptive_run_has_the_outer_step_and_codecs_of_join():
+  of = pages.load("ablations")[0]
+  only = of._replace(grid={"run": {"adaptive": of.grid["run"]["adaptive"]}})
+  (run,) = study.runs(only, of.tokens, 1)
+  ours, joined = study.config_of(run.arguments), place.new_config({})
+  assert ours.outer == joined.outer and ours.outer.name == "adaptive"
+  assert (ours.merge, ours.codec) == (joined.merge, joined.codec)
+  assert ours.sync.interval_steps == joined.sync.interval_steps
+
+
+@pytest.mark.parametrize(
+  "loss, expected",
+  [(4.0, 1), (3.0, 2), (2.5, 8**0.5), (1.0, 8), (4.1, 0), (0.9, math.inf)],
+)
+def test_machines_are_interpolated_in_their_logarithm(loss, expected):
+  jobs = {8: 1.0, 4: 2.0, 2: 3.0, 1: 4.0}
+  assert machines.interpolate(loss, jobs) == pytest.approx(expected)
+
+
+def test_a_page_gives_machines_only_for_seeds_with_all_jobs():
+  jobs = {machines.name_job(2**i): [-2.0 * i + 3] * 2 for i in range(4)}
+  results = make_results(adaptive=[-2.0, -4.0, 9.0], **jobs)
+  assert machines.list_rows(results) == [
+    ("base", "2.8", "2.8", "2.8"),
+    ("adaptive", "5.7", "5.7", "over 8"),
+  ]
+  assert "| adaptive | 5.7 |" in pages.page("ablations", results)
+  assert "## Machines" not in pages.page("ablations", make_results())
+
+
 @pytest.mark.parametrize("count, what", [(1, "pause"), (16, "kill")])
 def test_restarts_stop_each_learner_as_the_goodput_model_does(count, what):
   keys = _clusters.restarting_throughout(2000, count, 1_200_000)
@@ -94,7 +127,7 @@ def test_every_run_has_a_layout_and_the_same_inner_optimizer():
     params = loading.load_program(config, None, None).abstract_params()
     layout = loading.lay_out(config, params)
     assert layout.num_fragments == config.sync.num_fragments
-    if not name.startswith(("DP", "long", "defaults")):
+    if not name.startswith(("DP", "long", "defaults", "adaptive")):
       assert config.inner == configs["base"].inner, name
       assert not _settings.list_in_effect(config)["sync.keep_progress"]
 
@@ -103,7 +136,7 @@ SHORT = """
 from ddiloco._experiments.studies import ablations
 keys = {"inner.warmup": 2048, "inner.cooldown": 2048, "eval.sequences": 32}
 ablations.STUDY = ablations.STUDY._replace(keys=keys, tokens=(8192,), seeds=1)
-runs = ablations.RUNS
+runs = ablations.STUDY.grid["run"]
 runs["tuned"] = runs["DP, fine-tuned"]
 """
 

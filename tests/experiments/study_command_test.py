@@ -29,7 +29,7 @@ for given in json.loads(sys.argv[1]):
   text, code = io.StringIO(), 0
   with contextlib.redirect_stdout(text), contextlib.redirect_stderr(text):
     try:
-      run.main(flags.FLAGS(["run", *given.split()]))
+      run.main(run._parse_flags(["run", *given.split()]))
     except app.UsageError as error:
       print(error)
       code = error.exitcode

@@ -114,7 +114,8 @@ def test_the_papers_studies_use_its_method_or_say_defaults(name):
   for labels, config in first_configs(name):
     if "data_parallel" in config.algorithm:
       continue
-    is_default = "defaults" in str(labels) or name.startswith("headline")
+    is_ours = "defaults" in str(labels) or "adaptive" in str(labels)
+    is_default = is_ours or name.startswith("headline")
     assert config.outer.spectral == is_default, labels
     assert config.outer.nesterov and config.outer.momentum > 0
     assert is_default or config.codec.down == "none"
