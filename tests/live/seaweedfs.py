@@ -93,6 +93,7 @@ def arguments(folder, ports):
     f"-s3.ip.bind={HOST}",
     f"-s3.localSocket={folder}/s3.sock",
     f"-s3.config={folder}/s3.json",
+    "-s3.domainName=localhost",  # It then also serves BUCKET.localhost.
     "-s3.iam=false",
     "-s3.port.iceberg=0",
     *(f"-{flag}={port}" for flag, port in ports.items()),

@@ -38,8 +38,12 @@ _CLEANED = {errno.ENOENT, errno.EBUSY, errno.ENOTEMPTY}
 # freed, a limit (EFBIG, of ulimit -f) can be lifted.
 _AWAY = {errno.EFBIG, errno.EROFS, errno.ENOTCONN, errno.ESTALE}
 _EXPIRED = re.compile(
-  r"\b(ExpiredToken|RequestExpired|TokenRefreshRequired|UNAUTHENTICATED)"
+  r"\b(ExpiredRequest|ExpiredToken|RequestExpired|TokenRefreshRequired"
+  r"|UNAUTHENTICATED)"
 )
+# A request that was cut off or damaged on its way gets the status 400.
+# Cloudflare R2 lists these codes, and TensorStore does not retry them.
+_INTERRUPTED = re.compile(r"\b(BadDigest|ClientDisconnect|IncompleteBody)\b")
 # Amazon is asked where a bucket is before the first request; any failure of
 # that says this.
 _NO_REGION = "Failed to resolve aws_region"
@@ -58,11 +62,16 @@ def remedy(message: str) -> Remedy:
   if number in _CLEANED | _AWAY or _NO_REGION in message:
     return Remedy.RETRY
   code = message.partition(":")[0]
-  if code in _TRANSIENT_CODES:
+  if code in _TRANSIENT_CODES or is_interrupted(message):
     return Remedy.RETRY
   if code == "PERMISSION_DENIED" and not number:
     return Remedy.RENEW_ONCE
   return Remedy.NONE
+
+
+def is_interrupted(message: str) -> bool:
+  """Whether the server did not receive the request as it was sent."""
+  return http_status(message) == "400" and bool(_INTERRUPTED.search(message))
 
 
 def is_unauthorized(message: str) -> bool:

@@ -52,6 +52,8 @@ def is_outage(error: BaseException) -> bool:
       return True
     if isinstance(cause, ExchangeError):
       return not isinstance(cause, ExchangeRefused)
+    if errors.is_interrupted(str(cause)):
+      return True
     status = _http_status(cause)
     if status >= 400:
       return status >= 500 or status in _BUSY_STATUSES

@@ -22,6 +22,7 @@ _NO_SECRETS = (
   "Credentials are never in a URL: set AWS_ACCESS_KEY_ID and "
   "AWS_SECRET_ACCESS_KEY, or AWS_PROFILE."
 )
+_AMAZON = "https://s3.amazonaws.com"  # for buckets in any region
 # Buckets whose name can go into a host name. No certificate covers a dot.
 _HOST_LABEL = re.compile(r"[a-z0-9][a-z0-9-]{1,61}[a-z0-9]")
 
@@ -53,10 +54,12 @@ def find_server(url: str) -> Server:
   Raises `ValueError` if the URL is malformed. It sends no request.
   """
   options = _parse_options(url)
-  if endpoint := options.get("endpoint"):
-    region = options.get("region", aws_config.DEFAULT_REGION)
-    return Server(endpoint.rstrip("/"), region)
+  endpoint = options.get("endpoint", "").rstrip("/")
   has_bucket = urllib.parse.urlsplit(url).netloc
+  if endpoint == _AMAZON and has_bucket:
+    return Server(region=options.get("region", ""))
+  if endpoint:
+    return Server(endpoint, options.get("region", aws_config.DEFAULT_REGION))
   server = aws_config.find_server() if has_bucket else Server()
   region = options.get("region", server.region)
   return dataclasses.replace(server, region=region)
@@ -74,11 +77,22 @@ def pin_server(url: str) -> str:
   bucket, endpoint = parts.netloc, server.endpoint
   if server.is_virtual_hosted and (host := add_to_host(bucket, endpoint)):
     bucket, endpoint = "", host
+  return make_url(bucket, parts.path, endpoint, server.region)
+
+
+def pin_amazon(url: str) -> str:
+  """Makes a URL without an endpoint reach Amazon, whatever is configured."""
+  address, _, query = url.partition("?")
+  return f"{address}?endpoint={_AMAZON}{query and '&'}{query}"
+
+
+def make_url(bucket: str, path: str, endpoint: str, region: str) -> str:
+  """An s3:// URL. Without a bucket, the endpoint's host name must hold it."""
   options = {"endpoint": endpoint}
-  if server.region != aws_config.DEFAULT_REGION:
-    options["region"] = server.region
+  if region != aws_config.DEFAULT_REGION:
+    options["region"] = region
   query = urllib.parse.urlencode(options, safe=":/")
-  return f"s3://{bucket}{parts.path or '/'}?{query}"
+  return f"s3://{bucket}{path or '/'}?{query}"
 
 
 def add_to_host(bucket: str, endpoint: str) -> str:

@@ -21,6 +21,7 @@ from typing import Protocol, TypeVar
 import tensorstore as ts
 
 from ddiloco.engine._connections import errors as store_errors
+from ddiloco.engine._connections import refusals
 from ddiloco.engine._connections.errors import Remedy
 from ddiloco.engine.ports import ExchangeError, ExchangeRefused, Item
 from ddiloco.live import stores
@@ -117,9 +118,10 @@ class RawObjects:
     transfer: Transfer | None = None,
   ) -> bytes:
     """See `Objects`. TensorStore copies the data, so ours is not kept."""
-    stamp = _Operation(self, "put", name, transfer).run(
-      lambda store: store.write(name, data(), if_equal=if_equal), durable
-    )
+    conditional = if_equal is not None
+    stamp = _Operation(
+      self, "put", name, transfer, conditional=conditional
+    ).run(lambda store: store.write(name, data(), if_equal=if_equal), durable)
     if self.place:
       self.place.hold()  # the first write has made it
     return stamp.generation
@@ -210,10 +212,12 @@ class _Operation:
     *,
     bulk: bool = False,
     ranged: bool = False,
+    conditional: bool = False,
     deadlines: float = 1.0,
   ):
     self._store, self._name, self._key = store, name, key
     self._transfer, self._ranged = transfer, ranged
+    self._conditional = conditional
     self._bulk = bulk or transfer is not None
     self._start_s = time.monotonic()
     self._deadline_s = self._start_s + deadlines * store.deadline_s
@@ -277,9 +281,13 @@ class _Operation:
     if remedy is Remedy.RENEW_ONCE:
       again = store.address.is_remote and not self._renewed
       remedy, self._renewed = Remedy.RENEW if again else Remedy.NONE, True
-    self._cause = cause = store_errors.readable(message)
+    cause = store_errors.readable(message)
     if remedy is Remedy.NONE:
-      raise self._error(f"{cause} (retrying cannot help)", ExchangeRefused)
+      cause += " (retrying cannot help)"
+    why = refusals.explain(message, store.url, is_conditional=self._conditional)
+    self._cause = cause = f"{cause}. {why}" if why else cause
+    if remedy is Remedy.NONE:
+      raise self._error(cause, ExchangeRefused)
     now_s = time.monotonic()
     if store_errors.is_unauthorized(message):
       self._rejected_s.append(now_s)
