@@ -5,9 +5,10 @@
   s3://bucket/prefix[?endpoint=https://host:port][&region=NAME]
   memory://name
 
-Endpoint and region are for servers other than Amazon's, and for what Amazon
-does not tell by itself. Credentials are in no URL, as those stand in process
-lists and logs: TensorStore finds them as Google's and Amazon's own tools do.
+Without an endpoint, the server is the one that is configured for AWS's own
+tools, or else Amazon's. With `s3:///prefix`, the endpoint's host name holds the
+bucket. Credentials are in no URL, as those stand in process lists and logs:
+TensorStore finds them as Google's and Amazon's own tools do.
 """
 
 import contextlib

@@ -19,6 +19,7 @@ from ddiloco.config import (
   _progress,
   _steerable,
 )
+from ddiloco.engine._connections import s3
 from ddiloco.engine._data import epochs
 from ddiloco.engine._objects import commit_copies
 from ddiloco.engine._run import steering
@@ -31,6 +32,7 @@ from ddiloco.engine.sealing import (
   SealedExchange,
 )
 from ddiloco.live import store_check, store_errors
+from ddiloco.live._store import notices
 from ddiloco.live._stored_run import releases
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.live.monitor import Monitor
@@ -42,6 +44,7 @@ from ddiloco.report.workdir import RESOLVED, read_config
 from ddiloco.types import WIRE_FORMAT
 
 _LOCK = "lock"
+_CONFIGURED_SERVER_SINCE = 15  # the format of release 0.8.0
 # As in user@host:path, host:/path or gs:/bucket, but not in run-12:30.
 _REMOTE = re.compile(r"[^/:]*@[^/:]+:|[^/:]+:(?!\d)")
 
@@ -49,7 +52,24 @@ _REMOTE = re.compile(r"[^/:]*@[^/:]+:|[^/:]+:(?!\d)")
 def exchange_url(workdir: pathlib.Path, url: str) -> str:
   """Where the exchange is: in the workdir unless told otherwise."""
   _refuse_remote(url, "--exchange")
+  if _stays_on_amazon(workdir, url):
+    notices.warn_of_earlier_run(url, str(workdir.absolute()))
+    return s3.pin_amazon(url)
   return url or str(workdir.absolute() / "exchange")
+
+
+def _stays_on_amazon(workdir: pathlib.Path, url: str) -> bool:
+  """Whether the workdir's run is of a release that ignored the S3 settings."""
+  if not url.startswith("s3:") or (workdir / "exchange").is_dir():
+    return False
+  try:
+    stored = json.loads((workdir / RESOLVED).read_text())
+    # The first releases did not record their format.
+    its_format = stored.get("format", 0)
+    is_earlier = "config" in stored and its_format < _CONFIGURED_SERVER_SINCE
+    return is_earlier and bool(s3.find_server(url).setting)
+  except (OSError, ValueError, AttributeError, TypeError):
+    return False  # Whoever uses the file or the URL names its fault.
 
 
 def _refuse_remote(path: str, what: str) -> None:
@@ -119,17 +139,21 @@ def read_key(path: str) -> RunKey:
 def open_exchange(
   url: str, key: RunKey | None = None, **options: Any
 ) -> SealedExchange:
-  """Opens an exchange, as a run with that key; `ConfigError` if it is none."""
+  """Opens an exchange, as a run with that key; `ConfigError` if it is none.
+
+  Its `url` also names a configured S3 server, so that other machines find it.
+  """
   if url.startswith("memory:"):
     raise ConfigError(
       f"--exchange={url} exists inside one process only, and a run has "
       "several: use a directory, file://, gs:// or s3://."
     )
   try:
-    store = TensorStoreExchange(url, **options)
+    store = TensorStoreExchange(s3.pin_server(url), **options)
   except ValueError as error:
     raise ConfigError(f"--exchange: {error}") from error
-  return releases.GuardedExchange(store, key, url)
+  notices.report_store(url)
+  return releases.GuardedExchange(store, key, store.url, given_url=url)
 
 
 def store_options(live: LiveConfig, *, near: bool = False) -> dict[str, Any]:

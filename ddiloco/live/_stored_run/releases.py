@@ -19,6 +19,7 @@ from ddiloco.config import ConfigError, LiveConfig
 from ddiloco.engine.ports import Exchange
 from ddiloco.engine.records import read_record
 from ddiloco.engine.sealing import RunKey, SealedExchange
+from ddiloco.live._store import notices
 from ddiloco.live.log import logger
 from ddiloco.protocol import keys
 from ddiloco.protocol._versions import formats
@@ -32,9 +33,12 @@ _LOOK_EVERY_S = 0.2
 class GuardedExchange(SealedExchange):
   """An exchange that calls `check_peers` before its first write."""
 
-  def __init__(self, exchange: Exchange, key: RunKey | None, url: str) -> None:
-    """See `SealedExchange`."""
+  def __init__(
+    self, exchange: Exchange, key: RunKey | None, url: str, given_url: str = ""
+  ) -> None:
+    """See `SealedExchange`. `given_url` is the URL as the user wrote it."""
     super().__init__(exchange, key, url)
+    self._given_url = given_url or url
     self._checking = threading.Lock()
     self._checked = False
 
@@ -43,6 +47,8 @@ class GuardedExchange(SealedExchange):
     with self._checking:
       if not self._checked:
         check_peers(self)
+        if self._given_url != self.url and self.get(keys.commit(0)) is None:
+          notices.warn_of_new_run(self._given_url)
         self._checked = True
 
   def delete(self, key: str) -> None:
