@@ -72,10 +72,11 @@ class Supervisor:
     )
     children = roles(config, workdir, arguments, self._warm.begin)
     self.children = {child.name: child for child in children}
+    self._evaluates_early = False
     if cluster is None:
       self._where = accelerators.share_out(config, self.children.values())
       if _is_evaluation_cheap(config, self._learners):
-        self.children["evaluator"].niceness = 0
+        self.children["evaluator"].niceness, self._evaluates_early = 0, True
     else:
       self._where = cluster.share_out(self.children.values())
     self._exchange, self._data_told = exchange, False
@@ -335,10 +336,12 @@ class Supervisor:
           round=view.round,
         )
         self._faults.begin()
-        # Others find its programs, so they are due; the evaluator is last.
+        # Others find its programs, so they are due; a costly evaluator is last.
         waiting = [c for c in children if c.restart_s is not None]
         fresh = [c for c in waiting if c.code is None and c.name != "evaluator"]
-        for other in fresh or [self.children["evaluator"]]:
+        if not fresh or self._evaluates_early:
+          fresh.append(self.children["evaluator"])
+        for other in fresh:
           other.restart_s = time.monotonic()
 
   def _note_phase(self) -> None:
@@ -482,7 +485,7 @@ def roles(
 
 
 def _is_evaluation_cheap(config: Config, learners: Sequence[Child]) -> bool:
-  """Whether the evaluator can have the learners' priority at little cost.
+  """Whether the evaluator can start with the learners, at their priority.
 
   Learners on the CPU keep every core busy, so an evaluator of low priority
   makes most of its evaluations only after the run. That saves no time if it

@@ -359,8 +359,13 @@ def test_a_superseded_learner_is_at_work_elsewhere(world, capsys):
   assert told in capsys.readouterr().err
 
 
-def test_the_second_learner_waits_for_the_first_ones_programs(world):
+@pytest.mark.parametrize("is_evaluation_cheap", [False, True])
+def test_the_second_learner_waits_for_the_first_ones_programs(
+  world, is_evaluation_cheap
+):
   world = world(learners=3)
+  every = 100 if is_evaluation_cheap else 1
+  world.config = world.config.with_keys("eval", every_rounds=every)
   world.ready = set()
   looks = []
 
@@ -380,7 +385,8 @@ def test_the_second_learner_waits_for_the_first_ones_programs(world):
   first = order.index(("ready", "learner 0"))
   assert order.index(("start", "learner 1")) > first
   last = order.index(("ready", "learner 2"))
-  assert order.index(("start", "evaluator")) > last
+  evaluator = order.index(("start", "evaluator"))
+  assert evaluator > first and (evaluator < last) == is_evaluation_cheap
 
 
 def test_a_learner_that_runs_for_hours_without_progress_is_given_up(world):
