@@ -342,7 +342,8 @@ def _deal(pool: Pool, needed: int, wanted: int) -> tuple[Pool, Ranges]:
     cut = max(stop - missing, start)
     taken.append((cut, stop))
     missing -= stop - cut
-    doubtful += [(start, cut)] * (start < cut)
+    if start < cut:
+      doubtful.append((start, cut))
   pool = replace(pool, fresh=fresh, spare=spare)
   pool = replace(pool, doubtful=tuple(sorted(doubtful)))
   if missing > 0:  # The epoch is over.

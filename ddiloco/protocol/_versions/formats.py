@@ -65,7 +65,7 @@ REDUCED_MOMENTS_SINCE = 12
 KEEPS_WITHOUT_COPIES_SINCE = 13
 # Earlier learners did not estimate the run's tokens between commits.
 ESTIMATED_TOKENS_SINCE = 13
-# Earlier rounds are computed again with `spectral_format11`.
+# Earlier rounds are computed again with `algo._kernels.compat_spectral`.
 BLAS_SPECTRAL_SINCE = 12
 # The train step and the merge can give the bits of this format and later ones.
 # A change of the step's bits needs a constant like the next one, and must keep
