@@ -39,6 +39,9 @@ _RENEW_MAX_NS = 3 * SECOND_NS
 _NOBODY = 0  # the process of a lease that was given back
 _EPOCHS_AT_ONCE = 32  # more lives in a row than ever die without a tape
 _LOOKS = 20  # at somebody else's lease, while it lasts
+# A lease counts from when its last renewal was seen, so a take-over is late by
+# up to the time between two looks.
+_LOOK_MAX_NS = SECOND_NS // 4
 _ASK_RESTS = 20  # between two searches for the end of an idle run
 
 
@@ -292,9 +295,17 @@ def take_lease(
       watches = [_Watch(place, shard) for shard in shards]
     if not is_over and all(watch.renewed for watch in watches):
       raise _taken(place, watches[0])
-    now_ns = yield Pause(max(lease_ns // _LOOKS, rest_ns))
+    usual_ns = max(min(lease_ns // _LOOKS, _LOOK_MAX_NS), rest_ns)
+    now_ns = yield Pause(_limit_wait_ns(usual_ns, watches))
     sign = [watch.get_progress() for watch in watches]
     rest_ns = idle.measure_rest_ns(now_ns, sign, most_ns=lease_ns // 2)
+
+
+def _limit_wait_ns(wait_ns: int, watches: Collection["_Watch"]) -> int:
+  """Shortens a wait so that it ends when the first of these leases expires."""
+  now_ns = max(watch.looked_ns for watch in watches)
+  left = [x.expires_ns - now_ns for x in watches if not x.is_free()]
+  return max(min([wait_ns, *left]), 1)
 
 
 def _taken(place: Place, watch: "_Watch") -> LeaseTaken:
@@ -342,14 +353,14 @@ class _Watch:
   def __init__(self, place: Place, shard: int):
     self._place, self.shard = place, shard
     self._item: Item | None = None
-    self._looked_ns = self._since_ns = 0
+    self.looked_ns = self._since_ns = 0
     self._shards = place.config.syncer.shards
     self._last = 0  # the highest epoch that is known to have been used
     self.renewed: Lease | None = None  # by a holder that is alive, then
 
   def look(self) -> Job:
     """Reads the lease; returns whether it has changed."""
-    before, first = self._item, not self._looked_ns
+    before, first = self._item, not self.looked_ns
     self._item = yield Call("get", (keys.lease(self.shard),))
     if lease := read_record(Lease, self._item):
       self._last = max(self._last, lease.epoch)
@@ -358,9 +369,9 @@ class _Watch:
       run = Call("get", (keys.commit(0),), aside=True)
       if any((yield Together((run, _get_first_segment(self.shard + 1))))):
         self._last = yield from _last_epoch(self.shard, self._shards)
-    self._looked_ns = yield Pause(0)
+    self.looked_ns = yield Pause(0)
     if first or before != self._item:
-      self._since_ns = self._looked_ns
+      self._since_ns = self.looked_ns
       if before is not None and self._item is not None:
         self.renewed = lease
     return first or before != self._item
@@ -381,7 +392,12 @@ class _Watch:
       return True
     if lease and self._place.is_dead(lease):
       return True
-    return self._looked_ns - self._since_ns > self._place.ns("lease_s")
+    return self.looked_ns >= self.expires_ns
+
+  @property
+  def expires_ns(self) -> int:
+    """When the lease will have been unchanged for longer than it lasts."""
+    return self._since_ns + self._place.ns("lease_s") + 1
 
   def claim(self) -> Job:
     """Claims the lease: a `HeldLease`, or None if somebody was faster."""

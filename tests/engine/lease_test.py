@@ -30,11 +30,11 @@ class World:
   def __init__(self):
     self.exchange, self.now_s = MemoryExchange(), 1.0
     self.meanwhile = lambda: None
-    self.waits = 0
+    self.waits, self.lease_s = 0, LEASE_S
 
   def place(self, nonce="n", shards=1):
     config = Config(
-      live=LiveConfig(lease_s=LEASE_S), syncer=SyncerConfig(shards=shards)
+      live=LiveConfig(lease_s=self.lease_s), syncer=SyncerConfig(shards=shards)
     )
     return Place(
       config=config,
@@ -151,6 +151,31 @@ def test_a_standby_waits_for_the_end_of_one_at_work(world):
   world.meanwhile = meanwhile
   assert world.take("standby", is_over=never).epoch == 2
   assert world.waits == 200
+
+
+@pytest.mark.parametrize("lease_s", [0.1, 3.0, 15.0, 600.0])
+@pytest.mark.parametrize("shards", [1, 2])
+def test_a_standby_claims_a_lease_when_it_ends(world, lease_s, shards):
+  """Its polls back off during a long lease, but not beyond the end."""
+  world.lease_s, options = lease_s, {"shards": shards, "wanted": range(shards)}
+  for _ in range(shards):
+    world.take(**options)
+  assert world.take("standby", **options, is_over=never).epoch == shards + 1
+  assert lease_s < world.now_s - 1 < lease_s + 1e-6
+
+
+@pytest.mark.parametrize("death_s", [4.0, 7.1, 10.4, 13.55])
+def test_a_long_lease_counts_from_just_after_its_last_renewal(world, death_s):
+  world.lease_s = 15.0
+  held, due = world.take(), [death_s - 3 * i for i in range(int(death_s // 3))]
+
+  def meanwhile():
+    if due and due[-1] <= world.now_s:
+      world.run(held.renew(round=round(due.pop())))
+
+  world.meanwhile = meanwhile
+  assert world.take("standby", is_over=never).epoch == 2 and not due
+  assert 15.0 < world.now_s - death_s < 15.26
 
 
 def test_an_outage_of_the_store_is_no_silence_of_the_holder(world):

@@ -9,7 +9,8 @@ Heartbeats and the lease keep their intervals. These are the added delays:
 
 - 1 s: The syncer finds the first update. A learner that cannot step without a
   commit sees it.
-- half of the lease: A standby takes over from a syncer that has gone silent.
+- half of the lease: A standby sees the last renewal of a syncer that goes
+  silent while the run is idle. No rest outlasts a lease that it has seen.
 - 4 s: The syncer notices a learner that joins or leaves, or a steering request.
   A process that has waited for over 30 s finds that the run has been created.
   An excluded learner, the evaluator or the status line sees a change.

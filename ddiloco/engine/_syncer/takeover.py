@@ -19,9 +19,9 @@ several late renewals in a row cause no take-over.
 
 In a simulation of the flagship with merges of 0.35 s, the first commit comes
 2.5 to 8.3 steps after the lease is claimed, for 0 to 7 repeated merges
-(`python -m tests.sim.links.takeovers`). A standby needs up to a tenth of the
-lease, or 1.8 steps, to notice its end. Rounds run at about half their usual
-pace until all fragments are loaded.
+(`python -m tests.sim.links.takeovers`). A standby counts the lease from when it
+saw the last renewal, which is up to 0.25 s late. Rounds run at about half their
+usual pace until all fragments are loaded.
 """
 
 import collections
