@@ -7,7 +7,7 @@ many steps on a link as in the plan.
 - The model is a stand-in of about 25 MB or less, unless there are more than 384
   fragments. It has one tensor for each fragment, in about the planned
   proportions. Its step waits for the island's planned step time. It counts as
-  large if the real model does.
+  large if the real model does, and its outer state is stored in the same way.
 - The settings for P, H, tau, the quorum, codecs, syncer shards, the outer
   optimizer and snapshots are the config's.
 - Fragments share rounds only if they do in the plan. The syncer then chooses
@@ -43,6 +43,7 @@ from ddiloco._rehearsal import program
 from ddiloco._rehearsal.links import ScaledLink
 from ddiloco.config import Config, ConfigError, LiveConfig
 from ddiloco.engine._objects.parts import STATE_PART_BYTES
+from ddiloco.engine._run import model_size
 from ddiloco.engine._run import sizes as sizes_lib
 from ddiloco.engine._run.sizes import BYTES_PER_GIGABIT, Sizes
 from ddiloco.live._store import parts
@@ -181,7 +182,7 @@ class Scale:
     live["part_bytes"] = self.part_bytes
     live["checkpoint_every_steps"] = _checkpoint_steps(true)
     live["start_deadline_s"] = _START_DEADLINE_S
-    values["syncer"]["large"] = "on" if self.is_large else "off"
+    values["syncer"]["large"] = self._choose_large()
     peer_bytes = true.recovery.prefer_peer_bytes_max / self.bytes_factor
     values["recovery"]["prefer_peer_bytes_max"] = round(peer_bytes)
     processes = [1 + (i == VICTIM) for i in range(len(islands))]
@@ -208,6 +209,13 @@ class Scale:
       "tokens": [x.batch * true.data.sequence_length for x in islands],
     }
     return config_lib.from_dict(values)
+
+  def _choose_large(self) -> str:
+    """The `syncer.large` with which the stand-in is stored as planned."""
+    if self.is_large:
+      return "on"
+    true, model_bytes = self.setting.config, self.forecast.model_bytes
+    return "auto" if model_size.defers_state(true, model_bytes) else "off"
 
   def _timeout_s(self, true_s: float) -> float:
     least_s = min(true_s, 0.1)  # the highest of the keys' lower bounds
@@ -297,6 +305,9 @@ def make_scale(setting: Setting, minutes: float) -> Scale:
   state = formulas.measure_state(setting)
   true = sizes_lib.of_shapes(setting.config, setting.model.params, *state)
   rows = _stand_in_rows(true.params)
+  is_large = model_size.is_large(setting.config, true.model)
+  if model_size.defers_state(setting.config, true.model) and not is_large:
+    rows = _enlarge(rows, model_size.DEFERRED_BYTES)  # No key can force that.
   factor = true.model / (sum(rows) * program.ROW * _F32_BYTES)
   sizes = sizes_lib.of_shapes(
     _stand_in_config(setting.config),
@@ -359,6 +370,12 @@ def _stand_in_rows(fragment_bytes: Sequence[int]) -> tuple[int, ...]:
   for kind, length in zip(classes, fragment_bytes, strict=True):
     members[kind].append(length)
   return tuple(_rows(statistics.fmean(members[x]) * factor) for x in classes)
+
+
+def _enlarge(rows: Sequence[int], least_bytes: int) -> tuple[int, ...]:
+  """Scales rows up until they hold so many bytes, and keeps them even."""
+  factor = max(least_bytes / (sum(rows) * program.ROW * _F32_BYTES), 1.0)
+  return tuple(2 * math.ceil(x * factor / 2) for x in rows)
 
 
 def _checkpoint_steps(config: Config) -> int:

@@ -11,7 +11,7 @@ from ddiloco.engine._progress.idling import IdleMeter
 from ddiloco.engine._progress.silence import Silence, list_rejected
 from ddiloco.engine._progress.watchdog import Task, Watchdog
 from ddiloco.engine._run import steering
-from ddiloco.engine._syncer import close_rule
+from ddiloco.engine._syncer import close_rule, takeover
 from ddiloco.engine._syncer.running import RunningSyncer, open_run
 from ddiloco.engine.actor import Actor, Place
 from ddiloco.engine.ports import (
@@ -38,10 +38,7 @@ from ddiloco.types import SECOND_NS
 _RENEW_MAX_NS = 3 * SECOND_NS
 _NOBODY = 0  # the process of a lease that was given back
 _EPOCHS_AT_ONCE = 32  # more lives in a row than ever die without a tape
-_LOOKS = 20  # at somebody else's lease, while it lasts
-# A lease counts from when its last renewal was seen, so a take-over is late by
-# up to the time between two looks.
-_LOOK_MAX_NS = SECOND_NS // 4
+_LOOKS = 20  # at an awaited start, between two renewals
 _ASK_RESTS = 20  # between two searches for the end of an idle run
 
 
@@ -295,7 +292,7 @@ def take_lease(
       watches = [_Watch(place, shard) for shard in shards]
     if not is_over and all(watch.renewed for watch in watches):
       raise _taken(place, watches[0])
-    usual_ns = max(min(lease_ns // _LOOKS, _LOOK_MAX_NS), rest_ns)
+    usual_ns = max(takeover.choose_poll_ns(lease_ns), rest_ns)
     now_ns = yield Pause(_limit_wait_ns(usual_ns, watches))
     sign = [watch.get_progress() for watch in watches]
     rest_ns = idle.measure_rest_ns(now_ns, sign, most_ns=lease_ns // 2)

@@ -80,7 +80,7 @@ def make_forecast(setting: Setting) -> Forecast:
   run.check()
   real_interval = run.pace.real_interval_steps
   copy_s = run.sizes.model / run.island.link_rate
-  start_s, takeover_s = run.start_s(), run.takeover_s()
+  start_s, takeover_s = run.start_s(), run.claim_s() + run.takeover_s()
   download_s, download_bytes = run.download()
   source, optimizer_s = run.optimizer()
   rejoin_s = run.join_s(optimizer_s + download_s)

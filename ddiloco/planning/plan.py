@@ -22,7 +22,6 @@ from ddiloco.config import (
   learner_value,
 )
 from ddiloco.engine import loading
-from ddiloco.engine._run import sizes as sizes_lib
 from ddiloco.planning._forecast import grouping, merging, stages
 from ddiloco.planning._island import experts, resident
 from ddiloco.planning.assumptions import Assumptions
@@ -158,7 +157,8 @@ class Setting:
     config, count = self.config, len(self.islands)
     layout = loading.lay_out(config, self.model.params)
     up, down = loading.traffic_bytes(config, layout)
-    model_bytes = sum(map(layout.fragment_bytes, range(layout.num_fragments)))
+    full = [layout.fragment_bytes(p) for p in range(layout.num_fragments)]
+    inline = stages.count_inline_bytes(config, self.model.params, full)
 
     def predict(groups: grouping.Groups) -> list[stages.Round]:
       predictor = stages.Stages(
@@ -166,7 +166,7 @@ class Setting:
         self.assumed,
         learners=count,
         step_s=self.step_s,
-        is_large=sizes_lib.is_large(config, model_bytes),
+        model_bytes=sum(full),
         rounds=len(groups),
       )
       rounds = []
@@ -174,7 +174,8 @@ class Setting:
         values = sum(layout.fragment_bytes(p) for p in due) / 4
         core_s = merging_s(values, count, 1) + _spectral_s(config, layout, due)
         sizes = sum(up[p] for p in due), sum(down[p] for p in due)
-        rounds.append(predictor.predict(*sizes, self._on_all_cores(core_s)))
+        state, wall_s = sum(inline[p] for p in due), self._on_all_cores(core_s)
+        rounds.append(predictor.predict(*sizes, state, wall_s))
       return rounds
 
     return grouping.predict_rounds(config, up, self.step_s, predict)

@@ -5,6 +5,7 @@ import dataclasses
 import pytest
 
 from ddiloco.planning import chips, forecast, plan
+from ddiloco.planning._forecast import formulas
 from ddiloco.planning.assumptions import Assumptions
 from tests.sim import scenarios
 
@@ -55,12 +56,14 @@ def compared(request, keeps):
   )
   # The planner takes the mean age, which is 3.5 versions.
   outcome = scenarios.play(config, ages=(1, 6))
+  # The simulator measures a take-over from the claim on.
+  claim_steps = formulas.Run(setting).claim_s() / setting.step_s
   measured = forecast.Prediction(
     rounds_per_step=outcome.steady.rounds_per_step,
     merged_share=outcome.steady.merged_share,
     start_copies=outcome.steady.start_copies,
     rejoin_copies=outcome.rejoined.rejoin_copies,
-    takeover_steps=outcome.taken_over.takeover_mean_steps,
+    takeover_steps=claim_steps + outcome.taken_over.takeover_mean_steps,
   )
   return forecast.make_forecast(setting).prediction, measured
 

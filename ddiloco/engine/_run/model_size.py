@@ -24,6 +24,11 @@ def defers_state(config: Config, model_bytes: int) -> bool:
   return model_bytes >= least or is_large(config, model_bytes)
 
 
+def loads_lazily(config: Config, model_bytes: int) -> bool:
+  """Whether a syncer that takes over merges before it has all fragments."""
+  return is_large(config, model_bytes) or defers_state(config, model_bytes)
+
+
 def reduces_moments(config: Config, model_bytes: int) -> bool:
   """Whether a run reduces the moments that its learners send to peers."""
   return config.recovery.params == "commit" and is_large(config, model_bytes)

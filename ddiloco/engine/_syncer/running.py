@@ -48,11 +48,9 @@ def open_run(
 
   # Once state has been deferred, only that storage keeps what recovers it.
   refs = newest.commit.fragments if newest else ()
-  in_background = (
-    place.large
-    or model_size.defers_state(place.config, place.model_bytes)
-    or any(x.step and x.step.deferred for x in refs)
-  )
+  has_deferred = any(x.step and x.step.deferred for x in refs)
+  is_lazy = model_size.loads_lazily(place.config, place.model_bytes)
+  in_background = is_lazy or has_deferred
   scratch = functools.partial(place.compute.syncer_arrays, new=False)
   executor = SyncerPlane(
     arrays=place.compute.syncer_arrays(new=newest is None),

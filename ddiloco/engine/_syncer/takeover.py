@@ -47,6 +47,12 @@ from ddiloco.types import MILLISECOND_NS
 
 _AT_ONCE = 3  # Each needs about five times its fragment's size in memory.
 _LOOK_EVERY_NS = 10 * MILLISECOND_NS
+_POLLS_A_LEASE, _POLL_MAX_NS = 20, 250 * MILLISECOND_NS
+
+
+def choose_poll_ns(lease_ns: int) -> int:
+  """The time between a standby's reads of the lease, while the run is busy."""
+  return min(lease_ns // _POLLS_A_LEASE, _POLL_MAX_NS)
 
 
 class Loader:

@@ -44,8 +44,10 @@ The formulas also make these assumptions:
 - The real H is that of the steady state. It can be longer in a run's first
   intervals and after a take-over. If a downlink is full, it swings around the
   predicted value.
-- The simulator restarts a syncer on the same machine, so it measures a
-  take-over from the moment the lease is claimed.
+- A take-over counts from the end of the lease. The simulator restarts a syncer
+  on the same machine, so it measures only the part after the claim.
+- The outer state is stored as `engine._run.model_size` decides: before each
+  commit, or in the background for a model of medium or large size.
 
 It also owns the public modules `forecast` and `plan`.
 

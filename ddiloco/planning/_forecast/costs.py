@@ -93,7 +93,8 @@ def _requests_per_cycle(run: Run) -> tuple[float, float]:
   sizes, learners = run.sizes, run.learners
   updates = tuple(x.up_bytes for x in run.setting.rounds)
   rounds = len(updates)
-  writes = written(sizes.params + sizes.outer) / run.full_every
+  writes = written(sizes.params) / run.full_every
+  writes += written(sizes.outer) / run.outer_every
   writes += written(sizes.step) if run.has_steps else 0
   writes += learners * (written(updates) + rounds)  # an event log before each
   listings: float = _ROUND_LISTINGS * (1 + route.is_split(max(sizes.params)))

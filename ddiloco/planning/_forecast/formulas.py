@@ -6,17 +6,20 @@ import math
 import statistics
 from collections.abc import Sequence
 
-from ddiloco.config import ConfigError, _progress, codecs
+from ddiloco.config import ConfigError, _progress, codecs, seconds_to_ns
 from ddiloco.engine import loading
 from ddiloco.engine._objects.parts import STATE_PART_BYTES
+from ddiloco.engine._run import model_size
 from ddiloco.engine._run import sizes as sizes_lib
 from ddiloco.engine._run.sizes import BYTES_PER_GIGABIT
+from ddiloco.engine._syncer import takeover
 from ddiloco.engine._user_code import extension_checks
 from ddiloco.planning._forecast import real_interval as pace_lib
 from ddiloco.planning._forecast import route, stages
 from ddiloco.planning._island import resident
 from ddiloco.planning.plan import Setting
 from ddiloco.report.formats import size
+from ddiloco.types import SECOND_NS
 
 _F32_BYTES = 4
 _ADAMW_COPIES = 3  # of the parameters, where a program cannot tell its state
@@ -26,6 +29,7 @@ _QUICK_CHECKPOINT_S = 5.0  # Longer ones obey live.checkpoint_share.
 _LOADED_AT_ONCE = 3  # fragments, by a syncer that takes over
 _JOIN_TRIPS = 12  # small requests in sequence before and after the download
 _TAKEOVER_TRIPS = 20  # the same for a syncer, mostly to find the newest commit
+_CLAIM_TRIPS = 5  # to read the lease, see that the run goes on, and claim it
 
 
 @dataclasses.dataclass(frozen=True)
@@ -76,17 +80,20 @@ class Run:
     self.shards = self.config.syncer.shards
     self.has_steps = self.config.codec.down != codecs.NONE
     self.large = sizes_lib.is_large(self.config, self.sizes.model)
+    self.defers_state = model_size.defers_state(self.config, self.sizes.model)
+    self.loads_lazily = model_size.loads_lazily(self.config, self.sizes.model)
     # Every so many versions of a fragment are stored in full.
     self.full_every = self.config.codec.down_full_every if self.has_steps else 1
+    self.outer_every = self.full_every if self.defers_state else 1
     # An interval of H steps, if rounds keep up with them.
     self.interval_s = self.config.sync.interval_steps * setting.step_s
 
   # --- The steady state -------------------------------------------------------
 
   def syncer_bytes(self) -> tuple[float, float, float]:
-    """What all shards read, write urgently and write later, per interval."""
+    """What all shards read, write as steps and as state, per interval."""
     sizes = self.sizes
-    full = (sizes.model + sum(sizes.outer)) / self.full_every
+    full = sizes.model / self.full_every + sum(sizes.outer) / self.outer_every
     steps = sum(sizes.step) if self.has_steps else 0
     return self.learners * sum(sizes.answer), steps, full
 
@@ -106,8 +113,8 @@ class Run:
   def pace(self) -> pace_lib.Pace:
     """The pace that the run finds."""
     sizes = self.sizes
-    # A large syncer that is short of time stores full versions less often.
-    waits = not (self.large and self.has_steps)
+    # Deferred state is stored less often if the syncer is short of time.
+    waits = not self.defers_state
     busiest_s = max(
       sum(sizes.answer) / self.island_rate(sizes.answer, urgent=True),
       sum(sizes.step) / self.island_rate(sizes.step, urgent=self.has_steps),
@@ -266,34 +273,48 @@ class Run:
   def load_s(self, share: int) -> float:
     """A syncer reads full versions, and merges their updates again.
 
-    `share` fragments share the link and the cores.
+    `share` fragments share the link and the cores. Unless the outer state is
+    deferred, it is up to date, and the steps alone are enough.
     """
     sizes, syncer = self.sizes, self.syncer
     params, update = map(statistics.fmean, (sizes.params, sizes.answer))
     stored = params + statistics.fmean(sizes.outer)
     share, versions = min(share, len(sizes.params)), (self.full_every - 1) / 2
-    moving_s = syncer.seconds(stored, urgent=False, values=share) + versions * (
-      syncer.seconds(statistics.fmean(sizes.step), urgent=True, values=share)
-      + syncer.seconds(update, urgent=True, values=share * self.learners)
+    step, merges = statistics.fmean(sizes.step), versions * self.defers_state
+    moving_s = (
+      syncer.seconds(stored, urgent=False, values=share)
+      + versions * syncer.seconds(step, urgent=True, values=share)
+      + merges
+      * syncer.seconds(update, urgent=True, values=share * self.learners)
     )
-    if share > 1:  # Rounds have resumed, and their updates take their part.
+    if (
+      share > 1 and self.loads_lazily
+    ):  # Rounds have resumed, and share the link.
       busy_s = self.syncer_link_busy(with_full=False) * self.interval_s
       moving_s /= 1 - min(busy_s / self.cycle_s(), 0.5)
     merging_s = share * self.setting.merging_wall_s / len(sizes.params)
     # Each version takes requests for its step and for its updates.
-    trips = 3 + 3 * versions
-    return trips * syncer.trip_s + moving_s + versions * merging_s
+    trips = 3 + versions + 2 * merges
+    return trips * syncer.trip_s + moving_s + merges * merging_s
 
   def reload_s(self) -> float:
     """The time in which a shard loads all of its fragments."""
     count = len(self.sizes.params) / self.shards
-    return self.load_s(_LOADED_AT_ONCE) * max(count / _LOADED_AT_ONCE, 1.0)
+    at_once = _LOADED_AT_ONCE if self.loads_lazily else math.ceil(count)
+    return self.load_s(at_once) * max(count / at_once, 1.0)
+
+  def claim_s(self) -> float:
+    """From the end of a lease until a standby has claimed it."""
+    live = self.config.live
+    lease_s = max(live.lease_s, live.large_lease_s if self.large else 0.0)
+    # It counts from the poll that has found the last renewal.
+    poll_s = takeover.choose_poll_ns(seconds_to_ns(lease_s)) / SECOND_NS
+    return poll_s / 2 + _CLAIM_TRIPS * self.syncer.trip_s
 
   def takeover_s(self) -> float:
     """From claiming the lease to the first commit."""
     exchange = self.setting.exchange
-    # The first fragment of a large model is loaded alone.
-    loading_s = self.load_s(1) if self.large else self.reload_s()
+    loading_s = self.load_s(1) if self.loads_lazily else self.reload_s()
     searching_s = _TAKEOVER_TRIPS * self.syncer.trip_s
     return searching_s + loading_s + exchange.merge_s + exchange.syncer_s
 

@@ -4,10 +4,13 @@ The requests are those that `engine._objects.prefetching` lists.
 """
 
 import math
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from ddiloco.config import Config, SyncConfig, codecs, seconds_to_ns
 from ddiloco.engine._objects import prefetching
+from ddiloco.engine._run import model_size
+from ddiloco.engine._run import sizes as sizes_lib
 from ddiloco.planning._forecast import route
 from ddiloco.planning.assumptions import Assumptions
 from ddiloco.protocol._pacing import throttle
@@ -52,6 +55,22 @@ def count_at_once(sync: SyncConfig, rounds: int) -> int:
   return -(-max(sync.overlap_steps, 1) * rounds // sync.interval_steps)
 
 
+def count_inline_bytes(
+  config: Config, params: object, fragment_bytes: Sequence[int]
+) -> list[float]:
+  """Returns the state that a commit waits for, on average, for each fragment.
+
+  That is whatever the syncer stores with a version and learners do not fetch.
+  """
+  if model_size.defers_state(config, sum(fragment_bytes)):
+    return [0.0] * len(fragment_bytes)
+  has_steps = config.codec.down != codecs.NONE
+  full_share = 1 / config.codec.down_full_every if has_steps else 0.0
+  outer = sizes_lib.of_shapes(config, params, 0).outer
+  pairs = zip(outer, fragment_bytes, strict=True)
+  return [state + full_share * full for state, full in pairs]
+
+
 class Stages:
   """Predicts the rounds of one config on some links."""
 
@@ -62,13 +81,15 @@ class Stages:
     *,
     learners: int,
     step_s: float,
-    is_large: bool,
+    model_bytes: int,
     rounds: int,
   ) -> None:
     """Takes an inner step of the fastest island, and an interval's rounds."""
     self._island = route.of_island(config, assumed)
     self._syncer = route.of_syncer(config, assumed)
+    is_large = model_size.is_large(config, model_bytes)
     self._learners, self._is_large = learners, is_large
+    self._defers_state = model_size.defers_state(config, model_bytes)
     self._has_steps = config.codec.down != codecs.NONE
     self._stores_with_log = not is_large and config.syncer.shards == 1
     sync = config.sync
@@ -79,21 +100,38 @@ class Stages:
     allowed = throttle.count_allowed_tenths(rules_without_run(config)) / 10
     self._allowed_s = allowed * step_s if is_paced(sync) else math.inf
 
-  def predict(self, up_bytes: int, down_bytes: int, merge_s: float) -> Round:
-    """Returns the round with updates and a new version of these sizes."""
+  def predict(
+    self, up_bytes: int, down_bytes: int, state_bytes: float, merge_s: float
+  ) -> Round:
+    """Returns the round with updates and a new version of these sizes.
+
+    The syncer also stores `state_bytes` before it commits.
+    """
+    sizes = up_bytes, down_bytes, state_bytes
     # A throttled run prefetches however far apart its rounds are.
-    shortest = self._add_up(up_bytes, down_bytes, merge_s, between_s=0.0)
+    shortest = self._add_up(*sizes, merge_s, between_s=0.0)
     if shortest.total_s > self._allowed_s:
       return shortest
-    return self._add_up(up_bytes, down_bytes, merge_s, self._between_s)
+    return self._add_up(*sizes, merge_s, self._between_s)
 
   def _add_up(
-    self, up_bytes: int, down_bytes: int, merge_s: float, between_s: float
+    self,
+    up_bytes: int,
+    down_bytes: int,
+    state_bytes: float,
+    merge_s: float,
+    between_s: float,
   ) -> Round:
     island, syncer = self._island, self._syncer
     send_s = island.seconds(up_bytes, urgent=True)
     read_s = syncer.seconds(up_bytes, urgent=True, values=self._learners)
     store_s = syncer.seconds(down_bytes, urgent=self._has_steps)
+    if state_bytes:  # It is written in parallel, on the same link.
+      store_s = max(
+        store_s,
+        syncer.seconds(state_bytes, urgent=False),
+        (down_bytes + state_bytes) / syncer.link_rate,
+      )
     fetch_s = island.seconds(down_bytes, urgent=self._has_steps)
     fetches = self._count_reads(island, fetch_s, between_s) + self._slowest
     reads = self._count_reads(syncer, read_s, between_s)
@@ -105,10 +143,9 @@ class Stages:
     commit_s = _COMMIT_REQUESTS * syncer.trip_s
     if self._stores_with_log:
       commit_s += store_s + self._slowest * syncer.trip_s
-    # Merges are in series, and so are commits. A large syncer stores its steps
-    # beside both.
-    stores_aside = self._is_large and self._has_steps
-    computing_s = merge_s if stores_aside else closed_s - commit_s
+    # Merges are in series, and so are commits. A syncer that defers its state
+    # stores its steps beside the merges.
+    computing_s = merge_s if self._defers_state else closed_s - commit_s
     return Round(
       total_s=send_s + read_s + merge_s + store_s + fetch_s + latency_s,
       up_bytes=up_bytes,
