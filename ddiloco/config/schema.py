@@ -967,9 +967,9 @@ class StopConfig:
   )
   epochs: float = key(
     0.0,
-    "passes over the built-in model's training data; unless stop.tokens is "
-    "lower, this sets it and inner.decay, and limits inner.warmup to a tenth; "
-    "0: no limit",
+    "passes over the built-in model's training data, without labels that "
+    "data.mixture leaves out; unless stop.tokens is lower, this sets it and "
+    "inner.decay, and limits inner.warmup to a tenth; 0: no limit",
     "0 <= x <= 1e6",
     when="program == 'ddiloco.lm.program:build' or stop.tokens > 0"
     " or stop.rounds > 0",

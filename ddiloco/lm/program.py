@@ -24,13 +24,14 @@ from ddiloco.config import (
   learner_value,
 )
 from ddiloco.engine._data.data_record import Record
+from ddiloco.engine._data.epochs import Epoch
 from ddiloco.engine._data.run_data import Run
 from ddiloco.engine.placing import put
 from ddiloco.lm import _extensions, export, families, flops, partition, scoring
 from ddiloco.lm._exports.loading import InitialWeights
 from ddiloco.lm._hf import chat, origin
 from ddiloco.lm._scoring_programs import draw_tokens
-from ddiloco.lm._tokens import order
+from ddiloco.lm._tokens import epoch_size, order
 from ddiloco.lm._tokens import windows as windows_lib
 from ddiloco.lm.corpus import _open_data, _run_tokenizer
 from ddiloco.lm.data import Batch, Data, optional_arrays
@@ -49,7 +50,6 @@ from ddiloco.lm.train_step import State, make_trainer
 _logger = logging.getLogger("ddiloco")
 _AXES = ("data", "fsdp", "tensor", "expert")
 _EVAL_TOKENS_MAX = 1 << 14  # of an evaluation batch on one device
-_COUNTED_SAMPLES_MAX = 4096  # from which the size of an epoch is estimated
 # Parameters times positions. Below that, compiling the programs of a key-value
 # cache takes longer than it saves.
 _CACHE_WORK_MIN = 1 << 28
@@ -514,22 +514,14 @@ class LanguageModel:
     )
 
 
-def _count_epoch_tokens(config: Config, cache_dir: str, quiet: bool) -> int:
-  """The targets of all training samples, or an estimate if that is costly.
+def _measure_epoch(config: Config, cache_dir: str, quiet: bool) -> Epoch:
+  """The targets of the samples that are drawn; estimated if that is costly.
 
   Launchers call this, so it must not touch a device.
   """
-  train = _open_data(config, cache_dir, None, quiet)[0].train
-  if isinstance(train, windows_lib.StoredWindows):
-    if train.targets or "targets" not in train.arrays:
-      return train.targets or len(train) * train.length
-  samples = scoring.spread(len(train), _COUNTED_SAMPLES_MAX)
+  data = _open_data(config, cache_dir, None, quiet)[0]
   rows = config.eval.batch_size
-  tokens = sum(
-    int(np.count_nonzero(train.batch(samples[i : i + rows], rows).counts))
-    for i in range(0, len(samples), rows)
-  )
-  return tokens * len(train) // max(len(samples), 1)
+  return epoch_size.measure_epoch(data, config.data.mixture, rows)
 
 
 def _masks_padding(config: Config) -> bool:

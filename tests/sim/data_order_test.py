@@ -187,6 +187,7 @@ def test_each_label_of_a_mixture_is_covered_before_it_repeats():
   assert reported.coverage == pytest.approx(2 / 3, abs=0.01)
   epochs = {label: len(read[label]) / 1000 for label in "ab"}
   assert reported.epochs_by_label == pytest.approx(epochs, abs=0.05)
+  assert reported.epochs == pytest.approx(sum(epochs.values()) / 2, abs=0.05)
 
 
 def steer(world, mixture):

@@ -2,7 +2,7 @@
 
 import functools
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import grain
 import numpy as np
@@ -67,10 +67,7 @@ class Reader:
         "data.heldout_documents or learners.batch_size."
       )
     mixture = self._config.data.mixture
-    try:
-      positions.weights(mixture)
-    except ValueError as error:
-      raise ConfigError(f"data.mixture = {mixture!r}, but {error}.") from error
+    parse_mixture(mixture)
     for part in filter(None, mixture.split(",")):
       self.size(part.partition("=")[0])
 
@@ -128,26 +125,36 @@ class Reader:
   def _order(self, label: str) -> tuple[int, grain.MapDataset]:
     """A label's size, and its samples in a new shuffle for every epoch."""
     if label not in self._orders:
-      samples = self._labelled(label)
+      samples = find_samples(self._data, label)
       words = self._config.seed, zlib.crc32(f"order of {label}".encode())
       seed = int(np.random.SeedSequence(words).generate_state(1)[0])
       order = grain.MapDataset.source(samples).shuffle(seed=seed).repeat()
       self._orders[label] = len(samples), order
     return self._orders[label]
 
-  def _labelled(self, label: str) -> Sequence[int]:
-    if label == positions.ALL:
-      return range(len(self._data.train))
-    labels = self._data.labels()
-    names = () if labels is None else labels.names
-    if labels is not None and label in names:
-      samples = np.flatnonzero(labels.of_sample == names.index(label))
-      if len(samples):
-        return samples  # type: ignore[return-value]
-    raise ConfigError(
-      f"data.mixture names the label {label!r}, but there is no sample with "
-      f"that label. Labels of the text are {', '.join(names) or 'missing'}."
-    )
+
+def parse_mixture(mixture: str) -> Mapping[str, int]:
+  """The weights of the labels that are drawn; raises `ConfigError`."""
+  try:
+    return positions.weights(mixture)
+  except ValueError as error:
+    raise ConfigError(f"data.mixture = {mixture!r}, but {error}.") from error
+
+
+def find_samples(data: Data, label: str) -> Sequence[int]:
+  """The training samples with a label, or all; raises `ConfigError`."""
+  if label == positions.ALL:
+    return range(len(data.train))
+  labels = data.labels()
+  names = () if labels is None else labels.names
+  if labels is not None and label in names:
+    samples = np.flatnonzero(labels.of_sample == names.index(label))
+    if len(samples):
+      return samples  # type: ignore[return-value]
+  raise ConfigError(
+    f"data.mixture names the label {label!r}, but there is no sample with "
+    f"that label. Labels of the text are {', '.join(names) or 'missing'}."
+  )
 
 
 def unread_shards(config: Config) -> str:

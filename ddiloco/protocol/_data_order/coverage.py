@@ -23,7 +23,7 @@ class Coverage(NamedTuple):
   samples: int  # In the training data.
   samples_read: int  # By all learners, with repetitions.
   coverage: float  # The share of the samples that have been read at least once.
-  epochs: float  # samples_read / samples
+  epochs: float  # samples_read / the samples with labels that are drawn
   epochs_by_label: dict[str, float]  # Of the labels in a mixture.
   shards: int = 0  # 0: all learners share one order.
   unread_shards: tuple[int, ...] = ()  # Shards that have had no learner.
@@ -112,11 +112,12 @@ def _of_shared(order: DataOrder, members: dict[int, Member]) -> Coverage:
   of_all = covered.pop(positions.ALL, 0)
   epochs.pop(positions.ALL, None)
   total = sum(counts.values())
+  drawn = min(sum(pool.size for pool in order.pools), order.samples)
   return Coverage(
     samples=order.samples,
     samples_read=total,
     coverage=min(max(of_all, sum(covered.values())) / order.samples, 1.0),
-    epochs=total / order.samples,
+    epochs=total / (drawn or order.samples),
     epochs_by_label=epochs,
   )
 

@@ -71,6 +71,73 @@ def test_a_run_that_began_without_epochs_keeps_its_length(make):
     resume(make("stop.epochs=2"), began)
 
 
+@pytest.fixture(name="mix")
+def mix_fixture(tmp_path):
+  """Makes configs for 9,000 tokens with one label, and 1,000 with another."""
+  for label, count in ("web", 90), ("manual", 10), ("validation", 2):
+    (folder := tmp_path / "texts" / label).mkdir(parents=True)
+    for i in range(count):
+      (folder / f"{i:02}.txt").write_text(f"{label} {i}".ljust(99, "."))
+  given = f"data.path={tmp_path / 'texts'}", "data.sequence_length=10"
+  return lambda *flags: config_of(*given, *flags, config="quickstart")
+
+
+@pytest.mark.parametrize(
+  "mixture, tokens, said",
+  [
+    ("manual=1", 1000, r"labels: manual 2\. .* never drawn \(web\)"),
+    ("manual=1,web=0", 1000, r"labels: manual 2\. .* never drawn \(web\)"),
+    ("web=1,manual=1", 9990, r"labels: manual 9\.99, web 1\.11\.$"),
+    ("", 9990, r"inner\.decay = [\d,]+\.$"),
+  ],
+)
+def test_an_epoch_has_the_labels_that_are_drawn(
+  tmp_path, mix, caplog, mixture, tokens, said
+):
+  caplog.set_level("INFO", "ddiloco")
+  given = mix(f"data.mixture={mixture}", "stop.epochs=2")
+  assert epochs.count(given, tmp_path).stop.tokens == 2 * tokens
+  assert re.search(said, caplog.messages[-1])
+
+
+def test_passes_follow_the_tokens_in_the_loss(tmp_path, mix, caplog):
+  """Each example fills a sequence, but the labels' replies differ in length."""
+  for label, size in ("long", 29), ("short", 9):
+    (folder := tmp_path / "pairs" / label).mkdir(parents=True)
+    rows = ({"a": f"{i:03}" * 10, "b": "x" * size} for i in range(100))
+    (folder / "a.jsonl").write_text(jsonl(rows))
+  (tmp_path / "pairs/validation.jsonl").write_text('{"a": "a", "b": "b"}')
+  caplog.set_level("INFO", "ddiloco")
+  config = config_of(
+    f"data.path={tmp_path / 'pairs'}",
+    "data.fields=('a','b')",
+    "data.sequence_length=64",
+    "data.mixture=long=1,short=3",
+    "stop.epochs=3",
+    config="quickstart",
+  )
+  assert epochs.count(config, tmp_path).stop.epoch_tokens == 3999
+  assert "long 2, short 6." in caplog.messages[-1]
+
+
+def test_shards_without_a_learner_get_a_warning(tmp_path, mix, caplog):
+  keys = "data.order=shards", "data.shards=6", "learners.count=2"
+  epochs.count(mix(*keys, "stop.epochs=1"), tmp_path)
+  assert "about 3 times as many passes" in caplog.messages[-1]
+
+
+def test_a_run_that_counted_all_labels_keeps_its_length(mix):
+  given = mix("data.mixture=manual=1", "stop.epochs=1")
+  began = resolver.with_epoch_size(given, 9990)  # as release 0.7.0 did
+  resumed = resume(given, began)
+  assert get_length(resumed) == get_length(began) == (9990, 999, 9990)
+
+
+def test_an_unknown_label_is_refused_when_epochs_are_counted(tmp_path, mix):
+  with pytest.raises(ConfigError, match="'wbe'.* are manual, web"):
+    epochs.count(mix("data.mixture=wbe=1", "stop.epochs=1"), tmp_path)
+
+
 def list_flags(tmp_path):
   keys = (
     f"data.path={tmp_path / 'a.jsonl'} data.sequence_length=80"
