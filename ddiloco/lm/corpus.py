@@ -48,6 +48,7 @@ from ddiloco.lm._tokens import manifest as manifest_lib
 from ddiloco.lm._tokens.compat_unindexed import Corpus, Windows, window_labels
 from ddiloco.lm._tokens.compat_unindexed import Stream as Stream
 from ddiloco.lm._tokens.recipes import Recipe, make_tokenizer, read_recipe
+from ddiloco.lm._tokens.text_size import RecordedText
 from ddiloco.lm._tokens.windows import StoredWindows
 from ddiloco.lm.data import Data, optional_arrays
 from ddiloco.lm.tokenizer import (
@@ -111,20 +112,24 @@ def _open_data(
     heldout = Windows(found.heldout, length, found.heldout_documents, arrays)
     data = Data(tokenizer, train, heldout, lambda: window_labels(found, length))
     return data, record
+  recorded = None
+  if not found.has_chats:  # A template changes the size of their text.
+    size = found.summary.bytes_heldout
+    recorded = RecordedText(found.heldout, tokenizer, size)
   if packed.train is not None:
     arrays, starts = ("targets", "documents"), packed.train[:, 0]
     train = StoredWindows(
       found.train, length, arrays, ranges=packed.train, targets=packed.targets
     )
     heldout = StoredWindows(
-      found.heldout, length, arrays, ranges=packed.heldout
+      found.heldout, length, arrays, ranges=packed.heldout, recorded=recorded
     )
     data = Data(tokenizer, train, heldout, lambda: found.find_labels(starts))
     return data, record
   if found.has_chats and "targets" not in arrays:
     arrays = (*arrays, "targets")
   train = StoredWindows(found.train, length, arrays)
-  heldout = StoredWindows(found.heldout, length, arrays)
+  heldout = StoredWindows(found.heldout, length, arrays, recorded=recorded)
   data = Data(
     tokenizer, train, heldout, lambda: found.window_labels(len(train), length)
   )

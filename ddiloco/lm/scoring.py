@@ -19,6 +19,7 @@ from ddiloco.engine.placing import put, readable
 from ddiloco.lm._hf.special_tokens import get_special
 from ddiloco.lm._sampling.kv_cache import CachedDrawer
 from ddiloco.lm._scoring_programs import draw_tokens, score_rows
+from ddiloco.lm._tokens import text_size
 from ddiloco.lm.data import Data
 from ddiloco.lm.moe import load_entropy
 from ddiloco.lm.train_step import Trainer
@@ -42,8 +43,10 @@ def evaluate(
 
   "loss_per_token" is the mean over these targets, as the training loss is.
   Separators are predicted too and count no bytes: `loss` is what it takes to
-  encode the text and its ends. Of answers to images, the "accuracy" is the
-  share of those that are exact; of experts there is the "load_entropy".
+  encode the text and its ends. If the tokens cannot tell the size of their
+  text, it is estimated, and "bytes_estimated" is 1. Of answers to images, the
+  "accuracy" is the share of those that are exact; of experts there is the
+  "load_entropy".
   """
   parts = evaluate_in_parts(trainer, params, data, config)
   while True:
@@ -70,13 +73,16 @@ def evaluate_in_parts(
   where = jax.tree.map(lambda x: x.sharding, trainer.abstract.params)
   params = jax.device_put(params, where)
   host, num_bytes, num_tokens = [], 0, 0
+  recorded = getattr(data.heldout, "recorded", None)
+  correction = text_size.find_correction(data.tokenizer, recorded)
   for first in range(0, len(samples), config.batch_size):
     if first:
       yield
     chunk = samples[first : first + config.batch_size]
     batch = data.heldout.batch(chunk, config.batch_size)
-    target_bytes = data.tokenizer.token_bytes[batch.tokens[:, 1:]]
-    num_bytes += int((target_bytes * batch.counts).sum())
+    num_bytes += text_size.count_bytes(
+      data.tokenizer, batch.tokens, batch.counts
+    )
     num_tokens += int(np.count_nonzero(batch.counts))
     yield
     arrays, treedef = jax.tree.flatten(batch)
@@ -85,9 +91,12 @@ def evaluate_in_parts(
   sums = {
     name: np.sum([np.float64(one[name]) for one in host], 0) for name in host[0]
   }
+  num_bytes += correction.bytes_per_target * num_tokens
   loss = float(sums["nats"]) / max(num_bytes, 1)
   result = {"loss": loss, "bits_per_byte": loss / math.log(2.0)}
   result["loss_per_token"] = float(sums["nats"]) / max(num_tokens, 1)
+  if correction.is_estimate:
+    result["bytes_estimated"] = 1.0
   if "exact" in sums:
     result["accuracy"] = float(sums["exact"]) / len(samples)
   if "load" in sums:

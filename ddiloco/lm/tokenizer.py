@@ -1,14 +1,12 @@
 """Tokenizers: bytes, a BPE trained on the training documents, or a file's."""
 
-import json
 import pathlib
-import re
 from collections.abc import Iterable, Sequence
 
 import numpy as np
 
 from ddiloco.config import Config, ConfigError, DataConfig
-from ddiloco.lm._hf import hub, special_tokens
+from ddiloco.lm._hf import hub, special_tokens, spelling
 
 _BYTE_SEPARATOR = 256
 
@@ -80,10 +78,9 @@ class TrainedTokenizer:
     size = max(special, default=-1) + 1
     size = max(self._text_ids, min(size, limit or size))
     self.token_bytes = np.zeros(size, np.int64)
-    is_byte_level = "ByteLevel" in str(json.loads(definition).get("decoder"))
+    self._spelling = spelling.Spelling(self._tokenizer, definition)
     for i, name in ids.items():
-      # Each character of a byte-level token stands for one byte.
-      self.token_bytes[i] = len(name) if is_byte_level else _num_bytes(name)
+      self.token_bytes[i] = self._spelling.measure_token(i, name)
 
   def encode(self, documents: Sequence[bytes]) -> np.ndarray:
     """One stream of ids, with a separator before each document."""
@@ -97,13 +94,6 @@ class TrainedTokenizer:
     """The bytes of a stream, without its separators."""
     ids = [int(token) for token in tokens if token != self.separator]
     return self._tokenizer.decode(ids).encode()
-
-
-def _num_bytes(name: str) -> int:
-  """The bytes of a SentencePiece token: a space is a bar, a byte <0x0A>."""
-  if re.fullmatch("<0x[0-9A-F]{2}>", name):
-    return 1
-  return len(name.replace("\u2581", " ").encode())
 
 
 Tokenizer = ByteTokenizer | TrainedTokenizer

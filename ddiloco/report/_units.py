@@ -1,8 +1,12 @@
 """Names a run's losses. Only those of the built-in model have known units."""
 
+from collections.abc import Mapping, Sequence
+
 from ddiloco.config import Config
 
 TRAINING, HELD_OUT = "training loss (nats/token)", "held-out loss (nats/byte)"
+# An evaluation has this key if the size of its text is an estimate.
+ESTIMATED = "bytes_estimated"
 
 
 def are_known(*configs: Config) -> bool:
@@ -10,6 +14,20 @@ def are_known(*configs: Config) -> bool:
   return all(config.program == Config().program for config in configs)
 
 
-def label(title: str, *configs: Config) -> str:
+def is_estimated(*evaluations: Mapping[str, object]) -> bool:
+  """Returns whether any of these losses is divided by an estimated size."""
+  return any(evaluation.get(ESTIMATED) for evaluation in evaluations)
+
+
+def mark(*evaluations: Mapping[str, object]) -> str:
+  """Returns the words that follow such a loss or its unit; else nothing."""
+  return ", estimated" if is_estimated(*evaluations) else ""
+
+
+def label(
+  title: str, *configs: Config, evaluations: Sequence[Mapping[str, object]] = ()
+) -> str:
   """Returns one of the titles above, without its unit unless that is known."""
-  return title if are_known(*configs) else title.partition(" (")[0]
+  if not are_known(*configs):
+    return title.partition(" (")[0] + mark(*evaluations)
+  return f"{title.removesuffix(')')}{mark(*evaluations)})"

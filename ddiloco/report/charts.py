@@ -196,7 +196,13 @@ def _loss(run: Run, axis: str, where: _Where, points: list[float]) -> Figure:
         y += [*binned(life.losses, bins), None]
     name, colour = f"learner {learner}, training", learner_colour(learner)
     training.append(line(name, x, y, colour, width=1.2, opacity=0.8))
-  return loss_panels(training, held_out, axis, _configs=[run.config])
+  return loss_panels(
+    training,
+    held_out,
+    axis,
+    _configs=[run.config],
+    _evaluations=run.evaluations,
+  )
 
 
 def loss_panels(
@@ -205,10 +211,11 @@ def loss_panels(
   x: str,
   *,
   _configs: Sequence[Config] = (),
+  _evaluations: Sequence[dict[str, Any]] = (),
 ) -> Figure:
   """Training loss above held-out loss: their units differ, so do their axes."""
   per_token = _units.label(_units.TRAINING, *_configs)
-  per_byte = _units.label(_units.HELD_OUT, *_configs)
+  per_byte = _units.label(_units.HELD_OUT, *_configs, evaluations=_evaluations)
   if not held_out["x"]:
     return figure(training, x, per_token)
   result = figure(

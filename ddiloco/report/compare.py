@@ -68,7 +68,8 @@ def text(runs: Mapping[str, Run]) -> str:
   for name, run in runs.items():
     last = run.evaluations[-1]
     tokens = count(last["tokens"])
-    rows.append((name, last["round"], tokens, f"{last['loss']:.4f}"))
+    loss = f"{last['loss']:.4f}{_units.mark(last)}"
+    rows.append((name, last["round"], tokens, loss))
   head = ("run", "round", "tokens", "held-out loss")
   lines = [*columns(head, rows, words=[0])]
   if unequal := _list_unequal(runs):
@@ -137,7 +138,9 @@ def _megabytes(run: Run, rounds: Sequence[int]) -> Sequence[float]:
 
 
 def _label_loss(runs: Mapping[str, Run]) -> str:
-  return _units.label(_units.HELD_OUT, *(run.config for run in runs.values()))
+  configs = [run.config for run in runs.values()]
+  lasts = [run.evaluations[-1] for run in runs.values()]
+  return _units.label(_units.HELD_OUT, *configs, evaluations=lasts)
 
 
 def _compare_ends(runs: Mapping[str, Run]) -> Section:
@@ -148,7 +151,7 @@ def _compare_ends(runs: Mapping[str, Run]) -> Section:
     late = [x for x in run.evaluations if 2 * x["tokens"] >= last["tokens"]]
     traces.append(
       charts.line(
-        f"{html.escape(name)}: {last['loss']:.4f}",
+        f"{html.escape(name)}: {last['loss']:.4f}{_units.mark(last)}",
         [x["tokens"] for x in late],
         [x["loss"] for x in late],
         charts.learner_colour(i),

@@ -55,7 +55,8 @@ def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
     first, last = (run.evaluations[i]["loss"] for i in (0, -1))
     change = f" went from {first:.3f} to" if len(run.evaluations) > 1 else ""
     unit = " nats per byte" * _units.are_known(run.config)
-    yield f"Held-out loss{change} {last:.3f}{unit}."
+    mark = _units.mark(*run.evaluations)
+    yield f"Held-out loss{change} {last:.3f}{unit}{mark}."
   yield from _skipped_evaluations(run)
   if run.coverage:
     yield run.coverage.sentence()
@@ -221,7 +222,8 @@ def facts(summary: dict[str, Any]) -> list[tuple[str, str, str]]:
   loss, loss_label = "–", "held-out loss: not evaluated"
   if evaluation["loss"] is not None:
     loss = f"{evaluation['loss']:.4f}"
-    loss_label = f"held-out loss (round {evaluation['round']})"
+    mark = _units.mark(evaluation)
+    loss_label = f"held-out loss{mark} (round {evaluation['round']})"
   sent, traffic = "–", "uploaded: the run had no arrays"
   if up_down := summary["bytes"]:
     sent = size(up_down["up"])

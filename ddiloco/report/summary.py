@@ -15,7 +15,7 @@ import numpy as np
 from ddiloco.config import OWN_LOOP
 from ddiloco.protocol import ledger
 from ddiloco.protocol._pacing import wording
-from ddiloco.report import _interval, page, story, timeline
+from ddiloco.report import _interval, _units, page, story, timeline
 from ddiloco.report._diagnostics import problems
 from ddiloco.report._log_files import bounds
 from ddiloco.report._log_files.genesis import get_first_round
@@ -150,6 +150,7 @@ def summarise(
     "eval": {
       "initial_loss": first.get("loss") if first.get("round") == 0 else None,
       **{key: last.get(key) for key in _EVALUATED},
+      **({_units.ESTIMATED: 1.0} if _units.is_estimated(last) else {}),
     },
     "params_digest": digests.get(run.verdicts.committed),
     "goodput": accounting.goodput,

@@ -74,6 +74,10 @@ _EVALUATIONS = {
   "heldout/loss": "the held-out loss; for the built-in model, in nats per byte",
   "heldout/bits_per_byte": "the same in bits",
   "heldout/loss_per_token": "the same in nats per token, like a training loss",
+  "heldout/bytes_estimated": (
+    "1 if `loss` and `bits_per_byte` are "
+    "[estimates](../how-to/own-data.md#choose-a-tokenizer); otherwise absent"
+  ),
   "heldout/accuracy": "with images: the share of exact answers",
   "heldout/load_entropy": "with experts: the entropy of their load",
 }

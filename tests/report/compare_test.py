@@ -39,3 +39,13 @@ def test_runs_with_equal_settings_get_no_warning():
     "b": run_of("quickstart:data_parallel", 1010),
   }
   assert len(compare.text(runs).splitlines()) == 3
+
+
+def test_a_loss_per_estimated_byte_is_marked(monkeypatch):
+  monkeypatch.setattr(compare, "_places", lambda run: {"rounds": [4]})
+  runs = {"a": run_of("quickstart"), "b": run_of("quickstart")}
+  runs["b"].evaluations[0]["bytes_estimated"] = 1.0
+  _, exact, estimated = compare.text(runs).splitlines()
+  assert exact.endswith("2.0000") and estimated.endswith("2.0000, estimated")
+  page = compare.page(runs)
+  assert "byte, estimated)" in page and "b: 2.0000, estimated" in page

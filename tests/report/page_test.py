@@ -164,6 +164,20 @@ def test_losses_per_token_and_per_byte_have_an_axis_each(tmp_path):
     assert "byte" in layout["yaxis2"]["title"]["text"]
 
 
+def test_a_loss_per_estimated_byte_is_marked_everywhere(tmp_path):
+  history = killed_run(tmp_path)
+  path = tmp_path / "eval.jsonl"
+  path.write_text(path.read_text().replace("}", ', "bytes_estimated": 1.0}'))
+  html, shown = page(history, tmp_path)
+  for name in ("chart-1", "chart-2"):
+    title = shown.figures[name]["layout"]["yaxis2"]["title"]["text"]
+    assert title.endswith("(nats/byte, estimated)")
+  assert "2.250 nats per byte, estimated." in html
+  assert "held-out loss, estimated (round 4)" in html
+  stored = json.loads((tmp_path / "summary.json").read_text())
+  assert stored["eval"]["bytes_estimated"] == 1
+
+
 def test_the_losses_of_another_program_have_no_units(tmp_path):
   _, shown = page(killed_run(tmp_path, program="mine:build"), tmp_path)
   layout = shown.figures["chart-1"]["layout"]

@@ -7,6 +7,7 @@ import numpy as np
 
 from ddiloco.lm._tokens import token_files
 from ddiloco.lm._tokens.block_index import BLOCK_TOKENS, BlockStream, Range
+from ddiloco.lm._tokens.text_size import RecordedText
 from ddiloco.lm.data import Batch
 
 _STEPS_AHEAD_MAX = 32
@@ -27,6 +28,7 @@ class StoredWindows:
   # of its row is padding. None: the stream is cut at multiples of `length`.
   ranges: np.ndarray | None = None
   targets: int = 0  # in all of these ranges, if they have been counted
+  recorded: RecordedText | None = None  # if the size of the text is known
 
   def __len__(self) -> int:
     """The number of windows."""
