@@ -34,11 +34,11 @@ def explain(message: str, url: str, *, is_conditional: bool) -> str:
       "Use the address that it redirects to, or another store if it redirects "
       "reads to a cache, as Hugging Face's buckets do"
     )
-  if not (other_url := _move_bucket_to_host(url)):
-    return ""
+  other_url = _move_bucket_to_host(url)
   if _PATH_STYLE.search(message):
-    return f"The server needs the bucket in its host name. Use '{other_url}'"
-  if status == "403":
+    form = other_url or "s3:///PREFIX?endpoint=https://BUCKET.HOST"
+    return f"The server needs the bucket in its host name. Use '{form}'"
+  if status == "403" and other_url:
     # Tigris documents the requirement, but no error code for it.
     return (
       "Check that the credentials are for this server. If it needs the bucket "

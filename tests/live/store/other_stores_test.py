@@ -86,6 +86,11 @@ def test_a_refusal_of_path_style_names_a_url_that_works(
   assert TensorStoreExchange(direct).get("k").value == b"v"
 
 
+def test_a_server_without_a_host_name_gets_the_general_form(proxy, url):
+  proxy.inject(proxies.error(400, "PathStyleRequestNotAllowed"))
+  assert "'s3:///PREFIX?endpoint=https://BUCKET.HOST'" in refusal_of(url)
+
+
 def test_a_profile_with_virtual_addressing_works(
   proxy, url, tmp_path, monkeypatch
 ):
