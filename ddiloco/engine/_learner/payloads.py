@@ -44,7 +44,8 @@ def move_to_host(payload: Payload) -> Payload:
     return payload
   for x in leaves:
     if isinstance(x, jax.Array):
-      x.copy_to_host_async()
+      for shard in x.addressable_shards:  # JAX would copy only one replica.
+        shard.data.copy_to_host_async()
   moved: Payload = jax.tree.map(_move_to_host, payload)
   return moved
 

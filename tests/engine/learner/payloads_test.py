@@ -1,8 +1,11 @@
 """A difference between replicas is merged once at most, and then it is gone."""
 
+import jax
 import numpy as np
 import pytest
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from ddiloco.engine._learner import payloads
 from tests.live.hosts import island_replicas as replicas
 from tests.live.island_test import printed_by
 
@@ -24,6 +27,21 @@ def assert_healed(found, kind, codec, device):
 @pytest.mark.ci_cases("program-f32-1", "bf16 loop-f32-1", "program-int4-1")
 def test_the_devices_of_one_process_agree_again(kind, codec, device):
   assert_healed(replicas.measure(kind, codec, device), kind, codec, device)
+
+
+def test_every_replica_is_fetched_before_any_is_read(monkeypatch):
+  devices = jax.devices()[:4]
+  where = NamedSharding(Mesh(devices, "x"), PartitionSpec())
+  payload = tuple((jax.device_put(np.ones(n), where),) for n in (2, 3))
+  calls = []
+  monkeypatch.setattr(
+    type(payload[0][0]),
+    "copy_to_host_async",
+    lambda x: calls.append((x.size, x.devices())),
+  )
+  monkeypatch.setattr(payloads, "_HostArray", lambda _: calls.append("read"))
+  payloads.move_to_host(payload)
+  assert calls == [(n, {x}) for n in (2, 3) for x in devices] + ["read"] * 2
 
 
 @pytest.mark.live
