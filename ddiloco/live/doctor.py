@@ -1,6 +1,7 @@
 """Whether this machine can take part in a run: one finding for each thing."""
 
 import email.utils
+import importlib.util
 import os
 import pathlib
 import shutil
@@ -27,6 +28,11 @@ _SERVERS = {
   "gs": "https://storage.googleapis.com",
   "s3": "https://s3.amazonaws.com",
 }
+_GPUS_WITHOUT_JAX = (
+  "JAX cannot use the GPUs here, which a PyTorch learner does not need. For "
+  "JAX learners only, pip install 'ddiloco[cuda]' in an environment without "
+  "PyTorch, whose CUDA libraries it may overwrite"
+)
 
 
 class Finding(NamedTuple):
@@ -65,12 +71,19 @@ def _machine(folder: pathlib.Path) -> Iterator[Finding]:
     is_tpu = devices.kind == accelerators.TPU
     if mismatch := libraries.describe_mismatch(is_tpu=is_tpu):
       text += f". {mismatch}"
-  yield Finding("devices", not devices.unusable, text)
+  is_well = not devices.unusable
+  if not is_well and devices.kind == accelerators.GPU and _has_pytorch():
+    is_well, text = True, _GPUS_WITHOUT_JAX
+  yield Finding("devices", is_well, text)
   free_bytes = shutil.disk_usage(folder).free
   text = f"{size(free_bytes)} free in {folder}"
   if free_bytes < _DISK_BYTES:
     text += ". Free some, or choose another --workdir"
   yield Finding("disk", free_bytes >= _DISK_BYTES, text)
+
+
+def _has_pytorch() -> bool:
+  return importlib.util.find_spec("torch") is not None
 
 
 def _store(exchange: SealedExchange, other: SealedExchange) -> Finding:

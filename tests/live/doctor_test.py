@@ -1,7 +1,10 @@
 """What launch.doctor finds, on machines and stores that are well or not."""
 
+import importlib.machinery
 import importlib.metadata
+import sys
 import time
+import types
 
 import pytest
 from msgspec.structs import replace
@@ -53,6 +56,7 @@ def test_a_key_that_is_not_the_runs_is_refused(tmp_path):
 def test_what_is_wrong_and_what_to_do(tmp_path, monkeypatch):
   vain = Found(unusable="2 GPUs need pip install '.[cuda]'; ")
   monkeypatch.setattr(accelerators, "find", lambda: vain)
+  monkeypatch.setattr(doctor, "_has_pytorch", lambda: False)
   monkeypatch.setattr(doctor, "_DISK_BYTES", 1 << 60)
   now = time.time()
   monkeypatch.setattr(doctor.time, "time", lambda: now + 3600)
@@ -62,6 +66,31 @@ def test_what_is_wrong_and_what_to_do(tmp_path, monkeypatch):
   assert "Free some" in findings["disk"].text
   assert "NoSuchBucket" in findings["store"].text
   assert "timedatectl" in findings["clock"].text
+
+
+@pytest.mark.parametrize(
+  "device, has_pytorch, is_well, says",
+  [
+    ("nvidia0", True, True, "For JAX learners only, pip install"),
+    ("nvidia0", False, False, "1 GPUs need pip install 'ddiloco[cuda]'"),
+    ("accel0", True, False, "pip install 'ddiloco[tpu]'"),
+  ],
+)
+def test_only_jax_learners_need_the_extra(
+  tmp_path, monkeypatch, device, has_pytorch, is_well, says
+):
+  (tmp_path / device).touch()
+  for name in "JAX_PLATFORMS", "CUDA_VISIBLE_DEVICES":
+    monkeypatch.delenv(name, raising=False)
+  monkeypatch.setattr(accelerators, "_is_usable", lambda kind: False)
+  found = accelerators.find(tmp_path)
+  monkeypatch.setattr(accelerators, "find", lambda: found)
+  torch = types.SimpleNamespace(
+    __spec__=importlib.machinery.ModuleSpec("torch", None)
+  )
+  monkeypatch.setitem(sys.modules, "torch", torch if has_pytorch else None)
+  finding = next(doctor._machine(tmp_path))
+  assert finding.well == is_well and says in finding.text
 
 
 @pytest.mark.parametrize(
