@@ -16,11 +16,12 @@ import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
 from ddiloco.algo import codecs, fragments
+from ddiloco.algo._kernels import cpu
 from ddiloco.algo._meshes import automatic
 from ddiloco.algo.fragments import Layout, Piece
 from ddiloco.config import ConfigError
 from ddiloco.engine._streaming import fragment_bytes, slicing, streams
-from ddiloco.engine._streaming.blocks import Assembly
+from ddiloco.engine._streaming.blocks import HOST_VALUES_MAX, Assembly
 from ddiloco.engine._streaming.programs import Program
 
 Index = tuple[slice, ...]
@@ -241,6 +242,10 @@ class DevicePieces:
 
   def copy(self, p: int, leaves: Sequence[jax.Array]) -> Leaves:
     """Copies of the pieces of fragment p."""
+    tensors = {i: leaves[i] for i in _tensors(self._pieces[p])}
+    if self._cut[p] and all(map(_is_cut_by_host, tensors.values())):
+      host = {i: np.asarray(x) for i, x in tensors.items()}
+      return put(fragments.take(self._pieces[p], host), self.shardings[p])
     pairs = zip(self._pieces[p], self.take(p, leaves), strict=True)
     return tuple(jnp.copy(x) if q.axis is None else x for q, x in pairs)
 
@@ -260,6 +265,11 @@ class DevicePieces:
       if self._ours[i] is not self._theirs[i]:
         value = jax.device_put(value, self._theirs[i])
       leaves[i] = value
+
+
+def _is_cut_by_host(tensor: jax.Array) -> bool:
+  """Whether NumPy can slice it instead of a program, without a transfer."""
+  return tensor.size <= HOST_VALUES_MAX and cpu.is_one_cpu(tensor.sharding)
 
 
 def _tensors(pieces: Sequence[Piece]) -> list[int]:

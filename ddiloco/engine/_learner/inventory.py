@@ -113,7 +113,9 @@ class Inventory:
     """The programs that send an update of fragment p and apply a commit."""
     sync, where = self._config.sync, self._pieces.shardings[p]
     pieces: Specs = self._pieces.specs(p)
-    programs: list[Program] = self._pieces.programs(p, self._leaves)
+    programs: list[Program] = []
+    if not self._is_in_place:  # Otherwise the loop's framework cuts tensors.
+      programs += self._pieces.programs(p, self._leaves)
     programs.append(self._make_encoder(p))
     programs += self._step_programs(p)
     if sync.blend:

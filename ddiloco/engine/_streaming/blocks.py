@@ -5,6 +5,7 @@ it may be called from any thread, and by each process of an island on its own.
 """
 
 import functools
+import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
 
@@ -31,6 +32,9 @@ from ddiloco.engine._streaming.programs import Program
 
 Block = tuple[jax.Array, Box]
 Fetch = Callable[[Sequence[Block]], list[np.ndarray]]
+# The host cuts and joins arrays of up to so many values. On a device, each
+# shape of a part needs a program, which compiles for longer than it runs.
+HOST_VALUES_MAX = 1 << 17
 
 
 class Slot(NamedTuple):
@@ -104,6 +108,7 @@ class Assembly:
     self.slots = slots
     self._on_host: dict[int, np.ndarray] = {}
     self._on_devices: dict[tuple[int, Any], jax.Array] = {}
+    self._small_shards: dict[tuple[int, Box], np.ndarray] = {}
 
   def write(self, slot: int, box: Box, values: np.ndarray) -> None:
     """Takes what this process needs of a box's values."""
@@ -127,6 +132,11 @@ class Assembly:
           self._on_host[i] = np.empty(slot.shape, slot.dtype)
         self._on_host[i][index_in(shard, overlap)] = values
         continue
+      if overlap != shard and math.prod(shape_of(shard)) <= HOST_VALUES_MAX:
+        if (i, shard) not in self._small_shards:
+          self._small_shards[i, shard] = np.zeros(shape_of(shard), slot.dtype)
+        self._small_shards[i, shard][index_in(shard, overlap)] = values
+        continue
       for device in _holders(slot.shape, slot.sharding)[shard]:
         if device.process_index != jax.process_index():
           continue
@@ -141,11 +151,15 @@ class Assembly:
     """Takes out what has been written of a shard so far."""
     if (i, device) in self._on_devices:
       return self._on_devices.pop((i, device))
+    if (values := self._small_shards.get((i, shard))) is not None:
+      return jax.device_put(values, device, may_alias=False)
     return jnp.zeros(shape_of(shard), self.slots[i].dtype, device=device)
 
   def arrays(self) -> list[Any]:
     """The finished arrays, in the order of their slots. Call it once."""
-    return [self._array(i, slot) for i, slot in enumerate(self.slots)]
+    arrays = [self._array(i, slot) for i, slot in enumerate(self.slots)]
+    self._small_shards.clear()
+    return arrays
 
   def _array(self, i: int, slot: Slot) -> Any:
     if slot.sharding is None:

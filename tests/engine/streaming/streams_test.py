@@ -53,7 +53,11 @@ def arrays():
   ]
 
 
-def test_sharded_arrays_go_there_and_back_in_small_blocks(monkeypatch):
+@pytest.mark.parametrize("host_values_max", [0, 100])
+def test_sharded_arrays_go_there_and_back_in_small_blocks(
+  monkeypatch, host_values_max
+):
+  monkeypatch.setattr(blocks_lib, "HOST_VALUES_MAX", host_values_max)
   monkeypatch.setattr(streams, "_WINDOW_BYTES_MIN", 72)
   values = arrays()
   chunks = list(streams.chunks(list(map(Source.of, values))))

@@ -9,9 +9,9 @@ import pytest
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 import ddiloco
+from ddiloco.algo import codecs, fragments
+from ddiloco.engine import placing
 from tests.live.processes import DEADLINE_S
-
-pytestmark = [pytest.mark.soak, pytest.mark.live]
 
 
 @pytest.fixture
@@ -27,6 +27,22 @@ def compiled():
   jax.monitoring.unregister_event_duration_listener(note)
 
 
+def test_the_host_cuts_and_joins_small_tensors(compiled):
+  rng = np.random.default_rng(0)
+  params = [rng.normal(size=(n, 13)).astype("f4") for n in (29, 31)]
+  layout = fragments.make_layout(params, 7)
+  leaves = jax.device_put(params)
+  pieces = placing.DevicePieces(layout, leaves)
+  copies = [pieces.copy(p, leaves) for p in range(7)]
+  again = placing.place_params(layout, leaves, map(codecs.to_bytes, copies))
+  assert compiled == [] and codecs.to_bytes(again) == codecs.to_bytes(params)
+  for p, copy in enumerate(copies):
+    assert codecs.to_bytes(copy) == codecs.to_bytes(pieces.take(p, leaves))
+  assert compiled, "the devices need programs for the same"
+
+
+@pytest.mark.soak
+@pytest.mark.live
 def test_no_program_is_compiled_twice_with_or_without_a_mesh(
   compiled, tmp_path
 ):
