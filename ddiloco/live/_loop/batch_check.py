@@ -7,17 +7,36 @@ from ddiloco.engine.ports import Exchange, ExchangeError
 from ddiloco.live.log import logger
 from ddiloco.report import _same_batches
 
+_FIRST_REPEAT_STEPS = 8
+
 
 class BatchCheck:
-  """Stores and compares the losses in a thread, so that no step waits."""
+  """Stores and compares the losses in a thread, so that no step waits.
+
+  A peer may be behind. So it compares again after 8, 16, 32, ... more steps,
+  which takes few requests however long the run is.
+  """
 
   def __init__(
     self, exchange: Exchange, learner: int, losses: list[float]
   ) -> None:
     self._exchange, self._learner, self._losses = exchange, learner, losses
     self._is_stored = self._has_warned = False
-    self._thread = threading.Thread(target=self._check, daemon=True)
-    self._thread.start()
+    self._steps, self._due_step = 0, _FIRST_REPEAT_STEPS
+    self._thread = self._start()
+
+  def _start(self) -> threading.Thread:
+    thread = threading.Thread(target=self._check, daemon=True)
+    thread.start()
+    return thread
+
+  def count_step(self) -> None:
+    """Compares again if that is due, and the last comparison has ended."""
+    self._steps += 1
+    is_due = self._steps >= self._due_step
+    if is_due and not (self._thread.is_alive() or self._has_warned):
+      self._due_step = 2 * self._steps
+      self._thread = self._start()
 
   def finish(self) -> None:
     """Checks once more, because peers may have started later."""

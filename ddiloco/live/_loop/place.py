@@ -32,13 +32,13 @@ from ddiloco.protocol.schedule import make_schedule
 from ddiloco.report.workdir import RESOLVED, read_config
 
 Settings = Mapping[str, Any]
-# Of a run that a loop starts: its end is the loops' affair.
+# The defaults of a run that a loop creates. It has no stop of its own.
 _DEFAULTS: Settings = {
   "program": config_lib.OWN_LOOP,
   "data": {"shards": 1000},
   "learners": {"count": 1},
 }
-# Of each loop: so are its data, its checkpoints, and where it goes on from.
+# A loop keeps its own checkpoints, so it writes none and asks no peer for one.
 OWN: Settings = {
   "live": {"checkpoint_every_steps": 0},
   "recovery": {"donors_max": 0},

@@ -261,7 +261,7 @@ class LeaderRole(Role):
     super().__init__(params, learner, hosts)
     self._setup, self._syncer_flags, self._reopen = setup, syncer, reopen
     self.config, self._cache = setup.config, setup.workdir / "cache"
-    self._role = LoopRunner(
+    self._runner = LoopRunner(
       setup, hosts.raise_failure if hosts else lambda: None
     )
     self._found = found
@@ -279,7 +279,7 @@ class LeaderRole(Role):
 
   def start(self) -> None:
     """See `Role`."""
-    with self._role.narrator.report("joining", "reading your parameters"):
+    with self._runner.narrator.report("joining", "reading your parameters"):
       self._join()
 
   def _join(self) -> None:
@@ -287,7 +287,7 @@ class LeaderRole(Role):
     tensors = self._prepare()
     self._reach_run()
     if self.learner is None:
-      claimed = self._role.claim()
+      claimed = self._runner.claim()
       self.learner = claimed.learner
     setup.config = place.changed(setup.config, place.OWN)
     self.config = setup.config
@@ -298,7 +298,7 @@ class LeaderRole(Role):
       compute = LedCompute(self._compute, self.learner, self.hosts)
     setup.compute = cast(JaxCompute, compute)
     is_new = self._found is not None and self._found.is_new
-    self._role.begin(self.learner, claimed, is_new)
+    self._runner.begin(self.learner, claimed, is_new)
     self._start_checks(self.learner)
     self._recorded = self._read_ties()
     first, _ = workdir_lib.read_start(setup.exchange)
@@ -325,8 +325,8 @@ class LeaderRole(Role):
     if found is not None and not is_new:  # before a standby finds the run over
       place.request_changes(setup.exchange, setup.config, found.settings)
     if flags is not None:
-      self._role.keep_syncer(flags)
-    self._role.await_run()
+      self._runner.keep_syncer(flags)
+    self._runner.await_run()
     if found is None or not is_new:
       return
     proposed, stored = setup.config, workdir_lib.launched_config(setup.exchange)
@@ -335,7 +335,7 @@ class LeaderRole(Role):
     )
     place.request_changes(setup.exchange, setup.config, found.settings)
     if flags is not None and not _is_alike(proposed, setup.config):
-      self._role.keep_syncer(flags)
+      self._runner.keep_syncer(flags)
 
   def _prepare(self) -> Tensors:
     """Checks the parameters, and leaves what a syncer needs of them."""
@@ -405,9 +405,9 @@ class LeaderRole(Role):
     return ties.read(self._setup.exchange, shapes)
 
   def _end_turn(self) -> None:
-    self.over = self._role.over
-    self.round, self.tokens = self._role.position
-    self.interval_steps = self._role.interval_steps
+    self.over = self._runner.over
+    self.round, self.tokens = self._runner.position
+    self.interval_steps = self._runner.interval_steps
     position = self.over, self.round, self.tokens
     self._send(
       messages.ResumeLoop(*position, self.replaced, self.interval_steps)
@@ -420,12 +420,14 @@ class LeaderRole(Role):
     self._send(messages.StepTaken())
     self._hand_in(leaves, tokens, metrics)
     self._write_check.begin_turn(leaves)
-    self._role.step()
+    self._runner.step()
     self.leaves = self._compute.leaves
     self._end_turn()
     self._record_ties()
     self._write_check.end_turn(self.leaves, self.round)
     self._buffer_check.count_step()
+    if self._batch_check is not None:
+      self._batch_check.count_step()
 
   def check_batches(self, losses: list[float]) -> None:
     """See `Role`."""
@@ -442,22 +444,22 @@ class LeaderRole(Role):
 
   def leave(self, reason: str) -> None:
     """See `Role`."""
-    with self._role.narrator.report("leaving", "waiting for its other hosts"):
+    with self._runner.narrator.report("leaving", "waiting for its other hosts"):
       self._leave(reason)
 
   def _leave(self, reason: str) -> None:
     self._send(messages.Leave())
     self._replies()
-    self._role.leave(reason)
-    self.over = self._role.over
-    self._role.await_merges()
-    self.over = self._role.over  # A last update may have failed.
+    self._runner.leave(reason)
+    self.over = self._runner.over
+    self._runner.await_merges()
+    self.over = self._runner.over  # A last update may have failed.
     self.leaves = self._compute.leaves
     self._let_go()
     self._send(messages.Left(self.over))
     self._compare_ties()
     self._record_ties()
-    self._role.narrator.phase = _DOWNLOADING
+    self._runner.narrator.phase = _DOWNLOADING
     self._take_newest()
     self._part()
     if self._batch_check is not None:
@@ -469,21 +471,21 @@ class LeaderRole(Role):
 
   def abort(self, reason: str) -> None:
     """See `Role`."""
-    self._role.abort(reason, patient=self.hosts is None)
-    self.over = self._role.over or reason
+    self._runner.abort(reason, patient=self.hosts is None)
+    self.over = self._runner.over or reason
     self._let_go()
     if self._found is not None and self._found.is_new and self._found.settings:
       first_settings.withdraw(self._setup.exchange)
     self._close_exchange()
 
   def _let_go(self) -> None:
-    self._role.close()
+    self._runner.close()
     if hasattr(self, "_compute"):
       self._setup.compute = self._compute
       self._compute.close()
 
   def _write_report(self) -> None:
-    self._role.narrator.phase = "writing the report"
+    self._runner.narrator.phase = "writing the report"
     running.write_report(self._setup)
 
   def _close_exchange(self) -> None:
@@ -516,9 +518,9 @@ class LeaderRole(Role):
   def await_end(self, timeout_s: float | None) -> None:
     """See `Role`."""
     with self._opened():
-      with contextlib.closing(self._role):
-        self._role.await_end(timeout_s, self._syncer_flags)
-      with self._role.narrator.report("leaving", _DOWNLOADING):
+      with contextlib.closing(self._runner):
+        self._runner.await_end(timeout_s, self._syncer_flags)
+      with self._runner.narrator.report("leaving", _DOWNLOADING):
         self._take_newest()
         self._write_report()
 

@@ -68,7 +68,7 @@ class LoopRunner:
     live = setup.config.live
     silence_s = max(live.dead_after_s, live.lease_s)
     self._leases = ending.LeaseMonitor(setup.exchange, silence_s)
-    self._role: LearnerLife | None = None
+    self._life: LearnerLife | None = None
     self._driver: Driver | None = None
     self._telemetry: LearnerTelemetry | None = None
     self._turns: queue.SimpleQueue[Work | _Outcome] = queue.SimpleQueue()
@@ -147,7 +147,7 @@ class LoopRunner:
     )
     place = setup.place(machine)
     self._trimmer = HeapTrimmer(place.model_bytes)
-    self._role = LearnerLife(
+    self._life = LearnerLife(
       place,
       learner,
       claimed=claimed,
@@ -162,16 +162,16 @@ class LoopRunner:
     )
     threading.Thread(
       target=jax_settings.Threads().wrap(self._live),
-      args=[self._driver, self._role],
+      args=[self._driver, self._life],
       daemon=True,
     ).start()
     self._await_turn()
     if self._syncer is not None and not self.over:
       ending.announce_syncer(setup.exchange, learner, self._state.incarnation)
 
-  def _live(self, driver: Driver, role: LearnerLife) -> None:
+  def _live(self, driver: Driver, life: LearnerLife) -> None:
     try:
-      end = _Outcome(driver.run(role).stopping)
+      end = _Outcome(driver.run(life).stopping)
     except BaseException as error:  # The loop raises it again.
       end = _Outcome(f"{type(error).__name__}: {error}", error)
     self._turns.put(end)
@@ -180,8 +180,8 @@ class LoopRunner:
 
   @property
   def _actor(self) -> Actor:
-    assert self._role is not None and self._role.actor is not None
-    return self._role.actor
+    assert self._life is not None and self._life.actor is not None
+    return self._life.actor
 
   @property
   def _state(self) -> LearnerState:
@@ -204,8 +204,8 @@ class LoopRunner:
     self._check_all()
     self._driver.run_here(self._step)
     self._await_turn()
-    assert self._role is not None
-    self._share_log.update(self._state, self._actor.rules, self._role.advice)
+    assert self._life is not None
+    self._share_log.update(self._state, self._actor.rules, self._life.advice)
     self._trimmer.trim_if_due(self._state.seen, self.interval_steps)
 
   def _await_turn(self) -> None:
@@ -238,7 +238,7 @@ class LoopRunner:
     self._check()
     if self._syncer is None or not self._syncer.error:
       return
-    is_new = self._role is None or self._role.actor is None
+    is_new = self._life is None or self._life.actor is None
     no_run = is_new and not workdir_lib.has_run(self._setup.exchange)
     if no_run or self._leases.are_silent():
       self._raise_for_syncer()
@@ -304,8 +304,8 @@ class LoopRunner:
 
   def _explain_unmerged(self, view: View) -> None:
     """Sets `over` to the cause if one of the learner's own updates fails."""
-    assert self._role is not None
-    job = self._role.report_failure(view.round, view.leases.values())
+    assert self._life is not None
+    job = self._life.report_failure(view.round, view.leases.values())
     exchange, interrupt = self._setup.exchange, self._setup.interrupt
     if why := run_job(job, lambda call: call.on(exchange), interrupt):
       self.over = why
@@ -400,9 +400,9 @@ class LoopRunner:
       self._syncer.close()
     if self._telemetry is not None:
       self._telemetry.close()
-    if self._role is not None:
-      self._role.close()
-    self._role = self._driver = self._step = None
+    if self._life is not None:
+      self._life.close()
+    self._life = self._driver = self._step = None
     self._syncer = self._telemetry = None
 
 

@@ -11,17 +11,20 @@ import pytest
 import ddiloco
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._loop import dispatching
+from ddiloco.live._loop.batch_check import BatchCheck
 from ddiloco.live.watch import Watch
+from ddiloco.report import _same_batches
 from ddiloco.report._same_batches import STEPS
 from tests.live.own_loop import SETTINGS
+from tests.live.processes import DEADLINE_S
 
 WARNING = "learners 0 and 2 seem to read the same batches"
 
 
-def train(island, seed):
+def train(island, seed, steps=STEPS + 1):
   """Fits a linear model to noisy targets."""
   rng, w = np.random.default_rng(seed), island.params["w"]
-  for _ in range(STEPS + 1):
+  for _ in range(steps):
     time.sleep(0.005)
     x = rng.normal(size=(16, 8)).astype("f")
     error = x @ w - x - rng.normal(size=x.shape).astype("f")
@@ -46,6 +49,10 @@ def test_the_log_the_status_and_the_report_name_them(tmp_path, caplog):
     with join(2) as late:
       train(late, seed=0)
     assert caplog.text.count(WARNING) == 1
+    deadline_s = time.monotonic() + DEADLINE_S
+    while caplog.text.count(WARNING) == 1:  # It need not leave to be told.
+      assert time.monotonic() < deadline_s
+      train(first, seed=0, steps=1)
   assert caplog.text.count(WARNING) == 2, "once for each of the two"
   url = workdir_lib.exchange_url(tmp_path, "")
   with contextlib.closing(workdir_lib.open_exchange(url)) as exchange:
@@ -56,6 +63,30 @@ def test_the_log_the_status_and_the_report_name_them(tmp_path, caplog):
   summary = json.loads((tmp_path / "summary.json").read_text())
   assert sum(WARNING in x for x in summary["warnings"]) == 1
   assert WARNING in (tmp_path / "report.html").read_text()
+
+
+def test_the_learner_that_is_ahead_warns_soon_too(
+  tmp_path, caplog, monkeypatch
+):
+  def step(check, steps):
+    check._thread.join()
+    for _ in range(steps):
+      check.count_step()
+      check._thread.join()
+
+  losses, other = np.random.default_rng(0).normal(size=(2, STEPS)).tolist()
+  with contextlib.closing(workdir_lib.open_exchange(str(tmp_path))) as exchange:
+    step(first := BatchCheck(exchange, 0, losses), 20)
+    step(BatchCheck(exchange, 2, losses), 0)
+    assert caplog.text.count(WARNING) == 1
+    step(first, 20)
+    assert caplog.text.count(WARNING) == 2
+    step(first, 100)
+    first.finish()
+    listings = []
+    monkeypatch.setattr(_same_batches, "find", listings.append)
+    step(BatchCheck(exchange, 1, other), 10_000)
+  assert caplog.text.count(WARNING) == 2 and len(listings) == 12
 
 
 def test_the_first_losses_do_not_depend_on_when_they_are_ready(monkeypatch):
