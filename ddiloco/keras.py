@@ -27,6 +27,9 @@ class Callback(keras.callbacks.Callback):
   counts as one token. When the run or the last epoch ends, it waits for the
   other learners and puts the merged parameters into the model. If another
   callback stops `fit`, it leaves without waiting.
+
+  It reads each step's loss, so on either backend the device idles while the
+  step is handed in.
   """
 
   def __init__(self, place: str | pathlib.Path, **options: Any) -> None:

@@ -27,6 +27,7 @@ from ddiloco.live._loop import place as place_lib
 from ddiloco.live._loop.dispatching import DispatchLimiter, metrics_of
 from ddiloco.live._loop.hosts import Hosts
 from ddiloco.live._loop.in_place import InPlaceModel
+from ddiloco.live._loop.pause_log import PauseLog
 from ddiloco.live._loop.roles import FollowerRole, LeaderRole, Role
 from ddiloco.live.log import logger
 from ddiloco.live.setup import Setup
@@ -83,6 +84,7 @@ def join(
   place_lib.new_config(settings)
   hosts = None
   if (model := frameworks.find_model(params, collective)) is not None:
+    frameworks.allow_forked_workers()
     params = model.list_leaves(params)
     if model.group is not None and not model.group.leads:
       return Island(None, params, learner, None, _model=model).start()
@@ -150,7 +152,8 @@ class Island:
       self._role.withheld = _model.hash_frozen() if _model else {}
       of_model = _model.hash_buffers if _model else dict
       self._role.hash_buffers = _hash or of_model
-    self._pace = DispatchLimiter(hosts.wait if hosts else jax.block_until_ready)
+    wait = hosts.wait if hosts else jax.block_until_ready
+    self._pace, self._pauses = DispatchLimiter(wait), PauseLog(wait)
     self._thread_id: int | None = None  # of the loop, once it has started
     self._entered = self._closed = self._failed = False
     self._late_steps = 0  # after the run's stop
@@ -266,7 +269,10 @@ class Island:
   def step(self, params: Any, tokens: int, loss: Any = None) -> Any:
     """Hands in an inner step; returns the parameters for the next one.
 
-    It waits for the previous step, but not for this one, a peer or the syncer.
+    With JAX's arrays it waits for the previous step, and works while this one
+    runs. With PyTorch's tensors it waits for this step, and the device idles
+    until it returns. It waits for no peer and no syncer.
+
     After the run's stop it returns the parameters as they are. The eleventh
     such call ends the `with` block, for loops that never test `over`.
 
@@ -276,11 +282,13 @@ class Island:
       loss: for the report and the guard: a number, an array of numbers to
         average, or a dict of these with the key "loss". Add "learning_rate"
         and "grad_norm" to it, so that a raised rate can be told from a fault.
+        With gradient accumulation, pass the mean over the microbatches.
     """
     if self._model is None:
       return self._step(params, tokens, loss)
-    loss = self._model.finish_step(loss)
     leaves = self._model.list_leaves(params)
+    loss = self._model.finish_step(loss)
+    self._pauses.begin()
     if self._model.undo_restore():
       loss = None
       logger.warning(
@@ -319,12 +327,17 @@ class Island:
     # A notebook's cell that is interrupted here can be run again.
     with self._working(harmless=(KeyboardInterrupt,)):
       means = self._pace.step(role.leaves, leaves, metrics)
+    is_timed = self._setup is not None  # Only the first process logs.
+    if is_timed and self._model is None:
+      self._pauses.begin(self._pace.marker)
     with self._working():
       role.step(leaves, int(tokens), means)
       if losses := self._pace.take_first_losses():
         role.check_batches(losses)
     if role.leaves is not leaves:
       params = role.tree.build(role.leaves)
+    if is_timed and not role.over:
+      self._pauses.end(role.learner, role.round, role.interval_steps)
     if role.over and not self._entered:
       self.close()
     return params
@@ -394,6 +407,7 @@ class Island:
       return
     if self._model is not None:
       self._model.stop_watching()
+    self._pauses.close()
     reason = LEFT
     if any(_is_deleted(role.leaves[name]) for name in role.tree.shapes):
       reason = "its loop has left within a step"
@@ -450,6 +464,7 @@ class Island:
 
   def _abort(self, error: BaseException, reason: str) -> None:
     self._closed = self._failed = True
+    self._pauses.close()
     _unclosed.pop(self, None)
     if self._role.hosts is not None:
       self._role.hosts.fail(error)

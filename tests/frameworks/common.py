@@ -55,8 +55,9 @@ def pause(*_, **__):
 
 def run_example(words, tokens=0, **names):
   """Runs the manual's example with these words, as a run of so many tokens."""
-  page = (processes.ROOT / "docs/how-to/own-loop.md").read_text()
-  examples = re.findall("```python\n(.*?)```", page, re.DOTALL)
+  pages = "docs/how-to/own-loop.md", "docs/reference/join.md"
+  text = "".join((processes.ROOT / page).read_text() for page in pages)
+  examples = re.findall("```python\n(.*?)```", text, re.DOTALL)
   (code,) = [x for x in examples if words in x]
   exec(code.replace("10**9}", f"{tokens}}}, **{SETTINGS}"), names)
   return names

@@ -1,6 +1,7 @@
 """What `join` and `load_params` do with a PyTorch module, or refuse."""
 
 import time
+import types
 
 import numpy as np
 import pytest
@@ -121,6 +122,24 @@ def test_replaced_and_newly_tied_parameters_are_noticed(as_dict):
   assert list_leaves()["a"].tensor is module["a"]
   module["b"].data = module["a"].data
   assert list_leaves().keys() == {"a"}
+
+
+def test_a_step_is_awaited_on_the_parameters_own_devices(monkeypatch):
+  from ddiloco.live._loop import pytorch
+
+  tensors = {name: torch.zeros(2) for name in "abcd"}
+  model, awaited = pytorch.TorchModel(tensors), []
+  devices = map(torch.device, ("cuda:1", "cpu", "cuda:3", "cuda:1"))
+  leaves = model.list_leaves(tensors).values()
+  for leaf, device in zip(leaves, devices, strict=True):
+    leaf.tensor = types.SimpleNamespace(device=device)
+
+  def get_stream(device):
+    return types.SimpleNamespace(synchronize=lambda: awaited.append(device))
+
+  monkeypatch.setattr(torch.cuda, "current_stream", get_stream)
+  assert model.finish_step(torch.tensor([1.0, 2.0])) == 1.5
+  assert sorted(map(str, awaited)) == ["cuda:1", "cuda:3"]
 
 
 @pytest.fixture(name="group")

@@ -152,6 +152,26 @@ def test_only_constant_buffers_are_compared(tmp_path, caplog):
   assert "than the run: '1/fixed'. " in caplog.text
 
 
+def test_the_manuals_loop_saves_the_runs_model(tmp_path):
+  def train_step(model, x):
+    common.pause()
+    optimizer.zero_grad()
+    (loss := compute_loss(model, x)).backward()
+    optimizer.step()
+    return loss
+
+  model, file, run = make_model(), tmp_path / "model.pt", tmp_path / "run"
+  optimizer = torch.optim.Adam(model.parameters(), 1e-2)
+  data = (torch.randn(32, 8) for _ in range(10**6))
+  names = {"torch": torch, "ddiloco": ddiloco, "place": run, "learner": 0}
+  names |= {"model": model, "data": data, "train_step": train_step}
+  run_example("torch.save", 10_000, file=file, **names)
+  (saved := make_model()).load_state_dict(torch.load(file))
+  merged = ddiloco.load_params(run, like=make_model())
+  assert flatten(saved).equal(flatten(merged))
+  assert not flatten(saved).equal(flatten(make_model()))
+
+
 def test_statistics_are_named_and_the_manuals_way_keeps_them(tmp_path, caplog):
   def make(seed):
     model = make_model(seed, nn.BatchNorm1d)
@@ -166,7 +186,7 @@ def test_statistics_are_named_and_the_manuals_way_keeps_them(tmp_path, caplog):
   with ddiloco.join(tmp_path, model, **SETTINGS) as island:
     for _ in range(150):
       step(island, model, optimizer)
-  run_example("torch.save", torch=torch, island=island, model=model, file=file)
+  torch.save(island.final_params().state_dict(), file)
   loaded = ddiloco.load_params(tmp_path, like=make(0).requires_grad_(False))
   assert (
     flatten(loaded).equal(flatten(model)) and measure_accuracy(loaded) < 0.7
@@ -226,14 +246,19 @@ def test_compiling_skipped_steps_and_accelerate_are_healthy(tmp_path, caplog):
   assert scaler.get_scale() < 1 and list_warnings(caplog) == []
 
 
-@pytest.mark.filterwarnings("ignore:.*fork")
 def test_forked_workers_are_healthy(tmp_path, caplog):
   model = make_model()
   optimizer = torch.optim.Adam(model.parameters(), 1e-2)
   workers = {"num_workers": 1, "multiprocessing_context": "fork"}
-  with ddiloco.join(tmp_path, model, **SETTINGS) as island:
-    for _ in torch.utils.data.DataLoader(range(60), **workers):
-      step(island, model, optimizer)
+  with warnings.catch_warnings(record=True) as caught:
+    warnings.resetwarnings()  # A script has no filter that matches.
+    with ddiloco.join(tmp_path, model, **SETTINGS) as island:
+      for _ in torch.utils.data.DataLoader(range(60), **workers):
+        step(island, model, optimizer)
+      assert not [x for x in caught if "JAX" in str(x.message)]
+      warnings.simplefilter("always")
+      list(torch.utils.data.DataLoader(range(1), **workers))
+      assert [x for x in caught if "JAX is multithreaded" in str(x.message)]
   assert island.round > 0 and list_warnings(caplog) == []
 
 

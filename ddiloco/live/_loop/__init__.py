@@ -5,11 +5,12 @@ a tensor. They are those of the first loop that joins. A workdir keeps the
 frozen values of its first loop for `load_params`, and later loops do not
 replace them.
 
-For a learner's first five steps, `Island.step` waits for the step that is
-handed in, and afterwards only for the one before. A loss that is not ready when
-its step is handed in is recorded one step late. After four intervals, the
-learner logs the real H and the share of its work that is merged. It logs them
-again when H has halved or doubled, and warns if the share stays below 80%.
+`Island.step` waits for the step that is handed in. With JAX's arrays, it does
+so only five times, and afterwards waits for the one before. A loss that is not
+ready when its step is handed in is recorded one step late. After four
+intervals, the learner logs the real H and the share of its work that is merged.
+It logs them again when H has halved or doubled, and warns if the share stays
+below 80%.
 
 Leaves stay in the user's form. Only a fragment's pieces are converted, when it
 is sent or replaced. Converting the whole model would cost a float32 copy in
@@ -35,8 +36,9 @@ whether the run still needs the syncer of a loop that leaves.
 checkpoint that is loaded after the join. `callbacks` and `step_meter` serve the
 adapters for Keras and transformers.
 
-`narrator` reports what a slow join or leave is doing, and `host_memory` warns
-of a host that is too small. `uplink` limits what a new run's syncer writes.
+`narrator` reports what a slow join or leave is doing, and `pause_log` the time
+that `Island.step` takes from training. `host_memory` warns of a host that is
+too small. `uplink` limits what a new run's syncer writes.
 
 It also owns the public modules `join` and `own_loop`.
 

@@ -48,7 +48,7 @@ class DispatchLimiter:
   def __init__(self, wait: Callable[[jax.Array], Any]) -> None:
     """Takes the function that waits for an array."""
     self._wait, self._steps = wait, 0
-    self._marker: jax.Array | None = None
+    self.marker: jax.Array | None = None  # is ready when the newest step is
     self._metrics: dict[str, Leaf] = {}
     self._first_losses: list[float] | None = []  # None: they have been taken
 
@@ -59,7 +59,7 @@ class DispatchLimiter:
     marker = _marker(before, after)
     self._steps += 1
     is_early = self._steps <= _WAITED_STEPS
-    if (awaited := marker if is_early else self._marker) is not None:
+    if (awaited := marker if is_early else self.marker) is not None:
       self._wait(awaited)
     newest = self._metrics | {
       name: value
@@ -70,7 +70,7 @@ class DispatchLimiter:
     if self._first_losses is not None and "loss" in self._metrics:
       if (loss := self._mean(self._metrics["loss"])) is not None:
         self._first_losses.append(loss)
-    self._marker, self._metrics = marker, metrics
+    self.marker, self._metrics = marker, metrics
     return {name: x for name, x in means.items() if x is not None}
 
   def take_first_losses(self) -> list[float] | None:

@@ -1,6 +1,7 @@
 """Recognizes PyTorch's parameters, without importing it for other users."""
 
 import sys
+import warnings
 
 import jax
 
@@ -20,3 +21,18 @@ def find_model(params: object, collective: bool | None) -> InPlaceModel | None:
   if not jax.config.values["jax_platforms"]:
     jax.config.update("jax_platforms", "cpu")
   return pytorch.TorchModel(params, collective)
+
+
+def allow_forked_workers() -> None:
+  """Hides JAX's warning about a fork, for the workers of a `DataLoader`.
+
+  A PyTorch script has JAX only because of the learner, which its workers never
+  call. The script's own filters come first.
+  """
+  warnings.filterwarnings(
+    "ignore",
+    r"os\.fork\(\) was called\. .* JAX is multithreaded",
+    RuntimeWarning,
+    r"multiprocessing\.popen_fork",
+    append=True,
+  )

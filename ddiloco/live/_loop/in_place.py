@@ -125,4 +125,4 @@ class InPlaceModel(Protocol):
     """Forgets those weights."""
 
   def finish_step(self, loss: object) -> object:
-    """Makes a step's results readable; returns its loss as plain numbers."""
+    """Waits for the listed leaves; returns the loss as plain numbers."""

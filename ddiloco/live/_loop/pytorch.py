@@ -309,9 +309,10 @@ class TorchModel:
     self._restore_check = None
 
   def finish_step(self, loss: object) -> object:
-    """See `Model`."""
-    if torch.cuda.is_initialized():  # The learner's thread has another stream.
-      torch.cuda.current_stream().synchronize()
+    """See `Model`. The learner's thread has streams of its own."""
+    for device in {leaf.tensor.device for leaf in self._leaves.values()}:
+      if device.type == "cuda":
+        torch.cuda.current_stream(device).synchronize()
     return jax.tree.map(_average, loss)
 
 
