@@ -26,6 +26,7 @@ from ddiloco.engine.ports import run_calls
 from ddiloco.engine.sealing import RunKey, SealedExchange
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._loop import first_settings, uplink
+from ddiloco.live._store import notices as store_notices
 from ddiloco.live._stored_run import consent
 from ddiloco.live.log import logger
 from ddiloco.protocol.schedule import make_schedule
@@ -154,17 +155,19 @@ def find(
     workdir_lib._refuse_remote(str(path), what)  # noqa: SLF001
   key = None if run_key_file is None else workdir_lib.read_key(run_key_file)
   folder = pathlib.Path(workdir or place).absolute()
-  url = place
-  if not is_url:
+  if is_url:
+    url = _find_url(place, workdir)
+  else:
     home = _directory_of_run(place, folder)
     home.mkdir(parents=True, exist_ok=True)
     url = workdir_lib.exchange_url(home, "")
   exchange = RunLocation(config, folder, url, key).open()
+  store_notices.report_server(url, announce)
   started = workdir_lib.has_run(exchange)
   workdir_lib.check_exchange(exchange, config.live)
   if is_url or home != folder:
     stored = workdir_lib.read_start(exchange)[1] if started else None
-    folder = workdir_of(url, workdir, stored)
+    folder = workdir_of(place if is_url else url, workdir, stored)
   if started:
     config = workdir_lib.config_of_run(folder, exchange)
     own = folder if is_url or workdir else None  # Others write to the place.
@@ -244,20 +247,38 @@ def _directory_of_run(place: str, workdir: pathlib.Path) -> pathlib.Path:
   return home
 
 
-def workdir_of(
-  url: str, given: str | pathlib.Path | None, stored: Config | None
-) -> pathlib.Path:
-  """Claims a workdir that no other URL has; `stored` is the run's config."""
+def _find_url(place: str, given: str | pathlib.Path | None) -> str:
+  """The exchange's URL. The run of an earlier release keeps its server."""
+  digest, *folders = _name_workdirs(place, given)
+  for folder in folders:
+    owner = folder / _OWNER
+    if owner.read_text() == digest if owner.exists() else given:
+      return workdir_lib.exchange_url(folder, place)
+  return place
+
+
+def _name_workdirs(
+  url: str, given: str | pathlib.Path | None
+) -> tuple[str, pathlib.Path, pathlib.Path]:
+  """A URL's digest, its workdir, and the one for when another URL has that."""
   parts = urllib.parse.urlsplit(url)
   parts = parts._replace(path=parts.path.rstrip("/"))
   digest = hashlib.sha256(parts.geturl().encode()).hexdigest()
   name = parts.path.rpartition("/")[2].lstrip(".") or parts.netloc or "run"
   first = pathlib.Path(given or f"runs/{name}").absolute()
+  second = (first if given else first.parent) / f"{name}-{digest[:12]}"
+  return digest, first, second
+
+
+def workdir_of(
+  url: str, given: str | pathlib.Path | None, stored: Config | None
+) -> pathlib.Path:
+  """Claims a workdir that no other URL has; `stored` is the run's config."""
+  digest, first, folder = _name_workdirs(url, given)
   # A workdir that the user names may well be that of the run's launcher.
   is_free = (first / _OWNER).exists() or given or _may_be_of(first, stored)
   if is_free and _claim(first, digest):
     return first
-  folder = (first if given else first.parent) / f"{name}-{digest[:12]}"
   if given:
     logger.warning(
       "the workdir %s belongs to another URL, so %s is used", first, folder
