@@ -15,11 +15,12 @@ COPY ddiloco ddiloco
 COPY launch launch
 COPY experiments experiments
 
-# The versions are those of requirements.lock.
+# It has every extra that a config can need, at the versions of the lock.
 # hadolint ignore=DL3013
-RUN case "$ACCELERATOR" in \
-      tpu | cuda) extras="gcs,safetensors,$ACCELERATOR" ;; \
-      cpu) extras=gcs,safetensors ;; \
+RUN extras=gcs,parquet,safetensors,vqa,wandb \
+    && case "$ACCELERATOR" in \
+      tpu | cuda) extras="$extras,$ACCELERATOR" ;; \
+      cpu) ;; \
       *) echo "ACCELERATOR must be tpu, cuda or cpu." >&2; exit 2 ;; \
     esac \
     && python -m pip install --no-cache-dir --constraint requirements.lock \

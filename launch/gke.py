@@ -12,7 +12,9 @@ first island's cluster. --dry_run only prints the commands.
 This has never run on a cluster: see docs/how-to/clusters.md.
 """
 
+import dataclasses
 import os
+import pathlib
 import shlex
 import shutil
 import subprocess
@@ -20,7 +22,15 @@ import subprocess
 from absl import flags
 
 from ddiloco import _config_flag
-from ddiloco._cloud import bundle, fit, gcloud, placement, sizing
+from ddiloco._cloud import (
+  bundle,
+  environment,
+  fit,
+  gcloud,
+  placement,
+  requirements,
+  sizing,
+)
 from ddiloco._cloud import jobs as jobs_lib
 from ddiloco._resolver import notices
 from ddiloco.config import Config, ConfigError
@@ -63,8 +73,8 @@ _SERVICE_ACCOUNT = flags.DEFINE_string(
 _KEY_READERS = flags.DEFINE_list(
   "key_readers",
   [],
-  "With --run_key_file: the pods' IAM identities, as serviceAccount:EMAIL. "
-  "They may read the key from Secret Manager.",
+  "The pods' IAM identities, as serviceAccount:EMAIL. They may read the run "
+  "key and W&B's key from Secret Manager.",
 )
 _GRACE_S = flags.DEFINE_integer(
   "grace_s",
@@ -96,6 +106,9 @@ def main() -> None:
   jobs = commands(slices)
   note = _checkpoint_note() + _recipe_note() + _memory_note(slices)
   note += jobs_lib.describe_node_pools(jobs, [x.hosts for x in slices])
+  config = common.any_config()
+  env = _collect_environment(config)
+  note += "".join(f"# warning: {x}\n" for x in _list_warnings(config, env))
   if DRY_RUN.value:
     print(note + "\n\n".join(map(_shown, jobs)))
     return
@@ -105,11 +118,10 @@ def main() -> None:
       "(docs.cloud.google.com/cluster-toolkit), or see --dry_run."
     )
   print(note, end="", flush=True)
-  if secret := _secret():
+  for secret, key in _list_keys(env).items():
     gcloud.require()
     _, project, _, name = secret.split("/")
-    key_file = common.RUN_KEY_FILE.value
-    gcloud.Gcloud(project).store_secret(name, key_file, _KEY_READERS.value)
+    gcloud.Gcloud(project).store_secret(name, key, _KEY_READERS.value)
   for i, job in enumerate(jobs):
     if subprocess.call(job):
       names = ", ".join(x[3].removeprefix("--name=") for x in jobs[:i])
@@ -147,10 +159,11 @@ def commands(slices: list[chips.Slice]) -> list[list[str]]:
   ]
   place = [*places[0], f"--compute-type={evaluator_type}"]
   jobs.append(run.submit("evaluator", place, ["evaluate", "--follow"]))
+  variables = _collect_environment(config).learners
   for i, slice_ in enumerate(slices):
     role = ["learner", f"--learner={i}"]
     role += ["--process=auto"] * (slice_.hosts > 1)
-    env = placement.select_env(placement.parse_env(_ENV.value), slice_)
+    env = placement.select_env(variables, slice_)
     cache = placement.choose_cache(checkpoints, i, has_key=bool(run.secret))
     place = places[i] + machines[i]
     jobs.append(run.submit(f"learner-{i}", place, role, env, cache))
@@ -171,14 +184,16 @@ def _jobs(config: Config, per_island: dict[str, object]) -> jobs_lib.Jobs:
   values = {f"learners.{key}": value for key, value in per_island.items()}
   values["live.checkpoints"] = config.live.checkpoints
   given = _config_flag.replace_overrides(given, values)
-  account = _SERVICE_ACCOUNT.value
+  account, env = _SERVICE_ACCOUNT.value, _collect_environment(config)
   return jobs_lib.Jobs(
     exchange=common.EXCHANGE.value,
     image=IMAGE.value or "IMAGE",
     workdir=common.WORKDIR.value or "workdir",
     config_flags=given if has_config else (),
     resolved_config=b"" if has_config else bundle.resolved(config),
-    secret=_secret(),
+    secret=_secret(env),
+    wandb_secret=_name_secret("wandb") if env.wandb_key else "",
+    shared_env=env.shared,
     options=[
       *[f"--service-account={account}"] * bool(account),
       f"--restarts={_RESTARTS.value}",
@@ -188,16 +203,68 @@ def _jobs(config: Config, per_island: dict[str, object]) -> jobs_lib.Jobs:
   )
 
 
-def _secret() -> str:
+def _secret(env: environment.Environment) -> str:
   """The run key's name in Secret Manager; empty if the run has no key."""
-  if common.run_key() is None:
-    if _KEY_READERS.value:
-      raise ConfigError("--key_readers needs --run_key_file.")
-    return ""
+  if common.run_key() is not None:
+    return _name_secret("key")
+  if _KEY_READERS.value and not env.wandb_key:
+    raise ConfigError(
+      env.explain_bad_key()
+      or "--key_readers needs --run_key_file, or live.metrics=wandb."
+    )
+  return ""
+
+
+def _name_secret(suffix: str) -> str:
+  """The resource name of one of the run's secrets."""
   command.need("key_readers", "project")
   project = flags.FLAGS.project.split(",")[0].strip()
   name = jobs_lib.name_of(common.EXCHANGE.value)
-  return f"projects/{project}/secrets/{name}-key"
+  return f"projects/{project}/secrets/{name}-{suffix}"
+
+
+def _list_keys(env: environment.Environment) -> dict[str, bytes]:
+  """The keys that go into Secret Manager, by their resource names."""
+  keys = {}
+  if (file := common.RUN_KEY_FILE.value) is not None:
+    keys[_name_secret("key")] = pathlib.Path(file).read_bytes()
+  if env.wandb_key:
+    keys[_name_secret("wandb")] = env.wandb_key.encode()
+  return keys
+
+
+def _collect_environment(config: Config) -> environment.Environment:
+  """The pods' variables. It has W&B's key only if that can be passed on."""
+  given = placement.parse_env(_ENV.value)
+  group = pathlib.PurePath(common.WORKDIR.value or common.EXCHANGE.value).name
+  env = environment.collect(config, given, group)
+  if env.needs_wandb_key and _KEY_READERS.value and not env.explain_bad_key():
+    return env
+  # The pods may have a key of their own, or get one through --env.
+  return dataclasses.replace(env, learners=given, wandb_key="")
+
+
+def _list_warnings(config: Config, env: environment.Environment) -> list[str]:
+  """What the pods may lack. A derived image or the cluster may provide it."""
+  warnings = env.list_warnings()
+  if env.needs_wandb_key and not env.wandb_key:
+    warnings.append(
+      "no API key is passed on, so W&B works only in pods that have their own. "
+      f"Export {environment.WANDB_KEY}, and give --project and --key_readers."
+    )
+  if reader := requirements.find_data_reader(config):
+    warnings.append(
+      f"data.path needs the package {reader}, which the Dockerfile does not "
+      "install. Add it in a derived image."
+    )
+  location = (flags.FLAGS.location or "").split(",")[0].strip()
+  if placement.find_standard_zone(location):
+    warnings.append(
+      f"the syncers and the evaluator have no accelerator, but {location} is "
+      "an AI zone, which Google recommends only for accelerators. Put their "
+      "node pool into a standard zone."
+    )
+  return warnings
 
 
 def _recipe_note() -> str:

@@ -34,9 +34,11 @@ from ddiloco._cloud import (
   bundle,
   capacity,
   design,
+  environment,
   fit,
   gcloud,
   placement,
+  requirements,
   resume,
   staging,
 )
@@ -175,6 +177,9 @@ _OF_THE_FIRST_COMMAND = (
   "packages_before",
   "first_islands",
   "release",
+  # These come from the shell, and another shell may follow the run.
+  "wandb_secret",
+  "shared_env",
 )
 
 
@@ -216,17 +221,23 @@ def _start(exchange: str) -> int:
   slices = design.slices(exchange, islands, _ZONES.value, spot=_SPOT.value)
   config = _config(exchange, islands, [machine.zone for machine in slices])
   files = bundle.user_files(config, _INCLUDE.value, common.RUN_KEY_FILE.value)
-  requirements = _more_requirements()
+  packages = _more_requirements()
+  variables = placement.parse_env(_ENV.value)
+  env = environment.collect(config, variables, exchange.rpartition("/")[2])
   zone = design.check_zone("syncer_zone", _SYNCER_ZONE.value or slices[0].zone)
-  memory = fit.check_islands(config, islands)
+  # Only the machines need W&B's client.
+  planned = config.with_keys("live", metrics="")
+  memory = fit.check_islands(planned, islands)
   syncers, sized = design.syncers(
-    exchange, config, islands, zone, _SYNCER_MACHINE.value
+    exchange, planned, islands, zone, _SYNCER_MACHINE.value
   )
-  deployment = _describe(exchange, config, syncers, slices)
+  deployment = _describe(exchange, config, syncers, slices, env)
   say(f"{design.text(deployment, config, files, sized)}\n{memory}\n")
-  for warning in design.list_warnings(deployment):
+  for warning in (*design.list_warnings(deployment), *env.list_warnings()):
     say(f"warning: {warning}")
   if _DRY_RUN.value:
+    for reason in _list_refusals(config, env, packages):
+      say(f"warning: a real start would be refused, because {reason}")
     common.print_recipe(config)
     say(design.commands(deployment))
     return Exit.OK
@@ -245,11 +256,31 @@ def _start(exchange: str) -> int:
     say(over)
     _download(launch)
     return Exit.OK
+  if reasons := _list_refusals(config, env, packages):
+    raise ConfigError(f"nothing was created, because {' Also, '.join(reasons)}")
   launch.check_age_limit(is_allowed=_ALLOW_AGE_LIMIT.value)
   launch.check_project(config, deployment.machines, config.quorum)
-  code = bundle.pack(deployment, config, files, requirements)
-  launch.start(code, common.RUN_KEY_FILE.value)
+  code = bundle.pack(deployment, config, files, packages)
+  keys = {deployment.wandb_secret: env.wandb_key.encode()}
+  if deployment.secret:
+    keys[deployment.secret] = pathlib.Path(
+      common.RUN_KEY_FILE.value
+    ).read_bytes()
+  launch.start(code, keys)
   return _follow(launch)
+
+
+def _list_refusals(
+  config: Config, env: environment.Environment, packages: str
+) -> list[str]:
+  """What new machines would lack. Following a run needs none of it."""
+  reasons = [env.explain_bad_key()]
+  if reason := requirements.explain_missing_library(config, packages):
+    if packages:  # That file may bring the library without naming it.
+      say(f"warning: {reason}")
+    else:
+      reasons.append(reason)
+  return [reason for reason in reasons if reason]
 
 
 def _describe(
@@ -257,6 +288,7 @@ def _describe(
   config: Config,
   syncers: tuple[Machine, ...],
   slices: tuple[Machine, ...],
+  env: environment.Environment,
 ) -> Deployment:
   """The launch that the flags ask for."""
   has_key, now = common.RUN_KEY_FILE.value is not None, time.gmtime()
@@ -264,6 +296,7 @@ def _describe(
     raise ConfigError(
       f"--idle_hours={_IDLE_HOURS.value}: give a number, or 0 for no limit."
     )
+  prefix = design.name_of(exchange)
   return Deployment(
     launch=f"{time.strftime('%Y%m%d-%H%M%S', now)}-{secrets.token_hex(2)}",
     project=_PROJECT.value
@@ -273,7 +306,7 @@ def _describe(
     syncers=syncers,
     slices=slices,
     python=f"{sys.version_info.major}.{sys.version_info.minor}",
-    secret=f"{design.name_of(exchange)}-key" if has_key else "",
+    secret=f"{prefix}-key" if has_key else "",
     service_account=_SERVICE_ACCOUNT.value,
     runtime_version=_RUNTIME_VERSION.value,
     disk_gb=_DISK_GB.value,
@@ -286,8 +319,10 @@ def _describe(
     packages_before=time.strftime("%Y-%m-%dT%H:%M:%SZ", now),
     first_islands=len(slices),
     idle_s=idle_s,
-    env=placement.parse_env(_ENV.value),
+    env=env.learners,
     release=ddiloco.__version__,
+    wandb_secret=f"{prefix}-wandb" if env.needs_wandb_key else "",
+    shared_env=env.shared,
   )
 
 

@@ -26,6 +26,7 @@ from ddiloco import _shipped
 from ddiloco._cloud import requirements, staging
 from ddiloco._cloud.deployment import Deployment
 from ddiloco.config import Config, ConfigError, _functions
+from ddiloco.engine._progress import wandb_receiver
 from ddiloco.report.formats import size
 from ddiloco.report.workdir import RESOLVED
 from ddiloco.types import WIRE_FORMAT
@@ -104,7 +105,8 @@ def _imported(config: Config) -> Iterator[pathlib.Path]:
   from ddiloco.engine import loading  # imports JAX
 
   for key, value in _functions.named(config).items():
-    loading.load_function(key, value)
+    if (key, value) != ("live.metrics", wandb_receiver.NAME):  # It is built in.
+      loading.load_function(key, value)
   here, ours = pathlib.Path.cwd(), [folder for folder, _ in _CODE]
   tops = set()
   for name, module in list(sys.modules.items()):
@@ -158,8 +160,9 @@ def pack(
     staging.DEPLOYMENT: msgspec.json.encode(deployment),
     "user/.keep": b"",
   }
+  needed = requirements.list_needed(config, more_requirements)
   for kind, extras in (("cpu", ["gcs"]), ("tpu", ["gcs", "tpu"])):
-    lines = [*requirements.pinned(*extras), more_requirements]
+    lines = [*requirements.pinned(*extras), *needed, more_requirements]
     texts[f"requirements-{kind}.txt"] = "\n".join(lines).encode()
   paths = {f"user/{file.as_posix()}": file for file in files}
   for folder, patterns in _CODE:

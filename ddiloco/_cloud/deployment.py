@@ -64,6 +64,13 @@ class Deployment(msgspec.Struct, frozen=True):
   # Of ddiloco. "": 0.6.0 or earlier, whose keeper knows neither Flex-start nor
   # named reservations.
   release: str = ""
+  wandb_secret: str = ""  # the name of W&B's key in Secret Manager; "": none
+  shared_env: tuple[tuple[str, str], ...] = ()  # the variables of all roles
+
+  @property
+  def secrets(self) -> list[str]:
+    """The names of the launch's secrets in Secret Manager."""
+    return [name for name in (self.secret, self.wandb_secret) if name]
 
   @property
   def head(self) -> Machine:

@@ -158,14 +158,17 @@ def text(
     "shipped": ", ".join(shipped),
     "Python": deployment.python,
     "run key": key,
+    "W&B key": deployment.wandb_secret
+    and f"the secret {deployment.wandb_secret}",
     "environment": shlex.join(map("=".join, deployment.env)) or "the default",
+    "for all roles": shlex.join(map("=".join, deployment.shared_env)),
     "ends after": " or ".join(ends) or "NO LIMIT: it runs until you delete it",
   }
   return "\n".join(
     [
       *columns(titles, rows, words=range(len(titles))),
       "",
-      *(f"{name:<14} {value}" for name, value in facts.items()),
+      *(f"{name:<14} {value}" for name, value in facts.items() if value),
       "",
       sized,
       "All machines are deleted when the run ends or fails. A slice is deleted "

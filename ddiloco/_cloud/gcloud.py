@@ -1,7 +1,6 @@
 """Every `gcloud` command that the launchers run."""
 
 import json
-import pathlib
 import re
 import shlex
 import shutil
@@ -258,11 +257,13 @@ class Gcloud:
       raise
     return True
 
-  def store_secret(self, name: str, file: str, readers: list[str]) -> None:
-    """Makes a file's bytes the newest version of a secret for these members."""
+  def store_secret(self, name: str, value: bytes, readers: list[str]) -> None:
+    """Makes a value the newest version of a secret for these members."""
     verb = ["versions", "add"] if self.has_secret(name) else ["create"]
-    data = pathlib.Path(file).absolute()
-    self._run("secrets", *verb, name, f"--data-file={data}")
+    with tempfile.NamedTemporaryFile() as file:  # Only its owner can read it.
+      file.write(value)
+      file.flush()
+      self._run("secrets", *verb, name, f"--data-file={file.name}")
     for reader in readers:
       self._run(
         *("secrets", "add-iam-policy-binding", name, f"--member={reader}"),

@@ -74,9 +74,9 @@ class Head:
         gcloud.delete(syncer)
       self._pause()  # Each deletion takes minutes, and the heartbeat is due.
     self._save_results()
-    if deployment.secret:
+    for secret in deployment.secrets:
       with tolerant():
-        gcloud.delete_secret(deployment.secret)
+        gcloud.delete_secret(secret)
     keeper.record.cleaned_up = True
     self._pause()
     self._host.delete_machine(deployment.head)

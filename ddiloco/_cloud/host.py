@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from ddiloco._cloud import bundle, logs, staging
+from ddiloco._cloud import bundle, environment, logs, staging
 from ddiloco._cloud.deployment import Amendment, Deployment, Machine
 from ddiloco._cloud.gcloud import Gcloud
 from ddiloco.engine.ports import ExchangeError
@@ -62,6 +62,14 @@ class Host:
     key = [f"--run_key_file={self.key_file}"] if self.key_file else []
     exchange = f"--exchange={self.deployment.exchange}"
     return [f"--workdir={self.workdir}", exchange, *key]
+
+  def read_shared_env(self) -> dict[str, str]:
+    """The environment variables of every role, with W&B's key."""
+    variables = dict(self.deployment.shared_env)
+    if self.deployment.wandb_secret:
+      key_file = self.root / environment.WANDB_KEY_FILE
+      variables[environment.WANDB_KEY] = key_file.read_text(encoding="utf-8")
+    return variables
 
   def log_tail(self) -> bytes:
     """The end of this service's log."""

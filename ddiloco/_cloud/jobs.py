@@ -8,12 +8,14 @@ import signal
 from collections.abc import Mapping, Sequence
 
 from ddiloco._cloud import placement
+from ddiloco._cloud.environment import WANDB_KEY, WANDB_KEY_FILE
 from ddiloco.live._restarts.policy import FINAL_CODES
 from ddiloco.report.workdir import RESOLVED
 from ddiloco.types import Exit
 
 _NAME_MAX = 28  # characters of a job's name
 _ROLE_MAX = len("-learner-999")
+_FETCH_KEY = ("python", "-m", "ddiloco._cloud.pod_key")
 # gcluster makes every other exit code final. 128 is a container that could not
 # start, and 255 one whose node has restarted.
 RESTART_CODES = (
@@ -73,6 +75,9 @@ class Jobs:
   resolved_config: bytes  # for any other; empty if there are flags
   secret: str  # the run key's resource name in Secret Manager; "": no key
   options: Sequence[str]  # for gcluster
+  wandb_secret: str = ""  # like `secret`, for W&B's key
+  # Variables of all roles, unless the image or the pod sets them.
+  shared_env: Sequence[tuple[str, str]] = ()
 
   def submit(
     self,
@@ -87,7 +92,8 @@ class Jobs:
     `place` names its cluster and machine. `env` sets environment variables, and
     `defaults` those that neither the image nor the pod has set.
     """
-    script = self._script(command, env or {}, defaults or {})
+    defaults = {**dict(self.shared_env), **(defaults or {})}
+    script = self._script(command, env or {}, defaults)
     return [
       *("gcluster", "job", "submit"),
       f"--name={name_of(self.exchange)}-{role}",
@@ -119,9 +125,13 @@ class Jobs:
       steps.append(shlex.join(["mkdir", "-p", self.workdir]))
       steps.append(f"echo {encoded} | base64 -d > {file}")
     if self.secret:
-      fetch = ["python", "-m", "ddiloco._cloud.pod_key", self.secret, "run.key"]
-      steps.append(shlex.join(fetch))
+      steps.append(shlex.join([*_FETCH_KEY, self.secret, "run.key"]))
       words.append("--run_key_file=run.key")
+    if self.wandb_secret:
+      steps.append(shlex.join([*_FETCH_KEY, self.wandb_secret, WANDB_KEY_FILE]))
+      steps.append(
+        f'export {WANDB_KEY}="${{{WANDB_KEY}-$(<{WANDB_KEY_FILE})}}"'
+      )
     if env:
       words = ["env", *map("=".join, env.items()), *words]
     # bash must not stay in front of the process, which needs the SIGTERM. It

@@ -6,7 +6,7 @@ import pathlib
 import re
 import secrets
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from ddiloco._cloud import (
   design,
@@ -259,18 +259,17 @@ class Launch:
         f"is in {location}. Transfers are slower, and may be billed."
       )
 
-  def start(self, code: bytes, key_file: str | None) -> None:
-    """Uploads the code and the key, and creates the syncers' VMs."""
+  def start(self, code: bytes, keys: Mapping[str, bytes]) -> None:
+    """Uploads the code and each secret's key, and creates the syncers' VMs."""
     deployment, gcloud = self.deployment, self._gcloud
     # First, so that `delete` finds whatever is created after it.
     self._staging.write(staging.DEPLOYMENT, deployment)
     self._staging.put(self._code_key, code)
     digest = hashlib.sha256(code).hexdigest()
     try:
-      if key_file is not None:
+      for secret in deployment.secrets:
         account = deployment.service_account or gcloud.default_service_account()
-        readers = [f"serviceAccount:{account}"]
-        gcloud.store_secret(deployment.secret, key_file, readers)
+        gcloud.store_secret(secret, keys[secret], [f"serviceAccount:{account}"])
       for machine in reversed(deployment.syncers):
         say(f"creating {machine.name}")
         script = startup.script(deployment, machine, 1, digest)
@@ -452,7 +451,7 @@ class Launch:
   # --- Deleting ---------------------------------------------------------------
 
   def delete(self) -> None:
-    """Deletes all machines, the key and the code, and waits for that.
+    """Deletes all machines, the keys and the code, and waits for that.
 
     The head goes first, because its keeper would request slices again.
     """
@@ -471,8 +470,9 @@ class Launch:
       if launch not in self._launches:
         say(f"{machine.name} is left alone: this launch has not created it")
         others.add(launch)
-    if deployment.secret and not any(others):  # All launches share the secret.
-      self._gcloud.delete_secret(deployment.secret)
+    if not any(others):  # All launches share the secrets.
+      for secret in deployment.secrets:
+        self._gcloud.delete_secret(secret)
     try:
       self._staging.delete(self._code_key)
     except ExchangeError as error:

@@ -41,11 +41,12 @@ def select_own(exchange: str, states: States) -> States:
 
 
 def is_of_run(exchange: str, deployment: Deployment) -> bool:
-  """Whether a deployment names only this run's machines and secret."""
+  """Whether a deployment names only this run's machines and secrets."""
   prefix = design.name_of(exchange)
   return (
     deployment.exchange == exchange
     and deployment.secret in ("", f"{prefix}-key")
+    and deployment.wandb_secret in ("", f"{prefix}-wandb")
     and all(x.name == f"{prefix}-{x.role}" for x in deployment.machines)
   )
 

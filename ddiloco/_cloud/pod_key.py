@@ -1,4 +1,4 @@
-"""Copies the run key from Secret Manager into a file of a pod.
+"""Copies the run key or W&B's key from Secret Manager into a file of a pod.
 
 python -m ddiloco._cloud.pod_key projects/PROJECT/secrets/NAME FILE
 
@@ -25,7 +25,7 @@ def fetch(session: requests.Session, url: str, file: str) -> Exit:
   reply = session.get(f"{url}/versions/latest:access", timeout=_TIMEOUT_S)
   if not reply.ok:
     print(
-      f"error: the run key cannot be read from {url}: HTTP "
+      f"error: a key cannot be read from {url}: HTTP "
       f"{reply.status_code}. --key_readers must name the pods' account.",
       file=sys.stderr,
     )

@@ -138,7 +138,7 @@ class Service:
     # With tpu named, JAX fails where it would fall back to the CPU. The log
     # files of libtpu grow without limit, and its errors also go to stderr.
     defaults = {"JAX_PLATFORMS": "tpu,cpu", "TPU_LOG_DIR": "disabled"}
-    environment = {**defaults, **os.environ}
+    environment = {**defaults, **os.environ, **self._host.read_shared_env()}
     if self._machine is not None and self._machine.is_slice:
       cache = placement.choose_cache(
         self._host.config.live.checkpoints,

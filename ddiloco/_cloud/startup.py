@@ -40,6 +40,7 @@ def script(
     "UV_REQUIREMENT": requirements.UV,
     "PACKAGES_BEFORE": deployment.packages_before,
     "SECRET": deployment.secret,
+    "WANDB_SECRET": deployment.wandb_secret,
     "AMENDMENT": msgspec.json.encode(amendment).decode() if is_added else "",
     # Only the launcher reads this, if the bucket has lost its copy.
     "DEPLOYMENT": msgspec.json.encode(deployment).decode(),

@@ -20,7 +20,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ddiloco import _shipped
 from ddiloco.config import Config, ConfigError, learner_value
-from ddiloco.live._launcher import remote_evaluations
+from ddiloco.live._launcher import remote_evaluations, s3_server
 from ddiloco.live._restarts import progress
 from ddiloco.live.children import Child, start_here
 from ddiloco.live.log import logger
@@ -191,6 +191,7 @@ class _Host:
       (folder / RESOLVED).write_text(config)
     if os.environ.get("JAX_PLATFORMS"):  # The node's own choice wins.
       role.environment.pop("JAX_PLATFORMS", None)
+    role.environment = s3_server.prefer_own_server(role.environment)
     # The launcher keeps a copy of this marker, possibly on the same disk.
     self._saving = progress.get_saving_marker(role.log, ".node-saving")
     for marker in (role.marker, self._saving):
@@ -269,6 +270,7 @@ class RemoteProcess:
         self._end(-signal.SIGKILL)
         return
     environment = {_shipped.USER_PATH_VARIABLE: os.getcwd()}
+    environment |= s3_server.export_server(self._config)
     if need.resource in _PLATFORMS:  # JAX then fails instead of using the CPU.
       environment["JAX_PLATFORMS"] = _PLATFORMS[need.resource]
     for i, host in enumerate(self._hosts):

@@ -16,7 +16,7 @@ if [ "$1" = setup ]; then
   "$home/tools/bin/uv" venv --allow-existing --python 3.12 "$home/venv"
   exec "$home/tools/bin/uv" pip install --python "$home/venv/bin/python" \
     --constraint requirements.lock --build-constraint requirements.lock \
-    ".[$2,safetensors]"
+    ".[$2,parquet,safetensors,vqa,wandb]"
 fi
 
 # A new machine has an empty disk, so learners keep compiled programs in the

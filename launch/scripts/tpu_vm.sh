@@ -44,6 +44,10 @@ near=${CHECKPOINTS//"{learner}"/$learner}
 cache="JAX_COMPILATION_CACHE_DIR=$(printf %q "${near%/}/compiled")"
 cache+=" JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS=1.0"
 [[ $near == gs://* && $flags != *--run_key_file* ]] || cache=
+server=
+for variable in AWS_ENDPOINT_URL{,_S3} AWS_{,DEFAULT_}REGION; do
+  [ -z "${!variable:-}" ] || server+=" $variable=$(printf %q "${!variable}")"
+done
 # The commit's lock fixes the packages, and its date fixes libtpu.
 gcloud compute tpus tpu-vm ssh "$name" --zone="$zone" --worker=all --command="
   set -e
@@ -57,8 +61,8 @@ gcloud compute tpus tpu-vm ssh "$name" --zone="$zone" --worker=all --command="
   tools/bin/uv pip install --python venv/bin/python \
     --constraint source/requirements.lock \
     --exclude-newer \$(git -C source log -1 --format=%cI) \
-    './source[tpu,gcs,safetensors]'
-  export TPU_LOG_DIR=disabled $cache
+    './source[tpu,gcs,parquet,safetensors,vqa,wandb]'
+  export TPU_LOG_DIR=disabled $cache $server
   for pause in 0 10 20 40 60 60; do
     sleep \$pause
     code=0

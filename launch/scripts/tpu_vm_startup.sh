@@ -62,6 +62,13 @@ install_python() {
   tools/bin/uv venv --python "$PYTHON_VERSION" venv
 }
 
+# Copies a secret into a file. A run that does not have it gives an empty name.
+fetch_secret() {
+  [ -n "$1" ] || return 0
+  retry gcloud secrets versions access latest --secret="$1" \
+    --out-file="$2" --project="$PROJECT" --quiet && chmod 600 "$2"
+}
+
 if [ ! -e installed ]; then
   schedule_power_off --poweroff +60 # in case one of these steps hangs
   retry gcloud storage cp "$CODE_URL" code.tar.gz || fail "download the code"
@@ -77,12 +84,9 @@ if [ ! -e installed ]; then
     ${PACKAGES_BEFORE:+"--exclude-newer=$PACKAGES_BEFORE"} \
     --requirement "requirements-$REQUIREMENTS.txt" ||
     fail "install the Python packages"
-  if [ -n "$SECRET" ]; then
-    retry gcloud secrets versions access latest --secret="$SECRET" \
-      --out-file=run.key --project="$PROJECT" --quiet ||
-      fail "read the run key from Secret Manager"
-    chmod 600 run.key
-  fi
+  fetch_secret "$SECRET" run.key || fail "read the run key from Secret Manager"
+  fetch_secret "$WANDB_SECRET" wandb.key ||
+    fail "read the W&B key from Secret Manager"
   PYTHONPATH=$root/code venv/bin/python -c 'import ddiloco._cloud.__main__' ||
     fail "import ddiloco"
   touch installed

@@ -45,7 +45,7 @@ def request_slices(deployment):
 def running(cloud, key):  # noqa: F811
   """A launch that has all its machines, but has lost its record."""
   deployment = describe(cloud)
-  Launch(deployment).start(b"code", key)
+  Launch(deployment).start(b"code", {deployment.secret: key.read_bytes()})
   request_slices(deployment)
   staging.Staging(cloud.exchange).delete(staging.DEPLOYMENT)
   assert cloud.roles() == ALL and cloud.get("secrets")
@@ -141,7 +141,8 @@ def test_a_failed_listing_is_not_taken_for_absence(cloud, running):
 
 def test_the_slower_of_two_starts_takes_nothing_away(cloud, running, key):  # noqa: F811
   with pytest.raises(GcloudError, match="ALREADY_EXISTS"):
-    Launch(describe(cloud, "second")).start(b"other code", key)
+    keys = {running.secret: key.read_bytes()}
+    Launch(describe(cloud, "second")).start(b"other code", keys)
   assert cloud.roles() == ALL and cloud.get("secrets")
   assert Launch.newest(cloud.exchange).deployment == running
   folder = staging.Staging(cloud.exchange)

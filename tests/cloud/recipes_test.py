@@ -19,6 +19,7 @@ from tests.cloud import standin
 from tests.live.processes import DEADLINE_S, ROOT, environment
 
 SCRIPTS = ROOT / "launch/scripts"
+EXTRAS = ",".join(requirements.CONFIG_EXTRAS)
 
 
 def needs(program):
@@ -46,9 +47,9 @@ def test_shellcheck_finds_nothing():
 @pytest.mark.parametrize(
   "accelerator, extras",
   [
-    ("tpu", "gcs,safetensors,tpu"),
-    ("cuda", "gcs,safetensors,cuda"),
-    ("cpu", "gcs,safetensors"),
+    ("tpu", f"gcs,{EXTRAS},tpu"),
+    ("cuda", f"gcs,{EXTRAS},cuda"),
+    ("cpu", f"gcs,{EXTRAS}"),
     ("gpu", None),
   ],
 )
@@ -101,7 +102,7 @@ def test_the_images_install_steps_in_a_clean_environment(tmp_path):
       run(source, step)
     shutil.rmtree(source)
     version = "from ddiloco.engine.version import *; print(code_version())"
-    needed = "import gcsfs, ddiloco._cloud.pod_key"
+    needed = "import gcsfs, pyarrow, wandb, ddiloco._cloud.pod_key"
     printed = run(tmp_path, f"python -c '{needed}; {version}'")
     assert printed.strip() == code_version()
     # An installed package can ship itself, too.
@@ -143,24 +144,27 @@ def test_skypilot_installs_the_versions_of_the_lock(tmp_path):
   ).splitlines()
   assert uv.endswith(requirements.UV)
   assert "--constraint requirements.lock" in packages
-  assert packages.endswith(".[gcs,safetensors]")
+  assert packages.endswith(f".[gcs,{EXTRAS}]")
 
 
 def test_the_shell_recipe_installs_one_commit_and_its_lock(tmp_path):
   """Its gcloud runs the hosts' command here, with programs that only echo."""
   (tmp_path / "gcloud").write_text(
     "#!/bin/bash\ncase $4 in describe) echo ACTIVE ;;\n"
-    'ssh) bash -c "${8#--command=}" ;; esac\n'
+    'ssh) env -i "PATH=$PATH" bash -c "${8#--command=}" ;; esac\n'
   )
   (tmp_path / "gcloud").chmod(0o755)
-  for program in ("git", "python3", "sudo", "tools/bin/uv", "venv/bin/python"):
+  for program in ("git", "python3", "sudo", "tools/bin/uv"):
     standin.executable(tmp_path / program, "echo")
+  python = 'echo "server: $AWS_ENDPOINT_URL_S3"'
+  standin.executable(tmp_path / "venv/bin/python", python)
   (tmp_path / "source").mkdir()
   shutil.copy(ROOT / "requirements.lock", tmp_path / "source")
   printed = subprocess.check_output(
     ["bash", SCRIPTS / "tpu_vm.sh", "0", "v6e-4", "zone", "runtime"],
     cwd=tmp_path,
     env={"SOURCE": "ssh://git@host/ddiloco.git@1234abc"}
+    | {"AWS_ENDPOINT_URL_S3": "https://s3.example/a b"}
     | {"PATH": f"{tmp_path}{os.pathsep}{os.defpath}"},
     text=True,
   )
@@ -170,7 +174,9 @@ def test_the_shell_recipe_installs_one_commit_and_its_lock(tmp_path):
     "checkout --quiet 1234abc",
     requirements.UV,
     "--constraint source/requirements.lock --exclude-newer",
+    f"[tpu,gcs,{EXTRAS}]",
     "-m ddiloco learner",
+    "server: https://s3.example/a b",
   ):
     assert words in printed
 

@@ -101,6 +101,28 @@ def test_exit_codes(tmp_path, codes, starts, requeued):
   assert result.stdout == "requeue 7_2\n" * requeued
 
 
+@pytest.mark.parametrize("task, steps", [("0", 2), ("1", 1)])
+def test_every_step_inherits_the_s3_server(tmp_path, task, steps):
+  """By default, sbatch and srun pass on the whole environment."""
+  python = tmp_path / "python"
+  python.write_text('#!/bin/sh\necho "$AWS_ENDPOINT_URL $*"\n')
+  python.chmod(0o755)
+  variables = {"SLURM_ARRAY_TASK_ID": task, "SLURM_JOB_NUM_NODES": "1"}
+  variables |= {"SLURM_GPUS_ON_NODE": "8", "HOME": str(tmp_path)}
+  variables |= {
+    "AWS_ENDPOINT_URL": "http://s3",
+    "EXCHANGE": "s3://b/r?region=a",
+  }
+  lines = subprocess.check_output(
+    ["bash", SCRIPT],
+    env=variables | {"PATH": f"{tmp_path}:{os.defpath}"},
+    text=True,
+  ).splitlines()
+  assert len(lines) == steps and "--export" not in SCRIPT.read_text()
+  for line in lines:
+    assert line.startswith("http://s3 ") and "=s3://b/r?region=a " in line
+
+
 def free_port():
   with socket.create_server(("127.0.0.1", 0)) as server:
     return server.getsockname()[1]

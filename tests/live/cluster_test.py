@@ -8,13 +8,29 @@ import pytest
 
 from ddiloco.config import Config
 from ddiloco.live import cluster as cluster_lib
+from ddiloco.live._launcher import s3_server
 from ddiloco.live.children import Child
 from ddiloco.live.cluster import Need, Node, find_room
+from ddiloco.report.workdir import RESOLVED
 from ddiloco.types import Exit
 from tests.launch.commands import replay_to_the_end
 from tests.live import processes
 from tests.live.island_test import SETTINGS
 from tests.live.processes import wait_for
+
+PRINT_SERVER_ON_NODE = """
+import os, pathlib, sys, time
+from ddiloco.config import Config
+from ddiloco.live import children, cluster
+os.environ["AWS_ENDPOINT_URL"] = "http://127.0.0.1:9"
+config = Config().with_keys("data", path="s3://bucket/text")
+arguments = ["-c", "import os; print(os.environ['AWS_ENDPOINT_URL'])"]
+role = children.Child("evaluator", arguments, pathlib.Path(sys.argv[2]))
+connected = cluster.Cluster(config, sys.argv[1])
+process = cluster.RemoteProcess(connected, config, role)
+while process.poll() is None:
+  time.sleep(0.1)
+"""
 
 
 def node(name, slice_="", **free):
@@ -116,6 +132,27 @@ def test_a_node_is_killed_and_its_roles_go_on_elsewhere(cluster, tmp_path):
   *lost, last = exits(workdir)
   assert lost and last == Exit.OK
   assert replay_to_the_end(workdir, "--decisions_only") == 200
+
+
+@pytest.mark.live
+@pytest.mark.soak
+@pytest.mark.long
+def test_a_node_gets_the_launchers_s3_server(cluster, tmp_path):
+  address, _ = cluster
+  (tmp_path / RESOLVED).write_text("{}")
+  subprocess.run(
+    [sys.executable, "-c", PRINT_SERVER_ON_NODE, address, tmp_path / "logs/a"],
+    env=processes.environment(PYTHONPATH=str(processes.ROOT)),
+    timeout=processes.DEADLINE_S,
+    check=True,
+  )
+  assert (tmp_path / "logs/a").read_text() == "http://127.0.0.1:9\n"
+
+
+def test_a_nodes_own_s3_server_wins(monkeypatch):
+  passed = {"AWS_ENDPOINT_URL_S3": "http://head", "AWS_REGION": "a", "B": "c"}
+  monkeypatch.setenv("AWS_ENDPOINT_URL", "http://node")
+  assert s3_server.prefer_own_server(passed) == {"B": "c"}
 
 
 def exits(workdir):

@@ -41,7 +41,7 @@ class _Grants(NamedTuple):
 
 def check_apis(deployment: Deployment) -> Iterator[Problem]:
   """Finds the APIs that are needed and not enabled."""
-  needed = ["compute", "tpu"] + ["secretmanager"] * bool(deployment.secret)
+  needed = ["compute", "tpu"] + ["secretmanager"] * bool(deployment.secrets)
   try:
     found = Gcloud(deployment.project).read("services", "list", "--enabled")
   except GcloudError as error:

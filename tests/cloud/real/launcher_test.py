@@ -113,8 +113,11 @@ def test_a_request_names_a_reservation_or_spot_but_never_both(project):
 
 
 def test_a_failed_start_up_shows_in_the_status(project, key, tmp_path):  # noqa: F811
-  """The real script gets the code and the key, and cannot import ddiloco."""
-  done(*START, f"--run_key_file={key}")
+  """The real script gets the code and the keys, and cannot import ddiloco."""
+  wandb_key = "0123456789" * 4
+  wandb = "--config.live.metrics=wandb", "--env=WANDB_MODE=online"
+  wandb += (f"--env=WANDB_API_KEY={wandb_key}",)
+  done(*START, f"--run_key_file={key}", *wandb)
   assert "The run is starting" in done("tpu_vm", "status", WHERE).out
   (vm,) = project.vms.values()
   (script,) = (item["value"] for item in vm["metadata"]["items"])
@@ -136,6 +139,11 @@ def test_a_failed_start_up_shows_in_the_status(project, key, tmp_path):  # noqa:
     text=True,
   ).stdout.splitlines()
   assert (root / "run.key").read_bytes() == key.read_bytes()
+  assert (root / "wandb.key").read_text() == wandb_key
+  logs = [x.read_bytes() for x in tmp_path.glob("config/logs/*/*")]
+  assert logs, "gcloud keeps a log of each call"
+  for content in (*logs, *project.objects.values(), script.encode()):
+    assert wandb_key.encode() not in content
   assert any(name.endswith(".startup.log") for name in project.objects)
   for prefix in standin.CONSOLE_PREFIXES:
     project.console = "".join(f"agent[9]: {prefix}{x}\r\n" for x in lines)
