@@ -18,6 +18,7 @@ from ddiloco.protocol._steering import course
 from ddiloco.report._display.line import Formatter, Line
 from ddiloco.report._display.screen import Screen
 from ddiloco.report._terminal import printable
+from ddiloco.types import Exit
 
 _LOSSES_EVERY_S = 5.0  # between checks for a jump
 _STARTING_EVERY_S = 60.0  # between plain lines while a new run starts
@@ -236,7 +237,7 @@ def _state(child: Child) -> str:
     return RUNNING if child.ready else STARTING
   if not child.started_s:
     return "not started"
-  return "ended" if child.over else "down"
+  return "ended" if child.over or child.code == Exit.OK else "down"
 
 
 def _is_coming(child: Child) -> bool:

@@ -320,6 +320,22 @@ def test_a_terminal_has_a_table_and_keeps_messages(children, screen, tmp_path):
     assert all(word in rows[name] for word in words), rows[name]
 
 
+def test_the_last_frame_has_what_happened_after_the_last_update(
+  children, screen, tmp_path
+):
+  view = View(commit=make_commit(7), commit_s=time.monotonic())
+  with Progress(config(), children, tmp_path) as progress:
+    progress.update(view)
+    view.commit = make_commit(50)
+    line = {"unix_ns": 0, "round": 50, "loss": 1.5}
+    append_line(tmp_path / EVALUATIONS, line)
+    for child in children.values():
+      child.started_s, child.code = 1.0, 0
+  frame = screen.getvalue().rpartition("\x1b[2K")[2]
+  assert "100% " in frame and "held-out 1.500 at round 50\n" in frame
+  assert frame.count(" ended ") == len(children)
+
+
 @pytest.mark.parametrize("text", ["[baseline]", "[/red]", ":smile:"])
 def test_users_text_is_not_markup(children, screen, tmp_path, text):
   now_s = time.monotonic()

@@ -3,5 +3,5 @@
 `line` formats it, `losses` finds its two losses, `time_left` estimates the real
 time to its end, and `screen` draws it on a terminal.
 
-Within its layer, it may import `_terminal`, `formats` and `workdir`.
+Within its layer, it may import `_terminal`, `_units`, `formats` and `workdir`.
 """

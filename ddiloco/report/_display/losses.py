@@ -10,6 +10,7 @@ from ddiloco.protocol._guard import conduct
 from ddiloco.protocol._guard.losses import is_known
 from ddiloco.protocol._guard.scales import LOSS_UNIT
 from ddiloco.protocol.messages import Commit, Conduct
+from ddiloco.report import _units
 from ddiloco.report.workdir import EVALUATIONS, read_lines
 
 # A learner reports a loss that is not finite as the largest float32, and may
@@ -36,7 +37,7 @@ def parse_evaluation(line: Mapping[str, object]) -> HeldOut | None:
     return None
   if not abs(loss) < _LOSS_MAX:
     return HeldOut(t, math.nan)
-  return HeldOut(t, float(loss), bool(line.get("bytes_estimated")))
+  return HeldOut(t, float(loss), _units.is_estimated(line))
 
 
 class HeldOutFile:
