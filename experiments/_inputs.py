@@ -27,26 +27,43 @@ import ast
 import functools
 import hashlib
 import importlib.util
+import json
 import os
 import pathlib
 import re
+import sys
 from collections.abc import Iterable, Iterator
 from importlib.machinery import ModuleSpec
 
 from ddiloco import _shipped
 from ddiloco.config import Config, ConfigError, DataConfig, _functions
 from ddiloco.config.schema import flatten
+from ddiloco.engine.version import code_version
 from ddiloco.lm import weights
 from ddiloco.lm._reading import listing
 from ddiloco.lm._tokens import manifest
 
+from . import _run_flags
+
 _FUNCTION = re.compile(r"([A-Za-z_]\w*(?:\.\w+)*):[A-Za-z_]\w*")
 # A larger corpus, like a remote one, is known by its files' sizes and versions.
 _READ_BYTES_MAX = 1 << 30
+_LIBRARY_FOLDERS = frozenset(["site-packages", "dist-packages"])
 
 
 class DrawnFaults(str):
   """A script of random failures, for a run whose length is only estimated."""
+
+
+@functools.cache
+def make_key(seconds: float, *stages: tuple[str, ...]) -> str:
+  """The cache key of a run, from the arguments of each of its stages."""
+  facts: list[object] = [code_version(), seconds]
+  for arguments in filter(None, stages):
+    config = _run_flags.resolve(arguments)
+    facts += [config.digest, digests(config), _run_flags.list_others(arguments)]
+    facts += list_compute_digests(arguments)
+  return hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:12]
 
 
 def digests(config: Config) -> dict[str, str]:
@@ -76,6 +93,42 @@ def list_compute_digests(arguments: Iterable[str]) -> list[str]:
   """The digest of the copy of the plain file that a run trains, if any."""
   paths = (x.removeprefix("--compute=") for x in arguments if "--compute=" in x)
   return [_path_digest(path) for path in paths if path.endswith(".py")]
+
+
+def find_user_modules(
+  configs: Iterable[Config], files: Iterable[pathlib.Path]
+) -> dict[pathlib.Path, pathlib.Path]:
+  """The source files that configs name or files import, with their own imports.
+
+  Each is mapped to the folder from which it is imported. Libraries are left out.
+  """
+  values = (x for config in configs for x in flatten(config.to_dict()).values())
+  matches = (_FUNCTION.fullmatch(x) for x in values if isinstance(x, str))
+  names = [match[1] for match in matches if match]
+  names += [name for file in files for name in _list_imports(file, "")]
+  found = {}
+  for name in names:  # The list grows on the way.
+    more = [name.rpartition(".")[0]]
+    if (root := _find_user_root(name)) and (file := _source(root, name)):
+      found[file] = root
+      more += _list_imports(file, ".".join(file.relative_to(root).parts[:-1]))
+    names += [x for x in dict.fromkeys(more) if x and x not in names]
+  return found
+
+
+@functools.cache
+def _find_user_root(name: str) -> pathlib.Path | None:
+  """The folder from which a module is imported, unless it is a library's."""
+  top = name.partition(".")[0]
+  if top == "ddiloco" or top in sys.stdlib_module_names:
+    return None
+  root = _root_of(name)
+  return root if root and _LIBRARY_FOLDERS.isdisjoint(root.parts) else None
+
+
+@functools.cache
+def _list_imports(file: pathlib.Path, package: str) -> tuple[str, ...]:
+  return tuple(_imports(file, package))
 
 
 def _digest(*parts: object) -> str:
@@ -136,7 +189,7 @@ def _module_digest(name: str) -> str:
   root = None if top == "ddiloco" else _root_of(name)
   if root is None:
     return ""
-  is_library = root.name in ("site-packages", "dist-packages")
+  is_library = root.name in _LIBRARY_FOLDERS
   names, files = [name], set()
   for module in names:  # The list grows on the way.
     package = module.partition(".")[0]

@@ -1,8 +1,33 @@
-"""Lets one process simulate several runs, each with its own flags."""
+"""Reads the flags of runs, of which one process may simulate several."""
 
+import functools
 from collections.abc import Sequence
 
 from absl import flags
+
+from ddiloco import _config_flag
+from ddiloco.config import Config
+
+ENDLESS = 10**12  # tokens, until the budget of a timed run is known
+
+
+def parse(arguments: Sequence[str]) -> Config:
+  """The config that a command reads from these flags; `ConfigError`."""
+  argv, values = ["command", *arguments], flags.FlagValues()
+  _config_flag.define("The run's configuration.", values, argv)
+  values(argv, known_only=True)
+  return _config_flag.resolve(values)
+
+
+@functools.cache
+def resolve(arguments: tuple[str, ...]) -> Config:
+  """Like `parse`, but once in a process."""
+  return parse(arguments)
+
+
+def with_budget(arguments: Sequence[str], tokens: int) -> tuple[str, ...]:
+  """The arguments of a timed run, once its budget is known."""
+  return tuple(x.replace(f"={ENDLESS}", f"={tokens}") for x in arguments)
 
 
 def set_flags(command: Sequence[str]) -> None:

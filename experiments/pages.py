@@ -17,6 +17,7 @@ from ddiloco.report import _line_charts
 
 from . import (
   _claims,
+  _devices,
   _differences,
   _labels,
   _overview,
@@ -548,7 +549,7 @@ def page(name: str, results: Results) -> str:
     f"    {_command(study, results)}\n\n"
     f"{claims if rows else ''}\n"
     f"{_seeds_note(results)} ([raw results]({file}.json)).\n"
-    f"{tuned}{_time_note(results)}"
+    f"{tuned}{_time_note(results)}{_devices.describe(results['runs'])}"
     f"{loss if by_point(results, 'loss') else ''}\n{numbers(study, results)}"
     f"{_machines_section(results)}{_settings_section(study, results)}"
   )

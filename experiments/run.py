@@ -2,7 +2,7 @@ r"""Runs a study: a grid of simulated runs that tests claims about the method.
 
   ddiloco study --list [NAME]
   ddiloco study learners --output=runs/learners \
-    [--seeds=3] [--tokens=1000000] [--jobs=2]
+    [--seeds=3] [--tokens=1000000] [--jobs=2] [--ray=auto]
   ddiloco study path/to/mine.py --output=runs/mine [--only=AXIS=LABEL]
   ddiloco study paper --output=runs/paper [--quick]
   ddiloco study ablations --config=mine.py [--config.KEY=VALUE] --output=runs/a
@@ -52,6 +52,7 @@ from . import (
   study,
 )
 from ._ablations import own_config
+from ._jobs import outputs, running
 from ._paper import index, items
 from .studies._paper import QUICK_TOKENS
 
@@ -76,7 +77,13 @@ TOKENS = flags.DEFINE_list(
   "tokens", [], "Token budget of each run, or a list of budgets."
 )
 JOBS = flags.DEFINE_integer(
-  "jobs", 0, "Runs in parallel; 0: one for each core.", 0
+  "jobs",
+  0,
+  "Runs in parallel; 0: one for each GPU or TPU chip, or else for each core.",
+  0,
+)
+_RAY = flags.DEFINE_string(
+  "ray", "", "Make the runs on the Ray cluster at this address, such as auto."
 )
 ONLY = flags.DEFINE_multi_string(
   "only", [], "AXIS=LABEL: make only the runs with this label."
@@ -212,6 +219,8 @@ def _run_study(name: str) -> None:
     raise ValueError(
       f"{name} times processes: leave out --tokens, --extend and --only"
     )
+  if of.live and _RAY.value:
+    print(f"{name} runs on this machine, not on Ray.", file=sys.stderr)
   if FIRST_SEED.value is not None:
     of = of._replace(first_seed=FIRST_SEED.value)
   if _study_file.is_path(name) and not of.live:
@@ -506,15 +515,28 @@ def _time(of: study.Study, folder: pathlib.Path) -> Iterator[list[Kept]]:
       yield runs
 
 
+def _count_runs(
+  of: study.Study, wanted: list[study.Run], finished: set[tuple[str, int]]
+) -> None:
+  """Says how many different runs the study has."""
+  keys = {(run.told, run.seed) for run in wanted}
+  text = f"The study has {len(keys)} run(s)"
+  if of.tuned:
+    text += f" at most, and makes them in turns to search for {of.tuned}"
+  if done := len(keys & finished):
+    text += f"; {done} are finished"
+  print(f"{text}.", file=sys.stderr, flush=True)
+
+
 def _simulate(
   name: str, of: study.Study, wanted: list[study.Run], folder: pathlib.Path
 ) -> Iterator[list[Kept]]:
   """All runs so far, after each and at the end."""
   measured = _reusable()
   subfolder = _subfolder(folder, _study_file.short_name(name))
-  jobs = JOBS.value or cores()
   if EXTEND.value:
     _explain_extend(name, wanted)
+  _count_runs(of, wanted, measured.keys() | study._made(folder).keys())
 
   def so_far() -> list[Kept]:
     return [
@@ -528,7 +550,9 @@ def _simulate(
     for run in some:
       distinct.setdefault((run.told, run.seed), run)
     missing = [run for key, run in distinct.items() if key not in measured]
-    for done in study.execute(folder, missing, jobs, subfolder):
+    for done in study.execute(
+      folder, missing, JOBS.value, subfolder, _ray_address=_RAY.value
+    ):
       key = done["told"], done["seed"]
       is_drawn = done["seed"] == of.first_seed and "diverged" not in done
       if of.timeline_s and is_drawn:
@@ -570,14 +594,19 @@ def main(argv: list[str]) -> None:
     raise app.UsageError(problem, Exit.USER_ERROR if is_own else Exit.FAILED)
   try:
     for name in argv[1:]:
+      running.keep_off_accelerators()
       run(name)
   except BrokenExecutor:
     killed = "error: a job was killed (no memory? lower --jobs). Start again."
     leave(killed, Exit.FAILED)
   except (study._RejectedInput, ValueError) as error:
     leave(f"error: {error}", Exit.USER_ERROR)
-  except (RuntimeError, OSError) as error:
+  except RuntimeError as error:
     leave(f"error: {error}", Exit.FAILED)
+  except OSError as error:
+    path = outputs.find_full_disk(error, pathlib.Path(OUTPUT.value))
+    reason = outputs.describe_full_disk(path) if path else error
+    leave(f"error: {reason}", Exit.FAILED)
   except KeyboardInterrupt:
     leave("Stopped. The same command goes on from here.", Exit.STOPPED)
   if PUBLISH.value:

@@ -10,41 +10,27 @@ from the seed.
 """
 
 import collections
-import concurrent.futures
 import contextlib
 import functools
-import gc
-import hashlib
 import itertools
 import json
 import math
-import multiprocessing
 import os
 import pathlib
-import shlex
-import shutil
-import signal
-import subprocess
 import sys
-import threading
-import time
-import traceback
 import types
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from absl import flags
 
-from ddiloco import _config_flag, _shipped, configs
+from ddiloco import _config_flag, configs
 from ddiloco.config import Config, ConfigError
-from ddiloco.config._recipe import resolve
 from ddiloco.engine.version import code_version
-from ddiloco.lm import weights
-from ddiloco.report.workdir import EVALUATIONS
-from ddiloco.types import Exit
 
-from . import _health, _inputs, _outcomes, _run_flags, _sharing
+from . import _inputs, _outcomes, _run_flags, _sharing
 from ._classes import is_instance
+from ._jobs import orders, outputs, running
 
 GLOBAL_BATCH = 32  # sequences, of all learners together
 # Values of `Study.defaults`. The first studies were measured with a data shard
@@ -59,14 +45,12 @@ AS_PUBLISHED: Mapping[str, Any] = types.MappingProxyType(
   }
 )
 WITH_RECIPE: Mapping[str, Any] = types.MappingProxyType({"recipe": "auto"})
-_ENDLESS = 10**12  # tokens, until the budget of a timed run is known
 # What `config_of` raises for keys that give no config.
 _BAD_KEYS = (ValueError, LookupError, AttributeError, flags.Error)
 Labels = Mapping[str, str]  # by axis, of some runs
-
-
-class _RejectedInput(RuntimeError):
-  """A run refused its config, its data or a module that they name."""
+_RejectedInput = orders.RejectedInput
+_resolved, _with_budget = _run_flags.resolve, _run_flags.with_budget
+_made, _read = outputs.find_finished, outputs.read
 
 
 class Claim(NamedTuple):
@@ -204,43 +188,16 @@ class Run(NamedTuple):
     It covers the whole resolved config, the code version, and the modules, data
     and checkpoint that the config names.
     """
-    return _hashed(float(self.seconds), self.arguments, self.then)
+    return _inputs.make_key(float(self.seconds), self.arguments, self.then)
 
 
 class _RunWithDrawnFaults(Run):
   """A run that may end before the last of its faults is due."""
 
 
-@functools.cache
-def _hashed(seconds: float, *stages: tuple[str, ...]) -> str:
-  facts: list[Any] = [code_version(), seconds]
-  for arguments in filter(None, stages):
-    config = _resolved(arguments)
-    facts += [
-      config.digest,
-      _inputs.digests(config),
-      _run_flags.list_others(arguments),
-    ]
-    facts += _inputs.list_compute_digests(arguments)
-  return hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:12]
-
-
-@functools.cache
-def _resolved(arguments: tuple[str, ...]) -> Config:
-  return config_of(arguments)
-
-
-def _with_budget(arguments: Sequence[str], tokens: int) -> tuple[str, ...]:
-  """The arguments of a timed run, once its budget is known."""
-  return tuple(x.replace(f"={_ENDLESS}", f"={tokens}") for x in arguments)
-
-
 def config_of(arguments: Sequence[str]) -> Config:
   """The config that a command reads from these flags; `ConfigError`."""
-  argv, values = ["command", *arguments], flags.FlagValues()
-  _config_flag.define("The run's configuration.", values, argv)
-  values(argv, known_only=True)
-  return _config_flag.resolve(values)
+  return _run_flags.parse(arguments)
 
 
 # --- What runs are told -------------------------------------------------------
@@ -291,7 +248,8 @@ def _with_time(keys: dict[str, Any]) -> dict[str, Any]:
   seconds = keys.get("seconds", 0)
   if not (isinstance(seconds, int | float) and 0 <= seconds < math.inf):
     raise ConfigError(f"seconds = {seconds!r}: give a positive number.")
-  return keys | {"tokens": _ENDLESS, "more_tokens": 0} if seconds else keys
+  endless = {"tokens": _run_flags.ENDLESS, "more_tokens": 0}
+  return keys | endless if seconds else keys
 
 
 def _shared(
@@ -424,12 +382,17 @@ def _told(config: str, keys: dict[str, Any]) -> tuple[str, ...]:
 
 
 def execute(
-  folder: pathlib.Path, wanted: Sequence[Run], jobs: int, subfolder: str = ""
+  folder: pathlib.Path,
+  wanted: Sequence[Run],
+  jobs: int,
+  subfolder: str = "",
+  *,
+  _ray_address: str = "",
 ) -> Iterator[dict[str, Any]]:
   """Runs what has not been run; what is kept of each, as soon as it has ended.
 
-  Each job is a process with one thread and a core of its own, which makes one
-  run after the other: to import and trace takes a fifth of a short run.
+  Each job is a process with one thread and a core of its own, and with a GPU or
+  TPU chip if the machine has any. With 0 `jobs`, there are as many as fit.
   Identical runs in a folder are made once, whatever their names. New ones are
   kept in `runs/<subfolder>`.
 
@@ -452,216 +415,25 @@ def execute(
   if not missing:
     return
   print(f"{len(missing)} of {len(wanted)} runs to do", file=sys.stderr)
-  planned = [config_of(_command(folder, x, x.arguments)) for x in missing]
-  largest = max(planned, key=lambda config: max(config.learners.devices))
-  context, begun_s = multiprocessing.get_context("spawn"), time.monotonic()
-  # The jobs end when `alive` is closed, as it is if this process is killed.
-  watched, alive = context.Pipe(duplex=False)
-  preparation = largest, folder, context.Value("i"), jobs, watched
-  pool = concurrent.futures.ProcessPoolExecutor(
-    jobs, context, _prepare, preparation
-  )
-  try:
-    with _shipped.spawning():
-      ends = [pool.submit(_measure, folder, place, x, x.told) for x in missing]
-    for done, (run, end) in enumerate(zip(missing, ends, strict=True), 1):
-      workdir = end.result()
-      left_s = (time.monotonic() - begun_s) / done * (len(missing) - done)
-      name = run.name + " diverged" * ("diverged" in _kept(workdir, run))
-      left = f"{done} of {len(missing)}: {name}, {left_s / 60:.0f} min left"
-      print(left, file=sys.stderr, flush=True)
+  given = list(map(_order, missing))
+  executor = running.open_executor(given, folder, place, jobs, _ray_address)
+  with contextlib.closing(running.make_all(executor, given)) as workdirs:
+    for workdir, run in zip(workdirs, missing, strict=True):
       yield from (_kept(workdir, twin) for twin in twins[run.told, run.seed])
-  except (KeyboardInterrupt, GeneratorExit):
-    alive.close()
-    raise
-  finally:
-    with alive, watched:
-      # Futures that `pool.map` cancels itself give a traceback after Ctrl-C.
-      pool.shutdown(cancel_futures=True)
 
 
-def _exit_with_study(watched: Any) -> None:
-  """Ends a job's process once the study's end of the pipe is closed."""
-  with contextlib.suppress(EOFError, OSError):
-    watched.recv_bytes()
-  os._exit(Exit.STOPPED)
-
-
-def _prepare(
-  largest: Config, folder: pathlib.Path, begun: Any, jobs: int, watched: Any
-) -> None:
-  """Readies a job's process, which ends with the study's."""
-  threading.Thread(target=_exit_with_study, args=[watched], daemon=True).start()
-  from ddiloco._launch import common  # defines flags
-
-  signal.signal(signal.SIGINT, signal.SIG_DFL)  # else it would take another run
-  _shipped.prepare_imports()
-  with begun.get_lock():
-    job, begun.value = begun.value, begun.value + 1
-  if hasattr(os, "sched_setaffinity"):
-    cpus = sorted(os.sched_getaffinity(0))
-    os.sched_setaffinity(0, cpus[job::jobs] or cpus)
-  common.prepare_simulation(largest, folder)
-
-
-def _command(
-  workdir: pathlib.Path, run: Run, arguments: Sequence[str]
-) -> list[str]:
-  """All flags of `ddiloco simulate`."""
-  seeds = f"--config.seed={run.seed}", f"--seed={run.seed}"
-  where = "--config.learners.threads=1", f"--workdir={workdir}"
-  return [*arguments, *seeds, *where]
-
-
-def _measure(
-  folder: pathlib.Path, place: pathlib.Path, run: Run, told: str
-) -> pathlib.Path:
-  """Makes a run in a job's process, and returns its workdir."""
-  if run.told != told:
-    raise RuntimeError(
-      f"the code, config or data of run {run.name} changed while the study "
-      "was running. Undo the change, or start the study again."
-    )
-  if workdir := _made(folder).get((told, run.seed)):  # by another study
-    return workdir
-  workdir = (place / run.name).absolute()
-  shutil.rmtree(workdir, ignore_errors=True)
-  begun_s, arguments = time.process_time(), run.arguments
-  facts: dict[str, Any] = {"told": told, "seed": run.seed}
-  if run.seconds:
-    facts["budget"] = _budget(workdir, run)
-    arguments = _with_budget(arguments, facts["budget"])
-  if chosen := resolve.choices(_resolved(arguments)):
-    facts["recipe"] = chosen
-  if run.then:
-    first, start = workdir / "before", workdir / "start"
-    # Another study may have made the first run.
-    if made := _made(folder).get((run._replace(then=()).told, run.seed)):
-      first = made
-      facts["diverged"] = _read(made / "study.json")["diverged"]
-      workdir.mkdir(parents=True, exist_ok=True)
-    else:
-      facts["diverged"] = _simulate(first, run, arguments)
-    if facts["diverged"]:
-      shutil.copy(first / "summary.json", workdir)
-      shutil.copy(first / "log.txt", workdir)
-    else:
-      _export(first, start)
-    arguments = (*run.then, f"--config.init.path={start}")
-  facts["diverged"] = facts.get("diverged") or _simulate(
-    workdir, run, arguments
+def _order(run: Run) -> orders.Order:
+  """What a job is told of a run."""
+  return orders.Order(
+    name=run.name,
+    seed=run.seed,
+    arguments=tuple(run.arguments),
+    then=tuple(run.then),
+    seconds=float(run.seconds),
+    may_outlive_faults=bool(run.seconds) or isinstance(run, _RunWithDrawnFaults),
+    key=run.told,
+    first_key=run._replace(then=()).told,
   )
-  facts["cpu_s"] = round(time.process_time() - begun_s, 1)
-  if not facts["diverged"]:
-    facts["health"] = _health.measure(workdir)
-  facts["ended_unix_s"] = time.time()
-  (workdir / "study.json").write_text(json.dumps(facts))
-  return workdir
-
-
-def _export(workdir: pathlib.Path, output: pathlib.Path) -> None:
-  """Writes a finished run's parameters, for another run to start from."""
-  export = [*_shipped.python(), "-m", "ddiloco", "export", "--format=orbax"]
-  export += [f"--workdir={workdir}", f"--output={output}"]
-  if subprocess.call(export, stdout=subprocess.DEVNULL):
-    raise RuntimeError(f"{workdir} could not be exported; see above")
-
-
-def _budget(workdir: pathlib.Path, run: Run) -> int:
-  """The tokens that a timed run trains on."""
-  from . import _timed
-
-  def config(tokens: int) -> Config:
-    arguments = _with_budget(run.arguments, tokens)
-    return config_of(_command(workdir, run, arguments))
-
-  _run_flags.set_flags(_command(workdir, run, run.arguments))
-  cache = str(workdir / "cache")
-  try:
-    return _timed.budget(config(_ENDLESS), config, run.seed, run.seconds, cache)
-  except ConfigError as error:
-    raise ConfigError(f"run {run.name}: {error}") from error
-
-
-def _simulate(
-  workdir: pathlib.Path, run: Run, arguments: Sequence[str]
-) -> bool:
-  """Makes one simulation, and returns whether it has diverged."""
-  from ddiloco._launch import simulate
-
-  from . import _timed
-
-  workdir.mkdir(parents=True, exist_ok=True)
-  command, log = _command(workdir, run, arguments), workdir / "log.txt"
-  _run_flags.set_flags(command)
-  with (
-    log.open("w", buffering=1) as file,
-    contextlib.redirect_stdout(file),
-    contextlib.redirect_stderr(file),
-  ):
-    print("ddiloco simulate", shlex.join(command))
-    try:
-      code = simulate.simulate(workdir, weights.pinned(config_of(command)))
-      # Drawn faults, and those of a timed run, may continue after its end.
-      may_end_first = run.seconds or isinstance(run, _RunWithDrawnFaults)
-      if code == Exit.FAILED and may_end_first:
-        summary = _read(workdir / "summary.json")
-        if summary and _timed.only_outlived_faults(summary):
-          code = Exit.OK
-    except ConfigError as error:
-      print(f"error: {error}")
-      code = Exit.USER_ERROR
-    except Exception:  # the log tells of it, as a command's would
-      traceback.print_exc()
-      code = Exit.FAILED
-  if code == Exit.STOPPED:
-    os._exit(code)  # else this job would begin its next run
-  diverged = code != Exit.USER_ERROR and _has_diverged(workdir)
-  if code and not diverged:
-    tail = "\n".join(log.read_text().splitlines()[-8:])
-    kind = _RejectedInput if code == Exit.USER_ERROR else RuntimeError
-    raise kind(f"run {run.name} ended with {code}; {log}:\n{tail}")
-  # As many tokens as the text has, which any run makes again.
-  shutil.rmtree(workdir / "cache", ignore_errors=True)
-  # Reference cycles hold this run's arrays, and the next run needs the memory.
-  gc.collect()
-  return diverged
-
-
-def _has_diverged(workdir: pathlib.Path) -> bool:
-  """Whether a run was ended as diverged, or its last loss is not finite."""
-  from ddiloco.sim import _divergence
-
-  summary = _read(workdir / "summary.json")
-  if not summary:
-    return False
-  if summary["reason"].startswith(_divergence.REASON):
-    return True
-  path = workdir / EVALUATIONS
-  if summary["status"] != "completed" or not path.exists():
-    return False
-  last = json.loads(path.read_text("utf-8").splitlines()[-1])
-  loss = last.get("loss", 0.0)
-  return loss is None or not math.isfinite(loss)
-
-
-def _read(path: pathlib.Path) -> dict[str, Any]:
-  """A JSON file's object; empty if the file is missing or incomplete."""
-  try:
-    return dict(json.loads(path.read_text()))
-  except (OSError, ValueError, TypeError):
-    return {}
-
-
-def _made(folder: pathlib.Path) -> dict[tuple[str, int], pathlib.Path]:
-  """The workdirs of a folder's finished runs, by cache key and seed."""
-  made = {}
-  for pattern in "runs/*/*/study.json", "runs/*/study.json":
-    for path in sorted(folder.glob(pattern)):
-      facts = _read(path)
-      if "seed" in facts and path.with_name("summary.json").exists():
-        made[facts["told"], facts["seed"]] = path.parent
-  return made
 
 
 def _refuse_other_run(workdir: pathlib.Path, run: Run) -> None:
@@ -694,7 +466,8 @@ def _kept(workdir: pathlib.Path, run: Run) -> dict[str, Any]:
     "config_hash": summary["config_hash"],
     "code_version": summary["code_version"],
   }
-  chosen = {key: facts[key] for key in ("budget", "recipe") if key in facts}
+  optional = "device", "budget", "recipe"
+  chosen = {key: facts[key] for key in optional if key in facts}
   if facts.get("diverged"):
     outcome = {"loss": None, "diverged": True, "cpu_s": facts["cpu_s"]}
     return head | outcome | chosen

@@ -12,6 +12,7 @@ from absl import flags
 
 from ddiloco.config import Config, ConfigError, differences, from_dict
 from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._launcher import simulation_devices
 from ddiloco.live.log import logger
 from ddiloco.protocol import faults as fault_script
 from ddiloco.report import run as run_lib
@@ -82,6 +83,7 @@ def _follow(folder: pathlib.Path, simulate: Simulate) -> int:
   config = _timed_like(history, common.config(folder))
   flags.FLAGS["seed"].value = _seed(source)
   workdir = common.workdir()
+  simulation_devices.take(config)
   code = simulate(workdir, common.prepare_simulation(config, workdir / "cache"))
   if code == Exit.OK:
     _compare(history, run_lib.load(common.open_exchange(workdir), workdir))

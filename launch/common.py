@@ -118,6 +118,7 @@ def prepare_simulation(config: Config, cache: pathlib.Path) -> Config:
   Returns the config with a number of threads that is the same on any machine.
   """
   memory.keep()
+  _prepare_accelerators()
   config = with_threads(config, 2)
   devices = max(config.learners.devices) + (config.learners.threads > 1)
   prepare_jax(devices, config.learners.threads, cache)
@@ -126,6 +127,17 @@ def prepare_simulation(config: Config, cache: pathlib.Path) -> Config:
 
     jax.config.update("jax_cpu_enable_async_dispatch", False)
   return config
+
+
+def _prepare_accelerators() -> None:
+  """Sets the options of the accelerators that this process will train on."""
+  found = accelerators.find()
+  accelerators._claim_gpu_memory(found)
+  is_tpu = found.kind == accelerators.TPU
+  if is_tpu:
+    tpu_flags.add_defaults()
+  if found.numbers and (text := libraries.describe_mismatch(is_tpu=is_tpu)):
+    logger.warning("%s", text)
 
 
 def prepare_role(
@@ -141,13 +153,7 @@ def prepare_role(
   else:
     devices = learner_value(config.learners.devices, learner)
     devices //= learner_value(config.learners.processes, learner)
-    found = accelerators.find()
-    accelerators._claim_gpu_memory(found)
-    is_tpu = found.kind == accelerators.TPU
-    if is_tpu:
-      tpu_flags.add_defaults()
-    if found.numbers and (text := libraries.describe_mismatch(is_tpu=is_tpu)):
-      logger.warning("%s", text)
+    _prepare_accelerators()
   prepare_jax(devices, config.learners.threads, workdir / "cache")
 
 

@@ -5,15 +5,21 @@
 It trains like `ddiloco local` and writes the same report. With --compute=none
 it skips the training and takes seconds. The report then still shows the steps,
 merges and failures that this seed and fault script give.
+
+On a machine with GPUs or TPU chips, the learners take turns on as many as one
+of them needs, and the syncer uses the CPU. JAX_PLATFORMS=cpu uses none.
 """
 
 import pathlib
+from collections.abc import Callable
 
 from absl import flags
 
 from ddiloco._patches import flag_parsers
 from ddiloco.config import Config, ConfigError
 from ddiloco.live import workdir as workdir_lib
+from ddiloco.live._launcher import simulation_devices
+from ddiloco.protocol.messages import Commit
 
 from . import command, common, faults
 
@@ -44,11 +50,17 @@ SEED = flags.DEFINE_integer(
 def main() -> int:
   """Trains in virtual time, or runs the protocol alone."""
   workdir = common.workdir()
-  config = common.prepare_simulation(common.config(workdir), workdir / "cache")
-  return simulate(workdir, config)
+  config = common.config(workdir)
+  simulation_devices.take(config, trains=COMPUTE.value != "none")
+  return simulate(workdir, common.prepare_simulation(config, workdir / "cache"))
 
 
-def simulate(workdir: pathlib.Path, config: Config) -> int:
+def simulate(
+  workdir: pathlib.Path,
+  config: Config,
+  *,
+  _on_commit: Callable[[Config, Commit], None] | None = None,
+) -> int:
   """Makes one run as the flags say, in a process that is prepared for it."""
   script = faults.script(config, live=False)
   from ddiloco.replay._plain import training  # imports JAX
@@ -74,6 +86,7 @@ def simulate(workdir: pathlib.Path, config: Config) -> int:
       faults=script,
       arrays=COMPUTE.value == "jax",
       _train_along=train_copy,
+      _on_commit=_on_commit,
     )
 
 

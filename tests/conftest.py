@@ -43,6 +43,10 @@ os.environ["NO_GCE_CHECK"] = "true"
 os.environ["TENSORSTORE_GCS_HTTP_URL"] = "http://127.0.0.1:9"
 for _name in ("GCE_METADATA_HOST", "GCE_METADATA_IP", "GCE_METADATA_ROOT"):
   os.environ[_name] = "127.0.0.1:9"  # nothing listens there
+# Ray sends no statistics, and its nodes use the loopback address.
+os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
+os.environ["RAY_USAGE_STATS_REPORT_URL"] = "http://127.0.0.1:9"
+os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"
 
 # Keras would import TensorFlow, and W&B would contact its servers.
 os.environ["KERAS_BACKEND"] = os.environ.get("TEST_KERAS_BACKEND", "jax")

@@ -89,6 +89,14 @@ def _cpu_features() -> str:
   return " ".join([platform.machine(), *vector])
 
 
+def _find_syncer_device() -> jax.Device:
+  """The last CPU device, also where learners of this process have others."""
+  try:
+    return jax.local_devices(backend="cpu")[-1]
+  except RuntimeError:  # JAX_PLATFORMS leaves the CPU out.
+    return jax.devices()[-1]
+
+
 def _model_bytes(compute: "JaxCompute") -> int:
   """The size of the exchanged parameters in f32."""
   return _count_bytes(compute.model.layout)
@@ -395,7 +403,7 @@ class JaxCompute:
     model = self.model
     # A device computes what it was given first, first: on a learner's, every
     # check of an answer would wait for a step, and nothing would overlap.
-    device = jax.config.jax_default_device or jax.devices()[-1]
+    device = jax.config.jax_default_device or _find_syncer_device()
     if isinstance(device, str):  # It names a platform.
       device = jax.devices(device)[-1]
     arrays = SyncerArrays(

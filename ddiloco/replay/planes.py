@@ -73,6 +73,7 @@ from ddiloco.types import WIRE_FORMAT
 # What a replay yields: the round of a commit that has come out with the same
 # bits, the key it has to wait for, or a difference that does not end it.
 News = int | str | Differs
+_CPU_MERGES_SINCE = 15  # a format
 
 
 def check_facts(lives: Sequence[Life]) -> None:
@@ -289,7 +290,11 @@ class Replay:
   def _syncer_plane(
     self, config: Config, life: Life, *, new: bool = False
   ) -> SyncerPlane:
-    arrays = self._compute(config, life).syncer_arrays(new=new)
+    compute = self._compute(config, life)
+    # Earlier simulations merged on an accelerator, if they had one.
+    is_earlier = life.header.format < _CPU_MERGES_SINCE
+    with jax.default_device(jax.devices()[-1] if is_earlier else None):
+      arrays = compute.syncer_arrays(new=new)
     arrays.use_arithmetic_of(life.header.format)
     return SyncerPlane(
       arrays=arrays,

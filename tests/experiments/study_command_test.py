@@ -328,9 +328,10 @@ def test_ctrl_c_ends_a_study_of_a_file_with_4(tmp_path):
 ONE_RUN = """
 import gc, pathlib, jax
 from experiments import study
+from experiments._jobs import job
 gc.disable()  # A run of a large model allocates too few objects to trigger it.
 run = study.Run({}, 0, ("--config=toy.py", "--config.stop.rounds=6"))
-study._simulate(pathlib.Path("run").absolute(), run, run.arguments)
+job.simulate(pathlib.Path("run").absolute(), study._order(run), run.arguments)
 left = len(jax.live_arrays())
 gc.collect()
 print("arrays that only cycles hold:", left - len(jax.live_arrays()))

@@ -1,19 +1,25 @@
 """The nodes of a Ray cluster on this machine, in a process of their own.
 
 Ray forks to start a node, and the tests' process has threads of JAX. Each line
-of input starts a node (`add`) or kills the one started last (`kill`).
+of input starts a node (`add`) or kills the one started last (`kill`). The
+arguments are the first node's numbers of cores and GPUs.
 """
 
 import os
 import sys
+from unittest import mock
 
+from ray._private.node import Node
 from ray.cluster_utils import Cluster
 
 
-def main() -> None:
+def main(cores: str = "4", gpus: str = "0") -> None:
   os.environ["RAY_worker_niceness"] = "0"  # else other tests get the cores
-  head = {"num_cpus": 4, "include_dashboard": False}
-  cluster = Cluster(initialize_head=True, head_node_args=head)
+  head = {"num_cpus": int(cores), "num_gpus": int(gpus)}
+  # Even without a dashboard or usage statistics, this server would ask the
+  # metadata addresses of three clouds, and report that statistics are off.
+  with mock.patch.object(Node, "start_api_server"):
+    cluster = Cluster(initialize_head=True, head_node_args=head)
   print(cluster.address, flush=True)
   nodes = []
   for line in sys.stdin:
@@ -27,4 +33,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-  main()
+  main(*sys.argv[1:])

@@ -1,0 +1,164 @@
+"""Makes runs in processes of this machine.
+
+Each job is a process with one thread and its own cores and accelerators. It
+makes one run after the other, because importing and tracing take a fifth of a
+short run.
+"""
+
+import concurrent.futures
+import contextlib
+import multiprocessing
+import os
+import pathlib
+import signal
+import threading
+from collections.abc import Sequence
+from multiprocessing.connection import Connection
+from multiprocessing.queues import SimpleQueue
+from multiprocessing.sharedctypes import Synchronized
+from typing import NamedTuple
+
+from ddiloco import _shipped
+from ddiloco.live._launcher import simulation_devices
+from ddiloco.live.workdir import cores
+from ddiloco.types import Exit
+
+from .. import _inputs
+from . import job, outputs
+from .orders import Ended, Order, Pace
+
+_paces: "SimpleQueue[Pace]"  # from a job's process to the study's
+
+
+class _Setup(NamedTuple):
+  """What the jobs' processes start with."""
+
+  environments: list[dict[str, str]]  # one for each job
+  devices: int
+  folder: pathlib.Path
+  started: "Synchronized[int]"  # the jobs that have taken their environment
+  paces: "SimpleQueue[Pace]"
+  watched: Connection  # The jobs end when the other end is closed.
+
+
+def plan_jobs(
+  devices: int, jobs: int, *, trains: bool = True
+) -> tuple[list[dict[str, str]], str]:
+  """The environment of each job, and a sentence about them."""
+  note = ""
+  if trains:
+    found = simulation_devices.find()
+    environments, note = simulation_devices.divide(found, devices, jobs)
+    if environments:
+      text = f"Using {len(environments)} job(s), each on {note}"
+      if jobs > len(environments):
+        text += f", because --jobs={jobs} would need more"
+      return environments, f"{text}. The syncers use the CPU."
+    platforms = os.environ.get("JAX_PLATFORMS")
+    if platforms and not note and not simulation_devices.is_cpu_chosen():
+      jobs = jobs or 1  # The user names a device that we cannot count.
+      return [{}] * jobs, f"Using {jobs} job(s) on JAX_PLATFORMS={platforms}."
+  jobs = jobs or cores()
+  text = f"Using {jobs} job(s) on the CPU{note and f': {note}'}."
+  return [simulation_devices.CPU_ONLY] * jobs, text
+
+
+class LocalPool:
+  """An executor; see `orders.Executor`."""
+
+  def __init__(
+    self,
+    orders: Sequence[Order],
+    folder: pathlib.Path,
+    place: pathlib.Path,
+    jobs: int,
+  ) -> None:
+    self._orders, self._folder, self._place = orders, folder, place
+    devices = max(order.devices for order in orders)
+    trains = any(order.trains for order in orders)
+    environments, self._text = plan_jobs(devices, jobs, trains=trains)
+    context = multiprocessing.get_context("spawn")
+    # `alive` is closed also if this process is killed.
+    watched, self._alive = context.Pipe(duplex=False)
+    shared = context.Value("i"), context.SimpleQueue(), watched
+    self._setup = _Setup(environments, devices, folder, *shared)
+    self._pool = concurrent.futures.ProcessPoolExecutor(
+      len(environments), context, _prepare, (self._setup,)
+    )
+    self._open: dict[concurrent.futures.Future[pathlib.Path], str] = {}
+
+  def describe(self) -> str:
+    return self._text
+
+  def count_slots(self) -> int:
+    return len(self._setup.environments)
+
+  def start(self) -> None:
+    with _shipped.spawning():
+      for order in self._orders:
+        end = self._pool.submit(_make, order, self._folder, self._place)
+        self._open[end] = order.name
+
+  def wait(self) -> list[Pace | Ended]:
+    first = concurrent.futures.FIRST_COMPLETED
+    done, _ = concurrent.futures.wait(self._open, 1.0, first)
+    events: list[Pace | Ended] = []
+    while not self._setup.paces.empty():
+      events.append(self._setup.paces.get())
+    for end in [x for x in self._open if x in done]:
+      if isinstance(error := end.exception(), concurrent.futures.BrokenExecutor):
+        raise error  # It is the same for all runs.
+      events.append(Ended(self._open.pop(end), error or end.result()))
+    return events
+
+  def finish(self) -> None:
+    with self._alive, self._setup.watched:
+      self._pool.shutdown(cancel_futures=True)
+
+  def abort(self) -> None:
+    self._alive.close()
+
+
+def _exit_with_study(watched: Connection) -> None:
+  """Ends a job's process once the study's end of the pipe is closed."""
+  with contextlib.suppress(EOFError, OSError):
+    watched.recv_bytes()
+  os._exit(Exit.STOPPED)
+
+
+def _prepare(setup: _Setup) -> None:
+  """Readies a job's process, which ends with the study's."""
+  global _paces
+  _paces = setup.paces
+  threading.Thread(
+    target=_exit_with_study, args=[setup.watched], daemon=True
+  ).start()
+  signal.signal(signal.SIGINT, signal.SIG_DFL)  # else it would take another run
+  with setup.started.get_lock():
+    number = setup.started.value
+    setup.started.value += 1
+  if hasattr(os, "sched_setaffinity"):
+    cpus = sorted(os.sched_getaffinity(0))
+    os.sched_setaffinity(0, cpus[number :: len(setup.environments)] or cpus)
+  job.prepare(setup.environments[number], setup.devices, setup.folder)
+
+
+def _make(
+  order: Order, folder: pathlib.Path, place: pathlib.Path
+) -> pathlib.Path:
+  """Makes a run in a job's process, and returns its workdir."""
+  if _inputs.make_key(float(order.seconds), *order.stages) != order.key:
+    raise RuntimeError(
+      f"the code, config or data of run {order.name} changed while the study "
+      "was running. Undo the change, or start the study again."
+    )
+  if made := outputs.find_finished(folder).get((order.key, order.seed)):
+    return made  # by another study
+  workdir = place / order.name
+  try:
+    job.make(order, folder, workdir, _paces.put)
+  except Exception as error:
+    if path := outputs.find_full_disk(error, workdir):
+      raise RuntimeError(outputs.describe_full_disk(path)) from error
+    raise
+  return workdir

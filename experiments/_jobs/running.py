@@ -1,0 +1,91 @@
+"""Has an executor make runs, and prints how far they are."""
+
+import pathlib
+import sys
+from collections.abc import Generator, Sequence
+
+from ddiloco.config import ConfigError
+from ddiloco.report._display import time_left
+
+from . import local_pool, outputs, progress
+from .orders import Ended, Executor, Order, Pace
+
+
+def keep_off_accelerators() -> None:
+  """Leaves the accelerators to the jobs, even if a user's file computes."""
+  import jax
+
+  jax.config.update("jax_platforms", "cpu")
+
+
+def open_executor(
+  orders: Sequence[Order],
+  folder: pathlib.Path,
+  place: pathlib.Path,
+  jobs: int,
+  ray_address: str,
+) -> Executor:
+  """Returns what makes the runs in `place`, which is below the output folder.
+
+  With 0 `jobs`, as many runs as fit are made at the same time.
+  """
+  folder, place = folder.absolute(), place.absolute()
+  if not ray_address:
+    return local_pool.LocalPool(orders, folder, place, jobs)
+  try:
+    from . import ray_cluster
+  except ImportError as error:
+    raise ConfigError("Ray is missing: pip install 'ddiloco[ray]'") from error
+  return ray_cluster.RayCluster(orders, folder, place, jobs, ray_address)
+
+
+def make_all(
+  executor: Executor, orders: Sequence[Order]
+) -> Generator[pathlib.Path, None, None]:
+  """Yields the workdir of each run in turn, or raises its error."""
+  _say(executor.describe())
+  forecast = progress.Forecast(orders)
+  outcomes: dict[str, pathlib.Path | BaseException] = {}
+  has_estimate = False
+  try:
+    executor.start()
+    for order in orders:
+      while order.name not in outcomes:
+        for event in executor.wait():
+          slots = executor.count_slots()
+          if isinstance(event, Ended):
+            outcomes[event.name] = event.outcome
+            count = f"{len(outcomes)} of {len(orders)}"
+            _announce_end(event, count, forecast, slots)
+          elif not has_estimate:
+            _announce_pace(event, forecast, slots)
+          has_estimate = True
+      if isinstance(outcome := outcomes[order.name], BaseException):
+        raise outcome
+      yield outcome
+  except (KeyboardInterrupt, GeneratorExit):
+    executor.abort()
+    raise
+  finally:
+    executor.finish()
+
+
+def _announce_pace(pace: Pace, forecast: progress.Forecast, slots: int) -> None:
+  left = time_left.describe(forecast.estimate_from_pace(pace, slots))
+  _say(f"At the pace of the first steps of {pace.name}: {left}")
+
+
+def _announce_end(
+  ended: Ended, count: str, forecast: progress.Forecast, slots: int
+) -> None:
+  if isinstance(ended.outcome, BaseException):
+    _say(f"{count}: {ended.name} failed")
+    return
+  facts = outputs.read(ended.outcome / outputs.FACTS)
+  left_s = forecast.estimate_after(ended.name, facts["wall_s"], slots)
+  name = ended.name + " diverged" * facts["diverged"]
+  _say(f"{count}: {name}" + f", {time_left.describe(left_s)}" * bool(left_s))
+
+
+def _say(line: str) -> None:
+  print(line, file=sys.stderr, flush=True)
