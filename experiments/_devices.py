@@ -18,5 +18,5 @@ def describe(runs: Sequence[Mapping[str, object]]) -> str:
     return f"The runs trained on {kinds}.\n"
   return (
     f"**Paired runs had different kinds of device** (seed {', '.join(mixed)}), "
-    f"so their differences include those of rounding. They trained on {kinds}.\n"
+    f"so rounding adds to their differences. They trained on {kinds}.\n"
   )

@@ -100,7 +100,7 @@ def find_user_modules(
 ) -> dict[pathlib.Path, pathlib.Path]:
   """The source files that configs name or files import, with their own imports.
 
-  Each is mapped to the folder from which it is imported. Libraries are left out.
+  Each maps to the folder from which it is imported. Libraries are left out.
   """
   values = (x for config in configs for x in flatten(config.to_dict()).values())
   matches = (_FUNCTION.fullmatch(x) for x in values if isinstance(x, str))

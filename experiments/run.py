@@ -498,6 +498,8 @@ def _subfolder(folder: pathlib.Path, name: str) -> str:
   owner.parent.mkdir(exist_ok=True)
   with contextlib.suppress(FileExistsError), owner.open("x") as file:
     file.write(name)
+  if not owner.read_text():  # The disk was full.
+    owner.write_text(name)
   return "" if owner.read_text() == name else name
 
 

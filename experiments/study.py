@@ -430,7 +430,8 @@ def _order(run: Run) -> orders.Order:
     arguments=tuple(run.arguments),
     then=tuple(run.then),
     seconds=float(run.seconds),
-    may_outlive_faults=bool(run.seconds) or isinstance(run, _RunWithDrawnFaults),
+    may_outlive_faults=bool(run.seconds)
+    or isinstance(run, _RunWithDrawnFaults),
     key=run.told,
     first_key=run._replace(then=()).told,
   )

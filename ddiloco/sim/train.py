@@ -21,6 +21,7 @@ from ddiloco.engine.ports import Exchange
 from ddiloco.engine.version import code_version
 from ddiloco.protocol.faults import Fault, to_text
 from ddiloco.protocol.invariants import InvariantError
+from ddiloco.protocol.messages import Commit
 from ddiloco.report import summary
 from ddiloco.report._display.line import Formatter, Line
 from ddiloco.report._display.screen import Screen
@@ -47,6 +48,7 @@ def simulate(
   faults: Sequence[Fault] = (),
   arrays: bool = True,
   _train_along: Callable[[Exchange], None] | None = None,
+  _on_commit: Callable[[Config, Commit], None] | None = None,
 ) -> Exit:
   """Trains to the end of the run; leaves in `workdir` what a live run leaves.
 
@@ -64,6 +66,7 @@ def simulate(
     else NullCompute(config, intakes(config, cache_dir, handover))
   )
   training = _Training(config, compute, workdir, seed, faults)
+  training.on_commit = _on_commit
   with _interruptible(training.request_stop):
     exit_ = training.run(store)
   handover.collect()
@@ -110,6 +113,7 @@ class _Training:
     self._config = config
     self.world = World(config, compute, seed=seed)
     self.meter = None
+    self.on_commit: Callable[[Config, Commit], None] | None = None
     self._transfers_s = 0.0
     if network := self.world.exchange.network:
       sizes = network.sizes or sizes_lib.of_config(
@@ -176,6 +180,8 @@ class _Training:
         self._quiet_since, self._extensions = world.events, 0
         self._recorder.evaluate()
         self._formatter.note(world.commits[world.committed], time.monotonic())
+        if self.on_commit is not None:
+          self.on_commit(self._config, world.commits[world.committed])
       elif self._nobody_left() or (not moved and self._stuck()):
         return Status.FAILED
     world.run(  # until everybody has seen the last commit and left

@@ -106,7 +106,9 @@ class LocalPool:
     while not self._setup.paces.empty():
       events.append(self._setup.paces.get())
     for end in [x for x in self._open if x in done]:
-      if isinstance(error := end.exception(), concurrent.futures.BrokenExecutor):
+      if isinstance(
+        error := end.exception(), concurrent.futures.BrokenExecutor
+      ):
         raise error  # It is the same for all runs.
       events.append(Ended(self._open.pop(end), error or end.result()))
     return events

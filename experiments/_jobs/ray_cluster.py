@@ -70,7 +70,7 @@ class RayCluster:
     jobs: int,
     address: str,
   ) -> None:
-    """Connects; raises `ConfigError`. `jobs` limits the tasks, unless it is 0."""
+    """Connects, or raises `ConfigError`. Unless 0, `jobs` limits the tasks."""
     _connect(address)
     self._folder, self._place = folder, place
     self._jobs = jobs or len(orders)
@@ -126,7 +126,9 @@ class RayCluster:
     try:
       if self._open:
         self._read_news()
-        self._cancel([x for x in self._open if self._open[x] not in self._begun])
+        self._cancel(
+          [x for x in self._open if self._open[x] not in self._begun]
+        )
       while self._open and not self._is_stranded:
         self.wait()
     finally:

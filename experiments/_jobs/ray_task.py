@@ -125,12 +125,14 @@ def _supervise(
     if line.startswith(remote_job.VERDICT):
       text = line.removeprefix(remote_job.VERDICT)
       return msgspec.json.decode(text, type=Verdict)
-  ending = f"its process on {socket.gethostname()} ended with {child.returncode}"
+  ending = (
+    f"its process on {socket.gethostname()} ended with {child.returncode}"
+  )
   raise ChildProcessError("\n".join([ending, *lines[-_LAST_LINES:]]))
 
 
 def _pack_workdir(workdir: pathlib.Path, root: pathlib.Path) -> Parcel:
-  """The files by their names in the workdir, with the sender's paths in them."""
+  """The workdir's files by name. The log then has the sender's paths."""
   parcel = {}
   for file in shipping.list_files(workdir):
     name = file.relative_to(workdir)

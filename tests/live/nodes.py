@@ -2,7 +2,8 @@
 
 Ray forks to start a node, and the tests' process has threads of JAX. Each line
 of input starts a node (`add`) or kills the one started last (`kill`). The
-arguments are the first node's numbers of cores and GPUs.
+arguments are the first node's numbers of cores and GPUs. A node's processes
+find its number in TEST_NODE; the first has 0.
 """
 
 import os
@@ -15,6 +16,7 @@ from ray.cluster_utils import Cluster
 
 def main(cores: str = "4", gpus: str = "0") -> None:
   os.environ["RAY_worker_niceness"] = "0"  # else other tests get the cores
+  os.environ["TEST_NODE"] = "0"
   head = {"num_cpus": int(cores), "num_gpus": int(gpus)}
   # Even without a dashboard or usage statistics, this server would ask the
   # metadata addresses of three clouds, and report that statistics are off.
@@ -24,6 +26,7 @@ def main(cores: str = "4", gpus: str = "0") -> None:
   nodes = []
   for line in sys.stdin:
     if line.strip() == "add":
+      os.environ["TEST_NODE"] = str(len(nodes) + 1)
       nodes.append(cluster.add_node(num_cpus=1))
       print(nodes[-1].node_id, flush=True)
     else:

@@ -99,7 +99,10 @@ def test_a_page_says_if_paired_runs_had_different_devices():
   warning = "Paired runs had different kinds of device** (seed 0)"
   assert warning not in pages.page("interval", results)
   first, *others = results["runs"]
-  runs = [first | {"device": "TPU v4"}, *(x | {"device": "cpu"} for x in others)]
+  runs = [
+    first | {"device": "TPU v4"},
+    *(x | {"device": "cpu"} for x in others),
+  ]
   assert warning in pages.page("interval", results | {"runs": runs})
 
 

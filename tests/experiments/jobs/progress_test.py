@@ -12,7 +12,9 @@ from tests.live import processes
 
 
 def order(name, *budgets):
-  flags = [("--config=quickstart", f"--config.stop.tokens={x}") for x in budgets]
+  flags = [
+    ("--config=quickstart", f"--config.stop.tokens={x}") for x in budgets
+  ]
   return study._order(study.Run({"a": name}, 0, *flags))
 
 

@@ -74,8 +74,8 @@ def without_cost(runs):
 def test_a_node_is_killed_and_the_results_equal_a_local_studys(tmp_path):
   user = User(tmp_path)
   with open_cluster(user, cores=1) as (flag, tell):
-    doomed = tell("add")
-    (user.notes / f"hold-{doomed}").touch()
+    tell("add")
+    (user.notes / "hold-1").touch()
     (user.notes / "dawdle").touch()
     with user.start("study", "idea/study.py", "--output=ray", flag) as ran:
       processes.wait_for("a run", (user.notes / "holding").exists)
@@ -91,7 +91,7 @@ def test_a_node_is_killed_and_the_results_equal_a_local_studys(tmp_path):
   assert "At the pace of the first steps" in said
   builds = user.read_notes("builds")
   nodes = list({x["pid"]: x["node"] for x in builds}.values())
-  assert len(nodes) == 3 and nodes.count(doomed) == 1
+  assert sorted(nodes) == ["0", "0", "1"]
   assert all(x["file"].startswith(f"{tmp_path}/scratch/") for x in builds)
 
   user.study("--output=local", "--jobs=1")
@@ -116,8 +116,7 @@ def test_an_interrupted_study_continues_with_or_without_ray(tmp_path):
     assert "1 are finished" in said and "each on 1 CPU and 1 GPU" in said
     assert user.read_notes("opened")[-1]["gpus"] == "0"
 
-    node = user.read_notes("builds")[-1]["node"]
-    (user.notes / f"hold-{node}").touch()
+    (user.notes / "hold-0").touch()
     with user.start("study", "idea/study.py", "--output=out", flag) as ran:
       processes.wait_for("a run", (user.notes / "holding").exists)
       ran.send_signal(signal.SIGINT)

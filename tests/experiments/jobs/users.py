@@ -19,8 +19,8 @@ def get_config():
   config.stop.rounds = constants.ROUNDS
   return config
 """
-# Its loss depends on the corpus. It notes where it runs, and waits while a file
-# named after its node exists, or sleeps in each step until `hurry` exists.
+# Its loss depends on the corpus. It notes where it runs. Its steps wait while a
+# file named after its node exists, and are slow while `dawdle` exists.
 PROGRAM = """
 import json, os, pathlib, time
 import jax
@@ -28,7 +28,7 @@ from ddiloco.engine import syncer_arrays
 from tests.sim import program
 
 NOTES = pathlib.Path(os.environ["NOTES"])
-NODE = os.environ.get("RAY_NODE_ID", "local")
+NODE = os.environ.get("TEST_NODE", "local")
 
 def note(kind, **facts):
   with open(NOTES / kind, "a") as file:
