@@ -25,6 +25,7 @@ all runs. A reused run of other code would be a silent wrong result.
 
 import ast
 import functools
+import glob
 import hashlib
 import importlib.util
 import json
@@ -149,13 +150,16 @@ def _files_digest(root: pathlib.Path, files: list[pathlib.Path]) -> str:
 
 @functools.cache
 def _path_digest(path: str) -> str:
-  """The digest of a local file or folder; empty for any other text."""
+  """The digest of a local file, folder or pattern; empty for any other text."""
   root = pathlib.Path(os.path.expanduser(path))
   if os.path.isfile(root):
     return _files_digest(root.parent, [root])
   if path and os.path.isdir(root):
     files = sorted(file for file in root.rglob("*") if file.is_file())
     return _files_digest(root, files)
+  matches = sorted(glob.glob(str(root), recursive=True)) if path else []
+  if files := [pathlib.Path(x) for x in matches if os.path.isfile(x)]:
+    return _files_digest(pathlib.Path(os.path.commonpath(files)), files)
   return ""
 
 

@@ -292,8 +292,10 @@ class Replay:
   ) -> SyncerPlane:
     compute = self._compute(config, life)
     # Earlier simulations merged on an accelerator, if they had one.
-    is_earlier = life.header.format < _CPU_MERGES_SINCE
-    with jax.default_device(jax.devices()[-1] if is_earlier else None):
+    device = jax.config.jax_default_device
+    if life.header.format < _CPU_MERGES_SINCE:
+      device = device or jax.devices()[-1]
+    with jax.default_device(device):
       arrays = compute.syncer_arrays(new=new)
     arrays.use_arithmetic_of(life.header.format)
     return SyncerPlane(

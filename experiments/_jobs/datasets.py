@@ -1,8 +1,9 @@
-"""Checks that runs have read the same copy of a library's dataset.
+"""Checks that runs have read the same text, where no digest could tell before.
 
-The cache key knows a dataset of `hf:` or `tfds:` only by its name, and each
-node of a cluster has its own copy. A finished run has a fingerprint of the
-tokens, so it is compared with the runs before it.
+The cache key knows a dataset of `hf:` or `tfds:` only by its name, and a user's
+function may read anything. Each node of a cluster has its own copy of these. A
+finished run has a fingerprint of its tokens, so it is compared with the runs
+before it.
 """
 
 import contextlib
@@ -11,18 +12,23 @@ import json
 import pathlib
 from collections.abc import Mapping
 
+from ddiloco.config import Config
+from ddiloco.config.schema import flatten
 from ddiloco.live import workdir as workdir_lib
 
+from .. import _inputs
 from . import outputs
 
 _LIBRARIES = "hf:", "tfds:"
-_UNRELATED = "shards", "order"  # keys of `data` that change no token
+# The keys that may decide the tokens, and those that a function may read too.
+_KEYS = "data.", "eval.", "init.", "program", "seed"
+_KEYS_OF_FUNCTIONS = *_KEYS, "options", "learners.", "model."
 
 
 def identify(workdir: pathlib.Path) -> dict[str, str]:
   """The fingerprint of a run's dataset, by a name for what was asked for."""
   config = workdir_lib.read_config(workdir)
-  if not config.data.path.startswith(_LIBRARIES):
+  if not (config.data.path.startswith(_LIBRARIES) or ":" in config.data.source):
     return {}
   from ddiloco.engine._data import data_record
 
@@ -32,12 +38,25 @@ def identify(workdir: pathlib.Path) -> dict[str, str]:
     records = first and data_record.Records(exchange, first.run_id).read()
   if not records or records[0].custom:
     return {}
-  keys = config.to_dict()
-  data = {key: x for key, x in keys["data"].items() if key not in _UNRELATED}
-  asked = data, keys["eval"], config.init.sha256, config.program, config.seed
+  return {_name_request(config): records[0].fingerprint}
+
+
+def _name_request(config: Config) -> str:
+  """A name that is the same on any node for runs that ask for the same text."""
+  is_function = ":" in config.data.source
+  values, digests = flatten(config.to_dict()), _inputs.digests(config)
+  if not is_function:
+    del digests["data.path"]  # It is known only by its name.
+  asked = {
+    key: digests.get(key) or value
+    for key, value in values.items()
+    if key.startswith(_KEYS_OF_FUNCTIONS if is_function else _KEYS)
+  }
+  if not is_function:
+    del asked["data.shards"]  # It follows the learners, and changes no token.
   digest = hashlib.sha256(json.dumps(asked, sort_keys=True).encode())
-  name = f"{config.data.path} {digest.hexdigest()[:12]}"
-  return {name: records[0].fingerprint}
+  what = config.data.source if is_function else config.data.path
+  return f"{what} {digest.hexdigest()[:12]}"
 
 
 def find_conflict(folder: pathlib.Path, read: Mapping[str, str]) -> str:
@@ -47,8 +66,8 @@ def find_conflict(folder: pathlib.Path, read: Mapping[str, str]) -> str:
     for name, fingerprint in read.items():
       if theirs.get(name, fingerprint) != fingerprint:
         return (
-          f"its copy of {name.rpartition(' ')[0]} differs from the one that "
-          f"{workdir} has read. Run ddiloco prepare once, and give its output "
-          "as data.path."
+          f"{name.rpartition(' ')[0]} gave it other text than it gave "
+          f"{workdir}. Run ddiloco prepare once, and give its output as "
+          "data.path."
         )
   return ""

@@ -2,14 +2,14 @@
 
 import json
 import os
-import pathlib
 import shutil
 import subprocess
 import sys
 
 import pytest
 
-from experiments._jobs import datasets, shipping
+from experiments import _inputs
+from experiments._jobs import shipping
 from tests.experiments.jobs.users import User
 
 SEND = """
@@ -98,13 +98,45 @@ def test_returned_files_stay_in_their_workdir(tmp_path):
   assert sorted(os.listdir(tmp_path / "a")) == ["absolute", "up"]
 
 
-def test_runs_must_have_read_the_same_copy_of_a_dataset(tmp_path):
-  workdir = pathlib.Path(tmp_path, "runs", "first.0")
-  workdir.mkdir(parents=True)
-  facts = {"told": "", "seed": 0, "datasets": {"hf:a 1": "data-1"}}
-  for name in "study.json", "summary.json":
-    (workdir / name).write_text(json.dumps(facts))
-  for read in {}, {"hf:a 1": "data-1"}, {"hf:b 1": "data-2"}:
-    assert not datasets.find_conflict(tmp_path, read)
-  conflict = datasets.find_conflict(tmp_path, {"hf:a 1": "data-2"})
-  assert f"its copy of hf:a differs from the one that {workdir}" in conflict
+DOCUMENTS = """
+import pathlib
+from ddiloco.lm.documents import Document
+
+def read(config):
+  word = pathlib.Path("word").read_text()
+  return [Document(str(i), f"{word} {i} ".encode() * 99) for i in range(40)]
+"""
+READS = """
+import pathlib
+from experiments import study
+from experiments._jobs import datasets, job, outputs
+job.prepare({}, 1, pathlib.Path())
+flags = "--config=quickstart:data_parallel", "--config.stop.rounds=1"
+flags += ("--config.model.preset=dense_tiny",)
+flags += "--config.data.source=texts:read", "--config.eval.sequences=8"
+out = pathlib.Path("out").absolute()
+for name, word, rate in ("a", "one", 1), ("b", "one", 2), ("c", "two", 3):
+  pathlib.Path("word").write_text(word)
+  run = study.Run({"x": name}, 0, (*flags, f"--config.inner.b1=0.{rate}"))
+  job.make(study._order(run), out, out / "runs" / name, lambda pace: None)
+  read = outputs.read(out / "runs" / name / "study.json")["datasets"]
+  print(datasets.find_conflict(out, read))
+"""
+
+
+@pytest.mark.soak
+def test_runs_must_have_read_the_same_text_from_a_function(tmp_path):
+  user = User(tmp_path)
+  user.write("texts.py", DOCUMENTS)
+  first, same, other = run_python(user, READS).splitlines()
+  assert first == same == ""
+  assert other.startswith("texts:read gave it other text than it gave /")
+
+
+def test_a_pattern_counts_by_its_files(tmp_path):
+  def digest(folder, text):
+    (tmp_path / folder).mkdir()
+    (tmp_path / folder / "a.txt").write_text(text)
+    return _inputs._path_digest(f"{tmp_path / folder}/*.txt")
+
+  assert digest("a", "one") == digest("b", "one") != digest("c", "two")
