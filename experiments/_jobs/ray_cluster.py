@@ -4,6 +4,7 @@ import collections
 import contextlib
 import importlib
 import json
+import logging
 import pathlib
 import shutil
 import sys
@@ -51,7 +52,7 @@ def _connect(address: str) -> None:
   if ray.is_initialized():  # by earlier runs of this study
     return
   try:
-    ray.init(address=address, log_to_driver=False, logging_level="error")
+    ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR)
   except (ConnectionError, ValueError) as error:
     raise ConfigError(
       f"--ray={address}: no Ray cluster answers there "
