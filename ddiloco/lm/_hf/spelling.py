@@ -83,9 +83,8 @@ class Spelling:
       ids = self._tokenizer.encode(text, add_special_tokens=False).ids
     except Exception:  # The library raises no other kind for unknown letters.
       return False
-    size = sum(
-      self.measure_token(i, self._tokenizer.id_to_token(i)) for i in ids
-    )
+    names = [self._tokenizer.id_to_token(i) or "" for i in ids]
+    size = sum(map(self.measure_token, ids, names))
     excess = self.count_excess(np.array([-1, *ids])).sum()
     return bool(size - excess == len(text.encode()))
 
