@@ -186,11 +186,11 @@ def locate(path: str) -> tuple[FileSystem, str]:
     return Disk(), os.path.expanduser(path)
   if not re.match(r"s3://[^?]*\?\w+=", path):
     return _Remote(path), path
-  spec = s3.spec(path)  # the options that an exchange's URL may have
+  server = s3.find_server(path)  # as for an exchange's URL
   store = _Remote(
     path,
-    endpoint_url=spec.get("endpoint"),
-    client_kwargs={"region_name": spec["aws_region"]},
+    endpoint_url=server.endpoint or None,
+    client_kwargs={"region_name": server.region or None},
   )
   return store, path.partition("?")[0]
 
