@@ -121,6 +121,12 @@ def _scale_bands(frequency: jax.Array, bands: tuple[float, ...]) -> jax.Array:
   return frequency * (kept + (1 - kept) / factor)
 
 
+def _is_on_cpu(x: jax.Array) -> bool:
+  """Whether an array, which may be traced, is known to lie on CPU devices."""
+  device = jax.typeof(x).sharding.mesh.abstract_device
+  return device is not None and device.platform == "cpu"
+
+
 def rotate(
   x_BxLxNxH: jax.Array,
   rotation: Rotation,
@@ -146,6 +152,11 @@ def rotate(
     position = positions_BxL.astype(jnp.float32) / rotation.stretch
     angle = position[:, :, None, None] * frequency[None, None, None, :]
   sin, cos = jnp.sin(angle), jnp.cos(angle)
+  if _is_on_cpu(x_BxLxNxH):
+    # XLA would compute them again for every sequence and head, in loops that it
+    # cannot vectorize, and it removes optimization barriers too early to help.
+    # But it computes a remainder only once, and this one changes no bit.
+    sin, cos = jax.lax.rem(sin, 2.0), jax.lax.rem(cos, 2.0)
   first, second = jnp.split(x_BxLxNxH.astype(jnp.float32), 2, axis=-1)
   turned = [first * cos - second * sin, second * cos + first * sin]
   return jnp.concatenate(turned, axis=-1).astype(x_BxLxNxH.dtype)
