@@ -20,7 +20,7 @@ from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config, learner_value
 from ddiloco.engine import loading
 from ddiloco.engine._data.handover import Handover, checking
-from ddiloco.engine._learner import snapshot_layout
+from ddiloco.engine._learner import snapshot_layout, step_queue
 from ddiloco.engine._learner.precompiling import Precompiler
 from ddiloco.engine._learner.trainer import ProgramTrainer, imitates_loop
 from ddiloco.engine._run import model_size
@@ -188,6 +188,7 @@ class JaxCompute:
       self.facts["least_sample_ns"] = least_ns
     # Steps donate their state, and another life may need it again.
     self._shared = learner is None
+    self._steps = step_queue.StepQueue()
     self._open, self._checkpoints = checkpoints, {}
     self._precompiler: Precompiler | None = None
 
@@ -320,7 +321,10 @@ class JaxCompute:
   def learner_arrays(self, learner: int, state: Any) -> LearnerArrays:
     """The arrays of a life that begins with a state."""
     if self._shared:
-      state = copied(state)
+      # The copies' shardings are equivalent to the program's, but not equal.
+      # It would place every piece that a commit gives it again.
+      program, state = self._learner(learner).program, copied(state)
+      state = program.with_params(state, program.params(state))
     return self._create_arrays(learner, state)
 
   def bytes(self, learner: int) -> LearnerBytes:
@@ -360,6 +364,10 @@ class JaxCompute:
   ) -> LearnerArrays:
     config, model = self._config, self._learner(learner)
     trainer = functools.partial(ProgramTrainer, handover=self._handover)
+    if self._shared and step_queue.can_queue(model.program):
+      trainer = functools.partial(
+        step_queue.QueuedTrainer, handover=self._handover, queue=self._steps
+      )
     with checking(self._handover):
       if captured is None:
         arrays = self._arrays_type(config, model, state, make_trainer=trainer)

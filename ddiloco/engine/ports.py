@@ -10,7 +10,7 @@ What commands start yields `Call`, `Together`, `Ready` and `Pause`. The life of
 a role is a job too (`actor`), and also yields `Await`, `Tell` and `Beside`.
 """
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, Protocol, TypeVar
 
 from ddiloco.protocol.wire import Frozen
@@ -171,7 +171,7 @@ class Beside(Frozen, gc=True):
 class StepResult(Frozen):
   """A dispatched inner step."""
 
-  metrics: dict[str, Any]  # device scalars
+  metrics: Mapping[str, Any]  # device scalars
   tokens: int
   samples: int
 

@@ -252,6 +252,12 @@ class LanguageModel:
     self, state: State, batch: Batch, clock: int
   ) -> tuple[State, dict[str, jax.Array]]:
     """One inner step; donates `state`. Metrics are device scalars."""
+    return self._prepare_step(batch, clock)(state)
+
+  def _prepare_step(
+    self, batch: Batch, clock: int
+  ) -> Callable[[State], tuple[State, dict[str, jax.Array]]]:
+    """Places a step's inputs; returns the rest of it, which has no effects."""
     # Transfers are explicit, so that a transfer guard can forbid the others.
     # The clock may exceed an int32; as f32 it is exact enough for a schedule.
     if not self._has_stepped:
@@ -262,7 +268,8 @@ class LanguageModel:
     if self._steered != self._config.inner:
       rate = _host_learning_rate(self._steered, clock, self._options)
     *placed, now = put([*arrays, np.array([clock, rate], np.float32)], where)
-    return self._trainer.step(state, treedef.unflatten(placed), now)
+    batch = treedef.unflatten(placed)
+    return lambda state: self._trainer.step(state, batch, now)
 
   def _read_as_needed(self) -> None:
     """From now on, reads ahead, and only this process's rows."""

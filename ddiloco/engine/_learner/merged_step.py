@@ -49,7 +49,7 @@ class MergedStep:
     result = trainer.step(command)
     if loss is None:
       return result
-    return replace(result, metrics=result.metrics | {MERGED_LOSS: loss})
+    return replace(result, metrics={**result.metrics, MERGED_LOSS: loss})
 
   def _copy_anchors(self, p: int) -> Pieces:
     """Returns fragment p of the merged model, for a step to donate."""

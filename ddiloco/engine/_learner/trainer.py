@@ -6,7 +6,7 @@ whose leaves may have any type and sharding.
 
 import contextlib
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeGuard
 
 import jax
@@ -184,21 +184,24 @@ class ProgramTrainer:
       samples, batch, tokens = self._take_batch(command)
       return StepResult(self._run(command, batch), tokens, len(samples))
 
-  def rehearse(self, command: Step) -> dict[str, object]:
+  def rehearse(self, command: Step) -> Mapping[str, object]:
     """Dispatches a step that will be taken again; returns its metrics."""
     batch = self._take_batch(command).batch
     self._prefetched = None  # A step may consume its batch, or donate it.
     return self._run(command, batch)
 
-  def _run(self, command: Step, batch: Batch) -> dict[str, object]:
-    clock = command.run_tokens if self._clock == "tokens" else command.seen
+  def _run(self, command: Step, batch: Batch) -> Mapping[str, object]:
     self.state, metrics = self._program.step(
-      self.state, batch, make_count(clock)
+      self.state, batch, self._read_clock(command)
     )
     if self._recompiles_copy:
       self._recompiles_copy = False
       compile_copy(self.state)
     return _detach(metrics, self.state)
+
+  def _read_clock(self, command: Step) -> int:
+    clock = command.run_tokens if self._clock == "tokens" else command.seen
+    return make_count(clock)
 
   def _take_batch(self, command: Step) -> _Prefetched:
     size = command.samples or self._program.samples_per_step
