@@ -114,6 +114,16 @@ def _lay_out_transfer(config: Config, model: Model, state: Any) -> StateBytes:
   return StateBytes(model.program, state, whole=whole)
 
 
+def _place_like(copy: Any, original: Any) -> Any:
+  """Gives a copy its original's sharding, to which its own is only equivalent.
+
+  Otherwise a program would place every piece of every commit again.
+  """
+  if isinstance(copy, jax.Array) and copy.sharding != original.sharding:
+    return jax.device_put(copy, original.sharding)
+  return copy
+
+
 class Restored(NamedTuple):
   """A learner's checkpoint. `position` as it was given to `save`."""
 
@@ -321,10 +331,7 @@ class JaxCompute:
   def learner_arrays(self, learner: int, state: Any) -> LearnerArrays:
     """The arrays of a life that begins with a state."""
     if self._shared:
-      # The copies' shardings are equivalent to the program's, but not equal.
-      # It would place every piece that a commit gives it again.
-      program, state = self._learner(learner).program, copied(state)
-      state = program.with_params(state, program.params(state))
+      state = jax.tree.map(_place_like, copied(state), state)
     return self._create_arrays(learner, state)
 
   def bytes(self, learner: int) -> LearnerBytes:
