@@ -262,10 +262,8 @@ def _start(exchange: str) -> int:
   launch.check_project(config, deployment.machines, config.quorum)
   code = bundle.pack(deployment, config, files, packages)
   keys = {deployment.wandb_secret: env.wandb_key.encode()}
-  if deployment.secret:
-    keys[deployment.secret] = pathlib.Path(
-      common.RUN_KEY_FILE.value
-    ).read_bytes()
+  if (key_file := common.RUN_KEY_FILE.value) is not None:
+    keys[deployment.secret] = pathlib.Path(key_file).read_bytes()
   launch.start(code, keys)
   return _follow(launch)
 
