@@ -7,12 +7,12 @@ import pytest
 
 from ddiloco.config import Config, _progress
 from ddiloco.config.schema import flatten
-from experiments import _inputs, pages, study
+from experiments import _inputs, _run_flags, pages, study
 
 
 def forget():
   """Makes the next cache key that of a new process."""
-  for module in study, _inputs:
+  for module in study, _inputs, _run_flags:
     for value in vars(module).values():
       getattr(value, "cache_clear", lambda: None)()
 
@@ -45,7 +45,7 @@ def test_the_cache_key_covers_defaults_and_the_code_version(
     assert Config().inner.b1 == 0.5
     assert key_of(f"--config={config}") != first
   assert key_of(f"--config={config}") == first
-  monkeypatch.setattr(study, "code_version", lambda: "9.9.9+other")
+  monkeypatch.setattr(_inputs, "code_version", lambda: "9.9.9+other")
   assert key_of(f"--config={config}") != first
 
 

@@ -133,7 +133,7 @@ from experiments.study import Study
 keys = {"model.preset": "dense_tiny", "eval.sequences": 8, "stop.rounds": 3,
   "variant": "data_parallel", "data.path": "corpus"}
 grid = {"kind": {"one": keys, "two": keys | {"then": keys},
-  "bad": keys | {"program": "constants:absent"}}}
+  "bad": keys | {"faults": "at round 1 stop syncer"}}}
 STUDY = Study("", grid, [], config="quickstart", tokens=(0,), seeds=1)
 """
 
@@ -147,10 +147,10 @@ def test_a_second_stage_and_a_failure_come_back(tmp_path):
   for i in range(40):
     user.write(f"corpus/{i}.txt", " ".join(str(i * j) for j in range(400)))
   with open_cluster(user, cores=1) as (flag, _):
-    said = user.study("--output=ray", flag, "--jobs=1", code=2)
+    said = user.study("--output=ray", flag, "--jobs=1", code=1)
   log = user.folder / "ray/runs/bad.0/log.txt"
-  assert f"run bad.0 ended with 2; {log}" in said
-  assert "constants:absent" in log.read_text()
+  assert f"run bad.0 ended with 1; {log}" in said, said
+  assert "the syncer was told to leave" in log.read_text()
   assert not (user.folder / "ray/runs/two.0/before").exists()
   user.study("--output=local", "--only=kind=two")
   one, two = user.read_runs("ray")
