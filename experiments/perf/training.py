@@ -109,7 +109,7 @@ print(20 * 2 * left.size * 288 / statistics.median(turns))
 
 
 def _list_flags(changes: Mapping[str, object]) -> list[str]:
-  keys = (_KEYS | changes).items()
+  keys = {**_KEYS, **changes}.items()
   return ["--config=quickstart", *(f"--config.{k}={x}" for k, x in keys)]
 
 
