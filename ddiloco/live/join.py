@@ -84,7 +84,6 @@ def join(
   place_lib.new_config(settings)
   hosts = None
   if (model := frameworks.find_model(params, collective)) is not None:
-    frameworks.allow_forked_workers()
     params = model.list_leaves(params)
     if model.group is not None and not model.group.leads:
       return Island(None, params, learner, None, _model=model).start()

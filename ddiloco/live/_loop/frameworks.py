@@ -20,13 +20,14 @@ def find_model(params: object, collective: bool | None) -> InPlaceModel | None:
   # JAX would claim most of a GPU's memory.
   if not jax.config.values["jax_platforms"]:
     jax.config.update("jax_platforms", "cpu")
+  _allow_forked_workers()
   return pytorch.TorchModel(params, collective)
 
 
-def allow_forked_workers() -> None:
+def _allow_forked_workers() -> None:
   """Hides JAX's warning about a fork, for the workers of a `DataLoader`.
 
-  A PyTorch script has JAX only because of the learner, which its workers never
+  A PyTorch script has JAX only because of ddiloco, which its workers never
   call. The script's own filters come first.
   """
   warnings.filterwarnings(

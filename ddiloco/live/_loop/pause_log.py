@@ -14,6 +14,7 @@ import dataclasses
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Protocol, cast
 
 import jax
 
@@ -24,6 +25,12 @@ _SHARE_MAX = 0.1  # of the loop's time; more gets a warning
 _PERIOD_MIN_S = 2.0
 _PERIODS = 3
 _CHANGE_FACTOR = 2  # of H, for another measurement
+
+
+class _Pending(Protocol):
+  """JAX's type for an array does not declare this method."""
+
+  def is_ready(self) -> bool: ...
 
 
 @dataclasses.dataclass(slots=True)
@@ -55,7 +62,9 @@ class PauseLog:
   def begin(self, marker: jax.Array | None = None) -> None:
     """Begins a pause now, or as soon as the step's marker is ready."""
     self._begin_s, self._step_end_s = self._clock(), None
-    if not (self._logged_interval or marker is None or marker.is_ready()):
+    if self._logged_interval or marker is None:
+      return
+    if not cast(_Pending, marker).is_ready():
       self._step_end_s = self._watcher.submit(self._await_step, marker)
 
   def _await_step(self, marker: jax.Array) -> float:
