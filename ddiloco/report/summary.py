@@ -109,6 +109,16 @@ def _replace(path: pathlib.Path, content: bytes) -> None:
     temporary.unlink(missing_ok=True)
 
 
+def _summarise_evaluations(run: Run) -> dict[str, Any]:
+  evaluations = run.evaluations or [{}]
+  first, last = evaluations[0], evaluations[-1]
+  return {
+    "initial_loss": first.get("loss") if first.get("round") == 0 else None,
+    **{key: last.get(key) for key in _EVALUATED},
+    **({_units.ESTIMATED: 1.0} if _units.is_estimated(last) else {}),
+  }
+
+
 def summarise(
   run: Run, accounting: Accounting, workdir: pathlib.Path
 ) -> dict[str, Any]:
@@ -126,8 +136,6 @@ def summarise(
   counted = [len(r.counted) for r in run.syncer.rounds.values() if r.counted]
   mean = round(sum(counted) / len(counted), 3) if counted else None
   digests = {e["round"]: e.get("params_digest") for e in run.evaluations}
-  evaluations = run.evaluations or [{}]
-  first, last = evaluations[0], evaluations[-1]
   return {
     "status": str(run.status),
     "reason": run.reason,
@@ -147,11 +155,7 @@ def summarise(
     "tokens_pending": head.pending,
     "tokens_lost": dict(sorted(head.lost.items())),
     "data": run.coverage and run.coverage.figures(),
-    "eval": {
-      "initial_loss": first.get("loss") if first.get("round") == 0 else None,
-      **{key: last.get(key) for key in _EVALUATED},
-      **({_units.ESTIMATED: 1.0} if _units.is_estimated(last) else {}),
-    },
+    "eval": _summarise_evaluations(run),
     "params_digest": digests.get(run.verdicts.committed),
     "goodput": accounting.goodput,
     "uptime": accounting.uptime,
