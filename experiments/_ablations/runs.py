@@ -139,8 +139,12 @@ def list_runs(methods: Methods) -> Runs:
 def _list_our_methods(methods: Methods) -> Runs:
   base, defaults, adaptive = methods.base, methods.defaults, methods.adaptive
   muon: Keys = {"inner.name": "muon"}
-  fast_muon = muon | {"inner.momentum": methods.inner.b1}
   dp_rate = base.rates.data_parallel
+  fast_muon = {
+    **muon,
+    INNER_RATE: 2 * dp_rate,
+    "inner.momentum": methods.inner.b1,
+  }
   deeper = {
     **methods.divide(4),
     "model.layers": 2 * base.config.model.layers,
@@ -151,10 +155,10 @@ def _list_our_methods(methods: Methods) -> Runs:
   near, far = ({"sim.delay_s": x * _STEP_S / 2} for x in (1, 3))
   return {
     "defaults": defaults,
-    "DP, Muon": methods.data_parallel | fast_muon | {INNER_RATE: 2 * dp_rate},
+    "DP, Muon": methods.data_parallel | fast_muon,
     "defaults, Muon": defaults | muon,
     "adaptive": adaptive,
-    "adaptive, Muon": adaptive | fast_muon | {INNER_RATE: dp_rate},
+    "adaptive, Muon": adaptive | fast_muon,
     "defaults, deeper": fixed or defaults | deeper,
     "adaptive, deeper": fixed or adaptive | deeper,
     "adaptive, requests of 1 step": adaptive | near,
