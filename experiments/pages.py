@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import ddiloco
 from ddiloco.planning.goodput import half_width
-from ddiloco.report import _line_charts
+from ddiloco.report import _line_charts, _units
 
 from . import (
   _claims,
@@ -524,6 +524,7 @@ def page(name: str, results: Results) -> str:
   has_own_program = "program" in results.get("settings", {}).get("common", ())
   is_relative = any("held_out" in run for run in results["runs"])
   unit = "" if has_own_program or is_relative else ", in nats per byte"
+  unit += _units.mark(*results["runs"])
   loss = f"The loss is measured on held-out data at the end{unit}."
   if _draw_effects(study, results):
     text = f"\n![Each effect with its 95% interval]({file}.svg)\n{text}"

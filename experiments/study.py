@@ -27,6 +27,7 @@ from absl import flags
 from ddiloco import _config_flag, configs
 from ddiloco.config import Config, ConfigError
 from ddiloco.engine.version import code_version
+from ddiloco.report import _units
 
 from . import _inputs, _outcomes, _run_flags, _sharing
 from ._classes import is_instance
@@ -475,9 +476,11 @@ def _kept(workdir: pathlib.Path, run: Run) -> dict[str, Any]:
   steps = [learner["steps"] for learner in summary["learners"].values()]
   traffic = summary["bytes"] or {}
   is_throttled = summary.get("throttled_because")
+  is_estimated = _units.is_estimated(summary["eval"])
   return {
     **head,
     "loss": summary["eval"]["loss"],  # held-out nats per byte at the end
+    **({_units.ESTIMATED: True} if is_estimated else {}),
     "merged": summary["tokens_merged"] / summary["tokens_processed"],
     "participants": summary["participants_mean"],
     "rounds": summary["rounds"],

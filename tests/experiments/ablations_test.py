@@ -66,6 +66,13 @@ def test_one_plot_has_each_effect_beside_the_papers_finding(tmp_path):
   assert (tmp_path / "ablations.md").read_text("utf-8").count("![") == 1
 
 
+def test_a_page_says_if_the_size_of_the_text_is_an_estimate():
+  results = make_results()
+  assert "in nats per byte." in pages.page("ablations", results)
+  results["runs"][0]["bytes_estimated"] = True
+  assert "in nats per byte, estimated." in pages.page("ablations", results)
+
+
 def test_every_table_has_a_claim_on_seeds_that_were_not_tuned_on():
   items = {x.text.partition(":")[0] for x in pages.load("ablations")[0].claims}
   assert items >= {f"Table {x}" for x in range(2, 13)}
