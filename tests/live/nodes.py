@@ -13,6 +13,18 @@ from unittest import mock
 from ray._private.node import Node
 from ray.cluster_utils import Cluster
 
+_ATTEMPTS = 3
+
+
+def start(make_node):
+  """Ray gives up on a node whose agents start slowly, as on a busy machine."""
+  for _ in range(_ATTEMPTS - 1):
+    try:
+      return make_node()
+    except Exception as error:  # Ray raises no more specific kind.
+      print(f"starting the node again: {error}", file=sys.stderr)
+  return make_node()
+
 
 def main(cores: str = "4", gpus: str = "0") -> None:
   os.environ["RAY_worker_niceness"] = "0"  # else other tests get the cores
@@ -21,13 +33,13 @@ def main(cores: str = "4", gpus: str = "0") -> None:
   # Even without a dashboard or usage statistics, this server would ask the
   # metadata addresses of three clouds, and report that statistics are off.
   with mock.patch.object(Node, "start_api_server"):
-    cluster = Cluster(initialize_head=True, head_node_args=head)
+    cluster = start(lambda: Cluster(initialize_head=True, head_node_args=head))
   print(cluster.address, flush=True)
   nodes = []
   for line in sys.stdin:
     if line.strip() == "add":
       os.environ["TEST_NODE"] = str(len(nodes) + 1)
-      nodes.append(cluster.add_node(num_cpus=1))
+      nodes.append(start(lambda: cluster.add_node(num_cpus=1)))
       print(nodes[-1].node_id, flush=True)
     else:
       cluster.remove_node(nodes.pop(), allow_graceful=False)
