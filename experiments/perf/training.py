@@ -18,7 +18,14 @@ tokens. All figures are CPU time.
   a product of the feed-forward layer with 32 sequences.
 
 The benchmark needs Linux, the git history or `--baseline=CHECKOUT`, and about
-eight CPU minutes.
+ten CPU minutes.
+
+The published figures are from `--share=0.4`, beside about ten other busy
+processes on each core. That raises all times, and the start counts for more
+than in a whole run. Microbatches gain little on that processor.
+
+About half of the run lies outside its steps. A round follows every step, and
+its cost is spread over the protocol, the data and many small calls of JAX.
 """
 
 import contextlib
