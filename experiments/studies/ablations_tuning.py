@@ -44,10 +44,7 @@ _INNER_RATES = (
   ("defaults, Muon", METHODS.defaults | _MUON, (0.002, 0.004, 0.008)),
   ("defaults, Muon 0.781", METHODS.defaults | _LOW_MOMENTUM, (0.004,)),
   ("DP, Muon 0.781", METHODS.data_parallel | _LOW_MOMENTUM, (0.016,)),
-  ("adaptive, Muon 0.781", METHODS.adaptive | _LOW_MOMENTUM, (0.008, 0.016)),
-  ("DP, 1 of 8 machines", METHODS.make_smaller_job(1), (0.001, 0.002, 0.004)),
-  ("DP, 2 of 8 machines", METHODS.make_smaller_job(2), (0.002, 0.004, 0.008)),
-  ("DP, 4 of 8 machines", METHODS.make_smaller_job(4), (0.002, 0.004, 0.008)),
+  ("DP, 4 of 8 machines", METHODS.make_smaller_job(4), (0.004, 0.008)),
 )
 _RUNS = {
   f"{rule}, inner {inner}, outer {outer}": _RULES[rule]

@@ -287,9 +287,8 @@ class Run:
       + merges
       * syncer.seconds(update, urgent=True, values=share * self.learners)
     )
-    if (
-      share > 1 and self.loads_lazily
-    ):  # Rounds have resumed, and share the link.
+    if share > 1 and self.loads_lazily:
+      # Rounds have resumed, and share the link.
       busy_s = self.syncer_link_busy(with_full=False) * self.interval_s
       moving_s /= 1 - min(busy_s / self.cycle_s(), 0.5)
     merging_s = share * self.setting.merging_wall_s / len(sizes.params)
