@@ -20,7 +20,7 @@ _STEP_S = 0.5  # of simulated time
 _USUAL_STEP_TOKENS = 2048
 _FINE_TUNING_TOKENS = 100_000
 # The best inner rate on so many machines, as a share of that on all eight.
-_RATE_SHARES = {1: 0.25, 2: 0.5, 4: 0.5}
+_RATE_SHARES = {1: 0.5, 2: 0.5, 4: 0.5}
 _WAIT_FOR_ALL = {
   "sync.quorum_min": 0,
   "sync.grace": False,
