@@ -45,7 +45,9 @@ The formulas also make these assumptions:
   intervals and after a take-over. If a downlink is full, it swings around the
   predicted value.
 - A take-over counts from the end of the lease. The simulator restarts a syncer
-  on the same machine, so it measures only the part after the claim.
+  on the same machine, so it measures only the part after the claim. The plan
+  takes the mean number of versions since a full one, and leaves out reading the
+  updates that were sent during the lease.
 - The outer state is stored as `engine._run.model_size` decides: before each
   commit, or in the background for a model of medium or large size.
 
