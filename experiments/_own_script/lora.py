@@ -2,11 +2,13 @@
 
 import contextlib
 import json
+import os
 import pathlib
 import re
 import subprocess
 
 from ddiloco import _shipped
+from ddiloco.live.workdir import cores
 
 _EXAMPLE = "experiments.own_loop.lora_trainer"
 _REFERENCE = "experiments._own_script.lora_reference"
@@ -41,11 +43,15 @@ def train_references(folder: pathlib.Path, steps: int) -> list[float]:
 
 def _run_together(commands: dict[pathlib.Path, list[str]]) -> list[float]:
   """Runs modules, each with its log; returns the losses that they print."""
+  # PyTorch's threads spin while they wait, so they must not share cores.
+  threads = max(cores() // len(commands), 1)
+  env = {"OMP_NUM_THREADS": str(threads), **os.environ}
   with contextlib.ExitStack() as stack:
     for log, arguments in commands.items():
       file = stack.enter_context(log.open("w"))
       command = [*_shipped.python(), "-m", *arguments]
-      stack.enter_context(subprocess.Popen(command, stdout=file, stderr=file))
+      process = subprocess.Popen(command, stdout=file, stderr=file, env=env)
+      stack.enter_context(process)
   losses = []
   for log in commands:
     if not (

@@ -7,6 +7,8 @@
 Each learner trains on its half of the State of the Union addresses, and only
 the adapters are exchanged. Both print the same held-out loss, and save the same
 adapter. A learner that is killed can be started again with the same command.
+Without a GPU, set OMP_NUM_THREADS to half of the cores. Otherwise the two
+learners' threads compete, which can make them several times slower.
 """
 
 import pathlib
