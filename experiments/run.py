@@ -5,7 +5,8 @@ r"""Runs a study: a grid of simulated runs that tests claims about the method.
     [--seeds=3] [--tokens=1000000] [--jobs=2] [--ray=auto]
   ddiloco study path/to/mine.py --output=runs/mine [--only=AXIS=LABEL]
   ddiloco study paper --output=runs/paper [--quick]
-  ddiloco study ablations --config=mine.py [--config.KEY=VALUE] --output=runs/a
+  ddiloco study ablations --config=mine.py --output=runs/mine \
+    [--config.model.layers=4]
 
 `paper` repeats the paper's tables and figures, and writes an index of them.
 With `--config`, `ablations` takes that config's model, corpus, batch and
