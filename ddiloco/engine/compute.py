@@ -115,11 +115,14 @@ def _lay_out_transfer(config: Config, model: Model, state: Any) -> StateBytes:
 
 
 def _place_like(copy: Any, original: Any) -> Any:
-  """Gives a copy its original's sharding, to which its own is only equivalent.
+  """Gives a copy its original's sharding, if its own is only equivalent to it.
 
-  Otherwise a program would place every piece of every commit again.
+  Otherwise a program would place every piece of every commit again. The copy of
+  an uncommitted array may be on other devices, with the rest of the state.
   """
-  if isinstance(copy, jax.Array) and copy.sharding != original.sharding:
+  if not isinstance(copy, jax.Array) or copy.sharding == original.sharding:
+    return copy
+  if copy.sharding.is_equivalent_to(original.sharding, copy.ndim):
     return jax.device_put(copy, original.sharding)
   return copy
 

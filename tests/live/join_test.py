@@ -138,7 +138,7 @@ def test_a_first_step_is_waited_for_also_where_it_leaves_tensors_alone(trained):
     assert not first.is_ready()
     island.step({"layer": [first, *others]}, tokens=3)
     # JAX may mark `first` as ready a moment after a result that depends on it.
-    corner = island._pace._marker
+    corner = island._pace.marker
     assert corner.is_ready() and corner.item() == first[0, 0]
 
 
