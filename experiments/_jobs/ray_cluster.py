@@ -86,7 +86,9 @@ class RayCluster:
       devices = max(order.devices for order in orders)
       self._needs = choose_resources(_list_nodes(), devices)
     here = ray.get_runtime_context().get_node_id()
-    beside = NodeAffinitySchedulingStrategy(here, soft=True)
+    # The queue must outlive other nodes. With a soft affinity, Ray would place
+    # an actor that needs no resources at random.
+    beside = NodeAffinitySchedulingStrategy(here, soft=False)
     self._news = Queue(
       2 * (1 + _RETRIES) * len(orders),
       actor_options={"num_cpus": 0, "scheduling_strategy": beside},

@@ -23,7 +23,7 @@ EXTRAS = ",".join(requirements.CONFIG_EXTRAS)
 
 
 def needs(program):
-  reason = f"{program} is not installed; see CONTRIBUTING.md"
+  reason = f"{program} is not installed; see docs/ci.md"
   return pytest.mark.skipif(not shutil.which(program), reason=reason)
 
 

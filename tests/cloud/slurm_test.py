@@ -157,7 +157,7 @@ PartitionName=all Nodes=ALL Default=YES State=UP
 def slurm(tmp_path):
   """Runs a command against a private Slurm, whose four GPUs are pipes."""
   if not all(map(shutil.which, ("slurmctld", "slurmd", "munged", "sbatch"))):
-    pytest.skip("Slurm is not installed; see CONTRIBUTING.md")
+    pytest.skip("Slurm is not installed; see docs/ci.md")
   host = socket.gethostname().partition(".")[0]
   (tmp_path / "slurm.conf").write_text(
     CONF.format(
