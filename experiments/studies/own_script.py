@@ -3,8 +3,9 @@
 Each seed draws a script from `experiments/_own_script`: a model of up to 23,000
 parameters, an optimizer and a schedule, and a length of 3 to 500 merges. It
 also draws 1 to 8 learners, speeds that differ up to threefold, a failure, and
-store requests of up to three steps. The outer step was fixed before these seeds
-were run, on other seeds of the same generator.
+store requests of up to three steps. The outer step was tuned on other seeds of
+the same generator, and on a transformer. These seeds were not new, though: they
+had shown the faults of the previous step and guard.
 
 - **alone** is the script without ddiloco, on a sample of all learners' data,
   for as many steps as the fastest learner. Its learning rate is tuned to a
@@ -17,22 +18,21 @@ were run, on other seeds of the same generator.
 Each loss is divided by that of the script alone. Scripts whose learners read
 unlike data, such as different alphabets, are a group of their own.
 
-**Nine of the 50 scripts with several learners end over 2% worse than alone.**
-With the plain mean (`merge.rule=average`, `outer.learning_rate=1`), eight of
-these nine do too, by up to 56%.
+**With like data, one of the 35 scripts with several learners ends over 2% worse
+than alone.** It is 10% worse, and data-parallel training is 6% worse there too.
+The median is 4% better than alone. It gets all of the gain near the store, and
+69% with requests of one or three steps. A share of the gain is no share of the
+machines; [the ablations](ablations.md#machines) count those.
 
-- Seven of the 15 with unlike data are 3 to 86% worse. The two worst have only
-  six merges. All 15 beat a script that reads only one learner's data.
-- One is 53% worse because of the guard. Its faster learner unfreezes layers
-  long before the other, and its updates are scaled down until then. Without
-  the guard, it is 1% better than alone.
-- One is 9% worse because of the outer step. It runs Lion on a plateau, with the
-  farthest store. With the plain mean, it is 5% better than alone.
+**With unlike data, seven of the 15 are 4 to 69% worse.** The two worst have
+only six merges. None is more than 0.2% worse than a script that reads only one
+learner's data.
 
 One learner differs from its script by rounding, and by int4's error in the last
 merge. A high learning rate amplifies that: changing the last bits of the rate
-moves one script alone by 7%. Outside these seeds, one learner ended 3.6% worse,
-and two with a barely stable rate of SGD ended in a spike of 12 times the loss.
+moves one script alone by 7%. With version 1 of the step and other seeds, one
+learner ended 3.6% worse, and two with a barely stable rate of SGD ended in a
+spike of 12 times the loss.
 
 The study ends with the shipped LoRA example on SmolLM2-135M-Instruct, which
 needs the extra `torch`. Two live learners have all defaults, and take about 100
