@@ -23,19 +23,20 @@ steps, unless a point says otherwise.
    31% ± 4 less with H = 12. [Muon](ablations.md) lowers a smaller data-parallel
    model's loss by 2%. The same gain at 1 M parameters would outweigh that lead.
 4. **Your own script usually gains from more learners, if they read like data.**
-   Of [35 drawn scripts](own_script.md) with the defaults of `join` in 0.7.0,
-   two end over 2% worse than alone, by 9% and 53%. The median gets 88% of
-   data-parallel training's gain with two or three learners, and 83% with four
-   or eight. With unlike data, 7 of 15 end worse, by up to 86%.
+   On a transformer, eight learners with the adaptive step of `join` equal
+   [6.8 data-parallel machines](ablations.md#machines), and 7.4 with the recipe.
+   Of [35 drawn scripts](own_script.md), one ends over 2% worse than alone, by
+   10%. With unlike data, 7 of 15 end worse, by up to 69%.
 5. **Some of the paper's ablations appear at 0.27 M parameters.** RDA and the
    grace window [help](ablations.md), and four bits are enough. Parity with
    data-parallel training and the collapse at two bits do not appear.
 6. **Slow links cost learners far less speed than data-parallel training.** That
    was [measured](geo.md) with H = 96. The learners were 11% and 16% slower than
    without a limit, but both intervals include zero.
-7. **Latency costs loss.** If a store request takes as long as one step, the
-   loss [rises by up to 0.6%](../../docs/explanation/networks.md). At three
-   steps it rises by 2.7%, and at five, on one seed, by 5.9%.
+7. **Latency costs loss.** If a store request takes as long as one step, eight
+   learners with the adaptive step equal [5.4 machines](ablations.md#machines)
+   instead of 6.8. At three steps they equal 3.9, and the recipe does no better.
+   [Slow networks](../../docs/explanation/networks.md) has more cases.
 8. **A faulty learner rarely spoils the model.** With the adaptive step,
    [50 drawn faults](drawn_faults.md) cost joined loops 0.4% on average, and
    programs nothing. The worst costs 16% in a loop and 5.6% in a program. Junk

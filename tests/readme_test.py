@@ -21,6 +21,7 @@ from ddiloco.planning.goodput import Cluster
 from ddiloco.protocol import faults
 from ddiloco.types import Exit
 from experiments import pages, study
+from experiments._ablations import machines
 from tests.engine.regression import free_config, make_world
 
 ROOT = pathlib.Path(__file__).parents[1]
@@ -98,12 +99,22 @@ def test_the_results_have_four_rows_and_one_figure_in_350_words():
   assert 0 < len(results.replace("|", "").split()) <= 350
 
 
-def test_the_stated_loss_follows_from_the_runs():
-  ours, theirs = read_ablation("defaults", "loss"), read_ablation("DP", "loss")
+@pytest.mark.parametrize(
+  "run, seeds, student_t", [("defaults", 6, 2.571), ("adaptive", 3, 4.303)]
+)
+def test_the_stated_loss_follows_from_the_runs(run, seeds, student_t):
+  ours, theirs = read_ablation(run, "loss"), read_ablation("DP", "loss")
   gaps = [100 * (ours[seed] / theirs[seed] - 1) for seed in ours]
-  assert len(gaps) == 6
-  error = 2.571 * statistics.stdev(gaps) / 6**0.5  # Student's t for 95%
+  assert len(gaps) == seeds
+  error = student_t * statistics.stdev(gaps) / seeds**0.5  # for 95%
   stated = f"{statistics.mean(gaps):.1f}% ± {error:.1f} above"
+  assert stated in read_section("README.md", "Results")
+
+
+def test_the_stated_machines_follow_from_the_runs():
+  rows = machines.list_rows(pages.published("ablations"))
+  (median,) = (row[1] for row in rows if row[0] == "adaptive")
+  stated = f"equals {median} of its eight machines"
   assert stated in read_section("README.md", "Results")
 
 

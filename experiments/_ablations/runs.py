@@ -19,7 +19,7 @@ _STEP_S = 0.5  # of simulated time
 # `grown` and the fine-tuning run count their tokens in steps of this size.
 _USUAL_STEP_TOKENS = 2048
 _FINE_TUNING_TOKENS = 100_000
-# The best inner rate on so many machines, as a share of that on all eight.
+# The inner rate on so many machines, as a share of that on all eight.
 _RATE_SHARES = {1: 0.5, 2: 0.5, 4: 0.5}
 _WAIT_FOR_ALL = {
   "sync.quorum_min": 0,

@@ -14,6 +14,14 @@ ddiloco's defaults close most of the gap to data-parallel AdamW. Muon improves
 the data-parallel run but not the learners, so the gap to it is 3% to 4%. Top-k
 sends about as much as one bit, but costs over five times as much loss.
 
+**The adaptive step of `join` ends 1.0% behind data-parallel AdamW**, and 0.6%
+behind the recipe. That equals [6.8 of eight machines](#machines). If a request
+to the store takes one step, the loss rises by 1.2%. At three steps it rises by
+3.1%, and the recipe's by 3.5%, so that cost is not peculiar to this outer step.
+With Muon inside, it is still 3.2% behind data-parallel Muon. A short run can be
+further behind: with `--config`, 0.05 M parameters on Python code and 26 merges,
+the gap to AdamW was 6.5%, and 13.7% for "base" (one seed, untuned rates).
+
 In the run "base", eight learners use the paper's method: AdamW, RDA, Nesterov
 momentum, 16-bit updates and commits that overwrite steps. They train on the
 paper's 13 tokens per parameter, which merges each fragment 70 times. "DP" is
@@ -30,7 +38,13 @@ another seed](ablations_tuning.md). Every other run changes what its name says:
 - Top-k keeps one value in 32. Unlike the runs with 1 to 4 bits, it has error
   feedback. These runs have no failures, although those of Table 10 do.
 - "defaults" has the recipe's spectral step, kept steps and int4 both ways.
-  "Muon" is the inner optimizer, with its own tuned rate on each side.
+  "Muon" is the inner optimizer, with its own tuned rate on each side. The
+  published "defaults, Muon" has the betas 0.9 and 0.95 for Muon's Adam half,
+  where a new run gets the recipe's.
+- "adaptive" has the outer step and the codecs of `join`, and the inner rate of
+  "defaults". With Muon, it has the rate and the momentum of "DP, Muon".
+- "deeper" has four layers, a cosine schedule and four learners.
+- "DP, 4 of 8 machines" takes the same steps with half of the batch.
 - Long runs have three times the tokens, where Table 12 has 10 and 50 times.
 
 A claim is the direction that the paper reports, mostly from benchmark scores at
@@ -40,7 +54,10 @@ In a pilot with three other seeds, "failures" vs. "base" had a standard
 deviation of 0.5%, so one seed says little about an effect below 1%.
 
 The eight runs that take over ten minutes each are published with three seeds,
-although the command makes six.
+although the command makes six. The ten that are adaptive or deeper, or have
+slow requests or fewer machines, have seeds 52 to 54, because the adaptive step
+was tuned on 50 and 51. Only those were made with 0.8.0. A new run divides a
+large batch into microbatches, which changes its loss by rounding.
 
 For one ablation, add `--seeds=1 --only=run=base --only='run=4 bits'`.
 """

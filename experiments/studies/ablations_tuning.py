@@ -13,10 +13,12 @@ tuned at this size. This seed serves only for tuning.
 | data-parallel | 0.008 | |
 | defaults, Muon | 0.004 | the recipe's |
 | data-parallel, Muon | 0.016 | |
+| data-parallel on 4 of 8 machines | 0.004 | |
 
 These are the best rates, with one exception. The average keeps RDA's inner
 rate, so that only the outer step differs, although 0.004 ends 0.2% lower. Other
-numbers of learners, models and lengths were not tuned.
+numbers of learners, models and lengths were not tuned. Four machines were tried
+with only two rates, and smaller jobs take theirs.
 
 Muon's momentum is 0.95, or AdamW's 0.781, which helps only the data-parallel
 ("DP") job.
