@@ -193,7 +193,9 @@ LOWEST_TESTS := tests/live/live_run_test.py::test_a_run_completes_and_resumes \
 test-lowest: $(RUNTIME_STAMP)
 	"$(BIN)/python" .ci/lowest > "$(VENV)/lowest.lock"
 	"$(BIN)/python" -m venv "$(VENV)/lowest"
-	LOCK="$(VENV)/lowest.lock" .ci/install "$(VENV)/lowest" \
+	@# If the bounds conflict, .ci/install would take the newest versions.
+	"$(VENV)/lowest/bin/python" -m pip install --quiet --no-compile \
+	  --constraint "$(VENV)/lowest.lock" \
 	  --editable '.[gcs,parquet,safetensors]' hypothesis pytest pytest-xdist \
 	  flask flask-cors 'moto[s3]'
 	"$(VENV)/lowest/bin/python" -m pip check

@@ -87,7 +87,7 @@ setuptools.setup(
     "blake3>=1.0.4",
     "etils[epath]>=1.15.0",
     "flax>=0.12.8",
-    "fsspec>=2025.3.0",
+    "fsspec>=2026.4.0",
     "grain>=0.2.18",
     "huggingface_hub>=0.34.0",
     "jax>=0.10.2",
@@ -118,7 +118,7 @@ setuptools.setup(
     "cuda": ["jax[cuda]>=0.10.2"],
     "docs": ["mkdocs>=1.6.1", "mkdocs-material>=9.8.3"],
     # For checkpoints and text there, and to read a bucket's settings.
-    "gcs": ["gcsfs>=2025.3.0", "google-auth", "requests"],
+    "gcs": ["gcsfs>=2026.4.0", "google-auth", "requests"],
     # Brings datasets and scikit-learn (0.4 GB), but neither torch nor models.
     "lm-eval": [_LM_EVAL],
     # What MaxText imports to pre-train on a CPU; it declares nothing without
