@@ -17,6 +17,7 @@ from ddiloco.protocol.messages import Conduct, Health, Training
 _LOSS_PERCENT, _PROGRESS_PERCENT = 10, 5
 _MEMORY_INTERVALS = 2
 _PEER_LOSSES_MIN = 4  # Fewer do not show whether a loss rises.
+_RISE_FACTOR = 10
 
 
 def is_known(record: Conduct) -> bool:
@@ -34,14 +35,10 @@ def compute_margin(loss: int, health: Health) -> int:
 def find_peer_loss(peers: Iterable[Conduct], health: Health) -> float | None:
   """Returns the loss that a harm must exceed; None if no peer's is known.
 
-  It is the upper median of the peers' losses. One that has risen above its
-  first counts as infinite, because an objective such as a KL term rises on
-  every learner, and fastest on the one that learns most.
+  It is the upper median of what each peer's loss allows.
   """
   values = [
-    math.inf
-    if x.loss - x.first_loss > compute_margin(x.loss, health)
-    else x.loss / LOSS_UNIT
+    _compute_allowed_loss(x, health) / LOSS_UNIT
     for x in peers
     if x.loss_count >= _PEER_LOSSES_MIN
   ]
@@ -68,3 +65,20 @@ def follow(record: Conduct, training: Training, rounds: int) -> Conduct:
     best_loss=min(record.best_loss, loss),
     usual_loss=record.usual_loss if training.harm else usual,
   )
+
+
+def _compute_allowed_loss(peer: Conduct, health: Health) -> float:
+  """Returns a peer's loss, or more if that has risen above its first.
+
+  A loss that has never fallen then allows any, because an objective such as a
+  KL term rises on every learner, and fastest on the one that learns most. One
+  that had fallen allows only a multiple of its rise. The merged updates of a
+  faulty learner may have caused that rise, which must not excuse it.
+  """
+  rise = peer.loss - peer.first_loss
+  if rise <= compute_margin(peer.loss, health):
+    return peer.loss
+  fall = peer.first_loss - peer.best_loss
+  if fall <= compute_margin(peer.first_loss, health):
+    return math.inf
+  return peer.first_loss + _RISE_FACTOR * rise

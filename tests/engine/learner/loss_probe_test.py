@@ -145,6 +145,12 @@ def test_a_peer_whose_loss_rises_is_no_evidence_against_anybody():
   assert find_peer_loss(record(1, 9.0), record(2, 1.0), record(3, 2.0)) == 2.0
 
 
+def test_a_peer_whose_loss_had_fallen_allows_only_ten_times_its_rise():
+  spoiled = record(1, 6.0, best_loss=1_000_000)
+  assert find_peer_loss(spoiled) == 15.0
+  assert find_peer_loss(replace(spoiled, best_loss=4_900_000)) == math.inf
+
+
 def test_nothing_lasts_once_the_loss_is_no_longer_reported():
   probe = LossProbe(24)
   probe.harm = 3.0, 2.0

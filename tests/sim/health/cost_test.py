@@ -18,7 +18,9 @@ OUTAGE = "at round 40 kill syncer for 6s"
 RESTART = f"at round {ONSET} kill syncer for 1s"
 
 
-def train(workdir, options, count=2, codec="int4", faults="", **sync):
+def train(
+  workdir, options, count=2, codec="int4", faults="", version=2, **sync
+):
   """Returns the store, the last health and the held-out loss."""
   values = {
     "program": "tests.sim.health.least_squares:build",
@@ -34,6 +36,7 @@ def train(workdir, options, count=2, codec="int4", faults="", **sync):
   for key, value in ADAPTIVE_STEP.items():
     group, name = key.split(".")
     values.setdefault(group, {})[name] = value
+  values["outer"]["adaptive_version"] = version
   store = runs.train(workdir, from_dict(values), seed=0, faults=faults)
   commits = runs.commits(store)
   loss = runs.summary(workdir)["eval"]["loss"]
@@ -104,25 +107,62 @@ FAULTS = {
 }
 # After a restart, that noise is merged again until a probe has found it.
 PROGRAM_BOUNDS = {"noise, scales": 1.4}
+# Version 2 of the adaptive step lengthens the steps of a fault too, until the
+# guard contains it. The manual gives these costs.
+LONGER_STEP_BOUNDS = {
+  ("backwards", "loop"): 2.0,
+  ("noise, scales", "loop"): 1.4,
+  ("noise, scales", "program"): 1.75,
+}
+# Its norm is about `sync.peer_factor` times its peer's, and version 2 keeps it
+# just below that.
+UNNAMED = ("6 times", "loop")
+
+
+def check_fault(case, kind, workdir, version):
+  options, settings, bound = FAULTS[case]
+  options = dataclasses.replace(options, as_loop=kind == "loop")
+  settings = settings | {"version": version}
+  store, health, loss = train(workdir / "faulty", options, **settings)
+  assert count_syncers(store) == (2 if "faults" in settings else 1)
+  script = settings.get("faults"), f"at round {ONSET} stop learner 1"
+  settings = settings | {"faults": "; ".join(filter(None, script))}
+  sound = dataclasses.replace(options, fault="")
+  *_, baseline = train(workdir / "leaves", sound, **settings)
+  if kind == "program":
+    bound = PROGRAM_BOUNDS.get(case, 1.05)
+  if version == 2:
+    bound = LONGER_STEP_BOUNDS.get((case, kind), bound)
+  assert loss < bound * baseline
+  named = {x.learner for x in findings.find(health, ROUNDS, INTERVAL)}
+  assert named == (set() if (case, kind, version) == (*UNNAMED, 2) else {1})
+  lives = history.load(store).lives
+  steps = [x for life in lives for x in runs.commands_of(life, Step)]
+  can_probe = kind == "program" and options.reports_loss
+  assert any(x.from_merged for x in steps) == can_probe
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["loop", "program"])
 @pytest.mark.parametrize("case", FAULTS)
-@pytest.mark.ci_cases("noise-loop")
+@pytest.mark.ci_cases("noise-loop", "noise, scales-loop")
 def test_a_fault_is_named_and_its_cost_is_bounded(case, kind, tmp_path):
-  options, settings, bound = FAULTS[case]
-  options = dataclasses.replace(options, as_loop=kind == "loop")
-  store, health, loss = train(tmp_path / "faulty", options, **settings)
-  assert count_syncers(store) == (2 if "faults" in settings else 1)
-  script = settings.get("faults"), f"at round {ONSET} stop learner 1"
-  settings = settings | {"faults": "; ".join(filter(None, script))}
-  sound = dataclasses.replace(options, fault="")
-  *_, baseline = train(tmp_path / "leaves", sound, **settings)
-  if kind == "program":
-    bound = PROGRAM_BOUNDS.get(case, 1.05)
-  assert loss < bound * baseline
-  assert {x.learner for x in findings.find(health, ROUNDS, INTERVAL)} == {1}
-  lives = history.load(store).lives
-  steps = [x for life in lives for x in runs.commands_of(life, Step)]
-  assert any(x.from_merged for x in steps) == (kind == "program")
+  check_fault(case, kind, tmp_path, version=2)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("case", "kind"), [*LONGER_STEP_BOUNDS, UNNAMED])
+def test_a_fault_costs_less_with_version_1_of_the_step(case, kind, tmp_path):
+  check_fault(case, kind, tmp_path, version=1)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("as_loop", [True, False])
+@pytest.mark.parametrize("version", [1, 2])
+def test_a_fault_that_spoils_its_peer_is_refused(version, as_loop, tmp_path):
+  options = Options(as_loop=as_loop, fault="noise", size=0.3, units=UNITS)
+  _, health, loss = train(tmp_path, options, version=version)
+  peer, faulty = health.learners
+  assert peer.loss > 2 * peer.first_loss
+  assert (peer.refused, faulty.refused > 12) == (0, True)
+  assert loss < 15  # It is above 5,000 if those updates are merged.
