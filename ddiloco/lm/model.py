@@ -132,6 +132,7 @@ def rotate(
   rotation: Rotation,
   positions_BxL: jax.Array | None = None,
   bands: tuple[float, ...] = ModelConfig().rope_bands,
+  _repeats_sines: bool = False,  # for the bits of earlier releases
 ) -> jax.Array:
   """Rotary position embedding over the two halves of the last axis.
 
@@ -152,10 +153,10 @@ def rotate(
     position = positions_BxL.astype(jnp.float32) / rotation.stretch
     angle = position[:, :, None, None] * frequency[None, None, None, :]
   sin, cos = jnp.sin(angle), jnp.cos(angle)
-  if _is_on_cpu(x_BxLxNxH):
+  if _is_on_cpu(x_BxLxNxH) and not _repeats_sines:
     # XLA would compute them again for every sequence and head, in loops that it
     # cannot vectorize, and it removes optimization barriers too early to help.
-    # But it computes a remainder only once, and this one changes no bit.
+    # But it computes a remainder only once, and this one changes no value.
     sin, cos = jax.lax.rem(sin, 2.0), jax.lax.rem(cos, 2.0)
   first, second = jnp.split(x_BxLxNxH.astype(jnp.float32), 2, axis=-1)
   turned = [first * cos - second * sin, second * cos + first * sin]
@@ -190,6 +191,7 @@ class Attention(nnx.Module):
     self.out = matrix(("heads", "head_width", "width"), (n, h, d), n * h)
     self.value_epsilon = config.norm_epsilon if config.value_norm else None
     self.bands = config.rope_bands
+    self._repeats_sines = False  # See `abstract_decoder`.
 
   def __call__(
     self,
@@ -200,7 +202,11 @@ class Attention(nnx.Module):
   ) -> jax.Array:
     """[B, L, D] to [B, L, D]."""
     turn = functools.partial(
-      rotate, rotation=rotation, positions_BxL=positions_BxL, bands=self.bands
+      rotate,
+      rotation=rotation,
+      positions_BxL=positions_BxL,
+      bands=self.bands,
+      _repeats_sines=self._repeats_sines,
     )
     query = self._project(x_BxLxD, "query")
     if not hasattr(self, "key"):

@@ -19,7 +19,7 @@ from ddiloco.algo.fragments import (
 from ddiloco.config import ConfigError, ModelConfig
 from ddiloco.lm import _drawing
 from ddiloco.lm._tensors import boxes, sharded
-from ddiloco.lm.model import Decoder, is_variable
+from ddiloco.lm.model import Attention, Decoder, is_variable
 
 # Tensors name what their dimensions mean, and this one table says which mesh
 # axis that is split over: every matrix once over `fsdp` (by width, gathered
@@ -44,6 +44,7 @@ def abstract_decoder(
   *,
   mask_padding: bool = False,
   scan_barrier: bool = False,
+  _repeats_sines: bool = False,  # of the rotation, as earlier releases did
 ) -> tuple[nnx.GraphDef, dict[str, Any]]:
   """The decoder's structure, and its variables as nested dicts, no arrays.
 
@@ -58,6 +59,7 @@ def abstract_decoder(
       scan_barrier=scan_barrier,
     )
   )
+  decoder.set_attributes(Attention, _repeats_sines=_repeats_sines)
   graph, state = nnx.split(decoder)
   return graph, nnx.to_pure_dict(state, extract_fn=lambda variable: variable)
 

@@ -316,7 +316,11 @@ def make_trainer(
 ) -> Trainer:
   """Builds the functions; `ConfigError` if the mesh does not fit the model."""
   barrier = 0 < inner.rounding_format < formats.NO_SCAN_BARRIER_SINCE
-  options = {"mask_padding": mask_padding, "scan_barrier": barrier}
+  options = {
+    "mask_padding": mask_padding,
+    "scan_barrier": barrier,
+    "_repeats_sines": 0 < inner.rounding_format < formats.SINES_ONCE_SINCE,
+  }
   graph, variables = abstract_decoder(model, vocab_size, mesh, **options)
   params = abstract_params(variables, mesh, split_over_experts=version > 1)
   is_frozen = frozen_params(params, frozen)

@@ -77,6 +77,9 @@ ONE_NORM_SINCE = 13
 F32_SUMS_SINCE = 13
 # Earlier steps rematerialised scanned layers behind an optimization barrier.
 NO_SCAN_BARRIER_SINCE = 14
+# Earlier steps on a CPU computed the rotation's sines in each loop that uses
+# them. With JAX 0.12, those loops round differently.
+SINES_ONCE_SINCE = 15
 
 Json = Any  # what `json.loads` returns
 

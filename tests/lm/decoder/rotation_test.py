@@ -1,12 +1,14 @@
-"""A CPU computes the sines of the positions once, and no bit changes."""
+"""A CPU computes the sines of the positions once, except for old runs."""
 
 import dataclasses
+import functools
 
 import jax
 import numpy as np
 import pytest
 from jax.sharding import AbstractMesh, NamedSharding, PartitionSpec
 
+from ddiloco.algo._kernels import cpu as cpu_kernels
 from ddiloco.lm import model, train_step
 from ddiloco.lm.data import Batch
 from tests.lm import tiny
@@ -15,7 +17,7 @@ from tests.lm import tiny
 OPTIMIZED = {
   "xla_backend_optimization_level": 3,
   "xla_llvm_disable_expensive_passes": False,
-  "xla_cpu_use_fusion_emitters": True,
+  **dict.fromkeys(cpu_kernels.find_quick_options(), True),
 }
 MODELS = {
   "default": {},
@@ -57,27 +59,41 @@ def test_accelerators_keep_their_program(platform):
   assert (" rem " in str(trace_rotation(mesh).jaxpr)) == (platform == "cpu")
 
 
-def train(config):
-  """The state after three steps, and whether they computed the sines once."""
+def lower_step(name, rounding_format):
+  """The step of a model, and its arguments."""
+  inner = {"rounding_format": rounding_format}
+  config = tiny.tiny_config("unused", model=MODELS[name], inner=inner)
   make_trainer = train_step.make_trainer.__wrapped__  # without its cache
   trainer = make_trainer(config.model, config.inner, 257, tiny.mesh_of(1, 1, 1))
   params = trainer.init(0)
   state = train_step.State(params, trainer.init_inner(params))
   tokens = np.random.default_rng(0).integers(0, 256, (4, 33), np.int32)
-  inputs = Batch(tokens, np.ones(4, np.float32)), np.float32(100)
-  step = trainer.step.lower(state, *inputs).compile(OPTIMIZED)
-  for _ in range(3):
-    state, _ = step(state, *inputs)
-  return state, " remainder(" in step.as_text()
+  arguments = state, Batch(tokens, np.ones(4, np.float32)), np.float32(100)
+  return trainer.step.lower(*arguments), arguments
 
 
 @pytest.mark.slow
 @pytest.mark.ci_cases("default")
 @pytest.mark.parametrize("name", MODELS)
-def test_the_step_has_the_bits_of_earlier_releases(name, monkeypatch):
-  config = tiny.tiny_config("unused", model=MODELS[name])
-  state, is_once = train(config)
+def test_an_earlier_format_keeps_its_program(name, monkeypatch):
+  current, earlier = (lower_step(name, x)[0].as_text() for x in (0, 14))
   monkeypatch.setattr(model, "_is_on_cpu", lambda x: False)
-  expected, was_once = train(config)
-  assert is_once and not was_once
-  tiny.assert_same(state, expected)
+  assert current != earlier == lower_step(name, 0)[0].as_text()
+
+
+@pytest.mark.slow
+@pytest.mark.ci_cases("default")
+@pytest.mark.parametrize("name", MODELS)
+def test_the_steps_differ_at_most_by_rounding(name):
+  states = []
+  for rounding_format in 0, 14:
+    lowered, (state, *inputs) = lower_step(name, rounding_format)
+    step = lowered.compile(OPTIMIZED)
+    assert (" remainder(" in step.as_text()) == (rounding_format == 0)
+    for _ in range(3):
+      state, _ = step(state, *inputs)
+    states.append(state)
+  if jax.__version_info__ < (0, 11):
+    tiny.assert_same(*states)
+  is_close = functools.partial(np.testing.assert_allclose, atol=1e-5)
+  jax.tree.map(is_close, *states)
