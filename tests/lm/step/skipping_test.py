@@ -120,7 +120,7 @@ def test_skipping_changes_no_finite_step_and_copies_no_state(path):
   assert more < 0.02 * new.alias_size_in_bytes
 
 
-def train_on_spoiled_batches(path, workdir, monkeypatch, is_spoiled):
+def train_on_spoiled_batches(path, workdir, monkeypatch, is_spoiled, **sim):
   """Runs two learners, where some samples of learner 1 are spoiled."""
   sound = LanguageModel.batch
 
@@ -137,6 +137,7 @@ def train_on_spoiled_batches(path, workdir, monkeypatch, is_spoiled):
     inner={"spike_factor": 5.0},
     stop={"rounds": 48},
     eval={"every_rounds": 0},
+    sim=sim,
   )
   store = runs.train(workdir, config, seed=0)
   result = runs.replay(store)
@@ -162,14 +163,17 @@ def test_bad_batches_cost_a_learner_only_their_steps(
   assert "Steps skipped for this reason: 3." in caplog.text
 
 
+# After a staggered start, its peer is still joining and closes no round. The
+# learner then waits for `live.dead_after_s`, which is 100 steps here.
 @pytest.mark.soak
+@pytest.mark.parametrize("start_s, steps_max", [(0.0, 30), (1.0, 160)])
 def test_a_learner_without_finite_gradients_ends_as_diverged(
-  path, tmp_path, monkeypatch, caplog
+  start_s, steps_max, path, tmp_path, monkeypatch, caplog
 ):
   first, *_ = train_on_spoiled_batches(
-    path, tmp_path, monkeypatch, lambda step: step >= 10
+    path, tmp_path, monkeypatch, lambda step: step >= 10, start_s=start_s
   )
   (reason,) = reasons_of(first)
   assert reason.startswith(f"{machine.DIVERGED}: it has no finite gradient")
-  assert len(runs.events(first, StepDone)) < 30
+  assert len(runs.events(first, StepDone)) < steps_max
   assert "no finite gradient since its step 11" in caplog.text
