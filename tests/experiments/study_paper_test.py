@@ -163,7 +163,11 @@ def test_paper_runs_its_studies_and_continues_where_it_was(tmp_path):
   )
   assert [one[0], every[0], again[0]] == [0] * 3, one[1] + every[1]
   assert "1 of 1 runs to do" in one[1] and "They cannot show" in one[1]
-  assert "Study 1 of 2: paper_joining\nStudy 2 of 2: paper_blend\n" in every[1]
+  assert (
+    "Study 1 of 2: paper_joining\n"
+    "The study has 1 run(s); 1 are finished.\n"
+    "Study 2 of 2: paper_blend\n"
+  ) in every[1]
   assert "4 of 4 runs to do" in every[1] and "runs to do" not in again[1]
   page = (tmp_path / "out/paper.md").read_text("utf-8")
   rows = rows_of(page)
