@@ -61,7 +61,8 @@ def test_the_stored_ceiling_limits_no_sound_learner(kind, tmp_path):
   assert all(before.ceiling[:2])
   last = ROUNDS + 48
   flags = "--config.learners.slowdown=(30.0,)", f"--config.stop.rounds={last}"
-  done("local", *run.flags, config, *flags)
+  # Otherwise the first learner could finish before the others have joined.
+  done("local", *run.flags, config, *flags, "--config.sync.quorum_min=3")
   past = history.load(run.open())
   assert past.newest.round == last
   assert {life.header.format for life in past.lives} == {14, WIRE_FORMAT}
