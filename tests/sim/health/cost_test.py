@@ -108,7 +108,7 @@ FAULTS = {
 # After a restart, that noise is merged again until a probe has found it.
 PROGRAM_BOUNDS = {"noise, scales": 1.4}
 # Version 2 of the adaptive step lengthens the steps of a fault too, until the
-# guard contains it. The manual gives these costs.
+# guard contains it. The manual gives the costs for loops.
 LONGER_STEP_BOUNDS = {
   ("backwards", "loop"): 2.0,
   ("noise, scales", "loop"): 1.4,
