@@ -100,7 +100,12 @@ def test_a_lone_loop_raises_and_status_says_the_same(tmp_path, when, fault):
     pytest.raises(kind, match=cause) as raised,
     join(tmp_path, make_params(), codec, stop=stop) as island,
   ):
-    params = train_until(island, 4)
+    params = island.params
+    # The mask is spoiled before its second update, however late round 4 closes.
+    for _ in range(4):
+      params = step(island, params)
+    while island.round < 4:
+      params = step(island, params, mask=mask)
     for _ in range(4 if when == "leave" else 10**6):
       params = step(island, params, mask=mask)
       assert time.monotonic() < end_s and not island.over
