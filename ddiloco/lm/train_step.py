@@ -300,6 +300,15 @@ def _update(
   return state, metrics | verdict.to_metrics()
 
 
+def _choose_earlier_forms(inner: InnerConfig) -> dict[str, bool]:
+  """Returns the decoder's options for the bits of `inner.rounding_format`."""
+  number = inner.rounding_format
+  return {
+    "scan_barrier": 0 < number < formats.NO_SCAN_BARRIER_SINCE,
+    "_repeats_sines": 0 < number < formats.SINES_ONCE_SINCE,
+  }
+
+
 # Learners of one process (a simulation) that are built alike share programs.
 @functools.lru_cache(maxsize=8)
 def make_trainer(
@@ -315,12 +324,7 @@ def make_trainer(
   _options: str = NO_OPTIONS,  # as JSON, for a user's optimizer or schedule
 ) -> Trainer:
   """Builds the functions; `ConfigError` if the mesh does not fit the model."""
-  barrier = 0 < inner.rounding_format < formats.NO_SCAN_BARRIER_SINCE
-  options = {
-    "mask_padding": mask_padding,
-    "scan_barrier": barrier,
-    "_repeats_sines": 0 < inner.rounding_format < formats.SINES_ONCE_SINCE,
-  }
+  options = {"mask_padding": mask_padding, **_choose_earlier_forms(inner)}
   graph, variables = abstract_decoder(model, vocab_size, mesh, **options)
   params = abstract_params(variables, mesh, split_over_experts=version > 1)
   is_frozen = frozen_params(params, frozen)
