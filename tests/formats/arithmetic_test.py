@@ -57,7 +57,13 @@ def test_each_log_is_replayed_with_the_step_of_its_own_format(
   monkeypatch.setattr(grouped, "build", stop)
   past = history.load(runs.unpack(13, tmp_path, variant="_grouped").open())
   replay, log = planes.Replay(past, [], None, ""), past.lives[0]
-  for number, expected in ((12, 12), (13, 13), (14, 14), (WIRE_FORMAT, 0)):
+  for number, expected in (
+    (12, 12),
+    (13, 13),
+    (14, 14),
+    (15, 15),
+    (WIRE_FORMAT, 0),
+  ):
     log = dataclasses.replace(log, header=replace(log.header, format=number))
     with pytest.raises(Reached) as reached:
       replay._compute(log.config, log)

@@ -20,6 +20,7 @@ COMMITS = {
   "0.5.0": "779dc06c",
   "0.6.0": "1196600e",
   "0.7.0": "8cafb77c",
+  "0.8.0": "41cf2259",
 }
 _SINCE_0_2_0, _SINCE_0_3_0 = list(COMMITS)[1:], list(COMMITS)[2:]
 # For each copy, its original module and the releases for which it is tested.

@@ -28,20 +28,13 @@ Sizes are checked against these limits before anything is decoded:
   round's encoded fragments.
 """
 
+import functools
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import ddiloco
 from ddiloco.config import NewerFormat
-from ddiloco.protocol._versions import (
-  compat_format4,
-  compat_format9,
-  compat_format10,
-  compat_format11,
-  compat_format12,
-  compat_format13,
-  compat_format14,
-)
+from ddiloco.protocol._versions import compat_format4, compat_format9, marking
 from ddiloco.types import WIRE_FORMAT
 
 # The first release that wrote each format.
@@ -54,11 +47,12 @@ RELEASES: Mapping[int, str] = {
   13: "0.6.0",
   14: "0.7.0",
   15: "0.8.0",
+  16: "0.9.0",
 }
 # The state machines make the same decisions as they did in this format. Earlier
 # event logs are replayed from their recorded commands. Raise it whenever a
 # decision changes; the machines never repeat an earlier release's.
-SAME_DECISIONS_SINCE = 15
+SAME_DECISIONS_SINCE = 16
 # Earlier learners received a peer's exact moments, even those of a large model.
 REDUCED_MOMENTS_SINCE = 12
 # Earlier learners kept steps by copies of their parameters (`replay._copies`).
@@ -93,14 +87,22 @@ class _Conversion(NamedTuple):
   downgraded_commit: Callable[[Json], Json]
 
 
+def _make_marking(number: int) -> _Conversion:
+  """Returns the conversion that only notes a record's format.
+
+  It is enough if the next format only adds records, and config keys and fields
+  that have defaults.
+  """
+  return _Conversion(
+    functools.partial(marking.mark_format, number),
+    functools.partial(marking.unmark_commit, number),
+  )
+
+
 _CONVERSIONS: Mapping[int, _Conversion] = {
   4: _Conversion(compat_format4.upgraded, compat_format4.downgraded_commit),
   9: _Conversion(compat_format9.upgraded, compat_format9.downgraded_commit),
-  10: _Conversion(compat_format10.upgraded, compat_format10.downgraded_commit),
-  11: _Conversion(compat_format11.upgraded, compat_format11.downgraded_commit),
-  12: _Conversion(compat_format12.upgraded, compat_format12.downgraded_commit),
-  13: _Conversion(compat_format13.upgraded, compat_format13.downgraded_commit),
-  14: _Conversion(compat_format14.upgraded, compat_format14.downgraded_commit),
+  **{number: _make_marking(number) for number in (10, 11, 12, 13, 14, 15)},
 }
 
 

@@ -26,6 +26,13 @@ def mark_format(number: int, kind: str, value: Json) -> Json:
   return value
 
 
+def unmark_commit(number: int, commit: Json) -> Json:
+  """Removes the mark of this format from a commit, in place."""
+  if commit["stored"]["format"] == number:
+    commit["stored"] = None
+  return commit
+
+
 def _mark_commit(number: int, commit: Json) -> None:
   if commit.get("stored") is None:
     commit["stored"] = {"format": number}
