@@ -2,11 +2,12 @@
 
 from collections.abc import Collection, Iterable
 
-from ddiloco._resolver import outer_step, resolver
+from ddiloco._resolver import outer_step, resolver, warmup
 from ddiloco._resolver.draft import get_value
 from ddiloco.config import Config, _comparing, _functions, _sources
 from ddiloco.config._recipe import resolve as recipe
 from ddiloco.config._sources import Source
+from ddiloco.config._steerable import WARMUP_DIVISOR
 
 _UNCOUNTED = (
   "recipe=auto chooses once the data is counted; see the run's config."
@@ -29,6 +30,7 @@ def describe(config: Config, passed: Collection[str] | None = None) -> str:
     _UNCOUNTED if is_open else recipe.described(config, filled),
     _describe_adaptive_step(config, filled),
     _describe_other_step(config, passed),
+    _describe_warmup(config, passed),
     _describe_bare_defaults(config),
     _describe_baseline(config),
   ]
@@ -70,6 +72,22 @@ def _describe_other_step(config: Config, passed: Collection[str] | None) -> str:
     f"Because you passed {causes}, this run does not have the adaptive outer "
     f"step. It has: {has}"
   )
+
+
+def _describe_warmup(config: Config, passed: Collection[str] | None) -> str:
+  """Says whether H warms up, unless no run of this kind would expect it."""
+  steps, interval = config.sync.warmup_steps, config.sync.interval_steps
+  if steps:
+    first = -(-interval // WARMUP_DIVISOR)
+    return (
+      f"H warms up from {first:,} to {interval:,} in the first {steps:,} steps "
+      f"of two or more learners, as far as links and hosts allow. {warmup.KEY}"
+      "=0 keeps it constant."
+    )
+  is_usual = passed is not None or config.recipe == "auto"
+  if not (is_usual and config.algorithm == _DEFAULT.algorithm):
+    return ""
+  return f"H = {interval:,} from the first step, without {warmup.KEY}."
 
 
 def _describe_bare_defaults(config: Config) -> str:

@@ -13,7 +13,7 @@ import re
 from collections.abc import Collection
 from typing import Any, NamedTuple
 
-from ddiloco._resolver import batch, outer_step
+from ddiloco._resolver import batch, outer_step, warmup
 from ddiloco._resolver.draft import Draft, Keys, get_value, merge
 from ddiloco.config import (
   OWN_LOOP,
@@ -71,6 +71,7 @@ def resolve(
   _derive_program_batch(draft, learners)
   earlier = (stored.began or stored.launched) if stored else None
   outer_step.choose(draft, is_new_loop, earlier)
+  warmup.choose(draft, is_new_loop, earlier)
   if stored and stored.began:
     _keep_from_start(draft, stored.began, stored.format)
   if stored and stored.launched:

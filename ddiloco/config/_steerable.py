@@ -28,6 +28,7 @@ KEYS = (*INNER, *OUTER, *LIMITS, MIXTURE)
 # H can be steered too, but a config keeps the H with which its run began:
 # that one numbers the rounds. See `protocol._interval.pace.py`.
 INTERVAL = "sync.interval_steps"
+WARMUP_DIVISOR = 6  # The warm-up of H begins at this fraction of it.
 _ALL_KEYS = (*KEYS, INTERVAL)
 _INTERVAL_MAX = 1_000_000
 _INTEGER_MAX = 2**63 - 1  # of a record's field

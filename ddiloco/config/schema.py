@@ -288,6 +288,13 @@ class SyncConfig:
     "harm; otherwise it gets a warning",
     resumable=True,
   )
+  warmup_steps: int = key(
+    0,
+    "steps in which H rises from a sixth to its full value; 0: H is constant; "
+    "join, compare and the recipe choose 480, unless you set H",
+    "x >= 0",
+    when="not sync.close_rule",
+  )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

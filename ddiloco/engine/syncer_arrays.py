@@ -109,6 +109,7 @@ class SyncerArrays:
     self._answers: dict[AnswerId, dict[int, merge.Answer]] = {}
     self._peaks: dict[AnswerId, tuple[int, ...]] = {}  # of those answers
     self._earlier_rounding = False
+    self._lead = 0
 
   def _round(self, p: int, outer: OuterConfig | None = None) -> FragmentRound:
     config, layout = self._config, self._layout
@@ -131,6 +132,7 @@ class SyncerArrays:
   def steer(self, settings: Settings) -> None:
     """Takes the outer settings of the merges to come."""
     values = dict(settings)
+    self._lead = int(values.get(outer_settings.LEAD, 0))
     momentum = values.get(outer_settings.MOMENTUM, self._momentum)
     config = _steerable.with_values(self._config, values)
     config = config.with_keys("outer", momentum=momentum)
@@ -300,8 +302,9 @@ class SyncerArrays:
     words = codecs.rounding_words(self._config.seed, None, due, 0, p)
     interval = self._config.sync.interval_steps
     facts = merging.collect_facts(due, index, counted, interval)
+    number = max(due - self._lead, 1)
     inputs = Round(
-      due, answers, weights, words, facts, scales, self._earlier_rounding
+      number, answers, weights, words, facts, scales, self._earlier_rounding
     )
     step = self._rounds[p].step
     new, payload, sums, reports = step(old, inputs, self._buffers)

@@ -13,6 +13,7 @@ from ddiloco.protocol import _blockages
 from ddiloco.protocol import learner_options as options
 from ddiloco.protocol._backlog import attempts, downloads, failures, unmerged
 from ddiloco.protocol._data_order import positions
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._pacing import budget, throttle, timing
 from ddiloco.protocol._rounds import announced
 from ddiloco.protocol._steering import closing
@@ -177,6 +178,7 @@ def _stepped(state: LearnerState, event: StepDone, turn: Turn) -> LearnerState:
   step_ns = 0 if state.step == 0 else average(state.step_ns, elapsed_ns)
   if state.step <= _COMPILING_MAX and 2 * elapsed_ns < step_ns:
     step_ns = elapsed_ns  # so did the next: rounds would be slow for long
+  state = timing.note_pause(state, event.exchange_ns, elapsed_ns, turn.rules)
   fragments = [
     replace(view, steps=view.steps + 1, tokens=view.tokens + event.tokens)
     for view in state.fragments
@@ -200,7 +202,7 @@ def _stepped(state: LearnerState, event: StepDone, turn: Turn) -> LearnerState:
 def _saw_commit(
   state: LearnerState, event: CommitSeen, turn: Turn
 ) -> LearnerState:
-  t, rules = event.round, turn.rules
+  t, rules, before = event.round, turn.rules, state.round
   assert t == state.get_rounds(rules).find_next(), (t, state.seen)
   versions = announced.list_versions(rules.schedule, state.seen, t)
   if event.refused:
@@ -227,7 +229,8 @@ def _saw_commit(
   if closing.is_over(state, event.bearing, rules):
     return closing.complete(state)
   state = closing.follow(state, event.bearing)
-  state = replace(state, marked=rules.marks(t))
+  marked = numbering.passes_multiple(rules.snapshot_every, before, state.round)
+  state = replace(state, marked=marked)
   if rules.apply is Apply.OWN and not event.counted_attempt:
     # A version that could not be fetched may be gone for good by now. This one
     # then takes its place, whoever it counts.
@@ -284,7 +287,7 @@ def _boundary(state: LearnerState, turn: Turn) -> LearnerState:
   every = rules.checkpoint_every_steps
   if every and state.step % every == 0:
     _checkpoint(state, turn)
-  share = samples(rules.shares, rules.global_batch, state.learner, state.seen)
+  share = samples(rules.shares, rules.global_batch, state.learner, state.round)
   count = min(state.samples or share, share or state.samples)
   state, reading = _announce(state, count)
   tokens = max(budget.estimate_tokens(state, rules), state.clock_tokens)
@@ -298,6 +301,7 @@ def _boundary(state: LearnerState, turn: Turn) -> LearnerState:
       settings=state.settings,
       reading=reading,
       from_merged=state.wants_merged,
+      lead=state.pace.lead,
     )
   )
   return replace(

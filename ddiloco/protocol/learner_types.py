@@ -117,6 +117,11 @@ class LearnerState(Frozen):
     """The global step that its own steps have reached; see `sync.wait`."""
     return self.pace.find_global_step(self.base + self.step)
 
+  @property
+  def round(self) -> int:
+    """The round of the newest commit seen; see `_interval.numbering`."""
+    return self.seen - self.pace.lead
+
   def get_interval(self, rules: Rules) -> int:
     """H, as of the newest commit."""
     return self.pace.find_interval(self.seen, rules.schedule.interval)
@@ -281,16 +286,17 @@ Event = (
 class Step(Frozen):
   """Dispatch the next inner step."""
 
-  OPTIONAL = ("settings", "reading", "copies", "from_merged")
+  OPTIONAL = ("settings", "reading", "copies", "from_merged", "lead")
   step: int
   first_sample: int
-  seen: int  # the global step, one of the schedule's clocks
+  seen: int  # the global step; less `lead`, one of the schedule's clocks
   run_tokens: int  # the other one
   samples: int = 0  # to take; 0: as many as the program does
   settings: Settings = ()  # that replace those of the life's config
   reading: Reading | None = None  # from this step on; None: as before
   copies: tuple[int, ...] = ()  # only in format 12: fragments to copy first
   from_merged: bool = False  # It starts from the anchors, to probe their loss.
+  lead: int = 0  # see `Pace`
 
 
 class Fetch(Frozen):

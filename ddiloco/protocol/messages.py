@@ -18,6 +18,9 @@ NO_LAYOUT = "{}"
 Settings = tuple[tuple[str, int | float | str], ...]
 _Share = Annotated[float, Meta(gt=0, le=1)]
 _Duration = Annotated[int, Meta(ge=0, le=2**62)]
+# The stages of H's warm-up: the global step that each follows, and its H. The
+# first has the configured H. See `_interval.numbering`.
+_Warmup = tuple[tuple[_Duration, Annotated[int, Meta(ge=1, le=10**6)]], ...]
 
 
 class PartRef(Frozen):
@@ -62,6 +65,9 @@ class Timing(Frozen, array_like=True):
   trip_ns: _Duration = 0
   download_ns: _Duration = 0  # of one version
   crowded: bool = False  # Its uploads have slowed each other down lately.
+  # The millionths of its time that encoding and applying take, converted to the
+  # configured H. Only runs with a warm-up measure it.
+  pause_ppm: Annotated[int, Meta(ge=0, le=10**6)] = 0
 
 
 class Throttle(Frozen, array_like=True):
@@ -239,6 +245,7 @@ class Course(Frozen):
   requests: int = 0  # that were accepted or refused
   changes: tuple[Change, ...] = ()
   closing: Closing | None = None
+  warmup: _Warmup | UnsetType = UNSET
 
 
 class Scale(Frozen, array_like=True):

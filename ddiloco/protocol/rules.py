@@ -72,6 +72,7 @@ class Rules:
   finds_pace: bool = True  # ignored
   keeps_progress: bool = False  # No version overwrites a learner's steps.
   learners: int = 1  # at the start of the run
+  warmup_steps: int = 0  # of H; see `_pacing.warmup`
   # Whether rounds are a step apart; else learners wait, and set the pace.
   paced: bool = dataclasses.field(init=False)
 
@@ -181,6 +182,7 @@ def make_rules(
     has_close_rule=bool(sync.close_rule),
     keeps_progress=_progress.is_kept(config),
     learners=config.learners.count,
+    warmup_steps=sync.warmup_steps,
   )
 
 

@@ -15,8 +15,9 @@ from msgspec.structs import asdict, replace
 from ddiloco.protocol import quorum
 from ddiloco.protocol._close_rule import asking
 from ddiloco.protocol._guard import admission, conduct, limits, scales
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._interval import pace as pace_lib
-from ddiloco.protocol._pacing import throttle
+from ddiloco.protocol._pacing import throttle, warmup
 from ddiloco.protocol._rounds import announced, planning
 from ddiloco.protocol._steering import course as course_lib
 from ddiloco.protocol.keys import AnswerId
@@ -113,7 +114,7 @@ def start(
   turn = Turn(now_ns, rules, [])
   # The life before may have died of it; a restored run begins with its own.
   if commit.epoch:
-    _mark(state, turn)
+    _mark(state, announced.find_previous(rules.schedule, commit), turn)
   return state, turn.out
 
 
@@ -420,13 +421,17 @@ def _commit(state: SyncerState, turn: Turn) -> SyncerState:
   if view.round != rounds.find_next():
     return state  # other shards' commits come first
   tokens = sum(v.tokens + v.earlier_tokens for v in state.learners)
+  target = warmup.find_target(state, tokens, turn)
+  course = replace(
+    state.course, warmup=warmup.extend(state, target, turn) or UNSET
+  )
   course = course_lib.following(
-    state.course, state.requested, view.round, tokens, rules, rounds
+    course, state.requested, view.round, tokens, rules, rounds
   )
   health = admission.record_round(state.health, view, rules)
   lives = {x.learner: x.incarnation for x in state.learners}
   state = replace(state, health=conduct.dismiss_excluded(health, lives))
-  state = _set_pace(_plan_rounds(state, course, turn), turn)
+  state = _set_pace(_plan_rounds(state, course, target, turn), turn)
   rule_states = asking.list_states(state, view, rules)
   commit = Commit(
     run_id=rules.run_id,
@@ -455,15 +460,22 @@ def _commit(state: SyncerState, turn: Turn) -> SyncerState:
   return state.change_round(view.round, writing_ns=max(turn.now_ns, 1))
 
 
-def _plan_rounds(state: SyncerState, course: Course, turn: Turn) -> SyncerState:
-  """Decides on the rounds that the next commit announces."""
+def _plan_rounds(
+  state: SyncerState, course: Course, target: int, turn: Turn
+) -> SyncerState:
+  """Decides on the rounds that the next commit announces.
+
+  They suit the `target` of the warm-up, so that the network can reach it.
+  """
   rules, size = turn.rules, 1
   if planning.can_group(rules) and not state.single_steps:
     step_ns = state.step_ns(turn.now_ns, rules)
     usual_ns = state.pace.scale_unthrottled(state.committed, step_ns)
-    size = planning.count_steps(rules, state.commit_ns, usual_ns)
+    size = planning.count_steps(rules, state.commit_ns, usual_ns, target)
   rounds, ends = state.get_rounds(rules), course_lib.list_ends(course, rules)
-  upcoming = planning.extend(rounds, rounds.find_next(), size, ends, rules)
+  upcoming = planning.extend(
+    rounds, rounds.find_next(), size, ends, rules, course.warmup or ()
+  )
   return replace(state, announcing=upcoming)
 
 
@@ -487,10 +499,9 @@ def _set_pace(state: SyncerState, turn: Turn) -> SyncerState:
   if state.is_older:
     rules = dataclasses.replace(rules, keeps_progress=False)
   own = throttle.SyncerTiming(state.xi_sync_ns, state.commit_ns)
-  rounds = 0
-  if upcoming := state.announcing:
-    span = upcoming[-1] - state.rounds[0].round
-    rounds = -(-len(upcoming) * rules.schedule.interval // span)
+  rounds = planning.count_per_interval(
+    announced.Rounds(rules.schedule, state.rounds[0].round, state.announcing)
+  )
   needs = {
     view.learner: throttle.compute_need(view.timing, own, rules, rounds)
     for view in state.live_views(now_ns, rules)
@@ -529,6 +540,7 @@ def _committed(state: SyncerState, event: Committed, turn: Turn) -> SyncerState:
     # Learners time their next updates from this commit, however late it is.
     due_ns = now_ns - state.xi_sync_ns - view.late_ns
     state = replace(state, paced_ns=max(state.paced_ns, due_ns))
+  previous = state.committed
   state = replace(
     state,
     committed=event.round,
@@ -539,7 +551,7 @@ def _committed(state: SyncerState, event: Committed, turn: Turn) -> SyncerState:
     xi_sync_ns=average_wait(state.xi_sync_ns, now_ns - begun_ns, step_ns),
     commit_ns=average_wait(state.commit_ns, now_ns - view.writing_ns, step_ns),
   )
-  return _go_on(state, turn)
+  return _go_on(state, previous, turn)
 
 
 def _sweep(state: SyncerState, t: int, rules: Rules) -> Sweep:
@@ -553,21 +565,28 @@ def _sweep(state: SyncerState, t: int, rules: Rules) -> Sweep:
   )
 
 
-def _go_on(state: SyncerState, turn: Turn) -> SyncerState:
+def _go_on(state: SyncerState, previous: int, turn: Turn) -> SyncerState:
   """Stops if the newest commit ends the run; else takes a snapshot if due."""
   pace = pace_lib.read(state.course, state.committed, state.throttle)
   state = replace(state, pace=pace)
   if course_lib.ends(turn.rules, state.course, state.committed, state.tokens):
     return replace(state, stopping=state.stopping or COMPLETED)
-  _mark(state, turn)
+  _mark(state, previous, turn)
   return state
 
 
-def _mark(state: SyncerState, turn: Turn) -> None:
-  """Takes a snapshot of the newest commit, if that is a marker."""
-  rules = turn.rules
+def _mark(state: SyncerState, previous: int, turn: Turn) -> None:
+  """Takes a snapshot of the newest commit, if that is a marker.
+
+  `previous` is the number of the commit before it.
+  """
+  rules, stages = turn.rules, state.course.warmup or ()
+  span = (
+    numbering.count_rounds(stages, t) for t in (previous, state.committed)
+  )
+  is_marker = numbering.passes_multiple(rules.snapshot_every, *span)
   # All by one shard, or they would clear each other's unfinished ones away.
-  if rules.marks(state.committed) and rules.shard_of(state.epoch) == 0:
+  if is_marker and rules.shard_of(state.epoch) == 0:
     alive = state.live_views(turn.now_ns, rules)
     lives = tuple((view.learner, view.incarnation) for view in alive)
     turn.out.append(Snapshot(state.committed, lives))
@@ -615,6 +634,7 @@ def _follow(state: SyncerState, event: Followed, turn: Turn) -> SyncerState:
     return replace(state, stopping=state.stopping or ANOTHER_CHAIN)
   for item in commit.progress:
     state = _heard_from(state, item, turn.now_ns)
+  previous = state.committed
   state = replace(
     state,
     committed=commit.round,
@@ -628,7 +648,7 @@ def _follow(state: SyncerState, event: Followed, turn: Turn) -> SyncerState:
     throttle=commit.throttle or None,
     upcoming=announced.get_upcoming(commit),
   )
-  return _align(_go_on(_apply_requests(state), turn), commit, turn)
+  return _align(_go_on(_apply_requests(state), previous, turn), commit, turn)
 
 
 def _align(state: SyncerState, commit: Commit, turn: Turn) -> SyncerState:

@@ -16,6 +16,7 @@ from ddiloco.engine._run import steering
 from ddiloco.engine.ports import Call, drive
 from ddiloco.engine.records import part_ref
 from ddiloco.protocol import keys, messages, wire
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.faults import STEER, Fault, absent_at_first
 from ddiloco.protocol.messages import AnswerHeader
@@ -98,6 +99,7 @@ class FaultRunner:
   # --- When -----------------------------------------------------------------
 
   def _committed(self, t: int) -> None:
+    t = numbering.get_round(self._world.commits[t])
     for item in self.outcomes:
       if "request" in item.evidence and not item.took_effect:
         self._world.heap.after(0, partial(self._prove_steering, item))

@@ -267,7 +267,7 @@ class DataClaimer:
   def _entry(self, state: LearnerState) -> Holder:
     rules, reading = self._rules, _reading_of(state)
     share = shares.samples(
-      rules.shares, rules.global_batch, state.learner, state.seen
+      rules.shares, rules.global_batch, state.learner, state.round
     )
     samples = min(x for x in (reading.batch, state.samples, share) if x)
     return Holder(

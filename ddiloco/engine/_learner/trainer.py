@@ -200,8 +200,8 @@ class ProgramTrainer:
     return _detach(metrics, self.state)
 
   def _read_clock(self, command: Step) -> int:
-    clock = command.run_tokens if self._clock == "tokens" else command.seen
-    return make_count(clock)
+    rounds = command.seen - command.lead
+    return make_count(command.run_tokens if self._clock == "tokens" else rounds)
 
   def _take_batch(self, command: Step) -> _Prefetched:
     size = command.samples or self._program.samples_per_step

@@ -9,6 +9,7 @@ from ddiloco.engine._objects import commit_copies
 from ddiloco.engine._syncer import outer_settings
 from ddiloco.engine.ports import Job
 from ddiloco.protocol import keys
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Commit, Genesis, Settings
 from ddiloco.protocol.retention import SWEPT
@@ -57,6 +58,10 @@ class CommitHistory:
     if stretch_level and self.genesis:
       started = _parse_config(self.genesis.config)
       settings |= outer_settings.adapt(started, steered, stretch_level)
+    if settings.get("outer.clock") == "round":
+      warmup = numbering.get_warmup(self.newest)
+      if lead := t - numbering.count_rounds(warmup, t):
+        settings[outer_settings.LEAD] = lead
     return tuple(settings.items())
 
   def poll(self, t: int) -> Job[Followed | StopRequested | None]:

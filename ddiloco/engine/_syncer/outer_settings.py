@@ -16,6 +16,8 @@ from ddiloco.config._recipe import resolve, rule
 from ddiloco.config._steerable import Value
 
 MOMENTUM, _RATE = "outer.momentum", "outer.learning_rate"
+# A setting that is no key: the global step less the round, if that is the clock.
+LEAD = "lead"
 
 
 def adapt(

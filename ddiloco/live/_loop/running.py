@@ -191,7 +191,7 @@ class LoopRunner:
   def position(self) -> tuple[int, int]:
     """The newest round that the learner has seen, and the run's tokens."""
     state = self._state
-    return state.seen, max(state.run_tokens, state.clock_tokens)
+    return state.round, max(state.run_tokens, state.clock_tokens)
 
   @property
   def interval_steps(self) -> int:

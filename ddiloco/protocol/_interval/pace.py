@@ -9,11 +9,16 @@ no count of steps: those are the steps that the run's settings ask for.
 
 The length of a global step applies to the pace, to the grace window and to the
 clock of `sync.wait=exact`.
+
+The warm-up shortens the global steps in the same way, but only for the pace and
+that clock. The grace window, the throttle and all timeouts keep the lengths
+that they have with the configured H.
 """
 
 from collections.abc import Sequence
 
 from ddiloco.config._steerable import INTERVAL
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol.messages import Change, Commit, Course, Throttle
 from ddiloco.protocol.wire import Frozen
 
@@ -24,6 +29,7 @@ class Stretch(Frozen, frozen=True, array_like=True):
   after: int  # It begins after this round.
   steps: int  # the inner steps from the run's start to that round
   interval: int  # H
+  is_warmup: bool = False  # The configured H is still the first one.
 
 
 class Pace(Frozen, frozen=True):
@@ -32,6 +38,7 @@ class Pace(Frozen, frozen=True):
   first_interval: int = 1  # H0
   stretches: tuple[Stretch, ...] = ()  # ascending; none: H has never changed
   throttle: Throttle | None = None
+  lead: int = 0  # of the commit's global step over its round; see `numbering`
 
   @property
   def least_ns(self) -> int:
@@ -39,8 +46,17 @@ class Pace(Frozen, frozen=True):
     return self.throttle.step_ns if self.throttle else 0
 
   def find_interval(self, t: int, default: int) -> int:
-    """Returns the H after round t; `default` if H has never changed."""
-    return self._find(t).interval if self.stretches else default
+    """Returns the configured H after round t; `default` if it never changed."""
+    if not self.stretches:
+      return default
+    stretch = self._find(t)
+    return self.first_interval if stretch.is_warmup else stretch.interval
+
+  def find_warmup_interval(self, t: int) -> int | None:
+    """Returns the H after round t, if the warm-up has lowered it."""
+    if self.stretches and (stretch := self._find(t)).is_warmup:
+      return stretch.interval
+    return None
 
   def scale(self, t: int, step_ns: int) -> int:
     """Returns the time of a global step after round t, given an inner one's."""
@@ -50,7 +66,7 @@ class Pace(Frozen, frozen=True):
     """Like `scale`, but as if the network kept up."""
     if not self.stretches:
       return step_ns
-    return step_ns * self._find(t).interval // self.first_interval
+    return step_ns * self.find_interval(t, 1) // self.first_interval
 
   def measure(self, first: int, last: int, step_ns: int) -> int:
     """Returns the time from one global step to another, across any changes."""
@@ -102,16 +118,19 @@ def read(course: Course, since: int, throttle: Throttle | None = None) -> Pace:
   out, because a learner records the pace with every commit that it sees.
   """
   changes = [x for x in course.changes if INTERVAL in dict(x.settings)]
-  if not changes:
+  warmup = course.warmup or ()
+  if not (changes or warmup):
     return Pace(throttle=throttle) if throttle else STEADY
-  first = int(dict(changes[0].before)[INTERVAL])
+  first = warmup[0][1] if warmup else int(dict(changes[0].before)[INTERVAL])
+  stages = [(after, h, h < first) for after, h in warmup[1:]]
+  stages += [(x.round, int(dict(x.settings)[INTERVAL]), False) for x in changes]
   stretches = [Stretch(0, 0, first)]
-  for change in changes:
-    steps = _count_steps(stretches[-1], change.round, first)
-    interval = int(dict(change.settings)[INTERVAL])
-    stretches.append(Stretch(change.round, steps, interval))
+  for after, interval, is_warmup in stages:
+    steps = _count_steps(stretches[-1], after, first)
+    stretches.append(Stretch(after, steps, interval, is_warmup))
   outdated = sum(x.after <= since - first for x in stretches[1:])
-  return Pace(first, tuple(stretches[outdated:]), throttle)
+  lead = since - numbering.count_rounds(warmup, since)
+  return Pace(first, tuple(stretches[outdated:]), throttle, lead)
 
 
 def find_newest_interval(changes: Sequence[Change], first: int) -> int:

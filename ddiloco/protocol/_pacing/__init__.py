@@ -1,7 +1,8 @@
 """Fits the pace of the rounds to the network.
 
 Learners measure their synchronizations (`timing`), the syncer derives the pace
-(`throttle`), and `wording` describes the result.
+(`throttle`) and the H of the warm-up (`warmup`), and `wording` describes the
+result.
 
 A learner predicts the last step boundary from which an update will still be
 merged. It uses three values:
@@ -56,5 +57,5 @@ Learners aim an eighth of a step later than is safe, because the grace window
 covers that. A quarter of a step loses tokens with many learners.
 
 Within its layer, it may import `_interval`, `learner_types`, `messages`,
-`rules` and `schedule`.
+`rules`, `schedule`, `_rounds`, `_steering` and `syncer_types`.
 """

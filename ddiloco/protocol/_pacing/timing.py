@@ -13,6 +13,7 @@ from ddiloco.protocol.rules import PERMILLE, Rules, Turn, average_wait
 
 _VERSIONS_LEAST = 8  # that the merged share remembers; else two intervals
 _OUTAGE_FACTOR = 16
+_MILLION = 1_000_000
 _UPLOADS_A_TRIP = 3  # An upload is two of a round's six requests.
 _CROWDED_UPLOADS = 4
 _CROWDED_INTERVALS = 16  # until overlapping uploads are tried again
@@ -62,6 +63,21 @@ def note_download(
   behind = t - state.fragments[schedule.fragments(t)[0]].anchor
   versions = min(behind // schedule.interval, turn.rules.full_every)
   return _add(state, "download_ns", took_ns // max(versions, 1), turn)
+
+
+def note_pause(
+  state: LearnerState, paused_ns: int, step_ns: int, rules: Rules
+) -> LearnerState:
+  """Takes the part of a step's time that went into encoding and applying."""
+  if not (rules.warmup_steps and state.step_ns and step_ns):
+    return state  # Only the warm-up uses it, and the first step compiles.
+  first = rules.schedule.interval
+  interval = state.pace.find_warmup_interval(state.seen) or first
+  # A pause that includes a compilation counts as at most one step.
+  share = _MILLION * min(max(paused_ns, 0), step_ns) // step_ns
+  # The mean covers an interval, in which each fragment is due once.
+  mean = state.timing.pause_ppm * (interval - 1) // interval + share // first
+  return replace(state, timing=replace(state.timing, pause_ppm=mean))
 
 
 def note_overwrite(

@@ -13,5 +13,5 @@ once a learner may have sent an update for it, and two syncers always compete
 for the same commit. No round reaches across a quarter of an interval
 (`quarters`), so the commits there exist in every run, and a search finds them.
 
-Within its layer, it may import `messages`, `rules` and `schedule`.
+Within its layer, it may import `_interval`, `messages`, `rules` and `schedule`.
 """

@@ -89,6 +89,12 @@ def list_fragments(
   return tuple(sorted(p for v in versions for p in schedule.fragments(v)))
 
 
+def find_previous(schedule: Schedule, commit: Commit) -> int:
+  """Returns the number of the commit before one that has merged something."""
+  versions = (commit.fragments[p].version for p in list_merged(commit))
+  return schedule.previous_round(min(versions, default=commit.round))
+
+
 def list_merged(commit: Commit) -> list[int]:
   """Returns the fragments that have a new version in a commit."""
   if commit.counted:

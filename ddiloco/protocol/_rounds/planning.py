@@ -7,11 +7,14 @@ interval, and at most 32 MiB of updates unless one step alone has more.
 
 A run begins with tau + 1 rounds of one step each, until the syncer has measured
 a commit. The rounds of the next interval are announced already, so after that
-they follow the average time of a commit with one interval's delay.
+they follow the average time of a commit with one interval's delay. During the
+warm-up of H, a round also lasts at least one inner step.
 """
 
 from collections.abc import Collection, Sequence
 
+from ddiloco.protocol._interval import numbering
+from ddiloco.protocol._interval.numbering import Warmup
 from ddiloco.protocol._rounds import quarters
 from ddiloco.protocol._rounds.announced import Rounds, Upcoming
 from ddiloco.protocol.rules import Rules
@@ -22,7 +25,7 @@ _BILLED_COMMIT_NS = 30 * MILLISECOND_NS  # two requests in sequence
 _BILLED_ROUND_NS = 500 * MILLISECOND_NS
 # A larger round takes longer to send and to merge than its requests take, and
 # a learner holds the round's new versions beside its anchors.
-_UPDATE_BYTES_MAX = 32 << 20
+UPDATE_BYTES_MAX = 32 << 20
 
 
 def can_group(rules: Rules) -> bool:
@@ -35,13 +38,16 @@ def can_group(rules: Rules) -> bool:
   return rules.keeps_progress and rules.paced and is_plain
 
 
-def count_steps(rules: Rules, commit_ns: int, step_ns: int) -> int:
+def count_steps(
+  rules: Rules, commit_ns: int, step_ns: int, warmup_interval: int = 0
+) -> int:
   """Returns how many steps with a fragment a round needs; 0 if unknown.
 
   Args:
     rules: The run's rules.
     commit_ns: How long it takes to write a commit.
-    step_ns: The time of a global step without a throttle.
+    step_ns: The time of a global step without a throttle or a warm-up.
+    warmup_interval: The H that the warm-up aims for; 0: the configured one.
   """
   if not (commit_ns and step_ns):
     return 0
@@ -50,11 +56,26 @@ def count_steps(rules: Rules, commit_ns: int, step_ns: int) -> int:
     least_ns = max(least_ns, _BILLED_ROUND_NS)
   schedule = rules.schedule
   due = min(schedule.num_fragments, schedule.interval)
-  return -(-least_ns * due // (schedule.interval * step_ns))
+  interval = warmup_interval or schedule.interval
+  return -(-max(least_ns, step_ns) * due // (interval * step_ns))
+
+
+def count_per_interval(rounds: Rounds) -> int:
+  """Returns how many rounds an interval has, if all are like these."""
+  schedule = rounds.schedule
+  if not rounds.upcoming:
+    return min(schedule.num_fragments, schedule.interval)
+  span = rounds.upcoming[-1] - rounds.committed
+  return -(-len(rounds.upcoming) * schedule.interval // span)
 
 
 def extend(
-  before: Rounds, t: int, size: int, ends: Collection[int], rules: Rules
+  before: Rounds,
+  t: int,
+  size: int,
+  ends: Collection[int],
+  rules: Rules,
+  warmup: Warmup = (),
 ) -> Upcoming:
   """Returns the rounds that commit t announces.
 
@@ -64,6 +85,7 @@ def extend(
     size: The result of `count_steps`.
     ends: Global steps that no new round may reach across.
     rules: The run's rules.
+    warmup: The stages of the warm-up, which move the snapshots' global steps.
   """
   if before.upcoming is None and size <= 1:
     return None
@@ -71,7 +93,7 @@ def extend(
   rounds = [u for u in before.list_ahead() if u > t]
   while size or len(rounds) <= schedule.overlap:
     last = rounds[-1] if rounds else t
-    end = _choose_end(last, size or 1, ends, rules)
+    end = _choose_end(last, size or 1, ends, rules, warmup)
     if end > t + schedule.interval:
       break
     rounds.append(end)
@@ -98,7 +120,7 @@ def list_possible_versions(t: int, rules: Rules) -> list[int]:
 
 
 def _choose_end(
-  last: int, size: int, ends: Collection[int], rules: Rules
+  last: int, size: int, ends: Collection[int], rules: Rules, warmup: Warmup
 ) -> int:
   """Returns the round after `last`. A quarter's rounds have similar sizes."""
   left = quarters.list_candidates(rules.schedule, last + 1)
@@ -106,7 +128,10 @@ def _choose_end(
   fitting = _cut_to_size(left[:count], rules)
   for t in fitting:
     following = rules.schedule.next_round(t)
-    if rules.marks(t) or any(t <= end < following for end in ends):
+    span = rules.schedule.previous_round(t), t
+    rounds = (numbering.count_rounds(warmup, u) for u in span)
+    is_marker = numbering.passes_multiple(rules.snapshot_every, *rounds)
+    if is_marker or any(t <= end < following for end in ends):
       return t
   return fitting[-1]
 
@@ -115,6 +140,6 @@ def _cut_to_size(steps: Sequence[int], rules: Rules) -> Sequence[int]:
   total = 0
   for index, t in enumerate(steps):
     total += sum(rules.answer_bytes[p] for p in rules.schedule.fragments(t))
-    if index and total > _UPDATE_BYTES_MAX:
+    if index and total > UPDATE_BYTES_MAX:
       return steps[:index]
   return steps

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from ddiloco.config import Config, _steerable
 from ddiloco.config._steerable import Value, Values
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._rounds.announced import Rounds
 from ddiloco.protocol.messages import Change, Closing, Commit, Course, Genesis
 from ddiloco.protocol.rules import Rules
@@ -131,7 +132,7 @@ def ends(rules: Rules, course: Course, t: int, tokens: int) -> bool:
   """Whether the run ends with a commit of round t that has this course."""
   if course.closing and t < course.closing.last:
     return False
-  return _reached(rules, settings(course.changes), t, tokens)
+  return _reached(rules, course, t, tokens)
 
 
 def ended(rules: Rules, commit: Commit, waiting: Values | None = None) -> bool:
@@ -139,9 +140,7 @@ def ended(rules: Rules, commit: Commit, waiting: Values | None = None) -> bool:
   course, where = of(commit), (commit.round, commit.tokens)
   if not ends(rules, course, *where):
     return False
-  return _reached(
-    rules, {**settings(course.changes), **(waiting or {})}, *where
-  )
+  return _reached(rules, course, *where, waiting)
 
 
 def read_limits(rules: Rules, values: Values) -> tuple[int, int]:
@@ -150,8 +149,23 @@ def read_limits(rules: Rules, values: Values) -> tuple[int, int]:
   return int(rounds), int(values.get("stop.tokens", rules.stop_tokens))
 
 
-def _reached(rules: Rules, values: Values, t: int, tokens: int) -> bool:
-  rounds_max, tokens_max = read_limits(rules, values)
+def _find_limits(
+  rules: Rules, course: Course, waiting: Values | None = None
+) -> tuple[int, int]:
+  """The global step at which a course ends, and its limit of tokens."""
+  values = {**settings(course.changes), **(waiting or {})}
+  rounds, tokens = read_limits(rules, values)
+  return numbering.find_global_step(course.warmup or (), rounds), tokens
+
+
+def _reached(
+  rules: Rules,
+  course: Course,
+  t: int,
+  tokens: int,
+  waiting: Values | None = None,
+) -> bool:
+  rounds_max, tokens_max = _find_limits(rules, course, waiting)
   return 0 < rounds_max <= t or 0 < tokens_max <= tokens
 
 
@@ -176,10 +190,11 @@ def following(
   if requests is not None and requests.after == course.requests:
     at = rules.schedule.next_round(t + ahead - 1)
     named = (replace(change, round=at) for change in requests.changes)
-    course = Course(requests.last, (*course.changes, *named), course.closing)
+    changes = *course.changes, *named
+    course = replace(course, requests=requests.last, changes=changes)
   closing = course.closing
   if closing is None or t > closing.last or t + ahead <= closing.after:
-    closing = _plan(rules, settings(course.changes), t, tokens, t + ahead)
+    closing = _plan(rules, course, t, tokens, t + ahead)
     if closing and rounds:
       closing = _align(closing, rounds, rules)
   return replace(course, closing=closing)
@@ -187,7 +202,7 @@ def following(
 
 def list_ends(course: Course, rules: Rules) -> list[int]:
   """The global steps at which a round must end, for the run to end in time."""
-  rounds_max, _ = read_limits(rules, settings(course.changes))
+  rounds_max, _ = _find_limits(rules, course)
   ends = [rules.schedule.next_round(rounds_max - 1)] if rounds_max else []
   if course.closing:
     ends += [course.closing.after, course.closing.last]
@@ -205,13 +220,13 @@ def _align(closing: Closing, rounds: Rounds, rules: Rules) -> Closing | None:
 
 
 def _plan(
-  rules: Rules, values: Values, t: int, tokens: int, earliest: int
+  rules: Rules, course: Course, t: int, tokens: int, earliest: int
 ) -> Closing | None:
   """The closing rounds that commit t announces; they follow `earliest`."""
   schedule, interval = rules.schedule, rules.schedule.interval
   if not rules.merge_all or min(schedule.num_fragments, interval) == 1:
     return None  # with one round in an interval, it merges every fragment
-  rounds_max, tokens_max = read_limits(rules, values)
+  rounds_max, tokens_max = _find_limits(rules, course)
   if 0 < tokens_max <= tokens or 0 < rounds_max <= schedule.previous_round(t):
     until = earliest
   elif 0 < rounds_max < interval:

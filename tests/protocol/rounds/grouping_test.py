@@ -84,7 +84,7 @@ def test_runs_that_never_group(groups):
 def test_a_round_stays_within_the_byte_limit(monkeypatch, fitting, size):
   config = make_config()
   limit = int(fitting * NullCompute(config).answer_bytes[0])
-  monkeypatch.setattr(planning, "_UPDATE_BYTES_MAX", limit)
+  monkeypatch.setattr(planning, "UPDATE_BYTES_MAX", limit)
   assert max(list_sizes(play(config, 48))) == size
 
 
