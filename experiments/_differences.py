@@ -43,7 +43,7 @@ def record(
   return [
     {
       "labels": dict(labels),
-      "given": _list_given(study, labels),
+      "given": list_given(study, labels),
       "values": {key: x for key, x in values.items() if key in varying},
       "departure": _comparing.describe_departure(config),
     }
@@ -65,7 +65,13 @@ def _list_values(config: Config, timed: bool) -> dict[str, str]:
   return {key: _settings.shown(value) for key, value in values.items()}
 
 
-def _list_given(study: Study, labels: Labels) -> dict[str, str]:
+def select_special(given: Mapping[str, str]) -> dict[str, str]:
+  """The given keys that affect a run, but are no part of its config."""
+  return {k: x for k, x in given.items() if k == "then" or k.startswith("--")}
+
+
+def list_given(study: Study, labels: Labels) -> dict[str, str]:
+  """The keys that the grid gives a point, as text."""
   keys: dict[str, Any] = {}
   for axis, label in labels.items():
     points = study.grid.get(axis)

@@ -16,11 +16,11 @@ A run's cache key covers:
   its name.
 
 Later studies in a folder keep their runs in `runs/NAME/`. Any change to the
-code in `ddiloco/` changes every key. So `--extend` reuses published runs only
-with the code that made them, and otherwise says why it repeats them.
+code in `ddiloco/` changes every key. So `--extend` matches the published runs
+of other code by their recorded settings instead, and marks them (`_kept_runs`).
 
 The code version is part of a study's cache key, although any edit then repeats
-all runs. A reused run of other code would be a silent wrong result.
+all runs. An unmarked run of other code would be a silent wrong result.
 """
 
 import ast

@@ -1,5 +1,8 @@
 """The settings of a study's runs, as its results record and its page states."""
 
+import ast
+import contextlib
+import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -63,9 +66,14 @@ def describe_faults(text: str) -> str:
   return f"{len(script)} faults{last}"
 
 
-def _notable(config: Config, values: Keys) -> set[str]:
+def _list_usual(preset: str) -> Keys:
+  """The values that a record leaves out."""
   usual = flatten(Config().to_dict())
-  usual |= flatten(PRESETS.get(config.model.preset, {}), "model.")
+  return usual | flatten(PRESETS.get(preset, {}), "model.")
+
+
+def _notable(config: Config, values: Keys) -> set[str]:
+  usual = _list_usual(config.model.preset)
   return {x for x in values if x in _MAIN or values[x] != usual.get(x)}
 
 
@@ -113,8 +121,52 @@ def record(
   ]
   recorded = {"common": common, "points": differing}
   if then is not None:
-    recorded["then"] = record([({}, then, {})])["common"]
+    recorded["then"] = record_then(then)
   return recorded
+
+
+def record_then(config: Config) -> Keys:
+  """The notable keys of the run that continues from each point."""
+  return dict(record([({}, config, {})])["common"])
+
+
+def restore(
+  config: Config, common: Keys, point: Mapping[str, Any], chosen: Keys
+) -> Config:
+  """Today's config of a recorded point, with the values that it had then.
+
+  `chosen` is what the recipe chose then. The result only describes the point,
+  and may not be valid: a long fault script, for one, is known in summary.
+  """
+  recorded = common | point["keys"] | chosen
+  for key, text in point.get("values", {}).items():
+    if key in keys.KEYS and key not in recorded and key != "data.shards":
+      recorded[key] = _parse_shown(text)
+  preset = recorded.get("model.preset", Config().model.preset)
+  recorded = _list_usual(preset) | recorded
+  today = list_in_effect(config)
+  for key in today | point["keys"] | chosen:
+    is_known = key in keys.KEYS or key.startswith("options.")
+    if is_known and shown(recorded.get(key)) != shown(today.get(key)):
+      config = _replace(config, key.split("."), recorded.get(key))
+  return config
+
+
+def _replace(group: Any, path: Sequence[str], value: Any) -> Any:
+  if not path:
+    return tuple(value) if isinstance(value, list) else value
+  name, *rest = path
+  if isinstance(group, Mapping):
+    return {**group, name: _replace(group.get(name, {}), rest, value)}
+  changed = _replace(getattr(group, name), rest, value)
+  return dataclasses.replace(group, **{name: changed})
+
+
+def _parse_shown(text: str) -> Any:
+  with contextlib.suppress(SyntaxError, ValueError):
+    value = ast.literal_eval(text)
+    return list(value) if isinstance(value, tuple) else value
+  return text
 
 
 def shown(value: Any) -> str:

@@ -19,6 +19,7 @@ from . import (
   _claims,
   _devices,
   _differences,
+  _kept_runs,
   _labels,
   _overview,
   _points,
@@ -352,6 +353,7 @@ def numbers(study: Study, results: Results) -> str:
   seeds = by_point(results, "seed")
   head = [*dict(next(iter(seeds))), "seeds", *(_COLUMNS[x][0] for x in shown)]
   losses = _points.group_with_diverged(results, "loss")
+  releases = _kept_runs.list_releases(results)
   rows, unequal = [], []
   for point in seeds:
     ours = losses.get(point, {})
@@ -378,7 +380,27 @@ def numbers(study: Study, results: Results) -> str:
   if any(unequal):
     head.append("other differences from it")
     rows = [[*row, x] for row, x in zip(rows, unequal, strict=True)]
+  if releases:
+    head.append("release")
+    rows = [[*row, releases[x]] for row, x in zip(rows, seeds, strict=True)]
   return table(head, rows)
+
+
+def _releases_note(results: Results) -> str:
+  """What a reader must know of runs that different releases have made."""
+  text = ""
+  if len(_list_versions(results)) > 1:
+    text += (
+      "\nReleases can differ in rounding and in simulated timing, which adds "
+      "to the differences between their runs.\n"
+    )
+  if changes := _kept_runs.list_changes(results):
+    rows = [(", ".join(dict(x).values()), how) for x, how in changes.items()]
+    text += (
+      "\n**These runs had other settings than the command gives them today.**"
+      f"\n\n{table(['run', 'measured with'], rows)}"
+    )
+  return text
 
 
 def _settings_section(study: Study, results: Results) -> str:
@@ -537,6 +559,7 @@ def page(name: str, results: Results) -> str:
   text += _origin_note(name, results)
   if results.get("quick"):
     text += f"\n\n{QUICK_NOTE}"
+  results = _kept_runs.note_changes(study, results)
   study, results = _labels.displayed(name, study, results)
   if timelines(results):  # runs that end sooner have none
     text += (
@@ -552,7 +575,8 @@ def page(name: str, results: Results) -> str:
     f"{_seeds_note(results)} ([raw results]({file}.json)).\n"
     f"{tuned}{_time_note(results)}{_devices.describe(results['runs'])}"
     f"{loss if by_point(results, 'loss') else ''}\n{numbers(study, results)}"
-    f"{_machines_section(results)}{_settings_section(study, results)}"
+    f"{_releases_note(results)}{_machines_section(results)}"
+    f"{_settings_section(study, results)}"
   )
 
 
@@ -785,8 +809,7 @@ def _write_pictures(name: str, results: Results, folder: pathlib.Path) -> None:
 
 def _list_versions(results: Results) -> list[str]:
   """The versions of the code that made the runs, without their digests."""
-  versions = (run.get("code_version") or "0.1.0" for run in results["runs"])
-  return sorted({version.partition("+")[0] for version in versions})
+  return sorted(set(map(_kept_runs.name_release, results["runs"])))
 
 
 def describe_code(results: Results) -> str:

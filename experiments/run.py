@@ -15,11 +15,13 @@ learning rates.
 If it is interrupted, the same command continues. The study's page is updated
 after each run. `--publish` also writes the results to `experiments/results` and
 regenerates the pages there; without a study's name it only regenerates them.
-`--extend` skips the runs that a published study has with the same config, data
-and code version.
+`--extend` keeps a study's published runs, also those of earlier releases. It
+makes the runs that are missing or whose settings have changed, or with `--only`
+the named ones.
 """
 
 import contextlib
+import dataclasses
 import fcntl
 import importlib
 import json
@@ -47,6 +49,7 @@ from . import (
   _claims,
   _differences,
   _inputs,
+  _kept_runs,
   _settings,
   _study_file,
   pages,
@@ -92,7 +95,9 @@ ONLY = flags.DEFINE_multi_string(
 QUICK = flags.DEFINE_bool(
   "quick", False, "For `paper` and its studies: one seed and a small budget."
 )
-EXTEND = flags.DEFINE_bool("extend", False, "Repeat no published run.")
+EXTEND = flags.DEFINE_bool(
+  "extend", False, "Keep the published runs, also those of earlier releases."
+)
 PUBLISH = flags.DEFINE_bool(
   "publish", False, "Also write the results into the checkout."
 )
@@ -229,9 +234,36 @@ def _run_study(name: str) -> None:
   wanted = [] if of.live else _plan(of)
   if ONLY.value:
     of, wanted = _select(of, wanted, pathlib.Path(OUTPUT.value))
+  earlier = _keep_published(name, of, wanted)
   folder = _make_folder()
   with _locked(folder, _study_file.short_name(name)):
-    _run_in(folder, name, of, wanted, about)
+    _run_in(folder, name, of, wanted, about, earlier)
+
+
+def _keep_published(
+  name: str, of: study.Study, wanted: list[study.Run]
+) -> _kept_runs.Kept:
+  """With --extend, the study's published runs that stay in its results."""
+  if not EXTEND.value or QUICK.value or _config_flags:
+    return _kept_runs.Kept()
+  results = pages.published(name)
+  obstacle = _kept_runs.find_obstacle(of, results)
+  if obstacle and PUBLISH.value and ONLY.value:
+    raise ValueError(
+      f"--publish needs the whole of {name}, because {obstacle}. Leave out "
+      "--only."
+    )
+  if obstacle or not results:
+    return _kept_runs.Kept()
+  renewed = study._made(pathlib.Path(OUTPUT.value)).keys() | _reusable().keys()
+  if ONLY.value:
+    renewed = {(run.told, run.seed) for run in wanted}
+  planned = _kept_runs.plan(of, _read_budgets() or of.tokens, results)
+  compared = _kept_runs.compare(of, planned, results)
+  earlier = _kept_runs.choose(results, compared, wanted, renewed)
+  for line in _kept_runs.explain(results, compared, earlier):
+    print(line, file=sys.stderr)
+  return dataclasses.replace(earlier, planned=planned)
 
 
 def _adapt_ablations(of: study.Study) -> tuple[study.Study, dict[str, Any]]:
@@ -313,21 +345,26 @@ def _run_in(
   of: study.Study,
   wanted: list[study.Run],
   about: dict[str, Any],
+  earlier: _kept_runs.Kept,
 ) -> None:
   """Makes the runs, and writes the results and the page after each."""
   short = _study_file.short_name(name)
   head = {"command": _command(name), **about}
+  if EXTEND.value and ONLY.value and (earlier.runs or PUBLISH.value):
+    head["command"] = pages.published(name)["command"]  # It makes all runs.
   if QUICK.value:
     head["quick"] = True
   if wanted:
     _announce(of, wanted)
-  head["claims"] = _fixed_claims(name, of, wanted, folder)
-  progress = (
-    _time(of, folder) if of.live else _simulate(name, of, wanted, folder)
-  )
-  for runs in progress:
+  head["claims"] = _fixed_claims(name, of, wanted, folder, earlier)
+  if of.live:
+    progress = _time(of, folder)
+  else:
+    progress = _simulate(name, of, wanted, folder, earlier)
+  for made in progress:
+    runs = earlier.add_to(of, made)
     if wanted:
-      head["settings"] = _settings_of(of, wanted, runs)
+      head["settings"] = _settings_of(of, wanted, runs, earlier)
     text = _as_text(head, runs)
     (folder / f"{short}.json").write_text(text, "utf-8")
     pages.write(name, json.loads(text), folder)
@@ -417,10 +454,16 @@ def _reusable() -> dict[tuple[str, int], Kept]:
   }
 
 
-def _explain_extend(name: str, wanted: list[study.Run]) -> None:
-  """Says why published runs of this study will be repeated."""
-  published = (pages.published(name) or {}).get("runs", ())
-  reusable = _reusable()
+def _explain_extend(
+  name: str, of: study.Study, wanted: list[study.Run]
+) -> None:
+  """Says why published runs will be repeated, if none of them can be kept."""
+  results = pages.published(name)
+  if not (
+    QUICK.value or _config_flags or _kept_runs.find_obstacle(of, results)
+  ):
+    return
+  published, reusable = (results or {}).get("runs", ()), _reusable()
   repeated = [
     old
     for run in wanted
@@ -443,16 +486,20 @@ def _explain_extend(name: str, wanted: list[study.Run]) -> None:
 
 
 def _fixed_claims(
-  name: str, of: study.Study, wanted: list[study.Run], folder: pathlib.Path
+  name: str,
+  of: study.Study,
+  wanted: list[study.Run],
+  folder: pathlib.Path,
+  earlier: _kept_runs.Kept,
 ) -> list[dict[str, Any]]:
   """The claims that were stated before their runs could decide them."""
   # Studies that share a folder share runs, so all their claims are noted now.
   for other in () if _study_file.is_path(name) else pages.names():
     for claim in pages.load(other)[0].claims:
       _claims.first_stated(folder, other, claim)
-  made, reusable = study._made(folder), _reusable()
+  made, reusable = study._made(folder), earlier.index(wanted) | _reusable()
   published = pages.published(name) or {}
-  finished = []
+  finished = [(-math.inf, kept) for kept in earlier.runs]
   for run in wanted:
     if kept := reusable.get((run.told, run.seed)):
       finished.append((-math.inf, kept | {"labels": run.labels}))
@@ -470,7 +517,10 @@ def _fixed_claims(
 
 
 def _settings_of(
-  of: study.Study, wanted: list[study.Run], runs: list[Kept]
+  of: study.Study,
+  wanted: list[study.Run],
+  runs: list[Kept],
+  earlier: _kept_runs.Kept,
 ) -> dict[str, Any]:
   """The settings of each measured point, as its first seed had them."""
   points, seen = [], []
@@ -478,8 +528,13 @@ def _settings_of(
     if (labels := kept["labels"]) in seen:
       continue
     seen.append(labels)
+    if old := earlier.outdated.get(tuple(labels.items())):
+      points.append((labels, old.config, kept.get("recipe", {})))
+      continue
     run = next(
-      x for x in wanted if (x.labels, x.seed) == (labels, kept["seed"])
+      x
+      for x in (*wanted, *earlier.planned)
+      if (x.labels, x.seed) == (labels, kept["seed"])
     )
     arguments = run.arguments
     if run.seconds:
@@ -490,6 +545,11 @@ def _settings_of(
   compared = _differences.record(of, [point[:2] for point in points])
   for point, more in zip(settings["points"], compared, strict=True):
     point |= more
+    if old := earlier.outdated.get(tuple(point["labels"].items())):
+      given = point["given"].items()
+      special = _differences.select_special(point["given"])
+      point["given"] = {k: x for k, x in given if k not in special}
+      point["given"] |= old.special
   return settings
 
 
@@ -532,13 +592,17 @@ def _count_runs(
 
 
 def _simulate(
-  name: str, of: study.Study, wanted: list[study.Run], folder: pathlib.Path
+  name: str,
+  of: study.Study,
+  wanted: list[study.Run],
+  folder: pathlib.Path,
+  earlier: _kept_runs.Kept,
 ) -> Iterator[list[Kept]]:
-  """All runs so far, after each and at the end."""
-  measured = _reusable()
+  """All wanted runs so far, after each and at the end."""
+  measured = earlier.index(wanted) | _reusable()
   subfolder = _subfolder(folder, _study_file.short_name(name))
   if EXTEND.value:
-    _explain_extend(name, wanted)
+    _explain_extend(name, of, wanted)
   _count_runs(of, wanted, measured.keys() | study._made(folder).keys())
 
   def so_far() -> list[Kept]:
@@ -623,8 +687,11 @@ def _usage_problem(names: list[str]) -> str:
       "--publish changes the project's own pages, so it needs a checkout. "
       "Leave it out: the results are written to --output."
     )
-  if PUBLISH.value and (ONLY.value or QUICK.value):
-    return "--publish needs the whole study. Leave out --only and --quick."
+  if PUBLISH.value and (QUICK.value or (ONLY.value and not EXTEND.value)):
+    return (
+      "--publish needs the whole study. Leave out --quick. Leave out --only, "
+      "or add --extend to keep the other published runs."
+    )
   if _config_flags and (names != ["ablations"] or PUBLISH.value or QUICK.value):
     return (
       "--config is for the study `ablations`, without --publish or --quick. "

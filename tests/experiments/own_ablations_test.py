@@ -10,7 +10,7 @@ import pytest
 
 from ddiloco.config import ConfigError
 from ddiloco.protocol import faults
-from experiments import _settings, pages, study
+from experiments import _kept_runs, _settings, pages, study
 from experiments._ablations import base_run, models, own_config
 from experiments.studies import ablations
 from tests.experiments.study_command_test import ROOT, commands
@@ -63,7 +63,9 @@ def test_our_config_gives_the_published_study():
 
 
 def test_the_published_runs_have_the_settings_of_todays_study():
+  """Or else `--extend` has kept them, and their page names the difference."""
   results = pages.published("ablations")
+  results = _kept_runs.note_changes(ablations.STUDY, results)
   common = results["settings"]["common"]
   for point in results["settings"]["points"]:
     first = next(x for x in results["runs"] if x["labels"] == point["labels"])
@@ -76,7 +78,8 @@ def test_the_published_runs_have_the_settings_of_todays_study():
     today = _settings.list_in_effect(study.config_of(run.arguments))
     del today["learners.microbatches"]  # It changes only the rounding.
     recorded = common | point["keys"] | first.get("recipe", {})
-    shared = today.keys() & recorded.keys()
+    declared = point.get("changes", {}) if _kept_runs.MARK in first else {}
+    shared = today.keys() & recorded.keys() - declared.keys()
     assert len(shared) > 25
     assert {x: today[x] for x in shared} == {x: recorded[x] for x in shared}
 
