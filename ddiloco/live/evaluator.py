@@ -34,9 +34,11 @@ from ddiloco.live.log import logger
 from ddiloco.live.setup import Setup
 from ddiloco.live.workdir import checkpoints_of
 from ddiloco.protocol import keys
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.rules import rules_without_run
+from ddiloco.report import _numbering
 from ddiloco.report._display.line import Formatter
 from ddiloco.report._log_files import island_results
 from ddiloco.report.workdir import (
@@ -204,8 +206,8 @@ def _collect(setup: Setup) -> Exit:
         missing_s = now_s
       elif now_s - missing_s > final_loss.PATIENCE_S:
         raise ConfigError(
-          f"no island has evaluated round {commit.round}, the run's last. "
-          f"{final_loss.REMEDY}."
+          f"no island has evaluated round {numbering.get_round(commit)}, the "
+          f"run's last. {final_loss.REMEDY}."
         )
   return Exit.STOPPED
 
@@ -248,7 +250,7 @@ class _Evaluator:
       self.evaluate_newest()
     except SlowLinkError as error:
       logger.warning("an evaluation is skipped: %s", error)
-      t = self._setup.wait_for_run().commit.round
+      t = numbering.get_round(self._setup.wait_for_run().commit)
       self._skipped_until = t + self._setup.config.eval.every_rounds
 
   def _is_overdue(self, newest: Commit) -> bool:
@@ -257,22 +259,30 @@ class _Evaluator:
       return False
     if self.queue.has_room(newest):  # Its copy may be under way.
       due += self._setup.config.eval.every_rounds // 2
-    return newest.round >= max(due, self._skipped_until)
+    return numbering.get_round(newest) >= max(due, self._skipped_until)
 
   def evaluate_queued(self, run_id: str) -> None:
     """Evaluates the commits that are in the queue now, oldest first."""
     for t in self.queue.rounds():
       if self._setup.interrupt.is_set():
         return
-      if all(result["round"] != t for result in self.results):
+      if t not in map(_numbering.get_global_step, self.results):
         try:
           commit, params = self._queued(t, run_id)
         except ValueError as error:
-          logger.warning("round %d cannot be evaluated: %s", t, error)
+          logger.warning(
+            "round %d cannot be evaluated: %s", self._count_rounds(t), error
+          )
         else:
-          about = {"of": SYNCER, "round": t, "tokens": commit.tokens}
-          self._record(params, about)
+          self._record(params, _describe(commit))
       self.queue.remove(t)
+
+  def _count_rounds(self, t: int) -> int:
+    """The round of a global step; only a run with a warm-up is read for it."""
+    if not self._setup.config.sync.warmup_steps:
+      return t
+    warmup = numbering.get_warmup(self._setup.wait_for_run().commit)
+    return numbering.count_rounds(warmup, t)
 
   def _queued(self, t: int, run_id: str) -> tuple[Commit, Any]:
     """A queued commit and its parameters; `ValueError` if it is damaged."""
@@ -300,7 +310,7 @@ class _Evaluator:
   def evaluate_newest(self) -> None:
     """Evaluates the newest commit's parameters, unless that is done already."""
     commit, params = newest_params(self._setup)
-    about = {"of": SYNCER, "round": commit.round, "tokens": commit.tokens}
+    about = _describe(commit)
     same = about | {"sequences": self._setup.config.eval.sequences}
     earlier = [x for x in self.results if same.items() <= x.items()]
     if earlier and self._measure is None:
@@ -328,9 +338,10 @@ class _Evaluator:
     if len(checkpoints) < len(restored):
       logger.warning("the mean is that of learners %s only", list(checkpoints))
     positions = [item.position for item in checkpoints.values()]
+    seen = max(position.get("seen", 0) for position in positions)
     about = {
       "of": of,
-      "round": max(position.get("seen", 0) for position in positions),
+      "round": self._count_rounds(seen),
       "learners": list(checkpoints),
       "samples": [position["next_sample"] for position in positions],
     }
@@ -374,6 +385,12 @@ class _Evaluator:
       kind = "tasks" if self._measure else "heldout"
       self._telemetry.scalars(numbers, about["tokens"], f"{kind}/")
     _say(result)
+
+
+def _describe(commit: Commit) -> dict[str, Any]:
+  """Says in a result which merged model it is of."""
+  where = _numbering.locate_commit(commit)
+  return {"of": SYNCER, **where, "tokens": commit.tokens}
 
 
 def _say(result: Mapping[str, Any]) -> None:

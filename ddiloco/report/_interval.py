@@ -1,6 +1,7 @@
 """Measures a run's real H, and says why it differs from the configured one."""
 
 import itertools
+import math
 from collections.abc import Iterator
 
 import numpy as np
@@ -17,16 +18,35 @@ from ddiloco.types import Status
 def measure(run: Run) -> int | None:
   """Returns the median steps that the busiest learner took in an interval.
 
-  It is None if no learner has trained through a whole one.
+  The warm-up counts only if the run has no whole interval after it. The result
+  is None if no learner has trained through a whole interval at all.
   """
   log = _find_busiest(run)
   if log is None:
     return None
-  rounds, begins = np.unique(log.seen, return_index=True)
-  ends = np.searchsorted(log.seen, rounds + run.config.sync.interval_steps)
-  # The incarnation has joined at some point between two commits.
-  steps = (ends - begins)[(ends < len(log.seen)) & (begins > 0)]
+  starts, steps = _list_intervals(run, log)
+  if (settled := starts >= _find_warmup_end(run)).any():
+    steps = steps[settled]
   return round(float(np.median(steps))) if len(steps) else None
+
+
+def _list_intervals(
+  run: Run, log: LearnerLife
+) -> tuple[np.ndarray, np.ndarray]:
+  """Returns the global steps that begin an interval, and the steps in each."""
+  starts, begins = np.unique(log.seen, return_index=True)
+  ends = np.searchsorted(log.seen, starts + run.config.sync.interval_steps)
+  # The incarnation has joined at some point between two commits.
+  is_whole = (ends < len(log.seen)) & (begins > 0)
+  return starts[is_whole], (ends - begins)[is_whole]
+
+
+def _find_warmup_end(run: Run) -> float:
+  """Returns the last global step with a lowered H; 0 if there is none."""
+  if not (warmup := run.course.warmup):
+    return 0
+  after, interval = warmup[-1]
+  return after if interval == warmup[0][1] else math.inf
 
 
 def find_cause(run: Run) -> str | None:

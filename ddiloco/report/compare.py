@@ -10,7 +10,7 @@ import numpy as np
 
 from ddiloco import config as config_lib
 from ddiloco.config import Config, ConfigError, _comparing
-from ddiloco.report import _units, charts
+from ddiloco.report import _numbering, _units, charts
 from ddiloco.report._windows import scope
 from ddiloco.report.formats import columns, count
 from ddiloco.report.page import Section, document, table
@@ -34,11 +34,11 @@ def _load(exchange: Exchange, workdir: pathlib.Path) -> Run:
     return run
   if whole is None or not whole.has_bytes:
     return _LongRun(**vars(run))
-  rounds = [evaluation["round"] for evaluation in run.evaluations]
-  moved = np.zeros(len(rounds))
+  steps = list(map(_numbering.get_global_step, run.evaluations))
+  moved = np.zeros(len(steps))
   for samples in whole.samples().values():
     known = [(0, 0), *sorted((x.round, x.bytes) for x in samples)]
-    moved += np.interp(rounds, *zip(*known, strict=True))
+    moved += np.interp(steps, *zip(*known, strict=True))
   return _LongRun(**vars(run), megabytes=(moved / 1e6).tolist())
 
 
@@ -123,17 +123,17 @@ def _places(run: Run) -> dict[str, Sequence[float]]:
     "tokens": [evaluation["tokens"] for evaluation in run.evaluations],
     "rounds": rounds,
     "seconds": [(at_ns - begun_ns) / SECOND_NS for at_ns in times_ns],
-    "MB up and down": _megabytes(run, rounds),
+    "MB up and down": _megabytes(run),
   }
 
 
-def _megabytes(run: Run, rounds: Sequence[int]) -> Sequence[float]:
+def _megabytes(run: Run) -> Sequence[float]:
   if isinstance(run, _LongRun):
     return run.megabytes or []
   up, down = run.traffic()
   return [
     sum(size for t, size in (up + down).items() if t <= newest) / 1e6
-    for newest in rounds
+    for newest in map(_numbering.get_global_step, run.evaluations)
   ]
 
 

@@ -17,7 +17,13 @@ from ddiloco.protocol.messages import Commit, Course, Member
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.rules import COMPLETED, Rules, make_rules
 from ddiloco.protocol.schedule import Schedule
-from ddiloco.report import _following, _liveness, _same_batches, _undone_merges
+from ddiloco.report import (
+  _following,
+  _liveness,
+  _numbering,
+  _same_batches,
+  _undone_merges,
+)
 from ddiloco.report import workdir as workdir_lib
 from ddiloco.report._log_files import (
   compat_format4,
@@ -113,7 +119,10 @@ class Run:
     """When the model of each evaluation was committed. Unix ns."""
     times = {t: round_.committed_ns for t, round_ in self.syncer.rounds.items()}
     times[0] = self.sessions[0].started_ns if self.sessions else 0
-    return [times.get(e["round"]) or e["unix_ns"] for e in self.evaluations]
+    return [
+      times.get(_numbering.get_global_step(e)) or e["unix_ns"]
+      for e in self.evaluations
+    ]
 
 
 def load(exchange: Exchange, workdir: pathlib.Path) -> Run:

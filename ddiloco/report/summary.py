@@ -15,7 +15,7 @@ import numpy as np
 from ddiloco.config import OWN_LOOP
 from ddiloco.protocol import ledger
 from ddiloco.protocol._pacing import wording
-from ddiloco.report import _interval, _units, page, story, timeline
+from ddiloco.report import _interval, _numbering, _units, page, story, timeline
 from ddiloco.report._diagnostics import problems
 from ddiloco.report._log_files import bounds
 from ddiloco.report._log_files.genesis import get_first_round
@@ -135,7 +135,10 @@ def summarise(
   )
   counted = [len(r.counted) for r in run.syncer.rounds.values() if r.counted]
   mean = round(sum(counted) / len(counted), 3) if counted else None
-  digests = {e["round"]: e.get("params_digest") for e in run.evaluations}
+  digests = {
+    _numbering.get_global_step(e): e.get("params_digest")
+    for e in run.evaluations
+  }
   return {
     "status": str(run.status),
     "reason": run.reason,
@@ -146,7 +149,7 @@ def summarise(
     "seed": run.config.seed,
     "started": started.isoformat(timespec="seconds"),
     "wall_s": round(accounting.wall_ns / SECOND_NS, 3),
-    "rounds": run.verdicts.committed,
+    "rounds": _numbering.count_rounds(run.course, run.verdicts.committed),
     "participants_mean": mean,
     **_interval.summarise(run),
     "tokens": run.tokens,
@@ -174,7 +177,7 @@ def summarise(
     ],
     "changes": [
       {
-        "round": change.round,
+        "round": _numbering.count_rounds(run.course, change.round),
         "source": change.source,
         "values": dict(change.settings),
         "before": dict(change.before),
@@ -256,7 +259,11 @@ def _percentile_ms(parts: list[np.ndarray], q: int) -> float | None:
 def _unheard(run: Run, accounts: dict[int, ledger.Account]) -> Iterator[str]:
   """Warnings about learners that lost much of their work while they lived."""
   # The first updates are short, and are sent before the pace is known.
-  rounds = run.verdicts.committed - get_first_round(run.first)
+  first, last = (
+    _numbering.count_rounds(run.course, t)
+    for t in (get_first_round(run.first), run.verdicts.committed)
+  )
+  rounds = last - first
   is_short = rounds < _SETTLING_INTERVALS * run.config.sync.interval_steps
   least = 0.5 if is_short else wording.LOW_SHARE
   for learner, account in accounts.items():

@@ -11,6 +11,7 @@ from typing import Any
 from ddiloco.config import Config, ConfigError, NewerFormat, _progress
 from ddiloco.protocol._versions import formats
 from ddiloco.protocol.tape import Header
+from ddiloco.report import _numbering
 from ddiloco.types import SECOND_NS, Exit
 
 JOURNAL = "launch.jsonl"
@@ -200,14 +201,8 @@ def plain(measured: Mapping[str, Any]) -> dict[str, float | str]:
 
 
 def evaluated_rounds(workdir: pathlib.Path) -> set[int]:
-  """The rounds whose merged model was evaluated, whatever the result."""
-  return {
-    line["round"]
-    for line in read_lines(workdir / EVALUATIONS, [])
-    if line.get("of", "syncer") == "syncer"
-    and "tasks" not in line
-    and type(line.get("round")) is int
-  }
+  """The commits that were evaluated, whatever the result, by global step."""
+  return set(_numbering.map_evaluated(read_lines(workdir / EVALUATIONS, [])))
 
 
 def read_evaluations(
@@ -215,7 +210,7 @@ def read_evaluations(
   warnings: list[str],
   more: Iterable[dict[str, Any]] = (),
 ) -> list[dict[str, Any]]:
-  """The evaluations of the syncer's parameters, by round; the newest of each.
+  """The evaluations of the syncer's parameters, by commit; the newest of each.
 
   Evaluations of learners, and scores on tasks, are left out. `more` are lines
   that the workdir's file lacks.
@@ -227,7 +222,7 @@ def read_evaluations(
       continue
     numbers = [line.get(name) for name in ("round", "tokens", "loss")]
     if all(type(n) in (int, float) for n in numbers):
-      by_round[line["round"]] = line
+      by_round[_numbering.get_global_step(line)] = line
     else:
       warnings.append(
         f"{EVALUATIONS}: the evaluation of round {line.get('round')} is left "

@@ -15,9 +15,11 @@ from ddiloco.engine.telemetry import (
   Telemetry,
 )
 from ddiloco.protocol import keys
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol.faults import to_json
 from ddiloco.protocol.learner import SUPERSEDED
 from ddiloco.protocol.rules import COMPLETED
+from ddiloco.report import _numbering
 from ddiloco.report.workdir import EVALUATIONS, JOURNAL, append_line, plain
 from ddiloco.sim.clock import EPOCH_NS
 from ddiloco.sim.faults import Outcome
@@ -38,7 +40,7 @@ class Recorder:
     model = getattr(world.compute, "model", None)
     program = model and model.program
     self._model = model if hasattr(program, "evaluate") else None
-    self._evaluated = -1  # the last round
+    self._evaluated = self._round = -1  # the last global step, and its round
     for name in (EVALUATIONS, JOURNAL):  # of one that was cut short
       (workdir / name).unlink(missing_ok=True)
     world.on_start, world.on_end = self._started, self._ended
@@ -124,7 +126,8 @@ class Recorder:
     world, model = self._world, self._model
     commit, options = world.commits[world.committed], world.config.eval
     t, every, last = commit.round, options.every_rounds, self._evaluated
-    due = final or last < 0 or (every > 0 and t >= last + every)
+    round_ = numbering.get_round(commit)
+    due = final or last < 0 or (every > 0 and round_ >= self._round + every)
     if model is None or t == last or not due:
       return
     params = [
@@ -137,7 +140,7 @@ class Recorder:
     line = {
       "unix_ns": EPOCH_NS + world.heap.now_ns,
       "of": "syncer",
-      "round": t,
+      **_numbering.locate(t, round_),
       "tokens": commit.tokens,
       "params_digest": params_digest(model.layout, placed),
       "sequences": options.sequences,
@@ -152,7 +155,7 @@ class Recorder:
         _options=world.config.options,
       )
     self._telemetry["evaluator"].scalars(numbers, commit.tokens, "heldout/")
-    self._evaluated = t
+    self._evaluated, self._round = t, round_
 
 
 def _role(process: Process) -> str:

@@ -10,6 +10,8 @@ import dataclasses
 from collections.abc import Callable
 from typing import Protocol
 
+from msgspec import UNSET
+
 from ddiloco.engine._interfaces import store
 from ddiloco.engine._learner.measuring import Action
 from ddiloco.engine.actor import Place
@@ -18,6 +20,7 @@ from ddiloco.engine.records import read_record
 from ddiloco.protocol import messages
 from ddiloco.protocol._evaluation import records, timing
 from ddiloco.protocol._evaluation.records import Claim, Result
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol.learner_types import LearnerState
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.types import SECOND_NS
@@ -39,7 +42,7 @@ class EvaluatingArrays(Protocol):
 
 @dataclasses.dataclass
 class _Running:
-  round: int
+  round: int  # a global step, like all rounds here that are not shown
   tokens: int
   busy_ns: int = 0
 
@@ -59,6 +62,7 @@ class IslandEvaluator:
     self._incarnation = member.learner, member.incarnation
     self._schedule = make_schedule(place.config.sync)
     self._tokens: dict[int, int] = {}  # of recent commits, by their rounds
+    self._warmup: numbering.Warmup = ()  # as of the newest one
     # Only the main thread changes these.
     self._running: _Running | None = None
     self._begun = 0  # the newest round that this island has tried
@@ -72,9 +76,11 @@ class IslandEvaluator:
     self._holds_claim = False
     self._watched: tuple[Claim | None, int] = None, 0  # and since when
 
-  def note_commit(self, t: int, tokens: int) -> None:
+  def note_commit(
+    self, t: int, tokens: int, warmup: numbering.Warmup = ()
+  ) -> None:
     """Remembers a commit's token count, before its fragments are applied."""
-    self._tokens[t] = tokens
+    self._warmup, self._tokens[t] = warmup, tokens
     if len(self._tokens) > _COMMITS_MAX:
       del self._tokens[next(iter(self._tokens))]
 
@@ -83,6 +89,7 @@ class IslandEvaluator:
   def warm_up(self, first: messages.Commit | None) -> None:
     """Compiles, or evaluates the run's `first` commit if the anchors are it."""
     if first is not None:
+      self._warmup = numbering.get_warmup(first)
       self._begin(first.round, first.tokens)
       self._complete()
     else:
@@ -126,7 +133,11 @@ class IslandEvaluator:
 
   def _is_due(self, t: int) -> bool:
     every = self._place.config.eval.every_rounds
-    return timing.is_due(t, max(self._begun, self._evaluated), every)
+    last = max(self._begun, self._evaluated)
+    return timing.is_due(self._count_rounds(t), self._count_rounds(last), every)
+
+  def _count_rounds(self, t: int) -> int:
+    return numbering.count_rounds(self._warmup, t)
 
   def _begin(self, t: int, tokens: int, action: Action = "begin") -> None:
     self._running, self._begun = _Running(t, tokens), t
@@ -139,11 +150,11 @@ class IslandEvaluator:
   def _perform(self, action: Action) -> None:
     running, place = self._running, self._place
     assert running is not None
-    begin_ns = place.now_ns()
+    begin_ns, round_ = place.now_ns(), self._count_rounds(running.round)
     try:
       measured = self._arrays.evaluate(action)
     except ValueError as error:
-      place.log.warning("round %d is not evaluated: %s", running.round, error)
+      place.log.warning("round %d is not evaluated: %s", round_, error)
       self._arrays.evaluate("cancel")  # Other hosts may not have failed.
       self._running = None
       return
@@ -151,13 +162,14 @@ class IslandEvaluator:
     self._parts += 1
     if measured is None:
       return
-    place.log.info("evaluated round %d: %s", running.round, measured)
+    place.log.info("evaluated round %d: %s", round_, measured)
     result = Result(
       run_id=self._run_id,
       learner=self._learner,
       sequences=place.config.eval.sequences,
       unix_ns=self._unix_ns(),
       measured=measured,
+      lead=running.round - round_ or UNSET,
       **dataclasses.asdict(running),
     )
     if len(self._unstored) < _UNSTORED_MAX:

@@ -4,6 +4,7 @@ import contextlib
 import pathlib
 from collections.abc import Iterable, Mapping
 
+from ddiloco.report import _numbering
 from ddiloco.report.workdir import (
   EVALUATIONS,
   append_line,
@@ -35,7 +36,7 @@ def add_missing(workdir: pathlib.Path, results: Iterable[Result]) -> None:
   """Appends the rounds that a workdir lacks; on a shared disk, it has all."""
   known = evaluated_rounds(workdir)
   for result in results:
-    t = result.get("round")
+    t = _numbering.get_global_step(result)
     is_merged = result.get("of", "syncer") == "syncer" and "tasks" not in result
     if is_merged and type(t) is int and t not in known:
       with contextlib.suppress(OSError):  # The console reports a full disk.

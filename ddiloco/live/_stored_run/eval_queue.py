@@ -24,6 +24,7 @@ import threading
 import uuid
 import zipfile
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 from ddiloco.config import Config
 from ddiloco.engine._run import search as search_lib
@@ -31,11 +32,13 @@ from ddiloco.engine.ports import Exchange, ExchangeError, Item, run_calls
 from ddiloco.engine.records import read_record
 from ddiloco.live.log import logger
 from ddiloco.protocol import keys, messages
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._rounds import quarters
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.retention import PARAMS, STEP
 from ddiloco.protocol.schedule import make_schedule
-from ddiloco.report.workdir import evaluated_rounds
+from ddiloco.report import _numbering
+from ddiloco.report.workdir import EVALUATIONS, read_lines
 
 FOLDER = "eval-queue"
 # Beyond these limits, the evaluator takes the newest commit when it is free.
@@ -45,6 +48,13 @@ FILES_MAX = 64
 _COMMIT = "commit"  # the name of the commit in a file
 _POLL_S = 0.25
 _SUFFIX = ".zip"
+
+
+class _Due(NamedTuple):
+  """The next evaluation."""
+
+  step: int  # the earliest global step; the warm-up may yet postpone it
+  round: int  # that its commit must have reached
 
 
 class Copy:
@@ -72,10 +82,11 @@ class Queue:
     self._on_islands = config.eval.where == "islands"
     self._schedule = make_schedule(config.sync)
     self._first: Commit | None = None
-    self._due = 0  # no evaluation is due before this round
+    self._due = 0  # no evaluation is due before this global step
+    self._lead = 0  # of a commit that came before the next due one
 
   def rounds(self) -> list[int]:
-    """The rounds that wait, oldest first."""
+    """The global steps of the commits that wait, oldest first."""
     names = (path.stem for path in self._folder.glob(f"*{_SUFFIX}"))
     return sorted(int(name) for name in names if name.isdecimal())
 
@@ -108,17 +119,33 @@ class Queue:
     It is the first round from each multiple of `eval.every_rounds` on, and the
     round that a restored run starts from.
     """
+    due = self._find_due()
+    return None if due is None else due.step - self._lead
+
+  def _find_due(self) -> _Due | None:
     self._first = self._first or self._commit(0)
     if self._first is None or self._on_islands:
       return None
     # In this order: an evaluation is recorded before its copy is removed.
-    last = max([*self.rounds(), *evaluated_rounds(self._workdir)], default=0)
+    known = {t: self._read_round(t) for t in self.rounds()[-1:]}
+    lines = read_lines(self._workdir / EVALUATIONS, [])
+    known |= _numbering.map_evaluated(lines)
+    last, round_ = max(known.items(), default=(0, 0))
     if last < (start := search_lib.first_round(self._first)):
-      return start
+      warmup = numbering.get_warmup(self._first)
+      self._lead = start - numbering.count_rounds(warmup, start)
+      return _Due(start, 0)
     if not self._every:
       return None
-    multiple = (last // self._every + 1) * self._every
-    return self._schedule.next_round(multiple - 1)
+    self._lead = max(self._lead, last - round_)
+    multiple = (round_ // self._every + 1) * self._every
+    return _Due(self._schedule.next_round(multiple + self._lead - 1), multiple)
+
+  def _read_round(self, t: int) -> int:
+    """The round of a queued commit; an estimate if its copy cannot be read."""
+    with contextlib.suppress(OSError, ValueError), self.open(t) as copy:
+      return t - copy.commit.round + numbering.get_round(copy.commit)
+    return t - self._lead
 
   def has_room(self, commit: Commit) -> bool:
     """Whether a copy of this commit stays within the limits and the disk."""
@@ -143,9 +170,9 @@ class Queue:
   def _fill_one(self) -> bool:
     if not self._has_passed(self._due):
       return False
-    if (due := self.due()) is None:
+    if (wanted := self._find_due()) is None:
       return False
-    self._due = due
+    self._due = due = wanted.step
     assert self._first is not None
     if not self.has_room(self._first):
       return False
@@ -153,10 +180,19 @@ class Queue:
       return False
     if due:  # The step may belong to a later round.
       due = next(filter(self._exists, self._list_candidates(due)), due)
-    if self._copy(due):
+    commit = self._commit(due)
+    if self._is_early(commit, wanted) or self._copy(commit):
       return True
     search = search_lib.newest_round(self._schedule, due)
-    return self._copy(run_calls(search, self._exchange))
+    commit = self._commit(run_calls(search, self._exchange))
+    return self._is_early(commit, wanted) or self._copy(commit)
+
+  def _is_early(self, commit: Commit | None, wanted: _Due) -> bool:
+    """Whether the warm-up has moved the due round beyond this commit."""
+    if commit is None or numbering.get_round(commit) >= wanted.round:
+      return False
+    self._lead = commit.round - numbering.get_round(commit)
+    return True
 
   def _has_passed(self, t: int) -> bool:
     """Whether step t is committed. If it is no round, this may come later."""
@@ -170,9 +206,8 @@ class Queue:
   def _exists(self, t: int) -> bool:
     return self._exchange.get(keys.commit(t)) is not None
 
-  def _copy(self, t: int) -> bool:
-    """Copies round t; False if some of its objects have expired."""
-    commit = self._commit(t)
+  def _copy(self, commit: Commit | None) -> bool:
+    """Copies a commit; False if it or some of its objects have expired."""
     if commit is None:
       return False
     names = _objects_of(commit, self._exchange.list(keys.STATES))
@@ -187,7 +222,7 @@ class Queue:
           if (item := self._exchange.get(name)) is None:
             return False
           archive.writestr(name, item.value)
-      temporary.replace(self._path(t))
+      temporary.replace(self._path(commit.round))
     finally:
       temporary.unlink(missing_ok=True)
     return True

@@ -18,7 +18,7 @@ class Result(wire.Frozen, frozen=True):
 
   KIND = "evaluation"
   run_id: str
-  round: _Count
+  round: _Count  # the commit's global step
   tokens: _Count  # of the run, as that commit has them
   learner: _Count
   sequences: _Count  # `eval.sequences`
@@ -26,6 +26,7 @@ class Result(wire.Frozen, frozen=True):
   unix_ns: _Count
   # A JSON object as text, because records have no NaN and a loss may be one.
   measured: str
+  lead: _Count | msgspec.UnsetType = msgspec.UNSET  # see `_interval.numbering`
 
   def __post_init__(self) -> None:
     try:
@@ -43,7 +44,7 @@ class Claim(wire.Frozen, frozen=True):
 
   KIND = "evaluation-claim"
   run_id: str
-  evaluated: _Count = 0  # the newest round that has a result
+  evaluated: _Count = 0  # the newest global step that has a result
   holder: tuple[int, int] | None = None  # a learner and its incarnation
   parts: _Count = 0  # that the holder has computed in its incarnation
   next_part_ns: _Count = 0  # how long its next part may be in coming

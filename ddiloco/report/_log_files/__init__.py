@@ -1,4 +1,4 @@
 """Finds and reads the stored event logs that a report needs.
 
-Within its layer, it may import nothing else.
+Within its layer, it may import `_numbering`.
 """

@@ -7,6 +7,7 @@ from typing import Any, Protocol
 
 from ddiloco.protocol import wire
 from ddiloco.protocol._evaluation import records
+from ddiloco.report import _numbering
 from ddiloco.types import SECOND_NS
 
 _READS_AT_ONCE = 16
@@ -53,7 +54,7 @@ def to_line(result: records.Result) -> dict[str, Any]:
   about = {
     "unix_ns": result.unix_ns,
     "of": "syncer",
-    "round": result.round,
+    **_numbering.locate(result.round, result.round - (result.lead or 0)),
     "tokens": result.tokens,
     "sequences": result.sequences,
     "island": {"learner": result.learner, "busy_s": result.busy_ns / SECOND_NS},
