@@ -159,6 +159,8 @@ def load_with(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
     begun = sum(session.started_ns <= life.started_ns for session in sessions)
     life.session = max(begun - 1, 0)
   status, reason = _status(sessions, syncer)
+  if config.program == OWN_LOOP and reason == "SIGTERM":
+    reason = _explain_end_of_loops(learners) or reason
   if sessions:
     sessions[-1].status = status
   try:
@@ -409,6 +411,14 @@ def _sessions_of_tapes(lives: Iterable[Life]) -> list[Session]:
     last_ns = max(last_ns, life.last_ns)
     all_stopped = all_stopped and bool(life.stopped)
   return sessions
+
+
+def _explain_end_of_loops(learners: dict[int, list[LearnerLife]]) -> str:
+  """Why joined loops have stopped their syncers, which they do by SIGTERM."""
+  ended = [bool(lives[-1].stopped) for lives in learners.values() if lives]
+  if not any(ended):
+    return ""
+  return "the loops ended" if all(ended) else "the loops with a syncer ended"
 
 
 def _status(
