@@ -221,6 +221,14 @@ class LoopRunner:
     self.over = turn.why
     if turn.error is not None:
       raise turn.error
+    if turn.why.startswith(machine.SUPERSEDED):
+      logger.warning(
+        "another script has joined with the ID %d, so this one has left the "
+        "run: it is %s. Training is not finished, and whatever this script "
+        "saves is not the final model. Give each script its own `learner`.",
+        self._state.learner,
+        turn.why,
+      )
     if turn.why.startswith(_blockages.REASONS):
       raise ending.make_error(self._state.learner, turn.why)
     if turn.why.startswith(machine.DISMISSED):

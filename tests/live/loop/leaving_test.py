@@ -1,11 +1,13 @@
 """What a script is told, and what the run gets, when its loop ends."""
 
 import json
+import os
 
 import pytest
 
 import ddiloco
 from tests.live.own_loop import SETTINGS, params, train
+from tests.live.processes import wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
@@ -23,3 +25,16 @@ def test_the_report_says_that_the_loops_ended(run):
   _, summary = run
   assert summary["reason"] == "the loops ended"
   assert "Reason: the loops ended." in summary["story"]
+
+
+def test_a_displaced_script_names_its_successor(run, caplog):
+  def join():
+    live = {"heartbeat_s": 0.2, "dead_after_s": 1.0, "lease_s": 0.5}
+    return ddiloco.join(run[0], params(1.0), learner=7, syncer=False, live=live)
+
+  with join() as first, join() as second:
+    wait_for("its end", lambda: train(first, first.params, 1) and first.over)
+    assert not second.over
+  (line,) = [x for x in caplog.messages if "another script" in x]
+  assert "start 2 of learner 7" in line and f"process {os.getpid()}" in line
+  assert "not the final model" in line
