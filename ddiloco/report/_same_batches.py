@@ -73,7 +73,8 @@ def find(exchange: Exchange) -> SameBatches | None:
     f"learners {', '.join(others)} and {last} seem to read the same batches: "
     "their losses rose and fell together, step by step, in their first "
     f"{STEPS} steps. Such learners add nothing to each other. Give each its "
-    "own seed for the data, or its own part of the data"
+    "own seed for the data's order, or its own part of the data. Keep the "
+    "seed of a validation split the same"
   )
   return SameBatches(learners, text)
 
