@@ -5,7 +5,8 @@ could make a variance negative. Each learner has one object in the exchange for
 each kind of state, and overwrites it.
 """
 
-from collections.abc import Mapping
+import time
+from collections.abc import Collection, Mapping
 
 import jax
 import numpy as np
@@ -21,6 +22,7 @@ from ddiloco.protocol import wire
 
 _KIND = "average"
 _VALUE = np.dtype("<f4")
+_WAIT_S, _LOOK_S = 30.0, 0.5  # for the peers of a learner that has left
 
 
 def digest_of(leaves: Leaves) -> str:
@@ -56,23 +58,41 @@ def mean(
   learner: int,
   values: np.ndarray,
   rounds: range,
+  awaited: Collection[int] = (),
 ) -> np.ndarray:
   """Shares the values, and averages them with those of the other learners.
 
   `rounds` ends with this learner's round; what was shared before its start is
-  left out. While the store is away, the values are returned as they are.
+  left out. It waits a bounded time for the values of the `awaited` learners.
+  While the store is away, the values are returned as they are.
   """
   prefix = f"loop/average.{digest}."
   own = f"{prefix}{learner}"
   found: dict[str, np.ndarray | None] = {own: values}
+  seen: dict[str, str] = {}  # checksums, so that damage is reported once
   try:
     exchange.put(own, wire.frame(_KIND, rounds[-1]) + values.tobytes())
-    for key in exchange.list(prefix):
-      if key != own and (item := exchange.get(key)) is not None:
-        found[key] = _read(key, item.value, values.size, rounds.start)
+    deadline_s = time.monotonic() + _WAIT_S
+    while True:
+      for key in exchange.list(prefix):
+        if found.get(key) is None and (item := exchange.get(key)) is not None:
+          before, seen[key] = seen.get(key), wire.checksum(item.value)
+          if seen[key] != before:
+            found[key] = _read(key, item.value, values.size, rounds.start)
+      missing = [m for m in awaited if found.get(f"{prefix}{m}") is None]
+      if not missing or time.monotonic() >= deadline_s:
+        break
+      time.sleep(_LOOK_S)
   except ExchangeError as error:
     logger.warning("the state is not averaged this time: %s", error)
     return values
+  if missing:
+    logger.warning(
+      "island.average has waited %.0f s, and leaves out the state of these "
+      "learners: %s. Call it in every learner, after island.final_params().",
+      _WAIT_S,
+      ", ".join(map(str, sorted(missing))),
+    )
   return _mean(found)
 
 

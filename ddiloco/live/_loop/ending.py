@@ -8,10 +8,10 @@ import contextlib
 import time
 from collections.abc import Iterable
 
-from ddiloco.config import LiveConfig
+from ddiloco.config import Config, LiveConfig
 from ddiloco.engine.ports import Exchange, ExchangeError
 from ddiloco.live.children import OwnSyncer
-from ddiloco.live.monitor import View
+from ddiloco.live.monitor import Monitor, View
 from ddiloco.protocol import _blockages, keys
 from ddiloco.protocol.messages import Lease, Member
 from ddiloco.types import SECOND_NS
@@ -46,6 +46,19 @@ def select_with_syncer(
   return [
     x for x in members if f"{_PREFIX}{x.learner}.{x.incarnation}" in names
   ]
+
+
+def list_learners(exchange: Exchange, config: Config, since: int) -> set[int]:
+  """Returns the learners that train, or have trained after this round."""
+  monitor = Monitor(exchange, config)
+  monitor.poll()
+  # A killed learner never signs off, so only its round shows how old it is.
+  oldest = since - config.sync.interval_steps
+  return {
+    m
+    for m, x in monitor.view.members.items()
+    if (x.steps and x.seen > since if x.left else x.seen >= oldest)
+  }
 
 
 def make_error(learner: int, why: str) -> Exception:

@@ -103,7 +103,7 @@ class LeadingRank(LeaderRole):
 
   def average(self, digest: str, values: np.ndarray) -> np.ndarray:
     """See `Role`."""
-    with self._announcing("average") as shared:
+    with self._announcing("average") as shared, _keeping_alive(self.group):
       mean = super().average(digest, values)
       shared.append(mean.tobytes())
     return mean

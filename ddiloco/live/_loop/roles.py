@@ -531,8 +531,10 @@ class LeaderRole(Role):
     self._averaged[digest] = self.round
     rounds = range(before - self.config.sync.interval_steps, self.round + 1)
     with self._opened():
-      exchange = self._setup.exchange
-      mean = average_lib.mean(exchange, digest, self.learner, values, rounds)
+      exchange, own, peers = self._setup.exchange, self.learner, set()
+      if self.over:  # No later call would make up for a peer that is late.
+        peers = ending.list_learners(exchange, self.config, self._joined_round)
+      mean = average_lib.mean(exchange, digest, own, values, rounds, peers)
       self._send(messages.Average(digest, [mean.tobytes()]))
     return mean
 

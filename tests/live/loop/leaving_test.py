@@ -2,12 +2,17 @@
 
 import json
 import os
+import threading
+import types
+from concurrent.futures import ThreadPoolExecutor
 
+import numpy as np
 import pytest
 
 import ddiloco
+from ddiloco.live._loop import average
 from tests.live.own_loop import SETTINGS, params, train
-from tests.live.processes import wait_for
+from tests.live.processes import DEADLINE_S, wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
@@ -38,3 +43,31 @@ def test_a_displaced_script_names_its_successor(run, caplog):
   (line,) = [x for x in caplog.messages if "another script" in x]
   assert "start 2 of learner 7" in line and f"process {os.getpid()}" in line
   assert "not the final model" in line
+
+
+def test_average_awaits_the_peers_after_the_block(run, monkeypatch, caplog):
+  """Learner 0 has left before these joined, so nobody waits for it."""
+  with (
+    ddiloco.join(run[0], params(1.0), learner=1) as one,
+    ddiloco.join(run[0], params(1.0), learner=3, syncer=False) as other,
+  ):
+    last = other.round + 4
+    while min(one.round, other.round) < last:
+      for island in one, other:
+        train(island, island.params, 1)
+    one.average({"before": np.zeros(1)})
+    other.close()
+  is_waiting, sleep = threading.Event(), average.time.sleep
+  clock = types.SimpleNamespace(monotonic=average.time.monotonic)
+  clock.sleep = lambda _: (is_waiting.set(), sleep(0.01))
+  monkeypatch.setattr(average, "time", clock)
+  monkeypatch.setattr(average, "_WAIT_S", DEADLINE_S)
+  with ThreadPoolExecutor() as threads:
+    first = threads.submit(one.average, np.full(2, 1.0))
+    assert is_waiting.wait(DEADLINE_S)
+    second = other.average(np.full(2, 3.0))
+    assert first.result().tolist() == second.tolist() == [2, 2]
+  assert "island.average" not in caplog.text
+  monkeypatch.setattr(average, "_WAIT_S", 0.0)
+  assert one.average(np.ones(3)).tolist() == [1, 1, 1]
+  assert "leaves out the state of these learners: 3. " in caplog.text
