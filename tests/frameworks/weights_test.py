@@ -4,6 +4,7 @@ import concurrent.futures
 import importlib
 import threading
 import time
+import types
 import warnings
 
 import pytest
@@ -292,3 +293,39 @@ def test_the_manuals_lightning_callback_with_spawned_workers(tmp_path, caplog):
   )
   assert not [x for x in caught if "fork" in str(x.message)]
   assert list_warnings(caplog) == []
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(
+  "accumulated, over, examples",
+  [(1, "", [3] * 4), (4, "", [6, 6]), (2, "", [6, 3, 3]), (1, "completed", [])],
+)
+def test_the_manuals_lightning_callback_reports_optimizer_steps(
+  accumulated, over, examples
+):
+  """Its batches are dicts. Half are skipped, and the last step may be short."""
+  lightning, steps, batches = importlib.import_module("lightning"), [], []
+
+  class Module(lightning.LightningModule):
+    def training_step(self, batch, index):
+      batches.append(index)
+      return 0 * self.w.sum() + 2 if index in (0, 1, 4, 6) else None
+
+    def configure_optimizers(self):
+      return torch.optim.SGD(self.parameters(), 0.1)
+
+  island = types.SimpleNamespace(over=over)
+  island.step = lambda _, tokens, loss: steps.append((tokens, float(loss)))
+  stub = types.SimpleNamespace(join=lambda *_, **__: island)
+  names = {"lightning": lightning, "ddiloco": stub, "place": "", "learner": 0}
+  module = Module()
+  module.w = nn.Parameter(torch.ones(4))
+  lightning.Trainer(
+    accelerator="cpu",
+    max_epochs=1,
+    accumulate_grad_batches=accumulated,
+    callbacks=[run_example("lightning", **names)["Join"]()],
+    barebones=True,
+  ).fit(module, torch.utils.data.DataLoader([{"x": torch.ones(5)}] * 21, 3))
+  assert steps == [(x, 2.0) for x in examples]
+  assert len(batches) == (0 if over else 7)
