@@ -6,7 +6,7 @@ each kind of state, and overwrites it.
 """
 
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 import jax
 import numpy as np
@@ -58,13 +58,14 @@ def mean(
   learner: int,
   values: np.ndarray,
   rounds: range,
-  awaited: Collection[int] = (),
+  awaited: set[int],
 ) -> np.ndarray:
   """Shares the values, and averages them with those of the other learners.
 
   `rounds` ends with this learner's round; what was shared before its start is
-  left out. It waits a bounded time for the values of the `awaited` learners.
-  While the store is away, the values are returned as they are.
+  left out. It waits a bounded time for the values of the `awaited` learners,
+  and removes those that are missing from that set. While the store is away, the
+  values are returned as they are.
   """
   prefix = f"loop/average.{digest}."
   own = f"{prefix}{learner}"
@@ -87,6 +88,7 @@ def mean(
     logger.warning("the state is not averaged this time: %s", error)
     return values
   if missing:
+    awaited.difference_update(missing)
     logger.warning(
       "island.average has waited %.0f s, and leaves out the state of these "
       "learners: %s. Call it in every learner, after island.final_params().",

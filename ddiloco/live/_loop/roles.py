@@ -267,6 +267,7 @@ class LeaderRole(Role):
     self._found = found
     self._recorded: list[Group] = []
     self._averaged: dict[str, int] = {}  # the round, by the state's digest
+    self._awaited: set[int] | None = None  # by an average after the last step
     self._joined_round, self._is_open = 0, True
     self._batch_check: BatchCheck | None = None
 
@@ -531,9 +532,11 @@ class LeaderRole(Role):
     self._averaged[digest] = self.round
     rounds = range(before - self.config.sync.interval_steps, self.round + 1)
     with self._opened():
-      exchange, own, peers = self._setup.exchange, self.learner, set()
-      if self.over:  # No later call would make up for a peer that is late.
-        peers = ending.list_learners(exchange, self.config, self._joined_round)
+      exchange, own = self._setup.exchange, self.learner
+      if self.over and self._awaited is None:  # No later call makes up for it.
+        since = self._joined_round
+        self._awaited = ending.list_learners(exchange, self.config, since)
+      peers = self._awaited or set()
       mean = average_lib.mean(exchange, digest, own, values, rounds, peers)
       self._send(messages.Average(digest, [mean.tobytes()]))
     return mean

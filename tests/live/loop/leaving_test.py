@@ -71,3 +71,5 @@ def test_average_awaits_the_peers_after_the_block(run, monkeypatch, caplog):
   monkeypatch.setattr(average, "_WAIT_S", 0.0)
   assert one.average(np.ones(3)).tolist() == [1, 1, 1]
   assert "leaves out the state of these learners: 3. " in caplog.text
+  one.average(np.ones(4))
+  assert caplog.text.count("island.average has waited") == 1
