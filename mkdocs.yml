@@ -33,6 +33,7 @@ nav:
       - Your own loop: docs/how-to/own-loop.md
       - Fine-tuning: docs/how-to/fine-tuning.md
       - Evaluating a run: docs/how-to/evaluating.md
+      - Configs and examples: experiments/README.md
   - Reproduce the paper:
       - Reproduce the paper: docs/how-to/reproduce.md
       - Its tables and figures: experiments/results/paper.md

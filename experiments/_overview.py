@@ -9,8 +9,9 @@ steps, unless a point says otherwise.
 
 1. **Eight learners come close to tuned data-parallel AdamW.** At 1 M
    parameters and equal tokens, they end [0.3% ± 0.8 behind](headline_1m.md),
-   although only they have failures. The gap is larger with
-   [a smaller model](ablations.md) or [more learners](restarts_tuning.md).
+   although only they have failures. Those learners are elastic: they continue
+   without a failed slice, which only simulated learners can. The gap is larger
+   with [a smaller model](ablations.md) or [more learners](restarts_tuning.md).
    Part of the recipe's gain is a better optimizer: in a short run, one learner
    with its outer step is 2% ahead of AdamW.
 2. **Failures cost much less time than in data-parallel training.** If both
@@ -18,10 +19,10 @@ steps, unless a point says otherwise.
    [82% ± 3 less time](headline_1m.md). Their goodput is 68% against 12%.
    Restarts take 120 s, which a large model on a slow link exceeds.
 3. **The lead over an elastic job, which needs no restart, is not established.**
-   Those learners take [13% ± 15 less time](headline_1m.md). Eight elastic
-   learners, which exist only in simulation, take 27% ± 10 less, and
-   31% ± 4 less with H = 12. [Muon](ablations.md) lowers a smaller data-parallel
-   model's loss by 2%. The same gain at 1 M parameters would outweigh that lead.
+   Those learners take [13% ± 15 less time](headline_1m.md). The eight
+   elastic learners take 27% ± 10 less, and 31% ± 4 less with H = 12.
+   [Muon](ablations.md) lowers a smaller data-parallel model's loss by 2%. The
+   same gain at 1 M parameters would outweigh that lead.
 4. **Your own script usually gains from more learners, if they read like data.**
    On a transformer, eight learners with the adaptive step of `join` equal
    [6.8 data-parallel machines](ablations.md#machines), and 7.4 with the recipe.
@@ -34,8 +35,9 @@ steps, unless a point says otherwise.
    was [measured](geo.md) with H = 96. The learners were 11% and 16% slower than
    without a limit, but both intervals include zero.
 7. **Latency costs loss.** If a store request takes as long as one step, eight
-   learners with the adaptive step equal [5.4 machines](ablations.md#machines)
-   instead of 6.8. At three steps they equal 3.9, and the recipe does no better.
+   learners with the adaptive step equal only
+   [5.4 machines](ablations.md#machines). At three steps they equal 3.9, and the
+   recipe does no better.
    [Slow networks](../../docs/explanation/networks.md) has more cases.
 8. **A faulty learner rarely spoils the model.** With the adaptive step,
    [50 drawn faults](drawn_faults.md) cost joined loops 0.4% on average, and

@@ -307,7 +307,9 @@ def _is_late(results: Results | None, claim: Claim) -> bool:
 
 def _verdict(results: Results | None, claim: Claim) -> tuple[str, str]:
   """As `assess`, with notes if the claim is late or its runs are unequal."""
-  measured, state, _ = assess(results, claim)
+  measured, state, mean = assess(results, claim)
+  if state == HOLDS and effects.falls_short(claim, mean):
+    state = f"{state} {effects.IN_DIRECTION}"
   if measured and results.get("quick"):
     state = TOO_SHORT
   elif _is_late(results, claim):
@@ -814,10 +816,11 @@ def _list_versions(results: Results) -> list[str]:
 
 def describe_code(results: Results) -> str:
   """Names the releases that made the runs. Release 0.2.0 reported 0.1.0."""
-  return " and ".join(
+  *others, last = (
     "release 0.2.0 or earlier" if version == "0.1.0" else f"version {version}"
     for version in _list_versions(results)
   )
+  return f"{', '.join(others)} and {last}" if others else last
 
 
 def _is_withdrawn(name: str) -> bool:

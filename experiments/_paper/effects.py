@@ -2,6 +2,7 @@
 
 import html
 import math
+import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from ddiloco.report import _line_charts
@@ -13,6 +14,11 @@ LOWER: Mapping[str, float] = {"below": 0}
 EQUAL: Mapping[str, float] = {}
 # A wider interval around zero, in percent, is no evidence of equal losses.
 HALF_WIDTH_MAX = 0.5
+
+IN_DIRECTION = "only in direction"
+_OURS = "ddiloco"  # in place of a table's name, for a claim of our own
+# An effect below this share of the paper's agrees with it only in direction.
+_SIZE_SHARE_MIN = 0.5
 
 _SEPARATOR = ". "
 _LEFT, _RIGHT, _TOP, _ROW = 370, 620, 28, 34
@@ -26,6 +32,19 @@ class Effect(Claim):
   def expects_none(self) -> bool:
     """Whether the two losses are expected to be equal."""
     return math.isinf(self.above) and math.isinf(self.below)
+
+
+def is_ours(claim: Claim) -> bool:
+  """Returns whether a claim is marked as this project's, not the paper's."""
+  return claim.text.startswith(f"{_OURS}:")
+
+
+def falls_short(claim: Claim, percent: float | None) -> bool:
+  """Returns whether a rise is far below the one that a claim quotes."""
+  quoted = re.search(r"The paper's loss rises by ([\d.]+)%", claim.text)
+  if quoted is None or percent is None:
+    return False
+  return percent < _SIZE_SHARE_MIN * float(quoted[1])
 
 
 def contrast(

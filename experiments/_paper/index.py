@@ -3,8 +3,12 @@
 import collections
 import json
 import pathlib
+from collections.abc import Sequence
 
 from .. import pages
+from .._points import Results
+from ..study import Claim
+from . import effects
 from .items import ITEMS, Calculation, Item
 
 FILE = "paper.md"
@@ -20,7 +24,9 @@ _PAGE = """\
 
 We repeat the experiments of the
 [Decoupled DiLoCo paper](https://arxiv.org/abs/2604.21428) with small models on
-a CPU, and compare held-out losses instead of benchmark scores.
+a CPU, and compare held-out losses instead of benchmark scores. So an ablation's
+claim tests only the sign of an effect. It holds "only in direction" if the
+paper gives a loss too, and our effect is less than half as large.
 {note}
 {table}
 Add `--output=runs/paper` to a study's command. The name `paper` runs all of
@@ -72,9 +78,23 @@ def _describe_study(item: Item, folder: pathlib.Path | None) -> str:
   if results.get("quick"):
     return f"[{pages.TOO_SHORT}]({item.study}.md)"
   claims = pages.load(item.study)[0].claims
+  counted = _count(results, [x for x in claims if not effects.is_ours(x)])
+  if ours := _count(results, [x for x in claims if effects.is_ours(x)]):
+    return f"[the paper's claims: {counted}]({item.study}.md); our own: {ours}"
+  return f"[claims: {counted}]({item.study}.md)"
+
+
+def _count(results: Results, claims: Sequence[Claim]) -> str:
+  """Counts the claims by their verdicts; empty if there are none."""
   counts = collections.Counter(pages.judge(results, x)[1] for x in claims)
-  parts = (f"{counts[x]} {word}" for x, word in _VERDICTS.items() if counts[x])
-  return f"[claims: {', '.join(parts)}]({item.study}.md)"
+  parts = {x: f"{counts[x]} {word}" for x, word in _VERDICTS.items()}
+  assessed = ((claim, pages.assess(results, claim)) for claim in claims)
+  if short := sum(
+    x.verdict == pages.HOLDS and effects.falls_short(claim, x.mean)
+    for claim, x in assessed
+  ):
+    parts[pages.HOLDS] += f" ({short} of them {effects.IN_DIRECTION})"
+  return ", ".join(text for verdict, text in parts.items() if counts[verdict])
 
 
 def write(folder: pathlib.Path) -> None:

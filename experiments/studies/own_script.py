@@ -30,9 +30,8 @@ learner's data.
 
 One learner differs from its script by rounding, and by int4's error in the last
 merge. A high learning rate amplifies that: changing the last bits of the rate
-moves one script alone by 7%. With version 1 of the step and other seeds, one
-learner ended 3.6% worse, and two with a barely stable rate of SGD ended in a
-spike of 12 times the loss.
+moves one script alone by 7%. Avoid a rate that is barely stable, because the
+outer step can turn it into a spike of the loss.
 
 The study ends with the shipped LoRA example on SmolLM2-135M-Instruct, which
 needs the extra `torch`. Two live learners have all defaults, and take about 100

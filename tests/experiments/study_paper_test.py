@@ -58,6 +58,33 @@ def test_a_row_counts_the_verdicts_of_your_results(tmp_path):
   assert rows["Table 15"][-1] == "not run"
 
 
+def test_the_papers_claims_are_counted_apart_from_ours(tmp_path):
+  losses = {"base": 1, "2 bits": 1.003, "1 bit": 1.8, "top-k": 1.1}
+  runs = [
+    {"labels": {"run": name}, "seed": seed, "loss": loss}
+    for name, loss in losses.items()
+    for seed in range(3)
+  ]
+  results = {"command": "", "runs": runs}
+  (tmp_path / "ablations.json").write_text(json.dumps(results))
+  result = rows_of(index.render(tmp_path))["Tables 2 to 12, Figures 5 to 10"][3]
+  assert result.startswith(
+    "[the paper's claims: 2 holding (1 of them only in direction), 19 not run]"
+    "(ablations.md); our own: 1 holding, "
+  )
+  rows = rows_of(pages.page("ablations", results)).items()
+  (marked,) = (text for text, x in rows if "holds only in direction" in x[-1])
+  assert marked.startswith("Table 10: 2 bits")
+
+
+def test_the_list_of_experiments_has_every_config_and_current_study():
+  folder = pages.RESULTS.parent
+  page = (folder / "README.md").read_text("utf-8")
+  configs = [x.parent.name for x in folder.glob("[!_]*/config.py")]
+  studies = [x for x in pages.names() if (pages.RESULTS / f"{x}.md").exists()]
+  assert [x for x in (*configs, *studies) if f"[{x}](" not in page] == []
+
+
 def test_a_large_gap_is_given_as_a_factor():
   claim = study.loss_over("run", "a", "b", above=1900)
   runs = [
