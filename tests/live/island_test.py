@@ -1,5 +1,6 @@
 """Islands of several processes: as one of as many devices, and as mortal."""
 
+import itertools
 import json
 import os
 import signal
@@ -12,6 +13,7 @@ import pytest
 from ddiloco.config import ConfigError
 from ddiloco.live import island
 from ddiloco.live._hosts import follower
+from ddiloco.protocol.learner_types import Step, StepDone
 from ddiloco.types import Exit
 from tests.launch.commands import (
   assert_user_error,
@@ -219,6 +221,37 @@ def test_a_snapshot_of_all_its_processes_and_steps_down(tmp_path):
   log = (new / "logs/learner-0.log").read_text()
   assert "continues from the snapshot of round 60, at step" in log
   assert replay_to_the_end(new, "--decisions_only", after=60) == 90
+
+
+@pytest.mark.soak
+def test_a_resized_learner_keeps_its_state_and_its_data_position(tmp_path):
+  workdir = tmp_path / "run"
+  alone = {"learners_count": 1, "sync_quorum_min": 1}
+  with processes.commands_in(tmp_path) as commands:
+    for i, size in enumerate((2, 1, 2)):
+      flags = [] if i else processes.run_flags(workdir, **alone)
+      flags += [f"--workdir={workdir}", f"--config.stop.rounds={20 * (i + 1)}"]
+      for key in "processes", "devices", "batch_size":
+        flags.append(f"--config.learners.{key}=({size},)")
+      run = commands.start("local", *flags, workdir=workdir)
+      assert run.finish() == Exit.OK, run.explain()
+  evidence = Evidence(workdir)
+  evidence.check_tokens()
+  lives = evidence.lives["learner-0"]
+  assert [life.header.processes for life in lives] == [2, 1, 2]
+  for before, after in itertools.pairwise(lives):
+    done = [x.event for x in before.records if isinstance(x.event, StepDone)]
+    assert after.header.restored == (before.header.incarnation, done[-1].step)
+    starts = [
+      [
+        c.first_sample
+        for x in life.records
+        for c in x.commands
+        if type(c) is Step
+      ]
+      for life in (before, after)
+    ]
+    assert starts[1][0] == starts[0][len(done) - 1] + done[-1].samples
 
 
 SLURM = {"SLURM_JOB_ID": "7", "SLURM_STEP_NODELIST": "localhost"}
