@@ -27,6 +27,7 @@ from ddiloco.live._loop.in_place import InPlaceLeaf, InPlaceModel
 from ddiloco.live._model import reader
 from ddiloco.live._stored_run import consent, locating
 from ddiloco.live.log import logger
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol.schedule import make_schedule
 
 
@@ -157,7 +158,7 @@ def _newest_tensors(
   # A script that has not configured logging shows only warnings.
   say = logger.info if logger.isEnabledFor(logging.INFO) else logger.warning
   commit = reader.read_model(store, config, newest, downlink, data, say=say)
-  logger.info("loaded the parameters of round %d", commit.round)
+  logger.info("loaded the parameters of round %d", numbering.get_round(commit))
   pieces = []
   for p in range(layout.num_fragments):
     arrays = codecs.unpack(codecs.f32_specs(layout.shapes(p)), data.pop(p))

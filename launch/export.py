@@ -19,6 +19,7 @@ from ddiloco.live import memory
 from ddiloco.live._stored_run import lost_start
 from ddiloco.lm import weights
 from ddiloco.lm._hf import origin
+from ddiloco.protocol._interval import numbering
 from ddiloco.types import Exit
 
 from . import command, common
@@ -56,7 +57,8 @@ def main() -> None:
   setup = common.open_setup(config, workdir)
   lost_start.substitute_first_commit(setup.exchange, workdir)
   commit = _export(setup, output)
-  print(f"round {commit.round}, {commit.tokens} tokens: {output}")
+  t = numbering.get_round(commit)
+  print(f"round {t}, {commit.tokens} tokens: {output}")
 
 
 def _export(setup, output: pathlib.Path):
@@ -94,7 +96,7 @@ def _export(setup, output: pathlib.Path):
     tensors = spool.Spool(layout, paths)
     tensors.add_frozen(pathlib.Path(scratch, "frozen"), make_pieces)
     facts = {
-      "round": commit.round,
+      "round": numbering.get_round(commit),
       "tokens": commit.tokens,
       "params_digest": tensors.hash_fragments(),
     }

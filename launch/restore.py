@@ -20,6 +20,7 @@ from ddiloco.config import Config, ConfigError
 from ddiloco.live import restore
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._stored_run import lost_start
+from ddiloco.protocol._interval import numbering
 from ddiloco.report._terminal import printable
 from ddiloco.report.workdir import EVALUATIONS
 from ddiloco.types import Exit
@@ -55,7 +56,7 @@ START = flags.DEFINE_boolean(
 def _announce(
   into: pathlib.Path, cut: restore.Cut, latest: Config, config: Config
 ) -> None:
-  t = cut.manifest.commit.round
+  t = numbering.get_round(cut.manifest.commit)
   print(printable(f"{into} holds a run that continues from round {t}."))
   for remark in restore._remarks(cut, latest, config):
     print(printable(remark))

@@ -19,6 +19,7 @@ from typing import Any
 from absl import flags
 
 from ddiloco.config import Config, ConfigError
+from ddiloco.protocol._interval import numbering
 
 from . import _mesh, command, common
 
@@ -62,7 +63,7 @@ def main() -> None:
   if params is None:
     raise KeyboardInterrupt
   (_chat_with if CHAT.value else _continue)(program, params)
-  print(f"round {commit.round}, {commit.tokens:,} tokens")
+  print(f"round {numbering.get_round(commit)}, {commit.tokens:,} tokens")
 
 
 def _sample_initial(config: Config) -> None:

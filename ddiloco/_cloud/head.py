@@ -24,6 +24,7 @@ from ddiloco.live._stored_run import final_loss, progress_line
 from ddiloco.live.monitor import Monitor
 from ddiloco.protocol import keys
 from ddiloco.protocol._guard import conduct
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol.messages import Commit, Genesis
 from ddiloco.report._display.line import Formatter
 from ddiloco.report.workdir import EVALUATIONS, RESOLVED
@@ -102,7 +103,7 @@ class Head:
     with contextlib.suppress(ArithmeticError, ConfigError):
       self._record_progress_line()
     return Progress(
-      round=commit.round,
+      round=numbering.get_round(commit),
       merged=frozenset(counted.learner for counted in commit.counted),
       steps={i: member.steps for i, member in view.members.items()},
       awaits_final_loss=awaited,

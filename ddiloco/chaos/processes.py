@@ -31,6 +31,7 @@ from ddiloco.live.stores import LOCK_SUFFIX
 from ddiloco.live.workdir import RESOLVED, checkpoints_of
 from ddiloco.protocol import keys
 from ddiloco.protocol.faults import KINDS
+from ddiloco.report import _numbering
 from ddiloco.types import Exit
 
 EVALUATOR = "evaluator"
@@ -271,7 +272,8 @@ def late(stage: Stage, job: Job) -> Steps:
   stage.begin(job, child.name)
   child.over, child.restart_s = False, time.monotonic()
   yield from stage.until("step of the learner", lambda: child.ready, BACK_S)
-  job.evidence |= {"pid": child.process.pid, "at_round": stage.round}
+  at_round = _numbering.get_round(stage.session.view.commit)
+  job.evidence |= {"pid": child.process.pid, "at_round": at_round}
   job.took_effect = True
   yield from _until_counted(stage, job, child.learner)
 
@@ -325,7 +327,7 @@ def _until_counted(stage: Stage, job: Job, learner: int) -> Steps:
   def counted() -> int | None:
     for t in sorted(stage.commits):
       if learner in [item.learner for item in stage.commits[t].counted]:
-        return t
+        return _numbering.get_round(stage.commits[t])
     return None
 
   with contextlib.suppress(TooLate):

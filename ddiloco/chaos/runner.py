@@ -13,6 +13,7 @@ from ddiloco.protocol import keys
 from ddiloco.protocol._rounds import announced
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.schedule import make_schedule
+from ddiloco.report import _numbering
 from ddiloco.types import Exit
 
 _EXPECTED = (Exit.OK, Exit.STOPPED)
@@ -115,7 +116,7 @@ class ChaosRunner(Runner):
           "what": f"ended by itself with exit code {code}",
           "who": child.name,
           "pid": pid,
-          "round": self.stage.round,
+          "round": _numbering.get_round(self.stage.session.view.commit),
           "words": child.last_words(1),
         }
       )
@@ -180,7 +181,8 @@ class ChaosRunner(Runner):
         return False
       seen.calm_round, self._calm_s = newest, time.monotonic()
       seen.alive = tuple(c.learner for c in learners if c.running)
-      self._say(f"chaos: all faults have ended at round {newest}")
+      t = _numbering.get_round(self.stage.session.view.commit)
+      self._say(f"chaos: all faults have ended at round {t}")
     calm_rounds = newest - seen.calm_round
     enough = calm_rounds >= self.stage.config.sync.interval_steps
     late = time.monotonic() - self._calm_s > _CALM_S

@@ -25,6 +25,7 @@ from ddiloco.live.supervisor import Supervisor
 from ddiloco.protocol import keys
 from ddiloco.protocol.messages import Commit, Lease, Member
 from ddiloco.protocol.schedule import make_schedule
+from ddiloco.report import _numbering
 
 AIM_S = 45.0  # to find a process in the middle of something
 BACK_S = 120.0  # for a process to be at work again, on a busy machine too
@@ -81,7 +82,7 @@ class Stage:
 
   @property
   def round(self) -> int:
-    """The newest commit seen."""
+    """The global step of the newest commit seen."""
     return self.session.view.round
 
   def victim(
@@ -106,7 +107,9 @@ class Stage:
     """Reserves a process for a fault: no other is to hit it meanwhile."""
     self.busy[child.name] = job
     job.evidence.setdefault("pid", child.process.pid)
-    job.evidence.setdefault("at_round", self.round)
+    job.evidence.setdefault(
+      "at_round", _numbering.get_round(self.session.view.commit)
+    )
     self.begin(job, child.name)
 
   def begin(self, job: Job, who: str) -> None:

@@ -19,6 +19,7 @@ from ddiloco.engine.ports import Call, ExchangeError, Job
 from ddiloco.engine.startup import Newest
 from ddiloco.protocol import keys
 from ddiloco.protocol._guard import conduct
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol.learner_options import Resumed
 from ddiloco.protocol.messages import Commit, Member
 from ddiloco.protocol.schedule import make_schedule
@@ -74,7 +75,8 @@ class _OwnCheckpoint:
       return False
     if 0 < self._position.get("incarnation", 0) <= self.dismissed_life:
       return False
-    return old_too or self._commit.round - seen < rounds_max
+    saved = numbering.count_rounds(numbering.get_warmup(self._commit), seen)
+    return old_too or numbering.get_round(self._commit) - saved < rounds_max
 
   def source(self, newest: Newest, *, old_too: bool) -> Source | None:
     """The source that it makes; None if it is too old, damaged or absent."""
@@ -226,7 +228,8 @@ def resume(place: Place, learner: int, newest: Newest) -> Job:
     snapshots.check_learner(header, place.compute.bytes(learner))
     at = yield from startup.commit_at(origin.round, newest)
     if at is None:
-      raise ValueError(f"the run is beyond round {origin.round} already")
+      t = numbering.get_round(manifest.commit)
+      raise ValueError(f"the run is beyond round {t} already")
     name = snapshots.part_name(keys.ORIGIN, header)
     into = place.compute.arrays_receiver(learner, header)
     yield from parts_lib.read(name, header.parts, into.feed)
@@ -245,7 +248,7 @@ def resume(place: Place, learner: int, newest: Newest) -> Job:
     return None
   place.log.info(
     "continues from the snapshot of round %d, at step %d",
-    header.round,
+    numbering.get_round(manifest.commit),
     header.state.step,
   )
   event = Resumed(

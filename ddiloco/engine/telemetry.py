@@ -26,6 +26,7 @@ from ddiloco.engine._progress.callbacks import MetricsRelay
 from ddiloco.engine._user_code.adapting import call_with_options
 from ddiloco.engine.actor import Actor
 from ddiloco.engine.loading import load_function
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._log_records import figures
 from ddiloco.protocol.learner_types import CommitSeen, StepDone
 from ddiloco.protocol.syncer_types import AnswerGarbled, Committed, RoundView
@@ -169,16 +170,17 @@ class LearnerTelemetry(Telemetry):
           }
           | ({"time/mfu": least_ns / step_ns} if least_ns else {}),
           tokens,
-          _position={"tokens": tokens, "round": state.seen},
+          _position={"tokens": tokens, "round": state.round},
         )
       case CommitSeen():
+        t = event.round - state.pace.lead
         self.scalars(
           {
             "exchange/counted": float(event.counted_attempt > 0),
             "exchange/fetch_ms": state.fetch_ns / ms,
           },
-          event.round,
-          _position={"tokens": state.tokens, "round": event.round},
+          t,
+          _position={"tokens": state.tokens, "round": t},
         )
 
 
@@ -210,6 +212,7 @@ class SyncerTelemetry(Telemetry):
         view = self._views.pop(event.round)
         merged = {a.id: a.verdict.weight for a in view.answers if a.checked_ns}
         of_round = self._figures.close(event.round, merged, view.refused)
+        t = numbering.count_rounds(state.course.warmup or (), event.round)
         self.scalars(
           {
             **figures.name_scalars(of_round),
@@ -222,6 +225,6 @@ class SyncerTelemetry(Telemetry):
             "time/step_ms": state.step_ns(actor.now_ns, actor.rules) / ms,
             "time/transition_ms": busy_ns / ms,
           },
-          event.round,
-          _position={"round": event.round, "tokens": state.tokens},
+          t,
+          _position={"round": t, "tokens": state.tokens},
         )

@@ -110,7 +110,7 @@ class Progress:
     """What is wrong with the learners now."""
     faulty = problems.find_faulty(view.commit, self._config.sync.interval_steps)
     reported = problems.find_in_heartbeats(view.members.values())
-    reported += problems.find_behind(view._list_behind(), view.round)
+    reported += problems.find_behind(view._list_behind(), view.commit)
     return [problem for problem in (*faulty, *reported) if problem.current]
 
   def _warn_of_learners(self, view: View) -> None:

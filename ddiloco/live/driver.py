@@ -413,7 +413,8 @@ class Driver:
       except RuntimeError as error:  # no thread could be started
         self.post(error)
     elif event is not None:
-      self._failures.note(event)
+      state = self._life.actor and self._life.actor.state
+      self._failures.note(event, state.pace.lead if state else 0)
       self.post(event)
       self._handle_queued()
 
@@ -536,12 +537,15 @@ class _FailureLog:
     self._next_s: dict[type, float] = {}
     self._skipped: collections.Counter[type] = collections.Counter()
 
-  def note(self, event: object) -> None:
-    """Warns if the event is a failure, unless one like it was just logged."""
+  def note(self, event: object, lead: int = 0) -> None:
+    """Warns if the event is a failure, unless one like it was just logged.
+
+    The `lead` of the newest commit converts its global step to about its round.
+    """
     if isinstance(event, FetchFailed):
-      what = f"round {event.round} was not downloaded"
+      what = f"round {event.round - lead} was not downloaded"
     elif isinstance(event, AnswerFailed) and event.refusal is None:
-      what = f"the update for round {event.round} could not be written"
+      what = f"the update for round {event.round - lead} could not be written"
     else:
       return
     kind, now_s = type(event), time.monotonic()

@@ -72,7 +72,7 @@ class View:
 
   @property
   def round(self) -> int:
-    """The newest commit seen."""
+    """The global step of the newest commit seen."""
     return 0 if self.commit is None else self.commit.round
 
   def is_live(self, learner: int) -> bool:

@@ -5,6 +5,7 @@ comes last. Cut short, it leaves nothing that anybody would take for a run,
 and a second try writes the same objects again.
 """
 
+import contextlib
 import dataclasses
 import functools
 import json
@@ -40,10 +41,16 @@ from ddiloco.engine.records import (
 from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live._stored_run import consent
 from ddiloco.live.log import logger
-from ddiloco.live.workdir import config_of_run, exchange_url, read_start
+from ddiloco.live.workdir import (
+  config_of_run,
+  exchange_url,
+  read_newest,
+  read_start,
+)
 from ddiloco.protocol import keys, messages
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._steering import course
-from ddiloco.protocol.messages import Commit, FragmentState
+from ddiloco.protocol.messages import Commit, Course, FragmentState
 from ddiloco.protocol.retention import SWEPT
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.protocol.snapshots import (
@@ -51,6 +58,7 @@ from ddiloco.protocol.snapshots import (
   with_bytes,
   with_fragments,
 )
+from ddiloco.report import _numbering
 from ddiloco.types import SECOND_NS
 
 _TAKEN = (
@@ -68,12 +76,44 @@ def listing(exchange: SealedExchange) -> list[Manifest]:
     try:
       manifests.append(run_calls(snapshots.read_manifest(prefix), exchange))
     except ValueError as error:
+      t = _numbering.count_rounds(_read_course(exchange), t)
       logger.warning("the snapshot of round %d cannot be used: %s", t, error)
   return manifests
 
 
+def _read_course(exchange: SealedExchange) -> Course:
+  """The newest course that can be read, which numbers the snapshots' rounds.
+
+  It is empty for a run without a warm-up.
+  """
+  try:
+    config = read_start(exchange)[1]
+  except ConfigError:
+    return Course()
+  if not config.sync.warmup_steps:
+    return Course()
+  commits = [read_newest(exchange, config)]
+  for _, prefix in snapshots.complete_prefixes(exchange.list(keys.SNAPSHOTS)):
+    with contextlib.suppress(ValueError):
+      commits.append(
+        run_calls(snapshots.read_manifest(prefix), exchange).commit
+      )
+  known = max(filter(None, commits), key=lambda x: x.round, default=None)
+  return course.of(known) if known else Course()
+
+
+def _find_step(exchange: SealedExchange, round_: int) -> int:
+  """The global step of the snapshot of a round, whether or not there is one."""
+  steps = _numbering.find_steps(_read_course(exchange), round_, round_)
+  if len(steps) > 1:
+    for t, _ in snapshots.complete_prefixes(exchange.list(keys.SNAPSHOTS)):
+      if t in steps:
+        return t
+  return steps.start
+
+
 def _manifest(exchange: Exchange, t: int) -> Manifest:
-  """The snapshot of round t, or else its restore point."""
+  """The snapshot of global step t, or else its restore point."""
   prefix, point = keys.snapshot(t), keys.restore_point(t)
   if not exchange.get(keys.manifest(prefix)):
     prefix = point
@@ -95,7 +135,7 @@ def _usable(
   """
   usable, notes, unread = [], [], []
   for manifest in listing(exchange):
-    t = manifest.commit.round
+    t = numbering.get_round(manifest.commit)
     if t == but:
       continue
     if verify or _size(manifest) <= _VERIFIED_BYTES_MAX:
@@ -131,14 +171,14 @@ def table(exchange: SealedExchange, *, verify: bool = False) -> str:
     )
   lines = [f"{'round':>8} {'tokens':>14} {'MB':>9}  learners"]
   for item in manifests:
-    commit, size = item.commit, _size(item)
+    commit, size, t = item.commit, _size(item), numbering.get_round(item.commit)
     learners = ", ".join(str(each.state.learner) for each in item.learners)
     without = ", ".join(map(str, item.left_out))
     remark = f" (without {without})" if without else ""
     if item.is_restore_point:
       remark = f" ({_describe_point(item)})"
     lines.append(
-      f"{commit.round:>8} {commit.tokens:>14,} {size / 1e6:>9.1f}  "
+      f"{t:>8} {commit.tokens:>14,} {size / 1e6:>9.1f}  "
       + (learners or "none")
       + remark
     )
@@ -147,9 +187,13 @@ def table(exchange: SealedExchange, *, verify: bool = False) -> str:
 
 def _describe_point(manifest: Manifest) -> str:
   hours = manifest.trained_ns / SECOND_NS / 3600
-  last = max(manifest.versions or (0,))
+  last = _count_rounds(manifest, max(manifest.versions or (0,)))
   later = f", with merges up to round {last}" if manifest.versions else ""
   return f"restore point after {hours:.1f} h of training{later}"
+
+
+def _count_rounds(manifest: Manifest, t: int) -> int:
+  return numbering.count_rounds(numbering.get_warmup(manifest.commit), t)
 
 
 def remedy(t: int, flags: Mapping[str, Any]) -> str:
@@ -210,7 +254,7 @@ def _changes(cut: Cut) -> tuple[messages.Change, ...]:
 def _remarks(cut: Cut, latest: Config, config: Config) -> list[str]:
   """Sentences on a restored run; `latest` is the original run's config now."""
   manifest, remarks = cut.manifest, []
-  t = manifest.commit.round
+  t = numbering.get_round(manifest.commit)
   if manifest.is_restore_point:
     remarks.append(
       f"That is a {_describe_point(manifest)}. The learners' optimizers start "
@@ -218,7 +262,7 @@ def _remarks(cut: Cut, latest: Config, config: Config) -> list[str]:
     )
   elif manifest.versions:
     back = [
-      f"fragment {p} to round {manifest.versions[p]}"
+      f"fragment {p} to round {_count_rounds(manifest, manifest.versions[p])}"
       for p, ref in enumerate(manifest.commit.fragments)
       if manifest.versions[p] != ref.version
     ]
@@ -278,8 +322,8 @@ def find(source: SealedExchange, t: int, config: Config) -> Cut:
   """The snapshot of round t, for a run with this config to go on from."""
   first, _ = _read_start(source, config)
   try:
-    manifest = _manifest(source, t)
-    whose = manifest.commit.run_id, manifest.commit.round
+    manifest = _manifest(source, _find_step(source, t))
+    whose = manifest.commit.run_id, numbering.get_round(manifest.commit)
     if whose != (first.run_id, t):
       raise ValueError(
         f"it belongs to round {whose[1]} of run {whose[0]}, not to this run"
@@ -346,7 +390,8 @@ def _newest_commit(
     try:
       return read_commit(item.value, t, first.run_id)
     except DamagedRun as error:
-      logger.warning("round %d is skipped: %s", t, error)
+      round_ = _numbering.count_rounds(_read_course(source), t)
+      logger.warning("round %d is skipped: %s", round_, error)
   raise ConfigError(
     f"no commit after the first is intact in {source.url}. Restore a "
     "snapshot, if there is one (ddiloco restore without --newest lists them), "
@@ -378,7 +423,8 @@ def restore(
   try:
     has_order = new_run.start(source, cut, target, config, uuid.uuid4().hex)
   except new_run.DamagedCut as error:
-    raise _unusable(source, cut.manifest.commit.round, error) from error
+    t = numbering.get_round(cut.manifest.commit)
+    raise _unusable(source, t, error) from error
   if not has_order:
     logger.warning(
       "the run's record of its data order is missing or damaged, so the "
@@ -388,7 +434,7 @@ def restore(
 
 def _unusable(source: SealedExchange, t: int, why: ValueError) -> ConfigError:
   usable, _ = _usable(source, but=t)
-  rounds = ", ".join(str(item.commit.round) for item in usable)
+  rounds = ", ".join(str(numbering.get_round(item.commit)) for item in usable)
   others = f"There are complete ones of rounds {rounds}."
   if not rounds and listing(source):
     others = "There is no other intact one; --newest continues without one."

@@ -33,6 +33,7 @@ from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.live.faults import Runner
 from ddiloco.live.monitor import ALIVE, Monitor
 from ddiloco.live.warm import Warm
+from ddiloco.report import _numbering
 from ddiloco.report.formats import learner_count
 from ddiloco.report.workdir import EVALUATIONS
 from ddiloco.types import Exit, Status
@@ -183,7 +184,7 @@ class Supervisor:
     self._note_elsewhere()
     self._note_phase()
     self._note_data()
-    self._faults.tick(self.view.round)
+    self._faults.tick(self._get_round())
     self._progress.update(self.view)
     if self._hung_up:
       self.stop("the terminal was closed (SIGHUP)")
@@ -242,7 +243,7 @@ class Supervisor:
       return self._do_without(child, message, message)
     child.restart_s = time.monotonic() + delay_s
     self.say(
-      f"{child.name} {_cause(code)} at round {self.view.round}; it is "
+      f"{child.name} {_cause(code)} at round {self._get_round()}; it is "
       f"restarted in {delay_s:.1f} s ({child.restarts} of "
       f"{live.restart_limit}), the others continue; see {child.log}"
     )
@@ -258,6 +259,9 @@ class Supervisor:
       return self._fail(reason, exit_)
     self.say(news)
     return None
+
+  def _get_round(self) -> int:
+    return _numbering.get_round(self.view.commit)
 
   def at_work(self, actor: str) -> str | None:
     """The process that plays an actor of the fault script; None: none yet."""
@@ -279,8 +283,8 @@ class Supervisor:
     if left >= quorum:
       return None
     return self._fail(
-      f"after round {self.view.round} the run has {learner_count(left)}, but "
-      f"sync.quorum_min = {quorum}. Not restarted: "
+      f"after round {self._get_round()} the run has {learner_count(left)}, "
+      f"but sync.quorum_min = {quorum}. Not restarted: "
       f"{', '.join(c.name for c in gone)}. "
       "Run the command again to resume from the last commit."
     )
@@ -333,7 +337,7 @@ class Supervisor:
           who=child.name,
           pid=member.pid,
           incarnation=member.incarnation,
-          round=view.round,
+          round=self._get_round(),
         )
         self._faults.begin()
         # Others find its programs, so they are due; a costly evaluator is last.
@@ -412,7 +416,7 @@ class Supervisor:
       self._start_due()
       self._monitor.poll()
       self._note_ready()
-      self._faults.tick(self.view.round)
+      self._faults.tick(self._get_round())
       hopeless = all(child.over for child in self._learners)
       hopeless = hopeless or waited.look() > final_loss.PATIENCE_S
     return True
@@ -439,7 +443,7 @@ class Supervisor:
       running = [c for c in self.children.values() if c.running]
       self._monitor.poll()
       self._note_ready()
-      self._faults.tick(self.view.round)
+      self._faults.tick(self._get_round())
       if not running or idle.look(progressed=progressed) > patience_s:
         break
       for child in running:  # still starting, perhaps

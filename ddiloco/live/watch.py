@@ -23,6 +23,7 @@ from ddiloco.protocol._steering import course
 from ddiloco.protocol._verdict import count_merged
 from ddiloco.protocol.messages import Conduct, Lease, Member
 from ddiloco.protocol.rules import rules_without_run
+from ddiloco.report import _numbering
 from ddiloco.report._display import losses
 from ddiloco.report._log_files import island_results
 from ddiloco.report._terminal import printable
@@ -85,8 +86,8 @@ class Watch:
 
   @property
   def round(self) -> int:
-    """The newest commit that was seen."""
-    return self._monitor.view.round
+    """The round of the newest commit that was seen."""
+    return _numbering.get_round(self._monitor.view.commit)
 
   def look(self) -> str:
     """The run's status in lines, after a few heartbeats or a death's silence.
@@ -108,7 +109,7 @@ class Watch:
     self.healthy = self.over or not any(x.current for x in self.problems)
     lines = [
       self._headline(leases),
-      *course.sentences(course.of(view.commit).changes),
+      *course.sentences(_numbering.list_changes(course.of(view.commit))),
       *_table(learners, problems.get_conduct(view.commit)),
       *(problem.text for problem in self.problems),
     ]
@@ -199,7 +200,7 @@ class Watch:
         "start the run's command or your training script again"
       )
       return [*found, Problem("stopped", text)]
-    found += problems.find_behind(self._monitor.view._list_behind(), self.round)
+    found += problems.find_behind(self._monitor.view._list_behind(), commit)
     # Refused updates are the true reason why such a learner is left out.
     explained = {x.learner for x in found if x.current and x.kind != "loss"}
     for member, state, trouble, _ in learners:
@@ -244,7 +245,8 @@ class Watch:
   def _find_held_out(self) -> losses.HeldOut | None:
     """The newest held-out loss of the islands, or else of the workdir."""
     if self.config.eval.where == "islands":
-      newest = self._monitor.view.commit.run_id, self.round
+      view = self._monitor.view
+      newest = view.commit.run_id, view.round
       if result := island_results.read_newest(self._exchange, *newest):
         return losses.parse_evaluation(island_results.to_line(result))
     return self._held_out and self._held_out.read_newest()
@@ -259,7 +261,7 @@ class Watch:
     )
     parts, left_s = [], []
     for name, done, end, rate in (
-      ("rounds", commit.round, stop.rounds, speed.steps * first / interval),
+      ("rounds", self.round, stop.rounds, speed.steps * first / interval),
       ("tokens", commit.tokens, stop.tokens, speed.tokens),
     ):
       parts.append(f"{count(done)}{f' of {count(end)}' if end else ''} {name}")

@@ -37,6 +37,7 @@ from ddiloco.live._stored_run import releases
 from ddiloco.live.exchange import TensorStoreExchange
 from ddiloco.live.monitor import Monitor
 from ddiloco.protocol import keys, messages, wire
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Commit
 from ddiloco.report.run import read_first
@@ -344,7 +345,7 @@ def if_over(exchange: SealedExchange, config: Config) -> str:
 
 def _how_to_go_on(given: Config, config: Config, newest: Commit) -> str:
   """Advice for a finished run; `config` is the `given` one after steering."""
-  t, tokens, inner = newest.round, newest.tokens, config.inner
+  t, tokens, inner = numbering.get_round(newest), newest.tokens, config.inner
   later = []
   if 0 < config.stop.rounds <= t:
     later.append(f"stop.rounds={2 * t}")

@@ -3,6 +3,7 @@
 from ddiloco.protocol import _blockages
 from ddiloco.protocol._close_rule import asking
 from ddiloco.protocol._guard import admission
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._pacing import throttle, timing, wording
 from ddiloco.protocol.learner_types import LearnerState
 from ddiloco.protocol.quorum import Why, decide
@@ -11,7 +12,7 @@ from ddiloco.protocol.syncer import awaited
 from ddiloco.protocol.syncer_types import RoundView, SyncerState
 from ddiloco.types import MILLISECOND_NS, SECOND_NS
 
-_PERSISTS_STEPS = 96  # global steps for which a learner is left out, at least
+_PERSISTS_STEPS = 96  # rounds for which a learner is left out, at least
 _STALL_STEPS = 10  # a step that takes as long as so many has stalled
 _NOTABLE_PART = 8  # A cause is named if it costs an eighth of the work.
 
@@ -29,12 +30,14 @@ def waiting_for(
 
   It also names those of the first `planned` learners that never joined.
   """
-  t = awaited(state, rules)
+  t, warmup = awaited(state, rules), state.course.warmup or ()
   if t is not None:
     shard = rules.schedule.shard(t, rules.shards)
+    t = numbering.count_rounds(warmup, t)
     return f"round {t} must be committed by shard {shard} of the syncer"
   t = state.get_rounds(rules).find_next()
   view = state.round_view(t) or RoundView(t)
+  t = numbering.count_rounds(warmup, t)
   if view.closed_ns:
     return f"round {t} is closed and being merged and stored"
   why = decide(state, view, now_ns, rules).why
@@ -93,7 +96,10 @@ def unheard(state: LearnerState, rules: Rules) -> str:
   """Why much of a learner's work is not merged, and what helps."""
   merged = timing.compute_merged_permille(state)
   is_low = merged is not None and merged < wording.LOW_SHARE * PERMILLE
-  if state.heard_permille >= PERMILLE // 2 and not is_low:
+  is_heard = state.heard_permille >= PERMILLE // 2
+  if merged is not None and state.pace.find_warmup_interval(state.seen):
+    is_heard = True  # It may skip these short rounds without losing work.
+  if is_heard and not is_low:
     return ""
   schedule, step = rules.schedule, _milliseconds(state.step_ns)
   pace_ns = state.pace.scale(state.seen, state.fastest_ns)
@@ -173,11 +179,11 @@ class _Advice:
       self._since = None
       return ""
     if self._since is None:
-      self._since = state.seen
+      self._since = state.round
     steps = max(_PERSISTS_STEPS, 2 * rules.schedule.interval)
     # The last heartbeat is for the report, which judges the whole run.
     last = state.done or state.diverged
-    return why if last or state.seen - self._since >= steps else ""
+    return why if last or state.round - self._since >= steps else ""
 
 
 def _explain_blockage(state: LearnerState, now_ns: int, rules: Rules) -> str:

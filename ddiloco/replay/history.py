@@ -15,6 +15,7 @@ from ddiloco.engine import snapshots
 from ddiloco.engine._run import search
 from ddiloco.engine.ports import run_calls
 from ddiloco.protocol import keys, messages, tape, wire
+from ddiloco.protocol._steering import course
 from ddiloco.protocol._versions import formats
 from ddiloco.protocol.learner_options import Resumed
 from ddiloco.protocol.learner_types import Joined
@@ -23,6 +24,7 @@ from ddiloco.protocol.rules import Stop
 from ddiloco.protocol.schedule import make_schedule
 from ddiloco.protocol.snapshots import LearnerSnapshot, restored
 from ddiloco.protocol.syncer_types import Opened
+from ddiloco.report import _numbering
 from ddiloco.report.run import read_first
 from ddiloco.report.tapes import Exchange, LifeKeys, TapeReader, find_lives
 from ddiloco.sim.histories import read_snapshot
@@ -121,9 +123,10 @@ def load(exchange: Exchange, since: int | None = None) -> History:
   newest = _commit(exchange, t)
   base = None
   if since is not None:
-    base = _base(exchange, keys.snapshot(since), first, within=True)
+    prefix = keys.snapshot(_find_snapshot(exchange, newest, since))
+    base = _base(exchange, prefix, first, newest, within=True)
   elif genesis.origin is not None:
-    base = _base(exchange, keys.ORIGIN, first, within=False)
+    base = _base(exchange, keys.ORIGIN, first, newest, within=False)
   lives = [
     _read(exchange, life, first.run_id, started)
     for life in reversed(find_lives(exchange))
@@ -131,14 +134,29 @@ def load(exchange: Exchange, since: int | None = None) -> History:
   return History(genesis, started, first, newest, tuple(lives[::-1]), base)
 
 
+def _find_snapshot(exchange: Exchange, newest: Commit, round_: int) -> int:
+  """The global step of a round's snapshot, whether or not there is one."""
+  steps = _numbering.find_steps(course.of(newest), round_, round_)
+  if len(steps) == 1:
+    return steps.start
+  complete = snapshots.complete_rounds(exchange.list(keys.SNAPSHOTS))
+  return next((t for t in complete if t in steps), steps.start)
+
+
 def _base(
-  exchange: Exchange, prefix: str, first: Commit, *, within: bool
+  exchange: Exchange,
+  prefix: str,
+  first: Commit,
+  newest: Commit,
+  *,
+  within: bool,
 ) -> Base:
   """A snapshot of this run, or the one it was restored from."""
   try:
     manifest, fragments, states = read_snapshot(exchange, prefix)
   except ValueError as error:
-    rounds = snapshots.complete_rounds(exchange.list(keys.SNAPSHOTS))
+    steps = snapshots.complete_rounds(exchange.list(keys.SNAPSHOTS))
+    rounds = _numbering.count_all(course.of(newest), steps)
     raise BadTape(
       f"a replay cannot begin with {prefix}: {error}. The run has complete "
       f"snapshots of rounds {', '.join(map(str, rounds)) or '(none)'}."

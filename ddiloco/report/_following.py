@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from ddiloco.config import Config, seconds_to_ns
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol.messages import Member
 from ddiloco.protocol.rules import COMPLETED
 from ddiloco.report.lives import LearnerLife, SyncerRecords
@@ -17,11 +18,14 @@ _INTERVALS = 2
 _STEPS_MIN = 3
 
 
-def describe(member: Member, newest: int) -> str:
+def describe(member: Member, newest: int, warmup: numbering.Warmup = ()) -> str:
   """Returns the warning about a learner that has stopped following the run."""
+  seen, newest = (
+    numbering.count_rounds(warmup, t) for t in (member.seen, newest)
+  )
   return (
     f"learner {member.learner} has stopped following the run: it trained on at "
-    f"round {member.seen:,} while the run reached round {newest:,}, so its "
+    f"round {seen:,} while the run reached round {newest:,}, so its "
     f"work is not merged. See the log of process {member.pid} on "
     f"{member.host}, and restart it"
   )
@@ -73,6 +77,7 @@ def find_in_logs(
   learners: Mapping[int, Sequence[LearnerLife]],
   syncer: SyncerRecords,
   config: Config,
+  warmup: numbering.Warmup = (),
 ) -> Iterator[str]:
   """Yields a warning for each learner whose last steps followed no commit."""
   for member in members:
@@ -92,4 +97,4 @@ def find_in_logs(
         continue
       since_ns = max(min(missed.values()), ends_ns[0])
       if ends_ns[-1] - since_ns >= seconds_to_ns(config.live.dead_after_s):
-        yield describe(member, max(missed))
+        yield describe(member, max(missed), warmup)

@@ -10,9 +10,12 @@ from ddiloco.config import _steerable
 from ddiloco.protocol._interval import pace
 from ddiloco.protocol._pacing import wording
 from ddiloco.protocol._steering import course
+from ddiloco.report import _numbering, charts
 from ddiloco.report.lives import LearnerLife
 from ddiloco.report.run import Run
 from ddiloco.types import Status
+
+_POINTS_MAX = 300  # of a curve
 
 
 def measure(run: Run) -> int | None:
@@ -65,13 +68,77 @@ def summarise(run: Run) -> dict[str, int | str | None]:
 
 
 def describe(run: Run) -> Iterator[str]:
-  """Yields a sentence if the network has stretched H."""
+  """Yields a sentence each if H has warmed up, or the network stretched it."""
+  yield from _describe_warmup(run)
   if cause := find_cause(run):
     yield (
       f"Each fragment was merged every {measure(run):,} steps instead of every "
       f"{_get_configured(run):,}, because {cause}. Fewer merges usually raise "
       "the loss, even if all tokens are merged."
     )
+
+
+def _describe_warmup(run: Run) -> Iterator[str]:
+  newest, first = run.verdicts.committed, run.config.sync.interval_steps
+  begun = [h for after, h in run.course.warmup or () if after < newest]
+  if min(begun, default=first) == first:
+    return
+  if (end := _find_warmup_end(run)) >= newest:
+    yield f"H was still warming up, from {min(begun):,} to {first:,}."
+    return
+  last = _numbering.count_rounds(run.course, int(end))
+  text = f"H warmed up from {min(begun):,} to {first:,} by round {last:,}"
+  if added := round((end - last) / first):
+    text += (
+      f", which added {added:,} merge{'s' * (added != 1)} of each fragment"
+    )
+  yield f"{text}."
+
+
+def make_sections(run: Run) -> Iterator[tuple[str, str, charts.Figure]]:
+  """Yields the heading, text and chart of the real H, if it has warmed up."""
+  if not run.course.warmup:
+    return
+  traces = [_plot_learner(run, m) for m in sorted(run.learners)]
+  traces = [*(x for x in traces if x["x"]), _plot_plan(run)]
+  yield (
+    "Steps between merges (H)",
+    "The steps that each learner took from one merge of a fragment to the "
+    "next. A model changes fastest at the start, so the run merges more often "
+    "then, as far as its links and hosts allow (sync.warmup_steps).",
+    charts.figure(traces, "round", "steps", yaxis={"rangemode": "tozero"}),
+  )
+
+
+def _plot_learner(run: Run, learner: int) -> charts.Trace:
+  x: list[float | None] = []
+  y: list[float | None] = []
+  logs, first = run.learners[learner], run.config.sync.interval_steps
+  for log in logs:
+    starts, steps = _list_intervals(run, log)
+    if len(starts):
+      middles = _numbering.measure(run.course, starts + first // 2)
+      bins = max(_POINTS_MAX // len(logs), 1)
+      x += [*charts.binned(middles.tolist(), bins), None]
+      y += [*charts.binned(steps.tolist(), bins), None]
+  colour = charts.learner_colour(learner)
+  return charts.line(f"learner {learner}", x, y, colour, width=1.2, opacity=0.8)
+
+
+def _plot_plan(run: Run) -> charts.Trace:
+  """Returns the H that the commits have announced, as a staircase."""
+  steps = list(run.syncer.rounds) or [0]
+  plan, first = pace.read(run.course, 0), run.config.sync.interval_steps
+  inside = (x.after for x in plan.stretches if steps[0] < x.after < steps[-1])
+  corners = [steps[0], *inside, steps[-1]]
+  x = _numbering.count_all(run.course, corners).tolist()
+  y = [
+    plan.find_warmup_interval(t) or plan.find_interval(t, first)
+    for t in corners
+  ]
+  trace = charts.line("planned", x, y, charts.BLACK, dash="dot")
+  trace["line"]["shape"] = "hv"
+  return trace
 
 
 def list_warnings(run: Run) -> list[str]:

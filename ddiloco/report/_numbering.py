@@ -7,8 +7,12 @@ the commit. It is left out where the two are equal. See `protocol._interval`.
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+import numpy as np
+from msgspec.structs import replace
+from numpy.typing import ArrayLike
+
 from ddiloco.protocol._interval import numbering
-from ddiloco.protocol.messages import Commit, Course
+from ddiloco.protocol.messages import Change, Commit, Course
 
 GLOBAL_STEP = "global_step"
 
@@ -16,6 +20,52 @@ GLOBAL_STEP = "global_step"
 def count_rounds(course: Course, t: int) -> int:
   """Returns the round of global step t, in a run that has passed it."""
   return numbering.count_rounds(course.warmup or (), t)
+
+
+def count_all(course: Course, steps: ArrayLike) -> np.ndarray:
+  """Returns `count_rounds` for many global steps."""
+  scaled, unit = _scale(course, steps)
+  return -(-scaled // unit)
+
+
+def measure(course: Course, steps: ArrayLike) -> np.ndarray:
+  """Returns `count_all` without rounding up, for the axis of a chart."""
+  scaled, unit = _scale(course, steps)
+  return scaled / unit
+
+
+def _scale(course: Course, steps: ArrayLike) -> tuple[np.ndarray, int]:
+  """Returns the rounds as numerators, and their common denominator."""
+  steps = np.asarray(steps, np.int64)
+  if not course.warmup:
+    return steps, 1
+  after, intervals = np.array(course.warmup, np.int64).T
+  before = np.cumsum([0, *(np.diff(after) * intervals[:-1])])
+  i = np.maximum(np.searchsorted(after, steps) - 1, 0)
+  return before[i] + (steps - after[i]) * intervals[i], int(intervals[0])
+
+
+def find_steps(course: Course, first: int, last: int) -> range:
+  """Returns the global steps of these rounds, both included."""
+  warmup = course.warmup or ()
+  return range(
+    *(numbering.find_global_step(warmup, x) for x in (first, last + 1))
+  )
+
+
+def get_round(commit: Commit | None) -> int:
+  """Returns the round of the newest commit; 0 if there is none."""
+  return numbering.get_round(commit) if commit else 0
+
+
+def convert_change(course: Course, change: Change) -> Change:
+  """Returns a change with its round, for showing it."""
+  return replace(change, round=count_rounds(course, change.round))
+
+
+def list_changes(course: Course) -> list[Change]:
+  """Returns `convert_change` for all changes of a course."""
+  return [convert_change(course, change) for change in course.changes]
 
 
 def locate(t: int, round_: int) -> dict[str, int]:

@@ -12,7 +12,7 @@ import numpy as np
 
 from ddiloco.config import Config
 from ddiloco.protocol import ledger
-from ddiloco.report import _units
+from ddiloco.report import _numbering, _units
 from ddiloco.report import accounting as accounting_lib
 from ddiloco.report.accounting import Accounting
 from ddiloco.report.formats import _cause_name
@@ -243,6 +243,8 @@ def participation(run: Run) -> Figure:
   bins = min(len(rounds), _POINTS_MAX)
   x = binned(list(rounds), bins)
   width = x[1] - x[0] if len(x) > 1 else 1  # the last stretch is shorter
+  if run.course.warmup:
+    x, width = _place_bars(run, bins)
   everybody = set(run.learners).union(*learners)
   data = [
     bars(
@@ -264,6 +266,18 @@ def participation(run: Run) -> Figure:
   )
 
 
+def _place_bars(run: Run, bins: int) -> tuple[list[float], list[float]]:
+  """The middles and widths of stretches of commits, which a warm-up varies."""
+  steps = list(run.syncer.rounds)
+  length = -(-len(steps) // max(bins, 1)) or 1
+  ends = [
+    steps[min(i + length, len(steps)) - 1] for i in range(0, len(steps), length)
+  ]
+  edges = _numbering.measure(run.course, [*(t - 1 for t in steps[:1]), *ends])
+  middles = (edges[:-1] + edges[1:] + 1) / 2
+  return middles.round(3).tolist(), np.diff(edges).round(3).tolist()
+
+
 def traffic(run: Run) -> Figure:
   """Bytes both ways, cumulative."""
   up, down = run.traffic()
@@ -277,7 +291,8 @@ def traffic(run: Run) -> Figure:
     every = -(-len(rounds) // _POINTS_MAX) or 1
     # From the end on: the last point is what was sent in all.
     kept = slice(None, None, -every)
-    data.append(line(name, rounds[kept][::-1], total[kept][::-1], colour))
+    x = _numbering.count_all(run.course, rounds[kept][::-1]).tolist()
+    data.append(line(name, x, total[kept][::-1], colour))
   return figure(data, "round", "bytes, cumulative")
 
 

@@ -10,12 +10,14 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
 from plotly import offline
 
 from ddiloco import config as config_lib
 from ddiloco.config import _sources
 from ddiloco.config.schema import flatten
-from ddiloco.report import charts, story
+from ddiloco.protocol._log_records.figures import RoundFigures
+from ddiloco.report import _interval, _numbering, charts, story
 from ddiloco.report._diagnostics import update_charts
 from ddiloco.report.accounting import Accounting
 from ddiloco.report.charts import Figure, Ticks
@@ -108,7 +110,9 @@ def _render(
   name = name or run.first.run_id[:8]
   summary, shown = story._covered(summary), run
   if run.window:
-    inside = [x for x in run.evaluations if x["round"] in run.window]
+    inside = [
+      x for x in run.evaluations if _numbering.get_global_step(x) in run.window
+    ]
     shown = dataclasses.replace(run, evaluations=inside)
   return document(
     f"{run.status}: run {name}",
@@ -200,8 +204,9 @@ def _sections(
       "The same losses against elapsed time.",
       charts.loss_by_time(run, ticks),
     )
-    recorded = run.syncer.list_figures(), run.config.sync.interval_steps
+    recorded = _list_figures(run), run.config.sync.interval_steps
     yield from map(Section._make, update_charts.make_sections(*recorded))
+  yield from map(Section._make, _interval.make_sections(run))
   yield Section(
     "Participation",
     "Whose updates each round merged. A round covers part of the model.",
@@ -236,6 +241,15 @@ def _sections(
     "then merging and storing. Several rounds are open at once.",
     charts.round_timing(run),
   )
+
+
+def _list_figures(run: Run) -> list[RoundFigures]:
+  """The figures of the commits, by the rounds that users count."""
+  figures = run.syncer.list_figures()
+  if not run.course.warmup:
+    return figures
+  rounds = _numbering.count_all(run.course, [x.round for x in figures]).tolist()
+  return [replace(x, round=t) for x, t in zip(figures, rounds, strict=True)]
 
 
 def _held_out_only(run: Run) -> Section:

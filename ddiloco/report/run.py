@@ -74,11 +74,15 @@ class Run:
 
   def hits(self) -> Iterator[tuple[int, str, Any]]:
     """Faults that took effect: when, in Unix ns, whose row, and what."""
+    rounds = self.syncer.rounds
+    if self.course.warmup:  # A fault begins at the first commit of its round.
+      numbers = _numbering.count_all(self.course, list(rounds)).tolist()
+      rounds = dict(reversed([*zip(numbers, rounds.values(), strict=True)]))
     for session in self.sessions:
       for line in session.faults:
         if line["took_effect"]:
           who = str(line.get("who", ""))
-          at_ns = session.fault_ns(line, self.syncer.rounds)
+          at_ns = session.fault_ns(line, rounds)
           if self.window is None or self.window.bounds.holds(at_ns):
             yield at_ns, SYNCER if merges(who) else who, line.get("fault")
 
@@ -181,7 +185,9 @@ def load_with(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
     told = course_lib.settings(course.changes)
     changes = {key: pair for key, pair in changes.items() if key not in told}
   members, order = _members(exchange), exchange.get(keys.DATA_ORDER)
-  warnings += _following.find_in_logs(members, learners, syncer, config)
+  warnings += _following.find_in_logs(
+    members, learners, syncer, config, course.warmup or ()
+  )
   if config.program == OWN_LOOP and (same := _same_batches.find(exchange)):
     warnings.append(same.text)
   if config.program == OWN_LOOP:
@@ -203,7 +209,8 @@ def load_with(exchange: Exchange, workdir: pathlib.Path, read: _Read) -> Run:
     tokens=last and last.tokens,
     course=course,
     restorable=tuple(
-      t for t, _ in keys.list_complete_snapshots(exchange.list(keys.SNAPSHOTS))
+      _numbering.count_rounds(course, t)
+      for t, _ in keys.list_complete_snapshots(exchange.list(keys.SNAPSHOTS))
     ),
   )
 

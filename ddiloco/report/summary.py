@@ -177,12 +177,12 @@ def summarise(
     ],
     "changes": [
       {
-        "round": _numbering.count_rounds(run.course, change.round),
+        "round": change.round,
         "source": change.source,
         "values": dict(change.settings),
         "before": dict(change.before),
       }
-      for change in run.course.changes
+      for change in _numbering.list_changes(run.course)
     ],
     "warnings": _list_warnings(run, accounts),
     "report": str(workdir / REPORT),

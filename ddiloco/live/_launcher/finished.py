@@ -70,7 +70,8 @@ def report_is_outdated(workdir: pathlib.Path) -> bool:
   evaluations = read_evaluations(workdir, [])
   try:
     summary = json.loads((workdir / "summary.json").read_text())
-    shown = summary["eval"]["round"]
-  except (OSError, ValueError, KeyError, TypeError):
+    shown = summary["eval"]["round"], summary["eval"].get("loss")
+  except (OSError, ValueError, KeyError, TypeError, AttributeError):
     return True
-  return bool(evaluations) and shown != evaluations[-1]["round"]
+  # Two commits may share a round.
+  return any(shown != (x["round"], x["loss"]) for x in evaluations[-1:])

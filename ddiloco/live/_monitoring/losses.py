@@ -7,6 +7,7 @@ from ddiloco.protocol._guard.losses import is_known
 from ddiloco.protocol._guard.scales import LOSS_UNIT
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Commit
+from ddiloco.report import _numbering
 from ddiloco.report._diagnostics import losses
 from ddiloco.report._display.losses import HeldOutFile
 
@@ -45,12 +46,13 @@ class LossTracker:
   def note(self, commit: Commit | None) -> None:
     """Remembers the training losses that a commit reports."""
     # Closing rounds repeat the last loss, which would look like a lasting rise.
-    if commit and course.is_closing(course.of(commit).closing, commit.round):
+    if not commit or course.is_closing(course.of(commit).closing, commit.round):
       return
     for m, conduct in problems.get_conduct(commit).items():
       if is_known(conduct):
         curve = self._curves.setdefault(m, _Curve())
-        curve.add(conduct.round, conduct.loss / LOSS_UNIT)
+        t = _numbering.count_rounds(course.of(commit), conduct.round)
+        curve.add(t, conduct.loss / LOSS_UNIT)
 
   def find_new_warnings(self) -> list[str]:
     """Returns the warnings that it has not returned before.

@@ -27,6 +27,8 @@ from typing import NamedTuple
 
 from ddiloco.protocol import _blockages
 from ddiloco.protocol._guard import findings
+from ddiloco.protocol._interval import numbering
+from ddiloco.protocol._pacing import wording
 from ddiloco.protocol.messages import Commit, Conduct, Lease, Member
 from ddiloco.report import _following, _same_batches, _undone_merges
 from ddiloco.report.formats import duration
@@ -63,9 +65,12 @@ def find_faulty(commit: Commit | None, interval: int) -> list[Problem]:
   """Returns the learners whose updates or losses stand out."""
   if commit is None or not commit.health:
     return []
+  warmup = numbering.get_warmup(commit)
   return [
-    Problem(found.kind, found.text, found.learner, found.current)
-    for found in findings.find(commit.health, commit.round, interval)
+    Problem(
+      x.kind, wording.convert_rounds(x.text, warmup), x.learner, x.current
+    )
+    for x in findings.find(commit.health, commit.round, interval)
   ]
 
 
@@ -104,11 +109,14 @@ def find_blocked(members: Iterable[Member]) -> list[Problem]:
   return found
 
 
-def find_behind(members: Iterable[Member], newest: int) -> list[Problem]:
+def find_behind(
+  members: Iterable[Member], newest: Commit | None
+) -> list[Problem]:
   """Returns the problems of learners that have stopped following the run."""
+  t, warmup = newest.round if newest else 0, numbering.get_warmup(newest)
   return [
-    Problem("behind", _following.describe(member, newest), member.learner)
-    for member in members
+    Problem("behind", _following.describe(x, t, warmup), x.learner)
+    for x in members
   ]
 
 

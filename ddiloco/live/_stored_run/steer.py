@@ -44,10 +44,13 @@ from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._stored_run import consent
 from ddiloco.protocol._guard import conduct, findings
+from ddiloco.protocol._interval import numbering
+from ddiloco.protocol._pacing import wording
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Change, Health
 from ddiloco.protocol.rules import rules_without_run
 from ddiloco.protocol.schedule import make_schedule
+from ddiloco.report import _numbering
 
 _LOOK_S = 0.2
 
@@ -101,8 +104,8 @@ class Helm:
 
   @property
   def round(self) -> int:
-    """The newest commit that was seen."""
-    return int(self._newest.commit.round)
+    """The round of the newest commit that was seen."""
+    return numbering.get_round(self._newest.commit)
 
   def _standing(self) -> steering.Standing:
     commit, _, genesis = self._newest
@@ -120,9 +123,15 @@ class Helm:
     standing, commit = self._standing(), self._newest.commit
     lines = [f"The run is at commit {self.round:,}, {commit.tokens:,} tokens."]
     lines += [f"  {key} = {x!r}" for key, x in standing.values.items()]
-    lines += map(course.sentence, standing.changes)
-    found = findings.find(self._health(), self.round, self._schedule.interval)
-    return "\n".join([*lines, *(x.text for x in found if x.kind == "excluded")])
+    lines += (course.sentence(self._convert(x)) for x in standing.changes)
+    found = findings.find(self._health(), commit.round, self._schedule.interval)
+    excluded = (x.text for x in found if x.kind == "excluded")
+    warmup = numbering.get_warmup(commit)
+    lines += (wording.convert_rounds(text, warmup) for text in excluded)
+    return "\n".join(lines)
+
+  def _convert(self, change: Change) -> Change:
+    return _numbering.convert_change(course.of(self._newest.commit), change)
 
   def _health(self) -> Health:
     """The newest commit's health, with the exclusions that wait."""
@@ -256,6 +265,8 @@ class Helm:
   def follow(self, change: Change, wait_s: float) -> Change:
     """The change once a commit has named its round, or as it was if none did.
 
+    Its `round` is the one that users count.
+
     Raises:
       ConfigError: the syncer has refused it.
     """
@@ -268,7 +279,7 @@ class Helm:
       self._newest = run_calls(job, self._exchange)
     for named in course.of(self._newest.commit).changes:
       if named.request == change.request:
-        return named
+        return self._convert(named)
     raise ConfigError(
       f"the syncer has refused request {change.request}; its log says why."
     )

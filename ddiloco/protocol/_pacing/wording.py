@@ -1,6 +1,9 @@
 """Describes the real H and a learner's merged share to users."""
 
+import re
+
 from ddiloco.config import OWN_LOOP, Config
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._interval import pace as pace_lib
 from ddiloco.protocol._interval.pace import Pace
 from ddiloco.protocol.messages import Commit, Member, Throttle
@@ -12,6 +15,7 @@ _NOTABLE_FACTOR = (
 )
 _WARNED_FACTOR = 1.25  # by which limits and schedules in rounds are stretched
 _FEW_MERGES = 10
+_ROUND = re.compile(r"(?<=\bround )[0-9]{1,3}(?:,[0-9]{3}){0,5}(?![0-9])")
 _CAUSES = {
   "store": "the store's requests are slow for these steps",
   "link": "the learners' links are slow for these steps",
@@ -19,12 +23,38 @@ _CAUSES = {
 }
 
 
+def convert_rounds(text: str, warmup: numbering.Warmup) -> str:
+  """Converts the global steps that a guard's finding names to rounds.
+
+  Event logs store these texts, and cannot convert them: they lack the warm-up.
+  """
+
+  def convert(match: re.Match[str]) -> str:
+    t = int(match[0].replace(",", ""))
+    return f"{numbering.count_rounds(warmup, t):,}"
+
+  return _ROUND.sub(convert, text) if warmup else text
+
+
 def compute_interval(pace: Pace, t: int, step_ns: int, first: int) -> int:
-  """Returns the real H after round t, in a run that began with H = `first`."""
+  """Returns the real H after round t, in a run that began with H = `first`.
+
+  It leaves the warm-up out, so it is never below the configured H.
+  """
   configured = pace.find_interval(t, first)
-  if not step_ns:
-    return configured
-  return max(configured, round(first * pace.least_ns / step_ns))
+  return max(configured, _compute_least(pace, step_ns, first))
+
+
+def _compute_least(pace: Pace, step_ns: int, first: int) -> int:
+  """Returns the lowest H that the throttle allows."""
+  return round(first * pace.least_ns / step_ns) if step_ns else 0
+
+
+def find_lowered(pace: Pace, t: int, step_ns: int, first: int) -> int | None:
+  """Returns the real H if the warm-up keeps it below the configured one."""
+  lowered = pace.find_warmup_interval(t) or first
+  real = max(lowered, _compute_least(pace, step_ns, first))
+  return real if real < first else None
 
 
 def is_stretched(real: float, configured: int) -> bool:
@@ -41,6 +71,8 @@ def describe_cause(throttle: Throttle) -> str:
 
 def describe_pace(pace: Pace, t: int, step_ns: int, first: int) -> str:
   """Returns the real H, and why it differs from the configured one."""
+  if lowered := find_lowered(pace, t, step_ns, first):
+    return f"H = {lowered} (warming up to {first})"
   real = compute_interval(pace, t, step_ns, first)
   configured = pace.find_interval(t, first)
   if pace.throttle is None or not is_stretched(real, configured):
@@ -90,7 +122,10 @@ def predict_merges(config: Config, commit: Commit) -> int | None:
   left = max(config.stop.tokens - commit.tokens, 0)
   left_ns = left * SECOND_NS // commit.token_rate
   last = commit.round + left_ns // max(commit.throttle.step_ns, 1)
-  return min(last, config.stop.rounds or last) // config.sync.interval_steps + 1
+  limit = numbering.find_global_step(
+    numbering.get_warmup(commit), config.stop.rounds
+  )
+  return min(last, limit or last) // config.sync.interval_steps + 1
 
 
 def _list_keys_in_rounds(config: Config) -> list[str]:

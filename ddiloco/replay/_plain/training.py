@@ -14,12 +14,14 @@ from ddiloco.engine._data.feed import Feed
 from ddiloco.engine._syncer import outer_settings
 from ddiloco.engine.ports import Exchange
 from ddiloco.protocol import learner_types, syncer_types
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol.faults import Fault
 from ddiloco.protocol.learner_options import Give
 from ddiloco.replay import history as history_lib
 from ddiloco.replay import script
 from ddiloco.replay._plain import settings
 from ddiloco.replay._plain.inner_step import ProgramStep, Tensors
+from ddiloco.report import _numbering
 from ddiloco.report.workdir import EVALUATIONS, append_line, plain
 
 Log = history_lib.Life
@@ -127,8 +129,9 @@ class Training:
       )
     waiting = list(map(self._run_learner, learners))
     every, evaluated = self._config.eval.every_rounds, 0
-    yield from self._evaluate(0, history.lives[0].header.started_unix_ns)
+    yield from self._evaluate(0, 0, history.lives[0].header.started_unix_ns)
     merges = dict(_list_merges(history))
+    warmup = numbering.get_warmup(history.newest)
     for commit in script.redecide(history):
       merge, unix_ns = merges[commit.epoch, commit.round]
       keys = _list_updates(merge)
@@ -137,10 +140,11 @@ class Training:
         waiting = [run for run in waiting if next(run, False)]
         assert self._progress > before, f"round {merge.round} lacks an update"
       self._commit(merge, keys)
-      is_due = every and self._round >= evaluated + every
+      round_ = numbering.count_rounds(warmup, self._round)
+      is_due = every and round_ >= evaluated + every
       if is_due or self._round == history.newest.round:
-        evaluated = self._round
-        yield from self._evaluate(commit.tokens, unix_ns)
+        evaluated = round_
+        yield from self._evaluate(round_, commit.tokens, unix_ns)
 
   def _make_settings(self, stretch_level: int) -> object:
     config = self._config
@@ -162,9 +166,12 @@ class Training:
         self._versions[t, p] = copy.deepcopy(version)
     self._updates = {k: x for k, x in self._updates.items() if k[0] > t}
 
-  def _evaluate(self, tokens: int, unix_ns: int) -> Iterator[dict[str, Any]]:
+  def _evaluate(
+    self, round_: int, tokens: int, unix_ns: int
+  ) -> Iterator[dict[str, Any]]:
     if metrics := self._evaluator.evaluate(self.syncer.params):
-      where = {"of": "syncer", "round": self._round, "tokens": tokens}
+      commit = _numbering.locate(self._round, round_)
+      where = {"of": "syncer", **commit, "tokens": tokens}
       yield {"unix_ns": unix_ns, **where, **plain(metrics)}
 
   def _take_version(self, t: int, p: int) -> Tensors:

@@ -7,5 +7,5 @@ or eight rounds is left out. The last ones judge the held-out loss. With fewer
 than two evaluations they judge each learner's training loss instead, in medians
 of at least eight steps.
 
-Within its layer, it may import `charts` and `run`.
+Within its layer, it may import `_numbering`, `charts` and `run`.
 """

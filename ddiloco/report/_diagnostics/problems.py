@@ -7,7 +7,9 @@ import numpy as np
 
 from ddiloco.protocol import ledger
 from ddiloco.protocol._log_records.episodes import Episode, select
+from ddiloco.protocol._pacing import wording
 from ddiloco.protocol.learner import DISMISSED
+from ddiloco.report import _numbering
 from ddiloco.report._diagnostics import losses
 from ddiloco.report.run import Run
 from ddiloco.types import Refusal
@@ -24,14 +26,18 @@ def describe_learners(run: Run) -> Iterator[str]:
   """Names the learners that are or were faulty, with the cause."""
   newest, interval = run.verdicts.committed, run.config.sync.interval_steps
   episodes = select(run.syncer.episodes, newest, interval)
+  warmup = run.course.warmup or ()
   for episode in episodes:
     if any(_supersedes(other, episode) for other in episodes):
       continue
+    text = wording.convert_rounds(episode.text, warmup)
     if episode.last >= newest:
-      yield episode.text
+      yield text
     else:
-      rounds = f"between rounds {episode.first:,} and {episode.last:,}"
-      yield f"{rounds}, but no longer: {episode.text}"
+      first, last = _numbering.count_all(
+        run.course, [episode.first, episode.last]
+      )
+      yield f"between rounds {first:,} and {last:,}, but no longer: {text}"
   # In format 11, a learner could stop itself before any refusal.
   named = {x.learner for x in episodes if x.kind in _ESCALATION}
   for learner, logs in run.learners.items():
@@ -111,7 +117,8 @@ def describe_losses(run: Run) -> Iterator[str]:
   for learner, logs in run.learners.items():
     if not logs:
       continue
-    rounds = np.concatenate([log.seen for log in logs])
+    seen = np.concatenate([log.seen for log in logs])
+    rounds = _numbering.count_all(run.course, seen)
     values = np.concatenate([log.losses for log in logs])
     found = losses.check_training(learner, rounds, values)
     if run.window:  # The run's totals tell where the loss starts and ends.

@@ -9,9 +9,11 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
+from msgspec.structs import replace
 
 from ddiloco.protocol._log_records import named_figures
 from ddiloco.protocol._log_records.figures import RoundFigures, Update
+from ddiloco.report import _numbering
 from ddiloco.report.run import Run
 
 Table = dict[str, np.ndarray]
@@ -59,7 +61,7 @@ class Tables:
   `rounds` has these columns:
 
   - `round`, `participants`: a committed round, and the number of updates that
-    it merged.
+    it merged. While H warms up, several rows can have the same round.
   - `fragment`, `fragments`: the first fragment that it merged, and their
     number; its figures treat them as one vector.
   - `merged_norm`: the norm of the merge, before the spectral step.
@@ -118,11 +120,13 @@ def make_tables(run: Run) -> Tables:
   rounds: list[_Row] = []
   updates: list[_Row] = []
   names = named_figures.list_names(x.named for x in run.syncer.list_figures())
-  for t, round_ in run.syncer.rounds.items():
+  numbers = _numbering.count_all(run.course, list(run.syncer.rounds)).tolist()
+  for t, round_ in zip(numbers, run.syncer.rounds.values(), strict=True):
     # Where the event log is lost, a commit still says whom it has merged.
     figures = round_.figures or RoundFigures(
       t, tuple(Update(*key[1:]) for key in sorted(round_.counted))
     )
+    figures = replace(figures, round=t)
     named = dict.fromkeys(names) | dict(figures.named)
     rounds.append({**_describe_round(figures, round_.fragments), **named})
     updates += _describe_updates(figures)

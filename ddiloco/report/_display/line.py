@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from ddiloco.config import Config, StopConfig
 from ddiloco.protocol._data_order.coverage import Coverage
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._interval import pace as pace_lib
 from ddiloco.protocol._pacing import wording
 from ddiloco.protocol._steering import course
@@ -80,7 +81,7 @@ class Formatter:
 
 
 def _locate(commit: Commit | None) -> Position:
-  counts = (commit.round, commit.tokens) if commit else (0, 0)
+  counts = (numbering.get_round(commit), commit.tokens) if commit else (0, 0)
   return Position(*(min(max(n, 0), _COUNT_MAX) for n in counts))
 
 
@@ -117,12 +118,16 @@ def _describe_shares(members: Iterable[Member]) -> str:
 
 
 def _describe_interval(commit: Commit, first: int) -> str:
-  """Gives the real H, if it is above the configured one."""
+  """Gives the real H, if it differs from the configured one."""
   pace = pace_lib.read_commit(commit)
-  real = wording.compute_interval(pace, commit.round, commit.step_ns, first)
-  if not wording.is_stretched(real, pace.find_interval(commit.round, first)):
-    return ""
-  return wording.describe_commit(commit, first)
+  now = pace, commit.round, commit.step_ns, first
+  real, configured = (
+    wording.compute_interval(*now),
+    pace.find_interval(commit.round, first),
+  )
+  if wording.is_stretched(real, configured) or wording.find_lowered(*now):
+    return wording.describe_pace(*now)
+  return ""
 
 
 def _describe_repeats(coverage: Coverage | None) -> str:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from ddiloco.protocol._guard import conduct
 from ddiloco.protocol._guard.losses import is_known
 from ddiloco.protocol._guard.scales import LOSS_UNIT
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol.messages import Commit, Conduct
 from ddiloco.report import _units
 from ddiloco.report.workdir import EVALUATIONS, read_lines
@@ -65,8 +66,9 @@ class HeldOutFile:
 
 
 def list_active(commit: Commit, interval: int) -> list[Conduct]:
-  """Returns the learners with an update in the last `interval` global steps."""
-  since = max(commit.round - interval, 1)
+  """Returns the learners with an update in the last `interval` rounds."""
+  oldest = max(numbering.get_round(commit) - interval, 1)
+  since = numbering.find_global_step(numbering.get_warmup(commit), oldest)
   records = conduct.read(commit).learners
   return [x for x in records if x.round >= since and not x.excluded]
 

@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterator
 from typing import Any
 
-from ddiloco.report import _status, charts
+from ddiloco.report import _numbering, _status, charts
 from ddiloco.report._diagnostics import losses, problems
 from ddiloco.report._log_files.genesis import get_first_round, has_arrays
 from ddiloco.report._windows.scope import Scope
@@ -33,8 +33,9 @@ def summary(scope: Scope, of_window: dict[str, Any]) -> dict[str, Any]:
   """
   run, newest = scope.run, of_window["rounds"]
   assert run.window is not None
-  first = max(run.window.first, get_first_round(run.first) + 1)
-  last = newest if run.window.last is None else run.window.last
+  steps = max(run.window.first, get_first_round(run.first) + 1), run.window.last
+  first = _numbering.count_rounds(run.course, steps[0])
+  last = _numbering.count_rounds(run.course, steps[1]) if steps[1] else newest
   window = {"first_round": first, "last_round": last}
   window |= {key: of_window[key] for key in _FIGURES}
   whole = scope.whole.figures() if scope.whole else dict.fromkeys(_FIGURES)
@@ -66,10 +67,14 @@ def _judge_earlier_losses(scope: Scope) -> Iterator[str]:
     return
   curves = {}
   for learner, samples in scope.whole.samples().items():
-    rounds, values = [x.round for x in samples], [x.loss for x in samples]
+    rounds = _numbering.count_all(run.course, [x.round for x in samples])
+    values = [x.loss for x in samples]
     found = losses.check_training(learner, rounds, values, averaged=True)
     curves[learner] = [
-      x for x in found if x.kind != "jump" or x.at not in window
+      x
+      for x in found
+      if x.kind != "jump"
+      or _numbering.find_steps(run.course, x.at, x.at)[-1] not in window
     ]
   for found in losses.combine(curves).values():
     yield from problems.abridge(found)

@@ -6,7 +6,10 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from ddiloco.config import ConfigError
+from ddiloco.protocol import keys, messages, wire
+from ddiloco.protocol.messages import Commit, Course
 from ddiloco.protocol.schedule import Schedule, make_schedule
+from ddiloco.report import _numbering
 from ddiloco.report._log_files import stored_logs
 from ddiloco.report._log_files.bounds import Window
 from ddiloco.report._log_files.genesis import get_first_round
@@ -47,6 +50,7 @@ class _Survey:
     first, config = read_start(exchange, workdir)
     self.schedule: Schedule = make_schedule(config.sync)
     self.since = get_first_round(first)
+    self._may_warm_up = config.sync.warmup_steps > 0
     self.warnings: list[str] = []
     self.readers: Sequence[TapeReader] = open_all(exchange, self.warnings)
     self.segments = sum(len(reader.life.segments) for reader in self.readers)
@@ -61,6 +65,18 @@ class _Survey:
     return find_newest_round(
       self.exchange, self.schedule, max([self.since, *told])
     )
+
+  def locate(self, rounds: Window) -> Window:
+    """The global steps of a window; `ConfigError` if the run has none."""
+    t, course = self.newest_round(), Course()
+    if self._may_warm_up:
+      course = _read_course(self.exchange, t)
+    since, newest = (
+      _numbering.count_rounds(course, x) for x in (self.since, t)
+    )
+    fitted = _fit(rounds, since, newest)
+    steps = _numbering.find_steps(course, fitted.first, fitted.last or 0)
+    return Window(steps.start, fitted.last and steps.stop - 1)
 
   def everything(self) -> Scope:
     read = make_full_reader(self.exchange, self.readers, self.warnings)
@@ -118,8 +134,7 @@ def load(
   """A run within a window; by default all of it, or what fits the limits."""
   survey = _Survey(exchange, workdir)
   if window is not None:
-    newest = survey.newest_round()
-    window = _fit(window, survey.since, newest)
+    window = survey.locate(window)
   small = window is None and survey.segments <= REPORT_SEGMENTS
   if small or window == Window():
     return survey.everything()
@@ -133,6 +148,16 @@ def load(
     run.warnings += [x for x in whole.run.warnings if x not in run.warnings]
     run.syncer.add_episodes(whole.run.syncer.episodes)
   return Scope(run, accounting, whole)
+
+
+def _read_course(exchange: Exchange, t: int) -> Course:
+  """The course of commit t; an empty one if that cannot be read."""
+  item = exchange.get(keys.commit(t))
+  try:
+    commit = item and messages.decode(Commit, item.value)
+  except wire.WireError:
+    return Course()
+  return commit and commit.course or Course()
 
 
 def _fit(window: Window, since: int, newest: int) -> Window:
@@ -157,4 +182,5 @@ def goodput(
     return survey.totals().accounting.goodput, "so far"
   run, accounting = survey.recent(STATUS_SEGMENTS // 4, _LEAD_ROUNDS)
   assert run.window is not None
-  return accounting.goodput, f"since round {run.window.first:,}"
+  first = _numbering.count_rounds(run.course, run.window.first)
+  return accounting.goodput, f"since round {first:,}"
