@@ -10,7 +10,6 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from msgspec.structs import replace
 from plotly import offline
 
 from ddiloco import config as config_lib
@@ -249,7 +248,7 @@ def _list_figures(run: Run) -> list[RoundFigures]:
   if not run.course.warmup:
     return figures
   rounds = _numbering.count_all(run.course, [x.round for x in figures]).tolist()
-  return [replace(x, round=t) for x, t in zip(figures, rounds, strict=True)]
+  return [x._replace(round=t) for x, t in zip(figures, rounds, strict=True)]
 
 
 def _held_out_only(run: Run) -> Section:

@@ -9,7 +9,6 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
-from msgspec.structs import replace
 
 from ddiloco.protocol._log_records import named_figures
 from ddiloco.protocol._log_records.figures import RoundFigures, Update
@@ -126,7 +125,7 @@ def make_tables(run: Run) -> Tables:
     figures = round_.figures or RoundFigures(
       t, tuple(Update(*key[1:]) for key in sorted(round_.counted))
     )
-    figures = replace(figures, round=t)
+    figures = figures._replace(round=t)
     named = dict.fromkeys(names) | dict(figures.named)
     rounds.append({**_describe_round(figures, round_.fragments), **named})
     updates += _describe_updates(figures)
