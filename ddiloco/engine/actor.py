@@ -35,6 +35,9 @@ SELDOM_NS = SECOND_NS // 2  # between looks at what is not urgent
 # segment, which must stay below `wire.MAX_RECORD_BYTES`.
 _UNWRITTEN_MAX = 100_000
 _UNPACKED_MAX = 16 * packs.SEGMENTS  # held for a compaction that does not go on
+# Periodic flushes that are left out while rounds on a distant store flush the
+# tape. Each could hold up an update or a commit for a whole request.
+_SPARED_FLUSHES = 7
 _WAITING_FOR_RUN = (
   "waiting for a syncer to create the run in %s. If none is starting, start "
   "one (ddiloco syncer), or check --exchange"
@@ -89,6 +92,7 @@ class TapeWriter:
     self._written = 0  # of them, those in the exchange
     self._segment = 0
     self._idle_segment = 0  # the next one after the last periodic flush
+    self._spared = 0  # periodic flushes that are yet to be left out
     self._unwritten: Written | None = None
     self._compactor: Compactor | None = None
     self._incomplete: collections.deque[tuple[Any, Job]] = collections.deque()
@@ -124,12 +128,23 @@ class TapeWriter:
     """Whether so much is unwritten that the life should wait for the store."""
     return self.recorded - self._written >= _UNWRITTEN_MAX
 
-  def flush(self, needed: int | None = None, *, vital: bool = False) -> Job:
+  def flush(
+    self,
+    needed: int | None = None,
+    *,
+    vital: bool = False,
+    _is_far: bool = False,
+    _before_write: Callable[[Written], Job] | None = None,
+  ) -> Job:
     """Writes everything recorded before this was started.
 
     Does nothing if the first `needed` records are written already: where the
-    store is far, flushes would queue up behind each other.
+    store is far, flushes would queue up behind each other. `_is_far` says that
+    it is, and that the next round will flush again. The job `_before_write`
+    gets the new segment, once all earlier ones are in the exchange.
     """
+    if _is_far:
+      self._spared = _SPARED_FLUSHES
     if needed is not None and needed <= self._written:
       return
     if self._unwritten is not None:
@@ -145,6 +160,8 @@ class TapeWriter:
     segment = tape.Segment(*where, self._header, tuple(records))
     self._unwritten = Written(tape.encode_segment(segment), segment.records)
     self._header = None
+    if _before_write is not None:
+      yield from _before_write(self._unwritten)
     yield from self._write(vital)
 
   def _flush_if_idle(self) -> Job:
@@ -152,7 +169,9 @@ class TapeWriter:
 
     Updates and commits flush the tape, and would have to wait for this write.
     """
-    if self._segment == self._idle_segment or self._is_full:
+    is_idle = self._segment == self._idle_segment and not self._spared
+    self._spared = max(self._spared - 1, 0)
+    if is_idle or self._is_full:
       yield from self.flush()
     self._idle_segment = self._segment
 

@@ -25,6 +25,7 @@ from ddiloco.engine._learner.training import TrainingMeter
 from ddiloco.engine._learner.update_sender import UpdateSender
 from ddiloco.engine._learner.version_loader import VersionLoader
 from ddiloco.engine._objects import parts as parts_lib
+from ddiloco.engine._objects.prefetching import Prefetcher
 from ddiloco.engine._run.steering import SettingsTracker
 from ddiloco.engine.actor import TapeWriter, Work
 from ddiloco.engine.ports import Job
@@ -77,6 +78,7 @@ class LearnerPlane:
     prefetch: bool = False,
     steps_may_block: bool = False,
     durable_updates: bool = False,
+    _prefetcher: Prefetcher | None = None,
   ):
     """Takes a `LearnerArrays` or a `NullLearnerArrays` of a life that starts.
 
@@ -88,10 +90,12 @@ class LearnerPlane:
     A `dealer` claims the learner's samples from the shared data order.
     `before_step` may use the devices between two steps. With `may_end_early`,
     which needs a real clock, the steps that it allows are reported early.
-    With `prefetch`, a poll for a commit may read the round's versions too.
+    With a `_prefetcher`, requests to a distant store overlap. Only the polls of
+    a life can do that, so `prefetch` is ignored.
     If `steps_may_block`, the live driver calls them outside of a transition.
     `durable_updates` is for a run that recomputes its outer state from them.
     """
+    del prefetch
     digest, commit = newest
     repeats_steps = compat_computes.repeats_steps(arrays)
     self.dismissal = DismissalWatch(
@@ -111,10 +115,14 @@ class LearnerPlane:
     self._steps = StepRunner(
       context, dealer, now_ns, may_end_early, steps_may_block
     )
-    self._updates = UpdateSender(context, durable_updates)
+    self._updates = UpdateSender(
+      context,
+      durable_updates,
+      lambda: _prefetcher is not None and _prefetcher.is_far(self.newest),
+    )
     self._versions = VersionLoader(context, commit)
     self._commits = CommitFollower(
-      context, self._versions, commit, digest, pilot, prefetch=prefetch
+      context, self._versions, commit, digest, pilot, _prefetcher
     )
     self._checkpoints = CheckpointWriter(
       context, save_checkpoint, now_ns, checkpoint_share
@@ -176,9 +184,9 @@ class LearnerPlane:
     """Writes an answer whose arrays are dispatched, if it is finite."""
     return self._updates.upload(command, encoded)
 
-  def poll(self, t: int) -> Job[CommitSeen | None]:
+  def poll(self, t: int, _due_ns: int = 0) -> Job[CommitSeen | None]:
     """Looks for the commit of round t: `CommitSeen`, or None."""
-    return self._commits.poll(t)
+    return self._commits.poll(t, _due_ns)
 
   def catch_up(self, t: int) -> Job[CaughtUp | None]:
     """Looks past a missing commit t: `CaughtUp` if newer ones exist."""

@@ -7,12 +7,14 @@ store themselves. A job that has to go on in another lane returns the `Work` to
 do there instead.
 
 What commands start yields `Call`, `Together`, `Ready` and `Pause`. The life of
-a role is a job too (`actor`), and also yields `Await`, `Tell` and `Beside`.
+a role is a job too (`actor`), and also yields `Await`, `Tell`, `Beside` and
+`Overlap`. A command's job may `Tell` only `Work`.
 """
 
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, Protocol, TypeVar
 
+from ddiloco.engine._overlap import Overlap
 from ddiloco.protocol.wire import Frozen
 
 State = Any  # The program's whole training state, any pytree.
@@ -180,7 +182,9 @@ class StepResult(Frozen):
 # functions of `_interfaces.store` give each operation's reply its own type.
 _Result = TypeVar("_Result")
 Job = Generator[
-  Call | Together | Ready | Pause | Await | Tell | Beside, Any, _Result
+  Call | Together | Ready | Pause | Await | Tell | Beside | Overlap,
+  Any,
+  _Result,
 ]
 
 

@@ -7,6 +7,7 @@ from typing import Any
 from ddiloco.config import SnapshotConfig
 from ddiloco.engine import records
 from ddiloco.engine._interfaces.arrays import SyncerArrays
+from ddiloco.engine._objects.prefetching import Prefetcher
 from ddiloco.engine._syncer import renewal, repair, restore_points
 from ddiloco.engine._syncer.commit_history import CommitHistory
 from ddiloco.engine._syncer.commit_writer import CommitWriter
@@ -47,6 +48,7 @@ class SyncerPlane:
     genesis: Genesis | None = None,
     ask_rule: Callable[[int], Job] | None = None,
     prefetch: bool = False,
+    _prefetcher: Prefetcher | None = None,
   ):
     """Takes a `SyncerArrays`, or a `NullSyncerArrays`; `say` gets news.
 
@@ -54,8 +56,8 @@ class SyncerPlane:
     stores its state in the background (see `background`). With the run's
     `genesis`, merges follow the run's settings instead of the arrays' config.
     `ask_rule` makes the job that asks `sync.close_rule` about a round.
-    `prefetch` is for a small model: a listing of updates may read the expected
-    ones too, and versions are written together with the event log.
+    `prefetch` is for a small model, whose versions are written together with
+    the event log. Its `_prefetcher` times the listings of updates.
     """
     self.arrays = arrays
     self._rules, self._epoch = rules, epoch
@@ -66,7 +68,7 @@ class SyncerPlane:
     )
     self._members = MemberWatch(rules.run_id, say)
     self._inbox = UpdateInbox(
-      rules, epoch, model, history, self._members, prefetch=prefetch
+      rules, epoch, model, history, self._members, _prefetcher
     )
     is_first = rules.shard_of(epoch) == 0
     self._renewer = renewal.Renewer(rules) if is_first else None

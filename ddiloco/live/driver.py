@@ -35,6 +35,7 @@ import jax
 
 from ddiloco.config import LiveConfig, seconds_to_ns
 from ddiloco.engine._objects import commit_copies
+from ddiloco.engine._overlap import Overlap, Read
 from ddiloco.engine._progress.idling import IdleMeter
 from ddiloco.engine._progress.watchdog import Stretch, Task, Watchdog
 from ddiloco.engine._streaming import jax_settings
@@ -106,11 +107,33 @@ def _answer(request: Any, perform: _Perform, interrupt: threading.Event) -> Any:
       if isinstance(request.arrays, dict) and not request.arrays:
         return None  # a step without metrics; JAX takes long to find none
       return jax.block_until_ready(request.arrays)
+    case Overlap():
+      _overlap(request, perform)
+      return _answer(Pause(0), perform, interrupt)
     case Pause():
       if interrupt.wait(request.wait_ns / SECOND_NS):
         raise KeyboardInterrupt
       return time.monotonic_ns()
   raise TypeError(f"this request is not supported here: {request}")
+
+
+def _overlap(request: Overlap, perform: _Perform) -> None:
+  """Starts the new reads, and waits until one has ended or the time is over."""
+
+  def run(read: Read) -> None:
+    try:
+      result = perform(Call("get", (read.key,)))
+    except Exception as error:  # noqa: BLE001 - raised by the job
+      result = error
+    read.end(result, time.monotonic_ns())
+
+  ended = threading.Event()
+  for read in request.reads:
+    read.wake = ended.set
+  for read in request.new:
+    _TOGETHER.submit(run, read)
+  if all(read.ended_ns is None for read in request.reads):
+    ended.wait(request.wait_ns / SECOND_NS)
 
 
 @dataclasses.dataclass(eq=False)
@@ -396,8 +419,14 @@ class Driver:
       saves = work.lane is Lane.CHECKPOINT
       task = Task.CHECKPOINT if saves else Task.BACKGROUND
       job = self._watchdog.watch_job(task, job)
+
+    def answer(request: Any) -> Any:
+      if type(request) is Tell:
+        return self._submit(request.event)
+      return _answer(request, self._perform, self.stopped)
+
     try:
-      event = run_job(job, self._perform, self.stopped)
+      event = _drive(job, answer)
       if work.lane is Lane.CHECKPOINT:
         memory.release()
       if work.lane is Lane.COMPUTE and self._slowdown > 1:

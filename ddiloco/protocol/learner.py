@@ -41,7 +41,6 @@ from ddiloco.protocol.rules import (
   StopRequested,
   Turn,
   average,
-  average_wait,
   without_outage,
 )
 from ddiloco.protocol.shares import samples
@@ -441,13 +440,16 @@ def _urgent(state: LearnerState, turn: Turn) -> list[int]:
   doubt_ns = state.step_ns or passed_ns
   # The time of a round trip varies by many steps.
   doubt_ns = max(doubt_ns, state.pace.least_ns, state.trip_ns // 2)
+  # A run's first rounds are announced too late for every distant learner.
+  is_starting = state.seen < schedule.interval and state.upcoming is not None
+  tries_all = is_starting and state.trip_ns > 2 * state.step_ns
   for t in ahead:
     commit_ns = _expected_ns(state, t, passed_ns)
     if commit_ns > next_ns or (state.closing and t > state.closing.after):
       break
     # It comes too late for some rounds; one that is overdue waits for it.
     is_overdue = now_ns - commit_ns >= state.trip_ns
-    hopeless = commit_ns < arrival_ns - doubt_ns
+    hopeless = commit_ns < arrival_ns - doubt_ns and not tries_all
     if state.answered(t) or (hopeless and not is_overdue):
       continue
     if state.can_answer(t, turn.rules):
@@ -576,7 +578,7 @@ def _trip_ns(state: LearnerState, event: CommitSeen, turn: Turn) -> int:
     took_ns = turn.now_ns - answer.sent_ns - event.waited_ns
     trips = state.trip_ns, took_ns, state.step_ns
     if event.counted_attempt:
-      return max(average_wait(*trips), 1)
+      return max(timing.follow(*trips, turn.rules), 1)
     # It was late, so it takes longer than this.
     least_ns = timing.limit_trip(state, without_outage(*trips), turn.rules)
     return max(state.trip_ns, least_ns + state.step_ns)

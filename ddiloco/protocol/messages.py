@@ -454,6 +454,8 @@ def encode_answer(header: AnswerHeader, part: bytes) -> bytes:
 def decode_answer(data: bytes) -> tuple[AnswerHeader, bytes]:
   """An answer's record and first part; `WireError` says what is wrong."""
   record, part = wire.split(data)
+  if record.partition(b"\n")[0].split(b" ")[2:3] == [b"tape"]:
+    record, part = wire.split(part)  # see `engine._objects.updates`
   return decode(AnswerHeader, record), part
 
 

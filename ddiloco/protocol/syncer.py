@@ -516,9 +516,11 @@ def _set_pace(state: SyncerState, turn: Turn) -> SyncerState:
   is_slow = need.sync_ns > max(rules.schedule.overlap, 1) * usual_ns
   grace_ns = need.sync_ns * rules.grace_margin_permille // (3 * PERMILLE)
   before_ns = state.pace_ns(now_ns, rules)
+  # A syncer that has yet to time a commit would underrate the need.
+  kept = None if state.commit_ns else state.throttle
   return replace(
     state,
-    throttle=throttle.announce(need, own, usual_ns, before_ns, rules),
+    throttle=kept or throttle.announce(need, own, usual_ns, before_ns, rules),
     least_grace_ns=grace_ns if is_slow else 0,
     sync_ns=need.sync_ns,
   )
@@ -533,7 +535,9 @@ def _committed(state: SyncerState, event: Committed, turn: Turn) -> SyncerState:
   turn.out.append(_sweep(state, event.round, turn.rules))
   # Another shard's delay is none of this one's.
   begun_ns, now_ns = max(view.closed_ns, state.followed_ns), turn.now_ns
-  step_ns = state.step_ns(now_ns, turn.rules)
+  # After an outage no learner may be live, and the averages must still clip it.
+  known = (x.step_ns for x in state.learners if x.step_ns)
+  step_ns = state.step_ns(now_ns, turn.rules) or min(known, default=0)
   usual_ns = state.xi_sync_ns + state.pace_ns(now_ns, turn.rules)
   is_delayed = now_ns - begun_ns > _OUTAGE_FACTOR * usual_ns
   if state.xi_sync_ns and is_delayed:

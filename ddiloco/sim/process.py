@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from ddiloco.config import ConfigError, seconds_to_ns
+from ddiloco.engine._overlap import Overlap, Read
 from ddiloco.engine.actor import Actor, Lane, Life, Work
 from ddiloco.engine.ports import (
   Await,
@@ -269,6 +270,8 @@ class Process:
       self._await(task, request)
     elif kind is Together:
       self._call_together(task, request.calls)
+    elif kind is Overlap:
+      self._overlap(task, request)
     elif kind is Pause:
       self.heap.after(request.wait_ns, self.guard(self._go_on, task))
 
@@ -289,6 +292,24 @@ class Process:
     for i, call in enumerate(calls):
       reply = functools.partial(replied, i)
       self.exchange.submit(self.who, call, reply, self._is_alive)
+
+  def _overlap(self, task: _Task, request: Overlap) -> None:
+    """Starts reads; goes on with the job once one has ended, or in time."""
+
+    def replied(read: Read, result: Any) -> None:
+      read.end(result, self.clock.now_ns())
+
+    wake = task.wake = self.guard(self._wake, task, task.woken, None)
+    for read in request.reads:
+      read.wake = wake
+    for read in request.new:
+      call, reply = Call("get", (read.key,)), functools.partial(replied, read)
+      self.exchange.submit(self.who, call, reply, self._is_alive)
+    has_ended = any(read.ended_ns is not None for read in request.reads)
+    # A slow clock must have reached the time too.
+    wait_ns = self.clock.true_ns(self.clock.now_ns() + request.wait_ns)
+    wait_ns = max(wait_ns - self.heap.now_ns, 1)
+    self.heap.after(0 if has_ended else wait_ns, wake)
 
   def _go_on(self, task: _Task) -> None:
     """Resumes a job that has waited, unless the machine is done."""

@@ -54,37 +54,39 @@ def count_requests(begins, ends):
   return round(took_ns / _REQUEST_NS, 1)
 
 
+def count_trip(world, rounds=_STEADY):
+  sent = list_times(world, "learner", Encode, rounds)
+  for i, t in enumerate(rounds):  # An update may wait until its round is due.
+    sent[i] += world.audit.commits[t].counted[0].waited_ns
+  return count_requests(sent, list_times(world, "learner", Fetched, rounds))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
-  "groups, expected",
-  [
-    ({}, 6),
-    ({"codec": {"down": "none"}}, 6),
-    ({"sync": {"num_fragments": 48}}, 6),
-    ({"sim": {"step_s": 2.0}}, 8),  # Prefetching would gain 2% of a step.
-    ({"sim": {"step_s": 2.0}, "syncer": {"large": "on"}}, 9),
-  ],
+  "groups",
+  [{}, {"codec": {"down": "none"}}, {"sync": {"num_fragments": 48}}],
+  ids=str,
 )
-def test_the_requests_from_an_update_to_the_new_version(groups, expected):
-  world = play(**groups)
-  sent = list_times(world, "learner", Encode)
-  received = list_times(world, "learner", Fetched)
-  for i, t in enumerate(_STEADY):  # An update may wait until its round is due.
-    sent[i] += world.audit.commits[t].counted[0].waited_ns
+def test_the_requests_from_an_update_to_the_new_version(groups):
+  """Each of the two objects is found by a read within a request's time."""
+  assert 3 <= count_trip(play(**groups)) <= 4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("large, expected", [("auto", 8), ("on", 9)])
+def test_the_requests_without_prefetching(large, expected):
+  """Prefetching would gain 2% of a step."""
+  world = play(sim={"step_s": 2.0}, syncer={"large": large})
   # The polls for the update and for the commit each begin half a request before
   # the writer has its reply.
-  assert count_requests(sent, received) + 1 == expected
+  assert count_trip(world) + 1 == expected
 
 
 def test_a_grouped_round_takes_no_more_requests():
   world = play(sync={"keep_progress": None}, sim={"step_s": 0.01})
   rounds = [t for t in world.commits if t in _STEADY]
   assert rounds == [30, 36, 42, 48]
-  sent = list_times(world, "learner", Encode, rounds)
-  for i, t in enumerate(rounds):
-    sent[i] += world.audit.commits[t].counted[0].waited_ns
-  received = list_times(world, "learner", Fetched, rounds)
-  assert count_requests(sent, received) + 1 == 6
+  assert 3 <= count_trip(world, rounds) <= 3.5  # Reads overlap four times.
 
 
 def test_a_commit_takes_two_requests():
@@ -100,11 +102,10 @@ def test_a_prefetched_version_that_was_torn_is_read_again(monkeypatch):
 
   def tear_first_read(exchange, key):
     item = get(exchange, key)
-    if item and key.endswith(".step") and key not in torn:
-      t = keys.state_parts(key)[0]
-      if t in _STEADY and get(exchange, keys.commit(t)):
-        torn.add(key)
-        return item._replace(value=item.value[:-1])
+    is_new = item and key.endswith(".step") and key not in torn
+    if is_new and keys.state_parts(key)[0] in _STEADY:
+      torn.add(key)
+      return item._replace(value=item.value[:-1])
     return item
 
   monkeypatch.setattr(SimExchange, "get", tear_first_read)
@@ -115,7 +116,7 @@ def test_a_prefetched_version_that_was_torn_is_read_again(monkeypatch):
 
 
 def test_the_operations_of_a_round(monkeypatch):
-  """Counts all but the periodic ones; simulated polls never come too early."""
+  """Counts all but the periodic ones."""
   submit, counts = SimExchange.submit, collections.Counter()
 
   def count(exchange, actor, call, *args):
@@ -131,11 +132,12 @@ def test_the_operations_of_a_round(monkeypatch):
     "put tape": 2,
     "put answer": 1,
     "list answer": 1,
-    "get answer": 1,
+    "get answer": 10,  # about one for each request that fits into the round
+    "get tape": 1,
     "put state": 2 + 1 / 8,
     "put_if_absent commit": 1,
-    "get commit": 2.5,  # this one, an old one, and sometimes the next one
-    "get state": 1,
+    "get commit": 4.5,  # this one until it is found, and an old one
+    "get state": 1.5,
     "put copy": 1 + 1 / 16,
     # With each full version, the records of the run's start are renewed.
     **dict.fromkeys(["get copy", "list copy", "list corpus"], 1 / 16),

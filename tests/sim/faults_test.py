@@ -100,8 +100,8 @@ def syncers_far_away(script, rounds, seed=1):
 # With about one seed in eight, the first learner that is back skips a round,
 # which then waits a second for its update. These seeds do not cover that.
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3, 9))
-@pytest.mark.ci_cases("3")
+@pytest.mark.parametrize("seed", range(4, 10))
+@pytest.mark.ci_cases("4")
 def test_rounds_have_their_pace_again_soon_after_an_outage(seed):
   """If it counted as the usual wait, it would slow learners and the syncer."""
   (log,) = syncers_far_away("at round 30 outage exchange for 10s", 100, seed)

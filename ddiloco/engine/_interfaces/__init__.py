@@ -1,4 +1,4 @@
 """The typed interfaces between the engine, the store and the arrays.
 
-Within its layer, it may import `ports`.
+Within its layer, it may import `_overlap` and `ports`.
 """

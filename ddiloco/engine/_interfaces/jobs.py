@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import TypeVar
 
+from ddiloco.engine._overlap import Overlap
 from ddiloco.engine.ports import (
   Await,
   Beside,
@@ -17,7 +18,7 @@ from ddiloco.engine.ports import (
 
 _T = TypeVar("_T")
 
-Request = Call | Together | Ready | Pause | Await | Tell | Beside
+Request = Call | Together | Ready | Pause | Await | Tell | Beside | Overlap
 
 
 def intercept(

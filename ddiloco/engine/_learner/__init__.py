@@ -36,6 +36,7 @@ the parameters of the newest commit.
 It also owns the public modules `learner_arrays`, `learner_life`,
 `learner_plane`, `lowering` and `recovery`.
 
-Within its layer, it may import `_data`, `_interfaces`, `_objects`, `_progress`,
-`_run`, `_streaming`, `_user_code`, `ports`, `records` and `snapshots`.
+Within its layer, it may import `_data`, `_interfaces`, `_objects`, `_overlap`,
+`_progress`, `_run`, `_streaming`, `_user_code`, `ports`, `records` and
+`snapshots`.
 """

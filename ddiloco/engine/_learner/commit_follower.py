@@ -6,6 +6,8 @@ from ddiloco.engine import records
 from ddiloco.engine._interfaces import store
 from ddiloco.engine._learner.context import LearnerContext
 from ddiloco.engine._learner.version_loader import VersionLoader
+from ddiloco.engine._objects import prefetching
+from ddiloco.engine._objects.prefetching import Prefetcher
 from ddiloco.engine._run import search
 from ddiloco.engine._run.steering import SettingsTracker
 from ddiloco.engine.ports import DamagedRun, Item, Job
@@ -16,7 +18,7 @@ from ddiloco.protocol.learner_options import CaughtUp
 from ddiloco.protocol.learner_types import CommitSeen
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.retention import SWEPT
-from ddiloco.types import Apply, Refusal
+from ddiloco.types import Refusal
 
 _DISTANCES = 0, 1, 0, 8, 0, 64  # in intervals; 0 stands for the next round
 
@@ -31,13 +33,12 @@ class CommitFollower:
     commit: Commit,
     digest: str,
     settings: SettingsTracker | None,
-    *,
-    prefetch: bool,
+    prefetcher: Prefetcher | None,
   ) -> None:
-    """Starts at a commit. With `prefetch`, polls may read versions too."""
+    """Starts at a commit. With a `prefetcher`, polls may read versions too."""
     self._context, self._rules = context, context.rules
     self._loader, self._settings = loader, settings
-    self._prefetch = prefetch and context.rules.apply is not Apply.OWN
+    self._prefetcher = prefetcher
     self.newest, self._digest = commit, digest
     self._batch: dict[int, Item] = {}  # commits that were read ahead, by round
     self._batch_size = 1
@@ -45,10 +46,13 @@ class CommitFollower:
     self._misses = 0  # polls in a row that have found no commit
     context.dismissal.note_commit(commit)
 
-  def poll(self, t: int) -> Job[CommitSeen | None]:
-    """Looks for the commit of round t, which follows the newest one."""
+  def poll(self, t: int, due_ns: int = 0) -> Job[CommitSeen | None]:
+    """Looks for the commit of round t, which follows the newest one.
+
+    On a distant store, it waits for a commit that should be seen at `due_ns`.
+    """
     if t not in self._batch:
-      yield from self._read_batch(t)
+      yield from self._read_batch(t, due_ns)
     item = self._batch.pop(t, None)
     if item is None or item.value == SWEPT:
       return None
@@ -92,19 +96,37 @@ class CommitFollower:
     bearing = self._settings.bearing(commit) if self._settings else None
     return CaughtUp(t, commit.versions, commit.tokens, bearing)
 
-  def _read_batch(self, t: int) -> Job[None]:
+  def _read_batch(self, t: int, due_ns: int) -> Job[None]:
     """Reads commits from round t on. Batches grow while the learner lags."""
     schedule, upcoming = self._rules.schedule, self.newest.upcoming or ()
     job = records.read_ahead(t, self._batch_size, schedule, upcoming)
-    if self._prefetch:
-      job = self._loader.next_versions.poll(job, t, self.newest)
-    self._batch = yield from job
+    if (prefetcher := self._prefetcher) is None:
+      self._batch = yield from job
+    elif self._batch_size == 1 and prefetcher.is_useful(self.newest):
+      self._batch = yield from self._wait(prefetcher, job, t, due_ns)
+    else:
+      self._batch = yield from prefetcher.time(job)
     found = len(self._batch)
     size = 2 * found if found == self._batch_size else found
     if self._misses > 1:
       size = 1  # A learner that had to wait is not behind.
     self._misses = 0 if found else self._misses + 1
     self._batch_size = min(max(size, 1), records.READ_AHEAD_MAX)
+
+  def _wait(
+    self, prefetcher: Prefetcher, job: Job[dict[int, Item]], t: int, due_ns: int
+  ) -> Job[dict[int, Item]]:
+    """Runs the job that reads commit t, once the commit has been prefetched."""
+    wait = self._loader.next_versions.wait(prefetcher, t, self.newest, due_ns)
+    try:
+      item, has_missed = yield from wait
+    finally:
+      prefetcher.give_up(self.newest)  # A round is waited for only once.
+    if has_missed:
+      self._misses += 2
+    if item is None:
+      return {}
+    return (yield from prefetching.read_with(job, {keys.commit(t): item}))
 
   def _advance(
     self, commit: Commit, digest: str, changed: Iterable[int]

@@ -1,15 +1,20 @@
-"""Holds the versions that a learner has read along with their commits."""
+"""Waits for a commit on a distant store, and reads its versions meanwhile."""
 
-from typing import TypeVar
+from collections.abc import Mapping
 
+from ddiloco.engine._objects import prefetching
 from ddiloco.engine._objects.prefetching import Prefetcher
-from ddiloco.engine.ports import Item, Job
+from ddiloco.engine._overlap import Read
+from ddiloco.engine.ports import Item, Job, Pause
 from ddiloco.protocol import keys, wire
 from ddiloco.protocol._rounds import announced
 from ddiloco.protocol.messages import Commit, FragmentState
 from ddiloco.protocol.rules import Rules
+from ddiloco.types import SECOND_NS
 
-_T = TypeVar("_T")
+# Reads begin so many tenths of a request before the commit should be seen.
+_LEAD_TENTHS = 15
+_EARLY_GAP_NS = SECOND_NS  # between reads until then, in case it comes early
 
 
 class NextVersions:
@@ -17,26 +22,71 @@ class NextVersions:
 
   def __init__(self, rules: Rules) -> None:
     self._rules = rules
-    self._prefetcher = Prefetcher(rules.schedule)
     self._name = keys.step if rules.full_every else keys.params
-    self._round = 0
     self._found: dict[str, Item] = {}
 
-  def poll(self, job: Job[_T], t: int, newest: Commit) -> Job[_T]:
-    """Runs a poll for commit t, which follows the commit `newest`."""
-    if t != self._round:
-      self._round, self._found = t, {}
-    result, found = yield from self._prefetcher.poll(
-      job, newest, lambda: self._list_missing(t, newest)
-    )
-    self._found = self._found | found
-    return result
+  def wait(
+    self, prefetcher: Prefetcher, t: int, newest: Commit, due_ns: int
+  ) -> Job[tuple[Item | None, bool]]:
+    """Reads commit t, which follows `newest` and should be seen at `due_ns`.
+
+    Returns the commit, or None if it is overdue, and whether a read has come
+    too early for it.
+    """
+    key, now_ns = keys.commit(t), (yield Pause(0))
+    lead_ns = prefetcher.latency_ns * _LEAD_TENTHS // 10
+    begin_ns = max(due_ns - lead_ns, now_ns)
+    look_ns, has_missed = now_ns + _EARLY_GAP_NS, False
+    names, self._found = self._list_versions(t, newest), {}
+    while True:
+      latency_ns, wait_ns = prefetcher.latency_ns, _EARLY_GAP_NS
+      gaps_ns: dict[str, int | None] = {key: None}
+      if now_ns >= begin_ns:
+        gaps_ns[key] = prefetching.compute_gap_ns(latency_ns, newest.step_ns)
+        gaps_ns |= {name: 0 for name in names if name not in self._found}
+      else:
+        if now_ns >= look_ns:
+          gaps_ns[key], look_ns = 0, now_ns + _EARLY_GAP_NS
+        wait_ns = min(begin_ns, look_ns) - now_ns
+      now_ns, reads = yield from self._read(
+        prefetcher, gaps_ns, now_ns, wait_ns
+      )
+      misses = [x.sent_ns for x in reads if x.key == key and x.result is None]
+      has_missed = has_missed or bool(misses)
+      if commit := self._found.get(key):
+        yield from self._finish(prefetcher, names, now_ns)
+        return commit, has_missed
+      overdue_ns = begin_ns + prefetching.OVERDUE_REQUESTS * latency_ns
+      if any(sent_ns > overdue_ns for sent_ns in misses):
+        return None, True
+
+  def _finish(
+    self, prefetcher: Prefetcher, names: list[str], now_ns: int
+  ) -> Job[None]:
+    """Waits for the reads under way, which end sooner than new ones would."""
+    end_ns = now_ns + prefetcher.latency_ns
+    while now_ns < end_ns and any(map(prefetcher.is_reading, names)):
+      gaps_ns, wait_ns = dict.fromkeys(names), end_ns - now_ns
+      now_ns, _ = yield from self._read(prefetcher, gaps_ns, now_ns, wait_ns)
+
+  def _read(
+    self,
+    prefetcher: Prefetcher,
+    gaps_ns: Mapping[str, int | None],
+    now_ns: int,
+    wait_ns: int,
+  ) -> Job[tuple[int, list[Read]]]:
+    """Like `Prefetcher.read`, and keeps what it finds."""
+    now_ns, reads = yield from prefetcher.read(gaps_ns, now_ns, wait_ns)
+    found = {x.key: x.result for x in reads if isinstance(x.result, Item)}
+    self._found = self._found | found  # Downloads hold the earlier one.
+    return now_ns, reads
 
   def get_found(self) -> dict[str, Item]:
     """Returns the objects that are held, which `select` has yet to verify."""
     return self._found
 
-  def _list_missing(self, t: int, newest: Commit) -> list[str]:
+  def _list_versions(self, t: int, newest: Commit) -> list[str]:
     """Assumes that the round's shard still has the same syncer."""
     epochs = {ref.epoch for ref in newest.fragments}
     epoch = max((x for x in epochs if self._rules.owns(x, t)), default=0)
@@ -46,7 +96,7 @@ class NextVersions:
       for version in announced.list_versions(schedule, newest.round, t)
       for p in schedule.fragments(version)
     ]
-    return [name for name in names if name not in self._found]
+    return names if len(names) <= prefetching.KEYS_MAX else []
 
 
 def select(

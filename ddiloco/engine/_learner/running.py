@@ -15,6 +15,7 @@ from ddiloco.engine._learner import compat_computes
 from ddiloco.engine._learner.evaluation import IslandEvaluator
 from ddiloco.engine._learner.joining import Entry
 from ddiloco.engine._learner.pace_warnings import PaceWarnings
+from ddiloco.engine._objects.prefetching import Prefetcher
 from ddiloco.engine._progress.idling import IdleMeter
 from ddiloco.engine._progress.vitals import VitalsTracker
 from ddiloco.engine._progress.watchdog import Watchdog
@@ -31,7 +32,7 @@ from ddiloco.protocol.learner_options import Resumed
 from ddiloco.protocol.learner_types import Joined, LearnerState
 from ddiloco.protocol.messages import Lease
 from ddiloco.protocol.rules import COMPLETED, Rules, StopRequested
-from ddiloco.types import SECOND_NS
+from ddiloco.types import SECOND_NS, Apply
 
 _CATCH_UP_AFTER_NS = SECOND_NS  # without the next commit; then look past it
 _CATCH_UP_RESTS = 5  # that an idle learner adds to that
@@ -65,6 +66,8 @@ class RunningLearner:
     self._claimer: claims.DataClaimer | None = None
     if order is not None and entry.shares_data:
       self._claimer = claims.DataClaimer(place, order, rules, entry.member)
+    prefetches = not place.large and rules.apply is not Apply.OWN
+    self._prefetcher = Prefetcher(rules.schedule) if prefetches else None
     self._executor = LearnerPlane(
       arrays=entry.arrays,
       rules=rules,
@@ -80,7 +83,7 @@ class RunningLearner:
       pilot=entry.settings,
       dealer=self._claimer,
       state_part_bytes=place.state_part_bytes,
-      prefetch=not place.large,
+      _prefetcher=self._prefetcher,
       durable_updates=defers_state(place.config, place.model_bytes),
       before_step=self._before_step,
       steps_may_block=may_end_early is not None,
@@ -183,9 +186,13 @@ class RunningLearner:
         yield Await(None, SELDOM_NS)
         continue
       due_ns = place.machine.nearly_due_ns(self._state, t, rules)
-      due_ns = due_ns if in_a_row < 2 else 0
-      now_ns = yield Await(keys.commit(t), _CATCH_UP_AFTER_NS, due_ns)
-      event = yield from place.patient(executor.poll(t))
+      if self._prefetcher and self._prefetcher.is_useful(executor.newest):
+        now_ns = yield Pause(0)  # The poll itself waits.
+      else:
+        due_ns = due_ns if in_a_row < 2 else 0
+        now_ns = yield Await(keys.commit(t), _CATCH_UP_AFTER_NS, due_ns)
+      poll = executor.poll(t, 0 if rules.has_close_rule else due_ns)
+      event = yield from place.patient(poll)
       patience_ns = _CATCH_UP_RESTS * self._measure_rest_ns(now_ns)
       patience_ns += _CATCH_UP_AFTER_NS
       if event is None and now_ns - last_commit_ns > patience_ns:

@@ -1,36 +1,42 @@
-"""Reads the objects that a poll is expected to announce, along with the poll.
+"""Reads the objects that are expected next, without waiting for each reply.
 
-The keys of the next updates and of the next version are predictable. Reading
-them in parallel with the listing or the commit saves one round trip each. Every
-poll that comes too early wastes these reads, so they are made only where the
-latency of the store matters. A prefetched object is verified like any other.
+The keys of the next updates, commit and versions are predictable. Where the
+store's latency matters, a role reads them from shortly before they are due, and
+repeats the reads until they succeed. Reads of one key overlap, so an object is
+found half a request after the store has it. A prefetched object is verified
+like any other.
 
-A round then takes six requests in sequence (`tests/engine/distance_test.py`
+A round then takes these requests in sequence (`tests/engine/distance_test.py`
 counts them):
 
-1. The learner writes its event log.
-2. It writes the update.
-3. The syncer lists the updates and reads the expected ones.
-4. It writes the new version and its event log.
-5. It creates the commit.
-6. The learner reads the commit and the expected version.
+1. The learner writes the update, and its event log in parallel (`updates`).
+2. The syncer reads the update.
+3. It writes the new versions and its event log.
+4. It creates the commit, while the learners read the versions.
+5. The learner reads the commit.
 
-A process reads expected objects along with its polls if a request takes at
-least 8 ms, and either the run is throttled or a request takes at least an
-eighth of the time between rounds. It stops if bandwidth is the limit, or if
-it expects more than 32 objects. A round then takes up to eight requests.
-Several shards add one. A large model takes nine, or 13 if its values travel in
-parts.
+Each read is under way while its object is being written, so 1 and 2 together
+take little more than one request, and so do 4 and 5.
+
+Reads that come too early are wasted. So a process prefetches only if a request
+takes at least 8 ms, and either the run is throttled or a request takes at least
+an eighth of an inner step or of the time between rounds. It stops if bandwidth
+is the limit, or if it expects more than 32 objects. A round then takes up to
+eight requests. Several shards add one. A large model takes nine, or 13 if its
+values travel in parts.
 """
 
 import collections
 import functools
 import statistics
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from typing import TypeVar
 
 from ddiloco.engine._interfaces.jobs import Request, intercept
-from ddiloco.engine.ports import Call, Item, Job, Pause, Together
+from ddiloco.engine._overlap import Overlap, Read
+from ddiloco.engine.ports import Call, Item, Job, Pause
+from ddiloco.protocol import keys
+from ddiloco.protocol._interval import pace as pace_lib
 from ddiloco.protocol._rounds import announced
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.schedule import Schedule
@@ -38,78 +44,152 @@ from ddiloco.types import MILLISECOND_NS
 
 _T = TypeVar("_T")
 
-_KEYS_MAX = 32  # With more, the slowest read would use up the time saved.
+KEYS_MAX = 32  # With more, the slowest read would use up the time saved.
+# An object that is so many requests late is left to the ordinary polls.
+OVERDUE_REQUESTS = 16
+# Every read that overlaps the first successful one downloads the value again.
+OVERLAPPED_BYTES_MAX = 256 << 10
 _LATENCY_MIN_NS = 8 * MILLISECOND_NS
-# Where more requests fit between two rounds, one round trip hardly matters.
+# Where more requests fit into a step, one round trip hardly matters.
 _TRIPS_MAX = 8
-# A round that takes more polls is overdue, and is not prefetched any longer.
-_POLLS_MAX = 16
-_SAMPLES = 4
+_READS_A_TRIP = 4  # of one key; also the most in one inner step
+_READS_A_KEY_MAX = 6  # that are under way
+_READS_MAX = 2 * KEYS_MAX * _READS_A_KEY_MAX
+_SAMPLES, _SAMPLES_MIN = 8, 2
 _SUSPENDED_POLLS = 1024
 
 
 def saves_time(latency_ns: int, between_ns: int) -> bool:
-  """Whether a request's latency matters for rounds that are so far apart."""
+  """Whether a request's latency matters for steps or rounds of this length."""
   return latency_ns >= _LATENCY_MIN_NS and latency_ns * _TRIPS_MAX >= between_ns
 
 
+def compute_gap_ns(latency_ns: int, step_ns: int) -> int:
+  """Returns the time between two overlapping reads of one key."""
+  return min(max(latency_ns, step_ns) // _READS_A_TRIP, latency_ns)
+
+
 class Prefetcher:
-  """Times one job's polls, and adds reads to them while that saves time."""
+  """Measures a role's distance from the store, and repeats its reads."""
 
   def __init__(self, schedule: Schedule) -> None:
     self._schedule = schedule
-    # The durations of recent polls, without and with prefetched bytes.
-    self._empty_ns = collections.deque([0] * _SAMPLES, _SAMPLES)
-    self._loaded_ns = collections.deque([0] * _SAMPLES, _SAMPLES)
-    self._round = 0
-    self._polls = 0  # since the commit of that round
+    self.latency_ns = 0  # of a request that moves no arrays; 0: unknown
+    # The durations of recent requests, without and with arrays.
+    self._empty_ns: collections.deque[int] = collections.deque((), _SAMPLES)
+    self._loaded_ns: collections.deque[int] = collections.deque((), _SAMPLES)
+    self._was_far = False
     self._suspended = 0  # polls until prefetching is tried again
+    self._given_up = -1  # the round after whose commit it is not tried
+    self._reads: dict[Read, int] = {}  # under way, with the latency before
+    self._sent_ns: dict[str, int] = {}  # the last read of each wanted key
 
-  def poll(
-    self, job: Job[_T], newest: Commit, expect: Callable[[], Sequence[str]]
-  ) -> Job[tuple[_T, dict[str, Item]]]:
-    """Runs a poll; returns its result and the expected objects that exist.
+  def is_far(self, newest: Commit) -> bool:
+    """Whether latency, and not bandwidth, delays the round after a commit."""
+    # Learners time their updates for the present way, so it changes seldom.
+    latency_ns = self.latency_ns * (3 if self._was_far else 2) // 2
+    between_ns = 0  # With a throttle, every round trip lengthens the interval.
+    if latency_ns >= _LATENCY_MIN_NS and not newest.throttle:
+      span = newest.round, announced.read(self._schedule, newest).find_next()
+      round_ns = pace_lib.read_commit(newest).measure(*span, newest.step_ns)
+      between_ns = min(round_ns, newest.step_ns)
+    is_far = saves_time(latency_ns, between_ns)
+    # The first commits do not know the time of a step yet.
+    self._was_far = is_far and bool(newest.step_ns)
+    return is_far and not self._suspended
+
+  def is_useful(self, newest: Commit) -> bool:
+    """Whether to prefetch for the round after a commit."""
+    return newest.round != self._given_up and self.is_far(newest)
+
+  def give_up(self, newest: Commit) -> None:
+    """Leaves the round after a commit to the ordinary polls."""
+    self._given_up = newest.round
+
+  def has_spare_bandwidth(self) -> bool:
+    """Whether arrays are read almost as fast as missing objects."""
+    loaded_ns = statistics.median_low(self._loaded_ns or [0])
+    return 2 * loaded_ns <= 3 * self.latency_ns
+
+  def is_reading(self, key: str) -> bool:
+    """Whether a read of a key is under way."""
+    return any(read.key == key for read in self._reads)
+
+  def time(self, job: Job[_T]) -> Job[_T]:
+    """Runs an ordinary poll, which must begin with a request to the store."""
+    self._suspended = max(self._suspended - 1, 0)
+    begin_ns = yield Pause(0)
+    reply = yield next(job)
+    end_ns = yield Pause(0)
+    self._note_duration(end_ns - begin_ns, is_loaded=False)
+    return (yield from intercept(job, functools.partial(_reply, {}), reply))
+
+  def read(
+    self, gaps_ns: Mapping[str, int | None], now_ns: int, wait_ns: int
+  ) -> Job[tuple[int, list[Read]]]:
+    """Sends the reads that are due, and waits for a reply or for the next one.
 
     Args:
-      job: The poll. It must begin with a request to the store.
-      newest: The newest commit that the caller knows.
-      expect: Returns the keys that are expected next.
-    """
-    self._polls = self._polls + 1 if newest.round == self._round else 1
-    self._round = newest.round
-    self._suspended = max(self._suspended - 1, 0)
-    names = expect() if self._is_useful(newest) else ()
-    if len(names) > _KEYS_MAX:
-      names = ()
-    begin_ns = yield Pause(0)
-    reply, found = yield from _request_with_reads(next(job), names)
-    end_ns = yield Pause(0)
-    self._note_duration(end_ns - begin_ns, is_loaded=bool(found))
-    rest = intercept(job, functools.partial(_reply, {}), reply)
-    return (yield from rest), found
+      gaps_ns: The time between two reads of each wanted key. With 0, a read
+        follows the reply to the last one. With None, there is no further read.
+      now_ns: The clock.
+      wait_ns: The longest time to wait.
 
-  def _is_useful(self, newest: Commit) -> bool:
-    latency_ns = statistics.median_low(self._empty_ns)
-    if self._suspended or latency_ns < _LATENCY_MIN_NS:
-      return False
-    steps = announced.read(self._schedule, newest).find_next() - newest.round
-    if newest.throttle:  # Every round trip lengthens the interval.
-      due_polls = steps * newest.throttle.step_ns // latency_ns
-      return self._polls <= due_polls + _POLLS_MAX
-    is_far = saves_time(latency_ns, steps * newest.step_ns)
-    return is_far and self._polls <= _POLLS_MAX
+    Returns:
+      The clock, and the reads of wanted keys that have ended.
+
+    Raises:
+      ExchangeError: Such a read has failed.
+    """
+    self._sent_ns = {x: ns for x, ns in self._sent_ns.items() if x in gaps_ns}
+    counts = collections.Counter(read.key for read in self._reads)
+    new = []
+    for key, gap_ns in gaps_ns.items():
+      most = _READS_A_KEY_MAX if gap_ns else 1
+      is_full = counts[key] >= most or len(self._reads) >= _READS_MAX
+      if gap_ns is None or is_full:
+        continue
+      left_ns = self._sent_ns.get(key, now_ns - gap_ns) + gap_ns - now_ns
+      if left_ns <= 0:
+        new.append(Read(key, now_ns))
+        self._reads[new[-1]], self._sent_ns[key] = self.latency_ns, now_ns
+        left_ns = gap_ns
+      wait_ns = min(wait_ns, left_ns or wait_ns)
+    now_ns = yield Overlap(tuple(new), tuple(self._reads), wait_ns)
+    ended = [read for read in self._take_ended() if read.key in gaps_ns]
+    for read in ended:
+      if isinstance(read.result, Exception):
+        raise read.result
+    return now_ns, ended
+
+  def _take_ended(self) -> list[Read]:
+    ended = []
+    for read, usual_ns in list(self._reads.items()):
+      if read.ended_ns is None:
+        continue
+      ended.append(read)
+      del self._reads[read]
+      took_ns = read.ended_ns - read.sent_ns
+      if isinstance(read.result, Item) and keys.commit_round(read.key) is None:
+        self._note_duration(took_ns, is_loaded=True)
+      else:  # An outage delays all reads that are under way.
+        self._note_duration(min(took_ns, 2 * usual_ns), is_loaded=False)
+    return ended
 
   def _note_duration(self, took_ns: int, *, is_loaded: bool) -> None:
-    latency_ns = statistics.median_high(self._empty_ns)
     # The second case notices that the store has become faster.
-    if not is_loaded or 2 * took_ns < latency_ns:
+    if not is_loaded or 2 * took_ns < self.latency_ns:
       self._empty_ns.append(took_ns)
+      if len(self._empty_ns) >= _SAMPLES_MIN:
+        self.latency_ns = statistics.median_low(self._empty_ns)
       return
     self._loaded_ns.append(took_ns)
-    if min(self._loaded_ns) > 2 * latency_ns:
+    is_known = len(self._loaded_ns) == _SAMPLES
+    if is_known and min(self._loaded_ns) > 2 * self.latency_ns:
       # The bandwidth is the limit. Such downloads must not hold up the polls,
       # and the protocol has to see how long they take.
       self._suspended = _SUSPENDED_POLLS
+      self._loaded_ns.clear()
 
 
 def read_with(job: Job[_T], prefetched: Mapping[str, Item]) -> Job[_T]:
@@ -117,19 +197,6 @@ def read_with(job: Job[_T], prefetched: Mapping[str, Item]) -> Job[_T]:
   if not prefetched:
     return job
   return intercept(job, functools.partial(_reply, prefetched))
-
-
-def _request_with_reads(
-  request: Request, names: Sequence[str]
-) -> Job[tuple[object, dict[str, Item]]]:
-  if not names:
-    return (yield request), {}
-  assert isinstance(request, Call | Together), request
-  calls = request.calls if isinstance(request, Together) else (request,)
-  replies = yield Together((*calls, *(Call("get", (x,)) for x in names)))
-  own, items = replies[: len(calls)], replies[len(calls) :]
-  found = {x: item for x, item in zip(names, items, strict=True) if item}
-  return (own if isinstance(request, Together) else own[0]), found
 
 
 def _reply(prefetched: Mapping[str, Item], request: Request) -> Job[object]:

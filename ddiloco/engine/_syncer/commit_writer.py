@@ -83,9 +83,10 @@ class CommitWriter:
     """Creates a commit, unless another syncer has committed its round."""
     t, record = commit.round, messages.encode(commit)
     digest = wire.sha256(record)
-    # The commit is created only once its versions and its log are stored.
-    flush = self._event_log.flush(vital=True)
-    yield from side_by_side([*self._model.storage.take_writes(t), flush])
+    # The commit is created only once its versions and its logs are stored.
+    flush = self._event_log.flush(vital=True, _is_far=self._inbox.is_far())
+    writes = self._model.storage.take_writes(t)
+    yield from side_by_side([*writes, flush, *self._inbox.secure_logs(commit)])
     won = yield from store.put_if_absent(
       keys.commit(t), record, durable=True, vital=True
     )

@@ -6,7 +6,8 @@ then on it lists eight times a round, and at least twice a step. Once the round
 is due, it lists as often as the grace window needs.
 
 Listing even less often would hide how long updates wait for their round, from
-which learners know when to send them.
+which learners know when to send them. But while the syncer reads the expected
+updates by their keys (`expected_updates`), it lists at most twice a round.
 """
 
 from ddiloco.protocol import quorum
@@ -43,9 +44,14 @@ def find_next_ns(state: SyncerState, now_ns: int, rules: Rules) -> int:
   return max(due_ns - early_ns, min(now_ns + gap_ns, due_ns))
 
 
-def _find_open_round(state: SyncerState, rules: Rules) -> int:
-  """Returns this shard's first round that has not been closed, or the last."""
+def list_open_rounds(state: SyncerState, rules: Rules) -> list[int]:
+  """Returns this shard's announced rounds that have not been closed."""
   closed = {view.round for view in state.rounds if view.closed_ns}
   ahead = state.get_rounds(rules).list_ahead()
-  owned = (t for t in ahead if rules.owns(state.epoch, t))
-  return next((t for t in owned if t not in closed), ahead[-1])
+  return [t for t in ahead if rules.owns(state.epoch, t) and t not in closed]
+
+
+def _find_open_round(state: SyncerState, rules: Rules) -> int:
+  """Returns this shard's first round that has not been closed, or the last."""
+  rounds = list_open_rounds(state, rules)
+  return rounds[0] if rounds else state.get_rounds(rules).list_ahead()[-1]

@@ -4,12 +4,14 @@ import functools
 from collections.abc import Sequence
 
 from ddiloco.engine import startup
+from ddiloco.engine._objects.prefetching import Prefetcher
 from ddiloco.engine._progress.idling import REST_MAX_NS, IdleMeter
 from ddiloco.engine._progress.silence import Silence, SilenceMeter
 from ddiloco.engine._progress.watchdog import Task, Watchdog
 from ddiloco.engine._run import model_size, steering
 from ddiloco.engine._syncer import listing_pace
 from ddiloco.engine._syncer.close_rule import RuleRunner
+from ddiloco.engine._syncer.expected_updates import ExpectedUpdates
 from ddiloco.engine.actor import SELDOM_NS, Actor, Place, TapeWriter
 from ddiloco.engine.ports import Await, Beside, Job, Pause, Tell
 from ddiloco.engine.startup import Newest
@@ -52,6 +54,7 @@ def open_run(
   is_lazy = model_size.loads_lazily(place.config, place.model_bytes)
   in_background = is_lazy or has_deferred
   scratch = functools.partial(place.compute.syncer_arrays, new=False)
+  prefetcher = None if place.large else Prefetcher(rules.schedule)
   executor = SyncerPlane(
     arrays=place.compute.syncer_arrays(new=newest is None),
     rules=rules,
@@ -63,6 +66,7 @@ def open_run(
     genesis=newest.genesis if newest else None,
     ask_rule=ask_rule,
     prefetch=not place.large,
+    _prefetcher=prefetcher,
   )
   loaders = []
   if newest is None:
@@ -85,7 +89,9 @@ def open_run(
     watchdog=watchdog,
   )
   loaders = [watchdog.watch_job(Task.BACKGROUND, job) for job in loaders]
-  return RunningSyncer(place, epoch, newest, actor, executor, loaders)
+  return RunningSyncer(
+    place, epoch, newest, actor, executor, loaders, prefetcher
+  )
 
 
 class RunningSyncer:
@@ -99,6 +105,7 @@ class RunningSyncer:
     actor: Actor,
     plane: SyncerPlane,
     loaders: Sequence[Job[None]],
+    prefetcher: Prefetcher | None,
   ) -> None:
     """Takes the `first` commit, and the jobs that load its fragments."""
     self.first, self.actor = first, actor
@@ -109,6 +116,11 @@ class RunningSyncer:
     self._silence = Silence()
     self._idle = IdleMeter()
     self._found_updates = 0
+    self._expected: ExpectedUpdates | None = None
+    if prefetcher is not None:
+      self._expected = ExpectedUpdates(
+        actor, plane, prefetcher, self._count_update
+      )
 
   @property
   def _state(self) -> SyncerState:
@@ -143,6 +155,8 @@ class RunningSyncer:
     for job in (*self._loaders, *self._executor.upkeep(self._place.log)):
       yield Beside(job)
     yield Beside(self._watch_updates())
+    if self._expected is not None:
+      yield Beside(self._expected.watch())
     yield Beside(self._watch_run())
     if self.actor.rules.shards > 1:
       yield Beside(self._watch_other_shards())
@@ -167,11 +181,18 @@ class RunningSyncer:
     while True:
       reads = yield from self._place.patient(self._executor.poll_answers())
       for work in reads or ():
-        self._found_updates += 1
+        self._count_update()
         yield Tell(work)
       yield from self._rest(now_ns, _ROUND_REST_MAX_NS)
+      if self._expected is not None and self._expected.is_active(now_ns):
+        rules = self.actor.rules
+        round_ns = listing_pace.measure_round_ns(self._state, now_ns, rules)
+        now_ns = yield Pause(min(round_ns // 2, REST_MAX_NS))
       due_ns = listing_pace.find_next_ns(self._state, now_ns, self.actor.rules)
       now_ns = yield Await(keys.ANSWERS, SELDOM_NS, due_ns)
+
+  def _count_update(self) -> None:
+    self._found_updates += 1
 
   def _rest(self, now_ns: int, most_ns: int) -> Job[None]:
     """Pauses if no commit, update or learner has appeared for long."""

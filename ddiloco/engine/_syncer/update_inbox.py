@@ -1,18 +1,19 @@
 """Finds the learners' updates in the store, reads them and verifies them."""
 
 import dataclasses
+import threading
 
 from ddiloco.engine._interfaces import store
-from ddiloco.engine._objects import prefetching, updates
+from ddiloco.engine._objects import updates
+from ddiloco.engine._objects.prefetching import Prefetcher
 from ddiloco.engine._syncer.commit_history import CommitHistory
 from ddiloco.engine._syncer.global_model import GlobalModel
 from ddiloco.engine._syncer.member_watch import MemberWatch
 from ddiloco.engine.actor import Lane, Work
-from ddiloco.engine.ports import ExchangeError, Item, Job
+from ddiloco.engine.ports import ExchangeError, Job
 from ddiloco.protocol import keys, wire
-from ddiloco.protocol._rounds import announced
 from ddiloco.protocol.keys import AnswerId
-from ddiloco.protocol.messages import AnswerHeader, PartRef
+from ddiloco.protocol.messages import AnswerHeader, Commit, PartRef
 from ddiloco.protocol.rules import Rules
 from ddiloco.protocol.syncer_types import (
   AnswerChecked,
@@ -28,6 +29,7 @@ _PILED_UPDATES = 32  # If one listing finds more, only the newest are read.
 class _Update:
   header: AnswerHeader
   data: bytes | None  # the part that came with the header, until it is checked
+  log: updates.Enclosed | None
 
 
 class UpdateInbox:
@@ -40,48 +42,39 @@ class UpdateInbox:
     model: GlobalModel,
     history: CommitHistory,
     members: MemberWatch,
-    *,
-    prefetch: bool,
+    prefetcher: Prefetcher | None,
   ) -> None:
-    """With `prefetch`, a listing may read the expected updates too."""
+    """A `prefetcher` learns the store's latency from the listings."""
     self._rules, self._epoch = rules, epoch
     self._model, self._history, self._members = model, history, members
-    self._prefetcher = (
-      prefetching.Prefetcher(rules.schedule) if prefetch else None
-    )
+    self._prefetcher = prefetcher
     self._updates: dict[AnswerId, _Update | None] = {}  # None: only listed
-    self._newest: dict[int, AnswerId] = {}  # by learner
+    self._lock = threading.Lock()  # for taking an update only once
     self._polls = 0
 
   def poll(self) -> Job[tuple[Work, ...]]:
     """Lists the updates; returns the work of reading the new ones."""
     listing = self._model.storage.list_updates(self._history.round)
-    prefetched: dict[str, Item] = {}
-    if self._prefetcher is None:
-      names = yield from listing
-    else:
-      names, prefetched = yield from self._prefetcher.poll(
-        listing, self._model.newest, self._list_expected
-      )
-    new = self._select_new(sorted({*names, *prefetched}))
-    self._updates |= dict.fromkeys(new)
+    if self._prefetcher is not None:
+      listing = self._prefetcher.time(listing)
+    new = self._select_new((yield from listing))
+    for key in new:
+      self._updates.setdefault(key, None)
     # The first one may close a round, so the learners take turns at that.
     self._polls += 1
     first = self._polls % len(new) if new else 0
     return tuple(
-      Work(Lane.PARALLEL, prefetching.read_with(self.read(key), prefetched))
-      for key in new[first:] + new[:first]
+      Work(Lane.PARALLEL, self.read(key)) for key in new[first:] + new[:first]
     )
 
   def _select_new(self, names: list[str]) -> list[AnswerId]:
     # A round that was committed during the listing has forgotten its updates,
     # which must not be read again.
     committed, new = self._history.round, []
-    for name in names:
+    for name in sorted(names):
       key = keys.answer_of_header(name)
       if key is None or not self._rules.owns(self._epoch, key.round):
         continue
-      self._newest[key.learner] = key  # The names are sorted by round.
       if key.round > committed and key not in self._updates:
         new.append(key)
     if not self._model.is_loading() and len(new) <= _PILED_UPDATES:
@@ -91,21 +84,6 @@ class UpdateInbox:
     last = {(x.round, x.learner): x for x in sorted([*new, *self._updates])}
     return [key for key in new if last[key.round, key.learner] == key]
 
-  def _list_expected(self) -> list[str]:
-    """Returns the key of the next update of each recently active learner."""
-    committed, rules = self._history.round, self._rules
-    # Every learner that keeps sending is included, even if it is always late.
-    # Otherwise the others would gain a round trip on it.
-    oldest = committed - rules.schedule.interval
-    self._newest = {m: x for m, x in self._newest.items() if x.round > oldest}
-    ahead = announced.read(rules.schedule, self._model.newest).list_ahead()
-    rounds = [t for t in ahead if rules.owns(self._epoch, t)]
-    names = []
-    for last in self._newest.values():
-      if t := next((t for t in rounds if t > last.round), None):
-        names.append(keys.answer_header(t, last.learner, last.incarnation, 1))
-    return names
-
   def read(self, key: AnswerId) -> Job[AnswerSeen | AnswerGarbled | None]:
     """Reads a new update, and reports its header to the state machine."""
     try:
@@ -113,14 +91,21 @@ class UpdateInbox:
     except ExchangeError:
       item = None
     if item is None:  # If it still exists, the next poll finds it again.
-      self._updates.pop(key, None)
+      with self._lock:
+        if self._updates.get(key) is None:
+          self._updates.pop(key, None)
       return None
     self._members.check_format(key.learner, item.value)
     try:
       header, data = updates.decode(item.value)
+      log = updates.find_enclosed(key, item.value)
     except wire.WireError as error:
+      self._updates.setdefault(key, None)
       return AnswerGarbled(key, error.reason)
-    self._updates[key] = _Update(header, data)
+    with self._lock:
+      if self._updates.get(key) is not None:
+        return None  # It has been both listed and prefetched.
+      self._updates[key] = _Update(header, data, log)
     return AnswerSeen(key, header)
 
   def check(self, key: AnswerId) -> Work:
@@ -151,6 +136,17 @@ class UpdateInbox:
     update = self._updates[key]
     assert update is not None
     return update.header.parts
+
+  def secure_logs(self, commit: Commit) -> list[Job[None]]:
+    """Returns the jobs that store the event logs behind a commit's updates."""
+    ids = [AnswerId.of(commit.round, item) for item in commit.counted]
+    merged = [self._updates.get(key) for key in ids]
+    return [updates.secure(x.log) for x in merged if x and x.log]
+
+  def is_far(self) -> bool:
+    """Whether the store's latency delays the rounds."""
+    prefetcher = self._prefetcher
+    return prefetcher is not None and prefetcher.is_far(self._model.newest)
 
   def forget(self, t: int) -> None:
     """Forgets the updates for rounds up to t."""

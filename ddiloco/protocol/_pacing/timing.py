@@ -14,7 +14,8 @@ from ddiloco.protocol.rules import PERMILLE, Rules, Turn, average_wait
 _VERSIONS_LEAST = 8  # that the merged share remembers; else two intervals
 _OUTAGE_FACTOR = 16
 _MILLION = 1_000_000
-_UPLOADS_A_TRIP = 3  # An upload is two of a round's six requests.
+# An upload is two of eight requests, or one of four if they overlap.
+_UPLOADS_A_TRIP = 3
 _CROWDED_UPLOADS = 4
 _CROWDED_INTERVALS = 16  # until overlapping uploads are tried again
 
@@ -118,6 +119,19 @@ def bound_trip(state: LearnerState, trip_ns: int, rules: Rules) -> int:
   )
 
 
+def follow(usual_ns: int, took_ns: int, step_ns: int, rules: Rules) -> int:
+  """Returns the next average of a wait for the store.
+
+  On a distant store a life's first waits are too long, and every step that an
+  update leaves early delays its version. So a much shorter wait counts by half.
+  """
+  average_ns = average_wait(usual_ns, took_ns, step_ns)
+  is_far = 0 < step_ns < 2 * took_ns and 3 * step_ns < 2 * usual_ns
+  if rules.keeps_progress and is_far and 3 * usual_ns > 4 * took_ns:
+    return min(average_ns, (usual_ns + took_ns) // 2)
+  return average_ns
+
+
 def _allow_ns(state: LearnerState, rules: Rules) -> int:
   """Returns the time that the pace allows for a synchronization."""
   pace_ns = state.pace.scale(state.seen, state.fastest_ns)
@@ -139,5 +153,5 @@ def _add(
   if usual_ns and step_ns and took_ns > _OUTAGE_FACTOR * (usual_ns + step_ns):
     # Only if this lasts is it the network's new speed.
     took_ns = usual_ns + (usual_ns + step_ns) // 8
-  value = average_wait(usual_ns, max(took_ns, 1), step_ns)
+  value = follow(usual_ns, max(took_ns, 1), step_ns, turn.rules)
   return replace(state, timing=replace(state.timing, **{field: value}))

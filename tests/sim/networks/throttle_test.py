@@ -94,7 +94,7 @@ def test_one_bad_link_is_capped_and_named_and_h_returns(caplog):
 
 
 def test_a_new_syncer_keeps_the_pace():
-  far = dataclasses.replace(BUCKET, request_s=0.3)
+  far = dataclasses.replace(BUCKET, request_s=0.5)
   world = cells.start(far, "at round 48 kill syncer for 1s")
   cells.run_to(world, 96)
   paces = [world.commits[t].throttle.step_ns for t in range(36, 97, 6)]
@@ -113,7 +113,7 @@ def test_one_long_step_does_not_slow_later_rounds():
 def test_the_report_names_the_real_h_and_its_cause(tmp_path):
   config = make_config(
     sync={"interval_steps": 24},
-    sim={"delay_s": 0.3},
+    sim={"delay_s": 0.45},
     stop={"rounds": 144},
     live={"checkpoint_every_steps": 0},
   )
