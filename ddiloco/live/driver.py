@@ -61,7 +61,11 @@ from ddiloco.live._monitoring.patrol import patrol
 from ddiloco.live.log import logger
 from ddiloco.protocol import keys
 from ddiloco.protocol.learner import SUPERSEDED
-from ddiloco.protocol.learner_types import AnswerFailed, FetchFailed
+from ddiloco.protocol.learner_types import (
+  AnswerFailed,
+  FetchFailed,
+  LearnerState,
+)
 from ddiloco.protocol.rules import StopRequested, Tick
 from ddiloco.types import SECOND_NS, Exit
 
@@ -443,7 +447,8 @@ class Driver:
         self.post(error)
     elif event is not None:
       state = self._life.actor and self._life.actor.state
-      self._failures.note(event, state.pace.lead if state else 0)
+      lead = state.pace.lead if isinstance(state, LearnerState) else 0
+      self._failures.note(event, lead)
       self.post(event)
       self._handle_queued()
 
