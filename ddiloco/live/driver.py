@@ -446,7 +446,7 @@ class Driver:
       except RuntimeError as error:  # no thread could be started
         self.post(error)
     elif event is not None:
-      state = self._life.actor and self._life.actor.state
+      state = self._life and self._life.actor and self._life.actor.state
       lead = state.pace.lead if isinstance(state, LearnerState) else 0
       self._failures.note(event, lead)
       self.post(event)
