@@ -41,6 +41,9 @@ def _list_intervals(
   ends = np.searchsorted(log.seen, starts + run.config.sync.interval_steps)
   # The incarnation has joined at some point between two commits.
   is_whole = (ends < len(log.seen)) & (begins > 0)
+  if run.course.warmup and (closing := run.course.closing):
+    # They have no steps, and may be most of what follows a warm-up.
+    is_whole &= starts + run.config.sync.interval_steps <= closing.after
   return starts[is_whole], (ends - begins)[is_whole]
 
 
