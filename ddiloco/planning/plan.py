@@ -107,6 +107,7 @@ class Setting:
   shapes: Mapping[Slice, resident.Shapes] = dataclasses.field(
     default_factory=dict
   )
+  _warmup_interval = 0  # no field; see `_forecast.warmup`
 
   @functools.cached_property
   def residents(self) -> dict[Slice, resident.Resident]:
@@ -178,7 +179,9 @@ class Setting:
         rounds.append(predictor.predict(*sizes, state, wall_s))
       return rounds
 
-    return grouping.predict_rounds(config, up, self.step_s, predict)
+    return grouping.predict_rounds(
+      config, up, self.step_s, predict, self._warmup_interval
+    )
 
   @functools.cached_property
   def exchange(self) -> Exchange:

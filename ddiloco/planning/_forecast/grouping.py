@@ -16,6 +16,7 @@ def predict_rounds(
   update_bytes: Sequence[int],
   step_s: float,
   predict: Callable[[Groups], list[Round]],
+  warmup_interval: int = 0,
 ) -> list[Round]:
   """Returns the rounds of an interval in the steady state.
 
@@ -24,16 +25,20 @@ def predict_rounds(
     update_bytes: The encoded size of each fragment.
     step_s: An inner step of the fastest island.
     predict: Gives the rounds that merge these groups of fragments.
+    warmup_interval: The H of a warm-up. `step_s` is then a global step's time.
   """
   rules = make_rules(
     config, run_id="", layout="", answer_bytes=tuple(update_bytes)
   )
+  if warmup_interval:
+    step_s *= rules.schedule.interval / warmup_interval
   size, step_ns = 1, max(seconds_to_ns(step_s), 1)
   rounds = predict(_list_groups(rules, size))
   # A larger round takes longer to commit, which may call for a larger one.
   while planning.can_group(rules) and size < rules.schedule.interval:
     commit_ns = seconds_to_ns(statistics.fmean(x.commit_s for x in rounds))
-    if (needed := planning.count_steps(rules, commit_ns, step_ns)) <= size:
+    needed = planning.count_steps(rules, commit_ns, step_ns, warmup_interval)
+    if needed <= size:
       break
     size = needed
     rounds = predict(_list_groups(rules, size))

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 from ddiloco.config import Config, ConfigError, _progress
 from ddiloco.planning import forecast
-from ddiloco.planning._forecast import costs
+from ddiloco.planning._forecast import costs, warmup
 from ddiloco.planning._forecast.costs import Costs
 from ddiloco.planning._forecast.formulas import Checkpoints
 from ddiloco.planning.assumptions import Prices
@@ -27,13 +27,23 @@ class Outlook:
   refusal: str = ""
 
 
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class _WithWarmup(Outlook):
+  """The outlook of a run that lowers its H at the start."""
+
+  warmup: warmup.Extra
+
+
 def of(setting: Setting, prices: Prices) -> Outlook:
   """The outlook of a setting."""
   try:
     made = forecast.make_forecast(setting)
   except ConfigError as error:
     return Outlook(None, None, str(error))
-  return Outlook(made, costs.per_day(setting, made, prices))
+  paid = costs.per_day(setting, made, prices)
+  if extra := warmup.predict(setting, made, prices):
+    return _WithWarmup(made, paid, warmup=extra)
+  return Outlook(made, paid)
 
 
 def warnings(outlook: Outlook, config: Config) -> Iterator[str]:
@@ -70,7 +80,7 @@ def warnings(outlook: Outlook, config: Config) -> Iterator[str]:
 def table(outlooks: Mapping[str, Outlook]) -> list[str]:
   """A table with one column for each outlook."""
   cells = {name: _cells(outlook) for name, outlook in outlooks.items()}
-  labels = next((list(column) for column in cells.values() if column), [])
+  labels = dict.fromkeys(label for column in cells.values() for label in column)
   rows = [
     (label, *(column.get(label, "-") for column in cells.values()))
     for label in labels
@@ -117,6 +127,17 @@ def _cells(outlook: Outlook) -> dict[str, str]:
     "a day: egress": _paid(size(paid.egress_bytes), paid.egress_usd),
     "a day: soft delete": _paid(size(paid.deleted_bytes), paid.soft_delete_usd),
     "a day: total": f"${paid.total_usd:,.0f}",
+    **(_describe(outlook.warmup) if isinstance(outlook, _WithWarmup) else {}),
+  }
+
+
+def _describe(extra: warmup.Extra) -> dict[str, str]:
+  return {
+    "warm-up: lowest H": f"{extra.lowest_interval:,}",
+    "warm-up: further merges": f"{extra.merges:,.0f}",
+    "warm-up: further traffic": size(extra.bytes),
+    "warm-up: further requests": count(extra.requests),
+    "warm-up: price, once": f"${extra.usd:,.2f}",
   }
 
 

@@ -1,0 +1,73 @@
+"""The plan counts what the warm-up of H adds to a run."""
+
+import dataclasses
+
+import pytest
+
+from ddiloco.config import _sources
+from ddiloco.planning import chips, plan
+from ddiloco.planning._forecast import outlook
+from ddiloco.planning.assumptions import Assumptions, Prices
+from experiments.quickstart import config as quickstart
+from experiments.tpu import config as tpu
+from tests.configs import override
+
+SLICE = chips.parse_islands("v6e:8x8")[0]
+
+
+def predict(base=None, *, count=3, latency_s=0.002, wan_gbps=10, **groups):
+  values = (base or quickstart.get_config()).to_dict()
+  defaults = {"sync": {"warmup_steps": 480}, "stop": {"tokens": 10**12}}
+  sources = groups.pop("sources", {})
+  config = override(values, defaults | groups)
+  config = dataclasses.replace(config, sources=_sources.encode(sources))
+  islands = [plan.Island(SLICE, 8, 1, 0.1, 0, False)] * count
+  link = Assumptions(
+    wan_gbps=wan_gbps, latency_s=latency_s, syncer_latency_s=latency_s
+  )
+  setting = plan.Setting(config, plan.model_of(config), islands, link)
+  return outlook.of(setting, Prices())
+
+
+def test_a_run_near_the_store_has_the_whole_warm_up():
+  made = predict()
+  extra, paid = made.warmup, made.costs
+  # A simulation has 37, because it begins with a few steps at H = 24.
+  assert (extra.lowest_interval, round(extra.merges)) == (4, 38)
+  intervals = extra.merges / (86_400 / 2.4)  # as a share of a day's
+  assert extra.bytes == pytest.approx(intervals * paid.egress_bytes, rel=0.01)
+  # Fragments share rounds, so the further merges need fewer requests.
+  assert 0.1 < extra.requests / (intervals * (paid.writes + paid.reads)) < 1
+  assert 0 < extra.usd < intervals * paid.total_usd
+  steady = predict(sync={"warmup_steps": 0})
+  assert (steady.forecast, steady.costs) == (made.forecast, paid)
+  lines = outlook.table({"asked": steady, "suggested": made})
+  assert lines[-4].split() == ["warm-up:", "further", "merges", "-", "38"]
+  assert "warm-up" not in "".join(outlook.table({"asked": steady}))
+
+
+def test_a_distant_or_short_run_adds_fewer():
+  distant = predict(latency_s=0.03).warmup
+  assert 4 < distant.lowest_interval < 24 and 0 < distant.merges < 30
+  short = predict(stop={"tokens": 0, "rounds": 148}).warmup
+  assert short.merges == pytest.approx(100 / 4 - 100 / 24)
+
+
+@pytest.mark.parametrize(
+  "options",
+  [
+    {"count": 1},
+    {"latency_s": 0.5},
+    {"wan_gbps": 0.0002},
+    {"stop": {"tokens": 0, "rounds": 40}},
+    {"base": tpu.get_config("dense_2b"), "wan_gbps": 1000},
+    {
+      "sync": {"warmup_steps": 480, "interval_steps": 48},
+      "sources": {"sync.warmup_steps": _sources.Source.RECIPE},
+    },
+  ],
+  ids=["alone", "far", "thin link", "too short", "large", "suggested H"],
+)
+def test_some_runs_have_no_warm_up(options):
+  made = predict(**options)
+  assert made.forecast and not hasattr(made, "warmup")
