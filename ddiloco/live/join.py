@@ -20,7 +20,7 @@ from ddiloco.engine.sealing import SealedExchange
 from ddiloco.live import compiled
 from ddiloco.live import workdir as workdir_lib
 from ddiloco.live._loop import average as average_lib
-from ddiloco.live._loop import frameworks, ranks
+from ddiloco.live._loop import frameworks, late_change, ranks
 from ddiloco.live._loop import hosts as hosts_lib
 from ddiloco.live._loop import leaves as leaves_lib
 from ddiloco.live._loop import place as place_lib
@@ -153,6 +153,7 @@ class Island:
       self._role.hash_buffers = _hash or of_model
     wait = hosts.wait if hosts else jax.block_until_ready
     self._pace, self._pauses = DispatchLimiter(wait), PauseLog(wait)
+    self._changes = late_change.ChangeCheck(_model)
     self._thread_id: int | None = None  # of the loop, once it has started
     self._entered = self._closed = self._failed = False
     self._late_steps = 0  # after the run's stop
@@ -236,6 +237,7 @@ class Island:
       _close_at_exit(self)
     if self._setup is not None:
       self._say_joined()
+      self._note_weights()
       if self._model is not None and not role.over:
         self._model.watch_for_restore()
     return self
@@ -335,6 +337,7 @@ class Island:
         role.check_batches(losses)
     if role.leaves is not leaves:
       params = role.tree.build(role.leaves)
+    self._note_weights()
     if is_timed and not role.over:
       self._pauses.end(role.learner, role.round, role.interval_steps)
     if role.over and not self._entered:
@@ -352,6 +355,7 @@ class Island:
     # The step may have donated the leaves that the run does not store.
     merged = {name: role.leaves[name] for name in role.tree.merged}
     role.leaves = role.tree.leaves(params) | merged
+    self._note_weights()
     self._late_steps += 1
     if self._late_steps == 1 and self._setup is not None:
       place_lib.announce(
@@ -410,10 +414,25 @@ class Island:
     reason = LEFT
     if any(_is_deleted(role.leaves[name]) for name in role.tree.shapes):
       reason = "its loop has left within a step"
+    elif self._warn_of_change():
+      reason = late_change.REASON
     with self._working():
       role.leave(reason)
     self._closed = True
     _unclosed.pop(self, None)
+    self._note_weights()
+
+  def _note_weights(self) -> None:
+    if self._setup is not None:  # Only the first process's weights are sent.
+      self._changes.note(self._role.leaves, self._role.tree.merged)
+
+  def _warn_of_change(self) -> bool:
+    """Returns whether the script has changed the noted weights."""
+    role = self._role
+    if not self._changes.has_changed(role.leaves, role.tree.merged):
+      return False
+    late_change.warn(role.learner, loses_steps=not role.over)
+    return True
 
   def final_params(self, timeout_s: float | None = None) -> Any:
     """Closes the island, waits until no learner trains, and returns `params`.
@@ -428,8 +447,10 @@ class Island:
         f"this island has failed: {self.over}. ddiloco.load_params reads the "
         "run's parameters."
       )
+    self._warn_of_change()
     with self._working():
       self._role.await_end(timeout_s)
+    self._note_weights()
     return self.params
 
   def __exit__(self, kind: Any, error: Any, trace: Any) -> bool:

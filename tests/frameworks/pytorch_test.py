@@ -177,3 +177,21 @@ def test_what_is_not_supported_is_refused_by_name(tmp_path, group, monkeypatch):
   with pytest.raises(ConfigError, match="several processes.*collective=True"):
     ddiloco.join(tmp_path / "run", linear(8, 8))
   assert not (tmp_path / "run").exists()
+
+
+def test_a_sample_is_small_and_does_not_depend_on_the_layout():
+  from ddiloco.live._loop import pytorch
+
+  shapes = (), (0, 3), (5,), (300, 200), (4, 3, 3, 3)
+  tensors = [torch.randn(x).bfloat16() for x in shapes]
+  tensors.append(torch.randn(50, 50)[::2, 7:9])
+  model = pytorch.TorchModel(tensors)
+  leaves = list(model.list_leaves(tensors).values())
+  before = model.sample(leaves)
+  assert len(before()) <= 8 * 16 * len(tensors)
+  tensors[3].data = tensors[3].T.contiguous().T.float()
+  assert model.sample(leaves)() == before()
+  for x in filter(torch.numel, tensors):
+    before = model.sample(leaves)
+    x += 1
+    assert model.sample(leaves)() != before()

@@ -122,7 +122,7 @@ def test_a_restore_after_the_join_never_reaches_the_run(tmp_path, caplog):
       for _ in range(steps):
         step(island, model, torch.optim.SGD(model.parameters(), 0.0))
     assert island.round and flatten(island.final_params()).equal(before)
-  assert list_warnings(caplog) == [common.RESTORED]
+  assert list_warnings(caplog) == [common.RESTORED, common.CHANGED]
 
 
 class Router(nn.BatchNorm1d):
@@ -329,3 +329,36 @@ def test_the_manuals_lightning_callback_reports_optimizer_steps(
   ).fit(module, torch.utils.data.DataLoader([{"x": torch.ones(5)}] * 21, 3))
   assert steps == [(x, 2.0) for x in examples]
   assert len(batches) == (0 if over else 7)
+
+
+def test_what_changes_after_the_last_step_is_never_sent(tmp_path, caplog):
+  model, chosen = make_model(), make_model(1).state_dict()
+  optimizer = torch.optim.SGD(model.parameters(), 0.1)
+
+  def swap_and_back():
+    trained = {k: x.clone() for k, x in model.state_dict().items()}
+    model.load_state_dict(chosen)
+    model.load_state_dict(trained)
+
+  for change, is_changed in [
+    (swap_and_back, False),
+    (lambda: model.load_state_dict(chosen), True),
+    (lambda: model[3].bias.data.copy_(chosen["3.bias"]), True),
+    (lambda: setattr(model[0].weight, "data", chosen["0.weight"] + 1), True),
+  ]:
+    caplog.clear()
+    with ddiloco.join(tmp_path, model, learner=0, **SETTINGS) as island:
+      trained = [flatten(model)]
+      optimizer.register_step_post_hook(
+        lambda *_, trained=trained: trained.append(flatten(model))
+      )
+      for _ in range(12):
+        step(island, model, optimizer)
+      change()
+    merged = flatten(ddiloco.load_params(tmp_path, like=make_model()))
+    assert (torch.stack(trained) - merged).abs().amin(0).max() < 1e-5
+    assert flatten(island.final_params()).equal(merged)
+    assert list_warnings(caplog) == [common.CHANGED] * is_changed
+  model.load_state_dict(chosen)
+  island.final_params()
+  assert list_warnings(caplog) == [common.CHANGED] * 2

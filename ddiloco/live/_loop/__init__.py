@@ -33,9 +33,10 @@ A learner that has left waits up to 30 s for the peers that it has trained with.
 `batch_check` warns of a peer that reads the same batches, and `ending` tells
 whether the run still needs the syncer of a loop that leaves.
 
-`write_check` notices steps that undo the merges, and `late_restore` a
-checkpoint that is loaded after the join. `callbacks` and `step_meter` serve the
-adapters for Keras and transformers.
+`write_check` notices steps that undo the merges, `late_restore` a checkpoint
+that is loaded after the join, and `late_change` weights that are loaded after
+the last step. `callbacks` and `step_meter` serve the adapters for Keras and
+transformers.
 
 `narrator` reports what a slow join or leave is doing, and `pause_log` the time
 that `Island.step` takes from training. `host_memory` warns of a host that is

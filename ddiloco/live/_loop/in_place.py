@@ -2,7 +2,7 @@
 
 import abc
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Protocol
 
 import numpy as np
@@ -123,6 +123,9 @@ class InPlaceModel(Protocol):
 
   def stop_watching(self) -> None:
     """Forgets those weights."""
+
+  def sample(self, leaves: Sequence[InPlaceLeaf]) -> Callable[[], bytes]:
+    """Copies a few values of each leaf; the result reads them from a device."""
 
   def finish_step(self, loss: object) -> object:
     """Waits for the listed leaves; returns the loss as plain numbers."""

@@ -4,10 +4,12 @@ The learner's own arrays stay in host memory. Only the pieces of the fragment
 that is due cross to or from the module's device.
 """
 
+import collections
 import operator
 import re
 import types
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import cast
 
 import jax
 import ml_dtypes
@@ -20,7 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ddiloco.algo.fragments import named_leaves
 from ddiloco.config import ConfigError
-from ddiloco.live._loop import frozen
+from ddiloco.live._loop import frozen, late_change
 from ddiloco.live._loop.in_place import Index, InPlaceLeaf
 from ddiloco.live._loop.late_restore import RestoreCheck
 
@@ -307,6 +309,29 @@ class TorchModel:
     if self._restore_check is not None:
       self._restore_check.finish()
     self._restore_check = None
+
+  def sample(self, leaves: Sequence[InPlaceLeaf]) -> Callable[[], bytes]:
+    """See `Model`. A device runs one kernel for many tensors."""
+    tensors = [leaf.tensor for leaf in cast(Sequence[_Leaf], leaves)]
+    plans = [late_change.plan_line(x.shape, x.stride()) for x in tensors]
+    groups = collections.defaultdict(list)
+    for i, x in enumerate(tensors):
+      groups[x.device, x.dtype].append(i)
+    with torch.no_grad():
+      copies = [
+        torch.cat([tensors[i].as_strided(*plans[i]) for i in group])
+        for group in groups.values()
+      ]
+
+    def read() -> bytes:
+      # The groups differ if the script has moved or converted some tensors.
+      lines: dict[int, torch.Tensor] = {}
+      for group, values in zip(groups.values(), copies, strict=True):
+        parts = values.cpu().double().split([plans[i][0][0] for i in group])
+        lines.update(zip(group, parts, strict=True))
+      return b"".join(lines[i].numpy().tobytes() for i in sorted(lines))
+
+    return read
 
   def finish_step(self, loss: object) -> object:
     """See `Model`. The learner's thread has streams of its own."""

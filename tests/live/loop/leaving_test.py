@@ -6,11 +6,13 @@ import threading
 import types
 from concurrent.futures import ThreadPoolExecutor
 
+import jax
 import numpy as np
 import pytest
 
 import ddiloco
 from ddiloco.live._loop import average
+from ddiloco.protocol.learner_options import LEFT
 from tests.live.own_loop import SETTINGS, params, train
 from tests.live.processes import DEADLINE_S, wait_for
 
@@ -73,3 +75,13 @@ def test_average_awaits_the_peers_after_the_block(run, monkeypatch, caplog):
   assert "leaves out the state of these learners: 3. " in caplog.text
   one.average(np.ones(4))
   assert caplog.text.count("island.average has waited") == 1
+
+
+@pytest.mark.parametrize("change", [0, 1000])
+def test_a_change_in_place_after_the_last_step_is_not_sent(run, caplog, change):
+  with ddiloco.join(run[0], jax.tree.map(np.array, params(1.0))) as island:
+    for x in train(island, island.params, 6)["layer"]:
+      x += change
+  assert np.abs(island.params["layer"]).max() < 13
+  assert caplog.text.count("changed after its last island.step") == bool(change)
+  assert (island.over == LEFT) == (not change)
