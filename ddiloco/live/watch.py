@@ -311,6 +311,7 @@ def _describe_updates(conduct: Conduct | None) -> tuple[str, str, str]:
   if conduct is None:
     return "", "", ""
   loss = f"{conduct.loss / LOSS_UNIT:.4g}" if is_known(conduct) else ""
+  loss = loss if losses.is_finite(conduct) else "not finite"
   return loss, f"{conduct.norm / NORM_UNIT:.3g}", f"{conduct.refused:,}"
 
 

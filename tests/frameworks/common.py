@@ -24,6 +24,7 @@ WARNINGS = UNDONE, RESTORED, FROZEN, NOT_MERGED, NO_LOSS, UNFILLED, CHANGED = (
   "did not fill",
   "changed after its last island.step",
 )
+WARNINGS += ("steps clip",)
 WAITS = "until these learners have finished"
 
 

@@ -89,8 +89,8 @@ def test_a_step_copies_only_the_fragments_that_are_due(tmp_path, monkeypatch):
   for name in "read", "read_into", "write":
 
     def count(leaf, index, *values, method=getattr(pytorch._Leaf, name)):  # noqa: B008
-      if any(part.step for part in index):  # the check of undone merges
-        assert leaf.tensor[index].numel() <= 256
+      if any(part.step for part in index):  # the checks of merges and bounds
+        assert leaf.tensor[index].numel() <= 1024
       else:
         counts[-1] += leaf.tensor[index].numel()
       return method(leaf, index, *values)

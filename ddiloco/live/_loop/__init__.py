@@ -35,8 +35,8 @@ whether the run still needs the syncer of a loop that leaves.
 
 `write_check` notices steps that undo the merges, `late_restore` a checkpoint
 that is loaded after the join, and `late_change` weights that are loaded after
-the last step. `callbacks` and `step_meter` serve the adapters for Keras and
-transformers.
+the last step. `bound_check` notices steps that clip the weights. `callbacks`
+and `step_meter` serve the adapters for Keras and transformers.
 
 `narrator` reports what a slow join or leave is doing, and `pause_log` the time
 that `Island.step` takes from training. `host_memory` warns of a host that is

@@ -8,6 +8,7 @@ records that the other expects, and both start the same programs in order.
 import abc
 import contextlib
 import json
+import math
 from collections.abc import Callable, Iterator
 from typing import Any, cast
 
@@ -43,6 +44,7 @@ from ddiloco.live._loop import (
 )
 from ddiloco.live._loop import leaves as leaves_lib
 from ddiloco.live._loop.batch_check import BatchCheck
+from ddiloco.live._loop.bound_check import BoundCheck
 from ddiloco.live._loop.hosts import Hosts, LoopFollower, expect
 from ddiloco.live._loop.in_place import InPlaceLeaf, ProcessGroup
 from ddiloco.live._loop.leaves import Leaves, Tree
@@ -244,6 +246,7 @@ class Role(abc.ABC):
 class LeaderRole(Role):
   """The process that runs the learner."""
 
+  _bound_check: BoundCheck
   _buffer_check: frozen.BufferCheck
   _write_check: WriteCheck
 
@@ -270,6 +273,7 @@ class LeaderRole(Role):
     self._awaited: set[int] | None = None  # by an average after the last step
     self._joined_round, self._is_open = 0, True
     self._batch_check: BatchCheck | None = None
+    self._was_finite = True  # every loss so far
 
   def _send(self, message: messages.Record) -> None:
     if self.hosts is not None:
@@ -318,6 +322,7 @@ class LeaderRole(Role):
     )
     shapes = {name: self.tree.shapes[name] for name in self.tree.merged}
     self._write_check = WriteCheck(exchange, learner, shapes)
+    self._bound_check = BoundCheck(learner, shapes)
 
   def _reach_run(self) -> None:
     """Starts the syncer, and takes the run's settings once it exists."""
@@ -421,14 +426,28 @@ class LeaderRole(Role):
     self._send(messages.StepTaken())
     self._hand_in(leaves, tokens, metrics)
     self._write_check.begin_turn(leaves)
+    self._bound_check.begin_turn(leaves)
     self._runner.step()
     self.leaves = self._compute.leaves
     self._end_turn()
     self._record_ties()
     self._write_check.end_turn(self.leaves, self.round)
+    self._bound_check.end_turn(self.leaves)
+    self._check_loss(metrics.get("loss", 0.0))
     self._buffer_check.count_step()
     if self._batch_check is not None:
       self._batch_check.count_step()
+
+  def _check_loss(self, loss: float) -> None:
+    if self._was_finite and not math.isfinite(loss):
+      self._was_finite = False
+      logger.warning(
+        "learner %d's loss is not finite at round %d. Check its data and its "
+        "learning rate. If your loop clips or normalizes weights, do that "
+        "before each step too, because merges do not keep such constraints.",
+        self.learner,
+        self.round,
+      )
 
   def check_batches(self, losses: list[float]) -> None:
     """See `Role`."""

@@ -26,7 +26,7 @@ from ddiloco.live._loop.leaves import Leaf, Leaves, Shape, on_device
 from ddiloco.live.log import logger
 from ddiloco.report import _undone_merges
 
-_Sample = jax.Array | np.ndarray
+Sample = jax.Array | np.ndarray
 _VALUES_MIN, _VALUES_MAX = 8, 256
 _UNDONE_MAX, _STAYED_MAX = 3, 8
 _TURNS = 5  # The first three are judged; the others may still be computed.
@@ -44,7 +44,7 @@ class WriteCheck:
     paths = [x for x in shapes if len(shapes[x]) > 1] or list(shapes)
     paths.sort(key=lambda x: math.prod(shapes[x]))
     self._path = paths[len(paths) // 2]
-    self._turns: collections.deque[list[_Sample]] = collections.deque()
+    self._turns: collections.deque[list[Sample]] = collections.deque()
     self._leaf: Leaf = None
     self._writes = 0  # into that leaf, before the turn
     self._undone = self._stayed = 0
@@ -58,16 +58,16 @@ class WriteCheck:
     """Takes the leaves that a step has made."""
     if not self._is_over:
       self._leaf = leaves[self._path]
-      self._writes = _count_writes(self._leaf)
-      self._turns.append([_sample(self._leaf)] * 2)
+      self._writes = count_writes(self._leaf)
+      self._turns.append([sample(self._leaf)] * 2)
 
   def end_turn(self, leaves: Leaves, t: int) -> None:
     """Takes the leaves for the next step, and the newest round."""
     if self._is_over:
       return
     leaf, before, self._leaf = leaves[self._path], self._leaf, None
-    if leaf is not before or _count_writes(leaf) != self._writes:
-      self._turns[-1][1] = _sample(leaf)
+    if leaf is not before or count_writes(leaf) != self._writes:
+      self._turns[-1][1] = sample(leaf)
     if len(self._turns) < _TURNS:
       return
     old, written = self._turns.popleft()
@@ -103,31 +103,33 @@ class WriteCheck:
       self._exchange.put(_undone_merges.make_key(self._learner, t), b"")
 
 
-def _count_writes(leaf: Leaf) -> int:
+def count_writes(leaf: Leaf) -> int:
+  """Returns how often the learner has written into a leaf in place."""
   return leaf.writes if isinstance(leaf, InPlaceLeaf) else 0
 
 
-def _sample(leaf: Leaf) -> _Sample:
+def sample(leaf: Leaf, most: int = _VALUES_MAX) -> Sample:
+  """Copies evenly spaced values, without waiting for JAX's devices."""
   if isinstance(leaf, InPlaceLeaf):
-    return leaf.read(_make_grid(leaf.shape)).ravel()
+    return leaf.read(_make_grid(leaf.shape, most)).ravel()
   if isinstance(leaf, jax.Array):
     is_whole = leaf.sharding.num_devices == 1
     shard = leaf if is_whole else leaf.addressable_data(0)
-    return _sample_on_device(on_device(shard))
-  return np.asarray(leaf)[_make_grid(np.shape(leaf))].flatten()
+    return _sample_on_device(on_device(shard), most)
+  return np.asarray(leaf)[_make_grid(np.shape(leaf), most)].flatten()
 
 
-@jax.jit
-def _sample_on_device(array: jax.Array) -> jax.Array:
-  strides = [part.step for part in _make_grid(array.shape)]
+@functools.partial(jax.jit, static_argnums=1)
+def _sample_on_device(array: jax.Array, most: int) -> jax.Array:
+  strides = [part.step for part in _make_grid(array.shape, most)]
   values = jax.lax.slice(array, (0,) * array.ndim, array.shape, strides)
   return jnp.copy(values).astype(jnp.float32).ravel()
 
 
 @functools.cache
-def _make_grid(shape: Shape) -> Index:
+def _make_grid(shape: Shape, most: int) -> Index:
   """Returns an index of evenly spaced values."""
   strides = np.ones(len(shape), int)
-  while (counts := np.ceil(np.array(shape) / strides)).prod() > _VALUES_MAX:
+  while (counts := np.ceil(np.array(shape) / strides)).prod() > most:
     strides[counts.argmax()] *= 2
   return tuple(slice(None, None, int(x)) for x in strides)

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
+from ddiloco.config import OWN_LOOP
 from ddiloco.protocol import ledger
 from ddiloco.protocol._log_records.episodes import Episode, select
 from ddiloco.protocol._pacing import wording
@@ -120,6 +121,12 @@ def describe_losses(run: Run) -> Iterator[str]:
     seen = np.concatenate([log.seen for log in logs])
     rounds = _numbering.count_all(run.course, seen)
     values = np.concatenate([log.losses for log in logs])
+    broken = rounds[~np.isfinite(values)]
+    if broken.size and run.config.program == OWN_LOOP:
+      yield (
+        f"learner {learner}'s loss was not finite in {broken.size:,} of "
+        f"{values.size:,} steps, first at round {broken[0]:,}"
+      )
     found = losses.check_training(learner, rounds, values)
     if run.window:  # The run's totals tell where the loss starts and ends.
       found = [x for x in found if x.kind == "jump"]

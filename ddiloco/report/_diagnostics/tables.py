@@ -12,6 +12,7 @@ import numpy as np
 
 from ddiloco.protocol._log_records import named_figures
 from ddiloco.protocol._log_records.figures import RoundFigures, Update
+from ddiloco.protocol._log_records.totals import HUGE_LOSS
 from ddiloco.report import _numbering
 from ddiloco.report.run import Run
 
@@ -173,6 +174,7 @@ def _describe_updates(figures: RoundFigures) -> Iterator[_Row]:
     yield {
       **{name: getattr(update, name) for name in Update.__struct_fields__},
       "round": figures.round,
+      "loss": math.inf if (update.loss or 0) >= HUGE_LOSS else update.loss,
       "merged": update.refusal is None,
       "refusal": update.refusal.value if update.refusal else "",
       "drift": compute_drift(update, figures.merged_norm),

@@ -73,6 +73,11 @@ def list_active(commit: Commit, interval: int) -> list[Conduct]:
   return [x for x in records if x.round >= since and not x.excluded]
 
 
+def is_finite(record: Conduct) -> bool:
+  """Whether all steps of a learner's newest update had a finite loss."""
+  return abs(record.loss) < _LOSS_MAX * LOSS_UNIT
+
+
 def compute_training_loss(commit: Commit, interval: int) -> float | None:
   """Returns the mean loss of the active learners; None if none reports one.
 
@@ -82,7 +87,7 @@ def compute_training_loss(commit: Commit, interval: int) -> float | None:
   accepted = [x for x in known if x.refused_round != x.round] or known
   if not accepted:
     return None
-  if any(abs(x.loss) >= _LOSS_MAX * LOSS_UNIT for x in accepted):
+  if not all(map(is_finite, accepted)):
     return math.nan
   return statistics.fmean(x.loss / LOSS_UNIT for x in accepted)
 
