@@ -68,14 +68,16 @@ def batches(seed):
     yield text[starts + np.arange(LENGTH + 1)].astype(np.int32)
 
 
+def _create_state(params):
+  """A state whose optimizer starts from these parameters."""
+  model, optimizer = Decoder(WIDTH.value), optax.adamw(1e-3)
+  return TrainState.create(apply_fn=model.apply, params=params, tx=optimizer)
+
+
 def start():
   """The initial state, and the batches."""
   model, data = Decoder(WIDTH.value), batches(SEED.value)
-  params = model.init(jax.random.key(0), next(data)[:, :-1])
-  optimizer = optax.adamw(1e-3)
-  return TrainState.create(
-    apply_fn=model.apply, params=params, tx=optimizer
-  ), data
+  return _create_state(model.init(jax.random.key(0), next(data)[:, :-1])), data
 
 
 def main(argv):
@@ -83,7 +85,7 @@ def main(argv):
   del argv
   state, data = start()
   with ddiloco.join(RUN.value, state.params, learner=SEED.value) as island:
-    state = state.replace(params=island.params)
+    state = _create_state(island.params)
     for step in range(1, STEPS.value + 1):
       state, loss = train_step(state, next(data))
       state = state.replace(params=island.step(state.params, BATCH * LENGTH))

@@ -67,7 +67,6 @@ def main(argv: list[str]) -> None:
   """Trains, and prints the accuracy of the model that all learners share."""
   del argv
   model, data = Classifier(nnx.Rngs(0)), batches(LEARNER.value)
-  optimizer = nnx.Optimizer(model, optax.adam(1e-2), wrt=nnx.Param)
   with ddiloco.join(
     RUN.value,
     nnx.state(model, nnx.Param),
@@ -75,6 +74,7 @@ def main(argv: list[str]) -> None:
     sync={"num_fragments": 2},
   ) as island:
     nnx.update(model, island.params)
+    optimizer = nnx.Optimizer(model, optax.adam(1e-2), wrt=nnx.Param)
     for step in range(1, STEPS.value + 1):
       loss = train_step(model, optimizer, next(data))
       nnx.update(model, island.step(nnx.state(model, nnx.Param), BATCH, loss))
