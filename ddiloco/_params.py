@@ -20,7 +20,7 @@ from ddiloco.engine import loading, startup
 from ddiloco.engine._streaming import jax_settings
 from ddiloco.engine.ports import Exchange, run_calls
 from ddiloco.live import workdir as workdir_lib
-from ddiloco.live._loop import frameworks, place, ties
+from ddiloco.live._loop import buffers, frameworks, keras_variables, place, ties
 from ddiloco.live._loop import frozen as frozen_lib
 from ddiloco.live._loop import leaves as leaves_lib
 from ddiloco.live._loop.in_place import InPlaceLeaf, InPlaceModel
@@ -69,8 +69,25 @@ def load_params(
       for a run that is training.
     DamagedRun: the stored parameters are damaged.
   """
+  if keras_variables.is_model(like):
+    return _load_keras(run, like, exchange, run_key_file)
   model = frameworks.find_model(like, collective=False)
-  return _load(run, like, model, exchange, run_key_file)
+  own = model.list_buffers() if model else {}
+  return _load(run, like, model, own, exchange, run_key_file)
+
+
+def _load_keras(
+  run: str | os.PathLike[str],
+  model: Any,
+  exchange: str,
+  run_key_file: str | os.PathLike[str] | None,
+) -> Any:
+  variables = keras_variables.name(model.trainable_variables)
+  like = {path: x.numpy() for path, x in variables.items()}
+  own = keras_variables.list_buffers(model)
+  for path, x in _load(run, like, None, own, exchange, run_key_file).items():
+    variables[path].assign(np.array(x))
+  return model
 
 
 @jax_settings.relax_checks()
@@ -78,6 +95,7 @@ def _load(
   run: str | os.PathLike[str],
   like: Any,
   model: InPlaceModel | None,
+  own_buffers: buffers.Buffers,
   exchange: str,
   run_key_file: str | os.PathLike[str] | None,
 ) -> Any:
@@ -105,15 +123,21 @@ def _load(
     merged = {spec.path: spec.shape for spec, x in pairs if x is not None}
     tied = ties.read(store, merged)
     recorded = frozen_lib.read(store) if config.sync.frozen or model else None
+    stored = buffers.read(store) if own_buffers else None
+  filled = stored.write_to(own_buffers) if stored else []
   by_path = dict(zip(paths, tensors, strict=True))
   for source, *others in tied:
     by_path |= {path: np.array(by_path[source]) for path in others}
   if model is not None:
     _placed(by_path, like)
     left_out = [path for path in paths if path not in merged]
-    _warn_of_unfilled(model.list_unfilled(paths, recorded or {}) + left_out)
+    unfilled = model.list_unfilled(paths, recorded or {}) + left_out
+    _warn_of_unfilled([path for path in unfilled if path not in filled])
     return model.params
   if like is not None:
+    trained = stored.left_out if stored else []
+    trained += filter(frozen_lib.is_statistic, own_buffers)
+    _warn_of_unfilled([x for x in dict.fromkeys(trained) if x not in filled])
     return _placed(by_path, like)
   if frozen := [path for path in paths if by_path[path] is None]:
     initial = _initial_params(config, layout, workdir)
@@ -131,8 +155,8 @@ def _warn_of_unfilled(paths: Sequence[str]) -> None:
     logger.warning(
       "load_params did not fill %s, which the run does not store. Unless the "
       "module already has the learners' values for them, it is not the trained "
-      "model. Save model.state_dict() in a learner after "
-      "island.final_params(), and load that instead.",
+      "model. Save the model in a learner after island.final_params(), and "
+      "load that instead.",
       frozen_lib.format_paths(paths),
     )
 

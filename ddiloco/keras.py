@@ -1,22 +1,19 @@
 """Makes the `fit` of a Keras 3 model a learner: `ddiloco.keras.Callback`."""
 
 import pathlib
-import re
 from typing import Any
 
 import keras
 import xxhash
 
 from ddiloco.config import ConfigError
-from ddiloco.live._loop import callbacks, frozen
+from ddiloco.live._loop import buffers, callbacks, frozen, keras_variables
 from ddiloco.live.join import Island
 from ddiloco.protocol.rules import COMPLETED
 
 __all__ = ["Callback"]
 
 _BACKENDS = "jax", "torch"
-# Keras numbers the layers of a process, so a model that is built again differs.
-_LAYER_NUMBER = re.compile(r"_\d+(?=/|$)")
 _Weights = dict[str, object]  # by their paths
 
 
@@ -40,6 +37,9 @@ class Callback(keras.callbacks.Callback):
     self._sums = 0.0, 0.0  # of the epoch's losses and examples
     self._is_training = self._has_begun = False
     self._kept: _Weights = {}  # the island's weights, while no step is taken
+    self._before: list[tuple[keras.Variable, object]] = []  # a step to undo
+    self._had_ended = False  # whether the run had, when this learner joined
+    self._is_replaced = False  # whether a callback has loaded other weights
 
   @property
   def island(self) -> Island:
@@ -53,9 +53,13 @@ class Callback(keras.callbacks.Callback):
         f"Keras runs on {backend}, which ddiloco does not support. Set "
         f"KERAS_BACKEND to {' or '.join(_BACKENDS)}."
       )
-    self._variables = _name_variables(self.model.trainable_variables)
-    self._slot.prepare(self._read, _hash_buffers=self._hash_untrained)
+    self._variables = keras_variables.name(self.model.trainable_variables)
+    self._is_replaced = False
+    self._slot.prepare(
+      self._read, _hash=self._hash_untrained, _list_buffers=self._list_buffers
+    )
     self._is_training, self._has_begun, self._kept = True, False, {}
+    self._before = []
 
   def on_epoch_begin(self, epoch: int, logs: object = None) -> None:
     """Starts the sums again, as Keras does."""
@@ -65,10 +69,15 @@ class Callback(keras.callbacks.Callback):
     """Joins the run at first, whose parameters replace the model's."""
     self._begin()
     self._kept = {}
+    if self._had_ended:  # Keras offers no way to skip the first step.
+      self._before = [(x, x.numpy().copy()) for x in _list_state(self.model)]
 
   def on_train_batch_end(self, batch: int, logs: object = None) -> None:
     """Hands in the step, and stops `fit` at the run's end."""
     model = self.model  # With JAX, this brings the variables up to date.
+    while self._before:
+      variable, value = self._before.pop()
+      variable.assign(value)
     examples, metrics = self._measure_step(model)
     metrics["learning_rate"] = _to_number(model.optimizer.learning_rate)
     self._write(self.island.step(self._read(), examples, metrics))
@@ -92,7 +101,9 @@ class Callback(keras.callbacks.Callback):
   def on_train_end(self, logs: object = None) -> None:
     """Leaves the run, and says so if the model is not the merged one."""
     self._finish(waits=not self.model.stop_training)
-    if self._is_changed() or self._will_be_restored():
+    if self._had_ended:  # A moving average would be that of no training.
+      self._write(self._kept)
+    elif self._is_changed() or self._will_be_restored():
       callbacks.warn_of_other_model(
         "this learner's own weights, as use_ema, restore_best_weights or "
         "another callback asks"
@@ -122,8 +133,11 @@ class Callback(keras.callbacks.Callback):
     ops = keras.ops
     return {k: ops.copy(ops.stop_gradient(x)) for k, x in self._read().items()}
 
+  def _list_buffers(self) -> buffers.Buffers:
+    return {} if self._is_replaced else keras_variables.list_buffers(self.model)
+
   def _hash_untrained(self) -> dict[str, int]:
-    variables = _name_variables(self.model.non_trainable_weights)
+    variables = keras_variables.name(self.model.non_trainable_weights)
     return {
       path: xxhash.xxh32_intdigest(keras.ops.convert_to_numpy(x).tobytes())
       for path, x in variables.items()
@@ -133,7 +147,7 @@ class Callback(keras.callbacks.Callback):
   def _begin(self) -> None:
     if not self._has_begun:
       self._write(self.island.params)
-      self._has_begun = True
+      self._has_begun, self._had_ended = True, self.island.over == COMPLETED
 
   def _keep_weights(self) -> None:
     """Puts the weights out of the reach of Keras and of other callbacks."""
@@ -167,6 +181,7 @@ class Callback(keras.callbacks.Callback):
     self._is_training = False
     self._keep_weights()
     chosen = self._copy() if self._is_changed() else None
+    self._is_replaced = chosen is not None
     self._write(self._kept)
     self._kept = {}
     self.island.close()
@@ -176,13 +191,18 @@ class Callback(keras.callbacks.Callback):
       self._write(chosen)
 
 
-def _name_variables(
-  variables: list[keras.Variable],
-) -> dict[str, keras.Variable]:
-  return {
-    f"{i:04}/{_LAYER_NUMBER.sub('', variable.path)}": variable
-    for i, variable in enumerate(variables)
-  }
+def _list_state(model: keras.Model) -> list[keras.Variable]:
+  """Returns the variables that a step changes, besides the parameters.
+
+  An optimizer with a moving average keeps its step. Its average begins as
+  zeros, and Keras copies it to the model.
+  """
+  optimizer = model.optimizer
+  has_average = getattr(optimizer, "inner_optimizer", optimizer).use_ema
+  own = [] if has_average else optimizer.variables
+  return list(
+    filter(keras_variables.is_local, model.non_trainable_weights + own)
+  )
 
 
 def _are_equal(one: object, other: object) -> bool:

@@ -61,7 +61,10 @@ class Callback(transformers.TrainerCallback):
 
   def on_epoch_begin(self, *_: object, **objects: Any) -> None:
     """Joins the run, whose parameters replace the model's."""
-    self.island.start()
+    if self.island.start().over == COMPLETED and self._meter is not None:
+      self._meter.withhold_batches()
+      control: Any = _[-1]  # Earlier releases have fixed this signature.
+      control.should_training_stop = True
 
   def on_pre_optimizer_step(self, *_: object, **objects: Any) -> None:
     """Notes the learning rate before the scheduler changes it."""

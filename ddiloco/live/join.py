@@ -24,6 +24,7 @@ from ddiloco.live._loop import frameworks, late_change, ranks
 from ddiloco.live._loop import hosts as hosts_lib
 from ddiloco.live._loop import leaves as leaves_lib
 from ddiloco.live._loop import place as place_lib
+from ddiloco.live._loop.buffers import Buffers
 from ddiloco.live._loop.dispatching import DispatchLimiter, metrics_of
 from ddiloco.live._loop.hosts import Hosts
 from ddiloco.live._loop.in_place import InPlaceModel
@@ -80,7 +81,7 @@ def join(
     ConfigError: a setting, the place or the parameters cannot work, or are not
       those that the run was started with.
   """
-  hash_buffers = settings.pop("_hash_buffers", None)  # Keras' callback has it.
+  of_keras = {x: settings.pop(x, None) for x in ("_hash", "_list_buffers")}
   place_lib.new_config(settings)
   hosts = None
   if (model := frameworks.find_model(params, collective)) is not None:
@@ -108,7 +109,7 @@ def join(
   setup = Setup(run.config, run.workdir, exchange, threading.Event(), None)
   flags = run.syncer_flags if syncer else None
   links = {"hosts": hosts, "reopen": run.open, "_found": run, "_model": model}
-  island = Island(setup, params, learner, flags, _hash=hash_buffers, **links)
+  island = Island(setup, params, learner, flags, **of_keras, **links)
   return island if model is None else island.start()
 
 
@@ -135,6 +136,7 @@ class Island:
     _found: place_lib.RunLocation | None = None,
     _model: InPlaceModel | None = None,
     _hash: Callable[[], dict[str, int]] | None = None,  # of Keras' buffers
+    _list_buffers: Callable[[], Buffers] | None = None,
   ):
     """Takes what `join` has checked; `syncer`: flags of one to keep, if any."""
     self._setup, self._model = setup, _model
@@ -151,6 +153,8 @@ class Island:
       self._role.withheld = _model.hash_frozen() if _model else {}
       of_model = _model.hash_buffers if _model else dict
       self._role.hash_buffers = _hash or of_model
+    listed = _model.list_buffers if _model else dict
+    self._role.list_buffers = _list_buffers or listed
     wait = hosts.wait if hosts else jax.block_until_ready
     self._pace, self._pauses = DispatchLimiter(wait), PauseLog(wait)
     self._changes = late_change.ChangeCheck(_model)
@@ -259,9 +263,15 @@ class Island:
     if role.over:
       line += ", where the run has already ended"
     if role.replaced:
-      logger.warning(
-        "%s; your parameters are replaced by the run's (island.params)", line
-      )
+      line += "; your parameters are replaced by the run's (island.params)"
+      if role.round:
+        has_buffers = role.list_buffers()
+        others = "" if has_buffers else "batch statistics or "
+        line += (
+          f". State that your script keeps beside them, such as {others}a "
+          "moving average, stays as it is: restore it, or create it again"
+        )
+      logger.warning("%s", line)
     else:
       place_lib.announce(f"{line}; your parameters are kept")
 
@@ -387,6 +397,9 @@ class Island:
     if buffers is None:
       return self._average(state)
     self._average(buffers)
+    if self._closed and state is self._model.params:
+      with self._working():
+        self._role.store_buffers()
     return state
 
   def _average(self, state: Any) -> Any:

@@ -24,7 +24,8 @@ WARNINGS = UNDONE, RESTORED, FROZEN, NOT_MERGED, NO_LOSS, UNFILLED, CHANGED = (
   "did not fill",
   "changed after its last island.step",
 )
-WARNINGS += ("steps clip",)
+STALE = "but not these buffers"
+WARNINGS += ("steps clip", STALE)
 WAITS = "until these learners have finished"
 
 

@@ -143,6 +143,33 @@ def test_frozen_weights_are_compared_but_no_statistics(keras, tmp_path, caplog):
   assert "than the run: '0000/sequential/base/kernel'. " in caplog.text
 
 
+def test_a_second_start_leaves_the_saved_model_as_it_is(
+  keras, tmp_path, caplog
+):
+  def make(**options):
+    return make_model(keras, keras.layers.BatchNormalization(), **options)
+
+  def start(model):
+    stop, file = {"tokens": 640}, tmp_path / "model.keras"
+    callbacks = [
+      keras.callbacks.LambdaCallback(on_train_batch_end=common.pause),
+      ddiloco.keras.Callback(tmp_path, learner=0, stop=stop, **SETTINGS),
+      keras.callbacks.ModelCheckpoint(file),
+    ]
+    model.fit(*draw(0, 160), 16, 10_000, 0, callbacks)
+    return flatten(keras.models.load_model(file).get_weights())
+
+  first = start(make())
+  for model in make(use_ema=True), make():
+    np.testing.assert_array_equal(start(model), first)
+    np.testing.assert_array_equal(flatten(model.get_weights()), first)
+  assert int(model.optimizer.iterations.numpy()) == 0
+  loaded = ddiloco.load_params(tmp_path, like=make())
+  np.testing.assert_array_equal(flatten(loaded.get_weights()), first)
+  assert loaded.layers[0].moving_mean.numpy().all()
+  assert list_warnings(caplog) == []
+
+
 @pytest.mark.torch
 def test_all_of_this_holds_on_pytorch():
   subprocess.run(

@@ -87,6 +87,10 @@ def train_torch(workdir, learner):
         check_replicas_are_equal(module)
     island.average(model)
   assert module[1].weight is module[3].weight
+  if model is not module:  # Every rank of a second start gets the statistics.
+    again = torch.nn.parallel.DistributedDataParallel(make_module())
+    ddiloco.join(workdir, again, learner=5, syncer=False).close()
+    assert again.module[2].num_batches_tracked > 0
   weights = [x.detach().float().numpy() for x in module.parameters()]
   return weights, before, measure_loss(module, 9, 256).item()
 

@@ -191,6 +191,20 @@ def test_neither_a_later_callback_nor_a_resume_sets_the_run_back(
   assert list_warnings(caplog) == []
 
 
+def test_no_step_is_trained_on_a_run_that_has_ended(tmp_path, caplog):
+  for is_first in True, False:
+    ours = make_callback(tmp_path, stop={"tokens": 640})
+    trainer = make_trainer(tmp_path, [ours], max_steps=10**6)
+    steps = trainer.train().global_step
+    assert bool(steps) == is_first and ours.island.over == "completed"
+    saved = load_checkpoint(tmp_path / f"trainer/checkpoint-{steps}")
+    assert saved.equal(load_run(tmp_path)) and saved.equal(
+      flatten(trainer.model)
+    )
+  assert "get_batch_samples" not in vars(trainer)
+  assert list_warnings(caplog) == []
+
+
 def test_a_retry_with_a_smaller_batch_has_one_island(tmp_path, caplog):
   ours, islands = make_callback(tmp_path, learner=None), []
 

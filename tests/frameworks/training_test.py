@@ -88,7 +88,8 @@ def test_the_replicas_of_ddp_are_one_learner(tmp_path):
     for loop in loops:
       assert loop.finish() == 0, loop.explain()
   check_results(workdir, 3)
-  assert {m: len(x) for m, x in read_restarts(workdir).items()} == {0: 1, 1: 1}
+  starts = {m: len(x) for m, x in read_restarts(workdir).items()}
+  assert starts == {0: 1, 1: 1, 5: 1}, "5 is the second start of the replicas"
 
 
 @TORCH

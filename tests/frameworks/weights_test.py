@@ -1,6 +1,7 @@
 """A PyTorch loop whose optimizer, checkpoints or buffers also hold weights."""
 
 import concurrent.futures
+import functools
 import importlib
 import threading
 import time
@@ -16,6 +17,7 @@ from tests.frameworks.common import SETTINGS, list_warnings, run_example
 torch = pytest.importorskip("torch")
 nn = torch.nn
 pytestmark = [pytest.mark.live, pytest.mark.soak, pytest.mark.torch]
+EXACTLY = {"rtol": 0, "atol": 0}
 
 
 def make_model(seed=0, middle=nn.Identity):
@@ -153,7 +155,9 @@ def test_only_constant_buffers_are_compared(tmp_path, caplog):
   assert "than the run: '1/fixed'. " in caplog.text
 
 
-def test_the_manuals_loop_saves_the_runs_model(tmp_path):
+def test_the_manuals_loop_saves_the_runs_model(tmp_path, caplog):
+  """A second start, after the run's end, saves the same."""
+
   def train_step(model, x):
     common.pause()
     optimizer.zero_grad()
@@ -161,19 +165,27 @@ def test_the_manuals_loop_saves_the_runs_model(tmp_path):
     optimizer.step()
     return loss
 
-  model, file, run = make_model(), tmp_path / "model.pt", tmp_path / "run"
+  make = functools.partial(make_model, middle=nn.BatchNorm1d)
+  model, file, run = make(), tmp_path / "model.pt", tmp_path / "run"
   optimizer = torch.optim.Adam(model.parameters(), 1e-2)
   data = (torch.randn(32, 8) for _ in range(10**6))
   names = {"torch": torch, "ddiloco": ddiloco, "place": run, "learner": 0}
   names |= {"model": model, "data": data, "train_step": train_step}
   run_example("torch.save", 10_000, file=file, **names)
-  (saved := make_model()).load_state_dict(torch.load(file))
-  merged = ddiloco.load_params(run, like=make_model())
+  (saved := make()).load_state_dict(torch.load(file))
+  merged = ddiloco.load_params(run, like=make())
   assert flatten(saved).equal(flatten(merged))
-  assert not flatten(saved).equal(flatten(make_model()))
+  assert not flatten(saved).equal(flatten(make()))
+  run_example("torch.save", 10_000, file=file, **names | {"model": make(1)})
+  torch.testing.assert_close(torch.load(file), saved.state_dict(), **EXACTLY)
+  assert saved[1].num_batches_tracked > 30 and list_warnings(caplog) == []
+  next(run.glob("exchange/loop/buffers.*")).unlink()
+  ddiloco.join(run, make(), syncer=False).close()
+  assert list_warnings(caplog) == [common.STALE]
+  assert "does not store: '1/running_mean', " in caplog.text
 
 
-def test_statistics_are_named_and_the_manuals_way_keeps_them(tmp_path, caplog):
+def test_statistics_are_loaded_and_what_is_missing_is_named(tmp_path, caplog):
   def make(seed):
     model = make_model(seed, nn.BatchNorm1d)
     model[0].bias.requires_grad_(False).fill_(20 + seed)
@@ -189,9 +201,12 @@ def test_statistics_are_named_and_the_manuals_way_keeps_them(tmp_path, caplog):
       step(island, model, optimizer)
   torch.save(island.final_params().state_dict(), file)
   loaded = ddiloco.load_params(tmp_path, like=make(0).requires_grad_(False))
-  assert (
-    flatten(loaded).equal(flatten(model)) and measure_accuracy(loaded) < 0.7
-  )
+  torch.testing.assert_close(loaded.state_dict(), torch.load(file), **EXACTLY)
+  assert measure_accuracy(loaded) > 0.9 and list_warnings(caplog) == []
+  (stored,) = tmp_path.glob("exchange/loop/buffers.*")
+  stored.unlink()  # as in a run of release 0.8.0
+  loaded = ddiloco.load_params(tmp_path, like=make(0))
+  assert measure_accuracy(loaded) < 0.7
   assert "did not fill '1/running_mean', '1/running_var', which" in caplog.text
   loaded = ddiloco.load_params(tmp_path, like=make(1))
   assert "'1/running_var', '0/bias', which" in caplog.text

@@ -30,6 +30,8 @@ if it was written more than one sync interval before the caller's previous call.
 For its first call, the time at which it joined counts as the previous call.
 A learner that has left waits up to 30 s for the peers that it has trained with.
 
+`buffers` stores the batch statistics of a model of PyTorch or Keras.
+
 `batch_check` warns of a peer that reads the same batches, and `ending` tells
 whether the run still needs the syncer of a loop that leaves.
 

@@ -3,9 +3,12 @@
 import abc
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
+
+if TYPE_CHECKING:
+  from ddiloco.live._loop.buffers import Buffers
 
 Index = tuple[slice, ...]  # The empty one stands for the whole tensor.
 
@@ -108,6 +111,9 @@ class InPlaceModel(Protocol):
 
   def list_state(self, state: object) -> Mapping[str, InPlaceLeaf] | None:
     """Returns the tensors to average; None if they are not the framework's."""
+
+  def list_buffers(self) -> "Buffers":
+    """Returns the buffers that a module would save."""
 
   def hash_frozen(self) -> dict[str, int]:
     """Returns a checksum of each parameter that is not trained."""

@@ -40,6 +40,14 @@ _UNSUPPORTED = {
   "FSDPModule": "FSDP",
   "DeepSpeedEngine": "DeepSpeed",
 }
+_INTEGERS = (
+  torch.bool,
+  torch.uint8,
+  torch.int8,
+  torch.short,
+  torch.int,
+  torch.long,
+)
 _PLAIN_TYPES = torch.Tensor, torch.nn.Parameter
 _Bounds = tuple[tuple[int | None, int | None], ...]  # of an index
 _Written = dict[tuple[str, _Bounds], None]  # the pieces, in order
@@ -85,6 +93,23 @@ class _Leaf(InPlaceLeaf):
     if self._written is not None:
       bounds = tuple((part.start, part.stop) for part in index)
       self._written[self._path, bounds] = None
+
+
+class _Buffer:
+  """The `Buffer` of a tensor."""
+
+  def __init__(self, tensor: torch.Tensor) -> None:
+    self._tensor, self.shape = tensor.detach(), tuple(tensor.shape)
+    is_narrow = tensor.dtype == torch.bfloat16
+    self._dtype = torch.float32 if is_narrow else tensor.dtype
+    self.nbytes: int = tensor.numel() * self._dtype.itemsize
+
+  def read(self) -> np.ndarray:
+    return np.asarray(self._tensor.to("cpu", self._dtype, copy=True).numpy())
+
+  def write(self, values: np.ndarray) -> None:
+    with torch.inference_mode():  # The script may have made it in that mode.
+      self._tensor.copy_(_view(values))
 
 
 def _view(array: np.ndarray) -> torch.Tensor:
@@ -274,6 +299,21 @@ class TorchModel:
       if x.dtype in _DTYPES and not isinstance(x, torch.nn.Parameter)
     }
     return buffers if tensors else None
+
+  def list_buffers(self) -> dict[str, _Buffer]:
+    """See `Model`. It avoids `state_dict`, whose hooks may do anything."""
+    if not isinstance(self.params, torch.nn.Module):
+      return {}
+    module, buffers = _unwrap(self.params), {}
+    owners = dict(module.named_modules())
+    for name, x in module.named_buffers():
+      owner, _, own_name = name.rpartition(".")
+      unsaved = getattr(owners.get(owner), "_non_persistent_buffers_set", ())
+      is_known = x.dtype in _DTYPES or x.dtype in _INTEGERS
+      if is_known and _is_dense(x) and all(x.stride()):
+        if own_name not in unsaved:
+          buffers[_make_path(name)] = _Buffer(x)
+    return buffers
 
   def hash_frozen(self) -> dict[str, int]:
     """See `Model`. Parameters that are offloaded to a disk are left out."""

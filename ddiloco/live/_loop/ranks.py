@@ -14,6 +14,7 @@ import msgspec
 import numpy as np
 
 from ddiloco.config import Config
+from ddiloco.live._loop import buffers
 from ddiloco.live._loop.background import run_beside
 from ddiloco.live._loop.ending import IslandDiverged
 from ddiloco.live._loop.in_place import ProcessGroup
@@ -33,7 +34,7 @@ class _Outcome(msgspec.Struct, frozen=True):
   tokens: int = 0
   interval_steps: int = 0
   over: str = ""
-  values: bytes = b""  # of an average
+  values: bytes = b""  # of an average, or the buffers that a start restores
 
 
 def announce_failure(
@@ -81,8 +82,10 @@ class LeadingRank(LeaderRole):
 
   def start(self) -> None:
     """See `Role`."""
-    with self._announcing("start"), _keeping_alive(self.group):
+    with self._announcing("start") as shared, _keeping_alive(self.group):
       super().start()
+      if self._restored is not None:
+        shared.append(self._restored.encode())
 
   def step(
     self, leaves: Leaves, tokens: int, metrics: dict[str, float]
@@ -140,7 +143,8 @@ class FollowingRank(Role):
   def start(self) -> None:
     """See `Role`."""
     self._make_tree(replicated=False)
-    self._follow("start")
+    if restored := self._follow("start").values:
+      buffers.decode(restored).write_to(self.list_buffers())
 
   def step(
     self, leaves: Leaves, tokens: int, metrics: dict[str, float]

@@ -33,6 +33,7 @@ from ddiloco.live._hosts import messages
 from ddiloco.live._hosts.spread import Gather, Scatter, send_shares
 from ddiloco.live._loop import average as average_lib
 from ddiloco.live._loop import (
+  buffers,
   ending,
   first_settings,
   frozen,
@@ -56,7 +57,9 @@ from ddiloco.live.log import logger
 from ddiloco.live.own_loop import OwnCompute, Tensors
 from ddiloco.live.setup import Setup
 from ddiloco.protocol import _blockages, wire
+from ddiloco.protocol.learner_options import LEFT
 from ddiloco.protocol.messages import Genesis
+from ddiloco.protocol.rules import COMPLETED
 
 _DOWNLOADING = "downloading the run's newest parameters"
 
@@ -83,6 +86,7 @@ class Role(abc.ABC):
     self._frozen_checksums: dict[str, int] = {}
     self.withheld: dict[str, int] = {}  # checksums of weights outside the tree
     self.hash_buffers: Callable[[], frozen.Checksums] = dict
+    self.list_buffers: Callable[[], buffers.Buffers] = dict
 
   @abc.abstractmethod
   def start(self) -> None:
@@ -112,6 +116,9 @@ class Role(abc.ABC):
 
   def check_batches(self, losses: list[float]) -> None:  # noqa: B027
     """Compares the first losses with the peers'; only the leader does so."""
+
+  def store_buffers(self) -> None:  # noqa: B027
+    """Stores the model's buffers again after `leave`; only the leader does."""
 
   def _make_tree(self, replicated: bool) -> None:
     params, self._params = self._params, None
@@ -248,6 +255,8 @@ class LeaderRole(Role):
 
   _bound_check: BoundCheck
   _buffer_check: frozen.BufferCheck
+  _keeper: buffers.BufferKeeper
+  _restored: buffers.Stored | None = None
   _write_check: WriteCheck
 
   def __init__(
@@ -313,6 +322,13 @@ class LeaderRole(Role):
     self.replaced = any([replaced, *self._replies()])
     self._end_turn()
     self._joined_round = self.round
+    if self.replaced and self.round:
+      interval = self.interval_steps
+      # Scripts that start together find no buffers yet, and need none.
+      is_under_way = bool(self.over) or self.round > 2 * interval
+      self._restored = self._keeper.restore(
+        setup.exchange, interval, is_under_way=is_under_way
+      )
 
   def _start_checks(self, learner: int) -> None:
     exchange, own = self._setup.exchange, self._frozen_checksums | self.withheld
@@ -323,6 +339,9 @@ class LeaderRole(Role):
     shapes = {name: self.tree.shapes[name] for name in self.tree.merged}
     self._write_check = WriteCheck(exchange, learner, shapes)
     self._bound_check = BoundCheck(learner, shapes)
+    self._keeper = buffers.BufferKeeper(
+      learner, dict if self.hosts else self.list_buffers, self.hash_buffers
+    )
 
   def _reach_run(self) -> None:
     """Starts the syncer, and takes the run's settings once it exists."""
@@ -435,6 +454,7 @@ class LeaderRole(Role):
     self._bound_check.end_turn(self.leaves)
     self._check_loss(metrics.get("loss", 0.0))
     self._buffer_check.count_step()
+    self._keeper.count_step(self._setup.exchange, self.round)
     if self._batch_check is not None:
       self._batch_check.count_step()
 
@@ -472,6 +492,9 @@ class LeaderRole(Role):
     self._replies()
     self._runner.leave(reason)
     self.over = self._runner.over
+    if reason == LEFT and self.over in (LEFT, COMPLETED):
+      self._keeper.store(self._setup.exchange, self.round)
+    self._keeper.finish()
     self._runner.await_merges()
     self.over = self._runner.over  # A last update may have failed.
     self.leaves = self._compute.leaves
@@ -543,6 +566,12 @@ class LeaderRole(Role):
       with self._runner.narrator.report("leaving", _DOWNLOADING):
         self._take_newest()
         self._write_report()
+
+  def store_buffers(self) -> None:
+    """See `Role`."""
+    if self.over in (LEFT, COMPLETED):
+      with self._opened():
+        self._keeper.store(self._setup.exchange, self.round)
 
   def average(self, digest: str, values: np.ndarray) -> np.ndarray:
     """See `Role`."""

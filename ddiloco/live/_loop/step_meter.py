@@ -11,6 +11,8 @@ import transformers
 from ddiloco.live._loop.callbacks import find_caller
 from ddiloco.live.log import logger
 
+_GET_BATCHES = "get_batch_samples"
+
 
 class StepMeter:
   """Adds up the tokens of forward passes, and the losses of `training_step`.
@@ -26,6 +28,7 @@ class StepMeter:
     self._tokens: list[torch.Tensor | int] = []
     self._losses: list[torch.Tensor] = []
     self._has_warned, self._is_open = False, True
+    self._withheld: dict[str, object] | None = None  # the trainer's own
     note = torch.compiler.disable(self._note_pass)
     self._hook = model.register_forward_hook(note, with_kwargs=True)
     self._trainer = find_caller(transformers.Trainer)
@@ -34,8 +37,18 @@ class StepMeter:
       self._wrapper = functools.wraps(self._step)(functools.partial(self._run))
       vars(self._trainer)["training_step"] = self._wrapper
 
+  def withhold_batches(self) -> None:
+    """Gives the trainer no batch until `close`, because it stops only later."""
+    if self._trainer is not None and self._withheld is None:
+      names = vars(self._trainer)
+      self._withheld = {k: x for k, x in names.items() if k == _GET_BATCHES}
+      names[_GET_BATCHES] = lambda *_, **__: ([], None)
+
   def close(self) -> None:
     """Stops measuring. A wrapper that was added after this one stays."""
+    if self._withheld is not None:
+      del vars(self._trainer)[_GET_BATCHES]
+      vars(self._trainer).update(self._withheld)
     self._is_open = False
     self._hook.remove()
     if self._trainer and self._trainer.training_step is self._wrapper:
