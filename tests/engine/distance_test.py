@@ -86,7 +86,7 @@ def test_a_grouped_round_takes_no_more_requests():
   world = play(sync={"keep_progress": None}, sim={"step_s": 0.01})
   rounds = [t for t in world.commits if t in _STEADY]
   assert rounds == [30, 36, 42, 48]
-  assert 3 <= count_trip(world, rounds) <= 3.5  # Reads overlap four times.
+  assert 3 <= count_trip(world, rounds) <= 3.5  # Its reads overlap.
 
 
 def test_a_commit_takes_two_requests():
@@ -132,7 +132,7 @@ def test_the_operations_of_a_round(monkeypatch):
     "put tape": 2,
     "put answer": 1,
     "list answer": 1,
-    "get answer": 10,  # about one for each request that fits into the round
+    "get answer": 9,  # about one for each request that fits into the round
     "get tape": 1,
     "put state": 2 + 1 / 8,
     "put_if_absent commit": 1,

@@ -52,10 +52,11 @@ OVERLAPPED_BYTES_MAX = 256 << 10
 _LATENCY_MIN_NS = 8 * MILLISECOND_NS
 # Where more requests fit into a step, one round trip hardly matters.
 _TRIPS_MAX = 8
-_READS_A_TRIP = 4  # of one key; also the most in one inner step
-_READS_A_KEY_MAX = 6  # that are under way
+_READS_A_TRIP = 6  # of one key
+_READS_A_KEY_MAX = 9  # that are under way
 _READS_MAX = 2 * KEYS_MAX * _READS_A_KEY_MAX
 _SAMPLES, _SAMPLES_MIN = 8, 2
+_LOADED_SAMPLES = 4
 _SUSPENDED_POLLS = 1024
 
 
@@ -65,8 +66,12 @@ def saves_time(latency_ns: int, between_ns: int) -> bool:
 
 
 def compute_gap_ns(latency_ns: int, step_ns: int) -> int:
-  """Returns the time between two overlapping reads of one key."""
-  return min(max(latency_ns, step_ns) // _READS_A_TRIP, latency_ns)
+  """Returns the time between two overlapping reads of one key.
+
+  The more a step exceeds a request, the less a further read can gain.
+  """
+  gap_ns = max(latency_ns // _READS_A_TRIP, (step_ns - latency_ns) // 3)
+  return min(gap_ns, latency_ns)
 
 
 class Prefetcher:
@@ -76,8 +81,9 @@ class Prefetcher:
     self._schedule = schedule
     self.latency_ns = 0  # of a request that moves no arrays; 0: unknown
     # The durations of recent requests, without and with arrays.
-    self._empty_ns: collections.deque[int] = collections.deque((), _SAMPLES)
-    self._loaded_ns: collections.deque[int] = collections.deque((), _SAMPLES)
+    self._empty_ns = collections.deque[int]((), _SAMPLES)
+    self._loaded_ns = collections.deque[int]((), _LOADED_SAMPLES)
+    self._sampled_ns = [0, 0]  # when the last unusual one of each kind ended
     self._was_far = False
     self._suspended = 0  # polls until prefetching is tried again
     self._given_up = -1  # the round after whose commit it is not tried
@@ -170,10 +176,15 @@ class Prefetcher:
       ended.append(read)
       del self._reads[read]
       took_ns = read.ended_ns - read.sent_ns
-      if isinstance(read.result, Item) and keys.commit_round(read.key) is None:
-        self._note_duration(took_ns, is_loaded=True)
-      else:  # An outage delays all reads that are under way.
-        self._note_duration(min(took_ns, 2 * usual_ns), is_loaded=False)
+      is_loaded = isinstance(read.result, Item) and (
+        keys.commit_round(read.key) is None
+      )
+      if is_loaded or took_ns > 2 * usual_ns:
+        # An outage or a pause delays all reads under way, and counts once.
+        if read.sent_ns < self._sampled_ns[is_loaded]:
+          continue
+        self._sampled_ns[is_loaded] = read.ended_ns
+      self._note_duration(took_ns, is_loaded=is_loaded)
     return ended
 
   def _note_duration(self, took_ns: int, *, is_loaded: bool) -> None:
@@ -184,8 +195,10 @@ class Prefetcher:
         self.latency_ns = statistics.median_low(self._empty_ns)
       return
     self._loaded_ns.append(took_ns)
-    is_known = len(self._loaded_ns) == _SAMPLES
-    if is_known and min(self._loaded_ns) > 2 * self.latency_ns:
+    is_known = len(self._loaded_ns) == _LOADED_SAMPLES
+    # The last request shows first if the store has become slower.
+    empty_ns = max(self.latency_ns, self._empty_ns[-1])
+    if is_known and min(self._loaded_ns) > 2 * empty_ns:
       # The bandwidth is the limit. Such downloads must not hold up the polls,
       # and the protocol has to see how long they take.
       self._suspended = _SUSPENDED_POLLS

@@ -21,7 +21,7 @@ _ROUNDS = 2  # The next round's updates may arrive in a round's grace window.
 # Reads overlap from a step and so many tenths of a request before a round is
 # due. Single reads begin earlier still, because an update that is found late
 # hides from its learner that it was sent too early.
-_LEAD_TENTHS, _EARLY_TENTHS = 15, 45
+_LEAD_TENTHS, _EARLY_TENTHS = 12, 32
 
 
 class ExpectedUpdates:
