@@ -83,10 +83,10 @@ def test_fragments_are_grouped_as_the_planner_says(delay_s, tmp_path):
     (0.3, 2, 2, False),
     (0.1, 8, 24, True),
     (0.15, 2, 24, True),
-    (0.1, 2, 2, True),
+    (0.2, 2, 2, True),
   ],
 )
-@pytest.mark.ci_cases("0.3-8-24-False", "0.1-2-2-True")
+@pytest.mark.ci_cases("0.3-8-24-False", "0.2-2-2-True")
 def test_rounds_slow_down_as_the_planner_says(
   delay_s, tau, fragments, keeps, tmp_path
 ):

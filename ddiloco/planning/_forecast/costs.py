@@ -14,6 +14,7 @@ continents cost more.
 
 import dataclasses
 import math
+import statistics
 
 from ddiloco.config import seconds_to_ns
 from ddiloco.engine.actor import SELDOM_NS
@@ -31,6 +32,8 @@ _REQUESTS = 1_000  # that a price is for
 _ROUND_WRITES = 4
 _ROUND_LISTINGS = 2  # to delete old updates and versions; as many for any parts
 _ROUND_POLLS = 8  # for updates; see `engine._syncer.listing_pace`
+_PREFETCHING_POLLS = 2  # the same, if the syncer reads them by their keys
+_SPARED_FLUSHES = 8  # periodic ones, after each round of a role that prefetches
 
 
 @dataclasses.dataclass(frozen=True)
@@ -101,7 +104,9 @@ def _requests_per_cycle(run: Run) -> tuple[float, float]:
   if not run.large and run.shards == 1:  # Old versions go a chain at a time.
     listings *= (1 + 1 / run.full_every) / 2
   writes += rounds * (_ROUND_WRITES + listings)
-  reads = learners * (read(updates) + read(sizes.step))
+  reads: float = learners * (read(updates) + read(sizes.step))
+  for x in run.setting.rounds:  # The syncer checks an enclosed event log.
+    reads += learners * (x.island_reads + x.syncer_reads + bool(x.island_reads))
   return writes, reads + rounds * (learners + run.shards)  # and the commits
 
 
@@ -111,8 +116,19 @@ def _requests_per_second(run: Run) -> tuple[float, float]:
   learners = len(setting.islands)
   looks = seconds_to_ns(1.0) / SELDOM_NS  # at the members
   polls = 1 / (live.poll_max_s + 2 * setting.assumed.syncer_latency_s)
-  if stages.is_paced(run.config.sync):
-    polls = min(polls, _ROUND_POLLS * len(setting.rounds) / run.cycle_s())
-  syncer = polls + looks + 2 / live.lease_s + 1 / live.tape_flush_s
-  learner = 2 / live.heartbeat_s + 1 / live.tape_flush_s
+  rounds = len(setting.rounds) / run.cycle_s()
+  usual = statistics.median_low(setting.rounds)
+  if usual.syncer_reads:
+    polls = min(polls, _PREFETCHING_POLLS * rounds)
+  elif stages.is_paced(run.config.sync):
+    polls = min(polls, _ROUND_POLLS * rounds)
+
+  def count_flushes(*, prefetches: bool) -> float:
+    flushes = 1 / live.tape_flush_s
+    return max(flushes - _SPARED_FLUSHES * rounds * prefetches, 0.0)
+
+  syncer = polls + looks + 2 / live.lease_s
+  syncer += count_flushes(prefetches=usual.syncer_reads > 0)
+  learner = 2 / live.heartbeat_s
+  learner += count_flushes(prefetches=usual.island_reads > 0)
   return shards * syncer + learners * learner, shards * looks * learners

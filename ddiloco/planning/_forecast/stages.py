@@ -20,6 +20,11 @@ from ddiloco.types import Apply, Wait
 _UPLOAD_REQUESTS = 2  # the learner's event log, and the update
 _COMMIT_REQUESTS = 2  # the syncer's event log, and the commit
 _POLL_REQUESTS = 1  # that finds an update or a commit
+# A prefetching read is under way while its object is written. The object then
+# takes half of the writer's request, and half of the reader's.
+_ONE_WAY_REQUESTS = 1 / 2
+# The requests' time for which a key is read repeatedly, as simulated.
+_OVERLAPPED_REQUESTS, _SINGLE_REQUESTS = 2, 2
 # A grouped round moves many objects in parallel, and waits for the slowest.
 # That adds this share of a request if latencies vary by half, as simulated.
 _SLOWEST_REQUESTS = 1 / 3
@@ -43,6 +48,20 @@ class Round(NamedTuple):
   closed_s: float  # from closing the round to its commit
   commit_s: float
   serial_s: float  # until the same shard can commit another round
+  # The reads for each learner that prefetching adds; 0: it does not prefetch.
+  island_reads: float = 0.0
+  syncer_reads: float = 0.0
+
+
+class _Finding(NamedTuple):
+  """How a reader gets an object that is being written."""
+
+  requests: float  # in sequence, until it has the object
+  reads: float = 0.0  # that prefetching adds
+
+  @property
+  def prefetches(self) -> bool:
+    return self.reads > 0
 
 
 def is_paced(sync: SyncConfig) -> bool:
@@ -95,7 +114,8 @@ class Stages:
     sync = config.sync
     is_grouped = rounds < min(sync.num_fragments, sync.interval_steps)
     self._slowest = _SLOWEST_REQUESTS * is_grouped
-    self._between_s = sync.interval_steps * step_s / rounds
+    self._step_s = step_s
+    self._between_s = min(sync.interval_steps * step_s / rounds, step_s)
     self._at_once = count_at_once(sync, rounds)
     allowed = throttle.count_allowed_tenths(rules_without_run(config)) / 10
     self._allowed_s = allowed * step_s if is_paced(sync) else math.inf
@@ -133,11 +153,17 @@ class Stages:
         (down_bytes + state_bytes) / syncer.link_rate,
       )
     fetch_s = island.seconds(down_bytes, urgent=self._has_steps)
-    fetches = self._count_reads(island, fetch_s, between_s) + self._slowest
-    reads = self._count_reads(syncer, read_s, between_s)
+    version = self._find(island, fetch_s, between_s, overlaps=True)
+    is_small = up_bytes <= prefetching.OVERLAPPED_BYTES_MAX
+    update = self._find(syncer, read_s, between_s, overlaps=is_small)
+    # A prefetching learner has read the versions before it sees the commit.
+    fetches = 0.0 if version.prefetches else 1 + self._slowest
+    uploads = 1 if version.prefetches else _UPLOAD_REQUESTS
     writes = _COMMIT_REQUESTS + (not self._stores_with_log) + self._slowest
-    of_syncer = _POLL_REQUESTS + reads + writes
-    of_island = _UPLOAD_REQUESTS + _POLL_REQUESTS + fetches
+    of_island = uploads + version.requests + fetches
+    of_island -= _ONE_WAY_REQUESTS * update.prefetches
+    of_syncer = update.requests + (not update.prefetches) + writes
+    of_syncer -= _ONE_WAY_REQUESTS * version.prefetches
     latency_s = of_island * island.trip_s + of_syncer * syncer.trip_s
     closed_s = merge_s + store_s + writes * syncer.trip_s
     commit_s = _COMMIT_REQUESTS * syncer.trip_s
@@ -155,18 +181,29 @@ class Stages:
       merge_s=merge_s,
       fetch_s=fetch_s,
       latency_s=latency_s,
-      upload_s=send_s + _UPLOAD_REQUESTS * island.trip_s,
+      upload_s=send_s + uploads * island.trip_s,
       download_s=fetch_s + fetches * island.trip_s,
       closed_s=closed_s,
       commit_s=commit_s,
       serial_s=max(computing_s, commit_s, closed_s / self._at_once),
+      island_reads=version.reads,
+      syncer_reads=update.reads + update.prefetches * _SINGLE_REQUESTS,
     )
 
-  def _count_reads(
-    self, link: route.Route, moving_s: float, between_s: float
-  ) -> int:
-    """Returns the requests in sequence after a poll: 0 if it prefetches."""
-    if self._is_large or moving_s > link.trip_s:
-      return 1
-    times_ns = map(seconds_to_ns, (link.trip_s, between_s))
-    return 0 if prefetching.saves_time(*times_ns) else 1
+  def _find(
+    self,
+    link: route.Route,
+    moving_s: float,
+    between_s: float,
+    *,
+    overlaps: bool,
+  ) -> _Finding:
+    """Returns how an object is found; `overlaps` if its reads may do so."""
+    trip_ns, step_ns = seconds_to_ns(link.trip_s), seconds_to_ns(self._step_s)
+    is_far = prefetching.saves_time(trip_ns, seconds_to_ns(between_s))
+    if self._is_large or moving_s > link.trip_s or not is_far:
+      return _Finding(_POLL_REQUESTS)
+    gap = 1.0  # between two reads, in requests
+    if overlaps:
+      gap = prefetching.compute_gap_ns(trip_ns, step_ns) / trip_ns
+    return _Finding(_ONE_WAY_REQUESTS + gap / 2, _OVERLAPPED_REQUESTS / gap)
