@@ -1030,7 +1030,10 @@ class LiveConfig:
     "syncer's state, but not updates, heartbeats or leases",
   )
   tape_flush_s: float = key(
-    1.0, "interval between writes of a process's event log", "x >= 0.01"
+    1.0,
+    "interval between writes of a process's event log; on a distant store, up "
+    "to nine times as long",
+    "x >= 0.01",
   )
   checkpoints: str = key(
     "",

@@ -30,9 +30,9 @@ These are all keys, each with its writer:
 - `state/<t>.<p>.<epoch>.step` (syncer): The encoded outer step to that version,
   followed by a record of the previous version.
 - `answer/<t>.<m>.<life>.<attempt>.header` (learner): An update: a record,
-  followed by the encoded outer gradients. Formats 9 and 10 have the bytes
-  beyond 64 MiB in keys that end in `.part-1`, `.part-2`, … instead of
-  `.header`.
+  followed by the encoded outer gradients. On a distant store, a segment of the
+  learner's event log comes first. Formats 9 and 10 have the bytes beyond 64 MiB
+  in keys that end in `.part-1`, `.part-2`, … instead of `.header`.
 - `members/<m>.<life>` (learner): The registration of this start of the learner,
   and then its heartbeat.
 - `corpus/<run>.<i>` (syncer, or a learner): The fingerprint of the data and the
@@ -78,8 +78,8 @@ These are all keys, each with its writer:
   snapshot, without those of learners.
 - `origin/…` (`ddiloco restore`): The snapshot from which this run was restored.
 - `tape/<actor>.<life>/<n>` (each process): A segment of the event log of
-  `syncer` or `learner-<m>`. It is written before any update or commit that
-  depends on it.
+  `syncer` or `learner-<m>`. It is written before any commit that depends on it,
+  if need be by the syncer, from the update that encloses it.
 - `tape/packs/<actor>.<life>/<n>`, `/closed` (each process): Up to 256 segments,
   compressed into one pack. They are then deleted, except for segment 0.
   `closed` says that a later process has finished packing this log.

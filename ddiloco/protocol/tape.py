@@ -9,7 +9,7 @@ record (length and checksum, so that a torn one is recognised) whose body is
 with events and commands as `[class name, field, ...]`; a commit is recorded
 by its digest, its refusals and its verdicts on learners, the rest being in the
 records before. Records are in the exchange no later than any answer or commit
-that depends on them.
+that depends on them; an answer may enclose its own until it is committed.
 """
 
 from typing import Any, NamedTuple

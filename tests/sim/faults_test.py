@@ -97,6 +97,14 @@ def syncers_far_away(script, rounds, seed=1):
   return [life.log for life in world.lives if life.who == "syncer"]
 
 
+def test_a_commit_that_outlasts_all_heartbeats_does_not_set_the_pace():
+  """With this seed, it ends before the syncer has heard from any learner."""
+  (log,) = syncers_far_away("at round 30 outage exchange for 10s", 40, seed=3)
+  commands = [x for r in log for x in r.commands if hasattr(x, "commit")]
+  throttles = [x.commit.throttle for x in commands if x.commit.throttle]
+  assert max(x.step_ns for x in throttles) < 0.2e9  # two steps
+
+
 # With about one seed in eight, the first learner that is back skips a round,
 # which then waits a second for its update. These seeds do not cover that.
 @pytest.mark.slow

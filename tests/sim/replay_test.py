@@ -55,6 +55,15 @@ def test_every_commit_comes_out_with_the_same_bits(store):
   assert restored["learner-0, start 2"] and restored["learner-1, start 2"]
 
 
+@pytest.mark.slow
+def test_a_run_on_a_distant_store_comes_out_with_the_same_bits(tmp_path):
+  """Its updates travel with their event logs, and everybody dies once."""
+  config = make_config(sim={"delay_s": 0.05})
+  store = runs.train(tmp_path, config, seed=0, faults=runs.DEATHS)
+  result = runs.replay(store)
+  assert result["commits"] == result["matched"] > 0
+
+
 def test_decisions_alone(store):
   change_headers(store, backend="tpu")
   result = runs.replay(store, decisions_only=True)

@@ -1,11 +1,11 @@
-"""Updates that earlier formats stored under several keys stay readable."""
+"""Updates with an enclosed event log, and those of earlier formats."""
 
 import pytest
 
 from ddiloco.engine import records
 from ddiloco.engine._objects import updates
 from ddiloco.engine.ports import drive
-from ddiloco.protocol import keys
+from ddiloco.protocol import keys, messages, tape, wire
 from tests.sim.small import MemoryStore
 
 KEY = keys.AnswerId(5, 0, 1, 1)
@@ -25,3 +25,32 @@ def test_all_further_parts_are_read_at_once(first):
   job = updates.read(KEY, [records.part_ref(x) for x in PARTS], first)
   assert drive(job, answer) == b"".join(PARTS)
   assert [len(request.calls) for request in requests] == [len(numbers)]
+
+
+def enclose(actor="learner-0", incarnation=1, number=7):
+  segment = tape.Segment(actor, incarnation, number, None, ())
+  header = messages.AnswerHeader("run", *KEY, (), "", "", (), 0, 0, 0, 0)
+  data = tape.encode_segment(segment)
+  return data, messages.encode_answer(header, PARTS[0])
+
+
+def test_an_enclosed_segment_is_no_part_of_the_update():
+  data, plain = enclose()
+  assert updates.decode(data + plain) == updates.decode(plain)
+  assert updates.find_enclosed(KEY, plain) is None
+  key = keys.tape("learner-0", 1, 7)
+  assert updates.find_enclosed(KEY, data + plain) == (key, data)
+
+
+@pytest.mark.parametrize(
+  "owner", [{"actor": "syncer"}, {"incarnation": 2}, {"number": -1}], ids=str
+)
+def test_an_update_may_enclose_only_its_own_log(owner):
+  with pytest.raises(wire.WireError, match="another event log"):
+    updates.find_enclosed(KEY, b"".join(enclose(**owner)))
+
+
+def test_a_damaged_segment_is_refused():
+  data, plain = enclose()
+  with pytest.raises(wire.WireError, match="checksum"):
+    updates.find_enclosed(KEY, data.replace(b":7", b":8") + plain)
