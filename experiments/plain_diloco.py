@@ -239,24 +239,29 @@ def train(
   interval: int = 24,
   delay: int = 2,
   keeps: bool = True,
+  warmup: int = 0,
 ) -> Iterator[int]:
   """Yields each global step t. Learner m steps if it draws a batch for it.
 
   A fragment is due once in H = `interval` steps, and its version arrives tau =
-  `delay` steps later. The grace period of Equation 3 takes no time here.
+  `delay` steps later. The grace period of Equation 3 takes no time here. In the
+  first `warmup` steps, H rises from a sixth of its value.
   """
   fragments, arrivals = learners[0].fragments, collections.defaultdict(list)
   for learner, p in itertools.product(learners, range(len(fragments))):
     learner.interval = interval
     learner.apply(p, syncer.params, None, keeps=False)
+  position, least = 0.0, max(-(-interval // 6), delay + 1)
   for t in itertools.count(1):
-    working = []
+    h = interval if t >= warmup else max(interval * t // warmup, least)
+    before, position, working = position, position + interval / h, []
     for m, learner in enumerate(learners):
       if batch_and_tokens := draw_batch(m, t):
         learner.step(*batch_and_tokens)
         working.append(learner)
     for p, paths in enumerate(fragments):
-      if working and t % interval == p * interval // len(fragments):
+      due = p * interval // len(fragments)
+      if working and (position - due) // interval > (before - due) // interval:
         updates = {learner: learner.send(p) for learner in working}
         version = syncer.merge(paths, list(updates.values()))
         arrivals[t + delay].append((p, version, updates))
@@ -286,7 +291,8 @@ def main() -> None:
   learners = [Learner(inner, {}, fragments, int4=True) for _ in range(4)]
   first = {"in": draw((16, 64), "f") / 4, "out": np.zeros((64, 16), "f")}
   syncer, heldout = Syncer(first, Settings()), draw((4096, 16), "f")
-  for t in itertools.islice(train(learners, syncer, draw_batch), 0, 3001, 500):
+  steps = train(learners, syncer, draw_batch, warmup=480)
+  for t in itertools.islice(steps, 0, 3001, 500):
     print(f"step {t}: held-out loss {measure_loss(syncer.params, heldout):.4f}")
 
 

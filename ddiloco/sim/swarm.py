@@ -24,6 +24,7 @@ from ddiloco.config import Config, seconds_to_ns
 from ddiloco.engine._run.model_size import DEFERRED_BYTES
 from ddiloco.engine.version import code_version
 from ddiloco.protocol._guard import admission
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol.invariants import InvariantError
 from ddiloco.protocol.syncer_types import AnswerChecked
 from ddiloco.sim._swarm import (
@@ -169,6 +170,7 @@ class _Run:
       for ref in commit.fragments
     )
     counts["throttle"] += any(x.throttle for x in world.commits.values())
+    counts["warmup"] += any(map(numbering.get_warmup, world.commits.values()))
     counts["standby"] += sum(
       life.who not in world.syncers and life.who in world.mergers
       for life in world.lives

@@ -16,7 +16,7 @@ from ddiloco.config._recipe import resolve, rule
 from ddiloco.config._steerable import Value
 
 MOMENTUM, _RATE = "outer.momentum", "outer.learning_rate"
-# A setting that is no key: the global step less the round, if that is the clock.
+# A setting that is no key: the lead of the global step, for a round clock.
 LEAD = "lead"
 
 

@@ -58,6 +58,7 @@ _TIMING = {
   "interval": (24, "sync.interval_steps"),
   "delay": (2, "sync.overlap_steps"),
   "keeps": (True, "sync.keep_progress"),
+  "warmup": (0, "sync.warmup_steps"),
 }
 _logger = logging.getLogger("ddiloco")
 

@@ -9,6 +9,7 @@ Half of the seeds are in large mode. These shares of the seeds draw more:
   exclusion and readmission.
 - 20%: the shared data order.
 - 20%: a store for which rounds hold two or three global steps.
+- 20%: a warm-up of H, which lasts from 2 to 20 intervals.
 - 15%: `sync.keep_progress` set against its default.
 - 15%: an island whose updates are 5 to 1,000 times too large, through its
   hardware or its optimizer state.
@@ -59,6 +60,7 @@ SHARES = {
   "one_fragment": 0.08,
   "stuck": 0.05,
   "restore": 0.08,
+  "warmup": 0.2,
 }
 _OUTAGES = (
   ("exchange", "outage"),
@@ -123,6 +125,9 @@ def vary_config(seed: int, values: dict[str, Any]) -> None:
   if choose(seed, "close_rule"):
     values["sync"]["close_rule"] = close_rule.NAME
     values["options"] = {"seed": seed}
+  elif chosen := choose(seed, "warmup"):
+    steps = chosen.randint(2, 20) * values["sync"]["interval_steps"]
+    values["sync"]["warmup_steps"] = steps
   if choose(seed, "wrong_numbers") or choose(seed, "calm_raise"):
     del values["sync"]["outlier_factor"]  # The default turns the guard on.
   if (chosen := choose(seed, "restore")) and not has_full_link(seed, values):

@@ -10,6 +10,7 @@ from ddiloco.engine._run import steering
 from ddiloco.engine.ports import drive
 from ddiloco.protocol import messages
 from ddiloco.protocol._guard import conduct
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Change, ChangeRequest, Commit
 from ddiloco.sim.world import World
@@ -36,7 +37,7 @@ def _halve_outer_rate(
 
 def _limit_rounds(config: Config, commit: Commit, rng: random.Random) -> Values:
   ahead = rng.randint(-1, 4 * config.sync.interval_steps)
-  return {"stop.rounds": max(commit.round + ahead, 1)}
+  return {"stop.rounds": max(numbering.get_round(commit) + ahead, 1)}
 
 
 def _limit_tokens(config: Config, commit: Commit, rng: random.Random) -> Values:

@@ -7,12 +7,14 @@ import pytest
 from ddiloco._resolver.resolver import ADAPTIVE_STEP
 from ddiloco.config import from_dict
 from ddiloco.protocol._guard import findings
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol.learner_types import Step
 from ddiloco.replay import history
 from tests.sim import runs
 from tests.sim.health.least_squares import ONSET, ROUNDS, Options
 
 INTERVAL = 16
+WARMUP = {"warmup_steps": 20 * INTERVAL}  # as the default is to its H
 UNITS = (1e-3, 1.0, 1e3, 30.0)
 OUTAGE = "at round 40 kill syncer for 6s"
 RESTART = f"at round {ONSET} kill syncer for 1s"
@@ -38,9 +40,15 @@ def train(
     values.setdefault(group, {})[name] = value
   values["outer"]["adaptive_version"] = version
   store = runs.train(workdir, from_dict(values), seed=0, faults=faults)
+  newest = get_newest(store)
+  is_ahead = newest.round > numbering.get_round(newest)
+  assert is_ahead == ("warmup_steps" in sync and count > 1)
+  return store, newest.health, runs.summary(workdir)["eval"]["loss"]
+
+
+def get_newest(store):
   commits = runs.commits(store)
-  loss = runs.summary(workdir)["eval"]["loss"]
-  return store, commits[max(commits)].health, loss
+  return commits[max(commits)]
 
 
 def count_syncers(store):
@@ -75,11 +83,21 @@ HEALTHY = {
 @pytest.mark.parametrize("case", HEALTHY)
 @pytest.mark.ci_cases("scales, alone", "statistics, alone")
 def test_unusual_training_is_merged_as_it_is(case, tmp_path):
+  check_healthy(case, tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("case", HEALTHY)
+def test_unusual_training_is_merged_as_it_is_in_the_warmup(case, tmp_path):
+  check_healthy(case, tmp_path, **WARMUP)
+
+
+def check_healthy(case, workdir, **sync):
   options, settings = HEALTHY[case]
-  store, health, loss = train(tmp_path, options, **settings)
+  store, health, loss = train(workdir, options, **settings, **sync)
   assert count_syncers(store) == (2 if "faults" in settings else 1)
   assert {(x.limited, x.refused) for x in health.learners} == {(0, 0)}
-  assert not findings.find(health, ROUNDS, INTERVAL)
+  assert not findings.find(health, get_newest(store).round, INTERVAL)
   assert loss < 0.5  # It starts at 1.25, and the targets' noise is 0.25.
 
 
@@ -119,10 +137,10 @@ LONGER_STEP_BOUNDS = {
 UNNAMED = ("6 times", "loop")
 
 
-def check_fault(case, kind, workdir, version):
+def check_fault(case, kind, workdir, version, **sync):
   options, settings, bound = FAULTS[case]
   options = dataclasses.replace(options, as_loop=kind == "loop")
-  settings = settings | {"version": version}
+  settings = settings | {"version": version, **sync}
   store, health, loss = train(workdir / "faulty", options, **settings)
   assert count_syncers(store) == (2 if "faults" in settings else 1)
   script = settings.get("faults"), f"at round {ONSET} stop learner 1"
@@ -134,7 +152,8 @@ def check_fault(case, kind, workdir, version):
   if version == 2:
     bound = LONGER_STEP_BOUNDS.get((case, kind), bound)
   assert loss < bound * baseline
-  named = {x.learner for x in findings.find(health, ROUNDS, INTERVAL)}
+  found = findings.find(health, get_newest(store).round, INTERVAL)
+  named = {x.learner for x in found}
   assert named == (set() if (case, kind, version) == (*UNNAMED, 2) else {1})
   lives = history.load(store).lives
   steps = [x for life in lives for x in runs.commands_of(life, Step)]
@@ -148,6 +167,13 @@ def check_fault(case, kind, workdir, version):
 @pytest.mark.ci_cases("noise-loop", "noise, scales-loop")
 def test_a_fault_is_named_and_its_cost_is_bounded(case, kind, tmp_path):
   check_fault(case, kind, tmp_path, version=2)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("kind", ["loop", "program"])
+@pytest.mark.parametrize("case", FAULTS)
+def test_a_fault_in_the_warmup_has_the_same_bounds(case, kind, tmp_path):
+  check_fault(case, kind, tmp_path, version=2, **WARMUP)
 
 
 @pytest.mark.soak

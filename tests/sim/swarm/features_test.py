@@ -28,6 +28,7 @@ EFFECTS = {
   ("one_fragment",): {"one_fragment"},
   ("stuck",): {"stuck_syncer", "stuck_process"},
   ("restore",): {"restore"},
+  ("warmup",): {"warmup"},
 }
 
 
