@@ -82,6 +82,7 @@ def start(
   if closing.is_over(state, event.bearing, rules):
     return _finish(replace(state, stopping=COMPLETED), turn), turn.out
   state = closing.follow(state, event.bearing)
+  state = state.change(range(len(state.fragments)), lead=state.pace.lead)
   state = attempts.forget_regrouped(state, turn)
   for answer in state.answers:
     # The bytes that were on their way: parameters have moved on since.
@@ -380,6 +381,7 @@ def _apply(state: LearnerState, turn: Turn) -> LearnerState:
       merged_steps=0,
       merged_tokens=0,
       sent_steps=0,
+      lead=state.pace.lead,
     )
   fetched = tuple([t for t in state.fetched if t not in ready])
   return replace(state, fetched=fetched)

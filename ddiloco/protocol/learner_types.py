@@ -36,6 +36,7 @@ class FragmentView(Frozen):
   merged_steps: int = 0  # those of `steps` that a commit has merged
   sent_steps: int = 0  # those that the newest update has; 0: none was sent
   discarded: bool = False  # The next version drops them; see `unmerged`.
+  lead: int = 0  # of the `Pace` when the anchor was applied
 
 
 class OpenAnswer(Frozen):

@@ -562,8 +562,15 @@ def _sweep(state: SyncerState, t: int, rules: Rules) -> Sweep:
   """What the commit of round t makes deletable, for all of its steps."""
   versions = announced.list_versions(rules.schedule, state.committed, t)
   sweeps = [sweep(version, rules.schedule) for version in versions]
+  before, expired = (
+    numbering.find_expired(
+      state.course.warmup or (), u, rules.schedule.interval
+    )
+    for u in (state.committed, t)
+  )
+  commits = filter(rules.schedule.is_round, range(before + 1, expired + 1))
   return Sweep(
-    commits=tuple(u for x in sweeps for u in x.commits),
+    commits=tuple(commits),
     states=tuple(pair for x in sweeps for pair in x.states),
     answers=(*(u for x in sweeps for u in x.answers[:-1]), t),
   )

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from ddiloco.protocol import keys, messages, tape, wire
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._rounds import planning
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.invariants import InvariantError
@@ -57,8 +58,13 @@ class Audit:
     t = keys.commit_round(key)
     if t is not None and self._exchange.peek(key) is not None:
       self._require(value == SWEPT, f"{key} must be written only once")
-      kept = self.newest - 2 * self.rules.schedule.interval
-      self._require(0 < t <= kept, f"{key} must be kept for 2 H rounds")
+      is_old = 0 < t <= self._find_expired()
+      self._require(is_old, f"{key} must be kept for 2 H rounds")
+
+  def _find_expired(self) -> int:
+    warmup = numbering.get_warmup(self.commits[self.newest])
+    interval = self.rules.schedule.interval
+    return numbering.find_expired(warmup, self.newest, interval)
 
   def _deleted(self, key: str) -> None:
     """Checks that retention deletes nothing that somebody may still need."""
@@ -223,8 +229,9 @@ class Audit:
     for p, ref in enumerate(commit.fragments):
       self._check_stored(p, ref)
     self._check_recoverable()
+    expired = self._find_expired()
     for t in self.commits:
-      kept = t == 0 or t > self.newest - 2 * self.rules.schedule.interval
+      kept = t == 0 or t > expired
       data = self._exchange.peek(keys.commit(t))
       self._require(
         not kept or (data and wire.sha256(data) == self._digests[t]),

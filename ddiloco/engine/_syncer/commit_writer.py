@@ -14,6 +14,7 @@ from ddiloco.engine._syncer.update_inbox import UpdateInbox
 from ddiloco.engine.actor import Lane, TapeWriter, Work
 from ddiloco.engine.ports import ExchangeError, Job, Ready, side_by_side
 from ddiloco.protocol import keys, messages, wire
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._rounds import announced
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import Commit, Settings, StepLink
@@ -119,9 +120,12 @@ class CommitWriter:
     yield from self._model.storage.delete_leftovers(commit)
     # A syncer leaves at most one interval of expired commits behind.
     schedule = self._rules.schedule
-    oldest = commit.round - 2 * schedule.interval
-    rounds = schedule.ahead(oldest - schedule.interval)
-    yield from storage.empty_commits(t for t in rounds if t > 0)
+    before, expired = (
+      numbering.find_expired(numbering.get_warmup(commit), t, schedule.interval)
+      for t in (commit.round - schedule.interval, commit.round)
+    )
+    rounds = filter(schedule.is_round, range(before + 1, expired + 1))
+    yield from storage.empty_commits(rounds)
 
   def finish(self) -> Work | None:
     """Returns the work of storing a completed run's last versions in full."""

@@ -12,7 +12,8 @@ contains all of them.
 It takes the version as it is instead, and so drops those steps, in these cases:
 
 - Its update was refused as an outlier, or was not finite.
-- It has missed two versions of the fragment, so the steps are stale.
+- It has missed two versions of the fragment, so the steps are stale. During
+  the warm-up of H, it may miss as many as two configured intervals have.
 - It cannot tell what was merged, because it has skipped the commit of an open
   update, because a merged update had an earlier anchor, or because its
   parameters are a peer's.
@@ -53,7 +54,7 @@ def _keeps(
 ) -> bool:
   if view.discarded or view.borrowed or state.drops_overdue:
     return False
-  behind = max(t, view.seen) - view.anchor
+  behind = max(t, view.seen) - view.anchor - (state.pace.lead - view.lead)
   if behind > (_MISSED_MAX + 1) * rules.schedule.interval:
     return False
   return rules.keeps_progress or (rules.paced and _is_overdue(state, view))

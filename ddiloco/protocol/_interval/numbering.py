@@ -54,6 +54,17 @@ def find_global_step(warmup: Warmup, rounds: int) -> int:
   return after + left // interval + 1
 
 
+def find_expired(warmup: Warmup, t: int, interval: int) -> int:
+  """Returns the last global step whose commit has expired, as of commit t.
+
+  Commits are kept for two configured intervals of rounds, also in the warm-up.
+  A learner that stalls for longer cannot tell whether its updates were merged,
+  and drops their work.
+  """
+  oldest = count_rounds(warmup, t) - 2 * interval + 1
+  return find_global_step(warmup, oldest) - 1
+
+
 def passes_multiple(every: int, before: int, after: int) -> bool:
   """Whether a multiple of `every` lies after one round, up to another."""
   return every > 0 and after // every > before // every
