@@ -10,6 +10,7 @@ from .. import study
 from ..studies import _million, finetune
 from ..studies._clusters import failing_throughout, grown
 from ..studies._paper import ALONE, PAPER
+from ..studies._published import CONSTANT_INTERVAL
 from ..studies._scaled import CHIPS, FREE_SYNC
 from . import machines
 from .base_run import LEARNERS, BaseRun, Keys
@@ -19,6 +20,7 @@ _STEP_S = 0.5  # of simulated time
 # `grown` and the fine-tuning run count their tokens in steps of this size.
 _USUAL_STEP_TOKENS = 2048
 _FINE_TUNING_TOKENS = 100_000
+_SHORT_STEPS = 400  # or a quarter of the base run's, if those are fewer
 # The inner rate on so many machines, as a share of that on all eight.
 _RATE_SHARES = {1: 0.5, 2: 0.5, 4: 0.5}
 _WAIT_FOR_ALL = {
@@ -58,9 +60,10 @@ class Methods:
 
   def __init__(self, base: BaseRun) -> None:
     self.base, rates = base, base.rates
+    shared = _million.BASE.defaults
     self.study = _million.BASE._replace(
       defaults={
-        **_million.BASE.defaults,
+        **{key: x for key, x in shared.items() if key not in CONSTANT_INTERVAL},
         "eval.sequences": base.config.eval.sequences,
         **base.keys,
         **_million.make_linear_decay(base.tokens),
@@ -153,6 +156,11 @@ def _list_our_methods(methods: Methods) -> Runs:
   }
   fixed = _require_random_start(base.config)
   near, far = ({"sim.delay_s": x * _STEP_S / 2} for x in (1, 3))
+  tokens = min(_SHORT_STEPS * base.step_tokens, base.tokens // 4)
+  short = {
+    **_million.make_linear_decay(tokens),
+    "more_tokens": tokens / base.tokens - 1,
+  }
   return {
     "defaults": defaults,
     "DP, Muon": methods.data_parallel | fast_muon,
@@ -164,6 +172,10 @@ def _list_our_methods(methods: Methods) -> Runs:
     "adaptive, requests of 1 step": adaptive | near,
     "adaptive, requests of 3 steps": adaptive | far,
     "defaults, requests of 3 steps": defaults | far,
+    "DP, short": methods.data_parallel | short,
+    "defaults, short": defaults | short,
+    "adaptive, short": adaptive | short,
+    "adaptive, short, requests of 1 step": adaptive | short | near,
     **{
       machines.name_job(count): methods.make_smaller_job(count)
       | {INNER_RATE: share * dp_rate}

@@ -19,6 +19,7 @@ OWN_DATA, ROUNDED = "alone on its own data", "alone, other rounding"
 GROUPS = ONE, FEW, MANY, UNLIKE, LORA
 ARMS = ALONE, PARALLEL, JOINED, OWN_DATA, ROUNDED
 _ROUNDING = 1 + 2**-22  # changes the last bits of a float32 learning rate
+_AS_PUBLISHED = {"sync": {"warmup_steps": 0}}
 Result = dict[str, Any]
 # A script's group, the held-out loss of each arm, and what describes it.
 _Outcome = tuple[str, dict[str, float], Result]
@@ -63,7 +64,7 @@ def _train_drawn(folder: pathlib.Path) -> _Outcome:
 
   seed = int(folder.parent.name)
   script = drawn.tune(scripts.draw(seed), seed)
-  joined, steps = drawn.join(script, seed, {})
+  joined, steps = drawn.join(script, seed, _AS_PUBLISHED)
   losses = {ALONE: drawn.train(script, seed, map(drawn.mix, steps))}
   if script.last:
     group = FEW if len(script.slowdowns) < 4 else MANY

@@ -1,8 +1,9 @@
 """The models, schedule and runs of the headline of 1 M parameters."""
 
 from .._claims import EqualLossClaim
-from ..study import WITH_RECIPE, Study
+from ..study import Study
 from ._clusters import failing_throughout, restarting_throughout
+from ._published import PUBLISHED_RECIPE
 from ._recipe import EACH_ITS_OWN, EVALUATION, TINY_STUDY
 from ._scaled import CHIPS, FREE_SYNC, Keys, divide
 
@@ -16,7 +17,7 @@ _EVALUATIONS = 8  # in a loss curve
 
 BASE: Study = TINY_STUDY._replace(
   defaults={
-    **WITH_RECIPE,
+    **PUBLISHED_RECIPE,
     **EVALUATION,
     **EACH_ITS_OWN,
     "data.sequence_length": LENGTH,

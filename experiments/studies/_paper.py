@@ -4,9 +4,10 @@ Their runs have the same keys wherever possible, so that one output folder makes
 each run only once.
 """
 
-from ..study import WITH_RECIPE, Claim, Study, loss_over
+from ..study import Claim, Study, loss_over
 from . import BEST_RATE, TINY
 from ._clusters import failing_during
+from ._published import PUBLISHED_RECIPE
 from ._recipe import EVALUATION, TINY_STUDY, Axis
 
 TOKENS = 1_000_000
@@ -28,7 +29,7 @@ ALONE: dict[str, object] = {"variant": "data_parallel", "learners.count": 1}
 
 # Seeds that no search has used, and that no bound was chosen from.
 BASE: Study = TINY_STUDY._replace(
-  defaults={**WITH_RECIPE, **TINY, **BEST_RATE, **EVALUATION}, first_seed=6
+  defaults={**PUBLISHED_RECIPE, **TINY, **BEST_RATE, **EVALUATION}, first_seed=6
 )
 
 

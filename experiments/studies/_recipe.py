@@ -7,8 +7,9 @@ from collections.abc import Iterator, Mapping
 from ddiloco.config import Config
 from ddiloco.lm.documents import Document
 
-from ..study import WITH_RECIPE, Study
+from ..study import Study
 from . import BEST_RATE, TINY
+from ._published import PUBLISHED_RECIPE
 
 # The keys of each point of an axis, by its label.
 Axis = Mapping[str, Mapping[str, object]]
@@ -58,7 +59,13 @@ TINY_STUDY = Study(
   grid={},
   claims=(),
   config="experiments/quickstart/config.py",
-  defaults={**WITH_RECIPE, **TINY, **BEST_RATE, **EVALUATION, **EACH_ITS_OWN},
+  defaults={
+    **PUBLISHED_RECIPE,
+    **TINY,
+    **BEST_RATE,
+    **EVALUATION,
+    **EACH_ITS_OWN,
+  },
   first_seed=3,
 )
 

@@ -4,9 +4,10 @@ They keep the paper's learners, H and tau, and shrink the model until a run of
 200 tokens for each parameter takes a few minutes of one core.
 """
 
-from ..study import WITH_RECIPE, Study
+from ..study import Study
 from ._clusters import failing_throughout
 from ._paper import ALONE, PAPER
+from ._published import PUBLISHED_RECIPE
 from ._recipe import EACH_ITS_OWN, EVALUATION, TINY_STUDY
 
 Keys = dict[str, object]
@@ -42,7 +43,7 @@ _EVALUATIONS = 12  # in a loss curve
 
 BASE: Study = TINY_STUDY._replace(
   defaults={
-    **WITH_RECIPE,
+    **PUBLISHED_RECIPE,
     **MODEL,
     **EVALUATION,
     **EACH_ITS_OWN,

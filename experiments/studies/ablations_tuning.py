@@ -26,6 +26,7 @@ Muon's momentum is 0.95, or AdamW's 0.781, which helps only the data-parallel
 
 from .._ablations.runs import INNER_RATE, OUTER_RATE
 from ._base_run import METHODS
+from ._published import CONSTANT_INTERVAL
 from ._scaled import TUNING_SEED
 
 _RULES = {"RDA": METHODS.paper, "average": METHODS.average}
@@ -60,5 +61,8 @@ _RUNS = {
 }
 
 STUDY = METHODS.study._replace(
-  grid={"run": _RUNS}, seeds=1, first_seed=TUNING_SEED
+  grid={"run": _RUNS},
+  defaults={**METHODS.study.defaults, **CONSTANT_INTERVAL},
+  seeds=1,
+  first_seed=TUNING_SEED,
 )

@@ -21,9 +21,10 @@ reported loss leads to an exclusion. Junk is merged: it costs 7.6% with two
 learners, and 0.5% with eight. The checks change nothing in the sound runs.
 """
 
-from ..study import WITH_RECIPE, Study
+from ..study import Study
 from . import BEST_RATE, TINY
 from ._health_runs import ONSET, ROUNDS, list_claims, list_runs
+from ._published import PUBLISHED_RECIPE
 
 STUDY = Study(
   paper="",
@@ -33,7 +34,7 @@ STUDY = Study(
   tokens=(0,),
   first_seed=3,
   defaults={
-    **WITH_RECIPE,
+    **PUBLISHED_RECIPE,
     **TINY,
     **BEST_RATE,
     "options.onset": ONSET,

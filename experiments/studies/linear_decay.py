@@ -12,8 +12,9 @@ Longer runs were not compared.
 """
 
 from ..quickstart.config import TOKENS
-from ..study import WITH_RECIPE, loss_over
+from ..study import loss_over
 from ._million import make_linear_decay
+from ._published import PUBLISHED_RECIPE
 from ._recipe import EVALUATION, TINY_STUDY, Axis
 
 _RATE = "inner.learning_rate"
@@ -27,7 +28,7 @@ _SCHEDULES: Axis = {
 
 STUDY = TINY_STUDY._replace(
   grid={"schedule": _SCHEDULES, _RATE: (0.0015, 0.003, 0.006, 0.012, 0.024)},
-  defaults={**WITH_RECIPE, **EVALUATION},
+  defaults={**PUBLISHED_RECIPE, **EVALUATION},
   keys={"inner.warmup": _WARMUP, "eval.sequences": 4096},
   tokens=(TOKENS,),
   tuned=_RATE,

@@ -31,6 +31,7 @@ from ddiloco._resolver.resolver import ADAPTIVE_STEP
 
 from .._claims import BeyondNoiseClaim
 from ..study import Claim, Study
+from ._published import CONSTANT_INTERVAL
 
 _ON, _OFF = {"guard": "on"}, {"guard": "off"}
 _LOOPS = {"guard": "on, in loops"}
@@ -59,5 +60,5 @@ STUDY = Study(
   tokens=(0,),
   seeds=100,
   first_seed=103_000,
-  defaults={},
+  defaults=CONSTANT_INTERVAL,
 )

@@ -16,7 +16,8 @@ The search for the recipe included one run at this size, with four learners and
 another seed.
 """
 
-from ..study import WITH_RECIPE, Claim, Study, loss_over
+from ..study import Claim, Study, loss_over
+from ._published import PUBLISHED_RECIPE
 from ._recipe import DATA_PARALLEL, EACH_ITS_OWN, SINGLE_LEARNER, Axis
 
 _ALONE, _SINGLE, _FOUR = "data-parallel", "single learner", "four learners"
@@ -29,7 +30,7 @@ _METHODS: Axis = {
 STUDY = Study(
   paper="Table 14, Figure 7a",
   grid={"method": _METHODS},
-  defaults={**WITH_RECIPE, **EACH_ITS_OWN, "inner.learning_rate": 2e-3},
+  defaults={**PUBLISHED_RECIPE, **EACH_ITS_OWN, "inner.learning_rate": 2e-3},
   baseline={"method": _ALONE},
   claims=[
     loss_over("method", _FOUR, _ALONE, below=0),

@@ -9,8 +9,9 @@ bfloat16 ends 0.2% above float32 on average. The seeds differ by more than
 that, so three of them cannot show whether it is behind at all.
 """
 
-from ..study import WITH_RECIPE, Study, loss_over
+from ..study import Study, loss_over
 from . import BEST_RATE, TINY
+from ._published import PUBLISHED_RECIPE
 
 _AXIS = "model.compute_dtype"
 
@@ -20,6 +21,6 @@ STUDY = Study(
   claims=[loss_over(_AXIS, "bfloat16", "float32", below=0.5)],
   baseline={_AXIS: "float32"},
   keys=TINY | BEST_RATE,
-  defaults=WITH_RECIPE,
+  defaults=PUBLISHED_RECIPE,
   first_seed=7000,
 )

@@ -17,8 +17,9 @@ same loss. No further betas were tried. The single learner uses its best
 settings from the study [learners](learners.md).
 """
 
-from ..study import WITH_RECIPE, Claim, loss_over
+from ..study import Claim, loss_over
 from . import _recipe
+from ._published import PUBLISHED_RECIPE
 
 _ALONE, _BETAS = "data-parallel", "data-parallel, other betas"
 _SIX, _WHOLE_BATCH = {"learners.count": 6}, {"learners.batch_size": (30,)}
@@ -42,7 +43,7 @@ _WITH, _WITHOUT = {"method": "recipe"}, {"method": "no recipe"}
 
 STUDY = _recipe.TINY_STUDY._replace(
   grid={"method": _METHODS, _RATE: (3e-3, 6e-3, 1.2e-2, 2.4e-2, 4.8e-2)},
-  defaults={**WITH_RECIPE, **_recipe.EVALUATION, **_SOURCE},
+  defaults={**PUBLISHED_RECIPE, **_recipe.EVALUATION, **_SOURCE},
   tuned=_RATE,
   baseline={"method": _ALONE},
   claims=[
