@@ -291,7 +291,7 @@ def main() -> None:
   learners = [Learner(inner, {}, fragments, int4=True) for _ in range(4)]
   first = {"in": draw((16, 64), "f") / 4, "out": np.zeros((64, 16), "f")}
   syncer, heldout = Syncer(first, Settings()), draw((4096, 16), "f")
-  steps = train(learners, syncer, draw_batch, warmup=480)
+  steps = train(learners, syncer, draw_batch, warmup=560)
   for t in itertools.islice(steps, 0, 3001, 500):
     print(f"step {t}: held-out loss {measure_loss(syncer.params, heldout):.4f}")
 

@@ -6,7 +6,7 @@ from ddiloco.config._sources import Source
 from ddiloco.config._steerable import INTERVAL
 
 KEY = "sync.warmup_steps"
-DEFAULT_STEPS = 480
+DEFAULT_STEPS = 560
 _DERIVED = Source.LOOP, Source.RECIPE
 _DEFAULT = Config()
 

@@ -291,7 +291,7 @@ class SyncConfig:
   warmup_steps: int = key(
     0,
     "steps in which H rises from a sixth to its full value; 0: H is constant; "
-    "join, compare and the recipe choose 480, unless you set H",
+    "join, compare and the recipe choose 560, unless you set H",
     "x >= 0",
     when="not sync.close_rule",
   )

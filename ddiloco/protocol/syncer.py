@@ -428,7 +428,10 @@ def _commit(state: SyncerState, turn: Turn) -> SyncerState:
   course = course_lib.following(
     course, state.requested, view.round, tokens, rules, rounds
   )
-  health = admission.record_round(state.health, view, rules)
+  is_warmup = state.pace.find_warmup_interval(state.committed) is not None
+  health = admission.record_round(
+    state.health, view, rules, is_warmup=is_warmup
+  )
   lives = {x.learner: x.incarnation for x in state.learners}
   state = replace(state, health=conduct.dismiss_excluded(health, lives))
   state = _set_pace(_plan_rounds(state, course, target, turn), turn)

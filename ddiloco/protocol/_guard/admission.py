@@ -82,9 +82,13 @@ def separate_outliers(
   )
 
 
-def record_round(health: Health, view: RoundView, rules: Rules) -> Health:
+def record_round(
+  health: Health, view: RoundView, rules: Rules, *, is_warmup: bool = False
+) -> Health:
   """Returns the health that the commit of a closed round carries."""
-  health = limits.follow(health, view.answers, view.representative, rules)
+  health = limits.follow(
+    health, view.answers, view.representative, rules, is_warmup=is_warmup
+  )
   records = {record.learner: record for record in health.learners}
   for update in (*view.answers, *view.outliers):
     m = update.id.learner

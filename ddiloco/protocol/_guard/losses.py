@@ -18,6 +18,7 @@ _LOSS_PERCENT, _PROGRESS_PERCENT = 10, 5
 _MEMORY_INTERVALS = 2
 _PEER_LOSSES_MIN = 4  # Fewer do not show whether a loss rises.
 _RISE_FACTOR = 10
+_RELAPSE_DIVISOR = 4
 
 
 def is_known(record: Conduct) -> bool:
@@ -43,6 +44,13 @@ def find_peer_loss(peers: Iterable[Conduct], health: Health) -> float | None:
     if x.loss_count >= _PEER_LOSSES_MIN
   ]
   return statistics.median_high(values) if values else None
+
+
+def has_relapsed(record: Conduct, health: Health) -> bool:
+  """Whether a loss has clearly given up a quarter of its fall."""
+  fall = record.first_loss - record.best_loss
+  margin = max(compute_margin(record.loss, health), fall // _RELAPSE_DIVISOR)
+  return record.loss - record.best_loss > margin
 
 
 def follow(record: Conduct, training: Training, rounds: int) -> Conduct:

@@ -58,5 +58,5 @@ Learners aim an eighth of a step later than is safe, because the grace window
 covers that. A quarter of a step loses tokens with many learners.
 
 Within its layer, it may import `_interval`, `learner_types`, `messages`,
-`rules`, `schedule`, `_rounds`, `_steering` and `syncer_types`.
+`rules`, `schedule`, `_guard`, `_rounds`, `_steering` and `syncer_types`.
 """

@@ -15,9 +15,14 @@ measured a synchronization. It stays high enough for every live learner that
 - the updates that are due in one step are no larger than a grouped round may
   be, so that the devices need no more memory than was planned.
 
-The configured H returns when H is steered, and before the closing rounds. It
-also returns for good once the warm-up has added twice the merges that its steps
-would have had without it.
+The guard finds a faulty learner by how its loss differs from its peers', but
+frequent merges spread a fault to all of them at once. So the configured H
+returns once the guard has limited or refused an update, and for as long as the
+losses of all learners are well above their best.
+
+It also returns when H is steered, before the closing rounds, and once the
+warm-up has added 1.9 times the merges that its steps would have had without it.
+That bounds its cost in a run whose learners keep arriving.
 
 Each commit records all stages, and a new one begins tau global steps later.
 """
@@ -26,6 +31,7 @@ import math
 from collections.abc import Sequence
 
 from ddiloco.config._steerable import INTERVAL, WARMUP_DIVISOR, Values
+from ddiloco.protocol._guard import conduct, losses
 from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._interval.numbering import Warmup
 from ddiloco.protocol._pacing import throttle
@@ -34,7 +40,7 @@ from ddiloco.protocol._steering import course
 from ddiloco.protocol.rules import Rules, Turn
 from ddiloco.protocol.syncer_types import LearnerView, SyncerState
 
-_LEAD_MAX = 2  # times `sync.warmup_steps`
+_LEAD_MAX_PERCENT = 190  # of `sync.warmup_steps`
 _STAGES_MAX = 96  # Every later commit has them all.
 _LINK_HEADROOM_PERCENT = 150
 _STEPS_LEAST = 2  # in an interval
@@ -65,7 +71,8 @@ def find_target(state: SyncerState, tokens: int, turn: Turn) -> int:
     return first
   warmup, t = state.course.warmup or (), state.rounds[0].round
   lead = t - numbering.count_rounds(warmup, t)
-  if lead >= _LEAD_MAX * rules.warmup_steps or len(warmup) >= _STAGES_MAX:
+  is_spent = 100 * lead >= _LEAD_MAX_PERCENT * rules.warmup_steps
+  if is_spent or len(warmup) >= _STAGES_MAX:
     return first
   waiting = state.requested.changes if state.requested else ()
   values = course.settings((*state.course.changes, *waiting))
@@ -73,9 +80,21 @@ def find_target(state: SyncerState, tokens: int, turn: Turn) -> int:
     return first
   views = [x for x in state.live_views(turn.now_ns, rules) if x.steps]
   step_tokens = sum(view.tokens // view.steps for view in views)
-  if len(views) < 2 or not step_tokens:
+  if len(views) < 2 or not step_tokens or _has_doubts(state, views, rules):
     return first
   return compute_interval(tokens // step_tokens, rules)
+
+
+def _has_doubts(
+  state: SyncerState, views: Sequence[LearnerView], rules: Rules
+) -> bool:
+  """Whether the guard may be dealing with a fault, or may need to find one."""
+  if not rules.outlier_permille:
+    return False
+  if any(x.refused or x.limited for x in state.health.learners):
+    return True
+  records = [conduct.find(state.health, view.learner) for view in views]
+  return all(losses.has_relapsed(x, state.health) for x in records)
 
 
 def _is_near_end(

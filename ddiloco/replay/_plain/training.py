@@ -232,7 +232,7 @@ class Training:
     feed.changed_by(step, count)
     feed.select(step.first_sample, count)
     by_tokens = self._config.inner.clock == "tokens"
-    clock = step.run_tokens if by_tokens else step.seen
+    clock = step.run_tokens if by_tokens else step.seen - step.lead
     return inner.make_batch(step.first_sample, count, clock)
 
 
