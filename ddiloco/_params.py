@@ -53,8 +53,8 @@ def load_params(
     like: a pytree of the same parameters, as arrays or `jax.ShapeDtypeStruct`s.
       The result takes its structure, dtypes and shardings, and the values of
       frozen parameters and of leaves that are not floating-point. A PyTorch
-      module is filled in place, and returned. A warning names what the run
-      does not store, such as batch statistics.
+      or Keras model is filled in place, with its stored buffers, and returned.
+      A warning names what the run does not store.
     exchange: the URL of the exchange, if `run` is a workdir that does not
       contain it.
     run_key_file: the file with the run's key, if it has one.

@@ -9,6 +9,7 @@ from ddiloco.config import SnapshotConfig, seconds_to_ns
 from ddiloco.engine import records
 from ddiloco.engine.ports import Call, ExchangeError, Job, Pause
 from ddiloco.protocol import keys, messages, wire
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol.messages import Commit, FragmentState, PartRef
 from ddiloco.protocol.snapshots import (
   LearnerSnapshot,
@@ -215,7 +216,7 @@ def write_rest(
   parameters and the outer state of each, in their order; `lives` are the
   learners that were at work then.
   """
-  t, prefix = commit.round, keys.snapshot(commit.round)
+  t, prefix = numbering.get_round(commit), keys.snapshot(commit.round)
   try:
     if (yield Call("get", (keys.manifest(prefix),))) is not None:
       # Another life of the syncer was faster.

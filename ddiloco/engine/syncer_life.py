@@ -28,6 +28,7 @@ from ddiloco.engine.ports import (
 from ddiloco.engine.records import read_record
 from ddiloco.engine.startup import Newest
 from ddiloco.protocol import keys, messages, tape
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Lease
 from ddiloco.protocol.rules import StopRequested
@@ -97,7 +98,7 @@ class SyncerLife:
       "syncer%s (start %d) continues from round %d of run %s",
       f", shard {self._lease.shard}" if rules.shards > 1 else "",
       self.epoch,
-      t,
+      numbering.get_round(running.first.commit),
       rules.run_id,
     )
     # A standby that has seen the run advance takes it over as it is: its config

@@ -348,7 +348,9 @@ class Island:
     if role.leaves is not leaves:
       params = role.tree.build(role.leaves)
     self._note_weights()
-    if is_timed and not role.over:
+    if role.is_warming_up:
+      self._pauses.discard()
+    elif is_timed and not role.over:
       self._pauses.end(role.learner, role.round, role.interval_steps)
     if role.over and not self._entered:
       self.close()
@@ -388,7 +390,7 @@ class Island:
 
     It shares this learner's state through the exchange, and returns its mean
     with what the others have shared since about this learner's previous call.
-    It waits for the devices and the store, but not for a peer. Leaves that are
+    It waits for peers only once `over` is set, for up to 30 s. Leaves that are
     not floating-point are passed through. Of a PyTorch module, it averages the
     buffers in place.
     """

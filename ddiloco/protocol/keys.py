@@ -60,6 +60,8 @@ These are all keys, each with its writer:
 - `loop/average.<digest>.<m>` (a learner of `ddiloco.join`): The round and the
   f32 values of the learner's last call of `island.average`. `<digest>` is a
   hash of that state's paths and shapes.
+- `loop/buffers.<m>.<t>` (a learner of `ddiloco.join`): The buffers that its
+  training has changed, as of round t. The learner deletes its earlier one.
 - `loop/syncer.<m>.<life>` (a learner of `ddiloco.join`): An empty object, which
   says that this start of the learner keeps a syncer.
 - `loop/losses.<m>` (a learner of `ddiloco.join`): The losses of the first steps

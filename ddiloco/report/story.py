@@ -8,7 +8,7 @@ from typing import Any
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.ledger import Account
 from ddiloco.protocol.schedule import make_schedule
-from ddiloco.report import _interval, _status, _units
+from ddiloco.report import _interval, _numbering, _status, _units
 from ddiloco.report._diagnostics import problems
 from ddiloco.report._terminal import printable
 from ddiloco.report.accounting import Accounting, Death
@@ -30,7 +30,7 @@ _COLUMNS = 8  # of the learners' table, on a terminal
 
 def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
   """What happened, each sentence true by the tapes."""
-  rounds = run.verdicts.committed
+  rounds = _numbering.count_rounds(run.course, run.verdicts.committed)
   beginning, endless = _status.describe(run), _status.is_endless(run)
   tokens = head.processed if run.tokens is None else run.tokens
   beginning = " ".join([*problems.describe_regression(run), beginning])
@@ -41,9 +41,10 @@ def sentences(run: Run, accounting: Accounting, head: Account) -> Iterator[str]:
   )
   yield from _closing_rounds(run)
   if origin := run.first.genesis.origin:
-    source = f"round {origin.round:,} of run {origin.run_id[:8]}"
+    t = _numbering.count_rounds(run.course, origin.round)
+    source = f"round {t:,} of run {origin.run_id[:8]}"
     yield f"It continues from the snapshot of {source}."
-  yield from course.sentences(run.course.changes)
+  yield from course.sentences(_numbering.list_changes(run.course))
   yield from _interval.describe(run)
   if run.reason and run.status is not Status.COMPLETED and not endless:
     yield f"Reason: {run.reason.splitlines()[0].rstrip('.')}."
@@ -82,7 +83,9 @@ def _closing_rounds(run: Run) -> Iterator[str]:
   """A sentence on why a run has more rounds than `stop.rounds`."""
   closing, changed = run.course.closing, course.settings(run.course.changes)
   limit = int(changed.get("stop.rounds", run.config.stop.rounds))
-  if closing and 0 < limit < run.verdicts.committed == closing.last:
+  t = run.verdicts.committed
+  rounds = _numbering.count_rounds(run.course, t)
+  if closing and t == closing.last and 0 < limit < rounds:
     yield (
       f"There are more rounds than stop.rounds = {limit:,}, because a run ends "
       "by merging the last steps of every fragment (stop.merge_all)."

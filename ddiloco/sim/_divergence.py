@@ -8,6 +8,7 @@ repeat that until its budget is spent.
 import collections
 
 from ddiloco.protocol import _blockages
+from ddiloco.report import _numbering
 from ddiloco.sim.process import Process
 from ddiloco.sim.world import World
 
@@ -71,9 +72,9 @@ class Watch:
 
   def describe(self) -> str:
     """The reason for ending the run."""
+    t = _numbering.get_round(self._world.commits.get(self._world.committed))
     start = (
-      f"{REASON}: by round {max(self._world.committed, 0)}, learners had "
-      f"restarted {self.endings} times"
+      f"{REASON}: by round {t}, learners had restarted {self.endings} times"
     )
     last = f"The last one stopped because {self._last_reason}"
     if self._last_reason.startswith(_blockages.BLOCKED):

@@ -11,6 +11,7 @@ import statistics
 from typing import NamedTuple
 
 from ddiloco.protocol import keys, messages, wire
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Commit, Lease
 from ddiloco.report.formats import columns, size
@@ -187,7 +188,8 @@ class Meter:
       return None, None
     merged = (last.merged - first.merged) / sync.num_fragments
     return (
-      (last.commit.round - first.commit.round) / steps,
+      (numbering.get_round(last.commit) - numbering.get_round(first.commit))
+      / steps,
       # Kept steps from before the window may be merged within it.
       min(merged / (last.processed - first.processed), 1.0),
     )

@@ -123,7 +123,10 @@ class FaultRunner:
       world.heap.after(_AGAIN_NS, partial(self._begin, item))
       return
     item.began_ns = world.heap.now_ns
-    item.evidence["at_round"] = world.committed
+    commit = world.commits.get(world.committed)
+    item.evidence["at_round"] = (
+      numbering.get_round(commit) if commit else world.committed
+    )
     steps = getattr(self, f"_{fault.what}")(item, who)
     if who in world.processes:
       item.evidence["pid"] = world.processes[who].pid
@@ -201,7 +204,9 @@ class FaultRunner:
     for change in course.of(world.commits[world.committed]).changes:
       is_own = change.request == item.evidence["request"]
       if is_own and change.round <= world.committed:
-        self._prove(item, "from_round", change.round)
+        warmup = numbering.get_warmup(world.commits[world.committed])
+        t = numbering.count_rounds(warmup, change.round)
+        self._prove(item, "from_round", t)
 
   def _partition(self, item: Outcome, who: str) -> Steps:
     exchange, what = self._world.exchange, item.fault.what

@@ -22,7 +22,7 @@ from ddiloco.engine.version import code_version
 from ddiloco.protocol.faults import Fault, to_text
 from ddiloco.protocol.invariants import InvariantError
 from ddiloco.protocol.messages import Commit
-from ddiloco.report import summary
+from ddiloco.report import _numbering, summary
 from ddiloco.report._display.line import Formatter, Line
 from ddiloco.report._display.screen import Screen
 from ddiloco.sim import _divergence, _measures
@@ -245,12 +245,15 @@ class _Training:
       self._reason = "the syncer was told to leave"
     elif left < quorum:
       self._reason = (
-        f"after round {max(world.committed, 0)}, {left} learners are left, but "
+        f"after round {self._get_round()}, {left} learners are left, but "
         f"sync.quorum_min = {quorum}; not restarted: "
         f"{', '.join(name.replace('-', ' ') for name in gone)}. Lower "
         "sync.quorum_min, or change the fault script."
       )
     return bool(self._reason)
+
+  def _get_round(self) -> int:
+    return _numbering.get_round(self.world.commits.get(self.world.committed))
 
   def _stuck(self) -> bool:
     """Whether nothing will be committed any more; sets the reason."""
@@ -263,7 +266,7 @@ class _Training:
       self._quiet_since = world.events
       return False
     self._reason = (
-      f"after round {max(world.committed, 0)} nothing was committed for "
+      f"after round {self._get_round()} nothing was committed for "
       f"{self._events_max() * (1 + self._extensions):,} events: "
       f"{world.waits_for()}"
     )

@@ -26,6 +26,7 @@ from ddiloco.engine.ports import Await, Beside, Job, Pause, Tell
 from ddiloco.protocol import invariants, keys, messages
 from ddiloco.protocol._data_order.positions import Reading
 from ddiloco.protocol._evaluation import timing
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._pacing.timing import compute_merged_permille
 from ddiloco.protocol.learner import SUPERSEDED
 from ddiloco.protocol.learner_options import Resumed
@@ -121,7 +122,7 @@ class RunningLearner:
       "learner %d (start %d) joins after round %d at sample %d",
       self.learner,
       self.member.incarnation,
-      self._entry.newest.commit.round,
+      numbering.get_round(self._entry.newest.commit),
       position.next_sample,
     )
     return event
@@ -206,7 +207,8 @@ class RunningLearner:
         for warning in self._pace_warnings.take(executor.newest):
           place.log.warning("%s", warning)
         if self._evaluator is not None:
-          self._evaluator.note_commit(event.round, event.run_tokens)
+          warmup = numbering.get_warmup(executor.newest)
+          self._evaluator.note_commit(event.round, event.run_tokens, warmup)
         yield from executor.failures.read_commit(executor.newest)
         yield Tell(event)
       elif rest_ns := self._measure_rest_ns(now_ns):

@@ -48,6 +48,7 @@ from ddiloco.engine.ports import (
 )
 from ddiloco.engine.startup import Newest
 from ddiloco.protocol import keys, retention, wire
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._steering import course
 from ddiloco.protocol.messages import Commit
 from ddiloco.protocol.rules import rules_without_run
@@ -178,7 +179,8 @@ class Download:
       yield from self._start_reads()
       if not (is_held or self._reading or self._missing() or self._behind()):
         if said_ns != begun_ns:
-          self._say(f"downloaded round {self._newest.commit.round}")
+          t = numbering.get_round(self._newest.commit)
+          self._say(f"downloaded round {t}")
         return self._newest
       now_ns = yield Pause(_LOOK_EVERY_NS)
       if now_ns - said_ns >= _SAY_EVERY_NS:
@@ -280,9 +282,9 @@ class Download:
         "faster link to the exchange, or read the model while the run is "
         "stopped."
       )
+    old, new = map(numbering.get_round, (commit, self._newest.commit))
     self._say(
-      f"round {commit.round} expired during its download; continuing with "
-      f"round {self._newest.commit.round}"
+      f"round {old} expired during its download; continuing with round {new}"
     )
 
   # --- Reads ------------------------------------------------------------------

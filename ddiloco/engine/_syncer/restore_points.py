@@ -24,6 +24,7 @@ from ddiloco.engine._interfaces import store
 from ddiloco.engine._syncer import repair
 from ddiloco.engine.ports import ExchangeError, Job, Pause
 from ddiloco.protocol import keys, messages
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._restore_points import ages as ages_lib
 from ddiloco.protocol.messages import Commit, FragmentState
 from ddiloco.protocol.schedule import Schedule
@@ -102,11 +103,12 @@ class PointWriter:
     kept = ages_lib.choose_kept(points, self._ages) | {commit.round}
     self._points = {t: points[t] for t in sorted(kept)}
     yield from _delete_others(commit.round, self._points)
+    warmup = numbering.get_warmup(commit)
     self._log.info(
       "restore point of round %d, after %.1f h of training; kept: rounds %s",
-      commit.round,
+      numbering.get_round(commit),
       now_ns / SECOND_NS / 3600,
-      ", ".join(map(str, self._points)),
+      ", ".join(str(numbering.count_rounds(warmup, t)) for t in self._points),
     )
 
   def _advance_clock(self, points: Mapping[int, int], commit: Commit) -> int:

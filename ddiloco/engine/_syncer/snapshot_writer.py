@@ -8,6 +8,7 @@ from ddiloco.engine._syncer.commit_history import CommitHistory
 from ddiloco.engine._syncer.global_model import GlobalModel
 from ddiloco.engine.actor import Lane, Work
 from ddiloco.engine.ports import Job
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol.syncer_types import Snapshot
 
 
@@ -28,9 +29,10 @@ class SnapshotWriter:
   def start(self, command: Snapshot) -> Work | None:
     """Holds on to a commit's versions; returns the work of writing them."""
     if self._is_writing:
+      warmup = numbering.get_warmup(self._history.newest)
+      t = numbering.count_rounds(warmup, command.round)
       self._say(
-        f"no snapshot of round {command.round}: the one before is still "
-        "being written"
+        f"no snapshot of round {t}: the one before is still being written"
       )
       return None
     self._is_writing = True

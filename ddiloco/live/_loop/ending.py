@@ -13,6 +13,7 @@ from ddiloco.engine.ports import Exchange, ExchangeError
 from ddiloco.live.children import OwnSyncer
 from ddiloco.live.monitor import Monitor, View
 from ddiloco.protocol import _blockages, keys
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol.messages import Lease, Member
 from ddiloco.types import SECOND_NS
 
@@ -53,11 +54,15 @@ def list_learners(exchange: Exchange, config: Config, since: int) -> set[int]:
   monitor = Monitor(exchange, config)
   monitor.poll()
   # A killed learner never signs off, so only its round shows how old it is.
-  oldest = since - config.sync.interval_steps
+  warmup = numbering.get_warmup(monitor.view.commit)
+  oldest = numbering.find_global_step(
+    warmup, since - config.sync.interval_steps
+  )
+  later = numbering.find_global_step(warmup, since + 1)
   return {
     m
     for m, x in monitor.view.members.items()
-    if (x.steps and x.seen > since if x.left else x.seen >= oldest)
+    if (x.steps and x.seen >= later if x.left else x.seen >= oldest)
   }
 
 

@@ -7,7 +7,8 @@ that overlaps it.
 Time is divided into periods of at least H rounds, in which every fragment is
 due. The first period is left out, because the loop still compiles. The median
 of the next three is logged, so that one stall or evaluation does not count.
-Nothing is measured after that, until H has halved or doubled.
+Nothing is measured after that, until H has halved or doubled. The warm-up of H
+is not measured either, because its more frequent pauses do not last.
 """
 
 import dataclasses
@@ -70,6 +71,10 @@ class PauseLog:
   def _await_step(self, marker: jax.Array) -> float:
     self._wait(marker)
     return self._clock()
+
+  def discard(self) -> None:
+    """Ends a pause of the warm-up; the measurement starts anew after it."""
+    self._periods = []
 
   def end(self, learner: int, t: int, interval: int) -> None:
     """Ends the pause. The run is at round t, with H = `interval`."""

@@ -57,6 +57,7 @@ from ddiloco.live.log import logger
 from ddiloco.live.own_loop import OwnCompute, Tensors
 from ddiloco.live.setup import Setup
 from ddiloco.protocol import _blockages, wire
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol.learner_options import LEFT
 from ddiloco.protocol.messages import Genesis
 from ddiloco.protocol.rules import COMPLETED
@@ -79,6 +80,7 @@ class Role(abc.ABC):
     self.leaves = leaves_lib.numeric_leaves(params)
     self.learner, self.round, self.tokens, self.over = learner, 0, 0, ""
     self.interval_steps = 0  # as of that round; 0: it has not joined
+    self.is_warming_up = False  # The real H is lower; only a leader knows.
     self.replaced = False  # whether the run had other parameters
     self.run = ""  # the name of the run, for people
     self._ties = Ties(())
@@ -433,6 +435,7 @@ class LeaderRole(Role):
     self.over = self._runner.over
     self.round, self.tokens = self._runner.position
     self.interval_steps = self._runner.interval_steps
+    self.is_warming_up = self._runner.is_warming_up
     position = self.over, self.round, self.tokens
     self._send(
       messages.ResumeLoop(*position, self.replaced, self.interval_steps)
@@ -537,7 +540,7 @@ class LeaderRole(Role):
 
   def _take_newest(self) -> None:
     commit, data = running.read_newest(self._setup)
-    self.round, self.tokens = commit.round, commit.tokens
+    self.round, self.tokens = numbering.get_round(commit), commit.tokens
     plan, groups = self._plan(), self._read_ties()
     assembly = blocks.Assembly(plan.slots)
     sink = Scatter(self.hosts, assembly) if self.hosts else assembly

@@ -38,7 +38,7 @@ from ddiloco.protocol.learner_options import LoopLeft
 from ddiloco.protocol.learner_types import LearnerState
 from ddiloco.protocol.messages import Commit, Lease, Member
 from ddiloco.protocol.rules import COMPLETED, rules_without_run
-from ddiloco.report import summary
+from ddiloco.report import _numbering, summary
 from ddiloco.types import SECOND_NS
 
 _LOOK_S = 0.1
@@ -197,6 +197,11 @@ class LoopRunner:
   def interval_steps(self) -> int:
     """H, as of that round."""
     return int(self._state.get_interval(self._actor.rules))
+
+  @property
+  def is_warming_up(self) -> bool:
+    """Whether the warm-up has lowered H, as of that round."""
+    return bool(self._state.pace.find_warmup_interval(self._state.seen))
 
   def step(self) -> None:
     """Tells of the loop's step; returns when it is the loop's turn again."""
@@ -393,7 +398,8 @@ class LoopRunner:
       if timeout_s is not None and now_s - begun_s > timeout_s:
         raise TimeoutError(
           f"the run has not ended within {timeout_s} s. It is at round "
-          f"{view.round}, and these learners are training: {training}."
+          f"{_numbering.get_round(view.commit)}, and these learners are "
+          f"training: {training}."
         )
       incarnations = [(x.incarnation, x.steps) for x in view.members.values()]
       sign = view.round, incarnations

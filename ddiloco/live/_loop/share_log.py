@@ -21,10 +21,10 @@ class ShareLog:
   def update(self, state: LearnerState, rules: Rules, advice: str) -> None:
     """Takes the learner's state, and the advice in its newest heartbeat."""
     if self._round is None:
-      self._round = state.seen
+      self._round = state.round
     first = rules.schedule.interval
     permille = timing.compute_merged_permille(state)
-    if permille is None or state.seen < self._round + _QUIET_INTERVALS * first:
+    if permille is None or state.round < self._round + _QUIET_INTERVALS * first:
       return
     pace = state.pace, state.seen, state.fastest_ns, first
     interval, share = wording.compute_interval(*pace), permille / PERMILLE
@@ -32,7 +32,11 @@ class ShareLog:
     low, high = sorted((interval, self._interval))
     if high < _CHANGE_FACTOR * low and is_low == self._has_warned:
       return
-    self._round, self._interval, self._has_warned = state.seen, interval, is_low
+    self._round, self._interval, self._has_warned = (
+      state.round,
+      interval,
+      is_low,
+    )
     text = (
       f"ddiloco learner {state.learner} has {share:.0%} of its recent work "
       f"merged, at {wording.describe_pace(*pace)}"

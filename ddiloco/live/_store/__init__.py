@@ -1,10 +1,10 @@
 """The exchange on a real store: requests, retries and values in parts.
 
 With `live.file_sync=durable`, a directory flushes these writes: new commits,
-`state/`, `corpus/`, `steer/`, `loop/tied`, `loop/frozen`, snapshots, `origin/`,
-the syncer's event log and all packs. It flushes updates too, if the outer state
-is recomputed from them. Heartbeats, leases, the data order, averages, transfers
-and the segments of learners' logs are not flushed.
+`state/`, `corpus/`, `steer/`, `loop/tied`, `loop/frozen`, `loop/buffers.…`,
+snapshots, `origin/`, the syncer's event log and all packs. It flushes updates
+too, if the outer state is recomputed from them. Heartbeats, leases, the data
+order, averages, transfers and the segments of learners' logs are not flushed.
 
 If the reply to a conditional write is lost, the writer reads the object back to
 see whether its write succeeded. This is what happens to an operation that still

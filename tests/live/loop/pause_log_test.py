@@ -181,3 +181,11 @@ def test_a_joined_loop_counts_the_exchange_but_not_its_own_step(
       params["w"] *= 0.99
       params = island.step(params, tokens=1)
   assert lines() == [("WARNING", "25% of its time (250.0 ms a step")]
+
+
+def test_the_pauses_of_the_warm_up_are_not_measured(loop, lines):
+  # A lone learner has the configured H, until a second one joins.
+  loop.train(3 * H, step_s=1.0, pause_s=1.0)
+  loop.log.discard()
+  loop.train(5 * H, step_s=0.99, pause_s=0.01)
+  assert lines() == [("INFO", "1% of its time (10.0 ms a step")]
