@@ -44,6 +44,7 @@ class EvaluatingArrays(Protocol):
 class _Running:
   round: int  # a global step, like all rounds here that are not shown
   tokens: int
+  lead: int
   busy_ns: int = 0
 
 
@@ -90,7 +91,7 @@ class IslandEvaluator:
     """Compiles, or evaluates the run's `first` commit if the anchors are it."""
     if first is not None:
       self._warmup = numbering.get_warmup(first)
-      self._begin(first.round, first.tokens)
+      self._begin(self._locate(first.round, first.tokens))
       self._complete()
     else:
       try:
@@ -119,7 +120,7 @@ class IslandEvaluator:
       if not self._granted:
         self._offered, self._next_part_ns = t, steps_ns
         return
-      self._begin(t, tokens)
+      self._begin(self._locate(t, tokens))
       self._granted = False
     end_ns = self._place.now_ns()
     pause_ns = timing.count_pause_ns(end_ns - begin_ns)
@@ -139,8 +140,11 @@ class IslandEvaluator:
   def _count_rounds(self, t: int) -> int:
     return numbering.count_rounds(self._warmup, t)
 
-  def _begin(self, t: int, tokens: int, action: Action = "begin") -> None:
-    self._running, self._begun = _Running(t, tokens), t
+  def _locate(self, t: int, tokens: int) -> _Running:
+    return _Running(t, tokens, t - self._count_rounds(t))
+
+  def _begin(self, running: _Running, action: Action = "begin") -> None:
+    self._running, self._begun = running, running.round
     self._perform(action)
 
   def _complete(self) -> None:
@@ -150,7 +154,7 @@ class IslandEvaluator:
   def _perform(self, action: Action) -> None:
     running, place = self._running, self._place
     assert running is not None
-    begin_ns, round_ = place.now_ns(), self._count_rounds(running.round)
+    begin_ns, round_ = place.now_ns(), running.round - running.lead
     try:
       measured = self._arrays.evaluate(action)
     except ValueError as error:
@@ -169,8 +173,10 @@ class IslandEvaluator:
       sequences=place.config.eval.sequences,
       unix_ns=self._unix_ns(),
       measured=measured,
-      lead=running.round - round_ or UNSET,
-      **dataclasses.asdict(running),
+      round=running.round,
+      tokens=running.tokens,
+      busy_ns=running.busy_ns,
+      lead=running.lead or UNSET,
     )
     if len(self._unstored) < _UNSTORED_MAX:
       self._unstored.append(result)
@@ -266,7 +272,8 @@ class IslandEvaluator:
       return
     yield from apply_last
     for _ in range(_FINAL_TRIES):
-      self._begin(state.seen, state.run_tokens, "begin final")
+      last = _Running(state.seen, state.run_tokens, state.pace.lead)
+      self._begin(last, "begin final")
       self._complete()
       if self._unstored:
         break

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 import numpy as np
+from msgspec.structs import replace
 
 from ddiloco.config import OWN_LOOP
 from ddiloco.protocol import ledger
@@ -25,20 +26,17 @@ _REFUSED_SHARE_MIN = 0.05  # Rarer refusals cannot explain much lost work.
 
 def describe_learners(run: Run) -> Iterator[str]:
   """Names the learners that are or were faulty, with the cause."""
-  newest, interval = run.verdicts.committed, run.config.sync.interval_steps
-  episodes = select(run.syncer.episodes, newest, interval)
-  warmup = run.course.warmup or ()
+  newest = _numbering.count_rounds(run.course, run.verdicts.committed)
+  converted = (_convert(run, x) for x in run.syncer.episodes)
+  episodes = select(converted, newest, run.config.sync.interval_steps)
   for episode in episodes:
     if any(_supersedes(other, episode) for other in episodes):
       continue
-    text = wording.convert_rounds(episode.text, warmup)
     if episode.last >= newest:
-      yield text
+      yield episode.text
     else:
-      first, last = _numbering.count_all(
-        run.course, [episode.first, episode.last]
-      )
-      yield f"between rounds {first:,} and {last:,}, but no longer: {text}"
+      rounds = f"between rounds {episode.first:,} and {episode.last:,}"
+      yield f"{rounds}, but no longer: {episode.text}"
   # In format 11, a learner could stop itself before any refusal.
   named = {x.learner for x in episodes if x.kind in _ESCALATION}
   for learner, logs in run.learners.items():
@@ -46,6 +44,16 @@ def describe_learners(run: Run) -> Iterator[str]:
     if reasons and learner not in named:
       times = f" {len(reasons):,} times" if len(reasons) > 1 else ""
       yield f"learner {learner} stopped{times}: {reasons[-1]}"
+
+
+def _convert(run: Run, episode: Episode) -> Episode:
+  """Counts an episode in rounds, so that a warm-up does not lengthen it."""
+  first, last = (
+    _numbering.count_rounds(run.course, t)
+    for t in (episode.first, episode.last)
+  )
+  text = wording.convert_rounds(episode.text, run.course.warmup or ())
+  return replace(episode, first=first, last=last, text=text)
 
 
 def _supersedes(later: Episode, earlier: Episode) -> bool:

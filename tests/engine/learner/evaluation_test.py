@@ -6,12 +6,14 @@ import math
 import types
 
 import pytest
+from msgspec.structs import replace
 
 from ddiloco.config import Config, seconds_to_ns
 from ddiloco.engine._learner.evaluation import IslandEvaluator
 from ddiloco.engine._learner.measuring import Measurement
 from ddiloco.engine.ports import run_calls
 from ddiloco.protocol._evaluation import records, timing
+from ddiloco.protocol._interval.pace import Pace
 from ddiloco.protocol.learner_types import FragmentView, LearnerState
 from ddiloco.protocol.messages import Member
 from ddiloco.protocol.schedule import make_schedule
@@ -35,7 +37,7 @@ class Island:
 
   def __init__(self, store, learner, every=100):
     config = Config().with_keys("eval", every_rounds=every)
-    self.store, self.fault = store, None
+    self.store, self.fault, self.warmup = store, None, ()
     self.now_ns = self.busy_ns = self.round = 0
     place = types.SimpleNamespace(
       config=config,
@@ -65,7 +67,7 @@ class Island:
   def step(self):
     self.now_ns += SECOND_NS
     self.round += 1
-    self.evaluator.note_commit(self.round, 7 * self.round)
+    self.evaluator.note_commit(self.round, 7 * self.round, self.warmup)
     if self.fault not in ("stuck", "dead"):
       self.evaluator.before_step(state_at(self.round))
     if self.fault != "dead":
@@ -102,6 +104,21 @@ def test_each_evaluation_is_made_once_and_names_its_commit(store):
   for x in results:
     assert (json.loads(x.measured)["loss"], x.tokens) == (x.round, 7 * x.round)
   assert sum(x.busy_ns for x in islands) == 3 * PARTS * PART_NS
+
+
+def test_evaluations_are_due_by_rounds_after_a_warm_up(store):
+  island = Island(store, 0)
+  island.warmup = (0, 24), (6, 4), (66, 24)  # a lead of 50 global steps
+  lines = map(island_results.to_line, train(340, island))
+  where = [(x["round"], x["global_step"]) for x in lines]
+  assert where == [(101, 151), (201, 251)]
+
+
+def test_an_island_that_starts_after_the_end_knows_the_last_round(store):
+  state = replace(state_at(150), pace=Pace(lead=50))
+  run_calls(Island(store, 0).evaluator.finish(state, iter(())), store)
+  (result,) = island_results.read_new(store, "run", ())
+  assert (result.round, island_results.to_line(result)["round"]) == (150, 100)
 
 
 def test_evaluation_takes_two_percent_at_most(store):
