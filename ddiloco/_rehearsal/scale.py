@@ -346,6 +346,7 @@ def _stand_in_config(true: Config) -> Config:
     layer_pattern=default.sync.layer_pattern,
     layer_axis=default.sync.layer_axis,
     frozen="",
+    warmup_steps=0,  # A rehearsal measures the steady state.
   )
   pattern = default.merge.embedding_pattern
   config = config.with_keys("merge", embedding_pattern=pattern)

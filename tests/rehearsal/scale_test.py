@@ -103,6 +103,13 @@ def test_the_stand_in_is_grouped_only_if_the_plan_is(scaled, setting):
   assert charged == pytest.approx(payload * grouped.bytes_factor + header)
 
 
+def test_the_stand_in_has_no_warm_up(scaled, setting):
+  config = setting.config.with_keys("sync", warmup_steps=480)
+  warmed = dataclasses.replace(setting, config=config)
+  stand_in = dataclasses.replace(scaled, setting=warmed).config("folder")
+  assert stand_in.sync.warmup_steps == 0
+
+
 def test_fragments_keep_their_proportions():
   rows = scale._stand_in_rows([4e9, 1e9, 1.01e9, 0.99e9])
   assert rows[1] == rows[2] == rows[3]

@@ -24,7 +24,7 @@ _DAY_S = 86_400.0
 # These follow `protocol._pacing.warmup`.
 _LINK_HEADROOM = 1.5
 _STEPS_LEAST = 2
-_LEAD_MAX = 2
+_LEAD_MAX = 1.9
 _SAMPLES = 480  # of the run's age
 
 
