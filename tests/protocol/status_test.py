@@ -1,9 +1,14 @@
 """The message for the person on call names the round and everybody."""
 
+from unittest import mock
+
 import pytest
 from msgspec.structs import replace
 
 from ddiloco.protocol import status
+from ddiloco.protocol._interval import pace
+from ddiloco.protocol._pacing import timing
+from ddiloco.protocol.messages import Course
 from ddiloco.types import Refusal
 from tests.protocol.scenario import STEP_NS, Learner, Syncer, make_rules
 
@@ -90,6 +95,20 @@ def test_why_a_learner_trains_in_vain(changes, words):
     learner.sees(t)
   state = replace(learner.state, **times | changes)
   assert words in status.unheard(state, learner.rules)
+
+
+def test_a_learner_may_skip_the_short_rounds_of_the_warm_up():
+  learner = Learner(make_rules(24, 24, 2))
+  for t in range(1, 12):  # no commit counts it
+    learner.sees(t)
+  times = {"step_ns": STEP_NS, "fastest_ns": STEP_NS}
+  state = replace(learner.state, **times)
+  warming = replace(state, pace=pace.read(Course(warmup=((0, 24), (2, 4))), 11))
+  with mock.patch.object(timing, "compute_merged_permille", return_value=990):
+    assert "rounds close before" in status.unheard(state, learner.rules)
+    assert status.unheard(warming, learner.rules) == ""
+  with mock.patch.object(timing, "compute_merged_permille", return_value=400):
+    assert "rounds close before" in status.unheard(warming, learner.rules)
 
 
 def _left_out(rounds):

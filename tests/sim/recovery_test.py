@@ -309,3 +309,17 @@ def test_nothing_borrowed_is_offered_and_no_round_is_stuck(tmp_path):
         assert due <= applied
         answered |= due
   assert answered
+
+
+def test_a_checkpoint_ages_by_rounds_during_the_warm_up(tmp_path):
+  # It is back after some 25 rounds, which are over 100 global steps.
+  config = make_config(
+    sync={"interval_steps": 24, "num_fragments": 24, "warmup_steps": 480},
+    learners={"count": 3, "slowdown": (1.0,)},
+    live={"checkpoint_every_steps": 5},
+    recovery={"checkpoint_rounds_max": 48},
+    stop={"rounds": 120},
+  )
+  runs.train(tmp_path, config, seed=3, faults=KILL, arrays=False)
+  story = " ".join(runs.summary(tmp_path)["story"])
+  assert "H warmed up from 4" in story and "from its checkpoint" in story
