@@ -580,7 +580,7 @@ def _trip_ns(state: LearnerState, event: CommitSeen, turn: Turn) -> int:
     took_ns = turn.now_ns - answer.sent_ns - event.waited_ns
     trips = state.trip_ns, took_ns, state.step_ns
     if event.counted_attempt:
-      return max(timing.follow(*trips, turn.rules), 1)
+      return max(timing.follow(state, *trips, turn.rules), 1)
     # It was late, so it takes longer than this.
     least_ns = timing.limit_trip(state, without_outage(*trips), turn.rules)
     return max(state.trip_ns, least_ns + state.step_ns)

@@ -41,7 +41,7 @@ so one pause hardly changes the pace. The averages of xi_sync, of the commit
 time and of the round trip clip outliers, so that an outage does not slow the
 run afterwards. A sample counts as at most 2 (average + one step), and the new
 average is at most twice the sample plus one step. If steps are kept, a distant
-learner's averages fall faster (`timing.follow`).
+learner's averages fall faster at first (`timing.follow`).
 
 Commits tell each learner how long its update waited. A learner cannot otherwise
 separate the syncer's time from its own delay, and one that is never late would

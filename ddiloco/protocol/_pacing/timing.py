@@ -16,6 +16,7 @@ _OUTAGE_FACTOR = 16
 _MILLION = 1_000_000
 # An upload is two of eight requests, or one of four if they overlap.
 _UPLOADS_A_TRIP = 3
+_SETTLING_INTERVALS = 4  # of a life, in which its averages may fall fast
 _CROWDED_UPLOADS = 4
 _CROWDED_INTERVALS = 16  # until overlapping uploads are tried again
 
@@ -119,15 +120,19 @@ def bound_trip(state: LearnerState, trip_ns: int, rules: Rules) -> int:
   )
 
 
-def follow(usual_ns: int, took_ns: int, step_ns: int, rules: Rules) -> int:
+def follow(
+  state: LearnerState, usual_ns: int, took_ns: int, step_ns: int, rules: Rules
+) -> int:
   """Returns the next average of a wait for the store.
 
   On a distant store a life's first waits are too long, and every step that an
   update leaves early delays its version. So a much shorter wait counts by half.
+  Later on that would follow the noise, and updates would miss their rounds.
   """
   average_ns = average_wait(usual_ns, took_ns, step_ns)
+  is_new = state.step <= _SETTLING_INTERVALS * rules.schedule.interval
   is_far = 0 < step_ns < 2 * took_ns and 3 * step_ns < 2 * usual_ns
-  if rules.keeps_progress and is_far and 3 * usual_ns > 4 * took_ns:
+  if rules.keeps_progress and is_new and is_far and 3 * usual_ns > 4 * took_ns:
     return min(average_ns, (usual_ns + took_ns) // 2)
   return average_ns
 
@@ -153,5 +158,5 @@ def _add(
   if usual_ns and step_ns and took_ns > _OUTAGE_FACTOR * (usual_ns + step_ns):
     # Only if this lasts is it the network's new speed.
     took_ns = usual_ns + (usual_ns + step_ns) // 8
-  value = follow(usual_ns, max(took_ns, 1), step_ns, turn.rules)
+  value = follow(state, usual_ns, max(took_ns, 1), step_ns, turn.rules)
   return replace(state, timing=replace(state.timing, **{field: value}))
