@@ -83,6 +83,10 @@ class CommitFollower:
     self._looks += 1
     if (yield from store.get(keys.commit(after))) is None:
       return None
+    # A process that has stalled since its poll would skip a commit that exists.
+    item = yield from store.get(keys.commit(t))
+    if item is not None and item.value != SWEPT:
+      return None
     newest = yield from search.newest_round(schedule, after)
     return (yield from self.skip_to(newest))
 
