@@ -6,11 +6,13 @@ the engine's, and then replaced by it.
 
 import ast
 import contextlib
+import itertools
 import json
 import pathlib
 import runpy
 import subprocess
 import sys
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -205,6 +207,21 @@ def test_the_file_is_short_and_imports_nothing_of_the_project():
     x for x in map(ast.unparse, nodes) if "ddiloco" in x or "from ." in x
   ]
   assert text.count("\n") <= 300
+
+
+@pytest.mark.parametrize("warmup, merges", [(0, 30), (560, 74)])
+def test_the_files_schedule_has_the_warmup(warmup, merges):
+  params = {"a": np.zeros(1, "f"), "b": np.zeros(1, "f")}
+  learner = plain_diloco.Learner(lambda *x: x[:2], {}, [["a"], ["b"]], False)
+  syncer = plain_diloco.Syncer(params, plain_diloco.Settings())
+  with mock.patch.object(syncer, "merge", wraps=syncer.merge) as merge:
+    steps = plain_diloco.train(
+      [learner], syncer, lambda m, t: (0, 1), warmup=warmup
+    )
+    assert list(itertools.islice(steps, 720))[-1] == 720
+  updates = [x.args[1][0] for x in merge.mock_calls if x.args[0] == ["a"]]
+  assert len(updates) == merges
+  assert (updates[1].steps, updates[-1].steps) == (4 if warmup else 24, 24)
 
 
 @pytest.mark.slow
