@@ -80,6 +80,7 @@ def start(
     )
   state = replace(state, drops_overdue=event.drops_overdue)
   if closing.is_over(state, event.bearing, rules):
+    state = closing.take_lead(state, event.bearing)
     return _finish(replace(state, stopping=COMPLETED), turn), turn.out
   state = closing.follow(state, event.bearing)
   state = state.change(range(len(state.fragments)), lead=state.pace.lead)
@@ -227,7 +228,7 @@ def _saw_commit(
     answers=tuple([a for a in state.answers if a.round != t]),
   )
   if closing.is_over(state, event.bearing, rules):
-    return closing.complete(state)
+    return closing.complete(state, event.bearing)
   state = closing.follow(state, event.bearing)
   marked = numbering.passes_multiple(rules.snapshot_every, before, state.round)
   state = replace(state, marked=marked)

@@ -157,7 +157,7 @@ def caught_up(state: LearnerState, event: CaughtUp, turn: Turn) -> LearnerState:
     fragments=_with_versions(state, event.versions),
   )
   if closing.is_over(state, event.bearing, turn.rules):
-    return closing.complete(state)
+    return closing.complete(state, event.bearing)
   return closing.follow(state, event.bearing)
 
 

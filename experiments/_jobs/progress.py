@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from ddiloco.config import Config
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol.messages import Commit
 from ddiloco.report._display import time_left
 
@@ -33,9 +34,10 @@ class PaceMeter:
     now_s = time.monotonic()
     if commit.tokens:
       self._warm_s = min(self._warm_s, now_s + _WARM_UP_MAX_S)
-    if commit.round <= config.sync.interval_steps and now_s < self._warm_s:
+    t = numbering.get_round(commit)
+    if t <= config.sync.interval_steps and now_s < self._warm_s:
       return
-    self._estimator.note(time_left.Position(commit.round, commit.tokens), now_s)
+    self._estimator.note(time_left.Position(t, commit.tokens), now_s)
     if left_s := self._estimator.estimate_s(config.stop, now_s):
       self._has_reported = True
       self._report(Pace(self._name, now_s - self._begun_s, left_s))

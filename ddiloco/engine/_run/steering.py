@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import Literal, NamedTuple
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from ddiloco.config import Config, ConfigError, _functions, _steerable
 from ddiloco.config._steerable import Value, Values
@@ -22,6 +23,7 @@ from ddiloco.engine._interfaces import store
 from ddiloco.engine._user_code import importing
 from ddiloco.engine.ports import Job
 from ddiloco.protocol import keys, messages, wire
+from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._interval import pace as pace_lib
 from ddiloco.protocol._rounds import announced
 from ddiloco.protocol._steering import course as course_lib
@@ -325,7 +327,8 @@ class SettingsTracker:
     changes = [change for change in course.changes if change.round <= t]
     if self._announced is not None:
       for change in changes[self._announced :]:
-        _logger.info("%s", course_lib.sentence(change))
+        at = numbering.count_rounds(course.warmup or (), change.round)
+        _logger.info("%s", course_lib.sentence(replace(change, round=at)))
     self._announced = len(changes)
     if len(changes) < len(self._early):
       changes = list(self._early)

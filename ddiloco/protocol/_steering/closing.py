@@ -49,8 +49,15 @@ def is_over(state: LearnerState, bearing: Bearing | None, rules: Rules) -> bool:
   return bearing.over if bearing else rules.ended(state.seen, state.run_tokens)
 
 
-def complete(state: LearnerState) -> LearnerState:
+def take_lead(state: LearnerState, bearing: Bearing | None) -> LearnerState:
+  """Takes the last commit's lead, which its round needs; nothing follows it."""
+  lead = (bearing or _PLAIN).pace.lead
+  return replace(state, pace=replace(state.pace, lead=lead))
+
+
+def complete(state: LearnerState, bearing: Bearing | None) -> LearnerState:
   """Stops at the next step boundary, because the newest commit ends the run."""
+  state = take_lead(state, bearing)
   return replace(state, stopping=state.stopping or COMPLETED, upcoming=None)
 
 

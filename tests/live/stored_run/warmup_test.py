@@ -179,3 +179,5 @@ def test_a_loop_counts_rounds_while_it_trains_and_after_the_end(tmp_path):
     last, other = threads.map(train, (0, 1))
   assert 72 <= last == other < 78  # A fragment is due in every sixth round.
   assert newest_round(tmp_path) > 100
+  with ddiloco.join(tmp_path, own_loop.params(1.0), syncer=False) as late:
+    assert late.round == last
