@@ -17,7 +17,8 @@ Point = Mapping[str, Any]
 _BUDGET = ("stop.tokens", "inner.decay", "tokens")
 # What else a study varies with one of its keys, by the beginning of the names.
 _IMPLIED = {
-  "variant": ("algorithm",),
+  "variant": ("algorithm", "sync.warmup_steps"),
+  "algorithm": ("sync.warmup_steps",),
   "model.preset": ("model.",),
   "more_tokens": _BUDGET,
   "tokens": _BUDGET,

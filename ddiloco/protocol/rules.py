@@ -72,7 +72,7 @@ class Rules:
   finds_pace: bool = True  # ignored
   keeps_progress: bool = False  # No version overwrites a learner's steps.
   learners: int = 1  # at the start of the run
-  warmup_steps: int = 0  # of H; see `_pacing.warmup`
+  warmup_steps: int = 0  # of H; see `_steering.warmup`
   # Whether rounds are a step apart; else learners wait, and set the pace.
   paced: bool = dataclasses.field(init=False)
 

@@ -17,9 +17,10 @@ from ddiloco.protocol._close_rule import asking
 from ddiloco.protocol._guard import admission, conduct, limits, scales
 from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._interval import pace as pace_lib
-from ddiloco.protocol._pacing import throttle, warmup
+from ddiloco.protocol._pacing import throttle
 from ddiloco.protocol._rounds import announced, planning
 from ddiloco.protocol._steering import course as course_lib
+from ddiloco.protocol._steering import warmup
 from ddiloco.protocol.keys import AnswerId
 from ddiloco.protocol.messages import (
   Commit,

@@ -80,7 +80,7 @@ def test_the_key_decides_what_a_word_means(tmp_path, caplog):
 def test_a_printed_config_is_read_back(tmp_path, name):
   config, file = configs.get(name), tmp_path / "a.yaml"
   # A command gives the recipe its warm-up, unless the config has its own H.
-  steps = 0 if name == "flagship" else 480
+  steps = 0 if name == "flagship" else 560
   expected = from_dict(config.to_dict()).with_keys("sync", warmup_steps=steps)
   for text in str(config), yaml.dump(config.to_dict()):
     file.write_text(text)

@@ -17,14 +17,10 @@ from ddiloco.planning._forecast.formulas import Run
 from ddiloco.planning.assumptions import Prices
 from ddiloco.planning.forecast import Forecast
 from ddiloco.planning.plan import Setting
-from ddiloco.protocol._pacing import warmup
+from ddiloco.protocol._steering import warmup
 from ddiloco.protocol.rules import make_rules
 
 _DAY_S = 86_400.0
-# These follow `protocol._pacing.warmup`.
-_LINK_HEADROOM = 1.5
-_STEPS_LEAST = 2
-_LEAD_MAX = 1.9
 _SAMPLES = 480  # of the run's age
 
 
@@ -97,7 +93,7 @@ def _list_stages(setting: Setting) -> dict[int, float]:
   for i in range(_SAMPLES if stride else 0):
     target = warmup.compute_interval(int((i + 0.5) * stride), rules)
     interval = next(filter(can_spare, range(target, first)), first)
-    if interval < first and lead < _LEAD_MAX * steps:
+    if interval < first and 100 * lead < warmup.LEAD_MAX_PERCENT * steps:
       spans_s[interval] += stride * age_s
       lead += stride * age_s / setting.step_s * (first / interval - 1)
   return spans_s
@@ -117,8 +113,8 @@ def _can_spare(setting: Setting, interval: int) -> bool:
     return True  # These learners wait for every commit anyway.
   stage = _make_stage(setting, interval)
   needed_s = max(
-    _LINK_HEADROOM * sum(x.upload_s for x in stage.rounds),
-    _STEPS_LEAST * max(x.step_s for x in setting.islands),
+    warmup.LINK_HEADROOM_PERCENT / 100 * sum(x.upload_s for x in stage.rounds),
+    warmup.STEPS_LEAST * max(x.step_s for x in setting.islands),
   )
   is_throttled = Run(stage).pace.real_interval_steps > sync.interval_steps
   return needed_s <= interval * setting.step_s and not is_throttled

@@ -1,8 +1,7 @@
 """Fits the pace of the rounds to the network.
 
 Learners measure their synchronizations (`timing`), the syncer derives the pace
-(`throttle`) and the H of the warm-up (`warmup`), and `wording` describes the
-result.
+(`throttle`), and `wording` describes the result.
 
 A learner predicts the last step boundary from which an update will still be
 merged. It uses three values:
@@ -58,5 +57,5 @@ Learners aim an eighth of a step later than is safe, because the grace window
 covers that. A quarter of a step loses tokens with many learners.
 
 Within its layer, it may import `_interval`, `learner_types`, `messages`,
-`rules`, `schedule`, `_guard`, `_rounds`, `_steering` and `syncer_types`.
+`rules` and `schedule`.
 """

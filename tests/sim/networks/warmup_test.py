@@ -7,7 +7,8 @@ import pytest
 
 from ddiloco.config import from_dict
 from ddiloco.protocol._interval import numbering
-from ddiloco.protocol._pacing import timing, warmup
+from ddiloco.protocol._pacing import timing
+from ddiloco.protocol._steering import warmup
 from ddiloco.protocol.learner_types import ApplyFragments, Step
 from ddiloco.protocol.rules import make_rules
 from ddiloco.replay import history

@@ -40,10 +40,10 @@ from ddiloco.protocol._steering import course
 from ddiloco.protocol.rules import Rules, Turn
 from ddiloco.protocol.syncer_types import LearnerView, SyncerState
 
-_LEAD_MAX_PERCENT = 190  # of `sync.warmup_steps`
+LEAD_MAX_PERCENT = 190  # of `sync.warmup_steps`
 _STAGES_MAX = 96  # Every later commit has them all.
-_LINK_HEADROOM_PERCENT = 150
-_STEPS_LEAST = 2  # in an interval
+LINK_HEADROOM_PERCENT = 150
+STEPS_LEAST = 2  # in an interval
 _PAUSE_MAX_PPM = 250_000
 _NOTABLE_PERCENT = 80  # H falls only to this share or less, to ignore noise.
 
@@ -71,7 +71,7 @@ def find_target(state: SyncerState, tokens: int, turn: Turn) -> int:
     return first
   warmup, t = state.course.warmup or (), state.rounds[0].round
   lead = t - numbering.count_rounds(warmup, t)
-  is_spent = 100 * lead >= _LEAD_MAX_PERCENT * rules.warmup_steps
+  is_spent = 100 * lead >= LEAD_MAX_PERCENT * rules.warmup_steps
   if is_spent or len(warmup) >= _STAGES_MAX:
     return first
   waiting = state.requested.changes if state.requested else ()
@@ -158,8 +158,8 @@ def _find_least(state: SyncerState, turn: Turn) -> int:
     interval_ns = max(
       interval_ns,
       first * need.step_ns,
-      busy_ns * _LINK_HEADROOM_PERCENT // 100,
-      _STEPS_LEAST * view.step_ns,
+      busy_ns * LINK_HEADROOM_PERCENT // 100,
+      STEPS_LEAST * view.step_ns,
     )
     pause_ppm = max(pause_ppm, view.timing.pause_ppm)
   return max(
