@@ -273,12 +273,12 @@ def test_short_steps_share_rounds_and_their_requests():
 
 
 def test_the_real_interval_is_suggested_if_steps_are_overwritten():
-  # A round takes 32 steps of 10 ms.
+  # A round takes 18 steps of 10 ms.
   made = plan_first_run(mfu=0.0003, sync=OVERWRITING | {"interval_steps": 120})
   values = {item.key: item.value for item in made.suggestions}
-  assert values["sync.interval_steps"] == 336
-  assert values["sync.overlap_steps"] == 336 / 12
-  assert made.suggested_outlook.forecast.real_interval_steps == 336
+  assert values["sync.interval_steps"] == 192
+  assert values["sync.overlap_steps"] == 192 / 12
+  assert made.suggested_outlook.forecast.real_interval_steps == 192
 
 
 def test_a_token_budget_is_divided_by_the_real_interval(model):

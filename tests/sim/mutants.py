@@ -137,10 +137,10 @@ def retention_one_version_early(real, t, schedule):
   return replace(real(t, schedule), states=tuple(states))
 
 
-@instead_of(syncer, "sweep")
-def retention_of_commits_too_early(real, t, schedule):
-  old = schedule.previous_round(t - schedule.interval + 1)
-  return replace(real(t, schedule), commits=(old,) if old else ())
+@instead_of(syncer, "_sweep")
+def retention_of_commits_too_early(real, state, t, rules):
+  old = rules.schedule.previous_round(t - rules.schedule.interval + 1)
+  return replace(real(state, t, rules), commits=(old,) if old else ())
 
 
 @instead_of(storage, "empty_commits")
@@ -180,8 +180,8 @@ def residual_advanced_for_what_was_not_counted(real, state, event, turn):
 
 
 @instead_of(LearnerPlane, "poll")
-def counted_whatever_it_is_told(real, plane, t):
-  event = yield from real(plane, t)
+def counted_whatever_it_is_told(real, plane, *args):
+  event = yield from real(plane, *args)
   return event and replace(event, counted_attempt=1)
 
 
