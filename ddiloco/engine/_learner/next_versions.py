@@ -15,6 +15,10 @@ from ddiloco.types import SECOND_NS
 # Reads begin so many tenths of a request before the commit should be seen.
 _LEAD_TENTHS = 15
 _EARLY_GAP_NS = SECOND_NS  # between reads until then, in case it comes early
+# A commit that was there before those reads may have been there for long, and
+# the next one is expected from when it was seen. So for some rounds, the
+# learner looks this many times during the whole wait.
+_WARY_ROUNDS, _WARY_READS = 8, 8
 
 
 class NextVersions:
@@ -24,6 +28,7 @@ class NextVersions:
     self._rules = rules
     self._name = keys.step if rules.full_every else keys.params
     self._found: dict[str, Item] = {}
+    self._wary = 0  # rounds
 
   def wait(
     self, prefetcher: Prefetcher, t: int, newest: Commit, due_ns: int
@@ -36,7 +41,8 @@ class NextVersions:
     key, now_ns = keys.commit(t), (yield Pause(0))
     lead_ns = prefetcher.latency_ns * _LEAD_TENTHS // 10
     begin_ns = max(due_ns - lead_ns, now_ns)
-    look_ns, has_missed = now_ns + _EARLY_GAP_NS, False
+    early_ns = self._choose_early_gap_ns(begin_ns - now_ns, prefetcher)
+    look_ns, missed_ns = now_ns + early_ns, None
     names, self._found = self._list_versions(t, newest), {}
     while True:
       latency_ns, wait_ns = prefetcher.latency_ns, _EARLY_GAP_NS
@@ -46,19 +52,29 @@ class NextVersions:
         gaps_ns |= {name: 0 for name in names if name not in self._found}
       else:
         if now_ns >= look_ns:
-          gaps_ns[key], look_ns = 0, now_ns + _EARLY_GAP_NS
+          gaps_ns[key], look_ns = 0, now_ns + early_ns
         wait_ns = min(begin_ns, look_ns) - now_ns
       now_ns, reads = yield from self._read(
         prefetcher, gaps_ns, now_ns, wait_ns
       )
       misses = [x.sent_ns for x in reads if x.key == key and x.result is None]
-      has_missed = has_missed or bool(misses)
+      missed_ns = max(misses, default=missed_ns)
       if commit := self._found.get(key):
+        if missed_ns is None or missed_ns < begin_ns:
+          self._wary = _WARY_ROUNDS
         yield from self._finish(prefetcher, names, now_ns)
-        return commit, has_missed
+        return commit, missed_ns is not None
       overdue_ns = begin_ns + prefetching.OVERDUE_REQUESTS * latency_ns
       if any(sent_ns > overdue_ns for sent_ns in misses):
         return None, True
+
+  def _choose_early_gap_ns(self, wait_ns: int, prefetcher: Prefetcher) -> int:
+    if not self._wary:
+      return _EARLY_GAP_NS
+    self._wary -= 1
+    return max(
+      min(wait_ns // _WARY_READS, _EARLY_GAP_NS), prefetcher.latency_ns
+    )
 
   def _finish(
     self, prefetcher: Prefetcher, names: list[str], now_ns: int

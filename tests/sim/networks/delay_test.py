@@ -130,8 +130,26 @@ def test_the_log_is_written_soon_when_no_round_flushes_it():
   cells.run_to(world, 48)
   times_ns = []
   world.exchange.on_write.append(
-    lambda key, _: "tape/learner-0" in key and times_ns.append(world.heap.now_ns)
+    lambda key, _: (
+      "tape/learner-0" in key and times_ns.append(world.heap.now_ns)
+    )
   )
   cells.run_to(world, 54)
   gaps_ns = [b - a for a, b in itertools.pairwise(times_ns)]
   assert sum(gaps_ns) > 90 * SECOND_NS and max(gaps_ns) < 10 * SECOND_NS
+
+
+def test_a_commit_that_was_seen_late_does_not_delay_the_next_ones():
+  """A round lasts 30 requests here, and the learner pauses for half of it."""
+  sync = {"num_fragments": 4}
+  config = networks.make_config(0.02, 0.1, sync=sync)
+  world, _ = worlds.begin(config, "at round 96 pause learner 1 for 0.3s")
+  late_ns = {}
+  for t in range(96, 145, 6):
+    cells.run_to(world, t)
+    created_ns, learner = world.heap.now_ns, world.processes["learner-1"]
+    assert world.run(lambda: learner.actor.state.seen >= t, events_max=1000)  # noqa: B023
+    late_ns[t] = world.heap.now_ns - created_ns
+  assert late_ns.pop(96) > 0.25 * SECOND_NS
+  del late_ns[102]  # The learner finds out that it is behind.
+  assert max(late_ns.values()) < 0.15 * SECOND_NS
