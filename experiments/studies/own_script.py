@@ -13,7 +13,8 @@ had shown the faults of the previous step and guard.
 - **data-parallel** takes the same steps on all of the learners' batches. The
   *gain* is how far that lowers the held-out loss.
 - **joined** has the defaults of `ddiloco.join`, except for 4 fragments instead
-  of 24. It runs in simulated time, and the guard treats its learners as loops.
+  of 24 and a constant H. It runs in simulated time, and the guard treats its
+  learners as loops.
 
 Each loss is divided by that of the script alone. Scripts whose learners read
 unlike data, such as different alphabets, are a group of their own.
@@ -34,8 +35,8 @@ moves one script alone by 7%. Avoid a rate that is barely stable, because the
 outer step can turn it into a spike of the loss.
 
 The study ends with the shipped LoRA example on SmolLM2-135M-Instruct, which
-needs the extra `torch`. Two live learners have all defaults, and take about 100
-steps each. The references are the same `Trainer` alone and with twice the
+needs the extra `torch`. Two live learners have all defaults of 0.8.0, and take
+about 100 steps each. The references are the same `Trainer` alone and with twice the
 batch, at the example's rate. There is one seed, and 2,048 held-out tokens.
 The loss falls from 3.443 to 3.306 alone, to 3.292 with twice the batch, and to
 **3.288 on the two learners**.
