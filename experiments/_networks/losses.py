@@ -23,6 +23,7 @@ Keys = Mapping[str, float | str]
 SEEDS = 11, 12, 13  # None of them was used to choose a rule.
 _STEPS = 1200  # of each learner
 _SHARED: Keys = {
+  "sync.warmup_steps": 0,  # It would depend on the network too.
   "learners.count": 4,
   "learners.threads": 1,
   "stop.rounds": 0,
