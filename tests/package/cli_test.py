@@ -10,6 +10,7 @@ import pytest
 
 import ddiloco
 from ddiloco import _cli, _config_flag, configs
+from ddiloco._resolver import resolver
 from ddiloco.config import ConfigError, from_dict
 from experiments import study
 from tests.launch.commands import assert_user_error, done, launch
@@ -109,7 +110,7 @@ def test_exit_codes_pass_through(cli, monkeypatch, flag, code, passed):
 def test_a_name_gives_what_its_file_gives(name):
   by_path = study.config_of([f"--config={configs.path(name)}"])
   assert study.config_of([f"--config={name}"]) == by_path
-  assert from_dict(configs.get(name).to_dict()) == by_path
+  assert resolver.resolve(configs.get(name).to_dict()) == by_path
 
 
 def test_variants_and_overrides_follow_a_name():

@@ -156,7 +156,9 @@ def test_a_study_does_not_give_the_recipes_step_to_an_adaptive_run():
 
 def test_a_key_that_only_selects_tensors_keeps_the_step():
   assert get_step(place.new_config(PATTERN)) == STEP
-  assert describe_joined(PATTERN) == describe_joined({}) == ""
+  assert describe_joined(PATTERN) == describe_joined({})
+  (line,) = describe_joined({}).splitlines()
+  assert line.startswith("H warms up")
 
 
 @pytest.mark.parametrize(

@@ -104,7 +104,7 @@ def test_an_average_leaves_out_what_is_old_or_damaged(tmp_path, warnings):
 
   def mean(learner, value, rounds):
     values = np.full(3, value, np.float32)
-    return average.mean(exchange, "kind", learner, values, rounds)[0]
+    return average.mean(exchange, "kind", learner, values, rounds, set())[0]
 
   assert mean(0, 1.0, range(0, 11)) == 1.0
   assert mean(1, 3.0, range(10, 21)) == 2.0

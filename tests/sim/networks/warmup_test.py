@@ -109,7 +109,10 @@ def test_the_round_clock_follows_the_steps(simulate):
 
 
 def test_faults_and_snapshots_come_at_their_rounds(simulate):
-  config = make_config(snapshot={"every_rounds": 20, "keep": 10})
+  snapshot = {"every_rounds": 20, "keep": 10}
+  config = make_config(
+    snapshot=snapshot, stop={"rounds": 199, "merge_all": False}
+  )
   run = simulate(config, "at round 50 stop learner 1")
   assert 46 <= len(run.list_commands(Step, learner=1)) <= 52
   names = [x for x in run.store.list("snapshot/") if x.endswith(".complete")]
