@@ -36,8 +36,8 @@ outer step can turn it into a spike of the loss.
 
 The study ends with the shipped LoRA example on SmolLM2-135M-Instruct, which
 needs the extra `torch`. Two live learners have all defaults of 0.8.0, and take
-about 100 steps each. The references are the same `Trainer` alone and with twice the
-batch, at the example's rate. There is one seed, and 2,048 held-out tokens.
+about 100 steps each. The references are the same `Trainer` alone and with twice
+the batch, at the example's rate. There is one seed, and 2,048 held-out tokens.
 The loss falls from 3.443 to 3.306 alone, to 3.292 with twice the batch, and to
 **3.288 on the two learners**.
 """
