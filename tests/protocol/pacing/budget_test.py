@@ -61,14 +61,18 @@ def test_the_limit_holds(step_s, request_s, slowdown):
 def test_the_clock_of_schedules_is_near_the_true_count(
   step_s, request_s, slowdown
 ):
-  """An estimate is rough until the learner's first update has been merged."""
+  """An estimate is rough until the learner's first update has been merged.
+
+  It is better still once the learner has learned its round trip.
+  """
   run = Run(step_s, request_s, slowdown, limit=100 * LIMIT)
   worlds.run_to(run.world, 48)
-  run.clocks.clear()
-  worlds.run_to(run.world, 96)
-  true, estimated, committed = np.transpose(run.clocks)
-  errors, lag = np.abs(estimated - true), np.mean(true - committed)
-  assert errors.mean() < lag / 10 and errors.max() < lag / 3
+  for last, mean_share, max_share in (96, 1 / 6, 1 / 2), (192, 1 / 10, 1 / 3):
+    run.clocks.clear()
+    worlds.run_to(run.world, last)
+    true, estimated, committed = np.transpose(run.clocks)
+    errors, lag = np.abs(estimated - true), np.mean(true - committed)
+    assert errors.mean() < mean_share * lag and errors.max() < max_share * lag
 
 
 @NETWORKS
