@@ -90,17 +90,14 @@ class LearnerPlane:
     A `dealer` claims the learner's samples from the shared data order.
     `before_step` may use the devices between two steps. With `may_end_early`,
     which needs a real clock, the steps that it allows are reported early.
-    With a `_prefetcher`, requests to a distant store overlap. Only the polls of
-    a life can do that, so `prefetch` is ignored.
+    A `_prefetcher` overlaps requests to a distant store; `prefetch` is ignored.
     If `steps_may_block`, the live driver calls them outside of a transition.
     `durable_updates` is for a run that recomputes its outer state from them.
     """
     del prefetch
-    digest, commit = newest
+    (digest, commit), who = newest, (learner, incarnation, rules)
     repeats_steps = compat_computes.repeats_steps(arrays)
-    self.dismissal = DismissalWatch(
-      learner, incarnation, rules, repeats_steps=repeats_steps
-    )
+    self.dismissal = DismissalWatch(*who, repeats_steps=repeats_steps)
     self.arrays, self._now_ns, self._before_step = arrays, now_ns, before_step
     context = LearnerContext(
       rules=rules,
@@ -115,11 +112,8 @@ class LearnerPlane:
     self._steps = StepRunner(
       context, dealer, now_ns, may_end_early, steps_may_block
     )
-    self._updates = UpdateSender(
-      context,
-      durable_updates,
-      lambda: _prefetcher is not None and _prefetcher.is_far(self.newest),
-    )
+    self._prefetcher = _prefetcher
+    self._updates = UpdateSender(context, durable_updates, self._is_far)
     self._versions = VersionLoader(context, commit)
     self._commits = CommitFollower(
       context, self._versions, commit, digest, pilot, _prefetcher
@@ -128,11 +122,13 @@ class LearnerPlane:
       context, save_checkpoint, now_ns, checkpoint_share
     )
     self._snapshots = SnapshotWriter(context, dealer, state_part_bytes)
+    timeout_ns = seconds_to_ns(donor_timeout_s)
     self._donor = StateDonor(
-      context,
-      part_bytes=state_part_bytes,
-      timeout_ns=seconds_to_ns(donor_timeout_s),
+      context, part_bytes=state_part_bytes, timeout_ns=timeout_ns
     )
+
+  def _is_far(self) -> bool:
+    return self._prefetcher is not None and self._prefetcher.is_far(self.newest)
 
   def perform(self, command: Any) -> Work | None:
     """Dispatches a command's array work; returns what is left to do."""

@@ -60,9 +60,7 @@ _RUNS = {
   for inner in inners
 }
 
+_KEYS = {**METHODS.study.defaults, **CONSTANT_INTERVAL}
 STUDY = METHODS.study._replace(
-  grid={"run": _RUNS},
-  defaults={**METHODS.study.defaults, **CONSTANT_INTERVAL},
-  seeds=1,
-  first_seed=TUNING_SEED,
+  grid={"run": _RUNS}, defaults=_KEYS, seeds=1, first_seed=TUNING_SEED
 )

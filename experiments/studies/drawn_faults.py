@@ -27,7 +27,6 @@ from ddiloco._resolver.resolver import ADAPTIVE_STEP
 
 from .._claims import WorstSeedClaim
 from ..study import Claim, Study
-from ._published import CONSTANT_INTERVAL
 
 _FAULTY, _GONE = {"learner": "faulty"}, {"learner": "leaves"}
 _LOOP = {"learner": "faulty loop"}
@@ -62,5 +61,5 @@ STUDY = Study(
   tokens=(0,),
   seeds=50,
   first_seed=103_100,  # The 50 from 103,000 lack one kind of fault.
-  defaults=CONSTANT_INTERVAL,
+  defaults={"sync.warmup_steps": 0},
 )
