@@ -11,7 +11,7 @@ import pytest
 import ddiloco
 from ddiloco import _cli, _config_flag, configs
 from ddiloco._resolver import resolver
-from ddiloco.config import ConfigError, from_dict
+from ddiloco.config import ConfigError
 from experiments import study
 from tests.launch.commands import assert_user_error, done, launch
 from tests.live.processes import ROOT
