@@ -132,6 +132,12 @@ LONGER_STEP_BOUNDS = {
   ("noise, scales", "loop"): 1.4,
   ("noise, scales", "program"): 1.75,
 }
+# In the warm-up of H, these cost more. The manual gives their losses.
+WARMUP_BOUNDS = {
+  ("6 times", "loop"): 1.15,
+  ("6 times", "program"): 1.15,
+  ("noise, scales", "program"): 2.5,
+}
 # Its norm is about `sync.peer_factor` times its peer's, and version 2 keeps it
 # just below that.
 UNNAMED = ("6 times", "loop")
@@ -151,10 +157,13 @@ def check_fault(case, kind, workdir, version, **sync):
     bound = PROGRAM_BOUNDS.get(case, 1.05)
   if version == 2:
     bound = LONGER_STEP_BOUNDS.get((case, kind), bound)
+  if sync == WARMUP:
+    bound = WARMUP_BOUNDS.get((case, kind), bound)
   assert loss < bound * baseline
   found = findings.find(health, get_newest(store).round, INTERVAL)
   named = {x.learner for x in found}
-  assert named == (set() if (case, kind, version) == (*UNNAMED, 2) else {1})
+  is_unnamed = (case, kind, version) == (*UNNAMED, 2) and not sync
+  assert named == (set() if is_unnamed else {1})
   lives = history.load(store).lives
   steps = [x for life in lives for x in runs.commands_of(life, Step)]
   can_probe = kind == "program" and options.reports_loss
@@ -172,7 +181,7 @@ def test_a_fault_is_named_and_its_cost_is_bounded(case, kind, tmp_path):
 @pytest.mark.soak
 @pytest.mark.parametrize("kind", ["loop", "program"])
 @pytest.mark.parametrize("case", FAULTS)
-def test_a_fault_in_the_warmup_has_the_same_bounds(case, kind, tmp_path):
+def test_a_fault_in_the_warmup_is_named_and_bounded(case, kind, tmp_path):
   check_fault(case, kind, tmp_path, version=2, **WARMUP)
 
 
