@@ -17,12 +17,12 @@ measured a synchronization. It stays high enough for every live learner that
 
 The guard finds a faulty learner by how its loss differs from its peers', but
 frequent merges spread a fault to all of them at once. So the configured H
-returns once the guard has limited or refused an update, and for as long as the
-losses of all learners are well above their best.
+returns for two intervals after the guard has limited an update, and for as long
+as the losses of all learners are well above their best.
 
-It also returns when H is steered, before the closing rounds, and once the
-warm-up has added 1.9 times the merges that its steps would have had without it.
-That bounds its cost in a run whose learners keep arriving.
+The warm-up ends when the guard refuses an update, when H is steered, before the
+closing rounds, and once it has added 1.9 times the merges that its steps would
+have had without it. That bounds its cost if learners keep arriving.
 
 Each commit records all stages, and a new one begins tau global steps later.
 """
@@ -43,6 +43,8 @@ from ddiloco.protocol.syncer_types import LearnerView, SyncerState
 LEAD_MAX_PERCENT = 190  # of `sync.warmup_steps`
 _STAGES_MAX = 96  # Every later commit has them all.
 LINK_HEADROOM_PERCENT = 150
+# A healthy learner's first updates are sometimes limited too.
+_DOUBT_INTERVALS = 2
 STEPS_LEAST = 2  # in an interval
 _PAUSE_MAX_PPM = 250_000
 _NOTABLE_PERCENT = 80  # H falls only to this share or less, to ignore noise.
@@ -91,7 +93,8 @@ def _has_doubts(
   """Whether the guard may be dealing with a fault, or may need to find one."""
   if not rules.outlier_permille:
     return False
-  if any(x.refused or x.limited for x in state.health.learners):
+  since = max(state.committed - _DOUBT_INTERVALS * rules.schedule.interval, 0)
+  if any(x.refused or x.limited_round > since for x in state.health.learners):
     return True
   records = [conduct.find(state.health, view.learner) for view in views]
   return all(losses.has_relapsed(x, state.health) for x in records)

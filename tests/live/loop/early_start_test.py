@@ -11,7 +11,7 @@ import ddiloco
 from ddiloco import configs
 from ddiloco.config import from_dict
 from ddiloco.engine import loading
-from ddiloco.report.workdir import read_config
+from tests.live.processes import newest_round
 
 pytestmark = [pytest.mark.live, pytest.mark.soak, pytest.mark.long]
 
@@ -43,9 +43,8 @@ def train(folder, programs, **sync):
     program.step(program.init(), program.batch(0, BATCH), np.int32(0))
     state = program.init()
     assert not learner or created.wait(300)
-    with ddiloco.join(
-      folder, program.params(state), learner, syncer=not learner, **settings
-    ) as island:
+    own = {"learner": learner, "syncer": not learner, **settings}
+    with ddiloco.join(folder, program.params(state), **own) as island:
       state = program.with_params(state, island.params)
       created.set()
       joined.wait(300)
@@ -73,6 +72,6 @@ def test_loops_of_which_one_starts_early_end_lower_with_the_warmup(tmp_path):
   warm, steps = train(tmp_path / "warm", programs)
   constant, _ = train(tmp_path / "constant", programs, warmup_steps=0)
   print(f"held-out loss {warm:.4f} against {constant:.4f}, after {steps} steps")
-  assert read_config(tmp_path / "warm").sync.warmup_steps
+  assert newest_round(tmp_path / "warm") > 1.5 * max(steps)
   assert steps[0] > max(steps[1:]) + EARLY / 2
   assert warm < 0.985 * constant

@@ -4,11 +4,14 @@ import dataclasses
 import itertools
 
 import pytest
+from msgspec.structs import replace
 
 from ddiloco.config import from_dict
+from ddiloco.protocol._guard import limits
 from ddiloco.protocol._interval import numbering
 from ddiloco.protocol._pacing import timing
 from ddiloco.protocol._steering import warmup
+from ddiloco.protocol._verdict import Verdict
 from ddiloco.protocol.learner_types import ApplyFragments, Step
 from ddiloco.protocol.rules import make_rules
 from ddiloco.replay import history
@@ -166,6 +169,20 @@ def test_a_learner_that_stalls_loses_no_more_than_with_a_constant_h(simulate):
   assert len(run.list_commands(Step, learner=1)) < run.steps - 40
   assert all(x.keeps for x in run.list_commands(ApplyFragments, learner=1))
   assert not run.summary["tokens_lost"]
+
+
+def test_one_limited_update_only_pauses_the_warmup(simulate, monkeypatch):
+  def limit_once(update, *args):
+    update = judge_size(update, *args)
+    is_limited = update.id.learner == 1 and 60 < update.id.round <= 66
+    return replace(update, verdict=Verdict(0.9, 0.9)) if is_limited else update
+
+  judge_size = limits.judge_size
+  monkeypatch.setattr(limits, "judge_size", limit_once)
+  run = simulate(make_config(DEFAULT))
+  assert [x.limited for x in run.newest.health.learners] == [0, 1]
+  (paused, *_), later = ([t for t, h in run.stages if h == x] for x in (H, 4))
+  assert H < later[-1] - paused < 3 * H
 
 
 def test_steering_h_ends_the_warmup(simulate):
