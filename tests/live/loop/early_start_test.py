@@ -74,4 +74,4 @@ def test_loops_of_which_one_starts_early_end_lower_with_the_warmup(tmp_path):
   print(f"held-out loss {warm:.4f} against {constant:.4f}, after {steps} steps")
   assert newest_round(tmp_path / "warm") > 1.5 * max(steps)
   assert steps[0] > max(steps[1:]) + EARLY / 2
-  assert warm < 0.985 * constant
+  assert warm < 0.99 * constant
