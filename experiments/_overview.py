@@ -5,13 +5,14 @@ from collections.abc import Iterable
 FINDINGS = """\
 Losses are held-out losses, and ± is a 95% interval over seeds. Learners have
 [the recipe](../../docs/how-to/settings.md#the-recipe), and merge every H = 24
-steps, unless a point says otherwise.
+steps, unless a point says otherwise. Only some runs of the ablations have
+[the warm-up of H](../../docs/protocol.md#the-warm-up).
 
 1. **Eight learners come close to tuned data-parallel AdamW.** At 1 M
    parameters and equal tokens, they end [0.3% ± 0.8 behind](headline_1m.md),
    although only they have failures. Those learners are elastic: they continue
    without a failed slice, which only simulated learners can. The gap is larger
-   with [a smaller model](ablations.md) or [more learners](restarts_tuning.md).
+   in [a short run](ablations.md) or with [more learners](restarts_tuning.md).
    Part of the recipe's gain is a better optimizer: in a short run, one learner
    with its outer step is 2% ahead of AdamW.
 2. **Failures cost much less time than in data-parallel training.** If both
@@ -25,7 +26,7 @@ steps, unless a point says otherwise.
    same gain at 1 M parameters would outweigh that lead.
 4. **Your own script usually gains from more learners, if they read like data.**
    On a transformer, eight learners with the adaptive step of `join` equal
-   [6.8 data-parallel machines](ablations.md#machines), and 7.4 with the recipe.
+   [7.5 data-parallel machines](ablations.md#machines), and 7.7 with the recipe.
    Of [35 drawn scripts](own_script.md), one ends over 2% worse than alone, by
    10%. With unlike data, 7 of 15 end worse, by up to 69%.
 5. **Some of the paper's ablations appear at 0.27 M parameters.** RDA and the
@@ -35,9 +36,8 @@ steps, unless a point says otherwise.
    was [measured](geo.md) with H = 96. The learners were 11% and 16% slower than
    without a limit, but both intervals include zero.
 7. **Latency costs loss.** If a store request takes as long as one step, eight
-   learners with the adaptive step equal only
-   [5.4 machines](ablations.md#machines). At three steps they equal 3.9, and the
-   recipe does no better.
+   learners with the adaptive step end a run of 400 steps
+   [5.2% behind](ablations.md) data-parallel training, instead of 0.9%.
    [Slow networks](../../docs/explanation/networks.md) has more cases.
 8. **A faulty learner rarely spoils the model.** With the adaptive step,
    [50 drawn faults](drawn_faults.md) cost joined loops 0.4% on average, and

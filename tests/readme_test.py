@@ -99,11 +99,11 @@ def test_the_results_have_four_rows_and_one_figure_in_350_words():
   assert 0 < len(results.replace("|", "").split()) <= 350
 
 
-@pytest.mark.parametrize(
-  "run, seeds, student_t", [("defaults", 6, 2.571), ("adaptive", 3, 4.303)]
-)
-def test_the_stated_loss_follows_from_the_runs(run, seeds, student_t):
-  ours, theirs = read_ablation(run, "loss"), read_ablation("DP", "loss")
+@pytest.mark.parametrize("length", ["", ", short"])
+@pytest.mark.parametrize("run", ["defaults", "adaptive"])
+def test_the_stated_loss_follows_from_the_runs(run, length):
+  seeds, student_t = 3, 4.303
+  ours, theirs = (read_ablation(x + length, "loss") for x in (run, "DP"))
   gaps = [100 * (ours[seed] / theirs[seed] - 1) for seed in ours]
   assert len(gaps) == seeds
   error = student_t * statistics.stdev(gaps) / seeds**0.5  # for 95%
