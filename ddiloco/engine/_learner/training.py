@@ -3,6 +3,7 @@
 import collections
 import itertools
 import math
+import threading
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, SupportsFloat
 
@@ -34,6 +35,8 @@ class TrainingMeter:
     self._newest: list[float | None] = [None] * len(_METRICS)
     self._sent: dict[int, _Sent] = {}
     self._rates = collections.deque[float](maxlen=_RATES_MAX)  # newest first
+    # A step that was reported early is added by another thread.
+    self._rates_lock = threading.Lock()
 
   def add_step(self, metrics: Mapping[str, float]) -> None:
     """Takes a step's metrics. One that is not finite counts as a huge one."""
@@ -43,14 +46,16 @@ class TrainingMeter:
         self._sums[:, i] += value
         self._counts[:, i] += 1
         if i == _RATE:
-          self._rates.appendleft(value)
+          with self._rates_lock:
+            self._rates.appendleft(value)
 
   def restart(self, fragments: Iterable[int], kept_steps: int = 0) -> None:
     """Forgets the steps of fragments that a commit has overwritten.
 
     Steps that are kept still explain the next update's size by their rate.
     """
-    rates = list(itertools.islice(self._rates, kept_steps))
+    with self._rates_lock:
+      rates = list(itertools.islice(self._rates, kept_steps))
     for p in fragments:
       self._sums[p], self._counts[p] = 0.0, 0
       if rates:

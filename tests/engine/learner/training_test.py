@@ -1,8 +1,11 @@
 """The figures that a learner reports with an update."""
 
 import math
+import sys
+from concurrent.futures import ThreadPoolExecutor
 
 from ddiloco.engine._learner import training
+from ddiloco.engine._learner.training import TrainingMeter
 from ddiloco.protocol.learner_types import Encode
 from ddiloco.protocol.messages import Contribution, Training
 
@@ -47,3 +50,23 @@ def test_figures_that_are_not_finite_can_be_stored():
   assert 1e38 < figures.loss == figures.gradient_norm < math.inf
   assert training.relate_errors([math.inf], [10**9]) is None
   assert training.relate_errors([0.3, 0.4], [2 * 10**9]) == 0.25
+
+
+def test_a_step_may_be_added_while_another_thread_applies_a_version():
+  meter, before = TrainingMeter(1), sys.getswitchinterval()
+
+  def add_steps():
+    for _ in range(50_000):
+      meter.add_step({"learning_rate": 0.5})
+
+  sys.setswitchinterval(1e-6)
+  try:
+    with ThreadPoolExecutor(1) as thread:
+      adding = thread.submit(add_steps)
+      while not adding.done():
+        meter.restart([0], kept_steps=4)
+  finally:
+    sys.setswitchinterval(before)
+  adding.result()
+  update = Encode(1, 1, (Contribution(0, 0, 4, 4),), 0, 0, 4, 4)
+  assert meter.describe(update).learning_rate == 0.5
