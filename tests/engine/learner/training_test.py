@@ -5,7 +5,6 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 
 from ddiloco.engine._learner import training
-from ddiloco.engine._learner.training import TrainingMeter
 from ddiloco.protocol.learner_types import Encode
 from ddiloco.protocol.messages import Contribution, Training
 
@@ -53,7 +52,7 @@ def test_figures_that_are_not_finite_can_be_stored():
 
 
 def test_a_step_may_be_added_while_another_thread_applies_a_version():
-  meter, before = TrainingMeter(1), sys.getswitchinterval()
+  meter, before = training.TrainingMeter(1), sys.getswitchinterval()
 
   def add_steps():
     for _ in range(50_000):
