@@ -167,7 +167,8 @@ def test_a_part_is_not_published_if_the_rest_would_be_lost(tmp_path):
 def test_the_page_compares_kept_runs_with_the_study_of_today(monkeypatch):
   (of, text), results = pages.load("ablations"), pages.published("ablations")
   results["runs"][0]["kept"] = True
-  assert "| base | `" not in pages.page("ablations", results)
+  rows = pages.page("ablations", results).splitlines()
+  assert not [x for x in rows if x.startswith("| base | ") and "(now " in x]
   changed = of._replace(keys={"inner.eps": 1e-6})
   monkeypatch.setattr(pages, "load", lambda name: (changed, text))
   assert "| base | `inner.eps=1e-08` (now 1e-06) |" in pages.page(
