@@ -15,6 +15,7 @@ from ddiloco.engine._user_code.adapting import NO_OPTIONS
 from ddiloco.lm import moe
 from ddiloco.lm._step import skipping, tiled_loss
 from ddiloco.lm._step.accumulation import accumulate
+from ddiloco.lm._step.state_sharding import choose_sharding
 from ddiloco.lm.data import Batch
 from ddiloco.lm.model import Decoder, batch_axes, num_patches
 from ddiloco.lm.optimizer import (
@@ -61,21 +62,23 @@ class Trainer(NamedTuple):
 
 
 def _abstract_state(
-  params: dict[str, Any], moments: Any, mesh: Mesh
+  params: dict[str, Any], moments: Any, mesh: Mesh, rounding_format: int
 ) -> tuple[State, Any]:
   """The state's shapes with shardings, and each moment's parameter index.
 
-  Moments lie where their parameters lie; counts are replicated.
+  Moments lie where their parameters lie; `choose_sharding` places the rest.
   """
   shardings = [leaf.sharding for leaf in jax.tree.leaves(params)]
-  shardings.append(NamedSharding(mesh, PartitionSpec()))  # of owner -1
   owner_of = owners(moments, params)
-  inner = jax.tree.map(
-    lambda x, i: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=shardings[i]),
-    moments,
-    owner_of,
-  )
-  return State(params, inner), owner_of
+
+  def place(x: jax.ShapeDtypeStruct, owner: int) -> jax.ShapeDtypeStruct:
+    if owner >= 0:
+      where = shardings[owner]
+    else:
+      where = choose_sharding(x.shape, mesh, rounding_format)
+    return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=where)
+
+  return State(params, jax.tree.map(place, moments, owner_of)), owner_of
 
 
 # --- Loss ---------------------------------------------------------------------
@@ -340,7 +343,9 @@ def make_trainer(
     return skipping.join_state(optimizer.init(trained), history)
 
   moments = jax.eval_shape(initial_inner, like)
-  abstract, owner_of = _abstract_state(params, moments, mesh)
+  abstract, owner_of = _abstract_state(
+    params, moments, mesh, inner.rounding_format
+  )
   state_sharding = jax.tree.map(lambda x: x.sharding, abstract)
   replicated = NamedSharding(mesh, PartitionSpec())
   rows = NamedSharding(mesh, PartitionSpec(batch_axes(mesh)))

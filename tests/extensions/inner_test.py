@@ -99,7 +99,7 @@ def test_a_users_schedule_follows_steering(
 
 
 @pytest.mark.slow
-def test_a_factored_state_is_accepted_and_replicated(config):
+def test_a_small_factored_state_is_accepted_and_replicated(config):
   inner = {"name": f"{MISTAKES}:factored", "on_overwrite": "keep"}
   program = build(override(config.to_dict(), {"inner": inner}), 0)
   rows = jax.tree.leaves(program.abstract_state().inner[1].v_row)
