@@ -16,7 +16,7 @@ def check_islands(config: Config, slices: Sequence[Slice]) -> str:
     ConfigError: A chip has too little, or a mesh does not divide the model.
   """
   from ddiloco.engine import loading  # imports JAX
-  from ddiloco.planning._island import resident
+  from ddiloco.planning._island import misfit, resident
 
   try:
     if not loading.takes(config, "abstract"):
@@ -30,7 +30,7 @@ def check_islands(config: Config, slices: Sequence[Slice]) -> str:
     shapes = resident.load_shapes(config, slices.index(hardware))
     assert shapes is not None
     arrays = resident.count(config, shapes, hardware.hosts)
-    if reason := resident.explain_misfit(arrays, hardware):
+    if reason := misfit.explain(config, hardware, arrays):
       raise ConfigError(reason)
     lines.append(
       f"On {hardware}, resident arrays take {gib(arrays.total)} of the "

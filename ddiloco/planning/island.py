@@ -21,13 +21,13 @@ from ddiloco.config import (
 from ddiloco.engine import loading
 from ddiloco.engine._learner.inventory import device_bytes
 from ddiloco.planning import aot
-from ddiloco.planning._island import absent_gpus, experts
+from ddiloco.planning._island import absent_gpus, experts, misfit
 from ddiloco.planning._island import programs as programs_lib
 from ddiloco.planning._island import resident as resident_lib
 from ddiloco.planning._island.programs import Compiled
 from ddiloco.planning._island.resident import Resident
 from ddiloco.planning.aot import Memory
-from ddiloco.planning.chips import Roofline, Slice
+from ddiloco.planning.chips import Roofline, Slice, parse_slice
 from ddiloco.planning.hlo import Traffic
 from ddiloco.report.formats import count, duration, gib, percent, size
 from ddiloco.types import SECOND_NS
@@ -330,6 +330,11 @@ def remedies(study: Study, config: Config) -> list[str]:
   """What would make the step fit, the cheapest first; nothing if it does."""
   if study.memory.fits:
     return []
+  hardware, arrays = parse_slice(study.topology), study.resident
+  if arrays and arrays.total > hardware.generation.usable_bytes:
+    # No batch is small enough then.
+    remedy = misfit.find_remedy(config, hardware, arrays)
+    return [*_advise_on_evaluation(study), remedy]
   remedies, searched = [], study.largest_batch
   data, fsdp, tensor, *rest = study.mesh
   if study.memory.what == _STEP:
@@ -354,22 +359,28 @@ def remedies(study: Study, config: Config) -> list[str]:
       "smaller fragments: raise sync.num_fragments, with "
       "--config.sync.fragmentation=balanced_sub_tensor"
     )
-  if study.resident and study.resident.evaluated:
-    saved = gib(study.resident.evaluated)
-    remedies.append(f"--config.eval.where=cpu saves a copy of {saved}")
+  remedies += _advise_on_evaluation(study)
   if data > 1:
     split = (1, data * fsdp, tensor, *rest)
     remedies.append(
       f"--config.learners.mesh='{split}', if the model's widths divide by it, "
       f"splits parameters and optimizer state over {data} times as many chips"
     )
-  if not searched or not searched.batch:
-    beside = study.state_bytes + study.memory.kept
-    remedies.append(
-      f"a larger slice than {study.topology}: a chip's share of parameters, "
-      f"optimizer state, anchors and residuals alone is {gib(beside)}"
-    )
-  return remedies
+  if arrays and not (searched and searched.batch):
+    trials = misfit.list_savings(config, hardware, arrays)
+    if larger := next((x for x in trials if x.hardware != hardware), None):
+      remedies.append(
+        f"a larger slice: on {larger}, resident arrays take "
+        f"{gib(larger.arrays.total)} of a chip instead of {gib(arrays.total)}"
+      )
+  return remedies or [misfit.SHRINK]
+
+
+def _advise_on_evaluation(study: Study) -> list[str]:
+  if not (study.resident and study.resident.evaluated):
+    return []
+  saved = gib(study.resident.evaluated)
+  return [f"--config.eval.where=cpu saves a copy of {saved}"]
 
 
 def text(study: Study, remedies: list[str]) -> str:

@@ -28,6 +28,7 @@ from ddiloco.planning._forecast import (
 from ddiloco.planning._forecast import outlook as outlook_lib
 from ddiloco.planning._forecast.outlook import Outlook
 from ddiloco.planning._island import absent_gpus, experts, fitting
+from ddiloco.planning._island.misfit import find_remedy
 from ddiloco.planning.assumptions import PRICES_SOURCE, Assumptions, Prices
 from ddiloco.planning.chips import Slice
 from ddiloco.planning.goodput import Row
@@ -221,10 +222,13 @@ def _of_islands(setting: Setting) -> Iterator[str]:
   for each in {each.slice: each for each in setting.islands}.values():
     usable = each.slice.generation.usable_bytes
     if each.state_bytes > usable:
+      # Without the program's shardings, nothing can be counted.
+      remedy = "a mesh with more chips on its fsdp axis (learners.mesh)"
+      if arrays := setting.residents.get(each.slice):
+        remedy = find_remedy(setting.config, each.slice, arrays)
       yield (
         f"{each.slice}: resident arrays alone take "
-        f"{gib(each.state_bytes)} of a chip's {gib(usable)}. Split them over "
-        "more chips (learners.mesh), or take a larger slice"
+        f"{gib(each.state_bytes)} of a chip's {gib(usable)}. Use {remedy}"
       )
 
 

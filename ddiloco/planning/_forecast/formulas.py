@@ -16,7 +16,7 @@ from ddiloco.engine._syncer import takeover
 from ddiloco.engine._user_code import extension_checks
 from ddiloco.planning._forecast import real_interval as pace_lib
 from ddiloco.planning._forecast import route, stages
-from ddiloco.planning._island import resident
+from ddiloco.planning._island import misfit
 from ddiloco.planning.plan import Setting
 from ddiloco.report.formats import size
 from ddiloco.types import SECOND_NS
@@ -322,7 +322,7 @@ class Run:
   def check(self) -> None:
     """Raises `ConfigError` for the first reason why the run cannot work."""
     for hardware, arrays in self.setting.residents.items():
-      if reason := resident.explain_misfit(arrays, hardware):
+      if reason := misfit.explain(self.config, hardware, arrays):
         raise ConfigError(reason)
     if self.config.quorum > self.learners:
       raise ConfigError(

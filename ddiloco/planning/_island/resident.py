@@ -25,7 +25,6 @@ from ddiloco.algo.fragments import Layout
 from ddiloco.config import Config
 from ddiloco.engine import loading
 from ddiloco.engine._learner.inventory import Inventory, device_bytes
-from ddiloco.planning.chips import Slice
 from ddiloco.protocol._rounds import planning
 from ddiloco.protocol.rules import make_rules, rules_without_run
 from ddiloco.protocol.schedule import make_schedule
@@ -161,15 +160,3 @@ def _count_due(config: Config, fragment_bytes: list[int], window: int) -> int:
   window = min(window, len(due))
   twice = due * 2
   return max(sum(twice[t : t + window]) for t in range(len(due)))
-
-
-def explain_misfit(resident: Resident, hardware: Slice) -> str:
-  """Why a chip cannot hold these arrays; empty if it can."""
-  usable = hardware.generation.usable_bytes
-  if resident.total <= usable:
-    return ""
-  return (
-    f"{hardware} cannot hold the model: resident arrays alone take "
-    f"{gib(resident.total)} of a chip's {gib(usable)} ({resident}). Split them "
-    "over more chips with learners.mesh, or take a larger slice."
-  )
