@@ -2,6 +2,7 @@
 
 import json
 import pathlib
+import sys
 import time
 from typing import NamedTuple
 
@@ -24,7 +25,7 @@ from ddiloco.protocol._verdict import count_merged
 from ddiloco.protocol.messages import Conduct, Lease, Member
 from ddiloco.protocol.rules import rules_without_run
 from ddiloco.report import _numbering
-from ddiloco.report._display import losses
+from ddiloco.report._display import losses, wrapping
 from ddiloco.report._log_files import island_results
 from ddiloco.report._terminal import printable
 from ddiloco.report.formats import columns, count, duration, learner_count
@@ -107,10 +108,12 @@ class Watch:
         learners[i] = learner._replace(state="slow")
     self.problems = self._find_problems(learners, idle, leases)
     self.healthy = self.over or not any(x.current for x in self.problems)
+    held_out = self._find_held_out()
+    loss = "loss/token" if losses.has_units(self.config, held_out) else "loss"
     lines = [
-      self._headline(leases),
+      wrapping.wrap_for_terminal(self._headline(leases, held_out), sys.stdout),
       *course.sentences(_numbering.list_changes(course.of(view.commit))),
-      *_table(learners, problems.get_conduct(view.commit)),
+      *_table(learners, problems.get_conduct(view.commit), loss),
       *(problem.text for problem in self.problems),
     ]
     return printable("\n".join(lines))
@@ -251,7 +254,9 @@ class Watch:
         return losses.parse_evaluation(island_results.to_line(result))
     return self._held_out and self._held_out.read_newest()
 
-  def _headline(self, leases: list[Lease]) -> str:
+  def _headline(
+    self, leases: list[Lease], held_out: losses.HeldOut | None
+  ) -> str:
     commit = self._monitor.view.commit
     stop = course.steered(self.config, commit).stop
     speed = self._monitor.view.speed_of_all()
@@ -267,7 +272,7 @@ class Watch:
       parts.append(f"{count(done)}{f' of {count(end)}' if end else ''} {name}")
       if end and rate:
         left_s.append((end - done) / rate)
-    parts += losses.describe(commit, first, self._find_held_out())
+    parts += losses.describe(commit, self.config, held_out)
     parts.append(f"{learner_count(count_merged(commit))} in the last merge")
     if self.over:
       return f"finished: {', '.join(parts)}"
@@ -292,9 +297,11 @@ def _config_of(exchange: SealedExchange, epoch: int) -> Config | None:
     return None
 
 
-def _table(learners: list[Learner], judged: dict[int, Conduct]) -> list[str]:
+def _table(
+  learners: list[Learner], judged: dict[int, Conduct], loss_title: str
+) -> list[str]:
   head = ("learner", "state", "starts", "steps", "steps/s", "merged")
-  head += ("loss", "norm", "refused", "checkpoint", "host")
+  head += (loss_title, "norm", "refused", "checkpoint", "host")
   rows = []
   for member, state, _, speed in learners:
     rate = f"{speed.steps:.3g}" if speed.steps else ""

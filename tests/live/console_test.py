@@ -131,8 +131,8 @@ def test_a_line_has_both_losses_and_the_time_left(
     clock[0] += 1
     progress.update(View(commit=commit, commit_s=clock[0]))
   assert capsys.readouterr().err.splitlines()[-1] == (
-    "[   10 s] round 10/50, 1,000 of 9,000 tokens, loss 2.000, held-out 2.500 "
-    "at round 8, 40 s left"
+    "[   10 s] round 10/50, 1,000 of 9,000 tokens, loss 2.000/token, "
+    "held-out 2.500/byte at round 8, 40 s left"
   )
 
 
@@ -332,7 +332,7 @@ def test_the_last_frame_has_what_happened_after_the_last_update(
     for child in children.values():
       child.started_s, child.code = 1.0, 0
   frame = screen.getvalue().rpartition("\x1b[2K")[2]
-  assert "100% " in frame and "held-out 1.500 at round 50\n" in frame
+  assert "100% " in frame and "held-out 1.500/byte at round 50\n" in frame
   assert frame.count(" ended ") == len(children)
 
 

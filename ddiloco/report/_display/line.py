@@ -60,7 +60,7 @@ class Formatter:
     done = _measure_done(position, stop)
     usual = [
       *_describe_position(position, stop),
-      *losses.describe(commit, interval, self._held_out.read_newest()),
+      *losses.describe(commit, self._config, self._held_out.read_newest()),
       speed,
     ]
     if commit is not None and now_s is not None:

@@ -6,6 +6,7 @@ import statistics
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from ddiloco.config import Config
 from ddiloco.protocol._guard import conduct
 from ddiloco.protocol._guard.losses import is_known
 from ddiloco.protocol._guard.scales import LOSS_UNIT
@@ -25,6 +26,7 @@ class HeldOut(NamedTuple):
   round: int
   loss: float  # NaN if it is not finite
   is_estimated: bool = False  # The size of the text was estimated.
+  is_per_byte: bool = False  # The built-in model's evaluation has measured it.
 
 
 def parse_evaluation(line: Mapping[str, object]) -> HeldOut | None:
@@ -38,7 +40,15 @@ def parse_evaluation(line: Mapping[str, object]) -> HeldOut | None:
     return None
   if not abs(loss) < _LOSS_MAX:
     return HeldOut(t, math.nan)
-  return HeldOut(t, float(loss), _units.is_estimated(line))
+  return HeldOut(t, float(loss), _units.is_estimated(line), _is_per_byte(line))
+
+
+def _is_per_byte(line: Mapping[str, object]) -> bool:
+  """Also recognizes the built-in model inside a user's own program."""
+  loss, bits = line.get("loss"), line.get("bits_per_byte")
+  if not (isinstance(loss, float) and isinstance(bits, float)):
+    return False
+  return "loss_per_token" in line and math.isclose(loss, bits * math.log(2))
 
 
 class HeldOutFile:
@@ -92,20 +102,28 @@ def compute_training_loss(commit: Commit, interval: int) -> float | None:
   return statistics.fmean(x.loss / LOSS_UNIT for x in accepted)
 
 
+def has_units(config: Config, held_out: HeldOut | None) -> bool:
+  """Whether the training loss is per token, and the held-out loss per byte."""
+  return _units.are_known(config) or bool(held_out and held_out.is_per_byte)
+
+
 def describe(
-  commit: Commit | None, interval: int, held_out: HeldOut | None
+  commit: Commit | None, config: Config, held_out: HeldOut | None
 ) -> list[str]:
   """Returns a phrase for each of the two losses that is known."""
-  phrases = []
+  phrases, interval = [], config.sync.interval_steps
+  token, byte = ("/token", "/byte") if has_units(config, held_out) else ("", "")
   training = None if commit is None else compute_training_loss(commit, interval)
   if training is not None:
-    phrases.append(f"loss {_format(training)}")
+    phrases.append(f"loss {_format(training, token)}")
   if held_out is not None:
-    loss = "~" * held_out.is_estimated + _format(held_out.loss)
+    loss = "~" * held_out.is_estimated + _format(held_out.loss, byte)
     phrases.append(f"held-out {loss} at round {held_out.round}")
   return phrases
 
 
-def _format(loss: float) -> str:
+def _format(loss: float, unit: str) -> str:
   """Four significant digits, so that the line keeps its width."""
-  return f"{loss:#.4g}".rstrip(".") if math.isfinite(loss) else "not finite"
+  if not math.isfinite(loss):
+    return "not finite"
+  return f"{loss:#.4g}".rstrip(".") + unit

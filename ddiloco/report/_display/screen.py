@@ -7,6 +7,7 @@ from rich.table import Table
 from rich.text import Text
 
 from ddiloco.report._display.line import Line
+from ddiloco.report._display.wrapping import wrap, wrap_for_terminal
 from ddiloco.report._terminal import printable
 
 _FRAME_EVERY_S = 0.25
@@ -54,9 +55,10 @@ class Screen:
     self._shown_s = now_s
     text = f"[{now_s - self._begun_s:5.0f} s] {line.text}"
     if self._live is None:
-      self.say(text)
+      self.say(wrap_for_terminal(text, self._console.file))
       return
-    parts: list[RenderableType] = [Text(printable(text))]
+    text = wrap(printable(text), self._console.width)
+    parts: list[RenderableType] = [Text(text)]
     if line.done is not None:
       parts.insert(0, self._draw_bar(line.done))
     if table is not None:

@@ -1,5 +1,6 @@
 """What the status says of simulated runs, whose clock it shares."""
 
+import sys
 import time
 
 import pytest
@@ -101,12 +102,24 @@ def test_the_headline_has_both_losses(monkeypatch, tmp_path):
   )
   append_line(tmp_path / EVALUATIONS, {"unix_ns": 0, "round": 2, "loss": 3.0})
   watch = Watch(run, _workdir=tmp_path)
-  assert " tokens, loss 2.000, held-out 3.000 at round 2, " in watch.look()
+  headline, table = watch.look().split("\n", 1)
+  assert ", loss 2.000/token, held-out 3.000/byte at round 2, " in headline
+  assert " loss/token " in table
   run_id, put = run.world.commits[0].run_id, run.world.exchange.put
   result = records.Result(run_id, 4, 0, 0, 1, 0, 0, '{"loss": 2.5}')
   put(records.result_key(4), messages.encode(result))
   put(records.CLAIM, messages.encode(records.Claim(run_id, 4)))
-  assert ", held-out 2.500 at round 4, " in watch.look()
+  assert ", held-out 2.500/byte at round 4, " in watch.look()
+
+
+def test_a_terminal_gets_the_headline_in_whole_phrases(monkeypatch):
+  run = Run(monkeypatch)
+  run.wait(20)
+  monkeypatch.setenv("COLUMNS", "80")
+  monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+  *broken, last = Watch(run).look().partition("\nlearner ")[0].splitlines()
+  assert broken and all(x.endswith(",") for x in broken)
+  assert max(map(len, [*broken, last])) <= 80
 
 
 def test_a_syncer_whose_merge_hangs_says_so_and_lets_its_lease_expire(run):

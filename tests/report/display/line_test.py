@@ -1,9 +1,11 @@
 """The progress line: both losses, the time left, and what is unusual."""
 
+import dataclasses
 import math
 
 import pytest
 
+from ddiloco.config import Config
 from ddiloco.engine._learner.training import make_finite
 from ddiloco.protocol._data_order.coverage import Coverage
 from ddiloco.protocol._guard.scales import LOSS_UNIT, to_integer
@@ -68,6 +70,24 @@ def test_a_usual_run_has_a_short_line(show, tmp_path):
     "100 tokens/s, 60 s left",
     0.4,
   )
+
+
+def test_the_built_in_models_losses_have_their_units(show, tmp_path):
+  built_in = dataclasses.replace(CONFIG, program=Config().program)
+  assert "loss 5.700/token," in show(report(0, 5.7), config=built_in).text
+  evaluate(tmp_path, round=32, loss=3.1, bytes_estimated=1.0)
+  text = show(report(0, 5.7), config=built_in).text
+  assert "loss 5.700/token, held-out ~3.100/byte at round 32" in text
+
+
+@pytest.mark.parametrize("loss, has_units", [(3.1, True), (5.6, False)])
+def test_an_own_program_has_units_if_its_loss_is_per_byte(
+  show, tmp_path, loss, has_units
+):
+  others = {"loss_per_token": 5.6, "bits_per_byte": 3.1 / math.log(2)}
+  evaluate(tmp_path, round=32, loss=loss, **others)
+  text = show(report(0, 5.7)).text
+  assert ("5.700/token" in text) == ("/byte" in text) == has_units
 
 
 def test_what_is_unusual_follows(show):

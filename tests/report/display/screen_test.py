@@ -16,7 +16,7 @@ TEXT = "round 40, loss 2.100, held-out 1.900 at round 32, 60 s left"
 def draw(monkeypatch):
   """Returns what a pseudo-terminal with these variables has received."""
 
-  def draw(done, encoding="utf-8", **variables):
+  def draw(done, encoding="utf-8", text=TEXT, **variables):
     for name in ("FORCE_COLOR", "TTY_COMPATIBLE", "TTY_INTERACTIVE"):
       monkeypatch.delenv(name, raising=False)
     for name, value in ({"TERM": "xterm", "COLUMNS": "80"} | variables).items():
@@ -27,7 +27,7 @@ def draw(monkeypatch):
         with monkeypatch.context() as patch:
           patch.setattr(sys, "stderr", terminal)
           with Screen(0) as screen:
-            screen.show(Line(TEXT, done), 5)
+            screen.show(Line(text, done), 5)
         print("end", file=terminal, flush=True)
         output = b""
         while not output.endswith(b"end\r\n"):
@@ -48,6 +48,15 @@ def test_a_terminal_gets_a_bar_and_the_whole_line(draw, columns):
   assert bar.startswith(" 40% ━")
   assert " ".join(lines).split() == f"[ 5 s] {TEXT}".split()
   assert max(map(len, [bar, *lines])) <= columns
+
+
+@pytest.mark.parametrize("term", ["xterm", "dumb"])
+def test_at_80_columns_the_line_breaks_between_phrases(draw, term):
+  start = "round 461, 531 k of 1.2 M tokens, loss 1.482/token,"
+  middle = "held-out 1.799/byte at round 400, 9,850 tokens/s, 68 s left;"
+  end = "80%, 85%, 70% of the work merged"
+  output = draw(None, text=f"{start} {middle} {end}", TERM=term)
+  assert read_last_frame(output) == [f"[    5 s] {start}", middle, end]
 
 
 def test_a_run_without_a_limit_gets_no_bar(draw):
