@@ -15,13 +15,13 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from ddiloco.config import Config, ConfigError, learner_value
+from ddiloco.live._launcher import tpu_bounds
 from ddiloco.live.children import Child
 
 GPU, TPU = "GPU", "TPU chip"
 _FILES = {GPU: ("nvidia[0-9]*",), TPU: ("accel[0-9]*", "vfio/[0-9]*")}
 _WSL_FILE, _WSL_NVIDIA_SMI = "dxg", "/usr/lib/wsl/lib/nvidia-smi"
 _EXTRA = {GPU: "cuda", TPU: "tpu"}
-_BOUNDS = {1: "1,1,1", 2: "1,2,1", 4: "2,2,1", 8: "2,4,1"}  # of chips
 _MEMORY = 0.9  # of a GPU that learners share; XLA and its libraries need some
 _PORT = 8476  # of the first learner's TPU runtime; any free ones will do
 
@@ -111,7 +111,8 @@ def deal(config: Config, found: Found) -> list[tuple[int, ...]]:
   needs = [learner_value(config.learners.devices, i) for i in learners]
   if kind == GPU and set(needs) == {1}:
     return [(numbers[i % len(numbers)],) for i in learners]
-  if sum(needs) > len(numbers) or (kind == TPU and set(needs) - set(_BOUNDS)):
+  has_no_shape = kind == TPU and set(needs) - set(tpu_bounds.USUAL)
+  if sum(needs) > len(numbers) or has_no_shape:
     raise ConfigError(
       f"learners.devices = {config.learners.devices}: {len(needs)} learners "
       f"need {' + '.join(map(str, needs))} {kind}s, but {len(numbers)} are here"
@@ -144,7 +145,7 @@ def environments(
         {
           "JAX_PLATFORMS": "tpu,cpu",
           "TPU_VISIBLE_CHIPS": chosen,
-          "TPU_CHIPS_PER_PROCESS_BOUNDS": _BOUNDS[len(share)],
+          tpu_bounds.VARIABLE: tpu_bounds.choose(len(share)),
           "TPU_PROCESS_BOUNDS": "1,1,1",
           # Else a learner with four chips takes libtpu's machine-wide lock.
           "ALLOW_MULTIPLE_LIBTPU_LOAD": "1",
