@@ -20,7 +20,12 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ddiloco import _shipped
 from ddiloco.config import Config, ConfigError, learner_value
-from ddiloco.live._launcher import remote_evaluations, s3_server
+from ddiloco.live._launcher import (
+  ray_connection,
+  remote_evaluations,
+  s3_server,
+  tpu_bounds,
+)
 from ddiloco.live._restarts import progress
 from ddiloco.live.children import Child, start_here
 from ddiloco.live.log import logger
@@ -60,8 +65,10 @@ def need_of(config: Config, learner: int | None, nodes: Sequence[Node]) -> Need:
     return Need(1, _CPU, 1)
   values = config.learners.devices, config.learners.processes
   devices, processes = (learner_value(x, learner) for x in values)
+  named = ray_connection.read_resource()
   for kind in (_TPU, _GPU):
-    if any(kind in node.free for node in nodes):  # free or not
+    is_present = any(kind in node.free for node in nodes)  # free or not
+    if kind == named or (is_present and not named):
       return Need(processes, kind, devices // processes)
   return Need(processes, _CPU, max(config.learners.threads, 1))
 
@@ -96,13 +103,8 @@ class Cluster:
   def __init__(self, config: Config, address: str):
     """Connects; `ConfigError` if there is none."""
     self._config = config
-    try:
-      ray.init(address=address, log_to_driver=False, logging_level="error")
-    except (ConnectionError, ValueError) as error:
-      raise ConfigError(
-        f"--address={address}: no Ray cluster answers there "
-        f"({str(error).splitlines()[0]}). Start one with: ray start --head"
-      ) from None  # With this cause, it would count as a store's outage.
+    ray_connection.read_resource()  # A mistake in it needs no cluster.
+    ray_connection.connect("--address", address)
     self.taken: dict[str, tuple[Need, list[str]]] = {}  # by role
     self._needs: dict[int | None, Need] = {}  # by learner
 
@@ -192,6 +194,7 @@ class _Host:
     if os.environ.get("JAX_PLATFORMS"):  # The node's own choice wins.
       role.environment.pop("JAX_PLATFORMS", None)
     role.environment = s3_server.prefer_own_server(role.environment)
+    role.environment |= tpu_bounds.replace_rays_pair()
     # The launcher keeps a copy of this marker, possibly on the same disk.
     self._saving = progress.get_saving_marker(role.log, ".node-saving")
     for marker in (role.marker, self._saving):

@@ -1,10 +1,14 @@
-"""Makes runs as tasks of a Ray cluster, which places and retries them."""
+"""Makes runs as tasks of a Ray cluster, which places and retries them.
+
+An autoscaler starts the nodes that waiting tasks ask for. Unless the user names
+a resource, runs ask only for a core until a node has accelerators for them.
+"""
 
 import collections
 import contextlib
 import importlib
 import json
-import logging
+import math
 import pathlib
 import shutil
 import sys
@@ -16,15 +20,14 @@ import ray
 from ray.util.queue import Queue
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from ddiloco.config import ConfigError
-from ddiloco.live._launcher import simulation_devices
+from ddiloco.live._launcher import ray_connection, simulation_devices
 
 from . import datasets, outputs, ray_task, shipping
 from .orders import Ended, Order, Pace, RejectedInput
 from .remote_job import Verdict
 from .shipping import Parcel
 
-_Task: TypeAlias = "ray.ObjectRef[tuple[bytes, Parcel]]"
+_Task: TypeAlias = "ray.ObjectRef[tuple[bytes, Parcel] | None]"
 # Nodes find the module under this name, however this process has imported it.
 _TASK_MODULE = "ddiloco._experiments._jobs.ray_task"
 _RETRIES = 3  # of a run whose node or process was lost
@@ -36,28 +39,20 @@ def choose_resources(
   nodes: Sequence[Mapping[str, float]], devices: int
 ) -> dict[str, int]:
   """What each run takes: a core, and accelerators if some node has enough."""
-  for resource, kind in ray_task.KINDS.items():
-    share = simulation_devices.count_share(kind, devices)
-    if any(node.get(resource, 0) >= share for node in nodes):
-      return {_CPU: 1, resource: share}
-  return {_CPU: 1}
+  return {_CPU: 1, **ray_task.find_offered(nodes, _count_shares(devices))}
+
+
+def _count_shares(devices: int) -> dict[str, int]:
+  """What a run would take of each kind of accelerator."""
+  return {
+    resource: simulation_devices.count_share(kind, devices)
+    for resource, kind in ray_task.KINDS.items()
+  }
 
 
 def _list_nodes() -> list[Mapping[str, float]]:
   """The resources of each live node."""
   return [node["Resources"] for node in ray.nodes() if node["Alive"]]
-
-
-def _connect(address: str) -> None:
-  if ray.is_initialized():  # by earlier runs of this study
-    return
-  try:
-    ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR)
-  except (ConnectionError, ValueError) as error:
-    raise ConfigError(
-      f"--ray={address}: no Ray cluster answers there "
-      f"({str(error).splitlines()[0]}). Start one with: ray start --head"
-    ) from error
 
 
 class RayCluster:
@@ -72,19 +67,28 @@ class RayCluster:
     address: str,
   ) -> None:
     """Connects, or raises `ConfigError`. Unless 0, `jobs` limits the tasks."""
-    _connect(address)
+    named = ray_connection.read_resource()
+    ray_connection.connect("--ray", address)
     self._folder, self._place = folder, place
     self._jobs = jobs or len(orders)
     self._unsent = collections.deque(orders)
-    self._open: dict[_Task, str] = {}  # the runs' names
+    self._open: dict[_Task, Order] = {}
     self._begun: set[str] = set()
     self._parcels: dict[str, ray.ObjectRef[Parcel]] = {}  # by path
     self._is_stranded = False  # whether no node can take a run
+    self._is_finishing = False  # whether no further run may begin
     self._needs = {_CPU: 1}
-    trains = any(order.trains for order in orders)
-    if trains and not simulation_devices.is_cpu_chosen():
+    self._preferred: dict[str, int] = {}  # once a node has one of these amounts
+    self._unreported: list[str] = []  # the kinds that may still be found idle
+    if any(order.trains for order in orders):
+      self._unreported = list(ray_task.KINDS)
       devices = max(order.devices for order in orders)
-      self._needs = choose_resources(_list_nodes(), devices)
+      shares = _count_shares(devices)
+      if named in shares:
+        self._needs[named] = shares[named]
+      elif not (named or simulation_devices.is_cpu_chosen()):
+        self._needs = choose_resources(_list_nodes(), devices)
+        self._preferred = shares if len(self._needs) == 1 else {}
     here = ray.get_runtime_context().get_node_id()
     # The queue must outlive other nodes. With a soft affinity, Ray would place
     # an actor that needs no resources at random.
@@ -95,11 +99,14 @@ class RayCluster:
     )
 
   def describe(self) -> str:
-    what = [f"{n} {name}" for name, n in self._needs.items()]
     return (
       f"Using a Ray cluster of {len(_list_nodes())} node(s): "
-      f"{self.count_slots()} run(s) at a time, each on {' and '.join(what)}."
+      f"{self.count_slots()} run(s) at a time, each on "
+      f"{self._describe_needs()}."
     )
+
+  def _describe_needs(self) -> str:
+    return " and ".join(f"{n} {name}" for name, n in self._needs.items())
 
   def count_slots(self) -> int:
     slots = sum(
@@ -116,22 +123,57 @@ class RayCluster:
     done, _ = ray.wait(list(self._open), timeout=1.0)
     events: list[Pace | Ended] = [*self._read_news()]
     for task in done:
-      name = self._open.pop(task)
-      events.append(Ended(name, self._receive(task, name)))
+      order = self._open.pop(task)
+      if (outcome := self._receive(task, order.name)) is not None:
+        events.append(Ended(order.name, outcome))
+      elif not self._is_finishing:
+        self._unsent.appendleft(order)
+    nodes = _list_nodes()
+    if offered := ray_task.find_offered(nodes, self._preferred):
+      self._take_accelerators(offered)
+    self._report_idle(nodes)
     self.start()
     was_stranded, self._is_stranded = self._is_stranded, not self.count_slots()
     if self._is_stranded and not was_stranded:
       _say("No node can take a run. Waiting for one to join the cluster.")
+      if self._preferred:
+        variable = ray_connection.RESOURCE_VARIABLE
+        _say(f"To ask for accelerators, set {variable} to GPU or TPU.")
     return events
+
+  def _take_accelerators(self, offered: Mapping[str, int]) -> None:
+    """Has all runs that have not begun ask for these accelerators."""
+    self._needs |= offered
+    self._preferred = {}
+    waiting = self._list_waiting()
+    self._unsent.extendleft(self._open[task] for task in reversed(waiting))
+    self._cancel(waiting)
+    _say(f"A node has joined. Runs now begin on {self._describe_needs()}.")
+
+  def _report_idle(self, nodes: Sequence[Mapping[str, float]]) -> None:
+    """Warns once of each kind of accelerator that the runs cannot use."""
+    for resource in list(self._unreported):
+      need = self._needs.get(resource, math.inf)
+      amounts = [node.get(resource, 0) for node in nodes]
+      if idle := sum(amount for amount in amounts if amount < need):
+        self._unreported.remove(resource)
+        _say(
+          f"Warning: {idle:g} {resource}(s) of the cluster stay idle, because "
+          f"each run takes {self._describe_needs()} of one node. The choice "
+          f"follows {ray_connection.RESOURCE_VARIABLE}, JAX_PLATFORMS and "
+          "learners.devices."
+        )
+
+  def _list_waiting(self) -> list[_Task]:
+    return [x for x in self._open if self._open[x].name not in self._begun]
 
   def finish(self) -> None:
     self._unsent.clear()
+    self._is_finishing, self._preferred = True, {}
     try:
       if self._open:
         self._read_news()
-        self._cancel(
-          [x for x in self._open if self._open[x] not in self._begun]
-        )
+        self._cancel(self._list_waiting())
       while self._open and not self._is_stranded:
         self.wait()
     finally:
@@ -169,8 +211,9 @@ class RayCluster:
     }
     function = ray.remote(**options)(importlib.import_module(_TASK_MODULE).run)
     parcels = [self._parcels[path] for path in paths]
-    task = function.remote(msgspec.json.encode(shipment), parcels, self._news)
-    self._open[task] = order.name
+    text = msgspec.json.encode(shipment)
+    task = function.remote(text, parcels, self._news, self._preferred)
+    self._open[task] = order
 
   def _read_news(self) -> list[Pace]:
     """Notes which runs have begun, and returns the paces that have come."""
@@ -187,16 +230,22 @@ class RayCluster:
         self._begun.add(news)
     return paces
 
-  def _receive(self, task: _Task, name: str) -> pathlib.Path | Exception:
-    """Stores the files of a task that has ended; its workdir, or its error."""
+  def _receive(self, task: _Task, name: str) -> pathlib.Path | Exception | None:
+    """Stores the files of a task that has ended; its workdir, or its error.
+
+    Returns None if the task has left its run for one with accelerators.
+    """
     try:
-      text, files = ray.get(task)
+      result = ray.get(task)
     except ray.exceptions.RayError as error:
       cause = getattr(error, "cause", error)
       return RuntimeError(
         f"run {name} could not be made on the cluster: {cause}\nEvery node "
         "needs the same ddiloco, and enough memory for its runs (lower --jobs)."
       )
+    if result is None:
+      return None
+    text, files = result
     verdict = msgspec.json.decode(text, type=Verdict)
     if not verdict.error:
       read = json.loads(files[outputs.FACTS].tobytes())["datasets"]

@@ -20,7 +20,7 @@ import ddiloco
 from ddiloco import _shipped
 from ddiloco.engine._connections import outages
 from ddiloco.live import accelerators, children
-from ddiloco.live._launcher import simulation_devices
+from ddiloco.live._launcher import simulation_devices, tpu_bounds
 
 from . import outputs, remote_job, shipping
 from .remote_job import Verdict
@@ -33,13 +33,22 @@ _FILES_WITH_PATHS = "log.txt", "summary.json"
 
 
 def run(
-  text: bytes, parcels: Sequence["ray.ObjectRef[Parcel]"], news: Queue
-) -> tuple[bytes, Parcel]:
+  text: bytes,
+  parcels: Sequence["ray.ObjectRef[Parcel]"],
+  news: Queue,
+  preferred: Mapping[str, int],
+) -> tuple[bytes, Parcel] | None:
   """Makes a shipment's run; returns the verdict and the files of its workdir.
 
   It sends `news` the run's name when it begins, and its pace. It raises
   `ChildProcessError` if the run's process was stopped or killed.
+
+  A task without accelerators may reach a node that has just joined with some.
+  If that node has one of the `preferred` amounts, the task returns None at
+  once, so that the run can ask for them.
   """
+  if preferred and find_offered([_get_own_resources()], preferred):
+    return None
   shipment = msgspec.json.decode(text, type=Shipment)
 
   def tell(message: bytes) -> None:
@@ -64,6 +73,21 @@ def run(
   return msgspec.json.encode(verdict), files
 
 
+def find_offered(
+  nodes: Sequence[Mapping[str, float]], amounts: Mapping[str, int]
+) -> dict[str, int]:
+  """The first of these amounts that some node has; empty if none has any."""
+  for resource, amount in amounts.items():
+    if any(node.get(resource, 0) >= amount for node in nodes):
+      return {resource: amount}
+  return {}
+
+
+def _get_own_resources() -> Mapping[str, float]:
+  here = ray.get_runtime_context().get_node_id()
+  return next((x["Resources"] for x in ray.nodes() if x["NodeID"] == here), {})
+
+
 def choose_devices(granted: Mapping[str, Sequence[str]]) -> dict[str, str]:
   """The environment for the accelerators that Ray has granted, by resource.
 
@@ -75,7 +99,8 @@ def choose_devices(granted: Mapping[str, Sequence[str]]) -> dict[str, str]:
     )
     if numbers and not simulation_devices.is_cpu_chosen():
       found = accelerators.Found(kind, numbers)
-      return simulation_devices.divide(found, len(numbers)).environments[0]
+      division = simulation_devices.divide(found, len(numbers))
+      return division.environments[0] | tpu_bounds.replace_rays_pair()
   return simulation_devices.CPU_ONLY
 
 

@@ -57,6 +57,15 @@ def test_an_island_of_several_tpu_hosts_is_a_whole_slice():
   assert names(Need(2, "TPU", 4), [*large, pair[0]]) == []
 
 
+@pytest.mark.parametrize(
+  "named, resource", [("", "GPU"), ("tpu", "TPU"), ("CPU", "CPU")]
+)
+def test_a_learner_takes_the_named_resource(monkeypatch, named, resource):
+  monkeypatch.setenv("DDILOCO_RAY_RESOURCE", named)
+  need = cluster_lib.need_of(Config(), 0, [node("a", CPU=8, GPU=1)])
+  assert need.resource == resource
+
+
 @pytest.mark.parametrize("kind", ["TPU", "GPU"])
 def test_a_learner_whose_accelerators_are_lost_waits(
   monkeypatch, tmp_path, kind
@@ -66,7 +75,7 @@ def test_a_learner_whose_accelerators_are_lost_waits(
     return about | {"Resources": {"CPU": 8} | resources}
 
   nodes = [ray_node("a", **{kind: 1}), ray_node("b", **{kind: 1})]
-  monkeypatch.setattr(cluster_lib.ray, "init", lambda **_: None)
+  monkeypatch.setattr(cluster_lib.ray_connection, "connect", lambda *_: None)
   monkeypatch.setattr(cluster_lib.ray, "nodes", lambda: nodes)
   connected = cluster_lib.Cluster(Config(), "auto")
   role = Child("learner 0", [], tmp_path / "log")

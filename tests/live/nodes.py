@@ -1,11 +1,12 @@
 """The nodes of a Ray cluster on this machine, in a process of their own.
 
 Ray forks to start a node, and the tests' process has threads of JAX. Each line
-of input starts a node (`add`) or kills the one started last (`kill`). The
-arguments are the first node's numbers of cores and GPUs. A node's processes
-find its number in TEST_NODE; the first has 0.
+of input starts a node (`add`, or `add gpu`) or kills the one started last
+(`kill`). The arguments are the first node's numbers of cores and GPUs. A node's
+processes find its number in TEST_NODE; the first has 0.
 """
 
+import functools
 import os
 import sys
 from unittest import mock
@@ -37,9 +38,10 @@ def main(cores: str = "4", gpus: str = "0") -> None:
   print(cluster.address, flush=True)
   nodes = []
   for line in sys.stdin:
-    if line.strip() == "add":
+    if line.startswith("add"):
       os.environ["TEST_NODE"] = str(len(nodes) + 1)
-      nodes.append(start(lambda: cluster.add_node(num_cpus=1)))
+      sizes = {"num_cpus": 1, "num_gpus": line.count("gpu")}
+      nodes.append(start(functools.partial(cluster.add_node, **sizes)))
       print(nodes[-1].node_id, flush=True)
     else:
       cluster.remove_node(nodes.pop(), allow_graceful=False)

@@ -128,6 +128,52 @@ def test_an_interrupted_study_continues_with_or_without_ray(tmp_path):
   assert len(user.read_runs("out")) == 3
 
 
+@pytest.mark.live
+@pytest.mark.soak
+@pytest.mark.long
+@pytest.mark.parametrize("named", ["", "GPU"])
+def test_runs_get_the_gpu_of_a_cluster_that_had_no_workers(tmp_path, named):
+  user = User(tmp_path)
+  user.install_gpus()
+  user.environment["DDILOCO_RAY_RESOURCE"] = named
+  with open_cluster(user, cores=0) as (flag, tell):
+    with user.start("study", "idea/study.py", "--output=out", flag) as ran:
+      said = ""
+      for line in ran.stderr:
+        said += line
+        if line.startswith("No node can take a run"):
+          tell("add gpu")
+    assert ran.returncode == 0, said
+    assert len(user.read_runs("out")) == 2
+    assert [x["gpus"] for x in user.read_notes("opened")] == ["0", "0"]
+    assert "on 1 CPU and 1 GPU" in said and "idle" not in said
+    assert ("A node has joined" in said) == (not named)
+    assert ("set DDILOCO_RAY_RESOURCE" in said) == (not named)
+    assert "begins again" not in said
+    if named:
+      user.environment["DDILOCO_RAY_RESOURCE"] = "CPU"
+      only = "--only=outer.learning_rate=0.5"
+      said = user.study("--output=cpu", only, flag)
+      assert said.count("1 GPU(s) of the cluster stay idle") == 1
+      assert len(user.read_notes("opened")) == 2
+
+
+@pytest.mark.live
+@pytest.mark.soak
+def test_a_missing_or_wrong_token_has_its_own_remedy(tmp_path):
+  user = User(tmp_path)
+  user.environment["HOME"] = str(tmp_path)  # Ray writes the token there.
+  with open_cluster(user, cores=1) as (flag, _):
+    train = "ray", "--config=quickstart", "--workdir=run", "--dry_run"
+    train += (flag.replace("--ray", "--address"),)
+    user.environment["HOME"] = str(user.folder)
+    missing = user.study("--output=out", flag, code=2)
+    user.environment["RAY_AUTH_TOKEN"] = "0" * 64
+    wrong = user.run(*train, code=2)
+  for said in (missing, wrong):
+    assert "Ray's token is missing here" in said and "ray start" not in said
+
+
 TWO_STAGES = """
 from experiments.study import Study
 keys = {"model.preset": "dense_tiny", "eval.sequences": 8, "stop.rounds": 3,
