@@ -10,9 +10,9 @@ from typing import Any
 from ddiloco.config import seconds_to_ns
 from ddiloco.config.schema import LiveConfig, RecoveryConfig
 from ddiloco.engine._data.claims import DataClaimer
+from ddiloco.engine._interfaces import compat_arrays
 from ddiloco.engine._interfaces.arrays import LearnerArrays
 from ddiloco.engine._interfaces.compute import SaveCheckpoint
-from ddiloco.engine._learner import compat_computes
 from ddiloco.engine._learner.checkpoint_writer import CheckpointWriter
 from ddiloco.engine._learner.commit_follower import CommitFollower
 from ddiloco.engine._learner.context import LearnerContext
@@ -96,9 +96,9 @@ class LearnerPlane:
     """
     del prefetch
     (digest, commit), who = newest, (learner, incarnation, rules)
-    repeats_steps = compat_computes.repeats_steps(arrays)
-    self.dismissal = DismissalWatch(*who, repeats_steps=repeats_steps)
     self.arrays, self._now_ns, self._before_step = arrays, now_ns, before_step
+    arrays = compat_arrays.complete_learner(arrays)
+    self.dismissal = DismissalWatch(*who, repeats_steps=arrays.repeats_steps)
     context = LearnerContext(
       rules=rules,
       learner=learner,
