@@ -4,6 +4,7 @@
 # make soak         run the tests that take minutes, or look for rare faults
 # make long         run everything that CI leaves to its schedule
 # make test-jax     run a few tests that a new JAX is most likely to break
+# make test-laptop  run the main commands as on macOS, or on macOS itself
 # make test-torch   compare models with transformers (installs PyTorch)
 # make test-tpu     run the tests that compile for TPUs (0.7 GB more, no TPU)
 # make test-gpu     compile a small learner for GPUs (0.6 GB more, no GPU)
@@ -25,7 +26,10 @@
 # LOCK=               install the newest versions instead of the locked ones
 
 SHELL := bash
-PYTHON ?= python3
+# macOS has Python 3.9 as python3, and often a newer one under a longer name.
+IS_RECENT := -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
+PYTHON ?= $(shell for name in python3 python3.11 python3.12 python3.13 \
+  python3.14; do $$name $(IS_RECENT) && echo $$name && exit; done; echo python3)
 VENV ?= .venv
 WORKDIR ?= runs/quickstart
 ARGS ?=
@@ -49,19 +53,19 @@ unexport PYTHONDONTWRITEBYTECODE
 LOCKED_EXTRAS := cuda docs gcs parquet ray safetensors test vqa wandb
 
 .PHONY: help quickstart test soak long test-tpu test-torch test-s3 test-gcloud
-.PHONY: test-slow test-jax test-gpu test-cudnn test-lowest
+.PHONY: test-slow test-jax test-gpu test-cudnn test-lowest test-laptop
 .PHONY: docs lint lock clean
 
 help:
 	@sed -n '/^# \{0,1\}/!q; s///p' Makefile
 
 $(RUNTIME_STAMP): setup.py pyproject.toml $(LOCK)
-	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
-	  2>/dev/null || { \
+	@"$(PYTHON)" $(IS_RECENT) || { \
 	  echo "ddiloco needs Python 3.11 or newer, but $(PYTHON) is" \
 	    "$$("$(PYTHON)" -c 'import platform as p; print(p.python_version())' \
 	    2>/dev/null || echo "no Python that runs")." \
-	    "Name another: make PYTHON=/path/to/python3.11" >&2; exit 1; }
+	    "Install one (on a Mac: brew install python@3.12)," \
+	    "or name it: make PYTHON=/path/to/python3.11" >&2; exit 1; }
 	@"$(PYTHON)" -c 'import ensurepip, venv' 2>/dev/null || { \
 	  echo "$(PYTHON) has no venv module." \
 	    "On Debian or Ubuntu: apt-get install python3-venv" >&2; exit 1; }
@@ -168,6 +172,9 @@ JAX_TESTS := tests/live/live_run_test.py::test_a_run_completes_and_resumes \
 test-jax: $(VENV)/.pytest
 	"$(BIN)/python" -m pytest -n 2 --dist worksteal -m "$(or $(ONLY),not soak)" \
 	  $(JAX_TESTS) $(ARGS)
+
+test-laptop: $(VENV)/.pytest
+	"$(BIN)/python" -m pytest $(ONE_BY_ONE) tests/laptop $(ARGS)
 
 long:
 	.ci/run long

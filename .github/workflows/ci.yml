@@ -30,3 +30,21 @@ jobs:
           cache: pip
           cache-dependency-path: requirements.lock
       - run: .ci/run
+
+  macos:
+    runs-on: macos-15  # Apple silicon
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+          cache: pip
+          cache-dependency-path: requirements.lock
+      # The system's Make, bash and BSD tools, and a terminal's limit on files.
+      - run: |
+          export PATH="/usr/bin:/bin:$PATH"
+          ulimit -Sn 256
+          make quickstart test-laptop

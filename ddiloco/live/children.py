@@ -25,6 +25,7 @@ from ddiloco.types import Exit
 PARENT_VARIABLE = "DDILOCO_PARENT_PID"
 STOP_S = 8.0  # for a graceful end; then SIGKILL
 _KEEP_S = 0.5  # between looks that take time from a learner
+_PS_TIMEOUT_S = 5.0
 
 
 class Journal:
@@ -279,10 +280,11 @@ def on_signals(act: Callable[[signal.Signals], Any]) -> None:
 
 
 def die_with_parent() -> None:
-  """Asks the kernel to end this process when its launcher dies (Linux).
+  """Arranges for this process to get SIGTERM when its launcher dies.
 
-  The launcher cannot do it (`preexec_fn`): a fork of a process that has used
-  TensorStore aborts.
+  Linux's kernel sends it, and on other systems a thread does. The launcher
+  cannot do it (`preexec_fn`): a fork of a process that has used TensorStore
+  aborts.
   """
   parent = os.environ.pop(PARENT_VARIABLE, None)
   if parent is None:
@@ -293,9 +295,18 @@ def die_with_parent() -> None:
   try:
     ctypes.CDLL(None).prctl(set_parent_death_signal, signal.SIGTERM)
   except (OSError, AttributeError):
+    threading.Thread(
+      target=_watch_parent, args=[int(parent)], name="parent", daemon=True
+    ).start()
     return
   if os.getppid() != int(parent):  # it died before we asked
     os.kill(os.getpid(), signal.SIGTERM)
+
+
+def _watch_parent(parent: int) -> None:
+  while os.getppid() == parent:
+    time.sleep(_KEEP_S)
+  os.kill(os.getpid(), signal.SIGTERM)
 
 
 def is_stopped(pid: int) -> bool:
@@ -303,5 +314,15 @@ def is_stopped(pid: int) -> bool:
   try:
     stat = pathlib.Path(f"/proc/{pid}/stat").read_text()
   except OSError:
-    return False
+    return not os.path.exists("/proc/self") and _ask_state(pid).startswith("T")
   return stat.rpartition(")")[2].split()[0] == "T"
+
+
+def _ask_state(pid: int) -> str:
+  """Returns the letters that `ps` shows for a process; none if it fails."""
+  command = ["ps", "-o", "stat=", "-p", str(pid)]
+  try:
+    state = subprocess.check_output(command, text=True, timeout=_PS_TIMEOUT_S)
+  except (OSError, subprocess.SubprocessError):
+    return ""
+  return state.strip()

@@ -73,6 +73,8 @@ def slow(job: Job, child: Child, span_s: float | None, factor: float) -> Steps:
       rests = (time.monotonic() / _SLICE_S) % 1 >= 1 / factor
       child.send(signal.SIGSTOP if rests else signal.SIGCONT)
       yield
+      if job.took_effect:  # Without /proc, each look starts a process.
+        continue
       runs = not is_stopped(pid)
       stopped |= not runs
       job.took_effect |= stopped and (runs or factor == math.inf)

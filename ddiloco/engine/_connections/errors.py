@@ -48,10 +48,15 @@ _INTERRUPTED = re.compile(r"\b(BadDigest|ClientDisconnect|IncompleteBody)\b")
 # that says this.
 _NO_REGION = "Failed to resolve aws_region"
 _LOCK_HELD = "Failed to open lock file"  # of file_locking=lockfile, in time
-_CANNOT_LOCK = re.compile(
-  r"lock.*os_error_code='(?:22|37|38|95)'",  # EINVAL ENOLCK ENOSYS EOPNOTSUPP
-  re.DOTALL | re.IGNORECASE,
-)
+# Of a file system without locks. Only Linux gives the last two one number.
+_UNSUPPORTED = {
+  errno.EINVAL,
+  errno.ENOLCK,
+  errno.ENOSYS,
+  errno.ENOTSUP,
+  errno.EOPNOTSUPP,
+}
+_LOCK_FAILED = re.compile(r"lock.*os_error_code=", re.DOTALL | re.IGNORECASE)
 
 
 def remedy(message: str) -> Remedy:
@@ -97,7 +102,8 @@ def is_held_lock(message: str) -> bool:
 
 def cannot_lock(message: str) -> bool:
   """Whether the file system has no such locks."""
-  return _CANNOT_LOCK.search(message) is not None
+  is_about_lock = _LOCK_FAILED.search(message) is not None
+  return is_about_lock and error_number(message) in _UNSUPPORTED
 
 
 def readable(message: str) -> str:

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import resource
 from typing import TYPE_CHECKING
 
 from ddiloco.engine._connections import aws_log, s3
@@ -32,14 +33,29 @@ _STALLED_FOR_JAX = {
 # HTTP/2 would put up to four requests on one connection, where a record waits
 # behind parts, and parts share the bandwidth of a single stream.
 _UNSHARED = {"TENSORSTORE_HTTP2_MAX_CONCURRENT_STREAMS": "1"}
+# Linux's usual limit. macOS starts with 256, and each request in flight may
+# hold a file. A higher limit would allow descriptors that `select` refuses.
+_OPEN_FILES = 1024
 
 
 def configure_connections() -> None:
-  """Sets what TensorStore reads at its first request. A user's values win."""
+  """Prepares the process for TensorStore. A user's own variables are kept."""
   if all(os.environ.get(name) == x for name, x in _STALLED_FOR_JAX.items()):
     os.environ.update(_STALLED)
   for name, value in (_STALLED | _UNSHARED).items():
     os.environ.setdefault(name, value)
+  _allow_open_files()
+
+
+def _allow_open_files() -> None:
+  """Raises a low soft limit on open files, as far as the hard one permits."""
+  soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+  wanted = _OPEN_FILES
+  if hard != resource.RLIM_INFINITY:
+    wanted = min(wanted, hard)
+  if soft != resource.RLIM_INFINITY and soft < wanted:
+    with contextlib.suppress(ValueError, OSError):  # A sandbox may forbid it.
+      resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def make_spec(where: str) -> Spec:

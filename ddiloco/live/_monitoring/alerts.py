@@ -81,6 +81,7 @@ class Alerter:
         return f"was killed after {_TIMEOUT_S:g} s"
       finally:
         if process.returncode is None:
-          with contextlib.suppress(ProcessLookupError):
+          # macOS denies the permission if the whole group has just ended.
+          with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(process.pid, signal.SIGKILL)
     return f"exited with {process.returncode}" if process.returncode else ""
