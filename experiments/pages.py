@@ -19,6 +19,7 @@ from . import (
   _claims,
   _devices,
   _differences,
+  _failures,
   _kept_runs,
   _labels,
   _overview,
@@ -537,6 +538,9 @@ def page(name: str, results: Results) -> str:
   """The page of a study."""
   study, docstring = _load_as_run(name, results)
   title, _, text = docstring.strip().partition("\n")
+  failed = _failures.write_section(results)
+  if failed and not results["runs"]:
+    return f"# {title}\n\n    {_command(study, results)}\n\n{failed}"
   tuned = study.tuned and (
     f"The first seed chooses the best `{study.tuned}`, and later seeds use "
     "only that value. So the losses of rows with different numbers of seeds "
@@ -572,7 +576,7 @@ def page(name: str, results: Results) -> str:
     text += f"\n\n![The first seed's losses over time]({file}_curves.svg)"
   return (
     f"# {title}\n\n{_reference(name, study)}{text}\n\n"
-    f"    {_command(study, results)}\n\n"
+    f"    {_command(study, results)}\n\n{failed}"
     f"{claims if rows else ''}\n"
     f"{_seeds_note(results)} ([raw results]({file}.json)).\n"
     f"{tuned}{_time_note(results)}{_devices.describe(results['runs'])}"

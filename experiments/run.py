@@ -12,9 +12,10 @@ r"""Runs a study: a grid of simulated runs that tests claims about the method.
 With `--config`, `ablations` takes that config's model, corpus, batch and
 learning rates.
 
-If it is interrupted, the same command continues. The study's page is updated
-after each run. `--publish` also writes the results to `experiments/results` and
-regenerates the pages there; without a study's name it only regenerates them.
+If it is interrupted or runs fail, the same command continues. The study's page
+is updated after each run. `--publish` also writes the results to
+`experiments/results` and regenerates the pages there; without a study's name it
+only regenerates them.
 `--extend` keeps a study's published runs, also those of earlier releases. It
 makes the runs that are missing or whose settings have changed, or with `--only`
 the named ones.
@@ -33,7 +34,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from concurrent.futures import BrokenExecutor
 from typing import Any, NoReturn
 
 from absl import app, flags
@@ -48,6 +48,7 @@ from ddiloco.types import Exit
 from . import (
   _claims,
   _differences,
+  _failures,
   _inputs,
   _kept_runs,
   _settings,
@@ -149,9 +150,10 @@ def run(name: str) -> None:
   if name == _PAPER:
     _run_paper()
     return
-  _run_study(name)
+  failures = _run_study(name)
   page = pathlib.Path(OUTPUT.value, f"{_study_file.short_name(name)}.md")
   print(page.read_text("utf-8"))
+  _failures.check(failures)
 
 
 def _run_paper() -> None:
@@ -159,6 +161,7 @@ def _run_paper() -> None:
   folder = _make_folder()
   if QUICK.value:
     print(pages.QUICK_NOTE.replace("**", ""), file=sys.stderr)
+  ended = []
   with _locked(folder, _PAPER):
     try:
       for item in items.CALCULATIONS:
@@ -167,10 +170,11 @@ def _run_paper() -> None:
         index.write(folder)
         progress = f"Study {i} of {len(items.STUDIES)}: {name}"
         print(progress, file=sys.stderr, flush=True)
-        _run_study(name)
+        ended.append(_run_study(name))
     finally:
       index.write(folder)
   print((folder / index.FILE).read_text("utf-8"))
+  _failures.check(*ended)
 
 
 def _calculate(item: items.Calculation, output: pathlib.Path) -> None:
@@ -209,7 +213,7 @@ def _make_folder() -> pathlib.Path:
   return folder
 
 
-def _run_study(name: str) -> None:
+def _run_study(name: str) -> _failures.Failures:
   of, _ = pages.load(name)
   if QUICK.value:
     of = _shorten(name, of)
@@ -237,7 +241,7 @@ def _run_study(name: str) -> None:
   earlier = _keep_published(name, of, wanted)
   folder = _make_folder()
   with _locked(folder, _study_file.short_name(name)):
-    _run_in(folder, name, of, wanted, about, earlier)
+    return _run_in(folder, name, of, wanted, about, earlier)
 
 
 def _keep_published(
@@ -346,7 +350,7 @@ def _run_in(
   wanted: list[study.Run],
   about: dict[str, Any],
   earlier: _kept_runs.Kept,
-) -> None:
+) -> _failures.Failures:
   """Makes the runs, and writes the results and the page after each."""
   short = _study_file.short_name(name)
   head = {"command": _command(name), **about}
@@ -357,20 +361,22 @@ def _run_in(
   if wanted:
     _announce(of, wanted)
   head["claims"] = _fixed_claims(name, of, wanted, folder, earlier)
+  failures = _failures.Failures(wanted, folder)
   if of.live:
     progress = _time(of, folder)
   else:
-    progress = _simulate(name, of, wanted, folder, earlier)
+    progress = _simulate(name, of, wanted, folder, earlier, failures)
   for made in progress:
     runs = earlier.add_to(of, made)
-    if wanted:
+    if wanted and runs:
       head["settings"] = _settings_of(of, wanted, runs, earlier)
-    text = _as_text(head, runs)
+    text = _as_text(head | failures.record(), runs)
     (folder / f"{short}.json").write_text(text, "utf-8")
     pages.write(name, json.loads(text), folder)
     if PUBLISH.value:
       (pages.RESULTS / f"{name}.json").write_text(text, "utf-8")
       index.publish(pages.RESULTS)
+  return failures
 
 
 def _command(name: str) -> str:
@@ -597,6 +603,7 @@ def _simulate(
   wanted: list[study.Run],
   folder: pathlib.Path,
   earlier: _kept_runs.Kept,
+  failures: _failures.Failures,
 ) -> Iterator[list[Kept]]:
   """All wanted runs so far, after each and at the end."""
   measured = earlier.index(wanted) | _reusable()
@@ -616,11 +623,21 @@ def _simulate(
     distinct: dict[tuple[str, int], study.Run] = {}
     for run in some:
       distinct.setdefault((run.told, run.seed), run)
-    missing = [run for key, run in distinct.items() if key not in measured]
+    ended = measured.keys() | failures.list_keys()
+    missing = [run for key, run in distinct.items() if key not in ended]
     for done in study.execute(
-      folder, missing, JOBS.value, subfolder, _ray_address=_RAY.value
+      folder,
+      missing,
+      JOBS.value,
+      subfolder,
+      _ray_address=_RAY.value,
+      _goes_on=True,
     ):
       key = done["told"], done["seed"]
+      if "error" in done:
+        failures.add(distinct[key], done["error"])
+        yield so_far()
+        continue
       is_drawn = done["seed"] == of.first_seed and "diverged" not in done
       if of.timeline_s and is_drawn:
         done["timeline"] = study.timeline(folder, distinct[key], of.timeline_s)
@@ -628,10 +645,10 @@ def _simulate(
       yield so_far()
 
   def losses() -> dict[str, float]:
+    known = dict.fromkeys(failures.list_keys(), math.inf)
+    known |= {key: kept["loss"] for key, kept in measured.items()}
     return {
-      told: kept["loss"]
-      for (told, seed), kept in measured.items()
-      if seed == of.first_seed
+      told: x for (told, seed), x in known.items() if seed == of.first_seed
     }
 
   if of.tuned:
@@ -663,9 +680,9 @@ def main(argv: list[str]) -> None:
     for name in argv[1:]:
       running.keep_off_accelerators()
       run(name)
-  except BrokenExecutor:
-    killed = "error: a job was killed (no memory? lower --jobs). Start again."
-    leave(killed, Exit.FAILED)
+  except _failures.RunsFailed as error:
+    code = Exit.USER_ERROR if error.is_rejected else Exit.FAILED
+    leave(f"error: {error}", code)
   except (study._RejectedInput, ValueError) as error:
     leave(f"error: {error}", Exit.USER_ERROR)
   except RuntimeError as error:

@@ -389,6 +389,7 @@ def execute(
   subfolder: str = "",
   *,
   _ray_address: str = "",
+  _goes_on: bool = False,  # past a failed run, for which it yields an `error`
 ) -> Iterator[dict[str, Any]]:
   """Runs what has not been run; what is kept of each, as soon as it has ended.
 
@@ -399,10 +400,9 @@ def execute(
 
   A run that diverges is kept too, without a loss.
 
-  Raises `RuntimeError` with the end of a run's log if one fails (what runs
-  beside it is finished first), or if a job is killed.
-  `ValueError` where the folder has a run of that
-  name that was told otherwise (fewer tokens, say).
+  Raises `RuntimeError` with the cause if a run fails or its job is killed (what
+  runs beside it is finished first). `ValueError` where the folder has a run of
+  that name that was told otherwise (fewer tokens, say).
   """
   place, made = folder / "runs" / subfolder, _made(folder)
   twins = collections.defaultdict(list)
@@ -418,9 +418,16 @@ def execute(
   print(f"{len(missing)} of {len(wanted)} runs to do", file=sys.stderr)
   given = list(map(_order, missing))
   executor = running.open_executor(given, folder, place, jobs, _ray_address)
-  with contextlib.closing(running.make_all(executor, given)) as workdirs:
-    for workdir, run in zip(workdirs, missing, strict=True):
-      yield from (_kept(workdir, twin) for twin in twins[run.told, run.seed])
+  named = {run.name: run for run in missing}
+  with contextlib.closing(running.make_all(executor, given)) as ends:
+    for ended in ends if _goes_on else running.put_in_order(ends, given):
+      run, outcome = named[ended.name], ended.outcome
+      if isinstance(outcome, pathlib.Path):
+        yield from (_kept(outcome, twin) for twin in twins[run.told, run.seed])
+      elif _goes_on:
+        yield {"told": run.told, "seed": run.seed, "error": outcome}
+      else:
+        ends.throw(outcome)  # It finishes the runs that have begun.
 
 
 def _order(run: Run) -> orders.Order:

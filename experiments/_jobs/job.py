@@ -143,6 +143,7 @@ def simulate(
   workdir.mkdir(parents=True, exist_ok=True)
   flags, log = _list_flags(workdir, order, arguments), workdir / "log.txt"
   _run_flags.set_flags(flags)
+  cause = ""
   with (
     log.open("w", buffering=1) as file,
     contextlib.redirect_stdout(file),
@@ -161,22 +162,32 @@ def simulate(
         raise
       if isinstance(error, ConfigError):
         print(f"error: {error}")
-        code = Exit.USER_ERROR
+        code, cause = Exit.USER_ERROR, str(error)
       else:
         traceback.print_exc()
-        code = Exit.FAILED
+        code, cause = Exit.FAILED, f"{type(error).__name__}: {error}"
   if code == Exit.STOPPED:
     os._exit(code)  # Otherwise this job would begin its next run.
-  diverged = code != Exit.USER_ERROR and _has_diverged(workdir)
-  if code and not diverged:
-    tail = "\n".join(log.read_text().splitlines()[-8:])
-    kind = RejectedInput if code == Exit.USER_ERROR else RuntimeError
-    raise kind(f"run {order.name} ended with {code}; {log}:\n{tail}")
   # The cache holds the tokens of the whole text, which any run makes again.
   shutil.rmtree(workdir / "cache", ignore_errors=True)
+  diverged = code != Exit.USER_ERROR and _has_diverged(workdir)
+  if code and not diverged:
+    kind = RejectedInput if code == Exit.USER_ERROR else RuntimeError
+    cause = cause or _find_cause(workdir)
+    raise kind(f"run {order.name} ended with {code}; {log}:\n{cause}")
   # Reference cycles hold this run's arrays, and the next run needs the memory.
   gc.collect()
   return diverged
+
+
+def _find_cause(workdir: pathlib.Path) -> str:
+  """Why a simulation has failed that has raised no error."""
+  summary = outputs.read(workdir / "summary.json")
+  if summary.get("reason") and summary["status"] != "completed":
+    return str(summary["reason"])
+  lines = (workdir / "log.txt").read_text().splitlines()
+  idle = [line for line in lines if "faults had no effect" in line]
+  return "\n".join(idle or lines[-8:])
 
 
 def _has_diverged(workdir: pathlib.Path) -> bool:

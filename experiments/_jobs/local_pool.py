@@ -2,7 +2,7 @@
 
 Each job is a process with one thread and its own cores and accelerators. It
 makes one run after the other, because importing and tracing take a fifth of a
-short run.
+short run. After a run has failed, its job gets a new process.
 """
 
 import concurrent.futures
@@ -10,12 +10,12 @@ import contextlib
 import multiprocessing
 import os
 import pathlib
+import queue
 import signal
 import threading
 from collections.abc import Sequence
 from multiprocessing.connection import Connection
 from multiprocessing.queues import SimpleQueue
-from multiprocessing.sharedctypes import Synchronized
 from typing import NamedTuple
 
 from ddiloco import _shipped
@@ -28,6 +28,8 @@ from . import job, outputs
 from .orders import Ended, Order, Pace
 
 _paces: "SimpleQueue[Pace]"  # from a job's process to the study's
+_CONTEXT = multiprocessing.get_context("spawn")
+_SPAWNING = threading.Lock()  # To start a process changes `sys.path`.
 
 
 class _Setup(NamedTuple):
@@ -36,7 +38,6 @@ class _Setup(NamedTuple):
   environments: list[dict[str, str]]  # one for each job
   devices: int
   folder: pathlib.Path
-  started: "Synchronized[int]"  # the jobs that have taken their environment
   paces: "SimpleQueue[Pace]"
   watched: Connection  # The jobs end when the other end is closed.
 
@@ -63,6 +64,39 @@ def plan_jobs(
   return [simulation_devices.CPU_ONLY] * jobs, text
 
 
+class _Job:
+  """One process. Unlike in a shared pool, its death ends no other job's run."""
+
+  def __init__(self, setup: _Setup, number: int) -> None:
+    self._setup, self._number = setup, number
+    self._process: concurrent.futures.ProcessPoolExecutor | None = None
+
+  def make(self, order: Order, place: pathlib.Path) -> pathlib.Path:
+    """Waits for a run, and returns its workdir or raises its error."""
+    self._process = self._process or concurrent.futures.ProcessPoolExecutor(
+      1, _CONTEXT, _prepare, (self._setup, self._number)
+    )
+    try:
+      with _SPAWNING, _shipped.spawning():
+        end = self._process.submit(_make, order, self._setup.folder, place)
+      return end.result()
+    except concurrent.futures.BrokenExecutor as error:
+      self.close()
+      raise type(error)(
+        f"the job of run {order.name} was killed or has crashed. If it had too "
+        "little memory, lower --jobs."
+      ) from error
+    except BaseException:
+      self.close()  # The process may still hold the memory of the run.
+      raise
+
+  def close(self) -> None:
+    """Ends the process, which frees its accelerators."""
+    if self._process:
+      self._process.shutdown()
+    self._process = None
+
+
 class LocalPool:
   """An executor; see `orders.Executor`."""
 
@@ -73,18 +107,19 @@ class LocalPool:
     place: pathlib.Path,
     jobs: int,
   ) -> None:
-    self._orders, self._folder, self._place = orders, folder, place
+    self._orders, self._place = orders, place
     devices = max(order.devices for order in orders)
     trains = any(order.trains for order in orders)
     environments, self._text = plan_jobs(devices, jobs, trains=trains)
-    context = multiprocessing.get_context("spawn")
     # `alive` is closed also if this process is killed.
-    watched, self._alive = context.Pipe(duplex=False)
-    shared = context.Value("i"), context.SimpleQueue(), watched
-    self._setup = _Setup(environments, devices, folder, *shared)
-    self._pool = concurrent.futures.ProcessPoolExecutor(
-      len(environments), context, _prepare, (self._setup,)
-    )
+    watched, self._alive = _CONTEXT.Pipe(duplex=False)
+    paces: SimpleQueue[Pace] = _CONTEXT.SimpleQueue()
+    self._setup = _Setup(environments, devices, folder, paces, watched)
+    self._idle: queue.SimpleQueue[_Job] = queue.SimpleQueue()
+    for number in range(len(environments)):
+      self._idle.put(_Job(self._setup, number))
+    # With a thread for each job, runs begin while the study is busy.
+    self._pool = concurrent.futures.ThreadPoolExecutor(len(environments))
     self._open: dict[concurrent.futures.Future[pathlib.Path], str] = {}
 
   def describe(self) -> str:
@@ -94,10 +129,8 @@ class LocalPool:
     return len(self._setup.environments)
 
   def start(self) -> None:
-    with _shipped.spawning():
-      for order in self._orders:
-        end = self._pool.submit(_make, order, self._folder, self._place)
-        self._open[end] = order.name
+    for order in self._orders:
+      self._open[self._pool.submit(self._make_in_idle_job, order)] = order.name
 
   def wait(self) -> list[Pace | Ended]:
     first = concurrent.futures.FIRST_COMPLETED
@@ -106,19 +139,25 @@ class LocalPool:
     while not self._setup.paces.empty():
       events.append(self._setup.paces.get())
     for end in [x for x in self._open if x in done]:
-      if isinstance(
-        error := end.exception(), concurrent.futures.BrokenExecutor
-      ):
-        raise error  # It is the same for all runs.
-      events.append(Ended(self._open.pop(end), error or end.result()))
+      events.append(Ended(self._open.pop(end), end.exception() or end.result()))
     return events
 
   def finish(self) -> None:
     with self._alive, self._setup.watched:
       self._pool.shutdown(cancel_futures=True)
+      while not self._idle.empty():
+        self._idle.get().close()
 
   def abort(self) -> None:
+    self._pool.shutdown(wait=False, cancel_futures=True)
     self._alive.close()
+
+  def _make_in_idle_job(self, order: Order) -> pathlib.Path:
+    idle = self._idle.get()
+    try:
+      return idle.make(order, self._place)
+    finally:
+      self._idle.put(idle)
 
 
 def _exit_with_study(watched: Connection) -> None:
@@ -128,7 +167,7 @@ def _exit_with_study(watched: Connection) -> None:
   os._exit(Exit.STOPPED)
 
 
-def _prepare(setup: _Setup) -> None:
+def _prepare(setup: _Setup, number: int) -> None:
   """Readies a job's process, which ends with the study's."""
   global _paces
   _paces = setup.paces
@@ -136,9 +175,6 @@ def _prepare(setup: _Setup) -> None:
     target=_exit_with_study, args=[setup.watched], daemon=True
   ).start()
   signal.signal(signal.SIGINT, signal.SIG_DFL)  # else it would take another run
-  with setup.started.get_lock():
-    number = setup.started.value
-    setup.started.value += 1
   if hasattr(os, "sched_setaffinity"):
     cpus = sorted(os.sched_getaffinity(0))
     os.sched_setaffinity(0, cpus[number :: len(setup.environments)] or cpus)
@@ -161,6 +197,6 @@ def _make(
     job.make(order, folder, workdir, _paces.put)
   except Exception as error:
     if path := outputs.find_full_disk(error, workdir):
-      raise RuntimeError(outputs.describe_full_disk(path)) from error
+      raise outputs.FullDisk(outputs.describe_full_disk(path)) from error
     raise
   return workdir

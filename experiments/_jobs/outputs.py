@@ -11,6 +11,10 @@ FACTS = "study.json"  # A run's last file, which marks it as finished.
 _FREE_BYTES_MIN = 1 << 16
 
 
+class FullDisk(RuntimeError):
+  """The disk of the output folder is full, so no further run could finish."""
+
+
 def read(path: pathlib.Path) -> dict[str, Any]:
   """A JSON file's object; empty if the file is missing or incomplete."""
   try:

@@ -65,6 +65,10 @@ class Forecast:
     self._done_s += took_s
     return self._done_s / self._done_work * self._count_work(slots)
 
+  def drop(self, name: str) -> None:
+    """Forgets a run that has failed."""
+    del self._open[name]
+
   def _count_work(self, slots: int) -> float:
     """The open work of the busiest job."""
     runs = [sum(stages) for stages in self._open.values()]

@@ -2,7 +2,8 @@
 
 import pathlib
 import sys
-from collections.abc import Generator, Sequence
+import textwrap
+from collections.abc import Generator, Iterator, Sequence
 
 from ddiloco.config import ConfigError
 from ddiloco.report._display import time_left
@@ -41,33 +42,42 @@ def open_executor(
 
 def make_all(
   executor: Executor, orders: Sequence[Order]
-) -> Generator[pathlib.Path, None, None]:
-  """Yields the workdir of each run in turn, or raises its error."""
+) -> Generator[Ended, None, None]:
+  """Yields each run as it ends. Only a full disk ends the others too."""
   _say(executor.describe())
   forecast = progress.Forecast(orders)
-  outcomes: dict[str, pathlib.Path | BaseException] = {}
-  has_estimate = False
+  ended, has_estimate = 0, False
   try:
     executor.start()
-    for order in orders:
-      while order.name not in outcomes:
-        for event in executor.wait():
-          slots = executor.count_slots()
-          if isinstance(event, Ended):
-            outcomes[event.name] = event.outcome
-            count = f"{len(outcomes)} of {len(orders)}"
-            _announce_end(event, count, forecast, slots)
-          elif not has_estimate:
-            _announce_pace(event, forecast, slots)
-          has_estimate = True
-      if isinstance(outcome := outcomes[order.name], BaseException):
-        raise outcome
-      yield outcome
+    while ended < len(orders):
+      for event in executor.wait():
+        slots = executor.count_slots()
+        if isinstance(event, Ended):
+          ended += 1
+          _announce_end(event, f"{ended} of {len(orders)}", forecast, slots)
+          if isinstance(event.outcome, outputs.FullDisk):
+            raise event.outcome
+          yield event
+        elif not has_estimate:
+          _announce_pace(event, forecast, slots)
+        has_estimate = True
   except (KeyboardInterrupt, GeneratorExit):
     executor.abort()
     raise
   finally:
     executor.finish()
+
+
+def put_in_order(
+  ends: Iterator[Ended], orders: Sequence[Order]
+) -> Iterator[Ended]:
+  """Holds back the runs that end before earlier ones."""
+  waiting: dict[str, Ended] = {}
+  for order in orders:
+    while order.name not in waiting:
+      ended = next(ends)
+      waiting[ended.name] = ended
+    yield waiting.pop(order.name)
 
 
 def _announce_pace(pace: Pace, forecast: progress.Forecast, slots: int) -> None:
@@ -79,7 +89,10 @@ def _announce_end(
   ended: Ended, count: str, forecast: progress.Forecast, slots: int
 ) -> None:
   if isinstance(ended.outcome, BaseException):
+    forecast.drop(ended.name)
     _say(f"{count}: {ended.name} failed")
+    if not isinstance(ended.outcome, outputs.FullDisk):
+      _say(textwrap.indent(str(ended.outcome), "  "))
     return
   facts = outputs.read(ended.outcome / outputs.FACTS)
   left_s = forecast.estimate_after(ended.name, facts["wall_s"], slots)
