@@ -33,7 +33,7 @@ import shlex
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from typing import Any, NoReturn
 
 from absl import app, flags
@@ -58,6 +58,7 @@ from . import (
 )
 from ._ablations import own_config
 from ._jobs import outputs, running
+from ._output import places
 from ._paper import index, items
 from .studies._paper import QUICK_TOKENS
 
@@ -67,7 +68,7 @@ LIST = flags.DEFINE_bool(
   "Show the published studies, or those named, with their claims.",
 )
 OUTPUT = flags.DEFINE_string(
-  "output", "", "Directory for the runs and results."
+  "output", "", "Directory or bucket (gs://, s3://) for the runs and results."
 )
 SEEDS = flags.DEFINE_integer(
   "seeds",
@@ -104,6 +105,7 @@ PUBLISH = flags.DEFINE_bool(
 )
 _PAPER = "paper"  # the name of all studies of the paper together
 Kept = dict[str, Any]  # of a run
+_Progress = Generator[list[Kept], None, None]  # all runs so far, after each
 # --config and its overrides. They are no flags of this module, because a job's
 # process imports it together with `ddiloco simulate`, which defines them.
 _config_flags: list[str] = []
@@ -147,32 +149,38 @@ def _describe(name: str) -> str:
 
 def run(name: str) -> None:
   """Runs what is missing of a study; concludes from what there is so far."""
-  if name == _PAPER:
-    _run_paper()
-    return
-  failures = _run_study(name)
-  page = pathlib.Path(OUTPUT.value, f"{_study_file.short_name(name)}.md")
-  print(page.read_text("utf-8"))
+  with places.open_output(OUTPUT.value) as output:
+    if name == _PAPER:
+      _run_paper(output)
+      return
+    failures = _run_study(name, output)
+    page = output.folder / f"{_study_file.short_name(name)}.md"
+    print(page.read_text("utf-8"))
   _failures.check(failures)
 
 
-def _run_paper() -> None:
+def _run_paper(output: places.Output) -> None:
   """Repeats the paper's tables and figures; updates the index after each."""
-  folder = _make_folder()
+  folder = _make_folder(output.folder)
   if QUICK.value:
     print(pages.QUICK_NOTE.replace("**", ""), file=sys.stderr)
   ended = []
   with _locked(folder, _PAPER):
+    # The index also shows the studies that an earlier command has reached.
+    for name in items.STUDIES:
+      output.fetch(folder / f"{name}.json")
     try:
       for item in items.CALCULATIONS:
+        output.fetch(folder / index.name_output(item))
         _calculate(item, folder / index.name_output(item))
       for i, name in enumerate(items.STUDIES, 1):
         index.write(folder)
         progress = f"Study {i} of {len(items.STUDIES)}: {name}"
         print(progress, file=sys.stderr, flush=True)
-        ended.append(_run_study(name))
+        ended.append(_run_study(name, output))
     finally:
       index.write(folder)
+    output.save()
   print((folder / index.FILE).read_text("utf-8"))
   _failures.check(*ended)
 
@@ -200,9 +208,8 @@ def _shorten(name: str, of: study.Study) -> study.Study:
   return quick._replace(claims=of.claims, seeds=1)
 
 
-def _make_folder() -> pathlib.Path:
+def _make_folder(folder: pathlib.Path) -> pathlib.Path:
   """Creates the output folder."""
-  folder = pathlib.Path(OUTPUT.value)
   try:
     folder.mkdir(parents=True, exist_ok=True)
   except OSError as error:
@@ -213,7 +220,7 @@ def _make_folder() -> pathlib.Path:
   return folder
 
 
-def _run_study(name: str) -> _failures.Failures:
+def _run_study(name: str, output: places.Output) -> _failures.Failures:
   of, _ = pages.load(name)
   if QUICK.value:
     of = _shorten(name, of)
@@ -237,11 +244,11 @@ def _run_study(name: str) -> _failures.Failures:
     _study_file.check_labels(of, study.runs(of, of.tokens, 1), pages._COLUMNS)
   wanted = [] if of.live else _plan(of)
   if ONLY.value:
-    of, wanted = _select(of, wanted, pathlib.Path(OUTPUT.value))
+    of, wanted = _select(of, wanted, output.folder)
   earlier = _keep_published(name, of, wanted)
-  folder = _make_folder()
+  folder = _make_folder(output.folder)
   with _locked(folder, _study_file.short_name(name)):
-    return _run_in(folder, name, of, wanted, about, earlier)
+    return _run_in(output, name, of, wanted, about, earlier)
 
 
 def _keep_published(
@@ -259,7 +266,8 @@ def _keep_published(
     )
   if obstacle or not results:
     return _kept_runs.Kept()
-  renewed = study._made(pathlib.Path(OUTPUT.value)).keys() | _reusable().keys()
+  made = study._made(places.find_folder(OUTPUT.value))
+  renewed = made.keys() | _reusable().keys()
   if ONLY.value:
     renewed = {(run.told, run.seed) for run in wanted}
   planned = _kept_runs.plan(of, _read_budgets() or of.tokens, results)
@@ -344,7 +352,7 @@ def _locked(folder: pathlib.Path, short: str) -> Iterator[None]:
 
 
 def _run_in(
-  folder: pathlib.Path,
+  output: places.Output,
   name: str,
   of: study.Study,
   wanted: list[study.Run],
@@ -352,7 +360,7 @@ def _run_in(
   earlier: _kept_runs.Kept,
 ) -> _failures.Failures:
   """Makes the runs, and writes the results and the page after each."""
-  short = _study_file.short_name(name)
+  folder, short = output.folder, _study_file.short_name(name)
   head = {"command": _command(name), **about}
   if EXTEND.value and ONLY.value and (earlier.runs or PUBLISH.value):
     head["command"] = pages.published(name)["command"]  # It makes all runs.
@@ -362,21 +370,31 @@ def _run_in(
     _announce(of, wanted)
   head["claims"] = _fixed_claims(name, of, wanted, folder, earlier)
   failures = _failures.Failures(wanted, folder)
+  first_stages = {_name_first_stage(run) for run in wanted if run.then}
+  output.save(first_stages)
   if of.live:
     progress = _time(of, folder)
   else:
-    progress = _simulate(name, of, wanted, folder, earlier, failures)
-  for made in progress:
-    runs = earlier.add_to(of, made)
-    if wanted and runs:
-      head["settings"] = _settings_of(of, wanted, runs, earlier)
-    text = _as_text(head | failures.record(), runs)
-    (folder / f"{short}.json").write_text(text, "utf-8")
-    pages.write(name, json.loads(text), folder)
-    if PUBLISH.value:
-      (pages.RESULTS / f"{name}.json").write_text(text, "utf-8")
-      index.publish(pages.RESULTS)
+    progress = _simulate(name, of, wanted, output, earlier, failures)
+  with contextlib.closing(progress):  # An error ends the jobs too.
+    for made in progress:
+      runs = earlier.add_to(of, made)
+      if wanted and runs:
+        head["settings"] = _settings_of(of, wanted, runs, earlier)
+      text = _as_text(head | failures.record(), runs)
+      (folder / f"{short}.json").write_text(text, "utf-8")
+      pages.write(name, json.loads(text), folder)
+      if PUBLISH.value:
+        (pages.RESULTS / f"{name}.json").write_text(text, "utf-8")
+        index.publish(pages.RESULTS)
+      output.save(first_stages, may_wait=True)
+  output.save()
   return failures
+
+
+def _name_first_stage(run: study.Run) -> tuple[str, int]:
+  """The cache key and seed of the run from which a run with `then` starts."""
+  return run._replace(then=()).told, run.seed
 
 
 def _command(name: str) -> str:
@@ -570,7 +588,7 @@ def _subfolder(folder: pathlib.Path, name: str) -> str:
   return "" if owner.read_text() == name else name
 
 
-def _time(of: study.Study, folder: pathlib.Path) -> Iterator[list[Kept]]:
+def _time(of: study.Study, folder: pathlib.Path) -> _Progress:
   """All runs so far, after each. A seed is a repetition."""
   measure, runs = _shipped.import_module(of.live).measure, []
   begun_s = time.monotonic()
@@ -597,16 +615,25 @@ def _count_runs(
   print(f"{text}.", file=sys.stderr, flush=True)
 
 
+def _fetch_first_stages(output: places.Output, runs: list[study.Run]) -> None:
+  """Brings back the finished runs from which unfinished ones start."""
+  made = study._made(output.folder)
+  for run in runs:
+    if run.then and (run.told, run.seed) not in made:
+      if workdir := made.get(_name_first_stage(run)):
+        output.fetch(workdir)
+
+
 def _simulate(
   name: str,
   of: study.Study,
   wanted: list[study.Run],
-  folder: pathlib.Path,
+  output: places.Output,
   earlier: _kept_runs.Kept,
   failures: _failures.Failures,
-) -> Iterator[list[Kept]]:
+) -> _Progress:
   """All wanted runs so far, after each and at the end."""
-  measured = earlier.index(wanted) | _reusable()
+  folder, measured = output.folder, earlier.index(wanted) | _reusable()
   subfolder = _subfolder(folder, _study_file.short_name(name))
   if EXTEND.value:
     _explain_extend(name, of, wanted)
@@ -625,6 +652,7 @@ def _simulate(
       distinct.setdefault((run.told, run.seed), run)
     ended = measured.keys() | failures.list_keys()
     missing = [run for key, run in distinct.items() if key not in ended]
+    _fetch_first_stages(output, missing)
     for done in study.execute(
       folder,
       missing,
@@ -640,6 +668,8 @@ def _simulate(
         continue
       is_drawn = done["seed"] == of.first_seed and "diverged" not in done
       if of.timeline_s and is_drawn:
+        if workdir := study._made(folder).get(key):
+          output.fetch(workdir / "trace.json")
         done["timeline"] = study.timeline(folder, distinct[key], of.timeline_s)
       measured[key] = done
       yield so_far()
@@ -682,13 +712,14 @@ def main(argv: list[str]) -> None:
       run(name)
   except _failures.RunsFailed as error:
     code = Exit.USER_ERROR if error.is_rejected else Exit.FAILED
-    leave(f"error: {error}", code)
+    leave(places.translate_paths(f"error: {error}", OUTPUT.value), code)
   except (study._RejectedInput, ValueError) as error:
-    leave(f"error: {error}", Exit.USER_ERROR)
+    message = places.translate_paths(f"error: {error}", OUTPUT.value)
+    leave(message, Exit.USER_ERROR)
   except RuntimeError as error:
     leave(f"error: {error}", Exit.FAILED)
   except OSError as error:
-    path = outputs.find_full_disk(error, pathlib.Path(OUTPUT.value))
+    path = outputs.find_full_disk(error, places.find_folder(OUTPUT.value))
     reason = outputs.describe_full_disk(path) if path else error
     leave(f"error: {reason}", Exit.FAILED)
   except KeyboardInterrupt:

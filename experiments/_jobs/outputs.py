@@ -8,6 +8,8 @@ from typing import Any
 from ddiloco.engine._connections import outages
 
 FACTS = "study.json"  # A run's last file, which marks it as finished.
+# The folder of the user's cache in which the runs for a bucket are made.
+STAGING = "ddiloco-studies"
 _FREE_BYTES_MIN = 1 << 16
 
 
@@ -49,8 +51,10 @@ def find_full_disk(error: BaseException, folder: pathlib.Path) -> str:
 
 def describe_full_disk(path: str) -> str:
   """The message for a full disk below the output folder."""
+  remedy = "move the output folder to a larger disk and name it in --output"
+  if STAGING in pathlib.Path(path).parts:
+    remedy = "name a larger disk in XDG_CACHE_HOME"
   return (
-    f"the disk is full at {path}. Free some space there, or move the output "
-    "folder to a larger disk and name it in --output. The same command then "
-    "continues, and keeps the finished runs."
+    f"the disk is full at {path}. Free some space there, or {remedy}. The same "
+    "command then continues, and keeps the finished runs."
   )
