@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from absl import flags
 
 from ddiloco import _config_flag
-from ddiloco.config import Config
+from ddiloco.config import Config, learner_value
 
 ENDLESS = 10**12  # tokens, until the budget of a timed run is known
 
@@ -28,6 +28,20 @@ def resolve(arguments: tuple[str, ...]) -> Config:
 def with_budget(arguments: Sequence[str], tokens: int) -> tuple[str, ...]:
   """The arguments of a timed run, once its budget is known."""
   return tuple(x.replace(f"={ENDLESS}", f"={tokens}") for x in arguments)
+
+
+def count_step_tokens(config: Config) -> int:
+  """The tokens of one step of all learners, if every position is a target."""
+  sizes = config.learners.batch_size
+  batch = sum(learner_value(sizes, i) for i in range(config.learners.count))
+  return int(batch * config.data.sequence_length)
+
+
+def estimate_tokens(config: Config, seconds: float) -> float:
+  """The tokens of a run, by the limit that it reaches first; 0 if unknown."""
+  steps = config.stop.rounds, seconds and seconds / config.sim.step_s
+  limits = [config.stop.tokens, *(x * count_step_tokens(config) for x in steps)]
+  return min((x for x in limits if 0 < x < ENDLESS), default=0)
 
 
 def set_flags(command: Sequence[str]) -> None:

@@ -17,6 +17,7 @@ from ddiloco.report import _line_charts, _units
 
 from . import (
   _claims,
+  _corpora,
   _devices,
   _differences,
   _failures,
@@ -87,6 +88,7 @@ _COLUMNS: dict[str, tuple[str, Callable[[float], str]]] = {
   "sequences_per_s": ("sequences per second", "{:.3g}".format),
   "mbps": ("link, Mbit/s", "{:,.1f}".format),
   "tokens": ("tokens, M", lambda value: f"{value / 1e6:.3f}"),
+  _corpora.KEY: ("passes over the data", "{:,.1f}".format),
   "virtual_s": ("simulated time, s", "{:.0f}".format),
   "goodput": ("goodput", "{:.1%}".format),
   "copy_s": ("one copy of the model, s", "{:.1f}".format),
@@ -352,6 +354,8 @@ def numbers(study: Study, results: Results) -> str:
   values = {what: by_point(results, what) for what in _COLUMNS}
   for what in set(_RARE_COLUMNS) - {claim.what for claim in study.claims}:
     del values[what]
+  if not _corpora.describe_repeats(results):
+    del values[_corpora.KEY]
   shown = [what for what, points in values.items() if points]
   seeds = by_point(results, "seed")
   head = [*dict(next(iter(seeds))), "seeds", *(_COLUMNS[x][0] for x in shown)]
@@ -579,6 +583,7 @@ def page(name: str, results: Results) -> str:
     f"    {_command(study, results)}\n\n{failed}"
     f"{claims if rows else ''}\n"
     f"{_seeds_note(results)} ([raw results]({file}.json)).\n"
+    f"{_corpora.describe_repeats(results)}"
     f"{tuned}{_time_note(results)}{_devices.describe(results['runs'])}"
     f"{loss if by_point(results, 'loss') else ''}\n{numbers(study, results)}"
     f"{_releases_note(results)}{_machines_section(results)}"

@@ -47,7 +47,9 @@ from ddiloco.types import Exit
 
 from . import (
   _claims,
+  _corpora,
   _differences,
+  _disk,
   _failures,
   _inputs,
   _kept_runs,
@@ -615,6 +617,24 @@ def _count_runs(
   print(f"{text}.", file=sys.stderr, flush=True)
 
 
+def _check_needs(
+  wanted: list[study.Run], finished: set[tuple[str, int]], folder: pathlib.Path
+) -> None:
+  """Opens the data of the missing runs, and says how much disk they need."""
+  distinct: dict[tuple[str, int], study.Run] = {}
+  for run in wanted:
+    distinct.setdefault((run.told, run.seed), run)
+  given = [
+    study._order(x) for key, x in distinct.items() if key not in finished
+  ]
+  if not given:
+    return
+  passes = _corpora.check(given, is_remote=bool(_RAY.value))
+  disk = _disk.describe(given, folder, is_moved=places.is_bucket(OUTPUT.value))
+  for line in filter(None, (disk, _corpora.warn_of_repeats(passes))):
+    print(line, file=sys.stderr, flush=True)
+
+
 def _fetch_first_stages(output: places.Output, runs: list[study.Run]) -> None:
   """Brings back the finished runs from which unfinished ones start."""
   made = study._made(output.folder)
@@ -638,6 +658,7 @@ def _simulate(
   if EXTEND.value:
     _explain_extend(name, of, wanted)
   _count_runs(of, wanted, measured.keys() | study._made(folder).keys())
+  _check_needs(wanted, measured.keys() | study._made(folder).keys(), folder)
 
   def so_far() -> list[Kept]:
     return [

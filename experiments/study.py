@@ -475,7 +475,7 @@ def _kept(workdir: pathlib.Path, run: Run) -> dict[str, Any]:
     "config_hash": summary["config_hash"],
     "code_version": summary["code_version"],
   }
-  optional = "device", "budget", "recipe"
+  optional = "device", "budget", "recipe", "passes"
   chosen = {key: facts[key] for key in optional if key in facts}
   if facts.get("diverged"):
     outcome = {"loss": None, "diverged": True, "cpu_s": facts["cpu_s"]}

@@ -25,10 +25,26 @@ _KEYS = "data.", "eval.", "init.", "program", "seed"
 _KEYS_OF_FUNCTIONS = *_KEYS, "options", "learners.", "model."
 
 
+def is_each_nodes_own(config: Config) -> bool:
+  """Whether a config's data is a library's or a function's, and not sent."""
+  return config.data.path.startswith(_LIBRARIES) or ":" in config.data.source
+
+
+def count_passes(workdir: pathlib.Path) -> float:
+  """A run's passes over the part of its data that it drew most; 0: unknown."""
+  data = outputs.read(workdir / "summary.json").get("data")
+  if not data:
+    return 0.0
+  epochs = data["epochs"]
+  if unread := len(data["unread_shards"]):
+    epochs *= data["shards"] / max(data["shards"] - unread, 1)
+  return float(max([epochs, *data["epochs_by_label"].values()]))
+
+
 def identify(workdir: pathlib.Path) -> dict[str, str]:
   """The fingerprint of a run's dataset, by a name for what was asked for."""
   config = workdir_lib.read_config(workdir)
-  if not (config.data.path.startswith(_LIBRARIES) or ":" in config.data.source):
+  if not is_each_nodes_own(config):
     return {}
   from ddiloco.engine._data import data_record
 

@@ -52,7 +52,7 @@ def make(
   watch = progress.PaceMeter(order.name, report).note
   arguments = order.arguments
   facts: dict[str, Any] = {"told": order.key, "seed": order.seed}
-  kinds = []  # of the devices of the stages
+  kinds, passes = [], 0.0  # the kinds of the stages' devices
   if order.seconds:
     facts["budget"] = _find_budget(workdir, order)
     arguments = _run_flags.with_budget(arguments, facts["budget"])
@@ -74,11 +74,14 @@ def make(
     else:
       _export(first, start)
     facts["datasets"] = datasets.identify(first)
+    passes = datasets.count_passes(first)
     arguments = (*order.then, f"--config.init.path={start}")
   if not facts.get("diverged"):
     own_watch = None if order.then else watch
     facts["diverged"] = simulate(workdir, order, arguments, own_watch)
     facts["datasets"] = facts.get("datasets", {}) | datasets.identify(workdir)
+  if passes := max(passes, datasets.count_passes(workdir)):
+    facts["passes"] = round(passes, 3)
   facts["device"] = " then ".join(dict.fromkeys([*kinds, _get_device_kind()]))
   facts["cpu_s"] = round(time.process_time() - begun_cpu_s, 1)
   if not facts["diverged"]:
@@ -139,6 +142,7 @@ def simulate(
   from ddiloco._launch import simulate as command  # type: ignore[attr-defined]
 
   from .. import _timed
+  from . import pruning
 
   workdir.mkdir(parents=True, exist_ok=True)
   flags, log = _list_flags(workdir, order, arguments), workdir / "log.txt"
@@ -175,6 +179,8 @@ def simulate(
     kind = RejectedInput if code == Exit.USER_ERROR else RuntimeError
     cause = cause or _find_cause(workdir)
     raise kind(f"run {order.name} ended with {code}; {log}:\n{cause}")
+  if not diverged:
+    pruning.prune(workdir)
   # Reference cycles hold this run's arrays, and the next run needs the memory.
   gc.collect()
   return diverged
