@@ -289,6 +289,8 @@ class Conduct(Frozen, omit_defaults=True):
   outvoted_round: int = 0  # the newest in which it lost most of its weight
   harm: tuple[int, int] | None = None  # the newest `Training.harm`, in 1e-6
   harm_round: int = 0  # the newest round whose update had one
+  idle_steps: int = 0  # of updates that hardly moved, less the others since
+  idle: bool = False  # It hardly moves, so it is nobody's peer.
 
 
 class Health(Frozen):

@@ -17,6 +17,7 @@ EVENTS = ("none", "joins", "leaves", "restarts", "replaced", "syncer away")
 # With these, the other learners still cover the task if the last one leaves.
 SHARED_DATA = ("alike", "two kinds", "one is easier", "one is harder")
 COURSES = ("falls", "nears zero", "one rises", "all rise")  # of the losses
+_GROWTH, _IDLE_FACTOR = 1000, 1e-3
 
 
 @dataclasses.dataclass(frozen=True)
@@ -40,6 +41,8 @@ class Workload:
   rounds: int = ROUNDS
   fragments: int = 24  # at most
   as_loop: bool = False  # The guard treats each learner as a joined loop.
+  growth_steps: int = 0  # in which the steps grow a thousandfold, unreported
+  has_idle_peer: bool = False  # The last learner hardly moves.
 
   @property
   def last(self) -> int:
@@ -59,6 +62,14 @@ class Workload:
       case "restarts":
         return _decay(step % turn / turn)
     return 1.0
+
+  def compute_hidden_factor(self, learner: int, step: int) -> float:
+    """Returns a factor of the rate that no step reports, as Prodigy has."""
+    if self.has_idle_peer and learner == self.last:
+      return _IDLE_FACTOR
+    if step >= self.growth_steps:
+      return 1.0
+    return math.pow(_GROWTH, step / self.growth_steps - 1)
 
   def is_frozen(self, step: int) -> bool:
     """Whether only the output layer trains at that step."""
@@ -109,7 +120,7 @@ class Workload:
 
 
 def draw(seed: int, *, extremes: bool = True) -> Workload:
-  """Returns the workload of a seed; see `_draw_extremes`."""
+  """Returns the workload of a seed; `extremes` adds the rarer practices."""
   rng = random.Random(seed)
   count = rng.choice((2, 2, 3, 3, 4))
   slowdowns = [1.0, *rng.choices((1.0, 1.0, 1.25, 2.0, 3.0), k=count - 1)]
@@ -131,7 +142,9 @@ def draw(seed: int, *, extremes: bool = True) -> Workload:
   )
   if workload.course == "nears zero":  # Only that task can be solved exactly.
     workload = dataclasses.replace(workload, model="images")
-  return _draw_extremes(workload, rng) if extremes else workload
+  if not extremes:
+    return workload
+  return _draw_step_sizes(_draw_extremes(workload, rng), rng)
 
 
 def _draw_extremes(workload: Workload, rng: random.Random) -> Workload:
@@ -151,6 +164,21 @@ def _draw_extremes(workload: Workload, rng: random.Random) -> Workload:
   if workload.rounds == LONG_ROUNDS or rng.random() < 0.7:
     workload = dataclasses.replace(workload, fragments=8)
   return workload
+
+
+def _draw_step_sizes(workload: Workload, rng: random.Random) -> Workload:
+  """May add growing steps, of a lone learner too, and an idle peer.
+
+  Only a loss that falls can tell an idle peer from a faulty learner, so the
+  other workloads get none.
+  """
+  if rng.random() < 0.3:
+    workload = dataclasses.replace(workload, growth_steps=rng.randrange(12, 97))
+    if rng.random() < 0.35:
+      return dataclasses.replace(workload, slowdowns=(1.0,), event="none")
+  falls = workload.reports != "nothing" and workload.model not in FLAT_MODELS
+  is_idle = falls and rng.random() < 0.4
+  return dataclasses.replace(workload, has_idle_peer=is_idle)
 
 
 def _decay(progress: float) -> float:

@@ -105,7 +105,8 @@ class Program:
     )
     if others:
       gradient = np.mean([gradient, *(x for _, x in others)], axis=0)
-    state = _update(workload.optimizer, state, gradient, rate)
+    factor = workload.compute_hidden_factor(self._learner, step)
+    state = _update(workload.optimizer, state, gradient, rate * factor)
     match workload.reports:
       case "loss":
         return state, {"loss": loss}

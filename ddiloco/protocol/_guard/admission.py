@@ -15,7 +15,7 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from ddiloco.protocol._guard import conduct, limits
+from ddiloco.protocol._guard import conduct, idleness, limits
 from ddiloco.protocol.messages import Conduct, Health
 from ddiloco.protocol.rules import Rules
 from ddiloco.protocol.syncer_types import Answer, RoundView, SyncerState
@@ -86,18 +86,20 @@ def record_round(
   health: Health, view: RoundView, rules: Rules, *, is_warmup: bool = False
 ) -> Health:
   """Returns the health that the commit of a closed round carries."""
-  health = limits.follow(
-    health, view.answers, view.representative, rules, is_warmup=is_warmup
-  )
   records = {record.learner: record for record in health.learners}
-  for update in (*view.answers, *view.outliers):
+  updates = (*view.answers, *view.outliers)
+  for update in updates:
     m = update.id.learner
     record = records.get(m) or Conduct(m)
     is_dispensable = not update.checked_ns and conduct.may_exclude(
       list(records.values()), m, view.round, rules
     )
     records[m] = conduct.record_update(record, update, is_dispensable, rules)
-  return replace(health, learners=tuple([records[m] for m in sorted(records)]))
+  learners = tuple([records[m] for m in sorted(records)])
+  health = idleness.follow(replace(health, learners=learners), updates, rules)
+  return limits.follow(
+    health, view.answers, view.representative, rules, is_warmup=is_warmup
+  )
 
 
 def _admit(update: Answer) -> Answer:
@@ -116,7 +118,9 @@ def _list_voters(
   since_ns = now_ns - PATIENCE * rules.dead_after_ns
   arrived = {x.id.learner for x in view.answers if x.scales}
   distrusted = {
-    x.learner for x in state.health.learners if x.excluded or x.strikes
+    x.learner
+    for x in state.health.learners
+    if x.excluded or x.strikes or x.idle
   }
   trusted = [x for x in state.learners if x.learner not in distrusted]
   awaited = [

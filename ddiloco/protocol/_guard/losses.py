@@ -46,9 +46,27 @@ def find_peer_loss(peers: Iterable[Conduct], health: Health) -> float | None:
   return statistics.median_high(values) if values else None
 
 
+def has_fallen(record: Conduct, health: Health) -> bool:
+  """Whether a learner's loss is clearly below its first."""
+  return record.first_loss - record.loss > compute_margin(record.loss, health)
+
+
+def find_start_loss(record: Conduct, health: Health) -> int:
+  """Returns the highest of all first losses and of the other learners' losses.
+
+  A learner that has learned anything is below it, although a first loss is
+  noisy, and the learners' data may differ.
+  """
+  known = [x for x in health.learners if x.loss_count]
+  others = [x.loss for x in known if x.learner != record.learner]
+  return max([*others, *(x.first_loss for x in known)], default=record.loss)
+
+
 def has_relapsed(record: Conduct, health: Health) -> bool:
-  """Whether a loss has clearly given up a quarter of its fall."""
+  """Whether a loss has clearly fallen, and has given up a quarter of that."""
   fall = record.first_loss - record.best_loss
+  if fall <= compute_margin(record.first_loss, health):
+    return False  # A KL term only rises.
   margin = max(compute_margin(record.loss, health), fall // _RELAPSE_DIVISOR)
   return record.loss - record.best_loss > margin
 

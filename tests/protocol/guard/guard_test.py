@@ -243,19 +243,20 @@ def test_two_keys_set_the_limits(changes, factor, weight):
 
 @pytest.mark.parametrize("peak", [USUAL // 10, 0], ids=["peaks", "only norms"])
 def test_the_history_of_format_14_keeps_its_meaning(peak):
-  run = Run(1)
+  run = Run(2)
   size = messages.Scale(USUAL, peak, 1, 64, 10**9)
   health = replace(run.commit.health, scales=(size,), ceiling=(1, peak, 10**9))
   for factor, scale in (2.9, 1), (6, 0.25):
     run.commit = replace(run.commit, health=health)
     run.restart_syncer()
     norm = round(factor * USUAL)
-    run.round(norm, peak=None if peak else norm, rate=1e-3)
+    run.syncer.member(0, 99, left=True)
+    run.round(None, norm, peak=None if peak else norm, rate=1e-3)
     assert run.scales() == [scale]
 
 
 def test_one_wrong_value_is_limited_although_the_norm_is_usual():
-  run = Run(2)
+  run = Run(2, rounds=conduct.START_INTERVALS)
   run.send(1, USUAL, peak=9 * USUAL)
   run.round(USUAL)
   assert run.scales() == [1, 0.033]
@@ -330,13 +331,13 @@ def test_the_only_learner_may_change_its_rate_and_objective_at_once(exempt):
   assert run.scales() == [1] and not run.record(0).dismissed_life
 
 
-@pytest.mark.parametrize(("factor", "scale"), [(1, 1), (100, 0)])
+@pytest.mark.parametrize(("factor", "scale"), [(1, 1), (10, 1), (100, 0)])
 def test_the_only_learners_harm_counts_if_its_update_is_large(factor, scale):
   run = Run(1)
   for _ in range(12):
     run.round(factor * USUAL, harm=HARM)
     assert run.scales() == [scale]
-  assert run.record(0).dismissed_life == (factor > 1)
+  assert run.record(0).dismissed_life == (factor > 20)
 
 
 @pytest.mark.parametrize(("factor", "scale"), [(1, 1), (100, 0)])
