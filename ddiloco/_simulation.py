@@ -244,7 +244,8 @@ def _stop(child: "subprocess.Popen[str]") -> None:
   child.terminate()
   try:
     activity, idle = meter.Meter(child.pid, STOP_S), patience.Patience()
-    while idle.look(progressed=activity.is_active()) <= STOP_S:
+    is_blind = not meter.is_available()  # Without /proc, it would look idle.
+    while idle.look(progressed=is_blind or activity.is_active()) <= STOP_S:
       with contextlib.suppress(subprocess.TimeoutExpired):
         child.communicate(timeout=1.0)
         return

@@ -4,6 +4,7 @@ import collections
 import functools
 import math
 import resource
+import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -33,6 +34,7 @@ PROBE_REMEDY = (
   "A probe needs room for a copy of the state, and sync.outlier_factor=0 turns "
   f"it off with the guard. {REMEDY}"
 )
+_RSS_UNIT_BYTES = 1 if sys.platform == "darwin" else 1024
 _SERIES_S = 45.0  # A series has fewer steps if they would take longer.
 _STEPS_MIN = 2
 _MEMORY_SHARE_MAX = 0.95
@@ -149,7 +151,8 @@ class Trainer:
       mfu=least_ns * self._samples / SECOND_NS / step_s or None,
       device_peak_bytes=peak or None,
       device_limit_bytes=limit or None,
-      host_peak_bytes=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
+      host_peak_bytes=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+      * _RSS_UNIT_BYTES,
     )
 
 
