@@ -8,8 +8,8 @@ import math
 
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-# The steps of earlier formats replicated such state, so they round differently.
-_SHARDED_STATE_SINCE = 16
+from ddiloco.protocol._versions import formats
+
 # Smaller arrays would save too little memory to be worth their collectives.
 _VALUES_MIN = 128 * 128
 
@@ -21,7 +21,7 @@ def choose_sharding(
 
   A stack of matrices is thus divided between its matrices where possible.
   """
-  is_earlier = 0 < rounding_format < _SHARDED_STATE_SINCE
+  is_earlier = 0 < rounding_format < formats.SHARDED_STATE_SINCE
   if is_earlier or math.prod(shape) < _VALUES_MIN or mesh.size == 1:
     return NamedSharding(mesh, PartitionSpec())
   shard = list(shape)
