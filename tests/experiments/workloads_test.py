@@ -53,6 +53,10 @@ CASES = {
   "unfreezing below zero": Workload(
     schedule="unfreeze", reports="negative loss", slowdowns=TWO
   ),
+  "growing steps, alone": Workload(growth_steps=48, slowdowns=(1.0,)),
+  "growing steps beside an idle peer": Workload(
+    growth_steps=48, has_idle_peer=True, slowdowns=TWO
+  ),
 }
 
 
