@@ -29,7 +29,12 @@ def follow(health: Health, updates: Sequence[Answer], rules: Rules) -> Health:
   if not (rules.outlier_permille and _can_compare(updates, health, rules)):
     return health
   records = {x.learner: x for x in health.learners}
-  learning = [x for x in updates if _is_learning(x, health, rules)]
+  extremes = losses.keep_extremes(health)
+  learning = [
+    x
+    for x in updates
+    if _is_learning(x, records[x.id.learner], extremes, rules)
+  ]
   merged = _find_largest([_scale_sizes(x) for x in updates])
   learned = _find_largest([x.scales for x in learning])
   most_merged = max(records[x.id.learner].merged for x in updates)
@@ -39,7 +44,7 @@ def follow(health: Health, updates: Sequence[Answer], rules: Rules) -> Health:
       is_small = _is_small(update, merged, rules)
       new = replace(old, idle=old.idle or is_small)
     else:
-      has_learned = not old.loss_count or losses.has_fallen(old, health)
+      has_learned = not old.loss_count or losses.has_fallen(old, extremes)
       is_small = not has_learned and _is_small(update, learned, rules)
     records[old.learner] = _count(new, update, is_small, rules)
   if any(records[x.learner].idle and not x.idle for x in health.learners):
@@ -57,13 +62,14 @@ def _can_compare(
   return any(size.peak for x in updates for size in x.scales)  # not frozen
 
 
-def _is_learning(update: Answer, health: Health, rules: Rules) -> bool:
+def _is_learning(
+  update: Answer, record: Conduct, health: Health, rules: Rules
+) -> bool:
   """Whether a learner's loss has clearly fallen, and has not relapsed.
 
   A loss hardly falls while its learner's updates are limited. So if that began
   at the start, any fall counts.
   """
-  record = conduct.find(health, update.id.learner)
   if update.training.harm or not record.loss_count:
     return False
   rounds = conduct.START_INTERVALS * conduct.count_rounds(rules)

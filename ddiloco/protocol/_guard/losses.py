@@ -5,6 +5,7 @@ twentieth of its fall in the run so far if that is more. The second part is for
 a loss near zero, which varies by large factors.
 """
 
+import heapq
 import math
 import statistics
 from collections.abc import Iterable
@@ -49,6 +50,17 @@ def find_peer_loss(peers: Iterable[Conduct], health: Health) -> float | None:
 def has_fallen(record: Conduct, health: Health) -> bool:
   """Whether a learner's loss is clearly below its first."""
   return record.first_loss - record.loss > compute_margin(record.loss, health)
+
+
+def keep_extremes(health: Health) -> Health:
+  """Returns a health of three records with the same margins and start losses.
+
+  With it, judging every learner of a round takes linear time.
+  """
+  known = [x for x in health.learners if x.loss_count]
+  highest = heapq.nlargest(2, known, key=lambda x: x.loss)
+  first = heapq.nlargest(1, known, key=lambda x: x.first_loss)
+  return Health(learners=(*highest, *first))
 
 
 def find_start_loss(record: Conduct, health: Health) -> int:
