@@ -192,7 +192,7 @@ def _find_cause(workdir: pathlib.Path) -> str:
   if summary.get("reason") and summary["status"] != "completed":
     return str(summary["reason"])
   lines = (workdir / "log.txt").read_text().splitlines()
-  idle = [line for line in lines if "faults had no effect" in line]
+  idle = [line for line in lines if "had no effect" in line]
   return "\n".join(idle or lines[-8:])
 
 
